@@ -16,8 +16,8 @@ import (
 )
 
 // takePartitionBackup backs up the partition of key k. Like the backup command, it reads from the partition's
-// first replica that is up. The backup must contain every write to the key that was acknowledged earlier,
-// unless it lists the nodes that have the write as unreachable.
+// first replica that is up. It then checks that the backup contains the key's acknowledged writes: see
+// checkBackup.
 func (w *world) takePartitionBackup(k int) {
 	up := slices.DeleteFunc(w.members(), func(m *machine) bool { return m.process == nil || !m.process.IsAdmitted() || !m.isInSync() })
 	var due []*check.Operation
@@ -39,7 +39,9 @@ func (w *world) takePartitionBackup(k int) {
 			if err != nil || slices.ContainsFunc(snapshots[0].Preceding, func(name string) bool {
 				return slices.ContainsFunc(up, func(m *machine) bool { return m.name == name })
 			}) {
-				continue // on an error, or if a preferred replica is up, the backup command tries another node
+				// Like the backup command, try the next node if this one fails, or if a replica that comes
+				// earlier in the preference list is up.
+				continue
 			}
 			unreachable := slices.Concat(snapshots[0].Unreachable, snapshots[0].Preceding)
 			r, err := p.Store().Get(kv.Slot{Partition: partition, Key: key})
@@ -55,9 +57,9 @@ func (w *world) takePartitionBackup(k int) {
 	})
 }
 
-// checkBackup checks that the backed-up record r contains the acknowledged writes listed in due. A write may
-// be missing only if the backup reports every node that acknowledged it as unreachable. A fallback node also
-// counts as unreachable if the replica that it stood in for is.
+// checkBackup checks that the backed-up record r contains the given acknowledged writes. A write may be
+// missing only if all nodes that acknowledged it were unreachable during the backup. If a fallback node
+// acknowledged the write in place of a replica, it is enough that either of the two was unreachable.
 func (w *world) checkBackup(m *machine, due []*check.Operation, r kv.Record, unreachable []string) {
 	for _, write := range due {
 		excused := !slices.ContainsFunc(write.Acked, func(node string) bool {
@@ -86,7 +88,8 @@ func (w *world) saveRecord(r *check.Operation) {
 		if m.process == nil || !m.process.IsAdmitted() || !m.isInSync() {
 			continue
 		}
-		// as in a real backup, read the garbage collection round's number before the record
+		// Note how many rounds of garbage collection have run, and only then read the record, as a real
+		// backup does. In the other order, a restore could overlook a round that ran in between.
 		number := m.process.Replica().StoredReapNumber(partition)
 		late := admin.BackupRecord{Key: key, Reap: number}
 		var err error
@@ -135,9 +138,9 @@ func (w *world) restoreRecord(m *machine, late admin.BackupRecord) admin.Restore
 }
 
 // restoreForeignBackup restores a backup of another cluster, as the restore command does. The backup's
-// tombstones are old enough to be garbage-collected immediately, but that must not keep any of its records
-// from being restored. Afterwards, restoring an older backup must not bring back a value that one of those
-// tombstones deleted.
+// tombstones are old, so garbage collection may remove them while the restore is still running. The remaining
+// records must be restored all the same. Afterwards, restoring an older backup must not bring back a value
+// that one of those tombstones deleted.
 func (w *world) restoreForeignBackup() {
 	fresh := w.findUnreapedPartition()
 	if !w.plan.RestoresForeign || len(w.violations) > 0 || w.history.SplitBrain || fresh < 0 {

@@ -9,9 +9,14 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// injectBitRot flips one bit on a machine's disk: in a page or the journal of the Merkle trees, or in a
-// record or externally stored value of which another node has an identical copy. It spares data that exists
-// only once, including the node's own metadata, because no other node could repair that.
+// injectBitRot flips one bit on a machine's disk. The bit is in one of these places:
+//
+//   - a page or the journal of the Merkle trees
+//   - a record
+//   - a large value that is stored outside its record
+//
+// A record or value is corrupted only if another node has an identical copy to repair it from. The node's own
+// metadata has no copy, and is never corrupted.
 func (w *world) injectBitRot(f plan.Fault, m *machine) {
 	prefix, bit := []string{"t", "d", "r", "r", "v", "v"}[f.Seed%6], int(f.Seed>>16%(1<<16))
 	switch {
@@ -44,8 +49,9 @@ func (w *world) corruptRecord(f plan.Fault, m *machine, bit int) {
 	}
 }
 
-// corruptValue flips a bit in an externally stored value of which another node has an intact copy. It starts
-// the search at the n-th value, and reports whether it found one.
+// corruptValue flips a bit in one of the large values that m stores outside their records. It tries the
+// values in order, beginning at index n, until it finds one of which another node has an intact copy. It
+// reports whether it found one.
 func (w *world) corruptValue(m *machine, n, bit int) bool {
 	own := w.externalValues(m)
 	for i := range own {
@@ -92,7 +98,8 @@ func (w *world) externalValues(m *machine) []externalValue {
 	}
 	var out []externalValue
 	for p := range uint16(plan.Partitions) {
-		_ = m.process.Store().ScanPartition(p, func(k kv.Key, r kv.Record) error { // corrupt records are left out
+		// ignore the error: the scan skips corrupt records, and lists the values of all others
+		_ = m.process.Store().ScanPartition(p, func(k kv.Key, r kv.Record) error {
 			for _, v := range r.Live {
 				if v.Value.External {
 					out = append(out, externalValue{v, kv.Slot{Partition: p, Key: k}})

@@ -125,7 +125,9 @@ func (a *attempt) send(m *machine) {
 	p, tries := a.process, a.tries
 	run := a.buildRequest(token)
 	ends := func(res result) {
-		if p.endpoint.IsDead() { // the crash has already failed the request; a late reply would be nondeterministic
+		// Drop the result if the node has crashed meanwhile. The client has already received an error, and
+		// the timing of a dead process's goroutines is not deterministic.
+		if p.endpoint.IsDead() {
 			return
 		}
 		w.sched.Post(fmt.Sprintf("end of #%d try %d", r.ID, tries), func(uint64) { a.deliverResult(m, p, res) })
@@ -138,7 +140,7 @@ func (a *attempt) deliverResult(m *machine, p *process, res result) {
 	w := a.client.w
 	w.sched.Schedule(w.net.DepartureTime(m.id, uint64(a.op.ID)), fmt.Sprintf("end of #%d try %d", a.op.ID, a.tries), func() {
 		switch _, paused := w.net.PausedUntil(m.id); {
-		case !p.attempts[a]: // the process has crashed, and the client already has an error
+		case !p.attempts[a]: // drop the reply: the process has crashed, which ended this attempt with an error
 		case paused:
 			a.deliverResult(m, p, res)
 		default:
@@ -318,18 +320,19 @@ func (a *attempt) acceptWrite(p *process, done coordinator.PutResult) {
 		r.WriteID = done.WriteID // the client sent no write ID, so record the one that the node generated
 	}
 	t := clientToken{etag: done.ETag, must: r.Must, may: r.May, floor: r.Floor.With(r.ID)}
-	// In runs with TTLs, a sibling may expire while the write is in progress. The reply then lists no other
-	// value, although its context token does not cover the write. So such runs also check the token itself.
+	// If the write left no siblings, its context token normally covers the write. With TTLs that may not
+	// hold, because a sibling may have expired only after the token was computed. So runs with TTLs also
+	// check the token itself.
 	if leftNoSiblings(r, done) && (!w.plan.Aging || done.Token.Seen.Covers(done.Dot)) {
-		// The write left no other value, so the returned context token covers the write and all siblings that
-		// it found. Those can only have been tombstones.
+		// The returned context token covers this write. It may also cover the key's earlier deletes, because
+		// any siblings that remain are tombstones.
 		_, may := w.history.TokenBounds(r.Key, check.NewIDSet(r.ID), true)
 		t.must, t.may = r.Must.With(r.ID), may.Union(r.May)
 	}
 	a.keepToken(p, done.Token, t)
 }
 
-// leftNoSiblings reports whether the key has no value other than the write's own after the write.
+// leftNoSiblings reports whether a write left the key without any values from other writes.
 func leftNoSiblings(r *check.Operation, done coordinator.PutResult) bool {
 	own := kv.ETag([]kv.Version{{Dot: done.Dot, Value: kv.Sibling{WriteID: done.WriteID}}})
 	return done.Siblings == 0 || r.Kind == plan.Write && done.Siblings == 1 && done.ETag == own

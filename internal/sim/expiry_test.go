@@ -108,8 +108,9 @@ func TestExpiryWithClockSkew(t *testing.T) {
 	}
 }
 
-// TestValueKeepsItsOwnTTL writes a value with a TTL, using a context token from before the key was given an
-// expiry. The value must last for its own TTL, whether or not the key has already expired.
+// TestValueKeepsItsOwnTTL gives a key a short expiry, and then writes a value with a longer TTL. The write
+// uses an old context token, so it is concurrent with the setting of the expiry. The value must last for the
+// longer TTL, whether it is written before or after the key expires.
 func TestValueKeepsItsOwnTTL(t *testing.T) {
 	const keyTTL, valueTTL = 3 * time.Second, 20 * time.Second
 	for _, policy := range []bucket.Policy{bucket.Siblings, bucket.LWW} {

@@ -75,8 +75,8 @@ func (w *world) injectFault(f plan.Fault) (heal func()) {
 	panic("unknown fault " + f.Kind)
 }
 
-// clockJumpNanos returns how far a clock jumps, in nanoseconds. The range is a second, a minute, ten minutes
-// or ten years, in either direction.
+// clockJumpNanos returns how far a clock jumps forward or backward, in nanoseconds. f.Seed selects the
+// maximum distance: a second, a minute, ten minutes or ten years. f.Size selects a value within that range.
 func clockJumpNanos(f plan.Fault) int64 {
 	reach := []time.Duration{time.Second, time.Minute, 10 * time.Minute, 10 * 365 * 24 * time.Hour}[f.Seed%4]
 	return int64((f.Size*2 - 1) * float64(reach))
@@ -103,7 +103,9 @@ func (w *world) injectCrash(f plan.Fault, m *machine) func() {
 // crashMachine crashes a machine's process, and damages its disk as the fault requires.
 func (w *world) crashMachine(f plan.Fault, m *machine) {
 	if slices.Contains([]plan.FaultKind{plan.Wipe, plan.ReplaceDisk, plan.Rollback}, f.Kind) && w.isLastMember(m) {
-		f.Kind = plan.Kill // keep the disk: without it, the last member would wait forever for the removed nodes
+		// Keep the disk of the cluster's last member. Without its disk, the node would not know that the
+		// others were removed, and would wait for them forever.
+		f.Kind = plan.Kill
 	}
 	switch f.Kind {
 	case plan.Kill:
@@ -116,7 +118,9 @@ func (w *world) crashMachine(f plan.Fault, m *machine) {
 		w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
 		m.crash(memory.LoseAll, true)
 		m.disk.Disk, m.snapshot = memory.New(), nil
-		m.newDirectory = m.replaced != nil // if the node had an earlier data directory, the empty one must supersede it too
+		// If the node's data directory was ever replaced, start the wiped disk as a replacement too, so that
+		// it outranks the old directory.
+		m.newDirectory = m.replaced != nil
 	case plan.ReplaceDisk:
 		w.replaceDisk(m)
 	default: // plan.Rollback: restore an older snapshot of the disk
@@ -146,14 +150,14 @@ func (w *world) isLastMember(m *machine) bool {
 	return gone > 0
 }
 
-// maxProgressDelay is how long a node may take to announce a checkpoint, by which other nodes can detect a
-// rollback of its disk. It covers one checkpoint interval, one periodic wake-up of the announcer, and one
-// call.
+// maxProgressDelay is how long a node may take to report its progress to the other nodes. They can detect a
+// rollback of its disk only after such a report. The delay allows for one reporting interval, one timer tick
+// of the reporting goroutine, and one network call.
 const maxProgressDelay = time.Second
 
-// isRollbackDetectable reports whether a node must detect the rollback f before it serves requests again.
-// That is the case if the snapshot is old enough for the node to have reported later progress to all other
-// nodes, and no other fault interfered.
+// isRollbackDetectable reports whether the cluster must detect the disk rollback f before the node serves
+// requests again. The rollback must go back by at least maxProgressDelay, so that the other nodes know of a
+// later state of the disk. No other fault may have been active during that period.
 func (w *world) isRollbackDetectable(f plan.Fault) bool {
 	from := f.At - f.RollbackAge()
 	return f.RollbackAge() >= maxProgressDelay && !slices.ContainsFunc(w.plan.Faults, func(o plan.Fault) bool {
@@ -290,7 +294,9 @@ func (w *world) replaceDisk(m *machine) {
 func (w *world) startReplaced(m *machine) func() {
 	old := m.replaced
 	if old == nil || !m.hasParticipated && (m.process == nil || !m.process.IsAdmitted()) {
-		return nil // the old directory is rejected only once its replacement has served as a member
+		// Skip the fault. The cluster is required to reject the node's old data directory only after the node
+		// has served from its new one.
+		return nil
 	}
 	old.disk.EndFaults()
 	w.checkDiskError(old.start())
@@ -324,8 +330,8 @@ func (m *machine) handleQuit(start int, why error) {
 			m.w.sched.Tracef("%s: %v", m.name, why)
 			gone := m.isRemoved()
 			w := m.w
-			// Record the exit as a data loss, because the removed node may have accepted writes before it
-			// exited.
+			// A removed node may have acknowledged writes before it learned of its removal. Its copies of
+			// those writes leave the cluster with it, so tell the checker about a data loss.
 			if gone && (m.removalRequested || w.history.SplitBrain) {
 				w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
 			}
@@ -336,8 +342,9 @@ func (m *machine) handleQuit(start int, why error) {
 			if gone {
 				return
 			}
-			// The exit is not a violation if any node's disk has failed, because that node cannot record
-			// which of two data directories is the newer one.
+			// Any other exit of a current process is a violation, unless some node has a failed disk. A node
+			// with a failed disk cannot record that a peer's data directory was replaced, and so may reject
+			// the wrong process.
 			if m.w.machines[m.index] == m && !slices.ContainsFunc(m.w.machines, (*machine).hasDiskFailure) {
 				m.w.violatef("identity", "%s exited unexpectedly: %v", m.name, why)
 			}

@@ -90,7 +90,7 @@ type linearRun struct {
 	running int // number of commands and background clients that have not finished
 	backups []*linearBackup
 
-	logKeyTaken bool // a test object already uses the key that also holds its group's commit log: see chooseKey
+	logKeyTaken bool // chooseKey has already handed out a key whose record also stores a transaction log
 }
 
 // object is a key, or a few keys of one group (keys that can change atomically). Its history is checked on
@@ -106,10 +106,10 @@ type object struct {
 // The Redis databases of a run. Each is stored in a bucket with different settings.
 const (
 	ungroupedDB = iota // a linearizable bucket without multi-key atomicity
-	taggedDB           // keys with the same {tag} change atomically; the seed chooses grouping by tag or hash slot
+	taggedDB           // keys with the same {tag} change atomically; in some runs, all keys of a Redis hash slot do
 	wholeDB            // any keys of the bucket can change together atomically
 	wideDB             // keys with the same {tag} change atomically, and the bucket has n=5
-	switchedDB         // the bucket is not linearizable until the scenario makes it so
+	switchedDB         // the bucket starts eventually consistent, and is made linearizable during the run
 )
 
 func newLinearRun(seed uint64, cfg LinearConfig, nodes int) *linearRun {
@@ -153,9 +153,9 @@ func (r *linearRun) findKey(database int, label string) kv.Key {
 	return r.findInPartition(func(n string) kv.Key { return kv.Key{Bucket: name, Name: prefix + label + "." + n} })
 }
 
-// chooseKey returns the key for a new test object. In taggedDB, keys with the same tag share a commit log,
-// which is stored in the record of one ordinary key. At most one object gets that key, to test that its data
-// can share a record with the log.
+// chooseKey returns the key for a new test object. In taggedDB, the transaction log for each {tag} is stored
+// inside the record of an ordinary key. chooseKey returns such a key at most once per run, to test that user
+// data and the log can share a record.
 func (r *linearRun) chooseKey(kind objectKind, database int) kv.Key {
 	key := r.findKey(database, fmt.Sprintf("%s%d", kind, len(r.objects)))
 	if database != taggedDB || kind == bankObject || kind == queueObject || r.logKeyTaken || r.oneIn(3) {
@@ -327,8 +327,9 @@ func (r *linearRun) sendCommand(o *object, m *machine, c linear.Command, then fu
 	return op
 }
 
-// isLogKey reports whether a key's record doubles as the commit log of a group of keys that change
-// atomically. A plain read may see such a key's value before it is committed.
+// isLogKey reports whether a key's record also stores the transaction log for a group of keys. A write to
+// such a key reaches the record together with its log entry. A non-linearizable read may therefore see the
+// value before a quorum has committed it.
 func isLogKey(bucket, name string) bool {
 	key := kv.Key{Bucket: bucket, Name: name}
 	return key == key.Log()

@@ -13,9 +13,9 @@ import (
 	"github.com/starling-kv/starling/node/api/admin"
 )
 
-// linearBackup is a backup of the run's partition. The linearizability check treats it as a read of every
-// object, lasting from the start to the end of the backup. The read's reply is the object's state after the
-// backup has been restored into a new cluster.
+// linearBackup is a backup of the partition that holds all test objects. To verify the backup, the test
+// restores it into a new cluster and reads every object there. The linearizability checker treats each result
+// as a read in the original cluster, lasting from the start to the end of the backup.
 type linearBackup struct {
 	begin, end time.Duration
 	records    []admin.BackupRecord
@@ -113,8 +113,9 @@ func (r *linearRun) auditBackups() {
 		}
 		for _, o := range r.objects {
 			audit := fresh.runCommand(&object{database: o.database}, fresh.owners[0], o.Audit())
-			// Treat every reply as successful, so that the checker rejects an error reply. Set Weak because a
-			// backup may contain a write that has not been acknowledged yet.
+			// Set the outcome to OK even if the reply is an error. The checker then compares the reply with
+			// the expected value, and reports a violation. Set Weak because a backup may contain a write that
+			// has not been acknowledged yet.
 			audit.Begin, audit.End, audit.Outcome, audit.Weak = b.begin, b.end, linear.OK, true
 			audit.Label = "backup, restored and read by " + audit.Label
 			o.history = append(o.history, audit)

@@ -12,19 +12,19 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// injector holds the fault state of a [linearRun]. It knows nothing about the replication protocol. It times
-// faults by counting a node's steps, which are its disk writes and its requests to other nodes, and it
-// chooses repairs by comparing the records of replicas.
+// injector holds the fault state of a [linearRun]. It deliberately knows nothing about the replication
+// protocol. A fault strikes after a node has made a given number of disk writes and requests. A simulated
+// repair copies any record in which two replicas differ.
 type injector struct {
 	timeline []timelineEntry
 	triggers []*stepTrigger
-	// repairOdds sets how often a disk write triggers the copying of one record between replicas: once in
-	// repairOdds writes. Zero turns this off.
+	// repairOdds makes the injector imitate anti-entropy at arbitrary moments. After one in repairOdds disk
+	// writes, it copies a record from one replica to another. Zero turns this off.
 	repairOdds int
 	writes     int  // number of writes to all disks so far
 	repairs    int  // number of injected record repairs in progress
 	wiped      bool // a disk has been wiped; linearizability is not guaranteed if a second one is
-	round      int  // incremented by endFaults, which cancels the faults scheduled before it
+	round      int  // number of calls to endFaults; a scheduled fault is canceled if this changes before it fires
 }
 
 // timelineEntry is a line of a failure report, with its virtual time.
@@ -170,8 +170,8 @@ func (r *linearRun) recordDigestsOf(m *machine) map[kv.Key]uint64 {
 	return found
 }
 
-// differingKeys compares two replicas. It returns the keys that the first holds and the second should hold,
-// but lacks or holds in another version.
+// differingKeys returns the keys that a repair could copy from one replica to another. These are the keys
+// whose record is missing or different on the target. Keys that the target does not replicate are left out.
 func (r *linearRun) differingKeys(from, to *machine) []kv.Key {
 	if r.cfg.NoFaults || from.process == nil || to.process == nil {
 		return nil

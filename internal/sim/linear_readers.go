@@ -13,9 +13,10 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// playAcknowledged stops the home (the replica that orders writes) right after it has acknowledged a write,
-// when a quorum has the write only in the commit log. The write must still be visible to a key listing, a
-// monotonic read or a watcher, which other scenarios do not use.
+// playAcknowledged stops the home (the replica that orders writes) right after it has acknowledged a write.
+// At that point the write is in the transaction log, but not yet in the key's own records. The write must
+// still be visible to key listings, monotonic reads and watchers. No other scenario tests these three kinds
+// of reader.
 func (r *linearRun) playAcknowledged() {
 	database := pickOne(r.rng, ungroupedDB, taggedDB, wholeDB, wholeDB)
 	neighbor := r.addObject(queueObject, database)
@@ -27,7 +28,9 @@ func (r *linearRun) playAcknowledged() {
 		defer watcher.stop()
 	}
 	for _, creates := range []bool{true, false, true} {
-		r.runWrite(neighbor, home) // a warm-up write, after which the home may acknowledge writes as soon as they are logged
+		// Warm up with a write to another key. After its first write, a replica that orders writes may
+		// acknowledge them before it applies them.
+		r.runWrite(neighbor, home)
 		r.wait(r.between(50*time.Millisecond, 300*time.Millisecond))
 		command := []string{"DEL", key.Name}
 		if creates {
@@ -41,7 +44,8 @@ func (r *linearRun) playAcknowledged() {
 		r.startFault(pickOne(r.rng, plan.Kill, plan.PowerCut, plan.Isolate), home, nil, healTimeout)
 		switch {
 		case watcher != nil:
-			// A watcher that is still in its first scan waits up to 20 s for an unresponsive node.
+			// Allow 30 s, because a new watcher that is still listing the existing keys waits up to 20 s for
+			// an unresponsive node.
 			if !r.waitUntil(30*time.Second, func() bool { return watcher.exists() == creates }) {
 				r.violatef("watch", "the watcher at %s was not notified of %v", reader.name, command)
 			}
@@ -67,7 +71,8 @@ func (r *linearRun) callDirectly(m *machine, database int, args ...string) (elem
 	return elements, err == nil && !linear.IsError(elements)
 }
 
-// checkMonotonicRead checks that a monotonic read either finds the key's value or fails.
+// checkMonotonicRead reads a key whose creation was acknowledged. The monotonic read may return an error, but
+// it must not report that the key is missing.
 func (r *linearRun) checkMonotonicRead(m *machine, key kv.Key) {
 	c := m.process.Coordinator()
 	var got coordinator.GetResult

@@ -52,7 +52,8 @@ func chooseLinearScene(seed uint64, name string) (linearScene, bool) {
 	return linearScene{}, false
 }
 
-// runWrite runs one of the object's state-dependent writes at a node, and retries while the node refuses it.
+// runWrite runs a read-modify-write command on the test object, through machine m. It retries while the node
+// refuses the command.
 func (r *linearRun) runWrite(o *object, m *machine) {
 	r.retryCommand(o, m, func() linear.Command { return o.Change(r.rng, r.nextID()) })
 }
@@ -75,7 +76,7 @@ func (r *linearRun) playRandom() {
 		r.addRandomObject(databases...)
 	}
 	r.runRandomLoad(15)
-	if r.oneIn(4) { // more client traffic, while the earlier tombstones and expired values are garbage-collected
+	if r.oneIn(4) { // in some runs, add a second phase of traffic that overlaps garbage collection
 		r.endFaults()
 		r.wait(plan.IDMemory - r.between(0, 3*time.Second))
 		r.runRandomLoad(10)
@@ -90,16 +91,16 @@ func (r *linearRun) runRandomLoad(commandsPerClient int) {
 	r.waitForClients()
 }
 
-// playInterrupted stops the home (the replica that orders writes) in the middle of a write, after any of its
-// disk writes or requests. Repairs then copy single records of that write to other replicas, and the next
-// home takes over from that partial state. The next home may be stopped as well.
+// playInterrupted tests failover in the middle of a write. It stops the home (the replica that orders writes)
+// at a random step of the write. Repairs then copy only some of the written records to other replicas, so the
+// next home takes over from a partial state. The next home may be stopped as well.
 func (r *linearRun) playInterrupted() {
 	o := r.addRandomObject(ungroupedDB, taggedDB, wholeDB)
 	home, others := r.owners[0], r.owners[1:]
 	for range 3 {
 		r.runWrite(o, home)
 		r.wait(r.between(time.Millisecond, 100*time.Millisecond))
-		if r.oneIn(3) { // the write can reach only one other replica
+		if r.oneIn(3) { // sometimes cut a link, so that the next write reaches only one other replica
 			r.startFault(plan.CutOneWay, home, r.owners[1+r.rng.IntN(2)], healTimeout)
 		}
 		if r.oneIn(3) {
@@ -139,12 +140,14 @@ func (r *linearRun) interruptWrite(o *object, at *machine, steps int, kind plan.
 		r.triggers = without(r.triggers, trigger)
 		strike()
 	}
-	// a replica that was cut off rather than killed gets time to finish its disk write
+	// If the fault only cut the network, the node is still running. Let it finish any disk write that is in
+	// progress.
 	r.wait(r.between(100*time.Microsecond, 3*time.Millisecond))
 }
 
-// interruptTakeover stops the second replica while it is taking over as the home (the replica that orders
-// writes), and lets the first home return at that moment.
+// interruptTakeover interrupts a failover. It stops the key's second replica while that replica is taking
+// over the ordering of writes. At the same moment it ends all earlier faults, so that the first replica comes
+// back.
 func (r *linearRun) interruptTakeover() {
 	earlier := slices.Clone(r.heals)
 	r.afterSteps(r.owners[1], 1+r.rng.IntN(12), func() {
@@ -157,9 +160,10 @@ func (r *linearRun) interruptTakeover() {
 	})
 }
 
-// playOrphan leaves a write only on the disk of a dead home (the replica that orders writes). The next home
-// begins with a read, sometimes while the third replica is paused, and accepts small writes. Then the old
-// home returns, and its write must not undo the newer ones.
+// playOrphan checks that an unreplicated write cannot undo newer ones. The home (the replica that orders
+// writes) stores a write only on its own disk, and dies. Another replica takes over, sometimes while the
+// third replica is paused. The new home serves a read, and then a few writes. Finally the old home comes back
+// with its stale write.
 func (r *linearRun) playOrphan() {
 	o := r.addRandomObject(ungroupedDB, taggedDB, wholeDB)
 	home, second, third := r.owners[0], r.owners[1], r.owners[2]
@@ -184,9 +188,9 @@ func (r *linearRun) playOrphan() {
 	}
 }
 
-// playSwitch makes a bucket linearizable while clients increment its counters. The replica that will order
-// the bucket's writes already orders those of another bucket in the partition. That replica may miss some of
-// the increments.
+// playSwitch makes a bucket linearizable while clients increment its counters. No increment may be lost, even
+// if the replica that will order the writes has missed some. That replica usually orders writes for another
+// bucket already, and must not conclude from this that it is up to date.
 func (r *linearRun) playSwitch() {
 	neighbor := r.addRandomObject(ungroupedDB, taggedDB)
 	counters := []*object{r.addObject(counterObject, switchedDB), r.addObject(counterObject, switchedDB)}
@@ -210,8 +214,9 @@ func (r *linearRun) playSwitch() {
 	r.waitForClients()
 }
 
-// playOtherN lets the replica that normally orders writes miss some writes to one bucket. After that replica
-// returns, the first command that it receives is for a bucket with a different replication factor.
+// playOtherN checks that catching up on one bucket does not count for a bucket with a different replication
+// factor. The replica that normally orders writes goes down, and misses writes to the first bucket. After it
+// comes back, it receives a command for the second bucket first.
 func (r *linearRun) playOtherN() {
 	missed, first := r.addRandomObject(ungroupedDB, taggedDB), r.addRandomObject(wideDB)
 	if r.oneIn(4) {
@@ -261,8 +266,9 @@ func (r *linearRun) playReaped() {
 	r.runCommand(o, pickOne(r.rng, r.owners...), register.Set(r.nextID(), true, 0))
 }
 
-// waitForReaping waits until garbage collection changes a record. No client may be writing. It returns a
-// replica that has not applied the change yet, or nil. It never returns the replica that orders writes.
+// waitForReaping waits until garbage collection changes a record on some replica. It returns another replica
+// that has not applied the change yet, or nil. The result is never the first replica, which orders writes.
+// The caller must stop all client writes beforehand.
 func (r *linearRun) waitForReaping() *machine {
 	r.wait(100 * time.Millisecond) // let the previous round of garbage collection finish
 	before, seen := r.recordDigestsOf(r.owners[0]), r.writes

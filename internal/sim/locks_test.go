@@ -114,7 +114,7 @@ func TestRetriedLocksHaveOneHolder(t *testing.T) {
 func (w *world) raceForLock(key kv.Key, rng *rand.Rand) (granted []string) {
 	running := 0
 	w.net.Heal()
-	for range len(w.machines) { // slow down some links, so that one attempt wins while a losing one is still running
+	for range len(w.machines) { // slow down some links, so that one request gets the lock while another is in flight
 		from, to := w.machines[rng.IntN(len(w.machines))], w.machines[rng.IntN(len(w.machines))]
 		w.net.AddLag(virtual.Link{From: from.id, To: to.id}, 30*time.Millisecond)
 	}

@@ -27,8 +27,8 @@ import (
 // clusterSecret is the secret with which every simulated cluster signs its context tokens.
 var clusterSecret = []byte("a secret that all nodes of a simulated cluster share")
 
-// lowWater is the free disk space, in bytes, below which nodes refuse writes. The margin lets a node still
-// store the metadata that it needs to keep running.
+// lowWater is the free disk space, in bytes, below which nodes refuse writes. Nodes reserve this space for
+// the metadata that they need to keep running.
 const lowWater = 4 << 10
 
 // machine is a simulated server. It has a disk and a clock, which survive restarts, and at most one running
@@ -49,7 +49,7 @@ type machine struct {
 	clock   clock
 
 	replaced        *machine // machine that holds this node's previous data directory, or nil
-	newDirectory    bool     // the data directory replaces another one, and has not been started yet
+	newDirectory    bool     // the next process must start as the replacement of an older data directory
 	hasParticipated bool     // the node has served as a member from this data directory before its last restart
 
 	process          *process // nil while the node is down

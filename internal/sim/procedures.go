@@ -65,9 +65,9 @@ func (a *attempt) buildProcedureRequest() func(*coordinator.Coordinator) result 
 	}
 }
 
-// copyField implements [plan.CopyField], which copies one hash field to another. It returns the time at which
-// it finished, before its commit, and the value that it read. If listing is true, it reads the field by
-// listing the whole hash.
+// copyField implements [plan.CopyField], which copies one hash field to another. If listing is true, it reads
+// the field by listing the whole hash. The reply contains the value that was read, and the time just before
+// the transaction commits.
 func copyField(ctx context.Context, t *coordinator.Txn, listing bool) ([]byte, error) {
 	d := txn.New(t, t.Key, t.Clock)
 	look := coordinator.Query{Key: t.Key, Items: []coordinator.Item{hashField(0)}}
@@ -177,7 +177,7 @@ func openList(ctx context.Context, d *txn.WriteBuffer, key kv.Key) (*chunklist.L
 	return chunklist.Open(head[0], read)
 }
 
-// tornList is the reply of changeList if the list is not the result of the changes so far.
+// tornList is the reply of changeList if the list's contents do not match the pushes and pops made so far.
 const tornList = "torn"
 
 // changeList implements [plan.ChangeList]. It verifies the whole list, applies the next push or pop, and

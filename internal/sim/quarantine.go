@@ -31,7 +31,7 @@ func (w *world) restoreQuarantine() {
 	before, err := w.scanAllDisks()
 	w.checkDiskError(err)
 	restored := make(map[kv.Key]kv.Record) // the restored values, by key
-	resolved := make(map[kv.Key]bool)      // keys for which the node resolved a record on its own in the meantime
+	resolved := make(map[kv.Key]bool)      // keys for which a node released a record before this function could restore it
 	for _, q := range left {
 		resolved[q.key] = w.restoreQuarantined(q, restored) || resolved[q.key]
 	}
@@ -66,9 +66,9 @@ func (w *world) scanQuarantine() (all []quarantinedRecord) {
 	return all
 }
 
-// restoreQuarantined restores one quarantined record and adds its values to the map restored. It discards the
-// record if the restore leaves it in quarantine. It reports whether the node had already released the record
-// on its own.
+// restoreQuarantined acts as an operator who restores one quarantined record. It adds the restored values to
+// the given map. If the record is still in quarantine afterwards, it is discarded. The result is true if
+// there was nothing to do, because the node had already taken the record out of quarantine.
 func (w *world) restoreQuarantined(q quarantinedRecord, restored map[kv.Key]kv.Record) (resolved bool) {
 	done, err := w.resolveQuarantined(q, "restore", q.m.process.Quarantine().Restore)
 	if err != nil {
@@ -140,8 +140,9 @@ func formatSingleValue(r kv.Record) string {
 	return strconv.FormatUint(v.Value.Checksum, 16)
 }
 
-// checkRestoredItem checks a collection item or a counter after a restore from quarantine. It must keep its
-// previous value, and may have a restored value only if it had none.
+// checkRestoredItem checks a collection item or a counter after a restore from quarantine. If the item had a
+// value before the restore, that value must be unchanged. Otherwise the item must have the restored value, if
+// there is one.
 func (w *world) checkRestoredItem(key kv.Key, before, restored, after string) {
 	want, nothing := before, formatSingleValue(kv.Record{})
 	if restored != nothing {

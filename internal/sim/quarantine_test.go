@@ -24,7 +24,7 @@ func TestQuarantineRestoresEverything(t *testing.T) {
 			}
 			shown := w.visibleTypedValues(t)
 			quarantined := w.members()
-			if seed%2 > 0 { // quarantine only one node, so that the others still form a quorum
+			if seed%2 > 0 { // with odd seeds, quarantine the records of only one node, so that a quorum keeps its data
 				quarantined = quarantined[:1]
 			}
 			for _, m := range quarantined {

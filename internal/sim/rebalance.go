@@ -73,8 +73,9 @@ func (w *world) startNewMachine(m *machine) {
 	w.restartMachine(m)
 }
 
-// decommission stops a machine, as an operator must before removing it. In half of the cases, the machine
-// restarts anyway when the fault ends. It must then not serve as a member, unless its removal was refused.
+// decommission stops a machine, as an operator must before removing it from the cluster. For half of the
+// seeds, it returns a function that restarts the machine anyway. That tests that the cluster rejects a
+// removed node.
 func (w *world) decommission(m *machine, f plan.Fault) (heal func()) {
 	w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
 	m.crash(loseNothing, true)
@@ -295,8 +296,8 @@ func (w *world) forceChange(f plan.Fault) {
 	w.submitChangeAt(m, o, f, nil, 1)
 }
 
-// forceRemove makes a member remove the machines in the bit mask f.Seed, although they keep running on the
-// other side of a network partition.
+// forceRemove makes a member remove other machines from the cluster, although they keep running on the other
+// side of a network partition. [plan.Fault.Includes] tells which machines to remove.
 func (w *world) forceRemove(f plan.Fault) {
 	m := w.machines[f.Node]
 	o := rebalance.ChangeRequest{Kind: rebalance.KindRemove, Minority: true}
@@ -313,8 +314,9 @@ func (w *world) forceRemove(f plan.Fault) {
 	w.submitChangeAt(m, o, f, nil, 1)
 }
 
-// startReviews starts reviewConnections, unless it is already running. Real nodes always review their
-// connections, but that matters only once a node may have been removed without knowing it.
+// startReviews starts the periodic check that closes connections from removed nodes, unless it is already
+// running. Real nodes always run this check. The simulation does not need it until some node may have been
+// removed.
 func (w *world) startReviews() {
 	if !w.reviewing {
 		w.reviewing = true

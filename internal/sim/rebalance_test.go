@@ -141,8 +141,9 @@ func TestCleanupAfterLayoutChange(t *testing.T) {
 	}
 }
 
-// splitBrainPlan returns a plan with a network partition. The argument first is the number of machines on the
-// first side. Each entry of orders is the index of a node and the bit mask of the nodes that it then removes.
+// splitBrainPlan returns a plan with a network partition, in which one side has the given number of machines
+// (first). Each element of orders is a forced removal during the partition. It holds the index of the node
+// that issues the removal, and a bit mask of the nodes to remove.
 func splitBrainPlan(nodes, first int, orders ...[2]int) plan.Plan {
 	p := plan.Draw(1, plan.Config{Ops: 1, Faults: []plan.FaultKind{}, Scenes: []plan.Scene{}})
 	p.Nodes, p.Ops, p.Keys, p.Length = nodes, nil, 1, 45*time.Second

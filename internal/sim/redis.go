@@ -19,8 +19,9 @@ import (
 	"github.com/starling-kv/starling/node/resp/lua"
 )
 
-// redisPort is the production Redis server of one simulated process, on in-memory connections. It serves
-// commands and EVAL, but not blocking commands, EVALSHA or pub/sub: package node does not export their adapters.
+// redisPort runs the production Redis server for one simulated process, on in-memory connections. Ordinary
+// commands and EVAL work. Blocking commands, EVALSHA and pub/sub do not, because they need glue code that
+// package node does not export.
 type redisPort struct {
 	clock    *kv.Clock
 	scripts  *lua.Cache

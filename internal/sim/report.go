@@ -23,8 +23,8 @@ type Report struct {
 	Virtual    time.Duration // virtual time that the run took
 	Outcomes   map[check.Outcome]int
 	Violations []check.Violation
-	// FalseSiblings counts the retried writes that were visible for a while after one of their attempts had
-	// been replaced. They are not violations.
+	// FalseSiblings counts the overwritten values that reappeared briefly, because a retry had stored a
+	// second copy of them. They are not violations.
 	FalseSiblings int
 	// Reaped counts the records that garbage collection removed, or whose vector clocks it compacted, before
 	// the faults ended.

@@ -45,7 +45,7 @@ func (w *world) healCluster() bool {
 	}
 	w.wait(settleTime)
 	for _, m := range w.machines {
-		if m.hasDiskFailure() { // a slow commit may have returned its error only after the faults ended
+		if m.hasDiskFailure() { // a slow disk can report an injected error this late, so restart such nodes again
 			m.crash(loseNothing, true)
 			w.restartMachine(m)
 		}
@@ -125,7 +125,9 @@ func (w *world) checkFinalState() {
 			w.violatef("disk", "%s: value %v of %v cannot be read", m.name, v.Dot, v.slot.Key)
 		}
 	}
-	for k := range w.plan.Keys { // these reads come last, because values may expire while they run
+	// Read the keys through the cluster last. The reads take virtual time, and values that expire meanwhile
+	// would upset the checks above.
+	for k := range w.plan.Keys {
 		if merged := mergeAll(byKey[w.key(k)], nil); !merged.Absent() && !w.isTypedKey(k) {
 			w.checkFinalReads(k, w.ownersOf(w.key(k), int(merged.NMax)), merged)
 		}
@@ -133,10 +135,14 @@ func (w *world) checkFinalState() {
 	w.filterFalseSiblings()
 }
 
-// filterFalseSiblings removes false siblings (temporary duplicates of a retried write) from the violations,
-// and counts them. A write that was attempted at two nodes has two version IDs (dots). A later write that has
-// seen one dot replaces both, but a replica that has only the other dot cannot know that until it merges a
-// record that links the two. In the final state, a false sibling is excused only if a disk has lost data.
+// filterFalseSiblings removes the violations that are expected side effects of retries, and counts them.
+//
+// A write that was attempted at two nodes is stored as two versions. A later write that replaces one version
+// replaces both. However, a replica that has only the other version does not learn this until it is repaired,
+// so the old value can briefly reappear as a false sibling.
+//
+// Once the cluster has converged, a false sibling remains a violation unless a disk has lost data: see
+// [check.History.CheckFinal].
 func (w *world) filterFalseSiblings() {
 	w.violations = slices.DeleteFunc(w.violations, func(v check.Violation) bool {
 		isFalseSibling := v.Reappeared != nil && len(w.dotsByOp[v.Reappeared.ID]) > 1
@@ -337,10 +343,10 @@ func (w *world) ownersOf(k kv.Key, n int) []*machine {
 	return owners
 }
 
-// checkAgreement checks that all replicas of a key hold identical records. They may differ briefly, because
-// members apply a round of tombstone garbage collection one after the other. In that case it waits and
-// compares again, and accepts that garbage collection has left less than the expected record (merged).
-// checkFinalReads detects whether a value was lost.
+// checkAgreement checks that all replicas of a key hold the expected record, merged. Replicas may differ
+// briefly, because they garbage-collect tombstones one after the other. In that case checkAgreement waits,
+// and then requires only that the replicas match each other. checkFinalReads detects whether a value was
+// lost.
 func (w *world) checkAgreement(k int, owners []*machine, merged kv.Record) {
 	if w.allHold(k, owners, merged) {
 		return
@@ -397,8 +403,8 @@ func (w *world) checkGet(k int, m *machine, n, r int, live kv.Record) {
 	}
 }
 
-// runAndWait runs a request on another goroutine, and runs the cluster until it has returned. name is the
-// event of its return in the trace.
+// runAndWait runs a request on another goroutine, and advances the simulation until the request has returned.
+// The trace records the request's completion under the given name.
 func (w *world) runAndWait(name string, request func()) {
 	done := false
 	w.requests.Go(func() {

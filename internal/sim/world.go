@@ -45,7 +45,7 @@ type world struct {
 
 	convergeTime     time.Duration        // time that the replicas took to converge after the faults ended
 	changeTime       time.Duration        // time that the last layout change took to finish after the faults ended
-	reaped           uint64               // number of records that processes garbage-collected before they crashed
+	reaped           uint64               // total of the garbage collection counters of all processes that have crashed
 	reapedBeforeHeal uint64               // records changed by garbage collection before the faults ended
 	restored         int                  // number of values that the operator restored from quarantine
 	saved            []admin.BackupRecord // records that saveRecord has copied, to be restored at the end
@@ -115,7 +115,7 @@ func (w *world) key(k int) kv.Key { return w.plan.Key(k) }
 func (w *world) start() {
 	for _, m := range w.members() {
 		if err := m.start(); err != nil {
-			panic(err) // no fault has been injected yet
+			panic(err) // a start cannot fail before any fault has been injected
 		}
 	}
 	for !w.allInSync() {

@@ -38,12 +38,11 @@ type Operation struct {
 	EndTime    time.Duration // virtual time at which the operation ended
 	Code       kv.Code
 
-	// Must and May are the lower and upper bound of a write's causal history. The cluster must treat the
-	// write as replacing the writes in Must, and may treat it as replacing those in May. For a read, they
-	// bound the writes covered by the context token that it sent.
+	// Must and May bound the set of writes that the operation's context token covers. The token covers all
+	// writes in Must, and possibly others in May. A write replaces the writes that its token covers.
 	Must, May IDSet
-	// ReplacesAll is true for overwrites and conditional writes. They replace whatever their coordinator
-	// holds, even writes that are not in the field May.
+	// ReplacesAll is true for overwrites and conditional writes. They replace every value that their
+	// coordinator holds, whether or not their context token covers it.
 	ReplacesAll bool
 
 	Number        uint64 // the counter value that a Query read, or the sequence number that a TakeNumber got
@@ -93,15 +92,15 @@ type History struct {
 	Ops           []*Operation // indexed by operation ID; nil where minimizing a failed plan removed the operation
 	lastSeq       int
 	losses        map[string][]DiskLoss
-	layoutChanges bool // the plan changes the ring layout, so records move between nodes
+	layoutChanges bool // the run includes topology changes, so records move between nodes
 	membersLeave  bool // a member may leave the cluster during the run
 	aging         bool // values expire and tombstones are garbage-collected during the run
 	plan          plan.Plan
 	now           func() time.Duration
 
 	SplitBrain     bool // one side of a network partition has tried to remove nodes of the other
-	ReunitedAt     int  // history sequence number of the latest exit of a node removed in a split brain
-	HomesEnabledAt int  // history sequence number from which all members knew the bucket was linearizable, or 0
+	ReunitedAt     int  // when a split brain ended, because the last removed node exited; a sequence number
+	HomesEnabledAt int  // when all members knew that the bucket is linearizable, as a sequence number; 0 until then
 }
 
 // NewHistory returns a history in which all operations of the plan are pending. now returns the virtual time.
@@ -142,9 +141,10 @@ func (h *History) ForEachWrite(key int, fn func(*Operation)) {
 	}
 }
 
-// mayReplace returns the writes that r may have replaced by now. An overwrite may replace every write that
-// began before the overwrite ended for its client, or within one [plan.Tick] (the timestamp resolution) after
-// the overwrite began. It must not replace later writes, even if one of its attempts is still in flight.
+// mayReplace returns the writes that r may have replaced by now. An unconditional overwrite may replace any
+// write that began before the overwrite returned to its client. Timestamps have a resolution of one
+// [plan.Tick], so it may also replace a write that began less than a Tick after it. It must not replace later
+// writes, even if one of its attempts is still in flight.
 func (h *History) mayReplace(r *Operation) IDSet {
 	if !r.ReplacesAll {
 		return r.May
@@ -159,8 +159,9 @@ func (h *History) mayReplace(r *Operation) IDSet {
 }
 
 // TokenBounds returns the writes that a context token must cover and those that it may cover, given the
-// values that were returned with it. It must cover these values and their causal histories. It may also cover
-// any write that may have expired or been garbage-collected and, if deleted is true, any delete.
+// values that were returned with it. The token must cover these values and their causal histories. It may
+// also cover writes that may have expired or been garbage-collected. If the reply reported a tombstone
+// (deleted), the token may cover any delete too.
 func (h *History) TokenBounds(key int, values IDSet, deleted bool) (must, may IDSet) {
 	must, may = slices.Clone(values), slices.Clone(values)
 	values.forEach(func(id int) {

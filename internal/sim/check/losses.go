@@ -33,8 +33,8 @@ func (h *History) applyLosses(r *Operation) {
 				losers++
 			}
 		}
-		// A member that left may have taken one of the copies with it, so losing r.W disks may then lose the
-		// write even if more nodes acknowledged it.
+		// The write may be lost if as many nodes have lost data as acknowledged it. If members can leave the
+		// cluster, only r.W copies are guaranteed to remain, so r.W losses are enough.
 		r.lost = losers >= len(r.Acked) || h.membersLeave && losers >= r.W
 	}
 }
@@ -54,9 +54,10 @@ func (h *History) MayHaveLostWrites(k int) (loses bool) {
 	return loses
 }
 
-// mayReappear reports whether a value that the write r replaced is allowed to become visible again. That is
-// so only in runs with garbage collection, after a disk was undetectably rolled back to a snapshot that
-// contains the value. All evidence of the replacement may have been collected by then.
+// mayReappear reports whether an overwritten value is allowed to become visible again. replaced is the ID of
+// the old write, and r is the write that replaced it. This is allowed only if a disk was undetectably rolled
+// back to a snapshot that contains the old value. The run must also have garbage collection, which may have
+// removed all evidence of r by then.
 func (h *History) mayReappear(replaced int, r *Operation) bool {
 	if !h.aging {
 		return false
@@ -71,16 +72,18 @@ func (h *History) mayReappear(replaced int, r *Operation) bool {
 	return false
 }
 
-// lostAfterHandoff reports whether node acknowledged r as a fallback, and had already handed the write to its
-// replica when that replica lost data. A fallback node deletes its copy after the handoff.
+// lostAfterHandoff reports whether a fallback node's copy of the write r was lost after hinted handoff. The
+// fallback node deletes its copy once it has handed the write to the intended replica. The copy is therefore
+// gone if that replica loses data afterwards.
 func (h *History) lostAfterHandoff(r *Operation, node string) bool {
 	return slices.ContainsFunc(h.losses[r.Fallbacks[node]], func(l DiskLoss) bool {
 		return l.at > r.Begin && !l.Unsynced && !l.Hinted.Has(r.ID)
 	})
 }
 
-// mayBeForgotten reports whether the cluster may have lost the acknowledged operation w. That is the case if,
-// since w began, two disks have lost synced data, or one disk has lost it without noticing.
+// mayBeForgotten reports whether the cluster is allowed to have lost the acknowledged operation w. That is so
+// if two nodes have lost synced data since w began. One node is enough if the cluster could not detect the
+// loss, as after a very short disk rollback.
 func (h *History) mayBeForgotten(w *Operation) bool {
 	losers := 0
 	for _, losses := range h.losses {

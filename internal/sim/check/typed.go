@@ -50,10 +50,13 @@ func (h *History) checkCounter(r *Operation) []Violation {
 	return out
 }
 
-// mayIncludeBase reports whether the counter that the query r returned is allowed to include the base value
-// that a PutNumber operation wrote. It is not if r must reflect some increment X that was acknowledged before
-// the first PutNumber began, and every other increment was either acknowledged by then too, or began after X
-// had ended.
+// mayIncludeBase reports whether the counter value that the query r returned may include the number that a
+// PutNumber operation wrote. It returns false if the key has no PutNumber, or if some increment X meets all
+// of these conditions:
+//
+//   - X was acknowledged before the first PutNumber began.
+//   - The query is required to reflect X.
+//   - Every other increment either was acknowledged before that PutNumber too, or began after X had ended.
 func (h *History) mayIncludeBase(r *Operation) bool {
 	first, counts := h.firstPutNumber(r.Key)
 	before := func(w *Operation) bool { return w.Outcome == OK && w.End < first }
@@ -63,8 +66,9 @@ func (h *History) mayIncludeBase(r *Operation) bool {
 	})
 }
 
-// firstPutNumber returns the sequence number at which the key's first PutNumber began, or 0 if there is none,
-// and the key's increments. It ignores operations that failed or have not begun.
+// firstPutNumber returns when the key's first PutNumber operation began, as a position in the history. The
+// position is 0 if the key has no PutNumber. The second result lists the key's increments. Operations that
+// failed or have not begun are ignored.
 func (h *History) firstPutNumber(key int) (first int, counts []*Operation) {
 	for _, w := range h.Ops {
 		switch {
@@ -107,9 +111,9 @@ func (h *History) checkField(r *Operation, i int) []Violation {
 	return nil
 }
 
-// mayPrecedeValue reports whether the write w may fail to replace an earlier value because of clock skew.
-// That can happen if w has a write ID, and a fast clock gave the value a later timestamp than the one in that
-// ID.
+// mayPrecedeValue reports whether clock skew may order the write w before a value that was really written
+// earlier. This can happen only if w has a write ID, which contains a timestamp, and the run has clock
+// faults. A fast clock may then have given the earlier value a higher timestamp than w.
 func (h *History) mayPrecedeValue(w *Operation) bool {
 	return w.HasWriteID && h.plan.HasClockFaults()
 }
@@ -128,9 +132,9 @@ func (h *History) checkMissingField(r *Operation, i int, changes []*Operation) [
 	return nil
 }
 
-// CheckCopy checks that an atomic operation which copied a hash field did not read a stale value. id is the
-// write whose value it read (-1 for no value), and finished is the virtual time at which it finished. It is a
-// violation if a write that replaced this value was acknowledged before then.
+// CheckCopy checks that the CopyField operation r did not copy a stale value. id identifies the write whose
+// value was copied, or is -1 if the field was empty. finished is the virtual time at which the copy finished.
+// The value is stale if a write that replaced it was acknowledged before that time.
 func (h *History) CheckCopy(r *Operation, id int, finished time.Duration) []Violation {
 	for _, n := range h.fieldWrites(r.Key, 0) {
 		if n.Kind != plan.SetField || n.Outcome != OK || n.EndTime >= finished || n.ID == id || h.MayBeLost(n) {
@@ -160,7 +164,9 @@ func (h *History) CheckNumber(r *Operation) []Violation {
 		if w == nil || w.Key != r.Key || !w.mayHaveTaken() {
 			continue
 		}
-		if w.Outcome != OK || w.Number <= r.Number { // count the requests that may have received r's sequence number or a lower one
+		// Numbers are handed out without gaps, so r.Number cannot exceed the count of requests that may have
+		// been served up to and including r.
+		if w.Outcome != OK || w.Number <= r.Number {
 			possible++
 		}
 		if out := r.checkNumberOrder(w); out != nil {
@@ -173,8 +179,9 @@ func (h *History) CheckNumber(r *Operation) []Violation {
 	return nil
 }
 
-// checkNumberAtHome is CheckNumber for a linearizable key. The sequence numbers that the key hands out must
-// be unique and increasing, and each must be at least the count of requests that were acknowledged earlier.
+// checkNumberAtHome is [History.CheckNumber] for a linearizable key, which clients use as a counter. The
+// numbers that they receive must be unique and increasing. If k requests were acknowledged before r began, r
+// must receive at least k.
 func (h *History) checkNumberAtHome(r *Operation) []Violation {
 	if h.HomesEnabledAt == 0 || r.Begin < h.HomesEnabledAt {
 		return nil
@@ -206,8 +213,8 @@ func (h *History) CheckTornList(r *Operation) []Violation {
 	return []Violation{NewViolation("turns", "#%d found a list that is not the result of the earlier changes", r.ID)}
 }
 
-// checkNumberOrder compares the sequence numbers that the operations r and w took from a key. They must
-// differ, and r's must not be smaller if w ended before r began.
+// checkNumberOrder compares the numbers that two operations received from the same counter. The numbers must
+// differ. If the operation w ended before the operation r began, w must not have the higher number.
 func (r *Operation) checkNumberOrder(w *Operation) []Violation {
 	switch {
 	case w == r || w.Outcome != OK:
@@ -219,12 +226,14 @@ func (r *Operation) checkNumberOrder(w *Operation) []Violation {
 	return nil
 }
 
-// mayHaveTaken reports whether the operation may have taken a sequence number from its key.
+// mayHaveTaken reports whether the operation may have advanced a key that serves as a generator of unique
+// numbers.
 func (r *Operation) mayHaveTaken() bool {
 	return r.Kind.TakesNumber() && r.Begin != 0 && r.Outcome != Failed
 }
 
-// numberRequests returns the operations that may have taken a sequence number from the key.
+// numberRequests returns the operations that use the key as a generator of unique numbers, and may have taken
+// effect.
 func (h *History) numberRequests(key int) []*Operation {
 	return slices.DeleteFunc(slices.Clone(h.Ops), func(w *Operation) bool { return w == nil || w.Key != key || !w.mayHaveTaken() })
 }

@@ -35,8 +35,11 @@ func Checkers(violations []Violation) (names []string) {
 	return names
 }
 
-// CheckRead checks the result of a successful read against three guarantees: those of every read, the session
-// guarantee of its context token, and the freshness of overlapping quorums.
+// CheckRead checks the result of a successful read in three ways:
+//
+//   - Every returned value was really written, and none of them replaces another.
+//   - The result reflects all writes that the read's context token covers.
+//   - The result reflects every earlier acknowledged write whose quorum overlaps the read's quorum.
 func (h *History) CheckRead(r *Operation) []Violation {
 	out := h.checkValues(r.Key, r.Result, fmt.Sprintf("read #%d", r.ID))
 	out = append(out, h.checkSession(r)...)
@@ -64,9 +67,9 @@ func (h *History) checkValues(key int, values IDSet, where string) []Violation {
 	return out
 }
 
-// checkSession checks that a read reflects all writes that its client has already seen, according to the
-// context token that it sent. In runs with garbage collection it skips writes that disks may have lost,
-// because nodes cannot tell a lost write from a collected one.
+// checkSession checks that a read reflects all writes that the client has already seen, according to the
+// read's context token. In runs with garbage collection, writes that a disk failure may have destroyed are
+// exempt. A node cannot tell whether such a write was lost, or was deleted and garbage-collected.
 func (h *History) checkSession(r *Operation) []Violation {
 	var out []Violation
 	r.Floor.forEach(func(id int) {
@@ -117,8 +120,9 @@ func (h *History) CheckFinal(key int, live IDSet) []Violation {
 	out := h.checkValues(key, live, "the final state")
 	for i := range out {
 		if len(h.losses) == 0 {
-			// This cannot be a temporary duplicate of a retried write: no disk has lost data, so the replicas
-			// have seen all retries by now. Clear Reappeared, so that the violation is not excused as one.
+			// Reappeared marks a violation that is tolerated if it stems from a retried write. Such
+			// duplicates are temporary, and must be gone by now unless a disk has lost data. So clear the
+			// mark.
 			out[i].Reappeared = nil
 		}
 	}

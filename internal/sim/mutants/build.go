@@ -164,8 +164,9 @@ func parseFile(name string, text []byte) (*sourceFile, error) {
 
 func (f *sourceFile) textOf(n ast.Node) []byte { return f.text[n.Pos()-1 : n.End()-1] }
 
-// callAsLiteral returns a statement that runs the body of fn as a function literal, and returns its results. The literal
-// declares the parameters again, so that the body's variables have the same scopes as in fn.
+// callAsLiteral generates the source of a statement that calls the body of fn as a function literal, and
+// passes on any results. The literal declares the parameters again, so that the body's variables have the
+// same scopes as in fn.
 func (f *sourceFile) callAsLiteral(fn *ast.FuncDecl) string {
 	var params, args []string
 	for _, field := range fn.Type.Params.List {

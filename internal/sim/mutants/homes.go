@@ -162,7 +162,7 @@ func groupLogBugs() []plantedBug {
 	}
 }
 
-// switchBugs lists bugs to plant in the rules for an existing bucket that gets homes.
+// switchBugs lists bugs to plant in the code that makes an existing bucket linearizable.
 func switchBugs() []plantedBug {
 	const coordinator = "./coordinator"
 	return []plantedBug{
@@ -286,9 +286,9 @@ func homeBugs() []plantedBug {
 			new:  "		kept, ok := r.Answered(rep.Request.ReplyID)\n		if !ok || true {",
 			and: []edit{
 				{"coordinator/internal/home/procedure.go", "	case !ok:\n", "	case !ok || true:\n"},
-				// This extra edit removes duplicates from the replies that a record caches for retries.
-				// Otherwise the planted bug would store two replies to one request ID, the record would fail
-				// to decode, and the run would end before a checker could catch the bug.
+				// The two edits above make a retry run again, so a record would cache two replies for one
+				// request ID. Such a record fails to decode, which would end the run before a checker could
+				// catch the bug. This third edit therefore drops the duplicate reply.
 				{"kv/home.go", "		for ; len(next.Answers) > MaxAnswers;", "		next.Answers = slices.CompactFunc(next.Answers, " +
 					"func(a, b Answer) bool { return a.ID == b.ID })\n		for ; len(next.Answers) > MaxAnswers;"},
 			},

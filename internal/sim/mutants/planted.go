@@ -18,11 +18,12 @@ type plantedBug struct {
 	new    string
 	and    []edit // further edits that the bug needs
 	scene  string // the fault scenario added to half of the runs; if empty, each seed picks one
-	// watched adds a change-feed client to each run of this bug. It is off by default, because the client's
-	// reads trigger read repair, which can hide a bug.
+	// watched is true if the simulation needs a client that watches for changes in order to catch this bug.
+	// Such a client is left out by default, because its reads trigger read repair, which can hide a bug.
 	watched bool
 
-	// pkg and test name a test that catches the bug, if random runs of the simulation hit it too rarely.
+	// pkg and test name a test that catches the bug. They are set only for bugs that random runs of the
+	// simulation rarely hit.
 	pkg, test string
 }
 
@@ -164,8 +165,8 @@ func requestBugs() []plantedBug {
 			file: "coordinator/internal/home/txn.go",
 			old:  "; kept.Exists {",
 			new:  "; kept.Exists && false {",
-			// Also disable the check at commit time for a result that an earlier attempt of the same request
-			// has stored. That check would otherwise mask the bug.
+			// The commit checks once more whether an earlier attempt has stored a result. Disable that check
+			// too, because it would mask the edit above.
 			and: []edit{{
 				"coordinator/internal/write/mutator.go", "m.ReadSet.Stamps[i]) {", "m.ReadSet.Stamps[i]) && m.Ops[i].Item.Kind != kv.ItemReceipt {",
 			}},

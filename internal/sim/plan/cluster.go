@@ -83,7 +83,9 @@ func (p Plan) zoneOf(node int) string { return "z" + strconv.Itoa(node%p.Zones) 
 // Operations with per-zone quorums use all nodes as replicas.
 func (p Plan) QuorumsOverlap(r, w Op) bool {
 	if r.BucketDefaults || w.BucketDefaults {
-		return r.BucketDefaults && w.BucketDefaults // the default quorums overlap for any n of the bucket
+		// Default quorums overlap each other, whatever the bucket's n is. An overlap with an explicit quorum
+		// is not guaranteed.
+		return r.BucketDefaults && w.BucketDefaults
 	}
 	switch coordinator.LocalQuorum {
 	case r.ZoneQuorum:

@@ -37,9 +37,9 @@ const (
 	BitRot          FaultKind = "rot"     // one bit on the disk is flipped
 	Lag             FaultKind = "lag"     // messages from Fault.Node to Fault.Other are delayed
 	ReplaceDisk     FaultKind = "replace" // an empty data directory replaces the node's directory
-	StartReplaced   FaultKind = "former"  // a second process starts on the replaced data directory
+	StartReplaced   FaultKind = "former"  // a second process starts on the old data directory that ReplaceDisk set aside
 	SplitCluster    FaultKind = "part"    // the nodes in the bit mask Fault.Seed are partitioned from the rest
-	ForceRemove     FaultKind = "expel"   // the node removes the members in the bit mask Fault.Seed
+	ForceRemove     FaultKind = "expel"   // the node forces other members out of the cluster; see Fault.Includes for which ones
 	StartGuest      FaultKind = "visit"   // a new machine starts, but does not become a member
 	ForceChange     FaultKind = "impose"  // the node changes the ring layout without a majority; Fault.Seed selects the change
 	ChangeN         FaultKind = "resize"  // the node sets the bucket's n to Fault.Other+1
@@ -79,7 +79,7 @@ type Fault struct {
 	Kind    FaultKind
 	Node    int
 	Other   int     // the second machine involved, such as the other end of a link
-	Key     int     // 1 + the number of the key to corrupt or back up, or 0 for any key
+	Key     int     // for BitRot and Backup, the index of the target key plus one; 0 means any key
 	Size    float64 // severity of the fault, from 0 to 1
 	Seed    uint64
 }
@@ -137,9 +137,9 @@ func drawFaults(rng *rand.Rand, p Plan, kinds map[FaultKind]bool) []Fault {
 	return faults
 }
 
-// drawTargetedFaults returns, for some plans, three faults that target a write and a later read of the same
-// key. One replica misses the write. Then a second replica loses all or part of its disk while the third is
-// unreachable. The first two replicas must not form a read quorum that misses the write.
+// drawTargetedFaults returns, for some plans, three faults that try to make a read miss an acknowledged
+// write. One replica misses the write. Then a second replica loses all or part of its disk while the third is
+// unreachable. A correct cluster does not let the first two replicas serve the read as a quorum.
 func drawTargetedFaults(p Plan, kinds map[FaultKind]bool, longest time.Duration) []Fault {
 	rng := random.NewRand(p.Seed, random.SaltTargeted)
 	targeted := rng.IntN(2) == 0
@@ -181,10 +181,15 @@ func drawWriteAndRead(rng *rand.Rand, ops []Op, least, most time.Duration) (w, r
 	return w, r, false
 }
 
-// drawRoles picks three replicas of a key for [drawTargetedFaults]. The results are the replica that loses
-// its disk (victim), the one that misses the write (behind), and the one that is cut off (unreachable). It
-// tries to avoid isolating a node while it receives the write or the read. In a cluster of three, behind is
-// the one node that victim must reach in order to restart.
+// drawRoles picks three replicas of a key for [drawTargetedFaults]:
+//
+//   - victim: the replica that loses its disk
+//   - behind: the replica that misses the write
+//   - unreachable: the replica that is cut off
+//
+// It tries to avoid isolating a node while that node receives the write or the read. In a cluster of three, a
+// restarted node can rejoin through a single peer only if that peer has the next higher ID. That peer
+// therefore gets the second role.
 func drawRoles(rng *rand.Rand, p Plan, w, r Op) (victim, behind, unreachable int) {
 	if p.Nodes == 3 {
 		victim = r.Node
@@ -207,8 +212,8 @@ func drawRoles(rng *rand.Rand, p Plan, w, r Op) (victim, behind, unreachable int
 // maxChanges is the maximum number of random layout changes in a plan.
 const maxChanges = 5
 
-// changesLayout reports whether the plan gets random layout changes. Half of all plans do, unless cfg fixes
-// the faults or the length.
+// changesLayout reports whether the plan gets random topology changes. Half of all plans do, unless
+// cfg.Faults or cfg.Length is set.
 func (p Plan) changesLayout(cfg Config) bool {
 	return cfg.Faults == nil && cfg.Length == 0 && random.NewRand(p.Seed, random.SaltChanges).IntN(2) == 0
 }

@@ -23,7 +23,8 @@ const (
 	Delete OpKind = "delete"
 )
 
-// The operations on counters and hash fields, whose replicas merge without siblings.
+// These operations work on counters and hash fields. Concurrent updates of those are merged automatically,
+// and never produce siblings.
 const (
 	AddToCounter OpKind = "add"          // increments a counter by an amount that is unique to the operation
 	SetField     OpKind = "set field"    // sets a hash field to a value that identifies the operation
@@ -38,10 +39,10 @@ const TakeNumber OpKind = "take number"
 // CopyField atomically reads one hash field and writes its value to another.
 const CopyField OpKind = "copy field"
 
-// ChangeList atomically pushes or pops at one end of a list, and returns the sequence number of that change.
-// Which push or pop it makes depends only on that number, so each call can verify that the list is the result
-// of all earlier changes. The string "shift" is sent to the nodes, so changing it would change the
-// simulation's trace.
+// ChangeList atomically pushes or pops at one end of a list, and returns how many changes the list has had.
+// The changes follow a fixed sequence, so each call can compute what the list should contain, and verify it.
+//
+// Do not change the string value. It is sent to the nodes, and so affects the simulation's trace.
 const ChangeList OpKind = "shift"
 
 // Increment adds one to a number, and returns the new value.
@@ -59,8 +60,8 @@ func (k OpKind) TakesNumber() bool { return k == TakeNumber || k == Increment ||
 // HashFields is the number of hash fields that operations use under one key.
 const HashFields = 2
 
-// counterSlots is the maximum number of increments on one counter. Each increment adds to its own two bits of
-// the counter's value, so an increment that counts twice is visible.
+// counterSlots is the maximum number of increments on one counter. The i-th increment adds 1<<(2*i). The two
+// bits at that position then show how often the increment was applied.
 const counterSlots = 29
 
 // BaseNumber is the value that PutNumber writes to a counter. It is a single bit above all bits that
@@ -83,7 +84,7 @@ type Condition string
 // The conditions. Overwrite has no precondition, and replaces all existing values.
 const (
 	Always    Condition = ""
-	IfMatch   Condition = "if-match" // the ETag that came with the client's token must match
+	IfMatch   Condition = "if-match" // the key must still have the ETag that the client received with its context token
 	IfAbsent  Condition = "if-none-match-any"
 	Overwrite Condition = "overwrite"
 )
@@ -91,14 +92,16 @@ const (
 // Op is one operation of one client. Its ID is its index in the original plan, before any operations were
 // removed to minimize a failure. The ID also identifies the value that it writes.
 type Op struct {
-	ID             int
-	At             time.Duration // earliest start; the operation also waits for the client's previous one
-	Client         int
-	Node           int // index of the machine that receives the request
-	Key            int
-	Kind           OpKind
-	N, R, W        int
-	ZoneQuorum     coordinator.Count // if set, a per-zone quorum replaces R and W, which then hold its minimum size
+	ID      int
+	At      time.Duration // earliest start; the operation also waits for the client's previous one
+	Client  int
+	Node    int // index of the machine that receives the request
+	Key     int
+	Kind    OpKind
+	N, R, W int
+	// if set, it is sent instead of R and W; those fields then only tell the checker the quorum's minimum
+	// size
+	ZoneQuorum     coordinator.Count
 	Sloppy         bool
 	Async          bool
 	HedgeAll       bool
@@ -109,7 +112,7 @@ type Op struct {
 	Large          bool
 	TTL            time.Duration // time to live of the written value; 0 for no expiry
 	Timeout        time.Duration
-	Slot           int  // which hash field to use, or which pair of the counter's bits to increment
+	Slot           int  // the index of the hash field to use; an increment adds 1<<(2*Slot)
 	AtReplaced     bool // send the request to a stale process that runs on Node's old data directory
 	BucketDefaults bool // send no n, r or w, so that the bucket's settings apply
 }
@@ -222,8 +225,8 @@ func (d opGenerator) drawOp(id int) Op {
 		Key: rng.IntN(d.plan.Keys), N: min(3, d.plan.Nodes), R: 2, W: 2, Kind: Write, Context: NoContext,
 		Sloppy: d.appliesWorkload(Sloppy, 50), Async: d.appliesWorkload(Async, 40), HedgeAll: d.withChance(10),
 		HasWriteID: d.withChance(50), Large: d.appliesWorkload(LargeValues, 25),
-		// The timeout is an odd number of nanoseconds, so that no fraction of it coincides with another
-		// timer.
+		// The timeout is an odd number of nanoseconds, so that timers derived from it, such as half the
+		// timeout, do not fire at the same instant as other timers.
 		Timeout: time.Duration(rng.Int64N(int64(2*time.Second))+int64(50*time.Millisecond)) | 1,
 	}
 	if d.workloads[SingleWriters] {

@@ -50,21 +50,24 @@ type Plan struct {
 
 // Config restricts what [Draw] generates. With the zero value, the seed decides everything.
 type Config struct {
-	Nodes     int           // cluster size; 0 draws 3 to 5 nodes
-	Ops       int           // number of operations; 0 picks 5 to 30, or three times as many if Plan.Aging is set
-	Length    time.Duration // duration of the run; 0 picks 100 ms to 6.4 s (50 s to 2 min with Plan.Aging); other values disable Aging
-	Faults    []FaultKind   // kinds of fault that may occur; nil draws a subset of all kinds
-	Workloads []Workload    // client behaviors to combine; nil draws a subset of all workloads
-	Scenes    []Scene       // scripted scenarios to choose from; nil allows all, unless Ops, Faults or Workloads is set
-	Watched   bool          // adds a client that watches the keys for changes; see Plan.Watched
+	Nodes int // cluster size; 0 draws 3 to 5 nodes
+	Ops   int // number of operations; 0 picks 5 to 30, or three times as many if Plan.Aging is set
+	// Length is the duration of the run. If it is 0, the seed picks 100 ms to 6.4 s, or 50 s to 2 min for a
+	// run that tests expiry and garbage collection (Plan.Aging). Setting Length rules out such runs.
+	Length    time.Duration
+	Faults    []FaultKind // kinds of fault that may occur; nil draws a subset of all kinds
+	Workloads []Workload  // client behaviors to combine; nil draws a subset of all workloads
+	Scenes    []Scene     // scripted scenarios to choose from; nil allows all, unless Ops, Faults or Workloads is set
+	Watched   bool        // adds a client that watches the keys for changes; see Plan.Watched
 }
 
 // Workload is a pattern of client behavior. A plan combines several workloads.
 type Workload string
 
-// The workloads. Each changes some of a plan's random operations.
+// These are the workloads. By default, clients send plain reads and writes. Each workload in a plan adds one
+// variation.
 const (
-	SingleWriters Workload = "single writers"    // each client uses only one key
+	SingleWriters Workload = "single writers"    // each client sticks to one key, chosen by its index, so writers rarely conflict
 	Contexts      Workload = "contexts"          // most writes send the context token of an earlier reply
 	Blind         Workload = "blind writers"     // most writes send no context token
 	Deletes       Workload = "deletes"           // clients delete keys, and write them again
@@ -96,9 +99,9 @@ func Draw(seed uint64, cfg Config) Plan {
 		ReapEvery: time.Duration(200+rng.IntN(3000)) * time.Millisecond,
 		Reap: reap.Rules{
 			After: time.Duration(rng.IntN(1000)) * time.Millisecond, FoldEntries: 1 + rng.IntN(4), FoldTotals: 1, FoldQuiet: time.Second,
-			// A tombstone is not garbage-collected until its write ID is older than IDMemory, so an hour
-			// keeps tombstones for the whole run. The final checks look for them, and some clusters take
-			// minutes to heal.
+			// A tombstone is not garbage-collected until its write ID is older than IDMemory. The final
+			// checks need the tombstones, and may run only after minutes of recovery. One hour outlasts any
+			// run.
 			IDMemory: time.Hour,
 		},
 	}
@@ -115,7 +118,9 @@ func Draw(seed uint64, cfg Config) Plan {
 		ops *= 3
 		workloads[Deletes], faults[ClockJump], faults[ClockDrift] = true, false, false
 	}
-	if random.NewRand(seed, random.SaltTargeted).IntN(2) == 0 { // leave time for the node restart that drawTargetedFaults adds
+	// drawTargetedFaults makes this same random draw to decide whether to restart a node. If it will, make
+	// the run long enough for the restart.
+	if random.NewRand(seed, random.SaltTargeted).IntN(2) == 0 {
 		p.Length = max(p.Length, 3*time.Second)
 	}
 	if p.changesLayout(cfg) { // leave time for requests to overlap every step of a layout change
@@ -198,9 +203,10 @@ func (p Plan) LastMachine() int {
 }
 
 const (
-	// IDMemory is how long nodes accept retries with the same write ID in plans with Aging set. Tombstones
-	// are garbage-collected only after that time. It is far longer than a client's retries take, and longer
-	// than faults can delay a message.
+	// IDMemory is how long nodes remember a write ID, and so accept retries of the write. It applies to plans
+	// that test garbage collection (Plan.Aging), because a tombstone cannot be collected while its write ID
+	// is remembered. IDMemory is far longer than a client's retries take, and longer than faults can delay a
+	// message.
 	IDMemory = 20 * time.Second
 	// maxAgingFault is the maximum duration of a fault in a plan in which values expire and tombstones are
 	// garbage-collected.
@@ -222,8 +228,8 @@ func (p Plan) withAging(rng *rand.Rand) Plan {
 	return p
 }
 
-// drawSlowPeriods returns network slowdowns that coincide with the rounds of tombstone garbage collection.
-// Writes then fall between the steps of a round, and messages sent before a round arrive after it.
+// drawSlowPeriods returns network slowdowns that coincide with the rounds of tombstone garbage collection. A
+// slow round is more likely to race with client writes, and with messages that were sent before it began.
 func (p Plan) drawSlowPeriods(rng *rand.Rand) []Fault {
 	var faults []Fault
 	for at := time.Duration(0); at < p.Length; at += IDMemory + p.Repairs.Reap.After {
@@ -232,8 +238,9 @@ func (p Plan) drawSlowPeriods(rng *rand.Rand) []Fault {
 	return faults
 }
 
-// alignOpsWithReaping moves most operations to the times at which earlier tombstones are garbage-collected.
-// It also gives some writes a TTL, and turns others into deletes.
+// alignOpsWithReaping makes operations race with garbage collection. It groups most operations into bursts,
+// timed so that each burst runs while the tombstones of the previous burst are collected. It also gives some
+// writes a TTL, and turns others into deletes.
 func (p Plan) alignOpsWithReaping(rng *rand.Rand) {
 	for i := range p.Ops {
 		o := &p.Ops[i]

@@ -5,11 +5,12 @@ import (
 	"time"
 )
 
-// buildLost lets replica A miss a write and replica B lose it, and then makes replica C unreachable. B may
-// have caught up from C before that. If it has caught up only from A, it must not count toward read quorums.
+// buildLost tests that a replica that has lost a write does not count toward read quorums too early. Replica
+// A misses a write, replica B loses it, and then replica C becomes unreachable. B may serve reads only if it
+// has caught up from C before that, because catching up from A does not recover the write.
 //
-// In a cluster of three, the roles are assigned by node index, because a restarting node can rejoin through a
-// single peer only if that peer has the next higher ID.
+// In a cluster of three, B must rejoin after its restart while it can reach only one peer. That works only if
+// the peer has the next higher node ID, so the roles are assigned by node index.
 func (s *sceneBuilder) buildLost() {
 	kind := BitRot
 	if !s.bitRot {
@@ -33,7 +34,9 @@ func (s *sceneBuilder) buildLost() {
 	missing, end := Isolate, swap+2*time.Second
 	if late {
 		swap = back + s.between(20*time.Millisecond, 600*time.Millisecond)
-		missing, end = Kill, swap+4*time.Second // a killed node refuses connections, so the recovering replica does not wait for it
+		// Kill the replica that misses the write, instead of isolating it. A killed node refuses connections,
+		// so the wiped replica does not wait for it while catching up.
+		missing, end = Kill, swap+4*time.Second
 	}
 	s.addFault(0, swap, missing, behind, unreachable)
 	s.addFault(loss, back, kind, victim, unreachable).Key = 1 + s.key
@@ -70,9 +73,10 @@ func (s *sceneBuilder) buildRotten() {
 	}
 }
 
-// buildHidden lets one replica miss a write, and hides the write on a second replica by corrupting the
-// record's storage key. Then the third replica becomes unreachable, and a client writes the key again without
-// a context. Reads go to the first two replicas immediately, before anti-entropy has compared them.
+// buildHidden tests that reads do not lose a write whose record cannot be found because of disk corruption.
+// Replica A misses the write. On replica B, a bit flips in the record's storage key. Replica C then becomes
+// unreachable, and a client writes the key again without a context token. Reads go to A and B immediately,
+// before anti-entropy has compared them.
 func (s *sceneBuilder) buildHidden() {
 	owners := s.shuffledOwners()
 	victim, behind, unreachable := owners[0], owners[1], owners[2]
@@ -90,9 +94,10 @@ func (s *sceneBuilder) buildHidden() {
 	}
 }
 
-// buildReplaced replaces a node's data directory with an empty one, and then starts a process on the old
-// directory at another address, sometimes while the new one is down. Clients then read through that stale
-// process. It lacks the latest write, and so does the only other replica that it can reach.
+// buildReplaced tests that an outdated data directory cannot serve stale reads. A node's directory is
+// replaced with an empty one. A second process then starts on the old directory at another address, sometimes
+// while the real node is down. Clients read through the second process. That process lacks the latest write,
+// and can reach only a replica that lacks the write too.
 func (s *sceneBuilder) buildReplaced() {
 	owners := s.shuffledOwners()
 	victim, behind, unreachable := owners[0], owners[1], owners[2]
@@ -117,8 +122,9 @@ func (s *sceneBuilder) buildReplaced() {
 	}
 }
 
-// buildSaved isolates all replicas of the key, so that only fallback nodes acknowledge a write. It takes
-// backups as the replicas return, both before and after hinted handoff has delivered the write.
+// buildSaved tests backups of a write that exists only as hints. It isolates all replicas of a key, so that
+// only fallback nodes acknowledge the write. It then reconnects the replicas, and takes backups both before
+// and after hinted handoff has delivered the write.
 func (s *sceneBuilder) buildSaved() {
 	owners := s.shuffledOwners()
 	others := make([]int, 0, s.Nodes)
@@ -132,7 +138,7 @@ func (s *sceneBuilder) buildSaved() {
 	back := s.between(500*time.Millisecond, 3*time.Second)
 	for i, owner := range owners {
 		s.addFault(0, back, Isolate, owner, owners[(i+1)%3])
-		if s.flipCoin() { // the replicas may return at different times
+		if s.flipCoin() { // sometimes keep the next replica isolated for longer than this one
 			back += s.between(time.Millisecond, time.Second)
 		}
 	}
@@ -142,5 +148,6 @@ func (s *sceneBuilder) buildSaved() {
 	}
 }
 
-// buildRecovered makes the run end with the restore of another cluster's backup.
+// buildRecovered tests disaster recovery. At the end of the run, the cluster restores a backup that was taken
+// from a different cluster.
 func (s *sceneBuilder) buildRecovered() { s.RestoresForeign = true }

@@ -8,16 +8,20 @@ import (
 	"github.com/starling-kv/starling/internal/sim/virtual"
 )
 
-// buildMoved lets a joining node take over the key from a replica. The new node copies its data while the
-// rebalancer still waits for an unreachable member. Meanwhile, writes reach only the outgoing replica and one
-// remaining replica. Then the new layout takes effect, and clients read from the new replica and the other
-// remaining one, which have both missed the writes.
+// buildMoved tests that writes survive when a key moves to a joining node:
 //
-// In one variant, the network partition lasts until both sides have detected it and merge only from the nodes
-// that they can reach. In another, the writes are in flight while the layout changes.
+//  1. The new node copies its data, while the topology change waits for an unreachable member.
+//  2. Writes reach only the outgoing replica and one remaining replica.
+//  3. The new layout takes effect. Clients read from the new replica and the other remaining replica, which
+//     have both missed the writes.
+//
+// In one variant, the network partition lasts until both sides have detected it, so that nodes copy data only
+// within their own side. In another, the writes are in flight while the layout changes.
 func (s *sceneBuilder) buildMoved() {
 	writers, readers := s.splitOwners()
-	for range 32 { // find a key not stored on machine 0, which leads rebalancing and must reach every node
+	// Find a key that machine 0 does not store. The key's replicas will be partitioned from each other, but
+	// machine 0 leads the topology change, and must stay connected to every node.
+	for range 32 {
 		if !slices.Contains(slices.Concat(writers, readers), 0) {
 			break
 		}
@@ -81,9 +85,9 @@ func (s *sceneBuilder) addPartition(from, to time.Duration, one, other []int) {
 	}
 }
 
-// splitOwners compares the key's first three replicas before and after a new machine joins, and divides these
-// four nodes into two pairs. old is the outgoing replica and one that stays. fresh is the new replica and the
-// other one that stays.
+// splitOwners returns the four nodes that store the key before or after a new machine joins: one replica
+// leaves, one is new, and two stay. The first result is the leaving replica and one that stays. The second
+// result is the new replica and the other one that stays.
 func (s *sceneBuilder) splitOwners() (old, fresh []int) {
 	before := initialView(s.Nodes)
 	next, err := before.Succeed(Members(s.Nodes + 1))
@@ -110,9 +114,9 @@ func (s *sceneBuilder) splitOwners() (old, fresh []int) {
 	return old, fresh
 }
 
-// buildGuest lets a non-member node serve reads after the key's replicas have changed. Non-members are not
-// notified of new ring layouts, so it contacts the old replicas. It can reach only the one that has given up
-// the key.
+// buildGuest tests that a node with an outdated ring layout does not return stale data. The node is not a
+// member, so it is not notified when a key moves to other replicas. Clients then read the key through that
+// node. The node can reach only a former replica of the key.
 func (s *sceneBuilder) buildGuest() {
 	leaving, stay := s.chooseMovingKey()
 	newcomer, guest := s.Nodes, s.Nodes+1
@@ -133,26 +137,30 @@ func (s *sceneBuilder) buildGuest() {
 	s.addSingleReplicaRead(end, leaving)
 }
 
-// buildStuck fills the disk of a joining node so that it cannot copy its data, while its link to the
-// rebalancer flaps and delays its status reports. The scene's write waits for all replicas, so even reads
-// with r=1 must return it.
+// buildStuck tests that a joining node does not serve reads before it has copied its data. The node's disk is
+// full, so the copy cannot finish. Its connection to the node that leads the change is unstable, so its
+// status reports arrive late. A key is first written to all replicas, so even reads with r=1 must return it.
 func (s *sceneBuilder) buildStuck() {
 	_, stay := s.chooseMovingKey()
 	newcomer := s.Nodes
 	s.addOp(10*time.Millisecond, Write, stay[0], 3)
 	s.addFault(50*time.Millisecond, 51*time.Millisecond, Join, newcomer, 0)
 	full, end := s.between(50*time.Millisecond, 100*time.Millisecond), s.between(20*time.Second, 32*time.Second)
-	s.addFault(full, end, FullDisk, newcomer, 0).Size = 0.45 // the fill level still leaves room for the node's metadata
+	s.addFault(full, end, FullDisk, newcomer, 0).Size = 0.45 // the disk is too full for records, but has room for the node's metadata
 	s.addFault(s.between(200*time.Millisecond, time.Second), end, Flap, 0, newcomer)
 	for at := end / 4; at < end; at += s.between(100*time.Millisecond, time.Second) {
 		s.addSingleReplicaRead(at, newcomer)
 	}
 }
 
-// buildSurplus makes a former replica hold the last copy of a write. During a topology change, a network
-// partition separates the outgoing and the new replica from the others, so that only these two receive
-// writes. The old ring layout cannot retire yet, because machine 0 is down. After machine 0 has returned, the
-// new replica loses its disk.
+// buildSurplus makes a former replica hold the last copy of a write:
+//
+//  1. A node joins, to take over a key from one replica. Machine 0 goes down, which stalls the topology
+//     change.
+//  2. A network partition cuts off the joining node and the outgoing replica, so only these two receive
+//     writes.
+//  3. Machine 0 comes back, so the change can continue.
+//  4. The joining node loses its disk.
 func (s *sceneBuilder) buildSurplus() {
 	leaving, stay := s.chooseMovingKey()
 	newcomer := s.Nodes
@@ -213,11 +221,11 @@ func (s *sceneBuilder) buildParted() {
 	s.addFault(0, end, SplitCluster, 0, 0).Seed = one
 	for i, side := range sides {
 		if i == 1 && s.rng.IntN(4) == 0 {
-			break // in this variant, the second side of the network partition removes no node
+			break // sometimes only one side of the network partition removes the other
 		}
 		at, victims := s.between(6*time.Second, 9*time.Second), sides[1-i]
 		if s.rng.IntN(4) == 0 {
-			victims &= victims - 1 // leave one node of the other side out of the removal
+			victims &= victims - 1 // clear one bit, so that one node across the network partition is not removed
 		}
 		s.addFault(at, at+1, ForceRemove, s.pickNode(side), 0).Seed = victims
 	}
@@ -229,8 +237,8 @@ func (s *sceneBuilder) buildParted() {
 	}
 }
 
-// buildForked lets both sides of a network partition change the layout while clients write on both. Neither
-// side removes the other. In most runs a node is already joining when the partition begins.
+// buildForked lets both sides of a network partition change the ring layout while clients write on both. All
+// nodes remain members of the cluster. In most runs a node is already joining when the partition begins.
 func (s *sceneBuilder) buildForked() {
 	one := 1 + uint64(s.rng.IntN(1<<s.Nodes-2))
 	sides := []uint64{one, 1<<s.Nodes - 1 - one}

@@ -5,9 +5,10 @@ import (
 	"time"
 )
 
-// buildFolded makes garbage collection compact (fold) a vector clock soon after one write has replaced
-// another, while some messages are delayed. The writes have no write IDs, because the record would remember
-// those.
+// buildFolded tests that compacting (folding) a vector clock does not revive an overwritten value. Garbage
+// collection compacts the clock soon after one write has replaced another, while messages with the first
+// write are still in flight. The writes have no write IDs, because a record's memory of those IDs would mask
+// the bug.
 func (s *sceneBuilder) buildFolded() {
 	layout := initialView(s.Nodes).Newest()
 	owners := layout.Owners(layout.Partition(DefaultKey(s.key).Hash()))
@@ -15,7 +16,7 @@ func (s *sceneBuilder) buildFolded() {
 	for _, id := range owners[1:] {
 		others = append(others, int(id)-1)
 	}
-	slices.Sort(others) // the order in which garbage collection asks the nodes to confirm a round
+	slices.Sort(others) // garbage collection contacts the nodes in this order, so the scene can tell which is last
 	s.Repairs.ReapEvery = s.between(100*time.Millisecond, 400*time.Millisecond)
 	s.Repairs.Reap.FoldEntries, s.Repairs.Reap.FoldQuiet = 1, s.between(50*time.Millisecond, 300*time.Millisecond)
 	if s.rng.IntN(3) == 0 {
@@ -32,13 +33,13 @@ func (s *sceneBuilder) addUpdate(at time.Duration, node int) {
 	o.N, o.Timeout = s.Nodes, 5*time.Second|1
 }
 
-// addDelayedFirstWrite adds two writes that race with a garbage collection round. The first write is
-// coordinated by the last node that the round asks to confirm, and reaches the other nodes late. That last
-// node may also receive the second write and the round's request late.
+// addDelayedFirstWrite makes two writes race with a round of garbage collection. The node reaper leads the
+// round, and contacts the other nodes in order. The last of those nodes coordinates the first write, and its
+// messages are delayed. The reaper coordinates the second write, and its messages to the last node may be
+// delayed too.
 //
-// In one variant, a node that has not yet received the first write loses its disk, before or after the last
-// node has confirmed the round. It may then restart without a connection to the node that drives the round
-// (the argument reaper).
+// In some runs, a node loses its disk before the first write has reached it. That node may then
+// restart without a connection to the reaper.
 func (s *sceneBuilder) addDelayedFirstWrite(reaper int, others []int) {
 	last, rest := others[len(others)-1], others[:len(others)-1]
 	wipes := !s.bitRot && s.flipCoin()
@@ -52,7 +53,7 @@ func (s *sceneBuilder) addDelayedFirstWrite(reaper int, others []int) {
 		s.addFault(0, lagEnd, Lag, last, to).Size = (3 + s.rng.Float64()) / 4
 	}
 	if s.rng.IntN(4) > 0 {
-		s.addFault(0, end, Lag, reaper, last).Size = (1 + s.rng.Float64()) / 3 // a maximum delay of one to two seconds
+		s.addFault(0, end, Lag, reaper, last).Size = (1 + s.rng.Float64()) / 3 // the delay is at most Size times 3 s, so 1 to 2 s
 	}
 	if !wipes {
 		return
@@ -65,9 +66,9 @@ func (s *sceneBuilder) addDelayedFirstWrite(reaper int, others []int) {
 	}
 }
 
-// addWritesDuringRound delays all messages from the reaper, which is the node that drives garbage collection.
-// After two initial writes it adds two more, of which the second does not reach the node that coordinated the
-// first.
+// addWritesDuringRound adds four writes, and slows down garbage collection by delaying all messages from the
+// node that leads it (reaper). A link is cut after the third write, so that the fourth write does not reach
+// the node that coordinated the third.
 func (s *sceneBuilder) addWritesDuringRound(reaper int, others []int) {
 	s.rng.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
 	s.addUpdate(10*time.Millisecond, others[0])
@@ -102,8 +103,9 @@ func (s *sceneBuilder) buildRevived() {
 	s.addOp(back+s.between(time.Second, 3*time.Second), Read, owners[0], 2).Context = NoContext
 }
 
-// networkFaults are the faults that buildStepped keeps, because TTLs must hold in spite of them. Crashes are
-// excluded: if all nodes are down together, the first to restart may have only its own wrong clock to go by.
+// networkFaults are the only random faults that buildStepped allows while it makes a clock jump. TTLs must
+// stay correct in spite of them. Crashes are excluded: if all nodes were down together, the node with the
+// wrong clock might restart first, with no peer to correct its time.
 var networkFaults = []FaultKind{Pause, Cut, CutOneWay, Isolate, Flap, MessageLoss, Duplication, SlowNet, Lag}
 
 // buildStepped makes one machine's clock jump repeatedly, and restarts its node once. Meanwhile, clients
@@ -114,7 +116,8 @@ func (s *sceneBuilder) buildStepped() {
 	owners := s.shuffledOwners()
 	wrong := owners[0]
 	for at := time.Duration(0); at < 12*time.Second; at += s.between(time.Second, 5*time.Second) {
-		s.addFault(at, at+1, ClockJump, wrong, wrong).Seed = uint64(s.rng.IntN(3)) // jumps of up to ten minutes in either direction
+		// a Seed of 0, 1 or 2 limits the jump to a second, a minute or ten minutes
+		s.addFault(at, at+1, ClockJump, wrong, wrong).Seed = uint64(s.rng.IntN(3))
 	}
 	down := s.between(2*time.Second, 6*time.Second)
 	s.addFault(down, down+s.between(time.Millisecond, 500*time.Millisecond), Kill, wrong, wrong)

@@ -40,15 +40,15 @@ func (s *sceneBuilder) buildCopied() {
 			o.Client += client
 			o.Context, o.Timeout = NoContext, s.between(time.Second, 5*time.Second)|1
 			if kind == CopyField {
-				o.Large = s.flipCoin() // Large makes the copy operation list all hash fields instead of reading one
+				o.Large = s.flipCoin() // for CopyField, this flag means: list the whole hash instead of reading one field
 			}
 		}
 	}
 }
 
-// buildTaken lets clients take sequence numbers from a key concurrently while its first two replicas cannot
-// reach each other. Both replicas then try to run the operations, and the third decides which of them gets
-// the lease to do so.
+// buildTaken lets clients request unique numbers from a key concurrently, while the key's first two replicas
+// cannot reach each other. Only the replica that holds the key's lease may serve these requests. Both
+// replicas try to acquire the lease, so the vote of the third replica decides.
 func (s *sceneBuilder) buildTaken() {
 	layout := initialView(s.Nodes).Newest()
 	owners := layout.Owners(layout.Partition(DefaultKey(s.key).Hash()))
@@ -82,9 +82,9 @@ func (s *sceneBuilder) addLostReply(at time.Duration, first int) {
 	}
 }
 
-// buildHomed lets clients take sequence numbers from a key in a linearizable bucket, through all nodes.
-// Meanwhile the key's replicas fail, most often the first one, which orders its writes. The bucket is made
-// linearizable either before the first operation or while clients increment.
+// buildHomed lets clients increment a counter in a linearizable bucket, through all nodes. Meanwhile the
+// key's replicas fail, most often the first one, which orders the writes. The bucket is made linearizable
+// either before the first increment or in the middle of the run.
 func (s *sceneBuilder) buildHomed() {
 	s.HomedKey = s.key + 1
 	layout := initialView(s.Nodes).Newest()
@@ -102,11 +102,16 @@ func (s *sceneBuilder) buildHomed() {
 		for client := range 3 {
 			o := s.addOp(at+s.between(0, 8*time.Millisecond), Increment, s.rng.IntN(s.Nodes), 2)
 			o.Client, o.Context, o.BucketDefaults, o.Timeout = o.Client+client, NoContext, true, s.between(time.Second, 5*time.Second)|1
-			if !switched && s.flipCoin() { // until the bucket is linearizable, TakeNumber could overwrite concurrent increments
+			// Use TakeNumber for half of the operations, but only if the bucket is linearizable from the
+			// start. TakeNumber reads the counter and writes it back, which could otherwise overwrite a
+			// concurrent increment.
+			if !switched && s.flipCoin() {
 				o.Kind = TakeNumber
 				continue
 			}
-			o.HasWriteID = !switched && s.flipCoin() // retries are not deduplicated across the switch to a linearizable bucket
+			// Half of the increments get a write ID, which permits retries. None do if the bucket becomes
+			// linearizable during the run, because a retry could then count twice.
+			o.HasWriteID = !switched && s.flipCoin()
 			o.Retry = o.HasWriteID && s.flipCoin()
 		}
 	}

@@ -18,9 +18,9 @@ const (
 	SceneLost   Scene = "lost"   // a read reaches one replica that lost a write and one that missed it
 	SceneKept   Scene = "kept"   // the only replica with a write loses it, while a fallback node has it
 	SceneFolded Scene = "folded" // vector clocks are compacted while older messages are in flight
-	SceneRotten Scene = "rotten" // a record is corrupted twice, and written to each time
+	SceneRotten Scene = "rotten" // a record is corrupted twice, and a client writes the key after each corruption
 
-	SceneReplaced Scene = "replaced" // a data directory that was replaced is started again
+	SceneReplaced Scene = "replaced" // a process starts on a node's old data directory after the node got a new one
 	SceneZoned    Scene = "zoned"    // a zone is partitioned while clients use per-zone quorums
 	SceneMoved    Scene = "moved"    // a key's replicas change while some of them are unreachable
 	SceneParted   Scene = "parted"   // the sides of a network partition remove each other, then reconnect
@@ -81,7 +81,9 @@ func (p Plan) withScene(cfg Config, bitRot bool) Plan {
 		return p
 	}
 	p.Keys += 1 + rng.IntN(32) // the scenario uses the last key, so this randomizes which partition it is in
-	span := p.Length           // the scenario starts within span; if doubled, half start after most faults
+	// The scenario starts at a random time within span. Doubling span makes half of the scenarios start after
+	// most random faults are over.
+	span := p.Length
 	if !p.Aging {
 		span *= 2
 	}
@@ -104,9 +106,12 @@ func (p Plan) withScene(cfg Config, bitRot bool) Plan {
 	return p
 }
 
-// chooseRareScene may add one of a fixed list of rare scenarios to a plan that would otherwise have no
-// scenario. It returns the candidate scenarios and whether to play one. Each rare scenario has its own random
-// generator, so that extending the list does not change the plans that already get a scenario.
+// chooseRareScene gives a plan without a scenario a small chance of getting one of the rare scenarios. The
+// arguments are the choice so far: the candidate scenarios, and whether the plan runs one of them. The
+// results are the updated choice.
+//
+// Each rare scenario has its own random generator, so appending to the list does not affect seeds that
+// already run a scenario.
 func (p Plan) chooseRareScene(candidates []Scene, plays bool) ([]Scene, bool) {
 	for _, s := range []struct {
 		Scene
@@ -150,8 +155,10 @@ func (p Plan) chooseRareScene(candidates []Scene, plays bool) ([]Scene, bool) {
 type sceneBuilder struct {
 	*Plan
 
-	rng    *rand.Rand
-	bitRot bool // the plan may corrupt records, so the scene must not make a disk lose data
+	rng *rand.Rand
+	// bitRot is true if the plan's random faults may corrupt a record. The scenario must then not destroy
+	// data on any disk, because the repair needs the other copies.
+	bitRot bool
 	start  time.Duration
 	key    int
 	client int

@@ -80,8 +80,10 @@ func (d *Disk) readTime(key []byte) time.Duration {
 }
 
 // RecordCache simulates a node's in-memory cache of records, and is discarded when the node restarts. Every
-// 100 ms it evicts a different quarter of the keys. A cache hit takes as long as a disk read, so that timing
-// stays deterministic even if the Go scheduler decides between a hit and a miss.
+// 100 ms it evicts a different quarter of the keys.
+//
+// Whether a read hits the cache can depend on goroutine scheduling. To keep the simulation deterministic, a
+// hit therefore takes as long as a disk read.
 type RecordCache struct {
 	memory.Cache
 

@@ -165,8 +165,8 @@ func (n *Network) isDuplicated(id uint64) bool {
 	return n.drawFault(n.duplication, id, random.SaltDuplicate)
 }
 
-// drawFault decides pseudo-randomly whether a fault hits the message with the given ID. The argument list
-// holds the probabilities of the active faults, and the highest one applies.
+// drawFault decides pseudo-randomly whether a fault hits the message with the given ID. Each element of list
+// is the probability of one active fault. The highest probability applies.
 func (n *Network) drawFault(list []*float64, id, salt uint64) bool {
 	p := 0.0
 	for _, q := range list {
@@ -203,8 +203,9 @@ func (n *Network) DepartureTime(from kv.NodeID, id uint64) time.Duration {
 	return n.sched.Now()
 }
 
-// drawJitter returns a delay of up to 1 ms for a message that waited for a pause to end. Without it, a node
-// would start handling all such messages at the same instant, and could finish them in any order.
+// drawJitter returns an extra delay of up to 1 ms for a message that was held back while its node was paused.
+// The delay is derived from the seed, and so gives the held messages a reproducible order. Without it, the
+// node would handle them all at the same instant, in an order that the Go scheduler chooses.
 func (n *Network) drawJitter(id uint64) time.Duration {
 	return time.Duration(random.Mix(n.seed, random.SaltDelay, id) % uint64(time.Millisecond))
 }

@@ -211,7 +211,9 @@ func (x *call) deliverRequest(first bool) {
 	}
 	target := n.endpointOf(x.to)
 	if !first {
-		if target != nil && !target.dead.Load() && target == x.serving { // a duplicate reaches only the process that got the original
+		// The network has duplicated this request. Drop the copy unless the process that received the
+		// original is still running.
+		if target != nil && !target.dead.Load() && target == x.serving {
 			x.serve(target, false)
 		}
 		return
@@ -337,7 +339,7 @@ type admittedPeer struct {
 // processes decides whether to admit the other.
 func performHandshake(from, target *Endpoint) error {
 	if from.Core.Load() == nil || target.Core.Load() == nil {
-		return nil // in tests of the transport alone, there are no nodes to refuse a peer
+		return nil // the transport's own tests use endpoints without a node, so skip the handshake
 	}
 	if err := target.admitPeer(from, true); err != nil {
 		return err
