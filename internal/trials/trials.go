@@ -26,8 +26,8 @@ func divisorFor(setting string) uint64 {
 	return 5
 }
 
-// multiplier is the factor for the number of random runs in tests: the value of TRIALS if that is a number,
-// or 1 for TRIALS=all. Otherwise it is 0, and divisor applies instead.
+// multiplier scales up the number of random runs in tests. It is n for TRIALS=n, and 1 for TRIALS=all. For
+// any other setting it is 0, and the number of runs is scaled down by divisor.
 var multiplier, _ = strconv.ParseUint(strings.Replace(os.Getenv("TRIALS"), "all", "1", 1), 10, 32)
 
 func init() { //nolint:gochecknoinits // package rapid takes its number of checks from a flag
@@ -41,8 +41,8 @@ func init() { //nolint:gochecknoinits // package rapid takes its number of check
 // just a fraction.
 func All() bool { return multiplier > 0 }
 
-// Of scales runs, a test's full number of random runs, by the environment variable TRIALS. The result is at
-// least 1.
+// Of returns how many random runs a test should make, given the test's full number of runs. The environment
+// variable TRIALS scales that number up or down. The result is at least 1.
 func Of(runs uint64) uint64 {
 	if All() {
 		return runs * multiplier
