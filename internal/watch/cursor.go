@@ -14,9 +14,11 @@ type Cursor struct {
 	// Delivered holds, for each node, the sequence number up to which the client has received that node's
 	// changes.
 	Delivered Positions
-	// Until and Next are set while some nodes are scanning their records for changes that the client has
-	// missed. Until holds those nodes' sequence numbers as of when the scan began, and is merged into
-	// Delivered when the scan finishes. Next is the first Merkle leaf that has not been scanned.
+	// Until and Next describe a catch-up scan, in which nodes search their records for changes that the
+	// client has missed. Both are zero if no scan is in progress.
+	//
+	// Until holds the sequence number that each scanning node had when the scan began. These numbers are
+	// merged into Delivered when the scan finishes. Next is the Merkle leaf at which the scan continues.
 	Until Positions
 	Next  Leaf
 	// Partial is set on a cursor that is sent in the middle of a batch of events. Such a cursor still points
@@ -72,8 +74,8 @@ func (c Cursor) Token() vclock.Token {
 // CursorFromToken is the inverse of [Cursor.Token].
 func CursorFromToken(t vclock.Token) Cursor {
 	if len(t.Seen) == 0 {
-		// No scan is in progress, so ignore the scan position (a Merkle leaf) in the token. Release 0.3 left
-		// a position there after a failed scan, but the next scan must start from the first leaf.
+		// The token describes no catch-up scan, so ignore t.Reap, which holds a scan's progress. Tokens from
+		// Starling 0.3 may have a stale value there, which would make the next scan skip keys.
 		return Cursor{Delivered: t.Floor}
 	}
 	return Cursor{Delivered: t.Floor, Until: t.Seen, Next: Leaf(t.Reap)}
@@ -96,18 +98,20 @@ func (c Cursor) scanningNodes() []kv.NodeID {
 	return nodes
 }
 
-// abandonScan gives up a scan for missed changes when all the scanning nodes are unreachable, so that the
-// client can still receive changes from the other nodes. The cursor keeps its old sequence numbers for the
-// unreachable nodes, and their next scan starts over at the first Merkle leaf. The argument lacking lists the
-// reachable nodes that need a scan. The error is never nil.
+// abandonScan gives up a scan for missed changes, after all nodes that were running the scan have become
+// unreachable. The client can then still receive changes from the other nodes. The returned cursor keeps its
+// old sequence numbers for the unreachable nodes, so their next scan starts from the beginning.
+//
+// lacking lists the reachable nodes from which the client has missed changes too. The returned error is
+// errMustReset if the client must start over, and errNoReply otherwise.
 func (c Cursor) abandonScan(lacking []kv.NodeID) (Cursor, error) {
 	switch {
 	case len(c.Delivered) > 0 || c.Next == 0:
 		return Cursor{Delivered: c.Delivered}, errNoReply
 	case slices.ContainsFunc(lacking, func(id kv.NodeID) bool { return positionOf(c.Until, id) == 0 }):
-		// The failed scan was the client's first, so the cursor has no sequence numbers to fall back on.
-		// There is then no way to tell whether the client missed a delete that was garbage-collected, and it
-		// must start over.
+		// The client was partway through its initial scan, so its cursor has no sequence number to resume
+		// from. It may since have missed a delete whose tombstone was garbage-collected, so it must start
+		// over.
 		return c, errMustReset
 	}
 	return c, errNoReply

@@ -53,9 +53,9 @@ func (e *Event) size() int {
 const (
 	maxConcurrentReads = 32
 	readTimeout        = 5 * time.Second
-	// maxItemsPerChange limits how many changed items (set members, hash fields and so on) of one key are
-	// read individually before the key's event is sent. Each read repairs the replicas, so that a quorum has
-	// the item's new version.
+	// maxItemsPerChange limits the work for one change event of a collection, such as a set or hash. Before
+	// the event is sent, each changed item is read, so that read repair brings it to a quorum. If more items
+	// than this have changed, these reads are skipped.
 	maxItemsPerChange = 16
 )
 
@@ -78,7 +78,8 @@ func (w *Hub) readChanges(ctx context.Context, changes []*change) ([]*Event, err
 	return events, nil
 }
 
-// readEvents is like readChanges, but leaves out the nil elements.
+// readEvents reads the current state of the changed keys, and returns an event for each change that is
+// visible to clients.
 func (w *Hub) readEvents(ctx context.Context, changes []*change) ([]*Event, error) {
 	events, err := w.readChanges(ctx, changes)
 	return slices.DeleteFunc(events, func(e *Event) bool { return e == nil }), err
@@ -123,9 +124,9 @@ func (w *Hub) readEvent(ctx context.Context, c *change) (*Event, error) {
 	return e, nil
 }
 
-// readItems reads each changed collection item of a key, unless there are too many. The reads repair the
-// replicas, so that the following query of the whole key finds the items on a quorum. It reports whether any
-// of the items has been removed.
+// readItems reads each changed item of a collection, unless there are too many. It reports whether any of the
+// items has been removed. As a side effect, read repair brings each item to a quorum, so that queryKey is
+// certain to see it afterwards.
 func (w *Hub) readItems(ctx context.Context, c *change) (removed bool, err error) {
 	for _, n := range c.records {
 		if n.Key.Kind == 0 || c.truncated {
@@ -140,10 +141,12 @@ func (w *Hub) readItems(ctx context.Context, c *change) (removed bool, err error
 	return removed, nil
 }
 
-// expiredAt returns the time at which a missing key expired, or 0 if it is missing for another reason. A
-// stored expiry time does not prove the cause, because the key may have been recreated and deleted after it
-// expired. itemsChanged is true if collection items of the key were written, which points to a delete,
-// because an expiry writes no items.
+// expiredAt returns the time at which a missing key expired, or 0 if the key is missing for another reason.
+// An expiry time in the record is not proof, because a client may have recreated and deleted the key after
+// that time.
+//
+// itemsChanged says whether items of the key's collections were written. A delete writes the items but an
+// expiry does not, so true suggests a delete.
 func expiredAt(a *coordinator.Absence, itemsChanged bool) int64 {
 	var hasValue, hasItems, hidesItems bool
 	for _, v := range a.Own.Live {
@@ -165,9 +168,12 @@ func expiredAt(a *coordinator.Absence, itemsChanged bool) int64 {
 }
 
 // showsDelete reports whether the replicas hold evidence, such as a tombstone, that a missing key was
-// deleted. Without evidence, clients get no event, because the reported change may not be a delete. It may be
-// internal bookkeeping in a linearizable bucket. It may also be the creation of a collection whose items are
-// still in transit, and will cause an event when they arrive.
+// deleted. Without evidence, clients get no delete event, because a missing key's record can also change for
+// two other reasons:
+//
+//   - A linearizable bucket has updated its internal bookkeeping.
+//   - A collection is being created, and its items have not arrived yet. They will cause an event of their
+//     own.
 func showsDelete(a *coordinator.Absence) bool {
 	// True if a set-if-absent write lost against a concurrent one and was rolled back.
 	withdrawn := len(a.Own.Clock) > 0 && len(a.Own.Live) == 0 && a.Cutoff == 0
@@ -199,9 +205,9 @@ func (w *Hub) getRecord(ctx context.Context, n kv.News) (coordinator.GetResult, 
 	return got, err
 }
 
-// queryKey adds to e what a Get of the key does not return: the value of a counter that was incremented but
-// never set, and the types of the key's collections. If the key is missing, the result describes what is left
-// of it on the replicas, such as tombstones.
+// queryKey fills in the parts of the event e that a plain Get does not return. These are the types of the
+// key's collections, and the value of a counter that consists only of increments. If the key is missing, the
+// returned Absence describes what is left of it on the replicas, such as tombstones.
 func (w *Hub) queryKey(ctx context.Context, own kv.News, e *Event) (*coordinator.Absence, error) {
 	l := coordinator.Query{Key: own.Key, Options: w.readOptions(own), NoValues: true, Kinds: true, Absence: new(coordinator.Absence)}
 	looked, err := w.reader.Query(ctx, l)
@@ -225,15 +231,16 @@ func (w *Hub) queryKey(ctx context.Context, own kv.News, e *Event) (*coordinator
 // many collection items of the key have changed.
 type change struct {
 	key kv.Key
-	// records holds one merged report for each changed record: the key's own, and up to maxItemsPerChange
-	// collection items.
+	// records has one entry for each of the key's records that changed: the main record, and up to
+	// maxItemsPerChange collection items. An entry combines what all nodes have reported about that record.
 	records   []kv.News
-	digests   []uint64 // digests of all reported records; nil if truncated
-	truncated bool     // whether more collection items changed than fit into records
-	// at is the sequence number of the last change. It is meaningful only if all reports come from one node.
+	digests   []uint64 // a hash of each changed record version; nil if there are too many to track
+	truncated bool     // the list of changed records is incomplete, because it reached maxItemsPerChange
+	// at is the sequence number of the key's last change. Each node numbers its changes separately, so at is
+	// meaningful only if this struct describes the changes of a single node.
 	at kv.Moment
-	// origins tells which node first reported each of the changed record versions. It is nil unless all of
-	// the versions were reported before.
+	// origins is set if this change is a duplicate, because the feed already has events for all of its record
+	// versions. For each version, it names the node that the feed first received the version from.
 	origins  []origin
 	logIndex int // index of the change in the bucket's log of recent events
 }
@@ -255,9 +262,9 @@ func (c *change) add(n kv.News) {
 	}
 }
 
-// AppendChange appends the changed record n to news, the reply to a scan for missed changes. It keeps only
-// the first few items of each collection, which is all that an event needs, so a collection of any size takes
-// bounded space. The items of a collection must be appended consecutively.
+// AppendChange appends the changed record n to a list of changes, and returns the list. To bound the list's
+// size, it keeps only the first few items of each collection. That is enough, because a watcher gets one
+// event for the whole key. The items of a collection must be appended consecutively.
 func AppendChange(news []kv.News, n kv.News) []kv.News {
 	if n.Key.Kind == kv.ItemReceipt {
 		return news

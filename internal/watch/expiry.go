@@ -22,8 +22,8 @@ const (
 	// expiryQueueBytes bounds the memory of one bucket's expiry queue. It holds about 40,000 keys with short names.
 	expiryQueueBytes = 4 << 20
 	expiryBatch      = 128 // number of keys that are listed, or reported as expired, at a time
-	// sweepLead is the minimum lead time for refilling the expiry queue. If expiry times did not fit into the
-	// queue, the bucket's keys are listed again this long before the first of those times.
+	// sweepLead is how early the expiry queue is refilled, at the least. A full queue drops its latest
+	// expiries. A new scan of the bucket starts this long before the first dropped expiry is due.
 	sweepLead = 10 * time.Second
 	// trackingTime is how long a node keeps tracking a bucket's expiries after the last poll for the bucket's
 	// changes. While a bucket is watched, a poll arrives at least every pollWait.
@@ -67,13 +67,16 @@ func (w *Hub) keepTracking(bucket string) bool {
 	return false
 }
 
-// expiryTracker reports this node's records of one bucket as changed ("touches" them) when they expire, so
-// that watchers get an event.
+// expiryTracker makes sure that watchers get an event when a key expires. An expiry writes nothing, so the
+// tracker calls Touch, which reports the key's record as changed. Each tracker handles this node's records of
+// one bucket.
 //
-// It learns of expiries in two ways. A sweep lists the whole bucket, and finds the TTLs that were set before
-// anybody watched. After that, the tracker follows the node's changes. Only the earliest expiries are kept in
-// memory; another sweep fetches the next ones shortly before they are due. The first sweep also touches
-// records that have already expired, for the sake of watchers that were disconnected.
+// The tracker first lists the whole bucket to find the existing TTLs. This pass is called a sweep. The first
+// sweep also touches keys that have already expired, for the sake of watchers that were disconnected. After
+// that, the tracker learns of new TTLs from the writes to this node.
+//
+// Only the earliest expiries are kept in memory. Another sweep fetches the next ones shortly before they are
+// due.
 //
 // All times are Unix milliseconds by the hybrid logical clock.
 type expiryTracker struct {
@@ -81,21 +84,22 @@ type expiryTracker struct {
 	reader Reader
 	bucket string
 	queue  *expiryQueue
-	yield  func() // called so that the deterministic simulation can order goroutines
+	yield  func() // lets the simulation decide which goroutine runs next; called before each step and after each wait
 
-	// logs tracks this node's transaction log records that list committed but unapplied writes. If such
-	// writes are stuck, the expiry tracker also triggers their application.
+	// logs tracks the bucket's transactions that are committed, but not yet applied to their keys. If a
+	// transaction stays in that state, the expiry tracker requests that it be applied.
 	logs     *bucketLogs
 	prompted time.Time
 
 	since kv.Moment // sequence number up to which changes have been processed
-	// settled is a cutoff time: when a changed record is processed, its expiry is queued only if it is later
-	// than this. A key with an earlier expiry had already expired when it changed, so the change's own event
-	// shows it as gone. The cutoff also prevents a loop, because reporting an expiry itself counts as a
-	// change.
+	// settled is the time up to which expiries of newly changed records are ignored. Such a key had already
+	// expired when it changed, so the event for that change shows the key as gone.
+	//
+	// Reporting an expiry counts as a change too. Without this cutoff, the same expiry would be queued and
+	// reported forever.
 	settled int64
-	// unknownFrom is set when the tracker has missed changes of the bucket. Expiries at or after this time
-	// may then be missing from the queue.
+	// unknownFrom is the time from which the expiry queue may be incomplete, because some writes to the
+	// bucket were missed. A new pass over the bucket's keys then fills the gap.
 	unknownFrom int64
 
 	sweep     *sweep        // current pass over the bucket's keys; nil if there is none
@@ -109,7 +113,7 @@ func newExpiryTracker(store Store, reader Reader, bucket string, queueBytes int)
 
 // sweep holds the progress of one pass over all keys of a bucket, which collects their expiry times.
 type sweep struct {
-	from  int64  // expiries before this time are already queued or reported
+	from  int64  // this pass skips expiries before this time, because the tracker already knows them
 	after string // the last key that was listed
 	began time.Time
 }
@@ -152,7 +156,9 @@ func (t *expiryTracker) followChanges(ctx context.Context, wait time.Duration) e
 		if n.Key.Kind != 0 {
 			continue
 		}
-		if r, err := t.store.Record(n.Key); err == nil { // if the record is unreadable here, the other replicas report its expiry
+		// Update the key's queued expiry. An unreadable record is skipped, because the other replicas also
+		// notify watchers of its expiry.
+		if r, err := t.store.Record(n.Key); err == nil {
 			t.queue.remove(n.Key.Name)
 			t.queue.add(n.Key.Name, nextExpiry(r, t.settled+1))
 		}
@@ -209,8 +215,8 @@ func (t *expiryTracker) continueSweep() error {
 	return err
 }
 
-// nextExpiry returns the first time at which a key or one of its values expires, ignoring times before the
-// argument from. r is the key's own record, not that of a collection item.
+// nextExpiry returns the earliest time >= from at which a key or one of its values expires. The record must
+// be the key's main record, not that of a collection item.
 func nextExpiry(r kv.Record, from int64) int64 {
 	next := int64(never)
 	consider := func(at int64) {
@@ -232,7 +238,7 @@ type expiryQueue struct {
 	entries      expiryHeap
 	byName       map[string]*expiry
 	bytes, limit int
-	horizon      int64 // expiries from this time on may have been dropped for lack of room
+	horizon      int64 // the queue has overflowed, and may lack keys that expire at or after this time
 }
 
 type expiry struct {
@@ -248,7 +254,8 @@ func newExpiryQueue(limit int) *expiryQueue {
 	return &expiryQueue{byName: make(map[string]*expiry), limit: limit, horizon: never}
 }
 
-// earliestTime returns the earliest expiry time in the queue, or the constant never if the queue is empty.
+// earliestTime returns the earliest expiry time in the queue. For an empty queue it returns never
+// (math.MaxInt64).
 func (q *expiryQueue) earliestTime() int64 {
 	if len(q.entries) == 0 {
 		return never
@@ -256,8 +263,9 @@ func (q *expiryQueue) earliestTime() int64 {
 	return q.entries[0].at
 }
 
-// add queues a key's expiry time. It does nothing if an earlier time is queued for the key. It also ignores
-// times at or after q.horizon, the cutoff that was set when the queue overflowed.
+// add queues a key to expire at the given time, unless the key is already queued to expire sooner. If the
+// queue then exceeds its memory limit, the keys that expire last are dropped. After such an overflow, add
+// also ignores keys that expire at or after q.horizon.
 func (q *expiryQueue) add(name string, at int64) {
 	if e := q.byName[name]; at >= q.horizon || e != nil && e.at <= at {
 		return

@@ -19,7 +19,7 @@ type fakeStore struct {
 	names   []string // key names in sorted order
 	expires map[string]int64
 	news    []kv.News
-	lost    kv.Moment // changes up to this sequence number cannot be listed
+	lost    kv.Moment // simulates an overflowed change log: Changes has forgotten everything up to this sequence number
 	changed chan struct{}
 	touched map[string][]int64 // times at which each key was reported as changed by Touch
 	sweeps  int
@@ -115,8 +115,8 @@ func (s *fakeStore) Touch(_ context.Context, keys []kv.Key) error {
 	return nil
 }
 
-// checkTouches checks that Touch was called for each expired key on time, and for no other key. The argument
-// most limits the calls per key.
+// checkTouches checks that Touch was called for each expired key on time, and for no other key. The last
+// argument is the maximum number of calls per key.
 func (s *fakeStore) checkTouches(t *testing.T, most int) {
 	t.Helper()
 	s.mu.Lock()
@@ -154,7 +154,8 @@ func TestMoreExpiriesThanTheQueueHolds(t *testing.T) {
 		touches, sweeps int
 	}{
 		{"spread out", 100 * time.Millisecond, 1, 30},
-		// keys that are still queued are found again by the second pass over the bucket, and reported twice
+		// The keys do not all fit into the expiry queue, so the tracker lists the bucket again. It then finds
+		// some keys a second time, so allow two touches per key.
 		{"all at the same time", 0, 2, 3},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

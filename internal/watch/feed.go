@@ -30,20 +30,24 @@ type feed struct {
 	// changed is closed and replaced whenever log or members changes, to wake the waiting clients.
 	changed chan struct{}
 	digests *digestCache
-	// ticks is a logical clock that advances whenever a batch of changed keys is read. It tells whether a
-	// read began before or after a client last received the same key.
+	// ticks is a logical clock that advances whenever the feed starts reading a batch of changed keys. Each
+	// event carries the tick of its read. Comparing ticks shows whether an event may be older than the state
+	// that a client already has.
 	ticks tick
-	// inFlight holds the start tick of each batch of reads whose events are not in the log yet.
+	// inFlight is the set of batches of changed keys that are still being read. Each batch is identified by
+	// the logical time at which it began.
 	inFlight map[tick]struct{}
 }
 
 // tick is a reading of the logical clock that orders a feed's reads of changed keys.
 type tick uint64
 
-// logEntry is an element of a feed's log of recent events. If the field change is set, the entry is a change
-// that a node reported, with the resulting event. The event is nil if, for example, another node reported the
-// change first. If the field change is nil, the entry is a checkpoint: a client whose cursor for the node has
-// reached the sequence number "from" may advance it to "at".
+// logEntry is an element of a feed's log of recent events. There are two kinds of entry:
+//
+//   - If change is not nil, the entry holds a change that a node reported, and the resulting event. The event
+//     is nil if, for example, another node reported the change first.
+//   - If change is nil, the entry only lets cursors advance. A client that has received the node's changes up
+//     to e.from may move its cursor to e.at.
 type logEntry struct {
 	node     kv.NodeID
 	change   *change
@@ -59,7 +63,7 @@ type member struct {
 	logStart   kv.Moment // the feed's log has all of the node's changes after this sequence number
 	logEnd     kv.Moment // the feed's log has all of the node's changes up to this sequence number
 	polledUpTo kv.Moment // the next poll requests the changes after this sequence number
-	floor      kv.Moment // sequence number at which the history on the node's current disk begins
+	floor      kv.Moment // the lowest sequence number that is valid for the node's current disk
 	cancel     context.CancelFunc
 }
 
@@ -150,7 +154,8 @@ func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late boo
 		return f.scanMember(ctx, id, m, since)
 	}
 	changes := groupByKey(r.Changes, "")
-	// Log a long reply in batches, so that the clients' cursors can advance after each batch.
+	// If the node reported many changes, append them to the feed's log in batches, so that the clients'
+	// cursors can advance after each batch.
 	for ; len(changes) > maxBatchEvents; changes = changes[maxBatchEvents:] {
 		until := changes[maxBatchEvents-1].at
 		err := f.logChanges(ctx, id, changes[:maxBatchEvents], func() {
@@ -169,15 +174,19 @@ func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late boo
 	})
 }
 
-// restartMember records a gap in the feed's log: the log is complete for a cluster member only after the
-// given sequence number. To serve a client with an older cursor, the member must scan its records.
+// restartMember makes the feed follow a cluster member's changes afresh, from the given sequence number on.
+// The feed's log does not cover the member's earlier changes. If a client needs those, the member must scan
+// its records.
 func (f *feed) restartMember(m *member, now kv.Moment) {
 	f.update(func() { m.tried, m.reachable, m.logStart, m.logEnd, m.polledUpTo = true, true, now, now, now })
 }
 
-// logChanges adds a node's changes to the feed's log, and calls done when it adds the last batch. For each
-// change that no other node has reported yet, it reads the key's current state. If the feed is already
-// reading that key, it waits first, because an older result could otherwise be logged after a newer one.
+// logChanges turns a node's changes into events, and appends them to the feed's log. Each key's current state
+// is read from the cluster, unless another node has already reported the same change. The callback done runs
+// together with the final append.
+//
+// A key that another goroutine is reading has to wait for that read. Otherwise an older state could be logged
+// after a newer one.
 func (f *feed) logChanges(ctx context.Context, id kv.NodeID, changes []*change, done func()) error {
 	for {
 		mine, theirs, reported, ready := f.digests.claimReads(changes, f.w.store.Now().UnixMilli())
@@ -207,8 +216,8 @@ func (f *feed) logChanges(ctx context.Context, id kv.NodeID, changes []*change, 
 	}
 }
 
-// beginReads registers a batch of reads of changed keys as in flight. It advances the feed's logical clock,
-// and returns the new tick.
+// beginReads records that the feed is about to read a batch of changed keys. It returns a new logical
+// timestamp for the batch, which later tells which of two reads of a key began first.
 func (f *feed) beginReads() tick {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -306,9 +315,10 @@ func (e logEntry) size() int {
 type origin struct {
 	node     kv.NodeID
 	at       kv.Moment
-	logIndex int // index of the version's event in the log of recent events
-	// expires is when the key or one of its values expires, in Unix milliseconds; 0 means never. From then
-	// on, the event that was logged for this record version is outdated, although the record has not changed.
+	logIndex int // where the event for this record version is in the feed's log
+	// expires is when the key or one of its values expires, in Unix milliseconds; 0 means never. After that
+	// time, a new report of the same record version needs a new event, because clients must learn of the
+	// expiry.
 	expires int64
 }
 
@@ -329,10 +339,11 @@ func newDigestCache() *digestCache {
 	return &digestCache{recent: [2]map[uint64]origin{{}, {}}, reading: make(map[string]struct{}), done: make(chan struct{})}
 }
 
-// claimReads sorts changes into three separate lists. The caller must read the keys in the result mine, and
-// then call releaseReads. The keys in theirs are being read by other goroutines, and done is closed when one
-// of those finishes. The changes in reported need no read, because they already have events; their origins
-// field is filled in.
+// claimReads decides which changed keys the caller has to read. It splits changes into three lists:
+//
+//   - mine: the caller must read these keys, and then call releaseReads.
+//   - theirs: other goroutines are reading these keys. The channel done is closed when one of them finishes.
+//   - reported: these changes already have events, and need no read. Their origins field is filled in.
 func (d *digestCache) claimReads(changes []*change, now int64) (mine, theirs, reported []*change, done <-chan struct{}) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -350,8 +361,9 @@ func (d *digestCache) claimReads(changes []*change, now int64) (mine, theirs, re
 	return mine, theirs, reported, d.done
 }
 
-// findOrigins returns which node first reported each record version in c, or nil if any version was not
-// reported before. The boolean result is true if another goroutine is reading c's key.
+// findOrigins checks whether the feed already has events for all record versions in c. If so, it returns the
+// node that each version came from. Otherwise it returns nil. If another goroutine is still reading c's key,
+// the answer is not known yet, and findOrigins returns nil and true.
 func (d *digestCache) findOrigins(c *change, now int64) (all []origin, reads bool) {
 	if _, reads := d.reading[c.key.Name]; reads {
 		return nil, true
@@ -369,9 +381,11 @@ func (d *digestCache) findOrigins(c *change, now int64) (all []origin, reads boo
 	return all, false
 }
 
-// releaseReads records that the keys in changes, which the given node reported, are no longer being read.
-// events has one element for each change, or is nil if the reads failed. If a change got no event, its key is
-// read again when another node reports the same change.
+// releaseReads ends the reads that claimReads assigned to the caller, so that other goroutines may read these
+// keys. events holds the result for each change, or is nil if the reads failed.
+//
+// A change that produced an event is remembered as coming from the given node. Any other change is forgotten,
+// so its key is read again if another node reports the same change.
 func (d *digestCache) releaseReads(node kv.NodeID, changes []*change, events []*Event) {
 	if len(changes) == 0 {
 		return
