@@ -113,7 +113,7 @@ func (c *call) requestForWaiter(homeKey kv.Key, request func() error) error {
 	return c.server.Waits.attempts.limitAttempt(c.Ctx, homeKey, func() error {
 		return c.withAdmission(func() error {
 			if !c.HasHomes() {
-				return c.noHomesError("blocking commands need")
+				return c.client.noHomesError("blocking commands need")
 			}
 			return request()
 		})

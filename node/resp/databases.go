@@ -121,9 +121,15 @@ func (s *Server) ensureBucket(ctx context.Context, name string) error {
 
 // noHomesError returns the error for a feature that needs a linearizable bucket, which the selected database
 // lacks.
-func (c *call) noHomesError(what string) error {
+func (c *client) noHomesError(what string) error {
 	return proto.Errorf("%s keys with homes: an admin can enable them permanently for this database with starling bucket set %s --home",
-		what, c.client.bucket)
+		what, c.bucket)
+}
+
+// lacksHomes reports whether the selected database exists and is not linearizable.
+func (c *client) lacksHomes() bool {
+	e, exists := c.server.Properties.Table().Get(c.bucket)
+	return exists && !e.Deleted && !e.HasHomes
 }
 
 // BucketsWithoutHomes returns the existing database buckets that are not linearizable. It maps each name to
@@ -207,10 +213,11 @@ func (c *call) flushBuckets(buckets ...string) error {
 		}
 	}
 	for _, name := range buckets {
-		if e, exists := c.server.Properties.Table().Get(name); !exists || e.Policy() != bucket.LWW {
+		e, exists := c.server.Properties.Table().Get(name)
+		if !exists || e.Policy() != bucket.LWW {
 			continue // skip a bucket that is missing or not last-write-wins: no Redis command has written to it
 		}
-		if err := datatypes.EmptyBucket(&c.Call, name); err != nil {
+		if err := datatypes.EmptyBucket(&c.Call, name, e.HasHomes); err != nil {
 			return err
 		}
 	}

@@ -87,7 +87,7 @@ func (c *call) routeCommand(cmd *command.Spec) error {
 	}
 	return c.withAdmission(func() error {
 		if cmd.Flags&command.NeedsHome != 0 && !c.HasHomes() {
-			return c.noHomesError("lists and streams need")
+			return c.client.noHomesError("lists and streams need")
 		}
 		if cmd.Blocking != nil {
 			return c.runWithoutBlocking(cmd)
@@ -144,6 +144,9 @@ func (c *client) commonHomeKey(names [][]byte) (kv.Key, error) {
 		if of, ok := key(name).Group(); !grouped || !ok || of != group {
 			return kv.Key{}, errCrossGroup
 		}
+		if c.lacksHomes() {
+			return kv.Key{}, c.noHomesError("atomic changes of several keys need")
+		}
 		homeKey = group
 	}
 	return homeKey, nil
@@ -154,7 +157,7 @@ func (c *client) commonHomeKey(names [][]byte) (kv.Key, error) {
 // even for a single name, because a script may also use keys that it did not list.
 func (c *call) groupHomeKey(names [][]byte) (kv.Key, error) {
 	homeKey, err := c.client.commonHomeKey(names)
-	if group, ok := homeKey.Group(); ok {
+	if group, ok := homeKey.Group(); ok && !c.client.lacksHomes() {
 		homeKey = group
 	}
 	return homeKey, err

@@ -248,7 +248,7 @@ func handleWatch(c *call) error {
 // keys to the client's watch set.
 func (c *call) watchKeys(names [][]byte) error {
 	if !c.HasHomes() {
-		return c.noHomesError("WATCH needs")
+		return c.client.noHomesError("WATCH needs")
 	}
 	homeKey, err := c.client.commonHomeKey(names)
 	w := c.client.watched

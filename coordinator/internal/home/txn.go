@@ -85,6 +85,10 @@ func (t *Txn) At(key kv.Key) (*Txn, error) {
 	if key == t.Key {
 		return t, nil
 	}
+	if t.home == nil {
+		return nil, message.BadRequest("several keys can change atomically only in a bucket with homes: run starling bucket set " +
+			key.Bucket + " --home")
+	}
 	hr := *t.home
 	hr.key, hr.caughtUp, hr.parent = key, hr.isCaughtUp(key), t.home
 	own, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: key})

@@ -220,7 +220,7 @@ func groupKey(bucket string) kv.Key { return kv.Key{Bucket: bucket}.Log() }
 // not at all. If done is false, the caller must list the keys itself.
 func listAtHome(c *command.Call, pattern []byte) (done bool, err error) {
 	bucket := c.Bucket()
-	if !canScanAtHome(c, bucket) {
+	if !c.HasHomes() || !canScanAtHome(c, bucket) {
 		return false, nil
 	}
 	if fits, err := fitsOnePage(c, bucket, pattern); !fits || err != nil {
@@ -290,8 +290,8 @@ func handleRandomKey(c *command.Call) error {
 // If the bucket supports atomic changes across all keys and is small, EmptyBucket deletes the keys
 // atomically. If such a bucket is large, it deletes them one by one, and then atomically deletes any that
 // were renamed or moved meanwhile. In other buckets it only deletes the keys one by one.
-func EmptyBucket(c *command.Call, bucket string) error {
-	if !canScanAtHome(c, bucket) {
+func EmptyBucket(c *command.Call, bucket string, hasHomes bool) error {
+	if !hasHomes || !canScanAtHome(c, bucket) {
 		return DeleteAllKeys(c, bucket)
 	}
 	fits, err := fitsOnePage(c, bucket, nil)

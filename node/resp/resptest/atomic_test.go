@@ -8,7 +8,11 @@ import (
 	"sync"
 	"testing"
 
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/node"
 )
 
 // readWhileWriting repeats read commands while another client repeats write commands. Each key of reads is a
@@ -239,5 +243,41 @@ func TestExistingDatabaseKeepsItsGroups(t *testing.T) {
 	c.expect(t, `EVAL "return redis.call('get', 'x:{name}')" 1 name`, "ERR a script can access only the one key.*")
 	if status, _ := httpRequest(t, http.MethodGet, "/buckets/redis-7~slot", "", ""); status != http.StatusNotFound {
 		t.Error("the database has a second bucket:", status)
+	}
+}
+
+// An admin may create a database's bucket with key groups but without homes. It must then behave like a plain bucket
+// without homes, and commands that need a group must name the remedy.
+func TestGroupedBucketWithoutHomes(t *testing.T) {
+	n, err := node.Start(t.Context(), nodeConfig(t.TempDir()), zap.NewNop())
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		if err := n.Close(); err != nil {
+			t.Error(err)
+		}
+	})
+	if err := awaitReady(n.RedisAddress()); err != nil {
+		t.Fatal(err)
+	}
+	for db, name := range map[string]string{"1": "redis-1~slot", "2": "redis-2~tag", "8": "redis-8~one"} {
+		adminRequest(t, http.MethodPut, n.AdminURL()+"/buckets/"+name, secret.AdminToken(nodeSecret), `{"policy":"lww"}`, &struct{}{})
+		c := connectTo(t, n.RedisAddress())
+		c.expect(t, "SELECT "+db, "OK")
+		c.expect(t, "MSET {a}1 x {a}2 y", "OK")
+		c.expect(t, "DBSIZE", "2")
+		c.expect(t, `EVAL "return redis.call('APPEND', KEYS[1], 'z')" 1 {a}1`, "2")
+		for _, command := range []string{"RENAME {a}1 {a}3", "MSETNX {a}3 x {a}4 y", `EVAL "return 1" 2 {a}1 {a}2`} {
+			if got := c.doLine(command); !strings.Contains(got, "starling bucket set "+name+" --home") {
+				t.Errorf("%s in %s: %s", command, name, got)
+			}
+		}
+		if got := c.doLine(`EVAL "return redis.call('SET', '{a}3', 'z')" 1 a`); !strings.HasPrefix(got, "ERR") || strings.Contains(got, "internal") {
+			t.Errorf("a script in %s uses a key that it has not declared: %s", name, got)
+		}
+		c.expect(t, "DEL {a}1 {a}3", "1")
+		c.expect(t, "FLUSHALL", "OK")
+		c.expect(t, "DBSIZE", "0")
 	}
 }
