@@ -5,29 +5,61 @@
 // a leaf's filter matches every key until the store has verified the leaf and rebuilt the filter.
 package keyfilter
 
-import (
-	"slices"
-
-	"github.com/starling-kv/starling/merkle"
-)
+import "github.com/starling-kv/starling/merkle"
 
 // Filters holds a Bloom filter for each Merkle leaf of one partition. It is not safe for concurrent use.
 type Filters struct {
-	first [merkle.Leaves]uint64   // each leaf's initial Bloom filter, a single 64-bit word
-	more  map[uint8][]bloomFilter // further Bloom filters, added as a leaf grows and sized for its record count at the time
+	first [merkle.Leaves]uint64 // each leaf's initial Bloom filter, a single 64-bit word
+	more  *[merkle.Leaves]chain // further Bloom filters; nil until a leaf outgrows its first one
+}
+
+// A chain holds the Bloom filters that were added as a leaf grew, each sized for the leaf's record count at the time.
+// Each filter is preceded by its length. They share one slice because the garbage collector would otherwise visit
+// hundreds of thousands of small objects in every cycle.
+type chain []uint64
+
+// cut returns the oldest filter of a chain that is not empty, and the rest of the chain.
+func (c chain) cut() (bloomFilter, chain) {
+	end := 1 + c[0]
+	return bloomFilter(c[1:end]), c[end:]
+}
+
+func (k *Filters) chainOf(leaf uint8) chain {
+	if k.more == nil {
+		return nil
+	}
+	return k.more[leaf]
+}
+
+// addFilter appends an empty filter for n keys to a leaf's chain, and returns that filter.
+func (k *Filters) addFilter(leaf uint8, n int) bloomFilter {
+	if k.more == nil {
+		k.more = new([merkle.Leaves]chain)
+	}
+	old, words := k.more[leaf], wordsFor(n)
+	grown := make(chain, len(old)+1+words)
+	copy(grown, old)
+	grown[len(old)], k.more[leaf] = uint64(words), grown
+	return bloomFilter(grown[len(old)+1:])
 }
 
 // ResetLeaf replaces all Bloom filters of a Merkle leaf with the given 64-bit filter. The value 0 matches no
 // key, and [MatchAll] matches every key.
 func (k *Filters) ResetLeaf(leaf uint8, first uint64) {
-	delete(k.more, leaf)
+	if k.more != nil {
+		k.more[leaf] = nil
+	}
 	k.first[leaf] = first
 }
 
 // Has reports whether the key with the given hash may have been added to a leaf.
 func (k *Filters) Has(leaf uint8, hash uint64) bool {
-	return bloomFilter(k.first[leaf:int(leaf)+1]).mayContain(hash) ||
-		slices.ContainsFunc(k.more[leaf], func(f bloomFilter) bool { return f.mayContain(hash) })
+	for f, rest := bloomFilter(k.first[leaf:int(leaf)+1]), k.chainOf(leaf); !f.mayContain(hash); f, rest = rest.cut() {
+		if len(rest) == 0 {
+			return false
+		}
+	}
+	return true
 }
 
 // Add adds a key hash to the Bloom filters of a Merkle leaf. records is the number of records in the leaf,
@@ -36,13 +68,13 @@ func (k *Filters) Add(leaf uint8, hash uint64, records int) {
 	if k.Has(leaf, hash) {
 		return
 	}
-	last, capacity, more := bloomFilter(k.first[leaf:int(leaf)+1]), firstFilterKeys, k.more[leaf]
-	for _, last = range more {
+	last, capacity := bloomFilter(k.first[leaf:int(leaf)+1]), firstFilterKeys
+	for rest := k.chainOf(leaf); len(rest) > 0; {
+		last, rest = rest.cut()
 		capacity += last.capacity()
 	}
 	if records > capacity && k.first[leaf] != MatchAll {
-		last = newBloomFilter(records)
-		k.more[leaf] = append(more, last)
+		last = k.addFilter(leaf, records)
 	}
 	last.addHash(hash)
 }
@@ -58,7 +90,7 @@ func (k *Filters) ReplaceLeaf(leaf uint8, hashes []uint64) {
 // NewFilters returns the filters for one partition. If the store is fresh, that is, known to be empty, they
 // match no key. Otherwise they match every key until [Filters.ReplaceLeaf] is called.
 func NewFilters(fresh bool) *Filters {
-	k := &Filters{more: make(map[uint8][]bloomFilter)}
+	k := &Filters{}
 	for leaf := range k.first {
 		if !fresh {
 			k.first[leaf] = MatchAll
@@ -110,11 +142,11 @@ func (f bloomFilter) mayContain(hash uint64) bool {
 	return true
 }
 
-// newBloomFilter returns an empty filter sized for n keys.
-func newBloomFilter(n int) bloomFilter {
+// wordsFor returns the length of a filter for n keys.
+func wordsFor(n int) int {
 	bits := bitsPerKey
 	if n > LargeLeaf {
 		bits = bitsPerKeyLarge
 	}
-	return make(bloomFilter, (n*bits+63)/64)
+	return (n*bits + 63) / 64
 }
