@@ -35,7 +35,7 @@ func (*WhatIfCmd) Help() string {
 	return `Each node samples one in 100 reads and writes, and records how every replica responds. For each
 r and w, the table estimates how many reads would have missed an acknowledged write, how long
 requests would have taken, and how many would have failed. The ranges in parentheses show the
-uncertainty. The command changes nothing. docs/watch.md explains the columns.
+uncertainty. The command changes nothing. docs/stale-reads.md explains the columns.
 
 Examples:
   starling whatif carts
