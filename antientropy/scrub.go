@@ -83,7 +83,7 @@ func (x *Exchanger) runScrub(ctx context.Context) {
 	walk := scrubWalk{began: x.Now(), period: x.ScrubPeriod}
 	for ctx.Err() == nil {
 		if err := x.Node.CheckFiles(x.ScrubPeriod, x.ScheduleCheck); err != nil {
-			x.Log.Error("storage files are damaged or unreadable: see to the disk", zap.Error(err))
+			x.Log.Error("storage files are damaged or unreadable: check the disk", zap.Error(err))
 		}
 		for _, id := range x.scrubber.takeDueChecks(x.Now()) {
 			x.checkLeaf(ctx, id)
@@ -145,7 +145,7 @@ func (x *Exchanger) checkLeaf(ctx context.Context, id leafID) {
 		x.Log.Warn("failed to check a Merkle leaf", where...)
 		return
 	}
-	x.Log.Error("records are damaged or missing, and will be fetched from other replicas: see to the disk", where...)
+	x.Log.Error("records are damaged or missing, and will be fetched from other replicas: check the disk", where...)
 	x.Suspects.MarkSuspect(id.partition, id.leaf)
 	if err := x.rebuildLeaf(ctx, id); err != nil {
 		x.Log.Error("failed to rebuild the Merkle tree of damaged records", append(where, zap.NamedError("rebuild", err))...)
@@ -189,12 +189,12 @@ func (x *Exchanger) checkValues(ctx context.Context, id leafID) {
 	for _, v := range lost {
 		about := append(slices.Clone(where), zap.Stringer("key", v.key), zap.Stringer("dot", v.version.Dot))
 		if err := x.fetchValue(ctx, id.partition, v); err != nil {
-			x.Log.Error("a value is damaged or missing, and no other replica could supply it; will retry: see to the disk",
+			x.Log.Error("a value is damaged or missing, and no other replica could supply it; will retry: check the disk",
 				append(about, zap.Error(err))...)
 			continue
 		}
 		repaired++
-		x.Log.Warn("a damaged or missing value was fetched from another replica: see to the disk", about...)
+		x.Log.Warn("a damaged or missing value was fetched from another replica: check the disk", about...)
 	}
 	x.collector.addScrubbedValues(checked, len(lost), repaired)
 	if repaired < len(lost) && ctx.Err() == nil {

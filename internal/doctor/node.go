@@ -30,7 +30,7 @@ func (e *examination) checkStore(n schema.Node, report schema.RepairState) {
 		}
 		e.addf(Fail, DiskFull, MoreSpace, "%s", text)
 	case "failed":
-		e.addf(Fail, DiskFailed, "check dmesg on its host, and restart "+n.Name, "%s takes no more writes: its disk failed", n.Name)
+		e.addf(Fail, DiskFailed, "check dmesg on its host, and restart "+n.Name, "%s accepts no more writes: its disk failed", n.Name)
 	case "short of open files":
 		e.addf(Fail, OpenFiles, moreFiles, "%s refuses writes: it has reached its open file limit", n.Name)
 	}
