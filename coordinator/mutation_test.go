@@ -302,6 +302,33 @@ func TestExclusiveWriteIsRetried(t *testing.T) {
 	})
 }
 
+// At a home, a retried set-if-absent write returns the ETag and the context of its own value, and never those of a later
+// holder, even one with the same value.
+func TestRetriedExclusiveWriteAtHomeKeepsItsETag(t *testing.T) {
+	for _, key := range []kv.Key{cart, {Bucket: "locks" + kv.GroupAll, Name: "job"}} {
+		runWorld(t, 3, func(w *world) {
+			w.hasHomes = true
+			send := func(op Op, id kv.WriteID) PutResult {
+				done, err := w.nodes[1].Put(context.Background(), Mutation{Key: key, Ops: []Op{op}, WriteID: id}.ToPut())
+				if err != nil {
+					t.Fatal(err)
+				}
+				return done
+			}
+			lock, id := Op{Verb: VerbSet, Value: []byte("held"), Exclusive: true}, w.writeID()
+			first, again := send(lock, id), send(lock, id)
+			if first.ETag == 0 || again.ETag != first.ETag || !again.Token.Seen.Dominates(first.Token.Seen) || again.Ops[0] != first.Ops[0] {
+				t.Errorf("%v: the first attempt returned %+v, and the retry %+v", key, first, again)
+			}
+			send(Op{Verb: VerbRemove}, w.writeID())
+			other := send(lock, w.writeID())
+			if late := send(lock, id); late.ETag != 0 || late.Token.Seen.Dominates(other.Token.Seen) {
+				t.Errorf("%v: a retry after the lock went to another client returned %+v", key, late)
+			}
+		})
+	}
+}
+
 // A single client can take and release a lock repeatedly, even through the node with the slowest disk.
 func TestExclusiveWriteAheadOfItsCommit(t *testing.T) {
 	runWorld(t, 3, func(w *world) {

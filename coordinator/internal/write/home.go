@@ -202,6 +202,9 @@ func (rep *Replication) repeatReply(at message.SlotState, base []kv.Record) (aga
 		if rep.Changes, err = rep.listChanges(at.Records, base, next); err == nil {
 			rep.ops, rep.expiry, err = decodeReply(kept)
 		}
+		if err == nil && len(rep.ops) > 0 && rep.Request.createsValue() {
+			rep.findCreatedValue()
+		}
 		return true, err
 	}
 	for _, r := range base {
@@ -210,6 +213,37 @@ func (rep *Replication) repeatReply(at message.SlotState, base []kv.Record) (aga
 		}
 	}
 	return false, nil
+}
+
+// createsValue reports whether the mutation is a set-if-absent write of the key's value, such as a request for a lock.
+func (in *Request) createsValue() bool {
+	return len(in.Ops) > 0 && in.Ops[0].Exclusive && in.Ops[0].Item.Kind == 0
+}
+
+// noteCreatedValue returns the results to store for a set-if-absent write that has added a value to the record. The
+// value's ETag takes the place of the first result's number, which only increments use. A retry can then tell its own
+// value from that of a later writer.
+func noteCreatedValue(done []message.OpDone, old, next kv.Record) []message.OpDone {
+	for i, v := range next.Live {
+		if v.Value.Kind == kv.KindValue && !old.Holds(v.Dot) {
+			done = slices.Clone(done)
+			done[0].Number = kv.Number{Whole: int64(kv.ETag(next.Live[i : i+1]))}
+			break
+		}
+	}
+	return done
+}
+
+// findCreatedValue gives a retried set-if-absent write the version and the context token of its value, if the key
+// still has that value. The holder of a lock needs them to renew and release it.
+func (rep *Replication) findCreatedValue() {
+	etag := uint64(rep.ops[0].Number.Whole)
+	rep.ops[0].Number = kv.Number{}
+	for i, v := range rep.record.Live {
+		if kv.ETag(rep.record.Live[i:i+1]) == etag {
+			rep.dot, rep.token = v.Dot, rep.Request.exclusiveToken(message.RecordChange{Record: rep.record, Dot: v.Dot}, rep.reap)
+		}
+	}
 }
 
 // recordReply gives new version numbers to the records that the mutation has changed. It saves the mutation's
@@ -226,6 +260,9 @@ func (in *Request) recordReply(base []kv.Record, next []mutatedRecord, done []me
 	// retries look for them.
 	case changed < 0 || in.Replies != nil:
 		next[0].repeated, changed = true, 0
+	}
+	if in.Replies == nil && in.createsValue() {
+		done = noteCreatedValue(done, base[0], next[0].record)
 	}
 	for i := range next {
 		if !next[i].differsFrom(&base[i]) {
