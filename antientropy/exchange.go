@@ -497,8 +497,8 @@ func (e *exchange) recheckDigests(ctx context.Context, list []keyDiff) (func(uin
 	return func(digest uint64) bool { return !unknown[digest] }, nil
 }
 
-// requestKeys sends the peer lists of record digests in a [KeysRequest], and returns how the peer's records
-// differ from each list.
+// requestKeys asks the peer to compare its records with the record digests in parts. It returns the
+// differences for each part.
 func (e *exchange) requestKeys(ctx context.Context, probeOnly bool, parts []Listing) ([]PartDiff, error) {
 	reply, err := callPeer(ctx, e, e.Peers.Keys, KeysRequest{Fence: e.newFence(), ProbeOnly: probeOnly, Parts: parts})
 	if err == nil {

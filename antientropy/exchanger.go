@@ -322,8 +322,9 @@ func (x *Exchanger) runExchange(ctx context.Context, e *exchange) error {
 	}
 	for _, o := range pending {
 		if e.rootsOnly {
-			// Leave it to the follow-up exchanges to record the partition as merged. Each partition needs a
-			// disk write for that, and those exchanges run concurrently.
+			// Do not record the merge here, because that takes one disk write per partition. Mark the
+			// partition as unfinished instead. runTask then starts full exchanges, which make these writes
+			// concurrently.
 			e.results[e.shareIndex(o.partition)] = resultUnfinished
 		} else if e.results[e.shareIndex(o.partition)] <= resultRepaired {
 			err = errors.Join(err, x.Node.RecordMerge(o.partition, e.peer, e.peerStarts, o.epoch))
@@ -362,8 +363,8 @@ type pendingMerge struct {
 	epoch     uint64
 }
 
-// pendingMerges returns those partitions of the exchange that this node has lost data in, and has not yet
-// recovered from the exchange's peer. It is called before the exchange starts.
+// pendingMerges returns the partitions in e that this node must still copy from e's peer because of a local
+// data loss. It is called before the exchange starts.
 func (x *Exchanger) pendingMerges(e *exchange) []pendingMerge {
 	if !e.catchUp {
 		return nil

@@ -243,7 +243,8 @@ func TestBusyPeersAreGivenTime(t *testing.T) {
 				c.nodes[0].write(keyAt(i), 2, nil)
 			}
 		}
-		// Give the second node the keys too. It would fetch an empty Merkle leaf in bulk, and not key by key.
+		// Write the keys on the second node too. Otherwise its Merkle leaves would be empty, and it would
+		// fetch them in bulk instead of key by key.
 		for i := range 500 {
 			c.nodes[1].write(keyAt(i), 2, nil)
 		}

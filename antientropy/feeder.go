@@ -125,7 +125,8 @@ func (f *Feeder) Run(ctx context.Context) {
 }
 
 // takeQueues empties the queues of changed keys and returns their contents, by destination node. If the ring
-// layouts have changed, it discards all queues and followers instead, and returns false.
+// layouts have changed, it returns false instead. It then discards the queues, and forgets which nodes are
+// copying from this node.
 func (f *Feeder) takeQueues() (all map[kv.NodeID]keyQueue, active bool) {
 	now := f.View().Digest()
 	f.mu.Lock()

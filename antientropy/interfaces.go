@@ -88,8 +88,8 @@ type SyncTracker interface {
 	// RecordMerge notes that this node has finished copying a partition from the source node: all records
 	// that the source had at the start are now durable here.
 	//
-	// The last two arguments must be from before the copy. `starts` is the source's restart counter. `epoch`
-	// comes from PendingSources, and identifies the data loss that the copy repairs.
+	// The caller must obtain starts and epoch before the copy begins. starts is the source's restart counter,
+	// and epoch is the number that PendingSources returned.
 	RecordMerge(partition uint16, source kv.NodeID, starts, epoch uint64) error
 	// CopyHomeEpochs copies the home epochs of the given partitions from source. A key's home is the replica
 	// that orders its writes, and each new home takes a higher epoch. Without the epochs, a new or wiped
@@ -141,7 +141,7 @@ type FallbackStore interface {
 	// must not block.
 	FallbackTargets() []kv.NodeID
 	// ScanFallback calls fn for each record of a partition that this node holds on behalf of the target
-	// replica. The order is the same on every call. The scan resumes behind the given key, which is excluded.
-	// Errors are handled as in [Local.ScanOutlines].
+	// replica. The order is the same on every call. To continue an earlier scan, set after to the last key
+	// visited; the scan starts at the next key. Errors are handled as in [Local.ScanOutlines].
 	ScanFallback(target kv.NodeID, partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error
 }

@@ -15,11 +15,11 @@ type Fence struct {
 	HashVersion uint8  // the sender's [merkle.HashVersion]
 }
 
-// Window shortens the Merkle hashes that two nodes compare, to save bandwidth. It selects either all 64 bits
-// of each hash, or one of four groups of 16 bits. Root hashes are never shortened.
+// Window selects which bits of each Merkle hash two nodes compare: either all 64, or one of four groups of 16
+// bits. Root hashes are always compared in full.
 //
-// With 16 bits, a comparison sends a third as many bytes. It may miss a difference, but rarely does.
-// Successive exchanges rotate through the four groups, so every difference is found by the fourth exchange.
+// Sending only 16 bits saves bandwidth, but two different hashes then occasionally look equal. Successive
+// exchanges rotate through the four groups, so every difference is found by the fourth exchange.
 type Window uint8
 
 // AllBits compares all 64 bits of each Merkle hash. Window 1 compares bits 0 to 15, Window 2 compares bits 16

@@ -48,9 +48,9 @@ type mergeRounds struct {
 	synced       bool
 }
 
-// updateView starts a new round of copying if one is needed. That is the case when the ring layouts have
-// changed, or when the pause between two rounds of the first phase is over. The caller must compute ownership
-// from v.
+// updateView starts a new round, that is, a pass over the partitions that rebalancing requires this node to
+// copy. It does so only if the ring layouts have changed, or if the new layout is not active yet and the next
+// round is due. The caller must compute ownership from v.
 func (r *mergeRounds) updateView(now time.Time, v ring.View, ownership *ownershipMap) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -106,14 +106,15 @@ func (r *mergeRounds) recordMerge(now time.Time, digest uint64, partition uint16
 	return took, len(r.pending) == 0
 }
 
-// finishIfDone ends the current round if nothing is left to copy, and decides whether the node has caught up.
-// The caller must hold mu.
+// finishIfDone ends the current round of copying if no partition is left, and decides whether the node has
+// caught up. The caller must hold mu.
 //
-// After the final round, the node has always caught up. After an earlier round, one of these must hold:
+// The node has caught up in any of these cases:
 //
-//   - The round took at most shortRound.
+//   - The new ring layout is already active. One round is then enough.
+//   - The round took at most shortRound, so the node has missed few writes in the meantime.
 //   - The round took more than half as long as the previous one, so more rounds would gain little. A busy
-//     node may never meet the first condition.
+//     node may never finish a round within shortRound.
 func (r *mergeRounds) finishIfDone(now time.Time) {
 	if len(r.pending) > 0 {
 		return
@@ -157,8 +158,8 @@ func (r *mergeRounds) blocksRetirement() bool {
 	return !r.proposed && len(r.pending) > 0
 }
 
-// isNewOwner reports whether owner became a replica of the partition later than this node. Until such a
-// replica has caught up, its copy is slightly stale, so merging from it would only fetch outdated records.
+// isNewOwner reports whether owner became a replica of the partition later than this node. Such a replica
+// should pull from this node first. Until it has done so, pulling from it would fetch only outdated records.
 func (r *mergeRounds) isNewOwner(partition uint16, owner kv.NodeID) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()

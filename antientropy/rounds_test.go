@@ -102,8 +102,8 @@ func TestRounds(t *testing.T) {
 	expect("all others are gone", true)
 }
 
-// TestNewOwnersAreMergedLast checks that an existing replica merges from new replicas last, so that they can
-// catch up with it first.
+// During rebalancing, each replica pulls a partition from all the other replicas. An existing replica must
+// pull from newly added replicas last, which gives them time to catch up.
 func TestNewOwnersAreMergedLast(t *testing.T) {
 	two := viewOf(t, layoutOf(t, 1, nil, 8, 2))
 	adopted, err := two.With(nextLayout(t, two, 4))

@@ -15,9 +15,9 @@ const (
 	maxScanGap = 16
 	// maxScanRecords limits the number of records that one scan over several Merkle leaves reads.
 	maxScanRecords = 4096
-	// yieldEvery is the number of records read, or trees compared, between calls to runtime.Gosched. A client
-	// request passes between goroutines about ten times, and could otherwise wait behind a whole scan each
-	// time.
+	// yieldEvery is the number of records read, or trees compared, between calls to runtime.Gosched. Yielding
+	// keeps client latency low. A request needs the scheduler about ten times, and a scan that never yields
+	// could hold it up every time.
 	yieldEvery = 32
 )
 

@@ -180,11 +180,13 @@ func (s *schedule) nextTasks(now time.Time, connected func(kv.NodeID) bool, sour
 	return tasks
 }
 
-// catchUpTasks returns the tasks to start now in order to fetch this node's missing data. inProgress is true
-// in two cases:
+// catchUpTasks returns the tasks to start now in order to fetch this node's missing data.
 //
-//   - This node needs data from a peer, and the last such task with that peer did not fail.
-//   - This node is waiting, because a peer must first finish copying from this node.
+// inProgress reports whether catch-up is under way, in which case the caller postpones periodic anti-entropy.
+// It is true if, for any peer, one of these holds:
+//
+//   - This node needs data from the peer, and its latest attempt to fetch that data has not failed.
+//   - This node is waiting for its turn while the peer copies from this node.
 func (s *schedule) catchUpTasks(now time.Time, peers []*peerPlan, wanted map[kv.NodeID][]sharedPartition) (tasks []task, inProgress bool) {
 	for _, p := range peers {
 		shares := wanted[p.id]

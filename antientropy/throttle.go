@@ -98,8 +98,9 @@ func (t *throttle) isResting() bool {
 }
 
 // streamLimit returns how many exchanges with one peer should run concurrently. It lowers the given maximum
-// to busyStreams while clients are being served. Under client load, the throttle usually admits only one
-// batch at a time, and a few large exchanges need fewer round trips than many small ones.
+// to busyStreams while clients are being served. More exchanges would not help then, because the throttle
+// usually lets only one of them copy at a time. Dividing the work among more exchanges would only add round
+// trips.
 func (t *throttle) streamLimit(most int) int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -109,8 +110,8 @@ func (t *throttle) streamLimit(most int) int {
 	return most
 }
 
-// run waits until the throttle admits another batch of copying, and then calls work. The batch is never
-// throttled below speeds[minSpeed].
+// run waits until the throttle admits another batch of copying, and then calls work. minSpeed is the slowest
+// throttle level that may apply to this batch, as an index into the speeds table.
 func (t *throttle) run(ctx context.Context, minSpeed int, work func() error) error {
 	for {
 		wait, ended := t.tryAcquire(time.Now(), minSpeed)

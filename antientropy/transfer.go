@@ -243,8 +243,8 @@ func (e *exchange) runThrottled(ctx context.Context, work func() error) error {
 	return e.throttle.run(ctx, minSpeed, work)
 }
 
-// batchLimit returns the number of records for the next batch. It returns its argument, unless the throttle
-// is slowing down a copy of missing data. The batch then has only throttledRecords.
+// batchLimit returns the number of records for the next batch. That is normally the given maximum. It is
+// throttledRecords while this node is catching up and the throttle pauses between batches.
 func (e *exchange) batchLimit(most int) int {
 	if e.catchUp && e.throttle.isResting() {
 		return throttledRecords
