@@ -11,8 +11,8 @@ func TestNewPhase(t *testing.T) {
 		p := NewPhase("healthy", &r, Metrics{
 			metricCalls: float64(r.Done) * 2 * 1.2, metricHedges: 10, metricRescues: 20, metricProbes: 30,
 		})
-		// The warm-up adds 20% to the run's duration, so metricCalls has 20% more than two calls per request.
-		// NewPhase must not count those warm-up calls.
+		// Each request makes 2 calls to peers. The factor 1.2 above simulates the extra calls of the warm-up,
+		// which lasts 20% as long as the run. NewPhase must exclude the warm-up and report 2.
 		if !isNear(p.PeerCalls, 2) || !isNear(p.Extra, 60/(float64(r.Done)*2.4)) {
 			t.Errorf("%+v", p)
 		}

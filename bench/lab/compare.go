@@ -118,7 +118,8 @@ func makeMemoryDir() (string, error) {
 	return os.MkdirTemp(shared, "starling-bench-")
 }
 
-// selectByName returns the elements of all whose names are listed, or all of them if the list is empty.
+// selectByName filters a slice by name, and keeps the elements whose names appear in listed. If listed is
+// empty, it keeps every element. An unknown name is a usage error.
 func selectByName[T any](all []T, name func(T) string, listed []string, flag string) ([]T, error) {
 	names := make([]string, len(all))
 	for i, one := range all {

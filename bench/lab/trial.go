@@ -153,8 +153,9 @@ func (t *trial) excludeNode(node string) {
 	t.base.Dial = t.link.Dial
 }
 
-// runTrial starts a cluster, runs an experiment on it, and stops the cluster. The callback steps returns the
-// experiment's steps, which fill in the report, and a function that builds the final table.
+// runTrial starts a cluster, runs an experiment on it, and stops the cluster. The last argument defines the
+// experiment. It returns the steps to run, which fill in the report, and a function that builds the final
+// table.
 func (s *Setup) runTrial(
 	ctx context.Context, p *Program, nodes int, args Args, report any, steps func(*trial) ([]step, func() Table),
 ) (out Outcome, err error) {
