@@ -46,8 +46,9 @@ func (t *tester) restartEmpty(_ context.Context, in injection) (activeFault, err
 	return activeFault{heal: heal}, os.RemoveAll(t.dataDir(h))
 }
 
-// snapshotAge is the shortest rollback of a running node that the other nodes are certain to detect (see
-// docs/recovery.md). For a shorter rollback, the test stops the node before it copies the data directory.
+// snapshotAge is how old a snapshot of a running node must be for the cluster to reliably detect a rollback
+// to it (see docs/recovery.md). A more recent snapshot could go unnoticed, so for shorter faults the test
+// uses a backup of the stopped node instead.
 const snapshotAge = 25 * time.Second
 
 // restartOld rolls a node back: it copies the node's data directory, lets the node continue, and restarts it
