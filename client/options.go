@@ -25,9 +25,10 @@ type Read struct {
 	Timeout time.Duration
 	// Hedge controls when the read is sent to more replicas than R requires. It is "auto", "off" or "all".
 	Hedge string
-	// Monotonic guarantees that no later read with the same R returns an older state. It delays the response
-	// until so many replicas hold the result that any R replicas include one of them. R="quorum" works best:
-	// a smaller R needs more copies of the result, and a larger R needs more replies.
+	// Monotonic guarantees that no later read with the same R returns an older state. To ensure that, the
+	// cluster responds only after at least N-R+1 replicas have stored the result.
+	//
+	// R="quorum" works best. A smaller R needs more copies of the result, and a larger R needs more replies.
 	Monotonic bool
 	// Exact requests a linearizable read. The replica that orders the key's writes, its home, serves the
 	// read, so the bucket must have [Properties.Home] set.

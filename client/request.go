@@ -145,7 +145,7 @@ func (c *Client) tryEndpoint(ctx context.Context, e *endpoint, req request) (res
 		c.pool.markResponded(e, c.cfg.Now(), 0)
 	case failure.Code != kv.CodeNotReady:
 		c.pool.markResponded(e, c.cfg.Now(), retryAfter)
-	case c.pool.markNotReady(e, c.cfg.Now(), retryAfter): // the node is shutting down, has left the cluster, or has not joined one
+	case c.pool.markNotReady(e, c.cfg.Now(), retryAfter): // the node has just stopped serving requests, so look for a replacement
 		c.onEndpointDown()
 	}
 	return res, failure
