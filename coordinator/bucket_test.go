@@ -69,7 +69,8 @@ func TestLastWriteWins(t *testing.T) {
 		}
 		a.checkRead("tea")
 
-		// Two nodes write during a partition. Both values are kept, and reads return the later one.
+		// Two nodes write during a network partition. The replicas store both values, but the bucket is
+		// last-write-wins, so reads return only the later one.
 		cut := nodeFault{refused: true}
 		w.nodes[2].setFault(cut)
 		b.setFault(cut)

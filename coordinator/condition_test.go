@@ -114,7 +114,8 @@ func TestConditionOfARepeatedAttempt(t *testing.T) {
 			begun := time.Now()
 			w.checkError(owners[1].putError(withWriteID(withCondition(putOf("b"), absent), id)), kv.CodePrecondition, kv.Unknown)
 			w.checkError(owners[4].putError(withWriteID(withCondition(putOf("b"), absent), id)), kv.CodePrecondition, kv.Unknown)
-			// If the coordinator generated the write id, there can be no earlier attempt.
+			// Without a write ID from the client, this write cannot be a retry. No earlier attempt can have
+			// succeeded, so the outcome is not_applied instead of unknown.
 			w.checkError(owners[4].putError(withCondition(putOf("b"), absent)), kv.CodePrecondition, kv.NotApplied)
 			if took := time.Since(begun); took > 3*fanout.MaxRescueDelay {
 				t.Errorf("%+v: took %v", f, took)

@@ -22,8 +22,9 @@ type dotTracker struct {
 	dots         map[vclock.Dot]*dotInfo
 	names        map[kv.WriteID]string // the name (content type) of each write, by id
 	reachability map[kv.NodeID]reachability
-	covered      map[string]dotInfo // writes that were replaced without the coordinator knowing their ID; keyed by the write's name
-	violations   []string
+	// writes that a coordinator replaced without knowing their write ID, by content type
+	covered    map[string]dotInfo
+	violations []string
 }
 
 // dotInfo holds the write id of a dot, and the nodes that have stored that id.
@@ -83,9 +84,9 @@ func (w *dotTracker) onFault(node kv.NodeID, f nodeFault) {
 	}
 }
 
-// onAssign checks a new write. If the write replaces a version without knowing that version's write ID, then
-// no reachable node may know the ID either. The arguments are the writing node, its cluster view, and the
-// record before and after the write.
+// onAssign checks a new write. It reports a violation if the write replaces a version whose write ID the
+// coordinator does not know, but could have fetched from a reachable node. The arguments are the coordinator,
+// its cluster view, and the record before and after the write.
 func (w *dotTracker) onAssign(at kv.NodeID, view ring.View, old, next kv.Record) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -94,8 +95,8 @@ func (w *dotTracker) onAssign(at kv.NodeID, view ring.View, old, next kv.Record)
 			continue
 		}
 		name := w.names[k.id]
-		// Check only the first time that a version is replaced. Later, a node can inherit the replacement by
-		// merging another node's record, and that is allowed.
+		// Skip a write that was already replaced elsewhere. Only the first node to replace a write must know
+		// its ID. Other nodes may learn of the replacement by merging records.
 		if _, before := w.covered[name]; before {
 			continue
 		}
@@ -111,12 +112,12 @@ func (w *dotTracker) onAssign(at kv.NodeID, view ring.View, old, next kv.Record)
 	}
 }
 
-// wasReachable reports whether a coordinator could certainly have fetched a write's ID from node h. That
-// requires two things:
+// wasReachable reports whether a coordinator that asked node h for a write ID would certainly have received
+// it. That requires two things:
 //
 //   - h has been reachable for over a second.
-//   - h has known the ID for longer than [fanout.MaxRescueDelay], the time that a coordinator spends asking
-//     for it.
+//   - h stored the ID more than [fanout.MaxRescueDelay] ago. A coordinator waits at most that long for
+//     replies, so h already had the ID when it was asked.
 func (w *dotTracker) wasReachable(h holder) bool {
 	now := w.reachability[h.node]
 	return !now.unreachable && time.Since(now.since) > time.Second && time.Since(h.since) > fanout.MaxRescueDelay

@@ -92,7 +92,7 @@ type nodeFault struct {
 
 	queue  time.Duration // delay before the store starts an update
 	disk   time.Duration // duration of each commit
-	hangs  bool          // the store reports itself as stalled, not merely busy, during the two delays above
+	hangs  bool          // during the queue and disk delays, the store reports itself as stalled, not merely busy
 	commit error         // returned by every commit
 	reject error         // returned by the store instead of accepting an update
 

@@ -287,9 +287,12 @@ func TestTakeoverOutranksUncommittedWrites(t *testing.T) {
 	})
 }
 
-// A new home (leader replica) has missed a write, and compares its data with the other replicas' to catch up.
-// It is also recovering from data loss, so its own data does not count toward the quorum of that comparison.
-// The recovery ends right after the comparison. The home must still notice and copy the missing items.
+// A new leader must copy the writes that it has missed, even if its recovery from data loss ends while it is
+// catching up.
+//
+// Here the leader has missed one write. It reads the key from a quorum to find out what it lacks. It is still
+// recovering, so its own reply does not count toward that quorum. Just after that read, it is marked as
+// recovered. It must still copy the missing hash field.
 func TestHomeCatchesUpAfterItsOwnReplyDidNotCount(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -305,7 +308,8 @@ func TestHomeCatchesUpAfterItsOwnReplyDidNotCount(t *testing.T) {
 		if err := owners[0].RaiseHomeEpoch(context.Background(), owners[0].slot(cart, 0).Partition, 1<<40); err != nil {
 			t.Fatal(err)
 		}
-		// The new home's comparison with the other replicas takes 10 ms. End its recovery just after that.
+		// The new leader, owners[0], needs 10 ms to read from the other replicas. Clear its "recovering"
+		// fault just after that read.
 		time.AfterFunc(15*time.Millisecond, func() { owners[0].setFault(nodeFault{}) })
 		pl, err := quorum.NewPlan(owners[0].View(), cart, 3)
 		if err != nil {

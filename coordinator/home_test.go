@@ -589,7 +589,9 @@ func TestHomeOfALargeCollectionReturns(t *testing.T) {
 		w.sleep(time.Minute)
 		owners[0].setFault(nodeFault{refused: true, suspected: true})
 		mustMutate(t, owners[1], set(item("new"), ""))
-		w.sleep(5 * time.Second) // the write leaves the commit log, but stays among the replicas' most recently stored items
+		// Wait until the write is fully applied. It is still one of the newest items, so the returning leader
+		// can find it without reading the whole collection.
+		w.sleep(5 * time.Second)
 		owners[0].setFault(nodeFault{})
 		owners[1].setFault(nodeFault{slow: 10 * time.Millisecond})
 		owners[2].setFault(nodeFault{slow: 10 * time.Millisecond})

@@ -93,8 +93,9 @@ func TestMonotonicUnreached(t *testing.T) {
 	})
 }
 
-// A key is stored on 2 replicas, and a monotonic read uses n=3. With r=1, the read would need its result on
-// all 3 replicas, so it must fail quickly. With r=quorum, 2 replicas suffice.
+// A monotonic read must leave its result on n-r+1 replicas. Here the read uses n=3, but the key was written
+// with n=2, so it can have only 2 copies. With r=1 the read needs 3 copies, and must fail quickly. With
+// r=quorum it needs 2, and succeeds.
 func TestMonotonicWider(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)

@@ -321,9 +321,9 @@ func TestTokensChain(t *testing.T) {
 		}
 		w.nodes[0].mustPut(p)
 		w.nodes[0].checkRead("4")
-		// A client chains two writes by passing on the token, on a key with a tombstone that the client never
-		// saw. No sibling may remain. The token can safely cover an unseen tombstone, because replacing a
-		// tombstone loses no data.
+		// A client writes to a deleted key without reading it first. It then writes again, with the token
+		// from its first write. Only the second value may remain. The client never saw the tombstone, but may
+		// replace it anyway, because that loses no data.
 		other := kv.Key{Bucket: "b", Name: "other"}
 		w.nodes[0].mustPut(Put{Key: other, Tombstone: true})
 		one := w.nodes[1].mustPut(Put{Key: other, Value: []byte("1")})

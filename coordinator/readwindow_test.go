@@ -77,9 +77,9 @@ func TestReadsDoNotWaitForWritesInFlight(t *testing.T) {
 	}
 }
 
-// A key that is not grouped with other keys keeps its value and its commit log in the same record. The
-// leader's local store therefore holds a new value before a quorum has committed it. A linearizable read must
-// not return that value.
+// A linearizable read must not return an uncommitted value. That is a risk for a key that stores its value
+// and its commit log in one record. Appending a write to the log then also changes the value in the leader's
+// local store, before a quorum has committed the write.
 func TestUnlockedReadHidesUncommittedValue(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := startBusyKey(t, w, cart)

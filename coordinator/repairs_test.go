@@ -223,7 +223,9 @@ func TestConditionAfterReap(t *testing.T) {
 			synctest.Wait()
 			owners[0].setFault(nodeFault{})
 			owners[0].raiseReap(7)
-			if missing { // a recovering replica keeps its old garbage collection number, so its reply is ignored
+			// A recovering replica does not catch up with the latest tombstone garbage collection. The
+			// coordinator must ignore its reply, which could bring back deleted data.
+			if missing {
 				owners[1].setFault(nodeFault{recovering: true})
 			}
 			p := putOf("w")

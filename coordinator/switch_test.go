@@ -75,8 +75,10 @@ func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
 	}
 }
 
-// A counter with receipts waits for a replica that is down, however long ago the bucket got homes. That causes no change
-// of home, and other keys do not wait.
+// A counter is incremented, and its bucket is then made linearizable. To detect increments that were applied
+// twice, the leader must read their deduplication records (receipts) from all replicas. While one replica is
+// unavailable, writes to the counter must fail, even an hour later. The failure must not cause a change of
+// leader, or affect other keys.
 func TestFirstHomeWaitsForAllReceipts(t *testing.T) {
 	for _, fault := range []nodeFault{{refused: true, suspected: true}, {silent: true}, {recovering: true}} {
 		runWorld(t, 3, func(w *world) {
@@ -105,8 +107,9 @@ func TestFirstHomeWaitsForAllReceipts(t *testing.T) {
 	}
 }
 
-// A node may learn of the homes from another home's request, before it has received the time of the change. It must
-// still ask every replica for the receipt of a retried increment.
+// A node may learn from another leader's request that a bucket is now linearizable, while its own copy of the
+// bucket's settings is still old. The node must treat the switch as recent. So before it applies a retried
+// increment, it must ask every replica whether the increment was already applied.
 func TestHomeWithOldPropertiesReadsAllReceipts(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := w.owners(cart)
@@ -151,8 +154,8 @@ func TestBusyCounterWithManyReceipts(t *testing.T) {
 			}
 		}
 		w.turnHomesOn()
-		// Slow down one replica, so that the clients below start while the new leader is still reading
-		// receipts.
+		// Slow down one replica, so that the clients below start while the new leader is still checking the
+		// earlier increments for duplicates.
 		owners[2].setFault(nodeFault{slow: 50 * time.Millisecond})
 		var all sync.WaitGroup
 		for i := range clients {

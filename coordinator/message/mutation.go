@@ -37,7 +37,7 @@ const (
 
 	VerbWithdraw Verb = 6 // removes a set-if-absent value that has lost against a concurrent one
 	VerbResend   Verb = 7 // stores the record again, unchanged
-	VerbAbandon  Verb = 8 // records that a set-if-absent attempt lost a race, so that its value may be withdrawn
+	VerbAbandon  Verb = 8 // marks a set-if-absent attempt as having lost a race, so that its value may be removed
 )
 
 // Precondition restricts the kinds of data (value, set, hash, and so on) that a key may hold for a mutation

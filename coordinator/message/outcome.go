@@ -85,8 +85,9 @@ func NotStarted(err error) error {
 	return MarkNotRun(err)
 }
 
-// NotAssigned marks the error of a write that failed before it was assigned a dot (its version). A [kv.Error]
-// keeps its own outcome, because another attempt may have been applied.
+// NotAssigned marks err as "not applied", for a write that failed before it was assigned a dot (its version).
+// It returns a [kv.Error] unchanged. Such an error already says whether the write was applied, and may
+// rightly say "unknown" because of another attempt.
 func NotAssigned(err error) error {
 	if _, ok := errors.AsType[*kv.Error](err); ok {
 		return err
@@ -94,9 +95,11 @@ func NotAssigned(err error) error {
 	return MarkNotRun(err)
 }
 
-// MarkInDoubt changes the outcome of err from not_applied to unknown if doubt is set, which means that an
-// earlier attempt may have been applied. It also does so for an expired write id, because the replicas have
-// forgotten its earlier attempts.
+// MarkInDoubt changes the outcome of err from not_applied to unknown if an earlier attempt of the write may
+// have been applied. There are two such cases:
+//
+//   - The caller sets doubt.
+//   - err reports an expired write ID. The replicas no longer remember the attempts that used that ID.
 func MarkInDoubt(err error, doubt bool) error {
 	e, ok := errors.AsType[*kv.Error](err)
 	if !ok || e.Outcome != kv.NotApplied || !doubt && e.Code != kv.CodeWriteIDExpired {

@@ -28,9 +28,11 @@ type Put struct {
 	// Overwrite replaces all values that the coordinating replica holds, regardless of Token.
 	Overwrite bool
 	WriteID   kv.WriteID
-	// FirstAttempt asserts that no earlier attempt with this WriteID can have been applied. The write may
-	// then also replace values that were written after the time in WriteID. That matters if the client's
-	// clock is behind.
+	// FirstAttempt asserts that no earlier attempt with this WriteID can have been applied.
+	//
+	// A write with Ops normally keeps any value that is newer than the timestamp in WriteID, because the
+	// write could be a late retry. FirstAttempt lets it replace those values too. Without it, a client whose
+	// clock is behind could not replace recent values.
 	FirstAttempt bool
 	Condition    Condition
 	// Ops, if not empty, makes the request a mutation: these operations are applied instead of Value.

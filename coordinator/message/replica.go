@@ -216,6 +216,6 @@ type RunMode uint8
 // The values of RunMode are sent between nodes.
 const (
 	RunUnspecified RunMode = 0 // the request comes from a node of release 0.3
-	RunUnderLease  RunMode = 1 // the sender took the bucket to be non-linearizable; the procedure may run under a lease on the key
+	RunUnderLease  RunMode = 1 // the sender believed that the bucket is leaderless, so a replica may run the script under a lease
 	RunAtHome      RunMode = 2 // the sender knew that the bucket is linearizable; only the key's leader replica may run the procedure
 )

@@ -19,10 +19,10 @@ type Plan struct {
 	// replicas. Only these replicas count toward r and w.
 	Groups [][]kv.NodeID
 	// Factors holds the replication factors with which the bucket's keys may have been written, for example 3
-	// and 5 while n changes. The request needs a quorum for each factor, so Groups also lists the replicas
-	// for each factor.
+	// and 5 while n changes. The request needs a quorum for each factor: see [Plan.WithFactors].
 	//
-	// MaxN is the largest replication factor, or 0 if N is the only one.
+	// MaxN is the largest of these factors and N. It is 0 in the usual case, where all keys were written with
+	// N.
 	Factors bucket.Factors
 	MaxN    int
 }

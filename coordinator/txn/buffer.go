@@ -54,10 +54,10 @@ type WriteBuffer struct {
 	journal       []*undoEntry // the undo log since the last [WriteBuffer.Savepoint]
 	savedExpiryOp kv.Op        // the value of expiryOp at the last savepoint
 
-	usedOpenState bool // the script relied on the key's value or types, as Source.Open read them; that counts as a read
+	usedOpenState bool // the script used the result of Source.Open (the key's value or types), which counts as a read
 	reads         int  // the number of reads from the source, not counting Source.Open
 	dependencies  []dependency
-	prefix        changedPrefix // the sorted set members at the start of a score range that queries can skip
+	prefix        changedPrefix // sorted set members that the script has already changed, so that queries need not reread them
 }
 
 // item is the buffered state of the key's value, or of one member or field of its collections. Its records
@@ -114,8 +114,8 @@ type collection struct {
 	// by name already knows the full name.
 	tails map[string]string
 
-	// These are running counts of the items in the map known, so that a command in a long transaction need
-	// not iterate over all items.
+	// These counters summarize the items that were read or changed so far. They are kept up to date, so that
+	// a command in a long transaction need not iterate over all items.
 	visible, added, removed, changed int
 }
 

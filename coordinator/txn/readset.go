@@ -67,8 +67,9 @@ func (buf *WriteBuffer) dependOnExistence(c *collection) {
 	})
 }
 
-// dependOnAbsence makes the commit check that c is still empty, if the stored collection was empty. An empty
-// collection has no items whose timestamps could reveal a concurrent addition.
+// dependOnAbsence makes the commit fail if c was empty and another client has added to it since. The commit
+// normally detects conflicts by comparing the timestamps of the items that were read, but an empty collection
+// has no items to compare.
 func (buf *WriteBuffer) dependOnAbsence(c *collection) {
 	if !c.existed {
 		buf.dependOnExistence(c)

@@ -200,9 +200,9 @@ func (buf *WriteBuffer) readWindow(ctx context.Context, q kv.Scores, changed int
 	return w, nil
 }
 
-// addPage appends the stored members in page to w, except those that the script has changed. While w is still
-// empty, it also extends prefix over each changed member, so that later queries need not read that member
-// again.
+// addPage appends the stored members in page to w, except those that the script has changed. If the score
+// range begins with changed members, it saves the position of the last one in prefix. Later queries can then
+// start after that position.
 func (w *window) addPage(page []coordinator.ScoredMember, c *collection, prefix *changedPrefix) {
 	for _, m := range page {
 		if w.last = placeOf(m); !c.isChanged(m.Name) {

@@ -133,9 +133,11 @@ func (buf *WriteBuffer) foldOp(it *item, op *kv.Op, done kv.OpDone) {
 	case op.Verb >= kv.VerbExpire:
 		buf.setExpiry(op)
 	case op.Verb != kv.VerbAdd:
-		// The new operation replaces the buffered one, and is set-if-absent only if it is the first. If it
-		// removes a value that this transaction created, Force makes it write a tombstone anyway. Otherwise
-		// Redis WATCH would not notice that the key was modified.
+		// The new operation replaces any buffered one, with two adjustments:
+		//
+		//   - Exclusive (set-if-absent) is kept only if no operation was buffered for the item before.
+		//   - At the key's leader, Force is set if the operation removes a value that this transaction created.
+		//     The commit then writes a tombstone, so that Redis WATCH notices that the key was modified.
 		exclusive, force := op.Exclusive && merged.Verb == 0, buf.author.Home && (done.Was || merged.Force)
 		*merged = *op
 		merged.Exclusive, merged.Force = exclusive, force && op.Verb == kv.VerbRemove && !it.existed()

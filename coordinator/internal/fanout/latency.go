@@ -35,14 +35,14 @@ const (
 	// about five late replies in a row, or if one reply in ten is late over a long period.
 	avoidThreshold = 4.5
 	lateMemory     = 64.0
-	// ProbeEvery and the next three constants decide when reads return to a node that they avoid as slow:
+	// ProbeEvery and the next three constants control how a node that is avoided as slow gets back into use.
 	//
-	//   - One in ProbeEvery reads also sends the node a probe.
-	//   - A probe passes if it takes at most probeTolerance times as long as the nodes in use are expected
-	//     to.
-	//   - After ProbationProbes passes in a row, reads use the node again. This is hard to achieve by luck: a
-	//     node that loses one call in ten needs about 1500 probes.
-	//   - The node's lateness score then restarts at lateAfterProbation.
+	// One in ProbeEvery reads sends the node an extra request, called a probe. The probe passes if its
+	// latency is at most probeTolerance times the estimated latency of the nodes in use. After
+	// ProbationProbes passes in a row, reads use the node again, and its count of late replies is reset to
+	// lateAfterProbation.
+	//
+	// A bad node rarely passes by luck. If it loses one call in ten, it needs about 1500 probes.
 	ProbeEvery         = 32
 	ProbationProbes    = 48
 	lateAfterProbation = 2.5
@@ -113,11 +113,12 @@ func (e *estimate) addProbe(d time.Duration, replied bool) {
 	}
 }
 
-// noteSkipped records that a read has preferred other nodes to e's node, and reports whether a latency probe
-// is due. slowest is the highest latency estimate among the preferred nodes.
+// noteSkipped records that a read has chosen other nodes instead of e's node, and reports whether a latency
+// probe is due. slowest is the highest latency estimate among the chosen nodes.
 //
-// A node that reads avoid as slow gets regular probes. Any other node's estimate shrinks a little, so that
-// reads eventually try it again. The estimate stays the same if the node lost only for being in another zone.
+// Only nodes that are marked as avoided get probes. For any other node, noteSkipped lowers the latency
+// estimate a little, so that reads eventually try the node again. It leaves the estimate unchanged if the
+// node was skipped only because it is in another zone.
 func (e *estimate) noteSkipped(slowest float64, class int) bool {
 	if !e.avoided {
 		if class != classFar || e.p98 > slowest {

@@ -176,7 +176,9 @@ func TestLossyNodesAreAvoided(t *testing.T) {
 	asked, _ := simulateReads(l, 500_000, func(id kv.NodeID) (time.Duration, bool) {
 		return time.Millisecond, id != 1 || random.IntN(10) > 0
 	})
-	if asked > 10_000 { // 10,000 calls would include 1,000 lost ones, and so delay 1 in 500 reads
+	// Allow 2% of the reads to call the lossy node. It loses a tenth of those calls, so about 0.2% of all
+	// reads are delayed.
+	if asked > 10_000 {
 		t.Errorf("%d of 500,000 reads called the node", asked)
 	}
 }

@@ -43,7 +43,8 @@ func TickCredit(took time.Duration) time.Duration {
 	return min(max(2*tickInterval-took, tickInterval/4), tickInterval)
 }
 
-// AwaitTick waits for one tick and returns how long that took. It returns false if stop is closed or the node shuts down.
+// AwaitTick sleeps for tickInterval, the time between two checks of a monitored node, and returns how long
+// the sleep really took. It returns false if stop is closed or this node shuts down.
 func (p *Pool) AwaitTick(stop <-chan struct{}) (took time.Duration, ok bool) {
 	begun, timer := time.Now(), p.AcquireTimer(tickInterval)
 	defer p.ReleaseTimer(timer)

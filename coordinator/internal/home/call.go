@@ -21,7 +21,7 @@ import (
 type homeCall[T any] struct {
 	*Sequencer
 
-	id      kv.WriteID // request ID shared by all attempts; if !homed, it may be zero until an attempt goes to another node
+	id      kv.WriteID // request ID shared by all attempts; in a leaderless bucket, it may be zero while attempts are local
 	delay   func(context.Context) time.Duration
 	isFirst bool // the client chose the request id, and says that it has not sent the request before
 	homed   bool // the bucket is linearizable: one replica, the home, orders each key's writes
@@ -199,9 +199,9 @@ func (c *homeCall[T]) beginRound(ctx context.Context, pl quorum.Plan) bool {
 	if c.rounds++; !c.homed || c.rounds >= maxRounds && !c.inDoubt || reachable < quorum.Quorum.Of(pl.N) {
 		return false
 	}
-	// Skip the pause on early retries if the request may have run at a leader that was then deposed. Only the
-	// reply stored by that run can tell, and a busy key soon evicts it: it keeps only [kv.MaxAnswers]
-	// replies.
+	// Normally, pause before retrying. But if a deposed leader may have run the request, make the first
+	// retries immediately. They must find that run's stored reply, and a busy key keeps only its last
+	// [kv.MaxAnswers] replies.
 	hurries := c.inDoubt && c.rounds < maxRounds && metRival(c.lastErr)
 	if !hurries && c.Sleep(ctx, roundPause<<min(c.rounds, maxRounds-1)) != nil {
 		return false
@@ -258,9 +258,8 @@ func (c *homeCall[T]) handleResult(pl quorum.Plan, a fanout.Outcome[int, T]) {
 	c.yieldToRival(pl, a.Err)
 }
 
-// endRound stops the failover, so that the request pauses and then starts over at the preferred replica. A
-// replica that receives the request makes itself the key's leader, so trying more would depose the current
-// one.
+// endRound skips the replicas that the request has not tried yet. The request then pauses and starts over at
+// the first replica. Any other replica that received the request would take over as the key's leader.
 func (c *homeCall[T]) endRound() { c.owners, c.first = nil, len(c.attempts) }
 
 // yieldToRival stops the failover if err says that another node has taken over as the key's home (leader).
@@ -323,8 +322,8 @@ func (c *homeCall[T]) tryNext(ctx context.Context, pl quorum.Plan) {
 
 // sendAttempt sends the attempt that was added last.
 func (c *homeCall[T]) sendAttempt(ctx context.Context, pl quorum.Plan, to kv.NodeID, retry message.RetryInfo) {
-	// If this node is the leader, the request has no need to watch for a failover, so it can make a blocking
-	// call.
+	// A local attempt may block this goroutine if the bucket is linearizable, no other attempt is in flight,
+	// and the caller can wait. This node is then the leader, so there is no remote node to monitor.
 	waits := c.homed && c.openAttempts() == 0 && !c.started
 	id, do, done := c.id, c.send, c.calls.Expect(len(c.attempts)-1)
 	switch {

@@ -31,14 +31,14 @@ type groupLog struct {
 	woken chan struct{} // signaled after a step was queued
 	queue []*logStep    // guarded by term.mu
 
-	window readWindow // allows reads without a lock while the local store already shows the pending writes
+	window readWindow // tells readers when the local store is consistent enough to read without the key's lock
 
 	// Only the log's goroutine uses the remaining fields.
 	pending   []kv.PendingWrite // writes that are in the commit log, but that a quorum has not yet applied to the data
 	committed []*logStep        // steps that are committed, but whose requests still wait for them to be applied
-	last      *logStep          // latest committed step; its options (such as w) are reused for follow-up replication
+	last      *logStep          // latest committed change; its options, such as w, are reused to apply and trim the log
 	untrimmed bool              // the commit log record still lists writes that a quorum has applied
-	applyNext bool              // hold back the queued steps until the pending writes have had a round trip of their own
+	applyNext bool              // apply the committed writes to the data records before committing any queued change
 	commits   int               // number of rounds that have committed changes
 }
 
@@ -99,13 +99,13 @@ const (
 	// change arrives in time, a single round trip commits it, applies the previous ones and trims the log.
 	// Otherwise, applying and trimming need round trips of their own.
 	lingerTime = 2 * time.Millisecond
-	// busyLingerTime is how long a [groupLog] waits for a new change once it has committed several batches.
-	// More are then likely to follow, so the wait is longer than lingerTime. It spans the pauses of a job
-	// queue's worker.
+	// busyLingerTime replaces lingerTime once a [groupLog] has committed several batches, because more
+	// changes are then likely to follow. It is long enough to cover a client's short pauses, for example
+	// between two jobs that it takes from a list.
 	busyLingerTime = 10 * time.Millisecond
-	// fullApplyInterval keeps the change feed moving on followers. Under load, they skip writes that the log
-	// already overwrites, so a busy list would seem frozen. In one of this many round trips, no write is
-	// skipped.
+	// fullApplyInterval is how often, in round trips, replicas must apply every committed write. In between,
+	// they may skip a write that a newer one replaces. If they always skipped, clients that watch a busy list
+	// on a follower would see no changes.
 	fullApplyInterval = 16
 )
 
@@ -140,8 +140,8 @@ func (hr *homeRequest) commitStep(ctx context.Context, s *logStep) error {
 	if !s.markDropped() {
 		return fanout.ErrQueueTimeout
 	}
-	// The change may still commit after its locks are released. End the term, so that the next request first
-	// catches up.
+	// The change may still commit after its locks are released, so the local data cannot be trusted. Give up
+	// leadership, which forces the next request to check the key against a quorum.
 	hr.homes.endTerm(hr.pl.Partition, hr.epoch)
 	return &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "the replicas did not store the change in time: read the key"}
 }
@@ -277,7 +277,7 @@ func (l *groupLog) commitSteps(steps []*logStep) {
 
 // applyPending runs a replication round that applies as many committed writes as fit into one transaction.
 func (l *groupLog) applyPending() {
-	l.window.setOpen(false) // readers must lock again: once the log is empty, a request can write the log record directly
+	l.window.setOpen(false) // once the log is empty, writes can bypass it, so reads must take the key's lock again
 	n, size := 1, storedBytes(l.pending[:1])
 	for ; n < min(len(l.pending), 2*message.MaxOps); n++ {
 		if size += storedBytes(l.pending[n : n+1]); size > applyBytes {
@@ -322,8 +322,8 @@ func (l *groupLog) applyPending() {
 func (l *groupLog) finishRound(rep *write.Replication, n int) {
 	var err error
 	if len(rep.Changes) > 0 {
-		// Later steps read the local store, so it must have these writes before they are trimmed from the
-		// commit log.
+		// Wait until this round's writes are in the local store. The next changes are computed from that
+		// store, so the writes must get there before the commit log drops them.
 		err = homeRequestOf(rep).awaitLocalCommit(rep, l.last.size)
 	}
 	if l.replyToSteps(n); err != nil {
@@ -347,9 +347,8 @@ func (l *groupLog) mayReplyEarly() bool {
 	if len(l.committed) == 0 || len(l.pending) > 2*message.MaxOps || storedBytes(l.pending) > roundBytes {
 		return false
 	}
-	// A read of fewer than a majority of replicas does not check the commit log. Yet r + w > n can hold for
-	// such a read, if w is above a majority or n is even. In that case, the client must wait until the data
-	// records have the write.
+	// Reads of fewer than a majority of replicas do not check the commit log. Do not reply early if such a
+	// read must see this write because r + w > n, as with r=1, w=3 and n=3.
 	pl := &l.last.home.pl
 	if pl.MaxN > pl.N || pl.N-l.last.opts.W.Of(pl.N)+1 < quorum.Quorum.Of(pl.N) {
 		return false

@@ -23,17 +23,17 @@ type logRound struct {
 	log     *groupLog
 	steps   []*logStep
 	applies []kv.PendingWrite
-	// skipsSuperseded lets the round skip a write in applies if a new change overwrites the same record. Set
-	// it only if no client's reply is waiting for the skipped writes.
+	// skipsSuperseded allows a committed write to be left unapplied if a new change overwrites the same
+	// record. Set it only if no client is waiting for the committed writes to be applied.
 	skipsSuperseded bool
 
-	keys  []kv.Key       // keys to read from the store; log.key comes first, unless there are applies and no steps
+	keys  []kv.Key       // keys of the records to read; the commit log's key is first, if that record is needed
 	index map[kv.Key]int // maps each key to its position in keys
 
 	// The fields below are filled in by [logRound.Decide].
 	records  []kv.Record       // each key's record after the writes and changes that were processed so far
-	blobs    []kv.Blob         // large values newly written to log.key itself; they are stored outside its record
-	added    []kv.PendingWrite // writes that the accepted steps make; only the newest is kept for each record
+	blobs    []kv.Blob         // new large values of the key whose record also holds the commit log
+	added    []kv.PendingWrite // writes to add to the commit log; only the newest is kept for each record
 	addedAt  map[kv.Key]int    // maps each key to the index of its write in the field added
 	size     int               // total size of the accepted changes, in bytes
 	accepted []*logStep
@@ -70,8 +70,8 @@ func (r *logRound) addKey(key kv.Key) {
 	}
 }
 
-// submitRound computes the round's records in the local store, and starts sending them to the other replicas.
-// After an error nothing was sent.
+// submitRound runs [logRound.Decide] inside a local store update, and starts sending the resulting records to
+// the other replicas. If it returns an error, nothing was sent.
 func (r *logRound) submitRound(ctx context.Context, pl quorum.Plan, o message.Options) (*write.Replication, error) {
 	l := r.log
 	if !pl.Owns(l.Self) {
@@ -134,8 +134,8 @@ func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]messa
 	if len(r.accepted) == 0 && !trims {
 		return made[1:], nil
 	}
-	// The commit log record must still list the writes in r.applies. Otherwise a repair could spread a log
-	// record without them before a quorum has stored them as data records.
+	// Keep the writes that are being applied (r.applies) in the commit log for now. A quorum has not stored
+	// them as data records yet, so they could be lost if a repair spread a log that omits them.
 	listed := append(make([]kv.PendingWrite, 0, len(r.applies)+len(r.added)), r.applies...)
 	listed = slices.DeleteFunc(listed, func(w kv.PendingWrite) bool {
 		_, replaced := r.addedAt[w.Key]
@@ -146,7 +146,7 @@ func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]messa
 	made[0] = message.RecordChange{
 		Slot: rep.Slots[0], Record: log, Encoded: kv.AppendRecord(nil, log), Blobs: append(liveBlobs(log, r.blobs), attached...),
 	}
-	if !log.SameDataAs(stored) { // the log record also holds user data: stop lock-free reads until the new data is committed
+	if !log.SameDataAs(stored) { // the key's value shares this record and has changed: reads must lock until that commits
 		r.log.window.setOpen(false)
 	}
 	return slices.DeleteFunc(made, r.maySkip), nil
@@ -237,7 +237,7 @@ func fitsLog(writes []kv.PendingWrite) bool {
 }
 
 // addWrite adds w to the writes to commit, and drops any earlier write of the same record. The dropped write
-// may never reach a quorum, so w takes over those of its large values that w.Record still refers to.
+// may never reach a quorum, so addWrite copies into w any large values that the record still needs.
 func (r *logRound) addWrite(w *kv.PendingWrite) {
 	if r.records[r.index[w.Key]] = w.Record; w.Key == r.log.key {
 		r.blobs = append(r.blobs, w.Blobs...)

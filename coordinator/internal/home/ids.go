@@ -66,8 +66,8 @@ type senders struct {
 	lastRequest map[uint64]time.Time
 }
 
-// maxSenders bounds the table of senders. A record stores replies for far fewer processes than this. A full
-// table is cleared, which is harmless: [senders.silentFor] just starts counting from zero again.
+// maxSenders limits how many remote processes [senders] tracks. A full table is cleared, which is harmless:
+// [senders.silentFor] just starts counting from zero again.
 const maxSenders = 1024
 
 func (s *senders) noteRequest(id kv.WriteID) {
@@ -76,7 +76,7 @@ func (s *senders) noteRequest(id kv.WriteID) {
 	s.noteLocked(id)
 }
 
-// noteLocked records a request of the process that issued id. The caller holds mu.
+// noteLocked sets the time of the last request to now, for the process that issued id. The caller holds mu.
 func (s *senders) noteLocked(id kv.WriteID) {
 	if s.lastRequest == nil || len(s.lastRequest) >= maxSenders {
 		s.lastRequest = make(map[uint64]time.Time)

@@ -70,7 +70,7 @@ func (h *homeState) lockWith(key kv.Key, exclusive bool, acquire func(*keyLock, 
 func (h *homeState) lockKey(key kv.Key, weight int64, acquire func(*keyLock, int64) bool) (heldLock, error) {
 	limit := fanout.MaxQueue
 	if group, ok := key.Group(); ok && group == key {
-		limit = exclusiveWeight / 2 // allow far more waiters on a group's lock, because it serves many keys, each with its own limit
+		limit = exclusiveWeight / 2 // a whole group of keys shares this lock, so allow far more waiters than for one key
 	}
 	l := h.locks.Join(key, limit, func() *semaphore.Weighted { return semaphore.NewWeighted(exclusiveWeight) })
 	if l == nil {

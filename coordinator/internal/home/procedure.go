@@ -179,7 +179,7 @@ const maxBatch = kv.MaxAnswers / 2
 type queuedProcedure struct {
 	message.Procedure
 
-	since   kv.WriteID // the sender's requests with ids before this one have ended, and will not be retried
+	since   kv.WriteID // the sender has finished all its requests with IDs lower than since, and will not retry them
 	isRetry bool
 	mode    message.RunMode
 	next    chan struct{} // closed when the reply is ready, or when it is this request's turn to run the key's queue
@@ -284,7 +284,7 @@ func (sq *Sequencer) queueProcedure(ctx context.Context, pl quorum.Plan, req mes
 			if sq.homes.procedures.leaveQueue(q) {
 				return nil, fanout.ErrQueueTimeout
 			}
-			<-q.next // too late to leave: a batch is running this request; the batch's deadline bounds this wait
+			<-q.next // a batch is already running this request, so wait for it; the batch has its own deadline
 		}
 	}
 	if !q.done {
@@ -331,7 +331,7 @@ func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure
 	if err != nil {
 		return err
 	}
-	if len(fresh) < len(all) { // some are retries; their stored replies may be uncommitted, so ask a quorum first
+	if len(fresh) < len(all) { // before returning stored replies to retries, have a quorum confirm this leader
 		if err := hr.confirmEpoch(ctx); err != nil || len(fresh) == 0 {
 			return err
 		}

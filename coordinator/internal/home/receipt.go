@@ -46,8 +46,8 @@ func (t *Txn) withReceipt(ops []message.Op) []message.Op {
 		b = nil
 	}
 	receipt := message.Op{Verb: message.VerbSet, Item: receiptOf(t.Key, t.id), Value: b}
-	// A set-if-absent write is undone if it loses a race. Its receipt must then be removed too, or a retry
-	// would return the reply of the undone write. Marking the receipt as exclusive ensures that.
+	// A set-if-absent write is undone if it loses a race, by removing everything that it marked as Exclusive.
+	// Mark the deduplication record too. Otherwise a retry would return the reply of the undone write.
 	receipt.Exclusive = slices.ContainsFunc(ops, func(op message.Op) bool { return op.Exclusive })
 	if receipt.Exclusive {
 		receipt.ContentType = exclusiveReceipt
@@ -56,8 +56,8 @@ func (t *Txn) withReceipt(ops []message.Op) []message.Op {
 }
 
 // repeatFromReceipt answers a retry with the stored reply of the earlier attempt, once enough replicas have
-// that attempt's changes. A set-if-absent write may be stored and still lose to a concurrent writer, so the
-// retry repeats the check for such writers.
+// that attempt's changes. If the attempt was a set-if-absent write, it may yet be undone in favor of a
+// concurrent one. The retry therefore checks again that no other client has set the key.
 func (t *Txn) repeatFromReceipt(ctx context.Context, receipt read.Entry) ([]byte, error) {
 	t.writes = true
 	rd := wire.NewReader(receipt.Data)

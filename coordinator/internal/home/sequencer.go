@@ -78,8 +78,8 @@ type homeRequest struct {
 	parent *homeRequest
 }
 
-// runAsHome locks a key, and calls do with this node as the key's home (leader). It retries after three
-// errors, which all mean that do changed nothing. Depending on the error, it first takes the lock
+// runAsHome locks a key, and calls do with this node as the key's home (leader). Some errors mean that do
+// changed nothing, and can be called again. runAsHome then fixes the cause and retries: it takes the lock
 // exclusively, finishes the previous leader's last commit, or becomes the leader again.
 func (sq *Sequencer) runAsHome(ctx context.Context, pl quorum.Plan, key kv.Key, exclusive bool, do func(*homeRequest) error) error {
 	hr := &homeRequest{Sequencer: sq, pl: pl, key: key.Own(), exclusive: exclusive, arrival: sq.homes.arrivals.Add(1)}
@@ -129,7 +129,7 @@ func (hr *homeRequest) runOnce(ctx context.Context, do func(*homeRequest) error)
 		return errTakeOver
 	}
 	hr.caughtUp = hr.isCaughtUp(hr.key)
-	if hr.exclusive { // update the local copy now; under a shared lock, the write in do checks for staleness itself
+	if hr.exclusive { // bring the local copy up to date now; under a shared lock, the write checks the copy later
 		if err := hr.prepareKey(ctx); err != nil {
 			return hr.handleError(err)
 		}
@@ -187,8 +187,8 @@ func (hr *homeRequest) prepareKey(ctx context.Context) error {
 		return err
 	}
 	if _, grouped := hr.key.Group(); grouped && !hr.caughtUp {
-		// Cache that the key is up to date. Requests for other keys of its group check the cache, not its
-		// record.
+		// Mark the key as up to date in memory. A request for another key of the same group relies on this
+		// mark, because it does not read this key's record.
 		hr.homes.markCaughtUp(hr.key, hr.epoch)
 	}
 	hr.caughtUp, hr.seenLog = true, &own

@@ -21,8 +21,10 @@ import (
 const switchTime = time.Minute
 
 // switchEnd returns the time by which all nodes should know that the bucket is linearizable. That is
-// switchTime after the last change of any bucket setting, since only that time is recorded. If this node
-// learned the news later, from another leader's request, switchTime counts from then.
+// switchTime after the later of two events:
+//
+//   - The last change of any bucket setting. The time of the switch itself is not recorded.
+//   - This node learning of the switch from another leader's request.
 func (hr *homeRequest) switchEnd() time.Time {
 	b, err := hr.BucketOf(hr.key)
 	if err != nil {
@@ -60,9 +62,10 @@ func mayHaveIncrements(found *read.Result) bool {
 	return added
 }
 
-// findReceipts reports whether a quorum holds any receipt of the key. If so, it fails unless all replicas can
-// be reached. The wait has no time limit, because the counter may be too high for as long as a receipt is
-// missing. Receipts are garbage-collected only after every replica has applied them.
+// findReceipts reports whether a quorum holds any receipt (deduplication record of an increment) for the key.
+// If so, all replicas must reply, or it returns an error. This rule has no time limit, because one unread
+// receipt can leave an increment counted twice. Receipts are garbage-collected only after every replica has
+// applied them.
 func (hr *homeRequest) findReceipts(ctx context.Context) (exist bool, err error) {
 	page, err := hr.readQuorum(ctx, &message.ItemQuery{Ranges: []message.Range{{Kind: kv.ItemReceipt, Limit: 1}}})
 	if err != nil {
@@ -76,7 +79,7 @@ func (hr *homeRequest) findReceipts(ctx context.Context) (exist bool, err error)
 	if err != nil || found.Tally.Progress() == quorum.Reached {
 		return true, err
 	}
-	return true, &kv.Error{ // busyPrefix tells the sender not to try another leader, which would need the same replicas
+	return true, &kv.Error{ // busyPrefix prevents a failover, which is useless: any leader must read all replicas
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 		Message: busyPrefix + ": the key was incremented shortly before its bucket got homes, so it must first be read from all its replicas: " +
 			hr.pl.DescribeTally(found.Tally) + "; start those nodes, or remove them if they are lost",
@@ -95,7 +98,7 @@ func (hr *homeRequest) tryAllReplicas(ctx context.Context, query *message.ItemQu
 	return found, nil
 }
 
-// mergeReceipts reads the key's receipts from all replicas, and uses them to correct the key's counters.
+// mergeReceipts reads the key's deduplication records from all replicas, and cancels duplicate increments.
 func (hr *homeRequest) mergeReceipts(ctx context.Context) error {
 	hr.readsAll = true
 	defer func() { hr.readsAll = false }()
@@ -105,9 +108,9 @@ func (hr *homeRequest) mergeReceipts(ctx context.Context) error {
 }
 
 // voidRepeatedIncrements corrects counters that counted one increment twice, because two replicas applied it
-// before the bucket became linearizable. The increment's receipt (deduplication record) lists both attempts.
-// Rewriting the receipt together with the counter cancels the duplicates. This works only until a leader
-// first writes the counter.
+// before the bucket became linearizable. The merged receipt (deduplication record) lists both attempts, and a
+// replica that stores it cancels the extra one. This must happen before a leader first writes the counter.
+// Lowering the counter later would hand out the same number twice.
 func (hr *homeRequest) voidRepeatedIncrements(ctx context.Context, page *read.Result, names []string) error {
 	for _, name := range names {
 		counter, _, ok := hr.key.Of(kv.ItemReceipt, name).Received()
@@ -128,9 +131,9 @@ func (hr *homeRequest) voidRepeatedIncrements(ctx context.Context, page *read.Re
 // checkReceipts keeps a retried increment from being counted twice. It returns an error if a replica has a
 // receipt (deduplication record) for the increment, from before the bucket became linearizable.
 //
-// A request that began before [homeRequest.switchEnd] needs replies from all replicas, because any one may
-// have the receipt. A later request needs only a quorum. Waiting for all would usually fail, since most
-// retries are caused by a stopped replica.
+// If the request began before all nodes knew of that change, any replica may have the receipt, so all must
+// reply. A later request should have run only at a leader, so a quorum is enough. Requiring all replicas
+// would make most retries fail, since their usual cause is a stopped replica.
 func (hr *homeRequest) checkReceipts(ctx context.Context, in *write.Request) error {
 	err := hr.checkNoReceipts(ctx, in.ReceiptItems(), hr.isNearSwitch(in.ReplyID))
 	in.ReceiptsChecked = err == nil
@@ -140,10 +143,10 @@ func (hr *homeRequest) checkReceipts(ctx context.Context, in *write.Request) err
 // checkNoRunUnderLease keeps a script from running twice while its bucket becomes linearizable. It returns
 // [write.ErrAttemptedWithoutHome] if q may already have run the leaderless way, under a lease on the key.
 func (hr *homeRequest) checkNoRunUnderLease(ctx context.Context, q *queuedProcedure) error {
-	// If the sender thought that the bucket was leaderless, ask all replicas. Do so even for a first attempt,
-	// which a retry may have overtaken. Once a replica has replied, it refuses leaderless attempts.
-	// If the sender knew better, only a node of the older release 0.3 can have run a leaderless attempt. A
-	// quorum finds any such attempt that was acknowledged.
+	// If the sender thought that the bucket was leaderless, ask all replicas whether q has run. Even a first
+	// attempt needs this, because its retry may have run sooner. A replica that replies refuses leaderless
+	// runs from then on. If the sender knew that the bucket is linearizable, only a release 0.3 node can have
+	// run q without a leader. A quorum finds any such run that was acknowledged.
 	if q.ID.IsZero() || q.mode != message.RunUnderLease && (!q.isRetry || !hr.isNearSwitch(q.ID)) {
 		return nil
 	}

@@ -20,16 +20,17 @@ import (
 // commit that change before it can serve the request.
 var errTakeOver = errors.New("the home has not taken over the group of the key")
 
-// isForeign reports whether the record log exists and was written under an epoch (leadership number) other
-// than the request's.
+// isForeign reports whether the given commit log record exists and was written in a different leadership term
+// (epoch) than the request's.
 func (hr *homeRequest) isForeign(log kv.Record) bool {
 	return !log.Absent() && log.HomeNumber() != hr.epoch
 }
 
-// CheckLog returns errTakeOver if an earlier leader wrote the record log, which may then be uncommitted and
-// must be committed first. As a shortcut, it returns nil if the request's own write will commit the record.
-// For that, log must be the record of the request's key, list no unapplied writes, and be unchanged since the
-// request read it.
+// CheckLog returns errTakeOver if an earlier leader wrote the given commit log record. That record may be
+// uncommitted, so this leader must commit it first.
+//
+// CheckLog returns nil if the request's own write will commit the record anyway. That is so if the record
+// belongs to the request's key, lists no unapplied writes, and has not changed since the request read it.
 func (hr *homeRequest) CheckLog(log kv.Record) error {
 	if !hr.isForeign(log) {
 		return nil
@@ -56,16 +57,16 @@ func (sq *Sequencer) takeOverGroup(ctx context.Context, pl quorum.Plan, key kv.K
 // for which it may have to read 100,000 keys from a quorum.
 const largeTakeoverTime = 5 * time.Minute
 
-// takeOver finishes an earlier leader's last change, by committing the record log and the writes that it
-// lists under this node's epoch. The caller must hold the key's exclusive lock, and have an up-to-date copy
-// of log.
+// takeOver finishes an earlier leader's last change. It commits the given commit log record, and the writes
+// listed there, under this node's epoch. The record must be up to date, and the caller must hold the key's
+// exclusive lock.
 func (hr *homeRequest) takeOver(ctx context.Context, log kv.Record) error { //nolint:contextcheck // a large takeover outlives ctx
 	writes, err := hr.readPending(ctx, log)
 	if err != nil {
 		return message.NotStarted(err)
 	}
 	size := storedBytes(writes)
-	if size > largeStepBytes { // this may outlast any request, and the keys are unusable until it ends, so allow more time
+	if size > largeStepBytes { // a large takeover blocks its keys until it ends, so let it outlast the request's deadline
 		var cancel context.CancelFunc
 		ctx, cancel = hr.WithTimeout(hr.Lifetime, largeTakeoverTime)
 		defer cancel()
@@ -131,8 +132,8 @@ func (hr *homeRequest) readPending(ctx context.Context, log kv.Record) ([]kv.Pen
 	return writes, nil
 }
 
-// pendingValue loads the bytes of v, a large value in the unapplied write pending. It returns nil if there is
-// nothing to load: v is small and stored inline, or an earlier write has already stored v.
+// pendingValue loads the bytes of v, a large value of a write that is still in the commit log. It returns nil
+// if there is nothing to load: v is small and stored inline, or an earlier write has already stored v.
 func (hr *homeRequest) pendingValue(ctx context.Context, log kv.Record, pending kv.Due, v kv.Version) ([]byte, error) {
 	if !v.Value.External {
 		return nil, nil
@@ -149,12 +150,13 @@ func (hr *homeRequest) pendingValue(ctx context.Context, log kv.Record, pending 
 	return hr.FetchValueFrom(ctx, hr.pl, hr.key, log.Live[i], read.Source{ID: hr.Self})
 }
 
-// reissueWrites gives new versions, in this leader's epoch, to an earlier leader's commit log record and its
-// unapplied writes. held[0] is the log record, and held[1+i] is the stored record that writes[i] changes.
+// reissueWrites rewrites an earlier leader's last change with new versions from this leader's epoch. held[0]
+// is the record that holds the commit log, and held[1+i] is the stored record that writes[i] changes.
 //
-// Data from release 0.3 or from a restored backup needs two more rules. If any stored record is from a later
-// leader than the log record, the writes were never committed, and all are dropped. A single write is dropped
-// if its stored record is newer.
+// Data from release 0.3 or from a restored backup needs two more rules:
+//
+//   - If a later leader than the log's wrote any stored record, drop all writes: they were never committed.
+//   - Drop any write that is older than its stored record.
 func (hr *homeRequest) reissueWrites(held []kv.Record, writes []kv.PendingWrite) []message.RecordChange {
 	made := []message.RecordChange{{Slot: kv.Slot{Key: hr.key}, Record: held[0].Reissued(hr.epoch, hr.term.nextStep())}}
 	if slices.ContainsFunc(held[1:], func(r kv.Record) bool { return r.HomeNumber() > held[0].HomeNumber() }) {

@@ -59,7 +59,7 @@ func (sq *Sequencer) ServeForward(ctx context.Context, req message.ForwardReques
 		return done, errNotHomedYet
 	case !b.HasHomes:
 		done, err = sq.Coordinate(ctx, pl, req)
-	case req.Retry == nil: // only senders that know that the bucket is linearizable set Retry; route the write for this one
+	case req.Retry == nil: // the sender did not know that the bucket is linearizable, so pass its write to the leader
 		return sq.PutAtHome(ctx, req.Put, b)
 	default:
 		home := sq.chooseHome(pl, req.Retry)
@@ -215,8 +215,8 @@ func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error
 		return rep.Changes, err
 	}
 	if err := hr.commitStep(rep.Context, st); err != nil {
-		// Once the change is in the commit log, every error is a kv.Error. InDoubt means any other error, so nothing
-		// was stored.
+		// Only a kv.Error can occur after the change has entered the commit log. ConsequenceOf cautiously
+		// classifies other errors as InDoubt, but here they prove that nothing was stored.
 		if message.ConsequenceOf(err) == message.InDoubt {
 			return message.MarkNotRun(err)
 		}

@@ -64,9 +64,11 @@ func (rd *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q 
 		return found, nil
 	}
 	atHome, err := rd.readAtHome(ctx, p, q.Key, q.ItemQuery.ForNode(true))
-	// If the leader could not serve the read, the quorum's result is still safe in two cases. First, the
-	// leader runs release 0.3, which returns no items. In such a cluster, every acknowledged write is fully
-	// stored on a quorum. Second, the leader's disk is full, but the replies show no unfinished write.
+	// Fall back to the quorum's result in two cases where that is safe:
+	//
+	//   - The leader's reply has no ItemResult, which means that it runs release 0.3. In such a cluster,
+	//     every acknowledged write is fully stored on a quorum.
+	//   - The leader failed because its disk is full, but the quorum's replies show no unfinished write.
 	if err == nil && atHome.Replies[0].ItemResult == nil || isDiskFull(err) && found.hasIdleLog() {
 		return found, nil
 	}
@@ -84,7 +86,9 @@ func (res *Result) IsSettled(key kv.Key) bool {
 			continue
 		}
 		log, ok := r.ItemResult.LogSummary(len(res.Items))
-		if !ok { // Replicas do not report the commit log separately if the key's own record holds it, or if they run release 0.3.
+		// The reply has no summary of the commit log. Either the log is stored in the same record as the
+		// key's value, or the replica runs release 0.3.
+		if !ok {
 			return !res.Merged.HasPendingFor(key) || key != key.Log() || len(res.Items)+len(r.ItemResult.Pages) == 0 && res.Merged.Shows(0)
 		}
 		if first == nil {

@@ -12,9 +12,11 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// requiredCount returns how many replicas must reply, normally r. A monotonic read may need more, because it
-// must leave its result on enough replicas to overlap every later read with the same r. For example, r=1 with
-// n=3 needs all three, and local_quorum needs a quorum in every zone.
+// requiredCount returns how many replicas must reply, normally r.
+//
+// A monotonic read may need more, because every later read with the same r must find its result. With n=3 and
+// r=1, a later read may ask any replica, so all three are needed. With local_quorum, a later read may come
+// from any zone, so every zone needs a quorum.
 func (g Get) requiredCount() quorum.Count {
 	switch {
 	case g.Monotonic && g.R.IsNumber():

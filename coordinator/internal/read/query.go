@@ -20,9 +20,9 @@ type Query struct {
 	// NoValues and Memory are as in [Get].
 	NoValues bool
 	Memory   MemoryBudget
-	// Kinds asks which kinds of collections (set, hash, and so on) the key has, in case the query finds
-	// nothing. "Nothing" means that none of the requested items exists. If no items were requested, it means
-	// that the key has no value.
+	// Kinds makes an unsuccessful query also report which kinds of collections (set, hash, and so on) the key
+	// has. A query for items is unsuccessful if none of them exists. Any other query is unsuccessful if the
+	// key has no value.
 	Kinds bool
 	// Absence, if not nil, is filled in when the query finds nothing, so that the caller can tell a deleted
 	// key from an expired one. Set Kinds too, so that the replicas report the sizes of the key's collections.
@@ -496,7 +496,7 @@ func (res *Result) matchingPage(i int) (page *message.Page, ok bool) {
 			return nil, false
 		}
 		if page = &r.ItemResult.Pages[i]; !page.DigestMatch {
-			listed++ // count the replies that contain items; the others only confirm this node's checksum
+			listed++ // this reply lists its items; a replica whose items equal this node's sends only DigestMatch
 		}
 	}
 	return page, listed == 1 && len(res.Replies) > 1

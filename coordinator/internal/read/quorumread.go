@@ -123,7 +123,9 @@ func (r *quorumRead) progress() quorum.Progress {
 		r.callAll()
 	case r.timeUp || allReplied && state == quorum.Lost:
 		return quorum.Lost
-	case allReplied: // no call is pending, but more replies are needed, as when rebalancing requires a second quorum
+	// The replicas called so far have all replied, but are too few, so call another. This happens, for
+	// example, when rebalancing requires a quorum in a second layout.
+	case allReplied:
 		r.callNext()
 	}
 	return quorum.Pending
@@ -237,9 +239,10 @@ func (r *quorumRead) callAll() {
 	r.owners = nil
 }
 
-// callFallback calls the next fallback node, if any, in place of the replica owner. It skips replicas that
-// cannot help the quorum. The exception is a read that has its quorum, and is still looking for writes that
-// the client's token covers.
+// callFallback calls the next fallback node, if any, in place of the replica owner.
+//
+// Until the read has its quorum, it does so only if owner counts toward that quorum. After that, the read is
+// searching for writes that the client's token covers, and any fallback node may have them.
 func (r *quorumRead) callFallback(owner kv.NodeID) {
 	if !r.Tally.Counts(owner) && r.Tally.Progress() != quorum.Reached {
 		return

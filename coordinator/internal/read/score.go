@@ -195,7 +195,7 @@ func (rd *Reader) lookUpMembers(ctx context.Context, q ScoreQuery, names []strin
 // indexes.
 type scorePositions struct {
 	names     []string // names of the listed members, without duplicates
-	end       kv.Place // if a replica truncated its reply, the last score and name that every reply reaches
+	end       kv.Place // if some replies were truncated, the earliest position at which one of them ends
 	truncated bool
 
 	first  kv.Place

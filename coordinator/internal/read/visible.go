@@ -60,10 +60,10 @@ func applyCountersAndExpiry(policy bucket.Policy, values []kv.Version, r kv.Reco
 	return append([]kv.Version{counterVersion(n, r)}, r.Beside(values, on)...)
 }
 
-// counterValue returns the total of a counter: its base value plus the increments. In a bucket that keeps
-// siblings, on identifies the sibling that serves as the base, if any.
+// counterValue returns the total of a counter: its starting value plus all increments. If the bucket keeps
+// siblings, the second result is the dot of the sibling that holds the starting value, if any.
 //
-// ok is false if no increment is in effect. In a last-write-wins bucket, it is also false if the last write
+// ok is false if no increment is in effect. In a last-write-wins bucket, ok is also false if the last write
 // is not a number.
 func counterValue(policy bucket.Policy, r kv.Record, since kv.HLC) (n kv.Number, on vclock.Dot, ok bool) {
 	if _, added := r.Added(since); !added {

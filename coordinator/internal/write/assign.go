@@ -49,14 +49,15 @@ func catchingUpError() error {
 	}
 }
 
-// errUnseen says that the client has seen writes that the local record lacks, so the coordinator must first
-// read other replicas. The purpose is to learn the ids of those writes. Without the ids, a late retry of such
-// a write would look new, and could replace newer values.
+// errUnseen says that the client has seen writes that the local record lacks. The coordinator must first read
+// other replicas to learn the write IDs of those writes. Otherwise a late retry of one of them would look
+// new, and could replace newer values.
 //
-// If no replica with those writes replies, the new write goes ahead and supersedes them anyway. A late retry
-// then appears as a sibling until such a replica is reached, and nothing is lost. Refusing the write would be
-// worse, because one silent node could block it. Putting the ids in the token would make the token grow with
-// every write.
+// If the read does not find the missing writes, the new write supersedes them anyway. No data is lost: a late
+// retry only appears as a sibling, until a replica that knows its ID is reached.
+//
+// Both alternatives are worse. Refusing the write would let one silent node block it. Carrying write IDs in
+// the client's context token would make that token grow with every write.
 var errUnseen = errors.New("the context covers writes that this replica lacks")
 
 // assignWrite applies a put or delete to the key's local record, and gives it a dot. It is called inside the
@@ -100,10 +101,12 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 	return Assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, nil
 }
 
-// supersededClock returns the version vector of the versions that the write replaces. Normally that is what
-// the client's token covers. An overwrite or conditional write without a write id replaces everything in the
-// record. That is safe because only writes with ids are retried, so this write cannot be an old one arriving
-// late. For writes with an id, see [Request.dropOverwritten].
+// supersededClock returns the version vector of the versions that the write replaces. Normally these are the
+// versions that the client's token covers.
+//
+// An overwrite or conditional write replaces the whole record if it has no write ID. Such a write is never
+// retried, so it cannot be a late retry that would destroy newer values. For writes with an ID, see
+// [Request.dropOverwritten].
 func (in *Request) supersededClock(base kv.Record) vclock.Clock {
 	if in.WriteID.IsZero() && (in.namesValues() || in.replacesAll()) {
 		return in.Token.Seen.Merge(base.Clock)
@@ -119,17 +122,19 @@ func (in *Request) namesValues() bool { return in.Condition.IfMatch != nil }
 // requires that the key has no value.
 func (in *Request) replacesAll() bool { return in.Overwrite || in.Condition.IfAbsent }
 
-// dropOverwritten returns base without the versions that this write overwrites. It handles overwrites and
-// conditional writes that have a write id; these replace more than their token covers. It removes the values
-// named by If-Match, and every version written up to the time when the id was issued.
+// dropOverwritten removes from base the versions that an overwrite or conditional write with a write ID
+// replaces. These are the values named by If-Match, and all versions written up to the time when the ID was
+// issued.
 //
-// Newer versions must stay, because the write may be a late retry. Suppose that write A was acknowledged long
-// ago and then replaced by B. If a retry of A removed a newer value C, the retry itself would later be
-// discarded as replaced by B, and C would be lost.
+// Newer versions must stay, because the write may be a late retry. Otherwise this could happen:
 //
-// In a random model of 3 replicas with w=2 and 10 steps, 349 of 40,000 runs lost an acknowledged write
-// without this time limit. With the limit and exact clocks, none did. A clock that is behind leaves siblings;
-// a clock that is ahead lets the write replace more.
+//  1. Write A succeeds, and write B replaces it.
+//  2. A retry of A reaches a replica that has only a newer value C, and removes C.
+//  3. The replicas merge their records, and discard the retry because B has replaced A. C is lost.
+//
+// In a random model (3 replicas, w=2, 10 steps), 349 of 40,000 runs lost an acknowledged write without this
+// rule. With the rule and exact clocks, none did. A clock that is behind leaves siblings, and a clock that is
+// ahead lets the write replace more.
 func (in *Request) dropOverwritten(base kv.Record) kv.Record {
 	if in.WriteID.IsZero() || !in.namesValues() && !in.replacesAll() {
 		return base

@@ -439,7 +439,9 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 				t.Fatalf("the floor %v is below %v", a.token.Floor, a.record.Clock)
 			}
 			replaces := in.supersededClock(base.record)
-			if in.Overwrite || in.namesValues() { // these writes replace all versions older than their id, which here is every version
+			// Such a write replaces every version that was written before its write ID was issued. In this
+			// test, that means all versions.
+			if in.Overwrite || in.namesValues() {
 				replaces = replaces.Merge(base.record.Clock)
 			}
 			for v := range dots {

@@ -71,7 +71,9 @@ func (wr *Writer) AssignIf(ctx context.Context, pl quorum.Plan, in Request) (*Re
 		case in.Precondition != message.PreconditionNone || in.ReadSet != nil && len(in.ReadSet.Kinds) > 0:
 			q.ItemQuery.Counts = message.ItemKinds
 		default:
-			q.CountSelf = wr.Self // skip reading the local replica; the write verifies later that this node is in sync
+			// Count this node toward the read quorum without reading it. The write merges in the local record
+			// later, and fails if this node is still recovering from data loss.
+			q.CountSelf = wr.Self
 		}
 		return wr.AssignAfterRead(ctx, pl, in, q)
 	case !in.Condition.IsZero():

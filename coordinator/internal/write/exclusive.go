@@ -29,7 +29,7 @@ import (
 var errRivalValue = errors.New("another value was written concurrently")
 
 const (
-	rivalPause   = 5 * time.Millisecond   // first pause while concurrent set-if-absent writers withdraw their values
+	rivalPause   = 5 * time.Millisecond   // initial delay before a set-if-absent write checks again for competing values
 	rivalTimeout = 500 * time.Millisecond // total wait for concurrent set-if-absent writers to withdraw their values
 )
 
@@ -72,8 +72,10 @@ func (rep *Replication) awaitExclusive(ctx context.Context) error {
 }
 
 // isExclusiveHere reports whether the local store is free of values that compete with this set-if-absent
-// write. It also returns true until the local commit has succeeded. That is harmless, because this node does
-// not count toward w until then.
+// write.
+//
+// If the local commit is unfinished or has failed, it skips the check and returns true. That is safe, because
+// this node then does not count toward w.
 func (rep *Replication) isExclusiveHere() bool {
 	if committed, err := rep.commit.result(); !committed || err != nil {
 		return true
@@ -161,12 +163,12 @@ func (rep *Replication) withdrawValues(ctx context.Context, pl quorum.Plan) (err
 	return rep.storeFollowUp(ctx, pl, in)
 }
 
-// storeAbandonMarkers prepares to undo a set-if-absent attempt that was beaten by a concurrent writer. It
-// stores markers on the replicas which say that the attempt has given up. It then reads until a quorum shows
-// the markers, and returns that read.
+// storeAbandonMarkers prepares to undo a set-if-absent attempt that has lost to a concurrent writer. It marks
+// the attempt as abandoned on the replicas. It then polls them until w replicas show the mark, and returns
+// their replies.
 //
-// The result reveals any other attempt of the same write that can still succeed. Such an attempt must have
-// reached one of these replicas before the markers did.
+// The caller needs the replies to check whether a retry of the same write can still succeed. Such a retry
+// must have reached one of these replicas before the mark did, so the replies reveal it.
 func (rep *Replication) storeAbandonMarkers(ctx context.Context, pl quorum.Plan, lost *lostAttempt) (*read.Result, error) {
 	in := rep.followUp(message.VerbAbandon, lost)
 	if err := rep.storeFollowUp(ctx, pl, in); err != nil {
@@ -208,9 +210,8 @@ func (rep *Replication) storeFollowUp(ctx context.Context, pl quorum.Plan, in Re
 	return err
 }
 
-// holdsAbandonMarkers reports whether w of the replies in f show the markers that
-// [Replication.storeAbandonMarkers] wrote. A reply counts if each value of the failed attempt is marked as
-// given up, or has been replaced.
+// holdsAbandonMarkers reports whether w replicas know that a set-if-absent attempt, in.lost, was abandoned
+// after losing a race. A reply in f counts if it shows every value of that attempt as abandoned or replaced.
 func holdsAbandonMarkers(f *read.Result, in *Request) bool {
 	t := f.Plan.NewTally(in.W)
 	for i, r := range f.Replies {
@@ -244,9 +245,10 @@ func (in *Request) exclusiveDots(made []message.RecordChange) (dots []vclock.Dot
 	return dots
 }
 
-// exclusiveToken returns the context token for a set-if-absent write of the key's value. By the time a retry
-// arrives, another client may have written a value. The token does not cover such a value, so that this
-// client cannot overwrite it unseen.
+// exclusiveToken returns the context token for a set-if-absent write of the key's value. The token normally
+// covers the whole record. But if this write is a retry, another client may have added a value since the
+// first attempt. The token then covers no version, so that this client cannot overwrite a value that it has
+// not seen.
 func (in *Request) exclusiveToken(m message.RecordChange, reap uint64) vclock.Token {
 	t := vclock.Token{Floor: m.Record.Clock, Reap: reap}
 	foreign := func(v kv.Version) bool { return v.Value.Kind == kv.KindValue && !in.isOwnVersion(v, m.Dot) }

@@ -45,7 +45,8 @@ type Home interface {
 type Term interface {
 	// Epoch returns the number of the term. Later terms have higher epochs.
 	Epoch() uint64
-	// NextStep returns the next sequence number of the term. With the epoch, it forms a record's new version.
+	// NextStep increments a counter that belongs to this term, and returns it. A record's new version is the
+	// pair of [Term.Epoch] and this number.
 	NextStep() uint64
 	// ServedSince returns when this node first served the bucket in its current term as leader.
 	ServedSince(bucket string) time.Time
@@ -104,9 +105,11 @@ func (in *Request) needsLog() bool {
 		len(in.ReadSet.ItemsRead()) > 0
 }
 
-// checkDirect checks whether a single-record write may be stored directly, without going through the commit
-// log. log is the record that the write changes, which also holds the commit log. checkDirect returns an
-// error if that record has unfinished writes, or an earlier leader's change that must be committed first.
+// checkDirect returns nil if a write of a single record may be stored directly, without an entry in the
+// commit log.
+//
+// The key's value and its commit log share one record, which the caller passes in. A direct write is refused
+// if that record lists unfinished writes, or holds an earlier leader's change that must be committed first.
 func (rep *Replication) checkDirect(log kv.Record) error {
 	if !rep.Request.isStep() {
 		return nil
@@ -121,16 +124,18 @@ func (rep *Replication) checkDirect(log kv.Record) error {
 // too.
 var RefusalReply = []byte("refused")
 
-// ErrRefusedBefore is the error for a retry of a mutation whose stored reply is [RefusalReply].
+// ErrRefusedBefore rejects a retried mutation because its condition did not hold on an earlier attempt.
 var ErrRefusedBefore = &kv.Error{
 	Code: kv.CodePrecondition, Outcome: kv.NotApplied,
 	Message: "the condition did not hold for an earlier attempt of this request: send it again under a new write id",
 }
 
-// hasEnded reports whether a, a reply that is kept for retries, can be dropped. That is so once the
-// requesting node has reported the request as finished. A killed node never reports that, so a large reply is
-// also dropped after its node has been silent for twice the timeout. Keeping it would enlarge every later
-// write of the record.
+// hasEnded reports whether a stored reply is no longer needed. Records keep the replies to recent requests,
+// so that a retry gets the same reply.
+//
+// A reply is not needed once the requesting node reports that the request has finished. A killed node never
+// reports that, and a large reply would then enlarge every later write of the record. So a large reply is
+// also dropped after the requesting node has sent nothing for twice in.Timeout.
 func (in *Request) hasEnded(a kv.Answer) bool {
 	if isEarlierID(a.ID, in.Since) || slices.ContainsFunc(in.BatchSince, func(since kv.WriteID) bool { return isEarlierID(a.ID, since) }) {
 		return true
@@ -142,8 +147,9 @@ func (in *Request) hasEnded(a kv.Answer) bool {
 // second.
 func isEarlierID(id, since kv.WriteID) bool { return id.SameMaker(since) && id.Compare(since) < 0 }
 
-// largeReply is the size in bytes above which [Request.hasEnded] drops a stored reply if the requesting node
-// has gone silent. It is about the size of a record without stored replies.
+// largeReply is the size in bytes above which a reply that is kept for retries counts as large. A large reply
+// is dropped if the requesting node seems to be dead: see [Request.hasEnded]. The value is about the size of
+// a record that holds no replies.
 const largeReply = 128
 
 // StampVersion returns next with a new version number from the key's leader, so that it supersedes old. It
@@ -256,8 +262,8 @@ func (in *Request) recordReply(base []kv.Record, next []mutatedRecord, done []me
 		return ErrNeedsLock
 	case changed < 0 && in.Fresh && in.Replies == nil:
 		return nil
-	// No record changed, or the replies belong to scripts. Save them in record 0, the key's own, where
-	// retries look for them.
+	// Use the key's main record, next[0], if no record has changed or if the caller supplied in.Replies, such
+	// as script results. Retries look for their replies in that record.
 	case changed < 0 || in.Replies != nil:
 		next[0].repeated, changed = true, 0
 	}
@@ -337,8 +343,8 @@ func (in *Request) checkAttemptWithoutHome(records []kv.Record) error {
 	if in.ReceiptsChecked || len(in.ReceiptItems()) == 0 || !slices.ContainsFunc(records, incremented) {
 		return nil
 	}
-	// Skip the check if the bucket has been linearizable for longer than write ids live. No retry from before
-	// then is still valid.
+	// Checking the receipts is unnecessary once the bucket has been linearizable for more than WriteIDMemory.
+	// All write IDs from before the switch have expired by then, so those writes cannot be retried.
 	if time.Since(in.Home.ServedSince(in.Key.Bucket)) > message.WriteIDMemory {
 		return nil
 	}

@@ -69,7 +69,7 @@ func (m Mutation) ValidateOps() error {
 	}
 	type name struct {
 		message.Item
-		expiry bool // the operation changes the expiry; one such operation may accompany a change of the same item's value
+		expiry bool // lets an item appear twice: once to change its value, and once to change its expiry
 	}
 	seen := make(map[name]bool, len(m.Ops))
 	for _, op := range m.Ops {

@@ -40,15 +40,15 @@ type Request struct {
 	// is nil, and the other fields of this block are unused.
 	Home            Home
 	ReplyID         kv.WriteID    // id under which the reply is stored for retries
-	Replies         []kv.Answer   // if set, saved for retries instead of the write's own reply: script results, or a refusal
+	Replies         []kv.Answer   // if set, the replies to store for retries: script results, or [RefusalReply]
 	KindsBefore     []kv.ItemKind // the kinds of data that the key held before the write
 	IsCopy          bool          // the write copies existing records, and keeps their versions
 	viaLog          bool          // send even a single-record write through the commit log: see errNeedsLog
 	ReceiptsChecked bool          // the check that [ErrReceipts] asks for is done, and found no duplicate
 	LogRound        Round         // set if this is the leader's internal write of a batch of changes: see [Round]
 	GroupChanges    []Change      // changes to several keys, to store atomically; Key is then the key of their commit log
-	Since           kv.WriteID    // the requesting node has finished all its requests before this id, and will not retry them
-	BatchSince      []kv.WriteID  // for a batch of scripts, the id of the oldest unfinished request of each script's sender
+	Since           kv.WriteID    // the requesting node has finished all requests with lower IDs, and will not retry them
+	BatchSince      []kv.WriteID  // like Since, but with one entry for each script in a batch
 
 	// policy, maxSiblings and factors are properties of the bucket.
 	policy      bucket.Policy
