@@ -212,11 +212,11 @@ func (l *Log) flush() {
 	}
 }
 
-// takeBatch removes the next batch of hints from the queue. A hint that is already in the store keeps the
-// time of its first missed write.
+// takeBatch removes the next batch of hints from the queue. If the store already has a hint for the same
+// replica and key, the new hint inherits its timestamp.
 //
-// If a replica misses another write to one of these keys, a new hint is queued. The hint in this batch is not
-// enough, because it might be delivered before that write is committed.
+// The batch no longer counts as queued, so another missed write to one of its keys queues a new hint. That is
+// necessary, because the batch might be delivered before that write is committed.
 func (l *Log) takeBatch() (batch []Missed, more bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

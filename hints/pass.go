@@ -82,8 +82,8 @@ func (p *pass) runStep(ctx context.Context) stepResult {
 	return stepResult{passDone: over, progress: p.removed > before, wait: wait, err: err}
 }
 
-// releasePage discards the entries that were read but not yet sent. A pass over hints also calls
-// [Log.endReplay], so that the Log stops rewriting the target's hints after each missed write.
+// releasePage discards the entries that were read but not yet sent. If the entries are hints, it also tells
+// the Log that their delivery has stopped: see [Log.beginReplay].
 func (p *pass) releasePage() {
 	p.page = nil
 	if !p.fallback {

@@ -89,8 +89,8 @@ func (r *Replayer) Stats() Stats {
 // the Unix epoch if that has not happened since the node started.
 func (r *Replayer) LastProgress() time.Time { return time.Unix(0, r.lastProgress.Load()) }
 
-// Run hands off hints and records until ctx is canceled. It returns after all deliveries in progress have
-// finished.
+// Run delivers hints and fallback records to their replicas until ctx is canceled. It returns after all
+// deliveries in progress have finished.
 func (r *Replayer) Run(ctx context.Context) {
 	select {
 	case <-r.cfg.Hints.loaded:
@@ -191,7 +191,7 @@ func (s *schedule) sweepTargets(now time.Time) {
 			s.targets[id] = t
 		}
 	}
-	s.sweepAt = s.fallbackScanAt // if there are no targets, the next sweep can wait until the next scan of the store
+	s.sweepAt = s.fallbackScanAt // if no replica awaits a handoff, there is nothing to do until the store is scanned again
 	if len(s.targets) > 0 {
 		s.sweepSoon(now)
 	}
