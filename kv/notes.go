@@ -10,13 +10,15 @@ import (
 // Notes holds the state of counters and expiry that a record needs in addition to its siblings. Notes are
 // immutable: operations create new ones. A nil *Notes is empty.
 type Notes struct {
-	// Base holds the part of each actor's increments that has been deleted or overwritten, sorted by actor.
-	// Suppose that a delete removes an actor's sum of 5, while that actor concurrently adds 1 and stores 6.
-	// Base holds the 5, and a read subtracts it to get 1.
+	// Base lists the amounts that a read must subtract from the counter, because they were deleted or
+	// overwritten. It is sorted by actor, the id under which a replica writes.
 	//
-	// A write can add a sum to Base only if this record holds that sum. A client's causal context may cover
-	// sums that have not arrived here. So a write that replaces a counter must use the record's own version
-	// vector as its context.
+	// Each replica stores a running sum of its own increments. Suppose that a client deletes a sum of 5,
+	// while the replica concurrently adds 1 and stores 6. Base remembers the deleted 5, so a read returns 1.
+	//
+	// A write can remember only the sums that this record holds. A client's causal context may also cover
+	// sums that have not arrived here. A write that replaces a counter must therefore use the record's own
+	// version vector as its context.
 	Base []Removed
 	// Void is the list of duplicate increments that retries have caused, sorted by dot. They are left out of
 	// the counter's value.
@@ -81,8 +83,8 @@ func isPlain(r *Record) bool {
 	return r.Notes == nil && r.Home == nil
 }
 
-// noteRemoved updates [Notes.Base] after a change to r. previous holds r's siblings from before the change.
-// Each sum of increments among them that has been deleted or overwritten is added to Base.
+// noteRemoved remembers the counter increments that a change to r has deleted or overwritten, so that reads
+// can subtract them (see [Notes.Base]). The argument previous holds r's siblings from before the change.
 func (r Record) noteRemoved(previous []Version) Record {
 	var gone []Removed
 	for i := range previous {
@@ -103,12 +105,13 @@ func (r Record) addNotes(n *Notes) Record {
 	return r
 }
 
-// withoutOpenRepeats returns n without the entries of n.Void whose [Repeated.Twins] is not empty. Such an
-// entry describes a retried increment that counts only until the record sees the original.
+// withoutOpenRepeats returns n without its unconfirmed duplicates. An unconfirmed duplicate is a retried
+// increment whose original the record has not seen yet (see [Repeated.Twins]). Normally the retry stops
+// counting once the record's version vector covers the original.
 //
-// In a linearizable bucket, the retry must keep counting. There, merging an older copy adds the copy's dots
-// to the version vector, but discards its increments. The record would seem to have the original, would
-// cancel the retry, and would lose the increment.
+// In a linearizable bucket, that rule would lose the increment. There, merging an older copy of the record
+// extends the version vector, but discards the copy's increments. Neither the original nor the retry would
+// count.
 func (n *Notes) withoutOpenRepeats() *Notes {
 	isOpen := func(i Repeated) bool { return len(i.Twins) > 0 }
 	if n == nil || !slices.ContainsFunc(n.Void, isOpen) {
@@ -117,8 +120,8 @@ func (n *Notes) withoutOpenRepeats() *Notes {
 	return &Notes{Base: n.Base, Void: filterOut(n.Void, isOpen), Cut: n.Cut}
 }
 
-// mergeCounters completes the merge of r and o. Given out, which already holds their merged siblings, it
-// merges their counter sums and their Notes.
+// mergeCounters completes the merge of the records r and o, by merging their counter sums and their Notes.
+// The argument "out" must already hold the merged siblings of both records.
 func (r Record) mergeCounters(o, out Record) Record {
 	// Where both records have a sibling with the same dot, out holds the one from r. Replace it with the one
 	// from o if that wins by compareTotals.
@@ -186,15 +189,17 @@ func mergeNotes(a, b *Notes) *Notes {
 	return out
 }
 
-// pruneNotes keeps n small by dropping what can no longer affect the counter in set. It returns n itself if
-// there is nothing to drop. It drops:
+// pruneNotes drops the notes that can no longer affect the value of the counter in set. It returns n itself
+// if there is nothing to drop.
 //
-//   - entries about increments that are older than their actor's running sum, and so are not part of it;
-//   - entries about duplicate increments that have since been deleted;
-//   - the [Repeated.Twins] of a duplicate, once set has seen one of those dots.
+// A counter stores one running sum of increments for each actor (writing replica). pruneNotes drops:
 //
-// If a merge brings a dropped entry back, the entry is dropped again, because the start of a running sum only
-// moves forward.
+//   - notes about increments that were made before their actor's current sum began;
+//   - notes that mark a retried increment as a duplicate, if that increment has since been deleted;
+//   - a retry's list of earlier attempts ([Repeated.Twins]), once set has seen one of those attempts.
+//
+// A merge may bring a dropped note back. The note is then dropped again, because the start of a running sum
+// only moves forward.
 func pruneNotes(n *Notes, set vclock.Set[Sibling]) *Notes {
 	if n == nil {
 		return nil

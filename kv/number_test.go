@@ -99,8 +99,8 @@ func TestNumberRoundTrip(t *testing.T) {
 	})
 }
 
-// Integers lose no digits when fractions are added, and differences stay correct when intermediate sums
-// overflow.
+// The integer part of a Number stays exact. Adding large integers until the sum overflows, and subtracting
+// them again, restores the original number. Adding a fraction to a large integer loses no digits.
 func TestWholeNumbersStayExact(t *testing.T) {
 	most := Number{Whole: MaxWhole}
 	far := most

@@ -120,8 +120,8 @@ func (by Author) Apply(key Key, op *Op, r Record) (Record, OpDone, error) {
 	return r, done, err
 }
 
-// Lives removes the expired siblings from r, and returns the rest. Expiry is judged as of by.Stamp. r is the
-// record of the collection item at, or of the key itself if at is zero.
+// Lives returns r without the siblings that have expired by the time of this write. The argument "at" names
+// the collection item that r belongs to. It is zero if r is the record of the key itself.
 func (by Author) Lives(at Item, r Record) Record {
 	if at.Kind == 0 {
 		return r.Conclude(by.Stamp)

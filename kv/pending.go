@@ -69,8 +69,8 @@ func (r Record) WithPending(key Key, writes []PendingWrite, by Author) (log Reco
 				continue
 			}
 			attachment := ValueOf(b.Data)
-			// Label the value as a tombstone. All releases hide tombstones from clients, including those that
-			// predate this feature.
+			// Clients must not see the attachment as a value of the log record. Label it as a tombstone,
+			// which even releases that do not know attachments hide from clients.
 			attachment.Kind = KindTombstone
 			r, b.Dot = by.putSibling(r, attachment)
 			attached = append(attached, b)

@@ -51,7 +51,8 @@ func (r Record) Receive(i Increment, by Author) Record {
 	b := AppendNumber(vclock.AppendDot(make([]byte, 0, 24), i.Dot), i.Amount)
 	r.Mine = Mine{}
 	out, _ := by.putSibling(r, inlineSibling(KindReceipt, b))
-	out.Mine = Mine{} // Mine only lets a replica reuse its actor for later writes, and this replica never writes this record again.
+	// This replica never writes to the receipt again, so it need not store the actor id that it wrote under.
+	out.Mine = Mine{}
 	return out
 }
 
@@ -72,13 +73,13 @@ func readIncrement(rd *wire.Reader) Increment {
 	return Increment{Dot: vclock.ReadDot(rd), Amount: ReadNumber(rd)}
 }
 
-// Honour cancels the duplicates of a retried increment in the counter r. The receipt lists the increment and
-// its retries (see [Record.Receive]). Among those that r has seen, only the one with the smallest dot keeps
-// counting. A replica must merge a receipt and call Honour atomically, even if the increments have not
-// arrived yet.
+// Honour makes a retried increment count only once in the counter r. The argument receipt is a record that
+// lists all attempts at that increment (see [Record.Receive]). If r has seen several attempts, only the one
+// with the smallest dot keeps counting. A replica must merge a receipt and call Honour atomically, even if
+// the attempts have not arrived yet.
 //
-// Honour leaves a counter unchanged once it has been written in a linearizable bucket. Clients may already
-// have seen the counter's value. If that value went down, a later increment would return the same number
+// Honour does nothing to a counter that was written in a linearizable bucket. Canceling a duplicate there
+// could lower a value that clients have already seen, and a later increment would return the same number
 // again.
 func (r Record) Honour(receipt Record) Record {
 	all := receipt.Increments()

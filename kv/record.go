@@ -171,12 +171,13 @@ func (r Record) Covers(o Record) bool {
 	return r.coversIDs(o.IDs) && (isPlain(&o) || r.coversCounters(o))
 }
 
-// Reused reports whether someone else has written with this replica's actor id, which indicates a cloned disk
-// or corruption. The evidence is that o, a record from another node, has a higher counter for that actor than
-// r has. Only an actor of the current session is checked.
+// Reused reports whether another node has written under this replica's actor id, which indicates a cloned
+// disk or corruption. It compares r with o, another node's copy of the record. The id was reused if o's
+// version vector has a higher counter for the id than r's. Only an id of the current session is checked.
 //
-// Reused returns false in linearizable buckets, where a higher counter is legitimate. After a failover,
-// another replica may apply a write that this replica had only committed to the write-ahead log.
+// Reused returns false in linearizable buckets, where o can be ahead legitimately. This replica may have
+// committed a write only to the write-ahead log, so that r lacks it. After a failover, another replica
+// applies that write to o, still under this replica's id.
 func (r Record) Reused(o Record, session uint64) bool {
 	return o.Home == nil && r.Mine.Actor != 0 && r.Mine.Session == session &&
 		o.Clock.Counter(r.Mine.Actor) > r.Clock.Counter(r.Mine.Actor)
@@ -315,12 +316,14 @@ func (r Record) Bytes() uint64 {
 }
 
 // dropRetries removes the duplicates of overwritten writes. Retries can store one write under several dots,
-// and a later writer may have seen and replaced only one of them. The others must go too, or the overwritten
-// value would come back.
+// and a later writer may have replaced only one of these copies. The other copies must go too, or the
+// overwritten value would come back.
 //
-// r.IDs tells which dots belong to the same write. For ids that r.IDs has dropped, dropRetries compares the
-// write ids of the siblings instead. For that, previous must hold the siblings from before the current
-// change. A removed dot never returns, so replicas converge regardless of the order of merges.
+// dropRetries finds the copies of a write in r.IDs. That list forgets old writes, so dropRetries also looks
+// for siblings with equal write ids. The argument previous supplies the siblings from before the current
+// change.
+//
+// A removed dot never returns, so replicas converge regardless of the order of merges.
 func (r Record) dropRetries(previous ...[]Version) Record {
 	for _, id := range r.IDs {
 		if len(id.Dots) > 1 && slices.ContainsFunc(id.Dots, r.Replaced) && slices.ContainsFunc(id.Dots, r.Holds) {

@@ -212,8 +212,8 @@ func TestCoversForgotten(t *testing.T) {
 	}
 }
 
-// Two attempts at one write are both live, and their write id is no longer in Record.IDs. A delete that has
-// seen only one attempt must still remove both.
+// A write and its retry are stored as two siblings. A delete that has seen only one of them must remove both.
+// That must work even after Record.IDs, which links a write to its retries, has forgotten the write.
 func TestReplacedWithoutItsID(t *testing.T) {
 	var empty Record
 	first, second := put(empty, value("v", idOf(1)), nil, 1), put(empty, value("v", idOf(1)), nil, 2)
@@ -221,7 +221,7 @@ func TestReplacedWithoutItsID(t *testing.T) {
 	if len(both.IDs) != 0 || len(both.Attempts(idOf(1))) != 2 || both.Attempts(WriteID{}) != nil {
 		t.Fatalf("%d ids, attempts %v", len(both.IDs), both.Attempts(idOf(1)))
 	}
-	// This delete replaces first, at a replica that has stored neither first nor its retry, second.
+	// Delete the original write at a third replica, which has stored neither the write nor its retry.
 	elsewhere := put(empty, tombstone(), first.Clock, 3)
 	for name, r := range map[string]Record{
 		"deleted":            put(both, tombstone(), first.Clock, 3),
@@ -233,8 +233,8 @@ func TestReplacedWithoutItsID(t *testing.T) {
 			t.Errorf("%s: shows %q", name, got)
 		}
 	}
-	// The delete replaced first, and second is a retry of the same write. This replica never saw the write id
-	// of first, so it cannot connect the two, and still shows the value.
+	// Merge the delete with the retry only. The result has never held the original write, so nothing shows
+	// that the retry duplicates a deleted value. The value stays visible.
 	partial := elsewhere.Merge(second.forgetIDsBefore(time.UnixMilli(2)))
 	if got := visibleValues(partial); !slices.Equal(got, []string{"v"}) || partial.Covers(both) || !partial.Covers(elsewhere) {
 		t.Errorf("shows %q, covers both attempts: %v, the delete: %v", got, partial.Covers(both), partial.Covers(elsewhere))
