@@ -101,8 +101,8 @@ type lossDetector struct {
 
 	mu     sync.Mutex
 	record copyRecord
-	// view is the digest of the ring layouts that updateRecord saw last. When the digest changes,
-	// updateRecord removes the partitions that have moved away from record.Intact.
+	// view is the digest of the ring layouts at the last call of updateRecord. A different digest means that
+	// partitions may have moved to other nodes. updateRecord then stops listing those partitions as intact.
 	view    uint64
 	unsaved bool // whether d.record has changes that are not on disk
 	stored  bool // whether d.record has ever been saved to disk

@@ -81,7 +81,9 @@ func TestLostPartitionsAreReported(t *testing.T) {
 			t.Fatalf("acknowledge: %d %s", res.status, res.body)
 		}
 	}
-	acknowledge(nodes[2]) // Once n3 reports its copies as intact, n2 cannot detect the loss anew. It must remember it on disk.
+	// After this acknowledgement, n3 reports the lost partitions as intact. A restarted n2 can then no longer
+	// tell from its peers that they were lost, so n2 must have saved that fact on disk.
+	acknowledge(nodes[2])
 	restart()
 	scrapeUntil(t, nodes[1], fmt.Sprintf("starling_data_lost_partitions %d\n", len(want)))
 	acknowledge(nodes[1])

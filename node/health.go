@@ -104,9 +104,9 @@ func (n *Node) explainUnsynced(ledger recovery.Stats, members memberCount) strin
 	if n.isMemberOrJoining() && slices.ContainsFunc(n.Views().Current().Roots(), lacksNode) {
 		return "copying its share of the data: starling cluster shows the progress"
 	}
-	// After a power failure, every node may lack the last writes that it had not flushed to disk, and none
-	// can finish catching up while a member is down. Such nodes have nearly all their data, so report them as
-	// catching up only when all members are alive.
+	// Make an exception for a node that may only lack its last unflushed writes, and so has nearly all its
+	// data. After a power failure, that can be every node, and catching up cannot finish while a member is
+	// down. Such a node therefore counts as having its data until all members are alive again.
 	if ledger.OutOfSync > 0 && (ledger.Cause != recovery.CauseUnsynced || members.alive == members.all) {
 		return fmt.Sprintf("catching up in %d of %d partitions", ledger.OutOfSync, ledger.Partitions)
 	}

@@ -83,8 +83,8 @@ func (i inspector) describeLayout(l *ring.Layout, nodes map[kv.NodeID]*schema.No
 	return out
 }
 
-// countReachableReplicas counts the replicas of each partition that this node can reach. It returns the
-// lowest count, and the number of partitions without a reachable majority.
+// countReachableReplicas counts, for each partition, how many of its replicas are reachable from this node.
+// It returns the lowest count, and the number of partitions without a reachable majority.
 func (n *Node) countReachableReplicas(l *ring.Layout) schema.Copies {
 	reachable := make(map[kv.NodeID]bool)
 	for _, m := range l.Members() {

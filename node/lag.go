@@ -30,8 +30,8 @@ const (
 	// lagSmoothing controls the moving average of the scheduler lag: each new sample has a weight of
 	// 1/lagSmoothing.
 	lagSmoothing = 16
-	// lagIdleSamples is how many samples of the scheduler lag are taken without anyone reading the average
-	// before sampling pauses. By then a past overload has faded from the average.
+	// lagIdleSamples decides when an unused lagMeter pauses: after this many samples during which nobody has
+	// read the average. By then a past overload has faded from the average.
 	lagIdleSamples = 4 * lagSmoothing
 )
 

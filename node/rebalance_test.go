@@ -272,9 +272,9 @@ func TestRemovedNodeLosesItsName(t *testing.T) {
 		if !errors.Is(why, transport.ErrGone) && !strings.Contains(why.Error(), "choose another name") {
 			t.Fatalf("the old node exited with %v", why)
 		}
-		// The removed node exits because the new node has its name. While exiting, it may also learn that it
-		// was removed, and it then picks a new id at its next start. An error with an id other than the
-		// original one therefore also shows that it knows of its removal.
+		// The old node can show in two ways that it knows of its removal. It may exit with ErrGone. Or its
+		// error may name a new node id, because a removed node picks a new id at its next start. The second
+		// case occurs if the node learned of its removal while it was exiting over the name conflict.
 		return errors.Is(why, transport.ErrGone) || !strings.Contains(why.Error(), "this node is "+nodes[2].ID().String())
 	})
 	if why := startAndAwaitExit(t, former); !strings.Contains(why.Error(), "choose another name") {

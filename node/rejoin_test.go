@@ -179,8 +179,8 @@ func TestDuplicateDirectoriesAreRejected(t *testing.T) {
 	waitReady(t, startNode(t, later))
 }
 
-// Rejoin returns the original error if RejoinEmpty is not set, if the directory is not empty, or if the node
-// stopped for another reason.
+// Rejoin receives the error that stopped a node. It must return that error, instead of recovering, in three
+// cases: RejoinEmpty is not set, the data directory is not empty, or the error is not a name conflict.
 func TestRejoinRefuses(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 1)

@@ -247,8 +247,9 @@ func TestWritesRefused(t *testing.T) {
 			if a.status != c.status || string(e.Code) != c.code || !strings.Contains(e.Message, c.message) {
 				t.Errorf("%d %s: %s", a.status, e.Code, e.Message)
 			}
-			// Errors for writes carry an outcome, except in the case "type twice". That request has invalid
-			// headers, so the server rejects it before recognizing it as a write.
+			// The error response to a rejected write must say that the write was not applied. That holds only
+			// if the headers are well-formed (framed). In the case "type twice" they are not, and the server
+			// rejects the request before recognizing it as a write.
 			framed := c.name != "type twice"
 			if framed && e.Outcome != kv.NotApplied {
 				t.Errorf("outcome %q", e.Outcome)

@@ -197,8 +197,8 @@ func TestSmuggling(t *testing.T) {
 			n := startServer(t, store)
 			for _, pieces := range [][]string{{c.sent}, strings.SplitAfter(c.sent, "\n")} {
 				if len(pieces) > 1 && len(c.statuses) > 1 {
-					// Do not send cases with several requests line by line. Whether the server keeps the
-					// connection open for the next request would depend on timing.
+					// Skip the line-by-line variant if the case has several requests. Timing would decide
+					// whether the server keeps the connection open for the next request.
 					continue
 				}
 				*store = fakeKV{}

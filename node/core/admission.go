@@ -52,8 +52,8 @@ func newAdmission(c *Core) *admission {
 // Ready reports whether the node accepts requests.
 func (a *admission) Ready() bool { return a.open.Load() && a.Tracker.Registered() }
 
-// Registered reports whether the node has completed its startup handshake. The node must accept requests (see
-// Ready). A joining node must also have learned from every member how far garbage collection has got.
+// Registered reports whether the node has completed its startup handshake. It is true once Ready is true and,
+// on a joining node, every member has reported how far its garbage collection has got.
 func (a *admission) Registered() bool { return a.Ready() && !a.needsReapNumbers() }
 
 // MarkSuspect marks a Merkle tree leaf as possibly damaged, and schedules a check of it.

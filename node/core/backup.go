@@ -255,9 +255,9 @@ func decodeLastBackup(stored []byte) (*schema.BackupInfo, error) {
 // pausing. The node measures its load by how late its timers fire, and pauses longer under more load.
 const (
 	workQuantum = time.Millisecond // how long a backup works between two pauses
-	// maxPauseFactor is the highest ratio of a backup's pause time to its working time. Throttling starts at
-	// this ratio when clients appear. The ratio is high because the working time understates the load:
-	// receiving a record takes several times as long as reading it here.
+	// maxPauseFactor is the initial and highest ratio of a backup's pause time to its working time. It is
+	// high because the working time understates the load: the backup's receiver takes several times as long
+	// for a record as this node takes to read it.
 	maxPauseFactor = 32
 	// maxPause limits the pause after a long stretch of work, because the backup command considers a node
 	// dead if it is silent for minutes.
@@ -274,7 +274,7 @@ type pacer struct {
 	mu         sync.Mutex
 	factor     int       // ratio of pause time to working time; 0 while there are no clients
 	adjustedAt time.Time // time of the last change to the factor field
-	resumeAt   time.Time // when the last pause ends; each stream's new pause is added to this time
+	resumeAt   time.Time // end of the latest pause given to any backup stream; the next pause is added to it
 }
 
 // nextPause returns how long a backup stream must pause after it has worked for the given time. lag is how

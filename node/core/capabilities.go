@@ -48,8 +48,9 @@ func (c *Core) schemaCapability(schema kv.Schema, feature string) capability {
 
 // allowItems returns nil if all members can store counters, collections and expiry times.
 func (c *Core) allowItems(ctx context.Context) error {
-	// The request may have computed an expiry time from an unsynchronized clock. Check the clock first: it
-	// might become synchronized while the members are queried, and a later check would then pass.
+	// The request may have computed an expiry time from an unsynchronized clock. Check the clock before
+	// requireCapability, which may wait for other nodes. The clock could synchronize meanwhile and pass the
+	// check.
 	if !c.world.Clock.Runs() {
 		return errClockNotSynced
 	}

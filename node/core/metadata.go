@@ -63,7 +63,7 @@ type metadataEntry struct {
 // Load returns the stored value of the entry.
 func (f metadataEntry) Load() ([]byte, error) { return f.store.GetMeta(f.name) }
 
-// Update replaces the value of the entry by the result of fn, serialized with record writes.
+// Update replaces the value of the entry by the result of fn. No record write runs concurrently with fn.
 func (f metadataEntry) Update(fn func(old []byte) ([]byte, error)) error {
 	return f.updateEntry(f.name, fn)
 }

@@ -63,14 +63,12 @@ func (l layoutService) durableLayouts() (ring.View, ring.Prospect) {
 
 // Learn merges another node's active ring layouts (view) and proposed changes (pending) into this node's own.
 //
-// Learn merges pending twice:
+// It merges pending both before and after view. The first merge keeps a node that appears only in the
+// proposed layout from being mistaken for one that has left. That merge may reject the proposal in favor of a
+// competing one. Merging view may cancel the competitor, so the second merge tries again.
 //
-//   - Before view, so that a node that appears only in the proposed layout is not mistaken for one that has
-//     left.
-//   - After view, because view may cancel a competing proposal that displaced pending the first time.
-//
-// After a network partition, each side may have removed the other's nodes from the cluster. If pending
-// removes this node, Learn fails unless [ring.Prospect.Yields] says that this node's side must leave.
+// Learn fails if pending removes this node, but the removal comes from the losing side of a network
+// partition. [ring.Prospect.Yields] decides which side loses.
 func (h layoutHolder) Learn(view ring.View, pending ring.Prospect) error {
 	if pending.IsGone(h.id) && !h.pendingLayouts.Durable().Yields(0, pending.RemovedBy(h.id)) {
 		return errRival

@@ -115,7 +115,8 @@ type rivalFinder struct {
 
 func newRivalFinder(c *Core) *rivalFinder {
 	r := &rivalFinder{Core: c, wakeup: make(chan struct{}, 1)}
-	// Check right away, because the stored state may already list nodes that were removed without a majority.
+	// Make Run read the list of forcibly removed nodes when it starts: some may be stored from before a
+	// restart.
 	r.wake()
 	return r
 }
@@ -180,8 +181,9 @@ func (r *rivalFinder) contactRival(ctx context.Context, id kv.NodeID) (moved boo
 // leave the cluster, and [ring.Prospect.Yields] decides which.
 func (c *Core) resolveMutualRemoval(ctx context.Context, rival kv.NodeID, by []kv.NodeID) error {
 	known := c.pendingLayouts.Durable()
-	// It looks as if this node's side must leave. Before accepting that, sync with the members on this side.
-	// They may have removed the other side's nodes too, which could reverse the decision.
+	// Yields says that this node's side of the network partition has lost and must leave the cluster. First
+	// sync with the other members on this side: they may know of further removals that make this side the
+	// winner.
 	if known.Yields(rival, by) {
 		c.repairs.rebalancer.Poll(ctx, c.pendingLayouts.ActiveView().Members())
 		known = c.pendingLayouts.Durable()

@@ -458,7 +458,9 @@ func TestReapingRaisesEpochs(t *testing.T) {
 		t.Fatal(err)
 	}
 	peers := reapPeers{Client: reaper.client, self: 1, epochOf: reaper.HomeEpoch}
-	_, _ = peers.Confirm(m.ctx, 2, reap.Request{}) // fails on these test nodes, but only after sending epoch 7 to the member
+	// Confirm must send the epoch to the member before it sends the request. The request itself fails on
+	// these test nodes, so ignore the result.
+	_, _ = peers.Confirm(m.ctx, 2, reap.Request{})
 	if epoch := member.HomeEpoch(0); epoch != 7 {
 		t.Errorf("the member knows epoch %d, want 7", epoch)
 	}

@@ -291,8 +291,9 @@ func (b backupService) dropOutdatedWrites(l *admin.BackupRecord) error {
 		if err != nil {
 			return err
 		}
-		// Release 0.3 also lists the log record itself among the pending writes. Always keep that entry: the
-		// caller has already checked that the log record replaces no newer data.
+		// Keep a write unless it would replace newer data. In backups of release 0.3, one write may target l
+		// itself. Always keep that write, because the caller has already checked that l replaces no newer
+		// data.
 		if due.Of(l.Key) == l.Key || !mustKeep(present, saved) {
 			home.Due = append(home.Due, due)
 		}

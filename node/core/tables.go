@@ -132,7 +132,7 @@ func (r *syncSchedule) nextPeer(others []ring.Member, alive func(kv.NodeID) bool
 		case r.down[m.ID] && !due:
 			next, due = m, true
 		case r.down[m.ID]:
-			// This node is back up too, but another has already been chosen for this sync. Keep it marked as
+			// The peer m has come back up, but the loop has already chosen another peer. Keep m marked as
 			// down, so that the next call notices its return and chooses it.
 			down[m.ID] = true
 		}

@@ -64,8 +64,8 @@ func compareValues(policy bucket.Policy, old kv.Record, present currentValues, n
 	untouched := !slices.ContainsFunc(present.values, func(v kv.Version) bool { return !old.Holds(v.Dot) })
 	fate := admin.RestorePresent
 	var missing []kv.Version
-	// If the key has a counter, the counter is saved[0]. Iterate backward to write it last, so that future
-	// increments apply to it.
+	// A counter is restored as a plain number, and the next increment adds to the key's latest value. If
+	// there is a counter, it is saved[0], so iterate backward to write it last.
 	for _, v := range slices.Backward(saved) {
 		counter := !old.Holds(v.Dot)
 		deleted := untouched || present.tombstone || !present.seen.Covers(v.Dot)
@@ -116,8 +116,8 @@ func (b backupService) classifyRecord(l *admin.BackupRecord) (admin.RestoreStatu
 	if !backup.IsListOrStream(l.Key) || !l.Record.Shows(0) {
 		return fate, nil
 	}
-	// A list or stream must be restored completely, because its records refer to one another. If an earlier
-	// restore left it partly copied, report every record as deleted, so that the restore is finished.
+	// The records of a list or stream refer to one another, so all of them must be restored. If an earlier
+	// restore copied only some, report every record as deleted. The current restore then copies the rest.
 	if value, ok := own.Latest(since); ok && value.Value.ContentType == resp.UnfinishedCopy {
 		return admin.RestoreDeleted, nil
 	}

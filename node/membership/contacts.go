@@ -33,8 +33,10 @@ type contactResult struct {
 }
 
 // These values of [contactRequest.cause] say why this node contacts another: the other node is missing from
-// the live nodes, or gossip about one of the two may be stale. If the nodes know different ring layouts, the
-// cause is instead the XOR of their layout digests.
+// the live nodes, or gossip about one of the two may be stale.
+//
+// A third reason, a mismatch of ring layouts, has no constant. Its value is computed from both nodes' layout
+// digests, so that each new mismatch counts as a new reason and resets the backoff.
 const (
 	causeMissing = 0
 	causeStale   = 1
@@ -172,9 +174,11 @@ func (g *Gossip) lookupAddress(address string) ([]string, error) {
 // have stale information about this node. A direct state exchange corrects both. It is safe for concurrent
 // use.
 type staleTracker struct {
-	mu       sync.Mutex
-	newer    map[string]announcement // by node name, announced restarts that memberlist may have mistaken for duplicates
-	unlisted map[string]bool         // names of the nodes that do not consider this process alive
+	mu sync.Mutex
+	// newer holds the latest restart that each node has announced, by node name. Memberlist may have ignored
+	// the announcement, mistaking it for a repeat of an old message.
+	newer    map[string]announcement
+	unlisted map[string]bool // names of the nodes that do not consider this process alive
 }
 
 // announcement holds the restart counter and gossip address that a node has announced.

@@ -300,9 +300,13 @@ func (g *Gossip) Close() error {
 	}
 	defer close(g.closed)
 	g.cancel()
-	// Announce the shutdown, except after a name conflict. Memberlist identifies nodes by name, so the
-	// cluster would think that the other node with this name had left. The announcement is still safe if this
-	// node gossips under a unique alias, or if the name was its own until it was removed.
+	// Announce the shutdown only if that is safe. Memberlist identifies nodes by name. After a name conflict,
+	// the cluster would therefore think that the other node with this name had left. There are three safe
+	// cases:
+	//
+	//   - This node has had no conflict or other fatal error.
+	//   - This node gossips under a unique alias.
+	//   - This node held the name rightfully, and has since been removed from the cluster.
 	if g.failure.Load() == nil || g.cfg.SharesName || g.currentIdentity().isGone(g.cfg.ID) {
 		g.leaving.Store(true)
 		g.announceMetadata(leavingAnnounceTimeout)

@@ -174,10 +174,15 @@ func (i identity) findHolder(name string, shared bool, id kv.NodeID, others *ros
 	return binding{}, false
 }
 
-// findHolderInLayouts looks up the member of the ring layouts that uses the given name or id. It prefers an
-// exact match of both in an older layout, because a member that is being replaced keeps its name there. Next
-// it searches the newest layout by name, unless the name is shared or that member has left, and finally by
-// id.
+// findHolderInLayouts looks up the member of the ring layouts that uses the given name or id. It returns the
+// first match among:
+//
+//  1. A member of an older layout with both the name and the id. A member that is being replaced keeps its
+//     name there.
+//  2. A member of the newest layout with the name, unless that member has left the cluster.
+//  3. A member of the newest layout with the id.
+//
+// Pass shared as true for a node that is replacing a member of the same name. Step 2 is then skipped.
 func (i identity) findHolderInLayouts(name string, shared bool, id kv.NodeID) (binding, bool) {
 	if i.layout == nil {
 		return binding{}, false

@@ -101,14 +101,14 @@ func (p *PendingLayouts) ActiveView() ring.View {
 }
 
 // AntiEntropyView returns the ring layouts by which replicas compare their data. It differs from
-// [PendingLayouts.PendingView] in two ways.
+// [PendingLayouts.PendingView] in two ways:
 //
-// First, it omits the proposed layout while rebalancing is paused, so that no data is copied for that layout.
-// A pause has no effect while several layouts are active. The switch to the newest one must finish, and the
-// check for its completion uses a view that includes the proposal.
+//   - It uses only layouts that are synced to disk. Once a layout is synced, all writes accepted under
+//     earlier layouts are committed, so the comparison includes them.
+//   - It omits the proposed layout while rebalancing is paused, so that no data is copied for that layout.
 //
-// Second, it uses only layouts that are synced to disk. Once a layout is synced, all writes accepted under
-// earlier layouts are committed, so the comparison includes them.
+// A pause is ignored while the cluster is switching from one active layout to another. That switch must
+// finish, and the check that it has finished relies on a view with the proposed layout.
 func (p *PendingLayouts) AntiEntropyView() ring.View {
 	view, known := p.views.Durable(), p.durable.Load()
 	return p.antiEntropyCache.deriveView(view, known, !known.Paused() || len(view.Active()) > 1)

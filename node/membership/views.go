@@ -225,8 +225,9 @@ func (v *Views) Wait() { v.followers.Wait() }
 // beginLearning ensures that only one goroutine at a time stores the ring layouts with the given digest. Many
 // requests may bring the same layouts, and each extra disk sync would delay all writes.
 //
-// If first is true, the caller must store the layouts and then call endLearning. Any other caller must wait
-// for attempt to fire, and then sleep for delay.
+// The first caller gets first == true. It must store the layouts and then call endLearning. Every other
+// caller must wait until the channel attempt.fired is closed, and then sleep for the returned delay. The
+// delays make the waiters resume one at a time, which keeps simulated runs deterministic.
 func (v *Views) beginLearning(digest uint64) (attempt *staggeredEvent, delay time.Duration, first bool) {
 	v.mu.Lock()
 	defer v.mu.Unlock()

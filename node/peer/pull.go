@@ -98,9 +98,11 @@ type pull struct {
 
 	from     kv.NodeID
 	fallback bool
-	numbers  []PartitionNumber // tombstone garbage collection rounds that the source must advance to, sorted by partition
-	bytes    atomic.Int64      // total size of the records and values received
-	merged   bool              // a record has been merged, so the store needs a sync
+	// numbers lists, sorted by partition, the rounds of tombstone garbage collection that the remote node has
+	// missed. The next request passes them on, so that the remote node can catch up.
+	numbers []PartitionNumber
+	bytes   atomic.Int64 // total size of the records and values received
+	merged  bool         // a record has been merged, so the store needs a sync
 }
 
 // syncMerged syncs the merged records to disk. If that fails, it sets all of held to false, because no key is

@@ -225,7 +225,10 @@ type Waits interface {
 	WakeClient(ticket uint64, done func())
 	// Heartbeat handles the periodic message from a node whose blocked clients are queued here. It removes
 	// the clients listed in gone, which have stopped waiting. It returns false if this node has dropped the
-	// sender's other clients from its queues. The argument visit is the message's [Heartbeat.Number].
+	// sender's other clients from its queues.
+	//
+	// The argument visit is the number that this node gave the sender when it queued those clients. An
+	// outdated number shows that they were dropped.
 	Heartbeat(from kv.NodeID, visit kv.HLC, gone []uint64) bool
 }
 

@@ -320,9 +320,9 @@ func (s *Server) servePull(ctx context.Context, from kv.NodeID, m PullRequest) (
 		return PullReply{}, err
 	}
 	for _, n := range m.Reap {
-		// The requester asks this node to catch up in tombstone garbage collection. A failure here need not
-		// fail the whole pull: each record carries its round number, so the requester rejects just the
-		// outdated ones.
+		// The requester has found that this node missed a round of tombstone garbage collection. Advance to
+		// that round. If that fails, send the records anyway. Each record is labeled with this node's round,
+		// so the requester can reject the outdated ones.
 		if err := s.Source.Raise(ctx, n.Partition, n.Number); err != nil && ctx.Err() != nil {
 			return PullReply{}, err
 		}

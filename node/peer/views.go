@@ -65,9 +65,12 @@ type sentView struct {
 	at     time.Time
 }
 
-// resolveError passes a request's error to done. A peer with different ring layouts sends them in only one
-// rejection, and just their digest in the others. For such a digest, resolveError waits until the layouts
-// have arrived, and passes them to done in a [message.StaleViewError].
+// resolveError passes a request's error to done, after filling in the peer's ring layouts if they are
+// missing.
+//
+// A peer rejects every request that was sent under different layouts than its own. Only the first rejection
+// carries the peer's layouts, and later ones carry just their digest. Given a digest, resolveError waits for
+// the layouts to arrive, and passes them to done in a [message.StaleViewError].
 func (x *viewExchange) resolveError(err error, done func(error)) {
 	if stale, ok := errors.AsType[*message.StaleViewError](err); ok {
 		x.received.put(stale.View.Digest(), stale.View)

@@ -140,8 +140,9 @@ func (m *viewPair) callConcurrently(ctx context.Context) (failed int64) {
 	return failures.Load()
 }
 
-// When two nodes know different ring layouts, many concurrent requests fail, but only one of them may carry
-// the layouts to the peer. The other requests wait for that one, and the wait must not make them slower.
+// When two nodes know different ring layouts, all concurrent requests between them are rejected and retried.
+// The layouts must be sent with only one of the retries, while the others wait. All requests together may
+// take only as long as sending the layouts three times.
 func TestViewIsSentOnce(t *testing.T) {
 	old := viewOf(t, 100, nil)
 	newer := viewOf(t, 99, old.Newest())

@@ -144,8 +144,9 @@ func (q QuarantineStore) readMissingValues(slot kv.Slot, r, dest kv.Record) (blo
 	return blobs, size, nil
 }
 
-// removeDamaged deletes a damaged record. This is safe: if the record is outside quarantine, the other
-// replicas have a copy, and if it is inside, it is too damaged to be reviewed anyway.
+// removeDamaged deletes a damaged record that was to be moved into or out of quarantine. That loses nothing.
+// An ordinary record has copies on the other replicas. A quarantined record is kept only so that it can be
+// reviewed, which the damage makes impossible.
 func (q QuarantineStore) removeDamaged(ctx context.Context, slot kv.Slot) error {
 	return storage.Wait(ctx, func(done func(error)) error {
 		return q.store.Submit(storage.Update{

@@ -119,9 +119,10 @@ type logSnapshot struct {
 	digest uint64
 }
 
-// readLog reads the log record of a group of keys. The record can be large, and every read of a key in the
-// group needs it twice. readLog therefore avoids decoding it again: if the stored record still has the digest
-// of known, it returns known. If known is empty, r.busyLog takes its place.
+// readLog reads the log record of a group of keys. Decoding a large log record is costly, and each read of a
+// key in the group fetches that record twice. The caller can therefore pass an earlier result as the argument
+// "known", which readLog returns if the stored record is unchanged. Without an earlier result, readLog tries
+// the one cached in r.busyLog.
 func (r *Replica) readLog(slot kv.Slot, known logSnapshot) (logSnapshot, error) {
 	if last := r.busyLog.Load(); last != nil && known.digest == 0 {
 		known = *last

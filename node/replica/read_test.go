@@ -173,7 +173,8 @@ func TestSyncStateCoversAllOwners(t *testing.T) {
 	}
 }
 
-// FetchNow tells the caller to use the blocking Fetch only when that is necessary.
+// FetchNow must serve a read immediately if it can. Only if the read would block may it tell the caller to
+// use Fetch instead.
 func TestFetchNow(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)

@@ -77,9 +77,9 @@ func (n *numberTable) get(partition uint16) partitionNumber {
 	return n.byPartition[partition]
 }
 
-// getStored returns the partition's epoch or garbage collection round as it is on disk. Records are sent to
-// other nodes with this number. Call getStored before reading a record, so that an old record is never
-// labeled with a newer number.
+// getStored returns the table's number for a partition, as it is on disk. Records are sent to other nodes
+// with this number. Call getStored before reading a record, so that an old record is never labeled with a
+// newer number.
 func (n *numberTable) getStored(partition uint16) uint64 { return n.get(partition).stored }
 
 // getKnown returns the partition's latest epoch or garbage collection round, and whether that number is on
@@ -98,9 +98,8 @@ func (n *numberTable) checkReap(partition uint16, reap uint64) error {
 	return nil
 }
 
-// beginRaise raises a partition's epoch or garbage collection round in memory. It must be called from the
-// store transaction that writes the new number. Call finishRaise when that transaction has committed or
-// failed.
+// beginRaise raises the table's number for a partition, in memory only. It must be called from the store
+// transaction that writes the new number. Call finishRaise when that transaction has committed or failed.
 func (n *numberTable) beginRaise(partition uint16, to uint64) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

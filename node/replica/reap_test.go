@@ -148,9 +148,12 @@ func (r *testReplica) blockStore() (release func()) {
 	}
 }
 
-// This test queues several operations behind a step that starts tombstone garbage collection round 5, all in
-// one commit batch. A record from round 4 must already be rejected. Assign must wait for the next batch,
-// because it sends the round number to other nodes, and may do so only once the number is on disk.
+// Round 5 of tombstone garbage collection begins, and two writes are queued behind it in the same commit
+// batch:
+//
+//   - A record that another node sent during round 4 must already be rejected.
+//   - A write that this node coordinates (Assign) must wait for the next batch. It sends the round number to
+//     other nodes, and may do so only once that number is on disk.
 func TestNumbersInOneRound(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)

@@ -126,8 +126,9 @@ func (r *Replica) Scan(ctx context.Context, req watch.ScanRequest) (reply watch.
 	return reply, nil
 }
 
-// listSmallBucket reports all keys of a bucket as changes, using the key index. This avoids scanning a large
-// store for a small bucket. ok is false if the bucket has too many keys or cannot be listed completely.
+// listSmallBucket serves a watcher that starts from the beginning, to which every existing key is a change.
+// It lists the keys from the key index, which avoids scanning a large store for a small bucket. ok is false
+// if the bucket has too many keys or cannot be listed completely.
 func (r *Replica) listSmallBucket(req watch.ScanRequest) (news []kv.News, ok bool) {
 	keys, more, err := r.store.List(req.Bucket, req.Prefix, "", maxScanChanges)
 	if err != nil || more {

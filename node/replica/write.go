@@ -105,9 +105,10 @@ func (a *assignCall) otherKeyIsSuspect() bool {
 	return false
 }
 
-// finish reports the result of the commit to the coordinator. On errNumberPending it queues the write again
-// instead. A write sends the partition's garbage collection round to the other replicas before the local
-// commit, so it must wait until that round is on disk.
+// finish reports the result of the commit to the coordinator, or queues the write again after
+// errNumberPending. That error means that the number of the partition's latest garbage collection round is
+// not on disk yet. The write must wait, because it sends that number to the other replicas before its own
+// commit.
 func (a *assignCall) finish(err error) {
 	if errors.Is(err, errNumberPending) {
 		if err = a.submitStep(); err == nil {
@@ -250,8 +251,8 @@ func (s *storeCall) checkExclusive(tx *storage.Tx) error {
 	over := key.Over(s.clock.Now())
 	conflict, all := &message.SiblingError{Oldest: true}, true
 	for _, d := range s.req.Extra.ExclusiveDots {
-		// alone means that write d has no competing write, and first that d is older than all its
-		// competitors. Both stay false if d is in none of the records.
+		// Check the write d for competing writes. "alone" is true if there are none. "first" is true if there
+		// are some, but d is the oldest. Both stay false if no record holds d.
 		alone, first := false, false
 		for _, p := range s.parts {
 			rec, err := tx.Get(p.slot)

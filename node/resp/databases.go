@@ -86,8 +86,8 @@ func (c *client) ensureDatabase(ctx context.Context) error {
 }
 
 // createTaggedBucket creates the bucket of a database in which keys with the same {tag} can change together
-// atomically. The bucket's name ends in "~slot", or in "~tag" if a member still runs Starling 0.3. Another
-// node may have chosen the other name already, so each request applies only if that name is unused.
+// atomically. The bucket's name ends in "~slot", or in "~tag" if a member still runs Starling 0.3. A database
+// must not get both buckets, so neither is created if another node has already created the other.
 func (c *client) createTaggedBucket(ctx context.Context) error {
 	s := c.server
 	if exists, err := s.checkBucket(c.bucket); exists {

@@ -273,9 +273,10 @@ func (l lane) runSeries() (n int) {
 	return n
 }
 
-// commandsFailedBy returns how many pipelined commands must report err after their combined request failed.
-// If something may have been stored, all of them must. If the request was too large or the node overloaded,
-// none must, because a single command might succeed. Otherwise only the first must. The rest are tried again.
+// commandsFailedBy returns how many pipelined commands fail with err, the error of their combined request.
+// The rest are tried again. All commands fail if something may have been stored. None fails if the request
+// was too large or the node overloaded, because a single command might succeed. Otherwise only the first
+// fails.
 func commandsFailedBy(err error, commands int) int {
 	switch e, ours := errors.AsType[*kv.Error](err); {
 	case !ours || e.Outcome != kv.NotApplied:

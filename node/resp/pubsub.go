@@ -192,8 +192,8 @@ func (c *call) Publish(messages [][]byte) (receivers int64) {
 // publishReturned publishes the pub/sub messages that came back with the reply of a forwarded script or
 // transaction.
 func (c *call) publishReturned(b executor.Batch) {
-	// Without an ID, the node that ran the script has left the publishing to this node. It does so if the
-	// bucket is not linearizable, or if it runs Starling 0.3.
+	// A batch ID of 0 means that the remote node has not tried to publish the messages, so publish them here.
+	// That happens if the bucket is not linearizable, or if the remote node runs Starling 0.3.
 	if b.ID == 0 {
 		c.Publish(b.Parts)
 		return

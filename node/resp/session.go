@@ -145,7 +145,7 @@ func (c *call) Parallel(n int, do func(one *command.Call, i int) error) (err err
 			var one call
 			one.copyFrom(c)
 			one.coroutine = on
-			one.admitted = true // c already counts against the node's request limit; its copies must not enter or leave the limit
+			one.admitted = true // c holds a slot in the node's request limit, so the sub-call must not take or release one
 			errs[i] = one.Guard(func() error { return do(&one.Call, from+i) })
 		})
 		err = cmp.Or(errs...)

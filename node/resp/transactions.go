@@ -320,8 +320,8 @@ func (c *call) execInGroup(homeKey kv.Key, calls []call, w *watchSet) error {
 			c.noteScript(script)
 		}
 	}
-	// No command was added to args, so there is nothing to send. Skip withAdmission, which would create the
-	// database's bucket.
+	// args holds only its two header fields, so there is no command to send. Return before withAdmission,
+	// which has the side effect of creating the bucket for the client's Redis database.
 	if w == nil && len(args) == 2 {
 		c.execSeparately(calls)
 		return nil

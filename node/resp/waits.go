@@ -40,9 +40,9 @@ type Homes interface {
 	// Wake asks a node to let a blocked client try its command again. It does not block. It calls done after
 	// the client's attempt, or with an error if the outcome is unknown.
 	Wake(to kv.NodeID, ticket uint64, done func(error))
-	// Heartbeat asks a node to remove the wait queue entries listed in gone. It reports whether that node
-	// still has the other entries of this node's clients. The node checks this by comparing visit with the
-	// number that it returned when it queued them.
+	// Heartbeat asks a remote node to remove the wait queue entries listed in gone, and reports whether this
+	// node's other clients are still queued there. Pass as visit the number that the remote node returned
+	// when it queued the clients. The remote node changes that number if it drops them.
 	Heartbeat(ctx context.Context, to kv.NodeID, visit kv.HLC, gone []uint64) (exists bool, err error)
 	// HomeOf returns a key's home, the replica that orders its writes, as far as this node knows. The home
 	// can change only when the ring layout or the set of reachable nodes changes. Reached returns a hash of
@@ -148,9 +148,9 @@ func (w *Waits) releaseEntries(wait *waiter) {
 	wait.client.waiter = nil
 }
 
-// endWait ends a blocking command. If the command timed out, the client stays in the wait queues briefly,
-// because most clients repeat the command. In all other cases, the nodes that hold the queues are soon asked
-// to remove the client. A node that gave the client data removes it without being asked.
+// endWait ends a blocking command. After a timeout, the client briefly keeps its place in each key's wait
+// queue, because most clients repeat the command. Otherwise this node soon asks the nodes that hold those
+// queues to remove the client. It skips the queue that served the client, which has already removed it.
 func (w *Waits) endWait(wait *waiter, timedOut bool) {
 	runCallbacks(w.retainOrRelease(wait, timedOut))
 }
@@ -199,7 +199,9 @@ func (w *Waits) WakeClient(ticket uint64, done func()) {
 		p.waiter.onAttempt = append(p.waiter.onAttempt, done)
 		p.markDue()
 	}
-	if !waiting { // calling done without a retry makes the waking node remove the client from its queue
+	// The client has stopped waiting. The remote node will see the reply without a retry, and dequeue the
+	// client.
+	if !waiting {
 		delete(w.entries, ticket)
 	}
 	w.mu.Unlock()

@@ -77,8 +77,8 @@ func (ts *trees) leafCount(partition uint16, leaf uint8) int {
 	return n
 }
 
-// setLeafKeys rebuilds the Bloom filter of a Merkle leaf from the hashes of its keys. The caller passes the
-// leaf's state when it read the keys as "was". If the leaf has changed since, setLeafKeys does nothing.
+// setLeafKeys rebuilds the Bloom filter of a Merkle leaf from the hashes of its keys. The argument "was" is
+// the leaf's state at the time the keys were read. If the leaf has changed since, setLeafKeys does nothing.
 func (ts *trees) setLeafKeys(partition uint16, leaf uint8, was leafSet, hashes []uint64) {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()

@@ -97,8 +97,8 @@ func (s *Store) Sequence() kv.Moment { return kv.Moment(s.changes.committed.Load
 // watch a bucket. Only the first call blocks, until the setting is committed.
 func (s *Store) EnableWatch() error { return s.RaiseSchema(kv.SchemaTimes) }
 
-// raiseFloor restarts the tracking of deleted records at the sequence number "to". It saves that number as
-// [Store.Floor], and later changes get higher numbers.
+// raiseFloor sets and saves [Store.Floor], the sequence number before which the store cannot tell watchers
+// about deleted records. Later changes get numbers above the new floor.
 func (r *round) raiseFloor(to kv.Moment) error {
 	_, err := r.applyEntry(floorAddress, func([]byte) ([]byte, error) { return encodeSeq(to), nil })
 	if err != nil {

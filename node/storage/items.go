@@ -104,7 +104,8 @@ const itemCountBytes = 2*(engine.OpOverhead+keys.EnvelopeBytes+16) + kv.MaxItems
 // itemsSize returns the maximum number of bytes needed to write the item counts of the changed collections.
 func itemsSize(changes []itemsChange) (n int) {
 	for _, c := range changes {
-		// The key appears in the count entry and in the index entry, where escaping can double its size.
+		// Reserve the key's size three times: once for the stored item count, and twice for the entry in the
+		// key index, whose escaping can double the key.
 		n += itemCountBytes + 3*c.slot.Key.Size()
 	}
 	return n
@@ -243,7 +244,8 @@ func (s *Store) readLiveIndex(own kv.Slot, kind kv.ItemKind, since kv.HLC, fn fu
 // index of the rest pays off.
 func (s *Store) HasManyRemoved(own kv.Slot, kind kv.ItemKind, since kv.HLC) bool {
 	items, err := s.ItemsOf(own, kind)
-	shown, _ := items.Count(since) // 0 if the count is unknown because of expiry, which favors building the index
+	// If some items have expired, Count cannot tell how many remain and returns 0. All then count as removed.
+	shown, _ := items.Count(since)
 	return err == nil && items.Records-shown >= max(manyRemoved, shown/16)
 }
 

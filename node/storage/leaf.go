@@ -188,7 +188,8 @@ func (r *round) rebuildLeaf(partition uint16, leaf uint8) error {
 	if err != nil {
 		return err
 	}
-	// Records were newly lost if the leaf was not known to be damaged, or no longer matches the disk.
+	// A leaf is rebuilt because damage was found. The loss is new unless the leaf is already marked as
+	// damaged and its Merkle hashes still match the records on disk.
 	lost := !known || !maps.Equal(found, r.s.trees.getLeaf(partition, leaf))
 	if lost {
 		// The caches may still hold records that the disk has lost.

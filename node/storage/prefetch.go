@@ -10,7 +10,7 @@ const (
 	// diskReadTime is the duration above which an engine lookup has probably waited for the disk. In memory it
 	// takes about 10 µs.
 	diskReadTime = 50 * time.Microsecond
-	// prefetchLookups is the number of fast lookups that it takes to cancel out one slow lookup.
+	// prefetchLookups is how much a slow lookup adds to prefetcher.credit. A fast lookup subtracts 1.
 	prefetchLookups = 8
 	// maxPrefetchCredit caps prefetcher.credit, so that prefetching stops soon after lookups become fast.
 	// Prefetching is on while the credit is at least half of this value.

@@ -85,8 +85,8 @@ func (s *Store) getRecord(at keys.Address, key []byte) (kv.Record, []byte, keys.
 	return r, payload, ref, nil
 }
 
-// loadCached is like loadPayload, but uses the Bloom filters and the record cache. The address must be that
-// of a local record or an item count. A cached payload is appended to dst.
+// loadCached is like loadPayload, but uses the Bloom filters and the record cache. The address must be in
+// [keys.SpaceRecord] or [keys.SpaceItems]. A cached payload is appended to dst.
 func (s *Store) loadCached(dst []byte, at keys.Address, key []byte) ([]byte, keys.Reference, error) {
 	isAbsent := func() bool { return s.trees.isAbsent(at.Slot.Partition, keys.LeafOf(key), xxhash.Sum64(key)) }
 	if at.Space == keys.SpaceItems && isAbsent() { // most keys have no collection items, so try the Bloom filter first
@@ -287,7 +287,8 @@ func (s *Store) decodeEntry(key, envelope []byte) (keys.Address, []byte, error) 
 		return at, payload, err
 	case errors.Is(err, ErrCorrupt): // read the entry again with loadPayload, which asks the engine to repair it
 		reloaded, _, reloadErr := s.loadPayload(at, key)
-		if reloaded == nil && reloadErr == nil { // the key vanished in the repair, so the scan had returned a corrupt key
+		// If the key does not exist after the engine's repair, the key itself was corrupt. Report the damage.
+		if reloaded == nil && reloadErr == nil {
 			return at, nil, s.wrapReadError(at, err)
 		}
 		return at, reloaded, reloadErr

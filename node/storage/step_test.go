@@ -59,7 +59,8 @@ func TestStepIsAtomic(t *testing.T) {
 	checkTrees(t, s, 3)
 }
 
-// If a step changes a record twice, the second change may refer to the blobs of the first.
+// If one transaction writes a record twice, the large value that the first write added must still be readable
+// after the second.
 func TestStepKeepsValues(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	done := make(chan error, 1)

@@ -33,8 +33,8 @@ func TestTickEndsAStalledLane(t *testing.T) {
 	l := &lane{out: newOutbox(1 << 20)}
 	ended, err := runTicks(l, 100, 5, func(i int) {
 		l.received.Store(true)
-		// Calls of noteWrite alternately start and finish a write. The 21st call starts a write that never
-		// finishes.
+		// Simulate ten socket writes that finish, and then one that hangs. Each write calls noteWrite once
+		// when it starts and once when it finishes, which makes 21 calls.
 		if i < 21 {
 			l.out.noteWrite(0)
 		}

@@ -28,8 +28,8 @@ const (
 	copyPageSize    = 500 // number of keys that one copy request handles
 	copyConcurrency = 32
 	copyAttempts    = 5
-	// copyRetryDelay is the pause between attempts to copy a key. If the replica that orders the key's writes
-	// has failed, the pause gives another one time to take over.
+	// copyRetryDelay is the pause between attempts to copy a key. The pause leaves time for a failover, in
+	// case the replica that orders the key's writes has failed.
 	copyRetryDelay = 250 * time.Millisecond
 )
 

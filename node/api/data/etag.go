@@ -13,7 +13,7 @@ import (
 type etags struct {
 	given     bool
 	any       bool
-	list      []uint64 // entity tags of ordinary (not multipart) responses; non-nil whenever the request has the header
+	list      []uint64 // entity tags without multipartSuffix; non-nil, even if empty, once parseLine has run
 	multipart []uint64 // entity tags that had multipartSuffix, and so refer to multipart responses
 }
 

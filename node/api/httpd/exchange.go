@@ -117,8 +117,8 @@ func (x *Exchange) IsWrite() bool { return x.Header.IsPut() || x.Header.IsDelete
 // isSafe reports whether the method is GET or HEAD, which change nothing.
 func (x *Exchange) isSafe() bool { return x.Header.IsGet() || x.Header.IsHead() }
 
-// writeOutcome returns whether a failed write may have been applied, for errors that do not say so
-// themselves.
+// writeOutcome returns the outcome to report for a failed write whose error does not state one. The outcome
+// is "unknown" if the handler had started the write, and "not applied" otherwise.
 func (x *Exchange) writeOutcome() kv.Outcome {
 	if x.Attempted {
 		return kv.Unknown

@@ -206,7 +206,9 @@ func (c *List) Pop(end End, n int) (popped [][]byte, err error) {
 		var more bool
 		from, more = c.nextPart(from, !end)
 		c.shortenPart(at, end, k, all)
-		if n, c.length = n-k, c.length-k; !more { // the list has ended; if its recorded length was greater, a disk has lost chunks
+		// After the last part, stop popping and recount the length. The stored length is too high if a disk
+		// has lost chunks.
+		if n, c.length = n-k, c.length-k; !more {
 			n, c.length = 0, len(c.front)+len(c.back)
 		}
 	}

@@ -12,7 +12,7 @@ import (
 // These constants define the record format and its limits. A list's chunks and head record normally stay
 // below 4 KiB, the size up to which the store keeps a value inline.
 const (
-	chunkElements      = 64      // maximum elements in a new chunk; also limits the front and the back of the head record
+	chunkElements      = 64      // maximum elements in a new chunk, and at each end of the list that the head record holds
 	chunkBytes         = 3 << 10 // maximum bytes in a new chunk or head record; a larger element gets its own chunk
 	maxRuns            = 32
 	maxDecodedElements = 1 << 20 // limit on the number of elements when decoding a record

@@ -126,8 +126,9 @@ func (u *KeyProbe) Count(_ context.Context, _ coordinator.Options, key kv.Key, _
 
 // List implements [Store].
 func (u *KeyProbe) List(_ context.Context, l coordinator.List) (coordinator.ListResult, error) {
-	// The caller needs a key by which to route the script, but a listing has none. Make one up: in a bucket
-	// where all keys can change together atomically, every key leads to the same replica.
+	// A KeyProbe records the key that decides which replica runs a script, but listing a bucket involves no
+	// key. Record a made-up one. In a bucket whose keys can all change together, every key leads to the same
+	// replica.
 	return coordinator.ListResult{}, u.recordKey(kv.Key{Bucket: l.Bucket, Name: "-"})
 }
 

@@ -119,7 +119,9 @@ func (c *Call) replaceAtHome(key kv.Key, op coordinator.Op) (was bool, err error
 		args = [][]byte{[]byte("set"), []byte(key.Name), op.Value}
 	}
 	reply, err := c.RunAtHome(key, args...)
-	if err == nil && proto.IsError(reply) { // the command is valid, so the collection must be too large for one atomic write
+	// The arguments are known to be valid, so an error reply can only mean that the old collection is too
+	// large to remove atomically.
+	if err == nil && proto.IsError(reply) {
 		err = errCommandTooLarge
 	}
 	return true, err

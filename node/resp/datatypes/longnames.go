@@ -52,9 +52,9 @@ func readTie(c *command.Call, key kv.Key, m coordinator.ScoredMember, reverse bo
 	return tied, nil
 }
 
-// inRedisOrder corrects a range of sorted set members for long names, which are stored shortened and may sort
-// differently. It returns the members that Redis would have at the same ranks, under their full names. The
-// flags skipped and cut say whether the set has more members before and after the range, respectively.
+// inRedisOrder returns the sorted set members that Redis would have at the same ranks as those in "found",
+// under their full names. The two can differ because long names are stored shortened, and may then sort
+// differently. The argument "skipped" is true if more members precede the range, and "cut" if more follow it.
 func inRedisOrder(
 	c *command.Call, key kv.Key, q kv.Scores, found []coordinator.ScoredMember, skipped, cut bool,
 ) ([]coordinator.ScoredMember, error) {
@@ -139,8 +139,8 @@ func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []coord
 	return items, err
 }
 
-// listTie takes a name longer than 2 KiB, and returns all items with such a name and the same first 2 KiB.
-// These items are stored in hash order, so they must be sorted together.
+// listTie returns all items whose names are longer than 2 KiB and share their first 2 KiB with the given
+// name. These items are stored in hash order, so they must be sorted together.
 func listTie(c *command.Call, key kv.Key, kind kv.ItemKind, name string) ([]coordinator.Entry, error) {
 	tie := tieRange(name)
 	tie.Kind = kind

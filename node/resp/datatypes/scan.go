@@ -309,7 +309,7 @@ func EmptyBucket(c *command.Call, bucket string, hasHomes bool) error {
 	if refused, err := flushAtHome(c, bucket); !refused {
 		return err
 	}
-	return nil // DeleteAllKeys succeeded, so a refusal of the extra atomic pass is not an error
+	return nil // the last flushAtHome was refused, but DeleteAllKeys has already deleted the keys
 }
 
 // flushAtHome deletes all keys of a bucket atomically at its home, the replica that orders its writes. If

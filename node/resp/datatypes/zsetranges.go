@@ -127,7 +127,9 @@ func parseScoreBound(arg []byte, inward float64) (float64, error) {
 	switch {
 	case excluded:
 		f = math.Nextafter(storedScore(f), inward)
-	case f == inward: // a minimum of +Inf or a maximum of -Inf must match infinite scores, which are stored as finite
+	// The range starts at +Inf or ends at -Inf. An infinite score is stored as a huge finite number, so
+	// convert the bound likewise, or it would match nothing.
+	case f == inward:
 		f = storedScore(f)
 	}
 	return f, nil

@@ -50,9 +50,9 @@ func (c Copier) Copy(ctx context.Context, from, to kv.Key, missing bool) (change
 		ops = ops[n:]
 		if len(ops) > 0 {
 			some = append(some, coordinator.Op{Verb: coordinator.VerbSet, ContentType: unfinishedType})
-			// The last write sets the expiry, and does not mark the key as partly copied. A value above
-			// MaxMutationBytes must be the only operation of its write, so skip the expiry for such a value
-			// if the key never expires.
+			// This is the last write of the copy, so set the key's expiry instead of the partial-copy marker.
+			// A value above MaxMutationBytes must be the only operation of its write. For such a value, omit
+			// the operation if there is no expiry to set.
 		} else if wanted.exists() && (wanted.expiry != 0 || len(wanted.value.Value) <= coordinator.MaxMutationBytes) {
 			some = append(some, coordinator.Op{Verb: coordinator.VerbExpire, Ends: wanted.expiry})
 		}
@@ -276,11 +276,11 @@ func (e *execution) runWrite(ctx context.Context, args [][]byte) (reply []byte, 
 	return wire.AppendBool(nil, true), err
 }
 
-// missingItemOps filters the operations of a key copy, so that they overwrite no client's data. It drops the
-// operations on collection items that already exist.
+// missingItemOps filters the operations that copy data into key, so that they overwrite nothing that a client
+// has written. It drops the operations on collection items that already exist.
 //
-// It returns no operations at all unless the key is marked as partly copied. For the first write of a copy,
-// the key may also be missing.
+// It drops all operations unless the key is in one of two states. Either the key holds the marker that a copy
+// leaves between its writes ([UnfinishedCopy]), or the key does not exist and this is the copy's first write.
 func (e *execution) missingItemOps(ctx context.Context, key kv.Key, ops []coordinator.Op, first bool) ([]coordinator.Op, error) {
 	kinds, err := e.buffer.KindsOf(ctx, coordinator.Options{}, key)
 	if err != nil {

@@ -63,7 +63,8 @@ type result struct {
 	batchID  uint64   // ID of the [Batch] if this node has tried to publish the messages itself, and otherwise 0
 }
 
-// encode returns the reply, followed by the messages and the number of replicas that acknowledged the commit.
+// encode returns the reply, then any pub/sub messages, then the number of replicas that acknowledged the
+// commit.
 func (d result) encode(acked int) []byte {
 	reply := slices.Clip(d.reply)
 	if len(d.messages) == 0 {

@@ -38,8 +38,9 @@ func New(commands *command.Table, scripts *lua.Cache, lines *WaitQueues, clock *
 	return &Runner{env: &command.Env{Table: commands, MaxValue: MaxValueBytes, Clock: clock, Log: log}, scripts: scripts, queues: lines}
 }
 
-// Connect makes the runner publish the pub/sub messages of scripts, in the order in which the scripts ran.
-// Without it, each client's node publishes them. Connect must be called before [Runner.Run].
+// Connect gives the runner access to the pub/sub subscribers on this node (hub) and on other nodes. The
+// runner then publishes scripts' messages itself, in the order in which the scripts ran. An unconnected
+// runner returns the messages for the client's node to publish. Connect must be called before [Runner.Run].
 func (r *Runner) Connect(hub LocalSubscribers, others RemoteSubscribers) {
 	r.outbox = &outbox{local: hub, remote: others, sending: make(chan struct{}, 1)}
 }
@@ -86,7 +87,7 @@ func (e *execution) runNext(ctx context.Context, p Procedure, first bool) (fits 
 	// pipelined commands, some of which can no longer be rolled back. Such a series checks its own size.
 	if fits = err == nil && (first || failed || e.changed || e.hasRoom()); !fits {
 		e.buffer.Rollback()
-		return fits, nil // the procedure runs again as the first of the next batch, where an error is reported
+		return fits, nil // p failed or did not fit; it is retried first in the next batch, which reports any error
 	}
 	if failed { // a failed command or script stores and publishes nothing
 		e.buffer.Rollback()

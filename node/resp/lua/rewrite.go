@@ -19,8 +19,10 @@ const (
 	nameConcat = "(concat)" // guard for the .. operator; concatenates all its arguments
 	// nameSet names the function that replaces t[k] = v and charges for the table's growth. It takes t, k and
 	// v.
-	nameSet   = "(set)"
-	nameTable = "(table)" // guard for table constructors; takes the table, its number of named fields, and key-value pairs
+	nameSet = "(set)"
+	// nameTable names the function that replaces a table constructor and charges for the table's memory. That
+	// function takes the table, its number of named fields, and key-value pairs.
+	nameTable = "(table)"
 	// nameNumber names the function that converts the bounds and step of a numeric for loop to numbers. The
 	// interpreter does not accept strings there.
 	nameNumber = "(number)"

@@ -6,7 +6,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/costtest"
 )
 
-// The cost of finding the consumers of pending entries grows linearly with their number.
+// With n pending entries and n consumers, finding the consumer of every entry takes time linear in n.
 func TestSearchesAreLinear(t *testing.T) {
 	costtest.CheckLinear(t, map[string]func(n int){
 		"consumers of pending entries": func(n int) {

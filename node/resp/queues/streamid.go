@@ -54,8 +54,8 @@ func (id streamID) appendTo(dst []byte) []byte {
 
 func readStreamID(rd *wire.Reader) streamID { return streamID{rd.Uvarint(), rd.Uvarint()} }
 
-// parseStreamID parses a stream ID of the form "time-sequence" or "time". In the second form, the sequence
-// defaults to number.
+// parseStreamID parses a stream ID of the form "time-sequence" or "time". If the sequence is missing, it uses
+// its second argument.
 func parseStreamID(arg []byte, number uint64) (id streamID, err error) {
 	first, second, both := bytes.Cut(arg, []byte("-"))
 	if id.time, err = parseIDPart(first); err == nil && both {

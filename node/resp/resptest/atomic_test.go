@@ -229,8 +229,8 @@ func TestKeyGroupsWithItsHashTag(t *testing.T) {
 }
 
 // Each Redis database is stored in a bucket. If Starling 0.3 created that bucket, the database must keep
-// using it. The stricter rule of 0.3 then still applies: for example, "name" and "x:{name}" cannot change
-// together atomically.
+// using it. In such a bucket, keys can change together atomically only if each name contains the same {tag}.
+// So "name" and "x:{name}" cannot, although they can in newer buckets.
 func TestExistingDatabaseKeepsItsGroups(t *testing.T) {
 	c := connect(t)
 	c.doLine("SELECT 7") // select the database before its bucket exists
@@ -246,8 +246,9 @@ func TestExistingDatabaseKeepsItsGroups(t *testing.T) {
 	}
 }
 
-// An admin may create a database's bucket with key groups but without homes. It must then behave like a plain bucket
-// without homes, and commands that need a group must name the remedy.
+// A bucket name such as "redis-1~slot" asks for atomic multi-key commands, but an admin may create that
+// bucket without making it linearizable. It must then behave like any other non-linearizable bucket. Commands
+// that need atomicity must fail with an error that says how to make the bucket linearizable.
 func TestGroupedBucketWithoutHomes(t *testing.T) {
 	n, err := node.Start(t.Context(), nodeConfig(t.TempDir()), zap.NewNop())
 	if err != nil {

@@ -67,7 +67,7 @@ type waiter struct {
 type state uint8
 
 const (
-	stateAttempting state = iota // the client is trying a blocking command, such as BLPOP, without a wakeup
+	stateAttempting state = iota // the client is trying a blocking command, such as BLPOP, and has not been woken
 	stateWaiting
 	stateWoken
 )
@@ -176,9 +176,9 @@ func (l *Queues) removeUnserved(p *waiter) {
 	}
 }
 
-// AckWakeup handles a node's reply to a wakeup for one of its clients. A client that is still waiting retries
-// its command before that reply. If no retry has arrived, the client has stopped waiting, so AckWakeup
-// removes it from the queue.
+// AckWakeup handles a node's reply to a wakeup for one of its clients. The node replies only after the client
+// has retried its command, or if the client has stopped waiting. If the client is still marked as woken, it
+// has not retried, so AckWakeup removes it from the queue.
 func (l *Queues) AckWakeup(c Wakeup) {
 	if p := l.waiters[c.Ticket]; p != nil && p.state == stateWoken && p.wakeSeq == c.Seq {
 		l.Leave(c.Ticket)
@@ -228,9 +228,9 @@ func (l *Queues) removeQueue(empty *queue) {
 	}
 }
 
-// Visit lets a node detect that its blocked clients were dropped from the queues. The result stays the same
-// for as long as the node has at least one client queued, and is 0 while it has none. When the node queues a
-// client again, the result is higher than before.
+// Visit returns the time since which the node has had at least one blocked client queued without a break, or
+// 0 if it has none queued. The node can compare this time with an earlier result, to detect that its clients
+// were dropped from the queues. Each new period has a later time.
 func (l *Queues) Visit(node kv.NodeID) kv.HLC {
 	if v := l.visits[node]; v != nil {
 		return v.number

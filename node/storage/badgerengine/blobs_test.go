@@ -111,7 +111,7 @@ func (d *disk) expectBlobSpace(tb testing.TB, values int) {
 		}
 		used += int(st.Blocks) * 512
 	}
-	// Each value needs one more block for its header, and a file some blocks for its list of extents.
+	// Allow one extra block per value for its header, and 24 KiB per file for its list of extents.
 	if most := values*(blobValueBytes+4096) + len(d.blobFiles(tb))*(24<<10); used < values*blobValueBytes || used > most {
 		tb.Fatalf("the blob files occupy %d bytes, want those of %d values: at most %d", used, values, most)
 	}

@@ -51,8 +51,8 @@ func killChild(t *testing.T, child *exec.Cmd, lines *bufio.Scanner) []string {
 	return rest
 }
 
-// waitChild waits for a child whose disk has failed to notice the failure, close its store and exit. It fails
-// the test if that takes more than 30 seconds.
+// waitChild waits for a child process to exit after a disk failure. The child must notice the failure and
+// close its store by itself. waitChild fails the test if that takes more than 30 seconds.
 func waitChild(t *testing.T, child *exec.Cmd, lines *bufio.Scanner) {
 	t.Helper()
 	stuck := time.AfterFunc(30*time.Second, func() { _ = child.Process.Kill() })
@@ -146,8 +146,8 @@ func (l loopDisk) remountDisk(t *testing.T) {
 	if text, _ := os.ReadFile(control); string(text) == unsyncedText {
 		t.Fatal("the power cut did not drop unsynced data")
 	}
-	// Remove the file if it exists, so that the next power cut starts with a new one. ext4 would flush a
-	// rewritten file, which must stay unsynced.
+	// Remove the control file, so that the next cutPower creates it anew. That file must stay unsynced, and
+	// ext4 would flush it if cutPower overwrote an existing one.
 	_ = os.Remove(control)
 }
 

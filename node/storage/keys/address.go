@@ -1,5 +1,6 @@
 // Package keys defines the store's disk format: the storage keys of all entries, the checksummed envelope
-// around each value, and the pieces into which large values are split.
+// around each value, and the pieces into which large values are split. Existing data directories depend on
+// every byte of this format.
 //
 // The format has these invariants:
 //
@@ -8,8 +9,6 @@
 //   - Entries that are read together are contiguous, such as the records of a partition or the items of a
 //     collection.
 //   - A value is valid only under the key for which it was sealed.
-//
-// Existing data directories depend on every byte of it.
 package keys
 
 import (
@@ -452,8 +451,8 @@ func CheckMetaName(name string) error {
 	return nil
 }
 
-// TargetOf returns the target node of a storage key in a space whose keys begin with one. It works even if
-// the rest of the key is damaged.
+// TargetOf returns the node for which a hinted handoff entry is kept, given the entry's storage key. The node
+// id directly follows the key's first byte, so TargetOf works even if the rest of the key is damaged.
 func TargetOf(key []byte) kv.NodeID {
 	r := wire.NewReader(key[1:])
 	return kv.NodeID(r.Uint64())

@@ -68,8 +68,8 @@ const queueSlack = 80 << 20
 // on a full disk.
 func MinLow(reserve uint64) uint64 { return reserve + queueSlack }
 
-// DefaultLow returns the default low watermark for a disk of total bytes: 2% of the disk up to 8 GiB, but at
-// least 256 MiB and at least [MinLow].
+// DefaultLow returns the default low watermark for a disk of total bytes. The result is 2% of the disk,
+// clamped to between 256 MiB and 8 GiB. If [MinLow] is higher, DefaultLow returns that instead.
 func DefaultLow(total, reserve uint64) uint64 {
 	return max(MinLow(reserve), 256<<20, min(total/50, 8<<30))
 }

@@ -272,7 +272,9 @@ func appendMerged(extents []Extent, x Extent) []Extent {
 // freeInFile punches a hole for each extent, and removes the file if it then holds no data and will get none.
 func (d *Dir) freeInFile(id uint64, extents []Extent) error {
 	d.mu.Lock()
-	isActive := id == d.activeID // read first: a file that is no longer active cannot gain data after the check below
+	// Check whether the file still receives writes before checking whether it is empty. In the other order,
+	// the file could gain data between the two checks and be removed with that data.
+	isActive := id == d.activeID
 	d.mu.Unlock()
 	f, err := os.OpenFile(d.filePath(id), os.O_RDWR, 0)
 	if errors.Is(err, fs.ErrNotExist) {

@@ -42,8 +42,8 @@ func MarkDirty(f *os.File, offset int64, length int) {
 	if err != nil {
 		return
 	}
-	// Disable read-ahead first. It would cache the range in multi-page units, and a small write would later
-	// dirty a whole unit.
+	// Disable read-ahead first. With read-ahead, the kernel would cache the range in multi-page units, and a
+	// small write would later dirty a whole unit.
 	if unix.Madvise(memory, unix.MADV_RANDOM) == nil {
 		_ = unix.Madvise(memory, unix.MADV_POPULATE_WRITE)
 	}

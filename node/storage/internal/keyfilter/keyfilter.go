@@ -18,7 +18,7 @@ type Filters struct {
 // hundreds of thousands of small objects in every cycle.
 type chain []uint64
 
-// cut returns the oldest filter of a chain that is not empty, and the rest of the chain.
+// cut splits the chain into its oldest filter and the rest. The chain must not be empty.
 func (c chain) cut() (bloomFilter, chain) {
 	end := 1 + c[0]
 	return bloomFilter(c[1:end]), c[end:]

@@ -149,9 +149,12 @@ func (c *Coherent) BeginCommit(ops []engine.Op) {
 }
 
 // EndCommit updates the cache after the engine's Commit has returned err. If the commit failed, it evicts the
-// keys, because the engine may or may not show the new values. hasDuplicates says that ops may write a key
-// more than once; only the last write is cached, because readers may already have seen it in the engine. The
-// commit goroutine calls EndCommit before it acknowledges any of the writes.
+// keys, because the engine may or may not show the new values. The commit goroutine calls EndCommit before it
+// acknowledges any of the writes.
+//
+// hasDuplicates says that ops may write a key more than once. EndCommit then caches only the key's last
+// value. A reader may already have got that value from the engine, and must not get an earlier one from the
+// cache afterward.
 func (c *Coherent) EndCommit(ops []engine.Op, hasDuplicates bool, err error) {
 	if c.Backend == nil {
 		return
