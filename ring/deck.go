@@ -78,11 +78,12 @@ func (st *stage) leastLoaded(slot int) uint16 {
 type deck struct {
 	pile    []uint16
 	zoneOf  []int
-	waiting [][]uint16 // by zone, members that could not own an earlier partition and will be tried again
+	waiting [][]uint16 // waiting[z] lists the members of zone z that were drawn but did not fit, and will be tried again
 	zones   []int      // indexes of the nonempty lists in waiting
 }
 
-// lookahead limits how many of a zone's set-aside members drawCard tries for one partition.
+// lookahead limits the search among the members that did not fit earlier partitions. For each partition,
+// drawCard tries at most this many of them per zone.
 const lookahead = 16
 
 func newDeck(short, zoneOf []int, seed uint64) *deck {

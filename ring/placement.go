@@ -196,15 +196,18 @@ type stage struct {
 	*placement
 	rule     zoneRule // how many of a partition's first n owners each zone may supply
 	first, n int
-	limit    int  // the stage may promote a member of owners[n:limit] into owners[first:n]
-	open     bool // whether a partition may get new owners; if false, its owners are only reordered
+	// limit bounds how far down a partition's owner list the stage looks for owners to move up. Only those at
+	// the indexes n to limit-1 may move up to an index below n.
+	limit int
+	open  bool // whether a partition may get new owners; if false, its owners are only reordered
 
 	load, quota []int   // per member, the actual and the target number of partitions in which it is among the first n owners
 	deficit     [][]int // deficit[i][m] is how many more partitions should have member m as owners[first+i]
-	// slots[m] lists the entries that member m holds in the columns that this stage fills, as indexes into
-	// placement.table.
+	// slots[m] lists where member m appears in placement.table, as indexes into that table. It covers only
+	// owners[first:n] of each partition.
 	slots [][]int
-	index []int // for each table entry, its index in slots[m], where m is the member that holds the entry
+	// index is the inverse of slots: if slots[m][i] == s, then index[s] == i.
+	index []int
 	tally []int // scratch counter for each zone; zero between uses
 }
 
@@ -302,9 +305,9 @@ func (st *stage) countLoads() {
 	}
 }
 
-// countPosition adds one column of the owner table to st.load and st.quota. The column consists of
-// owners[pos] of every partition. For each member, the result says how many more entries of the column it
-// should hold.
+// countPosition accounts for one position in the partitions' owner lists, such as all second owners for pos
+// 1. It adds that position to each member's actual (st.load) and target (st.quota) number of partitions. It
+// returns, for each member, how many more partitions should have that member in this position.
 func (st *stage) countPosition(pos int) []int {
 	short := make([]int, len(st.load))
 	for slot := pos; slot < len(st.table); slot += st.width {
@@ -322,8 +325,8 @@ func (st *stage) countPosition(pos int) []int {
 	return short
 }
 
-// positionOf returns the column of an owner table entry, counted from st.first. slot is the entry's index in
-// the table.
+// positionOf converts slot, an index into the table of all owner lists, to a position within one partition's
+// list. The result is 0 for st.first, the first position that this stage fills.
 func (st *stage) positionOf(slot int) int { return slot%st.width - st.first }
 
 // excessLoad returns how many more partitions the member m owns than its target (quota). It is negative if m

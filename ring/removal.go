@@ -75,9 +75,12 @@ func compareSides(a, b []kv.NodeID) int {
 	return cmp.Or(cmp.Compare(len(b), len(a)), slices.Compare(a, b))
 }
 
-// Decided records who made a removal, if the removal lacked a majority. before and p are the states before
-// and after the removal, and by lists the members that made it. If they are a majority of v, Decided returns
-// p unchanged. Otherwise it returns p with a [Removal] added for each newly removed node.
+// Decided records which members have removed a node without a majority. The receiver p is the state after the
+// removal, and the argument "before" is the state before it. The argument "by" lists the members that made
+// the removal.
+//
+// If those members are a majority of v, Decided returns p unchanged. Otherwise it returns p with a [Removal]
+// added for each newly removed node.
 func (p Prospect) Decided(v View, before Prospect, by []kv.NodeID) Prospect {
 	members := v.Members()
 	if len(by) == 0 || 2*len(by) > len(members) {
@@ -108,17 +111,17 @@ func (p Prospect) Disown(teller kv.NodeID, by []kv.NodeID) Prospect {
 	return next
 }
 
-// Foreign reports whether the local node must ignore a peer's view, because that view comes from the other
-// side of a network partition. Merging it would remove the local node from the cluster, even if the local
-// side should win. self and v are the local node's id and view, and other is the peer's view.
+// Foreign reports whether a peer's view comes from the other side of a network partition, so that the local
+// node must ignore it. Merging such a view would remove the local node from the cluster, no matter which side
+// has the right to continue. self and v are the local node's id and view, and other is the peer's view.
 //
-// The peer's view is foreign if one of its layouts meets all of these conditions:
+// The peer's view is foreign if it has a layout that is unknown to v, and that layout:
 //
-//   - v does not know the layout.
-//   - The layout contains a node that the local side has removed.
-//   - The layout omits self.
-//   - The layout omits most of v's remaining members. If it keeps them, its author has merely not learned of
-//     the removal yet.
+//   - keeps a node that the local side has removed,
+//   - drops the local node, and
+//   - drops most of v's remaining members.
+//
+// The last condition spares a layout that was made by a node that simply had not learned of the removal yet.
 func (p Prospect) Foreign(v, other View, self kv.NodeID) bool {
 	if _, member := v.Member(self); !member || len(p.Gone) == 0 {
 		return false
@@ -147,10 +150,10 @@ func (p Prospect) hasMostMembers(v View, l *Layout) bool {
 	return in >= out
 }
 
-// Repented returns the state with which a node starts over after accepting its own removal from the cluster.
-// The node was on the losing side of a network partition, so that side's decisions are void. The result has
-// no proposed layout, and forgets every removal that lacked a majority. Only the node's old id, former, stays
-// removed in any case.
+// Repented returns the state with which a removed node rejoins the cluster under a new id. The node was on
+// the losing side of a network partition, so that side's decisions are void. The result therefore has no
+// proposed layout, and undoes the removals that lacked a majority. It never undoes the removal of the node's
+// old id, which is the argument "former".
 func (p Prospect) Repented(former kv.NodeID) Prospect {
 	return Prospect{Gone: slices.DeleteFunc(slices.Clone(p.Gone), func(id kv.NodeID) bool {
 		return id != former && len(p.RemovedBy(id)) > 0
@@ -183,7 +186,7 @@ func appendRemovals(dst []byte, few []Removal) []byte {
 	return dst
 }
 
-// readRemovals decodes the optional list of removals at the end of an encoded prospect.
+// readRemovals decodes [Prospect.Few], the optional list of removals at the end of an encoded [Prospect].
 func readRemovals(r *wire.Reader) []Removal {
 	if r.Err() != nil || r.Len() == 0 {
 		return nil

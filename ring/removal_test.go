@@ -48,8 +48,8 @@ func TestYields(t *testing.T) {
 	}
 }
 
-// If two sides of a network partition remove each other's nodes, they must never both accept their own
-// removal, whichever nodes were removed and whichever nodes meet first.
+// If the two sides of a network partition remove each other's nodes, at most one side may give up and leave
+// the cluster. That must hold whichever nodes were removed, and whichever nodes meet first.
 func TestSidesNeverBothYield(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	for range 100_000 {
@@ -128,11 +128,11 @@ func TestForeign(t *testing.T) {
 	}
 }
 
-// A view is not foreign merely because its author has missed a removal.
+// A node must not ignore a ring layout just because the peer that made the layout had missed a removal.
 //
 // Node 5 is joining nodes 1 to 4 when the network splits. On one side, nodes 1, 2 and 5 remove node 3. On the
-// other, node 4 cancels the join, so its layout contains node 3 and omits node 5. Node 5 must still accept
-// it.
+// other, node 4 cancels the join, with a layout that contains node 3 and omits node 5. Node 5 must still
+// accept that layout.
 func TestLayoutFromUninformedNodeIsNotForeign(t *testing.T) {
 	old := layoutOf(t, 1, 2, 3, 4)
 	v := viewWith(t, old)

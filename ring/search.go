@@ -8,12 +8,12 @@ import (
 // balance reassigns partitions between members until each member owns close to its fair share.
 //
 // A reassignment that causes no extra copying of data is always allowed. One that copies data is made only
-// for a member that misses its share by more than [stage.slackOf], and such a member is then brought exactly
-// to its share.
+// for a member that misses its share by more than [stage.slackOf]. Such a member is then brought exactly to
+// its share.
 //
-// Reassignments can form a chain: A gives a partition to B, and B gives another to C. When balancing for
-// three replicas, balance prefers chains that copy data only once, even if that leaves other members slightly
-// off their shares.
+// Reassignments can form a chain: A gives a partition to B, and B gives another to C. Each link may require a
+// copy. When it chooses the partitions' first three owners, balance tries chains with a single copy before
+// costlier ones. It does so even if that leaves other members slightly off their shares.
 func (st *stage) balance() {
 	s := newSearch(st)
 	switch {
@@ -70,8 +70,8 @@ func (s *search) applyForUnbalanced(c chainFilter) {
 // a partition to B, B gives a different one to C, and so on. Only the first and last members' loads change. A
 // transfer moves data if the giver owned the partition in the previous layout and the receiver did not.
 type chainFilter struct {
-	moves  int                 // how many times data may be copied to pass on one partition's worth of load
-	behind bool                // give a partition only to a member that is already further down its owner list
+	moves  int                 // maximum number of transfers in one chain that may move data
+	behind bool                // the receiver must already be in the partition's owner list, after the first n owners
 	loose  bool                // members already near their target load may also give or take partitions, within their tolerance
 	slot   func(slot int) bool // reports whether the owner at placement.table[slot] may be replaced; nil allows all
 	from   func(m uint16) bool // reports whether member m may end up with fewer partitions; nil allows all
@@ -83,16 +83,18 @@ func (c *chainFilter) canStart(m uint16) bool { return c.from == nil || c.from(m
 func (c *chainFilter) canEnd(m uint16) bool { return c.to == nil || c.to(m) }
 
 // search moves partitions from overloaded to underloaded members, possibly through intermediate members (a
-// chain; see [chainFilter]). It prefers the chains that move the least data, and then the shortest.
+// chain; see [chainFilter]). It prefers the cheapest chains, and then the shortest. A transfer is free if it
+// adds no copying compared with the previous layout: the receiver already has the partition's data, or the
+// giver never had it. Any other transfer costs one copy.
 //
-// It works in phases, like Dinic's maximum flow algorithm ("Algorithm for solution of a problem of maximum
-// flow in networks with power estimation", 1970). Each phase runs a breadth-first search from the overloaded
-// members, which groups the members into layers by distance. It then applies chains through the layers until
-// none is left.
+// The search works in phases, like Dinic's maximum flow algorithm ("Algorithm for solution of a problem of
+// maximum flow in networks with power estimation", 1970). Each phase runs a breadth-first search from the
+// overloaded members, which groups the members into layers by distance. It then applies chains through the
+// layers until none is left.
 //
-// The breadth-first search alternates between two steps. It follows transfers that move no data until they
-// reach no new member. Then it adds one layer of transfers that do move data, from all members that it has
-// not yet tried in this way.
+// The breadth-first search alternates between two steps. It follows free transfers until they reach no new
+// member. Then it adds one layer of transfers that cost a copy, starting from all members that it has reached
+// since the last such step.
 type search struct {
 	*stage
 	chainFilter
@@ -100,8 +102,8 @@ type search struct {
 
 	layer  []int        // breadth-first search layer of each member; -1 if unreached or a dead end
 	layers []*memberSet // layers[i] holds the members at breadth-first depth i that may still take a partition
-	// bases lists the search depths at which the cost rises: depth 0, and each depth that is reached by
-	// copying a partition's data to a new owner.
+	// bases groups the layers by cost. bases[k] is the index of the first layer whose members can be reached
+	// only by a chain that copies k partitions to new owners. bases[0] is 0.
 	bases []int
 	next  []int // next[m] is the index in slots[m] of the next partition that member m tries to give away
 	rows  []int // partitions (table rows) whose owners the current search path already changes
@@ -228,8 +230,8 @@ func (s *search) applyChains() (applied bool) {
 // below its target load, or pass on one of its own partitions in turn. It reports whether it succeeded.
 func (s *search) giveOne(u uint16) bool {
 	free := s.layer[u] + 1
-	// Find the next search depth that is reached by copying data to a new owner. base is its index in
-	// s.bases.
+	// A transfer that needs no copying of data goes to the next layer. One that needs a copy goes to layer
+	// s.bases[base], where the chains with one more copy than u's begin.
 	base, _ := slices.BinarySearch(s.bases, free)
 	for ; s.next[u] < len(s.slots[u]); s.next[u]++ {
 		slot := s.slots[u][s.next[u]]
@@ -251,10 +253,11 @@ func (s *search) giveOne(u uint16) bool {
 	return false
 }
 
-// giveTo finds a new owner for the table entry slot among the members at the given depth (layer) of the
-// breadth-first search. At the deepest layer, the member must have room for another partition. At any other
-// layer, the member must first pass one of its own partitions on. If no member qualifies, giveTo returns the
-// constant none.
+// giveTo finds a member to replace the owner at s.table[slot]. It returns that member, or the constant none.
+//
+// The candidates are in s.layers[layer]: they are the members that findLayers reached in that many steps. A
+// candidate in the last layer must have room for another partition. Any other candidate must first pass one
+// of its own partitions on.
 func (s *search) giveTo(slot int, moving bool, layer int) uint16 {
 	s.rows = append(s.rows, slot/s.width)
 	defer func() { s.rows = s.rows[:len(s.rows)-1] }()
@@ -284,10 +287,13 @@ const (
 	offerAccepted                    // the member takes the partition
 )
 
-// offerSlot looks for a member to replace the owner at the given index of the owner table. The candidates are
-// in c, and are all at the given depth (layer) of the breadth-first search. It calls offer for each eligible
-// candidate, and returns the first for which offer returns offerAccepted, or else the constant none. moving
-// selects whether it considers replacements that require copying the partition's data, or those that do not.
+// offerSlot looks for a member to replace the owner at s.table[slot]. It calls the function offer with each
+// eligible candidate until one is accepted, and returns that member. If no candidate is accepted, it returns
+// the constant none.
+//
+// The set c holds the candidates, and layer is their depth in the breadth-first search. If moving is true,
+// offerSlot looks for a replacement that requires copying the partition's data. Otherwise it looks for one
+// that does not.
 func (s *search) offerSlot(slot int, moving bool, layer int, c *memberSet, offer func(uint16) offerResult) uint16 {
 	row, before := s.rowOf(slot), s.previousOwners(slot)
 	had := slices.Contains(before, s.table[slot])

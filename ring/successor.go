@@ -25,7 +25,8 @@ func (v View) Roots() []*Layout {
 	return v.filterActive(func(l, m *Layout) bool { return l.DescendsFrom(m.hash) })
 }
 
-// filterActive returns the active layouts, omitting a layout l if out(l, m) is true for any active layout m.
+// filterActive returns the active layouts that no active layout rules out. The function out reports whether
+// the layout m rules out the layout l.
 func (v View) filterActive(out func(l, m *Layout) bool) []*Layout {
 	return slices.DeleteFunc(slices.Clone(v.active), func(l *Layout) bool {
 		return slices.ContainsFunc(v.active, func(m *Layout) bool { return out(l, m) })
