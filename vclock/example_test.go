@@ -13,7 +13,8 @@ type cart []string
 
 func (c cart) String() string { return "[" + strings.Join(c, ", ") + "]" }
 
-// shopper is a client that merges all sibling carts before it adds an item, as in figure 6-15.
+// shopper is a client that merges all sibling carts before it adds an item, as in figure 6-15 of "Designing
+// Data-Intensive Applications", second edition.
 type shopper struct {
 	cart cart
 	seen vclock.Clock

@@ -125,9 +125,11 @@ func TestSetWithoutHoldsReplaced(t *testing.T) {
 }
 
 // tokenAfterWrite returns the [Token] that a client receives for a write. sent is the client's previous
-// token, s is the key's state after the write, and dot identifies the written value. Later reads must reflect
-// all of s, so Floor always advances. Seen advances only if there are no siblings, which the client has not
-// read.
+// token, s is the key's state after the write, and dot identifies the written value.
+//
+// Token.Floor says what later reads must reflect, so it always advances to cover s. Token.Seen says what the
+// next write may replace. It advances only if the written value is the key's only value, because the client
+// has not read any others.
 func tokenAfterWrite(sent Token, s Set[int], dot Dot) Token {
 	t := Token{Seen: sent.Seen, Floor: sent.Floor.Merge(s.Clock)}
 	if len(s.Live) == 1 && s.Holds(dot) {

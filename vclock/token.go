@@ -97,8 +97,8 @@ func (k *signingKey) computeMAC(body []byte, bucket, key string) (mac [macSize]b
 	return mac
 }
 
-// NewKeyring returns the keyring for the cluster with the given secret and id. The function now supplies the
-// wall-clock time, which selects the signing key. Tokens are signed with secret, and are also accepted if
+// NewKeyring returns the keyring for the cluster with the given secret and id. The keyring calls now() for
+// the wall-clock time, which selects the signing key. Tokens are signed with secret, and are also accepted if
 // they were signed with one of the other secrets.
 func NewKeyring(secret, cluster []byte, now func() time.Time, others ...[]byte) *Keyring {
 	k := &Keyring{secret: slices.Clone(secret), cluster: slices.Clone(cluster), now: now}
