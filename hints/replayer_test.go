@@ -113,8 +113,8 @@ func TestWriteMissedDuringReplay(t *testing.T) {
 	})
 }
 
-// TestWriteMissedBetweenReplays checks that the Log stops rewriting hints once a replay has ended, however it
-// ended. If a key already has a hint, another missed write must then store nothing.
+// TestWriteMissedBetweenReplays checks that the Log stores no second hint for a key that already has one. The
+// Log does store such duplicates during a replay, so the test first lets a replay end in various ways.
 func TestWriteMissedBetweenReplays(t *testing.T) {
 	for name, last := range map[string]struct {
 		is   func(p *peer)
