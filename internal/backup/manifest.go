@@ -119,9 +119,9 @@ func (m *Manifest) ReapNumber(cluster string, partition int) uint64 {
 	return m.Parts[partition].Reap
 }
 
-// MapRange converts a range of partition numbers between two clusters. The range [first, last] is in a
-// cluster with s partitions. The result is the smallest range that covers the same keys in a cluster with
-// "other" partitions.
+// MapRange converts a range of partition numbers from one cluster's partition count (s) to another's (other).
+// It returns the smallest range that covers the same keys. For example, partitions 2 to 3 out of 8 become
+// partitions 4 to 7 out of 16.
 func (s Space) MapRange(first, last int, other Space) (from, to int) {
 	if other >= s {
 		wide := int(other / s)

@@ -121,8 +121,9 @@ func restoreRank(r *Record) int {
 // files keep attachments inside the record's JSON. Release 0.3 ignores them there, and can still read the
 // records that follow.
 
-// addAttachments adds the large values of r's pending writes to j, the JSON form of r. values[i] holds the
-// data of the sibling r.Live[i].
+// addAttachments copies a log record's attachments into j, the record's JSON form. An attachment is the large
+// value of a write that is logged but not yet applied. The record r only refers to that value, so the caller
+// passes the bytes: values[i] belongs to r.Live[i].
 func addAttachments(j *kvjson.Record, r kv.Record, values [][]byte) {
 	for i, v := range r.Live {
 		if kv.IsAttachment(v) {

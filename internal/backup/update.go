@@ -20,8 +20,12 @@ type Summary struct {
 	Preceding []string
 	// Snapshot is the ID of the replica's snapshot that Tree describes, or 0 if there is none.
 	Snapshot uint64
-	// Unsettled means that the snapshot may hold only part of an atomic change. That happens if NoQuorum is
-	// set, or if another node is the partition's leader and kept sending writes to this replica.
+	// Unsettled means that the snapshot may hold only part of an atomic change to several keys. There are two
+	// causes:
+	//
+	//   - NoQuorum is set, so the replica may have fetched only some of the change's records.
+	//   - Another node, the partition's leader, sent writes to this replica while the snapshot was being
+	//     prepared. Those writes arrive in any order, so some may be missing.
 	Unsettled bool
 	// NoQuorum means that the replica could not fetch the partition from a quorum of replicas. The snapshot
 	// may then lack acknowledged writes, even in a linearizable bucket.

@@ -112,13 +112,13 @@ type Entry struct {
 	// depend on their homes.
 	HasHomes bool
 
-	// These fields track changes of the bucket's replication factor. After a change, every node must migrate
-	// its values to the new factor.
+	// When the bucket's replication factor changes, every node must migrate its values to the new factor.
+	// These fields track that migration:
 	//
-	//   - Uses lists the factors that some values may still have, in ascending order.
-	//   - MigratedAt is the time of the latest bucket change whose migration has finished on all nodes. Uses
-	//     omits every factor whose Use.Last is not after that time.
-	//   - Factors holds the factors in Uses as a set.
+	//   - Uses holds the factors that stored values may still have, in ascending order.
+	//   - MigratedAt is the time of the latest bucket change that all nodes have finished migrating. When it
+	//     advances, the factors that were last used up to that time are removed from Uses.
+	//   - Factors holds the same factors as Uses, as a set.
 	Uses       []Use
 	MigratedAt kv.HLC
 	Factors    Factors
@@ -171,15 +171,16 @@ func (e Entry) merge(o Entry) Entry {
 	return out
 }
 
-// sameUses reports whether e and o agree on the bucket's latest change and on the replication factors in use.
-// If they agree, a node that has migrated its values as e requires has also done what o requires.
+// sameUses reports whether e and o describe the same migration of a bucket's values to a new replication
+// factor. If they do, a node that has finished the migration for one entry has also finished it for the
+// other.
 func (e Entry) sameUses(o Entry) bool {
 	return e.Generation == o.Generation && e.compareChange(o) == 0 && e.MigratedAt == o.MigratedAt && slices.Equal(e.Uses, o.Uses)
 }
 
-// normalizeUses tidies e.Uses, the list of replication factors that values may have. It removes duplicates,
-// keeping the latest time for each factor. It drops factors that have not been used since e.MigratedAt. It
-// then recomputes e.Factors.
+// normalizeUses tidies the list of the bucket's recent replication factors (e.Uses). It keeps only the newest
+// entry for each factor. It drops the entries that are not newer than the last finished migration
+// (e.MigratedAt). It then rebuilds the set e.Factors from the list.
 func (e Entry) normalizeUses() Entry {
 	last := make(map[uint8]kv.HLC)
 	for _, u := range e.Uses {

@@ -392,8 +392,8 @@ func (c *backupCluster) readRecords(s *backupcmd.Cluster, looks []backup.Summary
 	return records, err
 }
 
-// A backup must not see writes made after its snapshot. The keys exceed one response, and their values are
-// large enough to be stored outside their records.
+// A backup must not see writes made after its snapshot. The test writes so much data that the backup needs
+// several requests to read it. Each value is large enough to be stored outside its record.
 func TestBackupReadsSnapshot(t *testing.T) {
 	t.Parallel()
 	c := startBackupCluster(t, node.RepairOptions{})

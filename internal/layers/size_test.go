@@ -16,7 +16,9 @@ func (s size) fits(limit size) bool { return s.files <= limit.files && s.lines <
 
 // sizeLimit returns how large a package may be.
 func sizeLimit(folder string) size {
-	if folder == "node/storage" { // a higher limit, because its index, Merkle trees and journal are committed together
+	// The storage package may have more lines, because it is hard to split: it commits the index, the Merkle
+	// trees and the journal together.
+	if folder == "node/storage" {
 		return size{files: 25, lines: 6000}
 	}
 	if folder == "cmd/starling" { // must stay tiny: the commands are implemented in internal/cli

@@ -217,11 +217,12 @@ const (
 // A history with reads marked [Operation.Weak] may be searched several times, each time with the full budget.
 func Check(history []*Operation, budget int) Result { return checkUntil(history, never, budget) }
 
-// weakReadDepths lists the limits for successive searches of one history. A read marked [Operation.Weak] may
-// show writes that were not acknowledged, and the limit says how many.
+// weakReadDepths limits how many unacknowledged writes a read marked [Operation.Weak] may show. The checker
+// searches a history with each limit in turn, until a search succeeds.
 //
-// Low limits come first, because they are much cheaper to search and usually suffice. For example, a backup
-// is a weak read that overlaps dozens of writes, but it rarely shows a write that is later lost.
+// Low limits come first, because they are much cheaper to search and usually suffice. For example, dozens of
+// writes may run during a backup, which counts as a weak read. Yet the backup rarely contains a write that is
+// later lost.
 var weakReadDepths = []int{0, 1, 2, 3, maxOperations}
 
 // checkUntil checks the part of a history up to the time until.
@@ -289,8 +290,9 @@ func (s *search) explainsWeakRead(read *modelStep, state objectState, depth int,
 		if write.Access != Write || write.Begin > read.End || state.hasApplied(i) || write.requires >= 0 && !state.hasApplied(write.requires) {
 			continue
 		}
-		// Ignore the reply that the model gives to the write. The read may have seen an attempt that was
-		// later lost, while the writer got its reply from a retry.
+		// Apply the write even if its result here differs from the reply that its client received. A write
+		// can be attempted twice: the read may have seen a first attempt that was later lost, while the
+		// client's reply came from the second.
 		if next, _ := write.execute(state); s.explainsWeakRead(read, next, depth-1, tried) {
 			return true
 		}

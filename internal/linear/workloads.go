@@ -336,8 +336,8 @@ type Stream struct {
 	delivered [][2]string
 }
 
-// These are the indexes in [objectState.slots] at which the model keeps a stream's state. Each of those slots
-// holds a list of jobs, newest first.
+// The model keeps a stream's state in three lists, at these indexes of [objectState.slots]. Each stream entry
+// carries a unique job name. The lists hold those names, newest first.
 const (
 	allJobs = iota
 	undeliveredJobs

@@ -63,8 +63,8 @@ type Node interface {
 	// started. [Member.Confirm] uses it to notice that a member has restarted during a garbage collection
 	// round.
 	//
-	// For that to work, the digest must reflect a member's restart before this node sends that member any
-	// round numbers.
+	// After a restart, a member may ask this node which garbage collection rounds have run. The digest must
+	// already count that restart when this node replies.
 	StartsDigest() uint64
 	// Restoring reports whether a backup is being restored. Garbage collection must wait meanwhile: after a
 	// collection, records that are not restored yet would be indistinguishable from deleted ones; see
@@ -96,10 +96,13 @@ func NewMember(store Store, node Node, now func() time.Time) *Member {
 // The member refuses if its own round number is already req.Number or higher. An equal number proves nothing:
 // the member may have learned it from a peer, or from a different round.
 //
-// The member also refuses if any node has restarted since the round began. It checks that again after it has
-// stored the number. The check protects a node that confirmed the round, lost its disk, and now asks its
-// peers for their round numbers. A peer records the restart before it replies. So either the peer's reply has
-// the new number, or the peer sees the restart here and refuses the round.
+// The member also refuses if any node has restarted since the round began, and checks that both before and
+// after it stores the number. Suppose that node A confirms the round, loses its disk, restarts, and asks this
+// member for the latest round number. The member records A's restart before it replies. Two orders are
+// possible, and both are safe:
+//
+//   - The member stores the number first. A then learns the number from the reply.
+//   - The member records the restart first. Confirm then sees the restart, and refuses the round.
 func (m *Member) Confirm(ctx context.Context, req Request) (Reply, error) {
 	return m.runStep(ctx, req, true, func(tx Tx, number uint64) Reply {
 		switch {
@@ -292,11 +295,12 @@ func (e *examiner) getIfMatches(key kv.Key, want uint64) (held kv.Record, ok boo
 	return held, true
 }
 
-// ownRecordMatches checks a collection item that is to be removed because its parent key has expired. It
-// reports whether this node has the same version of the parent key's record as the sender of the request.
+// ownRecordMatches reports whether this node may remove a collection item, such as a hash field, whose key
+// has expired. The expiry is stored in the key's main record, so this node must have the same version of that
+// record as the sender of the request.
 //
-// A node that lacks the parent key's record passes only if it lacks the item too. Otherwise the node would
-// not know of the expiry, and might still update the item as if it were live.
+// If this node lacks the main record, the result is true only if it lacks the item too. A node with only the
+// item would not know of the expiry, and might still update the item.
 func (e *examiner) ownRecordMatches(it Item, holdsItem bool) bool {
 	if key := it.Key.Own(); e.own.key != key || e.own.want != it.OwnDigest {
 		held, ok := e.getIfMatches(key, it.OwnDigest)
@@ -319,12 +323,12 @@ func (e *examiner) hasItemsOfKind(key kv.Key, kind kv.ItemKind, prefix string) b
 	return found || err != nil
 }
 
-// isReceiptApplied reports whether a receipt is no longer needed on this node. A receipt is a record that
-// lists the attempts of one increment, so that the counter can discard duplicates. It is needed until every
-// local copy of the counter has discarded them.
+// isReceiptApplied reports whether this node no longer needs a receipt. A receipt is a record that lists the
+// attempts of one retried increment, so that the counter can cancel all but one of them. The node needs the
+// receipt until each of its copies of the counter has canceled those duplicates.
 //
-// The parameter "of" is the counter's key. If the node has the counter but not the receipt, it cannot tell,
-// and the result is false.
+// The first argument is the counter's key. A node that holds the counter cannot do this check without the
+// receipt, so a missing receipt then yields false.
 func (e *examiner) isReceiptApplied(of kv.Key, receipt kv.Record) bool {
 	if !receipt.Absent() && len(receipt.Increments()) < 2 {
 		return true

@@ -331,8 +331,9 @@ func TestReapTotals(t *testing.T) {
 	for i, host := range c.hosts {
 		host.session = uint64(40 + i)
 		mine := counter
-		// The hosts' current sessions are 40, 41 and 42. The second host wrote its subtotal in an earlier
-		// session, so it will not add to that subtotal again. The other two hosts still may.
+		// A counter keeps one subtotal per writer, and a node adds only to a subtotal that its current
+		// process created. Session identifies that process. The nodes now run as 40, 41 and 42, so the second
+		// node's subtotal, created by process 40, is the only one of the three that can no longer grow.
 		mine.Mine = kv.Mine{Actor: vclock.Actor(3 + i), Session: []uint64{40, 40, 42}[i]}
 		host.records[slot] = mine
 	}

@@ -129,8 +129,9 @@ type Reply struct {
 	// Number is the partition's latest garbage collection round that the member knows of, after handling the
 	// request.
 	Number uint64
-	// Done has one flag per requested item: the item was confirmed (first phase), or was present and has been
-	// removed (second phase). It is empty after a refusal.
+	// Done has one flag per record in the request. In reply to [Member.Confirm], true means that the member
+	// agrees to remove the record. In reply to the removal request that follows, true means that the member
+	// had the record and has removed it. Done is empty after a refusal.
 	Done []bool
 	// ActiveActors lists the actors (writer IDs) under which the member still increments a counter. The
 	// sender must remove them from Item.Totals, so that their subtotals are not combined.

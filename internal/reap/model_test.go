@@ -237,7 +237,7 @@ func TestLearntNumberConfirmsNothing(t *testing.T) {
 		ask, refused := m.inFlight[0], m.inFlight[1]
 		m.inFlight = nil
 		refused()
-		oldest() // node a has rejected the stale record, so the third node adopts a's round number and resends it
+		oldest() // node a has rejected the stale record, so the third node sends the record again with a's round number
 		late := m.inFlight[0]
 		m.inFlight = nil
 		absent.merge(slot, a.slots[slot])

@@ -329,9 +329,9 @@ func (m *model) stepTwins() {
 	}
 }
 
-// runQuietPeriod simulates a period with few writes. The replicas of most records converge, time passes, and
-// a garbage collection round may complete. In a third of the calls, the records that deduplicate increments
-// do not converge.
+// runQuietPeriod simulates a period with few writes. It synchronizes most records across the replicas,
+// advances the clock, and starts a garbage collection round, which may complete. One call in three leaves the
+// receipts unsynchronized. A receipt is a record that keeps a retried increment from counting twice.
 func (m *model) runQuietPeriod(n *modelNode) {
 	keys, skipped := m.twins.keys, m.rng.IntN(6)
 	if m.oneIn(3) {

@@ -22,7 +22,9 @@ type pass struct {
 	leaf      leafCandidates
 	own       kv.Record // the record of ownKey, cached while the scan visits that key's collection items
 	ownKey    kv.Key
-	young     int // length of the current run of receipts that are too new to remove; see countYoungReceipt
+	// young counts how many consecutive deduplication records (receipts) of the counter youngOf were too new
+	// to remove. See [maxYoungReceipts].
+	young     int
 	youngOf   kv.Key
 	foundDue  bool          // the scan found a record that is ready for garbage collection
 	nextDue   time.Time     // earliest time at which another record may become ready for collection
@@ -378,10 +380,12 @@ func (r *round) nextMember() (kv.NodeID, bool) {
 	return r.members[r.asked], true
 }
 
-// handleReply narrows the round's proposal to what one more member has agreed to. The reply is from the
-// member that nextMember returned. handleReply drops the records that the member did not confirm, and leaves
-// out the counter subtotals of reply.ActiveActors. The proposal only shrinks, so earlier members need not be
-// asked again.
+// handleReply processes a member's vote on the records that this round wants to garbage-collect (r.Items).
+// The reply must come from the member that nextMember returned.
+//
+// handleReply drops the records that the member did not confirm. The round may also want to combine a
+// counter's per-writer subtotals, and handleReply excludes those that the member still increments. r.Items
+// only shrinks, so the earlier members need not vote again.
 func (r *round) handleReply(reply Reply) error {
 	if reply.Refusal != 0 {
 		return &RefusedError{Reason: reply.Refusal, Number: reply.Number}

@@ -62,9 +62,11 @@ type Config struct {
 	// Interval is the time between the starts of two cycles over all partitions, before jitter. Default 1
 	// min.
 	Interval time.Duration
-	// Rescan limits how often a partition without garbage is scanned. New writes rarely become garbage soon,
-	// so they cause a new scan only after this much time. The next scan comes earlier if a record from the
-	// last scan is due for removal by then. Default After/16, at most 10 min.
+	// Rescan is how long to wait before scanning a partition again, if the last scan found no garbage and the
+	// partition has changed since. The wait saves work, because new writes rarely become garbage soon. It
+	// ends early if a record from the last scan becomes due for removal.
+	//
+	// The default is a sixteenth of [Rules.After], but at most 10 min.
 	Rescan time.Duration
 	// Rate is the maximum number of records examined per second. Default 5,000.
 	Rate int

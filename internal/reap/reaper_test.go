@@ -54,8 +54,8 @@ func TestReap(t *testing.T) {
 	}
 }
 
-// The numbers of garbage collection rounds must be random, so that a round does not reuse a number that was
-// forgotten when a disk was lost.
+// Each garbage collection round is identified by a number, which must be chosen at random. A new round could
+// otherwise reuse the number of an earlier round that was forgotten when a disk was lost.
 func TestNumbersAreRandom(t *testing.T) {
 	numbers := make(map[uint64]bool)
 	for random := range uint64(2) {

@@ -26,16 +26,17 @@ const (
 //   - then: the number of the partition's latest garbage collection round when the old record was read.
 //   - now: the number of the partition's latest round at this time.
 //
-// If the two numbers are equal, nothing has been garbage-collected in between, and merging is safe.
+// If the replicas already know all versions in the old record, the result is Drop. Otherwise, if the two
+// numbers are equal, the result is Restore, because nothing has been garbage-collected in between.
 //
-// Otherwise, a version that the replicas do not know is ambiguous. It may be a lost write, or a write that
-// was deleted and then garbage-collected. The result is Keep, which leaves the decision to an operator. Two
-// kinds of record are dropped instead:
+// If the numbers differ, an unknown version may be a lost write, or a write that was deleted and then
+// garbage-collected. The result is Keep, which leaves the decision to an operator. For two kinds of record,
+// the result is Drop instead:
 //
 //   - A tombstone for a key that does not exist.
-//   - A [kv.ItemReceipt] record, which holds no user data and only deduplicates the attempts of one
-//     increment. Merging it is unsafe, because garbage collection may have compacted the counter. It is also
-//     not needed: an attempt that no other node has seen is not merged either, so a retry correctly counts.
+//   - A [kv.ItemReceipt] record, which only keeps a retried increment from counting twice. Merging it is
+//     unsafe, because garbage collection may have compacted the counter. Dropping it is safe: an increment
+//     that only the old disk has seen is not merged either, so a retry of that increment should count.
 func ClassifyOld(key kv.Key, old, present kv.Record, then, now uint64) Verdict {
 	switch {
 	case then == now && !present.Covers(old):

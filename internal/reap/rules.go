@@ -145,8 +145,8 @@ type lifetime struct {
 	Rules
 	kv.Record
 
-	// cutoff is the last time at which the key expired. Siblings written before it count as expired. To allow
-	// for clock skew, an expiry that is less than Skew in the future counts too.
+	// cutoff is the key's most recent expiry time. Siblings written before it count as expired. It may lie up
+	// to Skew in the future, because the key may already have expired on a member with a faster clock.
 	cutoff kv.HLC
 	// keyExpiry is when the key expires, in Unix milliseconds, or 0 if it does not. It applies only to
 	// siblings written before that time.
@@ -170,8 +170,8 @@ func (u Rules) lifetimeOf(s subject, now time.Time) lifetime {
 		l.cutoff, l.keyExpiry = own.Over(toHLC(now.Add(u.Skew))), own.End()
 		return l
 	}
-	// In a bucket with siblings, each value has its own TTL, so keyExpiry stays 0. Only an expiry that has
-	// already taken effect applies, and Notes.Cut records it.
+	// This bucket keeps siblings, and no expiry is set on the whole key. Each value follows its own TTL, so
+	// keyExpiry stays 0. If the whole key has expired in the past, Notes.Cut holds the time of that expiry.
 	if own.Notes != nil {
 		l.cutoff = own.Notes.Cut
 	}
@@ -211,13 +211,14 @@ func (l lifetime) agesOutAt(s *kv.Sibling) time.Time {
 	return at
 }
 
-// planRemoval plans the removal of the whole record. The results are:
+// planRemoval works out how and when the whole record can be garbage-collected. One node proposes a removal,
+// and every member must confirm it. The results are:
 //
 //   - p: the instruction that removes the record.
-//   - at: the earliest time to propose p. By then every sibling is an old tombstone or has expired, and no
-//     retry of its write is accepted.
-//   - due: the time that each member's clock must have reached before the member agrees. Unlike "at", it
-//     ignores the minimum age of tombstones.
+//   - at: when this node may propose the removal. By then every sibling is an old tombstone or has expired,
+//     and no retry of its write is accepted.
+//   - due: when a member may confirm the removal, by that member's own clock. This time covers only the
+//     expiries and the retries, not the minimum age of tombstones.
 //   - ok: false if waiting will never make the record removable.
 func (l lifetime) planRemoval() (p kv.Reaping, at, due time.Time, ok bool) {
 	for i := range l.Live {
@@ -247,11 +248,11 @@ func (l lifetime) planRemoval() (p kv.Reaping, at, due time.Time, ok bool) {
 	return p, at, due, true
 }
 
-// expiredSiblings returns the dots of the expired siblings that can be dropped from the record. It returns
-// nil if all siblings have expired, because [lifetime.planRemoval] handles that case.
+// expiredSiblings returns the dots of the expired siblings to drop from a record that also has live siblings.
+// If no sibling is live, it returns nil, and [lifetime.planRemoval] removes the whole record instead.
 //
-// A retried write can leave several siblings, one per attempt. They are dropped only when all of them have
-// expired. If one attempt were missing, the write would seem to have been overwritten.
+// A retried write can leave one sibling per attempt. Those siblings stay until the last of them has expired.
+// If one attempt were missing, the write would seem to have been overwritten.
 func (l lifetime) expiredSiblings(now time.Time) (drop []vclock.Dot, due time.Time) {
 	lives := func(v kv.Version) bool {
 		end := l.expiresAt(&v.Value)
@@ -268,8 +269,9 @@ func (l lifetime) expiredSiblings(now time.Time) (drop []vclock.Dot, due time.Ti
 	return drop, due
 }
 
-// planFold extends p to prune obsolete vector clock entries and to combine a counter's per-actor totals, if
-// there are enough of them to be worth a garbage collection round.
+// planFold adds two kinds of compaction to the garbage collection plan p: pruning obsolete vector clock
+// entries, and combining a counter's per-actor subtotals. Each kind is added only once it saves enough space;
+// see [Rules.FoldEntries] and [Rules.FoldTotals].
 func (l lifetime) planFold(p kv.Reaping, now time.Time) (kv.Reaping, time.Time) {
 	if l.LatestStamp().Time().Add(l.FoldQuiet).After(now) {
 		return p, time.Time{}
@@ -293,10 +295,11 @@ func (l lifetime) planFold(p kv.Reaping, now time.Time) (kv.Reaping, time.Time) 
 	return whole, refused
 }
 
-// foldableTotals returns the actors (writers) whose subtotals in a counter could be combined into one. Each
-// replica uses at most one subtotal at a time. foldableTotals returns nil until there are at least FoldTotals
-// more subtotals than replicas. It leaves out subtotals that may have expired, because they must not be added
-// to a live one.
+// foldableTotals returns the actors (writers) whose subtotals in a counter could be combined into one. It
+// leaves out subtotals that may have expired, because they must not be added to a live one.
+//
+// With n replicas, up to n subtotals may still be in use. So foldableTotals returns nil until the counter has
+// at least n + FoldTotals subtotals.
 func (l lifetime) foldableTotals() []vclock.Actor {
 	var actors []vclock.Actor
 	for _, v := range l.Live {

@@ -22,7 +22,9 @@ type modelCluster struct {
 	cuts   map[[2]kv.NodeID]bool
 	named  map[kv.NodeID]bool // nodes that some request asked to take out of the cluster
 	healed bool               // once set, no more faults are injected
-	nested int                // how many actions are suspended while another action runs, to simulate concurrency
+	// nested is the current nesting depth of random test actions. To simulate concurrency, [modelNode.poll]
+	// may run another action in the middle of its own.
+	nested int
 }
 
 // modelNode holds the ring layouts that one node knows, and handles them as a real node does.

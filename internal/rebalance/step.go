@@ -85,9 +85,9 @@ func (s Situation) Next() (Step, []Blocker) {
 	case len(s.View.Heads()) > 1:
 		return Join, nil
 	case len(s.View.Active()) > 1 && proposed == nil && slices.ContainsFunc(s.View.Newest().Members(), s.isGone):
-		// The newest layout contains nodes that have been permanently removed. This happens if a change is
-		// canceled after the nodes' removal. Some keys may have no live replica in that layout, so Join
-		// creates a new layout without those nodes.
+		// The newest ring layout assigns keys to nodes that have been permanently removed, so some keys may
+		// have no live replica in it. This happens when an operator removes nodes and then cancels the
+		// change. The Join step fixes that by creating a layout without those nodes.
 		return Join, nil
 	case s.shouldRetire():
 		return s.stepOrWait(Retire)
@@ -163,8 +163,9 @@ func (s Situation) checkMember(id kv.NodeID, pending uint64, step Step) (why Rea
 	status, replied := s.Statuses[id]
 	next := s.View.Newest()
 	if step == Adopt {
-		// Judge who is leaving by the proposed layout, so that leaving members hand off their records before
-		// it is adopted. Otherwise requests would need a quorum in both layouts during the handoff.
+		// A member that the proposed layout omits must hand off its records before the cluster adopts that
+		// layout. After adoption, requests need a quorum in both the old and the new layout, and a later
+		// handoff would prolong that period.
 		next = s.Prospect.Proposed
 	}
 	_, stays := next.Member(id)
@@ -236,9 +237,10 @@ func MergeHeads(v ring.View, gone func(kv.NodeID) bool) (*ring.Layout, error) {
 
 // amendPlan returns a plan that corrects the ring layouts. There are two cases:
 //
-//   - A proposed layout is out of date. The plan withdraws it. The nodes that it adds may have copied records
-//     that the cluster has since deleted and garbage-collected, and would bring those records back.
-//   - No layout is proposed. The plan proposes the current layout without its permanently removed members.
+//   - If a proposed layout is out of date, the plan withdraws the proposal. Nodes that were joining under
+//     that proposal may have copied records that the cluster has since deleted and garbage-collected.
+//     Admitting those nodes would bring the records back.
+//   - If no layout is proposed, the plan proposes the current layout without its permanently removed members.
 func (s Situation) amendPlan() (Plan, error) {
 	if late := s.Prospect.Under(s.View).Proposed; late != nil {
 		view, err := s.View.Withdraw(late)

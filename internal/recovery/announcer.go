@@ -95,25 +95,32 @@ type Announcer struct {
 	results  chan announceResult // has room for the results of all announcements in flight
 	calls    sync.WaitGroup
 
-	lost               Position // after a disk rollback, the furthest progress that members remember of this node
-	quarantineFailures int      // number of failed attempts to move the records to quarantine
+	// lost is set after a disk rollback. It is the newest entry of this node's [History] that members
+	// remember but the disk lacks.
+	lost               Position
+	quarantineFailures int // number of failed attempts to move the records to quarantine
 	retryAt            time.Time
 
 	began        time.Time // when the Announcer first tried to announce this run of the process
 	checkpointAt time.Time // time of the latest checkpoint
 	acknowledged uint64    // the node's count of acknowledged writes at checkpointAt
 	failing      bool      // the last attempt to save the node's History to disk failed
-	rivalErr     error     // set once a member has reported another process with this node's ID for rivalTimeout
+	// rivalErr reports that a second process is using this node's ID. It is set once a member's reports of
+	// that process have lasted for rivalTimeout.
+	rivalErr error
 }
 
 // member is the Announcer's state for one other node.
 type member struct {
 	stored Position // the latest progress report from this node that the other node has saved
 	by     Start    // the other node's process at the time when it saved the report
-	// remembers is true if the other node still had a record of an earlier run of this node, and so can
-	// detect a rollback of this node's disk. It is false if the other node has never seen this node, or had
-	// its own disk wiped. The earlier run counts only if a quorum had recorded it, or if a rollback erased
-	// it.
+	// remembers is true if the other node is able to detect a rollback of this node's disk. It is set when a
+	// reply from the other node shows one of two things:
+	//
+	//   - The other node knows an earlier run of this node, no newer than [History.Base].
+	//   - The other node has just detected a rollback.
+	//
+	// It stays false if the other node has never seen this node, or had its own disk wiped.
 	remembers bool
 	// rivalSince is the time since which the member has continuously reported another process with this
 	// node's ID. It is zero if the member reports none.
@@ -233,10 +240,12 @@ func (an *Announcer) updateRegistration(now time.Time) {
 	an.recordProgress(now, start, wasRegistered, registered, byQuorum)
 }
 
-// recordProgress applies a change in the node's registration, which is its permission to serve requests. If
-// the registration is unchanged, recordProgress advances the node's progress counter (checkpoint) when that
-// is due. byQuorum is false if the permission comes from an operator's override instead of from a quorum of
-// members.
+// recordProgress saves the node's state after a check of whether the node may serve requests, which is called
+// being registered. If that permission has changed, recordProgress applies and logs the change. byQuorum is
+// false if an operator granted the permission instead of a quorum of members.
+//
+// While the node stays registered and acknowledges writes, recordProgress periodically increments
+// [Position.Checkpoint]. Members use that counter to detect a disk rollback.
 func (an *Announcer) recordProgress(now time.Time, start Start, wasRegistered, registered, byQuorum bool) {
 	switch {
 	case registered && !wasRegistered && !byQuorum:
@@ -286,9 +295,9 @@ func (an *Announcer) hasQuorum(view ring.View, start Start, now time.Time) bool 
 	return true
 }
 
-// isConfirmed reports whether an operator's override lets the node serve requests without a quorum. With the
-// override, the operator states that the node's disk was not rolled back. Every reachable member must still
-// acknowledge the announcement of this process.
+// isConfirmed reports whether the node may serve requests on an operator's word. Normally a quorum of members
+// must first check that the node's disk was not rolled back. If too few members are up, an operator can vouch
+// for the disk instead. Every reachable member must still have checked the disk and acknowledged this start.
 func (an *Announcer) isConfirmed(start Start) bool {
 	if an.Tracker.confirmed.Load() != start.Number || an.hasRival() {
 		return false
@@ -384,12 +393,13 @@ func (an *Announcer) handleResult(a announceResult) {
 	m.failures++
 }
 
-// trackRival handles a member's report that a second process is using this node's ID. If the reports continue
-// for rivalTimeout, trackRival sets the error with which this process exits unless it has a quorum. The delay
-// is needed because the member may only have a stale connection to a dead process.
+// trackRival handles a member's report that a second process is using this node's ID. A brief report may come
+// from a stale connection to a dead process, so trackRival waits until the reports have lasted for
+// rivalTimeout. It then sets an.rivalErr, which makes this process exit if no quorum of members has accepted
+// it.
 //
-// Both processes cannot have a quorum, because any two quorums share a member, and a member accepts only one
-// process per node ID.
+// At most one of the two processes can have a quorum. Any two quorums share a member, and a member accepts
+// only one process per node ID.
 func (an *Announcer) trackRival(m *member, a announceResult) {
 	switch {
 	case !errors.Is(a.err, ErrOtherProcess):

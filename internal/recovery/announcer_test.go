@@ -276,8 +276,9 @@ func TestAClusterStarts(t *testing.T) {
 	}
 }
 
-// TestRegistrationWaitsForQuorum checks that a node stays unregistered while a needed member is down or
-// unresponsive, and registers soon after that member returns.
+// TestRegistrationWaitsForQuorum checks that a restarted node does not serve requests until a quorum of
+// members has acknowledged its restart. One member of that quorum is down or unresponsive at first. The node
+// must begin to serve soon after that member returns.
 func TestRegistrationWaitsForQuorum(t *testing.T) {
 	for name, keep := range map[string]func(c *cluster, away bool){
 		"down": func(c *cluster, away bool) {
@@ -377,8 +378,8 @@ func TestDeadNewcomers(t *testing.T) {
 		}
 		c.start(2)
 		time.Sleep(soon)
-		// With node 3 down, each node needs the node with the next higher ID. Node 1 has node 2, but node 2
-		// lacks node 3.
+		// Node 3 is down. A restarted node may then serve requests only if the node with the next higher ID
+		// acknowledges the restart. Node 2 does that for node 1, but node 2 itself must wait for node 3.
 		c.expectRegistered(1)
 		c.kill(2)
 		time.Sleep(time.Minute)
@@ -557,8 +558,8 @@ func TestQuarantineIsRetried(t *testing.T) {
 	})
 }
 
-// TestAMemberThatForgot wipes one member's disk. The running nodes must send that member their histories
-// again.
+// TestAMemberThatForgot wipes one member's disk, so that it forgets how often the other nodes have started.
+// The running nodes must announce their starts to that member again.
 func TestAMemberThatForgot(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		c.kill(2)

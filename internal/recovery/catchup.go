@@ -62,9 +62,11 @@ func (c catchup) hasMerged(id kv.NodeID, starts func(kv.NodeID) uint64) bool {
 }
 
 // markFinal returns a copy of c that marks which replicas never have to be fetched from again, even if they
-// restart. For example, once this node has fetched from the first three replicas, it has caught up on all
-// keys with n=3, so those three are marked. owners holds one replica list for each active ring layout, and
-// the condition must hold in all of them.
+// restart. Once this node has fetched from the first n replicas of the partition, it has caught up on all
+// keys with replication factor n, so those replicas are marked.
+//
+// owners holds one preference list for each active ring layout. The node must have fetched from the first n
+// replicas of every list.
 func (c catchup) markFinal(self kv.NodeID, owners [][]kv.NodeID, starts func(kv.NodeID) uint64) catchup {
 	most := 0
 	for _, list := range owners {

@@ -37,7 +37,7 @@ func TestCatchup(t *testing.T) {
 	merge(2, 1)
 	counts(1, 2)
 	merge(3, 1)
-	counts(1, 2) // node 1 is not in sync for n=3, because that fetch began before node 3 restarted
+	counts(1, 2) // still not in sync for n=3: the second fetch from node 3 also began before node 3 restarted
 	merge(3, 2)
 	counts(1, 2, 3)
 	heard[2], heard[3] = 5, 5 // these restarts do not matter, because the partition is already in sync

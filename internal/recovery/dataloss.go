@@ -121,8 +121,9 @@ func (tr *Tracker) PendingSources(partition uint16, owners []kv.NodeID) (missing
 // restart counter, and epoch comes from [Tracker.PendingSources]. If this node has lost data again since
 // then, the error wraps [ErrStaleMerge].
 //
-// Once the node has fetched from the first n replicas, it stays in sync for keys with that n, even if those
-// replicas restart.
+// A fetch must be repeated if the other replica restarts while this node is still catching up. Restarts after
+// that do not matter. For example, keys with replication factor 3 are caught up for good once the node has
+// fetched from the partition's first three replicas.
 func (tr *Tracker) RecordMerge(partition uint16, from kv.NodeID, starts, epoch uint64) error {
 	if epoch == 0 {
 		return nil // nothing to record: there was no data loss to repair
@@ -184,9 +185,11 @@ func (tr *Tracker) isQuarantinePending() bool {
 // resumeAfterRollback lets the node continue as if it had restarted with an empty disk. All of its records
 // must already be in quarantine.
 //
-// It appends two entries to the node's [History]. The first is lost, the entry that the rollback erased. The
-// second is a new run of the process, with the restart counter set to starts. That counter must be higher
-// than in any earlier run, including erased runs.
+// It adds two entries to the node's [History]:
+//
+//   - The entry that the rollback erased, given by the argument "lost".
+//   - A new run of the process, whose restart counter is the argument "starts". That counter must be higher
+//     than in any earlier run, including erased runs.
 func (tr *Tracker) resumeAfterRollback(lost Position, starts uint64) error {
 	start := Start{Number: starts, Nonce: tr.config.Start.Nonce}
 	err := tr.updateHistory(func(h History) (History, error) {

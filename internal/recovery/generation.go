@@ -44,10 +44,12 @@ func (tr *Tracker) storeGeneration(gen Generation) error {
 	return nil
 }
 
-// loadGeneration loads the data directory's [Generation]. A replacement directory has the placeholder
-// [PendingGeneration] at first. If a quorum of members has accepted the directory in an earlier run,
-// loadGeneration replaces the placeholder with that directory's latest restart counter. No member can know a
-// higher value.
+// loadGeneration loads the data directory's [Generation].
+//
+// A directory that replaces an older one starts with the placeholder [PendingGeneration]. Once a quorum of
+// members has acknowledged a start from the new directory, the next call of loadGeneration stores the real
+// generation: the node's latest restart counter. That is high enough to supersede the older directory,
+// because no member can know a higher counter.
 func (tr *Tracker) loadGeneration() (err error) {
 	if tr.generation, err = loadValue(tr.config.Metadata, keyGeneration, decodeGeneration); err != nil || tr.generation != PendingGeneration {
 		return err

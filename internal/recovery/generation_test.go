@@ -41,8 +41,8 @@ func replaceDirectory(t *testing.T, d *disk, nonce uint64, others ...*Tracker) *
 	return l
 }
 
-// TestReplacedForEver checks that members accept only the latest data directory of a node, even after they
-// all restart. A backup of a directory has the same generation as that directory.
+// TestReplacedForEver replaces a node's data directory twice. Members must accept only the latest directory,
+// even after they all restart. They must also reject a backup of a replaced directory.
 func TestReplacedForEver(t *testing.T) {
 	view := viewOf(t, upTo(3))
 	disks := []*disk{newDisk(), newDisk(), newDisk()} // the successive data directories of node 1

@@ -50,9 +50,11 @@ type History struct {
 	// progress counter. Earlier runs need not be listed. The quorum has already checked that the disk lost
 	// none of them.
 	Base Position
-	// Recent lists the runs of the process after Base. A quorum may not know these runs yet. After a disk
-	// rollback, the node also adds the erased entry here, so that members stop reporting the rollback. The
-	// list is sorted, and its last element is the current run.
+	// Recent lists the runs of the process after Base. A quorum may not know these runs yet. The list is
+	// sorted, and its last element is the current run.
+	//
+	// Members report a disk rollback as long as they remember a run that the History lacks. Once the node has
+	// handled the rollback, it therefore adds that run to this list.
 	Recent []Position
 }
 
@@ -92,11 +94,13 @@ func (h History) withCheckpoint() History {
 	return h
 }
 
-// withRollback returns the history with which a node continues after a disk rollback. It adds the entry that
-// the rollback erased (lost), and then the new run s, whose number must be higher.
+// withRollback returns h updated for a node that has handled a rollback of its disk. It adds two positions:
 //
-// Entries older than the erased one are not added. They may come from yet another copy of the disk, so their
-// absence must still be reported as data loss.
+//   - lost: the position that members remember, but that the rollback erased from the disk.
+//   - s: a new start of the process, whose number must be higher.
+//
+// Other erased positions, older than the first argument, are not added. If a member remembers one of them, it
+// may come from yet another copy of the disk, and the member must still report a data loss.
 func (h History) withRollback(lost Position, s Start) History {
 	if !h.Contains(lost) {
 		h = h.withPosition(lost)
@@ -115,15 +119,16 @@ func (h History) withPosition(p Position) History {
 	return History{Base: h.Base, Recent: since[max(0, len(since)-maxRecent):]}
 }
 
-// CheckHistory detects whether another node has lost data. remembered is the last progress report that this
-// node saved for the other node, and announced is the history that the other node has just sent. The first
-// result is the report to save from now on.
+// CheckHistory detects whether a peer has lost data. It compares the history that the peer has just sent
+// (announced) with the last position that this node saved for the peer (remembered). It returns the position
+// to save from now on, and whether the peer's disk is intact.
 //
-// If the history contains remembered, CheckHistory returns the history's newest entry and true.
+// If the history contains the saved position, the disk is intact, and the history's newest position is
+// returned.
 //
-// Otherwise the other node's disk was wiped, rolled back or copied, and CheckHistory returns remembered and
-// false. Keeping the old report ensures that the loss is detected again if the reply never arrives. The other
-// node ends this by adding the report to its history once it has handled the loss.
+// Otherwise the peer's disk was wiped, rolled back or copied. The saved position is returned unchanged, so
+// the check fails again even if the peer never receives this result. The check passes once the peer has
+// handled the loss and added that position to its history.
 func CheckHistory(remembered Position, announced History) (Position, bool) {
 	if !announced.Contains(remembered) {
 		return remembered, false

@@ -25,7 +25,8 @@ type AnnounceReply struct {
 	// Stored is true if the member has durably saved the announcement. It is false if the member has detected
 	// that the sender's disk lost data.
 	Stored bool
-	// Remembered is the sender's progress as the member knew it before this announcement.
+	// Remembered is the last [Position] that the replying member had saved for the announcing node, before it
+	// received this announcement.
 	Remembered Position
 	// By identifies the current run of the replying member's process. The sender announces again when the
 	// member restarts, because the member's disk may then be empty.
@@ -35,11 +36,8 @@ type AnnounceReply struct {
 // encodingVersion is the first byte of every message and metadata value.
 const encodingVersion = 1
 
-// Append appends the encoding of the announcement to dst:
-//
-//	byte     version of the encoding, 1
-//	8 bytes  From
-//	history
+// Append appends the encoded announcement to dst. The encoding is a version byte (1), followed by the fields
+// From (8 bytes) and History.
 func (a Announcement) Append(dst []byte) []byte {
 	dst = append(dst, encodingVersion)
 	dst = binary.BigEndian.AppendUint64(dst, uint64(a.From))

@@ -72,9 +72,9 @@ func TestNoRollbackGoesUnnoticed(t *testing.T) {
 	})
 }
 
-// TestLastMemberIsAlone checks that a node never waits for former members when it restarts. It shrinks a
-// cluster to one node, which then sends one more announcement to the member that has left. After a later disk
-// rollback, the node must still be able to resume service.
+// TestLastMemberIsAlone checks that a restarted node never waits for former members. Node 2 leaves the
+// cluster, but still receives a last report of node 1's start. Then node 3 joins, and node 1's disk is rolled
+// back. Node 1 must resume service after contacting only node 3.
 func TestLastMemberIsAlone(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := newModel(t, 2)
@@ -140,7 +140,9 @@ func (m *model) start() {
 	m.register()
 }
 
-// recordPosition appends the newest entry of the node's History to a test-only list on the disk.
+// recordPosition logs how far the node has got: its current start and checkpoint. The log is stored on the
+// simulated disk, so it is rolled back with the disk. [model.restore] reads the log to tell what a rollback
+// has erased.
 func (m *model) recordPosition() {
 	m.check(m.disk.Update("been", func(old []byte) ([]byte, error) { return appendPosition(old, m.ledger.currentHistory().Tip()), nil }))
 }
@@ -216,7 +218,7 @@ func (m *model) retire() {
 	}
 	switch {
 	case len(m.view.Members()) == 1:
-		m.enough, m.enoughAt = Position{}, 0 // the last member cannot detect its own rollback, so stop expecting that
+		m.enough, m.enoughAt = Position{}, 0 // a node that is the only member cannot detect its own rollback, so do not require detection
 	case m.enough.Checkpoint > 0 && !HasStartQuorum(m.view, 1, m.remembers(m.enough)):
 		m.enough.Checkpoint = 0 // the new members may know only that the process started, not how far it got
 	}
@@ -263,9 +265,13 @@ func (m *model) announceTo(to kv.NodeID, replyArrives bool) {
 	}
 }
 
-// noteEnough updates m.enough if a quorum knows the node's latest progress. It inspects the members directly,
-// so a member counts even if its reply was lost. The quorum is computed over the ring layouts of the node and
-// of those members. Former members do not count, because the node does not contact them after a restart.
+// noteEnough tracks which disk rollbacks must be detected. If a quorum of members knows node 1's newest start
+// and checkpoint, noteEnough saves that position in m.enough. A rollback that erases the position must then
+// be detected.
+//
+// A member counts if it has stored the position, even if its reply was lost. The quorum must hold in every
+// ring layout that node 1 or a counted member knows. Former members do not count, because node 1 does not
+// contact them after a restart.
 func (m *model) noteEnough() {
 	tip := m.ledger.currentHistory().Tip()
 	view := m.known
@@ -330,9 +336,9 @@ func (m *model) resume(lost Position) {
 	m.recordPosition()
 }
 
-// checkpointConfirmed advances the node's progress counter although no quorum knows that the process has
-// started. A real node does so after an operator has stated, rightly or wrongly, that its disk is intact.
-// This must neither hide a rollback nor cause a false report of one.
+// checkpointConfirmed simulates a node that serves writes on an operator's word, before a quorum of members
+// has checked its disk for a rollback. The operator may be right or wrong about the disk. The checkpoint that
+// the node then records must neither hide a rollback nor cause a false report of one.
 func (m *model) checkpointConfirmed() {
 	m.check(m.ledger.addCheckpoint())
 	m.recordPosition()

@@ -160,8 +160,9 @@ func TestDataLossTakesEffectImmediately(t *testing.T) {
 func TestSourcesThatStartAgain(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(3))
 	l := openTracker(t, d, 1, v, 11, "")
-	// Find a partition that lists node 3 before node 2 among its replicas. A fetch from node 2 is then
-	// repeated after a restart of node 2, unless the fetch from node 3 has finished too.
+	// A fetch from a replica becomes final only when the replicas ahead of it in the preference list have
+	// been fetched too. Find a partition that lists node 3 ahead of node 2, so that a fetch from node 2 alone
+	// is not final.
 	var p uint16
 	for slices.Index(v.Active()[0].Owners(ring.Partition(p)), 2) < slices.Index(v.Active()[0].Owners(ring.Partition(p)), 3) {
 		p++

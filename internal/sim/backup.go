@@ -39,8 +39,8 @@ func (w *world) takePartitionBackup(k int) {
 			if err != nil || slices.ContainsFunc(snapshots[0].Preceding, func(name string) bool {
 				return slices.ContainsFunc(up, func(m *machine) bool { return m.name == name })
 			}) {
-				// Like the backup command, try the next node if this one fails, or if a replica that comes
-				// earlier in the preference list is up.
+				// Like the backup command, read only from the first live replica in the preference list. Skip
+				// this node if it is not that replica, or if it fails.
 				continue
 			}
 			unreachable := slices.Concat(snapshots[0].Unreachable, snapshots[0].Preceding)

@@ -30,8 +30,8 @@ func (w *world) injectBitRot(f plan.Fault, m *machine) {
 	}
 }
 
-// corruptRecord flips a bit in a record, or in its storage key, of which another node has an identical copy.
-// If f.Key is set, it considers only that key's record.
+// corruptRecord flips a bit in one of m's records, or in that record's storage key. It picks only a record
+// for which another node has an identical copy. If f.Key is set, it considers only that key's record.
 func (w *world) corruptRecord(f plan.Fault, m *machine, bit int) {
 	own, flip := w.recordDigests(m), m.disk.Flip
 	if f.Seed>>32%3 == 0 {

@@ -324,8 +324,8 @@ func (a *attempt) acceptWrite(p *process, done coordinator.PutResult) {
 	// hold, because a sibling may have expired only after the token was computed. So runs with TTLs also
 	// check the token itself.
 	if leftNoSiblings(r, done) && (!w.plan.Aging || done.Token.Seen.Covers(done.Dot)) {
-		// The returned context token covers this write. It may also cover the key's earlier deletes, because
-		// any siblings that remain are tombstones.
+		// No values from other writes are left, so the returned context token covers this write. Tombstones
+		// from earlier deletes may be left, and the token is allowed to cover those too.
 		_, may := w.history.TokenBounds(r.Key, check.NewIDSet(r.ID), true)
 		t.must, t.may = r.Must.With(r.ID), may.Union(r.May)
 	}

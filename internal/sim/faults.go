@@ -118,8 +118,9 @@ func (w *world) crashMachine(f plan.Fault, m *machine) {
 		w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
 		m.crash(memory.LoseAll, true)
 		m.disk.Disk, m.snapshot = memory.New(), nil
-		// If the node's data directory was ever replaced, start the wiped disk as a replacement too, so that
-		// it outranks the old directory.
+		// If the node has had an earlier data directory, that directory may still be started as a fault.
+		// Declare the wiped disk a replacement directory, so that the cluster treats it as the newer of the
+		// two.
 		m.newDirectory = m.replaced != nil
 	case plan.ReplaceDisk:
 		w.replaceDisk(m)
@@ -294,8 +295,8 @@ func (w *world) replaceDisk(m *machine) {
 func (w *world) startReplaced(m *machine) func() {
 	old := m.replaced
 	if old == nil || !m.hasParticipated && (m.process == nil || !m.process.IsAdmitted()) {
-		// Skip the fault. The cluster is required to reject the node's old data directory only after the node
-		// has served from its new one.
+		// The node has not yet served from its new data directory, so the cluster may still accept the old
+		// one. There is nothing to check, so skip the fault.
 		return nil
 	}
 	old.disk.EndFaults()

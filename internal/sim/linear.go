@@ -327,9 +327,11 @@ func (r *linearRun) sendCommand(o *object, m *machine, c linear.Command, then fu
 	return op
 }
 
-// isLogKey reports whether a key's record also stores the transaction log for a group of keys. A write to
-// such a key reaches the record together with its log entry. A non-linearizable read may therefore see the
-// value before a quorum has committed it.
+// isLogKey reports whether a key's record also stores the transaction log for a group of keys.
+//
+// Other keys receive a new value only after a quorum has stored the log entry. For a log key, a replica
+// stores the log entry and the new value atomically. A non-linearizable read can therefore see the value
+// before a quorum has committed it.
 func isLogKey(bucket, name string) bool {
 	key := kv.Key{Bucket: bucket, Name: name}
 	return key == key.Log()

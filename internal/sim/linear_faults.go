@@ -119,8 +119,9 @@ func (r *linearRun) startFault(kind plan.FaultKind, m, other *machine, duration 
 	return ending.do
 }
 
-// scheduleFaults schedules count random faults within a period. Most of them hit the replica that orders
-// writes. Half of them are delayed until one of the victim's next disk writes or requests.
+// scheduleFaults schedules count random faults within a period. Most faults hit the replica that orders
+// writes. Half of the faults do not strike immediately: they wait until the target node has done a few more
+// disk writes or requests.
 func (r *linearRun) scheduleFaults(count int, period time.Duration) {
 	round := r.round
 	for range count {

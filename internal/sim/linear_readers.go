@@ -28,8 +28,9 @@ func (r *linearRun) playAcknowledged() {
 		defer watcher.stop()
 	}
 	for _, creates := range []bool{true, false, true} {
-		// Warm up with a write to another key. After its first write, a replica that orders writes may
-		// acknowledge them before it applies them.
+		// The test needs a write that is acknowledged before it is applied. The node that orders writes
+		// (home) does not do that while it is still taking over that role, so first let it complete a write
+		// to another key.
 		r.runWrite(neighbor, home)
 		r.wait(r.between(50*time.Millisecond, 300*time.Millisecond))
 		command := []string{"DEL", key.Name}

@@ -214,9 +214,9 @@ func (r *linearRun) playSwitch() {
 	r.waitForClients()
 }
 
-// playOtherN checks that catching up on one bucket does not count for a bucket with a different replication
-// factor. The replica that normally orders writes goes down, and misses writes to the first bucket. After it
-// comes back, it receives a command for the second bucket first.
+// playOtherN uses two buckets, A and B, with different replication factors. The replica that normally orders
+// writes goes down, and misses writes to A. When it comes back, a command for B makes it catch up on B. It
+// must not assume that it has thereby caught up on A too.
 func (r *linearRun) playOtherN() {
 	missed, first := r.addRandomObject(ungroupedDB, taggedDB), r.addRandomObject(wideDB)
 	if r.oneIn(4) {

@@ -49,7 +49,7 @@ type machine struct {
 	clock   clock
 
 	replaced        *machine // machine that holds this node's previous data directory, or nil
-	newDirectory    bool     // the next process must start as the replacement of an older data directory
+	newDirectory    bool     // the data directory is new, and the next start must declare that it replaces the old one
 	hasParticipated bool     // the node has served as a member from this data directory before its last restart
 
 	process          *process // nil while the node is down

@@ -31,7 +31,7 @@ func (w *world) restoreQuarantine() {
 	before, err := w.scanAllDisks()
 	w.checkDiskError(err)
 	restored := make(map[kv.Key]kv.Record) // the restored values, by key
-	resolved := make(map[kv.Key]bool)      // keys for which a node released a record before this function could restore it
+	resolved := make(map[kv.Key]bool)      // keys whose record had already left quarantine, so nothing was restored
 	for _, q := range left {
 		resolved[q.key] = w.restoreQuarantined(q, restored) || resolved[q.key]
 	}

@@ -45,7 +45,9 @@ func (w *world) healCluster() bool {
 	}
 	w.wait(settleTime)
 	for _, m := range w.machines {
-		if m.hasDiskFailure() { // a slow disk can report an injected error this late, so restart such nodes again
+		// On a slow disk, an error that was injected before the faults ended may have surfaced only during
+		// the wait above. The node then refuses writes until it is restarted.
+		if m.hasDiskFailure() {
 			m.crash(loseNothing, true)
 			w.restartMachine(m)
 		}
@@ -343,10 +345,10 @@ func (w *world) ownersOf(k kv.Key, n int) []*machine {
 	return owners
 }
 
-// checkAgreement checks that all replicas of a key hold the expected record, merged. Replicas may differ
-// briefly, because they garbage-collect tombstones one after the other. In that case checkAgreement waits,
-// and then requires only that the replicas match each other. checkFinalReads detects whether a value was
-// lost.
+// checkAgreement checks that all replicas of key k hold the expected record, which is the last argument.
+// Replicas may differ briefly, because they garbage-collect tombstones one after the other. In that case
+// checkAgreement waits, and then requires only that the replicas match each other. checkFinalReads detects
+// whether a value was lost.
 func (w *world) checkAgreement(k int, owners []*machine, merged kv.Record) {
 	if w.allHold(k, owners, merged) {
 		return

@@ -99,11 +99,12 @@ func (c Cursor) scanningNodes() []kv.NodeID {
 }
 
 // abandonScan gives up a scan for missed changes, after all nodes that were running the scan have become
-// unreachable. The client can then still receive changes from the other nodes. The returned cursor keeps its
-// old sequence numbers for the unreachable nodes, so their next scan starts from the beginning.
+// unreachable. The client can then still receive changes from the other nodes. The returned cursor normally
+// forgets the scan's progress, so the scan is repeated in full later. Only a new client's initial scan keeps
+// its progress.
 //
-// lacking lists the reachable nodes from which the client has missed changes too. The returned error is
-// errMustReset if the client must start over, and errNoReply otherwise.
+// The argument lists the reachable nodes that also have changes that the client has not received. The
+// returned error is errMustReset if the client must start over, and errNoReply otherwise.
 func (c Cursor) abandonScan(lacking []kv.NodeID) (Cursor, error) {
 	switch {
 	case len(c.Delivered) > 0 || c.Next == 0:

@@ -124,9 +124,11 @@ func (w *Hub) readEvent(ctx context.Context, c *change) (*Event, error) {
 	return e, nil
 }
 
-// readItems reads each changed item of a collection, unless there are too many. It reports whether any of the
-// items has been removed. As a side effect, read repair brings each item to a quorum, so that queryKey is
-// certain to see it afterwards.
+// readItems reads the changed items of a collection, such as the fields of a hash, and reports whether any of
+// them has been removed. It reads nothing if too many items have changed.
+//
+// Each read also repairs the item on a quorum of replicas. A later call of [Hub.queryKey] is therefore
+// certain to see the item's new state.
 func (w *Hub) readItems(ctx context.Context, c *change) (removed bool, err error) {
 	for _, n := range c.records {
 		if n.Key.Kind == 0 || c.truncated {
@@ -236,11 +238,11 @@ type change struct {
 	records   []kv.News
 	digests   []uint64 // a hash of each changed record version; nil if there are too many to track
 	truncated bool     // the list of changed records is incomplete, because it reached maxItemsPerChange
-	// at is the sequence number of the key's last change. Each node numbers its changes separately, so at is
-	// meaningful only if this struct describes the changes of a single node.
+	// The field "at" holds the sequence number of the key's last change. Each node numbers its changes
+	// separately, so the number is meaningless once reports from different nodes have been combined.
 	at kv.Moment
-	// origins is set if this change is a duplicate, because the feed already has events for all of its record
-	// versions. For each version, it names the node that the feed first received the version from.
+	// origins is set if other replicas reported the same change earlier, so that watchers need no new event.
+	// It has one element per changed record version, which names the node that reported that version first.
 	origins  []origin
 	logIndex int // index of the change in the bucket's log of recent events
 }

@@ -22,8 +22,9 @@ const (
 	// expiryQueueBytes bounds the memory of one bucket's expiry queue. It holds about 40,000 keys with short names.
 	expiryQueueBytes = 4 << 20
 	expiryBatch      = 128 // number of keys that are listed, or reported as expired, at a time
-	// sweepLead is how early the expiry queue is refilled, at the least. A full queue drops its latest
-	// expiries. A new scan of the bucket starts this long before the first dropped expiry is due.
+	// sweepLead is the minimum head start for refilling the expiry queue. A full queue drops the expiries
+	// that are furthest in the future. A new scan of the bucket finds them again, and starts this long before
+	// the first of them is due.
 	sweepLead = 10 * time.Second
 	// trackingTime is how long a node keeps tracking a bucket's expiries after the last poll for the bucket's
 	// changes. While a bucket is watched, a poll arrives at least every pollWait.
@@ -92,14 +93,15 @@ type expiryTracker struct {
 	prompted time.Time
 
 	since kv.Moment // sequence number up to which changes have been processed
-	// settled is the time up to which expiries of newly changed records are ignored. Such a key had already
-	// expired when it changed, so the event for that change shows the key as gone.
+	// settled is a cutoff for queueing expiries. When a key changes, its expiry is queued only if the expiry
+	// time is after this cutoff. An earlier expiry needs no event of its own, because the event for the
+	// change already shows the key as gone.
 	//
 	// Reporting an expiry counts as a change too. Without this cutoff, the same expiry would be queued and
 	// reported forever.
 	settled int64
-	// unknownFrom is the time from which the expiry queue may be incomplete, because some writes to the
-	// bucket were missed. A new pass over the bucket's keys then fills the gap.
+	// unknownFrom is set when the tracker has missed some writes to the bucket. The queue may then lack keys
+	// that expire at or after this time. A new pass over the bucket's keys finds them.
 	unknownFrom int64
 
 	sweep     *sweep        // current pass over the bucket's keys; nil if there is none

@@ -129,7 +129,7 @@ func (s *fakeStore) checkTouches(t *testing.T, most int) {
 	}
 }
 
-// runSmallTracker runs an expiry tracker with a small queue for the duration d. It calls the function between
+// runSmallTracker runs an expiry tracker with a small queue for the duration d. It calls the given function
 // after each step of the tracker.
 func runSmallTracker(t *testing.T, s *fakeStore, d time.Duration, between func()) {
 	t.Helper()
@@ -155,7 +155,7 @@ func TestMoreExpiriesThanTheQueueHolds(t *testing.T) {
 	}{
 		{"spread out", 100 * time.Millisecond, 1, 30},
 		// The keys do not all fit into the expiry queue, so the tracker lists the bucket again. It then finds
-		// some keys a second time, so allow two touches per key.
+		// some keys a second time, so allow each key's expiry to be reported twice.
 		{"all at the same time", 0, 2, 3},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

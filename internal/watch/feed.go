@@ -361,9 +361,13 @@ func (d *digestCache) claimReads(changes []*change, now int64) (mine, theirs, re
 	return mine, theirs, reported, d.done
 }
 
-// findOrigins checks whether the feed already has events for all record versions in c. If so, it returns the
-// node that each version came from. Otherwise it returns nil. If another goroutine is still reading c's key,
-// the answer is not known yet, and findOrigins returns nil and true.
+// findOrigins checks whether the change c is a duplicate. Every replica reports the same change, but only the
+// first report needs a quorum read and an event. There are three results:
+//
+//   - For a duplicate, it returns the node that first reported each record version in c.
+//   - For a new change, it returns nil and false.
+//   - If another goroutine is doing the quorum read for the same key, it cannot tell yet, and returns nil and
+//     true.
 func (d *digestCache) findOrigins(c *change, now int64) (all []origin, reads bool) {
 	if _, reads := d.reading[c.key.Name]; reads {
 		return nil, true

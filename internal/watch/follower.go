@@ -210,9 +210,9 @@ type logReader struct {
 	// missed lists the changed keys that must be read again for this client, one entry per key. For these
 	// keys, the log either has no event, or has an event that may be older than the client's value.
 	missed []*change
-	// reread maps a key to the logical time of its last quorum read for this client only. Shared events whose
-	// read began earlier are stale for the client. An entry is kept as long as such an event may still
-	// appear.
+	// reread holds the keys that were read again just for this client, with the logical time of each read.
+	// The client must not get an event from the shared log that was read before that time, because the event
+	// could carry an older value. A key stays in the map as long as such an event may still appear.
 	reread map[string]tick
 }
 
@@ -325,13 +325,14 @@ func (f *feed) isDeliveredViaOthers(r *follower, c Cursor, all *change) bool {
 	return true
 }
 
-// findLagging returns the reachable nodes whose changes the client has not fully received. For each node,
-// until gives the sequence number that the cursor c must have reached.
+// findLagging returns the reachable nodes from which the client has missed changes. The client has missed
+// changes from a node m if the cursor's sequence number for m is below until(m).
 //
-// findLagging also advances c to a node's latest polled sequence number in two cases:
+// If the client needs nothing from a node, findLagging also advances the cursor to the end of the last poll
+// of that node. That happens in two cases:
 //
-//   - c has reached the required number, and the log holds no later changes from the node.
-//   - The client wants only new changes (now is true), and c has no number for the node yet.
+//   - The cursor has reached until(m), and the feed's log of events holds no later changes from m.
+//   - The client wants only new changes (now=true), and the cursor has no number for m yet.
 func (f *feed) findLagging(c *Cursor, now bool, until func(*member) kv.Moment) (all []kv.NodeID) {
 	for id, m := range f.members {
 		heard := positionOf(c.Delivered, id)

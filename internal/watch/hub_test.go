@@ -229,8 +229,9 @@ func TestStalledWatcherIsBoundedAndMissesNothing(t *testing.T) {
 	})
 }
 
-// When a client resumes its watch from another node, some keys are read again just for that client. If a
-// collection item changes right after such a read, the client must still get an event.
+// A client that resumes a watch may already have newer values than the shared log of events, so some keys are
+// read again just for that client. Older events for those keys are then suppressed. If a collection item
+// changes right after such a read, its event must not be suppressed too.
 func TestItemChangesWhileWatcherCatchesUp(t *testing.T) {
 	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		var first, second client

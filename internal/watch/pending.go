@@ -52,8 +52,8 @@ func (p *bucketLogs) noteRecord(name string, r kv.Record) {
 // takeStuck returns the names of up to limit write-ahead log records whose writes have been waiting to be
 // applied for at least stuckAfter. It stops tracking those records.
 //
-// missedSome is true if the tracker has overflowed (see maxPendingLogs), so that stuck records may have gone
-// unnoticed. It is reported only when names is empty.
+// missedSome warns that stuck records may have gone unnoticed, because the tracker has overflowed (see
+// maxPendingLogs). takeStuck delays that warning until a call in which it returns no names.
 func (p *bucketLogs) takeStuck(limit int) (names []string, missedSome bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -62,9 +62,14 @@ func (s *scan) run(ctx context.Context, lacking []kv.NodeID) (Cursor, error) {
 	return s.c, s.send(nil, s.c)
 }
 
-// startScan prepares a scan. It asks each node for its current sequence number, at which the scan will end,
-// and for what it has garbage-collected. It fails if the client may have missed a delete whose tombstone is
-// gone. A node that does not reply keeps its old sequence number in the cursor.
+// startScan prepares a scan for the changes that the client has missed. It asks each of the given nodes for
+// two things:
+//
+//   - The node's current sequence number. The scan will cover the node's changes up to that number.
+//   - Which of the node's tombstones have been garbage-collected. startScan fails if the client may have
+//     missed one of those deletes.
+//
+// A node that does not reply is left out of the scan, so the cursor does not advance for that node.
 func (s *scan) startScan(ctx context.Context, lacking []kv.NodeID) error {
 	end := Leaf(s.nodes.Partitions() * merkle.Leaves)
 	replies := s.requestAll(ctx, lacking, ScanRequest{Bucket: s.bucket, Next: end, WantHistory: true})
@@ -192,8 +197,8 @@ const (
 // checkResume decides whether a client may resume from the cursor c. The client must start over if it may
 // have missed a delete whose tombstone has since been garbage-collected.
 //
-// histories tells what each queried node has garbage-collected. For a node that is not in histories,
-// current(node) reports whether the client already has all its changes.
+// The map argument describes the past garbage collection of each node that was queried. For any other node,
+// checkResume calls current(node), which must report whether the client is up to date with that node.
 func (c Cursor) checkResume(
 	partitions int, owners func(uint16) []kv.NodeID, histories map[kv.NodeID]RemovalHistory, current func(kv.NodeID) bool,
 ) verdict {

@@ -43,8 +43,8 @@ type Option struct {
 	// delay to the node. MissedRemote is the same for a client whose round trip takes [RemoteRTT]. The two
 	// fields are nil if no read was sampled.
 	//
-	// An option changes only one quorum, r or w. The estimate assumes that the other quorum stays as it was
-	// in the sampled requests.
+	// The fraction depends on both r and w, but Count gives only one of them. The estimate takes the other
+	// from the sampled requests.
 	Missed       *Share  `json:"missed,omitempty"`
 	MissedRemote *Share  `json:"missed_10ms_away,omitempty"`
 	Oldest       float64 `json:"oldest_seconds,omitempty"` // age of the oldest write that a read would have missed

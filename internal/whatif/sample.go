@@ -120,8 +120,8 @@ type comparison struct {
 func (c *comparison) missedFrom(other kv.Record) (all []missedWrite) {
 	var oldest time.Duration
 	for _, v := range other.Live {
-		// If the read found nothing, a tombstone or expired value on another replica does not make it stale.
-		// Replicas merely garbage-collect those at different times.
+		// A read that found nothing is not stale just because another replica has a tombstone or an expired
+		// value. Replicas garbage-collect those at different times.
 		ended := v.Value.Kind == kv.KindTombstone || v.Value.Expired(c.at)
 		if c.read.Clock.Covers(v.Dot) || ended && len(c.read.Live) == 0 {
 			continue
@@ -140,12 +140,13 @@ func (c *comparison) missedFrom(other kv.Record) (all []missedWrite) {
 // a key that had been idle for days.
 const maxExtraAge = 100 * time.Millisecond
 
-// missedOverwritten returns missed writes that have already been overwritten in other, another replica's
-// record. Without them, a replica that lags far behind on a busy key would seem to lack only the newest
-// write. The result has at most one write per actor: the first that the read missed.
+// missedOverwritten finds writes that the read missed, and that another replica has already overwritten.
+// Without them, a replica that lags far behind on a busy key would seem to lack only the newest write. The
+// result has at most one write per actor: the first that the read missed.
 //
-// An overwritten write leaves no timestamp, so its age is estimated by assuming evenly spaced writes. age is
-// the age of the value that overwrote it.
+// The arguments are the other replica's record, and the age of the value that did the overwriting. An
+// overwritten write leaves no timestamp, so missedOverwritten estimates how much older it is by assuming
+// evenly spaced writes.
 func (c *comparison) missedOverwritten(other kv.Record, age time.Duration) (all []missedWrite) {
 	span := max(0, c.at.Sub(c.read.LatestStamp().Time())-age)
 	for _, last := range other.Clock {

@@ -21,10 +21,12 @@ const (
 
 // Token adds an access token to requests.
 //
-// To avoid leaking the token, Token withholds it from a remote plain-HTTP host until that host replies with
-// 401. A 401 shows that there is a proxy that protects the rest of the path, such as one on the node's
-// machine. A Starling node that is reached directly over remote plain HTTP never replies with 401, because it
-// either needs no token or refuses all tokens there.
+// Plain HTTP could leak the token. So Token first contacts a remote plain-HTTP host without the token, and
+// sends the token only after the host has asked for it with status 401.
+//
+// A Starling node never asks for a token over remote plain HTTP: it either needs no token, or accepts none on
+// such a connection. A 401 therefore means that the request went through a proxy, such as one on the node's
+// machine. In that case Token relies on the proxy to protect the token.
 //
 // The zero Token and a nil *Token send no token. A Token is safe for concurrent use.
 type Token struct {

@@ -172,9 +172,9 @@ func (u Use) Order(file Set) Set {
 	return slices.Concat(file[used:used+1], file[:used], file[used+1:])
 }
 
-// Next returns the node's state after it has chosen which secret to use. The argument known says whether all
-// nodes have the first secret in the file. If so, the node switches to that secret. Otherwise [Use.Order]
-// chooses.
+// Next chooses the secret that the node uses from now on, and returns u updated with that choice. The node
+// switches to the first secret in its secret file once all nodes have that secret, which the caller signals
+// with known=true. Until then, the node uses the secret that [Use.Order] puts first.
 func (u Use) Next(file Set, known bool, now time.Time) Use {
 	next := Fingerprint(u.Order(file)[0])
 	if known {

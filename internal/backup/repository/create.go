@@ -122,9 +122,9 @@ func (b *creation) prepare(ctx context.Context) error {
 	}
 	b.Parts = make([]backup.Part, b.Space)
 	b.Spans, b.New, b.Unreachable = backup.DivideSpans(b.Space, records, before), 0, make(map[string]int)
-	// Reuse the earlier backup's division into partition ranges (spans) if the number of spans is unchanged.
-	// A resumed backup must always reuse it, because the interrupted backup saved no record count to divide
-	// by.
+	// Keep the earlier backup's partition ranges (spans) if the new backup needs the same number of them.
+	// Always keep them when resuming. The number of spans is computed from the record count, and an
+	// interrupted backup has not saved that count.
 	if resumes || len(b.Spans) == len(before) {
 		b.Spans = slices.Clone(before)
 		copy(b.Parts, b.base.Parts) // copy the partition summaries too, because the earlier backup's indexes may be reused

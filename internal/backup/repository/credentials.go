@@ -42,8 +42,9 @@ func (e *credentialError) Unwrap() error { return e.err }
 // concurrently.
 type credentialChain struct {
 	files []credentials.Provider // providers that read files or environment variables
-	// role queries the metadata service of the container or machine. It is nil if that is disabled. roleVar
-	// is the environment variable that names the role, if any.
+	// The role provider gets the credentials of an IAM role from the metadata service of the container or
+	// machine. It is nil if the environment turns that service off and names no role. The field roleVar holds
+	// the name of the environment variable that selects the role, if any.
 	role    credentials.Provider
 	roleVar string
 

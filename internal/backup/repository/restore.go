@@ -129,8 +129,9 @@ func (v *Repository) restoreSpan(ctx context.Context, m RestoreOptions, s backup
 func (m RestoreOptions) findMissing(ctx context.Context, s backup.Span, x backup.Index) (
 	wanted []map[kv.Key]backup.Entry, present uint64, err error,
 ) {
-	// Get the cluster's Merkle trees for the same keys. Summarize syncs the replicas before it returns a
-	// tree. Otherwise a record that only some replicas have could be mistaken for a deleted one.
+	// Get the cluster's Merkle trees for the same keys. The replicas are merged before each tree is computed,
+	// so the tree also covers records that only some replicas have. Without the merge, such a record would
+	// seem to be missing, and the restore could mistake it for a deleted one.
 	from, to := m.Space().MapRange(s.First, s.Last, m.Into)
 	summaries, err := m.Target.Summarize(ctx, from, to)
 	if err != nil {

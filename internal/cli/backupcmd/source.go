@@ -252,9 +252,11 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 		if p.Partition != batch[i].Partition {
 			return nil, fmt.Errorf("the node returned partition %d, which was not requested", p.Partition)
 		}
-		// The backup reads from the first reachable replica in the preference list, so all earlier replicas
-		// should be unreachable. If one is reachable, the ring layout has changed. Otherwise report the
-		// earlier replicas as missed, because a write with a small n may be stored only on them.
+		// The backup must read from the first reachable replica in the preference list. If a replica ahead of
+		// this node is reachable, the backup chose this node from an outdated ring layout.
+		//
+		// If all replicas ahead of this node are unreachable, list them as such in the summary. The backup
+		// may lack writes that only they hold, such as a write with n=1.
 		before := p.EarlierOwners
 		if there := slices.IndexFunc(before, func(name string) bool { return !s.isUnreachable(name) }); there >= 0 {
 			return nil, fmt.Errorf("%w: %s is an earlier replica of partition %d", errLayoutChanged, before[there], p.Partition)
@@ -317,10 +319,11 @@ func (s *Cluster) fetchBuckets(ctx context.Context) ([]json.RawMessage, error) {
 // response open for that long.
 const ReadChunkBytes = 8 << 20
 
-// Read calls fn with each record in the Merkle leaves that wants lists. It reads from the replica that
-// computed the Merkle trees, because only that replica has fetched all other replicas' records. If that
-// replica fails, the error tells the caller to request the trees again, so that another replica fetches the
-// records first.
+// Read calls fn with each record in the requested Merkle leaves.
+//
+// The caller must have requested the partitions' Merkle trees first. The replica that computed a tree has
+// merged in the other replicas' records, so Read uses only that replica. If that replica fails, the error
+// tells the caller to request the trees again, which makes another replica do the merge.
 func (s *Cluster) Read(ctx context.Context, wants []backup.Want, fn func(backup.Record) error) error {
 	var deliverMu sync.Mutex // serializes calls of fn, because several replicas are read concurrently
 	var failed error         // the first error that fn returned

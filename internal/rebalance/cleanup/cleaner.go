@@ -220,7 +220,7 @@ func (h *Cleaner) cleanBatch(ctx context.Context, v ring.View, batch []Record) {
 // timers are firing (lag). Cleanup is not urgent, and must not slow down clients.
 func backoffAfter(took, lag time.Duration) time.Duration {
 	switch {
-	case lag == 0: // no sleep is needed: a lag of 0 means that the node has no clients to slow down
+	case lag == 0: // the node reports a scheduler lag of 0 while it has no clients, so cleanup may run at full speed
 		return 0
 	case lag < highLag:
 		return min(3*took, maxBackoff)
@@ -380,7 +380,7 @@ func newBallot(all []replicaQuery, records int) ballot {
 	}
 	for i, owners := range b {
 		if owners == 0 {
-			b[i] = 1 // the record has no replicas, so wait for a reply that never comes; this keeps the record
+			b[i] = 1 // the record has no replicas; a count that can never drop to 0 keeps the record from being deleted
 		}
 	}
 	return b

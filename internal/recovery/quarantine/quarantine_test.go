@@ -486,7 +486,7 @@ func TestKeyOwnedAfterReview(t *testing.T) {
 	s.put(0, 4, "known", 2, 2)
 	look()
 	s.expectSlots(t, "known", 0)
-	s.expectSlots(t, "lost", 0) // the record has left quarantine, which is safe because no tombstone was garbage-collected
+	s.expectSlots(t, "lost", 0) // merged back into the store: with no garbage collection since, it cannot revive deleted data
 	if left, err := listPartitions(f); err != nil || len(left) > 0 || q.Len() != 0 {
 		t.Errorf("partitions %v still have metadata, %v; %d records", left, err, q.Len())
 	}

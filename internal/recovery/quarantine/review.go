@@ -31,17 +31,24 @@ func (q *Quarantine) markForRecount(partition uint16) {
 
 // progress tracks the review of one partition's quarantined records.
 type progress struct {
-	records       uint64
-	moves         uint64      // Quarantine.moves when the field above was set; if it has changed, recount
-	reviewedEpoch uint64      // which of the node's data losses the last review handled; 0 before the first review
-	owners        []kv.NodeID // the partition's replicas at the last review; if they change, this node may own more keys
+	records uint64
+	// moves is the value of the counter [Quarantine.moves] when the records were last counted. If that
+	// counter has advanced since, the records must be counted again.
+	moves         uint64
+	reviewedEpoch uint64 // which of the node's data losses the last review handled; 0 before the first review
+	// owners lists the partition's replicas when its quarantined records were last reviewed. If the list
+	// changes, the review must be repeated, because this node may now be a replica for keys that it had to
+	// leave in quarantine.
+	owners        []kv.NodeID
 	checkedOwners []kv.NodeID // the partition's owners when checkWithOwners last succeeded
 }
 
-// Run reviews quarantined records until ctx is canceled, starting with any that an earlier process left. It
-// reviews a partition once the node has merged it from all other replicas. Records that are kept are reviewed
-// again when the partition's owners change and after a restart. They are also checked against their replicas
-// periodically.
+// Run reviews the quarantined records until ctx is canceled, starting with any that an earlier process left.
+// A review decides for each record whether to drop it, merge it back into the store, or keep it in
+// quarantine. Run reviews a partition once the node has fetched that partition from all other replicas.
+//
+// Records that stay in quarantine are reviewed again when the partition's replicas change, and after a
+// restart. Run also compares them with the replicas periodically.
 func (q *Quarantine) Run(ctx context.Context) {
 	q.moves.Add(1)
 	q.Wake()
@@ -268,8 +275,8 @@ const writeIDMaxAge = 2 * coordinator.WriteIDWindow
 func decideByOwners(key kv.Key, quarantined, present kv.Record, now time.Time) Verdict {
 	_, id, receipt := key.Received()
 	spent := receipt && now.Sub(id.Issued()) > writeIDMaxAge
-	// The arguments 0 and 1 claim that garbage collection has run since the record was quarantined.
-	// ClassifyOld then returns only Drop or Keep, never Restore.
+	// Only Drop or Keep is wanted here. ClassifyOld can return Restore only if its last two arguments, which
+	// are garbage collection round numbers, are equal. So pass two different numbers.
 	if spent || reap.ClassifyOld(key.Own(), quarantined, present, 0, 1) == Drop {
 		return Drop
 	}
@@ -290,9 +297,12 @@ const (
 	minRecheckDelay, maxRecheckDelay = time.Minute, 24 * time.Hour
 )
 
-// checkWithOwners drops the quarantined records that their replicas already know. It skips the partitions
-// that were already checked with their current owners, and records its progress in known. It reports whether
-// it checked any partition. A failure in one partition does not stop the others.
+// checkWithOwners compares the quarantined records with the replicas, and drops each record whose writes the
+// replicas have already seen. It reports whether it checked any partition. A failure in one partition does
+// not stop the others.
+//
+// The map argument holds each partition's progress between calls. A partition is skipped if it was already
+// checked against its current replicas.
 func (q *Quarantine) checkWithOwners(ctx context.Context, known map[uint16]progress) (asked bool, err error) {
 	if !q.Tracker.Registered() || !q.IsMember() {
 		return false, nil
@@ -328,8 +338,8 @@ func (q *Quarantine) checkWithOwners(ctx context.Context, known map[uint16]progr
 	return asked, failed
 }
 
-// dropKnownToOwners drops the quarantined records of a partition whose versions the replicas have already
-// seen, and returns how many it dropped.
+// dropKnownToOwners goes through one partition's quarantined records. It drops a record if the replicas have
+// already seen all of the record's versions, and returns the number of records dropped.
 func (q *Quarantine) dropKnownToOwners(ctx context.Context, partition uint16) (dropped int, err error) {
 	err = q.forEachBatch(ctx, partition, func(keys []kv.Key, records []kv.Record) error {
 		present, err := q.readOwnerClocks(ctx, keys, records)

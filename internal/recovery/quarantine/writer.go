@@ -269,8 +269,9 @@ func (w Writer) readTarget(ctx context.Context, key kv.Key, old kv.Record) (at t
 	return at, nil
 }
 
-// classifySibling decides whether to restore v, one sibling of an old record, by comparing it with the
-// cluster's current item or counter. id is the write ID of the restore.
+// classifySibling decides whether to restore v, one sibling of a record from a backup or from quarantine
+// (old). The record holds a counter or a collection item, such as a hash field. The decision depends on the
+// value that the cluster now has for that counter or item. id is the write ID of the restore.
 func (at targetState) classifySibling(old kv.Record, v kv.Version, id kv.WriteID) SiblingResult {
 	latest, _ := old.Latest(at.expiredBefore)
 	value := v.Value.Kind == kv.KindValue

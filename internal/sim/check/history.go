@@ -98,9 +98,11 @@ type History struct {
 	plan          plan.Plan
 	now           func() time.Duration
 
-	SplitBrain     bool // one side of a network partition has tried to remove nodes of the other
-	ReunitedAt     int  // when a split brain ended, because the last removed node exited; a sequence number
-	HomesEnabledAt int  // when all members knew that the bucket is linearizable, as a sequence number; 0 until then
+	SplitBrain bool // one side of a network partition has tried to remove nodes of the other
+	// ReunitedAt marks the end of a split brain. It is the history's sequence number at which the last
+	// removed node exited.
+	ReunitedAt     int
+	HomesEnabledAt int // when all members knew that the bucket is linearizable, as a sequence number; 0 until then
 }
 
 // NewHistory returns a history in which all operations of the plan are pending. now returns the virtual time.
@@ -141,10 +143,12 @@ func (h *History) ForEachWrite(key int, fn func(*Operation)) {
 	}
 }
 
-// mayReplace returns the writes that r may have replaced by now. An unconditional overwrite may replace any
-// write that began before the overwrite returned to its client. Timestamps have a resolution of one
-// [plan.Tick], so it may also replace a write that began less than a Tick after it. It must not replace later
-// writes, even if one of its attempts is still in flight.
+// mayReplace returns the writes that the operation r is allowed to have replaced, according to the history so
+// far.
+//
+// An unconditional overwrite may replace any write that began before the overwrite returned to its client. It
+// may also replace a write that began less than one [plan.Tick] after the overwrite began, because timestamps
+// cannot order the two. It must not replace later writes, even if one of its attempts is still in flight.
 func (h *History) mayReplace(r *Operation) IDSet {
 	if !r.ReplacesAll {
 		return r.May

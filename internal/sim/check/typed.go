@@ -51,12 +51,16 @@ func (h *History) checkCounter(r *Operation) []Violation {
 }
 
 // mayIncludeBase reports whether the counter value that the query r returned may include the number that a
-// PutNumber operation wrote. It returns false if the key has no PutNumber, or if some increment X meets all
-// of these conditions:
+// PutNumber operation wrote. It returns false if the key has no PutNumber.
 //
-//   - X was acknowledged before the first PutNumber began.
+// It also returns false if the counter certainly existed before the first PutNumber. The number is then a
+// conflicting sibling, not the counter's initial value. That is certain if some increment X meets all of
+// these conditions:
+//
+//   - X was acknowledged before the first PutNumber began, so X did not build on the number.
 //   - The query is required to reflect X.
-//   - Every other increment either was acknowledged before that PutNumber too, or began after X had ended.
+//   - No other increment can have started a new counter from the number. Each one either was acknowledged
+//     before that PutNumber too, or began after X had ended.
 func (h *History) mayIncludeBase(r *Operation) bool {
 	first, counts := h.firstPutNumber(r.Key)
 	before := func(w *Operation) bool { return w.Outcome == OK && w.End < first }
@@ -111,9 +115,9 @@ func (h *History) checkField(r *Operation, i int) []Violation {
 	return nil
 }
 
-// mayPrecedeValue reports whether clock skew may order the write w before a value that was really written
-// earlier. This can happen only if w has a write ID, which contains a timestamp, and the run has clock
-// faults. A fast clock may then have given the earlier value a higher timestamp than w.
+// mayPrecedeValue reports whether the write w may legitimately lose to an older value because of clock skew.
+// A node with a fast clock may have given the older value a timestamp later than the one in w's write ID. So
+// this requires a run with clock faults, and a write that has a write ID.
 func (h *History) mayPrecedeValue(w *Operation) bool {
 	return w.HasWriteID && h.plan.HasClockFaults()
 }
@@ -147,9 +151,12 @@ func (h *History) CheckCopy(r *Operation, id int, finished time.Duration) []Viol
 	return nil
 }
 
-// CheckNumber checks a key that hands out sequence numbers. r either took a number or is the final query.
-// Numbers must be unique and increasing, and must not exceed the count of requests. For a key that is not
-// linearizable, it checks nothing once a disk has lost data, because numbers may then repeat.
+// CheckNumber checks the number that the operation r received from a key that hands out sequence numbers. r
+// either took a new number, or is a query that read the latest one. Numbers must be unique and increasing,
+// and must not exceed the count of requests.
+//
+// For a key that is not linearizable, CheckNumber checks nothing once a disk has lost data, because numbers
+// may then repeat.
 func (h *History) CheckNumber(r *Operation) []Violation {
 	switch {
 	case h.SplitBrain:
@@ -164,8 +171,9 @@ func (h *History) CheckNumber(r *Operation) []Violation {
 		if w == nil || w.Key != r.Key || !w.mayHaveTaken() {
 			continue
 		}
-		// Numbers are handed out without gaps, so r.Number cannot exceed the count of requests that may have
-		// been served up to and including r.
+		// Count the requests that may have taken one of the numbers up to r.Number: those that received such
+		// a number, and those whose outcome is unknown. Numbers have no gaps, so r.Number must not exceed
+		// this count.
 		if w.Outcome != OK || w.Number <= r.Number {
 			possible++
 		}

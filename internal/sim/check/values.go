@@ -120,9 +120,9 @@ func (h *History) CheckFinal(key int, live IDSet) []Violation {
 	out := h.checkValues(key, live, "the final state")
 	for i := range out {
 		if len(h.losses) == 0 {
-			// Reappeared marks a violation that is tolerated if it stems from a retried write. Such
-			// duplicates are temporary, and must be gone by now unless a disk has lost data. So clear the
-			// mark.
+			// While the run is in progress, a replaced value is allowed to reappear briefly if its write was
+			// retried. The field Reappeared grants that exception. In the final state, only a data loss can
+			// excuse such a value, so revoke the exception.
 			out[i].Reappeared = nil
 		}
 	}

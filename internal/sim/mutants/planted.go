@@ -17,7 +17,9 @@ type plantedBug struct {
 	old    string // the text to replace, which must occur exactly once
 	new    string
 	and    []edit // further edits that the bug needs
-	scene  string // the fault scenario added to half of the runs; if empty, each seed picks one
+	// scene names the scripted fault scenario that exposes the bug. About half of the simulation's runs play
+	// a scenario. If scene is empty, each of those runs picks one at random.
+	scene string
 	// watched is true if the simulation needs a client that watches for changes in order to catch this bug.
 	// Such a client is left out by default, because its reads trigger read repair, which can hide a bug.
 	watched bool

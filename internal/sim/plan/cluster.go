@@ -79,8 +79,8 @@ func DefaultKey(k int) kv.Key { return kv.Key{Bucket: "b", Name: "k" + strconv.I
 // zoneOf returns the zone of a node. Nodes are assigned to zones round-robin.
 func (p Plan) zoneOf(node int) string { return "z" + strconv.Itoa(node%p.Zones) }
 
-// QuorumsOverlap reports whether the quorums of the read r and the write w must have a replica in common.
-// Operations with per-zone quorums use all nodes as replicas.
+// QuorumsOverlap reports whether the quorums of the read r and the write w must have a replica in common. For
+// an operation with a per-zone quorum, it assumes that every node is a replica of the key.
 func (p Plan) QuorumsOverlap(r, w Op) bool {
 	if r.BucketDefaults || w.BucketDefaults {
 		// Default quorums overlap each other, whatever the bucket's n is. An overlap with an explicit quorum

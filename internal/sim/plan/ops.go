@@ -71,7 +71,8 @@ const BaseNumber = 1 << (2 * counterSlots)
 // Context selects the context token that an operation sends.
 type Context string
 
-// The choices of token. OldContext sends any of the tokens that the client has received for the key.
+// An operation can send no context token, the latest one, or an old one. OldContext picks any token that the
+// client has received for the key.
 const (
 	NoContext   Context = "blind"
 	LastContext Context = "context" // the token of the client's latest reply for the key

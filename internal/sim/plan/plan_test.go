@@ -27,7 +27,9 @@ func TestScenesAreAdded(t *testing.T) {
 			if !slices.Equal(p.Ops[:len(bare.Ops)], bare.Ops) {
 				t.Fatalf("seed %d: the scene %s changes the plan's other operations", seed, scene)
 			}
-			if len(p.Ops) > len(bare.Ops) || p.RestoresForeign { // the scenario that restores another cluster's backup adds no operations
+			// Count the plans that contain the scenario. Most scenarios add operations to the plan. The one
+			// that restores another cluster's backup sets RestoresForeign instead.
+			if len(p.Ops) > len(bare.Ops) || p.RestoresForeign {
 				played++
 			}
 			has := func(kinds ...FaultKind) bool {

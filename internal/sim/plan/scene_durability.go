@@ -6,11 +6,12 @@ import (
 )
 
 // buildLost tests that a replica that has lost a write does not count toward read quorums too early. Replica
-// A misses a write, replica B loses it, and then replica C becomes unreachable. B may serve reads only if it
-// has caught up from C before that, because catching up from A does not recover the write.
+// A misses a write, replica B loses it, and then replica C becomes unreachable. Only C still has the write,
+// so B may serve reads only if it caught up from C while C was reachable.
 //
-// In a cluster of three, B must rejoin after its restart while it can reach only one peer. That works only if
-// the peer has the next higher node ID, so the roles are assigned by node index.
+// A restarted node may serve only after a quorum of its peers has acknowledged the restart. In a cluster of
+// three, B can reach just one of its two peers. One peer is enough only if it is the tie-breaker, the node
+// with the next higher ID. The roles are therefore assigned by node index.
 func (s *sceneBuilder) buildLost() {
 	kind := BitRot
 	if !s.bitRot {

@@ -33,13 +33,16 @@ func (s *sceneBuilder) addUpdate(at time.Duration, node int) {
 	o.N, o.Timeout = s.Nodes, 5*time.Second|1
 }
 
-// addDelayedFirstWrite makes two writes race with a round of garbage collection. The node reaper leads the
-// round, and contacts the other nodes in order. The last of those nodes coordinates the first write, and its
-// messages are delayed. The reaper coordinates the second write, and its messages to the last node may be
-// delayed too.
+// addDelayedFirstWrite makes two writes race with a round of garbage collection. The first argument is the
+// node that leads the round. The second lists the other nodes, in the order in which the leader contacts
+// them.
 //
-// In some runs, a node loses its disk before the first write has reached it. That node may then
-// restart without a connection to the reaper.
+//   - The last node in the list coordinates the first write. Its messages to the rest of the list are
+//     delayed.
+//   - The leader coordinates the second write. Its messages to the last node may be delayed too.
+//
+// In some runs, a third node loses its disk before the first write has reached it. The third node may then
+// restart without a connection to the leader.
 func (s *sceneBuilder) addDelayedFirstWrite(reaper int, others []int) {
 	last, rest := others[len(others)-1], others[:len(others)-1]
 	wipes := !s.bitRot && s.flipCoin()

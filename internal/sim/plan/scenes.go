@@ -106,12 +106,12 @@ func (p Plan) withScene(cfg Config, bitRot bool) Plan {
 	return p
 }
 
-// chooseRareScene gives a plan without a scenario a small chance of getting one of the rare scenarios. The
-// arguments are the choice so far: the candidate scenarios, and whether the plan runs one of them. The
-// results are the updated choice.
+// chooseRareScene sometimes picks one of the rare scenes (scripted fault scenarios) for a plan that would
+// otherwise play none. It takes the candidate scenes and whether the plan plays one of them, and returns
+// both, updated.
 //
-// Each rare scenario has its own random generator, so appending to the list does not affect seeds that
-// already run a scenario.
+// Each rare scene has its own random generator. A new scene can therefore be appended to the table in this
+// function without changing the plans that already play a scene.
 func (p Plan) chooseRareScene(candidates []Scene, plays bool) ([]Scene, bool) {
 	for _, s := range []struct {
 		Scene

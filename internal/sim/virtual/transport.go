@@ -347,10 +347,13 @@ func performHandshake(from, target *Endpoint) error {
 	return from.admitPeer(target, false)
 }
 
-// admitPeer decides the handshake between e and the remote process o. It accepts o, unless e's node refuses o
-// or is still connected to another process with the same node ID. byOther is true if o is the caller. A peer
-// that was accepted earlier but has since been removed from the cluster is refused, as in
-// [transport.TCP.RecheckPeers].
+// admitPeer checks whether this endpoint accepts a connection with the remote process o, and returns an error
+// if not. byOther is true if o opened the connection. The process is refused in these cases:
+//
+//   - The local node rejects its handshake.
+//   - Another process with the same node ID is still connected.
+//   - It was accepted earlier, but has since been removed from the cluster, as in
+//     [transport.TCP.RecheckPeers].
 func (e *Endpoint) admitPeer(o *Endpoint, byOther bool) error {
 	known := e.peers[o.id]
 	if known.endpoint == o && !e.HasRemoved(o) {
