@@ -192,11 +192,12 @@ func (c *timeBounds) median() Middle {
 // Nearest clamps the clock offset c to the range from m.Low to m.High.
 func (m Middle) Nearest(c time.Duration) time.Duration { return min(max(c, m.Low), m.High) }
 
-// Off returns how far a clock with the offset c deviates from m, the median of the cluster's clocks. It
-// returns 0 for a deviation of at most [MaxAhead].
+// Off returns how far a clock with the offset c deviates from the median of the cluster's clocks. It returns
+// 0 for a deviation of at most [MaxAhead].
 //
-// The deviation is measured from the farther end of the range m. So if the clocks split into two equal groups
-// that disagree, Off is nonzero for every clock, because nobody can tell which group is right.
+// The median is known only to lie between m.Low and m.High, and Off measures from whichever bound is farther
+// from c. So if the clocks split into two equal groups that disagree, Off is nonzero for every clock, because
+// nobody can tell which group is right.
 func (m Middle) Off(c time.Duration) time.Duration {
 	off := c - m.Low
 	if (c - m.High).Abs() > off.Abs() {
@@ -208,9 +209,9 @@ func (m Middle) Off(c time.Duration) time.Duration {
 	return off
 }
 
-// Agree synchronizes c with the other members, given one reading from each. machine is this node's own system
-// clock. The result is the median of all system clocks. Both are expressed as offsets from [Clock.Own]. Calls
-// must not overlap.
+// Agree synchronizes c with the other members' clocks, and returns the median of all system clocks. The
+// caller passes this node's own system clock (machine), and one reading from each other member. All times are
+// offsets from [Clock.Own]. Calls must not overlap.
 func (c *Clock) Agree(machine time.Duration, others []Reading) Middle {
 	var machines, running timeBounds
 	machines.add(machine, 0)

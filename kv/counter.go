@@ -43,9 +43,10 @@ func inlineSibling(kind Kind, b []byte) Sibling {
 	return Sibling{Kind: kind, Inline: b, Length: uint64(len(b)), Checksum: Checksum(b)}
 }
 
-// compareTotals orders two siblings that have the same dot and each hold a sum of increments. The greater one
-// wins a merge. They differ if garbage collection ([Reaping]) has run on only one copy, and has added other
-// actors' sums to it. That copy is the greater one.
+// compareTotals decides which of two copies of a counter's subtotal wins a merge: the greater one. Both
+// copies have the same dot, so they are normally equal. But garbage collection ([Reaping]) compacts a counter
+// by combining several subtotals into one. If only one copy has been combined in this way, that copy is the
+// greater one.
 func compareTotals(s, o *Sibling) int {
 	if bytes.Equal(s.Inline, o.Inline) {
 		return cmp.Or(cmp.Compare(s.Stamp, o.Stamp), cmp.Compare(s.N, o.N))
@@ -315,8 +316,8 @@ func (r Record) chooseRoot(next vclock.Dot) vclock.Dot {
 	return next
 }
 
-// hasRoot reports whether [RootOf] succeeds for any sibling of r. That happens only for counters in a bucket
-// that keeps siblings.
+// hasRoot reports whether r holds increments that name the write with which their counter began, its root
+// (see [RootOf]). Increments do so only in a bucket that keeps siblings.
 func (r Record) hasRoot() bool {
 	for i := range r.Live {
 		if _, ok := RootOf(&r.Live[i].Value); ok {

@@ -151,8 +151,8 @@ func (p *counterModel) receive(l modelMessage) {
 		p.stats["messages refused"]++
 		return
 	}
-	// If the sender has seen a later round of garbage collection, the receiver adopts that round number. This
-	// is a shortcut: a real cluster would make the sender read the record again.
+	// If the sender knows a later round of garbage collection, the receiver adopts that round number. From
+	// then on, the receiver refuses messages from earlier rounds.
 	r.reap = max(r.reap, l.reap)
 	r.recs[l.rec] = r.recs[l.rec].Merge(l.record)
 	if p.flaw == flawPrune {
@@ -416,7 +416,7 @@ type opAttempt struct {
 	val     int64
 	at      HLC
 	dot     vclock.Dot
-	seen    uint64 // seen is a bit mask of the events on the key's own record that the writing replica had seen.
+	seen    uint64 // seen is a bit mask of the attempts on the key's main record that the writing replica had seen.
 	removed uint64 // removed is a bit mask of the earlier events that this event deleted or overwrote.
 }
 
@@ -451,9 +451,13 @@ func (j *historyChecker) add(rec int, e opAttempt) uint64 {
 	return 1 << (len(j.events[rec]) - 1)
 }
 
-// removedEvents returns a bit mask of the events that a removal undoes. The removal drops each sibling of old
-// that matches gone. Dropping a sum of increments undoes every increment in it. Only events in the bit mask
-// known are considered.
+// removedEvents returns a bit mask of the recorded operations whose effect a removal undoes. Dropping a sum
+// of increments undoes every increment in it. The parameters are:
+//
+//   - rec: the index of the record in the model.
+//   - known: a bit mask of the operations that the replica has seen. Only these are considered.
+//   - old: the record before the removal.
+//   - gone: a function that selects the siblings to drop.
 func (j *historyChecker) removedEvents(rec int, known uint64, old Record, gone func(Version) bool) (set uint64) {
 	for _, v := range old.Live {
 		if !gone(v) {

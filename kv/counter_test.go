@@ -539,8 +539,8 @@ func (w *siblingsWorld) filter(set uint64, is func(siblingsWrite) bool) (some ui
 	return some
 }
 
-// splitCounter returns two bit masks of the writes that are visible in r. number has the writes that make up
-// the counter, and beside has the values that conflict with the counter.
+// splitCounter divides the writes that are visible in r into two bit masks. The first mask holds the writes
+// that make up the counter. The second holds the values that conflict with the counter.
 func splitCounter(r Record) (number, beside uint64, counts bool) {
 	values, _ := r.Visible(Instant(1 << 40).Time())
 	n, on, counts := r.Counter(0)
@@ -678,8 +678,9 @@ func TestSiblingsOfACounter(t *testing.T) {
 	}
 }
 
-// [Record.Crowded] must be true while a counter has a conflicting sibling. Otherwise garbage collection would
-// combine the counter's per-actor sums, and lose track of which sibling was incremented.
+// [Record.Crowded] must be true if a record holds both a counter and a conflicting value. Here, 7 is
+// incremented while 80 is written concurrently. Garbage collection does not compact a crowded counter,
+// because the compacted increments could end up being added to 80 instead of 7.
 func TestCrowded(t *testing.T) {
 	by := Author{N: 3, Stamp: 5, Session: 1, Siblings: true, Mint: func() vclock.Actor { return 7 }}
 	began, _ := by.putSibling(Record{}, value("7", WriteID{}))

@@ -7,18 +7,19 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// An exclusive write succeeds only if the key has no value, so it can serve as a lock. A write that loses to
-// a concurrent one must remove its value again.
+// An exclusive write succeeds only if the key has no value, so it can serve as a lock. If two such writes
+// race, the loser must remove its value again.
 //
 // Retries complicate this, because several attempts at one write may run at the same time. Removing the value
-// of one attempt removes the values of all (see [Record.dropRetries]). So a losing attempt must first be sure
-// that no other attempt was granted the lock. For that purpose, the attempts leave markers in the record:
+// of one attempt removes the values of all (see [Record.dropRetries]). If attempt 1 loses while attempt 2 is
+// granted the lock, attempt 1 must therefore leave the value alone. The attempts coordinate through the
+// record:
 //
-//   - Each attempt has a claim. The claim is the value that the attempt wrote. An attempt that finds the
-//     value already there adds a retry marker as its claim.
-//   - An attempt that loses adds an abandon marker, which names its claim. A replica that holds an abandon
-//     marker lets no attempt at that write win.
-//   - The value may be removed once every claim is abandoned. A winner never abandons its claim.
+//  1. Each attempt registers itself. An attempt that writes the value is registered by that value. An attempt
+//     that finds the value already there adds a retry marker. This value or marker is the attempt's claim.
+//  2. An attempt that loses adds an abandon marker, which names its claim. A winner never does so.
+//  3. Once a replica holds an abandon marker, it does not grant the lock to any attempt at the same write.
+//  4. The value may be removed once every claim has an abandon marker.
 //
 // A marker is a tombstone with one metadata field, so markers need no new record format.
 
@@ -26,9 +27,9 @@ const (
 	// retryField is the name of a metadata field. A tombstone with this field records that an exclusive
 	// (set-if-absent) write was retried. The field's value is the write id.
 	retryField = "retry"
-	// abandonField is the name of a metadata field. A tombstone with this field records that one attempt at
-	// an exclusive write has lost to a concurrent write. The field's value is the write id and the attempt's
-	// dot.
+	// abandonField is the name of a metadata field. A tombstone with this field records that one attempt at a
+	// set-if-absent write has given up, because a concurrent write won. The field's value is the write id,
+	// followed by the dot that identifies the attempt.
 	abandonField = "abandon"
 )
 
@@ -73,8 +74,8 @@ func (by Author) Abandon(r Record, id WriteID, claim vclock.Dot) Record {
 	return r
 }
 
-// Abandoned reports whether r records that an attempt at an exclusive (set-if-absent) write has lost. The dot
-// claim identifies the attempt.
+// Abandoned reports whether an attempt at an exclusive (set-if-absent) write has given up, because a
+// concurrent write won. The arguments identify the attempt, as in [Author.Abandon].
 func (r Record) Abandoned(id WriteID, claim vclock.Dot) bool {
 	want := abandonMarker(id, claim)
 	return slices.ContainsFunc(r.Live, func(v Version) bool {
@@ -108,12 +109,13 @@ func (r Record) Withdraw(id WriteID) (Record, bool) {
 	}), true
 }
 
-// Alone checks whether the exclusive (set-if-absent) write with the dot d has won. Its rivals are the other
-// writes whose timestamps are not before since. Retries of the same write are not rivals. The results are:
+// Alone checks whether the exclusive (set-if-absent) write with the dot d has won against its rivals, the
+// other values in r. Retries of the same write are not rivals. Neither are values that expired with the key;
+// the second argument is the time of that expiry. The results are:
 //
-//   - alone: the write's value is live and has no rival.
-//   - first: there are rivals, but the write is older than all of them. The caller should wait for the rivals
-//     to be rolled back.
+//   - alone is true if the write has won: its value is live and has no rival.
+//   - first is true if the write is older than every rival. If there are rivals, the caller should then wait
+//     for them to be rolled back.
 //
 // Both are false once any attempt at the write has called [Author.Abandon].
 func (r Record) Alone(d vclock.Dot, since HLC) (alone, first bool) {

@@ -13,12 +13,16 @@ import (
 // Readers detect the expiry from the key's own record (see [Record.Over]). The next write of that record
 // removes the expired data, and so makes the expiry irreversible (see [Record.Conclude]).
 
-// isGone reports whether the sibling s was removed when its whole key expired. since is the time of that
-// expiry. If r stores a later expiry in Notes.Cut, that time is used instead.
+// isGone reports whether the sibling s was removed when its whole key expired. The time of that expiry is the
+// second argument or r.Notes.Cut, whichever is later.
 //
-// Every sibling written before the key expired is gone. Timestamps can run ahead of clocks, so a value may
-// seem to be written later although its own TTL had run out by then. Such a value is gone too. There is one
-// exception: an expiry set on the whole key overrides the TTLs that were still running when it was set.
+// A sibling is gone if it was written before the key expired.
+//
+// Timestamps can run ahead of clocks, so a value with a later timestamp may be gone too. Its own TTL decides:
+//
+//   - Normally, the value is gone if its TTL had run out when the key expired.
+//   - If a client has set an expiry on the whole key, the value is gone if its TTL had run out when the
+//     client did so. The key's expiry overrides any TTL that was still running.
 func (r Record) isGone(s *Sibling, since HLC) bool {
 	if r.Notes != nil {
 		since = max(since, r.Notes.Cut)
@@ -127,11 +131,11 @@ func (r Record) End() int64 {
 	return 0
 }
 
-// extendedEnd postpones a key's expiry so that it does not cut short the TTL of a concurrently written value.
-// end is the expiry time, and set is the timestamp of the write that set it. The result is the new expiry
-// time.
+// extendedEnd returns a key's expiry time, postponed so that it does not cut short the TTL of a concurrently
+// written value. The arguments are the expiry time, and the timestamp of the write that set the expiry.
 //
-// A value with a timestamp between those two times is concurrent: if its writer had seen the expiry, the
+// For example, a client sets the key at 12:00 to expire at 12:05, and a value written at 12:01 has a TTL
+// until 12:10. The result is 12:10. The value must be concurrent: if its writer had seen the expiry, the
 // write would have replaced the expiry.
 func (r Record) extendedEnd(end int64, set HLC) int64 {
 	for extended := true; extended; {
@@ -173,9 +177,12 @@ func (r Record) Over(now HLC) HLC {
 	return since
 }
 
-// cutoffAt tells a reader which siblings of r have expired. All siblings written before since have expired
-// with the whole key (see [Record.Over]). The caller must also check each value's own TTL, unless overridden
-// is true: then the key's expiry applies instead.
+// cutoffAt returns what a reader needs to tell which siblings of r have expired:
+//
+//   - since is the time at which the whole key last expired (see [Record.Over]). Any sibling with an earlier
+//     timestamp has expired.
+//   - overridden is true if an expiry on the whole key replaces the values' own TTLs. If it is false, the
+//     caller must also check each value's TTL.
 func (r Record) cutoffAt(now time.Time) (since HLC, overridden bool) {
 	if isPlain(&r) {
 		return 0, false

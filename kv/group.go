@@ -61,8 +61,8 @@ func (k Key) Group() (group Key, ok bool) {
 	case GroupTag:
 		tag := tagOf(k.Name)
 		return Key{Bucket: k.Bucket, Name: tag}, tag != ""
-	// The transaction log of the keys tagged "{x}" is stored in the record of the key "x". A key without a
-	// tag stores the log in its own record, so it needs no second record.
+	// Keys with the tag "{x}" form a group whose log is stored in the record of the key "x". A key without a
+	// tag holds its group's log itself, which saves a separate log record.
 	case GroupSlot:
 		if tag := tagOf(k.Name); tag != "" {
 			return Key{Bucket: k.Bucket, Name: tag[1 : len(tag)-1]}, true

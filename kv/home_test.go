@@ -94,9 +94,10 @@ func nextStep(r Record, number uint64) uint64 {
 	return r.Home.Step + 1
 }
 
-// In a linearizable bucket, one replica (the home) orders a counter's writes. Once the home has written the
-// counter, late news of a retried increment must not change its value. That news can be a receipt, which
-// marks an increment as a duplicate, or an old copy of the counter that holds the retry.
+// A retried increment can be applied on two replicas, and the duplicate is normally canceled later. In a
+// linearizable bucket, the counter's value must not change in this way once the ordering replica (the home)
+// has written it. The test checks two late arrivals: the receipt that identifies the duplicate, and another
+// replica's copy of the counter with the other attempt.
 func TestLateAttemptLeavesHomesCounter(t *testing.T) {
 	var attempts [2]Record
 	var receipt Record

@@ -78,7 +78,8 @@ func TestWriteIDOrder(t *testing.T) {
 	})
 }
 
-// writeIDs generates ids issued at most latest milliseconds after the Unix epoch.
+// writeIDs generates write ids with random issue times. The argument is the latest possible time, in Unix
+// milliseconds.
 func writeIDs(latest int64) *rapid.Generator[WriteID] {
 	return rapid.Custom(func(t *rapid.T) WriteID {
 		ms := rapid.Int64Range(0, latest).Draw(t, "ms")
