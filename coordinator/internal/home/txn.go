@@ -86,8 +86,8 @@ func (t *Txn) At(key kv.Key) (*Txn, error) {
 		return t, nil
 	}
 	if t.home == nil {
-		return nil, message.BadRequest("several keys can change atomically only in a bucket with homes: run starling bucket set " +
-			key.Bucket + " --home")
+		return nil, message.BadRequest(
+			"several keys can change atomically only in a bucket with homes: run starling bucket set %s --home", key.Bucket)
 	}
 	hr := *t.home
 	hr.key, hr.caughtUp, hr.parent = key, hr.isCaughtUp(key), t.home
