@@ -87,8 +87,8 @@ func TestUndeleteKeepsNewerValues(t *testing.T) {
 		s := kv.Sibling{Kind: kv.KindValue, N: 1, Stamp: 1, Length: 3, Checksum: kv.Checksum(value), Inline: value}
 		r, _ := kv.Record{}.Put(s, nil, 1, func() vclock.Actor { return 7 }, time.Time{})
 		r.Mine = kv.Mine{}
-		// Reap tells how many rounds of tombstone garbage collection had run when the backup was made. Any
-		// number other than the node's own simulates a garbage collection since then.
+		// Make the backup look as if tombstones had been garbage-collected since it was made. Reap counts the
+		// collections before the backup, and any count other than the node's own has that effect.
 		return admin.BackupRecord{Key: kv.Key{Bucket: "latest", Name: name}, Record: r, Reap: 99}
 	}
 	putValue(t, n, "latest/there?n=1", "new")

@@ -46,8 +46,9 @@ type copyRecord struct {
 	// Version is the format version. It is 0 while the record is uninitialized: the node can fill it in only
 	// after learning which partitions it stores.
 	Version int `json:"version"`
-	// Falls counts the data losses, such as disk rollbacks, that Intact already takes into account. If the
-	// node's current count differs, a new loss has occurred.
+	// Falls is how many times this node's disk had lost data, for example through a rollback, when the
+	// partition lists below were last updated. If the node has counted another loss since, the lists may be
+	// outdated.
 	Falls     uint64              `json:"falls"`
 	Intact    schema.PartitionSet `json:"intact"`
 	Lost      schema.PartitionSet `json:"lost"`
@@ -65,11 +66,12 @@ const (
 )
 
 // classifyCopy determines from another node's report whether that node still has a partition's data. The
-// report is nil if the node did not respond. established is false if the node is only becoming a replica
-// through a rebalancing.
+// report is nil if the node did not respond. established is true if the node was already a replica of the
+// partition before any current rebalancing.
 //
-// Nodes of release 0.3 do not report which of their copies are intact. Such a node's copy counts as intact if
-// the node is established and in sync. Otherwise it counts as unknown, so that it never causes a false alarm.
+// Nodes of release 0.3 do not report whether they have lost data. Such a node is assumed to have the data if
+// it is an established replica and is not catching up. Otherwise the result is copyUnknown, which never
+// causes a false alarm.
 func classifyCopy(report *schema.RepairState, partition int, established bool) copyState {
 	switch {
 	case report == nil || !report.Sync.Registered:
@@ -89,8 +91,8 @@ const (
 	// lossCheckInterval is how often a node that has lost a partition's data, or never had it, asks the other
 	// replicas whether they still have it.
 	lossCheckInterval = time.Second
-	// reportLifetime is how long the result of fetchSourceReport is cached. A node that copies many
-	// partitions from one peer thus needs to ask only once which of them the peer has intact.
+	// reportLifetime is how long this node caches a peer's report of which partitions still have their data.
+	// Copying many partitions from one peer thus needs only one such report.
 	reportLifetime = time.Second
 )
 
@@ -101,8 +103,8 @@ type lossDetector struct {
 
 	mu     sync.Mutex
 	record copyRecord
-	// view is the digest of the ring layouts at the last call of updateRecord. A different digest means that
-	// partitions may have moved to other nodes. updateRecord then stops listing those partitions as intact.
+	// view is a hash of the ring layouts as they were when the node last checked which partitions it owns.
+	// When the hash changes, partitions may have moved to other nodes, so the node checks again.
 	view    uint64
 	unsaved bool // whether d.record has changes that are not on disk
 	stored  bool // whether d.record has ever been saved to disk
@@ -112,8 +114,8 @@ type lossDetector struct {
 	reports   map[kv.NodeID]sourceReport
 }
 
-// sourceReport is a peer's cached response, which tells which partitions the peer still has the data of. The
-// field state is nil if the peer did not respond.
+// sourceReport caches a peer's list of the partitions whose data it still has. The field state is nil if the
+// peer did not respond.
 type sourceReport struct {
 	state *schema.RepairState
 	at    time.Time
@@ -140,9 +142,9 @@ func (n *Node) openLossDetector() error {
 	return nil
 }
 
-// updateRecord edits the list of this node's intact and lost partitions. It first adjusts the list to any
-// data loss on this node's disk and to the current ring layouts. It then calls edit, which reports whether it
-// changed anything. It does nothing before the node knows a layout.
+// updateRecord lets edit change the lists of the partitions whose data this node still has, and of those lost
+// on all replicas. edit reports whether it changed anything. The lists are first brought up to date with any
+// disk rollback or rebalancing. updateRecord does nothing until the node knows a ring layout.
 func (d *lossDetector) updateRecord(edit func(r *copyRecord) (changed bool)) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -227,11 +229,11 @@ func (d *lossDetector) reportCopies() *schema.CopyState {
 	return out
 }
 
-// noteMerged is called after this node has copied partitions from a peer, source. If the peer's copy of a
-// partition is intact (has not lost data), noteMerged marks the local copy as intact too.
+// noteMerged is called after this node has copied partitions from the node source. For each partition whose
+// data survived on source, it records that this node now has the data too.
 //
-// The peer still has its copies at this point. It may delete them only after the transfer is recorded as
-// complete, which happens after noteMerged returns.
+// source cannot have deleted its copies yet. It may do so only once the transfer is recorded as complete,
+// which happens after noteMerged returns.
 func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partitions []uint16) error {
 	n := d.node
 	var wanted []int
@@ -377,8 +379,8 @@ func (d *lossDetector) classifyPartitions(
 	return changed || lost > 0
 }
 
-// acknowledgeLoss durably marks the lost partitions as intact, which accepts their current contents as the
-// cluster's data.
+// acknowledgeLoss clears the alarm about partitions that were lost on all replicas. It durably records that
+// their current contents count as the cluster's complete data.
 func (d *lossDetector) acknowledgeLoss() error {
 	d.updateRecord(func(r *copyRecord) bool {
 		lost := r.Lost.List()
@@ -386,8 +388,8 @@ func (d *lossDetector) acknowledgeLoss() error {
 			r.Intact = r.Intact.Add(p)
 		}
 		r.Lost, r.LostSince = nil, time.Time{}
-		// Some of the partitions just added to r.Intact may no longer belong to this node. Clearing d.view
-		// makes the next updateRecord call remove them.
+		// Some of these partitions may have moved to other nodes. Clear the cached layout hash, so that the
+		// next update checks again which partitions this node owns.
 		d.view = 0
 		return len(lost) > 0
 	})

@@ -81,8 +81,8 @@ func TestLostPartitionsAreReported(t *testing.T) {
 			t.Fatalf("acknowledge: %d %s", res.status, res.body)
 		}
 	}
-	// After this acknowledgement, n3 reports the lost partitions as intact. A restarted n2 can then no longer
-	// tell from its peers that they were lost, so n2 must have saved that fact on disk.
+	// Acknowledge the loss on n3 only, which then stops reporting it. After a restart, n2 cannot learn of the
+	// loss from its peers, so it must remember the loss from its own disk.
 	acknowledge(nodes[2])
 	restart()
 	scrapeUntil(t, nodes[1], fmt.Sprintf("starling_data_lost_partitions %d\n", len(want)))

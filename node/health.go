@@ -104,9 +104,9 @@ func (n *Node) explainUnsynced(ledger recovery.Stats, members memberCount) strin
 	if n.isMemberOrJoining() && slices.ContainsFunc(n.Views().Current().Roots(), lacksNode) {
 		return "copying its share of the data: starling cluster shows the progress"
 	}
-	// Make an exception for a node that may only lack its last unflushed writes, and so has nearly all its
-	// data. After a power failure, that can be every node, and catching up cannot finish while a member is
-	// down. Such a node therefore counts as having its data until all members are alive again.
+	// A node that is catching up normally counts as lacking its data. The exception is a node that lost at
+	// most its last unsynced writes, while some member is down. After a power failure, every node may be in
+	// that state, and none could finish catching up until the member returns.
 	if ledger.OutOfSync > 0 && (ledger.Cause != recovery.CauseUnsynced || members.alive == members.all) {
 		return fmt.Sprintf("catching up in %d of %d partitions", ledger.OutOfSync, ledger.Partitions)
 	}

@@ -352,8 +352,8 @@ func (n gossipDiscovery) KnownNodes(v ring.View) (met []ring.Member) {
 // resolvePeer returns the address of a node's peer port. It returns false for a node that has left the
 // cluster, because another node may now use the address.
 //
-// A removal is not final while only a minority of the members has accepted it. Until then the node's address
-// still resolves, so that this node can ask whether the removal stands.
+// A node that was removed without a majority still resolves. Such a removal can be overturned, so this node
+// must remain able to contact the removed node.
 func (n *Node) resolvePeer(id kv.NodeID) (address string, ok bool) {
 	if n.PendingLayouts().IsGone(id) && len(n.PendingLayouts().RemovedBy(id)) == 0 {
 		return "", false

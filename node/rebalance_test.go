@@ -272,9 +272,9 @@ func TestRemovedNodeLosesItsName(t *testing.T) {
 		if !errors.Is(why, transport.ErrGone) && !strings.Contains(why.Error(), "choose another name") {
 			t.Fatalf("the old node exited with %v", why)
 		}
-		// The old node can show in two ways that it knows of its removal. It may exit with ErrGone. Or its
-		// error may name a new node id, because a removed node picks a new id at its next start. The second
-		// case occurs if the node learned of its removal while it was exiting over the name conflict.
+		// Check whether the old node has learned of its removal. Usually it then exits with ErrGone. It may
+		// also have learned of the removal while exiting for the name conflict. It then restarts under a new
+		// node id, so its error no longer names the old id.
 		return errors.Is(why, transport.ErrGone) || !strings.Contains(why.Error(), "this node is "+nodes[2].ID().String())
 	})
 	if why := startAndAwaitExit(t, former); !strings.Contains(why.Error(), "choose another name") {

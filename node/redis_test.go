@@ -127,8 +127,8 @@ func incrementWatched(ctx context.Context, tx *client.Tx) error {
 	return err
 }
 
-// The reply to a Redis command is stored in the key's record, so that retries can be detected. Commands with
-// large values and large collections must work despite that.
+// The reply to a Redis command is stored with the key, so that a retry can get the same reply. That extra
+// data must not make commands with large values or large collections fail.
 func TestLargeValuesOfHomes(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)

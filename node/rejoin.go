@@ -90,8 +90,8 @@ func (n *Node) Rejoin(failed error) error {
 }
 
 // mayShareName reports whether the node may start although a member already has its name. Names are normally
-// unique. With RejoinEmpty, a node and the lost member that it replaces share one name until the replacement
-// is complete.
+// unique. The exception is an empty node that replaces a member whose disk was lost (RejoinEmpty): the two
+// share a name until the replacement is complete.
 func (c Config) mayShareName() bool {
 	return c.RejoinEmpty && len(c.Name) <= membership.MaxSharedNameLen
 }
@@ -236,7 +236,8 @@ func (s *replacer) tryReplace(ctx context.Context) error {
 	if _, down := s.findLostMember(); !down {
 		return nil
 	}
-	// Survey may bring newer ring layouts, so repeat the findLostMember call from above afterward.
+	// Asking the other nodes for their status may bring newer ring layouts, so look up the lost member again
+	// afterward.
 	known := s.Survey(ctx)
 	lost, down := s.findLostMember()
 	if !down {

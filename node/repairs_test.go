@@ -328,8 +328,8 @@ func TestRestoreFromQuarantine(t *testing.T) {
 // configurations restart the nodes on the same addresses.
 func startReaping(t *testing.T, k int) (nodes []*Node, cfgs []Config) {
 	t.Helper()
-	// Shorten IDMemory as well as After. A forwarded delete carries a write id, and its tombstone cannot be
-	// garbage-collected until that id is older than IDMemory.
+	// Also shorten the time for which write ids are remembered to detect retries (IDMemory). A forwarded
+	// delete has such an id, and its tombstone cannot be garbage-collected before that time is over.
 	return startReapingWith(t, k, reap.Rules{After: time.Second, IDMemory: time.Second})
 }
 

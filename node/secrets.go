@@ -142,11 +142,11 @@ func (n *Node) rotateSecrets(listed secret.Set) error {
 	return n.applySecrets(listed, true)
 }
 
-// applySecrets installs the listed secrets in all components. If allKnowFirst is true, every node accepts the
-// first secret in the list, and this node may start to sign and encrypt with it.
+// applySecrets makes the node accept the listed cluster secrets. allKnowFirst says that every node accepts
+// the first of them, so this node may start to sign and encrypt with that secret.
 //
-// Other nodes learn of the change only after all components are updated. So this node never advertises a
-// secret that it would still reject.
+// The node reports the new list to others only after all its components have the list. It therefore never
+// advertises a secret that it would still reject.
 func (n *Node) applySecrets(listed secret.Set, allKnowFirst bool) error {
 	n.secrets.mu.Lock()
 	use := n.secrets.use
