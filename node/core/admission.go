@@ -35,8 +35,8 @@ type admission struct {
 	tablesSynced atomic.Bool // whether the bucket and access tables were synced with a member since startup
 
 	isMember atomic.Bool // whether an active ring layout lists this node
-	// syncedProposal is the proposed ring layout for which syncReapNumbers last succeeded. A joining node
-	// must repeat that call for each new proposal.
+	// syncedProposal is the proposed ring layout for which this joining node has fetched the members'
+	// progress in tombstone garbage collection. The node must fetch that again for each new proposal.
 	syncedProposal atomic.Pointer[ring.Layout]
 
 	mu          sync.Mutex
@@ -52,8 +52,8 @@ func newAdmission(c *Core) *admission {
 // Ready reports whether the node accepts requests.
 func (a *admission) Ready() bool { return a.open.Load() && a.Tracker.Registered() }
 
-// Registered reports whether the node has completed its startup handshake. It is true once Ready is true and,
-// on a joining node, every member has reported how far its garbage collection has got.
+// Registered reports whether the node has completed its startup handshake with the members. A joining node
+// must also have learned how far each member has garbage-collected tombstones.
 func (a *admission) Registered() bool { return a.Ready() && !a.needsReapNumbers() }
 
 // MarkSuspect marks a Merkle tree leaf as possibly damaged, and schedules a check of it.
@@ -70,10 +70,10 @@ func (a *admission) close() {
 
 func (a *admission) wake() { notify.Set(a.wakeup) }
 
-// announceStart tells a member that this node has started. Before it returns the acknowledgment, it fetches
-// the member's cluster state, which a rolled-back disk may lack: ring layouts, buckets, access tokens, clock
-// readings and garbage collection progress. The caller needs current layouts to know how many acknowledgments
-// it must collect.
+// announceStart tells a member that this node has started, and returns the member's acknowledgment. It also
+// fetches the member's cluster state, because this node's disk may have been rolled back. That state is the
+// ring layouts, buckets, access tokens, clock readings and garbage collection progress. Without current
+// layouts, the caller could not know how many acknowledgments it needs.
 func (a *admission) announceStart(ctx context.Context, to kv.NodeID, announcement recovery.Announcement) (recovery.AnnounceReply, error) {
 	known, err := a.core.client.Announce(ctx, to, announcement)
 	err = a.core.handleRejection(ctx, to, err)

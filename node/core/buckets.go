@@ -31,8 +31,9 @@ func (c *Core) lookUpBucket(name string) (bucket.Entry, error) {
 		return bucket.Entry{}, errClockNotSynced
 	}
 	e, known := c.bucketTable.Current().Get(name)
-	// A bucket whose name ends in "~slot" is never created implicitly. Release 0.3 rejects such names, and
-	// only an explicit creation checks that no member runs that release.
+	// Never create a bucket implicitly if its name ends in "~slot", which groups its keys like Redis
+	// Cluster's hash slots. Release 0.3 rejects such names, and only an explicit creation checks that no
+	// member runs 0.3.
 	if !known && kv.HasSlots(name) {
 		return e, &kv.Error{
 			Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,

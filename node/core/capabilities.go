@@ -60,17 +60,17 @@ func (c *Core) allowItems(ctx context.Context) error {
 // allowLists returns nil if all members can store lists and streams.
 func (c *Core) allowLists(ctx context.Context) error {
 	a := c.schemaCapability(kv.SchemaLists, "lists and streams")
-	// Lists were added in the same release as linearizable buckets (SchemaHomes). If such buckets are
-	// enabled, all members therefore support lists too.
+	// Lists came in the same release as linearizable buckets. So if all members are known to support such
+	// buckets (SchemaHomes), they support lists too.
 	if !a.enabled() && c.store.HasSchema(kv.SchemaHomes) {
 		return a.markEnabled()
 	}
 	return c.requireCapability(ctx, a)
 }
 
-// allowLarge returns nil if all members can store long item names and very large atomic changes. Otherwise it
-// returns the same "too large" error as release 0.3. Callers react to that error by splitting a command into
-// smaller ones where they can.
+// allowLarge returns nil if all members can store long names of set members and hash fields, and atomic
+// changes to very many records. Otherwise it returns a "too large" error, as release 0.3 does, so that
+// callers split the command into smaller ones where they can.
 func (c *Core) allowLarge(ctx context.Context) error {
 	if c.store.HasSchema(kv.SchemaLarge) {
 		return nil
@@ -174,10 +174,10 @@ func (a capability) notReadyError(format string, args ...any) error {
 	}
 }
 
-// Release 0.3 rejects bucket names that end in "~slot", so creating such a bucket requires that no member
-// runs 0.3. A Redis client's first command creates one, and a member may be down at that moment. So that the
-// command can still succeed, each node asks the members for their release in advance and remembers the
-// replies.
+// Redis data can be kept in buckets whose names end in "~slot". Release 0.3 rejects such names, so a node may
+// create such a bucket only if no member runs 0.3. The bucket is created by the first Redis command, when a
+// member may happen to be down. Each node therefore asks the members for their release in advance, and
+// remembers the replies.
 
 // upgradedMembers is the set of members that ran a later release than 0.3 when they last replied. The zero
 // value is empty, and safe for concurrent use.

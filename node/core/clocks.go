@@ -94,8 +94,8 @@ func (c *clockSync) readPeerClocks(ctx context.Context, node kv.NodeID) error {
 	c.readings[node] = kv.Reading{
 		Machine: got.Wall.Sub(received), Hybrid: got.Hybrid.Time().Sub(received), Trip: received.Sub(sent), Runs: got.Synchronized,
 	}
-	// Use the other node's hybrid clock only if it is synchronized. Until then it merely copies that node's
-	// system clock.
+	// Adopt the other node's hybrid logical clock only if that node has synchronized with the cluster. Before
+	// that, its clock is just its system time, which may be wrong.
 	if got.Synchronized {
 		c.core.world.Clock.Hear(got.Hybrid)
 	}

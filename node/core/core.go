@@ -80,8 +80,8 @@ type Options struct {
 	// Runner executes procedures: Redis commands and scripts that run atomically at one replica. If it is
 	// nil, the node executes none.
 	Runner coordinator.Runner
-	// Turn is a hook for the deterministic simulation. It is called when a waiting request resumes, with the
-	// request's arrival number. The simulation uses it to order requests that resume at the same instant.
+	// Turn lets the deterministic simulation fix the order of waiting requests that resume at the same
+	// instant. Each such request calls Turn as it resumes, and passes its position in the order of arrival.
 	Turn func(place uint64)
 	// Scripts caches the Lua scripts of Redis clients. If it is nil, the core creates an empty cache.
 	Scripts *lua.Cache

@@ -61,14 +61,15 @@ func (l layoutService) durableLayouts() (ring.View, ring.Prospect) {
 	return l.views.Durable(), l.pendingLayouts.Durable()
 }
 
-// Learn merges another node's active ring layouts (view) and proposed changes (pending) into this node's own.
+// Learn merges another node's active ring layouts (view) and proposed topology changes (pending) into this
+// node's own.
 //
-// It merges pending both before and after view. The first merge keeps a node that appears only in the
-// proposed layout from being mistaken for one that has left. That merge may reject the proposal in favor of a
-// competing one. Merging view may cancel the competitor, so the second merge tries again.
+// The proposal is merged twice. It goes first, so that a joining node, which only the proposal lists, is not
+// mistaken for a node that has left. It is merged again last, because it may have lost to a competing
+// proposal that view has since cancelled.
 //
-// Learn fails if pending removes this node, but the removal comes from the losing side of a network
-// partition. [ring.Prospect.Yields] decides which side loses.
+// Learn fails if the two sides of a network partition have removed each other, and the sender's side is the
+// one that must leave. See [ring.Prospect.Yields].
 func (h layoutHolder) Learn(view ring.View, pending ring.Prospect) error {
 	if pending.IsGone(h.id) && !h.pendingLayouts.Durable().Yields(0, pending.RemovedBy(h.id)) {
 		return errRival
@@ -96,8 +97,8 @@ func (l layoutService) statusWithSizes() rebalance.Status {
 	return s
 }
 
-// currentStatus returns the node's rebalancing status: how far it has caught up with the active and proposed
-// ring layouts. The result's field PendingView is the digest of those layouts.
+// currentStatus returns how far this node has got in copying the data that the active and proposed ring
+// layouts assign to it.
 func (l layoutService) currentStatus() rebalance.Status {
 	ahead := l.pendingLayouts.PendingView().Digest()
 	merging := l.repairs.exchanger.MergeStatus(ahead)
@@ -208,9 +209,9 @@ func (c *Core) withdrawProposal(proposed *ring.Layout) error {
 	})
 }
 
-// revocablePart returns the part of a topology change that may be published before the change is accepted. If
-// p proposes a ring layout, the result omits p's node removals, because a removal could not be undone if the
-// layout were rejected. Any other change is returned whole.
+// revocablePart returns the part of a topology change that can still be undone, and so may be sent out before
+// a majority accepts the change. Removing a node is final. So if p proposes a ring layout, which might be
+// rejected, the result omits p's removals. Any other change is returned whole.
 func revocablePart(p ring.Prospect) ring.Prospect {
 	if p.Proposed != nil {
 		p.Gone, p.Few = nil, nil

@@ -64,8 +64,8 @@ func (c *Core) RedisMessages() resp.Messages { return pubsubRelay{c} }
 // RedisScripts returns the cluster-wide cache of the Lua scripts of Redis clients.
 func (c *Core) RedisScripts() resp.Scripts { return clusterScripts{c} }
 
-// RedisHomes returns the interface through which a client that is blocked on a key, as in BLPOP, reaches the
-// key's home: the replica that orders its writes.
+// RedisHomes returns the interface through which blocking Redis commands, such as BLPOP, reach the node that
+// runs all commands on their key (the key's home).
 func (c *Core) RedisHomes() resp.Homes { return blockingRelay{c} }
 
 // clusterScripts shares Lua scripts among all live nodes, because a Redis client may load a script on one
@@ -153,8 +153,8 @@ func (s clusterScripts) broadcastRequest(ctx context.Context, verb peer.ScriptVe
 	})
 }
 
-// blockingRelay connects Redis clients that are blocked on a key with the key's home node, which orders its
-// writes. It implements [resp.Homes].
+// blockingRelay connects Redis clients that are blocked on a key, as in BLPOP, with the node that runs that
+// key's commands. It implements [resp.Homes].
 type blockingRelay struct{ *Core }
 
 // wakeTimeout limits how long a woken client may take to retry its blocking command.
@@ -169,14 +169,13 @@ func (w blockingRelay) Wake(to kv.NodeID, ticket uint64, done func(error)) {
 	})
 }
 
-// Heartbeat tells a key's home (the replica that orders its writes) that this node's blocked Redis clients
-// are still waiting, except those whose ids are listed in gone. It reports whether the home still has the
-// waiting clients queued.
+// Heartbeat tells the node that queues blocked Redis clients (as in BLPOP) that this node's clients are still
+// waiting, except those whose ids are in gone. It reports whether that node still has them queued.
 func (w blockingRelay) Heartbeat(ctx context.Context, to kv.NodeID, visit kv.HLC, gone []uint64) (known bool, err error) {
 	return w.client.SendHeartbeat(ctx, to, peer.Heartbeat{Number: visit, Gone: gone})
 }
 
-// HomeOf returns the key's home: the node that orders its writes.
+// HomeOf returns the node that runs the Redis commands on a key.
 func (w blockingRelay) HomeOf(key kv.Key) kv.NodeID { return w.coordinator.HomeOf(key) }
 
 // Reached returns a fingerprint of the ring layout and of the members that this node can reach. Callers

@@ -181,9 +181,8 @@ func (r *rivalFinder) contactRival(ctx context.Context, id kv.NodeID) (moved boo
 // leave the cluster, and [ring.Prospect.Yields] decides which.
 func (c *Core) resolveMutualRemoval(ctx context.Context, rival kv.NodeID, by []kv.NodeID) error {
 	known := c.pendingLayouts.Durable()
-	// Yields says that this node's side of the network partition has lost and must leave the cluster. First
-	// sync with the other members on this side: they may know of further removals that make this side the
-	// winner.
+	// This node's side of the network partition seems to have lost, and would have to leave the cluster.
+	// First sync with the other members on this side, which may know of removals that change the outcome.
 	if known.Yields(rival, by) {
 		c.repairs.rebalancer.Poll(ctx, c.pendingLayouts.ActiveView().Members())
 		known = c.pendingLayouts.Durable()
@@ -199,9 +198,10 @@ func (c *Core) resolveMutualRemoval(ctx context.Context, rival kv.NodeID, by []k
 	return c.pendingLayouts.Learn(known.Disown(rival, by))
 }
 
-// forgetMinorityLayouts runs when a data directory is reused under a new node id. It discards the stored ring
-// layouts if, during a network partition, the old node's side had removed other nodes without a majority.
-// Only one side survives such a split, and the new node must use the layouts of the surviving side.
+// forgetMinorityLayouts discards the stored ring layouts if they may come from the losing side of a network
+// partition. It runs when a data directory is reused under a new node id. The layouts are suspect if they
+// record that nodes were removed without a majority. The new node must learn the layouts of the surviving
+// side instead.
 func (c *Core) forgetMinorityLayouts() error {
 	entry := metadataEntry{c.metadata(), metadataPendingLayout}
 	stored, err := entry.Load()

@@ -170,8 +170,8 @@ func (r *repairs) ReportStale(key kv.Key, n int) { r.readRepairer.Enqueue(key, n
 func (c *Core) ReapStats() reap.Stats { return c.repairs.reaper.Stats() }
 
 // quarantineAll handles a rolled-back disk before the node serves any request. It moves all records to
-// quarantine, where they are not served. The rollback also reset the node's restart counter, so quarantineAll
-// raises the counter above the given value and returns the new count.
+// quarantine, where they are not served. The rollback also lowered the node's restart counter, so
+// quarantineAll raises the counter above the argument beyond, and returns the new count.
 func (c *Core) quarantineAll(ctx context.Context, beyond uint64) (starts uint64, err error) {
 	c.admission.close()
 	if _, err := c.repairs.quarantine.QuarantineAll(ctx); err != nil {

@@ -75,9 +75,9 @@ func (b backupService) decideFate(l admin.BackupRecord, reapNumber uint64) admin
 	partition := uint16(b.PartitionOf(l.Key))
 	current := b.replica.ReapNumber(partition)
 	if e, _ := b.bucketTable.Current().Get(l.Key.Bucket); countDeletions(e) > l.Deletes {
-		// The bucket was deleted after the backup, so treat the record as deleted. To get that result,
-		// pretend that tombstones were garbage-collected since the backup: ClassifyOld assumes so whenever
-		// reapNumber differs from current.
+		// The bucket was deleted after the backup, so the record must count as deleted too. ClassifyOld gives
+		// that result if tombstones were garbage-collected since the backup. Simulate such a collection by
+		// making the backup's count of collections differ from the current one.
 		reapNumber = current + 1
 	}
 	present, err := b.readLocal(l.Key)
@@ -117,9 +117,9 @@ func (b backupService) mergeRecords(ctx context.Context, records []admin.BackupR
 		stale, reaped := errors.AsType[*message.StaleReapError](err)
 		switch {
 		case reaped:
-			// Tombstones were garbage-collected since the record was checked, so check it again. decideFate
-			// detects a collection by a mismatch with the partition's collection counter, so pass a value
-			// that does not match.
+			// Tombstones were garbage-collected after this record was checked, so check it again. Pass a
+			// count of collections that differs from the partition's own, which is how decideFate recognizes
+			// that case.
 			fates[i] = b.decideFate(records[i], stale.Number+1)
 		case errors.Is(err, message.ErrNotOwner):
 			fates[i] = admin.RestoreOutcome{
@@ -241,14 +241,15 @@ const (
 	pushRetryDelay = 50 * time.Millisecond
 )
 
-// In a linearizable bucket, one replica (the home) orders a key's writes, and each record carries that home's
-// epoch (leadership term). A merge keeps only the record with the higher epoch. A backup may come from
-// another cluster, so an old backup record can have a higher epoch than newer data. The functions below
-// protect the newer data in that case.
+// In a linearizable bucket, one replica leads each key, and labels every record with its term number (epoch).
+// A merge keeps only the record with the higher epoch. But a backup may come from another cluster, so an old
+// record in it can have a higher epoch than newer data here. The functions below keep such a record from
+// replacing the newer data.
 
-// raiseEpochs prevents a restore from overwriting client writes in linearizable buckets. It raises this
-// node's epochs (leadership terms) to those of the backup records, so that future client writes win a merge
-// against the backup. It also waits until the writes in progress are stored, so that [mustKeep] can see them.
+// raiseEpochs keeps a restore from overwriting client writes in linearizable buckets. In those buckets, the
+// record with the higher leader term (epoch) wins a merge. So raiseEpochs raises this node's epochs to those
+// in the backup, and later client writes win. It also waits until the writes in progress are stored, so that
+// the restore can see them and leave them alone.
 func (b backupService) raiseEpochs(ctx context.Context, records []admin.BackupRecord) error {
 	epochs := make(map[uint16]uint64)
 	for i := range records {
@@ -263,9 +264,9 @@ func (b backupService) raiseEpochs(ctx context.Context, records []admin.BackupRe
 	return b.replica.RaiseHomeEpochs(ctx, epochs)
 }
 
-// mustKeep reports whether merging the backup's record (saved) could destroy data in the local record
-// (present). That can happen only in a linearizable bucket. The data at risk is a newer write, a newer reply
-// that is kept for client retries, or a multi-key change that is not fully applied yet.
+// mustKeep reports whether the local record (present) must be protected from a merge with the backup's record
+// (saved). Only in a linearizable bucket can a merge destroy data. That data may be a newer write, a newer
+// reply that is kept for client retries, or an unfinished change to several keys.
 func mustKeep(present, saved kv.Record) bool {
 	if present.Home == nil && saved.Home == nil { // outside linearizable buckets, a merge keeps concurrent writes and loses nothing
 		return false
@@ -274,8 +275,9 @@ func mustKeep(present, saved kv.Record) bool {
 		len(present.Pending()) > 0 && kv.CompareVersions(present, saved) != 0
 }
 
-// dropOutdatedWrites edits a log record from a backup. Such a record lists the pending writes of an atomic
-// change to several keys, and dropOutdatedWrites removes those that would replace newer data.
+// dropOutdatedWrites keeps a restore from replaying old writes over newer data. A backup record may list the
+// unfinished writes of an atomic change to several keys. dropOutdatedWrites removes from that list each write
+// that would replace newer data.
 func (b backupService) dropOutdatedWrites(l *admin.BackupRecord) error {
 	if len(l.Record.Pending()) == 0 {
 		return nil
@@ -291,9 +293,9 @@ func (b backupService) dropOutdatedWrites(l *admin.BackupRecord) error {
 		if err != nil {
 			return err
 		}
-		// Keep a write unless it would replace newer data. In backups of release 0.3, one write may target l
-		// itself. Always keep that write, because the caller has already checked that l replaces no newer
-		// data.
+		// Keep a write unless it would replace newer data. In backups of release 0.3, a write may target the
+		// very record that lists it. Always keep that write, because the caller has already checked that
+		// record.
 		if due.Of(l.Key) == l.Key || !mustKeep(present, saved) {
 			home.Due = append(home.Due, due)
 		}

@@ -16,21 +16,20 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// In a linearizable bucket, a backup must capture each group of keys that change atomically as it was at one
-// instant. A group lies within one partition, so the backup reads the whole partition from one snapshot of
-// one replica's store.
+// A backup of a linearizable bucket must not contain half of an atomic change to several keys. Such keys
+// always lie in one partition, so the backup reads each partition from one snapshot of one replica's store.
 //
-// An arbitrary snapshot could show half of an atomic change, because records from other nodes arrive in any
-// order. The node therefore first merges the records of the other replicas, and then takes the snapshot. The
-// snapshot is consistent ("settled") under two conditions:
+// An arbitrary snapshot is not enough, because records from other nodes arrive in any order. The node
+// therefore first merges the records of the other replicas, and then takes the snapshot. The snapshot is
+// consistent ("settled") under two conditions:
 //
 //   - The merge reached a quorum. Every change that an earlier local record depends on was stored on a
 //     quorum, so the merge has fetched it.
-//   - Since the merge began, no other node has written to this store as the keys' home, the replica that
-//     orders their writes. This node's own changes are harmless. They arrive in order, and each stays in the
-//     group's commit log until it is fully applied.
+//   - Since the merge began, no other node has written to this store as the keys' leader. This node's own
+//     changes as the leader are harmless. They arrive in order, and each is kept whole in one record until
+//     all its keys are updated.
 //
-// A backup reads from the first replica that responds. That is normally the home, so client writes do not
+// A backup reads from the first replica that responds. That is normally the leader, so client writes do not
 // break the second condition. If a snapshot is inconsistent, the backup command discards it and retries until
 // the fault is over.
 
@@ -142,10 +141,10 @@ func (b backupService) homedReplicaCounts() []int {
 	return counts.All()
 }
 
-// mergedQuorum reports whether this node has merged a partition from at least half of its replicas, and thus
-// has seen every write that a majority stored. missed names the replicas that could not be merged. The check
-// covers each replication factor in each active ring layout. This node itself does not count while it
-// recovers from data loss.
+// mergedQuorum reports whether this node has copied a partition from at least half of its replicas, and so
+// has every write that a majority stored. missed names the replicas that it failed to copy from. This node
+// counts as a copied replica, unless it is recovering from data loss. The condition must hold for each of the
+// given replication factors, in each active ring layout.
 func (b backupService) mergedQuorum(partition uint16, replicaCounts []int, missed []string) bool {
 	if len(missed) == 0 {
 		return true
@@ -165,9 +164,9 @@ func (b backupService) mergedQuorum(partition uint16, replicaCounts []int, misse
 	return true
 }
 
-// changedByOtherHome reports whether another node wrote to the given Merkle tree leaves as a leader (home)
-// between two snapshots. Each linearizable record carries its writer's leadership term. A changed record
-// whose term differs from epoch therefore came from another leader.
+// changedByOtherHome reports whether another node, as the leader of linearizable keys, changed a record in
+// the given Merkle tree leaves between two snapshots. Each such record carries the term number of the leader
+// that wrote it. Any number other than epoch means another leader.
 func changedByOtherHome(
 	ctx context.Context, before, after *storage.Snapshot, partition uint16, leaves []uint8, epoch uint64,
 ) (bool, error) {

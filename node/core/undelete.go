@@ -64,8 +64,8 @@ func compareValues(policy bucket.Policy, old kv.Record, present currentValues, n
 	untouched := !slices.ContainsFunc(present.values, func(v kv.Version) bool { return !old.Holds(v.Dot) })
 	fate := admin.RestorePresent
 	var missing []kv.Version
-	// A counter is restored as a plain number, and the next increment adds to the key's latest value. If
-	// there is a counter, it is saved[0], so iterate backward to write it last.
+	// Restore a counter after the key's other values. It comes back as a plain number, and later increments
+	// add to whichever value was written last. A counter is always first in saved, so iterate backward.
 	for _, v := range slices.Backward(saved) {
 		counter := !old.Holds(v.Dot)
 		deleted := untouched || present.tombstone || !present.seen.Covers(v.Dot)
@@ -95,7 +95,7 @@ func containsValue(values []kv.Version, v kv.Version) bool {
 // overwritten, has expired or was deleted. It looks at this replica's copy of the key. It is used for records
 // that a plain merge cannot restore.
 func (b backupService) classifyRecord(l *admin.BackupRecord) (admin.RestoreStatus, error) {
-	if l.Key.Kind == kv.ItemReceipt { // a receipt record only detects retried increments, and holds no client data to restore
+	if l.Key.Kind == kv.ItemReceipt { // these records only detect retried increments, and hold no client data
 		return admin.RestorePresent, nil
 	}
 	own, err := b.readLocal(l.Key.Own())
@@ -116,8 +116,8 @@ func (b backupService) classifyRecord(l *admin.BackupRecord) (admin.RestoreStatu
 	if !backup.IsListOrStream(l.Key) || !l.Record.Shows(0) {
 		return fate, nil
 	}
-	// The records of a list or stream refer to one another, so all of them must be restored. If an earlier
-	// restore copied only some, report every record as deleted. The current restore then copies the rest.
+	// An earlier restore may have copied only part of this list or stream. Its records refer to one another,
+	// so all of them are needed. Report every record as deleted, which makes this restore copy the rest.
 	if value, ok := own.Latest(since); ok && value.Value.ContentType == resp.UnfinishedCopy {
 		return admin.RestoreDeleted, nil
 	}
@@ -276,8 +276,8 @@ func (u *keyUndelete) restoreKind(ctx context.Context, kind kv.ItemKind) (err er
 }
 
 // writeOptions returns the options for writing a backup record again: a quorum write that is synced to disk.
-// It keeps the record's old replication factor, unless the bucket's factor is at least as high or the bucket
-// is linearizable.
+// The write uses the bucket's replication factor, or the record's own if that is higher. A linearizable
+// bucket always uses its own factor.
 func (u *keyUndelete) writeOptions(old kv.Record) coordinator.Options {
 	o := coordinator.Options{N: int(old.NMax), R: coordinator.Quorum, W: coordinator.Quorum, Durability: coordinator.DurabilitySync}
 	if e, err := u.lookUpBucket(u.key.Bucket); err == nil && (e.HasHomes || e.N >= o.N) {
