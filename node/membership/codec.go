@@ -186,8 +186,8 @@ type binding struct {
 	start uint64
 }
 
-// listsAlive reports whether the sender of s considers the process b alive. If not, the sender has refused b,
-// considers it dead, or still knows the same node's previous process.
+// listsAlive reports whether the node that sent s considers the process b alive. If not, that node has
+// refused b, considers b dead, or has not noticed that b's node restarted.
 func (s gossipState) listsAlive(b binding) bool { return slices.Contains(s.live, b) }
 
 func bindingsOf(peers []Peer) []binding {

@@ -54,9 +54,9 @@ type Config struct {
 	// SharesName means that this node is replacing a member with the same name. The name must not be longer
 	// than [MaxSharedNameLen].
 	SharesName bool
-	// LearnLayoutFirst helps a node that is meant to replace a member of the same name. Such a node stops
-	// when it detects the name conflict. With this option it stores the ring layout first, so that its next
-	// start can look up the member to replace.
+	// LearnLayoutFirst makes the node store the ring layout before it stops because a member has its name.
+	// Set it on a node that is to replace that member. The node's next start can then find the member in the
+	// stored layout.
 	LearnLayoutFirst bool
 
 	// Bootstrap makes this node create a new cluster, unless it already knows a ring layout. The node waits

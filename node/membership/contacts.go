@@ -32,11 +32,12 @@ type contactResult struct {
 	err     error
 }
 
-// These values of [contactRequest.cause] say why this node contacts another: the other node is missing from
-// the live nodes, or gossip about one of the two may be stale.
+// These constants say why this node contacts another: the other node does not seem alive, or one of the two
+// may have stale gossip about the other.
 //
-// A third reason, a mismatch of ring layouts, has no constant. Its value is computed from both nodes' layout
-// digests, so that each new mismatch counts as a new reason and resets the backoff.
+// A third reason is that the two nodes know different ring layouts. Its value is not a constant, but is
+// computed from both nodes' layout hashes. Each new mismatch thus counts as a new reason, which resets the
+// retry delay.
 const (
 	causeMissing = 0
 	causeStale   = 1

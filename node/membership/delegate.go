@@ -204,9 +204,9 @@ func (d delegate) MergeRemoteState(b []byte, _ bool) {
 	if view.Newest() == nil {
 		return
 	}
-	// If the received ring layouts give this node's name or id to another node, stop without storing them.
-	// Store them anyway in two cases: LearnLayoutFirst is set, or this node is a member and must remember
-	// that it was replaced.
+	// Stop this node if the received ring layouts give its name or id to another node. Two kinds of node must
+	// store those layouts first. A member needs them to remember that it was replaced. A node that is to
+	// replace a member (LearnLayoutFirst) needs them to find that member.
 	if err := own.withView(merged).checkAgainstLayout(); err != nil && !own.isMember() && !d.cfg.LearnLayoutFirst {
 		d.reportFatal(err)
 		return

@@ -221,9 +221,9 @@ func newestLayout(v ring.View) *ring.Layout {
 	return nil
 }
 
-// currentMetadata returns the metadata that this node should announce. The result never has a layout digest
-// without a cluster id: a joining node saves the cluster id first, and currentMetadata reads the cluster id
-// last.
+// currentMetadata returns the description of this node that gossip should announce. A node must not announce
+// ring layouts without a cluster id. A joining node saves the cluster id before the layouts, so
+// currentMetadata reads them in the opposite order.
 func (g *Gossip) currentMetadata() metadata {
 	m := g.cfg.initialMetadata()
 	m.digest = g.views.Durable().Digest()

@@ -301,8 +301,8 @@ func (g *Gossip) isTransient(p Peer) bool {
 	return !member
 }
 
-// peersToSave returns the peers to remember across restarts: all known nodes except this one and those for
-// which isTransient is true.
+// peersToSave returns the other nodes that are worth remembering across restarts. It leaves out nodes that
+// are neither alive nor members, and outdated entries of live nodes.
 func (g *Gossip) peersToSave() []Peer {
 	var others []Peer
 	for _, p := range g.table.snapshot().peers {

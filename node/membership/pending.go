@@ -79,13 +79,14 @@ func (p *PendingLayouts) Durable() ring.Prospect { return p.durable.Load().Under
 // true result never reverts.
 func (p *PendingLayouts) IsGone(id kv.NodeID) bool { return p.durable.Load().IsGone(id) }
 
-// IsForeign reports whether this node (self) must reject the given ring layouts, because they exclude it and
-// were created by nodes that have been removed from the cluster. See [ring.Prospect].
+// IsForeign reports whether the given ring layouts were created by nodes that have been removed from the
+// cluster, and exclude this node (self). Such layouts must be rejected. See [ring.Prospect].
 func (p *PendingLayouts) IsForeign(in ring.View, self kv.NodeID) bool {
 	return p.current.Load().Foreign(p.views.Current(), in, self)
 }
 
-// RemovedBy returns the nodes that decided to remove the node id. See [ring.Prospect.RemovedBy].
+// RemovedBy returns the members that removed the given node from the cluster without a majority. It returns
+// nil in every other case. See [ring.Prospect.RemovedBy].
 func (p *PendingLayouts) RemovedBy(id kv.NodeID) []kv.NodeID { return p.durable.Load().RemovedBy(id) }
 
 // PendingView returns the current ring layouts with the proposed layout added and the removed nodes left out.
@@ -100,15 +101,15 @@ func (p *PendingLayouts) ActiveView() ring.View {
 	return p.activeCache.deriveView(p.views.Current(), p.current.Load(), false)
 }
 
-// AntiEntropyView returns the ring layouts by which replicas compare their data. It differs from
-// [PendingLayouts.PendingView] in two ways:
+// AntiEntropyView returns the ring layouts that decide which nodes compare and copy each partition. They
+// include a proposed layout, so that joining nodes receive their data, and omit removed nodes.
 //
-//   - It uses only layouts that are synced to disk. Once a layout is synced, all writes accepted under
-//     earlier layouts are committed, so the comparison includes them.
-//   - It omits the proposed layout while rebalancing is paused, so that no data is copied for that layout.
+// Only layouts that are synced to disk are used. By then, all writes accepted under earlier layouts are
+// committed, so the comparison includes those writes.
 //
-// A pause is ignored while the cluster is switching from one active layout to another. That switch must
-// finish, and the check that it has finished relies on a view with the proposed layout.
+// While rebalancing is paused, the proposed layout is left out, so that no data is copied for it. A pause is
+// ignored while the cluster is switching between two active layouts. That switch must finish, and the check
+// for its completion needs the proposed layout.
 func (p *PendingLayouts) AntiEntropyView() ring.View {
 	view, known := p.views.Durable(), p.durable.Load()
 	return p.antiEntropyCache.deriveView(view, known, !known.Paused() || len(view.Active()) > 1)

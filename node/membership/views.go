@@ -63,7 +63,8 @@ type Views struct {
 
 	mu        sync.Mutex // serializes writes to the field durable, and guards the next three fields
 	listeners []func(ring.View)
-	// attempts in progress to store new ring layouts, by digest; each event fires when its attempt ends
+	// learning holds the ring layouts that are being stored, by digest. Each event fires when that write
+	// ends.
 	learning map[uint64]*staggeredEvent
 	changed  *staggeredEvent // fires when the ring layouts in effect change
 
@@ -222,12 +223,12 @@ func (v *Views) setCurrent(now *ring.View) {
 // concurrently or afterwards.
 func (v *Views) Wait() { v.followers.Wait() }
 
-// beginLearning ensures that only one goroutine at a time stores the ring layouts with the given digest. Many
-// requests may bring the same layouts, and each extra disk sync would delay all writes.
+// beginLearning lets concurrent requests that bring the same ring layouts share one disk write, because each
+// extra sync would delay all writes. digest identifies the layouts.
 //
 // The first caller gets first == true. It must store the layouts and then call endLearning. Every other
-// caller must wait until the channel attempt.fired is closed, and then sleep for the returned delay. The
-// delays make the waiters resume one at a time, which keeps simulated runs deterministic.
+// caller must wait until attempt.fired is closed, and then sleep for the returned delay. The delays differ,
+// so that the callers resume in a fixed order and simulations are reproducible.
 func (v *Views) beginLearning(digest uint64) (attempt *staggeredEvent, delay time.Duration, first bool) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
