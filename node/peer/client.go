@@ -54,7 +54,7 @@ const (
 	methodFallback       transport.Method = 22
 	methodFetchUnless    transport.Method = 23
 	methodClocks         transport.Method = 24
-	methodFetchByHome    transport.Method = 25 // a read by a key's home, the replica that orders its writes
+	methodFetchByHome    transport.Method = 25 // a read by the leader of a linearizable key
 	methodStoreByHome    transport.Method = 26
 	methodSchemaHomes    transport.Method = 27
 	methodHomeEpochs     transport.Method = 28

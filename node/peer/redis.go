@@ -223,21 +223,20 @@ func (s *Server) handleAudience(req *transport.Request) {
 type Waits interface {
 	// WakeClient makes a blocked client of this node retry its command, and calls done after the retry.
 	WakeClient(ticket uint64, done func())
-	// Heartbeat handles the periodic message from a node whose blocked clients are queued here. It removes
-	// the clients listed in gone, which have stopped waiting. It returns false if this node has dropped the
-	// sender's other clients from its queues.
+	// Heartbeat handles the periodic message from another node whose blocked clients are queued here. It
+	// removes the clients listed in gone, which have stopped waiting, and reports whether the rest are still
+	// queued.
 	//
-	// The argument visit is the number that this node gave the sender when it queued those clients. An
-	// outdated number shows that they were dropped.
+	// visit works like a session id. This node issued it when it queued the clients, and an outdated value
+	// shows that they have since been dropped.
 	Heartbeat(from kv.NodeID, visit kv.HLC, gone []uint64) bool
 }
 
 // Heartbeat is the message by which a node checks that its blocked Redis clients are still queued at the node
 // that will wake them.
 type Heartbeat struct {
-	// Number is the value that the receiver returned when it queued the sender's clients. The receiver
-	// changes the value whenever it drops those clients, so a mismatch shows that they are no longer queued.
-	// Zero skips the check.
+	// Number works like a session id: the receiver issued it when it queued the sender's blocked clients. If
+	// it does not match the receiver's current value, those clients have been dropped. Zero skips the check.
 	Number kv.HLC
 	Gone   []uint64 // ids (tickets) of the blocked clients that have stopped waiting
 }

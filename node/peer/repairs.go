@@ -34,11 +34,12 @@ type Source interface {
 	// Numbers returns each partition's latest tombstone garbage collection round. It omits partitions that
 	// have had none.
 	Numbers() map[uint16]uint64
-	// HomeEpoch returns the highest epoch (leadership term) that this node knows for a partition's home, the
-	// replica that orders its writes.
+	// HomeEpoch returns the term number (epoch) of the latest known leader of a partition's linearizable
+	// keys.
 	HomeEpoch(partition uint16) uint64
-	// RaiseHomeEpochs makes this node reject any home (a replica that orders writes) whose epoch is below the
-	// given one for its partition. It returns once all writes accepted earlier are stored.
+	// RaiseHomeEpochs makes this node reject former leaders of linearizable keys. atLeast gives the lowest
+	// term number (epoch) to accept for each partition. RaiseHomeEpochs returns once all writes accepted
+	// earlier are stored.
 	RaiseHomeEpochs(ctx context.Context, atLeast map[uint16]uint64) error
 	// Parcels returns one page of this node's records for the given keys, and how many of the keys the page
 	// covers. If a covered key has no record in the page, this node could not read it.
@@ -140,8 +141,8 @@ func (c *Client) ReapNumbers(ctx context.Context, from kv.NodeID) ([]PartitionNu
 	return callDecoded(ctx, c, from, methodReapNumbers, emptyRequest{}, decodeNumbers)
 }
 
-// HomeEpochs asks a node for the highest epoch (leadership term) that it knows for each partition's home, the
-// replica that orders the partition's writes.
+// HomeEpochs asks a node for the term number (epoch) of the latest leader that it knows for each partition.
+// Only keys in linearizable buckets have a leader.
 func (c *Client) HomeEpochs(ctx context.Context, from kv.NodeID, partitions []uint16) ([]PartitionNumber, error) {
 	query := make(partitionNumbers, len(partitions))
 	for i, p := range partitions {
@@ -150,8 +151,8 @@ func (c *Client) HomeEpochs(ctx context.Context, from kv.NodeID, partitions []ui
 	return callDecoded(ctx, c, from, methodHomeEpochs, query, decodeNumbers)
 }
 
-// RaiseHomeEpoch makes a node reject any home of the partition (a replica that orders its writes) whose epoch
-// is below the given one. A node of release 0.3 ignores the request.
+// RaiseHomeEpoch makes a node reject former leaders of a partition's linearizable keys: those with a term
+// number (epoch) below the given one. A node of release 0.3 ignores the request.
 func (c *Client) RaiseHomeEpoch(ctx context.Context, at kv.NodeID, partition uint16, to uint64) error {
 	_, err := callDecoded(ctx, c, at, methodHomeEpochs, partitionNumbers{{Partition: partition, Number: to}}, decodeNumbers)
 	return err

@@ -65,12 +65,11 @@ type sentView struct {
 	at     time.Time
 }
 
-// resolveError passes a request's error to done, after filling in the peer's ring layouts if they are
-// missing.
+// resolveError passes a request's error to done. If the peer rejected the request because it knows different
+// ring layouts, done gets those layouts in a [message.StaleViewError].
 //
-// A peer rejects every request that was sent under different layouts than its own. Only the first rejection
-// carries the peer's layouts, and later ones carry just their digest. Given a digest, resolveError waits for
-// the layouts to arrive, and passes them to done in a [message.StaleViewError].
+// To save bandwidth, a peer sends its layouts only with the first such rejection, and just their digest with
+// later ones. resolveError may therefore have to wait for the first rejection to arrive.
 func (x *viewExchange) resolveError(err error, done func(error)) {
 	if stale, ok := errors.AsType[*message.StaleViewError](err); ok {
 		x.received.put(stale.View.Digest(), stale.View)
@@ -80,8 +79,8 @@ func (x *viewExchange) resolveError(err error, done func(error)) {
 		done(err)
 		return
 	}
-	// On a timeout, the error carries an empty view. The request is then retried with this node's layouts
-	// attached, which the peer takes as a sign to send its own again.
+	// If the peer's ring layouts do not arrive in time, v is empty. The caller then retries the request with
+	// this node's layouts attached, which prompts the peer to send its own again.
 	x.received.await(named.digest, func(v ring.View, _ bool) {
 		done(message.MarkNotRun(&message.StaleViewError{View: v}))
 	})
