@@ -12,10 +12,10 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// In a linearizable bucket, one replica of each key, its home, orders the key's writes. Each new home takes a
-// higher epoch number, and a replica accepts requests only from the home with the highest epoch that it
-// knows. It stores that epoch on disk before it replies; otherwise a deposed home could continue after the
-// replica restarts.
+// Keys in a linearizable bucket, unlike other keys, have a leader: one replica, called the key's home, orders
+// the key's writes. Each new home takes a higher term number, called its epoch. A replica accepts requests
+// only from the home with the highest epoch that it knows. The replica stores that epoch on disk before it
+// replies, so that a former home is still rejected after a restart.
 
 // HomeBuckets tracks which buckets are linearizable. Each key of such a bucket has a home: one replica that
 // orders its writes. The methods are safe for concurrent use.
@@ -23,25 +23,24 @@ type HomeBuckets interface {
 	// HasHomes reports whether a bucket is linearizable, so that each key has a home replica that orders its
 	// writes. It does not block.
 	HasHomes(bucket string) bool
-	// EnableHomes durably records that a bucket is linearizable. It is called when a request from a key's
-	// home (the replica that orders its writes) arrives before this node has received the bucket's new
-	// properties.
+	// EnableHomes durably records that a bucket is linearizable. Only such buckets have leaders (homes). So a
+	// request from a leader triggers this call, if the bucket's new properties have not reached this node
+	// yet.
 	EnableHomes(bucket string) error
 }
 
-// HomeEpoch returns the highest epoch (leadership term) that this node knows for a partition's home, the
-// replica that orders its writes.
+// HomeEpoch returns the term number (epoch) of the latest known leader of a partition's linearizable keys.
 //
-// The epoch also rises when one of this node's commits as the home fails. That forces the node to start a new
-// term and reread the data, because other replicas may have stored the failed write.
+// The number also rises when this node is the leader and fails to commit a write. Other replicas may have
+// stored that write, so the node must start a new term and reread the data.
 func (r *Replica) HomeEpoch(partition uint16) uint64 { return r.homeEpochs.get(partition).known }
 
-// HomeEpochs returns the highest epoch (leadership term) that this node knows for each partition. Another
-// node that has lost its epochs recovers them from this result.
+// HomeEpochs returns, for each partition, the term number (epoch) of the latest known leader of its
+// linearizable keys. A node that has lost its disk recovers the numbers from this result.
 func (r *Replica) HomeEpochs() map[uint16]uint64 { return r.homeEpochs.snapshot() }
 
-// RaiseHomeEpoch durably raises a partition's epoch (leadership term) to at least the given value. This node
-// then rejects requests from any home, the replica that orders writes, with a lower epoch.
+// RaiseHomeEpoch makes this node reject former leaders of a partition's linearizable keys: those with a term
+// number (epoch) below the given one. The number is stored durably, and never decreases.
 func (r *Replica) RaiseHomeEpoch(ctx context.Context, partition uint16, to uint64) error {
 	if r.homeEpochs.getStored(partition) >= to {
 		return nil
@@ -52,13 +51,12 @@ func (r *Replica) RaiseHomeEpoch(ctx context.Context, partition uint16, to uint6
 // Stalled implements [message.Local].
 func (r *Replica) Stalled() time.Duration { return r.store.Stalled() }
 
-// errNoHome rejects a write to a linearizable bucket that bypassed the key's home, the replica that orders
-// its writes.
+// errNoHome rejects a write to a linearizable bucket that did not come through the key's leader.
 var errNoHome = message.MarkNotRun(errors.New("the bucket is linearizable, and the write did not come from the key's home node"))
 
-// checkHomeEpoch returns an error if a request comes from a deposed home, or bypasses the home in a
-// linearizable bucket. The home is the replica that orders the key's writes. epoch is the sender's leadership
-// term, or 0 if the sender is not a home.
+// checkHomeEpoch enforces that only a key's current leader writes to a linearizable bucket. It returns an
+// error for a request from a former leader, and for one that bypasses the leader. epoch is the sender's term
+// number, or 0 if the sender is not a leader.
 func (r *Replica) checkHomeEpoch(slot kv.Slot, epoch uint64) error {
 	if epoch == 0 {
 		if r.homeBuckets != nil && slot.Target == 0 && r.homeBuckets.HasHomes(slot.Key.Bucket) {
@@ -72,23 +70,22 @@ func (r *Replica) checkHomeEpoch(slot kv.Slot, epoch uint64) error {
 	return nil
 }
 
-// hasPromised reports whether this node has durably promised to accept writes only from a home (the replica
-// that orders the key's writes) with at least the given epoch.
+// hasPromised reports whether this node can serve the leader of a linearizable key without first writing to
+// disk. That is the case once it has durably promised to reject leaders with a lower term number than epoch.
 func (r *Replica) hasPromised(slot kv.Slot, epoch uint64) bool {
 	return epoch == 0 || r.homeEpochs.getStored(slot.Partition) >= epoch && r.isFenced(slot.Key.Bucket)
 }
 
-// isFenced reports whether fenceBucket has completed for the bucket. From then on, this node stores a
-// client's write to the bucket only if it comes through the key's home, the replica that orders the key's
-// writes.
+// isFenced reports whether this replica has finished switching a bucket to linearizable mode, in which it
+// accepts client writes only through each key's leader.
 func (r *Replica) isFenced(bucket string) bool {
 	_, fenced := r.fencedBuckets.Load(bucket)
 	return fenced || r.homeBuckets == nil
 }
 
-// fenceBucket switches this replica to linearizable mode for a bucket. From then on, client writes must come
-// through the key's home, the replica that orders them. fenceBucket also waits until all queued writes are
-// stored, because the bucket's first home must see every earlier write.
+// fenceBucket switches a bucket to linearizable mode, in which this replica accepts client writes only
+// through each key's leader. It also waits until all queued writes are stored, because the first leader must
+// see every earlier write.
 func (r *Replica) fenceBucket(bucket string) error {
 	if !r.homeBuckets.HasHomes(bucket) {
 		r.homesLearned.Store(bucket, r.clock.Time())
@@ -120,11 +117,12 @@ func (r *Replica) drainQueue() error {
 	return clientError(<-done)
 }
 
-// RaiseHomeEpochs raises the epochs (leadership terms) of partitions to at least the given values.
+// RaiseHomeEpochs makes this node reject former leaders of linearizable keys. atLeast gives the lowest term
+// number (epoch) to accept for each partition.
 //
-// It then waits until all queued writes are stored. A replica that has lost its disk relies on this wait
-// before it copies data from this node: the copy must include every write that the replica once acknowledged,
-// and some may still be queued here.
+// It then waits until all queued writes are stored. That matters to a replica that has lost its disk and is
+// about to copy this node's data. Writes that the replica once acknowledged may still be queued here, and the
+// copy must include them.
 func (r *Replica) RaiseHomeEpochs(ctx context.Context, atLeast map[uint16]uint64) error {
 	for _, partition := range slices.Sorted(maps.Keys(atLeast)) {
 		if err := r.RaiseHomeEpoch(ctx, partition, atLeast[partition]); err != nil {
@@ -134,9 +132,8 @@ func (r *Replica) RaiseHomeEpochs(ctx context.Context, atLeast map[uint16]uint64
 	return r.drainQueue()
 }
 
-// promiseEpoch durably promises to reject any home (the replica that orders a key's writes) with a lower
-// epoch than the given one. The new home can then read, knowing that its predecessors cannot write here
-// anymore.
+// promiseEpoch durably promises to reject leaders of a linearizable key whose term number is below epoch. The
+// new leader can then read, knowing that its predecessors cannot write here anymore.
 func (r *Replica) promiseEpoch(slot kv.Slot, epoch uint64) error {
 	if r.hasPromised(slot, epoch) {
 		return nil
@@ -153,12 +150,11 @@ func (r *Replica) promiseEpoch(slot kv.Slot, epoch uint64) error {
 	return r.checkHomeEpoch(slot, epoch)
 }
 
-// submitForHome calls submit to store a write from the key's home, the replica that orders its writes. It
-// first stores the home's epoch (leadership term) on disk. For epoch 0, which marks an ordinary write, it
-// calls submit immediately.
+// submitForHome calls submit to store a write. If the write comes from the leader of a linearizable key, the
+// leader's term number (epoch) is saved to disk first. Ordinary writes have epoch 0.
 //
-// While this node recovers from data loss, submitForHome fails for any other epoch. The node may have
-// forgotten the latest epoch, and so cannot recognize a deposed home.
+// A node that is recovering from data loss rejects all writes from leaders. It may have forgotten the latest
+// epoch, and so cannot tell the current leader from a former one.
 func (r *Replica) submitForHome(slot kv.Slot, epoch uint64, submit func() error, done func(error)) error {
 	if epoch == 0 {
 		return clientError(submit())
@@ -169,9 +165,9 @@ func (r *Replica) submitForHome(slot kv.Slot, epoch uint64, submit func() error,
 	return clientError(r.submitAfterEpoch(slot, epoch, submit, done))
 }
 
-// submitAfterEpoch stores a record's epoch (its writer's leadership term), and then calls submit to store the
-// record. In the opposite order, this node could still acknowledge a write from a deposed leader. That write
-// would be lost, because a merge keeps only the record with the higher epoch.
+// submitAfterEpoch saves the term number (epoch) of the leader that wrote a linearizable record, and then
+// calls submit to store the record. In the opposite order, this node could acknowledge a former leader's
+// write in between. That write would be lost, because a merge keeps only the record with the higher epoch.
 func (r *Replica) submitAfterEpoch(slot kv.Slot, epoch uint64, submit func() error, done func(error)) error {
 	if r.homeEpochs.getStored(slot.Partition) >= epoch {
 		return submit()

@@ -34,8 +34,7 @@ func rejectedEpoch(err error) uint64 {
 	return 0
 }
 
-// homeRequests returns a read and a write, indexed by name, as a key's home (the replica that orders its
-// writes) would send them.
+// homeRequests returns two requests, "read" and "write", as the leader of a linearizable key would send them.
 func homeRequests(rec kv.Record) map[string]func(r *testReplica, home uint64) error {
 	return map[string]func(r *testReplica, home uint64) error{
 		"read": func(r *testReplica, home uint64) error {
@@ -46,8 +45,8 @@ func homeRequests(rec kv.Record) map[string]func(r *testReplica, home uint64) er
 	}
 }
 
-// Once a replica has replied to a key's home (the replica that orders its writes), it must reject homes with
-// a lower epoch, even after a crash that loses unsynced data.
+// Once a replica has replied to the leader of a linearizable key, it must reject earlier leaders, even after
+// a crash that loses unsynced data.
 func TestOlderHomesAreRejected(t *testing.T) {
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	for name, request := range homeRequests(rec) {
@@ -70,8 +69,8 @@ func TestOlderHomesAreRejected(t *testing.T) {
 	}
 }
 
-// A request from a key's home (the replica that orders its writes) shows that the bucket is linearizable. The
-// receiver must then reject writes that bypass the home.
+// Only linearizable buckets have leaders. So once a replica has received a request from a leader, it must
+// reject writes to that bucket that bypass the leader.
 func TestWritesWithoutHomeAreRejected(t *testing.T) {
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	r, table := newTestReplica(t, storage.Options{}), &fakeHomeBuckets{}
@@ -106,8 +105,8 @@ func TestReadersWaitForAcceptedWrites(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			r := newTestReplica(t, storage.Options{})
 			r.homeBuckets = &fakeHomeBuckets{}
-			// Store the leader's epoch in advance. This happens in practice, because all buckets in a
-			// partition share one epoch.
+			// Store the leader's term number beforehand, so that its read need not wait for that disk write.
+			// This is realistic, because all buckets in a partition share one term number.
 			if err := r.RaiseHomeEpoch(t.Context(), r.partition(), 7); err != nil {
 				t.Fatal(err)
 			}
@@ -131,8 +130,8 @@ func TestReadersWaitForAcceptedWrites(t *testing.T) {
 	}
 }
 
-// A node that is catching up after losing its disk may have forgotten the latest epoch (leadership term). It
-// must therefore reject all writes from homes, the replicas that order writes.
+// A node that is catching up after losing its disk cannot tell the current leader of a linearizable key from
+// a former one. It must therefore reject writes from all leaders.
 func TestStaleReplicaRejectsHomeWrites(t *testing.T) {
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	r := newTestReplica(t, storage.Options{})
@@ -145,8 +144,8 @@ func TestStaleReplicaRejectsHomeWrites(t *testing.T) {
 	}
 }
 
-// If a commit fails at a key's home (the replica that orders its writes), other replicas may hold a write
-// that the home lacks. The home's epoch must then become invalid.
+// If the leader of a linearizable key fails to commit a write locally, other replicas may still have stored
+// that write. The leader's data may then be stale, so its term must end.
 func TestFailedCommitEndsTheHome(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	if err := r.RaiseHomeEpoch(t.Context(), r.partition(), 7); err != nil {
@@ -170,8 +169,8 @@ func TestFailedCommitEndsTheHome(t *testing.T) {
 	}
 }
 
-// A record carries the epoch of the home (the replica that orders writes) that wrote it. After merging the
-// record in a repair, a replica must reject homes with a lower epoch.
+// A linearizable record carries the term number (epoch) of the leader that wrote it. A replica that receives
+// the record through a repair must reject earlier leaders from then on.
 func TestMergedRecordRaisesHomeEpoch(t *testing.T) {
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	r := newTestReplica(t, storage.Options{})
@@ -186,8 +185,8 @@ func TestMergedRecordRaisesHomeEpoch(t *testing.T) {
 	}
 }
 
-// A receipt is a record that detects retries of an increment. A key's new leader skips fetching receipts from
-// the other replicas only if the key has none, so MayHaveReceipts must never miss a stored one.
+// MayHaveReceipts must return true once a key has a receipt, which is a record that detects retried
+// increments. After a wrong false, the key's new leader would not fetch the receipts from the other replicas.
 func TestMayHaveReceipts(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	own := slotOf(r.view, key, 0)

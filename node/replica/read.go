@@ -71,9 +71,9 @@ func (r *Replica) FetchNow(req message.FetchRequest) (reply message.FetchReply, 
 // record from one that never existed, so the caller must check a missing record with verifyLeaf. If noWait is
 // set, readKey fails with errWouldBlock instead of doing a slow read.
 func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, noWait bool) (reply message.FetchReply, err error) {
-	// Read the tombstone garbage collection round first and the record second, so that the record cannot
-	// contain data that this round removed. Check twice that the node is in sync, because a repair or a data
-	// loss may happen during the read.
+	// The reply says how many rounds of tombstone garbage collection its record reflects. Read that count
+	// before the record, so that the count is never too high. Check that the node is in sync both before and
+	// after the read, because a repair or a data loss may happen in between.
 	reply.Reap = r.reapNumbers.getStored(own.Partition)
 	inSync := r.isInSync(v, own)
 	var log logSnapshot
@@ -112,17 +112,18 @@ func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, no
 	return reply, nil
 }
 
-// logSnapshot is a decoded log record and its digest. A log record commits the atomic changes to a group of
-// keys.
+// logSnapshot caches a decoded log record, with its digest to detect changes. In a linearizable bucket, a log
+// record holds an atomic change to several keys until each of those keys is updated.
 type logSnapshot struct {
 	record kv.Record
 	digest uint64
 }
 
-// readLog reads the log record of a group of keys. Decoding a large log record is costly, and each read of a
-// key in the group fetches that record twice. The caller can therefore pass an earlier result as the argument
-// "known", which readLog returns if the stored record is unchanged. Without an earlier result, readLog tries
-// the one cached in r.busyLog.
+// readLog reads the record that holds the unfinished atomic changes to a group of linearizable keys.
+//
+// That record is read twice per request, and can be costly to decode. So the caller may pass an earlier
+// result as known, which readLog returns if the record is unchanged. By default, readLog tries the result
+// that it cached last.
 func (r *Replica) readLog(slot kv.Slot, known logSnapshot) (logSnapshot, error) {
 	if last := r.busyLog.Load(); last != nil && known.digest == 0 {
 		known = *last

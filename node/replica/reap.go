@@ -16,8 +16,9 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// These metadata key prefixes store each partition's tombstone garbage collection round (reap number) and
-// leadership term (home epoch). The partition follows as four hexadecimal digits.
+// These prefixes begin the metadata keys of two counters per partition: the rounds of tombstone garbage
+// collection, and the leader terms (epochs) of linearizable keys. The partition follows as four hexadecimal
+// digits.
 const (
 	reapPrefix = "reap/"
 	homePrefix = "home/"
@@ -39,8 +40,9 @@ type partitionNumber struct {
 	pending       int // number of changes that are applied but not yet committed
 }
 
-// numberTable holds one counter per partition: either the tombstone garbage collection round (reap number) or
-// the leadership term (home epoch). It is safe for concurrent use.
+// numberTable holds one growing counter per partition. A replica has two such tables: one counts the rounds
+// of tombstone garbage collection, and the other the leader terms (epochs) of linearizable keys. It is safe
+// for concurrent use.
 type numberTable struct {
 	store  *storage.Store
 	prefix string // prefix of the table's metadata keys
@@ -77,13 +79,12 @@ func (n *numberTable) get(partition uint16) partitionNumber {
 	return n.byPartition[partition]
 }
 
-// getStored returns the table's number for a partition, as it is on disk. Records are sent to other nodes
-// with this number. Call getStored before reading a record, so that an old record is never labeled with a
-// newer number.
+// getStored returns the value of a partition's counter that is on disk. Records sent to other nodes are
+// labeled with this value. Call getStored before reading a record, so that an old record never gets a newer
+// label.
 func (n *numberTable) getStored(partition uint16) uint64 { return n.get(partition).stored }
 
-// getKnown returns the partition's latest epoch or garbage collection round, and whether that number is on
-// disk yet.
+// getKnown returns the latest value of a partition's counter, and whether that value is on disk yet.
 func (n *numberTable) getKnown(partition uint16) (uint64, bool) {
 	at := n.get(partition)
 	return at.known, at.known == at.stored
@@ -109,8 +110,9 @@ func (n *numberTable) beginRaise(partition uint16, to uint64) {
 	n.byPartition[partition] = at
 }
 
-// invalidate increments a partition's epoch (leadership term) in memory only, so that requests with the
-// current epoch are rejected from now on. It must be called in the store's commit order.
+// invalidate ends the term of the current leader of a partition's linearizable keys. It increments the term
+// number in memory only, so that the leader's further requests are rejected. It must be called in the store's
+// commit order.
 func (n *numberTable) invalidate(partition uint16) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -146,9 +148,11 @@ func (r *Replica) StoredReapNumber(partition uint16) uint64 {
 	return r.reapNumbers.getStored(partition)
 }
 
-// Numbers returns each partition's [Replica.ReapNumber], omitting zeros. A node that has lost its own numbers
-// recovers them from this result. Some numbers may not be on disk yet. That is safe, because a number that is
-// too high only causes more records to be rejected as outdated.
+// Numbers returns how many rounds of tombstone garbage collection each partition has had, omitting zeros. A
+// node that has lost its disk recovers the counts from this result.
+//
+// Some counts may not be on disk yet. That is safe, because a count that is too high only causes more records
+// to be rejected as outdated.
 func (r *Replica) Numbers() map[uint16]uint64 { return r.reapNumbers.snapshot() }
 
 func (n *numberTable) snapshot() map[uint16]uint64 {
@@ -161,21 +165,22 @@ func (n *numberTable) snapshot() map[uint16]uint64 {
 	return all
 }
 
-// Read returns a stored record, and the partition's [Replica.StoredReapNumber] from just before the read.
+// Read returns a stored record, and how many rounds of tombstone garbage collection its partition had durably
+// recorded just before the read.
 func (r *Replica) Read(slot kv.Slot) (kv.Record, uint64, error) {
 	reap := r.reapNumbers.getStored(slot.Partition)
 	rec, err := r.getRecord(slot)
 	return rec, reap, clientError(err)
 }
 
-// Raise advances a partition's tombstone garbage collection round to at least the given number, and waits
-// until the number is on disk.
+// Raise lets a node that has missed rounds of tombstone garbage collection skip ahead. It sets a partition's
+// count of rounds to at least the given number, and waits until the count is on disk.
 //
-// Raise cannot cause tombstones to be removed early. Removal needs every node's confirmation, and a node
-// refuses to confirm a round that it has skipped to with Raise.
+// Skipping ahead cannot cause tombstones to be removed early. Every node must agree to a round before
+// tombstones are removed, and a node never agrees to a round that it has skipped to.
 //
-// Raise fails until the cluster has acknowledged this node's startup. Until then, the disk may have been
-// rolled back, and the node may have forgotten a confirmation that it gave.
+// Raise fails until the cluster has acknowledged this node's startup. Before that, the disk may have been
+// rolled back, and the node may have forgotten a round that it agreed to.
 func (r *Replica) Raise(ctx context.Context, partition uint16, to uint64) error {
 	if r.reapNumbers.getStored(partition) >= to {
 		return nil
@@ -186,9 +191,10 @@ func (r *Replica) Raise(ctx context.Context, partition uint16, to uint64) error 
 	return r.RecoverReapNumber(ctx, partition, to)
 }
 
-// RecoverReapNumber is like [Replica.Raise], but also works while the node is starting. Call it only if the
-// disk is known not to have been rolled back. With the newer number, a rolled-back disk would seem to have
-// taken part in a garbage collection that it has missed.
+// RecoverReapNumber durably raises a partition's count of tombstone garbage collection rounds. Unlike
+// [Replica.Raise], it also works while the node is starting. Call it only if the disk is known not to have
+// been rolled back. Otherwise the disk's old records would pass as garbage-collected, although they may hold
+// deleted data.
 func (r *Replica) RecoverReapNumber(ctx context.Context, partition uint16, to uint64) error {
 	return r.reapNumbers.raiseAndWait(ctx, partition, to)
 }
@@ -206,9 +212,8 @@ func (n *numberTable) raiseAndWait(ctx context.Context, partition uint16, to uin
 	}
 }
 
-// tryRaise raises a partition's epoch or garbage collection round, depending on the table, to the value in a
-// read request. It waits for at most one commit. It ignores failures, because the reply reports the actual
-// value.
+// tryRaise raises a partition's counter in n to a higher value that a read request has reported. It waits for
+// at most one commit. It ignores failures, because the reply tells the requester the counter's actual value.
 func (r *Replica) tryRaise(n *numberTable, partition uint16, to uint64) {
 	if n.getStored(partition) >= to || !r.tracker.Registered() {
 		return

@@ -53,9 +53,9 @@ type Replica struct {
 	abortedWrites atomic.Uint64
 
 	fencedBuckets sync.Map // buckets known to accept only linearizable writes; see [Replica.isFenced]
-	homesLearned  sync.Map // a time.Time by bucket; see [Replica.HomesLearnedAt]
+	homesLearned  sync.Map // time.Time by bucket: when a leader's request revealed that it is linearizable
 
-	busyLog atomic.Pointer[logSnapshot] // caches the record that readLog decoded last, if it had pending writes
+	busyLog atomic.Pointer[logSnapshot] // the last decoded record that listed unfinished multi-key writes
 
 	storeCalls sync.Pool // reuses *storeCall values, since every replicated write needs one
 }

@@ -61,9 +61,9 @@ func (r *Replica) ListRecords(bucket, after string, limit int, fn func(name stri
 	return more, err
 }
 
-// Touch implements [watch.Store]. It makes expired keys appear in the change feed. It rewrites each record
-// unchanged but with a new sequence number, so that even a watcher that is disconnected now finds it later.
-// The writes are not synced, because package watch touches the keys again after a crash.
+// Touch implements [watch.Store]. It makes expired keys appear in the change feed, by rewriting their records
+// unchanged under new sequence numbers. Even a watcher that is disconnected now will thus find them later.
+// The writes are not synced, because package watch repeats them after a crash.
 func (r *Replica) Touch(ctx context.Context, keys []kv.Key) error {
 	done := make(chan error, len(keys))
 	for _, key := range keys {

@@ -105,10 +105,9 @@ func (a *assignCall) otherKeyIsSuspect() bool {
 	return false
 }
 
-// finish reports the result of the commit to the coordinator, or queues the write again after
-// errNumberPending. That error means that the number of the partition's latest garbage collection round is
-// not on disk yet. The write must wait, because it sends that number to the other replicas before its own
-// commit.
+// finish reports the result of the commit to the coordinator. It queues the write again instead if the write
+// had to wait for a new round of tombstone garbage collection to be recorded on disk. That wait is needed
+// because the write tells other replicas the round's number before it commits locally.
 func (a *assignCall) finish(err error) {
 	if errors.Is(err, errNumberPending) {
 		if err = a.submitStep(); err == nil {
@@ -125,9 +124,10 @@ func (a *assignCall) finish(err error) {
 	a.req.Done(clientError(err))
 }
 
-// currentSession returns a number that changes whenever this node may have lost a write to which it had
-// assigned a dot (version id). Other replicas may hold that dot, so the change tells the node not to assign
-// it again. The number is the store's session id, plus one for each write that failed after getting a dot.
+// currentSession returns a number that changes whenever this node may have lost a write that already had a
+// dot (version id). Other replicas may hold that write, so the node must not assign the same dot again. The
+// argument store is the store's own such number. currentSession adds one for each write that failed after
+// getting a dot.
 func (r *Replica) currentSession(store uint64) uint64 { return store + r.abortedWrites.Load() }
 
 // Store merges the records of a write into this node's store. If the request names a target node, the records
@@ -251,8 +251,9 @@ func (s *storeCall) checkExclusive(tx *storage.Tx) error {
 	over := key.Over(s.clock.Now())
 	conflict, all := &message.SiblingError{Oldest: true}, true
 	for _, d := range s.req.Extra.ExclusiveDots {
-		// Check the write d for competing writes. "alone" is true if there are none. "first" is true if there
-		// are some, but d is the oldest. Both stay false if no record holds d.
+		// Check whether other writes compete with this one to create the key. alone means that none does, and
+		// first means that this write is older than all that do. Both stay false if no record holds this
+		// write.
 		alone, first := false, false
 		for _, p := range s.parts {
 			rec, err := tx.Get(p.slot)
@@ -271,9 +272,10 @@ func (s *storeCall) checkExclusive(tx *storage.Tx) error {
 	return nil
 }
 
-// mergeInTx merges one record within a transaction. If the record is a receipt, mergeInTx also updates the
-// counter that it refers to. A receipt says which of several attempts at the same counter increment takes
-// effect.
+// mergeInTx merges one record within a transaction.
+//
+// A retried counter increment must count only once, so a separate record, the receipt, says which attempt
+// takes effect. When mergeInTx merges a receipt, it also updates the counter accordingly.
 func (r *Replica) mergeInTx(tx *storage.Tx, p incomingRecord, blobs []kv.Blob) error {
 	old, err := tx.Get(p.slot)
 	if err != nil {
