@@ -21,9 +21,9 @@ type Cursor struct {
 	// merged into Delivered when the scan finishes. Next is the Merkle leaf at which the scan continues.
 	Until Positions
 	Next  Leaf
-	// Partial is set on a cursor that is sent in the middle of a batch of events. Such a cursor still points
-	// before the events sent with it, so a client that resumed from it would receive them twice.
-	// [Cursor.Token] does not encode Partial.
+	// Partial is true if the cursor has not moved past the events that are sent with it, for example because
+	// they are only the first part of a batch. A client that resumed from this cursor would receive those
+	// events again. [Cursor.Token] does not encode Partial.
 	Partial bool
 }
 
@@ -35,8 +35,8 @@ func (c Cursor) Equal(o Cursor) bool {
 	return c.Next == o.Next && c.Delivered.Equal(o.Delivered) && c.Until.Equal(o.Until)
 }
 
-// Positions maps each node to a sequence number in that node's series of changes. It reuses the version
-// vector type, with node IDs as actors and sequence numbers as counters. It is sorted by node, and immutable.
+// Positions says how far a client has followed each node's changes: it maps node IDs to sequence numbers. A
+// version vector has the same shape, so that type is reused. It is sorted by node, and immutable.
 type Positions = vclock.Clock
 
 // Leaf is the index of a Merkle leaf across all partitions, numbered partition by partition.
@@ -74,8 +74,9 @@ func (c Cursor) Token() vclock.Token {
 // CursorFromToken is the inverse of [Cursor.Token].
 func CursorFromToken(t vclock.Token) Cursor {
 	if len(t.Seen) == 0 {
-		// The token describes no catch-up scan, so ignore t.Reap, which holds a scan's progress. Tokens from
-		// Starling 0.3 may have a stale value there, which would make the next scan skip keys.
+		// No scan for missed changes is in progress, so ignore the field t.Reap, which stores where such a
+		// scan continues. Tokens from Starling 0.3 may have a stale position there, and the next scan would
+		// skip keys.
 		return Cursor{Delivered: t.Floor}
 	}
 	return Cursor{Delivered: t.Floor, Until: t.Seen, Next: Leaf(t.Reap)}
@@ -98,13 +99,13 @@ func (c Cursor) scanningNodes() []kv.NodeID {
 	return nodes
 }
 
-// abandonScan gives up a scan for missed changes, after all nodes that were running the scan have become
-// unreachable. The client can then still receive changes from the other nodes. The returned cursor normally
-// forgets the scan's progress, so the scan is repeated in full later. Only a new client's initial scan keeps
-// its progress.
+// abandonScan returns the cursor to use if a search for the client's missed changes (a scan) cannot finish,
+// because all nodes that were searching are unreachable. The argument lists the reachable nodes that also
+// have changes for the client.
 //
-// The argument lists the reachable nodes that also have changes that the client has not received. The
-// returned error is errMustReset if the client must start over, and errNoReply otherwise.
+// Normally the scan is dropped from the cursor and repeated in full later, so that those other nodes can go
+// on delivering changes. Only a new client, which is still receiving the existing keys, keeps its place in
+// the scan. The error is errMustReset if the client must start over, and errNoReply otherwise.
 func (c Cursor) abandonScan(lacking []kv.NodeID) (Cursor, error) {
 	switch {
 	case len(c.Delivered) > 0 || c.Next == 0:

@@ -85,9 +85,9 @@ func (w *Hub) readEvents(ctx context.Context, changes []*change) ([]*Event, erro
 	return slices.DeleteFunc(events, func(e *Event) bool { return e == nil }), err
 }
 
-// readEvent reads the current state of a changed key. The result includes every version that the nodes have
-// reported, and is never older than the result of a read that finished before this one began. It returns nil
-// if the key is missing but there is no sign of a delete.
+// readEvent reads the current state of a changed key, and returns it as an event. The state is at least as
+// new as the reported change, and as any read that finished before this call. The event is nil if the key
+// does not exist and nothing shows that it was deleted or has expired.
 func (w *Hub) readEvent(ctx context.Context, c *change) (*Event, error) {
 	e := &Event{Key: c.key.Name}
 	own := kv.News{Key: c.key}
@@ -124,11 +124,11 @@ func (w *Hub) readEvent(ctx context.Context, c *change) (*Event, error) {
 	return e, nil
 }
 
-// readItems reads the changed items of a collection, such as the fields of a hash, and reports whether any of
-// them has been removed. It reads nothing if too many items have changed.
+// readItems reads the changed elements of a collection, such as the fields of a hash, and reports whether any
+// of them has been removed. It reads nothing if too many have changed.
 //
-// Each read also repairs the item on a quorum of replicas. A later call of [Hub.queryKey] is therefore
-// certain to see the item's new state.
+// The reads also trigger read repair, which brings each change to a quorum of replicas. A later query of the
+// whole collection is therefore certain to see the changes.
 func (w *Hub) readItems(ctx context.Context, c *change) (removed bool, err error) {
 	for _, n := range c.records {
 		if n.Key.Kind == 0 || c.truncated {
@@ -144,11 +144,11 @@ func (w *Hub) readItems(ctx context.Context, c *change) (removed bool, err error
 }
 
 // expiredAt returns the time at which a missing key expired, or 0 if the key is missing for another reason.
-// An expiry time in the record is not proof, because a client may have recreated and deleted the key after
-// that time.
+// It looks for signs of a delete first, because an old expiry time can remain in the record of a key that was
+// later recreated and deleted.
 //
-// itemsChanged says whether items of the key's collections were written. A delete writes the items but an
-// expiry does not, so true suggests a delete.
+// itemsChanged is true if elements of a collection under the key, such as set members, were just written.
+// That is one such sign: a delete writes to the elements, and an expiry does not.
 func expiredAt(a *coordinator.Absence, itemsChanged bool) int64 {
 	var hasValue, hasItems, hidesItems bool
 	for _, v := range a.Own.Live {
@@ -238,11 +238,11 @@ type change struct {
 	records   []kv.News
 	digests   []uint64 // a hash of each changed record version; nil if there are too many to track
 	truncated bool     // the list of changed records is incomplete, because it reached maxItemsPerChange
-	// The field "at" holds the sequence number of the key's last change. Each node numbers its changes
-	// separately, so the number is meaningless once reports from different nodes have been combined.
+	// at is the sequence number that the reporting node gave to the key's last change. It is valid only if
+	// all reports came from one node, because each node numbers its changes separately.
 	at kv.Moment
-	// origins is set if other replicas reported the same change earlier, so that watchers need no new event.
-	// It has one element per changed record version, which names the node that reported that version first.
+	// origins is set if this change is a duplicate: every replica reports the same write, but only the first
+	// report causes an event. For each changed record, origins names the node that reported it first.
 	origins  []origin
 	logIndex int // index of the change in the bucket's log of recent events
 }

@@ -87,21 +87,21 @@ type expiryTracker struct {
 	queue  *expiryQueue
 	yield  func() // lets the simulation decide which goroutine runs next; called before each step and after each wait
 
-	// logs tracks the bucket's transactions that are committed, but not yet applied to their keys. If a
-	// transaction stays in that state, the expiry tracker requests that it be applied.
+	// logs tracks the writes in a linearizable bucket that were committed but have not reached their keys
+	// yet. Watchers cannot see such a write, so the tracker asks for it to be applied if it stays stuck.
 	logs     *bucketLogs
 	prompted time.Time
 
 	since kv.Moment // sequence number up to which changes have been processed
-	// settled is a cutoff for queueing expiries. When a key changes, its expiry is queued only if the expiry
-	// time is after this cutoff. An earlier expiry needs no event of its own, because the event for the
-	// change already shows the key as gone.
+	// settled is the time up to which expiries need no further event. If a key is written and its expiry time
+	// is no later than settled, the event for the write already shows the key as gone. The key is then not
+	// queued to expire.
 	//
-	// Reporting an expiry counts as a change too. Without this cutoff, the same expiry would be queued and
-	// reported forever.
+	// This also prevents an endless loop, because reporting a key's expiry looks like another write to that
+	// key.
 	settled int64
-	// unknownFrom is set when the tracker has missed some writes to the bucket. The queue may then lack keys
-	// that expire at or after this time. A new pass over the bucket's keys finds them.
+	// unknownFrom is the time from which the expiry queue may be incomplete, because some writes to the
+	// bucket were missed. Setting it triggers a pass over all keys, which finds the missing expiry times.
 	unknownFrom int64
 
 	sweep     *sweep        // current pass over the bucket's keys; nil if there is none

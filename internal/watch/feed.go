@@ -30,9 +30,9 @@ type feed struct {
 	// changed is closed and replaced whenever log or members changes, to wake the waiting clients.
 	changed chan struct{}
 	digests *digestCache
-	// ticks is a logical clock that advances whenever the feed starts reading a batch of changed keys. Each
-	// event carries the tick of its read. Comparing ticks shows whether an event may be older than the state
-	// that a client already has.
+	// ticks is a logical clock that counts the batches of changed keys that were fetched from the replicas.
+	// Each event is stamped with the count at which its fetch began. The stamp shows whether the event may be
+	// older than a value that a client already has.
 	ticks tick
 	// inFlight is the set of batches of changed keys that are still being read. Each batch is identified by
 	// the logical time at which it began.
@@ -42,12 +42,13 @@ type feed struct {
 // tick is a reading of the logical clock that orders a feed's reads of changed keys.
 type tick uint64
 
-// logEntry is an element of a feed's log of recent events. There are two kinds of entry:
-//
-//   - If change is not nil, the entry holds a change that a node reported, and the resulting event. The event
-//     is nil if, for example, another node reported the change first.
-//   - If change is nil, the entry only lets cursors advance. A client that has received the node's changes up
-//     to e.from may move its cursor to e.at.
+// logEntry is an element of the log of recent events that all watchers of a bucket share. There are two kinds
+// of entry:
+//   - A changed key (change is not nil). The field event is what clients receive. It is nil if, for example,
+//     another replica reported the same change first.
+//   - A progress marker (change is nil). It says that the log has all of the node's changes between the
+//     sequence numbers "from" and "at". A client whose cursor has reached the first number can move on to the
+//     second.
 type logEntry struct {
 	node     kv.NodeID
 	change   *change
@@ -116,9 +117,9 @@ func (f *feed) run() {
 	}
 }
 
-// followMember polls one cluster member for changes until ctx is canceled. The argument late is true for a
-// member that joined after the feed started. All records of such a member count as changed, because the
-// clients' cursors have no sequence number for it.
+// followMember polls one cluster member for changes until ctx is canceled. late is true if the member joined
+// the cluster after the polling of this bucket began. No client has received anything from such a member, so
+// all of its records count as changed.
 func (f *feed) followMember(ctx context.Context, id kv.NodeID, m *member, late bool) {
 	for pause := minBackoff; ctx.Err() == nil; {
 		err := f.pollMember(ctx, id, m, late)
@@ -174,9 +175,9 @@ func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late boo
 	})
 }
 
-// restartMember makes the feed follow a cluster member's changes afresh, from the given sequence number on.
-// The feed's log does not cover the member's earlier changes. If a client needs those, the member must scan
-// its records.
+// restartMember skips ahead in a node's changes: the next poll of that node starts at the sequence number
+// "now". The log of recent events will lack the skipped changes. If a client needs them, the node must search
+// its stored records.
 func (f *feed) restartMember(m *member, now kv.Moment) {
 	f.update(func() { m.tried, m.reachable, m.logStart, m.logEnd, m.polledUpTo = true, true, now, now, now })
 }
@@ -247,7 +248,7 @@ func (f *feed) scanMember(ctx context.Context, id kv.NodeID, m *member, since kv
 	s.read = func(ctx context.Context, changes []*change) ([]*Event, error) {
 		return nil, f.logChanges(ctx, id, changes, func() {})
 	}
-	// there is no client to send to: s.read has already added the events to the feed's log
+	// Send nothing. The events are already in the shared log, where the clients will find them.
 	s.send = func([]*Event, Cursor) error { return ctx.Err() }
 	c, err := s.run(ctx, []kv.NodeID{id})
 	if errors.Is(err, errMustReset) {
@@ -316,9 +317,9 @@ type origin struct {
 	node     kv.NodeID
 	at       kv.Moment
 	logIndex int // where the event for this record version is in the feed's log
-	// expires is when the key or one of its values expires, in Unix milliseconds; 0 means never. After that
-	// time, a new report of the same record version needs a new event, because clients must learn of the
-	// expiry.
+	// expires is when the key or one of its values expires, in Unix milliseconds; 0 means never. An expiry
+	// does not change the record. So a report of the same record after this time announces the expiry, and
+	// must not be dropped as a duplicate.
 	expires int64
 }
 
@@ -385,11 +386,11 @@ func (d *digestCache) findOrigins(c *change, now int64) (all []origin, reads boo
 	return all, false
 }
 
-// releaseReads ends the reads that claimReads assigned to the caller, so that other goroutines may read these
-// keys. events holds the result for each change, or is nil if the reads failed.
+// releaseReads records that the caller has finished reading the changed keys, so that other goroutines may
+// read them. events holds the result for each change, or is nil if the reads failed.
 //
-// A change that produced an event is remembered as coming from the given node. Any other change is forgotten,
-// so its key is read again if another node reports the same change.
+// If a change produced an event, the cache remembers that the given node reported it first, and later reports
+// of it count as duplicates. Otherwise the next report causes another read.
 func (d *digestCache) releaseReads(node kv.NodeID, changes []*change, events []*Event) {
 	if len(changes) == 0 {
 		return

@@ -69,15 +69,15 @@ type follower struct {
 	q     Query
 	c     Cursor
 	start Cursor // cursor with which this connection started
-	// now is true if the client wants only changes from now on ([Query.Now]). It applies to each node for
-	// which the cursor has no sequence number yet.
+	// now is true if the client wants only future changes, and not the existing keys ([Query.Now]). A node
+	// that is not in the client's cursor yet is then followed from its latest change on.
 	now     bool
 	send    sendFunc
 	backoff time.Duration
 
 	sentAt time.Time // time of the last call of send
-	// owesCursor is true if the client needs a new cursor even when there are no new events. That is the case
-	// before its first cursor, and after a cursor that covered only part of a batch of events.
+	// owesCursor is true if the client must be sent its cursor even without new events. That is so at the
+	// start of a watch, and when the last cursor sent did not cover all events delivered so far.
 	owesCursor bool
 }
 
@@ -110,8 +110,8 @@ func (r *follower) deliverEvents(ctx context.Context, events []*Event, c Cursor,
 		c.Partial = c.Partial || c.Equal(r.start)
 		_ = r.send(events, c) // the error is handled: r.send cancels ctx with it
 	case changed == nil: // more log entries are ready, so do not wait for a new change
-	// The client wants only changes from now on, but the cursor is still empty. Wait until some node has
-	// reported a sequence number from which the client can start.
+	// The client wants only future changes, but no node has replied yet, so there is no starting point to put
+	// into the client's cursor. Wait for a reply.
 	case r.now && c.IsZero():
 		select {
 		case <-changed:
@@ -194,25 +194,23 @@ func (f *feed) awaitReady(ctx context.Context) error {
 	}
 }
 
-// logReader is one client's position in the log of recent events, which all watchers of a bucket share. It
-// also ensures that the client never receives an older value of a key after a newer one.
+// logReader is one client's position in the log of recent events, which all watchers of a bucket share.
 //
-// A client can receive a key's value outside the log: on an earlier connection, from a scan of the records,
-// or from a read made only for this client. That value may be newer than the event in the log, and the cursor
-// does not reveal it. So a logged event is sent only if its quorum read began after the client last received
-// the key outside the log. Otherwise the key is read again.
+// It also keeps the client from receiving an older value of a key after a newer one. The client may have
+// received a newer value from elsewhere, for example on an earlier connection, and its cursor does not show
+// that. So if a logged value might be older than the client's, the key is read again for this client.
 type logReader struct {
 	logIndex int // index of the next entry to read in the log of events; -1 if not determined yet
 	from     int // index in the log of events at which the client started reading
-	// since is the logical time at which the client started to read the log. An event whose quorum read began
-	// earlier may be stale for this client.
+	// since is when the client started to read the shared log of events, by a logical clock. Values that were
+	// fetched from the replicas before then may be older than those that the client already has.
 	since tick
 	// missed lists the changed keys that must be read again for this client, one entry per key. For these
 	// keys, the log either has no event, or has an event that may be older than the client's value.
 	missed []*change
-	// reread holds the keys that were read again just for this client, with the logical time of each read.
-	// The client must not get an event from the shared log that was read before that time, because the event
-	// could carry an older value. A key stays in the map as long as such an event may still appear.
+	// reread records when keys were fetched from the replicas just for this client, by a logical clock. An
+	// event for such a key that was fetched earlier could carry an older value, and must not be sent. An
+	// entry is removed once all earlier fetches have finished.
 	reread map[string]tick
 }
 
@@ -231,11 +229,13 @@ func (r *logReader) noteReread(now tick) {
 	r.missed = nil
 }
 
-// readLog returns the client's next events from the shared log of recent events, and the cursor c that
-// follows them. Keys that need a fresh read for this client go into r.missed instead.
+// readLog returns the client's next events from the shared log of recent events, and the cursor from which to
+// resume after them. If an event may be outdated for this client, its key is added to r.missed instead, to be
+// read again.
 //
-// If the log does not reach back to the client's cursor, lacking lists the nodes that must scan their records
-// to fill the gap. If there is nothing to send, changed is a channel that is closed when there may be more.
+// lacking lists the nodes that have changes which the client needs but the log does not hold. Those nodes
+// must search their stored records. If there is nothing to send, the channel changed is closed when there may
+// be more.
 func (f *feed) readLog(r *follower) (events []*Event, c Cursor, lacking []kv.NodeID, changed <-chan struct{}) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -265,9 +265,11 @@ func (f *feed) readLog(r *follower) (events []*Event, c Cursor, lacking []kv.Nod
 	return nil, c, lacking, f.changed
 }
 
-// readOne adds one log entry to the client's next batch: either as an event, or as a key in r.missed that
-// needs a fresh read. A batch holds only one of these two kinds. readOne returns false if the batch is full
-// or holds the other kind. The caller must then send the batch first.
+// readOne processes one entry of the shared event log for a client. It appends the event to the client's next
+// batch or, if the event is missing or may be outdated, notes that the key must be read again.
+//
+// It returns false if the caller must send the batch first. That happens when the batch is full, and because
+// a batch cannot mix ready events with keys to be read again.
 func (f *feed) readOne(r *follower, e logEntry, c *Cursor, events *[]*Event) bool {
 	switch {
 	case e.change == nil:
@@ -314,8 +316,8 @@ func (f *feed) isDelivered(c Cursor, o origin) bool {
 	return m != nil && o.at >= m.floor && positionOf(c.Delivered, o.node) >= o.at
 }
 
-// isDeliveredViaOthers reports whether the client has already received every record version in a change,
-// because other replicas reported the same versions earlier.
+// isDeliveredViaOthers reports whether a change is a duplicate for this client: other replicas reported the
+// same writes earlier, and the client has received those reports.
 func (f *feed) isDeliveredViaOthers(r *follower, c Cursor, all *change) bool {
 	for _, o := range all.origins {
 		if o.logIndex < r.from && !f.isDelivered(c, o) {
@@ -325,14 +327,12 @@ func (f *feed) isDeliveredViaOthers(r *follower, c Cursor, all *change) bool {
 	return true
 }
 
-// findLagging returns the reachable nodes from which the client has missed changes. The client has missed
-// changes from a node m if the cursor's sequence number for m is below until(m).
+// findLagging returns the reachable nodes that have changes which the client has missed. For each node, it
+// compares the client's position in the cursor c with the sequence number that the function until returns.
 //
-// If the client needs nothing from a node, findLagging also advances the cursor to the end of the last poll
-// of that node. That happens in two cases:
-//
-//   - The cursor has reached until(m), and the feed's log of events holds no later changes from m.
-//   - The client wants only new changes (now=true), and the cursor has no number for m yet.
+// As a side effect, it moves the cursor to the node's latest known change if the client needs nothing from
+// that node. That is so if the client has received all of the node's logged changes. It is also so if the
+// client wants only future changes (now is true) and the node is not in its cursor yet.
 func (f *feed) findLagging(c *Cursor, now bool, until func(*member) kv.Moment) (all []kv.NodeID) {
 	for id, m := range f.members {
 		heard := positionOf(c.Delivered, id)

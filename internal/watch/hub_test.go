@@ -229,9 +229,9 @@ func TestStalledWatcherIsBoundedAndMissesNothing(t *testing.T) {
 	})
 }
 
-// A client that resumes a watch may already have newer values than the shared log of events, so some keys are
-// read again just for that client. Older events for those keys are then suppressed. If a collection item
-// changes right after such a read, its event must not be suppressed too.
+// When a client resumes a watch, some keys are read again just for that client, and older events for those
+// keys are dropped. If an element of a collection changes right after such a read, the client must still get
+// an event.
 func TestItemChangesWhileWatcherCatchesUp(t *testing.T) {
 	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 		var first, second client

@@ -26,16 +26,17 @@ const (
 	maxPendingLogs = 1 << 15
 )
 
-// bucketLogs tracks the unfinished write-ahead log records of one bucket on this node. Such a record holds
-// committed writes that have not been applied to their keys yet. bucketLogs is safe for concurrent use.
+// bucketLogs helps to detect stuck writes in one linearizable bucket. Such a bucket commits a write to a log
+// record first, and applies it to the key afterwards. bucketLogs lists this node's log records that still
+// hold unapplied writes. It is safe for concurrent use.
 type bucketLogs struct {
 	mu       sync.Mutex
 	since    map[string]time.Time // when each tracked record last changed, by key name
 	overflow bool                 // whether a record went untracked because the limit maxPendingLogs was reached
 }
 
-// noteRecord updates the tracking of r, a write-ahead log record. It tracks r as long as r holds writes that
-// have not been applied to their keys.
+// noteRecord starts tracking the record r if it holds writes that are committed but not yet applied to their
+// keys. Otherwise it stops tracking the record.
 func (p *bucketLogs) noteRecord(name string, r kv.Record) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -49,11 +50,11 @@ func (p *bucketLogs) noteRecord(name string, r kv.Record) {
 	}
 }
 
-// takeStuck returns the names of up to limit write-ahead log records whose writes have been waiting to be
-// applied for at least stuckAfter. It stops tracking those records.
+// takeStuck finds writes that were committed at least stuckAfter ago, but have not been applied to their
+// keys. It returns the names of up to limit records that hold such writes, and stops tracking those records.
 //
-// missedSome warns that stuck records may have gone unnoticed, because the tracker has overflowed (see
-// maxPendingLogs). takeStuck delays that warning until a call in which it returns no names.
+// missedSome is true if there were too many records to track, so that some stuck writes may have gone
+// unnoticed. It is reported only once there are no more names to return.
 func (p *bucketLogs) takeStuck(limit int) (names []string, missedSome bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -74,9 +75,9 @@ func (p *bucketLogs) takeStuck(limit int) (names []string, missedSome bool) {
 	return names, false
 }
 
-// PendingLogs helps to find stuck writes in watched, linearizable buckets. It tracks this node's write-ahead
-// log records whose writes have not been applied to their keys yet. The zero value is ready to use, and safe
-// for concurrent use.
+// PendingLogs detects writes that watchers cannot see yet, because a linearizable bucket has committed them
+// but has not applied them to their keys. It tracks this node's records that hold such writes, in watched
+// buckets only. The zero value is ready to use, and safe for concurrent use.
 type PendingLogs struct {
 	buckets sync.Map // maps bucket names to *bucketLogs
 }
@@ -92,17 +93,18 @@ func (p *PendingLogs) NoteStored(key kv.Key, r kv.Record) {
 	}
 }
 
-// promptHomes completes writes that are stuck in a write-ahead log record: committed, but not applied to
-// their keys. It sends a linearizable read for each such record. The read makes the replica that now orders
-// the key's writes (its home) apply them. Failed reads are retried later.
+// promptHomes gets stuck writes moving, so that watchers see them. A write in a linearizable bucket is stuck
+// if it was committed but not applied to its key, for example because the leader replica (home) died.
+// promptHomes sends a linearizable read, which makes the current leader apply the write first. Failed reads
+// are retried later.
 func (t *expiryTracker) promptHomes(ctx context.Context) {
 	if time.Since(t.prompted) < stuckAfter/4 {
 		return
 	}
 	names, missedSome := t.logs.takeStuck(expiryBatch)
 	if t.prompted = time.Now(); missedSome {
-		// The tracker overflowed, so it may have missed stuck writes. Lowering unknownFrom schedules a pass
-		// over the whole bucket, which finds them.
+		// There were too many unapplied writes to track, so some may be stuck unnoticed. Schedule a pass over
+		// all keys of the bucket to find them.
 		t.unknownFrom = min(t.unknownFrom, t.settled)
 	}
 	var err error

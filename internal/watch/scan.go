@@ -194,11 +194,11 @@ const (
 	mustReset         // the client may have missed garbage-collected deletes, and must start over
 )
 
-// checkResume decides whether a client may resume from the cursor c. The client must start over if it may
-// have missed a delete whose tombstone has since been garbage-collected.
+// checkResume decides whether a client may resume its watch from the cursor c. The client must start over if
+// it may have missed a delete whose tombstone has since been garbage-collected.
 //
-// The map argument describes the past garbage collection of each node that was queried. For any other node,
-// checkResume calls current(node), which must report whether the client is up to date with that node.
+// histories tells how far garbage collection has progressed on each node that was asked. For a node that was
+// not asked, the function current must report whether the client has received all of that node's changes.
 func (c Cursor) checkResume(
 	partitions int, owners func(uint16) []kv.NodeID, histories map[kv.NodeID]RemovalHistory, current func(kv.NodeID) bool,
 ) verdict {
