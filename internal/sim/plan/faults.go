@@ -181,15 +181,15 @@ func drawWriteAndRead(rng *rand.Rand, ops []Op, least, most time.Duration) (w, r
 	return w, r, false
 }
 
-// drawRoles picks three replicas of a key for [drawTargetedFaults]:
-//
+// drawRoles picks the three replicas for a fault sequence that tries to make a read miss an acknowledged
+// write:
 //   - victim: the replica that loses its disk
 //   - behind: the replica that misses the write
 //   - unreachable: the replica that is cut off
 //
-// It tries to avoid isolating a node while that node receives the write or the read. In a cluster of three, a
-// restarted node can rejoin through a single peer only if that peer has the next higher ID. That peer
-// therefore gets the second role.
+// It tries not to isolate a node while a client sends it the write w or the read r. In a cluster of three,
+// "behind" is the node with the next ID after the victim's. That is the only peer with which the restarted
+// victim can rejoin the cluster while the other peer is cut off.
 func drawRoles(rng *rand.Rand, p Plan, w, r Op) (victim, behind, unreachable int) {
 	if p.Nodes == 3 {
 		victim = r.Node

@@ -60,8 +60,8 @@ func (k OpKind) TakesNumber() bool { return k == TakeNumber || k == Increment ||
 // HashFields is the number of hash fields that operations use under one key.
 const HashFields = 2
 
-// counterSlots is the maximum number of increments on one counter. The i-th increment adds 1<<(2*i). The two
-// bits at that position then show how often the increment was applied.
+// counterSlots is the maximum number of increments on one counter. Each increment adds a different power of
+// four: 1, 4, 16 and so on. Each base-4 digit of the total then shows how often one increment was applied.
 const counterSlots = 29
 
 // BaseNumber is the value that PutNumber writes to a counter. It is a single bit above all bits that
@@ -100,8 +100,8 @@ type Op struct {
 	Key     int
 	Kind    OpKind
 	N, R, W int
-	// if set, it is sent instead of R and W; those fields then only tell the checker the quorum's minimum
-	// size
+	// ZoneQuorum, if set, is a per-zone quorum that the request sends in place of R and W. R and W then only
+	// tell the checker the minimum number of replicas in that quorum.
 	ZoneQuorum     coordinator.Count
 	Sloppy         bool
 	Async          bool
@@ -113,7 +113,7 @@ type Op struct {
 	Large          bool
 	TTL            time.Duration // time to live of the written value; 0 for no expiry
 	Timeout        time.Duration
-	Slot           int  // the index of the hash field to use; an increment adds 1<<(2*Slot)
+	Slot           int  // which hash field to use; for an increment, the amount is 4 to the power of Slot
 	AtReplaced     bool // send the request to a stale process that runs on Node's old data directory
 	BucketDefaults bool // send no n, r or w, so that the bucket's settings apply
 }

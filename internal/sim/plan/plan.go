@@ -41,8 +41,8 @@ type Plan struct {
 	RestoresForeign bool
 	// Watched adds a client that watches the keys for changes during the whole run.
 	Watched bool
-	// HomedKey is 1 + the number of the key that is stored in the linearizable HomedBucket, or 0 if there is
-	// none.
+	// HomedKey selects the one key that is stored in a linearizable bucket ([HomedBucket]). It is the key's
+	// number plus one, so that 0 means none.
 	HomedKey int
 	Ops      []Op
 	Faults   []Fault
@@ -118,8 +118,8 @@ func Draw(seed uint64, cfg Config) Plan {
 		ops *= 3
 		workloads[Deletes], faults[ClockJump], faults[ClockDrift] = true, false, false
 	}
-	// drawTargetedFaults makes this same random draw to decide whether to restart a node. If it will, make
-	// the run long enough for the restart.
+	// Half of all plans may get extra faults that restart a node, so make their runs long enough for that.
+	// drawTargetedFaults selects the same half, by repeating this random draw.
 	if random.NewRand(seed, random.SaltTargeted).IntN(2) == 0 {
 		p.Length = max(p.Length, 3*time.Second)
 	}
@@ -203,9 +203,9 @@ func (p Plan) LastMachine() int {
 }
 
 const (
-	// IDMemory is how long nodes remember a write ID, and so accept retries of the write. It applies to plans
-	// that test garbage collection (Plan.Aging), because a tombstone cannot be collected while its write ID
-	// is remembered. IDMemory is far longer than a client's retries take, and longer than faults can delay a
+	// IDMemory is how long nodes remember a write's ID in order to recognize retries, in runs that test
+	// garbage collection. It must be short there, because a tombstone is not collected while its ID is
+	// remembered. It is still far longer than a client's retries take, and longer than faults can delay a
 	// message.
 	IDMemory = 20 * time.Second
 	// maxAgingFault is the maximum duration of a fault in a plan in which values expire and tombstones are

@@ -9,9 +9,8 @@ import (
 // A misses a write, replica B loses it, and then replica C becomes unreachable. Only C still has the write,
 // so B may serve reads only if it caught up from C while C was reachable.
 //
-// A restarted node may serve only after a quorum of its peers has acknowledged the restart. In a cluster of
-// three, B can reach just one of its two peers. One peer is enough only if it is the tie-breaker, the node
-// with the next higher ID. The roles are therefore assigned by node index.
+// In a cluster of three, the roles are not random. A restarted node needs its peers' acknowledgment before it
+// serves. If it can reach only one peer, that must be the node with the next higher ID.
 func (s *sceneBuilder) buildLost() {
 	kind := BitRot
 	if !s.bitRot {

@@ -85,9 +85,9 @@ func (s *sceneBuilder) addPartition(from, to time.Duration, one, other []int) {
 	}
 }
 
-// splitOwners returns the four nodes that store the key before or after a new machine joins: one replica
-// leaves, one is new, and two stay. The first result is the leaving replica and one that stays. The second
-// result is the new replica and the other one that stays.
+// splitOwners divides the key's replicas into two pairs, for a topology change that moves the key from one
+// replica to a joining node. The pair "old" is the outgoing replica and one that stays. The pair "fresh" is
+// the joining node and the other replica that stays.
 func (s *sceneBuilder) splitOwners() (old, fresh []int) {
 	before := initialView(s.Nodes)
 	next, err := before.Succeed(Members(s.Nodes + 1))

@@ -5,10 +5,10 @@ import (
 	"time"
 )
 
-// buildFolded tests that compacting (folding) a vector clock does not revive an overwritten value. Garbage
-// collection compacts the clock soon after one write has replaced another, while messages with the first
-// write are still in flight. The writes have no write IDs, because a record's memory of those IDs would mask
-// the bug.
+// buildFolded tests that compacting (folding) a vector clock does not revive an overwritten value. One write
+// replaces another, and garbage collection compacts the key's clock while messages with the old value are
+// still in flight. The writes carry no IDs for deduplication, because a replica would recognize the old write
+// by its ID, which would hide the bug.
 func (s *sceneBuilder) buildFolded() {
 	layout := initialView(s.Nodes).Newest()
 	owners := layout.Owners(layout.Partition(DefaultKey(s.key).Hash()))
@@ -33,16 +33,14 @@ func (s *sceneBuilder) addUpdate(at time.Duration, node int) {
 	o.N, o.Timeout = s.Nodes, 5*time.Second|1
 }
 
-// addDelayedFirstWrite makes two writes race with a round of garbage collection. The first argument is the
-// node that leads the round. The second lists the other nodes, in the order in which the leader contacts
-// them.
+// addDelayedFirstWrite adds two writes, and delays the replication of the first so that it races with a round
+// of garbage collection. The node "reaper" leads the round, and contacts the other nodes in the order given.
 //
-//   - The last node in the list coordinates the first write. Its messages to the rest of the list are
-//     delayed.
-//   - The leader coordinates the second write. Its messages to the last node may be delayed too.
+// The first write goes through the node that is contacted last, and that node's messages are delayed. The
+// second write goes through the leader. The leader's messages to the last node may be delayed too.
 //
-// In some runs, a third node loses its disk before the first write has reached it. The third node may then
-// restart without a connection to the leader.
+// In some runs, a third node loses its disk before the first write has reached it. That node may then restart
+// without a connection to the leader.
 func (s *sceneBuilder) addDelayedFirstWrite(reaper int, others []int) {
 	last, rest := others[len(others)-1], others[:len(others)-1]
 	wipes := !s.bitRot && s.flipCoin()
@@ -69,9 +67,9 @@ func (s *sceneBuilder) addDelayedFirstWrite(reaper int, others []int) {
 	}
 }
 
-// addWritesDuringRound adds four writes, and slows down garbage collection by delaying all messages from the
-// node that leads it (reaper). A link is cut after the third write, so that the fourth write does not reach
-// the node that coordinated the third.
+// addWritesDuringRound makes four writes overlap a round of garbage collection. It prolongs the round by
+// delaying all messages from the node that leads it (reaper). The last two writes go through different nodes,
+// and the link between those two nodes is cut before the last write.
 func (s *sceneBuilder) addWritesDuringRound(reaper int, others []int) {
 	s.rng.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
 	s.addUpdate(10*time.Millisecond, others[0])

@@ -102,9 +102,9 @@ func (s *sceneBuilder) buildHomed() {
 		for client := range 3 {
 			o := s.addOp(at+s.between(0, 8*time.Millisecond), Increment, s.rng.IntN(s.Nodes), 2)
 			o.Client, o.Context, o.BucketDefaults, o.Timeout = o.Client+client, NoContext, true, s.between(time.Second, 5*time.Second)|1
-			// Use TakeNumber for half of the operations, but only if the bucket is linearizable from the
-			// start. TakeNumber reads the counter and writes it back, which could otherwise overwrite a
-			// concurrent increment.
+			// Make half of the operations read the counter and write it back, instead of incrementing it.
+			// That is safe only if the bucket is linearizable from the start. Otherwise the write could undo
+			// a concurrent increment.
 			if !switched && s.flipCoin() {
 				o.Kind = TakeNumber
 				continue

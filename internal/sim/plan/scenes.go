@@ -81,8 +81,8 @@ func (p Plan) withScene(cfg Config, bitRot bool) Plan {
 		return p
 	}
 	p.Keys += 1 + rng.IntN(32) // the scenario uses the last key, so this randomizes which partition it is in
-	// The scenario starts at a random time within span. Doubling span makes half of the scenarios start after
-	// most random faults are over.
+	// Start the scenario at a random time. Except in the long runs that test garbage collection, choose from
+	// twice the plan's length, so that half of the scenarios start after most random faults are over.
 	span := p.Length
 	if !p.Aging {
 		span *= 2
@@ -106,12 +106,12 @@ func (p Plan) withScene(cfg Config, bitRot bool) Plan {
 	return p
 }
 
-// chooseRareScene sometimes picks one of the rare scenes (scripted fault scenarios) for a plan that would
-// otherwise play none. It takes the candidate scenes and whether the plan plays one of them, and returns
-// both, updated.
+// chooseRareScene sometimes gives one of the rare scripted scenarios to a plan that has no scenario yet.
+// plays says whether the plan has one, and candidates lists those from which it is chosen. The results are
+// the new values of these two arguments.
 //
-// Each rare scene has its own random generator. A new scene can therefore be appended to the table in this
-// function without changing the plans that already play a scene.
+// Each rare scenario has its own random generator. Appending a scenario to the table below therefore does not
+// change the plans that already have one.
 func (p Plan) chooseRareScene(candidates []Scene, plays bool) ([]Scene, bool) {
 	for _, s := range []struct {
 		Scene
