@@ -58,8 +58,8 @@ func (w *world) takePartitionBackup(k int) {
 }
 
 // checkBackup checks that the backed-up record r contains the given acknowledged writes. A write may be
-// missing only if all nodes that acknowledged it were unreachable during the backup. If a fallback node
-// acknowledged the write in place of a replica, it is enough that either of the two was unreachable.
+// missing only if every node that acknowledged it was unreachable during the backup. A fallback node also
+// counts as unreachable if the replica that it stood in for was unreachable.
 func (w *world) checkBackup(m *machine, due []*check.Operation, r kv.Record, unreachable []string) {
 	for _, write := range due {
 		excused := !slices.ContainsFunc(write.Acked, func(node string) bool {
@@ -88,8 +88,9 @@ func (w *world) saveRecord(r *check.Operation) {
 		if m.process == nil || !m.process.IsAdmitted() || !m.isInSync() {
 			continue
 		}
-		// Note how many rounds of garbage collection have run, and only then read the record, as a real
-		// backup does. In the other order, a restore could overlook a round that ran in between.
+		// A backup stores the number of the latest tombstone garbage collection round with each record. Read
+		// that number before the record, as a real backup does. Otherwise a restore could overlook a round
+		// that ran between the two reads.
 		number := m.process.Replica().StoredReapNumber(partition)
 		late := admin.BackupRecord{Key: key, Reap: number}
 		var err error
@@ -103,10 +104,10 @@ func (w *world) saveRecord(r *check.Operation) {
 	}
 }
 
-// restoreSaved takes each record that saveRecord has copied, and restores it to one of the key's replicas.
-// All final checks must still pass afterwards, whatever has been deleted and garbage-collected since the
-// copy. It does nothing after a split brain, because the two sides have numbered their garbage collection
-// rounds independently.
+// restoreSaved restores the records that were backed up during the run, each to one of its key's replicas.
+// All final checks must still pass afterwards, even if the key has since been deleted and garbage-collected.
+// It does nothing after a split brain, because a restore compares the numbers of garbage collection rounds,
+// and the two sides have numbered theirs independently.
 func (w *world) restoreSaved() {
 	if len(w.saved) == 0 || len(w.violations) > 0 || w.history.SplitBrain {
 		return

@@ -24,8 +24,8 @@ type client struct {
 	tokens map[int][]clientToken // context tokens received so far, by key, oldest first
 }
 
-// clientToken is a context token that a client has received. must and may are the lower and upper bound of
-// the writes that the token covers.
+// clientToken is a context token (a signed version vector) that a client has received. The token must cover
+// all writes in the set "must", and none outside the set "may".
 type clientToken struct {
 	text      string
 	etag      uint64
@@ -320,9 +320,9 @@ func (a *attempt) acceptWrite(p *process, done coordinator.PutResult) {
 		r.WriteID = done.WriteID // the client sent no write ID, so record the one that the node generated
 	}
 	t := clientToken{etag: done.ETag, must: r.Must, may: r.May, floor: r.Floor.With(r.ID)}
-	// If the write left no siblings, its context token normally covers the write. With TTLs that may not
-	// hold, because a sibling may have expired only after the token was computed. So runs with TTLs also
-	// check the token itself.
+	// If no other value remains after a write, the returned context token should cover that write. TTLs are
+	// an exception: another value may have expired only after the token was computed. So in runs with TTLs,
+	// look at the token instead of assuming.
 	if leftNoSiblings(r, done) && (!w.plan.Aging || done.Token.Seen.Covers(done.Dot)) {
 		// No values from other writes are left, so the returned context token covers this write. Tombstones
 		// from earlier deletes may be left, and the token is allowed to cover those too.

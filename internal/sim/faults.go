@@ -118,9 +118,9 @@ func (w *world) crashMachine(f plan.Fault, m *machine) {
 		w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
 		m.crash(memory.LoseAll, true)
 		m.disk.Disk, m.snapshot = memory.New(), nil
-		// If the node has had an earlier data directory, that directory may still be started as a fault.
-		// Declare the wiped disk a replacement directory, so that the cluster treats it as the newer of the
-		// two.
+		// If the node's data directory was replaced earlier, a later fault may start a process on the old
+		// one. Register the empty disk as a replacement too, so that the cluster prefers it to the old
+		// directory.
 		m.newDirectory = m.replaced != nil
 	case plan.ReplaceDisk:
 		w.replaceDisk(m)
@@ -151,9 +151,9 @@ func (w *world) isLastMember(m *machine) bool {
 	return gone > 0
 }
 
-// maxProgressDelay is how long a node may take to report its progress to the other nodes. They can detect a
-// rollback of its disk only after such a report. The delay allows for one reporting interval, one timer tick
-// of the reporting goroutine, and one network call.
+// maxProgressDelay is how long the other nodes may take to learn that a node's disk has reached a newer
+// state. Only then can they notice if the disk is rolled back. The delay allows for one reporting interval,
+// one timer tick of the reporting goroutine, and one network call.
 const maxProgressDelay = time.Second
 
 // isRollbackDetectable reports whether the cluster must detect the disk rollback f before the node serves
@@ -343,9 +343,9 @@ func (m *machine) handleQuit(start int, why error) {
 			if gone {
 				return
 			}
-			// Any other exit of a current process is a violation, unless some node has a failed disk. A node
-			// with a failed disk cannot record that a peer's data directory was replaced, and so may reject
-			// the wrong process.
+			// A node must not exit for any other reason. The exception is when some node's disk has failed.
+			// That node cannot save the fact that a peer has a new data directory, and so may mistake the
+			// peer's new process for an outdated one and make it exit.
 			if m.w.machines[m.index] == m && !slices.ContainsFunc(m.w.machines, (*machine).hasDiskFailure) {
 				m.w.violatef("identity", "%s exited unexpectedly: %v", m.name, why)
 			}

@@ -153,9 +153,9 @@ func (r *linearRun) findKey(database int, label string) kv.Key {
 	return r.findInPartition(func(n string) kv.Key { return kv.Key{Bucket: name, Name: prefix + label + "." + n} })
 }
 
-// chooseKey returns the key for a new test object. In taggedDB, the transaction log for each {tag} is stored
-// inside the record of an ordinary key. chooseKey returns such a key at most once per run, to test that user
-// data and the log can share a record.
+// chooseKey returns the key for a new test object. Keys with the same {tag} share a transaction log, which is
+// stored in the record of one particular key. At most once per run, chooseKey returns that key, to test that
+// the record can hold a user's value as well as the log.
 func (r *linearRun) chooseKey(kind objectKind, database int) kv.Key {
 	key := r.findKey(database, fmt.Sprintf("%s%d", kind, len(r.objects)))
 	if database != taggedDB || kind == bankObject || kind == queueObject || r.logKeyTaken || r.oneIn(3) {
@@ -327,11 +327,9 @@ func (r *linearRun) sendCommand(o *object, m *machine, c linear.Command, then fu
 	return op
 }
 
-// isLogKey reports whether a key's record also stores the transaction log for a group of keys.
-//
-// Other keys receive a new value only after a quorum has stored the log entry. For a log key, a replica
-// stores the log entry and the new value atomically. A non-linearizable read can therefore see the value
-// before a quorum has committed it.
+// isLogKey reports whether a key's record also serves as the transaction log for writes to the key. If so, a
+// replica stores a write's log entry and its new value together. A non-linearizable read can then see the
+// value before a quorum has committed it. Any other key gets its new value only after the commit.
 func isLogKey(bucket, name string) bool {
 	key := kv.Key{Bucket: bucket, Name: name}
 	return key == key.Log()

@@ -113,9 +113,10 @@ func (r *linearRun) auditBackups() {
 		}
 		for _, o := range r.objects {
 			audit := fresh.runCommand(&object{database: o.database}, fresh.owners[0], o.Audit())
-			// Set the outcome to OK even if the reply is an error. The checker then compares the reply with
-			// the expected value, and reports a violation. Set Weak because a backup may contain a write that
-			// has not been acknowledged yet.
+			// Record the read as if it had run in the original cluster during the backup. Mark it as
+			// successful even if the reply is an error, so that the checker reports the error as a wrong
+			// value. Mark it as weak, because a backup may contain a write that has not been acknowledged
+			// yet.
 			audit.Begin, audit.End, audit.Outcome, audit.Weak = b.begin, b.end, linear.OK, true
 			audit.Label = "backup, restored and read by " + audit.Label
 			o.history = append(o.history, audit)

@@ -24,7 +24,7 @@ type injector struct {
 	writes     int  // number of writes to all disks so far
 	repairs    int  // number of injected record repairs in progress
 	wiped      bool // a disk has been wiped; linearizability is not guaranteed if a second one is
-	round      int  // number of calls to endFaults; a scheduled fault is canceled if this changes before it fires
+	round      int  // counts how often all faults were ended; a fault scheduled under an older count is canceled
 }
 
 // timelineEntry is a line of a failure report, with its virtual time.

@@ -28,9 +28,8 @@ func (r *linearRun) playAcknowledged() {
 		defer watcher.stop()
 	}
 	for _, creates := range []bool{true, false, true} {
-		// The test needs a write that is acknowledged before it is applied. The node that orders writes
-		// (home) does not do that while it is still taking over that role, so first let it complete a write
-		// to another key.
+		// Warm up the leader replica with a write to another key. Only an established leader acknowledges a
+		// write before applying it to the key, and that is the case under test.
 		r.runWrite(neighbor, home)
 		r.wait(r.between(50*time.Millisecond, 300*time.Millisecond))
 		command := []string{"DEL", key.Name}

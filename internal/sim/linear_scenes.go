@@ -145,9 +145,8 @@ func (r *linearRun) interruptWrite(o *object, at *machine, steps int, kind plan.
 	r.wait(r.between(100*time.Microsecond, 3*time.Millisecond))
 }
 
-// interruptTakeover interrupts a failover. It stops the key's second replica while that replica is taking
-// over the ordering of writes. At the same moment it ends all earlier faults, so that the first replica comes
-// back.
+// interruptTakeover arranges a fault in the middle of a leader failover. The key's second replica is stopped
+// while it takes over as leader. Right afterwards all earlier faults end, so that the old leader comes back.
 func (r *linearRun) interruptTakeover() {
 	earlier := slices.Clone(r.heals)
 	r.afterSteps(r.owners[1], 1+r.rng.IntN(12), func() {
@@ -266,9 +265,9 @@ func (r *linearRun) playReaped() {
 	r.runCommand(o, pickOne(r.rng, r.owners...), register.Set(r.nextID(), true, 0))
 }
 
-// waitForReaping waits until garbage collection changes a record on some replica. It returns another replica
-// that has not applied the change yet, or nil. The result is never the first replica, which orders writes.
-// The caller must stop all client writes beforehand.
+// waitForReaping waits for the moment at which garbage collection has changed a record on some replicas but
+// not on all. It returns a replica that still has the old record, or nil. It never returns the leader
+// replica. The caller must stop all client writes beforehand.
 func (r *linearRun) waitForReaping() *machine {
 	r.wait(100 * time.Millisecond) // let the previous round of garbage collection finish
 	before, seen := r.recordDigestsOf(r.owners[0]), r.writes

@@ -66,9 +66,9 @@ func (w *world) scanQuarantine() (all []quarantinedRecord) {
 	return all
 }
 
-// restoreQuarantined acts as an operator who restores one quarantined record. It adds the restored values to
-// the given map. If the record is still in quarantine afterwards, it is discarded. The result is true if
-// there was nothing to do, because the node had already taken the record out of quarantine.
+// restoreQuarantined acts as an operator who recovers one record that a node has set aside (quarantined)
+// after a disk rollback. It restores the record's values, adds them to the given map, and discards whatever
+// is left. It returns true if the record was no longer in quarantine.
 func (w *world) restoreQuarantined(q quarantinedRecord, restored map[kv.Key]kv.Record) (resolved bool) {
 	done, err := w.resolveQuarantined(q, "restore", q.m.process.Quarantine().Restore)
 	if err != nil {

@@ -141,9 +141,9 @@ func TestCleanupAfterLayoutChange(t *testing.T) {
 	}
 }
 
-// splitBrainPlan returns a plan with a network partition, in which one side has the given number of machines
-// (first). Each element of orders is a forced removal during the partition. It holds the index of the node
-// that issues the removal, and a bit mask of the nodes to remove.
+// splitBrainPlan returns a plan that partitions the network between the first few nodes and the rest. The
+// argument "first" says how many. During the partition, nodes forcibly remove others from the cluster. Each
+// element of orders is one such removal: the index of the acting node, and a bit mask of the nodes to remove.
 func splitBrainPlan(nodes, first int, orders ...[2]int) plan.Plan {
 	p := plan.Draw(1, plan.Config{Ops: 1, Faults: []plan.FaultKind{}, Scenes: []plan.Scene{}})
 	p.Nodes, p.Ops, p.Keys, p.Length = nodes, nil, 1, 45*time.Second

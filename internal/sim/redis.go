@@ -31,8 +31,9 @@ type redisPort struct {
 	serving  sync.WaitGroup
 }
 
-// newRedisPort returns a Redis server that is not serving yet. It also modifies w and o, the settings of a
-// node that is about to start, so that the node can execute Redis commands as a key's home replica.
+// newRedisPort returns a Redis server for a node that is about to start. The server is not serving yet.
+// newRedisPort also adds a Redis command runner to the node's settings w and o. The node needs one when it
+// leads a key of a linearizable bucket.
 func newRedisPort(id kv.NodeID, w *core.World, o *core.Options) *redisPort {
 	w.Clock = core.NewClock(w.Now)
 	p := &redisPort{

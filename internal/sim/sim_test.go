@@ -77,8 +77,8 @@ func hasMoreSeeds(seed uint64, started time.Time) bool {
 	return seed < *fromFlag+cmp.Or(*seedsFlag, runCount(8, 300))
 }
 
-// runCount returns how many runs a slow test makes: the argument quick if the environment variable TRIALS is
-// not set, and otherwise a fraction of the argument full that TRIALS selects.
+// runCount returns how many runs a slow test makes. By default that is the small number "quick". If the
+// environment variable TRIALS is set, it selects a share of the large number "full".
 func runCount(quick, full uint64) uint64 {
 	if os.Getenv("TRIALS") == "" {
 		return quick

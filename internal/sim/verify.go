@@ -100,8 +100,8 @@ func (w *world) allInSync() bool {
 	return !slices.ContainsFunc(w.members(), func(m *machine) bool { return !m.isInSync() })
 }
 
-// storedRecord is a record on one node's disk. If target is not zero, the node holds it as a fallback for
-// that replica.
+// storedRecord is a record on one node's disk. If target is not zero, the record is a hint: the node holds it
+// for hinted handoff to the replica with that ID.
 type storedRecord struct {
 	m      *machine
 	target kv.NodeID
@@ -137,14 +137,13 @@ func (w *world) checkFinalState() {
 	w.filterFalseSiblings()
 }
 
-// filterFalseSiblings removes the violations that are expected side effects of retries, and counts them.
+// filterFalseSiblings removes and counts the violations in which an overwritten value reappeared only because
+// its write had been retried.
 //
-// A write that was attempted at two nodes is stored as two versions. A later write that replaces one version
-// replaces both. However, a replica that has only the other version does not learn this until it is repaired,
-// so the old value can briefly reappear as a false sibling.
-//
-// Once the cluster has converged, a false sibling remains a violation unless a disk has lost data: see
-// [check.History.CheckFinal].
+// A write that was tried at two nodes is stored as two versions. A later write replaces both, but a replica
+// that holds just one of them may not learn that until it is repaired. Meanwhile reads can return the old
+// value as a sibling. Such a sibling is still a violation after the cluster has converged, unless a disk has
+// lost data: see [check.History.CheckFinal].
 func (w *world) filterFalseSiblings() {
 	w.violations = slices.DeleteFunc(w.violations, func(v check.Violation) bool {
 		isFalseSibling := v.Reappeared != nil && len(w.dotsByOp[v.Reappeared.ID]) > 1
@@ -345,10 +344,10 @@ func (w *world) ownersOf(k kv.Key, n int) []*machine {
 	return owners
 }
 
-// checkAgreement checks that all replicas of key k hold the expected record, which is the last argument.
-// Replicas may differ briefly, because they garbage-collect tombstones one after the other. In that case
-// checkAgreement waits, and then requires only that the replicas match each other. checkFinalReads detects
-// whether a value was lost.
+// checkAgreement checks that all replicas of key k hold the expected record, merged. If they do not,
+// tombstone garbage collection may be changing the record on one replica after another. So checkAgreement
+// waits, and then requires only that the replicas match each other. A lost value is detected later, by
+// checkFinalReads.
 func (w *world) checkAgreement(k int, owners []*machine, merged kv.Record) {
 	if w.allHold(k, owners, merged) {
 		return

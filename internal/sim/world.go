@@ -45,7 +45,7 @@ type world struct {
 
 	convergeTime     time.Duration        // time that the replicas took to converge after the faults ended
 	changeTime       time.Duration        // time that the last layout change took to finish after the faults ended
-	reaped           uint64               // total of the garbage collection counters of all processes that have crashed
+	reaped           uint64               // records that garbage collection changed, as counted by processes that have since crashed
 	reapedBeforeHeal uint64               // records changed by garbage collection before the faults ended
 	restored         int                  // number of values that the operator restored from quarantine
 	saved            []admin.BackupRecord // records that saveRecord has copied, to be restored at the end
@@ -152,8 +152,8 @@ func (w *world) run() Report {
 	return w.buildReport()
 }
 
-// reapedSoFar returns the number of records that tombstone garbage collection has changed. Each round is
-// counted at the node that drove it.
+// reapedSoFar returns the number of records that tombstone garbage collection has changed in the whole
+// cluster. Only the node that leads a collection counts its records, so replicas are not counted twice.
 func (w *world) reapedSoFar() uint64 {
 	sum := w.reaped
 	for _, m := range w.machines {
