@@ -65,8 +65,8 @@ func childWrite(s *storage.Store) error {
 	return <-failed
 }
 
-// rotateStep is the increment between the record numbers that childRotate writes. testValue returns a large
-// value for every 50th number, so a step of 10 makes every fifth write large.
+// rotateStep is the gap between the numbers of the test records that the log rotation workload writes. Every
+// 50th number has a large value, so with a gap of 10, every fifth write is large.
 const rotateStep = 10
 
 // childRotate repeatedly makes enough unsynced writes to rotate the log several times, followed by one synced

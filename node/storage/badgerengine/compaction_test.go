@@ -224,8 +224,8 @@ func TestCompactionsReadNoDamage(t *testing.T) {
 			flipBit(t, path, (at*20_000+i*100+77)*8+i%8)
 		}
 	}
-	// DropPrefix is used here to force a compaction of all level 0 tables. The key that it deletes, the count
-	// of how often the store was opened, is not needed by this test.
+	// Force a compaction of all level 0 tables, which DropPrefix does as a side effect. The test does not
+	// need the key that this deletes.
 	if err := e.db.DropPrefix([]byte("sstarts")); err != nil {
 		t.Fatal(err)
 	}

@@ -146,8 +146,8 @@ func (l loopDisk) remountDisk(t *testing.T) {
 	if text, _ := os.ReadFile(control); string(text) == unsyncedText {
 		t.Fatal("the power cut did not drop unsynced data")
 	}
-	// Remove the control file, so that the next cutPower creates it anew. That file must stay unsynced, and
-	// ext4 would flush it if cutPower overwrote an existing one.
+	// Remove the file that proves that unsynced data is lost, so that the next power cut creates a new one.
+	// Overwriting the existing file would make ext4 flush it to disk.
 	_ = os.Remove(control)
 }
 

@@ -190,9 +190,9 @@ func checkManifest(dir string) (badger.Manifest, error) {
 	if err := checkClosed(dir); err != nil {
 		return badger.Manifest{}, err
 	}
-	// After a crash, the very first table may exist although the manifest does not list it yet. Two tables
-	// with an empty manifest mean damage, because flushes run one at a time and compactions read only listed
-	// tables.
+	// If the manifest lists no tables, one table file is harmless: a crash may have interrupted the very
+	// first flush. Two mean that the manifest is damaged, because badger writes no second table before it has
+	// listed the first.
 	if len(manifest.Tables) == 0 && len(tables) > 1 {
 		return badger.Manifest{}, fmt.Errorf("%w: %s lists none of the %d table files",
 			datadir.ErrIncomplete, badger.ManifestFilename, len(tables))

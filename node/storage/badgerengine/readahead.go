@@ -40,8 +40,8 @@ func estimatePageCache() uint64 {
 	return memory / 2
 }
 
-// turnOffInNew disables read-ahead for the tables that are not configured yet. It does nothing until size,
-// the total size of the tables, has exceeded r.largeBytes.
+// turnOffInNew disables the kernel's read-ahead for the table files that it has not handled yet. It does
+// nothing until the total size of the tables has outgrown the page cache (r.largeBytes).
 func (r *readAhead) turnOffInNew(all []tableInfo, size uint64) {
 	if size <= r.largeBytes && !r.isOff.Load() {
 		return
@@ -59,9 +59,9 @@ func (r *readAhead) turnOffInNew(all []tableInfo, size uint64) {
 	r.setInTables(fresh, false)
 }
 
-// turnOnIn enables read-ahead for the input tables of a compaction. Call the returned function when the
-// compaction ends. If any of the tables still exist, the next call of turnOffInNew then disables read-ahead
-// for them again.
+// turnOnIn enables the kernel's read-ahead for the tables that a compaction is about to read. Call the
+// returned function when the compaction ends, so that turnOffInNew can disable it again for tables that still
+// exist.
 func (r *readAhead) turnOnIn(inputs []tableInfo) (ended func()) {
 	if !r.isOff.Load() {
 		return func() {}
@@ -103,15 +103,15 @@ const (
 // scanPrefetcher decides when an ascending scan should ask the kernel for the blocks ahead of it. Without
 // that, the scan would wait for the disk once per block. The zero value suits a new scan.
 type scanPrefetcher struct {
-	// faults is 1 plus the process's major page fault count at the last call of observeSlowStep, or 0 before
-	// any call.
+	// faults is the process's count of major page faults when the scan was last slow. It is stored plus one,
+	// so that 0 means that the scan has not been slow yet.
 	faults int64
 	window int // how many bytes were last prefetched from each table
 }
 
-// observeSlowStep returns how many bytes of each table to prefetch after a step of the scan has taken
-// diskWaitTime or longer. majorFaults is how often the process has waited for a mapped page from the disk. If
-// that has not changed, the step was merely preempted, and the result is 0.
+// observeSlowStep is called when a scan was slow to reach its next key. It returns how many bytes of each
+// table to prefetch. majorFaults is the process's count of page faults that had to read the disk. If the
+// count has not grown, the disk was not the cause, and the result is 0.
 func (p *scanPrefetcher) observeSlowStep(majorFaults int64) (window int) {
 	previous := p.faults
 	if p.faults = majorFaults + 1; previous == 0 || previous == p.faults {
@@ -121,8 +121,8 @@ func (p *scanPrefetcher) observeSlowStep(majorFaults int64) (window int) {
 	return p.window
 }
 
-// prefetchRange starts loading the beginning of a key range into the page cache. It reads from each table
-// that spans r.From, and window limits the bytes read per table. It skips level 0, whose tables are recent
+// prefetchRange asks the kernel to load the start of a key range into the page cache, ahead of a scan. It
+// loads up to window bytes from each table that may contain r.From. It skips level 0, whose tables are recent
 // and have few blocks in any one range. Errors are ignored, because the scan itself will report them.
 func (e *badgerEngine) prefetchRange(r engine.Range, window int) {
 	if window == 0 {

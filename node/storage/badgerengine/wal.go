@@ -48,8 +48,8 @@ type walSyncer struct {
 	dirDirty   bool       // whether the newest log's directory entry still needs a sync
 	dirtyBytes int        // approximate bytes written to the log since it was last synced or its writeback was started
 
-	// These are offsets in the newest log. end estimates where its entries end. initialized is where the
-	// zero-filled blocks that initializeAhead has prepared end.
+	// These are byte offsets in the newest log. Its entries reach roughly up to "end". The file has been
+	// written with zeros in advance up to "initialized".
 	end, initialized int64
 
 	syncer  *fileio.Syncer
@@ -122,9 +122,9 @@ func (l *walSyncer) followRotation() error {
 	return l.closeDeleted()
 }
 
-// prepareNewest reserves the disk space of the newest log, and turns off read-ahead in it. Read-ahead fills
-// the page cache with ever larger units (large folios), and a sync writes a whole unit if one of its bytes has
-// changed. Each sync would then write about half a megabyte instead of one page.
+// prepareNewest reserves the disk space of the newest write-ahead log, and turns off the kernel's read-ahead
+// for the file. With read-ahead, Linux caches the file in large chunks (folios), and a sync writes a whole
+// chunk if one byte has changed. Each sync would then write about half a megabyte instead of one page.
 func (l *walSyncer) prepareNewest() {
 	l.end, l.initialized = 0, 0
 	fileio.Preallocate(l.newest, l.fullSize)
@@ -163,11 +163,12 @@ func (l *walSyncer) noteWrite(b *engine.Batch, sync bool) {
 // initializeBytes is how many bytes of zeros initializeAhead writes past the end of the log at a time.
 const initializeBytes = 256 << 10
 
-// initializeAhead speeds up later syncs by writing the log's unused, zero-filled blocks before they are
-// needed. The first write to a block changes the file's metadata, which can double the duration of a sync.
-// Writing many blocks together pays that cost only once.
+// initializeAhead speeds up later syncs by having the next part of the write-ahead log written with zeros in
+// advance. The first write to a disk block changes the file's metadata, which can double the duration of a
+// sync. Writing many blocks together pays that cost only once.
 //
-// It does nothing while enough written blocks remain. Otherwise it marks more blocks dirty for the next sync.
+// It only marks the blocks as dirty, and the next sync writes them. It does nothing while enough prepared
+// blocks remain.
 func (l *walSyncer) initializeAhead() {
 	if l.end+initializeBytes/4 < l.initialized {
 		return
@@ -280,8 +281,9 @@ func (e *badgerEngine) ClearLogState() error {
 	return errors.Join(os.Remove(filepath.Join(e.path, damagedName)), datadir.SyncDir(e.path))
 }
 
-// saveLogState writes a marker file if the write-ahead logs were found incomplete or damaged. If the file
-// already records worse damage from an earlier startup, it is left unchanged until ClearLogState is called.
+// saveLogState records in a marker file that the write-ahead logs were found incomplete or damaged, so that a
+// restart does not forget the loss. If the file reports worse damage from an earlier startup, that report is
+// kept.
 func (in *inspector) saveLogState() error {
 	path := filepath.Join(in.dir, damagedName)
 	text, err := os.ReadFile(path)
@@ -323,9 +325,11 @@ func repairLog(log []byte) (repaired int, end engine.LogState) {
 	return repaired, engine.LogIntact
 }
 
-// classifyLogEnd returns the state of a log whose first unreadable entry is at offset at. It tells a crash
-// from disk damage by looking for zeros. A new log is all zeros, so data that never reached the disk reads as
-// zeros, either in whole sectors or at the end of a sector.
+// classifyLogEnd decides whether a write-ahead log ends normally, has a gap left by a crash, or was damaged
+// by the disk. The argument "at" is the offset of the first unreadable entry.
+//
+// A new log is all zeros. So zeros in whole sectors, or at the end of a sector, mean that a write never
+// reached the disk. Any other unreadable entry is damaged.
 func classifyLogEnd(log []byte, at int) engine.LogState {
 	switch {
 	case !isPartlyWritten(log, at):
@@ -344,9 +348,8 @@ func isPartlyWritten(log []byte, at int) bool {
 		return false // invalid meta bytes, so the entry is damaged
 	}
 	if log[at] == 0 {
-		// The first byte of a complete entry is never zero, so the write of this entry was interrupted. Later
-		// bytes may be set nonetheless, because a copy into the memory-mapped log can write its first bytes
-		// last.
+		// The first byte of a complete entry is never zero, so the process died while writing this entry.
+		// That holds even if later bytes are set, because a memory copy need not write its bytes in order.
 		return true
 	}
 	size := logChecksumOffset(log[at:]) + checksum
