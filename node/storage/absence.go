@@ -22,8 +22,8 @@ func appendHashes(hashes []uint64, at keys.Address) []uint64 {
 	return hashes
 }
 
-// newKey holds the hash of a new record's storage key, to be added to the Bloom filter of its Merkle leaf. If
-// unknown is set, there is no hash, and the filter must match every key from then on.
+// newKey identifies a new record that must be added to the Bloom filter of its Merkle leaf. If unknown is
+// set, the key's hash is not available, so the filter must match every key from then on.
 type newKey struct {
 	partition uint16
 	leaf      uint8
@@ -96,8 +96,8 @@ func (ts *trees) mayHold(partition uint16, leaf uint8, hash uint64) (may bool, r
 	return !empty && !ts.filterExcludes(partition, leaf, hash), records
 }
 
-// pendingKeys is a bit set of the hashes of the storage keys that the commit in progress creates. It keeps
-// these keys from appearing absent until they are added to the Bloom filters.
+// pendingKeys is a small Bloom filter of the keys that the commit in progress creates. The main Bloom filters
+// are updated only after the commit, and until then would wrongly report these keys as absent.
 type pendingKeys [256]uint64
 
 // addPending records the keys that the commit in progress creates, so that readers do not treat them as
@@ -145,10 +145,10 @@ func (s *Store) MayHold(slot kv.Slot) bool {
 	return may
 }
 
-// loadSlotChecked is loadSlot for callers that may write the record. A missing record may have been lost by
-// the disk, and writing a new one would hide that loss. So if the record is missing, loadSlotChecked verifies
-// the key's Merkle leaf against the stored records. A large leaf would take too long to verify, and is
-// reported to [Options.OnSuspect] instead.
+// loadSlotChecked loads a record that the caller may overwrite. If the record is missing, the disk may have
+// lost it, and a new record would hide that loss. So loadSlotChecked then checks that the key's Merkle leaf
+// still matches the records on disk. A leaf that is too large for a quick check is reported to
+// [Options.OnSuspect] instead.
 func (r *round) loadSlotChecked(slot kv.Slot, key []byte, repair bool) (entryState, error) {
 	found, err := r.loadSlot(slot, key, repair)
 	if err != nil || slot.Target != 0 || !found.record.Absent() {

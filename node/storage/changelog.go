@@ -41,8 +41,8 @@ type changeTracker struct {
 // deletions.
 var floorAddress = keys.Address{Space: keys.SpaceStore, Name: "times"}
 
-// removedPrefix begins the name of one metadata entry per partition. Every record carries the sequence number
-// of its last change, and the entry holds the highest such number among the partition's deleted records.
+// removedPrefix begins the names of the metadata entries, one per partition, that show whether a watcher may
+// have missed a delete. Each holds the highest change sequence number of any record that was removed.
 const removedPrefix = "forgot/"
 
 func removedAddress(partition uint16) keys.Address {
@@ -97,8 +97,8 @@ func (s *Store) Sequence() kv.Moment { return kv.Moment(s.changes.committed.Load
 // watch a bucket. Only the first call blocks, until the setting is committed.
 func (s *Store) EnableWatch() error { return s.RaiseSchema(kv.SchemaTimes) }
 
-// raiseFloor sets and saves [Store.Floor], the sequence number before which the store cannot tell watchers
-// about deleted records. Later changes get numbers above the new floor.
+// raiseFloor makes the store number its future changes from above "to", and saves that number. For earlier
+// sequence numbers, the store cannot tell watchers which records were deleted; see [Store.Floor].
 func (r *round) raiseFloor(to kv.Moment) error {
 	_, err := r.applyEntry(floorAddress, func([]byte) ([]byte, error) { return encodeSeq(to), nil })
 	if err != nil {
@@ -119,9 +119,9 @@ func (r *round) nextSeq() kv.Moment {
 	return t.assigned
 }
 
-// assignSeq gives a changed record the next sequence number, so that clients watching the bucket can find the
-// change. If clients cannot observe the change ([Change.Quiet]), the record keeps its old number. A deleted
-// record cannot carry a number, so recordRemoval notes the deletion instead.
+// assignSeq stamps a changed record with the next sequence number, so that clients watching the bucket can
+// find the change. A change that clients cannot observe keeps the record's old number. For a deletion, no
+// record is left to stamp, so the deletion is noted for the whole partition.
 func (r *round) assignSeq(x *stagedSlot) {
 	if x.slot.Target != 0 || !r.s.HasSchema(kv.SchemaTimes) {
 		return
@@ -138,8 +138,8 @@ func (r *round) assignSeq(x *stagedSlot) {
 	}
 }
 
-// recordRemoval notes the deletion of a record whose last change had the sequence number "was". The store
-// keeps only the highest such number for each partition.
+// recordRemoval notes that a record was deleted, so that watchers can tell whether they may have missed its
+// last change. "was" is that change's sequence number. Only the highest is kept for each partition.
 func (r *round) recordRemoval(partition uint16, was kv.Moment) {
 	t := &r.s.changes
 	t.mu.Lock()
@@ -367,7 +367,7 @@ func (t *changeTracker) changesAfter(
 		return nil, known, false, nil
 	}
 	r.lastRead = now
-	// The caller has seen every committed change, so it misses nothing by jumping to the start of the log.
+	// The caller is up to date, so it can safely skip ahead if the log starts at a later number.
 	if *since >= known {
 		*since = max(*since, r.from)
 	}

@@ -77,9 +77,9 @@ func (s *Store) leavesIn(r engine.Range) []leafID {
 	return ids
 }
 
-// markLostLeaves handles the key ranges that the engine found destroyed at startup. It durably marks each
-// Merkle leaf in those ranges as damaged if the leaf no longer matches its records. If the saved trees were
-// damaged too, that comparison is impossible, so it marks every leaf in the ranges.
+// markLostLeaves marks the Merkle leaves that lost records to disk damage found at startup, so that they get
+// repaired. It checks each leaf in the damaged key ranges against the records on disk. If the saved Merkle
+// trees were damaged too, there is nothing to check against, and it marks all those leaves.
 func (s *Store) markLostLeaves(lost []engine.Range) error {
 	treesToo := overlapsTrees(lost)
 	var b engine.Batch

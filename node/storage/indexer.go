@@ -44,9 +44,9 @@ const (
 	indexComplete indexPhase = 2
 )
 
-// indexMark is the stored state of the key index. It includes a copy of the store's count of Open calls. An
-// old release that does not maintain the index increments the count but not the copy, so a mismatch shows
-// that the index is stale.
+// indexMark is the saved state of the key index. It records how often the store had been opened when the
+// index was last maintained. If the store was opened again since then by an old release that does not
+// maintain the index, the two counts differ, and the index is known to be stale.
 type indexMark struct {
 	starts uint64 // value of [Store.Starts] when the index was last maintained
 	phase  indexPhase
@@ -99,9 +99,9 @@ func (x *indexer) readyError() error {
 	return &IndexError{Done: x.done.Load(), Records: x.total.Load()}
 }
 
-// loadMark reads the saved state of the key index. starts is the number of times that the store has been
-// opened, including now. Unless the state was saved under the previous number, the index may have missed
-// writes, and is treated as stale. The returned operation saves the state under the current number.
+// loadMark reads the saved state of the key index during Open, and returns the operation that saves it again.
+// starts counts how often the store has been opened, including now. If the state was not saved during the
+// previous run, the index may have missed writes, and is treated as stale.
 func (x *indexer) loadMark(starts uint64) (engine.Op, error) {
 	key := indexMarkAddress.Bytes()
 	payload, _, err := x.s.loadPayload(indexMarkAddress, key)
@@ -374,9 +374,9 @@ func (r *round) setItemCount(x itemCount) {
 	r.addItemCount(&x)
 }
 
-// journalLeaf makes crash recovery reindex the Merkle leaf that contains slot. It does so by adding an empty
-// change for the leaf to the [journal]. This is needed because the index may be built from unsynced records,
-// and a crash could lose those records but keep their index entries.
+// journalLeaf makes sure that the key index is rebuilt for the Merkle leaf of slot if a crash loses writes.
+// Such a crash could lose a record but keep its index entry. Recovery looks only at the leaves that the
+// [journal] of Merkle tree changes mentions, so journalLeaf logs an empty change for the leaf.
 func (r *round) journalLeaf(slot kv.Slot) {
 	d := merkle.Replaced(merkle.ID{Partition: slot.Partition, NMax: 1}, slot.Key.Leaf(), 0, 0)
 	if n := len(r.deltas); n == 0 || r.deltas[n-1] != d {

@@ -29,7 +29,7 @@ func decodeItems(payload []byte) (kv.Items, error) {
 	return i, nil
 }
 
-// itemsOf returns what one item, such as a set member, adds to the counts and digest of its collection.
+// itemsOf returns the contribution of one element, such as a set member, to its collection's size and hash.
 func itemsOf(r entryState) kv.Items { return kv.ItemsOf(r.record, r.digest) }
 
 // ItemsOf returns the counts and digest of the items that this node stores for one collection, such as a set.
@@ -244,7 +244,7 @@ func (s *Store) readLiveIndex(own kv.Slot, kind kv.ItemKind, since kv.HLC, fn fu
 // index of the rest pays off.
 func (s *Store) HasManyRemoved(own kv.Slot, kind kv.ItemKind, since kv.HLC) bool {
 	items, err := s.ItemsOf(own, kind)
-	// If some items have expired, Count cannot tell how many remain and returns 0. All then count as removed.
+	// Count returns 0 if it cannot tell how many items have expired, so all are then taken as removed.
 	shown, _ := items.Count(since)
 	return err == nil && items.Records-shown >= max(manyRemoved, shown/16)
 }
@@ -437,9 +437,8 @@ func (tx *Tx) hasRecord(prefix []byte) (bool, error) {
 	return false, err
 }
 
-// recordExists reports whether a record exists, judging by the uncommitted changes of this transaction and of
-// earlier ones in the same batch. If none of them has touched the record, it returns the argument
-// ifUntouched.
+// recordExists reports whether the record under key will exist once the pending writes are committed. If no
+// pending write has touched the record, it returns the argument ifUntouched.
 func (tx *Tx) recordExists(key []byte, ifUntouched bool) bool {
 	if i := tx.findKey(key); i >= 0 && tx.slots[i].isKnown() {
 		return !tx.slots[i].currentRecord().Absent()

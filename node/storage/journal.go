@@ -56,16 +56,16 @@ const (
 	deleteEntries
 )
 
-// These limit how much checkpoint work is added to one batch of writes: about checkpointBytes of Merkle trees
-// (more for a large batch), or up to checkpointDeletes deletions of journal entries.
+// A checkpoint saves the Merkle trees a little at a time, along with each batch of writes. One portion writes
+// about checkpointBytes (more with a large batch), or deletes up to checkpointDeletes old journal entries.
 const (
 	checkpointBytes   = 32 << 10
 	checkpointDeletes = 64
 )
 
-// pageBudget returns how many bytes of Merkle trees a checkpoint may write along with a batch of the given
-// size. A larger batch gets a larger budget, but at most half of the transaction size limit. The last tree
-// written may exceed the budget.
+// pageBudget returns how many bytes of Merkle trees may be saved to disk along with one batch of writes. The
+// budget grows with the batch's size, up to half of the transaction size limit. The last tree written may
+// exceed it.
 func pageBudget(batch, limit int) int { return min(max(checkpointBytes, batch), limit/2) }
 
 // maxEntryDeltas limits the number of Merkle tree changes in one journal entry. The changes of one atomic
@@ -222,9 +222,9 @@ func (r *round) addPages(c *checkpoint) (done func()) {
 	}
 }
 
-// deleteEntries deletes the next few journal entries that the checkpoint has made obsolete, as part of the
-// batch. It also saves c.lastEntry, so that recovery replays only later entries. The caller must call done
-// once the batch is committed.
+// deleteEntries deletes the next few entries of the journal of Merkle tree changes, now that the saved trees
+// include them. It also stores the number of the last included entry, so that recovery replays only later
+// ones. The caller must call done once the batch is committed.
 func (r *round) deleteEntries(c *checkpoint) (done func()) {
 	j := &r.s.journal
 	key := journalMarkAddress.Bytes()

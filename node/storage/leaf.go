@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// leafSet holds the leaves at one index in all Merkle trees of a partition. A partition has one tree per
-// replication factor, and the map is keyed by that factor. Empty leaves are omitted.
+// leafSet holds the hashes of one key range (Merkle leaf) of a partition. Records with different replication
+// factors are in separate trees, so there is one leaf per factor. Empty leaves are omitted.
 type leafSet map[uint8]merkle.Leaf
 
 // digestedRecord is a record together with the canonical encoding from which its digest is computed.
@@ -188,8 +188,8 @@ func (r *round) rebuildLeaf(partition uint16, leaf uint8) error {
 	if err != nil {
 		return err
 	}
-	// A leaf is rebuilt because damage was found. The loss is new unless the leaf is already marked as
-	// damaged and its Merkle hashes still match the records on disk.
+	// Decide whether this is newly found damage. It is not if the leaf is already marked as damaged and has
+	// lost no further records since its last rebuild.
 	lost := !known || !maps.Equal(found, r.s.trees.getLeaf(partition, leaf))
 	if lost {
 		// The caches may still hold records that the disk has lost.

@@ -103,8 +103,8 @@ func (p *writePlan) addChange(slot kv.Slot, key []byte, old entryState, c Change
 	return next, nil
 }
 
-// maxLocalHeaderBytes is the largest encoded size of a record's replica-local part ([kv.Mine]), which is
-// stored in front of the record.
+// maxLocalHeaderBytes is the largest size of the header that precedes a stored record. The header holds the
+// fields that are private to this replica ([kv.Mine]).
 const maxLocalHeaderBytes = 25
 
 // encode returns the new record encoded for storage, in an envelope whose checksum is not filled in yet.

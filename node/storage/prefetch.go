@@ -10,10 +10,10 @@ const (
 	// diskReadTime is the duration above which an engine lookup has probably waited for the disk. In memory it
 	// takes about 10 µs.
 	diskReadTime = 50 * time.Microsecond
-	// prefetchLookups is how much a slow lookup adds to prefetcher.credit. A fast lookup subtracts 1.
+	// prefetchLookups is the number of fast lookups that it takes to outweigh one slow lookup.
 	prefetchLookups = 8
-	// maxPrefetchCredit caps prefetcher.credit, so that prefetching stops soon after lookups become fast.
-	// Prefetching is on while the credit is at least half of this value.
+	// maxPrefetchCredit caps the score that measures how slow recent lookups were, so that prefetching stops
+	// soon after they become fast. Prefetching is on while the score is at least half of the cap.
 	maxPrefetchCredit = 256
 )
 

@@ -38,8 +38,8 @@ func (s *Store) loadTrees(lost bool) error {
 	default:
 		return nil
 	}
-	// Save the rebuilt Merkle trees now. Until they are saved, every startup finds the journal incomplete and
-	// must rebuild leaves again, more each time. If the disk is too full to save them, start anyway.
+	// Save the rebuilt Merkle trees now, or every later startup would have to repeat the rebuild, for more
+	// leaves each time. If the disk is too full to save them, start anyway.
 	err := s.checkpointAll()
 	if err == nil {
 		r := round{s: s}
@@ -117,8 +117,8 @@ func (l *treeLoader) scanSpace(space keys.Space, fn func(keys.Address, []byte) e
 	})
 }
 
-// noteDamage records that a saved Merkle tree or a journal entry failed its checksum. If key parses as the
-// key of a tree, the next checkpoint overwrites the tree. Otherwise the checkpoint deletes key.
+// noteDamage records that a saved Merkle tree, or an entry in the journal of tree changes, failed its
+// checksum. The next checkpoint cleans up: it overwrites a damaged tree, and deletes anything else.
 func (l *treeLoader) noteDamage(key []byte, err error) {
 	l.damage = cmp.Or(l.damage, err)
 	if at, err := keys.ParseAddress(key); err == nil && at.Space == keys.SpacePage {
@@ -190,8 +190,8 @@ func (l *treeLoader) rebuildSuspect() error {
 // reads in the same time.
 const seekRecords = 32
 
-// scanGroupLen returns the length of the prefix of ids whose Merkle leaves are close enough together on disk
-// to be read with one scan.
+// scanGroupLen returns how many of the Merkle leaves at the start of ids lie close enough together on disk to
+// be read with one scan.
 func (l *treeLoader) scanGroupLen(ids []leafID) int {
 	n := 1
 	for n < len(ids) && ids[n].partition == ids[0].partition {

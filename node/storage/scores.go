@@ -16,11 +16,11 @@ import (
 // writes the entry. A crash may leave an entry at an old score, so readers must also check the member's
 // record.
 
-// Scores returns the members that q selects from the sorted set at own.Key, and reports whether more follow.
-// It omits removed members, and members last written before since.
+// Scores returns the members of a sorted set that q selects, and reports whether more follow. The set is
+// stored under own.Key. Removed members, and members last written before since, are omitted.
 //
-// A crash can leave stale entries in the score index, which distort the offset q.Skip. Set exact to avoid
-// that.
+// A crash can leave stale entries in the index by score, and the offset q.Skip would count them as members.
+// Set exact to check each index entry against the member's record.
 func (s *Store) Scores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) (places []kv.Place, more bool, err error) {
 	list := func(x *liveindex.Index) { places, more = x.Places(&q) }
 	if s.live.Read(own, kv.ItemZSet, since, list) ||

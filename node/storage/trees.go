@@ -81,9 +81,9 @@ func (s *Store) TreeOf(partition uint16, nmax uint8) merkle.Tree {
 	return merkle.Tree{}
 }
 
-// Tree returns a Merkle tree over the records of a partition that have NMax >= least. NMax is the highest
-// replication factor that a record was ever written with, and the store keeps one tree per NMax. Tree merges
-// these atomically, so it never misses a record whose NMax is changing. It does not read the disk.
+// Tree returns a Merkle tree over those records of a partition whose replication factor is at least "least".
+// For a record that was written with several factors, the highest counts. The result is a consistent
+// snapshot, so it never misses a record whose factor is changing. Tree does not read the disk.
 func (s *Store) Tree(partition uint16, least uint8) merkle.Tree {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
@@ -108,8 +108,8 @@ type summary struct {
 	count uint64
 }
 
-// Summary returns the level below the root of the Merkle tree that [Store.Tree] would return, and the number
-// of records in that tree. It does not read the disk.
+// Summary returns the hashes just below the root of a partition's Merkle tree, and the tree's record count.
+// It covers the records whose replication factor is at least "least", and does not read the disk.
 func (s *Store) Summary(partition uint16, least uint8) (inner merkle.Summary, count uint64) {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
