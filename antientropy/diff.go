@@ -21,8 +21,8 @@ type leafDiff struct {
 	remoteCount int // estimated number of the peer's records in the leaf
 }
 
-// partRecords is the target number of records in one key range, whose digests are sent to the peer together.
-// A message can hold four times as many, in case records are added after the range was chosen.
+// partRecords is the preferred number of record digests to send to a peer for one range of keys. It is a
+// quarter of the protocol's limit, which leaves room for records that are added after the range was chosen.
 const partRecords = maxDigests / 4
 
 // splitIntoRanges splits the Merkle leaf into key ranges of up to roughly partRecords records, so that the
@@ -58,8 +58,8 @@ func newTreeDiff(s sharedPartition, w Window, local merkle.Tree, d PartitionDiff
 	return &treeDiff{sharedPartition: s, window: w, count: d.Count, local: local, remote: d.Inner, inner: inner}
 }
 
-// nonEmptyLeaves returns, in ascending order, the Merkle leaves in which the peer may have records: all
-// leaves below its non-empty inner nodes. It assumes that the local tree is empty.
+// nonEmptyLeaves returns the Merkle leaves to fetch when this node has no records of the partition. These are
+// all the leaves, in ascending order, below the peer's non-empty inner nodes.
 func (c *treeDiff) nonEmptyLeaves() []leafDiff {
 	var diffs []leafDiff
 	for leaf := range merkle.Leaves {
@@ -120,10 +120,9 @@ func countSamePartition(diffs []leafDiff) int {
 	return len(diffs)
 }
 
-// newListing lists the digests of the given local entries, which must be sorted by digest.
-//
-// A list that is too long for one message is truncated. This node then seems to lack the omitted records, and
-// may pull them needlessly, which does no harm.
+// newListing builds the list of record digests that this node sends to a peer for comparison. The entries
+// must be sorted by digest. If they do not fit into one message, the list is truncated. That is harmless: at
+// worst, this node pulls records that it already has.
 func newListing(p Part, own []Entry) Listing {
 	own = own[:min(len(own), maxDigests)]
 	l := Listing{Part: p, Digests: make([]uint64, len(own))}
@@ -200,9 +199,9 @@ func (d keyDiff) combineWith(e keyDiff) keyDiff {
 	return d
 }
 
-// peerIsBehind reports whether the local vector clock is strictly newer than the peer's, in which case the
-// peer's record is not pulled. If that record has a change that clocks do not track, such as a larger
-// replication factor, a later exchange still finds the difference.
+// peerIsBehind reports whether the local record has a strictly newer vector clock than the peer's record. The
+// peer's record is then not worth pulling. It may still hold a change that vector clocks do not track, such
+// as a larger replication factor, but a later exchange finds that.
 func (d keyDiff) peerIsBehind() bool {
 	return len(d.remoteClock) > 0 && d.localClock.Dominates(d.remoteClock) && !d.remoteClock.Dominates(d.localClock)
 }
@@ -233,9 +232,9 @@ func (d keyDiff) withLocalRecord(r kv.Record, digest uint64) keyDiff {
 // a scan.
 const lookupCost = 16
 
-// batchForLookup decides how to reread the leading keys of list that share a Merkle leaf. If looking up each
-// key is no more expensive than scanning the leaf, it returns the number of those keys. Otherwise it returns
-// 0.
+// batchForLookup chooses between point lookups and a scan for rereading records. It considers the keys at the
+// start of list that are in the same Merkle leaf. It returns their number if looking them up costs no more
+// than scanning the leaf, and otherwise 0.
 func batchForLookup(list []keyDiff) int {
 	at, n := list[0].at, 1
 	for n < len(list) && list[n].at.part.Partition == at.part.Partition && list[n].at.part.Leaf == at.part.Leaf {
@@ -259,9 +258,9 @@ func batchForScan(list []keyDiff) int {
 	return n
 }
 
-// stillDiffers reports whether the two replicas of a key still differ: the peer's record is unchanged since
-// the first comparison, and is not equal to the local record. The function held reports whether the peer now
-// has a given digest. d.localDigest must be up to date.
+// stillDiffers reports whether a key needs repair after a second look. It does if the peer still has the same
+// record as at the first comparison, and the local record differs from that one. The callback reports whether
+// the peer now has a record with a given digest. d.localDigest must be up to date.
 func (d keyDiff) stillDiffers(held func(uint64) bool) bool {
 	if d.localDigest == 0 && d.remoteDigest == 0 || d.localDigest == d.remoteDigest {
 		return false

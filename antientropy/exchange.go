@@ -174,13 +174,12 @@ func (e *exchange) compareRoots(ctx context.Context) ([]*treeDiff, error) {
 	return list, nil
 }
 
-// peerGoesFirst is called when the peer is about to pull a partition from this node. It reports whether this
-// node should skip that partition for now.
+// peerGoesFirst reports whether this node should leave a partition alone for now, because the peer is about
+// to copy it from this node. Routine anti-entropy always does. If both nodes are missing data, they take
+// turns:
 //
-// A routine exchange always skips it. If both nodes are catching up, only one should pull at a time:
-//
-//   - A node that has less than half as many records as the other pulls first.
-//   - Otherwise, the node that became a replica later pulls first.
+//   - A node that has less than half as many records as the other copies first.
+//   - Otherwise, the node that became a replica later copies first.
 func (e *exchange) peerGoesFirst(partition uint16, localCount, remoteCount uint64) bool {
 	switch {
 	case !e.catchUp || remoteCount < localCount/2:
@@ -477,9 +476,9 @@ func (e *exchange) recheckAndRepair(ctx context.Context, list []keyDiff) error {
 	return e.repairBothWays(ctx, e.filterBucket(persistent))
 }
 
-// recheckDigests finds out whether the peer's records have changed since the first comparison. For each key
-// in list, it asks whether the peer now holds this node's version of the record, or still its own earlier
-// version. The returned function takes the digest of one such version, and reports whether the peer holds it.
+// recheckDigests asks the peer again about keys that differed, because a write may only have been in flight.
+// For each key it sends two digests: that of the local record, and that of the peer's record at the first
+// comparison. The returned function reports whether the peer now has the record with one of these digests.
 func (e *exchange) recheckDigests(ctx context.Context, list []keyDiff) (func(uint64) bool, error) {
 	parts := probeListings(list)
 	reply, err := e.requestKeys(ctx, true, parts)

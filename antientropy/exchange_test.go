@@ -36,8 +36,8 @@ func TestLargeLeavesAreNotListed(t *testing.T) {
 		if bytes := after - before; bytes > 64<<10 {
 			t.Errorf("%d bytes of messages to find one item of %d", bytes, items)
 		}
-		// The changed replica differs from two others. Allow five full scans of the collection's Merkle leaf
-		// for each of these two comparisons, and one spare.
+		// Limit how often the large collection is read from the store. The changed replica is compared with
+		// two others. Allow five full reads for each comparison, plus one spare.
 		if scans := (c.scanned.Load() - scanned) / items; scans > 11 {
 			t.Errorf("the leaf was read %d times", scans)
 		}

@@ -171,8 +171,8 @@ func (x *Exchanger) Run(ctx context.Context) {
 	}
 }
 
-// coalesceDelay is how long Run waits after it is woken. One disk commit can complete several exchanges, and
-// the delay lets all of them finish before Run plans the next tasks.
+// coalesceDelay is how long the scheduling loop waits after it is woken. Several exchanges often finish
+// together, after the same disk commit, and the delay lets the loop handle them all at once.
 const coalesceDelay = time.Millisecond
 
 // waitFor blocks until wake is signaled, d has passed, or ctx is canceled. It does not report which happened,
@@ -254,9 +254,9 @@ func (x *Exchanger) runTask(ctx context.Context, t task) outcome {
 	return o
 }
 
-// runStreams splits the partitions of a catch-up task into batches of the given size, one exchange each, and
-// distributes them over several goroutines (streams). A stream stops only at its own first error. No stream
-// depends on the progress of another, which keeps simulations deterministic.
+// runStreams copies the given partitions from a peer concurrently. It splits them into batches of the given
+// size, and deals the batches out to several goroutines in advance. Each goroutine stops only at its own
+// first error. The goroutines do not affect one another, which keeps simulations deterministic.
 func (x *Exchanger) runStreams(ctx context.Context, o outcome, partitions []uint16, size int) error {
 	t := o.task
 	t.shares, t.knownToDiffer = pickShares(o.shares, partitions), true
@@ -273,9 +273,9 @@ func (x *Exchanger) runStreams(ctx context.Context, o outcome, partitions []uint
 	return errors.Join(errs...)
 }
 
-// runStripe runs one goroutine's share of a task. The task's partitions form batches of the given size, and
-// runStripe runs one exchange for each of the batches first, first+stride, first+2*stride and so on. It stops
-// at the first error.
+// runStripe compares and repairs one goroutine's share of a task's partitions. The partitions are divided
+// into numbered batches of the given size. For example, with first = 1 and stride = 4, runStripe handles the
+// batches 1, 5, 9 and so on. It stops at the first error.
 func (x *Exchanger) runStripe(ctx context.Context, o outcome, size, first, stride int) error {
 	for i := first * size; i < len(o.shares); i += stride * size {
 		end := min(i+size, len(o.shares))
@@ -298,9 +298,9 @@ func (x *Exchanger) runStripe(ctx context.Context, o outcome, size, first, strid
 	return nil
 }
 
-// sampleLag tells the throttle how busy this node and source are, by passing it the greater of their
-// scheduler lags (timer delays). It does nothing if source does not report its lag, for example because it
-// runs an older release.
+// sampleLag measures how busy this node and source are, so that copying can slow down if either is
+// overloaded. The measure is how late a node's timers fire. sampleLag does nothing if source does not report
+// that delay, for example because it runs an older release.
 func (x *Exchanger) sampleLag(ctx context.Context, source kv.NodeID) {
 	_ = withTimeout(ctx, x.Timeout, func(ctx context.Context) error {
 		lag, err := x.Peers.SchedulerLag(ctx, source)
@@ -311,8 +311,8 @@ func (x *Exchanger) sampleLag(ctx context.Context, source kv.NodeID) {
 	})
 }
 
-// runExchange runs one exchange, adds it to the statistics, and records the partitions that it merged
-// completely.
+// runExchange compares and repairs partitions with one peer, and updates the statistics. If this node is
+// catching up on missing data, runExchange also records which partitions it has now copied completely.
 func (x *Exchanger) runExchange(ctx context.Context, e *exchange) error {
 	began, pending := x.Now(), x.pendingMerges(e)
 	err := e.run(ctx)
@@ -322,9 +322,9 @@ func (x *Exchanger) runExchange(ctx context.Context, e *exchange) error {
 	}
 	for _, o := range pending {
 		if e.rootsOnly {
-			// Do not record the merge here, because that takes one disk write per partition. Mark the
-			// partition as unfinished instead. runTask then starts full exchanges, which make these writes
-			// concurrently.
+			// Only the Merkle roots were compared. Declaring the partition recovered takes a disk write, and
+			// doing that here for one partition after another would be slow. Mark it as unfinished, so that
+			// runTask passes it to concurrent exchanges, which make those writes in parallel.
 			e.results[e.shareIndex(o.partition)] = resultUnfinished
 		} else if e.results[e.shareIndex(o.partition)] <= resultRepaired {
 			err = errors.Join(err, x.Node.RecordMerge(o.partition, e.peer, e.peerStarts, o.epoch))
@@ -340,9 +340,10 @@ func (x *Exchanger) runExchange(ctx context.Context, e *exchange) error {
 	return err
 }
 
-// copyHomeEpochs copies the peer's leader term numbers (home epochs) for the partitions that the exchange has
-// copied completely. Without them, this node could accept writes from a deposed leader. See
-// [SyncTracker.CopyHomeEpochs].
+// copyHomeEpochs protects linearizable buckets on a node that has just copied partitions from a peer. In such
+// a bucket, one replica orders each key's writes, and its successor takes a higher epoch number.
+// copyHomeEpochs fetches the peer's epoch numbers, so that this node rejects writes from a replica that has
+// lost that role.
 func (x *Exchanger) copyHomeEpochs(ctx context.Context, e *exchange) error {
 	var merged []uint16
 	for i, s := range e.shares {
@@ -356,8 +357,8 @@ func (x *Exchanger) copyHomeEpochs(ctx context.Context, e *exchange) error {
 	return withTimeout(ctx, x.Timeout, func(ctx context.Context) error { return x.Node.CopyHomeEpochs(ctx, e.peer, merged) })
 }
 
-// pendingMerge is a partition that this node must merge from a peer because this node has lost data. The
-// epoch tells one such loss from another.
+// pendingMerge is a partition that this node must copy from a peer to recover from a data loss. The field
+// epoch identifies the loss, because the node may lose data again during the copy.
 type pendingMerge struct {
 	partition uint16
 	epoch     uint64

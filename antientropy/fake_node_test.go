@@ -39,9 +39,9 @@ type node struct {
 	valueless    map[kv.Key]bool // keys whose large values, stored outside their records, are lost
 	suspects     map[leafID]bool
 	sources      map[uint16][]kv.NodeID // for each partition, the replicas from which this node must still pull it
-	// expected holds a snapshot of every node's records from the moment when this node's disk was wiped.
-	// After catching up from a peer, this node must have every record in the peer's snapshot for which this
-	// node is a replica.
+	// expected holds the records that this node must recover after its disk was wiped. It is a snapshot of
+	// each node's records at the time of the wipe. Once this node has caught up from a peer, it must have
+	// every record in that peer's snapshot that it replicates.
 	expected map[kv.NodeID]map[kv.Key]kv.Record
 	rebuilt  int
 	// returns how many keys this node accepts in the next repair request, and how long the sender should wait

@@ -11,11 +11,9 @@ import (
 // Local reads this node's own replica data. Records that the node holds for other nodes in a sloppy quorum
 // are in [FallbackStore] instead. A Local must be safe for concurrent use, and must not wait for writes.
 type Local interface {
-	// Tree returns the Merkle tree of a partition. The tree covers only records with a replication factor >=
-	// least.
-	//
-	// The result must be an atomic snapshot. The store keeps one tree per replication factor, and reading
-	// them one by one could miss a record whose factor changes.
+	// Tree returns the Merkle tree of a partition, covering only the records whose replication factor is the
+	// given minimum or higher. The result must be an atomic snapshot. The store keeps a separate tree for
+	// each replication factor, and reading those one by one could miss a record that moves between them.
 	Tree(partition uint16, least uint8) merkle.Tree
 	// Summary is like Tree, but returns only the hashes of the inner nodes and the number of records. It is
 	// very cheap if the partition has not changed since the last call.
@@ -47,9 +45,9 @@ type LeafChecker interface {
 	// RebuildLeaf recomputes the hashes of a Merkle leaf from its readable records. It calls done once, when
 	// the hashes are stored or the rebuild has failed.
 	RebuildLeaf(partition uint16, leaf uint8, done func(error)) error
-	// CheckFiles verifies the next portion of the storage files and repairs what it can. The portions are
-	// sized so that one call per second covers all files within the given period. It calls lost for each
-	// damaged Merkle leaf.
+	// CheckFiles verifies the next portion of the storage files, and repairs what it can. It expects one call
+	// per second, and sizes the portions so that all files are covered within the given period. It reports
+	// each damaged Merkle leaf to the callback.
 	CheckFiles(every time.Duration, lost func(partition uint16, leaf uint8)) error
 }
 
@@ -85,15 +83,14 @@ type SyncTracker interface {
 	// data, or nil if there are none. The returned epoch identifies the data loss, and must be passed to
 	// RecordMerge.
 	PendingSources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64)
-	// RecordMerge notes that this node has finished copying a partition from the source node: all records
-	// that the source had at the start are now durable here.
-	//
-	// The caller must obtain starts and epoch before the copy begins. starts is the source's restart counter,
-	// and epoch is the number that PendingSources returned.
+	// RecordMerge notes that this node has finished copying a partition from the source node. Every record
+	// that the source had when the copy began is now durable here. The caller must read two values before the
+	// copy: the source's restart counter (starts), and the number by which PendingSources identifies the data
+	// loss (epoch).
 	RecordMerge(partition uint16, source kv.NodeID, starts, epoch uint64) error
-	// CopyHomeEpochs copies the home epochs of the given partitions from source. A key's home is the replica
-	// that orders its writes, and each new home takes a higher epoch. Without the epochs, a new or wiped
-	// replica would accept writes from a former home.
+	// CopyHomeEpochs copies from source the epoch numbers of the given partitions. They matter in
+	// linearizable buckets, where one replica (the home) orders each key's writes, and each new home takes a
+	// higher epoch. Without the numbers, a new or wiped replica would accept writes from a former home.
 	CopyHomeEpochs(ctx context.Context, source kv.NodeID, partitions []uint16) error
 }
 

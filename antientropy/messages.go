@@ -144,11 +144,12 @@ type Part struct {
 	Index     uint32
 }
 
-// containsKey reports whether k belongs to p. The key must be in p's Merkle leaf.
+// containsKey reports whether k falls into the slice of a Merkle leaf that p identifies. The key must be in
+// that leaf.
 //
-// A large leaf is split into slices by the middle bits of [kv.Key.Spread]. The highest and lowest bits would
-// not work, because they already choose the key's partition and leaf. Spread also distributes the elements of
-// one collection over all slices.
+// The middle bits of the hash [kv.Key.Spread] select the slice. The highest and lowest bits would not work,
+// because they already select the partition and the leaf. This hash also spreads the elements of one large
+// collection over all slices.
 func (p Part) containsKey(k kv.Key) bool {
 	return p.Bits == 0 || p.sliceIndex(k) == p.Index
 }
@@ -157,9 +158,8 @@ func (p Part) containsKey(k kv.Key) bool {
 // keys differ on the responder.
 type KeysRequest struct {
 	Fence Fence
-	// ProbeOnly asks only which of the listed digests the responder has. If ProbeOnly is false, each Listing
-	// names all records that the sender has in that Part. The responder then also returns the records that
-	// only the responder has.
+	// ProbeOnly asks only which of the listed digests the responder has. Without it, the sender must list all
+	// its records in each key range, and the reply also describes the records that only the responder has.
 	ProbeOnly bool
 	Parts     []Listing
 }

@@ -121,9 +121,9 @@ func (r *Responder) Keys(from kv.NodeID, req KeysRequest) (KeysReply, error) {
 	for i, l := range req.Parts {
 		least, ok := ownership.minSharedN(from, l.Part.Partition)
 		if req.ProbeOnly {
-			// Remove the lower bound on the replication factor, so that all local records are searched. The
-			// sender may be a former replica that shares no records with this node any more. It is checking
-			// that this node has its records before it deletes its own copies.
+			// Search all local records, not only those that the sender should also store. The sender may be a
+			// former replica, which should no longer store any. It is checking that this node has its records
+			// before it deletes them.
 			least = 0
 		} else if !ok {
 			return KeysReply{}, notShared(from, l.Part.Partition)
@@ -147,9 +147,9 @@ func (r *Responder) Keys(from kv.NodeID, req KeysRequest) (KeysReply, error) {
 	return reply, nil
 }
 
-// diffPart compares the local records of one key range with the digests that the requester listed. Each entry
-// added to the reply reduces bytesLeft, the space left in it. If probeOnly is set, local records that were
-// not listed are not returned.
+// diffPart compares the local records of one key range with the digests that the requester listed. The result
+// says which listed digests this node lacks. Unless probeOnly is set, it also describes the local records
+// that were not listed. bytesLeft is the space left for those in the reply, and diffPart reduces it.
 func diffPart(l Listing, held []Entry, bytesLeft *int, probeOnly bool) PartDiff {
 	var c PartDiff
 	found := make([]bool, len(l.Digests))

@@ -11,16 +11,16 @@ import (
 )
 
 const (
-	// shortRound is the duration below which a new replica counts as caught up. The replica copies its
-	// partitions in repeated passes, and after each pass it lacks only the writes made during that pass.
-	// After a pass this short, few writes are missing, and the proposed ring layout may become active.
+	// shortRound decides when a new replica has caught up during rebalancing. The replica copies its
+	// partitions over and over, and after each pass it lacks only the writes made during that pass. Once a
+	// pass takes no longer than shortRound, few writes are missing, and the new ring layout may take effect.
 	shortRound = 3 * time.Second
 	// roundInterval is the pause between a new replica's passes over its partitions, once it has caught up
 	// and waits for the proposed ring layout to become active.
 	roundInterval = 5 * time.Second
-	// gentlePeriod is how long the final copy of a rebalancing stays throttled after the new ring layout
-	// becomes active. All replicas start that copy at the same time, so at full speed it would slow down
-	// client requests.
+	// gentlePeriod protects client latency at the end of rebalancing. When the new ring layout takes effect,
+	// all replicas start a last copy of their partitions at the same time. That copy stays throttled for
+	// gentlePeriod.
 	gentlePeriod = 4 * time.Second
 )
 
@@ -40,17 +40,17 @@ type mergeRounds struct {
 	owned    int
 	pending  map[uint16][]kv.NodeID // for each partition, the replicas from which it must still be pulled in the current pass
 	gained   map[uint16]bool        // partitions in which this node will store more records under the proposed ring layout
-	// newOwners holds the replicas that the newest ring layout adds, for each partition that this node
-	// already owned.
+	// newOwners lists, for each partition that this node already stored before the rebalancing, the nodes
+	// that are becoming its new replicas.
 	newOwners    map[uint16][]kv.NodeID
 	began        time.Time     // start time of the current round; between rounds, the time at which the next one is due
 	lastDuration time.Duration // duration of the previous pass over the partitions; 0 if there was none
 	synced       bool
 }
 
-// updateView starts a new round, that is, a pass over the partitions that rebalancing requires this node to
-// copy. It does so only if the ring layouts have changed, or if the new layout is not active yet and the next
-// round is due. The caller must compute ownership from v.
+// updateView starts another pass of copying partitions for rebalancing, if one is needed. A pass is needed
+// when the ring layouts have changed. While the new layout is only proposed, passes also repeat, to pick up
+// recent writes. The caller must compute ownership from v.
 func (r *mergeRounds) updateView(now time.Time, v ring.View, ownership *ownershipMap) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -84,13 +84,13 @@ func (r *mergeRounds) updateView(now time.Time, v ring.View, ownership *ownershi
 	r.finishIfDone(now)
 }
 
-// onlyProposed reports whether a rebalancing is in its first phase: v has just the current ring layout and a
-// proposed successor. [ring.View.Active] includes the proposed layout, so it returns two.
+// onlyProposed reports whether rebalancing is in its first phase, in which a new ring layout is proposed but
+// not yet in effect. [ring.View.Active] then lists exactly two layouts: the current one and the proposed one.
 func onlyProposed(v ring.View) bool { return v.Proposed() != nil && len(v.Active()) == 2 }
 
-// recordMerge records that a partition was merged completely from source, under the ring layouts that digest
-// identifies. It returns how long the current round (pass over all partitions) has taken, and whether this
-// merge completed it.
+// recordMerge notes that rebalancing has finished copying a partition from source. It returns how long the
+// current pass over all partitions has taken, and whether that pass is now complete. The call is ignored if
+// the ring layouts have changed since the copy began; digest identifies the layouts at that time.
 func (r *mergeRounds) recordMerge(now time.Time, digest uint64, partition uint16, source kv.NodeID) (took time.Duration, roundDone bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -150,8 +150,8 @@ func (r *mergeRounds) mustHurry(now time.Time) bool {
 	return len(r.pending) > 0 && now.Sub(r.began) > gentlePeriod
 }
 
-// blocksRetirement reports whether the old ring layouts must stay in use because of this node. They must
-// until the node has finished its final round of copying from the other replicas.
+// blocksRetirement reports whether this node is holding up the end of rebalancing. The cluster cannot drop
+// the old ring layouts until the node has finished its last copy from the other replicas.
 func (r *mergeRounds) blocksRetirement() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()

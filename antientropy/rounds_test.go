@@ -135,9 +135,9 @@ func TestNewOwnersAreMergedLast(t *testing.T) {
 	}
 }
 
-// TestSyncedIsTrue checks that a node does not report Synced too early. The nodes learn of a new ring layout
-// one by one. A node that has not learned of it yet keeps accepting writes, which reach no other replica. A
-// synced node must have all of those writes for the keys that it replicates.
+// TestSyncedIsTrue checks that a node does not claim too early to have finished copying data for rebalancing.
+// The nodes learn of the new ring layout one by one. Until then, each accepts writes that reach no other
+// replica. A node that reports Synced must have all such writes to its keys.
 func TestSyncedIsTrue(t *testing.T) {
 	for seed := range trials.Of(60) {
 		r := rand.New(rand.NewPCG(seed, 1))

@@ -28,8 +28,8 @@ type peerPlan struct {
 	peerShares
 
 	connected bool
-	// Routine exchanges and those that catch up on missing data are tracked separately. Routine exchanges
-	// yield to client requests and can take long on a busy node, and catching up must not wait for them.
+	// Routine anti-entropy and catching up on missing data are scheduled separately. Routine exchanges yield
+	// to client requests and can be slow on a busy node, and catching up must not wait for them.
 	regular, catchUp backoffState
 
 	due       time.Time // time of the next periodic exchange of all partitions that both nodes replicate
@@ -180,13 +180,11 @@ func (s *schedule) nextTasks(now time.Time, connected func(kv.NodeID) bool, sour
 	return tasks
 }
 
-// catchUpTasks returns the tasks to start now in order to fetch this node's missing data.
+// catchUpTasks returns the tasks to start now in order to fetch the data that this node is missing. The
+// result inProgress tells the caller to postpone periodic anti-entropy. It is true in two cases:
 //
-// inProgress reports whether catch-up is under way, in which case the caller postpones periodic anti-entropy.
-// It is true if, for any peer, one of these holds:
-//
-//   - This node needs data from the peer, and its latest attempt to fetch that data has not failed.
-//   - This node is waiting for its turn while the peer copies from this node.
+//   - This node needs data from some peer, and its latest attempt to fetch that data has not failed.
+//   - This node is waiting for a peer to finish copying from it first.
 func (s *schedule) catchUpTasks(now time.Time, peers []*peerPlan, wanted map[kv.NodeID][]sharedPartition) (tasks []task, inProgress bool) {
 	for _, p := range peers {
 		shares := wanted[p.id]

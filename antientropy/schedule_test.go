@@ -210,9 +210,9 @@ func TestCatchUpWaitsForNoOtherExchange(t *testing.T) {
 	p.expectPeers(p.after(time.Minute), "while that merge is running")
 }
 
-// TestPeerThatComesFirstIsAwaited covers two nodes that each need data from the other, where the peer copies
-// first. This node must retry its own copy soon, and then less and less often. It must not start periodic
-// anti-entropy meanwhile, which would transfer the same records as the copies.
+// TestPeerThatComesFirstIsAwaited checks that a node waits for its turn when it and a peer each need data
+// from the other. While the peer copies, the node must retry at growing intervals. It must not start periodic
+// anti-entropy, which would transfer the same records again.
 func TestPeerThatComesFirstIsAwaited(t *testing.T) {
 	p := newScheduleHarness(t)
 	p.runUntilIdle()

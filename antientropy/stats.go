@@ -20,10 +20,10 @@ type Stats struct {
 	// ComparedBytes is the total size of comparison requests and replies. It does not include transferred
 	// records.
 	ComparedBytes uint64
-	// OldestClean shows how far anti-entropy is behind. For each partition and each peer that shares it, the
-	// node remembers when a comparison last found no difference. OldestClean is the oldest of these times. A
-	// pair that never matched counts from when the node began to track it. OldestClean is zero if this node
-	// shares no partition.
+	// OldestClean shows how far anti-entropy is behind. Every partition of this node has been found equal to
+	// each of its other replicas at this time or later. For a partition and replica that have never matched,
+	// the time at which the node began to track them is used. OldestClean is zero if this node shares no
+	// partition.
 	OldestClean time.Time
 	// CatchUp reports the progress of catching up after data loss or during rebalancing.
 	CatchUp CatchUp
@@ -116,9 +116,9 @@ func (c *statsCollector) addScrubbedValues(checked, lost, repaired int) {
 	c.stats.Scrub.ValuesRepaired += uint64(repaired)
 }
 
-// updateOwnership adapts c.clean to a new ring layout. That map has one entry for each peer and each
-// partition shared with it: the time of their last match. Entries for partitions that are no longer shared
-// are dropped. New entries start at the current time.
+// updateOwnership adapts the statistics to a new ring layout. They track, for each peer and shared partition,
+// when the two replicas were last found equal. Pairs that no longer exist are dropped, and new pairs start at
+// the current time.
 func (c *statsCollector) updateOwnership(now time.Time, ownership *ownershipMap) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -21,8 +21,8 @@ var speeds = [...]speed{{1, 1}, {1, 0.5}, {1, 0}, {2, 0}, {4, 0}, {8, 0}, {math.
 const (
 	fullSpeed  = len(speeds) - 1
 	firstSpeed = 1 // initial copying speed when client requests appear, as an index into speeds
-	// hurriedSpeed is an index into speeds. Copying never drops below this level while rebalancing is urgent.
-	// See [mergeRounds.mustHurry].
+	// hurriedSpeed is the slowest copying speed that is allowed while rebalancing is urgent (see
+	// [mergeRounds.mustHurry]). It is an index into the speeds table.
 	hurriedSpeed = 2
 	// busyStreams limits the concurrent exchanges with one peer while client requests are being served.
 	busyStreams = 2
@@ -97,10 +97,9 @@ func (t *throttle) isResting() bool {
 	return speeds[t.regulator.speed].rest > 0
 }
 
-// streamLimit returns how many exchanges with one peer should run concurrently. It lowers the given maximum
-// to busyStreams while clients are being served. More exchanges would not help then, because the throttle
-// usually lets only one of them copy at a time. Dividing the work among more exchanges would only add round
-// trips.
+// streamLimit returns how many exchanges should copy data from one peer concurrently. That is the given
+// maximum on an idle node, and at most busyStreams while clients are being served. The throttle then usually
+// lets only one exchange copy at a time, so more would only add round trips.
 func (t *throttle) streamLimit(most int) int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
