@@ -40,9 +40,9 @@ type Missed struct {
 	Partition uint16
 	Key       kv.Key
 	Since     time.Time // time of the first missed write, with millisecond precision
-	// Edition is the version of the stored hint. The store assigns it on every write, and scans return it. A
-	// request to remove the hint is ignored if it carries a different Edition, because the hint was then
-	// rewritten after it was scanned.
+	// Edition keeps a handoff from deleting a hint that was renewed in the meantime. The store assigns a new
+	// Edition whenever it writes the hint, and scans return it. A request to remove the hint is ignored
+	// unless it carries the current Edition.
 	Edition uint64
 }
 

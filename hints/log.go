@@ -136,8 +136,8 @@ func (l *Log) isCovered(at entryID, target kv.NodeID) bool {
 	return stored && !replayed
 }
 
-// hasCapacity reports whether m fits within the size limits. Until it is committed, a queued hint counts
-// toward them in full, even if it will replace a stored one.
+// hasCapacity reports whether the hint m fits within the limits on disk space. Hints that are still queued in
+// memory count in full, even those that will only replace a stored hint.
 func (l *Log) hasCapacity(m Missed) bool {
 	n := entrySize(m.Key)
 	return l.stored.byTarget[m.Target].Bytes+l.unflushed.byTarget[m.Target].Bytes+n <= l.cfg.TargetBytes &&
@@ -303,9 +303,9 @@ func (l *Log) recordCommit(add, remove []Missed, removed []bool) {
 	}
 }
 
-// beginReplay must be called before a replay reads the hints of target, and endReplay after the replay has
-// removed the last of them. In between, a missed write gets a new hint even if one is stored, because the
-// replay may remove the stored one.
+// beginReplay tells the Log that the hints for target are being delivered. Call it before reading the hints,
+// and call endReplay after removing the last of them. In between, the Log stores a new hint for a missed
+// write even if the key already has one, because the delivery may be about to delete the old hint.
 func (l *Log) beginReplay(target kv.NodeID) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

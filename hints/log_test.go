@@ -143,9 +143,10 @@ func TestLogLimits(t *testing.T) {
 		if rest := int((w.log.cfg.TotalBytes - w.backlog(2).Missed.Bytes) / each); o.Missed.Count > rest || o.Missed.Count < rest-20 {
 			t.Errorf("%+v, want about %d", o, rest)
 		}
-		// Check that no flush marks a partition for anti-entropy twice. A flush marks partitions in ascending
-		// order, so the number of ascending runs must not exceed the number of flushes. Expect one flush per
-		// flushLen hints, one for the remainder, and possibly one that finds the queue empty.
+		// Check that no flush marks a partition for anti-entropy twice. Each flush marks partitions in
+		// ascending order, so a mark that is not higher than the previous one must begin a new flush. Count
+		// the flushes in this way, and compare with the most that are possible: one per full batch of hints,
+		// one for the remainder, and one that finds the queue empty.
 		marks, rounds := w.takeMarks(), 1
 		for i := 1; i < len(marks); i++ {
 			if marks[i].partition <= marks[i-1].partition {

@@ -82,8 +82,8 @@ func (p *pass) runStep(ctx context.Context) stepResult {
 	return stepResult{passDone: over, progress: p.removed > before, wait: wait, err: err}
 }
 
-// releasePage discards the entries that were read but not yet sent. If the entries are hints, it also tells
-// the Log that their delivery has stopped: see [Log.beginReplay].
+// releasePage discards the hints or records that were read into memory but not yet sent. For hints, it also
+// tells the Log that delivery to this replica has stopped.
 func (p *pass) releasePage() {
 	p.page = nil
 	if !p.fallback {
@@ -93,8 +93,9 @@ func (p *pass) releasePage() {
 
 var errPageFull = errors.New("the page is full")
 
-// readPage reads the next page of hints or records. Delivered ones have been removed from the store, so it
-// only has to skip those from earlier pages that could not be delivered.
+// readPage reads the next hints or records to deliver into memory. It scans from the start each time, because
+// delivered entries have been removed from the store. It skips the entries that this pass has already failed
+// to deliver.
 func (p *pass) readPage(ctx context.Context) error {
 	if !p.fallback {
 		p.cfg.Hints.beginReplay(p.target)
@@ -117,8 +118,9 @@ func (p *pass) readPage(ctx context.Context) error {
 		return nil
 	}
 	err := p.scanEntries(visit)
-	// This node may hold a hinted key only as a fallback record, so the receiver must fetch those records too
-	// if there are any. Check after the scan, to include a fallback record that was stored during the scan.
+	// Decide whether the receiver should also fetch the records that this node holds on behalf of other
+	// replicas. Such a record may be this node's only copy of a hinted key. Decide after the scan, so that a
+	// record stored during the scan is included.
 	p.includeFallback = p.fallback || p.hasFallbackRecords()
 	if errors.Is(err, errPageFull) {
 		return nil
@@ -154,9 +156,9 @@ func fallbackEntry(slot kv.Slot, r kv.Record) entry {
 // keepEntry records that d stays in the store after this pass.
 func (p *pass) keepEntry(d entry) { p.remaining.addEntry(d.bytes, d.Since) }
 
-// deliverBatch hands off a batch of hints or fallback records. It asks the nodes that [routeBatch] selects to
-// fetch the keys, and deletes the entries that those nodes have stored. If p.target is busy, deliverBatch
-// returns how long to wait.
+// deliverBatch hands off a batch of hints, or of records held for another replica. It asks the replicas that
+// should receive them to fetch the keys, and deletes the entries that those replicas confirm. If the intended
+// replica is busy, deliverBatch returns how long to wait.
 func (p *pass) deliverBatch(ctx context.Context, batch []entry) (wait time.Duration, err error) {
 	if len(batch) == 0 {
 		return 0, nil
@@ -310,9 +312,9 @@ func (p *pass) dropMissed(held, toRedirect []entry) error {
 	return nil
 }
 
-// redirectHint returns new hints for the key's current replicas, to replace the hint m. It sets keep instead
-// if m must stay. The number of replicas comes from the local record. Without a local record there is nothing
-// to deliver, and m is dropped.
+// redirectHint readdresses the hint m if its target is no longer a replica of the key. It returns new hints
+// for the current replicas, or keep = true if m must stay. If this node has no record of the key, there is
+// nothing to deliver, and it returns neither.
 func (p *pass) redirectHint(m Missed) (replacements []Missed, keep bool) {
 	n := 0
 	for _, target := range []kv.NodeID{0, m.Target} {
@@ -381,8 +383,8 @@ func routeBatch(batch []entry, owners func(partition uint16, n int) []kv.NodeID)
 	return requests, misrouted
 }
 
-// targetIsOwner reports whether d.Target is still a replica of d.Key. Hints do not record a replication
-// factor, so for a hint the check uses [kv.MaxN].
+// targetIsOwner reports whether the node that d is addressed to is still a replica of d's key. A hint does
+// not store the key's replication factor, so the check assumes the largest possible one.
 func targetIsOwner(d entry, owners func(partition uint16, n int) []kv.NodeID) bool {
 	n := kv.MaxN
 	if d.fallback {

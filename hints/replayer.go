@@ -197,8 +197,8 @@ func (s *schedule) sweepTargets(now time.Time) {
 	}
 }
 
-// sweepSoon schedules the next call of sweepTargets for about sweepInterval from now. Until that sweep,
-// further calls do nothing. They draw no random jitter either, so that a run with a fixed seed is
+// sweepSoon schedules a search for replicas with pending hints, about sweepInterval from now. If one is
+// already scheduled, it returns without drawing a random number, so that a run with a fixed seed stays
 // reproducible.
 func (s *schedule) sweepSoon(now time.Time) {
 	if s.sweepScheduled {
@@ -233,8 +233,8 @@ func (s *schedule) startDueSteps(ctx context.Context, now time.Time) {
 	}
 }
 
-// prepareStep makes t.pass ready to deliver the next batch to t, and starts a new pass if necessary. It
-// returns false if there is nothing to hand off now.
+// prepareStep gets ready to deliver the next batch to the replica t. If no iteration over t's hints or
+// records is running, it starts one. It returns false if there is nothing to hand off now.
 func (s *schedule) prepareStep(t *target, now time.Time) bool {
 	down := !s.cfg.Peers.Connected(t.id)
 	if t.down != down {
@@ -252,11 +252,12 @@ func (s *schedule) prepareStep(t *target, now time.Time) bool {
 	return true
 }
 
-// planPasses fills t.pendingPasses with the iterations over t's hints and fallback records, and reports
-// whether there are any.
+// planPasses plans the delivery of everything that this node holds for the replica t, and reports whether
+// there is any work.
 //
-// While t is down, a pass is useful only if t's keys have moved to other replicas. planPasses therefore skips
-// a target that is down, unless the ring has changed or rerouteInterval has elapsed since the last attempt.
+// Nothing can be delivered to a replica that is down, but its keys may have moved to other replicas.
+// planPasses therefore plans work for such a replica only if the ring has changed, or if rerouteInterval has
+// elapsed since the last check.
 func (s *schedule) planPasses(t *target, now time.Time) bool {
 	digest := s.cfg.Ownership.Digest()
 	if t.down && t.routed == digest && now.Sub(t.routedAt) < rerouteInterval {
@@ -307,8 +308,8 @@ func (s *schedule) finishStep(t *target) {
 	}
 }
 
-// finishPass ends t.pass, which has visited all hints or all fallback records for the replica t. It schedules
-// the replica's next pass, or forgets the replica if nothing is left to hand off.
+// finishPass is called after an iteration over all hints, or all records, that this node holds for the
+// replica t. It schedules the next iteration, or forgets the replica if nothing is left to hand off.
 func (s *schedule) finishPass(t *target, now time.Time) {
 	left := t.pass.remaining.Count > 0 || t.pass.damaged
 	if t.pass.fallback && !left {

@@ -113,8 +113,9 @@ func TestWriteMissedDuringReplay(t *testing.T) {
 	})
 }
 
-// TestWriteMissedBetweenReplays checks that the Log stores no second hint for a key that already has one. The
-// Log does store such duplicates during a replay, so the test first lets a replay end in various ways.
+// TestWriteMissedBetweenReplays checks that the Log stops storing duplicate hints once a delivery has ended.
+// During a delivery it stores a hint again even if the key already has one. The test ends a delivery in
+// various ways, and then expects no second hint for such a key.
 func TestWriteMissedBetweenReplays(t *testing.T) {
 	for name, last := range map[string]struct {
 		is   func(p *peer)
