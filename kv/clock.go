@@ -24,8 +24,8 @@ func Instant(ms int64) HLC {
 	return HLC(min(max(0, ms), 1<<48-1)) << 16
 }
 
-// MaxAhead limits how far another node's timestamp may be ahead of the wall clock time. The hybrid logical
-// clock does not advance to a timestamp beyond that.
+// MaxAhead is the largest clock skew that nodes tolerate. A node does not advance its hybrid logical clock to
+// a received timestamp that is further ahead of the wall clock than this.
 const MaxAhead = time.Minute
 
 // Clock is a node's hybrid logical clock. It keeps two kinds of time.
@@ -113,8 +113,8 @@ func (c *Clock) Runs() bool { return c.synced.Load() }
 // Day returns the cluster's wall clock time: the median of the nodes' system clocks.
 func (c *Clock) Day() time.Time { return c.local().Add(time.Duration(c.dayOffset.Load())) }
 
-// Passed returns the latest time that both the hybrid logical clock and the wall clock have reached, that is,
-// the earlier of their current times.
+// Passed returns the earlier of the hybrid logical clock's time and the wall clock time. Both clocks have
+// therefore reached the result.
 func (c *Clock) Passed() time.Time {
 	return c.local().Add(time.Duration(min(c.hybridOffset.Load(), c.dayOffset.Load())))
 }

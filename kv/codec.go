@@ -101,15 +101,15 @@ func AppendMine(dst []byte, m Mine) []byte {
 	return dst
 }
 
-// A record on disk begins with a byte of flags. Each flag says that one field of [Mine], the replica-local
-// state, is stored after that byte. Releases before [SchemaTimes] know only the first flag.
+// A record on disk begins with a byte of flags. Each flag says that one field of the replica's private state
+// ([Mine]) follows. Older releases, from before [SchemaTimes], know only the first flag.
 const (
 	mineHasActor = 1 << 0
 	mineHasAt    = 1 << 1
 )
 
-// mineSizes holds the encoded size of a record's replica-local state ([Mine]), indexed by the flags in its
-// first byte.
+// mineSizes holds the size of the header that precedes a record on disk, for each value of the header's flags
+// byte. The header holds the replica's private state ([Mine]).
 var mineSizes = [...]int{1, 1 + 16, 1 + 8, 1 + 16 + 8}
 
 // Canonical strips the replica-local prefix from a record that [AppendLocal] encoded, and returns the
@@ -428,9 +428,9 @@ func hasValidPayload(v *Version) bool {
 // outside the record.
 type Parcel struct {
 	Key Key
-	// Reap is the number of the latest tombstone garbage collection round in the key's partition, as the
-	// sender saw it before reading the record. A receiver that is in a later round must reject the record,
-	// which could bring back deleted data.
+	// Reap protects against resurrecting deleted data. Each partition numbers its rounds of tombstone garbage
+	// collection, and Reap is the latest round that the sender knew before it read the record. A receiver
+	// that knows a later round must reject the record.
 	Reap   uint64
 	Record []byte // canonical encoding; empty if the sender has no record
 }

@@ -21,8 +21,8 @@ func (by Author) putSibling(r Record, s Sibling) (Record, vclock.Dot) {
 // total is one actor's share of a counter: the running sum of that actor's increments. It is stored as a
 // sibling in the counter's record. Each increment by the actor replaces that sibling with an updated one.
 type total struct {
-	// from marks where the total starts. The total includes only the increments whose dots have a Counter
-	// greater than from.
+	// from marks where the sum begins in the actor's numbered sequence of writes. Only increments with a
+	// higher number (Dot.Counter) are included.
 	from  uint64
 	count uint64 // number of increments
 	sum   Number
@@ -43,10 +43,9 @@ func inlineSibling(kind Kind, b []byte) Sibling {
 	return Sibling{Kind: kind, Inline: b, Length: uint64(len(b)), Checksum: Checksum(b)}
 }
 
-// compareTotals decides which of two copies of a counter's subtotal wins a merge: the greater one. Both
-// copies have the same dot, so they are normally equal. But garbage collection ([Reaping]) compacts a counter
-// by combining several subtotals into one. If only one copy has been combined in this way, that copy is the
-// greater one.
+// compareTotals orders two copies of one actor's sum of increments, so that a merge can keep the greater
+// copy. The copies come from the same write, and are normally equal. They differ if garbage collection has
+// added other actors' sums to only one of them. That copy is then the greater one.
 func compareTotals(s, o *Sibling) int {
 	if bytes.Equal(s.Inline, o.Inline) {
 		return cmp.Or(cmp.Compare(s.Stamp, o.Stamp), cmp.Compare(s.N, o.N))
@@ -131,9 +130,9 @@ func (r Record) netTotal(v *Version) total {
 	return t
 }
 
-// foldTotals replaces the given actors' sums of increments with one sibling that holds their grand total. The
-// new sibling reuses the highest of their dots. A client that had read all the separate sums therefore still
-// overwrites the combined one.
+// foldTotals compacts a counter, which stores a separate sum of increments for each actor (writing replica).
+// It replaces the sums of the given actors with one grand total. The total reuses the highest dot among those
+// sums, so a client that had read them all can still overwrite it.
 func (r Record) foldTotals(actors []vclock.Actor) Record {
 	folds := func(v Version) bool {
 		return v.Value.Kind == KindTotal && slices.Contains(actors, v.Dot.Actor) && !r.isGone(&v.Value, 0)
@@ -177,11 +176,12 @@ func rootMeta(root vclock.Dot) []Meta {
 	return []Meta{{Name: rootField, Value: string(vclock.AppendDot(nil, root))}}
 }
 
-// RootOf returns the root that is stored in s, a sibling that holds a sum of increments. The root identifies
-// the counter: it is the dot of the counter's initial value or, without one, of its first increment.
+// RootOf tells which counter a sum of increments belongs to, which matters when a key has conflicting values.
+// It returns the counter's root: the dot of the write that began the counter. That write set the initial
+// value or, if there is none, made the first increment.
 //
-// ok is false if s has no root. That is the case in collection items, in last-write-wins buckets, and if an
-// older release wrote s.
+// ok is false if s does not store a root. That is the case in collection items, in last-write-wins buckets,
+// and if an older release wrote s.
 func RootOf(s *Sibling) (root vclock.Dot, ok bool) {
 	if s.Kind != KindTotal || len(s.Meta) != 1 || s.Meta[0].Name != rootField {
 		return root, false
@@ -290,9 +290,9 @@ func (r Record) countsIncrement(d vclock.Dot) bool {
 	return false
 }
 
-// chooseRoot returns the dot that a new increment stores to identify its counter (see [RootOf]). That is the
-// dot of the counter's initial value or, without one, of its first increment. next is the new increment's own
-// dot.
+// chooseRoot decides which counter a new increment belongs to. It returns the dot of the write that began
+// that counter, by setting its initial value or by making its first increment. If the new increment itself
+// begins the counter, the result is its own dot, which the caller passes as next.
 func (r Record) chooseRoot(next vclock.Dot) vclock.Dot {
 	at, counts := r.findBaseValue(0)
 	if !counts {
@@ -316,8 +316,8 @@ func (r Record) chooseRoot(next vclock.Dot) vclock.Dot {
 	return next
 }
 
-// hasRoot reports whether r holds increments that name the write with which their counter began, its root
-// (see [RootOf]). Increments do so only in a bucket that keeps siblings.
+// hasRoot reports whether any increments in r store a reference to the write that began their counter. Only
+// buckets that keep conflicting values store this reference, in order to tell which value was incremented.
 func (r Record) hasRoot() bool {
 	for i := range r.Live {
 		if _, ok := RootOf(&r.Live[i].Value); ok {
@@ -356,11 +356,11 @@ func (r Record) primaryValue() (v Version, ok bool) {
 	return r.Latest(0)
 }
 
-// Crowded reports whether r holds a counter and, as a sibling, a value that conflicts with it.
+// Crowded reports whether r holds both a counter and a conflicting value. For example, one client has
+// incremented a 7 while another wrote 80.
 //
-// Garbage collection normally combines a counter's per-actor sums into one, but must not do so in a crowded
-// record. The combined sum would lose the reference to the counter's initial value, and could be added to the
-// conflicting value instead.
+// Garbage collection must not compact the increments of such a record. Compacting discards their reference to
+// the 7, so they could end up being added to the 80.
 func (r Record) Crowded() bool {
 	if !r.hasRoot() {
 		return false
@@ -369,9 +369,11 @@ func (r Record) Crowded() bool {
 	return slices.ContainsFunc(r.Live, func(v Version) bool { return v.Value.Kind == KindValue && (at < 0 || v.Dot != r.Live[at].Dot) })
 }
 
-// Beside returns the values that conflict with r's counter. The caller passes r's visible values, and the dot
-// that [Record.Counter] returned for the counter's initial value. Beside filters out that initial value, and
-// any duplicates of it that retries have left.
+// Beside returns the values that conflict with r's counter. For example, if one client increments a 7 while
+// another writes 80, the counter is 8 and Beside returns the 80.
+//
+// The caller passes r's visible values, and the dot of the counter's initial value (the 7) from
+// [Record.Counter]. Beside filters out the initial value, and any copies of it that retries have left.
 func (r Record) Beside(values []Version, on vclock.Dot) []Version {
 	at, ok := findDot(r.Live, on)
 	return filterOut(values, func(v Version) bool { return v.Dot == on || ok && sameWrite(v, r.Live[at]) })

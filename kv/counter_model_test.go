@@ -388,9 +388,9 @@ func (p *counterModel) reapRound(i, rec int) {
 	p.check(i, rec)
 }
 
-// unusedActors returns the actors that have incremented the record's counter and will never do so again.
-// Garbage collection may combine their sums. The result is nil while any replica holds a receipt for the
-// record, because a receipt can still cancel a retried increment.
+// unusedActors returns the actors that have incremented the counter and will never do so again, so that
+// garbage collection may combine their sums. It returns nil while any replica still holds a record for
+// deduplicating the counter's increments, because a duplicate could then still be subtracted.
 func (p *counterModel) unusedActors(rec int) []vclock.Actor {
 	for _, r := range p.replicas {
 		for id := range r.receipts {
@@ -557,9 +557,9 @@ func isSum(n int64, parts []int64) bool {
 	return slices.Contains(sums, n)
 }
 
-// awaitsReceipt reports whether a replica has seen both an increment and its retry. known is the bit mask of
-// the events that it has seen. The replica may count both until it receives their receipt, the record that
-// identifies one as a duplicate.
+// awaitsReceipt reports whether a replica has seen both an increment and its retry. The replica may then
+// count both, until it receives the record that marks one as a duplicate (the receipt). known is the bit mask
+// of the events that the replica has seen.
 func (j *historyChecker) awaitsReceipt(rec int, known uint64) bool {
 	seen := map[int]bool{}
 	for i, e := range j.events[rec] {

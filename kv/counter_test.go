@@ -499,8 +499,8 @@ type siblingsReplica struct {
 	known   uint64
 	session uint64
 	clock   HLC
-	// old is true if the replica runs an older release, whose increments do not store the dot of the
-	// counter's initial value (see [RootOf]).
+	// old is true if the replica runs an older release, whose increments do not record which value they were
+	// added to.
 	old bool
 }
 
@@ -678,9 +678,9 @@ func TestSiblingsOfACounter(t *testing.T) {
 	}
 }
 
-// [Record.Crowded] must be true if a record holds both a counter and a conflicting value. Here, 7 is
-// incremented while 80 is written concurrently. Garbage collection does not compact a crowded counter,
-// because the compacted increments could end up being added to 80 instead of 7.
+// [Record.Crowded] must detect a record that holds both a counter and a conflicting value. Here, 7 is
+// incremented while 80 is written concurrently. Garbage collection relies on the result, because compacting
+// the increments could attach them to the 80.
 func TestCrowded(t *testing.T) {
 	by := Author{N: 3, Stamp: 5, Session: 1, Siblings: true, Mint: func() vclock.Actor { return 7 }}
 	began, _ := by.putSibling(Record{}, value("7", WriteID{}))

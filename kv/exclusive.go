@@ -45,8 +45,9 @@ func markerOf(s *Sibling) (m Meta, id WriteID, ok bool) {
 	return m, id, m.Name == retryField || m.Name == abandonField
 }
 
-// isDelete reports whether s represents a client's delete. Not every tombstone does. The same kind of sibling
-// also encodes two things that clients must not see: see [markerOf] and [IsAttachment].
+// isDelete reports whether s represents a client's delete. Not every tombstone does. Tombstones also carry
+// internal data that clients must not see: notes about set-if-absent writes ([markerOf]), and the large
+// values of transactions ([IsAttachment]).
 func isDelete(s *Sibling) bool {
 	_, _, marker := markerOf(s)
 	return s.Kind == KindTombstone && !marker && !s.External
@@ -109,15 +110,15 @@ func (r Record) Withdraw(id WriteID) (Record, bool) {
 	}), true
 }
 
-// Alone checks whether the exclusive (set-if-absent) write with the dot d has won against its rivals, the
-// other values in r. Retries of the same write are not rivals. Neither are values that expired with the key;
-// the second argument is the time of that expiry. The results are:
+// Alone checks whether an exclusive (set-if-absent) write has won the race for its key. d is the write's dot,
+// and its rivals are the other values in r. Retries of the same write are not rivals. Neither are values that
+// were gone when the key last expired, at the time passed as since. The results are:
 //
 //   - alone is true if the write has won: its value is live and has no rival.
 //   - first is true if the write is older than every rival. If there are rivals, the caller should then wait
 //     for them to be rolled back.
 //
-// Both are false once any attempt at the write has called [Author.Abandon].
+// Both are false once any attempt at the write has given up ([Author.Abandon]).
 func (r Record) Alone(d vclock.Dot, since HLC) (alone, first bool) {
 	at, ok := findDot(r.Live, d)
 	if !ok {

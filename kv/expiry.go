@@ -13,12 +13,13 @@ import (
 // Readers detect the expiry from the key's own record (see [Record.Over]). The next write of that record
 // removes the expired data, and so makes the expiry irreversible (see [Record.Conclude]).
 
-// isGone reports whether the sibling s was removed when its whole key expired. The time of that expiry is the
-// second argument or r.Notes.Cut, whichever is later.
+// isGone reports whether the sibling s has expired together with its whole key. The key last expired at the
+// time passed as since, or at the time that r has stored (Notes.Cut), whichever is later.
 //
-// A sibling is gone if it was written before the key expired.
+// A sibling that was written before that time is gone.
 //
-// Timestamps can run ahead of clocks, so a value with a later timestamp may be gone too. Its own TTL decides:
+// A value with a later timestamp may be gone too, because timestamps can run ahead of clocks. The value's own
+// TTL then decides:
 //
 //   - Normally, the value is gone if its TTL had run out when the key expired.
 //   - If a client has set an expiry on the whole key, the value is gone if its TTL had run out when the
@@ -36,9 +37,9 @@ func (r Record) isGone(s *Sibling, since HLC) bool {
 	return since >= Instant(s.Expires)
 }
 
-// Told returns the timestamp of the write that first set the key's expiry, or 0 if no expiry is set. For
-// example, after an EXPIRE at noon, it returns noon. Values that were still live at that time follow the
-// key's expiry instead of their own TTLs.
+// Told returns when the key was first given an expiry, or 0 if it has none. For example, if a client sends
+// EXPIRE at noon to make the key expire at midnight, Told returns noon. Values that were still live at noon
+// then expire with the key, whatever their own TTLs.
 //
 // r must not be the record of a collection item.
 func (r Record) Told() HLC {
@@ -80,15 +81,15 @@ func (r Record) Expire(end int64, by Author) (Record, vclock.Dot) {
 	return by.putSibling(r.Replace(isExpiryOrDelete), newExpirySibling(end, setAt))
 }
 
-// Emptied returns r as it must be after the last item of the key's collection is removed. It replaces the
-// key's expiry with a tombstone, so that a new collection does not inherit the expiry. It also returns the
-// tombstone's dot.
+// Emptied clears the key's expiry after the last item of its collection has been removed. A new collection
+// under the same key would otherwise inherit the expiry. Emptied replaces the expiry with a tombstone, and
+// returns the new record and the tombstone's dot.
 func (r Record) Emptied(by Author) (Record, vclock.Dot) {
 	return by.putSibling(r.Conclude(by.Stamp).Replace(isExpiryOrDelete), Sibling{Kind: KindTombstone})
 }
 
-// Removes reports whether storing r will eventually free space: either its latest write deletes the key or
-// sets an expiry, or it holds no data.
+// Removes reports whether r is on its way to being deleted, so that storing it will eventually free disk
+// space. That is the case if its latest write is a delete or sets an expiry, or if it holds no data.
 func (r Record) Removes() bool {
 	var kept, gone HLC
 	hasData := false
@@ -131,12 +132,12 @@ func (r Record) End() int64 {
 	return 0
 }
 
-// extendedEnd returns a key's expiry time, postponed so that it does not cut short the TTL of a concurrently
-// written value. The arguments are the expiry time, and the timestamp of the write that set the expiry.
+// extendedEnd postpones a key's expiry if the expiry would cut short the TTL of a concurrently written value.
+// For example, at 12:00 a client sets the key to expire at 12:05. At 12:01, a writer that has not seen this
+// stores a value with a TTL until 12:10. The arguments are then 12:05 (end) and 12:00 (set), and the result
+// is 12:10.
 //
-// For example, a client sets the key at 12:00 to expire at 12:05, and a value written at 12:01 has a TTL
-// until 12:10. The result is 12:10. The value must be concurrent: if its writer had seen the expiry, the
-// write would have replaced the expiry.
+// A writer that had seen the expiry would have replaced it, so only concurrent values matter here.
 func (r Record) extendedEnd(end int64, set HLC) int64 {
 	for extended := true; extended; {
 		extended = false
@@ -161,9 +162,9 @@ func (r Record) Overridden(now time.Time) bool {
 	return end == 0 || end > now.UnixMilli()
 }
 
-// Over returns the key's most recent expiry time that is not after the time now, or 0 if there is none. A key
-// can expire more than once, because it can be written again. All values and collection items written before
-// the returned time have expired.
+// Over returns when the key last expired, as of the time now, or 0 if it has never expired. Values and
+// collection items that were written before that time are gone. A key can expire more than once, because it
+// can be written again.
 //
 // r must not be the record of a collection item.
 func (r Record) Over(now HLC) HLC {
@@ -207,9 +208,9 @@ func (r Record) Conclude(now HLC) Record {
 	return r.Before(since).addNotes(&Notes{Cut: since})
 }
 
-// Before removes the siblings that were written before the given time, and returns the rest of r. Call it
-// ahead of every write to a collection item, and pass the result of [Record.Over] for the item's key. That
-// removes the data that expired with the key.
+// Before returns r without the siblings that were written before the given time. Its purpose is to clear
+// expired data from a collection item, such as a set member. Call it ahead of every write to an item, with
+// the time at which the item's key last expired ([Record.Over]).
 func (r Record) Before(since HLC) Record {
 	old := func(v Version) bool { return v.Value.Stamp < since }
 	if !slices.ContainsFunc(r.Live, old) {

@@ -51,9 +51,9 @@ func groupSuffix(bucket string) string {
 	return ""
 }
 
-// Group returns the key that represents k's group, the set of keys that can change atomically together with
-// k. The record of that key logs the pending writes to the group's keys. The result ok is false if k belongs
-// to no group.
+// Group returns the key that represents k's group. A group is a set of keys that one transaction can change
+// atomically. The returned key's record serves as the group's transaction log. ok is false if k belongs to no
+// group.
 func (k Key) Group() (group Key, ok bool) {
 	switch groupSuffix(k.Bucket) {
 	case GroupAll:
@@ -61,8 +61,8 @@ func (k Key) Group() (group Key, ok bool) {
 	case GroupTag:
 		tag := tagOf(k.Name)
 		return Key{Bucket: k.Bucket, Name: tag}, tag != ""
-	// Keys with the tag "{x}" form a group whose log is stored in the record of the key "x". A key without a
-	// tag holds its group's log itself, which saves a separate log record.
+	// The key "x" represents the group of all keys that contain "{x}". A key without a tag therefore
+	// represents its own group, and needs no separate record for the group's transaction log.
 	case GroupSlot:
 		if tag := tagOf(k.Name); tag != "" {
 			return Key{Bucket: k.Bucket, Name: tag[1 : len(tag)-1]}, true

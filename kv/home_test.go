@@ -94,10 +94,10 @@ func nextStep(r Record, number uint64) uint64 {
 	return r.Home.Step + 1
 }
 
-// A retried increment can be applied on two replicas, and the duplicate is normally canceled later. In a
-// linearizable bucket, the counter's value must not change in this way once the ordering replica (the home)
-// has written it. The test checks two late arrivals: the receipt that identifies the duplicate, and another
-// replica's copy of the counter with the other attempt.
+// In a linearizable bucket, a counter's value must not change after it has been written. Other buckets may
+// correct a counter later, when they discover that a retried increment was applied twice. The test delivers
+// evidence of such a duplicate late, in two forms: the record that lists both attempts, and another replica's
+// copy of the counter.
 func TestLateAttemptLeavesHomesCounter(t *testing.T) {
 	var attempts [2]Record
 	var receipt Record
@@ -123,9 +123,9 @@ func TestLateAttemptLeavesHomesCounter(t *testing.T) {
 	}
 }
 
-// Two replicas hold the same version of a record, and each has merged a different older record into it.
-// Merging the two copies must still yield that version number. If the number were lost, any older version
-// would replace the record.
+// In a linearizable bucket, merging two copies of the same version must keep that version number. Otherwise
+// any older version could replace the record. The copies in this test differ, because each has merged a
+// different older record.
 func TestCopiesOfOneVersionKeepIt(t *testing.T) {
 	last := putAtHome(Record{}, 3, "last")
 	a, b := last.Merge(putAtHome(Record{}, 1, "lost")), last.Merge(putAtHome(Record{}, 2, "lost, too"))

@@ -67,8 +67,8 @@ func ParseItemKind(s string) (ItemKind, error) {
 // Stored names sort like full names, except among long names that share their first MaxItemBytes bytes.
 // Readers that need the exact order sort these by their tails.
 
-// LongNameBytes is the length to which [StoredName] converts every member or field name that is longer than
-// [MaxItemBytes].
+// LongNameBytes is the stored length of a set member or hash field name that had to be shortened. Such a name
+// keeps its first [MaxItemBytes] bytes, followed by a SHA-256 hash.
 const LongNameBytes = MaxItemBytes + sha256.Size
 
 // StoredName returns the name under which a member or a field is stored. A name longer than [MaxItemBytes] is
@@ -105,8 +105,9 @@ func (op Op) Named(kind ItemKind, name string) Op {
 	return op
 }
 
-// NameTail returns the sibling that holds the part of a long item name that [StoredName] cut off. Concurrent
-// writes leave several such siblings, which are equal.
+// NameTail returns the sibling that holds the end of a collection item's name, if the name was too long to be
+// part of a key (see [StoredName]). Concurrent writes can leave several such siblings, all with the same
+// contents.
 func (r Record) NameTail() (Version, bool) {
 	if i := slices.IndexFunc(r.Live, IsNameTail); i >= 0 {
 		return r.Live[i], true
@@ -114,12 +115,14 @@ func (r Record) NameTail() (Version, bool) {
 	return Version{}, false
 }
 
-// IsNameTail reports whether a sibling holds the part of a long item name that [StoredName] cut off.
+// IsNameTail reports whether v holds the end of a collection item's name that was too long to be part of a
+// key. See [StoredName].
 func IsNameTail(v Version) bool { return v.Value.Kind == KindNameTail }
 
-// putNameTail stores op.NameTail, the cut-off part of a long item name, as a sibling of r, and replaces
-// earlier copies. Every write of the item calls it, with the same timestamp as the item's value, so the name
-// is never removed or expired while the value remains.
+// putNameTail stores the end of a set member's or hash field's name, if the name is too long to be part of a
+// key. That end (op.NameTail) becomes a sibling in the item's record, and replaces earlier copies. Every
+// write of the item stores it again with the value's timestamp, so the name cannot be removed or expire
+// before the value.
 func (by Author) putNameTail(op *Op, r Record) Record {
 	if op.NameTail == "" {
 		return r
@@ -136,9 +139,9 @@ type Items struct {
 	Records uint64 // number of item records, including those of removed items
 	Sum     uint64 // XOR of the records' digests; replicas with equal sums hold the same items
 	Shown   uint64 // number of items that have not been removed
-	// First and Last are a lower and an upper bound on the timestamps of the visible items. When a key
-	// expires, the items written until then expire with it (see [Record.Over]). So an expiry before First has
-	// removed none of these items, and an expiry after Last has removed all.
+	// First and Last bound the times at which the visible items were written. They allow counting the items
+	// without reading them after the key has expired. If it expired before First, all of them remain. If it
+	// expired after Last, none do.
 	First, Last HLC
 }
 

@@ -28,8 +28,8 @@ type Notes struct {
 	Cut HLC
 }
 
-// Removed describes the deleted or overwritten part of a counter, for one actor. Sum is the total of that
-// actor's increments up to Dot.
+// Removed is an amount that reads must subtract from a counter, because a client has deleted or overwritten
+// it. It covers one actor's increments up to and including the write Dot.
 type Removed struct {
 	Dot   vclock.Dot
 	Count uint64 // number of increments in Sum
@@ -50,9 +50,9 @@ type Increment struct {
 // each time under a new dot. Only the attempt with the smallest dot should count.
 type Repeated struct {
 	Increment
-	// Twins lists the attempts at the same increment that have smaller dots. Those attempts may have been
-	// lost, so this one still counts while Twins is not empty. Once the record has seen any of them, Twins is
-	// cleared and this attempt stops counting.
+	// Twins identifies the other attempts at this increment that take precedence, because their dots are
+	// smaller. As long as the record has seen none of them, this attempt counts, since the others may have
+	// been lost. When one of them arrives, Twins is cleared, and this attempt stops counting.
 	Twins []vclock.Dot
 }
 
@@ -105,13 +105,12 @@ func (r Record) addNotes(n *Notes) Record {
 	return r
 }
 
-// withoutOpenRepeats returns n without its unconfirmed duplicates. An unconfirmed duplicate is a retried
-// increment whose original the record has not seen yet (see [Repeated.Twins]). Normally the retry stops
-// counting once the record's version vector covers the original.
+// withoutOpenRepeats keeps a retried increment from being lost in a linearizable bucket. It returns n without
+// the notes that say "stop counting this retry once the original attempt is seen" (see [Repeated.Twins]).
 //
-// In a linearizable bucket, that rule would lose the increment. There, merging an older copy of the record
-// extends the version vector, but discards the copy's increments. Neither the original nor the retry would
-// count.
+// Such a note is unsafe in a linearizable bucket. There, a merge with an older copy of the record marks that
+// copy's writes as seen, but discards their data. If the original attempt were among those writes, neither it
+// nor the retry would count.
 func (n *Notes) withoutOpenRepeats() *Notes {
 	isOpen := func(i Repeated) bool { return len(i.Twins) > 0 }
 	if n == nil || !slices.ContainsFunc(n.Void, isOpen) {
@@ -123,8 +122,8 @@ func (n *Notes) withoutOpenRepeats() *Notes {
 // mergeCounters completes the merge of the records r and o, by merging their counter sums and their Notes.
 // The argument "out" must already hold the merged siblings of both records.
 func (r Record) mergeCounters(o, out Record) Record {
-	// Where both records have a sibling with the same dot, out holds the one from r. Replace it with the one
-	// from o if that wins by compareTotals.
+	// Garbage collection may have changed a sum of increments in only one of the two records. So far, out
+	// holds r's copy of each sum that both have. Take o's copy instead if it is the greater one.
 	for i, v := range out.Live {
 		if at, ok := findDot(o.Live, v.Dot); ok && v.Value.Kind == KindTotal && compareTotals(&o.Live[at].Value, &v.Value) > 0 {
 			out.Live = slices.Clone(out.Live)
@@ -179,8 +178,8 @@ func mergeNotes(a, b *Notes) *Notes {
 		case last < 0 || out.Void[last].Dot != i.Dot:
 			out.Void = append(out.Void, i)
 		case len(out.Void[last].Twins) == 0 || len(i.Twins) == 0:
-			// An empty Twins means that the increment is a confirmed duplicate. If either side of the merge
-			// says so, the result does too.
+			// One of the records has already confirmed that this increment is a duplicate, which it shows by
+			// an empty Twins. Keep that confirmation in the merged result.
 			out.Void[last].Twins = nil
 		default:
 			out.Void[last].Twins = unionDots(out.Void[last].Twins, i.Twins)
@@ -229,9 +228,9 @@ func pruneNotes(n *Notes, set vclock.Set[Sibling]) *Notes {
 	return &Notes{Base: base, Void: void, Cut: n.Cut}
 }
 
-// totalStart finds the sibling that holds the running sum of actor a's increments, and returns where that sum
-// starts. The sum includes only dots with a Counter greater than the result. If there is no such sibling, the
-// result is 0.
+// totalStart returns where actor a's running sum of increments begins in that actor's numbered sequence of
+// writes. The sum includes only increments with a higher number (Dot.Counter). The result is 0 if live holds
+// no sum for the actor.
 func totalStart(live []Version, a vclock.Actor) uint64 {
 	i, _ := findDot(live, vclock.Dot{Actor: a})
 	for ; i < len(live) && live[i].Dot.Actor == a; i++ {

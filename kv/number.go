@@ -76,8 +76,9 @@ func (n Number) Float() float64 {
 // exact.
 func NumberOf(f float64) Number { return Number{Fraction: f}.foldFraction() }
 
-// foldFraction moves the Fraction of n into Whole if it is an exactly representable integer. Otherwise it
-// returns n unchanged.
+// foldFraction converts n to a pure integer if its floating-point part is a whole number. For example, 2 +
+// 3.0 becomes 5. n is returned unchanged if that part exceeds 2^53, where floats are inexact, or if the
+// result would be out of range.
 func (n Number) foldFraction() Number {
 	if n.Fraction != math.Trunc(n.Fraction) || math.Abs(n.Fraction) > 1<<53 {
 		return n

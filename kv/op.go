@@ -39,8 +39,8 @@ type Op struct {
 	// writes, at most one succeeds. It requires r + w > n, and a client must treat an unknown outcome as a
 	// failure.
 	Exclusive bool
-	// Force makes VerbRemove write a tombstone even if there is no value. Only the key's home (the replica
-	// that orders its writes) sets it, and it is not sent to other nodes.
+	// Force makes VerbRemove write a tombstone even if there is no value. It is set only in a linearizable
+	// bucket, by the replica that orders the key's writes, and is not sent to other nodes.
 	Force bool
 
 	// Amount is the number that VerbAdd adds. If Whole is set, the operation fails unless the sum is an
@@ -80,8 +80,8 @@ type Author struct {
 	// result of an increment can be stored as an ordinary value.
 	Home bool
 
-	// Over is the time at which an earlier incarnation of the key expired, or 0 (see [Record.Over]).
-	// Collection items written before this time have expired with it.
+	// Over is the time at which the key last expired, or 0 if it never has. Collection items that were
+	// written before this time count as expired.
 	Over HLC
 	// These fields make retries safe:
 	//
@@ -120,8 +120,8 @@ func (by Author) Apply(key Key, op *Op, r Record) (Record, OpDone, error) {
 	return r, done, err
 }
 
-// Lives returns r without the siblings that have expired by the time of this write. The argument "at" names
-// the collection item that r belongs to. It is zero if r is the record of the key itself.
+// Lives returns r without the data that has expired by the time of this write. If r is the record of a
+// collection item, the argument "at" names that item. Otherwise "at" is zero.
 func (by Author) Lives(at Item, r Record) Record {
 	if at.Kind == 0 {
 		return r.Conclude(by.Stamp)
@@ -129,9 +129,9 @@ func (by Author) Lives(at Item, r Record) Record {
 	return r.Before(by.Over)
 }
 
-// Limit limits a key's lifetime to the bucket's default TTL. Call it after applying ops, and pass the key's
-// record, not a collection item's. If ops wrote data and the key has no expiry yet, Limit sets one. The TTL
-// therefore starts at the key's first write.
+// Limit applies the bucket's default TTL to a key. It sets an expiry if ops wrote data and the key has no
+// expiry yet, so the TTL runs from the key's first write. Call it after applying ops, and pass the key's
+// record, not a collection item's.
 func (by Author) Limit(own Record, ops []Op) Record {
 	writes := func(op Op) bool { return op.Verb == VerbSet || op.Verb == VerbAdd }
 	if by.TTL == 0 || !slices.ContainsFunc(ops, writes) {

@@ -11,9 +11,9 @@ import "slices"
 // Until a quorum has finished the second step, the log record keeps the writes in [Home.Due]. They are called
 // pending writes.
 
-// Log returns the key of the log record in which changes to k are committed before they are applied. Keys
-// that can change together atomically share one log record (see [Key.Group]). Any other key uses its own
-// record as the log.
+// Log returns the key of the record that serves as k's transaction log. In a linearizable bucket, a change is
+// first committed to that record, and then applied to k. Keys that can change together atomically share one
+// log (see [Key.Group]). Any other key is its own log.
 func (k Key) Log() Key {
 	if group, ok := k.Group(); ok {
 		return group
@@ -39,8 +39,8 @@ func (r Record) Pending() []Due {
 	return r.Home.Due
 }
 
-// HasPendingFor reports whether r, the log record of key (see [Key.Log]), lists a committed but unapplied
-// write of the key or of one of its collection items.
+// HasPendingFor reports whether a committed write to key, or to one of its collection items, may not have
+// been applied yet. r must be the record that serves as the key's transaction log (see [Key.Log]).
 func (r Record) HasPendingFor(key Key) bool {
 	if len(r.Pending()) == 0 {
 		return false
@@ -49,11 +49,12 @@ func (r Record) HasPendingFor(key Key) bool {
 	return slices.ContainsFunc(r.Pending(), func(d Due) bool { return d.Of(log).Name == key.Name })
 }
 
-// WithPending stores writes in r, which is the write-ahead log record under key (see [Key.Log]). They replace
-// the writes that r listed before. The caller must have called [Record.By] on r.
+// WithPending puts the writes of a transaction into r, the record that serves as the transaction's log (see
+// [Key.Log]). They replace the writes that r held before. The argument key is r's own key. r must already
+// have its new version from [Record.By].
 //
-// A value that is too large for the list becomes a hidden sibling of r, so that repairs copy it together with
-// r. The bytes of such values are returned in attached, to be stored outside the record.
+// A value that is too large to embed is attached to r as a hidden sibling, so that repairs copy it together
+// with r. The bytes of such values are returned in attached, and must be stored outside the record.
 func (r Record) WithPending(key Key, writes []PendingWrite, by Author) (log Record, attached []Blob) {
 	home := *r.Home
 	home.Due = make([]Due, len(writes))
@@ -69,8 +70,8 @@ func (r Record) WithPending(key Key, writes []PendingWrite, by Author) (log Reco
 				continue
 			}
 			attachment := ValueOf(b.Data)
-			// Clients must not see the attachment as a value of the log record. Label it as a tombstone,
-			// which even releases that do not know attachments hide from clients.
+			// The large value is stored as a sibling of the transaction log's record, but clients must not
+			// see it there. Mark it as a tombstone, because all releases, even old ones, hide tombstones.
 			attachment.Kind = KindTombstone
 			r, b.Dot = by.putSibling(r, attachment)
 			attached = append(attached, b)
@@ -80,8 +81,8 @@ func (r Record) WithPending(key Key, writes []PendingWrite, by Author) (log Reco
 	return r, attached
 }
 
-// IsAttachment reports whether v is an attachment: a hidden sibling in which a write-ahead log record keeps a
-// large value. See [Record.WithPending].
+// IsAttachment reports whether v is a large value that a transaction has stored in its log. Such a value is a
+// hidden sibling of the log's record. See [Record.WithPending].
 func IsAttachment(v Version) bool { return v.Value.Kind == KindTombstone && v.Value.External }
 
 // WithoutAttachments returns r without the large values that [Record.WithPending] has attached to it as
@@ -101,18 +102,17 @@ const (
 	// MaxPendingWrites is the maximum number of writes in one transaction of a linearizable bucket. In
 	// practice, a transaction exceeds its size limit in bytes before it reaches this number.
 	MaxPendingWrites = maxDue
-	// MaxPendingWritesOld is the maximum number of writes in one log record that a node of release 0.3 can
+	// MaxPendingWritesOld is the largest number of writes in one transaction that a node of release 0.3 can
 	// decode.
 	MaxPendingWritesOld = 1 << 14
 )
 
-// LogSummary tells a reader whether a replica's data for key may be incomplete because a transaction was in
-// progress. The replica reads the key's write-ahead log record (see [Key.Log]) twice, before and after it
-// reads the data, and passes both copies.
+// LogSummary lets a reader detect that it may have seen only part of a transaction. A replica reads the key's
+// transaction log ([Key.Log]) before and after it reads the data, and passes both copies. The data may be
+// incomplete if the log changed in between, or if the log still holds an unapplied write of the key.
 //
-// The result is a stub record with the version of the second copy. The data may be incomplete if the log
-// record changed between the two reads, or if it still holds an unapplied write of the key. The stub signals
-// this with one empty entry in [Record.Pending].
+// The result is a stub record that carries the log's version. If the data may be incomplete, [Record.Pending]
+// of the stub returns one empty entry.
 func LogSummary(key Key, before, after Record) Record {
 	changed := before.Home.compare(after.Home) != 0
 	if after.Home == nil && !changed {
@@ -132,8 +132,9 @@ func LogSummary(key Key, before, after Record) Record {
 // without such a version comes first.
 func CompareVersions(a, b Record) int { return a.Home.compare(b.Home) }
 
-// Reissued returns r, a record of a linearizable bucket, with its version ([Home.Number] and [Home.Step]) set
-// to the given values. It keeps the replies stored for retries, and drops the list of pending writes.
+// Reissued returns r, a record of a linearizable bucket, with the same data under a new version. The version
+// consists of an epoch (number) and a sequence number within it (step). Replies that r stores for retries are
+// kept, and its list of unapplied transaction writes is dropped.
 func (r Record) Reissued(number, step uint64) Record {
 	next := Home{Number: number, Step: step}
 	if r.Home != nil {

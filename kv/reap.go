@@ -17,17 +17,18 @@ type Reaping struct {
 	// Forget is a cutoff time, in whole milliseconds. The record drops the write ids that were issued
 	// earlier, which all nodes already reject as too old. If Forget is zero, the record keeps all its ids.
 	Forget time.Time
-	// Totals compacts a counter, which has one sibling per actor with the sum of that actor's increments. The
-	// siblings of the listed actors are combined into a single sibling. No node may still be using these
-	// actors, and the counter must have no receipts left (see [Key.Receipt]).
+	// Totals lists the actors whose shares of a counter are to be combined. A counter stores a separate sum
+	// of increments for each actor (writing replica), and combining them saves space. No node may still write
+	// under these actors. All records that deduplicate the counter's retried increments ([Key.Receipt]) must
+	// be gone.
 	Totals []vclock.Actor
-	// Cut is the time of the key's most recent expiry, to be stored in the record, or zero. With a nonzero
-	// Cut, the record survives until a later garbage collection even if it has no siblings left. That
-	// protects against a replica that misses this garbage collection: its copy could bring back an old
-	// expiry, or a value that expired with the key.
+	// Cut is the time at which the key last expired, or zero. A nonzero Cut is stored in the record, which is
+	// then kept until a later garbage collection even if it is otherwise empty. This guards against a replica
+	// that misses the current garbage collection. That replica's copy could otherwise bring back an old
+	// expiry, or an expired value.
 	Cut HLC
-	// Fold prunes the version vector. It removes each actor that has no dot in the record's siblings or in
-	// [Record.IDs].
+	// Fold shortens the version vector. It removes the actors that wrote none of the remaining siblings, and
+	// none of the writes that the record remembers for detecting retries.
 	Fold bool
 }
 
@@ -56,11 +57,12 @@ func (r Record) Reaped(p Reaping) Record {
 	return out
 }
 
-// foldClock returns r's version vector without the actors that no sibling and no write id refers to.
+// foldClock returns r's version vector without the actors that are no longer needed. An actor is needed if it
+// wrote a remaining sibling, or a write that r remembers for detecting retries.
 //
-// The actors in totals are kept for one more round of garbage collection. This round has combined their sums
-// of increments into one, but a replica that misses the round still has the separate sums. Without those
-// actors in the version vector, a merge with that replica would count the increments twice.
+// The actors in totals are also kept, until the next garbage collection. Their shares of a counter have just
+// been combined into one sum, but a replica that misses this step still has the separate shares. Without
+// these actors, a merge with that replica would count the shares twice.
 func (r Record) foldClock(totals []vclock.Actor) vclock.Clock {
 	needed := append(make([]vclock.Actor, 0, len(r.Live)+len(r.IDs)+len(totals)), totals...)
 	for _, v := range r.Live {

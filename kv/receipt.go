@@ -17,23 +17,24 @@ import (
 // retries of an increment.
 const maxReceiptBytes = receiptPrefixBytes + LongNameBytes + len(WriteID{})
 
-// receiptPrefixBytes is the size of the first two fields that [Key.Receipts] encodes: one byte for Key.Kind,
-// and two for the length of Key.Item.
+// receiptPrefixBytes is the size of the header in the name of a receipt, the record that deduplicates the
+// retries of an increment. The header holds the counter's Key.Kind (one byte) and the length of its Key.Item
+// (two bytes).
 const receiptPrefixBytes = 1 + 2
 
 // Receipt returns the key of the record that deduplicates the retries of one increment of k, identified by
 // its write id.
 func (k Key) Receipt(id WriteID) Key { return k.Of(ItemReceipt, k.Receipts()+string(id[:])) }
 
-// Receipts returns the name prefix of all receipts for k, the records that deduplicate its retried
-// increments. No other receipt has this prefix.
+// Receipts returns the prefix under which the receipts of the counter k are named. A receipt is a record that
+// keeps a retried increment from counting twice. No other counter's receipts have this prefix.
 func (k Key) Receipts() string {
 	name := append(make([]byte, 0, receiptPrefixBytes+len(k.Item)), byte(k.Kind))
 	return string(append(binary.BigEndian.AppendUint16(name, uint16(len(k.Item))), k.Item...))
 }
 
-// Received decodes a key that [Key.Receipt] has built. It returns the counter's key and the write id from
-// which k was built. ok is false if k is any other key.
+// Received is the inverse of [Key.Receipt]. Given the key of a record that deduplicates an increment, it
+// returns the counter's key and the increment's write id. ok is false if k is any other key.
 func (k Key) Received() (of Key, id WriteID, ok bool) {
 	end := len(k.Item) - len(id)
 	if k.Kind != ItemReceipt || end < receiptPrefixBytes {
@@ -51,13 +52,15 @@ func (r Record) Receive(i Increment, by Author) Record {
 	b := AppendNumber(vclock.AppendDot(make([]byte, 0, 24), i.Dot), i.Amount)
 	r.Mine = Mine{}
 	out, _ := by.putSibling(r, inlineSibling(KindReceipt, b))
-	// This replica never writes to the receipt again, so it need not store the actor id that it wrote under.
+	// A replica writes to this deduplication record only once, so it need not remember which actor id it
+	// used.
 	out.Mine = Mine{}
 	return out
 }
 
-// Increments returns the increments that [Record.Receive] has noted in r, sorted by dot. They share one write
-// id, so more than one means that a retry was applied too.
+// Increments returns all known attempts at one increment, sorted by dot. r must be the increment's receipt,
+// the record in which [Record.Receive] notes each attempt. More than one result means that a retry has
+// applied the increment again.
 func (r Record) Increments() []Increment {
 	var all []Increment
 	for i := range r.Live {

@@ -93,8 +93,8 @@ const MaxIDs = 128
 type Mine struct {
 	Actor   vclock.Actor
 	Session uint64
-	// At is the sequence number of this replica's last change to the record, by which watching clients find
-	// changes. It is zero if the change was made before the replica began to track sequence numbers.
+	// At is the sequence number of this replica's last change to the record. It lets clients that watch for
+	// changes find the records that have changed. It is zero if the change predates sequence numbers.
 	At Moment
 }
 
@@ -172,12 +172,12 @@ func (r Record) Covers(o Record) bool {
 }
 
 // Reused reports whether another node has written under this replica's actor id, which indicates a cloned
-// disk or corruption. It compares r with o, another node's copy of the record. The id was reused if o's
-// version vector has a higher counter for the id than r's. Only an id of the current session is checked.
+// disk or corruption. The evidence is that o, another node's copy of the record, has seen more writes under
+// that id than r has. The id is checked only if it belongs to the store's current session.
 //
-// Reused returns false in linearizable buckets, where o can be ahead legitimately. This replica may have
-// committed a write only to the write-ahead log, so that r lacks it. After a failover, another replica
-// applies that write to o, still under this replica's id.
+// Reused always returns false in a linearizable bucket, where o can be ahead for a valid reason. This replica
+// may have committed a write to a transaction log without applying it to r. After a failover, another replica
+// applies that write, still under this replica's id.
 func (r Record) Reused(o Record, session uint64) bool {
 	return o.Home == nil && r.Mine.Actor != 0 && r.Mine.Session == session &&
 		o.Clock.Counter(r.Mine.Actor) > r.Clock.Counter(r.Mine.Actor)
@@ -338,9 +338,9 @@ func (r Record) dropRetries(previous ...[]Version) Record {
 	return r.trimIDs(MaxIDs)
 }
 
-// findPartlyReplaced returns the id of a write that retries have stored twice, if one copy has been
-// overwritten and the other is still live in r. It looks for the overwritten copy in previous, a list of
-// earlier siblings.
+// findPartlyReplaced looks for an overwritten write that survives through its retry. A retry can store a
+// second copy of a write, and a later writer may replace only one copy. The function returns the id of a
+// write that has an overwritten copy in previous and a live copy in r.
 func (r Record) findPartlyReplaced(previous []Version) (id WriteID, ok bool) {
 	for i := range previous { // this runs on every merge, so avoid copying the large siblings
 		v := &previous[i]
@@ -361,7 +361,8 @@ func (r Record) holdsOtherAttempt(v *Version) bool {
 	return false
 }
 
-// trimIDs keeps only the newest limit write ids, and raises IDFloor to the newest id that it drops.
+// trimIDs forgets the oldest write ids, so that at most limit remain. It stores the newest forgotten id in
+// IDFloor.
 func (r Record) trimIDs(limit int) Record {
 	if extra := len(r.IDs) - limit; extra > 0 {
 		r.IDFloor = r.IDs[extra-1].ID
@@ -384,8 +385,8 @@ func (r Record) forgetIDsBefore(t time.Time) Record {
 	return r.trimIDs(keep)
 }
 
-// coversIDs reports whether merging ids into r.IDs would add nothing. An entry adds nothing if r already has
-// all its dots. Nor does an entry at or below r.IDFloor, which is too old to be kept.
+// coversIDs reports whether r already knows everything in ids, another record's list of recent writes and
+// their attempts. It ignores writes so old that r would forget them anyway (those at or below r.IDFloor).
 func (r Record) coversIDs(ids []IssuedID) bool {
 	known := r.IDs
 	for _, i := range ids {
@@ -406,8 +407,9 @@ func containsAll(all, some []vclock.Dot) bool {
 	return !slices.ContainsFunc(some, func(d vclock.Dot) bool { return !slices.Contains(all, d) })
 }
 
-// mergeIDs returns the union of the write ids that both records remember, and the higher of their IDFloor
-// values. It omits the ids at or below that floor.
+// mergeIDs merges the lists of recent write ids by which two records detect retries. Each record has a cutoff
+// (IDFloor), up to which it has forgotten ids. mergeIDs returns the ids above the higher cutoff, and that
+// cutoff.
 func mergeIDs(r, o Record) ([]IssuedID, WriteID) {
 	floor := r.IDFloor
 	if o.IDFloor.Compare(floor) > 0 {

@@ -191,9 +191,9 @@ func TestReused(t *testing.T) {
 	}
 }
 
-// Equal version vectors do not imply that one record covers the other. Here a write is overwritten, and its
-// retry then reaches two replicas. One replica recognizes the write id and drops the retry. The other has
-// forgotten the id, and shows the retry as a new value. Neither record may cover the other.
+// Two records with equal version vectors can still differ, so a merge must not be skipped. The test
+// overwrites a write, and then sends a retry of that write to two replicas. One remembers the write id and
+// drops the retry. The other has forgotten the id and shows the retry as a new value.
 func TestCoversForgotten(t *testing.T) {
 	var empty Record
 	first := put(empty, value("v", idOf(1)), nil, 1)

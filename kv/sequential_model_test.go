@@ -160,9 +160,9 @@ func (s *sequentialModel) failf(format string, args ...any) {
 	}
 }
 
-// advance moves time forward by ms. Around the key's expiry time, clock skew makes the nodes disagree on
-// whether the key has expired. On reaching that window, advance either makes one write with writeAtExpiry, or
-// skips to the end of the window.
+// advance moves time forward by ms. Close to the key's expiry, clock skew makes the nodes disagree on whether
+// the key has expired, so no single result is correct. On reaching that period, advance either makes one
+// write that follows the expiry, or skips the period.
 func (s *sequentialModel) advance(ms int64) {
 	s.now += ms
 	const partial = 2*maxSkew + 10
