@@ -30,9 +30,9 @@ import (
 // limit only prevents a malicious length field from causing a large allocation.
 const MaxActors = 1 << 16
 
-// Actor identifies a source of writes to one key in a version vector. A replica draws a new random 64-bit
-// actor for each record after each restart or failed commit. So a replica that has lost or rolled back its
-// data never reuses a write id (dot). The zero Actor is invalid.
+// Actor identifies a writer in the version vector of one key. It is a random 64-bit number, not a node id. A
+// replica draws a new actor for each record after each restart or failed commit. So even a replica that has
+// lost data never gives two writes the same [Dot]. The zero Actor is invalid.
 type Actor uint64
 
 // String returns the actor as sixteen hexadecimal digits.

@@ -124,12 +124,11 @@ func TestSetWithoutHoldsReplaced(t *testing.T) {
 	}
 }
 
-// tokenAfterWrite returns the [Token] that a client receives for a write. sent is the client's previous
-// token, s is the key's state after the write, and dot identifies the written value.
+// tokenAfterWrite returns the causal context that a client receives for a write. sent is the client's
+// previous token, s is the key's state after the write, and dot identifies the written value.
 //
-// Token.Floor says what later reads must reflect, so it always advances to cover s. Token.Seen says what the
-// next write may replace. It advances only if the written value is the key's only value, because the client
-// has not read any others.
+// The client's later reads must reflect all of s, so Floor always advances. But its next write must not
+// replace values that it has never read. So Seen advances only if the written value is the key's only value.
 func tokenAfterWrite(sent Token, s Set[int], dot Dot) Token {
 	t := Token{Seen: sent.Seen, Floor: sent.Floor.Merge(s.Clock)}
 	if len(s.Live) == 1 && s.Holds(dot) {

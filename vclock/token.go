@@ -21,14 +21,15 @@ import (
 )
 
 // Token is the causal context that a client carries from one request for a key to the next. It holds two
-// version vectors.
+// version vectors. Seen says which values the client's next write may replace. Floor says which writes its
+// next reads must reflect.
 //
-// Seen says which values the client's next write may replace. Floor says which writes its next reads must
-// reflect. Floor can be ahead of Seen after a write, because the reply does not return the siblings from
-// other writers. The client has not read those siblings, so replacing them would destroy acknowledged writes.
+// The two can differ after a write, because the reply does not return other writers' siblings. Floor covers
+// those siblings, but Seen must not: replacing values that the client has not read would destroy acknowledged
+// writes.
 //
-// Reap is the partition's round of tombstone garbage collection when the token was issued. If a later round
-// has run, replicas may have forgotten some entries of Floor.
+// Reap is the number of the partition's latest round of tombstone garbage collection when the token was
+// issued. After a later round, replicas may no longer remember all the writes in Floor.
 type Token struct {
 	Seen, Floor Clock
 	Reap        uint64
@@ -60,8 +61,8 @@ type Keyring struct {
 	secret  []byte
 	cluster []byte
 	now     func() time.Time
-	// recent caches the signing keys of two 30-day periods (epochs), indexed by epoch modulo 2, so the
-	// current and the previous key both fit. Deriving a key costs more than signing with it.
+	// recent caches the current and the previous signing key, because deriving a key costs more than signing
+	// with it. The index is the number of the key's 30-day period, modulo 2.
 	recent [2]atomic.Pointer[signingKey]
 	// others holds keyrings for the cluster's other secrets. They verify tokens during a secret rotation.
 	others []*Keyring
@@ -210,9 +211,9 @@ func (k *Keyring) signingKey(epoch uint32) *signingKey {
 	return created
 }
 
-// appendToken appends the encoding of t. A token has two version vectors, t.Seen and t.Floor, which share one
-// list of actors. Each actor is followed by its counter in each vector, or 0 if it is absent. t.Reap comes
-// last.
+// appendToken appends the encoding of t. The token's two version vectors are written as one list, in which
+// each actor is followed by two counters: one from t.Seen and one from t.Floor. A counter is 0 if that vector
+// lacks the actor. t.Reap comes last.
 func appendToken(dst []byte, t Token) []byte {
 	all := t.Seen.Merge(t.Floor)
 	dst = binary.AppendUvarint(dst, uint64(len(all)))
