@@ -69,10 +69,12 @@ func (p *Pool) SpawnOrRun(wg *sync.WaitGroup, do func()) {
 	}
 }
 
-// AwaitTally adds the results of the calls to the tally t until it has a quorum, all calls have ended, or ctx
-// ends. If the quorum becomes impossible, it waits briefly for the remaining calls, so that the caller can
-// name every node that failed. A missed quorum is not an error: AwaitTally fails only if a node knows newer
-// ring layouts.
+// AwaitTally waits for the replies to calls to replicas, and counts them in t. It returns when a quorum has
+// succeeded, all calls have ended, or ctx ends. If the quorum becomes impossible, it waits briefly for the
+// remaining calls, so that the caller can name every node that failed.
+//
+// The caller learns from t whether the quorum was reached. AwaitTally returns an error only if a node knows a
+// newer ring layout.
 func AwaitTally(ctx context.Context, pl quorum.Plan, c *Calls[kv.NodeID, struct{}], t *quorum.Tally, asked []kv.NodeID) error {
 	var late <-chan time.Time
 	for state := t.Progress(); state != quorum.Reached && c.Open > 0; state = t.Progress() {
@@ -106,8 +108,9 @@ func Call[R any](pl quorum.Plan, call func(message.Fence) (R, error)) (R, error)
 	})
 }
 
-// CallAsync calls a node, and identifies the cluster view of pl only by its digest. If the node refuses
-// because it lacks part of that view, CallAsync repeats the call with the whole view.
+// CallAsync sends a request to a node, which executes it only if both nodes have the same cluster view. To
+// keep the message small, the first attempt carries only a digest of the view. If the node turns out to be
+// behind, CallAsync resends the request with the whole view.
 func CallAsync[R any](pl quorum.Plan, call func(message.Fence, func(R, error)), done func(R, error)) {
 	call(message.FenceOf(pl), func(got R, err error) {
 		if full, again := message.FullFence(pl, err); again {
@@ -127,8 +130,8 @@ func (p *Pool) StoreRecord(
 	return p.RetryStore(ctx, pl, to, req, p.StoreOnce(ctx, to, req), value)
 }
 
-// RetryStore retries a store call that has failed with err because the replica lacked the cluster view, or
-// large values that are stored outside the record. It resends the record with the missing data.
+// RetryStore resends a record to a replica that has refused it with err, and includes what the replica was
+// missing. That is either the current cluster view, or large values that are stored outside the record.
 func (p *Pool) RetryStore(
 	ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.StoreRequest, err error, value func(vclock.Dot) ([]byte, error),
 ) error {

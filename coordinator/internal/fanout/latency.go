@@ -21,8 +21,8 @@ const (
 	HedgeCap   = 25 * time.Millisecond
 	// initialEstimate is the latency estimate for a node that has never replied.
 	initialEstimate = 2 * time.Millisecond
-	// minEstimate and maxEstimate bound a latency estimate. A higher estimate would change nothing, since
-	// reads already avoid such a node, and it would take longer to fall once the node recovers.
+	// minEstimate and maxEstimate bound a node's latency estimate. A node at maxEstimate is already a read's
+	// last choice. Letting its estimate grow further would only delay its return to use once it recovers.
 	minEstimate = 10 * time.Microsecond
 	maxEstimate = 4 * HedgeCap
 	// skipDecay is the fraction by which a node's latency estimate shrinks whenever a read prefers faster
@@ -35,11 +35,11 @@ const (
 	// about five late replies in a row, or if one reply in ten is late over a long period.
 	avoidThreshold = 4.5
 	lateMemory     = 64.0
-	// ProbeEvery and the next three constants control how a node that is avoided as slow gets back into use.
+	// ProbeEvery and the next three constants decide when reads start to use a slow node again.
 	//
-	// One in ProbeEvery reads sends the node an extra request, called a probe. The probe passes if its
-	// latency is at most probeTolerance times the estimated latency of the nodes in use. After
-	// ProbationProbes passes in a row, reads use the node again, and its count of late replies is reset to
+	// One in every ProbeEvery reads sends the slow node an extra request, called a probe. A probe passes if
+	// it takes at most probeTolerance times as long as is expected of the nodes in use. The node is used
+	// again after ProbationProbes probes in a row have passed. Its count of late replies then restarts at
 	// lateAfterProbation.
 	//
 	// A bad node rarely passes by luck. If it loses one call in ten, it needs about 1500 probes.
@@ -67,10 +67,10 @@ type estimate struct {
 	late       float64 // count of late replies; it decays with each reply that is on time
 
 	avoided      bool
-	skips        int           // number of reads that have skipped the node since its last probe
-	probeLimit   time.Duration // time within which a probe must return to count as good
-	goodProbes   int           // number of consecutive probes that returned within probeLimit
-	slowestProbe time.Duration // highest latency among the probes that goodProbes counts
+	skips        int           // reads that have skipped this slow node since it was last sent a test request
+	probeLimit   time.Duration // a test request to a slow node passes if it returns within this time
+	goodProbes   int           // test requests in a row that the slow node has answered in time
+	slowestProbe time.Duration // highest latency in the current run of successful test requests
 }
 
 const estimateStep = 1.0 / 16
@@ -113,12 +113,15 @@ func (e *estimate) addProbe(d time.Duration, replied bool) {
 	}
 }
 
-// noteSkipped records that a read has chosen other nodes instead of e's node, and reports whether a latency
-// probe is due. slowest is the highest latency estimate among the chosen nodes.
+// noteSkipped records that a read has preferred other nodes to this estimate's node. It makes sure that a
+// skipped node gets another chance:
 //
-// Only nodes that are marked as avoided get probes. For any other node, noteSkipped lowers the latency
-// estimate a little, so that reads eventually try the node again. It leaves the estimate unchanged if the
-// node was skipped only because it is in another zone.
+//   - A node that is avoided as slow gets an occasional test request. noteSkipped returns true when one is
+//     due.
+//   - For any other node, the latency estimate shrinks a little, unless the node was skipped only for being
+//     in another zone.
+//
+// slowest is the highest latency estimate among the preferred nodes.
 func (e *estimate) noteSkipped(slowest float64, class int) bool {
 	if !e.avoided {
 		if class != classFar || e.p98 > slowest {
@@ -186,8 +189,9 @@ func (l *Latencies) Sort(ids []kv.NodeID, class func(kv.NodeID) int) {
 	})
 }
 
-// computeRank returns the key by which reads sort a node. A lower group comes first, and within a group a
-// lower cost (weighted latency).
+// computeRank returns a node's sort key, which decides the order in which reads try replicas. Nodes are
+// compared by group, which reflects their health, and then by cost, which reflects their latency. Lower is
+// better.
 func (e *estimate) computeRank(class int) (group int, cost float64) {
 	group, cost = 2*class, e.p98
 	if class == classFar {
@@ -325,9 +329,11 @@ func (p *Pool) ReadOrder(pl quorum.Plan, locality Locality) []kv.NodeID {
 	return owners
 }
 
-// DeferEarlierOwners reorders replicas for a node that has taken over as a key's home (leader). The replicas
-// ahead of this node in the preference list must have failed, but their latency estimates may not show that
-// yet. So they move to the end of the slice, along with unreachable replicas.
+// DeferEarlierOwners moves replicas that have probably failed to the end of the slice, so that they are read
+// last. These are the unreachable replicas, and those that precede this node in the key's preference list.
+//
+// It is called by a key's leader in a linearizable bucket. A node becomes leader only if the replicas before
+// it have failed, which their latency estimates may not show yet.
 func (p *Pool) DeferEarlierOwners(pl quorum.Plan, order []kv.NodeID) {
 	layout := pl.View.Owners(pl.Partition, pl.N)
 	earlier := layout[:max(slices.Index(layout, p.Self), 0)]

@@ -12,33 +12,38 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// This file decides when a home, the replica that orders a key's writes, is replaced. A failover is costly,
-// because the new home must store a new epoch and catch up with a quorum. Under overload it would only add
-// work, so a home is replaced only if it completes no requests at all. Safety does not depend on any of these
-// decisions.
+// This file detects failed leaders. In a linearizable bucket, each key has a leader replica, called its home,
+// that orders the key's writes.
+//
+// A failover is costly, because the new leader must record its term on disk and catch up with a quorum. Under
+// overload it would only add work, so a leader is replaced only if it completes no requests at all. Safety
+// does not depend on any of these decisions.
 
 const (
-	// WatchDelay is how long a request waits for a key's home (leader replica) before a [Monitor] starts to
-	// check that node for failure. If the home is the local node, the monitor checks the local store.
+	// WatchDelay is how long a request in a linearizable bucket waits for its key's leader before failure
+	// detection starts. If this node is the leader, failure detection watches the local store.
 	WatchDelay = 100 * time.Millisecond
 	// SilenceLimit is how long a monitored node may show no sign of life.
 	SilenceLimit = 200 * time.Millisecond
-	// LargeSilenceLimit replaces SilenceLimit while the node works on a large step (an atomic change of many
-	// records), because Go's garbage collector then delays its replies.
+	// LargeSilenceLimit is how long a monitored node may show no sign of life while it commits an atomic
+	// change of many records. The limit is long because Go's garbage collector then delays the node's
+	// replies.
 	LargeSilenceLimit = 5 * time.Second
 	// minStuckLimit is the minimum time that a monitor waits for a node that replies to probes but completes
 	// no requests.
 	minStuckLimit = time.Second
 	// tickInterval is how often a monitor checks its node.
 	tickInterval = 25 * time.Millisecond
-	// AvoidTime is how long requests avoid a replica after it has failed as a key's home (leader). During
-	// that time they try the other replicas first.
+	// AvoidTime is how long a replica is the last choice for leader after it has failed in that role. Only
+	// the keys of linearizable buckets have leaders.
 	AvoidTime = 5 * time.Second
 )
 
-// TickCredit takes the real duration of a monitor's tick, and returns how much of it counts toward the
-// monitor's timeouts. A late tick counts less than a punctual one, because it shows that this node is short
-// of CPU. The monitored node probably is too, and its reply may be waiting here unread.
+// TickCredit returns how much time to count against a silent node, given how long one tick of the failure
+// detector really took.
+//
+// A tick that ran late counts for less, because it shows that this node is short of CPU. The silent node
+// probably is too, and its reply may even be waiting here unread.
 func TickCredit(took time.Duration) time.Duration {
 	return min(max(2*tickInterval-took, tickInterval/4), tickInterval)
 }
@@ -57,15 +62,15 @@ func (p *Pool) AwaitTick(stop <-chan struct{}) (took time.Duration, ok bool) {
 	return 0, false
 }
 
-// liveness is a monitor's knowledge of the node that it watches. Its durations advance more slowly than real
-// time while the local node is short of CPU; see [TickCredit].
+// liveness is the failure detector's state for one watched node. Its timers run slow while this node is short
+// of CPU, so that overload is not mistaken for a failure: see [TickCredit].
 type liveness struct {
 	waiting int // number of requests that wait for the node
 	// stuckLimit is how long the monitored node may go without completing a request. Each waiting request
 	// raises it to at least a third of that request's remaining timeout.
 	stuckLimit time.Duration
 	probing    bool   // a probe is in flight
-	progress   uint64 // progress counter in the node's last reply to a probe
+	progress   uint64 // the node's count of completed requests, as it last reported it
 
 	silent time.Duration // time since the node's last sign of life
 	stuck  time.Duration // time since the monitored node last completed a request
@@ -82,9 +87,11 @@ const (
 	stopWatching
 )
 
-// tick adds the given time to the monitor's timers, and returns what the monitor should do next. The monitor
-// keeps running briefly when no request is waiting any more. It can therefore detect a failure even if each
-// single request times out first.
+// tick advances the failure detector's timers by the given time, and returns what the detector should do
+// next.
+//
+// The detector keeps running briefly after the last request has stopped waiting for the node. Otherwise,
+// requests with very short timeouts would never wait long enough to detect a failure.
 func (l *liveness) tick(credit time.Duration) monitorAction {
 	l.silent, l.stuck, l.idle = l.silent+credit, l.stuck+credit, l.idle+credit
 	if l.waiting > 0 {
@@ -108,8 +115,9 @@ func (l *liveness) tick(credit time.Duration) monitorAction {
 // noteProgress resets the failure timers, because the monitored node has completed a request or a write.
 func (l *liveness) noteProgress() { l.silent, l.stuck = 0, 0 }
 
-// noteProbe records the result of a probe. A node of release 0.3 refuses probes; its refusal shows that it is
-// running, but not that it makes progress.
+// noteProbe records the reply to a health check, in which a node reports how many requests it has completed.
+// A node of release 0.3 refuses the check. The refusal shows that the node is running, but not that it
+// completes requests.
 func (l *liveness) noteProbe(progress uint64, err error) {
 	l.probing = false
 	switch {
@@ -245,20 +253,22 @@ func (p *Pool) StoreStall() time.Duration {
 	return stall
 }
 
-// HomeDelay returns how long a request waits for its key's home (leader replica) before a [Monitor] starts to
-// check that replica for failure.
+// HomeDelay returns how long a request in a linearizable bucket waits for its key's leader before failure
+// detection starts.
 func HomeDelay(ctx context.Context) time.Duration {
 	return max(min(WatchDelay, OwnerDelay(ctx)/2), time.Millisecond)
 }
 
-// LargeStepFlag is a bit in the progress counter that a node reports; see [home.Sequencer.Progress]. The node
-// sets it while it commits an atomic change of many records. Monitors then wait longer before they declare
-// the node failed.
+// LargeStepFlag is a bit that a node sets in its replies to health checks while it commits an atomic change
+// of many records. Other nodes then wait longer before they declare it failed. The other bits of the reply
+// count completed requests: see [home.Sequencer.Progress].
 const LargeStepFlag = 1 << 62
 
-// HomeDiskTimeout is how long the home (leader replica) of a key waits for its own disk after a quorum of
-// other replicas has stored a write. It also limits a new home's comparison of Merkle leaves with other
-// replicas, which is only an optimization.
+// HomeDiskTimeout is how long a key's leader in a linearizable bucket waits for its own disk, after a quorum
+// of other replicas has stored a write.
+//
+// It also limits the time that a new leader spends comparing Merkle trees with other replicas. That
+// comparison is only an optimization.
 const HomeDiskTimeout = 250 * time.Millisecond
 
 // OwnerDelay is the failover delay for scripts and commands in a bucket that is not linearizable. If a
@@ -274,7 +284,7 @@ func OwnerDelay(ctx context.Context) time.Duration {
 	return max(time.Until(deadline)/2, time.Millisecond)
 }
 
-// Avoid makes a node the last choice for a key's home (leader replica), for the next [AvoidTime]. It is
+// Avoid makes a node the last choice for leader in linearizable buckets, for the next [AvoidTime]. It is
 // called for a node that was silent or whose disk hangs.
 func (p *Pool) Avoid(id kv.NodeID) { p.avoided.Store(id, time.Now()) }
 

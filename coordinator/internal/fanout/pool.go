@@ -49,14 +49,17 @@ type Config struct {
 	// the remedy.
 	RequireLists func(context.Context) error
 	// RequireUpgrade returns nil if all members run release 0.4 or later, and otherwise an error that names
-	// the remedy. Three features need that release: long item names, atomic changes of more than
-	// [kv.MaxPendingWritesOld] records, and acknowledging a change after one round of replication.
+	// the remedy. These features need that release:
+	//
+	//   - long names for collection items, such as hash fields;
+	//   - atomic changes of more than [kv.MaxPendingWritesOld] records;
+	//   - acknowledging a linearizable write after one round trip instead of two.
 	RequireUpgrade func(context.Context) error
 	// Now returns the wall-clock time, which goes into write ids.
 	Now    func() time.Time
 	Random func() uint64
-	// OnResume is a hook for the deterministic simulation. It is called when a waiting request resumes, with
-	// the request's arrival number, so that requests which resume at the same instant can be ordered.
+	// OnResume lets simulation tests run requests in a reproducible order when several wake up at the same
+	// instant. Each request calls it after a wait, with its position in the order of arrival.
 	OnResume func(place uint64)
 	Log      *zap.Logger
 }
@@ -167,9 +170,10 @@ func (p *Pool) Sleep(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// WithTimeout returns a context that ends with ctx, after the timeout, or on Close. The context allocates a
-// timer only when Done is first called. To avoid that allocation, a request first waits with a pooled timer,
-// and calls Done only if that timer fires, which is rare.
+// WithTimeout returns a context that ends with ctx, after the timeout, or on Close.
+//
+// The context creates its timer only when Done is first called. Most requests finish quickly, and save that
+// allocation by not calling Done until they have waited for a while.
 func (p *Pool) WithTimeout(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
 	at := time.Now().Add(timeout)
 	if sooner, ok := ctx.Deadline(); ok && sooner.Before(at) {
@@ -189,15 +193,15 @@ type Counters struct {
 
 // Stats counts events since the coordinator was started.
 type Stats struct {
-	Hedges         uint64 // extra replicas called because another was late, within the hedge budget
-	Probes         uint64 // calls that tested whether a slow node has recovered; paid from the hedge budget
-	Rescues        uint64 // extra calls made after a node was silent for RescueDelay; not limited by the hedge budget
+	Hedges         uint64 // extra reads sent because a replica was a little late; these are rate-limited
+	Probes         uint64 // extra reads that tested whether a slow node has recovered; they share the rate limit of Hedges
+	Rescues        uint64 // extra calls made because a node stayed silent for a long time; these are not rate-limited
 	Forwards       uint64 // writes forwarded to a replica that coordinates them
 	Restarts       uint64 // requests restarted because a peer knew newer ring layouts
 	StaleReplies   uint64 // read replies in which a replica lacked data that other replicas hold
 	QuorumFailures uint64 // requests that timed out or did not reach r or w replicas
 	Siblings       uint64 // writes after which their key had at least SiblingsWarn siblings
-	Homes          uint64 // times that this node became the home (leader) of a partition
+	Homes          uint64 // times that this node became a partition's leader, for linearizable buckets
 }
 
 // Stats returns the counts so far.
@@ -225,8 +229,9 @@ func RescueDelay(ctx context.Context) time.Duration {
 	return MaxRescueDelay
 }
 
-// ReplicaDelay is a slightly shorter [RescueDelay], for a node that coordinates a forwarded write. That node
-// thus gives up on a silent replica before the write's sender gives up on the node.
+// ReplicaDelay returns how long a coordinator waits for a silent replica. It is slightly shorter than
+// [RescueDelay], which is how long a node that has forwarded a write waits for the coordinator. So a
+// coordinator is not abandoned just because one of its replicas is silent.
 func ReplicaDelay(ctx context.Context) time.Duration { return RescueDelay(ctx) / 8 * 7 }
 
 // RunWithPlan calls try with the key's plan: its replicas under the current cluster view. If try fails

@@ -124,8 +124,8 @@ func (p *Pool) ResolveOptions(key kv.Key, o message.Options) (message.Options, e
 	return o, nil
 }
 
-// bindZone binds a local quorum to this node's zone, so that it means the same on whichever node coordinates the
-// request.
+// bindZone turns local_quorum into "a quorum in this node's zone". The request then keeps its meaning if it
+// is forwarded to a node in another zone.
 func (p *Pool) bindZone(count quorum.Count) quorum.Count {
 	if count == quorum.LocalQuorum {
 		self, _ := p.Cluster.View().Member(p.Self)
