@@ -13,10 +13,12 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 )
 
-// asyncWrite is a fast path for a single-record mutation that another node has forwarded to the key's home
-// (leader replica). Such mutations are common, so they run without a goroutine of their own. The connection's
-// read loop submits the mutation, and the acknowledgement that completes the quorum sends the reply. A
-// goroutine takes over if anything fails, is late, or needs a second round trip.
+// asyncWrite is a fast path for the most common request at a key's leader: a mutation of a single record,
+// forwarded by another node. It saves starting a goroutine for each such mutation.
+//
+// The connection's read loop submits the mutation, and the callback of the last acknowledgement that the
+// quorum needs sends the reply. A goroutine takes over only if something fails, is late, or needs a second
+// round trip.
 type asyncWrite struct {
 	homeRequest
 
@@ -63,15 +65,14 @@ func (sq *Sequencer) TryServeForward(ctx context.Context, req message.ForwardReq
 	return true
 }
 
-// isFirstOwner reports whether this node is the key's first replica, and so its home (leader) unless it
-// fails.
+// isFirstOwner reports whether this node is the key's first replica, and so its leader unless it fails.
 func (sq *Sequencer) isFirstOwner(pl quorum.Plan) bool {
 	owners := pl.View.Owners(pl.Partition, pl.N)
 	return len(owners) > 0 && owners[0] == sq.Self && !pl.IsDown(sq.Self) && !sq.IsAvoided(sq.Self)
 }
 
-// tryLock takes a shared lock on the key. It fails if this node is not the key's home (leader) yet, or would
-// have to wait.
+// tryLock takes a shared lock on the key. It fails if this node is not the key's leader yet, or would have to
+// wait.
 func (w *asyncWrite) tryLock() (ok bool) {
 	if w.locks, ok = w.homes.tryLock(w.key); !ok {
 		return false

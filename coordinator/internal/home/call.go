@@ -21,7 +21,7 @@ import (
 type homeCall[T any] struct {
 	*Sequencer
 
-	id      kv.WriteID // request ID shared by all attempts; in a leaderless bucket, it may be zero while attempts are local
+	id      kv.WriteID // identifies the request across retries; may be zero in a leaderless bucket until the request leaves this node
 	delay   func(context.Context) time.Duration
 	isFirst bool // the client chose the request id, and says that it has not sent the request before
 	homed   bool // the bucket is linearizable: one replica, the home, orders each key's writes
@@ -44,7 +44,7 @@ type homeCall[T any] struct {
 	lastErr  error // the error of the latest failed attempt
 
 	monitor *fanout.Monitor // failure detector for the replica being waited for; set while the reply is overdue
-	arrival uint64          // the request's arrival number, which keeps the simulation deterministic
+	arrival uint64          // position in the order of arrival; simulation tests use it to order requests reproducibly
 }
 
 // attemptState is the state of the request at one replica.
@@ -127,7 +127,8 @@ func (c *homeCall[T]) run(ctx context.Context, pl quorum.Plan) (none T, err erro
 	return none, c.exhaustedError(ctx)
 }
 
-// noteResume lets the simulation order the requests that fail over to another replica at the same instant.
+// noteResume calls a test hook when the request moves on to another replica. Simulation tests use the hook to
+// run simultaneous requests in a reproducible order.
 func (c *homeCall[T]) noteResume() {
 	if c.OnResume != nil {
 		c.OnResume(c.arrival)
@@ -199,9 +200,9 @@ func (c *homeCall[T]) beginRound(ctx context.Context, pl quorum.Plan) bool {
 	if c.rounds++; !c.homed || c.rounds >= maxRounds && !c.inDoubt || reachable < quorum.Quorum.Of(pl.N) {
 		return false
 	}
-	// Normally, pause before retrying. But if a deposed leader may have run the request, make the first
-	// retries immediately. They must find that run's stored reply, and a busy key keeps only its last
-	// [kv.MaxAnswers] replies.
+	// Normally, pause before retrying. But hurry if a leader that was just deposed may have run the request.
+	// The retry needs the reply that was stored then, and a busy key soon discards that reply, because it
+	// keeps only its last [kv.MaxAnswers].
 	hurries := c.inDoubt && c.rounds < maxRounds && metRival(c.lastErr)
 	if !hurries && c.Sleep(ctx, roundPause<<min(c.rounds, maxRounds-1)) != nil {
 		return false
@@ -242,8 +243,8 @@ func (c *homeCall[T]) recordOutcome(pl quorum.Plan, a fanout.Outcome[int, T]) {
 	}
 }
 
-// handleResult records the result of an attempt. If the key's home (leader replica) is only busy, or was
-// deposed by another node, the request does not fail over to the next replica.
+// handleResult records the result of an attempt. If the key's leader is only busy, or was deposed by another
+// node, the request does not fail over to the next replica.
 func (c *homeCall[T]) handleResult(pl quorum.Plan, a fanout.Outcome[int, T]) {
 	if c.homed {
 		a.Err = asBusy(a.Err)
@@ -258,13 +259,12 @@ func (c *homeCall[T]) handleResult(pl quorum.Plan, a fanout.Outcome[int, T]) {
 	c.yieldToRival(pl, a.Err)
 }
 
-// endRound skips the replicas that the request has not tried yet. The request then pauses and starts over at
-// the first replica. Any other replica that received the request would take over as the key's leader.
+// endRound makes the request pause and retry at the first replica, instead of failing over to the next one. A
+// failover would make the next replica take the leadership from the current leader.
 func (c *homeCall[T]) endRound() { c.owners, c.first = nil, len(c.attempts) }
 
-// yieldToRival stops the failover if err says that another node has taken over as the key's home (leader).
-// Trying a further replica would depose that node in turn, and under load the replicas would keep deposing
-// each other.
+// yieldToRival stops the failover if err says that another node has taken over as the key's leader. Trying a
+// further replica would depose that node in turn, and under load the replicas would keep deposing each other.
 func (c *homeCall[T]) yieldToRival(pl quorum.Plan, err error) {
 	if !metRival(err) {
 		return
@@ -277,8 +277,7 @@ func (c *homeCall[T]) yieldToRival(pl quorum.Plan, err error) {
 	}
 }
 
-// metRival reports whether err comes from a home (leader replica) that another node deposed during the
-// request.
+// metRival reports whether err comes from a leader that another node deposed during the request.
 func metRival(err error) bool {
 	e, isKV := errors.AsType[*kv.Error](err)
 	return isKV && strings.HasPrefix(e.Message, rivalsPrefix)
@@ -322,8 +321,9 @@ func (c *homeCall[T]) tryNext(ctx context.Context, pl quorum.Plan) {
 
 // sendAttempt sends the attempt that was added last.
 func (c *homeCall[T]) sendAttempt(ctx context.Context, pl quorum.Plan, to kv.NodeID, retry message.RetryInfo) {
-	// A local attempt may block this goroutine if the bucket is linearizable, no other attempt is in flight,
-	// and the caller can wait. This node is then the leader, so there is no remote node to monitor.
+	// An attempt on this node normally must not block, because this goroutine has to react to other replies
+	// and to delays. It may block if this node is the key's leader, no other attempt is in flight, and the
+	// caller can wait.
 	waits := c.homed && c.openAttempts() == 0 && !c.started
 	id, do, done := c.id, c.send, c.calls.Expect(len(c.attempts)-1)
 	switch {

@@ -1,8 +1,9 @@
-// Package home makes a bucket linearizable. One replica of a key, its home, orders the key's writes. The
-// protocol is Paxos with a stable proposer. DESIGN.md describes it, and names the file for each part.
+// Package home makes a bucket linearizable. One replica of a key acts as its leader, and orders the key's
+// writes. Identifiers call that replica the key's home. The protocol is Paxos with a stable proposer.
+// DESIGN.md describes it, and names the file for each part.
 //
 //   - A group is a set of keys that can change together atomically. A step is one such change.
-//   - A group's log record is its commit log. A step is committed there first.
+//   - A group's log record holds its replicated log. A step is committed there first.
 //   - A group's data records hold its values and items. A step is applied to them once it is committed.
 //   - A term is one period in which a node is the home of a partition. Its number is the epoch.
 //

@@ -36,9 +36,11 @@ func (sq *Sequencer) hasLargeStep(ctx context.Context, id kv.NodeID) bool {
 	return err == nil && progress&fanout.LargeStepFlag != 0
 }
 
-// checkNoLargeStep keeps this node from taking over as the key's home (leader) in the middle of a large
-// atomic change, which would then have to be redone. It returns errBusyHome if the key's commit log holds a
-// large unfinished change, and another replica reports that it is busy with a large change.
+// checkNoLargeStep keeps this node from taking over as the key's leader while another replica is still
+// applying a large atomic change. A new leader would have to redo the whole change.
+//
+// It returns errBusyHome if the key's replicated log holds a large unfinished change, and another replica
+// reports that it is working on one.
 func (hr *homeRequest) checkNoLargeStep(ctx context.Context) error {
 	log, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key.Log()})
 	if err != nil || len(log.Pending()) == 0 || logBytes(log) <= largeStepBytes {
@@ -102,9 +104,9 @@ func callHome[T any](ctx context.Context, sq *Sequencer, home kv.NodeID, call fu
 	return reply.Value, asBusy(reply.Err)
 }
 
-// busyPrefix starts the error message of a home (leader replica) that is healthy but has no capacity for a
-// request. A sender that sees this text does not fail over. An overload error without it causes a failover,
-// because that is how a home reports a hanging disk.
+// busyPrefix starts the error message of a leader that is healthy, but too busy for a request. The requesting
+// node recognizes this text, and does not fail over to another replica. It does fail over after other
+// overload errors, which may mean that the leader's disk hangs.
 const busyPrefix = "the home of the key is busy"
 
 var errBusyHome = &kv.Error{

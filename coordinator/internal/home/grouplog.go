@@ -16,28 +16,30 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A groupLog runs the commit log of one group of keys; see DESIGN.md. It exists while the group is busy, and
-// one goroutine runs it.
+// A groupLog replicates the writes to a set of keys that can change together atomically; see DESIGN.md. It
+// exists only while those keys are being written, and one goroutine runs it.
 //
-// Each atomic change (a step) is replicated twice. First it is committed: a quorum stores it in the group's
-// log record. Then it is applied: a quorum stores it in the data records. The two phases are pipelined. Each
-// round trip to the replicas (a round) commits the queued steps and applies the previous ones. One round runs
-// at a time.
+// Each atomic change, called a step, takes two round trips to the replicas. The first commits the change: a
+// quorum adds it to a replicated log, which is kept in a single record. The second applies the change: a
+// quorum updates the records that hold the data.
+//
+// The two phases are pipelined. Each round trip commits the queued changes and applies the previous ones.
+// Only one round trip is in flight at a time.
 type groupLog struct {
 	*Sequencer
 
 	term  *term
-	key   kv.Key        // the key of the record that holds the commit log
+	key   kv.Key        // the key of the record that holds the replicated log
 	woken chan struct{} // signaled after a step was queued
 	queue []*logStep    // guarded by term.mu
 
 	window readWindow // tells readers when the local store is consistent enough to read without the key's lock
 
 	// Only the log's goroutine uses the remaining fields.
-	pending   []kv.PendingWrite // writes that are in the commit log, but that a quorum has not yet applied to the data
+	pending   []kv.PendingWrite // writes that are in the replicated log, but that a quorum has not yet applied to the data
 	committed []*logStep        // steps that are committed, but whose requests still wait for them to be applied
 	last      *logStep          // latest committed change; its options, such as w, are reused to apply and trim the log
-	untrimmed bool              // the commit log record still lists writes that a quorum has applied
+	untrimmed bool              // the replicated log still lists writes that a quorum has applied
 	applyNext bool              // apply the committed writes to the data records before committing any queued change
 	commits   int               // number of rounds that have committed changes
 }
@@ -55,7 +57,7 @@ type logStep struct {
 	decide func(message.SlotState) ([]message.RecordChange, error)
 
 	mu       sync.Mutex // guards accepted and dropped; held while the decide callback runs
-	accepted bool       // the changes were added to the commit log record
+	accepted bool       // the changes were added to the replicated log
 	dropped  bool       // the client's request has timed out or was canceled, so the step must not start
 
 	done chan struct{}    // closed once the fields below are set
@@ -69,7 +71,7 @@ func (s *logStep) finish(err error) {
 }
 
 // markDropped tries to cancel a queued step. It returns true if that is too late, because the step has
-// already been added to the commit log.
+// already been added to the replicated log.
 func (s *logStep) markDropped() (accepted bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -86,26 +88,26 @@ func (s *logStep) sharesRoundWith(o *logStep) bool {
 }
 
 const (
-	// roundBytes bounds the size of the new changes that one round trip adds to the commit log. The same
+	// roundBytes bounds the size of the new changes that one round trip adds to the replicated log. The same
 	// round trip may also copy this many bytes of earlier changes from the log to the data records.
 	roundBytes = 192 << 10
-	// applyBytes bounds how much one message copies from the commit log to the data records, because a
+	// applyBytes bounds how much one message copies from the replicated log to the data records, because a
 	// replica stores each message in one transaction.
 	applyBytes = 512 << 10
 	// largeStepBytes is the size above which a step (an atomic change) counts as large: it needs many
 	// replication rounds, and may outlast its request.
 	largeStepBytes = 4 * applyBytes
-	// lingerTime is how long a [groupLog] waits for a new change before it finishes the previous ones. If a
-	// change arrives in time, a single round trip commits it, applies the previous ones and trims the log.
-	// Otherwise, applying and trimming need round trips of their own.
+	// lingerTime is how long the leader delays applying committed changes, in the hope that another change
+	// arrives. One round trip can then commit the new change and apply the old ones. Otherwise, applying them
+	// and removing them from the log need round trips of their own.
 	lingerTime = 2 * time.Millisecond
 	// busyLingerTime replaces lingerTime once a [groupLog] has committed several batches, because more
 	// changes are then likely to follow. It is long enough to cover a client's short pauses, for example
 	// between two jobs that it takes from a list.
 	busyLingerTime = 10 * time.Millisecond
-	// fullApplyInterval is how often, in round trips, replicas must apply every committed write. In between,
-	// they may skip a write that a newer one replaces. If they always skipped, clients that watch a busy list
-	// on a follower would see no changes.
+	// fullApplyInterval keeps the followers' copies of a busy list or stream from falling far behind. To save
+	// work, replicas may skip a committed write that a newer one replaces. But once in this many round trips
+	// they must apply every write, or clients that watch the key on a follower would see no changes.
 	fullApplyInterval = 16
 )
 
@@ -246,7 +248,7 @@ func (l *groupLog) commitSteps(steps []*logStep) {
 	l.commits++
 	r.skipsSuperseded = len(l.committed) == 0 && l.commits%fullApplyInterval != 0
 	rep, err := r.submitRound(ctx, steps[0].home.pl, steps[0].opts)
-	if err != nil { // nothing was sent, and the commit log record is unchanged
+	if err != nil { // nothing was sent, and the replicated log is unchanged
 		r.refuseOpenSteps(err)
 		l.applyNext = true
 		return
@@ -317,13 +319,13 @@ func (l *groupLog) applyPending() {
 	}
 }
 
-// finishRound completes a round trip that a quorum has acknowledged. It waits for the local commit too, and
-// then reports success for the n oldest steps in l.committed.
+// finishRound is called when a quorum has acknowledged a batch of writes. It waits until this node's disk has
+// the batch too, and then reports success to the n requests that have waited longest.
 func (l *groupLog) finishRound(rep *write.Replication, n int) {
 	var err error
 	if len(rep.Changes) > 0 {
-		// Wait until this round's writes are in the local store. The next changes are computed from that
-		// store, so the writes must get there before the commit log drops them.
+		// The leader computes later changes from its own store. So wait until the store has these writes,
+		// before they are removed from the replicated log.
 		err = homeRequestOf(rep).awaitLocalCommit(rep, l.last.size)
 	}
 	if l.replyToSteps(n); err != nil {
@@ -341,14 +343,15 @@ func (l *groupLog) replyToSteps(n int) {
 }
 
 // mayReplyEarly reports whether clients may get their replies now, one round trip early. At this point a
-// quorum has their changes in the commit log, but not yet in the data records. Replying is safe if every read
-// that must see the changes also checks the log.
+// quorum has their changes in the replicated log, but not yet in the data records. Replying is safe if every
+// read that must see the changes also checks the log.
 func (l *groupLog) mayReplyEarly() bool {
 	if len(l.committed) == 0 || len(l.pending) > 2*message.MaxOps || storedBytes(l.pending) > roundBytes {
 		return false
 	}
-	// Reads of fewer than a majority of replicas do not check the commit log. Do not reply early if such a
-	// read must see this write because r + w > n, as with r=1, w=3 and n=3.
+	// A write that is only in the replicated log is invisible to reads of less than a majority, because they
+	// do not check the log. So do not reply early if r + w > n guarantees that such a read sees the write, as
+	// with r=1, w=3 and n=3.
 	pl := &l.last.home.pl
 	if pl.MaxN > pl.N || pl.N-l.last.opts.W.Of(pl.N)+1 < quorum.Quorum.Of(pl.N) {
 		return false
@@ -393,8 +396,8 @@ func (l *groupLog) applyLocally() bool {
 	return false
 }
 
-// upgradeCheck remembers whether all members run release 0.4 or later. Older nodes do not check the commit
-// log when they read, so they would miss a write that is acknowledged while it is only in the log.
+// upgradeCheck remembers whether all members run release 0.4 or later. Older nodes do not check the
+// replicated log when they read, so they would miss a write that is acknowledged while it is only in the log.
 type upgradeCheck struct {
 	passed atomic.Bool
 	mu     sync.Mutex
@@ -427,9 +430,10 @@ func (sq *Sequencer) allUpgraded() bool {
 	return false
 }
 
-// trimLog removes the applied writes from the commit log. A lost trim is harmless: the next leader applies
-// the writes again. That is expensive only for a large change, so only then does trimLog wait for the
-// replicas.
+// trimLog removes writes from the key's replicated log once they have been applied to the data.
+//
+// It normally does not wait for the replicas. If they miss the removal, the next leader merely applies the
+// writes again. It does wait after a large change, which would be expensive to repeat.
 func (l *groupLog) trimLog() {
 	l.untrimmed = false
 	ctx, cancel := l.WithTimeout(l.Lifetime, scaleTimeout(l.Defaults.Timeout, l.last.size))
@@ -445,9 +449,9 @@ func (l *groupLog) trimLog() {
 	}
 }
 
-// failCommitted returns an error with the outcome "unknown" to each request in l.committed. It also ends this
-// node's term as the home (leader), because the node no longer knows what a quorum holds. The next home
-// finishes the changes that were committed.
+// failCommitted handles a replication failure, after which this node no longer knows what a quorum holds. All
+// requests that still wait for their changes to be applied get an error with an unknown outcome. This node
+// gives up the leadership, and the next leader finishes the committed changes.
 func (l *groupLog) failCommitted(cause error) {
 	l.window.setOpen(false)
 	l.homes.endTerm(l.term.partition, l.term.epoch)

@@ -16,24 +16,25 @@ import (
 const MaxStepBytes = message.ObjectBytes + 1<<20
 
 // logRound is one write that a [groupLog] sends to all replicas. Each replica stores it atomically. A change
-// takes two rounds. The first commits the change, by listing its writes in the commit log record. A later
-// round applies those writes, by storing them in the data records. One round can do both jobs, for different
+// takes two rounds. The first commits the change, by listing its writes in the replicated log. A later round
+// applies those writes, by storing them in the data records. One round can do both jobs, for different
 // changes.
 type logRound struct {
 	log     *groupLog
 	steps   []*logStep
 	applies []kv.PendingWrite
-	// skipsSuperseded allows a committed write to be left unapplied if a new change overwrites the same
-	// record. Set it only if no client is waiting for the committed writes to be applied.
+	// skipsSuperseded saves work on a busy record: a committed write is not applied if a new change
+	// overwrites the same record anyway. Set it only if no client is waiting for the committed writes to be
+	// applied.
 	skipsSuperseded bool
 
-	keys  []kv.Key       // keys of the records to read; the commit log's key is first, if that record is needed
+	keys  []kv.Key       // keys of the records to read; the replicated log's key is first, if that record is needed
 	index map[kv.Key]int // maps each key to its position in keys
 
 	// The fields below are filled in by [logRound.Decide].
 	records  []kv.Record       // each key's record after the writes and changes that were processed so far
-	blobs    []kv.Blob         // new large values of the key whose record also holds the commit log
-	added    []kv.PendingWrite // writes to add to the commit log; only the newest is kept for each record
+	blobs    []kv.Blob         // new large values of the one key that shares its record with the replicated log
+	added    []kv.PendingWrite // writes to add to the replicated log; only the newest is kept for each record
 	addedAt  map[kv.Key]int    // maps each key to the index of its write in the field added
 	size     int               // total size of the accepted changes, in bytes
 	accepted []*logStep
@@ -47,9 +48,8 @@ func newLogRound(l *groupLog, steps []*logStep, applies []kv.PendingWrite) *logR
 		keys += len(s.keys)
 	}
 	r := &logRound{log: l, steps: steps, applies: applies, keys: make([]kv.Key, 0, keys), index: make(map[kv.Key]int, keys)}
-	// Skip the commit log record if the round only copies committed writes to their data records. A large
-	// change needs many such rounds, and rereading its long list of writes each time would take quadratic
-	// time.
+	// Skip the replicated log if the round only copies committed writes to their data records. A large change
+	// needs many such rounds, and rereading its long list of writes each time would take quadratic time.
 	if len(steps) > 0 || len(applies) == 0 {
 		r.addKey(l.key)
 	}
@@ -110,7 +110,7 @@ func (r *logRound) EstimateSize() (size int, onlyRemoves bool) {
 // during the call.
 func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]message.RecordChange, error) {
 	hr := homeRequestOf(rep)
-	// Only the current leader may rewrite the commit log record. A former leader could erase writes that its
+	// Only the current leader may rewrite the replicated log. A former leader could erase writes that its
 	// successor has listed there. Copying committed writes to their data records is always safe.
 	if onlyApplies := len(r.steps) == 0 && len(r.applies) > 0; !onlyApplies && hr.homes.findTerm(hr.pl.Partition, hr.epoch) == nil {
 		return nil, errDeposed
@@ -134,8 +134,9 @@ func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]messa
 	if len(r.accepted) == 0 && !trims {
 		return made[1:], nil
 	}
-	// Keep the writes that are being applied (r.applies) in the commit log for now. A quorum has not stored
-	// them as data records yet, so they could be lost if a repair spread a log that omits them.
+	// The writes in r.applies must stay in the replicated log until a quorum has applied them to the data. If
+	// the log omitted them now, a repair could spread that log to replicas that have not applied them, and
+	// they would be lost.
 	listed := append(make([]kv.PendingWrite, 0, len(r.applies)+len(r.added)), r.applies...)
 	listed = slices.DeleteFunc(listed, func(w kv.PendingWrite) bool {
 		_, replaced := r.addedAt[w.Key]
@@ -146,15 +147,19 @@ func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]messa
 	made[0] = message.RecordChange{
 		Slot: rep.Slots[0], Record: log, Encoded: kv.AppendRecord(nil, log), Blobs: append(liveBlobs(log, r.blobs), attached...),
 	}
-	if !log.SameDataAs(stored) { // the key's value shares this record and has changed: reads must lock until that commits
+	// This record also holds the key's value, which has just changed but is not committed yet. Make reads
+	// take the key's lock, so that they cannot see the new value early.
+	if !log.SameDataAs(stored) {
 		r.log.window.setOpen(false)
 	}
 	return slices.DeleteFunc(made, r.maySkip), nil
 }
 
-// maySkip reports whether storing m can be skipped, because a newer version of the record is being committed.
-// Only lists and streams are skipped, since their every change rewrites some kilobytes of metadata. Other
-// records are always stored, so that watchers at every replica see each version.
+// maySkip reports whether the write m need not be stored, because a newer version of the same record is
+// already being committed.
+//
+// Only the records of lists and streams are skipped, since each of their changes rewrites kilobytes of
+// metadata. Other records are always stored, so that clients who watch them see every version.
 func (r *logRound) maySkip(m message.RecordChange) bool {
 	_, superseded := r.addedAt[m.Slot.Key]
 	return r.skipsSuperseded && superseded && (m.Slot.Key.Kind == kv.ItemList || m.Slot.Key.Kind == kv.ItemStream)
@@ -236,8 +241,9 @@ func fitsLog(writes []kv.PendingWrite) bool {
 	return size <= MaxStepBytes // this limit also keeps the number of records far below kv.MaxPendingWrites
 }
 
-// addWrite adds w to the writes to commit, and drops any earlier write of the same record. The dropped write
-// may never reach a quorum, so addWrite copies into w any large values that the record still needs.
+// addWrite adds w to the batch of writes to commit. The batch keeps only the newest write of each record, so
+// w may replace an earlier one. If w still refers to large values that the earlier write carried, w takes
+// them over, because they might otherwise never reach a quorum.
 func (r *logRound) addWrite(w *kv.PendingWrite) {
 	if r.records[r.index[w.Key]] = w.Record; w.Key == r.log.key {
 		r.blobs = append(r.blobs, w.Blobs...)
@@ -248,7 +254,7 @@ func (r *logRound) addWrite(w *kv.PendingWrite) {
 		r.added[i] = *w
 		return
 	}
-	if i := r.index[w.Key] - 1; i < len(r.applies) { // r.keys holds the commit log's key and then the keys of r.applies, in order
+	if i := r.index[w.Key] - 1; i < len(r.applies) { // r.keys holds the replicated log's key and then the keys of r.applies, in order
 		w.Blobs = append(liveBlobs(w.Record, r.applies[i].Blobs), w.Blobs...)
 	}
 	if r.addedAt == nil {

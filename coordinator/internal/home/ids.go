@@ -66,8 +66,8 @@ type senders struct {
 	lastRequest map[uint64]time.Time
 }
 
-// maxSenders limits how many remote processes [senders] tracks. A full table is cleared, which is harmless:
-// [senders.silentFor] just starts counting from zero again.
+// maxSenders limits the table that records when each remote process last sent a request. A full table is
+// cleared. That is harmless: the processes just count as recently active again.
 const maxSenders = 1024
 
 func (s *senders) noteRequest(id kv.WriteID) {

@@ -17,8 +17,8 @@ type keyLock = keytable.Entry[*semaphore.Weighted]
 const (
 	// exclusiveWeight is the semaphore weight that locks a [keyLock] exclusively: its whole capacity.
 	exclusiveWeight = 1 << 20
-	// maxCaughtUp bounds the size of each of the maps caughtUp and caughtUpOlder in [homeState]. They cache
-	// which keys are known to be up to date on this node.
+	// maxCaughtUp limits the leader's cache of the keys that it knows to be up to date. The limit applies to
+	// each of the cache's two maps in [homeState].
 	maxCaughtUp = 1 << 15
 )
 

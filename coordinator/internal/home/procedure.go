@@ -79,16 +79,19 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 	return reply, sq.CountFailure(message.FinishError(c.markInDoubt(err), message.Put{Options: p.Options, Key: p.Key}, 0))
 }
 
-// ProceduresPerKey returns how many scripts or commands this node should have in flight on one key. More of
-// them let the key's leader commit larger batches. But the key's record keeps only [kv.MaxAnswers] replies
-// for retries, so each cluster member gets a share of that number.
+// ProceduresPerKey returns how many scripts or commands this node should have in flight on one key.
+//
+// A higher limit lets the key's leader commit larger batches. But each request in flight may be retried, and
+// a key remembers only [kv.MaxAnswers] replies for retries. So that number is divided among the cluster's
+// members.
 func (sq *Sequencer) ProceduresPerKey() int {
 	members := max(len(sq.Cluster.View().Members()), 1)
 	return min(max(kv.MaxAnswers/members, minProceduresPerKey), maxBatch)
 }
 
-// minProceduresPerKey is the lower bound of ProceduresPerKey. In a large cluster, an equal share per member
-// would throttle a busy key such as a job queue, although few members use that key at one time.
+// minProceduresPerKey is how many scripts or commands a node may always have in flight on one key, however
+// large the cluster is. Without this minimum, the per-node limit would shrink as the cluster grows, and
+// throttle a busy key such as a job queue. Usually only a few nodes use such a key at one time.
 const minProceduresPerKey = 16
 
 func (sq *Sequencer) sendProcedure(ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.RunRequest, done func([]byte, error)) {
@@ -170,12 +173,12 @@ func (sq *Sequencer) runProcedure(ctx context.Context, pl quorum.Plan, req messa
 	return reply, err
 }
 
-// maxBatch bounds how many procedures (scripts or commands) are committed together. A record stores their
-// replies for retries, and needs room for those of the previous batch too, which may not have reached the
-// senders yet.
+// maxBatch limits how many scripts or commands are committed together. A key remembers [kv.MaxAnswers]
+// replies for retries. Those must cover two batches, because the replies of the previous batch may not have
+// reached their senders yet.
 const maxBatch = kv.MaxAnswers / 2
 
-// queuedProcedure is a script or command that waits for its turn at its key's home (leader replica).
+// queuedProcedure is a script or command that waits for its turn at its key's leader.
 type queuedProcedure struct {
 	message.Procedure
 
@@ -265,8 +268,7 @@ func (qs *procedureQueues) handOver(key kv.Key, unfinished []*queuedProcedure) {
 	close(waiting[0].next)
 }
 
-// queueProcedure runs a script or command on this node, the key's home (leader), after those that arrived
-// before it.
+// queueProcedure runs a script or command on this node, the key's leader, after those that arrived before it.
 func (sq *Sequencer) queueProcedure(ctx context.Context, pl quorum.Plan, req message.RunRequest, b bucket.Entry) (reply []byte, err error) {
 	q := &queuedProcedure{Procedure: req.Procedure, mode: req.Mode, next: make(chan struct{})}
 	if req.Retry != nil {
@@ -331,7 +333,9 @@ func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure
 	if err != nil {
 		return err
 	}
-	if len(fresh) < len(all) { // before returning stored replies to retries, have a quorum confirm this leader
+	// Some requests are retries, and get their stored replies. First check with a quorum that this node is
+	// still the leader.
+	if len(fresh) < len(all) {
 		if err := hr.confirmEpoch(ctx); err != nil || len(fresh) == 0 {
 			return err
 		}

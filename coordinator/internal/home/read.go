@@ -51,8 +51,8 @@ func (sq *Sequencer) sendExact(
 	}, done)
 }
 
-// ServeExact serves a linearizable read that another node has sent here because this node is the key's home
-// (leader).
+// ServeExact serves a linearizable read that another node has sent here because this node is the key's
+// leader.
 func (sq *Sequencer) ServeExact(ctx context.Context, req message.ExactRequest) (got message.FetchReply, err error) {
 	v := sq.Cluster.View()
 	if v.Digest() != req.Fence.Digest {
@@ -92,9 +92,9 @@ func (hr *homeRequest) readItems(items []message.Item) (records []kv.Record, ok 
 	return records, true
 }
 
-// A key's home (leader replica) runs concurrent reads of the key in batches, one batch at a time. Each batch
-// needs only one quorum check that this node is still the home, and locks the key at most once (see
-// [readWindow]). Locking for each read would interrupt the queued writes, so fewer could commit together.
+// A key's leader runs concurrent reads of the key in batches, one batch at a time. That has two benefits. The
+// leader asks a quorum only once per batch whether it is still the leader. And it locks the key at most once
+// per batch, which interrupts the queued writes less often, so that more of them commit together.
 
 // maxBatchedReads bounds the reads of one batch, and so how long the batch blocks writers of its key.
 const maxBatchedReads = 128
@@ -196,7 +196,7 @@ func (b *readBatch) resultAt(index int) (message.FetchReply, error) {
 }
 
 // runReadBatch runs the reads of a batch in this node's store, and has a quorum confirm that this node is
-// still the key's home (leader).
+// still the key's leader.
 func (sq *Sequencer) runReadBatch(ctx context.Context, pl quorum.Plan, b *readBatch) error {
 	unlocked := &homeRequest{Sequencer: sq, pl: pl, key: b.id.key.Own(), arrival: sq.homes.arrivals.Add(1)}
 	if b.after != nil {

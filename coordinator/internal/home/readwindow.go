@@ -9,16 +9,17 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A readWindow tells readers when they may skip the lock of a key that is being written; see DESIGN.md.
+// A readWindow lets the leader read a key that is being written, without waiting for the key's lock; see
+// DESIGN.md.
 //
-// The window is open while this node's store holds every acknowledged change of the key's group, and nothing
-// uncommitted or half applied. A read is valid if the window stays open from its start to its end. Readers
-// never block writers. The zero value is closed, and safe for concurrent use.
+// The window is open while the leader's store is safe to read: it holds every acknowledged change, and
+// nothing uncommitted or half applied. A read is valid if the window stays open from its start to its end.
+// Readers never block writers. The zero value is closed, and safe for concurrent use.
 type readWindow struct {
 	mu       sync.Mutex
-	openings uint64 // number of calls of setOpen(true)
+	openings uint64 // counts the times that lock-free reads were allowed, so that a reader can detect an interruption
 	isOpen   bool
-	paused   chan struct{} // created by pause; the next setOpen closes it to wake the waiting readers
+	paused   chan struct{} // closed to wake the readers that wait while writes are applied to the local store
 }
 
 // pause suspends lock-free reads while committed writes are applied to the local store. Readers wait for the
@@ -42,8 +43,12 @@ func (w *readWindow) setOpen(open bool) {
 	}
 }
 
-// currentOpening returns 0 if lock-free reads are forbidden, and otherwise a number that changes each time
-// they are allowed anew. After [readWindow.pause], it also returns a channel that the next setOpen closes.
+// currentOpening reports whether the key may be read without its lock. It returns 0 if not, and otherwise a
+// number that identifies the current period of lock-free reading. A read is valid if it gets the same number
+// before and after.
+//
+// If lock-free reads are only paused, currentOpening also returns a channel that is closed when the pause
+// ends.
 func (w *readWindow) currentOpening() (opening uint64, paused <-chan struct{}) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -85,8 +90,9 @@ func (hr *homeRequest) readUnlocked(ctx context.Context, b *readBatch) bool {
 	return false
 }
 
-// joinBusyLog prepares hr for a lock-free read, and returns the [readWindow] that guards the key. It returns
-// nil unless this node is the key's leader and is committing changes to the key's group.
+// joinBusyLog prepares a read that skips the key's lock, so that it need not wait for writes in flight. It
+// returns the [readWindow] that says when such a read is safe. It returns nil unless this node is the key's
+// leader and is currently replicating writes to the key's group.
 func (hr *homeRequest) joinBusyLog() *readWindow {
 	t := hr.homes.findTerm(hr.pl.Partition, hr.Local.HomeEpoch(uint16(hr.pl.Partition)))
 	if t == nil {

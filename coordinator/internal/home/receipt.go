@@ -24,8 +24,9 @@ func receiptOf(key kv.Key, id kv.WriteID) message.Item {
 	return message.Item{Kind: at.Kind, Name: at.Item}
 }
 
-// exclusiveReceipt is a content type for stored replies. It marks the reply of a script or command that made
-// a set-if-absent write.
+// exclusiveReceipt marks the stored reply of a script that made a set-if-absent write. Such a write may still
+// lose a race, so a retry must check for competing writes before it returns that reply. The mark is stored as
+// the reply's content type.
 const exclusiveReceipt = "exclusive"
 
 // MaxReceiptBytes bounds a receipt, the record that stores a script's reply for retries. If a reply does not
@@ -46,8 +47,9 @@ func (t *Txn) withReceipt(ops []message.Op) []message.Op {
 		b = nil
 	}
 	receipt := message.Op{Verb: message.VerbSet, Item: receiptOf(t.Key, t.id), Value: b}
-	// A set-if-absent write is undone if it loses a race, by removing everything that it marked as Exclusive.
-	// Mark the deduplication record too. Otherwise a retry would return the reply of the undone write.
+	// If a set-if-absent write loses a race, all its operations that are marked Exclusive are undone. Mark
+	// the stored reply too. Otherwise it would survive, and a retry would report success for the undone
+	// write.
 	receipt.Exclusive = slices.ContainsFunc(ops, func(op message.Op) bool { return op.Exclusive })
 	if receipt.Exclusive {
 		receipt.ContentType = exclusiveReceipt

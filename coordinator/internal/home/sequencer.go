@@ -15,8 +15,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// errDeposed says that another node has taken over as the key's home (leader replica), and that the request
-// has done nothing yet.
+// errDeposed says that another node has taken over as the key's leader, and that the request has done nothing
+// yet.
 var errDeposed = message.MarkNotRun(errors.New("another node has become the home of the key meanwhile"))
 
 // Sequencer sends each request to its key's home, the replica that orders the key's writes. It also executes
@@ -47,8 +47,8 @@ var errRivals = &kv.Error{
 	Message: rivalsPrefix + ": there may be a partial network partition; try again",
 }
 
-// maxTerms bounds how many times one request may make this node the key's home (leader). Without a bound, two
-// nodes that cannot reach each other could keep taking the leadership from each other.
+// maxTerms bounds how many times one request may make this node the key's leader. Without a bound, two nodes
+// that cannot reach each other could keep taking the leadership from each other.
 const maxTerms = 5
 
 // homeRequest is the state of one request at its key's home, the replica that orders the key's writes. It
@@ -60,17 +60,17 @@ type homeRequest struct {
 	key       kv.Key // the key of the request; it never names a collection item
 	exclusive bool   // the request holds the key's lock exclusively
 	locks     heldLocks
-	arrival   uint64 // the request's arrival number, which keeps the simulation deterministic
+	arrival   uint64 // position in the order of arrival; simulation tests use it to order requests reproducibly
 	term      *term
 	epoch     uint64 // the number that identifies the leadership term
 	caughtUp  bool   // this node holds every acknowledged change of the key
-	// seenLog is the key's commit log record as it was before the request read the key. It is nil if the
-	// request has read nothing yet.
+	// seenLog is the key's replicated log as it was before the request read the key. It is nil if the request
+	// has read nothing yet.
 	seenLog *kv.Record
 
 	deposed  bool // a replica has refused a write because it knows a newer leader
 	large    bool // the request is a large atomic change: see [homeRequest.markLarge]
-	readsAll bool // makes quorum reads wait for all replicas; set during [homeRequest.mergeReceipts]
+	readsAll bool // read all replicas instead of a quorum; set while searching for increments that were applied twice
 
 	ownBytes int // size of the key's main record; scales the timeouts of calls that copy the key
 	// A script that uses several keys gets one homeRequest for each extra key. In those, parent points to the
@@ -129,7 +129,9 @@ func (hr *homeRequest) runOnce(ctx context.Context, do func(*homeRequest) error)
 		return errTakeOver
 	}
 	hr.caughtUp = hr.isCaughtUp(hr.key)
-	if hr.exclusive { // bring the local copy up to date now; under a shared lock, the write checks the copy later
+	// Update a stale local copy of the key from a quorum. That needs the exclusive lock. A write with a
+	// shared lock checks the copy later, and restarts if it may be stale.
+	if hr.exclusive {
 		if err := hr.prepareKey(ctx); err != nil {
 			return hr.handleError(err)
 		}
@@ -137,8 +139,8 @@ func (hr *homeRequest) runOnce(ctx context.Context, do func(*homeRequest) error)
 	return hr.handleError(do(hr))
 }
 
-// joinTerm sets hr.term to this node's current term as the home (leader) of the key's partition, and begins a
-// term if there is none.
+// joinTerm sets hr.term to this node's current term as the leader of the key's partition, and begins a term
+// if there is none.
 func (hr *homeRequest) joinTerm(ctx context.Context) (err error) {
 	if hr.term = hr.homes.findTerm(hr.pl.Partition, hr.Local.HomeEpoch(uint16(hr.pl.Partition))); hr.term != nil {
 		return nil
@@ -161,10 +163,12 @@ func (hr *homeRequest) noteResume() {
 	}
 }
 
-// TryLock upgrades the request's lock to exclusive if no other request holds the key, and reports whether the
-// lock is now exclusive. An upgrade is cheaper than restarting the request, which the first write of a key
-// would otherwise need. TryLock fails if this node is no longer the key's leader: another request may have
-// ended the leadership just before it unlocked the key.
+// TryLock tries to upgrade the request's shared lock on its key to an exclusive one, without waiting. It
+// reports whether the lock is now exclusive. Success saves restarting the request, which the first write of a
+// key would otherwise need.
+//
+// TryLock also fails if this node is no longer the key's leader. The lock's previous holder may have given up
+// the leadership just before unlocking.
 func (hr *homeRequest) TryLock() bool {
 	hr.exclusive = hr.exclusive || hr.locks.own.tryUpgrade() && hr.homes.findTerm(hr.pl.Partition, hr.epoch) != nil
 	return hr.exclusive
@@ -187,8 +191,8 @@ func (hr *homeRequest) prepareKey(ctx context.Context) error {
 		return err
 	}
 	if _, grouped := hr.key.Group(); grouped && !hr.caughtUp {
-		// Mark the key as up to date in memory. A request for another key of the same group relies on this
-		// mark, because it does not read this key's record.
+		// Remember that this key is up to date. Requests for other keys of its group need to know that, and
+		// cannot tell from this key's record, because they do not read it.
 		hr.homes.markCaughtUp(hr.key, hr.epoch)
 	}
 	hr.caughtUp, hr.seenLog = true, &own
@@ -203,9 +207,9 @@ func (hr *homeRequest) readLocal(key kv.Key) (kv.Record, error) {
 	return r, nil
 }
 
-// CheckCaughtUp returns [write.ErrNeedsLock] if this node must first merge the key from a quorum. The
-// argument own is the key's main record. If this leader wrote that record in its current term, it has merged
-// the key already.
+// CheckCaughtUp checks that the leader's copy of the key is up to date. If it may be stale, CheckCaughtUp
+// returns [write.ErrNeedsLock], so that the request restarts and first reads a quorum. The argument is the
+// key's main record. If this leader wrote that record in its current term, the copy is up to date.
 func (hr *homeRequest) CheckCaughtUp(own kv.Record) error {
 	if !hr.caughtUp && own.HomeNumber() != hr.epoch {
 		return write.ErrNeedsLock
@@ -262,7 +266,7 @@ func (hr *homeRequest) quorumRequest(query *message.ItemQuery) read.Request {
 }
 
 // confirmEpoch checks that this node is still the key's leader, so that its local reads were up to date. It
-// fails if a quorum knows a newer leader, or if the local commit log record is from another leader.
+// fails if a quorum knows a newer leader, or if the local replicated log is from another leader.
 func (hr *homeRequest) confirmEpoch(ctx context.Context) error {
 	if err := hr.checkOwnLog(); err != nil {
 		return err
@@ -271,7 +275,7 @@ func (hr *homeRequest) confirmEpoch(ctx context.Context) error {
 	return err
 }
 
-// checkOwnLog returns errTakeOver if another home (leader replica) has written the key's commit log record.
+// checkOwnLog returns errTakeOver if another leader has written the key's replicated log.
 func (hr *homeRequest) checkOwnLog() error {
 	if log, err := hr.readLocal(hr.key.Log()); err != nil {
 		return err
@@ -281,8 +285,9 @@ func (hr *homeRequest) checkOwnLog() error {
 	return nil
 }
 
-// confirmUnchanged ends a request that wrote nothing; err is its result, and may be nil. It returns err if
-// this node is still the key's leader. Otherwise the result may be stale, and it returns another error.
+// confirmUnchanged finishes a request that wrote nothing, and whose result is err, possibly nil. That result
+// came from local data alone, so it is valid only if this node is still the key's leader. confirmUnchanged
+// returns err if a quorum confirms that, and otherwise a different error.
 func (hr *homeRequest) confirmUnchanged(ctx context.Context, err error) error {
 	if !hr.exclusive { // under a shared lock, the request may have read another request's uncommitted write
 		return write.ErrNeedsLock

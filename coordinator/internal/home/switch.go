@@ -20,11 +20,11 @@ import (
 // linearizable.
 const switchTime = time.Minute
 
-// switchEnd returns the time by which all nodes should know that the bucket is linearizable. That is
-// switchTime after the later of two events:
+// switchEnd returns the time by which all nodes should know that the bucket has become linearizable.
 //
-//   - The last change of any bucket setting. The time of the switch itself is not recorded.
-//   - This node learning of the switch from another leader's request.
+// The time of that change is not recorded, so switchEnd estimates it cautiously. It takes the last change of
+// any bucket setting, or the time when this node heard the news from another leader if that is later. It then
+// adds switchTime for the news to spread.
 func (hr *homeRequest) switchEnd() time.Time {
 	b, err := hr.BucketOf(hr.key)
 	if err != nil {
@@ -62,10 +62,12 @@ func mayHaveIncrements(found *read.Result) bool {
 	return added
 }
 
-// findReceipts reports whether a quorum holds any receipt (deduplication record of an increment) for the key.
-// If so, all replicas must reply, or it returns an error. This rule has no time limit, because one unread
-// receipt can leave an increment counted twice. Receipts are garbage-collected only after every replica has
-// applied them.
+// findReceipts reports whether the key has receipts: records that mark increments as applied, left from
+// before the bucket became linearizable.
+//
+// If it has, the leader needs the receipts of every replica to find increments that were counted twice. So
+// findReceipts returns an error unless all replicas reply. This rule has no time limit. It applies until the
+// receipts are garbage-collected, which happens only after every replica has applied them.
 func (hr *homeRequest) findReceipts(ctx context.Context) (exist bool, err error) {
 	page, err := hr.readQuorum(ctx, &message.ItemQuery{Ranges: []message.Range{{Kind: kv.ItemReceipt, Limit: 1}}})
 	if err != nil {
@@ -79,7 +81,9 @@ func (hr *homeRequest) findReceipts(ctx context.Context) (exist bool, err error)
 	if err != nil || found.Tally.Progress() == quorum.Reached {
 		return true, err
 	}
-	return true, &kv.Error{ // busyPrefix prevents a failover, which is useless: any leader must read all replicas
+	// The message starts with busyPrefix so that the sender does not fail over. Any other leader would need
+	// all replicas too.
+	return true, &kv.Error{
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 		Message: busyPrefix + ": the key was incremented shortly before its bucket got homes, so it must first be read from all its replicas: " +
 			hr.pl.DescribeTally(found.Tally) + "; start those nodes, or remove them if they are lost",
@@ -108,9 +112,12 @@ func (hr *homeRequest) mergeReceipts(ctx context.Context) error {
 }
 
 // voidRepeatedIncrements corrects counters that counted one increment twice, because two replicas applied it
-// before the bucket became linearizable. The merged receipt (deduplication record) lists both attempts, and a
-// replica that stores it cancels the extra one. This must happen before a leader first writes the counter.
-// Lowering the counter later would hand out the same number twice.
+// before the bucket became linearizable. Each replica then left a receipt for the increment.
+// voidRepeatedIncrements merges the two receipts and stores the result, which makes the replicas subtract the
+// duplicate.
+//
+// This must happen before a leader first writes the counter. Lowering the counter later would hand out the
+// same number twice.
 func (hr *homeRequest) voidRepeatedIncrements(ctx context.Context, page *read.Result, names []string) error {
 	for _, name := range names {
 		counter, _, ok := hr.key.Of(kv.ItemReceipt, name).Received()
@@ -128,12 +135,13 @@ func (hr *homeRequest) voidRepeatedIncrements(ctx context.Context, page *read.Re
 	return nil
 }
 
-// checkReceipts keeps a retried increment from being counted twice. It returns an error if a replica has a
-// receipt (deduplication record) for the increment, from before the bucket became linearizable.
+// checkReceipts keeps a retried increment from being counted twice. The first attempt may have run before the
+// bucket became linearizable, and left a receipt on some replica. checkReceipts returns an error if it finds
+// that receipt.
 //
-// If the request began before all nodes knew of that change, any replica may have the receipt, so all must
-// reply. A later request should have run only at a leader, so a quorum is enough. Requiring all replicas
-// would make most retries fail, since their usual cause is a stopped replica.
+// It reads all replicas if the request began before every node knew that the bucket was linearizable. For
+// later requests it reads only a quorum. Otherwise most retries would fail, since their usual cause is a
+// stopped replica.
 func (hr *homeRequest) checkReceipts(ctx context.Context, in *write.Request) error {
 	err := hr.checkNoReceipts(ctx, in.ReceiptItems(), hr.isNearSwitch(in.ReplyID))
 	in.ReceiptsChecked = err == nil
@@ -143,10 +151,13 @@ func (hr *homeRequest) checkReceipts(ctx context.Context, in *write.Request) err
 // checkNoRunUnderLease keeps a script from running twice while its bucket becomes linearizable. It returns
 // [write.ErrAttemptedWithoutHome] if q may already have run the leaderless way, under a lease on the key.
 func (hr *homeRequest) checkNoRunUnderLease(ctx context.Context, q *queuedProcedure) error {
-	// If the sender thought that the bucket was leaderless, ask all replicas whether q has run. Even a first
-	// attempt needs this, because its retry may have run sooner. A replica that replies refuses leaderless
-	// runs from then on. If the sender knew that the bucket is linearizable, only a release 0.3 node can have
-	// run q without a leader. A quorum finds any such run that was acknowledged.
+	// Whom to ask whether q has already run without a leader depends on its sender:
+	//
+	//   - If the sender thought that the bucket was leaderless, ask all replicas. Do so even for a first
+	//     attempt, because its retry may have overtaken it. A replica that replies refuses leaderless runs
+	//     from then on.
+	//   - If the sender knew that the bucket is linearizable, ask a quorum. Only a node of release 0.3 can
+	//     have run q without a leader, and a quorum finds any such run that was acknowledged.
 	if q.ID.IsZero() || q.mode != message.RunUnderLease && (!q.isRetry || !hr.isNearSwitch(q.ID)) {
 		return nil
 	}

@@ -12,25 +12,27 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A new home (leader replica) cannot tell whether its predecessor's last change was committed. Even if a
-// quorum has the change, a repair may have copied it there. So before the new home relies on the change, it
-// commits the change again under its own epoch. This is called a takeover.
+// When a key gets a new leader, the previous leader's last change may or may not have been committed. Finding
+// the change on a quorum proves nothing, because a repair may have copied it there. So the new leader commits
+// the change again, in its own term, before it relies on it. This is called a takeover.
 
 // errTakeOver says that an earlier leader may have left an uncommitted change to the key. This leader must
 // commit that change before it can serve the request.
 var errTakeOver = errors.New("the home has not taken over the group of the key")
 
-// isForeign reports whether the given commit log record exists and was written in a different leadership term
-// (epoch) than the request's.
+// isForeign reports whether a key's replicated log was last written by another leader, or by this node in
+// another term as leader. It returns false if there is no log.
 func (hr *homeRequest) isForeign(log kv.Record) bool {
 	return !log.Absent() && log.HomeNumber() != hr.epoch
 }
 
-// CheckLog returns errTakeOver if an earlier leader wrote the given commit log record. That record may be
-// uncommitted, so this leader must commit it first.
+// CheckLog keeps a new leader from building on a change that its predecessor may not have committed. If an
+// earlier leader wrote the key's replicated log, CheckLog returns errTakeOver, and the caller must first
+// commit that log again.
 //
-// CheckLog returns nil if the request's own write will commit the record anyway. That is so if the record
-// belongs to the request's key, lists no unapplied writes, and has not changed since the request read it.
+// There is one exception, in which the request's own write commits the log too. It applies if the log is
+// stored in the record of the request's key, has no unapplied writes, and has not changed since the request
+// read it.
 func (hr *homeRequest) CheckLog(log kv.Record) error {
 	if !hr.isForeign(log) {
 		return nil
@@ -57,9 +59,9 @@ func (sq *Sequencer) takeOverGroup(ctx context.Context, pl quorum.Plan, key kv.K
 // for which it may have to read 100,000 keys from a quorum.
 const largeTakeoverTime = 5 * time.Minute
 
-// takeOver finishes an earlier leader's last change. It commits the given commit log record, and the writes
-// listed there, under this node's epoch. The record must be up to date, and the caller must hold the key's
-// exclusive lock.
+// takeOver finishes an earlier leader's last change, by committing it again in this node's term as leader.
+// The argument is the record that holds the key's replicated log, which lists the change's writes. That
+// record must be up to date, and the caller must hold the key's exclusive lock.
 func (hr *homeRequest) takeOver(ctx context.Context, log kv.Record) error { //nolint:contextcheck // a large takeover outlives ctx
 	writes, err := hr.readPending(ctx, log)
 	if err != nil {
@@ -85,7 +87,7 @@ func (hr *homeRequest) takeOver(ctx context.Context, log kv.Record) error { //no
 		opts: message.Options{W: quorum.Quorum}, keys: keys, size: size, onlyRemoves: true, isTakeover: true,
 		decide: func(at message.SlotState) ([]message.RecordChange, error) {
 			if kv.CompareVersions(at.Records[0], log) != 0 {
-				return nil, errDeposed // a repair has replaced the commit log record, so start again
+				return nil, errDeposed // a repair has replaced the replicated log, so start again
 			}
 			return hr.reissueWrites(at.Records, writes), nil
 		},
@@ -96,9 +98,9 @@ func (hr *homeRequest) takeOver(ctx context.Context, log kv.Record) error { //no
 	return err
 }
 
-// catchUpWith updates the local copy of another key of the group from a quorum, unless the copy is known to
-// be current. Call it before applying an earlier leader's write to that key. Applying the write marks the key
-// as current, so a stale copy would never be noticed afterwards.
+// catchUpWith brings this node's copy of the given key up to date from a quorum, if it may be stale. A new
+// leader must call it before it finishes its predecessor's write to that key. The write stamps the key with
+// the new leader's term, after which the copy is assumed to be up to date and is never checked.
 func (hr *homeRequest) catchUpWith(ctx context.Context, key kv.Key) error {
 	if key == hr.key || hr.isCaughtUp(key) {
 		return nil
@@ -109,8 +111,8 @@ func (hr *homeRequest) catchUpWith(ctx context.Context, key kv.Key) error {
 	return err
 }
 
-// readPending decodes the unapplied writes in a commit log record, and loads their large values from this
-// node's store.
+// readPending decodes the unapplied writes in a replicated log, and loads their large values from this node's
+// store.
 func (hr *homeRequest) readPending(ctx context.Context, log kv.Record) ([]kv.PendingWrite, error) {
 	writes := make([]kv.PendingWrite, len(log.Pending()))
 	for i, pending := range log.Pending() {
@@ -132,8 +134,8 @@ func (hr *homeRequest) readPending(ctx context.Context, log kv.Record) ([]kv.Pen
 	return writes, nil
 }
 
-// pendingValue loads the bytes of v, a large value of a write that is still in the commit log. It returns nil
-// if there is nothing to load: v is small and stored inline, or an earlier write has already stored v.
+// pendingValue loads the bytes of v, a large value of a write that is still in the replicated log. It returns
+// nil if there is nothing to load: v is small and stored inline, or an earlier write has already stored v.
 func (hr *homeRequest) pendingValue(ctx context.Context, log kv.Record, pending kv.Due, v kv.Version) ([]byte, error) {
 	if !v.Value.External {
 		return nil, nil
@@ -151,7 +153,7 @@ func (hr *homeRequest) pendingValue(ctx context.Context, log kv.Record, pending 
 }
 
 // reissueWrites rewrites an earlier leader's last change with new versions from this leader's epoch. held[0]
-// is the record that holds the commit log, and held[1+i] is the stored record that writes[i] changes.
+// is the record that holds the replicated log, and held[1+i] is the stored record that writes[i] changes.
 //
 // Data from release 0.3 or from a restored backup needs two more rules:
 //

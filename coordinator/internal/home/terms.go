@@ -26,9 +26,11 @@ import (
 type homeState struct {
 	mu    sync.Mutex
 	terms map[ring.Partition]*term
-	// caughtUp and caughtUpOlder cache which keys are up to date on this node. They map a key's hash to the
-	// epoch in which the key was last read from a quorum. Most keys need no entry, since their records carry
-	// the epoch. A full caughtUp becomes caughtUpOlder. An evicted key is just read from a quorum again.
+	// caughtUp and caughtUpOlder cache which keys this node, as leader, has already brought up to date from a
+	// quorum. They map a key's hash to the leadership term in which that happened. A key that was written in
+	// the current term needs no entry, because its record shows the term.
+	//
+	// When caughtUp is full, it replaces caughtUpOlder. An evicted key is just read from a quorum again.
 	caughtUp, caughtUpOlder map[uint64]uint64
 
 	flights    singleflight.Group // deduplicates concurrent calls of beginTerm, and concurrent Merkle tree comparisons
@@ -43,7 +45,7 @@ type homeState struct {
 	reads    readBatches
 }
 
-// term is one period in which this node is the home (leader) of a partition, and so orders its writes.
+// term is one period in which this node is the leader of a partition, and so orders its writes.
 type term struct {
 	partition ring.Partition
 	epoch     uint64 // number of the term; later terms have higher epochs
@@ -73,8 +75,8 @@ func (t *term) bucketState(name string) (b bucketInTerm, known bool) {
 	return b, known
 }
 
-// currentTerm returns this node's term as the home (leader) of a partition. It begins a new term if the node
-// has none, or knows that another node has taken over since.
+// currentTerm returns this node's term as the leader of a partition. It begins a new term if the node has
+// none, or knows that another node has taken over since.
 func (h *homeState) currentTerm(ctx context.Context, sq *Sequencer, pl quorum.Plan) (*term, error) {
 	p := pl.Partition
 	knownEpoch := sq.Local.HomeEpoch(uint16(p))
@@ -93,7 +95,7 @@ func (h *homeState) currentTerm(ctx context.Context, sq *Sequencer, pl quorum.Pl
 	return t, cmp.Or(err, got.Err)
 }
 
-// findTerm returns this node's term as the home (leader) of a partition if that term has the given epoch, and
+// findTerm returns this node's term as the leader of a partition if that term has the given epoch, and
 // otherwise nil.
 func (h *homeState) findTerm(p ring.Partition, epoch uint64) *term {
 	h.mu.Lock()
@@ -104,9 +106,12 @@ func (h *homeState) findTerm(p ring.Partition, epoch uint64) *term {
 	return nil
 }
 
-// justDeposed reports whether this node lost the partition's leadership right after gaining it. If so, the
-// rival is alive and this node should yield, or the two would keep deposing each other while requests time
-// out. As a side effect, it forgets this node's term if that is older than knownEpoch.
+// justDeposed reports whether another node took the partition's leadership from this node right after this
+// node gained it. The other node is then clearly alive, so this node should yield. Otherwise the two would
+// keep deposing each other while requests time out.
+//
+// knownEpoch is the newest leader's term number. If this node's own term is older, justDeposed also forgets
+// that term.
 func (h *homeState) justDeposed(p ring.Partition, knownEpoch uint64) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -118,8 +123,8 @@ func (h *homeState) justDeposed(p ring.Partition, knownEpoch uint64) bool {
 	return time.Since(t.begun) < fanout.HomeDiskTimeout
 }
 
-// beginTerm makes this node the home (leader) of a partition under a new epoch. The lower 32 bits of the
-// epoch are random, so that no other node takes the same one.
+// beginTerm makes this node the leader of a partition under a new epoch. The lower 32 bits of the epoch are
+// random, so that no other node takes the same one.
 func (h *homeState) beginTerm(ctx context.Context, sq *Sequencer, p ring.Partition) (*term, error) {
 	if t := h.findTerm(p, sq.Local.HomeEpoch(uint16(p))); t != nil { // another request has just begun a term
 		return t, nil
@@ -139,7 +144,7 @@ func (h *homeState) beginTerm(ctx context.Context, sq *Sequencer, p ring.Partiti
 	return t, nil
 }
 
-// endTerm ends this node's term as the home (leader) of a partition, if the term has the given epoch.
+// endTerm ends this node's term as the leader of a partition, if the term has the given epoch.
 func (h *homeState) endTerm(p ring.Partition, epoch uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -162,15 +167,17 @@ func (h *homeState) markCaughtUp(key kv.Key, epoch uint64) {
 	h.caughtUp[key.Hash()] = epoch
 }
 
-// isGroupCaughtUp reports whether this node has an up-to-date copy of the commit log that the key shares with
-// other keys. It is true if the log is in the key's own record, which [homeRequest.isCaughtUp] covers.
+// isGroupCaughtUp reports whether this node has an up-to-date copy of the replicated log that the request's
+// key shares with other keys. It always returns true if the log is stored in the key's own record, because
+// the log is then checked along with the key.
 func (hr *homeRequest) isGroupCaughtUp() bool {
 	log := hr.key.Log()
 	return log == hr.key || hr.isCaughtUp(log)
 }
 
-// isCaughtUp reports whether this node's copy of key is known to be up to date. It is if, in the current term
-// of leadership, the node has read the key from a quorum or found its Merkle leaf equal to a quorum's.
+// isCaughtUp reports whether this node, as leader, knows that its copy of key is up to date. It knows that if
+// it has compared the key with a quorum in its current term, either by reading the key or through Merkle
+// trees.
 func (hr *homeRequest) isCaughtUp(key kv.Key) bool {
 	t, h := hr.term, &hr.homes
 	if b, _ := t.bucketState(key.Bucket); b.equal.has(key.Leaf()) && !hr.needsAllReceipts(key) {
@@ -182,9 +189,11 @@ func (hr *homeRequest) isCaughtUp(key kv.Key) bool {
 	return h.caughtUp[hash] == t.epoch || h.caughtUpOlder[hash] == t.epoch
 }
 
-// ActiveEpoch returns this node's epoch (leadership number) for a partition, or 0 if the node is not the
-// leader or has not written yet. A leader announces its epoch to a quorum before its first write. So a
-// nonzero result means that a quorum refuses all earlier leaders.
+// ActiveEpoch returns this node's term number as the leader of a partition. It returns 0 if the node is not
+// the leader, or has not written anything in this term.
+//
+// A nonzero result means that a quorum refuses all earlier leaders, because a leader announces its term to a
+// quorum before its first write.
 func (sq *Sequencer) ActiveEpoch(partition uint16) uint64 {
 	t := sq.homes.findTerm(ring.Partition(partition), sq.Local.HomeEpoch(partition))
 	if t == nil || t.steps.Load() == 0 {

@@ -22,8 +22,7 @@ import (
 )
 
 // Txn is the transaction in which a batch of procedures (scripts or commands) runs. It gives them exclusive
-// access to a key: in a linearizable bucket by running at the key's home (leader replica), and otherwise by a
-// lease.
+// access to a key: in a linearizable bucket by running at the key's leader, and otherwise by a lease.
 type Txn struct {
 	*Sequencer
 	message.Options
@@ -45,8 +44,8 @@ type Txn struct {
 
 	lease     *lease.Lease
 	id        kv.WriteID        // identifies the request, so that retries are recognized; zero if it is never resent
-	writeID   kv.WriteID        // starts equal to id; replaced when the script must rerun: see [Txn.wasWithdrawn]
-	firstRead *read.QueryResult // result of the read in [Txn.runOnce], which the first [Txn.Open] reuses
+	writeID   kv.WriteID        // id of the script's write; differs from id only after that write lost a race and was undone
+	firstRead *read.QueryResult // the key as it was read just before the script started; saves Open a second read
 
 	writes     bool              // the transaction has begun to write
 	openedSums []message.ItemSum // a checksum of each of the key's collections when the script began
@@ -539,8 +538,7 @@ func (t *Txn) rememberItems(ops []message.Op, readSet *message.ReadSet) {
 }
 
 // State returns a hash of the key's value and collections, which differs after every change. It may also
-// change without a write, for example after a failover. The transaction must run at the key's home (leader
-// replica).
+// change without a write, for example after a failover. The transaction must run at the key's leader.
 func (t *Txn) State(ctx context.Context) (uint64, error) {
 	got, err := t.Query(ctx, read.Query{NoValues: true, Counts: message.ItemKinds, WithRecords: true})
 	if err != nil {
@@ -574,9 +572,11 @@ func (hr *homeRequest) readOwnSums(ctx context.Context) (read.Result, error) {
 	return hr.Collect(ctx, hr.pl, read.Request{Key: hr.key, LocalOnly: true, ItemQuery: &message.ItemQuery{Counts: message.ItemKinds}})
 }
 
-// isStale reports whether the script may have read an outdated copy of the key. It updates the local copy
-// from a quorum, and checks whether that brought anything new. It also compares the local copy with the
-// snapshot k.held, in case a repair updated the copy after the script had read it.
+// isStale reports whether a script may have read an outdated copy of the key from this node's store. There
+// are two signs of that:
+//
+//   - A quorum has data that the local copy lacks. isStale also updates the copy in that case.
+//   - The local copy has changed since the script read it, for example through a repair.
 func (k unverifiedKey) isStale(ctx context.Context) (bool, error) {
 	if more, err := k.catchUp(ctx); more || err != nil {
 		return more, err

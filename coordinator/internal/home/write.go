@@ -13,8 +13,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// BeginWrite sends a write to its key's home (leader replica), and does not wait. The caller must call
-// [Write.Finish].
+// BeginWrite sends a write to its key's leader, and does not wait. The caller must call [Write.Finish].
 func (sq *Sequencer) BeginWrite(ctx context.Context, pl quorum.Plan, p message.Put, factors bucket.Factors) *Write {
 	w := sq.newHomeWrite(p, factors)
 	w.sendNow = func(ctx context.Context, pl quorum.Plan, id kv.WriteID, retry message.RetryInfo, done func(message.PutResult, error)) bool {
@@ -134,7 +133,7 @@ func (w *Write) Peek(alarm <-chan time.Time, late *bool) (done message.PutResult
 	}
 }
 
-// Finish waits until the key's home (leader replica) has replied, or no replica is left to fail over to.
+// Finish waits until the key's leader has replied, or no replica is left to fail over to.
 func (w *Write) Finish(ctx context.Context) (done message.PutResult, err error) {
 	defer w.releaseID()
 	var need int
@@ -200,8 +199,8 @@ func (hr *homeRequest) applyWrite(ctx context.Context, in write.Request) (done m
 	return hr.awaitOutcome(ctx, rep)
 }
 
-// CommitInLog commits a write of several records atomically, by first storing it in the key's commit log
-// record. It returns when the write is complete.
+// CommitInLog commits a write of several records atomically, by first storing it in the key's replicated log.
+// It returns when the write is complete.
 func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error {
 	size := rep.SetSlots(pl)
 	st := &logStep{opts: rep.Request.Options, size: size, onlyRemoves: rep.Request.OnlyRemoves()}
@@ -215,8 +214,8 @@ func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error
 		return rep.Changes, err
 	}
 	if err := hr.commitStep(rep.Context, st); err != nil {
-		// Only a kv.Error can occur after the change has entered the commit log. ConsequenceOf cautiously
-		// classifies other errors as InDoubt, but here they prove that nothing was stored.
+		// An error other than a kv.Error means that the change never entered the replicated log. Mark it as
+		// "not run", or the caller would assume that the change may have been applied.
 		if message.ConsequenceOf(err) == message.InDoubt {
 			return message.MarkNotRun(err)
 		}
@@ -262,8 +261,8 @@ func (hr *homeRequest) recordRefusal(ctx context.Context, in write.Request, err 
 }
 
 // awaitLocalCommit waits until this node's store has committed a write, because the next request reads from
-// there. If the disk fails or is too slow, this node stops being the key's home (leader). stepBytes is the
-// size of the atomic change that the write belongs to; a large change gets more time.
+// there. If the disk fails or is too slow, this node stops being the key's leader. stepBytes is the size of
+// the atomic change that the write belongs to; a large change gets more time.
 func (hr *homeRequest) awaitLocalCommit(rep *write.Replication, stepBytes int) error {
 	if ended, err := rep.CommitResult(); ended && err == nil {
 		return nil
