@@ -110,8 +110,9 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 // listPage appends the keys after out.Next to out, and advances out.Next. more reports whether further keys
 // follow.
 func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, out *Result) (more bool, err error) {
-	// Read the commit log record before the replicas' lists. A write that moves from the log to the data in
-	// between then shows in both. In the opposite order, it could show in neither.
+	// In a linearizable bucket, a new key is first added to a replicated log, and then moved to the data.
+	// Read the log first, so that a key which moves between the two reads shows in both. In the opposite
+	// order, it could show in neither.
 	pending, err := ls.listPending(ctx, p, l, &b, out.Next)
 	if err != nil {
 		return false, err
@@ -142,14 +143,17 @@ func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.
 	return more, nil
 }
 
-// SeesPending reports whether a listing includes key as soon as a write of it is committed, even before the
-// write is copied from the commit log to the key's records. That requires the listing to find the log. It can
-// if the log is stored in the key's own record, or if the whole bucket has a single log.
+// SeesPending reports whether key listings show a new key as soon as its write is committed, in a
+// linearizable bucket.
+//
+// At that point the write may exist only in a replicated log, so the listing must know where to find the log.
+// It does if the log is stored in the key's own record, or if the whole bucket has a single log.
 func SeesPending(key kv.Key) bool { return key.Log() == key.Own() || kv.IsOneGroup(key.Bucket) }
 
-// listPending returns the keys whose latest writes are still only in the bucket's commit log. It applies only
-// to buckets that have a single log for all keys. Each name is flagged, so that the listing reads the key to
-// see whether it exists.
+// listPending returns the keys of a linearizable bucket that have writes which are committed, but not yet
+// applied to the data. It finds them in the bucket's replicated log, so it works only for buckets with a
+// single log for all keys. Each key is marked as uncertain, which makes the listing read the key to see
+// whether it exists.
 func (ls *Lister) listPending(ctx context.Context, p quorum.Plan, l List, b *bucket.Entry, after string) (message.ListReply, error) {
 	if !kv.IsOneGroup(l.Bucket) || !read.ReadsAtomically(b, l.Options) {
 		return message.ListReply{}, nil
@@ -246,9 +250,11 @@ func ShortfallError(ctx context.Context, p quorum.Plan, t *quorum.Tally) error {
 	return e
 }
 
-// readDiffering settles each name that the replicas disagree about, by reading the key and setting its
-// Presence. homed means that the bucket is linearizable. The read then always looks for collection items too,
-// because replicas do not list items that are still only in the commit log.
+// readDiffering reads each key that the replicas have listed differently, and records which data the key
+// really holds.
+//
+// homed means that the bucket is linearizable. The read then looks for collections even if no replica listed
+// any, because listings miss items that are committed but not yet applied.
 func (ls *Lister) readDiffering(ctx context.Context, l List, names []MergedName, homed bool) error {
 	var reads errgroup.Group
 	reads.SetLimit(maxConcurrentReads)

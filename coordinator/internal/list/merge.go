@@ -19,9 +19,11 @@ type MergedName struct {
 	Agreed bool
 }
 
-// Merge merges the nodes' lists of key names into one sorted list. counts(from, name) must report whether the
-// node is part of the quorum for that key. If any lists are truncated, the result stops at the earliest cut,
-// because later names would lack a node's reply.
+// Merge merges the nodes' lists of key names into one sorted list. counts(from, name) must report whether a
+// node's reply counts toward the quorum for a key.
+//
+// A node may have returned only its first page of names. The result then ends where the earliest such page
+// ends, because that node's view of later names is unknown.
 func Merge(lists []NodeList, counts func(from kv.NodeID, name string) bool) (names []MergedName, more bool) {
 	end := ""
 	for _, l := range lists {
