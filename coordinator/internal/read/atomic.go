@@ -17,13 +17,14 @@ func ReadsAtomically(b *bucket.Entry, o message.Options) bool {
 	return b.HasHomes && !o.LocalOnly && !o.Sloppy && !o.R.ByZone() && o.R.Overlaps(quorum.Quorum, o.N)
 }
 
-// errUnsettled aborts a read that has [Request.StopIfUnsettled] set. It means that the local replica shows an
-// unfinished write of the key. No other node has been called at that point.
+// errUnsettled ends a quorum read early, because this node's replica shows that an atomic change of the key
+// is in progress. The caller then reads from the key's leader instead. Only reads with
+// [Request.StopIfUnsettled] return it, and only before they have called another node.
 var errUnsettled = errors.New("the local replica has an unapplied write of the key")
 
-// collectOrAskHome is [Reader.Collect] with a shortcut for atomic reads. If the local replica shows an
-// unfinished change of several records, a quorum read would be wasted. The key is then read at its home
-// (leader replica) instead, and the result has FromHome set.
+// collectOrAskHome reads a key from a quorum, with a shortcut for reads that must not see half of an atomic
+// change. If this node's replica shows such a change in progress, the quorum's replies would be unusable. So
+// it reads from the key's leader instead, and sets FromHome in the result.
 func (rd *Reader) collectOrAskHome(ctx context.Context, atomic bool, p quorum.Plan, q Request) (Result, error) {
 	q.StopIfUnsettled = atomic
 	found, err := rd.Collect(ctx, p, q)
@@ -42,7 +43,7 @@ func (rd *Reader) collectOrAskHome(ctx context.Context, atomic bool, p quorum.Pl
 }
 
 // isOwnReplyUnsettled reports whether the local replica has been read, and has an unfinished write of the key
-// in its commit log.
+// in its replicated log.
 func (c *collector) isOwnReplyUnsettled() bool {
 	if !c.hasOwn.Load() || c.own.ItemResult == nil {
 		return false
@@ -56,9 +57,9 @@ func isDiskFull(err error) bool {
 	return ok && e.Code == kv.CodeDiskFull
 }
 
-// settleRead makes sure that an atomic read does not see half of a change. found is the result of a quorum
-// read, and is normally returned as it is. If a change of several records was in progress, settleRead reads
-// the key again at its home (leader replica).
+// settleRead makes sure that a read in a linearizable bucket does not see half of an atomic change. found is
+// the result of a quorum read, and is normally returned as it is. If a change of several records was in
+// progress, settleRead reads the key again from its leader.
 func (rd *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q Request, found Result) (Result, error) {
 	if !atomic || found.FromHome || found.IsSettled(q.Key) {
 		return found, nil
@@ -75,9 +76,11 @@ func (rd *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q 
 	return atHome, err
 }
 
-// IsSettled reports whether the replies show one committed state of a key, and not part of an atomic change.
-// No reply may show an unfinished write of the key. All replies must also have the same data, the same
-// version of the commit log, and the same progress in garbage-collecting tombstones.
+// IsSettled reports whether the replies to a read in a linearizable bucket are certain not to show half of an
+// atomic change.
+//
+// That requires that no reply shows an unfinished write of the key. The replies must also agree on the data,
+// on the version of the key's replicated log, and on their progress in garbage-collecting tombstones.
 func (res *Result) IsSettled(key kv.Key) bool {
 	var first *Reply
 	for i := range res.Replies {
@@ -86,8 +89,8 @@ func (res *Result) IsSettled(key kv.Key) bool {
 			continue
 		}
 		log, ok := r.ItemResult.LogSummary(len(res.Items))
-		// The reply has no summary of the commit log. Either the log is stored in the same record as the
-		// key's value, or the replica runs release 0.3.
+		// The replica sent no separate report of unfinished writes. Either they are listed in the key's own
+		// record, which the reply contains anyway, or the replica runs release 0.3.
 		if !ok {
 			return !res.Merged.HasPendingFor(key) || key != key.Log() || len(res.Items)+len(r.ItemResult.Pages) == 0 && res.Merged.Shows(0)
 		}
@@ -101,9 +104,12 @@ func (res *Result) IsSettled(key kv.Key) bool {
 	return true
 }
 
-// hasIdleLog reports whether all replicas returned the same version of the key's commit log, with no
-// unfinished write of the key. If so, the merged replies include every acknowledged write, because a write
-// leaves the log only after a quorum has stored it.
+// hasIdleLog reports whether the replies prove that no write of the key is in progress, in a linearizable
+// bucket. All replicas must have the same version of the key's replicated log, and it must list no write of
+// the key.
+//
+// If so, the merged replies include every acknowledged write, because a write leaves the log only after a
+// quorum has applied it.
 func (res *Result) hasIdleLog() bool {
 	var logs []kv.Record
 	for i := range res.Replies {

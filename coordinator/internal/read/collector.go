@@ -12,7 +12,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// collector makes the calls of a read and waits for them. Its [quorumRead] makes the decisions.
+// collector does the I/O of one quorum read: it sends requests to replicas, runs the timers and receives the
+// replies. The embedded [quorumRead] decides which replicas to ask, and when there are enough replies.
 type collector struct {
 	*Reader
 	quorumRead
@@ -25,7 +26,7 @@ type collector struct {
 	hasOwn atomic.Bool        // set after c.own is written; c.own is read-only from then on
 
 	begun       []time.Time // the time at which each call was sent
-	replyBuffer []Reply     // storage for the field Replies, which later reads reuse
+	replyBuffer []Reply     // backing array for the list of replies; kept so that the next read need not allocate one
 }
 
 // acquireCollector returns an idle collector, or a new one.
@@ -114,8 +115,8 @@ func (c *collector) run() error {
 	c.sendPending()
 	timer := c.AcquireTimer(timers.start(time.Now()))
 	defer c.ReleaseTimer(timer)
-	// Calling ctx.Done allocates, so ctxDone stays nil until the timer above first fires: see
-	// [fanout.Pool.WithTimeout].
+	// ctxDone stays nil until the timer above first fires. Fast reads thus never call ctx.Done, which
+	// allocates.
 	var ctxDone <-chan struct{}
 	for {
 		switch c.progress() {
@@ -176,14 +177,14 @@ func (c *collector) hedgeDelay() time.Duration {
 	return longest
 }
 
-// sendPending makes the calls to replicas that [quorumRead] has requested since sendPending last ran.
+// sendPending sends a read request to each node that was chosen for this read but has not been contacted yet.
 func (c *collector) sendPending() {
 	for len(c.begun) < len(c.calls) {
 		c.sendNext()
 	}
 }
 
-// sendNext makes the first call that has not been made yet.
+// sendNext sends a read request to the next node that was chosen for this read.
 func (c *collector) sendNext() {
 	a, begun := c.calls[len(c.begun)], time.Now()
 	c.begun = append(c.begun, begun)
@@ -238,16 +239,16 @@ func (c *collector) observeUnanswered() {
 	}
 }
 
-// readTimers holds the two times at which a waiting read calls more nodes. At the hedge time it calls one
-// more replica, if its budget allows. At the rescue time it calls all that could help. One timer serves both,
-// so that their order is deterministic.
+// readTimers schedules the extra requests that a read sends when replicas are slow. After a short delay, the
+// read asks one more replica if a rate limit allows it (a hedge). After a long delay, it asks every node that
+// could help (a rescue). One timer serves both deadlines, so that their order is deterministic.
 type readTimers struct {
 	hedgeEvery, rescueEvery time.Duration
 	hedge, rescue           time.Time
 }
 
-// start schedules the hedge timer and the rescue timer. Either one makes a slow read call more nodes. It
-// returns the delay until the first of them fires.
+// start sets the two deadlines at which a slow read asks additional nodes. It returns the time until the
+// earlier one.
 func (t *readTimers) start(now time.Time) time.Duration {
 	t.rescue = now.Add(t.rescueEvery)
 	t.hedge = now.Add(t.hedgeEvery)
@@ -256,8 +257,8 @@ func (t *readTimers) start(now time.Time) time.Duration {
 
 func (t *readTimers) rescueDue(now time.Time) bool { return !now.Before(t.rescue) }
 
-// advance reschedules each timer that is due, and returns the delay until the next one fires. It ignores the
-// hedge timer unless the argument hedges is true.
+// advance renews each deadline for asking additional nodes that has passed, and returns the time until the
+// next one. If hedges is false, it ignores the deadline for hedged requests.
 func (t *readTimers) advance(now time.Time, hedges bool) time.Duration {
 	if t.rescueDue(now) {
 		t.rescue = now.Add(t.rescueEvery)

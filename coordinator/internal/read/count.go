@@ -113,8 +113,8 @@ func (pr *presenter) countKind(i int) (n uint64, known bool) {
 	return n, known
 }
 
-// allShowKind reports whether every replica that replied has a live item in the collection
-// ItemResult.Counts[i]. If so, the collection is not empty, even if the replicas hold different items.
+// allShowKind reports whether every replica that replied has a live item in the i-th collection that the
+// query counts. If so, the collection is not empty, even if the replicas hold different items.
 func (pr *presenter) allShowKind(i int) bool {
 	return !slices.ContainsFunc(pr.found.Replies, func(r Reply) bool {
 		if r.Err != nil || !r.InSync || r.ItemResult == nil {

@@ -2,8 +2,8 @@
 // their replies.
 //
 // [Reader.Collect] is the quorum read on which the rest builds: [Reader.Get] for values, and [Reader.Query]
-// for items, counts and scores. A state machine without I/O decides which nodes to call, and a collector
-// makes the calls.
+// for items, counts and scores. A state machine without I/O decides which replicas to ask, and a collector
+// sends the requests and receives the replies.
 //
 // Invariants:
 //   - A result reflects every reply that was counted toward r.

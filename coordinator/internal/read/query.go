@@ -20,9 +20,8 @@ type Query struct {
 	// NoValues and Memory are as in [Get].
 	NoValues bool
 	Memory   MemoryBudget
-	// Kinds makes an unsuccessful query also report which kinds of collections (set, hash, and so on) the key
-	// has. A query for items is unsuccessful if none of them exists. Any other query is unsuccessful if the
-	// key has no value.
+	// Kinds makes a query that finds nothing also report which collections (set, hash, and so on) the key
+	// has. "Nothing" means none of the requested items or, if no items were requested, no value.
 	Kinds bool
 	// Absence, if not nil, is filled in when the query finds nothing, so that the caller can tell a deleted
 	// key from an expired one. Set Kinds too, so that the replicas report the sizes of the key's collections.
@@ -197,8 +196,8 @@ func (q *Query) buildRequest(minRecords int) Request {
 	for i := range ranges {
 		ranges[i].Limit = max(minRecords, min(ranges[i].Limit, message.MaxRange)+1)
 	}
-	// Absence needs the item counts even if the key's value has expired. CountIfEmpty would let replicas skip
-	// those counts, so it stays off when q.Absence is set.
+	// Always request the collections' sizes if the caller wants to know why a key is absent (q.Absence). With
+	// CountIfEmpty, a replica that holds an expired value could leave them out.
 	u := &message.ItemQuery{Items: q.Items, Ranges: ranges, Counts: q.Counts, CountIfEmpty: q.Kinds && q.Absence == nil, Scores: q.scores}
 	return Request{Key: q.Key, Need: q.R, Hedge: q.Hedge, ItemQuery: u, LocalOnly: q.LocalOnly}
 }
@@ -282,12 +281,12 @@ func (pr *presenter) fillPage(p quorum.Plan, q Query, i int, r message.Range) (E
 	return page, err
 }
 
-// readNextPage reads the next page of a range of collection items. skipRemoved says that the previous page
-// was mostly tombstones.
+// readNextPage reads the next page of a range of collection items.
 //
-// A quorum read must transfer tombstones, because some replica may have missed a removal. A single up-to-date
-// replica can omit them. So with skipRemoved, readNextPage tries to read just one replica: the key's home
-// (leader), or this node if its items matched the quorum's in the previous read.
+// skipRemoved says that the previous page was mostly tombstones. A quorum read has to transfer them all,
+// because some replica may have missed a removal. To avoid that, readNextPage tries to read from a single
+// replica that is known to be up to date. That is the key's leader in a linearizable bucket, or else this
+// node if it matched the quorum in the previous read.
 func (pr *presenter) readNextPage(p quorum.Plan, q Query, minRecords int, skipRemoved bool) (Result, error) {
 	switch {
 	case !skipRemoved || q.LocalOnly:
@@ -459,9 +458,9 @@ func (rd *Reader) offerDigests(p quorum.Plan, key kv.Key, ranges []message.Range
 	return offered
 }
 
-// fillMatchingPages completes the replies that omit their items. A replica omits the items if its checksum
-// shows that it has the same ones as this node, so they are copied from the local replica's reply. The
-// function returns false if it needs that reply and res does not contain it.
+// fillMatchingPages copies this node's collection items into the replies that left them out. To save traffic,
+// a replica leaves out its items if a checksum shows that they equal this node's. fillMatchingPages returns
+// false if it needs this node's reply and res does not contain it.
 func (res *Result) fillMatchingPages(self kv.NodeID) bool {
 	var own *message.ItemResult
 	for _, r := range res.Replies {

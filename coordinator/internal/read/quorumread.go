@@ -20,25 +20,26 @@ type Request struct {
 	Sloppy   bool         // fallback nodes may reply in place of replicas
 	Hedge    message.Hedge
 	Floor    vclock.Clock // wait for additional replies until the result covers this version vector
-	Reap     uint64       // replicas first catch up to this round of tombstone garbage collection
+	Reap     uint64       // number of a tombstone garbage collection that each replica must catch up with before it replies
 	AwaitAll bool         // wait for all replies, even once the quorum in Need has become impossible
 	// Timeout, if not nil, makes the read succeed with whatever replies have arrived in that time.
 	Timeout   func(context.Context) time.Duration
 	WithHints bool               // also read the records that fallback nodes keep for other replicas
 	ItemQuery *message.ItemQuery // set members, hash fields and the like to read along with the key's record, or nil
-	// CountSelf, if not 0, is this node's id. The node then counts toward Need without being read, and the
-	// caller must merge in the local record itself.
+	// CountSelf, if set to this node's id, counts this node toward the quorum without reading from it. The
+	// caller must then merge in the local record itself.
 	CountSelf kv.NodeID
 	LocalOnly bool   // read only this node, which is known to be up to date
-	Epoch     uint64 // if the key's home (leader) makes the read, its epoch; otherwise 0
-	// StopIfUnsettled aborts the read early with errUnsettled if the local replica shows an unfinished write
-	// of the key. It applies only if the local replica is read first, and saves calling the other nodes.
+	Epoch     uint64 // the term number of the key's leader, if it makes this read in a linearizable bucket; otherwise 0
+	// StopIfUnsettled makes the read fail early, with errUnsettled, if this node's replica shows an atomic
+	// change of the key in progress. That saves asking other replicas for replies that could not be used. It
+	// has an effect only if this node's replica is read first.
 	StopIfUnsettled bool
 }
 
-// quorumRead is the state machine of one read. It decides which nodes to call, merges their replies, and
-// decides when to stop waiting. It does no I/O and has no clock: its driver makes the calls that it lists,
-// passes it the replies, and tells it when replies are overdue.
+// quorumRead is the state machine of one read. It decides which nodes to ask, merges their replies, and
+// decides when to stop waiting. It does no I/O and has no clock. A [collector] sends the requests, passes in
+// the replies, and reports when replies are overdue.
 type quorumRead struct {
 	Request
 	Result
@@ -239,10 +240,11 @@ func (r *quorumRead) callAll() {
 	r.owners = nil
 }
 
-// callFallback calls the next fallback node, if any, in place of the replica owner.
+// callFallback asks the next fallback node, if any, in place of the replica owner.
 //
-// Until the read has its quorum, it does so only if owner counts toward that quorum. After that, the read is
-// searching for writes that the client's token covers, and any fallback node may have them.
+// If the read still lacks its quorum, that is useful only for a replica that counts toward the quorum. If the
+// read has its quorum, it is searching for a write that the client has seen. Any fallback node may have that
+// write.
 func (r *quorumRead) callFallback(owner kv.NodeID) {
 	if !r.Tally.Counts(owner) && r.Tally.Progress() != quorum.Reached {
 		return

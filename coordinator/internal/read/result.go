@@ -28,12 +28,14 @@ type Result struct {
 	Plan    quorum.Plan
 	Tally   *quorum.Tally
 	Merged  kv.Record
-	Replies []Reply        // replies in order of arrival, including failures
-	minReap uint64         // copy of [Request.Reap]; replies from before this garbage collection round are not merged
+	Replies []Reply // replies in order of arrival, including failures
+	// minReap excludes stale replies from the merge: a replica must have caught up with the tombstone garbage
+	// collection of this number.
+	minReap uint64
 	maxReap uint64         // latest tombstone garbage collection round that an in-sync replica has reported
 	Items   []message.Item // the items that were requested by name
 
-	FromHome bool // the only reply is from the key's home (leader replica), so the result is linearizable
+	FromHome bool // the result is linearizable, because its only reply is from the key's leader
 
 	collector *collector    // owns this result's buffers, which are reused after [Result.release]
 	Kinds     []kv.ItemKind // the kinds of data that the key holds: see [Reader.FillKinds]
@@ -72,9 +74,9 @@ func (res *Result) isMergeable(r Reply) bool {
 	return r.Err == nil && r.Reap >= res.minReap && (r.InSync || r.Reap >= res.maxReap)
 }
 
-// ReapNumber returns the oldest tombstone garbage collection round among the merged replies. The merged
-// record must be sent with that number, so that a replica which has since removed more tombstones can refuse
-// the record.
+// ReapNumber returns the number of the latest tombstone garbage collection that all merged replies have seen.
+// Send this number along with the merged record. A replica that has run a later collection then refuses the
+// record, which could bring back deleted data.
 func (res *Result) ReapNumber() uint64 {
 	lowest := uint64(math.MaxUint64)
 	for _, r := range res.Replies {
@@ -130,8 +132,9 @@ func (res *Result) isMostlyRemoved(i int) bool {
 	})
 }
 
-// countHolders tallies the replicas that hold the whole merged record, against the quorum need. It also
-// returns the stale replicas to which the record could be sent to complete that quorum.
+// countHolders counts the replicas that already hold everything in the merged record. The returned tally says
+// whether they satisfy need. lacking lists the replicas that replied with less, to which the merged record
+// could be sent.
 func (res *Result) countHolders(need quorum.Count) (held *quorum.Tally, lacking []kv.NodeID) {
 	held = res.Plan.NewTally(need)
 	for _, v := range res.Tally.Votes {

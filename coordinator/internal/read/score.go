@@ -200,8 +200,10 @@ type scorePositions struct {
 
 	first  kv.Place
 	within uint64 // the number of members in the score range, if requested
-	agreed bool   // two or more replicas, or the key's leader, gave one answer; a lone replica may be wrong after a crash
-	atHome bool   // the reply is from the key's leader, which has verified its score index against the stored set
+	// agreed is set if the replies can be trusted: two or more replicas gave the same answer, or the key's
+	// leader gave it. Any other single replica may be wrong after a crash.
+	agreed bool
+	atHome bool // the reply is from the key's leader, which has verified its score index against the stored set
 }
 
 // hasExactPositions reports whether the replicas' score indexes are reliable for this sorted set. If so,

@@ -60,11 +60,11 @@ func applyCountersAndExpiry(policy bucket.Policy, values []kv.Version, r kv.Reco
 	return append([]kv.Version{counterVersion(n, r)}, r.Beside(values, on)...)
 }
 
-// counterValue returns the total of a counter: its starting value plus all increments. If the bucket keeps
-// siblings, the second result is the dot of the sibling that holds the starting value, if any.
+// counterValue returns the total of a counter: its starting value plus all increments. ok is false if the
+// record has no increment in effect, or if the bucket is last-write-wins and the last write is not a number.
 //
-// ok is false if no increment is in effect. In a last-write-wins bucket, ok is also false if the last write
-// is not a number.
+// In a bucket that keeps siblings, the second result identifies the sibling that holds the starting value, if
+// any.
 func counterValue(policy bucket.Policy, r kv.Record, since kv.HLC) (n kv.Number, on vclock.Dot, ok bool) {
 	if _, added := r.Added(since); !added {
 		return n, on, false
