@@ -22,8 +22,8 @@ type Assignment struct {
 	token  vclock.Token
 	// repeated says that the write is a retry, and reuses the dot (version) of an earlier attempt.
 	repeated bool
-	// reap is the tombstone garbage collection round in which the record was read. It is sent to the replicas
-	// with the record.
+	// reap is the number of the latest tombstone garbage collection when the record was read. Replicas that
+	// have run a later one refuse the record, because it could bring back deleted data.
 	reap uint64
 	// Changes are the records that the write changes. Changes[0].Record is the same as Assignment.record.
 	Changes []message.RecordChange
@@ -101,12 +101,12 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 	return Assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, nil
 }
 
-// supersededClock returns the version vector of the versions that the write replaces. Normally these are the
-// versions that the client's token covers.
+// supersededClock returns a version vector that covers the versions which the write replaces. Normally that
+// is the client's causal context.
 //
-// An overwrite or conditional write replaces the whole record if it has no write ID. Such a write is never
-// retried, so it cannot be a late retry that would destroy newer values. For writes with an ID, see
-// [Request.dropOverwritten].
+// An overwrite or conditional write without a write ID also replaces everything else in the record. That is
+// safe because such a write is never retried, so it cannot arrive late and destroy newer values. For writes
+// with an ID, see [Request.dropOverwritten].
 func (in *Request) supersededClock(base kv.Record) vclock.Clock {
 	if in.WriteID.IsZero() && (in.namesValues() || in.replacesAll()) {
 		return in.Token.Seen.Merge(base.Clock)
@@ -144,10 +144,12 @@ func (in *Request) dropOverwritten(base kv.Record) kv.Record {
 	})
 }
 
-// forgetBefore returns the cutoff for remembered write ids: the record may forget older ones. The cutoff is
-// computed from the earlier of two times, this replica's clock and the timestamp in this write's id. So one
-// fast clock cannot make the record forget ids whose retries may still arrive. A write without an id gets the
-// zero time, and nothing is forgotten.
+// forgetBefore returns a cutoff time. A record remembers recent write ids to recognize retries, and may
+// forget those from before the cutoff.
+//
+// The cutoff is based on this replica's clock or on the timestamp in this write's id, whichever is earlier.
+// So one fast clock cannot make the record forget an id too soon. For a write without an id, the cutoff is
+// the zero time, and nothing is forgotten.
 func (in *Request) forgetBefore(now time.Time) time.Time {
 	if in.WriteID.IsZero() {
 		return time.Time{}

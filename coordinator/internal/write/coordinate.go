@@ -105,8 +105,8 @@ func (wr *Writer) assignOnCondition(ctx context.Context, pl quorum.Plan, in Requ
 	return rep, again
 }
 
-// maxReapRounds bounds how often one request reads again because a round of tombstone garbage collection has
-// intervened. The rounds of a partition are minutes apart.
+// maxReapRounds limits how often a request reads a record again because tombstones were garbage-collected
+// after its previous read. A low limit is enough, because a partition's collections are minutes apart.
 const maxReapRounds = 3
 
 // AssignAfterRead reads the replicas, merges their records into the local one, and gives the write its dot
@@ -172,7 +172,9 @@ func (wr *Writer) searchAllNodes(ctx context.Context, q read.Request, preRead *r
 	q.Need, q.WithHints = quorum.One, true
 	found, err := wr.Collect(ctx, pl, q.BestEffort())
 	for _, r := range found.Replies {
-		r.Owner = 0 // clear Owner so that no quorum counts this reply: it may include hints held for other nodes
+		// This reply may include hinted records that the node holds for other replicas. Clear Owner, so that
+		// the reply never counts toward a quorum.
+		r.Owner = 0
 		preRead.Replies = append(preRead.Replies, r)
 		preRead.Merge(r)
 	}

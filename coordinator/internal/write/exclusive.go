@@ -163,12 +163,12 @@ func (rep *Replication) withdrawValues(ctx context.Context, pl quorum.Plan) (err
 	return rep.storeFollowUp(ctx, pl, in)
 }
 
-// storeAbandonMarkers prepares to undo a set-if-absent attempt that has lost to a concurrent writer. It marks
-// the attempt as abandoned on the replicas. It then polls them until w replicas show the mark, and returns
-// their replies.
+// storeAbandonMarkers is the first step in undoing a set-if-absent write that has lost to a concurrent
+// writer. It marks this attempt as abandoned on the replicas, waits until w of them show the mark, and
+// returns their replies.
 //
-// The caller needs the replies to check whether a retry of the same write can still succeed. Such a retry
-// must have reached one of these replicas before the mark did, so the replies reveal it.
+// The caller must not undo the write if a retry of it can still win. The replies reveal any such retry,
+// because it must have reached one of these replicas before the mark did.
 func (rep *Replication) storeAbandonMarkers(ctx context.Context, pl quorum.Plan, lost *lostAttempt) (*read.Result, error) {
 	in := rep.followUp(message.VerbAbandon, lost)
 	if err := rep.storeFollowUp(ctx, pl, in); err != nil {
@@ -210,8 +210,9 @@ func (rep *Replication) storeFollowUp(ctx context.Context, pl quorum.Plan, in Re
 	return err
 }
 
-// holdsAbandonMarkers reports whether w replicas know that a set-if-absent attempt, in.lost, was abandoned
-// after losing a race. A reply in f counts if it shows every value of that attempt as abandoned or replaced.
+// holdsAbandonMarkers reports whether w replicas have recorded that a set-if-absent write gave up after
+// losing a race. The write is in.lost, and f holds the replicas' replies. A replica counts if it shows each
+// of the write's values as abandoned or replaced.
 func holdsAbandonMarkers(f *read.Result, in *Request) bool {
 	t := f.Plan.NewTally(in.W)
 	for i, r := range f.Replies {

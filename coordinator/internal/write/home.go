@@ -12,8 +12,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// ErrNeedsLock says that a request must lock its key exclusively and try again, because its reply depends on
-// data that the request does not write.
+// ErrNeedsLock tells a key's leader, in a linearizable bucket, to lock the key exclusively and run the
+// request again. Writes normally share the lock. That is not enough if the reply depends on data that the
+// request only reads, because a concurrent write could change that data.
 var ErrNeedsLock = errors.New("the request needs an exclusive lock on its key")
 
 // Home is a write's interface to the key's home: the replica that orders the key's writes in a linearizable
@@ -22,10 +23,10 @@ var ErrNeedsLock = errors.New("the request needs an exclusive lock on its key")
 type Home interface {
 	Term
 
-	// CheckCaughtUp returns an error if this node's copy of the key may be stale, and must first be merged
+	// CheckCaughtUp returns an error if this node may have missed writes of the key, and must first read them
 	// from a quorum. The argument is the key's main record.
 	CheckCaughtUp(own kv.Record) error
-	// CheckLog returns an error if the commit log record holds an earlier leader's change that may be
+	// CheckLog returns an error if the replicated log holds an earlier leader's change that may be
 	// uncommitted. This leader must commit that change before making its own.
 	CheckLog(log kv.Record) error
 	// CheckPrecondition returns an error if the precondition of a write does not hold for the key with the
@@ -36,8 +37,8 @@ type Home interface {
 	// TryLock tries to lock the key exclusively, without waiting. It reports whether this request now holds
 	// the exclusive lock.
 	TryLock() bool
-	// CommitInLog commits a write of several records atomically, by first storing it in the key's commit log
-	// record. It returns when the write is complete.
+	// CommitInLog commits a write of several records atomically, by first storing it in the key's replicated
+	// log. It returns when the write is complete.
 	CommitInLog(s *Replication, pl quorum.Plan) error
 }
 
@@ -58,14 +59,16 @@ type Term interface {
 	NoteDeposed()
 }
 
-// Round is one batched write that a key's leader sends to the replicas. An atomic change takes two rounds.
-// The first commits the change by adding it to the key's commit log. A later round copies the change from the
-// log into the data records. One round can do both jobs, for different changes.
+// Round is one batch of writes that a key's leader sends to the replicas, in a linearizable bucket.
+//
+// An atomic change takes two rounds. The first commits the change by adding it to the key's replicated log. A
+// later round applies the change to the records that hold the data. One round can do both jobs, for different
+// changes.
 type Round interface {
 	// RecordKeys returns the keys of the records that Decide needs to read.
 	RecordKeys() []kv.Key
-	// HasSteps reports whether this write adds new changes to the commit log. If not, it only copies
-	// committed changes into the data records, or trims the commit log.
+	// HasSteps reports whether this write adds new changes to the replicated log. If not, it only copies
+	// committed changes into the data records, or trims the replicated log.
 	HasSteps() bool
 	// EstimateSize returns about how many bytes this write stores, and whether it only removes data.
 	EstimateSize() (size int, onlyRemoves bool)
@@ -74,7 +77,8 @@ type Round interface {
 	Decide(s *Replication, at message.SlotState) ([]message.RecordChange, error)
 }
 
-// epoch returns the term number of the home (leader replica) that orders the write, or 0 if there is none.
+// epoch returns the term number of the leader that orders this write. Only linearizable buckets have leaders;
+// in other buckets it returns 0.
 func (in *Request) epoch() uint64 {
 	if in.Home == nil {
 		return 0
@@ -82,20 +86,22 @@ func (in *Request) epoch() uint64 {
 	return in.Home.Epoch()
 }
 
-// errNeedsLog says that a write cannot be stored directly, because earlier writes in the key's commit log are
-// unfinished. The caller must resubmit the write through the log, which keeps the writes in order.
+// errNeedsLog says that a write cannot be stored directly, because earlier writes in the key's replicated log
+// are unfinished. The caller must resubmit the write through the log, which keeps the writes in order.
 var errNeedsLog = errors.New("the log record has pending writes")
 
 // ErrKindsUnknown says that the sizes of a key's collections are not available, so their items must be read
 // to know which collections exist.
 var ErrKindsUnknown = errors.New("the item counts are not available")
 
-// isStep reports whether the write is a new change to a key in a linearizable bucket. It is false for the
-// leader's internal writes: copies of existing records, and the batches ([Round]) that store the commit log.
+// isStep reports whether the write is a client's change to a key in a linearizable bucket. It returns false
+// for the writes that a key's leader makes internally, to copy existing records or to maintain its replicated
+// log.
 func (in *Request) isStep() bool { return in.Home != nil && !in.IsCopy && in.LogRound == nil }
 
-// needsLog reports whether the write needs the key's commit log to be atomic. The log is stored in one
-// record. A write that touches only that record is atomic by itself.
+// needsLog reports whether a write in a linearizable bucket must go through the key's replicated log, which
+// makes changes of several records atomic. A write can skip the log if it uses only the record in which the
+// log itself is stored.
 func (in *Request) needsLog() bool {
 	if !in.isStep() {
 		return false
@@ -105,11 +111,9 @@ func (in *Request) needsLog() bool {
 		len(in.ReadSet.ItemsRead()) > 0
 }
 
-// checkDirect returns nil if a write of a single record may be stored directly, without an entry in the
-// commit log.
-//
-// The key's value and its commit log share one record, which the caller passes in. A direct write is refused
-// if that record lists unfinished writes, or holds an earlier leader's change that must be committed first.
+// checkDirect returns nil if a write of a key's value may bypass the key's replicated log, in a linearizable
+// bucket. It may not if the log has unfinished writes, or holds a change that an earlier leader may have left
+// uncommitted. The argument is the key's record, which stores both the value and the log.
 func (rep *Replication) checkDirect(log kv.Record) error {
 	if !rep.Request.isStep() {
 		return nil
@@ -130,12 +134,12 @@ var ErrRefusedBefore = &kv.Error{
 	Message: "the condition did not hold for an earlier attempt of this request: send it again under a new write id",
 }
 
-// hasEnded reports whether a stored reply is no longer needed. Records keep the replies to recent requests,
-// so that a retry gets the same reply.
+// hasEnded reports whether a stored reply can be discarded. Records keep the replies to recent requests, so
+// that a retry gets the same reply.
 //
-// A reply is not needed once the requesting node reports that the request has finished. A killed node never
-// reports that, and a large reply would then enlarge every later write of the record. So a large reply is
-// also dropped after the requesting node has sent nothing for twice in.Timeout.
+// A reply is discarded once the requesting node reports that it will not retry. A killed node never reports
+// that. So a large reply is also discarded if its node has been silent for twice in.Timeout, because it would
+// enlarge every later write of the record.
 func (in *Request) hasEnded(a kv.Answer) bool {
 	if isEarlierID(a.ID, in.Since) || slices.ContainsFunc(in.BatchSince, func(since kv.WriteID) bool { return isEarlierID(a.ID, since) }) {
 		return true
@@ -147,9 +151,9 @@ func (in *Request) hasEnded(a kv.Answer) bool {
 // second.
 func isEarlierID(id, since kv.WriteID) bool { return id.SameMaker(since) && id.Compare(since) < 0 }
 
-// largeReply is the size in bytes above which a reply that is kept for retries counts as large. A large reply
-// is dropped if the requesting node seems to be dead: see [Request.hasEnded]. The value is about the size of
-// a record that holds no replies.
+// largeReply is the size in bytes above which a reply that is stored for retries is discarded early if the
+// requesting node seems to be dead. Smaller replies cost little: this is about the size of a record without
+// any.
 const largeReply = 128
 
 // StampVersion returns next with a new version number from the key's leader, so that it supersedes old. It
@@ -159,9 +163,11 @@ func (in *Request) StampVersion(next, old kv.Record, replies ...kv.Answer) kv.Re
 	return next.By(in.Home.Epoch(), in.Home.NextStep(), old, in.hasEnded, replies...)
 }
 
-// checkMutation runs the checks that linearizable buckets need before a mutation. At the key's leader, it
-// calls [Replication.checkAtHome]. For a leaderless write, it checks that no leader has already applied the
-// mutation. repeated reports that an earlier attempt has applied it.
+// checkMutation runs the checks that keep a mutation from being applied twice, or to stale data, in a
+// linearizable bucket. repeated reports that an earlier attempt has already applied the mutation.
+//
+// Leaderless writes need a check too. The bucket may have become linearizable without this node knowing, and
+// a leader may already have applied the mutation.
 func (rep *Replication) checkMutation(at message.SlotState, base []kv.Record) (repeated bool, err error) {
 	switch {
 	case rep.Request.isStep():
@@ -172,8 +178,8 @@ func (rep *Replication) checkMutation(at message.SlotState, base []kv.Record) (r
 	return false, nil
 }
 
-// checkAtHome runs the checks that a key's home (leader replica) makes before a mutation. repeated reports
-// that an earlier attempt has already applied the mutation.
+// checkAtHome runs the checks that a key's leader makes before a mutation in a linearizable bucket. repeated
+// reports that an earlier attempt has already applied the mutation.
 func (rep *Replication) checkAtHome(at message.SlotState, base []kv.Record) (repeated bool, err error) {
 	if err := rep.Request.Home.CheckCaughtUp(at.Records[0]); err != nil {
 		return false, err
@@ -226,9 +232,9 @@ func (in *Request) createsValue() bool {
 	return len(in.Ops) > 0 && in.Ops[0].Exclusive && in.Ops[0].Item.Kind == 0
 }
 
-// noteCreatedValue returns the results to store for a set-if-absent write that has added a value to the record. The
-// value's ETag takes the place of the first result's number, which only increments use. A retry can then tell its own
-// value from that of a later writer.
+// noteCreatedValue adds the new value's ETag to the results of a set-if-absent write, which are stored for
+// retries. With the ETag, a retry can tell its own value from a later writer's. The ETag goes into the first
+// result's Number field, which otherwise only increments use.
 func noteCreatedValue(done []message.OpDone, old, next kv.Record) []message.OpDone {
 	for i, v := range next.Live {
 		if v.Value.Kind == kv.KindValue && !old.Holds(v.Dot) {
@@ -240,8 +246,9 @@ func noteCreatedValue(done []message.OpDone, old, next kv.Record) []message.OpDo
 	return done
 }
 
-// findCreatedValue gives a retried set-if-absent write the version and the context token of its value, if the key
-// still has that value. The holder of a lock needs them to renew and release it.
+// findCreatedValue completes the reply to a retried set-if-absent write. If the key still has the value that
+// the first attempt stored, the reply gets that value's version and context token. A client that uses the key
+// as a lock needs them to renew and release the lock.
 func (rep *Replication) findCreatedValue() {
 	etag := uint64(rep.ops[0].Number.Whole)
 	rep.ops[0].Number = kv.Number{}
@@ -262,8 +269,8 @@ func (in *Request) recordReply(base []kv.Record, next []mutatedRecord, done []me
 		return ErrNeedsLock
 	case changed < 0 && in.Fresh && in.Replies == nil:
 		return nil
-	// Use the key's main record, next[0], if no record has changed or if the caller supplied in.Replies, such
-	// as script results. Retries look for their replies in that record.
+	// Store the reply in the key's main record, next[0], in two cases: if no record has changed, or if the
+	// caller has supplied the replies, as it does for scripts. Retries look for their replies there.
 	case changed < 0 || in.Replies != nil:
 		next[0].repeated, changed = true, 0
 	}
@@ -343,8 +350,8 @@ func (in *Request) checkAttemptWithoutHome(records []kv.Record) error {
 	if in.ReceiptsChecked || len(in.ReceiptItems()) == 0 || !slices.ContainsFunc(records, incremented) {
 		return nil
 	}
-	// Checking the receipts is unnecessary once the bucket has been linearizable for more than WriteIDMemory.
-	// All write IDs from before the switch have expired by then, so those writes cannot be retried.
+	// Skip the search for an earlier, leaderless attempt if the bucket has been linearizable for longer than
+	// WriteIDMemory. The IDs of all leaderless writes have expired by then, so none can be retried.
 	if time.Since(in.Home.ServedSince(in.Key.Bucket)) > message.WriteIDMemory {
 		return nil
 	}

@@ -20,10 +20,10 @@ type sendResult struct {
 // wake the waiting request for each result. It does so only after a failure, or once the number of successes
 // reaches the field enough.
 type inbox struct {
-	wake      chan struct{} // signaled when there may be results for the reader to act on
-	enough    int           // successes needed to wake the reader, which then checks whether they really satisfy w
+	wake      chan struct{} // wakes the request that waits for the results
+	enough    int           // the waiting request is woken after this many successes, and then checks whether they satisfy w
 	stopwatch *stopwatch
-	notify    func() // if not nil, is called whenever the inbox wakes its reader
+	notify    func() // if not nil, is called whenever the waiting request is woken
 
 	mu        sync.Mutex
 	results   []sendResult // results not yet taken by the reader, in order of arrival
@@ -147,8 +147,8 @@ func (c *localCommit) doneChan() <-chan struct{} {
 	return c.done
 }
 
-// lifetime is the reference-counted context of a write's calls to replicas. It has the request's deadline,
-// but may outlive the request.
+// lifetime keeps a write's context alive until its last call to a replica has ended, even if the client
+// already has its reply. The context is reference-counted, and has the request's deadline.
 type lifetime struct {
 	ctx   context.Context // points to the context stored in the field own
 	own   deadline.Context

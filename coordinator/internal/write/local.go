@@ -198,11 +198,12 @@ func (rep *Replication) advanceStage(from, to stage) bool {
 	return true
 }
 
-// AwaitDot waits until the local store has given the write its dot (version). To save a goroutine wakeup, it
-// usually sleeps longer: until enough replicas have replied, one has failed, or a short delay has passed.
+// AwaitDot waits until the local store has applied the write and given it its dot (version). To save a
+// goroutine wakeup, it usually returns only once enough replicas have replied too, one has failed, or a short
+// delay has passed.
 //
 // If the store has not begun the write after that delay, AwaitDot cancels the write and returns
-// [ErrSlowDisk]. A key's home (leader replica) is more patient: see [Replication.awaitBusyStore].
+// [ErrSlowDisk]. In a linearizable bucket it waits longer, as long as the store completes other work.
 func (rep *Replication) AwaitDot() error {
 	delay := fanout.RescueDelay(rep.Context) / 2 // give up before the node that forwarded the write tries another replica
 	if rep.Request.Home != nil {
@@ -238,9 +239,8 @@ func (rep *Replication) AwaitDot() error {
 	}
 }
 
-// awaitBusyStore keeps waiting for the write's dot after the delay in AwaitDot has passed. Only a key's home
-// (leader replica) does this. It waits until the request's deadline, but gives up early if the local store
-// stops completing any work.
+// awaitBusyStore waits for a slow local store to apply a write in a linearizable bucket. It waits until the
+// request's deadline, but gives up early if the store stops completing any work.
 func (rep *Replication) awaitBusyStore() error {
 	if assigned, err := rep.hasDot(); assigned || err != nil {
 		return err

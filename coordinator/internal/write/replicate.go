@@ -38,7 +38,7 @@ type Replication struct {
 	wakeOnStage bool          // the request's goroutine must be woken when the field stage changes
 	Waited      time.Duration // time already spent waiting for the local store; deducted from the wait for the replicas
 
-	Logged bool // the write went through its key's commit log, and is complete
+	Logged bool // the write went through its key's replicated log, and is complete
 
 	commit    localCommit
 	lifetime  lifetime
@@ -194,8 +194,8 @@ func (rep *Replication) awaitQuorum(ctx context.Context) error {
 	if reached, err := rep.countAll(); reached || err != nil { // fast path: by now, w replicas have nearly always replied
 		return err
 	}
-	// Calling ctx.Done allocates, so ctxDone stays nil until the timer below first fires: see
-	// [fanout.Pool.WithTimeout].
+	// ctxDone stays nil until the timer below first fires. Fast writes thus never call ctx.Done, which
+	// allocates.
 	var ctxDone <-chan struct{}
 	delay := fanout.ReplicaDelay(ctx)
 	timer := rep.AcquireTimer(delay - rep.Waited)
@@ -366,7 +366,8 @@ func (rep *Replication) buildStoreRequest(pl quorum.Plan, to, owner kv.NodeID) m
 	return req
 }
 
-// endSend releases what [Replication.sendTo] has acquired.
+// endSend records that one send to a replica has ended, so that it no longer keeps the write's context alive
+// or delays shutdown.
 func (rep *Replication) endSend() {
 	rep.lifetime.release()
 	rep.EndWork()
@@ -412,9 +413,10 @@ func (rep *Replication) shortfallError(code kv.Code, why string) error {
 	return e
 }
 
-// RunMutation is [Replication.Run] for a mutation. A mutation that changed nothing is not replicated. It
-// still fails if the local store fails to commit the batch that it ran in, because it may have read other
-// writes of that batch.
+// RunMutation replicates a mutation, and returns its reply once w replicas have stored it.
+//
+// A mutation that changed nothing is not replicated. It still fails if the local commit fails, because its
+// result may depend on other writes in that same commit.
 func (rep *Replication) RunMutation(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
 	if len(rep.Changes) == 0 {
 		if _, err := rep.commit.result(); err != nil {
@@ -459,9 +461,11 @@ func (rep *Replication) retrySend(broadcast *Broadcast, to, owner kv.NodeID, err
 	}
 }
 
-// retryStore resends the write to a replica that refused it with err. It supplies what the replica was
-// missing: the current cluster view, or large values. The replica may also be ahead of this node in tombstone
-// garbage collection. Then this node catches up, and sends freshly read records: see [Replication.readAgain].
+// retryStore resends the write to a replica that refused it with err, after fixing the cause:
+//
+//   - If the replica lacked the current cluster view or some large values, they are included.
+//   - If the replica has garbage-collected tombstones since the records were read, the records are read
+//     again.
 func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.StoreRequest, err error) error {
 	records := rep.Changes
 	for tries := 1; ; tries++ {
@@ -481,9 +485,12 @@ func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.No
 	}
 }
 
-// readAgain records that the given round of tombstone garbage collection has happened, and rereads the
-// changed records from the local store. The fresh copies cannot bring back data whose tombstones were
-// collected. A round completes only after every node, including this one, has confirmed those tombstones.
+// readAgain returns fresh copies of the write's records, after a replica has refused them because it has
+// garbage-collected tombstones since they were read. number identifies that collection, which this node first
+// records.
+//
+// The fresh copies cannot bring back deleted data. Tombstones are collected only after every node, including
+// this one, has confirmed that it has them.
 func (rep *Replication) readAgain(
 	ctx context.Context, pl quorum.Plan, number uint64,
 ) (again []message.RecordChange, reap uint64, err error) {

@@ -43,12 +43,14 @@ type Request struct {
 	Replies         []kv.Answer   // if set, the replies to store for retries: script results, or [RefusalReply]
 	KindsBefore     []kv.ItemKind // the kinds of data that the key held before the write
 	IsCopy          bool          // the write copies existing records, and keeps their versions
-	viaLog          bool          // send even a single-record write through the commit log: see errNeedsLog
-	ReceiptsChecked bool          // the check that [ErrReceipts] asks for is done, and found no duplicate
-	LogRound        Round         // set if this is the leader's internal write of a batch of changes: see [Round]
-	GroupChanges    []Change      // changes to several keys, to store atomically; Key is then the key of their commit log
-	Since           kv.WriteID    // the requesting node has finished all requests with lower IDs, and will not retry them
-	BatchSince      []kv.WriteID  // like Since, but with one entry for each script in a batch
+	viaLog          bool          // replicate through the key's log even if only one record changes, to stay behind earlier writes
+	ReceiptsChecked bool          // the replicas were searched for an earlier attempt at this increment, and none was found
+	LogRound        Round         // set if this is not a client's write, but a batch that the leader replicates
+	// GroupChanges holds changes to several keys that must be stored atomically. Such keys form a group, and
+	// Key then names the record that stands for the whole group.
+	GroupChanges []Change
+	Since        kv.WriteID   // the requesting node has finished all requests with lower IDs, and will not retry them
+	BatchSince   []kv.WriteID // for each script in a batch, the ID below which its sender has finished all requests
 
 	// policy, maxSiblings and factors are properties of the bucket.
 	policy      bucket.Policy
@@ -99,8 +101,9 @@ func (in *Request) RecordKeys() []kv.Key {
 	return keys
 }
 
-// groupKeys is [Request.RecordKeys] for an atomic write of several keys. It returns in.Key, whose record
-// commits the write, and then each changed key followed by its changed collection items.
+// groupKeys returns the keys of the records that an atomic write of several keys uses. The first is in.Key,
+// which stands for the whole group of keys. Each changed key follows, and after each key its changed
+// collection items.
 func (in *Request) groupKeys() []kv.Key {
 	keys := []kv.Key{in.Key}
 	add := func(key kv.Key) {
