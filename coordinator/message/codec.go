@@ -112,8 +112,8 @@ func readRetryInfo(rd *wire.Reader) *RetryInfo {
 	return &RetryInfo{MayHaveRun: rd.Bool(), NoRedirect: rd.Bool(), EndedBefore: rd.Array16()}
 }
 
-// noOps is the encoding of an empty list of operations: a zero clock and a zero count. It is written only if
-// other fields follow the list.
+// noOps is a placeholder for the mutation fields of a forwarded write that is not a mutation. It encodes a
+// zero clock and zero operations, and is written only if other fields follow.
 var noOps [9]byte
 
 func appendMeta(dst []byte, meta []kv.Meta) []byte {

@@ -54,9 +54,9 @@ func (e *MissingBlobsError) Error() string {
 	return fmt.Sprintf("the request lacks %d external values", len(e.Dots))
 }
 
-// StaleReapError is returned by a replica that has garbage-collected (reaped) tombstones since the sender
-// read the record. Nothing was stored, because the record could bring back deleted data. The sender must
-// learn of the collection round in the field Number, and read the record again.
+// StaleReapError is returned by a replica that has garbage-collected tombstones since the sender read the
+// record. Nothing was stored, because the record could bring back deleted data. Number identifies that
+// collection. The sender must catch up with it, and then read the record again.
 type StaleReapError struct{ Number uint64 }
 
 // Error implements the error interface.
@@ -64,9 +64,8 @@ func (e *StaleReapError) Error() string {
 	return fmt.Sprintf("the record was read before garbage collection round %d", e.Number)
 }
 
-// StaleHomeError is returned by a replica that knows a later epoch (leader term) of the key's partition.
-// Another node has thus become the key's home, the replica that orders its writes. The request was not
-// executed.
+// StaleHomeError refuses a request from a deposed leader in a linearizable bucket. The replica knows of a
+// newer leader, whose term number is Epoch. The request was not executed.
 type StaleHomeError struct{ Epoch uint64 }
 
 // Error implements the error interface.

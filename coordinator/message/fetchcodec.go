@@ -31,8 +31,8 @@ func (r ConditionalFetch) Append(dst []byte) []byte {
 	return r.FetchRequest.Append(binary.BigEndian.AppendUint64(dst, r.KnownDigest))
 }
 
-// FetchByHome is a [FetchRequest] from a key's home (leader replica). Its encoding includes KnownDigest and
-// Epoch.
+// FetchByHome is a [FetchRequest] from a key's leader in a linearizable bucket. Its encoding also includes
+// the fields KnownDigest and Epoch.
 type FetchByHome struct{ FetchRequest }
 
 // Append appends the encoding of r.
@@ -49,7 +49,8 @@ func DecodeFetchByHome(b []byte) (FetchByHome, error) {
 	return FetchByHome(r), err
 }
 
-// StoreByHome is a [StoreRequest] from a key's home (leader replica). Its encoding includes Epoch.
+// StoreByHome is a [StoreRequest] from a key's leader in a linearizable bucket. Its encoding also includes
+// the leader's term number, Epoch.
 type StoreByHome struct{ StoreRequest }
 
 // Append appends the encoding of r.

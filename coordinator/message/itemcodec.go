@@ -39,7 +39,8 @@ func appendItemQuery(dst []byte, u *ItemQuery) []byte {
 	return dst
 }
 
-// Tags for the optional last field of an [ItemQuery], which only a key's home (leader replica) sends.
+// Tags for the optional last field of an [ItemQuery]. Only a key's leader in a linearizable bucket sends that
+// field.
 const (
 	tagLeaves = 1 // followed by [ItemQuery.Leaves]
 	tagRecent = 2

@@ -18,15 +18,17 @@ type ItemQuery struct {
 	// were requested, the replica skips Counts if the key has a value.
 	CountIfEmpty bool
 	Scores       *kv.Scores // a range of scores; if not nil, the replica lists the sorted-set members in that range
-	// Leaves, if not 0, asks for the leaf hashes of the partition's Merkle tree. The number selects the tree:
-	// for example, 3 selects the tree over the records that were written with n of 3 or more.
+	// Leaves, if not 0, asks for the leaf hashes of one of the partition's Merkle trees. A partition has a
+	// tree for each replication factor, and Leaves selects it. For example, tree 3 covers the records that
+	// were written with n of 3 or more.
 	Leaves uint8
 	// Recent asks for the most recently stored items of each range, newest first. The replica returns only
 	// their names, and the list may be incomplete.
 	Recent bool
-	// ByHome is set when a node reads its own store and knows it to be up to date, as a key's home (leader
-	// replica) does. No other reply will be merged with this one. So the reply may omit tombstones, but its
-	// counts of sorted-set members in a score range must be exact. ByHome is never sent over the network.
+	// ByHome says that this node's reply will be used alone, because the node knows that its store is up to
+	// date. An example is a key's leader in a linearizable bucket. Nothing is merged with the reply, so it
+	// may omit tombstones, but its counts of sorted-set members must be exact. ByHome is never sent over the
+	// network.
 	ByHome bool
 }
 
@@ -97,8 +99,8 @@ type Page struct {
 	DigestMatch bool
 }
 
-// WithRecords returns a copy of t whose Records are those of all[1:]. It omits all[0], because the
-// [StoreRequest] carries that record in its own field.
+// WithRecords returns a copy of t that holds all of the given records except the first. A [StoreRequest]
+// carries its first record in a separate field.
 func (t StoreExtra) WithRecords(all []RecordChange) *StoreExtra {
 	t.Records = make([]EncodedRecord, 0, len(all)-1)
 	for _, m := range all[1:] {
@@ -107,9 +109,11 @@ func (t StoreExtra) WithRecords(all []RecordChange) *StoreExtra {
 	return &t
 }
 
-// ForNode returns the query to send to a node; self says that the node is the sender itself. Other replicas
-// omit their items if they match the sender's checksums, and the sender then uses its own items. So the
-// sender's own query must not have checksums, or no reply would contain the items.
+// ForNode returns the query to send to a node; self is true if that node is the sender itself. The sender's
+// own query has no checksums, and the others' queries are unchanged.
+//
+// A replica whose items match a checksum leaves them out of its reply. The sender matches its own checksums,
+// so with them, no reply might contain the items.
 func (u *ItemQuery) ForNode(self bool) *ItemQuery {
 	if u == nil || !self || len(u.Ranges) == 0 {
 		return u
@@ -147,9 +151,11 @@ func (p *Page) FindRecord(name string) kv.Record {
 	return kv.Record{}
 }
 
-// LogSummary returns a record that shows whether the replica has an unfinished atomic change of the key. The
-// replica sends it as one extra element at the end of f.Items (see [FetchRequest.WantsLogSummary]). asked is
-// the number of items that the query requested. ok is false if there is no extra element.
+// LogSummary returns the replica's report on whether an atomic change of the key is in progress, in a
+// linearizable bucket. ok is false if the reply has no such report.
+//
+// The report is an extra record in f.Items, after those that the query requested. asked is the number of
+// requested items.
 func (f *ItemResult) LogSummary(asked int) (summary kv.Record, ok bool) {
 	if len(f.Items) != asked+1 {
 		return summary, false

@@ -36,7 +36,7 @@ var ErrLeased = errors.New("another node is running a procedure on the key")
 type LeaseTable struct {
 	mu      sync.Mutex
 	granted map[kv.Key]grant
-	swept   int // len(granted) after the last call of dropExpired that swept the map
+	swept   int // size of the map just after expired leases were last removed from it
 	// NotBefore is the earliest time to grant a lease. All leases from before the node's restart have expired
 	// by then.
 	NotBefore time.Time

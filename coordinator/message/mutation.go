@@ -87,8 +87,8 @@ var ItemKinds = []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList,
 // acknowledged by then. They may miss a write that is being stored at the same moment.
 type ReadSet struct {
 	Expiry int64 // the key's expiry time as the script read it
-	// Stamps has one timestamp for each write operation. It is the timestamp that the item to be written had
-	// when it was read, or 0 if the item did not exist.
+	// Stamps lets the commit detect concurrent changes to the items that the script writes. Stamps[i] is the
+	// timestamp that the target of the i-th write had when the script read it, or 0 if it did not exist.
 	Stamps []kv.HLC
 	// Reads holds the collection items that the script has read by name but not written, at most
 	// [MaxItemReads].

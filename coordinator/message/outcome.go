@@ -85,9 +85,10 @@ func NotStarted(err error) error {
 	return MarkNotRun(err)
 }
 
-// NotAssigned marks err as "not applied", for a write that failed before it was assigned a dot (its version).
-// It returns a [kv.Error] unchanged. Such an error already says whether the write was applied, and may
-// rightly say "unknown" because of another attempt.
+// NotAssigned marks err as "not applied", for a write that failed before the local store accepted it.
+//
+// A [kv.Error] is returned unchanged, because it already states an outcome. That outcome may rightly be
+// "unknown", if another attempt at the same write may have succeeded.
 func NotAssigned(err error) error {
 	if _, ok := errors.AsType[*kv.Error](err); ok {
 		return err

@@ -87,16 +87,16 @@ type Local interface {
 
 // LocalHomes is the part of [Local] that only linearizable buckets need.
 type LocalHomes interface {
-	// HomeEpoch returns the latest epoch (leader term number) that this node knows for a partition.
-	// RaiseHomeEpoch durably raises it, so that the node refuses requests from earlier leaders.
+	// HomeEpoch returns the term number of the newest leader that this node knows for a partition.
+	// RaiseHomeEpoch durably raises that number, so that the node refuses requests from earlier leaders.
 	HomeEpoch(partition uint16) uint64
 	RaiseHomeEpoch(ctx context.Context, partition uint16, to uint64) error
 	// MayHaveReceipts reports whether this node may store receipts (records that deduplicate retries) under
 	// the key. It does not read the disk.
 	MayHaveReceipts(own kv.Slot) bool
-	// HomesLearnedAt returns when this process learned that the bucket is linearizable, if it learned that
-	// from a request of a key's leader replica (home). It returns the zero time if the process learned it
-	// from the bucket's properties first.
+	// HomesLearnedAt returns when a request from another node first told this process that the bucket has
+	// become linearizable. It returns the zero time if the process already knew that from the bucket's
+	// properties.
 	HomesLearnedAt(bucket string) time.Time
 }
 
@@ -108,8 +108,8 @@ type AssignRequest struct {
 	Durability Durability
 	Size       int  // the approximate number of bytes that the update adds
 	Removes    bool // the update only removes data
-	// Redundant lets the update skip the sync to disk. It is set if a quorum has already stored a commit log
-	// record from which the update can be recovered after a crash.
+	// Redundant lets the update skip the sync to disk, because a crash cannot lose it. It is set in a
+	// linearizable bucket, if a quorum already has the update in the key's replicated log.
 	Redundant bool
 	// Decide computes the changed records, which are stored atomically. It must not block.
 	Decide func(at SlotState) ([]RecordChange, error)
@@ -120,7 +120,9 @@ type AssignRequest struct {
 // Decide.
 type SlotState struct {
 	Records []kv.Record // one record for each element of AssignRequest.Slots, in the same order
-	Session uint64      // identifies this run of the store; an actor (version vector ID) writes only in the session that created it
+	// Session changes whenever the store restarts. A node uses each of its IDs in version vectors only during
+	// the session in which it created that ID.
+	Session uint64
 	// Reap is the number of the latest round of tombstone garbage collection in the key's partition. Decide
 	// must not merge data that was read before that round, because deleted values could come back. A request
 	// that replicates the updated records must carry this number.
@@ -156,6 +158,6 @@ type RecordChange struct {
 	Record  kv.Record
 	Encoded []byte // canonical encoding of Record
 	Blobs   []kv.Blob
-	Dot     vclock.Dot // the written value's version, if any; a retried set-if-absent may reuse its first attempt's dot
+	Dot     vclock.Dot // version of the value that was written, if any; a retried set-if-absent may reuse the first attempt's
 	Claim   vclock.Dot // for a set-if-absent write, tells this attempt apart from retries of the same write
 }

@@ -28,11 +28,12 @@ type Put struct {
 	// Overwrite replaces all values that the coordinating replica holds, regardless of Token.
 	Overwrite bool
 	WriteID   kv.WriteID
-	// FirstAttempt asserts that no earlier attempt with this WriteID can have been applied.
+	// FirstAttempt promises that this write is not a retry: no earlier attempt with this WriteID can have
+	// been applied.
 	//
-	// A write with Ops normally keeps any value that is newer than the timestamp in WriteID, because the
-	// write could be a late retry. FirstAttempt lets it replace those values too. Without it, a client whose
-	// clock is behind could not replace recent values.
+	// A mutation normally does not replace values that are newer than the timestamp in its WriteID, in case
+	// it is a late retry. FirstAttempt lifts that restriction. Without it, a client whose clock is behind
+	// could not replace recent values.
 	FirstAttempt bool
 	Condition    Condition
 	// Ops, if not empty, makes the request a mutation: these operations are applied instead of Value.
@@ -43,7 +44,7 @@ type Put struct {
 	// the write can fail if that data has changed. Only the coordinator sets ReadSet and InitialSums, and
 	// neither is sent over the network.
 	ReadSet     *ReadSet
-	InitialSums []ItemSum // checksums of the key's collections before ReadSet was read, to detect changes
+	InitialSums []ItemSum // checksums of the key's collections when the script began, to detect changes
 }
 
 // Condition is a precondition on the values of a key. The coordinating replica checks it after it has merged

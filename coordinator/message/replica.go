@@ -49,13 +49,13 @@ type FetchRequest struct {
 	Key   kv.Key
 	// Fallback also requests the hinted records that the node holds in place of unreachable replicas.
 	Fallback bool
-	// Reap is a round of tombstone garbage collection in the key's partition. The replica must advance to
-	// that round before it reads the record. It is zero if the sender requires none.
+	// Reap is the number of a tombstone garbage collection that the replica must catch up with before it
+	// reads the record. Collections are numbered per partition. Zero requires none.
 	Reap uint64
 	// ItemQuery, if not nil, also requests items of the key's collections, such as hash fields.
 	ItemQuery *ItemQuery
-	// Epoch is the sender's term number as the key's home (leader replica), or zero if the sender is not the
-	// home. The replica refuses earlier epochs from then on.
+	// Epoch is the sender's term number if it is the key's leader in a linearizable bucket, and otherwise
+	// zero. From then on, the replica refuses requests from leaders with lower numbers.
 	Epoch uint64
 	// KnownDigest, if not zero, is the digest of the sender's own record. A replica with the same record
 	// omits the record from its reply, and sets FetchReply.Same instead. In a request with an ItemQuery,
@@ -88,12 +88,10 @@ func (r FetchReply) HasExternalValues() bool {
 	return r.Record.Outside() || r.ItemResult != nil && slices.ContainsFunc(r.ItemResult.Items, kv.Record.Outside)
 }
 
-// WantsLogSummary reports whether the reply to r should include a [kv.LogSummary]. In a linearizable bucket,
-// the summary tells the reader whether an atomic change is in progress. No summary is needed if:
+// WantsLogSummary reports whether the reply to r should say if an atomic change of the key is in progress. In
+// a linearizable bucket, a reader needs that [kv.LogSummary] to avoid returning half of a change.
 //
-//   - r has no ItemQuery, and so reads a single record;
-//   - r comes from the key's leader replica; or
-//   - r reads only the commit log record, from which the summary would be computed.
+// No summary is needed if the request reads a single record, or if it comes from the key's leader.
 func (r FetchRequest) WantsLogSummary() bool {
 	u := r.ItemQuery
 	if u == nil || r.Epoch != 0 || u.ByHome {
@@ -172,7 +170,7 @@ type ForwardRequest struct {
 	Retry *RetryInfo
 }
 
-// RetryInfo tells a key's home (leader replica) about the sender's earlier attempts at a request.
+// RetryInfo tells a key's leader, in a linearizable bucket, about the sender's earlier attempts at a request.
 type RetryInfo struct {
 	MayHaveRun bool // another replica may have executed the request
 	NoRedirect bool // the receiver must not forward to replicas earlier in the preference list; the sender tried them
@@ -204,7 +202,9 @@ type RunRequest struct {
 	Clock     kv.HLC // the sender's hybrid logical time
 	Procedure Procedure
 	Retry     *RetryInfo // the sender's earlier attempts; nil if its release predates linearizable buckets
-	Mode      RunMode    // whether the sender knew that the bucket is linearizable; not sent if Retry is nil, ignored by release 0.3
+	// Mode says whether the sender knew that the bucket is linearizable. It is sent only along with Retry.
+	// Nodes of release 0.3 ignore it.
+	Mode RunMode
 }
 
 // RunMode says whether the sender of a [Procedure] knew that the bucket is linearizable. A procedure runs at
