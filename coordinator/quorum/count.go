@@ -81,9 +81,9 @@ func (c Count) Overlaps(o Count, n int) bool {
 	return c.Of(n)+o.Of(n) > n
 }
 
-// neededAmong returns how many of the replicas in owners must reply. The client chose c for n replicas, but
-// len(owners) may differ from n, so c is scaled. For example, with n=3, a count of 3 or more means all of the
-// owners, and a count of 2 means a majority of them.
+// neededAmong returns how many of the replicas in owners must reply. The client chose c with n replicas in
+// mind, but there may be more or fewer. So a number that is at least a majority of n is treated as a keyword.
+// With n=3, for example, 3 means "all" and 2 means "quorum".
 func (c Count) neededAmong(n int, owners []kv.NodeID) int {
 	switch {
 	case c.IsNumber() && c.number >= n:

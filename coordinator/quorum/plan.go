@@ -18,10 +18,10 @@ type Plan struct {
 	// Groups holds one list for each active ring layout (there are two during rebalancing): the key's first N
 	// replicas. Only these replicas count toward r and w.
 	Groups [][]kv.NodeID
-	// Factors holds the replication factors with which the bucket's keys may have been written, for example 3
-	// and 5 while n changes. The request needs a quorum for each factor: see [Plan.WithFactors].
+	// Factors is set while the bucket's n is changing. It holds the values of n with which its keys may have
+	// been written, for example 3 and 5. The request needs a quorum for each of them: see [Plan.WithFactors].
 	//
-	// MaxN is the largest of these factors and N. It is 0 in the usual case, where all keys were written with
+	// MaxN is the largest of those values and N. It is 0 in the usual case, where all keys were written with
 	// N.
 	Factors bucket.Factors
 	MaxN    int
@@ -131,8 +131,8 @@ func (p Plan) WithFactors(w bucket.Factors) Plan {
 	for _, n := range w.All() {
 		groups := p.View.OwnersByLayout(p.Partition, n)
 		known := slices.ContainsFunc(slices.Collect(slices.Chunk(p.Groups, layouts)), func(block [][]kv.NodeID) bool {
-			// Look for duplicates. The replicas for n are already in Groups if n equals p.N, or if the
-			// cluster is so small that two factors select the same nodes.
+			// Check whether the plan already requires a quorum of exactly these replicas. That happens if n
+			// equals p.N, or if the cluster is so small that two replication factors select the same nodes.
 			return slices.EqualFunc(groups, block, slices.Equal)
 		})
 		if !known {
