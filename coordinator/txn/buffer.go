@@ -47,14 +47,13 @@ type WriteBuffer struct {
 	kinds    [kv.ItemStream + 1]collection // the key's collections by kind; index 0 (the value) is unused
 
 	// expiryChanged records that the key's expiry was changed at least once. Redis WATCH must notice that
-	// even if a later write restores the old expiry. It is set only at the key's home, the replica that
-	// orders its writes.
+	// even if a later write restores the old expiry. It is set only in linearizable buckets.
 	expiryChanged bool
 
 	journal       []*undoEntry // the undo log since the last [WriteBuffer.Savepoint]
 	savedExpiryOp kv.Op        // the value of expiryOp at the last savepoint
 
-	usedOpenState bool // the script used the result of Source.Open (the key's value or types), which counts as a read
+	usedOpenState bool // the script has used the key's value or types, which were loaded when the key was opened
 	reads         int  // the number of reads from the source, not counting Source.Open
 	dependencies  []dependency
 	prefix        changedPrefix // sorted set members that the script has already changed, so that queries need not reread them
@@ -106,7 +105,7 @@ func (i *item) storedStamp() kv.HLC {
 type collection struct {
 	kind     kv.ItemKind
 	existed  bool             // the collection had items before the buffered writes
-	tracked  bool             // whether a commit-time check of the "existed" flag has been registered
+	tracked  bool             // the commit will check that the collection is still empty, or still non-empty
 	known    map[string]*item // the items that were read or changed, by name
 	complete bool             // whether every stored item of the collection has been loaded into c.known
 	// tails is used to rebuild long item names, which are stored truncated. It maps a truncated name to the

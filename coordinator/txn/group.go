@@ -43,8 +43,8 @@ func (g *Group) bufferFor(key kv.Key) (*WriteBuffer, error) {
 
 // Commit stores the buffered writes of all keys atomically.
 func (g *Group) Commit(ctx context.Context) error {
-	// Shortcut: if the transaction accessed only the key on which it was opened, commit that key's buffer
-	// directly. This is the usual case in a bucket with [kv.GroupSlot].
+	// Shortcut: a transaction that used only its own key, and no other key of the group, is committed like a
+	// single-key transaction. This is the usual case in a bucket with [kv.GroupSlot].
 	if len(g.order) == 1 && g.order[0].key == g.txn.Key {
 		return g.order[0].Commit(ctx)
 	}

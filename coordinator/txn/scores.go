@@ -64,9 +64,9 @@ func (buf *WriteBuffer) ByScore(ctx context.Context, q coordinator.ScoreQuery) (
 	return found[:min(len(found), q.Limit)], more, nil
 }
 
-// mergeChanges updates w, which was read from the store, with the script's uncommitted changes to the sorted
-// set. A changed member is added to w.members if its new score falls within w. Changes before the start of w
-// only adjust the offset w.skipped.
+// mergeChanges applies a script's uncommitted changes to w, a page of sorted-set members that was read from
+// the store. A changed member is added to the page if its new score falls within the page. Changes before the
+// start of the page only shift the page's offset.
 func (w *window) mergeChanges(q *kv.Scores, changed []changedMember) {
 	for _, m := range changed {
 		if w.midRange && m.existed && q.Holds(m.oldPlace) && q.Order(m.oldPlace, w.first) < 0 {
@@ -144,9 +144,11 @@ type changedPrefix struct {
 	last    *kv.Place // the last member that a query can skip; nil if there is none
 }
 
-// prefixOf returns the stored members at the start of q's score range that q can skip, because the script has
-// changed them. The buffer remembers only one such prefix. It starts a new, empty one if q's starting score
-// or direction differs from the previous query's.
+// prefixOf returns the members that the score query q need not read: those at the start of its range that the
+// script has already changed or removed.
+//
+// The buffer remembers them for only one range. If q has another starting score or direction than the
+// previous query, nothing is skipped.
 func (buf *WriteBuffer) prefixOf(q *kv.Scores) *changedPrefix {
 	p := changedPrefix{start: q.From, reverse: q.Reverse}
 	if q.Reverse {
@@ -200,9 +202,10 @@ func (buf *WriteBuffer) readWindow(ctx context.Context, q kv.Scores, changed int
 	return w, nil
 }
 
-// addPage appends the stored members in page to w, except those that the script has changed. If the score
-// range begins with changed members, it saves the position of the last one in prefix. Later queries can then
-// start after that position.
+// addPage appends stored sorted-set members to w, except those that the script has changed.
+//
+// If the score range begins with changed members, as after repeated pops, addPage records the last of them in
+// prefix. Later queries can then start after that member.
 func (w *window) addPage(page []coordinator.ScoredMember, c *collection, prefix *changedPrefix) {
 	for _, m := range page {
 		if w.last = placeOf(m); !c.isChanged(m.Name) {

@@ -43,8 +43,8 @@ func (buf *WriteBuffer) Mutate(ctx context.Context, m coordinator.Mutation) (don
 		done.Ops = append(done.Ops, one)
 		removes = removes || m.Ops[i].Verb == kv.VerbRemove || m.Ops[i].Verb == kv.VerbSettle
 	}
-	// Apply the bucket's default TTL to the key. Without a default TTL, do not even add an undo entry,
-	// because Savepoint treats every entry as a change.
+	// Apply the bucket's default TTL to the key. Skip this step entirely if there is none, because its undo
+	// entry alone would make the key count as changed.
 	if buf.author.TTL != 0 {
 		buf.saveForUndo(&buf.own)
 		buf.own.current = buf.author.Limit(buf.own.current, m.Ops)
@@ -160,11 +160,11 @@ func (buf *WriteBuffer) isRedundantAdd(it *item, op *kv.Op) bool {
 	return op.Verb == kv.VerbSet && op.Item.Kind == kv.ItemSet && buf.author.Home && buf.author.TTL == 0 && !op.Exclusive && it.exists()
 }
 
-// setExpiry buffers a change of the key's expiry. If a write of the key's value is already buffered,
-// setExpiry puts the expiry into that write, which saves an operation.
+// setExpiry buffers a change of the key's expiry. If a write of the key's value is already buffered, the
+// expiry becomes part of that write, which saves an operation.
 //
-// In a bucket with a default TTL, removing the expiry always takes a separate operation. A write without an
-// expiry would get the default TTL.
+// The exception is removing the expiry in a bucket with a default TTL. That needs its own operation, because
+// a write without an expiry would get the default TTL.
 func (buf *WriteBuffer) setExpiry(op *kv.Op) {
 	if buf.own.op.Verb == kv.VerbSet && op.Verb == kv.VerbExpire && (op.Ends != 0 || buf.author.TTL == 0) {
 		buf.own.op.Ends, buf.expiryOp = op.Ends, kv.Op{}
