@@ -176,8 +176,8 @@ var (
 // run again.
 var ErrChanged = message.ErrChanged
 
-// EntryOf returns the value that a client sees in the record r. The argument over is the expiry cutoff:
-// versions written before it count as expired. See [read.EntryOf].
+// EntryOf returns the value that a client sees in the record r. Versions that were written before the time in
+// the parameter "over" count as expired. See [read.EntryOf].
 func EntryOf(name string, r kv.Record, policy bucket.Policy, over kv.HLC) (s Entry, last kv.Version) {
 	return read.EntryOf(name, r, policy, over)
 }

@@ -82,8 +82,8 @@ func (b *batch) runUnbatched(r *Request) {
 	})
 }
 
-// beginMutation sends a mutation to its key's home, the replica that orders the key's writes. It returns
-// false if the mutation must run unbatched.
+// beginMutation sends a mutation to the replica that orders its key's writes, and does not wait for the
+// reply. It returns false if the mutation must run unbatched.
 func (b *batch) beginMutation(r *Request) bool {
 	if r.Mutation.Validate() != nil || b.CheckItemSupport(b.ctx) != nil {
 		return false
@@ -122,11 +122,11 @@ func (b *batch) completeMutation(r *Request) {
 	r.MutationResult, r.Err = b.finishMutation(b.ctx, r.Mutation, toMutationResult(done), err)
 }
 
-// nodeFetch is one message that asks one node for many keys of a batch. With a message per key, a pipelined
-// GET would cost 1.5 times as much.
+// nodeFetch is one message that reads many keys of a batch from one node. With a separate message for each
+// key, a pipelined GET would cost 1.5 times as much.
 //
-// A query that needs r replies is part of exactly r nodeFetches. If one of those nodes does not reply, the
-// query runs again outside the batch.
+// A query that needs r replies is sent to exactly r nodes. If one of them does not reply, the query runs
+// again outside the batch.
 type nodeFetch struct {
 	to       kv.NodeID
 	queries  []*Request
@@ -134,16 +134,16 @@ type nodeFetch struct {
 	finished bool
 }
 
-// latencyPerKey is about how long a node takes for each additional key in a fetch. It is subtracted from the
-// latency of a batch before that goes into the node's latency estimate.
+// latencyPerKey is about how long a node takes to read each additional key of a batch. This time is left out
+// of the node's latency estimate, so that large batches do not make the node look slow.
 const latencyPerKey = 20 * time.Microsecond
 
 func (f *nodeFetch) extraLatency() time.Duration {
 	return time.Duration(len(f.queries)-1) * latencyPerKey
 }
 
-// addQuery adds a query to the fetches for its replicas. It returns false if the query must run unbatched.
-// size is the number of requests in the batch.
+// addQuery adds a query to the batched read requests for its key's replicas. It returns false if the query
+// must run unbatched. size is the number of requests in the batch.
 func (b *batch) addQuery(r *Request, size int) bool {
 	q := r.Query
 	factors, err := b.PrepareQuery(b.ctx, &q)
@@ -209,8 +209,9 @@ func (b *batch) fetchAll() {
 	b.awaitFetches(calls, begun, hedgeDelay)
 }
 
-// awaitFetches collects the replies to the batched reads. If a node is late and the budget for hedged reads
-// allows it, the queries that wait for that node run again outside the batch, on all replicas.
+// awaitFetches collects the replies to the batched reads. If a node is late, awaitFetches stops waiting for
+// it, and the affected queries are retried outside the batch, on all replicas. The wait is longer if the rate
+// limit on such extra (hedged) reads has been reached.
 func (b *batch) awaitFetches(calls *fanout.Calls[*nodeFetch, message.FetchReplies], begun time.Time, hedgeDelay time.Duration) {
 	timer := b.AcquireTimer(hedgeDelay)
 	defer b.ReleaseTimer(timer)

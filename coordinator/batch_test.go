@@ -257,7 +257,7 @@ func TestBatchUnderRandomFaults(t *testing.T) {
 	})
 }
 
-// An unresponsive home (a key's leader replica) delays a batch no more than it delays a single mutation.
+// In a linearizable bucket, an unresponsive leader delays a batch no more than it delays a single mutation.
 func TestBatchWithSilentHome(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -274,8 +274,8 @@ func TestBatchWithSilentHome(t *testing.T) {
 	})
 }
 
-// If the store of a home (a key's leader replica) is stuck, the mutations that were forwarded to it fail over
-// to the next replica in the preference list.
+// In a linearizable bucket, batched mutations fail over to the next replica if the store of their key's
+// leader is stuck.
 func TestBatchWithStuckHomeStore(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true

@@ -123,9 +123,12 @@ func (w *dotTracker) wasReachable(h holder) bool {
 	return !now.unreachable && time.Since(now.since) > time.Second && time.Since(h.since) > fanout.MaxRescueDelay
 }
 
-// allowsSibling reports whether a read of r replicas may still return the named write after it was replaced.
-// That is allowed only if the write was replaced without its ID being known, so that a retry could bring it
-// back. Even then, a read of all replicas must hide the write if one of them knew the ID.
+// allowsSibling reports whether a read of r replicas is allowed to return the named write, although a newer
+// write has replaced it.
+//
+// This can happen legitimately if the replacing node did not know the old write's ID. A late retry of the old
+// write then looks new, and comes back as a sibling. But a read of all replicas must still hide the old write
+// if any replica knew its ID.
 func (w *dotTracker) allowsSibling(name string, r int) bool {
 	k, ok := w.covered[name]
 	owner := func(h holder) bool { return h.fallbackFor == 0 && h.node <= members }

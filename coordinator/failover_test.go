@@ -15,7 +15,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// termsBegun returns how many times any node has become a home, the replica that orders a key's writes.
+// termsBegun returns how many times any node has become the leader of keys in a linearizable bucket.
 func (w *world) termsBegun() (n uint64) {
 	for _, node := range w.nodes {
 		n += node.Stats().Homes
@@ -23,8 +23,7 @@ func (w *world) termsBegun() (n uint64) {
 	return n
 }
 
-// incrementField increments a hash field. In a linearizable bucket, such a write goes through the key's
-// commit log record.
+// incrementField increments a hash field of the test key.
 func incrementField(n *node) error {
 	add := Op{Verb: VerbAdd, Item: Item{Kind: kv.ItemHash, Name: "a"}, Amount: kv.Number{Whole: 1}}
 	_, err := n.Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{add}})
@@ -41,8 +40,8 @@ func runProcedure(n *node) error {
 	return err
 }
 
-// A home (a key's leader replica) is not replaced merely because it is busy. All nodes are overloaded here:
-// messages wait for 100 ms, and updates for 500 ms in the queue of each store.
+// In a linearizable bucket, a key's leader is not replaced merely because it is busy. All nodes are
+// overloaded here: messages wait for 100 ms, and updates for 500 ms in the queue of each store.
 func TestBusyHomeIsKept(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -73,8 +72,8 @@ func TestBusyHomeIsKept(t *testing.T) {
 	})
 }
 
-// A home (a key's leader replica) that refuses requests because it is overloaded is not replaced. The
-// requests succeed if it recovers soon, and otherwise fail as overloaded.
+// In a linearizable bucket, a key's leader is not replaced when it refuses requests because of overload. The
+// requests succeed if the leader recovers soon, and otherwise fail as overloaded.
 func TestOverloadedHomeIsKept(t *testing.T) {
 	full := &kv.Error{Code: kv.CodeOverloaded, Outcome: kv.NotApplied, Message: "the queue is full"}
 	for sender := range 3 {
@@ -95,8 +94,8 @@ func TestOverloadedHomeIsKept(t *testing.T) {
 	}
 }
 
-// Clients of every live node get their replies within half a second when a key's home (leader replica) stops
-// or its disk hangs.
+// In a linearizable bucket, failover takes at most half a second when a key's leader stops or its disk hangs.
+// This must hold for the clients of every live node.
 func TestFailedHomeIsReplacedInHalfASecond(t *testing.T) {
 	faults := map[string]nodeFault{
 		"stopped":               {silent: true},
@@ -115,8 +114,8 @@ func TestFailedHomeIsReplacedInHalfASecond(t *testing.T) {
 	}
 }
 
-// checkFailover makes a key's home (leader replica) fail under load, and checks the latency of all requests.
-// Nodes avoid a failed home only for a while, and then try it again. The fault lasts long enough to cover
+// checkFailover makes the leader of a key in a linearizable bucket fail under load, and checks the latency of
+// all requests. Other nodes try a failed leader again after a while, so the fault lasts long enough to cover
 // those attempts too.
 func checkFailover(w *world, fault nodeFault, send func(*node) error, warm bool) {
 	w.hasHomes, w.procedures = true, addTenProcedures
@@ -146,8 +145,8 @@ func checkFailover(w *world, fault nodeFault, send func(*node) error, warm bool)
 	clients.Wait()
 }
 
-// A stopped home (a key's leader replica) is replaced even if each request times out before the failover
-// delay has passed.
+// In a linearizable bucket, a stopped leader must be replaced even if the clients' timeouts are so short that
+// no single request waits long enough to detect the failure.
 func TestShortTimeoutsReplaceAStoppedHome(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -163,8 +162,8 @@ func TestShortTimeoutsReplaceAStoppedHome(t *testing.T) {
 	})
 }
 
-// A home (a key's leader replica) replies to probes, but one request hangs there. The home must be kept while
-// it completes other requests, and replaced once it completes none.
+// In a linearizable bucket, one request hangs at a key's leader, although the leader replies to health
+// checks. The leader must be kept while it completes other requests, and replaced once it completes none.
 func TestHomeWithoutProgressIsReplaced(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -195,8 +194,8 @@ func TestHomeWithoutProgressIsReplaced(t *testing.T) {
 	})
 }
 
-// A key's new home (leader replica) finishes copying a large collection from the other replicas, even if that
-// takes longer than any request's timeout.
+// In a linearizable bucket, a key's new leader first copies the data that it has missed. The copying of a
+// large collection must finish even if it takes longer than any request's timeout.
 func TestCatchUpOutlivesItsRequests(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -231,8 +230,8 @@ func TestCatchUpOutlivesItsRequests(t *testing.T) {
 	})
 }
 
-// A request whose time runs out while a replica is becoming the key's home (leader) fails with a timeout, not
-// with an internal error.
+// In a linearizable bucket, a request may run out of time while a replica is still becoming the key's leader.
+// The request must then fail with a timeout, not with an internal error.
 func TestDeadlineAtTheHomeIsATimeout(t *testing.T) {
 	for sender := range 2 {
 		runWorld(t, 3, func(w *world) {

@@ -57,8 +57,8 @@ type node struct {
 	pending    map[kv.Slot][]uncommitted // the writes that await their commit, oldest first
 	writeSeq   int
 	blobs      map[blobAt][]byte
-	reap       map[uint16]uint64 // the round of tombstone garbage collection, by partition
-	epochs     map[uint16]uint64 // the latest known epoch (leader term number), by partition
+	reap       map[uint16]uint64 // the number of the latest tombstone garbage collection, by partition
+	epochs     map[uint16]uint64 // in linearizable buckets, the newest leader's term number, by partition
 	leases     message.LeaseTable
 	fault      nodeFault
 	faultSince time.Time      // when fault was set
@@ -460,8 +460,8 @@ func (n *node) RaiseHomeEpoch(ctx context.Context, partition uint16, to uint64) 
 	return nil
 }
 
-// checkEpoch refuses a request whose epoch (leader term number) is lower than the latest known one, and
-// otherwise records the epoch. The caller must hold n.mu.
+// checkEpoch refuses a request from a deposed leader in a linearizable bucket. number is the leader's term
+// number. The node remembers the highest that it has seen, and refuses lower ones. The caller must hold n.mu.
 func (n *node) checkEpoch(partition uint16, number uint64) error {
 	if known := n.epochs[partition]; n.world.hasHomes && number < known {
 		return &message.StaleHomeError{Epoch: known}
@@ -703,8 +703,8 @@ func recode[M encodable](t *testing.T, m M, decode func([]byte) (M, error)) M {
 	return got
 }
 
-// checkFence fails unless the node's cluster view matches the sender's, which f identifies. If f carries a
-// whole view, the node learns it first.
+// checkFence returns an error unless this node and the sender of a request have the same cluster view. f is
+// the sender's view: a digest, and sometimes the whole view, which this node then adopts first.
 func (n *node) checkFence(f message.Fence) error {
 	if len(f.Full) > 0 {
 		v, err := ring.DecodeView(f.Full)

@@ -77,9 +77,9 @@ func TestGroupsChangeInOneStep(t *testing.T) {
 	}
 }
 
-// A key's home (leader replica) stores an atomic change of two keys, and fails before replicating it. Another
-// node takes over and writes. Then the old home returns. No part of its uncommitted change may become
-// visible, or override the newer writes.
+// In a linearizable bucket, the leader stores an atomic change of two keys, and fails before replicating it.
+// Another node takes over and writes. Then the old leader returns. No part of its uncommitted change may
+// become visible, or override the newer writes.
 func TestLateChangeOfGroup(t *testing.T) {
 	for _, written := range []kv.Key{left, right} {
 		runWorld(t, 3, func(w *world) {
@@ -114,8 +114,8 @@ func TestLateChangeOfGroup(t *testing.T) {
 	}
 }
 
-// A home (leader replica) dies during a change. After its restart, it must learn the changes that another
-// home has acknowledged in the meantime.
+// In a linearizable bucket, the leader dies while it changes several keys. After its restart, it must learn
+// the changes that its successor has acknowledged in the meantime.
 func TestHomeOfGroupComesBack(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes, w.procedure = true, pairProcedure
@@ -144,8 +144,8 @@ func TestHomeOfGroupComesBack(t *testing.T) {
 	})
 }
 
-// A former home (leader replica) that does not know that it was replaced still serves its own clients
-// correctly.
+// In a linearizable bucket, a leader may be replaced without noticing. It must still give correct results to
+// the clients that are connected to it.
 func TestFormerHomeServesItsClients(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes, w.procedure = true, pairProcedure
@@ -170,9 +170,11 @@ func TestFormerHomeServesItsClients(t *testing.T) {
 	})
 }
 
-// A new home (leader replica) runs a script on its stale local copy of a key, and checks the copy against a
-// quorum afterwards. A repair updates the copy between these two steps, so that it looks current. The script
-// must still not return the stale value.
+// In a linearizable bucket, a script must not return a stale value even in this race:
+//
+//  1. A new leader runs the script on its own, stale copy of a key.
+//  2. A repair updates that copy.
+//  3. The leader compares its copy with a quorum's, and finds no difference.
 func TestRepairWhileProcedureRuns(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -186,7 +188,7 @@ func TestRepairWhileProcedureRuns(t *testing.T) {
 		if _, err := owners[1].Mutate(context.Background(), Mutation{Key: right, Ops: []Op{set(Item{}, "3")}}); err != nil {
 			t.Fatal(err)
 		}
-		w.sleep(time.Minute) // wait until the write is trimmed from the commit log, so that the new leader cannot find it there
+		w.sleep(time.Minute) // wait until the write is trimmed from the replicated log, so that the new leader cannot find it there
 		owners[0].setFault(nodeFault{})
 		// Make the node the leader before the script starts. A node that becomes leader during a script runs
 		// the script again, and the second run would hide the stale read that this test looks for.

@@ -19,12 +19,13 @@ import (
 
 func field(name string) Item { return Item{Kind: kv.ItemHash, Name: name} }
 
-// commitWithoutApply runs a write that is committed but not applied: two replicas store it in their commit
-// log, but only the home (leader replica) updates the data. The home then dies.
+// commitWithoutApply simulates a leader that dies halfway through a write in a linearizable bucket. Two
+// replicas have added the write to the key's replicated log, so it is committed. But only the dead leader has
+// applied it to the data.
 func commitWithoutApply(t *testing.T, owners []*node, write func() error) {
 	t.Helper()
 	w := owners[0].world
-	w.sleep(time.Second) // let earlier writes be applied and removed from the commit log record
+	w.sleep(time.Second) // let earlier writes be applied and removed from the replicated log
 	owners[2].setFault(nodeFault{silent: true})
 	owners[1].setFault(nodeFault{slow: 10 * time.Millisecond})
 	time.AfterFunc(5*time.Millisecond, func() { owners[1].setFault(nodeFault{silent: true}) })
@@ -38,8 +39,8 @@ func commitWithoutApply(t *testing.T, owners []*node, write func() error) {
 	owners[2].setFault(nodeFault{})
 }
 
-// Many concurrent writes to one key must be replicated in batches. Afterwards, the key's commit log must be
-// empty, because all writes have been applied to the data.
+// Many concurrent writes to one key must be replicated in batches. Afterwards, the key's replicated log must
+// be empty, because all writes have been applied to the data.
 func TestBusyGroupBatchesSteps(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		const writes = 200
@@ -76,9 +77,9 @@ func TestBusyGroupBatchesSteps(t *testing.T) {
 	})
 }
 
-// A write in a linearizable bucket takes two round trips: the first adds it to the commit log, and the second
-// applies it to the data. The client gets its reply after the first if all reads that must see the write
-// check the log. Otherwise the client waits for the second.
+// A write in a linearizable bucket takes two round trips: the first adds it to the replicated log, and the
+// second applies it to the data. The client gets its reply after the first if all reads that must see the
+// write check the log. Otherwise the client waits for the second.
 func TestRoundsBeforeTheReply(t *testing.T) {
 	const latency = 10 * time.Millisecond
 	for _, c := range []struct {
@@ -152,9 +153,9 @@ func TestReadsOfABusyKeyShareTurns(t *testing.T) {
 	})
 }
 
-// A single replication round applies change A to the data and commits change B to the log. The new log must
-// still list A. Otherwise a repair could copy that log to other replicas before a quorum has applied A, and A
-// could be lost.
+// A committed write must stay in the key's replicated log until a quorum has applied it to the data. Here the
+// leader applies write A in the same round trip in which it logs write B. If the new log omitted A, a repair
+// could spread that log to replicas that have not applied A, and A would be lost.
 func TestAppliedWritesStayListed(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -178,8 +179,8 @@ func TestAppliedWritesStayListed(t *testing.T) {
 	})
 }
 
-// A committed value of any size survives the death of its home (leader replica): an ordinary quorum read must
-// not return the previous value.
+// In a linearizable bucket, a committed value of any size survives the death of the key's leader. An ordinary
+// quorum read must not return the previous value.
 func TestCommittedValueSurvivesItsHome(t *testing.T) {
 	for _, size := range []int{1, kv.InlineLimit + 1, 1 << 20, 1<<20 + 1, ObjectBytes} {
 		runWorld(t, 3, func(w *world) {
@@ -255,9 +256,9 @@ func TestPlainReadDoesNotMergeReplies(t *testing.T) {
 	})
 }
 
-// Two successive homes (leader replicas) each fail with an uncommitted value on their own disk. Either value
-// may still take effect. Here the older value does, and a read returns it. The newer value must never appear
-// after that, despite its higher version.
+// In a linearizable bucket, two successive leaders each fail with an uncommitted value on their own disk.
+// Either value may still take effect. Here the older value does, and a read returns it. The newer value must
+// never appear after that, despite its higher version.
 func TestTakeoverOutranksUncommittedWrites(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -287,12 +288,10 @@ func TestTakeoverOutranksUncommittedWrites(t *testing.T) {
 	})
 }
 
-// A new leader must copy the writes that it has missed, even if its recovery from data loss ends while it is
-// catching up.
-//
-// Here the leader has missed one write. It reads the key from a quorum to find out what it lacks. It is still
-// recovering, so its own reply does not count toward that quorum. Just after that read, it is marked as
-// recovered. It must still copy the missing hash field.
+// In a linearizable bucket, a new leader reads a key from a quorum to find the writes that it has missed.
+// Here the leader is recovering from data loss, so its own copy is left out of the comparison, and the other
+// copies agree. The recovery ends just after that read. The leader must not conclude that it is up to date:
+// it must still copy the write that it lacks.
 func TestHomeCatchesUpAfterItsOwnReplyDidNotCount(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -359,7 +358,7 @@ func TestLargeSteps(t *testing.T) {
 }
 
 // An atomic change that takes longer to apply than the timeout still succeeds, runs once, and does not block
-// later writes. If its home (leader replica) dies in the middle, the next home finishes it.
+// later writes. If the key's leader dies in the middle, the next leader finishes the change.
 func TestLargeStepOutlastsTimeout(t *testing.T) {
 	const items = 12_000
 	for _, homeDies := range []bool{false, true} {
@@ -395,9 +394,9 @@ func TestLargeStepOutlastsTimeout(t *testing.T) {
 	}
 }
 
-// On slow nodes, one replication round of a large atomic change may outlast the timeout, and the disk of the
-// home (leader replica) may lag behind the others. The home must not give up, because a successor would redo
-// the whole change and fail in the same way.
+// In a linearizable bucket, the leader must not give up on a large atomic change just because the nodes are
+// slow. A successor would redo the whole change, and fail in the same way. On slow nodes, a single round trip
+// may outlast the timeout, and the leader's disk may lag behind the others.
 func TestLargeStepOnSlowNodesKeepsItsHome(t *testing.T) {
 	const items = 3000
 	for _, slow := range []struct{ home, others nodeFault }{
@@ -472,9 +471,9 @@ func largeProcedure(before func()) func(context.Context, *Txn, []byte) ([]byte, 
 	}
 }
 
-// A large atomic change keeps the store of its home (leader replica) busy for seconds, which looks like a
-// hanging disk. Requests that arrive meanwhile must not cause a failover, because the next home would redo
-// the whole change and be replaced in turn.
+// In a linearizable bucket, a large atomic change keeps the leader's store busy for seconds, which looks like
+// a hanging disk. Requests that arrive meanwhile must not cause a failover, because the next leader would
+// redo the whole change and be replaced in turn.
 func TestLargeStepKeepsItsHomeWhileOthersWait(t *testing.T) {
 	for name, c := range map[string]struct {
 		key    kv.Key
@@ -519,8 +518,9 @@ func TestLargeStepKeepsItsHomeWhileOthersWait(t *testing.T) {
 	}
 }
 
-// By the time a large atomic change is acknowledged, a quorum has applied it and trimmed it from the commit
-// log, so that a later leader need not apply it a second time.
+// In a linearizable bucket, a large atomic change is acknowledged only after a quorum has applied it and
+// removed it from the key's replicated log. Otherwise the next leader would find the change in the log, and
+// apply all of it again.
 func TestLargeStepIsTrimmedBeforeItsReply(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true

@@ -346,8 +346,8 @@ func (n *node) repairFrom(from *node, only ...kv.Key) {
 
 var errDisk = errors.New("injected disk error")
 
-// A key's home (leader replica) orders writes without reading other replicas. After the first request for the
-// key, each write takes one round trip.
+// In a linearizable bucket, a key's leader need not read other replicas before it writes. After the first
+// request for the key, each write takes one round trip.
 func TestHomeWritesInOneRound(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		w.hasHomes = true
@@ -421,8 +421,8 @@ func TestLateAttemptKeepsItsReply(t *testing.T) {
 	})
 }
 
-// If a key's new home (leader replica) finds collection items that only one replica has, it copies them to a
-// quorum, even if the key has no other data.
+// In a linearizable bucket, a key's new leader may find collection items that only one replica has. It must
+// copy them to a quorum, even if the key has no other data.
 func TestNewHomeLearnsItems(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -453,8 +453,8 @@ func hasRecord(n *node, key kv.Key) bool {
 	return false
 }
 
-// A change of several fields reaches only the disk of the home (leader replica), which then fails and later
-// rejoins. The writes that another home has acknowledged in the meantime must survive.
+// In a linearizable bucket, a change of several fields reaches only the leader's own disk. The leader then
+// fails, and later rejoins. The writes that its successor has acknowledged in the meantime must survive.
 func TestLateChangeOfSeveralFields(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -488,9 +488,9 @@ func TestLateChangeOfSeveralFields(t *testing.T) {
 	})
 }
 
-// An atomic change of two hash fields is committed to the log on a quorum. The home (leader replica) applies
-// it to its own fields, and then fails. The next home must apply it too, or a later read could show only one
-// of the fields changed.
+// In a linearizable bucket, the leader commits an atomic change of two hash fields, but fails before the
+// other replicas have applied it. The next leader must finish applying the change. Otherwise a later read
+// could show only one of the fields changed.
 func TestNextHomeAppliesCommittedChange(t *testing.T) {
 	for next := 1; next <= 2; next++ {
 		runWorld(t, 3, func(w *world) {
@@ -573,8 +573,8 @@ func appendingTo(i Item) func(context.Context, *Txn, []byte) ([]byte, error) {
 	}
 }
 
-// A home (leader replica) that has missed a few changes of a large collection catches up without reading the
-// whole collection.
+// In a linearizable bucket, a returning leader that has missed a few changes of a large collection catches up
+// without reading the whole collection.
 func TestHomeOfALargeCollectionReturns(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
@@ -633,9 +633,9 @@ func TestLargeReplyOfSilentSenderIsDropped(t *testing.T) {
 	})
 }
 
-// Two nodes both act as a key's home (leader replica) under load, and one of them must soon give up. The
-// danger is that interrupted requests fail over to the third replica and make it a home too. The three would
-// then depose each other for as long as the load lasts.
+// In a linearizable bucket, two nodes both act as a key's leader under load, and one of them must soon give
+// up. The danger is that interrupted requests fail over to the third replica and make it a leader too. The
+// three would then depose each other for as long as the load lasts.
 func TestRivalHomesComeToRest(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		w.hasHomes = true
@@ -672,9 +672,9 @@ func TestRivalHomesComeToRest(t *testing.T) {
 	})
 }
 
-// A key's second replica has taken over as home (leader), although the first replica is alive. When the first
-// replica takes the leadership back, the second must yield. Otherwise the two would keep deposing each other,
-// and other requests would fail over too.
+// In a linearizable bucket, a key's second replica has become leader although the first replica is alive.
+// When the first replica takes the leadership back, the second must yield. Otherwise the two would keep
+// deposing each other, and other requests would fail over too.
 func TestDeposedHomeGivesWayToEarlierOwner(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		w.hasHomes = true
@@ -725,8 +725,8 @@ func (r forwardRecorder) Forward(ctx context.Context, to kv.NodeID, req message.
 	r.Replicas.Forward(ctx, to, req, done)
 }
 
-// A retried command reaches a paused home (leader replica) long after another home has executed that command
-// and many later ones. It must not be executed a second time.
+// In a linearizable bucket, a command reaches a paused leader very late. Another leader has long since
+// executed that command, and many later ones. The command must not be executed a second time.
 func TestVeryLateAttemptIsNotDone(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		w.hasHomes = true

@@ -302,8 +302,8 @@ func TestExclusiveWriteIsRetried(t *testing.T) {
 	})
 }
 
-// At a home, a retried set-if-absent write returns the ETag and the context of its own value, and never those of a later
-// holder, even one with the same value.
+// In a linearizable bucket, a retried set-if-absent write returns the ETag and the context of its own value.
+// It never returns those of a later write, even one with the same bytes.
 func TestRetriedExclusiveWriteAtHomeKeepsItsETag(t *testing.T) {
 	for _, key := range []kv.Key{cart, {Bucket: "locks" + kv.GroupAll, Name: "job"}} {
 		runWorld(t, 3, func(w *world) {

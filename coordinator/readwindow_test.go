@@ -14,9 +14,9 @@ import (
 // slowCommit is how long the replicas other than the home take to store a write in these tests.
 const slowCommit = 20 * time.Millisecond
 
-// startBusyKey sets the hash field "a" to "1", and returns the key's replicas with the home (leader) first.
-// It returns right after the acknowledgement. The home then still treats the key as busy, and serves reads
-// without locking the key.
+// startBusyKey sets the hash field "a" to "1" in a linearizable bucket, and returns the key's replicas,
+// leader first. It returns right after the acknowledgement. At that moment the leader still expects more
+// writes, and serves reads without locking the key.
 func startBusyKey(t *testing.T, w *world, key kv.Key) []*node {
 	t.Helper()
 	w.hasHomes = true
@@ -78,8 +78,8 @@ func TestReadsDoNotWaitForWritesInFlight(t *testing.T) {
 }
 
 // A linearizable read must not return an uncommitted value. That is a risk for a key that stores its value
-// and its commit log in one record. Appending a write to the log then also changes the value in the leader's
-// local store, before a quorum has committed the write.
+// and its replicated log in one record. Appending a write to the log then also changes the value in the
+// leader's local store, before a quorum has committed the write.
 func TestUnlockedReadHidesUncommittedValue(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		owners := startBusyKey(t, w, cart)
@@ -93,8 +93,8 @@ func TestUnlockedReadHidesUncommittedValue(t *testing.T) {
 	})
 }
 
-// After a failover, some acknowledged writes exist only in the commit log, until the new leader applies them
-// to the data. A read must see these writes no matter when it arrives during the failover.
+// After a failover, some acknowledged writes exist only in the replicated log, until the new leader applies
+// them to the data. A read must see these writes no matter when it arrives during the failover.
 func TestUnlockedReadWaitsForTakeover(t *testing.T) {
 	for delay := slowCommit / 2; delay < 8*slowCommit; delay += slowCommit {
 		runWorld(t, 3, func(w *world) {
@@ -133,9 +133,9 @@ func TestUnlockedReadDoesNotExpirePersistedKey(t *testing.T) {
 	})
 }
 
-// While a list is busy, followers skip most updates of its head record, because the commit log already holds
-// a newer version. They must still apply some updates, so that clients of the change feed see progress. They
-// must apply the last update once the list is idle.
+// In a linearizable bucket, followers save work on a busy list by skipping updates that a newer one already
+// replaces. They must still apply some updates, so that clients of the change feed see progress. They must
+// apply the last update once the list is idle.
 func TestSupersededListRecordsAreSkipped(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		const pushes = 50

@@ -22,10 +22,10 @@ func (w *world) turnHomesOn() {
 	w.hasHomes, w.switched = true, w.nodes[0].Clock.Now()
 }
 
-// incrementTwice applies the same increments independently at replicas 0 and 2, as a client's retries could.
-// Each increment leaves a receipt, a record of its write ID that is used to detect duplicates. Simulated
-// repairs then copy the counter to all replicas, and replica 0's receipts to replica 1. Replica 2's receipts
-// are not copied.
+// incrementTwice simulates retried increments that two replicas, 0 and 2, both apply. Each of the two keeps a
+// receipt for every increment, which later reveals the duplicates. Simulated repairs then copy the counter to
+// all replicas, but spread only replica 0's receipts, to replica 1. So the duplicates can be found only by
+// reading replica 2.
 func incrementTwice(t *testing.T, owners []*node, counter Item, ids ...kv.WriteID) {
 	t.Helper()
 	stores := make([]map[kv.Slot]kv.Record, 0, 2)
@@ -55,9 +55,9 @@ func expectNext(t *testing.T, n *node, counter Item, want int64) {
 	}
 }
 
-// Two replicas each apply the same increment, and each stores a receipt with its write ID. The bucket then
-// becomes linearizable. The new leader must count the increment once, even if the first quorum that it reads
-// has only one receipt. The test runs both with and without a difference between the replicas of that quorum.
+// Two replicas both apply the same increment, and the bucket then becomes linearizable. The new leader must
+// count the increment once, even if the first quorum that it reads does not reveal the duplicate. The test
+// runs once with the replicas of that quorum in agreement, and once with them differing.
 func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
 	for _, counter := range []Item{{}, field("visits")} {
 		for _, equalLeaves := range []bool{false, true} {
@@ -334,7 +334,7 @@ func TestProcedureRetriedAcrossTurningHomesOn(t *testing.T) {
 }
 
 // A replica that has not learned yet that the bucket is linearizable refuses a write that is meant for the
-// key's home (leader replica).
+// key's leader.
 func TestWriteForHomeIsNotCoordinatedWithoutOne(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		replica := w.owners(cart)[0]
