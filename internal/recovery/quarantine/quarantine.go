@@ -34,10 +34,13 @@ type Records interface {
 	// ScanAfter calls fn for every quarantined record beyond the given storage address, ordered by partition
 	// and key. If the address has a zero key, it starts at the first record.
 	ScanAfter(after kv.Slot, fn func(kv.Slot, kv.Record) error) error
-	// Decide calls decide for the quarantined record of each key, and keeps, drops or merges the record
-	// accordingly, several per commit. decide receives the index in keys, the quarantined record, the node's
-	// current record, and the number of the partition's latest garbage collection round. It may be called
-	// again if a commit is retried. Decide returns the verdicts that it applied. Unreadable records are kept.
+	// Decide keeps, drops or merges back the quarantined record of each key, as the callback decides. It
+	// commits several records at a time, and returns the verdicts that it applied. Unreadable records are
+	// kept.
+	//
+	// The callback receives the index in keys, the quarantined record, the node's current record, and the
+	// number of the partition's latest garbage collection round. It may be called again if a commit is
+	// retried.
 	Decide(
 		ctx context.Context, partition uint16, keys []kv.Key, decide func(i int, quarantined, present kv.Record, number uint64) Verdict,
 	) ([]Verdict, error)
@@ -107,8 +110,8 @@ type Quarantine struct {
 	needsRecount map[uint16]struct{} // partitions from which an operator removed records since the last count
 
 	operatorLock chan struct{} // a semaphore of size 1, held during Restore and Discard
-	// retryIDs maps the digest of a record to the write ID of a restore whose outcome is unknown. A prompt
-	// retry reuses the ID, so that it counts as the same write.
+	// retryIDs remembers the write IDs of restores whose outcome is unknown, by record digest. If the
+	// operator retries soon, the retry uses the same ID, so that the values are not written twice.
 	retryIDs map[uint64]kv.WriteID
 }
 
@@ -169,9 +172,12 @@ func (q *Quarantine) QuarantineAll(ctx context.Context) (moved int, err error) {
 	return moved, nil
 }
 
-// recordPartitionInfo saves two facts about a partition that enters quarantine: the current time, and the
-// number of its latest garbage collection round. If the partition already has an entry, the earlier time and
-// the lower number are kept. That is safe: a lower number can only keep more records in quarantine.
+// recordPartitionInfo notes when a partition's records enter quarantine, and the number of its latest
+// tombstone garbage collection round. The records may be merged back automatically only if no further round
+// has run.
+//
+// If the partition already has such a note, the earlier time and the lower number are kept. That is the
+// cautious choice, because it can only keep more records in quarantine.
 func (q *Quarantine) recordPartitionInfo(partition uint16) error {
 	name, now := metadataKey(partition), partitionInfo{reapNumber: q.Records.ReapNumber(partition), since: q.Now()}
 	return q.Metadata.Update(name, func(old []byte) ([]byte, error) {

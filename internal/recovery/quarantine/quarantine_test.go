@@ -274,9 +274,9 @@ func TestReleaseEnds(t *testing.T) {
 	}
 }
 
-// TestQuarantineAllTwice checks that a second call of QuarantineAll finishes an interrupted one. It must keep
-// the garbage collection round number that the first call stored, so that values collected between the two
-// calls are not resurrected.
+// TestQuarantineAllTwice interrupts QuarantineAll, and checks that a second call finishes the job. Tombstone
+// garbage collection runs between the two calls. The second call must not hide that fact by saving the newer
+// round number, or deleted values could later be merged back.
 func TestQuarantineAllTwice(t *testing.T) {
 	s := newFakeRecords()
 	q, f := newTestQuarantine(s)

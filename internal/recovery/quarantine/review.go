@@ -32,15 +32,15 @@ func (q *Quarantine) markForRecount(partition uint16) {
 // progress tracks the review of one partition's quarantined records.
 type progress struct {
 	records uint64
-	// moves is the value of the counter [Quarantine.moves] when the records were last counted. If that
-	// counter has advanced since, the records must be counted again.
+	// moves tells whether the record count is out of date. It is a copy of [Quarantine.moves], taken at the
+	// time of counting. That counter grows whenever records may have entered quarantine.
 	moves         uint64
-	reviewedEpoch uint64 // which of the node's data losses the last review handled; 0 before the first review
+	reviewedEpoch uint64 // sequence number of the node's latest data loss at the last review; 0 before the first review
 	// owners lists the partition's replicas when its quarantined records were last reviewed. If the list
 	// changes, the review must be repeated, because this node may now be a replica for keys that it had to
 	// leave in quarantine.
 	owners        []kv.NodeID
-	checkedOwners []kv.NodeID // the partition's owners when checkWithOwners last succeeded
+	checkedOwners []kv.NodeID // the partition's replicas at the last successful comparison with their vector clocks
 }
 
 // Run reviews the quarantined records until ctx is canceled, starting with any that an earlier process left.
@@ -130,7 +130,7 @@ func (q *Quarantine) countRecords(ctx context.Context, partition uint16, state p
 		return state, err
 	}
 	if state.moves = moves; state.records == 0 {
-		state.reviewedEpoch = 0 // make releaseDue process the empty partition, which deletes its metadata
+		state.reviewedEpoch = 0 // force another review, which deletes the metadata of the now empty quarantine
 	}
 	return state, nil
 }
@@ -266,17 +266,16 @@ func (q *Quarantine) decideLocally(partition uint16, key kv.Key, quarantined, pr
 // writeIDMaxAge is the age at which every coordinator rejects a write ID, even allowing for clock skew.
 const writeIDMaxAge = 2 * coordinator.WriteIDWindow
 
-// decideByOwners decides whether to keep or drop a quarantined record, using the vector clock that was read
-// from the key's replicas (present.Clock). The record is dropped if the replicas have seen all of its writes.
+// decideByOwners decides whether to keep or drop a quarantined record. present.Clock is the key's vector
+// clock, as read from its replicas. The record is dropped if the replicas have seen all of its writes.
 //
-// Some records are receipts, which only keep a retried increment from counting twice. A receipt is also
-// dropped once its write ID is too old to be retried. A younger receipt is kept, because this node may yet
-// become a replica and need it.
+// A record that only deduplicates a retried increment is also dropped once retries are no longer possible.
+// Until then it is kept, because this node may yet become a replica and need it.
 func decideByOwners(key kv.Key, quarantined, present kv.Record, now time.Time) Verdict {
 	_, id, receipt := key.Received()
 	spent := receipt && now.Sub(id.Issued()) > writeIDMaxAge
-	// Only Drop or Keep is wanted here. ClassifyOld can return Restore only if its last two arguments, which
-	// are garbage collection round numbers, are equal. So pass two different numbers.
+	// Never merge the record back here. ClassifyOld allows that only if no garbage collection has run since
+	// the record was quarantined, so pretend that one has (round 0 then, round 1 now).
 	if spent || reap.ClassifyOld(key.Own(), quarantined, present, 0, 1) == Drop {
 		return Drop
 	}

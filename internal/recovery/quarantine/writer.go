@@ -182,10 +182,11 @@ func (w Writer) writeCondition(got coordinator.GetResult) coordinator.Condition 
 	return coordinator.Condition{IfMatch: []uint64{got.ETag}}
 }
 
-// ensureOnQuorum makes sure that the values that a read has returned are stored on a quorum of replicas. That
-// is needed because a read may return a write that never reached a quorum. The quorum size comes from the
-// values that were read, because the key's replication factor may have been lowered since the old record was
-// written.
+// ensureOnQuorum makes sure that a quorum of replicas stores the values in got, the result of an earlier
+// read. A read can return a write that reached only one replica.
+//
+// The replication factor is taken from those values and not from the old record, because it may have been
+// lowered since.
 func (w Writer) ensureOnQuorum(ctx context.Context, key kv.Key, old kv.Record, got coordinator.GetResult) error {
 	o := optionsOf(old)
 	o.N = 1
@@ -269,9 +270,9 @@ func (w Writer) readTarget(ctx context.Context, key kv.Key, old kv.Record) (at t
 	return at, nil
 }
 
-// classifySibling decides whether to restore v, one sibling of a record from a backup or from quarantine
-// (old). The record holds a counter or a collection item, such as a hash field. The decision depends on the
-// value that the cluster now has for that counter or item. id is the write ID of the restore.
+// classifySibling decides whether to restore v, one version of a counter or of a collection item such as a
+// hash field. old is the record from the backup or quarantine that contains v. The decision depends on the
+// value that the cluster holds now. id is the write ID of the restore.
 func (at targetState) classifySibling(old kv.Record, v kv.Version, id kv.WriteID) SiblingResult {
 	latest, _ := old.Latest(at.expiredBefore)
 	value := v.Value.Kind == kv.KindValue
@@ -351,9 +352,8 @@ func (w Writer) writeSingle(
 	return results, err
 }
 
-// siblingsToRestore returns a copy of the old record with only the siblings whose result is Restored. It also
-// keeps one special sibling: if an item's name is too long for a storage key, the end of the name is stored
-// as a sibling.
+// siblingsToRestore returns a copy of the old record with only the siblings that are to be written back. If a
+// collection item has a very long name, an extra sibling holds the end of the name. That sibling is kept too.
 func siblingsToRestore(old kv.Record, results []SiblingResult) kv.Record {
 	return old.Replace(func(v kv.Version) bool {
 		i := slices.IndexFunc(old.Live, func(o kv.Version) bool { return o.Dot == v.Dot })
@@ -389,8 +389,8 @@ func (w Writer) writeIfAbsent(
 		op.NameTail = string(tail)
 	}
 	if _, added := old.Added(at.expiredBefore); added {
-		// Restore the sum of the increments. If they were added to a non-numeric value, old.Number returns an
-		// error. Such increments were never visible to readers, so they are skipped.
+		// A counter is restored as one sum. If its increments were added to a value that is not a number,
+		// readers never saw them, so there is nothing to restore.
 		if n, _, err := old.Number(at.expiredBefore); err == nil {
 			op.Value = []byte(n.String())
 		}
