@@ -15,17 +15,17 @@ import (
 )
 
 const (
-	// announceTimeout limits one call that tells a member of this node's start or checkpoint, including the
-	// member's disk sync.
+	// announceTimeout limits one request that asks a member to save this node's rollback detection counters.
+	// It includes the member's disk sync.
 	announceTimeout = 2 * time.Second
 	// maxAnnouncing limits the number of members to which the [Announcer] sends concurrently.
 	maxAnnouncing = 16
 	// minRetryDelay and maxRetryDelay bound the delay after a failed attempt. The delay doubles with each
 	// failure, and jitter shortens it by up to half.
 	minRetryDelay, maxRetryDelay = 50 * time.Millisecond, 2 * time.Second
-	// reviewInterval is the longest time that the Announcer sleeps. It bounds how late the Announcer notices
-	// events that do not wake it: the first write after an idle period, or a layout change for which
-	// [Tracker.WakeAnnouncer] was not called.
+	// reviewInterval is the longest time that the Announcer sleeps. Some events do not wake the Announcer,
+	// such as the first write after an idle period or an unreported change of the ring layout. It notices
+	// them within this interval.
 	reviewInterval = time.Second
 	// rivalTimeout is how long members must keep reporting another process with this node's ID before this
 	// process exits. It exceeds the time needed to detect a dead connection, so that a crashed predecessor is
@@ -44,9 +44,9 @@ var (
 // AnnouncerConfig configures an [Announcer]. All fields are required.
 type AnnouncerConfig struct {
 	Tracker *Tracker
-	// Announce sends this node's history of starts and checkpoints to a member, and returns the reply. It is
-	// called concurrently, but never twice at once for the same member. It must return soon after ctx is
-	// canceled.
+	// Announce sends a member the counters by which it can detect a rollback of this node's disk, and returns
+	// the reply. It is called concurrently, but never twice at once for the same member. It must return soon
+	// after ctx is canceled.
 	Announce func(ctx context.Context, to kv.NodeID, a Announcement) (AnnounceReply, error)
 	// Connected reports whether there is an open connection to a member. It must not block. After a
 	// disconnect, the Announcer introduces this process to the member again, because a second process may
@@ -60,50 +60,54 @@ type AnnouncerConfig struct {
 	// durably set the node's restart counter to a value > beyond, and return that value. If OnRollback fails
 	// or the process exits, it is called again, even after a restart.
 	OnRollback func(ctx context.Context, beyond uint64) (starts uint64, err error)
-	// CheckpointInterval is the minimum time between two checkpoints. A checkpoint increments a progress
-	// counter on the local disk, and then sends the counter to each member when that member is reachable. If
-	// the counter ever goes backward, the members know that the disk was rolled back. A rollback by less than
-	// about one interval may go undetected. So may a longer one, if all members that know the newer counter
-	// are down when the node restarts.
+	// CheckpointInterval is the minimum time between two checkpoints. In a checkpoint, the node increments a
+	// counter on its disk and sends the new value to the other members. If the counter is lower after a
+	// restart, they know that the disk was rolled back to an older state.
+	//
+	// A rollback by less than about one interval may go undetected. So may a longer one, if all members that
+	// know the newer value are down when the node restarts.
 	CheckpointInterval time.Duration
-	// Acknowledged counts the writes that this node has acknowledged. No checkpoint is taken while the count
-	// is unchanged.
+	// Acknowledged returns the number of writes that this node has acknowledged. While that number stays the
+	// same, a disk rollback would lose no new writes, so the node sends no periodic reports.
 	Acknowledged func() uint64
 	// RegisterTimeout is how long a starting node waits for enough members to verify that its disk was not
-	// rolled back (see [HasStartQuorum]). After the timeout, the node settles for the weaker [HasMajority].
-	// Zero means no timeout.
+	// rolled back (see [HasStartQuorum]). After the timeout, a simple majority that includes the node itself
+	// is enough, although that can miss a rollback (see [HasMajority]). Zero means no timeout.
 	RegisterTimeout time.Duration
 	// Random returns 64 random bits. [NewAnnouncer] calls it once.
 	Random func() uint64
 	Log    *zap.Logger
 }
 
-// Announcer reports this node's progress to the other members, so that they notice if its disk is rolled back
-// to an older state. It sends a report whenever the process starts, and periodically after that. The node may
-// serve requests only after enough members have recorded the first report; it is then called registered. The
-// Announcer also handles any rollback that the members detect.
+// Announcer lets the other members detect a rollback of this node's disk to an older state. It sends them two
+// counters from that disk, which they save and later compare. One counter grows with each start of the
+// process, and the other grows periodically while the node acknowledges writes. The Announcer also handles
+// any rollback that the members detect.
+//
+// A starting node may serve requests only after enough members have saved its counters. The node is then
+// called registered.
 //
 // Only the goroutine in Run uses the Announcer's state.
 type Announcer struct {
 	AnnouncerConfig
 
 	salt     uint64
-	digest   uint64 // digest of the ring layouts from which the member list ids was taken
+	digest   uint64 // hash of the ring layouts when ids was last updated, to notice membership changes
 	ids      []kv.NodeID
 	members  map[kv.NodeID]*member // the state of each member in ids
 	inFlight int
 	results  chan announceResult // has room for the results of all announcements in flight
 	calls    sync.WaitGroup
 
-	// lost is set after a disk rollback. It is the newest entry of this node's [History] that members
-	// remember but the disk lacks.
+	// lost is set when members detect that this node's disk was rolled back. It holds the highest restart and
+	// checkpoint counters that they remember from before the rollback.
 	lost               Position
 	quarantineFailures int // number of failed attempts to move the records to quarantine
 	retryAt            time.Time
 
-	began        time.Time // when the Announcer first tried to announce this run of the process
-	checkpointAt time.Time // time of the latest checkpoint
-	acknowledged uint64    // the node's count of acknowledged writes at checkpointAt
+	began        time.Time // when the node began to wait for members to acknowledge its start
+	checkpointAt time.Time // when the node last incremented its rollback detection counter
+	acknowledged uint64    // number of writes that the node had acknowledged at the last increment of that counter
 	failing      bool      // the last attempt to save the node's History to disk failed
 	// rivalErr reports that a second process is using this node's ID. It is set once a member's reports of
 	// that process have lasted for rivalTimeout.
@@ -112,15 +116,14 @@ type Announcer struct {
 
 // member is the Announcer's state for one other node.
 type member struct {
-	stored Position // the latest progress report from this node that the other node has saved
-	by     Start    // the other node's process at the time when it saved the report
-	// remembers is true if the other node is able to detect a rollback of this node's disk. It is set when a
-	// reply from the other node shows one of two things:
+	stored Position // this node's rollback detection counters, as the other node last saved them
+	by     Start    // which run of the other node saved those counters; after a restart it may have lost them
+	// remembers is true if the other node knew this node before this node's current start, and so can detect
+	// a rollback of this node's disk. A node that has never seen this node cannot, and neither can one whose
+	// own disk was wiped.
 	//
-	//   - The other node knows an earlier run of this node, no newer than [History.Base].
-	//   - The other node has just detected a rollback.
-	//
-	// It stays false if the other node has never seen this node, or had its own disk wiped.
+	// Having seen only starts that no quorum acknowledged is not enough, unless the other node has actually
+	// detected a rollback.
 	remembers bool
 	// rivalSince is the time since which the member has continuously reported another process with this
 	// node's ID. It is zero if the member reports none.
@@ -214,9 +217,9 @@ func (an *Announcer) quarantineDisk(ctx context.Context) error {
 	return an.Tracker.resumeAfterRollback(an.lost, starts)
 }
 
-// updateRegistration decides whether this node may serve requests, which requires that enough members know
-// that its process has started. It also refreshes the member list, and records the node's progress if that is
-// due.
+// updateRegistration decides whether this node may serve requests. That requires enough members to have
+// acknowledged the node's start. It also refreshes the member list, and advances the rollback detection
+// counter if that is due.
 func (an *Announcer) updateRegistration(now time.Time) {
 	view, pendingView := an.Tracker.config.View(), an.Tracker.config.PendingView()
 	if pendingView.Digest() != an.digest {
@@ -240,12 +243,12 @@ func (an *Announcer) updateRegistration(now time.Time) {
 	an.recordProgress(now, start, wasRegistered, registered, byQuorum)
 }
 
-// recordProgress saves the node's state after a check of whether the node may serve requests, which is called
-// being registered. If that permission has changed, recordProgress applies and logs the change. byQuorum is
-// false if an operator granted the permission instead of a quorum of members.
+// recordProgress acts on the decision whether this node may serve requests (registered). If the decision has
+// changed, recordProgress applies and logs it. byQuorum is false if the permission came from an operator
+// instead of a quorum of members.
 //
-// While the node stays registered and acknowledges writes, recordProgress periodically increments
-// [Position.Checkpoint]. Members use that counter to detect a disk rollback.
+// While a serving node acknowledges writes, recordProgress also periodically increments the counter by which
+// members detect a rollback of the node's disk.
 func (an *Announcer) recordProgress(now time.Time, start Start, wasRegistered, registered, byQuorum bool) {
 	switch {
 	case registered && !wasRegistered && !byQuorum:
@@ -338,8 +341,8 @@ func (an *Announcer) logStoreError(err error) {
 	an.failing = err != nil
 }
 
-// announceToMembers sends this node's [History], in the background, to each member that may not have it yet.
-// After a failed send, a member is skipped until its retry delay has passed.
+// announceToMembers sends this node's rollback detection counters, in the background, to each member that may
+// not have the latest values. After a failed send, a member is skipped until its retry delay has passed.
 func (an *Announcer) announceToMembers(ctx context.Context, now time.Time) {
 	for _, id := range an.ids {
 		if m := an.members[id]; an.inFlight < maxAnnouncing && !m.inFlight && an.needsAnnouncement(id) && !now.Before(m.next) {
@@ -350,9 +353,9 @@ func (an *Announcer) announceToMembers(ctx context.Context, now time.Time) {
 	}
 }
 
-// needsAnnouncement reports whether this node's [History] must be sent to a member. That is the case if the
-// member has not acknowledged the latest entry, or is disconnected. It is also the case if the member has
-// restarted, because its disk may now be empty.
+// needsAnnouncement reports whether this node must send its rollback detection counters to a member. It must
+// if the member has not acknowledged the latest values, or is disconnected. It also must if the member has
+// restarted, because the member may have lost its disk.
 func (an *Announcer) needsAnnouncement(id kv.NodeID) bool {
 	m := an.members[id]
 	return m.stored != an.Tracker.currentHistory().Tip() || an.Tracker.startsOf(id) > m.by.Number || !an.Connected(id)
@@ -393,10 +396,9 @@ func (an *Announcer) handleResult(a announceResult) {
 	m.failures++
 }
 
-// trackRival handles a member's report that a second process is using this node's ID. A brief report may come
-// from a stale connection to a dead process, so trackRival waits until the reports have lasted for
-// rivalTimeout. It then sets an.rivalErr, which makes this process exit if no quorum of members has accepted
-// it.
+// trackRival handles a member's report that a second process is using this node's ID. A brief report may be
+// caused by a stale connection to a dead process, and is ignored. Once the reports have lasted for
+// rivalTimeout, this process exits, unless a quorum of members has accepted it.
 //
 // At most one of the two processes can have a quorum. Any two quorums share a member, and a member accepts
 // only one process per node ID.
@@ -413,8 +415,8 @@ func (an *Announcer) trackRival(m *member, a announceResult) {
 	}
 }
 
-// handleRollback records that this node's disk was rolled back. It is called when a member's reply shows that
-// this node once got further than its disk says.
+// handleRollback records that this node's disk was rolled back to an older state. It is called when a member
+// remembers a start or checkpoint of this node that the disk lacks.
 func (an *Announcer) handleRollback(a announceResult) {
 	if a.reply.Remembered.compare(an.lost) > 0 {
 		an.lost = a.reply.Remembered

@@ -23,7 +23,7 @@ var errDown = errors.New("connection refused")
 const (
 	latency            = time.Millisecond
 	checkpointInterval = 10 * time.Second
-	// soon is long enough for a node to register with the members that are up.
+	// soon is long enough for a starting node to have its start acknowledged by the members that are up.
 	soon = reviewInterval + maxRetryDelay + 10*latency
 )
 
@@ -309,8 +309,8 @@ func TestRegistrationWaitsForQuorum(t *testing.T) {
 }
 
 // TestTheWitnessIsEnough checks that node 1 of three can resume service after a restart while node 3 is down.
-// Node 2 is only half of the other members, but half is enough if it includes the node with the next higher
-// ID (the witness).
+// A restarted node normally needs acknowledgments from more than half of the other members. Exactly half is
+// enough if it includes the tie-breaker (witness), which is node 2 here.
 func TestTheWitnessIsEnough(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		c.kill(1, 3)
@@ -338,7 +338,7 @@ func TestLayouts(t *testing.T) {
 		c.add(6)
 		c.learn(viewOf(t, upTo(3), upTo(6)))
 		time.Sleep(2 * reviewInterval)
-		c.expectRegistered() // none registers: each has reached only two of the five other members
+		c.expectRegistered() // no node may serve requests yet: each has reached only two of the five other members
 		c.start(4, 5, 6)
 		time.Sleep(soon)
 		c.expectRegistered(upTo(6)...)
@@ -346,9 +346,9 @@ func TestLayouts(t *testing.T) {
 	})
 }
 
-// TestDeadNewcomers checks that a healthy node stays in service while newly added members are down, whether
-// their ring layout is proposed or active. [Tracker.Settled] must be false until the new members have
-// received the node's announcement. That keeps the cluster from dropping the old layout too early.
+// TestDeadNewcomers grows a cluster from one node to three, and restarts the original node while both new
+// members are down. That node must not serve requests until a new member has returned and acknowledged the
+// restart. From then on it must keep serving, even if that member fails again.
 func TestDeadNewcomers(t *testing.T) {
 	withCluster(t, 1, func(c *cluster) {
 		settled := func() bool { return c.nodes[1].up.Load().Settled(c.pendingView().Digest()) }
@@ -378,8 +378,8 @@ func TestDeadNewcomers(t *testing.T) {
 		}
 		c.start(2)
 		time.Sleep(soon)
-		// Node 3 is down. A restarted node may then serve requests only if the node with the next higher ID
-		// acknowledges the restart. Node 2 does that for node 1, but node 2 itself must wait for node 3.
+		// With one of three nodes down, a restarted node needs an acknowledgment from the node with the next
+		// higher ID. Node 1 gets one from node 2. Node 2 would need one from node 3, which is still down.
 		c.expectRegistered(1)
 		c.kill(2)
 		time.Sleep(time.Minute)
@@ -487,8 +487,8 @@ func TestRollbackIsDetected(t *testing.T) {
 	}
 }
 
-// TestRollbackSinceLastCheckpoint shows a known limit: a rollback that loses no checkpoint goes undetected.
-// See DESIGN.md.
+// TestRollbackSinceLastCheckpoint shows a known limit. A disk rollback goes undetected if it undoes only the
+// time since the node last reported its counters to the members. See DESIGN.md.
 func TestRollbackSinceLastCheckpoint(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		old := c.nodes[1].disk.clone()
@@ -593,7 +593,8 @@ func TestAWitnessThatForgot(t *testing.T) {
 	})
 }
 
-// TestCheckpoints checks that a node takes checkpoints only while it acknowledges writes.
+// TestCheckpoints checks that a node advances its rollback detection counter only while it acknowledges
+// writes.
 func TestCheckpoints(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		at := func(want uint64) {
@@ -618,7 +619,8 @@ func TestCheckpoints(t *testing.T) {
 	})
 }
 
-// TestADiskThatFails checks that failing metadata writes prevent registration only until the disk recovers.
+// TestADiskThatFails checks that nodes stay out of service while disk errors keep their starts from being
+// recorded, and enter service once the disks work again.
 func TestADiskThatFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 3)
@@ -627,7 +629,7 @@ func TestADiskThatFails(t *testing.T) {
 		c.nodes[1].disk.failUpdates("history")
 		c.nodes[3].disk.failUpdates("lives")
 		time.Sleep(time.Minute)
-		c.expectRegistered(3) // only node 3 is in service; node 2 needs a reply from node 3, whose disk writes fail
+		c.expectRegistered(3) // node 1 cannot record its own start, and node 3 cannot record the start of node 2
 		c.nodes[1].disk.failUpdates("")
 		c.nodes[3].disk.failUpdates("")
 		time.Sleep(soon)

@@ -11,8 +11,9 @@ import (
 // is a value type: its operations return modified copies.
 type catchup struct {
 	epoch uint64 // sequence number of the data loss that is being repaired
-	// complete is set once the partition has been merged from all of its replicas in every active ring
-	// layout. The field merged is then cleared, and replicas that are added later need not be merged.
+	// complete is set once this node has fetched the partition from all other replicas, in every active ring
+	// layout. The node has then fully caught up, even if replicas are added later, so the list in merged is
+	// discarded.
 	complete bool
 	merged   []source // sorted by node ID
 }
@@ -21,8 +22,8 @@ type catchup struct {
 type source struct {
 	id     kv.NodeID
 	starts uint64 // the replica's restart counter at the time when its data was copied
-	// final is true if this replica's data never has to be fetched again. Until then, a restart of the
-	// replica forces a new fetch, because the replica may have lost data too. See markFinal.
+	// final is true if this replica's data never has to be fetched again. Otherwise a restart of the replica
+	// forces a new fetch, because the replica may have lost data too.
 	final bool
 }
 
@@ -61,12 +62,11 @@ func (c catchup) hasMerged(id kv.NodeID, starts func(kv.NodeID) uint64) bool {
 	return found && (c.merged[i].final || c.merged[i].starts >= starts(id))
 }
 
-// markFinal returns a copy of c that marks which replicas never have to be fetched from again, even if they
-// restart. Once this node has fetched from the first n replicas of the partition, it has caught up on all
-// keys with replication factor n, so those replicas are marked.
+// markFinal returns a copy of c that marks the replicas whose data never has to be fetched again, even if
+// they restart. For example, once this node has fetched from a partition's first three replicas, it has
+// caught up on all keys with replication factor 3. Those three replicas are then marked.
 //
-// owners holds one preference list for each active ring layout. The node must have fetched from the first n
-// replicas of every list.
+// owners holds one preference list for each active ring layout. The rule must hold in all of the lists.
 func (c catchup) markFinal(self kv.NodeID, owners [][]kv.NodeID, starts func(kv.NodeID) uint64) catchup {
 	most := 0
 	for _, list := range owners {

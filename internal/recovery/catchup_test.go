@@ -37,7 +37,7 @@ func TestCatchup(t *testing.T) {
 	merge(2, 1)
 	counts(1, 2)
 	merge(3, 1)
-	counts(1, 2) // still not in sync for n=3: the second fetch from node 3 also began before node 3 restarted
+	counts(1, 2) // node 1 is still behind for n=3, because it fetched node 3's data from before the restart
 	merge(3, 2)
 	counts(1, 2, 3)
 	heard[2], heard[3] = 5, 5 // these restarts do not matter, because the partition is already in sync
@@ -69,9 +69,9 @@ func TestCatchupNeedsAllLayouts(t *testing.T) {
 	}
 }
 
-// TestCatchupIsLatched checks that a node that has caught up stays caught up. It compares catchup with a
-// simple model. In the model, a restart of a replica cancels an earlier fetch from that replica. Once the
-// node has uncanceled fetches from all of the first n replicas, their restarts have no effect.
+// TestCatchupIsLatched checks that a node that has caught up after a data loss stays caught up. While the
+// node is catching up, it must fetch again from any replica that restarts. Afterwards, such restarts must
+// have no effect. The test compares catchup with a simple model of that rule.
 func TestCatchupIsLatched(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		owners := rapid.Permutation(upTo(rapid.IntRange(1, 5).Draw(t, "owners"))).Draw(t, "order")

@@ -116,14 +116,16 @@ func (tr *Tracker) PendingSources(partition uint16, owners []kv.NodeID) (missing
 	return tr.pendingSourcesLocked(partition, owners), tr.lastLoss.epoch
 }
 
-// RecordMerge durably records that this node has fetched and merged another replica's whole copy of a
-// partition. The caller must obtain two arguments before the fetch begins: starts is the other replica's
-// restart counter, and epoch comes from [Tracker.PendingSources]. If this node has lost data again since
+// RecordMerge durably records one step of catching up after a data loss: this node has fetched another
+// replica's whole copy of a partition.
+//
+// The caller must obtain starts and epoch before the fetch begins. starts is the other replica's restart
+// counter. If that replica restarts before this node has caught up, the fetch must be repeated. epoch
+// identifies the data loss, and comes from [Tracker.PendingSources]. If this node has lost data again since
 // then, the error wraps [ErrStaleMerge].
 //
-// A fetch must be repeated if the other replica restarts while this node is still catching up. Restarts after
-// that do not matter. For example, keys with replication factor 3 are caught up for good once the node has
-// fetched from the partition's first three replicas.
+// Keys with replication factor n are permanently caught up once the node has fetched from the partition's
+// first n replicas.
 func (tr *Tracker) RecordMerge(partition uint16, from kv.NodeID, starts, epoch uint64) error {
 	if epoch == 0 {
 		return nil // nothing to record: there was no data loss to repair
@@ -182,14 +184,12 @@ func (tr *Tracker) isQuarantinePending() bool {
 	return tr.lastLoss.pending
 }
 
-// resumeAfterRollback lets the node continue as if it had restarted with an empty disk. All of its records
-// must already be in quarantine.
+// resumeAfterRollback lets a node whose disk was rolled back continue as if it had restarted with an empty
+// disk. All of its records must already be in quarantine.
 //
-// It adds two entries to the node's [History]:
-//
-//   - The entry that the rollback erased, given by the argument "lost".
-//   - A new run of the process, whose restart counter is the argument "starts". That counter must be higher
-//     than in any earlier run, including erased runs.
+// lost holds the counters that members remember from before the rollback. They are added to the node's
+// [History], so that the members stop reporting the rollback. starts is the node's new restart counter. It
+// must be higher than in any earlier run, including runs that the rollback erased.
 func (tr *Tracker) resumeAfterRollback(lost Position, starts uint64) error {
 	start := Start{Number: starts, Nonce: tr.config.Start.Nonce}
 	err := tr.updateHistory(func(h History) (History, error) {
@@ -217,8 +217,8 @@ func (tr *Tracker) resumeAfterRollback(lost Position, starts uint64) error {
 	return nil
 }
 
-// MarkSuspect marks a Merkle leaf as suspect, because it may have lost records or parts of them. Reads of the
-// leaf do not count toward a quorum until [Tracker.ClearSuspect] is called.
+// MarkSuspect notes that the keys in one Merkle tree leaf may have lost data on this node. Reads of those
+// keys do not count toward a quorum until [Tracker.ClearSuspect] is called.
 //
 // The mark is kept only in memory, because a restarted node finds the damaged record again. Code that
 // overwrites or deletes the damaged record must therefore first note the damage on disk.
@@ -285,7 +285,8 @@ func (tr *Tracker) LastDataLoss() (count uint64, cause Cause) {
 	return tr.lastLoss.epoch, tr.lastLoss.cause
 }
 
-// OutOfSyncPartitions returns the partitions that [Stats.OutOfSync] counts, in ascending order.
+// OutOfSyncPartitions returns the partitions that this node must still fetch from other replicas after a data
+// loss, in ascending order.
 func (tr *Tracker) OutOfSyncPartitions() []int {
 	if !tr.hasLostData.Load() {
 		return nil

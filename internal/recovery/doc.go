@@ -1,10 +1,11 @@
 // Package recovery detects when a node's disk has lost acknowledged data, and tracks the node's progress
 // until it is in sync again.
 //
-// A wiped or rolled-back disk cannot detect its own loss, so other nodes do. Each node keeps two counters on
-// disk: how often its process has started, and how far the current process has progressed. Together they form
-// a [Position]. The node announces its [History] of positions to every other member, and each member saves
-// the latest one. If a member remembers a position that the history lacks, the disk has lost data: see
+// A node cannot tell that its own disk was wiped or restored from an old copy (rolled back), so the other
+// members check. Each node keeps two counters on disk. One counts the starts of its process. The other, the
+// checkpoint counter, is incremented periodically while the node acknowledges writes. Together they form a
+// [Position]. The node announces its [History] of positions to every other member, and each member saves the
+// latest one. If a member remembers a position that the history lacks, the disk has lost data: see
 // [CheckHistory].
 //
 // These invariants hold:

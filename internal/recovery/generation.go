@@ -44,12 +44,11 @@ func (tr *Tracker) storeGeneration(gen Generation) error {
 	return nil
 }
 
-// loadGeneration loads the data directory's [Generation].
+// loadGeneration loads the number that tells this data directory apart from the node's earlier ones.
 //
-// A directory that replaces an older one starts with the placeholder [PendingGeneration]. Once a quorum of
-// members has acknowledged a start from the new directory, the next call of loadGeneration stores the real
-// generation: the node's latest restart counter. That is high enough to supersede the older directory,
-// because no member can know a higher counter.
+// A replacement directory has the placeholder [PendingGeneration] until a quorum of members has acknowledged
+// a start from it. The next call of loadGeneration then stores the node's latest restart counter as the real
+// number. That outranks all earlier directories, because no member can know a higher counter.
 func (tr *Tracker) loadGeneration() (err error) {
 	if tr.generation, err = loadValue(tr.config.Metadata, keyGeneration, decodeGeneration); err != nil || tr.generation != PendingGeneration {
 		return err

@@ -154,7 +154,7 @@ func TestOneOfTwoStays(t *testing.T) {
 			defer c.stop()
 			c.start(1, 2, 3)
 			time.Sleep(soon)
-			first := kv.NodeID(2) // whichever process talks to node 2, the next higher ID, has the quorum
+			first := kv.NodeID(2) // node 2 is the tie-breaker for node ID 1, so the process that it talks to has the quorum
 			if !witness {
 				first = 3
 			}

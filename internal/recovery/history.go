@@ -20,9 +20,9 @@ func (s Start) compare(t Start) int {
 	return cmp.Or(cmp.Compare(s.Number, t.Number), cmp.Compare(s.Nonce, t.Nonce))
 }
 
-// Position says how far a node has progressed. Start identifies one run of the node's process. Checkpoint is
-// a counter that begins at 0 in each run, and advances periodically while the node acknowledges writes. The
-// counter reveals a disk rollback to an earlier time of the same run.
+// Position is a pair of counters that identifies a point in the life of a node's disk. If the counters go
+// backward, the disk was rolled back to an older state. Start identifies one run of the node's process.
+// Checkpoint begins at 0 in each run, and is incremented periodically while the node acknowledges writes.
 //
 // The zero Position means that the node has never announced itself.
 type Position struct {
@@ -35,30 +35,28 @@ func (p Position) compare(q Position) int {
 	return cmp.Or(cmp.Compare(p.Start.Number, q.Start.Number), cmp.Compare(p.Checkpoint, q.Checkpoint))
 }
 
-// maxRecent limits the length of [History.Recent]. When the list is full, its oldest entry is dropped. A
-// member that still remembers the dropped entry then mistakes its absence for a disk rollback. The false
-// alarm makes this node fetch its data again.
+// maxRecent limits how many process starts a [History] lists while no quorum has acknowledged them. Beyond
+// the limit, the oldest is forgotten. A member that still remembers that start then wrongly reports a disk
+// rollback, which makes this node fetch its data again.
 const maxRecent = 64
 
-// History is the sequence of starts and checkpoints that a disk remembers. Every position is durable on the
-// disk before it is announced. So if another node remembers a position that the History does not contain, the
-// disk has lost data.
+// History is a disk's record of the runs of its node's process, with the counters that each run reached (see
+// [Position]). A node writes each new value to disk before it tells other nodes. So if another node remembers
+// a value that the History does not contain, the disk has lost data.
 //
 // History is a value type: its operations return modified copies.
 type History struct {
-	// Base is the latest run of the process that a quorum of members has acknowledged, with that run's latest
-	// progress counter. Earlier runs need not be listed. The quorum has already checked that the disk lost
-	// none of them.
+	// Base is the latest run of the process whose start a quorum of members has acknowledged. Earlier runs
+	// need not be listed, because that quorum has already checked that the disk lost none of them.
 	Base Position
-	// Recent lists the runs of the process after Base. A quorum may not know these runs yet. The list is
-	// sorted, and its last element is the current run.
+	// Recent lists the runs of the process since the last start that a quorum acknowledged, oldest first.
 	//
-	// Members report a disk rollback as long as they remember a run that the History lacks. Once the node has
-	// handled the rollback, it therefore adds that run to this list.
+	// After a disk rollback has been handled, the list also contains the erased run that members remember.
+	// Otherwise they would keep reporting the rollback.
 	Recent []Position
 }
 
-// Tip returns the newest entry of the history, which says how far the node has progressed.
+// Tip returns the newest entry of the history: the node's latest start, with its current checkpoint counter.
 func (h History) Tip() Position {
 	if n := len(h.Recent); n > 0 {
 		return h.Recent[n-1]
@@ -72,8 +70,9 @@ func (h History) Contains(p Position) bool {
 		slices.ContainsFunc(h.Recent, func(s Position) bool { return s.Start == p.Start && s.Checkpoint >= p.Checkpoint })
 }
 
-// InBase reports whether p is at or before h.Base, the last run of the process that a quorum has
-// acknowledged. It returns false for the zero Position.
+// InBase reports whether p belongs to the last run of the process that a quorum of members has acknowledged,
+// or to an earlier run. It returns false for the zero Position, and for a checkpoint that the run has not
+// reached.
 func (h History) InBase(p Position) bool { return p != (Position{}) && p.compare(h.Base) <= 0 }
 
 // withStart returns a copy of h with s appended as a new run of the process.
@@ -83,7 +82,8 @@ func (h History) withStart(s Start) History { return h.withPosition(Position{Sta
 // has acknowledged that entry, which makes the older entries unnecessary.
 func (h History) withRegistration() History { return History{Base: h.Tip()} }
 
-// withCheckpoint returns a copy of h in which the progress counter of the newest entry is incremented.
+// withCheckpoint returns a copy of h in which the current run's checkpoint counter is one higher. Members use
+// that counter to detect a disk rollback.
 func (h History) withCheckpoint() History {
 	if n := len(h.Recent); n > 0 {
 		h.Recent = slices.Clone(h.Recent)
@@ -94,13 +94,14 @@ func (h History) withCheckpoint() History {
 	return h
 }
 
-// withRollback returns h updated for a node that has handled a rollback of its disk. It adds two positions:
+// withRollback returns the history with which a node continues after a rollback of its disk. It adds two
+// entries:
 //
-//   - lost: the position that members remember, but that the rollback erased from the disk.
-//   - s: a new start of the process, whose number must be higher.
+//   - lost, the erased entry that members remember, so that they stop reporting the rollback;
+//   - s, a new start of the process, whose number must be higher.
 //
-// Other erased positions, older than the first argument, are not added. If a member remembers one of them, it
-// may come from yet another copy of the disk, and the member must still report a data loss.
+// No other erased entry is added. A member that remembers a different one may have seen yet another copy of
+// the disk, and must still report a data loss.
 func (h History) withRollback(lost Position, s Start) History {
 	if !h.Contains(lost) {
 		h = h.withPosition(lost)
@@ -119,16 +120,16 @@ func (h History) withPosition(p Position) History {
 	return History{Base: h.Base, Recent: since[max(0, len(since)-maxRecent):]}
 }
 
-// CheckHistory detects whether a peer has lost data. It compares the history that the peer has just sent
-// (announced) with the last position that this node saved for the peer (remembered). It returns the position
-// to save from now on, and whether the peer's disk is intact.
+// CheckHistory detects whether a peer's disk has lost data. remembered holds the peer's restart and
+// checkpoint counters as this node last saved them, and announced is the history that the peer has just sent.
+// The results are the counters to save from now on, and whether the disk is intact.
 //
-// If the history contains the saved position, the disk is intact, and the history's newest position is
-// returned.
+// The disk is intact if its history contains the saved counters. The history's newest entry then replaces
+// them.
 //
-// Otherwise the peer's disk was wiped, rolled back or copied. The saved position is returned unchanged, so
-// the check fails again even if the peer never receives this result. The check passes once the peer has
-// handled the loss and added that position to its history.
+// Otherwise the disk was wiped, rolled back or copied. The saved counters stay unchanged, so the loss is
+// reported again if the peer misses this result. The check passes once the peer has handled the loss and
+// added those counters to its history.
 func CheckHistory(remembered Position, announced History) (Position, bool) {
 	if !announced.Contains(remembered) {
 		return remembered, false

@@ -9,12 +9,12 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Announcement tells a member how far the sender has progressed, so that the member can later detect a
-// rollback of the sender's disk. A node sends one to every other member at startup, and periodically while it
-// acknowledges writes.
+// Announcement gives a member the sender's restart and checkpoint counters. The member saves them, and
+// detects a rollback of the sender's disk if they ever go backward. A node sends an Announcement to every
+// other member at startup, and periodically while it acknowledges writes.
 type Announcement struct {
 	From    kv.NodeID
-	History History // how far the sender has progressed, according to its disk; never empty
+	History History // the sender's process starts and checkpoints, as recorded on its disk; never empty
 	// Generation identifies the sender's data directory. It is not encoded in the message: the receiver takes
 	// it from the connection.
 	Generation Generation
@@ -25,8 +25,8 @@ type AnnounceReply struct {
 	// Stored is true if the member has durably saved the announcement. It is false if the member has detected
 	// that the sender's disk lost data.
 	Stored bool
-	// Remembered is the last [Position] that the replying member had saved for the announcing node, before it
-	// received this announcement.
+	// Remembered holds the sender's restart and checkpoint counters as the replying member knew them before
+	// this announcement.
 	Remembered Position
 	// By identifies the current run of the replying member's process. The sender announces again when the
 	// member restarts, because the member's disk may then be empty.

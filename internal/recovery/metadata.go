@@ -30,13 +30,13 @@ type MetadataStore interface {
 const (
 	keyHistory    = "history"  // this node's History
 	keyDataLoss   = "fall"     // this node's latest data loss
-	keyUnsynced   = "unsynced" // ID of the OS boot in which the node acknowledged writes before syncing them
+	keyUnsynced   = "unsynced" // present if acknowledged writes may be unsynced; holds the OS boot ID at that time
 	keyBoot       = "boot"     // the OS boot in which the node last started
 	keyGeneration = "tenure"   // generation of this data directory; absent for the node's first directory
 
 	prefixMerged      = "merged/"  // "merged/<partition>" lists the replicas that the node has fetched from since it lost data
-	prefixOthers      = "lives/"   // "lives/<node ID>" holds the latest Position that the node has announced
-	prefixGenerations = "tenures/" // "tenures/<node ID>" holds the Generation of the node's newest data directory
+	prefixOthers      = "lives/"   // "lives/<node ID>" holds the rollback detection counters that the node last announced
+	prefixGenerations = "tenures/" // "tenures/<node ID>" holds the sequence number of the node's newest data directory
 )
 
 func partitionKey(prefix string, partition uint16) string {

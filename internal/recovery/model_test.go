@@ -26,7 +26,7 @@ type model struct {
 
 	ledger *Tracker
 	disk   *disk
-	lost   bool                   // a rollback erased progress that a quorum knew of, and the node has not noticed yet
+	lost   bool                   // the node has not yet noticed a disk rollback that it is required to detect
 	stored map[kv.NodeID]Position // the latest announcement from this process that each member has acknowledged
 
 	others    map[kv.NodeID]*Tracker
@@ -34,8 +34,8 @@ type model struct {
 	sent      []Announcement
 	snapshots []snapshot
 
-	enough   Position // the furthest progress of the node that a quorum of members knows of
-	enoughAt int      // value of m.clock when m.enough was last set
+	enough   Position // the node's latest counters that a quorum has saved; a rollback that erases them must be detected
+	enoughAt int      // model time at which a quorum saved those counters
 }
 
 type snapshot struct {
@@ -44,9 +44,9 @@ type snapshot struct {
 	lost bool
 }
 
-// TestNoRollbackGoesUnnoticed checks two properties. If a disk rollback erases progress that a quorum knew
-// of, the node must record a data loss before it serves requests again. If nothing was erased, the node must
-// not record a data loss.
+// TestNoRollbackGoesUnnoticed rolls back a node's disk at random. If that erases a start or checkpoint that a
+// quorum of members has saved, the node must record a data loss before it serves requests again. If nothing
+// was erased, the node must not record a data loss.
 func TestNoRollbackGoesUnnoticed(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := newModel(t, rapid.IntRange(1, 6).Draw(t, "members"))
@@ -72,9 +72,9 @@ func TestNoRollbackGoesUnnoticed(t *testing.T) {
 	})
 }
 
-// TestLastMemberIsAlone checks that a restarted node never waits for former members. Node 2 leaves the
-// cluster, but still receives a last report of node 1's start. Then node 3 joins, and node 1's disk is rolled
-// back. Node 1 must resume service after contacting only node 3.
+// TestLastMemberIsAlone checks that a restarted node never waits for former members, even if only they could
+// detect a rollback of its disk. Node 2 leaves the cluster, node 3 joins, and node 1's disk is rolled back.
+// Node 1 must resume service after contacting only node 3.
 func TestLastMemberIsAlone(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := newModel(t, 2)
@@ -140,9 +140,8 @@ func (m *model) start() {
 	m.register()
 }
 
-// recordPosition logs how far the node has got: its current start and checkpoint. The log is stored on the
-// simulated disk, so it is rolled back with the disk. [model.restore] reads the log to tell what a rollback
-// has erased.
+// recordPosition appends the node's current restart and checkpoint counters to a log on the simulated disk.
+// The log is rolled back with the disk, so [model.restore] can tell from it what a rollback has erased.
 func (m *model) recordPosition() {
 	m.check(m.disk.Update("been", func(old []byte) ([]byte, error) { return appendPosition(old, m.ledger.currentHistory().Tip()), nil }))
 }
@@ -220,7 +219,7 @@ func (m *model) retire() {
 	case len(m.view.Members()) == 1:
 		m.enough, m.enoughAt = Position{}, 0 // a node that is the only member cannot detect its own rollback, so do not require detection
 	case m.enough.Checkpoint > 0 && !HasStartQuorum(m.view, 1, m.remembers(m.enough)):
-		m.enough.Checkpoint = 0 // the new members may know only that the process started, not how far it got
+		m.enough.Checkpoint = 0 // the new members may not know the latest checkpoint, so require only a lost start to be detected
 	}
 }
 
@@ -230,7 +229,7 @@ func (m *model) hasStored(start Start) func(kv.NodeID) bool {
 	return func(id kv.NodeID) bool { return m.stored[id].Start == start }
 }
 
-// remembers returns a predicate that reports whether p is the latest progress that a member knows of node 1.
+// remembers returns a predicate that reports whether a member's saved copy of node 1's counters equals p.
 func (m *model) remembers(p Position) func(kv.NodeID) bool {
 	return func(id kv.NodeID) bool { return m.others[id].others[1] == p }
 }
@@ -265,13 +264,12 @@ func (m *model) announceTo(to kv.NodeID, replyArrives bool) {
 	}
 }
 
-// noteEnough tracks which disk rollbacks must be detected. If a quorum of members knows node 1's newest start
-// and checkpoint, noteEnough saves that position in m.enough. A rollback that erases the position must then
-// be detected.
+// noteEnough works out which rollbacks of node 1's disk must be detected. Once a quorum of members has saved
+// the node's current counters, any rollback that erases those values must be. noteEnough then keeps the
+// values in m.enough.
 //
-// A member counts if it has stored the position, even if its reply was lost. The quorum must hold in every
-// ring layout that node 1 or a counted member knows. Former members do not count, because node 1 does not
-// contact them after a restart.
+// A member counts even if its reply was lost. The quorum must hold in every ring layout that node 1 or a
+// counted member knows. Former members do not count, because node 1 does not contact them after a restart.
 func (m *model) noteEnough() {
 	tip := m.ledger.currentHistory().Tip()
 	view := m.known
@@ -336,9 +334,9 @@ func (m *model) resume(lost Position) {
 	m.recordPosition()
 }
 
-// checkpointConfirmed simulates a node that serves writes on an operator's word, before a quorum of members
-// has checked its disk for a rollback. The operator may be right or wrong about the disk. The checkpoint that
-// the node then records must neither hide a rollback nor cause a false report of one.
+// checkpointConfirmed advances the rollback detection counter of a node that an operator has put into service
+// without the usual check of its disk by a quorum. The disk may or may not have been rolled back. Advancing
+// the counter must neither hide a rollback nor cause a false alarm.
 func (m *model) checkpointConfirmed() {
 	m.check(m.ledger.addCheckpoint())
 	m.recordPosition()

@@ -10,19 +10,19 @@ import (
 // HasStartQuorum reports whether enough members have checked the disk of a restarted node (self) for a
 // rollback. It requires a quorum in every active ring layout of v, and returns false if v has no layout.
 //
-// stored(id) reports whether a member has acknowledged the restart. It should be false for a member that
-// remembered no earlier run of the node, because such a member cannot tell a rolled-back node from a new one.
+// A quorum is more than half of the other members, or exactly half including one fixed tie-breaker (see
+// [witnessOf]). The node itself does not count, because its disk is in question. Any two quorums share a
+// member, so at least one member of this quorum remembers the node's previous start.
 //
-// A quorum is more than half of the other members. The node itself does not count, because its disk is in
-// question. Exactly half is also a quorum if it includes one fixed tie-breaker (see [witnessOf]). Any two
-// quorums thus share a member, so at least one member of this quorum also acknowledged the previous restart.
+// stored(id) reports whether a member has acknowledged the restart. It should be false for a member that did
+// not know the node before, because such a member cannot tell a rolled-back node from a new one.
 func HasStartQuorum(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool {
 	return inEachLayout(v, v.Active(), func(members []kv.NodeID) bool { return hasQuorumOf(members, self, stored) })
 }
 
-// KeepsStartQuorum reports whether a node that has passed [HasStartQuorum] may stay in service when the ring
-// layout changes. It applies the same rule, but only to the oldest active layouts. A newer layout may add
-// members that are down, and that must not take a healthy node out of service.
+// KeepsStartQuorum reports whether a running node may stay in service during a topology change. A quorum of
+// members must know of the node's latest start, as in [HasStartQuorum], but only the members from before the
+// change are considered. New members that are down therefore cannot take a healthy node out of service.
 func KeepsStartQuorum(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool {
 	return inEachLayout(v, v.Roots(), func(members []kv.NodeID) bool { return hasQuorumOf(members, self, stored) })
 }
@@ -60,7 +60,8 @@ func inEachLayout(v ring.View, layouts []*ring.Layout, holds func([]kv.NodeID) b
 	return len(layouts) > 0
 }
 
-// hasQuorumOf applies the rule of [HasStartQuorum] to one layout. members must be sorted by ID.
+// hasQuorumOf reports whether enough of the other members have acknowledged a restart of the node self: more
+// than half, or exactly half including the tie-breaker. members must be sorted by ID.
 func hasQuorumOf(members []kv.NodeID, self kv.NodeID, stored func(kv.NodeID) bool) bool {
 	others, yes := 0, 0
 	for _, id := range members {

@@ -33,19 +33,19 @@ type TrackerConfig struct {
 	Now func() time.Time
 }
 
-// Tracker holds a node's durable state for detecting and repairing data loss. That state is the node's own
-// [History], the progress that other nodes have announced, and the partitions that the node has fetched again
-// after a loss. A Tracker is safe for concurrent use.
+// Tracker holds a node's durable state for detecting and repairing data loss. That state consists of the
+// counters that reveal a disk rollback, for this node and for its peers, and of the partitions that this node
+// has fetched again after a loss. A Tracker is safe for concurrent use.
 //
 // [Tracker.Registered], [Tracker.InSync] and [Tracker.IsSuspect] are called for every client read, so they
 // never wait for the disk. A change becomes visible only after it is durable. The exception is a data loss,
-// which is visible immediately because that is the safe side.
+// which is visible immediately so that reads stop trusting this node.
 type Tracker struct {
 	config TrackerConfig
 
 	registered   atomic.Bool
-	confirmed    atomic.Uint64 // the node's restart counter when an operator last called ConfirmStart
-	settled      atomic.Uint64 // digest of the ring layouts for which Settled is true; 0 if none
+	confirmed    atomic.Uint64 // number of the start for which an operator has vouched that the disk was not rolled back
+	settled      atomic.Uint64 // hash of the ring layouts if each has a quorum that knows of this start; otherwise 0
 	hasLostData  atomic.Bool   // true if the node has ever lost data
 	suspectCount atomic.Int64  // len(suspects), readable without the lock
 	unsynced     atomic.Bool   // the disk has a marker saying that unsynced writes may have been acknowledged
@@ -156,9 +156,9 @@ func (tr *Tracker) Start() Start { return tr.currentHistory().Tip().Start }
 // [HasStartQuorum]. Until then, the node must not accept records or confirm anything.
 func (tr *Tracker) Registered() bool { return tr.registered.Load() }
 
-// Settled reports whether a quorum in every active and proposed ring layout knows that this node's current
-// process has started. An old layout must not be dropped until this is true, because the members of the new
-// layout could not yet detect a rollback of this node's disk.
+// Settled reports whether the members of every active and proposed ring layout could detect a rollback of
+// this node's disk. That requires a quorum in each layout to know of the node's latest start. A topology
+// change must not drop the old layout until then.
 //
 // digest identifies the set of layouts that the caller is asking about.
 func (tr *Tracker) Settled(digest uint64) bool {
@@ -172,9 +172,9 @@ func (tr *Tracker) currentHistory() History {
 	return tr.history
 }
 
-// setRegistered allows or forbids the node to serve requests. The argument says whether enough members know
-// that this process has started. Before it first allows requests, setRegistered durably drops the entries of
-// earlier runs from the node's [History], which keeps the history from growing.
+// setRegistered allows or forbids the node to serve requests. The argument says whether enough members have
+// acknowledged the node's start. If so, the record of earlier starts is no longer needed, and setRegistered
+// first deletes it from the disk.
 func (tr *Tracker) setRegistered(enough bool) error {
 	if enough && len(tr.currentHistory().Recent) > 0 {
 		if err := tr.updateHistory(func(h History) (History, error) { return h.withRegistration(), nil }); err != nil {
@@ -185,8 +185,7 @@ func (tr *Tracker) setRegistered(enough bool) error {
 	return nil
 }
 
-// addCheckpoint durably increments the progress counter by which other members detect a rollback of this
-// node's disk.
+// addCheckpoint durably increments the counter by which other members detect a rollback of this node's disk.
 func (tr *Tracker) addCheckpoint() error {
 	return tr.updateHistory(func(h History) (History, error) { return h.withCheckpoint(), nil })
 }
@@ -225,8 +224,9 @@ func (tr *Tracker) startsOf(id kv.NodeID) uint64 {
 	return tr.startsOfLocked(id)
 }
 
-// HandleAnnouncement processes another node's progress report. It checks whether the sender's disk has lost
-// data, and durably saves the report if not. The reply also contains the previously saved report.
+// HandleAnnouncement checks another node's disk for data loss, by comparing the counters that the node has
+// sent with those that it sent before. If nothing was lost, the new counters are saved durably. The reply
+// contains the previous ones.
 //
 // HandleAnnouncement works even before this node may serve requests. Otherwise the nodes of a cluster that
 // starts all at once would wait for each other forever.
@@ -262,7 +262,7 @@ func (tr *Tracker) HandleAnnouncement(a Announcement) (AnnounceReply, error) {
 	return AnnounceReply{Stored: stored, Remembered: before, By: tr.Start()}, nil
 }
 
-// cachePosition updates the in-memory copy of the progress that another node has announced. It wakes the
+// cachePosition updates the in-memory copy of another node's restart and checkpoint counters. It wakes the
 // Announcer if that node has restarted.
 func (tr *Tracker) cachePosition(id kv.NodeID, p Position) {
 	tr.mu.Lock()

@@ -160,9 +160,8 @@ func TestDataLossTakesEffectImmediately(t *testing.T) {
 func TestSourcesThatStartAgain(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(3))
 	l := openTracker(t, d, 1, v, 11, "")
-	// A fetch from a replica becomes final only when the replicas ahead of it in the preference list have
-	// been fetched too. Find a partition that lists node 3 ahead of node 2, so that a fetch from node 2 alone
-	// is not final.
+	// Find a partition whose preference list has node 3 ahead of node 2. In such a partition, fetching from
+	// node 2 alone is not enough to catch up, so a restart of node 2 must force another fetch.
 	var p uint16
 	for slices.Index(v.Active()[0].Owners(ring.Partition(p)), 2) < slices.Index(v.Active()[0].Owners(ring.Partition(p)), 3) {
 		p++
