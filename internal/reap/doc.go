@@ -3,14 +3,15 @@
 // data.
 //
 // A tombstone must outlive every copy of the value that it deleted. Age does not guarantee that: a disk may
-// be restored, a message delayed, or a hint kept for a node that was down. So every member keeps a reap
-// number for each partition. A message that carries records also carries the sender's reap number from before
-// it read them, and a receiver with a higher number rejects the message.
+// be restored, a message delayed, or a hint kept for a node that was down. Garbage collection therefore runs
+// in numbered rounds, and every member stores the number of each partition's latest round (the reap number).
+// A node notes that number before it reads records, and sends the number with the records. A receiver that
+// knows of a later round rejects them.
 //
-// In a round, the partition's [Reaper] asks every [Member] to atomically raise its number and confirm that it
-// holds either exactly the given record of a key or nothing. Once all have confirmed, every remaining copy is
-// that record or a descendant of it, and older copies are rejected everywhere. The record can then be
-// removed.
+// In a round, the partition's [Reaper] proposes records for removal. Every [Member] must confirm that it
+// holds either exactly the proposed version or no copy, and must store the round's number in the same
+// transaction. Once all have confirmed, no member holds an older version or will accept one. The records can
+// then be removed.
 //
 // The decisions are pure functions, separate from the loop that sends requests: [Rules] evaluate a record,
 // and a round evaluates the replies. DESIGN.md has the full argument.

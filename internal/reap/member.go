@@ -31,11 +31,10 @@ type Tx interface {
 	// HasItems reports whether the node stores any copy of a collection item (such as a set member or hash
 	// field) of the key, with the given kind and name prefix.
 	HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix string) (bool, error)
-	// Session returns the ID of the store's current session, which changes whenever the store reopens or may
-	// have lost a write.
+	// Session identifies the period since the store was last opened or may have lost a write.
 	//
-	// Garbage collection uses the session to tell whether this node may still write under a vector clock
-	// actor ID. A node never uses an actor ID from an earlier session; see [kv.Mine].
+	// A node writes under a new vector clock actor ID in each session; see [kv.Mine]. Garbage collection can
+	// therefore rely on an actor ID from an earlier session never being used again.
 	Session() uint64
 }
 
@@ -59,16 +58,16 @@ type Node interface {
 	// have recovered from any data loss. Also, enough members must have recorded the node's latest restart,
 	// because that is how a rolled-back disk is detected.
 	InSync(partition uint16) bool
-	// StartsDigest returns a digest of how many times each member, including this one, is known to have
-	// started. [Member.Confirm] uses it to notice that a member has restarted during a garbage collection
-	// round.
+	// StartsDigest returns a hash of every member's restart count, as far as this node knows them.
+	// [Member.Confirm] compares such hashes to notice that a member has restarted during a garbage collection
+	// round, and may have forgotten the round.
 	//
-	// After a restart, a member may ask this node which garbage collection rounds have run. The digest must
-	// already count that restart when this node replies.
+	// A restarted member asks this node for the number of the latest round. The hash must reflect that
+	// restart before this node replies.
 	StartsDigest() uint64
-	// Restoring reports whether a backup is being restored. Garbage collection must wait meanwhile: after a
-	// collection, records that are not restored yet would be indistinguishable from deleted ones; see
-	// [ClassifyOld].
+	// Restoring reports whether a backup is being restored. Garbage collection must wait until the restore
+	// ends. Otherwise the restore could not tell whether a missing record was lost, or was deleted and then
+	// garbage-collected; see [ClassifyOld].
 	Restoring() bool
 }
 
@@ -229,22 +228,24 @@ type examiner struct {
 	partition    uint16
 	activeActors []vclock.Actor // actor IDs under which this node still adds increments to a counter
 
-	own ownRecord // caches the previous check in ownRecordMatches; a request lists the items of one key together
+	own ownRecord // the last check of a collection's parent record, cached because the next element often has the same parent
 
-	// The following fields cache the commit log record that hasPending read last. Consecutive records of a
-	// request often share one log record.
+	// The following fields cache the last lookup of a key's committed but unapplied writes, which only
+	// linearizable buckets have. Related keys keep those writes in one shared record, so one read often
+	// serves several keys.
 	logKey kv.Key
 	log    kv.Record
 	logErr error
 }
 
-// ownRecord is the result of checking whether a key's main record (not its collection items) has the digest
-// that a garbage collection request expects.
+// ownRecord says whether this node has the same version of a key's main record as the node that proposes
+// garbage collection. The main record holds the key's expiry, which also applies to the elements of the key's
+// collections.
 type ownRecord struct {
 	key     kv.Key
 	want    uint64
-	present bool // the node holds the record with the digest "want"
-	ok      bool // the node holds no copy of the record with a different digest
+	present bool // this node holds the expected version
+	ok      bool // this node holds no other version
 }
 
 // canConfirm reports whether this node agrees to garbage-collect the record it.Key. The node must hold either
@@ -323,12 +324,13 @@ func (e *examiner) hasItemsOfKind(key kv.Key, kind kv.ItemKind, prefix string) b
 	return found || err != nil
 }
 
-// isReceiptApplied reports whether this node no longer needs a receipt. A receipt is a record that lists the
-// attempts of one retried increment, so that the counter can cancel all but one of them. The node needs the
-// receipt until each of its copies of the counter has canceled those duplicates.
+// isReceiptApplied reports whether this node has finished deduplicating one retried increment of a counter.
+// The first argument is the counter's key.
 //
-// The first argument is the counter's key. A node that holds the counter cannot do this check without the
-// receipt, so a missing receipt then yields false.
+// A retried increment may be counted once per attempt. A separate record, the receipt, lists the attempts so
+// that the counter can cancel all but one. The receipt must not be garbage-collected until every local copy
+// of the counter has done that. If this node has the counter but not the receipt, it cannot tell, and the
+// result is false.
 func (e *examiner) isReceiptApplied(of kv.Key, receipt kv.Record) bool {
 	if !receipt.Absent() && len(receipt.Increments()) < 2 {
 		return true
@@ -342,10 +344,10 @@ func (e *examiner) isReceiptApplied(of kv.Key, receipt kv.Record) bool {
 	return true
 }
 
-// checkTotals examines a proposal to compact a counter. A counter keeps one subtotal per actor (writer), and
-// it.Totals lists the subtotals to combine. A subtotal to which this node still adds must stay separate, so
-// checkTotals appends its actor to e.activeActors. It reports whether the proposal still has anything to
-// garbage-collect after that.
+// checkTotals keeps garbage collection from compacting a part of a counter that is still in use. A counter
+// has one subtotal per actor (writer), and the Item proposes to combine some of them. If this node still adds
+// to one of those subtotals, checkTotals excludes it by appending its actor to e.activeActors. The result is
+// false if that leaves nothing to garbage-collect.
 func (e *examiner) checkTotals(it Item, held kv.Record) bool {
 	if held.Mine.Session == e.Session() && slices.Contains(it.Totals, held.Mine.Actor) {
 		e.activeActors = append(e.activeActors, held.Mine.Actor)

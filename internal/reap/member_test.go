@@ -94,9 +94,9 @@ func TestConfirmSome(t *testing.T) {
 	}
 }
 
-// A peer that restarts may have lost its disk, and with it the number of the current garbage collection
-// round. The peer asks the other members for that number. If it restarts just as this member stores the
-// number, it may get the old one. This member must then refuse the round.
+// A member must refuse a garbage collection round if a peer restarts while the member is saving the round's
+// number. The peer may have lost its disk. If it asks this member for the latest number at that moment, it
+// gets an outdated one.
 func TestConfirmWhileAMemberStarts(t *testing.T) {
 	d := newMemberFixture(t)
 	d.records[d.own] = deleted
@@ -331,9 +331,9 @@ func TestReapTotals(t *testing.T) {
 	for i, host := range c.hosts {
 		host.session = uint64(40 + i)
 		mine := counter
-		// A counter keeps one subtotal per writer, and a node adds only to a subtotal that its current
-		// process created. Session identifies that process. The nodes now run as 40, 41 and 42, so the second
-		// node's subtotal, created by process 40, is the only one of the three that can no longer grow.
+		// A counter keeps one subtotal per writer. A node stops adding to its subtotal when it restarts,
+		// which changes its session number. Here the second node has restarted (from session 40 to 41), so
+		// its subtotal may be combined with others. The other two nodes still use theirs.
 		mine.Mine = kv.Mine{Actor: vclock.Actor(3 + i), Session: []uint64{40, 40, 42}[i]}
 		host.records[slot] = mine
 	}
@@ -348,8 +348,8 @@ func TestReapTotals(t *testing.T) {
 	mustReap(t, r, Result{})
 }
 
-// The elements of a deleted set must be garbage-collected before the tombstone of the set's key. Until they
-// are, that tombstone must not cause rescans of the partition.
+// A deleted set's tombstone must be garbage-collected last, after the set's elements. While the tombstone has
+// to wait, the garbage collector must not keep rescanning the partition because of it.
 func TestReapItemsFirst(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.newReaper(1)

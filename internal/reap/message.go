@@ -14,9 +14,8 @@ import (
 // MaxItems is the maximum number of keys in one round of garbage collection.
 const MaxItems = 256
 
-// These are the versions of the message encoding. plainVersion is the only one known to releases without
-// collections. itemsVersion adds fields for collections and counters, and is used only for messages that need
-// them.
+// These are the versions of the message encoding. Messages use plainVersion where possible, because older
+// releases can read only that version. itemsVersion adds fields for collections (such as sets) and counters.
 const (
 	plainVersion = 2
 	itemsVersion = 3
@@ -38,23 +37,25 @@ type Item struct {
 	// agrees to collect the record. By then the values being removed have expired, and their writes can no
 	// longer be retried. Zero means no constraint.
 	Due time.Time
-	// OwnDigest is set for a collection item, such as a hash field, that is to be removed because its parent
-	// key has expired. It is the digest of the parent key's record, which holds the expiry. A member that has
-	// the item must have that same version of the parent's record. Zero means no constraint.
+	// OwnDigest is set when an element of a collection, such as a hash field, is removed because the whole
+	// key has expired. The expiry is stored in a separate record, the key's main record, and OwnDigest is
+	// that record's digest. A member that holds the element agrees only if its main record has the same
+	// digest. Zero means no constraint.
 	OwnDigest uint64
 	// IsCounter is set if the record has been incremented. A member refuses to garbage-collect a counter
 	// while the member still holds receipts, the records that deduplicate the counter's retried increments.
 	IsCounter bool
 }
 
-// isPlain reports whether the item can be encoded in plainVersion.
+// isPlain reports whether the Item fits the older message encoding, which has no fields for collections or
+// counters.
 func (it Item) isPlain() bool {
 	return it.Key.Kind == 0 && it.OwnDigest == 0 && !it.IsCounter && len(it.Totals) == 0 && it.Cut == 0
 }
 
-// removesKeyState reports whether this Item would remove a key's tombstone or expiry. The tombstone or expiry
-// hides the old elements of the key's collections. A member therefore refuses the removal while it stores any
-// such elements.
+// removesKeyState reports whether this Item would remove a key's tombstone or expiry. Such a removal must
+// wait until the elements of the key's collections are gone. Otherwise deleted or expired elements would
+// become visible again.
 func (it Item) removesKeyState() bool {
 	return it.Key.Kind == 0 && (len(it.Drop) > 0 || !it.Fold && len(it.Totals) == 0)
 }
@@ -96,13 +97,13 @@ const (
 	// record will reappear. Either the member is still catching up after its disk was lost or rolled back, or
 	// it has restarted and too few nodes have registered the restart.
 	RefusedOutOfSync
-	// RefusedNumber means that the request's round number does not fit the number that the member has stored.
-	// [Member.Confirm] needs a number higher than the stored one. [Member.Apply] needs a number no higher
-	// than the stored one, because Confirm must have stored it first.
+	// RefusedNumber means that the request arrived out of order, judging by its garbage collection round
+	// number. [Member.Confirm] refuses if the member already knows of that round or a later one.
+	// [Member.Apply] refuses if the member knows only of earlier rounds.
 	RefusedNumber
-	// RefusedStarts means that the member and the sender disagree on how many times some node has restarted.
-	// The member may notice this only after it has stored Request.Number, so the refusal does not mean that
-	// its state is unchanged.
+	// RefusedStarts means that some node may have restarted during the garbage collection round: the member
+	// and the sender have different restart counts for that node. The member may have stored the round's
+	// number before it noticed.
 	RefusedStarts
 )
 
@@ -183,9 +184,8 @@ func (r Reply) Append(dst []byte) []byte {
 	return dst
 }
 
-// version returns the encoding version for the reply: the newer itemsVersion if ActiveActors is set, and
-// otherwise plainVersion. ActiveActors is set only if the request used itemsVersion, so the requester can
-// always decode the reply.
+// version returns the encoding version for the reply. Only a reply with ActiveActors needs the newer version.
+// Only a request in the newer version can cause such a reply, so an older release never receives one.
 func (r Reply) version() byte {
 	if len(r.ActiveActors) > 0 {
 		return itemsVersion
@@ -224,7 +224,7 @@ func readItem(rd *wire.Reader, version byte) Item {
 	return it
 }
 
-// appendExtension appends the fields that only [itemsVersion] has.
+// appendExtension appends the fields for collections and counters, which the older message encoding lacks.
 func (it Item) appendExtension(dst []byte) []byte {
 	dst = wire.AppendBool(binary.BigEndian.AppendUint64(dst, it.OwnDigest), it.IsCounter)
 	return appendActors(binary.AppendUvarint(dst, uint64(it.Cut)), it.Totals)

@@ -46,7 +46,7 @@ type readContext struct {
 type slotState struct {
 	record kv.Record
 	known  eventSet  // all write attempts that were ever applied to or merged into this record
-	twin   kv.Record // the record as it would be without garbage collection; see [twins]
+	twin   kv.Record // the record as it would be if garbage collection never ran, for comparison
 }
 
 type modelNode struct {
@@ -268,9 +268,9 @@ func (n *modelNode) coordinateWrite(w int) {
 		(len(at.record.Attempts(id)) > 0 || n.clock().Sub(id.Issued()) > idWindow || id.Compare(at.record.IDFloor) <= 0) {
 		return
 	}
-	// The client may have read versions that this record lacks. A real coordinator would fetch them from
-	// other replicas, but the model just skips the write. Versions that garbage collection has pruned from
-	// the record's vector clock do not count as lacking.
+	// Skip the write if the client has seen versions that this node has never received. A real coordinator
+	// would first fetch them from other replicas. The vector clock is not enough to tell, because garbage
+	// collection prunes its entries.
 	if !at.record.Clock.Dominates(in.seen.clock) && in.seen.seen&^at.known != 0 {
 		return
 	}
@@ -323,9 +323,9 @@ func (n *modelNode) sendRecord(from kv.Slot, to *modelNode, slot kv.Slot, done f
 	n.send(func() { n.deliverRecord(from, to, slot, number, carried, done) })
 }
 
-// deliverRecord merges a record into the receiver. number is the latest garbage collection round that the
-// sender knew of when it read the record. If the receiver knows of a later round, it rejects the record. The
-// sender then adopts the receiver's number, and reads and sends the record again.
+// deliverRecord merges a record into the receiver, unless a garbage collection round may have made the record
+// stale. number identifies the latest round that the sender knew of when it read the record. If the receiver
+// knows of a later round, the sender learns that round's number, and then reads and sends the record again.
 func (n *modelNode) deliverRecord(from kv.Slot, to *modelNode, slot kv.Slot, number uint64, carried slotState, done func()) {
 	if number < to.number && n.flaw != flawTaken {
 		number = to.number
@@ -508,7 +508,7 @@ func (n *modelNode) InSync(uint16) bool { return true }
 
 func (n *modelNode) Restoring() bool { return false }
 
-// restart counts only guard against lost disks, which the model does not simulate
+// constant, because restarts matter only after a lost disk, which the model does not simulate
 func (n *modelNode) StartsDigest() uint64 { return 0 }
 
 func (n *modelNode) Step(_ context.Context, sync bool, fn func(Tx) error) error {
@@ -559,8 +559,9 @@ func (tx *modelTx) ReapNumber(uint16) (uint64, error) {
 	case tx.flaw == flawAdopted && tx.confirming:
 		return 0, nil
 	case tx.flaw == flawNotRaised && !tx.confirming:
-		// With this planted bug, Confirm does not store the round number, so Apply would refuse and hide the
-		// bug. Return a number that Apply always accepts.
+		// The planted bug is that a member agrees to a garbage collection round without storing the round's
+		// number. The member would normally notice that in the second phase, and refuse to remove anything.
+		// Fake a high number, so that the bug can do its damage.
 		return math.MaxUint64, nil
 	}
 	return tx.number, nil

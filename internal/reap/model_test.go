@@ -211,10 +211,12 @@ func findMistakes(t *testing.T, run func(*testing.T, uint64, flaw, []ring.View, 
 	}
 }
 
-// TestLearntNumberConfirmsNothing checks that knowing the number of a garbage collection round does not count
-// as confirming it. Random runs rarely hit this case, so it is scripted: a member that was down learns the
-// number while it still holds a deleted value, sends that value to another member, and only then receives the
-// delete.
+// TestLearntNumberConfirmsNothing checks that a member must itself agree to a garbage collection round.
+// Having learned the round's number from a peer is not enough, because the member may still hold a deleted
+// value.
+//
+// Random runs rarely hit this case, so it is scripted. A member misses a delete, learns the round's number,
+// and sends the deleted value to a peer. Only then does the member receive the delete.
 func TestLearntNumberConfirmsNothing(t *testing.T) {
 	for _, f := range []flaw{flawNone, flawAdopted} {
 		m := newModel(t, 1, f, modelViews(t)[:1])
@@ -237,7 +239,7 @@ func TestLearntNumberConfirmsNothing(t *testing.T) {
 		ask, refused := m.inFlight[0], m.inFlight[1]
 		m.inFlight = nil
 		refused()
-		oldest() // node a has rejected the stale record, so the third node sends the record again with a's round number
+		oldest() // a's rejection arrives with the new round number, and the outdated node resends its value with that number
 		late := m.inFlight[0]
 		m.inFlight = nil
 		absent.merge(slot, a.slots[slot])

@@ -35,11 +35,9 @@ var twinFlaws = []flaw{
 type twins struct {
 	keys []kv.Key // the key itself, two collection items, and one deduplication record (receipt) per increment
 	ops  []clientOp
-	// expires is set if the key can expire in this run. In such runs the model makes every operation see all
-	// earlier ones, as quorum reads and writes would.
-	//
-	// writesAll chooses how. If it is set, each operation writes to all members. Otherwise each operation
-	// first reads from all members.
+	// expires is set if the key can expire in this run. Every operation must then see all earlier ones, as it
+	// would with quorums. The model ensures that in one of two ways. If writesAll is set, each operation
+	// writes to all members. Otherwise each operation first reads from all members.
 	expires, writesAll bool
 	// mostlyAdds is set if the run consists mostly of increments and restarts.
 	mostlyAdds bool
@@ -84,9 +82,12 @@ func (n *modelNode) nextStamp() kv.HLC {
 	return n.latest
 }
 
-// afterMerge runs after n has merged a record. It advances n's clock past the record's timestamps. If the
-// record is a receipt, which lists the attempts of one increment, afterMerge removes the duplicate attempts
-// from the counter. Finally it compares the result with its twin, a copy that is never garbage-collected.
+// afterMerge does the follow-up work after n has merged a record from another node:
+//
+//   - It advances n's clock past the record's timestamps.
+//   - If the record lists the attempts of a retried increment, it cancels the duplicate attempts in the
+//     counter.
+//   - It checks that the result looks the same as it would without garbage collection.
 func (n *modelNode) afterMerge(key kv.Key) {
 	at := n.slots[kv.Slot{Key: key}]
 	n.latest = max(n.latest, at.record.LatestStamp(), at.twin.LatestStamp())
@@ -329,9 +330,9 @@ func (m *model) stepTwins() {
 	}
 }
 
-// runQuietPeriod simulates a period with few writes. It synchronizes most records across the replicas,
-// advances the clock, and starts a garbage collection round, which may complete. One call in three leaves the
-// receipts unsynchronized. A receipt is a record that keeps a retried increment from counting twice.
+// runQuietPeriod simulates a period with few writes, in which garbage collection can succeed. It synchronizes
+// most records across the replicas, advances the clock, and starts a garbage collection round. One call in
+// three does not synchronize the records that deduplicate retried increments.
 func (m *model) runQuietPeriod(n *modelNode) {
 	keys, skipped := m.twins.keys, m.rng.IntN(6)
 	if m.oneIn(3) {
@@ -356,8 +357,8 @@ func (m *model) runQuietPeriod(n *modelNode) {
 	}
 }
 
-// itemsOfTwins returns the records that n would now propose for garbage collection. It takes the place of
-// [modelNode.dueItems] in runs with collection items, expiries and increments.
+// itemsOfTwins returns the records that n would now propose for garbage collection. Unlike
+// [modelNode.dueItems], it also covers collection items, expiries and increments.
 func (n *modelNode) itemsOfTwins() (items []Item) {
 	now := n.clock()
 	if n.flaw == flawSlowClock {

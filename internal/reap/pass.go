@@ -20,10 +20,11 @@ type pass struct {
 	partition uint16
 	pending   []candidate
 	leaf      leafCandidates
-	own       kv.Record // the record of ownKey, cached while the scan visits that key's collection items
+	own       kv.Record // the main record of ownKey, cached because each element of that key's collections needs its expiry
 	ownKey    kv.Key
-	// young counts how many consecutive deduplication records (receipts) of the counter youngOf were too new
-	// to remove. See [maxYoungReceipts].
+	// young counts the consecutive records that the scan found too new to remove, among those that
+	// deduplicate the increments of one counter. youngOf is that counter's key. After [maxYoungReceipts] such
+	// records, the scan skips the rest.
 	young     int
 	youngOf   kv.Key
 	foundDue  bool          // the scan found a record that is ready for garbage collection
@@ -41,18 +42,19 @@ type candidate struct {
 	blocked bool // the record must stay while other records, such as the key's collection items, depend on it
 }
 
-// leafCandidates holds the records of one Merkle leaf that are ready for garbage collection, until the scan
-// reaches the end of the leaf. A key's tombstone must stay while the key has collection items, and the scan
-// sees those items only after the key.
+// leafCandidates buffers records that look ready for garbage collection, until the scan knows whether other
+// records depend on them. For example, a deleted set's tombstone must stay as long as any of the set's
+// elements does. The elements come later in the same Merkle tree leaf, so the buffer is emptied at the end of
+// each leaf.
 type leafCandidates struct {
 	number uint8
 	list   []*candidate
 	byKey  map[kv.Key]*candidate
 }
 
-// noteItem blocks the removal of records that the given record depends on. A collection item, such as a hash
-// field, blocks the removal of its key's tombstone or expiry. A record that deduplicates an increment blocks
-// the removal of its counter.
+// noteItem takes the key of a scanned record, and cancels the removal of any buffered record that it depends
+// on. An element of a collection, such as a hash field, needs its key's tombstone or expiry. A record that
+// deduplicates an increment needs its counter.
 func (l *leafCandidates) noteItem(item kv.Key) {
 	if c := l.byKey[item.Own()]; c != nil && c.removesKeyState() {
 		c.blocked = true
@@ -62,9 +64,10 @@ func (l *leafCandidates) noteItem(item kv.Key) {
 	}
 }
 
-// maxHeld limits the size of [leafCandidates], because one Merkle leaf may have millions of records. At the
-// limit, the scan proposes the buffered records for removal without having seen the rest of the leaf. That is
-// safe: every member checks for itself that no collection item depends on a proposed record.
+// maxHeld limits how many removable records the scan holds back while it looks for records that depend on
+// them, such as the elements of a deleted set. That search covers one Merkle tree leaf, which may have
+// millions of records. At the limit, the scan proposes the removals early. That is safe, because every member
+// repeats the check before it agrees.
 const maxHeld = 16 * MaxItems
 
 func (l *leafCandidates) add(c *candidate) {
@@ -162,9 +165,9 @@ func (p *pass) examineRecord(key kv.Key, r kv.Record, digest uint64) {
 // counter can have a million receipts.
 const maxYoungReceipts = 64
 
-// countYoungReceipt updates p.young for a scanned record. A receipt is a record that deduplicates one
-// increment of a counter. p.young counts the consecutive receipts of one counter that are too new to
-// garbage-collect; see [maxYoungReceipts].
+// countYoungReceipt tracks when the scan can skip the rest of a counter's receipts, the records that
+// deduplicate its increments. It counts the consecutive receipts that are too new to garbage-collect. due is
+// true if the scanned record is old enough, which resets the count.
 func (p *pass) countYoungReceipt(key kv.Key, due bool) {
 	of, _, ok := key.Received()
 	switch {
@@ -199,8 +202,8 @@ func (p *pass) getOwnRecord(item kv.Key) (kv.Record, error) {
 	return p.own, nil
 }
 
-// finishLeaf ends the scan of a Merkle leaf. It queues the leaf's candidates for removal, except those that
-// [leafCandidates.noteItem] has blocked.
+// finishLeaf is called when the scan leaves a Merkle tree leaf. It queues the leaf's buffered records for
+// garbage collection, except those on which other records turned out to depend.
 func (p *pass) finishLeaf() {
 	for _, c := range p.leaf.list {
 		if !c.blocked {
@@ -262,11 +265,10 @@ func (p *pass) markMissing(id kv.NodeID) {
 	}
 }
 
-// maxNumberStep limits the random amount by which the round number grows with each garbage collection round.
-//
-// The step is random to avoid reusing a number. Suppose that only one member has stored a number, a backup
-// records that number, and the member loses its disk. If a later round used the same number, a restore would
-// wrongly conclude that nothing had been garbage-collected since the backup.
+// maxNumberStep is the largest gap between the numbers of two consecutive garbage collection rounds. The gap
+// is random, so that a number is unlikely to be reused even if a lost disk held its only copy. Reuse would be
+// dangerous. A backup records the latest round number, and a restore that finds the same number assumes that
+// nothing has been garbage-collected since.
 const maxNumberStep = 1 << 16
 
 // runRound runs one round of garbage collection: the members first confirm the items, and then remove them.
@@ -351,8 +353,8 @@ type round struct {
 	asked   int
 }
 
-// newRound returns a garbage collection round for the members of v. starts is this node's digest of the
-// members' restart counts; see [Node.StartsDigest].
+// newRound returns a garbage collection round for the members of v. starts is a hash of the members' restart
+// counts, with which they can detect a restart during the round.
 func newRound(self kv.NodeID, v ring.View, starts uint64, partition uint16, number uint64, items []Item) *round {
 	return &round{
 		Request: Request{View: v.Digest(), Starts: starts, Partition: partition, Number: number, Items: items},
@@ -380,12 +382,11 @@ func (r *round) nextMember() (kv.NodeID, bool) {
 	return r.members[r.asked], true
 }
 
-// handleReply processes a member's vote on the records that this round wants to garbage-collect (r.Items).
-// The reply must come from the member that nextMember returned.
+// handleReply processes one member's vote on the records proposed for garbage collection. The reply must come
+// from the member that nextMember returned.
 //
-// handleReply drops the records that the member did not confirm. The round may also want to combine a
-// counter's per-writer subtotals, and handleReply excludes those that the member still increments. r.Items
-// only shrinks, so the earlier members need not vote again.
+// Records that the member did not confirm are dropped from the proposal. So are the counter subtotals that
+// the member still increments. The proposal only shrinks, so the earlier members need not vote again.
 func (r *round) handleReply(reply Reply) error {
 	if reply.Refusal != 0 {
 		return &RefusedError{Reason: reply.Refusal, Number: reply.Number}

@@ -62,11 +62,10 @@ type Config struct {
 	// Interval is the time between the starts of two cycles over all partitions, before jitter. Default 1
 	// min.
 	Interval time.Duration
-	// Rescan is how long to wait before scanning a partition again, if the last scan found no garbage and the
-	// partition has changed since. The wait saves work, because new writes rarely become garbage soon. It
-	// ends early if a record from the last scan becomes due for removal.
-	//
-	// The default is a sixteenth of [Rules.After], but at most 10 min.
+	// Rescan is the delay between scans of a partition that is being written to but had no garbage in its
+	// last scan. The delay saves work, because new writes rarely become garbage soon. It ends early if a
+	// record that the last scan saw becomes old enough to remove. The default is a sixteenth of
+	// [Rules.After], but at most 10 min.
 	Rescan time.Duration
 	// Rate is the maximum number of records examined per second. Default 5,000.
 	Rate int
@@ -104,8 +103,8 @@ type Stats struct {
 
 // Reaper garbage-collects tombstones and expired values in the partitions whose first replica is this node.
 //
-// It is safe for two Reapers to work on one partition. A member agrees to a round only if the round's number
-// is higher than any it has seen, so two rounds cannot both succeed with the same number.
+// It is safe for two Reapers to work on one partition. Their rounds of garbage collection are numbered, and a
+// member agrees to each number at most once, in ascending order.
 type Reaper struct {
 	Config
 

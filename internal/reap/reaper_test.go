@@ -150,7 +150,7 @@ func TestReapRefused(t *testing.T) {
 		hinder  func(c *cluster, other *host)
 		mend    func(c *cluster, other *host)
 		missing bool
-		number  uint64 // expected number of the latest garbage collection round, after the fault is fixed
+		number  uint64 // number of the partition's latest garbage collection round once a retry has succeeded
 	}{
 		{
 			"a request is lost",

@@ -25,9 +25,9 @@ type Rules struct {
 	// FoldEntries is how many obsolete entries a record's vector clock must have before garbage collection
 	// prunes them. Default 16.
 	FoldEntries int
-	// FoldTotals determines when garbage collection compacts a counter. A counter keeps one subtotal for each
-	// actor (writer) that has incremented it. Up to n subtotals may be in use, one per replica, so they are
-	// combined once there are at least n + FoldTotals. Default 8.
+	// FoldTotals is how many unused subtotals a counter must have before garbage collection combines them. A
+	// counter keeps one subtotal for each writer that has ever incremented it. One subtotal per replica is
+	// assumed to be in use. Default 8.
 	FoldTotals int
 	// FoldQuiet is how long a record must go without writes before its vector clock is pruned or its counter
 	// totals are combined. Default 10 s.
@@ -145,8 +145,8 @@ type lifetime struct {
 	Rules
 	kv.Record
 
-	// cutoff is the key's most recent expiry time. Siblings written before it count as expired. It may lie up
-	// to Skew in the future, because the key may already have expired on a member with a faster clock.
+	// cutoff is when the key last expired. Siblings written before that time count as expired. The time may
+	// be slightly in the future, because the key may already have expired on a member with a faster clock.
 	cutoff kv.HLC
 	// keyExpiry is when the key expires, in Unix milliseconds, or 0 if it does not. It applies only to
 	// siblings written before that time.
@@ -155,9 +155,9 @@ type lifetime struct {
 	// record holds the key's expiry. It must be removed last, because expired items would become visible
 	// again without it.
 	isOwnRecord bool
-	// expirySetAt is when a client first set an expiry on the whole key, or 0 if none did. Values may also
-	// have TTLs of their own. For a value that was still live at expirySetAt, the key's expiry replaces that
-	// TTL.
+	// expirySetAt is when a client first set an expiry on the whole key, or 0 if none did. From that time on,
+	// the key's expiry overrides the TTLs of its individual values. A value that had already expired stays
+	// expired.
 	expirySetAt kv.HLC
 }
 
@@ -170,8 +170,9 @@ func (u Rules) lifetimeOf(s subject, now time.Time) lifetime {
 		l.cutoff, l.keyExpiry = own.Over(toHLC(now.Add(u.Skew))), own.End()
 		return l
 	}
-	// This bucket keeps siblings, and no expiry is set on the whole key. Each value follows its own TTL, so
-	// keyExpiry stays 0. If the whole key has expired in the past, Notes.Cut holds the time of that expiry.
+	// Here each sibling expires by its own TTL, because no client has set an expiry on the whole key. The
+	// record may still note that the whole key expired in the past, which hides the values written before
+	// then.
 	if own.Notes != nil {
 		l.cutoff = own.Notes.Cut
 	}
@@ -248,11 +249,12 @@ func (l lifetime) planRemoval() (p kv.Reaping, at, due time.Time, ok bool) {
 	return p, at, due, true
 }
 
-// expiredSiblings returns the dots of the expired siblings to drop from a record that also has live siblings.
-// If no sibling is live, it returns nil, and [lifetime.planRemoval] removes the whole record instead.
+// expiredSiblings returns the dots of the expired siblings, so that they can be dropped while the rest of the
+// record stays. It returns nil if all siblings have expired, because [lifetime.planRemoval] handles that
+// case.
 //
-// A retried write can leave one sibling per attempt. Those siblings stay until the last of them has expired.
-// If one attempt were missing, the write would seem to have been overwritten.
+// A retried write can leave one sibling per attempt. None of those siblings is dropped until all have
+// expired, because a missing attempt would make the write look overwritten.
 func (l lifetime) expiredSiblings(now time.Time) (drop []vclock.Dot, due time.Time) {
 	lives := func(v kv.Version) bool {
 		end := l.expiresAt(&v.Value)
@@ -313,8 +315,9 @@ func (l lifetime) foldableTotals() []vclock.Actor {
 	return actors
 }
 
-// dependsOnOwn reports whether the garbage collection plan p for a collection item is valid only with the
-// current expiry of the item's parent key.
+// dependsOnOwn takes the garbage collection plan p for an element of a collection, such as a hash field. It
+// reports whether the plan relies on the expiry of the whole key, which is stored in a separate record. If
+// so, the members must also agree on that record.
 func (l lifetime) dependsOnOwn(p kv.Reaping) bool {
 	return len(p.Totals) > 0 || slices.ContainsFunc(l.Live, func(v kv.Version) bool {
 		return v.Value.Stamp < l.cutoff && slices.Contains(p.Drop, v.Dot)

@@ -277,7 +277,7 @@ func TestEvaluateItems(t *testing.T) {
 		kv.Reaping
 
 		due     time.Time
-		rests   bool // whether Item.OwnDigest is set, which makes the removal conditional on the key's main record
+		rests   bool // whether the removal must depend on the parent key's record being unchanged
 		counted bool
 	}
 	minuteAfter := hourAgo.Add(time.Minute)
@@ -440,8 +440,8 @@ func TestEvaluateItems(t *testing.T) {
 	}
 }
 
-// A record that holds only bookkeeping about past increments must be removed once none of their receipts
-// (retry deduplication records) is left.
+// A counter's record may hold no value, but only a note that a duplicate increment was canceled. Such a
+// record must be proposed for complete removal.
 func TestEvaluateNotesOnly(t *testing.T) {
 	r := kv.Record{}.Honour(receiptOf(vclock.Dot{Actor: 7, Counter: 1}, vclock.Dot{Actor: 8, Counter: 1}))
 	got, ok := Rules{}.withDefaults().evaluate(subject{key: ownKey, record: r}, noon)
@@ -474,9 +474,8 @@ func TestNextDueOfItems(t *testing.T) {
 	}
 }
 
-// A counter keeps one subtotal per actor, and garbage collection combines them. withoutTotals must exclude
-// the subtotals of actors that are still writing. It must keep the other subtotals in the plan, unless fewer
-// than two remain.
+// Garbage collection combines a counter's per-writer subtotals, but must leave out those that are still being
+// incremented. If fewer than two subtotals remain, there is nothing to combine.
 func TestWithoutTotals(t *testing.T) {
 	totals := func(list ...vclock.Actor) Item { return Item{Reaping: kv.Reaping{Totals: list}} }
 	for _, tt := range []struct {
