@@ -11,8 +11,9 @@ import (
 // SyncMessage tells a peer which ring layouts the sender knows. It carries digests of all of the sender's
 // topology state, plus the parts that the peer lacks. See [Syncer].
 type SyncMessage struct {
-	// ViewDigest and ProspectDigest together summarize all of the sender's topology state. Active and
-	// Proposed are the hashes of its active and proposed ring layouts.
+	// These fields let the receiver check whether it knows the same ring layouts as the sender. ViewDigest is
+	// a hash of the active and retired layouts. ProspectDigest is a hash of the proposed layout and the
+	// removed nodes. Active and Proposed identify the individual layouts.
 	ViewDigest, ProspectDigest uint64
 	Active                     []ring.Hash
 	Proposed                   ring.Hash
@@ -51,11 +52,12 @@ type Status struct {
 	View        uint64 // digest of the node's active ring layouts
 	PendingView uint64 // digest of the node's active and proposed ring layouts; see [ring.View.Ahead]
 	Start       uint64 // how many times the node has been started
-	// Registered is set once enough members know of the node's latest restart. Until then, the node cannot
-	// rule out that its disk was rolled back. Each active ring layout must have enough such members.
+	// Registered is set once enough members know of the node's latest restart to detect a rollback of its
+	// disk. That takes a quorum in every active and proposed ring layout.
 	Registered bool
-	// Synced is set if the node has merged, from every other replica, each partition that it owns in an
-	// active or proposed ring layout. A merge counts only if both nodes knew the same layouts at the time.
+	// Synced is set once the node has all the data that it needs for the topology change. The node must have
+	// fetched each partition that it owns or will own from every other replica. A fetch counts only if both
+	// nodes knew the same ring layouts at the time.
 	Synced bool
 	// WantsToJoin is set if the node is not a member and should be added as soon as possible.
 	WantsToJoin bool
@@ -82,9 +84,15 @@ const encodingVersion = 1
 // maxPartLen limits the size of each variable-length part of a message.
 const maxPartLen = 64 << 20
 
-// Append appends the encoding of w to dst: the version; both digests (8 bytes each); the count and hashes of
-// the active layouts; the hash of the proposal; View and Prospect, each prefixed by its length; the flags;
-// the missing hashes; and the proposal update, with its pause counter as a varint.
+// Append appends the encoding of w to dst. The fields are, in order:
+//
+//   - the encoding version;
+//   - ViewDigest and ProspectDigest (8 bytes each);
+//   - the hashes in Active, preceded by their count, and the hash Proposed;
+//   - View and Prospect, each preceded by its length;
+//   - one byte of flags;
+//   - the hashes in Missing, preceded by their count;
+//   - Proposal.Hash and Proposal.Pauses (varint), if Proposal is set.
 func (w SyncMessage) Append(dst []byte) []byte {
 	dst = binary.BigEndian.AppendUint64(append(dst, encodingVersion), w.ViewDigest)
 	dst = binary.BigEndian.AppendUint64(dst, w.ProspectDigest)

@@ -280,8 +280,9 @@ func (c *modelCluster) randomAction() {
 		link := [2]kv.NodeID{min(d.ID, o.ID), max(d.ID, o.ID)}
 		c.cuts[link] = d != o && !c.cuts[link]
 	case 7:
-		// A node may crash at any time, but may restart only while no other action is suspended. Otherwise
-		// the node's suspended action would resume as if it had survived the crash.
+		// A node may crash at any time, but restarts only between top-level actions. A nested action may have
+		// interrupted the node's own work, which would otherwise continue after the restart as if the node
+		// had never crashed.
 		if d.up || c.nested == 0 {
 			d.up = !d.up && !d.gone
 			d.lost = d.lost && !d.up // a node that was declared lost may still come back
@@ -345,8 +346,8 @@ func (d *modelNode) repeatRequests() {
 	for _, m := range view.Ahead(prospect).Members() {
 		if o := d.nodes[m.ID-1]; o.lost || o.gone && int(o.ID) > d.first {
 			if !d.submit(ChangeRequest{Kind: KindRemove, Nodes: []string{m.Name}, Minority: true}) {
-				// A removal is refused if all other members are leaving. Cancel their departure, so that the
-				// removal can succeed next time.
+				// The cluster refuses to remove a node if all other members are leaving, because no member
+				// would remain. Cancel their departure, so that the next attempt can succeed.
 				d.submit(ChangeRequest{Kind: KindCancel, Minority: true})
 			}
 			return

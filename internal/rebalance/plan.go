@@ -67,7 +67,8 @@ type Plan struct {
 	ChangeRequest
 
 	Title string `json:"title"`
-	// Basis is a fingerprint of the plan's inputs, excluding disk usage.
+	// Basis is a hash of the request, and of the ring layouts before and after the plan. It ignores disk
+	// usage.
 	Basis string `json:"basis"`
 	// Layout is the version of the ring layout that results from the plan.
 	Layout uint64 `json:"layout"`
@@ -95,11 +96,10 @@ type Plan struct {
 // a plan that only proposes a new layout.
 func (p Plan) ChangesView() bool { return p.View.Digest() != p.from.Digest() }
 
-// NextView returns the ring layouts that apply after the plan. Its argument holds the current layouts.
-// NextView fails if they have changed since the plan was computed.
-//
-// The check prevents a race. A plan may withdraw a proposed layout, which meanwhile becomes the only active
-// layout. Applying that plan would leave the cluster without a layout.
+// NextView returns the ring layouts that apply after the plan, given the current ones. It fails if the
+// layouts have changed since the plan was computed, because an outdated plan is dangerous. For example, the
+// plan may cancel a proposed layout that has since become the only active one, and so leave the cluster
+// without any layout.
 func (p Plan) NextView(now ring.View) (ring.View, error) {
 	if now.Digest() != p.from.Digest() {
 		return now, errViewChanged
@@ -175,8 +175,8 @@ func (p *planner) computeLayout() {
 	}
 }
 
-// newProposal returns the ring layout that the plan proposes, or nil if it proposes none. A plan that cancels
-// a change usually proposes none, because the previous layout's replicas still have all their data.
+// newProposal returns the ring layout that the plan proposes, or nil if there is none. Canceling a change
+// usually needs no proposal: the cluster can return to the previous layout without copying data first.
 func (p *planner) newProposal() *ring.Layout {
 	if proposed := p.plan.Prospect.Proposed; proposed != p.Prospect.Proposed {
 		return proposed

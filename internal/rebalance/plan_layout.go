@@ -227,8 +227,8 @@ func (p *planner) planCancel() {
 	}
 	p.plan.Title = fmt.Sprintf("layout %d is canceled", target.Version())
 	gone := p.nodesToDrop(root)
-	// Check whether a member of the original layout has been permanently removed since. If so, that layout
-	// cannot be restored, and a new one without the member is proposed instead.
+	// The cluster can return to its original layout only if none of that layout's members has been
+	// permanently removed. Otherwise a new layout with the remaining members is proposed.
 	removed := len(stay) < len(root.Members())
 	if len(p.View.Active()) > 1 && !removed {
 		view, err := p.View.With(p.View.Ahead(p.Prospect).Restore(root))

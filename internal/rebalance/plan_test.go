@@ -60,7 +60,8 @@ func (k ClusterState) afterRequest(t *testing.T, o ChangeRequest) ClusterState {
 	if err != nil {
 		t.Fatalf("%v %v: %v", o.Kind, o.Nodes, err)
 	}
-	// Merge the proposed ring layout before the active ones, as real nodes do when they handle a SyncMessage.
+	// Use the same order as a real node that receives the plan: first the proposed ring layout, then the
+	// active ones.
 	k.Prospect = k.Prospect.Merge(p.Prospect)
 	if k.View, err = k.View.Merge(p.View); err != nil {
 		t.Fatal(err)

@@ -25,11 +25,13 @@ const (
 	// followInterval is the minimum time between two status requests from this node to the member that leads
 	// the topology change.
 	followInterval = time.Second
-	// maxAgeForProgress is how old a member's status may be when it is used to report progress. maxAgeForStep
-	// is the limit when it is used to advance the topology change.
+	// These constants limit the age of the cached status of a member. Reporting progress tolerates an old
+	// status (maxAgeForProgress). Taking the next step of a topology change needs a recent one
+	// (maxAgeForStep).
 	maxAgeForProgress, maxAgeForStep = 30 * time.Second, 2 * pollTimeout
-	// wakeDelay lets a burst of wake-ups finish before the rebalancer runs. It is longer than anti-entropy's
-	// own wake-up delay, so that anti-entropy updates this node's status first.
+	// wakeDelay is how long the rebalancer waits after it is woken, so that a burst of wake-ups causes only
+	// one run. A layout change wakes anti-entropy too. The delay is longer than anti-entropy's, so that the
+	// rebalancer sees this node's updated sync status.
 	wakeDelay = 2 * time.Millisecond
 	// joinDelay is how long the set of new nodes must stay unchanged before they are all added in one change.
 	joinDelay = 10 * time.Second
@@ -197,9 +199,9 @@ func (s *Rebalancer) runOnce(ctx context.Context) time.Duration {
 	return min(left, selfCheckInterval)
 }
 
-// checkSelf checks whether this node is ready for the next step of the topology change, and stores the result
-// in s.ready. If the node has just become ready, checkSelf moves this node's next poll forward to now, so
-// that the leader learns of it without delay.
+// checkSelf updates s.ready, which says whether this node has done its part for the next step of the topology
+// change. If the node has just become ready, checkSelf schedules an immediate poll, so that the member that
+// leads the change finds out without delay.
 func (s *Rebalancer) checkSelf(ctx context.Context, now Situation, leader kv.NodeID) {
 	was := s.Ready()
 	own, err := s.Layouts.Sync(ctx, s.Self)
@@ -352,7 +354,7 @@ func (s *Rebalancer) logStep(step Step, blockers []Blocker, pending ring.View) {
 		s.Log.Info("taking rebalancing step", zap.Stringer("step", step), zap.Int("members", len(pending.Members())))
 		return
 	}
-	if slices.Equal(blockers, s.blockers) { // Blocker.For is zero in both lists, so only nodes and reasons are compared
+	if slices.Equal(blockers, s.blockers) { // waiting times are not filled in yet, so this compares only the nodes and their reasons
 		return
 	}
 	s.blockers = blockers

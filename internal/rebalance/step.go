@@ -26,10 +26,10 @@ type Step uint8
 const (
 	Idle   Step = iota // no topology change is in progress
 	Wait               // wait for members that are not ready; see [Blocker]
-	Join               // create one ring layout that supersedes all active ones
+	Join               // merge conflicting ring layouts into a new one that supersedes them
 	Adopt              // activate the proposed ring layout
 	Retire             // stop using all ring layouts but the newest
-	Amend              // withdraw or replace the proposed ring layout; see [Situation.amendPlan]
+	Amend              // withdraw an outdated proposal, or propose a layout without the removed nodes
 )
 
 var stepNames = [...]string{"rest", "wait", "join", "adopt", "retire", "amend"}
@@ -72,11 +72,11 @@ type Blocker struct {
 	For    time.Duration // how long this member has blocked the change; the longest that any node reports
 }
 
-// Next returns the next step. For [Wait] it also returns the blocking members, sorted by ID.
+// Next returns the next step of the topology change. For [Wait] it also returns the blocking members, sorted
+// by ID.
 //
-// Old layouts are normally retired before a proposed layout is adopted, because requests need a quorum in
-// every active layout. The proposal is adopted first only if retiring would permanently remove one of its
-// members; see [Situation.shouldRetire].
+// Next normally retires the old ring layouts before it activates a proposed one, because requests need a
+// quorum in every active layout. [Situation.shouldRetire] describes the exception.
 func (s Situation) Next() (Step, []Blocker) {
 	proposed := s.Prospect.Under(s.View).Proposed
 	switch {
@@ -110,11 +110,10 @@ func (s Situation) isIdle() bool {
 		(len(s.Prospect.Gone) == 0 || !slices.ContainsFunc(s.View.Members(), s.isGone))
 }
 
-// shouldRetire reports whether the next step is to retire all active ring layouts but the newest.
+// shouldRetire reports whether the next step is to stop using all ring layouts but the newest.
 //
-// Retiring permanently removes every member that the newest layout lacks. It must therefore wait if the
-// proposed layout contains such a member. For example, an operator lets a node leave, and then cancels. The
-// newest layout lacks the node, but the proposed layout brings it back.
+// That step permanently removes the nodes that appear only in the older layouts. It must therefore wait if a
+// proposed layout brings such a node back, as when an operator cancels a node's departure.
 func (s Situation) shouldRetire() bool {
 	if len(s.View.Active()) <= 1 {
 		return false
@@ -207,11 +206,11 @@ func DroppedMembers(before, after ring.View) []kv.NodeID {
 	return ids
 }
 
-// MergeHeads reconciles ring layouts that were created concurrently. These layouts are the heads of v: they
-// have no successor. MergeHeads returns one layout that succeeds them all.
+// MergeHeads reconciles ring layouts that were created concurrently, for example on two sides of a network
+// partition. It returns one new layout that supersedes all of them.
 //
-// The result keeps the membership changes of every head. A node that any head added is a member. A node that
-// any head dropped is not, because retiring the older layout may already have removed that node permanently.
+// The result includes every node that one of those layouts added. It omits every node that one of them
+// dropped, because that node may already have been removed permanently.
 func MergeHeads(v ring.View, gone func(kv.NodeID) bool) (*ring.Layout, error) {
 	heads, roots := v.Heads(), v.Roots()
 	was := func(id kv.NodeID) bool {

@@ -207,8 +207,8 @@ func (k layoutState) deltaFor(theirs SyncMessage) SyncMessage {
 	return w
 }
 
-// decodeMessage returns the ring layouts that w carries. If w refers to this node's proposed layout by hash
-// only, the result includes that layout.
+// decodeMessage returns the ring layouts that w carries. To save space, w may give only the hash of a
+// proposed layout that this node already has. The result then contains this node's copy of that layout.
 func (k layoutState) decodeMessage(w SyncMessage) (received layoutState, err error) {
 	if received.view, err = w.DecodeView(); err != nil {
 		return layoutState{}, err
