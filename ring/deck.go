@@ -5,9 +5,9 @@ import "slices"
 // assignHoles chooses an owner for each empty entry in the partitions' owner lists. It tries, in order:
 //
 //   - A member that owned the partition in the previous layout.
-//   - A random member that has too few partitions. Each list position (first owner, second owner and so on)
-//     has its own [deck] of such members. A member that is k partitions short appears k times in the deck.
-//   - The eligible member with the least excess load. [stage.balance] corrects any overload later.
+//   - A random member that has too few partitions. The more partitions a member lacks, the likelier it is to
+//     be chosen. First owners, second owners and so on are drawn separately.
+//   - The least overloaded member that is eligible. [stage.balance] corrects the overload later.
 func (st *stage) assignHoles(holes []int) {
 	holes = st.fillHoles(holes, st.findPreviousOwner)
 	decks := make([]*deck, st.n-st.first)
@@ -34,12 +34,12 @@ func (st *stage) fillHoles(holes []int, choose func(slot int) uint16) (left []in
 	return left
 }
 
-// findPreviousOwner tries to fill an empty entry of the owner table with a member that owned the same
-// partition in the previous layout. The member must not be overloaded or break the zone rule. If there is no
-// such member, the result is the constant none.
+// findPreviousOwner looks for a member to fill an empty entry in a partition's owner list, among those that
+// owned the partition in the previous layout. The member must have room, and the owners must stay evenly
+// spread over zones. If there is no such member, the result is the constant none.
 //
-// Previous owners are preferred because they need less copying. One of the first n owners already has all the
-// data. A later owner has at least the keys whose replication factor exceeds n.
+// A previous owner needs less data copied to it. Even one that was far down the list holds the keys with a
+// high replication factor.
 func (st *stage) findPreviousOwner(slot int) uint16 {
 	row, pos := st.rowOf(slot)[:st.n], st.positionOf(slot)
 	for i, m := range st.oldRow(slot / st.width) {
@@ -57,8 +57,8 @@ func (st *stage) findPreviousOwner(slot int) uint16 {
 	return none
 }
 
-// leastLoaded picks an owner for an empty entry of the owner table. Among the eligible members, it returns
-// the one with the smallest [stage.excessLoad].
+// leastLoaded picks an owner for an empty entry in a partition's owner list. It returns the eligible member
+// that has the fewest partitions beyond its fair share.
 func (st *stage) leastLoaded(slot int) uint16 {
 	row, best := st.rowOf(slot)[:st.n], none
 	for _, zone := range st.zones {
@@ -78,12 +78,12 @@ func (st *stage) leastLoaded(slot int) uint16 {
 type deck struct {
 	pile    []uint16
 	zoneOf  []int
-	waiting [][]uint16 // waiting[z] lists the members of zone z that were drawn but did not fit, and will be tried again
+	waiting [][]uint16 // by zone, the members that could not take the partition they were drawn for, and will be tried again
 	zones   []int      // indexes of the nonempty lists in waiting
 }
 
-// lookahead limits the search among the members that did not fit earlier partitions. For each partition,
-// drawCard tries at most this many of them per zone.
+// lookahead limits the time spent on retrying members that could not be given an earlier partition. When
+// [deck.drawCard] picks an owner, it retries at most this many such members per zone.
 const lookahead = 16
 
 func newDeck(short, zoneOf []int, seed uint64) *deck {

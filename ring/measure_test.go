@@ -73,8 +73,8 @@ func loads(l *Layout, n int) map[kv.NodeID]int {
 	return sum
 }
 
-// quotasOf returns, for each member of l, the number of partitions in which it should be among the first n
-// owners. Fractional results are rounded toward the member's load in the previous layout, "was".
+// quotasOf returns each member's fair share of the partitions in l, at replication factor n. Where a share
+// must be rounded, it is rounded toward what the member owned in the previous layout, "was".
 func quotasOf(l, was *Layout, n int) map[kv.NodeID]int {
 	load := make([]int, len(l.members))
 	carried := loads(was, n)

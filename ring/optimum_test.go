@@ -7,10 +7,12 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// optimalMoves returns the minimum number of partition replicas that must be copied to turn the old layout
-// (the argument from) into any assignment that has the loads in quota and spreads owners evenly over zones.
-// It returns -1 if there is no such assignment. It is a slow but exact reference for Compute, and solves a
-// minimum-cost flow from partitions through zones to members.
+// optimalMoves returns the fewest partition replicas that any placement algorithm would have to copy for a
+// change of members. The new placement must give each member the load in quota, and spread owners evenly over
+// zones. The result is -1 if that is impossible.
+//
+// optimalMoves is a slow but exact reference for Compute. It solves a minimum-cost flow from partitions
+// through zones to members.
 func optimalMoves(from, to *Layout, n int, quota map[kv.NodeID]int) int {
 	n = min(n, to.width)
 	pop := newPopulation(to.members, to.partitions)

@@ -162,8 +162,8 @@ func (pl *placement) fillTable() {
 	}
 }
 
-// chooseOwners fills in owners[first:n] in every partition's owner list. It balances the load for the
-// replication factor n.
+// chooseOwners picks the members for the positions first to n-1 of every partition's preference list. It
+// balances the load for the replication factor n.
 func (pl *placement) chooseOwners(first, n int) {
 	st := pl.newStage(first, n)
 	st.open, st.limit = true, pl.width
@@ -173,8 +173,8 @@ func (pl *placement) chooseOwners(first, n int) {
 	st.balance()
 }
 
-// orderOwners decides which owner comes n-th in each partition's owner list. It picks one member of
-// owners[n-1:set], which is still unordered, and swaps that member into owners[n-1].
+// orderOwners decides which owner comes n-th in each partition's preference list. The members at the indexes
+// n-1 to set-1 have been chosen, but not yet ordered. orderOwners swaps one of them to index n-1.
 func (pl *placement) orderOwners(n, set int) {
 	st := pl.newStage(n-1, n)
 	st.limit = set
@@ -189,24 +189,25 @@ func (pl *placement) rowOf(slot int) []uint16 { return pl.row(slot / pl.width) }
 
 func (pl *placement) oldRow(p int) []uint16 { return pl.old[p*pl.oldWidth:][:pl.oldWidth] }
 
-// stage is one step of computing the partitions' owner lists. It fills in owners[first:n] of every list, and
-// leaves earlier owners unchanged. Its goal is a balanced load at the replication factor n: each member
-// should own its fair share (quota) of the partitions.
+// stage is one step of computing the partitions' preference lists. It fills the positions first to n-1 of
+// every list, and leaves earlier positions unchanged. Its goal is that each member owns its fair share
+// (quota) of the partitions at the replication factor n.
 type stage struct {
 	*placement
 	rule     zoneRule // how many of a partition's first n owners each zone may supply
 	first, n int
-	// limit bounds how far down a partition's owner list the stage looks for owners to move up. Only those at
-	// the indexes n to limit-1 may move up to an index below n.
+	// limit restricts which of a partition's later owners may be promoted into its first n. Only those at an
+	// index below limit may be.
 	limit int
 	open  bool // whether a partition may get new owners; if false, its owners are only reordered
 
 	load, quota []int   // per member, the actual and the target number of partitions in which it is among the first n owners
-	deficit     [][]int // deficit[i][m] is how many more partitions should have member m as owners[first+i]
-	// slots[m] lists where member m appears in placement.table, as indexes into that table. It covers only
-	// owners[first:n] of each partition.
+	deficit     [][]int // deficit[i][m] is how many more preference lists should have member m at position first+i
+	// slots lists, for each member, the entries of the owner table that the member occupies. It covers only
+	// the positions that this stage fills.
 	slots [][]int
-	// index is the inverse of slots: if slots[m][i] == s, then index[s] == i.
+	// index makes it quick to remove a table entry from its owner's list in slots: if slots[m][i] == s, then
+	// index[s] == i.
 	index []int
 	tally []int // scratch counter for each zone; zero between uses
 }
@@ -224,9 +225,9 @@ func (pl *placement) newStage(first, n int) *stage {
 	}
 }
 
-// evictInvalid clears the invalid owners in owners[st.first:st.n] of every partition. An owner is invalid if
-// it has left the cluster, appears twice in the list, or breaks the [zoneRule]. It returns the table indexes
-// of all entries in that range that are now empty.
+// evictInvalid removes the owners that cannot stay, from the positions of the preference lists that this
+// stage fills. An owner cannot stay if it has left the cluster, appears twice in a list, or would put too
+// many replicas in one zone. The result lists the table entries at those positions that now need an owner.
 func (st *stage) evictInvalid() (holes []int) {
 	for p := range st.partitions {
 		row := st.row(p)
@@ -240,9 +241,10 @@ func (st *stage) evictInvalid() (holes []int) {
 	return holes
 }
 
-// reorderForZones makes the first st.n owners of each partition satisfy the [zoneRule]. The owners before
-// index st.n-1 already do. If the owner at that index breaks the rule, it is swapped with the nearest later
-// owner that satisfies it. Such an owner always exists, because the owners were chosen under the same rule.
+// reorderForZones spreads the first st.n owners of each partition evenly over zones. Only the last of them
+// can be in the wrong zone, because earlier stages have placed the others. If it is, it is swapped with the
+// nearest later owner that fits. Such an owner always exists, because the owners were chosen with the same
+// spread in mind.
 func (st *stage) reorderForZones() {
 	for p := range st.partitions {
 		row := st.row(p)
@@ -305,9 +307,9 @@ func (st *stage) countLoads() {
 	}
 }
 
-// countPosition accounts for one position in the partitions' owner lists, such as all second owners for pos
-// 1. It adds that position to each member's actual (st.load) and target (st.quota) number of partitions. It
-// returns, for each member, how many more partitions should have that member in this position.
+// countPosition counts how often each member appears at index pos of the partitions' preference lists, and
+// updates the members' actual and target loads to include that index. It returns, for each member, how many
+// more lists should have the member at that index.
 func (st *stage) countPosition(pos int) []int {
 	short := make([]int, len(st.load))
 	for slot := pos; slot < len(st.table); slot += st.width {
@@ -325,8 +327,8 @@ func (st *stage) countPosition(pos int) []int {
 	return short
 }
 
-// positionOf converts slot, an index into the table of all owner lists, to a position within one partition's
-// list. The result is 0 for st.first, the first position that this stage fills.
+// positionOf returns the position of a table entry (slot) within its partition's preference list. It counts
+// from the first position that this stage fills.
 func (st *stage) positionOf(slot int) int { return slot%st.width - st.first }
 
 // excessLoad returns how many more partitions the member m owns than its target (quota). It is negative if m

@@ -29,8 +29,8 @@ type Prospect struct {
 	// Gone lists, in ascending order, the nodes that left, were removed, or whose join was withdrawn. Other
 	// nodes neither contact nor wait for them.
 	Gone []kv.NodeID
-	// Few lists the nodes that were removed from the cluster without a majority of the members, and who
-	// removed them. It is sorted by node id.
+	// Few lists the removals of nodes that only a minority of the members (half or fewer) took part in.
+	// Unlike other removals, these can still be overturned. The list is sorted by node id.
 	Few []Removal
 }
 
@@ -68,9 +68,8 @@ func unionIDs(a, b []kv.NodeID) []kv.NodeID {
 	return slices.Clip(slices.Compact(all))
 }
 
-// Under returns p with its proposed layout cleared if the proposal is obsolete. A proposal is obsolete once
-// the view v lists it, either as an active layout or as a retired one. A withdrawn proposal is listed as
-// retired.
+// Under returns p without its proposed layout if that proposal has already been activated or withdrawn,
+// according to the view v. Otherwise it returns p unchanged.
 func (p Prospect) Under(v View) Prospect {
 	if p.Proposed != nil && v.Knows(p.Proposed.hash) {
 		p.Proposed, p.Pauses = nil, 0
@@ -111,11 +110,12 @@ func (v View) Withdraw(proposed *Layout) (View, error) {
 	return v.Merge(View{cluster: v.cluster, retired: []Hash{proposed.hash}})
 }
 
-// Ahead returns the view for copying data between nodes, as in anti-entropy and rebalancing. It differs from
-// v in two ways: the layout p.Proposed counts as active, and nodes that have permanently left are omitted. If
-// neither applies, Ahead returns v.
+// Ahead returns the ring layouts that background data transfer uses, such as anti-entropy and rebalancing.
+// The result is v with the proposed layout of p treated as active, and without the nodes that have
+// permanently left. If that changes nothing, Ahead returns v.
 //
-// The result has its own digest, so two nodes compare their data only if they agree on these changes too.
+// The result has its own digest, so two nodes compare their data only if they also agree on the proposal and
+// the departed nodes.
 func (v View) Ahead(p Prospect) View {
 	if v.Newest() == nil {
 		return v
@@ -139,7 +139,8 @@ func (v View) Ahead(p Prospect) View {
 	return v
 }
 
-// Proposed returns the proposed layout of a view returned by [View.Ahead], or nil if there is none.
+// Proposed returns the proposed layout that [View.Ahead] has added to the active ones. It returns nil if the
+// view has no such layout.
 func (v View) Proposed() *Layout { return v.proposed }
 
 // withoutGone returns ids without the nodes that have permanently left the cluster. It does not modify ids,

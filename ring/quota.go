@@ -135,17 +135,17 @@ func (pop *population) shareInZone(quota []int, members []uint16, total int, loa
 	}
 }
 
-// loadAtLevel returns the number of partitions for the member m: its weight times level, but no more than
-// exist. level is in partitions per unit of weight, as a fixed-point number with 32 fractional bits. That is
-// fine enough that level+1 yields at most one more partition.
+// loadAtLevel returns how many partitions the member m owns if every unit of weight gets level partitions.
+// The result is capped at the total number of partitions. level is a fixed-point number with 32 fractional
+// bits, so that raising it by 1 adds at most one partition.
 func (pop *population) loadAtLevel(level uint64, m uint16) int {
 	hi, lo := bits.Mul64(uint64(pop.weights[m]), level)
 	return int(min(hi<<32|lo>>32, uint64(pop.partitions)))
 }
 
-// highestLevel returns the highest level (load per unit of weight) for which total(level) does not exceed
-// limit. The function total must not decrease as the level rises. At the maximum level, every member owns
-// every partition.
+// highestLevel finds, by binary search, the largest number of partitions per unit of weight (level) at which
+// the total load does not exceed limit. The function total computes that load, and must not decrease as the
+// level rises. The search ends at the level where every member owns every partition.
 func (pop *population) highestLevel(limit int, total func(level uint64) int) uint64 {
 	low, top := uint64(0), uint64(pop.partitions)<<32
 	for low < top {
@@ -159,8 +159,9 @@ func (pop *population) highestLevel(limit int, total func(level uint64) int) uin
 	return low
 }
 
-// distributeRemainder raises each quota[i] by at most room[i] until the quotas sum to total. It begins with
-// the quotas that are below the current load, carried[i], so that little data moves.
+// distributeRemainder hands out the partitions that are left over after rounding the fair shares down, until
+// the shares in quota add up to total. Entry i gets at most room[i] more. Entries that currently own more
+// than their share (carried[i]) come first, so that little data moves.
 func distributeRemainder(total int, quota, room, carried []int) {
 	left := total
 	for _, q := range quota {

@@ -15,8 +15,9 @@ import (
 // removal of their own.
 type Removal struct {
 	ID kv.NodeID
-	// By lists the members that took part in the removal, in ascending order. These are the members known to
-	// have stored the removal while the request for it was handled. It has 1 to [MaxRemovers] entries.
+	// By lists the members that took part in the removal, in ascending order. A member takes part if it is
+	// known to have stored the removal while the operator's request was being handled. The list has 1 to
+	// [MaxRemovers] entries.
 	By []kv.NodeID
 }
 
@@ -51,8 +52,8 @@ func (p Prospect) Yields(teller kv.NodeID, by []kv.NodeID) bool {
 }
 
 // findRemovers reports whether any of the given nodes was removed from the cluster, and by which members. If
-// a majority removed any of the nodes, by is nil. Otherwise by is the longest [Removal.By] list among the
-// removed nodes.
+// several were removed, it returns the largest group of removers. by is nil if any of the removals is final,
+// as when a majority made it.
 func (p Prospect) findRemovers(ids []kv.NodeID) (by []kv.NodeID, removed bool) {
 	for _, id := range ids {
 		if !p.IsGone(id) {
@@ -75,12 +76,12 @@ func compareSides(a, b []kv.NodeID) int {
 	return cmp.Or(cmp.Compare(len(b), len(a)), slices.Compare(a, b))
 }
 
-// Decided records which members have removed a node without a majority. The receiver p is the state after the
-// removal, and the argument "before" is the state before it. The argument "by" lists the members that made
-// the removal.
+// Decided notes which members made a removal of nodes, if they were not a majority of v. The note later
+// decides which side continues if two sides of a network partition have removed each other.
 //
-// If those members are a majority of v, Decided returns p unchanged. Otherwise it returns p with a [Removal]
-// added for each newly removed node.
+// p is the state after the removal, "before" is the state before it, and "by" lists the members that made it.
+// The result is p with a [Removal] for each newly removed node, or p unchanged if a majority made the
+// removal.
 func (p Prospect) Decided(v View, before Prospect, by []kv.NodeID) Prospect {
 	members := v.Members()
 	if len(by) == 0 || 2*len(by) > len(members) {
@@ -98,9 +99,9 @@ func (p Prospect) Decided(v View, before Prospect, by []kv.NodeID) Prospect {
 	return p
 }
 
-// Disown overrules an attempt to remove the local node from the cluster. Call it when [Prospect.Yields]
-// returns false, with the same arguments. The result marks teller and the members in by as removed, and the
-// caller merges it into p.
+// Disown handles a conflict that the local node has won: two sides of a network partition have removed each
+// other, and [Prospect.Yields] has returned false. It takes the same arguments as Yields. The result marks
+// the losing side (teller and the members in by) as removed. The caller merges the result into p.
 func (p Prospect) Disown(teller kv.NodeID, by []kv.NodeID) Prospect {
 	next := Prospect{Gone: unionIDs([]kv.NodeID{teller}, by)}
 	if own, _ := p.findRemovers(next.Gone); len(own) > 0 {

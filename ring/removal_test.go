@@ -128,11 +128,11 @@ func TestForeign(t *testing.T) {
 	}
 }
 
-// A node must not ignore a ring layout just because the peer that made the layout had missed a removal.
+// A node must accept a ring layout from a peer that has merely missed a removal, and not mistake the peer for
+// the other half of a split cluster.
 //
-// Node 5 is joining nodes 1 to 4 when the network splits. On one side, nodes 1, 2 and 5 remove node 3. On the
-// other, node 4 cancels the join, with a layout that contains node 3 and omits node 5. Node 5 must still
-// accept that layout.
+// Node 5 is joining nodes 1 to 4 when nodes 1, 2 and 5 remove node 3. Node 4 misses that, and cancels the
+// join with a layout that contains node 3 and omits node 5. Node 5 must accept that layout.
 func TestLayoutFromUninformedNodeIsNotForeign(t *testing.T) {
 	old := layoutOf(t, 1, 2, 3, 4)
 	v := viewWith(t, old)

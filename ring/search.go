@@ -38,8 +38,9 @@ func (st *stage) balance() {
 func (st *stage) slackOf(m uint16) int { return st.quota[m] / 64 }
 
 // alignPositions evens out how often each member is a partition's first owner, second owner and so on. This
-// improves the balance for replication factors 1 and 2. For each rank in turn, it takes partitions from
-// members that have that rank too often. If both is true, the receiver must also have that rank too rarely.
+// improves the balance for replication factors 1 and 2. For each position in turn, it takes partitions from
+// members that hold that position too often. If both is true, it gives them only to members that hold the
+// position too rarely.
 func (s *search) alignPositions(both bool) {
 	for pos, short := range s.deficit {
 		s.applyForUnbalanced(chainFilter{
@@ -51,8 +52,8 @@ func (s *search) alignPositions(both bool) {
 	}
 }
 
-// applyForUnbalanced applies chains of partition transfers that match c and start or end at an unbalanced
-// member, one whose load is too far from its target. Chains between two unbalanced members are applied first.
+// applyForUnbalanced moves partitions to or from the members whose load is too far from their fair share, as
+// far as the filter c allows. Moves that correct two such members at once come first.
 func (s *search) applyForUnbalanced(c chainFilter) {
 	from, to := c, c
 	from.from = func(u uint16) bool { return s.unbalanced[u] && c.canStart(u) }
@@ -71,8 +72,8 @@ func (s *search) applyForUnbalanced(c chainFilter) {
 // transfer moves data if the giver owned the partition in the previous layout and the receiver did not.
 type chainFilter struct {
 	moves  int                 // maximum number of transfers in one chain that may move data
-	behind bool                // the receiver must already be in the partition's owner list, after the first n owners
-	loose  bool                // members already near their target load may also give or take partitions, within their tolerance
+	behind bool                // only promote members that are already further down the partition's preference list
+	loose  bool                // members that are close to their fair share may gain or lose partitions too, if they stay close
 	slot   func(slot int) bool // reports whether the owner at placement.table[slot] may be replaced; nil allows all
 	from   func(m uint16) bool // reports whether member m may end up with fewer partitions; nil allows all
 	to     func(m uint16) bool // reports whether member m may end up with more partitions; nil allows all
@@ -101,11 +102,11 @@ type search struct {
 	unbalanced []bool // for each member, whether its initial load was too far from its target
 
 	layer  []int        // breadth-first search layer of each member; -1 if unreached or a dead end
-	layers []*memberSet // layers[i] holds the members at breadth-first depth i that may still take a partition
-	// bases groups the layers by cost. bases[k] is the index of the first layer whose members can be reached
-	// only by a chain that copies k partitions to new owners. bases[0] is 0.
+	layers []*memberSet // the members that may still take a partition, grouped by their depth in the breadth-first search
+	// bases records where the breadth-first search had to allow one more copy of data. Reaching a member in
+	// the layer bases[k] or later takes at least k copies of partitions to new owners. bases[0] is 0.
 	bases []int
-	next  []int // next[m] is the index in slots[m] of the next partition that member m tries to give away
+	next  []int // for each member, how many of its partitions the search has already failed to give away
 	rows  []int // partitions (table rows) whose owners the current search path already changes
 }
 
@@ -226,12 +227,14 @@ func (s *search) applyChains() (applied bool) {
 	return applied
 }
 
-// giveOne transfers one partition of the member u to a member in a later search layer. The receiver must be
-// below its target load, or pass on one of its own partitions in turn. It reports whether it succeeded.
+// giveOne transfers one partition from the member u to a member deeper in the breadth-first search, and
+// reports whether it succeeded. The receiver must be below its fair share, or must in turn pass on one of its
+// own partitions.
 func (s *search) giveOne(u uint16) bool {
 	free := s.layer[u] + 1
-	// A transfer that needs no copying of data goes to the next layer. One that needs a copy goes to layer
-	// s.bases[base], where the chains with one more copy than u's begin.
+	// Find the two layers of the search that can receive a partition from u. A transfer that copies no data
+	// leads to the next layer. A transfer that copies data leads to the first layer that costs one more copy,
+	// s.bases[base].
 	base, _ := slices.BinarySearch(s.bases, free)
 	for ; s.next[u] < len(s.slots[u]); s.next[u]++ {
 		slot := s.slots[u][s.next[u]]
@@ -253,11 +256,12 @@ func (s *search) giveOne(u uint16) bool {
 	return false
 }
 
-// giveTo finds a member to replace the owner at s.table[slot]. It returns that member, or the constant none.
+// giveTo finds a member to take over a partition from the owner at s.table[slot]. It returns that member, or
+// the constant none.
 //
-// The candidates are in s.layers[layer]: they are the members that findLayers reached in that many steps. A
-// candidate in the last layer must have room for another partition. Any other candidate must first pass one
-// of its own partitions on.
+// The candidates are the members at the given depth (layer) of the breadth-first search. At the greatest
+// depth, a candidate must have room for another partition. At any other depth, it must first pass on one of
+// its own partitions.
 func (s *search) giveTo(slot int, moving bool, layer int) uint16 {
 	s.rows = append(s.rows, slot/s.width)
 	defer func() { s.rows = s.rows[:len(s.rows)-1] }()
@@ -287,13 +291,11 @@ const (
 	offerAccepted                    // the member takes the partition
 )
 
-// offerSlot looks for a member to replace the owner at s.table[slot]. It calls the function offer with each
-// eligible candidate until one is accepted, and returns that member. If no candidate is accepted, it returns
-// the constant none.
+// offerSlot looks for a member to take over a partition from the owner at s.table[slot]. It calls offer for
+// each eligible member of c, and returns the first that offer accepts, or else the constant none.
 //
-// The set c holds the candidates, and layer is their depth in the breadth-first search. If moving is true,
-// offerSlot looks for a replacement that requires copying the partition's data. Otherwise it looks for one
-// that does not.
+// layer is the depth of those members in the breadth-first search. moving selects the kind of transfer to
+// look for: one that requires copying the partition's data, or one that does not.
 func (s *search) offerSlot(slot int, moving bool, layer int, c *memberSet, offer func(uint16) offerResult) uint16 {
 	row, before := s.rowOf(slot), s.previousOwners(slot)
 	had := slices.Contains(before, s.table[slot])
@@ -332,8 +334,9 @@ func (s *search) previousOwners(slot int) []uint16 {
 	return s.oldRow(slot / s.width)[:min(s.n, s.oldWidth)]
 }
 
-// offerToMembers is like offerSlot, but tries only the listed members. It skips a member that is not at the
-// given search depth, already owns the partition, or would break the zone rule.
+// offerToMembers looks among the listed members for one to take over a partition from the owner at
+// s.table[slot]. It returns the first that offer accepts, or else the constant none. It skips members that
+// are not at the given search depth, already own the partition, or would unbalance its spread over zones.
 func (s *search) offerToMembers(slot int, members []uint16, layer int, offer func(uint16) offerResult) uint16 {
 	owners, from := s.rowOf(slot)[:s.n], s.zoneOf[s.table[slot]]
 	for _, v := range members {

@@ -25,8 +25,8 @@ func (v View) Roots() []*Layout {
 	return v.filterActive(func(l, m *Layout) bool { return l.DescendsFrom(m.hash) })
 }
 
-// filterActive returns the active layouts that no active layout rules out. The function out reports whether
-// the layout m rules out the layout l.
+// filterActive returns the active layouts, except each layout l for which out(l, m) is true for some active
+// layout m.
 func (v View) filterActive(out func(l, m *Layout) bool) []*Layout {
 	return slices.DeleteFunc(slices.Clone(v.active), func(l *Layout) bool {
 		return slices.ContainsFunc(v.active, func(m *Layout) bool { return out(l, m) })
@@ -115,8 +115,7 @@ func (v View) finishSuccessor(l Layout) *Layout {
 	}
 	l.ancestors = l.ancestors[max(0, len(l.ancestors)-MaxAncestors):]
 	next := newLayout(l)
-	// an identical layout was withdrawn and its hash cannot be reused, so raise the version to change the
-	// hash
+	// a withdrawn layout can never become active, so if this one has the same hash, raise its version
 	for v.Knows(next.hash) {
 		l.version++
 		next = newLayout(l)

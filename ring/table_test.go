@@ -90,7 +90,7 @@ func (r *row) measureChange(l, to *Layout) float64 {
 	r.zones += zoneViolations(to)
 	got, least := countMoved(l, to, setSize), leastMoved(l, to, setSize)
 	if least == 0 {
-		// Nothing had to move, so got/least is undefined. Return 1, the best score, plus the number of
+		// The ratio is undefined, because no data had to move. Return 1, the best score, plus the number of
 		// needless moves.
 		return float64(1 + got)
 	}

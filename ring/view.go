@@ -46,7 +46,7 @@ type View struct {
 	retired []Hash    // sorted hashes of the retired layouts; never includes an active layout
 	digest  uint64
 
-	// The remaining fields are set only in views returned by [View.Ahead].
+	// The remaining fields are set only in the views that [View.Ahead] derives for background data transfer.
 	gone     []kv.NodeID // sorted ids of the members that are permanently gone
 	proposed *Layout     // the proposed next layout, which Ahead has added to active; nil if none
 }
