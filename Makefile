@@ -9,6 +9,7 @@ NODES ?= 5
 SEEDS ?= 5000
 DURATION ?= 1h
 QEMU ?= qemu-aarch64
+PGO ?= cmd/starling/release.pgo
 
 GOLANGCI := $(GO) run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
 
@@ -19,10 +20,17 @@ help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "%-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: build
-build: ## build bin/starling: static, and the same bytes from the same commit and release of Go
-	CGO_ENABLED=0 $(GO) build -trimpath -ldflags='-s -w -buildid=' -o bin/starling ./cmd/starling
+build: ## build bin/starling: static, optimized, and reproducible; PGO=off compiles faster
+	CGO_ENABLED=0 $(GO) build -pgo=$(PGO) -trimpath -ldflags='-s -w -buildid=' -o bin/starling ./cmd/starling
+
+# The profile is not named default.pgo, because then go run and the tests would use it too, and recompile every dependency.
+.PHONY: pgo
+pgo: ## record a new CPU profile for the optimizations of make build (needs Python)
+	$(MAKE) build PGO=off
+	bench/guard/pgo.py bin/starling cmd/starling/release.pgo
 
 .PHONY: run
+run: PGO = off
 run: build ## run a local cluster of NODES (5); Ctrl-C stops it
 	bin/starling dev --nodes $(NODES)
 
