@@ -10,7 +10,8 @@
 //   - internal/list lists keys.
 //   - internal/write gives a write its version, commits it locally and replicates it.
 //   - internal/lease locks keys for scripts in buckets that are not linearizable.
-//   - internal/home implements linearizable buckets, and runs Redis scripts and transactions.
+//   - internal/home implements linearizable buckets, and runs Redis scripts and transactions. In such a
+//     bucket, one replica orders the writes of each key. It is the key's leader, which the code calls its home.
 //
 // A [Coordinator] embeds a [home.Sequencer], which embeds a [write.Writer], a [read.Reader] and a
 // [fanout.Pool] in turn. Get, Query, Count, Run and Close are methods of those. The types that callers need

@@ -41,7 +41,7 @@ type TypesRow struct {
 	request func(key string) (path, body string)
 }
 
-// TypesReport is the JSON report of [Types].
+// TypesReport holds the results of starling bench types, which compares the costs of the data types.
 type TypesReport struct {
 	bench.Machine
 

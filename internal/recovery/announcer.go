@@ -243,12 +243,11 @@ func (an *Announcer) updateRegistration(now time.Time) {
 	an.recordProgress(now, start, wasRegistered, registered, byQuorum)
 }
 
-// recordProgress acts on the decision whether this node may serve requests (registered). If the decision has
-// changed, recordProgress applies and logs it. byQuorum is false if the permission came from an operator
-// instead of a quorum of members.
+// recordProgress lets this node serve requests if registered is true, and otherwise stops it from serving.
+// It logs each such change. byQuorum is false if an operator gave the permission, and not a quorum of members.
 //
-// While a serving node acknowledges writes, recordProgress also periodically increments the counter by which
-// members detect a rollback of the node's disk.
+// While the node acknowledges writes, recordProgress also periodically increments a counter on its disk. The
+// other members remember that counter, so a lower value tells them that the disk was rolled back.
 func (an *Announcer) recordProgress(now time.Time, start Start, wasRegistered, registered, byQuorum bool) {
 	switch {
 	case registered && !wasRegistered && !byQuorum:

@@ -64,7 +64,7 @@ type member struct {
 	logStart   kv.Moment // the feed's log has all of the node's changes after this sequence number
 	logEnd     kv.Moment // the feed's log has all of the node's changes up to this sequence number
 	polledUpTo kv.Moment // the next poll requests the changes after this sequence number
-	floor      kv.Moment // the lowest sequence number that is valid for the node's current disk
+	floor      kv.Moment // the node's first change that it still has; earlier ones were lost with a former disk
 	cancel     context.CancelFunc
 }
 

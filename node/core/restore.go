@@ -117,9 +117,9 @@ func (b backupService) mergeRecords(ctx context.Context, records []admin.BackupR
 		stale, reaped := errors.AsType[*message.StaleReapError](err)
 		switch {
 		case reaped:
-			// Tombstones were garbage-collected after this record was checked, so check it again. Pass a
-			// count of collections that differs from the partition's own, which is how decideFate recognizes
-			// that case.
+			// Tombstones were garbage-collected after this record was checked, so check it again. decideFate
+			// recognizes that case by a garbage collection round other than the partition's current one,
+			// stale.Number.
 			fates[i] = b.decideFate(records[i], stale.Number+1)
 		case errors.Is(err, message.ErrNotOwner):
 			fates[i] = admin.RestoreOutcome{

@@ -118,7 +118,7 @@ func (l *treeLoader) scanSpace(space keys.Space, fn func(keys.Address, []byte) e
 }
 
 // noteDamage records that a saved Merkle tree, or an entry in the journal of tree changes, failed its
-// checksum. The next checkpoint cleans up: it overwrites a damaged tree, and deletes anything else.
+// checksum. The next checkpoint cleans up: it overwrites a damaged tree, and deletes a damaged entry.
 func (l *treeLoader) noteDamage(key []byte, err error) {
 	l.damage = cmp.Or(l.damage, err)
 	if at, err := keys.ParseAddress(key); err == nil && at.Space == keys.SpacePage {

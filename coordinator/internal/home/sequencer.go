@@ -30,7 +30,7 @@ type Sequencer struct {
 	ids          idSource
 }
 
-// NewSequencer returns a sequencer with its own reader and writer. runner may be nil.
+// NewSequencer returns a sequencer that reaches replicas through pool. If runner is nil, it refuses scripts.
 func NewSequencer(pool *fanout.Pool, runner Runner) *Sequencer {
 	process := pool.Random()
 	sq := &Sequencer{runner: runner, leaseManager: lease.NewManager(pool, process), ids: idSource{process: process}}

@@ -296,7 +296,7 @@ func (v *Repository) readPack(ctx context.Context, name string, fn func(backup.R
 var errFound = errors.New("found")
 
 // Find returns the records of a key in a backup: first the key's own record, then its collection items. The
-// records include committed writes that the backup holds only in a commit log record. The result is empty if
+// records include committed writes that the backup holds only in a replicated log record. The result is empty if
 // the backup does not contain the key.
 func (v *Repository) Find(ctx context.Context, m *backup.Manifest, key kv.Key) ([]backup.Record, error) {
 	p := m.Space().Partition(key)

@@ -19,7 +19,7 @@ type undeleter struct {
 
 	unread  map[kv.Key]int             // by key, the number of records that are still to be read
 	partial map[kv.Key][]backup.Record // buffers each key's records until all of them have been read
-	logs    map[kv.Key]backup.Record   // for each key, the commit log record that holds its unapplied writes, if any
+	logs    map[kv.Key]backup.Record   // for each key, the replicated log record that holds its unapplied writes, if any
 
 	queue          []backup.KeyBatch
 	records, bytes int // number and size of the records in the queue
@@ -54,7 +54,7 @@ func (v *Repository) undeletePacks(
 }
 
 // findPendingWrites finds the writes that were committed but not yet applied when the backup was taken. Such
-// a write exists only in a commit log record, so the log records must be read before the keys that they
+// a write exists only in a replicated log record, so the log records must be read before the keys that they
 // change.
 //
 // If a key has no records of its own in the backup, findPendingWrites restores the key from its pending
@@ -82,7 +82,7 @@ func (v *Repository) findPendingWrites(ctx context.Context, u *undeleter, x back
 	return nil
 }
 
-// noteLog indexes the commit log record r in u.logs, under each key for which r has an unapplied write.
+// noteLog indexes the replicated log record r in u.logs, under each key for which r has an unapplied write.
 func (u *undeleter) noteLog(r backup.Record) error {
 	for _, pending := range r.Record.Pending() {
 		u.logs[pending.Of(r.Key).Own()] = r
@@ -108,7 +108,7 @@ func (u *undeleter) restoreWithPending(ctx context.Context, key kv.Key, records 
 // addRecord buffers a record, and restores its key if this was the key's last record.
 func (u *undeleter) addRecord(ctx context.Context, r backup.Record) error {
 	key := r.Key.Own()
-	// In this bucket, keys do not share a commit log record. Any unapplied writes are in r itself.
+	// In this bucket, keys do not share a replicated log record. Any unapplied writes are in r itself.
 	if !kv.Grouped(key.Bucket) {
 		_ = u.noteLog(r)
 	}

@@ -1,6 +1,6 @@
 package main
 
-// groupLogBugs lists bugs to plant in the commit log for atomic multi-key writes. Each leaves out one rule of
+// groupLogBugs lists bugs to plant in the replicated log for atomic multi-key writes. Each leaves out one rule of
 // coordinator/internal/home/DESIGN.md.
 func groupLogBugs() []plantedBug {
 	const linearizable, sim, coordinator = "TestLinearizable", "./internal/sim", "./coordinator"

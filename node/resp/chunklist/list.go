@@ -27,9 +27,9 @@ type List struct {
 }
 
 // A list is stored as one head record and any number of chunk records. The head record holds the metadata and
-// a few elements from each end of the list. A part is one such sequence of elements, and has a number. In
-// list order, the parts are the head's front elements (frontPart), each chunk, and the head's back elements
-// (backPart).
+// a few elements from each end of the list. The list thus consists of three kinds of parts, in this order:
+// the head's front elements, the chunks, and the head's back elements. Chunks are identified by their
+// numbers, and the two other parts by these constants.
 const (
 	frontPart    = 0
 	initialChunk = 1 << 63 // number of the first chunk created; leaves room for chunks on both sides

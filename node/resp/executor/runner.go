@@ -203,7 +203,7 @@ func (e *execution) runProcedure(ctx context.Context, p Procedure) (reply []byte
 	return e.runCommand(ctx, p)
 }
 
-// newCall returns the Call for one Redis command that runs against the execution's write buffer.
+// newCall returns the state for running one Redis command at the key's leader. The command's writes are buffered.
 func (e *execution) newCall(ctx context.Context, p Procedure) *command.Call {
 	e.reserved = e.replied
 	s := &procedureSession{exec: e}
