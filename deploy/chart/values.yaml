@@ -26,7 +26,7 @@ resources:
   requests: {cpu: 500m, memory: 1Gi}
   limits: {memory: 1Gi}
 
-# These have the same meaning as in a pod spec. They apply to the nodes and to the upgrade hooks.
+# These have the same meaning as in a pod spec. They apply to the nodes, the upgrade hooks and the backup job.
 imagePullSecrets: []
 nodeSelector: {}
 tolerations: []
@@ -34,3 +34,47 @@ priorityClassName: ""
 
 # Additional annotations for the nodes' pods.
 podAnnotations: {}
+
+# Annotations for the Service that clients use.
+serviceAnnotations: {}
+
+# Start a node only if it knows the zone of its machine. This needs Kubernetes 1.35 or later.
+requireZone: false
+
+tls:
+  # A kubernetes.io/tls Secret with the certificate that clients see. If empty, the nodes issue their own certificates.
+  secretName: ""
+
+# A CronJob that backs up the cluster.
+backup:
+  enabled: false
+  schedule: "0 3 * * *"
+  timeZone: Etc/UTC
+  # s3://BUCKET/PREFIX, or a directory on the volume, such as /backup/shop.
+  repository: ""
+  # For a directory: an existing PersistentVolumeClaim, which is mounted at /backup.
+  claimName: ""
+  # For S3: a Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  credentialsSecretName: ""
+  # For S3 with a private CA: a Secret that holds the CA certificate under the key "ca.crt".
+  caSecretName: ""
+  # To encrypt the backups: a Secret that holds a private age key under the key "key".
+  keySecretName: ""
+  # After each successful backup, delete all but this many backups. 0 keeps all of them.
+  keep: 0
+  # Stop a run after this time, so that it cannot block later runs forever.
+  deadlineSeconds: 21600
+  resources: {}
+
+# A ServiceMonitor for the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  # A Secret that holds an access token with the metrics role under the key "token".
+  secretName: ""
+  # A Secret that holds the nodes' CA certificate under the key "ca.crt". If empty, secretName is used.
+  caSecretName: ""
+  # A DNS name in the nodes' certificate. It is required with tls.secretName.
+  serverName: ""
+  interval: "" # empty selects the interval of Prometheus
+  # Labels by which your Prometheus selects ServiceMonitors, such as {release: prometheus}.
+  labels: {}

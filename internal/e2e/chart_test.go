@@ -5,6 +5,7 @@ package e2e
 import (
 	"bytes"
 	"os/exec"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -25,6 +26,65 @@ type objects struct {
 	settings core.ConfigMap
 	services []core.Service
 	hooks    []batch.Job
+	backup   *batch.CronJob  // nil if backups are off
+	monitor  *serviceMonitor // nil if the ServiceMonitor is off
+}
+
+// serviceMonitor holds the fields of the Prometheus Operator's ServiceMonitor that the chart uses.
+//
+//nolint:tagliatelle // Kubernetes defines these names
+type serviceMonitor struct {
+	APIVersion string `json:"apiVersion"`
+	Kind       string `json:"kind"`
+	Metadata   struct {
+		Name   string            `json:"name"`
+		Labels map[string]string `json:"labels"`
+	} `json:"metadata"`
+	Spec struct {
+		Selector struct {
+			MatchLabels map[string]string `json:"matchLabels"`
+		} `json:"selector"`
+		Endpoints []scrapeEndpoint `json:"endpoints"`
+	} `json:"spec"`
+}
+
+//nolint:tagliatelle // the Prometheus Operator defines these names
+type scrapeEndpoint struct {
+	Port          string `json:"port"`
+	Path          string `json:"path"`
+	Scheme        string `json:"scheme"`
+	Interval      string `json:"interval"`
+	Authorization struct {
+		Credentials core.SecretKeySelector `json:"credentials"`
+	} `json:"authorization"`
+	TLSConfig struct {
+		CA struct {
+			Secret core.SecretKeySelector `json:"secret"`
+		} `json:"ca"`
+		ServerName string `json:"serverName"`
+	} `json:"tlsConfig"`
+	Relabelings []struct {
+		Action      string `json:"action"`
+		TargetLabel string `json:"targetLabel"`
+		Replacement string `json:"replacement"`
+	} `json:"relabelings"`
+}
+
+// These arguments of helm turn on the chart's optional parts.
+const (
+	backupToVolume = "--set=backup.enabled=true,backup.repository=/backup/shop,backup.claimName=backups"
+	backupToS3     = "--set=backup.enabled=true,backup.repository=s3://backups/shop,backup.credentialsSecretName=s3"
+	withMonitor    = "--set=serviceMonitor.enabled=true,serviceMonitor.secretName=metrics"
+)
+
+// selects reports whether an object with the given labels matches a label selector.
+func selects(selector, labels map[string]string) bool {
+	for label, value := range selector {
+		if labels[label] != value {
+			return false
+		}
+	}
+	return true
 }
 
 // render runs helm template with the given arguments, and decodes the objects. An unknown field fails the
@@ -51,6 +111,10 @@ func render(t *testing.T, args ...string) (o objects) {
 			into = &o.budget
 		case "ConfigMap":
 			into = &o.settings
+		case "CronJob":
+			into = &o.backup
+		case "ServiceMonitor":
+			into = &o.monitor
 		case "Job":
 			o.hooks = append(o.hooks, batch.Job{})
 			into = &o.hooks[len(o.hooks)-1]
@@ -81,11 +145,12 @@ func TestChart(t *testing.T) {
 		t.Errorf("unexpected readiness probe %+v", probe)
 	}
 	for _, s := range o.services {
-		for label, value := range s.Spec.Selector {
-			if spec.Template.Labels[label] != value {
-				t.Errorf("service %s selects %v, the nodes have %v", s.Name, s.Spec.Selector, spec.Template.Labels)
-			}
+		if !selects(s.Spec.Selector, spec.Template.Labels) {
+			t.Errorf("service %s selects %v, the nodes have %v", s.Name, s.Spec.Selector, spec.Template.Labels)
 		}
+	}
+	if o.backup != nil || o.monitor != nil || spec.Template.Spec.Affinity != nil || len(spec.Template.Spec.Volumes) != 2 {
+		t.Errorf("an optional part is on by default: %+v", o)
 	}
 	const only = "--only=shop-starling-0,shop-starling-1,shop-starling-2,shop-starling-3"
 	if args := o.hooks[0].Spec.Template.Spec.Containers[0].Args; !slices.Contains(args, only) {
@@ -131,11 +196,11 @@ func TestChartSettingsTakeEffect(t *testing.T) {
 	}
 }
 
-// The hook jobs must be able to pull from the same registry, and run on the same machines, as the nodes.
+// The hooks and the backup job must be able to pull from the same registry, and run on the same machines, as the nodes.
 func TestChartSchedulingValuesReachEveryPod(t *testing.T) {
 	o := render(t, "--set=imagePullSecrets[0].name=registry,tolerations[0].key=storage,nodeSelector.pool=fast,priorityClassName=high",
-		"--set=podAnnotations.team=shop")
-	specs := append(make([]core.PodSpec, 0, 1+len(o.hooks)), o.nodes.Spec.Template.Spec)
+		"--set=podAnnotations.team=shop", backupToVolume)
+	specs := append(make([]core.PodSpec, 0, 2+len(o.hooks)), o.nodes.Spec.Template.Spec, o.backup.Spec.JobTemplate.Spec.Template.Spec)
 	for _, hook := range o.hooks {
 		specs = append(specs, hook.Spec.Template.Spec)
 	}
@@ -174,9 +239,77 @@ func TestChartRejectsInvalidValues(t *testing.T) {
 	}
 	for _, set := range []string{
 		"replicas=0", "replica=5", "secretName=", "settings.seeds.a=b", "settings.name=n1", "settings.bootstrap=true",
+		"requireZone=yes", "tls.secret=a", "tls.secretName=My_Secret", "serviceAnnotations.a.b=c", "serviceMonitor.interval=often",
+		"backup.keep=-1", "backup.schedule=0 3 * *", "backup.repository=gs://backups", "backup.repository=/backup/../data",
 	} {
 		if out, err := exec.CommandContext(t.Context(), "helm", "template", chartDir, "--set="+set).CombinedOutput(); err == nil {
 			t.Errorf("the invalid value %s was accepted: %s", set, out)
 		}
+	}
+}
+
+func TestChartNamesTheRemedyForImpossibleCombinations(t *testing.T) {
+	if _, err := exec.LookPath("helm"); err != nil {
+		t.Skip("helm is missing")
+	}
+	for args, remedy := range map[string]string{
+		"--set=requireZone=true --kube-version=1.34.9":    "upgrade Kubernetes",
+		"--set=requireZone=true,settings.zone=east":       "remove one of them",
+		"--set=tls.secretName=own,settings.tls-key=/key":  "remove settings.tls-key",
+		"--set=backup.enabled=true":                       "set backup.repository",
+		"--set=serviceMonitor.enabled=true":               "set serviceMonitor.secretName",
+		backupToS3 + ",backup.claimName=backups":          "remove backup.claimName",
+		backupToS3 + ",backup.credentialsSecretName=":     "set backup.credentialsSecretName",
+		backupToVolume + ",backup.claimName=":             "set backup.claimName",
+		backupToVolume + ",backup.caSecretName=ca":        "remove them",
+		backupToVolume + ",settings.admin=127.0.0.1:8801": "remove settings.admin",
+		withMonitor + ",settings.admin=localhost:8801":    "remove settings.admin",
+		withMonitor + ",tls.secretName=own":               "set serviceMonitor.serverName",
+	} {
+		out, err := exec.CommandContext(t.Context(), "helm", append([]string{"template", chartDir}, strings.Fields(args)...)...).CombinedOutput()
+		if err == nil || !strings.Contains(string(out), remedy) {
+			t.Errorf("%s: want a failure with %q, got %v: %.300s", args, remedy, err, out)
+		}
+	}
+}
+
+// TestChartOptionalParts checks the fields that only Kubernetes or the Prometheus Operator can act on.
+func TestChartOptionalParts(t *testing.T) {
+	o := render(t, "--namespace=prod", "--kube-version=v1.35.1-eks-1", "--set=requireZone=true,serviceAnnotations.team=shop",
+		backupToVolume+",backup.schedule=@hourly", withMonitor+",serviceMonitor.labels.release=prometheus,serviceMonitor.interval=15s")
+	for _, s := range o.services {
+		if forClients := s.Spec.ClusterIP != core.ClusterIPNone; (s.Annotations["team"] == "shop") != forClients {
+			t.Errorf("service %s has the annotations %v", s.Name, s.Annotations)
+		}
+	}
+	machines := o.nodes.Spec.Template.Spec.Affinity.NodeAffinity.RequiredDuringSchedulingIgnoredDuringExecution
+	rule := machines.NodeSelectorTerms[0].MatchExpressions[0]
+	if rule.Key != core.LabelTopologyZone || rule.Operator != core.NodeSelectorOpExists {
+		t.Errorf("nodes may run on machines without a zone: %+v", rule)
+	}
+	if cron := o.backup.Spec; cron.Schedule != "@hourly" || cron.ConcurrencyPolicy != batch.ForbidConcurrent {
+		t.Errorf("backups have the schedule %q and the concurrency policy %q", cron.Schedule, cron.ConcurrencyPolicy)
+	}
+	job := o.backup.Spec.JobTemplate.Spec.Template
+	if selects(o.budget.Spec.Selector.MatchLabels, job.Labels) || selects(o.services[0].Spec.Selector, job.Labels) {
+		t.Errorf("the labels %v make the backup pod count as a node", job.Labels)
+	}
+	if args := job.Spec.Containers[0].Args; !slices.Contains(args, "create") {
+		t.Errorf("without backup.keep, the job runs %q", args)
+	}
+	endpoint := o.monitor.Spec.Endpoints[0]
+	if o.monitor.Metadata.Labels["release"] != "prometheus" || endpoint.Interval != "15s" ||
+		endpoint.Relabelings[0].Replacement != "prod/shop-starling" {
+		t.Errorf("unexpected ServiceMonitor %+v", o.monitor)
+	}
+}
+
+// With --reuse-values, Helm does not add the values that an earlier chart lacked. Setting a value to null has the same effect.
+func TestChartRendersWithoutNewerValues(t *testing.T) {
+	render(t, "--set=tls=null,backup=null,serviceMonitor=null,requireZone=null,serviceAnnotations=null")
+	got := render(t, backupToVolume+",backup.schedule=null,backup.timeZone=null,backup.deadlineSeconds=null,backup.keep=null",
+		withMonitor+",serviceMonitor.labels=null")
+	if want := render(t, backupToVolume, withMonitor); !reflect.DeepEqual(got, want) {
+		t.Errorf("the defaults in the templates differ from values.yaml:\n%+v\nwant\n%+v", got.backup, want.backup)
 	}
 }

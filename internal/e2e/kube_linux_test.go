@@ -80,6 +80,8 @@ type kube struct {
 	zones   []string // pod i runs in zones[i % len(zones)]
 	created int      // number of pods created so far, from which each new pod's IP address is derived
 
+	secrets map[string]map[string]string // the data of each Secret, by name
+
 	mu   sync.Mutex
 	pods []*pod // the pods of the StatefulSet, indexed by ordinal
 }
@@ -89,6 +91,7 @@ type pod struct {
 	name, ip, zone string
 	spec           core.PodSpec
 	root           string
+	secretEnv      []string  // the variables that envFrom provides, as NAME=value
 	sandbox        *exec.Cmd // an idle process that keeps the pod's namespaces alive
 	node           *process
 	deleted        bool // guarded by kube.mu
@@ -102,12 +105,27 @@ type process struct {
 	err    error // valid once exited is closed
 }
 
-// install creates the pods and the client Service, and waits until all pods are ready.
+// install creates a Kubernetes cluster, and starts the release in it.
 func install(t *testing.T, o objects, zones ...string) *kube {
 	t.Helper()
+	k := newKube(t, o, zones...)
+	k.startRelease()
+	return k
+}
+
+// newKube creates a Kubernetes cluster that has the cluster secret, but no pods yet.
+func newKube(t *testing.T, o objects, zones ...string) *kube {
+	t.Helper()
 	k := &kube{objects: o, t: t, dir: t.TempDir(), zones: zones, pods: make([]*pod, *o.nodes.Spec.Replicas)}
+	k.secrets = map[string]map[string]string{"starling": {"secret": strings.Repeat("5a", 32)}}
 	k.shellf("ip link set lo up && ip link add name cni type bridge && ip addr add %s/24 dev cni && ip link set cni up", serviceIP)
 	t.Cleanup(k.printLogs)
+	return k
+}
+
+// startRelease creates the pods and the client Service, and waits until all pods are ready.
+func (k *kube) startRelease() {
+	k.t.Helper()
 	for _, port := range k.service(false).Spec.Ports {
 		k.proxy(port)
 	}
@@ -115,7 +133,6 @@ func install(t *testing.T, o objects, zones ...string) *kube {
 		k.startPod(i)
 	}
 	k.awaitReady()
-	return k
 }
 
 func (k *kube) must(err error) {
@@ -182,15 +199,31 @@ func (k *kube) newPod(name string, spec core.PodSpec) *pod {
 			k.must(os.WriteFile(filepath.Join(p.root, mount.MountPath, file), []byte(text), 0o600))
 		}
 	}
+	for _, source := range spec.Containers[0].EnvFrom {
+		for variable, value := range k.secret(source.SecretRef.Name) {
+			p.secretEnv = append(p.secretEnv, variable+"="+value)
+		}
+	}
 	return p
 }
 
+// secret returns the data of a Secret, which must exist.
+func (k *kube) secret(name string) map[string]string {
+	k.t.Helper()
+	data, ok := k.secrets[name]
+	if !ok {
+		k.t.Fatalf("the Secret %q does not exist", name)
+	}
+	return data
+}
+
 func (k *kube) volumeFiles(spec core.PodSpec, name string) map[string]string {
+	k.t.Helper()
 	for _, v := range spec.Volumes {
 		switch {
 		case v.Name != name:
 		case v.Secret != nil:
-			return map[string]string{"secret": strings.Repeat("5a", 32)}
+			return k.secret(v.Secret.SecretName)
 		case v.ConfigMap != nil && v.ConfigMap.Name == k.settings.Name:
 			return k.settings.Data
 		}
@@ -232,7 +265,7 @@ func (p *pod) env() []string {
 	fields := map[string]string{
 		"metadata.name": p.name, "status.podIP": p.ip, "metadata.labels['topology.kubernetes.io/zone']": p.zone,
 	}
-	env := make([]string, 0, len(p.spec.Containers[0].Env))
+	env := slices.Clone(p.secretEnv)
 	for _, v := range p.spec.Containers[0].Env {
 		if v.ValueFrom != nil {
 			v.Value = fields[v.ValueFrom.FieldRef.FieldPath]
@@ -240,6 +273,19 @@ func (p *pod) env() []string {
 		env = append(env, v.Name+"="+v.Value)
 	}
 	return env
+}
+
+// checkMounts applies the kubelet's rule that a container cannot start if a variable in a subPathExpr is empty.
+func (p *pod) checkMounts() error {
+	for _, variable := range p.env() {
+		name, value, _ := strings.Cut(variable, "=")
+		for _, mount := range p.spec.Containers[0].VolumeMounts {
+			if value == "" && strings.Contains(mount.SubPathExpr, "$("+name+")") {
+				return fmt.Errorf("missing value for %s", name)
+			}
+		}
+	}
+	return nil
 }
 
 // command returns a command that runs in the container. As in kubectl exec and in lifecycle hooks, $(NAME) is not expanded.
@@ -317,6 +363,7 @@ func (k *kube) startPod(ordinal int) {
 	k.t.Helper()
 	p := k.newPod(fmt.Sprintf("%s-%d", k.nodes.Name, ordinal), k.nodes.Spec.Template.Spec)
 	p.zone = k.zones[ordinal%len(k.zones)]
+	k.must(p.checkMounts())
 	k.mu.Lock()
 	k.pods[ordinal] = p
 	k.mu.Unlock()
@@ -383,13 +430,49 @@ func (k *kube) exec(p *pod, args ...string) string {
 func (k *kube) runHooks(revision objects) (string, error) {
 	k.t.Helper()
 	for _, job := range revision.hooks {
-		p := k.newPod(job.Name, job.Spec.Template.Spec)
-		k.publishDNS(p)
-		if out, err := p.entrypoint(k.t.Context()).CombinedOutput(); err != nil {
-			return string(out), fmt.Errorf("%s: %w", job.Name, err)
+		if out, err := k.runJob(job.Name, job.Spec.Template.Spec); err != nil {
+			return out, err
 		}
 	}
 	return "", nil
+}
+
+// runJob runs the init containers and then the containers of a job's pod, until one of them fails. It returns the
+// output of the last one that ran. Each container has its own sandbox, so it sees only the volumes that it mounts.
+func (k *kube) runJob(name string, spec core.PodSpec) (string, error) {
+	k.t.Helper()
+	var out []byte
+	for _, container := range slices.Concat(spec.InitContainers, spec.Containers) {
+		spec.Containers = []core.Container{container}
+		p := k.newPod(fmt.Sprintf("%s-%d", name, k.created), spec)
+		k.publishDNS(p)
+		detach := k.attachClaim(p)
+		var err error
+		out, err = p.entrypoint(k.t.Context()).CombinedOutput()
+		detach()
+		if err != nil {
+			return string(out), fmt.Errorf("%s: %w", name, err)
+		}
+	}
+	return string(out), nil
+}
+
+// attachClaim moves the directory of the pod's PersistentVolumeClaim, if it mounts one, into the pod. The returned
+// function moves it back.
+func (k *kube) attachClaim(p *pod) (detach func()) {
+	k.t.Helper()
+	for _, v := range p.spec.Volumes {
+		for _, mount := range p.spec.Containers[0].VolumeMounts {
+			if v.PersistentVolumeClaim != nil && mount.Name == v.Name {
+				claim, inside := filepath.Join(k.dir, "claim-"+v.PersistentVolumeClaim.ClaimName), p.root+mount.MountPath
+				k.must(os.MkdirAll(claim, 0o700))
+				k.must(os.Remove(inside))
+				k.must(os.Rename(claim, inside))
+				return func() { k.must(os.Rename(inside, claim)) }
+			}
+		}
+	}
+	return func() {}
 }
 
 // proxy serves one port of the client Service: it forwards each connection to the next pod that is ready.

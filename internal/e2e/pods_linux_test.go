@@ -38,18 +38,27 @@ type app struct {
 
 func newApp(k *kube) app {
 	k.t.Helper()
-	roots := x509.NewCertPool()
-	roots.AppendCertsFromPEM([]byte(k.exec(k.pods[0], "ca")))
 	return app{
-		token: strings.Fields(k.exec(k.pods[0], "token", "create", "--role", "write"))[0],
+		token: k.createToken("write"),
 		transport: &http.Transport{
-			TLSClientConfig: &tls.Config{RootCAs: roots}, MaxIdleConnsPerHost: parallelRequests,
+			TLSClientConfig: &tls.Config{RootCAs: certPool(k.exec(k.pods[0], "ca"))}, MaxIdleConnsPerHost: parallelRequests,
 			DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
 				_, port, _ := net.SplitHostPort(address)
 				return new(net.Dialer).DialContext(ctx, network, net.JoinHostPort(serviceIP, port))
 			},
 		},
 	}
+}
+
+func certPool(text string) *x509.CertPool {
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM([]byte(text))
+	return roots
+}
+
+func (k *kube) createToken(role string) string {
+	k.t.Helper()
+	return strings.TrimSpace(k.exec(k.pods[0], "token", "create", "--role", role))
 }
 
 func valueOf(key int) string { return strings.Repeat(fmt.Sprintf("%7d,", key), 1024) }
@@ -138,13 +147,11 @@ func TestPodsServeClientsAndUpgrade(t *testing.T) {
 	if !isolate(t) {
 		return
 	}
-	k := install(t, renderRelease(t, "--set=settings.redis=0.0.0.0:6380"), "a", "b", "c")
+	k := install(t, renderRelease(t, "--set=settings.redis=0.0.0.0:6380", withMonitor), "a", "b", "c")
 	a := newApp(k)
-	for i, m := range k.members(k.pods[0]) {
-		if m.Zone != k.pods[i].zone {
-			t.Errorf("%s is in zone %q, but its pod is in %q", m.Node, m.Zone, k.pods[i].zone)
-		}
-	}
+	checkZones(k)
+	k.secrets["metrics"] = map[string]string{"token": k.createToken("metrics"), "ca.crt": k.exec(k.pods[0], "ca")}
+	checkScrape(k)
 	for key, host := range []string{"shop-starling", serviceName, serviceName + ".svc", "shop-starling." + domain} {
 		k.must(a.put(t.Context(), host, key))
 	}
@@ -158,6 +165,15 @@ func TestPodsServeClientsAndUpgrade(t *testing.T) {
 	}
 	checkUpdateWhilePodIsDown(k, a)
 	k.must(a.forKeys(t.Context(), 4, a.verify))
+}
+
+func checkZones(k *kube) {
+	k.t.Helper()
+	for i, m := range k.members(k.pods[0]) {
+		if m.Zone != k.pods[i].zone {
+			k.t.Errorf("%s is in zone %q, but its pod is in %q", m.Node, m.Zone, k.pods[i].zone)
+		}
+	}
 }
 
 func checkRedis(k *kube, a app) {

@@ -20,15 +20,20 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// startObjectStore starts an in-memory S3 server with the bucket "backups". It sets the environment so that this
-// process and its children use only that server.
-func startObjectStore(t *testing.T) {
+// newObjectStore returns the handler of an in-memory S3 server with the bucket "backups".
+func newObjectStore(t *testing.T) http.Handler {
 	t.Helper()
 	backend := s3mem.New()
 	if err := backend.CreateBucket("backups"); err != nil {
 		t.Fatal(err)
 	}
-	server := httptest.NewServer(gofakes3.New(backend).Server())
+	return gofakes3.New(backend).Server()
+}
+
+// startObjectStore starts an S3 server. It sets the environment so that this process and its children use only that server.
+func startObjectStore(t *testing.T) {
+	t.Helper()
+	server := httptest.NewServer(newObjectStore(t))
 	t.Cleanup(server.Close)
 	for name, value := range map[string]string{
 		"AWS_ENDPOINT_URL": server.URL, "AWS_ENDPOINT_URL_S3": "", "AWS_REGION": "us-east-1",

@@ -32,7 +32,7 @@ fsGroupChangePolicy: OnRootMismatch
 seccompProfile: {type: RuntimeDefault}
 {{- end }}
 
-{{/* Where pods may run, and how they pull the image: the same for nodes and hooks. */}}
+{{/* Where pods may run, and how they pull the image: the same for nodes, hooks and backups. */}}
 {{- define "starling.scheduling" -}}
 {{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName" }}
 {{- with get $.Values $key }}

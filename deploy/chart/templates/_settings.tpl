@@ -12,5 +12,21 @@
 {{- if not (hasKey $settings "seeds") }}
 {{- $_ := set $settings "seeds" (list (printf "%s-nodes:%s" (include "starling.name" .) (splitList ":" $settings.gossip | last))) }}
 {{- end }}
+{{- if (.Values.tls).secretName }}
+{{- range $key, $file := dict "tls-cert" "tls.crt" "tls-key" "tls.key" }}
+{{- if hasKey $settings $key }}
+{{- fail (printf "settings.%s cannot be combined with tls.secretName, which provides that file: remove settings.%s" $key $key) }}
+{{- end }}
+{{- $_ := set $settings $key (print "/run/tls/" $file) }}
+{{- end }}
+{{- end }}
 {{- toJson $settings }}
+{{- end }}
+
+{{/* Fails if other pods cannot reach the admin port. The argument is a list: the root context, and the value that needs the port. */}}
+{{- define "starling.requireAdminPort" -}}
+{{- $admin := (include "starling.settings" (first .) | fromJson).admin }}
+{{- if regexMatch `^(127\.|localhost:|\[::1\]:)` $admin }}
+{{- fail (printf "%s needs the admin port, but other pods cannot reach %s: remove settings.admin, or use 0.0.0.0 in it" (last .) $admin) }}
+{{- end }}
 {{- end }}

@@ -3,6 +3,14 @@
 {{- $port := dict }}
 {{- range list "listen" "admin" "peer" "gossip" }}{{ $_ := set $port . (get $settings . | splitList ":" | last) }}{{ end }}
 {{- $wait := .Values.okToStopWaitSeconds | default 600 | int }}
+{{- if .Values.requireZone }}
+{{- if hasKey $settings "zone" }}
+{{- fail "requireZone takes each node's zone from its machine, but settings.zone gives all nodes the same zone: remove one of them" }}
+{{- end }}
+{{- if semverCompare "<1.35.0-0" .Capabilities.KubeVersion.Version }}
+{{- fail (printf "requireZone needs Kubernetes 1.35 or later, not %s: upgrade Kubernetes (for helm template, pass --kube-version), or remove requireZone and assign zones with starling cluster set" .Capabilities.KubeVersion.Version) }}
+{{- end }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -33,6 +41,13 @@ spec:
       terminationGracePeriodSeconds: {{ add $wait 60 }}
       {{- with include "starling.scheduling" . | trim }}{{ nindent 6 . }}{{ end }}
       securityContext: {{- include "starling.podSecurity" . | nindent 8 }}
+      {{- if .Values.requireZone }}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions: [{key: topology.kubernetes.io/zone, operator: Exists}]
+      {{- end }}
       topologySpreadConstraints:
         {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
         - topologyKey: {{ . }}
@@ -91,11 +106,27 @@ spec:
             - {name: data, mountPath: /data}
             - {name: settings, mountPath: /etc/starling, readOnly: true}
             - {name: secret, mountPath: /run/starling, readOnly: true}
+            {{- if (.Values.tls).secretName }}
+            - {name: tls, mountPath: /run/tls, readOnly: true}
+            {{- end }}
+            {{- if .Values.requireZone }}
+            # Nothing reads this mount. The kubelet refuses to start a container if a variable in subPathExpr is empty,
+            # so the node cannot start without a zone, even where the label is not copied to the pod.
+            - {name: require-zone, mountPath: /run/require-zone, subPathExpr: $(STARLING_ZONE), readOnly: true}
+            {{- end }}
       volumes:
         - name: settings
           configMap: {name: {{ $name }}}
         - name: secret
           secret: {secretName: {{ .Values.secretName }}, defaultMode: 0440}
+        {{- with (.Values.tls).secretName }}
+        - name: tls
+          secret: {secretName: {{ quote . }}, defaultMode: 0440}
+        {{- end }}
+        {{- if .Values.requireZone }}
+        - name: require-zone
+          emptyDir: {}
+        {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -5,6 +5,9 @@ kind: Service
 metadata:
   name: {{ $name }}
   labels: {{- include "starling.labels" . | nindent 4 }}
+  {{- with .Values.serviceAnnotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
   selector: {{- include "starling.selector" . | nindent 4 }}
   ports:

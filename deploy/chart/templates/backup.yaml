@@ -1,0 +1,112 @@
+{{- if (.Values.backup).enabled }}
+{{- $name := include "starling.name" . }}
+{{- $backup := .Values.backup }}
+{{- include "starling.requireAdminPort" (list . "backup.enabled") }}
+{{- if not $backup.repository }}
+{{- fail "backups need a repository: set backup.repository to s3://BUCKET/PREFIX, or to /backup/NAME together with backup.claimName" }}
+{{- else if hasPrefix "s3://" $backup.repository }}
+{{- if $backup.claimName }}
+{{- fail "backup.repository is in S3, so the volume would stay empty: remove backup.claimName, or set backup.repository to /backup/NAME" }}
+{{- else if not $backup.credentialsSecretName }}
+{{- fail "backups to S3 need credentials: set backup.credentialsSecretName to a Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY" }}
+{{- end }}
+{{- else if not $backup.claimName }}
+{{- fail "backups to a directory need a volume: set backup.claimName to an existing PersistentVolumeClaim" }}
+{{- else if or $backup.credentialsSecretName $backup.caSecretName }}
+{{- fail "backup.credentialsSecretName and backup.caSecretName apply only to S3: remove them, or set backup.repository to s3://BUCKET/PREFIX" }}
+{{- end }}
+{{- $create := list "backup" "create" $backup.repository (printf "--endpoint=%s:8701" $name) "--secret-file=/run/starling/secret" }}
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: {{ $name }}-backup
+  labels: {{- include "starling.labels" . | nindent 4 }}
+spec:
+  schedule: {{ $backup.schedule | default "0 3 * * *" | quote }}
+  timeZone: {{ $backup.timeZone | default "Etc/UTC" | quote }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: 2
+      activeDeadlineSeconds: {{ $backup.deadlineSeconds | default 21600 | int }}
+      # Exit code 2 indicates a wrong argument, which a retry cannot fix. A failure policy also makes Kubernetes wait
+      # until a terminating pod has stopped before it starts a replacement.
+      podFailurePolicy:
+        rules:
+          - {action: FailJob, onExitCodes: {operator: In, values: [2]}}
+      template:
+        metadata:
+          # These differ from the nodes' labels, so that the Services and the disruption budget do not select this pod.
+          labels:
+            app.kubernetes.io/name: starling-backup
+            app.kubernetes.io/instance: {{ .Release.Name | quote }}
+        spec:
+          restartPolicy: Never
+          enableServiceLinks: false
+          automountServiceAccountToken: false
+          {{- with include "starling.scheduling" . | trim }}{{ nindent 10 . }}{{ end }}
+          securityContext: {{- include "starling.podSecurity" . | nindent 12 }}
+          {{- if $backup.keep }}
+          # The image has no shell. An init container ensures that pruning starts only after the backup has succeeded.
+          initContainers:
+            {{- include "starling.backupContainer" (list . $create) | nindent 12 }}
+          containers:
+            {{- include "starling.backupContainer" (list . (list "backup" "prune" $backup.repository (printf "--keep=%d" (int $backup.keep)))) | nindent 12 }}
+          {{- else }}
+          containers:
+            {{- include "starling.backupContainer" (list . $create) | nindent 12 }}
+          {{- end }}
+          volumes:
+            - name: secret
+              secret: {secretName: {{ quote .Values.secretName }}, defaultMode: 0440}
+            {{- with $backup.claimName }}
+            - name: repository
+              persistentVolumeClaim: {claimName: {{ quote . }}}
+            {{- end }}
+            {{- with $backup.caSecretName }}
+            - name: ca
+              secret: {secretName: {{ quote . }}, items: [{key: ca.crt, path: ca.crt}]}
+            {{- end }}
+            {{- with $backup.keySecretName }}
+            - name: key
+              secret: {secretName: {{ quote . }}, defaultMode: 0440}
+            {{- end }}
+{{- end }}
+
+{{- /* A container with access to the backup repository. The argument is a list: the root context, and the command's arguments. */}}
+{{- define "starling.backupContainer" -}}
+{{- $root := first . }}
+{{- $args := last . }}
+{{- $backup := $root.Values.backup -}}
+- name: {{ index $args 1 }}
+  image: {{ $root.Values.image | quote }}
+  imagePullPolicy: {{ $root.Values.imagePullPolicy }}
+  args: {{ toJson $args }}
+  {{- with $backup.credentialsSecretName }}
+  envFrom: [{secretRef: {name: {{ quote . }}}}]
+  {{- end }}
+  env:
+    # If the Secret lacks the credentials, the command must not fall back to the role of the machine.
+    - {name: AWS_EC2_METADATA_DISABLED, value: "true"}
+    {{- if $backup.caSecretName }}
+    - {name: AWS_CA_BUNDLE, value: /run/backup-ca/ca.crt}
+    {{- end }}
+    {{- if $backup.keySecretName }}
+    - {name: STARLING_BACKUP_KEY_FILE, value: /run/backup-key/key}
+    {{- end }}
+  {{- with $backup.resources }}
+  resources: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  securityContext: {{- include "starling.security" $root | nindent 4 }}
+  volumeMounts:
+    - {name: secret, mountPath: /run/starling, readOnly: true}
+    {{- if $backup.claimName }}
+    - {name: repository, mountPath: /backup}
+    {{- end }}
+    {{- if $backup.caSecretName }}
+    - {name: ca, mountPath: /run/backup-ca, readOnly: true}
+    {{- end }}
+    {{- if $backup.keySecretName }}
+    - {name: key, mountPath: /run/backup-key, readOnly: true}
+    {{- end }}
+{{- end }}
