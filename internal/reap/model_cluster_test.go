@@ -508,7 +508,7 @@ func (n *modelNode) InSync(uint16) bool { return true }
 
 func (n *modelNode) Restoring() bool { return false }
 
-// constant, because restarts matter only after a lost disk, which the model does not simulate
+// StartsDigest is constant, because restarts matter only after a lost disk, which the model does not simulate.
 func (n *modelNode) StartsDigest() uint64 { return 0 }
 
 func (n *modelNode) Step(_ context.Context, sync bool, fn func(Tx) error) error {

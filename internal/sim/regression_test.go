@@ -7,10 +7,10 @@ import (
 	"github.com/starling-kv/starling/internal/sim/plan"
 )
 
-// TestRegressionSeeds reruns the simulation with seeds that have exposed a bug. Each seed is listed with its
-// bug. The seeds in the first table run with random faults only, without scripted scenarios. A seed stops
-// guarding against its bug if a change to the simulation makes it generate other operations, faults or
-// message delays.
+// TestRegressionSeeds reruns the simulation with seeds that have exposed a bug. Each seed is listed with
+// the bug that it found. The seeds in the first table run with random faults only, without scripted
+// scenarios. A seed stops guarding against its bug if a change to the simulation makes it generate other
+// operations, faults or message delays.
 func TestRegressionSeeds(t *testing.T) {
 	isSkipped := func(i int) bool { return os.Getenv("TRIALS") == "" && i%5 != 0 } // a quick run takes every fifth seed
 	for i, tt := range []struct {

@@ -274,7 +274,8 @@ func TestGroupedBucketWithoutHomes(t *testing.T) {
 				t.Errorf("%s in %s: %s", command, name, got)
 			}
 		}
-		if got := c.doLine(`EVAL "return redis.call('SET', '{a}3', 'z')" 1 a`); !strings.HasPrefix(got, "ERR") || strings.Contains(got, "internal") {
+		const undeclared = `EVAL "return redis.call('SET', '{a}3', 'z')" 1 a`
+		if got := c.doLine(undeclared); !strings.HasPrefix(got, "ERR") || strings.Contains(got, "internal") {
 			t.Errorf("a script in %s uses a key that it has not declared: %s", name, got)
 		}
 		c.expect(t, "DEL {a}1 {a}3", "1")
