@@ -34,6 +34,19 @@ groups:
           description: "Some keys have only {{ $value }} reachable replicas. Start the nodes that are down."
           runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#requests-refused
 
+      # Only failures of the cluster count, not the mistakes of clients. Health probes are not client requests.
+      - alert: StarlingRequestsFail
+        expr: >
+          label_replace(sum by (job) (rate(starling_http_requests_total{code=~"5..", route!~"/livez|/readyz"}[5m]))
+          / sum by (job) (rate(starling_http_requests_total{route!~"/livez|/readyz"}[5m])), "protocol", "HTTP", "", "") > 0.01
+          or label_replace(sum by (job) (rate(starling_redis_failures_total[5m]))
+          / sum by (job) (rate(starling_redis_commands_total[5m])), "protocol", "Redis", "", "") > 0.01
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: {{ humanizePercentage $value }} of {{ $labels.protocol }} requests are failing"
+          runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#requests-fail
+
       - alert: StarlingNodeDown
         expr: max by (job, member) (starling_member_unreached) == 1 or absent(starling_build_info)
         for: 2m

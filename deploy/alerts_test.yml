@@ -386,3 +386,34 @@ tests:
       - {series: 'starling_store_least_free_bytes{job="kv", instance="n1"}', values: '500+0x300'}
     alert_rule_test:
       - {eval_time: 2h, alertname: StarlingDiskFills, exp_alerts: []}
+  - name: StarlingRequestsFail, on each port until the failures stop
+    interval: 1m
+    input_series:
+      - {series: 'starling_http_requests_total{job="kv", code="200", route="/kv/"}', values: '0+900x40'}
+      - {series: 'starling_http_requests_total{job="kv", code="503", route="/kv/"}', values: '0+100x20 2000+0x19'}
+      - {series: 'starling_redis_commands_total{job="kv"}', values: '0+1000x40'}
+      - {series: 'starling_redis_failures_total{job="kv", code="TIMEOUT"}', values: '0+50x20 1000+0x19'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: StarlingRequestsFail, exp_alerts: []}
+      - eval_time: 15m
+        alertname: StarlingRequestsFail
+        exp_alerts:
+          - exp_labels: {job: kv, protocol: HTTP, severity: critical}
+            exp_annotations:
+              summary: 'kv: 10% of HTTP requests are failing'
+              runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#requests-fail
+          - exp_labels: {job: kv, protocol: Redis, severity: critical}
+            exp_annotations:
+              summary: 'kv: 5% of Redis requests are failing'
+              runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#requests-fail
+      - {eval_time: 30m, alertname: StarlingRequestsFail, exp_alerts: []}
+  - name: StarlingRequestsFail, silent for client errors, health probes and rare failures
+    interval: 1m
+    input_series:
+      - {series: 'starling_http_requests_total{job="kv", code="404", route="/kv/"}', values: '0+1000x20'}
+      - {series: 'starling_http_requests_total{job="kv", code="503", route="/kv/"}', values: '0+5x20'}
+      - {series: 'starling_http_requests_total{job="kv", code="503", route="/readyz"}', values: '0+100x20'}
+      - {series: 'starling_redis_commands_total{job="kv"}', values: '0+1000x20'}
+      - {series: 'starling_redis_failures_total{job="kv", code="TIMEOUT"}', values: '0+5x20'}
+    alert_rule_test:
+      - {eval_time: 15m, alertname: StarlingRequestsFail, exp_alerts: []}

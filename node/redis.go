@@ -38,7 +38,9 @@ func registerRedisMetrics(registry prometheus.Registerer, s *resp.Server) {
 		prometheus.NewCounterFunc(prometheus.CounterOpts{Name: "starling_redis_commands_total", Help: "Commands from Redis clients."},
 			func() float64 { return float64(s.Commands()) }),
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "starling_redis_connections", Help: "Open connections of Redis clients."},
-			func() float64 { return float64(s.OpenConnections()) }))
+			func() float64 { return float64(s.OpenConnections()) }),
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "starling_redis_blocked_clients", Help: "Redis clients in a blocking command."},
+			func() float64 { return float64(s.BlockedClients()) }))
 	for i, code := range resp.FailureCodes {
 		registry.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{
 			Name: "starling_redis_failures_total", Help: "Redis commands that the cluster could not serve, by the first word of the error.",

@@ -372,3 +372,20 @@ func TestBlockingPopWithoutCalls(t *testing.T) {
 		t.Error("the client queued behind an unreachable one got", got)
 	}
 }
+
+// A client counts as blocked from its BLPOP until an element arrives.
+func TestRedisBlockedClientsMetric(t *testing.T) {
+	t.Parallel()
+	n := startRedis(t, 3)[0]
+	conn, err := net.DialTimeout("tcp", n.RedisAddress(), 10*time.Second)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	if _, err := fmt.Fprint(conn, "BLPOP jobs 0\r\n"); err != nil {
+		t.Fatal(err)
+	}
+	scrapeUntil(t, n, "starling_redis_blocked_clients 1\n")
+	runRedis(t, n, "LPUSH jobs one")
+	scrapeUntil(t, n, "starling_redis_blocked_clients 0\n")
+}

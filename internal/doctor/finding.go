@@ -90,6 +90,7 @@ func (r Row) Field() zap.Field { return zap.String(RowField, string(r)) }
 const (
 	DataLost         Row = "data-lost"
 	RequestsRefused  Row = "requests-refused"
+	RequestsFail     Row = "requests-fail"
 	StartUnconfirmed Row = "start-unconfirmed"
 	NoStart          Row = "no-start"
 	DiskFull         Row = "disk-full"
@@ -114,6 +115,6 @@ const (
 
 // Rows lists all rows in the order of the runbook.
 var Rows = []Row{
-	DataLost, RequestsRefused, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, DiskLost, NotReached, OtherSecret,
-	OpenFiles, Memory, DiskSlow, CatchingUp, Quarantine, Clocks, Hints, ReplicasDiffer, DeletesWait, Backup, Siblings,
+	DataLost, RequestsRefused, RequestsFail, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, DiskLost, NotReached,
+	OtherSecret, OpenFiles, Memory, DiskSlow, CatchingUp, Quarantine, Clocks, Hints, ReplicasDiffer, DeletesWait, Backup, Siblings,
 }

@@ -176,3 +176,6 @@ func (s *Server) Failures(i int) uint64 { return s.failures[i].Load() }
 
 // OpenConnections returns the number of connected clients.
 func (s *Server) OpenConnections() int { return len(s.conns.All()) }
+
+// BlockedClients returns the number of clients that are waiting in a blocking command, such as BLPOP.
+func (s *Server) BlockedClients() int { return s.Waits.countBlocked() }
