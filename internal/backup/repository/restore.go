@@ -65,6 +65,8 @@ type RestoreOptions struct {
 
 	Target Target
 	Into   backup.Space // number of partitions in the target cluster
+	// Only limits the restore to a part of the backup.
+	Only Selection
 	// Deleted also restores data that was deleted since the backup.
 	Deleted bool
 	// Now is the time against which the expiry of collections is checked.
@@ -96,6 +98,9 @@ func (v *Repository) Restore(ctx context.Context, m RestoreOptions) (RestoreResu
 }
 
 func (v *Repository) restoreSpan(ctx context.Context, m RestoreOptions, s backup.Span) (out RestoreResult, err error) {
+	if !m.Only.touches(m.Space(), s) {
+		return out, nil
+	}
 	x, err := v.loadIndex(ctx, s)
 	if IsLost(err) {
 		return RestoreResult{Failed: lostIndexFailures(m.Manifest, s, err)}, nil
@@ -108,7 +113,8 @@ func (v *Repository) restoreSpan(ctx context.Context, m RestoreOptions, s backup
 		return out, err
 	}
 	out.Present = present
-	if m.Deleted {
+	// A part of a bucket is restored key by key, because pending writes must be applied without the log record.
+	if m.Deleted || m.Only.splitsBucket() {
 		got, err := v.undeletePacks(ctx, m, x, wanted)
 		out.add(got)
 		return out, err
@@ -148,6 +154,9 @@ func (m RestoreOptions) findMissing(ctx context.Context, s backup.Span, x backup
 	for p := from; p <= to; p++ {
 		differ := differingLeaves(entries[p], summaries, p)
 		for _, e := range entries[p] {
+			if !m.Only.contains(e.Key) {
+				continue
+			}
 			if !differ[e.Key.Leaf()] {
 				present++
 				continue

@@ -15,7 +15,10 @@ import (
 // records of a key in memory until it has read the last one.
 type undeleter struct {
 	target Target
-	now    kv.HLC
+	// mergeOnly leaves deleted data deleted.
+	mergeOnly bool
+	only      Selection
+	now       kv.HLC
 
 	unread  map[kv.Key]int             // by key, the number of records that are still to be read
 	partial map[kv.Key][]backup.Record // buffers each key's records until all of them have been read
@@ -27,13 +30,14 @@ type undeleter struct {
 	out RestoreResult
 }
 
-// undeletePacks restores the selected records of each pack file, including those that were deleted after the
-// backup.
+// undeletePacks restores the selected records of each pack file key by key. If m.Deleted is set, it includes
+// those that were deleted after the backup.
 func (v *Repository) undeletePacks(
 	ctx context.Context, m RestoreOptions, x backup.Index, wanted []map[kv.Key]backup.Entry,
 ) (RestoreResult, error) {
 	u := &undeleter{
 		target: m.Target, now: kv.Instant(m.Now.UnixMilli()), unread: make(map[kv.Key]int), partial: make(map[kv.Key][]backup.Record),
+		mergeOnly: !m.Deleted, only: m.Only,
 	}
 	for _, entries := range wanted {
 		for key := range entries {
@@ -59,8 +63,15 @@ func (v *Repository) undeletePacks(
 //
 // If a key has no records of its own in the backup, findPendingWrites restores the key from its pending
 // writes immediately.
-func (v *Repository) findPendingWrites(ctx context.Context, u *undeleter, x backup.Index, wanted []map[kv.Key]backup.Entry) error {
+func (v *Repository) findPendingWrites(
+	ctx context.Context, u *undeleter, x backup.Index, wanted []map[kv.Key]backup.Entry,
+) (err error) {
 	u.logs = make(map[kv.Key]backup.Record)
+	if u.only.splitsBucket() {
+		if u.logs, u.out.Failed, err = v.readGroupLogs(ctx, x, u.only); err != nil {
+			return err
+		}
+	}
 	for i, p := range x.Packs {
 		logs := maps.Clone(wanted[i])
 		maps.DeleteFunc(logs, func(key kv.Key, _ backup.Entry) bool { return !kv.Grouped(key.Bucket) || key != key.Log() })
@@ -85,7 +96,9 @@ func (v *Repository) findPendingWrites(ctx context.Context, u *undeleter, x back
 // noteLog indexes the replicated log record r in u.logs, under each key for which r has an unapplied write.
 func (u *undeleter) noteLog(r backup.Record) error {
 	for _, pending := range r.Record.Pending() {
-		u.logs[pending.Of(r.Key).Own()] = r
+		if key := pending.Of(r.Key).Own(); u.only.contains(key) {
+			u.logs[key] = r
+		}
 	}
 	return nil
 }
@@ -145,7 +158,14 @@ func (u *undeleter) restoreRemaining(ctx context.Context) error {
 
 // restoreKey queues the batches of a key. It sends each batch only after the previous one has succeeded,
 // because the last batch of a Redis list marks the list as complete.
-func (u *undeleter) restoreKey(ctx context.Context, records []backup.Record) error {
+func (u *undeleter) restoreKey(ctx context.Context, records []backup.Record) (err error) {
+	if u.only.splitsBucket() {
+		for i := range records {
+			if records[i], err = removePending(records[i]); err != nil {
+				return err
+			}
+		}
+	}
 	batches, expired := backup.SplitKey(records, u.now)
 	u.out.Expired += uint64(expired)
 	for i, b := range batches {
@@ -180,11 +200,22 @@ func (u *undeleter) failBatches(batches []backup.KeyBatch, cause error) {
 	}
 }
 
+func (u *undeleter) sendQueue(ctx context.Context) (RestoreResult, error) {
+	if !u.mergeOnly {
+		return u.target.Undelete(ctx, u.queue)
+	}
+	var records []backup.Record
+	for _, b := range u.queue {
+		records = append(records, b.Records...)
+	}
+	return u.target.Restore(ctx, records)
+}
+
 func (u *undeleter) flush(ctx context.Context) error {
 	if len(u.queue) == 0 {
 		return nil
 	}
-	got, err := u.target.Undelete(ctx, u.queue)
+	got, err := u.sendQueue(ctx)
 	u.out.add(got)
 	u.queue, u.records, u.bytes = nil, 0, 0
 	return err

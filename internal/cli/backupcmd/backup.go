@@ -185,6 +185,7 @@ type backupRestoreCmd struct {
 	base.OutputFlags
 	repositoryFlags
 	backupIDFlag
+	selectionFlags
 
 	Deleted bool `help:"Also restore the data that was deleted since the backup."`
 }
@@ -197,6 +198,8 @@ deleted since are listed and skipped. Add --deleted to restore them too.
 Examples:
   starling backup restore /backup/shop
   starling backup restore /backup/shop --deleted
+  starling backup restore /backup/shop --deleted --database 0
+  starling backup restore /backup/shop --deleted --bucket carts --key ann
   starling backup restore /backup/shop --at 2026-12-20T0300`
 }
 
@@ -220,6 +223,10 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
+	only, err := c.resolveSelection(ctx, v, m)
+	if err != nil {
+		return err
+	}
 	target, creation, err := Connect(ctx, c.ClusterFlags, env)
 	if err != nil {
 		return err
@@ -228,13 +235,13 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 	if _, err := target.Summarize(ctx, 0, 0); err != nil { // called only to fetch the number of times that each bucket was deleted
 		return err
 	}
-	if err := target.restoreBuckets(ctx, m.Buckets); err != nil {
+	if err := target.restoreBuckets(ctx, selectProperties(m.Buckets, only.Bucket)); err != nil {
 		return err
 	}
 	target.announceRestore(ctx, schema.RestoreHeader{})
 	progress := base.NewProgress(env, "restored", "partitions", len(m.Parts))
 	got, err := v.Restore(ctx, repository.RestoreOptions{
-		Manifest: m, Target: target, Into: creation.Space, Deleted: c.Deleted, Now: env.Now(), Done: progress.Add,
+		Manifest: m, Target: target, Into: creation.Space, Only: only, Deleted: c.Deleted, Now: env.Now(), Done: progress.Add,
 	})
 	progress.Close()
 	if ctx.Err() != nil {

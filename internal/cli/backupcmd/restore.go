@@ -249,24 +249,18 @@ func (s *Cluster) restoreBuckets(ctx context.Context, saved []json.RawMessage) e
 	if err != nil {
 		return err
 	}
-	name := func(properties json.RawMessage) string {
-		var b struct {
-			Bucket string `json:"bucket"`
-		}
-		_ = json.Unmarshal(properties, &b) // on failure the name stays empty, and the bucket is skipped below
-		return b.Bucket
-	}
 	for _, b := range saved {
-		is := func(p json.RawMessage) bool { return name(p) == name(b) }
-		if name(b) == "" || slices.ContainsFunc(present, is) || !s.undelete && s.Deletes()[name(b)] > 0 {
+		name := parseBucketName(b)
+		is := func(p json.RawMessage) bool { return parseBucketName(p) == name }
+		if name == "" || slices.ContainsFunc(present, is) || !s.undelete && s.Deletes()[name] > 0 {
 			continue
 		}
 		var made struct{}
 		err := s.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
-			return putJSON(ctx, o.URL+"/buckets/"+name(b), b, &made)
+			return putJSON(ctx, o.URL+"/buckets/"+name, b, &made)
 		})
 		if err != nil {
-			return fmt.Errorf("restore the properties of bucket %s: %w", name(b), err)
+			return fmt.Errorf("restore the properties of bucket %s: %w", name, err)
 		}
 	}
 	return nil

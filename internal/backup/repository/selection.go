@@ -1,0 +1,114 @@
+package repository
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/kv"
+)
+
+// Selection is the part of a backup that a restore covers. The zero value selects everything.
+type Selection struct {
+	Bucket string
+	// Prefix and Name narrow the selection to some keys of Bucket. At most one of them is set.
+	Prefix, Name string
+}
+
+// splitsBucket reports whether the selection may cover only some keys of a key group.
+func (s Selection) splitsBucket() bool { return s.Prefix != "" || s.Name != "" }
+
+// contains reports whether a record is to be restored.
+func (s Selection) contains(key kv.Key) bool {
+	return (s.Bucket == "" || key.Bucket == s.Bucket) && strings.HasPrefix(key.Name, s.Prefix) && (s.Name == "" || key.Name == s.Name)
+}
+
+// removePending returns r without the pending writes that it lists. A key's record can also be the log of its
+// key group, and those writes may change keys outside the selection.
+func removePending(r backup.Record) (_ backup.Record, err error) {
+	if len(r.Record.Pending()) == 0 {
+		return r, nil
+	}
+	home := *r.Record.Home
+	home.Due, r.Record.Home = nil, &home
+	values := make([][]byte, len(r.Record.Live))
+	for i, v := range r.Record.Live {
+		values[i] = v.Value.Inline
+		if at := slices.IndexFunc(r.Blobs, func(b kv.Blob) bool { return b.Dot == v.Dot }); at >= 0 {
+			values[i] = r.Blobs[at].Data
+		}
+	}
+	r.Raw, err = backup.AppendRecord(nil, r.Key, r.Partition, r.Record, values)
+	return r, err
+}
+
+func isGroupLog(key kv.Key) bool {
+	group, grouped := key.Group()
+	return grouped && group == key
+}
+
+// needsLog reports whether key names a group's log record that may hold pending writes to selected keys.
+func (s Selection) needsLog(key kv.Key) bool {
+	if s.Name != "" && key != (kv.Key{Bucket: s.Bucket, Name: s.Name}).Log() {
+		return false
+	}
+	return key.Bucket == s.Bucket && isGroupLog(key)
+}
+
+// touches reports whether a range of partitions can hold selected records. One key, like a bucket that is a
+// single key group, lies in one partition.
+func (s Selection) touches(space backup.Space, span backup.Span) bool {
+	if s.Name == "" && !kv.IsOneGroup(s.Bucket) {
+		return true
+	}
+	p := space.Partition(kv.Key{Bucket: s.Bucket, Name: s.Name})
+	return span.First <= p && p <= span.Last
+}
+
+// Contains reports whether a backup may have data in the selection. It also returns true if a damaged file
+// leaves that open, so that the restore reports the damage.
+func (v *Repository) Contains(ctx context.Context, m *backup.Manifest, s Selection) (bool, error) {
+	for _, span := range m.Spans {
+		if !s.touches(m.Space(), span) {
+			continue
+		}
+		x, err := v.loadIndex(ctx, span)
+		if err != nil {
+			if IsLost(err) {
+				return true, nil
+			}
+			return false, err
+		}
+		if slices.ContainsFunc(x.Entries, func(e backup.Entry) bool { return s.contains(e.Key) }) {
+			return true, nil
+		}
+		logs, lost, err := v.readGroupLogs(ctx, x, s)
+		if err != nil || len(logs)+len(lost) > 0 {
+			return err == nil, err
+		}
+	}
+	return false, nil
+}
+
+// readGroupLogs returns, for each selected key with pending writes, the log record of its key group.
+func (v *Repository) readGroupLogs(
+	ctx context.Context, x backup.Index, s Selection,
+) (logs map[kv.Key]backup.Record, lost []Failure, err error) {
+	logs = make(map[kv.Key]backup.Record)
+	for i, wanted := range x.ByPack(s.needsLog) {
+		unread, err := v.readWanted(ctx, x.Packs[i], wanted, func(r backup.Record) error {
+			for _, pending := range r.Record.Pending() {
+				if key := pending.Of(r.Key); s.contains(key) {
+					logs[key.Own()] = r
+				}
+			}
+			return nil
+		})
+		if err != nil {
+			return nil, nil, err
+		}
+		lost = append(lost, unread...)
+	}
+	return logs, lost, nil
+}
