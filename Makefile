@@ -10,7 +10,10 @@ SEEDS ?= 5000
 DURATION ?= 1h
 QEMU ?= qemu-aarch64
 PGO ?= cmd/starling/release.pgo
+# To skip compiling GoReleaser, install this version (conda-forge has it as goreleaser) and set GORELEASER=goreleaser.
+GORELEASER ?= $(GO) run github.com/goreleaser/goreleaser/v2@v2.11.2
 
+GO_LDFLAGS := -s -w -buildid=
 GOLANGCI := $(GO) run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
 
 .DEFAULT_GOAL := help
@@ -21,7 +24,11 @@ help: ## list these targets
 
 .PHONY: build
 build: ## build bin/starling: static, optimized, and reproducible; PGO=off compiles faster
-	CGO_ENABLED=0 $(GO) build -pgo=$(PGO) -trimpath -ldflags='-s -w -buildid=' -o bin/starling ./cmd/starling
+	CGO_ENABLED=0 $(GO) build -pgo=$(PGO) -trimpath -ldflags='$(GO_LDFLAGS)' -o bin/starling ./cmd/starling
+
+.PHONY: release
+release: ## build archives, Debian packages and checksums in bin/release; PLATFORMS=linux/amd64 builds fewer (needs git)
+	GO='$(GO)' GO_LDFLAGS='$(GO_LDFLAGS)' PGO='$(PGO)' PLATFORMS='$(PLATFORMS)' GORELEASER='$(GORELEASER)' deploy/package/release.sh
 
 # The profile is not named default.pgo, because then go run and the tests would use it too, and recompile every dependency.
 .PHONY: pgo

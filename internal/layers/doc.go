@@ -1,4 +1,5 @@
 // Package layers has only tests. They check the project's rules that the compiler does not: which package may
-// import which, which packages must do no I/O, how large packages and files may be, and that the public Go
-// API of release 0.3 is intact. A new package needs an entry in the table in rules_test.go.
+// import which, which packages must do no I/O, how large packages and files may be, that the public Go
+// API of release 0.3 is intact, and that the files for the release packages exist. A new package needs an entry
+// in the table in rules_test.go.
 package layers
