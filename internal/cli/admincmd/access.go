@@ -134,6 +134,18 @@ func formatExpiry(t schema.AccessToken) string {
 	return t.Until.UTC().Format(time.DateOnly)
 }
 
+// describeToken returns a token's role, buckets and expiry as a phrase. A metrics token has no buckets.
+func describeToken(t schema.AccessToken) string {
+	scope := t.Role + " " + formatBuckets(t)
+	if t.Role == "metrics" {
+		scope = "metrics only"
+	}
+	if t.Until == nil {
+		return scope + ", " + formatExpiry(t)
+	}
+	return scope + ", until " + formatExpiry(t)
+}
+
 type tokenCreateCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
@@ -184,11 +196,7 @@ func (c *tokenCreateCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	return base.PrintPage(env.Stderr, func(p *base.Page) {
-		until := "until " + formatExpiry(out.AccessToken)
-		if out.Until == nil {
-			until = formatExpiry(out.AccessToken)
-		}
-		p.Linef("%s %s, %s; applied on %s", out.Role, formatBuckets(out.AccessToken), until, strings.Join(out.Known, " "))
+		p.Linef("%s; applied on %s", describeToken(out.AccessToken), strings.Join(out.Known, " "))
 		printUnreached(p, out.Propagation)
 	})
 }

@@ -59,11 +59,14 @@ func confirmByTypingNames(env *base.Env, p rebalance.Plan) bool {
 // limit for that.
 const ChangeTimeout = 35 * time.Second
 
+var errNoTerminal = base.Usagef("there is no terminal to ask for confirmation: add --yes, or --dry-run to see the plan")
+
 // submitChange asks the cluster to carry out a topology change. If confirm is not nil, the user must first
 // confirm the plan.
 func (c *changeFlags) submitChange(ctx context.Context, env *base.Env, o rebalance.ChangeRequest, confirm confirmFunc) error {
-	if confirm != nil && !c.DryRun && !env.IsTerminal {
-		return base.Usagef("there is no terminal to ask for confirmation: add --yes, or --dry-run to see the plan")
+	// Pause, resume and cancel name no nodes. They fetch the plan first, because there may be no change to confirm.
+	if confirm != nil && !c.DryRun && !env.IsTerminal && len(o.Nodes) > 0 {
+		return errNoTerminal
 	}
 	o.Minority = c.Minority
 	cluster, err := c.FetchCluster(ctx)
@@ -104,6 +107,9 @@ func (c *changeFlags) submitChange(ctx context.Context, env *base.Env, o rebalan
 // the meantime.
 func confirmPlan(ctx context.Context, env *base.Env, target string, confirm confirmFunc) (basis string, err error) {
 	plan, err := requestPlan(ctx, http.MethodGet, target)
+	if err == nil && !env.IsTerminal {
+		err = errNoTerminal
+	}
 	if err == nil {
 		err = base.PrintPage(env.Stderr, func(p *base.Page) { printPlan(p, plan) })
 	}

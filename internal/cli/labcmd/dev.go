@@ -191,13 +191,14 @@ func (p *devPrinter) printEvent(e devcluster.Event) {
 		if e.Redis != "" {
 			redis = "  redis " + e.Redis
 		}
-		base.Printf(p.out, "%-4s pid %-8d %s  operators %s%s  log %s\n", e.Name, e.PID, e.Client, e.Admin, redis, e.Log)
+		base.Printf(p.out, "%-4s pid %-8d %s  admin %s%s  log %s\n", e.Name, e.PID, e.Client, e.Admin, redis, e.Log)
 		if p.ready++; p.ready == p.nodes {
 			end := "stops the cluster and deletes its data, which --dir would keep"
 			if p.keepsData {
 				end = "stops the cluster; the same command starts it again with its data"
 			}
 			base.Printf(p.out, "ready: Ctrl-C %s\nin another terminal: %s put carts/ann milk%s\n", end, p.command, p.endpointFlag())
+			base.Printf(p.out, "in a browser: the console is at %s/, and at every other admin address\n", e.Admin)
 		}
 	case devcluster.EventExited:
 		p.printExit(e)
