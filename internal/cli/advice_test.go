@@ -176,7 +176,7 @@ func TestSuggestedCommandsParse(t *testing.T) {
 func TestSuggestedFlagsAreAccepted(t *testing.T) {
 	for _, command := range []string{
 		"cluster join n4", "cluster leave n4", "cluster set n4 --weight=2", "cluster remove n2 n3", "cluster replace n2 n6",
-		"cluster cancel", "cluster pause", "cluster resume", "quarantine discard --all",
+		"quarantine discard --all",
 	} {
 		refusal := starling(t, "", strings.Fields(command)...).err
 		flags := regexp.MustCompile(`--[a-z-]+`).FindAllString(refusal, -1)
@@ -187,6 +187,12 @@ func TestSuggestedFlagsAreAccepted(t *testing.T) {
 			if _, err := quietParser(t, new(commandLine)).Parse(append(strings.Fields(command), flag)); err != nil {
 				t.Errorf("starling %s %s: %v", command, flag, err)
 			}
+		}
+	}
+	// These commands suggest the flags only while a change is in progress; see TestConfirmPlanWithoutTerminal.
+	for _, command := range []string{"cancel", "pause", "resume"} {
+		if _, err := quietParser(t, new(commandLine)).Parse([]string{"cluster", command, "--yes", "--dry-run"}); err != nil {
+			t.Errorf("starling cluster %s: %v", command, err)
 		}
 	}
 }
