@@ -68,6 +68,8 @@ func (s *socket) send() error {
 // StatusError is an error response from the server. The connection remains usable.
 type StatusError struct {
 	Status string // for example "503 overloaded"
+
+	maybeApplied bool // the write failed with an unknown outcome
 }
 
 func (e *StatusError) Error() string { return "the server responded with " + e.Status }

@@ -1,6 +1,7 @@
 package bench
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -188,7 +189,7 @@ func (c *httpConn) statusError(status int) error {
 	if code := errorCode(c.response.Body()); code != "" {
 		text += " " + code
 	}
-	return &StatusError{text}
+	return &StatusError{Status: text, maybeApplied: bytes.Contains(c.response.Body(), []byte(`"outcome":"unknown"`))}
 }
 
 func errorCode(body []byte) string {

@@ -255,8 +255,8 @@ func TestPreloadRetries(t *testing.T) {
 		took time.Duration
 		ok   bool
 	}{
-		{&StatusError{"503 overloaded"}, time.Second, time.Second, true},
-		{&StatusError{"503 overloaded"}, time.Hour, (maxRefusals - 1) * refusalPause, false},
+		{&StatusError{Status: "503 overloaded"}, time.Second, time.Second, true},
+		{&StatusError{Status: "503 overloaded"}, time.Hour, (maxRefusals - 1) * refusalPause, false},
 		{io.EOF, time.Hour, 0, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
@@ -284,7 +284,7 @@ func TestErrorsAreCounted(t *testing.T) {
 		kind   string
 		redial bool
 	}{
-		{&StatusError{"503 overloaded"}, "503 overloaded", false},
+		{&StatusError{Status: "503 overloaded"}, "503 overloaded", false},
 		{io.EOF, "connection: EOF", true},
 		{context.DeadlineExceeded, "no answer in time", true},
 	} {

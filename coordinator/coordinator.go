@@ -41,6 +41,7 @@ func (c *Coordinator) CheckEmpty(ctx context.Context, name string) error {
 	if err != nil || len(found.Keys) == 0 {
 		return err
 	}
-	return fmt.Errorf("%w: it holds keys, such as %v; leave them under the cluster's defaults with keep_keys=true, or delete them first",
+	return fmt.Errorf("%w: it holds keys, such as %v; leave them under the cluster's defaults with keep_keys=true, or delete them first "+
+		"with starling bucket delete --with-keys",
 		bucket.ErrRefused, kv.Key{Bucket: name, Name: found.Keys[0].Name})
 }

@@ -65,7 +65,7 @@ def is_ready():
 def run_load(workload, seconds, *flags):
     command = [o.builds[-1], "bench", "run", "--endpoint", address, "--keys", str(keys), "--value-size", str(o.value_size), "--no-tokens"]
     command += ["--workload", workload, "--duration", f"{seconds}s", "--warm-up", "0s", "--seed", str(time.time_ns() % 10**9), "-o", "json"]
-    run = subprocess.run([*command, *flags], capture_output=True, text=True)
+    run = subprocess.run([*command, "--keep-keys", *flags], capture_output=True, text=True)
     return json.loads(run.stdout) if run.returncode == 0 else die(f"the load failed: {(run.stderr or run.stdout)[-500:]}")
 
 

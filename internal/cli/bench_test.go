@@ -23,7 +23,7 @@ func benchRun(t *testing.T, args ...string) result {
 func TestBenchRun(t *testing.T) {
 	f := newFakeCluster(t, 1)
 	svg := filepath.Join(t.TempDir(), "run.svg")
-	r := benchRun(t, "--workload=F", "--overwrites=1", "--n=3", "--no-sync", "--write-ids", "--svg="+svg, "-o", "json")
+	r := benchRun(t, "--workload=F", "--overwrites=1", "--n=3", "--no-sync", "--write-ids", "--keep-keys", "--svg="+svg, "-o", "json")
 	var got bench.Result
 	if err := json.Unmarshal([]byte(r.out), &got); err != nil || r.code != 0 {
 		t.Fatalf("%v: %+v", err, r)

@@ -49,6 +49,8 @@ type Options struct {
 	// Copy copies one key to another bucket, for the route /copy/. By default it is nil, and the route cannot
 	// be used.
 	Copy admin.Copier
+	// Delete deletes one key, for the route /drop/. By default it is nil, and the route cannot be used.
+	Delete admin.Deleter
 	// DevSocket is the control socket of "starling dev". By default, the routes under /dev respond with 404.
 	DevSocket string
 	// Gate authorizes requests. Audit logs denied requests and the changes that admins make.
@@ -130,6 +132,7 @@ func New(o Options) (*Server, error) {
 	adminService := &admin.Service{
 		Server: server, Inspector: o.Inspector, Repairs: o.Repairs, Rebalancer: o.Rebalancer, Backups: o.Backups, Buckets: o.Buckets,
 		Access: o.Access, Overview: o.Overview, List: o.KV.List, Copy: o.Copy, Reach: o.Reach, DevSocket: o.DevSocket,
+		Delete:   o.Delete,
 		Defaults: o.Defaults, Metrics: promhttp.HandlerFor(o.Registry, promhttp.HandlerOpts{}),
 	}
 	s := &Server{server: server, routes: append(dataService.Routes(), adminService.Routes()...)}

@@ -21,7 +21,7 @@ var methods = []string{"GET", "HEAD", "PUT", "DELETE", "POST", "PATCH", "OPTIONS
 var adminOnly = []string{
 	"/metrics", "/replica", "/replica/", "/explain/", "/quarantine", "/quarantine/restore/", "/quarantine/discard/",
 	"/repairs", "/repair", "/change", "/node/", "/debug/pprof/", "/backup/look", "/backup/records", "/backup/made", "/secrets", "/copy/",
-	"/backup/release",
+	"/backup/release", "/drop/",
 	"/nodes", "/history", "/siblings", "/dev", "/dev/", "/", "/console/", "/whatif", "/whatif/", "/samples",
 	"/acknowledge-loss", "/confirm-start",
 }
@@ -94,6 +94,8 @@ func validTarget(path, method string) string {
 		return path + "b/k"
 	case path == "/copy/":
 		return "/copy/b?from=more"
+	case path == "/drop/":
+		return "/drop/b?all=true&dry_run=true"
 	case path == "/dev/":
 		return "/dev/kill/n2"
 	case path == "/tokens/":

@@ -51,6 +51,8 @@ type (
 	Batch = executor.Batch
 	// Copier copies keys between buckets.
 	Copier = executor.Copier
+	// Deleter deletes keys of any type.
+	Deleter = executor.Deleter
 	// Fill holds the collection items that [Copier.Fill] writes to a key.
 	Fill = executor.Fill
 )

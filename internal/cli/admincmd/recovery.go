@@ -126,15 +126,7 @@ func (c *clusterOKToStopCmd) fetchVerdict(ctx context.Context) (schema.StopVerdi
 
 // requireConfirmation asks a question on the terminal unless --yes was given, and fails if the answer is no.
 func (c confirmFlag) requireConfirmation(env *base.Env, question string) error {
-	switch {
-	case c.Yes:
-		return nil
-	case !env.IsTerminal:
-		return base.Usagef("there is no terminal to ask for confirmation: add --yes")
-	case !base.Confirm(env, question):
-		return errors.New("cancelled: nothing was changed")
-	}
-	return nil
+	return base.RequireConfirmation(env, c.Yes, question)
 }
 
 type clusterAcknowledgeLossCmd struct {

@@ -79,7 +79,12 @@ func (k *KeyArg) Decode(ctx *kong.DecodeContext) error {
 	if err != nil {
 		return err
 	}
-	bucket, name, found := strings.Cut(token.String(), "/")
+	return k.Parse(token.String())
+}
+
+// Parse sets k to the key that text names as BUCKET/KEY.
+func (k *KeyArg) Parse(text string) error {
+	bucket, name, found := strings.Cut(text, "/")
 	if !found {
 		return errors.New("missing bucket: write the key as BUCKET/KEY, such as carts/ann")
 	}

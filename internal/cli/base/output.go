@@ -119,6 +119,19 @@ func Confirm(env *Env, question string) bool {
 	return false
 }
 
+// RequireConfirmation asks a question on the terminal unless yes, the flag --yes, is set. It fails if the answer is no.
+func RequireConfirmation(env *Env, yes bool, question string) error {
+	switch {
+	case yes:
+		return nil
+	case !env.IsTerminal:
+		return Usagef("there is no terminal to ask for confirmation: add --yes")
+	case !Confirm(env, question):
+		return errors.New("cancelled: nothing was changed")
+	}
+	return nil
+}
+
 // Progress shows how much of a task is done: as a bar on a terminal, and otherwise as an occasional line. It
 // is safe for concurrent use.
 type Progress struct {

@@ -20,7 +20,7 @@ type BucketCmd struct {
 	Show   bucketShowCmd           `cmd:"" help:"Show a bucket's properties."`
 	Set    bucketSetCmd            `cmd:"" help:"Create a bucket or change its properties."`
 	Copy   backupcmd.BucketCopyCmd `cmd:"" help:"Copy a bucket's keys to another bucket, without stopping clients."`
-	Delete bucketDeleteCmd         `cmd:"" help:"Delete a bucket's properties."`
+	Delete bucketDeleteCmd         `cmd:"" help:"Delete a bucket's properties, and optionally its keys."`
 }
 
 // BucketResult is the JSON output for one bucket. Properties that use the cluster's default are omitted.
@@ -222,11 +222,16 @@ type bucketDeleteCmd struct {
 	base.OutputFlags
 
 	Name     string `arg:"" help:"The bucket."`
-	KeepKeys bool   `help:"Keep the bucket's keys, which then use the cluster's defaults."`
+	KeepKeys bool   `xor:"keys" help:"Keep the bucket's keys, which then use the cluster's defaults."`
+	WithKeys bool   `xor:"keys" help:"Delete all the bucket's keys first. Run the command again to resume."`
+	Yes      bool   `help:"With --with-keys: do not ask for confirmation."`
 }
 
 // Run deletes a bucket.
 func (c *bucketDeleteCmd) Run(ctx context.Context, env *base.Env) error {
+	if c.WithKeys {
+		return c.deleteWithKeys(ctx, env)
+	}
 	cl, err := c.NewClient(ctx, nil)
 	if err != nil {
 		return err

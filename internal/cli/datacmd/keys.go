@@ -289,10 +289,12 @@ type DeleteCmd struct {
 	base.OutputFlags
 	writeFlags
 
-	Key       base.KeyArg `arg:"" help:"The key, as BUCKET/KEY."`
-	Blind     bool        `help:"Do not read the key first. The cluster rejects this without --overwrite."`
-	Overwrite bool        `help:"Delete all current values, without reading them first."`
-	Items     bool        `help:"Delete the key's collections as well as all its values."`
+	Key       base.RawText `arg:"" help:"The key, as BUCKET/KEY. With --prefix, the bucket."`
+	Prefix    base.RawText `placeholder:"TEXT" help:"Delete all keys with this prefix, with their collections."`
+	Yes       bool         `help:"With --prefix: do not ask for confirmation."`
+	Blind     bool         `help:"Do not read the key first. The cluster rejects this without --overwrite."`
+	Overwrite bool         `help:"Delete all current values, without reading them first."`
+	Items     bool         `help:"Delete the key's collections as well as all its values."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -303,11 +305,19 @@ values that it finds, including siblings.
 Examples:
   starling delete carts/ann
   starling delete carts/ann --w all
-  starling delete carts/ann --items`
+  starling delete carts/ann --items
+  starling delete carts --prefix guest-`
 }
 
 // Run deletes the key.
 func (c *DeleteCmd) Run(ctx context.Context, env *base.Env) error {
+	if c.Prefix != nil {
+		return c.deleteByPrefix(ctx, env)
+	}
+	var arg base.KeyArg
+	if err := arg.Parse(string(c.Key)); err != nil {
+		return base.Usagef("%w", err)
+	}
 	write, err := c.writeOptions()
 	if err != nil {
 		return err
@@ -318,7 +328,7 @@ func (c *DeleteCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	defer cl.Close()
-	key := kv.Key(c.Key)
+	key := kv.Key(arg)
 	done, err := cl.Delete(ctx, key, write)
 	if err != nil {
 		return addCollectionHint(ctx, cl, key, err, func(string) string {

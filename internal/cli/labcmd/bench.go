@@ -15,10 +15,12 @@ import (
 
 	"github.com/dustin/go-humanize"
 	"github.com/schollz/progressbar/v3"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/bench"
 	"github.com/starling-kv/starling/bench/lab"
 	"github.com/starling-kv/starling/bench/picture"
+	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/internal/cli/admincmd"
 	"github.com/starling-kv/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/devcluster"
@@ -135,6 +137,7 @@ type benchRunCmd struct {
 	Duration     time.Duration `default:"10s" help:"Length of the measured load."`
 	Bucket       string        `default:"bench" help:"Bucket for the keys."`
 	Fill         bool          `name:"preload" default:"true" negatable:"" help:"Write all keys before measuring."`
+	KeepKeys     bool          `help:"Do not delete the written keys at the end, so that a run with --no-preload can use them."`
 	Tokens       bool          `default:"true" negatable:"" help:"Send each key's latest context with writes, instead of overwriting."`
 	WriteIDs     bool          `name:"write-ids" help:"Send a write ID with each write, as the Go client does."`
 
@@ -151,7 +154,8 @@ func (*benchRunCmd) Help() string {
 	return `By default the load is a closed loop: each connection sends its next request when it gets a
 response. With --rate it is an open loop. The load generator needs CPU too, which affects the
 results if it runs on the same machine as the nodes. YCSB workload E is not available,
-because it needs range scans.
+because it needs range scans. At the end, or after Ctrl-C, the command deletes the keys that
+it wrote.
 
 Examples:
   starling bench run --own 3 --workload b --keys 1000000 --overwrites 2
@@ -189,10 +193,21 @@ func (c *benchRunCmd) Run(ctx context.Context, env *base.Env) (err error) {
 	} else if endpoints, err = c.FindEndpoints(ctx); err != nil {
 		return err
 	}
+	return c.runLoad(ctx, env, cfg, endpoints)
+}
+
+// runLoad writes the keys, measures the load, and then deletes the keys that it wrote, even if it was interrupted.
+func (c *benchRunCmd) runLoad(ctx context.Context, env *base.Env, cfg bench.Config, endpoints []string) (err error) {
 	link := c.newHTTPTarget(ctx, endpoints, env)
 	cfg.Dial = link.Dial
+	preload := c.Preload(*link, cfg.Tokens)
+	if !c.KeepKeys && c.Own == 0 {
+		written := new(bench.Written)
+		cfg.Dial, preload.Dial = written.Track(cfg.Dial), written.Track(preload.Dial)
+		defer func() { err = errors.Join(err, c.deleteWritten(context.WithoutCancel(ctx), env, written)) }()
+	}
 	if c.Fill {
-		if err := program.Fill(ctx, "preload", c.Preload(*link, cfg.Tokens)); err != nil {
+		if err := NewProgram(env).Fill(ctx, "preload", preload); err != nil {
 			return err
 		}
 	}
@@ -206,6 +221,32 @@ func (c *benchRunCmd) Run(ctx context.Context, env *base.Env) (err error) {
 	err = c.Print(env.Stdout, result, func(p *base.Page) { printLoadResult(p, result) })
 	return errors.Join(err, lab.WriteFile(c.SVG, picture.Run(result)))
 }
+
+// deleteWritten deletes the keys that the load has written. It stops at the first failure.
+func (c *benchRunCmd) deleteWritten(ctx context.Context, env *base.Env, written *bench.Written) error {
+	progress := base.NewProgress(env, "cleanup", "keys", -1)
+	defer progress.Close()
+	err := c.WithClient(ctx, func(cl *client.Client) error {
+		deletes, ctx := errgroup.WithContext(ctx)
+		deletes.SetLimit(max(c.Connections, minCleanupConcurrency))
+		written.Names(bench.DefaultSet, c.KeySize, func(name string) bool {
+			deletes.Go(func() error {
+				defer progress.Add(1)
+				_, err := cl.Delete(ctx, kv.Key{Bucket: c.Bucket, Name: name}, client.Write{Overwrite: true, N: c.N, R: c.R, W: c.W})
+				return err
+			})
+			return ctx.Err() == nil
+		})
+		return deletes.Wait()
+	})
+	if err != nil {
+		return fmt.Errorf("some of the benchmark's keys remain in bucket %s (starling delete --prefix removes keys): %w", c.Bucket, err)
+	}
+	return nil
+}
+
+// minCleanupConcurrency keeps the cleanup quick after a load with few connections.
+const minCleanupConcurrency = 32
 
 func (c *benchRunCmd) newHTTPTarget(ctx context.Context, endpoints []string, env *base.Env) *bench.HTTP {
 	link := &bench.HTTP{

@@ -149,17 +149,25 @@ func mergeKeyLists(from, target coordinator.ListResult, deleteExtra bool) (keys 
 	return slices.DeleteFunc(keys, func(k keyToCopy) bool { return next != "" && k.Name > next }), next
 }
 
-// copyKey copies one key. It retries after a timeout, a missed quorum or overload.
-func (s *Service) copyKey(ctx context.Context, from, to kv.Key, missing bool) (changed bool, err error) {
+// retryTransient calls change, and calls it again after a timeout, a missed quorum or overload.
+func retryTransient(ctx context.Context, change func() error) (err error) {
 	for range copyAttempts {
-		changed, err = s.Copy(ctx, from, to, missing)
+		err = change()
 		kvErr, ok := errors.AsType[*kv.Error](err)
 		transient := ok && slices.Contains([]kv.Code{kv.CodeTimeout, kv.CodeQuorumUnreached, kv.CodeOverloaded}, kvErr.Code)
 		if !transient || deadline.Sleep(ctx, copyRetryDelay) != nil {
 			break
 		}
 	}
-	return changed, err
+	return err
+}
+
+func newFailedKey(name string, err error) schema.FailedKey {
+	reason := err.Error()
+	if kvErr, ok := errors.AsType[*kv.Error](err); ok {
+		reason = kvErr.Message
+	}
+	return schema.FailedKey{Key: jsontext.Text(name), Error: reason}
 }
 
 func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, to string) schema.CopyResult {
@@ -175,7 +183,10 @@ func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, t
 			continue
 		}
 		all.Go(func() error {
-			changed[i], errs[i] = s.copyKey(ctx, kv.Key{Bucket: p.from, Name: k.Name}, kv.Key{Bucket: to, Name: k.Name}, p.missing)
+			errs[i] = retryTransient(ctx, func() (err error) {
+				changed[i], err = s.Copy(ctx, kv.Key{Bucket: p.from, Name: k.Name}, kv.Key{Bucket: to, Name: k.Name}, p.missing)
+				return err
+			})
 			return nil
 		})
 	}
@@ -184,11 +195,7 @@ func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, t
 	for i, k := range keys {
 		switch {
 		case errs[i] != nil:
-			reason := errs[i].Error()
-			if kvErr, ok := errors.AsType[*kv.Error](errs[i]); ok {
-				reason = kvErr.Message
-			}
-			out.Failed = append(out.Failed, schema.FailedKey{Key: jsontext.Text(k.Name), Error: reason})
+			out.Failed = append(out.Failed, newFailedKey(k.Name, errs[i]))
 		case !changed[i]:
 			out.Same++
 		case k.onlyInTarget:

@@ -32,6 +32,8 @@ type Service struct {
 	// which copies one bucket into another.
 	List func(context.Context, coordinator.List) (coordinator.ListResult, error)
 	Copy Copier
+	// Delete deletes one key, for the route /drop/.
+	Delete Deleter
 	// Reach opens a connection to the admin API of another node. It is nil if there are no other nodes.
 	Reach func(ctx context.Context, node string) (net.Conn, error)
 	// DevSocket is the control socket of "starling dev". It is empty if that command did not start the node.
@@ -74,6 +76,7 @@ func (s *Service) sharedRoutes() []*httpd.Route {
 func (s *Service) adminPortRoutes() []*httpd.Route {
 	return []*httpd.Route{
 		httpd.NewRoute("/copy/", httpd.AdminPort, httpd.ScopeBucket).Post(access.Write, s.copyKeys),
+		httpd.NewRoute("/drop/", httpd.AdminPort, httpd.ScopeBucket).Post(access.Write, s.dropKeys),
 		httpd.NewRoute("/secrets", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.getSecrets),
 		httpd.NewRoute("/metrics", httpd.AdminPort, httpd.ScopeCluster).Get(access.Metrics, s.serveMetrics),
 		httpd.NewRoute("/replica", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.dumpPartitions),

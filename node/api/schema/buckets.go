@@ -74,7 +74,17 @@ type CopyResult struct {
 	Next    jsontext.Text `json:"next,omitempty"`
 }
 
-// FailedKey identifies a key that could not be copied, and gives the reason.
+// DropResult is the response to POST /drop/{bucket}, which deletes one page of keys. While More is true, the
+// client passes Next, which may be empty, as the query parameter "after".
+type DropResult struct {
+	Found   int           `json:"found"` // number of keys in the page
+	Deleted int           `json:"deleted"`
+	Failed  []FailedKey   `json:"failed"`
+	More    bool          `json:"more"`
+	Next    jsontext.Text `json:"next,omitempty"`
+}
+
+// FailedKey identifies a key that could not be copied or deleted, and gives the reason.
 type FailedKey struct {
 	Key   jsontext.Text `json:"key"`
 	Error string        `json:"error"`

@@ -110,8 +110,7 @@ func (c *Call) overwriteKey(key kv.Key, op coordinator.Op) (was bool, err error)
 // key's home, the replica that orders its writes.
 func (c *Call) replaceAtHome(key kv.Key, op coordinator.Op) (was bool, err error) {
 	if op.Verb != coordinator.VerbSet {
-		removed, err := c.clearAtHome(key)
-		return removed > 0, err
+		return RepeatClear(func() ([]byte, error) { return c.RunAtHome(key, []byte(ProcClear), []byte(key.Name)) })
 	}
 	// To set an expiry, forward the original SET, SETEX or PSETEX command. Otherwise a plain SET is enough.
 	args := c.Args
@@ -162,17 +161,17 @@ const ProcClear = "\x00clear"
 // command again.
 const ClearAgain = "more"
 
-// clearAtHome deletes all data of a key at its home, the replica that orders its writes. It repeats the
-// ProcClear request until all records are gone. A long list or stream needs several requests, but looks empty
+// RepeatClear deletes all data of a key at its home, the replica that orders its writes. It calls send, which
+// makes a ProcClear request, until all records are gone. A long list or stream needs several requests, but looks empty
 // to clients after the first.
-func (c *Call) clearAtHome(key kv.Key) (removed int, err error) {
+func RepeatClear(send func() (reply []byte, err error)) (removed bool, err error) {
 	for {
-		reply, err := c.RunAtHome(key, []byte(ProcClear), []byte(key.Name))
+		reply, err := send()
 		if err == nil && proto.IsError(reply) { // ProcClear replies with an error only if the key is too large to delete atomically
 			return removed, errCommandTooLarge
 		}
 		if err == nil && string(reply) != ":0\r\n" {
-			removed = 1
+			removed = true
 		}
 		if err != nil || string(reply) != ClearAgain {
 			return removed, err

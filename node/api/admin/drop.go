@@ -1,0 +1,96 @@
+package admin
+
+import (
+	"context"
+
+	"github.com/valyala/fasthttp"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/parse"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// Deleter deletes a key's values and collections. It reports whether it removed anything, even if it then failed.
+type Deleter func(ctx context.Context, key kv.Key) (removed bool, err error)
+
+type dropParams struct {
+	prefix, after string
+	all, dryRun   bool
+}
+
+var knownDropParams = []parse.Param[dropParams]{
+	{Name: "prefix", Set: func(p *dropParams, v string) error { p.prefix = v; return nil }},
+	{Name: paramAfter, Set: func(p *dropParams, v string) error { p.after = v; return nil }},
+	{Name: "all", Set: func(p *dropParams, v string) (err error) { p.all, err = parse.Bool(v); return err }},
+	{Name: "dry_run", Set: func(p *dropParams, v string) (err error) { p.dryRun, err = parse.Bool(v); return err }},
+}
+
+// dropKeys deletes one page of the keys of a bucket.
+func (s *Service) dropKeys(x *httpd.Exchange) error {
+	name, err := parseBucket(x.Path)
+	if err != nil {
+		return err
+	}
+	p, err := parse.Query(x.Query, knownDropParams)
+	if err != nil {
+		return err
+	}
+	if p.all == (p.prefix != "") {
+		return httpd.BadRequest("give either a prefix that is not empty, or all=true to delete every key of the bucket")
+	}
+	if _, err := s.Server.Enter(0); err != nil {
+		return err
+	}
+	defer s.Server.Leave()
+	ctx, cancel := x.WithTimeout(schema.CopyTimeout)
+	defer cancel()
+	page, err := s.List(ctx, coordinator.List{Bucket: name, Prefix: p.prefix, After: p.after, Limit: copyPageSize})
+	if err != nil {
+		return err
+	}
+	out := schema.DropResult{Found: len(page.Keys), Failed: []schema.FailedKey{}, More: page.Next != "", Next: jsontext.Text(page.Next)}
+	if !p.dryRun {
+		s.dropPage(ctx, name, page.Keys, p.after, &out)
+	}
+	x.RespondJSON(fasthttp.StatusOK, out)
+	return nil
+}
+
+// dropPage deletes the keys that were listed after the given name, and records the results in out. If time
+// runs out, it moves the cursor back, so that the next page begins with the first unfinished key.
+func (s *Service) dropPage(ctx context.Context, bucket string, keys []coordinator.ListedKey, after string, out *schema.DropResult) {
+	errs, unfinished := make([]error, len(keys)), make([]bool, len(keys))
+	var all errgroup.Group
+	all.SetLimit(copyConcurrency)
+	for i, k := range keys {
+		all.Go(func() error {
+			progressed := false
+			errs[i] = retryTransient(ctx, func() error {
+				removed, err := s.Delete(ctx, kv.Key{Bucket: bucket, Name: k.Name})
+				progressed = progressed || removed
+				return err
+			})
+			// The first key had all of the time. If that achieved nothing, it has failed, so every page makes progress.
+			unfinished[i] = errs[i] != nil && ctx.Err() != nil && (i > 0 || progressed)
+			return nil
+		})
+	}
+	_ = all.Wait() // the goroutines report their errors in errs
+	rewound := false
+	for i, k := range keys {
+		switch {
+		case errs[i] == nil:
+			out.Deleted++
+		case rewound: // the next page lists this key again
+		case unfinished[i]:
+			rewound, out.More, out.Next = true, true, jsontext.Text(after)
+		default:
+			out.Failed = append(out.Failed, newFailedKey(k.Name, errs[i]))
+		}
+		after = k.Name
+	}
+}
