@@ -1,0 +1,328 @@
+package redisimport
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+)
+
+const (
+	// pageBytes is the intended size of one pipeline's replies, and of one write command.
+	pageBytes = 1 << 20
+	// pageItems limits the items that one command reads or writes.
+	pageItems = 1000
+	// maxStringBytes is the size above which a string is not even read. No node accepts half as much.
+	maxStringBytes = 64 << 20
+)
+
+// Replies of TYPE that need special treatment.
+const (
+	typeNone   = "none"
+	typeString = "string"
+	typeZSet   = "zset"
+)
+
+// keyState describes a key on one server.
+type keyState struct {
+	kind     string // the reply of TYPE
+	expiry   int64  // Unix time in milliseconds; 0 if the key does not expire
+	checksum uint64 // sum of the hashes of all items, so that their order does not matter
+	items    int
+}
+
+// A reader reads one key page by page. It computes the key's checksum, and translates each page to the commands
+// that recreate it. It does no I/O itself, so that the pages of many keys can share a pipeline.
+type reader struct {
+	keyState
+
+	name     string
+	legacy   bool // ignore the counters that Redis 7 added to streams
+	pageSize int  // number of items to request next
+
+	reads  []request // requests still to send, in order
+	writes []request // commands that recreate the last page
+	err    error     // why the key cannot be read or written
+	lost   error     // what is missing from a copy that is otherwise usable
+}
+
+func (r *reader) requestType() request {
+	return request{args: []any{"TYPE", r.name}, reject: r.fail, handle: func(reply any) { r.kind = asText(reply) }}
+}
+
+func (r *reader) requestExpiry(s *server) request {
+	command, offset := "PEXPIRETIME", int64(0)
+	if s.legacy {
+		command, offset = "PTTL", time.Now().UnixMilli()
+	}
+	return request{args: []any{command, r.name}, reject: r.fail, handle: func(reply any) {
+		if ms := asInt(reply); ms >= 0 {
+			r.expiry = offset + ms
+		}
+	}}
+}
+
+func (r *reader) fail(err error) {
+	if r.err == nil {
+		r.err = err
+	}
+}
+
+func (r *reader) queueRead(handle func(reply any), args ...any) {
+	r.reads = append(r.reads, request{args: args, handle: handle, reject: r.fail})
+}
+
+func (r *reader) queueWrite(args ...any) {
+	r.writes = append(r.writes, request{args: args, reject: r.fail})
+}
+
+// start queues the first read of a key whose type is known and whose size is about size bytes.
+func (r *reader) start(size int64) {
+	r.pageSize = pageItems
+	if size > pageBytes {
+		r.pageSize = 1 // a few items may account for the size; resizePage raises this if they are small
+	}
+	switch r.kind {
+	case typeNone:
+	case typeString:
+		if size > maxStringBytes {
+			r.fail(errors.New("the value is too large for Starling: split it into smaller values"))
+		}
+		r.queueRead(r.handleString, "GET", r.name)
+	case "hash":
+		r.scanItems("HSCAN", "HSET", 2, "0")
+	case "set":
+		r.scanItems("SSCAN", "SADD", 1, "0")
+	case typeZSet:
+		r.scanItems("ZSCAN", "ZADD", 2, "0")
+	case "list":
+		r.readList()
+	case "stream":
+		r.queueRead(r.handleStream, "XINFO", "STREAM", r.name)
+	default:
+		r.fail(fmt.Errorf("the type %q belongs to a Redis module, which Starling does not support", r.kind))
+	}
+}
+
+// addItem adds an item, which consists of strings and integers, to the checksum.
+func (r *reader) addItem(parts ...any) {
+	var hash xxhash.Digest
+	hash.Reset()
+	for _, part := range parts {
+		text, ok := part.(string)
+		if !ok {
+			text = fmt.Sprint(part)
+		}
+		_, _ = hash.WriteString(strconv.Itoa(len(text)) + ":") // a hash never fails
+		_, _ = hash.WriteString(text)
+	}
+	r.checksum += hash.Sum64()
+	r.items++
+}
+
+// resizePage chooses the next page's number of items, so that the page has about pageBytes if its items
+// resemble those of the last page.
+func (r *reader) resizePage(page []any) {
+	r.pageSize = max(1, min(pageItems, 2*r.pageSize, r.pageSize*pageBytes/(1+countBytes(page))))
+}
+
+func countBytes(reply any) int {
+	n := len(asText(reply))
+	for _, element := range asArray(reply) {
+		n += countBytes(element)
+	}
+	return n
+}
+
+// splitPage splits a page, whose items have width elements each, into parts that fit in one write command.
+func splitPage(page []any, width int) (parts [][]any) {
+	for len(page) >= width {
+		n, size := 0, 0
+		for ; n+width <= len(page) && n < pageItems*width && size < pageBytes; n += width {
+			size += countBytes(page[n : n+width])
+		}
+		parts, page = append(parts, page[:n]), page[n:]
+	}
+	return parts
+}
+
+func (r *reader) handleString(value any) {
+	if value == nil {
+		return
+	}
+	r.addItem(value)
+	if r.expiry == 0 {
+		r.queueWrite("SET", r.name, value, "NX")
+	} else {
+		r.queueWrite("SET", r.name, value, "NX", "PXAT", r.expiry)
+	}
+}
+
+// scanItems reads a hash, a set or a sorted set from the cursor on.
+func (r *reader) scanItems(scan, add string, width int, cursor string) {
+	r.queueRead(func(reply any) {
+		page := asArray(elementAt(reply, 1))
+		for item := range slices.Chunk(page, width) {
+			if r.kind == typeZSet && len(item) == 2 {
+				item[0], item[1] = normalizeScore(asText(item[1])), item[0]
+			}
+			r.addItem(item...)
+		}
+		for _, part := range splitPage(page, width) {
+			r.queueWrite(append([]any{add, r.name}, part...)...)
+		}
+		if next := asText(elementAt(reply, 0)); next != "0" {
+			r.resizePage(page)
+			r.scanItems(scan, add, width, next)
+		}
+	}, scan, r.name, cursor, "COUNT", r.pageSize)
+}
+
+// normalizeScore returns the same text for equal scores, which servers print with different numbers of digits.
+func normalizeScore(text string) string {
+	score, err := strconv.ParseFloat(text, 64)
+	switch {
+	case err != nil || math.IsInf(score, 0):
+		return text
+	case score == 0:
+		return "0" // also for -0
+	}
+	return strconv.FormatFloat(score, 'g', -1, 64)
+}
+
+// appendScript appends elements only if the list has the expected length. A push that arrives late, after its
+// connection broke and the importer started over, therefore cannot duplicate them.
+const appendScript = `if redis.call('LLEN', KEYS[1]) == tonumber(ARGV[1]) then redis.call('RPUSH', KEYS[1], unpack(ARGV, 2)) end`
+
+func (r *reader) readList() {
+	r.queueRead(func(reply any) {
+		page := asArray(reply)
+		for _, part := range splitPage(page, 1) {
+			r.queueWrite(append([]any{"EVAL", appendScript, 1, r.name, r.items}, part...)...)
+			for _, element := range part {
+				r.addItem(r.items, element)
+			}
+		}
+		if len(page) == r.pageSize {
+			r.resizePage(page)
+			r.readList()
+		}
+	}, "LRANGE", r.name, r.items, r.items+r.pageSize-1)
+}
+
+// handleStream receives the reply of XINFO STREAM, and goes on to read the entries.
+func (r *reader) handleStream(info any) {
+	last := fieldOf(info, "last-generated-id")
+	setID := []any{"XSETID", r.name, last}
+	if !r.legacy {
+		setID = append(setID, "ENTRIESADDED", fieldOf(info, "entries-added"), "MAXDELETEDID", fieldOf(info, "max-deleted-entry-id"))
+	}
+	r.readEntries("-", last, setID)
+}
+
+// readEntries reads a range of a stream. It then queues setID, which restores the stream's last ID, and goes on
+// to read the consumer groups.
+func (r *reader) readEntries(first string, last any, setID []any) {
+	r.queueRead(func(reply any) {
+		page := asArray(reply)
+		for _, entry := range page {
+			item := append([]any{"XADD", r.name, elementAt(entry, 0)}, asArray(elementAt(entry, 1))...)
+			r.addItem(item...)
+			r.queueWrite(item...)
+		}
+		if len(page) == r.pageSize {
+			r.resizePage(page)
+			r.readEntries(startAfter(page), last, setID)
+			return
+		}
+		if r.items == 0 { // only XGROUP CREATE can create a stream without adding an entry
+			r.queueWrite("XGROUP", "CREATE", r.name, "import", "0", "MKSTREAM")
+			r.queueWrite("XGROUP", "DESTROY", r.name, "import")
+		}
+		r.addItem(setID...)
+		r.queueWrite(setID...)
+		r.queueRead(r.handleGroups, "XINFO", "GROUPS", r.name)
+	}, "XRANGE", r.name, first, last, "COUNT", r.pageSize)
+}
+
+// startAfter returns the start of the range that follows a page of XRANGE or XPENDING.
+func startAfter(page []any) string { return "(" + asText(elementAt(page[len(page)-1], 0)) }
+
+func (r *reader) handleGroups(groups any) {
+	for _, info := range asArray(groups) {
+		group := fieldOf(info, "name")
+		create := []any{"XGROUP", "CREATE", r.name, group, fieldOf(info, "last-delivered-id")}
+		if n := fieldOf(info, "entries-read"); n != nil && !r.legacy {
+			create = append(create, "ENTRIESREAD", n)
+		}
+		r.addItem(create...)
+		r.queueWrite(create...)
+		r.queueRead(func(consumers any) {
+			for _, consumer := range asArray(consumers) {
+				r.addItem("consumer", group, fieldOf(consumer, "name"))
+				r.queueWrite("XGROUP", "CREATECONSUMER", r.name, group, fieldOf(consumer, "name"))
+			}
+		}, "XINFO", "CONSUMERS", r.name, group)
+		r.readPending(group, "-")
+	}
+}
+
+// readPending reads a consumer group's pending entries, beginning at the ID first.
+func (r *reader) readPending(group any, first string) {
+	r.queueRead(func(reply any) {
+		page := asArray(reply)
+		for _, entry := range page {
+			id, consumer, idle, deliveries := elementAt(entry, 0), elementAt(entry, 1), elementAt(entry, 2), elementAt(entry, 3)
+			r.addItem("pending", group, id, consumer, deliveries)
+			r.writes = append(r.writes, request{
+				args:   []any{"XCLAIM", r.name, group, consumer, 0, id, "IDLE", idle, "RETRYCOUNT", deliveries, "FORCE", "JUSTID"},
+				reject: r.fail,
+				handle: func(claimed any) {
+					if len(asArray(claimed)) == 0 {
+						r.lost = fmt.Errorf("copied without the pending entries whose messages were deleted, such as %s in group %q: "+
+							"acknowledge them in the source with XACK", id, group)
+					}
+				},
+			})
+		}
+		if len(page) == pageItems {
+			r.readPending(group, startAfter(page))
+		}
+	}, "XPENDING", r.name, group, first, "+", pageItems)
+}
+
+// readPages reads the keys to their ends, with one page of each key per pipeline. After each pipeline, it calls
+// consume, which may send the readers' writes.
+func readPages(ctx context.Context, s *server, readers []*reader, consume func() error) error {
+	for {
+		var requests []request
+		for _, r := range readers {
+			if r.writes = nil; r.err == nil && len(r.reads) > 0 {
+				requests, r.reads = append(requests, r.reads[0]), r.reads[1:]
+			}
+		}
+		if len(requests) == 0 {
+			return nil
+		}
+		if err := s.send(ctx, requests...); err != nil {
+			return err
+		}
+		if err := consume(); err != nil {
+			return err
+		}
+	}
+}
+
+// isGone reports whether a key that has been read to its end was deleted, or expired, before or during the read.
+func (r *reader) isGone() bool {
+	if r.err != nil {
+		return strings.HasSuffix(r.err.Error(), "no such key") // from XINFO
+	}
+	return r.items == 0
+}

@@ -1,0 +1,190 @@
+package redisimport
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+	"github.com/redis/go-redis/v9/logging"
+)
+
+// Address locates a database and holds the credentials for it.
+type Address struct {
+	Host, Port     string
+	Database       int
+	User, Password string
+	TLS            *tls.Config // nil for an unencrypted connection
+}
+
+// IsURL reports whether text begins with redis:// or rediss://.
+func IsURL(text string) bool {
+	scheme, _, found := strings.Cut(strings.ToLower(text), "://")
+	return found && (scheme == "redis" || scheme == "rediss")
+}
+
+// errBadURL does not quote the URL, because any part of a malformed URL may be a password.
+var errBadURL = errors.New("invalid URL: use redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], or rediss:// for TLS, " +
+	"and percent-encode special characters in the password")
+
+// ParseURL parses a redis:// or rediss:// URL. It uses defaultDatabase if the URL names no database.
+func ParseURL(text string, defaultDatabase int) (Address, error) {
+	u, err := url.Parse(text)
+	if err != nil || !IsURL(text) || u.Hostname() == "" || strings.ContainsAny(text, "?#") {
+		return Address{}, errBadURL
+	}
+	a := Address{Host: u.Hostname(), Port: cmp.Or(u.Port(), "6379"), Database: defaultDatabase, User: u.User.Username()}
+	a.Password, _ = u.User.Password()
+	if number := strings.Trim(u.Path, "/"); number != "" {
+		if a.Database, err = strconv.Atoi(number); err != nil || a.Database < 0 {
+			return Address{}, errBadURL
+		}
+	}
+	if u.Scheme == "rediss" {
+		a.TLS = &tls.Config{}
+	}
+	return a, nil
+}
+
+// String returns the address as a URL without the credentials.
+func (a Address) String() string {
+	scheme := "redis"
+	if a.TLS != nil {
+		scheme = "rediss"
+	}
+	return fmt.Sprintf("%s://%s/%d", scheme, net.JoinHostPort(a.Host, a.Port), a.Database)
+}
+
+// server is a pool of connections to the source or the target.
+type server struct {
+	client  *redis.Client
+	address Address
+	legacy  bool // older than Redis 7, so it lacks PEXPIRETIME and the counters of streams
+}
+
+// disableLogging stops go-redis from printing errors that it also returns.
+var disableLogging = sync.OnceFunc(logging.Disable)
+
+// replyTimeout exceeds the minute that a node allows for its largest commands.
+const replyTimeout = 90 * time.Second
+
+func newServer(a Address, connections int) *server {
+	disableLogging()
+	return &server{address: a, client: redis.NewClient(&redis.Options{
+		Addr: net.JoinHostPort(a.Host, a.Port), DB: a.Database, Username: a.User, Password: a.Password, TLSConfig: a.TLS,
+		Protocol: 2, DisableIdentity: true, PoolSize: connections, DialerRetries: 1, ReadTimeout: replyTimeout, WriteTimeout: replyTimeout,
+		MaxRetries: -1, // only the importer knows whether a command is safe to repeat
+	})}
+}
+
+// A request is a command for one key, and the function that receives its reply.
+type request struct {
+	args   []any
+	handle func(reply any) // may be nil
+	reject func(err error) // receives an error that a retry would not fix; if nil, that error fails the whole pipeline
+}
+
+// transientError wraps a failure that may go away. Any command of the failed pipeline may have been applied.
+type transientError struct{ error }
+
+func isTransient(err error) bool {
+	if _, isReply := errors.AsType[redis.Error](err); !isReply {
+		return true
+	}
+	code, _, _ := strings.Cut(err.Error(), " ")
+	return slices.Contains([]string{"TIMEOUT", "TRYAGAIN", "LOADING", "NOREPLICAS", "OOM", "BUSY", "MASTERDOWN"}, code)
+}
+
+// send runs the requests in one pipeline.
+func (s *server) send(ctx context.Context, requests ...request) error {
+	pipe, commands := s.client.Pipeline(), make([]*redis.Cmd, len(requests))
+	for i, r := range requests {
+		commands[i] = pipe.Do(ctx, r.args...)
+	}
+	// An error that belongs to no command comes from setting up the connection.
+	if _, err := pipe.Exec(ctx); err != nil && !slices.ContainsFunc(commands, func(c *redis.Cmd) bool { return c.Err() != nil }) {
+		return s.wrapError(err)
+	}
+	for i, r := range requests {
+		switch reply, err := commands[i].Result(); {
+		case err == nil || errors.Is(err, redis.Nil):
+			if r.handle != nil {
+				r.handle(reply)
+			}
+		case isTransient(err) || r.reject == nil:
+			return s.wrapError(err)
+		default:
+			r.reject(s.wrapError(err))
+		}
+	}
+	return nil
+}
+
+// wrapError names the server in an error, and removes the user name that Redis puts in permission errors.
+func (s *server) wrapError(err error) error {
+	wrapped := fmt.Errorf("%s: %s", s.address, strings.ReplaceAll(err.Error(), "User "+s.address.User+" ", "the user "))
+	if isTransient(err) {
+		return transientError{wrapped}
+	}
+	return wrapped
+}
+
+// call runs one command and returns its reply.
+func (s *server) call(ctx context.Context, args ...any) (reply any, err error) {
+	err = s.send(ctx, request{args: args, handle: func(r any) { reply = r }})
+	return reply, err
+}
+
+// fetchInfo returns the fields of the server's INFO reply.
+func (s *server) fetchInfo(ctx context.Context) (map[string]string, error) {
+	reply, err := s.call(ctx, "INFO")
+	info := make(map[string]string)
+	for line := range strings.Lines(asText(reply)) {
+		name, value, _ := strings.Cut(strings.TrimSpace(line), ":")
+		info[name] = value
+	}
+	return info, err
+}
+
+// asText, asInt and asArray return the zero value if the reply has another type.
+func asText(reply any) string {
+	text, _ := reply.(string)
+	return text
+}
+
+func asInt(reply any) int64 {
+	n, _ := reply.(int64)
+	return n
+}
+
+func asArray(reply any) []any {
+	array, _ := reply.([]any)
+	return array
+}
+
+// elementAt returns an element of an array reply, or nil if the array is too short.
+func elementAt(reply any, i int) any {
+	if array := asArray(reply); i < len(array) {
+		return array[i]
+	}
+	return nil
+}
+
+// fieldOf returns a field of a reply that alternates between names and values, or nil if it is missing.
+func fieldOf(reply any, name string) any {
+	for pair := range slices.Chunk(asArray(reply), 2) {
+		if pair[0] == name {
+			return elementAt(pair, 1)
+		}
+	}
+	return nil
+}
