@@ -85,7 +85,7 @@ var Unsupported = []struct{ Names, Advice string }{
 	{"pfadd pfcount pfmerge", "store the items in a set and count them with SCARD"},
 	{"fcall fcall_ro function|load function|delete function|restore function|dump function|stats function|kill", "use EVAL"},
 	{"ssubscribe sunsubscribe spublish pubsub|shardchannels pubsub|shardnumsub", "use SUBSCRIBE and PUBLISH: messages reach all nodes"},
-	{"dump restore migrate", "use starling backup"},
+	{"dump restore migrate", "use starling import to copy from Redis, starling export to copy out, or starling backup"},
 	{"save bgsave bgrewriteaof lastsave", "acknowledged writes are already on disk: use starling backup to make a copy"},
 	{"replicaof slaveof failover psync sync", "there are no primaries or replicas to configure: see starling cluster"},
 	{
