@@ -15,6 +15,7 @@ import (
 
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/cli/redisimport"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -31,6 +32,8 @@ type ImportCmd struct {
 	W        string        `placeholder:"W" help:"Write quorum: a number, one, quorum, all, each_quorum or local_quorum."`
 	Sync     *bool         `negatable:"" help:"Wait for fsync before acknowledging. --no-sync does not wait."`
 	Timeout  time.Duration `placeholder:"TIME" help:"Time limit for each attempt."`
+
+	Redis redisImportFlags `embed:""`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -46,7 +49,7 @@ sources it replaced. With --keep, it replaces none.
 
 Examples:
   starling import ./site
-  starling import "$(go env GOROOT)/src" --bucket go --n 3 --w all`
+  starling import "$(go env GOROOT)/src" --bucket go --n 3 --w all` + redisImportHelp
 }
 
 // importAttempts is how often storing a file is attempted. The retries must outlast the few seconds that a
@@ -92,6 +95,9 @@ type importer struct {
 
 // Run imports the directory.
 func (c *ImportCmd) Run(ctx context.Context, env *base.Env) error {
+	if redisimport.IsURL(string(c.Dir)) || c.Redis != (redisImportFlags{}) {
+		return c.importRedis(ctx, env, string(c.Dir))
+	}
 	if c.Parallel < 1 {
 		return base.Usagef("--parallel %d: use 1 or more", c.Parallel)
 	}

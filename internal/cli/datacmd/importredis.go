@@ -44,14 +44,16 @@ const (
 // importRedis imports the Redis database whose URL is the command's argument.
 func (c *ImportCmd) importRedis(ctx context.Context, env *base.Env, url string) error {
 	switch {
+	case !redisimport.IsURL(url):
+		return base.Usagef("--to, --replace and the --source flags apply only to an import from Redis: remove them, or give a redis:// URL")
 	case c.Bucket != "":
 		return base.Usagef("--bucket does not apply to an import from Redis: choose a database with --to redis://HOST:PORT/DATABASE")
 	case c.N != 0 || c.W != "" || c.Sync != nil || c.Timeout != 0:
 		return base.Usagef("--n, --w, --sync and --timeout do not apply to an import from Redis: it uses the settings of the Redis port")
-	case c.Keep && c.Replace:
+	case c.Keep && c.Redis.Replace:
 		return base.Usagef("--keep and --replace contradict each other: use only one")
 	}
-	source, err := c.resolveSource(env, url)
+	source, err := c.Redis.resolveSource(env, url)
 	if err != nil {
 		return base.Usagef("source: %w", err)
 	}
@@ -63,8 +65,8 @@ func (c *ImportCmd) importRedis(ctx context.Context, env *base.Env, url string) 
 		return base.Usagef("the source and the target are both %s: choose another target with --to", source)
 	}
 	result, failed := redisimport.Run(ctx, env, redisimport.Config{
-		Source: source, Target: target, Replace: c.Replace,
-		Connections: min(c.Parallel, maxRedisConnections), Attempts: cmp.Or(c.Attempts, importAttempts),
+		Source: source, Target: target, Replace: c.Redis.Replace,
+		Connections: max(1, min(c.Parallel, maxRedisConnections)), Attempts: cmp.Or(c.Attempts, importAttempts),
 	})
 	if result == nil {
 		return failed
@@ -100,11 +102,11 @@ func (f redisImportFlags) resolveSource(env *base.Env, url string) (redisimport.
 
 // resolveTarget combines --to with the token and the CA that all commands use.
 func (c *ImportCmd) resolveTarget(caller base.Caller, sourceDatabase int) (redisimport.Address, error) {
-	if c.To == "" && len(c.Endpoint) > 0 {
+	if c.Redis.To == "" && len(c.Endpoint) > 0 {
 		return redisimport.Address{}, errors.New("missing: --endpoint and STARLING_ENDPOINT name HTTP ports, " +
 			"so give a node's Redis port, as in --to redis://HOST:6379/0")
 	}
-	url := cmp.Or(c.To, devRedisURL)
+	url := cmp.Or(c.Redis.To, devRedisURL)
 	if !strings.Contains(url, "://") {
 		url = "redis://" + url
 	}
