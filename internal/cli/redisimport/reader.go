@@ -319,7 +319,7 @@ func readPages(ctx context.Context, s *server, readers []*reader, consume func()
 	}
 }
 
-// isGone reports whether a key that has been read to its end was deleted, or expired, before or during the read.
+// isGone reports whether the key expired or was deleted before it could be read. Call it after readPages.
 func (r *reader) isGone() bool {
 	if r.err != nil {
 		return strings.HasSuffix(r.err.Error(), "no such key") // from XINFO
