@@ -290,6 +290,7 @@ func (n *Node) startServers() (err error) {
 		Backups: n.Backups(), Overview: consoleService{n, samples}, DevSocket: n.cfg.DevSocket,
 		Copy:    resp.Copier{Procedures: n.Coordinator()}.Copy,
 		Delete:  resp.Deleter{Coordinator: n.Coordinator(), Buckets: n.Buckets}.Delete,
+		Queues:  resp.Copier{Procedures: n.Coordinator()},
 		Buckets: n.BucketAdmin(), Access: n.AccessAdmin(), Gate: n.gate, Audit: n.audit,
 		Defaults: n.cfg.Defaults, Reach: n.dialAdminByName,
 		Keyring: n.tokenKeyring, Registry: n.registry, Log: n.log.Named("api"), Web: n.cfg.Web, TLS: n.tlsPort,

@@ -2,6 +2,7 @@
 // the chosen command and turns its error into an exit code. The commands themselves are in subpackages:
 //
 //   - datacmd reads and writes data.
+//   - exportcmd exports buckets and imports such exports.
 //   - admincmd inspects and operates a cluster.
 //   - backupcmd makes and restores backups, and copies buckets.
 //   - servecmd runs a node.
@@ -32,6 +33,7 @@ import (
 	"github.com/starling-kv/starling/internal/cli/backupcmd"
 	"github.com/starling-kv/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/cli/datacmd"
+	"github.com/starling-kv/starling/internal/cli/exportcmd"
 	"github.com/starling-kv/starling/internal/cli/labcmd"
 	"github.com/starling-kv/starling/internal/cli/servecmd"
 	"github.com/starling-kv/starling/node"
@@ -43,19 +45,20 @@ type commandLine struct {
 	Dev   labcmd.DevCmd     `cmd:"" group:"run" help:"Run a development cluster on this machine."`
 	Serve servecmd.ServeCmd `cmd:"" group:"run" help:"Run a node."`
 
-	Put     datacmd.PutCmd     `cmd:"" group:"data" help:"Store a value."`
-	Get     datacmd.GetCmd     `cmd:"" group:"data" help:"Print a value."`
-	Delete  datacmd.DeleteCmd  `cmd:"" group:"data" help:"Delete a key."`
-	List    datacmd.ListCmd    `cmd:"" group:"data" help:"List the keys in a bucket."`
-	Watch   datacmd.WatchCmd   `cmd:"" group:"data" help:"Print changes to keys, or run a command for each."`
-	Expire  datacmd.ExpireCmd  `cmd:"" group:"data" help:"Set or show a key's expiry."`
-	Counter datacmd.CounterCmd `cmd:"" group:"data" help:"Increment or read a counter."`
-	Set     datacmd.SetCmd     `cmd:"" group:"data" help:"Change or list a set."`
-	Hash    datacmd.HashCmd    `cmd:"" group:"data" help:"Change or list a hash (fields with values)."`
-	ZSet    datacmd.ZSetCmd    `cmd:"" group:"data" name:"zset" help:"Change or list a sorted set (items with scores)."`
-	Bucket  datacmd.BucketCmd  `cmd:"" group:"data" help:"Manage buckets and their settings."`
-	Import  datacmd.ImportCmd  `cmd:"" group:"data" help:"Store the files in a directory as keys."`
-	Verify  datacmd.VerifyCmd  `cmd:"" group:"data" help:"Check an imported directory through every node."`
+	Put     datacmd.PutCmd      `cmd:"" group:"data" help:"Store a value."`
+	Get     datacmd.GetCmd      `cmd:"" group:"data" help:"Print a value."`
+	Delete  datacmd.DeleteCmd   `cmd:"" group:"data" help:"Delete a key."`
+	List    datacmd.ListCmd     `cmd:"" group:"data" help:"List the keys in a bucket."`
+	Watch   datacmd.WatchCmd    `cmd:"" group:"data" help:"Print changes to keys, or run a command for each."`
+	Expire  datacmd.ExpireCmd   `cmd:"" group:"data" help:"Set or show a key's expiry."`
+	Counter datacmd.CounterCmd  `cmd:"" group:"data" help:"Increment or read a counter."`
+	Set     datacmd.SetCmd      `cmd:"" group:"data" help:"Change or list a set."`
+	Hash    datacmd.HashCmd     `cmd:"" group:"data" help:"Change or list a hash (fields with values)."`
+	ZSet    datacmd.ZSetCmd     `cmd:"" group:"data" name:"zset" help:"Change or list a sorted set (items with scores)."`
+	Bucket  datacmd.BucketCmd   `cmd:"" group:"data" help:"Manage buckets and their settings."`
+	Export  exportcmd.ExportCmd `cmd:"" group:"data" help:"Write a bucket as JSON Lines."`
+	Import  datacmd.ImportCmd   `cmd:"" group:"data" help:"Import an export, a directory or a Redis database."`
+	Verify  datacmd.VerifyCmd   `cmd:"" group:"data" help:"Check an imported directory through every node."`
 
 	Status     admincmd.StatusCmd     `cmd:"" group:"admin" help:"Show the nodes, or the replicas of a key."`
 	Doctor     admincmd.DoctorCmd     `cmd:"" group:"admin" help:"Diagnose problems and suggest remedies."`

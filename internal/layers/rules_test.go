@@ -46,6 +46,7 @@ var layers = []layer{
 	{path: "internal/auth/access", rank: 30, pure: true},
 	{path: "node/resp/waitqueue", rank: 30, pure: true},
 	{path: "internal/whatif", rank: 30, pure: true},
+	{path: "internal/exportfile", rank: 30, pure: true},
 
 	{path: "internal/auth/audit", rank: 40},
 	{path: "hints", rank: 40},

@@ -126,6 +126,7 @@ var requiredRoles = map[string][2]string{
 	"/debug/pprof/": {"admin", ""}, "/secrets": {"admin", ""}, "/backup/look": {"admin", ""}, "/backup/records": {"admin", "admin"},
 	"/backup/made": {"", "admin"}, "/backup/release": {"", "admin"},
 	"/copy/": {"", "write/"}, "/drop/": {"", "write/"}, "/watch/": {"read/", ""},
+	"/export/": {"read/", ""}, "/import/": {"", "write/"},
 	"/nodes": {"any", ""}, "/history": {"metrics", ""}, "/siblings": {"any", ""}, "/dev": {"admin", ""}, "/dev/": {"", "admin"},
 	"/": {"none", ""}, "/console/": {"none", ""},
 	"/whatif/": {"read/", ""}, "/whatif": {"metrics", ""}, "/samples": {"admin", ""},

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"slices"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -18,6 +19,7 @@ import (
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/data"
 	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/transfer"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -51,6 +53,9 @@ type Options struct {
 	Copy admin.Copier
 	// Delete deletes one key, for the route /drop/. By default it is nil, and the route cannot be used.
 	Delete admin.Deleter
+	// Queues reads and writes lists and streams for the routes /export/ and /import/. By default it is nil, and
+	// these routes cannot be used on lists and streams.
+	Queues transfer.Queues
 	// DevSocket is the control socket of "starling dev". By default, the routes under /dev respond with 404.
 	DevSocket string
 	// Gate authorizes requests. Audit logs denied requests and the changes that admins make.
@@ -135,7 +140,8 @@ func New(o Options) (*Server, error) {
 		Delete:   o.Delete,
 		Defaults: o.Defaults, Metrics: promhttp.HandlerFor(o.Registry, promhttp.HandlerOpts{}),
 	}
-	s := &Server{server: server, routes: append(dataService.Routes(), adminService.Routes()...)}
+	transferService := &transfer.Service{Server: server, KV: o.KV, Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table}
+	s := &Server{server: server, routes: slices.Concat(dataService.Routes(), transferService.Routes(), adminService.Routes())}
 	server.SetRoutes(s.routes)
 	return s, nil
 }

@@ -5,6 +5,7 @@
 //
 //   - httpd is the HTTP server: connections, resource limits, routing, authorization and error responses.
 //   - data handles the requests on keys.
+//   - transfer exports and imports buckets.
 //   - admin handles the requests of operators.
 //   - parse parses paths, query parameters and JSON bodies.
 //   - schema defines the JSON documents and header names that other programs share with the API.

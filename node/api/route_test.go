@@ -87,7 +87,7 @@ func validTarget(path, method string) string {
 		return "/buckets/more"
 	case path == "/buckets/" && method == "DELETE":
 		return "/buckets/more?keep_keys=true"
-	case path == "/buckets/", path == "/whatif/":
+	case path == "/buckets/", path == "/whatif/", path == "/export/", path == "/import/":
 		return path + "b"
 	case path == "/kv/", path == "/replica/", path == "/explain/",
 		path == "/counter/", path == "/set/", path == "/hash/", path == "/zset/", path == "/expire/":

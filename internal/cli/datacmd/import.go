@@ -15,6 +15,7 @@ import (
 
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/cli/exportcmd"
 	"github.com/starling-kv/starling/internal/cli/redisimport"
 	"github.com/starling-kv/starling/kv"
 )
@@ -24,8 +25,8 @@ type ImportCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
 
-	Dir      base.RawText  `arg:"" help:"The directory."`
-	Bucket   string        `help:"Target bucket. Default: the directory's name."`
+	Dir      base.RawText  `arg:"" name:"source" help:"An export (a file, or - for standard input), a directory, or a Redis URL."`
+	Bucket   string        `help:"Target bucket. Default: the exported bucket, or the directory's name."`
 	Keep     bool          `help:"Never replace an existing value."`
 	Parallel int           `default:"32" help:"Number of files to process concurrently."`
 	N        int           `placeholder:"N" help:"Replication factor."`
@@ -38,16 +39,20 @@ type ImportCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*ImportCmd) Help() string {
-	return `Stores every regular file below DIR, with its relative path as the key and a content type
-guessed from its name. Symbolic links below DIR are skipped. So are files that are already
-stored with the same content, which lets a second run resume an interrupted import. Failed
-requests are retried on another node.
+	return `A file from starling export replaces the target's keys of the same names, and leaves other keys
+unchanged. A new bucket gets the exported properties. The import is safe to repeat.
+
+For a directory, every regular file is stored with its relative path as the key and a content
+type guessed from its name. Symbolic links are skipped. So are files that are already stored
+with the same content, which lets a second run resume an interrupted import. Failed requests
+are retried on another node.
 
 If you import two directories into one bucket, files with the same path overwrite each other.
 Each value records its source directory, so the import can report how many values from other
 sources it replaced. With --keep, it replaces none.
 
 Examples:
+  starling import carts.jsonl --bucket carts-copy
   starling import ./site
   starling import "$(go env GOROOT)/src" --bucket go --n 3 --w all` + redisImportHelp
 }
@@ -93,13 +98,25 @@ type importer struct {
 	result ImportResult
 }
 
-// Run imports the directory.
+// importExport imports a file from starling export.
+func (c *ImportCmd) importExport(ctx context.Context, env *base.Env) error {
+	if c.Keep || c.N != 0 || c.W != "" || c.Sync != nil || c.Timeout != 0 {
+		return base.Usagef("--keep, --n, --w, --sync and --timeout do not apply to an export: remove them, " +
+			"and use --bucket to import into a bucket with other keys or properties")
+	}
+	return exportcmd.Import{ClusterFlags: c.ClusterFlags, OutputFlags: c.OutputFlags, Path: string(c.Dir), Bucket: c.Bucket}.Run(ctx, env)
+}
+
+// Run imports the source.
 func (c *ImportCmd) Run(ctx context.Context, env *base.Env) error {
 	if redisimport.IsURL(string(c.Dir)) || c.Redis != (redisImportFlags{}) {
 		return c.importRedis(ctx, env, string(c.Dir))
 	}
 	if c.Parallel < 1 {
 		return base.Usagef("--parallel %d: use 1 or more", c.Parallel)
+	}
+	if exportcmd.IsExport(string(c.Dir)) {
+		return c.importExport(ctx, env)
 	}
 	t, err := scanDirectory(ctx, string(c.Dir), c.Bucket)
 	if err != nil {

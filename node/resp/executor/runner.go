@@ -193,6 +193,8 @@ func (e *execution) runProcedure(ctx context.Context, p Procedure) (reply []byte
 		return e.runBlocking(ctx, p)
 	case command.ProcClear:
 		return e.runClear(ctx, p.Args[1])
+	case procExport, procImport:
+		return e.runTransfer(ctx, p)
 	case procRead:
 		reply, err = e.runRead(ctx, p.Args[1:])
 		return reply, err != nil, err

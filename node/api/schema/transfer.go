@@ -1,0 +1,25 @@
+package schema
+
+import (
+	"encoding/json"
+	"time"
+)
+
+// TransferTimeout is the server's time limit for one request to /export/ or /import/.
+const TransferTimeout = time.Minute
+
+// MaxImportLines is the most lines that one request to /import/ may have.
+const MaxImportLines = 500
+
+// ExportPage is the response to GET /export/{bucket}. Unless Next is empty, the client passes it as the query
+// parameter "after" to get the next page.
+type ExportPage struct {
+	Lines []json.RawMessage `json:"lines"`
+	Next  string            `json:"next,omitempty"`
+}
+
+// ImportResult is the response to POST /import/{bucket}.
+type ImportResult struct {
+	Keys    int `json:"keys"`    // number of keys whose first part was stored
+	Expired int `json:"expired"` // number of keys that were skipped because they have expired
+}

@@ -1,0 +1,265 @@
+// Package transfer serves the routes /export/ and /import/, which read and write a bucket in the lines of
+// package exportfile.
+//
+// The routes keep no state between requests, so any node can serve or repeat any request. Each request
+// handles a bounded amount of data, however large a collection is.
+package transfer
+
+import (
+	"cmp"
+	"context"
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/valyala/fasthttp"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/exportfile"
+	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/data"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/parse"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// Queues exports and imports Redis lists and streams, one line at a time.
+type Queues interface {
+	ExportQueue(ctx context.Context, key kv.Key, kind kv.ItemKind, at exportfile.Position) (exportfile.Line, exportfile.Position, error)
+	ImportQueue(ctx context.Context, key kv.Key, line *exportfile.Line) error
+}
+
+// Service handles exports and imports. All fields are required and must not change once it serves requests.
+type Service struct {
+	Server  *httpd.Server
+	KV      data.KV
+	Queues  Queues
+	Clock   *kv.Clock
+	Buckets func() bucket.Table
+}
+
+// Routes returns the routes that the service handles, with the role that each method requires.
+func (s *Service) Routes() []*httpd.Route {
+	return []*httpd.Route{
+		httpd.NewRoute("/export/", httpd.AllPorts, httpd.ScopeBucket).Get(access.Read, s.serveExport),
+		httpd.NewRoute("/import/", httpd.AllPorts, httpd.ScopeBucket).Post(access.Write, s.serveImport),
+	}
+}
+
+// A page ends after pageKeys keys, or with the line that takes it past pageBytes.
+const (
+	pageKeys  = 500
+	pageBytes = 1 << 20
+)
+
+// exportOrder lists the kinds of data in the order of a key's lines. Kind 0 is the value. Lists and streams
+// come first, because they can be created only in an empty key.
+var exportOrder = []kv.ItemKind{kv.ItemList, kv.ItemStream, 0, kv.ItemSet, kv.ItemHash, kv.ItemZSet}
+
+// cursor says where an export continues: in Key while Kinds is not empty, and otherwise after Key.
+type cursor struct {
+	Key   []byte              `json:"key"`
+	Kinds []kv.ItemKind       `json:"kinds,omitempty"` // the key's remaining kinds of data
+	At    exportfile.Position `json:"at,omitzero"`     // the position in the first of Kinds
+	Part  uint32              `json:"part,omitempty"`
+}
+
+var exportParams = []parse.Param[cursor]{{Name: "after", Set: func(c *cursor, v string) error {
+	b, err := base64.RawURLEncoding.DecodeString(v)
+	if err != nil || v != "" && json.Unmarshal(b, c) != nil ||
+		slices.ContainsFunc(c.Kinds, func(k kv.ItemKind) bool { return !slices.Contains(exportOrder, k) }) {
+		return errors.New(`invalid cursor: pass the "next" field of the previous page`)
+	}
+	return nil
+}}}
+
+func parseBucket(path []byte) (string, error) {
+	name, err := parse.Unescape(string(path))
+	if err != nil {
+		return "", err
+	}
+	if err := (kv.Key{Bucket: name, Name: "any"}).Validate(); err != nil {
+		return "", httpd.BadRequest(err.Error())
+	}
+	return name, nil
+}
+
+// addSubject puts the subject of a failed operation, such as a key, in front of the error's message.
+func addSubject(subject string, err error) error {
+	e, ok := errors.AsType[*kv.Error](err)
+	if !ok {
+		return err
+	}
+	named := *e
+	named.Message = subject + ": " + e.Message
+	return &named
+}
+
+// serveExport handles GET /export/{bucket}.
+func (s *Service) serveExport(x *httpd.Exchange) error {
+	name, err := parseBucket(x.Path)
+	if err != nil {
+		return err
+	}
+	at, err := parse.Query(x.Query, exportParams)
+	if err != nil {
+		return err
+	}
+	if _, err := s.Server.Enter(0); err != nil {
+		return err
+	}
+	defer s.Server.Leave()
+	ctx, cancel := x.WithTimeout(schema.TransferTimeout)
+	defer cancel()
+	p := &page{Service: s, bucket: name, at: at, out: schema.ExportPage{Lines: []json.RawMessage{}}}
+	more, err := p.addKeys(ctx)
+	if err != nil {
+		return err
+	}
+	if more {
+		b, err := json.Marshal(p.at)
+		if err != nil {
+			return err
+		}
+		p.out.Next = base64.RawURLEncoding.EncodeToString(b)
+	}
+	body, err := exportfile.Encode(p.out)
+	if err = cmp.Or(err, x.Reserve(len(body))); err != nil {
+		return err
+	}
+	x.RespondBytes(fasthttp.StatusOK, httpd.TypeJSON, body)
+	return nil
+}
+
+// page collects the response to one export request.
+type page struct {
+	*Service
+
+	bucket string
+	at     cursor
+	out    schema.ExportPage
+	size   int
+}
+
+// addKeys fills the page, and reports whether more data may follow.
+func (p *page) addKeys(ctx context.Context) (more bool, err error) {
+	if err := p.addLines(ctx); err != nil || p.size >= pageBytes {
+		return true, err
+	}
+	listed, err := p.KV.List(ctx, coordinator.List{Bucket: p.bucket, After: string(p.at.Key), Limit: pageKeys})
+	if err != nil {
+		return false, err
+	}
+	for _, k := range listed.Keys {
+		p.at = cursor{Key: []byte(k.Name)}
+		for _, kind := range exportOrder {
+			if kind == 0 && k.Values > 0 || kind != 0 && k.Has(kind) {
+				p.at.Kinds = append(p.at.Kinds, kind)
+			}
+		}
+		if err := p.addLines(ctx); err != nil || p.size >= pageBytes {
+			return true, err
+		}
+	}
+	p.at = cursor{Key: []byte(listed.Next)}
+	return listed.Next != "", nil
+}
+
+// addLines adds lines of the current key until the key ends or the page is full.
+func (p *page) addLines(ctx context.Context) error {
+	key := kv.Key{Bucket: p.bucket, Name: string(p.at.Key)}
+	for len(p.at.Kinds) > 0 && p.size < pageBytes {
+		line, next, err := p.readLine(ctx, key, p.at.Kinds[0], p.at.At)
+		if err != nil {
+			return addSubject(fmt.Sprint(key), err)
+		}
+		if p.at.At = next; !next.More {
+			p.at.Kinds, p.at.At = p.at.Kinds[1:], exportfile.Position{}
+		}
+		if line.Type == "" {
+			continue
+		}
+		line.Key, line.Part = jsontext.Text(key.Name), int(p.at.Part)
+		text, err := exportfile.Encode(line)
+		if err != nil {
+			return err
+		}
+		p.at.Part++
+		p.out.Lines, p.size = append(p.out.Lines, text), p.size+len(text)
+	}
+	return nil
+}
+
+// readLine reads one line of a key. The line has no type if there is no data at the position.
+func (s *Service) readLine(
+	ctx context.Context, key kv.Key, kind kv.ItemKind, at exportfile.Position,
+) (line exportfile.Line, next exportfile.Position, err error) {
+	if kind == 0 {
+		line, err = s.readValues(ctx, key)
+		return line, next, err
+	}
+	q := coordinator.Query{Key: key, NoValues: kind == kv.ItemList || kind == kv.ItemStream}
+	if !q.NoValues {
+		q.Ranges = []coordinator.Range{{Kind: kind, From: string(at.Name), Limit: coordinator.MaxRange}}
+	}
+	got, err := s.KV.Query(ctx, q)
+	if err != nil {
+		return line, next, err
+	}
+	if q.NoValues {
+		line, next, err = s.Queues.ExportQueue(ctx, key, kind, at)
+	} else {
+		line, err = convertItems(kind, got.Pages[0].Items)
+		next = exportfile.Position{More: got.Pages[0].Next != "", Name: []byte(got.Pages[0].Next)}
+	}
+	line.Expires = exportfile.TimeOf(s.Clock.DayOf(got.Expiry))
+	return line, next, err
+}
+
+func convertItems(kind kv.ItemKind, items []coordinator.Entry) (exportfile.Line, error) {
+	line := exportfile.Line{Fields: map[string]jsontext.Text{}}
+	for _, item := range items {
+		name := jsontext.Text(kv.FullName(item.Name, item.NameTail))
+		switch line.Type = kind.String(); kind {
+		case kv.ItemSet:
+			line.Members = append(line.Members, name)
+		case kv.ItemHash:
+			line.Fields[jsontext.Name(name).JSON()] = jsontext.Text(item.Data)
+		default:
+			score, err := kv.ParseNumber(string(item.Data))
+			if err != nil {
+				return line, &kv.Error{Code: kv.CodeNotNumber, Message: fmt.Sprintf("the score of %.50q is invalid: set it again", name)}
+			}
+			line.Scores = append(line.Scores, exportfile.Score{Item: &name, Score: &score})
+		}
+	}
+	return line, nil
+}
+
+func (s *Service) readValues(ctx context.Context, key kv.Key) (line exportfile.Line, err error) {
+	got, err := s.KV.Get(ctx, coordinator.Get{Key: key})
+	// An import writes the siblings in order, so the newest, which Redis clients see, must come last. A
+	// counter is returned first with the newest timestamp, and the reversal makes it last among equals.
+	slices.Reverse(got.Values)
+	slices.SortStableFunc(got.Values, func(a, b coordinator.Value) int { return cmp.Compare(a.Value.Stamp, b.Value.Stamp) })
+	for _, v := range got.Values {
+		out := exportfile.Value{
+			Data: new(jsontext.Text(v.Data)), ContentType: jsontext.Text(v.Value.ContentType), Meta: map[string]jsontext.Text{},
+			Expires: exportfile.TimeOf(s.Clock.DayOf(v.Value.Expires)),
+		}
+		for _, m := range v.Value.Meta {
+			if m.Name == fasthttp.HeaderContentEncoding {
+				out.ContentEncoding = jsontext.Text(m.Value)
+			} else {
+				out.Meta[m.Name] = jsontext.Text(m.Value)
+			}
+		}
+		line.Type, line.Values = exportfile.TypeValue, append(line.Values, out)
+	}
+	return line, err
+}

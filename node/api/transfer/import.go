@@ -1,0 +1,270 @@
+package transfer
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+	"sync/atomic"
+	"time"
+
+	"github.com/valyala/fasthttp"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/exportfile"
+	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/parse"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// importConcurrency is how many keys of one request are written concurrently.
+const importConcurrency = 32
+
+// importParams has the number of the body's first line in its file, for error messages.
+var importParams = []parse.Param[int]{{Name: "line", Set: func(n *int, v string) (err error) {
+	if *n, err = strconv.Atoi(v); err != nil || *n < 1 {
+		return httpd.BadRequest("give a line number of 1 or more")
+	}
+	return nil
+}}}
+
+// numberedLine is a line with its number in the file.
+type numberedLine struct {
+	*exportfile.Line
+
+	number int
+}
+
+// importer writes the lines of one request to a bucket.
+type importer struct {
+	*Service
+
+	name          string
+	bucket        bucket.Entry
+	keys, expired atomic.Int64
+}
+
+// serveImport handles POST /import/{bucket}. It writes nothing if any line is invalid.
+func (s *Service) serveImport(x *httpd.Exchange) error {
+	name, err := parseBucket(x.Path)
+	if err != nil {
+		return err
+	}
+	first, err := parse.Query(x.Query, importParams)
+	if err != nil {
+		return err
+	}
+	body, err := x.ReadBody(exportfile.MaxLineBytes)
+	if err != nil {
+		return err
+	}
+	if _, err := s.Server.Enter(0); err != nil {
+		return err
+	}
+	defer s.Server.Leave()
+	im := &importer{Service: s, name: name}
+	im.bucket, _ = s.Buckets().Get(name)
+	byKey, err := im.parseLines(body, max(1, first))
+	if err != nil {
+		return err
+	}
+	ctx, cancel := x.WithTimeout(schema.TransferTimeout)
+	defer cancel()
+	x.Attempted = true
+	// A failure does not cancel the other keys, because that could leave them partly written.
+	var all errgroup.Group
+	all.SetLimit(importConcurrency)
+	for _, lines := range byKey {
+		all.Go(func() error { return im.importKey(ctx, lines) })
+	}
+	if err := all.Wait(); err != nil {
+		return err
+	}
+	x.RespondJSON(fasthttp.StatusOK, schema.ImportResult{Keys: int(im.keys.Load()), Expired: int(im.expired.Load())})
+	return nil
+}
+
+// parseLines validates the lines of a request, and groups them by key.
+func (im *importer) parseLines(body []byte, number int) (map[jsontext.Text][]numberedLine, error) {
+	byKey, count := map[jsontext.Text][]numberedLine{}, 0
+	for text := range bytes.Lines(body) {
+		if text = bytes.TrimSpace(text); len(text) > 0 {
+			if count++; count > schema.MaxImportLines {
+				return nil, httpd.TooLarge(fmt.Sprintf("the body has more than %d lines: send several requests", schema.MaxImportLines))
+			}
+			line, err := exportfile.ParseLine(text)
+			if err == nil {
+				err = im.checkFits(line)
+			}
+			if err != nil {
+				return nil, httpd.BadRequest(fmt.Sprintf("line %d: %v", number, err))
+			}
+			byKey[line.Key] = append(byKey[line.Key], numberedLine{line, number})
+		}
+		number++
+	}
+	return byKey, nil
+}
+
+// checkFits returns an error if the bucket cannot hold the line. It runs before the key's old data is removed.
+func (im *importer) checkFits(l *exportfile.Line) error {
+	switch most := cmp.Or(im.bucket.MaxSiblings, 100); {
+	case len(l.Values) > 1 && im.bucket.Policy() == bucket.LWW:
+		return fmt.Errorf("the key has siblings, but bucket %s has policy=lww: import into another bucket, or keep one value", im.name)
+	case len(l.Values) > most:
+		return fmt.Errorf("the key has more than the %d siblings that bucket %s allows: raise max_siblings, or remove some", most, im.name)
+	case isQueue(l) && !im.bucket.HasHomes:
+		return fmt.Errorf("lists and streams need a linearizable bucket: run starling bucket set %s --home", im.name)
+	}
+	limit := cmp.Or(im.bucket.MaxValue, im.Server.Limits().ValueBytes)
+	size := 0
+	for _, v := range l.Values {
+		size = max(size, len(*v.Data))
+	}
+	for _, text := range l.Fields {
+		size = max(size, len(text))
+	}
+	if size > limit {
+		return fmt.Errorf("a value has %d bytes, but the limit is %d: raise the bucket's max_value, or --max-value on the nodes", size, limit)
+	}
+	return nil
+}
+
+func isQueue(l *exportfile.Line) bool { return l.List != nil || l.Stream != nil || l.Group != nil }
+
+func (im *importer) importKey(ctx context.Context, lines []numberedLine) error {
+	key := kv.Key{Bucket: im.name, Name: string(lines[0].Key)}
+	for _, l := range lines {
+		if err := im.importLine(ctx, key, l.Line); err != nil {
+			return addSubject(fmt.Sprintf("line %d: %v", l.number, key), err)
+		}
+	}
+	return nil
+}
+
+// convertExpiry converts a time in a file to an expiry on the cluster's clock. The zero time becomes 0.
+func (im *importer) convertExpiry(t time.Time) int64 { return im.Clock.EndAt(exportfile.MillisOf(t)) }
+
+func (im *importer) hasPassed(t time.Time) bool {
+	return !t.IsZero() && im.convertExpiry(t) <= im.Clock.EndAfter(0)
+}
+
+func (im *importer) importLine(ctx context.Context, key kv.Key, l *exportfile.Line) error {
+	l.Values = slices.DeleteFunc(l.Values, func(v exportfile.Value) bool { return im.hasPassed(v.Expires) })
+	isValue := l.Type == exportfile.TypeValue
+	if isValue && len(l.Values) == 0 || im.hasPassed(l.Expires) {
+		if l.Part == 0 {
+			im.expired.Add(1)
+		}
+		return nil
+	}
+	if l.Part == 0 {
+		im.keys.Add(1)
+		// A new value replaces the old one atomically, so readers never find the key missing.
+		if err := im.clearKey(ctx, key, !isValue); err != nil {
+			return err
+		}
+	}
+	if isValue {
+		return im.writeValues(ctx, key, l.Values)
+	}
+	err := im.writeCollection(ctx, key, l)
+	if im.hasPassed(l.Expires) { // items that were written after the expiry would stay forever
+		return im.clearKey(ctx, key, true)
+	}
+	return err
+}
+
+func (im *importer) clearKey(ctx context.Context, key kv.Key, withValue bool) error {
+	kinds := []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
+	if withValue {
+		kinds = append(kinds, 0)
+	}
+	_, err := im.KV.Clear(ctx, coordinator.Mutation{Key: key}, kinds...)
+	return err
+}
+
+func (im *importer) applyOps(ctx context.Context, key kv.Key, ops ...coordinator.Op) error {
+	_, err := im.KV.Mutate(ctx, coordinator.Mutation{Key: key, Ops: ops})
+	return err
+}
+
+// writeValues replaces all of a key's values with the first of the given ones, and adds the rest as siblings.
+// Repeating it therefore duplicates nothing.
+func (im *importer) writeValues(ctx context.Context, key kv.Key, values []exportfile.Value) error {
+	for i, v := range values {
+		op := coordinator.Op{
+			Verb: coordinator.VerbSet, Value: []byte(*v.Data), ContentType: string(v.ContentType), Meta: convertMeta(v),
+			Ends: im.convertExpiry(v.Expires),
+		}
+		var err error
+		if i == 0 {
+			err = im.applyOps(ctx, key, op)
+		} else {
+			err = im.addSibling(ctx, key, op)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	if im.bucket.TTL == 0 || slices.ContainsFunc(values, func(v exportfile.Value) bool { return !v.Expires.IsZero() }) {
+		return nil
+	}
+	return im.applyOps(ctx, key, coordinator.Op{Verb: coordinator.VerbExpire}) // override the bucket's default TTL
+}
+
+func (im *importer) addSibling(ctx context.Context, key kv.Key, op coordinator.Op) error {
+	p := coordinator.Put{Key: key, Value: op.Value, ContentType: op.ContentType, Meta: op.Meta}
+	if op.Ends != 0 {
+		p.TTL = max(coordinator.MinTTL, time.Duration(op.Ends-im.Clock.EndAfter(0))*time.Millisecond)
+	}
+	_, err := im.KV.Put(ctx, p)
+	return err
+}
+
+func convertMeta(v exportfile.Value) (meta []kv.Meta) {
+	for name, text := range v.Meta {
+		meta = append(meta, kv.Meta{Name: name, Value: string(text)})
+	}
+	if v.ContentEncoding != "" {
+		meta = append(meta, kv.Meta{Name: fasthttp.HeaderContentEncoding, Value: string(v.ContentEncoding)})
+	}
+	slices.SortFunc(meta, kv.CompareMeta)
+	return meta
+}
+
+// writeCollection adds the items of a line to a key, and sets the key's expiry.
+func (im *importer) writeCollection(ctx context.Context, key kv.Key, l *exportfile.Line) (err error) {
+	if isQueue(l) {
+		err = im.Queues.ImportQueue(ctx, key, l)
+	} else {
+		err = im.writeItems(ctx, key, l)
+	}
+	if err != nil || l.Expires.IsZero() && im.bucket.TTL == 0 {
+		return err
+	}
+	// The key may already have this expiry from its value. Setting it again would override the TTLs of siblings.
+	got, err := im.KV.Query(ctx, coordinator.Query{Key: key, NoValues: true})
+	if expiry := im.convertExpiry(l.Expires); err == nil && got.Expiry != expiry {
+		err = im.applyOps(ctx, key, coordinator.Op{Verb: coordinator.VerbExpire, Ends: expiry})
+	}
+	return err
+}
+
+func (im *importer) writeItems(ctx context.Context, key kv.Key, l *exportfile.Line) error {
+	ops, err := l.ItemOps()
+	for err == nil && len(ops) > 0 {
+		n, size := 1, ops[0].Size()
+		for ; n < min(len(ops), coordinator.MaxOps) && size+ops[n].Size() <= coordinator.MaxMutationBytes; n++ {
+			size += ops[n].Size()
+		}
+		ops, err = ops[n:], im.applyOps(ctx, key, ops[:n:n]...)
+	}
+	return err
+}
