@@ -109,6 +109,7 @@ var layers = []layer{
 	{path: "internal/sim", rank: 150},
 	{path: "node/resp/resptest", rank: 150},
 	{path: "chaos", rank: 150},
+	{path: "docs/examples", rank: 150},
 	{path: "internal/typecheck", rank: 150, only: []string{}},
 	{path: "internal/layers", rank: 150, only: []string{}},
 }
