@@ -223,7 +223,8 @@ func (c *doctorCluster) testQuarantine(t *testing.T) {
 	w := &rawClient{t: t, nodes: c.Endpoints()[:1], http: &http.Client{Timeout: 5 * time.Second}}
 	w.mustSend(http.MethodPut, "/kv/carts/bob?overwrite=true&w=3", "milk")
 	c.nodes[founders-1].Kill()
-	c.awaitFindings(t, "FAIL  n3 is down: start it; or, if its disk is lost: starling cluster remove n3")
+	c.awaitFindings(t, "FAIL  n3 is down: start it, with --rejoin-empty if its disk is lost; "+
+		"or, if it will not return: starling cluster remove n3")
 	c.MustCLI(c.nodes[0].URL, "cluster", "remove", "n3", "--yes=n3", "--wait")
 	c.restartLast(manualJoin).Wait()
 	c.restartLast(manualJoin).AwaitReady()

@@ -185,7 +185,9 @@ func TestDoctor(t *testing.T) {
 	}
 	checkGolden(t, "doctor", r.out)
 	if r := starling(t, "", "doctor", "-o", "json"); r.code != base.ExitFailure || !strings.Contains(r.out,
-		`{"level":"FAIL","text":"n3 is down","remedy":"start it; or, if its disk is lost: starling cluster remove n3","runbook":"node-down"}`) {
+		`{"level":"FAIL","text":"n3 is down",`+
+			`"remedy":"start it, with --rejoin-empty if its disk is lost; `+
+			`or, if it will not return: starling cluster remove n3","runbook":"node-down"}`) {
 		t.Errorf("as JSON: %+v", r)
 	}
 	for _, n := range f.nodes {

@@ -56,12 +56,13 @@ func TestExamine(t *testing.T) {
 	}
 	for want, injectFault := range map[string]func(*State){
 		"": func(*State) {},
-		"FAIL  n3 is down: start it; or, if its disk is lost: starling cluster remove n3": func(s *State) {
+		"FAIL  n3 is down: start it, with --rejoin-empty if its disk is lost; " +
+			"or, if it will not return: starling cluster remove n3": func(s *State) {
 			killNode(s, 2)
 			unreached(s, 0, schema.UnreachablePeer{Node: "n3", Reason: schema.UnreachableRefused})
 		},
 		"FAIL  n3 is down and has blocked tombstone garbage collection for 3 days: " +
-			"start it; or, if its disk is lost: starling cluster remove n3": func(s *State) {
+			"start it, with --rejoin-empty if its disk is lost; or, if it will not return: starling cluster remove n3": func(s *State) {
 			killNode(s, 2)
 			change(s, "n1", func(r *schema.RepairState) {
 				r.Reap = schema.ReapState{Waiting: 5 * 86400, Blocked: 3 * 86400, Missing: []string{"n3"}}
@@ -75,7 +76,8 @@ func TestExamine(t *testing.T) {
 			unreached(s, 2, schema.UnreachablePeer{Node: "n2", Address: "10.0.0.9:8901", Reason: schema.UnreachableRefused, Inbound: true})
 		},
 		// n2 refuses connections, but gossip still lists it as alive.
-		"FAIL  n2 is down: start it; or, if its disk is lost: starling cluster remove n2": func(s *State) {
+		"FAIL  n2 is down: start it, with --rejoin-empty if its disk is lost; " +
+			"or, if it will not return: starling cluster remove n2": func(s *State) {
 			unreached(s, 0, schema.UnreachablePeer{Node: "n2", Address: "10.0.0.2:8901", Reason: schema.UnreachableRefused})
 		},
 		"WARN  packets are lost between n2 and n1, n3: open the gossip port for UDP in both directions": func(s *State) {

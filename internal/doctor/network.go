@@ -148,7 +148,7 @@ func (e *examination) reportDown(n schema.Node) {
 	}
 	remedy := "start it"
 	if !e.lacksMajority {
-		remedy += "; or, if its disk is lost: starling cluster remove " + n.Name
+		remedy += ", with --rejoin-empty if its disk is lost; or, if it will not return: starling cluster remove " + n.Name
 	}
 	e.addf(Fail, row, remedy, "%s", text)
 }

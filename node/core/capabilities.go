@@ -134,8 +134,8 @@ func (c *Core) requireCapability(ctx context.Context, a capability) error {
 			return a.markEnabled()
 		case refusal != nil, err != nil && a.presumed:
 		case err != nil:
-			refusal = a.notReadyError("%s did not respond (%v): start it, or run starling cluster remove %s if its disk is lost",
-				m.Name, err, m.Name)
+			refusal = a.notReadyError("%s did not respond (%v): start it, with --rejoin-empty if its disk is lost; "+
+				"or, if it will not return, run starling cluster remove %s", m.Name, err, m.Name)
 		case !supported:
 			refusal = a.notReadyError("%s runs an older release: upgrade it", m.Name)
 		}

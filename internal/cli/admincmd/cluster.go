@@ -334,7 +334,7 @@ func printSummary(p *base.Page, s ClusterSummary) {
 	for _, m := range s.Members {
 		state := "alive"
 		if !m.Alive {
-			state = "down: start it or, if its disk is lost, run: starling cluster remove " + m.Node
+			state = "down: start it, with --rejoin-empty if its disk is lost; or, if it will not return: starling cluster remove " + m.Node
 		}
 		p.AddRow(m.Node, cmp.Or(m.Zone, "-"), m.Weight, m.Replicas, state)
 	}
@@ -410,7 +410,8 @@ func printWaits(p *base.Page, s ClusterSummary) {
 			what = "it has yet to copy its share of the data"
 		}
 		p.Linef("waiting for %s, down for %s: %s", w.Node, formatDuration(w.Seconds), what)
-		p.AddRow(fmt.Sprintf("  start %s or, if its disk is lost, run:", w.Node), "starling cluster remove "+w.Node)
+		p.Linef("  start %s, with --rejoin-empty if its disk is lost", w.Node)
+		p.AddRow("  or, if it will not return:", "starling cluster remove "+w.Node)
 	}
 	for _, r := range waitReasons {
 		if names := waits[r.why.String()]; len(names) > 0 {
