@@ -228,7 +228,7 @@ func (n *Node) describeMachine() *schema.Machine {
 		// The storage engine's SSTable files may use half of the open file limit. The rest is for clients and
 		// compactions.
 		FilesNeeded: max(MinOpenFiles, 2*uint64(n.Store().Tables())),
-		DiskFree:    store.Free, DiskMinimum: n.Options().Storage.LowWater, Sync: store.Sync.Seconds(),
+		DiskFree:    store.Free, DiskMinimum: n.Options().Storage.LowWater, Sync: store.Sync.Seconds(), Resources: n.measureResources(),
 		ClockAhead: n.ClockOffset().Seconds(), CertificateFile: n.cfg.TLSCert, Unreachable: n.outbound.listUnreachable(),
 		GossipBlocked: n.gossip.PeersWithoutUDP(), NameConflicts: n.gossip.NameConflicts(nameConflictWindow),
 	}

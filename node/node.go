@@ -287,7 +287,7 @@ func (n *Node) startServers() (err error) {
 	n.api, err = api.New(api.Options{
 		KV: coordinator.Sampler{Coordinator: n.Coordinator()}, Watch: watchService{n}, Clock: n.Clock(),
 		Inspector: inspector{n}, Repairs: &repairService{Node: n}, Rebalancer: changeService{n},
-		Backups: n.Backups(), Overview: consoleService{n, samples}, DevSocket: n.cfg.DevSocket,
+		Backups: n.Backups(), Overview: consoleService{n, samples}, Usage: newUsageService(n), DevSocket: n.cfg.DevSocket,
 		Copy:    resp.Copier{Procedures: n.Coordinator()}.Copy,
 		Delete:  resp.Deleter{Coordinator: n.Coordinator(), Buckets: n.Buckets}.Delete,
 		Queues:  resp.Copier{Procedures: n.Coordinator()},
@@ -304,11 +304,11 @@ func (n *Node) startServers() (err error) {
 		defer cancel()
 		return n.api.Close(ctx)
 	})
+	n.serveRedis() // before the HTTP ports, whose handlers read n.redis
 	n.serving.Go(func() { n.recordHistory(n.running, samples) })
 	n.serving.Go(func() { n.reportListenerError("client", n.api.Serve(n.listeners.client)) })
 	n.serving.Go(func() { n.reportListenerError("admin", n.api.ServeAdmin(n.listeners.admin)) })
 	n.serving.Go(func() { n.reportListenerError("operators", n.api.ServeForwarded(n.adminStreams)) })
-	n.serveRedis()
 	n.serving.Go(inspector{n}.awaitReady)
 	n.serving.Go(n.watchCertificate)
 	n.serving.Go(n.watchSecrets)

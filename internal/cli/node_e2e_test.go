@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -173,7 +174,9 @@ func testBuckets(t *testing.T, endpoint string) {
 	checkGolden(t, "buckets", log.String())
 	var all []datacmd.BucketResult
 	r := starling(t, "", "bucket", "list", "-o", "json")
-	if err := json.Unmarshal([]byte(r.out), &all); err != nil || len(all) != 1 || all[0].Policy != "lww" || all[0].Modified.IsZero() {
+	err := json.Unmarshal([]byte(r.out), &all)
+	all = slices.DeleteFunc(all, func(b datacmd.BucketResult) bool { return b.Modified.IsZero() }) // the buckets without properties
+	if err != nil || len(all) != 1 || all[0].Policy != "lww" {
 		t.Errorf("%+v, %v", r, err)
 	}
 }

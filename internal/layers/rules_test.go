@@ -95,6 +95,7 @@ var layers = []layer{
 	{path: "node/resp", rank: 130},
 
 	{path: "internal/doctor", rank: 135, pure: true},
+	{path: "node/usage", rank: 135},
 	{path: "node/core", rank: 138},
 	{path: "node", rank: 140},
 	{path: "client", rank: 140, only: []string{

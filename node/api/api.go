@@ -48,6 +48,8 @@ type Options struct {
 	Buckets    admin.Buckets
 	Access     admin.Access
 	Overview   admin.Overview
+	// Usage estimates the size of buckets. By default it is nil, and requests for estimates are refused.
+	Usage admin.Usage
 	// Copy copies one key to another bucket, for the route /copy/. By default it is nil, and the route cannot
 	// be used.
 	Copy admin.Copier
@@ -137,8 +139,8 @@ func New(o Options) (*Server, error) {
 	adminService := &admin.Service{
 		Server: server, Inspector: o.Inspector, Repairs: o.Repairs, Rebalancer: o.Rebalancer, Backups: o.Backups, Buckets: o.Buckets,
 		Access: o.Access, Overview: o.Overview, List: o.KV.List, Copy: o.Copy, Reach: o.Reach, DevSocket: o.DevSocket,
-		Delete:   o.Delete,
-		Defaults: o.Defaults, Metrics: promhttp.HandlerFor(o.Registry, promhttp.HandlerOpts{}),
+		Delete: o.Delete,
+		Usage:  o.Usage, Defaults: o.Defaults, Metrics: promhttp.HandlerFor(o.Registry, promhttp.HandlerOpts{}),
 	}
 	transferService := &transfer.Service{Server: server, KV: o.KV, Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table}
 	s := &Server{server: server, routes: slices.Concat(dataService.Routes(), transferService.Routes(), adminService.Routes())}
@@ -172,6 +174,9 @@ func (s *Server) Enter() error {
 
 // Leave ends a request that [Server.Enter] has admitted.
 func (s *Server) Leave() { s.server.Leave() }
+
+// ClientConnections returns the number of open connections on the data port.
+func (s *Server) ClientConnections() int { return s.server.CountConnections(httpd.DataPort) }
 
 // Load returns the latencies and failures of all HTTP requests on keys since the node started.
 func (s *Server) Load() Load {

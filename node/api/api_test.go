@@ -173,9 +173,9 @@ func newServer(tb testing.TB, store data.KV, change ...func(*Options)) *Server {
 	o := Options{
 		KV: store, Watch: fixedEvents(nil), Clock: kv.NewClock(time.Now), Inspector: &fakeInspector{}, Repairs: &fakeRepairs{},
 		Rebalancer: &fakeRebalancer{}, Backups: &fakeBackups{},
-		Overview: &fakeOverview{},
-		Copy:     func(_ context.Context, _, _ kv.Key, _ bool) (bool, error) { return true, nil },
-		Buckets:  &fakeBuckets{table: tableWithBucket(tb, "b", bucket.Change{})}, Defaults: coordinator.Defaults{N: 3},
+		Usage: fakeUsage{}, Overview: &fakeOverview{},
+		Copy:    func(_ context.Context, _, _ kv.Key, _ bool) (bool, error) { return true, nil },
+		Buckets: &fakeBuckets{table: tableWithBucket(tb, "b", bucket.Change{})}, Defaults: coordinator.Defaults{N: 3},
 		Audit:   audit.New(zap.NewNop()),
 		Keyring: func() *vclock.Keyring { return keyring }, Registry: prometheus.NewRegistry(), Log: zap.NewNop(), Timeout: time.Minute,
 	}

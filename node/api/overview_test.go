@@ -15,6 +15,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/whatif"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -45,6 +46,13 @@ func (*fakeOverview) CheckStop(known schema.Cluster, _ map[string]schema.RepairS
 func (o *fakeOverview) ListSiblingKeys() []schema.KeyWithSiblings { return slices.Clone(o.siblingKeys) }
 
 func (o *fakeOverview) WhatIf(p whatif.Period) whatif.Buckets { return o.ledger.Buckets(p, epoch) }
+
+// fakeUsage implements the part of [admin.Usage] that other nodes call, for a node without keys.
+type fakeUsage struct{ admin.Usage }
+
+func (fakeUsage) MeasureNode(context.Context, []kv.NodeID) (schema.NodeUsage, error) {
+	return schema.NodeUsage{}, nil
+}
 
 // withDev gives the server the control socket of a fake development cluster, which refuses all operations on
 // n1.

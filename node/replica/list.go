@@ -121,6 +121,12 @@ func (r *Replica) describeKey(l *storage.ListEntry, req *message.ListRequest) (s
 	return s, !l.Record.Absent() || l.Items != nil
 }
 
+// HasValue reports whether a client sees a value in r at the given time. The argument lww says whether the
+// bucket's policy is last write wins.
+func HasValue(r *kv.Record, at kv.HLC, lww bool) bool {
+	return countValues(r, &message.ListRequest{At: at, LastWriteWins: lww}, r.Over(at)) > 0
+}
+
 // countValues returns the number of values that a client sees in r. The argument since is the time when the
 // key last expired. Older versions do not count.
 func countValues(r *kv.Record, req *message.ListRequest, since kv.HLC) (n int) {

@@ -75,6 +75,17 @@ func (s *Store) scanIndex(bucket, prefix, after string, limit int) (found []kv.S
 	return found, false, err
 }
 
+// ScanAddresses calls fn with the address of every entry in [from, to), and skips damaged entries. If fn
+// returns an error, the scan stops and returns it. While the key index is being built, the error is an
+// [IndexError].
+func (s *Store) ScanAddresses(from, to []byte, fn func(keys.Address) error) error {
+	if err := s.index.readyError(); err != nil {
+		return err
+	}
+	_, err := scanReadable(s, from, to, skipPayload, func(at keys.Address, _ struct{}) error { return fn(at) })
+	return err
+}
+
 func skipPayload([]byte) (struct{}, error) { return struct{}{}, nil }
 
 // appendListEntry reads the record or item count that an index entry points to, and adds it to entries.

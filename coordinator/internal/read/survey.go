@@ -40,6 +40,16 @@ type ReplicaState struct {
 	Record kv.Record
 	Stale  bool // the node is a replica, and lacks versions that other nodes hold
 	Err    error
+
+	Collections []Collection
+}
+
+// Collection summarizes one node's copy of a collection.
+type Collection struct {
+	kv.Items
+
+	Kind    kv.ItemKind
+	Expired bool // all items have expired with the key
 }
 
 // Explanation shows which nodes should hold a key, and what they hold.
@@ -47,6 +57,8 @@ type Explanation struct {
 	Partition ring.Partition
 	N         int // number of replicas: the request's n, or the record's if that is larger
 	Replicas  []ReplicaState
+	// CollectionsDiffer lists the collections whose items differ between the replicas that responded.
+	CollectionsDiffer []kv.ItemKind
 }
 
 // Explain reads a key from every node of its preference list, and reports each node's state. The first n
@@ -80,13 +92,18 @@ func (rd *Reader) explainPlan(ctx context.Context, p quorum.Plan, key kv.Key, re
 		ex.Replicas[i] = ReplicaState{Node: id, Name: p.NodeName(id), Alive: id == rd.Self || rd.Cluster.Alive(id)}
 		// Fallback nodes also return the records that they keep for unreachable replicas.
 		req := message.FetchRequest{Fence: message.FenceOf(p), Key: key, Fallback: !p.Owns(id)}
+		req.ItemQuery = &message.ItemQuery{Counts: message.ItemKinds}
 		rd.Replicas.Fetch(ctx, id, req, func(got message.FetchReply, err error) { inbox <- indexedReply{got, i, err} })
 	}
 	var merged kv.Record
+	counts := make([][]message.ItemCount, len(list))
 	for range list {
 		a := <-inbox
 		h := &ex.Replicas[a.at]
 		h.Record, h.InSync, h.Err = a.Record, a.InSync, a.err
+		if a.ItemResult != nil && len(a.ItemResult.Counts) == len(message.ItemKinds) {
+			counts[a.at] = a.ItemResult.Counts
+		}
 		merged = merged.Merge(a.Record)
 	}
 	ex.N = max(requestedN, int(merged.NMax))
@@ -99,5 +116,29 @@ func (rd *Reader) explainPlan(ctx context.Context, p quorum.Plan, key kv.Key, re
 		h.Owner = slices.Contains(owners, h.Node)
 		h.Stale = h.Owner && h.Err == nil && !h.Record.Covers(merged)
 	}
+	ex.addCollections(counts, merged.Over(rd.Clock.Now()))
 	return ex
+}
+
+// addCollections records each node's collections, and which of them differ between the replicas. counts is
+// indexed like ex.Replicas and then like [message.ItemKinds]. since is the time when the key last expired.
+func (ex *Explanation) addCollections(counts [][]message.ItemCount, since kv.HLC) {
+	for k, kind := range message.ItemKinds {
+		var copies []kv.Items
+		for i := range ex.Replicas {
+			if counts[i] == nil || !counts[i][k].Known {
+				continue
+			}
+			h, items := &ex.Replicas[i], counts[i][k].Items
+			if h.Owner {
+				copies = append(copies, items)
+			}
+			if items.Records > 0 {
+				h.Collections = append(h.Collections, Collection{Items: items, Kind: kind, Expired: items.Shown > 0 && since > items.Last})
+			}
+		}
+		if slices.ContainsFunc(copies, func(c kv.Items) bool { return !c.Alike(copies[0]) }) {
+			ex.CollectionsDiffer = append(ex.CollectionsDiffer, kind)
+		}
+	}
 }

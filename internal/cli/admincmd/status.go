@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/dustin/go-humanize"
+	"github.com/dustin/go-humanize/english"
 
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/internal/cli/base"
@@ -46,9 +47,11 @@ func (*StatusCmd) Help() string {
   HEALED         keys repaired since the node started
   CLEAN SINCE    time since all its partitions were last found equal to their replicas
 
-To list quarantined records, use starling quarantine.
+To list quarantined records, use starling quarantine. With -o json, the output also has each
+node's disk space, memory and client connections.
 
-With --key, it lists the key's replicas and then its fallback nodes, in order of preference.
+With --key, it lists the key's replicas and then its fallback nodes, in order of preference,
+with the values and collections that each one stores.
 With --replicas, all members must be up, and the command fails if any replicas differ.
 
 Examples:
@@ -266,12 +269,19 @@ func printExplanation(p *base.Page, e schema.Explanation) {
 		if h.Owner {
 			role = "replica"
 		}
-		if len(h.Siblings) == 0 {
-			p.AddRow(i+1, h.Node, role, formatReplicaState(h), formatEmpty(h), "-", "-", "-")
+		state := formatReplicaState(h, len(e.CollectionsDiffer) > 0)
+		if len(h.Siblings)+len(h.Collections) == 0 {
+			p.AddRow(i+1, h.Node, role, state, formatEmpty(h), "-", "-", "-")
 		}
 		for _, s := range h.Siblings {
-			p.AddRow(i+1, h.Node, role, formatReplicaState(h), s.Kind, humanize.IBytes(s.Length), s.Checksum, s.Dot)
+			p.AddRow(i+1, h.Node, role, state, s.Kind, humanize.IBytes(s.Length), s.Checksum, s.Dot)
 		}
+		for _, c := range h.Collections {
+			p.AddRow(i+1, h.Node, role, state, c.Kind, formatCollectionSize(c), c.Digest, "-")
+		}
+	}
+	for _, kind := range e.CollectionsDiffer {
+		p.Linef("the replicas of the %s differ: unless it is being written, wait for anti-entropy, or run starling repair", kind)
 	}
 	for _, h := range e.Preference {
 		if h.Error != "" {
@@ -280,7 +290,26 @@ func printExplanation(p *base.Page, e schema.Explanation) {
 	}
 }
 
-func formatReplicaState(h schema.ReplicaState) string {
+// formatCollectionSize returns the table cell for the size of a collection. The records of a list or stream
+// are chunks, so their number is not its length.
+func formatCollectionSize(c schema.CollectionSummary) string {
+	unit := "item"
+	if c.Kind == kv.ItemList.String() || c.Kind == kv.ItemStream.String() {
+		unit = "record"
+	}
+	text := english.Plural(int(c.Records), unit, "")
+	if c.Expired {
+		text += " (expired)"
+	}
+	if c.Removed > 0 {
+		text += ", " + humanize.Comma(int64(c.Removed)) + " removed"
+	}
+	return text
+}
+
+// formatReplicaState returns the table cell for a node's state. If the collections differ, their digests do
+// not tell which replica is behind, so none is called up to date.
+func formatReplicaState(h schema.ReplicaState, collectionsDiffer bool) string {
 	switch {
 	case h.Error != "":
 		return "no response"
@@ -292,6 +321,8 @@ func formatReplicaState(h schema.ReplicaState) string {
 		return "catching up"
 	case h.Behind:
 		return "behind"
+	case collectionsDiffer:
+		return "differs"
 	}
 	return "up to date"
 }

@@ -16,7 +16,7 @@ import (
 
 // BucketCmd implements starling bucket.
 type BucketCmd struct {
-	List   bucketListCmd           `cmd:"" default:"withargs" help:"List the buckets that have their own properties (the default)."`
+	List   bucketListCmd           `cmd:"" default:"withargs" help:"List the buckets, with their keys and bytes (the default)."`
 	Show   bucketShowCmd           `cmd:"" help:"Show a bucket's properties."`
 	Set    bucketSetCmd            `cmd:"" help:"Create a bucket or change its properties."`
 	Copy   backupcmd.BucketCopyCmd `cmd:"" help:"Copy a bucket's keys to another bucket, without stopping clients."`
@@ -38,7 +38,7 @@ type BucketResult struct {
 	Strict      bool      `json:"strict"`
 	NInUse      []int     `json:"n_in_use,omitempty"`
 	NPending    []string  `json:"n_pending,omitempty"`
-	Modified    time.Time `json:"modified"`
+	Modified    time.Time `json:"modified,omitzero"`
 	Unheard     []string  `json:"unheard,omitempty"`
 }
 
@@ -57,21 +57,19 @@ func formatTTL(b client.Bucket) string {
 	return strings.NewReplacer("h0m0s", "h", "m0s", "m").Replace(b.TTL.String())
 }
 
-// printBuckets prints buckets as a table. A dash means the cluster's default.
-func printBuckets(p *base.Page, all ...client.Bucket) {
-	p.AddRow("BUCKET", "POLICY", "N", "R", "W", "TTL", "MAX VALUE", "MAX SIBLINGS", "HOME")
-	for _, b := range all {
-		size := ""
-		if b.MaxValue > 0 {
-			size = humanize.IBytes(uint64(b.MaxValue))
-		}
-		home := "-"
-		if b.Home {
-			home = "yes"
-		}
-		p.AddRow(b.Name, b.Policy, numberOrDash(b.N), orDash(b.R), orDash(b.W),
-			orDash(formatTTL(b)), orDash(size), numberOrDash(b.MaxSiblings), home)
+// propertyHeadings are the headings of the table cells that propertyCells returns.
+var propertyHeadings = []any{"POLICY", "N", "R", "W", "TTL", "MAX VALUE", "MAX SIBLINGS", "HOME"}
+
+// propertyCells formats a bucket's properties for a table. A dash means the cluster's default.
+func (b BucketResult) propertyCells() []any {
+	size, home := "-", "-"
+	if b.MaxValue > 0 {
+		size = humanize.IBytes(uint64(b.MaxValue))
 	}
+	if b.Home {
+		home = "yes"
+	}
+	return []any{b.Policy, numberOrDash(b.N), orDash(b.R), orDash(b.W), orDash(b.TTL), size, numberOrDash(b.MaxSiblings), home}
 }
 
 func orDash(s string) string { return cmp.Or(s, "-") }
@@ -81,35 +79,6 @@ func numberOrDash(n int) string {
 		return "-"
 	}
 	return strconv.Itoa(n)
-}
-
-type bucketListCmd struct {
-	base.ClusterFlags
-	base.OutputFlags
-}
-
-// Run lists buckets.
-func (c *bucketListCmd) Run(ctx context.Context, env *base.Env) error {
-	cl, err := c.NewClient(ctx, nil)
-	if err != nil {
-		return err
-	}
-	defer cl.Close()
-	all, err := cl.Buckets(ctx)
-	if err != nil {
-		return err
-	}
-	out := make([]BucketResult, len(all))
-	for i, b := range all {
-		out[i] = newBucketResult(b)
-	}
-	return c.Print(env.Stdout, out, func(p *base.Page) {
-		if len(all) == 0 {
-			p.Linef("no bucket has its own properties: all use the cluster's defaults")
-			return
-		}
-		printBuckets(p, all...)
-	})
 }
 
 type bucketShowCmd struct {
@@ -135,7 +104,8 @@ func (c *bucketShowCmd) Run(ctx context.Context, env *base.Env) error {
 
 // printBucket prints one bucket, followed by notes about its consistency and about changes in progress.
 func printBucket(p *base.Page, b client.Bucket) {
-	printBuckets(p, b)
+	p.AddRow(append([]any{"BUCKET"}, propertyHeadings...)...)
+	p.AddRow(append([]any{b.Name}, newBucketResult(b).propertyCells()...)...)
 	if !b.Strict {
 		p.Linef("reads may miss recent writes, because r + w is not greater than n")
 	}

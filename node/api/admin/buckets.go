@@ -42,18 +42,27 @@ const (
 	maxPropertiesBytes = 64 << 10
 )
 
-// listBuckets responds with the buckets that have properties and that the client may read.
+var knownBucketListParams = []parse.Param[bool]{
+	{Name: "usage", Set: func(usage *bool, v string) (err error) { *usage, err = parse.Bool(v); return err }},
+}
+
+// listBuckets responds with the buckets that have properties and that the client may read. With usage=true it
+// also lists those that only hold keys, and estimates the size of each.
 func (s *Service) listBuckets(x *httpd.Exchange) error {
-	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
+	withUsage, err := parse.Query(x.Query, knownBucketListParams)
+	if err != nil {
 		return err
 	}
 	table := s.Buckets.Table()
-	out := struct {
-		Buckets []schema.Bucket `json:"buckets"`
-	}{Buckets: []schema.Bucket{}}
+	out := schema.BucketList{Buckets: []schema.ListedBucket{}}
 	for _, name := range table.Names() {
 		if e, _ := table.Get(name); x.Visitor().CanRead(name) {
-			out.Buckets = append(out.Buckets, s.describeBucket(name, e))
+			out.Buckets = append(out.Buckets, schema.ListedBucket{Bucket: s.describeBucket(name, e)})
+		}
+	}
+	if withUsage {
+		if err := s.addUsage(x, &out); err != nil {
+			return err
 		}
 	}
 	x.RespondJSON(fasthttp.StatusOK, out)

@@ -205,6 +205,9 @@ func (s *Service) explainKey(x *httpd.Exchange) error {
 	for i, h := range e.Replicas {
 		out.Preference[i] = newReplicaState(h)
 	}
+	for _, kind := range e.CollectionsDiffer {
+		out.CollectionsDiffer = append(out.CollectionsDiffer, kind.String())
+	}
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
@@ -221,6 +224,11 @@ func newReplicaState(h coordinator.ReplicaState) schema.ReplicaState {
 		out.Siblings = append(out.Siblings, schema.SiblingSummary{
 			Dot: v.Dot.String(), Kind: kvjson.KindName(v.Value.Kind), N: v.Value.N, Length: v.Value.Length,
 			Checksum: formatChecksum(v.Value.Checksum),
+		})
+	}
+	for _, c := range h.Collections {
+		out.Collections = append(out.Collections, schema.CollectionSummary{
+			Kind: c.Kind.String(), Records: c.Shown, Removed: c.Records - c.Shown, Expired: c.Expired, Digest: fmt.Sprintf("%016x", c.Sum),
 		})
 	}
 	return out

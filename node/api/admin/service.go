@@ -28,6 +28,8 @@ type Service struct {
 	Buckets    Buckets
 	Access     Access
 	Overview   Overview
+	// Usage estimates the size of buckets. It is nil if the server cannot do so.
+	Usage Usage
 	// List returns a page of the keys of a bucket, and Copy copies one key. Both serve the HTTP route /copy/,
 	// which copies one bucket into another.
 	List func(context.Context, coordinator.List) (coordinator.ListResult, error)
@@ -109,6 +111,7 @@ func (s *Service) adminPortRoutes() []*httpd.Route {
 		httpd.NewRoute("/whatif/", httpd.AdminPort, httpd.ScopeBucket).Get(access.Read, s.getBucketWhatIf),
 		httpd.NewRoute("/whatif", httpd.AdminPort, httpd.ScopeCluster).Get(access.Metrics, s.getWhatIf),
 		httpd.NewRoute("/samples", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.getSamples),
+		httpd.NewRoute("/usage", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.getNodeUsage),
 		// Any role may call this route, because the handler omits the buckets that the client may not read.
 		httpd.NewRoute("/siblings", httpd.AdminPort, httpd.ScopeDeferred).Get(access.Any, s.listSiblingKeys),
 		httpd.NewRoute("/dev", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.getDevStatus),

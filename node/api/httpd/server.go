@@ -144,3 +144,13 @@ type Usage struct {
 func (s *Server) Usage() Usage {
 	return Usage{Connections: len(s.conns.All()), Requests: s.limiter.inFlight(), HeldBytes: s.memory.used.Load()}
 }
+
+// CountConnections returns the number of open connections on a port.
+func (s *Server) CountConnections(p Port) (count int) {
+	for _, c := range s.conns.All() {
+		if c.port == p {
+			count++
+		}
+	}
+	return count
+}

@@ -36,6 +36,34 @@ type Bucket struct {
 	Unheard []string `json:"unheard,omitempty"`
 }
 
+// BucketList is the response to /buckets.
+type BucketList struct {
+	Buckets []ListedBucket `json:"buckets"`
+	// Silent says, by node name, why a member did not count its keys. Other replicas count them in its place.
+	Silent map[string]string `json:"silent,omitempty"`
+}
+
+// ListedBucket is an entry of a [BucketList]. Usage and Defaults are set only with the parameter usage=true.
+type ListedBucket struct {
+	Bucket
+
+	Defaults bool   `json:"defaults,omitempty"` // the bucket has no properties, and uses the cluster's defaults
+	Usage    *Usage `json:"usage,omitempty"`
+}
+
+// Usage is the size of a bucket. Each key counts once, regardless of its replicas and collection items.
+type Usage struct {
+	Keys  uint64 `json:"keys"`
+	Bytes uint64 `json:"bytes"` // total length of the key names, values and collection items
+	Exact bool   `json:"exact"` // false if the figures were extrapolated from a sample
+}
+
+// NodeUsage is the response to /usage: the usage of the buckets in the partitions that one node has measured.
+type NodeUsage struct {
+	Layout  string           `json:"layout"` // hash of the layout by which the node chose its partitions
+	Buckets map[string]Usage `json:"buckets,omitempty"`
+}
+
 // NumberOrString is a setting that JSON may give as a number or as a string, such as 2 or "quorum".
 type NumberOrString string
 

@@ -44,6 +44,8 @@ type Explanation struct {
 	Partition  int            `json:"partition"`
 	N          int            `json:"n"`
 	Preference []ReplicaState `json:"preference"`
+	// CollectionsDiffer lists the kinds of collections whose items differ between the replicas that responded.
+	CollectionsDiffer []string `json:"collections_differ,omitempty"`
 }
 
 // ReplicaState describes the record that one node of a preference list stores for a key.
@@ -57,6 +59,19 @@ type ReplicaState struct {
 	Error    string           `json:"error,omitempty"`
 	Hash     string           `json:"hash,omitempty"` // hash of the record, as in /replica; absent if there is no record
 	Siblings []SiblingSummary `json:"siblings,omitempty"`
+
+	Collections []CollectionSummary `json:"collections,omitempty"`
+}
+
+// CollectionSummary describes one node's copy of a collection.
+type CollectionSummary struct {
+	Kind string `json:"kind"` // "set", "hash", "zset", "list" or "stream"
+	// Records is the number of item records that are not removed, including any that have expired with the key.
+	// A set, hash or sorted set has one for each element. A list or stream packs many elements into one.
+	Records uint64 `json:"records"`
+	Removed uint64 `json:"removed"`           // tombstones that await garbage collection
+	Expired bool   `json:"expired,omitempty"` // all of the records have expired with the key
+	Digest  string `json:"digest"`            // equal on nodes that store the same items
 }
 
 // SiblingSummary describes one value of a record, without its bytes.

@@ -96,6 +96,8 @@ type Machine struct {
 	// DiskFree is the free disk space. Below DiskMinimum, the node refuses writes.
 	DiskFree    uint64 `json:"disk_free_bytes"`
 	DiskMinimum uint64 `json:"disk_least_bytes"`
+	// Resources is absent on nodes of release 0.3.
+	Resources *Resources `json:"resources,omitempty"`
 	// Sync is how long recent writes typically took to sync to disk, or 0 before the first such write.
 	Sync float64 `json:"sync_seconds"`
 	// ClockAhead is how far the node's clock is ahead of most members' clocks.
@@ -111,6 +113,15 @@ type Machine struct {
 	// NameConflicts lists the node names that a different data directory recently tried to claim. Either the
 	// node's disk was emptied, or a second node was given the same name.
 	NameConflicts []string `json:"usurped,omitempty"`
+}
+
+// Resources is the disk space, memory and client connections that a node uses.
+type Resources struct {
+	DiskUsed         uint64 `json:"disk_used_bytes"`  // space that the data directory occupies
+	DiskTotal        uint64 `json:"disk_total_bytes"` // size of the file system that holds the data directory
+	Memory           uint64 `json:"memory_bytes"`     // resident memory, without mapped files
+	HTTPConnections  int    `json:"http_connections"` // connections to the client port
+	RedisConnections int    `json:"redis_connections"`
 }
 
 // UnreachablePeer is a member to which a node cannot connect.

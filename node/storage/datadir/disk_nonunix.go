@@ -15,6 +15,9 @@ var errNeedsUnix = fmt.Errorf("%w: a data directory needs Linux, macOS or FreeBS
 // DiskSpace always fails, because this system does not support data directories.
 func DiskSpace(string) (free, total uint64, err error) { return 0, 0, errNeedsUnix }
 
+// DiskUsed always returns 0, because this system does not support data directories.
+func DiskUsed(string) uint64 { return 0 }
+
 func checkAccess(string) error { return errNeedsUnix }
 
 func tryLock(*os.File) error { return errNeedsUnix }

@@ -5,7 +5,9 @@ package datadir
 import (
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
+	"path/filepath"
 
 	"golang.org/x/sys/unix"
 )
@@ -21,6 +23,20 @@ func DiskSpace(path string) (free, total uint64, err error) {
 	// On FreeBSD the count is signed, and negative while root uses the reserved blocks.
 	available := uint64(max(int64(st.Bavail), 0))
 	return available * size, st.Blocks * size, nil
+}
+
+// DiskUsed returns the disk space that the files under a directory occupy, which is less than their length if
+// they are sparse. It skips files that it cannot examine, such as those that a compaction has just deleted.
+func DiskUsed(dir string) (bytes uint64) {
+	// The trailing separator makes the walk follow dir if it is a symbolic link.
+	_ = filepath.WalkDir(dir+string(filepath.Separator), func(path string, _ fs.DirEntry, _ error) error {
+		var st unix.Stat_t
+		if unix.Lstat(path, &st) == nil {
+			bytes += uint64(st.Blocks) * 512
+		}
+		return nil
+	})
+	return bytes
 }
 
 // checkAccess returns an error unless the process may list, enter and change a directory.

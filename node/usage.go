@@ -1,0 +1,153 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"net/http"
+	"os"
+	"runtime/metrics"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node/core"
+	"github.com/starling-kv/starling/node/storage/datadir"
+	"github.com/starling-kv/starling/node/usage"
+	"github.com/starling-kv/starling/ring"
+)
+
+// measureTimeout limits the wait for another node's measurement of its buckets.
+const measureTimeout = 8 * time.Second
+
+// usageService estimates the keys and bytes in each bucket. It implements [admin.Usage].
+type usageService struct {
+	*Node
+
+	meter *usage.Meter
+}
+
+func newUsageService(n *Node) usageService {
+	return usageService{n, usage.NewMeter(n.Store(), n.Clock(), func(name string) bool {
+		e, ok := n.Buckets().Get(name)
+		return ok && e.Policy() == bucket.LWW
+	})}
+}
+
+// dataLayout returns the oldest layout in use. During a rebalancing, only its owners have all the data.
+func (u usageService) dataLayout() (*ring.Layout, error) {
+	roots := u.Views().Current().Roots()
+	if len(roots) == 0 {
+		return nil, httpd.NotReady("this node has no layout yet: wait until it has joined a cluster, or try another node")
+	}
+	return roots[0], nil
+}
+
+// MeasureNode measures this node's share of the partitions, if they are divided among the given nodes.
+func (u usageService) MeasureNode(ctx context.Context, nodes []kv.NodeID) (schema.NodeUsage, error) {
+	layout, err := u.dataLayout()
+	if err != nil {
+		return schema.NodeUsage{}, err
+	}
+	if !u.Registered() || u.Tracker().Stats().OutOfSync > 0 {
+		return schema.NodeUsage{}, httpd.NotReady("it is catching up, and may lack keys")
+	}
+	out := schema.NodeUsage{Layout: layout.Hash().String()}
+	if slices.Contains(nodes, u.ID()) {
+		out.Buckets, err = u.meter.Measure(ctx, u.running.Done(), usage.AssignPartitions(layout, nodes, u.ID()))
+	}
+	return out, err
+}
+
+// MeasureCluster returns the usage of each bucket, and why some members did not contribute to it.
+func (u usageService) MeasureCluster(ctx context.Context) (buckets map[string]schema.Usage, silent map[string]string, err error) {
+	layout, err := u.dataLayout()
+	if err != nil {
+		return nil, nil, err
+	}
+	// First find the members that are able to measure, so that they can take over the partitions of the others.
+	silent = make(map[string]string)
+	able := slices.Sorted(maps.Keys(u.gatherUsage(ctx, layout, nil, statusTimeout, silent)))
+	reports, table := u.gatherUsage(ctx, layout, able, measureTimeout, silent), u.Buckets()
+	return usage.Sum(layout, able, reports, func(name string) int {
+		if e, ok := table.Get(name); ok && !e.Deleted && e.N != 0 {
+			return e.N
+		}
+		return u.cfg.Defaults.N
+	}), silent, nil
+}
+
+// gatherUsage calls MeasureNode on the members of a layout concurrently, and returns their reports. It skips
+// the members in silent, and adds those that fail.
+func (u usageService) gatherUsage(
+	ctx context.Context, layout *ring.Layout, nodes []kv.NodeID, timeout time.Duration, silent map[string]string,
+) map[kv.NodeID]schema.NodeUsage {
+	ids := make([]string, len(nodes))
+	for i, id := range nodes {
+		ids[i] = id.String()
+	}
+	isWanted := func(id kv.NodeID) bool {
+		m, member := layout.Member(id)
+		return member && silent[m.Name] == ""
+	}
+	others := make(chan []core.Reply[schema.NodeUsage])
+	go func() {
+		others <- core.CallOthers(ctx, u.Core, timeout, func(ctx context.Context, id kv.NodeID) (report schema.NodeUsage, err error) {
+			if isWanted(id) {
+				err = u.callAdminAPI(ctx, id, http.MethodGet, "/usage?nodes="+strings.Join(ids, ","), &report)
+			}
+			return report, err
+		})
+	}()
+	own := core.Reply[schema.NodeUsage]{From: ring.Member{ID: u.ID(), Name: u.cfg.Name}}
+	own.Value, own.Err = u.MeasureNode(ctx, nodes)
+	reports := make(map[kv.NodeID]schema.NodeUsage)
+	for _, reply := range append(<-others, own) {
+		switch {
+		case !isWanted(reply.From.ID):
+		case reply.Err == nil:
+			reports[reply.From.ID] = reply.Value
+		case strings.HasPrefix(reply.Err.Error(), httpd.NoRouteMessage):
+			silent[reply.From.Name] = "it runs an older release, which cannot count keys"
+		case errors.Is(reply.Err, context.DeadlineExceeded):
+			silent[reply.From.Name] = "it did not respond within " + timeout.String()
+		default:
+			silent[reply.From.Name] = reply.Err.Error()
+		}
+	}
+	return reports
+}
+
+// measureResources returns the disk space, memory and client connections that the node uses.
+func (n *Node) measureResources() *schema.Resources {
+	out := &schema.Resources{DiskUsed: datadir.DiskUsed(n.cfg.Dir), Memory: measureMemory(), HTTPConnections: n.api.ClientConnections()}
+	if _, total, err := datadir.DiskSpace(n.cfg.Dir); err == nil {
+		out.DiskTotal = total
+	}
+	if n.redis != nil {
+		out.RedisConnections = n.redis.OpenConnections()
+	}
+	return out
+}
+
+// measureMemory returns the resident memory of the process. It excludes mapped files, which the kernel can
+// evict. Without Linux's /proc, it returns the memory that the Go runtime holds.
+func measureMemory() uint64 {
+	if statm, err := os.ReadFile("/proc/self/statm"); err == nil {
+		if fields := strings.Fields(string(statm)); len(fields) >= 3 {
+			resident, residentErr := strconv.ParseUint(fields[1], 10, 64)
+			files, filesErr := strconv.ParseUint(fields[2], 10, 64)
+			if residentErr == nil && filesErr == nil && resident > files {
+				return (resident - files) * uint64(os.Getpagesize())
+			}
+		}
+	}
+	held := []metrics.Sample{{Name: "/memory/classes/total:bytes"}, {Name: "/memory/classes/heap/released:bytes"}}
+	metrics.Read(held)
+	return held[0].Value.Uint64() - held[1].Value.Uint64()
+}

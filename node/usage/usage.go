@@ -1,0 +1,127 @@
+// Package usage estimates how many keys and bytes each bucket holds.
+//
+// Every partition is assigned to one of its replicas, so that each key counts once. Each node measures its
+// partitions with a [Meter], and [Sum] adds up the nodes' reports. Nodes do this only on request, so writes
+// and idle nodes pay nothing.
+//
+// A node measures a bucket in two steps. It first counts the key names: in the key index or, if the bucket
+// has too many, in a fraction of the Merkle leaves. It then reads a random sample of these keys, to learn how
+// many are not deleted and how large they are. A small bucket is read completely, and its figures are exact.
+package usage
+
+import (
+	"context"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/ring"
+)
+
+// AssignPartitions returns the partitions that the node self measures, given the nodes that take part. A
+// partition goes to the first of its owners that takes part.
+func AssignPartitions(l *ring.Layout, nodes []kv.NodeID, self kv.NodeID) []bool {
+	assigned := make([]bool, l.Partitions())
+	for p := range assigned {
+		owners := l.Owners(ring.Partition(p))
+		rank := findFirst(owners, nodes)
+		assigned[p] = rank >= 0 && owners[rank] == self
+	}
+	return assigned
+}
+
+// findFirst returns the index of the first owner that is among nodes, or -1.
+func findFirst(owners, nodes []kv.NodeID) int {
+	return slices.IndexFunc(owners, func(id kv.NodeID) bool { return slices.Contains(nodes, id) })
+}
+
+// Sum adds up the nodes' reports, and returns the usage by bucket name. The partitions were divided among the
+// nodes in asked, and replicas returns the replication factor of a bucket. If no replica of some partitions
+// has reported, Sum extrapolates from the others.
+func Sum(
+	l *ring.Layout, asked []kv.NodeID, reports map[kv.NodeID]schema.NodeUsage, replicas func(bucket string) int,
+) map[string]schema.Usage {
+	var covered [kv.MaxN + 1]int // covered[n] counts the partitions that one of their first n owners has measured
+	for p := range l.Partitions() {
+		owners := l.Owners(ring.Partition(p))
+		if rank := findFirst(owners, asked); rank >= 0 && reports[owners[rank]].Layout != "" {
+			for n := rank + 1; n < len(covered); n++ {
+				covered[n]++
+			}
+		}
+	}
+	total, sameLayout := make(map[string]schema.Usage), true
+	for _, report := range reports {
+		sameLayout = sameLayout && report.Layout == l.Hash().String()
+		for name, u := range report.Buckets {
+			sum, seen := total[name]
+			total[name] = schema.Usage{Keys: sum.Keys + u.Keys, Bytes: sum.Bytes + u.Bytes, Exact: u.Exact && (sum.Exact || !seen)}
+		}
+	}
+	for name, u := range total {
+		measured := covered[replicas(name)]
+		u.Exact = u.Exact && sameLayout && measured == l.Partitions()
+		if measured > 0 && !kv.IsOneGroup(name) { // a single group is in one partition, and says nothing about the others
+			u = scaleUsage(u, float64(l.Partitions())/float64(measured))
+		}
+		total[name] = u
+	}
+	return total
+}
+
+func scaleUsage(u schema.Usage, factor float64) schema.Usage {
+	u.Keys, u.Bytes = uint64(math.Round(float64(u.Keys)*factor)), uint64(math.Round(float64(u.Bytes)*factor))
+	return u
+}
+
+const (
+	// A measurement is reused for reuseFactor times as long as it took, up to maxReuse. A small store is
+	// therefore always up to date, and polling a large one takes little processor time.
+	reuseFactor = 50
+	maxReuse    = 10 * time.Second
+)
+
+// Meter measures the buckets in one node's store, and caches the result. It is safe for concurrent use.
+type Meter struct {
+	store  *storage.Store
+	clock  *kv.Clock
+	isLWW  func(bucket string) bool
+	limits limits
+
+	turn       chan struct{} // a lock for the fields below, for which a caller can stop waiting
+	partitions []bool
+	result     map[string]schema.Usage
+	expiry     time.Time
+}
+
+// NewMeter returns a meter for a store. isLWW reports whether a bucket's policy is last write wins.
+func NewMeter(store *storage.Store, clock *kv.Clock, isLWW func(bucket string) bool) *Meter {
+	return &Meter{store: store, clock: clock, isLWW: isLWW, limits: defaultLimits, turn: make(chan struct{}, 1)}
+}
+
+// Measure returns the usage of the buckets that have keys in the given partitions. The caller must not modify
+// the result.
+//
+// ctx limits only the wait for another caller's measurement. A measurement that has begun continues until
+// stop is closed, so that a retry finds its result even if the disk is too slow for one request.
+func (m *Meter) Measure(ctx context.Context, stop <-chan struct{}, partitions []bool) (map[string]schema.Usage, error) {
+	select {
+	case m.turn <- struct{}{}:
+		defer func() { <-m.turn }()
+	case <-ctx.Done():
+		return nil, context.Cause(ctx)
+	}
+	begun := time.Now()
+	if begun.Before(m.expiry) && slices.Equal(partitions, m.partitions) {
+		return m.result, nil
+	}
+	result, err := (&survey{Meter: m, assigned: partitions, now: m.clock.Now(), stop: stop}).measureBuckets()
+	if err != nil {
+		return nil, err
+	}
+	m.partitions, m.result, m.expiry = partitions, result, time.Now().Add(min(reuseFactor*time.Since(begun), maxReuse))
+	return result, nil
+}

@@ -1,0 +1,145 @@
+package usage
+
+import (
+	"fmt"
+	"maps"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/memory"
+	"github.com/starling-kv/starling/ring"
+	"github.com/starling-kv/starling/vclock"
+)
+
+const testPartitions = 16
+
+// fillMeter returns a meter whose store has a 10-byte value under each key, or a tombstone if the key maps to false.
+func fillMeter(t *testing.T, live map[kv.Key]bool) *Meter {
+	t.Helper()
+	store, err := storage.Open(memory.New().Open(), storage.Options{Random: rand.Uint64, Now: time.Now})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = store.Close() })
+	if err := store.RaiseSchema(kv.SchemaItems); err != nil {
+		t.Fatal(err)
+	}
+	clock := kv.NewClock(time.Now)
+	for batch := range slices.Chunk(slices.Collect(maps.Keys(live)), 256) {
+		var stored sync.WaitGroup
+		for _, key := range batch {
+			value := kv.Sibling{Kind: kv.KindTombstone}
+			if live[key] {
+				value = kv.ValueOf([]byte("0123456789"))
+			}
+			value.N, value.Stamp = 3, clock.Now()
+			dot := vclock.Dot{Actor: 1, Counter: 1}
+			record := kv.Record{NMax: 3}
+			record.Clock, record.Live = vclock.Clock{dot}, []kv.Version{{Dot: dot, Value: value}}
+			stored.Add(1)
+			err := store.Submit(storage.Update{
+				Slot:  kv.Slot{Partition: uint16(key.Hash() >> 60), Key: key},
+				Apply: func(kv.Record, uint64) (storage.Change, error) { return storage.Change{Record: record}, nil },
+				Done: func(err error) {
+					if err != nil {
+						t.Error(err)
+					}
+					stored.Done()
+				},
+			})
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
+		stored.Wait()
+	}
+	return NewMeter(store, clock, func(string) bool { return false })
+}
+
+// Buckets that exceed each limit are estimated, and the small buckets beside them remain exact.
+func TestMeasurePastLimits(t *testing.T) {
+	live := map[kv.Key]bool{{Bucket: "deleted", Name: "k"}: false}
+	for i := range 4000 {
+		name := fmt.Sprintf("%05d", i)
+		live[kv.Key{Bucket: "half", Name: name}] = i%2 == 0
+		live[kv.Key{Bucket: "jobs~one", Name: name}] = true
+		live[kv.Key{Bucket: "hashes", Name: name, Kind: kv.ItemHash, Item: "f"}] = true
+		live[kv.Key{Bucket: "wide", Name: "k", Kind: kv.ItemHash, Item: name}] = true
+		if i < 400 {
+			live[kv.Key{Bucket: fmt.Sprint("small", i%100), Name: name}] = true
+		}
+	}
+	m := fillMeter(t, live)
+	for _, maxNames := range []int{5000, 500} { // with 500, the keys are counted in the Merkle leaves
+		m.expiry = time.Time{}
+		m.limits = limits{
+			names: budget{least: maxNames, most: maxNames}, keys: budget{total: 2000, least: 10, most: 500},
+			items: budget{least: 8, most: 8}, leafRecords: 5000,
+		}
+		got, err := m.Measure(t.Context(), nil, slices.Repeat([]bool{true}, testPartitions))
+		if err != nil || len(got) != 104 {
+			t.Fatalf("%d buckets, %v", len(got), err)
+		}
+		if want := (schema.Usage{Keys: 4, Bytes: 60, Exact: true}); got["small7"] != want {
+			t.Errorf("small7: %+v, want %+v", got["small7"], want)
+		}
+		for name, want := range map[string][2]float64{
+			"half": {2000, 30_000}, "jobs~one": {4000, 60_000}, "hashes": {4000, 64_000}, "wide": {1, 60_001},
+		} {
+			if u := got[name]; u.Exact || math.Abs(float64(u.Keys)/want[0]-1) > 0.15 || math.Abs(float64(u.Bytes)/want[1]-1) > 0.15 {
+				t.Errorf("%s with %d names: %+v, want about %v", name, maxNames, u, want)
+			}
+		}
+	}
+}
+
+func TestMeasureReusesResult(t *testing.T) {
+	m, all := fillMeter(t, map[kv.Key]bool{{Bucket: "b", Name: "k"}: true}), slices.Repeat([]bool{true}, testPartitions)
+	if _, err := m.Measure(t.Context(), nil, all); err != nil {
+		t.Fatal(err)
+	}
+	stopped := make(chan struct{}) // makes any new measurement fail
+	close(stopped)
+	m.expiry = time.Now().Add(time.Hour)
+	if got, err := m.Measure(t.Context(), stopped, all); err != nil || got["b"].Keys != 1 {
+		t.Errorf("the result was not reused: %v, %v", got, err)
+	}
+	if _, err := m.Measure(t.Context(), stopped, make([]bool, testPartitions)); err == nil {
+		t.Error("the result was reused for other partitions")
+	}
+}
+
+// Whichever nodes take part, the sum counts each partition once, and is exact only if none was left out.
+func TestSum(t *testing.T) {
+	members := make([]ring.Member, 5)
+	for i := range members {
+		members[i] = ring.Member{ID: kv.NodeID(i + 1), Name: fmt.Sprint("n", i+1), Address: fmt.Sprint("host:", i+1), Weight: 1}
+	}
+	l, err := ring.Compute(ring.ClusterID{1}, 1, members, 64, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, nodes := range [][]kv.NodeID{{1, 2, 3, 4, 5}, {1, 3, 5}, {2}} {
+		reports := make(map[kv.NodeID]schema.NodeUsage)
+		for _, id := range nodes {
+			u := schema.Usage{Exact: true}
+			for p, assigned := range AssignPartitions(l, nodes, id) {
+				if assigned && slices.Contains(l.Owners(ring.Partition(p))[:3], id) {
+					u.Keys += 10
+				}
+			}
+			reports[id] = schema.NodeUsage{Layout: l.Hash().String(), Buckets: map[string]schema.Usage{"b": u}}
+		}
+		got := Sum(l, nodes, reports, func(string) int { return 3 })["b"]
+		if want := (schema.Usage{Keys: 640, Exact: len(nodes) >= 3}); got != want {
+			t.Errorf("nodes %v: %+v, want %+v", nodes, got, want)
+		}
+	}
+}
