@@ -92,7 +92,7 @@ func TestUndeleteKeepsNewerValues(t *testing.T) {
 		return admin.BackupRecord{Key: kv.Key{Bucket: "latest", Name: name}, Record: r, Reap: 99}
 	}
 	putValue(t, n, "latest/there?n=1", "new")
-	fates := n.Backups().Restore(t.Context(), []admin.BackupRecord{old("there"), old("gone")}, true)
+	fates := n.Backups().Restore(t.Context(), []admin.BackupRecord{old("there"), old("gone")}, admin.RestoreMode{Deleted: true})
 	if fates[0].Status != admin.RestoreSuperseded || fates[1].Status != admin.RestoreMerged {
 		t.Errorf("%+v", fates)
 	}
@@ -114,7 +114,8 @@ func TestUndeleteSkipsExpiredValues(t *testing.T) {
 	r, _ = r.Expire(5000, kv.Author{N: 1, Stamp: kv.Instant(2000), Session: 1, Mint: mint})
 	r.Mine = kv.Mine{}
 	lag := admin.BackupRecord{Key: kv.Key{Bucket: "b", Name: "k"}, Record: r, Reap: 99}
-	if fates := n.Backups().Restore(t.Context(), []admin.BackupRecord{lag}, true); fates[0].Status != admin.RestoreExpired {
+	fates := n.Backups().Restore(t.Context(), []admin.BackupRecord{lag}, admin.RestoreMode{Deleted: true})
+	if fates[0].Status != admin.RestoreExpired {
 		t.Errorf("%+v", fates)
 	}
 	if res := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/b/k?n=1", nil, nil); res.status != http.StatusNotFound {

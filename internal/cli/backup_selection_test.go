@@ -2,8 +2,16 @@ package cli
 
 import (
 	"fmt"
+	"net/http"
+	"reflect"
+	"slices"
+	"strings"
 	"testing"
+	"time"
 
+	"github.com/redis/go-redis/v9"
+
+	"github.com/starling-kv/starling/internal/cli/backupcmd"
 	"github.com/starling-kv/starling/internal/cli/base"
 	"github.com/starling-kv/starling/node"
 )
@@ -41,14 +49,16 @@ func TestRestoreSelection(t *testing.T) {
 
 	c.restore("--database=0", "--key=hash")
 	checkSizes(0, 0)
-	c.restore("--deleted", "--database=0", "--key=hash")
+	c.restore("--deleted", "--dry-run")
+	checkSizes(0, 0)
+	c.previewAndRestore("--deleted", "--database=0", "--key=hash")
 	checkSizes(1, 0)
-	c.restore("--deleted", "--bucket=redis-8~one", "--prefix=a:")
+	c.previewAndRestore("--deleted", "--bucket=redis-8~one", "--prefix=a:")
 	checkSizes(1, 3)
 	c.restore("--deleted", "--database=0", "--key=a:string")
 	checkSizes(2, 3)
 	for range 2 {
-		c.restore("--deleted", "--database=0")
+		c.previewAndRestore("--deleted", "--database=0")
 		checkSizes(7, 3)
 	}
 	c.restore("--deleted", "--database=8")
@@ -58,14 +68,109 @@ func TestRestoreSelection(t *testing.T) {
 		}
 	}
 
+	// A partial restore must not end the pause in garbage collection that an interrupted restore has left.
+	isPaused := func() bool {
+		return strings.Contains(c.try("backup", "restore", c.repository, "--database=0").err, "stays paused")
+	}
+	if isPaused() {
+		t.Error("garbage collection is paused after the restores have finished")
+	}
+	response, err := base.Send(t.Context(), http.MethodPut, c.nodes[1].AdminURL()+"/backup/records", strings.NewReader("{}"))
+	c.check(err)
+	c.check(response.Close())
+	if got := []bool{isPaused(), isPaused()}; slices.Contains(got, false) {
+		t.Errorf("paused after an interrupted restore: %v", got)
+	}
+	if c.restore(); isPaused() {
+		t.Error("garbage collection is paused after a whole restore")
+	}
+
 	for code, cases := range map[int][][]string{
 		base.ExitNotFound: {{"--bucket=none"}, {"--database=3"}, {"--database=8", "--prefix=b"}, {"--database=0", "--key=a:"}},
-		base.ExitUsage:    {{"--bucket="}, {"--key=hash"}, {"--database=0", "--prefix="}},
+		base.ExitUsage: {
+			{"--bucket="}, {"--key=hash"}, {"--database=0", "--prefix="}, {"--into=b"}, {"--database=0", "--into="},
+			{"--database=0", "--into=a b"}, {"--database=0", "--into=redis-8"},
+		},
 	} {
 		for _, flags := range cases {
 			if r := c.try(append([]string{"backup", "restore", c.repository}, flags...)...); r.code != code {
 				t.Errorf("%q: got %+v, want exit code %d", flags, r, code)
 			}
+		}
+	}
+}
+
+// previewAndRestore restores with --dry-run and then without, and expects the same report from both.
+func (c *backupCluster) previewAndRestore(flags ...string) backupcmd.RestoreResult {
+	c.t.Helper()
+	preview, got := c.restore(append(flags, "--dry-run")...), c.restore(flags...)
+	if got.DryRun = true; !reflect.DeepEqual(preview, got) {
+		c.t.Errorf("%q: the dry run reports %+v, and the restore %+v", flags, preview, got)
+	}
+	return got
+}
+
+func TestRestoreIntoAnotherBucket(t *testing.T) {
+	t.Parallel()
+	c := startBackupCluster(t, node.RepairOptions{})
+	keys := c.fill()
+	c.run("backup", "create", c.repository)
+	c.do("hset", "hash", "b", 2) // this key's records end up in two pack files
+	c.do("mset", "~", "a group's log", "{~}a", "a member of the group")
+	c.run("backup", "create", c.repository)
+	want := make(map[string]string)
+	for name, contents := range c.contents(keys) {
+		if slices.Contains(keys, name) {
+			name = "new-" + name
+		}
+		want[name] = contents
+	}
+	c.run("put", "plain/value", "changed")
+
+	// The two Redis databases are restored into databases with each other's kind of key groups.
+	targets := map[string]string{
+		"plain": "new-plain", "latest": "new-latest", "homed": "new-homed", "redis-0~slot": "redis-9~one", "redis-8~one": "redis-1~slot",
+	}
+	for from, into := range targets {
+		flags := []string{"--bucket=" + from, "--into=" + into}
+		if got := c.previewAndRestore(flags...); !slices.Equal(got.Created, []string{into}) || len(got.Changed) > 0 {
+			t.Errorf("%q: %+v", flags, got)
+		}
+		if got := c.restore(flags...); got.RestoreResult.Restored > 0 || len(got.Changed) > 0 {
+			t.Errorf("%q, repeated: %+v", flags, got)
+		}
+	}
+	for i, db := range []int{9, 1} {
+		c.redis[i] = redis.NewClient(&redis.Options{Addr: c.configs[0].Redis.Listen, DB: db, ReadTimeout: time.Minute})
+		defer c.redis[i].Close()
+	}
+	for i := range keys {
+		keys[i] = "new-" + keys[i]
+	}
+	c.expectContents("in the target buckets", keys, want)
+	if got := c.run("get", "plain/value"); got != "changed" {
+		t.Errorf("the source bucket has %q", got)
+	}
+
+	c.run("put", "new-plain/value", "other")
+	c.run("counter", "add", "new-plain/counter", "1")
+	c.do("lpop", "list")
+	c.do("del", "hash")
+	c.do("set", "hash", "another type")
+	want = c.contents(keys)
+	for from, changed := range map[string]string{"plain": "new-plain/value", "redis-0~slot": "redis-9~one/list list head"} {
+		got := c.previewAndRestore("--bucket="+from, "--into="+targets[from])
+		if got.RestoreResult.Restored > 0 || !slices.Contains(got.Changed, changed) {
+			t.Errorf("%s into a changed bucket: %+v", from, got)
+		}
+	}
+	c.expectContents("after the targets changed", keys, want)
+
+	c.run("set", "add", "implicit/k", "member")
+	for _, pair := range [][2]string{{"plain", "latest"}, {"latest", "implicit"}, {"homed", "plain"}} {
+		r := c.try("backup", "restore", c.repository, "--bucket="+pair[0], "--into="+pair[1])
+		if r.code != base.ExitUsage || !strings.Contains(r.err, "name a new bucket") {
+			t.Errorf("%s into %s: %+v", pair[0], pair[1], r)
 		}
 	}
 }

@@ -530,6 +530,11 @@ func TestBackupHasPendingWrites(t *testing.T) {
 		t.Errorf("GET returns %d bytes and %v after the restore of deleted keys %+v", len(got), err, r)
 	}
 
+	r = c.try("backup", "restore", c.repository, "--bucket="+key.Bucket, "--key=k", "--into=copy")
+	if got := c.try("get", "copy/k"); got.out != string(value) {
+		t.Errorf("get prints %d bytes after the restore into another bucket %+v", len(got.out), r)
+	}
+
 	restored := startBackupCluster(t, node.RepairOptions{})
 	r = restored.try("backup", "restore", c.repository)
 	reader := redis.NewClient(&redis.Options{Addr: restored.configs[0].Redis.Listen, DB: 9, ReadTimeout: time.Minute})

@@ -132,7 +132,7 @@ func (w *world) restoreRecord(m *machine, late admin.BackupRecord) admin.Restore
 	w.runAndWait(name, func() {
 		ctx, cancel := context.WithTimeout(context.Background(), healTimeout)
 		defer cancel()
-		fates = m.process.Backups().Restore(ctx, []admin.BackupRecord{late}, false)
+		fates = m.process.Backups().Restore(ctx, []admin.BackupRecord{late}, admin.RestoreMode{})
 	})
 	w.sched.Tracef("%s: %v", name, fates[0])
 	return fates[0]

@@ -131,7 +131,7 @@ func (r *linearRun) restoreBackup(b *linearBackup) error {
 	}
 	target := r.ownersOf(b.records[0].Key, 1)[0].process.Backups()
 	return r.runRequest("restore", func(ctx context.Context) error {
-		for _, fate := range target.Restore(ctx, b.records, false) {
+		for _, fate := range target.Restore(ctx, b.records, admin.RestoreMode{}) {
 			if fate.Status == admin.RestoreFailed {
 				return fate.Err
 			}

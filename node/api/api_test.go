@@ -463,12 +463,14 @@ func (*fakeBackups) Read(context.Context, backup.Want, func([]byte) error) error
 
 func (*fakeBackups) ReportRestore(bool) error { return nil }
 
+func (*fakeBackups) IsRestoring() bool { return false }
+
 func (b *fakeBackups) RecordBackup(made schema.BackupInfo) error {
 	b.made = append(b.made, made)
 	return nil
 }
 
-func (*fakeBackups) Restore(_ context.Context, records []admin.BackupRecord, _ bool) []admin.RestoreOutcome {
+func (*fakeBackups) Restore(_ context.Context, records []admin.BackupRecord, _ admin.RestoreMode) []admin.RestoreOutcome {
 	return make([]admin.RestoreOutcome, len(records))
 }
 

@@ -28,7 +28,7 @@ func (b *restoreRecorder) ReportRestore(over bool) error {
 	return nil
 }
 
-func (b *restoreRecorder) Restore(_ context.Context, records []admin.BackupRecord, _ bool) []admin.RestoreOutcome {
+func (b *restoreRecorder) Restore(_ context.Context, records []admin.BackupRecord, _ admin.RestoreMode) []admin.RestoreOutcome {
 	b.records = records
 	if len(records) == 0 {
 		return nil
@@ -67,6 +67,12 @@ func TestRestoreRecords(t *testing.T) {
 	for _, batches := range []string{`{"count": 0}`, `{"count": 5}`, `{"count": 1}`, `{"count": 4}`} {
 		if a := do(t, n.admin, "PUT", "/backup/records", `{"undelete": [`+batches+"]}\n"+records); a.status != 400 {
 			t.Errorf("four keys in the batches %s: %d %s", batches, a.status, a.body)
+		}
+	}
+	// Neither a rejected request nor a dry run may pause garbage collection.
+	for query, status := range map[string]int{"dry_run=true": 200, "dry_run=maybe": 400, "into=": 400, "into=a%20b": 400} {
+		if a := do(t, n.admin, "PUT", "/backup/records?"+query, "{}"); a.status != status {
+			t.Errorf("%s: %d %s", query, a.status, a.body)
 		}
 	}
 	if a := do(t, n.admin, "PUT", "/backup/records", `{"over": true}`); a.status != 200 || !slices.Equal(b.over, []bool{false, true}) {

@@ -20,14 +20,32 @@ import (
 	"github.com/starling-kv/starling/node/replica"
 )
 
-// Restore merges records from a backup and reports what happened to each. If the argument deleted is true, it
-// also writes back the records that were deleted after the backup.
-func (b backupService) Restore(ctx context.Context, records []admin.BackupRecord, deleted bool) []admin.RestoreOutcome {
-	fates := b.mergeBackup(ctx, records)
-	if deleted {
-		b.undeleteRecords(ctx, records, fates)
+// Restore restores records from a backup in the given mode, and reports what happened to each.
+func (b backupService) Restore(ctx context.Context, records []admin.BackupRecord, mode admin.RestoreMode) (fates []admin.RestoreOutcome) {
+	if mode.Into == "" && !mode.DryRun {
+		fates = b.mergeBackup(ctx, records)
+	} else {
+		for i := range records {
+			fates = append(fates, b.decideWithoutMerging(&records[i], mode.Into))
+		}
+	}
+	if mode.Deleted || mode.Into != "" {
+		b.undeleteRecords(ctx, records, fates, mode.DryRun)
 	}
 	return fates
+}
+
+// decideWithoutMerging compares a backup record with the local one, and writes nothing. If into is set, it
+// first moves the record to that bucket. Such a record must never be merged, because its versions, epochs and
+// pending writes describe another key's history. It counts as deleted instead, so that it is written again.
+func (b backupService) decideWithoutMerging(l *admin.BackupRecord, into string) admin.RestoreOutcome {
+	if into == "" {
+		return b.decideFate(*l, l.Reap)
+	}
+	l.Key.Bucket, l.Moved = into, true
+	l.Record.NMax = 0 // the target bucket's replication factor applies
+	status, err := b.classifyRecord(l)
+	return admin.RestoreOutcome{Status: status, Err: err}
 }
 
 func (b backupService) mergeBackup(ctx context.Context, records []admin.BackupRecord) []admin.RestoreOutcome {
@@ -331,6 +349,9 @@ func (c *Core) openRestore() error {
 	c.restore.lastActive.Store(int64(lastActive))
 	return nil
 }
+
+// IsRestoring reports whether a restore has suspended tombstone garbage collection.
+func (b backupService) IsRestoring() bool { return b.restore.inProgress(b.world.Now()) }
 
 // ReportRestore records that a restore is active, or that it is over. Tombstone garbage collection is suspended
 // while a restore is active.

@@ -43,6 +43,7 @@ type currentValues struct {
 	values    []kv.Version
 	seen      vclock.Clock
 	tombstone bool
+	unrelated bool // the values are in another bucket than the backup's record, so their versions are not comparable
 }
 
 // compareValues decides which values of a backup record must be written again, given the key's current
@@ -52,6 +53,7 @@ type currentValues struct {
 //   - With siblings, a value is restored unless the cluster knows that it was overwritten.
 //   - A counter is not restored next to newer values, because increments would reach only one of the
 //     siblings.
+//   - In another bucket, no value is restored next to one that the backup lacks.
 func compareValues(policy bucket.Policy, old kv.Record, present currentValues, now time.Time) (admin.RestoreStatus, []kv.Version) {
 	saved, _ := coordinator.VisibleValues(policy, old, now)
 	if len(saved) == 0 {
@@ -61,6 +63,17 @@ func compareValues(policy bucket.Policy, old kv.Record, present currentValues, n
 		return admin.RestorePresent, nil
 	}
 	written := slices.ContainsFunc(present.values, func(v kv.Version) bool { return !containsValue(saved, v) })
+	if written && present.unrelated {
+		return admin.RestoreSuperseded, nil
+	}
+	return findMissingValues(policy, old, saved, present, written)
+}
+
+// findMissingValues does the work of compareValues for the visible values (saved) of the backup's record. The
+// argument written is true if the key has a value that the backup lacks.
+func findMissingValues(
+	policy bucket.Policy, old kv.Record, saved []kv.Version, present currentValues, written bool,
+) (admin.RestoreStatus, []kv.Version) {
 	untouched := !slices.ContainsFunc(present.values, func(v kv.Version) bool { return !old.Holds(v.Dot) })
 	fate := admin.RestorePresent
 	var missing []kv.Version
@@ -110,7 +123,7 @@ func (b backupService) classifyRecord(l *admin.BackupRecord) (admin.RestoreStatu
 		}
 		policy, record = bucket.LWW, record.Before(since)
 	}
-	present := currentValues{seen: record.Clock}
+	present := currentValues{seen: record.Clock, unrelated: l.Moved}
 	present.values, present.tombstone = coordinator.VisibleValues(policy, record, now)
 	fate, _ := compareValues(policy, l.Record, present, now)
 	if !backup.IsListOrStream(l.Key) || !l.Record.Shows(0) {
@@ -146,8 +159,8 @@ func (b backupService) policyOf(name string) bucket.Policy {
 
 // undeleteRecords writes again each record whose entry in fates says that it was deleted after the backup. It
 // updates the entry with the outcome. If one record of a key's batch fails, the whole batch fails, so that
-// the sender repeats it.
-func (b backupService) undeleteRecords(ctx context.Context, records []admin.BackupRecord, fates []admin.RestoreOutcome) {
+// the sender repeats it. A dry run makes the same reads and skips the writes.
+func (b backupService) undeleteRecords(ctx context.Context, records []admin.BackupRecord, fates []admin.RestoreOutcome, dryRun bool) {
 	var workers errgroup.Group
 	workers.SetLimit(undeleteWorkers)
 	for from := 0; from < len(records); {
@@ -155,7 +168,7 @@ func (b backupService) undeleteRecords(ctx context.Context, records []admin.Back
 		for to < len(records) && records[to].Batch != nil && records[to].Batch == records[from].Batch {
 			to++
 		}
-		u := &keyUndelete{backupService: b, key: records[from].Key.Own(), records: records[from:to], fates: fates[from:to]}
+		u := &keyUndelete{backupService: b, key: records[from].Key.Own(), records: records[from:to], fates: fates[from:to], dryRun: dryRun}
 		workers.Go(func() error {
 			if err := u.run(ctx); err != nil {
 				for i := range u.fates {
@@ -176,6 +189,7 @@ type keyUndelete struct {
 	key     kv.Key
 	records []admin.BackupRecord
 	fates   []admin.RestoreOutcome
+	dryRun  bool
 
 	batch   *backup.KeyBatch
 	options coordinator.Options
@@ -198,6 +212,11 @@ func (u *keyUndelete) run(ctx context.Context) (err error) {
 			return errChainWithoutBatch
 		}
 		u.batch = &backup.KeyBatch{Kinds: 1 << u.records[0].Key.Kind}
+	}
+	// A bucket with key groups cannot be read until it exists, and a dry run does not create it.
+	if e, known := u.bucketTable.Current().Get(u.key.Bucket); u.dryRun && kv.Grouped(u.key.Bucket) && (!known || e.Deleted) {
+		u.setFate(admin.RestoreMerged, u.deletedPositions(func(kv.Key) bool { return true })...)
+		return nil
 	}
 	if err := u.restoreChain(ctx); err != nil {
 		return err
@@ -236,11 +255,34 @@ func (u *keyUndelete) restoreChain(ctx context.Context) error {
 	for _, i := range positions {
 		fill.Items = append(fill.Items, itemOp(&u.records[i]))
 	}
-	wrote, err := resp.Copier{Procedures: u.coordinator}.Fill(ctx, u.key, fill)
+	wrote, err := u.fill(ctx, fill)
 	if wrote {
 		u.setFate(admin.RestoreMerged, positions...)
 	} else {
 		u.setFate(admin.RestoreSuperseded, positions...)
+	}
+	return err
+}
+
+// fill writes a list or stream to a key that is empty or partly restored, and reports whether the key was in
+// such a state. A dry run only checks the state.
+func (u *keyUndelete) fill(ctx context.Context, f resp.Fill) (bool, error) {
+	if !u.dryRun {
+		return resp.Copier{Procedures: u.coordinator}.Fill(ctx, u.key, f)
+	}
+	options := coordinator.Options{R: coordinator.Quorum}
+	kinds, err := u.coordinator.KindsOf(ctx, options, u.key)
+	if err != nil || len(kinds) == 0 {
+		return err == nil, err
+	}
+	got, err := u.coordinator.Query(ctx, coordinator.Query{Options: options, Key: u.key, NoValues: true})
+	return err == nil && got.Own.ContentType == resp.UnfinishedCopy, err
+}
+
+// mutate applies m, unless this is a dry run.
+func (u *keyUndelete) mutate(ctx context.Context, m coordinator.Mutation) (err error) {
+	if !u.dryRun {
+		_, err = u.coordinator.Mutate(ctx, m)
 	}
 	return err
 }
@@ -292,7 +334,7 @@ func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.BackupRecord) (
 	if err != nil {
 		return admin.RestoreFailed, err
 	}
-	present := currentValues{seen: got.Token.Seen, tombstone: got.Deleted}
+	present := currentValues{seen: got.Token.Seen, tombstone: got.Deleted, unrelated: l.Moved}
 	for i := range got.Values {
 		present.values = append(present.values, got.Values[i].Version)
 	}
@@ -300,6 +342,9 @@ func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.BackupRecord) (
 	fate, missing := compareValues(policy, l.Record, present, now)
 	if fate != admin.RestoreDeleted {
 		return fate, nil
+	}
+	if u.dryRun {
+		return admin.RestoreMerged, nil
 	}
 	if policy == bucket.LWW {
 		return u.restoreOnlyValue(ctx, l, missing[0])
@@ -371,7 +416,7 @@ func (u *keyUndelete) restoreItems(ctx context.Context, positions []int) error {
 		if len(u.kinds) == 0 && u.batch.Expires != 0 { // no kinds means that the key is absent; only then restore its expiry too
 			edit.Ops = append(edit.Ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: u.batch.Expires})
 		}
-		switch _, err = u.coordinator.Mutate(ctx, edit); {
+		switch err = u.mutate(ctx, edit); {
 		case err == nil:
 			if u.setFate(admin.RestoreMerged, missing...); !slices.Contains(u.kinds, kind) {
 				u.kinds = append(u.kinds, kind)

@@ -36,9 +36,35 @@ func (s Settings) bucketOf(t bucket.Table, db int) string {
 		e, exists := t.Get(name)
 		return exists && !e.Deleted
 	}
-	switch name := s.Buckets[db]; {
-	case !s.grouped || exists(name) || s.obstacleToHomes(name, bucket.Properties{}) != "":
+	name := s.Buckets[db]
+	if !s.grouped || exists(name) || s.obstacleToHomes(name, bucket.Properties{}) != "" {
 		return name
+	}
+	return addGroupSuffix(name, db, exists)
+}
+
+// defaultBucketFormat is the name of a database's bucket without its suffix, unless the operator names the
+// buckets.
+const defaultBucketFormat = "redis-%d"
+
+// DefaultBucket returns the bucket that a database uses with the default settings, given the buckets that
+// exist. If the database has none, it returns the name to create.
+func DefaultBucket(db int, exists func(name string) bool) string {
+	name := fmt.Sprintf(defaultBucketFormat, db)
+	if exists(name) {
+		return name
+	}
+	return addGroupSuffix(name, db, exists)
+}
+
+// DefaultDatabase returns the database that would use the named bucket with the default settings, if any.
+func DefaultDatabase(name string) (db int, ok bool) {
+	_, err := fmt.Sscanf(name, defaultBucketFormat, &db)
+	return db, err == nil && DefaultBucket(db, func(other string) bool { return other == name }) == name
+}
+
+func addGroupSuffix(name string, db int, exists func(name string) bool) string {
+	switch {
 	case db >= firstSingleGroupDB:
 		return name + kv.GroupAll
 	case exists(name + kv.GroupTag):

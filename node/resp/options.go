@@ -53,7 +53,7 @@ func (s Settings) WithDefaults(defaults coordinator.Defaults) (Settings, error) 
 	if len(s.Buckets) == 0 {
 		s.grouped = true
 		for i := range defaultDatabases {
-			s.Buckets = append(s.Buckets, fmt.Sprintf("redis-%d", i))
+			s.Buckets = append(s.Buckets, fmt.Sprintf(defaultBucketFormat, i))
 		}
 	}
 	for i, name := range s.Buckets {

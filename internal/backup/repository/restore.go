@@ -67,6 +67,9 @@ type RestoreOptions struct {
 	Into   backup.Space // number of partitions in the target cluster
 	// Only limits the restore to a part of the backup.
 	Only Selection
+	// TargetBucket, if set, receives the selected keys in place of their own bucket. It requires Deleted. The
+	// records that Target receives name this bucket in their Key, but not in their Raw bytes.
+	TargetBucket string
 	// Deleted also restores data that was deleted since the backup.
 	Deleted bool
 	// Now is the time against which the expiry of collections is checked.
@@ -78,6 +81,13 @@ type RestoreOptions struct {
 // Restore sends a cluster those records of a backup that the cluster lacks. It continues past damaged files,
 // and reports their records as failed.
 func (v *Repository) Restore(ctx context.Context, m RestoreOptions) (RestoreResult, error) {
+	// The keys move to other partitions. Merge the replicas of all partitions, so that the replica that
+	// receives a key knows whether the target bucket has it.
+	if m.TargetBucket != "" {
+		if _, err := m.Target.Summarize(ctx, 0, int(m.Into)-1); err != nil {
+			return RestoreResult{}, err
+		}
+	}
 	parts := make([]RestoreResult, len(m.Spans))
 	group, running := errgroup.WithContext(ctx)
 	group.SetLimit(restoreConcurrency)
@@ -135,6 +145,9 @@ func (v *Repository) restoreSpan(ctx context.Context, m RestoreOptions, s backup
 func (m RestoreOptions) findMissing(ctx context.Context, s backup.Span, x backup.Index) (
 	wanted []map[kv.Key]backup.Entry, present uint64, err error,
 ) {
+	if m.TargetBucket != "" {
+		return x.ByPack(m.Only.contains), 0, nil
+	}
 	// Get the cluster's Merkle trees for the same keys. The replicas are merged before each tree is computed,
 	// so the tree also covers records that only some replicas have. Without the merge, such a record would
 	// seem to be missing, and the restore could mistake it for a deleted one.
@@ -143,12 +156,25 @@ func (m RestoreOptions) findMissing(ctx context.Context, s backup.Span, x backup
 	if err != nil {
 		return nil, 0, err
 	}
+	// A key whose records equal the backup's may still lack a pending write, so the trees cannot rule it out.
+	if m.Only.splitsBucket() {
+		return x.ByPack(m.Only.contains), 0, nil
+	}
 	if first, last := m.Into.MapRange(from, to, m.Space()); m.Hashes != backup.HashVersion || first < s.First || last > s.Last {
 		// The cluster's Merkle trees cannot be compared with the backup's: they use another hash version, or
 		// they also cover keys outside the span s. Without summaries, every record counts as possibly
 		// missing.
 		summaries = nil
 	}
+	wanted, present = m.compareTrees(x, summaries, from, to)
+	return wanted, present, nil
+}
+
+// compareTrees returns the selected records in the Merkle leaves that differ between the backup and the
+// cluster's partitions [from, to], and the number of selected records in the other leaves.
+func (m RestoreOptions) compareTrees(
+	x backup.Index, summaries []backup.Summary, from, to int,
+) (wanted []map[kv.Key]backup.Entry, present uint64) {
 	wanted = make([]map[kv.Key]backup.Entry, len(x.Packs))
 	entries := x.ByPartition(m.Into, from, to)
 	for p := from; p <= to; p++ {
@@ -167,7 +193,7 @@ func (m RestoreOptions) findMissing(ctx context.Context, s backup.Span, x backup
 			wanted[e.Pack][e.Key] = e
 		}
 	}
-	return wanted, present, nil
+	return wanted, present
 }
 
 // differingLeaves returns the Merkle leaves of a partition in which the cluster differs from the backup's

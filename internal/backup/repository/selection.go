@@ -53,7 +53,7 @@ func (s Selection) needsLog(key kv.Key) bool {
 	if s.Name != "" && key != (kv.Key{Bucket: s.Bucket, Name: s.Name}).Log() {
 		return false
 	}
-	return key.Bucket == s.Bucket && isGroupLog(key)
+	return (s.Bucket == "" || key.Bucket == s.Bucket) && isGroupLog(key)
 }
 
 // touches reports whether a range of partitions can hold selected records. One key, like a bucket that is a
@@ -83,7 +83,7 @@ func (v *Repository) Contains(ctx context.Context, m *backup.Manifest, s Selecti
 		if slices.ContainsFunc(x.Entries, func(e backup.Entry) bool { return s.contains(e.Key) }) {
 			return true, nil
 		}
-		logs, lost, err := v.readGroupLogs(ctx, x, s)
+		logs, lost, err := v.readGroupLogs(ctx, x, x.ByPack(s.needsLog), s)
 		if err != nil || len(logs)+len(lost) > 0 {
 			return err == nil, err
 		}
@@ -91,24 +91,27 @@ func (v *Repository) Contains(ctx context.Context, m *backup.Manifest, s Selecti
 	return false, nil
 }
 
-// readGroupLogs returns, for each selected key with pending writes, the log record of its key group.
+// readGroupLogs reads the wanted log records, which are grouped by pack file. It returns, for each selected
+// key with pending writes, the log record of its key group.
 func (v *Repository) readGroupLogs(
-	ctx context.Context, x backup.Index, s Selection,
+	ctx context.Context, x backup.Index, wanted []map[kv.Key]backup.Entry, s Selection,
 ) (logs map[kv.Key]backup.Record, lost []Failure, err error) {
 	logs = make(map[kv.Key]backup.Record)
-	for i, wanted := range x.ByPack(s.needsLog) {
-		unread, err := v.readWanted(ctx, x.Packs[i], wanted, func(r backup.Record) error {
-			for _, pending := range r.Record.Pending() {
-				if key := pending.Of(r.Key); s.contains(key) {
-					logs[key.Own()] = r
-				}
-			}
-			return nil
-		})
+	for i, p := range x.Packs {
+		unread, err := v.readWanted(ctx, p, wanted[i], func(r backup.Record) error { s.noteLog(logs, r); return nil })
 		if err != nil {
 			return nil, nil, err
 		}
 		lost = append(lost, unread...)
 	}
 	return logs, lost, nil
+}
+
+// noteLog adds the log record r to logs, under each selected key for which r has a pending write.
+func (s Selection) noteLog(logs map[kv.Key]backup.Record, r backup.Record) {
+	for _, pending := range r.Record.Pending() {
+		if key := pending.Of(r.Key).Own(); s.contains(key) {
+			logs[key] = r
+		}
+	}
 }

@@ -18,6 +18,7 @@ type undeleter struct {
 	// mergeOnly leaves deleted data deleted.
 	mergeOnly bool
 	only      Selection
+	into      string // see [RestoreOptions.TargetBucket]
 	now       kv.HLC
 
 	unread  map[kv.Key]int             // by key, the number of records that are still to be read
@@ -37,7 +38,7 @@ func (v *Repository) undeletePacks(
 ) (RestoreResult, error) {
 	u := &undeleter{
 		target: m.Target, now: kv.Instant(m.Now.UnixMilli()), unread: make(map[kv.Key]int), partial: make(map[kv.Key][]backup.Record),
-		mergeOnly: !m.Deleted, only: m.Only,
+		mergeOnly: !m.Deleted, only: m.Only, into: m.TargetBucket,
 	}
 	for _, entries := range wanted {
 		for key := range entries {
@@ -66,21 +67,17 @@ func (v *Repository) undeletePacks(
 func (v *Repository) findPendingWrites(
 	ctx context.Context, u *undeleter, x backup.Index, wanted []map[kv.Key]backup.Entry,
 ) (err error) {
-	u.logs = make(map[kv.Key]backup.Record)
-	if u.only.splitsBucket() {
-		if u.logs, u.out.Failed, err = v.readGroupLogs(ctx, x, u.only); err != nil {
-			return err
+	logs := x.ByPack(u.only.needsLog)
+	if !u.only.splitsBucket() { // a log record that the cluster already has needs no restoring
+		for i := range logs {
+			maps.DeleteFunc(logs[i], func(key kv.Key, _ backup.Entry) bool { _, ok := wanted[i][key]; return !ok })
 		}
 	}
-	for i, p := range x.Packs {
-		logs := maps.Clone(wanted[i])
-		maps.DeleteFunc(logs, func(key kv.Key, _ backup.Entry) bool { return !kv.Grouped(key.Bucket) || key != key.Log() })
-		// Ignore the records that are lost if the pack is damaged. The caller later reads every pack to
-		// restore it, and reports the losses then.
-		if _, err := v.readWanted(ctx, p, logs, u.noteLog); err != nil {
-			return err
-		}
+	if u.logs, u.out.Failed, err = v.readGroupLogs(ctx, x, logs, u.only); err != nil {
+		return err
 	}
+	// The caller reads the selected records again to restore them, and reports their loss then.
+	u.out.Failed = slices.DeleteFunc(u.out.Failed, func(f Failure) bool { return u.only.contains(f.Key) })
 	onlyPending := maps.Clone(u.logs)
 	for i := range x.Entries {
 		delete(onlyPending, x.Entries[i].Key.Own())
@@ -88,16 +85,6 @@ func (v *Repository) findPendingWrites(
 	for _, key := range slices.SortedFunc(maps.Keys(onlyPending), kv.Key.Compare) {
 		if err := u.restoreWithPending(ctx, key, nil); err != nil {
 			return err
-		}
-	}
-	return nil
-}
-
-// noteLog indexes the replicated log record r in u.logs, under each key for which r has an unapplied write.
-func (u *undeleter) noteLog(r backup.Record) error {
-	for _, pending := range r.Record.Pending() {
-		if key := pending.Of(r.Key).Own(); u.only.contains(key) {
-			u.logs[key] = r
 		}
 	}
 	return nil
@@ -123,7 +110,7 @@ func (u *undeleter) addRecord(ctx context.Context, r backup.Record) error {
 	key := r.Key.Own()
 	// In this bucket, keys do not share a replicated log record. Any unapplied writes are in r itself.
 	if !kv.Grouped(key.Bucket) {
-		_ = u.noteLog(r)
+		u.only.noteLog(u.logs, r)
 	}
 	u.partial[key] = append(u.partial[key], r)
 	if u.unread[key]--; u.unread[key] > 0 {
@@ -158,13 +145,9 @@ func (u *undeleter) restoreRemaining(ctx context.Context) error {
 
 // restoreKey queues the batches of a key. It sends each batch only after the previous one has succeeded,
 // because the last batch of a Redis list marks the list as complete.
-func (u *undeleter) restoreKey(ctx context.Context, records []backup.Record) (err error) {
-	if u.only.splitsBucket() {
-		for i := range records {
-			if records[i], err = removePending(records[i]); err != nil {
-				return err
-			}
-		}
+func (u *undeleter) restoreKey(ctx context.Context, records []backup.Record) error {
+	if err := u.detachRecords(records); err != nil {
+		return err
 	}
 	batches, expired := backup.SplitKey(records, u.now)
 	u.out.Expired += uint64(expired)
@@ -189,6 +172,18 @@ func (u *undeleter) restoreKey(ctx context.Context, records []backup.Record) (er
 		}
 	}
 	return nil
+}
+
+// detachRecords prepares a key's records for a restore into another bucket, or without the rest of its group.
+func (u *undeleter) detachRecords(records []backup.Record) (err error) {
+	for i := 0; i < len(records) && err == nil; i++ {
+		if u.into != "" {
+			records[i].Key.Bucket = u.into
+		} else if u.only.splitsBucket() {
+			records[i], err = removePending(records[i])
+		}
+	}
+	return err
 }
 
 // failBatches reports the records of unsent batches as failed.

@@ -188,6 +188,7 @@ type backupRestoreCmd struct {
 	selectionFlags
 
 	Deleted bool `help:"Also restore the data that was deleted since the backup."`
+	DryRun  bool `help:"Report what the restore would do, and write nothing."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -200,6 +201,7 @@ Examples:
   starling backup restore /backup/shop --deleted
   starling backup restore /backup/shop --deleted --database 0
   starling backup restore /backup/shop --deleted --bucket carts --key ann
+  starling backup restore /backup/shop --bucket carts --into carts-old --dry-run
   starling backup restore /backup/shop --at 2026-12-20T0300`
 }
 
@@ -208,6 +210,8 @@ type RestoreResult struct {
 	repository.RestoreResult
 
 	ID      string         `json:"id"`
+	DryRun  bool           `json:"dry_run,omitempty"`
+	Created []string       `json:"created_buckets,omitempty"`
 	Deleted []string       `json:"maybe_deleted,omitempty"`
 	Changed []string       `json:"changed,omitempty"`
 	Failed  []base.Failure `json:"failures,omitempty"`
@@ -223,47 +227,76 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	only, err := c.resolveSelection(ctx, v, m)
-	if err != nil {
+	options := repository.RestoreOptions{Manifest: m, Now: env.Now()}
+	if options.Only, err = c.resolveSelection(ctx, v, m); err != nil {
 		return err
 	}
-	target, creation, err := Connect(ctx, c.ClusterFlags, env)
-	if err != nil {
-		return err
+	if c.Into != nil && *c.Into != options.Only.Bucket {
+		options.TargetBucket = *c.Into
 	}
-	target.SetRestoreSource(m, c.Deleted)
-	if _, err := target.Summarize(ctx, 0, 0); err != nil { // called only to fetch the number of times that each bucket was deleted
-		return err
-	}
-	if err := target.restoreBuckets(ctx, selectProperties(m.Buckets, only.Bucket)); err != nil {
-		return err
-	}
-	target.announceRestore(ctx, schema.RestoreHeader{})
-	progress := base.NewProgress(env, "restored", "partitions", len(m.Parts))
-	got, err := v.Restore(ctx, repository.RestoreOptions{
-		Manifest: m, Target: target, Into: creation.Space, Only: only, Deleted: c.Deleted, Now: env.Now(), Done: progress.Add,
-	})
-	progress.Close()
+	options.Deleted = c.Deleted || options.TargetBucket != ""
+	out, err := c.restore(ctx, env, v, options)
 	if ctx.Err() != nil {
 		return errors.New("interrupted: run the same command again to resume")
 	}
 	if err != nil {
 		return err
 	}
-	// After a failure, leave tombstone garbage collection suspended, because the operator may run another
-	// restore.
-	if len(got.Failed) == 0 {
+	if err := c.Print(env.Stdout, out, func(p *base.Page) { printRestoreResult(p, out, options) }); err != nil {
+		return err
+	}
+	return explainFailures(out.RestoreResult)
+}
+
+// restore connects to the cluster, creates the missing buckets and restores the records.
+func (c *backupRestoreCmd) restore(
+	ctx context.Context, env *base.Env, v *repository.Repository, options repository.RestoreOptions,
+) (out RestoreResult, err error) {
+	target, creation, err := Connect(ctx, c.ClusterFlags, env)
+	if err != nil {
+		return out, err
+	}
+	target.SetRestoreSource(options.Manifest, options.Deleted)
+	target.into, target.dryRun = options.TargetBucket, c.DryRun
+	suspended, err := target.probeMembers(ctx)
+	if err != nil {
+		return out, err
+	}
+	created, err := target.restoreBuckets(ctx, options.Only.Bucket)
+	if err != nil {
+		return out, err
+	}
+	verb := "checked"
+	if !c.DryRun {
+		verb = "restored"
+		target.announceRestore(ctx, schema.RestoreHeader{})
+	}
+	progress := base.NewProgress(env, verb, "partitions", len(options.Parts))
+	options.Target, options.Into, options.Done = target, creation.Space, progress.Add
+	got, err := v.Restore(ctx, options)
+	progress.Close()
+	if err != nil {
+		return out, err
+	}
+	switch {
+	case c.DryRun, len(got.Failed) > 0: // after a failure, garbage collection stays suspended for the operator's next restore
+	case suspended && options.Only.Bucket != "":
+		base.Printf(env.Stderr, "note: an earlier restore has not finished, so garbage collection stays paused for a day, "+
+			"or until a whole backup is restored\n")
+	default:
 		target.announceRestore(ctx, schema.RestoreHeader{Finished: true})
 	}
 	if target.oldNodeCounted.Load() {
 		base.Printf(env.Stderr, "warning: some nodes run release 0.3 or older, which counts deleted keys as \"already present\"\n")
 	}
-	out := RestoreResult{
-		RestoreResult: got, ID: m.ID, Deleted: recordNames(got.Deleted), Changed: recordNames(got.Changed), Failed: convertFailures(got.Failed),
-	}
-	if err := c.Print(env.Stdout, out, func(p *base.Page) { printRestoreResult(p, out, c.Deleted) }); err != nil {
-		return err
-	}
+	return RestoreResult{
+		RestoreResult: got, ID: options.ID, DryRun: c.DryRun, Created: created,
+		Deleted: recordNames(got.Deleted), Changed: recordNames(got.Changed), Failed: convertFailures(got.Failed),
+	}, nil
+}
+
+// explainFailures returns an error that names the remedy if some records were not restored.
+func explainFailures(got repository.RestoreResult) error {
 	if len(got.Failed) == 0 {
 		return nil
 	}
@@ -286,19 +319,29 @@ func recordNames(keys []kv.Key) (names []string) {
 // printRestoreResult prints the result of a restore. With --deleted, it also lists the keys that were skipped
 // because they have newer data. An operator who uses that flag wants specific keys back, and needs to know
 // which ones were not restored.
-func printRestoreResult(p *base.Page, r RestoreResult, deleted bool) {
-	counts := []string{"restored " + humanize.Comma(int64(r.RestoreResult.Restored)), "already present " + humanize.Comma(int64(r.Present))}
+func printRestoreResult(p *base.Page, r RestoreResult, options repository.RestoreOptions) {
+	restored, created, changed := "restored ", "created", "changed since"
+	if r.DryRun {
+		restored, created = "dry run: would restore ", "would create"
+	}
+	if options.TargetBucket != "" {
+		changed = "different in the target"
+	}
+	counts := []string{restored + humanize.Comma(int64(r.RestoreResult.Restored)), "already present " + humanize.Comma(int64(r.Present))}
 	for _, skipped := range []struct {
 		label string
 		count int
-	}{{"changed since", len(r.Changed)}, {"expired", int(r.Expired)}, {"maybe deleted", len(r.Deleted)}} {
+	}{{changed, len(r.Changed)}, {"expired", int(r.Expired)}, {"maybe deleted", len(r.Deleted)}} {
 		if skipped.count > 0 {
 			counts = append(counts, skipped.label+" "+humanize.Comma(int64(skipped.count)))
 		}
 	}
 	p.Linef("%s", strings.Join(counts, ", "))
-	if deleted {
-		listSkippedKeys(p, "changed since", r.RestoreResult.Changed)
+	if len(r.Created) > 0 && (r.DryRun || options.TargetBucket != "") {
+		p.Linef("%s %s %s", created, english.PluralWord(len(r.Created), "bucket", ""), strings.Join(r.Created, ", "))
+	}
+	if options.Deleted {
+		listSkippedKeys(p, changed, r.RestoreResult.Changed)
 	}
 	if n := listSkippedKeys(p, "maybe deleted", r.RestoreResult.Deleted); n > 0 {
 		p.Linef("skipped the deleted data of %s: to restore it, run the same command with --deleted", english.Plural(n, "key", ""))

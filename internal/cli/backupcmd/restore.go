@@ -7,10 +7,13 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"net/url"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
@@ -29,6 +32,29 @@ const UndeletesPerRequest = 128
 // collection in between. A member that misses the second notice resumes collection after a day.
 func (s *Cluster) announceRestore(ctx context.Context, head schema.RestoreHeader) {
 	s.broadcastJSON(ctx, "/backup/records", head)
+}
+
+// probeMembers sends an empty dry run to all reachable members. It reports whether another restore has
+// suspended garbage collection, and fails if a member is too old for the options of this restore.
+func (s *Cluster) probeMembers(ctx context.Context) (suspended bool, err error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, base.RequestTimeout, base.TimeoutError(base.RequestTimeout))
+	defer cancel()
+	var found atomic.Bool
+	var requests errgroup.Group
+	for _, o := range s.reachableMembers() {
+		requests.Go(func() error {
+			var got schema.RestoreResult
+			err := putJSON(ctx, o.URL+"/backup/records?dry_run=true", []byte("{}"), &got)
+			found.CompareAndSwap(false, got.WasRestoring)
+			if refusal, ok := errors.AsType[*kv.Error](err); ok && refusal.Code == kv.CodeBadRequest && (s.dryRun || s.into != "") {
+				return fmt.Errorf("%s runs release 0.3 or older, which supports neither --dry-run nor --into: "+
+					"upgrade all nodes, then run the same command again", o.Name)
+			}
+			return nil // the restore itself deals with any other failure
+		})
+	}
+	err = requests.Wait()
+	return found.Load(), err
 }
 
 // broadcastJSON sends the same JSON document to all reachable members, and returns how many accepted it.
@@ -172,7 +198,7 @@ func (s *Cluster) sendBatches(ctx context.Context, o base.AdminEndpoint, batches
 	}
 	for {
 		attempt, cancel := context.WithTimeoutCause(ctx, backupRequestTimeout, base.TimeoutError(backupRequestTimeout))
-		err = putJSON(attempt, o.URL+"/backup/records", body, &out)
+		err = putJSON(attempt, o.URL+s.restorePath(), body, &out)
 		cancel()
 		wait, busy := overloadDelay(err)
 		if !busy {
@@ -189,6 +215,20 @@ func (s *Cluster) sendBatches(ctx context.Context, o base.AdminEndpoint, batches
 		s.oldNodeCounted.Store(true)
 	}
 	return out, err
+}
+
+// restorePath returns the path and query of a restore request. The query is empty unless it is needed,
+// because a node of release 0.3 rejects every parameter.
+func (s *Cluster) restorePath() string {
+	target, query := url.URL{Path: "/backup/records"}, url.Values{}
+	if s.dryRun {
+		query.Set("dry_run", "true")
+	}
+	if s.into != "" {
+		query.Set("into", s.into)
+	}
+	target.RawQuery = query.Encode()
+	return target.String()
 }
 
 // encodeRestore returns the body of a restore request.
@@ -240,28 +280,4 @@ func overloadDelay(err error) (time.Duration, bool) {
 		return 0, false
 	}
 	return max(reported.RetryAfter, time.Second/4), true
-}
-
-// restoreBuckets creates the buckets of the backup that the cluster has never had, with their saved
-// properties. With --deleted, it also creates the buckets that were deleted after the backup.
-func (s *Cluster) restoreBuckets(ctx context.Context, saved []json.RawMessage) error {
-	present, err := s.fetchBuckets(ctx)
-	if err != nil {
-		return err
-	}
-	for _, b := range saved {
-		name := parseBucketName(b)
-		is := func(p json.RawMessage) bool { return parseBucketName(p) == name }
-		if name == "" || slices.ContainsFunc(present, is) || !s.undelete && s.Deletes()[name] > 0 {
-			continue
-		}
-		var made struct{}
-		err := s.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
-			return putJSON(ctx, o.URL+"/buckets/"+name, b, &made)
-		})
-		if err != nil {
-			return fmt.Errorf("restore the properties of bucket %s: %w", name, err)
-		}
-	}
-	return nil
 }

@@ -2,14 +2,13 @@ package backupcmd
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
-	"slices"
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/cli/base"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp"
 )
 
 // selectionFlags limit a restore to a part of the backup. They are pointers so that an empty argument, such
@@ -19,32 +18,44 @@ type selectionFlags struct {
 	Database *uint   `xor:"bucket" placeholder:"NUMBER" help:"Restore only this Redis database."`
 	Prefix   *string `xor:"keys" placeholder:"TEXT" help:"Restore only the keys with this prefix. Needs --bucket or --database."`
 	Key      *string `xor:"keys" placeholder:"NAME" help:"Restore only this key. Needs --bucket or --database."`
+	Into     *string `placeholder:"BUCKET" help:"Restore the selected keys into this bucket. Needs --bucket or --database."`
 }
 
-// resolveSelection returns the part of the backup that the flags select, and fails if that part is empty.
-func (f selectionFlags) resolveSelection(ctx context.Context, v *repository.Repository, m *backup.Manifest) (s repository.Selection, err error) {
+// parseSelection validates the flags, and returns the selection without the bucket of --database.
+func (f selectionFlags) parseSelection() (s repository.Selection, err error) {
+	var into string
 	for _, flag := range []struct {
 		name      string
 		value, to *string
-	}{{"bucket", f.Bucket, &s.Bucket}, {"prefix", f.Prefix, &s.Prefix}, {"key", f.Key, &s.Name}} {
+	}{{"bucket", f.Bucket, &s.Bucket}, {"prefix", f.Prefix, &s.Prefix}, {"key", f.Key, &s.Name}, {"into", f.Into, &into}} {
 		if flag.value == nil {
 			continue
 		}
 		if *flag.to = *flag.value; *flag.to == "" {
 			return s, base.Usagef("--%s is empty: give it a value, or leave it out", flag.name)
 		}
+		if f.Bucket == nil && f.Database == nil {
+			return s, base.Usagef("--%s applies to the keys of one bucket: add --bucket or --database", flag.name)
+		}
+	}
+	if err := (kv.Key{Bucket: into, Name: "-"}).Validate(); into != "" && err != nil {
+		return s, base.Usagef("--into: %w", err)
+	}
+	return s, nil
+}
+
+// resolveSelection returns the part of the backup that the flags select, and fails if that part is empty.
+func (f selectionFlags) resolveSelection(ctx context.Context, v *repository.Repository, m *backup.Manifest) (repository.Selection, error) {
+	s, err := f.parseSelection()
+	if err != nil || f.Bucket == nil && f.Database == nil {
+		return s, err
 	}
 	if f.Database != nil {
-		if s.Bucket = findDatabaseBucket(m, *f.Database); s.Bucket == "" {
+		saved := parseBuckets(m.Buckets)
+		if s.Bucket = resp.DefaultBucket(int(*f.Database), saved.has); !saved.has(s.Bucket) {
 			return s, base.WithExitCode(base.ExitNotFound, fmt.Errorf("backup %s does not contain Redis database %d: "+
 				"choose another backup with --at, or use --bucket if the nodes run with --redis-buckets", m.ID, *f.Database))
 		}
-	}
-	if s == (repository.Selection{}) {
-		return s, nil
-	}
-	if s.Bucket == "" {
-		return s, base.Usagef("--prefix and --key select keys of one bucket: add --bucket or --database")
 	}
 	found, err := v.Contains(ctx, m, s)
 	if err == nil && !found {
@@ -52,34 +63,4 @@ func (f selectionFlags) resolveSelection(ctx context.Context, v *repository.Repo
 			"check the names, or choose another backup with --at", m.ID, s.Bucket))
 	}
 	return s, err
-}
-
-// findDatabaseBucket returns the bucket that a Redis database used when the backup was made, or "" if it had
-// none. The name depends on the release that created the bucket. Like the nodes, it prefers the oldest name.
-func findDatabaseBucket(m *backup.Manifest, database uint) string {
-	const firstSingleGroup = 8
-	suffixes := []string{"", kv.GroupTag, kv.GroupSlot}
-	if database >= firstSingleGroup {
-		suffixes = []string{"", kv.GroupAll}
-	}
-	for _, suffix := range suffixes {
-		if name := fmt.Sprintf("redis-%d%s", database, suffix); len(selectProperties(m.Buckets, name)) > 0 {
-			return name
-		}
-	}
-	return ""
-}
-
-// selectProperties returns the saved properties of the named bucket, or of all buckets if the name is empty.
-func selectProperties(saved []json.RawMessage, bucket string) []json.RawMessage {
-	return slices.DeleteFunc(slices.Clone(saved), func(p json.RawMessage) bool { return bucket != "" && parseBucketName(p) != bucket })
-}
-
-// parseBucketName returns the name in a bucket's saved properties, or "" if they are malformed.
-func parseBucketName(properties json.RawMessage) string {
-	var b struct {
-		Bucket string `json:"bucket"`
-	}
-	_ = json.Unmarshal(properties, &b)
-	return b.Bucket
 }

@@ -36,6 +36,8 @@ type Cluster struct {
 
 	manifest *backup.Manifest // the backup that is being restored
 	undelete bool             // whether to also restore data that was deleted after the backup
+	into     string           // the bucket that receives the restored keys, if it is not their own
+	dryRun   bool             // whether the nodes only report what they would restore
 	// oldNodeCounted is set if a node of release 0.3 replied to a restore request. Such a node reports
 	// records that were deleted after the backup as already present.
 	oldNodeCounted atomic.Bool

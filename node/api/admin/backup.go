@@ -40,12 +40,23 @@ type Backups interface {
 	// ReportRestore tells the cluster that a restore is in progress or, if the argument over is true, that it
 	// has ended. During a restore the cluster does not garbage-collect tombstones or expired values.
 	ReportRestore(over bool) error
+	// IsRestoring reports whether a restore is in progress, or was interrupted less than a day ago.
+	IsRestoring() bool
 	// RecordBackup remembers that a backup has been completed.
 	RecordBackup(info schema.BackupInfo) error
 	// Restore merges records from a backup as if they were delayed replication messages, and returns the
-	// result for each. If the argument deleted is true, it also brings back data that was deleted since the
-	// backup, by writing it as new versions.
-	Restore(ctx context.Context, records []BackupRecord, deleted bool) []RestoreOutcome
+	// result for each. It may modify the records.
+	Restore(ctx context.Context, records []BackupRecord, mode RestoreMode) []RestoreOutcome
+}
+
+// RestoreMode holds the options of a restore request.
+type RestoreMode struct {
+	// Deleted also brings back data that was deleted since the backup, by writing it as new versions.
+	Deleted bool
+	// Into, if set, is the bucket that receives the data. All data is then written as new versions.
+	Into string
+	// DryRun reports the results without writing anything.
+	DryRun bool
 }
 
 // BackupRecord is a record from a backup that is to be restored.
@@ -62,6 +73,8 @@ type BackupRecord struct {
 	// batch gives that key's expiry and data types. Batch is nil if the restore request does not group its
 	// records.
 	Batch *backup.KeyBatch
+	// Moved is true if Key names another bucket than the one that the record was saved from.
+	Moved bool
 }
 
 // RestoreOutcome is the result of restoring one record.
@@ -223,9 +236,17 @@ func (s *Service) recordBackup(x *httpd.Exchange) error {
 
 const backupInfoExample = `{"time": "2026-12-20T03:00:00Z", "whole": true}`
 
+// knownRestoreParams are query parameters and not fields of the header line, because a node of release 0.3
+// rejects an unknown parameter. It would ignore an unknown field, and write the records to their old bucket.
+var knownRestoreParams = []parse.Param[RestoreMode]{
+	{Name: "dry_run", Set: func(m *RestoreMode, v string) (err error) { m.DryRun, err = parse.Bool(v); return err }},
+	{Name: "into", Set: func(m *RestoreMode, v string) error { m.Into = v; return kv.Key{Bucket: v, Name: "-"}.Validate() }},
+}
+
 // restoreRecords restores the backup records in the request body, and responds with their outcomes.
 func (s *Service) restoreRecords(x *httpd.Exchange) error {
-	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
+	mode, err := parse.Query(x.Query, knownRestoreParams)
+	if err != nil {
 		return err
 	}
 	body, err := x.ReadBody(s.Server.Limits().HeldBytes)
@@ -236,14 +257,26 @@ func (s *Service) restoreRecords(x *httpd.Exchange) error {
 	if err != nil {
 		return httpd.BadRequest("the body must be a header line followed by backup records: " + err.Error())
 	}
+	wasRestoring := s.Backups.IsRestoring()
 	// Tombstone garbage collection must pause before any record is merged.
-	if err := s.Backups.ReportRestore(head.Finished); err != nil {
-		return err
+	if !mode.DryRun {
+		if err := s.Backups.ReportRestore(head.Finished); err != nil {
+			return err
+		}
 	}
 	ctx, cancel := x.WithTimeout(restoreTimeout)
 	defer cancel()
+	mode.Deleted = head.Deleted || len(head.Undelete) > 0
+	outcomes := s.Backups.Restore(ctx, records, mode)
+	out := summarizeOutcomes(records, outcomes)
+	out.WasRestoring = wasRestoring
+	x.RespondJSON(fasthttp.StatusOK, out)
+	return nil
+}
+
+func summarizeOutcomes(records []BackupRecord, outcomes []RestoreOutcome) schema.RestoreResult {
 	out := schema.RestoreResult{Changed: []schema.RestoreKey{}}
-	for i, f := range s.Backups.Restore(ctx, records, head.Deleted || len(head.Undelete) > 0) {
+	for i, f := range outcomes {
 		switch f.Status {
 		case RestoreMerged:
 			out.Restored++
@@ -259,8 +292,7 @@ func (s *Service) restoreRecords(x *httpd.Exchange) error {
 			out.Failed = append(out.Failed, newRestoreKey(records[i].Key, f.Err))
 		}
 	}
-	x.RespondJSON(fasthttp.StatusOK, out)
-	return nil
+	return out
 }
 
 func parseRestoreBody(body []byte) (head schema.RestoreHeader, out []BackupRecord, err error) {

@@ -64,6 +64,8 @@ type RestoreResult struct {
 	// null, but is absent in a response from release 0.3. In such a response, Present also counts the
 	// changed, expired and deleted records.
 	Changed []RestoreKey `json:"changed"`
+	// WasRestoring is true if a restore had already suspended garbage collection before this request.
+	WasRestoring bool `json:"was_restoring,omitempty"`
 }
 
 // RestoreKey identifies a record that was not restored, with the error if there was one.

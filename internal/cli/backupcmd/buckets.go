@@ -1,0 +1,146 @@
+package backupcmd
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node/resp"
+)
+
+// bucketProperties holds the properties of buckets by name.
+type bucketProperties map[string]schema.Bucket
+
+// parseBuckets decodes properties in the format of GET /buckets, and skips any that are malformed.
+func parseBuckets(documents []json.RawMessage) bucketProperties {
+	all := make(bucketProperties)
+	for _, document := range documents {
+		var b schema.Bucket
+		if json.Unmarshal(document, &b) == nil && b.Bucket != "" {
+			all[b.Bucket] = b
+		}
+	}
+	return all
+}
+
+func (p bucketProperties) has(name string) bool { return p[name].Bucket != "" }
+
+// get returns the properties of a bucket, or the defaults if it has none.
+func (p bucketProperties) get(name string) schema.Bucket {
+	if !p.has(name) {
+		return schema.Bucket{Bucket: name, Policy: bucket.Siblings.String()}
+	}
+	return p[name]
+}
+
+// restoreBuckets creates the buckets that the restore needs, and returns their names. A dry run only returns
+// the names. The argument selected is the bucket to restore, or empty for all buckets.
+func (s *Cluster) restoreBuckets(ctx context.Context, selected string) (created []string, err error) {
+	missing, err := s.findMissingBuckets(ctx, selected)
+	if err != nil {
+		return nil, err
+	}
+	created = slices.Sorted(maps.Keys(missing))
+	if s.dryRun {
+		return created, nil
+	}
+	for _, name := range created {
+		properties, err := json.Marshal(missing[name])
+		if err == nil {
+			err = s.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
+				return putJSON(ctx, o.URL+"/buckets/"+name, properties, &struct{}{})
+			})
+		}
+		if err != nil {
+			return nil, fmt.Errorf("restore the properties of bucket %s: %w", name, err)
+		}
+	}
+	return created, nil
+}
+
+// findMissingBuckets returns the selected buckets of the backup that the cluster has never had. With
+// --deleted, it includes those that were deleted after the backup. With --into, only that bucket counts.
+func (s *Cluster) findMissingBuckets(ctx context.Context, selected string) (missing bucketProperties, err error) {
+	if _, err := s.Summarize(ctx, 0, 0); err != nil { // called only to fetch the number of times that each bucket was deleted
+		return nil, err
+	}
+	documents, err := s.fetchBuckets(ctx)
+	if err != nil {
+		return nil, err
+	}
+	present, missing := parseBuckets(documents), parseBuckets(s.manifest.Buckets)
+	if s.into != "" {
+		if missing, err = s.planTargetBucket(ctx, missing, present, selected); err != nil {
+			return nil, err
+		}
+		selected = s.into
+	}
+	maps.DeleteFunc(missing, func(name string, _ schema.Bucket) bool {
+		return selected != "" && name != selected || present.has(name) || !s.undelete && s.Deletes()[name] > 0
+	})
+	if missing.has(selected) {
+		err = checkRedisBucket(selected, present)
+	}
+	return missing, err
+}
+
+// planTargetBucket returns the properties with which to create the bucket of --into. It returns none if that
+// bucket is already in use, because new properties would change the meaning of its keys.
+func (s *Cluster) planTargetBucket(ctx context.Context, saved, present bucketProperties, selected string) (bucketProperties, error) {
+	source, inUse := saved.get(selected), present.has(s.into)
+	// A bucket without properties can hold keys, unless it has key groups.
+	if !inUse && !kv.Grouped(s.into) {
+		var page struct {
+			Keys []json.RawMessage `json:"keys"`
+			Next json.RawMessage   `json:"next"`
+		}
+		err := s.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
+			return base.GetJSON(ctx, o.URL+"/kv/"+s.into, &page)
+		})
+		if err != nil {
+			return nil, fmt.Errorf("check whether bucket %s has keys: %w", s.into, err)
+		}
+		inUse = len(page.Keys) > 0 || page.Next != nil
+	}
+	if inUse {
+		return bucketProperties{}, checkCompatible(source, present.get(s.into))
+	}
+	if source.Bucket = s.into; kv.Grouped(s.into) {
+		source.Home = new(true)
+	}
+	return bucketProperties{s.into: source}, nil
+}
+
+// checkCompatible returns an error if the target bucket cannot hold the source's data. Last write wins would
+// drop siblings, siblings would bring back overwritten values, and lists and streams need a linearizable
+// bucket.
+func checkCompatible(source, target schema.Bucket) error {
+	const remedy = "name a new bucket with --into, which the restore creates with the right properties"
+	isLinearizable := func(b schema.Bucket) bool { return b.Home != nil && *b.Home }
+	switch {
+	case source.Policy != target.Policy:
+		return base.Usagef("bucket %s has policy=%s, but %s in the backup has policy=%s: %s",
+			target.Bucket, target.Policy, source.Bucket, source.Policy, remedy)
+	case isLinearizable(source) && !isLinearizable(target):
+		return base.Usagef("bucket %s is not linearizable, but %s in the backup is: run starling bucket set %[1]s --home, or %[3]s",
+			target.Bucket, source.Bucket, remedy)
+	}
+	return nil
+}
+
+// checkRedisBucket returns an error if creating the named bucket would give a Redis database a second bucket.
+// The database would use only one of them, and the keys of the other would seem to be lost.
+func checkRedisBucket(name string, present bucketProperties) error {
+	db, ok := resp.DefaultDatabase(name)
+	if current := resp.DefaultBucket(db, present.has); ok && present.has(current) {
+		return base.Usagef("Redis database %d uses bucket %s, not %s: add --into %[2]s, or create %[3]s first with starling bucket set",
+			db, current, name)
+	}
+	return nil
+}
