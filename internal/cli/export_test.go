@@ -333,3 +333,55 @@ func (n *exportNode) testExistingKeys(t *testing.T) {
 		t.Errorf("a missing bucket: %+v", r)
 	}
 }
+
+// With key and type, /export/ returns only those lines of that key, one in each page.
+func TestExportOneKey(t *testing.T) {
+	n := startExportNode(t)
+	const key, path = "s\xff", "/export/redis-8~one?key=s%FF"
+	_, err := n.from.Pipelined(t.Context(), func(p redis.Pipeliner) error {
+		for i := range 1001 { // one more than a line holds
+			p.Do(t.Context(), "XADD", key, fmt.Sprintf("%d-0", i+1), "n", i)
+		}
+		p.Do(t.Context(), "XGROUP", "CREATE", key, "a", "0")
+		p.Do(t.Context(), "XGROUP", "CREATE", key, "b", "0")
+		p.Do(t.Context(), "XADD", "t", "1-0", "n", "another key")
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for lineType, want := range map[string][]int{"stream": {1, 1}, "group": {1, 1}, "list": {0}, "value": {0}} {
+		var got []int // the number of lines in each page
+		for after, more := "", true; more; more = after != "" {
+			var page struct {
+				Lines []struct {
+					Key  jsontext.Text
+					Type string
+				}
+				Next string
+			}
+			_, body := n.request(t, "GET", path+"&type="+lineType+"&after="+after, "") //nolint:bodyclose // request has closed it
+			if err := json.Unmarshal([]byte(body), &page); err != nil {
+				t.Fatal(err)
+			}
+			for _, line := range page.Lines {
+				if line.Key != key || line.Type != lineType {
+					t.Errorf("type=%s returned the line %+v", lineType, line)
+				}
+			}
+			got, after = append(got, len(page.Lines)), page.Next
+		}
+		if !slices.Equal(got, want) {
+			t.Errorf("type=%s: the pages have %v lines, want %v", lineType, got, want)
+		}
+	}
+	for _, query := range []string{"key=t", "type=list", "key=&type=list", "key=t&type=queue"} {
+		response, err := n.http.Get(n.url + "/export/redis-8~one?" + query)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if response.Body.Close(); response.StatusCode != http.StatusBadRequest {
+			t.Errorf("%s: status %d, want 400", query, response.StatusCode)
+		}
+	}
+}

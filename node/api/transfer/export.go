@@ -69,14 +69,39 @@ type cursor struct {
 	Part  uint32              `json:"part,omitempty"`
 }
 
-var exportParams = []parse.Param[cursor]{{Name: "after", Set: func(c *cursor, v string) error {
-	b, err := base64.RawURLEncoding.DecodeString(v)
-	if err != nil || v != "" && json.Unmarshal(b, c) != nil ||
-		slices.ContainsFunc(c.Kinds, func(k kv.ItemKind) bool { return !slices.Contains(exportOrder, k) }) {
-		return errors.New(`invalid cursor: pass the "next" field of the previous page`)
-	}
-	return nil
-}}}
+// exportParams are the query parameters of /export/. If key is set, the export covers only one line type of that key.
+type exportParams struct {
+	after         cursor
+	key, lineType string
+}
+
+// kindOfLine gives the kind of data from which each type of line is read.
+var kindOfLine = map[string]kv.ItemKind{
+	exportfile.TypeValue: 0, exportfile.TypeSet: kv.ItemSet, exportfile.TypeHash: kv.ItemHash, exportfile.TypeZSet: kv.ItemZSet,
+	exportfile.TypeList: kv.ItemList, exportfile.TypeStream: kv.ItemStream, exportfile.TypeGroup: kv.ItemStream,
+}
+
+var knownExportParams = []parse.Param[exportParams]{
+	{Name: "after", Set: func(p *exportParams, v string) error {
+		b, err := base64.RawURLEncoding.DecodeString(v)
+		if err != nil || v != "" && json.Unmarshal(b, &p.after) != nil ||
+			slices.ContainsFunc(p.after.Kinds, func(k kv.ItemKind) bool { return !slices.Contains(exportOrder, k) }) {
+			return errors.New(`invalid cursor: pass the "next" field of the previous page`)
+		}
+		return nil
+	}},
+	{Name: "key", Set: func(p *exportParams, v string) error {
+		p.key = v
+		return kv.Key{Bucket: "any", Name: v}.Validate()
+	}},
+	{Name: "type", Set: func(p *exportParams, v string) error {
+		if _, ok := kindOfLine[v]; !ok {
+			return fmt.Errorf("%.40q: use value, set, hash, zset, list, stream or group", v)
+		}
+		p.lineType = v
+		return nil
+	}},
+}
 
 func parseBucket(path []byte) (string, error) {
 	name, err := parse.Unescape(string(path))
@@ -106,9 +131,12 @@ func (s *Service) serveExport(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	at, err := parse.Query(x.Query, exportParams)
+	params, err := parse.Query(x.Query, knownExportParams)
 	if err != nil {
 		return err
+	}
+	if (params.key == "") != (params.lineType == "") {
+		return httpd.BadRequest("give both key and type to export a part of one key, or neither to export the bucket")
 	}
 	if _, err := s.Server.Enter(0); err != nil {
 		return err
@@ -116,8 +144,13 @@ func (s *Service) serveExport(x *httpd.Exchange) error {
 	defer s.Server.Leave()
 	ctx, cancel := x.WithTimeout(schema.TransferTimeout)
 	defer cancel()
-	p := &page{Service: s, bucket: name, at: at, out: schema.ExportPage{Lines: []json.RawMessage{}}}
-	more, err := p.addKeys(ctx)
+	p := &page{Service: s, bucket: name, at: params.after, maxSize: pageBytes, out: schema.ExportPage{Lines: []json.RawMessage{}}}
+	var more bool
+	if params.key == "" {
+		more, err = p.addKeys(ctx)
+	} else {
+		more, err = p.addOneLine(ctx, params.key, params.lineType)
+	}
 	if err != nil {
 		return err
 	}
@@ -140,15 +173,26 @@ func (s *Service) serveExport(x *httpd.Exchange) error {
 type page struct {
 	*Service
 
-	bucket string
-	at     cursor
-	out    schema.ExportPage
-	size   int
+	bucket  string
+	at      cursor
+	out     schema.ExportPage
+	size    int
+	maxSize int // the page ends with the line that reaches this size
+}
+
+// addOneLine adds the next line of the given type from one key, and reports whether more such lines may follow.
+func (p *page) addOneLine(ctx context.Context, key, lineType string) (more bool, err error) {
+	// A stream's consumer groups follow its entries, but each can be requested without the other.
+	groups := lineType == exportfile.TypeGroup
+	p.at.Key, p.at.Kinds, p.at.At.Group = []byte(key), []kv.ItemKind{kindOfLine[lineType]}, groups
+	p.maxSize = 1
+	err = p.addLines(ctx)
+	return len(p.at.Kinds) > 0 && p.at.At.Group == groups, err
 }
 
 // addKeys fills the page, and reports whether more data may follow.
 func (p *page) addKeys(ctx context.Context) (more bool, err error) {
-	if err := p.addLines(ctx); err != nil || p.size >= pageBytes {
+	if err := p.addLines(ctx); err != nil || p.size >= p.maxSize {
 		return true, err
 	}
 	listed, err := p.KV.List(ctx, coordinator.List{Bucket: p.bucket, After: string(p.at.Key), Limit: pageKeys})
@@ -162,7 +206,7 @@ func (p *page) addKeys(ctx context.Context) (more bool, err error) {
 				p.at.Kinds = append(p.at.Kinds, kind)
 			}
 		}
-		if err := p.addLines(ctx); err != nil || p.size >= pageBytes {
+		if err := p.addLines(ctx); err != nil || p.size >= p.maxSize {
 			return true, err
 		}
 	}
@@ -173,7 +217,7 @@ func (p *page) addKeys(ctx context.Context) (more bool, err error) {
 // addLines adds lines of the current key until the key ends or the page is full.
 func (p *page) addLines(ctx context.Context) error {
 	key := kv.Key{Bucket: p.bucket, Name: string(p.at.Key)}
-	for len(p.at.Kinds) > 0 && p.size < pageBytes {
+	for len(p.at.Kinds) > 0 && p.size < p.maxSize {
 		line, next, err := p.readLine(ctx, key, p.at.Kinds[0], p.at.At)
 		if err != nil {
 			return addSubject(fmt.Sprint(key), err)
