@@ -43,6 +43,7 @@ import (
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/resp"
 	"github.com/starling-kv/starling/node/storage/datadir"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
 )
@@ -59,6 +60,7 @@ type Node struct {
 	started time.Time // when the node started gossip
 
 	dir         *datadir.Dir
+	compacter   engine.Compacter
 	gossip      *membership.Gossip
 	tcp         *transport.TCP
 	peerAddr    string // the advertised address of the peer transport
@@ -290,6 +292,7 @@ func (n *Node) startServers() (err error) {
 		Backups: n.Backups(), Overview: consoleService{n, samples}, Usage: newUsageService(n), DevSocket: n.cfg.DevSocket,
 		Copy:    resp.Copier{Procedures: n.Coordinator()}.Copy,
 		Delete:  resp.Deleter{Coordinator: n.Coordinator(), Buckets: n.Buckets}.Delete,
+		Compact: n.compactStore,
 		Queues:  resp.Copier{Procedures: n.Coordinator()},
 		Buckets: n.BucketAdmin(), Access: n.AccessAdmin(), Gate: n.gate, Audit: n.audit,
 		Defaults: n.cfg.Defaults, Reach: n.dialAdminByName,

@@ -65,6 +65,7 @@ type commandLine struct {
 	Console    admincmd.ConsoleCmd    `cmd:"" group:"admin" help:"Open the web console."`
 	Cluster    admincmd.ClusterCmd    `cmd:"" group:"admin" help:"Add, remove or replace nodes."`
 	Repair     admincmd.RepairCmd     `cmd:"" group:"admin" help:"Compare and repair replicas now."`
+	Compact    admincmd.CompactCmd    `cmd:"" group:"admin" help:"Free the disk space of deleted data now."`
 	Quarantine admincmd.QuarantineCmd `cmd:"" group:"admin" help:"Review records from a rolled-back disk."`
 	Backup     backupcmd.BackupCmd    `cmd:"" group:"admin" help:"Create, restore and manage backups."`
 	Whatif     admincmd.WhatIfCmd     `cmd:"" group:"admin" help:"Estimate stale reads and latency for other quorums."`

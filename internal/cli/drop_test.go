@@ -28,6 +28,7 @@ func TestDropKeys(t *testing.T) {
 		}
 	}
 	c.run("delete", "b", "--prefix=a", "--yes")
+	c.run("compact")
 	c.run("bench", "run", "--bucket=b", "--workload=d", "--keys=20", "--connections=2", "--warm-up=0s", "--duration=50ms")
 	if left := c.run("list", "b"); left != "kept\n" {
 		t.Errorf("keys left: %q", left)

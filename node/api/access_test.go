@@ -125,7 +125,7 @@ var requiredRoles = map[string][2]string{
 	"/repairs": {"any", ""}, "/repair": {"", "admin"}, "/change": {"admin", "admin"}, "/node/": {"any", "admin"},
 	"/debug/pprof/": {"admin", ""}, "/secrets": {"admin", ""}, "/backup/look": {"admin", ""}, "/backup/records": {"admin", "admin"},
 	"/backup/made": {"", "admin"}, "/backup/release": {"", "admin"},
-	"/copy/": {"", "write/"}, "/drop/": {"", "write/"}, "/watch/": {"read/", ""},
+	"/copy/": {"", "write/"}, "/drop/": {"", "write/"}, "/compact": {"admin", "admin"}, "/watch/": {"read/", ""},
 	"/export/": {"read/", ""}, "/import/": {"", "write/"},
 	"/nodes": {"any", ""}, "/history": {"metrics", ""}, "/siblings": {"any", ""}, "/dev": {"admin", ""}, "/dev/": {"", "admin"},
 	"/": {"none", ""}, "/console/": {"none", ""},

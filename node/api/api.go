@@ -55,6 +55,8 @@ type Options struct {
 	Copy admin.Copier
 	// Delete deletes one key, for the route /drop/. By default it is nil, and the route cannot be used.
 	Delete admin.Deleter
+	// Compact serves the route /compact. By default it is nil, and the route cannot be used.
+	Compact admin.Compacter
 	// Queues reads and writes lists and streams for the routes /export/ and /import/. By default it is nil, and
 	// these routes cannot be used on lists and streams.
 	Queues transfer.Queues
@@ -139,8 +141,8 @@ func New(o Options) (*Server, error) {
 	adminService := &admin.Service{
 		Server: server, Inspector: o.Inspector, Repairs: o.Repairs, Rebalancer: o.Rebalancer, Backups: o.Backups, Buckets: o.Buckets,
 		Access: o.Access, Overview: o.Overview, List: o.KV.List, Copy: o.Copy, Reach: o.Reach, DevSocket: o.DevSocket,
-		Delete: o.Delete,
-		Usage:  o.Usage, Defaults: o.Defaults, Metrics: promhttp.HandlerFor(o.Registry, promhttp.HandlerOpts{}),
+		Delete: o.Delete, Compact: o.Compact,
+		Usage: o.Usage, Defaults: o.Defaults, Metrics: promhttp.HandlerFor(o.Registry, promhttp.HandlerOpts{}),
 	}
 	transferService := &transfer.Service{Server: server, KV: o.KV, Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table}
 	s := &Server{server: server, routes: slices.Concat(dataService.Routes(), transferService.Routes(), adminService.Routes())}

@@ -36,6 +36,8 @@ type Service struct {
 	Copy Copier
 	// Delete deletes one key, for the route /drop/.
 	Delete Deleter
+	// Compact serves the route /compact.
+	Compact Compacter
 	// Reach opens a connection to the admin API of another node. It is nil if there are no other nodes.
 	Reach func(ctx context.Context, node string) (net.Conn, error)
 	// DevSocket is the control socket of "starling dev". It is empty if that command did not start the node.
@@ -79,6 +81,9 @@ func (s *Service) adminPortRoutes() []*httpd.Route {
 	return []*httpd.Route{
 		httpd.NewRoute("/copy/", httpd.AdminPort, httpd.ScopeBucket).Post(access.Write, s.copyKeys),
 		httpd.NewRoute("/drop/", httpd.AdminPort, httpd.ScopeBucket).Post(access.Write, s.dropKeys),
+		httpd.NewRoute("/compact", httpd.AdminPort, httpd.ScopeCluster).
+			Get(access.Admin, s.serveCompaction).
+			Post(access.Admin, s.serveCompaction),
 		httpd.NewRoute("/secrets", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.getSecrets),
 		httpd.NewRoute("/metrics", httpd.AdminPort, httpd.ScopeCluster).Get(access.Metrics, s.serveMetrics),
 		httpd.NewRoute("/replica", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.dumpPartitions),

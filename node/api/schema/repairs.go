@@ -185,3 +185,11 @@ func (s PartitionSet) List() (partitions []int) {
 	}
 	return partitions
 }
+
+// Compaction is the response of /compact: the state of a node's latest full compaction.
+type Compaction struct {
+	Running bool   `json:"running"`
+	Before  uint64 `json:"bytes_before"`
+	After   uint64 `json:"bytes_after"` // 0 while the compaction runs
+	Error   string `json:"error,omitempty"`
+}

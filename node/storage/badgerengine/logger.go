@@ -48,11 +48,24 @@ func (l logger) Errorf(format string, args ...any) {
 }
 
 func (l logger) Warningf(format string, args ...any) {
+	if strings.HasPrefix(format, flattenFailedPrefix) {
+		defer stopCompactions(l.throttle.db.Load()) // Flatten starts them again
+		if fmt.Sprint(args[len(args)-1]) == tablesTakenText {
+			panic(endOfStep{})
+		}
+	}
 	l.alarmIfFatal(format, args)
 	l.log.Warnf(strings.TrimSpace(format), args...)
 }
 
 func (l logger) Infof(format string, args ...any) {
+	switch {
+	case strings.HasPrefix(format, flattenBeginsPrefix):
+		startCompactions(l.throttle.db.Load())
+	case strings.HasPrefix(format, flattenEndedPrefix):
+		stopCompactions(l.throttle.db.Load()) // Flatten starts them again
+		panic(endOfStep{})
+	}
 	l.log.Debugf(strings.TrimSpace(format), args...)
 }
 
@@ -61,10 +74,7 @@ func (l logger) Infof(format string, args ...any) {
 func (l logger) Debugf(format string, args ...any) {
 	if strings.HasPrefix(format, memtableFullPrefix) {
 		l.alarm.rotated.Store(true)
-		select {
-		case l.alarm.flushing <- struct{}{}:
-		default:
-		}
+		l.alarm.wakeCompactors()
 		l.shortages.awaitResources()
 	}
 	if strings.HasPrefix(format, tableWrittenPrefix) {
@@ -110,6 +120,13 @@ type alarm struct {
 }
 
 func newAlarm() *alarm { return &alarm{raised: make(chan struct{}), flushing: make(chan struct{}, 1)} }
+
+func (a *alarm) wakeCompactors() {
+	select {
+	case a.flushing <- struct{}{}:
+	default:
+	}
+}
 
 func (a *alarm) raise(cause error) {
 	a.once.Do(func() {
