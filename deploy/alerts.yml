@@ -34,11 +34,12 @@ groups:
           description: "Some keys have only {{ $value }} reachable replicas. Start the nodes that are down."
           runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#requests-refused
 
-      # Only failures of the cluster count, not the mistakes of clients. Health probes are not client requests.
+      # Only failures of the cluster count, not the mistakes of clients. Health checks also respond with 503,
+      # and a forwarded admin request with 502, but they are not client requests.
       - alert: StarlingRequestsFail
         expr: >
-          label_replace(sum by (job) (rate(starling_http_requests_total{code=~"5..", route!~"/livez|/readyz"}[5m]))
-          / sum by (job) (rate(starling_http_requests_total{route!~"/livez|/readyz"}[5m])), "protocol", "HTTP", "", "") > 0.01
+          label_replace(sum by (job) (rate(starling_http_requests_total{code=~"5..", route!~"/livez|/readyz|/ok-to-stop|/node/"}[5m]))
+          / sum by (job) (rate(starling_http_requests_total{route!~"/livez|/readyz|/ok-to-stop|/node/"}[5m])), "protocol", "HTTP", "", "") > 0.01
           or label_replace(sum by (job) (rate(starling_redis_failures_total[5m]))
           / sum by (job) (rate(starling_redis_commands_total[5m])), "protocol", "Redis", "", "") > 0.01
         for: 5m
@@ -65,6 +66,24 @@ groups:
           runbook_url: "https://github.com/starling-kv/starling/blob/main/docs/runbook.md#\
             {{ if eq $value 1.0 }}disk-full{{ else if eq $value 2.0 }}disk-failed\
             {{ else if eq $value 3.0 }}open-files{{ else }}catching-up{{ end }}"
+
+      # The label "problem" names the runbook's entry. A few slow commands on an idle node do not count.
+      # After a start, a node becomes the home of each partition at its first use, so only changes that go on for an hour count.
+      - alert: StarlingRedisDegraded
+        expr: >
+          label_replace(histogram_quantile(0.99, sum by (job, instance, le) (rate(starling_redis_command_seconds_bucket{kind!="other"}[5m]))) > 0.5
+          and sum by (job, instance) (rate(starling_redis_command_seconds_count{kind!="other"}[5m])) > 1, "problem", "slow-requests", "", "")
+          or label_replace(starling_redis_connections / starling_redis_connections_limit > 0.9, "problem", "redis-connections", "", "")
+          or label_replace(increase(starling_coordinator_home_terms_total[5m]) > 0
+          and on (job, instance) increase(starling_coordinator_home_terms_total[1h] offset 1h) > 0
+          and on (job, instance) starling_redis_connections, "problem", "home-changes", "", "")
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: {{ if eq $labels.problem \"slow-requests\" }}1% of Redis commands take more than half a second\
+            {{ else if eq $labels.problem \"redis-connections\" }}{{ humanizePercentage $value }} of the Redis connections are in use\
+            {{ else }}the homes of linearizable keys keep changing{{ end }}"
+          runbook_url: "https://github.com/starling-kv/starling/blob/main/docs/runbook.md#{{ $labels.problem }}"
 
       # Replicas are expected to differ while a node is down, so this alert is silent then. StarlingNodeDown covers that case.
       - alert: StarlingReplicasDiffer

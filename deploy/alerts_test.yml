@@ -413,7 +413,67 @@ tests:
       - {series: 'starling_http_requests_total{job="kv", code="404", route="/kv/"}', values: '0+1000x20'}
       - {series: 'starling_http_requests_total{job="kv", code="503", route="/kv/"}', values: '0+5x20'}
       - {series: 'starling_http_requests_total{job="kv", code="503", route="/readyz"}', values: '0+100x20'}
+      - {series: 'starling_http_requests_total{job="kv", code="503", route="/ok-to-stop"}', values: '0+100x20'}
+      - {series: 'starling_http_requests_total{job="kv", code="502", route="/node/"}', values: '0+100x20'}
       - {series: 'starling_redis_commands_total{job="kv"}', values: '0+1000x20'}
       - {series: 'starling_redis_failures_total{job="kv", code="TIMEOUT"}', values: '0+5x20'}
     alert_rule_test:
       - {eval_time: 15m, alertname: StarlingRequestsFail, exp_alerts: []}
+  - name: StarlingRedisDegraded, for slow commands on n1, but not on the fast n2 or the idle n3
+    interval: 1m
+    input_series:
+      - {series: 'starling_redis_command_seconds_bucket{job="kv", instance="n1", kind="write", le="0.262144"}', values: '0+950x20'}
+      - {series: 'starling_redis_command_seconds_bucket{job="kv", instance="n1", kind="write", le="0.524288"}', values: '0+950x20'}
+      - {series: 'starling_redis_command_seconds_bucket{job="kv", instance="n1", kind="write", le="1.048576"}', values: '0+1000x20'}
+      - {series: 'starling_redis_command_seconds_bucket{job="kv", instance="n1", kind="write", le="+Inf"}', values: '0+1000x20'}
+      - {series: 'starling_redis_command_seconds_count{job="kv", instance="n1", kind="write"}', values: '0+1000x20'}
+      - {series: 'starling_redis_command_seconds_bucket{job="kv", instance="n2", kind="write", le="0.262144"}', values: '0+995x20'}
+      - {series: 'starling_redis_command_seconds_bucket{job="kv", instance="n2", kind="write", le="0.524288"}', values: '0+995x20'}
+      - {series: 'starling_redis_command_seconds_bucket{job="kv", instance="n2", kind="write", le="1.048576"}', values: '0+1000x20'}
+      - {series: 'starling_redis_command_seconds_bucket{job="kv", instance="n2", kind="write", le="+Inf"}', values: '0+1000x20'}
+      - {series: 'starling_redis_command_seconds_count{job="kv", instance="n2", kind="write"}', values: '0+1000x20'}
+      - {series: 'starling_redis_command_seconds_bucket{job="kv", instance="n3", kind="write", le="0.262144"}', values: '0+0x20'}
+      - {series: 'starling_redis_command_seconds_bucket{job="kv", instance="n3", kind="write", le="0.524288"}', values: '0+0x20'}
+      - {series: 'starling_redis_command_seconds_bucket{job="kv", instance="n3", kind="write", le="1.048576"}', values: '0+1x20'}
+      - {series: 'starling_redis_command_seconds_bucket{job="kv", instance="n3", kind="write", le="+Inf"}', values: '0+1x20'}
+      - {series: 'starling_redis_command_seconds_count{job="kv", instance="n3", kind="write"}', values: '0+1x20'}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: StarlingRedisDegraded, exp_alerts: []}
+      - eval_time: 20m
+        alertname: StarlingRedisDegraded
+        exp_alerts:
+          - exp_labels: {job: kv, instance: n1, problem: slow-requests, severity: warning}
+            exp_annotations:
+              summary: 'n1: 1% of Redis commands take more than half a second'
+              runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#slow-requests
+  - name: StarlingRedisDegraded, for connections near the limit
+    interval: 1m
+    input_series:
+      - {series: 'starling_redis_connections{job="kv", instance="n1"}', values: '95+0x20'}
+      - {series: 'starling_redis_connections{job="kv", instance="n2"}', values: '80+0x20'}
+      - {series: 'starling_redis_connections_limit{job="kv", instance="n1"}', values: '100+0x20'}
+      - {series: 'starling_redis_connections_limit{job="kv", instance="n2"}', values: '100+0x20'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: StarlingRedisDegraded
+        exp_alerts:
+          - exp_labels: {job: kv, instance: n1, problem: redis-connections, severity: warning}
+            exp_annotations:
+              summary: 'n1: 95% of the Redis connections are in use'
+              runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#redis-connections
+  - name: StarlingRedisDegraded, for homes that keep changing on n1, but not for those that settle on n2
+    interval: 1m
+    input_series:
+      - {series: 'starling_coordinator_home_terms_total{job="kv", instance="n1"}', values: '0+5x90'}
+      - {series: 'starling_coordinator_home_terms_total{job="kv", instance="n2"}', values: '0+5x40 200+0x49'}
+      - {series: 'starling_redis_connections{job="kv", instance="n1"}', values: '1+0x90'}
+      - {series: 'starling_redis_connections{job="kv", instance="n2"}', values: '1+0x90'}
+    alert_rule_test:
+      - {eval_time: 35m, alertname: StarlingRedisDegraded, exp_alerts: []}
+      - eval_time: 90m
+        alertname: StarlingRedisDegraded
+        exp_alerts:
+          - exp_labels: {job: kv, instance: n1, problem: home-changes, severity: warning}
+            exp_annotations:
+              summary: 'n1: the homes of linearizable keys keep changing'
+              runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#home-changes

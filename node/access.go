@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"net"
 	"time"
 
@@ -21,7 +22,7 @@ func (n *Node) initAccessGate() {
 		Admin: n.isAdmin,
 		Now:   time.Now,
 	})
-	n.audit = audit.New(n.log)
+	n.audit = audit.New(cmp.Or(n.cfg.AuditLog, n.log))
 	n.serving.Go(n.awaitAccessSync)
 }
 

@@ -110,6 +110,15 @@ type Config struct {
 	// that the storage engine needs to keep running, and a smaller value is raised to that.
 	MinFree uint64
 
+	// SlowLogThreshold is the latency from which a request is recorded in the slow log. The default is 100 ms.
+	SlowLogThreshold time.Duration
+	// LogLevel is the level of the logger that is passed to [Start]. Operators can change it through the admin
+	// port. By default they cannot.
+	LogLevel *zap.AtomicLevel `json:"-"`
+	// AuditLog receives the audit log. Its level should not rise with LogLevel, or an admin could hide their
+	// actions. The default is the logger that is passed to [Start].
+	AuditLog *zap.Logger `json:"-"`
+
 	advertiseIP     netip.Addr        // the resolved address of AdvertiseHost
 	advertisedPorts map[string]string // AdvertisePorts as a map from local to external port
 }
@@ -154,6 +163,8 @@ func (c Config) withDefaults() (Config, error) {
 		return c, configError("invalid maximum value size %d: use 1 to %d bytes", c.MaxValue, MaxValueLimit)
 	case c.Defaults.N < 1 || c.Defaults.N > kv.MaxN:
 		return c, configError("invalid default n=%d: use 1 to %d", c.Defaults.N, kv.MaxN)
+	case c.SlowLogThreshold < 0:
+		return c, configError("invalid slow log threshold %v: use a positive duration, such as 100ms", c.SlowLogThreshold)
 	case (c.TLSCert == "") != (c.TLSKey == ""):
 		return c, configError("only one of the TLS certificate and its key is set: give both, or neither")
 	case c.Defaults.Timeout < 0 || c.Defaults.Timeout > coordinator.MaxTimeout:

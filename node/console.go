@@ -79,7 +79,7 @@ const (
 type counters struct {
 	api.Load
 
-	stale, healed uint32
+	stale, healed, homeChanges uint32
 }
 
 // sample is a reading of the node's cumulative counters at one time. The history reports the differences
@@ -89,11 +89,14 @@ type sample struct {
 
 	at           int64 // time of the reading, in Unix seconds
 	pendingHints uint32
+	redis        redisSample
 }
 
 // history keeps the samples of the last hour, for the charts of the console. The zero value is empty, and
 // safe for concurrent use.
 type history struct {
+	hasRedis bool // whether the node has a Redis port
+
 	mu sync.Mutex
 	// ring holds one sample more than is reported, because each reported value is the difference from the
 	// previous sample.
@@ -119,7 +122,10 @@ func (h *history) History(after int64) schema.History {
 	defer h.mu.Unlock()
 	out := schema.History{
 		At: []int64{}, Refused: []uint32{}, Stale: []uint32{}, Healed: []uint32{}, PendingHints: []uint32{}, Reads: [][]uint32{},
-		Writes: [][]uint32{},
+		Writes: [][]uint32{}, HomeChanges: []uint32{},
+	}
+	if h.hasRedis {
+		out.Redis = newRedisHistory()
 	}
 	for i := 1; i < len(h.ring); i++ {
 		before, s := h.ring[(h.next+i-1)%len(h.ring)], h.ring[(h.next+i)%len(h.ring)]
@@ -132,6 +138,10 @@ func (h *history) History(after int64) schema.History {
 		out.Healed = append(out.Healed, s.healed-before.healed)
 		out.Reads = append(out.Reads, s.Reads.Since(before.Reads))
 		out.Writes = append(out.Writes, s.Writes.Since(before.Writes))
+		out.HomeChanges = append(out.HomeChanges, s.homeChanges-before.homeChanges)
+		if h.hasRedis {
+			s.redis.appendInterval(out.Redis, &before.redis)
+		}
 	}
 	return out
 }
@@ -152,9 +162,10 @@ func (n *Node) recordHistory(ctx context.Context, into *history) {
 }
 
 func (n *Node) takeSample() sample {
-	repairs := n.RepairStats()
-	s := sample{at: time.Now().Unix(), counters: counters{
-		Load: n.api.Load(), stale: uint32(n.Coordinator().Stats().StaleReplies), healed: uint32(repairs.AntiEntropy.KeysRepaired),
+	repairs, requests := n.RepairStats(), n.Coordinator().Stats()
+	s := sample{at: time.Now().Unix(), redis: n.sampleRedis(), counters: counters{
+		Load: n.api.Load(), stale: uint32(requests.StaleReplies), healed: uint32(repairs.AntiEntropy.KeysRepaired),
+		homeChanges: uint32(requests.Homes),
 	}}
 	for _, o := range repairs.Hints.Backlogs {
 		s.pendingHints += uint32(o.Missed.Count + o.Fallback.Count)

@@ -66,7 +66,7 @@ func TestMetricNames(t *testing.T) {
 	}
 	for _, file := range []string{"grafana.json", "alerts.yml"} {
 		for _, name := range regexp.MustCompile(`(starling|process|go)_\w+`).FindAllString(readDeployFile(t, file), -1) {
-			if !strings.Contains(res.body, "# TYPE "+strings.TrimSuffix(name, "_bucket")+" ") {
+			if !strings.Contains(res.body, "# TYPE "+strings.TrimSuffix(strings.TrimSuffix(name, "_bucket"), "_count")+" ") {
 				t.Errorf("deploy/%s uses the metric %s, which does not exist", file, name)
 			}
 		}
@@ -104,7 +104,7 @@ func TestAlertsLinkToTheRunbook(t *testing.T) {
 			t.Errorf("the runbook has no row %s", link[1])
 		}
 	}
-	if alerts := strings.Count(readDeployFile(t, "alerts.yml"), "- alert:"); alerts == 0 || alerts > 13 || len(linked) < alerts {
+	if alerts := strings.Count(readDeployFile(t, "alerts.yml"), "- alert:"); alerts == 0 || alerts > 14 || len(linked) < alerts {
 		t.Errorf("%d alerts, %d rows", alerts, len(linked))
 	}
 }

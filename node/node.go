@@ -34,8 +34,10 @@ import (
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/internal/netio/tlsport"
 	"github.com/starling-kv/starling/internal/notify"
+	"github.com/starling-kv/starling/internal/slowlog"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
@@ -70,6 +72,8 @@ type Node struct {
 	waits       *resp.Waits  // Redis clients that are blocked in commands such as BLPOP
 	runner      *resp.Runner
 	registry    *prometheus.Registry
+	slowLog     slowlog.Log
+	hotKeys     hotkeys.Tracker
 	certificate certificateSource
 	tlsPort     *tlsport.Port // TLS for the client, admin and Redis ports
 	secrets     secretState
@@ -285,7 +289,8 @@ func (n *Node) localHello() transport.Hello {
 func (n *Node) startServers() (err error) {
 	n.initAccessGate()
 	n.registerMetrics()
-	samples := new(history)
+	n.slowLog.SetThreshold(n.cfg.SlowLogThreshold)
+	samples := &history{hasRedis: n.listeners.redis != nil}
 	n.api, err = api.New(api.Options{
 		KV: coordinator.Sampler{Coordinator: n.Coordinator()}, Watch: watchService{n}, Clock: n.Clock(),
 		Inspector: inspector{n}, Repairs: &repairService{Node: n}, Rebalancer: changeService{n},
@@ -298,6 +303,7 @@ func (n *Node) startServers() (err error) {
 		Defaults: n.cfg.Defaults, Reach: n.dialAdminByName,
 		Keyring: n.tokenKeyring, Registry: n.registry, Log: n.log.Named("api"), Web: n.cfg.Web, TLS: n.tlsPort,
 		Limits: api.Limits{ValueBytes: n.cfg.MaxValue}, Timeout: n.cfg.Defaults.Timeout, SchedulerLag: n.lag.averageLag,
+		SlowLog: &n.slowLog, HotKeys: &n.hotKeys, LogLevel: n.cfg.LogLevel,
 	})
 	if err != nil {
 		return err

@@ -34,7 +34,7 @@ func parseServe(t *testing.T, args ...string) (*node.Config, result) {
 	t.Helper()
 	var got *node.Config
 	w := &base.Env{StartNode: func(_ context.Context, cfg node.Config, _ *zap.Logger) (base.RunningNode, error) {
-		cfg.Compacting = nil // clear this callback: it is not a setting, and functions cannot be compared
+		cfg.Compacting, cfg.LogLevel, cfg.AuditLog = nil, nil, nil // these are not settings, and cannot be compared
 		got = &cfg
 		return nil, errors.New("parsed")
 	}}
@@ -44,7 +44,7 @@ func parseServe(t *testing.T, args ...string) (*node.Config, result) {
 var defaults = node.Config{
 	Name: "n1", Dir: "/data", Secrets: secret.Set{testSecretRaw},
 	Listen: "127.0.0.1:8701", Admin: "127.0.0.1:8801", Peer: "127.0.0.1:8901", Gossip: "127.0.0.1:9001",
-	Weight: 1, Expect: 1, Partitions: 1024, MaxValue: 4 << 20, RecordCache: 224 << 20,
+	Weight: 1, Expect: 1, Partitions: 1024, MaxValue: 4 << 20, RecordCache: 224 << 20, SlowLogThreshold: 100 * time.Millisecond,
 	Defaults: coordinator.Defaults{N: 3, R: coordinator.Quorum, W: coordinator.Quorum, Timeout: 5 * time.Second},
 	Repairs: node.RepairOptions{
 		Exchange: 30 * time.Second, ReapEvery: time.Minute, Reap: reap.Rules{After: 48 * time.Hour}, Scrub: 24 * time.Hour,
@@ -101,6 +101,7 @@ func TestServeSettings(t *testing.T) {
 		{"min-free", "4096", `4096`},
 		{"record-cache", "32MiB", `"32MiB"`},
 		{"memory-limit", "1GiB", `"1GiB"`},
+		{"slowlog-threshold", "20ms", `"20ms"`},
 		{"log-level", "warn", `"warn"`},
 		{"log-format", "console", `"console"`},
 	}
@@ -111,7 +112,7 @@ func TestServeSettings(t *testing.T) {
 		TLSCert: "/cert.pem", TLSKey: "/key.pem",
 		Web:    api.Web{AllowedHosts: []string{"db", "kv.example.com"}, Origins: []string{"https://shop.example.com"}},
 		Closed: true, JoinManual: true, Zone: "west", Weight: 3, Bootstrap: true, Expect: 5, Partitions: 64, Async: true,
-		MaxValue: 1 << 20, MinFree: 4096,
+		MaxValue: 1 << 20, MinFree: 4096, SlowLogThreshold: 20 * time.Millisecond,
 		Defaults: coordinator.Defaults{N: 5, R: coordinator.One, W: quorum.Exactly(4), Timeout: 250 * time.Millisecond},
 		Repairs:  defaults.Repairs, RecordCache: 32 << 20,
 		Redis: resp.Settings{

@@ -102,6 +102,9 @@ const (
 	OtherSecret      Row = "other-secret"
 	OpenFiles        Row = "open-files"
 	Memory           Row = "memory"
+	SlowRequests     Row = "slow-requests"
+	RedisConnections Row = "redis-connections"
+	HomeChanges      Row = "home-changes"
 	DiskSlow         Row = "disk-slow"
 	CatchingUp       Row = "catching-up"
 	Quarantine       Row = "quarantine"
@@ -116,5 +119,6 @@ const (
 // Rows lists all rows in the order of the runbook.
 var Rows = []Row{
 	DataLost, RequestsRefused, RequestsFail, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, DiskLost, NotReached,
-	OtherSecret, OpenFiles, Memory, DiskSlow, CatchingUp, Quarantine, Clocks, Hints, ReplicasDiffer, DeletesWait, Backup, Siblings,
+	OtherSecret, OpenFiles, Memory, SlowRequests, RedisConnections, HomeChanges, DiskSlow, CatchingUp, Quarantine, Clocks, Hints,
+	ReplicasDiffer, DeletesWait, Backup, Siblings,
 }

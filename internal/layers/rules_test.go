@@ -47,6 +47,8 @@ var layers = []layer{
 	{path: "node/resp/waitqueue", rank: 30, pure: true},
 	{path: "internal/whatif", rank: 30, pure: true},
 	{path: "internal/exportfile", rank: 30, pure: true},
+	{path: "internal/slowlog", rank: 30},
+	{path: "internal/hotkeys", rank: 30},
 
 	{path: "internal/auth/audit", rank: 40},
 	{path: "hints", rank: 40},
@@ -82,6 +84,7 @@ var layers = []layer{
 	{path: "node/resp/keyspace", rank: 123},
 	{path: "node/resp/datatypes", rank: 123},
 	{path: "node/resp/queues", rank: 123},
+	{path: "node/resp/monitor", rank: 123},
 	{path: "node/resp/executor", rank: 126},
 
 	{path: "node/console", rank: 0, pure: true},

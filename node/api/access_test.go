@@ -130,6 +130,8 @@ var requiredRoles = map[string][2]string{
 	"/nodes": {"any", ""}, "/history": {"metrics", ""}, "/siblings": {"any", ""}, "/dev": {"admin", ""}, "/dev/": {"", "admin"},
 	"/": {"none", ""}, "/console/": {"none", ""},
 	"/whatif/": {"read/", ""}, "/whatif": {"metrics", ""}, "/samples": {"admin", ""}, "/usage": {"admin", ""},
+	"/slowlog": {"any", ""}, "/slowlog/reset": {"", "admin"}, "/slowlog/threshold": {"", "admin"}, "/hotkeys": {"any", ""},
+	"/log-level": {"any", "admin"},
 }
 
 // allowedCallers maps each role in requiredRoles to the kinds of callers that must be allowed in. A trailing

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net"
@@ -14,7 +15,9 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
+	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/internal/netio/tlsport"
+	"github.com/starling-kv/starling/internal/slowlog"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/data"
@@ -75,6 +78,11 @@ type Options struct {
 	// Registry receives the server's metrics, and /metrics shows all metrics in it.
 	Registry *prometheus.Registry
 	Log      *zap.Logger
+	// LogLevel is the level that /log-level reads and changes. By default it is nil, and the route cannot be used.
+	LogLevel *zap.AtomicLevel
+	// SlowLog and HotKeys are shared with the node's Redis server. By default the server creates its own.
+	SlowLog *slowlog.Log
+	HotKeys *hotkeys.Tracker
 	// TLS serves the clients that start with a TLS handshake, on the same ports as plain HTTP. By default it
 	// is nil, and TLS connections are refused.
 	TLS    *tlsport.Port
@@ -128,21 +136,24 @@ func New(o Options) (*Server, error) {
 	if err := o.validate(); err != nil {
 		return nil, err
 	}
+	o.SlowLog, o.HotKeys = cmp.Or(o.SlowLog, new(slowlog.Log)), cmp.Or(o.HotKeys, new(hotkeys.Tracker))
 	server, err := httpd.New(httpd.Config{
 		Gate: o.Gate, Audit: o.Audit, Registry: o.Registry, Log: o.Log, TLS: o.TLS, Web: o.Web, Limits: o.Limits,
-		Timeout: o.Timeout, SchedulerLag: o.SchedulerLag,
+		Timeout: o.Timeout, SchedulerLag: o.SchedulerLag, SlowLog: o.SlowLog,
 	})
 	if err != nil {
 		return nil, err
 	}
 	dataService := &data.Service{
 		Server: server, KV: o.KV, Watcher: o.Watch, Clock: o.Clock, Buckets: o.Buckets.Table, Keyring: o.Keyring, Audit: o.Audit,
+		HotKeys: o.HotKeys,
 	}
 	adminService := &admin.Service{
 		Server: server, Inspector: o.Inspector, Repairs: o.Repairs, Rebalancer: o.Rebalancer, Backups: o.Backups, Buckets: o.Buckets,
 		Access: o.Access, Overview: o.Overview, List: o.KV.List, Copy: o.Copy, Reach: o.Reach, DevSocket: o.DevSocket,
 		Delete: o.Delete, Compact: o.Compact,
 		Usage: o.Usage, Defaults: o.Defaults, Metrics: promhttp.HandlerFor(o.Registry, promhttp.HandlerOpts{}),
+		SlowLog: o.SlowLog, HotKeys: o.HotKeys, LogLevel: o.LogLevel,
 	}
 	transferService := &transfer.Service{Server: server, KV: o.KV, Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table}
 	s := &Server{server: server, routes: slices.Concat(dataService.Routes(), transferService.Routes(), adminService.Routes())}
@@ -181,6 +192,4 @@ func (s *Server) Leave() { s.server.Leave() }
 func (s *Server) ClientConnections() int { return s.server.CountConnections(httpd.DataPort) }
 
 // Load returns the latencies and failures of all HTTP requests on keys since the node started.
-func (s *Server) Load() Load {
-	return s.server.Load([]string{"/kv/", "/batch", "/counter/", "/set/", "/hash/", "/zset/", "/expire/"})
-}
+func (s *Server) Load() Load { return s.server.Load() }

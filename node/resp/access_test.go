@@ -195,7 +195,8 @@ var forAnyToken = []string{
 	"client|reply", "client|setinfo", "client|setname", "command", "command|count", "command|docs", "command|getkeys", "command|info",
 	"command|list", "command|help", "config|get", "config|resetstat", "config|set", "config|help", "discard", "echo", "exec",
 	"function|flush", "function|list", "function|help", "info", "memory|help", "module|list", "module|help", "multi", "object|help",
-	"ping", "role", "script|kill", "select", "time", "unwatch", "wait", "xgroup|help", "xinfo|help",
+	"ping", "role", "script|kill", "select", "slowlog|get", "slowlog|len", "slowlog|help",
+	"time", "unwatch", "wait", "xgroup|help", "xinfo|help",
 }
 
 // Each command requires the role that matches its flags, in the bucket of the connection.

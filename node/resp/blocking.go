@@ -208,6 +208,7 @@ func (c *call) tryKey(p *waitEntry) error {
 // deadline means none. Commands that arrive meanwhile stay in the buffer. An error means that the client must
 // stop waiting.
 func (c *client) waitForWakeup(wait *waiter, deadline time.Time) error {
+	defer c.resumeTiming(time.Since(c.began))
 	if c.flush() != nil {
 		return errDisconnected
 	}

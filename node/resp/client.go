@@ -32,6 +32,10 @@ type client struct {
 	reply     proto.Reply
 	reserved  atomic.Int64 // bytes of memory reserved for replies that have not been sent
 
+	replyStart int       // position in the reply buffer at which the reply to the current command starts
+	lastRead   time.Time // when input last arrived
+	began      time.Time // when the current command started, moved forward by the time that it has spent waiting for data
+
 	overdraft atomic.Int64 // bytes of unsent replies that exceeded the memory limit; see reserveReply
 
 	transaction   *transaction // nil outside of MULTI
@@ -119,7 +123,8 @@ func (c *client) serve() {
 	defer c.releaseResources()
 	for c.receiveCommands() {
 		c.runBatch()
-		if c.flush() != nil || c.closing || c.protocolBroken {
+		// The last command has just ended at c.began, which saves reading the clock again.
+		if c.flushAt(c.began) != nil || c.closing || c.protocolBroken {
 			return
 		}
 		c.shrinkBuffers()
@@ -180,12 +185,15 @@ func (c *client) releaseReplyMemory() {
 // receiveCommands waits for at least one complete command and collects all that have arrived in c.batch. It
 // returns false if the connection has ended.
 func (c *client) receiveCommands() bool {
-	for {
+	for justRead := false; ; justRead = true {
 		err := c.parseCommands()
 		if err != nil {
 			c.batch, c.protocolBroken = append(c.batch, parsedCommand{err: proto.Errorf("%v", err)}), true
 		}
 		if len(c.batch) > 0 {
+			if c.began = c.lastRead; !justRead {
+				c.began = time.Now()
+			}
 			return true
 		}
 		if err := c.fillBuffer(); err != nil {
@@ -272,7 +280,8 @@ func (c *client) readInput() error {
 	n, err := c.conn.Read(c.buf[len(c.buf):cap(c.buf)])
 	c.buf = c.buf[:len(c.buf)+n]
 	if n > 0 {
-		c.lastActive.Store(time.Now().Unix())
+		c.lastRead = time.Now()
+		c.lastActive.Store(c.lastRead.Unix())
 		return c.checkAccess()
 	}
 	return err
@@ -307,22 +316,29 @@ func (c *client) shrinkBuffers() {
 	}
 }
 
-// flush sends the buffered replies and releases the memory reserved for them.
+// flush sends the buffered replies in the middle of a batch. The time that the client takes to read them does not
+// count as the latency of a command.
 func (c *client) flush() error {
+	defer c.resumeTiming(time.Since(c.began))
+	return c.flushAt(time.Now())
+}
+
+// flushAt sends the buffered replies and releases the memory reserved for them.
+func (c *client) flushAt(now time.Time) error {
 	defer c.releaseReplyMemory()
 	if len(c.reply.Buf) == 0 {
 		return nil
 	}
 	c.pushes.writing.Lock()
-	err := c.writeOutput(c.reply.Buf)
+	err := c.writeOutput(c.reply.Buf, now)
 	c.pushes.writing.Unlock()
-	c.reply.Buf = c.reply.Buf[:0]
+	c.reply.Buf, c.replyStart = c.reply.Buf[:0], 0
 	return err
 }
 
 // writeOutput writes b to the connection. The caller must hold c.pushes.writing.
-func (c *client) writeOutput(b []byte) error {
-	err := c.conn.SetWriteDeadline(time.Now().Add(transferTimeout(len(b))))
+func (c *client) writeOutput(b []byte, now time.Time) error {
+	err := c.conn.SetWriteDeadline(now.Add(transferTimeout(len(b))))
 	if err == nil {
 		_, err = c.conn.Write(b)
 	}

@@ -4,23 +4,36 @@ import (
 	"bytes"
 	"slices"
 
+	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/monitor"
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// runCommand runs one command and appends its reply to the connection's buffer.
+// runCommand runs one command, appends its reply to the connection's buffer, and records its latency.
 func (c *client) runCommand(args [][]byte) {
+	bucket, queued := c.bucket, [][][]byte(nil) // the command may change both, and the slow log needs their old state
+	if c.transaction != nil {
+		queued = c.transaction.commands
+	}
 	cmd := new(call)
 	cmd.init(c, args)
 	cmd.Reply = &c.reply
 	cmd.runAndReply()
+	if cmd.kind == monitor.Untimed {
+		return
+	}
+	var counts monitor.Counts
+	counts[cmd.kind] = 1
+	if took, isSlow := c.observeLatency(&counts); isSlow {
+		c.logSlow(monitor.NewSlowEntry(c.server.table, args, queued), bucket, took)
+	}
 }
 
 // runAndReply runs the command unless it has already failed. If there is an error, it replaces the command's
 // reply with that error.
 func (c *call) runAndReply() {
-	c.server.commands.Add(1)
 	start := len(c.Buf)
 	if c.err == nil {
 		c.err = c.Guard(c.runOrQueue)
@@ -31,6 +44,7 @@ func (c *call) runAndReply() {
 		c.WriteError(c.err)
 		c.server.countFailure(c.err)
 	}
+	c.finished = uint32(c.server.commands.Add(1))
 }
 
 // runOrQueue runs the command, or queues it if a transaction is open.
@@ -75,7 +89,7 @@ var subscriberCommands = []string{"subscribe", "unsubscribe", "psubscribe", "pun
 // keys' home, the replica that orders their writes.
 func (c *call) routeCommand(cmd *command.Spec) error {
 	if !c.admitted {
-		if err := c.authorizeCommand(cmd, c.client.bucket); err != nil {
+		if err := c.acceptCommand(cmd, c.client.bucket); err != nil {
 			return err
 		}
 	}
@@ -105,6 +119,19 @@ func (c *call) routeCommand(cmd *command.Spec) error {
 		}
 		return cmd.Run(&c.Call)
 	})
+}
+
+// acceptCommand authorizes a command, and then marks it for the latency metrics and samples its keys. Refused
+// commands thus stay out of the slow log and the hot keys.
+func (c *call) acceptCommand(cmd *command.Spec, bucket string) error {
+	if err := c.authorizeCommand(cmd, bucket); err != nil {
+		return err
+	}
+	c.kind = monitor.KindOf(cmd)
+	if hotkeys.ShouldSample() {
+		monitor.RecordKeys(c.server.HotKeys, cmd, c.Args, bucket)
+	}
+	return nil
 }
 
 // withAdmission waits until the node's limit on concurrent requests admits the command, makes sure that the

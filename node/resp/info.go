@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/starling-kv/starling/internal/slowlog"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/datatypes"
 	"github.com/starling-kv/starling/node/resp/proto"
@@ -71,6 +72,7 @@ var serverCommands = []command.Spec{
 		Name: "role", Arity: 1, Flags: command.Fast | command.NoScript, Run: handleRole,
 		Summary: "Returns the role master, because every node accepts writes.",
 	},
+	slowLogCommand,
 	{
 		Name: "time", Arity: 1, Flags: command.Fast, Run: handleTime,
 		Summary: "Returns the node's current time.",
@@ -133,6 +135,8 @@ func (c *call) configValues() [][2]string {
 		{"proto-max-bulk-len", strconv.Itoa(c.server.MaxValue)},
 		{"save", ""},
 		{"set-max-intset-entries", "512"},
+		{"slowlog-log-slower-than", strconv.FormatInt(c.server.SlowLog.Threshold().Microseconds(), 10)},
+		{"slowlog-max-len", strconv.Itoa(slowlog.MaxEntries)},
 		{"timeout", "0"},
 		{"zset-max-listpack-entries", "128"},
 		{"zset-max-listpack-value", "64"},

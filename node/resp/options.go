@@ -15,7 +15,9 @@ import (
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/internal/netio/tlsport"
+	"github.com/starling-kv/starling/internal/slowlog"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/executor"
@@ -115,6 +117,9 @@ type Options struct {
 	KV           Cluster
 	Clock        *kv.Clock // sets and checks the expiry of keys
 	Properties   Buckets
+	// SlowLog and HotKeys are shared with the node's HTTP server. If they are nil, the server creates its own.
+	SlowLog *slowlog.Log
+	HotKeys *hotkeys.Tracker
 	// Enter waits until the node can admit another request, and returns an error if it stays overloaded.
 	// Leave must be called when an admitted request ends.
 	Enter func() error

@@ -47,17 +47,19 @@ func (c *client) flushIfFull() bool {
 }
 
 func (c *client) runSingle(a parsedCommand) {
+	c.replyStart = len(c.reply.Buf)
 	if a.err != nil {
 		if c.transaction != nil {
 			c.transaction.aborted = true
 		}
 		c.reply.WriteError(a.err)
-		return
+	} else {
+		c.runCommand(a.args)
 	}
-	start := len(c.reply.Buf)
-	c.runCommand(a.args)
-	if !c.shouldReply() {
-		c.reply.Buf = c.reply.Buf[:min(start, len(c.reply.Buf))]
+	start := min(c.replyStart, len(c.reply.Buf))
+	c.server.Stats.CountError(c.reply.Buf[start:])
+	if a.err == nil && !c.shouldReply() {
+		c.reply.Buf = c.reply.Buf[:start]
 	}
 }
 
@@ -111,8 +113,10 @@ func (c *client) runPipelined(batch []parsedCommand) {
 			c.retryAfterFlush(&calls[i])
 			continue
 		}
+		c.server.Stats.CountError(calls[i].Buf)
 		c.reply.Buf = append(c.reply.Buf, calls[i].Buf...)
 	}
+	c.observePipeline(calls)
 }
 
 // runConcurrently runs commands concurrently, each with its own reply buffer. They count as one request
@@ -125,7 +129,7 @@ func (c *client) runConcurrently(calls []call) {
 		if !one.admitted && one.err == nil {
 			// Authorize each command only once, here, because every authorization counts against the token's
 			// rate limit.
-			one.err = one.authorizeCommand(c.server.table.Find(one.Args), c.bucket)
+			one.err = one.acceptCommand(c.server.table.Find(one.Args), c.bucket)
 			enters = enters || one.err == nil
 		}
 	}
@@ -204,6 +208,7 @@ func (c *client) retryAfterFlush(one *call) {
 	if c.closing = c.closing || c.flush() != nil; !c.closing {
 		one.Reply, one.err, one.coroutine = &c.reply, nil, nil
 		one.runAndReply()
+		c.server.Stats.CountError(c.reply.Buf)
 	}
 }
 
@@ -269,7 +274,7 @@ func (l lane) runSeries() (n int) {
 	for rd := wire.NewReader(replies); rd.Len() > 0 && n < len(commands); n++ {
 		l.calls[n].Buf = rd.Bytes(executor.MaxProcedureBytes)
 	}
-	first.server.commands.Add(int64(n))
+	first.finished = uint32(first.server.commands.Add(int64(n)))
 	return n
 }
 

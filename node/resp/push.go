@@ -159,7 +159,7 @@ func (c *client) flushBeforePushes(fn func()) error {
 	c.pushes.writing.Lock()
 	defer c.pushes.writing.Unlock()
 	fn()
-	if c.writeOutput(c.reply.Buf) != nil {
+	if c.writeOutput(c.reply.Buf, time.Now()) != nil {
 		c.closing = true
 	}
 	c.reply.Buf = c.reply.Buf[:0]

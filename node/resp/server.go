@@ -1,6 +1,7 @@
 package resp
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"net"
@@ -11,19 +12,25 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/internal/netio/listener"
+	"github.com/starling-kv/starling/internal/slowlog"
 	"github.com/starling-kv/starling/internal/workerpool"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/coroutine"
 	"github.com/starling-kv/starling/node/resp/executor"
 	"github.com/starling-kv/starling/node/resp/keyspace"
+	"github.com/starling-kv/starling/node/resp/monitor"
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
 // Server serves the Redis clients of one node. It is safe for concurrent use.
 type Server struct {
 	Options
+
+	// Stats holds the latencies and errors of the commands.
+	Stats monitor.Stats
 
 	options    coordinator.Options // default quorum options of all requests
 	table      *command.Table
@@ -47,6 +54,7 @@ type Server struct {
 
 // New returns a server that has no listeners yet. The caller must call [Server.Close].
 func New(o Options) *Server {
+	o.SlowLog, o.HotKeys = cmp.Or(o.SlowLog, new(slowlog.Log)), cmp.Or(o.HotKeys, new(hotkeys.Tracker))
 	s := &Server{
 		Options: o, table: command.NewTable(commandFamilies()), started: time.Now(), creating: make(chan struct{}, 1),
 		options: coordinator.Options{N: o.N, R: o.R, W: o.W, Durability: o.Durability},

@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/coroutine"
 	"github.com/starling-kv/starling/node/resp/executor"
 	"github.com/starling-kv/starling/node/resp/lua"
+	"github.com/starling-kv/starling/node/resp/monitor"
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
@@ -29,6 +30,8 @@ type call struct {
 	admitted      bool
 	leftAdmission bool          // the command gave up its slot in the node's request limit to wait for a busy key
 	queued        bool          // the command is part of a transaction, so it must not block
+	kind          monitor.Kind  // set once the command is authorized
+	finished      uint32        // the node's count of commands when this one finished, which orders a pipeline's commands
 	err           error         // reason why the command failed
 	scripts       []*lua.Script // scripts whose sources may be replaced by their SHA when the command is forwarded
 }

@@ -308,7 +308,7 @@ func (c *call) execInGroup(homeKey kv.Key, calls []call, w *watchSet) error {
 			continue
 		}
 		var script *lua.Script
-		if one.err = one.authorizeCommand(cmd, homeKey.Bucket); one.err == nil {
+		if one.err = one.acceptCommand(cmd, homeKey.Bucket); one.err == nil {
 			one.Args, script, one.err = one.argsForHome(cmd)
 			one.noteScript(script)
 		}

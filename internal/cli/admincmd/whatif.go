@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"maps"
 	"math"
 	"net/url"
 	"slices"
@@ -109,9 +108,7 @@ func printWhatIf(p *base.Page, got *schema.WhatIf) {
 	for _, b := range got.Busiest {
 		p.AddRow(base.Printable(b.Bucket), humanize.Comma(int64(b.Reads)), humanize.Comma(int64(b.Writes)))
 	}
-	for _, name := range slices.SortedFunc(maps.Keys(got.Silent), base.CompareNames) {
-		p.Linef("Requests at %s are not included: %s", name, got.Silent[name])
-	}
+	printSilentNodes(p, got.Silent)
 }
 
 // optionsForCurrentN returns the r and w options for the replication factor that most sampled requests used.

@@ -93,6 +93,8 @@ type ServeCmd struct {
 	LogLevel  string `enum:"debug,info,warn,error" default:"info" help:"Log level: debug, info, warn or error."`
 	LogFormat string `enum:"json,console" default:"json" help:"Log format: json or console."`
 
+	SlowlogThreshold time.Duration `default:"100ms" help:"Record requests that take at least this long in the slow log."`
+
 	PlainPeers    bool `hidden:"" help:"Do not use TLS between nodes. For benchmarks only."`
 	ExitWithStdin bool `hidden:"" help:"Exit when standard input is closed."`
 
@@ -149,10 +151,11 @@ func (*ServeCmd) BeforeResolve(k *kong.Context) error {
 
 // Run runs the node until ctx is done or the node fails.
 func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
-	log, err := newLogger(env.Stderr, c.LogLevel, c.LogFormat)
+	level, err := zap.ParseAtomicLevel(c.LogLevel)
 	if err != nil {
-		return err
+		return base.Usagef("--log-level: %w", err)
 	}
+	log, auditLog := newLoggers(env.Stderr, level, c.LogFormat)
 	log.Info("starling", zap.String("version", node.Version()), zap.String("go", runtime.Version()))
 	for _, s := range c.unknownVariables {
 		log.Warn(s.String())
@@ -165,7 +168,7 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	cfg.RecordCache = int(memory.cache)
+	cfg.RecordCache, cfg.LogLevel, cfg.AuditLog = int(memory.cache), &level, auditLog
 	cfg.Compacting = manageThreads(env.Getenv)
 	memory.applyToRuntime(env.Getenv)
 	logResources(log, memory)
@@ -294,7 +297,7 @@ func (c *ServeCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node
 		Bootstrap: c.Bootstrap, Expect: c.Expect, Partitions: c.Partitions,
 		Async:    c.Durability == durabilityAsync,
 		Defaults: coordinator.Defaults{N: c.DefaultN, R: r, W: w, Timeout: c.Timeout},
-		MaxValue: int(c.MaxValue), MinFree: uint64(c.MinFree), Redis: redis,
+		MaxValue: int(c.MaxValue), MinFree: uint64(c.MinFree), Redis: redis, SlowLogThreshold: c.SlowlogThreshold,
 		Repairs: node.RepairOptions{
 			Exchange: c.ExchangeEvery, ReapEvery: c.ReapEvery, Reap: reap.Rules{After: c.ReapAfter}, Scrub: c.ScrubEvery,
 		},
@@ -313,6 +316,7 @@ func (c *ServeCmd) checkRanges() error {
 		{"reap-after", "48h", c.ReapAfter},
 		{"reap-every", "1m", c.ReapEvery},
 		{"shutdown-delay", "5s", c.ShutdownDelay},
+		{"slowlog-threshold", "100ms", c.SlowlogThreshold},
 	} {
 		if f.value < 0 {
 			return base.Usagef("--%s cannot be negative: give a duration such as %s", f.name, f.example)
@@ -373,11 +377,9 @@ func (s *byteSize) UnmarshalText(b []byte) error {
 	return nil
 }
 
-func newLogger(out io.Writer, level, format string) (*zap.Logger, error) {
-	at, err := zapcore.ParseLevel(level)
-	if err != nil {
-		return nil, base.Usagef("--log-level: %w", err)
-	}
+// newLoggers returns the node's logger, which follows changes of the level, and the logger for its audit log. The
+// audit log also keeps everything that the initial level allows, so that an admin cannot silence it at run time.
+func newLoggers(out io.Writer, level zap.AtomicLevel, format string) (log, auditLog *zap.Logger) {
 	cfg := zap.NewProductionEncoderConfig()
 	cfg.EncodeTime = zapcore.RFC3339NanoTimeEncoder
 	cfg.EncodeDuration = zapcore.StringDurationEncoder
@@ -386,7 +388,9 @@ func newLogger(out io.Writer, level, format string) (*zap.Logger, error) {
 		cfg.EncodeLevel = zapcore.CapitalLevelEncoder
 		encoder = zapcore.NewConsoleEncoder(cfg)
 	}
-	return zap.New(zapcore.NewCore(encoder, zapcore.Lock(zapcore.AddSync(out)), at)), nil
+	sink, initial := zapcore.Lock(zapcore.AddSync(out)), level.Level()
+	audited := zap.LevelEnablerFunc(func(l zapcore.Level) bool { return initial.Enabled(l) || level.Enabled(l) })
+	return zap.New(zapcore.NewCore(encoder, sink, level)), zap.New(zapcore.NewCore(encoder, sink, audited))
 }
 
 // delayShutdown returns a context that is canceled the given delay after ctx is. The caller must call stop

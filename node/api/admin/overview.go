@@ -330,27 +330,16 @@ func (s *Service) gatherSamples(x *httpd.Exchange) (out schema.WhatIf, all whati
 	if err != nil {
 		return out, nil, err
 	}
-	out = schema.WhatIf{Period: p.period, Nodes: []string{s.Inspector.Cluster().Node}, Silent: make(map[string]string)}
+	out = schema.WhatIf{Period: p.period, Nodes: []string{s.Inspector.Cluster().Node}}
 	if all = s.Overview.WhatIf(p.period); p.self {
 		return out, all, nil
 	}
-	ctx, cancel := x.WithTimeout(inspectTimeout)
-	defer cancel()
-	replies := s.Overview.QueryNodes(ctx, "/samples?period="+string(p.period))
-	for _, node := range slices.Sorted(maps.Keys(replies)) {
-		var more whatif.Buckets
-		switch t := replies[node]; {
-		case strings.HasPrefix(t.Failure, httpd.NoRouteMessage):
-			out.Silent[node] = "it runs an older release, which collects no samples"
-		case t.Failure != "":
-			out.Silent[node] = t.Failure
-		case json.Unmarshal(t.Body, &more) != nil:
-			out.Silent[node] = "its response cannot be decoded"
-		default:
-			out.Nodes = append(out.Nodes, node)
-			for name, counts := range more {
-				all.Add(name, counts)
-			}
+	var reports map[string]whatif.Buckets
+	reports, out.Silent = gatherReports[whatif.Buckets](s, x, "/samples?period="+string(p.period))
+	for _, node := range slices.Sorted(maps.Keys(reports)) {
+		out.Nodes = append(out.Nodes, node)
+		for name, counts := range reports[node] {
+			all.Add(name, counts)
 		}
 	}
 	slices.Sort(out.Nodes)

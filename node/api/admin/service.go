@@ -7,10 +7,13 @@ import (
 	"net/http"
 
 	"github.com/valyala/fasthttp"
+	"go.uber.org/zap"
 	"golang.org/x/sync/singleflight"
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/hotkeys"
+	"github.com/starling-kv/starling/internal/slowlog"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/parse"
@@ -46,6 +49,10 @@ type Service struct {
 	Defaults coordinator.Defaults
 	// Metrics serves /metrics.
 	Metrics http.Handler
+	SlowLog *slowlog.Log
+	HotKeys *hotkeys.Tracker
+	// LogLevel is the level of the node's logger. It is nil if the level cannot be changed.
+	LogLevel *zap.AtomicLevel
 
 	stopChecks singleflight.Group // merges concurrent calls of checkStop
 }
@@ -119,6 +126,12 @@ func (s *Service) adminPortRoutes() []*httpd.Route {
 		httpd.NewRoute("/usage", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.getNodeUsage),
 		// Any role may call this route, because the handler omits the buckets that the client may not read.
 		httpd.NewRoute("/siblings", httpd.AdminPort, httpd.ScopeDeferred).Get(access.Any, s.listSiblingKeys),
+		// Any role may read /slowlog and /hotkeys, because the handlers omit the buckets that the client may not read.
+		httpd.NewRoute("/slowlog", httpd.AdminPort, httpd.ScopeCluster).Get(access.Any, s.getSlowLog),
+		httpd.NewRoute("/slowlog/reset", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.resetSlowLog),
+		httpd.NewRoute("/slowlog/threshold", httpd.AdminPort, httpd.ScopeCluster).Put(access.Admin, s.setSlowLogThreshold),
+		httpd.NewRoute("/hotkeys", httpd.AdminPort, httpd.ScopeCluster).Get(access.Any, s.getHotKeys),
+		httpd.NewRoute("/log-level", httpd.AdminPort, httpd.ScopeCluster).Get(access.Any, s.getLogLevel).Put(access.Admin, s.setLogLevel),
 		httpd.NewRoute("/dev", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.getDevStatus),
 		httpd.NewRoute("/dev/", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.controlDevNode),
 		// The console's files contain no cluster data. The page fetches that from the routes above, with its user's token.

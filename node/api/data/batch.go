@@ -13,6 +13,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
@@ -128,6 +129,9 @@ func (s *Service) runBatchRequest(c call, raw json.RawMessage, budget *batchBudg
 		return batchResult{err: err, read: r.Get != ""}
 	}
 	defer s.Server.Leave()
+	if hotkeys.ShouldSample() {
+		s.HotKeys.Record(c.key, r.Get == "")
+	}
 	if r.Get != "" {
 		return s.runBatchRead(&c, &batchShare{budget: budget})
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/vclock"
@@ -47,6 +48,8 @@ type Service struct {
 	Keyring func() *vclock.Keyring
 	// Audit logs the requests in a batch that are denied access.
 	Audit *audit.Log
+	// HotKeys receives a sample of the requests.
+	HotKeys *hotkeys.Tracker
 }
 
 // Routes returns the routes that the service handles, with the role that each method requires.

@@ -11,6 +11,10 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	dto "github.com/prometheus/client_model/go"
 	"github.com/valyala/fasthttp"
+
+	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/slowlog"
+	"github.com/starling-kv/starling/node/api/parse"
 )
 
 // metrics holds the server's Prometheus metrics.
@@ -171,11 +175,31 @@ type Load struct {
 	Failed        uint32 // requests that ended with status 429 or 5xx
 }
 
-// Load sums the request metrics of the routes with the given paths.
-func (s *Server) Load(routes []string) (out Load) {
+// keyRoutes are the routes of the requests on keys. Only these appear in the [Load] and the slow log, because watches
+// and many admin requests take long by design.
+var keyRoutes = []string{"/kv/", "/batch", "/counter/", "/set/", "/hash/", "/zset/", "/expire/"}
+
+// logSlow records a request in the slow log, if it is a request on keys and the client was allowed to make it.
+func (s *Server) logSlow(route string, x *Exchange, took time.Duration) {
+	if !slices.Contains(keyRoutes, route) || x.status() == fasthttp.StatusUnauthorized || x.status() == fasthttp.StatusForbidden {
+		return
+	}
+	e := slowlog.Entry{
+		Protocol: slowlog.HTTP, Command: methodLabel(x.Method()) + " " + route, Status: x.status(), Client: x.RemoteAddr().String(),
+	}
+	if key, err := parse.Key(x.Path); err == nil {
+		e.Bucket, e.Keys = key.Bucket, []jsontext.Text{jsontext.Text(key.Name)}
+	} else if key, err := parse.Key(slices.Concat(x.Path, []byte("/-"))); err == nil { // a list names only its bucket
+		e.Bucket = key.Bucket
+	}
+	s.slowLog.Add(e, took)
+}
+
+// Load sums the metrics of the requests on keys.
+func (s *Server) Load() (out Load) {
 	seen := make(map[responseLabels]bool)
 	for k, c := range *s.metrics.byLabels.Load() {
-		if !slices.Contains(routes, k.route) {
+		if !slices.Contains(keyRoutes, k.route) {
 			continue
 		}
 		if k.status >= fasthttp.StatusInternalServerError || k.status == fasthttp.StatusTooManyRequests {

@@ -141,7 +141,11 @@ func (s *Server) dispatchRequest(x *Exchange) {
 			x.addSandboxHeaders(label)
 		}
 		s.metrics.inFlight.Dec()
-		s.metrics.observeResponse(label, methodLabel(x.Method()), x, time.Since(x.Began))
+		took := time.Since(x.Began)
+		s.metrics.observeResponse(label, methodLabel(x.Method()), x, took)
+		if took >= s.slowLog.Threshold() {
+			s.logSlow(label, x, took)
+		}
 	}()
 	r, err := s.routeRequest(x)
 	if r != nil {

@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/netio/listener"
 	"github.com/starling-kv/starling/internal/netio/tlsport"
+	"github.com/starling-kv/starling/internal/slowlog"
 )
 
 // Config configures a [Server]. TLS, Web, Limits and SchedulerLag are optional.
@@ -23,6 +24,7 @@ type Config struct {
 	// Registry receives the server's metrics.
 	Registry prometheus.Registerer
 	Log      *zap.Logger
+	SlowLog  *slowlog.Log
 	// TLS serves the clients that start with a TLS handshake, on the same ports as plain HTTP. If nil, they are refused.
 	TLS    *tlsport.Port
 	Web    Web
@@ -41,6 +43,7 @@ type Server struct {
 	audit   *audit.Log
 	metrics *metrics
 	log     *zap.Logger
+	slowLog *slowlog.Log
 	web     Web
 	limits  Limits
 	timeout time.Duration // default timeout of requests on keys
@@ -71,6 +74,7 @@ func New(cfg Config) (*Server, error) {
 	}
 	s := &Server{
 		gate: cfg.Gate, audit: cfg.Audit, metrics: m, log: cfg.Log, web: cfg.Web, limits: limits, timeout: cfg.Timeout, tls: cfg.TLS,
+		slowLog: cfg.SlowLog,
 		limiter: newLimiter(limits.Requests, cfg.SchedulerLag),
 		memory:  budget{limit: int64(limits.HeldBytes)},
 		conns:   listener.New[*conn](cfg.Log),

@@ -14,6 +14,25 @@ type History struct {
 	// each further one doubles the bound, and trailing empty buckets are omitted.
 	Reads  [][]uint32 `json:"reads"`
 	Writes [][]uint32 `json:"writes"`
+	// HomeChanges counts the times that the node became the home (leader) of a partition's linearizable keys.
+	HomeChanges []uint32 `json:"home_changes"`
+	// Redis is nil if the node has no Redis port. Refused, Reads and Writes above cover only HTTP requests.
+	Redis *RedisHistory `json:"redis,omitempty"`
+}
+
+// RedisHistory is the activity on a node's Redis port. Its slices are parallel to those of the [History].
+type RedisHistory struct {
+	Commands []uint32 `json:"commands"` // all commands, including those that use no data
+	Reads    []uint32 `json:"reads"`
+	Writes   []uint32 `json:"writes"`
+	Errors   []uint32 `json:"errors"`   // all error replies, including those for clients' mistakes
+	Failures []uint32 `json:"failures"` // commands that the cluster could not serve
+	// Latencies holds a histogram of the reads and writes together for each sample, in the format of [History.Reads].
+	Latencies [][]uint32 `json:"latencies"`
+	// Connections and Blocked count the connected clients, and those waiting in a blocking command, at the time of
+	// the sample.
+	Connections []uint32 `json:"connections"`
+	Blocked     []uint32 `json:"blocked"`
 }
 
 // WhatIf is the response to /whatif: an estimate of the staleness and latency that requests would have had

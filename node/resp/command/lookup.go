@@ -101,7 +101,7 @@ var Unsupported = []struct{ Names, Advice string }{
 	{"config|rewrite", "configure the node with the flags of starling serve"},
 	{"object|idletime object|freq", "reads are not tracked: set an expiry on keys that may become unused"},
 	{
-		"shutdown swapdb monitor debug slowlog latency memory|stats memory|doctor memory|purge memory|malloc-stats",
+		"shutdown swapdb monitor debug latency memory|stats memory|doctor memory|purge memory|malloc-stats",
 		"see starling status and the nodes' metrics",
 	},
 }

@@ -1,0 +1,31 @@
+package schema
+
+import (
+	"github.com/starling-kv/starling/internal/hotkeys"
+	"github.com/starling-kv/starling/internal/slowlog"
+)
+
+// SlowLog is the response to GET /slowlog.
+type SlowLog struct {
+	Entries []slowlog.Entry `json:"entries"` // newest first
+	// Thresholds has the threshold of each node that contributed, as a duration such as "100ms", by node name.
+	Thresholds map[string]string `json:"thresholds"`
+	Silent     map[string]string `json:"silent,omitempty"` // for each node that did not contribute, the reason, by node name
+}
+
+// SlowLogThreshold is the body of PUT /slowlog/threshold, and the response to that route and to POST /slowlog/reset.
+type SlowLogThreshold struct {
+	Threshold string `json:"threshold"` // a duration such as "100ms"
+}
+
+// HotKeys is the response to GET /hotkeys.
+type HotKeys struct {
+	Keys   []hotkeys.Key     `json:"keys"`             // busiest first
+	Nodes  []string          `json:"nodes"`            // nodes whose samples went into the estimate
+	Silent map[string]string `json:"silent,omitempty"` // for each node that did not contribute, the reason, by node name
+}
+
+// LogLevel is the body of PUT /log-level, and the response to that route.
+type LogLevel struct {
+	Level string `json:"level"` // debug, info, warn or error
+}
