@@ -208,7 +208,8 @@ func (c *call) tryKey(p *waitEntry) error {
 // deadline means none. Commands that arrive meanwhile stay in the buffer. An error means that the client must
 // stop waiting.
 func (c *client) waitForWakeup(wait *waiter, deadline time.Time) error {
-	defer c.resumeTiming(time.Since(c.began))
+	spent := time.Since(c.began)
+	defer c.resumeTiming(spent)
 	if c.flush() != nil {
 		return errDisconnected
 	}

@@ -319,7 +319,8 @@ func (c *client) shrinkBuffers() {
 // flush sends the buffered replies in the middle of a batch. The time that the client takes to read them does not
 // count as the latency of a command.
 func (c *client) flush() error {
-	defer c.resumeTiming(time.Since(c.began))
+	spent := time.Since(c.began)
+	defer c.resumeTiming(spent)
 	return c.flushAt(time.Now())
 }
 
