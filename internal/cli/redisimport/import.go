@@ -142,7 +142,7 @@ func (im *importer) inspectSource(ctx context.Context) error {
 			im.result.Notes = append(im.result.Notes, fmt.Sprintf("database %s of the source also has keys: import it separately", database[1]))
 		case expiring != nil && expiring[1] != "0":
 			im.result.ExpiringFields, _ = strconv.Atoi(expiring[1]) // the pattern matches only digits
-			im.result.Notes = append(im.result.Notes, expiring[1]+" hashes have fields with expiries: in Starling, these fields will not expire")
+			im.result.Notes = append(im.result.Notes, "hash fields do not expire in Starling; hashes that lose such expiries: "+expiring[1])
 		}
 	}
 	return nil
