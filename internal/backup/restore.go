@@ -114,8 +114,8 @@ func restoreRank(r *Record) int {
 }
 
 // In a linearizable bucket, a write is first committed to a log record, and is copied to the key's own
-// records later. Until then the write is pending. Restoring the log record is enough, because the key's next
-// leader replica applies the pending writes.
+// records later. Until then the write is pending. A restore applies the pending writes itself, because the
+// cluster may already have a newer log record.
 //
 // A large value of a pending write is stored outside the log record, and is called an attachment. Backup
 // files keep attachments inside the record's JSON. Release 0.3 ignores them there, and can still read the

@@ -536,9 +536,10 @@ func TestBackupHasPendingWrites(t *testing.T) {
 	}
 
 	restored := startBackupCluster(t, node.RepairOptions{})
-	r = restored.try("backup", "restore", c.repository)
 	reader := redis.NewClient(&redis.Options{Addr: restored.configs[0].Redis.Listen, DB: 9, ReadTimeout: time.Minute})
 	defer reader.Close()
+	c.check(reader.Set(t.Context(), "early", "v", 0).Err()) // the cluster's own log record now outranks the backup's
+	r = restored.try("backup", "restore", c.repository)
 	if got, err := reader.Get(t.Context(), "k").Bytes(); !bytes.Equal(got, value) {
 		t.Errorf("GET returns %d bytes and %v after the restore %+v", len(got), err, r)
 	}

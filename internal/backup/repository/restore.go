@@ -129,15 +129,35 @@ func (v *Repository) restoreSpan(ctx context.Context, m RestoreOptions, s backup
 		out.add(got)
 		return out, err
 	}
+	got, err := v.mergePacks(ctx, m, x, wanted)
+	out.add(got)
+	if err == nil {
+		err = v.recountExpired(ctx, x, m.Now, &out)
+	}
+	return out, err
+}
+
+// mergePacks sends the wanted records as they are, and then the pending writes that their log records list.
+func (v *Repository) mergePacks(
+	ctx context.Context, m RestoreOptions, x backup.Index, wanted []map[kv.Key]backup.Entry,
+) (RestoreResult, error) {
+	u := newUndeleter(m)
 	for i, p := range x.Packs {
-		got, err := v.restorePack(ctx, p, wanted[i], m.Target)
-		out.add(got)
-		if err != nil {
-			return out, err
+		got, err := v.restorePack(ctx, m, p, wanted[i], u.logs)
+		if u.out.add(got); err != nil {
+			return u.out, err
 		}
 	}
-	err = v.recountExpired(ctx, x, m.Now, &out)
-	return out, err
+	err := v.restoreUnappliedWrites(ctx, u, x)
+	if len(u.logs) > 0 { // the cluster may have skipped both a record and the pending write that replaces it
+		u.out.Changed, u.out.Deleted = removeDuplicates(u.out.Changed), removeDuplicates(u.out.Deleted)
+	}
+	return u.out, err
+}
+
+func removeDuplicates(keys []kv.Key) []kv.Key {
+	slices.SortFunc(keys, kv.Key.Compare)
+	return slices.Compact(keys)
 }
 
 // findMissing compares the backup of a partition range with the cluster. It returns the records that the
@@ -217,9 +237,10 @@ func differingLeaves(entries []backup.Entry, summaries []backup.Summary, partiti
 // IsLost reports whether err means that part of a backup is missing or damaged.
 func IsLost(err error) bool { return errors.Is(err, backup.ErrDamaged) || errors.Is(err, ErrNoFile) }
 
-// restorePack restores the selected records from one pack file of the backup.
+// restorePack restores the selected records from one pack file of the backup. It adds those that list pending
+// writes to logs.
 func (v *Repository) restorePack(
-	ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry, t Target,
+	ctx context.Context, m RestoreOptions, p backup.Pack, wanted map[kv.Key]backup.Entry, logs map[kv.Key]backup.Record,
 ) (out RestoreResult, err error) {
 	var batch []backup.Record
 	size := 0
@@ -227,12 +248,13 @@ func (v *Repository) restorePack(
 		if len(batch) == 0 {
 			return nil
 		}
-		got, err := t.Restore(ctx, batch)
+		got, err := m.Target.Restore(ctx, batch)
 		out.add(got)
 		batch, size = batch[:0], 0
 		return err
 	}
 	lost, err := v.readWanted(ctx, p, wanted, func(r backup.Record) error {
+		m.Only.noteLog(logs, r)
 		batch = append(batch, r)
 		if size += len(r.Raw); size < backup.BatchBytes && len(batch) < backup.BatchRecords {
 			return nil

@@ -1,7 +1,9 @@
 package repository
 
 import (
+	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -26,11 +28,17 @@ func (s Selection) contains(key kv.Key) bool {
 
 // removePending returns r without the pending writes that it lists. A key's record can also be the log of its
 // key group, and those writes may change keys outside the selection.
+//
+// The result has a lower version than r. Replicas never replace a record with another of the same version, so
+// they could not converge on the complete log record otherwise.
 func removePending(r backup.Record) (_ backup.Record, err error) {
 	if len(r.Record.Pending()) == 0 {
 		return r, nil
 	}
 	home := *r.Record.Home
+	if home.Step, err = findEarlierStep(r.Record); err != nil {
+		return r, err
+	}
 	home.Due, r.Record.Home = nil, &home
 	values := make([][]byte, len(r.Record.Live))
 	for i, v := range r.Record.Live {
@@ -41,6 +49,22 @@ func removePending(r backup.Record) (_ backup.Record, err error) {
 	}
 	r.Raw, err = backup.AppendRecord(nil, r.Key, r.Partition, r.Record, values)
 	return r, err
+}
+
+// findEarlierStep returns a step number just below that of a log record, which no version of that record has
+// had. All records of a partition share one numbering, so the step of its last pending write is such a number.
+func findEarlierStep(log kv.Record) (uint64, error) {
+	var step uint64
+	for _, write := range log.Pending() {
+		r, err := kv.DecodeRecord(write.Record)
+		if err != nil {
+			return 0, fmt.Errorf("%w: a pending write: %w", backup.ErrDamaged, err)
+		}
+		if r.HomeNumber() == log.HomeNumber() && r.Home.Step < log.Home.Step {
+			step = max(step, r.Home.Step)
+		}
+	}
+	return cmp.Or(step, log.Home.Step-1, 1), nil // a log record of release 0.3 may list no earlier write
 }
 
 func isGroupLog(key kv.Key) bool {

@@ -31,15 +31,19 @@ type undeleter struct {
 	out RestoreResult
 }
 
+func newUndeleter(m RestoreOptions) *undeleter {
+	return &undeleter{
+		target: m.Target, mergeOnly: !m.Deleted, only: m.Only, into: m.TargetBucket, now: kv.Instant(m.Now.UnixMilli()),
+		unread: make(map[kv.Key]int), partial: make(map[kv.Key][]backup.Record), logs: make(map[kv.Key]backup.Record),
+	}
+}
+
 // undeletePacks restores the selected records of each pack file key by key. If m.Deleted is set, it includes
 // those that were deleted after the backup.
 func (v *Repository) undeletePacks(
 	ctx context.Context, m RestoreOptions, x backup.Index, wanted []map[kv.Key]backup.Entry,
 ) (RestoreResult, error) {
-	u := &undeleter{
-		target: m.Target, now: kv.Instant(m.Now.UnixMilli()), unread: make(map[kv.Key]int), partial: make(map[kv.Key][]backup.Record),
-		mergeOnly: !m.Deleted, only: m.Only, into: m.TargetBucket,
-	}
+	u := newUndeleter(m)
 	for _, entries := range wanted {
 		for key := range entries {
 			u.unread[key.Own()]++
@@ -55,15 +59,15 @@ func (v *Repository) undeletePacks(
 		}
 	}
 	err := u.restoreRemaining(ctx)
+	if err == nil {
+		err = v.restoreUnappliedWrites(ctx, u, x)
+	}
 	return u.out, err
 }
 
 // findPendingWrites finds the writes that were committed but not yet applied when the backup was taken. Such
 // a write exists only in a replicated log record, so the log records must be read before the keys that they
 // change.
-//
-// If a key has no records of its own in the backup, findPendingWrites restores the key from its pending
-// writes immediately.
 func (v *Repository) findPendingWrites(
 	ctx context.Context, u *undeleter, x backup.Index, wanted []map[kv.Key]backup.Entry,
 ) (err error) {
@@ -78,16 +82,69 @@ func (v *Repository) findPendingWrites(
 	}
 	// The caller reads the selected records again to restore them, and reports their loss then.
 	u.out.Failed = slices.DeleteFunc(u.out.Failed, func(f Failure) bool { return u.only.contains(f.Key) })
-	onlyPending := maps.Clone(u.logs)
-	for i := range x.Entries {
-		delete(onlyPending, x.Entries[i].Key.Own())
+	return nil
+}
+
+// restoreUnappliedWrites restores the pending writes of the keys that are left in u.logs. These keys have no
+// records in the backup, or their records were not sent or were sent unchanged.
+//
+// Restoring the log record is not enough: the cluster ignores it if a client has used its key group since.
+func (v *Repository) restoreUnappliedWrites(ctx context.Context, u *undeleter, x backup.Index) error {
+	if len(u.logs) == 0 {
+		return nil
 	}
-	for _, key := range slices.SortedFunc(maps.Keys(onlyPending), kv.Key.Compare) {
-		if err := u.restoreWithPending(ctx, key, nil); err != nil {
+	targets := findPendingTargets(u.logs)
+	saved, damaged := make(map[kv.Key][]backup.Record), make(map[kv.Key]bool)
+	for i, wanted := range x.ByPack(func(k kv.Key) bool { return targets[k] }) {
+		lost, err := v.readWanted(ctx, x.Packs[i], wanted, func(r backup.Record) error {
+			saved[r.Key.Own()] = append(saved[r.Key.Own()], r)
+			return nil
+		})
+		if err != nil {
+			return err
+		}
+		for _, f := range lost {
+			damaged[f.Key.Own()] = true
+		}
+	}
+	for _, key := range slices.SortedFunc(maps.Keys(u.logs), kv.Key.Compare) {
+		applied, err := backup.ApplyPending(u.logs[key], key, saved[key])
+		if damaged[key] {
+			err = errPendingOnLost
+		}
+		if err != nil {
+			u.out.Failed = append(u.out.Failed, Failure{key, err})
+		} else if err := u.restoreKey(ctx, findChanged(saved[key], applied)); err != nil {
 			return err
 		}
 	}
-	return nil
+	return u.flush(ctx)
+}
+
+// findPendingTargets returns the keys of the records that the pending writes in the given log records replace.
+func findPendingTargets(logs map[kv.Key]backup.Record) map[kv.Key]bool {
+	targets, seen := make(map[kv.Key]bool), make(map[kv.Key]bool)
+	for key := range logs {
+		if log := logs[key]; !seen[log.Key] { // many keys may share one log record
+			seen[log.Key] = true
+			for _, write := range log.Record.Pending() {
+				targets[write.Of(log.Key)] = true
+			}
+		}
+	}
+	return targets
+}
+
+var errPendingOnLost = fmt.Errorf("%w: records of this key are lost, so its last write cannot be restored", backup.ErrDamaged)
+
+// findChanged returns the records that [backup.ApplyPending] has replaced in before, or has appended to it.
+func findChanged(before, after []backup.Record) (changed []backup.Record) {
+	for i := range after {
+		if i >= len(before) || after[i].Digest != before[i].Digest {
+			changed = append(changed, after[i])
+		}
+	}
+	return changed
 }
 
 // restoreWithPending applies the pending writes from a key's log record to its records, and restores the
@@ -128,6 +185,7 @@ var errIncompleteList = fmt.Errorf("%w: other records of this key are lost, so i
 // restores their surviving records, except those of lists and streams, and then sends all queued batches.
 func (u *undeleter) restoreRemaining(ctx context.Context) error {
 	for _, key := range slices.SortedFunc(maps.Keys(u.partial), kv.Key.Compare) {
+		delete(u.logs, key)
 		var usable []backup.Record
 		for _, r := range u.partial[key] {
 			if backup.IsListOrStream(r.Key) {
