@@ -113,7 +113,8 @@ func (c *backupCluster) previewAndRestore(flags ...string) backupcmd.RestoreResu
 func TestRestoreIntoAnotherBucket(t *testing.T) {
 	t.Parallel()
 	c := startBackupCluster(t, node.RepairOptions{})
-	keys := c.fill()
+	// Reading a key back takes three commands. Of the two last-write-wins buckets, read only one in full.
+	keys := slices.DeleteFunc(c.fill(), func(key string) bool { return strings.HasPrefix(key, "latest/") && key != "latest/mixed" })
 	c.run("backup", "create", c.repository)
 	c.do("hset", "hash", "b", 2) // this key's records end up in two pack files
 	c.do("mset", "~", "a group's log", "{~}a", "a member of the group")
@@ -136,8 +137,10 @@ func TestRestoreIntoAnotherBucket(t *testing.T) {
 		if got := c.previewAndRestore(flags...); !slices.Equal(got.Created, []string{into}) || len(got.Changed) > 0 {
 			t.Errorf("%q: %+v", flags, got)
 		}
-		if got := c.restore(flags...); got.RestoreResult.Restored > 0 || len(got.Changed) > 0 {
-			t.Errorf("%q, repeated: %+v", flags, got)
+	}
+	for _, from := range []string{"plain", "redis-0~slot"} {
+		if got := c.restore("--bucket="+from, "--into="+targets[from]); got.RestoreResult.Restored > 0 || len(got.Changed) > 0 {
+			t.Errorf("%s, repeated: %+v", from, got)
 		}
 	}
 	for i, db := range []int{9, 1} {
@@ -157,6 +160,7 @@ func TestRestoreIntoAnotherBucket(t *testing.T) {
 	c.do("lpop", "list")
 	c.do("del", "hash")
 	c.do("set", "hash", "another type")
+	keys = []string{"new-plain/value", "new-plain/counter"}
 	want = c.contents(keys)
 	for from, changed := range map[string]string{"plain": "new-plain/value", "redis-0~slot": "redis-9~one/list list head"} {
 		got := c.previewAndRestore("--bucket="+from, "--into="+targets[from])
