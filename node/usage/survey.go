@@ -3,6 +3,7 @@ package usage
 import (
 	"errors"
 	"maps"
+	"math"
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
@@ -58,7 +59,7 @@ func (s *sample) add(slot kv.Slot, weight float64) {
 		return
 	}
 	s.slots[slot] = hash
-	for len(s.slots) > s.limit {
+	for len(s.slots) > s.limit && s.mask != math.MaxUint64 { // names can be chosen so that their hashes are all zero
 		s.mask = s.mask<<1 | 1
 		maps.DeleteFunc(s.slots, func(_ kv.Slot, hash uint64) bool { return hash&s.mask != 0 })
 	}
@@ -88,21 +89,31 @@ func (s *survey) measureBuckets() (map[string]schema.Usage, error) {
 	if err != nil {
 		return nil, err
 	}
+	result := make(map[string]schema.Usage)
+	for len(buckets) > 0 && err == nil {
+		buckets, err = s.measureBatch(buckets, sharing, result)
+	}
+	return result, err
+}
+
+// measureBatch adds the usage of the first buckets to result, and returns the remaining ones. A batch ends when
+// its samples have used up the budget of keys, so that the memory for samples does not grow with the number of
+// buckets.
+func (s *survey) measureBatch(buckets []string, sharing int, result map[string]schema.Usage) (rest []string, err error) {
 	samples, large, sampled := make(map[string]*sample), make(map[string]*sample), 0
-	for _, name := range buckets {
-		found, err := s.sampleIndex(name, s.limits.names.divide(sharing), s.limits.keys.divide(sharing))
+	for rest = buckets; len(rest) > 0 && sampled <= s.limits.keys.total; rest = rest[1:] {
+		found, err := s.sampleIndex(rest[0], s.limits.names.divide(sharing), s.limits.keys.divide(sharing))
 		if err != nil {
 			return nil, err
 		}
-		if samples[name] = found; !found.complete {
-			large[name] = newSample(found.limit)
+		if samples[rest[0]] = found; !found.complete {
+			large[rest[0]] = newSample(found.limit)
 		}
 		sampled += len(found.slots)
 	}
 	if err := s.sampleLeaves(large); err != nil {
 		return nil, err
 	}
-	result := make(map[string]schema.Usage)
 	for name, found := range samples {
 		// The scanned leaves may have missed most of a bucket. The index then gives a better lower bound.
 		if other := large[name]; other != nil && other.names > found.names {
@@ -117,7 +128,7 @@ func (s *survey) measureBuckets() (map[string]schema.Usage, error) {
 			result[name] = u
 		}
 	}
-	return result, nil
+	return rest, nil
 }
 
 // listBuckets returns the buckets in the key index, and how many of them exceed the smallest sample. Only

@@ -100,6 +100,25 @@ func TestMeasurePastLimits(t *testing.T) {
 	}
 }
 
+// Buckets whose samples together exceed the budget of keys are measured in batches, and remain exact.
+func TestMeasureManyBuckets(t *testing.T) {
+	live := make(map[kv.Key]bool)
+	for i := range 100 {
+		live[kv.Key{Bucket: fmt.Sprint("b", i%25), Name: fmt.Sprintf("%05d", i)}] = true
+	}
+	m := fillMeter(t, live)
+	m.limits.keys = budget{total: 10, least: 10, most: 10}
+	got, err := m.Measure(t.Context(), nil, slices.Repeat([]bool{true}, testPartitions))
+	if err != nil || len(got) != 25 {
+		t.Fatalf("%d buckets, %v", len(got), err)
+	}
+	for name, u := range got {
+		if want := (schema.Usage{Keys: 4, Bytes: 60, Exact: true}); u != want {
+			t.Errorf("%s: %+v, want %+v", name, u, want)
+		}
+	}
+}
+
 func TestMeasureReusesResult(t *testing.T) {
 	m, all := fillMeter(t, map[kv.Key]bool{{Bucket: "b", Name: "k"}: true}), slices.Repeat([]bool{true}, testPartitions)
 	if _, err := m.Measure(t.Context(), nil, all); err != nil {

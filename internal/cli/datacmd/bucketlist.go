@@ -52,7 +52,7 @@ func (c *bucketListCmd) Run(ctx context.Context, env *base.Env) error {
 		if all, err = c.fetchProperties(ctx); err != nil {
 			return err
 		}
-		base.Printf(env.Stderr, "only buckets with properties are listed, because counting keys needs a node of release 0.4: %v\n", usageErr)
+		base.Printf(env.Stderr, "only buckets with properties are listed, because no node could count keys (release 0.3 cannot): %v\n", usageErr)
 	}
 	for _, name := range slices.SortedFunc(maps.Keys(list.Silent), base.CompareNames) {
 		base.Printf(env.Stderr, "%s did not count its keys, so any that only it stores are missing: %s\n", name, list.Silent[name])
@@ -61,7 +61,7 @@ func (c *bucketListCmd) Run(ctx context.Context, env *base.Env) error {
 		switch {
 		case len(all) > 0:
 			printBucketList(p, all)
-		case usageErr == nil:
+		case usageErr == nil && len(list.Silent) == 0: // otherwise there may be buckets that no node has counted
 			p.Linef("no bucket has keys or properties")
 		}
 	})
