@@ -160,6 +160,7 @@ const (
 	MinTTL              = message.MinTTL
 	MaxTTL              = message.MaxTTL
 	ObjectBytes         = message.ObjectBytes
+	SiblingsMax         = message.SiblingsMax
 	WriteIDWindow       = message.WriteIDWindow
 )
 

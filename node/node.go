@@ -298,7 +298,7 @@ func (n *Node) startServers() (err error) {
 		Copy:    resp.Copier{Procedures: n.Coordinator()}.Copy,
 		Delete:  resp.Deleter{Coordinator: n.Coordinator(), Buckets: n.Buckets}.Delete,
 		Compact: n.compactStore,
-		Queues:  resp.Copier{Procedures: n.Coordinator()},
+		Queues:  resp.Copier{Procedures: n.Coordinator()}, HasOldMember: n.HasOldMember,
 		Buckets: n.BucketAdmin(), Access: n.AccessAdmin(), Gate: n.gate, Audit: n.audit,
 		Defaults: n.cfg.Defaults, Reach: n.dialAdminByName,
 		Keyring: n.tokenKeyring, Registry: n.registry, Log: n.log.Named("api"), Web: n.cfg.Web, TLS: n.tlsPort,

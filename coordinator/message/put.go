@@ -14,11 +14,14 @@ import (
 // Put is a request to write a value, or to delete one if Tombstone is set.
 type Put struct {
 	Options
-	Key         kv.Key
-	Tombstone   bool
-	Value       []byte
-	ContentType string
-	Meta        []kv.Meta // sorted by name
+	Key       kv.Key
+	Tombstone bool
+	// NoDefaultTTL exempts the write from the bucket's default TTL. The node that receives the client's request
+	// applies that default, so this field is not sent over the network.
+	NoDefaultTTL bool
+	Value        []byte
+	ContentType  string
+	Meta         []kv.Meta // sorted by name
 	// TTL is the value's time to live, from [MinTTL] to [MaxTTL] with millisecond precision, or zero for no
 	// expiry. It starts when the coordinating replica assigns the write's dot, by that replica's clock.
 	TTL time.Duration
@@ -118,7 +121,7 @@ func (p Put) ApplyBucket(b *bucket.Entry) (Put, error) {
 				"or raise the bucket's max_value", b.MaxValue, p.Key.Bucket, size),
 		}
 	}
-	if p.TTL == 0 && !p.Tombstone {
+	if p.TTL == 0 && !p.Tombstone && !p.NoDefaultTTL {
 		p.TTL = b.TTL
 	}
 	if b.Policy() == bucket.LWW && len(p.Token.Seen) == 0 && p.Condition.IsZero() {

@@ -8,8 +8,10 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -245,6 +247,8 @@ func TestExport(t *testing.T) {
 	t.Run("Redis clients read the same", func(t *testing.T) { rapid.Check(t, n.checkRedisRoundTrip) })
 	t.Run("large keys", n.testLargeKeys)
 	t.Run("existing keys", n.testExistingKeys)
+	t.Run("expiries of siblings", n.testSiblingExpiries)
+	t.Run("counters", n.testImportedCounters)
 }
 
 // testLargeKeys exceeds the limits of lines, pages and batches, and interrupts and repeats the import.
@@ -326,8 +330,10 @@ func (n *exportNode) testExistingKeys(t *testing.T) {
 	if got := n.mustRun(t, "", "export", "old"); got != want {
 		t.Errorf("after the import:\n%s", got)
 	}
-	if r := n.run("", "import", path, "--keep"); r.code != base.ExitUsage || !strings.Contains(r.err, "--keep") {
-		t.Errorf("--keep: %+v", r)
+	for _, flag := range []string{"--keep", "--parallel=4"} {
+		if r := n.run("", "import", path, flag); r.code != base.ExitUsage || !strings.Contains(r.err, "do not apply to an export") {
+			t.Errorf("%s: %+v", flag, r)
+		}
 	}
 	if r := n.run("", "export", "missing"); r.code != base.ExitNotFound || r.out != "" {
 		t.Errorf("a missing bucket: %+v", r)
@@ -382,6 +388,64 @@ func TestExportOneKey(t *testing.T) {
 		}
 		if response.Body.Close(); response.StatusCode != http.StatusBadRequest {
 			t.Errorf("%s: status %d, want 400", query, response.StatusCode)
+		}
+	}
+}
+
+// reimport imports lines into a new bucket with the given properties, and returns the lines of its export.
+func (n *exportNode) reimport(t *testing.T, bucket, properties, lines string) string {
+	t.Helper()
+	header := fmt.Sprintf(`{"type":"header","format":"starling-export","version":1,"bucket":%q,"properties":%s}`, bucket, properties)
+	n.mustRun(t, header+"\n"+lines+`{"type":"end"}`, "import", "-")
+	exported := strings.SplitAfter(n.mustRun(t, "", "export", bucket), "\n")
+	return strings.Join(exported[1:len(exported)-2], "")
+}
+
+func (n *exportNode) testSiblingExpiries(t *testing.T) {
+	// These siblings keep different expiries, which may shift a little, so only their days are compared.
+	mixed := strings.ReplaceAll(`{"key":"a","type":"value","values":[{"data":"1"},{"data":"2",EXPIRES},{"data":"3"}]}
+{"key":"b","type":"value","values":[{"data":"1",EXPIRES},{"data":"2"}]}
+{"key":"b","type":"set","part":1,"members":["a"]}
+{"key":"c","type":"value","values":[{"data":"1"},{"data":"2",EXPIRES}]}
+{"key":"c","type":"set","part":1,"expires":"DAYT12:30:00Z","members":["a"]}
+`, "EXPIRES", `"expires":"DAYT12:00:00Z"`)
+	mixed = strings.ReplaceAll(mixed, "DAY", time.Now().AddDate(0, 1, 0).Format(time.DateOnly))
+	timeOfDay := regexp.MustCompile(`T[0-9:.]+Z`)
+	const shared = `{"key":"a","type":"value","values":[{"data":"1","expires":"2500-01-01T00:00:00.123Z"},` +
+		`{"data":"2","expires":"2500-01-01T00:00:00.123Z"}]}` + "\n"
+	for i, properties := range []string{`{}`, `{"ttl":"1h"}`, `{"ttl":"1h","home":true,"policy":"siblings"}`} {
+		got := n.reimport(t, fmt.Sprint("mixed", i), properties, mixed)
+		if timeOfDay.ReplaceAllString(got, "") != timeOfDay.ReplaceAllString(mixed, "") {
+			t.Errorf("%s:\n%swant\n%s", properties, got, mixed)
+		}
+		if got := n.reimport(t, fmt.Sprint("shared", i), properties, shared); got != shared {
+			t.Errorf("%s:\n%swant\n%s", properties, got, shared)
+		}
+	}
+}
+
+// testImportedCounters increments a counter that has a sibling, and one that must not get the default TTL.
+func (n *exportNode) testImportedCounters(t *testing.T) {
+	const total = `{"data":"%d","content_type":"text/plain; charset=utf-8"}`
+	for i, c := range []struct{ properties, values string }{
+		{`{"policy":"siblings"}`, `{"data":"80"},` + total}, {`{"policy":"lww","ttl":"1h"}`, total}, {`{"home":true}`, total},
+	} {
+		bucket, line := fmt.Sprint("counters", i), `{"key":"k","type":"value","values":[`+c.values+"]}\n"
+		n.reimport(t, bucket, c.properties, fmt.Sprintf(line, 7))
+		var clients sync.WaitGroup
+		for range 4 {
+			clients.Go(func() {
+				response, err := n.http.Post(n.url+"/counter/"+bucket+"/k", "application/json", strings.NewReader(`{"add":1}`))
+				if err != nil {
+					t.Error(err)
+					return
+				}
+				response.Body.Close()
+			})
+		}
+		clients.Wait()
+		if got, want := n.mustRun(t, "", "export", bucket), fmt.Sprintf(line, 11); !strings.Contains(got, want) {
+			t.Errorf("%s:\n%swant\n%s", c.properties, got, want)
 		}
 	}
 }

@@ -2,6 +2,7 @@ package exportfile
 
 import (
 	"bytes"
+	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -11,7 +12,40 @@ import (
 	"time"
 	"unicode/utf16"
 	"unicode/utf8"
+
+	"github.com/starling-kv/starling/internal/jsontext"
 )
+
+// Data is a byte string that may be large. Its JSON form is that of a [jsontext.Text], except that it also uses
+// base64 for valid UTF-8 that escaping would inflate. A value of NUL bytes would otherwise grow to six times
+// its size, and no node would accept the line.
+type Data string
+
+// MarshalJSON implements [json.Marshaler].
+func (d Data) MarshalJSON() ([]byte, error) {
+	if b := []byte(d); isInflatedByEscaping(b) {
+		return append(base64.StdEncoding.AppendEncode([]byte(`{"base64":"`), b), `"}`...), nil
+	}
+	return jsontext.Text(d).MarshalJSON()
+}
+
+// UnmarshalJSON implements [json.Unmarshaler].
+func (d *Data) UnmarshalJSON(b []byte) error { return (*jsontext.Text)(d).UnmarshalJSON(b) }
+
+// EncodeFieldName returns the name of a hash field as a [jsontext.Name] in JSON. It uses base64 where [Data] does.
+func EncodeFieldName(name string) string {
+	if b := []byte(name); isInflatedByEscaping(b) {
+		return "base64:" + base64.StdEncoding.EncodeToString(b)
+	}
+	return jsontext.Name(name).JSON()
+}
+
+// isInflatedByEscaping reports whether b would grow by more than half as a JSON string. The allowance keeps short
+// text with a few escape sequences readable.
+func isInflatedByEscaping(b []byte) bool {
+	const allowance = 32
+	return jsontext.Size(b) > len(b)+len(b)/2+allowance
+}
 
 // Encode returns v as one line of JSON, with its newline.
 func Encode(v any) ([]byte, error) {

@@ -38,18 +38,18 @@ type Line struct {
 	// Expires is the expiry of a key with collections. Values have their own.
 	Expires time.Time `json:"expires,omitzero"`
 
-	Values  []Value                  `json:"values,omitempty"` // siblings, oldest first
-	Members []jsontext.Text          `json:"members,omitempty"`
-	Fields  map[string]jsontext.Text `json:"fields,omitempty"` // by the JSON form of a [jsontext.Name]
-	Scores  []Score                  `json:"scores,omitempty"`
-	List    *List                    `json:"list,omitempty"`
-	Stream  *Stream                  `json:"stream,omitempty"`
-	Group   *Group                   `json:"group,omitempty"`
+	Values  []Value         `json:"values,omitempty"` // siblings, oldest first
+	Members []Data          `json:"members,omitempty"`
+	Fields  map[string]Data `json:"fields,omitempty"` // the names are encoded by [EncodeFieldName]
+	Scores  []Score         `json:"scores,omitempty"`
+	List    *List           `json:"list,omitempty"`
+	Stream  *Stream         `json:"stream,omitempty"`
+	Group   *Group          `json:"group,omitempty"`
 }
 
 // Value is a key's value, one of its siblings, or the total of a counter.
 type Value struct {
-	Data            *jsontext.Text           `json:"data"`
+	Data            *Data                    `json:"data"`
 	ContentType     jsontext.Text            `json:"content_type,omitempty"`
 	ContentEncoding jsontext.Text            `json:"content_encoding,omitempty"`
 	Meta            map[string]jsontext.Text `json:"meta,omitempty"`
@@ -58,14 +58,14 @@ type Value struct {
 
 // Score is a member of a sorted set.
 type Score struct {
-	Item  *jsontext.Text `json:"item"`
-	Score *kv.Number     `json:"score"`
+	Item  *Data      `json:"item"`
+	Score *kv.Number `json:"score"`
 }
 
 // List holds consecutive elements of a list. Index is the position of the first of them.
 type List struct {
-	Index    int             `json:"index"`
-	Elements []jsontext.Text `json:"elements"`
+	Index    int    `json:"index"`
+	Elements []Data `json:"elements"`
 }
 
 // Stream holds a stream's counters and some of its entries, in the order of their IDs.
@@ -78,8 +78,8 @@ type Stream struct {
 
 // Entry is a stream entry. Fields alternates between names and values, because names may repeat.
 type Entry struct {
-	ID     ID              `json:"id"`
-	Fields []jsontext.Text `json:"fields"`
+	ID     ID     `json:"id"`
+	Fields []Data `json:"fields"`
 }
 
 // Group holds a consumer group, all its consumers, and some of its pending entries.
@@ -169,8 +169,8 @@ func ParseLine(b []byte) (*Line, error) {
 	case TypeValue:
 		return l, l.checkValues()
 	case TypeList:
-		if l.List.Index < 0 || len(l.List.Elements) == 0 {
-			return nil, errors.New(`invalid list: give an "index" of 0 or more, and at least one element`)
+		if l.List.Index < 0 || l.List.Index > 0 && l.Part == 0 || len(l.List.Elements) == 0 {
+			return nil, errors.New(`invalid list: give at least one element, and set "index" to the number of elements in earlier lines`)
 		}
 		return l, nil
 	case TypeStream:
@@ -181,6 +181,9 @@ func ParseLine(b []byte) (*Line, error) {
 	_, err := l.ItemOps()
 	return l, err
 }
+
+// IsQueue reports whether the line is part of a list or a stream.
+func (l *Line) IsQueue() bool { return l.List != nil || l.Stream != nil || l.Group != nil }
 
 // checkType checks that the line has the data field of its type, and no other.
 func (l *Line) checkType() error {

@@ -13,8 +13,9 @@ const (
 	// Format and Version identify the file format in its header.
 	Format  = "starling-export"
 	Version = 1
-	// MaxLineBytes limits a line. A key's values total at most 16 MiB, and JSON may need six bytes for one.
-	MaxLineBytes = 100 << 20
+	// MaxLineBytes limits a line, so that it fits into the 48 MiB that a node has for request bodies. An
+	// exported line holds up to 20 MiB, which grow by at most half in JSON: see [Data].
+	MaxLineBytes = 40 << 20
 )
 
 // Header is the first line of a file.
@@ -123,6 +124,23 @@ func (r *Reader) checkOrder(l *Line) error {
 	}
 	if l.Part != want {
 		return fmt.Errorf(`"part" is %d, but should be %d: keep the lines of a key together, and number them from 0`, l.Part, want)
+	}
+	if l.Part > 0 && l.IsQueue() {
+		return checkContinues(r.previous, l)
+	}
+	return nil
+}
+
+// checkContinues checks that a line of a list or stream fits the previous line of its key. A node notices a
+// mismatch only after it has replaced the target's key.
+func checkContinues(previous, l *Line) error {
+	switch {
+	case !previous.IsQueue() || (previous.List == nil) != (l.List == nil):
+		return fmt.Errorf("a line of type %s cannot follow one of type %s: begin the key with its list or stream", l.Type, previous.Type)
+	case l.List != nil:
+		if want := previous.List.Index + len(previous.List.Elements); l.List.Index != want {
+			return fmt.Errorf(`"index" is %d, but should be %d: count the elements in the key's earlier lines`, l.List.Index, want)
+		}
 	}
 	return nil
 }

@@ -86,15 +86,53 @@ func TestBadLines(t *testing.T) {
 		`"type":"set","members":["a"],"part":1`:                        `"part" is 1, but should be 0`,
 		`"type":"set","members":["a"]} {"key":"k"`:                     "one object on each line",
 		`"type":"zset","scores":[{"item":"a"}]`:                        `"score"`,
-		`"type":"list"`:                                                `"list" is missing`,
-		`"type":"SET","members":["a"]`:                                 "unknown type",
-		`"type":"group","group":{"name":"g"}`:                          "after its stream",
-		`"type":"stream","stream":{"last_id":"1"}`:                     "not a stream ID",
-		`"type":"stream","stream":{"entries":[{"id":"1-1"}]}`:          "last_id",
+		`"type":"list","list":{"index":1,"elements":["a"]}`:            "earlier lines",
+		`"type":"list"`:                                       `"list" is missing`,
+		`"type":"SET","members":["a"]`:                        "unknown type",
+		`"type":"group","group":{"name":"g"}`:                 "after its stream",
+		`"type":"stream","stream":{"last_id":"1"}`:            "not a stream ID",
+		`"type":"stream","stream":{"entries":[{"id":"1-1"}]}`: "last_id",
 	} {
 		_, err := readAll(header + "\n" + `{"key":"k",` + fields + "}\n" + end)
 		if err == nil || !strings.HasPrefix(err.Error(), "line 3: ") || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %s", fields, err, want)
+		}
+	}
+}
+
+func TestPartsThatDoNotFitTogether(t *testing.T) {
+	const list = `{"key":"k","type":"list","list":{"elements":["a"]}}` + "\n"
+	for lines, want := range map[string]string{
+		list + `{"key":"k","type":"list","part":1,"list":{"index":2,"elements":["b"]}}`: `line 3: "index" is 2, but should be 1`,
+		milk + `{"key":"k","type":"list","part":1,"list":{"elements":["b"]}}`:           "line 3: a line of type list cannot follow",
+		list + `{"key":"k","type":"group","part":1,"group":{"name":"g"}}`:               "line 3: a line of type group cannot follow",
+	} {
+		if _, err := readAll(header + lines); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: %v, want %s", lines, err, want)
+		}
+	}
+}
+
+// MaxLineBytes relies on this bound.
+func TestDataGrowsByAtMostHalf(t *testing.T) {
+	for _, unit := range []string{"\x00", `"`, "\u2028", "\xff", "<", `{"a":10}`} {
+		d := Data(strings.Repeat(unit, 1000))
+		for _, l := range []Line{
+			{Type: TypeValue, Values: []Value{{Data: &d}}},
+			{Type: TypeSet, Members: []Data{d + "a"}},
+			{Type: TypeHash, Fields: map[string]Data{"a": d}},
+			{Type: TypeHash, Fields: map[string]Data{EncodeFieldName(string(d) + "a"): ""}},
+			{Type: TypeList, List: &List{Elements: []Data{d}}},
+			{Type: TypeStream, Stream: &Stream{LastID: ID{1, 1}, Entries: []Entry{{ID{1, 1}, []Data{"a", d}}}}},
+		} {
+			l.Key = "k"
+			b, err := Encode(l)
+			if err != nil || len(b) > len(d)*3/2+200 {
+				t.Errorf("a %s with %d bytes of %q takes %d bytes: %v", l.Type, len(d), unit, len(b), err)
+			}
+			if got, err := ParseLine(b); err != nil || !reflect.DeepEqual(*got, l) {
+				t.Errorf("a %s with %q does not survive a round trip: %v", l.Type, unit, err)
+			}
 		}
 	}
 }

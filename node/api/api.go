@@ -63,6 +63,9 @@ type Options struct {
 	// Queues reads and writes lists and streams for the routes /export/ and /import/. By default it is nil, and
 	// these routes cannot be used on lists and streams.
 	Queues transfer.Queues
+	// HasOldMember reports whether a member of the cluster runs release 0.3. By default it is nil, and the route
+	// /import/ cannot be used on lists, streams and long item names.
+	HasOldMember func(context.Context) bool
 	// DevSocket is the control socket of "starling dev". By default, the routes under /dev respond with 404.
 	DevSocket string
 	// Gate authorizes requests. Audit logs denied requests and the changes that admins make.
@@ -155,7 +158,9 @@ func New(o Options) (*Server, error) {
 		Usage: o.Usage, Defaults: o.Defaults, Metrics: promhttp.HandlerFor(o.Registry, promhttp.HandlerOpts{}),
 		SlowLog: o.SlowLog, HotKeys: o.HotKeys, LogLevel: o.LogLevel,
 	}
-	transferService := &transfer.Service{Server: server, KV: o.KV, Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table}
+	transferService := &transfer.Service{
+		Server: server, KV: o.KV, Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table, HasOldMember: o.HasOldMember,
+	}
 	s := &Server{server: server, routes: slices.Concat(dataService.Routes(), transferService.Routes(), adminService.Routes())}
 	server.SetRoutes(s.routes)
 	return s, nil

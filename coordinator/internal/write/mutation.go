@@ -14,6 +14,7 @@ type Mutation struct {
 	WriteID      kv.WriteID
 	First        bool // no earlier attempt under WriteID can have been applied: see [message.Put]
 	Precondition message.Precondition
+	NoDefaultTTL bool // the bucket's default TTL does not apply: see [message.Put]
 }
 
 // MutationResult is the result of a successful [Mutation].
@@ -35,7 +36,10 @@ type MutationResult struct {
 
 // ToPut converts the mutation into a [message.Put], the form in which it is routed and forwarded.
 func (m Mutation) ToPut() message.Put {
-	return message.Put{Options: m.Options, Key: m.Key, Ops: m.Ops, WriteID: m.WriteID, FirstAttempt: m.First, Precondition: m.Precondition}
+	return message.Put{
+		Options: m.Options, Key: m.Key, Ops: m.Ops, WriteID: m.WriteID, FirstAttempt: m.First, Precondition: m.Precondition,
+		NoDefaultTTL: m.NoDefaultTTL,
+	}
 }
 
 // Validate refuses a mutation that is invalid, or too large to be sent to a replica and stored in one

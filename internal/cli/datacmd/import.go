@@ -100,8 +100,9 @@ type importer struct {
 
 // importExport imports a file from starling export.
 func (c *ImportCmd) importExport(ctx context.Context, env *base.Env) error {
-	if c.Keep || c.N != 0 || c.W != "" || c.Sync != nil || c.Timeout != 0 {
-		return base.Usagef("--keep, --n, --w, --sync and --timeout do not apply to an export: remove them, " +
+	const defaultParallel = 32
+	if c.Keep || c.Parallel != defaultParallel || c.N != 0 || c.W != "" || c.Sync != nil || c.Timeout != 0 {
+		return base.Usagef("--keep, --parallel, --n, --w, --sync and --timeout do not apply to an export: remove them, " +
 			"and use --bucket to import into a bucket with other keys or properties")
 	}
 	return exportcmd.Import{ClusterFlags: c.ClusterFlags, OutputFlags: c.OutputFlags, Path: string(c.Dir), Bucket: c.Bucket}.Run(ctx, env)

@@ -13,7 +13,9 @@ import (
 	"io"
 	"maps"
 	"net/http"
+	"net/http/httptrace"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/starling-kv/starling/internal/cli/base"
@@ -45,7 +47,7 @@ func (c *ExportCmd) Run(ctx context.Context, env *base.Env) error {
 	if err := (kv.Key{Bucket: c.Bucket, Name: "any"}).Validate(); err != nil {
 		return base.Usagef("%w", err)
 	}
-	nodes, err := connect(ctx, c.ClusterFlags)
+	nodes, err := connect(ctx, env, c.ClusterFlags)
 	if err != nil {
 		return err
 	}
@@ -88,6 +90,7 @@ type cluster struct {
 	urls     []string
 	current  int
 	attempts int
+	stderr   io.Writer
 }
 
 const (
@@ -101,9 +104,9 @@ var retriedCodes = []kv.Code{
 	kv.CodeNotReady, kv.CodeOverloaded, kv.CodeTimeout, kv.CodeQuorumUnreached, kv.CodeOverRate, schema.CodeNoRoute,
 }
 
-func connect(ctx context.Context, flags base.ClusterFlags) (*cluster, error) {
+func connect(ctx context.Context, env *base.Env, flags base.ClusterFlags) (*cluster, error) {
 	urls, err := flags.FindEndpoints(ctx)
-	return &cluster{urls: urls, attempts: cmp.Or(flags.Attempts, defaultAttempts)}, err
+	return &cluster{urls: urls, attempts: cmp.Or(flags.Attempts, defaultAttempts), stderr: env.Stderr}, err
 }
 
 func codeOf(err error) kv.Code {
@@ -116,7 +119,7 @@ func codeOf(err error) kv.Code {
 // call sends a request that is safe to repeat, and decodes the JSON response.
 func (c *cluster) call(ctx context.Context, method, path string, body []byte, into any) error {
 	for attempt := 1; ; attempt++ {
-		err := send(ctx, method, c.urls[c.current]+path, body, into)
+		err := c.send(ctx, method, c.urls[c.current]+path, body, into)
 		code := codeOf(err)
 		switch {
 		case code == schema.CodeNoRoute && attempt >= min(len(c.urls), c.attempts):
@@ -131,9 +134,23 @@ func (c *cluster) call(ctx context.Context, method, path string, body []byte, in
 	}
 }
 
-func send(ctx context.Context, method, target string, body []byte, into any) error {
+// send makes one attempt at a request. If the response to an import is lost, send returns only after the node's
+// time limit has passed. Until then the node may still be writing, which would duplicate the siblings that a
+// retry writes, or remove the later parts of a key.
+func (c *cluster) send(ctx context.Context, method, target string, body []byte, into any) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, requestTimeout, base.TimeoutError(requestTimeout))
 	defer cancel()
+	var sent atomic.Bool
+	trace := &httptrace.ClientTrace{WroteRequest: func(info httptrace.WroteRequestInfo) { sent.Store(info.Err == nil) }}
+	err := fetchJSON(httptrace.WithClientTrace(ctx, trace), method, target, body, into)
+	if method == http.MethodPost && sent.Load() && base.ExitCode(err) == base.ExitNoResponse && ctx.Err() == nil {
+		fmt.Fprintf(c.stderr, "%v\nwaiting up to %v, because the node may still be writing\n", err, requestTimeout)
+		<-ctx.Done()
+	}
+	return err
+}
+
+func fetchJSON(ctx context.Context, method, target string, body []byte, into any) error {
 	response, err := base.Send(ctx, method, target, bytes.NewReader(body))
 	if err != nil {
 		return err

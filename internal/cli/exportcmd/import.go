@@ -84,7 +84,7 @@ func (c Import) importFrom(ctx context.Context, env *base.Env, in io.Reader) err
 	if err := (kv.Key{Bucket: out.Bucket, Name: "any"}).Validate(); err != nil {
 		return base.Usagef("%w: choose the target with --bucket", err)
 	}
-	nodes, err := connect(ctx, c.ClusterFlags)
+	nodes, err := connect(ctx, env, c.ClusterFlags)
 	if err != nil {
 		return err
 	}

@@ -41,6 +41,8 @@ type Service struct {
 	Queues  Queues
 	Clock   *kv.Clock
 	Buckets func() bucket.Table
+	// HasOldMember reports whether a member of the cluster runs release 0.3.
+	HasOldMember func(context.Context) bool
 }
 
 // Routes returns the routes that the service handles, with the role that each method requires.
@@ -69,6 +71,11 @@ type cursor struct {
 	Part  uint32              `json:"part,omitempty"`
 }
 
+func (c cursor) isValid() bool {
+	isUnknown := func(k kv.ItemKind) bool { return !slices.Contains(exportOrder, k) }
+	return len(c.Kinds) == 0 || kv.Key{Bucket: "any", Name: string(c.Key)}.Validate() == nil && !slices.ContainsFunc(c.Kinds, isUnknown)
+}
+
 // exportParams are the query parameters of /export/. If key is set, the export covers only one line type of that key.
 type exportParams struct {
 	after         cursor
@@ -84,8 +91,7 @@ var kindOfLine = map[string]kv.ItemKind{
 var knownExportParams = []parse.Param[exportParams]{
 	{Name: "after", Set: func(p *exportParams, v string) error {
 		b, err := base64.RawURLEncoding.DecodeString(v)
-		if err != nil || v != "" && json.Unmarshal(b, &p.after) != nil ||
-			slices.ContainsFunc(p.after.Kinds, func(k kv.ItemKind) bool { return !slices.Contains(exportOrder, k) }) {
+		if err != nil || v != "" && json.Unmarshal(b, &p.after) != nil || !p.after.isValid() {
 			return errors.New(`invalid cursor: pass the "next" field of the previous page`)
 		}
 		return nil
@@ -144,7 +150,7 @@ func (s *Service) serveExport(x *httpd.Exchange) error {
 	defer s.Server.Leave()
 	ctx, cancel := x.WithTimeout(schema.TransferTimeout)
 	defer cancel()
-	p := &page{Service: s, bucket: name, at: params.after, maxSize: pageBytes, out: schema.ExportPage{Lines: []json.RawMessage{}}}
+	p := &page{Service: s, memory: x, bucket: name, at: params.after, maxSize: pageBytes, out: schema.ExportPage{Lines: []json.RawMessage{}}}
 	var more bool
 	if params.key == "" {
 		more, err = p.addKeys(ctx)
@@ -173,6 +179,7 @@ func (s *Service) serveExport(x *httpd.Exchange) error {
 type page struct {
 	*Service
 
+	memory  coordinator.MemoryBudget // must grant the memory for a large value before it is fetched
 	bucket  string
 	at      cursor
 	out     schema.ExportPage
@@ -240,40 +247,40 @@ func (p *page) addLines(ctx context.Context) error {
 }
 
 // readLine reads one line of a key. The line has no type if there is no data at the position.
-func (s *Service) readLine(
+func (p *page) readLine(
 	ctx context.Context, key kv.Key, kind kv.ItemKind, at exportfile.Position,
 ) (line exportfile.Line, next exportfile.Position, err error) {
 	if kind == 0 {
-		line, err = s.readValues(ctx, key)
+		line, err = p.readValues(ctx, key)
 		return line, next, err
 	}
-	q := coordinator.Query{Key: key, NoValues: kind == kv.ItemList || kind == kv.ItemStream}
+	q := coordinator.Query{Key: key, Memory: p.memory, NoValues: kind == kv.ItemList || kind == kv.ItemStream}
 	if !q.NoValues {
 		q.Ranges = []coordinator.Range{{Kind: kind, From: string(at.Name), Limit: coordinator.MaxRange}}
 	}
-	got, err := s.KV.Query(ctx, q)
+	got, err := p.KV.Query(ctx, q)
 	if err != nil {
 		return line, next, err
 	}
 	if q.NoValues {
-		line, next, err = s.Queues.ExportQueue(ctx, key, kind, at)
+		line, next, err = p.Queues.ExportQueue(ctx, key, kind, at)
 	} else {
 		line, err = convertItems(kind, got.Pages[0].Items)
 		next = exportfile.Position{More: got.Pages[0].Next != "", Name: []byte(got.Pages[0].Next)}
 	}
-	line.Expires = exportfile.TimeOf(s.Clock.DayOf(got.Expiry))
+	line.Expires = exportfile.TimeOf(p.Clock.DayOf(got.Expiry))
 	return line, next, err
 }
 
 func convertItems(kind kv.ItemKind, items []coordinator.Entry) (exportfile.Line, error) {
-	line := exportfile.Line{Fields: map[string]jsontext.Text{}}
+	line := exportfile.Line{Fields: map[string]exportfile.Data{}}
 	for _, item := range items {
-		name := jsontext.Text(kv.FullName(item.Name, item.NameTail))
+		name := exportfile.Data(kv.FullName(item.Name, item.NameTail))
 		switch line.Type = kind.String(); kind {
 		case kv.ItemSet:
 			line.Members = append(line.Members, name)
 		case kv.ItemHash:
-			line.Fields[jsontext.Name(name).JSON()] = jsontext.Text(item.Data)
+			line.Fields[exportfile.EncodeFieldName(string(name))] = exportfile.Data(item.Data)
 		default:
 			score, err := kv.ParseNumber(string(item.Data))
 			if err != nil {
@@ -285,16 +292,16 @@ func convertItems(kind kv.ItemKind, items []coordinator.Entry) (exportfile.Line,
 	return line, nil
 }
 
-func (s *Service) readValues(ctx context.Context, key kv.Key) (line exportfile.Line, err error) {
-	got, err := s.KV.Get(ctx, coordinator.Get{Key: key})
+func (p *page) readValues(ctx context.Context, key kv.Key) (line exportfile.Line, err error) {
+	got, err := p.KV.Get(ctx, coordinator.Get{Key: key, Memory: p.memory})
 	// An import writes the siblings in order, so the newest, which Redis clients see, must come last. A
 	// counter is returned first with the newest timestamp, and the reversal makes it last among equals.
 	slices.Reverse(got.Values)
 	slices.SortStableFunc(got.Values, func(a, b coordinator.Value) int { return cmp.Compare(a.Value.Stamp, b.Value.Stamp) })
 	for _, v := range got.Values {
 		out := exportfile.Value{
-			Data: new(jsontext.Text(v.Data)), ContentType: jsontext.Text(v.Value.ContentType), Meta: map[string]jsontext.Text{},
-			Expires: exportfile.TimeOf(s.Clock.DayOf(v.Value.Expires)),
+			Data: new(exportfile.Data(v.Data)), ContentType: jsontext.Text(v.Value.ContentType), Meta: map[string]jsontext.Text{},
+			Expires: exportfile.TimeOf(p.Clock.DayOf(v.Value.Expires)),
 		}
 		for _, m := range v.Value.Meta {
 			if m.Name == fasthttp.HeaderContentEncoding {

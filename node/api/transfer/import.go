@@ -4,9 +4,11 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strconv"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -47,6 +49,7 @@ type importer struct {
 
 	name          string
 	bucket        bucket.Entry
+	hasOldMember  func() bool // queries the other nodes at most once
 	keys, expired atomic.Int64
 }
 
@@ -60,6 +63,9 @@ func (s *Service) serveImport(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
+	if x.ContentLength() > exportfile.MaxLineBytes {
+		return httpd.TooLarge(fmt.Sprintf("the body is larger than %d MiB: send several requests", exportfile.MaxLineBytes>>20))
+	}
 	body, err := x.ReadBody(exportfile.MaxLineBytes)
 	if err != nil {
 		return err
@@ -68,14 +74,14 @@ func (s *Service) serveImport(x *httpd.Exchange) error {
 		return err
 	}
 	defer s.Server.Leave()
-	im := &importer{Service: s, name: name}
+	ctx, cancel := x.WithTimeout(schema.TransferTimeout)
+	defer cancel()
+	im := &importer{Service: s, name: name, hasOldMember: sync.OnceValue(func() bool { return s.HasOldMember(ctx) })}
 	im.bucket, _ = s.Buckets().Get(name)
 	byKey, err := im.parseLines(body, max(1, first))
 	if err != nil {
 		return err
 	}
-	ctx, cancel := x.WithTimeout(schema.TransferTimeout)
-	defer cancel()
 	x.Attempted = true
 	// A failure does not cancel the other keys, because that could leave them partly written.
 	var all errgroup.Group
@@ -114,29 +120,70 @@ func (im *importer) parseLines(body []byte, number int) (map[jsontext.Text][]num
 
 // checkFits returns an error if the bucket cannot hold the line. It runs before the key's old data is removed.
 func (im *importer) checkFits(l *exportfile.Line) error {
-	switch most := cmp.Or(im.bucket.MaxSiblings, 100); {
-	case len(l.Values) > 1 && im.bucket.Policy() == bucket.LWW:
-		return fmt.Errorf("the key has siblings, but bucket %s has policy=lww: import into another bucket, or keep one value", im.name)
-	case len(l.Values) > most:
-		return fmt.Errorf("the key has more than the %d siblings that bucket %s allows: raise max_siblings, or remove some", most, im.name)
-	case isQueue(l) && !im.bucket.HasHomes:
+	largestValue, longestName := measureLine(l)
+	switch limit := cmp.Or(im.bucket.MaxValue, im.Server.Limits().ValueBytes); {
+	case largestValue > limit:
+		return fmt.Errorf("a value has %d bytes, but the limit is %d: raise the bucket's max_value, or --max-value on the nodes",
+			largestValue, limit)
+	case l.IsQueue() && !im.bucket.HasHomes:
 		return fmt.Errorf("lists and streams need a linearizable bucket: run starling bucket set %s --home", im.name)
-	}
-	limit := cmp.Or(im.bucket.MaxValue, im.Server.Limits().ValueBytes)
-	size := 0
-	for _, v := range l.Values {
-		size = max(size, len(*v.Data))
-	}
-	for _, text := range l.Fields {
-		size = max(size, len(text))
-	}
-	if size > limit {
-		return fmt.Errorf("a value has %d bytes, but the limit is %d: raise the bucket's max_value, or --max-value on the nodes", size, limit)
+	case (l.IsQueue() || longestName > kv.MaxItemBytes) && im.hasOldMember():
+		return fmt.Errorf("a node runs release 0.3, which cannot import lists, streams, or members and field names above %d KiB: "+
+			"finish upgrading the cluster", kv.MaxItemBytes>>10)
+	case len(l.Values) > 1:
+		return im.checkSiblings(l.Values)
 	}
 	return nil
 }
 
-func isQueue(l *exportfile.Line) bool { return l.List != nil || l.Stream != nil || l.Group != nil }
+// measureLine returns the size of a line's largest value, and of its longest member or field name.
+func measureLine(l *exportfile.Line) (largestValue, longestName int) {
+	var values []exportfile.Data
+	for _, v := range l.Values {
+		values = append(values, *v.Data)
+	}
+	if l.List != nil {
+		values = l.List.Elements
+	}
+	if l.Stream != nil {
+		for _, e := range l.Stream.Entries {
+			values = append(values, e.Fields...)
+		}
+	}
+	for _, v := range values {
+		largestValue = max(largestValue, len(v))
+	}
+	ops, _ := l.ItemOps() //nolint:errcheck // ParseLine has checked the items
+	for _, op := range ops {
+		largestValue, longestName = max(largestValue, len(op.Value)), max(longestName, len(op.Item.Name)+len(op.NameTail))
+	}
+	return largestValue, longestName
+}
+
+func (im *importer) checkSiblings(values []exportfile.Value) error {
+	size := 0
+	for _, v := range values {
+		size += len(*v.Data)
+	}
+	exceedsMaxTTL := func(v exportfile.Value) bool {
+		return im.convertExpiry(v.Expires) > im.Clock.EndAfter(coordinator.MaxTTL)
+	}
+	switch most := cmp.Or(im.bucket.MaxSiblings, coordinator.SiblingsMax); {
+	case im.bucket.Policy() == bucket.LWW:
+		return fmt.Errorf("the key has siblings, but bucket %s has policy=lww: import into another bucket, or keep one value", im.name)
+	case len(values) > most:
+		return fmt.Errorf("the key has more than the %d siblings that bucket %s allows: raise max_siblings, or remove some", most, im.name)
+	case size > coordinator.ObjectBytes:
+		return fmt.Errorf("the key's siblings exceed %d MiB in total: remove some", coordinator.ObjectBytes>>20)
+	case !haveSameExpiry(values) && slices.ContainsFunc(values[1:], exceedsMaxTTL):
+		return errors.New(`a sibling expires in more than 10 years: shorten its "expires", or give all siblings the same one`)
+	}
+	return nil
+}
+
+func haveSameExpiry(values []exportfile.Value) bool {
+	return !slices.ContainsFunc(values, func(v exportfile.Value) bool { return !v.Expires.Equal(values[0].Expires) })
+}
 
 func (im *importer) importKey(ctx context.Context, lines []numberedLine) error {
 	key := kv.Key{Bucket: im.name, Name: string(lines[0].Key)}
@@ -181,6 +228,7 @@ func (im *importer) importLine(ctx context.Context, key kv.Key, l *exportfile.Li
 	return err
 }
 
+// clearKey removes a key's collections and, if withValue is set, its values.
 func (im *importer) clearKey(ctx context.Context, key kv.Key, withValue bool) error {
 	kinds := []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
 	if withValue {
@@ -190,8 +238,9 @@ func (im *importer) clearKey(ctx context.Context, key kv.Key, withValue bool) er
 	return err
 }
 
+// applyOps changes a key atomically. The file alone determines expiries, so the bucket's default TTL does not apply.
 func (im *importer) applyOps(ctx context.Context, key kv.Key, ops ...coordinator.Op) error {
-	_, err := im.KV.Mutate(ctx, coordinator.Mutation{Key: key, Ops: ops})
+	_, err := im.KV.Mutate(ctx, coordinator.Mutation{Key: key, Ops: ops, NoDefaultTTL: true})
 	return err
 }
 
@@ -213,19 +262,28 @@ func (im *importer) writeValues(ctx context.Context, key kv.Key, values []export
 			return err
 		}
 	}
-	if im.bucket.TTL == 0 || slices.ContainsFunc(values, func(v exportfile.Value) bool { return !v.Expires.IsZero() }) {
-		return nil
+	// Two cases need an expiry on the whole key. It keeps a later write from applying the bucket's default TTL to
+	// a key that never expires. And it is exact, whereas each added sibling has received only a duration.
+	expires := values[0].Expires
+	if haveSameExpiry(values) && (expires.IsZero() && im.bucket.TTL != 0 || !expires.IsZero() && len(values) > 1) {
+		return im.expireKey(ctx, key, expires)
 	}
-	return im.applyOps(ctx, key, coordinator.Op{Verb: coordinator.VerbExpire}) // override the bucket's default TTL
+	return nil
 }
 
 func (im *importer) addSibling(ctx context.Context, key kv.Key, op coordinator.Op) error {
-	p := coordinator.Put{Key: key, Value: op.Value, ContentType: op.ContentType, Meta: op.Meta}
+	p := coordinator.Put{Key: key, Value: op.Value, ContentType: op.ContentType, Meta: op.Meta, NoDefaultTTL: true}
 	if op.Ends != 0 {
-		p.TTL = max(coordinator.MinTTL, time.Duration(op.Ends-im.Clock.EndAfter(0))*time.Millisecond)
+		millis := min(op.Ends-im.Clock.EndAfter(0), coordinator.MaxTTL.Milliseconds())
+		p.TTL = max(coordinator.MinTTL, time.Duration(millis)*time.Millisecond)
 	}
 	_, err := im.KV.Put(ctx, p)
 	return err
+}
+
+// expireKey sets the expiry of a key, which overrides the TTLs of its values. The zero time means never.
+func (im *importer) expireKey(ctx context.Context, key kv.Key, t time.Time) error {
+	return im.applyOps(ctx, key, coordinator.Op{Verb: coordinator.VerbExpire, Ends: im.convertExpiry(t)})
 }
 
 func convertMeta(v exportfile.Value) (meta []kv.Meta) {
@@ -241,7 +299,7 @@ func convertMeta(v exportfile.Value) (meta []kv.Meta) {
 
 // writeCollection adds the items of a line to a key, and sets the key's expiry.
 func (im *importer) writeCollection(ctx context.Context, key kv.Key, l *exportfile.Line) (err error) {
-	if isQueue(l) {
+	if l.IsQueue() {
 		err = im.Queues.ImportQueue(ctx, key, l)
 	} else {
 		err = im.writeItems(ctx, key, l)
@@ -249,12 +307,15 @@ func (im *importer) writeCollection(ctx context.Context, key kv.Key, l *exportfi
 	if err != nil || l.Expires.IsZero() && im.bucket.TTL == 0 {
 		return err
 	}
-	// The key may already have this expiry from its value. Setting it again would override the TTLs of siblings.
-	got, err := im.KV.Query(ctx, coordinator.Query{Key: key, NoValues: true})
-	if expiry := im.convertExpiry(l.Expires); err == nil && got.Expiry != expiry {
-		err = im.applyOps(ctx, key, coordinator.Op{Verb: coordinator.VerbExpire, Ends: expiry})
+	// If an earlier line has written values, they determine the key's expiry. Setting it again would override
+	// the TTLs of the individual siblings.
+	if l.Part > 0 {
+		got, err := im.KV.Query(ctx, coordinator.Query{Key: key, NoValues: true})
+		if err != nil || got.Own.Exists && (got.Expiry != 0 || l.Expires.IsZero()) {
+			return err
+		}
 	}
-	return err
+	return im.expireKey(ctx, key, l.Expires)
 }
 
 func (im *importer) writeItems(ctx context.Context, key kv.Key, l *exportfile.Line) error {

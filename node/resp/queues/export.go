@@ -54,7 +54,7 @@ func exportList(c *command.Call, key kv.Key, index int) (line exportfile.Line, n
 			next = exportfile.Position{More: true, Index: i}
 			return false
 		}
-		out.Elements = append(out.Elements, jsontext.Text(element))
+		out.Elements = append(out.Elements, exportfile.Data(element))
 		return true
 	})
 	return exportfile.Line{Type: exportfile.TypeList, List: out}, next, err
@@ -75,7 +75,7 @@ func (s *stream) exportEntries(first streamID) (line exportfile.Line, next expor
 			return false
 		}
 		for range rd.Count(1, math.MaxInt32) {
-			e.Fields = append(e.Fields, jsontext.Text(rd.Bytes(math.MaxInt32)))
+			e.Fields = append(e.Fields, exportfile.Data(rd.Bytes(math.MaxInt32)))
 		}
 		out.Entries = append(out.Entries, e)
 		return true

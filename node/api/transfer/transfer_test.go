@@ -1,0 +1,81 @@
+package transfer
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/exportfile"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/data"
+	"github.com/starling-kv/starling/node/api/httpd"
+)
+
+// An import must refuse these lines while it parses them. A later failure would come after it has removed the
+// target's key.
+func TestImportRefusesBeforeWriting(t *testing.T) {
+	server, err := httpd.New(httpd.Config{Registry: prometheus.NewRegistry(), Log: zap.NewNop(), Limits: httpd.Limits{ValueBytes: 4}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	im := &importer{Service: &Service{Server: server, Clock: kv.NewClock(time.Now)}, hasOldMember: func() bool { return true }}
+	im.bucket.HasHomes = true
+	longName := strings.Repeat("a", kv.MaxItemBytes+1)
+	for fields, want := range map[string]string{
+		`"type":"list","list":{"elements":["a"]}`:                                                    "release 0.3",
+		`"type":"stream","stream":{}`:                                                                "release 0.3",
+		`"type":"set","members":["` + longName + `"]`:                                                "release 0.3",
+		`"type":"list","list":{"elements":["large"]}`:                                                "a value has 5 bytes",
+		`"type":"stream","stream":{"last_id":"1-1","entries":[{"id":"1-1","fields":["a","large"]}]}`: "a value has 5 bytes",
+		`"type":"value","values":[{"data":"a"},{"data":"b","expires":"2500-01-01T00:00:00Z"}]`:       "more than 10 years",
+	} {
+		if _, err := im.parseLines([]byte(`{"key":"k",`+fields+"}"), 1); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%.100s: %v, want %s", fields, err, want)
+		}
+	}
+	if _, err := im.parseLines([]byte(`{"key":"k","type":"set","members":["`+longName[1:]+`"]}`), 1); err != nil {
+		t.Errorf("a set that release 0.3 can store: %v", err)
+	}
+	half := exportfile.Value{Data: new(exportfile.Data(make([]byte, coordinator.ObjectBytes/2+1)))}
+	if err := im.checkSiblings([]exportfile.Value{half, half}); err == nil || !strings.Contains(err.Error(), "in total") {
+		t.Errorf("siblings that are too large together: %v", err)
+	}
+}
+
+var errNoMemory = errors.New("no memory")
+
+// fullNode holds only large values, and has no memory left for them.
+type fullNode struct{ data.KV }
+
+func (fullNode) Reserve(int) error { return errNoMemory }
+
+func (fullNode) Get(_ context.Context, g coordinator.Get) (coordinator.GetResult, error) {
+	return coordinator.GetResult{}, g.Memory.Reserve(1 << 20)
+}
+
+func (fullNode) Query(_ context.Context, q coordinator.Query) (coordinator.QueryResult, error) {
+	return coordinator.QueryResult{}, q.Memory.Reserve(1 << 20)
+}
+
+func TestExportReservesMemoryBeforeReading(t *testing.T) {
+	for _, lineType := range []string{exportfile.TypeValue, exportfile.TypeHash} {
+		p := &page{Service: &Service{KV: fullNode{}}, memory: fullNode{}}
+		if _, err := p.addOneLine(t.Context(), "k", lineType); !errors.Is(err, errNoMemory) {
+			t.Errorf("%s: %v", lineType, err)
+		}
+	}
+}
+
+func TestCursorWithInvalidKey(t *testing.T) {
+	for _, key := range []string{"", strings.Repeat("a", kv.MaxKeyBytes+1)} {
+		if (cursor{Key: []byte(key), Kinds: exportOrder}).isValid() {
+			t.Errorf("a cursor inside a key of %d bytes is accepted", len(key))
+		}
+	}
+}
