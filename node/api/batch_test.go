@@ -38,7 +38,9 @@ func TestBatch(t *testing.T) {
 		{"get": "carts/ann"}, {"get": "carts/none"}, {"get": "carts/many"}, {"get": "carts/down"},
 		{"delete": "carts/ann"}, {"delete": "carts/ann", "overwrite": true},
 		{"get": "carts/ann", "put": "carts/ann"}, {"get": "carts"}, {"get": "carts/ann", "ttl": 5}, {"put": "carts/ann"},
-		{"get": "carts/ann", "context": "x"}, {"put": "carts/ann", "value": "x", "write_id": "x"}, {"gte": "carts/ann"}
+		{"get": "carts/ann", "context": "x"}, {"put": "carts/ann", "value": "x", "write_id": "x"}, {"gte": "carts/ann"},
+		{"put": "carts/ann", "value": "x", "content_type": "text/plain\r\n"},
+		{"put": "carts/ann", "value": "x", "content_type": "`+strings.Repeat("a", 1025)+`"}
 	]}`)
 	var out struct {
 		Answers []struct {
@@ -56,7 +58,7 @@ func TestBatch(t *testing.T) {
 	for _, a := range out.Answers {
 		statuses = append(statuses, a.Status)
 	}
-	if want := []int{204, 204, 200, 404, 300, 503, 428, 204, 400, 400, 400, 400, 400, 400, 400}; !slices.Equal(statuses, want) {
+	if want := []int{204, 204, 200, 404, 300, 503, 428, 204, 400, 400, 400, 400, 400, 400, 400, 400, 400}; !slices.Equal(statuses, want) {
 		t.Errorf("statuses %v, want %v\n%s", statuses, want, a.body)
 	}
 	if got := out.Answers[2]; string(got.Value) != `"milk"` || got.Context == "" {

@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"os"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -193,6 +194,9 @@ func (c *call) parseBatchRequest(r *batchRequest) (err error) {
 		return httpd.BadRequest(`a "put" needs a "value": send "" for an empty one`)
 	case r.Put == "" && (r.Value != nil || r.TTL != nil || r.ContentType != ""):
 		return httpd.BadRequest(`"value", "ttl" and "content_type" apply only to "put": remove them`)
+	case len(r.ContentType) > maxContentType || strings.ContainsAny(r.ContentType, "\r\n\x00"):
+		return httpd.BadRequest(fmt.Sprintf(`"content_type" must fit into an HTTP header: use at most %d bytes, and no line breaks`,
+			maxContentType))
 	}
 	if c.key, err = parse.Key([]byte(named[0])); err != nil {
 		return err
