@@ -421,6 +421,28 @@ func TestTokenRequests(t *testing.T) {
 	}
 }
 
+// If the other node receives a forwarded write but does not respond, the write may have been applied.
+func TestForwardedWriteWithoutResponseIsUnknown(t *testing.T) {
+	var peer sync.WaitGroup
+	defer peer.Wait()
+	n := startServer(t, new(fakeKV), func(o *Options) {
+		o.Reach = func(context.Context, string) (net.Conn, error) {
+			near, far := net.Pipe()
+			peer.Go(func() {
+				defer far.Close()
+				if r, err := http.ReadRequest(bufio.NewReader(far)); err == nil {
+					_ = r.Body.Close() // reads the rest of the request
+				}
+			})
+			return near, nil
+		}
+	})
+	a := do(t, n.admin, "PUT", "/node/n2/log-level", `{"level":"debug"}`)
+	if a.status != 502 || !strings.Contains(a.body, `"outcome":"unknown"`) {
+		t.Errorf("%d %s", a.status, a.body)
+	}
+}
+
 // A request is forwarded to another node at most once, because each hop would hold a connection to the next.
 func TestForwardingIsNotChained(t *testing.T) {
 	n := startServer(t, new(fakeKV), func(o *Options) {

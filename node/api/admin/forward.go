@@ -61,6 +61,7 @@ func (s *Service) forwardRequest(x *httpd.Exchange) error {
 		request = fmt.Appendf(request, "Content-Length: %d\r\n", len(body))
 	}
 	request = append(request, "\r\n"...)
+	x.Attempted = true // from here on, the other node may carry out the request even if no response arrives
 	if _, err := (&net.Buffers{request, body}).WriteTo(conn); err != nil {
 		cancel()
 		return unreachableError(string(name), err)
