@@ -50,6 +50,10 @@ check: cross ## check formatting, vet, other platforms, layers and linters befor
 	$(GO) test -count=1 ./internal/layers
 	$(GOLANGCI) run
 
+.PHONY: docs
+docs: ## regenerate the references in docs/: commands, configuration, metrics, error codes and Redis commands
+	$(GO) test ./internal/cli ./node ./node/api/httpd ./node/resp -run='Reference$$' -update
+
 .PHONY: cross
 cross: ## type-check the node for macOS, FreeBSD and 32-bit ARM, and the client packages for Windows too
 	$(GO) run ./internal/typecheck darwin/arm64 ./cmd/starling ./client/...

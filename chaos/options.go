@@ -15,22 +15,27 @@ import (
 
 // Options holds the flags of starling chaos.
 type Options struct {
-	Faults   []string        `placeholder:"KIND" help:"Faults to inject. Join kinds with + to inject them together. Default: all."`
-	Seed     uint64          `help:"Seed for the fault schedule. Default: random."`
-	Duration time.Duration   `help:"Start no new fault after this time. Default: 1m, or no limit with --count."`
-	Count    int             `help:"Stop after this number of faults."`
-	Hold     []time.Duration `placeholder:"TIME" help:"Duration of each fault. Several values are used in turn. Default: 2s to 8s."`
-	Rest     time.Duration   `default:"2s" help:"Pause before each fault."`
-	Rate     int             `default:"200" help:"HTTP operations per second. Each makes one to three requests."`
-	Report   string          `default:"chaos-report" placeholder:"DIR" help:"Directory for the report, the timeline and the logs."`
+	Duration time.Duration `help:"Start no new fault after this time. Default: 1m, or no limit with --count."`
+	Count    int           `placeholder:"COUNT" help:"Stop after this number of faults."`
+	Report   string        `default:"chaos-report" placeholder:"DIR" help:"Directory for the report, the timeline and the logs."`
 
-	RedisRate  int               `default:"50" help:"Redis commands per second, in addition to --rate. 0 disables Redis and backup checks."`
-	Nodes      int               `default:"5" help:"Number of nodes in the cluster, from 3 to 15."`
-	Set        map[string]string `placeholder:"KEY=VALUE" help:"Pass a setting of starling serve to all nodes."`
-	Filesystem string            `enum:"ext4,xfs" default:"ext4" help:"File system for disk faults: ext4 or xfs."`
-	DiskMB     int64             `name:"disk-mb" default:"4000" help:"Size of each node's sparse disk image for disk faults, in MB."`
-	Source     string            `placeholder:"DIR" help:"Starling's source tree. Clock faults need it to build a special binary."`
-	PortBase   int               `default:"18700" help:"Without root, the nodes use ports from this one up to 320 higher."`
+	Faults []string `group:"faults" placeholder:"KIND" help:"Faults to inject. Join kinds with + to inject them together. Default: all."`
+
+	Seed uint64          `group:"faults" placeholder:"NUMBER" help:"Seed for the fault schedule. Default: random."`
+	Hold []time.Duration `group:"faults" placeholder:"TIME" help:"Duration of each fault. Several values are used in turn. Default: 2s to 8s."`
+	Rest time.Duration   `group:"faults" default:"2s" help:"Pause before each fault."`
+
+	Filesystem string `group:"faults" enum:"ext4,xfs" default:"ext4" help:"File system for disk faults: ext4 or xfs."`
+	DiskMB     int64  `group:"faults" name:"disk-mb" default:"4000" help:"Size of each node's sparse disk image for disk faults, in MB."`
+	Source     string `group:"faults" placeholder:"DIR" help:"Starling's source tree. Clock faults need it to build a special binary."`
+
+	Rate      int `group:"load" default:"200" help:"HTTP operations per second. Each makes one to three requests."`
+	RedisRate int `group:"load" default:"50" help:"Redis commands per second, in addition to --rate. 0 disables Redis and backup checks."`
+
+	Nodes    int `group:"local-cluster" default:"5" help:"Number of nodes in the cluster, from 3 to 15."`
+	PortBase int `group:"local-cluster" default:"18700" help:"Without root, the nodes use ports from this one up to 320 higher."`
+
+	Set map[string]string `group:"local-cluster" placeholder:"KEY=VALUE" help:"A serve setting for every node, such as durability=async."`
 }
 
 const (

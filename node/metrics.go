@@ -33,16 +33,13 @@ func (collector) Describe(chan<- *prometheus.Desc) {}
 // Collect sends the current value of every metric.
 func (c collector) Collect(out chan<- prometheus.Metric) {
 	emit := emitter(func(kind prometheus.ValueType, name, help string, v float64, labels ...string) {
-		var names, values []string
-		for label := range slices.Chunk(labels, 2) {
-			names, values = append(names, label[0]), append(values, label[1])
-		}
+		names, values := splitLabels(labels)
 		out <- prometheus.MustNewConstMetric(prometheus.NewDesc("starling_"+name, help, names, nil), kind, v, values...)
 	})
 	emit.addGauge("build_info", "Always 1. The labels give the Starling and Go versions.", 1,
 		"version", Version(), "goversion", runtime.Version())
-	emit.addCounter("replica_reused_dots_total", "Times that two different writes were found with the same dot (version id).",
-		c.Replica().ReusedDots())
+	emit.addCounter("replica_reused_dots_total",
+		"Times that two different writes had the same version ID (dot). A value above 0 means that a disk was copied.", c.Replica().ReusedDots())
 	emit.addGauge("clock_off_seconds", "How far this machine's system clock is ahead of the cluster's median clock.",
 		c.ClockOffset().Seconds())
 	c.collectAccess(emit)
@@ -53,7 +50,15 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	c.collectMembers(emit)
 	c.collectTimestamps(emit)
 	c.collectRepairs(emit)
-	c.collectRebalancing(emit)
+	collectRebalancing(emit, c.Rebalancing())
+}
+
+// splitLabels separates a list in which label names and values alternate.
+func splitLabels(labels []string) (names, values []string) {
+	for label := range slices.Chunk(labels, 2) {
+		names, values = append(names, label[0]), append(values, label[1])
+	}
+	return names, values
 }
 
 // emitter exports one metric. labels alternates between label names and values.
@@ -95,12 +100,16 @@ func (n *Node) collectAccess(emit emitter) {
 
 func (n *Node) collectCoordinator(emit emitter) {
 	s := n.Coordinator().Stats()
-	emit.addCounter("coordinator_hedges_total", "Extra requests sent to a replica because another replica was slow.", s.Hedges)
+	emit.addCounter("coordinator_hedges_total", "Hedged requests: requests sent to an additional replica because the first choice was slow.",
+		s.Hedges)
 	emit.addCounter("coordinator_probes_total", "Requests sent to a slow node to check whether it has recovered.", s.Probes)
-	emit.addCounter("coordinator_rescues_total", "Extra requests sent to a node because another stayed silent for long.", s.Rescues)
-	emit.addCounter("coordinator_forwards_total", "Writes forwarded to a replica of the key for coordination.", s.Forwards)
-	emit.addCounter("coordinator_home_terms_total", "Times that this node became the home of a partition.", s.Homes)
-	emit.addCounter("coordinator_restarts_total", "Requests restarted because nodes had different layouts.", s.Restarts)
+	emit.addCounter("coordinator_rescues_total",
+		"Requests sent to an additional node because the first choice did not respond for a long time.", s.Rescues)
+	emit.addCounter("coordinator_forwards_total", "Writes that this node forwarded to a replica of the key, which then coordinated them.",
+		s.Forwards)
+	emit.addCounter("coordinator_home_terms_total", "Times that this node became the home (leader) for a partition's linearizable keys.",
+		s.Homes)
+	emit.addCounter("coordinator_restarts_total", "Requests restarted because nodes disagreed about the assignment of replicas.", s.Restarts)
 	emit.addCounter("coordinator_behind_total", "Replies to reads in which a replica was out of date.", s.StaleReplies)
 	emit.addCounter("coordinator_unreached_total", "Requests that did not reach their quorum.", s.QuorumFailures)
 	emit.addCounter("coordinator_many_siblings_total", "Writes that left a key with many siblings.", s.Siblings)
@@ -120,26 +129,25 @@ func (n *Node) collectWhatIf(emit emitter) {
 	emit.addGauge("whatif_surveyed_reads", "Reads of the last hour that were sampled by querying all replicas.", float64(report.Surveyed))
 	emit.addGauge("whatif_timed_writes", "Writes of the last hour whose acknowledgements were timed.", float64(report.Timed))
 	for _, o := range report.ByR {
-		labels := emit.addWhatIfOption("whatif_", "r", o)
+		labels := emit.addWhatIfOption("whatif_", "read", "r", o)
 		if o.Missed != nil {
-			emit.addGauge("whatif_missed_ratio", "Share of reads that would have missed an acknowledged write.", o.Missed.Ratio, labels...)
-			emit.addGauge("whatif_missed_high_ratio", "Upper 95% confidence bound of the share of stale reads.", o.Missed.High, labels...)
+			emit.addGauge("whatif_missed_ratio", "Fraction of reads that would have missed an acknowledged write.", o.Missed.Ratio, labels...)
+			emit.addGauge("whatif_missed_high_ratio", "Upper 95% confidence bound of the fraction of stale reads.", o.Missed.High, labels...)
 		}
 	}
 	for _, o := range report.ByW {
-		emit.addWhatIfOption("whatif_write_", "w", o)
+		emit.addWhatIfOption("whatif_write_", "write", "w", o)
 	}
 }
 
 // addWhatIfOption exports the estimated failure ratio and latencies for one read or write quorum size, and
 // returns the labels of those metrics.
-func (s emitter) addWhatIfOption(prefix, count string, o whatif.Option) (labels []string) {
+func (s emitter) addWhatIfOption(prefix, request, count string, o whatif.Option) (labels []string) {
 	labels = []string{"n", strconv.Itoa(o.N), count, strconv.Itoa(o.Count)}
-	s.addGauge(prefix+"failed_ratio", "Share of requests that would have failed.", o.Failed.Ratio, labels...)
+	s.addGauge(prefix+"failed_ratio", "Fraction of "+request+"s that would have failed.", o.Failed.Ratio, labels...)
 	if o.P99 > 0 {
-		const help = "Time until this number of replicas had replied."
-		s.addGauge(prefix+"p50_seconds", help+" The median.", o.P50, labels...)
-		s.addGauge(prefix+"p99_seconds", help+" The 99th percentile.", o.P99, labels...)
+		s.addGauge(prefix+"p50_seconds", "Estimated median "+request+" latency.", o.P50, labels...)
+		s.addGauge(prefix+"p99_seconds", "Estimated 99th percentile of "+request+" latency.", o.P99, labels...)
 	}
 	return labels
 }
@@ -152,7 +160,8 @@ func (n *Node) collectStore(emit emitter) {
 	emit.addCounter("store_bytes_total", "Bytes written to the storage engine.", s.Bytes)
 	emit.addCounter("store_corrupt_total", "Corrupt values that reads have encountered.", s.Corrupt)
 	emit.addCounter("store_mended_total", "Damaged parts of files that were restored to their original contents.", s.Disk.Repaired)
-	emit.addCounter("store_lost_blocks_total", "Damaged parts of files in which entries were lost.", s.Disk.Lost)
+	emit.addCounter("store_lost_blocks_total",
+		"Damaged parts of files that the node could not correct by itself, so that their entries were lost on this node.", s.Disk.Lost)
 	emit.addCounter("store_cache_hits_total", "Record reads served from the cache.", s.CacheHits)
 	emit.addCounter("store_cache_warmed_total", "Records loaded into the cache in the background after startup.", s.CacheWarm)
 	emit.addCounter("store_cache_misses_total", "Record reads that missed the cache.", s.CacheMiss)
@@ -184,8 +193,9 @@ func (n *Node) collectMembers(emit emitter) {
 		return
 	}
 	copies, unreached := n.countReachableReplicas(newest), n.outbound.listUnreachable()
-	emit.addGauge("copies_wanted", "Number of replicas of each partition with the default n.", float64(copies.Wanted))
-	emit.addGauge("copies_fewest", "Lowest number of reachable replicas of any partition.", float64(copies.Fewest))
+	emit.addGauge("copies_wanted", "Number of replicas of each partition at the default replication factor.", float64(copies.Wanted))
+	emit.addGauge("copies_fewest",
+		"Number of replicas that this node can reach in the worst-affected partition, at the default replication factor.", float64(copies.Fewest))
 	emit.addGauge("partitions_short", "Partitions without a reachable majority of replicas, in which quorum requests fail.",
 		float64(copies.BelowQuorum))
 	for _, m := range n.otherMembers() {
@@ -202,7 +212,7 @@ func (n *Node) collectTimestamps(emit emitter) {
 	}
 	if last, err := n.LastBackup(); err == nil && last != nil {
 		emit.addGauge("backup_timestamp_seconds", "Start time of the last backup that was reported to this node.", float64(last.Time.Unix()))
-		emit.addFlag("backup_whole", "1 if all replicas were reachable during the last backup.", last.Complete)
+		emit.addFlag("backup_whole", "1 if all replicas were reachable during the last backup, and 0 if a member was down.", last.Complete)
 	}
 }
 
@@ -210,17 +220,18 @@ func (n *Node) collectTimestamps(emit emitter) {
 // change_phase.
 var rebalancePhases = []string{"", schema.PhaseCopy, schema.PhasePaused, schema.PhaseCatchUp}
 
-func (n *Node) collectRebalancing(emit emitter) {
-	now := n.Rebalancing()
+// collectRebalancing exports the progress of a rebalancing. now is nil if none is running.
+func collectRebalancing(emit emitter, now *schema.Change) {
 	if now == nil {
 		now = new(schema.Change)
 	}
 	emit.addGauge("change_phase",
-		"Phase of rebalancing: 0 none, 1 new replicas are copying, 2 copying is paused, 3 two layouts are active.",
+		"Phase of rebalancing: 0 none, 1 new replicas are copying, 2 copying is paused, 3 the old and new replicas are both in use.",
 		float64(slices.Index(rebalancePhases, now.Phase)))
-	emit.addGauge("change_replicas_left", "Partition replicas that the rebalancing still has to merge.", float64(now.Left))
+	emit.addGauge("change_replicas_left", "Partition replicas that still have to catch up before the rebalancing can finish.",
+		float64(now.Left))
 	emit.addGauge("change_bytes_left", "Approximate bytes that new replicas still have to copy.", float64(now.Bytes))
-	emit.addGauge("change_still_seconds", "Time since the rebalancing last made progress; 0 if there is none.", now.StalledSeconds)
+	emit.addGauge("change_still_seconds", "Time since the rebalancing last made progress, or 0 if none is running.", now.StalledSeconds)
 	for _, w := range now.Waits {
 		emit.addGauge("change_waits", "1 if the rebalancing is waiting for the member.", 1, "member", w.Node)
 	}
@@ -268,22 +279,21 @@ func (s repairSample) collectAll(emit emitter) {
 	emit.addCounter("antientropy_exchanges_total", "Completed comparisons of a partition with another replica.", s.AntiEntropy.Exchanges)
 	emit.addCounter("antientropy_clean_total", "Completed comparisons that found no difference.", s.AntiEntropy.Clean)
 	emit.addCounter("antientropy_put_off_total", "Comparisons that were postponed.", s.AntiEntropy.Postponed)
-	emit.addCounter("antientropy_keys_differ_total", "Keys that differed between replicas for longer than a write takes.",
-		s.AntiEntropy.KeysDiffer)
+	emit.addCounter("antientropy_keys_differ_total",
+		"Keys that differed between replicas, excluding differences caused by writes in progress.", s.AntiEntropy.KeysDiffer)
 	emit.addCounter("antientropy_keys_healed_total", "Keys that anti-entropy has repaired.", s.AntiEntropy.KeysRepaired)
 	emit.addCounter("antientropy_compared_bytes_total", "Bytes exchanged to compare replicas.", s.AntiEntropy.ComparedBytes)
-	emit.addCounter("antientropy_streamed_bytes_total", "Bytes of records fetched as whole Merkle tree leaves.", s.AntiEntropy.StreamedBytes)
-	emit.addCounter("antientropy_streamed_records_total", "Records fetched as whole Merkle tree leaves.", s.AntiEntropy.StreamedRecords)
-	emit.addCounter("antientropy_fed_keys_total", "Freshly written keys announced to nodes that are copying from this node.",
-		s.FedKeys)
+	emit.addCounter("antientropy_streamed_bytes_total", "Bytes of records fetched in bulk, as whole key ranges.", s.AntiEntropy.StreamedBytes)
+	emit.addCounter("antientropy_streamed_records_total", "Records fetched in bulk, as whole key ranges.", s.AntiEntropy.StreamedRecords)
+	emit.addCounter("antientropy_fed_keys_total", "Newly written keys announced to nodes that are copying data from this node.", s.FedKeys)
 	emit.addGauge("antientropy_oldest_clean_seconds",
-		"Longest time since a partition was found equal with another replica, or since startup if it never was.",
+		"Longest time since any partition was last confirmed to match another replica. Before the first match, it counts from startup.",
 		s.ageOf(s.AntiEntropy.OldestClean))
 	emit.addCounter("scrub_leaves_total", "Key ranges on this node that scrubbing has verified.", s.AntiEntropy.Scrub.Leaves)
-	emit.addCounter("scrub_damaged_total", "Verified key ranges that had damaged or lost records.", s.AntiEntropy.Scrub.Damaged)
+	emit.addCounter("scrub_damaged_total", "Key ranges in which scrubbing found damaged or lost records.", s.AntiEntropy.Scrub.Damaged)
 	emit.addCounter("scrub_values_total", "Large values, stored outside their records, that scrubbing has verified.",
 		s.AntiEntropy.Scrub.Values)
-	emit.addCounter("scrub_values_lost_total", "Verified large values that were damaged or missing.", s.AntiEntropy.Scrub.ValuesLost)
+	emit.addCounter("scrub_values_lost_total", "Large values that scrubbing found damaged or missing.", s.AntiEntropy.Scrub.ValuesLost)
 	emit.addCounter("scrub_values_healed_total", "Damaged or missing large values fetched from another replica.",
 		s.AntiEntropy.Scrub.ValuesRepaired)
 	emit.addGauge("antientropy_doubted_leaves", "Key ranges with damaged or lost records, not yet repaired from all other replicas.",
@@ -293,26 +303,30 @@ func (s repairSample) collectAll(emit emitter) {
 }
 
 func (s repairSample) collectRecovery(emit emitter) {
-	emit.addFlag("standing_registered", "1 if enough members have confirmed this start, so that the node serves requests.", s.registered)
-	emit.addCounter("standing_falls_total", "Times that the node has detected data loss on its disk, over all starts.", s.ledger.DataLosses)
+	emit.addFlag("standing_registered",
+		"1 once enough members have confirmed that this node's disk was not rolled back, so that it may serve its data.", s.registered)
+	emit.addCounter("standing_falls_total", "Times that the node has detected data loss on its disk. A restart does not reset the count.",
+		s.ledger.DataLosses)
 	emit.addFlag("standing_fallen", "1 while the node is catching up after data loss.", s.ledger.OutOfSync > 0 || s.ledger.QuarantinePending)
 	emit.addGauge("standing_partitions", "Partitions of which the node is a replica.", float64(s.ledger.Partitions))
-	emit.addGauge("standing_fallen_partitions", "Partitions in which reads do not count this node, because it is still catching up.",
+	emit.addGauge("standing_fallen_partitions",
+		"Partitions that this node still has to copy from the other replicas. It does not count toward read quorums in them.",
 		float64(s.ledger.OutOfSync))
-	emit.addGauge("quarantine_records", "Records from a rolled-back disk that are neither served nor discarded.", float64(s.Quarantined))
+	emit.addGauge("quarantine_records", "Records from a rolled-back disk that are withheld from clients until an operator reviews them.",
+		float64(s.Quarantined))
 	emit.addCounter("reap_rounds_total", "Rounds of tombstone garbage collection started by this node.", s.Reap.Rounds)
 	emit.addCounter("reap_confirmed_total", "Records that all members have confirmed for garbage collection.", s.Reap.Confirmed)
-	emit.addCounter("reap_reaped_total", "Records from which this node has garbage-collected dead data.", s.Reap.Reaped)
+	emit.addCounter("reap_reaped_total", "Records from which this node has removed tombstones or expired values.", s.Reap.Reaped)
 	emit.addCounter("reap_refused_total", "Garbage collection batches postponed because a member refused or was down.", s.Reap.Refused)
 	emit.addGauge("reap_waiting_seconds", "Age of the oldest tombstone that is overdue for garbage collection; 0 if there is none.",
 		s.ageOrZero(s.Reap.Oldest))
-	emit.addGauge("reap_blocked_seconds", "How long garbage collection of deletes has been blocked; 0 if it is not.",
+	emit.addGauge("reap_blocked_seconds", "How long garbage collection has been blocked; 0 if it is not. A restart of the node resets it.",
 		s.ageOrZero(s.Reap.BlockedSince))
-	emit.addGauge("surplus_records", "Records that this node no longer owns after rebalancing, and keeps until their replicas hold them.",
-		float64(s.Cleanup.Unowned))
-	emit.addCounter("surplus_dropped_total", "Unowned records that were deleted.", s.Cleanup.Dropped)
-	emit.addCounter("surplus_failed_total", "Batches of unowned records that were partly kept, because a replica did not accept them.",
-		s.Cleanup.Failed)
+	emit.addGauge("surplus_records",
+		"Records that moved to other nodes in a rebalancing. This node keeps them until the new replicas have them.", float64(s.Cleanup.Unowned))
+	emit.addCounter("surplus_dropped_total", "Records that this node has deleted because they moved to other nodes.", s.Cleanup.Dropped)
+	emit.addCounter("surplus_failed_total",
+		"Batches of moved records that this node could not delete completely, because a new replica did not accept them.", s.Cleanup.Failed)
 }
 
 func (s repairSample) collectReadRepair(emit emitter) {
@@ -322,7 +336,8 @@ func (s repairSample) collectReadRepair(emit emitter) {
 	emit.addCounter("readrepair_behind_total", "Stale replicas found by read repair.", s.ReadRepair.Behind)
 	emit.addCounter("readrepair_healed_total", "Stale replicas that read repair has updated.", s.ReadRepair.Repaired)
 	emit.addCounter("readrepair_failed_total", "Read repairs that could not query or update a replica.", s.ReadRepair.Failed)
-	emit.addGauge("strain_late_seconds", "Scheduler lag: the recent average delay of timers. Repairs slow down above 0.002.",
+	emit.addGauge("strain_late_seconds",
+		"Scheduler lag: the recent average delay of timers. Above 0.002 seconds, the node considers itself busy and slows down repairs.",
 		s.lag.Seconds())
 	emit.addFlag("repairs_yielding", "1 while repairs are slowed down in favor of client requests.", s.yielding)
 }
@@ -331,13 +346,15 @@ func (s repairSample) collectReadRepair(emit emitter) {
 func (n *Node) collectRepairs(emit emitter) {
 	s, members := n.sampleRepairs(), n.otherMembers()
 	s.collectAll(emit)
-	emit.addGauge("data_lost_partitions", "Partitions in which every replica lost its disk, until an operator acknowledges the loss.",
+	emit.addGauge("data_lost_partitions",
+		"This node's partitions in which every replica lost its disk. They count until you run starling cluster acknowledge-loss.",
 		float64(len(n.loss.reportCopies().Lost)))
 	for _, o := range groupHintsByMember(s, members) {
-		emit.addGauge("hints_owed", "Pending hints for the member: missed writes and fallback records.", float64(o.count), "target", o.member)
-		emit.addGauge("hints_owed_bytes", "Approximate size of the pending hints for the member.", float64(o.bytes), "target", o.member)
-		emit.addGauge("hints_oldest_seconds", "Age of the oldest pending hint for the member; 0 if there is none.", o.oldest, "target", o.member)
-		emit.addCounter("hints_dropped_total", "Hints dropped at a size limit and left to anti-entropy.", o.dropped, "target", o.member)
+		emit.addGauge("hints_owed", "Pending hints for the target.", float64(o.count), "target", o.member)
+		emit.addGauge("hints_owed_bytes", "Approximate size of the pending hints for the target.", float64(o.bytes), "target", o.member)
+		emit.addGauge("hints_oldest_seconds", "Age of the oldest pending hint for the target; 0 if there is none.", o.oldest, "target", o.member)
+		emit.addCounter("hints_dropped_total", "Hints dropped because of a size limit. Anti-entropy repairs the affected keys.",
+			o.dropped, "target", o.member)
 	}
 	for _, m := range members {
 		emit.addFlag("reap_missing", "1 if tombstone garbage collection is waiting for the member.",

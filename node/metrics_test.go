@@ -19,6 +19,7 @@ import (
 
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/hints"
+	"github.com/starling-kv/starling/internal/docstest"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/kv"
@@ -26,11 +27,11 @@ import (
 	"github.com/starling-kv/starling/node/core"
 )
 
-var update = flag.Bool("update", false, "write the golden files")
+var update = flag.Bool("update", false, "regenerate the metric reference in docs/metrics.md")
 
-// Operators' dashboards depend on the metric names, so any change must show up in the golden file. The
-// standard Go metrics are not included.
-func TestMetricNames(t *testing.T) {
+// The reference lists every metric of a running node, and the dashboard and the alerts use only those. Operators depend on
+// the names and labels, so the page must only gain rows.
+func TestMetricReference(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
 	if err := nodes[0].Backups().RecordBackup(schema.BackupInfo{Time: time.Now()}); err != nil {
@@ -44,26 +45,7 @@ func TestMetricNames(t *testing.T) {
 	scrapeUntil(t, nodes[0], "starling_whatif_write_p99_seconds{")
 	scrapeUntil(t, nodes[0], "starling_coordinator_peer_p98_seconds{peer=\"n")
 	res := scrapeUntil(t, nodes[0], "starling_antientropy_oldest_clean_seconds ")
-	names := make(map[string]bool)
-	for line := range strings.Lines(res.body) {
-		if kind, ok := strings.CutPrefix(line, "# TYPE starling_"); ok {
-			names["starling_"+kind] = true
-		}
-	}
-	got := strings.Join(slices.Sorted(maps.Keys(names)), "")
-	path := filepath.Join("testdata", "metrics.golden")
-	if *update {
-		if err := os.WriteFile(path, []byte(got), 0o600); err != nil {
-			t.Fatal(err)
-		}
-	}
-	want, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if got != string(want) {
-		t.Errorf("%s differs; run with -update and look at the difference. Got:\n%s", path, got)
-	}
+	docstest.Check(t, "../docs/metrics.md", formatMetricReference(t, nodes[0]), *update)
 	for _, file := range []string{"grafana.json", "alerts.yml"} {
 		for _, name := range regexp.MustCompile(`(starling|process|go)_\w+`).FindAllString(readDeployFile(t, file), -1) {
 			if !strings.Contains(res.body, "# TYPE "+strings.TrimSuffix(strings.TrimSuffix(name, "_bucket"), "_count")+" ") {
@@ -82,6 +64,159 @@ func TestMetricNames(t *testing.T) {
 	if problems, err := promlint.New(strings.NewReader(res.body)).Lint(); err != nil || len(problems) > 0 {
 		t.Errorf("%v %v", problems, err)
 	}
+}
+
+// metricSections are the sections of the metric reference. A metric belongs to the section with the longest prefix of its name.
+var metricSections = []struct{ title, prefixes, notes string }{
+	{
+		"Cluster health", "build_ member_ copies_ partitions_ data_lost_ clock_ backup_",
+		"See also [When every replica is lost](recovery.md#when-every-replica-is-lost).",
+	},
+	{"HTTP requests", "http_", "The label `code` is the HTTP status, and `route` is the start of the path, such as `/kv/`."},
+	{
+		"Redis clients", "redis_",
+		"These metrics exist only if the Redis port is enabled. Changes of home are counted in\n" +
+			"[`starling_coordinator_home_terms_total`](#request-coordination).",
+	},
+	{
+		"Request coordination", "coordinator_",
+		"The coordinator is the node that sends a request to the replicas of its key and waits for a quorum. A\n" +
+			"[home](buckets.md#linearizable-buckets-homes) is the replica that orders the writes to a linearizable key. The number of home terms\n" +
+			"should not keep growing while all nodes are up.",
+	},
+	{"Storage", "store_", ""},
+	{
+		"Disk corruption", "scrub_ store_corrupt_ store_lost_ store_mended_ antientropy_doubted_",
+		"Scrubbing verifies stored data in the background. If any metric here reports damaged or lost data, check the disk.",
+	},
+	{
+		"Recovery after data loss", "standing_ quarantine_ replica_",
+		"A node whose disk was wiped or rolled back [catches up](recovery.md) from the other replicas. The number of partitions that it\n" +
+			"still has to copy should fall steadily. If `starling_standing_registered` stays at 0, see\n" +
+			"[Confirm a restarted node](runbook.md#confirm-a-restarted-node). If records are in quarantine, run `starling quarantine`.",
+	},
+	{
+		"Hinted handoff", "hints_",
+		"A hint records that a replica, the *target*, has missed a write. Hints include the [sloppy quorum](concepts.md#sloppy-quorums)\n" +
+			"writes that this node stores on the target's behalf. All nodes that have left the cluster share the label\n" +
+			"`target=\"(former members)\"`.",
+	},
+	{
+		"Read repair", "readrepair_",
+		"Read repair updates the stale replicas that reads discover. The number of dropped keys should not keep growing.",
+	},
+	{
+		"Anti-entropy", "antientropy_ strain_ repairs_",
+		"Anti-entropy compares replicas in the background and repairs their differences. Investigate if differing keys keep being found\n" +
+			"while none are repaired, or if `starling_antientropy_oldest_clean_seconds` reaches several times the `exchange-every` interval.\n" +
+			"If `starling_repairs_yielding` stays at 1, repairs fall behind.",
+	},
+	{
+		"Tombstone garbage collection", "reap_",
+		"A delete leaves a marker, called a tombstone, which is garbage-collected after the `reap-after` period, once all members have\n" +
+			"agreed. A tombstone is overdue only after that period, so `starling_reap_waiting_seconds` is either 0 or at least `reap-after`.\n" +
+			"Investigate if it is much higher, or if garbage collection is blocked for hours.",
+	},
+	{
+		"Rebalancing", "change_ surplus_",
+		"If a rebalancing makes no progress, run `starling cluster` for advice. The number of surplus records should fall after a\n" +
+			"rebalancing. They delay the garbage collection of their keys.",
+	},
+	{"Traffic between nodes", "transport_ gossip_", ""},
+	{
+		"Certificates and tokens", "certificate_ access_",
+		"Replace the [access tokens](security.md#authentication) that are in use before they expire.",
+	},
+	{
+		"Estimates for other quorum sizes", "whatif_",
+		"These metrics [estimate](stale-reads.md#estimating-stale-reads) how this node's requests of the last hour would have performed\n" +
+			"with a read quorum of `r`, or a write quorum of `w`, out of `n` replicas. Check them before you change a quorum size. With few\n" +
+			"samples, the estimates are rough.",
+	},
+}
+
+// findMetricSection returns the index in metricSections for a metric.
+func findMetricSection(t *testing.T, name string) int {
+	t.Helper()
+	best, longest := 0, 0
+	for i, section := range metricSections {
+		for prefix := range strings.FieldsSeq(section.prefixes) {
+			if strings.HasPrefix(name, "starling_"+prefix) && len(prefix) > longest {
+				best, longest = i, len(prefix)
+			}
+		}
+	}
+	if longest == 0 {
+		t.Errorf("%s belongs to none of the metricSections", name)
+	}
+	return best
+}
+
+// formatMetricReference returns the tables of all metrics that n exports, without the standard ones of Go and the process,
+// which depend on the platform. It fails the test if the code declares a metric that n does not export at the moment.
+func formatMetricReference(t *testing.T, n *Node) string {
+	t.Helper()
+	families, err := n.registry.Gather()
+	if err != nil {
+		t.Fatal(err)
+	}
+	rows := map[string][]string{}
+	addRow := func(name, kind, help string, labels []string) {
+		rows[name] = []string{docstest.Code(name), strings.ToLower(kind), docstest.Code(labels...), docstest.Prose(help)}
+	}
+	for _, family := range families {
+		var labels []string
+		for _, label := range family.GetMetric()[0].GetLabel() {
+			labels = append(labels, label.GetName())
+		}
+		if strings.HasPrefix(family.GetName(), "starling_") {
+			addRow(family.GetName(), family.GetType().String(), family.GetHelp(), labels)
+		}
+	}
+	// Some metrics exist only during a rebalancing.
+	collectRebalancing(func(kind prometheus.ValueType, name, help string, _ float64, pairs ...string) {
+		labels, _ := splitLabels(pairs)
+		addRow("starling_"+name, kind.ToDTO().String(), help, labels)
+	}, &schema.Change{Waits: []schema.Wait{{Node: "n2"}}})
+	for _, name := range listDeclaredMetrics(t, n) {
+		if rows[name] == nil {
+			t.Errorf("the reference would lack %s: make this test produce a value for it", name)
+		}
+	}
+	tables := make([][][]string, len(metricSections))
+	for _, name := range slices.Sorted(maps.Keys(rows)) {
+		i := findMetricSection(t, name)
+		tables[i] = append(tables[i], rows[name])
+	}
+	var page strings.Builder
+	for i, section := range metricSections {
+		page.WriteString(strings.TrimSpace("### "+section.title+"\n\n"+section.notes) + "\n\n")
+		page.WriteString(docstest.Table([]string{"Metric", "Type", "Labels", "Meaning"}, tables[i]))
+	}
+	return page.String()
+}
+
+// listDeclaredMetrics returns the names of the metrics that the registry describes, and of those in metrics.go, whose collector
+// describes none. The list includes metrics that have no value yet.
+func listDeclaredMetrics(t *testing.T, n *Node) []string {
+	t.Helper()
+	source, err := os.ReadFile("metrics.go")
+	if err != nil {
+		t.Fatal(err)
+	}
+	var names []string
+	for _, match := range regexp.MustCompile(`\.add(?:Counter|Gauge|Flag)\("(\w+)"`).FindAllStringSubmatch(string(source), -1) {
+		names = append(names, "starling_"+match[1])
+	}
+	descriptions := make(chan *prometheus.Desc)
+	go func() {
+		defer close(descriptions)
+		n.registry.Describe(descriptions)
+	}()
+	for d := range descriptions {
+		names = append(names, regexp.MustCompile(`starling_\w+`).FindAllString(d.String(), 1)...)
+	}
+	return names
 }
 
 // readDeployFile returns the contents of a file in the deploy directory.

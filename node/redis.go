@@ -38,17 +38,21 @@ func (n *Node) serveRedis() {
 // the node.
 func registerRedisMetrics(registry prometheus.Registerer, s *resp.Server) {
 	registry.MustRegister(&s.Stats,
-		prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "starling_redis_connections_limit", Help: "Limit on connections of Redis clients."},
-			func() float64 { return float64(s.Connections) }),
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+			Name: "starling_redis_connections_limit", Help: "Limit on Redis connections, from the setting redis-connections.",
+		}, func() float64 { return float64(s.Connections) }),
 		prometheus.NewCounterFunc(prometheus.CounterOpts{Name: "starling_redis_commands_total", Help: "Commands from Redis clients."},
 			func() float64 { return float64(s.Commands()) }),
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "starling_redis_connections", Help: "Open connections of Redis clients."},
 			func() float64 { return float64(s.OpenConnections()) }),
-		prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "starling_redis_blocked_clients", Help: "Redis clients in a blocking command."},
-			func() float64 { return float64(s.BlockedClients()) }))
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+			Name: "starling_redis_blocked_clients", Help: "Redis clients that are waiting in a blocking command, such as BLPOP.",
+		}, func() float64 { return float64(s.BlockedClients()) }))
 	for i, code := range resp.FailureCodes {
 		registry.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{
-			Name: "starling_redis_failures_total", Help: "Redis commands that the cluster could not serve, by the first word of the error.",
+			Name: "starling_redis_failures_total",
+			Help: "Redis commands that the cluster could not serve. The code is the first word of the error: LOADING, NOREPLICAS, OOM, " +
+				"TIMEOUT or TRYAGAIN. Client errors and rejections by the redis-memory limit are not counted.",
 			ConstLabels: prometheus.Labels{"code": code},
 		}, func() float64 { return float64(s.Failures(i)) }))
 	}

@@ -27,8 +27,8 @@ the process's anonymous memory (RssAnon in /proc), because the kernel can reclai
 file pages. It varies with garbage collection, so MOST is the highest of five
 readings per second. LIVE HEAP is the heap after a forced garbage collection.
 
-The goal is less than 500 MB for 10,000,000 keys. With fewer keys, the report
-extrapolates from the samples after the first fifth of the keys, and says so.
+With fewer than 10,000,000 keys, the report extrapolates to that number from
+the samples after the first fifth of the keys, and says so.
 
 Examples:
   starling bench memory --keys 10000000 --json memory.json

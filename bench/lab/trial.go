@@ -27,7 +27,7 @@ const (
 
 // Load holds the flags that describe a load.
 type Load struct {
-	Workload    string        `default:"mix" help:"Workload: YCSB's a, b, c, d or f, or reads, writes or mix."`
+	Workload    string        `default:"mix" help:"Workload: reads, writes, mix, or one of the YCSB workloads a, b, c, d and f."`
 	Connections int           `default:"64" help:"Number of connections, each with one request in flight."`
 	Keys        int64         `default:"100000" help:"Number of keys."`
 	KeySize     int           `default:"16" help:"Key size in bytes."`
@@ -84,7 +84,7 @@ func (l *Load) Preload(link bench.HTTP, tokens *bench.Tokens) bench.Preload {
 
 // Setup holds the flags shared by the experiments that start a Starling cluster.
 type Setup struct {
-	Load
+	Load `group:"load"`
 	Site
 
 	Duration time.Duration `default:"15s" help:"Measured time of each phase."`
@@ -92,10 +92,11 @@ type Setup struct {
 
 // Site holds the flags that say where and how the nodes of an experiment run.
 type Site struct {
-	Set      map[string]string `placeholder:"KEY=VALUE" help:"A setting of starling serve for all nodes, such as durability=async."`
-	PortBase int               `default:"18700" placeholder:"PORT" help:"The first node uses the port after this one."`
-	Dir      string            `type:"path" placeholder:"DIR" help:"Directory for the nodes' data, which is removed at the end."`
-	JSON     string            `type:"path" placeholder:"FILE" help:"Also write the report as JSON to this file."`
+	Set map[string]string `group:"local-cluster" placeholder:"KEY=VALUE" help:"A serve setting for every node, such as durability=async."`
+
+	PortBase int    `group:"local-cluster" default:"18700" placeholder:"PORT" help:"Node i gets the client port PORT+i."`
+	Dir      string `group:"local-cluster" type:"path" placeholder:"DIR" help:"Directory for the nodes' data, which is removed at the end."`
+	JSON     string `type:"path" placeholder:"FILE" help:"Also write the report as JSON to this file."`
 }
 
 // nodeSettings returns the settings for the nodes. By default they log only warnings and errors.

@@ -87,12 +87,6 @@ type commandLine struct {
 	Release versionFlag `name:"version" help:"Print the version."`
 }
 
-// commandGroups are the headings under which --help lists the commands.
-var commandGroups = kong.Groups{
-	"run": "Running nodes:", "data": "Reading and writing data:", "admin": "Operating a cluster:", "security": "Security:",
-	"other": "Other commands:",
-}
-
 const description = "Starling is a leaderless, replicated key-value store."
 
 // Help returns the long description that --help prints for the command.
@@ -178,8 +172,9 @@ func newParser(ctx context.Context, env *base.Env, c *commandLine, options ...ko
 		return &all.Serve, err
 	}
 	k, err := kong.New(c, append(options,
-		kong.Name("starling"), kong.Description(description), servecmd.FlagDefaults(), commandGroups,
+		kong.Name("starling"), kong.Description(description), servecmd.FlagDefaults(), commandGroups, flagGroups,
 		kong.ConfigureHelp(kong.HelpOptions{Compact: true, NoExpandSubcommands: true, WrapUpperBound: 100}),
+		kong.ValueFormatter(describeValue), kong.PostBuild(arrangeHelp),
 		kong.TypeMapper(reflect.TypeFor[time.Duration](), kong.MapperFunc(base.DecodeDuration)),
 		kong.PostBuild(servecmd.BindVariables), kong.Writers(env.Stdout, env.Stderr), kong.Exit(func(code int) { panic(base.EarlyExit(code)) }),
 		kong.Bind(env, parseServe), kong.BindTo(ctx, (*context.Context)(nil)))...)
@@ -250,16 +245,6 @@ func areAllFlags(args []string) bool {
 		free = flag && !strings.Contains(arg, "=")
 	}
 	return true
-}
-
-type helpCmd struct {
-	Command []string `arg:"" optional:"" help:"The command, such as put or backup restore."`
-}
-
-// Run prints the same text as the command's --help flag.
-func (c *helpCmd) Run(parser *kong.Kong) error {
-	_, err := parser.Parse(append(c.Command, "--help"))
-	return err
 }
 
 type versionCmd struct{}

@@ -8,38 +8,15 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/starling-kv/starling/internal/docstest"
 	"github.com/starling-kv/starling/node/resp/command"
 )
 
 var update = flag.Bool("update", false, "regenerate the command table in docs/redis.md")
 
-const (
-	docsPath   = "../../docs/redis.md"
-	tableBegin = "<!-- The table is made by: go test ./node/resp -run TestPage -update -->\n"
-	tableEnd   = "<!-- end of the table -->\n"
-)
-
-// TestPage checks that the command table in docs/redis.md matches the code.
-func TestPage(t *testing.T) {
-	b, err := os.ReadFile(docsPath)
-	if err != nil {
-		t.Fatal(err)
-	}
-	head, rest, found := strings.Cut(string(b), tableBegin)
-	_, tail, ended := strings.Cut(rest, tableEnd)
-	if !found || !ended {
-		t.Fatal("docs/redis.md lacks the comments that mark the command table")
-	}
-	want := head + tableBegin + "\n" + commandsTable() + skippedTable(t) + "\n" + tableEnd + tail
-	if *update {
-		if err := os.WriteFile(docsPath, []byte(want), 0o600); err != nil {
-			t.Fatal(err)
-		}
-		return
-	}
-	if string(b) != want {
-		t.Error("the command table in docs/redis.md is out of date: run go test ./node/resp -run TestPage -update")
-	}
+// TestCommandReference checks that the command table in docs/redis.md matches the code.
+func TestCommandReference(t *testing.T) {
+	docstest.Check(t, "../../docs/redis.md", commandsTable()+skippedTable(t), *update)
 }
 
 func commandsTable() string {

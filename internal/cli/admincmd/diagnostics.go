@@ -38,7 +38,7 @@ type diagnosticFlags struct {
 type SlowLogCmd struct {
 	diagnosticFlags
 
-	Limit     int            `default:"20" placeholder:"COUNT" help:"Show at most this many requests, up to 1000. Default: 20."`
+	Limit     int            `default:"20" placeholder:"COUNT" help:"Show at most this many requests, up to 1000."`
 	Reset     bool           `xor:"change" help:"Empty the slow log."`
 	Threshold *time.Duration `xor:"change" placeholder:"DURATION" help:"Log requests that take at least this long, until the node restarts."`
 }
@@ -109,7 +109,7 @@ func formatRequest(e slowlog.Entry) string {
 type HotKeysCmd struct {
 	diagnosticFlags
 
-	Limit int `default:"20" placeholder:"COUNT" help:"Show at most this many keys, up to 1000. Default: 20."`
+	Limit int `default:"20" placeholder:"COUNT" help:"Show at most this many keys, up to 1000."`
 }
 
 // Help returns the long description that --help prints for the command.

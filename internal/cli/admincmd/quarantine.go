@@ -77,7 +77,7 @@ type quarantineListCmd struct {
 	base.OutputFlags
 	quarantineFilter
 
-	Limit int `default:"100" placeholder:"COUNT" help:"Maximum number of records per node; 0 for all. Default: 100."`
+	Limit int `default:"100" placeholder:"COUNT" help:"Maximum number of records per node; 0 for all."`
 }
 
 // Help returns the long description that --help prints for the command.

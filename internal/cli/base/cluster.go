@@ -21,13 +21,16 @@ import (
 
 // ClusterFlags are the flags that tell a command how to reach the cluster and authenticate.
 type ClusterFlags struct {
-	Endpoint []NodeURL `env:"STARLING_ENDPOINT" placeholder:"URL" help:"Nodes, as host:port. Default: those on this machine."`
-	CA       string    `name:"ca" type:"path" env:"STARLING_CA" placeholder:"FILE" help:"Use HTTPS, and trust this CA (see starling ca)."`
+	Endpoint []NodeURL `group:"connection" env:"STARLING_ENDPOINT" placeholder:"URL" help:"Client addresses of nodes, as host:port."`
 
-	TokenFile  string `type:"path" placeholder:"FILE" help:"File with an access token. Or set STARLING_TOKEN."`
-	SecretFile string `type:"path" placeholder:"FILE" help:"Act as admin over HTTPS, using the cluster secret. Or set STARLING_SECRET_FILE."`
+	CA string `group:"connection" name:"ca" type:"path" env:"STARLING_CA" placeholder:"FILE" help:"Use HTTPS, and trust this CA certificate."`
 
-	Attempts int `placeholder:"COUNT" help:"Maximum attempts per request, across all nodes. Default: 8, or 12 for import."`
+	TokenFile string `group:"connection" type:"path" placeholder:"FILE" help:"File with an access token. Or set STARLING_TOKEN to the token."`
+
+	//nolint:lll // a tag cannot be wrapped
+	SecretFile string `group:"connection" type:"path" placeholder:"FILE" help:"Act as admin over HTTPS, using the cluster secret in this file. Or set STARLING_SECRET_FILE."`
+
+	Attempts int `group:"connection" placeholder:"COUNT" help:"Maximum attempts per request, across all nodes. Default: 8, or 12 for import."`
 }
 
 // localNodes is how many default ports on this machine are tried if the user gives no endpoint.

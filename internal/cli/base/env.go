@@ -54,7 +54,7 @@ const (
 
 // ExitCodesHelp describes the exit codes for --help.
 const ExitCodesHelp = `  0  success
-  1  failure (for import and verify: at least one file failed)
+  1  failure (also if doctor finds a problem, or import or verify fails in part)
   2  invalid command line, configuration or request
   3  the key has no value
   4  the key has several values (siblings)

@@ -22,7 +22,7 @@ import (
 
 // OutputFlags holds the --output flag, which chooses between a table for people and JSON for programs.
 type OutputFlags struct {
-	Output string `enum:"table,json" default:"table" short:"o" help:"Output format: table or json."`
+	Output string `group:"output" enum:"table,json" default:"table" short:"o" help:"Output format: table or json."`
 }
 
 // IsJSON reports whether the user chose JSON output.

@@ -129,8 +129,8 @@ type bucketSetCmd struct {
 	Name        string         `arg:"" help:"The bucket."`
 	Policy      string         `placeholder:"POLICY" help:"Conflict resolution: siblings or lww (last write wins)."`
 	N           *int           `placeholder:"N" help:"Replication factor."`
-	R           *string        `placeholder:"R" help:"Default read quorum, as for get."`
-	W           *string        `placeholder:"W" help:"Default write quorum, as for put."`
+	R           *string        `placeholder:"R" help:"Default read quorum: a number, one, quorum, all, each_quorum or local_quorum."`
+	W           *string        `placeholder:"W" help:"Default write quorum, in the same form as --r."`
 	TTL         *time.Duration `name:"ttl" placeholder:"TIME" help:"Default TTL for values written without one."`
 	MaxValue    *int           `placeholder:"BYTES" help:"Maximum size of a value."`
 	MaxSiblings *int           `placeholder:"COUNT" help:"Maximum number of siblings per key."`

@@ -29,7 +29,7 @@ type queryCmd struct {
 	base.OutputFlags
 	itemFlags
 
-	R   string      `placeholder:"R" help:"Read quorum, as for get."`
+	R   string      `placeholder:"R" help:"Read quorum: a number, one, quorum, all, each_quorum or local_quorum."`
 	Key base.KeyArg `arg:"" help:"The key, as BUCKET/KEY."`
 }
 
@@ -69,7 +69,7 @@ type mutationCmd struct {
 	base.OutputFlags
 	itemFlags
 
-	W       string      `placeholder:"W" help:"Write quorum, as for put."`
+	W       string      `placeholder:"W" help:"Write quorum: a number, one, quorum, all, each_quorum or local_quorum."`
 	Sync    *bool       `negatable:"" help:"Wait for fsync before acknowledging. --no-sync does not wait."`
 	WriteID string      `placeholder:"ID" help:"ID that makes this change safe to retry: a version 7 UUID."`
 	Key     base.KeyArg `arg:"" help:"The key, as BUCKET/KEY."`
@@ -220,7 +220,7 @@ func (c *counterGetCmd) Run(ctx context.Context, env *base.Env) error {
 type counterAddCmd struct {
 	mutationCmd
 
-	Amount string `arg:"" optional:"" default:"1" help:"The amount to add. Default: 1."`
+	Amount string `arg:"" optional:"" default:"1" help:"The amount to add."`
 }
 
 // Run increments the counter.
@@ -398,7 +398,7 @@ type hashAddCmd struct {
 	mutationCmd
 
 	Field  base.RawText `arg:"" help:"The field."`
-	Amount string       `arg:"" optional:"" default:"1" help:"The amount to add. Default: 1."`
+	Amount string       `arg:"" optional:"" default:"1" help:"The amount to add."`
 }
 
 // Run increments a numeric field of the hash.
@@ -540,7 +540,7 @@ type zsetAddCmd struct {
 	mutationCmd
 
 	Item   base.RawText `arg:"" help:"The item."`
-	Amount float64      `arg:"" optional:"" default:"1" help:"The amount to add. Default: 1."`
+	Amount float64      `arg:"" optional:"" default:"1" help:"The amount to add."`
 }
 
 // Run increments the score of a member of the sorted set.

@@ -34,7 +34,7 @@ type ImportCmd struct {
 	Sync     *bool         `negatable:"" help:"Wait for fsync before acknowledging. --no-sync does not wait."`
 	Timeout  time.Duration `placeholder:"TIME" help:"Time limit for each attempt."`
 
-	Redis redisImportFlags `embed:""`
+	Redis redisImportFlags `embed:"" group:"from-redis"`
 }
 
 // Help returns the long description that --help prints for the command.

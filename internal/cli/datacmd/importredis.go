@@ -19,11 +19,11 @@ import (
 
 // redisImportFlags are the flags of import that apply only if the source is a Redis server.
 type redisImportFlags struct {
-	To      string `placeholder:"URL" help:"From Redis: a node's Redis port and the target database, as redis://host:port/8."`
-	Replace bool   `help:"From Redis: overwrite keys that the target has with other contents."`
+	To      string `placeholder:"URL" help:"Target of a Redis import: a node's Redis port and a database, as redis://host:port/8."`
+	Replace bool   `help:"Overwrite keys that already exist in the target database with different contents."`
 
-	SourcePasswordFile string `type:"path" placeholder:"FILE" help:"From Redis: file with the source's password. Or set REDISCLI_AUTH."`
-	SourceCA           string `name:"source-ca" type:"path" placeholder:"FILE" help:"From Redis: use TLS for the source, and trust this CA."`
+	SourcePasswordFile string `type:"path" placeholder:"FILE" help:"File with the Redis server's password. Or set REDISCLI_AUTH."`
+	SourceCA           string `name:"source-ca" type:"path" placeholder:"FILE" help:"Use TLS for the Redis server, and trust this CA."`
 }
 
 const redisImportHelp = `

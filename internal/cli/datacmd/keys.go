@@ -36,8 +36,8 @@ type readFlags struct {
 	requestFlags
 
 	Hedge     string `placeholder:"WHEN" help:"Send extra reads to hide slow replicas: auto, off or all."`
-	Exact     bool   `help:"Linearizable read, in a bucket created with --home."`
-	Monotonic bool   `help:"Repair replicas before returning, so that no later read with this quorum is older."`
+	Exact     bool   `help:"Read linearizably. The bucket must have been created with --home."`
+	Monotonic bool   `help:"Repair replicas first, so that no later read with this quorum returns an older value."`
 }
 
 // writeFlags are the options of a write.
@@ -78,7 +78,7 @@ func (c writeFlags) writeOptions() (client.Write, error) {
 type PutCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
-	writeFlags
+	writeFlags `group:"request"`
 
 	Key       base.KeyArg       `arg:"" help:"The key, as BUCKET/KEY."`
 	Value     base.RawText      `arg:"" optional:"" help:"The value, or - to read it from standard input."`
@@ -185,7 +185,7 @@ func warnAboutSiblings(w io.Writer, key kv.Key, d client.Written) {
 type GetCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
-	readFlags
+	readFlags `group:"request"`
 
 	Key base.KeyArg `arg:"" help:"The key, as BUCKET/KEY."`
 }
@@ -287,12 +287,12 @@ func previewValue(data []byte) string {
 type DeleteCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
-	writeFlags
+	writeFlags `group:"request"`
 
 	Key       base.RawText `arg:"" help:"The key, as BUCKET/KEY. With --prefix, the bucket."`
 	Prefix    base.RawText `placeholder:"TEXT" help:"Delete all keys with this prefix, with their collections."`
 	Yes       bool         `help:"With --prefix: do not ask for confirmation."`
-	Blind     bool         `help:"Do not read the key first. The cluster rejects this without --overwrite."`
+	Blind     bool         `help:"Do not read the key first. The cluster rejects this unless you add --overwrite."`
 	Overwrite bool         `help:"Delete all current values, without reading them first."`
 	Items     bool         `help:"Delete the key's collections as well as all its values."`
 }
@@ -412,7 +412,7 @@ type ListCmd struct {
 	Siblings bool          `help:"List only the keys with several values."`
 	Limit    int           `placeholder:"N" help:"Maximum number of keys."`
 	N        int           `placeholder:"N" help:"Replication factor."`
-	R        string        `placeholder:"R" help:"Read quorum, as for get."`
+	R        string        `placeholder:"R" help:"Read quorum: a number, one, quorum, all, each_quorum or local_quorum."`
 	Timeout  time.Duration `placeholder:"TIME" help:"Time limit for each page of keys: seconds, or a duration such as 250ms."`
 
 	Bucket string `arg:"" help:"The bucket."`

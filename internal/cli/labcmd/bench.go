@@ -124,29 +124,40 @@ func NewProgram(env *base.Env) *lab.Program {
 type benchRunCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
-	lab.Load
+	lab.Load `group:"load"`
 
+	ownClusterFlags `group:"local-cluster"`
+	requestFlags    `group:"request"`
+
+	Distribution string `group:"load" enum:",uniform,zipf,latest" default:"" help:"How keys are chosen: uniform, zipf or latest. Default: set by the workload."` //nolint:lll // a tag cannot be wrapped
+
+	Rate     float64       `group:"load" placeholder:"PER-SECOND" help:"Send this many requests per second (an open loop)."`
+	Duration time.Duration `group:"load" default:"10s" help:"Length of the measured load."`
+	Bucket   string        `group:"load" default:"bench" help:"Bucket for the keys."`
+	Fill     bool          `group:"load" name:"preload" default:"true" negatable:"" help:"Write all keys before measuring."`
+	KeepKeys bool          `group:"load" help:"Do not delete the written keys at the end, so that a run with --no-preload can use them."`
+
+	SVG string `type:"path" placeholder:"FILE" help:"Write a chart of latency and throughput to this file."`
+}
+
+// ownClusterFlags describe the temporary cluster that bench run can start.
+type ownClusterFlags struct {
 	Own int               `placeholder:"NODES" help:"Start a temporary cluster with this many nodes."`
 	Dir string            `type:"path" placeholder:"DIR" help:"With --own: keep the data here instead of deleting it."`
 	Set map[string]string `placeholder:"KEY=VALUE" help:"With --own: a serve setting for every node, such as durability=async."`
 
 	PortBase int `default:"18700" placeholder:"PORT" help:"With --own: node i gets the client port PORT+i."`
+}
 
-	Distribution string        `enum:",uniform,zipf,latest" default:"" help:"Keys: uniform, zipf or latest. Default: set by the workload."`
-	Rate         float64       `placeholder:"PER-SECOND" help:"Open loop: requests per second. Latency counts from the scheduled time."`
-	Duration     time.Duration `default:"10s" help:"Length of the measured load."`
-	Bucket       string        `default:"bench" help:"Bucket for the keys."`
-	Fill         bool          `name:"preload" default:"true" negatable:"" help:"Write all keys before measuring."`
-	KeepKeys     bool          `help:"Do not delete the written keys at the end, so that a run with --no-preload can use them."`
-	Tokens       bool          `default:"true" negatable:"" help:"Send each key's latest context with writes, instead of overwriting."`
-	WriteIDs     bool          `name:"write-ids" help:"Send a write ID with each write, as the Go client does."`
-
+// requestFlags are the options of each request that bench run sends.
+type requestFlags struct {
 	N    int    `placeholder:"N" help:"Replication factor."`
 	R    string `placeholder:"R" help:"Read quorum."`
 	W    string `placeholder:"W" help:"Write quorum."`
 	Sync *bool  `negatable:"" help:"Wait for fsync before acknowledging. --no-sync does not wait."`
 
-	SVG string `type:"path" placeholder:"FILE" help:"Write a chart of latency and throughput to this file."`
+	Tokens   bool `default:"true" negatable:"" help:"Send each key's latest context with writes, instead of overwriting."`
+	WriteIDs bool `name:"write-ids" help:"Send a write ID with each write, as the Go client does."`
 }
 
 // Help returns the long description that --help prints for the command.

@@ -25,7 +25,7 @@ import (
 
 // DevCmd implements starling dev.
 type DevCmd struct {
-	PortBase int `default:"8700" placeholder:"PORT" help:"Node i gets the client port PORT+i."`
+	PortBase int `default:"8700" placeholder:"PORT" help:"Base of the port numbers: node i gets the client port PORT+i."`
 
 	Run     devRunCmd     `cmd:"" default:"withargs" help:"Run a cluster until Ctrl-C (the default)."`
 	Status  devStatusCmd  `cmd:"" help:"List the processes of the running cluster."`
@@ -52,9 +52,9 @@ type devRunCmd struct {
 	base.OutputFlags
 
 	Nodes int               `default:"5" help:"Number of nodes, at most 99."`
-	Zones int               `help:"Number of zones to spread the nodes over; 0 for none."`
+	Zones int               `placeholder:"COUNT" help:"Number of zones to spread the nodes over; 0 for none."`
 	Dir   string            `type:"path" placeholder:"DIR" help:"Keep the data here instead of deleting it on exit."`
-	Set   map[string]string `placeholder:"KEY=VALUE" help:"A serve setting for every node, such as durability=async."`
+	Set   map[string]string `placeholder:"KEY=VALUE" help:"A setting of starling serve for every node, such as durability=async."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -337,7 +337,7 @@ func (*DevCmd) printIfOK(env *base.Env, err error, text string) error {
 }
 
 type devAddCmd struct {
-	Count int `arg:"" optional:"" default:"1" help:"Number of nodes to add. Default: 1."`
+	Count int `arg:"" optional:"" default:"1" help:"Number of nodes to add."`
 }
 
 // Run starts new nodes, and returns once they are members.

@@ -30,7 +30,7 @@ func TestMemory(t *testing.T) {
 		{name: "no cache", cache: size(0), want: memoryBudget{448 * mib, 0}},
 		{name: "a cache of more than half", limit: size(300), cache: size(200), fails: true},
 	} {
-		c := &ServeCmd{MemoryLimit: tt.limit, RecordCache: tt.cache}
+		c := &ServeCmd{resourceFlags: resourceFlags{MemoryLimit: tt.limit, RecordCache: tt.cache}}
 		got, err := c.planMemory(
 			func(string) string { return tt.gomemlimit },
 			func() (uint64, error) {

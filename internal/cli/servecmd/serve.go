@@ -29,71 +29,15 @@ import (
 
 // ServeCmd implements starling serve.
 type ServeCmd struct {
-	Config string `name:"config" type:"path" placeholder:"FILE" help:"TOML file with any of the other settings."`
-
-	Name string `help:"Name of this node. It must be unique in the cluster and never change."`
-	Dir  string `type:"path" help:"Data directory."`
-
-	Listen         string   `default:"${listen}" help:"Address of the client port (HTTP)."`
-	Admin          string   `default:"127.0.0.1:8801" help:"Address of the admin port. It exposes all data, so restrict access."`
-	Peer           string   `default:"127.0.0.1:8901" help:"Address for requests from other nodes."`
-	Gossip         string   `default:"127.0.0.1:9001" help:"Address for membership gossip (TCP and UDP)."`
-	AdvertiseHost  string   `placeholder:"HOST" help:"Host at which others reach this node. Default: the host of --peer."`
-	AdvertisePorts []string `placeholder:"REACHED:LISTENED" help:"Port mappings, as in docker run -p, if others use different ports."`
-	Seeds          []string `placeholder:"HOST:PORT" help:"Gossip addresses of one or more other nodes."`
-	SecretFile     string   `type:"path" placeholder:"FILE" help:"File with the cluster secret, in hex or base64. Or set STARLING_SECRET."`
-
-	TLSCert string `name:"tls-cert" type:"path" placeholder:"FILE" help:"PEM certificate for HTTPS. Default: signed by the cluster's CA."`
-	TLSKey  string `name:"tls-key" type:"path" placeholder:"FILE" help:"Key for --tls-cert. Both files are reloaded when they change."`
-
-	Access string `enum:"open,closed" default:"open" help:"closed requires access tokens, unless an operator turns that off."`
-
-	AllowedHosts []string `placeholder:"NAME" help:"Host names besides localhost that browsers may use on loopback; * for any."`
-	CORSOrigins  []string `name:"cors-origins" help:"Web origins allowed to call this node, such as https://shop.example; * for any."`
-
-	Join        string `enum:"auto,manual" default:"auto" help:"auto joins once all members are up; manual waits for cluster join."`
-	RejoinEmpty bool   `help:"If the data directory is empty, replace the member of this name once it is down."`
-
-	Zone   string `help:"Failure domain of this node, such as a data center."`
-	Weight uint32 `default:"1" help:"Share of the data, relative to other nodes."`
-
-	Bootstrap  bool `help:"Create a new cluster if this node is in none. Set it on exactly one node."`
-	Expect     int  `default:"1" placeholder:"NODES" help:"With --bootstrap: wait for this many nodes, including this one."`
-	Partitions int  `default:"1024" help:"With --bootstrap: number of partitions, a power of two."`
-
-	DefaultN   int           `default:"3" help:"Default replication factor."`
-	DefaultR   string        `default:"quorum" help:"Default read quorum."`
-	DefaultW   string        `default:"quorum" help:"Default write quorum."`
-	Timeout    time.Duration `default:"5s" help:"Default time limit for a request."`
-	Durability string        `enum:"sync,async" default:"sync" help:"Default durability: acknowledge after fsync (sync) or before (async)."`
-
-	Redis            string   `placeholder:"HOST:PORT" help:"Address of the Redis port, such as 127.0.0.1:6379. Default: off."`
-	RedisBuckets     []string `placeholder:"NAME" help:"Buckets for Redis databases 0, 1 and so on."`
-	RedisN           int      `placeholder:"NODES" help:"Replication factor for Redis clients. Default: --default-n."`
-	RedisR           string   `placeholder:"COUNT" help:"Read quorum for Redis clients. Default: --default-r."`
-	RedisW           string   `placeholder:"COUNT" help:"Write quorum for Redis clients. Default: --default-w."`
-	RedisDurability  string   `enum:",sync,async" default:"" help:"sync or async, for Redis clients. Default: --durability."`
-	RedisConnections int      `default:"10000" help:"Maximum number of Redis connections."`
-	RedisMemory      byteSize `default:"64MiB" help:"Memory for the requests and replies of Redis clients."`
-
-	MaxValue byteSize `default:"4MiB" help:"Maximum size of a value."`
-	MinFree  byteSize `default:"0" help:"Refuse writes below this much free disk space, or the storage engine's minimum if higher."`
-
-	ExchangeEvery time.Duration `default:"30s" help:"Interval between anti-entropy rounds with each other node."`
-	ReapAfter     time.Duration `default:"48h" help:"Garbage-collect tombstones at this age. Watchers offline for longer start over."`
-	ReapEvery     time.Duration `default:"1m" help:"Interval between rounds of tombstone garbage collection."`
-	ScrubEvery    time.Duration `default:"24h" help:"Read the whole disk and repair damaged records once per this interval."`
-
-	MemoryLimit *byteSize `placeholder:"SIZE" help:"Soft memory limit; 0 for none. GOMEMLIMIT overrides it. Default: at most 448MiB."`
-
-	RecordCache *byteSize `placeholder:"SIZE" help:"Part of the memory limit for caching records; 0 for none. Default: half."`
-
-	ShutdownDelay time.Duration `default:"0s" help:"Keep serving for this long after SIGTERM, until load balancers stop sending requests."`
-
-	LogLevel  string `enum:"debug,info,warn,error" default:"info" help:"Log level: debug, info, warn or error."`
-	LogFormat string `enum:"json,console" default:"json" help:"Log format: json or console."`
-
-	SlowlogThreshold time.Duration `default:"100ms" help:"Record requests that take at least this long in the slow log."`
+	nodeFlags       `group:"node"`
+	networkFlags    `group:"network"`
+	membershipFlags `group:"membership"`
+	protectionFlags `group:"protection"`
+	defaultsFlags   `group:"defaults"`
+	redisFlags      `group:"redis"`
+	resourceFlags   `group:"resources"`
+	repairFlags     `group:"repair"`
+	loggingFlags    `group:"logging"`
 
 	PlainPeers    bool `hidden:"" help:"Do not use TLS between nodes. For benchmarks only."`
 	ExitWithStdin bool `hidden:"" help:"Exit when standard input is closed."`
@@ -120,11 +64,6 @@ generated for it, from its directory.
 Each setting is available as a flag (--default-n=3), an environment variable
 (STARLING_DEFAULT_N=3) and a key in the configuration file (default-n = 3). Flags override
 variables, and both override the file.
-
-The read and write quorums take a number, one, quorum, all, each_quorum or local_quorum.
-
-The Redis port has 16 databases by default, which use the buckets redis-0~slot to redis-7~slot
-and redis-8~one to redis-15~one.
 
 Examples:
   starling serve

@@ -64,7 +64,7 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 			Help: "Time from the first byte of a request until its response is ready to be sent.", Buckets: latencyBounds,
 		}, []string{"route", "method"}),
 		received: prometheus.NewCounter(prometheus.CounterOpts(
-			opts("received_bytes_total", "Bytes received in the bodies of requests on keys."))),
+			opts("received_bytes_total", "Bytes received in the bodies of requests for keys."))),
 		sent: prometheus.NewCounter(prometheus.CounterOpts(
 			opts("sent_bytes_total", "Bytes sent to clients."))),
 		inFlight: prometheus.NewGauge(prometheus.GaugeOpts(
@@ -72,9 +72,14 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 		connections: prometheus.NewGauge(prometheus.GaugeOpts(
 			opts("connections", "Open HTTP connections."))),
 		refused: prometheus.NewCounterVec(prometheus.CounterOpts(
-			opts("refused_total", "Requests and connections refused because the node was at a limit.")), []string{"limit"}),
+			opts("refused_total", "Requests and connections refused because the node was at its limit of requests, bytes, connections or files.")),
+			[]string{"limit"}),
 		handshakesFailed: prometheus.NewCounter(prometheus.CounterOpts(
 			opts("tls_handshakes_failed_total", "Connections on which the TLS handshake failed."))),
+	}
+	// These series start at zero, because Prometheus does not count the first sample of a series as an increase.
+	for _, limit := range []string{"requests", "bytes", "connections", "files"} {
+		m.refused.WithLabelValues(limit)
 	}
 	m.byLabels.Store(&map[responseLabels]responseCounters{})
 	for _, c := range []prometheus.Collector{
@@ -92,7 +97,7 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 func (*metrics) registerLimit(reg prometheus.Registerer, l *limiter) error {
 	return reg.Register(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Namespace: namespace, Subsystem: subsystem, Name: "requests_limit",
-		Help: "Current limit on concurrent requests on keys. It falls while the machine is overloaded.",
+		Help: "Current limit on concurrent requests for keys. It falls while the machine is overloaded.",
 	}, func() float64 { return float64(l.currentLimit()) }))
 }
 

@@ -119,9 +119,12 @@ func (s *Stats) Totals() (t Totals) {
 
 var (
 	latencyDesc = prometheus.NewDesc("starling_redis_command_seconds",
-		"Time that Redis commands took to run, without the time that they were blocked waiting for data.", []string{"kind"}, nil)
+		"Time that Redis commands took to run, without the time that they were blocked waiting for data. "+
+			"The kind is read, write or other. A transaction counts as one write. "+
+			"Pipelined commands that run concurrently all get the time of the slowest.", []string{"kind"}, nil)
 	errorsDesc = prometheus.NewDesc("starling_redis_errors_total",
-		"Error replies to Redis clients, by the first word of the error.", []string{"code"}, nil)
+		"All error replies to Redis clients, including those for their own mistakes. The code is the first word of the error, "+
+			"such as WRONGTYPE, or \"other\" for an uncommon one. Errors inside the reply to EXEC are not counted.", []string{"code"}, nil)
 )
 
 // Describe implements [prometheus.Collector].
