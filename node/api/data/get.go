@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"fmt"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/valyala/fasthttp"
@@ -139,8 +140,10 @@ func appendModified(dst []byte, s kv.Sibling, now time.Time) []byte {
 	return fasthttp.AppendHTTPDate(dst, at)
 }
 
+// contentType returns a value's Content-Type header. A node of release 0.3 can store a content type with line
+// breaks, which would let the writer add headers to other clients' responses.
 func contentType(s kv.Sibling) string {
-	if s.ContentType == "" {
+	if s.ContentType == "" || strings.IndexByte(s.ContentType, '\n') >= 0 || strings.IndexByte(s.ContentType, '\r') >= 0 {
 		return typeOctetStream
 	}
 	return s.ContentType

@@ -58,3 +58,15 @@ func TestPrefersJSON(t *testing.T) {
 		}
 	}
 }
+
+func TestStoredContentTypeCannotAddHeaders(t *testing.T) {
+	for stored, want := range map[string]string{
+		"text/plain": "text/plain", "text/plain\r\nX-Extra: 1": typeOctetStream, "a\nb": typeOctetStream, "a\rb": typeOctetStream,
+	} {
+		value := kv.ValueOf([]byte("milk"))
+		value.ContentType = stored
+		if got := contentType(value); got != want {
+			t.Errorf("the stored content type %q is sent as %q, want %q", stored, got, want)
+		}
+	}
+}
