@@ -3,10 +3,13 @@
 package e2e
 
 import (
+	"bufio"
 	"context"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
+	"net/url"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -33,15 +36,18 @@ var browsers = []string{"chromium", "chromium-browser", "google-chrome", "google
 func TestConsole(t *testing.T) {
 	t.Parallel()
 	skipWithoutBrowser(t)
-	c := startDevCluster(t)
+	c := startDevCluster(t, 5)
 	home := c.consoleURL()
 	p := openConsole(t, home)
 	p.await("the cluster is healthy", 20*time.Second,
 		`document.querySelector(".verdict.ok") && document.querySelectorAll("tr[data-level=ok]").length === 5`)
+	p.await("the missing backup is not shown as good", 5*time.Second,
+		`[...document.querySelectorAll(".findings li")].find((li) => li.textContent.includes("no backup yet")).querySelector(".mark.off")`)
 	p.screenshot("well")
 
 	p.click(`button[aria-label="Kill n3"]`)
 	p.await("n3 is down", 10*time.Second, `document.querySelector("tr[data-node=n3][data-level=bad]")`)
+	p.awaitText("#resources tr[data-row=n3]", "not responding")
 	p.screenshot("down")
 
 	for i := range 200 {
@@ -79,7 +85,7 @@ func TestConsole(t *testing.T) {
 	p.await("its owners are shown", 10*time.Second, `document.querySelectorAll(".copies thead th").length === 3`)
 	p.screenshot("key")
 	p.click(`a[href="#/load"]`)
-	p.await("the load is drawn", 20*time.Second, `document.querySelectorAll(".chart .line").length === 8`)
+	p.await("the load is drawn", 20*time.Second, `document.querySelectorAll("#http .chart .line").length === 8`)
 	p.screenshot("load")
 	p.checkBrowserLog(home)
 }
@@ -88,12 +94,12 @@ func TestConsole(t *testing.T) {
 func TestConsoleKeepsTTLAndMetadata(t *testing.T) {
 	t.Parallel()
 	skipWithoutBrowser(t)
-	c := startDevCluster(t)
+	c := startDevCluster(t, 5)
 	p := openConsole(t, c.consoleURL())
 	stored := http.Header{"X-Starling-Meta-Author": {"Łukasz Zoë"}, "X-Starling-Meta-Latin1": {"Zo\xeb"}, "Content-Type": {"text/x-cart"}}
 	send := func(method, target, body string, header http.Header) (status int, got http.Header, text string) {
-		url := "http://" + c.plan.Node(1).Listen + "/kv/" + target
-		req, err := http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(body))
+		address := "http://" + c.plan.Node(1).Listen + "/kv/" + target
+		req, err := http.NewRequestWithContext(t.Context(), method, address, strings.NewReader(body))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -133,6 +139,123 @@ func TestConsoleKeepsTTLAndMetadata(t *testing.T) {
 	}
 }
 
+// TestConsoleData browses and deletes data whose names and values are binary, large or contain markup. It
+// then checks the cards for resources, Redis load, the slow log, hot keys and the log level.
+func TestConsoleData(t *testing.T) {
+	t.Parallel()
+	skipWithoutBrowser(t)
+	c := startDevCluster(t, 1)
+	n1 := c.plan.Node(1)
+	const markup = `<img src=x onerror="console.error('ran')">`
+	mustSend(t, http.MethodPut, n1.Admin, "/buckets/shop", `{"ttl": "48h"}`, http.StatusOK)
+	c.put(1, "shop/"+url.PathEscape(markup+"\xff\n"), markup+strings.Repeat("x", 5000))
+	mustSend(t, http.MethodPut, n1.Admin, "/slowlog/threshold", `{"threshold": "1ns"}`, http.StatusOK)
+	redis := dialRedis(t, n1.Redis)
+	redis("SELECT 8")
+	for i := range 110 { // more than the console requests at a time
+		name := fmt.Sprintf("%03d\xff", i)
+		redis("SADD set "+name, "HSET hash "+name+" v", fmt.Sprintf("ZADD zset %d %s", i, name), "RPUSH list "+name, "XADD stream * f "+name)
+	}
+	redis("XGROUP CREATE stream mailers 0")
+	many := "MSET"
+	for i := range 600 { // more than one request to /drop/ deletes
+		many += fmt.Sprintf(" old+%03d v", i)
+	}
+	redis(many)
+
+	home := c.consoleURL()
+	p := openConsole(t, home+"#/data")
+	p.awaitText("#buckets", "605")
+	p.click(`a[href="#/key"]`)
+	p.await("the Key box is shown", 20*time.Second, `document.querySelector("input[name=key]")`)
+	p.do(chromedp.SendKeys(chromedp.CSS("input[name=key]"), "shop\n"))
+	p.awaitText("#keys", markup+`\xFF\x0A`)
+	p.awaitText("#commands", "--deleted --bucket=shop --dry-run")
+	p.press("#keys a")
+	for _, text := range []string{markup + "xxx", "the first 2.0 kB of 5.0 kB", "expires in 2 d"} {
+		p.awaitText("#contents", text)
+	}
+	for _, key := range []string{"set", "hash", "zset", "list", "stream"} {
+		p.run(`location.hash = "#/key/redis-8~one/` + key + `"`)
+		for _, text := range []string{`049\xFF`, `099\xFF`} {
+			p.awaitText(".items", text)
+			p.press(".items [data-op=next]:enabled")
+		}
+		p.awaitText(".items", `109\xFF`)
+		p.awaitText(".items", "101–110 of 110")
+	}
+	p.awaitText(`[data-kind="Consumer groups"]`, "mailers")
+
+	p.run(`location.hash = "#/data/redis-8~one/old%2B"`)
+	p.awaitText("#keys", "old+049")
+	p.press("#keys [data-op=next]:enabled")
+	p.awaitText("#keys", "old+099")
+	// Press Stop while the first page is being deleted.
+	p.run(`const send = fetch; window.fetch = (path, options) => {
+		if (path.startsWith("/drop/")) { window.fetch = send; document.querySelector("[data-op=stop]").click(); }
+		return send(path, options);
+	}`)
+	p.confirmDeletion("redis-8~one")
+	p.awaitText(".deletion[data-status=stopped]", "500 keys deleted")
+	if left := redis("DBSIZE"); left != ":105" {
+		t.Errorf("DBSIZE is %s after the deletion was stopped, want 105", left)
+	}
+	p.press("[data-op=resume]")
+	p.awaitText(".deletion[data-status=done]", "600 keys deleted")
+	p.awaitText("#keys", "No key begins with this prefix.")
+	if left := redis("DBSIZE"); left != ":5" {
+		t.Errorf("DBSIZE is %s, want the 5 keys without the prefix", left)
+	}
+	p.press("[data-op=dismiss]")
+	p.run(`location.hash = "#/data/shop"`)
+	p.awaitText("#keys", markup)
+	p.confirmDeletion("shop")
+	p.awaitText(".deletion[data-status=done]", "1 key deleted")
+	mustSend(t, http.MethodGet, n1.Admin, "/buckets/shop", "", http.StatusNotFound)
+
+	p.click(`nav a[href="#/"]`)
+	p.awaitText("#resources", "1 Redis")
+	p.press(`button[aria-label="Compact n1"]`)
+	p.awaitText("#resources", "freed")
+
+	const hotKey = "<b>hot</b>"
+	redis(slices.Repeat([]string{"GET " + hotKey}, 2000)...) // one request in 64 is sampled
+	p.click(`a[href="#/load"]`)
+	p.awaitText("#hotkeys", hotKey)
+	p.awaitText("#slowlog", hotKey)
+	p.awaitText("#redis", "connected 1")
+	p.press("#log-level [data-op=warn]")
+	p.awaitText("#log-level [aria-pressed=true]", "warn")
+	p.do(chromedp.EmulateViewport(390, 900))
+	p.await("the page fits a phone", 20*time.Second, `document.documentElement.scrollWidth <= 390`)
+	p.checkBrowserLog(home)
+}
+
+// dialRedis connects to a Redis port. The returned function sends inline commands, and returns the last line of
+// their replies. It fails the test if a reply is an error.
+func dialRedis(t *testing.T, address string) func(commands ...string) string {
+	t.Helper()
+	conn, err := new(net.Dialer).DialContext(t.Context(), "tcp", address)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { conn.Close() })
+	replies := bufio.NewScanner(conn)
+	return func(commands ...string) (last string) {
+		t.Helper()
+		conn.SetDeadline(time.Now().Add(time.Minute))
+		_, err := io.WriteString(conn, strings.Join(commands, "\r\n")+"\r\nPING\r\n")
+		for err == nil && replies.Scan() && !strings.HasPrefix(replies.Text(), "-") {
+			if replies.Text() == "+PONG" {
+				return last
+			}
+			last = replies.Text()
+		}
+		t.Fatalf("%.50s: reply %q, %v, %v", commands[0], replies.Text(), err, replies.Err())
+		return ""
+	}
+}
+
 func skipWithoutBrowser(t *testing.T) {
 	t.Helper()
 	if !slices.ContainsFunc(browsers, func(name string) bool { _, err := exec.LookPath(name); return err == nil }) {
@@ -140,15 +263,14 @@ func skipWithoutBrowser(t *testing.T) {
 	}
 }
 
-// devCluster is a cluster of five nodes under starling dev. The console can kill and start nodes only in such a cluster.
+// devCluster is a cluster under starling dev. The console can kill and start nodes only in such a cluster.
 type devCluster struct {
 	t    *testing.T
 	plan devcluster.Plan
 }
 
-func startDevCluster(t *testing.T) *devCluster {
+func startDevCluster(t *testing.T, nodes int) *devCluster {
 	t.Helper()
-	const nodes = 5
 	base := clustertest.FreePortBase(t, nodes)
 	cmd := exec.Command(clustertest.Binary, "dev", "--nodes="+strconv.Itoa(nodes), "--port-base="+strconv.Itoa(base), "--dir="+t.TempDir())
 	dev, err := devcluster.StartProcess(cmd, filepath.Join(t.ArtifactDir(), "dev.log"), nil)
@@ -192,7 +314,7 @@ type console struct {
 	watching chan struct{}
 }
 
-func openConsole(t *testing.T, url string) *console {
+func openConsole(t *testing.T, address string) *console {
 	t.Helper()
 	tab, end := chromedp.NewContext(t.Context())
 	p := &console{t: t, tab: tab, watching: make(chan struct{})}
@@ -222,13 +344,13 @@ func openConsole(t *testing.T, url string) *console {
 	if _, err := chromedp.Call(tab, network.Enable, network.EnableParams{}); err != nil {
 		t.Fatal(err)
 	}
-	p.do(chromedp.EmulateViewport(1200, 900), chromedp.Navigate(url))
+	p.do(chromedp.EmulateViewport(1200, 900), chromedp.Navigate(address))
 	return p
 }
 
 func (p *console) do(steps ...chromedp.Action[chromedp.Void]) {
 	p.t.Helper()
-	ctx, cancel := context.WithTimeout(p.tab, 20*time.Second)
+	ctx, cancel := context.WithTimeout(p.tab, time.Minute)
 	defer cancel()
 	if err := chromedp.Do(ctx, steps...); err != nil {
 		p.t.Fatal(err)
@@ -239,6 +361,37 @@ func (p *console) click(what string) {
 	p.t.Helper()
 	p.await(what, 20*time.Second, fmt.Sprintf("document.querySelector(%q)", what))
 	p.do(chromedp.Click(chromedp.CSS(what)))
+}
+
+// press is like click, but finds and activates the element atomically. It suits elements that move while the page loads.
+func (p *console) press(selector string) {
+	p.t.Helper()
+	p.await(selector, time.Minute, fmt.Sprintf("((element) => element && (element.click(), true))(document.querySelector(%q))", selector))
+}
+
+// run executes JavaScript statements in the page.
+func (p *console) run(statements string) {
+	p.t.Helper()
+	if _, err := chromedp.Run(p.tab, chromedp.Evaluate[bool]("{"+statements+"}; true")); err != nil {
+		p.t.Fatal(err)
+	}
+}
+
+// confirmDeletion presses the delete button of the Data page, and checks that only the bucket's whole name confirms it.
+func (p *console) confirmDeletion(bucket string) {
+	p.t.Helper()
+	p.press("[data-op=delete]:enabled")
+	p.awaitText("dialog[open]", bucket)
+	p.do(chromedp.SendKeys(chromedp.CSS("dialog input"), bucket[:1]))
+	p.await("a part of the name does not confirm", 20*time.Second, `document.querySelector("dialog .danger").disabled`)
+	p.do(chromedp.SendKeys(chromedp.CSS("dialog input"), bucket[1:]))
+	p.press("dialog .danger:enabled")
+}
+
+// awaitText waits until the first element that matches a CSS selector contains the text.
+func (p *console) awaitText(selector, text string) {
+	p.t.Helper()
+	p.await(selector+" shows "+text, time.Minute, fmt.Sprintf("document.querySelector(%q)?.textContent.includes(%q)", selector, text))
 }
 
 // await waits until a JavaScript expression is truthy in the page. It fails the test after the given time.
@@ -273,7 +426,7 @@ func (p *console) screenshot(name string) {
 	for _, look := range []struct {
 		name, scheme string
 		width        int64
-	}{{"light", "light", 1200}, {"dark", "dark", 1200}, {"phone", "light", 375}} {
+	}{{"light", "light", 1200}, {"dark", "dark", 1200}, {"phone", "light", 390}} {
 		scheme := []*emulation.MediaFeature{{Name: "prefers-color-scheme", Value: look.scheme}}
 		_, err := chromedp.Call(p.tab, emulation.SetEmulatedMedia, emulation.SetEmulatedMediaParams{Features: scheme})
 		if err != nil {
@@ -305,9 +458,9 @@ func (p *console) checkBrowserLog(home string) {
 	if len(p.requests) < 20 {
 		p.t.Errorf("only %d requests were seen", len(p.requests))
 	}
-	for _, url := range p.requests {
-		if !strings.HasPrefix(url, home) {
-			p.t.Errorf("the page requested the foreign URL %s", url)
+	for _, address := range p.requests {
+		if !strings.HasPrefix(address, home) {
+			p.t.Errorf("the page requested the foreign URL %s", address)
 		}
 	}
 }

@@ -1,6 +1,7 @@
 // HTTP requests to the server of this page: a node, or the proxy that "starling console" runs.
 //
 // The access token is kept in this tab's session storage, because a cookie would be sent to every port of the host.
+import { h } from './dom.js';
 
 const tokenKey = 'starling-token';
 
@@ -21,7 +22,7 @@ export function setToken(token) {
 // RequestError reports a failed request. status is the HTTP status, or 0 if the node did not respond.
 export class RequestError extends Error {
   constructor(status, details) {
-    super(details.message ?? 'the node is not responding');
+    super(details.code === 'no_route' ? 'the node runs an older release, which lacks this feature' : details.message ?? 'the node is not responding');
     this.status = status;
     this.code = details.code;
     this.outcome = details.outcome;
@@ -49,17 +50,34 @@ export const get = async (path, options) => (await request('GET', path, options)
 
 export const post = (path, options) => request('POST', path, options);
 
-// encodeKeyPath percent-encodes a "bucket/key" that the user has typed. The key may contain any character.
-export function encodeKeyPath(typed) {
-  const slash = typed.indexOf('/');
-  return `${encodeURIComponent(typed.slice(0, slash))}/${encodeURIComponent(typed.slice(slash + 1))}`;
-}
+// nodePath returns the path at which the node that serves this page forwards a request to the named node.
+export const nodePath = (name, path) => `/node/${encodeURIComponent(name)}${path}`;
 
-// decodeKeyPath is the inverse of encodeKeyPath. It returns the path in the form that a user would type.
-export function decodeKeyPath(path) {
-  try {
-    return decodeURIComponent(path);
-  } catch { // the key is not valid UTF-8
-    return path;
+// Feed holds the latest result of a request that a page repeats. It keeps a failure to itself, so that a missing role or
+// an unreachable node affects only one card of the page.
+export class Feed {
+  constructor(seconds, fetchValue) {
+    Object.assign(this, { seconds, fetchValue, due: 0 });
+  }
+
+  // update calls fetchValue with args, unless it has done so with the same args within the feed's interval.
+  async update(...args) {
+    if (Date.now() < this.due && args.join() === this.args) return;
+    Object.assign(this, { due: Date.now() + 1000 * this.seconds, args: args.join() });
+    try {
+      Object.assign(this, { value: await this.fetchValue(...args), error: null, loaded: true });
+    } catch (error) {
+      Object.assign(this, { value: undefined, error });
+    }
+  }
+
+  expire() {
+    this.due = 0;
+  }
+
+  // view displays the value with the function show, or else the reason why there is no value.
+  view(show) {
+    if (this.error) return h('p', { class: 'notice bad' }, this.error.message);
+    return this.loaded ? show(this.value) : h('p', { class: 'muted' }, 'Loading …');
   }
 }

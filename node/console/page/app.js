@@ -4,22 +4,26 @@ import { clusterHealth } from './health.js';
 import { statusIcon } from './icons.js';
 import * as cluster from './cluster.js';
 import * as load from './load.js';
+import * as data from './data.js';
 import * as key from './key.js';
 import * as siblings from './siblings.js';
 import * as repairs from './repairs.js';
 
-const pages = { '': cluster, load, key, siblings, healing: repairs }; // by URL fragment
+const pages = { '': cluster, load, data, key, siblings, healing: repairs }; // by URL fragment
 const pollInterval = 2000; // milliseconds between polls
 
 const [top, main, foot] = ['top', 'main', 'foot'].map((id) => document.getElementById(id));
 
-const state = { nodes: null, failed: null, route: [], others: [], draw, refresh };
+// visit counts the user's navigations, so that a page can tell when it has been opened again.
+const state = { nodes: null, failed: null, route: [], visit: 0, others: [], draw, refresh };
 
 const currentPage = () => pages[state.route[0]] ?? cluster;
 
 function readRoute() {
   const [name, ...rest] = location.hash.replace(/^#\/?/, '').split('/');
   state.route = [name, rest.join('/')];
+  state.visit++;
+  state.pageError = null;
 }
 
 function draw() {
@@ -87,7 +91,6 @@ function refresh() {
 }
 
 async function poll() {
-  const page = currentPage();
   try {
     state.nodes = await get('/nodes');
     state.failed = null;
@@ -95,14 +98,14 @@ async function poll() {
   } catch (error) {
     state.failed = error;
   }
-  state.pageError = null;
-  if (!state.failed) {
-    try {
-      await page.load?.(state);
-    } catch (error) {
-      state.pageError = error.message;
-    }
+  const { visit } = state;
+  let pageError = null;
+  try {
+    if (!state.failed) await currentPage().load?.(state);
+  } catch (error) {
+    pageError = error.message;
   }
+  if (visit === state.visit) state.pageError = pageError;
   draw();
 }
 

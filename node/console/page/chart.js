@@ -14,8 +14,8 @@ export function chartWidth(columns) {
 }
 
 // yAxis returns a function that maps values to pixels, and the values to label. A linear axis starts at 0, and a
-// logarithmic axis has a label at each power of ten.
-function yAxis(values, log) {
+// logarithmic axis has a label at each power of ten. If integer is true, all labels are whole numbers.
+function yAxis(values, log, integer) {
   const maxValue = Math.max(...values, log ? 1e-3 : 0);
   const available = height - margin.top - margin.bottom;
   if (log) {
@@ -26,7 +26,7 @@ function yAxis(values, log) {
       ticks: Array.from({ length: high - low + 1 }, (_, i) => 10 ** (low + i)),
     };
   }
-  const rough = Math.max(maxValue, 1) / 3;
+  const rough = Math.max(maxValue, integer ? 3 : 1) / 3;
   const unit = 10 ** Math.floor(Math.log10(rough));
   const step = [1, 2, 5, 10].map((n) => n * unit).find((n) => n >= rough);
   const top = step * Math.max(1, Math.ceil(maxValue / step));
@@ -59,9 +59,9 @@ const nearestPoint = (points, time) => points.reduce((best, p) => (Math.abs(p[0]
 
 // chart draws lines of the form { name, points: [[time, value or null]] }. The legend shows their values at the time
 // cursor, or their latest values if cursor is null. onCursor is called when the user moves the cursor.
-export function chart({ title, lines, from, to, width, format, log = false, cursor, onCursor }) {
+export function chart({ title, lines, from, to, width, format, log = false, integer = false, cursor, onCursor }) {
   const values = lines.flatMap((l) => l.points.map((p) => p[1])).filter((v) => v !== null && (!log || v > 0));
-  const { y, ticks } = yAxis(values, log);
+  const { y, ticks } = yAxis(values, log, integer);
   const x = (t) => margin.left + ((t - from) / (to - from)) * (width - margin.left - margin.right);
   const times = lines[0].points.map((p) => p[0]);
   const cursorTime = cursor === null || times.length === 0 ? times.at(-1) : nearestPoint(lines[0].points, cursor)[0];

@@ -2,6 +2,7 @@ import { get, post } from './api.js';
 import { runAction, showToast } from './dialog.js';
 import { bytes, count, h, plural, duration, svg } from './dom.js';
 import { compareNames, nodeStatus, replicaCounts, findingsOf, clusterHealth } from './health.js';
+import { resourcesCard } from './resources.js';
 import { ring } from './ring.js';
 import { statusIcon } from './icons.js';
 
@@ -11,7 +12,8 @@ let processes = new Map(); // the node processes under "starling dev", by node n
 export const title = 'Cluster';
 
 export async function load(state) {
-  processes = state.nodes.dev ? new Map((await get('/dev')).map((p) => [p.name, p])) : new Map();
+  // Only admins may control the processes. Other users see the page without those buttons.
+  processes = state.nodes.dev ? new Map((await get('/dev').catch(() => [])).map((p) => [p.name, p])) : new Map();
 }
 
 function toggleSelected(name, redraw) {
@@ -89,7 +91,7 @@ function nodeRow(node, state) {
     cell('State', paused ? 'paused' : word),
     state.zones && cell('Zone', node.zone ?? '–'),
     cell('Partitions', count(node.partitions)),
-    cell('Pending hints', hints.count > 0 ? `${count(hints.count)}, ${bytes(hints.bytes)}` : '–'),
+    cell('Pending hints', hints.count > 0 ? `${count(hints.count)} (${bytes(hints.bytes)})` : '–'),
     cell('Version', node.version ?? '–'),
     cell('Client address', node.client_addr ?? '–'),
     state.nodes.dev && h('td', { class: 'actions' }, actions(node, state)),
@@ -116,6 +118,7 @@ export function view(state) {
         h('p', { class: 'muted' }, 'Each arc is a node. Its length shows the node’s share of the partitions.')),
       h('div', { class: 'stack' }, findingsCard(nodes), replicaCard(nodes), rebalanceCard(nodes.change))),
     nodeTable(state),
+    resourcesCard(state),
   ];
 }
 

@@ -4,15 +4,20 @@ const dialog = document.getElementById('confirmation');
 const toast = document.getElementById('toast');
 
 // confirmAction shows a modal dialog, and resolves to true if the user confirms. text should name the data that would be lost.
-export function confirmAction(title, text, confirmLabel) {
+// If name is given, the user must type it first.
+export function confirmAction(title, text, confirmLabel, name) {
   return new Promise((resolve) => {
     const closeWith = (value) => () => { dialog.close(); resolve(value); };
+    const confirm = h('button', { class: 'danger', disabled: name !== undefined, onclick: closeWith(true) }, confirmLabel);
+    const check = (event) => { confirm.disabled = event.target.value !== name; };
     dialog.replaceChildren(
       h('h2', { id: 'confirmation-title' }, title),
       h('p', {}, text),
+      name === undefined ? '' : h('label', {}, h('span', {}, 'Type ', h('code', {}, name), ' to confirm.'),
+        h('input', { autofocus: true, autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false', oninput: check })),
       h('div', { class: 'buttons' },
         h('button', { autofocus: true, onclick: closeWith(false) }, 'Cancel'),
-        h('button', { class: 'danger', onclick: closeWith(true) }, confirmLabel)),
+        confirm),
     );
     dialog.oncancel = () => resolve(false);
     dialog.showModal();

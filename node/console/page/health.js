@@ -18,6 +18,8 @@ export function nodeStatus(node) {
 
 export const membersOf = (state) => state.nodes.filter((n) => n.member);
 
+export const respondingMembers = (state) => membersOf(state).filter((n) => n.silent === undefined).sort(compareNames);
+
 // replicaCounts returns the number of replicas that each partition should have, and the size of a quorum.
 export function replicaCounts(state) {
   const full = Math.min(state.n, membersOf(state).length);
@@ -45,7 +47,7 @@ export function clusterHealth(state) {
   }
   if (state.copies.slice(0, full).some((n) => n > 0)) return { level: 'warn', title: 'Some replicas are catching up', text: served };
   if (state.nodes.some((n) => n.member && nodeStatus(n).level !== 'ok')) return { level: 'warn', title: 'A node needs attention', text: served };
-  if (findingsOf(state).some((f) => f.level !== 'ok')) return { level: 'warn', title: 'Something needs attention', text: served };
+  if (findingsOf(state).some((f) => f.level === 'warn' || f.level === 'bad')) return { level: 'warn', title: 'Something needs attention', text: served };
   return { level: 'ok', title: 'The cluster is healthy', text: `${plural(membersOf(state).length, 'node')} up. Every partition has ${full === 1 ? 'its replica' : `all ${full} replicas`} in sync.` };
 }
 
@@ -56,5 +58,15 @@ export function findingsOf(state) {
   const found = state.findings.map((f) => ({ ...f, level: levels[f.level] }));
   const known = new Set(state.findings.map((f) => f.runbook));
   const more = state.nodes.flatMap((n) => (n.warnings ?? []).filter((w) => !known.has(w.split(':')[0])).map((w) => ({ level: 'warn', text: `${n.name}: ${w}` })));
-  return [...found.filter((f) => f.level !== 'ok'), ...more, ...found.filter((f) => f.level === 'ok')];
+  return [...found.filter((f) => f.level !== 'ok'), ...more, ...found.filter((f) => f.level === 'ok').flatMap(separateBackup)];
+}
+
+// separateBackup takes "no backup yet" out of the doctor's summary of healthy aspects. A missing backup is not a fault,
+// because a cluster may need none, but it must not look like good news.
+function separateBackup(summary) {
+  const noBackup = 'no backup yet';
+  const parts = summary.text.split('; ');
+  if (!parts.includes(noBackup)) return [summary];
+  const text = parts.filter((part) => part !== noBackup).join('; ');
+  return [{ level: 'off', text: noBackup, remedy: 'run starling backup create REPO' }, ...(text ? [{ ...summary, text }] : [])];
 }

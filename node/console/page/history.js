@@ -1,24 +1,38 @@
 // The last hour of every node's statistics, fetched from /history and cached while the page is open.
-import { get } from './api.js';
+import { Feed, get } from './api.js';
 
 const sampleInterval = 5; // seconds between samples
 const hour = 3600;
 
 const nodes = new Map(); // each node's samples, oldest first, by node name
-let lastFetch = 0;
 
-export async function fetchHistory() {
-  if (Date.now() - lastFetch < 1000 * sampleInterval) return; // no new sample can exist yet
-  lastFetch = Date.now();
+// nodesWithRedis holds the names of the nodes that report the activity on a Redis port.
+export const nodesWithRedis = new Set();
+
+export const historyFeed = new Feed(sampleInterval, fetchHistory);
+
+// sampleAt returns the sample with index i from a node's history. Nodes of release 0.3 report neither Redis nor homes.
+const sampleAt = (h, i) => ({
+  time: h.at[i],
+  histograms: { reads: h.reads[i], writes: h.writes[i], redisLatencies: h.redis?.latencies[i] },
+  counters: {
+    refused: h.refused[i], stale: h.stale[i], homeChanges: h.home_changes?.[i], commands: h.redis?.commands[i],
+    redisReads: h.redis?.reads[i], redisWrites: h.redis?.writes[i], errors: h.redis?.errors[i], failures: h.redis?.failures[i],
+  },
+  gauges: { owed: h.owed[i], connections: h.redis?.connections[i], blocked: h.redis?.blocked[i] },
+});
+
+async function fetchHistory() {
   const last = [...nodes.values()].map((samples) => samples.at(-1)?.time ?? 0);
   // The nodes' clocks may differ, so request an overlapping range and drop the duplicate samples.
   const after = last.length > 0 ? Math.max(0, Math.min(...last) - 2 * sampleInterval) : 0;
   const response = await get(after > 0 ? `/history?after=${after}` : '/history');
   for (const [name, h] of Object.entries(response.nodes)) {
+    if (h.redis) nodesWithRedis.add(name);
     const samples = nodes.get(name) ?? [];
     const newest = samples.at(-1)?.time ?? 0;
     h.at.forEach((time, i) => {
-      if (time > newest) samples.push({ time, reads: h.reads[i], writes: h.writes[i], refused: h.refused[i], stale: h.stale[i], healed: h.healed[i], owed: h.owed[i] });
+      if (time > newest) samples.push(sampleAt(h, i));
     });
     nodes.set(name, samples.filter((s) => s.time > (samples.at(-1)?.time ?? 0) - hour));
   }
@@ -27,9 +41,22 @@ export async function fetchHistory() {
   for (const [name, samples] of nodes) if (!(name in response.nodes) && samples.length > 0) samples.at(-1).time = Math.max(samples.at(-1).time, after + sampleInterval);
 }
 
-export const nodeNames = () => [...nodes.keys()];
-
-const add = (into, counts) => counts.forEach((n, i) => { into[i] = (into[i] ?? 0) + n; });
+// combine sums the samples of one time interval, which are grouped by node. Of a gauge, only each node's latest value counts.
+function combine(time, byNode) {
+  const bin = { time };
+  const addAll = (numbers) => Object.entries(numbers).forEach(([name, n]) => { bin[name] = (bin[name] ?? 0) + (n ?? 0); });
+  for (const samples of byNode) {
+    addAll(samples.at(-1).gauges);
+    for (const s of samples) {
+      addAll(s.counters);
+      for (const [name, counts] of Object.entries(s.histograms)) {
+        bin[name] ??= [];
+        counts?.forEach((n, i) => { bin[name][i] = (bin[name][i] ?? 0) + n; });
+      }
+    }
+  }
+  return bin;
+}
 
 // aggregate sums the samples of the named node, or of all nodes if name is empty, into about maxBins time intervals.
 export function aggregate(name, maxBins) {
@@ -44,17 +71,12 @@ export function aggregate(name, maxBins) {
   for (const samples of chosen) {
     for (const s of samples) {
       const time = Math.floor(s.time / size) * size;
-      if (!byTime.has(time)) byTime.set(time, { time, reads: [], writes: [], refused: 0, stale: 0, healed: 0, owed: new Map() });
-      const bin = byTime.get(time);
-      add(bin.reads, s.reads);
-      add(bin.writes, s.writes);
-      bin.refused += s.refused;
-      bin.stale += s.stale;
-      bin.healed += s.healed;
-      bin.owed.set(samples, s.owed); // a gauge, so keep only each node's latest value
+      if (!byTime.has(time)) byTime.set(time, new Map());
+      const byNode = byTime.get(time);
+      byNode.set(samples, [...byNode.get(samples) ?? [], s]);
     }
   }
-  const list = [...byTime.values()].sort((a, b) => a.time - b.time).map((b) => ({ ...b, owed: [...b.owed.values()].reduce((x, y) => x + y, 0) }));
+  const list = [...byTime].sort(([a], [b]) => a - b).map(([time, byNode]) => combine(time, byNode.values()));
   // Drop the last interval, which is incomplete and would look like a dip in the chart.
   if (list.length > 2) list.pop();
   return { from, to, size, list };

@@ -1,32 +1,47 @@
-import { get, decodeKeyPath, encodeKeyPath } from './api.js';
-import { ago, bytes, h } from './dom.js';
+import { get, nodePath } from './api.js';
+import { collectionCard, fetchValues, openCollections, valuesCard } from './contents.js';
+import { ago, bytes, h, plural } from './dom.js';
 import { joinNames } from './health.js';
 import { statusIcon } from './icons.js';
+import { checkAddressable, decodeKeyPath, parseTyped, percentEncode, splitPath } from './names.js';
 import { decodeBase64, preview } from './value.js';
 
 export const title = 'Key';
 
-let shown = { path: '', explanation: null, records: new Map(), fingerprint: '' };
+let shown = { path: '', visit: 0, explanation: null, records: new Map(), fingerprint: '', contents: {}, collections: [] };
 
 const fingerprintOf = (explanation) => explanation.preference.map((p) => [p.node, p.alive, p.hash, p.error].join()).join(';');
 
-export async function load(state) {
-  const path = state.route[1];
-  if (!path) return;
-  const explanation = await get(`/explain/${path}`);
-  const fingerprint = fingerprintOf(explanation);
-  if (path === shown.path && fingerprint === shown.fingerprint) {
-    shown.explanation = explanation;
-    return;
-  }
-  // A token that may not read raw replicas, such as a read-only token, gets only the data from /explain.
+const hasData = (replica) => replica.hash || replica.collections;
+
+// fetchRecords returns each node's record of the key. A token that may not read raw replicas, such as a read-only token,
+// gets none, and the page then falls back to the data from /explain.
+async function fetchRecords(path, explanation) {
   const records = new Map();
-  await Promise.all(explanation.preference.filter((p) => p.alive && !p.error && (p.owner || p.hash)).map(async (p) => {
-    try {
-      records.set(p.node, await get(`/node/${encodeURIComponent(p.node)}/replica/${path}?values=true`));
-    } catch { /* the node's column falls back to the data from /explain */ }
+  await Promise.allSettled(explanation.preference.filter((p) => p.alive && !p.error && (p.owner || p.hash)).map(async (p) => {
+    records.set(p.node, await get(nodePath(p.node, `/replica/${path}?values=true`)));
   }));
-  shown = { path, explanation, records, fingerprint };
+  return records;
+}
+
+const hasExpired = (time) => Boolean(time) && new Date(time) < Date.now();
+
+export async function load(state) {
+  const [bucket, name] = splitPath(state.route[1]);
+  if (bucket && !name) location.replace(`#/data/${bucket}`);
+  if (!name) return;
+  [bucket, name].forEach(checkAddressable);
+  const [path, { visit }] = [`${bucket}/${name}`, state];
+  const explanation = await get(`/explain/${path}`);
+  const kinds = new Set(explanation.preference.flatMap((p) => p.collections ?? []).filter((c) => c.records > 0 && !c.expired).map((c) => c.kind));
+  const fingerprint = `${fingerprintOf(explanation)} ${[...kinds]}`;
+  const same = visit === shown.visit;
+  let { records, contents } = shown;
+  if (!same || fingerprint !== shown.fingerprint || contents.error || hasExpired(contents.expires)) {
+    [records, contents] = await Promise.all([fetchRecords(path, explanation), fetchValues({ bucket, name })]);
+  }
+  const collections = openCollections({ bucket, name }, kinds, same ? shown.collections : [], state.draw);
+  shown = { path, visit, explanation, records, fingerprint, contents, collections };
 }
 
 const dotOf = (dot) => `${dot.actor}:${dot.counter}`;
@@ -36,7 +51,7 @@ const kinds = { tombstone: 'deleted', total: 'part of a counter', end: 'expiry t
 // columnsOf combines the responses of /explain and /replica into one column for each node that is a replica of the key
 // or holds data for it.
 function columnsOf({ explanation, records }) {
-  return explanation.preference.filter((p) => p.owner || p.hash).map((p) => {
+  return explanation.preference.filter((p) => p.owner || hasData(p)).map((p) => {
     const record = records.get(p.node)?.record ?? records.get(p.node)?.hints[0];
     return {
       ...p, clock: new Map(record?.clock.map((dot) => [dot.actor, dot.counter])), known: records.has(p.node),
@@ -55,10 +70,20 @@ function versionCell(column, dot) {
 
 function siblingLabel(s) {
   if (s.kind !== 'value') return h('span', { class: 'muted' }, kinds[s.kind] ?? s.kind);
-  return s.value === undefined ? h('span', { class: 'muted' }, 'a value') : preview(decodeBase64(s.value));
+  return s.value === undefined ? h('span', { class: 'muted' }, 'a value') : preview(decodeBase64(s.value), 120);
 }
 
-function versionTable(columns) {
+// collectionRows shows how many records each node stores for each collection. A list or stream packs many elements into one.
+function collectionRows(columns, differ) {
+  const kindsHeld = new Set(columns.flatMap((c) => c.collections ?? []).map((c) => c.kind));
+  return [...kindsHeld].map((kind) => h('tr', {}, h('th', { scope: 'row' }, h('span', { class: 'muted' }, kind)), columns.map((c) => {
+    if (c.error || !c.alive) return h('td', { class: 'muted' }, '?');
+    const held = c.collections?.find((collection) => collection.kind === kind);
+    return h('td', {}, statusIcon(differ.includes(kind) ? 'warn' : 'ok'), ' ', held?.expired ? 'expired' : plural(held?.records ?? 0, 'record'));
+  })));
+}
+
+function versionTable(columns, differ) {
   const dots = new Map(columns.flatMap((c) => [...c.dots]));
   const actors = [...new Set(columns.flatMap((c) => [...c.clock.keys()]))].sort();
   const newest = (actor) => Math.max(...columns.map((c) => c.clock.get(actor) ?? 0));
@@ -68,6 +93,7 @@ function versionTable(columns) {
       [...dots].sort(([, a], [, b]) => new Date(b.modified ?? 0) - new Date(a.modified ?? 0)).map(([dot, s]) => h('tr', {},
         h('th', { scope: 'row' }, siblingLabel(s), h('small', {}, [s.kind === 'value' && bytes(s.length), s.content_type, s.modified && ago(s.modified)].filter(Boolean).join(', '))),
         columns.map((c) => versionCell(c, dot)))),
+      collectionRows(columns, differ),
       actors.map((actor) => h('tr', { class: 'clock' }, h('th', { scope: 'row' }, h('span', { class: 'muted' }, 'vector clock entry '), h('code', { title: actor }, actor.slice(0, 6))),
         columns.map((c) => {
           const counter = c.clock.get(actor) ?? 0;
@@ -75,13 +101,13 @@ function versionTable(columns) {
         }))))));
 }
 
-function summary(columns) {
+function summary(columns, differ) {
   const owners = columns.filter((c) => c.owner);
   const unreachable = owners.filter((c) => c.error || !c.alive).map((c) => c.node);
   const behind = owners.filter((c) => c.behind && !unreachable.includes(c.node)).map((c) => c.node);
-  const hasValue = columns.some((c) => c.hash);
-  if (!hasValue) return { level: unreachable.length ? 'warn' : 'off', text: `No reachable replica has a value for this key. To see a set, hash or sorted set, use starling set, hash or zset.` };
+  if (!columns.some(hasData)) return { level: unreachable.length ? 'warn' : 'off', text: 'No reachable replica has data for this key.' };
   if (behind.length) return { level: 'warn', text: `${joinNames(behind)} ${behind.length === 1 ? 'is' : 'are'} missing versions that other replicas have. Background repair will fix this; to repair now, run starling repair.` };
+  if (differ.length) return { level: 'warn', text: `The replicas differ in the key’s ${joinNames(differ)}. This is normal while clients write to it. Otherwise, background repair will fix it.` };
   if (unreachable.length) return { level: 'warn', text: `${joinNames(unreachable)} ${unreachable.length === 1 ? 'is' : 'are'} not responding. The other replicas agree.` };
   return { level: 'ok', text: `${owners.length === 1 ? 'The only replica has the key' : `All ${owners.length} replicas agree`}.` };
 }
@@ -89,23 +115,29 @@ function summary(columns) {
 function searchForm(path) {
   const submit = (event) => {
     event.preventDefault();
-    const typed = new FormData(event.target).get('key');
-    if (/^[^/]+\/./.test(typed)) location.hash = `#/key/${encodeKeyPath(typed)}`;
-    else event.target.querySelector('.hint').textContent = 'Enter the key as bucket/key.';
+    const [bucket, ...rest] = new FormData(event.target).get('key').split('/');
+    const name = percentEncode(parseTyped(rest.join('/')));
+    const inBucket = encodeURIComponent(bucket.trim());
+    event.target.querySelector('.hint').textContent = inBucket ? '' : 'Enter a bucket, or a key as bucket/key.';
+    if (inBucket) location.hash = name ? `#/key/${inBucket}/${name}` : `#/data/${inBucket}`;
   };
   return h('form', { class: 'search', onsubmit: submit, role: 'search' },
-    h('div', { 'data-keep': true, 'data-key': path }, h('label', {}, 'Key ', h('input', { name: 'key', value: decodeKeyPath(path), placeholder: 'bucket/key', size: 34, required: true, spellcheck: 'false', autocapitalize: 'off' })),
+    h('div', { 'data-keep': true, 'data-key': path }, h('label', {}, 'Key ', h('input', { name: 'key', value: decodeKeyPath(path), placeholder: 'bucket/key, or bucket', size: 34, required: true, spellcheck: 'false', autocapitalize: 'off' })),
       h('button', { class: 'main' }, 'Look up'), h('span', { class: 'hint' })));
 }
 
 export function view(state) {
-  const path = state.route[1];
-  const head = [h('h1', {}, 'Replicas of a key'), searchForm(path)];
-  if (!path || shown.path !== path) return [...head, h('p', { class: 'muted' }, path ? 'Querying the replicas …' : 'Shows which versions of a key each replica has, and which it is missing.')];
+  const [bucket, name] = splitPath(state.route[1]);
+  const path = name && `${bucket}/${name}`;
+  const head = [h('div', { class: 'head' }, h('h1', {}, 'Key'), path && h('a', { class: 'name', href: `#/data/${bucket}` }, `All keys in ${decodeKeyPath(bucket)}`)), searchForm(path)];
+  if (!path) return [...head, h('p', { class: 'muted' }, 'Shows a key’s values and collections, and which versions each replica has. Type \\xFF for a byte that is not text.')];
+  if (shown.path !== path) return [...head, !state.pageError && h('p', { class: 'muted' }, 'Querying the replicas …')];
   const columns = columnsOf(shown);
-  const { level, text } = summary(columns);
-  return [...head, h('section', { class: 'card' },
+  const differ = shown.explanation.collections_differ ?? [];
+  const { level, text } = summary(columns, differ);
+  return [...head, valuesCard(path, shown.contents), ...shown.collections.map(collectionCard), h('section', { class: 'card' },
+    h('h2', {}, 'Replicas'),
     h('p', { class: 'line' }, statusIcon(level), h('span', {}, text)),
-    columns.some((c) => c.hash) && versionTable(columns),
+    columns.some(hasData) && versionTable(columns, differ),
     h('p', { class: 'muted' }, `Partition ${shown.explanation.partition}, replication factor ${shown.explanation.n}.`))];
 }

@@ -1,34 +1,51 @@
 import { chart, chartWidth } from './chart.js';
-import { h, latency, rate } from './dom.js';
-import { compareNames } from './health.js';
-import { aggregate, fetchHistory, nodeNames, quantile, total } from './history.js';
+import { diagnosticCards, loadDiagnostics } from './diagnostics.js';
+import { count, h, latency, rate } from './dom.js';
+import { compareNames, joinNames } from './health.js';
+import { aggregate, historyFeed, nodesWithRedis, quantile, total } from './history.js';
 
 export const title = 'Load';
 
 let node = ''; // name of the selected node, or '' for all nodes
 let cursor = null;
 
-export const load = fetchHistory;
+export const load = (state) => Promise.all([historyFeed.update(), loadDiagnostics(state, node)]);
 
-export function view(state) {
+function charts(state) {
   const fullWidth = chartWidth(1);
   const half = fullWidth > 700 ? chartWidth(2) : fullWidth;
   const onCursor = (time) => { cursor = time; state.draw(); };
   const history = aggregate(node, half / 3);
-  const lines = (fields) => Object.entries(fields).map(([name, value]) => ({ name, points: history.list.map((b) => [b.time, value(b)]) }));
-  const draw = (options) => chart({ ...history, cursor, onCursor, width: half, ...options });
-  const perSecond = (n) => n / history.size;
-  const pick = h('label', { class: 'pick' }, 'Show ', h('select', { onchange: (event) => { node = event.target.value; state.draw(); } },
-    h('option', { value: '' }, 'all nodes'),
-    nodeNames().map((name) => ({ name })).sort(compareNames).map(({ name }) => h('option', { value: name }, name))));
+  const draw = (heading, fields, options) => chart({
+    ...history, title: heading, cursor, onCursor, width: half, format: rate, ...options,
+    lines: Object.entries(fields).map(([name, value]) => ({ name, points: history.list.map((b) => [b.time, value(b)]) })),
+  });
+  const perSecond = (field) => (b) => b[field] / history.size;
+  const drawLatency = (heading, field) => draw(heading, { p50: (b) => quantile(b[field], 0.5), p99: (b) => quantile(b[field], 0.99) }, { log: true, format: latency });
+  const halves = (...figures) => h('div', { class: half < fullWidth ? 'halves two' : 'halves' }, figures);
+  const chosen = state.nodes.nodes.filter((n) => (node ? n.name === node : n.silent === undefined)).map((n) => n.name);
+  const withoutRedis = chosen.filter((name) => !nodesWithRedis.has(name));
   return [
-    h('div', { class: 'head' }, h('h1', {}, 'Load'), pick),
-    draw({ title: 'Requests per second', width: fullWidth, format: rate, lines: lines({ reads: (b) => perSecond(total(b.reads)), writes: (b) => perSecond(total(b.writes)) }) }),
-    h('div', { class: half < fullWidth ? 'halves two' : 'halves' },
-      draw({ title: 'Read latency', log: true, format: latency, lines: lines({ p50: (b) => quantile(b.reads, 0.5), p99: (b) => quantile(b.reads, 0.99) }) }),
-      draw({ title: 'Write latency', log: true, format: latency, lines: lines({ p50: (b) => quantile(b.writes, 0.5), p99: (b) => quantile(b.writes, 0.99) }) }),
-      draw({ title: 'Rejected or failed requests per second', format: rate, lines: lines({ requests: (b) => perSecond(b.refused) }) }),
-      draw({ title: 'Stale replica replies per second', format: rate, lines: lines({ replies: (b) => perSecond(b.stale) }) })),
-    h('p', { class: 'muted' }, 'The charts cover HTTP requests for up to the last hour. Redis commands are not counted.'),
+    h('section', { class: 'stack', id: 'http' }, h('h2', { class: 'part' }, 'HTTP'),
+      draw('Requests per second', { reads: (b) => total(b.reads) / history.size, writes: (b) => total(b.writes) / history.size }, { width: fullWidth }),
+      halves(drawLatency('Read latency', 'reads'), drawLatency('Write latency', 'writes'),
+        draw('Rejected or failed requests per second', { requests: perSecond('refused') }),
+        draw('Stale replica replies per second', { replies: perSecond('stale') }))),
+    h('section', { class: 'stack', id: 'redis' }, h('h2', { class: 'part' }, 'Redis'),
+      withoutRedis.length > 0 && h('p', { class: 'muted' }, `There are no Redis statistics from ${joinNames(withoutRedis)}. A node reports them if it has a Redis port and runs release 0.4 or later.`),
+      withoutRedis.length < chosen.length && [
+        draw('Commands per second', { reads: perSecond('redisReads'), writes: perSecond('redisWrites'), all: perSecond('commands') }, { width: fullWidth }),
+        halves(drawLatency('Command latency', 'redisLatencies'),
+          draw('Errors per second', { 'all errors': perSecond('errors'), 'cluster failures': perSecond('failures') }),
+          draw('Clients', { connected: (b) => b.connections, blocked: (b) => b.blocked }, { format: count, integer: true }),
+          draw('Changes of home (leader) per second', { changes: perSecond('homeChanges') })),
+      ]),
   ];
+}
+
+export function view(state) {
+  const pick = h('label', { class: 'pick' }, 'Show ', h('select', { onchange: (event) => { node = event.target.value; state.draw(); state.refresh(); } },
+    h('option', { value: '' }, 'all nodes'),
+    [...state.nodes.nodes].sort(compareNames).map(({ name }) => h('option', { value: name, selected: name === node }, name))));
+  return [h('div', { class: 'head' }, h('h1', {}, 'Load'), pick), h('div', { class: 'stack' }, historyFeed.view(() => charts(state))), ...diagnosticCards(state)];
 }

@@ -1,11 +1,13 @@
-import { get, post, decodeKeyPath } from './api.js';
+import { get, nodePath, post } from './api.js';
 import { confirmAction, runAction, showToast } from './dialog.js';
 import { chart, chartWidth } from './chart.js';
 import { rebalanceCard } from './cluster.js';
 import { ago, bytes, count, h, plural, duration } from './dom.js';
-import { compareNames, joinNames } from './health.js';
+import { compareNames, joinNames, respondingMembers } from './health.js';
 import { statusIcon } from './icons.js';
-import { aggregate, fetchHistory } from './history.js';
+import { aggregate, historyFeed } from './history.js';
+import { decodeKeyPath } from './names.js';
+import { table } from './table.js';
 
 export const title = 'Repairs';
 
@@ -19,8 +21,8 @@ export async function load(state) {
   const affected = state.nodes.nodes.filter((n) => n.repairs?.quarantined > 0);
   const now = affected.map((n) => `${n.name} ${n.repairs.quarantined}`).join();
   const [pages] = await Promise.all([
-    now === fingerprint ? null : Promise.all(affected.map(async (n) => [n.name, await get(`/node/${encodeURIComponent(n.name)}/quarantine?limit=${shownRecords}`)])),
-    fetchHistory(),
+    now === fingerprint ? null : Promise.all(affected.map(async (n) => [n.name, await get(nodePath(n.name, `/quarantine?limit=${shownRecords}`))])),
+    historyFeed.update(),
   ]);
   if (pages) [quarantined, fingerprint] = [new Map(pages), now];
 }
@@ -42,27 +44,23 @@ function hintsByTarget(nodes) {
   return [...all.values()].sort((a, b) => b.count - a.count);
 }
 
-const table = (heads, body) => h('table', { class: 'rows' },
-  h('thead', {}, h('tr', {}, heads.map((head) => h('th', { scope: 'col' }, head)))),
-  h('tbody', {}, body.map((cells) => h('tr', { 'data-row': typeof cells[0] === 'string' && cells[0] }, cells.map((cell, i) => (i === 0 ? h('th', { scope: 'row' }, cell) : h('td', { 'data-label': heads[i] }, cell)))))));
-
 function hintsSection(state, width) {
   const pending = hintsByTarget(state.nodes.nodes);
   const history = aggregate('', width / 3);
   const onCursor = (time) => { cursor = time; state.draw(); };
   return [
-    chart({
-      ...history, title: 'Pending hints: writes that a replica has missed', width, format: count, cursor, onCursor,
+    historyFeed.view(() => chart({
+      ...history, title: 'Pending hints: writes that a replica has missed', width, format: count, integer: true, cursor, onCursor,
       lines: [{ name: 'hints', points: history.list.map((b) => [b.time, b.owed]) }],
-    }),
+    })),
     pending.length > 0 && h('section', { class: 'card wide', id: 'hints' }, h('h2', {}, 'Pending hints by node'),
       table(['Target node', 'Writes', 'Size', 'Oldest', 'Held by'], pending.map((o) => [o.node, count(o.count), bytes(o.bytes), duration(o.oldest), joinNames(o.by.sort())]))),
   ];
 }
 
 async function repairAll(state) {
-  const up = state.nodes.nodes.filter((n) => n.member && n.silent === undefined);
-  await Promise.all(up.map((n) => post(`/node/${encodeURIComponent(n.name)}/repair`)));
+  const up = respondingMembers(state.nodes);
+  await Promise.all(up.map((n) => post(nodePath(n.name, '/repair'))));
   showToast(`Started a repair on ${plural(up.length, 'node')}`);
   await state.refresh();
 }
@@ -92,7 +90,7 @@ function quarantineAction(state, node, record, op) {
   const name = decodeKeyPath(path);
   return (event) => runAction(event.currentTarget, async () => {
     if (op === 'discard' && !await confirmAction(`Discard ${name}?`, `This deletes the quarantined copy of ${name} on ${node}. If no other node has the data, it is lost permanently.`, 'Discard')) return;
-    await post(`/node/${encodeURIComponent(node)}/quarantine/${op}/${path}?hash=${record.hash}${item}`);
+    await post(nodePath(node, `/quarantine/${op}/${path}?hash=${record.hash}${item}`));
     showToast(`${name} was ${op === 'discard' ? 'discarded' : 'restored, unless a newer version exists'}`);
     fingerprint = '';
     await state.refresh();

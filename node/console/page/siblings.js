@@ -1,6 +1,7 @@
-import { get, decodeKeyPath, request } from './api.js';
+import { get, request } from './api.js';
 import { confirmAction, runAction, showToast } from './dialog.js';
 import { ago, bytes, h, plural } from './dom.js';
+import { decodeKeyPath } from './names.js';
 import { parseParts, preview, textOf } from './value.js';
 
 export const title = 'Siblings';

@@ -1,0 +1,116 @@
+// The part of the Key page that shows a key as clients read it: its values, expiry time and collections.
+import { get, request } from './api.js';
+import { bytes, count, duration, h, plural } from './dom.js';
+import { percentEncode, printable } from './names.js';
+import { Pager, pageSize, table } from './table.js';
+import { bytesOf, preview } from './value.js';
+
+const maxCell = 300; // maximum number of bytes shown in a table cell
+const maxFields = 20; // maximum number of fields shown for a stream entry
+
+const cell = (text) => preview(bytesOf(text), maxCell);
+
+// keepScoreDigits is a reviver for JSON.parse. A score may have more digits than a JavaScript number can hold.
+const keepScoreDigits = (name, value, context) => (name === 'score' && typeof value === 'number' ? context?.source ?? String(value) : value);
+
+// readItems returns a function that fetches a part of a set, hash or sorted set from the route of that type.
+const readItems = (route, toRows, query = '') => async ({ bucket, name }, after) => {
+  const response = await request('GET', `/${route}/${bucket}/${name}?limit=${2 * pageSize}${query}${after ? `&after=${percentEncode(bytesOf(after))}` : ''}`);
+  const { items, next } = JSON.parse(await response.text(), keepScoreDigits);
+  return { rows: toRows(items), next };
+};
+
+// readLines returns a function that fetches a part of a key in the export format, which also covers lists and streams.
+const readLines = (type, toRows) => async ({ bucket, name }, after = '') => {
+  const { lines, next } = await get(`/export/${bucket}?key=${name}&type=${type}&after=${after}`);
+  return { rows: lines.flatMap(toRows), next };
+};
+
+const fieldName = (name) => (name.startsWith('base64:') ? { base64: name.slice('base64:'.length) } : name);
+
+function entryFields(fields) {
+  const pairs = Array.from({ length: Math.min(fields.length / 2, maxFields) }, (_, i) => [h('dt', {}, cell(fields[2 * i])), h('dd', {}, cell(fields[2 * i + 1]))]);
+  return [h('dl', {}, pairs), fields.length > 2 * maxFields && h('small', {}, `and ${plural(fields.length / 2 - maxFields, 'more field')}`)];
+}
+
+// readGroup fetches the next consumer group. An export line holds at most 1,000 of a group's pending entries, and further
+// lines repeat the group, so this function adds up their counts.
+async function readGroup(key, after) {
+  const read = readLines('group', (line) => [line.group]);
+  let { rows: [group], next } = await read(key, after);
+  if (!group) return { rows: [] };
+  let pending = group.pending?.length ?? 0;
+  for (let lines = 1; next !== undefined; lines++) {
+    if (lines === 20) return { rows: [{ ...group, pending: `at least ${count(pending)}` }], next };
+    const part = await read(key, next);
+    if (JSON.stringify(part.rows[0]?.name) !== JSON.stringify(group.name)) break;
+    pending += part.rows[0].pending?.length ?? 0;
+    next = part.next;
+  }
+  return { rows: [{ ...group, pending: count(pending) }], next };
+}
+
+// sections describes the tables of the page. kind is the collection that a key must have for the table to appear.
+const sections = [
+  { kind: 'set', title: 'Set', unit: 'member', heads: ['Member'], read: readItems('set', (items) => items), cells: (member) => [cell(member)] },
+  { kind: 'hash', title: 'Hash', unit: 'field', heads: ['Field', 'Value'], read: readItems('hash', Object.entries), cells: ([name, value]) => [cell(fieldName(name)), cell(value)] },
+  { kind: 'zset', title: 'Sorted set', unit: 'member', heads: ['Member', 'Score'], read: readItems('zset', (items) => items, '&by=score'), cells: (m) => [cell(m.item), m.score] },
+  { kind: 'list', title: 'List', heads: ['Index', 'Element'], read: readLines('list', ({ list }) => list.elements.map((e, i) => [list.index + i, e])), cells: ([i, e]) => [String(i), cell(e)] },
+  { kind: 'stream', title: 'Stream', heads: ['ID', 'Fields'], read: readLines('stream', ({ stream }) => stream.entries ?? []), cells: (e) => [e.id, entryFields(e.fields)] },
+  {
+    kind: 'stream', title: 'Consumer groups', heads: ['Group', 'Last delivered ID', 'Consumers', 'Pending entries'], read: readGroup,
+    cells: (g) => [cell(g.name), g.last_delivered_id, count(g.consumers?.length ?? 0), g.pending],
+  },
+];
+
+// openCollections starts to fetch the collections of the given kinds. It keeps those that are in the list opened, so
+// that the user does not lose their place.
+export function openCollections(key, kinds, opened, redraw) {
+  return sections.filter((s) => kinds.has(s.kind)).map((section) => {
+    const found = opened.find((c) => c.section === section);
+    if (found) return found;
+    const collection = { section };
+    collection.pager = new Pager(async (after) => {
+      if (section.unit && after === undefined) collection.size = (await get(`/${section.kind}/${key.bucket}/${key.name}?count=true`)).count;
+      return section.read(key, after);
+    }, redraw);
+    return collection;
+  });
+}
+
+export function collectionCard({ section, size, pager }) {
+  return h('section', { class: 'card items', 'data-kind': section.title },
+    h('h2', {}, section.title, size !== undefined && h('small', {}, plural(size, section.unit))),
+    pager.view((rows) => table(section.heads, rows.map(section.cells)), 'There are none.'));
+}
+
+// fetchValues fetches a key's values, newest first, and its expiry time. It resolves to { error } if the read fails.
+export async function fetchValues(key) {
+  try {
+    const [{ rows }, { expires }] = await Promise.all([readLines('value', (line) => line.values)(key), get(`/expire/${key.bucket}/${key.name}`)]);
+    return { expires, values: rows.reverse().map((v) => ({ ...v, data: bytesOf(v.data) })) };
+  } catch (error) {
+    return error.code === 'not_found' ? { absent: true } : { error };
+  }
+}
+
+const expiryText = (time) => `in ${duration((new Date(time) - Date.now()) / 1000)}, at ${new Date(time).toLocaleString()}`;
+
+function valueArticle(value, keyExpires) {
+  const text = (json) => json && printable(bytesOf(json));
+  return h('article', {}, preview(value.data),
+    h('p', { class: 'muted' }, [bytes(value.data.length), text(value.content_type), text(value.content_encoding),
+      value.expires && value.expires !== keyExpires && `expires ${expiryText(value.expires)}`].filter(Boolean).join(', ')),
+    value.meta && h('dl', {}, Object.entries(value.meta).map(([name, v]) => [h('dt', {}, cell(name)), h('dd', {}, cell(v))])));
+}
+
+export function valuesCard(path, { values, expires, absent, error }) {
+  if (error) return h('p', { class: 'notice bad' }, `The key cannot be read: ${error.message}`);
+  if (absent) return h('section', { class: 'card', id: 'contents' }, h('p', { class: 'muted' }, 'This key does not exist. It was never written, was deleted or has expired.'));
+  const expiry = expires ? `The key expires ${expiryText(expires)}.` : 'The key has no TTL.';
+  if (values.length === 0) return h('p', { class: 'muted', id: 'contents' }, expiry);
+  return h('section', { class: 'card stack', id: 'contents' },
+    h('div', { class: 'head' }, h('h2', {}, values.length > 1 ? `${values.length} siblings` : 'Value'), h('span', { class: 'muted' }, expiry)),
+    h('div', { class: 'values' }, values.map((v) => valueArticle(v, expires))),
+    values.length > 1 && h('p', {}, h('a', { href: `#/siblings/${path}` }, 'Resolve these siblings')));
+}

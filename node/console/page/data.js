@@ -1,0 +1,112 @@
+// The Data page: the list of buckets at #/data, and the keys of a bucket at #/data/BUCKET or #/data/BUCKET/PREFIX.
+import { Feed, get } from './api.js';
+import { bytes, count, h, plural } from './dom.js';
+import { deletionCards, isDeleting, startDeletion } from './drop.js';
+import { checkAddressable, decodeKeyPath, parseTyped, percentEncode, printable, shellQuote, splitPath } from './names.js';
+import { Pager, pageControls, pageSize, silentNodes, table } from './table.js';
+import { bytesOf } from './value.js';
+
+export const title = 'Data';
+
+const buckets = new Feed(10, get);
+let bucketOffset = 0;
+let listing = { path: '', visit: 0, pager: null };
+
+async function fetchKeys(bucket, prefix, after) {
+  checkAddressable(bucket);
+  const { keys, next } = await get(`/kv/${bucket}?limit=${2 * pageSize}&prefix=${prefix}&after=${percentEncode(bytesOf(after ?? ''))}`);
+  return { rows: keys.map(bytesOf), next };
+}
+
+// hasListing reports whether the keys that were last listed still apply. A user who returns from a key keeps their place
+// in the list, but the first page is always listed again.
+const hasListing = (state) => listing.path === state.route[1] && (listing.visit === state.visit || listing.pager.offset > 0);
+
+export async function load(state) {
+  const path = state.route[1];
+  const [bucket, prefix] = splitPath(path);
+  if (bucket) {
+    const pager = hasListing(state) ? listing.pager : new Pager((after) => fetchKeys(bucket, prefix, after), state.draw);
+    listing = { path, visit: state.visit, pager };
+  }
+  await buckets.update('/buckets?usage=true');
+}
+
+const approximately = (usage) => (usage.exact ? '' : '~');
+
+function propertiesOf(b) {
+  if (b.defaults) return 'defaults';
+  return [b.policy === 'lww' ? 'last write wins' : b.policy, b.home && 'linearizable', ...['n', 'r', 'w', 'ttl'].map((name) => b[name] && `${name}=${b[name]}`)].filter(Boolean).join(', ');
+}
+
+function bucketsCard(state) {
+  return h('section', { class: 'card', id: 'buckets' }, buckets.view(({ buckets: all, silent }) => {
+    if (bucketOffset >= all.length) bucketOffset = 0;
+    return [
+      all.length === 0 ? h('p', { class: 'muted' }, 'There are no buckets that you may read. A bucket appears when its first key is written.') : [
+        table(['Bucket', 'Keys', 'Size', 'Properties'], all.slice(bucketOffset, bucketOffset + pageSize).map((b) => [
+          h('a', { class: 'name', href: `#/data/${b.bucket}` }, b.bucket), approximately(b.usage) + count(b.usage.keys), approximately(b.usage) + bytes(b.usage.bytes), propertiesOf(b),
+        ])),
+        all.length > pageSize && pageControls({ offset: bucketOffset, known: all.length, move: (offset) => { bucketOffset = offset; state.draw(); } }),
+        h('p', { class: 'muted note' }, 'A ~ marks an estimate from a sample. The size counts names and values once, so it differs from the space on disk.'),
+      ],
+      silentNodes(silent, 'did not count its keys'),
+    ];
+  }));
+}
+
+function prefixForm(bucket, prefix) {
+  const submit = (event) => {
+    event.preventDefault();
+    const typed = percentEncode(parseTyped(new FormData(event.target).get('prefix')));
+    location.hash = `#/data/${bucket}${typed && `/${typed}`}`;
+  };
+  return h('form', { class: 'search', onsubmit: submit, role: 'search' },
+    h('div', { 'data-keep': true, 'data-key': `${bucket}/${prefix}` },
+      h('label', {}, 'Prefix ', h('input', { name: 'prefix', value: decodeKeyPath(prefix), size: 24, spellcheck: 'false', autocapitalize: 'off' })),
+      h('button', { class: 'main' }, 'List')));
+}
+
+// commandsCard shows the commands that need the operator's files, and therefore cannot run in a browser.
+function commandsCard(nodes, bucket, prefix) {
+  const address = nodes.nodes.find((n) => n.name === nodes.node)?.client_addr;
+  const flags = `${address ? ` --endpoint ${shellQuote(address)}` : ''}${nodes.access === 'closed' ? ' --token-file FILE' : ''}`;
+  const [name, file] = [shellQuote(bucket), shellQuote(`./${bucket}.jsonl`)];
+  const command = (label, text) => [h('dt', {}, label), h('dd', {}, h('code', {}, text))];
+  return h('section', { class: 'card', id: 'commands' }, h('h2', {}, 'Export, import and restore'),
+    h('dl', { class: 'commands' },
+      command('Export the bucket', `starling export${flags} ${bucket.startsWith('-') ? '-- ' : ''}${name} > ${file}`),
+      command('Import into the bucket', `starling import${flags} --bucket=${name} ${file}`),
+      // A shell would cut the prefix at a NUL byte, and the command would then restore too much.
+      !prefix.includes('%00') && command(`Restore ${prefix ? 'these keys' : 'the bucket'}`,
+        `starling backup restore REPO${flags} --deleted --bucket=${name}${prefix && ` --prefix=${shellQuote(prefix)}`} --dry-run`)),
+    h('p', { class: 'muted note' }, 'Replace REPO with your backup repository. Remove --dry-run to restore the keys, after you have read the preview.'));
+}
+
+function bucketView(state, bucket, prefix) {
+  const entry = buckets.value?.buckets.find((b) => b.bucket === bucket);
+  const pager = hasListing(state) ? listing.pager : null;
+  const onEnd = () => {
+    buckets.expire();
+    listing.path = '';
+    state.draw();
+    state.refresh();
+  };
+  const remove = () => startDeletion({ bucket, prefix, estimate: prefix ? undefined : entry?.usage.keys, redraw: state.draw, onEnd });
+  const keyLink = (key) => h('li', {}, h('a', { class: 'name', href: `#/key/${bucket}/${percentEncode(key)}` }, printable(key)));
+  return [
+    h('div', { class: 'head' }, h('h1', { class: 'name' }, h('a', { href: '#/data' }, 'Buckets'), ' / ', decodeKeyPath(bucket)),
+      entry && h('span', { class: 'muted' }, `${approximately(entry.usage)}${plural(entry.usage.keys, 'key')}, ${approximately(entry.usage)}${bytes(entry.usage.bytes)}; ${propertiesOf(entry)}`)),
+    h('div', { class: 'head' }, prefixForm(bucket, prefix),
+      h('button', { class: 'danger', 'data-op': 'delete', disabled: isDeleting(bucket) || !(pager?.rows.length > 0 || (entry && !prefix)), onclick: remove }, prefix ? 'Delete keys with this prefix …' : 'Delete bucket …')),
+    ...deletionCards(),
+    h('section', { class: 'card', id: 'keys' }, h('h2', {}, 'Keys'),
+      pager?.view((keys) => h('ul', { class: 'names' }, keys.map(keyLink)), prefix ? 'No key begins with this prefix.' : 'This bucket has no keys.')),
+    commandsCard(state.nodes, bucket, prefix),
+  ];
+}
+
+export function view(state) {
+  const [bucket, prefix] = splitPath(state.route[1]);
+  return bucket ? bucketView(state, bucket, prefix) : [h('h1', {}, 'Buckets'), ...deletionCards(), bucketsCard(state)];
+}
