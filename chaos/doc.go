@@ -12,8 +12,8 @@
 // The tests with the build tag e2e also cover scenarios that no schedule produces, such as an upgrade, or a
 // network partition whose two sides remove each other. They read these environment variables:
 //
-//   - CHAOS_ROUNDS: the number of rounds; the default is 1. [TestExpiryWithSkewedClocks] rebuilds the
-//     standard library, so it runs only if this is set.
+//   - CHAOS_ROUNDS: the number of rounds; the default is 1. The slowest tests, such as
+//     [TestExpiryWithSkewedClocks] and [TestLoseZone], run only if this is set.
 //   - CHAOS_SEED: the random seed; by default the test chooses and prints one.
 //   - CHAOS_PORTS: the first port to try.
 //   - CHAOS_LAST_RELEASE: the binary of the previous release, for [TestUpgrade].

@@ -82,6 +82,9 @@ func formatCount(n int) string { return humanize.Comma(int64(n)) }
 // the run has injected.
 func (t *tester) computeFigures(f checkResults) []Figure {
 	all := []Figure{t.summaryFigure(f), violationsFigure(f.verdicts)}
+	if t.redisLoad != nil {
+		all = append(all, t.redisLoad.computeFigures()...)
+	}
 	all = append(all, availabilityFigures(t.httpLoad.samples, t.faults)...)
 	all = append(all, t.noiseFigures()...)
 	for _, kind := range []schedule.Kind{schedule.FrozenDisk, schedule.SlowDisk} {
@@ -119,6 +122,22 @@ func violationsFigure(verdicts []history.Verdict) Figure {
 		}
 	}
 	return Figure{Text: fmt.Sprintf("%s in %s", english.Plural(broken, "violation", ""), strings.Join(parts, ", "))}
+}
+
+// computeFigures summarizes the checks of the Redis commands and of the backups.
+func (l *redisWorkload) computeFigures() []Figure {
+	commands, violations, unknown := 0, 0, 0
+	for kind, v := range l.verdicts {
+		commands, violations, unknown = commands+v.Checked, violations+v.Violations, unknown+l.unknown[kind]
+	}
+	b := l.backups
+	return []Figure{
+		{Text: fmt.Sprintf("%s in %s Redis commands; writes with an unknown outcome: %s",
+			english.Plural(violations, "violation", ""), formatCount(commands), formatCount(unknown))},
+		{Text: fmt.Sprintf("%s in %s objects from %s; %d more failed, and %d warned of inconsistency",
+			english.Plural(b.verdict.Violations, "violation", ""), formatCount(b.verdict.Checked),
+			english.Plural(b.restored, "restored backup", ""), b.failed, b.warned)},
+	}
 }
 
 // samplesBetween returns the recorded plain gets, puts and deletes whose start time is in [from, to).

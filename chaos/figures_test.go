@@ -64,6 +64,15 @@ func TestFiguresReportMissedGoals(t *testing.T) {
 	wantFigure(t, growthFigures(usage), "100 to 200 goroutines", true)
 }
 
+func TestRedisFiguresCountAllCheckers(t *testing.T) {
+	l := newRedisWorkload(&tester{Options: new(Options)})
+	l.verdicts[0].Checked, l.verdicts[1].Checked, l.verdicts[4].Violations = 1000, 200, 1
+	l.backups = backupResults{verdict: history.Verdict{Checked: 30, Violations: 2}, restored: 3, failed: 4, warned: 5}
+	figures := l.computeFigures()
+	wantFigure(t, figures[:1], "1 violation in 1,200 Redis commands", false)
+	wantFigure(t, figures[1:], "2 violations in 30 objects from 3 restored backups; 4 more failed, and 5 warned", false)
+}
+
 func TestCorruptValuesAreDetected(t *testing.T) {
 	key := kv.Key{Bucket: "b", Name: "k1"}
 	of := func(data []byte) []client.Sibling { return []client.Sibling{{Value: client.Value{Data: data}}} }

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net/http"
 	"os"
-	"strconv"
 	"strings"
 	"testing"
 
@@ -69,11 +68,7 @@ func TestUpgrade(t *testing.T) {
 // TestUpgradeAndBack upgrades a cluster to this release and downgrades it again, one node at a time and under
 // load, CHAOS_ROUNDS times.
 func TestUpgradeAndBack(t *testing.T) {
-	previous := os.Getenv("CHAOS_LAST_RELEASE")
-	cycles, _ := strconv.Atoi(os.Getenv("CHAOS_ROUNDS"))
-	if previous == "" || cycles == 0 {
-		t.Skip("this test is a row of the scorecard: run make chaos ROW=22")
-	}
+	cycles, previous := scorecardRounds(t, 22), previousRelease(t)
 	s := clustertest.New(t, founders, founders)
 	s.Program = previous
 	nodes := s.StartFounders()

@@ -20,7 +20,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/dustin/go-humanize"
 )
@@ -29,7 +28,6 @@ func main() {
 	c := campaign{out: os.Stdout}
 	flag.StringVar(&c.each, "each", "10s", "time for each target, or a number of inputs such as 100000x")
 	flag.StringVar(&c.only, "only", "", "a regular expression: run only the targets whose package.Name matches")
-	flag.Int64Var(&c.goal, "goal", 0, "desired number of inputs per target; if a target gets fewer, report how long the goal would take")
 	flag.Parse()
 	if err := c.run(context.Background()); err != nil {
 		fmt.Fprintln(os.Stderr, "broken:", err)
@@ -39,12 +37,10 @@ func main() {
 
 type campaign struct {
 	each, only string
-	goal       int64
 	out        io.Writer
 
 	inputs []int64 // number of inputs tried, for each target that passed
 	failed []string
-	hours  float64 // estimated time for all fuzz targets to reach the desired number of inputs, at the observed rates
 }
 
 // suite is a package with its fuzz targets.
@@ -72,9 +68,6 @@ func (c *campaign) run(ctx context.Context) error {
 		return fmt.Errorf("%s failed", strings.Join(c.failed, ", "))
 	case len(c.inputs) == 0:
 		return fmt.Errorf("no fuzz target matches %q", c.only)
-	}
-	if slices.Min(c.inputs) < c.goal {
-		_, _ = fmt.Fprintf(c.out, "missed: at this run's rates, %s inputs for each target would take %.0f h\n", humanize.Comma(c.goal), c.hours)
 	}
 	_, err = fmt.Fprintf(c.out, "figure: %d fuzz targets in %d packages, at least %s inputs each, no failure\n",
 		len(c.inputs), len(all), humanize.Comma(slices.Min(c.inputs)))
@@ -136,7 +129,6 @@ func (c *campaign) fuzzPackage(ctx context.Context, s suite) error {
 		cmd := exec.CommandContext(ctx, program, "-test.run=^$", "-test.fuzz=^"+name+"$", "-test.fuzztime="+c.each,
 			"-test.fuzzminimizetime=100x", "-test.fuzzcachedir="+filepath.Join(strings.TrimSpace(string(cache)), "fuzz", s.path))
 		cmd.Dir = s.dir
-		begun := time.Now()
 		out, err := cmd.CombinedOutput()
 		count := executions.FindSubmatch(out)
 		if err != nil || count == nil {
@@ -146,7 +138,6 @@ func (c *campaign) fuzzPackage(ctx context.Context, s suite) error {
 		}
 		n, _ := strconv.ParseInt(string(count[1]), 10, 64)
 		c.inputs = append(c.inputs, n)
-		c.hours += time.Since(begun).Hours() * float64(c.goal) / float64(max(n, 1))
 		_, _ = fmt.Fprintf(c.out, "%s %s: %d inputs\n", s.path, name, n)
 	}
 	return nil

@@ -17,8 +17,6 @@ import (
 
 var size = flag.Int("size", 0, "how much work a test does, in the test's own unit; 0: skip")
 
-// TestMain builds the binary before it prints anything, because chaos/scorecard measures a test's duration
-// from its first output.
 func TestMain(m *testing.M) {
 	if flag.Parse(); *size == 0 {
 		_, _ = fmt.Fprintln(os.Stdout, "skipped: these tests are rows of the scorecard; run them with make chaos ROW=n")

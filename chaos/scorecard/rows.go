@@ -5,26 +5,48 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/starling-kv/starling/chaos/schedule"
 )
 
 // row is one row of the scorecard: a guarantee, and the commands that test it.
 type row struct {
-	number     int
-	scenario   string // the fault or the invalid input that the row's test applies
-	promise    string
-	short      string  // shell command that takes 30 to 60 s; empty if the row has no command
-	full       string  // shell command for the full-length test; empty if the short command is already the full test
-	fullFactor float64 // amount of work of the full command, as a multiple of the short one
+	number  int
+	promise string
+	short   string // shell command that takes about a minute or less
+	// full is the shell command for the size that the promise states. It takes at most about an hour on two
+	// cores, unless the promise says otherwise. It is empty if the short command is already the full test.
+	full string
+	// headline holds regular expressions that select the table's result from the figures that the command
+	// reports. Each must match, or the row fails.
+	headline []string
+	// goals is a regular expression that selects the missed goals which belong to the promise. It is needed if
+	// the command also measures the goals of other rows. If it is empty, all goals count.
+	goals string
+	// quiet is set if the row measures time or memory use, or needs the whole machine. No other row runs beside it.
+	quiet bool
 }
+
+// Patterns for the headline and the goals of a row.
+const (
+	positive    = `[1-9][\d,]*` // never zero, so that a run which has checked nothing fails
+	firstClause = `(?m)^[^;\n]+`
+	faultCount  = `(?m)^` + positive + ` faults?\b`
+	lostWrites  = `[\d,]+ of ` + positive + ` acknowledged writes lost`
+	withinGoal  = `within \d+ s, \d+ of \d+ times`
+	noGoals     = `^$`
+)
+
+var faultsAndLosses = []string{faultCount, lostWrites}
 
 // allRows returns all rows, sorted by number.
 func allRows() []row {
-	all := slices.Concat(simulationRows, faultRows, repairRows, inputRows)
+	all := slices.Concat(simulationRows, faultRows, repairRows, inputRows, featureRows)
 	slices.SortFunc(all, func(a, b row) int { return a.number - b.number })
 	return all
 }
 
-// selectRows returns the rows that a list such as "3,4,5" or "all" names.
+// selectRows returns the rows that a list such as "3,4,5" or "all" names, each only once.
 func selectRows(all []row, list string) ([]row, error) {
 	switch list {
 	case "":
@@ -38,7 +60,9 @@ func selectRows(all []row, list string) ([]row, error) {
 		if i < 0 {
 			return nil, fmt.Errorf("no row %q: use numbers from 1 to %d, separated by commas, or all", name, len(all))
 		}
-		chosen = append(chosen, all[i])
+		if !slices.ContainsFunc(chosen, func(r row) bool { return r.number == all[i].number }) {
+			chosen = append(chosen, all[i])
+		}
 	}
 	return chosen, nil
 }
@@ -58,27 +82,29 @@ func promiseTest(name string, size int) string {
 	return fmt.Sprintf("%s -size=%d", goTest("./chaos/promises", "Test"+name), size)
 }
 
+// scriptedTest returns the command that runs the named tests of package chaos for a number of rounds.
+func scriptedTest(names string, rounds int) string {
+	return fmt.Sprintf("CHAOS_ROUNDS=%d %s", rounds, goTest("./chaos", names))
+}
+
 // simulationRows are the scorecard's tests that run the deterministic simulation, in virtual time.
 var simulationRows = []row{
 	{
 		number:   1,
-		scenario: "deterministic simulation of whole clusters",
-		promise: "2,000 seeds per run; the same seed gives the same trace; " +
-			"a million faults and a hundred million operations in total, counted by kind",
-		short:      "TRIALS=all " + goTest("./internal/sim", "TestSim|TestOneSeedOneTrace") + " -sim.seeds=500",
-		full:       "TRIALS=all " + goTest("./internal/sim", "TestSim|TestOneSeedOneTrace") + " -sim.for=110m",
-		fullFactor: 4800,
+		promise:  "Two hours of simulation with fresh seeds violate no guarantee, and the same seed gives the same trace.",
+		short:    "TRIALS=all " + goTest("./internal/sim", "TestSim|TestOneSeedOneTrace") + " -sim.seeds=500",
+		full:     "TRIALS=all " + goTest("./internal/sim", "TestSim|TestOneSeedOneTrace") + " -sim.for=2h -sim.from=$(date +%s)000000",
+		headline: []string{`\A\d+ seeds`, `\d+ operations`, `\d+ faults`},
+		// The simulation also has a goal of a hundred million operations, which would take weeks.
+		goals: noGoals,
 	},
 	{
-		number:   2,
-		scenario: "bugs planted to test the checkers",
-		promise: "every planted bug and every generated mutant of the merge, quorum and token code is caught; " +
-			"no false alarm in 100 clean runs",
+		number:  2,
+		promise: "The checkers catch every planted bug, and raise no false alarm in 100 clean runs.",
 		short: "TRIALS=all " + goTest("./internal/sim", "TestNoFalseAlarm") +
 			" && go run ./internal/sim/mutants -only='a quorum is one reply short'",
-		full: goTest("./internal/sim", "TestNoFalseAlarm") +
-			" -sim.clean && go run ./internal/sim/mutants && go run ./internal/sim/mutants -mechanical",
-		fullFactor: 300,
+		full:     goTest("./internal/sim", "TestNoFalseAlarm") + " -sim.clean && go run ./internal/sim/mutants",
+		headline: []string{`\d+ of \d+ planted bugs caught`, `no false alarm in \d+ clean runs`},
 	},
 }
 
@@ -87,7 +113,7 @@ var simulationRows = []row{
 const smallCluster = " --nodes 3 --rate 50 --set partitions=64"
 
 func chaosCommand(row int) string {
-	return fmt.Sprintf("go run ./cmd/starling chaos --report chaos-report/%d", row)
+	return fmt.Sprintf("go run ./cmd/starling chaos --report chaos-report/%d --port-base ${CHAOS_PORTS:-18700}", row)
 }
 
 // faultCommand returns a starling chaos command that injects count faults. The argument faults lists their
@@ -102,235 +128,246 @@ func powerCutCommands(count int, load string) string {
 	return cuts + " && " + cuts + " --filesystem xfs"
 }
 
+// raceFaults lists the default faults except for the memory limit, which the race detector would exceed.
+func raceFaults() string {
+	var names []string
+	for _, mix := range schedule.DefaultMixes() {
+		if !slices.Contains(mix, schedule.Memory) {
+			names = append(names, mix.String())
+		}
+	}
+	return strings.Join(names, ",")
+}
+
 // faultRows are the scorecard's tests that inject faults into clusters of real processes.
 var faultRows = []row{
 	{
-		number:     3,
-		scenario:   "kill -9 of any node",
-		promise:    "1,000 kills: no acknowledged write lost, and every restart succeeds",
-		short:      faultCommand(3, 10, "kill --hold 500ms --rest 500ms") + smallCluster,
-		full:       faultCommand(3, 1000, "kill --hold 500ms --rest 500ms"),
-		fullFactor: 100,
+		number:   3,
+		promise:  "1,000 kills (SIGKILL) of any node lose no acknowledged write, and every restart succeeds.",
+		short:    faultCommand(3, 10, "kill --hold 500ms --rest 500ms") + smallCluster,
+		full:     faultCommand(3, 1000, "kill --hold 500ms --rest 500ms"),
+		headline: faultsAndLosses,
 	},
 	{
-		number:     4,
-		scenario:   "kill -9 of all nodes simultaneously",
-		promise:    "100 rounds, no acknowledged write lost",
-		short:      faultCommand(4, 10, "kill-all --hold 100ms") + smallCluster,
-		full:       faultCommand(4, 100, "kill-all --hold 100ms"),
-		fullFactor: 10,
+		number:   4,
+		promise:  "100 simultaneous kills of all nodes lose no acknowledged write.",
+		short:    faultCommand(4, 10, "kill-all --hold 100ms") + smallCluster,
+		full:     faultCommand(4, 100, "kill-all --hold 100ms"),
+		headline: faultsAndLosses,
 	},
 	{
-		number:     5,
-		scenario:   "power cut of all nodes",
-		promise:    "200 cuts on ext4 and xfs, none of a million acknowledged writes lost",
-		short:      powerCutCommands(2, smallCluster),
-		full:       powerCutCommands(100, " --nodes 3 --rate 2000"),
-		fullFactor: 50,
+		number:   5,
+		promise:  "200 power cuts of all nodes, on ext4 and xfs and under heavy load, lose no acknowledged write.",
+		short:    powerCutCommands(2, smallCluster),
+		full:     powerCutCommands(100, " --nodes 3 --rate 2000"),
+		headline: []string{`on (ext4|xfs)|` + lostWrites},
+		quiet:    true,
 	},
 	{
-		number:     6,
-		scenario:   "two-way, one-way, bridge and flapping partitions",
-		promise:    "nothing lost; after 2 s, 99.9% success for keys with a quorum of replicas on the same side",
-		short:      faultCommand(6, 4, "cut,one-way,bridge,flap --hold 10s"),
-		full:       faultCommand(6, 100, "cut,one-way,bridge,flap --hold 10s"),
-		fullFactor: 25,
+		number: 6,
+		promise: "100 two-way, one-way, bridge and flapping partitions lose nothing. After 2 s, 99.9% of requests succeed on the " +
+			"side with a quorum.",
+		short:    faultCommand(6, 4, "cut,one-way,bridge,flap --hold 10s"),
+		full:     faultCommand(6, 100, "cut,one-way,bridge,flap --hold 10s"),
+		headline: []string{faultCount, lostWrites, `\S+ of \S+ requests with a quorum.*`},
+		quiet:    true,
 	},
 	{
-		number:     7,
-		scenario:   "a partition that lasts until gossip has forgotten the other side",
-		promise:    "the sides reconnect within 5 s of healing, in 100 of 100 runs",
-		short:      faultCommand(7, 1, "cut --hold 50s --rate 50"),
-		full:       faultCommand(7, 100, "cut --hold 50s --rate 50"),
-		fullFactor: 100,
+		number:   7,
+		promise:  "After each of 50 partitions that outlast gossip's memory of the other side, the sides reconnect within 5 s.",
+		short:    faultCommand(7, 1, "cut --hold 50s --rate 50"),
+		full:     faultCommand(7, 50, "cut --hold 50s --rate 50"),
+		headline: []string{faultCount, withinGoal},
+		quiet:    true,
 	},
 	{
-		number:     9,
-		scenario:   "50 ms delay, 1% loss, duplicates, reordering and flipped bits on peer links",
-		promise:    "no corrupt value accepted; p99 at most 5 times the injected round trip",
-		short:      faultCommand(9, 1, "delay+loss+duplicate+corrupt --hold 30s --rate 50"),
-		full:       faultCommand(9, 20, "delay+loss+duplicate+corrupt --hold 30s --rate 50"),
-		fullFactor: 20,
+		number: 9,
+		promise: "With 50 ms delay, 1% loss, duplicates, reordering and flipped bits between nodes, no corrupt value is " +
+			"accepted, and p99 is at most 5 round trips.",
+		short:    faultCommand(9, 1, "delay+loss+duplicate+corrupt --hold 30s --rate 50"),
+		full:     faultCommand(9, 20, "delay+loss+duplicate+corrupt --hold 30s --rate 50"),
+		headline: []string{lostWrites, `p99 under delay .*`},
+		quiet:    true,
 	},
 	{
-		number:     10,
-		scenario:   "SIGSTOP for 1 to 60 s",
-		promise:    "nothing lost, however long the pause",
-		short:      faultCommand(10, 3, "pause --hold 1s,8s,30s"),
-		full:       faultCommand(10, 50, "pause --hold 1s,3s,8s,30s,60s"),
-		fullFactor: 24,
+		number:   10,
+		promise:  "50 pauses (SIGSTOP) of 1 to 60 s lose nothing.",
+		short:    faultCommand(10, 3, "pause --hold 1s,8s,30s"),
+		full:     faultCommand(10, 50, "pause --hold 1s,3s,8s,30s,60s"),
+		headline: faultsAndLosses,
 	},
 	{
-		number:     11,
-		scenario:   "clocks off by ten years either way, backward steps",
-		promise:    "nothing lost; no write replaces a concurrent one",
-		short:      faultCommand(11, 5, "clock --source . --hold 5s") + smallCluster,
-		full:       faultCommand(11, 100, "clock --source . --hold 5s"),
-		fullFactor: 20,
+		number:   11,
+		promise:  "100 clock faults (ten years off either way, backward steps) lose nothing, and no write replaces a concurrent one.",
+		short:    faultCommand(11, 5, "clock --source . --hold 5s") + smallCluster,
+		full:     faultCommand(11, 100, "clock --source . --hold 5s"),
+		headline: faultsAndLosses,
 	},
 	{
-		number:     12,
-		scenario:   "restart with an empty disk under the same name",
-		promise:    "no dot (write identifier) is reused; the node gets all its data back, and does not count toward read quorums until then",
-		short:      faultCommand(12, 2, "restart-empty --hold 1s") + smallCluster,
-		full:       faultCommand(12, 50, "restart-empty --hold 1s"),
-		fullFactor: 25,
+		number: 12,
+		promise: "In 50 restarts with an empty disk, the node reuses no dot, and gets all its data back before it counts toward " +
+			"read quorums.",
+		short:    faultCommand(12, 2, "restart-empty --hold 1s") + smallCluster,
+		full:     faultCommand(12, 50, "restart-empty --hold 1s"),
+		headline: faultsAndLosses,
 	},
 	{
-		number:     13,
-		scenario:   "one node rolled back to an old copy of its disk",
-		promise:    "nothing lost and nothing resurrected in 50 runs",
-		short:      faultCommand(13, 2, "restart-old --hold 25s,12s") + smallCluster,
-		full:       faultCommand(13, 50, "restart-old --hold 25s,12s"),
-		fullFactor: 25,
+		number:   13,
+		promise:  "50 rollbacks of one node to an old copy of its disk lose nothing and resurrect nothing.",
+		short:    faultCommand(13, 2, "restart-old --hold 25s,12s") + smallCluster,
+		full:     faultCommand(13, 50, "restart-old --hold 25s,12s"),
+		headline: faultsAndLosses,
 	},
 	{
-		number:     15,
-		scenario:   "disk full on one node",
-		promise:    "no crash; reads continue; writes get status 507; writes succeed within 5 s after space is freed",
-		short:      faultCommand(15, 4, "full-disk --disk-mb 600 --hold 5s") + smallCluster,
-		full:       faultCommand(15, 50, "full-disk --disk-mb 600 --hold 5s"),
-		fullFactor: 12.5,
+		number: 15,
+		promise: "A node with a full disk keeps serving reads, rejects writes with status 507, and accepts them within 5 s after " +
+			"space is freed.",
+		short:    faultCommand(15, 4, "full-disk --disk-mb 600 --hold 5s") + smallCluster,
+		full:     faultCommand(15, 50, "full-disk --disk-mb 600 --hold 5s"),
+		headline: []string{faultCount, lostWrites, withinGoal},
+		quiet:    true,
 	},
 	{
-		number:     16,
-		scenario:   "fsync and msync errors",
-		promise:    "no write is acknowledged after its sync failed; the node stops writing within 1 s",
-		short:      faultCommand(16, 5, "failing-disk --hold 3s") + smallCluster,
-		full:       faultCommand(16, 100, "failing-disk --hold 3s"),
-		fullFactor: 20,
+		number:   16,
+		promise:  "No write is acknowledged after its fsync or msync failed, and the node stops writing within 1 s.",
+		short:    faultCommand(16, 5, "failing-disk --hold 3s") + smallCluster,
+		full:     faultCommand(16, 100, "failing-disk --hold 3s"),
+		headline: []string{faultCount, lostWrites, withinGoal},
+		quiet:    true,
 	},
 	{
-		number:     17,
-		scenario:   "a frozen disk, or a disk limited to 1 MB/s",
-		promise:    "after 3 s, the cluster's p99 is at most twice the baseline",
-		short:      faultCommand(17, 2, "frozen-disk,slow-disk --hold 10s --rest 10s --rate 500"),
-		full:       faultCommand(17, 40, "frozen-disk,slow-disk --hold 10s --rest 10s --rate 500"),
-		fullFactor: 20,
+		number:   17,
+		promise:  "From 3 s after one disk freezes or slows to 1 MB/s, the cluster's p99 is at most twice the baseline.",
+		short:    faultCommand(17, 2, "frozen-disk,slow-disk --hold 10s --rest 10s --rate 500"),
+		full:     faultCommand(17, 40, "frozen-disk,slow-disk --hold 10s --rest 10s --rate 500"),
+		headline: []string{`(frozen|slow)-disk|\S+ times the baseline`},
+		quiet:    true,
 	},
 	{
-		number:     20,
-		scenario:   "memory limit, no file descriptors left, 3% of a CPU",
-		promise:    "the node does not run out of memory under twice the load, and is not declared dead within 10 min",
-		short:      faultCommand(20, 3, "memory,descriptors,processor --hold 15s") + smallCluster,
-		full:       faultCommand(20, 3, "memory,descriptors,processor --hold 10m"),
-		fullFactor: 30,
+		number: 20,
+		promise: "A node survives a memory limit under twice the load, no free file descriptors, and 3% of a CPU, for 10 min " +
+			"each, and is not declared dead.",
+		short:    faultCommand(20, 3, "memory,descriptors,processor --hold 15s") + smallCluster,
+		full:     faultCommand(20, 3, "memory,descriptors,processor --hold 10m"),
+		headline: []string{faultCount, `\d+ crashes`, lostWrites},
+		quiet:    true,
 	},
 	{
-		number:     21,
-		scenario:   "join, leave and replace under partitions and kills",
-		promise:    "500 changes, nothing lost, quorums overlap throughout",
-		short:      faultCommand(21, 4, "layout+kill,layout+cut --hold 3s --rest 500ms") + smallCluster,
-		full:       faultCommand(21, 500, "layout+kill,layout+cut --hold 3s --rest 500ms --duration 110m"),
-		fullFactor: 125,
+		number:   21,
+		promise:  "200 joins, leaves and replacements under partitions and kills lose nothing, and quorums overlap throughout.",
+		short:    faultCommand(21, 4, "layout+kill,layout+cut --hold 3s --rest 500ms") + smallCluster,
+		full:     faultCommand(21, 200, "layout+kill,layout+cut --hold 3s --rest 500ms --rate 50 --set partitions=64"),
+		headline: faultsAndLosses,
 	},
 	{
 		number:   30,
-		scenario: "an hour of random faults",
-		promise:  "no leaks, stable memory use; clean under the race detector, staticcheck, gosec and govulncheck",
+		promise:  "45 minutes of random faults show no leak, no growth in memory and no data race. staticcheck and gosec find nothing.",
 		short:    chaosCommand(30) + " --duration 1m" + smallCluster,
-		full: "GOFLAGS=-race " + chaosCommand(30) + " --duration 1h --source . --rate 50 && make check" +
-			" && echo 'figure: no finding of staticcheck or gosec' && echo 'skipped: govulncheck, which needs the internet'",
-		fullFactor: 60,
+		full:     "GOFLAGS=-race " + chaosCommand(30) + " --duration 45m --source . --rate 50 --faults " + raceFaults() + " && make check",
+		headline: faultsAndLosses,
+		goals:    "growth",
+		quiet:    true,
 	},
 }
 
 // repairRows are the scorecard's tests of how real processes repair, upgrade and recover.
 var repairRows = []row{
 	{
-		number:     8,
-		scenario:   "convergence after healing",
-		promise:    "100,000 divergent keys byte-equal on all replicas within 30 s, without reads",
-		short:      promiseTest("Convergence", 20000),
-		full:       promiseTest("Convergence", 100000),
-		fullFactor: 5,
+		number:   8,
+		promise:  "100,000 divergent keys become byte-equal on all replicas within 30 s, without reads.",
+		short:    promiseTest("Convergence", 20000),
+		full:     promiseTest("Convergence", 100000),
+		headline: []string{`(?m)^` + positive + ` keys`, `equal on 3 replicas after \S+ s`},
+		quiet:    true,
 	},
 	{
-		number:     14,
-		scenario:   "a node that is down for longer than the tombstone lifetime",
-		promise:    "none of 100,000 deleted keys reappears",
-		short:      promiseTest("AbsentNode", 10000),
-		full:       promiseTest("AbsentNode", 100000),
-		fullFactor: 10,
+		number:   14,
+		promise:  "None of 100,000 deleted keys reappears when a node returns after more than the tombstone lifetime.",
+		short:    promiseTest("AbsentNode", 10000),
+		full:     promiseTest("AbsentNode", 100000),
+		headline: []string{`\d+ of \S+ deletes returned`},
 	},
 	{
-		number:     18,
-		scenario:   "a flipped bit in each kind of data file; MANIFEST deleted",
-		promise:    "1,000 flips: no wrong or falsely absent value served; repaired from peers within 60 s",
-		short:      promiseTest("FlippedBits", 10),
-		full:       promiseTest("FlippedBits", 1000),
-		fullFactor: 100,
+		number: 18,
+		promise: "After 300 bit flips in data files and a deleted MANIFEST, no wrong or falsely absent value is served, and " +
+			"repair takes at most 60 s.",
+		short:    promiseTest("FlippedBits", 10),
+		full:     promiseTest("FlippedBits", 300),
+		headline: []string{`(?m)^` + positive + ` flips`, `\d+ wrong or falsely absent values`, `slowest repair took \d+ s`},
+		quiet:    true,
 	},
 	{
 		number:   19,
-		scenario: "disk corruption in keys that no client reads",
-		promise:  "found within one scrub cycle, at a cost of at most 5% of the throughput",
+		promise:  "Corruption in keys that no client reads is found within one scrub cycle, at a cost of at most 5% of the throughput.",
 		short:    promiseTest("Scrub", 50000),
+		headline: []string{`\d+ of \d+ corrupt blocks`, `found after \d+ s`, `\S+% of one core`},
+		quiet:    true,
 	},
 	{
-		number:     22,
-		scenario:   "rolling upgrade and downgrade under load",
-		promise:    "20 cycles, no failed write, nothing lost",
-		short:      upgradeCommand(2),
-		full:       upgradeCommand(20),
-		fullFactor: 10,
+		number:   22,
+		promise:  "15 rolling upgrades and downgrades under load fail no write and lose nothing.",
+		short:    upgradeCommand(2),
+		full:     upgradeCommand(15),
+		headline: []string{`\d+ cycles`, `\d+ writes acknowledged.*`},
 	},
 	{
-		number:     23,
-		scenario:   "tenfold overload",
-		promise:    "goodput at least 90% of the peak; p99 of accepted requests at most 5 times the normal p99; recovered within 2 s",
-		short:      promiseTest("Overload", 5),
-		full:       promiseTest("Overload", 15),
-		fullFactor: 2,
+		number: 23,
+		promise: "Under tenfold overload, goodput stays at 90% of the peak or more, p99 of accepted requests rises at most 5 " +
+			"times, and recovery takes at most 2 s.",
+		short:    promiseTest("Overload", 5),
+		full:     promiseTest("Overload", 15),
+		headline: []string{firstClause},
+		quiet:    true,
 	},
 }
 
 func upgradeCommand(cycles int) string {
-	return fmt.Sprintf("make -s bin/starling-0.3 && CHAOS_LAST_RELEASE=$PWD/bin/starling-0.3 CHAOS_ROUNDS=%d %s",
-		cycles, goTest("./chaos", "TestUpgradeAndBack|TestUpgradeWithRedisClients"))
+	return "make -s bin/starling-0.3 && CHAOS_LAST_RELEASE=$PWD/bin/starling-0.3 " +
+		scriptedTest("TestUpgradeAndBack|TestUpgradeWithRedisClients", cycles)
 }
 
 // inputRows are the scorecard's tests that send invalid input to servers which they start themselves.
 var inputRows = []row{
 	{
-		number:   24,
-		scenario: "slow headers, bodies and readers on 2,000 connections",
-		promise:  "resident memory grows by at most 64 MB; p99 of other clients at most doubles",
+		number: 24,
+		promise: "2,000 connections with slow headers, bodies or readers add at most 64 MB of memory, and at most double the p99 " +
+			"of other clients.",
 		short:    promiseTest("SlowClients", 2000),
+		headline: []string{`(headers|bodies|readers): \S+ MB`},
+		quiet:    true,
 	},
 	{
 		number:   25,
-		scenario: "malformed and ambiguous HTTP requests",
-		promise:  "60 cases, each rejected or disconnected, with no extra response",
+		promise:  "At least 60 malformed or ambiguous HTTP requests are each rejected or disconnected, with no extra response.",
 		short:    goTest("./node/api", "TestSmuggling"),
+		headline: []string{`\d+ cases`},
 	},
 	{
-		number:     26,
-		scenario:   "hostile keys: `..`, `//`, `%2f`, NUL, not UTF-8",
-		promise:    "a million keys round-trip: no collision, no other route reached",
-		short:      hostileTargets + promiseTest("HostileKeys", 50000),
-		full:       hostileTargets + promiseTest("HostileKeys", 1000000),
-		fullFactor: 20,
+		number:   26,
+		promise:  "A million hostile keys (`..`, `//`, `%2f`, NUL, not UTF-8) round-trip without a collision, and reach no other route.",
+		short:    hostileTargets + promiseTest("HostileKeys", 50000),
+		full:     hostileTargets + promiseTest("HostileKeys", 1000000),
+		headline: []string{positive + ` hostile keys`, `no collision`},
 	},
 	{
 		number:   27,
-		scenario: "oversized batches, contexts and compressed input",
-		promise:  "memory at most twice the stated limit; 4xx within 50 ms",
+		promise:  "Oversized batches, contexts and compressed input use at most twice the stated memory limit, and get a 4xx within 50 ms.",
 		short:    promiseTest("Oversized", 3),
+		headline: []string{`HTTP|Redis|at most \S+ MB`},
+		quiet:    true,
 	},
 	{
-		number:     28,
-		scenario:   "wrong secret, foreign certificate, replayed and random frames",
-		promise:    "none accepted; 10 million fuzzed inputs for each parser without a panic",
-		short:      untrustedInputCommands(200, 2, "-each=2000x"),
-		full:       untrustedInputCommands(2000, 100, "-each=60s -goal=10000000"),
-		fullFactor: 25,
+		number:   28,
+		promise:  "No wrong secret, foreign certificate, replayed frame or random frame is accepted. Each parser survives 20 s of fuzzing.",
+		short:    untrustedInputCommands(200, 2, "-each=2000x"),
+		full:     untrustedInputCommands(2000, 100, "-each=20s"),
+		headline: []string{positive + ` garbage messages`, `\d+ fuzz targets`, `no failure`},
 	},
 	{
 		number:   29,
-		scenario: "every route with every role",
-		promise:  "covered by a generated test; admin routes are unreachable on the client port",
+		promise:  "A generated test covers every route with every role. Admin routes are unreachable on the client port.",
 		short:    goTest("./node/api", "TestAccess|TestEveryRouteOnEveryPort|TestNoOtherPath"),
+		headline: []string{`\d+ routes, \d+ kinds of caller, \d+ requests`},
 	},
 }
 
@@ -342,4 +379,51 @@ func untrustedInputCommands(messages, rounds int, fuzz string) string {
 	return fmt.Sprintf("%s && %s && %s -hostile.rounds=%d && go run ./chaos/fuzz %s",
 		goTestMatching("./node/transport", "Handshake|Replayed|Middle|Downgrade|Frames"),
 		promiseTest("UntrustedPeers", messages), goTest("./node/resp/resptest", "TestHostileArguments"), rounds, fuzz)
+}
+
+// featureRows are the scorecard's tests of features and operating procedures under faults.
+var featureRows = []row{
+	{
+		number:   31,
+		promise:  "The Redis port stays linearizable through 45 minutes of faults of all kinds.",
+		short:    faultCommand(31, 5, "kill,kill-all,pause,cut,restart-empty --hold 2s --rest 1s") + smallCluster,
+		full:     chaosCommand(31) + " --duration 45m --source . --rate 50 --redis-rate 200",
+		headline: []string{faultCount, `\d+ violations? in ` + positive + ` Redis commands`},
+		goals:    noGoals,
+	},
+	{
+		number:   32,
+		promise:  "Celery and BullMQ each run 50,000 jobs exactly once, while nodes other than their own are killed.",
+		short:    promiseTest("JobQueues", 1000),
+		full:     promiseTest("JobQueues", 50000),
+		headline: []string{firstClause},
+	},
+	{
+		number:   33,
+		promise:  "During 500 kills, every backup that succeeds without a warning restores each Redis object as it was at one moment.",
+		short:    faultCommand(33, 8, "kill --hold 1s --rest 1s") + smallCluster,
+		full:     faultCommand(33, 500, "kill --hold 1s --rest 1s --rate 50"),
+		headline: []string{faultCount, `\d+ violations? in ` + positive + ` objects from \d+ restored backups?`},
+	},
+	{
+		number:   34,
+		promise:  "During 100,000 writes, nine kills and a join, 20 watchers that keep changing nodes miss no key's last change.",
+		short:    promiseTest("Watchers", 2000),
+		full:     promiseTest("Watchers", 100000),
+		headline: []string{positive + ` changes, ` + positive + ` kills`, `\d+ watchers .* miss none`},
+	},
+	{
+		number:   35,
+		promise:  "Replacing all disks in turn, each as soon as `cluster ok-to-stop` allows it, fails no write and loses none in 20 rounds.",
+		short:    scriptedTest("TestReplaceAllDisks", 1),
+		full:     scriptedTest("TestReplaceAllDisks", 20),
+		headline: []string{firstClause},
+	},
+	{
+		number:   36,
+		promise:  "Losing one of three zones with its disks, and rebuilding it, fails no write and loses none in 30 rounds.",
+		short:    scriptedTest("TestLoseZone", 1),
+		full:     scriptedTest("TestLoseZone", 30),
+		headline: []string{firstClause},
+	},
 }

@@ -15,12 +15,13 @@ import (
 )
 
 const (
-	rowTimeout     = 2 * time.Hour    // maximum duration of one scorecard test
+	rowTimeout     = 3 * time.Hour    // maximum duration of one scorecard test
 	interruptGrace = 30 * time.Second // time that an interrupted command gets to stop its nodes
 )
 
-// runRow runs the short or the full-length command of one scorecard test, and copies its output to out.
-func runRow(ctx context.Context, r row, full bool, out io.Writer) result {
+// runRow runs the short or the full-length command of one scorecard test, and copies its output to out. The
+// command's nodes use ports from firstPort upward.
+func runRow(ctx context.Context, r row, full bool, firstPort int, out io.Writer) result {
 	res := result{row: r, command: r.short, partial: r.full != ""}
 	if full && res.partial {
 		res.command, res.partial = r.full, false
@@ -29,23 +30,21 @@ func runRow(ctx context.Context, r row, full bool, out io.Writer) result {
 	ctx, cancel := context.WithTimeout(ctx, rowTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "sh", "-c", res.command) //nolint:gosec // the commands are constants of this package
+	cmd.Env = append(cmd.Environ(), fmt.Sprintf("%s=%d", portsVariable, firstPort))
 	// Signal the whole process group, so that the interrupt reaches the test and not only the shell.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGINT) }
 	cmd.WaitDelay = interruptGrace
-	var output transcript
+	var output bytes.Buffer
 	cmd.Stdout = io.MultiWriter(out, &output)
 	cmd.Stderr = cmd.Stdout
 	res.err = cmd.Run()
 	if ctx.Err() != nil {
 		res.err = fmt.Errorf("timed out after %v", rowTimeout)
 	}
-	res.output = output.text.String()
+	res.output = output.String()
 	if res.err == nil {
 		res.err = checkTestsRan(res.command, res.output)
-	}
-	if !output.firstWrite.IsZero() {
-		res.took = time.Since(output.firstWrite)
 	}
 	return res
 }
@@ -75,20 +74,6 @@ func checkTestsRan(command, output string) error {
 	return nil
 }
 
-// transcript collects a command's output and records when the first output arrived. The time before that is
-// spent compiling, and must not count toward the estimated duration of a full run.
-type transcript struct {
-	text       bytes.Buffer
-	firstWrite time.Time
-}
-
-func (t *transcript) Write(p []byte) (int, error) {
-	if t.firstWrite.IsZero() {
-		t.firstWrite = time.Now()
-	}
-	return t.text.Write(p)
-}
-
 // result is the outcome of running the command of one scorecard row.
 type result struct {
 	row     row
@@ -96,88 +81,92 @@ type result struct {
 	partial bool // whether only a shortened version of the test ran
 	output  string
 	err     error
-	took    time.Duration
-	commit  string
 }
 
-// reportedLines returns the distinct texts that follow a prefix such as "figure:" in the output, joined by
-// semicolons.
-func (r result) reportedLines(prefix string) string {
-	var texts []string
+// reportedLines returns the distinct texts that follow a prefix such as "figure:" in the output.
+func (r result) reportedLines(prefix string) (texts []string) {
 	for _, m := range regexp.MustCompile(`\b`+prefix+`: (.+)`).FindAllStringSubmatch(r.output, -1) {
 		if text := strings.TrimSpace(m[1]); !slices.Contains(texts, text) {
 			texts = append(texts, text)
 		}
 	}
-	return strings.Join(texts, "; ")
+	return texts
 }
 
-// hasFailed reports whether the command failed, or printed neither a measurement nor a reason for skipping.
-func (r result) hasFailed() bool {
-	return r.err != nil || r.reportedLines("figure") == "" && r.reportedLines("skipped") == ""
+// extractHeadline returns the parts of the reported figures that the row selects for the table. It returns an
+// error if one of them is missing.
+func (r result) extractHeadline() (headline string, err error) {
+	figures := strings.Join(r.reportedLines("figure"), "\n")
+	var parts []string
+	for _, pattern := range r.row.headline {
+		found := regexp.MustCompile(pattern).FindAllString(figures, -1)
+		if found == nil {
+			err = fmt.Errorf("the command reported no figure that matches `%s`", pattern)
+		}
+		parts = append(parts, found...)
+	}
+	return strings.Join(parts, ", "), err
 }
+
+// missedGoals returns the reported misses that concern the row's promise.
+func (r result) missedGoals() []string {
+	goals := regexp.MustCompile(r.row.goals)
+	return slices.DeleteFunc(r.reportedLines("missed"), func(text string) bool { return !goals.MatchString(text) })
+}
+
+const failedVerdict = "**failed**: "
+
+func (r result) hasFailed() bool { return strings.HasPrefix(r.formatVerdict(), failedVerdict) }
 
 func (r result) formatVerdict() string {
-	missed, skipped := r.reportedLines("missed"), r.reportedLines("skipped")
+	missed, skipped := r.missedGoals(), r.reportedLines("skipped")
+	_, incomplete := r.extractHeadline()
 	switch {
 	case r.err != nil:
-		return "**failed**: " + truncateCause(r.failureCause())
-	case r.hasFailed():
-		return "**failed**: the command reported no figure"
-	case r.reportedLines("figure") == "":
-		return "not run: " + skipped
+		return failedVerdict + summarizeLines(r.failureCauses())
+	case len(skipped) > 0 && len(r.reportedLines("figure")) == 0:
+		return "not run: " + summarizeLines(skipped)
+	case incomplete != nil:
+		return failedVerdict + incomplete.Error()
+	case len(missed) > 0:
+		return "**missed**: " + summarizeLines(missed)
+	case len(skipped) > 0:
+		return "held so far; left out: " + summarizeLines(skipped)
+	case r.partial:
+		return "held so far"
 	}
-	verdict := "reached"
-	switch {
-	case missed != "":
-		verdict = "**missed**: " + missed
-	case skipped != "" || r.partial:
-		verdict = "held so far"
-	}
-	if skipped != "" {
-		verdict += "; left out: " + skipped
-	}
-	if r.partial {
-		whole := time.Duration(float64(r.took) * r.row.fullFactor)
-		return fmt.Sprintf("%s; a short run of %s, the whole would take about %s", verdict, formatDuration(r.took), formatDuration(whole))
-	}
-	return fmt.Sprintf("%s; a full run of %s", verdict, formatDuration(r.took))
+	return "reached"
 }
 
-// failureCause returns the output lines that the command marked with "broken:". If there are none, it returns
+// failureCauses returns the output lines that the command marked with "broken:". If there are none, it returns
 // the last output line that is not a status line of go test or make.
-func (r result) failureCause() string {
-	if broken := r.reportedLines("broken"); broken != "" {
+func (r result) failureCauses() []string {
+	if broken := r.reportedLines("broken"); len(broken) > 0 {
 		return broken
 	}
 	bookkeeping := regexp.MustCompile(`^(FAIL|PASS|ok\s|=== |--- |exit status|make|$)|\b(figure|missed|skipped): `)
 	for _, line := range slices.Backward(strings.Split(r.output, "\n")) {
 		if line = strings.TrimSpace(line); !bookkeeping.MatchString(line) {
-			return fmt.Sprintf("%s (%v)", line, r.err)
+			return []string{fmt.Sprintf("%s (%v)", line, r.err)}
 		}
 	}
-	return r.err.Error()
+	return []string{r.err.Error()}
 }
 
-// truncateCause shortens the description of a failure so that it fits in a table cell.
-func truncateCause(text string) string {
-	const most = 300
-	if runes := []rune(text); len(runes) > most {
-		return string(runes[:most]) + "…"
+// summarizeLines shortens a non-empty list of messages so that it fits in a table cell.
+func summarizeLines(lines []string) string {
+	const maxLength = 120
+	text := lines[0]
+	if runes := []rune(text); len(runes) > maxLength {
+		text = string(runes[:maxLength]) + "…"
+	}
+	if len(lines) > 1 {
+		text += fmt.Sprintf(" (and %d more)", len(lines)-1)
 	}
 	return text
 }
 
-func formatDuration(d time.Duration) string {
-	switch {
-	case d < 2*time.Minute:
-		return fmt.Sprintf("%.0f s", max(d.Seconds(), 1))
-	case d < 2*time.Hour:
-		return fmt.Sprintf("%.0f min", d.Minutes())
-	}
-	return fmt.Sprintf("%.0f h", d.Hours())
-}
-
-func (r result) formatLine() string {
-	return tableLine(r.row, r.command, r.reportedLines("figure"), r.commit, r.formatVerdict())
+func (r result) toCells() resultCells {
+	headline, _ := r.extractHeadline() // the verdict reports the error
+	return resultCells{escapeCell(headline), escapeCell(r.formatVerdict())}
 }

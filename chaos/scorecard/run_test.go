@@ -19,7 +19,7 @@ func TestRowFailsIfItsTestIsMissing(t *testing.T) {
 		"go test ../fuzz -run Renamed":        "matches no test",
 		"go test . -count=1 -run Renamed":     "matches no test",
 	} {
-		res := runRow(t.Context(), row{short: command + " && echo figure: 1"}, false, io.Discard)
+		res := runRow(t.Context(), row{short: command + " && echo figure: 1"}, false, 0, io.Discard)
 		if !strings.Contains(res.formatVerdict(), want) || res.hasFailed() == (want == "reached") {
 			t.Errorf("%s: %s, want %q", command, res.formatVerdict(), want)
 		}

@@ -1,25 +1,33 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"io"
 	"os"
+	"path/filepath"
+	"regexp"
+	"strconv"
 	"strings"
+	"sync"
+	"syscall"
 	"testing"
 	"time"
 )
 
 func TestRowsAreComplete(t *testing.T) {
 	all := allRows()
-	if len(all) != 30 {
-		t.Errorf("%d rows, want 30", len(all))
+	if len(all) != 36 {
+		t.Errorf("%d rows, want 36", len(all))
 	}
 	for i, r := range all {
-		if r.number != i+1 || r.scenario == "" || r.promise == "" {
+		if r.number != i+1 || r.promise == "" || r.short == "" || len(r.headline) == 0 {
 			t.Errorf("position %d holds the incomplete or misnumbered row %+v", i+1, r)
 		}
-		if (r.full != "") != (r.fullFactor > 1) {
-			t.Errorf("row %d: fullFactor must be above 1 exactly if the row has a full command", r.number)
+		for _, pattern := range append([]string{r.goals}, r.headline...) {
+			if _, err := regexp.Compile(pattern); err != nil {
+				t.Errorf("row %d: %v", r.number, err)
+			}
 		}
 	}
 }
@@ -35,10 +43,10 @@ func TestPageHasEveryRow(t *testing.T) {
 }
 
 func TestChoose(t *testing.T) {
-	if list, err := selectRows(allRows(), "5, 3"); err != nil || len(list) != 2 || list[0].number != 5 || list[1].number != 3 {
+	if list, err := selectRows(allRows(), "5, 3, 5"); err != nil || len(list) != 2 || list[0].number != 5 || list[1].number != 3 {
 		t.Errorf("5, 3: %v, %v", list, err)
 	}
-	for _, bad := range []string{"0", "31", "3,", "3-5"} {
+	for _, bad := range []string{"0", "37", "3,", "3-5"} {
 		if _, err := selectRows(allRows(), bad); err == nil {
 			t.Errorf("%q was accepted", bad)
 		}
@@ -52,42 +60,99 @@ func TestVerdicts(t *testing.T) {
 		failed bool
 		want   string
 	}{
-		{result{output: "a_test.go:7: figure: 0 lost\n"}, false, "reached; a full run of 30 s"},
-		{result{output: "figure: 0 lost", partial: true}, false, "held so far; a short run of 30 s, the whole would take about 25 min"},
-		{result{output: "figure: 7 s\nmissed: too slow\n"}, false, "**missed**: too slow; a full run of 30 s"},
-		{result{output: "figure: 0 lost\nskipped: xfs\n"}, false, "held so far; left out: xfs; a full run of 30 s"},
+		{result{output: "a_test.go:7: figure: 0 of 9 lost\n"}, false, "reached"},
+		{result{output: "figure: 0 of 9 lost", partial: true}, false, "held so far"},
+		{result{output: "figure: 0 of 9 lost\nmissed: too slow\nmissed: too big\n"}, false, "**missed**: too slow (and 1 more)"},
+		{result{output: "figure: 0 of 9 lost\nmissed: too slow\nmissed: too big\n", row: row{goals: "big"}}, false, "**missed**: too big"},
+		{result{output: "figure: 0 of 9 lost\nmissed: too slow\n", row: row{goals: noGoals}}, false, "reached"},
+		{result{output: "figure: 0 of 9 lost\nskipped: xfs\n"}, false, "held so far; left out: xfs"},
 		{result{output: "skipped: needs root\n"}, false, "not run: needs root"},
-		{result{output: "configure: yes\nPASS\n"}, true, "**failed**: the command reported no figure"},
+		{result{output: "configure: 0 of 9 lost\nPASS\n"}, true, "**failed**: the command reported no figure that matches `of [1-9]`"},
+		{result{output: "figure: 0 of 0 lost\nskipped: xfs\n"}, true, "**failed**: the command reported no figure that matches `of [1-9]`"},
 		{result{output: "broken: k lost\nbye\n", err: exit}, true, "**failed**: k lost"},
 		{result{output: "  k lost\nfigure: 1\n--- FAIL: X\nFAIL\n", err: exit}, true, "**failed**: k lost (exit status 1)"},
 	} {
-		c.result.took, c.result.row.fullFactor = 30*time.Second, 50
+		c.result.row.headline = []string{"of [1-9]"}
 		if got := c.result.formatVerdict(); got != c.want || c.result.hasFailed() != c.failed {
 			t.Errorf("%q: %q, failed %v; want %q, %v", c.result.output, got, c.result.hasFailed(), c.want, c.failed)
 		}
 	}
 }
 
-func TestRunRewritesItsOwnLine(t *testing.T) {
-	all := []row{
-		{number: 1, scenario: "t", promise: "p", short: "false"},
-		{number: 2, scenario: "t", promise: "p", short: "false", full: "echo figure: a; echo figure: b | cat >&2", fullFactor: 2},
-		{number: 3, scenario: "t", promise: "p"},
+// newRunner returns a runner for the given rows, whose page has the given lines in its table.
+func newRunner(t *testing.T, table string, all ...row) runner {
+	t.Helper()
+	dir := t.TempDir()
+	r := runner{all: all, page: filepath.Join(dir, "README.md"), logDir: dir, size: "full", jobs: 2, firstPort: 5000, out: io.Discard}
+	if err := os.WriteFile(r.page, []byte("top\n"+startMarker+table+endMarker+"end\n"), 0o600); err != nil {
+		t.Fatal(err)
 	}
-	res := runRow(t.Context(), all[1], true, io.Discard)
-	res.commit, res.took = "abc", time.Second
-	const old = "| 1 | old scenario | old promise | kept |\n| 2 | t | p | old |\n"
-	got, err := rewriteTable("top\n"+startMarker+old+endMarker+"end\n", all, map[int]string{2: res.formatLine()})
-	want := "top\n" + startMarker + "\n" + tableHeader + "| 1 | t | p | kept |\n" +
-		"| 2 | t | p | `echo figure: a; echo figure: b \\| cat >&2` | a; b | abc | reached; a full run of 1 s |\n" +
-		"| 3 | t | p |  |  |  | never ran |\n\n" + endMarker + "end\n"
-	if err != nil || got != want {
+	return r
+}
+
+func readFile(t *testing.T, path string) string {
+	t.Helper()
+	text, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(text)
+}
+
+func TestRunRewritesItsOwnLine(t *testing.T) {
+	r := newRunner(t, "| old promise | a \\| b | kept | `make chaos ROW=1` |\n| p | old | old | `make chaos ROW=2` |\n",
+		row{number: 1, promise: "p", short: "false"},
+		row{number: 2, promise: "p", short: "false", full: "echo 'figure: a|b; detail'; echo figure: c >&2", headline: []string{firstClause}},
+		row{number: 3, promise: "p"})
+	err := r.runRows(t.Context(), "2")
+	want := "top\n" + startMarker + "\n" + tableHeader + "| p | a \\| b | kept | `make chaos ROW=1` |\n" +
+		"| p | a\\|b, c | reached | `make chaos ROW=2` |\n| p |  | never ran | `make chaos ROW=3` |\n\n" + endMarker + "end\n"
+	if got := readFile(t, r.page); err != nil || got != want {
 		t.Errorf("%v\n%s\nwant\n%s", err, got, want)
 	}
-	if res := runRow(t.Context(), all[1], false, io.Discard); !res.hasFailed() || !strings.Contains(res.formatVerdict(), "exit status 1") {
-		t.Errorf("a command that fails: %s", res.formatVerdict())
+	if output := readFile(t, filepath.Join(r.logDir, "2.log")); !strings.Contains(output, "\nfigure: a|b; detail\n") {
+		t.Errorf("the log lacks the details: %q", output)
 	}
-	if _, err := rewriteTable("no table", all, nil); err == nil {
+	r.size = "short"
+	if err := r.runRows(t.Context(), "2"); err == nil || !strings.Contains(readFile(t, r.page), "**failed**: exit status 1") {
+		t.Errorf("a command that fails: %v\n%s", err, readFile(t, r.page))
+	}
+	if _, err := rewriteTable("no table", r.all, nil); err == nil {
 		t.Error("a page without markers was accepted")
+	}
+}
+
+// Rows 2 and 3 meet at a named pipe, so they finish only if they run side by side. Row 1 needs a quiet machine,
+// and succeeds only if their results are already in the table.
+func TestQuietRowsRunAlone(t *testing.T) {
+	r, pipe := newRunner(t, ""), filepath.Join(t.TempDir(), "pipe")
+	if err := syscall.Mkfifo(pipe, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	r.all = []row{
+		{number: 1, promise: "p", short: "test $(grep -c reached " + r.page + ") = 2", quiet: true},
+		{number: 2, promise: "p", short: "echo $CHAOS_PORTS >" + pipe},
+		{number: 3, promise: "p", short: "test $(($(cat " + pipe + ") + CHAOS_PORTS)) = 11000"},
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	if err := r.runRows(ctx, "all"); err != nil {
+		t.Error(err)
+	}
+}
+
+func TestConcurrentUpdatesAreAllKept(t *testing.T) {
+	r := newRunner(t, "", allRows()...)
+	var running sync.WaitGroup
+	for _, w := range r.all {
+		running.Go(func() {
+			if err := updateTable(r.page, r.all, map[int]resultCells{w.number: {strconv.Itoa(w.number), "reached"}}); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+	running.Wait()
+	if page := readFile(t, r.page); strings.Count(page, "| reached |") != len(r.all) {
+		t.Errorf("results are missing:\n%s", page)
 	}
 }

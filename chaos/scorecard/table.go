@@ -3,49 +3,74 @@ package main
 import (
 	"cmp"
 	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
 	"strconv"
 	"strings"
+	"syscall"
 )
 
 const (
 	startMarker = "<!-- scorecard: written by `make chaos ROW=n`, never by hand -->\n"
 	endMarker   = "<!-- end of the scorecard -->\n"
-	tableHeader = "| row | scenario | promise | command | result | commit | verdict |\n|---|---|---|---|---|---|---|\n"
+	tableHeader = "| promise | result | verdict | command |\n|---|---|---|---|\n"
 )
 
-// rewriteTable returns the Markdown page with the given lines, indexed by row number, in its scorecard table.
+// resultCells holds the Markdown text of the table cells that a run of a row determines.
+type resultCells struct{ headline, verdict string }
+
+// tableLine matches a line of the table, and captures its result, its verdict and its row number.
+var tableLine = regexp.MustCompile("(?m)^\\| .* \\| (.*) \\| (.*) \\| `make chaos ROW=(\\d+)` \\|$")
+
+// updateTable writes results, indexed by row number, into the table of the Markdown file at path. It is safe
+// to call from several goroutines or processes: each call rereads the file under a lock, and replaces it
+// atomically.
+func updateTable(path string, all []row, results map[int]resultCells) error {
+	// Lock the directory, because a lock on the file would not survive its replacement.
+	dir, err := os.Open(filepath.Dir(path))
+	if err != nil {
+		return fmt.Errorf("%w: run the scorecard in the root of the repository", err)
+	}
+	defer dir.Close() //nolint:errcheck // the directory is only locked
+	if err := syscall.Flock(int(dir.Fd()), syscall.LOCK_EX); err != nil {
+		return fmt.Errorf("lock %s: %w", dir.Name(), err)
+	}
+	page, err := os.ReadFile(path)
+	if err != nil {
+		return err
+	}
+	changed, err := rewriteTable(string(page), all, results)
+	if err != nil {
+		return fmt.Errorf("%s: %w", path, err)
+	}
+	if err := os.WriteFile(path+".new", []byte(changed), 0o644); err != nil { //nolint:gosec // the page is public documentation
+		return err
+	}
+	return os.Rename(path+".new", path)
+}
+
+// rewriteTable returns the Markdown page with the given results, indexed by row number, in its scorecard table.
 // Other rows keep their results, and a row without a result is marked as never run.
-func rewriteTable(page string, all []row, lines map[int]string) (string, error) {
+func rewriteTable(page string, all []row, results map[int]resultCells) (string, error) {
 	before, rest, opened := strings.Cut(page, startMarker)
 	table, after, closed := strings.Cut(rest, endMarker)
 	if !opened || !closed {
 		return "", fmt.Errorf("the table has no markers: add the lines %q and %q", startMarker, endMarker)
 	}
-	kept := make(map[int]string) // the existing result cells of each table row, by row number
-	for line := range strings.Lines(table) {
-		cells := strings.SplitN(strings.TrimPrefix(line, "| "), " | ", 4)
-		if number, err := strconv.Atoi(cells[0]); err == nil && len(cells) == 4 {
-			kept[number] = cells[3]
-		}
+	cells := make(map[int]resultCells)
+	for _, m := range tableLine.FindAllStringSubmatch(table, -1) {
+		number, _ := strconv.Atoi(m[3]) // the pattern matches only digits
+		cells[number] = resultCells{m[1], m[2]}
 	}
+	maps.Copy(cells, results)
 	var b strings.Builder
 	for _, r := range all {
-		line := tableLine(r, r.short, "", "", "never ran")
-		if results, ok := kept[r.number]; ok {
-			line = strings.Join(append(strings.SplitN(line, " | ", 4)[:3], results), " | ")
-		}
-		b.WriteString(cmp.Or(lines[r.number], line))
+		c := cells[r.number]
+		fmt.Fprintf(&b, "| %s | %s | %s | `make chaos ROW=%d` |\n", escapeCell(r.promise), c.headline, cmp.Or(c.verdict, "never ran"), r.number)
 	}
 	return before + startMarker + "\n" + tableHeader + b.String() + "\n" + endMarker + after, nil
 }
 
-func tableLine(r row, command, figure, commit, verdict string) string {
-	if command != "" {
-		command = "`" + command + "`"
-	}
-	cells := []string{strconv.Itoa(r.number), r.scenario, r.promise, command, figure, commit, verdict}
-	for i, cell := range cells {
-		cells[i] = strings.ReplaceAll(cell, "|", `\|`)
-	}
-	return "| " + strings.Join(cells, " | ") + " |\n"
-}
+func escapeCell(text string) string { return strings.ReplaceAll(text, "|", `\|`) }
