@@ -22,11 +22,14 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-var calm = flag.Bool("calm", false, "TestWatchers: no faults, watchers that stay, and 200 changes a second")
+var (
+	calm         = flag.Bool("calm", false, "TestWatchers: no faults, watchers that stay, and 200 changes a second")
+	watcherCount = flag.Int("watchers", 20, "TestWatchers: the number of watchers")
+	partitions   = flag.Int("partitions", 1024, "TestWatchers: the number of partitions")
+)
 
 const (
-	watcherCount = 20
-	writerCount  = 16
+	writerCount = 16
 	// watchedKeys is the number of distinct keys. A full run makes five times as many writes, so most of them
 	// replace a value.
 	watchedKeys = 20_000
@@ -37,13 +40,13 @@ const (
 // with the last value of every key.
 func TestWatchers(t *testing.T) {
 	cluster := newCluster(t, 5)
-	all := startNodes(cluster)
+	all := startNodes(cluster, "--partitions="+strconv.Itoa(*partitions))
 	ctx, stop := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer stop()
 	w := &writeLog{acked: make([]atomic.Int64, *size+1), last: make([]atomic.Int64, watchedKeys)}
-	watchers := make([]*watcher, watcherCount)
+	watchers := make([]*watcher, *watcherCount)
 	for i := range watchers {
 		watchers[i] = &watcher{writeLog: w, latest: make([]atomic.Int64, watchedKeys)}
 		running.Go(func() { watchers[i].run(ctx, all) })
@@ -52,6 +55,7 @@ func TestWatchers(t *testing.T) {
 		return !slices.ContainsFunc(watchers, func(v *watcher) bool { return v.cursor.Load() == nil })
 	})
 	kills := w.runWithFaults(t, all, cluster.NewNode(5, "--join=manual"))
+	t.Log("all writes are acknowledged; waiting for the watchers")
 	took := clustertest.Await(t, "every watcher knows every last value", func() bool {
 		return !slices.ContainsFunc(watchers, (*watcher).isBehind)
 	})
@@ -67,7 +71,7 @@ func TestWatchers(t *testing.T) {
 		return delays[(len(delays)-1)*percent/100].Round(100 * time.Microsecond)
 	}
 	t.Logf("figure: %s changes, %d kills: %d watchers over %d connections miss none, %.1f s after the last write",
-		formatCount(*size), kills, watcherCount, connections, took.Seconds())
+		formatCount(*size), kills, len(watchers), connections, took.Seconds())
 	t.Logf("figure: from acknowledgement to event: median %v, p99 %v", at(50), at(99))
 }
 
