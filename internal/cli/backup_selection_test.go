@@ -21,7 +21,7 @@ func TestRestoreSelection(t *testing.T) {
 	c := startBackupCluster(t, node.RepairOptions{})
 	for _, write := range [][]any{
 		{"SET", "a:string", "v", "EX", 9999}, {"INCRBY", "a:counter", 5}, {"RPUSH", "a:list", "x", "y"}, {"SADD", "set", "m"},
-		{"HSET", "hash", "f", "v"}, {"ZADD", "zset", 1, "m"}, {"XADD", "stream", "1-1", "f", "v"},
+		{"HSET", "hash\xff", "f", "v"}, {"ZADD", "zset", 1, "m"}, {"XADD", "stream", "1-1", "f", "v"},
 		{"XGROUP", "CREATE", "stream", "g", 0}, {"XREADGROUP", "GROUP", "g", "c", "STREAMS", "stream", ">"},
 	} {
 		c.do(write...)
@@ -29,7 +29,7 @@ func TestRestoreSelection(t *testing.T) {
 	dump := func(db int) (out string) {
 		for _, read := range [][]any{
 			{"GET", "a:string"}, {"EXPIRETIME", "a:string"}, {"GET", "a:counter"}, {"LRANGE", "a:list", 0, -1}, {"SMEMBERS", "set"},
-			{"HGETALL", "hash"}, {"ZSCORE", "zset", "m"}, {"XRANGE", "stream", "-", "+"}, {"XPENDING", "stream", "g"},
+			{"HGETALL", "hash\xff"}, {"ZSCORE", "zset", "m"}, {"XRANGE", "stream", "-", "+"}, {"XPENDING", "stream", "g"},
 		} {
 			out += fmt.Sprintln(c.redis[db].Do(t.Context(), read...).Result())
 		}
@@ -47,11 +47,11 @@ func TestRestoreSelection(t *testing.T) {
 	c.run("backup", "create", c.repository)
 	c.do("FLUSHDB")
 
-	c.restore("--database=0", "--key=hash")
+	c.restore("--database=0", "--prefix=hash\xff")
 	checkSizes(0, 0)
 	c.restore("--deleted", "--dry-run")
 	checkSizes(0, 0)
-	c.previewAndRestore("--deleted", "--database=0", "--key=hash")
+	c.previewAndRestore("--deleted", "--database=0", "--key=hash\xff")
 	checkSizes(1, 0)
 	c.previewAndRestore("--deleted", "--bucket=redis-8~one", "--prefix=a:")
 	checkSizes(1, 3)

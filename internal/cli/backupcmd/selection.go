@@ -11,14 +11,22 @@ import (
 	"github.com/starling-kv/starling/node/resp"
 )
 
-// selectionFlags limit a restore to a part of the backup. They are pointers so that an empty argument, such
-// as an unset shell variable, is an error and does not select everything.
+// selectionFlags limit a restore to a part of the backup. They are nil unless given, so that an empty argument,
+// such as an unset shell variable, is an error and does not select everything.
 type selectionFlags struct {
-	Bucket   *string `xor:"bucket" placeholder:"NAME" help:"Restore only this bucket."`
-	Database *uint   `xor:"bucket" placeholder:"NUMBER" help:"Restore only this Redis database."`
-	Prefix   *string `xor:"keys" placeholder:"TEXT" help:"Restore only the keys with this prefix. Needs --bucket or --database."`
-	Key      *string `xor:"keys" placeholder:"NAME" help:"Restore only this key. Needs --bucket or --database."`
-	Into     *string `placeholder:"BUCKET" help:"Restore the selected keys into this bucket. Needs --bucket or --database."`
+	Bucket   *string      `xor:"bucket" placeholder:"NAME" help:"Restore only this bucket."`
+	Database *uint        `xor:"bucket" placeholder:"NUMBER" help:"Restore only this Redis database."`
+	Prefix   base.RawText `xor:"keys" placeholder:"TEXT" help:"Restore only the keys with this prefix. Needs --bucket or --database."`
+	Key      base.RawText `xor:"keys" placeholder:"NAME" help:"Restore only this key. Needs --bucket or --database."`
+	Into     *string      `placeholder:"BUCKET" help:"Restore the selected keys into this bucket. Needs --bucket or --database."`
+}
+
+// textOf returns the exact bytes of a flag as a string, or nil if the flag was not given.
+func textOf(flag base.RawText) *string {
+	if flag == nil {
+		return nil
+	}
+	return new(string(flag))
 }
 
 // parseSelection validates the flags, and returns the selection without the bucket of --database.
@@ -27,7 +35,9 @@ func (f selectionFlags) parseSelection() (s repository.Selection, err error) {
 	for _, flag := range []struct {
 		name      string
 		value, to *string
-	}{{"bucket", f.Bucket, &s.Bucket}, {"prefix", f.Prefix, &s.Prefix}, {"key", f.Key, &s.Name}, {"into", f.Into, &into}} {
+	}{
+		{"bucket", f.Bucket, &s.Bucket}, {"prefix", textOf(f.Prefix), &s.Prefix}, {"key", textOf(f.Key), &s.Name}, {"into", f.Into, &into},
+	} {
 		if flag.value == nil {
 			continue
 		}
