@@ -14,11 +14,7 @@ import (
 // badger's, the callee reads garbage, which may go unnoticed on some processors. So this package may link
 // only to methods of badger.DB that have no parameters and no results.
 func TestLinknamesMatchBadger(t *testing.T) {
-	dir, err := exec.CommandContext(t.Context(), "go", "list", "-f", "{{.Dir}}", "github.com/dgraph-io/badger/v4").Output()
-	if err != nil {
-		t.Fatalf("locate badger's source: %v", err)
-	}
-	ours, theirs := readSource(t, "."), readSource(t, strings.TrimSpace(string(dir)))
+	ours, theirs := readSource(t, "."), readBadgerSource(t)
 	directives := regexp.MustCompile(`(?m)^//go:linkname (\S+) (\S+)$`).FindAllStringSubmatch(ours, -1)
 	if len(directives) == 0 {
 		t.Fatal("found no go:linkname directive: if none is left, delete this test and linkname.s")
@@ -33,6 +29,36 @@ func TestLinknamesMatchBadger(t *testing.T) {
 			t.Errorf("%s must take only the database and return nothing", local)
 		}
 	}
+}
+
+// interceptFlatten recognizes the progress of Flatten by these texts. If it missed one of them, badger's
+// compactors would be started twice, or a harmless conflict would stop all writes.
+func TestFlattenMessagesMatchBadger(t *testing.T) {
+	source := readBadgerSource(t)
+	_, flatten, _ := strings.Cut(source, "\nfunc (db *DB) Flatten(")
+	flatten, _, _ = strings.Cut(flatten, "\n}\n")
+	for _, text := range []string{
+		"db.stopCompactions()\n\tdefer db.startCompactions()",
+		`Infof("` + flattenBeginsPrefix, `Infof("` + flattenEndedPrefix, `Warningf("` + flattenFailedPrefix,
+	} {
+		if strings.Count(flatten, text) != 1 {
+			t.Errorf("Flatten does not contain %q exactly once", text)
+		}
+	}
+	for _, text := range []string{flattenBeginsPrefix, flattenEndedPrefix, flattenFailedPrefix, tablesTakenText} {
+		if n := strings.Count(source, `"`+text); n != 1 {
+			t.Errorf("badger contains %q %d times, want once", text, n)
+		}
+	}
+}
+
+func readBadgerSource(t *testing.T) string {
+	t.Helper()
+	dir, err := exec.CommandContext(t.Context(), "go", "list", "-f", "{{.Dir}}", "github.com/dgraph-io/badger/v4").Output()
+	if err != nil {
+		t.Fatalf("locate badger's source: %v", err)
+	}
+	return readSource(t, strings.TrimSpace(string(dir)))
 }
 
 // readSource returns the concatenated Go files of the package in dir, without its tests.

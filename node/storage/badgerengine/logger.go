@@ -18,6 +18,8 @@ import (
 // compaction fails, the logger stops all writes, because badger would retry forever and could block a commit.
 // When a memtable fills up, the logger tells the engine that a new write-ahead log is about to begin. When a
 // compaction finishes an output table, the logger may pause the compaction to limit its rate.
+//
+// The logger also passes the messages of a full compaction to [interceptFlatten].
 type logger struct {
 	log       *zap.SugaredLogger
 	alarm     *alarm
@@ -48,24 +50,13 @@ func (l logger) Errorf(format string, args ...any) {
 }
 
 func (l logger) Warningf(format string, args ...any) {
-	if strings.HasPrefix(format, flattenFailedPrefix) {
-		defer stopCompactions(l.throttle.db.Load()) // Flatten starts them again
-		if fmt.Sprint(args[len(args)-1]) == tablesTakenText {
-			panic(endOfStep{})
-		}
-	}
+	interceptFlatten(l.throttle.db.Load(), format, args)
 	l.alarmIfFatal(format, args)
 	l.log.Warnf(strings.TrimSpace(format), args...)
 }
 
 func (l logger) Infof(format string, args ...any) {
-	switch {
-	case strings.HasPrefix(format, flattenBeginsPrefix):
-		startCompactions(l.throttle.db.Load())
-	case strings.HasPrefix(format, flattenEndedPrefix):
-		stopCompactions(l.throttle.db.Load()) // Flatten starts them again
-		panic(endOfStep{})
-	}
+	interceptFlatten(l.throttle.db.Load(), format, args)
 	l.log.Debugf(strings.TrimSpace(format), args...)
 }
 

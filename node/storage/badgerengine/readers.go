@@ -55,6 +55,12 @@ func (r *readTracker) unpinSnapshot(s *snapshot) {
 	delete(r.pinned, s)
 }
 
+func (r *readTracker) hasSnapshots() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return len(r.pinned) > 0
+}
+
 // beginSnapshotRead is like beginRead, but reads at the version of s. It also returns false if s has been
 // released.
 func (r *readTracker) beginSnapshotRead(s *snapshot) bool {

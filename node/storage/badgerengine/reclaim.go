@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"math"
 	"os"
 	"slices"
 	"sync"
@@ -14,36 +15,53 @@ import (
 	"github.com/dgraph-io/badger/v4/table"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 const (
-	// quietInterval is how often the engine considers a full compaction. It must have had few writes meanwhile.
-	quietInterval = time.Minute
-	// A quiet engine compacts once a quarter of its data, and at least minAutoGarbage bytes, are obsolete.
-	minAutoGarbage = 16 << 20
-	// Garbage is measured exactly in up to exactScanBytes of tables. In a larger store it is estimated from
-	// garbageSamples scans of sampleBytes each.
-	exactScanBytes = 256 << 20
+	// A large store's garbage is estimated from garbageSamples scans of sampleBytes each.
 	garbageSamples = 256
 	sampleBytes    = 64 << 10
+	// recheckIntervals is after how many intervals a quiet engine measures its garbage even without new writes.
+	// An automatic compaction that has failed is retried then.
+	recheckIntervals = 60
 	// writeHeadroom is the free space that logs and flushes may take during one step of a full compaction.
 	writeHeadroom = 80 << 20
-	// reclaimCloseTimeout is how long Close waits for such a step, which badger cannot cancel.
-	reclaimCloseTimeout = 15 * time.Second
-	reclaimPoll         = 10 * time.Millisecond
+	// maxAutomaticStep limits the bytes that one step of an automatic compaction rewrites, because Close has to
+	// wait for the step, and so may other compactions.
+	maxAutomaticStep = 1 << 30
+	reclaimPoll      = 10 * time.Millisecond
 )
 
-var errBusy = errors.New("stopped early because of heavy writes, which cause compactions of their own: try again when the node is less busy")
+// reclaimLimits are the settings of full compactions that tests change.
+type reclaimLimits struct {
+	interval       time.Duration // how often the engine considers an automatic compaction
+	minGarbage     uint64        // the fewest obsolete bytes that are worth an automatic compaction
+	exactScanBytes uint64        // the size of the largest store whose garbage is measured by a full scan
+	diskSpace      func(path string) (free, total uint64, err error)
+}
+
+var defaultReclaimLimits = reclaimLimits{interval: time.Minute, minGarbage: 16 << 20, exactScanBytes: 256 << 20, diskSpace: datadir.DiskSpace}
+
+var (
+	errBusy         = errors.New("stopped early because of heavy writes, which cause compactions of their own: try again when the node is less busy")
+	errSnapshotOpen = errors.New("a running backup still needs the deleted data: try again when it has finished")
+	errStepTooLarge = errors.New("the next step is too large to run automatically: run starling compact")
+)
 
 // reclaimer runs full compactions, which merge all levels into the last one and so drop deleted data. Badger
 // itself compacts only when a level grows, and deletes are too small to cause that.
+//
+// A full compaction is a series of steps, and each step is one of badger's ordinary compactions. So it is as safe
+// in a crash as they are, and it can stop after any step.
 type reclaimer struct {
 	*badgerEngine
+	reclaimLimits
 
-	options   Options
+	options Options
+	// requested holds the request for a compaction until the run method takes it. Sending never blocks, because
+	// a request is sent only when state.Running changes to true.
 	requested chan struct{}
 	done      chan struct{} // closed when run returns
 
@@ -51,16 +69,21 @@ type reclaimer struct {
 	state engine.Compaction
 }
 
+func startReclaimer(e *badgerEngine, o Options) *reclaimer {
+	r := &reclaimer{
+		badgerEngine: e, reclaimLimits: *cmp.Or(o.reclaim, &defaultReclaimLimits), options: o,
+		requested: make(chan struct{}, 1), done: make(chan struct{}),
+	}
+	go r.run()
+	return r
+}
+
 var _ engine.Compacter = (*badgerEngine)(nil)
 
 // StartCompaction implements [engine.Compacter].
 func (e *badgerEngine) StartCompaction() {
-	r := e.reclaimer
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if !r.state.Running {
-		r.state = engine.Compaction{Running: true, Before: e.Size()}
-		r.requested <- struct{}{}
+	if e.reclaimer.markRunning() {
+		e.reclaimer.requested <- struct{}{}
 	}
 }
 
@@ -68,52 +91,98 @@ func (e *badgerEngine) StartCompaction() {
 func (e *badgerEngine) Compaction() engine.Compaction {
 	e.reclaimer.mu.Lock()
 	defer e.reclaimer.mu.Unlock()
-	return e.reclaimer.state
-}
-
-// run serves requests for a full compaction, and makes such a request itself when the engine is quiet and holds
-// much garbage. It measures the garbage after a start, and then only if enough was written to change the result.
-func (r *reclaimer) run() {
-	defer close(r.done)
-	tick := time.NewTicker(quietInterval)
-	defer tick.Stop()
-	var previous, measureAt uint64 // values of writtenBytes
-	for {
-		select {
-		case <-r.throttle.closing:
-			return
-		case <-r.requested:
-			r.finishCompaction(r.compactAll())
-		case <-tick.C:
-			written, size := r.writtenBytes(), r.tableBytes()
-			if written-previous < uint64(r.options.memTable()) && written >= measureAt && size >= minAutoGarbage {
-				measureAt = written + size/256
-				if garbage, err := r.estimateGarbage(); err == nil && garbage >= max(minAutoGarbage, size/4) {
-					r.StartCompaction()
-				}
-			}
-			previous = written
-		}
+	state := e.reclaimer.state
+	if err := e.alarm.err(); err != nil && state.Running { // a step that meets a destroyed table never returns
+		state.Running, state.Err = false, err
 	}
+	return state
 }
 
-func (r *reclaimer) finishCompaction(err error) {
+// markRunning records that a compaction begins. It returns false if one is already running.
+func (r *reclaimer) markRunning() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.state.Running {
+		return false
+	}
+	r.state = engine.Compaction{Running: true, Before: r.Size()}
+	return true
+}
+
+func (r *reclaimer) markFinished(err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.state.Running, r.state.After, r.state.Err = false, r.Size(), err
 	r.inspector.log.Info("a full compaction has ended", zap.Uint64("before", r.state.Before), zap.Uint64("after", r.state.After), zap.Error(err))
 }
 
-// awaitStop waits for run to return after the engine has begun to close.
-func (r *reclaimer) awaitStop() error {
-	select {
-	case <-r.done:
-		return nil
-	case <-r.alarm.raised:
-		return r.alarm.cause
-	case <-time.After(reclaimCloseTimeout):
-		return errors.New("a long compaction was abandoned: no data is lost, and the next start removes its files")
+// run serves requests for a full compaction, and starts one itself when the engine is quiet and holds much garbage.
+func (r *reclaimer) run() {
+	defer close(r.done)
+	tick := time.NewTicker(r.interval)
+	defer tick.Stop()
+	schedule := reclaimSchedule{quietBytes: uint64(r.options.memTable()), minGarbage: r.minGarbage}
+	for {
+		select {
+		case <-r.throttle.closing:
+			return
+		case <-r.requested:
+			r.markFinished(r.compactAll(math.MaxUint64))
+		case <-tick.C:
+			if !r.readers.hasSnapshots() {
+				r.compactIfDue(&schedule)
+			}
+		}
 	}
+}
+
+// compactIfDue runs an automatic compaction if the schedule calls for one.
+func (r *reclaimer) compactIfDue(s *reclaimSchedule) {
+	size := r.tableBytes()
+	if !s.shouldMeasure(r.writtenBytes(), size) {
+		return
+	}
+	if garbage, err := r.estimateGarbage(); err != nil || !s.shouldCompact(garbage, size) || !r.markRunning() {
+		return
+	}
+	err := r.compactAll(maxAutomaticStep)
+	if err == nil {
+		s.unfreed, err = r.estimateGarbage()
+	}
+	r.markFinished(err)
+}
+
+// reclaimSchedule decides when an engine measures its garbage, and when it compacts automatically.
+type reclaimSchedule struct {
+	quietBytes uint64 // the engine is quiet if it writes fewer bytes in an interval
+	minGarbage uint64
+	// unfreed is the garbage that the last automatic compaction left behind. It does not count toward the next
+	// one, so that an engine does not rewrite its data again and again without gain.
+	unfreed uint64
+
+	written       uint64 // bytes written up to the previous interval
+	measureAt     uint64 // bytes written at which the next measurement is due
+	intervalsLeft int    // intervals until the next measurement is due regardless of writes
+}
+
+// shouldMeasure must be called once per interval, with the bytes written so far and the size of the tables. It
+// reports whether the engine is quiet, and its garbage may have changed since the last measurement.
+func (s *reclaimSchedule) shouldMeasure(written, size uint64) bool {
+	quiet := written-s.written < s.quietBytes
+	s.written = written
+	s.intervalsLeft--
+	if !quiet || size < s.minGarbage || written < s.measureAt && s.intervalsLeft > 0 {
+		return false
+	}
+	// A delete writes far fewer bytes than it makes obsolete, so a small share of the size must suffice.
+	s.measureAt, s.intervalsLeft = written+size/256, recheckIntervals
+	return true
+}
+
+// shouldCompact reports whether at least a quarter of the tables is garbage that a compaction can free.
+func (s *reclaimSchedule) shouldCompact(garbage, size uint64) bool {
+	s.unfreed = min(s.unfreed, garbage)
+	return garbage-s.unfreed >= max(s.minGarbage, size/4)
 }
 
 func (e *badgerEngine) writtenBytes() uint64 {
@@ -122,37 +191,65 @@ func (e *badgerEngine) writtenBytes() uint64 {
 	return e.written
 }
 
-// compactAll merges the levels, one compaction at a time. It does nothing if under 1% of the data is garbage.
-func (r *reclaimer) compactAll() error {
-	size := r.tableBytes()
-	if garbage, err := r.estimateGarbage(); err != nil || garbage < max(1<<20, size/100) {
+// compactAll merges the levels step by step. It stops before a step that could write more than maxStep bytes.
+func (r *reclaimer) compactAll(maxStep uint64) error {
+	if r.readers.hasSnapshots() {
+		return errSnapshotOpen
+	}
+	if clean, err := r.isClean(); clean || err != nil {
 		return err
 	}
 	if err := r.flushDeletes(); err != nil {
 		return err
 	}
-	// Each new flush makes the merge rewrite the base level. Limit that extra work to about the store's size.
-	limit := r.writtenBytes() + (4+size/baseLevelSize)*uint64(r.options.memTable())
+	// A step always takes the top level, so each new flush is merged through all levels too. Limit that extra
+	// work, and check after each flush whether the goal has been reached already.
+	memtable, checkedAt := uint64(r.options.memTable()), r.writtenBytes()
+	limit := checkedAt + (4+r.tableBytes()/baseLevelSize)*memtable
 	for {
 		levels := slices.DeleteFunc(r.db.Levels(), func(l badger.LevelInfo) bool { return l.NumTables == 0 })
 		if len(levels) <= 1 {
 			return nil
 		}
-		if r.writtenBytes() > limit {
+		written := r.writtenBytes()
+		if written-checkedAt >= memtable {
+			checkedAt = written
+			if clean, err := r.isClean(); clean || err != nil {
+				return err
+			}
+		}
+		if written > limit {
 			return errBusy
 		}
-		need, err := r.largestStep(levels[0], levels[1])
-		if err == nil {
-			err = r.checkSpace(need)
-		}
-		if err == nil {
-			err = r.compactors.compactTopLevel()
-			r.alarm.wakeCompactors() // the step has started them, so the switch must stop them again
-		}
-		if err = cmp.Or(err, r.pauseBriefly()); err != nil {
+		if err := r.runStep(levels[0], levels[1], maxStep); err != nil {
 			return err
 		}
 	}
+}
+
+// isClean reports whether the garbage is too little for a compaction: less than 1% of the data, or than 1 MiB.
+func (r *reclaimer) isClean() (bool, error) {
+	garbage, err := r.estimateGarbage()
+	return garbage < max(1<<20, r.tableBytes()/100), err
+}
+
+// runStep runs one compaction of the level top, if that is safe. below is the next level that has tables.
+func (r *reclaimer) runStep(top, below badger.LevelInfo, maxStep uint64) error {
+	output, err := r.largestStep(top, below)
+	switch {
+	case err != nil:
+		return err
+	case output > maxStep:
+		return errStepTooLarge
+	case r.readers.hasSnapshots(): // the step would move garbage into the last level, where it is hard to remove
+		return errSnapshotOpen
+	}
+	if err := r.checkSpace(output); err != nil {
+		return err
+	}
+	err = r.compactors.compactTopLevel()
+	r.alarm.wakeCompactors() // the step has started the compactors, so the switch must stop them again
+	return cmp.Or(err, r.pauseBriefly())
 }
 
 // flushDeletes moves the latest deletes from the memtable into a table. Badger cannot be asked to compact a
@@ -172,62 +269,13 @@ func (r *reclaimer) flushDeletes() error {
 	return err
 }
 
-// flushMemtable fills the memtable with padding, and waits until it is a table. Badger has no call for that.
-func (r *reclaimer) flushMemtable() error {
-	padding, full := bytes.Repeat([]byte{0xff}, 64<<10), ""
-	for full == "" {
-		var err error
-		if full, err = r.writePadding(padding); err != nil {
-			return err
-		}
-	}
-	for {
-		if _, err := os.Stat(full); err != nil { // badger deletes the log after the flush
-			return nil //nolint:nilerr // the error is the awaited event
-		}
-		if err := r.pauseBriefly(); err != nil {
-			return err
-		}
-	}
-}
-
-// paddingKey is in none of the store's key spaces.
-const paddingKey = "q"
-
-// writePadding writes an expired entry, which no read sees. All padding between two commits has the same
-// version, so a table keeps one copy. If the memtable has filled up, writePadding returns the path of its log.
-func (e *badgerEngine) writePadding(padding []byte) (fullLog string, err error) {
-	version, ok := e.readers.beginRead()
-	if !ok {
-		return "", engine.ErrClosed
-	}
-	defer e.readers.endRead(version)
-	e.writing.Lock()
-	defer e.writing.Unlock()
-	if e.failed.Load() || e.alarm.err() != nil {
-		return "", storage.ErrFailed
-	}
-	var b engine.Batch
-	b.Add(engine.Op{Key: []byte(paddingKey), Value: padding, Delete: true})
-	log := e.wal.number
-	if err := e.commitBatch(&b, false); err != nil {
-		e.alarm.raise(err) // stop all writes, as after any other failed commit
-		return "", err
-	}
-	e.db.SetDiscardTs(e.readers.oldestVersion())
-	if e.wal.number == log {
-		return "", nil
-	}
-	return e.wal.logPath(log), nil
-}
-
 // pauseBriefly waits for a moment. It returns an error if the engine is closing or has failed.
-func (r *reclaimer) pauseBriefly() error {
+func (e *badgerEngine) pauseBriefly() error {
 	select {
-	case <-r.throttle.closing:
+	case <-e.throttle.closing:
 		return engine.ErrClosed
-	case <-r.alarm.raised:
-		return r.alarm.cause
+	case <-e.alarm.raised:
+		return e.alarm.cause
 	case <-time.After(reclaimPoll):
 		return nil
 	}
@@ -269,7 +317,7 @@ func (r *reclaimer) checkSpace(output uint64) error {
 	if output > 2*baseLevelSize { // the store's reserve does not cover this step, and clients keep writing during it
 		need = 2*output + r.options.Reserve(r.options.diskBytes)
 	}
-	free, _, err := datadir.DiskSpace(r.path)
+	free, _, err := r.diskSpace(r.path)
 	if err == nil && free < need {
 		err = fmt.Errorf("%w: the compaction needs %d MiB, but %d MiB are free: free some space", engine.ErrDiskFull, need>>20, free>>20)
 	}
@@ -280,10 +328,13 @@ func (r *reclaimer) checkSpace(output uint64) error {
 func (r *reclaimer) estimateGarbage() (garbage uint64, err error) {
 	size := r.tableBytes()
 	err = r.withTables(func(tables []tableInfo) (err error) {
-		if size <= exactScanBytes {
-			garbage, _, err = r.scanGarbage(nil, 2*exactScanBytes)
+		if size <= r.exactScanBytes {
+			garbage, _, err = r.scanGarbage(nil, math.MaxUint64)
 			return err
 		}
+		// Each sample begins at the first key of a table. Flushed tables all begin near the store's first key,
+		// which would get too much weight.
+		tables = slices.DeleteFunc(slices.Clone(tables), func(t tableInfo) bool { return t.level == 0 })
 		var dead, all uint64
 		for i := 0; i < len(tables) && err == nil; i += 1 + len(tables)/garbageSamples {
 			var d, a uint64

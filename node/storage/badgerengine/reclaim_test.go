@@ -2,41 +2,292 @@ package badgerengine
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
+	"maps"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"sync"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
-// The first round compacts a store that has only flushed tables, and the second one that has two levels.
-func TestFullCompactionFreesDeletedData(t *testing.T) {
-	d := newDisk(t)
-	d.Open(t)
-	e, value := d.lastEngine(t), bytes.Repeat([]byte{1}, 10<<10)
-	for round := range 2 {
-		for i := range 1999 { // write 1,000 keys, and delete all but the last
-			var b engine.Batch
-			if key := fmt.Appendf(nil, "r%d-%d", i%1000, round); i < 1000 {
-				b.Set(key, value)
-			} else {
-				b.Delete(key)
-			}
-			if err := e.Commit(&b, false); err != nil {
-				t.Fatal(err)
-			}
-		}
-		e.StartCompaction()
-		eventually(t, "the compaction ends", func() bool { return !e.Compaction().Running })
-		if c := e.Compaction(); c.Err != nil || c.After > 1<<20 {
-			t.Fatalf("round %d: %+v", round, c)
+// modelDisk is an open engine together with a model of the data that it must hold.
+type modelDisk struct {
+	*disk
+
+	t       *testing.T
+	options Options
+	e       *badgerEngine
+	model   map[string]string
+}
+
+// openModelDisk opens an empty engine. The function change, which may be nil, adjusts its options.
+func openModelDisk(t *testing.T, change func(*Options)) *modelDisk {
+	t.Helper()
+	limits := defaultReclaimLimits
+	limits.interval = time.Hour
+	m := &modelDisk{disk: newDisk(t), t: t, options: Options{MemTableSize: minMemTable, reclaim: &limits}, model: map[string]string{}}
+	if change != nil {
+		change(&m.options)
+	}
+	m.open()
+	t.Cleanup(func() { m.check(m.live.Close()) })
+	return m
+}
+
+func (m *modelDisk) check(err error) {
+	m.t.Helper()
+	if err != nil {
+		m.t.Fatal(err)
+	}
+}
+
+func (m *modelDisk) open() {
+	m.t.Helper()
+	_, err := m.openWith(m.options)
+	m.check(err)
+	m.e = m.lastEngine(m.t)
+}
+
+// write stores size bytes under the n-th key, or deletes that key if size is 0.
+func (m *modelDisk) write(n, size int) {
+	var b engine.Batch
+	if key := fmt.Sprintf("r%05d", n); size == 0 {
+		b.Delete([]byte(key))
+		delete(m.model, key)
+	} else {
+		value := bytes.Repeat([]byte{byte(m.e.version)}, size)
+		b.Set([]byte(key), value)
+		m.model[key] = string(value)
+	}
+	m.check(m.e.Commit(&b, false))
+}
+
+// fill writes 10 MiB under 1,000 keys.
+func (m *modelDisk) fill() {
+	for n := range 1000 {
+		m.write(n, 10<<10)
+	}
+}
+
+// deleteMost deletes the keys that fill wrote, except every hundredth.
+func (m *modelDisk) deleteMost() {
+	for n := range 1000 {
+		if n%100 != 0 {
+			m.write(n, 0)
 		}
 	}
-	d.Kill(t)
-	reopened := d.Open(t)
-	defer reopened.Close()
-	var left []string
-	err := reopened.Scan(nil, nil, func(key, _ []byte) error { left = append(left, string(key)); return nil })
-	if err != nil || fmt.Sprint(left) != "[r999-0 r999-1]" {
-		t.Errorf("after a kill: %v, %v", left, err)
+}
+
+// writeDeepGarbage leaves deleted values in the last level. It gets them there quickly with DropPrefix, which
+// compacts level 0. The engine does not expect that call, so it is reopened afterward.
+func (m *modelDisk) writeDeepGarbage() {
+	m.fill()
+	var b engine.Batch
+	b.Set([]byte("x"), nil)
+	m.check(errors.Join(m.e.Commit(&b, false), m.e.db.DropPrefix([]byte("x")), m.live.Close()))
+	m.open()
+	m.deleteMost()
+}
+
+func (m *modelDisk) awaitCompaction() engine.Compaction {
+	m.t.Helper()
+	eventually(m.t, "the compaction ends", func() bool { return !m.e.Compaction().Running })
+	return m.e.Compaction()
+}
+
+func (m *modelDisk) compact() engine.Compaction {
+	m.t.Helper()
+	m.e.StartCompaction()
+	return m.awaitCompaction()
+}
+
+// expectFreed fails unless a compaction has succeeded, and has left only the model's data.
+func (m *modelDisk) expectFreed(c engine.Compaction) {
+	m.t.Helper()
+	if c.Err != nil || c.After > 1<<20 {
+		m.t.Fatalf("the compaction did not free the garbage: %+v", c)
 	}
+	m.expectModel()
+}
+
+func (m *modelDisk) expectModel() {
+	m.t.Helper()
+	for _, scan := range []func(from, to []byte, fn func(key, value []byte) error) error{m.e.Scan, m.e.ScanBack} {
+		found := map[string]string{}
+		m.check(scan(nil, []byte("s"), func(key, value []byte) error { found[string(key)] = string(value); return nil }))
+		if !maps.Equal(found, m.model) {
+			m.t.Fatalf("the engine's %d keys differ from the model's %d", len(found), len(m.model))
+		}
+	}
+}
+
+func TestReclaimSchedule(t *testing.T) {
+	const size = 256_000
+	s := reclaimSchedule{quietBytes: 5000, minGarbage: 100}
+	for i, c := range []struct {
+		written, size uint64
+		want          bool
+	}{
+		{0, 99, false},      // too small
+		{0, size, true},     // after a start
+		{999, size, false},  // too few writes to matter
+		{1000, size, true},  // enough
+		{6000, size, false}, // busy
+		{6000, size, true},  // quiet again
+	} {
+		if got := s.shouldMeasure(c.written, c.size); got != c.want {
+			t.Errorf("interval %d: shouldMeasure is %t", i, got)
+		}
+	}
+	for i := 1; i <= 2*recheckIntervals; i++ {
+		if got := s.shouldMeasure(6000, size); got != (i%recheckIntervals == 0) {
+			t.Errorf("idle interval %d: shouldMeasure is %t", i, got)
+		}
+	}
+	if s.shouldCompact(size/4-1, size) || !s.shouldCompact(size/4, size) || s.shouldCompact(99, 100) {
+		t.Error("the threshold is not a quarter of the size and at least minGarbage")
+	}
+	if s.unfreed = size / 2; s.shouldCompact(size/2, size) || s.shouldCompact(0, size) || !s.shouldCompact(size/4, size) {
+		t.Error("garbage that a compaction could not free must be ignored, but only while it exists")
+	}
+}
+
+// The engine starts with only flushed tables, which badger cannot be asked to compact.
+func TestQuietEngineCompactsByItself(t *testing.T) {
+	m := openModelDisk(t, nil)
+	m.fill()
+	m.deleteMost()
+	m.check(m.live.Close())
+	m.options.reclaim.interval, m.options.reclaim.minGarbage = 5*time.Millisecond, 2<<20
+	m.open()
+	eventually(t, "a compaction starts", func() bool { return m.e.Compaction().Before > 0 })
+	m.expectFreed(m.awaitCompaction())
+}
+
+func TestCompactionRefusals(t *testing.T) {
+	var free atomic.Uint64
+	m := openModelDisk(t, func(o *Options) {
+		o.reclaim.exactScanBytes = 0 // estimate the garbage from samples, as in a large store
+		o.reclaim.diskSpace = func(string) (uint64, uint64, error) { return free.Load(), 1 << 30, nil }
+	})
+	m.writeDeepGarbage()
+	if garbage, err := m.e.reclaimer.estimateGarbage(); err != nil || garbage < 7<<20 || garbage > 10<<20 {
+		t.Errorf("the estimate of nearly 10 MiB of garbage is %d bytes: %v", garbage, err)
+	}
+	for _, bytes := range []uint64{0, writeHeadroom + 1<<20} { // too little for the flush, and then for the step
+		free.Store(bytes)
+		if c := m.compact(); !errors.Is(c.Err, engine.ErrDiskFull) || c.After < c.Before {
+			t.Errorf("with %d bytes free: %+v", bytes, c)
+		}
+	}
+	free.Store(1 << 30)
+	if err := m.e.reclaimer.compactAll(1 << 20); !errors.Is(err, errStepTooLarge) {
+		t.Errorf("with a limit on the size of a step: %v", err)
+	}
+	snapshot, err := m.e.Snapshot()
+	m.check(err)
+	if c := m.compact(); !errors.Is(c.Err, errSnapshotOpen) {
+		t.Errorf("during a backup: %+v", c)
+	}
+	snapshot.Release()
+	m.expectFreed(m.compact())
+	log := m.e.wal.number
+	if m.expectFreed(m.compact()); m.e.wal.number != log {
+		t.Error("a store without garbage was flushed")
+	}
+}
+
+func TestCompactionUnderLoad(t *testing.T) {
+	m := openModelDisk(t, nil)
+	m.writeDeepGarbage()
+	kept := m.model["r00500"]
+	var stop atomic.Bool
+	var reader sync.WaitGroup
+	defer reader.Wait()
+	defer stop.Store(true)
+	reader.Go(func() {
+		for !stop.Load() {
+			value, err := m.e.Get([]byte("r00500"))
+			if _, deleted := m.e.Get([]byte("r00501")); err != nil || string(value) != kept || !errors.Is(deleted, engine.ErrNotFound) {
+				t.Errorf("a live key read as %d bytes with error %v, and a deleted key with error %v", len(value), err, deleted)
+				return
+			}
+		}
+	})
+	random := rand.New(rand.NewPCG(1, 2))
+	for range 3 {
+		m.e.StartCompaction()
+		for i := 0; i < 1000 || i < 4000 && m.e.Compaction().Running; i++ {
+			m.write(random.IntN(500), random.IntN(2)*(5<<10))
+		}
+		if c := m.awaitCompaction(); c.Err != nil && !errors.Is(c.Err, errBusy) {
+			t.Fatal(c.Err)
+		}
+		m.expectModel()
+	}
+}
+
+// The engine is closed during a step. A copy of its files from that moment stands for a killed process.
+func TestCloseAndKillDuringCompaction(t *testing.T) {
+	var hold atomic.Bool
+	begun, resume := make(chan struct{}), make(chan struct{})
+	m := openModelDisk(t, func(o *Options) {
+		o.Compacting = func() func() {
+			if hold.Swap(false) {
+				close(begun)
+				<-resume
+			}
+			return func() {}
+		}
+	})
+	m.writeDeepGarbage()
+	hold.Store(true)
+	m.e.StartCompaction()
+	<-begun
+	m.write(100, 0) // these two follow padding in the log
+	m.write(101, 10)
+	killed := filepath.Join(t.TempDir(), "data")
+	m.check(os.CopyFS(killed, os.DirFS(m.path)))
+	go func() {
+		<-m.e.throttle.closing
+		close(resume)
+	}()
+	m.check(m.live.Close())
+	for _, m.path = range []string{m.path, killed} {
+		if m.open(); m.e.LogState() != engine.LogIntact {
+			t.Errorf("the log's state is %d", m.e.LogState())
+		}
+		m.expectModel()
+		m.expectFreed(m.compact())
+		m.check(m.live.Close())
+	}
+	m.open()
+	m.expectModel()
+}
+
+// Without the interception, Flatten would compact both flushed tables in one call.
+func TestStepRunsOneCompaction(t *testing.T) {
+	var compactions atomic.Int32
+	m := openModelDisk(t, func(o *Options) {
+		o.Compacting = func() func() { compactions.Add(1); return func() {} }
+	})
+	m.writeDeepGarbage()
+	m.check(m.live.Close())
+	m.open()
+	m.write(5000, 10) // flushed by Close as a table that does not overlap the first
+	m.check(m.live.Close())
+	m.open()
+	compactions.Store(0)
+	m.e.compactors.setStopped(true)
+	m.check(m.e.compactors.compactTopLevel())
+	if n, left := compactions.Load(), m.e.db.Levels()[0].NumTables; n != 1 || left != 1 {
+		t.Errorf("%d compactions have left %d flushed tables, want 1 and 1", n, left)
+	}
+	m.expectModel()
 }

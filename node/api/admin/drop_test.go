@@ -1,0 +1,51 @@
+package admin
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// A key's name says how its deletion goes: "long" keys make progress until time runs out, "stuck" keys make none,
+// and "bad" keys fail immediately.
+func TestDropPageRewindsAfterTimeout(t *testing.T) {
+	s := &Service{Delete: func(ctx context.Context, key kv.Key) (bool, error) {
+		switch key.Name {
+		case "long", "stuck":
+			<-ctx.Done()
+			return key.Name == "long", ctx.Err()
+		case "bad":
+			return false, errors.New("damaged")
+		}
+		return true, nil
+	}}
+	for names, want := range map[string]string{
+		"a bad c":      "deleted 2, failed [bad], more false, next end",
+		"a long z":     "deleted 2, failed [], more true, next a",
+		"bad stuck z":  "deleted 1, failed [bad], more true, next bad",
+		"long m":       "deleted 1, failed [], more true, next start",
+		"stuck z":      "deleted 1, failed [stuck], more false, next end",
+		"stuck long z": "deleted 1, failed [stuck], more true, next stuck",
+		"a long bad":   "deleted 1, failed [], more true, next a",
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			out := schema.DropResult{Next: "end"}
+			s.dropPage(ctx, "b", keyList(names, "").Keys, "start", &out)
+			var failed []string
+			for _, f := range out.Failed {
+				failed = append(failed, string(f.Key))
+			}
+			if got := fmt.Sprintf("deleted %d, failed %v, more %t, next %s", out.Deleted, failed, out.More, string(out.Next)); got != want {
+				t.Errorf("%s: %s, want %s", names, got, want)
+			}
+		})
+	}
+}

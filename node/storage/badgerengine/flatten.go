@@ -1,0 +1,125 @@
+package badgerengine
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"strings"
+
+	"github.com/dgraph-io/badger/v4"
+
+	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
+)
+
+// This file has the two operations that a full compaction needs and badger lacks: running a single compaction,
+// and flushing the memtable.
+
+// These texts identify the messages that badger's Flatten logs on its caller's goroutine, before and after each
+// compaction. TestFlattenMessagesMatchBadger fails if a new version of badger changes them.
+const (
+	flattenBeginsPrefix = "Attempting to compact with"
+	flattenEndedPrefix  = "%d compactor(s) succeeded"
+	flattenFailedPrefix = "While running doCompact with"
+	tablesTakenText     = "Unable to fill tables" // the error if another compactor is working on the same tables
+)
+
+// endOfStep is the value of the panic with which interceptFlatten ends Flatten.
+type endOfStep struct{}
+
+// compactTopLevel runs one compaction of the first level that has tables. It does nothing if a background
+// compactor takes these tables first. It leaves the compactors running.
+func (s *compactorSwitch) compactTopLevel() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.stopped = false
+	defer func() {
+		if r := recover(); r != nil && r != (endOfStep{}) {
+			panic(r)
+		}
+	}()
+	return s.db.Flatten(1)
+}
+
+// interceptFlatten receives badger's log messages, and makes Flatten return after its first compaction.
+//
+// By itself, Flatten stops the background compactors, compacts until one level is left, and restarts them in a
+// deferred call. It cannot be interrupted, and writes could stall meanwhile. So interceptFlatten runs the
+// background compactors during the first compaction. That is safe, because badger reserves the key ranges of each
+// compaction. It then stops them for the deferred call, and ends Flatten with a panic. Flatten holds no lock and
+// has no goroutine at that point.
+func interceptFlatten(db *badger.DB, format string, args []any) {
+	switch {
+	case strings.HasPrefix(format, flattenBeginsPrefix):
+		startCompactions(db)
+	case strings.HasPrefix(format, flattenEndedPrefix):
+		stopCompactions(db)
+		panic(endOfStep{})
+	case strings.HasPrefix(format, flattenFailedPrefix):
+		stopCompactions(db)
+		if fmt.Sprint(args[len(args)-1]) == tablesTakenText {
+			panic(endOfStep{})
+		}
+		// Flatten returns any other error by itself.
+	}
+}
+
+// Padding fills the memtable, which is the only way to make badger flush it without blocking reads.
+const (
+	// paddingKey is in none of the store's key spaces.
+	paddingKey = "q"
+	// paddingVersion is the version of all padding, so that a table keeps only one copy of it. It is the lowest
+	// version, so padding uses up no commit version, and any compaction may drop it.
+	paddingVersion = 1
+	paddingBytes   = 64 << 10
+)
+
+// flushMemtable fills the current memtable with padding, and waits until it has become a table.
+func (e *badgerEngine) flushMemtable() error {
+	e.writing.Lock()
+	log := e.wal.number
+	e.writing.Unlock()
+	padding := bytes.Repeat([]byte{0xff}, paddingBytes) // zeros would look like an unwritten part of the log
+	for full := false; !full; {
+		var err error
+		if full, err = e.writePadding(log, padding); err != nil {
+			return err
+		}
+	}
+	for {
+		if _, err := os.Stat(e.wal.logPath(log)); errors.Is(err, fs.ErrNotExist) { // badger deletes the log after the flush
+			return nil
+		}
+		if err := e.pauseBriefly(); err != nil {
+			return err
+		}
+	}
+}
+
+// writePadding writes an expired entry, which no read sees, not even one by an older release. It writes nothing
+// and returns true if the write-ahead log with the given number is full already.
+func (e *badgerEngine) writePadding(log int, padding []byte) (full bool, err error) {
+	version, ok := e.readers.beginRead()
+	if !ok {
+		return false, engine.ErrClosed
+	}
+	defer e.readers.endRead(version)
+	e.writing.Lock()
+	defer e.writing.Unlock()
+	if e.failed.Load() || e.alarm.err() != nil {
+		return false, storage.ErrFailed
+	}
+	// Until the first commit after a start, badger does not know that it may drop old versions.
+	e.db.SetDiscardTs(e.readers.oldestVersion())
+	if e.wal.number != log {
+		return true, nil
+	}
+	var b engine.Batch
+	b.Add(engine.Op{Key: []byte(paddingKey), Value: padding, Delete: true})
+	if err = e.commitBatch(&b, paddingVersion, false); err != nil {
+		e.alarm.raise(err) // stop all writes, as after any other failed commit
+	}
+	return false, err
+}
