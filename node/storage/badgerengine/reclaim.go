@@ -42,10 +42,12 @@ type reclaimLimits struct {
 	diskSpace      func(path string) (free, total uint64, err error)
 }
 
-var defaultReclaimLimits = reclaimLimits{interval: time.Minute, minGarbage: 16 << 20, exactScanBytes: 256 << 20, diskSpace: datadir.DiskSpace}
+var defaultReclaimLimits = reclaimLimits{
+	interval: time.Minute, minGarbage: 16 << 20, exactScanBytes: 256 << 20, diskSpace: datadir.DiskSpace,
+}
 
 var (
-	errBusy         = errors.New("stopped early because of heavy writes, which cause compactions of their own: try again when the node is less busy")
+	errBusy         = errors.New("stopped early because of heavy writes: try again when the node is less busy")
 	errSnapshotOpen = errors.New("a running backup still needs the deleted data: try again when it has finished")
 	errStepTooLarge = errors.New("the next step is too large to run automatically: run starling compact")
 )
@@ -113,7 +115,8 @@ func (r *reclaimer) markFinished(err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.state.Running, r.state.After, r.state.Err = false, r.Size(), err
-	r.inspector.log.Info("a full compaction has ended", zap.Uint64("before", r.state.Before), zap.Uint64("after", r.state.After), zap.Error(err))
+	r.inspector.log.Info("a full compaction has ended",
+		zap.Uint64("before", r.state.Before), zap.Uint64("after", r.state.After), zap.Error(err))
 }
 
 // run serves requests for a full compaction, and starts one itself when the engine is quiet and holds much garbage.
