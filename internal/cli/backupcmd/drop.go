@@ -68,7 +68,7 @@ func (d Drop) Run(ctx context.Context, env *base.Env) (DropResult, error) {
 	if ctx.Err() != nil {
 		err = errors.New("interrupted")
 	} else if reported, ok := errors.AsType[*kv.Error](err); ok && reported.Code == schema.CodeNoRoute {
-		err = errors.New("a node runs a release that cannot delete keys in bulk, and must be upgraded")
+		return out, errors.New("a node runs a release that cannot delete keys in bulk: upgrade all nodes, and run the same command again")
 	}
 	return out, fmt.Errorf("%w; at least %s deleted: run the same command again to resume",
 		base.StripErrorCode(err), english.Plural(out.DeletedKeys, "key was", "keys were"))
