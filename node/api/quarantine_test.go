@@ -38,10 +38,7 @@ func TestQuarantinePages(t *testing.T) {
 	checkGolden(t, "quarantine.json", indentJSON(t, a.body))
 	var keys []string
 	for next, first := "", true; next != "" || first; first = false {
-		target := "/quarantine?limit=1"
-		if !first {
-			target += "&after=" + url.QueryEscape(next)
-		}
+		target := "/quarantine?limit=1&after=" + url.QueryEscape(next)
 		var page schema.QuarantinePage
 		if a := n.adminGet(target); json.Unmarshal([]byte(a.body), &page) != nil || len(page.Records) != 1 {
 			t.Fatalf("%s: %d %s", target, a.status, a.body)

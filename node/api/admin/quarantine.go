@@ -130,6 +130,9 @@ func formatCursor(at kv.Slot) string {
 }
 
 func parseCursor(v string) (kv.Slot, error) {
+	if v == "" { // the first page, as on the other routes with paging
+		return kv.Slot{}, nil
+	}
 	number, path, _ := strings.Cut(v, "/")
 	partition, err := strconv.ParseUint(number, 10, 16)
 	if err != nil {

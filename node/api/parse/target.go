@@ -35,7 +35,8 @@ func Key(path []byte) (kv.Key, error) {
 	}
 	key := kv.Key{Bucket: bucket, Name: name}
 	if err := key.Validate(); err != nil {
-		if len(name) > kv.MaxKeyBytes {
+		// If the bucket name is invalid too, err describes that and not the length of the key.
+		if len(name) > kv.MaxKeyBytes && (kv.Key{Bucket: bucket, Name: "-"}).Validate() == nil {
 			return kv.Key{}, &kv.Error{Code: kv.CodeTooLarge, Message: err.Error()}
 		}
 		return kv.Key{}, badRequest(err.Error())

@@ -51,6 +51,7 @@ func TestParseKeyRefuses(t *testing.T) {
 		{"b/%%41", "bad percent-encoding \"%%4\""},
 		{"b/%u0041", "bad percent-encoding \"%u0\""},
 		{"b/" + strings.Repeat("x", kv.MaxKeyBytes+1), "at most 2048 bytes"},
+		{"b%00/" + strings.Repeat("x", kv.MaxKeyBytes+1), "bad_request: bucket"},
 	} {
 		if _, err := Key([]byte(c.path)); err == nil || !strings.Contains(err.Error(), c.message) {
 			t.Errorf("%.40q: %v, want %q", c.path, err, c.message)
