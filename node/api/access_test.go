@@ -128,7 +128,7 @@ var requiredRoles = map[string][2]string{
 	"/copy/": {"", "write/"}, "/drop/": {"", "write/"}, "/compact": {"admin", "admin"}, "/watch/": {"read/", ""},
 	"/export/": {"read/", ""}, "/import/": {"", "write/"},
 	"/nodes": {"any", ""}, "/history": {"metrics", ""}, "/siblings": {"any", ""}, "/dev": {"admin", ""}, "/dev/": {"", "admin"},
-	"/": {"none", ""}, "/console/": {"none", ""},
+	"/": {"none", ""}, "/console/": {"none", ""}, "/openapi.json": {"none", ""},
 	"/whatif/": {"read/", ""}, "/whatif": {"metrics", ""}, "/samples": {"admin", ""}, "/usage": {"admin", ""},
 	"/slowlog": {"any", ""}, "/slowlog/reset": {"", "admin"}, "/slowlog/threshold": {"", "admin"}, "/hotkeys": {"any", ""},
 	"/log-level": {"any", "admin"},

@@ -22,6 +22,7 @@ import (
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/data"
 	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/openapi"
 	"github.com/starling-kv/starling/node/api/transfer"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -161,7 +162,8 @@ func New(o Options) (*Server, error) {
 	transferService := &transfer.Service{
 		Server: server, KV: o.KV, Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table, HasOldMember: o.HasOldMember,
 	}
-	s := &Server{server: server, routes: slices.Concat(dataService.Routes(), transferService.Routes(), adminService.Routes())}
+	routes := slices.Concat(dataService.Routes(), transferService.Routes(), adminService.Routes(), openapi.Routes())
+	s := &Server{server: server, routes: routes}
 	server.SetRoutes(s.routes)
 	return s, nil
 }

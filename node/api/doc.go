@@ -7,6 +7,7 @@
 //   - data handles the requests on keys.
 //   - transfer exports and imports buckets.
 //   - admin handles the requests of operators.
+//   - openapi serves the OpenAPI description of all routes.
 //   - parse parses paths, query parameters and JSON bodies.
 //   - schema defines the JSON documents and header names that other programs share with the API.
 //
