@@ -54,13 +54,7 @@ func TestSim(t *testing.T) {
 	}
 	_, _ = fmt.Fprint(os.Stdout, "figure: ") // the chaos test report collects output lines with this prefix
 	printProgress(&sum, started)
-	if ops := sum.outcomes[check.OK] + sum.outcomes[check.Failed] + sum.outcomes[check.Unknown]; *forFlag > 0 && ops < targetOps {
-		t.Logf("missed: a hundred million operations would take %.0f h", time.Since(started).Hours()*targetOps/float64(ops))
-	}
 }
-
-// targetOps is the goal for the total number of simulated operations, as stated in the chaos test report.
-const targetOps = 100_000_000
 
 func configFromFlags() plan.Config {
 	cfg := plan.Config{Ops: *opsFlag, Watched: *watchFlag}
