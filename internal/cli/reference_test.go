@@ -130,7 +130,7 @@ func (p *commandPage) addFlags(command *kong.Node) {
 	var own []*kong.Flag
 	var links []string
 	if len(command.Parent.Flags) > 0 && command.Parent.Parent != nil {
-		links = append(links, linkTo("flags of "+command.Parent.Name, command.Parent.FullPath()))
+		links = append(links, linkTo("flags of `"+command.Parent.FullPath()+"`", command.Parent.FullPath()))
 	}
 	for _, group := range groupBy(visibleFlags(command), groupOf) {
 		if !slices.Contains(sharedGroups, group.Key) {
