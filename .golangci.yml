@@ -129,6 +129,8 @@ linters:
         text: (Close|Shutdown)`? is not checked
       - path: ^node/resp/
         linters: [goconst] # the table of commands reads best with its values in it
+      - path: ^docs/examples/
+        linters: [goconst] # each function of an example can be copied by itself
       - path: ^internal/cli/|^internal/devcluster/.*_test
         linters: [forbidigo] # printing is what a command does
         text: fmt\.Print

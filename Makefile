@@ -51,8 +51,8 @@ check: cross ## check formatting, vet, other platforms, layers and linters befor
 	$(GOLANGCI) run
 
 .PHONY: docs
-docs: ## regenerate the references in docs/: commands, configuration, metrics, error codes and Redis commands
-	$(GO) test ./internal/cli ./node ./node/api/httpd ./node/resp -run='Reference$$' -update
+docs: ## regenerate the references: commands, configuration, metrics, error codes, Redis commands and OpenAPI
+	$(GO) test ./internal/cli ./node ./node/api/httpd ./node/api/openapi ./node/resp -run='Reference$$' -update
 
 .PHONY: cross
 cross: ## type-check the node for macOS, FreeBSD and 32-bit ARM, and the client packages for Windows too

@@ -58,8 +58,8 @@ func TestSlowLogKeepsOnlyKeys(t *testing.T) {
 	n := startObserved(t)
 	c, ctx := connectRedis(t, n, "", 0), t.Context()
 	for _, line := range []string{
-		"SET k hidden", "AUTH hidden", "hidden hidden", "PING hidden", "EVAL return'hidden' 1 script hidden", "OBJECT ENCODING k",
-		"MGET 1 2 3 4 5 6 7 8 9 10", "MULTI", "HSET queued hidden hidden", "SELECT 1", "SET elsewhere hidden", "EXEC",
+		"SET k hidden", "AUTH hidden", "hidden argument", "PING hidden", "EVAL return'hidden' 1 script hidden", "OBJECT ENCODING k",
+		"MGET 1 2 3 4 5 6 7 8 9 10", "MULTI", "HSET queued hidden-field hidden", "SELECT 1", "SET elsewhere hidden", "EXEC",
 	} {
 		var args []any
 		for word := range strings.FieldsSeq(line) {
@@ -162,7 +162,9 @@ func TestRedisActivity(t *testing.T) {
 	if err := conn.SetDeadline(began.Add(time.Minute)); err != nil {
 		t.Fatal(err)
 	}
-	fmt.Fprint(conn, "SET k word\r\nLPUSH k x\r\nGET k\r\nNOSUCH\r\nPING\r\nBLPOP jobs 0\r\n")
+	if _, err := fmt.Fprint(conn, "SET k word\r\nLPUSH k x\r\nGET k\r\nNOSUCH\r\nPING\r\nBLPOP jobs 0\r\n"); err != nil {
+		t.Fatal(err)
+	}
 	readUntil("+PONG\r\n") // the node sends the earlier replies when BLPOP starts to wait
 	blockedAt := time.Now()
 	h.add(n.takeSample())

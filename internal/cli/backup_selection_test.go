@@ -3,7 +3,6 @@ package cli
 import (
 	"fmt"
 	"net/http"
-	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -20,20 +19,34 @@ func TestRestoreSelection(t *testing.T) {
 	t.Parallel()
 	c := startBackupCluster(t, node.RepairOptions{})
 	for _, write := range [][]any{
-		{"SET", "a:string", "v", "EX", 9999}, {"INCRBY", "a:counter", 5}, {"RPUSH", "a:list", "x", "y"}, {"SADD", "set", "m"},
-		{"HSET", "hash\xff", "f", "v"}, {"ZADD", "zset", 1, "m"}, {"XADD", "stream", "1-1", "f", "v"},
-		{"XGROUP", "CREATE", "stream", "g", 0}, {"XREADGROUP", "GROUP", "g", "c", "STREAMS", "stream", ">"},
+		{"SET", "a:string", "v", "EX", 9999},
+		{"INCRBY", "a:counter", 5},
+		{"RPUSH", "a:list", "x", "y"},
+		{"SADD", "set", "m"},
+		{"HSET", "hash\xff", "f", "v"},
+		{"ZADD", "zset", 1, "m"},
+		{"XADD", "stream", "1-1", "f", "v"},
+		{"XGROUP", "CREATE", "stream", "g", 0},
+		{"XREADGROUP", "GROUP", "g", "c", "STREAMS", "stream", ">"},
 	} {
 		c.do(write...)
 	}
-	dump := func(db int) (out string) {
+	dump := func(db int) string {
+		var out strings.Builder
 		for _, read := range [][]any{
-			{"GET", "a:string"}, {"EXPIRETIME", "a:string"}, {"GET", "a:counter"}, {"LRANGE", "a:list", 0, -1}, {"SMEMBERS", "set"},
-			{"HGETALL", "hash\xff"}, {"ZSCORE", "zset", "m"}, {"XRANGE", "stream", "-", "+"}, {"XPENDING", "stream", "g"},
+			{"GET", "a:string"},
+			{"EXPIRETIME", "a:string"},
+			{"GET", "a:counter"},
+			{"LRANGE", "a:list", 0, -1},
+			{"SMEMBERS", "set"},
+			{"HGETALL", "hash\xff"},
+			{"ZSCORE", "zset", "m"},
+			{"XRANGE", "stream", "-", "+"},
+			{"XPENDING", "stream", "g"},
 		} {
-			out += fmt.Sprintln(c.redis[db].Do(t.Context(), read...).Result())
+			out.WriteString(fmt.Sprintln(c.redis[db].Do(t.Context(), read...).Result()))
 		}
-		return out
+		return out.String()
 	}
 	checkSizes := func(want ...int64) {
 		t.Helper()
@@ -88,8 +101,13 @@ func TestRestoreSelection(t *testing.T) {
 	for code, cases := range map[int][][]string{
 		base.ExitNotFound: {{"--bucket=none"}, {"--database=3"}, {"--database=8", "--prefix=b"}, {"--database=0", "--key=a:"}},
 		base.ExitUsage: {
-			{"--bucket="}, {"--key=hash"}, {"--database=0", "--prefix="}, {"--into=b"}, {"--database=0", "--into="},
-			{"--database=0", "--into=a b"}, {"--database=0", "--into=redis-8"},
+			{"--bucket="},
+			{"--key=hash"},
+			{"--database=0", "--prefix="},
+			{"--into=b"},
+			{"--database=0", "--into="},
+			{"--database=0", "--into=a b"},
+			{"--database=0", "--into=redis-8"},
 		},
 	} {
 		for _, flags := range cases {
@@ -104,7 +122,7 @@ func TestRestoreSelection(t *testing.T) {
 func (c *backupCluster) previewAndRestore(flags ...string) backupcmd.RestoreResult {
 	c.t.Helper()
 	preview, got := c.restore(append(flags, "--dry-run")...), c.restore(flags...)
-	if got.DryRun = true; !reflect.DeepEqual(preview, got) {
+	if got.DryRun = true; fmt.Sprint(preview) != fmt.Sprint(got) {
 		c.t.Errorf("%q: the dry run reports %+v, and the restore %+v", flags, preview, got)
 	}
 	return got
@@ -113,7 +131,7 @@ func (c *backupCluster) previewAndRestore(flags ...string) backupcmd.RestoreResu
 func TestRestoreIntoAnotherBucket(t *testing.T) {
 	t.Parallel()
 	c := startBackupCluster(t, node.RepairOptions{})
-	// Reading a key back takes three commands. Of the two last-write-wins buckets, read only one in full.
+	// Reading a key back takes three commands. So read only one of the two last-write-wins buckets in full.
 	keys := slices.DeleteFunc(c.fill(), func(key string) bool { return strings.HasPrefix(key, "latest/") && key != "latest/mixed" })
 	c.run("backup", "create", c.repository)
 	c.do("hset", "hash", "b", 2) // this key's records end up in two pack files

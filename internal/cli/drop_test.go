@@ -13,7 +13,7 @@ func TestDropKeys(t *testing.T) {
 	c := startBackupCluster(t, node.RepairOptions{})
 	c.do("RPUSH", "list", "a", "b")
 	c.do("XADD", "stream", "*", "a", "b")
-	set, pairs := []any{"SADD", "set"}, []any{"MSET"}
+	set, pairs := append(make([]any, 0, 1202), "SADD", "set"), append(make([]any, 0, 1201), "MSET")
 	for i := range 600 { // more than one page of keys
 		set, pairs = append(set, i, -i-1), append(pairs, "{k}"+strconv.Itoa(i), i)
 	}

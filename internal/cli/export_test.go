@@ -103,9 +103,11 @@ func (n *exportNode) readOverHTTP(t rapid.TB, bucket, key string) (all []string)
 	switch response.StatusCode {
 	case http.StatusOK:
 		h := response.Header
-		all = []string{body, h.Get("Content-Type"), h.Get("Content-Encoding"), h.Get("X-Starling-Meta-Author"), h.Get("X-Starling-Expires")}
+		all = append(all, body, h.Get("Content-Type"), h.Get("Content-Encoding"), h.Get("X-Starling-Meta-Author"), h.Get("X-Starling-Expires"))
 	case http.StatusMultipleChoices:
-		var got struct{ Siblings []map[string]any }
+		var got struct {
+			Siblings []map[string]any `json:"siblings"`
+		}
 		if err := json.Unmarshal([]byte(body), &got); err != nil {
 			t.Fatal(err)
 		}
@@ -283,7 +285,9 @@ func (n *exportNode) testLargeKeys(t *testing.T) {
 	n.request(t, "POST", "/import/redis-9~one", strings.Join(lines[2:3], "")+strings.Join(lines[6:9], "")) //nolint:bodyclose // it is closed
 	n.compareRedis(t, append(redisReads, []any{"GET", "z99"})...)
 
-	var page struct{ Next string }
+	var page struct {
+		Next string `json:"next"`
+	}
 	if _, body := n.request(t, "GET", "/export/redis-8~one", ""); json.Unmarshal([]byte(body), &page) != nil { //nolint:bodyclose // as above
 		t.Fatalf("%.100s", body)
 	}
@@ -361,10 +365,10 @@ func TestExportOneKey(t *testing.T) {
 		for after, more := "", true; more; more = after != "" {
 			var page struct {
 				Lines []struct {
-					Key  jsontext.Text
-					Type string
-				}
-				Next string
+					Key  jsontext.Text `json:"key"`
+					Type string        `json:"type"`
+				} `json:"lines"`
+				Next string `json:"next"`
 			}
 			_, body := n.request(t, "GET", path+"&type="+lineType+"&after="+after, "") //nolint:bodyclose // request has closed it
 			if err := json.Unmarshal([]byte(body), &page); err != nil {

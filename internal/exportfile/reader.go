@@ -10,8 +10,9 @@ import (
 )
 
 const (
-	// Format and Version identify the file format in its header.
-	Format  = "starling-export"
+	// Format is the name of the file format in its header.
+	Format = "starling-export"
+	// Version is the version of the file format.
 	Version = 1
 	// MaxLineBytes limits a line, so that it fits into the 48 MiB that a node has for request bodies. An
 	// exported line holds up to 20 MiB, which grow by at most half in JSON: see [Data].

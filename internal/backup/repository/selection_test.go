@@ -23,7 +23,7 @@ func newPendingCluster() *cluster {
 	c := newCluster("one")
 	c.put(changedKey, "old")
 	old := c.records[changedKey].Reissued(1, 1)
-	var due []kv.Due
+	due := make([]kv.Due, 0, 2)
 	for i, key := range []kv.Key{changedKey, addedKey} {
 		c.put(key, "new")
 		due = append(due, kv.Due{Name: key.Name, Record: kv.AppendRecord(nil, c.records[key].Reissued(1, uint64(2+i)))})

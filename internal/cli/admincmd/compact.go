@@ -51,7 +51,8 @@ func (c *CompactCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	results := []compactResult{}
 	var failed error
-	for _, o := range base.FindAdminEndpoints(ctx, cluster, func(n schema.Node) bool { return n.Member && (c.Node == "" || c.Node == n.Name) }) {
+	isChosen := func(n schema.Node) bool { return n.Member && (c.Node == "" || c.Node == n.Name) }
+	for _, o := range base.FindAdminEndpoints(ctx, cluster, isChosen) {
 		state, err := compactNode(ctx, env, o)
 		if err != nil {
 			state.Error = err.Error()

@@ -52,7 +52,7 @@ func (c *ExportCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	header := exportfile.Header{Type: exportfile.TypeHeader, Format: exportfile.Format, Version: exportfile.Version, Bucket: c.Bucket}
-	exists := false
+	var exists bool
 	if header.Properties, exists, err = nodes.inspectBucket(ctx, c.Bucket); err != nil {
 		return err
 	}

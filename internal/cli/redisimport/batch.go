@@ -63,7 +63,8 @@ func (im *importer) splitBySize(ctx context.Context, names []string) (batches []
 
 // describeKeys begins an attempt. It gives each key new readers, and reads its type and expiry from both servers.
 func (im *importer) describeKeys(ctx context.Context, keys []*key) error {
-	var sourceRequests, targetRequests, expiryRequests []request
+	sourceRequests, targetRequests := make([]request, 0, 2*len(keys)), make([]request, 0, len(keys))
+	var expiryRequests []request
 	for _, k := range keys {
 		k.source, k.target = &reader{name: k.name, legacy: im.source.legacy}, &reader{name: k.name, legacy: im.source.legacy}
 		sourceRequests = append(sourceRequests, k.source.requestType(), k.source.requestExpiry(im.source))
@@ -82,7 +83,7 @@ func (im *importer) describeKeys(ctx context.Context, keys []*key) error {
 
 // readChecksums reads the keys from both servers.
 func (im *importer) readChecksums(ctx context.Context, keys []*key) error {
-	var sources, targets []*reader
+	sources, targets := make([]*reader, 0, len(keys)), make([]*reader, 0, len(keys))
 	for _, k := range keys {
 		k.source.start(k.size)
 		sources = append(sources, k.source)
@@ -263,7 +264,8 @@ func (im *importer) verifyBatch(ctx context.Context, keys []*key) error {
 // findExtraKeys counts those of the target's keys that the source lacks.
 func (im *importer) findExtraKeys(ctx context.Context, names []string) error {
 	var extra []string
-	var existsRequests, expiryRequests []request
+	var expiryRequests []request
+	existsRequests := make([]request, 0, len(names))
 	for _, name := range names {
 		checkExpiry := request{args: []any{"PEXPIRETIME", name}, handle: func(reply any) {
 			if expiry := asInt(reply); expiry != -2 && !isExpiring(expiry) { // -2 means that the key does not exist

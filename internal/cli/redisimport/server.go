@@ -26,10 +26,12 @@ type Address struct {
 	TLS            *tls.Config // nil for an unencrypted connection
 }
 
+const schemeTLS = "rediss"
+
 // IsURL reports whether text begins with redis:// or rediss://.
 func IsURL(text string) bool {
 	scheme, _, found := strings.Cut(strings.ToLower(text), "://")
-	return found && (scheme == "redis" || scheme == "rediss")
+	return found && (scheme == "redis" || scheme == schemeTLS)
 }
 
 // errBadURL does not quote the URL, because any part of a malformed URL may be a password.
@@ -49,7 +51,7 @@ func ParseURL(text string, defaultDatabase int) (Address, error) {
 			return Address{}, errBadURL
 		}
 	}
-	if u.Scheme == "rediss" {
+	if u.Scheme == schemeTLS {
 		a.TLS = &tls.Config{}
 	}
 	return a, nil
@@ -59,7 +61,7 @@ func ParseURL(text string, defaultDatabase int) (Address, error) {
 func (a Address) String() string {
 	scheme := "redis"
 	if a.TLS != nil {
-		scheme = "rediss"
+		scheme = schemeTLS
 	}
 	return fmt.Sprintf("%s://%s/%d", scheme, net.JoinHostPort(a.Host, a.Port), a.Database)
 }

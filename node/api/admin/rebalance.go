@@ -43,7 +43,7 @@ type changeParams struct {
 
 var knownChangeParams = []parse.Param[changeParams]{
 	{Name: "order", Set: func(p *changeParams, v string) error { p.Kind = rebalance.Kind(v); return nil }},
-	{Name: "nodes", Set: func(p *changeParams, v string) error { p.Nodes = strings.Split(v, ","); return nil }},
+	{Name: paramNodes, Set: func(p *changeParams, v string) error { p.Nodes = strings.Split(v, ","); return nil }},
 	{Name: "weight", Set: func(p *changeParams, v string) error {
 		weight, err := strconv.ParseUint(v, 10, 32)
 		if err != nil {

@@ -146,6 +146,9 @@ const (
 	paramAfter = "after" // position after which a page starts
 )
 
+// paramNodes is the name of the query parameter that lists nodes, separated by commas.
+const paramNodes = "nodes"
+
 // refusedError returns the error for a valid request that the cluster cannot carry out in its current state.
 func refusedError(message string) error {
 	return &httpd.Error{Status: fasthttp.StatusConflict, Code: codeRefused, Message: message}

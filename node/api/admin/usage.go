@@ -59,7 +59,7 @@ func (s *Service) addUsage(x *httpd.Exchange, list *schema.BucketList) error {
 }
 
 var knownUsageParams = []parse.Param[[]kv.NodeID]{
-	{Name: "nodes", Set: func(nodes *[]kv.NodeID, v string) error {
+	{Name: paramNodes, Set: func(nodes *[]kv.NodeID, v string) error {
 		for text := range strings.FieldsFuncSeq(v, func(r rune) bool { return r == ',' }) {
 			id, err := kv.ParseNodeID(text)
 			if err != nil {

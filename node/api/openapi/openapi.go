@@ -3,7 +3,7 @@
 // The file openapi.json is generated from source.yaml, which describes the operations, and from the Go types
 // of the responses with their comments. After changing either, run:
 //
-//	go test ./node/api/openapi -update
+//	make docs
 //
 // The tests of package api compare the description with the server's routes, roles and parameters. Those in
 // internal/e2e compare it with the responses of a running cluster.

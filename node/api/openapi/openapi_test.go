@@ -18,8 +18,8 @@ import (
 
 var update = flag.Bool("update", false, "regenerate openapi.json")
 
-// TestDocumentIsCurrent fails if source.yaml or a Go type has changed since openapi.json was generated.
-func TestDocumentIsCurrent(t *testing.T) {
+// TestOpenAPIReference fails if source.yaml or a Go type has changed since openapi.json was generated.
+func TestOpenAPIReference(t *testing.T) {
 	text, err := os.ReadFile("source.yaml")
 	if err != nil {
 		t.Fatal(err)
@@ -34,7 +34,7 @@ func TestDocumentIsCurrent(t *testing.T) {
 			t.Fatal(err)
 		}
 	} else if !bytes.Equal(document, want) {
-		t.Error("openapi.json is stale: run go test ./node/api/openapi -update")
+		t.Error("openapi.json is stale: run make docs")
 	}
 }
 

@@ -1,4 +1,4 @@
-# The source of openapi.json. To regenerate that file, run: go test ./node/api/openapi -update
+# The source of openapi.json. To regenerate that file, run: make docs
 #
 # This is OpenAPI 3.1 with the following abbreviations:
 #

@@ -91,7 +91,7 @@ var kindOfLine = map[string]kv.ItemKind{
 var knownExportParams = []parse.Param[exportParams]{
 	{Name: "after", Set: func(p *exportParams, v string) error {
 		b, err := base64.RawURLEncoding.DecodeString(v)
-		if err != nil || v != "" && json.Unmarshal(b, &p.after) != nil || !p.after.isValid() {
+		if err != nil || v != "" && json.Unmarshal(b, &p.after) != nil || !p.after.isValid() { //nolint:musttag // an ID is text
 			return errors.New(`invalid cursor: pass the "next" field of the previous page`)
 		}
 		return nil
@@ -161,7 +161,7 @@ func (s *Service) serveExport(x *httpd.Exchange) error {
 		return err
 	}
 	if more {
-		b, err := json.Marshal(p.at)
+		b, err := json.Marshal(p.at) //nolint:musttag // an ID is text
 		if err != nil {
 			return err
 		}
