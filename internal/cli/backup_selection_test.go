@@ -44,7 +44,8 @@ func TestRestoreSelection(t *testing.T) {
 			{"XRANGE", "stream", "-", "+"},
 			{"XPENDING", "stream", "g"},
 		} {
-			out.WriteString(fmt.Sprintln(c.redis[db].Do(t.Context(), read...).Result()))
+			reply, err := c.redis[db].Do(t.Context(), read...).Result()
+			fmt.Fprintln(&out, reply, err)
 		}
 		return out.String()
 	}

@@ -27,8 +27,9 @@ func parseModel(t *testing.T) *kong.Node {
 func TestCommandReference(t *testing.T) {
 	root := parseModel(t)
 	page := commandPage{t: t, shared: map[string]string{}}
-	var index [][]string
-	for _, group := range groupBy(visibleCommands(root), func(c *kong.Node) kong.Group { return *c.Group }) {
+	groups := groupBy(visibleCommands(root), func(c *kong.Node) kong.Group { return *c.Group })
+	index := make([][]string, 0, len(groups))
+	for _, group := range groups {
 		var links []string
 		fmt.Fprintf(&page.body, "## %s\n\n", group.heading())
 		for _, command := range group.members {

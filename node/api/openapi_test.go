@@ -26,7 +26,7 @@ type openAPIOperation struct {
 }
 
 type openAPIParameter struct {
-	Ref  string `json:"$ref"` //nolint:tagliatelle // OpenAPI defines the name
+	Ref  string `json:"$ref"`
 	Name string `json:"name"`
 	In   string `json:"in"`
 }

@@ -39,7 +39,7 @@ func TestDropPageRewindsAfterTimeout(t *testing.T) {
 			defer cancel()
 			out := schema.DropResult{Next: "end"}
 			s.dropPage(ctx, "b", keyList(names, "").Keys, "start", &out)
-			var failed []string
+			failed := make([]string, 0, len(out.Failed))
 			for _, f := range out.Failed {
 				failed = append(failed, string(f.Key))
 			}

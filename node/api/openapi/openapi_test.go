@@ -155,7 +155,7 @@ func nameStatus(status int) string { return strings.ReplaceAll(http.StatusText(s
 
 // expandErrors returns the error responses, and checks that they list exactly the error codes in the Go code.
 func (g *generator) expandErrors() object {
-	responses, listed := object{}, []string{}
+	responses, listed := object{}, make([]string, 0, 64)
 	for status, r := range as[object](g.components["responses"]) {
 		r, codes := as[object](r), []string{}
 		for _, code := range as[[]any](r["x-error-codes"]) {

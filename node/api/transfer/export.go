@@ -71,9 +71,12 @@ type cursor struct {
 	Part  uint32              `json:"part,omitempty"`
 }
 
+// validName fills one half of a key, so that only the other half is validated.
+const validName = "any"
+
 func (c cursor) isValid() bool {
 	isUnknown := func(k kv.ItemKind) bool { return !slices.Contains(exportOrder, k) }
-	return len(c.Kinds) == 0 || kv.Key{Bucket: "any", Name: string(c.Key)}.Validate() == nil && !slices.ContainsFunc(c.Kinds, isUnknown)
+	return len(c.Kinds) == 0 || kv.Key{Bucket: validName, Name: string(c.Key)}.Validate() == nil && !slices.ContainsFunc(c.Kinds, isUnknown)
 }
 
 // exportParams are the query parameters of /export/. If key is set, the export covers only one line type of that key.
@@ -91,14 +94,14 @@ var kindOfLine = map[string]kv.ItemKind{
 var knownExportParams = []parse.Param[exportParams]{
 	{Name: "after", Set: func(p *exportParams, v string) error {
 		b, err := base64.RawURLEncoding.DecodeString(v)
-		if err != nil || v != "" && json.Unmarshal(b, &p.after) != nil || !p.after.isValid() { //nolint:musttag // an ID is text
+		if err != nil || v != "" && json.Unmarshal(b, &p.after) != nil || !p.after.isValid() {
 			return errors.New(`invalid cursor: pass the "next" field of the previous page`)
 		}
 		return nil
 	}},
 	{Name: "key", Set: func(p *exportParams, v string) error {
 		p.key = v
-		return kv.Key{Bucket: "any", Name: v}.Validate()
+		return kv.Key{Bucket: validName, Name: v}.Validate()
 	}},
 	{Name: "type", Set: func(p *exportParams, v string) error {
 		if _, ok := kindOfLine[v]; !ok {
@@ -114,7 +117,7 @@ func parseBucket(path []byte) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	if err := (kv.Key{Bucket: name, Name: "any"}).Validate(); err != nil {
+	if err := (kv.Key{Bucket: name, Name: validName}).Validate(); err != nil {
 		return "", httpd.BadRequest(err.Error())
 	}
 	return name, nil
@@ -161,7 +164,7 @@ func (s *Service) serveExport(x *httpd.Exchange) error {
 		return err
 	}
 	if more {
-		b, err := json.Marshal(p.at) //nolint:musttag // an ID is text
+		b, err := json.Marshal(p.at)
 		if err != nil {
 			return err
 		}

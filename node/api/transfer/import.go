@@ -153,7 +153,7 @@ func measureLine(l *exportfile.Line) (largestValue, longestName int) {
 	for _, v := range values {
 		largestValue = max(largestValue, len(v))
 	}
-	ops, _ := l.ItemOps() //nolint:errcheck // ParseLine has checked the items
+	ops, _ := l.ItemOps() // ParseLine has checked the items
 	for _, op := range ops {
 		largestValue, longestName = max(largestValue, len(op.Value)), max(longestName, len(op.Item.Name)+len(op.NameTail))
 	}
