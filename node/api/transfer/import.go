@@ -189,7 +189,11 @@ func (im *importer) importKey(ctx context.Context, lines []numberedLine) error {
 	key := kv.Key{Bucket: im.name, Name: string(lines[0].Key)}
 	for _, l := range lines {
 		if err := im.importLine(ctx, key, l.Line); err != nil {
-			return addSubject(fmt.Sprintf("line %d: %v", l.number, key), err)
+			err = addSubject(fmt.Sprintf("line %d: %v", l.number, key), err)
+			if e, ok := errors.AsType[*kv.Error](err); ok { // addSubject has made a copy
+				e.Outcome = kv.Unknown // this write may not have been applied, but others of the request may have been
+			}
+			return err
 		}
 	}
 	return nil

@@ -48,6 +48,29 @@ func TestImportRefusesBeforeWriting(t *testing.T) {
 	}
 }
 
+// failingNode removes a key's collections, and then refuses to write its value.
+type failingNode struct{ data.KV }
+
+func (failingNode) Clear(context.Context, coordinator.Mutation, ...kv.ItemKind) (int, error) {
+	return 1, nil
+}
+
+func (failingNode) Mutate(context.Context, coordinator.Mutation) (coordinator.MutationResult, error) {
+	return coordinator.MutationResult{}, &kv.Error{Code: kv.CodeQuorumUnreached, Outcome: kv.NotApplied}
+}
+
+func TestPartialImportHasUnknownOutcome(t *testing.T) {
+	line, err := exportfile.ParseLine([]byte(`{"key":"k","type":"value","values":[{"data":"a"}]}`))
+	if err != nil {
+		t.Fatal(err)
+	}
+	im := &importer{Service: &Service{KV: failingNode{}, Clock: kv.NewClock(time.Now)}, name: "b"}
+	err = im.importKey(t.Context(), []numberedLine{{line, 1}})
+	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown {
+		t.Errorf("the import failed with %v, want the outcome unknown", err)
+	}
+}
+
 var errNoMemory = errors.New("no memory")
 
 // fullNode holds only large values, and has no memory left for them.
