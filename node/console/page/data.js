@@ -70,16 +70,16 @@ function prefixForm(bucket, prefix) {
 // commandsCard shows the commands that need the operator's files, and therefore cannot run in a browser.
 function commandsCard(nodes, bucket, prefix) {
   const address = nodes.nodes.find((n) => n.name === nodes.node)?.client_addr;
-  const flags = `${address ? ` --endpoint ${shellQuote(address)}` : ''}${nodes.access === 'closed' ? ' --token-file FILE' : ''}`;
+  const flags = `${address ? `--endpoint ${shellQuote(address)} ` : ''}${nodes.access === 'closed' ? '--token-file FILE ' : ''}`;
   const [name, file] = [shellQuote(bucket), shellQuote(`./${bucket}.jsonl`)];
   const command = (label, text) => [h('dt', {}, label), h('dd', {}, h('code', {}, text))];
   return h('section', { class: 'card', id: 'commands' }, h('h2', {}, 'Export, import and restore'),
     h('dl', { class: 'commands' },
-      command('Export the bucket', `starling export${flags} ${bucket.startsWith('-') ? '-- ' : ''}${name} > ${file}`),
-      command('Import into the bucket', `starling import${flags} --bucket=${name} ${file}`),
+      command('Export the bucket', `starling export ${flags}${bucket.startsWith('-') ? '-- ' : ''}${name} > ${file}`),
+      command('Import into the bucket', `starling import ${flags}--bucket=${name} ${file}`),
       // A shell would cut the prefix at a NUL byte, and the command would then restore too much.
       !prefix.includes('%00') && command(`Restore ${prefix ? 'these keys' : 'the bucket'}`,
-        `starling backup restore REPO${flags} --deleted --bucket=${name}${prefix && ` --prefix=${shellQuote(prefix)}`} --dry-run`)),
+        `starling backup restore REPO ${flags}--deleted --bucket=${name}${prefix && ` --prefix=${shellQuote(prefix)}`} --dry-run`)),
     h('p', { class: 'muted note' }, 'Replace REPO with your backup repository. Remove --dry-run to restore the keys, after you have read the preview.'));
 }
 
