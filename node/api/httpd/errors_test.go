@@ -59,7 +59,8 @@ var errorAdvice = map[kv.Code]struct{ applied, meaning, retry string }{
 	},
 	"wrong_kind": {rarely, "The key holds a different data type than the request expects.", "No. Delete the key, or use another one."},
 	"write_id_expired": {
-		possibly, "The write ID is too old or in the future, or a retry in a newly linearizable bucket cannot be checked.", "No. Read the key, and use a new ID if you write again.",
+		possibly, "The write ID is too old or in the future, or a retry in a newly linearizable bucket cannot be checked.",
+		"No. Read the key, and use a new ID if you write again.",
 	},
 	"write_id_reused": {rarely, "The write ID was already used for a different value of this key.", "No. Use a new ID for each write."},
 	"refused": {
