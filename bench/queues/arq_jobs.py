@@ -6,9 +6,9 @@ import arq
 import tally
 
 
-async def do(_, job):
+async def do(_, job, payload):
     try:
-        tally.do(job)
+        tally.do(job, payload)
     except tally.FailsOnce as error:
         raise arq.Retry(defer=1) from error
 
@@ -23,7 +23,7 @@ if __name__ == "__main__":
     loop = asyncio.new_event_loop()
     pool = loop.run_until_complete(arq.create_pool(WorkerSettings.redis_settings, default_queue_name=tally.QUEUE))
 
-    def put(job):
-        loop.run_until_complete(pool.enqueue_job("do", job, _defer_by=1 if job == tally.DELAYED else None))
+    def put(job, payload, delay):
+        loop.run_until_complete(pool.enqueue_job("do", job, payload, _defer_by=delay))
 
     tally.run(put, ["arq", "arq_jobs.WorkerSettings"])

@@ -1,4 +1,5 @@
 // Test jobs for BullMQ: a queue and its worker, events, and a flow of a parent with children.
+const crypto = require('crypto')
 const fs = require('fs')
 const os = require('os')
 const { Queue, QueueEvents, Worker, FlowProducer } = require('bullmq')
@@ -10,6 +11,9 @@ const notes = process.env.NOTES || fs.mkdtempSync(os.tmpdir() + '/') + '/notes' 
 const name = process.env.QUEUE || 'first'
 const jobs = Number(process.env.JOBS || 10)
 const patience = Number(process.env.PATIENCE || 100) * 1000 // time without progress after which the remaining jobs count as lost
+const payloadBytes = Number(process.env.PAYLOAD || 0) // bytes of text in each job
+const delayedJobs = Number(process.env.DELAYED_JOBS || 1) // the jobs from 1 to this number are delayed
+const delay = Number(process.env.DELAY || 1) * 1000 // time from the start of enqueuing until all delayed jobs are due
 const sleep = ms => new Promise(resolve => setTimeout(resolve, ms))
 
 const connect = () => new IORedis(url, { maxRetriesPerRequest: null })
@@ -21,7 +25,15 @@ const times = new Map()
 const ids = new Map() // a job has two IDs if it was enqueued again after a lost reply
 let latest = Date.now()
 
+// Returns a job's data. The payload is random text that depends only on n, so that the worker can verify it.
+function makeData(n) {
+  const bytes = crypto.createHash('shake128', { outputLength: Math.ceil(payloadBytes * 3 / 4) }).update(String(n)).digest()
+  return { n, payload: bytes.toString('base64').slice(0, payloadBytes) }
+}
+
 async function perform(job) {
+  // Do not throw an error, because a successful retry would hide the damage.
+  if (job.data.payload !== makeData(job.data.n).payload) return console.error(`error: the payload of job ${job.data.n} is damaged`)
   if (job.data.n === 2 && job.attemptsMade === 0) throw new Error('job 2 fails once')
   fs.appendFileSync(notes, job.data.n + '\n')
   times.set(job.data.n, (times.get(job.data.n) || 0) + 1)
@@ -37,13 +49,14 @@ async function wait(stored, patience) {
 }
 
 async function flow() {
-  const tree = { name: 'parent', queueName: name, data: { n: 'parent' }, children: ['a', 'b'].map(n => ({ name: n, queueName: name, data: { n } })) }
+  const makeNode = n => ({ name: n, queueName: name, data: makeData(n) })
+  const tree = { ...makeNode('parent'), children: ['a', 'b'].map(makeNode) }
   const { job } = await new FlowProducer({ connection: connect() }).add(tree)
   await job.waitUntilFinished(events, 15000)
 }
 
 async function main() {
-  await queue.add('paint', { n: 0 })
+  await queue.add('paint', makeData(0))
   for (let i = 0; i < 10; i++) { // with instant jobs, a worker has only one script in flight, whatever its concurrency
     const worker = new Worker(name, perform, { connection: connect(), concurrency: 2 })
     worker.on('error', error => console.error(error.message))
@@ -52,19 +65,24 @@ async function main() {
   await wait([0], Math.min(patience, 30000)) // so that the worker is blocked on an empty queue when the other jobs arrive
   if (!times.size) throw new Error('the worker has not done the first job')
   const stored = [0]
+  const due = Date.now() + delay
+  let late = 0 // delayed jobs that were enqueued after they were due
   const put = async n => {
-    await queue.add('paint', { n }, { delay: n === 1 ? 1000 : 0, attempts: 2 })
+    await queue.add('paint', makeData(n), { delay: n <= delayedJobs ? Math.max(due - Date.now(), 1) : 0, attempts: 2 })
     stored.push(n)
+    if (n <= delayedJobs && Date.now() > due) late++
   }
   for (let n = 1; n < jobs; n += 100) {
     const some = Array.from({ length: Math.min(100, jobs - n) }, (_, i) => put(n + i))
     for (const { reason } of await Promise.allSettled(some)) if (reason) console.error('a job was refused: ' + reason.message)
   }
+  await sleep(Math.max(due - Date.now(), 0))
   await wait(stored, patience)
   await sleep(2000) // wait for duplicate runs of jobs
   const once = [...times.values()].filter(n => n === 1).length
   const all = new Set([...stored, ...times.keys()]).size
   console.log(`${all} jobs: ${once} once, ${times.size - once} more than once, ${stored.filter(n => !times.has(n)).length} never`)
+  if (late && delayedJobs > 1) throw new Error(`${late} delayed jobs were enqueued after they were due: raise --delay`)
   await flow()
   process.exit()
 }

@@ -14,8 +14,8 @@ if "VISIBILITY_TIMEOUT" in os.environ:
 
 # Large runs ignore results, as Celery's manual advises, because the client subscribes to each result.
 @app.task(autoretry_for=(tally.FailsOnce,), default_retry_delay=1, ignore_result=tally.JOBS > 1000)
-def do(job):
-    tally.do(job)
+def do(job, payload):
+    tally.do(job, payload)
 
 
 @app.task
@@ -28,8 +28,8 @@ def tsum(numbers):
     return sum(numbers)
 
 
-def put(job):
-    do.apply_async([job], countdown=1 if job == tally.DELAYED else None)
+def put(job, payload, delay):
+    do.apply_async([job, payload], countdown=delay)
 
 
 def chord():

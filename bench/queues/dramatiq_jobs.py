@@ -8,12 +8,12 @@ dramatiq.set_broker(RedisBroker(url=tally.URL))
 
 
 @dramatiq.actor(queue_name=tally.QUEUE, min_backoff=1000)
-def do(job):
-    tally.do(job)
+def do(job, payload):
+    tally.do(job, payload)
 
 
-def put(job):
-    do.send_with_options(args=(job,), delay=1000 if job == tally.DELAYED else None)
+def put(job, payload, delay):
+    do.send_with_options(args=(job, payload), delay=round(delay * 1000) if delay else None)
 
 
 if __name__ == "__main__":

@@ -7,15 +7,15 @@ huey = library.RedisHuey(tally.QUEUE, url=tally.URL)
 
 
 @huey.task(retries=1, retry_delay=1)
-def do(job):
-    tally.do(job)
+def do(job, payload):
+    tally.do(job, payload)
 
 
-def put(job):
-    if job == tally.DELAYED:
-        do.schedule((job,), delay=1)
+def put(job, payload, delay):
+    if delay:
+        do.schedule((job, payload), delay=delay)
     else:
-        do(job)
+        do(job, payload)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Test jobs for RQ, with its scheduler for the delayed job."""
+"""Test jobs for RQ, with its scheduler for the delayed jobs."""
 
 from datetime import timedelta
 
@@ -9,11 +9,12 @@ import tally
 queue = rq.Queue(tally.QUEUE, connection=redis.from_url(tally.URL))
 
 
-def put(job):
-    if job == tally.DELAYED:
-        queue.enqueue_in(timedelta(seconds=1), tally.do, job)
+def put(job, payload, delay):
+    retry = rq.Retry(max=2, interval=1)
+    if delay:
+        queue.enqueue_in(timedelta(seconds=delay), tally.do, job, payload, retry=retry)
     else:
-        queue.enqueue(tally.do, job, retry=rq.Retry(max=2, interval=1))
+        queue.enqueue(tally.do, job, payload, retry=retry)
 
 
 if __name__ == "__main__":

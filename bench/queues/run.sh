@@ -3,6 +3,7 @@
 # shellcheck disable=SC2317 # install calls each program's function by name
 set -uo pipefail
 programs="celery@5.5 celery rq sidekiq bullmq asynq arq huey dramatiq"
+java_programs="redisson spring-session"
 
 help() {
 	cat <<END
@@ -10,10 +11,15 @@ usage: run.sh [options] URL [program[@version]...]
 
 Makes each program enqueue jobs at URL (redis://HOST:PORT/DB) and run them with its own worker, one program after the
 other. Default programs: $programs.
+Programs that run only if they are named, and need Java and Maven: $java_programs.
 
   --jobs N                 jobs of each program (10)
   --workers N              worker processes of a Python program, and threads that enqueue its jobs (1)
-  --limit SECONDS          time for each program (150, and one more for every 20 jobs)
+  --payload BYTES          random text that each job carries; a job whose text arrives damaged counts as lost (0)
+  --delayed N              how many of the jobs are delayed; they all become due at the same time (1)
+  --delay SECONDS          when the delayed jobs are due; the run fails if it takes longer to enqueue them (1 for one
+                           job; otherwise 10, and one more for every 100 delayed jobs and every MB of their payloads)
+  --limit SECONDS          time for each program (150, the delay, and one more for every 20 jobs and every MB of payloads)
   --patience SECONDS       time without progress after which jobs count as lost (100: it takes
                            BullMQ, asynq and dramatiq up to 90 to give the jobs of a dead worker to another)
   --acks-late              Celery acknowledges a job when it is done, not before
@@ -29,17 +35,23 @@ fail() {
 	exit 2
 }
 
-export JOBS=10 WORKERS=1 PATIENCE=100 QUEUE
+export JOBS=10 WORKERS=1 PATIENCE=100 PAYLOAD=${PAYLOAD:-0} DELAYED_JOBS=${DELAYED_JOBS:-1} DELAY='' QUEUE
 url='' names='' limit=''
 while [ $# -gt 0 ]; do
 	case $1 in
 	-h | --help) help 0 ;;
 	--acks-late) export ACKS_LATE=1 ;;
-	--jobs | --workers | --limit | --patience | --visibility-timeout)
+	--payload | --delayed)
+		[[ ${2:-} =~ ^(0|[1-9][0-9]*)$ ]] || fail "$1 needs a whole number"
+		if [ "$1" = --payload ]; then PAYLOAD=$2; else DELAYED_JOBS=$2; fi
+		shift
+		;;
+	--jobs | --workers | --delay | --limit | --patience | --visibility-timeout)
 		[[ ${2:-} =~ ^[1-9][0-9]*$ ]] || fail "$1 needs a whole number"
 		case $1 in
 		--jobs) JOBS=$2 ;;
 		--workers) WORKERS=$2 ;;
+		--delay) DELAY=$2 ;;
 		--limit) limit=$2 ;;
 		--patience) PATIENCE=$2 ;;
 		*) export VISIBILITY_TIMEOUT=$2 ;;
@@ -54,8 +66,11 @@ done
 [ -n "$url" ] || help 2 >&2
 [[ $url == *://* ]] || fail "$url is no address such as redis://127.0.0.1:6379"
 for name in $names; do
-	[[ " $programs " == *" ${name%@*} "* ]] || fail "no program ${name%@*}: there are $programs"
+	[[ " $programs $java_programs " == *" ${name%@*} "* ]] || fail "no program ${name%@*}: there are $programs $java_programs"
 done
+((DELAYED_JOBS <= 1 || DELAYED_JOBS < JOBS)) || fail "--delayed must be less than --jobs, because the first job is never delayed"
+: "${DELAY:=$((DELAYED_JOBS <= 1 ? 1 : 10 + DELAYED_JOBS / 100 + DELAYED_JOBS * PAYLOAD / 1000000))}"
+: "${limit:=$((150 + DELAY + JOBS / 20 + JOBS * PAYLOAD / 1000000))}"
 export REDIS_URL=$url PYTHONDONTWRITEBYTECODE=1
 CACHE=${CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/starling-queues}
 mkdir -p "$CACHE/logs"
@@ -90,6 +105,7 @@ bullmq() {
 }
 
 asynq() {
+	[ "$PAYLOAD $DELAYED_JOBS $DELAY" = "0 1 1" ] || { echo "error: asynq does not support --payload, --delayed or --delay" && return 1; }
 	mkdir -p "$dir" && cp asynq_jobs.go.txt "$dir/main.go" || return
 	(
 		cd "$dir" || exit
@@ -100,8 +116,20 @@ asynq() {
 	command=("$dir/asynq")
 }
 
+# install_java installs a Java program. The last line that its installer prints is the version.
+install_java() {
+	local output status
+	output=$(java/install.sh "$dir" "$program" "$wanted")
+	status=$?
+	echo "$output"
+	[ "$status" = 0 ] || return "$status"
+	version=${output##*$'\n'}
+	command=(java/run.sh "$dir" "$program")
+}
+
 install() {
 	case $program in
+	redisson | spring-session) install_java ;;
 	sidekiq | bullmq | asynq) "$program" ;;
 	celery | dramatiq) python "${program}[redis]${wanted:+==$wanted.*}" ;;
 	*) python "$program${wanted:+==$wanted.*}" redis ;;
@@ -111,7 +139,7 @@ install() {
 # work runs the command in its own process group, and afterwards kills the group with all its workers.
 work() {
 	set -m
-	timeout --foreground --kill-after=5 "${limit:-$((150 + JOBS / 20))}" "${command[@]}" &
+	timeout --foreground --kill-after=5 "$limit" "${command[@]}" &
 	group=$!
 	set +m
 	wait "$group"

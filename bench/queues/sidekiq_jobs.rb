@@ -9,6 +9,12 @@ NOTES = ENV["NOTES"]
 QUEUE = ENV["QUEUE"] || "first"
 JOBS = (ENV["JOBS"] || 10).to_i
 PATIENCE = (ENV["PATIENCE"] || 100).to_f # seconds without progress after which the remaining jobs count as lost
+PAYLOAD = (ENV["PAYLOAD"] || 0).to_i # bytes of text in each job
+DELAYED_JOBS = (ENV["DELAYED_JOBS"] || 1).to_i # the jobs from 1 to this number are delayed
+DELAY = (ENV["DELAY"] || 1).to_i # seconds from the start of enqueuing until all delayed jobs are due
+
+# Returns random text that depends only on the job's number, so that the worker can verify it.
+def make_payload(job) = [Random.new(job).bytes(PAYLOAD * 3 / 4 + 1)].pack("m0")[0, PAYLOAD]
 
 Sidekiq.configure_server { |config| config.average_scheduled_poll_interval = 2 }
 
@@ -17,7 +23,9 @@ class Work
   sidekiq_options queue: QUEUE
   sidekiq_retry_in { 1 }
 
-  def perform(job)
+  def perform(job, payload)
+    # Do not raise an error, because a successful retry would hide the damage.
+    return warn "error: the payload of job #{job} is damaged" if payload != make_payload(job)
     if job == 2 && !File.exist?("#{NOTES}.failed")
       File.write("#{NOTES}.failed", "")
       raise "job 2 fails once"
@@ -39,28 +47,33 @@ end
 
 return unless $0 == __FILE__
 
-Work.perform_async(0)
+Work.perform_async(0, make_payload(0))
 worker = spawn(Gem.bin_path("sidekiq", "sidekiq"), "-r", File.expand_path(__FILE__), "-q", QUEUE, "-c", "20")
 begin
   wait([0], [PATIENCE, 30].min) # so that the worker is blocked on an empty queue when the other jobs arrive
   abort "error: the worker has not done the first job" if done.empty?
   stored = [0]
+  late = [] # delayed jobs that were enqueued after they were due
+  due = Time.now + DELAY
   producers = (1...JOBS).group_by { |job| job % 5 }.values.map do |jobs| # one thread per connection of Sidekiq's client
     Thread.new do
       jobs.each do |job|
-        job == 1 ? Work.perform_in(1, job) : Work.perform_async(job)
+        job <= DELAYED_JOBS ? Work.perform_at(due, job, make_payload(job)) : Work.perform_async(job, make_payload(job))
         stored << job
+        late << job if job <= DELAYED_JOBS && Time.now > due
       rescue => error
         warn "job #{job} was refused: #{error.message}"
       end
     end
   end
   producers.each(&:join)
+  sleep [due - Time.now, 0].max
   wait(stored)
   sleep 2 # wait for duplicate runs of jobs
   times = done
   once = times.values.count(1)
   puts "#{(stored | times.keys).size} jobs: #{once} once, #{times.size - once} more than once, #{(stored - times.keys).size} never"
+  abort "error: #{late.size} delayed jobs were enqueued after they were due: raise --delay" if late.any? && DELAYED_JOBS > 1
 ensure
   Process.kill(:TERM, worker)
   Process.wait(worker)
