@@ -2,7 +2,7 @@
 # Runs job queue libraries against a Redis address and prints how many of their jobs were done.
 # shellcheck disable=SC2317 # install calls each program's function by name
 set -uo pipefail
-programs="celery@5.5 celery rq sidekiq bullmq asynq arq huey dramatiq"
+programs="celery@5.5 celery rq sidekiq bullmq laravel asynq arq huey dramatiq"
 java_programs="redisson spring-session"
 
 help() {
@@ -14,14 +14,14 @@ other. Default programs: $programs.
 Programs that run only if they are named, and need Java and Maven: $java_programs.
 
   --jobs N                 jobs of each program (10)
-  --workers N              worker processes of a Python program, and threads that enqueue its jobs (1)
+  --workers N              worker processes of Laravel or a Python program, and threads that enqueue a Python program's jobs (1)
   --payload BYTES          random text that each job carries; a job whose text arrives damaged counts as lost (0)
   --delayed N              how many of the jobs are delayed; they all become due at the same time (1)
   --delay SECONDS          when the delayed jobs are due; the run fails if it takes longer to enqueue them (1 for one
                            job; otherwise 10, and one more for every 100 delayed jobs and every MB of their payloads)
   --limit SECONDS          time for each program (150, the delay, and one more for every 20 jobs and every MB of payloads)
   --patience SECONDS       time without progress after which jobs count as lost (100: it takes
-                           BullMQ, asynq and dramatiq up to 90 to give the jobs of a dead worker to another)
+                           BullMQ, Laravel, asynq and dramatiq up to 90 to give the jobs of a dead worker to another)
   --acks-late              Celery acknowledges a job when it is done, not before
   --visibility-timeout S   seconds after which Celery gives an unacknowledged job to another worker (3600)
 
@@ -104,6 +104,14 @@ bullmq() {
 	command=(node bullmq_jobs.js)
 }
 
+# laravel uses the framework on PHP's include path, where Debian's php-laravel-framework installs it.
+laravel() {
+	version=$(php -r 'require "Illuminate/autoload.php"; echo Illuminate\Foundation\Application::VERSION;') ||
+		{ version='' && echo "error: Laravel is missing: apt-get install php-cli php-laravel-framework php-redis" && return 1; }
+	[[ -z $wanted || $version. == "$wanted".* ]] || { echo "error: Laravel $version is installed, not $wanted" && return 1; }
+	command=(php laravel_jobs.php)
+}
+
 asynq() {
 	[ "$PAYLOAD $DELAYED_JOBS $DELAY" = "0 1 1" ] || { echo "error: asynq does not support --payload, --delayed or --delay" && return 1; }
 	mkdir -p "$dir" && cp asynq_jobs.go.txt "$dir/main.go" || return
@@ -130,7 +138,7 @@ install_java() {
 install() {
 	case $program in
 	redisson | spring-session) install_java ;;
-	sidekiq | bullmq | asynq) "$program" ;;
+	sidekiq | bullmq | laravel | asynq) "$program" ;;
 	celery | dramatiq) python "${program}[redis]${wanted:+==$wanted.*}" ;;
 	*) python "$program${wanted:+==$wanted.*}" redis ;;
 	esac
