@@ -2,6 +2,7 @@ package node
 
 import (
 	"bytes"
+	"errors"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -12,6 +13,7 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zaptest/observer"
 
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/watermark"
@@ -95,5 +97,51 @@ func damageLogs(t *testing.T, dir string) {
 		if err := os.WriteFile(path, log, 0o600); err != nil {
 			t.Fatal(err)
 		}
+	}
+}
+
+// A node refuses another default replication factor until every bucket with records sets its own.
+func TestDefaultNChange(t *testing.T) {
+	t.Parallel()
+	cfg := testConfig(t, 0, 1, nil)
+	restart := func(n *Node, defaultN int) (*Node, error) {
+		if err := n.Close(); err != nil {
+			t.Fatal(err)
+		}
+		cfg.Defaults.N = defaultN
+		return Start(t.Context(), cfg, zap.NewNop())
+	}
+	mustRestart := func(n *Node, defaultN int) *Node {
+		n, err := restart(n, defaultN)
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _ = n.Close() })
+		waitReady(t, n)
+		return n
+	}
+	n := mustRestart(startNode(t, cfg), 1) // a node without data accepts the change
+	for _, path := range []string{"PUT /kv/carts/ann", "PUT /kv/emptied/bob", "DELETE /kv/emptied/bob"} {
+		method, path, _ := strings.Cut(path, " ")
+		if res := doRequest(t, method, n.ClientURL()+path+"?overwrite=true", nil, nil); res.status >= http.StatusMultipleChoices {
+			t.Fatalf("%s %s: %+v", method, path, res)
+		}
+	}
+	for _, tt := range []struct{ listed, fix string }{{"(carts, emptied)", "carts"}, {"(emptied)", "emptied"}} {
+		changed, err := restart(n, 3)
+		if err == nil {
+			t.Fatalf("the node started with another default-n; closing it: %v", changed.Close())
+		}
+		if _, ok := errors.AsType[*ConfigError](err); !ok || !strings.Contains(err.Error(), tt.listed) {
+			t.Fatalf("got %v, want a configuration error that lists %s", err, tt.listed)
+		}
+		n = mustRestart(n, 1)
+		if _, err := n.PutBucket(t.Context(), tt.fix, bucket.Change{Properties: bucket.Properties{N: 3}}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	n = mustRestart(n, 3)
+	if res := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/carts/ann", nil, nil); res.status != http.StatusOK {
+		t.Errorf("GET after the change: %+v", res)
 	}
 }

@@ -101,6 +101,10 @@ func TestExamine(t *testing.T) {
 			killNode(s, 2)
 			s.Repairs["n1"].Machine.NameConflicts = []string{"n3"}
 		},
+		"WARN  reads may miss writes, because default-n is 1 on n2 and 3 on n1: give all nodes the same default-n": func(s *State) {
+			change(s, "n1", func(r *schema.RepairState) { r.DefaultN = 3 })
+			change(s, "n2", func(r *schema.RepairState) { r.DefaultN = 1 }) // n3 runs release 0.3, and reports none
+		},
 		"WARN  the clock of n2 is 2m0s behind: correct it, and enable NTP": func(s *State) { s.Nodes[1].ClockOffset = -120.2 },
 		"WARN  the certificate of n2 expires in 23 h: write a new one to /etc/starling/cert.pem": func(s *State) {
 			m := s.Repairs["n2"].Machine

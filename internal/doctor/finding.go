@@ -100,6 +100,7 @@ const (
 	DiskLost         Row = "disk-lost"
 	NotReached       Row = "not-reached"
 	OtherSecret      Row = "other-secret"
+	OtherDefaultN    Row = "other-default-n"
 	OpenFiles        Row = "open-files"
 	Memory           Row = "memory"
 	SlowRequests     Row = "slow-requests"
@@ -119,6 +120,6 @@ const (
 // Rows lists all rows in the order of the runbook.
 var Rows = []Row{
 	DataLost, RequestsRefused, RequestsFail, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, DiskLost, NotReached,
-	OtherSecret, OpenFiles, Memory, SlowRequests, RedisConnections, HomeChanges, DiskSlow, CatchingUp, Quarantine, Clocks, Hints,
-	ReplicasDiffer, DeletesWait, Backup, Siblings,
+	OtherSecret, OtherDefaultN, OpenFiles, Memory, SlowRequests, RedisConnections, HomeChanges, DiskSlow, CatchingUp, Quarantine, Clocks,
+	Hints, ReplicasDiffer, DeletesWait, Backup, Siblings,
 }

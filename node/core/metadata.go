@@ -20,6 +20,7 @@ const (
 	metadataRestore       = "restore"
 	metadataBackup        = "backup"
 	MetadataCopies        = "copies"
+	MetadataDefaultN      = "default-n"
 )
 
 // metadataStore keeps metadata in the node's store, where updates are serialized with record writes. It

@@ -102,6 +102,12 @@ func NewMeter(store *storage.Store, clock *kv.Clock, isLWW func(bucket string) b
 	return &Meter{store: store, clock: clock, isLWW: isLWW, limits: defaultLimits, turn: make(chan struct{}, 1)}
 }
 
+// ListBuckets returns the sorted names of the buckets that have records in the store, including tombstones.
+func (m *Meter) ListBuckets() ([]string, error) {
+	names, _, err := (&survey{Meter: m}).listBuckets()
+	return names, err
+}
+
 // Measure returns the usage of the buckets that have keys in the given partitions. The caller must not modify
 // the result.
 //

@@ -38,6 +38,8 @@ type RepairState struct {
 	// WithoutHomes lists the Redis databases that are not linearizable, because no single replica (a home)
 	// orders each key's writes. Each map value says why homes cannot be turned on, or is empty if they can.
 	WithoutHomes map[string]string `json:"databases_without_homes,omitempty"`
+	// DefaultN is the node's default replication factor. It is absent on nodes of release 0.3.
+	DefaultN int `json:"default_n,omitempty"`
 }
 
 // SyncState says whether a node's replies count toward read quorums.
