@@ -3,11 +3,14 @@
 package promises
 
 import (
+	"context"
 	"fmt"
 	"os/exec"
 	"regexp"
 	"strconv"
+	"syscall"
 	"testing"
+	"time"
 
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
@@ -20,9 +23,14 @@ var queueResult = regexp.MustCompile(`(?m)^(\w+) +\S+ +\d+ +(\d+) +(\d+) +(\d+) 
 // -size flag sets the number of jobs for each library. The clients use a node that is never killed, because a
 // broken connection can lose a job with any Redis server. Every job must therefore run exactly once.
 func TestJobQueues(t *testing.T) {
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Hour)
+	defer cancel()
 	libraries := []string{"celery", "bullmq"}
 	run := func(script string, args ...string) string {
-		out, err := exec.Command("../../bench/queues/"+script, append(args, libraries...)...).CombinedOutput()
+		cmd := exec.CommandContext(ctx, "../../bench/queues/"+script, append(args, libraries...)...)
+		cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) } // lets the script stop its nodes and workers
+		cmd.WaitDelay = time.Minute
+		out, err := cmd.CombinedOutput()
 		if t.Logf("%s", out); err != nil {
 			t.Fatalf("broken: %s has lost jobs or could not run them: %v", script, err)
 		}
