@@ -59,6 +59,7 @@ type budget struct {
 	timedOut atomic.Bool
 	timer    *time.Timer   // sets timedOut
 	deadline time.Time     // when the time limit expires; each Redis command moves it later
+	extended time.Duration // how far Redis commands have moved the deadline
 	done     chan struct{} // returned by Done: nil while the script may run, closed once it must stop
 	err      error         // the reason why the script was stopped
 
@@ -105,6 +106,17 @@ func (b *budget) checkLimits() {
 	case b.timedOut.Load():
 		b.abort(&LimitError{b.limits.Time.String()})
 	}
+}
+
+// maxExtension limits how much time Redis commands can add to the time limit. A runaway script must be stopped
+// before the default request timeout of 5 seconds, so that its client learns that nothing was written.
+const maxExtension = 2500 * time.Millisecond
+
+// extendDeadline gives the script more time, up to maxExtension in total.
+func (b *budget) extendDeadline(more time.Duration) {
+	more = min(more, maxExtension-b.extended)
+	b.extended += more
+	b.deadline = b.deadline.Add(more)
 }
 
 // abort stops the script with err. No further instruction runs, even if the script catches the error.

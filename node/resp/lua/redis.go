@@ -93,12 +93,16 @@ func (r *execution) executeCommand(ls *glua.LState) glua.LValue {
 		return (&replyDecoder{execution: r}).wrapInTable("err", glua.LString("ERR "+problem))
 	}
 	r.chargeSteps(ls, stepsPerCommand)
-	r.deadline = r.deadline.Add(timePerCommand)
 	b, err := r.in.Commands.Call(args, r.resp3)
 	if err != nil {
 		r.abort(err)
 		r.raiseIfAborted(ls)
 	}
+	size := len(b)
+	for _, arg := range args {
+		size += len(arg)
+	}
+	r.extendDeadline(timePerCommand + time.Duration(size)*timePerByte)
 	return (&replyDecoder{execution: r, b: b}).readValue()
 }
 
@@ -130,6 +134,9 @@ const (
 	// timePerCommand is the amount by which each Redis command extends the time limit, so that a script can
 	// change 100,000 items one by one.
 	timePerCommand = 10 * time.Microsecond
+	// timePerByte is the amount by which each byte of a command's arguments and reply extends the time limit,
+	// so that a script can also move thousands of items with a few commands.
+	timePerByte = time.Microsecond
 )
 
 // maxNested limits the nesting of tables in a script's reply and in MessagePack data.

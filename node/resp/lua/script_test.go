@@ -311,6 +311,39 @@ func TestTimeLimitWithSlowInstructions(t *testing.T) {
 	})
 }
 
+// bulkStore takes 600 ms for every command, and replies with a string of 1 MiB.
+type bulkStore struct{ slowStore }
+
+func (s *bulkStore) Call(args [][]byte, resp3 bool) ([]byte, error) {
+	_, err := s.slowStore.Call(args, resp3)
+	return fmt.Appendf(nil, "$%d\r\n%s\r\n", 1<<20, make([]byte, 1<<20)), err
+}
+
+// A script that moves much data gets more time, but only up to a maximum. Laravel moves all due jobs in one
+// script, so a script that always runs out of time would block its delayed jobs forever.
+func TestTimeLimitGrowsWithData(t *testing.T) {
+	reader, writer := new(bulkStore), new(slowStore)
+	for _, c := range []struct {
+		source string
+		store  Commands
+		calls  *int
+	}{
+		{`while true do redis.call("get", "k") end`, reader, &reader.calls},
+		{`while true do redis.call("set", "k", ARGV[1]) end`, writer, &writer.calls},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			s, err := Compile(c.source)
+			if err != nil {
+				t.Fatal(err)
+			}
+			_, err = s.Run(t.Context(), Input{Commands: c.store, Args: []string{strings.Repeat("x", 1<<20)}, Limits: DefaultLimits})
+			if _, stopped := errors.AsType[*LimitError](err); !stopped || *c.calls != 6 {
+				t.Errorf("%s: %d commands of 600 ms ran, want 6 within 3.5 s: %v", c.source, *c.calls, err)
+			}
+		})
+	}
+}
+
 // The default instruction and memory limits allow a script to run 100,000 commands.
 func TestDefaultLimitsAllowManyCommands(t *testing.T) {
 	s, err := Compile(`for i = 1, 100000 do redis.call("get", i) end`)
