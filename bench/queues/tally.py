@@ -52,12 +52,13 @@ def done():
         return collections.Counter(int(line) for line in notes)
 
 
-def wait(jobs, patience=PATIENCE):
-    """Return once all jobs are done, or none has finished for the given number of seconds."""
+def wait(jobs, patience=PATIENCE, supervise=lambda: None):
+    """Return once all jobs are done, or none has finished for the given number of seconds. Call supervise regularly until then."""
     size, since = 0, time.monotonic()
     while time.monotonic() - since < patience and not jobs <= done().keys():
         if os.path.getsize(NOTES) > size:
             size, since = os.path.getsize(NOTES), time.monotonic()
+        supervise()
         time.sleep(0.2 + JOBS / 50000)  # poll less often in large runs, because counting takes CPU time from the worker
 
 
@@ -81,6 +82,13 @@ def run(put, worker, check=lambda: None):
             except Exception as error:  # skip a job that could not be enqueued, as a web server would
                 print(f"job {job} was refused: {error!r}", file=sys.stderr)
 
+    def restart_workers():
+        """Restart the workers that have exited, as a process supervisor would. Celery's worker exits after any error reply."""
+        for i, process in enumerate(processes):
+            if process.poll() is not None:
+                print(f"restarting a worker that exited with status {process.returncode}", file=sys.stderr)
+                processes[i] = subprocess.Popen(process.args)
+
     processes = [subprocess.Popen([os.path.join(os.path.dirname(sys.executable), worker[0]), *worker[1:]]) for _ in range(WORKERS)]
     try:
         wait({0}, min(PATIENCE, 30))
@@ -91,7 +99,7 @@ def run(put, worker, check=lambda: None):
             others.map(store, range(2, WORKERS + 1))
             store(1)
         time.sleep(max(due - time.monotonic(), 0))
-        wait(stored)
+        wait(stored, supervise=restart_workers)
         time.sleep(2)  # wait for duplicate runs of jobs
         times = done()
         once = sum(n == 1 for n in times.values())
