@@ -120,7 +120,7 @@ func Start(ctx context.Context, cfg Config, log *zap.Logger) (*Node, error) {
 	n.secrets.ordered.Store(&cfg.Secrets)
 	n.running, n.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	for _, step := range []func() error{
-		n.initTLS, n.resolveHosts, n.openListeners, n.openStore, n.checkDefaultN, n.openLossDetector, n.loadSecretUse,
+		n.initTLS, n.resolveHosts, n.openListeners, n.openStore, n.checkReplicationFactors, n.openLossDetector, n.loadSecretUse,
 		n.startGossip, n.connectPeers, n.startServers,
 	} {
 		if err := step(); err != nil {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/http"
 	"strconv"
 	"strings"
 	"sync"
@@ -15,6 +16,7 @@ import (
 	client "github.com/redis/go-redis/v9"
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp"
 )
@@ -388,4 +390,28 @@ func TestRedisBlockedClientsMetric(t *testing.T) {
 	scrapeUntil(t, n, "starling_redis_blocked_clients 1\n")
 	runRedis(t, n, "LPUSH jobs one")
 	scrapeUntil(t, n, "starling_redis_blocked_clients 0\n")
+}
+
+// Neither a bucket with a name from an earlier release nor a change of settings takes a database away from the
+// bucket that holds its keys.
+func TestRedisDatabaseKeepsItsBucket(t *testing.T) {
+	t.Parallel()
+	n := startRedis(t, 3)[0]
+	runRedis(t, n, "SET k v")
+	for _, name := range []string{"redis-0", "redis-0~tag"} {
+		res := doRequest(t, http.MethodPut, n.ClientURL()+"/buckets/"+name, nil, strings.NewReader(`{"policy": "lww", "home": true}`))
+		if res.status != http.StatusConflict || !strings.Contains(res.body, "redis-0~slot") {
+			t.Errorf("creating %s: %+v, want a refusal that names the database's bucket", name, res)
+		}
+	}
+	cfg := n.cfg
+	if err := n.Close(); err != nil {
+		t.Fatal(err)
+	}
+	cfg.Redis = resp.Settings{Listen: "127.0.0.1:0", R: coordinator.All, W: coordinator.One} // too low for a new bucket with homes
+	n = startNode(t, cfg)
+	waitReady(t, n)
+	if got := runRedis(t, n, "GET k"); got != "v" {
+		t.Errorf("GET returned %q, and the buckets are %v", got, n.Buckets().Names())
+	}
 }

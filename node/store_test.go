@@ -100,48 +100,59 @@ func damageLogs(t *testing.T, dir string) {
 	}
 }
 
-// A node refuses another default replication factor until every bucket with records sets its own.
-func TestDefaultNChange(t *testing.T) {
+// A node refuses another default-n or redis-n until every bucket that has records and depends on it sets its own n.
+func TestReplicationFactorChange(t *testing.T) {
 	t.Parallel()
 	cfg := testConfig(t, 0, 1, nil)
-	restart := func(n *Node, defaultN int) (*Node, error) {
+	cfg.Redis.Listen = "127.0.0.1:0"
+	n := startNode(t, cfg)
+	restart := func(defaultN, redisN int) error {
 		if err := n.Close(); err != nil {
 			t.Fatal(err)
 		}
-		cfg.Defaults.N = defaultN
-		return Start(t.Context(), cfg, zap.NewNop())
-	}
-	mustRestart := func(n *Node, defaultN int) *Node {
-		n, err := restart(n, defaultN)
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(func() { _ = n.Close() })
-		waitReady(t, n)
-		return n
-	}
-	n := mustRestart(startNode(t, cfg), 1) // a node without data accepts the change
-	for _, path := range []string{"PUT /kv/carts/ann", "PUT /kv/emptied/bob", "DELETE /kv/emptied/bob"} {
-		method, path, _ := strings.Cut(path, " ")
-		if res := doRequest(t, method, n.ClientURL()+path+"?overwrite=true", nil, nil); res.status >= http.StatusMultipleChoices {
-			t.Fatalf("%s %s: %+v", method, path, res)
-		}
-	}
-	for _, tt := range []struct{ listed, fix string }{{"(carts, emptied)", "carts"}, {"(emptied)", "emptied"}} {
-		changed, err := restart(n, 3)
+		cfg.Defaults.N, cfg.Redis.N = defaultN, redisN
+		started, err := Start(t.Context(), cfg, zap.NewNop())
 		if err == nil {
-			t.Fatalf("the node started with another default-n; closing it: %v", changed.Close())
+			n = started
+			t.Cleanup(func() { _ = started.Close() })
+			waitReady(t, n)
 		}
-		if _, ok := errors.AsType[*ConfigError](err); !ok || !strings.Contains(err.Error(), tt.listed) {
-			t.Fatalf("got %v, want a configuration error that lists %s", err, tt.listed)
+		return err
+	}
+	if err := restart(1, 0); err != nil {
+		t.Fatal("a node without data refused the change:", err)
+	}
+	for _, request := range []string{"PUT /kv/carts/ann", "PUT /kv/emptied/bob", "DELETE /kv/emptied/bob"} {
+		method, path, _ := strings.Cut(request, " ")
+		if res := doRequest(t, method, n.ClientURL()+path+"?overwrite=true", nil, nil); res.status >= http.StatusMultipleChoices {
+			t.Fatalf("%s: %+v", request, res)
 		}
-		n = mustRestart(n, 1)
-		if _, err := n.PutBucket(t.Context(), tt.fix, bucket.Change{Properties: bucket.Properties{N: 3}}); err != nil {
+	}
+	runRedis(t, n, "SET k v")
+	for _, tt := range []struct {
+		defaultN, redisN int
+		listed, fix      string
+	}{
+		{3, 1, "carts --n 1, emptied --n 1, redis-0~slot --n 1", "carts"},
+		{1, 3, "redis-0~slot --n 1", "redis-0~slot"},
+		{3, 0, "emptied --n 1", "emptied"},
+	} {
+		err := restart(tt.defaultN, tt.redisN)
+		if _, ok := errors.AsType[*ConfigError](err); !ok || !strings.HasSuffix(err.Error(), "these: "+tt.listed) {
+			t.Fatalf("default-n=%d, redis-n=%d: got %v, want a configuration error that lists %s", tt.defaultN, tt.redisN, err, tt.listed)
+		}
+		if err := restart(1, 0); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := n.PutBucket(t.Context(), tt.fix, bucket.Change{Properties: bucket.Properties{N: 1}, KeepPolicy: true}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	n = mustRestart(n, 3)
-	if res := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/carts/ann", nil, nil); res.status != http.StatusOK {
-		t.Errorf("GET after the change: %+v", res)
+	if err := restart(3, 5); err != nil {
+		t.Fatal(err)
+	}
+	res, value := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/carts/ann", nil, nil), runRedis(t, n, "GET k")
+	if res.status != http.StatusOK || value != "v" {
+		t.Errorf("after the change, HTTP returned %+v, and Redis %q", res, value)
 	}
 }

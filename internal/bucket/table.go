@@ -68,6 +68,12 @@ func (t Table) Get(name string) (e Entry, ok bool) {
 	return e, ok
 }
 
+// Has reports whether a bucket has been created and is not deleted.
+func (t Table) Has(name string) bool {
+	e, known := t.Get(name)
+	return known && !e.Deleted
+}
+
 // Names returns the sorted names of the buckets that are not deleted.
 func (t Table) Names() []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(t.entries)), func(name string) bool { return t.entries[name].Deleted })
@@ -108,12 +114,15 @@ type Change struct {
 
 // Put creates a bucket or replaces all of its properties. The argument by is the node that makes the change.
 func (t Table) Put(name string, c Change, by kv.NodeID, now time.Time) (Table, error) {
-	if other, known := t.Get(c.Unless); known && !other.Deleted {
+	if t.Has(c.Unless) {
 		return t, nil
 	}
 	e, known := t.Get(name)
 	fresh := !known || e.Deleted
 	if err := t.checkLimits(name, known, fresh); err != nil {
+		return t, err
+	}
+	if err := t.checkRedisName(name); err != nil {
 		return t, err
 	}
 	at := e.nextStamp(by, now)

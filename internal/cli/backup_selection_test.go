@@ -197,3 +197,37 @@ func TestRestoreIntoAnotherBucket(t *testing.T) {
 		}
 	}
 }
+
+// A restore must not hide the keys of a Redis database whose bucket has another name in the backup.
+func TestRestoreIntoRenamedDatabase(t *testing.T) {
+	t.Parallel()
+	old, c := startBackupCluster(t, node.RepairOptions{}), startBackupCluster(t, node.RepairOptions{})
+	for _, name := range []string{"redis-0~tag", "redis-0~slot"} { // the database uses the first of these
+		old.run("bucket", "set", name, "--policy=lww", "--home")
+	}
+	old.do("SET", "saved", "v")
+	c.repository = old.repository
+	old.run("backup", "create", c.repository)
+	c.do("SET", "live", "v")
+	checkKeys := func(want ...string) {
+		t.Helper()
+		keys, err := c.redis[0].Keys(t.Context(), "*").Result()
+		if slices.Sort(keys); err != nil || !slices.Equal(keys, want) {
+			t.Fatalf("database 0 has the keys %q and the error %v, want %q", keys, err, want)
+		}
+	}
+
+	if r := c.try("backup", "restore", c.repository); r.code != base.ExitUsage || !strings.Contains(r.err, "--into redis-0~slot") {
+		t.Errorf("a whole restore: %+v, want a refusal that names the remedy", r)
+	}
+	checkKeys("live")
+	c.restore("--database=0", "--into=redis-0~slot")
+	checkKeys("live", "saved")
+
+	c = startBackupCluster(t, node.RepairOptions{})
+	c.repository = old.repository
+	for range 2 {
+		c.restore()
+		checkKeys("saved")
+	}
+}

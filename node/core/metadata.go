@@ -20,7 +20,7 @@ const (
 	metadataRestore       = "restore"
 	metadataBackup        = "backup"
 	MetadataCopies        = "copies"
-	MetadataDefaultN      = "default-n"
+	MetadataFactors       = "factors"
 )
 
 // metadataStore keeps metadata in the node's store, where updates are serialized with record writes. It

@@ -15,66 +15,21 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// Each Redis database is a bucket. One command can change several keys atomically only if they are in the
-// same group. With the default bucket names:
-//
-//   - In databases 0 to 7, keys with the same {tag} form a group.
-//   - From database 8 on, all keys of a database form one group.
-//
-// Buckets from earlier releases keep their names, because renaming a bucket would move its keys to other
-// nodes.
-
-// firstSingleGroupDB is the lowest database that needs no {tag}: from here on, one command can change any set
-// of keys atomically.
-const firstSingleGroupDB = 8
-
-// bucketOf returns the name of a database's bucket. Starling releases have used different names, so it tries
-// them from oldest to newest and returns the first that exists. If none exists, it returns the name to
-// create.
+// bucketOf returns the name of a database's bucket, or the name to create if it has none. The settings may choose
+// that name, but never take a database away from an existing bucket, whose keys would then seem to be lost.
 func (s Settings) bucketOf(t bucket.Table, db int) string {
-	exists := func(name string) bool {
-		e, exists := t.Get(name)
-		return exists && !e.Deleted
+	if !s.grouped {
+		return s.Buckets[db]
 	}
-	name := s.Buckets[db]
-	if !s.grouped || exists(name) || s.obstacleToHomes(name, bucket.Properties{}) != "" {
-		return name
+	name := bucket.RedisBucket(db, t.Has)
+	if !t.Has(name) && s.obstacleToHomes(name, bucket.Properties{}) != "" {
+		return s.Buckets[db] // a bucket with key groups would have to be linearizable
 	}
-	return addGroupSuffix(name, db, exists)
+	return name
 }
 
-// defaultBucketFormat is the name of a database's bucket without its suffix, unless the operator names the
-// buckets.
-const defaultBucketFormat = "redis-%d"
-
-// DefaultBucket returns the bucket that a database uses with the default settings, given the buckets that
-// exist. If the database has none, it returns the name to create.
-func DefaultBucket(db int, exists func(name string) bool) string {
-	name := fmt.Sprintf(defaultBucketFormat, db)
-	if exists(name) {
-		return name
-	}
-	return addGroupSuffix(name, db, exists)
-}
-
-// DefaultDatabase returns the database that would use the named bucket with the default settings, if any.
-func DefaultDatabase(name string) (db int, ok bool) {
-	_, err := fmt.Sscanf(name, defaultBucketFormat, &db)
-	return db, err == nil && DefaultBucket(db, func(other string) bool { return other == name }) == name
-}
-
-func addGroupSuffix(name string, db int, exists func(name string) bool) string {
-	switch {
-	case db >= firstSingleGroupDB:
-		return name + kv.GroupAll
-	case exists(name + kv.GroupTag):
-		return name + kv.GroupTag
-	default:
-		return name + kv.GroupSlot
-	}
-}
-
-func (s Settings) allBuckets(t bucket.Table) []string {
+// DatabaseBuckets returns the name of each database's bucket, including those that do not exist yet.
+func (s Settings) DatabaseBuckets(t bucket.Table) []string {
 	names := make([]string, len(s.Buckets))
 	for db := range names {
 		names[db] = s.bucketOf(t, db)
@@ -162,7 +117,7 @@ func (c *client) lacksHomes() bool {
 // the reason why the bucket cannot be made linearizable, or to the empty string if it can.
 func (s Settings) BucketsWithoutHomes(t bucket.Table) map[string]string {
 	all := make(map[string]string)
-	for _, name := range s.allBuckets(t) {
+	for _, name := range s.DatabaseBuckets(t) {
 		if e, exists := t.Get(name); exists && !e.Deleted && !e.HasHomes {
 			all[name] = s.obstacleToHomes(name, e.Properties)
 		}
@@ -218,7 +173,7 @@ func handleFlushDB(c *command.Call) error {
 }
 
 func handleFlushAll(c *call) error {
-	return c.flushBuckets(c.server.allBuckets(c.server.Properties.Table())...)
+	return c.flushBuckets(c.server.DatabaseBuckets(c.server.Properties.Table())...)
 }
 
 func checkFlushArgs(c *command.Call) error {

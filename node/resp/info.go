@@ -223,7 +223,7 @@ func infoMemory() string {
 
 func (c *call) infoKeys() string {
 	var out strings.Builder
-	for db, name := range c.server.allBuckets(c.server.Properties.Table()) {
+	for db, name := range c.server.DatabaseBuckets(c.server.Properties.Table()) {
 		if _, exists := c.server.Properties.Table().Get(name); !exists || !c.client.visitor.CanRead(name) {
 			continue
 		}

@@ -55,7 +55,7 @@ func (s Settings) WithDefaults(defaults coordinator.Defaults) (Settings, error) 
 	if len(s.Buckets) == 0 {
 		s.grouped = true
 		for i := range defaultDatabases {
-			s.Buckets = append(s.Buckets, fmt.Sprintf(defaultBucketFormat, i))
+			s.Buckets = append(s.Buckets, bucket.RedisBaseName(i))
 		}
 	}
 	for i, name := range s.Buckets {

@@ -11,7 +11,6 @@ import (
 	"github.com/starling-kv/starling/internal/cli/base"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
-	"github.com/starling-kv/starling/node/resp"
 )
 
 // bucketProperties holds the properties of buckets by name.
@@ -30,6 +29,12 @@ func parseBuckets(documents []json.RawMessage) bucketProperties {
 }
 
 func (p bucketProperties) has(name string) bool { return p[name].Bucket != "" }
+
+// isShadowed reports whether a bucket is named for a Redis database that prefers another of the buckets.
+func (p bucketProperties) isShadowed(name string) bool {
+	_, _, shadowed := bucket.FindRedisRival(name, p.has)
+	return shadowed
+}
 
 // get returns the properties of a bucket, or the defaults if it has none.
 func (p bucketProperties) get(name string) schema.Bucket {
@@ -50,7 +55,10 @@ func (s *Cluster) restoreBuckets(ctx context.Context, selected string) (created 
 	if s.dryRun {
 		return created, nil
 	}
-	for _, name := range created {
+	// The cluster refuses a bucket that would take over a Redis database, so create the preferred buckets first.
+	preferred := slices.DeleteFunc(slices.Clone(created), missing.isShadowed)
+	shadowed := slices.DeleteFunc(slices.Clone(created), func(name string) bool { return !missing.isShadowed(name) })
+	for _, name := range slices.Concat(preferred, shadowed) {
 		properties, err := json.Marshal(missing[name])
 		if err == nil {
 			err = s.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
@@ -74,9 +82,9 @@ func (s *Cluster) findMissingBuckets(ctx context.Context, selected string) (miss
 	if err != nil {
 		return nil, err
 	}
-	present, missing := parseBuckets(documents), parseBuckets(s.manifest.Buckets)
-	if s.into != "" {
-		if missing, err = s.planTargetBucket(ctx, missing, present, selected); err != nil {
+	present, saved := parseBuckets(documents), parseBuckets(s.manifest.Buckets)
+	if missing = maps.Clone(saved); s.into != "" {
+		if missing, err = s.planTargetBucket(ctx, saved, present, selected); err != nil {
 			return nil, err
 		}
 		selected = s.into
@@ -84,10 +92,11 @@ func (s *Cluster) findMissingBuckets(ctx context.Context, selected string) (miss
 	maps.DeleteFunc(missing, func(name string, _ schema.Bucket) bool {
 		return selected != "" && name != selected || present.has(name) || !s.undelete && s.Deletes()[name] > 0
 	})
-	if missing.has(selected) {
-		err = checkRedisBucket(selected, present)
+	used := maps.Clone(missing)
+	if selected == "" { // a bucket that its Redis database did not use in the backup need not be used here either
+		maps.DeleteFunc(used, func(name string, _ schema.Bucket) bool { return saved.isShadowed(name) })
 	}
-	return missing, err
+	return missing, checkRedisBuckets(used, present)
 }
 
 // planTargetBucket returns the properties with which to create the bucket of --into. It returns none if that
@@ -134,13 +143,14 @@ func checkCompatible(source, target schema.Bucket) error {
 	return nil
 }
 
-// checkRedisBucket returns an error if creating the named bucket would give a Redis database a second bucket.
+// checkRedisBuckets returns an error if creating the missing buckets would give a Redis database a second bucket.
 // The database would use only one of them, and the keys of the other would seem to be lost.
-func checkRedisBucket(name string, present bucketProperties) error {
-	db, ok := resp.DefaultDatabase(name)
-	if current := resp.DefaultBucket(db, present.has); ok && present.has(current) {
-		return base.Usagef("Redis database %d uses bucket %s, not %s: add --into %[2]s, or create %[3]s first with starling bucket set",
-			db, current, name)
+func checkRedisBuckets(missing, present bucketProperties) error {
+	for _, name := range slices.Sorted(maps.Keys(missing)) {
+		if db, rival, ok := bucket.FindRedisRival(name, present.has); ok {
+			return base.Usagef("Redis database %d uses bucket %s, not %s: restore it with --database %[1]d --into %[2]s, and other buckets "+
+				"with --bucket; or, if its current keys are not needed, first run starling bucket delete %[2]s --with-keys", db, rival, name)
+		}
 	}
 	return nil
 }

@@ -6,9 +6,9 @@ import (
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/cli/base"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/resp"
 )
 
 // selectionFlags limit a restore to a part of the backup. They are nil unless given, so that an empty argument,
@@ -62,7 +62,7 @@ func (f selectionFlags) resolveSelection(ctx context.Context, v *repository.Repo
 	}
 	if f.Database != nil {
 		saved := parseBuckets(m.Buckets)
-		if s.Bucket = resp.DefaultBucket(int(*f.Database), saved.has); !saved.has(s.Bucket) {
+		if s.Bucket = bucket.RedisBucket(int(*f.Database), saved.has); !saved.has(s.Bucket) {
 			return s, base.WithExitCode(base.ExitNotFound, fmt.Errorf("backup %s does not contain Redis database %d: "+
 				"choose another backup with --at, or use --bucket if the nodes run with --redis-buckets", m.ID, *f.Database))
 		}

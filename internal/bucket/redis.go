@@ -1,0 +1,65 @@
+package bucket
+
+import (
+	"fmt"
+
+	"github.com/starling-kv/starling/kv"
+)
+
+// Each Redis database is a bucket. One command can change several keys atomically only if they are in the
+// same group. With the default bucket names:
+//
+//   - In databases 0 to 7, keys with the same {tag} form a group.
+//   - From database 8 on, all keys of a database form one group.
+//
+// Buckets from earlier releases keep their names, because renaming a bucket would move its keys to other
+// nodes.
+
+const (
+	// redisNameFormat is the default name of a database's bucket, without its suffix.
+	redisNameFormat = "redis-%d"
+	// firstSingleGroupDB is the lowest database that needs no {tag}: from here on, one command can change any
+	// set of keys atomically.
+	firstSingleGroupDB = 8
+)
+
+// RedisBaseName returns the default name of a Redis database's bucket, without the suffix for its key groups.
+func RedisBaseName(db int) string { return fmt.Sprintf(redisNameFormat, db) }
+
+// RedisBucket returns the bucket that a Redis database uses, given the buckets that exist.
+// Releases have used different suffixes, so it tries them from oldest to newest and returns the first name that
+// exists. If none exists, it returns the name to create.
+func RedisBucket(db int, exists func(name string) bool) string {
+	switch base := RedisBaseName(db); {
+	case exists(base):
+		return base
+	case db >= firstSingleGroupDB:
+		return base + kv.GroupAll
+	case exists(base + kv.GroupTag):
+		return base + kv.GroupTag
+	default:
+		return base + kv.GroupSlot
+	}
+}
+
+// FindRedisRival reports whether name is one of the default bucket names of a Redis database that already uses
+// another bucket. If so, it returns the database and that bucket.
+func FindRedisRival(name string, exists func(name string) bool) (db int, rival string, ok bool) {
+	if _, err := fmt.Sscanf(name, redisNameFormat, &db); err != nil {
+		return 0, "", false
+	}
+	rival = RedisBucket(db, exists)
+	isDefaultName := RedisBucket(db, func(other string) bool { return other == name }) == name
+	return db, rival, isDefaultName && rival != name && exists(rival)
+}
+
+// checkRedisName refuses a new bucket that a Redis database would prefer to its current bucket. The database's
+// keys would disappear for all its clients.
+func (t Table) checkRedisName(name string) error {
+	db, rival, ok := FindRedisRival(name, t.Has)
+	if ok && RedisBucket(db, func(other string) bool { return other == name || t.Has(other) }) == name {
+		return fmt.Errorf("%w: Redis database %d would switch to it from bucket %s, whose keys would disappear; "+
+			"name %[3]s instead, or delete it first", ErrRefused, db, rival)
+	}
+	return nil
+}
