@@ -13,7 +13,8 @@ const jobs = Number(process.env.JOBS || 10)
 const patience = Number(process.env.PATIENCE || 100) * 1000 // time without progress after which the remaining jobs count as lost
 const payloadBytes = Number(process.env.PAYLOAD || 0) // bytes of text in each job
 const delayedJobs = Number(process.env.DELAYED_JOBS || 1) // the jobs from 1 to this number are delayed
-const delay = Number(process.env.DELAY || 1) * 1000 // time from the start of enqueuing until all delayed jobs are due
+const delay = Number(process.env.DELAY || 1) * 1000 // time from the start of enqueuing until the first delayed job is due
+const spread = Number(process.env.SPREAD || 0) * 1000 // time over which the delayed jobs become due
 const sleep = ms => new Promise(resolve => setTimeout(resolve, ms))
 
 const connect = () => new IORedis(url, { maxRetriesPerRequest: null })
@@ -68,7 +69,8 @@ async function main() {
   const due = Date.now() + delay
   let late = 0 // delayed jobs that were enqueued after they were due
   const put = async n => {
-    await queue.add('paint', makeData(n), { delay: n <= delayedJobs ? Math.max(due - Date.now(), 1) : 0, attempts: 2 })
+    const remaining = n <= delayedJobs ? Math.max(due + Math.round(spread * (n - 1) / delayedJobs) - Date.now(), 1) : 0
+    await queue.add('paint', makeData(n), { delay: remaining, attempts: 2 })
     stored.push(n)
     if (n <= delayedJobs && Date.now() > due) late++
   }

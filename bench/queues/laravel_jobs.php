@@ -1,5 +1,5 @@
 <?php
-// Test jobs for Laravel's Redis queue driver. This file is both the producer and, with the argument queue:work, the application's `artisan`.
+// Test jobs for Laravel's Redis queue driver. This file runs the check, and starts itself as the producers and as `artisan queue:work`.
 // As in any Laravel application, the variable REDIS_CLIENT selects the client library: phpredis (the default) or predis.
 
 require 'Illuminate/autoload.php';
@@ -19,7 +19,8 @@ define('WORKERS', (int) env('WORKERS', 1));
 define('PATIENCE', (int) env('PATIENCE', 100)); // seconds without progress after which the remaining jobs count as lost
 define('PAYLOAD', (int) env('PAYLOAD', 0)); // bytes of text in each job
 define('DELAYED_JOBS', (int) env('DELAYED_JOBS', 1)); // the jobs from 1 to this number are delayed
-define('DELAY', (int) env('DELAY', 1)); // seconds from the start of enqueuing until all delayed jobs are due
+define('DELAY', (int) env('DELAY', 1)); // seconds from the start of enqueuing until the first delayed job is due
+define('SPREAD', (int) env('SPREAD', 0)); // seconds over which the delayed jobs become due
 
 class Work implements ShouldQueue
 {
@@ -55,6 +56,9 @@ function makePayload(int $job): string
 }
 
 // Returns an application with only the services that a queue needs. retry_after has Laravel's default value.
+//
+// read_timeout must exceed the longest time that a node takes to reply. After a timeout, phpredis 5 keeps using the connection, and takes
+// the late reply for that of its next command.
 function createApplication(): Application
 {
     $client = env('REDIS_CLIENT', 'phpredis');
@@ -64,7 +68,7 @@ function createApplication(): Application
     }
     $app = new Application(__DIR__);
     $app->instance('config', new Illuminate\Config\Repository([
-        'database' => ['redis' => ['client' => $client, 'default' => ['url' => getenv('REDIS_URL')]]],
+        'database' => ['redis' => ['client' => $client, 'default' => ['url' => getenv('REDIS_URL'), 'read_timeout' => 120]]],
         'queue' => [
             'default' => 'redis',
             'connections' => ['redis' => ['driver' => 'redis', 'queue' => env('QUEUE', 'first'), 'retry_after' => 90, 'block_for' => 5]],
@@ -121,36 +125,58 @@ function awaitJobs(array $jobs, float $patience, array &$workers): void
     }
 }
 
-function runProducer(): int
+// Enqueues every WORKERS-th job. For each stored job, it writes a line to the file $log: the job's number, and 1 if the job is a delayed
+// job that was enqueued after the time $due.
+function enqueueJobs(int $first, int $due, string $log): int
 {
     $queue = createApplication()['queue']->connection();
-    $queue->push(new Work(0, makePayload(0)));
-    $stored = [0 => true];
-    $workers = [];
-    register_shutdown_function(function () use (&$workers) {
-        array_map('proc_terminate', $workers);
-    });
-    awaitJobs($stored, min(PATIENCE, 30), $workers); // so that the workers are blocked on an empty queue when the other jobs arrive
-    countRuns() || fail('the worker has not done the first job');
-
-    $due = now()->addSeconds(DELAY);
-    $late = 0; // delayed jobs that were enqueued after they were due
-    for ($job = 1; $job < JOBS; $job++) {
+    for ($job = $first; $job < JOBS; $job += WORKERS) {
         try {
             $work = new Work($job, makePayload($job));
-            $job <= DELAYED_JOBS ? $queue->later($due, $work) : $queue->push($work);
-            $stored[$job] = true;
-            $late += (int) ($job <= DELAYED_JOBS && $due->isPast());
+            $delayed = $job <= DELAYED_JOBS;
+            $delayed ? $queue->later($due + intdiv(SPREAD * ($job - 1), DELAYED_JOBS) - time(), $work) : $queue->push($work);
+            file_put_contents($log, $job . ' ' . (int) ($delayed && time() >= $due) . "\n", FILE_APPEND);
         } catch (Exception $error) { // skip a job that could not be enqueued, as a web server would
             error_log("job $job was refused: {$error->getMessage()}");
             $queue = createApplication()['queue']->connection(); // the next web request would have a new connection
         }
-        superviseWorkers($workers);
     }
-    while ($due->isFuture()) {
+    return 0;
+}
+
+// Enqueues all jobs but the first from WORKERS processes, and returns when they are due. The result has a key for each stored job. Its
+// value is 1 for a delayed job that was enqueued too late, and otherwise 0.
+function runProducers(array &$workers): array
+{
+    $due = time() + 1 + DELAY; // Laravel counts whole seconds, so round up
+    $log = tempnam(sys_get_temp_dir(), 'stored');
+    $producers = [];
+    for ($first = 1; $first <= WORKERS; $first++) {
+        $producers[] = proc_open([PHP_BINARY, __FILE__, 'enqueue', $first, $due, $log], [], $pipes);
+    }
+    while (time() < $due || array_filter($producers, fn ($producer) => proc_get_status($producer)['running'])) {
         superviseWorkers($workers);
         sleep(1);
     }
+    $stored = array_column(array_map(fn ($line) => sscanf($line, '%d %d'), file($log)), 1, 0);
+    unlink($log);
+    return $stored;
+}
+
+function runCheck(): int
+{
+    $queue = createApplication()['queue']->connection();
+    $queue->push(new Work(0, makePayload(0)));
+    $stored = [0 => 0];
+    $workers = [];
+    register_shutdown_function(function () use (&$workers) {
+        array_map('proc_terminate', $workers);
+    });
+    awaitJobs($stored, PATIENCE, $workers); // so that the workers are blocked on an empty queue when the other jobs arrive
+    countRuns() || fail('the worker has not done the first job');
+
+    $stored += runProducers($workers);
+    $late = array_sum($stored);
     awaitJobs($stored, PATIENCE, $workers);
     awaitReservedJobs($queue, $workers);
     sleep(2); // wait for duplicate runs of jobs
@@ -177,4 +203,8 @@ function awaitReservedJobs(Illuminate\Queue\RedisQueue $queue, array &$workers):
     }
 }
 
-exit(($argv[1] ?? '') === 'queue:work' ? runArtisan() : runProducer());
+exit(match ($argv[1] ?? '') {
+    'queue:work' => runArtisan(),
+    'enqueue' => enqueueJobs((int) $argv[2], (int) $argv[3], $argv[4]),
+    default => runCheck(),
+});

@@ -14,12 +14,13 @@ other. Default programs: $programs.
 Programs that run only if they are named, and need Java and Maven: $java_programs.
 
   --jobs N                 jobs of each program (10)
-  --workers N              worker processes of Laravel or a Python program, and threads that enqueue a Python program's jobs (1)
+  --workers N              worker processes of Laravel or a Python program, and producers that enqueue its jobs (1)
   --payload BYTES          random text that each job carries; a job whose text arrives damaged counts as lost (0)
-  --delayed N              how many of the jobs are delayed; they all become due at the same time (1)
-  --delay SECONDS          when the delayed jobs are due; the run fails if it takes longer to enqueue them (1 for one
+  --delayed N              how many of the jobs are delayed (1)
+  --delay SECONDS          when the first delayed job is due; the run fails if it takes longer to enqueue them all (1 for one
                            job; otherwise 10, and one more for every 100 delayed jobs and every MB of their payloads)
-  --limit SECONDS          time for each program (150, the delay, and one more for every 20 jobs and every MB of payloads)
+  --spread SECONDS         time over which the delayed jobs become due, one after the other (0: all at the same time)
+  --limit SECONDS          time for each program (150, the delay, the spread, and one more for every 20 jobs and every MB)
   --patience SECONDS       time without progress after which jobs count as lost (100: it takes
                            BullMQ, Laravel, asynq and dramatiq up to 90 to give the jobs of a dead worker to another)
   --acks-late              Celery acknowledges a job when it is done, not before
@@ -35,7 +36,7 @@ fail() {
 	exit 2
 }
 
-export JOBS=10 WORKERS=1 PATIENCE=100 PAYLOAD=${PAYLOAD:-0} DELAYED_JOBS=${DELAYED_JOBS:-1} DELAY='' QUEUE
+export JOBS=10 WORKERS=1 PATIENCE=100 PAYLOAD=${PAYLOAD:-0} DELAYED_JOBS=${DELAYED_JOBS:-1} DELAY='' SPREAD=0 QUEUE
 url='' names='' limit=''
 while [ $# -gt 0 ]; do
 	case $1 in
@@ -46,12 +47,13 @@ while [ $# -gt 0 ]; do
 		if [ "$1" = --payload ]; then PAYLOAD=$2; else DELAYED_JOBS=$2; fi
 		shift
 		;;
-	--jobs | --workers | --delay | --limit | --patience | --visibility-timeout)
+	--jobs | --workers | --delay | --spread | --limit | --patience | --visibility-timeout)
 		[[ ${2:-} =~ ^[1-9][0-9]*$ ]] || fail "$1 needs a whole number"
 		case $1 in
 		--jobs) JOBS=$2 ;;
 		--workers) WORKERS=$2 ;;
 		--delay) DELAY=$2 ;;
+		--spread) SPREAD=$2 ;;
 		--limit) limit=$2 ;;
 		--patience) PATIENCE=$2 ;;
 		*) export VISIBILITY_TIMEOUT=$2 ;;
@@ -70,7 +72,7 @@ for name in $names; do
 done
 ((DELAYED_JOBS <= 1 || DELAYED_JOBS < JOBS)) || fail "--delayed must be less than --jobs, because the first job is never delayed"
 : "${DELAY:=$((DELAYED_JOBS <= 1 ? 1 : 10 + DELAYED_JOBS / 100 + DELAYED_JOBS * PAYLOAD / 1000000))}"
-: "${limit:=$((150 + DELAY + JOBS / 20 + JOBS * PAYLOAD / 1000000))}"
+: "${limit:=$((150 + DELAY + SPREAD + JOBS / 20 + JOBS * PAYLOAD / 1000000))}"
 export REDIS_URL=$url PYTHONDONTWRITEBYTECODE=1
 CACHE=${CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/starling-queues}
 mkdir -p "$CACHE/logs"
@@ -113,7 +115,8 @@ laravel() {
 }
 
 asynq() {
-	[ "$PAYLOAD $DELAYED_JOBS $DELAY" = "0 1 1" ] || { echo "error: asynq does not support --payload, --delayed or --delay" && return 1; }
+	[ "$PAYLOAD $DELAYED_JOBS $DELAY $SPREAD" = "0 1 1 0" ] ||
+		{ echo "error: asynq does not support --payload, --delayed, --delay or --spread" && return 1; }
 	mkdir -p "$dir" && cp asynq_jobs.go.txt "$dir/main.go" || return
 	(
 		cd "$dir" || exit
@@ -126,6 +129,7 @@ asynq() {
 
 # install_java installs a Java program. The last line that its installer prints is the version.
 install_java() {
+	[ "$SPREAD" = 0 ] || { echo "error: $program does not support --spread" && return 1; }
 	local output status
 	output=$(java/install.sh "$dir" "$program" "$wanted")
 	status=$?

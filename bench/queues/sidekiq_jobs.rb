@@ -11,7 +11,8 @@ JOBS = (ENV["JOBS"] || 10).to_i
 PATIENCE = (ENV["PATIENCE"] || 100).to_f # seconds without progress after which the remaining jobs count as lost
 PAYLOAD = (ENV["PAYLOAD"] || 0).to_i # bytes of text in each job
 DELAYED_JOBS = (ENV["DELAYED_JOBS"] || 1).to_i # the jobs from 1 to this number are delayed
-DELAY = (ENV["DELAY"] || 1).to_i # seconds from the start of enqueuing until all delayed jobs are due
+DELAY = (ENV["DELAY"] || 1).to_i # seconds from the start of enqueuing until the first delayed job is due
+SPREAD = (ENV["SPREAD"] || 0).to_f # seconds over which the delayed jobs become due
 
 # Returns random text that depends only on the job's number, so that the worker can verify it.
 def make_payload(job) = [Random.new(job).bytes(PAYLOAD * 3 / 4 + 1)].pack("m0")[0, PAYLOAD]
@@ -58,7 +59,8 @@ begin
   producers = (1...JOBS).group_by { |job| job % 5 }.values.map do |jobs| # one thread per connection of Sidekiq's client
     Thread.new do
       jobs.each do |job|
-        job <= DELAYED_JOBS ? Work.perform_at(due, job, make_payload(job)) : Work.perform_async(job, make_payload(job))
+        payload = make_payload(job)
+        job <= DELAYED_JOBS ? Work.perform_at(due + SPREAD * (job - 1) / DELAYED_JOBS, job, payload) : Work.perform_async(job, payload)
         stored << job
         late << job if job <= DELAYED_JOBS && Time.now > due
       rescue => error

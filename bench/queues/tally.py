@@ -19,7 +19,8 @@ QUEUE = os.environ.get("QUEUE", "first")
 PATIENCE = float(os.environ.get("PATIENCE", 100))  # seconds without progress after which the remaining jobs count as lost
 PAYLOAD = int(os.environ.get("PAYLOAD", 0))  # bytes of text in each job
 DELAYED_JOBS = int(os.environ.get("DELAYED_JOBS", 1))  # the jobs from 1 to this number are delayed
-DELAY = int(os.environ.get("DELAY", 1))  # seconds from the start of enqueuing until all delayed jobs are due
+DELAY = int(os.environ.get("DELAY", 1))  # seconds from the start of enqueuing until the first delayed job is due
+SPREAD = int(os.environ.get("SPREAD", 0))  # seconds over which the delayed jobs become due
 if "NOTES" not in os.environ:
     os.environ["NOTES"] = tempfile.mkstemp()[1]
 NOTES = os.environ["NOTES"]  # file to which workers append the number of each finished job
@@ -75,7 +76,8 @@ def run(put, worker, check=lambda: None):
     def store(first):
         for job in range(first, JOBS, WORKERS):
             try:
-                put(job, make_payload(job), max(due - time.monotonic(), 0.001) if job <= DELAYED_JOBS else None)
+                delay = max(due + SPREAD * (job - 1) / DELAYED_JOBS - time.monotonic(), 0.001) if job <= DELAYED_JOBS else None
+                put(job, make_payload(job), delay)
                 stored.add(job)
                 if job <= DELAYED_JOBS and time.monotonic() > due:
                     late.add(job)
@@ -91,7 +93,7 @@ def run(put, worker, check=lambda: None):
 
     processes = [subprocess.Popen([os.path.join(os.path.dirname(sys.executable), worker[0]), *worker[1:]]) for _ in range(WORKERS)]
     try:
-        wait({0}, min(PATIENCE, 30))
+        wait({0})
         if not done():
             sys.exit("error: the worker has not done the first job")
         due = time.monotonic() + DELAY
