@@ -53,7 +53,8 @@ public class RedissonJobs {
         var url = URI.create(Tally.URL);
         var config = new Config();
         int database = url.getPath().length() > 1 ? Integer.parseInt(url.getPath().substring(1)) : 0;
-        config.useSingleServer().setAddress(url.getScheme() + "://" + url.getAuthority()).setDatabase(database);
+        config.useSingleServer().setAddress(url.getScheme() + "://" + url.getAuthority()).setDatabase(database)
+            .setTimeout(20_000); // as docs/redis.md advises: the default of 3 seconds gives up before a node does
         redisson = Redisson.create(config);
 
         var executor = redisson.getExecutorService(Tally.QUEUE + ":executor");
