@@ -64,8 +64,8 @@ type AnnouncerConfig struct {
 	// counter on its disk and sends the new value to the other members. If the counter is lower after a
 	// restart, they know that the disk was rolled back to an older state.
 	//
-	// A rollback by less than about one interval may go undetected. So may a longer one, if all members that
-	// know the newer value are down when the node restarts.
+	// A rollback by less than about one interval may go undetected. A longer one goes undetected while all
+	// members that know the newer value are down.
 	CheckpointInterval time.Duration
 	// Acknowledged returns the number of writes that this node has acknowledged. While that number stays the
 	// same, a disk rollback would lose no new writes, so the node sends no periodic reports.
@@ -241,6 +241,9 @@ func (an *Announcer) updateRegistration(now time.Time) {
 	}
 	an.Tracker.settled.Store(settled)
 	an.recordProgress(now, start, wasRegistered, registered, byQuorum)
+	if byQuorum && len(an.Tracker.currentHistory().Recent) > 0 && !slices.ContainsFunc(an.ids, not(an.storedBy(start))) {
+		an.logStoreError(an.Tracker.forgetEarlierStarts())
+	}
 }
 
 // recordProgress lets this node serve requests if registered is true, and otherwise stops it from serving.
@@ -254,7 +257,7 @@ func (an *Announcer) recordProgress(now time.Time, start Start, wasRegistered, r
 		an.Tracker.registered.Store(true)
 		an.Log.Warn("an operator confirmed this start: the node takes part, although too few members are up to rule out a rollback of its disk",
 			zap.Uint64("starts", start.Number))
-	case registered != wasRegistered || byQuorum && len(an.Tracker.currentHistory().Recent) > 0:
+	case registered != wasRegistered || byQuorum && an.Tracker.lastRegistered() < start.Number:
 		an.logStoreError(an.Tracker.setRegistered(registered))
 		msg := "too few members have registered this node's start: the node does not take part in the cluster"
 		if registered {
@@ -385,7 +388,9 @@ func (an *Announcer) handleResult(a announceResult) {
 	case a.err == nil && a.reply.Stored:
 		m.failures, m.next = 0, time.Now().Add(minRetryDelay)
 		m.stored, m.by = a.announced.Tip(), a.reply.By
-		m.remembers = m.remembers || a.announced.InBase(a.reply.Remembered)
+		if known := a.reply.Remembered.Start.Number; known != 0 && known <= an.Tracker.lastRegistered() {
+			m.remembers = true
+		}
 		return
 	case a.err == nil && !an.Tracker.currentHistory().Contains(a.reply.Remembered):
 		m.remembers = true

@@ -723,3 +723,37 @@ func TestConfirmationHidesNoRollback(t *testing.T) {
 		})
 	}
 }
+
+// TestReturningMemberDetectsRollback rolls back a node's disk while the only members that know are down. They
+// must detect the rollback when they return, even if the node has restarted again meanwhile.
+func TestReturningMemberDetectsRollback(t *testing.T) {
+	for _, rolledBack := range []bool{true, false} {
+		withCluster(t, 5, func(c *cluster) {
+			m := c.nodes[1]
+			c.kill(2, 3)
+			old := m.disk.clone()
+			m.acked.Add(1)
+			time.Sleep(checkpointInterval + soon)
+			c.kill(1, 4, 5)
+			if rolledBack {
+				m.disk = old
+			}
+			c.start(2, 3, 1)
+			time.Sleep(soon)
+			c.kill(1)
+			c.start(1)
+			time.Sleep(soon)
+			if s := m.up.Load().Stats(); !s.Registered || s.DataLosses != 0 {
+				t.Errorf("while the members that know are down: %+v", s)
+			}
+			c.start(4)
+			time.Sleep(2 * soon)
+			c.start(5)
+			time.Sleep(2 * soon)
+			l := m.up.Load()
+			if s := l.Stats(); !s.Registered || s.DataLosses > 1 || (s.DataLosses == 1) != rolledBack || len(l.currentHistory().Recent) > 0 {
+				t.Errorf("rolled back: %v; after the members returned: %+v, history %+v", rolledBack, s, l.currentHistory())
+			}
+		})
+	}
+}

@@ -35,9 +35,9 @@ func (p Position) compare(q Position) int {
 	return cmp.Or(cmp.Compare(p.Start.Number, q.Start.Number), cmp.Compare(p.Checkpoint, q.Checkpoint))
 }
 
-// maxRecent limits how many process starts a [History] lists while no quorum has acknowledged them. Beyond
-// the limit, the oldest is forgotten. A member that still remembers that start then wrongly reports a disk
-// rollback, which makes this node fetch its data again.
+// maxRecent limits how many process starts a [History] lists after its Base. Beyond the limit, the oldest is
+// forgotten if no quorum has acknowledged it. A member that still remembers that start then wrongly reports a
+// disk rollback, which makes this node fetch its data again.
 const maxRecent = 64
 
 // History is a disk's record of the runs of its node's process, with the counters that each run reached (see
@@ -46,10 +46,11 @@ const maxRecent = 64
 //
 // History is a value type: its operations return modified copies.
 type History struct {
-	// Base is the latest run of the process whose start a quorum of members has acknowledged. Earlier runs
-	// need not be listed, because that quorum has already checked that the disk lost none of them.
+	// Base is the latest run of the process whose start all members have acknowledged. Earlier runs need not be
+	// listed, because every member has already checked that the disk lost none of them. See
+	// [Tracker.setRegistered] and [History.withStart] for the cases in which a quorum is enough.
 	Base Position
-	// Recent lists the runs of the process since the last start that a quorum acknowledged, oldest first.
+	// Recent lists the runs of the process since Base, oldest first.
 	//
 	// After a disk rollback has been handled, the list also contains the erased run that members remember.
 	// Otherwise they would keep reporting the rollback.
@@ -70,17 +71,19 @@ func (h History) Contains(p Position) bool {
 		slices.ContainsFunc(h.Recent, func(s Position) bool { return s.Start == p.Start && s.Checkpoint >= p.Checkpoint })
 }
 
-// InBase reports whether p belongs to the last run of the process that a quorum of members has acknowledged,
-// or to an earlier run. It returns false for the zero Position, and for a checkpoint that the run has not
-// reached.
-func (h History) InBase(p Position) bool { return p != (Position{}) && p.compare(h.Base) <= 0 }
+// withStart returns a copy of h with s appended as a new run of the process. registered is the number of the
+// latest start that a quorum has acknowledged. If the list is full, a run up to that one becomes the Base, so that
+// a member that returns after many restarts of this node raises no false alarm.
+func (h History) withStart(s Start, registered uint64) History {
+	if len(h.Recent) == maxRecent && h.Recent[0].Start.Number <= registered {
+		h = History{Base: h.Recent[0], Recent: h.Recent[1:]}
+	}
+	return h.withPosition(Position{Start: s})
+}
 
-// withStart returns a copy of h with s appended as a new run of the process.
-func (h History) withStart(s Start) History { return h.withPosition(Position{Start: s}) }
-
-// withRegistration returns a history that holds only the newest entry of h. Call it once a quorum of members
-// has acknowledged that entry, which makes the older entries unnecessary.
-func (h History) withRegistration() History { return History{Base: h.Tip()} }
+// withoutEarlierStarts returns a history that holds only the newest entry of h. Members can then no longer
+// detect a rollback that happened before that start.
+func (h History) withoutEarlierStarts() History { return History{Base: h.Tip()} }
 
 // withCheckpoint returns a copy of h in which the current run's checkpoint counter is one higher. Members use
 // that counter to detect a disk rollback.
@@ -106,7 +109,7 @@ func (h History) withRollback(lost Position, s Start) History {
 	if !h.Contains(lost) {
 		h = h.withPosition(lost)
 	}
-	return h.withStart(s)
+	return h.withPosition(Position{Start: s})
 }
 
 func (h History) withPosition(p Position) History {

@@ -53,15 +53,15 @@ func TestHistory(t *testing.T) {
 			t.Errorf("%s: %v, want %v and %v", what, got, sure, since)
 		}
 	}
-	one := h.withStart(Start{1, 10})
+	one := h.withStart(Start{1, 10}, 0)
 	same("the first start", one, Position{}, at(1, 10, 0))
-	two := one.withStart(Start{2, 20})
+	two := one.withStart(Start{2, 20}, 0)
 	same("a start before the last registered", two, Position{}, at(1, 10, 0), at(2, 20, 0))
 	same("the original history is unchanged", one, Position{}, at(1, 10, 0))
-	three := two.withRegistration().withCheckpoint()
-	same("registered", two.withRegistration(), at(2, 20, 0))
+	three := two.withoutEarlierStarts().withCheckpoint()
+	same("registered", two.withoutEarlierStarts(), at(2, 20, 0))
 	same("a new checkpoint", three, at(2, 20, 1))
-	same("registered again", three.withRegistration(), at(2, 20, 1))
+	same("registered again", three.withoutEarlierStarts(), at(2, 20, 1))
 	same("lost a start", two.withRollback(at(5, 50, 3), Start{6, 60}), Position{}, at(1, 10, 0), at(2, 20, 0), at(5, 50, 3), at(6, 60, 0))
 	same("lost an attempt", two.withRollback(at(1, 11, 0), Start{3, 20}), Position{}, at(1, 10, 0), at(1, 11, 0), at(2, 20, 0), at(3, 20, 0))
 	same("lost checkpoints", three.withRollback(at(2, 20, 7), Start{3, 20}), at(2, 20, 1), at(2, 20, 7), at(3, 20, 0))
@@ -71,12 +71,25 @@ func TestHistory(t *testing.T) {
 func TestHistoryIsBounded(t *testing.T) {
 	var h History
 	for i := range uint64(3 * maxRecent) {
-		h = h.withStart(Start{i + 1, i})
+		h = h.withStart(Start{i + 1, i}, 0)
 	}
 	if len(h.Recent) != maxRecent || h.Tip() != at(3*maxRecent, 3*maxRecent-1, 0) {
 		t.Errorf("%d starts that end with %v", len(h.Recent), h.Tip())
 	}
 	if got, err := decodeHistory(encodeHistory(h)); err != nil || !slices.Equal(got.Recent, h.Recent) {
 		t.Errorf("the longest history cannot be stored: %v, %v", got, err)
+	}
+}
+
+// A member that was down during more restarts of a node than its history can list must not report a rollback.
+func TestFullHistoryKeepsRegisteredStarts(t *testing.T) {
+	var h History
+	for i := range uint64(3 * maxRecent) {
+		h = h.withStart(Start{i + 1, i}, i)
+	}
+	for i := range uint64(3 * maxRecent) {
+		if !h.Contains(at(i+1, i, 0)) {
+			t.Fatalf("start %d is missing from %v", i+1, h)
+		}
 	}
 }

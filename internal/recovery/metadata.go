@@ -29,6 +29,7 @@ type MetadataStore interface {
 // These are the names of the metadata entries. They are part of the disk format.
 const (
 	keyHistory    = "history"  // this node's History
+	keyRegistered = "quorum"   // the latest start that a quorum acknowledged before all members had
 	keyDataLoss   = "fall"     // this node's latest data loss
 	keyUnsynced   = "unsynced" // present if acknowledged writes may be unsynced; holds the OS boot ID at that time
 	keyBoot       = "boot"     // the OS boot in which the node last started

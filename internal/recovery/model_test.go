@@ -304,6 +304,9 @@ func (m *model) register() {
 	enough := HasStartQuorum(m.known, 1, stored) || m.ledger.Registered() && KeepsStartQuorum(m.known, 1, stored)
 	m.alone = enough && (m.alone || len(m.known.Members()) == 1)
 	m.check(m.ledger.setRegistered(enough))
+	if enough && !slices.ContainsFunc(otherMembers(m.known, 1), not(stored)) {
+		m.check(m.ledger.forgetEarlierStarts())
+	}
 	if enough && m.lost && !m.alone {
 		m.Fatalf("registered at %v, but the disk was rolled back and no data loss was recorded", m.ledger.currentHistory().Tip())
 	}

@@ -54,6 +54,7 @@ type Tracker struct {
 
 	mu          sync.RWMutex // never held across disk I/O or any other wait
 	history     History
+	quorumStart uint64 // number of a start that a quorum has acknowledged: see [Tracker.lastRegistered]
 	lastLoss    dataLoss
 	catchup     map[uint16]catchup       // per partition, the replicas that this node has fetched from since it last lost data
 	others      map[kv.NodeID]Position   // the latest start and checkpoint that each other node has announced
@@ -77,7 +78,8 @@ func Open(c TrackerConfig) (*Tracker, error) {
 		suspects: make(map[leaf]struct{}),
 	}
 	for _, step := range []func() error{
-		tr.loadDataLoss, tr.loadOthers, tr.loadGenerations, tr.loadCatchup, tr.loadGeneration, tr.checkUnsynced, tr.recordStart,
+		tr.loadDataLoss, tr.loadOthers, tr.loadGenerations, tr.loadCatchup, tr.loadGeneration, tr.loadQuorumStart,
+		tr.checkUnsynced, tr.recordStart,
 	} {
 		if err := step(); err != nil {
 			return nil, fmt.Errorf("load the recovery state: %w", err)
@@ -89,6 +91,12 @@ func Open(c TrackerConfig) (*Tracker, error) {
 func (tr *Tracker) loadDataLoss() (err error) {
 	tr.lastLoss, err = loadValue(tr.config.Metadata, keyDataLoss, decodeDataLoss)
 	tr.hasLostData.Store(tr.lastLoss.epoch > 0)
+	return err
+}
+
+func (tr *Tracker) loadQuorumStart() error {
+	p, err := loadValue(tr.config.Metadata, keyRegistered, decodePosition)
+	tr.quorumStart = p.Start.Number
 	return err
 }
 
@@ -123,7 +131,7 @@ func (tr *Tracker) recordStart() error {
 			return h, fmt.Errorf("this is start %d, but the history already has start %d: the store and its metadata are from different disks",
 				tr.config.Start.Number, h.Tip().Start.Number)
 		}
-		return h.withStart(tr.config.Start), nil
+		return h.withStart(tr.config.Start, tr.quorumStart), nil
 	})
 }
 
@@ -172,17 +180,51 @@ func (tr *Tracker) currentHistory() History {
 	return tr.history
 }
 
+// lastRegistered returns the number of the latest start that a quorum of members has acknowledged.
+func (tr *Tracker) lastRegistered() uint64 {
+	tr.mu.RLock()
+	defer tr.mu.RUnlock()
+	return max(tr.quorumStart, tr.history.Base.Start.Number)
+}
+
 // setRegistered allows or forbids the node to serve requests. The argument says whether enough members have
-// acknowledged the node's start. If so, the record of earlier starts is no longer needed, and setRegistered
-// first deletes it from the disk.
-func (tr *Tracker) setRegistered(enough bool) error {
-	if enough && len(tr.currentHistory().Recent) > 0 {
-		if err := tr.updateHistory(func(h History) (History, error) { return h.withRegistration(), nil }); err != nil {
-			return err
-		}
+// acknowledged the node's start. If so, setRegistered first records that on the disk.
+//
+// The history keeps the earlier starts for the members that have not replied, because only they may know of a
+// rollback. That is unnecessary if the disk holds no data from before this start: if it is new, or its records
+// have just been moved to quarantine.
+func (tr *Tracker) setRegistered(enough bool) (err error) {
+	tr.mu.RLock()
+	tip := tr.history.Tip()
+	isEmpty := tr.history.Base == (Position{}) || tr.lastLoss.cause == CauseRollback && len(tr.catchup) == 0
+	tr.mu.RUnlock()
+	switch {
+	case !enough || tr.lastRegistered() == tip.Start.Number:
+	case isEmpty:
+		err = tr.forgetEarlierStarts()
+	default:
+		err = tr.storeQuorumStart(tip)
 	}
-	tr.registered.Store(enough)
+	if err == nil {
+		tr.registered.Store(enough)
+	}
+	return err
+}
+
+func (tr *Tracker) storeQuorumStart(p Position) error {
+	if err := tr.config.Metadata.Update(keyRegistered, func([]byte) ([]byte, error) { return encodePosition(p), nil }); err != nil {
+		return fmt.Errorf("store the node's registered start: %w", err)
+	}
+	tr.mu.Lock()
+	defer tr.mu.Unlock()
+	tr.quorumStart = p.Start.Number
 	return nil
+}
+
+// forgetEarlierStarts durably shortens the history to the current start. Call it once all members have
+// acknowledged that start.
+func (tr *Tracker) forgetEarlierStarts() error {
+	return tr.updateHistory(func(h History) (History, error) { return h.withoutEarlierStarts(), nil })
 }
 
 // addCheckpoint durably increments the counter by which other members detect a rollback of this node's disk.
@@ -193,8 +235,8 @@ func (tr *Tracker) addCheckpoint() error {
 // ConfirmStart records an operator's statement that the disk was not rolled back. The node then needs no
 // quorum: it serves requests once every reachable member has acknowledged its restart.
 //
-// The statement is kept only in memory, and does not shorten the node's [History]. So if the operator was
-// wrong, the unreachable members still detect the rollback when they come back.
+// The statement is kept only in memory. If the operator was wrong, the unreachable members still detect the
+// rollback when they come back.
 func (tr *Tracker) ConfirmStart() {
 	tr.confirmed.Store(tr.Start().Number)
 	tr.WakeAnnouncer()
