@@ -694,3 +694,28 @@ func TestCrowded(t *testing.T) {
 		t.Errorf("Number returns %v, %v; want 8", n, err)
 	}
 }
+
+// A write that replaces a counter has removed an increment, even if it saw only one of the increment's attempts.
+// The other attempt must not count when it arrives.
+func TestRetriedIncrementStaysRemoved(t *testing.T) {
+	for _, seen := range []vclock.Actor{1, 3} { // the attempt with the smaller dot normally counts
+		for _, receiptFirst := range []bool{true, false} {
+			retry, stranded := &testReplica{t: t, actor: seen}, &testReplica{t: t, actor: 2}
+			var receipt Record
+			for _, s := range []*testReplica{stranded, retry} {
+				s.add("1", 1)
+				receipt = receipt.Merge(Record{}.Receive(Increment{s.record.Last(), Number{Whole: 1}}, s.authorAt(1)))
+			}
+			if receiptFirst {
+				retry.record = retry.record.Honour(receipt)
+			}
+			retry.set("9", 0, 2)
+			if !receiptFirst {
+				retry.record = retry.record.Honour(receipt)
+			}
+			retry.exchange(stranded)
+			stranded.add("5", 3)
+			stranded.expectNumber("14", 9)
+		}
+	}
+}

@@ -93,7 +93,23 @@ func (r Record) noteRemoved(previous []Version) Record {
 			gone = append(gone, Removed{Dot: v.Dot, Count: t.count, Sum: t.sum})
 		}
 	}
-	return r.addNotes(&Notes{Base: gone})
+	return r.addNotes(&Notes{Base: gone, Void: r.Notes.twinsOf(gone)})
+}
+
+// twinsOf cancels the attempts that have not arrived yet of the retried increments in gone. Such an attempt
+// would take the place of the removed one, and so bring the increment back.
+func (n *Notes) twinsOf(gone []Removed) (void []Repeated) {
+	if n == nil {
+		return nil
+	}
+	for _, i := range n.Void {
+		if slices.ContainsFunc(gone, func(b Removed) bool { return b.Dot.Actor == i.Dot.Actor && b.Dot.Counter >= i.Dot.Counter }) {
+			for _, twin := range i.Twins {
+				void = append(void, Repeated{Increment: Increment{Dot: twin, Amount: i.Amount}})
+			}
+		}
+	}
+	return void
 }
 
 // addNotes returns r with n merged into r.Notes.

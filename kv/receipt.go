@@ -78,8 +78,9 @@ func readIncrement(rd *wire.Reader) Increment {
 
 // Honour makes a retried increment count only once in the counter r. The argument receipt is a record that
 // lists all attempts at that increment (see [Record.Receive]). If r has seen several attempts, only the one
-// with the smallest dot keeps counting. A replica must merge a receipt and call Honour atomically, even if
-// the attempts have not arrived yet.
+// with the smallest dot keeps counting. If a write has removed one attempt, none counts, because the increment
+// would otherwise take effect a second time, after that write. A replica must merge a receipt and call Honour
+// atomically, even if the attempts have not arrived yet.
 //
 // Honour does nothing to a counter that was written in a linearizable bucket. Canceling a duplicate there
 // could lower a value that clients have already seen, and a later increment would return the same number
@@ -90,6 +91,12 @@ func (r Record) Honour(receipt Record) Record {
 		return r
 	}
 	var n Notes
+	if slices.ContainsFunc(all, func(i Increment) bool { return r.Clock.Covers(i.Dot) && !r.countsIncrement(i.Dot) }) {
+		for _, i := range all {
+			n.Void = append(n.Void, Repeated{Increment: i})
+		}
+		return r.addNotes(&n)
+	}
 	twins := make([]vclock.Dot, 0, len(all))
 	for _, i := range all {
 		if len(twins) > 0 {
