@@ -104,8 +104,25 @@ func TestLastWriteWinsDeleteWithContext(t *testing.T) {
 		seen := a.checkRead("milk").Token
 		w.sleep(time.Millisecond)
 		a.mustPut(put("tea"))
-		a.mustPut(Put{Key: key, Tombstone: true, Token: seen})
+		done := a.mustPut(Put{Key: key, Tombstone: true, Token: seen})
 		a.checkRead("tea")
+		a.mustPut(Put{Key: key, Tombstone: true, Token: done.Token}) // the client has still not seen the value
+		a.checkRead("tea")
+	})
+}
+
+// In a last-write-wins bucket, the first attempt at a delete removes the value even if the client's clock is
+// slow. A retry cannot tell that from a value that was written after its first attempt.
+func TestLastWriteWinsDeleteWithSlowClock(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.createBucket(bucket.Change{Policy: bucket.LWW})
+		a, retry, first := w.nodes[0], w.writeID(), w.writeID()
+		w.sleep(2 * time.Second)
+		a.mustPut(put("milk"))
+		a.mustPut(Put{Key: key, Tombstone: true, WriteID: retry})
+		a.checkRead("milk")
+		a.mustPut(Put{Key: key, Tombstone: true, WriteID: first, FirstAttempt: true})
+		a.checkRead()
 	})
 }
 

@@ -2,10 +2,12 @@ package coordinator
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -107,4 +109,67 @@ func TestCounterOfThePreviousRelease(t *testing.T) {
 		mustMutate(t, w.nodes[2], add(Item{}, 1))
 		checkValues(t, w.nodes[0], "after an increment", "51", "80")
 	})
+}
+
+// A write that has seen only some of a replica's increments replaces the whole counter or none of it. Otherwise
+// those increments would be added to the new value.
+func TestWriteDoesNotSplitCounter(t *testing.T) {
+	for name, c := range map[string]struct {
+		policy bucket.Policy
+		write  Put
+		want   []string
+	}{
+		"put":         {bucket.Siblings, Put{Value: []byte("80")}, []string{"55", "80"}},
+		"delete":      {bucket.Siblings, Put{Tombstone: true}, []string{"55"}},
+		"put, lww":    {bucket.LWW, Put{Value: []byte("80")}, []string{"80"}},
+		"delete, lww": {bucket.LWW, Put{Tombstone: true}, []string{"55"}},
+	} {
+		for _, overwrite := range []bool{false, true} {
+			t.Run(fmt.Sprint(name, ", overwrite ", overwrite), func(t *testing.T) {
+				runWorld(t, 3, func(w *world) {
+					w.createBucket(bucket.Change{Policy: c.policy})
+					n, p := w.nodes[0], c.write
+					n.mustPut(put("10"))
+					w.mustChange(w.nodes[1], add(Item{}, 10))
+					w.mustChange(n, add(Item{}, 30))
+					if p.Key = key; overwrite {
+						p.Overwrite, p.WriteID = true, w.writeID()
+					} else {
+						p.Token = n.checkRead("50").Token
+					}
+					w.sleep(time.Second)
+					w.mustChange(n, add(Item{}, 5))
+					n.mustPut(p)
+					n.checkRead(c.want...)
+				})
+			})
+		}
+	}
+}
+
+// The same holds for a retried mutation, which spares what was written after its first attempt.
+func TestRetriedMutationDoesNotSplitCounter(t *testing.T) {
+	for want, op := range map[string]Op{"80": set(Item{}, "80"), "55": remove(Item{})} {
+		runWorld(t, 3, func(w *world) {
+			n := w.nodes[0]
+			w.mustChange(n, set(Item{}, "20"))
+			w.mustChange(n, add(Item{}, 30))
+			retry := Mutation{Key: key, Ops: []Op{op}, WriteID: w.writeID()}
+			w.sleep(time.Second)
+			w.mustChange(n, add(Item{}, 5))
+			if _, err := n.Mutate(context.Background(), retry); err != nil {
+				t.Fatal(err)
+			}
+			n.checkRead(want)
+		})
+	}
+}
+
+// mustChange applies operations to the test key, and lets them reach all replicas.
+func (w *world) mustChange(n *node, ops ...Op) {
+	w.t.Helper()
+	if _, err := n.Mutate(context.Background(), Mutation{Key: key, Ops: ops}); err != nil {
+		w.t.Fatal(err)
+	}
+	w.sleep(100 * time.Millisecond)
 }

@@ -130,6 +130,34 @@ func (r Record) netTotal(v *Version) total {
 	return t
 }
 
+// SplitsCounter reports whether a write would have to remove only some of the increments in one actor's sum,
+// which is impossible. The write replaces what the causal context seen covers and, unless upTo is zero,
+// everything that was written up to that time.
+//
+// Leaving the whole sum in place while the rest of the counter is replaced would produce a number that no client
+// has written. The write must therefore replace all increments, or use [Record.ReplaceExceptCounter].
+func (r Record) SplitsCounter(seen vclock.Clock, upTo time.Time) bool {
+	for i := range r.Live {
+		v := &r.Live[i]
+		if v.Value.Kind != KindTotal || seen.Covers(v.Dot) || !upTo.IsZero() && !v.Value.Stamp.Time().After(upTo) {
+			continue
+		}
+		if t := r.netTotal(v); t.count > 1 && (!upTo.IsZero() || seen.Counter(v.Dot.Actor) > t.from) {
+			return true
+		}
+	}
+	return false
+}
+
+// ReplaceExceptCounter is like [Record.Replace], but keeps all increments and the value that they add to.
+func (r Record) ReplaceExceptCounter(gone func(Version) bool) Record {
+	at, _ := r.findBaseValue(0)
+	return r.Replace(func(v Version) bool {
+		isBase := at >= 0 && (v.Dot == r.Live[at].Dot || sameWrite(v, r.Live[at]))
+		return gone(v) && !isBase && v.Value.Kind != KindTotal
+	})
+}
+
 // foldTotals compacts a counter, which stores a separate sum of increments for each actor (writing replica).
 // It replaces the sums of the given actors with one grand total. The total reuses the highest dot among those
 // sums, so a client that had read them all can still overwrite it.

@@ -178,6 +178,16 @@ func (r Record) Over(now HLC) HLC {
 	return since
 }
 
+// HasUnrecordedExpiry reports whether the key has expired by the time now, and no write has called
+// [Record.Conclude] since. A write that removes the expired siblings without that call revives the key's items.
+func (r Record) HasUnrecordedExpiry(now HLC) bool {
+	var recorded HLC
+	if r.Notes != nil {
+		recorded = r.Notes.Cut
+	}
+	return r.Over(now) > recorded
+}
+
 // cutoffAt returns what a reader needs to tell which siblings of r have expired:
 //
 //   - since is the time at which the whole key last expired (see [Record.Over]). Any sibling with an earlier

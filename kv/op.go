@@ -107,7 +107,7 @@ func (by Author) Apply(key Key, op *Op, r Record) (Record, OpDone, error) {
 	case VerbAdd:
 		r, done.Number, err = by.applyAdd(key, op, live)
 	case VerbRemove:
-		if done.Was || live.End() != 0 || op.Force {
+		if (done.Was || live.End() != 0 || op.Force) && !live.SplitsCounter(nil, by.First) {
 			r = by.replaceAll(op, live)
 		}
 	case VerbExpire:
@@ -123,10 +123,20 @@ func (by Author) Apply(key Key, op *Op, r Record) (Record, OpDone, error) {
 // Lives returns r without the data that has expired by the time of this write. If r is the record of a
 // collection item, the argument "at" names that item. Otherwise "at" is zero.
 func (by Author) Lives(at Item, r Record) Record {
-	if at.Kind == 0 {
-		return r.Conclude(by.Stamp)
+	if at.Kind != 0 {
+		return r.Before(by.Over)
 	}
-	return r.Before(by.Over)
+	// Siblings have their own TTLs. While one of them is visible, the key has not expired as a whole.
+	if by.Siblings && r.HasUnrecordedExpiry(by.Stamp) && r.Told() == 0 {
+		if visible, _ := r.Visible(by.Stamp.Time()); len(visible) > 0 {
+			since := r.Over(by.Stamp)
+			return r.Replace(func(v Version) bool {
+				isVisible := slices.ContainsFunc(visible, func(w Version) bool { return v.Dot == w.Dot || sameWrite(v, w) })
+				return !isVisible && (v.Value.Stamp < since || v.Value.Expired(by.Stamp.Time()))
+			})
+		}
+	}
+	return r.Conclude(by.Stamp)
 }
 
 // Limit applies the bucket's default TTL to a key. It sets an expiry if ops wrote data and the key has no
@@ -137,7 +147,7 @@ func (by Author) Limit(own Record, ops []Op) Record {
 	if by.TTL == 0 || !slices.ContainsFunc(ops, writes) {
 		return own
 	}
-	if r := own.Conclude(by.Stamp); r.Told() == 0 && r.End() == 0 {
+	if r := by.Lives(Item{}, own); r.Told() == 0 && r.End() == 0 {
 		own, _ = r.Expire(by.defaultExpiry(), by)
 	}
 	return own
@@ -175,7 +185,10 @@ func (by Author) replaceAll(op *Op, r Record) Record {
 		}
 	}
 	s.N, s.Stamp, s.WriteID = by.N, by.Stamp, by.WriteID
-	r = by.putNameTail(op, r.Replace(func(v Version) bool { return !by.Late(v) }))
+	// A sum of increments would be added to the new value. One that has grown since the first attempt may also
+	// hold older increments, so it must go too.
+	splits := r.SplitsCounter(nil, by.First)
+	r = by.putNameTail(op, r.Replace(func(v Version) bool { return !by.Late(v) || splits && v.Value.Kind == KindTotal }))
 	r, _ = r.Put(s, nil, by.Session, by.Mint, by.Forget)
 	return r
 }

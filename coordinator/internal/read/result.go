@@ -177,6 +177,15 @@ func (res *Result) ItemSums() (all []message.ItemSum) {
 	return all
 }
 
+// MayHaveItems reports whether any replica holds collection items of the key, including removed and expired
+// ones, or could not count them. The query must have had Counts.
+func (res *Result) MayHaveItems() bool {
+	return slices.ContainsFunc(res.Replies, func(r Reply) bool {
+		return r.Err == nil && r.ItemResult != nil &&
+			slices.ContainsFunc(r.ItemResult.Counts, func(n message.ItemCount) bool { return n.Records > 0 || !n.Known })
+	})
+}
+
 // RecordAt returns the result for one of the requested records. Index 0 is the record of the key's value, and
 // the requested collection items follow.
 func (res *Result) RecordAt(i int) Result {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
@@ -60,6 +61,10 @@ func catchingUpError() error {
 // the client's context token would make that token grow with every write.
 var errUnseen = errors.New("the context covers writes that this replica lacks")
 
+// errExpired says that the key has expired according to the local record. The coordinator must first read other
+// replicas and their item counts: see [Request.recordExpiry].
+var errExpired = errors.New("the key has expired on this replica")
+
 // assignWrite applies a put or delete to the key's local record, and gives it a dot. It is called inside the
 // store's read-modify-write. After an error the record is unchanged, and the outcome is not_applied unless
 // the error says otherwise. now comes from the hybrid clock.
@@ -94,24 +99,41 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 		return Assignment{}, err
 	}
 	s := newSibling(in, base, now)
-	next, dot := in.dropOverwritten(base).Put(s, in.supersededClock(base), session, mint, in.forgetBefore(now))
+	live, err := in.recordExpiry(base, s.Stamp)
+	if err != nil {
+		return Assignment{}, err
+	}
+	live, seen := in.dropOverwritten(live)
+	next, dot := live.Put(s, seen, session, mint, in.forgetBefore(now))
 	if err := checkKeyLimits(in.Key, base, next, cmp.Or(in.maxSiblings, message.SiblingsMax)); err != nil {
 		return Assignment{}, err
 	}
 	return Assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, nil
 }
 
-// supersededClock returns a version vector that covers the versions which the write replaces. Normally that
-// is the client's causal context.
+// recordExpiry makes an expiry that has passed permanent. Only the key's record says that its collection items
+// have expired, so they would come back when the write replaces the expired siblings.
 //
-// An overwrite or conditional write without a write ID also replaces everything else in the record. That is
-// safe because such a write is never retried, so it cannot arrive late and destroy newer values. For writes
-// with an ID, see [Request.dropOverwritten].
-func (in *Request) supersededClock(base kv.Record) vclock.Clock {
-	if in.WriteID.IsZero() && (in.namesValues() || in.replacesAll()) {
-		return in.Token.Seen.Merge(base.Clock)
+// The recorded expiry also hides everything older that other replicas hold. A quorum must therefore confirm that
+// the expiry was not extended. The TTL of a plain value must not hide a concurrent value that the quorum lacks,
+// so it is recorded only if the key has items, or if last write wins would hide that value anyway.
+func (in *Request) recordExpiry(base kv.Record, stamp kv.HLC) (kv.Record, error) {
+	if !base.HasUnrecordedExpiry(stamp) {
+		return base, nil
 	}
-	return in.Token.Seen
+	hidesNothing := base.Told() != 0 || in.policy == bucket.LWW && (in.Overwrite || !in.Tombstone)
+	switch {
+	case in.Home != nil: // the key's leader has all its writes
+	case in.PreRead == nil, !hidesNothing && !in.countedItems:
+		return base, errExpired
+	case !in.hasReadQuorum(), !hidesNothing && !in.PreRead.MayHaveItems():
+		return base, nil
+	}
+	return kv.Author{Stamp: stamp, Siblings: in.policy == bucket.Siblings}.Lives(kv.Item{}, base), nil
+}
+
+func (in *Request) hasReadQuorum() bool {
+	return in.PreRead != nil && in.PreRead.Tally.Progress() == quorum.Reached
 }
 
 // namesValues reports whether the write's If-Match condition names the stored values by ETag, which shows
@@ -122,9 +144,12 @@ func (in *Request) namesValues() bool { return in.Condition.IfMatch != nil }
 // requires that the key has no value.
 func (in *Request) replacesAll() bool { return in.Overwrite || in.Condition.IfAbsent }
 
-// dropOverwritten removes from base the versions that an overwrite or conditional write with a write ID
-// replaces. These are the values named by If-Match, and all versions written up to the time when the ID was
-// issued.
+// dropOverwritten determines the versions that the write replaces. It returns base without some of them, and a
+// version vector that covers the others. Normally that is just the client's causal context.
+//
+// An overwrite or conditional write without a write ID also replaces everything else in the record. That is
+// safe because such a write is never retried, so it cannot arrive late and destroy newer values. With a write
+// ID, it replaces the values named by If-Match, and all versions written up to the time when the ID was issued.
 //
 // Newer versions must stay, because the write may be a late retry. Otherwise this could happen:
 //
@@ -135,13 +160,35 @@ func (in *Request) replacesAll() bool { return in.Overwrite || in.Condition.IfAb
 // In a random model (3 replicas, w=2, 10 steps), 349 of 40,000 runs lost an acknowledged write without this
 // rule. With the rule and exact clocks, none did. A clock that is behind leaves siblings, and a clock that is
 // ahead lets the write replace more.
-func (in *Request) dropOverwritten(base kv.Record) kv.Record {
-	if in.WriteID.IsZero() || !in.namesValues() && !in.replacesAll() {
-		return base
+func (in *Request) dropOverwritten(base kv.Record) (kv.Record, vclock.Clock) {
+	seen, upTo := in.Token.Seen, time.Time{}
+	switch {
+	case !in.namesValues() && !in.replacesAll():
+	case in.WriteID.IsZero() || in.Home != nil || in.isKnownFirst(base):
+		return base, seen.Merge(base.Clock)
+	default:
+		upTo = in.issuedAt()
 	}
-	return base.Replace(func(v kv.Version) bool {
-		return in.Home != nil || in.namesValues() && v.Value.Kind == kv.KindValue || !v.Value.Stamp.Time().After(in.issuedAt())
-	})
+	gone := func(v kv.Version) bool {
+		return in.namesValues() && (v.Value.Kind == kv.KindValue || v.Value.Kind == kv.KindTotal) || !v.Value.Stamp.Time().After(upTo)
+	}
+	switch {
+	case !in.namesValues() && base.SplitsCounter(seen, upTo) && base.Clock.Dominates(seen):
+		if in.policy == bucket.LWW && !in.Tombstone { // this write is the last, so it wins over the increments too
+			return base.Replace(func(v kv.Version) bool { return gone(v) || v.Value.Kind == kv.KindTotal }), seen
+		}
+		return base.ReplaceExceptCounter(func(v kv.Version) bool { return gone(v) || seen.Covers(v.Dot) }), nil
+	case upTo.IsZero():
+		return base, seen
+	}
+	return base.Replace(gone), seen
+}
+
+// isKnownFirst reports whether an overwrite is certainly not a late duplicate: the client has marked it as the
+// first attempt, and a quorum shows that no retry has overtaken it. The client's clock then does not matter, so a
+// slow clock cannot make a last-write-wins delete skip the current value.
+func (in *Request) isKnownFirst(base kv.Record) bool {
+	return in.Fresh && in.policy == bucket.LWW && !in.Sloppy && in.hasReadQuorum() && in.WriteID.Compare(base.IDFloor) > 0
 }
 
 // forgetBefore returns a cutoff time. A record remembers recent write ids to recognize retries, and may
@@ -273,7 +320,11 @@ func (in *Request) tokenAfter(r kv.Record, dot vclock.Dot, now time.Time) vclock
 	foreign := func(v kv.Version) bool {
 		return v.Value.Kind != kv.KindTombstone && !v.Value.Expired(now) && !in.isOwnVersion(v, dot)
 	}
-	if in.policy == bucket.LWW || !slices.ContainsFunc(r.Live, foreign) {
+	candidates := r.Live
+	if in.policy == bucket.LWW {
+		candidates, _ = read.Visible(in.policy, r, now)
+	}
+	if !slices.ContainsFunc(candidates, foreign) {
 		t.Seen = r.Clock
 	}
 	return t

@@ -1,6 +1,7 @@
 package write
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -438,7 +439,7 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 			if !a.token.Floor.Dominates(a.record.Clock) || !a.token.Floor.Dominates(in.Token.Floor) {
 				t.Fatalf("the floor %v is below %v", a.token.Floor, a.record.Clock)
 			}
-			replaces := in.supersededClock(base.record)
+			replaces := in.Token.Seen
 			// Such a write replaces every version that was written before its write ID was issued. In this
 			// test, that means all versions.
 			if in.Overwrite || in.namesValues() {
@@ -507,4 +508,15 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 			},
 		})
 	})
+}
+
+// A write whose deadline passes in the store's queue has timed out, which is not an internal error.
+func TestDeadlineInQueue(t *testing.T) {
+	ctx, cancel := context.WithTimeout(t.Context(), 0)
+	defer cancel()
+	_, err := (&Replication{Context: ctx}).decideChanges(message.SlotState{})
+	e, _ := errors.AsType[*kv.Error](message.FinishError(message.NotAssigned(err), message.Put{}, 2))
+	if e.Code != kv.CodeTimeout || e.Outcome != kv.NotApplied {
+		t.Errorf("got %+v, want a timeout that was not applied", e)
+	}
 }

@@ -80,14 +80,21 @@ func (wr *Writer) AssignIf(ctx context.Context, pl quorum.Plan, in Request) (*Re
 		return wr.assignOnCondition(ctx, pl, in, q)
 	case in.policy != bucket.LWW || !in.Overwrite || in.Home != nil:
 		rep, err := wr.assignLocally(ctx, pl, in)
-		if !errors.Is(err, errUnseen) {
+		if errors.Is(err, errExpired) {
+			in.countItemsIn(&q)
+		} else if !errors.Is(err, errUnseen) {
 			return rep, err
 		}
 	}
-	// Two kinds of writes get here: last-write-wins overwrites, and writes whose token covers versions that
-	// this node lacks. Both must supersede values that only other replicas may have so far, and need a later
-	// timestamp than those values. So read the reachable replicas first.
+	// Three kinds of writes get here: last-write-wins overwrites, writes whose token covers versions that this
+	// node lacks, and writes to an expired key. All depend on versions that only other replicas may have so far,
+	// and need a later timestamp than those. So read the reachable replicas first.
 	return wr.AssignAfterRead(ctx, pl, in, q.BestEffort())
+}
+
+// countItemsIn makes q, the read that precedes the write, also count the key's collection items.
+func (in *Request) countItemsIn(q *read.Request) {
+	in.countedItems, q.ItemQuery = true, &message.ItemQuery{Counts: message.ItemKinds}
 }
 
 func (wr *Writer) assignOnCondition(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
@@ -130,6 +137,10 @@ func (wr *Writer) AssignAfterRead(ctx context.Context, pl quorum.Plan, in Reques
 		}
 		in.PreRead = &preRead
 		rep, err := wr.assignLocally(ctx, pl, in)
+		if errors.Is(err, errExpired) {
+			in.countItemsIn(&q)
+			continue
+		}
 		stale, ok := errors.AsType[*message.StaleReapError](err)
 		if !ok {
 			return rep, err

@@ -3,6 +3,7 @@ package write
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -122,7 +123,10 @@ func (rep *Replication) SetSlots(pl quorum.Plan) (size int) {
 // decideChanges computes the changed records and starts sending them. The local store calls it serially with
 // other updates.
 func (rep *Replication) decideChanges(at message.SlotState) ([]message.RecordChange, error) {
-	if rep.Context.Err() != nil || !rep.advanceStage(stageWaiting, stageDeciding) {
+	if err := rep.Context.Err(); err != nil {
+		return nil, fmt.Errorf("%w: %w", errWithdrawn, err) // the context's error tells a timeout from an internal fault
+	}
+	if !rep.advanceStage(stageWaiting, stageDeciding) {
 		return nil, errWithdrawn
 	}
 	if err := rep.checkDirect(at.Records[0]); err != nil {

@@ -1,0 +1,102 @@
+package coordinator
+
+import (
+	"context"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/kv"
+)
+
+func (w *world) checkMembers(n *node, want int) {
+	w.t.Helper()
+	got, err := n.Query(context.Background(), Query{Key: key, Ranges: []Range{{Kind: kv.ItemSet, Limit: 100}}})
+	if err != nil || len(got.Pages[0].Items) != want {
+		w.t.Errorf("got %+v and the error %v, want %d members", got.Pages, err, want)
+	}
+}
+
+// The items of an expired key stay expired when a put or delete replaces the sibling that holds the expiry.
+func TestWriteDoesNotReviveExpiredItems(t *testing.T) {
+	buckets := []bucket.Change{{}, {Policy: bucket.LWW}, {Home: true}}
+	writes := []Put{{Value: []byte("new")}, {Value: []byte("new"), Overwrite: true}, {Tombstone: true}, {Tombstone: true, Overwrite: true}}
+	for b, change := range buckets {
+		for i, p := range writes {
+			for _, byValue := range []bool{false, true} {
+				t.Run(fmt.Sprintf("bucket %d, write %d, TTL of the value %v", b, i, byValue), func(t *testing.T) {
+					runWorld(t, 3, func(w *world) {
+						w.createBucket(change)
+						n := w.nodes[0]
+						w.mustChange(n, set(item("milk"), ""))
+						if byValue {
+							n.mustPut(Put{Key: key, Value: []byte("old"), TTL: time.Second})
+						} else {
+							w.mustChange(n, Op{Verb: VerbExpire, Ends: w.now().UnixMilli() + 1000})
+						}
+						if p.Key = key; !p.Overwrite {
+							p.Token = n.mustGet(Get{}).Token
+						}
+						w.sleep(2 * time.Second)
+						w.checkMembers(n, 0)
+						n.mustPut(p)
+						w.checkMembers(n, 0)
+						if !p.Tombstone {
+							n.checkRead("new")
+						}
+					})
+				})
+			}
+		}
+	}
+}
+
+// A replica that has missed the removal of an expiry must not make that expiry permanent.
+func TestWriteAtReplicaWithOutdatedExpiry(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		a, behind := w.nodes[0], w.nodes[2]
+		w.mustChange(a, set(item("milk"), ""), Op{Verb: VerbExpire, Ends: w.now().UnixMilli() + 1000})
+		behind.setFault(nodeFault{refused: true})
+		w.mustChange(a, Op{Verb: VerbExpire})
+		w.sleep(2 * time.Second)
+		behind.setFault(nodeFault{})
+		behind.mustPut(put("new"))
+		w.checkMembers(behind, 1)
+	})
+}
+
+// The TTL of one value must not remove a sibling without a TTL, even one that the writer does not know of.
+func TestExpiredValueSparesItsSiblings(t *testing.T) {
+	expiring := Put{Key: key, Value: []byte("brief"), TTL: time.Second}
+	t.Run("mutation", func(t *testing.T) {
+		runWorld(t, 3, func(w *world) {
+			n := w.nodes[0]
+			n.mustPut(put("7"))
+			n.mustPut(expiring)
+			w.sleep(2 * time.Second)
+			w.mustChange(n, add(Item{}, 1))
+			n.checkRead("8")
+		})
+	})
+	t.Run("put", func(t *testing.T) {
+		runWorld(t, 3, func(w *world) {
+			n, isolated := w.nodes[0], w.nodes[2]
+			for _, other := range w.nodes[:2] {
+				other.setFault(nodeFault{refused: true})
+			}
+			isolated.mustPut(Put{Key: key, Value: []byte("lasting"), Options: Options{W: One}})
+			w.sleep(time.Second)
+			for _, other := range w.nodes {
+				other.setFault(nodeFault{refused: other == isolated})
+			}
+			n.mustPut(expiring)
+			w.sleep(2 * time.Second)
+			n.mustPut(put("new"))
+			isolated.setFault(nodeFault{})
+			if got := valuesOf(n.mustGet(Get{Options: Options{R: All}})); len(got) != 2 {
+				t.Errorf("the key has the values %q", got)
+			}
+		})
+	})
+}
