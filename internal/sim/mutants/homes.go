@@ -149,8 +149,8 @@ func groupLogBugs() []plantedBug {
 			name: "a value that is written and removed leaves no tombstone", breaks: "WATCH notices every change",
 			pkg: "./node/resp/resptest", test: "TestWatchNoticesChangesThatCancelOut",
 			file: "kv/op.go",
-			old:  " || op.Force {",
-			new:  " {",
+			old:  " || op.Force) &&",
+			new:  ") &&",
 		},
 		{
 			name: "a home ignores attempts without a home", breaks: "an increment counts once while homes are turned on",

@@ -55,7 +55,8 @@ func (p plantedBug) apply(root string) (map[string][]byte, error) {
 // out.
 func bugs() []plantedBug {
 	return slices.Concat(
-		requestBugs(), homeBugs(), groupLogBugs(), switchBugs(), earlyReplyBugs(), repairBugs(), layoutBugs(), watchBugs(), estimateBugs(),
+		requestBugs(), replacementBugs(), homeBugs(), groupLogBugs(), switchBugs(), earlyReplyBugs(), repairBugs(), layoutBugs(),
+		watchBugs(), estimateBugs(),
 	)
 }
 
@@ -259,6 +260,76 @@ func requestBugs() []plantedBug {
 			file: "kv/exclusive.go",
 			old:  "marker && of == id && m.Name == retryField",
 			new:  "marker && of == id && m.Name == retryField && false",
+		},
+	}
+}
+
+// replacementBugs lists bugs in how a write replaces counters and expired data.
+func replacementBugs() []plantedBug {
+	const coordinator = "./coordinator"
+	return []plantedBug{
+		{
+			name: "a removed increment returns with its receipt", breaks: "a retried increment counts once",
+			pkg: "./kv", test: "TestRetriedIncrementStaysRemoved",
+			file: "kv/receipt.go",
+			old:  "r.Clock.Covers(i.Dot) && !r.countsIncrement(i.Dot)",
+			new:  "r.Clock.Covers(i.Dot) && false",
+		},
+		{
+			name: "a removed increment returns with its other attempt", breaks: "a retried increment counts once",
+			pkg: "./kv", test: "TestRetriedIncrementStaysRemoved",
+			file: "kv/notes.go",
+			old:  "Void: r.Notes.twinsOf(gone)}",
+			new:  "Void: nil}",
+		},
+		{
+			name: "a write splits a sum of increments", breaks: "a counter shows only what clients wrote",
+			pkg: coordinator, test: "TestWriteDoesNotSplitCounter",
+			file: "kv/counter.go",
+			old:  "t.count > 1 && (",
+			new:  "t.count > 1 && false && (",
+		},
+		{
+			name: "a write revives expired items", breaks: "expired data stays expired",
+			pkg: coordinator, test: "TestWriteDoesNotReviveExpiredItems",
+			file: "coordinator/internal/write/assign.go",
+			old:  "	if !base.HasUnrecordedExpiry(stamp) {",
+			new:  "	if true {",
+		},
+		{
+			name: "one replica decides that a key has expired", breaks: "a removed expiry removes nothing",
+			pkg: coordinator, test: "TestWriteAtReplicaWithOutdatedExpiry",
+			file: "coordinator/internal/write/assign.go",
+			old:  "	case in.Home != nil: //",
+			new:  "	case true: //",
+		},
+		{
+			name: "a value's TTL hides an unknown sibling", breaks: "concurrent writes are both kept",
+			pkg: coordinator, test: "TestExpiredValueSparesItsSiblings",
+			file: "coordinator/internal/write/assign.go",
+			old:  "!hidesNothing && !in.PreRead.MayHaveItems():",
+			new:  "false:",
+		},
+		{
+			name: "a value's TTL removes its siblings", breaks: "concurrent writes are both kept",
+			pkg: coordinator, test: "TestExpiredValueSparesItsSiblings",
+			file: "kv/op.go",
+			old:  "	if by.Siblings && r.HasUnrecordedExpiry(by.Stamp)",
+			new:  "	if false && r.HasUnrecordedExpiry(by.Stamp)",
+		},
+		{
+			name: "a last-write-wins token covers an unseen value", breaks: "a token covers only the values that the client has seen",
+			pkg: coordinator, test: "TestLastWriteWinsDeleteWithContext",
+			file: "coordinator/internal/write/assign.go",
+			old:  "		candidates, _ = read.Visible(in.policy, r, now)\n",
+			new:  "		candidates = nil\n",
+		},
+		{
+			name: "a retried delete ignores the time of its id", breaks: "a late retry replaces no newer value",
+			pkg: coordinator, test: "TestLastWriteWinsDeleteWithSlowClock",
+			file: "coordinator/internal/write/assign.go",
+			old:  "	return in.Fresh && in.policy == bucket.LWW",
+			new:  "	return in.policy == bucket.LWW",
 		},
 	}
 }

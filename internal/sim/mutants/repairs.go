@@ -4,6 +4,13 @@ package main
 func repairBugs() []plantedBug {
 	return []plantedBug{
 		{
+			name: "a quorum lets a node forget its earlier starts", breaks: "a returning member detects a rollback",
+			pkg: "./internal/recovery", test: "TestReturningMemberDetectsRollback",
+			file: "internal/recovery/tracker.go",
+			old:  "	case isEmpty:",
+			new:  "	case isEmpty || true:",
+		},
+		{
 			name: "a wiped node counts immediately", breaks: "a node that lost its disk does not count until it has caught up",
 			file: "internal/recovery/dataloss.go",
 			old:  "	return tr.inSyncLocked(partition, owners)",
