@@ -15,6 +15,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -45,7 +46,12 @@ func (d *testReplica) newID(at time.Time) kv.WriteID {
 func (d *testReplica) assign(in Request, at time.Time) (Assignment, error) {
 	in.MaxN = max(in.MaxN, 3)
 	in.Key = key
-	a, err := assignWrite(&in, message.SlotState{Records: []kv.Record{d.record}, Session: 1, Reap: d.reap, InSync: true}, d.mint, at)
+	state := message.SlotState{Records: []kv.Record{d.record}, Session: 1, Reap: d.reap, InSync: true}
+	a, err := assignWrite(&in, state, d.mint, at)
+	if errors.Is(err, errExpired) { // continue as if a quorum had confirmed the expiry, and had no items
+		in.PreRead, in.countedItems = &read.Result{Tally: new(quorum.Tally)}, true
+		a, err = assignWrite(&in, state, d.mint, at)
+	}
 	if err == nil {
 		d.record = a.record
 	}
