@@ -119,6 +119,7 @@ func TestLastWriteWinsDeleteWithSlowClock(t *testing.T) {
 		a, retry, first := w.nodes[0], w.writeID(), w.writeID()
 		w.sleep(2 * time.Second)
 		a.mustPut(put("milk"))
+		w.sleep(time.Millisecond)
 		a.mustPut(Put{Key: key, Tombstone: true, WriteID: retry})
 		a.checkRead("milk")
 		a.mustPut(Put{Key: key, Tombstone: true, WriteID: first, FirstAttempt: true})

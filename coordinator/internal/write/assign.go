@@ -149,7 +149,7 @@ func (in *Request) replacesAll() bool { return in.Overwrite || in.Condition.IfAb
 //
 // An overwrite or conditional write without a write ID also replaces everything else in the record. That is
 // safe because such a write is never retried, so it cannot arrive late and destroy newer values. With a write
-// ID, it replaces the values named by If-Match, and all versions written up to the time when the ID was issued.
+// ID, it replaces the values named by If-Match, and all versions written up to [Request.overwriteCutoff].
 //
 // Newer versions must stay, because the write may be a late retry. Otherwise this could happen:
 //
@@ -164,10 +164,10 @@ func (in *Request) dropOverwritten(base kv.Record) (kv.Record, vclock.Clock) {
 	seen, upTo := in.Token.Seen, time.Time{}
 	switch {
 	case !in.namesValues() && !in.replacesAll():
-	case in.WriteID.IsZero() || in.Home != nil || in.isKnownFirst(base):
+	case in.WriteID.IsZero() || in.Home != nil:
 		return base, seen.Merge(base.Clock)
 	default:
-		upTo = in.issuedAt()
+		upTo = in.overwriteCutoff(base)
 	}
 	gone := func(v kv.Version) bool {
 		return in.namesValues() && (v.Value.Kind == kv.KindValue || v.Value.Kind == kv.KindTotal) || !v.Value.Stamp.Time().After(upTo)
@@ -184,11 +184,17 @@ func (in *Request) dropOverwritten(base kv.Record) (kv.Record, vclock.Clock) {
 	return base.Replace(gone), seen
 }
 
-// isKnownFirst reports whether an overwrite is certainly not a late duplicate: the client has marked it as the
-// first attempt, and a quorum shows that no retry has overtaken it. The client's clock then does not matter, so a
-// slow clock cannot make a last-write-wins delete skip the current value.
-func (in *Request) isKnownFirst(base kv.Record) bool {
-	return in.Fresh && in.policy == bucket.LWW && !in.Sloppy && in.hasReadQuorum() && in.WriteID.Compare(base.IDFloor) > 0
+// overwriteCutoff returns the time up to which an overwrite with a write ID replaces versions. It is normally the
+// time in the ID, but with a slow client clock, a last-write-wins delete would then skip the current value.
+//
+// A first attempt may use the start of its quorum read instead. That read would have found any retry that had
+// been acknowledged by then, so no version from before that time is newer than this write.
+func (in *Request) overwriteCutoff(base kv.Record) time.Time {
+	isFirst := in.Fresh && in.policy == bucket.LWW && !in.Sloppy && in.hasReadQuorum() && in.WriteID.Compare(base.IDFloor) > 0
+	if isFirst && in.preReadAt.After(in.issuedAt()) {
+		return in.preReadAt
+	}
+	return in.issuedAt()
 }
 
 // forgetBefore returns a cutoff time. A record remembers recent write ids to recognize retries, and may

@@ -16,6 +16,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -524,5 +525,26 @@ func TestDeadlineInQueue(t *testing.T) {
 	e, _ := errors.AsType[*kv.Error](message.FinishError(message.NotAssigned(err), message.Put{}, 2))
 	if e.Code != kv.CodeTimeout || e.Outcome != kv.NotApplied {
 		t.Errorf("got %+v, want a timeout that was not applied", e)
+	}
+}
+
+// A first attempt can stall after its quorum read, while a retry is acknowledged and another client writes. It must
+// spare that client's value.
+func TestStalledFirstAttempt(t *testing.T) {
+	var d testReplica
+	for name, at := range map[string]time.Duration{"before the read": time.Second, "after the read": 3 * time.Second} {
+		other := testReplica{minted: vclock.Actor(at)}
+		if _, err := other.assign(putOf(name), baseTime.Add(at)); err != nil {
+			t.Fatal(err)
+		}
+		d.record = d.record.Merge(other.record)
+	}
+	stalled := Request{
+		Put: message.Put{Tombstone: true, Overwrite: true, WriteID: d.newID(baseTime)}, Fresh: true, policy: bucket.LWW,
+		PreRead: &read.Result{Tally: new(quorum.Tally)}, preReadAt: baseTime.Add(2 * time.Second),
+	}
+	now := baseTime.Add(4 * time.Second)
+	if _, err := d.assign(stalled, now); err != nil || !slices.Equal(d.values(now), []string{"after the read"}) {
+		t.Errorf("the delete left %q and returned %v", d.values(now), err)
 	}
 }

@@ -125,6 +125,7 @@ const maxReapRounds = 3
 func (wr *Writer) AssignAfterRead(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
 	in.Searched = true
 	for range maxReapRounds {
+		in.preReadAt = wr.Clock.Time()
 		preRead, err := wr.Collect(ctx, pl.WithFactors(in.factors), q)
 		if err == nil {
 			err = wr.checkPreconditions(ctx, &in, &preRead)

@@ -328,8 +328,8 @@ func replacementBugs() []plantedBug {
 			name: "a retried delete ignores the time of its id", breaks: "a late retry replaces no newer value",
 			pkg: coordinator, test: "TestLastWriteWinsDeleteWithSlowClock",
 			file: "coordinator/internal/write/assign.go",
-			old:  "	return in.Fresh && in.policy == bucket.LWW",
-			new:  "	return in.policy == bucket.LWW",
+			old:  "isFirst := in.Fresh && ",
+			new:  "isFirst := ",
 		},
 	}
 }
