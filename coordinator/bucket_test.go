@@ -108,6 +108,13 @@ func TestLastWriteWinsDeleteWithContext(t *testing.T) {
 		a.checkRead("tea")
 		a.mustPut(Put{Key: key, Tombstone: true, Token: done.Token}) // the client has still not seen the value
 		a.checkRead("tea")
+
+		retried := Put{Key: key, Value: []byte("rice"), WriteID: w.writeID()}
+		a.mustPut(retried)
+		w.sleep(time.Millisecond)
+		a.mustPut(put("egg"))
+		a.mustPut(Put{Key: key, Tombstone: true, Token: a.mustPut(retried).Token})
+		a.checkRead("egg")
 	})
 }
 

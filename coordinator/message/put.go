@@ -124,7 +124,9 @@ func (p Put) ApplyBucket(b *bucket.Entry) (Put, error) {
 	if p.TTL == 0 && !p.Tombstone && !p.NoDefaultTTL {
 		p.TTL = b.TTL
 	}
-	if b.Policy() == bucket.LWW && len(p.Token.Seen) == 0 && p.Condition.IsZero() {
+	// A delete with a context that covers no value, such as that of an overtaken write, must remove nothing.
+	hasContext := len(p.Token.Seen) > 0 || p.Tombstone && len(p.Token.Floor) > 0
+	if b.Policy() == bucket.LWW && !hasContext && p.Condition.IsZero() {
 		p.Overwrite = true
 	}
 	return p, nil
