@@ -276,3 +276,31 @@ func TestPowerCutAfterAKill(t *testing.T) {
 	checkTrees(t, s)
 	closeStore(t, s)
 }
+
+// An operator may copy a data directory to another disk, and start the node without syncing the copy.
+func TestPowerCutAfterACopy(t *testing.T) {
+	l, original := newLoopDisk(t), newDisk(t)
+	child, lines := startChild(t, "write", original.path)
+	if !lines.Scan() {
+		t.Fatal("the child process exited early")
+	}
+	acked, err := strconv.ParseUint(lines.Text(), 10, 64)
+	killChild(t, child, lines)
+	closeStore(t, openStore(t, original)) // moves the write from the log into a table
+	d := &disk{path: filepath.Join(l.path, "data")}
+	if err := errors.Join(err, os.CopyFS(d.path, os.DirFS(original.path))); err != nil {
+		t.Fatal(err)
+	}
+	child, lines = startChild(t, "hold", d.path)
+	if !lines.Scan() {
+		t.Fatal("the child did not open the store")
+	}
+	l.cutPower(t)
+	killChild(t, child, lines)
+	l.remountDisk(t)
+	s := openStore(t, d)
+	if err := readBack(s, acked); err != nil {
+		t.Error(err)
+	}
+	closeStore(t, s)
+}

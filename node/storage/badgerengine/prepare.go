@@ -11,6 +11,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 	"github.com/dgraph-io/badger/v4"
+	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
 	"github.com/starling-kv/starling/node/storage/datadir"
@@ -49,7 +50,7 @@ func prepareDir(dir string, o Options, in *inspector) error {
 	if err := os.Remove(filepath.Join(dir, closedName)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	return syncLogs(dir)
+	return syncAllFiles(dir)
 }
 
 // filesWithSuffix returns the paths of the files in dir whose names end in suffix.
@@ -110,22 +111,18 @@ func removeEmptyLogs(dir string) error {
 	return nil
 }
 
-// syncLogs makes the write-ahead logs in dir durable, since the previous process may not have synced them.
-func syncLogs(dir string) error {
-	paths, err := filesWithSuffix(dir, logSuffix)
-	if err != nil {
+// syncAllFiles makes everything in dir durable. The previous process may not have synced its logs, and an operator
+// may have just copied the directory. A power failure would then take the files that new writes depend on.
+func syncAllFiles(dir string) error {
+	var syncs errgroup.Group
+	syncs.SetLimit(16) // concurrent syncs share the disk's cache flushes
+	err := fs.WalkDir(os.DirFS(dir), ".", func(name string, e fs.DirEntry, err error) error {
+		if err == nil && (e.IsDir() || e.Type().IsRegular()) {
+			syncs.Go(func() error { return datadir.Sync(filepath.Join(dir, name)) })
+		}
 		return err
-	}
-	for _, path := range paths {
-		f, err := os.OpenFile(path, os.O_RDWR, 0)
-		if err != nil {
-			return err
-		}
-		if err := errors.Join(f.Sync(), f.Close()); err != nil {
-			return err
-		}
-	}
-	return datadir.SyncDir(dir)
+	})
+	return errors.Join(err, syncs.Wait())
 }
 
 // flushOversizedLogs converts the write-ahead logs in dir to tables if one of them may not fit into a

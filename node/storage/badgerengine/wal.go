@@ -278,7 +278,7 @@ func (e *badgerEngine) ClearLogState() error {
 	if e.inspector.logState == engine.LogIntact {
 		return nil
 	}
-	return errors.Join(os.Remove(filepath.Join(e.path, damagedName)), datadir.SyncDir(e.path))
+	return errors.Join(os.Remove(filepath.Join(e.path, damagedName)), datadir.Sync(e.path))
 }
 
 // saveLogState records in a marker file that the write-ahead logs were found incomplete or damaged, so that a

@@ -124,10 +124,22 @@ func openDir(path, name string, random func() uint64) (*Dir, error) {
 		return nil, err
 	}
 	d := &Dir{path: path, lock: lock}
-	if err := d.loadIdentity(name, random); err != nil {
+	if err = d.loadIdentity(name, random); err == nil {
+		err = syncMarker(path)
+	}
+	if err != nil {
 		return nil, errors.Join(err, lock.Close())
 	}
 	return d, nil
+}
+
+// syncMarker makes a data directory and its marker file durable, since they may have just been created or copied.
+func syncMarker(path string) error {
+	err := Sync(filepath.Dir(filepath.Clean(path)))
+	if errors.Is(err, fs.ErrPermission) { // the node's user need not be able to read the parent directory
+		err = nil
+	}
+	return errors.Join(err, Sync(filepath.Join(path, markerName)), Sync(path))
 }
 
 func checkNoForeignFiles(path string) error {
@@ -182,8 +194,7 @@ func (d *Dir) createMarker(name string, random func() uint64) error {
 		return err
 	}
 	d.marker = m
-	// The directory may have just been created, so make its entry in the parent directory durable too.
-	return SyncDir(filepath.Dir(filepath.Clean(d.path)))
+	return nil
 }
 
 func randomNodeID(random func() uint64) (id kv.NodeID) {

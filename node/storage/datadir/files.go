@@ -21,11 +21,11 @@ func ReplaceFile(path string, text []byte) error {
 	if err := os.Rename(temporary, path); err != nil {
 		return err
 	}
-	return SyncDir(filepath.Dir(path))
+	return Sync(filepath.Dir(path))
 }
 
-// SyncDir makes the entries of a directory durable.
-func SyncDir(path string) error {
+// Sync makes the contents of a file, or the entries of a directory, durable.
+func Sync(path string) error {
 	f, err := os.Open(path)
 	if err != nil {
 		return err

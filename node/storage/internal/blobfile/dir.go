@@ -146,7 +146,7 @@ func (d *Dir) createFile(id uint64) (*os.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	err = errors.Join(f.Sync(), datadir.SyncDir(d.path), datadir.SyncDir(filepath.Dir(d.path)))
+	err = errors.Join(f.Sync(), datadir.Sync(d.path), datadir.Sync(filepath.Dir(d.path)))
 	if err == nil && fileio.PunchHole(f, 0, blockBytes) != nil { // the file is empty, so this only tests for support
 		err = fmt.Errorf("punching holes: %w", errors.ErrUnsupported)
 	}
