@@ -72,6 +72,7 @@ const (
 	minBufferSize  = 1 << 10  // buffer size that does not count against the memory limit
 	flushThreshold = 64 << 10 // bytes of buffered replies that trigger a flush before the next command
 	maxBatch       = 1024     // number of commands that are parsed before any of them runs
+	maxReadAhead   = 64 << 10 // size up to which the input buffer grows to hold more commands of a pipeline
 )
 
 func newClient(s *Server, conn net.Conn) *client {
@@ -245,8 +246,12 @@ func (c *client) mayAuthenticate(args [][]byte) bool {
 // fillBuffer discards processed input and waits for more.
 func (c *client) fillBuffer() error {
 	if used := c.parser.Consumed(); used > 0 {
+		wasFull := len(c.buf) == cap(c.buf)
 		c.buf = c.buf[:copy(c.buf, c.buf[used:])]
 		c.parser.Shift(used)
+		if wasFull {
+			c.growForPipeline()
+		}
 	}
 	if err := c.growBuffer(); err != nil {
 		return err
@@ -263,11 +268,25 @@ func (c *client) growBuffer() error {
 	if len(c.buf) < cap(c.buf) {
 		return nil
 	}
-	more := cap(c.buf)
 	limit := c.server.HeldBytes
 	if !c.authenticated { // unauthenticated clients may use only half of the memory
 		limit /= 2
 	}
+	return c.doubleBuffer(limit)
+}
+
+// growForPipeline doubles an input buffer that several commands have filled, because more are probably
+// waiting in the socket. Only commands that are read together can share a commit. The larger buffer is
+// optional, so it is allocated only while most of the memory is free.
+func (c *client) growForPipeline() {
+	if c.authenticated && cap(c.buf) < maxReadAhead {
+		_ = c.doubleBuffer(c.server.HeldBytes / 4)
+	}
+}
+
+// doubleBuffer doubles the input buffer, unless the server's reserved memory would then exceed limit.
+func (c *client) doubleBuffer(limit int) error {
+	more := cap(c.buf)
 	if err := c.server.reserveWithin(more, limit); err != nil {
 		return err
 	}
