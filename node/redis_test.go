@@ -415,3 +415,16 @@ func TestRedisDatabaseKeepsItsBucket(t *testing.T) {
 		t.Errorf("GET returned %q, and the buckets are %v", got, n.Buckets().Names())
 	}
 }
+
+// A cluster that has never run an older release accepts its first long member even while a node is down.
+func TestLongMemberWhileNodeIsDown(t *testing.T) {
+	t.Parallel()
+	nodes := startRedis(t, 3)
+	runRedis(t, nodes[0], "SET k v")
+	if err := nodes[2].Close(); err != nil {
+		t.Fatal(err)
+	}
+	if got := runRedis(t, nodes[1], "SADD set %s", strings.Repeat("m", 3000)); got != ":1" {
+		t.Errorf("SADD returned %q", got)
+	}
+}

@@ -77,7 +77,12 @@ func (c *Core) allowLarge(ctx context.Context) error {
 	}
 	feature := fmt.Sprintf("members and field names above %d KiB, and changes of more than %d records,",
 		kv.MaxItemBytes>>10, kv.MaxPendingWritesOld)
-	err := c.requireCapability(ctx, c.schemaCapability(kv.SchemaLarge, feature))
+	large := c.schemaCapability(kv.SchemaLarge, feature)
+	if c.knowsAllUpgraded() {
+		return large.markEnabled()
+	}
+	large.query = c.queryRelease // a member that is down must not block the first use
+	err := c.requireCapability(ctx, large)
 	if refusal, ok := errors.AsType[*kv.Error](err); ok {
 		return &kv.Error{Code: kv.CodeTooLarge, Outcome: kv.NotApplied, Message: refusal.Message, RetryAfter: refusal.RetryAfter}
 	}
