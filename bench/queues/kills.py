@@ -140,7 +140,7 @@ async def kill(directory):
 async def main():
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)  # so that the servers are stopped too
     with tempfile.TemporaryDirectory() as directory:
-        server = await start(directory)
+        server, programs = await start(directory), None
         try:
             balancer = await asyncio.start_server(balance, "127.0.0.1")
             url = "redis://127.0.0.1:%d/8" % (balancer.sockets[0].getsockname()[1] if options.every else ports["n2"])
@@ -160,6 +160,8 @@ async def main():
                 killer.result()
             killer.cancel()
         finally:
+            if programs and programs.returncode is None and not programs.stdout.at_eof():  # interrupted: run.sh stops its workers
+                programs.terminate()
             server.terminate()
             await server.wait()
     return await programs.wait()
