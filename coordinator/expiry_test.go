@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
@@ -64,6 +65,34 @@ func TestWriteAtReplicaWithOutdatedExpiry(t *testing.T) {
 		behind.mustPut(put("new"))
 		w.checkMembers(behind, 1)
 	})
+}
+
+// A write that cannot ask a majority about an expiry neither makes it permanent nor removes it.
+func TestWriteToExpiredKeyWithoutMajority(t *testing.T) {
+	for _, count := range []Count{One, quorum.LocalQuorum} {
+		for _, removed := range []int{0, 1} { // also the number of members that remain
+			runWorld(t, 3, func(w *world) {
+				w.setZones("aab")
+				a, behind := w.nodes[0], w.nodes[2]
+				w.mustChange(a, set(item("milk"), ""), Op{Verb: VerbExpire, Ends: w.now().UnixMilli() + 1000})
+				behind.setFault(nodeFault{refused: true})
+				for range removed {
+					w.mustChange(a, Op{Verb: VerbExpire})
+				}
+				w.sleep(2 * time.Second)
+				for _, n := range w.nodes {
+					n.setFault(nodeFault{refused: n != behind && count == One})
+				}
+				behind.mustPut(Put{Key: key, Value: []byte("new"), Overwrite: true, Options: Options{W: count}})
+				for _, n := range w.nodes {
+					n.setFault(nodeFault{})
+					n.repairFrom(behind)
+				}
+				w.checkMembers(a, removed)
+				a.checkRead("new")
+			})
+		}
+	}
 }
 
 // The TTL of one value must not remove a sibling without a TTL, even one that the writer does not know of.

@@ -103,7 +103,7 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 	if err != nil {
 		return Assignment{}, err
 	}
-	live, seen := in.dropOverwritten(live)
+	live, seen := in.dropOverwritten(live, live.Told() != 0 && live.HasUnrecordedExpiry(s.Stamp))
 	next, dot := live.Put(s, seen, session, mint, in.forgetBefore(now))
 	if err := checkKeyLimits(in.Key, base, next, cmp.Or(in.maxSiblings, message.SiblingsMax)); err != nil {
 		return Assignment{}, err
@@ -117,6 +117,8 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 // The recorded expiry also hides everything older that other replicas hold. A quorum must therefore confirm that
 // the expiry was not extended. The TTL of a plain value must not hide a concurrent value that the quorum lacks,
 // so it is recorded only if the key has items, or if last write wins would hide that value anyway.
+//
+// If the expiry is not recorded, [Request.dropOverwritten] keeps the sibling that sets it.
 func (in *Request) recordExpiry(base kv.Record, stamp kv.HLC) (kv.Record, error) {
 	if !base.HasUnrecordedExpiry(stamp) {
 		return base, nil
@@ -124,6 +126,8 @@ func (in *Request) recordExpiry(base kv.Record, stamp kv.HLC) (kv.Record, error)
 	hidesNothing := base.Told() != 0 || in.policy == bucket.LWW && (in.Overwrite || !in.Tombstone)
 	switch {
 	case in.Home != nil: // the key's leader has all its writes
+	case in.W.ByZone(): // another zone may have extended the expiry
+		return base, nil
 	case in.PreRead == nil, !hidesNothing && !in.countedItems:
 		return base, errExpired
 	case !in.hasReadQuorum(), !hidesNothing && !in.PreRead.MayHaveItems():
@@ -160,28 +164,36 @@ func (in *Request) replacesAll() bool { return in.Overwrite || in.Condition.IfAb
 // In a random model (3 replicas, w=2, 10 steps), 349 of 40,000 runs lost an acknowledged write without this
 // rule. With the rule and exact clocks, none did. A clock that is behind leaves siblings, and a clock that is
 // ahead lets the write replace more.
-func (in *Request) dropOverwritten(base kv.Record) (kv.Record, vclock.Clock) {
+//
+// With keepExpiry, the expiry of the whole key stays in any case.
+func (in *Request) dropOverwritten(base kv.Record, keepExpiry bool) (kv.Record, vclock.Clock) {
 	seen, upTo := in.Token.Seen, time.Time{}
 	switch {
 	case !in.namesValues() && !in.replacesAll():
 	case in.WriteID.IsZero() || in.Home != nil:
-		return base, seen.Merge(base.Clock)
+		seen = seen.Merge(base.Clock)
 	default:
 		upTo = in.overwriteCutoff(base)
 	}
-	gone := func(v kv.Version) bool {
+	overwritten := func(v kv.Version) bool {
 		return in.namesValues() && (v.Value.Kind == kv.KindValue || v.Value.Kind == kv.KindTotal) || !v.Value.Stamp.Time().After(upTo)
 	}
-	switch {
-	case !in.namesValues() && base.SplitsCounter(seen, upTo) && base.Clock.Dominates(seen):
-		if in.policy == bucket.LWW && !in.Tombstone { // this write is the last, so it wins over the increments too
-			return base.Replace(func(v kv.Version) bool { return gone(v) || v.Value.Kind == kv.KindTotal }), seen
-		}
-		return base.ReplaceExceptCounter(func(v kv.Version) bool { return gone(v) || seen.Covers(v.Dot) }), nil
-	case upTo.IsZero():
-		return base, seen
+	gone := func(v kv.Version) bool {
+		return (overwritten(v) || seen.Covers(v.Dot)) && (!keepExpiry || v.Value.Kind != kv.KindEnd)
 	}
-	return base.Replace(gone), seen
+	splits := !in.namesValues() && base.SplitsCounter(seen, upTo)
+	switch {
+	case !splits && !keepExpiry || !base.Clock.Dominates(seen):
+		if !upTo.IsZero() {
+			base = base.Replace(overwritten)
+		}
+		return base, seen
+	case !splits:
+		return base.Replace(gone), nil
+	case in.policy == bucket.LWW && !in.Tombstone: // this write is the last, so it wins over the increments too
+		return base.Replace(func(v kv.Version) bool { return gone(v) || v.Value.Kind == kv.KindTotal }), nil
+	}
+	return base.ReplaceExceptCounter(gone), nil
 }
 
 // overwriteCutoff returns the time up to which an overwrite with a write ID replaces versions. It is normally the
@@ -190,8 +202,8 @@ func (in *Request) dropOverwritten(base kv.Record) (kv.Record, vclock.Clock) {
 // A first attempt may use the start of its quorum read instead. That read would have found any retry that had
 // been acknowledged by then, so no version from before that time is newer than this write.
 func (in *Request) overwriteCutoff(base kv.Record) time.Time {
-	isFirst := in.Fresh && in.policy == bucket.LWW && !in.Sloppy && in.hasReadQuorum() && in.WriteID.Compare(base.IDFloor) > 0
-	if isFirst && in.preReadAt.After(in.issuedAt()) {
+	isFirst := in.Fresh && in.policy == bucket.LWW && in.hasReadQuorum() && in.WriteID.Compare(base.IDFloor) > 0
+	if isFirst && !in.Sloppy && !in.W.ByZone() && in.W.Overlaps(quorum.Quorum, in.MaxN) && in.preReadAt.After(in.issuedAt()) {
 		return in.preReadAt
 	}
 	return in.issuedAt()
