@@ -159,6 +159,9 @@ type lifetime struct {
 	// the key's expiry overrides the TTLs of its individual values. A value that had already expired stays
 	// expired.
 	expirySetAt kv.HLC
+	// counterExpiry is when a counter's initial value expires by its own TTL, in Unix milliseconds, or 0. The
+	// increments expire with it, and would become visible again if only that value were removed.
+	counterExpiry int64
 }
 
 func (u Rules) lifetimeOf(s subject, now time.Time) lifetime {
@@ -176,6 +179,7 @@ func (u Rules) lifetimeOf(s subject, now time.Time) lifetime {
 	if own.Notes != nil {
 		l.cutoff = own.Notes.Cut
 	}
+	l.counterExpiry = own.End()
 	return l
 }
 
@@ -186,6 +190,9 @@ func toHLC(t time.Time) kv.HLC { return kv.Instant(t.UnixMilli()) }
 func (l lifetime) expiresAt(s *kv.Sibling) time.Time {
 	if s.Stamp < l.cutoff {
 		return earlierOf(l.valueExpiresAt(s), l.cutoff.Time().Add(l.Skew))
+	}
+	if s.Kind == kv.KindTotal && s.Stamp < kv.Instant(l.counterExpiry) {
+		return time.UnixMilli(l.counterExpiry).Add(l.Skew)
 	}
 	return l.valueExpiresAt(s)
 }

@@ -497,3 +497,25 @@ func TestWithoutTotals(t *testing.T) {
 		}
 	}
 }
+
+// The increments of a counter expire with its initial value, so they must be removed with it. A sibling stays.
+func TestExpiredCounterStaysExpired(t *testing.T) {
+	for _, hasSibling := range []bool{false, true} {
+		by := kv.Author{N: 3, Stamp: toHLC(ago(time.Hour)), Siblings: true, Mint: func() vclock.Actor { return 1 }}
+		initial := kv.ValueOf([]byte("1000"))
+		initial.Stamp, initial.Expires = by.Stamp-1, ago(time.Hour/2).UnixMilli()
+		r, _ := kv.Record{}.Put(initial, nil, 0, by.Mint, time.Time{})
+		r, _, err := r.Add(kv.Number{Whole: 1}, by)
+		if hasSibling {
+			sibling := kv.ValueOf([]byte("other"))
+			sibling.Stamp = by.Stamp + 1
+			r, _ = r.Put(sibling, nil, 0, by.Mint, time.Time{})
+		}
+		it, ok := Rules{}.withDefaults().evaluate(subject{key: kv.Key{Bucket: "b", Name: "k"}, record: r}, noon)
+		r = r.Reaped(it.Reaping)
+		values, _ := r.Visible(noon)
+		if _, counts := r.Added(r.Over(toHLC(noon))); err != nil || !ok || counts || (len(values) == 1) != hasSibling {
+			t.Errorf("with a sibling: %v; %+v left %+v (%v)", hasSibling, it, r, err)
+		}
+	}
+}
