@@ -428,3 +428,34 @@ func TestLongMemberWhileNodeIsDown(t *testing.T) {
 		t.Errorf("SADD returned %q", got)
 	}
 }
+
+// A command that has changed some of its keys must not fail with an error which says that it had no effect.
+func TestPartlyAppliedCommand(t *testing.T) {
+	t.Parallel()
+	nodes := startRedis(t, 5)
+	var pairs strings.Builder
+	for i := range 40 {
+		fmt.Fprintf(&pairs, " key%d value%d", i, i)
+	}
+	runRedis(t, nodes[0], "MSET%s", pairs.String())
+	if err := errors.Join(nodes[3].Close(), nodes[4].Close()); err != nil {
+		t.Fatal(err)
+	}
+	for _, name := range []string{"MSET", "DEL"} {
+		if got := runRedis(t, nodes[0], "%s%s", name, pairs.String()); !strings.HasPrefix(got, "-TIMEOUT") {
+			t.Errorf("%s with two of five nodes down: %s", name, got)
+		}
+	}
+}
+
+// A database's bucket records redis-n, so that the HTTP API and the tools that use it find all keys.
+func TestRedisBucketRecordsItsN(t *testing.T) {
+	t.Parallel()
+	cfg := testConfig(t, 0, 1, nil)
+	cfg.Redis = resp.Settings{Listen: "127.0.0.1:0", N: 1}
+	n := startNode(t, cfg)
+	waitReady(t, n)
+	if got := runRedis(t, n, "SET k v"); got != "+OK" || bucketAt(n, "redis-0").N != 1 {
+		t.Errorf("SET returned %s, and the bucket is %+v", got, bucketAt(n, "redis-0"))
+	}
+}

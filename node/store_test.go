@@ -128,13 +128,16 @@ func TestReplicationFactorChange(t *testing.T) {
 			t.Fatalf("%s: %+v", request, res)
 		}
 	}
+	if _, err := n.PutBucket(t.Context(), "redis-0", bucket.Change{Policy: bucket.LWW}); err != nil {
+		t.Fatal(err)
+	}
 	runRedis(t, n, "SET k v")
 	for _, tt := range []struct {
 		defaultN, redisN int
 		listed, fix      string
 	}{
-		{3, 1, "carts --n 1, emptied --n 1, redis-0~slot --n 1", "carts"},
-		{1, 3, "redis-0~slot --n 1", "redis-0~slot"},
+		{3, 1, "carts --n 1, emptied --n 1, redis-0 --n 1", "carts"},
+		{1, 3, "redis-0 --n 1", "redis-0"},
 		{3, 0, "emptied --n 1", "emptied"},
 	} {
 		err := restart(tt.defaultN, tt.redisN)

@@ -90,6 +90,9 @@ func (s *Server) ensureBucket(ctx context.Context, name string) error {
 		return err
 	}
 	made := bucket.Change{Policy: bucket.LWW, Home: kv.Grouped(name) || s.obstacleToHomes(name, bucket.Properties{}) == ""}
+	if s.N != s.defaults.N {
+		made.N = s.N // exports, copies and changes of n must know where the keys are
+	}
 	_, err := s.Properties.Put(ctx, name, made)
 	// A bad request here means that the default w is too low for a linearizable bucket. Create an ordinary
 	// one.

@@ -32,6 +32,7 @@ func tableWith(t *testing.T, name string, c bucket.Change) bucket.Table {
 // that linearizability requires override both.
 func TestDatabaseOptions(t *testing.T) {
 	two, all, one := quorum.Exactly(2), coordinator.All, coordinator.One
+	majorities := coordinator.Options{R: coordinator.Quorum, W: coordinator.Quorum}
 	wAll, nR := bucket.Properties{W: "all"}, bucket.Properties{N: 3, R: "2"}
 	for name, c := range map[string]struct {
 		settings Settings
@@ -41,6 +42,7 @@ func TestDatabaseOptions(t *testing.T) {
 		"port settings only":          {Settings{N: 5, R: all, W: one}, bucket.Change{}, coordinator.Options{N: 5, R: all, W: one}},
 		"the bucket's w":              {Settings{R: all, W: one}, bucket.Change{Properties: wAll}, coordinator.Options{R: all}},
 		"the bucket's n and r":        {Settings{N: 5, R: all, W: two}, bucket.Change{Properties: nR}, coordinator.Options{W: two}},
+		"r and w too low for its n":   {Settings{R: two, W: two}, bucket.Change{Properties: bucket.Properties{N: 5}}, majorities},
 		"homes":                       {Settings{}, bucket.Change{Home: true}, coordinator.Options{}},
 		"homes with w above a quorum": {Settings{W: all}, bucket.Change{Home: true}, coordinator.Options{W: all}},
 		"homes with w below a quorum": {Settings{R: all, W: one}, bucket.Change{Home: true}, coordinator.Options{R: all, W: coordinator.Quorum}},

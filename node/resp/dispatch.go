@@ -117,7 +117,11 @@ func (c *call) routeCommand(cmd *command.Spec) error {
 				return err
 			}
 		}
-		return cmd.Run(&c.Call)
+		err = cmd.Run(&c.Call)
+		if c.progressed && cmd.Flags&command.Writes != 0 && proto.MeansNotApplied(err) { // as in an MSET of keys on different replicas
+			return &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "only a part of the command failed: " + err.Error()}
+		}
+		return err
 	})
 }
 

@@ -93,6 +93,12 @@ func (s Settings) checkQuorums() error {
 	return err
 }
 
+// overlapsFor reports whether the port's r and w make every read see earlier writes in a bucket with n replicas.
+func (s Settings) overlapsFor(n int) bool {
+	r, w := cmp.Or(s.R, s.defaults.R, coordinator.Quorum), cmp.Or(s.W, s.defaults.W, coordinator.Quorum)
+	return r.Overlaps(w, n)
+}
+
 // Buckets gives access to the cluster's bucket properties. Table does not block, but Put may.
 type Buckets interface {
 	Table() bucket.Table

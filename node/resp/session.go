@@ -30,6 +30,7 @@ type call struct {
 	admitted      bool
 	leftAdmission bool          // the command gave up its slot in the node's request limit to wait for a busy key
 	queued        bool          // the command is part of a transaction, so it must not block
+	progressed    bool          // a part of the command may have taken effect
 	kind          monitor.Kind  // set once the command is authorized
 	finished      uint32        // the node's count of commands when this one finished, which orders a pipeline's commands
 	err           error         // reason why the command failed
@@ -74,6 +75,9 @@ func (c *call) Options() coordinator.Options {
 	e, _ := c.server.Properties.Table().Get(c.client.bucket)
 	if e.N != 0 || e.HasHomes {
 		o.N = 0
+	}
+	if e.N != 0 && !c.server.overlapsFor(e.N) { // the port's r and w were validated for another n
+		o.R, o.W = coordinator.Quorum, coordinator.Quorum
 	}
 	if e.R != "" {
 		o.R = coordinator.Count{}
@@ -127,31 +131,39 @@ func (c *call) Mutate(mutation coordinator.Mutation) (result coordinator.Mutatio
 	if len(result.Acked) > 0 {
 		c.client.lastAcks.Store(int32(len(result.Acked)))
 	}
+	c.progressed = c.progressed || err == nil
 	return result, err
 }
 
 // ClearItems implements [command.Storage].
 func (c *call) ClearItems(key kv.Key) (removed int, err error) {
 	all := []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
-	return c.Store().Clear(c.Ctx, coordinator.Mutation{Options: c.Options(), Key: key}, all...)
+	removed, err = c.Store().Clear(c.Ctx, coordinator.Mutation{Options: c.Options(), Key: key}, all...)
+	c.progressed = c.progressed || removed > 0
+	return removed, err
 }
 
 // Parallel implements [command.Session]. The calls run concurrently, like the commands of a pipeline.
 func (c *call) Parallel(n int, do func(one *command.Call, i int) error) (err error) {
 	if n == 1 {
-		return do(&c.Call, 0)
+		err = do(&c.Call, 0)
+		c.progressed = c.progressed || err == nil
+		return err
 	}
 	c.coroutine.Detach()
 	for from := 0; from < n && err == nil; from += maxConcurrent {
 		errs := make([]error, min(n-from, maxConcurrent))
+		progress := make([]bool, len(errs))
 		c.server.coroutines.Run(len(errs), func(on *coroutine.Coroutine, i int) {
 			var one call
 			one.copyFrom(c)
 			one.coroutine = on
 			one.admitted = true // c holds a slot in the node's request limit, so the sub-call must not take or release one
 			errs[i] = one.Guard(func() error { return do(&one.Call, from+i) })
+			progress[i] = one.progressed || !proto.MeansNotApplied(errs[i])
 		})
 		err = cmp.Or(errs...)
+		c.progressed = c.progressed || slices.Contains(progress, true)
 	}
 	return err
 }

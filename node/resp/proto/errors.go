@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/kv"
@@ -72,6 +73,16 @@ func ErrorPrefix(e *kv.Error) string {
 	default:
 		return "ERR"
 	}
+}
+
+// MeansNotApplied reports whether the reply for err tells the client that its command had no effect, and may be
+// retried.
+func MeansNotApplied(err error) bool {
+	if err == nil {
+		return false
+	}
+	code, _, _ := strings.Cut(errorText(err), " ")
+	return code == "NOREPLICAS" || code == "LOADING" || code == "TRYAGAIN" || code == "OOM"
 }
 
 // HasCode reports whether err is a [kv.Error] with the given code.
