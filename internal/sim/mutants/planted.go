@@ -304,6 +304,27 @@ func replacementBugs() []plantedBug {
 			new:  "	case true: //",
 		},
 		{
+			name: "one zone decides that a key has expired", breaks: "a removed expiry removes nothing",
+			pkg: coordinator, test: "TestWriteToExpiredKeyWithoutMajority",
+			file: "coordinator/internal/write/assign.go",
+			old:  "case in.W.ByZone(): //",
+			new:  "case false: //",
+		},
+		{
+			name: "a write drops an expiry that it cannot record", breaks: "expired data stays expired",
+			pkg: coordinator, test: "TestWriteToExpiredKeyWithoutMajority",
+			file: "coordinator/internal/write/assign.go",
+			old:  "(!keepExpiry || v.Value.Kind != kv.KindEnd)",
+			new:  "true",
+		},
+		{
+			name: "increments outlive a collected initial value", breaks: "expired data stays expired",
+			pkg: "./internal/reap", test: "TestExpiredCounterStaysExpired",
+			file: "internal/reap/rules.go",
+			old:  "l.counterExpiry = own.End()",
+			new:  "l.counterExpiry = 0",
+		},
+		{
 			name: "a value's TTL hides an unknown sibling", breaks: "concurrent writes are both kept",
 			pkg: coordinator, test: "TestExpiredValueSparesItsSiblings",
 			file: "coordinator/internal/write/assign.go",
