@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -102,6 +103,7 @@ func (t *tester) finishChange(ctx context.Context, leaving *host) error {
 		c, _, err := t.fetchView(ctx, member)
 		isMember := slices.ContainsFunc(c.Nodes, func(n schema.Node) bool { return n.Name == leaving.name && n.Member })
 		if err == nil && (c.Change != nil || isMember) {
+			t.discardQuarantine(ctx, leaving, c.Change)
 			return fmt.Errorf("%s has not left: %+v", leaving.name, c.Change)
 		}
 		return err
@@ -109,4 +111,20 @@ func (t *tester) finishChange(ctx context.Context, leaving *host) error {
 	killHosts(leaving)
 	leaving.mayExit, leaving.freedAt = false, t.now()
 	return err
+}
+
+// discardQuarantine does what the manual asks of an operator if a leaving node cannot hand over its records. After
+// a rollback, its quarantine may hold records that clients have deleted. If one of them is the last copy of an
+// acknowledged write instead, the checkers report the loss.
+func (t *tester) discardQuarantine(ctx context.Context, leaving *host, change *schema.Change) {
+	const patience = 30 // seconds for the node to deliver its hints, and to restore what the other nodes lack
+	if change == nil || change.StalledSeconds < patience || len(change.Waits) != 1 ||
+		change.Waits[0].Node != leaving.name || change.Waits[0].Reason != rebalance.ReasonHandoff.String() {
+		return
+	}
+	t.logf("%6.1fs    discarding the quarantined records of %s", t.now().Seconds(), leaving.name)
+	args := []string{"quarantine", "discard", "--node=" + leaving.name, "--yes", "--endpoint=" + leaving.url}
+	if _, err := t.runCommand(ctx, changeRequestTimeout, args...); err != nil {
+		t.logf("%6.1fs    %v", t.now().Seconds(), err)
+	}
 }

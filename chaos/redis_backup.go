@@ -123,15 +123,19 @@ func (o *redisObject) existedDuring(backup history.Span) bool {
 
 // runBackupCommand runs starling backup on the run's repository, and returns the command's warnings.
 func (t *tester) runBackupCommand(ctx context.Context, timeout time.Duration, verb string, endpoints ...string) (string, error) {
+	return t.runCommand(ctx, timeout, "backup", verb, filepath.Join(t.Dir, "backups"), "--endpoint="+strings.Join(endpoints, ","))
+}
+
+// runCommand runs a command of starling whose name has two words, and returns its warnings.
+func (t *tester) runCommand(ctx context.Context, timeout time.Duration, args ...string) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	args := []string{"backup", verb, filepath.Join(t.Dir, "backups"), "--endpoint=" + strings.Join(endpoints, ",")}
 	cmd := exec.CommandContext(ctx, t.Program, args...) //nolint:gosec // our own program
 	var stderr bytes.Buffer
 	cmd.Stderr, cmd.Env = &stderr, append(slices.Clone(t.Env), "NO_PROXY=*") // an HTTP proxy could not reach the run's nodes
 	rig.KillWithParent(cmd)
 	if err := cmd.Run(); err != nil {
-		return "", fmt.Errorf("backup %s: %w: %s", verb, cmp.Or(ctx.Err(), err), strings.Join(strings.Fields(stderr.String()), " "))
+		return "", fmt.Errorf("%s %s: %w: %s", args[0], args[1], cmp.Or(ctx.Err(), err), strings.Join(strings.Fields(stderr.String()), " "))
 	}
 	return stderr.String(), nil
 }
