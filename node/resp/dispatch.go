@@ -117,12 +117,18 @@ func (c *call) routeCommand(cmd *command.Spec) error {
 				return err
 			}
 		}
-		err = cmd.Run(&c.Call)
-		if c.progressed && cmd.Flags&command.Writes != 0 && proto.MeansNotApplied(err) { // as in an MSET of keys on different replicas
-			return &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "only a part of the command failed: " + err.Error()}
-		}
-		return err
+		return c.runHere(cmd)
 	})
+}
+
+// runHere runs a command's handler on this node. The command may then take several steps, like an MSET of keys on
+// different replicas. Once a step has been applied, the reply must not claim that the command had no effect.
+func (c *call) runHere(cmd *command.Spec) error {
+	err := cmd.Run(&c.Call)
+	if c.progressed && cmd.Flags&command.Writes != 0 && proto.MeansNotApplied(err) {
+		return &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "only a part of the command failed: " + err.Error()}
+	}
+	return err
 }
 
 // acceptCommand authorizes a command, and then marks it for the latency metrics and samples its keys. Refused

@@ -167,17 +167,8 @@ func (in *Request) replacesAll() bool { return in.Overwrite || in.Condition.IfAb
 //
 // With keepExpiry, the expiry of the whole key stays in any case.
 func (in *Request) dropOverwritten(base kv.Record, keepExpiry bool) (kv.Record, vclock.Clock) {
-	seen, upTo := in.Token.Seen, time.Time{}
-	switch {
-	case !in.namesValues() && !in.replacesAll():
-	case in.WriteID.IsZero() || in.Home != nil:
-		seen = seen.Merge(base.Clock)
-	default:
-		upTo = in.overwriteCutoff(base)
-	}
-	overwritten := func(v kv.Version) bool {
-		return in.namesValues() && (v.Value.Kind == kv.KindValue || v.Value.Kind == kv.KindTotal) || !v.Value.Stamp.Time().After(upTo)
-	}
+	seen, upTo := in.replacedRange(base)
+	overwritten := func(v kv.Version) bool { return in.isNamedByETag(v) || !v.Value.Stamp.Time().After(upTo) }
 	gone := func(v kv.Version) bool {
 		return (overwritten(v) || seen.Covers(v.Dot)) && (!keepExpiry || v.Value.Kind != kv.KindEnd)
 	}
@@ -194,6 +185,23 @@ func (in *Request) dropOverwritten(base kv.Record, keepExpiry bool) (kv.Record, 
 		return base.Replace(func(v kv.Version) bool { return gone(v) || v.Value.Kind == kv.KindTotal }), nil
 	}
 	return base.ReplaceExceptCounter(gone), nil
+}
+
+// replacedRange returns a version vector and a time. The write replaces the versions that the first covers, and
+// those written up to the second, which may be zero.
+func (in *Request) replacedRange(base kv.Record) (seen vclock.Clock, upTo time.Time) {
+	switch {
+	case !in.namesValues() && !in.replacesAll():
+		return in.Token.Seen, upTo
+	case in.WriteID.IsZero() || in.Home != nil:
+		return in.Token.Seen.Merge(base.Clock), upTo
+	}
+	return in.Token.Seen, in.overwriteCutoff(base)
+}
+
+// isNamedByETag reports whether v is part of what the client has seen, according to its If-Match condition.
+func (in *Request) isNamedByETag(v kv.Version) bool {
+	return in.namesValues() && (v.Value.Kind == kv.KindValue || v.Value.Kind == kv.KindTotal)
 }
 
 // overwriteCutoff returns the time up to which an overwrite with a write ID replaces versions. It is normally the
