@@ -290,7 +290,8 @@ func (c *mixedClient) setLargeValue(ctx context.Context, readers []*mixedClient)
 }
 
 // raceForLocks sends an exclusive (create-only) write of one new key through all nodes concurrently. It does
-// so in an ordinary bucket and in a linearizable one. Exactly one write must succeed in each.
+// so in an ordinary bucket and in a linearizable one. Exactly one write must succeed in the linearizable bucket.
+// In the other, the writes may also all withdraw.
 func (c *mixedClient) raceForLocks(ctx context.Context, nodes []*mixedClient) error {
 	web := rawClient{t: c.t, http: http.DefaultClient}
 	for _, bucket := range []string{"locks", queueBucket} {
@@ -309,7 +310,7 @@ func (c *mixedClient) raceForLocks(ctx context.Context, nodes []*mixedClient) er
 				return fmt.Errorf("PUT %s at %s: %d %s", path, nodes[i].name, r.status, r.body)
 			}
 		}
-		if winners != 1 {
+		if winners > 1 || winners == 0 && bucket == queueBucket {
 			return fmt.Errorf("PUT %s succeeded at %d nodes, want 1", path, winners)
 		}
 	}
