@@ -153,7 +153,7 @@ func (s *Conns[C]) All() []C {
 const abortTimeout = 2 * time.Second
 
 // Close stops listening, waits for the requests in progress, and closes their connections. If ctx ends first,
-// Close cancels the requests, aborts their connections, and returns the cause of ctx. drained is false if
+// Close aborts the connections, cancels their requests, and returns the cause of ctx. drained is false if
 // requests are still running even after that. Close may be called again, and then waits in the same way.
 func (s *Conns[C]) Close(ctx context.Context) (drained bool, err error) {
 	defer s.stop()
@@ -174,10 +174,11 @@ func (s *Conns[C]) Close(ctx context.Context) (drained bool, err error) {
 		return true, nil
 	case <-ctx.Done():
 	}
-	s.stop()
+	// Abort first: a canceled request would otherwise race to send its client an error about the cancellation.
 	for _, c := range s.All() {
 		c.Abort()
 	}
+	s.stop()
 	select {
 	case <-s.drained:
 		return true, context.Cause(ctx)
