@@ -19,11 +19,11 @@ import (
 type busyConn struct {
 	net.Conn
 
-	aborted chan struct{}
+	abort func()
 }
 
 func (*busyConn) Finish()  {}
-func (r *busyConn) Abort() { close(r.aborted) }
+func (r *busyConn) Abort() { r.abort() }
 
 // TestClose closes a server during a request that finishes in time, finishes when it is aborted, or never
 // finishes.
@@ -41,7 +41,13 @@ func TestClose(t *testing.T) {
 			port := &listener.Port{MaxConns: 1, PreAuth: preauth.New(1, new(preauth.KnownSources))}
 			near, far := net.Pipe()
 			defer far.Close()
-			r := &busyConn{near, make(chan struct{})}
+			aborted := make(chan struct{})
+			r := &busyConn{near, func() {
+				if conns.Base.Err() != nil {
+					t.Errorf("%s: the request was canceled while it could still send a response", name)
+				}
+				close(aborted)
+			}}
 			entry := conns.Add(r, near, port, false)
 			entry.MarkAuthenticated()
 			if conns.Add(r, near, port, false) != nil {
@@ -51,7 +57,7 @@ func TestClose(t *testing.T) {
 			defer running.Wait()
 			running.Go(func() {
 				if c.takes == 0 {
-					<-r.aborted
+					<-aborted
 				}
 				time.Sleep(c.takes)
 				conns.Remove(r)
