@@ -58,6 +58,10 @@ func (b *stubCluster) Exact(_ context.Context, _ kv.NodeID, _ message.ExactReque
 	done(message.FetchReply{}, nil)
 }
 
+func (b *stubCluster) Deposit(context.Context, kv.NodeID, message.DepositRequest) ([]byte, error) {
+	return nil, message.ErrOutdated
+}
+
 func (b *stubCluster) Progress(_ context.Context, _ kv.NodeID, done func(uint64, error)) {
 	done(0, nil)
 }

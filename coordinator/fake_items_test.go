@@ -178,3 +178,8 @@ func (n *node) Run(ctx context.Context, to kv.NodeID, req message.RunRequest, do
 		return peer.ServeRun(ctx, req)
 	}, done)
 }
+
+func (n *node) Deposit(ctx context.Context, to kv.NodeID, req message.DepositRequest) ([]byte, error) {
+	req = recode(n.world.t, req, message.DecodeDepositRequest)
+	return roundTrip(ctx, n, to, "deposit", func(_ context.Context, peer *node) ([]byte, error) { return peer.ServeDeposit(req) })
+}

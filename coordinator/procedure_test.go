@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"slices"
 	"strconv"
 	"sync"
 	"testing"
@@ -164,9 +165,7 @@ func TestProcedureFailsOver(t *testing.T) {
 				}
 				owners[0].setFault(tt.lost)
 				reply, err := owners[4].Coordinator.Run(context.Background(), Procedure{Options: Options{Timeout: 5 * time.Second}, Key: cart})
-				e, _ := errors.AsType[*kv.Error](err)
-				if long := tt.reply == home.MaxReceiptBytes; long && (e == nil || e.Outcome != kv.Unknown) || !long && (err != nil ||
-					len(reply) != tt.reply) {
+				if err != nil || len(reply) != tt.reply {
 					t.Errorf("%d bytes, %v", len(reply), err)
 				}
 				owners[0].setFault(nodeFault{})
@@ -175,6 +174,56 @@ func TestProcedureFailsOver(t *testing.T) {
 					t.Errorf("%d runs have counted to %s", runs, got)
 				}
 			})
+		})
+	}
+}
+
+// takeLongNumbers runs a batch of fake scripts. Each increments the key's value, and replies with the new number,
+// padded to more than a record can store.
+func takeLongNumbers(ctx context.Context, tx *Txn, bodies [][]byte) ([][]byte, error) {
+	got, expiry, err := openValue(ctx, tx)
+	if err != nil {
+		return nil, err
+	}
+	time.Sleep(time.Millisecond) // lets other scripts queue up for the next batch
+	n, _ := strconv.Atoi(string(got.Data))
+	for range bodies {
+		n++
+		tx.Replies = append(tx.Replies, strconv.AppendInt(bytes.Repeat([]byte("0"), kv.MaxAnswerBytes), int64(n), 10))
+	}
+	return tx.Replies, tx.Mutate(ctx, []Op{set(Item{}, strconv.Itoa(n))}, ReadSet{Stamps: []kv.HLC{got.Stamp}, Expiry: expiry})
+}
+
+// A script changes nothing if its long reply cannot be deposited at the client's node. Scripts from other nodes
+// still succeed, even if they were in the same batch.
+func TestLongReplyIsDepositedBeforeCommit(t *testing.T) {
+	for _, homes := range []bool{false, true} {
+		runWorld(t, 5, func(w *world) {
+			w.hasHomes, w.procedures = homes, takeLongNumbers
+			healthy, unreachable := w.owners(cart)[3], w.owners(cart)[4]
+			unreachable.setFault(nodeFault{refused: true})
+			p := Procedure{Options: Options{Timeout: 5 * time.Second}, Key: cart}
+			numbers := make([]int, 4)
+			var clients sync.WaitGroup
+			for i := range numbers {
+				clients.Go(func() {
+					reply, err := healthy.Coordinator.Run(context.Background(), p)
+					if numbers[i], _ = strconv.Atoi(string(reply)); err != nil {
+						t.Errorf("homes=%t: the script from the healthy node failed: %v", homes, err)
+					}
+				})
+				clients.Go(func() {
+					_, err := unreachable.Coordinator.Run(context.Background(), p)
+					if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.NotApplied {
+						t.Errorf("homes=%t: the script from the unreachable node returned %v, want a refusal", homes, err)
+					}
+				})
+			}
+			clients.Wait()
+			slices.Sort(numbers)
+			if stored := visibleData(t, healthy); stored != "4" || !slices.Equal(numbers, []int{1, 2, 3, 4}) {
+				t.Errorf("homes=%t: the scripts got the numbers %v, and the key has %s", homes, numbers, stored)
+			}
 		})
 	}
 }

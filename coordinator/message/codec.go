@@ -322,6 +322,9 @@ func (r RunRequest) Append(dst []byte) []byte {
 	dst = r.Retry.appendTo(append(wire.AppendBytes(dst, r.Procedure.Body), r.Procedure.ID[:]...))
 	if r.Retry != nil && r.Mode != RunUnspecified {
 		dst = append(dst, byte(r.Mode))
+		if r.Origin != 0 {
+			dst = binary.BigEndian.AppendUint64(dst, uint64(r.Origin))
+		}
 	}
 	return dst
 }
@@ -336,5 +339,20 @@ func DecodeRunRequest(b []byte) (RunRequest, error) {
 	if r.Retry = readRetryInfo(rd); rd.Err() == nil && rd.Len() > 0 {
 		r.Mode = RunMode(rd.Byte())
 	}
+	if r.Mode != RunUnspecified && rd.Len() > 0 {
+		r.Origin = kv.NodeID(rd.Uint64())
+	}
 	return r, rd.FinishExtensible("run request")
+}
+
+// Append appends the encoding of r.
+func (r DepositRequest) Append(dst []byte) []byte {
+	return wire.AppendBytes(append(dst, r.ID[:]...), r.Reply)
+}
+
+// DecodeDepositRequest reads what [DepositRequest.Append] writes. The reply shares b's storage.
+func DecodeDepositRequest(b []byte) (DepositRequest, error) {
+	rd := wire.NewReader(b)
+	r := DepositRequest{ID: rd.Array16(), Reply: rd.Bytes(maxValueBytes)}
+	return r, rd.FinishExtensible("deposit request")
 }

@@ -39,9 +39,10 @@ func FuzzItemsAndHomes(f *testing.F) {
 		wiretest.Message(DecodeLeaseRequest, LeaseRequest{Key: key, ID: 1, Holder: 2}),
 		wiretest.Message(DecodeRunRequest, RunRequest{
 			Procedure: Procedure{Key: key, Options: forward.Put.Options, Body: []byte("body"), ID: done.WriteID}, Retry: retry,
-			Mode: RunAtHome,
+			Mode: RunAtHome, Origin: 3,
 		}),
 		wiretest.Of(DecodeOps, func(ops []Op) []byte { return AppendOps(nil, ops) }, ops),
+		wiretest.Message(DecodeDepositRequest, DepositRequest{ID: done.WriteID, Reply: []byte("job")}),
 	)
 }
 

@@ -40,6 +40,8 @@ type Forwarder interface {
 	// Run runs a procedure (a script or command) on the node. It fails with [ErrOutdated] if the node's
 	// release does not support procedures.
 	Run(ctx context.Context, to kv.NodeID, req RunRequest, done func([]byte, error))
+	// Deposit sends a long reply to the node that started a procedure, and returns a short reference to it.
+	Deposit(ctx context.Context, to kv.NodeID, req DepositRequest) (reference []byte, err error)
 	Exact(ctx context.Context, to kv.NodeID, req ExactRequest, done func(FetchReply, error))
 	// Progress asks a node how many requests it has completed as a leader: see [home.Sequencer.Progress]. It
 	// fails with [ErrOutdated] at a node of release 0.3.

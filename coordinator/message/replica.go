@@ -205,6 +205,16 @@ type RunRequest struct {
 	// Mode says whether the sender knew that the bucket is linearizable. It is sent only along with Retry.
 	// Nodes of release 0.3 ignore it.
 	Mode RunMode
+	// Origin is the node that started the request, and accepts a [DepositRequest] for it. It is sent only
+	// along with Mode, and is zero if a node of release 0.3 has sent or relayed the request.
+	Origin kv.NodeID
+}
+
+// DepositRequest asks the node that started a [Procedure] to keep its reply, which is too long for the replicas
+// to store. The procedure has not been committed yet.
+type DepositRequest struct {
+	ID    kv.WriteID
+	Reply []byte
 }
 
 // RunMode says whether the sender of a [Procedure] knew that the bucket is linearizable. A procedure runs at

@@ -3,10 +3,12 @@ package sim
 import (
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/starling-kv/starling/internal/linear"
 	"github.com/starling-kv/starling/internal/sim/plan"
+	"github.com/starling-kv/starling/kv"
 )
 
 // linearScene is a scenario of commands and faults. Purely random faults rarely produce the event orders that
@@ -28,6 +30,7 @@ func allLinearScenes() []linearScene {
 		{"orphan", []int{3}, (*linearRun).playOrphan},
 		{"backup", []int{3}, (*linearRun).playBackup},
 		{"acknowledged", []int{3}, (*linearRun).playAcknowledged},
+		{"long-reply", []int{3, 4}, (*linearRun).playLongReply},
 	}
 }
 
@@ -284,4 +287,35 @@ func (r *linearRun) waitForReaping() *machine {
 		return pickOne(r.rng, behind...)
 	}
 	return nil
+}
+
+// playLongReply stops the home (the replica that orders writes) while a worker pops a job that is too long to
+// be stored as a reply. The worker's own node stays up, so each job must reach the worker or stay in the
+// queue. A check of linearizability would not notice a lost job, because it accepts an unknown outcome.
+func (r *linearRun) playLongReply() {
+	database := pickOne(r.rng, ungroupedDB, taggedDB, wholeDB)
+	r.putBucket(database, true)
+	home, queue := r.owners[0], r.findKey(database, "jobs").Name
+	for _, letter := range []string{"a", "b", "c"} {
+		job, worker := strings.Repeat(letter, kv.MaxAnswerBytes+1), r.pickOther(home)
+		if reply, ok := r.callDirectly(home, database, "RPUSH", queue, job); !ok {
+			r.violatef("availability", "job %s cannot be pushed although there is no fault: %q", letter, reply)
+			return
+		}
+		r.wait(r.between(20*time.Millisecond, 100*time.Millisecond))
+		r.afterSteps(home, 1+r.rng.IntN(6), func() {
+			r.startFault(pickOne(r.rng, plan.Kill, plan.PowerCut, plan.Isolate, plan.CutOneWay), home, worker, healTimeout)
+		})
+		popped, ok := r.callDirectly(worker, database, "LPOP", queue)
+		r.logEventf("LPOP at %s returns %.200q", worker.name, popped)
+		r.endFaults()
+		r.wait(6 * time.Second) // until the worker's node tries the first replica again
+		if !ok {
+			popped, _ = r.callDirectly(worker, database, "LPOP", queue)
+		}
+		if !slices.Equal(popped, []string{job}) {
+			r.violatef("queue", "job %s is lost: the worker has received %.20q", letter, popped)
+			return
+		}
+	}
 }

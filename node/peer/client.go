@@ -73,6 +73,7 @@ const (
 	methodSchemaTimes    transport.Method = 41
 	methodSchemaLarge    transport.Method = 47
 	methodProgress       transport.Method = 50
+	methodDeposit        transport.Method = 51
 	methodPublishBatches transport.Method = 60
 )
 

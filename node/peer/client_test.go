@@ -96,6 +96,8 @@ func (s *stub) ServeExact(context.Context, message.ExactRequest) (message.FetchR
 
 func (s *stub) Progress() uint64 { return 7 }
 
+func (s *stub) ServeDeposit(req message.DepositRequest) ([]byte, error) { return req.Reply[:1], nil }
+
 func (s *stub) TryServeForward(context.Context, message.ForwardRequest, func(message.PutResult, error)) bool {
 	return false
 }
@@ -429,6 +431,9 @@ func TestRunAndLease(t *testing.T) {
 		err := <-done
 		if string(answer) != "x" || err != nil {
 			t.Errorf("%q, %v", answer, err)
+		}
+		if reference, err := p.client.Deposit(p.ctx, 2, message.DepositRequest{Reply: []byte("job")}); string(reference) != "j" || err != nil {
+			t.Errorf("the deposit returned %q, %v", reference, err)
 		}
 		for _, node := range []kv.NodeID{1, 2} {
 			if err := p.client.Lease(p.ctx, node, message.LeaseRequest{Key: key, ID: 1}); err != nil {

@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// Forward implements [message.Owners].
+// Forward implements [message.Forwarder].
 func (c *Client) Forward(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(message.PutResult, error)) {
 	c.noteRequest()
 	if len(req.Fence.Full) > 0 {
@@ -30,7 +30,7 @@ func (c *Client) forwardWithView(ctx context.Context, to kv.NodeID, req message.
 	}, done)
 }
 
-// Run implements [message.Owners].
+// Run implements [message.Forwarder].
 func (c *Client) Run(ctx context.Context, to kv.NodeID, req message.RunRequest, done func([]byte, error)) {
 	c.noteRequest()
 	sendViewOnce(c, to, req.Fence, func(f message.Fence, done func([]byte, error)) {
@@ -39,7 +39,21 @@ func (c *Client) Run(ctx context.Context, to kv.NodeID, req message.RunRequest, 
 	}, func(answer []byte, err error) { done(answer, markOutdated(err)) })
 }
 
-// Exact implements [message.Owners].
+// Deposit implements [message.Forwarder].
+func (c *Client) Deposit(ctx context.Context, to kv.NodeID, req message.DepositRequest) (reference []byte, err error) {
+	return c.call(ctx, to, methodDeposit, req)
+}
+
+func (s *Server) handleDeposit(req *transport.Request) {
+	var reference []byte
+	m, err := message.DecodeDepositRequest(req.Body)
+	if err == nil {
+		reference, err = s.Coordinator.ServeDeposit(m)
+	}
+	s.replyBytes(req, reference, err)
+}
+
+// Exact implements [message.Forwarder].
 func (c *Client) Exact(ctx context.Context, to kv.NodeID, req message.ExactRequest, done func(message.FetchReply, error)) {
 	sendViewOnce(c, to, req.Fence, func(f message.Fence, done func(message.FetchReply, error)) {
 		req.Fence = f
@@ -47,7 +61,7 @@ func (c *Client) Exact(ctx context.Context, to kv.NodeID, req message.ExactReque
 	}, done)
 }
 
-// Progress implements [message.Owners].
+// Progress implements [message.Forwarder].
 func (c *Client) Progress(ctx context.Context, to kv.NodeID, done func(uint64, error)) {
 	receive := decodeCallback(c, decodeProgress, func(n uint64, err error) { done(n, markOutdated(err)) })
 	sendAsync(ctx, c, to, methodProgress, emptyRequest{}, receive)

@@ -1,6 +1,8 @@
 package home
 
 import (
+	"bytes"
+	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -16,6 +18,9 @@ type idSource struct {
 	mu   sync.Mutex
 	last uint64
 	open []kv.WriteID // ids of the requests in flight, sorted
+	// deposits holds the long replies that replicas have sent before committing: see longreply.go. A request
+	// may have several, one for each time that it ran, and any one of those runs may be the one that commits.
+	deposits map[kv.WriteID][][]byte
 }
 
 // idsPerMillisecond is how many ids the UUID format leaves room for in one millisecond.
@@ -47,6 +52,47 @@ func (s *idSource) endID(id kv.WriteID) {
 	if at, ok := slices.BinarySearchFunc(s.open, id, kv.WriteID.Compare); ok {
 		s.open = slices.Delete(s.open, at, at+1)
 	}
+	delete(s.deposits, id)
+}
+
+// maxDeposits bounds the number of different long replies that a node keeps for one of its requests.
+const maxDeposits = 8
+
+// keepReply keeps a reply until the request id ends, and returns a reference to it. The reference is the id
+// followed by an index. No real reply can be mistaken for it, because scripts and clients never see the id.
+func (s *idSource) keepReply(id kv.WriteID, reply []byte) (reference []byte, err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if _, open := slices.BinarySearchFunc(s.open, id, kv.WriteID.Compare); !open {
+		return nil, errors.New("the request has already ended")
+	}
+	kept := s.deposits[id]
+	if at := slices.IndexFunc(kept, func(b []byte) bool { return bytes.Equal(b, reply) }); at >= 0 {
+		return append(id[:], byte(at)), nil
+	}
+	if len(kept) == maxDeposits {
+		return nil, errors.New("the request has been restarted too often")
+	}
+	if s.deposits == nil {
+		s.deposits = make(map[kv.WriteID][][]byte)
+	}
+	s.deposits[id] = append(kept, reply)
+	return append(id[:], byte(len(kept))), nil
+}
+
+// resolveReply returns the reply that a reference from [idSource.keepReply] stands for. It returns any other
+// reply unchanged.
+func (s *idSource) resolveReply(id kv.WriteID, reply []byte) []byte {
+	index, ok := bytes.CutPrefix(reply, id[:])
+	if !ok || len(index) != 1 {
+		return reply
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if kept := s.deposits[id]; int(index[0]) < len(kept) {
+		return kept[index[0]]
+	}
+	return reply
 }
 
 // oldestOpen returns the id of this process's oldest unfinished request, or the next id if there is none.

@@ -56,9 +56,9 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 	}
 	defer c.releaseID()
 	c.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, retry message.RetryInfo, done func([]byte, error)) {
-		p := p
-		p.ID, p.R, p.W = id, pl.QuorumAtLeast(p.R), pl.QuorumAtLeast(p.W)
-		sq.sendProcedure(ctx, pl, to, message.RunRequest{Clock: sq.Clock.Now(), Procedure: p, Retry: &retry, Mode: mode}, done)
+		req := message.RunRequest{Clock: sq.Clock.Now(), Procedure: p, Retry: &retry, Mode: mode, Origin: sq.originOf(&p)}
+		req.Procedure.ID, req.Procedure.R, req.Procedure.W = id, pl.QuorumAtLeast(p.R), pl.QuorumAtLeast(p.W)
+		sq.sendProcedure(ctx, pl, to, req, done)
 	}
 	// A large atomic change may outlast the timeout. So resend the request, under the same id, as long as the
 	// key's leader is busy with a large change. When the leader is no longer busy, resend one last time: the
@@ -76,6 +76,7 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 		}
 		cancel()
 	}
+	reply = sq.ids.resolveReply(c.id, reply)
 	return reply, sq.CountFailure(message.FinishError(c.markInDoubt(err), message.Put{Options: p.Options, Key: p.Key}, 0))
 }
 
@@ -157,7 +158,7 @@ func (sq *Sequencer) runProcedure(ctx context.Context, pl quorum.Plan, req messa
 		return nil, errNotHomedYet
 	}
 	err = sq.leaseManager.WithLease(ctx, p.Key, func(ctx context.Context, l *lease.Lease) error {
-		t := &Txn{Sequencer: sq, Options: p.Options, Key: p.Key, lease: l, id: p.ID, writeID: p.ID}
+		t := &Txn{Sequencer: sq, Options: p.Options, Key: p.Key, lease: l, id: p.ID, writeID: p.ID, origin: req.Origin}
 		for range maxRuns {
 			reply, err = t.runOnce(ctx, p.Body)
 			if !errors.Is(err, message.ErrChanged) {
@@ -190,6 +191,9 @@ type queuedProcedure struct {
 	reply   []byte
 	err     error
 	finish  func(context.Context) // completes the request's side effect (see [Effect]); nil if it has none
+
+	origin     kv.NodeID // see [message.RunRequest.Origin]
+	depositErr error     // why the origin did not accept a long reply; if set, the request is refused
 }
 
 // procedureQueues holds the waiting procedures (scripts or commands) of each key. A key has an entry as long
@@ -270,7 +274,7 @@ func (qs *procedureQueues) handOver(key kv.Key, unfinished []*queuedProcedure) {
 
 // queueProcedure runs a script or command on this node, the key's leader, after those that arrived before it.
 func (sq *Sequencer) queueProcedure(ctx context.Context, pl quorum.Plan, req message.RunRequest, b bucket.Entry) (reply []byte, err error) {
-	q := &queuedProcedure{Procedure: req.Procedure, mode: req.Mode, next: make(chan struct{})}
+	q := &queuedProcedure{Procedure: req.Procedure, mode: req.Mode, origin: req.Origin, next: make(chan struct{})}
 	if req.Retry != nil {
 		q.since, q.isRetry = req.Retry.EndedBefore, req.Retry.MayHaveRun
 	}
@@ -363,8 +367,8 @@ func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure
 	return nil
 }
 
-// selectNew returns the procedures (scripts or commands) that have not run before. The others are retries,
-// and get their stored replies or errors.
+// selectNew returns the procedures (scripts or commands) that have not run before. Retries get their stored
+// replies or errors instead, and requests whose long reply could not be deposited are refused.
 func (hr *homeRequest) selectNew(ctx context.Context, all []*queuedProcedure) ([]*queuedProcedure, error) {
 	own, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key})
 	if err != nil {
@@ -372,6 +376,10 @@ func (hr *homeRequest) selectNew(ctx context.Context, all []*queuedProcedure) ([
 	}
 	var fresh []*queuedProcedure
 	for _, q := range all {
+		if q.depositErr != nil {
+			q.done, q.reply, q.err = true, nil, q.depositErr
+			continue
+		}
 		if q.done = hr.findStoredReply(q, own); !q.done {
 			q.err = hr.checkNoRunUnderLease(ctx, q)
 			if q.done = errors.Is(q.err, write.ErrAttemptedWithoutHome); !q.done && q.err != nil {

@@ -29,16 +29,16 @@ func receiptOf(key kv.Key, id kv.WriteID) message.Item {
 // the reply's content type.
 const exclusiveReceipt = "exclusive"
 
-// MaxReceiptBytes bounds a receipt, the record that stores a script's reply for retries. If a reply does not
-// fit, a retry ends with an unknown outcome.
+// MaxReceiptBytes bounds a receipt, the record that stores a script's reply for retries. If the reply and the
+// names of the changed records do not fit, a retry ends with an unknown outcome.
 const MaxReceiptBytes = 64 << 10
 
 // withReceipt returns ops plus a write of the receipt: a record that deduplicates retries by storing the
 // script's reply and the names of the changed records.
-func (t *Txn) withReceipt(ops []message.Op) []message.Op {
+func (t *Txn) withReceipt(ops []message.Op, reply []byte) []message.Op {
 	in := write.Request{Put: message.Put{Key: t.Key, Ops: ops, WriteID: t.writeID}}
 	keys := in.RecordKeys()
-	b := wire.AppendBytes(nil, slices.Concat(t.Replies...))
+	b := wire.AppendBytes(nil, reply)
 	b = binary.AppendUvarint(b, uint64(len(keys)-1))
 	for _, k := range keys[1:] {
 		b = message.AppendItem(b, message.Item{Kind: k.Kind, Name: k.Item})

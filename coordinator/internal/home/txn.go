@@ -45,6 +45,7 @@ type Txn struct {
 	lease     *lease.Lease
 	id        kv.WriteID        // identifies the request, so that retries are recognized; zero if it is never resent
 	writeID   kv.WriteID        // id of the script's write; differs from id only after that write lost a race and was undone
+	origin    kv.NodeID         // see [message.RunRequest.Origin]
 	firstRead *read.QueryResult // the key as it was read just before the script started; saves Open a second read
 
 	writes     bool              // the transaction has begun to write
@@ -266,10 +267,8 @@ func (t *Txn) storeAtHome(ctx context.Context, p message.Put, changes []write.Ch
 	}
 	in := requestAtHome(message.ForwardRequest{Put: p, Fresh: true, Retry: &message.RetryInfo{}}, t.home, &t.bucket)
 	in.GroupChanges = changes
-	for i, reply := range t.Replies {
-		if q := t.procedures[i]; !q.ID.IsZero() && reply != nil {
-			in.Replies = append(in.Replies, kv.Answer{ID: q.ID, Data: reply})
-		}
+	if in.Replies, err = t.prepareReplies(ctx); err != nil {
+		return err
 	}
 	for _, q := range t.procedures {
 		in.BatchSince = append(in.BatchSince, q.since)
@@ -323,7 +322,10 @@ func (t *Txn) runOnce(ctx context.Context, body []byte) (reply []byte, err error
 
 // newAttempt returns a fresh transaction for a script or command that must run again.
 func (t *Txn) newAttempt() *Txn {
-	return &Txn{Sequencer: t.Sequencer, Options: t.Options, Key: t.Key, lease: t.lease, id: t.id, writeID: t.writeID, usedItems: t.usedItems}
+	return &Txn{
+		Sequencer: t.Sequencer, Options: t.Options, Key: t.Key, lease: t.lease,
+		id: t.id, writeID: t.writeID, origin: t.origin, usedItems: t.usedItems,
+	}
 }
 
 // readKey makes the first read for a script. It fetches the key's record, the collection items that the
@@ -448,7 +450,11 @@ func (t *Txn) Mutate(ctx context.Context, ops []message.Op, readSet message.Read
 		return err
 	}
 	if !t.id.IsZero() {
-		ops, readSet.Stamps = t.withReceipt(ops), append(slices.Clip(readSet.Stamps), 0)
+		reply, err := t.shortenReply(ctx, t.origin, t.id, slices.Concat(t.Replies...))
+		if err != nil {
+			return err
+		}
+		ops, readSet.Stamps = t.withReceipt(ops, reply), append(slices.Clip(readSet.Stamps), 0)
 	}
 	p, err := message.Put{Options: t.Options, Key: t.Key, Ops: ops, ReadSet: &readSet, InitialSums: t.openedSums}.ApplyBucket(&b)
 	if err != nil {

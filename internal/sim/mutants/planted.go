@@ -55,7 +55,7 @@ func (p plantedBug) apply(root string) (map[string][]byte, error) {
 // out.
 func bugs() []plantedBug {
 	return slices.Concat(
-		requestBugs(), replacementBugs(), homeBugs(), groupLogBugs(), switchBugs(), earlyReplyBugs(), repairBugs(), layoutBugs(),
+		requestBugs(), replacementBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
 		watchBugs(), estimateBugs(),
 	)
 }

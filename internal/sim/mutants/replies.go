@@ -1,11 +1,32 @@
 package main
 
-// earlyReplyBugs lists bugs to plant in early replies. In an early reply, the replica that orders a key's
-// writes acknowledges a write once a quorum has logged it, before it is applied.
-func earlyReplyBugs() []plantedBug {
+// replyBugs lists bugs to plant in long replies and early replies. In an early reply, the replica that
+// orders a key's writes acknowledges a write once a quorum has logged it, before it is applied.
+func replyBugs() []plantedBug {
 	const linearizable, sim, coordinator = "TestLinearizable", "./internal/sim", "./coordinator"
 	const listed = "a listing shows every acknowledged write"
 	return []plantedBug{
+		{
+			name: "a long reply is not deposited", breaks: "a failover loses no popped job",
+			pkg: sim, test: linearizable,
+			file: "coordinator/internal/home/longreply.go",
+			old:  "len(reply) <= longReplyBytes || origin == 0",
+			new:  "true",
+		},
+		{
+			name: "a long reply is committed although its deposit failed", breaks: "a failover loses no popped job",
+			pkg: sim, test: linearizable,
+			file: "coordinator/internal/home/longreply.go",
+			old:  "	if err != nil {\n		return nil, &kv.Error{",
+			new:  "	if false {\n		return nil, &kv.Error{",
+		},
+		{
+			name: "a long reply replaces an earlier deposit", breaks: "a retry gets the reply of the attempt that was committed",
+			pkg: "./coordinator/internal/home", test: "TestDepositsLastAsLongAsTheirRequest",
+			file: "coordinator/internal/home/ids.go",
+			old:  "	kept := s.deposits[id]\n",
+			new:  "	kept := s.deposits[id][:0]\n",
+		},
 		{
 			name: "a listing skips the log record of its bucket", breaks: listed,
 			pkg: sim, test: linearizable,

@@ -60,7 +60,7 @@ func (r *Runner) Run(ctx context.Context, t *coordinator.Txn, bodies [][]byte) (
 		}
 		if fits, err := e.runNext(ctx, p, i == 0); err != nil {
 			return nil, err
-		} else if !fits {
+		} else if !fits || e.keptBytes > maxBatchReplyBytes {
 			break
 		}
 	}
@@ -111,6 +111,7 @@ func (e *execution) recordResult(one result) {
 	var kept []byte
 	if e.buffer.Savepoint() || e.changed || effect != nil || e.txn.IsRetry(len(e.results)) {
 		kept = one.encode(0)
+		e.keptBytes += len(kept)
 	}
 	if effect != nil {
 		one.messages = nil
@@ -122,6 +123,10 @@ func (e *execution) recordResult(one result) {
 // maxBatchOps is the number of buffered write operations beyond which no further command or script joins the
 // commit.
 const maxBatchOps = coordinator.MaxOps / 4
+
+// maxBatchReplyBytes is the total size of replies beyond which no further command or script joins the commit.
+// Long replies are sent to the clients' nodes before the commit, so many of them could use up its deadline.
+const maxBatchReplyBytes = 256 << 10
 
 // hasRoom reports whether the buffered changes are small enough to share a commit with those of another
 // command or script.
@@ -173,6 +178,8 @@ type execution struct {
 	changed  bool                  // a forwarded pipeline of commands is running, and has made writes that Rollback cannot revert
 	reserved int                   // memory reserved by the current command, and for earlier replies in its transaction
 	clearing *queues.ClearProgress // non-nil while a DEL is allowed to remove a long list or stream in several commits
+
+	keptBytes int // total size of the replies that must be kept for retries
 }
 
 // runProcedure runs one command, script, transaction or internal request. If failed is true, its changes must
