@@ -185,7 +185,6 @@ func takeLongNumbers(ctx context.Context, tx *Txn, bodies [][]byte) ([][]byte, e
 	if err != nil {
 		return nil, err
 	}
-	time.Sleep(time.Millisecond) // lets other scripts queue up for the next batch
 	n, _ := strconv.Atoi(string(got.Data))
 	for range bodies {
 		n++
@@ -202,6 +201,7 @@ func TestLongReplyIsDepositedBeforeCommit(t *testing.T) {
 			w.hasHomes, w.procedures = homes, takeLongNumbers
 			healthy, unreachable := w.owners(cart)[3], w.owners(cart)[4]
 			unreachable.setFault(nodeFault{refused: true})
+			healthy.setFault(nodeFault{slow: time.Millisecond}) // scripts queue up for the next batch during each deposit
 			p := Procedure{Options: Options{Timeout: 5 * time.Second}, Key: cart}
 			numbers := make([]int, 4)
 			var clients sync.WaitGroup
