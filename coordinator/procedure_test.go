@@ -199,8 +199,8 @@ func TestLongReplyIsDepositedBeforeCommit(t *testing.T) {
 	for _, homes := range []bool{false, true} {
 		runWorld(t, 5, func(w *world) {
 			w.hasHomes, w.procedures = homes, takeLongNumbers
-			healthy, unreachable := w.owners(cart)[3], w.owners(cart)[4]
-			unreachable.setFault(nodeFault{refused: true})
+			healthy, faulty := w.owners(cart)[3], w.owners(cart)[4]
+			faulty.setFault(nodeFault{loseReply: true})
 			healthy.setFault(nodeFault{slow: time.Millisecond}) // scripts queue up for the next batch during each deposit
 			p := Procedure{Options: Options{Timeout: 5 * time.Second}, Key: cart}
 			numbers := make([]int, 4)
@@ -213,9 +213,9 @@ func TestLongReplyIsDepositedBeforeCommit(t *testing.T) {
 					}
 				})
 				clients.Go(func() {
-					_, err := unreachable.Coordinator.Run(context.Background(), p)
+					_, err := faulty.Coordinator.Run(context.Background(), p)
 					if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.NotApplied {
-						t.Errorf("homes=%t: the script from the unreachable node returned %v, want a refusal", homes, err)
+						t.Errorf("homes=%t: the script from the faulty node returned %v, want a refusal", homes, err)
 					}
 				})
 			}

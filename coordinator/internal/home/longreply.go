@@ -67,6 +67,10 @@ func (t *Txn) prepareReplies(ctx context.Context) (stored []kv.Answer, err error
 			continue
 		}
 		if reply, err = t.shortenReply(ctx, q.origin, q.ID, reply); err != nil {
+			// A failover helps only if the origin cannot be reached from here. Otherwise it would depose a healthy leader.
+			if !t.IsUnreachable(q.origin) {
+				err = t.markBusy(err)
+			}
 			for _, other := range t.procedures {
 				if other.origin == q.origin {
 					other.depositErr = err
