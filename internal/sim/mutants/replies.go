@@ -15,7 +15,7 @@ func replyBugs() []plantedBug {
 		},
 		{
 			name: "a long reply is committed although its deposit failed", breaks: "a failover loses no popped job",
-			pkg: sim, test: linearizable,
+			pkg: coordinator, test: "TestLongReplyIsDepositedBeforeCommit",
 			file: "coordinator/internal/home/longreply.go",
 			old:  "	if err != nil {\n		return nil, &kv.Error{",
 			new:  "	if false {\n		return nil, &kv.Error{",
