@@ -37,6 +37,8 @@ type Gossip struct {
 	bootstrapStatus atomic.Pointer[string] // explains what bootstrap is waiting for
 	leaving         atomic.Bool
 
+	announcing sync.Mutex // serializes calls of memberlist's UpdateNode, which is not safe for concurrent use
+
 	announced atomic.Pointer[string] // encoded metadata that was last given to memberlist
 	encoded   atomic.Pointer[encodedView]
 	inbox     viewInbox // received ring layouts that are waiting to be stored
@@ -271,6 +273,8 @@ func (g *Gossip) runAnnouncer() {
 }
 
 func (g *Gossip) announceMetadata(timeout time.Duration) {
+	g.announcing.Lock()
+	defer g.announcing.Unlock()
 	g.refreshSelf()
 	now := string(g.currentMetadata().encode())
 	if before := g.announced.Load(); before != nil && *before == now {
@@ -288,7 +292,7 @@ const (
 )
 
 // Close announces that this node is shutting down, and stops gossiping. The node remains a member of the
-// layout. Close takes at most about four seconds, unless the disk is slow to store a view. It may be called
+// layout. Close takes at most about five seconds, unless the disk is slow to store a view. It may be called
 // more than once.
 //
 // When Close returns, all goroutines have ended, except possibly a final memberlist probe. That probe reaches
