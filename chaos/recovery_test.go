@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/dustin/go-humanize/english"
 
@@ -17,13 +18,17 @@ import (
 )
 
 // scorecardRounds returns the number of rounds from CHAOS_ROUNDS. If that variable is not set, it skips the
-// test, which is too slow for a regular run, and names the scorecard row that runs it.
+// test, which is too slow for a regular run, and names the scorecard row that runs it. Otherwise it
+// lengthens the test's timeouts, because the load keeps adding keys, and each round has more of them to copy.
 func scorecardRounds(t *testing.T, row int) int {
 	t.Helper()
 	rounds, _ := strconv.Atoi(os.Getenv("CHAOS_ROUNDS"))
 	if rounds < 1 {
 		t.Skipf("this test is a row of the scorecard: run make chaos ROW=%d", row)
 	}
+	usual := clustertest.Timeout
+	clustertest.Timeout = 10 * time.Minute
+	t.Cleanup(func() { clustertest.Timeout = usual })
 	return rounds
 }
 
