@@ -37,7 +37,9 @@ type Gossip struct {
 	bootstrapStatus atomic.Pointer[string] // explains what bootstrap is waiting for
 	leaving         atomic.Bool
 
-	announcing sync.Mutex // serializes calls of memberlist's UpdateNode, which is not safe for concurrent use
+	// announcing is a lock for memberlist's UpdateNode, which is not safe for concurrent use. It is a channel
+	// because UpdateNode waits for a timer, and the tests' virtual time stops while a goroutine waits for a mutex.
+	announcing chan struct{}
 
 	announced atomic.Pointer[string] // encoded metadata that was last given to memberlist
 	encoded   atomic.Pointer[encodedView]
@@ -89,6 +91,7 @@ func newGossip(cfg Config, views *Views) (*Gossip, error) {
 		return nil, err
 	}
 	g := &Gossip{
+		announcing:      make(chan struct{}, 1),
 		cfg:             cfg,
 		log:             cfg.Log,
 		views:           views,
@@ -273,8 +276,8 @@ func (g *Gossip) runAnnouncer() {
 }
 
 func (g *Gossip) announceMetadata(timeout time.Duration) {
-	g.announcing.Lock()
-	defer g.announcing.Unlock()
+	g.announcing <- struct{}{}
+	defer func() { <-g.announcing }()
 	g.refreshSelf()
 	now := string(g.currentMetadata().encode())
 	if before := g.announced.Load(); before != nil && *before == now {
