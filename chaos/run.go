@@ -183,7 +183,7 @@ func (t *tester) now() time.Duration { return time.Since(t.startTime) }
 func (t *tester) logf(format string, args ...any) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	_, _ = fmt.Fprintf(t.Progress, format+"\n", args...) // the run continues even if nobody reads its progress
+	_, _ = fmt.Fprintf(t.Progress, format+"\n", args...) // a lost line of progress does not affect the verdicts
 }
 
 func (t *tester) addViolationf(format string, args ...any) {

@@ -16,6 +16,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/starling-kv/starling/chaos/history"
@@ -140,6 +141,31 @@ func TestInterruption(t *testing.T) {
 	}
 	if len(held) < 3+5+1 {
 		t.Errorf("the run held only %v, want processes, loop devices and files", held)
+	}
+	clustertest.Await(t, "nothing of the run remains", func() bool { return len(findLeftovers(dir)) == 0 })
+}
+
+// TestBrokenPipe checks that a run survives the SIGPIPE that a write to a killed node raises, and that it stops
+// and cleans up when its own output is closed.
+func TestBrokenPipe(t *testing.T) {
+	dir := t.TempDir()
+	cmd := chaosCommand(t, dir, append(smallClusterFlags(t), "--faults=kill", "--hold=100ms", "--rest=0s", "--redis-rate=0")...)
+	progress, err := cmd.StderrPipe()
+	if err == nil {
+		err = cmd.Start()
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	for lines := bufio.NewScanner(progress); !strings.Contains(lines.Text(), "recovered in"); {
+		if !lines.Scan() {
+			t.Fatalf("the run has ended after SIGPIPE: %v", cmd.Wait())
+		}
+		_ = cmd.Process.Signal(syscall.SIGPIPE)
+	}
+	_ = progress.Close()
+	if _ = cmd.Wait(); cmd.ProcessState.ExitCode() != 1 {
+		t.Errorf("%v after the output was closed, want the exit code 1", cmd.ProcessState)
 	}
 	clustertest.Await(t, "nothing of the run remains", func() bool { return len(findLeftovers(dir)) == 0 })
 }

@@ -76,11 +76,14 @@ func (c *ChaosCmd) AfterApply(ctx context.Context, k *kong.Context, env *base.En
 
 // Run runs the chaos harness. As root, it runs the harness in a child process that has its own namespaces.
 func (c *ChaosCmd) Run(ctx context.Context, env *base.Env, k *kong.Context) (err error) {
-	// Catch these signals, so that a closed terminal or pipe cannot end the run before it has undone the
-	// fault that it injected.
-	ctx, release := signal.NotifyContext(ctx, syscall.SIGHUP, syscall.SIGPIPE)
+	// A closed terminal or pipe interrupts the run, but must not kill it before it has undone its fault. SIGPIPE
+	// is no sign of a closed pipe, because a write to the socket of a killed node raises it too.
+	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
+	ctx, release := signal.NotifyContext(ctx, syscall.SIGHUP)
 	defer release()
-	s := chaos.Setup{Args: k.Args, Progress: env.Stderr, Request: base.Open, Env: devEnvironment(os.Environ())}
+	ctx, interrupt := context.WithCancel(ctx)
+	defer interrupt()
+	s := chaos.Setup{Args: k.Args, Progress: progressWriter{env.Stderr, interrupt}, Request: base.Open, Env: devEnvironment(os.Environ())}
 	if len(c.Cluster) > 0 {
 		s.Staging = c.stagingConfig(base.CallerFrom(ctx))
 		return c.run(ctx, env, s)
@@ -104,6 +107,20 @@ func (c *ChaosCmd) Run(ctx context.Context, env *base.Env, k *kong.Context) (err
 		}
 	}
 	return c.run(ctx, env, s)
+}
+
+// progressWriter interrupts the run when the reader of its output has exited.
+type progressWriter struct {
+	out       io.Writer
+	interrupt func()
+}
+
+func (w progressWriter) Write(line []byte) (int, error) {
+	n, err := w.out.Write(line)
+	if errors.Is(err, syscall.EPIPE) {
+		w.interrupt()
+	}
+	return n, err
 }
 
 func runIsolated(ctx context.Context, env *base.Env, s chaos.Setup) error {
