@@ -33,7 +33,7 @@ const (
 // TestUpgradeWithRedisClients upgrades all nodes but one to this release and downgrades them again, CHAOS_ROUNDS
 // times, and then upgrades all nodes. A downgrade is possible only while a member runs the previous release.
 // Meanwhile Redis clients write through every running node and read through all of them, and a watcher follows
-// their keys. No command may fail, be lost or be applied twice, and no read may be stale.
+// their keys. No command may fail, be lost or be applied twice. Once all nodes are upgraded, no read may be stale.
 func TestUpgradeWithRedisClients(t *testing.T) {
 	previous := previousRelease(t)
 	cycles, _ := roundsAndRand(t)
@@ -49,6 +49,7 @@ func TestUpgradeWithRedisClients(t *testing.T) {
 		for i, p := range nodes[:count] {
 			restart := fmt.Sprintf("the restart of %s as %s", p.Name, program)
 			l.run("during "+restart, slices.Delete(slices.Clone(l.clients), i, i+1), p.Restart)
+			l.allUpgraded = i == founders-1
 			l.run("after "+restart, l.clients, func() {})
 		}
 	}
@@ -60,7 +61,8 @@ func TestUpgradeWithRedisClients(t *testing.T) {
 		restartAs(previous, founders-1)
 	}
 	restartAs(clustertest.Binary, founders)
-	t.Logf("figure: %d rounds of Redis commands, none failed, lost or repeated, no stale read", l.acked.Load())
+	t.Logf("figure: %d rounds of Redis commands, none failed, lost or repeated; %d stale reads while a member ran 0.3",
+		l.acked.Load(), l.staleReads.Load())
 }
 
 // redisLoad has one Redis client per node, and a watcher that follows the changes in the database queueDB.
@@ -70,12 +72,14 @@ type redisLoad struct {
 	// sent and acked count the increments of the one counter that all clients share.
 	sent, acked atomic.Int64
 	events      chan struct{} // signals that the watcher has received an event
+	allUpgraded bool
+	staleReads  atomic.Int64
 }
 
 // mixedClient sends commands of many types to one node. No other client writes its keys, so it knows what
 // each reply must be.
 type mixedClient struct {
-	t         *testing.T
+	load      *redisLoad
 	name, url string
 	dbs       map[int]*redis.Client
 	rounds    int
@@ -88,7 +92,7 @@ func startRedisLoad(t *testing.T, s *clustertest.Cluster) *redisLoad {
 	t.Helper()
 	l := &redisLoad{t: t, events: make(chan struct{}, 1)}
 	for i, url := range s.Endpoints() {
-		c := &mixedClient{t: t, name: s.Slot(i).Name, url: url, dbs: make(map[int]*redis.Client)}
+		c := &mixedClient{load: l, name: s.Slot(i).Name, url: url, dbs: make(map[int]*redis.Client)}
 		for _, db := range []int{taggedDB, plainDB, queueDB} {
 			// A retry by the client would hide a failure, and could repeat a command.
 			c.dbs[db] = redis.NewClient(&redis.Options{Addr: s.Slot(i).Redis, DB: db, MaxRetries: -1, ReadTimeout: clustertest.Timeout})
@@ -223,9 +227,26 @@ func (c *mixedClient) expect(ctx context.Context, want any, command ...any) erro
 		return fmt.Errorf("%.40v at %s: %w", command, c.name, err)
 	}
 	if fmt.Sprint(got) != fmt.Sprint(want) {
-		return fmt.Errorf("%.40v at %s: %.40v, want %.40v", command, c.name, got, want)
+		return fmt.Errorf("%.40v at %s: %w %.40s, want %.40s", command, c.name, errWrongReply, fmt.Sprint(got), fmt.Sprint(want))
 	}
 	return nil
+}
+
+var errWrongReply = errors.New("wrong reply")
+
+// expectRead is like expect, for a read that follows a write of several keys. When the leader changes, release 0.3
+// can acknowledge such a write before it is visible. So the read may lag briefly while a member runs that release.
+func (c *mixedClient) expectRead(ctx context.Context, want any, command ...any) error {
+	const maxLag = 10 * time.Second
+	err := c.expect(ctx, want, command...)
+	if c.load.allUpgraded || !errors.Is(err, errWrongReply) {
+		return err
+	}
+	c.load.staleReads.Add(1)
+	for start := time.Now(); errors.Is(err, errWrongReply) && time.Since(start) < maxLag; {
+		err = c.expect(ctx, want, command...)
+	}
+	return err
 }
 
 // finishJob takes a job from the list KEYS[1], records it in the hash KEYS[2], and counts it in KEYS[3].
@@ -262,7 +283,7 @@ func (c *mixedClient) processJob(ctx context.Context, readers []*mixedClient) er
 		}
 		for _, r := range readers {
 			for _, read := range step.reads {
-				if err := r.expect(ctx, read.reply, read.command...); err != nil {
+				if err := r.expectRead(ctx, read.reply, read.command...); err != nil {
 					return err
 				}
 			}
@@ -293,7 +314,7 @@ func (c *mixedClient) setLargeValue(ctx context.Context, readers []*mixedClient)
 // so in an ordinary bucket and in a linearizable one. Exactly one write must succeed in the linearizable bucket.
 // In the other, the writes may also all withdraw.
 func (c *mixedClient) raceForLocks(ctx context.Context, nodes []*mixedClient) error {
-	web := rawClient{t: c.t, http: http.DefaultClient}
+	web := rawClient{t: c.load.t, http: http.DefaultClient}
 	for _, bucket := range []string{"locks", queueBucket} {
 		path := fmt.Sprintf("/kv/%s/lock-%s-%d?exclusive=true", bucket, c.name, c.rounds)
 		replies := make([]reply, len(nodes))

@@ -65,19 +65,19 @@ func TestUpgrade(t *testing.T) {
 	l.stopAndCheck(s.Endpoints())
 }
 
-// TestUpgradeAndBack upgrades a cluster to this release and downgrades it again, one node at a time and under
-// load, CHAOS_ROUNDS times.
+// TestUpgradeAndBack upgrades all nodes but one to this release and downgrades them again, one at a time and under
+// load, CHAOS_ROUNDS times. A different node stays behind in each cycle, because the upgrade of the last one is final.
 func TestUpgradeAndBack(t *testing.T) {
 	cycles, previous := scorecardRounds(t, 22), previousRelease(t)
 	s := clustertest.New(t, founders, founders)
 	s.Program = previous
 	nodes := s.StartFounders()
 	l := startKeyLoad(t, s.Endpoints())
-	for range cycles {
+	for cycle := range cycles {
 		for _, s.Program = range []string{clustertest.Binary, previous} {
-			for _, p := range nodes {
+			for i := range founders - 1 {
 				l.awaitWrites(100)
-				p.Restart()
+				nodes[(cycle+i)%founders].Restart()
 			}
 		}
 	}
