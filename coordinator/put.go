@@ -38,8 +38,9 @@ func (c *Coordinator) Mutate(ctx context.Context, e Mutation) (MutationResult, e
 	return c.finishMutation(ctx, e, done, err)
 }
 
-// applyMutation is like [Coordinator.Mutate], but does not clear the expiry of a key that has become empty.
-func (c *Coordinator) applyMutation(ctx context.Context, e Mutation) (MutationResult, error) {
+// applyMutation is like [Coordinator.Mutate], but does not clear the expiry of a key that has become empty. It
+// appends the internal operations, which change records that clients cannot name.
+func (c *Coordinator) applyMutation(ctx context.Context, e Mutation, internal ...Op) (MutationResult, error) {
 	if err := e.Validate(); err != nil {
 		return MutationResult{}, err
 	}
@@ -49,6 +50,7 @@ func (c *Coordinator) applyMutation(ctx context.Context, e Mutation) (MutationRe
 	if err := c.CheckLongNames(ctx, e.Ops); err != nil {
 		return MutationResult{}, err
 	}
+	e.Ops = append(e.Ops, internal...)
 	done, err := c.Put(ctx, e.ToPut())
 	if err != nil {
 		return MutationResult{}, err

@@ -62,14 +62,21 @@ func (c *Coordinator) Expire(ctx context.Context, e Mutation, ttl time.Duration)
 // number of removed entries. Kind 0 is the key's value, which should come last. A failed Clear can be
 // repeated. The operations of e are ignored, and its timeout applies to each mutation.
 func (c *Coordinator) Clear(ctx context.Context, e Mutation, kinds ...kv.ItemKind) (removed int, err error) {
-	if len(kinds) > 2 { // one read finds which collections exist, which saves a read for each absent one
+	isRetry := !e.WriteID.IsZero() && !e.First
+	// One read finds which collections exist, which saves a read for each absent one. A retry reads them all, because
+	// an earlier attempt may have emptied a collection on too few replicas.
+	if len(kinds) > 2 && !isRetry {
 		present, err := c.KindsOf(ctx, e.Options, e.Key)
 		if err != nil {
 			return 0, message.WithOutcome(err, kv.NotApplied)
 		}
 		kinds = slices.DeleteFunc(slices.Clone(kinds), func(k kv.ItemKind) bool { return k != 0 && !slices.Contains(present, k) })
 	}
-	s := &clearer{Coordinator: c, mutation: e}
+	b, err := c.BucketOf(e.Key)
+	if err != nil {
+		return 0, message.WithOutcome(err, kv.NotApplied)
+	}
+	s := &clearer{Coordinator: c, mutation: e, isLeaderless: !b.HasHomes}
 	for _, kind := range kinds {
 		if kind == 0 {
 			err = s.applyRemovals(ctx, []Op{{Verb: VerbRemove}})
@@ -78,6 +85,12 @@ func (c *Coordinator) Clear(ctx context.Context, e Mutation, kinds ...kv.ItemKin
 		}
 		if err != nil {
 			return s.removed, s.partialError(err)
+		}
+	}
+	if isRetry {
+		e.Ops = s.receiptOps()
+		if _, err := c.Put(ctx, e.ToPut()); err != nil {
+			return s.removed, message.WithOutcome(err, kv.Unknown)
 		}
 	}
 	if s.expiry != 0 {
@@ -90,9 +103,23 @@ func (c *Coordinator) Clear(ctx context.Context, e Mutation, kinds ...kv.ItemKin
 type clearer struct {
 	*Coordinator
 
-	mutation Mutation
-	removed  int
-	expiry   int64 // the key's expiry time after the latest mutation
+	mutation     Mutation
+	isLeaderless bool
+	removed      int
+	expiry       int64 // the key's expiry time after the latest mutation
+}
+
+// receiptOps returns the removal of a hidden item that is named after the request's write id, if it has one.
+//
+// A delayed attempt may list items that were added after a retry has succeeded, so it has no item in common with that
+// retry. Every mutation therefore includes this one. A retry leaves the write id in it, or, in a linearizable bucket,
+// stores its reply in the key's record. Either tells the delayed attempt to spare the new items.
+func (s *clearer) receiptOps() []Op {
+	if s.mutation.WriteID.IsZero() {
+		return nil
+	}
+	at := s.mutation.Key.Of(kv.ItemReceipt, "clear").Receipt(s.mutation.WriteID)
+	return []Op{{Verb: VerbRemove, Item: Item{Kind: at.Kind, Name: at.Item}}}
 }
 
 // removeItems empties the key's collection of the given kind. It visits each name once, so items that are
@@ -100,7 +127,8 @@ type clearer struct {
 func (s *clearer) removeItems(ctx context.Context, kind kv.ItemKind) error {
 	for from := ""; ; {
 		got, err := s.Query(ctx, Query{
-			Options: s.mutation.Options, Key: s.mutation.Key, NoValues: true, Ranges: []Range{{Kind: kind, From: from, Limit: MaxRange}},
+			Options: s.mutation.Options, Key: s.mutation.Key, NoValues: true, PartlyRemoved: s.isLeaderless,
+			Ranges: []Range{{Kind: kind, From: from, Limit: MaxRange}},
 		})
 		if err != nil {
 			return message.WithOutcome(err, kv.NotApplied)
@@ -122,7 +150,7 @@ func (s *clearer) removeItems(ctx context.Context, kind kv.ItemKind) error {
 
 func (s *clearer) applyRemovals(ctx context.Context, ops []Op) error {
 	s.mutation.Ops = ops
-	done, err := s.Coordinator.applyMutation(ctx, s.mutation)
+	done, err := s.Coordinator.applyMutation(ctx, s.mutation, s.receiptOps()...)
 	if err != nil {
 		return err
 	}

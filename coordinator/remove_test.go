@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"math"
 	"strconv"
 	"strings"
@@ -113,6 +114,35 @@ func TestFirstAttemptsNeedNoClock(t *testing.T) {
 			}
 		}
 	})
+}
+
+// An earlier request has left an item's tombstone on one replica only. A removal that finds that tombstone must
+// bring it to a quorum before it succeeds.
+func TestRemovalCompletesPartialRemoval(t *testing.T) {
+	for _, wholeSet := range []bool{false, true} {
+		for via := range 2 {
+			runWorld(t, 3, func(w *world) {
+				mustMutate(t, w.nodes[0], set(item("milk"), ""))
+				w.sleep(time.Second)
+				w.nodes[2].setFault(nodeFault{refused: true})
+				m, before := Mutation{Key: cart, Ops: []Op{remove(item("milk"))}}, maps.Clone(w.nodes[1].slots)
+				mustMutate(t, w.nodes[0], m.Ops...)
+				w.sleep(10 * time.Second)
+				w.nodes[1].slots = before
+				var err error
+				if wholeSet {
+					_, err = w.nodes[via].Clear(context.Background(), m, kv.ItemSet)
+				} else {
+					_, err = w.nodes[via].Mutate(context.Background(), m)
+				}
+				w.nodes[0].setFault(nodeFault{refused: true})
+				w.nodes[2].setFault(nodeFault{})
+				if got := visibleData(t, w.nodes[2]); err != nil || got != "" {
+					t.Errorf("whole set %v, via node %d: %v, and the other replicas show %q", wholeSet, via, err, got)
+				}
+			})
+		}
+	}
 }
 
 // A set-if-absent write takes a lock. A delete with that write's token releases the lock, but not a later

@@ -107,7 +107,9 @@ func (by Author) Apply(key Key, op *Op, r Record) (Record, OpDone, error) {
 	case VerbAdd:
 		r, done.Number, err = by.applyAdd(key, op, live)
 	case VerbRemove:
-		if (done.Was || live.End() != 0 || op.Force) && !live.SplitsCounter(nil, by.First) {
+		// A retry leaves its write id even if there is nothing to remove, because the first attempt may still arrive.
+		leavesID := !by.First.IsZero() && live.Told() == 0
+		if (done.Was || live.End() != 0 || leavesID || op.Force) && !live.SplitsCounter(nil, by.First) {
 			r = by.replaceAll(op, live)
 		}
 	case VerbExpire:
@@ -154,6 +156,13 @@ func (by Author) Limit(own Record, ops []Op) Record {
 }
 
 func (by Author) defaultExpiry() int64 { return by.Stamp.Time().Add(by.TTL).UnixMilli() }
+
+// RememberID returns r with the author's write id among its recent ids, as the id of the write with the given dot.
+// Values and tombstones carry their ids themselves, so only a change of the expiry needs this.
+func (by Author) RememberID(r Record, dot vclock.Dot) Record {
+	r.IDs, r.IDFloor = mergeIDs(r, Record{IDs: []IssuedID{{ID: by.WriteID, Dots: []vclock.Dot{dot}}}})
+	return r.trimIDs(MaxIDs).forgetIDsBefore(by.Forget)
+}
 
 // Late reports whether the current write comes too late to replace v. That is the case if the write is a
 // retry, and v was written after the write's first attempt.

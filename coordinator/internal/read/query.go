@@ -26,6 +26,8 @@ type Query struct {
 	// Absence, if not nil, is filled in when the query finds nothing, so that the caller can tell a deleted
 	// key from an expired one. Set Kinds too, so that the replicas report the sizes of the key's collections.
 	Absence *Absence
+	// PartlyRemoved makes the ranges also list the removed items whose tombstone one of the replies lacks.
+	PartlyRemoved bool
 
 	Counts      []kv.ItemKind // count the items in these collections: see [Reader.Count]
 	scores      *kv.Scores    // range of sorted-set scores to list: see [Reader.ByScore]
@@ -363,7 +365,7 @@ func (pr *presenter) mergePage(i int, r message.Range) (EntryPage, error) {
 		if err != nil {
 			return EntryPage{}, err
 		}
-		if !entry.Exists {
+		if !entry.Exists && (!pr.query.PartlyRemoved || len(merged.StaleOwners()) == 0) {
 			continue
 		}
 		if len(page.Items) == r.Limit {

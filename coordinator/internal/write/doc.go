@@ -13,6 +13,7 @@
 //   - Dots are assigned only inside the local store's serial order, and replicas are always sent whole
 //     records.
 //   - All attempts under one write id count as one write. A forwarded write always has an id.
+//   - A retry records its write id even if it removes nothing, because it may have overtaken the first attempt.
 //   - The records of one mutation are stored atomically on each replica.
 //   - An error has the outcome not_applied only if no attempt can have been stored.
 package write

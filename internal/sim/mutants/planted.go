@@ -55,7 +55,7 @@ func (p plantedBug) apply(root string) (map[string][]byte, error) {
 // out.
 func bugs() []plantedBug {
 	return slices.Concat(
-		requestBugs(), replacementBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
+		requestBugs(), replacementBugs(), removalBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
 		watchBugs(), estimateBugs(),
 	)
 }
@@ -351,6 +351,56 @@ func replacementBugs() []plantedBug {
 			file: "coordinator/internal/write/assign.go",
 			old:  "isFirst := in.Fresh && ",
 			new:  "isFirst := ",
+		},
+	}
+}
+
+// removalBugs lists bugs to plant in the handling of repeated removals.
+func removalBugs() []plantedBug {
+	const spares, onQuorum = "a delayed attempt spares later writes", "an acknowledged removal is on a quorum"
+	const overtaken, partial = "TestFirstAttemptAfterItsRetry", "TestRemovalCompletesPartialRemoval"
+	return []plantedBug{
+		{
+			name: "a retry that removes nothing leaves no id", breaks: spares,
+			pkg: "./internal/sim", test: overtaken,
+			file: "kv/op.go",
+			old:  " || leavesID || ",
+			new:  " || leavesID && false || ",
+		},
+		{
+			name: "an overtaken removal counts as the first attempt", breaks: spares,
+			pkg: "./internal/sim", test: overtaken,
+			file: "coordinator/internal/write/mutator.go",
+			old:  "m.mayBeOvertaken(held)",
+			new:  "false",
+		},
+		{
+			name: "a retried delete of a collection leaves no receipt", breaks: spares,
+			pkg: "./internal/sim", test: overtaken,
+			file: "coordinator/remove.go",
+			old:  "	if isRetry {",
+			new:  "	if false {",
+		},
+		{
+			name: "a retried expiry leaves no id", breaks: spares,
+			pkg: "./internal/sim", test: overtaken,
+			file: "coordinator/internal/write/mutator.go",
+			old:  "m.onlySetsExpiry() && !m.Fresh",
+			new:  "false",
+		},
+		{
+			name: "a removal trusts one replica's tombstone", breaks: onQuorum,
+			pkg: "./coordinator", test: partial,
+			file: "coordinator/internal/write/mutator.go",
+			old:  "in.PreRead == nil || !slices",
+			new:  "true || !slices",
+		},
+		{
+			name: "a delete of a collection skips partly removed items", breaks: onQuorum,
+			pkg: "./coordinator", test: partial,
+			file: "coordinator/remove.go",
+			old:  "PartlyRemoved: s.isLeaderless",
+			new:  "PartlyRemoved: false",
 		},
 	}
 }
