@@ -178,6 +178,43 @@ func TestProcedureFailsOver(t *testing.T) {
 	}
 }
 
+// The first attempt at a script has reached one replica only, and repairs copy its records one by one. Whatever the
+// retry finds, it must not return a number that another script gets too.
+func TestRetryOfPartlyReplicatedProcedure(t *testing.T) {
+	for _, withReceipt := range []bool{false, true} {
+		runWorld(t, 3, func(w *world) {
+			w.procedure = increment
+			owners, retried := w.owners(cart), Procedure{Key: cart, ID: w.writeID()}
+			var numbers []string
+			run := func(p Procedure) {
+				reply, err := owners[1].Coordinator.Run(context.Background(), p)
+				if e, ok := errors.AsType[*kv.Error](err); err == nil {
+					numbers = append(numbers, string(reply))
+				} else if !ok || e.Outcome != kv.Unknown || p.ID.IsZero() {
+					t.Errorf("with the receipt: %v: %v", withReceipt, err)
+				}
+				w.sleep(5 * time.Second)
+			}
+			run(retried)
+			numbers = nil // the client has not received this reply
+			owners[0].setFault(nodeFault{refused: true})
+			clear(owners[1].slots)
+			clear(owners[2].slots)
+			if withReceipt {
+				run(Procedure{Key: cart})
+				owners[1].repairFrom(owners[0])
+			} else {
+				owners[1].repairFrom(owners[0], cart)
+			}
+			run(retried)
+			run(Procedure{Key: cart})
+			if len(slices.Compact(slices.Clone(numbers))) != len(numbers) {
+				t.Errorf("with the receipt: %v: the scripts returned %v", withReceipt, numbers)
+			}
+		})
+	}
+}
+
 // takeLongNumbers runs a batch of fake scripts. Each increments the key's value, and replies with the new number,
 // padded to more than a record can store.
 func takeLongNumbers(ctx context.Context, tx *Txn, bodies [][]byte) ([][]byte, error) {

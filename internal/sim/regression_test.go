@@ -48,6 +48,7 @@ func TestRegressionSeeds(t *testing.T) {
 		scenes []plan.Scene
 		why    string
 	}{
+		{1798416307000029, nil, "coordinator: a retried script read its own change, which a repair had copied without the receipt"},
 		{1795345725009255, nil, "sim: a node resolved a quarantined record while the operator discarded it"},
 		{7000439, nil, "recovery: a member that had just been wiped vouched for another member"},
 		{1105, nil, "sim: a fallback node handed a write to its only replica, which was then wiped"},

@@ -81,6 +81,11 @@ func (t *Txn) repeatFromReceipt(ctx context.Context, receipt read.Entry) ([]byte
 		for i := range ops {
 			ops[i].Exclusive = true
 		}
+	} else if !t.isLatestWrite(ctx, last.Value, ops) {
+		return nil, &kv.Error{
+			Code: kv.CodeTimeout, Outcome: kv.Unknown,
+			Message: "the request was executed, but its reply was lost and another write may have missed its changes: read the key",
+		}
 	}
 	b, err := t.BucketOf(t.Key)
 	if err == nil {
@@ -96,4 +101,45 @@ func (t *Txn) repeatFromReceipt(ctx context.Context, receipt read.Entry) ([]byte
 		}
 	}
 	return reply, nil
+}
+
+// isLatestWrite reports whether the attempt that stored receipt is known to be the last write of the records that ops
+// name. The attempt may have reached a quorum only through a repair, after its lease had ended. Another script may
+// then have started from the same data, and the two must not both succeed.
+func (t *Txn) isLatestWrite(ctx context.Context, receipt kv.Sibling, ops []message.Op) bool {
+	isLatest := true
+	q := read.Query{Options: t.Options, Key: t.Key, NoValues: true}
+	q.Inspect = func(r kv.Record) { isLatest = isLatest && !hasRivalWrite(r, receipt) }
+	for _, op := range ops {
+		if op.Item.Kind != 0 && op.Item.Kind != kv.ItemReceipt {
+			q.Items = append(q.Items, op.Item)
+		}
+	}
+	_, err := t.Sequencer.Query(ctx, q)
+	return err == nil && isLatest
+}
+
+// hasRivalWrite reports whether r has a version that is later than the attempt that stored receipt, or an earlier one
+// that the attempt would have replaced if it had seen it.
+func hasRivalWrite(r kv.Record, receipt kv.Sibling) bool {
+	replacedAll := len(r.Attempts(receipt.WriteID)) > 0
+	return slices.ContainsFunc(r.Live, func(v kv.Version) bool {
+		return v.Value.WriteID != receipt.WriteID && (v.Value.Stamp > receipt.Stamp || replacedAll && v.Value.Stamp < receipt.Stamp)
+	})
+}
+
+// noteAttempt remembers whether an earlier attempt at this request has written r.
+func (t *Txn) noteAttempt(r kv.Record) { t.sawAttempt = t.sawAttempt || len(r.Attempts(t.id)) > 0 }
+
+// checkNotPartlyCopied returns an error if a repair has copied a change of an earlier attempt without its receipt.
+// The script has then read its own change, so neither its reply nor its writes are valid.
+func (t *Txn) checkNotPartlyCopied() error {
+	if !t.sawAttempt || t.hasReceipt {
+		return nil
+	}
+	t.writes = true // the error must not be reported as "not applied"
+	return &kv.Error{
+		Code: kv.CodeTimeout, Outcome: kv.Unknown,
+		Message: "the request was executed, but the replica that has its reply did not respond: read the key",
+	}
 }

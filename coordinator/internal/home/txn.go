@@ -47,6 +47,9 @@ type Txn struct {
 	writeID   kv.WriteID        // id of the script's write; differs from id only after that write lost a race and was undone
 	origin    kv.NodeID         // see [message.RunRequest.Origin]
 	firstRead *read.QueryResult // the key as it was read just before the script started; saves Open a second read
+	// hasReceipt says that the request has a receipt, which may have been undone. sawAttempt says that a record
+	// which the script has read was written by an earlier attempt at the request.
+	hasReceipt, sawAttempt bool
 
 	writes     bool              // the transaction has begun to write
 	openedSums []message.ItemSum // a checksum of each of the key's collections when the script began
@@ -311,10 +314,10 @@ func (t *Txn) runOnce(ctx context.Context, body []byte) (reply []byte, err error
 		if kept := got.Items[len(got.Items)-1]; kept.Exists {
 			return t.repeatFromReceipt(ctx, kept)
 		}
-		t.firstRead = &got
+		t.firstRead, t.hasReceipt = &got, !got.Items[len(got.Items)-1].Record.Absent()
 	}
 	replies, err := t.runner.Run(ctx, t, [][]byte{body})
-	if err != nil {
+	if err = cmp.Or(t.checkNotPartlyCopied(), err); err != nil {
 		return nil, err
 	}
 	return replies[0], nil
@@ -334,6 +337,7 @@ func (t *Txn) readKey(ctx context.Context) (read.QueryResult, error) {
 	q := read.Query{Options: t.Options, Key: t.Key, Items: t.usedItems, Counts: message.ItemKinds, WithRecords: true}
 	if !t.id.IsZero() && t.home == nil {
 		q.Items = append(slices.Clip(t.usedItems), receiptOf(t.Key, t.id))
+		q.Inspect = t.noteAttempt
 	}
 	return t.Sequencer.Query(ctx, q)
 }
@@ -378,6 +382,9 @@ func (t *Txn) Query(ctx context.Context, q read.Query) (read.QueryResult, error)
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
 	q.Options, q.Key = t.Options, t.Key
+	if !t.id.IsZero() && t.home == nil {
+		q.Inspect = t.noteAttempt
+	}
 	return t.Sequencer.Query(ctx, q)
 }
 
@@ -440,6 +447,9 @@ func (t *Txn) Mutate(ctx context.Context, ops []message.Op, readSet message.Read
 	t.writes = true
 	if t.home != nil {
 		return t.mutateAtHome(ctx, ops, readSet.Expiry)
+	}
+	if err := t.checkNotPartlyCopied(); err != nil {
+		return err
 	}
 	t.rememberItems(ops, &readSet)
 	if err := (write.Mutation{Options: t.Options, Key: t.Key, Ops: ops}).Validate(); err != nil {

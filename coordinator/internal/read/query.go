@@ -28,6 +28,8 @@ type Query struct {
 	Absence *Absence
 	// PartlyRemoved makes the ranges also list the removed items whose tombstone one of the replies lacks.
 	PartlyRemoved bool
+	// Inspect, if not nil, is called with each merged record that the query reads, including those of removed items.
+	Inspect func(kv.Record)
 
 	Counts      []kv.ItemKind // count the items in these collections: see [Reader.Count]
 	scores      *kv.Scores    // range of sorted-set scores to list: see [Reader.ByScore]
@@ -398,6 +400,9 @@ func (pr *presenter) presentRecord(key kv.Key, name string, found Result) (entry
 	defer func() { pr.bytes += len(entry.Data) }()
 	// a collection item is always last-write-wins, whatever the bucket's conflict policy
 	r, cutoff, policy := found.Merged, pr.cutoff, bucket.LWW
+	if pr.query.Inspect != nil {
+		pr.query.Inspect(r)
+	}
 	// a receipt, which deduplicates retries, stays valid after its key has expired
 	if key.Kind == kv.ItemReceipt {
 		cutoff = 0

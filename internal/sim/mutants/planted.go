@@ -55,7 +55,7 @@ func (p plantedBug) apply(root string) (map[string][]byte, error) {
 // out.
 func bugs() []plantedBug {
 	return slices.Concat(
-		requestBugs(), replacementBugs(), removalBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
+		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
 		watchBugs(), estimateBugs(),
 	)
 }
@@ -355,8 +355,8 @@ func replacementBugs() []plantedBug {
 	}
 }
 
-// removalBugs lists bugs to plant in the handling of repeated removals.
-func removalBugs() []plantedBug {
+// retryBugs lists bugs to plant in the handling of repeated removals and scripts.
+func retryBugs() []plantedBug {
 	const spares, onQuorum = "a delayed attempt spares later writes", "an acknowledged removal is on a quorum"
 	const overtaken, partial = "TestFirstAttemptAfterItsRetry", "TestRemovalCompletesPartialRemoval"
 	return []plantedBug{
@@ -401,6 +401,20 @@ func removalBugs() []plantedBug {
 			file: "coordinator/remove.go",
 			old:  "PartlyRemoved: s.isLeaderless",
 			new:  "PartlyRemoved: false",
+		},
+		{
+			name: "a retried script reads its own change", breaks: "scripts on a key are isolated",
+			pkg: "./coordinator", test: "TestRetryOfPartlyReplicatedProcedure",
+			file: "coordinator/internal/home/receipt.go",
+			old:  "!t.sawAttempt || t.hasReceipt",
+			new:  "true",
+		},
+		{
+			name: "a receipt counts despite a rival script", breaks: "scripts on a key are isolated",
+			pkg: "./coordinator", test: "TestRetryOfPartlyReplicatedProcedure",
+			file: "coordinator/internal/home/receipt.go",
+			old:  "return err == nil && isLatest",
+			new:  "return err == nil",
 		},
 	}
 }
