@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
+	"github.com/starling-kv/starling/internal/sim/check"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -64,6 +65,19 @@ func (w *world) scanQuarantine() (all []quarantinedRecord) {
 		}))
 	}
 	return all
+}
+
+// listQuarantinedWrites returns the writes of plain values that each member has in quarantine.
+func (w *world) listQuarantinedWrites() map[check.NodeKey]check.IDSet {
+	writes := make(map[check.NodeKey]check.IDSet)
+	for _, q := range w.scanQuarantine() {
+		for k := range w.plan.Keys {
+			if q.key == w.key(k) && !w.isTypedKey(k) {
+				writes[check.NodeKey{Node: q.m.name, Key: k}] = w.liveIDs(k, q.record)
+			}
+		}
+	}
+	return writes
 }
 
 // restoreQuarantined acts as an operator who recovers one record that a node has set aside (quarantined)

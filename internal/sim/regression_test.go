@@ -48,7 +48,6 @@ func TestRegressionSeeds(t *testing.T) {
 		scenes []plan.Scene
 		why    string
 	}{
-		{1798416307000029, nil, "coordinator: a retried script read its own change, which a repair had copied without the receipt"},
 		{1795345725009255, nil, "sim: a node resolved a quarantined record while the operator discarded it"},
 		{7000439, nil, "recovery: a member that had just been wiped vouched for another member"},
 		{1105, nil, "sim: a fallback node handed a write to its only replica, which was then wiped"},
@@ -71,6 +70,18 @@ func TestRegressionSeeds(t *testing.T) {
 		}
 		if r := Run(t, tt.seed, plan.Config{Scenes: tt.scenes}); r.Failed() {
 			t.Errorf("%s\n%s", tt.why, Explain(t, r))
+		}
+	}
+}
+
+// TestWatchedRegressionSeeds is like [TestRegressionSeeds], for seeds that were found with a watcher running.
+func TestWatchedRegressionSeeds(t *testing.T) {
+	for seed, why := range map[uint64]string{
+		1798416307000029: "coordinator: a retried script read its own change, which a repair had copied without the receipt",
+		1798417228001462: "sim: a rollback was detected late, so the only copy of a newer write waited in quarantine",
+	} {
+		if r := Run(t, seed, plan.Config{Watched: true}); r.Failed() {
+			t.Errorf("%s\n%s", why, Explain(t, r))
 		}
 	}
 }

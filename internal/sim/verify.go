@@ -111,6 +111,7 @@ type storedRecord struct {
 // checkFinalState runs all checks on a cluster that has healed and serves no requests.
 func (w *world) checkFinalState() {
 	w.violations = append(w.violations, w.history.RecheckReads()...)
+	w.history.Quarantined = w.listQuarantinedWrites()
 	byKey, err := w.scanAllDisks()
 	w.checkDiskError(err)
 	for k := range w.plan.Keys {

@@ -103,6 +103,9 @@ type History struct {
 	// removed node exited.
 	ReunitedAt     int
 	HomesEnabledAt int // when all members knew that the bucket is linearizable, as a sequence number; 0 until then
+
+	// Quarantined holds the writes that are still in quarantine after the cluster has healed.
+	Quarantined map[NodeKey]IDSet
 }
 
 // NewHistory returns a history in which all operations of the plan are pending. now returns the virtual time.

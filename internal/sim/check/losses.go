@@ -97,3 +97,18 @@ func (h *History) mayBeForgotten(w *Operation) bool {
 	}
 	return losers > 1
 }
+
+// awaitsOperator reports whether the write w is rightly left in a quarantine. A node whose rollback is detected late
+// has acknowledged writes meanwhile. It cannot tell them from its old records, so it quarantines them too.
+func (h *History) awaitsOperator(w *Operation) bool {
+	return len(w.Acked) > 0 && !slices.ContainsFunc(w.Acked, func(node string) bool {
+		isLate := slices.ContainsFunc(h.losses[node], func(l DiskLoss) bool { return l.Unnoticed && l.at < w.Begin })
+		return !isLate || !h.accountsFor(w, h.Quarantined[NodeKey{node, w.Key}], false)
+	})
+}
+
+// NodeKey identifies one node's record of a key.
+type NodeKey struct {
+	Node string
+	Key  int
+}

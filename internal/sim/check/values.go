@@ -130,7 +130,7 @@ func (h *History) CheckFinal(key int, live IDSet) []Violation {
 		if w.Outcome != OK {
 			return
 		}
-		if h.applyLosses(w); w.lost {
+		if h.applyLosses(w); w.lost || h.awaitsOperator(w) {
 			return
 		}
 		if !h.accountsFor(w, live, false) {
