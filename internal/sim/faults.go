@@ -288,6 +288,7 @@ func (w *world) replaceDisk(m *machine) {
 	old.clock.start = m.clock.start
 	old.disk.Disk, m.disk.Disk = m.disk.Disk, memory.New()
 	m.replaced, m.snapshot, m.newDirectory, m.hasParticipated = old, nil, true, false
+	m.replacedAt = w.history.NextSeq()
 }
 
 // startReplaced starts a second process on the data directory that was replaced, at another address. It
@@ -308,7 +309,11 @@ func (w *world) startReplaced(m *machine) func() {
 			return
 		}
 		if old.process.IsAdmitted() {
-			w.violatef("identity", "the replaced data directory of %s serves as a member", m.name)
+			if w.isReplacementForgotten(m) {
+				old.crash(loseNothing, true)
+			} else {
+				w.violatef("identity", "the replaced data directory of %s serves as a member", m.name)
+			}
 			return
 		}
 		w.sched.Schedule(w.sched.Now()+20*time.Millisecond, "look at "+old.name, poll)
@@ -318,6 +323,15 @@ func (w *world) startReplaced(m *machine) func() {
 		finished = true
 		old.crash(loseNothing, true)
 	}
+}
+
+// isReplacementForgotten reports whether another node has lost its disk since m got a new data directory, and no
+// running node knows of that directory any more. The cluster then cannot recognize the old one.
+func (w *world) isReplacementForgotten(m *machine) bool {
+	generation := m.replaced.process.Tracker().Generation()
+	lost := func(o *machine) bool { return o != m && w.history.HasLostDiskSince(o.name, m.replacedAt) }
+	knows := func(o *machine) bool { return o.process != nil && o.process.Tracker().IsReplaced(m.id, generation) }
+	return slices.ContainsFunc(w.machines, lost) && !slices.ContainsFunc(w.machines, knows)
 }
 
 // handleQuit stops a process that has asked to exit. Unless the node was removed or replaced, or a disk has

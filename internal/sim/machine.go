@@ -49,6 +49,7 @@ type machine struct {
 	clock   clock
 
 	replaced        *machine // machine that holds this node's previous data directory, or nil
+	replacedAt      int      // sequence number in the history at which the data directory was replaced
 	newDirectory    bool     // the data directory is new, and the next start must declare that it replaces the old one
 	hasParticipated bool     // the node has served as a member from this data directory before its last restart
 

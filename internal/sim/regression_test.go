@@ -79,6 +79,7 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 	for seed, why := range map[uint64]string{
 		1798416307000029: "coordinator: a retried script read its own change, which a repair had copied without the receipt",
 		1798417228001462: "sim: a rollback was detected late, so the only copy of a newer write waited in quarantine",
+		1798420650000099: "sim: the only node that knew of a replaced data directory was wiped",
 	} {
 		if r := Run(t, seed, plan.Config{Watched: true}); r.Failed() {
 			t.Errorf("%s\n%s", why, Explain(t, r))

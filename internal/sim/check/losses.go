@@ -17,6 +17,11 @@ func (h *History) RecordLoss(node string, l DiskLoss) {
 	h.losses[node] = append(h.losses[node], l)
 }
 
+// HasLostDiskSince reports whether the named node has lost synced data after the given sequence number.
+func (h *History) HasLostDiskSince(node string, seq int) bool {
+	return slices.ContainsFunc(h.losses[node], func(l DiskLoss) bool { return l.at > seq && !l.Unsynced })
+}
+
 // applyLosses updates r.lost and r.lostUnnoticed from the disk losses so far.
 func (h *History) applyLosses(r *Operation) {
 	hit := func(node string, unnoticedOnly bool) bool {
