@@ -107,9 +107,7 @@ func (by Author) Apply(key Key, op *Op, r Record) (Record, OpDone, error) {
 	case VerbAdd:
 		r, done.Number, err = by.applyAdd(key, op, live)
 	case VerbRemove:
-		// A retry leaves its write id even if there is nothing to remove, because the first attempt may still arrive.
-		leavesID := !by.First.IsZero() && live.Told() == 0
-		if (done.Was || live.End() != 0 || leavesID || op.Force) && !live.SplitsCounter(nil, by.First) {
+		if by.needsTombstone(op, live) {
 			r = by.replaceAll(op, live)
 		}
 	case VerbExpire:
@@ -120,6 +118,14 @@ func (by Author) Apply(key Key, op *Op, r Record) (Record, OpDone, error) {
 		}
 	}
 	return r, done, err
+}
+
+// needsTombstone reports whether the removal op changes the record whose unexpired part is live.
+func (by Author) needsTombstone(op *Op, live Record) bool {
+	// A retry leaves its write id even if there is nothing to remove, because the first attempt may still arrive. The
+	// exception is a key whose expiry was turned off, since a tombstone would undo that.
+	leavesID := !by.First.IsZero() && live.Told() == 0
+	return (live.Shows(0) || live.End() != 0 || leavesID || op.Force) && !live.SplitsCounter(nil, by.First)
 }
 
 // Lives returns r without the data that has expired by the time of this write. If r is the record of a

@@ -70,7 +70,8 @@ func playOvertakenAttempt(t *testing.T, key kv.Key, properties bucket.Change, se
 		}
 	}
 	set := func(ctx context.Context, c *coordinator.Coordinator, item coordinator.Item) error {
-		_, err := c.Mutate(ctx, coordinator.Mutation{Key: key, Ops: []coordinator.Op{{Verb: coordinator.VerbSet, Item: item, Value: []byte("v")}}})
+		op := coordinator.Op{Verb: coordinator.VerbSet, Item: item, Value: []byte("v")}
+		_, err := c.Mutate(ctx, coordinator.Mutation{Key: key, Ops: []coordinator.Op{op}})
 		return err
 	}
 	request := coordinator.Mutation{Key: key}
@@ -92,7 +93,7 @@ func playOvertakenAttempt(t *testing.T, key kv.Key, properties bucket.Change, se
 	step(0, func(ctx context.Context, c *coordinator.Coordinator) error {
 		got, err := c.Query(ctx, queryAll(key))
 		if err == nil && (!got.Own.Exists || !got.Items[1].Exists || got.Expiry != 0) {
-			return fmt.Errorf("got value=%v, field=%v, expiry=%d, want true, true, 0", got.Own.Exists, got.Items[1].Exists, got.Expiry)
+			return fmt.Errorf("got value=%v, field=%v, expiry=%d, want both and no expiry", got.Own.Exists, got.Items[1].Exists, got.Expiry)
 		}
 		return err
 	})

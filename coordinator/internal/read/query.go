@@ -367,7 +367,7 @@ func (pr *presenter) mergePage(i int, r message.Range) (EntryPage, error) {
 		if err != nil {
 			return EntryPage{}, err
 		}
-		if !entry.Exists && (!pr.query.PartlyRemoved || len(merged.StaleOwners()) == 0) {
+		if !pr.isListed(&entry, &merged) {
 			continue
 		}
 		if len(page.Items) == r.Limit {
@@ -387,6 +387,11 @@ func (pr *presenter) mergePage(i int, r message.Range) (EntryPage, error) {
 		page.Next = end + "\x00"
 	}
 	return page, nil
+}
+
+// isListed reports whether an item belongs in a page of the query's result.
+func (pr *presenter) isListed(item *Entry, found *Result) bool {
+	return item.Exists || pr.query.PartlyRemoved && len(found.StaleOwners()) > 0
 }
 
 // repairIfStale requests read repair for an item if some replica lacks part of its merged record.
