@@ -18,7 +18,7 @@ func FirstMoment(start uint64) Moment { return Moment(start << (64 - startBits))
 type News struct {
 	Key    Key // key of the changed record, which may be that of a collection item
 	At     Moment
-	Digest uint64 // digest of the new record; 0 if the record was removed
+	Digest uint64 // identifies the new record, so that duplicate reports can be dropped; 0 if the record was removed
 	NMax   uint8
 	Clock  vclock.Clock
 }

@@ -80,6 +80,7 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 		1798416307000029: "coordinator: a retried script read its own change, which a repair had copied without the receipt",
 		1798417228001462: "sim: a rollback was detected late, so the only copy of a newer write waited in quarantine",
 		1798420650000099: "sim: the only node that knew of a replaced data directory was wiped",
+		1798421873000014: "watch: a scan skipped a damaged record, and its repair was dropped as a duplicate",
 	} {
 		if r := Run(t, seed, plan.Config{Watched: true}); r.Failed() {
 			t.Errorf("%s\n%s", why, Explain(t, r))

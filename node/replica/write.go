@@ -285,6 +285,7 @@ func (r *Replica) mergeInTx(tx *storage.Tx, p incomingRecord, blobs []kv.Blob) e
 	if err != nil {
 		return err
 	}
+	c.AfterDamage = r.tracker.IsSuspect(p.slot.Partition, p.slot.Key.Leaf())
 	tx.Put(p.slot, c)
 	r.lastItems.noteWrite(p.slot.Key, &c.Record)
 	of, _, ok := p.slot.Key.Received()

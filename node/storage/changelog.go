@@ -166,8 +166,14 @@ func (r *round) queueChange(x *stagedSlot) {
 	if !r.s.changes.hasLogs.Load() {
 		return
 	}
+	// A watcher's scan skips a damaged record, and then takes every report with the record's digest for a duplicate.
+	// The repair must therefore look like a new version.
+	digest := x.next.digest
+	if x.damaged || x.change.AfterDamage {
+		digest += uint64(x.seq)
+	}
 	r.changes = append(r.changes, kv.News{
-		Key: x.slot.Key, At: x.seq, Digest: x.next.digest, NMax: max(x.next.record.NMax, x.old.record.NMax), Clock: x.next.record.Clock,
+		Key: x.slot.Key, At: x.seq, Digest: digest, NMax: max(x.next.record.NMax, x.old.record.NMax), Clock: x.next.record.Clock,
 	})
 }
 

@@ -26,6 +26,8 @@ type Change struct {
 	Blobs []kv.Blob
 	// Quiet marks a change that clients cannot observe. Watchers are not notified of it.
 	Quiet bool
+	// AfterDamage marks a change that may bring back a record which disk damage had made unreadable.
+	AfterDamage bool
 	// Unchanged says that the stored record is already correct, so nothing is written. Record and Blobs are
 	// ignored.
 	Unchanged bool

@@ -10,6 +10,13 @@ func watchBugs() []plantedBug {
 			new:  "	c.Quiet = true\n	tx.Put(p.slot, c)",
 		},
 		{
+			name: "a repair of damage counts as a duplicate", breaks: "a watcher is notified of a change that damage hid",
+			file: "node/storage/changelog.go",
+			old:  "x.damaged || x.change.AfterDamage",
+			new:  "false",
+			pkg:  "./internal/sim", test: "TestWatchedRegressionSeeds",
+		},
+		{
 			name: "an unreachable member's position advances", breaks: "an unreachable member keeps its position in the cursor",
 			file: "internal/watch/scan.go",
 			old:  "			s.c.Until = withoutNode(s.c.Until, id)\n",
