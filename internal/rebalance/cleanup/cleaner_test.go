@@ -81,7 +81,10 @@ func withCleaner(t *testing.T, keys int, fn func(w *fakeCluster, h *Cleaner)) {
 		w.counted = h.Unowned()
 		ctx, cancel := context.WithCancel(t.Context())
 		var running sync.WaitGroup
-		running.Go(func() { h.Run(ctx) })
+		running.Go(func() {
+			time.Sleep(time.Nanosecond) // virtual time passes only after fn has set up its faults
+			h.Run(ctx)
+		})
 		fn(w, h)
 		cancel()
 		running.Wait()
@@ -115,7 +118,7 @@ func (w *fakeCluster) countRecords() (owned, unowned int) {
 // Unowned records are removed once all replicas hold them, and owned records stay.
 func TestUnownedRecordsAreRemoved(t *testing.T) {
 	withCleaner(t, 1500, func(w *fakeCluster, h *Cleaner) {
-		owned, _ := w.countRecords() // ignore the unowned count: the cleaner may already have removed some
+		owned, _ := w.countRecords()
 		time.Sleep(5 * time.Second)
 		if left, still := w.countRecords(); left != owned || still != 0 {
 			t.Errorf("%d of %d owned records remain, and %d unowned ones", left, owned, still)
