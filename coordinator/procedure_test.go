@@ -11,7 +11,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/coordinator/internal/home"
 	"github.com/starling-kv/starling/coordinator/internal/lease"
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
@@ -147,7 +146,7 @@ func TestProcedureFailsOver(t *testing.T) {
 	}{
 		"the reply is lost":     {8, nodeFault{loseReply: true}},
 		"the replica is silent": {8, nodeFault{silent: true}},
-		"a long reply is lost":  {home.MaxReceiptBytes, nodeFault{loseReply: true}},
+		"a long reply is lost":  {lease.MaxReceiptBytes, nodeFault{loseReply: true}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			runWorld(t, 5, func(w *world) {

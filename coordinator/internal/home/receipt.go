@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"slices"
 
+	"github.com/starling-kv/starling/coordinator/internal/lease"
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/internal/write"
 	"github.com/starling-kv/starling/coordinator/message"
@@ -12,26 +13,6 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 )
-
-// In a bucket that is not linearizable, a procedure (a script or command) stores a receipt with its changes:
-// a hidden record that holds its reply. A retry at another replica finds the reply there, and does not run
-// the procedure again.
-
-// receiptOf returns the hidden item that stores the reply to the script or command with the given id, for
-// retries.
-func receiptOf(key kv.Key, id kv.WriteID) message.Item {
-	at := key.Of(kv.ItemReceipt, "program").Receipt(id)
-	return message.Item{Kind: at.Kind, Name: at.Item}
-}
-
-// exclusiveReceipt marks the stored reply of a script that made a set-if-absent write. Such a write may still
-// lose a race, so a retry must check for competing writes before it returns that reply. The mark is stored as
-// the reply's content type.
-const exclusiveReceipt = "exclusive"
-
-// MaxReceiptBytes bounds a receipt, the record that stores a script's reply for retries. If the reply and the
-// names of the changed records do not fit, a retry ends with an unknown outcome.
-const MaxReceiptBytes = 64 << 10
 
 // withReceipt returns ops plus a write of the receipt: a record that deduplicates retries by storing the
 // script's reply and the names of the changed records.
@@ -43,16 +24,16 @@ func (t *Txn) withReceipt(ops []message.Op, reply []byte) []message.Op {
 	for _, k := range keys[1:] {
 		b = message.AppendItem(b, message.Item{Kind: k.Kind, Name: k.Item})
 	}
-	if len(b) > MaxReceiptBytes {
+	if len(b) > lease.MaxReceiptBytes {
 		b = nil
 	}
-	receipt := message.Op{Verb: message.VerbSet, Item: receiptOf(t.Key, t.id), Value: b}
+	receipt := message.Op{Verb: message.VerbSet, Item: lease.ReceiptOf(t.Key, t.id), Value: b}
 	// If a set-if-absent write loses a race, all its operations that are marked Exclusive are undone. Mark
 	// the stored reply too. Otherwise it would survive, and a retry would report success for the undone
 	// write.
 	receipt.Exclusive = slices.ContainsFunc(ops, func(op message.Op) bool { return op.Exclusive })
 	if receipt.Exclusive {
-		receipt.ContentType = exclusiveReceipt
+		receipt.ContentType = lease.ExclusiveReceipt
 	}
 	return append(slices.Clip(ops), receipt)
 }
@@ -63,10 +44,10 @@ func (t *Txn) withReceipt(ops []message.Op, reply []byte) []message.Op {
 func (t *Txn) repeatFromReceipt(ctx context.Context, receipt read.Entry) ([]byte, error) {
 	t.writes = true
 	rd := wire.NewReader(receipt.Data)
-	reply := rd.Bytes(MaxReceiptBytes)
+	reply := rd.Bytes(lease.MaxReceiptBytes)
 	changed := rd.Count(2, message.MaxItems)
 	ops := make([]message.Op, 0, changed+2)
-	ops = append(ops, message.Op{Verb: message.VerbResend}, message.Op{Verb: message.VerbResend, Item: receiptOf(t.Key, t.id)})
+	ops = append(ops, message.Op{Verb: message.VerbResend}, message.Op{Verb: message.VerbResend, Item: lease.ReceiptOf(t.Key, t.id)})
 	for range changed {
 		ops = append(ops, message.Op{Verb: message.VerbResend, Item: message.ReadItem(rd)})
 	}
@@ -76,7 +57,7 @@ func (t *Txn) repeatFromReceipt(ctx context.Context, receipt read.Entry) ([]byte
 			Message: "the request was executed, but its node is unreachable and the reply was too long to be replicated: read the key",
 		}
 	}
-	if last, ok := receipt.Record.Latest(0); ok && receipt.ContentType == exclusiveReceipt {
+	if last, ok := receipt.Record.Latest(0); ok && receipt.ContentType == lease.ExclusiveReceipt {
 		t.writeID = last.Value.WriteID
 		for i := range ops {
 			ops[i].Exclusive = true
@@ -109,7 +90,7 @@ func (t *Txn) repeatFromReceipt(ctx context.Context, receipt read.Entry) ([]byte
 func (t *Txn) isLatestWrite(ctx context.Context, receipt kv.Sibling, ops []message.Op) bool {
 	isLatest := true
 	q := read.Query{Options: t.Options, Key: t.Key, NoValues: true}
-	q.Inspect = func(r kv.Record) { isLatest = isLatest && !hasRivalWrite(r, receipt) }
+	q.Inspect = func(r kv.Record) { isLatest = isLatest && !lease.HasRivalWrite(r, receipt) }
 	for _, op := range ops {
 		if op.Item.Kind != 0 && op.Item.Kind != kv.ItemReceipt {
 			q.Items = append(q.Items, op.Item)
@@ -117,15 +98,6 @@ func (t *Txn) isLatestWrite(ctx context.Context, receipt kv.Sibling, ops []messa
 	}
 	_, err := t.Sequencer.Query(ctx, q)
 	return err == nil && isLatest
-}
-
-// hasRivalWrite reports whether r has a version that is later than the attempt that stored receipt, or an earlier one
-// that the attempt would have replaced if it had seen it.
-func hasRivalWrite(r kv.Record, receipt kv.Sibling) bool {
-	replacedAll := len(r.Attempts(receipt.WriteID)) > 0
-	return slices.ContainsFunc(r.Live, func(v kv.Version) bool {
-		return v.Value.WriteID != receipt.WriteID && (v.Value.Stamp > receipt.Stamp || replacedAll && v.Value.Stamp < receipt.Stamp)
-	})
 }
 
 // noteAttempt remembers whether an earlier attempt at this request has written r.

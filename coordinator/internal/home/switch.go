@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/lease"
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/internal/write"
 	"github.com/starling-kv/starling/coordinator/message"
@@ -161,7 +162,7 @@ func (hr *homeRequest) checkNoRunUnderLease(ctx context.Context, q *queuedProced
 	if q.ID.IsZero() || q.mode != message.RunUnderLease && (!q.isRetry || !hr.isNearSwitch(q.ID)) {
 		return nil
 	}
-	return hr.checkNoReceipts(ctx, []message.Item{receiptOf(hr.key, q.ID)}, q.mode != message.RunAtHome)
+	return hr.checkNoReceipts(ctx, []message.Item{lease.ReceiptOf(hr.key, q.ID)}, q.mode != message.RunAtHome)
 }
 
 // checkNoReceipts reads the given receipts (records that mark a request as applied) from a quorum, and

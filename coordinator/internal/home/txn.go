@@ -336,7 +336,7 @@ func (t *Txn) newAttempt() *Txn {
 func (t *Txn) readKey(ctx context.Context) (read.QueryResult, error) {
 	q := read.Query{Options: t.Options, Key: t.Key, Items: t.usedItems, Counts: message.ItemKinds, WithRecords: true}
 	if !t.id.IsZero() && t.home == nil {
-		q.Items = append(slices.Clip(t.usedItems), receiptOf(t.Key, t.id))
+		q.Items = append(slices.Clip(t.usedItems), lease.ReceiptOf(t.Key, t.id))
 		q.Inspect = t.noteAttempt
 	}
 	return t.Sequencer.Query(ctx, q)
