@@ -77,7 +77,7 @@ func (c *ChaosCmd) AfterApply(ctx context.Context, k *kong.Context, env *base.En
 // Run runs the chaos harness. As root, it runs the harness in a child process that has its own namespaces.
 func (c *ChaosCmd) Run(ctx context.Context, env *base.Env, k *kong.Context) (err error) {
 	// A closed terminal or pipe interrupts the run, but must not kill it before it has undone its fault. SIGPIPE
-	// is no sign of a closed pipe, because a write to the socket of a killed node raises it too.
+	// does not prove that the pipe is closed, because a write to the socket of a killed node raises it too.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	ctx, release := signal.NotifyContext(ctx, syscall.SIGHUP)
 	defer release()
