@@ -101,6 +101,30 @@ func TestClear(t *testing.T) {
 	})
 }
 
+// All batches of a Clear share its write id. A later batch must not be mistaken for a retry of an earlier one.
+func TestClearWithWriteIDRemovesAllBatches(t *testing.T) {
+	const batches = 11
+	for _, tt := range []struct{ homes, first bool }{{false, false}, {false, true}, {true, false}, {true, true}} {
+		runWorld(t, 3, func(w *world) {
+			if tt.homes {
+				w.turnHomesOn()
+			}
+			for i := range batches {
+				ops := make([]Op, clearBatchSize+1)
+				for j := range ops {
+					ops[j] = set(item(fmt.Sprintf("%d-%d", i, j)), "")
+				}
+				mustMutate(t, w.nodes[0], ops...)
+			}
+			w.sleep(time.Second)
+			removed, err := w.nodes[1].Clear(context.Background(), Mutation{Key: cart, WriteID: w.writeID(), First: tt.first}, kv.ItemSet)
+			if got := visibleData(t, w.nodes[2]); err != nil || removed != batches*(clearBatchSize+1) || got != "" {
+				t.Errorf("%+v: %d removed, %v; the key still has %.40q", tt, removed, err, got)
+			}
+		})
+	}
+}
+
 // A client whose clock is behind sends a removal whose write id looks older than the item. The removal takes
 // effect only if the client marks it as a first attempt, not a retry.
 func TestFirstAttemptsNeedNoClock(t *testing.T) {
