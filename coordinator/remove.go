@@ -87,11 +87,8 @@ func (c *Coordinator) Clear(ctx context.Context, e Mutation, kinds ...kv.ItemKin
 			return s.removed, s.partialError(err)
 		}
 	}
-	if isRetry {
-		e.Ops = s.receiptOps()
-		if _, err := c.Put(ctx, e.ToPut()); err != nil {
-			return s.removed, message.WithOutcome(err, kv.Unknown)
-		}
+	if err := s.recordCompletion(ctx); err != nil {
+		return s.removed, message.WithOutcome(err, kv.Unknown)
 	}
 	if s.expiry != 0 {
 		err = c.clearExpiry(ctx, e, s.expiry)
@@ -111,15 +108,26 @@ type clearer struct {
 
 // receiptOps returns the removal of a hidden item that is named after the request's write id, if it has one.
 //
-// A delayed attempt may list items that were added after a retry has succeeded, so it has no item in common with that
-// retry. Every mutation therefore includes this one. A retry leaves the write id in it, or, in a linearizable bucket,
-// stores its reply in the key's record. Either tells the delayed attempt to spare the new items.
+// An attempt may list items that were added after another has succeeded, so the two have no item in common. Every
+// mutation therefore includes this one, by which it finds the trace that [clearer.recordCompletion] leaves.
 func (s *clearer) receiptOps() []Op {
 	if s.mutation.WriteID.IsZero() {
 		return nil
 	}
 	at := s.mutation.Key.Of(kv.ItemReceipt, "clear").Receipt(s.mutation.WriteID)
 	return []Op{{Verb: VerbRemove, Item: Item{Kind: at.Kind, Name: at.Item}}}
+}
+
+// recordCompletion tells other attempts at the request to spare the items that are added from now on. It leaves the
+// write id in the hidden item or, in a linearizable bucket, a reply in the key's record.
+func (s *clearer) recordCompletion(ctx context.Context) error {
+	m := s.mutation
+	if m.WriteID.IsZero() || s.isLeaderless && m.First { // a leaderless retry always spares items that are newer than its id
+		return nil
+	}
+	m.Ops, m.First = s.receiptOps(), false // a first attempt that changes nothing would not be stored
+	_, err := s.Put(ctx, m.ToPut())
+	return err
 }
 
 // removeItems empties the key's collection of the given kind. It visits each name once, so items that are
@@ -149,8 +157,14 @@ func (s *clearer) removeItems(ctx context.Context, kind kv.ItemKind) error {
 }
 
 func (s *clearer) applyRemovals(ctx context.Context, ops []Op) error {
-	s.mutation.Ops = ops
-	done, err := s.Coordinator.applyMutation(ctx, s.mutation, s.receiptOps()...)
+	m := s.mutation
+	m.Ops = ops
+	// A key's leader skips a whole mutation if it has seen the id before, but the attempts at a request may divide the
+	// items into different batches. Each batch therefore gets a new id, which is issued when the batch is sent.
+	if !s.isLeaderless && ops[0].Item.Kind != 0 {
+		m.WriteID, m.First = kv.WriteID{}, false
+	}
+	done, err := s.Coordinator.applyMutation(ctx, m, s.receiptOps()...)
 	if err != nil {
 		return err
 	}

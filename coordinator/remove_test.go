@@ -125,6 +125,38 @@ func TestClearWithWriteIDRemovesAllBatches(t *testing.T) {
 	}
 }
 
+// A retried Clear in a linearizable bucket must remove what an interrupted attempt has left, and must spare what was
+// added after a complete one.
+func TestRetriedClearAtHome(t *testing.T) {
+	for _, tt := range []struct {
+		name        string
+		interrupted string // the only item that the earlier attempt has tried to remove; empty if it was complete
+		want        string
+	}{
+		{"a removed item is back", "egg", ""},
+		{"a batch found nothing", "ham", ""},
+		{"only the reply was lost", "", "egg tea"},
+	} {
+		runWorld(t, 3, func(w *world) {
+			w.turnHomesOn()
+			ctx, n, m := context.Background(), w.nodes[0], Mutation{Key: cart, WriteID: w.writeID(), First: tt.interrupted == ""}
+			mustMutate(t, n, set(item("bun"), ""), set(item("egg"), ""))
+			var err error
+			if m.First {
+				_, err = n.Clear(ctx, m, kv.ItemSet)
+			} else {
+				err = (&clearer{Coordinator: n.Coordinator, mutation: m}).applyRemovals(ctx, []Op{remove(item(tt.interrupted))})
+			}
+			mustMutate(t, n, set(item("egg"), ""), set(item("tea"), ""))
+			m.First = false
+			_, retryErr := w.nodes[1].Clear(ctx, m, kv.ItemSet)
+			if got := visibleData(t, n); err != nil || retryErr != nil || got != tt.want {
+				t.Errorf("%s: the set has %q, want %q (%v, %v)", tt.name, got, tt.want, err, retryErr)
+			}
+		})
+	}
+}
+
 // A client whose clock is behind sends a removal whose write id looks older than the item. The removal takes
 // effect only if the client marks it as a first attempt, not a retry.
 func TestFirstAttemptsNeedNoClock(t *testing.T) {

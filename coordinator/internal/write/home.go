@@ -184,6 +184,9 @@ func (rep *Replication) checkAtHome(at message.SlotState, base []kv.Record) (rep
 	if err := rep.Request.Home.CheckCaughtUp(at.Records[0]); err != nil {
 		return false, err
 	}
+	if err := rep.checkClearID(base[0]); err != nil {
+		return false, err
+	}
 	if again, err := rep.repeatReply(at, base); again || err != nil {
 		return again, err
 	}
@@ -191,6 +194,27 @@ func (rep *Replication) checkAtHome(at message.SlotState, base []kv.Record) (rep
 		return false, err
 	}
 	return false, rep.Request.Home.CheckPrecondition(&rep.Request, base[0])
+}
+
+// checkClearID checks the write id of a request to delete a collection, if the mutation is one batch of such a request.
+// The batch's last operation names that id. If own, the key's record, shows that the request is complete, the batch
+// takes the request's id, and so counts as a duplicate.
+func (rep *Replication) checkClearID(own kv.Record) error {
+	in := &rep.Request
+	last := len(in.Ops) - 1
+	if last < 0 || in.Ops[last].Verb != message.VerbRemove {
+		return nil
+	}
+	_, id, isBatch := in.Ops[last].Item.Of(in.Key).Received()
+	if !isBatch {
+		return nil
+	}
+	if _, isComplete := own.Answered(id); isComplete {
+		in.ReplyID = id
+		return nil
+	}
+	whole := Request{ReplyID: id, Fresh: in.Fresh, ClockOffset: in.ClockOffset}
+	return whole.CheckID(own, rep.Clock.Time())
 }
 
 // repeatReply answers a retried mutation with the reply that the first attempt stored, if there is one. The
