@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"maps"
 	"math/rand/v2"
 	"slices"
 	"strconv"
@@ -14,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/lease"
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
@@ -144,9 +146,9 @@ func TestProcedureFailsOver(t *testing.T) {
 		reply int // the size of the script's reply in bytes
 		lost  nodeFault
 	}{
-		"the reply is lost":     {8, nodeFault{loseReply: true}},
-		"the replica is silent": {8, nodeFault{silent: true}},
-		"a long reply is lost":  {lease.MaxReceiptBytes, nodeFault{loseReply: true}},
+		"the reply is lost":    {8, nodeFault{loseReply: true}},
+		"the replica is down":  {8, nodeFault{refused: true}},
+		"a long reply is lost": {lease.MaxReceiptBytes, nodeFault{loseReply: true}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			runWorld(t, 5, func(w *world) {
@@ -177,6 +179,70 @@ func TestProcedureFailsOver(t *testing.T) {
 	}
 }
 
+// In a leaderless bucket, no node can tell whether a silent replica has run a script. Later scripts avoid that replica.
+func TestProcedureAtSilentReplica(t *testing.T) {
+	runWorld(t, 5, func(w *world) {
+		w.procedure = increment
+		owners := w.owners(cart)
+		owners[0].setFault(nodeFault{silent: true})
+		_, err := owners[4].Coordinator.Run(context.Background(), Procedure{Key: cart})
+		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown {
+			t.Errorf("the first script: %v, want an unknown outcome", err)
+		}
+		if reply, err := owners[4].Coordinator.Run(context.Background(), Procedure{Key: cart}); err != nil || string(reply) != "1" {
+			t.Errorf("the second script: %q, %v", reply, err)
+		}
+	})
+}
+
+// runFirstAttempt runs p on replica n as an attempt that no other has preceded. [Coordinator.Run] takes a procedure
+// that already has an id for a retry.
+func runFirstAttempt(n *node, p Procedure) ([]byte, error) {
+	pl, err := quorum.NewPlan(n.View(), p.Key, 3)
+	if err != nil {
+		return nil, err
+	}
+	p.Options = Options{N: 3, Timeout: time.Second}
+	return n.ServeRun(context.Background(), message.RunRequest{Fence: message.FenceOf(pl), Procedure: p, Retry: &message.RetryInfo{}})
+}
+
+// popFirst is a script that removes the first member of a set, and returns it.
+func popFirst(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
+	page, err := tx.Range(ctx, Range{Kind: kv.ItemSet, Limit: 1})
+	if err != nil || len(page.Names) == 0 {
+		return nil, err
+	}
+	tx.Replies = [][]byte{[]byte(page.Names[0])}
+	return tx.Replies[0], tx.Mutate(ctx, []Op{remove(item(page.Names[0]))}, ReadSet{Stamps: []kv.HLC{page.Records[0].LatestStamp()}})
+}
+
+// A replica stores a pop and fails before any other has it. Its change spreads when it returns, so a retry in between
+// must not pop another member.
+func TestRetryOfUnreplicatedProcedure(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.procedure = popFirst
+		owners, pop := w.owners(cart), Procedure{Key: cart, ID: w.writeID()}
+		mustMutate(t, owners[0], set(item("tea"), ""))
+		w.sleep(5 * time.Second)
+		second, third := maps.Clone(owners[1].slots), maps.Clone(owners[2].slots)
+		if _, err := runFirstAttempt(owners[0], pop); err != nil {
+			t.Error(err)
+		}
+		w.sleep(5 * time.Second)
+		owners[0].setFault(nodeFault{refused: true})
+		owners[1].slots, owners[2].slots = second, third
+		mustMutate(t, owners[1], set(item("egg"), ""))
+		reply, err := owners[1].Coordinator.Run(context.Background(), pop)
+		owners[1].repairFrom(owners[0])
+		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown {
+			t.Errorf("the retry returned %q, %v; want an unknown outcome", reply, err)
+		}
+		if got := visibleData(t, owners[1]); got != "egg" {
+			t.Errorf("one pop from a set of two has left %q", got)
+		}
+	})
+}
+
 // The first attempt at a script has reached one replica only, and repairs copy its records one by one. Whatever the
 // retry finds, it must not return a number that another script gets too.
 func TestRetryOfPartlyReplicatedProcedure(t *testing.T) {
@@ -194,8 +260,10 @@ func TestRetryOfPartlyReplicatedProcedure(t *testing.T) {
 				}
 				w.sleep(5 * time.Second)
 			}
-			run(retried)
-			numbers = nil // the client has not received this reply
+			if _, err := runFirstAttempt(owners[0], retried); err != nil { // the client does not receive this reply
+				t.Error(err)
+			}
+			w.sleep(5 * time.Second)
 			owners[0].setFault(nodeFault{refused: true})
 			clear(owners[1].slots)
 			clear(owners[2].slots)
@@ -330,7 +398,7 @@ func TestRetriedExclusiveProcedureChecksSiblings(t *testing.T) {
 				return []byte("mine"), tx.Mutate(ctx, []Op{op}, ReadSet{Stamps: []kv.HLC{0}, Expiry: expiry})
 			}
 			procedure := Procedure{Key: cart, ID: w.writeID()}
-			if reply, err := w.nodes[0].Coordinator.Run(context.Background(), procedure); err != nil || string(reply) != "mine" {
+			if reply, err := runFirstAttempt(w.nodes[0], procedure); err != nil || string(reply) != "mine" {
 				t.Fatalf("the first attempt: %q, %v", reply, err)
 			}
 			w.sleep(time.Second)

@@ -257,7 +257,7 @@ func TestProcedureUnderLeaseIsNotRepeatedAtHome(t *testing.T) {
 				Fence: message.FenceOf(pl), Retry: &message.RetryInfo{MayHaveRun: tt.isRetry, NoRedirect: true}, Mode: tt.mode,
 				Procedure: Procedure{Options: Options{N: 3, Timeout: time.Second}, Key: cart, ID: w.writeID()},
 			}
-			if _, err := owners[2].ServeRun(context.Background(), req); err != nil {
+			if _, err := runFirstAttempt(owners[2], req.Procedure); err != nil {
 				t.Fatal(err)
 			}
 			w.turnHomesOn()
@@ -321,7 +321,7 @@ func TestProcedureRetriedAcrossTurningHomesOn(t *testing.T) {
 			return tx.Replies[0], tx.Mutate(ctx, []Op{set(Item{}, "v")}, ReadSet{Stamps: []kv.HLC{0}})
 		}
 		home, procedure := w.owners(cart)[0], Procedure{Key: cart, ID: w.writeID()}
-		if _, err := home.Coordinator.Run(context.Background(), procedure); err != nil {
+		if _, err := runFirstAttempt(home, procedure); err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait()

@@ -159,6 +159,7 @@ func (sq *Sequencer) runProcedure(ctx context.Context, pl quorum.Plan, req messa
 	}
 	err = sq.leaseManager.WithLease(ctx, p.Key, func(ctx context.Context, l *lease.Lease) error {
 		t := &Txn{Sequencer: sq, Options: p.Options, Key: p.Key, lease: l, id: p.ID, writeID: p.ID, origin: req.Origin}
+		t.inDoubt = req.Retry != nil && req.Retry.MayHaveRun
 		for range maxRuns {
 			reply, err = t.runOnce(ctx, p.Body)
 			if !errors.Is(err, message.ErrChanged) {

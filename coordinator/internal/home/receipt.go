@@ -100,18 +100,9 @@ func (t *Txn) isLatestWrite(ctx context.Context, receipt kv.Sibling, ops []messa
 	return err == nil && isLatest
 }
 
-// noteAttempt remembers whether an earlier attempt at this request has written r.
-func (t *Txn) noteAttempt(r kv.Record) { t.sawAttempt = t.sawAttempt || len(r.Attempts(t.id)) > 0 }
-
-// checkNotPartlyCopied returns an error if a repair has copied a change of an earlier attempt without its receipt.
-// The script has then read its own change, so neither its reply nor its writes are valid.
-func (t *Txn) checkNotPartlyCopied() error {
-	if !t.sawAttempt || t.hasReceipt {
-		return nil
-	}
-	t.writes = true // the error must not be reported as "not applied"
-	return &kv.Error{
-		Code: kv.CodeTimeout, Outcome: kv.Unknown,
-		Message: "the request was executed, but the replica that has its reply did not respond: read the key",
-	}
+// errNoReceipt ends a retry that finds no receipt. The earlier attempt may be stored on a replica outside the quorum
+// that was read. Nothing undoes it there, so running the script again could apply it twice.
+var errNoReceipt = &kv.Error{
+	Code: kv.CodeTimeout, Outcome: kv.Unknown,
+	Message: "a replica may have executed the request, but did not respond: read the key",
 }

@@ -47,9 +47,7 @@ type Txn struct {
 	writeID   kv.WriteID        // id of the script's write; differs from id only after that write lost a race and was undone
 	origin    kv.NodeID         // see [message.RunRequest.Origin]
 	firstRead *read.QueryResult // the key as it was read just before the script started; saves Open a second read
-	// hasReceipt says that the request has a receipt, which may have been undone. sawAttempt says that a record
-	// which the script has read was written by an earlier attempt at the request.
-	hasReceipt, sawAttempt bool
+	inDoubt   bool              // another replica may have run the request, or may yet do so
 
 	writes     bool              // the transaction has begun to write
 	openedSums []message.ItemSum // a checksum of each of the key's collections when the script began
@@ -314,10 +312,14 @@ func (t *Txn) runOnce(ctx context.Context, body []byte) (reply []byte, err error
 		if kept := got.Items[len(got.Items)-1]; kept.Exists {
 			return t.repeatFromReceipt(ctx, kept)
 		}
-		t.firstRead, t.hasReceipt = &got, !got.Items[len(got.Items)-1].Record.Absent()
+		if t.inDoubt {
+			t.writes = true // the error must not be reported as "not applied"
+			return nil, errNoReceipt
+		}
+		t.firstRead = &got
 	}
 	replies, err := t.runner.Run(ctx, t, [][]byte{body})
-	if err = cmp.Or(t.checkNotPartlyCopied(), err); err != nil {
+	if err != nil {
 		return nil, err
 	}
 	return replies[0], nil
@@ -327,7 +329,7 @@ func (t *Txn) runOnce(ctx context.Context, body []byte) (reply []byte, err error
 func (t *Txn) newAttempt() *Txn {
 	return &Txn{
 		Sequencer: t.Sequencer, Options: t.Options, Key: t.Key, lease: t.lease,
-		id: t.id, writeID: t.writeID, origin: t.origin, usedItems: t.usedItems,
+		id: t.id, writeID: t.writeID, origin: t.origin, inDoubt: t.inDoubt, usedItems: t.usedItems,
 	}
 }
 
@@ -337,7 +339,6 @@ func (t *Txn) readKey(ctx context.Context) (read.QueryResult, error) {
 	q := read.Query{Options: t.Options, Key: t.Key, Items: t.usedItems, Counts: message.ItemKinds, WithRecords: true}
 	if !t.id.IsZero() && t.home == nil {
 		q.Items = append(slices.Clip(t.usedItems), lease.ReceiptOf(t.Key, t.id))
-		q.Inspect = t.noteAttempt
 	}
 	return t.Sequencer.Query(ctx, q)
 }
@@ -382,9 +383,6 @@ func (t *Txn) Query(ctx context.Context, q read.Query) (read.QueryResult, error)
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
 	q.Options, q.Key = t.Options, t.Key
-	if !t.id.IsZero() && t.home == nil {
-		q.Inspect = t.noteAttempt
-	}
 	return t.Sequencer.Query(ctx, q)
 }
 
@@ -447,9 +445,6 @@ func (t *Txn) Mutate(ctx context.Context, ops []message.Op, readSet message.Read
 	t.writes = true
 	if t.home != nil {
 		return t.mutateAtHome(ctx, ops, readSet.Expiry)
-	}
-	if err := t.checkNotPartlyCopied(); err != nil {
-		return err
 	}
 	t.rememberItems(ops, &readSet)
 	if err := (write.Mutation{Options: t.Options, Key: t.Key, Ops: ops}).Validate(); err != nil {
