@@ -215,7 +215,7 @@ var faultRows = []row{
 		number:   13,
 		promise:  "50 rollbacks of one node to an old copy of its disk lose nothing and resurrect nothing.",
 		short:    faultCommand(13, 2, "restart-old --hold 25s,12s") + smallCluster,
-		full:     faultCommand(13, 50, "restart-old --hold 25s,12s"),
+		full:     faultCommand(13, 50, "restart-old --hold 25s,12s --rate 50 --set partitions=64"),
 		headline: faultsAndLosses,
 	},
 	{
