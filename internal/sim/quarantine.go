@@ -50,8 +50,7 @@ func (w *world) restoreQuarantine() {
 	typed := w.typedKeys()
 	for _, key := range slices.SortedFunc(maps.Keys(after), kv.Key.Compare) {
 		if typed[key.Own()] && key.Kind != kv.ItemReceipt && !resolved[key] {
-			w.checkRestoredItem(key, formatSingleValue(mergeAll(before[key], nil)), formatSingleValue(restored[key]),
-				formatSingleValue(mergeAll(after[key], nil)))
+			w.checkRestoredItem(key, mergeAll(before[key], nil), restored[key], mergeAll(after[key], nil))
 		}
 	}
 }
@@ -157,11 +156,14 @@ func formatSingleValue(r kv.Record) string {
 // checkRestoredItem checks a collection item or a counter after a restore from quarantine. If the item had a
 // value before the restore, that value must be unchanged. Otherwise the item must have the restored value, if
 // there is one.
-func (w *world) checkRestoredItem(key kv.Key, before, restored, after string) {
+func (w *world) checkRestoredItem(key kv.Key, old, written, final kv.Record) {
+	before, restored, after := formatSingleValue(old), formatSingleValue(written), formatSingleValue(final)
+	// A linearizable bucket stores a counter as a plain value, and the newer of two plain values wins.
+	isNewerValue := key.Kind == 0 && old.Home != nil && written.LatestStamp() > old.LatestStamp()
 	want, nothing := before, formatSingleValue(kv.Record{})
 	if restored != nothing {
 		want = restored
-		if before != nothing {
+		if before != nothing && !isNewerValue {
 			w.violatef("quarantine", "%v already had the value %s, but %s was restored as well", key, before, restored)
 		}
 	}
