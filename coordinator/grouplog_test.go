@@ -209,21 +209,23 @@ func TestCommittedValueSurvivesItsHome(t *testing.T) {
 // If two fields change atomically, an ordinary quorum read never shows the change of only one, even if a
 // quorum of replicas is in that half-applied state.
 func TestPlainReadShowsWholeSteps(t *testing.T) {
-	runWorld(t, 3, func(w *world) {
-		w.hasHomes = true
-		owners := w.owners(cart)
-		mustMutate(t, owners[0], set(field("a"), "1"), set(field("b"), "1"))
-		commitWithoutApply(t, owners, func() error {
-			_, err := owners[0].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{set(field("a"), "2"), set(field("b"), "2")}})
-			return err
+	for _, via := range []int{2, 3} { // a replica checks its own copy first; the fourth node has only the replies
+		runWorld(t, 4, func(w *world) {
+			w.hasHomes = true
+			owners := w.owners(cart)
+			mustMutate(t, owners[0], set(field("a"), "1"), set(field("b"), "1"))
+			commitWithoutApply(t, owners, func() error {
+				_, err := owners[0].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{set(field("a"), "2"), set(field("b"), "2")}})
+				return err
+			})
+			for _, n := range owners[1:3] {
+				n.repairFrom(owners[0], cart, field("a").Of(cart))
+			}
+			if got := visibleData(t, owners[via]); got != "a=2 b=2" {
+				t.Errorf("via node %d, the hash shows %q", via, got)
+			}
 		})
-		for _, n := range owners[1:] {
-			n.repairFrom(owners[0], cart, field("a").Of(cart))
-		}
-		if got := visibleData(t, owners[2]); got != "a=2 b=2" {
-			t.Errorf("the hash shows %q", got)
-		}
-	})
+	}
 }
 
 // A read must not show half of an atomic change of two fields, even if merging its replies would. The read

@@ -168,11 +168,12 @@ func requestBugs() []plantedBug {
 			file: "coordinator/internal/home/txn.go",
 			old:  "; kept.Exists {",
 			new:  "; kept.Exists && false {",
-			// The commit checks once more whether an earlier attempt has stored a result. Disable that check
-			// too, because it would mask the edit above.
-			and: []edit{{
-				"coordinator/internal/write/mutator.go", "m.ReadSet.Stamps[i]) {", "m.ReadSet.Stamps[i]) && m.Ops[i].Item.Kind != kv.ItemReceipt {",
-			}},
+			// A retry without a stored result gives up, and the commit looks for that result once more. Disable those
+			// checks too, because they would mask the edit above.
+			and: []edit{
+				{"coordinator/internal/home/txn.go", "if t.inDoubt {", "if false {"},
+				{"coordinator/internal/write/mutator.go", "m.ReadSet.Stamps[i]) {", "m.ReadSet.Stamps[i]) && m.Ops[i].Item.Kind != kv.ItemReceipt {"},
+			},
 		},
 		{
 			name: "a procedure's reads are not validated", breaks: "the items that a procedure read are unchanged when it commits", scene: "copied",
