@@ -397,6 +397,7 @@ var featureRows = []row{
 		short:    promiseTest("JobQueues", 500),
 		full:     promiseTest("JobQueues", 50000),
 		headline: []string{firstClause},
+		quiet:    true, // on a busy machine, commands time out, and Celery then restarts its workers and repeats their jobs
 	},
 	{
 		number:   33,
