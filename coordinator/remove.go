@@ -127,6 +127,9 @@ func (s *clearer) recordCompletion(ctx context.Context) error {
 	}
 	m.Ops, m.First = s.receiptOps(), false // a first attempt that changes nothing would not be stored
 	_, err := s.Put(ctx, m.ToPut())
+	if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodeWriteIDExpired && s.mutation.First {
+		return nil // the key refuses every retry with this id, so there is nothing to record
+	}
 	return err
 }
 
@@ -160,9 +163,9 @@ func (s *clearer) applyRemovals(ctx context.Context, ops []Op) error {
 	m := s.mutation
 	m.Ops = ops
 	// A key's leader skips a whole mutation if it has seen the id before, but the attempts at a request may divide the
-	// items into different batches. Each batch therefore gets a new id, which is issued when the batch is sent.
-	if !s.isLeaderless && ops[0].Item.Kind != 0 {
-		m.WriteID, m.First = kv.WriteID{}, false
+	// items into different batches. Each batch therefore gets a new id.
+	if !s.isLeaderless && ops[0].Item.Kind != 0 && !m.WriteID.IsZero() {
+		m.WriteID = kv.NewWriteID(s.Now(), s.Random)
 	}
 	done, err := s.Coordinator.applyMutation(ctx, m, s.receiptOps()...)
 	if err != nil {

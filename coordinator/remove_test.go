@@ -101,7 +101,7 @@ func TestClear(t *testing.T) {
 	})
 }
 
-// All batches of a Clear share its write id. A later batch must not be mistaken for a retry of an earlier one.
+// In a Clear with a write id, a later batch must not be mistaken for a retry of an earlier one.
 func TestClearWithWriteIDRemovesAllBatches(t *testing.T) {
 	const batches = 11
 	for _, tt := range []struct{ homes, first bool }{{false, false}, {false, true}, {true, false}, {true, true}} {
@@ -155,6 +155,33 @@ func TestRetriedClearAtHome(t *testing.T) {
 			}
 		})
 	}
+}
+
+// A key stores a limited number of replies. Once it may have dropped that of a Clear, a retry must not remove newer
+// items. A first attempt with an equally old id must still succeed.
+func TestClearAtHomeAfterManyWrites(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.turnHomesOn()
+		ctx, n := context.Background(), w.nodes[0]
+		retried, unsent := Mutation{Key: cart, WriteID: w.writeID()}, Mutation{Key: cart, WriteID: w.writeID(), First: true}
+		_, err := n.Clear(ctx, retried, kv.ItemSet)
+		for i := 0; i < 10*kv.MaxAnswers && err == nil; i++ {
+			w.sleep(time.Millisecond)
+			_, err = n.Mutate(ctx, Mutation{Key: cart, WriteID: w.writeID(), Ops: []Op{set(Item{}, "v")}})
+		}
+		if err != nil {
+			t.Error(err)
+		}
+		mustMutate(t, n, set(item("tea"), ""))
+		_, err = n.Clear(ctx, retried, kv.ItemSet)
+		if got := visibleData(t, n); err == nil || got != "tea v" {
+			t.Errorf("the retry returned %v, and left %q", err, got)
+		}
+		_, err = n.Clear(ctx, unsent, kv.ItemSet)
+		if got := visibleData(t, n); err != nil || got != "v" {
+			t.Errorf("the first attempt returned %v, and left %q", err, got)
+		}
+	})
 }
 
 // A client whose clock is behind sends a removal whose write id looks older than the item. The removal takes
