@@ -154,8 +154,8 @@ func formatSingleValue(r kv.Record) string {
 }
 
 // checkRestoredItem checks a collection item or a counter after a restore from quarantine. If the item had a
-// value before the restore, that value must be unchanged. Otherwise the item must have the restored value, if
-// there is one.
+// value before the restore, that value must be unchanged, unless a linearizable counter got a newer one. Otherwise
+// the item must have the restored value, if there is one.
 func (w *world) checkRestoredItem(key kv.Key, old, written, final kv.Record) {
 	before, restored, after := formatSingleValue(old), formatSingleValue(written), formatSingleValue(final)
 	// A linearizable bucket stores a counter as a plain value, and the newer of two plain values wins.
