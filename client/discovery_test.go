@@ -138,7 +138,7 @@ func TestReplacedNodes(t *testing.T) {
 					n.join(later, "node-"+old)
 				}
 				use(t, c)
-				sendRequests(t, c, 10*time.Second)
+				sendRequests(t, c, maxRoundDelay) // the search for the last node may have backed off this far
 				if got := n.addressesInUse(t, c); got != "d:1 e:1 f:1" {
 					t.Errorf("requests went to %s", got)
 				}
