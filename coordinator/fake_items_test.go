@@ -183,3 +183,18 @@ func (n *node) Deposit(ctx context.Context, to kv.NodeID, req message.DepositReq
 	req = recode(n.world.t, req, message.DecodeDepositRequest)
 	return roundTrip(ctx, n, to, "deposit", func(_ context.Context, peer *node) ([]byte, error) { return peer.ServeDeposit(req) })
 }
+
+// copyDisk returns all records of the node.
+func (n *node) copyDisk() map[kv.Slot]kv.Record {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return maps.Clone(n.slots)
+}
+
+// replaceDisk replaces all records of the node.
+func (n *node) replaceDisk(records map[kv.Slot]kv.Record) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	clear(n.slots)
+	maps.Copy(n.slots, records)
+}

@@ -331,9 +331,7 @@ func (n *node) repairFrom(from *node, only ...kv.Key) {
 	if n == from {
 		return
 	}
-	from.mu.Lock()
-	theirs := maps.Clone(from.slots)
-	from.mu.Unlock()
+	theirs := from.copyDisk()
 	maps.DeleteFunc(theirs, func(slot kv.Slot, _ kv.Record) bool {
 		return !n.mayHold(slot.Key, n.id, 3) || only != nil && !slices.Contains(only, slot.Key)
 	})
@@ -430,9 +428,7 @@ func TestNewHomeLearnsItems(t *testing.T) {
 		item := func(name string) Op { return set(Item{Kind: kv.ItemHash, Name: name}, "1") }
 		mustMutate(t, owners[0], item("a"))
 		synctest.Wait() // let background replication finish
-		owners[2].mu.Lock()
-		clear(owners[2].slots)
-		owners[2].mu.Unlock()
+		owners[2].replaceDisk(nil)
 		owners[0].setFault(nodeFault{refused: true, suspected: true})
 		mustMutate(t, owners[1], item("b"), item("c"))
 		synctest.Wait()

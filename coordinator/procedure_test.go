@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"maps"
 	"math/rand/v2"
 	"slices"
 	"strconv"
@@ -224,13 +223,14 @@ func TestRetryOfUnreplicatedProcedure(t *testing.T) {
 		owners, pop := w.owners(cart), Procedure{Key: cart, ID: w.writeID()}
 		mustMutate(t, owners[0], set(item("tea"), ""))
 		w.sleep(5 * time.Second)
-		second, third := maps.Clone(owners[1].slots), maps.Clone(owners[2].slots)
+		second, third := owners[1].copyDisk(), owners[2].copyDisk()
 		if _, err := runFirstAttempt(owners[0], pop); err != nil {
 			t.Error(err)
 		}
 		w.sleep(5 * time.Second)
 		owners[0].setFault(nodeFault{refused: true})
-		owners[1].slots, owners[2].slots = second, third
+		owners[1].replaceDisk(second)
+		owners[2].replaceDisk(third)
 		mustMutate(t, owners[1], set(item("egg"), ""))
 		reply, err := owners[1].Coordinator.Run(context.Background(), pop)
 		owners[1].repairFrom(owners[0])
@@ -265,8 +265,8 @@ func TestRetryOfPartlyReplicatedProcedure(t *testing.T) {
 			}
 			w.sleep(5 * time.Second)
 			owners[0].setFault(nodeFault{refused: true})
-			clear(owners[1].slots)
-			clear(owners[2].slots)
+			owners[1].replaceDisk(nil)
+			owners[2].replaceDisk(nil)
 			if withReceipt {
 				run(Procedure{Key: cart})
 				owners[1].repairFrom(owners[0])
@@ -405,8 +405,9 @@ func TestRetriedExclusiveProcedureChecksSiblings(t *testing.T) {
 			if rival { // add another client's older value, which the script's first run did not see
 				older, _ := kv.Record{}.Put(kv.Sibling{Kind: kv.KindValue, N: 3, Stamp: 1}, nil, 1, func() vclock.Actor { return 99 }, time.Time{})
 				for _, n := range w.nodes {
-					slot := n.slot(cart, 0)
-					n.slots[slot] = n.slots[slot].Merge(older)
+					slot, disk := n.slot(cart, 0), n.copyDisk()
+					disk[slot] = disk[slot].Merge(older)
+					n.replaceDisk(disk)
 				}
 			}
 			reply, err := w.nodes[1].Coordinator.Run(context.Background(), procedure)

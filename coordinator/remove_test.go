@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"math"
 	"strconv"
 	"strings"
@@ -208,10 +207,10 @@ func TestRemovalCompletesPartialRemoval(t *testing.T) {
 				mustMutate(t, w.nodes[0], set(item("milk"), ""))
 				w.sleep(time.Second)
 				w.nodes[2].setFault(nodeFault{refused: true})
-				m, before := Mutation{Key: cart, Ops: []Op{remove(item("milk"))}}, maps.Clone(w.nodes[1].slots)
+				m, before := Mutation{Key: cart, Ops: []Op{remove(item("milk"))}}, w.nodes[1].copyDisk()
 				mustMutate(t, w.nodes[0], m.Ops...)
 				w.sleep(10 * time.Second)
-				w.nodes[1].slots = before
+				w.nodes[1].replaceDisk(before)
 				var err error
 				if wholeSet {
 					_, err = w.nodes[via].Clear(context.Background(), m, kv.ItemSet)

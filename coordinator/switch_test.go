@@ -37,9 +37,9 @@ func incrementTwice(t *testing.T, owners []*node, counter Item, ids ...kv.WriteI
 			}
 		}
 		synctest.Wait()
-		stores, merged = append(stores, maps.Clone(n.slots)), merged.Merge(n.slots[slot])
+		stores, merged = append(stores, n.copyDisk()), merged.Merge(n.slots[slot])
 		for _, other := range owners {
-			clear(other.slots)
+			other.replaceDisk(nil)
 		}
 	}
 	for i, n := range owners {
@@ -65,7 +65,7 @@ func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
 				owners := w.owners(cart)
 				incrementTwice(t, owners, counter, w.writeID())
 				if !equalLeaves {
-					clear(owners[1].slots)
+					owners[1].replaceDisk(nil)
 				}
 				owners[2].setFault(nodeFault{slow: 20 * time.Millisecond, suspected: true})
 				w.turnHomesOn()
@@ -261,8 +261,8 @@ func TestProcedureUnderLeaseIsNotRepeatedAtHome(t *testing.T) {
 				t.Fatal(err)
 			}
 			w.turnHomesOn()
-			clear(owners[0].slots)
-			clear(owners[1].slots)
+			owners[0].replaceDisk(nil)
+			owners[1].replaceDisk(nil)
 			owners[2].setFault(tt.fault)
 			mustMutate(t, owners[0], set(Item{}, "v"))
 			_, err = owners[0].ServeRun(context.Background(), req)
