@@ -127,3 +127,22 @@ func TestChanges(t *testing.T) {
 		t.Errorf("changes since 1: complete = %v, %v; want incomplete", complete, err)
 	}
 }
+
+// A new disk may receive records before any watcher contacts it. A watcher whose cursor is from the node's former disk
+// must find them.
+func TestFirstWatchAfterDiskReplacement(t *testing.T) {
+	const formerStarts = 5
+	s := open(t, memory.New(), options(1))
+	if err := s.RaiseStarts(formerStarts + 1); err != nil {
+		t.Fatal(err)
+	}
+	mustSubmit(t, s, slot("a"), true, func(kv.Record, uint64) (storage.Change, error) {
+		return storage.Change{Record: mustRecord("1")}, nil
+	})
+	if err := s.EnableWatch(); err != nil {
+		t.Fatal(err)
+	}
+	if got := changedSince(t, s, kv.FirstMoment(formerStarts)+100); got != "a" {
+		t.Errorf("changed since the former disk: %q, want a", got)
+	}
+}

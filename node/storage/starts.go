@@ -122,7 +122,7 @@ func (r *round) ensureSchema(slot kv.Slot, c *Change) error {
 func (r *round) raiseSchema(schema kv.Schema) error {
 	// from this schema version on, changes get sequence numbers for watchers
 	if schema >= kv.SchemaTimes && !r.s.HasSchema(kv.SchemaTimes) {
-		if err := r.raiseFloor(r.s.changes.assigned + 1); err != nil {
+		if err := r.raiseFloor(r.nextSeq()); err != nil {
 			return err
 		}
 	}

@@ -17,6 +17,13 @@ func watchBugs() []plantedBug {
 			pkg:  "./internal/sim", test: "TestWatchedRegressionSeeds",
 		},
 		{
+			name: "a new disk's first records get old numbers", breaks: "sequence numbers grow when a disk is replaced",
+			file: "node/storage/starts.go",
+			old:  "r.raiseFloor(r.nextSeq())",
+			new:  "r.raiseFloor(r.s.changes.assigned + 1)",
+			pkg:  "./node/storage", test: "TestFirstWatchAfterDiskReplacement",
+		},
+		{
 			name: "an unreachable member's position advances", breaks: "an unreachable member keeps its position in the cursor",
 			file: "internal/watch/scan.go",
 			old:  "			s.c.Until = withoutNode(s.c.Until, id)\n",
