@@ -144,6 +144,9 @@ type encodedView struct {
 // layouts.
 func (d delegate) LocalState(join bool) []byte {
 	view, live := d.views.Durable(), d.table.snapshot().livePeers()
+	// A removed node may not have been declared dead yet. If it were listed, a new node with its name would stop,
+	// because an empty disk has no record of the removal.
+	live = slices.DeleteFunc(live, func(p Peer) bool { return d.cfg.IsGone != nil && d.cfg.IsGone(p.ID) })
 	s := gossipState{sender: d.selfBinding(), digest: view.Digest(), live: bindingsOf(live)}
 	if join || slices.ContainsFunc(live, func(p Peer) bool { return p.ViewDigest != s.digest }) {
 		s.view = d.encodeView(view)

@@ -321,12 +321,14 @@ func TestNameIsUsedAgain(t *testing.T) {
 				nodes := []*node{w.addNode(1, 2, 3), w.addNode(2, 1, 3), w.addNode(3, 1, 2), w.addNode(9, 1, 2), w.addNode(9, 1, 2)}
 				members, former, next := nodes[:3], nodes[3], nodes[4]
 				members[0].cfg.Bootstrap, members[0].cfg.Expect, members[0].cfg.Partitions = true, 3, 64
-				for _, n := range nodes {
+				for _, n := range nodes[:4] { // the new node has an empty disk, and so does not know of the removal
 					n.cfg.IsGone = func(id kv.NodeID) bool { return removed.Load() && id == former.cfg.ID }
 				}
-				for _, n := range nodes[:4] {
+				for _, n := range members {
 					n.start()
 				}
+				w.waitFor(10*time.Second, "the members have a layout", func() bool { return allAgree(members...) })
+				former.start()
 				w.waitFor(10*time.Second, "all nodes see each other", func() bool { return allAgree(nodes[:4]...) && allAlive(nodes[:4]...) })
 				w.sleep(time.Minute)
 				removed.Store(true)
@@ -339,6 +341,9 @@ func TestNameIsUsedAgain(t *testing.T) {
 				next.cfg.ID = 0xb9
 				next.start()
 				w.waitFor(time.Second, "all members see the new node", func() bool { return allAlive(append(members, next)...) })
+				if w.sleep(time.Minute); next.hasLogged("must stop") {
+					t.Errorf("the new node has stopped: %v", fatalOf(next))
+				}
 			})
 		})
 	}
