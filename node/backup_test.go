@@ -156,3 +156,26 @@ func TestLastBackupIsKept(t *testing.T) {
 		t.Fatal(err)
 	}
 }
+
+// A node that comes after a linearizable bucket's replicas in the preference list has none of the bucket's keys, even
+// if it reaches all other nodes. Its snapshot must not count as complete.
+func TestSnapshotBeyondReplicasHasNoQuorum(t *testing.T) {
+	t.Parallel()
+	nodes := startCluster(t, 2)
+	putBucket := doRequest(t, http.MethodPut, nodes[0].ClientURL()+"/buckets/jobs", nil,
+		strings.NewReader(`{"policy": "lww", "home": true, "n": 1}`))
+	if putBucket.status/100 != 2 {
+		t.Fatalf("%d %s", putBucket.status, putBucket.body)
+	}
+	for _, n := range nodes {
+		summaries, err := n.Backups().Snapshot(t.Context(), []uint16{0})
+		if err != nil {
+			t.Fatal(err)
+		}
+		s := summaries[0]
+		n.Backups().Release(s.Snapshot)
+		if beyond := len(s.Preceding) > 0; s.NoQuorum != beyond || s.Unsettled != beyond {
+			t.Errorf("after the replicas %v, NoQuorum is %v and Unsettled is %v", s.Preceding, s.NoQuorum, s.Unsettled)
+		}
+	}
+}

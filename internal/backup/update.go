@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"maps"
 	"slices"
 
 	"github.com/starling-kv/starling/kv"
@@ -73,6 +74,15 @@ func NewUpdate(old Index, space Space, summaries []Summary) *Update {
 		}
 	}
 	return u
+}
+
+// Resume continues an update whose reading has failed, and keeps the records that were already added. Afterwards,
+// u.Wants lists the leaves in which they differ from summaries, which must cover the same partitions as before.
+// AddPack must have been called for every record that was written.
+func (u *Update) Resume(space Space, summaries []Summary) {
+	next := NewUpdate(u.index, space, summaries)
+	maps.Copy(u.known, next.known)
+	u.Wants, u.index = next.Wants, next.index
 }
 
 // AddRecord adds r to the new index. r must belong to a Merkle leaf that u.Wants lists. AddRecord returns

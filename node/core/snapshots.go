@@ -146,12 +146,16 @@ func (b backupService) homedReplicaCounts() []int {
 // counts as a copied replica, unless it is recovering from data loss. The condition must hold for each of the
 // given replication factors, in each active ring layout.
 func (b backupService) mergedQuorum(partition uint16, replicaCounts []int, missed []string) bool {
-	if len(missed) == 0 {
-		return true
-	}
 	view := b.views.Current()
 	for _, n := range replicaCounts {
-		inSync := b.ledger.InSync(partition, view.Owners(ring.Partition(partition), n))
+		owners := view.Owners(ring.Partition(partition), n)
+		if !slices.Contains(owners, b.id) {
+			return false // a merge copies only the records that this node is a replica of
+		}
+		if len(missed) == 0 {
+			continue
+		}
+		inSync := b.ledger.InSync(partition, owners)
 		for _, replicas := range view.OwnersByLayout(ring.Partition(partition), n) {
 			lacking := slices.DeleteFunc(slices.Clone(replicas), func(id kv.NodeID) bool {
 				return id == b.id && inSync || id != b.id && !slices.Contains(missed, b.NodeName(id))

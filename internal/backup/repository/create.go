@@ -17,12 +17,12 @@ import (
 
 // Source is a cluster to back up. Its methods are safe for concurrent use.
 type Source interface {
-	// Summarize makes one replica of each partition in [first, last] merge the data of the other replicas. It
+	// Summarize makes one replica of each of the partitions merge the data of the other replicas. It
 	// returns the Merkle tree and other details of each merged partition.
-	Summarize(ctx context.Context, first, last int) ([]backup.Summary, error)
+	Summarize(ctx context.Context, partitions []int) ([]backup.Summary, error)
 	// Snapshot is like Summarize, but also freezes the partitions for Read: until release is called, Read
 	// returns the records as they were when Snapshot was called.
-	Snapshot(ctx context.Context, first, last int) (summaries []backup.Summary, release func(), err error)
+	Snapshot(ctx context.Context, partitions []int) (summaries []backup.Summary, release func(), err error)
 	// Read calls fn sequentially with every record in the Merkle leaves that wants lists. It stops at the
 	// first error from fn and returns it.
 	Read(ctx context.Context, wants []backup.Want, fn func(backup.Record) error) error
@@ -48,7 +48,7 @@ type CreateOptions struct {
 const (
 	packBytes       = 8 << 20 // approximate size of a file of records before compression
 	spanConcurrency = 2
-	spanTries       = 10 // maximum attempts to back up a range of partitions, which may move between nodes meanwhile
+	spanTries       = 10 // maximum number of consecutive attempts at a range of partitions that finish none of them
 	// checkpointInterval is how often the progress of a backup is saved.
 	checkpointInterval = 5 * time.Second
 	// finalCheckpointTimeout limits the time for saving progress after a failure, which may be a failure of
@@ -161,11 +161,18 @@ func (b *creation) chooseBase(ctx context.Context) (resumes bool, err error) {
 // evenly.
 func (b *creation) estimateRecords(ctx context.Context) (records uint64, err error) {
 	some := min(int(b.Space), samplePartitions)
-	summaries, err := b.source.Summarize(ctx, 0, some-1)
+	summaries, err := b.source.Summarize(ctx, partitionRange(0, some-1))
 	for _, l := range summaries {
 		records += l.Tree.Count() * uint64(int(b.Space)/some)
 	}
 	return records, err
+}
+
+func partitionRange(first, last int) (partitions []int) {
+	for p := first; p <= last; p++ {
+		partitions = append(partitions, p)
+	}
+	return partitions
 }
 
 // samplePartitions is the number of partitions from which the size of a first backup is estimated.
@@ -192,15 +199,9 @@ func (v *Repository) loadCheckpoint(ctx context.Context) (*backup.Manifest, erro
 }
 
 // backUpSpan backs up the changes in span i, a range of partitions, and saves a checkpoint if one is due.
-func (b *creation) backUpSpan(ctx context.Context, i int) (err error) {
+func (b *creation) backUpSpan(ctx context.Context, i int) error {
 	s := b.Spans[i]
-	for try := 1; ; try++ {
-		err = b.updateFromSnapshot(ctx, i)
-		if !errors.Is(err, ErrAgain) || try == spanTries || ctx.Err() != nil {
-			break
-		}
-	}
-	if err != nil {
+	if err := b.updateSpan(ctx, i); err != nil {
 		return fmt.Errorf("partitions %d to %d: %w", s.First, s.Last, err)
 	}
 	b.Done(s.Last - s.First + 1)
@@ -216,47 +217,92 @@ func (b *creation) backUpSpan(ctx context.Context, i int) (err error) {
 	return nil
 }
 
-// updateFromSnapshot backs up span i, a range of partitions, from one snapshot of each partition.
-func (b *creation) updateFromSnapshot(ctx context.Context, i int) error {
-	summaries, release, err := b.source.Snapshot(ctx, b.Spans[i].First, b.Spans[i].Last)
+// spanReader reads the records in a range of partitions that changed since the last backup.
+type spanReader struct {
+	packer // its update is nil until a change is found
+
+	span      backup.Span
+	summaries []backup.Summary // the latest summary of each partition in the span
+}
+
+// readChanges reads all partitions of the span. If a node fails, only the unfinished partitions are read again, from
+// new snapshots. Otherwise a backup could never finish while nodes keep restarting.
+func (r *spanReader) readChanges(ctx context.Context) error {
+	pending := partitionRange(r.span.First, r.span.Last)
+	r.summaries = make([]backup.Summary, len(pending))
+	for try := 1; len(pending) > 0; try++ {
+		err := r.readSnapshots(ctx, pending)
+		if !errors.Is(err, ErrAgain) || try == spanTries || ctx.Err() != nil {
+			return err
+		}
+		if r.update == nil {
+			continue
+		}
+		if err := r.flush(ctx); err != nil {
+			return err
+		}
+		if r.update.Resume(r.Space, r.summaries); len(r.update.Wants) < len(pending) {
+			try = 0
+		}
+		pending = nil
+		for _, w := range r.update.Wants {
+			pending = append(pending, w.Partition)
+		}
+	}
+	return nil
+}
+
+// readSnapshots takes one snapshot of each of the partitions, and stores the records that the backup lacks.
+func (r *spanReader) readSnapshots(ctx context.Context, partitions []int) error {
+	summaries, release, err := r.source.Snapshot(ctx, partitions)
 	if err != nil {
 		return err
 	}
 	defer release()
-	return b.updateSpan(ctx, i, summaries)
+	for i := range summaries {
+		r.summaries[summaries[i].Partition-r.span.First] = summaries[i]
+	}
+	switch {
+	case r.update != nil:
+		r.update.Resume(r.Space, r.summaries)
+	case !slices.ContainsFunc(summaries, func(l backup.Summary) bool { return !r.Parts[l.Partition].Matches(l) }):
+		return nil
+	default:
+		old, err := r.baseIndex(ctx, r.span)
+		if err != nil {
+			return err
+		}
+		r.update = backup.NewUpdate(old.WithoutStalePacks(), r.Space, r.summaries)
+	}
+	err = r.source.Read(ctx, r.update.Wants, func(record backup.Record) error {
+		if !r.update.AddRecord(record) {
+			return nil
+		}
+		r.mu.Lock()
+		r.NoteKey(record.Key)
+		r.mu.Unlock()
+		return r.addRecord(ctx, record)
+	})
+	if err != nil {
+		return err
+	}
+	return r.flush(ctx)
 }
 
 // updateSpan reads the records in span i (a range of partitions) that changed since the last backup, and
 // stores them with a new index.
-func (b *creation) updateSpan(ctx context.Context, i int, summaries []backup.Summary) error {
+func (b *creation) updateSpan(ctx context.Context, i int) error {
 	s := b.Spans[i]
-	if !slices.ContainsFunc(summaries, func(l backup.Summary) bool { return !b.Parts[l.Partition].Matches(l) }) {
-		b.finishSpan(i, s, summaries, nil, 0)
+	r := spanReader{packer: packer{creation: b}, span: s}
+	defer r.close()
+	if err := r.readChanges(ctx); err != nil {
+		return err
+	}
+	if r.update == nil {
+		b.finishSpan(i, s, r.summaries, nil, 0)
 		return nil
 	}
-	old, err := b.baseIndex(ctx, s)
-	if err != nil {
-		return err
-	}
-	u := backup.NewUpdate(old.WithoutStalePacks(), b.Space, summaries)
-	p := packer{creation: b, update: u}
-	defer p.close()
-	err = b.source.Read(ctx, u.Wants, func(r backup.Record) error {
-		if !u.AddRecord(r) {
-			return nil
-		}
-		b.mu.Lock()
-		b.NoteKey(r.Key)
-		b.mu.Unlock()
-		return p.addRecord(ctx, r)
-	})
-	if err == nil {
-		err = p.flush(ctx)
-	}
-	if err != nil {
-		return err
-	}
-	x := u.Index()
+	x := r.update.Index()
 	s.Index, s.Bytes = "", x.Bytes()
 	if len(x.Entries) > 0 {
 		text, err := x.Encode()
@@ -267,9 +313,9 @@ func (b *creation) updateSpan(ctx context.Context, i int, summaries []backup.Sum
 		if err != nil {
 			return err
 		}
-		s.Index, s.Bytes, p.written = name, s.Bytes+size, p.written+size
+		s.Index, s.Bytes, r.written = name, s.Bytes+size, r.written+size
 	}
-	b.finishSpan(i, s, summaries, x.ByPartition(b.Space, s.First, s.Last), p.written)
+	b.finishSpan(i, s, r.summaries, x.ByPartition(b.Space, s.First, s.Last), r.written)
 	return nil
 }
 

@@ -1,15 +1,18 @@
 package repository_test
 
 import (
+	"context"
 	"errors"
 	"os"
 	"path/filepath"
+	"strconv"
 	"sync"
 	"testing"
 	"time"
 
 	"filippo.io/age"
 
+	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
 )
 
@@ -206,5 +209,53 @@ func TestPartialFilesAreRemoved(t *testing.T) {
 				t.Errorf("%s: %v", name, err)
 			}
 		}
+	}
+}
+
+// restartingCluster is a cluster in which every read fails after some records. All keys change between two snapshots.
+type restartingCluster struct {
+	*cluster
+
+	keys, recordsPerRead, snapshots int
+	latest                          [space]backup.Summary
+}
+
+func (c *restartingCluster) Snapshot(ctx context.Context, partitions []int) ([]backup.Summary, func(), error) {
+	c.snapshots++
+	for i := range c.keys {
+		if c.put(key(i), strconv.Itoa(c.snapshots)); i%7 == c.snapshots%7 {
+			delete(c.records, key(i))
+		}
+	}
+	c.fail, c.allowed = repository.ErrAgain, c.read+c.recordsPerRead
+	summaries, release, err := c.cluster.Snapshot(ctx, partitions)
+	for _, s := range summaries {
+		c.latest[s.Partition] = s
+	}
+	return summaries, release, err
+}
+
+// A backup must finish as long as its attempts complete some partition, and must hold each partition exactly as it
+// was in one snapshot. It must give up if it makes no progress.
+func TestBackupKeepsProgressAcrossFailures(t *testing.T) {
+	v := &repository.Repository{Backend: repository.Dir(t.TempDir())}
+	c := &restartingCluster{cluster: newCluster("one"), keys: 50 * space, recordsPerRead: 70}
+	for range 2 { // a full backup, and an incremental one
+		m, err := v.Create(t.Context(), c, c.creation())
+		if err != nil {
+			t.Fatal(err)
+		}
+		for p, part := range m.Parts {
+			if !part.Matches(c.latest[p]) {
+				t.Errorf("partition %d differs from its last snapshot", p)
+			}
+		}
+		if lost, err := v.Verify(t.Context(), m, func(int) {}); err != nil || len(lost) > 0 {
+			t.Errorf("lost %v, error %v", lost, err)
+		}
+	}
+	c.recordsPerRead = 1
+	if _, err := v.Create(t.Context(), c, c.creation()); !errors.Is(err, repository.ErrAgain) {
+		t.Errorf("without progress, the backup returned %v", err)
 	}
 }

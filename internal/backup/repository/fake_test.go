@@ -66,23 +66,23 @@ func (c *cluster) remove(key kv.Key) {
 	c.reap++
 }
 
-func (c *cluster) Summarize(_ context.Context, first, last int) ([]backup.Summary, error) {
+func (c *cluster) Summarize(_ context.Context, partitions []int) ([]backup.Summary, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	out := make([]backup.Summary, last-first+1)
+	out := make([]backup.Summary, len(partitions))
 	for i := range out {
-		out[i] = backup.Summary{Partition: first + i, Reap: c.reap}
+		out[i] = backup.Summary{Partition: partitions[i], Reap: c.reap}
 	}
 	for key, r := range c.records {
-		if p := c.space.Partition(key); first <= p && p <= last {
-			out[p-first].Tree.Apply(merkle.Added(merkle.ID{}, key.Leaf(), kv.Digest(key, kv.AppendRecord(nil, r))))
+		if i := slices.Index(partitions, c.space.Partition(key)); i >= 0 {
+			out[i].Tree.Apply(merkle.Added(merkle.ID{}, key.Leaf(), kv.Digest(key, kv.AppendRecord(nil, r))))
 		}
 	}
 	return out, nil
 }
 
-func (c *cluster) Snapshot(ctx context.Context, first, last int) ([]backup.Summary, func(), error) {
-	summaries, err := c.Summarize(ctx, first, last)
+func (c *cluster) Snapshot(ctx context.Context, partitions []int) ([]backup.Summary, func(), error) {
+	summaries, err := c.Summarize(ctx, partitions)
 	return summaries, func() {}, err
 }
 

@@ -84,7 +84,7 @@ func (v *Repository) Restore(ctx context.Context, m RestoreOptions) (RestoreResu
 	// The keys move to other partitions. Merge the replicas of all partitions, so that the replica that
 	// receives a key knows whether the target bucket has it.
 	if m.TargetBucket != "" {
-		if _, err := m.Target.Summarize(ctx, 0, int(m.Into)-1); err != nil {
+		if _, err := m.Target.Summarize(ctx, partitionRange(0, int(m.Into)-1)); err != nil {
 			return RestoreResult{}, err
 		}
 	}
@@ -172,7 +172,7 @@ func (m RestoreOptions) findMissing(ctx context.Context, s backup.Span, x backup
 	// so the tree also covers records that only some replicas have. Without the merge, such a record would
 	// seem to be missing, and the restore could mistake it for a deleted one.
 	from, to := m.Space().MapRange(s.First, s.Last, m.Into)
-	summaries, err := m.Target.Summarize(ctx, from, to)
+	summaries, err := m.Target.Summarize(ctx, partitionRange(from, to))
 	if err != nil {
 		return nil, 0, err
 	}

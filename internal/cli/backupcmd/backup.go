@@ -110,7 +110,7 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	// Record how many times each bucket has been deleted; Summarize fetches these counts as a side effect. A
 	// restore compares them with the current counts to find buckets that were deleted since. Fetch them
 	// before any data, so that a delete during the backup is detected too.
-	if _, err := source.Summarize(ctx, 0, 0); err != nil {
+	if _, err := source.Summarize(ctx, []int{0}); err != nil {
 		return err
 	}
 	creation.Deletes = source.Deletes()

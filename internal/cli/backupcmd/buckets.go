@@ -75,7 +75,7 @@ func (s *Cluster) restoreBuckets(ctx context.Context, selected string) (created 
 // findMissingBuckets returns the selected buckets of the backup that the cluster has never had. With
 // --deleted, it includes those that were deleted after the backup. With --into, only that bucket counts.
 func (s *Cluster) findMissingBuckets(ctx context.Context, selected string) (missing bucketProperties, err error) {
-	if _, err := s.Summarize(ctx, 0, 0); err != nil { // called only to fetch the number of times that each bucket was deleted
+	if _, err := s.Summarize(ctx, []int{0}); err != nil { // called only to fetch the number of times that each bucket was deleted
 		return nil, err
 	}
 	documents, err := s.fetchBuckets(ctx)

@@ -1,6 +1,7 @@
 package backupcmd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -30,9 +31,9 @@ type router struct {
 	mu          sync.Mutex
 	cluster     schema.Cluster
 	members     map[string]base.AdminEndpoint
-	unreachable map[string]bool // names of the members that do not respond
-	generation  int             // number of times that the cluster state was fetched
-	sawFailure  bool            // whether a member has failed since the cluster state was last fetched
+	unreachable map[string]time.Time // the members that do not respond, with the time at which that was first noticed
+	generation  int                  // number of times that the cluster state was fetched
+	sawFailure  bool                 // whether a member has failed since the cluster state was last fetched
 }
 
 const (
@@ -41,6 +42,8 @@ const (
 	retryWindow = 2 * time.Minute
 	minBackoff  = 250 * time.Millisecond // first delay between retries
 	maxBackoff  = 5 * time.Second
+	// restartGrace is how long a backup waits for failed members before it accepts a partition without a quorum.
+	restartGrace = 5 * time.Second
 )
 
 // errLayoutChanged means that the cluster's ring layout has changed since the router fetched it.
@@ -79,12 +82,15 @@ func rediscoverCluster(ctx context.Context, r base.ClusterFlags, known schema.Cl
 func (s *router) setCluster(c schema.Cluster, members []base.AdminEndpoint) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.cluster, s.members, s.unreachable = c, make(map[string]base.AdminEndpoint), make(map[string]bool)
+	before := s.unreachable
+	s.cluster, s.members, s.unreachable = c, make(map[string]base.AdminEndpoint), make(map[string]time.Time)
 	s.generation++
 	s.sawFailure = false
 	for _, o := range members {
 		s.members[o.Name] = o
-		s.unreachable[o.Name] = o.Err != nil
+		if o.Err != nil {
+			s.unreachable[o.Name] = cmp.Or(before[o.Name], time.Now())
+		}
 	}
 }
 
@@ -133,7 +139,7 @@ func (s *router) firstReachableOwner(partition int) (base.AdminEndpoint, error) 
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, name := range s.cluster.Layout.Partitions[partition] {
-		if o, ok := s.members[name]; ok && !s.unreachable[name] {
+		if o, ok := s.members[name]; ok && s.unreachable[name].IsZero() {
 			return o, nil
 		}
 	}
@@ -145,7 +151,7 @@ func (s *router) reachableMembers() (out []base.AdminEndpoint) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for name, o := range s.members {
-		if !s.unreachable[name] {
+		if s.unreachable[name].IsZero() {
 			out = append(out, o)
 		}
 	}
@@ -157,16 +163,29 @@ func (s *router) isUnreachable(name string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	_, member := s.members[name]
-	return s.unreachable[name] || !member
+	return !s.unreachable[name].IsZero() || !member
+}
+
+// mayBeRestarting reports whether the named member stopped responding only a moment ago.
+func (s *router) mayBeRestarting(name string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	since, down := s.unreachable[name]
+	return down && time.Since(since) < restartGrace
 }
 
 // recordFailure marks a member as unreachable if err means that it did not respond.
 func (s *router) recordFailure(name string, err error) {
 	if isNoResponse(err) {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.unreachable[name], s.sawFailure = true, true
+		s.markUnreachable(name)
 	}
+}
+
+// markUnreachable keeps requests away from a member until the cluster state is fetched again.
+func (s *router) markUnreachable(name string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.unreachable[name], s.sawFailure = cmp.Or(s.unreachable[name], time.Now()), true
 }
 
 // failureState returns how many times the cluster state has been fetched, and whether a member has failed

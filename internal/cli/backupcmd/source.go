@@ -49,16 +49,25 @@ type Cluster struct {
 	// unsettled contains the partitions whose latest snapshot may hold only part of an atomic change.
 	unsettled map[int]bool
 
-	queryCounts map[int]int // number of times that each partition range was queried, keyed by its first partition
+	failedReads map[partitionReplica]int // counts the failed requests for records, by the first partition that they asked for
+}
+
+// partitionReplica identifies one node's copy of a partition.
+type partitionReplica struct {
+	partition int
+	node      string
 }
 
 const (
 	partitionsPerRequest = 64 // maximum number of partitions in one request
 	backupRequestTimeout = 3 * time.Minute
 	releaseTimeout       = 5 * time.Second
-	// maxRechecks is how many times the backup checks whether a failed replica has recovered, for each range
-	// of partitions. After that it uses the next replica in the preference list, which may lack some records.
-	maxRechecks = 4
+	// maxFailedReads is how often a replica may fail to send a partition although it responds to other requests.
+	// After that the backup uses the next replica in the preference list, which may lack some records.
+	maxFailedReads = 4
+	// defaultReplicas is the default replication factor. Nodes that come later in a partition's preference list
+	// usually have none of its data.
+	defaultReplicas = 3
 )
 
 // Connect finds the cluster and the admin ports of its members. It also returns the initial options for
@@ -69,11 +78,16 @@ func Connect(ctx context.Context, r base.ClusterFlags, env *base.Env) (*Cluster,
 		return nil, repository.CreateOptions{}, err
 	}
 	c := found.cluster
-	s := &Cluster{router: found, bucketDeletes: make(map[string]uint64), mergedBy: make(map[int]string), queryCounts: make(map[int]int)}
-	s.unsettled = make(map[int]bool)
-	return s, repository.CreateOptions{
+	return newCluster(found), repository.CreateOptions{
 		Manifest: backup.Manifest{Cluster: c.ID, Time: env.Now().UTC(), Release: node.Version()}, Space: backup.Space(len(c.Layout.Partitions)),
 	}, nil
+}
+
+func newCluster(r *router) *Cluster {
+	return &Cluster{
+		router: r, bucketDeletes: make(map[string]uint64), mergedBy: make(map[int]string), unsettled: make(map[int]bool),
+		failedReads: make(map[partitionReplica]int),
+	}
 }
 
 // SetRestoreSource sets the backup to restore from, and whether to restore data that was deleted after it.
@@ -84,15 +98,15 @@ func (s *Cluster) SetRestoreSource(m *backup.Manifest, deleted bool) {
 
 func partitionOf(w backup.Want) int { return w.Partition }
 
-// Summarize makes one replica of each partition in [first, last] merge the other replicas' data, and returns
+// Summarize makes one replica of each of the partitions merge the other replicas' data, and returns
 // the resulting Merkle trees.
-func (s *Cluster) Summarize(ctx context.Context, first, last int) ([]backup.Summary, error) {
-	return s.queryPartitions(ctx, first, last, fetchTrees)
+func (s *Cluster) Summarize(ctx context.Context, partitions []int) ([]backup.Summary, error) {
+	return s.queryPartitions(ctx, partitions, fetchTrees)
 }
 
 // Snapshot is like Summarize, but the replicas also keep a snapshot of each partition for Read. The returned
 // function releases the snapshots.
-func (s *Cluster) Snapshot(ctx context.Context, first, last int) ([]backup.Summary, func(), error) {
+func (s *Cluster) Snapshot(ctx context.Context, partitions []int) ([]backup.Summary, func(), error) {
 	var taken sync.Map // set of URLs that release the snapshots taken so far
 	release := func() {
 		for target := range taken.Range {
@@ -118,7 +132,7 @@ func (s *Cluster) Snapshot(ctx context.Context, first, last int) ([]backup.Summa
 		taken.Store(target, true)
 		return got, err
 	}
-	looks, err := s.queryPartitions(ctx, first, last, fetch)
+	looks, err := s.queryPartitions(ctx, partitions, fetch)
 	if err != nil {
 		release()
 		return nil, nil, err
@@ -145,11 +159,15 @@ var errUnsettled = errors.New("no consistent snapshot")
 // checkSettled returns an error if a snapshot may hold only part of an atomic change.
 //
 // There is one exception. If so many replicas are down that the partition has no quorum, the snapshot is
-// accepted and the backup ends with a warning. An operator must be able to back up a failing cluster.
+// accepted and the backup ends with a warning. An operator must be able to back up a failing cluster. Replicas
+// that have only just failed may be restarting, so the backup waits for them first.
 func (s *Cluster) checkSettled(snapshots []schema.PartitionTree) error {
 	const remedy = "see starling status, and run the same command again once the members reach each other"
 	for _, p := range snapshots {
+		lacksData := p.NoQuorum || len(p.EarlierOwners) >= defaultReplicas
 		switch {
+		case lacksData && slices.ContainsFunc(slices.Concat(p.EarlierOwners, p.Unreachable), s.mayBeRestarting):
+			return fmt.Errorf("%w of partition %d, because its replicas keep failing: %s", errUnsettled, p.Partition, remedy)
 		case !p.Unsettled:
 		case !p.NoQuorum:
 			return fmt.Errorf("%w of partition %d, because another node is its home: %s", errUnsettled, p.Partition, remedy)
@@ -197,21 +215,20 @@ func (s *Cluster) warnAboutUnsettled(to io.Writer) {
 	}
 }
 
-// queryPartitions fetches the Merkle trees of the partitions in [first, last], each from its first reachable
-// replica.
-func (s *Cluster) queryPartitions(ctx context.Context, first, last int, fetch treeFetcher) ([]backup.Summary, error) {
-	if err := s.recheckFailedMembers(ctx, first); err != nil {
+// queryPartitions fetches the Merkle trees of the partitions, each from its first reachable replica.
+func (s *Cluster) queryPartitions(ctx context.Context, partitions []int, fetch treeFetcher) ([]backup.Summary, error) {
+	if err := s.recheckFailedMembers(ctx, partitions); err != nil {
 		return nil, err
 	}
-	wants := make([]backup.Want, last-first+1)
+	wants := make([]backup.Want, len(partitions))
 	for i := range wants {
-		wants[i] = backup.Want{Partition: first + i, Leaves: make([]uint8, merkle.Leaves)}
+		wants[i] = backup.Want{Partition: partitions[i], Leaves: make([]uint8, merkle.Leaves)}
 	}
 	out := make([]backup.Summary, len(wants))
 	call := func(ctx context.Context, o base.AdminEndpoint, batch []backup.Want) error {
 		looks, err := s.queryOwner(ctx, o, batch, fetch)
 		for _, l := range looks {
-			out[l.Partition-first] = l
+			out[slices.Index(partitions, l.Partition)] = l
 		}
 		return err
 	}
@@ -219,15 +236,20 @@ func (s *Cluster) queryPartitions(ctx context.Context, first, last int, fetch tr
 	return out, err
 }
 
-// recheckFailedMembers checks again which members are reachable after one has failed, because a connection
-// can break while the node is healthy. It does so at most maxRechecks times for each range of partitions.
-func (s *Cluster) recheckFailedMembers(ctx context.Context, first int) error {
+// recheckFailedMembers checks again which members are reachable after one has failed, because it may have restarted,
+// or only its connection may have broken. A member that keeps failing to send one of the partitions stays excluded.
+func (s *Cluster) recheckFailedMembers(ctx context.Context, partitions []int) error {
+	if seen, failed := s.failureState(); failed {
+		if err := s.refreshCluster(ctx, seen); err != nil {
+			return err
+		}
+	}
 	s.mu.Lock()
-	s.queryCounts[first]++
-	again := s.queryCounts[first] <= maxRechecks
-	s.mu.Unlock()
-	if seen, failed := s.failureState(); failed && again {
-		return s.refreshCluster(ctx, seen)
+	defer s.mu.Unlock()
+	for replica, failures := range s.failedReads {
+		if failures >= maxFailedReads && slices.Contains(partitions, replica.partition) {
+			s.markUnreachable(replica.node)
+		}
 	}
 	return nil
 }
@@ -344,8 +366,12 @@ func (s *Cluster) Read(ctx context.Context, wants []backup.Want, fn func(backup.
 			if err := s.checkMergedBy(o, rest.wants); err != nil {
 				return err
 			}
+			replica := partitionReplica{rest.wants[0].Partition, o.Name}
 			records, err := rest.readChunk(ctx, o)
 			if err != nil {
+				s.mu.Lock()
+				s.failedReads[replica]++
+				s.mu.Unlock()
 				return err
 			}
 			if err := deliver(records); err != nil {

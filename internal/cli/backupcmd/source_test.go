@@ -35,7 +35,7 @@ func newTestCluster(owners []string, at string, members ...string) *Cluster {
 		list[i] = base.AdminEndpoint{Name: name, URL: at}
 	}
 	found.setCluster(schema.Cluster{Layout: &schema.Layout{Partitions: [][]string{owners}}}, list)
-	return &Cluster{router: found, bucketDeletes: make(map[string]uint64), mergedBy: make(map[int]string), queryCounts: make(map[int]int)}
+	return newCluster(found)
 }
 
 // The test checks two rules:
@@ -60,18 +60,18 @@ func TestReadUsesOwnerThatMerged(t *testing.T) {
 	read := func() error {
 		return s.Read(t.Context(), []backup.Want{{Leaves: []uint8{1}}}, func(backup.Record) error { return nil })
 	}
-	if looks, err := s.Summarize(t.Context(), 0, 0); err != nil || len(looks[0].Unreachable) > 0 {
+	if looks, err := s.Summarize(t.Context(), []int{0}); err != nil || len(looks[0].Unreachable) > 0 {
 		t.Fatalf("%+v, %v", looks, err)
 	}
 	if err := read(); err != nil {
 		t.Error(err)
 	}
-	s.unreachable["n1"] = true
+	s.markUnreachable("n1")
 	before.Store([]string{"n1"})
 	if err := read(); !errors.Is(err, repository.ErrAgain) || !strings.Contains(err.Error(), "n1 has merged") {
 		t.Errorf("reading from n2, which has not merged the partition: %v", err)
 	}
-	if looks, err := s.Summarize(t.Context(), 0, 0); err != nil || !slices.Equal(looks[0].Unreachable, []string{"n1"}) {
+	if looks, err := s.Summarize(t.Context(), []int{0}); err != nil || !slices.Equal(looks[0].Unreachable, []string{"n1"}) {
 		t.Errorf("%+v, %v", looks, err)
 	}
 	if err := read(); err != nil {
@@ -101,7 +101,7 @@ func newRecordServer(t *testing.T, records, broken int) *httptest.Server {
 		switch {
 		case err != nil:
 			t.Error(err)
-		case r.URL.Path == "/backup/look":
+		case strings.HasSuffix(r.URL.Path, "/backup/look"):
 			var empty merkle.Tree
 			look := schema.PartitionTree{Tree: merkle.AppendTree(nil, &empty), EarlierOwners: []string{}}
 			_ = json.NewEncoder(w).Encode(schema.BackupTrees{HashVersion: merkle.HashVersion, Partitions: []schema.PartitionTree{look}})
@@ -217,7 +217,7 @@ func TestBrokenConnection(t *testing.T) {
 	s.cluster = twoNodeCluster(server.Listener.Addr().String(), "n1")
 	s.rediscover = func(_ context.Context, known schema.Cluster) (schema.Cluster, error) { return known, nil }
 	for try := range 2 {
-		looks, err := s.Summarize(t.Context(), 0, 0)
+		looks, err := s.Summarize(t.Context(), []int{0})
 		if err != nil || len(looks[0].Unreachable) > 0 || s.mergedBy[0] != "n1" {
 			t.Fatalf("missed nodes %v, merged by %s, error %v", looks[0].Unreachable, s.mergedBy[0], err)
 		}
@@ -225,6 +225,55 @@ func TestBrokenConnection(t *testing.T) {
 		if again := errors.Is(err, repository.ErrAgain); again != (try == 0) || !again && err != nil {
 			t.Errorf("read %d: %v", try, err)
 		}
+	}
+}
+
+// However often members restart during a backup, it must return to the first replica of a partition. It moves on
+// only if that replica keeps failing to send the records.
+func TestBackupReturnsToRestartedReplica(t *testing.T) {
+	server := newRecordServer(t, 1, maxFailedReads)
+	s := newTestCluster([]string{"n1", "n2"}, server.URL, "n1", "n2")
+	s.cluster = twoNodeCluster(server.Listener.Addr().String(), "n1")
+	s.rediscover = func(_ context.Context, known schema.Cluster) (schema.Cluster, error) { return known, nil }
+	expectSource := func(want string) {
+		t.Helper()
+		if _, err := s.Summarize(t.Context(), []int{0}); err != nil || s.mergedBy[0] != want {
+			t.Fatalf("merged by %s, want %s; error %v", s.mergedBy[0], want, err)
+		}
+	}
+	for range 10 * maxFailedReads {
+		s.markUnreachable("n1")
+		expectSource("n1")
+	}
+	for range maxFailedReads {
+		expectSource("n1")
+		if err := s.Read(t.Context(), wantLeaves(1), func(backup.Record) error { return nil }); !errors.Is(err, repository.ErrAgain) {
+			t.Fatalf("a response that was cut short gave the error %v", err)
+		}
+	}
+	expectSource("n2")
+}
+
+// A snapshot that may lack acknowledged writes is accepted only once the other replicas have stayed down for a while.
+func TestBackupWaitsForRestartingReplicas(t *testing.T) {
+	all := []string{"n1", "n2", "n3", "n4"}
+	for _, snapshot := range []schema.PartitionTree{{Unsettled: true, NoQuorum: true, Unreachable: all[:2]}, {EarlierOwners: all[:3]}} {
+		synctest.Test(t, func(t *testing.T) {
+			s := newTestCluster(all, "", all...)
+			var down []base.AdminEndpoint
+			for _, name := range all[:3] {
+				s.markUnreachable(name)
+				down = append(down, base.AdminEndpoint{Name: name, Err: io.EOF})
+			}
+			if err := s.checkSettled([]schema.PartitionTree{snapshot}); !isRetryable(err) {
+				t.Errorf("%+v: got %v immediately after the failure, want a retry", snapshot, err)
+			}
+			<-time.After(restartGrace)
+			s.setCluster(s.cluster, down)
+			if err := s.checkSettled([]schema.PartitionTree{snapshot}); err != nil {
+				t.Errorf("%+v: %v", snapshot, err)
+			}
+		})
 	}
 }
 
@@ -289,8 +338,7 @@ func TestBackupRetriesUnsettledSnapshot(t *testing.T) {
 			}))
 			defer server.Close()
 			s := newTestCluster([]string{"n1", "n2", "n3"}, server.URL, "n1", "n2")
-			s.unsettled = make(map[int]bool)
-			looks, release, err := s.Snapshot(t.Context(), 0, 0)
+			looks, release, err := s.Snapshot(t.Context(), []int{0})
 			if err != nil {
 				t.Fatal(err)
 			}

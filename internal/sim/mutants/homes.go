@@ -34,6 +34,13 @@ func groupLogBugs() []plantedBug {
 			new:  "if len(lacking) > len(replicas) {",
 		},
 		{
+			name: "a backup reads a node beyond the replicas", breaks: "only a replica's snapshot can have a quorum",
+			pkg: "./node", test: "TestSnapshotBeyondReplicasHasNoQuorum",
+			file: "node/core/snapshots.go",
+			old:  "if !slices.Contains(owners, b.id) {",
+			new:  "if false {",
+		},
+		{
 			name: "a takeover drops pending writes", breaks: "the next home finishes a committed change",
 			pkg: sim, test: linearizable,
 			file: "coordinator/internal/home/takeover.go",
