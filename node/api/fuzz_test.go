@@ -99,6 +99,7 @@ func FuzzConnection(f *testing.F) {
 	}
 	f.Add([]byte(formatRequest("PUT", "/kv/b/%00?n=3&w=2&timeout=1s", "Content-Length: 2", "X-Starling-Meta-A: b", `If-Match: "x"`) + "hi" +
 		formatRequest("GET", "/kv/b/k", "Accept: application/json") + formatRequest("HEAD", "/cluster")))
+	f.Add([]byte(formatRequest("HEAD", "/kv/b/k") + "0\r\n\r\n"))
 	store := new(validatingKV)
 	s := newServer(f, store)
 	f.Fuzz(func(t *testing.T, sent []byte) {
@@ -126,6 +127,9 @@ func checkResponses(t *testing.T, b []byte) {
 		}
 		if resp.StatusCode >= http.StatusInternalServerError && resp.StatusCode != http.StatusHTTPVersionNotSupported {
 			t.Fatalf("got status %d: %q", resp.StatusCode, b)
+		}
+		if next, _ := r.Peek(len("HTTP/")); resp.ContentLength < 0 && string(next) == "HTTP/" {
+			continue // a chunked response to a HEAD has no chunks
 		}
 		body, err := io.ReadAll(resp.Body)
 		_ = resp.Body.Close()

@@ -9,7 +9,7 @@ func FuzzCursor(f *testing.F) {
 	f.Add("7/b/k?set/a%2F%3F")
 	f.Fuzz(func(t *testing.T, text string) {
 		p, err := parseCursor(text)
-		if err != nil {
+		if err != nil || text == "" { // the empty cursor selects the first page, and names no record
 			return
 		}
 		if again, err := parseCursor(formatCursor(p)); err != nil || again != p {
