@@ -102,7 +102,8 @@ type redisWorkload struct {
 	verdicts []history.Verdict // the checker's result for each kind of test object
 	unknown  []int             // number of writes with an unknown outcome, for each kind of test object
 	backups  backupResults
-	saved    int // number of histories written to the report directory
+	saved    int            // number of histories written to the report directory
+	savedFor map[string]int // the same, for each checker
 }
 
 // redisObject is one key, or a few keys that change atomically, whose history is checked independently of all
@@ -125,6 +126,7 @@ type redisObject struct {
 
 func newRedisWorkload(t *tester) *redisWorkload {
 	l := &redisWorkload{t: t, budget: checkBudget, rng: rand.New(rand.NewPCG(t.Seed, 0)), unknown: make([]int, len(redisKinds))}
+	l.savedFor = make(map[string]int)
 	l.backups.verdict = history.Verdict{Checker: "restored backups", Unit: "objects"}
 	for kind := range redisKinds {
 		l.active = append(l.active, l.addObject(kind))
@@ -355,7 +357,7 @@ const (
 	// checkBudget limits the linearizability search for one history, in steps. It amounts to a few seconds
 	// and a few hundred megabytes.
 	checkBudget       = 2_000_000
-	maxSavedHistories = 20
+	maxSavedHistories = 20 // for each checker, so that a frequent violation does not hide a rare one
 )
 
 // checkContinually runs two background jobs until done is closed. It checks and discards the histories of
@@ -472,7 +474,8 @@ func (l *redisWorkload) checkHistory(v *history.Verdict, o *redisObject, ops []*
 	if result == linear.Undecided {
 		problem = fmt.Sprintf("%s in %s may not be linearizable: the search gave up without a valid order", o.key, redisBuckets[o.database])
 	}
-	if l.saved < maxSavedHistories {
+	if l.savedFor[v.Checker] < maxSavedHistories {
+		l.savedFor[v.Checker]++
 		l.saved++
 		path := filepath.Join(l.t.Report, fmt.Sprintf("history-%d.txt", l.saved))
 		if err := os.WriteFile(path, l.describeHistory(problem, ops), 0o600); err != nil {

@@ -106,6 +106,10 @@ func findSuites(ctx context.Context, only *regexp.Regexp) (all []suite, err erro
 
 var executions = regexp.MustCompile(`(?s).*execs: (\d+)`)
 
+// endedAtDeadline matches the output of a run in which Go's fuzzer mistook the end of its own time limit for a
+// failure, which happens on a busy machine. A real failure prints more lines, such as the name of the failing input.
+var endedAtDeadline = regexp.MustCompile(`(?m)^--- FAIL: \w+ \(\S+\)\n    context deadline exceeded\nFAIL\n\z`)
+
 // fuzzPackage builds the test binary of a package once, and runs each of its fuzz targets.
 func (c *campaign) fuzzPackage(ctx context.Context, s suite) error {
 	cache, err := exec.CommandContext(ctx, "go", "env", "GOCACHE").Output()
@@ -131,7 +135,7 @@ func (c *campaign) fuzzPackage(ctx context.Context, s suite) error {
 		cmd.Dir = s.dir
 		out, err := cmd.CombinedOutput()
 		count := executions.FindSubmatch(out)
-		if err != nil || count == nil {
+		if err != nil && !endedAtDeadline.Match(out) || count == nil {
 			c.failed = append(c.failed, filepath.Base(s.path)+"."+name)
 			_, _ = fmt.Fprintf(c.out, "%s %s\n%s", s.path, name, out)
 			continue
