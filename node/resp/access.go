@@ -34,8 +34,12 @@ func (c *client) checkAccess() error {
 			return err
 		}
 	}
-	if authenticated := c.visitor.Authenticate() == nil; authenticated != c.authenticated {
+	refusal := c.visitor.Authenticate()
+	if authenticated := refusal == nil; authenticated != c.authenticated {
 		c.setAuthenticated(authenticated)
+	}
+	if c.loading = nil; access.IsTransient(refusal) {
+		c.loading = refusal
 	}
 	if c.authenticated && !c.leftPreAuth {
 		c.leftPreAuth = true
@@ -87,12 +91,16 @@ func (c *client) authenticateWith(token []byte) error {
 		c.server.Hub.updateVisitor(c)
 	}
 	c.setAuthenticated(true)
+	c.loading = nil
 	return nil
 }
 
 // unauthenticatedError returns the error for a command that an unauthenticated client may not run.
 func (c *client) unauthenticatedError() error {
-	if err := c.visitor.Authenticate(); access.IsTransient(err) || err != nil && c.visitor.HasToken() {
+	if c.loading != nil {
+		return c.loading
+	}
+	if err := c.visitor.Authenticate(); err != nil && c.visitor.HasToken() {
 		return err
 	}
 	return proto.Error("NOAUTH Authentication required.")
@@ -104,7 +112,7 @@ func (c *client) unauthenticatedError() error {
 func (c *call) passesWhileLoading(cmd *command.Spec) bool {
 	switch cmd.Name {
 	case "select", "multi", "discard", "exec":
-		return !c.client.authenticated && access.IsTransient(c.client.visitor.Authenticate())
+		return c.client.loading != nil
 	}
 	return false
 }

@@ -41,11 +41,16 @@ type fakeAccess struct {
 	mu      sync.Mutex
 	table   access.Table
 	hearing access.SyncState
+	// syncAfter, if positive, is the number of reads of the table after which it is synchronized.
+	syncAfter int
 }
 
 func (c *fakeAccess) snapshot() (access.Table, access.SyncState) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if c.syncAfter--; c.syncAfter == 0 {
+		c.hearing = access.Synced
+	}
 	return c.table, c.hearing
 }
 
@@ -184,6 +189,23 @@ func TestLoadingUntilAccessTableIsKnown(t *testing.T) {
 	auth.setAuthentication(false)
 	if got := roundTrip(t, clientEnd, "PING"); got != "+PONG" {
 		t.Errorf("after the access table is loaded, PING = %s, want PONG", got)
+	}
+}
+
+// A node may finish loading at any point of a command. Without authentication, the command must then succeed or get
+// LOADING, because clients do not retry other errors. SELECT must succeed, or later writes would go to the wrong database.
+func TestLoadingEndsDuringCommand(t *testing.T) {
+	for _, line := range []string{"PING", "HELLO", "SELECT 0", "MULTI", largeCommand} {
+		for reads := 1; reads <= 30; reads++ {
+			clientEnd, serverEnd := net.Pipe()
+			newTestServer(t, &fakeAccess{syncAfter: reads}).acceptClient(localConn{serverEnd})
+			got := roundTrip(t, clientEnd, line)
+			_ = clientEnd.Close()
+			mayRetry := strings.HasPrefix(got, "-LOADING ") && line != "SELECT 0" && line != "MULTI"
+			if got == "closed" || strings.HasPrefix(got, "-") && !mayRetry {
+				t.Errorf("loaded at read %d of the access table: %.10q = %.60s", reads, line, got)
+			}
+		}
 	}
 }
 

@@ -51,6 +51,10 @@ type client struct {
 	hubVisitor         access.Session // copy of the client's authorization state, for pub/sub delivery; guarded by Hub.mu
 	subscriptionBucket string         // bucket that was selected when the client last subscribed
 
+	// loading is the error for commands that arrived before the node had loaded the access tokens, or nil. It is
+	// decided once for each read, so that all checks of a command agree if loading ends meanwhile.
+	loading error
+
 	authenticated  bool // the client has a valid token, or needs none
 	leftPreAuth    bool // the connection does not count against the limit on unauthenticated connections anymore
 	closing        bool
@@ -213,13 +217,13 @@ func (c *client) parseCommands() error {
 	c.batch, c.argBuffer = c.batch[:0], c.argBuffer[:0]
 	for len(c.batch) < maxBatch {
 		done, err := c.parser.Next(c.buf)
+		if c.parser.Rejection != nil && c.loading != nil {
+			c.parser.Rejection = c.loading // the size limits are low only until the node has started, so the client should retry
+		}
 		if !done || err != nil {
 			return err
 		}
 		a := parsedCommand{err: c.parser.Rejection}
-		if a.err != nil && access.IsTransient(c.visitor.Authenticate()) {
-			a.err = c.visitor.Authenticate() // Authenticate fails transiently while the node starts; clients retry on that error
-		}
 		if a.err == nil {
 			first := len(c.argBuffer)
 			for _, at := range c.parser.Spans {

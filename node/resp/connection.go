@@ -3,7 +3,6 @@ package resp
 import (
 	"slices"
 
-	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/lua"
 	"github.com/starling-kv/starling/node/resp/proto"
@@ -139,8 +138,8 @@ func (c *call) applyHelloOptions() error {
 			return proto.Errorf("Syntax error in HELLO option '%.128s'", c.Args[i])
 		}
 	}
-	if err := c.client.visitor.Authenticate(); access.IsTransient(err) { // the node has not loaded the cluster's access tokens yet
-		return err
+	if c.client.loading != nil {
+		return c.client.loading
 	}
 	if !c.client.authenticated {
 		return proto.Error("NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> " +
