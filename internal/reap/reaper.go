@@ -183,6 +183,8 @@ func (r *Reaper) Stats() Stats {
 func (r *Reaper) runCycle(ctx context.Context) {
 	v := r.View()
 	var all Result
+	var failed []int
+	var lastErr error
 	for p := range v.Partitions() {
 		if owners := v.Owners(ring.Partition(p), 1); len(owners) == 0 || owners[0] != r.Self {
 			continue
@@ -192,10 +194,14 @@ func (r *Reaper) runCycle(ctx context.Context) {
 			return
 		}
 		if err != nil {
-			r.Log.Warn("tombstone garbage collection failed; will retry", zap.Int("partition", p), zap.Error(err))
+			failed, lastErr = append(failed, p), err
 		}
 		all.Oldest = earlierOf(all.Oldest, res.Oldest)
 		all.Missing = append(all.Missing, res.Missing...)
+	}
+	if n := len(failed); n > 0 { // log one line, because a single unreachable node makes hundreds of partitions fail
+		r.Log.Warn("tombstone garbage collection failed; will retry",
+			zap.Int("failed_partitions", n), zap.Int("partition", failed[n-1]), zap.Error(lastErr))
 	}
 	slices.Sort(all.Missing)
 	r.mu.Lock()
