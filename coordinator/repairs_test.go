@@ -293,3 +293,27 @@ func TestReadIgnoresRolledBackDisk(t *testing.T) {
 		})
 	}
 }
+
+// A read whose context covers a garbage-collected write asks every node that could hold the key. A monotonic read must
+// still need only a quorum of the key's own replicas, and must store its result on them.
+func TestMonotonicReadAfterReap(t *testing.T) {
+	for _, r := range []quorum.Count{Quorum, All} {
+		runWorld(t, 7, func(w *world) {
+			owners := w.owners(key)[:3]
+			old := owners[0].mustPut(withOptions(putOf("old"), Options{W: All})).Token
+			synctest.Wait()
+			for _, n := range w.nodes {
+				n.replaceDisk(nil)
+				n.raiseReap(7)
+			}
+			owners[0].mustPut(withOptions(putOf("new"), Options{W: All}))
+			synctest.Wait()
+			owners[1].replaceDisk(nil)
+			owners[2].replaceDisk(nil)
+			got := owners[0].mustGet(Get{Options: Options{R: r}, Floor: old.Floor, Monotonic: true})
+			w.checkSame("values", valuesOf(got), values("new"))
+			owners[0].setFault(nodeFault{refused: true})
+			w.checkSame("values without the first replica", valuesOf(owners[1].mustGet(Get{})), values("new"))
+		})
+	}
+}

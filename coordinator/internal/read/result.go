@@ -144,7 +144,7 @@ func (res *Result) countHolders(need quorum.Count) (held *quorum.Tally, lacking 
 	}
 	for _, r := range res.Replies {
 		switch {
-		case r.Err != nil || r.From != r.Owner || !r.InSync:
+		case r.Err != nil || r.From != r.Owner || !r.InSync || !slices.Contains(held.Owners(), r.From):
 		case r.Record.Covers(res.Merged):
 			held.Yes(r.From)
 		default:
