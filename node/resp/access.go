@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"crypto/tls"
 	"net"
+	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/internal/auth/access"
@@ -110,11 +111,7 @@ func (c *client) unauthenticatedError() error {
 // SELECT and MULTI may, because they touch no data and later commands depend on them. If they were refused, a
 // pipelining client would go on to write to the wrong database, or outside its transaction.
 func (c *call) passesWhileLoading(cmd *command.Spec) bool {
-	switch cmd.Name {
-	case "select", "multi", "discard", "exec":
-		return c.client.loading != nil
-	}
-	return false
+	return c.client.loading != nil && slices.Contains([]string{"select", "multi", "discard", "exec"}, cmd.Name)
 }
 
 // authorizeCommand returns an error unless the client's token allows the command in the bucket.
