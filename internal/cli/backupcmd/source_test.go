@@ -260,7 +260,7 @@ func TestBackupWaitsForRestartingReplicas(t *testing.T) {
 	for _, snapshot := range []schema.PartitionTree{{Unsettled: true, NoQuorum: true, Unreachable: all[:2]}, {EarlierOwners: all[:3]}} {
 		synctest.Test(t, func(t *testing.T) {
 			s := newTestCluster(all, "", all...)
-			var down []base.AdminEndpoint
+			down := make([]base.AdminEndpoint, 0, 3)
 			for _, name := range all[:3] {
 				s.markUnreachable(name)
 				down = append(down, base.AdminEndpoint{Name: name, Err: io.EOF})
