@@ -17,14 +17,15 @@ import (
 // repeatedly, and each time resumes at a random node with its latest cursor. At the end it must know the
 // values of every key, although it never reads one.
 type watcher struct {
-	w              *world
-	cursor         watch.Cursor
-	values         map[string][]coordinator.Value // the values in the latest event for each key, by key name
-	connections    int
-	keepConnection bool // set at the end of the run, to stop the random disconnects
-	end            func()
-	resets         int
-	events         int
+	w                *world
+	cursor           watch.Cursor
+	values           map[string][]coordinator.Value // the values in the latest event for each key, by key name
+	connections      int
+	keepConnection   bool // set at the end of the run, to stop the random disconnects
+	end              func()
+	resets           int
+	events           int
+	servedAfterSplit []*machine // the nodes that sent events after a running node was removed
 }
 
 func (w *world) startWatcher() *watcher {
@@ -50,14 +51,17 @@ func (v *watcher) connect() {
 	}
 	p, call, finished := m.process, v.connections, false
 	ctx, cancel := context.WithCancel(p.endpoint.Lifetime)
-	v.end = cancel
+	v.end = func() {
+		finished = true
+		cancel()
+	}
 	name := fmt.Sprintf("watcher at %s, call %d", m.name, call)
 	batches := 0
 	receive := func(events []*watch.Event, c watch.Cursor) error { //nolint:unparam // as it is called
 		batches++
 		w.sched.Post(fmt.Sprintf("%s, events %06d", name, batches), func(uint64) {
 			if !finished && !p.endpoint.IsDead() {
-				v.applyEvents(events, c)
+				v.applyEvents(m, events, c)
 			}
 		})
 		return nil
@@ -91,7 +95,10 @@ func (v *watcher) reconnectAfter(after time.Duration) {
 }
 
 // applyEvents updates the watcher's values and cursor from a batch of events.
-func (v *watcher) applyEvents(events []*watch.Event, c watch.Cursor) {
+func (v *watcher) applyEvents(from *machine, events []*watch.Event, c watch.Cursor) {
+	if len(events) > 0 && v.w.history.SplitBrain {
+		v.servedAfterSplit = append(v.servedAfterSplit, from)
+	}
 	for _, e := range events {
 		v.events++
 		if e.Reset {
@@ -115,6 +122,13 @@ func (w *world) checkWatcher() {
 		return
 	}
 	w.watcher.keepConnection = true
+	// Nothing is guaranteed for reads at a node that was removed while it kept running. A watcher that used such a node
+	// starts over, as docs/watch.md instructs.
+	if v := w.watcher; slices.ContainsFunc(v.servedAfterSplit, (*machine).isRemoved) {
+		v.end()
+		v.cursor = watch.Cursor{}
+		clear(v.values)
+	}
 	wrong := ""
 	for started := w.sched.Now(); w.sched.Now()-started < watchTimeout; w.wait(time.Second) {
 		if wrong = w.findWatcherMismatch(); wrong == "" {
