@@ -200,7 +200,7 @@ for name in ${names:-$programs}; do
 		error=$(first_error "$log")
 	fi
 	# shellcheck disable=SC2059
-	printf "$row" "$program" "${version:-$wanted}" "${jobs:--}" "$((${once:-0} + ${twice:-0}))" "${twice:--}" "${lost:--}" "$seconds" "$error"
+	printf "$row" "$program" "${version:-${wanted:--}}" "${jobs:--}" "$((${once:-0} + ${twice:-0}))" "${twice:--}" "${lost:--}" "$seconds" "$error"
 	rm -f "$NOTES" "$NOTES.failed"
 	mv "$log" "$CACHE/logs/$name.log"
 	jobs='' once='' twice='' lost=''
