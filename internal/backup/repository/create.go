@@ -230,9 +230,12 @@ type spanReader struct {
 func (r *spanReader) readChanges(ctx context.Context) error {
 	pending := partitionRange(r.span.First, r.span.Last)
 	r.summaries = make([]backup.Summary, len(pending))
+	var err error
 	for try := 1; len(pending) > 0; try++ {
-		err := r.readSnapshots(ctx, pending)
-		if !errors.Is(err, ErrAgain) || try == spanTries || ctx.Err() != nil {
+		if try > spanTries {
+			return err
+		}
+		if err = r.readSnapshots(ctx, pending); !errors.Is(err, ErrAgain) || ctx.Err() != nil {
 			return err
 		}
 		if r.update == nil {
