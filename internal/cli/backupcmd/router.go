@@ -13,7 +13,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/internal/backup"
-	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
@@ -206,7 +205,7 @@ func isNoResponse(err error) bool {
 // isRetryable reports whether a request that failed with err may succeed later or at another node.
 func isRetryable(err error) bool {
 	reported, _ := errors.AsType[*kv.Error](err)
-	return isNoResponse(err) || errors.Is(err, errLayoutChanged) || errors.Is(err, errUnsettled) || errors.Is(err, repository.ErrAgain) ||
+	return isNoResponse(err) || errors.Is(err, errLayoutChanged) || errors.Is(err, errUnsettled) ||
 		reported != nil && slices.Contains([]kv.Code{kv.CodeNotReady, kv.CodeOverloaded, kv.CodeTimeout}, reported.Code)
 }
 

@@ -298,17 +298,19 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 	return out, nil
 }
 
-// checkMergedBy returns an error unless o is the node that summarized these partitions earlier in this
-// backup. That node first fetched the other replicas' records, so only that node is sure to have them all.
-func (s *Cluster) checkMergedBy(o base.AdminEndpoint, wants []backup.Want) error {
+// selectMergedBy returns the wants whose partitions o summarized earlier in this backup, and an error if there are
+// others. The summarizing node first fetched the other replicas' records, so only that node is sure to have them all.
+func (s *Cluster) selectMergedBy(o base.AdminEndpoint, wants []backup.Want) (merged []backup.Want, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, w := range wants {
-		if merger := s.mergedBy[w.Partition]; merger != o.Name {
-			return fmt.Errorf("%w: %s has merged partition %d but has stopped responding", repository.ErrAgain, merger, w.Partition)
+		if merger := s.mergedBy[w.Partition]; merger == o.Name {
+			merged = append(merged, w)
+		} else {
+			err = fmt.Errorf("%s has merged partition %d but is no longer its first reachable replica", merger, w.Partition)
 		}
 	}
-	return nil
+	return merged, err
 }
 
 // Deletes returns how many times each bucket has been deleted, as reported by the nodes queried so far.
@@ -347,7 +349,8 @@ const ReadChunkBytes = 8 << 20
 //
 // The caller must have requested the partitions' Merkle trees first. The replica that computed a tree has
 // merged in the other replicas' records, so Read uses only that replica. If that replica fails, the error
-// tells the caller to request the trees again, which makes another replica do the merge.
+// tells the caller to request the trees again, which makes another replica do the merge. Read first delivers all
+// the records that it can get, so that the next attempt has less to do.
 func (s *Cluster) Read(ctx context.Context, wants []backup.Want, fn func(backup.Record) error) error {
 	var deliverMu sync.Mutex // serializes calls of fn, because several replicas are read concurrently
 	var failed error         // the first error that fn returned
@@ -361,33 +364,42 @@ func (s *Cluster) Read(ctx context.Context, wants []backup.Want, fn func(backup.
 		}
 		return failed
 	}
+	var skipped atomic.Pointer[error] // why a partition was left out
 	call := func(ctx context.Context, o base.AdminEndpoint, batch []backup.Want) error {
-		for rest := newRecordCursor(s, batch); len(rest.wants) > 0; {
-			if err := s.checkMergedBy(o, rest.wants); err != nil {
-				return err
-			}
-			replica := partitionReplica{rest.wants[0].Partition, o.Name}
-			records, err := rest.readChunk(ctx, o)
-			if err != nil {
-				s.mu.Lock()
-				s.failedReads[replica]++
-				s.mu.Unlock()
-				return err
-			}
-			if err := deliver(records); err != nil {
-				return err
-			}
+		merged, err := s.selectMergedBy(o, batch)
+		if err != nil {
+			skipped.Store(&err)
 		}
-		return nil
+		return s.readFrom(ctx, o, merged, deliver)
 	}
 	left, err := callOwners(ctx, s.router, wants, partitionOf, partitionsPerRequest, call)
 	switch {
 	case failed != nil:
 		return failed
-	case len(left) > 0 && !errors.Is(err, repository.ErrAgain):
+	case len(left) > 0:
 		return fmt.Errorf("%w: %w", repository.ErrAgain, err)
+	case err == nil && skipped.Load() != nil:
+		return fmt.Errorf("%w: %w", repository.ErrAgain, *skipped.Load())
 	}
 	return err
+}
+
+// readFrom reads records from one replica, and passes them to deliver in chunks.
+func (s *Cluster) readFrom(ctx context.Context, o base.AdminEndpoint, wants []backup.Want, deliver func([]backup.Record) error) error {
+	for rest := newRecordCursor(s, wants); len(rest.wants) > 0; {
+		replica := partitionReplica{rest.wants[0].Partition, o.Name}
+		records, readErr := rest.readChunk(ctx, o)
+		if err := deliver(records); err != nil {
+			return err
+		}
+		if readErr != nil {
+			s.mu.Lock()
+			s.failedReads[replica]++
+			s.mu.Unlock()
+			return readErr
+		}
+	}
+	return nil
 }
 
 // recordCursor tracks which records the backup has yet to read from one replica.
@@ -402,7 +414,8 @@ func newRecordCursor(s *Cluster, wants []backup.Want) *recordCursor {
 	return &recordCursor{Cluster: s, wants: slices.Clone(wants)}
 }
 
-// readChunk reads about ReadChunkBytes of records and then closes the response.
+// readChunk reads about ReadChunkBytes of records and then closes the response. If the response breaks, it returns
+// the complete records together with the error.
 func (r *recordCursor) readChunk(ctx context.Context, o base.AdminEndpoint) (out []backup.Record, err error) {
 	// Use a long idle timeout, because a node pauses its backup traffic while it serves clients.
 	body, err := base.OpenStreamWithin(ctx, backupRequestTimeout, o.URL+"/backup/records"+wantsQuery(r.wants))
@@ -418,9 +431,9 @@ func (r *recordCursor) readChunk(ctx context.Context, o base.AdminEndpoint) (out
 			r.wants = nil
 			return out, nil
 		case errors.Is(err, io.ErrUnexpectedEOF):
-			return nil, base.WithExitCode(base.ExitNoResponse, fmt.Errorf("the response was cut short: %w", err))
+			return out, base.WithExitCode(base.ExitNoResponse, fmt.Errorf("the response was cut short: %w", err))
 		case err != nil:
-			return nil, err
+			return out, err
 		}
 		if known, err := r.advanceTo(record.Key); known || err != nil {
 			if err != nil {

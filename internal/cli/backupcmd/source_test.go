@@ -228,6 +228,43 @@ func TestBrokenConnection(t *testing.T) {
 	}
 }
 
+// If nodes fail more often than a whole response takes, a backup makes progress only through the records that
+// arrived before each failure.
+func TestReadKeepsRecordsOfBrokenResponse(t *testing.T) {
+	first, second := kv.Key{Bucket: "b", Name: "first"}, kv.Key{Bucket: "b", Name: "second"}
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		sent := backup.AppendSent(backup.AppendSent(nil, first, 1, []byte("whole")), second, 1, []byte("cut short"))
+		_, _ = w.Write(sent[:len(sent)-1])
+	}))
+	defer server.Close()
+	s := newTestCluster([]string{"n1"}, server.URL, "n1")
+	s.mergedBy[0] = "n1"
+	var got []kv.Key
+	err := s.Read(t.Context(), wantLeaves(merkle.Leaves), func(r backup.Record) error { got = append(got, r.Key); return nil })
+	if !errors.Is(err, repository.ErrAgain) || !slices.Equal(got, []kv.Key{first}) {
+		t.Errorf("got %v and the error %v, want only %v and a retry", got, err, first)
+	}
+}
+
+// The partitions of a failed node pass to the next replica. They need new snapshots, which must not keep the backup
+// from reading that replica's own partitions.
+func TestFailedNodeDoesNotBlockOtherPartitions(t *testing.T) {
+	var requested atomic.Value
+	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		requested.Store(r.URL.Query().Get("partition"))
+	}))
+	defer server.Close()
+	s := newTestCluster(nil, server.URL, "n1", "n2")
+	s.cluster.Layout.Partitions = [][]string{{"n1", "n2"}, {"n2", "n1"}}
+	s.mergedBy = map[int]string{0: "n1", 1: "n2"}
+	s.markUnreachable("n1")
+	wants := []backup.Want{{Partition: 0, Leaves: []uint8{1}}, {Partition: 1, Leaves: []uint8{1}}}
+	err := s.Read(t.Context(), wants, func(backup.Record) error { return nil })
+	if !errors.Is(err, repository.ErrAgain) || requested.Load() != schema.FormatWants(wants[1:]) {
+		t.Errorf("requested %v and got the error %v, want only partition 1 and a retry", requested.Load(), err)
+	}
+}
+
 // However often members restart during a backup, it must return to the first replica of a partition. It moves on
 // only if that replica keeps failing to send the records.
 func TestBackupReturnsToRestartedReplica(t *testing.T) {
