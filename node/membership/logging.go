@@ -67,6 +67,7 @@ var routinePrefixes = []string{
 	"Got ping for unexpected node",
 	"Push/Pull with",
 	"Refuting",
+	`discarding stream with unacceptable label ""`, // a probe that timed out, or a port check, closed its connection without data
 	"ignoring alive message",
 }
 

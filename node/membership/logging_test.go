@@ -21,6 +21,8 @@ func TestMemberlistLogLines(t *testing.T) {
 		{"[ERR] memberlist: failed to receive: no keys from=10.0.0.9:1\n", zapcore.WarnLevel, "failed to receive: no keys", "10.0.0.9:1"},
 		{"[WARN] memberlist: Refuting a suspect message (from: n3)\n", zapcore.DebugLevel, "Refuting a suspect message (from: n3)", ""},
 		{"[ERR] memberlist: Conflicting address for n2. Mine: x", zapcore.DebugLevel, "Conflicting address for n2. Mine: x", ""},
+		{`[ERR] discarding stream with unacceptable label ""`, zapcore.DebugLevel, `discarding stream with unacceptable label ""`, ""},
+		{`[ERR] discarding stream with unacceptable label "x"`, zapcore.WarnLevel, `discarding stream with unacceptable label "x"`, ""},
 		{"Err: Could not set the deadline", zapcore.InfoLevel, "Err: Could not set the deadline", ""},
 		{"[OTHER] what", zapcore.InfoLevel, "[OTHER] what", ""},
 		{"", zapcore.InfoLevel, "", ""},
