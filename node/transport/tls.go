@@ -30,8 +30,9 @@ import (
 // session.
 const bindingLabel = "EXPORTER-starling-node-transport"
 
-// errPeerWithoutTLS reports that the peer does not appear to use TLS.
-var errPeerWithoutTLS = errors.New("the peer does not use TLS")
+// errPeerWithoutTLS reports that the peer does not appear to use TLS. Such a peer closes the connection during the TLS
+// handshake, but so does one whose handshake has timed out.
+var errPeerWithoutTLS = errors.New("the peer gave up on the handshake, or does not use TLS")
 
 // newTLSConfig returns a TLS configuration with a new self-signed certificate.
 func newTLSConfig() (*tls.Config, error) {
