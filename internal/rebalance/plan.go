@@ -317,7 +317,7 @@ func (p *planner) checkMajority() {
 		}
 	}
 	if 2*(members-silent) <= members && !p.Minority {
-		p.refusef("only %d of %d members respond, and a majority must agree: start the others; "+
+		p.refusef("only %d of %d members respond, and a majority must agree: start the others, or reduce their load; "+
 			"or, if they are lost and not running elsewhere, add --minority", members-silent, members)
 	}
 }
