@@ -48,7 +48,7 @@ func (t *tester) changeLayout(ctx context.Context, in injection) (activeFault, e
 		names = append(names, newcomer.name)
 	}
 	in.notef("%s %s", change, strings.Join(names, " by "))
-	err := retry(ctx, func() error { return t.requestChange(ctx, at, change, names) })
+	err := t.awaitSuccess(ctx, func() error { return t.requestChange(ctx, at, change, names) })
 	return activeFault{heal: func(ctx context.Context) error { return t.finishChange(ctx, leaving) }}, err
 }
 

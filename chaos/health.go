@@ -80,10 +80,22 @@ func (t *tester) currentMembers() []*host {
 	return slices.DeleteFunc(slices.Clone(t.hosts), func(h *host) bool { return !h.member })
 }
 
-// awaitAll waits until each member has passed the given check once. Meanwhile it restarts crashed nodes, and
-// pauses the load if the wait takes long.
+// awaitAll waits until each member has passed the given check once.
 func (t *tester) awaitAll(ctx context.Context, holds func(context.Context, *host) error) error {
-	waiting, start, paused := t.currentMembers(), time.Now(), false
+	waiting := t.currentMembers()
+	return t.awaitSuccess(ctx, func() error {
+		for ; len(waiting) > 0; waiting = waiting[1:] {
+			if err := holds(ctx, waiting[0]); err != nil {
+				return fmt.Errorf("%s: %w", waiting[0].name, err)
+			}
+		}
+		return nil
+	})
+}
+
+// awaitSuccess is like retry, but also restarts crashed nodes, and pauses the load if the wait takes long.
+func (t *tester) awaitSuccess(ctx context.Context, try func() error) error {
+	start, paused := time.Now(), false
 	defer t.paused.Store(false)
 	return retry(ctx, func() error {
 		if !paused && t.httpLoad != nil && time.Since(start) > pauseLoadAfter {
@@ -94,12 +106,7 @@ func (t *tester) awaitAll(ctx context.Context, holds func(context.Context, *host
 		if err := t.restartCrashed(ctx); err != nil {
 			return permanentError{err}
 		}
-		for ; len(waiting) > 0; waiting = waiting[1:] {
-			if err := holds(ctx, waiting[0]); err != nil {
-				return fmt.Errorf("%s: %w", waiting[0].name, err)
-			}
-		}
-		return nil
+		return try()
 	})
 }
 

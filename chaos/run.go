@@ -232,6 +232,7 @@ func (t *tester) injectFault(ctx context.Context, e *faultRecord, f schedule.Fau
 	e.injectStart = t.now()
 	defer func() {
 		e.healStart = t.now()
+		e.injectEnd = cmp.Or(e.injectEnd, e.healStart) // a fault that could not be injected has no duration
 		for _, fault := range slices.Backward(active) {
 			err = errors.Join(err, fault.heal(ctx))
 		}
