@@ -68,7 +68,7 @@ func expirySetAt(s *Sibling) HLC { return HLC(wire.NewReader(s.Inline).Uvarint()
 
 // Expire sets the time at which a key expires, replacing any earlier expiry, and returns the new record. The
 // argument end is in Unix milliseconds, and 0 means never. r must be the key's own record, not that of a
-// collection item.
+// collection item. A retry keeps an expiry that was set after its first attempt, so the two count as concurrent.
 //
 // An expiry removes only data that was written before the expiry time, so use a delete to remove a key
 // immediately.
@@ -78,7 +78,8 @@ func (r Record) Expire(end int64, by Author) (Record, vclock.Dot) {
 	if setAt == 0 {
 		setAt = by.Stamp
 	}
-	return by.putSibling(r.Replace(isExpiryOrDelete), newExpirySibling(end, setAt))
+	isReplaced := func(v Version) bool { return isDelete(&v.Value) || v.Value.Kind == KindEnd && !by.Late(v) }
+	return by.putSibling(r.Replace(isReplaced), newExpirySibling(end, setAt))
 }
 
 // Emptied clears the key's expiry after the last item of its collection has been removed. A new collection

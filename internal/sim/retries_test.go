@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/sim/plan"
 	"github.com/starling-kv/starling/internal/sim/random"
@@ -59,42 +61,149 @@ func TestFirstAttemptAfterItsRetry(t *testing.T) {
 
 func playOvertakenAttempt(t *testing.T, key kv.Key, properties bucket.Change, send removal) {
 	t.Helper()
-	w := newWorld(plan.Plan{Seed: 1, Nodes: 4, Keys: 1, Length: time.Second, Repairs: core.RepairOptions{Exchange: 10 * time.Second}})
-	defer w.stop()
-	w.start()
-	step := func(at int, do func(context.Context, *coordinator.Coordinator) error) {
-		t.Helper()
-		w.wait(3 * time.Second)
-		if err := w.callCoordinator(w.machines[at], do); err != nil {
-			t.Fatal(err)
-		}
-	}
-	set := func(ctx context.Context, c *coordinator.Coordinator, item coordinator.Item) error {
-		op := coordinator.Op{Verb: coordinator.VerbSet, Item: item, Value: []byte("v")}
-		_, err := c.Mutate(ctx, coordinator.Mutation{Key: key, Ops: []coordinator.Op{op}})
-		return err
-	}
+	s := startRemovalScene(t, key, properties)
+	defer s.stop()
 	request := coordinator.Mutation{Key: key}
-	step(0, func(ctx context.Context, c *coordinator.Coordinator) error {
-		_, err := w.machines[0].process.PutBucket(ctx, key.Bucket, properties)
-		return errors.Join(err, set(ctx, c, hashField(0)))
-	})
-	step(1, func(ctx context.Context, c *coordinator.Coordinator) error {
-		request.WriteID = kv.NewWriteID(time.Now(), random.NewRand(1, random.SaltCounted).Uint64)
+	s.runStep(1, func(ctx context.Context, c *coordinator.Coordinator) error {
+		request.WriteID = s.newWriteID(0)
 		return send(ctx, c, request)
 	})
-	step(2, func(ctx context.Context, c *coordinator.Coordinator) error {
-		return errors.Join(set(ctx, c, coordinator.Item{}), set(ctx, c, hashField(1)))
-	})
+	s.runStep(2, s.writeAgain)
 	request.First = true
-	for at := range w.machines {
-		step(at, func(ctx context.Context, c *coordinator.Coordinator) error { return send(ctx, c, request) })
+	for at := range s.machines {
+		s.runStep(at, func(ctx context.Context, c *coordinator.Coordinator) error { return send(ctx, c, request) })
 	}
-	step(0, func(ctx context.Context, c *coordinator.Coordinator) error {
-		got, err := c.Query(ctx, queryAll(key))
-		if err == nil && (!got.Own.Exists || !got.Items[1].Exists || got.Expiry != 0) {
-			return fmt.Errorf("got value=%v, field=%v, expiry=%d, want both and no expiry", got.Own.Exists, got.Items[1].Exists, got.Expiry)
+	s.runStep(0, s.checkSpared)
+}
+
+// TestFirstExpiryAfterAnotherAndItsRetry delays the first attempt at an expiry until another client has set one, the
+// retry was acknowledged, and an overwrite has removed the expiry.
+func TestFirstExpiryAfterAnotherAndItsRetry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := startRemovalScene(t, kv.Key{Bucket: "lww", Name: "ann"}, bucket.Change{Policy: bucket.LWW})
+		defer s.stop()
+		request := coordinator.Mutation{Key: s.subject, WriteID: s.newWriteID(0)}
+		var longer int64
+		s.runStep(1, func(ctx context.Context, c *coordinator.Coordinator) (err error) {
+			longer, err = c.Expire(ctx, coordinator.Mutation{Key: s.subject}, time.Hour)
+			return err
+		})
+		send := func(ctx context.Context, c *coordinator.Coordinator) error {
+			_, err := c.Expire(ctx, request, time.Minute)
+			return err
 		}
-		return err
+		s.runStep(2, send)
+		s.runStep(3, func(ctx context.Context, c *coordinator.Coordinator) error {
+			got, err := c.Query(ctx, queryAll(s.subject))
+			if err == nil && got.Expiry != longer {
+				return fmt.Errorf("the retry changed the other client's expiry from %d to %d", longer, got.Expiry)
+			}
+			return err
+		})
+		s.runStep(0, s.writeAgain)
+		request.First = true
+		s.runStep(1, send)
+		s.runStep(0, s.checkSpared)
 	})
+}
+
+// TestRetryAfterItsFirstAttempt makes one replica so slow that the forwarding node also tries a second one, which is
+// paused for longer. The first attempt succeeds, and the client writes again. The second attempt must spare those writes,
+// even if the client's clock is ahead, so that they seem older than the write id.
+func TestRetryAfterItsFirstAttempt(t *testing.T) {
+	for name, op := range map[string]coordinator.Op{
+		"absent field": {Verb: coordinator.VerbRemove, Item: hashField(1)},
+		"expiry":       {Verb: coordinator.VerbExpire, Ends: time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC).UnixMilli()},
+	} {
+		t.Run(name, func(t *testing.T) {
+			// The forwarding node orders the replicas by their latency, so try every pair.
+			for _, pair := range [][2]int{{0, 1}, {0, 2}, {1, 0}, {1, 2}, {2, 0}, {2, 1}} {
+				synctest.Test(t, func(t *testing.T) { playLateRetry(t, op, pair[0], pair[1]) })
+			}
+		})
+	}
+}
+
+// playLateRetry sends op through the node that is not a replica. slow and paused are positions in the key's list of replicas.
+func playLateRetry(t *testing.T, op coordinator.Op, slow, paused int) {
+	t.Helper()
+	s := startRemovalScene(t, kv.Key{Bucket: "lww", Name: "ann"}, bucket.Change{Policy: bucket.LWW})
+	defer s.stop()
+	view, _ := s.newestView()
+	pl, err := quorum.NewPlan(view, s.subject, 3)
+	if err != nil {
+		t.Fatal(err)
+	}
+	replicas := pl.Owners(3)
+	forwarder := slices.IndexFunc(s.machines, func(m *machine) bool { return !slices.Contains(replicas, m.id) })
+	s.wait(stepGap)
+	s.net.Pause(replicas[slow], 500*time.Millisecond)
+	s.net.Pause(replicas[paused], stepGap)
+	request := coordinator.Mutation{Key: s.subject, Ops: []coordinator.Op{op}, WriteID: s.newWriteID(10 * time.Second), First: true}
+	err = s.callCoordinator(s.machines[forwarder], func(ctx context.Context, c *coordinator.Coordinator) error {
+		_, err := c.Mutate(ctx, request)
+		return errors.Join(err, s.writeAgain(ctx, c))
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	s.wait(stepGap)
+	s.runStep(forwarder, s.checkSpared)
+}
+
+// removalScene is a cluster of four nodes with one key, to which a test sends the attempts at a removal.
+type removalScene struct {
+	*world
+
+	t       *testing.T
+	subject kv.Key
+}
+
+// stepGap is the time between two steps of a removalScene, in which all replicas receive the writes so far.
+const stepGap = 3 * time.Second
+
+// startRemovalScene creates the key's bucket, and gives the key one field of a hash.
+func startRemovalScene(t *testing.T, key kv.Key, properties bucket.Change) *removalScene {
+	t.Helper()
+	w := newWorld(plan.Plan{Seed: 1, Nodes: 4, Keys: 1, Length: time.Second, Repairs: core.RepairOptions{Exchange: 10 * time.Second}})
+	w.start()
+	s := &removalScene{world: w, t: t, subject: key}
+	s.runStep(0, func(ctx context.Context, c *coordinator.Coordinator) error {
+		_, err := w.machines[0].process.PutBucket(ctx, key.Bucket, properties)
+		return errors.Join(err, s.setItem(ctx, c, hashField(0)))
+	})
+	return s
+}
+
+func (s *removalScene) runStep(at int, do func(context.Context, *coordinator.Coordinator) error) {
+	s.t.Helper()
+	s.wait(stepGap)
+	if err := s.callCoordinator(s.machines[at], do); err != nil {
+		s.t.Error(err)
+	}
+}
+
+// newWriteID returns the id of a client whose clock is ahead by the given time.
+func (*removalScene) newWriteID(ahead time.Duration) kv.WriteID {
+	return kv.NewWriteID(time.Now().Add(ahead), random.NewRand(1, random.SaltCounted).Uint64)
+}
+
+func (s *removalScene) setItem(ctx context.Context, c *coordinator.Coordinator, item coordinator.Item) error {
+	op := coordinator.Op{Verb: coordinator.VerbSet, Item: item, Value: []byte("v")}
+	_, err := c.Mutate(ctx, coordinator.Mutation{Key: s.subject, Ops: []coordinator.Op{op}})
+	return err
+}
+
+// writeAgain overwrites the key's value, which removes its expiry, and adds a second field.
+func (s *removalScene) writeAgain(ctx context.Context, c *coordinator.Coordinator) error {
+	return errors.Join(s.setItem(ctx, c, coordinator.Item{}), s.setItem(ctx, c, hashField(1)))
+}
+
+// checkSpared returns an error unless the key is as writeAgain has left it.
+func (s *removalScene) checkSpared(ctx context.Context, c *coordinator.Coordinator) error {
+	got, err := c.Query(ctx, queryAll(s.subject))
+	if err == nil && (!got.Own.Exists || !got.Items[1].Exists || got.Expiry != 0) {
+		return fmt.Errorf("got value=%v, field=%v, expiry=%d, want both and no expiry", got.Own.Exists, got.Items[1].Exists, got.Expiry)
+	}
+	return err
 }

@@ -14,6 +14,7 @@
 //     records.
 //   - All attempts under one write id count as one write. A forwarded write always has an id.
 //   - A retry records its write id even if it removes nothing, because it may have overtaken the first attempt.
+//     A first attempt that removes nothing is repeated if another attempt may still run.
 //   - The records of one mutation are stored atomically on each replica.
 //   - An error has the outcome not_applied only if no attempt can have been stored.
 package write

@@ -28,6 +28,9 @@ func (wr *Writer) Route(ctx context.Context, p message.Put, factors bucket.Facto
 		done, err = r.run(ctx, pl)
 		return err
 	})
+	if err == nil && r.unrecorded != nil {
+		done = *r.unrecorded // a retry does not know what the first attempt has removed
+	}
 	return done, message.FinishError(message.MarkInDoubt(err, r.inDoubt || r.openAttempts() > 0), r.put, need)
 }
 
@@ -80,6 +83,9 @@ type router struct {
 	first      *kv.Error // the first error of type kv.Error with which a candidate refused the write
 	sameCode   bool      // all refusals so far have the same error code; unreachable candidates are ignored
 	inDoubt    bool      // an attempt may have been applied, or may be yet
+
+	freshAt    kv.NodeID          // the node that was told that it makes the first attempt, if any
+	unrecorded *message.PutResult // the result of a first attempt that needs a retry to record its write id
 }
 
 func (r *router) run(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
@@ -127,7 +133,7 @@ func (r *router) tryAll(ctx context.Context, pl quorum.Plan) (message.PutResult,
 	}
 	if r.candidates == nil {
 		r.candidates = r.listCandidates(pl, r.put)
-		r.calls = fanout.NewCalls[candidate, message.PutResult](r.Pool, len(r.candidates))
+		r.calls = fanout.NewCalls[candidate, message.PutResult](r.Pool, len(r.candidates)+1) // one node may get a second attempt
 	}
 	return r.tryOthers(ctx, pl)
 }
@@ -163,6 +169,11 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResu
 		select {
 		case a := <-r.calls.Results:
 			r.calls.Open--
+			if a.Err == nil && r.needsRecordedID(a) {
+				r.unrecorded, r.inDoubt = new(a.Value), true
+				r.startAttempt(ctx, pl, a.From)
+				continue
+			}
 			if a.Err == nil {
 				return a.Value, nil
 			}
@@ -180,6 +191,21 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResu
 	return message.PutResult{}, r.exhaustedError(ctx, pl)
 }
 
+// needsRecordedID reports whether the successful attempt a must be repeated before the write is acknowledged. A first
+// attempt stores no write id where it finds nothing to remove. Another attempt that is still on its way could then remove
+// what the client writes next. A retry always stores the id, which makes all other attempts do nothing.
+func (r *router) needsRecordedID(a attempt) bool {
+	if a.From.node != r.freshAt || r.unrecorded != nil || r.openAttempts() == 0 && !r.inDoubt {
+		return false
+	}
+	for i, op := range a.Value.Ops[:min(len(a.Value.Ops), len(r.put.Ops))] {
+		if r.put.Ops[i].Verb == message.VerbRemove && !op.Was {
+			return true
+		}
+	}
+	return false
+}
+
 // rescueLate forwards the write to the next candidate node too, because earlier attempts have not replied in
 // time.
 func (r *router) rescueLate(ctx context.Context, pl quorum.Plan) {
@@ -193,7 +219,12 @@ func (r *router) tryNext(ctx context.Context, pl quorum.Plan) {
 	if r.tried == len(r.candidates) || ctx.Err() != nil {
 		return
 	}
-	to := r.candidates[r.tried]
+	r.tried++
+	r.startAttempt(ctx, pl, r.candidates[r.tried-1])
+}
+
+// startAttempt sends the write to a candidate. The result arrives in r.calls.
+func (r *router) startAttempt(ctx context.Context, pl quorum.Plan, to candidate) {
 	if to.node != r.Self && r.put.WriteID.IsZero() {
 		r.put.WriteID, r.newID = kv.NewWriteID(r.Now(), r.Random), true
 	}
@@ -201,7 +232,9 @@ func (r *router) tryNext(ctx context.Context, pl quorum.Plan) {
 	if len(r.put.Ops) > 0 {
 		req.Clock = r.Clock.Now()
 	}
-	r.tried++
+	if req.Fresh {
+		r.freshAt = to.node
+	}
 	if to.node != r.Self {
 		r.Forward(ctx, pl, to.node, &req, r.calls.Expect(to))
 		return

@@ -359,6 +359,7 @@ func replacementBugs() []plantedBug {
 // retryBugs lists bugs to plant in the handling of repeated removals and scripts.
 func retryBugs() []plantedBug {
 	const spares, onQuorum = "a delayed attempt spares later writes", "an acknowledged removal is on a quorum"
+	const lateRetry = "TestRetryAfterItsFirstAttempt"
 	const overtaken, partial = "TestFirstAttemptAfterItsRetry", "TestRemovalCompletesPartialRemoval"
 	return []plantedBug{
 		{
@@ -400,8 +401,29 @@ func retryBugs() []plantedBug {
 			name: "a retried expiry leaves no id", breaks: spares,
 			pkg: "./internal/sim", test: overtaken,
 			file: "coordinator/internal/write/mutator.go",
-			old:  "m.onlySetsExpiry() && !m.Fresh",
+			old:  "VerbExpire && m.tracksExpiry()",
+			new:  "VerbExpire && m.tracksExpiry() && m.Fresh",
+		},
+		{
+			name: "the first attempt at an expiry leaves no id", breaks: spares,
+			pkg: "./internal/sim", test: lateRetry,
+			file: "coordinator/internal/write/mutator.go",
+			old:  "VerbExpire && m.tracksExpiry()",
+			new:  "VerbExpire && m.tracksExpiry() && !m.Fresh",
+		},
+		{
+			name: "a removal of nothing succeeds while its retry is open", breaks: spares,
+			pkg: "./internal/sim", test: lateRetry,
+			file: "coordinator/internal/write/routing.go",
+			old:  "a.Err == nil && r.needsRecordedID(a)",
 			new:  "false",
+		},
+		{
+			name: "a retried expiry replaces a newer one", breaks: spares,
+			pkg: "./internal/sim", test: "TestFirstExpiryAfterAnotherAndItsRetry",
+			file: "kv/expiry.go",
+			old:  "KindEnd && !by.Late(v)",
+			new:  "KindEnd",
 		},
 		{
 			name: "a removal trusts one replica's tombstone", breaks: onQuorum,
