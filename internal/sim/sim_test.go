@@ -38,6 +38,10 @@ func TestSim(t *testing.T) {
 	}
 	started, printed := time.Now(), time.Now()
 	var sum totals
+	defer func() { // also after a failure, so that the scorecard shows how many seeds have run
+		_, _ = fmt.Fprint(os.Stdout, "figure: ")
+		printProgress(&sum, started)
+	}()
 	for seed := *fromFlag; hasMoreSeeds(seed, started); seed++ {
 		r := Run(t, seed, configFromFlags())
 		sum.add(r)
@@ -52,8 +56,6 @@ func TestSim(t *testing.T) {
 			printProgress(&sum, started)
 		}
 	}
-	_, _ = fmt.Fprint(os.Stdout, "figure: ") // the chaos test report collects output lines with this prefix
-	printProgress(&sum, started)
 }
 
 func configFromFlags() plan.Config {
