@@ -107,9 +107,7 @@ func (by Author) Apply(key Key, op *Op, r Record) (Record, OpDone, error) {
 	case VerbAdd:
 		r, done.Number, err = by.applyAdd(key, op, live)
 	case VerbRemove:
-		if by.needsTombstone(op, live) {
-			r = by.replaceAll(op, live)
-		}
+		r = by.applyRemove(op, r, live)
 	case VerbExpire:
 		r, _ = live.Expire(op.Ends, by)
 	case VerbSettle:
@@ -120,12 +118,19 @@ func (by Author) Apply(key Key, op *Op, r Record) (Record, OpDone, error) {
 	return r, done, err
 }
 
-// needsTombstone reports whether the removal op changes the record whose unexpired part is live.
-func (by Author) needsTombstone(op *Op, live Record) bool {
-	// A retry leaves its write id even if there is nothing to remove, because the first attempt may still arrive. The
-	// exception is a key whose expiry was turned off, since a tombstone would undo that.
-	leavesID := !by.First.IsZero() && live.Told() == 0
-	return (live.Shows(0) || live.End() != 0 || leavesID || op.Force) && !live.SplitsCounter(nil, by.First)
+// applyRemove returns r after the removal op. live is the unexpired part of r.
+func (by Author) applyRemove(op *Op, r, live Record) Record {
+	if (live.Shows(0) || live.End() != 0 || op.Force) && !live.SplitsCounter(nil, by.First) {
+		return by.replaceAll(op, live)
+	}
+	if by.First.IsZero() {
+		return r
+	}
+	// A retry leaves its write id even if it removes nothing, because the first attempt may still arrive. Its tombstone
+	// replaces only other tombstones, so a newer counter stays, and so does an expiry that was turned off.
+	s := Sibling{Kind: KindTombstone, Checksum: Checksum(nil), N: by.N, Stamp: by.Stamp, WriteID: by.WriteID}
+	r, _ = live.Replace(func(v Version) bool { return isDelete(&v.Value) }).Put(s, nil, by.Session, by.Mint, by.Forget)
+	return r
 }
 
 // Lives returns r without the data that has expired by the time of this write. If r is the record of a

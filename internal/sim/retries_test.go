@@ -107,6 +107,52 @@ func TestFirstExpiryAfterAnotherAndItsRetry(t *testing.T) {
 	})
 }
 
+// TestFirstRemovalAfterRetryThatKeepsData covers the retries that must not replace the key's record: its expiry was turned
+// off, or its counter has grown since the first attempt was sent. The delayed first attempt must still spare a later value.
+func TestFirstRemovalAfterRetryThatKeepsData(t *testing.T) {
+	increment := coordinator.Op{Verb: coordinator.VerbAdd, Amount: kv.Number{Whole: 1}}
+	for name, tc := range map[string]struct {
+		ops  []coordinator.Op
+		want string // the key's value after the retry
+	}{
+		"no expiry": {ops: []coordinator.Op{{Verb: coordinator.VerbExpire}}},
+		"counter":   {ops: []coordinator.Op{increment, increment, increment, increment, increment}, want: "5"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { playRetryThatKeepsData(t, tc.ops, tc.want) })
+		})
+	}
+}
+
+func playRetryThatKeepsData(t *testing.T, ops []coordinator.Op, want string) {
+	t.Helper()
+	s := startRemovalScene(t, kv.Key{Bucket: "lww", Name: "ann"}, bucket.Change{Policy: bucket.LWW})
+	defer s.stop()
+	request := coordinator.Mutation{Key: s.subject, Ops: []coordinator.Op{{Verb: coordinator.VerbRemove}}, WriteID: s.newWriteID(0)}
+	for _, op := range ops {
+		s.runStep(1, func(ctx context.Context, c *coordinator.Coordinator) error {
+			_, err := c.Mutate(ctx, coordinator.Mutation{Key: s.subject, Ops: []coordinator.Op{op}})
+			return err
+		})
+	}
+	send := func(ctx context.Context, c *coordinator.Coordinator) error {
+		_, err := c.Mutate(ctx, request)
+		return err
+	}
+	s.runStep(2, send)
+	s.runStep(3, func(ctx context.Context, c *coordinator.Coordinator) error {
+		got, err := c.Query(ctx, queryAll(s.subject))
+		if err == nil && string(got.Own.Data) != want {
+			return fmt.Errorf("after the retry the value is %q, want %q", got.Own.Data, want)
+		}
+		return err
+	})
+	s.runStep(0, s.writeAgain)
+	request.First = true
+	s.runStep(1, send)
+	s.runStep(0, s.checkSpared)
+}
+
 // TestRetryAfterItsFirstAttempt makes one replica so slow that the forwarding node also tries a second one, which is
 // paused for longer. The first attempt succeeds, and the client writes again. The second attempt must spare those writes,
 // even if the client's clock is ahead, so that they seem older than the write id.

@@ -366,8 +366,8 @@ func retryBugs() []plantedBug {
 			name: "a retry that removes nothing leaves no id", breaks: spares,
 			pkg: "./internal/sim", test: overtaken,
 			file: "kv/op.go",
-			old:  " || leavesID || ",
-			new:  " || leavesID && false || ",
+			old:  "	if by.First.IsZero() {\n		return r\n",
+			new:  "	if true {\n		return r\n",
 		},
 		{
 			name: "an overtaken removal counts as the first attempt", breaks: spares,
