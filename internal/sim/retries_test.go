@@ -107,6 +107,39 @@ func TestFirstExpiryAfterAnotherAndItsRetry(t *testing.T) {
 	})
 }
 
+// TestExpiryAfterItsIDIsForgotten delays an attempt at an expiry until the key has had more writes than it remembers ids.
+func TestExpiryAfterItsIDIsForgotten(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := startRemovalScene(t, kv.Key{Bucket: "lww", Name: "ann"}, bucket.Change{Policy: bucket.LWW})
+		defer s.stop()
+		request := coordinator.Mutation{Key: s.subject, WriteID: s.newWriteID(0)}
+		send := func(ctx context.Context, c *coordinator.Coordinator) error {
+			_, err := c.Expire(ctx, request, time.Minute)
+			return err
+		}
+		s.runStep(1, send)
+		s.runStep(2, func(ctx context.Context, c *coordinator.Coordinator) error {
+			put := coordinator.Put{Key: s.subject, Value: []byte("v"), Overwrite: true, FirstAttempt: true}
+			for range kv.MaxIDs + 1 {
+				put.WriteID = s.newWriteID(0)
+				if _, err := c.Put(ctx, put); err != nil {
+					return err
+				}
+			}
+			return s.writeAgain(ctx, c)
+		})
+		s.runStep(3, func(ctx context.Context, c *coordinator.Coordinator) error {
+			if e, ok := errors.AsType[*kv.Error](send(ctx, c)); !ok || e.Code != kv.CodeWriteIDExpired {
+				return errors.New("a retry with a forgotten id was not refused with write_id_expired")
+			}
+			return nil
+		})
+		request.First = true
+		s.runStep(0, send)
+		s.runStep(0, s.checkSpared)
+	})
+}
+
 // TestFirstRemovalAfterRetryThatKeepsData covers the retries that must not replace the key's record: its expiry was turned
 // off, or its counter has grown since the first attempt was sent. The delayed first attempt must still spare a later value.
 func TestFirstRemovalAfterRetryThatKeepsData(t *testing.T) {

@@ -419,6 +419,13 @@ func retryBugs() []plantedBug {
 			new:  "false",
 		},
 		{
+			name: "an expiry with a forgotten id applies to a newer value", breaks: spares,
+			pkg: "./internal/sim", test: "TestExpiryAfterItsIDIsForgotten",
+			file: "coordinator/internal/write/mutator.go",
+			old:  "hasNewer(kv.KindValue)",
+			new:  "false",
+		},
+		{
 			name: "a retried expiry replaces a newer one", breaks: spares,
 			pkg: "./internal/sim", test: "TestFirstExpiryAfterAnotherAndItsRetry",
 			file: "kv/expiry.go",
