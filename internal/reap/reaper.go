@@ -130,7 +130,7 @@ func (s cleanScan) canSkip(now time.Time, root uint64, rescan time.Duration) boo
 	if !s.next.IsZero() && !now.Before(s.next) {
 		return false
 	}
-	return s.root == root || now.Sub(s.at) < rescan
+	return s.root == root || now.Sub(s.at).Abs() < rescan // the clock may have stepped back
 }
 
 // minSleep is the shortest wait that is worth a timer.
@@ -163,10 +163,10 @@ func (r *Reaper) randomBelow(below uint64) uint64 {
 // Run garbage-collects in cycles until ctx is canceled.
 func (r *Reaper) Run(ctx context.Context) {
 	for ctx.Err() == nil {
-		begun := r.Now()
+		begun := time.Now() // not r.Now, which steps back if a wrong clock is corrected
 		r.runCycle(ctx)
 		every := r.Interval - time.Duration(r.randomBelow(uint64(max(1, r.Interval/8))))
-		_ = deadline.Sleep(ctx, max(every-r.Now().Sub(begun), minSleep))
+		_ = deadline.Sleep(ctx, max(every-time.Since(begun), minSleep))
 	}
 }
 

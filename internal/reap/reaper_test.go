@@ -5,6 +5,7 @@ import (
 	"errors"
 	"reflect"
 	"slices"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -341,6 +342,33 @@ func TestRun(t *testing.T) {
 		}
 		if !s.Oldest.IsZero() || len(s.Missing) > 0 || s.Reaped != uint64(owned) || c.countRecords() != 3*(partitions-owned) {
 			t.Errorf("with all members up: %+v, %d left", s, c.countRecords())
+		}
+	})
+}
+
+// Garbage collection must go on after the cluster's time has stepped back, also if that happens during a cycle.
+func TestRunAfterClockStepsBack(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t, 1)
+		r, h := c.newReaper(1)
+		r.Now = func() time.Time {
+			if h.scans == 0 {
+				return time.Now().AddDate(10, 0, 0)
+			}
+			return time.Now()
+		}
+		ctx, cancel := context.WithCancel(t.Context())
+		var running sync.WaitGroup
+		running.Go(func() { r.Run(ctx) })
+		synctest.Wait()
+		for p := range uint16(partitions) {
+			c.putAll(p, recordOf(siblingSpec{deletes: true, written: time.Now().Add(-48 * time.Hour)}), keysOf(h.view, p, 1)...)
+		}
+		time.Sleep(r.Rescan + 2*r.Interval)
+		cancel()
+		running.Wait()
+		if left := c.countRecords(); left != 0 {
+			t.Errorf("%d tombstones are left", left)
 		}
 	})
 }
