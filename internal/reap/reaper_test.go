@@ -5,7 +5,6 @@ import (
 	"errors"
 	"reflect"
 	"slices"
-	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -351,24 +350,24 @@ func TestRunAfterClockStepsBack(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1)
 		r, h := c.newReaper(1)
+		steppedBack := false
 		r.Now = func() time.Time {
 			if h.scans == 0 {
 				return time.Now().AddDate(10, 0, 0)
 			}
+			if !steppedBack { // one partition has been scanned with the wrong time
+				steppedBack = true
+				for p := range uint16(partitions) {
+					c.putAll(p, recordOf(siblingSpec{deletes: true, written: time.Now().Add(-48 * time.Hour)}), keysOf(h.view, p, 1)...)
+				}
+			}
 			return time.Now()
 		}
-		ctx, cancel := context.WithCancel(t.Context())
-		var running sync.WaitGroup
-		running.Go(func() { r.Run(ctx) })
-		synctest.Wait()
-		for p := range uint16(partitions) {
-			c.putAll(p, recordOf(siblingSpec{deletes: true, written: time.Now().Add(-48 * time.Hour)}), keysOf(h.view, p, 1)...)
-		}
-		time.Sleep(r.Rescan + 2*r.Interval)
-		cancel()
-		running.Wait()
-		if left := c.countRecords(); left != 0 {
-			t.Errorf("%d tombstones are left", left)
+		ctx, cancel := context.WithTimeout(t.Context(), r.Rescan+2*r.Interval)
+		defer cancel()
+		r.Run(ctx)
+		if left := c.countRecords(); left != 0 || !steppedBack {
+			t.Errorf("%d tombstones are left; the clock stepped back: %t", left, steppedBack)
 		}
 	})
 }
