@@ -78,9 +78,15 @@ func testDiskFull(t *testing.T, blobs bool) {
 	readAll()
 }
 
-// Another program suddenly takes all free space. Writes to the preallocated log continue until the store
-// notices.
+// Another program suddenly takes all free space, and the store has not noticed yet. Writes to the preallocated log
+// continue. The engine must refuse them before it needs a new log, and accept them again once there is space.
 func TestDiskFillsSuddenly(t *testing.T) {
+	t.Run("large entries", func(t *testing.T) { testDiskFillsSuddenly(t, 1, 8<<10) })
+	t.Run("small entries", func(t *testing.T) { testDiskFillsSuddenly(t, 50, 1) })
+}
+
+func testDiskFillsSuddenly(t *testing.T, entries, valueBytes int) {
+	t.Helper()
 	path := mountTmpfs(t, 64<<20)
 	d := &disk{path: filepath.Join(path, "data")}
 	e := d.Open(t)
@@ -89,12 +95,26 @@ func TestDiskFillsSuddenly(t *testing.T) {
 	if err := os.WriteFile(other, make([]byte, 64<<20), 0o600); !errors.Is(err, unix.ENOSPC) {
 		t.Fatalf("fill the disk: %v", err)
 	}
-	defer os.Remove(other) //nolint:errcheck // the engine needs room to close
-	for i := range 100 {
+	commit := func(n int) error {
 		var b engine.Batch
-		b.Set([]byte{byte(i + 1)}, make([]byte, 8<<10))
-		if err := e.Commit(&b, true); err != nil {
-			t.Fatal(err)
+		for i := range entries {
+			b.Set(fmt.Appendf(nil, "%d-%d", n, i), make([]byte, valueBytes))
+		}
+		return e.Commit(&b, true)
+	}
+	accepted, err := 0, commit(0)
+	for ; err == nil; err = commit(accepted) {
+		accepted++
+	}
+	if !errors.Is(err, engine.ErrDiskFull) || accepted < 100 {
+		t.Errorf("after %d commits: %v, want ErrDiskFull after at least 100", accepted, err)
+	}
+	if err := os.Remove(other); err != nil {
+		t.Fatal(err)
+	}
+	for n := accepted; n < 4*accepted; n++ { // enough to need a new log
+		if err := commit(n); err != nil {
+			t.Fatalf("after space was freed: %v", err)
 		}
 	}
 }

@@ -107,6 +107,22 @@ func (s *shortageWaiter) retryDuringShortage(fn func() error) error {
 	return err
 }
 
+// maxNodeBytes bounds the bytes that an entry takes in a memtable beyond those that it takes in the log.
+const maxNodeBytes = 128
+
+// checkRotationSpace returns [engine.ErrDiskFull] if committing b may make badger replace a full memtable, and the disk
+// has no room for its table. Badger writes the table and the next log through memory maps, so it would die of SIGBUS.
+// The store's watermarks act much earlier, but they take a moment to notice that another program has filled the disk.
+func (e *badgerEngine) checkRotationSpace(b *engine.Batch) error {
+	if b.Len() == 0 || e.wal.end+e.wal.entries*maxNodeBytes < e.memTable/8*7 { // the sum is an estimate, so leave a margin
+		return nil
+	}
+	if free, _, err := datadir.DiskSpace(e.path); err == nil && free < uint64(e.wal.fullSize) {
+		return fmt.Errorf("%w: %d bytes are free, but flushing the memtable requires %d", engine.ErrDiskFull, free, e.wal.fullSize)
+	}
+	return nil
+}
+
 // Shortage implements [engine.Waiter].
 func (e *badgerEngine) Shortage() error {
 	if e.shortages.waiting.Load() > 0 {

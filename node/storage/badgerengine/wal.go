@@ -51,6 +51,7 @@ type walSyncer struct {
 	// These are byte offsets in the newest log. Its entries reach roughly up to "end". The file has been
 	// written with zeros in advance up to "initialized".
 	end, initialized int64
+	entries          int64 // number of entries in the newest log
 
 	syncer  *fileio.Syncer
 	syncing sync.WaitGroup // tracks the pending sync returned by beginSync
@@ -126,7 +127,7 @@ func (l *walSyncer) followRotation() error {
 // for the file. With read-ahead, Linux caches the file in large chunks (folios), and a sync writes a whole
 // chunk if one byte has changed. Each sync would then write about half a megabyte instead of one page.
 func (l *walSyncer) prepareNewest() {
-	l.end, l.initialized = 0, 0
+	l.end, l.initialized, l.entries = 0, 0, 0
 	fileio.Preallocate(l.newest, l.fullSize)
 	fileio.SetReadAhead(l.dir, false, func(name string) bool { return strings.HasSuffix(name, logSuffix) })
 }
@@ -150,7 +151,7 @@ func (l *walSyncer) closeDeleted() error {
 // unsynced transactions have accumulated, it starts writing them to disk without waiting.
 func (l *walSyncer) noteWrite(b *engine.Batch, sync bool) {
 	size := b.PayloadSize() + (b.Len()+2)*logEntryOverhead // +2 allows for badger's end-of-transaction entry
-	l.end += int64(size)
+	l.end, l.entries = l.end+int64(size), l.entries+int64(b.Len())+1
 	if sync && size < initializeBytes/4 {
 		l.initializeAhead()
 	}
