@@ -107,8 +107,12 @@ func (s *shortageWaiter) retryDuringShortage(fn func() error) error {
 	return err
 }
 
-// maxNodeBytes bounds the bytes that an entry takes in a memtable beyond those that it takes in the log.
-const maxNodeBytes = 128
+const (
+	// maxNodeBytes bounds the bytes that an entry takes in a memtable beyond those that it takes in the log.
+	maxNodeBytes = 128
+	// spaceCheckInterval is how long checkRotationSpace trusts a measurement. It spares a busy engine a system call per commit.
+	spaceCheckInterval = 5 * time.Millisecond
+)
 
 // checkRotationSpace returns [engine.ErrDiskFull] if committing b may make badger replace a full memtable, and the disk
 // has no room for its table. Badger writes the table and the next log through memory maps, so it would die of SIGBUS.
@@ -117,9 +121,13 @@ func (e *badgerEngine) checkRotationSpace(b *engine.Batch) error {
 	if b.Len() == 0 || e.wal.end+e.wal.entries*maxNodeBytes < e.memTable/8*7 { // the sum is an estimate, so leave a margin
 		return nil
 	}
+	if time.Since(e.spaceCheckedAt) < spaceCheckInterval {
+		return nil
+	}
 	if free, _, err := datadir.DiskSpace(e.path); err == nil && free < uint64(e.wal.fullSize) {
 		return fmt.Errorf("%w: %d bytes are free, but flushing the memtable requires %d", engine.ErrDiskFull, free, e.wal.fullSize)
 	}
+	e.spaceCheckedAt = time.Now()
 	return nil
 }
 
