@@ -72,6 +72,9 @@ func (x *Exchanger) mergeFromPeer(ctx context.Context, peer kv.NodeID, partition
 		if partitions = o.partitionsWith(resultSkipped, resultUnfinished); len(partitions) == 0 {
 			return nil
 		}
+		if refusal, ok := errors.AsType[*kv.Error](err); ok && refusal.Code == kv.CodeDiskFull {
+			return partitions // waiting frees no space, and the caller may use another replica
+		}
 		if err == nil {
 			attempts++
 		}

@@ -1,6 +1,7 @@
 package antientropy
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"testing"
@@ -79,6 +80,29 @@ func TestMergeFromAllWaitsForMatchingViews(t *testing.T) {
 		missed, err := owners[0].x.MergeFromAll(c.t.Context(), []uint16{p})
 		if err != nil || len(missed) > 0 || !owners[0].get(k).Covers(r) {
 			t.Errorf("missed %v, %v", missed, err)
+		}
+	})
+}
+
+// fullDisk is the [Mover] of a node that has no space for the records that it pulls.
+type fullDisk struct{ Mover }
+
+func (fullDisk) Pull(context.Context, kv.NodeID, []kv.Key, bool) ([]bool, error) {
+	return nil, &kv.Error{Code: kv.CodeDiskFull}
+}
+
+// A backup makes many calls, so waiting for mergeTimeout in each would delay it by minutes.
+func TestMergeFromAllDoesNotWaitForDiskSpace(t *testing.T) {
+	withCluster(t, 1, 3, 8, func(c *cluster) {
+		k := keyAt(1)
+		owners := c.ownersOf(k, 3)
+		owners[0].write(k, 3, nil)
+		owners[1].write(k, 3, nil)
+		owners[0].x.Mover = fullDisk{owners[0]}
+		p, began := owners[0].partition(k), time.Now()
+		missed, err := owners[0].x.MergeFromAll(c.t.Context(), []uint16{p})
+		if took := time.Since(began); err != nil || !slices.Contains(missed[p], owners[1].id) || took > time.Second {
+			t.Errorf("missed %v after %v, error %v; want %v without a wait", missed, took, err, owners[1].id)
 		}
 	})
 }
