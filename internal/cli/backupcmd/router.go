@@ -33,6 +33,10 @@ type router struct {
 	unreachable map[string]time.Time // the members that do not respond, with the time at which that was first noticed
 	generation  int                  // number of times that the cluster state was fetched
 	sawFailure  bool                 // whether a member has failed since the cluster state was last fetched
+
+	// unwritable holds the members that have failed a backup request because their disks take no writes, as they
+	// described themselves at the time. They cannot fetch the writes that they have missed, so other replicas are preferred.
+	unwritable map[string]schema.Node
 }
 
 const (
@@ -47,6 +51,9 @@ const (
 
 // errLayoutChanged means that the cluster's ring layout has changed since the router fetched it.
 var errLayoutChanged = errors.New("the layout has changed")
+
+// errUnwritable means that a member's disk has just been found to take no writes, so a retry may use another replica.
+var errUnwritable = errors.New("its disk takes no writes: see starling doctor")
 
 func newRouter(ctx context.Context, r base.ClusterFlags) (*router, error) {
 	s := &router{refreshing: make(chan struct{}, 1), rediscover: func(ctx context.Context, known schema.Cluster) (schema.Cluster, error) {
@@ -89,6 +96,8 @@ func (s *router) setCluster(c schema.Cluster, members []base.AdminEndpoint) {
 		s.members[o.Name] = o
 		if o.Err != nil {
 			s.unreachable[o.Name] = cmp.Or(before[o.Name], time.Now())
+		} else if then := s.unwritable[o.Name]; o.Self.Store != then.Store || o.Self.Incarnation != then.Incarnation {
+			delete(s.unwritable, o.Name)
 		}
 	}
 }
@@ -133,17 +142,64 @@ func (s *router) PartitionOf(key kv.Key) int {
 }
 
 // firstReachableOwner returns the admin endpoint of the first node in a partition's preference list that
-// responds.
+// is usable.
 func (s *router) firstReachableOwner(partition int) (base.AdminEndpoint, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, name := range s.cluster.Layout.Partitions[partition] {
-		if o, ok := s.members[name]; ok && s.unreachable[name].IsZero() {
-			return o, nil
+		if s.isUsableLocked(partition, name) {
+			return s.members[name], nil
 		}
 	}
 	err := fmt.Errorf("no replica of partition %d responds: see starling status", partition)
 	return base.AdminEndpoint{}, base.WithExitCode(base.ExitNoResponse, err)
+}
+
+// isUsable reports whether the named member may get the requests for a partition. It must respond. If its disk takes no
+// writes, it is usable only as a last resort.
+func (s *router) isUsable(partition int, name string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.isUsableLocked(partition, name)
+}
+
+func (s *router) isUsableLocked(partition int, name string) bool {
+	responds := func(name string) bool {
+		_, member := s.members[name]
+		return member && s.unreachable[name].IsZero()
+	}
+	isHealthy := func(name string) bool {
+		_, unwritable := s.unwritable[name]
+		return responds(name) && !unwritable
+	}
+	owners := s.cluster.Layout.Partitions[partition]
+	return isHealthy(name) || responds(name) && !slices.ContainsFunc(owners[:min(len(owners), defaultReplicas)], isHealthy)
+}
+
+func (s *router) isUnwritable(name string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	_, unwritable := s.unwritable[name]
+	return unwritable
+}
+
+// checkDisk asks a member that has failed a request for the state of its disk. If the disk takes no writes, it
+// remembers that and returns errUnwritable. A node does not report a disk that hangs, so the caller says whether
+// the request hung.
+func (s *router) checkDisk(ctx context.Context, o base.AdminEndpoint, hung bool) error {
+	var state schema.Cluster
+	responds := base.GetJSON(ctx, o.URL+"/cluster", &state) == nil
+	self, _ := base.FindNode(state.Nodes, o.Name)
+	if !responds || !hung && (self.Store == "ok" || self.Store == "") {
+		return nil
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.unwritable == nil {
+		s.unwritable = make(map[string]schema.Node)
+	}
+	s.unwritable[o.Name] = self
+	return errUnwritable
 }
 
 func (s *router) reachableMembers() (out []base.AdminEndpoint) {
@@ -205,7 +261,7 @@ func isNoResponse(err error) bool {
 // isRetryable reports whether a request that failed with err may succeed later or at another node.
 func isRetryable(err error) bool {
 	reported, _ := errors.AsType[*kv.Error](err)
-	return isNoResponse(err) || errors.Is(err, errLayoutChanged) || errors.Is(err, errUnsettled) ||
+	return isNoResponse(err) || errors.Is(err, errLayoutChanged) || errors.Is(err, errUnsettled) || errors.Is(err, errUnwritable) ||
 		reported != nil && slices.Contains([]kv.Code{kv.CodeNotReady, kv.CodeOverloaded, kv.CodeTimeout}, reported.Code)
 }
 
@@ -267,7 +323,7 @@ func callOwnersWithRetry[T any](ctx context.Context, s *router, list []T, of fun
 		switch {
 		case len(left) == 0:
 			return err
-		case len(left) < len(list):
+		case len(left) < len(list), errors.Is(err, errUnwritable):
 			last, rest = time.Now(), minBackoff
 		case time.Since(last) > retryWindow:
 			return err

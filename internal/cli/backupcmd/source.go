@@ -2,6 +2,7 @@ package backupcmd
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -114,7 +115,8 @@ func (s *Cluster) Snapshot(ctx context.Context, partitions []int) ([]backup.Summ
 		}
 	}
 	fetch := func(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.BackupTrees, error) {
-		got, err := fetchSnapshot(ctx, o, wants)
+		lastResort := s.isUnwritable(o.Name)
+		got, err := fetchSnapshot(ctx, o, wants, lastResort)
 		var held []backup.Want
 		for _, p := range got.Partitions {
 			if p.Snapshot != 0 && !slices.ContainsFunc(held, func(w backup.Want) bool { return w.Snapshot == p.Snapshot }) {
@@ -125,7 +127,7 @@ func (s *Cluster) Snapshot(ctx context.Context, partitions []int) ([]backup.Summ
 			return got, err
 		}
 		target := o.URL + "/backup/release" + wantsQuery(held)
-		if err := s.checkSettled(got.Partitions); err != nil {
+		if err := s.checkSettled(got.Partitions); err != nil && !lastResort {
 			releaseSnapshots(ctx, target)
 			return got, err
 		}
@@ -171,7 +173,7 @@ func (s *Cluster) checkSettled(snapshots []schema.PartitionTree) error {
 		case !p.Unsettled:
 		case !p.NoQuorum:
 			return fmt.Errorf("%w of partition %d, because another node is its home: %s", errUnsettled, p.Partition, remedy)
-		case slices.ContainsFunc(p.Unreachable, func(name string) bool { return !s.isUnreachable(name) }):
+		case s.missedLiveMember(p):
 			return fmt.Errorf("%w of partition %d, because it could not be merged from %s: %s",
 				errUnsettled, p.Partition, strings.Join(p.Unreachable, ", "), remedy)
 		}
@@ -192,10 +194,10 @@ func fetchTrees(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) 
 }
 
 // fetchSnapshot requests Merkle trees together with a snapshot. A node of release 0.3 rejects the snapshot
-// parameter, and is then read without a snapshot.
-func fetchSnapshot(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (got schema.BackupTrees, err error) {
+// parameter, and is then read without a snapshot. So is a node that cannot take one because its disk is unwritable.
+func fetchSnapshot(ctx context.Context, o base.AdminEndpoint, wants []backup.Want, unwritable bool) (got schema.BackupTrees, err error) {
 	err = base.CallJSONWithin(ctx, backupRequestTimeout, http.MethodGet, o.URL+"/backup/look"+wantsQuery(wants)+"&snapshot=true", &got)
-	if refusal, ok := errors.AsType[*kv.Error](err); !ok || refusal.Code != kv.CodeBadRequest {
+	if refusal, ok := errors.AsType[*kv.Error](err); !ok || refusal.Code != kv.CodeBadRequest && !unwritable {
 		return got, err
 	}
 	got, err = fetchTrees(ctx, o, wants)
@@ -257,7 +259,7 @@ func (s *Cluster) recheckFailedMembers(ctx context.Context, partitions []int) er
 // queryOwner asks one replica to merge a batch of partitions from the other replicas, and returns their
 // Merkle trees.
 func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []backup.Want, fetch treeFetcher) ([]backup.Summary, error) {
-	got, err := fetch(ctx, o, batch)
+	got, err := s.fetchAndCheckDisk(ctx, o, batch, fetch)
 	if err != nil {
 		return nil, err
 	}
@@ -282,7 +284,7 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 		// If all replicas ahead of this node are unreachable, list them as such in the summary. The backup
 		// may lack writes that only they hold, such as a write with n=1.
 		before := p.EarlierOwners
-		if there := slices.IndexFunc(before, func(name string) bool { return !s.isUnreachable(name) }); there >= 0 {
+		if there := slices.IndexFunc(before, func(name string) bool { return s.isUsable(p.Partition, name) }); there >= 0 {
 			return nil, fmt.Errorf("%w: %s is an earlier replica of partition %d", errLayoutChanged, before[there], p.Partition)
 		}
 		for _, name := range before {
@@ -296,6 +298,25 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 		}
 	}
 	return out, nil
+}
+
+// fetchAndCheckDisk calls fetch. If the replica fails, or cannot merge from a member that is up, its own disk may be the
+// reason. The error is then errUnwritable. A replica that has missed nothing is used whatever the state of its disk,
+// because only it has the writes that were made with n=1.
+func (s *Cluster) fetchAndCheckDisk(
+	ctx context.Context, o base.AdminEndpoint, batch []backup.Want, fetch treeFetcher,
+) (schema.BackupTrees, error) {
+	began, known := time.Now(), s.isUnwritable(o.Name)
+	got, err := fetch(ctx, o, batch)
+	if known || err == nil && !slices.ContainsFunc(got.Partitions, s.missedLiveMember) {
+		return got, err
+	}
+	return got, cmp.Or(s.checkDisk(ctx, o, time.Since(began) >= backupRequestTimeout), err)
+}
+
+// missedLiveMember reports whether the partition could not be merged from a member that responds to this command.
+func (s *Cluster) missedLiveMember(p schema.PartitionTree) bool {
+	return slices.ContainsFunc(p.Unreachable, func(name string) bool { return !s.isUnreachable(name) })
 }
 
 // selectMergedBy returns the wants whose partitions o summarized earlier in this backup, and an error if there are

@@ -346,6 +346,45 @@ func TestReadToleratesThrottledNode(t *testing.T) {
 	})
 }
 
+// hungDiskTransport fakes two nodes. The disk of n1 hangs, so n1 describes itself as healthy, but never returns a Merkle tree.
+type hungDiskTransport struct{}
+
+func (hungDiskTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	w, name := httptest.NewRecorder(), r.URL.Hostname()
+	switch {
+	case r.URL.Path == "/cluster":
+		_ = json.NewEncoder(w).Encode(schema.Cluster{Node: name, Nodes: []schema.Node{{Name: name, Store: "ok"}}})
+	case name == "n1":
+		<-r.Context().Done()
+		return nil, r.Context().Err()
+	default:
+		look := schema.PartitionTree{Tree: merkle.AppendTree(nil, new(merkle.Tree)), EarlierOwners: []string{"n1"}}
+		_ = json.NewEncoder(w).Encode(schema.BackupTrees{HashVersion: merkle.HashVersion, Partitions: []schema.PartitionTree{look}})
+	}
+	return w.Result(), nil
+}
+
+// A backup must bypass a replica whose disk hangs, and return to it once it has restarted.
+func TestBackupBypassesHungDisk(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx := base.WithCaller(t.Context(), base.Caller{Scheme: base.SchemeHTTP, HTTPClient: &http.Client{Transport: hungDiskTransport{}}})
+		s := newTestCluster([]string{"n1", "n2"}, "")
+		members := []base.AdminEndpoint{{Name: "n1", URL: "http://n1:1", Self: schema.Node{Store: "ok"}}, {Name: "n2", URL: "http://n2:1"}}
+		s.setCluster(s.cluster, members)
+		looks, err := s.Summarize(ctx, []int{0})
+		if err != nil || !slices.Equal(looks[0].Unreachable, []string{"n1"}) {
+			t.Fatalf("missed nodes %v, error %v; want only n1", looks[0].Unreachable, err)
+		}
+		for restarts, want := range []string{"n2", "n1"} {
+			members[0].Self.Incarnation = uint64(restarts)
+			s.setCluster(s.cluster, members)
+			if o, _ := s.firstReachableOwner(0); o.Name != want {
+				t.Errorf("after %d restarts of n1, the backup uses %s, want %s", restarts, o.Name, want)
+			}
+		}
+	})
+}
+
 // The fake node marks its first snapshot as possibly inconsistent, and its second as consistent. The backup
 // must retry to get the second. If a majority of the replicas is down, a retry cannot help, so the backup
 // must accept the first.
@@ -363,6 +402,8 @@ func TestBackupRetriesUnsettledSnapshot(t *testing.T) {
 			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				if r.URL.Path == "/backup/release" {
 					released.Add(1)
+				}
+				if r.URL.Path != "/backup/look" {
 					_, _ = w.Write([]byte("{}"))
 					return
 				}
