@@ -27,6 +27,9 @@ type modelCluster struct {
 	nested int
 }
 
+// maxNesting is the depth of nested random actions at which no further one starts.
+const maxNesting = 3
+
 // modelNode holds the ring layouts that one node knows, and handles them as a real node does.
 type modelNode struct {
 	*modelCluster
@@ -138,7 +141,7 @@ func (d *modelNode) syncWith(o *modelNode) (Status, bool) {
 func (d *modelNode) poll(members []ring.Member) map[kv.NodeID]Status {
 	said := make(map[kv.NodeID]Status)
 	for _, m := range members {
-		if !d.healed && d.nested < 3 && d.drawInt("meanwhile", 6) == 0 {
+		if !d.healed && d.nested < maxNesting && d.drawInt("meanwhile", 6) == 0 {
 			d.nested++
 			d.randomAction()
 			d.nested--
@@ -157,8 +160,8 @@ func (d *modelNode) runRebalancer() {
 	if _, member := pending.Member(d.ID); !member || !d.up {
 		return
 	}
-	leader := Leader(pending.Newest().Members(), func(id kv.NodeID) bool { return !prospect.IsGone(id) && d.canReach(d.nodes[id-1]) })
 	s := Situation{View: view, Prospect: prospect}
+	leader := s.chooseLeader(func(id kv.NodeID) bool { return d.canReach(d.nodes[id-1]) })
 	switch {
 	case leader == 0 || leader == d.ID && s.isIdle():
 		return
@@ -379,26 +382,61 @@ func TestEveryChangeEnds(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := newModelCluster(t)
 		t.Repeat(map[string]func(*rapid.T){"act": func(*rapid.T) { c.randomAction() }})
-		c.healed = true
-		for _, d := range c.nodes {
-			d.up = !d.gone && !d.lost
-		}
-		for round := 0; !c.hasConverged(); round++ {
-			if round == 100 {
-				t.Fatalf("the change did not finish:%v", c)
-			}
-			for i, d := range c.nodes {
-				d.runRebalancer()
-				d.syncWith(c.nodes[(i+round)%len(c.nodes)]) // simulates gossip between the nodes
-			}
-			if round%10 == 9 {
-				c.mostRecentMember().repeatRequests()
-			}
-		}
-		for _, d := range c.nodes[:c.first] {
-			if d.gone && !c.named[d.ID] {
-				t.Fatalf("%s is gone, although no request named it:%v", d.Name, c)
-			}
-		}
+		c.healAndCheck()
 	})
+}
+
+// The smaller side of a network partition has proposed to remove the larger side, which has removed some or all of the
+// smaller side's nodes. The larger side then receives that proposal, and must neither follow it nor wait for it.
+func TestProposalOfRemovedSideIsReplaced(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		c := newModelCluster(t)
+		small := rapid.Permutation(c.nodes[:c.first]).Draw(t, "order")[:(c.first-1)/2]
+		var members []ring.Member
+		var received ring.Prospect
+		for i, d := range small {
+			if members = append(members, d.Member); i == 0 || c.drawInt("removed", 2) == 0 {
+				received, c.named[d.ID] = received.Merge(ring.Prospect{Gone: []kv.NodeID{d.ID}}), true
+			}
+		}
+		var err error
+		if received.Proposed, err = small[0].view.Succeed(members); err != nil {
+			t.Fatal(err)
+		}
+		for _, d := range c.nodes {
+			d.mergeProspect(received)
+		}
+		c.nested = maxNesting // no operator intervenes
+		for range c.drawInt("steps before healing", 30) {
+			d, o := c.randomNode(), c.randomNode()
+			c.cuts[[2]kv.NodeID{min(d.ID, o.ID), max(d.ID, o.ID)}] = d != o
+			d.runRebalancer()
+		}
+		c.healAndCheck()
+	})
+}
+
+// healAndCheck ends all faults, and requires that the change finishes without dropping a node that no request has named.
+func (c *modelCluster) healAndCheck() {
+	c.healed = true
+	for _, d := range c.nodes {
+		d.up = !d.gone && !d.lost
+	}
+	for round := 0; !c.hasConverged(); round++ {
+		if round == 100 {
+			c.Fatalf("the change did not finish:%v", c)
+		}
+		for i, d := range c.nodes {
+			d.runRebalancer()
+			d.syncWith(c.nodes[(i+round)%len(c.nodes)]) // simulates gossip between the nodes
+		}
+		if round%10 == 9 {
+			c.mostRecentMember().repeatRequests()
+		}
+	}
+	for _, d := range c.nodes[:c.first] {
+		if d.gone && !c.named[d.ID] {
+			c.Fatalf("%s is gone, although no request named it:%v", d.Name, c)
+		}
+	}
 }

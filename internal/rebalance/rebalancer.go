@@ -161,11 +161,7 @@ func (s *Rebalancer) runOnce(ctx context.Context) time.Duration {
 	if _, member := pending.Member(s.Self); !member {
 		return idleInterval
 	}
-	// Choose the member that drives the topology change. It must not be a leaving member. Such a member exits
-	// as soon as the change is complete, so it could not announce the completion to the others.
-	leader := Leader(pending.Newest().Members(), func(id kv.NodeID) bool {
-		return !prospect.IsGone(id) && (id == s.Self || s.Layouts.Alive(id))
-	})
+	leader := situation.chooseLeader(func(id kv.NodeID) bool { return id == s.Self || s.Layouts.Alive(id) })
 	idle := situation.isIdle()
 	if idle && leader == s.Self {
 		s.setProgress(Progress{})
@@ -296,16 +292,6 @@ func (s *Rebalancer) takeStep(ctx context.Context, step Step, now Situation) err
 		return s.Layouts.ApplyPlan(ctx, p)
 	}
 	return s.Layouts.UpdateView(func(v ring.View) (ring.View, error) { return now.applyStep(step, v) })
-}
-
-// Leader returns the live member with the smallest ID, or 0 if none is alive.
-func Leader(members []ring.Member, alive func(kv.NodeID) bool) kv.NodeID {
-	for _, m := range members {
-		if alive(m.ID) {
-			return m.ID
-		}
-	}
-	return 0
 }
 
 // Poll syncs with the members concurrently, and returns the statuses of the members that replied.

@@ -96,12 +96,41 @@ func (s Situation) Next() (Step, []Blocker) {
 		// happens when two change requests run concurrently, and one does not know that the other removed a
 		// member.
 		return Amend, nil
-	case len(s.View.Ahead(s.Prospect).Heads()) > 1:
-		return Amend, nil // The proposal arrived late, and is not based on the current layout. Amend withdraws it.
+	case s.isProposalLate():
+		return Amend, nil
 	case s.Prospect.Paused():
 		return Wait, []Blocker{{Reason: ReasonPaused}}
+	case s.isProposalForeign():
+		return Amend, nil
 	}
 	return s.stepOrWait(Adopt)
+}
+
+// isProposalLate reports whether the proposed layout is not based on the current one.
+func (s Situation) isProposalLate() bool { return len(s.View.Ahead(s.Prospect).Heads()) > 1 }
+
+// isProposalForeign reports whether the proposed layout seems to come from the removed side of a network partition. The
+// members that it drops would refuse to adopt it (see [ring.Prospect.Foreign]), so the change could never finish.
+func (s Situation) isProposalForeign() bool {
+	pending := s.View.Ahead(s.Prospect)
+	return pending.Proposed() != nil &&
+		slices.ContainsFunc(pending.Members(), func(m ring.Member) bool { return s.Prospect.Foreign(s.View, pending, m.ID) })
+}
+
+// chooseLeader returns the member that drives the topology change, or 0 if none is alive. It is the live member with the
+// smallest ID among those that stay. A leaving member exits as soon as the change is complete, so it could not announce
+// the completion to the others.
+func (s Situation) chooseLeader(alive func(kv.NodeID) bool) kv.NodeID {
+	next := s.View.Ahead(s.Prospect).Newest()
+	if s.isProposalForeign() {
+		next = s.View.Newest()
+	}
+	for _, m := range next.Members() {
+		if !s.isGone(m) && alive(m.ID) {
+			return m.ID
+		}
+	}
+	return 0
 }
 
 // isIdle reports whether no topology change is in progress.
@@ -234,19 +263,39 @@ func MergeHeads(v ring.View, gone func(kv.NodeID) bool) (*ring.Layout, error) {
 	return v.Succeed(members)
 }
 
-// amendPlan returns a plan that corrects the ring layouts. There are two cases:
+// amendPlan returns a plan that corrects the ring layouts. There are three cases:
 //
 //   - If a proposed layout is out of date, the plan withdraws the proposal. Nodes that were joining under
 //     that proposal may have copied records that the cluster has since deleted and garbage-collected.
 //     Admitting those nodes would bring the records back.
 //   - If no layout is proposed, the plan proposes the current layout without its permanently removed members.
+//   - If the proposal comes from the removed side of a network partition, the plan overrides it with a higher version
+//     that keeps all remaining members. A withdrawal would be unsafe: the layout would then be a known one, so nodes
+//     would merge the other side's view, in which the current layout is retired.
 func (s Situation) amendPlan() (Plan, error) {
-	if late := s.Prospect.Under(s.View).Proposed; late != nil {
-		view, err := s.View.Withdraw(late)
+	var next *ring.Layout
+	var err error
+	switch proposed := s.Prospect.Under(s.View).Proposed; {
+	case proposed == nil:
+		next, err = MergeHeads(s.View, s.Prospect.IsGone)
+	case s.isProposalLate():
+		view, err := s.View.Withdraw(proposed)
 		return Plan{View: view, from: s.View}, err
+	default:
+		next, err = s.overrideProposal(proposed)
 	}
-	next, err := MergeHeads(s.View, s.Prospect.IsGone)
 	return Plan{View: s.View, Prospect: ring.Prospect{Proposed: next, Gone: s.Prospect.Gone}, from: s.View}, err
+}
+
+// overrideProposal returns a layout that keeps all remaining members, and that wins against the proposed one.
+func (s Situation) overrideProposal(proposed *ring.Layout) (*ring.Layout, error) {
+	members := slices.DeleteFunc(slices.Clone(s.View.Members()), s.isGone)
+	for version := proposed.Version() + 1; ; version++ {
+		next, err := ring.Compute(s.View.Cluster(), version, members, s.View.Partitions(), s.View.Newest())
+		if err != nil || !s.View.Knows(next.Hash()) { // an earlier attempt that found no majority has been withdrawn
+			return next, err
+		}
+	}
 }
 
 // errViewChanged aborts a step or plan that was computed from outdated ring layouts.

@@ -73,5 +73,12 @@ func layoutBugs() []plantedBug {
 			old:   "	return !removed || len(own) > 0 && compareSides(own, by) > 0",
 			new:   "	return !removed || len(own) > 0",
 		},
+		{
+			name: "the removed side's proposal stays", breaks: "every layout change finishes",
+			file: "internal/rebalance/step.go",
+			old:  "	return pending.Proposed() != nil &&",
+			new:  "	return false &&",
+			pkg:  "./internal/sim", test: "TestWatchedRegressionSeeds",
+		},
 	}
 }
