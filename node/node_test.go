@@ -3,9 +3,12 @@ package node
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
+	"os"
+	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
@@ -244,6 +247,31 @@ func TestStartRefuses(t *testing.T) {
 				t.Errorf("error %q does not say %q", err, c.want)
 			}
 		})
+	}
+}
+
+// Wherever the file that identifies a data directory is damaged, the node must refuse to serve, and name the remedy.
+func TestDamagedMarkerNamesRemedy(t *testing.T) {
+	t.Parallel()
+	first := startCluster(t, 1)[0]
+	path := filepath.Join(first.cfg.Dir, "STARLING")
+	intact, err := os.ReadFile(path)
+	if err := errors.Join(err, first.Close()); err != nil {
+		t.Fatal(err)
+	}
+	for at := range intact {
+		damaged := bytes.Clone(intact)
+		damaged[at] ^= 2
+		if err := os.WriteFile(path, damaged, 0o600); err != nil {
+			t.Fatal(err)
+		}
+		n, err := Start(t.Context(), first.cfg, zap.NewNop())
+		if err == nil {
+			err = n.Close()
+		}
+		if err == nil || !strings.Contains(err.Error(), "--rejoin-empty") {
+			t.Errorf("with byte %d changed, Start returned %v:\n%s", at, err, damaged)
+		}
 	}
 }
 

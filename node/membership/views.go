@@ -105,6 +105,10 @@ func OpenViews(journal Journal, binder Binder) (*Views, error) {
 	}
 	v := &Views{journal: journal, binder: binder, learning: make(map[uint64]*staggeredEvent), changed: newStaggeredEvent()}
 	if view.Cluster() != (ring.ClusterID{}) {
+		if own, bound := binder.Cluster(); bound && own != view.Cluster() {
+			return nil, fmt.Errorf("the data directory is damaged: it belongs to cluster %s, but holds the layouts of cluster %s: %s",
+				own, view.Cluster(), kv.KeepDirectory)
+		}
 		if err := v.bindCluster(view.Cluster()); err != nil {
 			return nil, fmt.Errorf("stored view: %w", err)
 		}

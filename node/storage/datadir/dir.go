@@ -181,8 +181,8 @@ func (m marker) checkName(path, name string) error {
 	if m.Node == name || m.Former != 0 {
 		return nil
 	}
-	return fmt.Errorf("%w: %s belongs to node %q, but this node is called %q: choose another directory or name",
-		ErrForeign, path, m.Node, name)
+	return fmt.Errorf("%w: %s belongs to node %q, but this node is called %q: choose another directory or name; if both are right, %s",
+		ErrForeign, path, m.Node, name, damagedMarkerAdvice)
 }
 
 func (d *Dir) createMarker(name string, random func() uint64) error {
@@ -306,7 +306,8 @@ func (d *Dir) EnginePath(kind, sentinel string) (string, error) {
 		return path, nil
 	}
 	if state.Kind != kind {
-		return "", fmt.Errorf("data directory: %w: %s contains an engine of kind %q, not %q", ErrForeign, d.path, state.Kind, kind)
+		return "", fmt.Errorf("data directory: %w: %s contains an engine of kind %q, not %q: choose another directory; "+
+			"if it is the right one, %s", ErrForeign, d.path, state.Kind, kind, damagedMarkerAdvice)
 	}
 	_, err := os.Stat(filepath.Join(path, sentinel))
 	if errors.Is(err, fs.ErrNotExist) {

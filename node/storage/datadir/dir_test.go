@@ -141,6 +141,7 @@ func TestDirWithInvalidMarker(t *testing.T) {
 		{"truncated", "}", "", engine.ErrCorrupt, []string{"backup"}},
 		{"no node", `"00000000000000ff"`, `"0000000000000000"`, engine.ErrCorrupt, []string{"the node id or name is missing"}},
 		{"bad id", `"00000000000000ff"`, `"xy"`, engine.ErrCorrupt, []string{"16 hexadecimal digits"}},
+		{"damaged flag", `"format": 1`, `"format": 1, "emptiee": true`, engine.ErrCorrupt, []string{"emptiee", "--rejoin-empty"}},
 		{"later format", `"format": 1`, `"format": 3`, engine.ErrFormat, []string{"format 3", "run the version that wrote it"}},
 	}
 	for _, tt := range tests {

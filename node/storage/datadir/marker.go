@@ -1,6 +1,7 @@
 package datadir
 
 import (
+	"bytes"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
@@ -21,6 +22,10 @@ const (
 	// obsolete data.
 	renewedFormat = 2
 )
+
+// damagedMarkerAdvice ends the errors that damage can cause too. The marker file has no checksum, so a changed value
+// looks like that of another node or release.
+const damagedMarkerAdvice = "the file " + markerName + " is damaged: " + kv.KeepDirectory
 
 // marker is the content of the marker file, which identifies the node that owns a directory and says which
 // files must exist.
@@ -78,7 +83,7 @@ func readMarker(dir string) (marker, error) {
 	m, err := parseMarker(text)
 	switch {
 	case errors.Is(err, engine.ErrFormat):
-		return marker{}, fmt.Errorf("%s: %w: run the version that wrote it", path, err)
+		return marker{}, fmt.Errorf("%s: %w: run the version that wrote it; if this version did, %s", path, err, damagedMarkerAdvice)
 	case err != nil:
 		return marker{}, fmt.Errorf("%s: %w", path, err)
 	}
@@ -91,10 +96,18 @@ func parseMarker(text []byte) (marker, error) {
 		return marker{}, fmt.Errorf("%w: %w", engine.ErrCorrupt, err)
 	}
 	switch {
-	case m.Format != markerFormat && m.Format != renewedFormat:
+	case m.Format > renewedFormat:
 		return marker{}, fmt.Errorf("%w: found format %d, but this version supports up to %d", engine.ErrFormat, m.Format, renewedFormat)
 	case m.NodeID == 0 || m.Node == "":
 		return marker{}, fmt.Errorf("%w: the node id or name is missing", engine.ErrCorrupt)
+	case m.Format < markerFormat:
+		return marker{}, fmt.Errorf("%w: the format is missing", engine.ErrCorrupt)
+	}
+	// A damaged field name would otherwise silently reset its field, such as the warning that the node has lost its data.
+	strict := json.NewDecoder(bytes.NewReader(text))
+	strict.DisallowUnknownFields()
+	if err := strict.Decode(new(marker)); err != nil {
+		return marker{}, fmt.Errorf("%w: %w", engine.ErrCorrupt, err)
 	}
 	return m, nil
 }
