@@ -87,6 +87,7 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 		1798450536002972: "sim: the watcher received an old value from the side of a partition that the other side had removed",
 		1798500510004990: "reap: the cluster's time stepped back during a cycle, and the next cycle waited until it had caught up",
 		1798513159001663: "rebalance: the surviving side of a partition waited forever for the removed side's proposal",
+		1798513159002607: "sim: a query showed both attempts at an increment before their receipts had met",
 	} {
 		if r := Run(t, seed, plan.Config{Watched: true}); r.Failed() {
 			t.Errorf("%s\n%s", why, Explain(t, r))

@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/internal/sim/check"
 	"github.com/starling-kv/starling/internal/sim/plan"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
 )
 
 func (a *attempt) buildTypedRequest() func(*coordinator.Coordinator) result {
@@ -162,7 +163,33 @@ func (w *world) checkQueryResult(r *check.Operation, got coordinator.QueryResult
 		r.Fields[i], r.Result = id, r.Result.With(id)
 	}
 	w.sched.Tracef("#%d looked: %x %v", r.ID, r.Number, r.Fields)
+	if isFinal := r.End == 0; !isFinal && len(h.CheckQuery(r)) > 0 {
+		r.Duplicates = w.sumDuplicates(w.key(r.Key))
+	}
 	w.violations = append(w.violations, h.CheckQuery(r)...)
+}
+
+// sumDuplicates returns how much the retries of increments have added to a counter, according to the receipts on all
+// running nodes. A replica cancels a duplicate only once it has the receipts of both attempts.
+func (w *world) sumDuplicates(counter kv.Key) (sum uint64) {
+	receipts := make(map[kv.Key]kv.Record)
+	collect := func(key kv.Key, r kv.Record, _ uint64) error {
+		if of, _, ok := key.Received(); ok && of == counter {
+			receipts[key] = receipts[key].Merge(r)
+		}
+		return nil
+	}
+	for _, m := range w.machines {
+		if m.process != nil { // an unreadable receipt excuses nothing
+			_ = m.process.Store().ScanLeaves(uint16(w.view.Partition(counter.Hash())), 0, merkle.Leaves-1, kv.Key{}, collect)
+		}
+	}
+	for _, r := range receipts {
+		if attempts := r.Increments(); len(attempts) > 1 {
+			sum += uint64(len(attempts)-1) * uint64(attempts[0].Amount.Whole)
+		}
+	}
+	return sum
 }
 
 // typedKeys reports for each key of the plan whether it holds counters, hash fields or lists, rather than

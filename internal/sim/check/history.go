@@ -46,6 +46,7 @@ type Operation struct {
 	ReplacesAll bool
 
 	Number        uint64 // the counter value that a Query read, or the sequence number that a TakeNumber got
+	Duplicates    uint64 // sum of the repeated increments that a Query may still show, because their receipts are in transit
 	Fields        [plan.HashFields]int
 	Result        IDSet // writes whose values a read returned
 	Deleted       bool  // the read reported a tombstone

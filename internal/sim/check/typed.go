@@ -22,7 +22,7 @@ func (h *History) mustReflect(w, r *Operation) bool {
 }
 
 // checkCounter checks the counter that a query returned. An acknowledged increment must count exactly once,
-// an increment that was reported as not applied must not count, and no increment may count twice.
+// an increment that was reported as not applied must not count, and only r.Duplicates may count twice.
 func (h *History) checkCounter(r *Operation) []Violation {
 	var out []Violation
 	known := uint64(0)
@@ -33,9 +33,9 @@ func (h *History) checkCounter(r *Operation) []Violation {
 		share := r.Number >> (2 * w.Slot) & 3
 		known |= 3 << (2 * w.Slot)
 		switch {
-		case share > 1:
+		case share > 1+r.Duplicates>>(2*w.Slot)&3:
 			out = append(out, NewViolation("count", "query #%d counts #%d %d times", r.ID, w.ID, share))
-		case share == 1 && (w.Begin == 0 || w.Outcome == Failed):
+		case share > 0 && (w.Begin == 0 || w.Outcome == Failed):
 			out = append(out, NewViolation("not applied", "query #%d counts #%d, which was reported as not applied", r.ID, w.ID))
 		case share == 0 && h.mustReflect(w, r):
 			out = append(out, NewViolation("count", "query #%d does not count #%d, which was acknowledged", r.ID, w.ID))
