@@ -114,6 +114,8 @@ func (c *homeCall[T]) run(ctx context.Context, pl quorum.Plan) (none T, err erro
 			if i := findFinalReply(c.attempts, c.homed); i >= 0 {
 				return c.attempts[i].reply, c.attempts[i].err
 			}
+			// A later attempt keeps this reply from the client, but what its replica has executed stays in effect.
+			c.inDoubt = c.inDoubt || c.attempts[a.From].state == attemptReplied && !message.IsRefusal(a.Err)
 		case <-timer.C:
 			c.handleDelay(ctx, pl, timer, delay)
 		case <-c.monitor.Failure():
