@@ -94,6 +94,29 @@ func TestOverloadedHomeIsKept(t *testing.T) {
 	}
 }
 
+// A slow leader executes a request after the sender has moved on to the next replica. That replica knows a newer
+// layout, so the request starts over, and fails. Its error must not claim that nothing was applied.
+func TestReplyOfReplacedHomeLeavesDoubt(t *testing.T) {
+	for name, send := range map[string]func(*node) error{"increment": incrementKey, "procedure": runProcedure} {
+		runWorld(t, 5, func(w *world) {
+			w.hasHomes, w.procedure = true, increment
+			owners := w.owners(cart)
+			addOne.send(owners[0])
+			owners[0].setFault(nodeFault{slow: 350 * time.Millisecond})
+			owners[1].setFault(nodeFault{slow: 200 * time.Millisecond})
+			owners[4].setFault(nodeFault{viewFails: true})
+			owners[1].mustLearn(w.addLayout(5))
+			err := send(owners[4])
+			if got := visibleData(t, owners[0]); got != "2" {
+				t.Fatalf("%s: the key has %q, so the slow leader has not executed the request", name, got)
+			}
+			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown {
+				t.Errorf("%s: got %+v, want an unknown outcome", name, err)
+			}
+		})
+	}
+}
+
 // In a linearizable bucket, failover takes at most half a second when a key's leader stops or its disk hangs.
 // This must hold for the clients of every live node.
 func TestFailedHomeIsReplacedInHalfASecond(t *testing.T) {

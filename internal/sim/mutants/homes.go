@@ -216,6 +216,13 @@ func switchBugs() []plantedBug {
 			new:  "	if len(names) == 0 || hr.Clock.Time().After(hr.switchEnd()) {",
 		},
 		{
+			name: "a replaced home's reply is forgotten", breaks: "not_applied means that nothing was applied",
+			pkg: "./coordinator", test: "TestReplyOfReplacedHomeLeavesDoubt",
+			file: "coordinator/internal/home/call.go",
+			old:  "attemptReplied && !message.IsRefusal(a.Err)",
+			new:  "attemptReplied && false",
+		},
+		{
 			name: "a late receipt lowers a home's counter", breaks: "no number is given twice",
 			pkg: "./kv", test: "TestLateAttemptLeavesHomesCounter",
 			file: "kv/receipt.go",
