@@ -29,8 +29,12 @@ var (
 	quietFlag = flag.Bool("sim.checker", false, "stop at the first failure and print only its seed and checkers")
 )
 
-// TestSim runs consecutive seeds until one violates a guarantee or all have passed. The -sim flags select the
-// seeds. By default it runs only a few, to keep go test fast.
+// maxFailedSeeds ends a timed run early, because more failures than this probably have the same cause.
+const maxFailedSeeds = 20
+
+// TestSim runs consecutive seeds until one violates a guarantee or all have passed. A timed run continues after a
+// failure, so that its hours find more than one bug. The -sim flags select the seeds. By default it runs only a few, to
+// keep go test fast.
 func TestSim(t *testing.T) {
 	if *seedFlag >= 0 {
 		replaySeed(t, uint64(*seedFlag))
@@ -38,6 +42,7 @@ func TestSim(t *testing.T) {
 	}
 	started, printed := time.Now(), time.Now()
 	var sum totals
+	var failed []string
 	defer func() { // also after a failure, so that the scorecard shows how many seeds have run
 		_, _ = fmt.Fprint(os.Stdout, "figure: ")
 		printProgress(&sum, started)
@@ -49,12 +54,19 @@ func TestSim(t *testing.T) {
 			t.Fatalf("caught by %v at seed %d, run %d", r.Checkers(), seed, sum.runs)
 		}
 		if r.Failed() {
-			t.Fatalf("%s", Explain(t, r))
+			failed = append(failed, Explain(t, r))
+			_, _ = fmt.Fprintf(os.Stdout, "broken: seed %d violates %v\n", seed, r.Checkers())
+		}
+		if len(failed) > 0 && *forFlag == 0 || len(failed) == maxFailedSeeds {
+			break
 		}
 		if *forFlag > 0 && time.Since(printed) > 10*time.Second {
 			printed = time.Now()
 			printProgress(&sum, started)
 		}
+	}
+	for _, report := range failed {
+		t.Error(report)
 	}
 }
 
