@@ -271,6 +271,9 @@ func (c *Core) ApplyPlan(ctx context.Context, p rebalance.Plan) error {
 	if p.Prospect.IsGone(c.id) {
 		return errRemovesSelf
 	}
+	if err := c.refreshLayoutsAfterStart(ctx, p); err != nil {
+		return err
+	}
 	if err := c.updateView(p); err != nil {
 		return err
 	}
@@ -283,6 +286,21 @@ func (c *Core) ApplyPlan(ctx context.Context, p rebalance.Plan) error {
 		return nil
 	}
 	return errors.New("a concurrent change request took precedence: run starling cluster to see it")
+}
+
+// refreshLayoutsAfterStart makes a node that the members have not admitted yet sync with a majority before it applies
+// a plan. Its disk may have been rolled back. It could then withdraw a proposal that has since become the cluster's
+// only layout, after which its view and the others' could never be merged.
+func (c *Core) refreshLayoutsAfterStart(ctx context.Context, p rebalance.Plan) error {
+	if c.IsAdmitted() {
+		return nil
+	}
+	members := slices.Clone(c.pendingLayouts.ActiveView().Members())
+	members = slices.DeleteFunc(members, func(m ring.Member) bool { return p.Prospect.IsGone(m.ID) })
+	if synced := len(c.repairs.rebalancer.Poll(ctx, members)); 2*synced <= len(members) && !p.Minority {
+		return fmt.Errorf("this node has just started, and reaches %d of %d members: %w", synced, len(members), errMinority)
+	}
+	return nil
 }
 
 // errNotMember rejects a topology change that was sent to a node outside the cluster. Rebalancing does not

@@ -74,6 +74,13 @@ func layoutBugs() []plantedBug {
 			new:   "	return !removed || len(own) > 0",
 		},
 		{
+			name: "a starting node trusts its layouts", breaks: "the only layout is never withdrawn",
+			file: "node/core/rebalance.go",
+			old:  "	if c.IsAdmitted() {",
+			new:  "	if true {",
+			pkg:  "./internal/sim", test: "TestWatchedRegressionSeeds",
+		},
+		{
 			name: "the removed side's proposal stays", breaks: "every layout change finishes",
 			file: "internal/rebalance/step.go",
 			old:  "	return pending.Proposed() != nil &&",
