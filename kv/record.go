@@ -240,6 +240,16 @@ func (r Record) Attempts(id WriteID) []vclock.Dot {
 	return dots
 }
 
+// WithAttempt notes that the write with the given id was stored under dot, as a merge with the replica that stored it
+// would. If r has replaced that dot, the write's other copies are removed too. It ignores a dot that r does not cover.
+func (r Record) WithAttempt(id WriteID, dot vclock.Dot) Record {
+	if id.IsZero() || !r.Clock.Covers(dot) {
+		return r
+	}
+	r.IDs, r.IDFloor = mergeIDs(r, Record{IDs: []IssuedID{{ID: id, Dots: []vclock.Dot{dot}}}})
+	return r.dropRetries()
+}
+
 // Visible returns the values that a client sees at now, ordered by dot. It omits tombstones and expired
 // values, and returns only the first attempt of each write. The result deleted reports whether the siblings
 // include a delete. The values may share storage with r and must not be modified.

@@ -30,7 +30,6 @@ func (n *Node) serveRedis() {
 		defer cancel()
 		return n.redis.Close(ctx)
 	})
-	n.serving.Go(func() { n.LearnReleases(n.running) })
 	n.serving.Go(func() { n.reportListenerError("redis", n.redis.Serve(n.listeners.redis)) })
 }
 

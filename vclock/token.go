@@ -33,6 +33,35 @@ import (
 type Token struct {
 	Seen, Floor Clock
 	Reap        uint64
+	// Attempts gives the write ids of those dots in Seen that only some replicas had when the token was issued. A
+	// retry may store such a write again under another dot. The id lets the client's next write replace that copy
+	// too, even if the replica with the first dot is unreachable. There are at most [MaxAttempts].
+	Attempts []Attempt
+}
+
+// Attempt is a dot under which the write with the given id was stored.
+type Attempt struct {
+	WriteID [16]byte
+	Dot     Dot
+}
+
+// MaxAttempts limits [Token.Attempts]. That many add about 550 characters to a token's text.
+const MaxAttempts = 16
+
+// AppendAttempts appends the encoding of a list of 1 to [MaxAttempts] attempts.
+func AppendAttempts(dst []byte, all []Attempt) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(all)))
+	for _, a := range all {
+		dst = AppendDot(append(dst, a.WriteID[:]...), a.Dot)
+	}
+	return dst
+}
+
+// ReadAttempts reads what [AppendAttempts] writes.
+func ReadAttempts(r *wire.Reader) []Attempt {
+	all := wire.ReadList(r, 16+9, MaxAttempts, func() Attempt { return Attempt{r.Array16(), ReadDot(r)} })
+	r.RejectIf(len(all) == 0)
+	return all
 }
 
 // Errors returned by [Keyring.Open]. The remedy for all of them is to read the key again and use the new
@@ -46,7 +75,9 @@ var (
 
 const (
 	tokenVersion = 1
-	macSize      = 16
+	// attemptsVersion is the format of a token that ends with [Token.Attempts]. Release 0.3 rejects it.
+	attemptsVersion = 2
+	macSize         = 16
 	// tokenEpoch is how long one signing key is used. A token is valid during the epoch in which it was
 	// signed and during the next, that is, for 30 to 60 days.
 	tokenEpoch = 30 * 24 * time.Hour
@@ -132,6 +163,10 @@ func (k *Keyring) AppendSeal(dst []byte, t Token, bucket, key string) []byte {
 	b = binary.BigEndian.AppendUint32(b, epoch)
 	b = binary.BigEndian.AppendUint32(b, k.bindingHash(bucket, key))
 	b = appendToken(b, t)
+	if len(t.Attempts) > 0 {
+		b[0] = attemptsVersion
+		b = AppendAttempts(b, t.Attempts)
+	}
 	mac := k.signingKey(epoch).computeMAC(b, bucket, key)
 	b = append(b, mac[:]...)
 	return tokenText.AppendEncode(dst, b)
@@ -158,8 +193,9 @@ func (k *Keyring) open(text, bucket, key string) (Token, error) {
 	}
 	body, mac := b[:len(b)-macSize], b[len(b)-macSize:]
 	r := wire.NewReader(body)
-	if v := r.Byte(); v != tokenVersion {
-		return Token{}, fmt.Errorf("%w: unknown version %d", ErrTokenMalformed, v)
+	version := r.Byte()
+	if version != tokenVersion && version != attemptsVersion {
+		return Token{}, fmt.Errorf("%w: unknown version %d", ErrTokenMalformed, version)
 	}
 	epoch := r.Uint32()
 	if r.Uint32() != k.bindingHash(bucket, key) {
@@ -174,6 +210,9 @@ func (k *Keyring) open(text, bucket, key string) (Token, error) {
 		return Token{}, ErrTokenExpired
 	}
 	t := readToken(r)
+	if version == attemptsVersion {
+		t.Attempts = ReadAttempts(r)
+	}
 	if err := r.Close(); err != nil {
 		return Token{}, fmt.Errorf("%w: %w", ErrTokenMalformed, err)
 	}

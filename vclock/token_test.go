@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/base64"
 	"errors"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -29,7 +30,7 @@ func sampleToken() Token {
 }
 
 func sameToken(a, b Token) bool {
-	return a.Seen.Equal(b.Seen) && a.Floor.Equal(b.Floor) && a.Reap == b.Reap
+	return a.Seen.Equal(b.Seen) && a.Floor.Equal(b.Floor) && a.Reap == b.Reap && slices.Equal(a.Attempts, b.Attempts)
 }
 
 // TestTokenText pins token format version 1, because clients keep tokens across upgrades. The long key covers
@@ -49,6 +50,9 @@ func TestTokenRoundTrip(t *testing.T) {
 	ring := keyring(midEpoch)
 	rapid.Check(t, func(t *rapid.T) {
 		token := Token{Seen: clocks().Draw(t, "seen"), Floor: clocks().Draw(t, "floor")}
+		for i := range rapid.IntRange(0, MaxAttempts).Draw(t, "attempts") {
+			token.Attempts = append(token.Attempts, Attempt{[16]byte{15: byte(i)}, Dot{7, 1 << i}})
+		}
 		bucket, key := rapid.String().Draw(t, "bucket"), rapid.String().Draw(t, "key")
 		got, err := ring.Open(ring.Seal(token, bucket, key), bucket, key)
 		if err != nil || !sameToken(got, token) {

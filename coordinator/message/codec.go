@@ -82,7 +82,7 @@ func (r ForwardRequest) Append(dst []byte) []byte {
 	dst = wire.AppendBool(dst, r.Fresh)
 	dst = appendOptions(dst, p.Options)
 	dst = wire.AppendBool(dst, p.Tombstone)
-	dst = wire.AppendBool(dst, p.Overwrite)
+	dst = appendReplacement(dst, &p)
 	dst = append(dst, p.WriteID[:]...)
 	dst = appendCondition(dst, p.Condition)
 	dst = appendToken(dst, p.Token)
@@ -96,6 +96,33 @@ func (r ForwardRequest) Append(dst []byte) []byte {
 		dst = append(dst, noOps[:]...)
 	}
 	return r.Retry.appendTo(binary.BigEndian.AppendUint16(dst, uint16(r.Factors)))
+}
+
+// Flag bits that say what a forwarded write replaces besides the dots in its token. Release 0.3 knows only the first,
+// but tokens have no attempts while a member runs that release.
+const (
+	replacesAll      = 1 << iota // [Put.Overwrite]
+	replacesAttempts             // the token's attempts follow the flags
+)
+
+func appendReplacement(dst []byte, p *Put) []byte {
+	var flags byte
+	if p.Overwrite {
+		flags = replacesAll
+	}
+	if len(p.Token.Attempts) == 0 {
+		return append(dst, flags)
+	}
+	return vclock.AppendAttempts(append(dst, flags|replacesAttempts), p.Token.Attempts)
+}
+
+func readReplacement(rd *wire.Reader) (overwrite bool, attempts []vclock.Attempt) {
+	flags := rd.Byte()
+	rd.RejectIf(flags > replacesAll|replacesAttempts)
+	if flags&replacesAttempts != 0 {
+		attempts = vclock.ReadAttempts(rd)
+	}
+	return flags&replacesAll != 0, attempts
 }
 
 func (t *RetryInfo) appendTo(dst []byte) []byte {
@@ -142,10 +169,12 @@ func DecodeForwardRequest(b []byte) (ForwardRequest, error) {
 	r.FallbackFor = kv.NodeID(rd.Uint64())
 	r.Fresh = rd.Bool()
 	p.Options = readOptions(rd)
-	p.Tombstone, p.Overwrite = rd.Bool(), rd.Bool()
+	p.Tombstone = rd.Bool()
+	overwrite, attempts := readReplacement(rd)
 	p.WriteID = rd.Array16()
 	p.Condition = readCondition(rd)
 	p.Token = readToken(rd)
+	p.Overwrite, p.Token.Attempts = overwrite, attempts
 	p.ContentType = rd.String(maxTextBytes)
 	p.TTL = time.Duration(rd.Uvarint())
 	p.Meta = readMeta(rd)

@@ -231,11 +231,14 @@ var anyMessage = map[string]func(*rapid.T) encodable{
 		if tombstone {
 			value, ttl = []byte{}, 0
 		}
+		attempts := anyList(t, func(t *rapid.T) vclock.Attempt {
+			return vclock.Attempt{WriteID: anyWriteID(t), Dot: vclock.Dot{Actor: 7, Counter: 300}}
+		})
 		return ForwardRequest{
 			Fence: anyFence(t), FallbackFor: kv.NodeID(rapid.Uint64().Draw(t, "for")), Fresh: rapid.Bool().Draw(t, "fresh"),
 			Put: Put{
 				Key: anyKey(t), Options: anyOptions(t), Tombstone: tombstone, Value: value, TTL: ttl,
-				ContentType: anyText(t), Meta: anyMeta(t), Token: vclock.Token{Seen: anyClock(t), Floor: anyClock(t)},
+				ContentType: anyText(t), Meta: anyMeta(t), Token: vclock.Token{Seen: anyClock(t), Floor: anyClock(t), Attempts: attempts},
 				Overwrite: rapid.Bool().Draw(t, "overwrite"), WriteID: anyWriteID(t), Condition: anyCondition(t),
 			},
 		}

@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/sim/plan"
 	"github.com/starling-kv/starling/internal/sim/random"
+	"github.com/starling-kv/starling/internal/sim/virtual"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
 )
@@ -208,18 +209,12 @@ func playLateRetry(t *testing.T, op coordinator.Op, slow, paused int) {
 	t.Helper()
 	s := startRemovalScene(t, kv.Key{Bucket: "lww", Name: "ann"}, bucket.Change{Policy: bucket.LWW})
 	defer s.stop()
-	view, _ := s.newestView()
-	pl, err := quorum.NewPlan(view, s.subject, 3)
-	if err != nil {
-		t.Fatal(err)
-	}
-	replicas := pl.Owners(3)
-	forwarder := slices.IndexFunc(s.machines, func(m *machine) bool { return !slices.Contains(replicas, m.id) })
+	replicas, forwarder := s.findReplicas()
 	s.wait(stepGap)
 	s.net.Pause(replicas[slow], 500*time.Millisecond)
 	s.net.Pause(replicas[paused], stepGap)
 	request := coordinator.Mutation{Key: s.subject, Ops: []coordinator.Op{op}, WriteID: s.newWriteID(10 * time.Second), First: true}
-	err = s.callCoordinator(s.machines[forwarder], func(ctx context.Context, c *coordinator.Coordinator) error {
+	err := s.callCoordinator(s.machines[forwarder], func(ctx context.Context, c *coordinator.Coordinator) error {
 		_, err := c.Mutate(ctx, request)
 		return errors.Join(err, s.writeAgain(ctx, c))
 	})
@@ -228,6 +223,53 @@ func playLateRetry(t *testing.T, op coordinator.Op, slow, paused int) {
 	}
 	s.wait(stepGap)
 	s.runStep(forwarder, s.checkSpared)
+}
+
+// TestDeleteCoversRetryAtOtherReplicas stores a write on a replica that reaches only the node which is not a replica. A
+// client reads the write through that node, and deletes it at the other two replicas. They receive a retry of the write
+// before or after the delete, and must not show it afterwards.
+func TestDeleteCoversRetryAtOtherReplicas(t *testing.T) {
+	for _, retryFirst := range []bool{true, false} {
+		synctest.Test(t, func(t *testing.T) { playDeleteAcrossBridge(t, retryFirst) })
+	}
+}
+
+func playDeleteAcrossBridge(t *testing.T, retryFirst bool) {
+	t.Helper()
+	s := startRemovalScene(t, kv.Key{Bucket: "siblings", Name: "ann"}, bucket.Change{Policy: bucket.Siblings})
+	defer s.stop()
+	replicas, bridge := s.findReplicas()
+	cutOff := func(from kv.NodeID) {
+		s.net.Cut(virtual.Link{From: from, To: replicas[0]}, virtual.Link{From: replicas[0], To: from})
+	}
+	put, remove := coordinator.Put{Key: s.subject, Value: []byte("v"), WriteID: s.newWriteID(0)}, coordinator.Put{Key: s.subject}
+	send := func(at int, p coordinator.Put, w coordinator.Count) {
+		s.runStep(at, func(ctx context.Context, c *coordinator.Coordinator) (err error) {
+			p.W = w
+			_, err = c.Put(ctx, p)
+			return err
+		})
+	}
+	read := func(r coordinator.Count) (got coordinator.GetResult) {
+		s.runStep(bridge, func(ctx context.Context, c *coordinator.Coordinator) (err error) {
+			got, err = c.Get(ctx, coordinator.Get{Key: s.subject, Options: coordinator.Options{R: r}})
+			return err
+		})
+		return got
+	}
+	cutOff(replicas[1])
+	cutOff(replicas[2])
+	send(int(replicas[0])-1, put, coordinator.One)
+	remove.Tombstone, remove.Token = true, read(coordinator.All).Token
+	cutOff(s.machines[bridge].id)
+	if retryFirst {
+		send(bridge, put, coordinator.Quorum)
+	}
+	send(bridge, remove, coordinator.Quorum)
+	send(bridge, put, coordinator.Quorum)
+	if got := read(coordinator.Quorum); len(got.Values) > 0 {
+		t.Errorf("retry first: %t: the deleted value has returned", retryFirst)
+	}
 }
 
 // removalScene is a cluster of four nodes with one key, to which a test sends the attempts at a removal.
@@ -252,6 +294,17 @@ func startRemovalScene(t *testing.T, key kv.Key, properties bucket.Change) *remo
 		return errors.Join(err, s.setItem(ctx, c, hashField(0)))
 	})
 	return s
+}
+
+// findReplicas returns the key's replicas, and the index of the machine that is not one of them.
+func (s *removalScene) findReplicas() (replicas []kv.NodeID, forwarder int) {
+	view, _ := s.newestView()
+	pl, err := quorum.NewPlan(view, s.subject, 3)
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	replicas = pl.Owners(3)
+	return replicas, slices.IndexFunc(s.machines, func(m *machine) bool { return !slices.Contains(replicas, m.id) })
 }
 
 func (s *removalScene) runStep(at int, do func(context.Context, *coordinator.Coordinator) error) {

@@ -214,6 +214,11 @@ func (c *Core) knowsAllUpgraded() bool {
 	return c.store.HasSchema(kv.SchemaLarge) || c.bucketTable.Current().HasSlots()
 }
 
+// areAllUpgraded reports whether no member runs release 0.3, according to this node's disk or the members' last replies.
+func (c *Core) areAllUpgraded() bool {
+	return c.knowsAllUpgraded() || !slices.ContainsFunc(c.otherNodes(), func(m ring.Member) bool { return !c.IsUpgraded(m.ID) })
+}
+
 // allowSlots checks that no member runs release 0.3, which rejects bucket names that end in "~slot". It
 // returns [bucket.ErrOldMember] if a member does. Any other error means that the check could not be
 // completed.
@@ -236,9 +241,9 @@ func (c *Core) allowSlots(ctx context.Context) error {
 	return err
 }
 
-// LearnReleases periodically asks the members which release they run. It returns when all are known to be
+// learnReleases periodically asks the members which release they run. It returns when all are known to be
 // upgraded, or when ctx is done.
-func (c *Core) LearnReleases(ctx context.Context) {
+func (c *Core) learnReleases(ctx context.Context) {
 	for !c.knowsAllUpgraded() && deadline.Sleep(ctx, livenessPollInterval) == nil {
 		CallOthers(ctx, c, capabilityTimeout, func(ctx context.Context, id kv.NodeID) (upgraded bool, err error) {
 			if upgraded = c.upgraded.contains(id); !upgraded {

@@ -55,6 +55,8 @@ type Config struct {
 	//   - atomic changes of more than [kv.MaxPendingWritesOld] records;
 	//   - acknowledging a linearizable write after one round trip instead of two.
 	RequireUpgrade func(context.Context) error
+	// AllUpgraded reports whether all members are already known to run release 0.4 or later. It does not block.
+	AllUpgraded func() bool
 	// Now returns the wall-clock time, which goes into write ids.
 	Now    func() time.Time
 	Random func() uint64

@@ -99,6 +99,20 @@ func (res *Result) StaleOwners() []kv.NodeID {
 	return ids
 }
 
+// findUnsettledAttempts returns the newest attempts at writes that some of the replies lack. An attempt that all replies
+// of a quorum have needs no mention, because every later quorum read meets a replica that knows its write id.
+func (res *Result) findUnsettledAttempts() (all []vclock.Attempt) {
+	for _, write := range slices.Backward(res.Merged.IDs) {
+		for _, dot := range write.Dots {
+			lacksIt := func(r Reply) bool { return r.Err == nil && !slices.Contains(r.Record.Attempts(write.ID), dot) }
+			if len(all) < vclock.MaxAttempts && slices.ContainsFunc(res.Replies, lacksIt) {
+				all = append(all, vclock.Attempt{WriteID: write.ID, Dot: dot})
+			}
+		}
+	}
+	return all
+}
+
 // shortfallError returns the error for a read that too few replicas have replied to.
 func (res *Result) shortfallError(code kv.Code) error {
 	for _, r := range res.Replies {

@@ -54,11 +54,9 @@ func catchingUpError() error {
 // other replicas to learn the write IDs of those writes. Otherwise a late retry of one of them would look
 // new, and could replace newer values.
 //
-// If the read does not find the missing writes, the new write supersedes them anyway. No data is lost: a late
-// retry only appears as a sibling, until a replica that knows its ID is reached.
-//
-// Both alternatives are worse. Refusing the write would let one silent node block it. Carrying write IDs in
-// the client's context token would make that token grow with every write.
+// If the read does not find the missing writes, the new write supersedes them anyway, because refusing it would let
+// one silent node block it. The client's token has the ids that only some replicas knew ([vclock.Token.Attempts]). If it
+// lacks one, no data is lost: a late retry appears as a sibling, until a replica that knows its ID is reached.
 var errUnseen = errors.New("the context covers writes that this replica lacks")
 
 // errExpired says that the key has expired according to the local record. The coordinator must first read other
@@ -105,10 +103,22 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 	}
 	live, seen := in.dropOverwritten(live, live.Told() != 0 && live.HasUnrecordedExpiry(s.Stamp))
 	next, dot := live.Put(s, seen, session, mint, in.forgetBefore(now))
+	next = in.replaceRetries(next)
 	if err := checkKeyLimits(in.Key, base, next, cmp.Or(in.maxSiblings, message.SiblingsMax)); err != nil {
 		return Assignment{}, err
 	}
 	return Assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, nil
+}
+
+// replaceRetries removes from r the other copies of the writes that the client's token replaces, and keeps later
+// retries of those writes from adding new ones.
+func (in *Request) replaceRetries(r kv.Record) kv.Record {
+	for _, a := range in.Token.Attempts {
+		if a.WriteID != in.WriteID {
+			r = r.WithAttempt(a.WriteID, a.Dot)
+		}
+	}
+	return r
 }
 
 // recordExpiry makes an expiry that has passed permanent. Only the key's record says that its collection items

@@ -398,6 +398,13 @@ func retryBugs() []plantedBug {
 			new:  "false && ops[0]",
 		},
 		{
+			name: "a token names no write ids", breaks: "a retry brings nothing back",
+			pkg: "./internal/sim", test: "TestDeleteCoversRetryAtOtherReplicas",
+			file: "coordinator/internal/read/result.go",
+			old:  "len(all) < vclock.MaxAttempts &&",
+			new:  "false &&",
+		},
+		{
 			name: "a retried expiry leaves no id", breaks: spares,
 			pkg: "./internal/sim", test: overtaken,
 			file: "coordinator/internal/write/mutator.go",
