@@ -157,7 +157,9 @@ func (v *KeyVerdicts) checkRead(verdict *Verdict, k *Key, r Read, d expectation)
 			k.Name, at, r.Returned&^d.possible, r.Corrupt)
 	}
 	if back := r.Returned & d.deleted; back != 0 {
-		v.Resurrection.AddViolationf("a read of %s at %v returned the deleted writes %v", k.Name, at, back)
+		first := k.Writes[bits.TrailingZeros64(uint64(back))]
+		v.Resurrection.AddViolationf("a read of %s at %v returned the deleted writes %v; the first ran from %v to %v, acknowledged: %t",
+			k.Name, at, back, first.Start.Round(time.Millisecond), first.End.Round(time.Millisecond), first.Outcome == Acknowledged)
 	}
 	if r.Returned&d.replaced != 0 {
 		v.falseSiblings++
