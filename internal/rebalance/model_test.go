@@ -392,7 +392,7 @@ func TestProposalOfRemovedSideIsReplaced(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := newModelCluster(t)
 		small := rapid.Permutation(c.nodes[:c.first]).Draw(t, "order")[:(c.first-1)/2]
-		var members []ring.Member
+		members := make([]ring.Member, 0, len(small))
 		var received ring.Prospect
 		for i, d := range small {
 			if members = append(members, d.Member); i == 0 || c.drawInt("removed", 2) == 0 {

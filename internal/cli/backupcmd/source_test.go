@@ -351,17 +351,19 @@ type hungDiskTransport struct{}
 
 func (hungDiskTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	w, name := httptest.NewRecorder(), r.URL.Hostname()
+	var body any
 	switch {
 	case r.URL.Path == "/cluster":
-		_ = json.NewEncoder(w).Encode(schema.Cluster{Node: name, Nodes: []schema.Node{{Name: name, Store: "ok"}}})
+		body = schema.Cluster{Node: name, Nodes: []schema.Node{{Name: name, Store: "ok"}}}
 	case name == "n1":
 		<-r.Context().Done()
 		return nil, r.Context().Err()
 	default:
 		look := schema.PartitionTree{Tree: merkle.AppendTree(nil, new(merkle.Tree)), EarlierOwners: []string{"n1"}}
-		_ = json.NewEncoder(w).Encode(schema.BackupTrees{HashVersion: merkle.HashVersion, Partitions: []schema.PartitionTree{look}})
+		body = schema.BackupTrees{HashVersion: merkle.HashVersion, Partitions: []schema.PartitionTree{look}}
 	}
-	return w.Result(), nil
+	err := json.NewEncoder(w).Encode(body)
+	return w.Result(), err
 }
 
 // A backup must bypass a replica whose disk hangs, and return to it once it has restarted.
