@@ -80,6 +80,9 @@ func nodeConfig(dir string) node.Config {
 		Name: "n1", Dir: dir, Listen: "127.0.0.1:0", Admin: "127.0.0.1:0", Peer: "127.0.0.1:0", Gossip: "127.0.0.1:0",
 		Secrets: secret.Set{nodeSecret}, Bootstrap: true, Expect: 1, Partitions: 16, MinFree: 1 << 20, Async: true, MaxValue: 1 << 20,
 		Redis: resp.Settings{Listen: "127.0.0.1:0"},
+		// Without a cache, every read also copies the record's older versions from the engine's tables. The allocations
+		// of a command would then depend on when the engine has flushed.
+		RecordCache: 64 << 20,
 	}
 }
 
