@@ -301,8 +301,8 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 }
 
 // fetchAndCheckDisk calls fetch. If the replica fails, or cannot merge from a member that is up, its own disk may be the
-// reason. The error is then errUnwritable. A replica that has missed nothing is used whatever the state of its disk,
-// because only it has the writes that were made with n=1.
+// reason. The error is then errUnwritable. A replica that succeeds and has missed nothing is used even if its disk is
+// full, because only it has the writes that were made with n=1.
 func (s *Cluster) fetchAndCheckDisk(
 	ctx context.Context, o base.AdminEndpoint, batch []backup.Want, fetch treeFetcher,
 ) (schema.BackupTrees, error) {
