@@ -406,11 +406,11 @@ func TestProposalOfRemovedSideIsReplaced(t *testing.T) {
 		for _, d := range c.nodes {
 			d.mergeProspect(received)
 		}
-		c.nested = maxNesting // no operator intervenes
 		for range c.drawInt("steps before healing", 30) {
 			d, o := c.randomNode(), c.randomNode()
 			c.cuts[[2]kv.NodeID{min(d.ID, o.ID), max(d.ID, o.ID)}] = d != o
 			d.runRebalancer()
+			c.randomAction()
 		}
 		c.healAndCheck()
 	})

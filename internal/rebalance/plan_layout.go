@@ -153,6 +153,10 @@ func (p *planner) planSet() {
 }
 
 func (p *planner) planRemove() {
+	if p.isProposalForeign() {
+		p.planOverride()
+		return
+	}
 	target, current := p.targetLayout(), p.View.Newest()
 	before := len(p.remainingMembers(target))
 	p.markLost(p.namedIDs()...)
@@ -169,6 +173,25 @@ func (p *planner) planRemove() {
 		p.proposeMembers(members)
 		p.setResizeTitle(before, len(members))
 	}
+}
+
+func (p *planner) isProposalForeign() bool {
+	return Situation{View: p.View, Prospect: p.Prospect}.isProposalForeign()
+}
+
+// planOverride removes the named nodes, and overrides a proposal from the removed side of a network partition. A layout
+// that is derived from that proposal would drop the surviving members. [Situation.amendPlan] explains why the proposal
+// cannot be withdrawn.
+func (p *planner) planOverride() {
+	before := len(p.remainingMembers(p.View.Newest()))
+	p.markLost(p.namedIDs()...)
+	next, err := Situation{View: p.View, Prospect: p.plan.Prospect}.overrideProposal(p.Prospect.Proposed)
+	if err != nil {
+		p.refusef("%v", err)
+		return
+	}
+	p.plan.Prospect.Proposed, p.plan.Prospect.Pauses = next, 0
+	p.setResizeTitle(before, len(next.Members()))
 }
 
 // markLost declares the nodes permanently lost.
@@ -214,6 +237,11 @@ func (p *planner) planReplace() {
 // planCancel restores the membership from before the current change. Nodes that the change added leave
 // permanently: immediately if they do not respond, otherwise after handing off the data that they received.
 func (p *planner) planCancel() {
+	if p.isProposalForeign() {
+		p.refusef("layout %d comes from nodes that have been removed, and the cluster replaces it automatically: "+
+			"run starling cluster to see what it waits for", p.Prospect.Proposed.Version())
+		return
+	}
 	roots := p.View.Roots()
 	if len(roots) > 1 {
 		p.refusef("two concurrently created layouts are being merged, which cannot be canceled: wait until that finishes")
@@ -250,7 +278,7 @@ func (p *planner) planCancel() {
 func CanCancel(v ring.View, prospect ring.Prospect) bool {
 	p := &planner{ClusterState: ClusterState{View: v, Prospect: prospect}, plan: Plan{Prospect: prospect}}
 	roots := v.Roots()
-	return len(roots) == 1 && p.membersDiffer(p.targetLayout(), p.remainingMembers(roots[0]))
+	return len(roots) == 1 && !p.isProposalForeign() && p.membersDiffer(p.targetLayout(), p.remainingMembers(roots[0]))
 }
 
 // explainNothingToCancel returns the error text for a cancel that would have no effect.

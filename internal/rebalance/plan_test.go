@@ -490,3 +490,16 @@ func TestCancelOfAReplacement(t *testing.T) {
 		}
 	}
 }
+
+// The side of n4 and n5 has proposed a layout without the others, which have removed n5.
+func TestRequestsDuringProposalOfRemovedSide(t *testing.T) {
+	k := newState(t, "n1 n2 n3 n4 n5", "").afterRequest(t, newRequest(KindLeave, "n1", "n2", "n3"))
+	k.Prospect.Gone = []kv.NodeID{idOf("n5")}
+	if _, err := newRequest(KindCancel).Plan(k); err == nil || CanCancel(k.View, k.Prospect) {
+		t.Error("a cancel can withdraw the proposal, after which the nodes would accept the other side's layouts")
+	}
+	after := k.afterRequest(t, newRequest(KindRemove, "n3"))
+	if got, want := DescribeChange(k.View.Newest(), after.Prospect.Proposed, after.Prospect.IsGone), "n3 and n5 are removed"; got != want {
+		t.Errorf("the change is %q, want %q", got, want)
+	}
+}

@@ -290,7 +290,7 @@ func (s Situation) amendPlan() (Plan, error) {
 // overrideProposal returns a layout that keeps all remaining members, and that wins against the proposed one.
 func (s Situation) overrideProposal(proposed *ring.Layout) (*ring.Layout, error) {
 	members := slices.DeleteFunc(slices.Clone(s.View.Members()), s.isGone)
-	for version := proposed.Version() + 1; ; version++ {
+	for version := max(proposed.Version(), s.View.Newest().Version()) + 1; ; version++ {
 		next, err := ring.Compute(s.View.Cluster(), version, members, s.View.Partitions(), s.View.Newest())
 		if err != nil || !s.View.Knows(next.Hash()) { // an earlier attempt that found no majority has been withdrawn
 			return next, err

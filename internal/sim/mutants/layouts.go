@@ -81,6 +81,13 @@ func layoutBugs() []plantedBug {
 			pkg:  "./internal/sim", test: "TestWatchedRegressionSeeds",
 		},
 		{
+			name: "a removal builds on the removed side's proposal", breaks: "only the named nodes leave",
+			file: "internal/rebalance/plan_layout.go",
+			old:  "	return Situation{View: p.View, Prospect: p.Prospect}.isProposalForeign()",
+			new:  "	return false",
+			pkg:  "./internal/rebalance", test: "TestRequestsDuringProposalOfRemovedSide",
+		},
+		{
 			name: "the removed side's proposal stays", breaks: "every layout change finishes",
 			file: "internal/rebalance/step.go",
 			old:  "	return pending.Proposed() != nil &&",
