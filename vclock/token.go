@@ -45,8 +45,9 @@ type Attempt struct {
 	Dot     Dot
 }
 
-// MaxAttempts limits [Token.Attempts]. That many add about 550 characters to a token's text.
-const MaxAttempts = 16
+// MaxAttempts limits [Token.Attempts]. It exceeds the number of siblings that a key can hold. Each attempt adds about
+// 34 characters to a token's text.
+const MaxAttempts = 128
 
 // AppendAttempts appends the encoding of a list of 1 to [MaxAttempts] attempts.
 func AppendAttempts(dst []byte, all []Attempt) []byte {

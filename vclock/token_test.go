@@ -46,12 +46,22 @@ func TestTokenText(t *testing.T) {
 	}
 }
 
+// TestTokenTextWithAttempts pins token format version 2.
+func TestTokenTextWithAttempts(t *testing.T) {
+	const want = "AgAAArxweJ8TAwAAAAAAAAABBQYAAAAAAAAABAABAAAAAAAAAAmsAqwCyAEBAQAAAAAAAAAAAAAAAAAAAgAAAAAAAAABBVizFnFp535GFFdWc5VmMtc"
+	token := sampleToken()
+	token.Attempts = []Attempt{{[16]byte{0: 1, 15: 2}, Dot{1, 5}}}
+	if got := keyring(midEpoch).Seal(token, "carts", "k"); got != want {
+		t.Errorf("sealed %s, want %s", got, want)
+	}
+}
+
 func TestTokenRoundTrip(t *testing.T) {
 	ring := keyring(midEpoch)
 	rapid.Check(t, func(t *rapid.T) {
 		token := Token{Seen: clocks().Draw(t, "seen"), Floor: clocks().Draw(t, "floor")}
 		for i := range rapid.IntRange(0, MaxAttempts).Draw(t, "attempts") {
-			token.Attempts = append(token.Attempts, Attempt{[16]byte{15: byte(i)}, Dot{7, 1 << i}})
+			token.Attempts = append(token.Attempts, Attempt{[16]byte{15: byte(i)}, Dot{7, 1 << (i % 32)}})
 		}
 		bucket, key := rapid.String().Draw(t, "bucket"), rapid.String().Draw(t, "key")
 		got, err := ring.Open(ring.Seal(token, bucket, key), bucket, key)

@@ -229,47 +229,88 @@ func playLateRetry(t *testing.T, op coordinator.Op, slow, paused int) {
 // client reads the write through that node, and deletes it at the other two replicas. They receive a retry of the write
 // before or after the delete, and must not show it afterwards.
 func TestDeleteCoversRetryAtOtherReplicas(t *testing.T) {
-	for _, retryFirst := range []bool{true, false} {
-		synctest.Test(t, func(t *testing.T) { playDeleteAcrossBridge(t, retryFirst) })
+	for name, c := range map[string]bridgeCase{
+		"retry after the delete":         {},
+		"retry before the delete":        {retryFirst: true},
+		"many newer siblings":            {laterWrites: 90},
+		"restart while a member is down": {restart: true},
+	} {
+		t.Run(name, func(t *testing.T) { synctest.Test(t, c.play) })
 	}
 }
 
-func playDeleteAcrossBridge(t *testing.T, retryFirst bool) {
-	t.Helper()
+// bridgeCase is a variant of [TestDeleteCoversRetryAtOtherReplicas].
+type bridgeCase struct {
+	retryFirst  bool
+	laterWrites int  // how many siblings other clients add before the read
+	restart     bool // whether the reading node has started while another member was down
+}
+
+func (b bridgeCase) play(t *testing.T) {
 	s := startRemovalScene(t, kv.Key{Bucket: "siblings", Name: "ann"}, bucket.Change{Policy: bucket.Siblings})
 	defer s.stop()
 	replicas, bridge := s.findReplicas()
+	isolated, third := int(replicas[0])-1, s.machines[replicas[2]-1]
 	cutOff := func(from kv.NodeID) {
 		s.net.Cut(virtual.Link{From: from, To: replicas[0]}, virtual.Link{From: replicas[0], To: from})
 	}
-	put, remove := coordinator.Put{Key: s.subject, Value: []byte("v"), WriteID: s.newWriteID(0)}, coordinator.Put{Key: s.subject}
-	send := func(at int, p coordinator.Put, w coordinator.Count) {
-		s.runStep(at, func(ctx context.Context, c *coordinator.Coordinator) (err error) {
-			p.W = w
-			_, err = c.Put(ctx, p)
-			return err
-		})
-	}
-	read := func(r coordinator.Count) (got coordinator.GetResult) {
-		s.runStep(bridge, func(ctx context.Context, c *coordinator.Coordinator) (err error) {
-			got, err = c.Get(ctx, coordinator.Get{Key: s.subject, Options: coordinator.Options{R: r}})
-			return err
-		})
-		return got
+	readQuorum := coordinator.All
+	if b.restart {
+		s.wait(stepGap)
+		s.crashMachine(plan.Fault{Kind: plan.Kill}, third)
+		s.crashMachine(plan.Fault{Kind: plan.Kill}, s.machines[bridge])
+		s.wait(stepGap)
+		s.restartMachine(s.machines[bridge])
+		readQuorum = coordinator.Quorum
 	}
 	cutOff(replicas[1])
 	cutOff(replicas[2])
-	send(int(replicas[0])-1, put, coordinator.One)
-	remove.Tombstone, remove.Token = true, read(coordinator.All).Token
+	put := coordinator.Put{Key: s.subject, Value: []byte("v"), WriteID: s.newWriteID(0)}
+	s.sendPut(isolated, put, coordinator.One)
+	s.runStep(isolated, func(ctx context.Context, c *coordinator.Coordinator) error {
+		return s.addSiblings(ctx, c, b.laterWrites)
+	})
+	remove := coordinator.Put{Key: s.subject, Tombstone: true, Token: s.sendGet(bridge, readQuorum).Token}
 	cutOff(s.machines[bridge].id)
-	if retryFirst {
-		send(bridge, put, coordinator.Quorum)
+	if b.restart {
+		s.restartMachine(third)
 	}
-	send(bridge, remove, coordinator.Quorum)
-	send(bridge, put, coordinator.Quorum)
-	if got := read(coordinator.Quorum); len(got.Values) > 0 {
-		t.Errorf("retry first: %t: the deleted value has returned", retryFirst)
+	if b.retryFirst {
+		s.sendPut(bridge, put, coordinator.Quorum)
 	}
+	s.sendPut(bridge, remove, coordinator.Quorum)
+	s.sendPut(bridge, put, coordinator.Quorum)
+	if got := s.sendGet(bridge, coordinator.Quorum); len(got.Values) > 0 {
+		t.Error("the deleted value has returned")
+	}
+}
+
+func (s *removalScene) sendPut(at int, p coordinator.Put, w coordinator.Count) {
+	s.runStep(at, func(ctx context.Context, c *coordinator.Coordinator) (err error) {
+		p.W = w
+		_, err = c.Put(ctx, p)
+		return err
+	})
+}
+
+func (s *removalScene) sendGet(at int, r coordinator.Count) (got coordinator.GetResult) {
+	s.runStep(at, func(ctx context.Context, c *coordinator.Coordinator) (err error) {
+		got, err = c.Get(ctx, coordinator.Get{Key: s.subject, Options: coordinator.Options{R: r}})
+		return err
+	})
+	return got
+}
+
+// addSiblings makes count writes with w=1 that replace nothing.
+func (s *removalScene) addSiblings(ctx context.Context, c *coordinator.Coordinator, count int) error {
+	put := coordinator.Put{Key: s.subject, Value: []byte("sibling"), Options: coordinator.Options{W: coordinator.One}}
+	for i := range count {
+		put.WriteID = s.newWriteID(time.Duration(i) * time.Millisecond)
+		if _, err := c.Put(ctx, put); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // removalScene is a cluster of four nodes with one key, to which a test sends the attempts at a removal.

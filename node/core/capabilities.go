@@ -184,13 +184,45 @@ func (a capability) notReadyError(format string, args ...any) error {
 // member may happen to be down. Each node therefore asks the members for their release in advance, and
 // remembers the replies.
 
-// upgradedMembers is the set of members that ran a later release than 0.3 when they last replied. The zero
-// value is empty, and safe for concurrent use.
-type upgradedMembers struct{ ids sync.Map }
+// release is the result of asking a member which release it runs.
+type release uint8
 
-func (u *upgradedMembers) contains(id kv.NodeID) bool {
-	_, has := u.ids.Load(id)
-	return has
+const (
+	releaseNotAsked release = iota
+	releaseNoReply          // the member has not replied since this node started
+	releaseOld              // 0.3
+	releaseUpgraded         // later than 0.3
+)
+
+// memberReleases holds the last reply of each member. The zero value is empty, and safe for concurrent use.
+type memberReleases struct{ byID sync.Map }
+
+func (m *memberReleases) lookUp(id kv.NodeID) release {
+	value, _ := m.byID.Load(id)
+	r, _ := value.(release)
+	return r
+}
+
+// recordReply notes the result of a query. A failed query does not replace an earlier reply.
+func (m *memberReleases) recordReply(id kv.NodeID, upgraded bool, err error) {
+	switch {
+	case err != nil:
+		m.byID.LoadOrStore(id, releaseNoReply)
+	case upgraded:
+		m.byID.Store(id, releaseUpgraded)
+	default:
+		m.byID.Store(id, releaseOld)
+	}
+}
+
+// acceptAttempts reports whether the members can be expected to accept context tokens that name write attempts, which
+// release 0.3 rejects. A member that has never replied does not count while it is disconnected: such tokens matter most
+// during a network partition, and a wrong guess only makes a client read the key again.
+func (m *memberReleases) acceptAttempts(members []ring.Member, connected func(kv.NodeID) bool) bool {
+	return !slices.ContainsFunc(members, func(member ring.Member) bool {
+		r := m.lookUp(member.ID)
+		return r != releaseUpgraded && (r != releaseNoReply || connected(member.ID))
+	})
 }
 
 // queryRelease asks a member about its release. upgraded is true if the member runs a release after 0.3. all
@@ -198,13 +230,9 @@ func (u *upgradedMembers) contains(id kv.NodeID) bool {
 // queryRelease uses the member's last reply.
 func (c *Core) queryRelease(ctx context.Context, member kv.NodeID) (upgraded, all bool, err error) {
 	upgraded, all, err = c.client.QuerySchema(ctx, member, kv.SchemaLarge)
-	switch {
-	case err != nil && c.upgraded.contains(member):
+	c.releases.recordReply(member, upgraded, err)
+	if err != nil && c.IsUpgraded(member) {
 		return true, false, nil
-	case upgraded:
-		c.upgraded.ids.Store(member, true)
-	case err == nil:
-		c.upgraded.ids.Delete(member)
 	}
 	return upgraded, all, err
 }
@@ -214,9 +242,10 @@ func (c *Core) knowsAllUpgraded() bool {
 	return c.store.HasSchema(kv.SchemaLarge) || c.bucketTable.Current().HasSlots()
 }
 
-// areAllUpgraded reports whether no member runs release 0.3, according to this node's disk or the members' last replies.
-func (c *Core) areAllUpgraded() bool {
-	return c.knowsAllUpgraded() || !slices.ContainsFunc(c.otherNodes(), func(m ring.Member) bool { return !c.IsUpgraded(m.ID) })
+// allowsAttempts reports whether this node may issue context tokens that name write attempts. Unlike [Core.allowLarge],
+// it neither blocks nor changes the format of the disk.
+func (c *Core) allowsAttempts() bool {
+	return c.knowsAllUpgraded() || c.releases.acceptAttempts(c.otherNodes(), c.client.Connected)
 }
 
 // allowSlots checks that no member runs release 0.3, which rejects bucket names that end in "~slot". It
@@ -245,14 +274,19 @@ func (c *Core) allowSlots(ctx context.Context) error {
 // upgraded, or when ctx is done.
 func (c *Core) learnReleases(ctx context.Context) {
 	for !c.knowsAllUpgraded() && deadline.Sleep(ctx, livenessPollInterval) == nil {
-		CallOthers(ctx, c, capabilityTimeout, func(ctx context.Context, id kv.NodeID) (upgraded bool, err error) {
-			if upgraded = c.upgraded.contains(id); !upgraded {
+		replies := CallOthers(ctx, c, capabilityTimeout, func(ctx context.Context, id kv.NodeID) (upgraded bool, err error) {
+			if upgraded = c.IsUpgraded(id); !upgraded {
 				upgraded, _, err = c.queryRelease(ctx, id)
 			}
 			return upgraded, err
 		})
+		for _, r := range replies {
+			if errors.Is(r.Err, errNodeDown) {
+				c.releases.recordReply(r.From.ID, false, r.Err)
+			}
+		}
 	}
 }
 
 // IsUpgraded reports whether a member ran a later release than 0.3 when it last replied to this node.
-func (c *Core) IsUpgraded(member kv.NodeID) bool { return c.upgraded.contains(member) }
+func (c *Core) IsUpgraded(member kv.NodeID) bool { return c.releases.lookUp(member) == releaseUpgraded }

@@ -124,7 +124,7 @@ type Core struct {
 	courier        *rebalance.Syncer
 	feeder         *antientropy.Feeder
 	siblings       siblingTracker
-	upgraded       upgradedMembers
+	releases       memberReleases
 	watches        *watch.Hub
 	pendingLogs    watch.PendingLogs
 	repairs        repairs
@@ -276,7 +276,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 	})
 	c.coordinator = coordinator.New(coordinator.Config{
 		Self: c.id, Cluster: known, Replicas: c.client, Local: c.replica, Repairs: &c.repairs, Clock: c.world.Clock,
-		RequireItems: c.allowItems, RequireLists: c.allowLists, RequireUpgrade: c.allowLarge, AllUpgraded: c.areAllUpgraded,
+		RequireItems: c.allowItems, RequireLists: c.allowLists, RequireUpgrade: c.allowLarge, AllowsAttempts: c.allowsAttempts,
 		OnResume: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
 		Log: c.world.Log.Named("coordinator"),
 	}, c.opts.Runner)

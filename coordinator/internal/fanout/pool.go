@@ -55,8 +55,8 @@ type Config struct {
 	//   - atomic changes of more than [kv.MaxPendingWritesOld] records;
 	//   - acknowledging a linearizable write after one round trip instead of two.
 	RequireUpgrade func(context.Context) error
-	// AllUpgraded reports whether all members are already known to run release 0.4 or later. It does not block.
-	AllUpgraded func() bool
+	// AllowsAttempts reports whether context tokens may name write attempts, which release 0.3 rejects. It does not block.
+	AllowsAttempts func() bool
 	// Now returns the wall-clock time, which goes into write ids.
 	Now    func() time.Time
 	Random func() uint64

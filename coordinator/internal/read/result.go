@@ -99,18 +99,28 @@ func (res *Result) StaleOwners() []kv.NodeID {
 	return ids
 }
 
-// findUnsettledAttempts returns the newest attempts at writes that some of the replies lack. An attempt that all replies
-// of a quorum have needs no mention, because every later quorum read meets a replica that knows its write id.
-func (res *Result) findUnsettledAttempts() (all []vclock.Attempt) {
+// maxReplacedAttempts limits how many overwritten writes a token names. Without it, every read of a busy key from a
+// lagging replica would return a token of several kilobytes.
+const maxReplacedAttempts = 16
+
+// findUnsettledAttempts returns the attempts at writes that some of the replies lack. An attempt that all replies of a
+// quorum have needs no mention, because every later quorum read meets a replica that knows its write id. The
+// values that the client receives come first, followed by the newest overwritten ones.
+func (res *Result) findUnsettledAttempts() []vclock.Attempt {
+	var live, replaced []vclock.Attempt
 	for _, write := range slices.Backward(res.Merged.IDs) {
 		for _, dot := range write.Dots {
+			list, limit := &replaced, maxReplacedAttempts
+			if res.Merged.Holds(dot) {
+				list, limit = &live, vclock.MaxAttempts
+			}
 			lacksIt := func(r Reply) bool { return r.Err == nil && !slices.Contains(r.Record.Attempts(write.ID), dot) }
-			if len(all) < vclock.MaxAttempts && slices.ContainsFunc(res.Replies, lacksIt) {
-				all = append(all, vclock.Attempt{WriteID: write.ID, Dot: dot})
+			if len(*list) < limit && slices.ContainsFunc(res.Replies, lacksIt) {
+				*list = append(*list, vclock.Attempt{WriteID: write.ID, Dot: dot})
 			}
 		}
 	}
-	return all
+	return append(live, replaced[:min(len(replaced), vclock.MaxAttempts-len(live))]...)
 }
 
 // shortfallError returns the error for a read that too few replicas have replied to.

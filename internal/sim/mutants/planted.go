@@ -401,8 +401,22 @@ func retryBugs() []plantedBug {
 			name: "a token names no write ids", breaks: "a retry brings nothing back",
 			pkg: "./internal/sim", test: "TestDeleteCoversRetryAtOtherReplicas",
 			file: "coordinator/internal/read/result.go",
-			old:  "len(all) < vclock.MaxAttempts &&",
+			old:  "len(*list) < limit &&",
 			new:  "false &&",
+		},
+		{
+			name: "a token names only the newest write ids", breaks: "a retry brings nothing back",
+			pkg: "./internal/sim", test: "TestDeleteCoversRetryAtOtherReplicas",
+			file: "coordinator/internal/read/result.go",
+			old:  "if res.Merged.Holds(dot) {",
+			new:  "if false {",
+		},
+		{
+			name: "a member that is down keeps write ids out of tokens", breaks: "a retry brings nothing back",
+			pkg: "./internal/sim", test: "TestDeleteCoversRetryAtOtherReplicas",
+			file: "node/core/capabilities.go",
+			old:  "(r != releaseNoReply || connected(member.ID))",
+			new:  "true",
 		},
 		{
 			name: "a retried expiry leaves no id", breaks: spares,
