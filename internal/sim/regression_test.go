@@ -90,6 +90,7 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 		1798513159002607: "sim: a query showed both attempts at an increment before their receipts had met",
 		1798513159003600: "coordinator: a change of the layout made a request forget that a slow home had executed it",
 		1798515115001659: "core: a node with a rolled-back disk withdrew a proposal that had become the only layout",
+		1798531504502743: "sim: a tombstone lifetime of zero selected the default of a day",
 	} {
 		if r := Run(t, seed, plan.Config{Watched: true}); r.Failed() {
 			t.Errorf("%s\n%s", why, Explain(t, r))

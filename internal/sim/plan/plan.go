@@ -98,7 +98,9 @@ func Draw(seed uint64, cfg Config) Plan {
 		Chapter: time.Duration(1+rng.IntN(200)) * time.Millisecond, Scrub: time.Hour,
 		ReapEvery: time.Duration(200+rng.IntN(3000)) * time.Millisecond,
 		Reap: reap.Rules{
-			After: time.Duration(rng.IntN(1000)) * time.Millisecond, FoldEntries: 1 + rng.IntN(4), FoldTotals: 1, FoldQuiet: time.Second,
+			// Zero would select the default of a day, with which a partition is scanned only every ten minutes.
+			After:       time.Duration(max(1, rng.IntN(1000))) * time.Millisecond,
+			FoldEntries: 1 + rng.IntN(4), FoldTotals: 1, FoldQuiet: time.Second,
 			// A tombstone is not garbage-collected until its write ID is older than IDMemory. The final
 			// checks need the tombstones, and may run only after minutes of recovery. One hour outlasts any
 			// run.
