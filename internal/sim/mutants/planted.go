@@ -402,7 +402,7 @@ func retryBugs() []plantedBug {
 			pkg: "./internal/sim", test: "TestDeleteCoversRetryAtOtherReplicas",
 			file: "coordinator/internal/read/result.go",
 			old:  "len(*list) < limit &&",
-			new:  "false &&",
+			new:  "limit == 0 &&",
 		},
 		{
 			name: "a token names only the newest write ids", breaks: "a retry brings nothing back",
