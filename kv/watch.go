@@ -14,6 +14,9 @@ const startBits = 22
 // is the value of the node's restart counter.
 func FirstMoment(start uint64) Moment { return Moment(start << (64 - startBits)) }
 
+// SharesStart reports whether a node assigned both sequence numbers without a restart in between.
+func (m Moment) SharesStart(other Moment) bool { return (m^other)>>(64-startBits) == 0 }
+
 // News notifies watchers that a node has stored a change to a record.
 type News struct {
 	Key    Key // key of the changed record, which may be that of a collection item

@@ -91,6 +91,7 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 		1798513159003600: "coordinator: a change of the layout made a request forget that a slow home had executed it",
 		1798515115001659: "core: a node with a rolled-back disk withdrew a proposal that had become the only layout",
 		1798531504502743: "sim: a tombstone lifetime of zero selected the default of a day",
+		1798531862018414: "watch: a change counted as delivered, although the node that reported it first had lost it",
 	} {
 		if r := Run(t, seed, plan.Config{Watched: true}); r.Failed() {
 			t.Errorf("%s\n%s", why, Explain(t, r))

@@ -312,7 +312,8 @@ func (e logEntry) size() int {
 }
 
 // origin identifies the node that first reported a version of a record, and the sequence number of that
-// report. A client whose cursor has reached this number for this node has already received that version.
+// report. A client whose cursor has reached this number for this node has already received that version,
+// unless the node has dropped the record since (see [feed.mayHaveDropped]).
 type origin struct {
 	node     kv.NodeID
 	at       kv.Moment

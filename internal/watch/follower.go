@@ -200,8 +200,9 @@ func (f *feed) awaitReady(ctx context.Context) error {
 // received a newer value from elsewhere, for example on an earlier connection, and its cursor does not show
 // that. So if a logged value might be older than the client's, the key is read again for this client.
 type logReader struct {
-	logIndex int // index of the next entry to read in the log of events; -1 if not determined yet
-	from     int // index in the log of events at which the client started reading
+	logIndex   int    // index of the next entry to read in the log of events; -1 if not determined yet
+	from       int    // index in the log of events at which the client started reading
+	fromCursor Cursor // the client's cursor at that time
 	// since is when the client started to read the shared log of events, by a logical clock. Values that were
 	// fetched from the replicas before then may be older than those that the client already has.
 	since tick
@@ -244,7 +245,7 @@ func (f *feed) readLog(r *follower) (events []*Event, c Cursor, lacking []kv.Nod
 		if lacking = f.findLagging(&c, r.now, func(m *member) kv.Moment { return m.logStart }); len(lacking) > 0 {
 			return nil, c, lacking, nil
 		}
-		r.logReader = logReader{logIndex: f.dropped, from: f.dropped, since: f.ticks, reread: make(map[string]tick)}
+		r.logReader = logReader{logIndex: f.dropped, from: f.dropped, fromCursor: c, since: f.ticks, reread: make(map[string]tick)}
 	}
 	end := f.dropped + len(f.log)
 	for ; r.logIndex < end; r.logIndex++ {
@@ -320,11 +321,20 @@ func (f *feed) isDelivered(c Cursor, o origin) bool {
 // same writes earlier, and the client has received those reports.
 func (f *feed) isDeliveredViaOthers(r *follower, c Cursor, all *change) bool {
 	for _, o := range all.origins {
-		if o.logIndex < r.from && !f.isDelivered(c, o) {
+		sentFromLog := o.logIndex >= r.from && !f.isDelivered(r.fromCursor, o)
+		if !sentFromLog && (!f.isDelivered(c, o) || f.mayHaveDropped(c, o, all.key)) {
 			return false
 		}
 	}
 	return true
+}
+
+// mayHaveDropped reports whether the node that reported a change may have lost the record in a restart, or handed it off
+// in a rebalancing. A scan of that node then moves the cursor c past the change without delivering it, so the client
+// depends on the reports of the other replicas.
+func (f *feed) mayHaveDropped(c Cursor, o origin, key kv.Key) bool {
+	restarted := !positionOf(c.Delivered, o.node).SharesStart(o.at)
+	return restarted || !slices.Contains(f.w.nodes.Owners(key.Bucket, f.w.nodes.Partition(key)), o.node)
 }
 
 // findLagging returns the reachable nodes that have changes which the client has missed. For each node, it

@@ -26,6 +26,7 @@ type cluster struct {
 	reads   int
 	scanned func(kv.NodeID, ScanRequest, *ScanReply) error // if set, may modify or fail the reply to a scan
 	down    kv.NodeID                                      // this member fails every request
+	former  kv.NodeID                                      // this member is no longer a replica of any key
 	delay   time.Duration                                  // how long the next read sleeps after it has fetched the value
 }
 
@@ -90,7 +91,9 @@ func (*cluster) Members() []kv.NodeID { return []kv.NodeID{1, 2, 3} }
 
 func (*cluster) Partitions() int { return 1 }
 
-func (c *cluster) Owners(string, uint16) []kv.NodeID { return c.Members() }
+func (c *cluster) Owners(string, uint16) []kv.NodeID {
+	return slices.DeleteFunc(c.Members(), func(id kv.NodeID) bool { return id == c.former })
+}
 
 func (*cluster) Partition(kv.Key) uint16 { return 0 }
 
@@ -426,4 +429,32 @@ func TestHeartbeatDespiteOtherKeysChanging(t *testing.T) {
 			t.Errorf("%d heartbeats in a minute", v.batches)
 		}
 	})
+}
+
+// Member 1 reports a change first. A client resumes with a cursor that has passed the change only for that member. If the
+// member may have dropped the record, the cursor can come from a scan that found nothing.
+func TestChangeThatItsFirstReporterDropped(t *testing.T) {
+	for name, tc := range map[string]struct {
+		position kv.Moment
+		former   kv.NodeID
+		want     int
+	}{
+		"still stored":      {position: start + 1},
+		"lost in a restart": {position: kv.FirstMoment(1), want: 1},
+		"handed off":        {position: start + 1, former: 1, want: 1},
+	} {
+		withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
+			c.former = tc.former
+			var first, resumed client
+			before := c.cursor()
+			go first.watch(ctx, w, before, nil)
+			c.write()
+			c.write("k")
+			go resumed.watch(ctx, w, before.advanceNode(1, tc.position), nil)
+			c.write()
+			if got := len(resumed.history); got != tc.want {
+				t.Errorf("%s: got %d events, want %d", name, got, tc.want)
+			}
+		})
+	}
 }

@@ -17,6 +17,20 @@ func watchBugs() []plantedBug {
 			pkg:  "./internal/sim", test: "TestWatchedRegressionSeeds",
 		},
 		{
+			name: "a cursor vouches for a change that a restart lost", breaks: "a watcher is notified of every change",
+			file: "internal/watch/follower.go",
+			old:  "return restarted ||",
+			new:  "return restarted && false ||",
+			pkg:  "./internal/watch", test: "TestChangeThatItsFirstReporterDropped",
+		},
+		{
+			name: "a cursor vouches for a record that was handed off", breaks: "a watcher is notified of every change",
+			file: "internal/watch/follower.go",
+			old:  "return restarted ||",
+			new:  "return restarted || false &&",
+			pkg:  "./internal/watch", test: "TestChangeThatItsFirstReporterDropped",
+		},
+		{
 			name: "a new disk's first records get old numbers", breaks: "sequence numbers grow when a disk is replaced",
 			file: "node/storage/starts.go",
 			old:  "r.raiseFloor(r.nextSeq())",
