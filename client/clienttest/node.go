@@ -207,6 +207,8 @@ func (w watchNodes) Partition(key kv.Key) uint16 { return uint16(w.view.Partitio
 
 func (watchNodes) Owners(string, uint16) []kv.NodeID { return []kv.NodeID{self} }
 
+func (w watchNodes) SettledLayout() uint64 { return w.view.Digest() }
+
 func (w watchNodes) Changes(ctx context.Context, _ kv.NodeID, req watch.ChangesRequest) (watch.ChangesReply, error) {
 	return w.node.watches.Changes(ctx, req)
 }

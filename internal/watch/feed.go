@@ -189,6 +189,7 @@ func (f *feed) restartMember(m *member, now kv.Moment) {
 // A key that another goroutine is reading has to wait for that read. Otherwise an older state could be logged
 // after a newer one.
 func (f *feed) logChanges(ctx context.Context, id kv.NodeID, changes []*change, done func()) error {
+	layout := f.w.nodes.SettledLayout()
 	for {
 		mine, theirs, reported, ready := f.digests.claimReads(changes, f.w.store.Now().UnixMilli())
 		began := f.beginReads()
@@ -203,7 +204,7 @@ func (f *feed) logChanges(ctx context.Context, id kv.NodeID, changes []*change, 
 				done()
 			}
 		})
-		f.digests.releaseReads(id, mine, events)
+		f.digests.releaseReads(id, layout, mine, events)
 		if err != nil || len(theirs) == 0 {
 			return err
 		}
@@ -317,7 +318,8 @@ func (e logEntry) size() int {
 type origin struct {
 	node     kv.NodeID
 	at       kv.Moment
-	logIndex int // where the event for this record version is in the feed's log
+	logIndex int    // where the event for this record version is in the feed's log
+	layout   uint64 // result of [Nodes.SettledLayout] at the time of the report
 	// expires is when the key or one of its values expires, in Unix milliseconds; 0 means never. An expiry
 	// does not change the record. So a report of the same record after this time announces the expiry, and
 	// must not be dropped as a duplicate.
@@ -390,9 +392,9 @@ func (d *digestCache) findOrigins(c *change, now int64) (all []origin, reads boo
 // releaseReads records that the caller has finished reading the changed keys, so that other goroutines may
 // read them. events holds the result for each change, or is nil if the reads failed.
 //
-// If a change produced an event, the cache remembers that the given node reported it first, and later reports
-// of it count as duplicates. Otherwise the next report causes another read.
-func (d *digestCache) releaseReads(node kv.NodeID, changes []*change, events []*Event) {
+// If a change produced an event, the cache remembers that the given node reported it first, under the given
+// ring layout. Later reports of it count as duplicates. Otherwise the next report causes another read.
+func (d *digestCache) releaseReads(node kv.NodeID, layout uint64, changes []*change, events []*Event) {
 	if len(changes) == 0 {
 		return
 	}
@@ -404,7 +406,7 @@ func (d *digestCache) releaseReads(node kv.NodeID, changes []*change, events []*
 			continue
 		}
 		for _, digest := range c.digests {
-			d.recent[0][digest] = origin{node: node, at: c.at, logIndex: c.logIndex, expires: events[i].expires}
+			d.recent[0][digest] = origin{node: node, at: c.at, logIndex: c.logIndex, layout: layout, expires: events[i].expires}
 		}
 	}
 	if len(d.recent[0]) > maxDigests {

@@ -332,9 +332,12 @@ func (f *feed) isDeliveredViaOthers(r *follower, c Cursor, all *change) bool {
 // mayHaveDropped reports whether the node that reported a change may have lost the record in a restart, or handed it off
 // in a rebalancing. A scan of that node then moves the cursor c past the change without delivering it, so the client
 // depends on the reports of the other replicas.
+//
+// It is not enough that the node is a replica now: it may have handed the record off, and become its replica again.
 func (f *feed) mayHaveDropped(c Cursor, o origin, key kv.Key) bool {
 	restarted := !positionOf(c.Delivered, o.node).SharesStart(o.at)
-	return restarted || !slices.Contains(f.w.nodes.Owners(key.Bucket, f.w.nodes.Partition(key)), o.node)
+	rebalanced := o.layout == 0 || o.layout != f.w.nodes.SettledLayout()
+	return restarted || rebalanced || !slices.Contains(f.w.nodes.Owners(key.Bucket, f.w.nodes.Partition(key)), o.node)
 }
 
 // findLagging returns the reachable nodes that have changes which the client has missed. For each node, it

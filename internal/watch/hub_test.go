@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -28,6 +29,7 @@ type cluster struct {
 	down    kv.NodeID                                      // this member fails every request
 	former  kv.NodeID                                      // this member is no longer a replica of any key
 	delay   time.Duration                                  // how long the next read sleeps after it has fetched the value
+	layout  atomic.Uint64                                  // result of SettledLayout
 }
 
 // start is every fake node's sequence number before its first change.
@@ -39,6 +41,7 @@ func withHub(t *testing.T, test func(context.Context, *cluster, *Hub)) {
 	synctest.Test(t, func(t *testing.T) {
 		t.Helper()
 		c := &cluster{last: make(map[string]kv.News), changed: make(chan struct{})}
+		c.layout.Store(1)
 		w := New(c, c, newFakeStore(), new(PendingLogs), nil)
 		defer w.Close()
 		test(t.Context(), c, w)
@@ -96,6 +99,8 @@ func (c *cluster) Owners(string, uint16) []kv.NodeID {
 }
 
 func (*cluster) Partition(kv.Key) uint16 { return 0 }
+
+func (c *cluster) SettledLayout() uint64 { return c.layout.Load() }
 
 func (c *cluster) changesAfter(since kv.Moment) (news []kv.News, until kv.Moment, changed <-chan struct{}) {
 	c.mu.Lock()
@@ -437,19 +442,25 @@ func TestChangeThatItsFirstReporterDropped(t *testing.T) {
 	for name, tc := range map[string]struct {
 		position kv.Moment
 		former   kv.NodeID
+		layouts  [2]uint64 // the settled layout at the time of the change, and when the client resumes
 		want     int
 	}{
-		"still stored":      {position: start + 1},
-		"lost in a restart": {position: kv.FirstMoment(1), want: 1},
-		"handed off":        {position: start + 1, former: 1, want: 1},
+		"still stored":                    {position: start + 1, layouts: [2]uint64{1, 1}},
+		"lost in a restart":               {position: kv.FirstMoment(1), layouts: [2]uint64{1, 1}, want: 1},
+		"handed off":                      {position: start + 1, layouts: [2]uint64{1, 1}, former: 1, want: 1},
+		"handed off, and a replica again": {position: start + 1, layouts: [2]uint64{1, 3}, want: 1},
+		"a rebalancing has begun":         {position: start + 1, layouts: [2]uint64{1, 0}, want: 1},
+		"reported during a rebalancing":   {position: start + 1, layouts: [2]uint64{0, 0}, want: 1},
 	} {
 		withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
 			c.former = tc.former
+			c.layout.Store(tc.layouts[0])
 			var first, resumed client
 			before := c.cursor()
 			go first.watch(ctx, w, before, nil)
 			c.write()
 			c.write("k")
+			c.layout.Store(tc.layouts[1])
 			go resumed.watch(ctx, w, before.advanceNode(1, tc.position), nil)
 			c.write()
 			if got := len(resumed.history); got != tc.want {

@@ -29,6 +29,15 @@ func (w watchAdapter) Owners(bucket string, partition uint16) []kv.NodeID {
 	return w.views.Current().Owners(ring.Partition(partition), cmp.Or(properties.N, w.opts.Defaults.N, 3))
 }
 
+// SettledLayout returns the digest of the ring layout, or 0 if another layout is active or proposed too.
+func (w watchAdapter) SettledLayout() uint64 {
+	view := w.pendingLayouts.PendingView()
+	if len(view.Active()) != 1 {
+		return 0
+	}
+	return view.Digest()
+}
+
 // Changes asks a member for its recent changes. A request to this node bypasses the network.
 func (w watchAdapter) Changes(ctx context.Context, to kv.NodeID, req watch.ChangesRequest) (watch.ChangesReply, error) {
 	if to == w.id {

@@ -26,8 +26,15 @@ func watchBugs() []plantedBug {
 		{
 			name: "a cursor vouches for a record that was handed off", breaks: "a watcher is notified of every change",
 			file: "internal/watch/follower.go",
-			old:  "return restarted ||",
-			new:  "return restarted || false &&",
+			old:  "|| rebalanced ||",
+			new:  "|| rebalanced || false &&",
+			pkg:  "./internal/watch", test: "TestChangeThatItsFirstReporterDropped",
+		},
+		{
+			name: "a cursor vouches for a replica that left and returned", breaks: "a watcher is notified of every change",
+			file: "internal/watch/follower.go",
+			old:  "|| rebalanced ||",
+			new:  "|| rebalanced && false ||",
 			pkg:  "./internal/watch", test: "TestChangeThatItsFirstReporterDropped",
 		},
 		{
