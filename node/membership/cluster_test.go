@@ -4,12 +4,14 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"net"
 	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/hashicorp/memberlist"
 	"go.uber.org/goleak"
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
@@ -66,6 +68,16 @@ type node struct {
 	views     *membership.Views
 	transport *membershiptest.Transport
 	logs      *observer.ObservedLogs
+
+	startsSlowly bool // whether the node uses a slowTransport
+}
+
+// slowTransport delays the start of memberlist, which asks for the address both before and after it starts to listen.
+type slowTransport struct{ memberlist.NodeAwareTransport }
+
+func (s slowTransport) FinalAdvertiseAddr(ip string, port int) (net.IP, int, error) {
+	time.Sleep(4 * time.Second)
+	return s.NodeAwareTransport.FinalAdvertiseAddr(ip, port)
 }
 
 // addNode creates node number i with an empty disk and the given nodes as seeds. It does not start the node.
@@ -103,7 +115,9 @@ func (n *node) tryStart() error {
 	if n.transport, err = n.w.net.Listen(n.addr); err != nil {
 		return err
 	}
-	n.cfg.Transport = n.transport
+	if n.cfg.Transport = n.transport; n.startsSlowly {
+		n.cfg.Transport = slowTransport{n.transport}
+	}
 	n.Gossip, err = membership.Start(n.cfg, n.views)
 	return err
 }

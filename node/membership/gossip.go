@@ -135,6 +135,7 @@ func (g *Gossip) startMemberlist() error {
 	if g.list, err = memberlist.Create(lc); err != nil {
 		return errors.Join(fmt.Errorf("start gossip: %w", err), g.transport.Shutdown())
 	}
+	g.transport.startAccepting()
 	return nil
 }
 

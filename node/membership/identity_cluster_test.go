@@ -2,6 +2,7 @@ package membership_test
 
 import (
 	"errors"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -76,6 +77,23 @@ func TestNameOfADeadMember(t *testing.T) {
 		n.Close()
 		nodes[1].start()
 		w.waitFor(10*time.Second, "the name's rightful holder is back", func() bool { return allAlive(nodes...) })
+	})
+}
+
+// A member returns at its old address with an empty disk, and the others contact it while it is still starting. They must
+// learn of the attempt before the node exits, because starling doctor tells the operator about it.
+func TestMemberReturnsEmptyWhileItIsContacted(t *testing.T) {
+	inWorld(t, func(w *world) {
+		nodes := w.startCluster(3)
+		nodes[2].Close()
+		empty := w.addNode(3)
+		empty.cfg.ID, empty.startsSlowly = 0xb3, true
+		requireFatal(w, empty.start(), "n3", 0xa3)
+		empty.Close()
+		w.sleep(time.Second)
+		if names := append(nodes[0].NameConflicts(time.Minute), nodes[1].NameConflicts(time.Minute)...); !slices.Contains(names, "n3") {
+			t.Errorf("the members report conflicts over the names %q, want n3", names)
+		}
 	})
 }
 

@@ -24,8 +24,11 @@ type guardedTransport struct {
 	known    preauth.KnownSources // addresses that this node has dialed successfully
 	pool     *preauth.Pool
 
-	done    chan struct{}
-	relayed sync.WaitGroup
+	// startAccepting lets incoming connections through to memberlist. They wait until it is called, because
+	// memberlist starts to listen before it has added this node to the state that it sends.
+	startAccepting func()
+	done           chan struct{}
+	relayed        sync.WaitGroup
 
 	mu     sync.Mutex
 	open   map[*guardedConn]bool
@@ -40,7 +43,7 @@ func newGuardedTransport(inner memberlist.NodeAwareTransport) *guardedTransport 
 		open:               make(map[*guardedConn]bool),
 	}
 	g.pool = preauth.New(maxStreams, &g.known)
-	g.relayed.Go(g.relayStreams)
+	g.startAccepting = sync.OnceFunc(func() { g.relayed.Go(g.relayStreams) })
 	return g
 }
 
@@ -117,8 +120,9 @@ func (g *guardedTransport) Shutdown() error {
 	for _, c := range open {
 		_ = c.Close() // the connection is unusable afterwards, even if Close fails
 	}
-	// Stop relayStreams only after the underlying transport, whose listeners may be blocked handing it a
-	// connection.
+	// relayStreams must run until the underlying transport has stopped, whose listeners may be blocked handing
+	// it a connection.
+	g.startAccepting()
 	err := g.NodeAwareTransport.Shutdown()
 	close(g.done)
 	g.relayed.Wait()

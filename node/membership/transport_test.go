@@ -37,6 +37,7 @@ func TestTransportLimitsConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &pipeTransport{streams: make(chan net.Conn)}
 		g := newGuardedTransport(p)
+		g.startAccepting()
 		defer g.Shutdown()
 		open := func() (near, taken net.Conn) {
 			near, far := net.Pipe()
@@ -72,6 +73,7 @@ func TestTransportShutdownClosesConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &pipeTransport{streams: make(chan net.Conn)}
 		g := newGuardedTransport(p)
+		g.startAccepting()
 		near, far := net.Pipe()
 		p.streams <- far // memberlist never accepts this connection
 		own, err := g.DialTimeout("x", time.Minute)
