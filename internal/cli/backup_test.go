@@ -9,10 +9,8 @@ import (
 	"maps"
 	"net/http"
 	"net/url"
-	"os"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -25,6 +23,7 @@ import (
 	"github.com/starling-kv/starling/internal/cli/backupcmd"
 	"github.com/starling-kv/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/trials"
@@ -49,7 +48,7 @@ type backupCluster struct {
 func startBackupCluster(t *testing.T, repairs node.RepairOptions) *backupCluster {
 	t.Helper()
 	c := &backupCluster{t: t, nodes: make([]*node.Node, 3), repository: t.TempDir()}
-	plan := devcluster.Plan{Nodes: 3, PortBase: freePortBase(t)}
+	plan := devcluster.Plan{Nodes: 3, PortBase: clustertest.FreePortBase(t, 3)}
 	for i, n := range plan.AllNodes() {
 		c.configs = append(c.configs, node.Config{
 			Name: n.Name, Dir: t.TempDir(), Listen: n.Listen, Admin: n.Admin, Peer: n.Peer, Gossip: n.Gossip,
@@ -601,22 +600,4 @@ func (c *backupCluster) listSet(path string) (members []string) {
 		}
 		query = "&after=" + url.QueryEscape(string(page.Next))
 	}
-}
-
-// portRangesTried counts the ranges of ports that freePortBase has tried.
-var portRangesTried atomic.Int32
-
-// freePortBase returns the start of a range of ports that a development cluster can use. Successive calls try
-// different ranges, so that a parallel test does not take the ports of a node that is starting or stopped.
-func freePortBase(t *testing.T) int {
-	t.Helper()
-	const first, size, ranges = 10000, 400, 54
-	for range ranges {
-		portBase := first + (os.Getpid()+size*int(portRangesTried.Add(1)))%(size*ranges)
-		if devcluster.CheckPorts(t.Context(), devcluster.Plan{Nodes: 3, PortBase: portBase}.AllNodes()) == nil {
-			return portBase
-		}
-	}
-	t.Fatal("no free ports")
-	return 0
 }

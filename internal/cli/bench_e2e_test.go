@@ -16,13 +16,14 @@ import (
 	"github.com/starling-kv/starling/bench/lab"
 	"github.com/starling-kv/starling/internal/cli/admincmd"
 	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 // A cluster that bench starts with --own is stopped after the run.
 func TestBenchOwnCluster(t *testing.T) {
 	t.Setenv(roleVar, "real")
 	t.Setenv("XDG_RUNTIME_DIR", shortDir(t))
-	portBase := strconv.Itoa(freePortBase(t))
+	portBase := strconv.Itoa(clustertest.FreePortBase(t, 3))
 	args := []string{"--own=2", "--port-base=" + portBase, "-o", "json", "--set=log-level=error"}
 	for range 2 { // the second run needs the ports of the first to be free
 		var got bench.Result
@@ -48,7 +49,7 @@ func TestBenchCompare(t *testing.T) {
 	dir := t.TempDir()
 	report := filepath.Join(dir, "report.json")
 	r := starling(t, "", "bench", "compare", "--rounds=2", "--seconds=0.2", "--settle=100ms", "--warm-up=0s", "--keys=50", "--overwrites=0",
-		"--only=echo,skeleton,starling", "--rows=reads,mix-4", "--port-base="+strconv.Itoa(freePortBase(t)),
+		"--only=echo,skeleton,starling", "--rows=reads,mix-4", "--port-base="+strconv.Itoa(clustertest.FreePortBase(t, 3)),
 		"--dir="+dir, "--json="+report, "--svg="+filepath.Join(dir, "report.svg"))
 	if r.code != 0 || strings.Count(r.err, "round 2 of 2") != 8 {
 		t.Fatalf("%+v", r)
@@ -84,7 +85,7 @@ func benchTrial(t *testing.T, report any, args ...string) {
 	t.Setenv("XDG_RUNTIME_DIR", shortDir(t))
 	quick := []string{
 		"--keys=50", "--connections=4", "--warm-up=0s", "--duration=300ms", "-o", "json", "--set=durability=async",
-		"--dir=" + t.TempDir(), "--port-base=" + strconv.Itoa(freePortBase(t)),
+		"--dir=" + t.TempDir(), "--port-base=" + strconv.Itoa(clustertest.FreePortBase(t, 3)),
 	}
 	r := starling(t, "", slices.Concat([]string{"bench"}, args, quick)...)
 	if err := json.Unmarshal([]byte(r.out), report); err != nil || r.code != 0 {

@@ -18,6 +18,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 	"github.com/starling-kv/starling/node"
 )
 
@@ -44,7 +45,7 @@ func startDevWithRole(t *testing.T, role string, args ...string) *devRun {
 	t.Setenv(roleVar, role)
 	t.Setenv("XDG_RUNTIME_DIR", shortDir(t))
 	t.Setenv("STARLING_ZONE", "of somebody else")
-	d := &devRun{t: t, base: freePortBase(t), ended: make(chan result, 1)}
+	d := &devRun{t: t, base: clustertest.FreePortBase(t, 3), ended: make(chan result, 1)}
 	ctx, stop := context.WithCancel(t.Context())
 	d.stop = stop
 	out, printed := io.Pipe()

@@ -13,13 +13,14 @@ import (
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 	"github.com/starling-kv/starling/node"
 )
 
 // The commands slowlog, hotkeys and log-level cover all nodes through any one, and name a node that is down.
 func TestDiagnosticCommands(t *testing.T) {
 	t.Parallel()
-	plan := devcluster.Plan{Nodes: 2, PortBase: freePortBase(t)}
+	plan := devcluster.Plan{Nodes: 2, PortBase: clustertest.FreePortBase(t, 2)}
 	audited, auditLines := observer.New(zap.InfoLevel)
 	nodes := make([]*node.Node, plan.Nodes)
 	for i, p := range plan.AllNodes() {

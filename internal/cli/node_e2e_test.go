@@ -19,13 +19,14 @@ import (
 	"github.com/starling-kv/starling/internal/cli/datacmd"
 	"github.com/starling-kv/starling/internal/cli/labcmd"
 	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 // TestRealCluster runs commands against a real node in a child process.
 func TestRealCluster(t *testing.T) {
 	t.Setenv(roleVar, "real")
 	t.Setenv("XDG_RUNTIME_DIR", shortDir(t))
-	plan := devcluster.Plan{Nodes: 1, PortBase: freePortBase(t)}
+	plan := devcluster.Plan{Nodes: 1, PortBase: clustertest.FreePortBase(t, 1)}
 	home := t.TempDir()
 	program := labcmd.NewProgram(&base.Env{Stderr: io.Discard, Now: time.Now})
 	node, err := program.Start(t.Context(), plan, home, program.Serve(plan, nil))

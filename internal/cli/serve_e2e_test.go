@@ -26,6 +26,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 // nodeProcess is a real node in a child process, with a reader for its log.
@@ -43,7 +44,7 @@ type nodeProcess struct {
 // the test reads the log from the given reader.
 func startNodeProcess(t *testing.T, in io.Reader, out *os.File, attributes *syscall.SysProcAttr, args ...string) *nodeProcess {
 	t.Helper()
-	n := devcluster.Plan{Nodes: 1, PortBase: freePortBase(t)}.AllNodes()[0]
+	n := devcluster.Plan{Nodes: 1, PortBase: clustertest.FreePortBase(t, 1)}.AllNodes()[0]
 	s := &nodeProcess{Node: n, t: t, dir: t.TempDir(), log: bufio.NewScanner(in)}
 	s.Cmd = exec.CommandContext(t.Context(), os.Args[0], append([]string{
 		"serve", "--bootstrap", "--name=n1", "--dir=" + s.dir,

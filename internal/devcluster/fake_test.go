@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"math/rand/v2"
 	"net"
 	"net/http"
 	"os"
@@ -17,6 +16,8 @@ import (
 	"time"
 
 	"go.uber.org/goleak"
+
+	"github.com/starling-kv/starling/internal/devcluster/porttest"
 )
 
 // roleVar is the environment variable that makes the test binary act as a fake node or a supervisor, instead
@@ -110,14 +111,10 @@ func fakeConfig(p Plan, h Workspace, beacon string, behaviors map[string]string)
 // freePlan returns a Plan for the given number of nodes, all of whose ports are free.
 func freePlan(t *testing.T, nodes int) Plan {
 	t.Helper()
-	for range 100 {
-		p := Plan{Nodes: nodes, PortBase: 10000 + rand.IntN(20000)}
-		if CheckPorts(t.Context(), p.AllNodes()) == nil {
-			return p
-		}
-	}
-	t.Fatal("no free ports")
-	return Plan{}
+	base := porttest.Reserve(t, func(base int) bool {
+		return CheckPorts(t.Context(), Plan{Nodes: nodes, PortBase: base}.AllNodes()) == nil
+	})
+	return Plan{Nodes: nodes, PortBase: base}
 }
 
 // testCluster is a cluster of fake nodes that runs during one test.

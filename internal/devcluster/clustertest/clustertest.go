@@ -15,11 +15,11 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/devcluster/porttest"
 )
 
 // BinaryVariable is the environment variable that names an existing starling binary. If it is set, [Main]
@@ -298,25 +298,11 @@ func Send(method, address, target, body string) (status int, text string) {
 	return resp.StatusCode, string(data)
 }
 
-// portAttempts counts the port ranges tried so far, so that parallel tests never choose the same range.
-var portAttempts atomic.Int32
-
-// FreePortBase returns the first port of a range in which all ports for the given number of nodes are free.
-// The environment variable CHAOS_PORTS sets the port at which the search begins. By default it searches below
-// the kernel's ephemeral ports, because an outgoing connection could otherwise take the port of a stopped
-// node.
+// FreePortBase reserves a range in which all ports for the given number of nodes are free, and returns its port base.
+// See [porttest.Reserve].
 func FreePortBase(t *testing.T, nodes int) int {
 	t.Helper()
-	first, step, bases, offset := 20000, 400, 30, os.Getpid()
-	if base, err := strconv.Atoi(os.Getenv("CHAOS_PORTS")); err == nil {
-		first, step, bases, offset = base, 20, 25, -1
-	}
-	for range bases {
-		plan := devcluster.Plan{Nodes: nodes, PortBase: first + (offset+int(portAttempts.Add(1)))%bases*step}
-		if devcluster.CheckPorts(t.Context(), plan.AllNodes()) == nil {
-			return plan.PortBase
-		}
-	}
-	t.Fatalf("no free ports at or above %d", first)
-	return 0
+	return porttest.Reserve(t, func(base int) bool {
+		return devcluster.CheckPorts(t.Context(), devcluster.Plan{Nodes: nodes, PortBase: base}.AllNodes()) == nil
+	})
 }
