@@ -76,6 +76,9 @@ func (c *doctorCluster) awaitFindings(t *testing.T, want ...string) {
 		}
 		pause(t, 500*time.Millisecond)
 	}
+	for _, n := range c.nodes {
+		t.Logf("log of %s (running: %t):\n%s", n.Name, n.Running(), n.Log())
+	}
 	t.Fatalf("starling doctor does not report exactly %q:\n%s", want, out)
 }
 
