@@ -23,6 +23,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/resp"
+	"github.com/starling-kv/starling/node/resp/lua"
 )
 
 // redisAddress and adminURL are the Redis address and the admin URL of the node that the tests share.
@@ -61,6 +62,8 @@ func testOnNode(m *testing.M) (code int, err error) {
 		return 1, err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+	// The results must not depend on the speed of the machine. Package lua tests the time limit, in virtual time.
+	lua.DefaultLimits.Time = time.Minute
 	n, err := node.Start(context.Background(), nodeConfig(dir), zap.NewNop())
 	if err != nil {
 		return 1, err
