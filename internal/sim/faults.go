@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/internal/sim/check"
 	"github.com/starling-kv/starling/internal/sim/plan"
 	"github.com/starling-kv/starling/internal/sim/random"
@@ -334,8 +335,28 @@ func (w *world) isReplacementForgotten(m *machine) bool {
 	return slices.ContainsFunc(w.machines, lost) && !slices.ContainsFunc(w.machines, knows)
 }
 
-// handleQuit stops a process that has asked to exit. Unless the node was removed or replaced, or a disk has
-// failed, the exit is a violation.
+// mayYieldToReplaced reports whether a process on m's old data directory is running, and may be connected to a node that
+// does not know of the replacement. That node rejects m like any second process with the same ID.
+func (w *world) mayYieldToReplaced(m *machine) bool {
+	if m.replaced == nil || m.replaced.process == nil {
+		return false
+	}
+	generation := m.replaced.process.Tracker().Generation()
+	return slices.ContainsFunc(w.machines, func(o *machine) bool {
+		return o != m && o.process != nil && !o.process.Tracker().IsReplaced(m.id, generation)
+	})
+}
+
+// isExitAllowed reports whether a process may exit for the given reason although its node was not removed.
+func (w *world) isExitAllowed(m *machine, why error) bool {
+	isReplaced := w.machines[m.index] != m
+	// A node with a failed disk cannot save the fact that a peer has a new data directory, and so may mistake the
+	// peer's new process for an outdated one and make it exit.
+	hasDiskFailed := slices.ContainsFunc(w.machines, (*machine).hasDiskFailure)
+	return isReplaced || hasDiskFailed || errors.Is(why, recovery.ErrOtherProcess) && w.mayYieldToReplaced(m)
+}
+
+// handleQuit stops a process that has asked to exit, and reports a violation if it had no good reason.
 func (m *machine) handleQuit(start int, why error) {
 	m.w.sched.Post(m.name+" quits", func(uint64) {
 		m.w.sched.Schedule(m.w.sched.Now(), m.name+" quits", func() {
@@ -354,14 +375,8 @@ func (m *machine) handleQuit(start int, why error) {
 				w.history.ReunitedAt = w.history.NextSeq()
 			}
 			m.crash(loseNothing, true)
-			if gone {
-				return
-			}
-			// A node must not exit for any other reason. The exception is when some node's disk has failed.
-			// That node cannot save the fact that a peer has a new data directory, and so may mistake the
-			// peer's new process for an outdated one and make it exit.
-			if m.w.machines[m.index] == m && !slices.ContainsFunc(m.w.machines, (*machine).hasDiskFailure) {
-				m.w.violatef("identity", "%s exited unexpectedly: %v", m.name, why)
+			if !gone && !w.isExitAllowed(m, why) {
+				w.violatef("identity", "%s exited unexpectedly: %v", m.name, why)
 			}
 		})
 	})
