@@ -128,6 +128,43 @@ func TestChanges(t *testing.T) {
 	}
 }
 
+// A watcher's scan skips a damaged record, and the change feed drops reports whose digest it has seen. A repair that
+// restores the very same record must therefore be reported with another digest.
+func TestRepairOfDamageIsReportedAsNewVersion(t *testing.T) {
+	for name, isUnreadable := range map[string]bool{"the record is unreadable": true, "the record has vanished": false} {
+		disk, at := memory.New(), slot("0")
+		s := open(t, disk, options(1))
+		if err := s.EnableWatch(); err != nil {
+			t.Fatal(err)
+		}
+		_, since, _, err := s.Changes(t.Context(), "bucket", 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		store := func(c storage.Change) {
+			done := make(chan error, 1)
+			apply := func(kv.Record, uint64) (storage.Change, error) { return c, nil }
+			if err := s.Submit(storage.Update{Slot: at, Repair: true, Apply: apply, Done: func(err error) { done <- err }}); err != nil {
+				t.Fatal(err)
+			}
+			if err := <-done; err != nil {
+				t.Fatal(err)
+			}
+		}
+		store(storage.Change{Record: mustRecord("v")})
+		if isUnreadable {
+			damageRecord(t, s, disk, 0)
+		} else {
+			loseRecord(t, disk, at, []kv.Slot{at})
+		}
+		store(storage.Change{Record: mustRecord("v"), AfterDamage: !isUnreadable})
+		changes, _, _, err := s.Changes(t.Context(), "bucket", since)
+		if err != nil || len(changes) != 2 || changes[0].Digest == changes[1].Digest {
+			t.Errorf("%s: got the changes %+v, %v; want two with different digests", name, changes, err)
+		}
+	}
+}
+
 // A new disk may receive records before any watcher contacts it. A watcher whose cursor is from the node's former disk
 // must find them.
 func TestFirstWatchAfterDiskReplacement(t *testing.T) {

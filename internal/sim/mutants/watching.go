@@ -14,7 +14,7 @@ func watchBugs() []plantedBug {
 			file: "node/storage/changelog.go",
 			old:  "x.damaged || x.change.AfterDamage",
 			new:  "false",
-			pkg:  "./internal/sim", test: "TestWatchedRegressionSeeds",
+			pkg:  "./node/storage", test: "TestRepairOfDamageIsReportedAsNewVersion",
 		},
 		{
 			name: "a cursor vouches for a change that a restart lost", breaks: "a watcher is notified of every change",
