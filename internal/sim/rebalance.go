@@ -57,12 +57,12 @@ func (w *world) startChange(f plan.Fault) (heal func()) {
 	return heal
 }
 
-// isLastRemaining reports whether m is the only machine that is expected to be running and to be a member
-// once the pending topology changes finish.
+// isLastRemaining reports whether m is the only member that is expected to keep running. A node that is only in
+// a proposed layout does not count, because it cannot accept changes, and needs a member to finish its join.
 func (w *world) isLastRemaining(m *machine) bool {
 	view, prospect := w.newestView()
 	return !slices.ContainsFunc(w.machines, func(o *machine) bool {
-		return o != m && !o.writtenOff && isMember(view.Ahead(prospect), o.id)
+		return o != m && !o.writtenOff && isMember(view, o.id) && !prospect.IsGone(o.id)
 	})
 }
 
