@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/kv"
 )
 
 // contactLoop keeps this node in touch with all others, because memberlist forgets a dead node entirely after
@@ -186,6 +188,9 @@ type staleTracker struct {
 type announcement struct {
 	start   uint64
 	address string
+	// outdates is the ID that memberlist listed under the name when the announcement arrived. A later node
+	// may reuse the name with a lower restart counter, and the announcement says nothing about that node.
+	outdates kv.NodeID
 }
 
 // noteAnnouncement records that the named node has announced a restart.
@@ -218,7 +223,7 @@ func (d *staleTracker) noteListing(name string, listed bool) {
 func (d *staleTracker) staleAddress(p Peer) (address string, stale bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if l := d.newer[p.gossipName()]; l.start > p.Start {
+	if l := d.newer[p.gossipName()]; l.outdates == p.ID && l.start > p.Start {
 		return l.address, true
 	}
 	return p.Address, d.unlisted[p.gossipName()]

@@ -64,7 +64,7 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	// Memberlist's incarnation numbers restart with each process, so it may discard this announcement of a
 	// restart as a duplicate of an old one. Schedule a state exchange with the node in case that happens.
 	if before, ok := roster.findByName(n.Name); ok && before.State == Alive && before.Start < m.start {
-		d.stale.noteAnnouncement(n.Name, announcement{m.start, n.Address()})
+		d.stale.noteAnnouncement(n.Name, announcement{start: m.start, address: n.Address(), outdates: before.ID})
 		notify.Set(d.contactsChanged)
 	}
 	return nil

@@ -320,7 +320,8 @@ func TestRemovedNodeLayoutIsIgnored(t *testing.T) {
 }
 
 // A new node reuses the name and address of a removed node. All members must see it promptly, even though the
-// removed node had reached a higher incarnation number in memberlist.
+// removed node had reached a higher incarnation number in memberlist. They must also stop contacting it, even
+// though the removed node had restarted more often.
 func TestNameIsUsedAgain(t *testing.T) {
 	for _, c := range []struct {
 		name  string
@@ -348,6 +349,8 @@ func TestNameIsUsedAgain(t *testing.T) {
 				w.waitFor(10*time.Second, "the members have a layout", func() bool { return allAgree(members...) })
 				former.start()
 				w.waitFor(10*time.Second, "all nodes see each other", func() bool { return allAgree(nodes[:4]...) && allAlive(nodes[:4]...) })
+				former.kill()
+				former.start()
 				w.sleep(time.Minute)
 				removed.Store(true)
 				if c.leave {
@@ -362,9 +365,21 @@ func TestNameIsUsedAgain(t *testing.T) {
 				if w.sleep(time.Minute); next.hasLogged("must stop") {
 					t.Errorf("the new node has stopped: %v", fatalOf(next))
 				}
+				before := countContacts(members...)
+				if w.sleep(time.Minute); countContacts(members...) != before {
+					t.Errorf("the members started %d state exchanges in an idle minute, want 0", countContacts(members...)-before)
+				}
 			})
 		})
 	}
+}
+
+// countContacts returns how many state exchanges the nodes have started, apart from memberlist's periodic ones.
+func countContacts(nodes ...*node) (total uint64) {
+	for _, n := range nodes {
+		total += n.Stats().Contacts
+	}
+	return total
 }
 
 // A new node can take over the name of the member that it replaces. The new node starts three times:
