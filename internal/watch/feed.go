@@ -37,6 +37,7 @@ type feed struct {
 	// inFlight is the set of batches of changed keys that are still being read. Each batch is identified by
 	// the logical time at which it began.
 	inFlight map[tick]struct{}
+	polls    uint64 // number of polls of members that have begun
 }
 
 // tick is a reading of the logical clock that orders a feed's reads of changed keys.
@@ -65,6 +66,8 @@ type member struct {
 	logEnd     kv.Moment // the feed's log has all of the node's changes up to this sequence number
 	polledUpTo kv.Moment // the next poll requests the changes after this sequence number
 	floor      kv.Moment // the node's first change that it still has; earlier ones were lost with a former disk
+	latest     kv.Moment // the node's current sequence number, according to its last reply
+	latestPoll uint64    // value of feed.polls with which the poll for that reply began; 0 if there was no reply
 	cancel     context.CancelFunc
 }
 
@@ -137,7 +140,8 @@ func (f *feed) followMember(ctx context.Context, id kv.NodeID, m *member, late b
 func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late bool) error {
 	f.w.yieldToSim("ask", uint64(id))
 	f.mu.Lock()
-	since := m.polledUpTo
+	f.polls++
+	since, poll := m.polledUpTo, f.polls
 	f.mu.Unlock()
 	pollCtx, cancel := context.WithTimeout(ctx, pollWait+pollGrace)
 	defer cancel()
@@ -146,7 +150,7 @@ func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late boo
 	if err != nil {
 		return err
 	}
-	f.update(func() { m.floor = r.Floor })
+	f.update(func() { m.floor, m.latest, m.latestPoll = r.Floor, r.Until, poll })
 	switch {
 	case since == 0 && !late:
 		f.restartMember(m, r.Until)

@@ -45,6 +45,7 @@ func (w *Hub) Follow(ctx context.Context, q Query, c Cursor, send func(events []
 	}
 	c.Partial = false
 	follower := &follower{w: w, f: f, q: q, c: c, start: c, logReader: logReader{logIndex: -1}, now: q.Now && c.IsZero(), owesCursor: true}
+	follower.resumed = resumePoint{positions: c.Delivered.Merge(c.Until), polls: f.pollCount()}
 	follower.send = func(events []*Event, c Cursor) error {
 		follower.sentAt, follower.owesCursor = time.Now(), c.Partial
 		err := send(events, c)
@@ -69,6 +70,8 @@ type follower struct {
 	q     Query
 	c     Cursor
 	start Cursor // cursor with which this connection started
+	// resumed is where the client resumed its watch. It is zero once the client has started over.
+	resumed resumePoint
 	// now is true if the client wants only future changes, and not the existing keys ([Query.Now]). A node
 	// that is not in the client's cursor yet is then followed from its latest change on.
 	now     bool
@@ -83,6 +86,10 @@ type follower struct {
 
 // runOnce sends the client its next batch of events, or waits for one.
 func (r *follower) runOnce(ctx context.Context) {
+	if r.f.isAheadOfMember(r.resumed) {
+		r.startOver()
+		return
+	}
 	events, c, lacking, changed := r.f.readLog(r)
 	if len(lacking) > 0 || len(r.c.Until) > 0 {
 		r.logReader = logReader{logIndex: -1}
@@ -151,13 +158,46 @@ func (r *follower) catchUpByScan(ctx context.Context, lacking []kv.NodeID) {
 	case err == nil:
 		r.backoff = 0
 	case errors.Is(err, errMustReset):
-		// On a reset event, the client discards all that it has received. So start over, and send the
-		// existing keys too.
-		r.c, r.now = Cursor{}, false
-		_ = r.send([]*Event{{Reset: true}}, r.c)
+		r.startOver()
 	default:
 		r.backOff(ctx)
 	}
+}
+
+// startOver sends the client a reset event. The client then discards all that it has received, so it must be sent the
+// existing keys too.
+func (r *follower) startOver() {
+	r.c, r.now, r.resumed, r.logReader = Cursor{}, false, resumePoint{}, logReader{logIndex: -1}
+	_ = r.send([]*Event{{Reset: true}}, r.c)
+}
+
+// resumePoint holds the sequence numbers in the cursor with which a client connected, and the number of polls that the
+// feed had begun by then.
+type resumePoint struct {
+	positions Positions
+	polls     uint64
+}
+
+func (f *feed) pollCount() uint64 {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.polls
+}
+
+// isAheadOfMember reports whether a client has resumed from a sequence number that a member has not reached. That happens
+// if the member's disk was rolled back or replaced, and no node has noticed, as in a restore of all disks from snapshots.
+// The member then uses sequence numbers again, and the client would take its new changes for delivered ones.
+//
+// Only a poll that began after the client connected is evidence. The cursor may be newer than any earlier reply.
+func (f *feed) isAheadOfMember(p resumePoint) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for id, m := range f.members {
+		if m.latestPoll > p.polls && m.latest < positionOf(p.positions, id) {
+			return true
+		}
+	}
+	return false
 }
 
 // backOff sleeps after a failure, longer each time, and sends a heartbeat if one is due.

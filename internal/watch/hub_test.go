@@ -105,7 +105,8 @@ func (c *cluster) SettledLayout() uint64 { return c.layout.Load() }
 func (c *cluster) changesAfter(since kv.Moment) (news []kv.News, until kv.Moment, changed <-chan struct{}) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return slices.Clone(c.news[max(since, start)-start:]), start + kv.Moment(len(c.news)), c.changed
+	until = start + kv.Moment(len(c.news))
+	return slices.Clone(c.news[min(max(since, start), until)-start:]), until, c.changed
 }
 
 func (c *cluster) Changes(ctx context.Context, member kv.NodeID, req ChangesRequest) (ChangesReply, error) {
@@ -163,6 +164,7 @@ type client struct {
 	history []string // all received values, in order
 	query   Query
 	batches int
+	resets  int
 }
 
 func (v *client) watch(ctx context.Context, w *Hub, from Cursor, before func()) {
@@ -175,6 +177,7 @@ func (v *client) watch(ctx context.Context, w *Hub, from Cursor, before func()) 
 		for _, e := range events {
 			if e.Reset {
 				clear(v.latest)
+				v.resets++
 				continue
 			}
 			v.latest[e.Key] = string(e.Result.Values[0].Data)
@@ -468,4 +471,37 @@ func TestChangeThatItsFirstReporterDropped(t *testing.T) {
 			}
 		})
 	}
+}
+
+// All disks were restored from snapshots, so the members use sequence numbers again that the watcher has passed.
+func TestCursorAheadOfTheMembersIsReset(t *testing.T) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
+		var v client
+		go v.watch(ctx, w, c.cursor().advanceNode(1, 100).advanceNode(2, 100).advanceNode(3, 100), nil)
+		c.write("a")
+		c.write("b")
+		time.Sleep(3 * pollWait)
+		v.checkUpToDate(t, c)
+		if v.resets != 1 {
+			t.Errorf("the watcher got %d resets, want 1", v.resets)
+		}
+	})
+}
+
+// A cursor from another node may be newer than all that this node has heard from a member.
+func TestCursorAheadOfTheLastPollIsNotReset(t *testing.T) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
+		var first, resumed client
+		go first.watch(ctx, w, c.cursor(), nil)
+		c.write("a")
+		c.setDown(2)
+		c.write("b")
+		go resumed.watch(ctx, w, c.cursor(), nil)
+		c.write()
+		c.setDown(0)
+		time.Sleep(3 * pollWait)
+		if synctest.Wait(); resumed.resets != 0 {
+			t.Errorf("the watcher got %d resets, want 0", resumed.resets)
+		}
+	})
 }
