@@ -161,6 +161,16 @@ func (v View) Contains(other View) bool {
 	return !slices.ContainsFunc(other.retired, func(h Hash) bool { return !v.isRetired(h) })
 }
 
+// Overrules reports whether v has completed the change to a layout that old has withdrawn (see [View.Withdraw]). That is
+// so if v uses a newer layout that old has retired, and has itself retired every layout that old uses. A merge of the two
+// would lose that layout, and may leave no active layout at all.
+func (v View) Overrules(old View) bool {
+	if len(old.active) == 0 || slices.ContainsFunc(old.active, func(l *Layout) bool { return !v.isRetired(l.hash) }) {
+		return false
+	}
+	return slices.ContainsFunc(v.active, func(l *Layout) bool { return old.isRetired(l.hash) && l.version > old.Newest().version })
+}
+
 // Without returns a copy of v that omits each active layout for which has returns true. Use it to avoid
 // sending a peer the layouts that the peer already has.
 func (v View) Without(has func(Hash) bool) View {

@@ -109,7 +109,11 @@ func (d *modelNode) setView(next ring.View, err error) {
 
 func (d *modelNode) mergeState(v ring.View, p ring.Prospect) {
 	d.mergeProspect(p)
-	if !d.view.Contains(v) && !d.prospect.Foreign(d.view, v, d.ID) {
+	switch _, member := d.view.Member(d.ID); {
+	case d.view.Contains(v) || d.prospect.Foreign(d.view, v, d.ID):
+	case !member && v.Overrules(d.view):
+		d.setView(v, nil)
+	default:
 		d.setView(d.view.Merge(v))
 	}
 	d.mergeProspect(p)
@@ -413,6 +417,36 @@ func TestProposalOfRemovedSideIsReplaced(t *testing.T) {
 			c.randomAction()
 		}
 		c.healAndCheck()
+	})
+}
+
+// A member withdraws its proposal, and loses its disk when only a node outside the cluster knows of the withdrawal. The
+// members complete the change. That node must still be able to join.
+func TestWithdrawalThatOnlyANonMemberKnows(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		c := newModelCluster(t)
+		order := rapid.Permutation(c.nodes[:c.first]).Draw(t, "order")
+		wiped, other, joiner, outsider := order[0], order[1], c.nodes[c.first], c.nodes[c.first+1]
+		proposed, err := wiped.view.Succeed(append(slices.Clone(wiped.view.Members()), joiner.Member))
+		if err != nil {
+			t.Fatal(err)
+		}
+		other.mergeProspect(ring.Prospect{Proposed: proposed})
+		wiped.withdrawProposal(proposed)
+		outsider.mergeState(wiped.knownLayouts())
+		wiped.view, outsider.up, outsider.lost = other.view, false, true
+		for _, d := range c.nodes {
+			d.syncWith(other)
+		}
+		c.healAndCheck()
+		outsider.up, outsider.lost = true, false
+		if !other.submit(ChangeRequest{Kind: KindJoin, Nodes: []string{outsider.Name}}) {
+			t.Fatalf("the join was refused:%v", c)
+		}
+		c.healAndCheck()
+		if !outsider.isActiveMember() {
+			t.Fatalf("%s has not joined:%v", outsider.Name, c)
+		}
 	})
 }
 

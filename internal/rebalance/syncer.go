@@ -195,7 +195,7 @@ func (k layoutState) deltaFor(theirs SyncMessage) SyncMessage {
 		}
 	}
 	if theirs.ViewDigest != w.ViewDigest {
-		w.View = k.view.Without(has).Append(nil)
+		w.View = k.view.Without(func(h ring.Hash) bool { return has(h) && !k.hasWithdrawn(theirs, h) }).Append(nil)
 	}
 	if theirs.ProspectDigest != w.ProspectDigest {
 		p := k.prospect
@@ -205,6 +205,16 @@ func (k layoutState) deltaFor(theirs SyncMessage) SyncMessage {
 		w.Prospect = p.Append(nil)
 	}
 	return w
+}
+
+// hasWithdrawn reports whether a peer has withdrawn the layout h, although this node has completed the change to it.
+// theirs is the peer's request for state. The peer does not request a layout that it has retired, but it needs this one to
+// see the conflict (see [ring.View.Overrules]).
+func (k layoutState) hasWithdrawn(theirs SyncMessage, h ring.Hash) bool {
+	if len(theirs.Active) == 0 || h == theirs.Proposed {
+		return false
+	}
+	return !slices.ContainsFunc(theirs.Active, func(l ring.Hash) bool { return !slices.Contains(k.view.Retired(), l) })
 }
 
 // decodeMessage returns the ring layouts that w carries. To save space, w may give only the hash of a

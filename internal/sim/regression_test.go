@@ -94,6 +94,8 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 		1798531862018414: "watch: a change counted as delivered, although the node that reported it first had lost it",
 		1798543405005048: "sim: a wiped node accepted a process on a replaced data directory, so the replacement had to exit",
 		1798543405011490: "sim: the operator destroyed the last member, while its successor was only in a proposed layout",
+		1798555579001694: "membership: only a new node knew of a withdrawn proposal, so it could never merge the members' view",
+		1798555579001737: "watch: all disks were lost, and the new sequence numbers were below the watcher's cursor",
 	} {
 		if r := Run(t, seed, plan.Config{Watched: true}); r.Failed() {
 			t.Errorf("%s\n%s", why, Explain(t, r))

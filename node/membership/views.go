@@ -60,6 +60,7 @@ type Views struct {
 	durable atomic.Pointer[ring.View] // ring layouts that are on disk; may lag behind v.current
 	failed  atomic.Bool
 	foreign atomic.Pointer[func(ring.View) bool]
+	self    atomic.Uint64 // this node's ID; 0 until SetSelf is called
 
 	mu        sync.Mutex // serializes writes to the field durable, and guards the next three fields
 	listeners []func(ring.View)
@@ -146,6 +147,22 @@ var ErrForeign = errors.New("the layouts were created by removed nodes, and excl
 // [ErrForeign] if f returns true. f must not block.
 func (v *Views) SetForeignCheck(f func(ring.View) bool) { v.foreign.Store(&f) }
 
+// SetSelf sets this node's ID, which [Views.Learn] needs to tell whether the node is a member.
+func (v *Views) SetSelf(id kv.NodeID) { v.self.Store(uint64(id)) }
+
+// mergeView returns the view that results if this node, whose view is now, learns of the view in.
+//
+// A node that is not a member may be the only one to know that a proposal was withdrawn, if the member that withdrew it has
+// lost its disk. The members then complete that change, and could never merge this node's view. They did not wait for this
+// node, and it holds no data that counts, so it gives up its own view.
+func (v *Views) mergeView(now, in ring.View) (ring.View, error) {
+	self := kv.NodeID(v.self.Load())
+	if _, member := now.Member(self); self != 0 && !member && in.Overrules(now) {
+		return in, nil
+	}
+	return now.Merge(in)
+}
+
 func (v *Views) isForeign(in ring.View) bool {
 	f := v.foreign.Load()
 	return f != nil && (*f)(in)
@@ -176,7 +193,7 @@ func (v *Views) Learn(in ring.View) error {
 		attempt, delay, first := v.beginLearning(in.Digest())
 		if first {
 			defer v.endLearning(in.Digest())
-			return v.Change(func(now ring.View) (ring.View, error) { return now.Merge(in) })
+			return v.Change(func(now ring.View) (ring.View, error) { return v.mergeView(now, in) })
 		}
 		<-attempt.fired
 		time.Sleep(delay)
