@@ -136,6 +136,31 @@ func TestActiveIsNewestFirst(t *testing.T) {
 	}
 }
 
+func TestOverrules(t *testing.T) {
+	layouts := testLayouts(t, 4)
+	first, second, third := layouts[0], layouts[1], layouts[2]
+	initial := must(t, View{}.With, first)
+	withdrawn, adopted := must(t, initial.Withdraw, second), must(t, initial.With, second)
+	completed := must(t, adopted.Retire, first.Hash())
+	changing := must(t, completed.With, third)
+	for name, tc := range map[string]struct {
+		v, old View
+		want   bool
+	}{
+		"the change is complete":       {completed, withdrawn, true},
+		"the next change has begun":    {changing, withdrawn, true},
+		"the next change is complete":  {must(t, changing.Retire, second.Hash()), withdrawn, false},
+		"the change is not complete":   {adopted, withdrawn, false},
+		"nothing was withdrawn":        {completed, initial, false},
+		"the other layout is newer":    {withdrawn, completed, false},
+		"the other view has no layout": {completed, View{}, false},
+	} {
+		if got := tc.v.Overrules(tc.old); got != tc.want {
+			t.Errorf("%s: Overrules = %t, want %t", name, got, tc.want)
+		}
+	}
+}
+
 func TestViewErrors(t *testing.T) {
 	l := compute(t, members(3), 4, nil)
 	foreign, err := Compute(ClusterID{9}, 1, members(3), 4, nil)

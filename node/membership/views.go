@@ -268,8 +268,8 @@ func (v *Views) endLearning(digest uint64) {
 }
 
 // Change replaces the node's view (its set of ring layouts) with the result of fn, and returns once that is
-// durable. fn is called at most once, serialized with the node's writes, and must only add information to the
-// view. If fn fails, Change returns its error and changes nothing.
+// durable. fn is called at most once, serialized with the node's writes, and must only add information to a
+// member's view. If fn fails, Change returns its error and changes nothing.
 func (v *Views) Change(fn func(ring.View) (ring.View, error)) error {
 	return v.commitView(fn)
 }

@@ -12,6 +12,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/membership/membershiptest"
 	"github.com/starling-kv/starling/ring"
@@ -290,24 +291,42 @@ func loadStored(t *testing.T, d *membershiptest.Disk) []byte {
 	return b
 }
 
-// The two sides of a network partition have each retired the other's ring layout. A merge would leave no
-// active layout, so a node must keep its own.
+// Two views have each retired the other's ring layout, so a merge would leave none. A member must keep its own view. Any
+// other node must end up with the view of the newer layout.
 func TestLastLayoutIsNeverRetired(t *testing.T) {
 	one, two := newLayout(t, ours, 1, "one"), newLayout(t, ours, 2, "two")
-	here, err := viewOf(t, one).Withdraw(two)
+	withdrawn, err := viewOf(t, one).Withdraw(two)
 	if err != nil {
 		t.Fatal(err)
 	}
-	there, err := viewOf(t, one, two).Retire(one.Hash())
+	completed, err := viewOf(t, one, two).Retire(one.Hash())
 	if err != nil {
 		t.Fatal(err)
 	}
-	views := openViews(t, new(membershiptest.Disk))
-	if err := views.Learn(here); err != nil {
-		t.Fatal(err)
-	}
-	if err := views.Learn(there); !errors.Is(err, membership.ErrNoLayout) || views.Current().Newest() == nil {
-		t.Errorf("%v, and the newest layout is %v", err, views.Current().Newest())
+	const outsider = 0xdead
+	for name, tc := range map[string]struct {
+		self          kv.NodeID
+		own, in, want ring.View
+		err           error
+	}{
+		"member":                           {one.Members()[0].ID, withdrawn, completed, withdrawn, membership.ErrNoLayout},
+		"non-member":                       {outsider, withdrawn, completed, completed, nil},
+		"non-member with the newer layout": {outsider, completed, withdrawn, completed, membership.ErrNoLayout},
+	} {
+		disk := new(membershiptest.Disk)
+		views := openViews(t, disk)
+		views.SetSelf(tc.self)
+		if err := views.Learn(tc.own); err != nil {
+			t.Fatal(err)
+		}
+		if err := views.Learn(tc.in); !errors.Is(err, tc.err) {
+			t.Errorf("%s: got error %v, want %v", name, err, tc.err)
+		}
+		for _, got := range []ring.View{views.Current(), views.Durable(), openViews(t, disk).Current()} {
+			if got.Digest() != tc.want.Digest() {
+				t.Errorf("%s: the newest layout is %v, want %v", name, got.Newest(), tc.want.Newest())
+			}
+		}
 	}
 }
 
