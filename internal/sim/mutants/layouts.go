@@ -81,6 +81,13 @@ func layoutBugs() []plantedBug {
 			pkg:  "./internal/sim", test: "TestWatchedRegressionSeeds",
 		},
 		{
+			name: "a non-member keeps an overruled view", breaks: "every layout change finishes",
+			file: "node/membership/views.go",
+			old:  "self != 0 && !member &&",
+			new:  "self != 0 && !member && false &&",
+			pkg:  "./internal/sim", test: "TestWatchedRegressionSeeds",
+		},
+		{
 			name: "a removal builds on the removed side's proposal", breaks: "only the named nodes leave",
 			file: "internal/rebalance/plan_layout.go",
 			old:  "	return Situation{View: p.View, Prospect: p.Prospect}.isProposalForeign()",

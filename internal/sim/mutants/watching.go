@@ -17,6 +17,13 @@ func watchBugs() []plantedBug {
 			pkg:  "./node/storage", test: "TestRepairOfDamageIsReportedAsNewVersion",
 		},
 		{
+			name: "a cursor ahead of a member is trusted", breaks: "a watcher is notified of every change",
+			file: "internal/watch/follower.go",
+			old:  "if m.latestPoll > p.polls &&",
+			new:  "if false && m.latestPoll > p.polls &&",
+			pkg:  "./internal/watch", test: "TestCursorAheadOfTheMembersIsReset",
+		},
+		{
 			name: "a cursor vouches for a change that a restart lost", breaks: "a watcher is notified of every change",
 			file: "internal/watch/follower.go",
 			old:  "return restarted ||",
