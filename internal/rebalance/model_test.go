@@ -110,7 +110,7 @@ func (d *modelNode) setView(next ring.View, err error) {
 func (d *modelNode) mergeState(v ring.View, p ring.Prospect) {
 	d.mergeProspect(p)
 	switch _, member := d.view.Member(d.ID); {
-	case d.view.Contains(v) || d.prospect.Foreign(d.view, v, d.ID):
+	case d.view.Contains(v) || d.prospect.Foreign(d.view, v, d.ID) || d.view.Overrules(v):
 	case !member && v.Overrules(d.view):
 		d.setView(v, nil)
 	default:

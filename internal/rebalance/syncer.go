@@ -211,10 +211,20 @@ func (k layoutState) deltaFor(theirs SyncMessage) SyncMessage {
 // theirs is the peer's request for state. The peer does not request a layout that it has retired, but it needs this one to
 // see the conflict (see [ring.View.Overrules]).
 func (k layoutState) hasWithdrawn(theirs SyncMessage, h ring.Hash) bool {
-	if len(theirs.Active) == 0 || h == theirs.Proposed {
-		return false
-	}
-	return !slices.ContainsFunc(theirs.Active, func(l ring.Hash) bool { return !slices.Contains(k.view.Retired(), l) })
+	return h != theirs.Proposed && k.hasRetiredAll(theirs.Active)
+}
+
+// overrulesSender reports whether the sender of w has withdrawn the older of the layouts between which this node is
+// changing. Merging the received view would retire that layout too early. [ring.View.Overrules] cannot tell, because the
+// received view omits the layouts that this node knows.
+func (k layoutState) overrulesSender(w SyncMessage, received ring.View) bool {
+	return len(k.view.Active()) > 1 && k.hasRetiredAll(w.Active) &&
+		slices.ContainsFunc(k.view.Active(), func(l *ring.Layout) bool { return slices.Contains(received.Retired(), l.Hash()) })
+}
+
+// hasRetiredAll reports whether this node has retired all of a peer's active layouts, and there is at least one.
+func (k layoutState) hasRetiredAll(active []ring.Hash) bool {
+	return len(active) > 0 && !slices.ContainsFunc(active, func(h ring.Hash) bool { return !slices.Contains(k.view.Retired(), h) })
 }
 
 // decodeMessage returns the ring layouts that w carries. To save space, w may give only the hash of a
@@ -225,6 +235,9 @@ func (k layoutState) decodeMessage(w SyncMessage) (received layoutState, err err
 	}
 	if received.prospect, err = w.DecodeProspect(); err != nil {
 		return layoutState{}, err
+	}
+	if k.overrulesSender(w, received.view) {
+		received.view = ring.View{}
 	}
 	switch {
 	case w.Proposal.Hash == ring.Hash{} || w.Proposal.Hash != k.proposalHash():

@@ -80,6 +80,41 @@ func TestLayoutIsRequestedOnce(t *testing.T) {
 	}
 }
 
+// A node that is not a member knows a layout as withdrawn. The members have completed the change to it, and have begun the
+// next one. The node must receive their complete view, and they must not take over the withdrawal.
+func TestSyncWithOverruledNode(t *testing.T) {
+	must := func(v ring.View, err error) ring.View {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+		return v
+	}
+	withSuccessor := func(v ring.View) (ring.View, error) {
+		next, err := v.Succeed(v.Members())
+		if err != nil {
+			return v, err
+		}
+		return v.With(next)
+	}
+	initial, _ := newFakeCluster(t, 3, 4).nodes[1].Known()
+	adopted := must(withSuccessor(initial))
+	outsider := layoutState{view: must(initial.Withdraw(adopted.Newest()))}
+	member := layoutState{view: must(withSuccessor(must(RetireOlder(adopted))))}
+	receive := func(to, from layoutState) ring.View {
+		request := to.summary()
+		request.Missing = to.missingLayouts(from.summary())
+		received, err := to.decodeMessage(from.deltaFor(request))
+		return must(received.view, err)
+	}
+	if got := receive(outsider, member); got.Digest() != member.view.Digest() {
+		t.Errorf("the node received %d active layouts, want both", len(got.Active()))
+	}
+	if got := must(member.view.Merge(receive(member, outsider))); got.Digest() != member.view.Digest() {
+		t.Errorf("the member is left with %d active layouts, want both", len(got.Active()))
+	}
+}
+
 func FuzzMessages(f *testing.F) {
 	word := SyncMessage{
 		ViewDigest: 1, Active: []ring.Hash{{3}, {4}}, Proposed: ring.Hash{5}, View: []byte("view"), Prospect: []byte("prospect"),

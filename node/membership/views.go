@@ -147,6 +147,10 @@ var ErrForeign = errors.New("the layouts were created by removed nodes, and excl
 // [ErrForeign] if f returns true. f must not block.
 func (v *Views) SetForeignCheck(f func(ring.View) bool) { v.foreign.Store(&f) }
 
+// ErrOverruled means that [Views.Learn] rejected a view, because it has withdrawn a layout that the cluster has adopted.
+// See [ring.View.Overrules].
+var ErrOverruled = errors.New("the other node has withdrawn a layout that this cluster uses")
+
 // SetSelf sets this node's ID, which [Views.Learn] needs to tell whether the node is a member.
 func (v *Views) SetSelf(id kv.NodeID) { v.self.Store(uint64(id)) }
 
@@ -154,11 +158,15 @@ func (v *Views) SetSelf(id kv.NodeID) { v.self.Store(uint64(id)) }
 //
 // A node that is not a member may be the only one to know that a proposal was withdrawn, if the member that withdrew it has
 // lost its disk. The members then complete that change, and could never merge this node's view. They did not wait for this
-// node, and it holds no data that counts, so it gives up its own view.
+// node, and it holds no data that counts, so it gives up its own view. Until then the members reject that view: during a
+// later change, it would retire the older layout before the new replicas have caught up.
 func (v *Views) mergeView(now, in ring.View) (ring.View, error) {
 	self := kv.NodeID(v.self.Load())
 	if _, member := now.Member(self); self != 0 && !member && in.Overrules(now) {
 		return in, nil
+	}
+	if len(now.Active()) > 1 && now.Overrules(in) { // with a single layout, commitView fails with ErrNoLayout
+		return now, ErrOverruled
 	}
 	return now.Merge(in)
 }
@@ -173,8 +181,8 @@ func (v *Views) isForeign(in ring.View) bool {
 // stores the view's cluster id as its own.
 //
 // Learn returns a [*ring.ClusterError] if the view belongs to another cluster. It can also fail with
-// [ErrForeign], [ErrNoLayout], [ring.ErrViewFull] or an error of the journal. If the journal fails after the
-// view has taken effect, the error also wraps [ErrViewNotDurable].
+// [ErrForeign], [ErrNoLayout], [ErrOverruled], [ring.ErrViewFull] or an error of the journal. If the journal
+// fails after the view has taken effect, the error also wraps [ErrViewNotDurable].
 func (v *Views) Learn(in ring.View) error {
 	cluster := in.Cluster()
 	if cluster == (ring.ClusterID{}) {

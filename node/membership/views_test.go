@@ -303,6 +303,10 @@ func TestLastLayoutIsNeverRetired(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	changing, err := completed.With(newLayout(t, ours, 3, "three"))
+	if err != nil {
+		t.Fatal(err)
+	}
 	const outsider = 0xdead
 	for name, tc := range map[string]struct {
 		self          kv.NodeID
@@ -311,6 +315,7 @@ func TestLastLayoutIsNeverRetired(t *testing.T) {
 	}{
 		"member":                           {one.Members()[0].ID, withdrawn, completed, withdrawn, membership.ErrNoLayout},
 		"non-member":                       {outsider, withdrawn, completed, completed, nil},
+		"member during the next change":    {two.Members()[0].ID, changing, withdrawn, changing, membership.ErrOverruled},
 		"non-member with the newer layout": {outsider, completed, withdrawn, completed, membership.ErrNoLayout},
 	} {
 		disk := new(membershiptest.Disk)

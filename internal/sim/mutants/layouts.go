@@ -88,6 +88,13 @@ func layoutBugs() []plantedBug {
 			pkg:  "./internal/sim", test: "TestWatchedRegressionSeeds",
 		},
 		{
+			name: "a member merges an overruled view", breaks: "an old layout stays active until all replicas have caught up",
+			file: "internal/rebalance/syncer.go",
+			old:  "	if k.overrulesSender(w, received.view) {",
+			new:  "	if false {",
+			pkg:  "./internal/rebalance", test: "TestSyncWithOverruledNode",
+		},
+		{
 			name: "a removal builds on the removed side's proposal", breaks: "only the named nodes leave",
 			file: "internal/rebalance/plan_layout.go",
 			old:  "	return Situation{View: p.View, Prospect: p.Prospect}.isProposalForeign()",
