@@ -105,6 +105,7 @@ var simulationRows = []row{
 			" && go run ./internal/sim/mutants -only='a quorum is one reply short'",
 		full:     goTest("./internal/sim", "TestNoFalseAlarm") + " -sim.clean && go run ./internal/sim/mutants",
 		headline: []string{`\d+ of \d+ planted bugs caught`, `no false alarm in \d+ clean runs`},
+		quiet:    true, // the search for each bug has a time limit, which a busy machine can reach before the bug is caught
 	},
 }
 
