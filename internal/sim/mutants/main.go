@@ -69,7 +69,10 @@ func runPlanted(s settings, out io.Writer) error {
 		if err != nil { // report and continue: an error with one bug must not abort the long run
 			_, _ = fmt.Fprintf(os.Stderr, "mutants: %s: %v\n", b.name, err)
 		}
-		if v.checkers == "" {
+		switch {
+		case strings.HasPrefix(v.seeds, outOfTime):
+			missed = append(missed, b.name+" (out of time: use an idle machine, or raise -patience)")
+		case v.checkers == "":
 			missed = append(missed, b.name)
 		}
 		_, _ = fmt.Fprintf(out, "| %s | %s | %s | %s |\n", b.name, b.breaks, v.checkers, v.seeds)
@@ -81,14 +84,22 @@ func runPlanted(s settings, out io.Writer) error {
 	return nil
 }
 
-// verdict names the checkers or the test that caught a bug, and the number of seeds that it took.
+// verdict names the checkers or the test that caught a bug, and the number of seeds that it took. A "*" after the
+// number means that half of those seeds played a chosen scene.
 type verdict struct{ checkers, seeds string }
+
+// outOfTime replaces the number of seeds if the search reached its time limit.
+const outOfTime = "out of time"
 
 // runBug runs the bug's own test if it has one, and otherwise the simulation.
 func runBug(s settings, b plantedBug, from *build) (verdict, error) {
 	if b.test == "" {
 		s.scene, s.watched, s.bug = cmp.Or(s.scene, b.scene), b.watched, b.name
-		return simulate(s, from)
+		v, err := simulate(s, from)
+		if s.scene != "" {
+			v.seeds += " *"
+		}
+		return v, err
 	}
 	cmd, err := from.prepareCommand(b.pkg, b.name, "-test.run=^"+b.test+"$", "-test.failfast", "-test.timeout=10m")
 	if err != nil {
@@ -120,7 +131,7 @@ func simulate(s settings, from *build) (verdict, error) {
 	case m != nil:
 		return verdict{checkers: string(m[1]), seeds: string(m[2])}, nil
 	case errors.As(err, &exit) && strings.Contains(string(out), "test timed out"):
-		return verdict{checkers: "", seeds: "out of time"}, nil
+		return verdict{checkers: "", seeds: outOfTime}, nil
 	case errors.As(err, &exit):
 		return verdict{checkers: "panic", seeds: "?"}, nil
 	case err != nil:
