@@ -44,8 +44,9 @@ pods() {
 		echo "skipped: this machine does not allow user and network namespaces"
 		return
 	fi
-	CGO_ENABLED=0 go build -trimpath -o "$work/starling" ./cmd/starling
-	run_e2e -parallel=3 -run '^TestPods' -args -starling="$work/starling"
+	# The image is built with the same flags, so its build finds every package in Go's cache.
+	make -s build
+	run_e2e -parallel=3 -run '^TestPods' -args -starling="$PWD/bin/starling"
 }
 
 # builder runs buildah with a temporary image store.
