@@ -71,7 +71,7 @@ func runPlanted(s settings, out io.Writer) error {
 		}
 		switch {
 		case strings.HasPrefix(v.seeds, outOfTime):
-			missed = append(missed, b.name+" (out of time: use an idle machine, or raise -patience)")
+			missed = append(missed, b.name+" (out of time: repeat the run on an idle machine)")
 		case v.checkers == "":
 			missed = append(missed, b.name)
 		}
