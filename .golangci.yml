@@ -42,7 +42,7 @@ linters:
     errcheck:
       check-type-assertions: true # an unchecked assertion is a panic in waiting
     exhaustive:
-      default-signifies-exhaustive: true # a default is a decision about the rest
+      default-signifies-exhaustive: true # a default is a decision about the rest; internal/layers forbids one for item kinds
     forbidigo:
       forbid:
         - pattern: ^(fmt\.Print(|f|ln)|print|println)$

@@ -465,7 +465,7 @@ func (r Record) Schema(key Key) Schema {
 	switch {
 	case key.HasLongName() || len(r.Pending()) > MaxPendingWritesOld:
 		return SchemaLarge
-	case key.Kind > ItemReceipt:
+	case IsChunked(key.Kind):
 		return SchemaLists
 	case r.Home != nil:
 		return SchemaHomes

@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"fmt"
+	"iter"
 	"slices"
 
 	"github.com/starling-kv/starling/internal/wire"
@@ -26,8 +27,8 @@ type ItemKind uint8
 
 // String returns the name of the collection type, such as "set".
 func (k ItemKind) String() string {
-	if int(k) < len(itemKindNames) {
-		return itemKindNames[k]
+	if name := k.describe().name; name != "" {
+		return name
 	}
 	return fmt.Sprintf("kind %d", uint8(k))
 }
@@ -40,16 +41,77 @@ const (
 	ItemReceipt ItemKind = 4 // a record that deduplicates the retries of an increment: see [Record.Receive]
 	ItemList    ItemKind = 5 // a list's header record, or a chunk of its elements
 	ItemStream  ItemKind = 6 // a stream's header record, or a chunk of its entries
-
-	lastItemKind = ItemStream
 )
 
-var itemKindNames = [...]string{"value", "set", "hash", "zset", "receipt", "list", "stream"}
+// kindTraits holds the properties of an [ItemKind].
+type kindTraits struct {
+	name    string // empty if this release does not know the kind
+	named   bool   // each element is a record, whose name the client chooses
+	chunked bool   // the elements are stored in chunks, which a header record lists
+}
+
+// describe is the only list of all kinds. It is a switch, so that the linter notices a missing one.
+func (k ItemKind) describe() kindTraits {
+	switch k {
+	case 0:
+		return kindTraits{name: "value"}
+	case ItemSet:
+		return kindTraits{name: "set", named: true}
+	case ItemHash:
+		return kindTraits{name: "hash", named: true}
+	case ItemZSet:
+		return kindTraits{name: "zset", named: true}
+	case ItemReceipt:
+		return kindTraits{name: "receipt"}
+	case ItemList:
+		return kindTraits{name: "list", chunked: true}
+	case ItemStream:
+		return kindTraits{name: "stream", chunked: true}
+	}
+	return kindTraits{}
+}
+
+func (k ItemKind) isKnown() bool { return k.describe().name != "" }
+
+// ItemKinds yields every kind of item in ascending order, including the kinds that clients cannot see.
+func ItemKinds() iter.Seq[ItemKind] {
+	return func(yield func(ItemKind) bool) {
+		for kind := ItemKind(1); kind.isKnown(); kind++ {
+			if !yield(kind) {
+				return
+			}
+		}
+	}
+}
+
+// SelectKinds returns a new slice of the [ItemKinds] for which keep returns true.
+func SelectKinds(keep func(ItemKind) bool) []ItemKind {
+	kinds := make([]ItemKind, 0, 8)
+	for kind := range ItemKinds() {
+		if keep(kind) {
+			kinds = append(kinds, kind)
+		}
+	}
+	return slices.Clip(kinds)
+}
+
+// CollectionKinds returns a new slice of the [ItemKinds] that clients can see.
+func CollectionKinds() []ItemKind {
+	return SelectKinds(func(kind ItemKind) bool { return HasNamedItems(kind) || IsChunked(kind) })
+}
+
+// HasNamedItems reports whether each element of such a collection is a record that the client names, as in a
+// set or a hash.
+func HasNamedItems(kind ItemKind) bool { return kind.describe().named }
+
+// IsChunked reports whether such a collection is stored as a header record and chunks of elements, as a list
+// is. Its records make sense only together.
+func IsChunked(kind ItemKind) bool { return kind.describe().chunked }
 
 // ParseItemKind parses the output of [ItemKind.String].
 func ParseItemKind(s string) (ItemKind, error) {
-	for kind := ItemSet; kind <= lastItemKind; kind++ {
-		if itemKindNames[kind] == s {
+	for kind := range ItemKinds() {
+		if kind.String() == s {
 			return kind, nil
 		}
 	}
@@ -92,7 +154,7 @@ func FullName(stored, tail string) string {
 
 // HasLongName reports whether the item's name was too long to store, and has been shortened by [StoredName].
 func (i Item) HasLongName() bool {
-	return len(i.Name) == LongNameBytes && i.Kind >= ItemSet && i.Kind <= ItemZSet
+	return len(i.Name) == LongNameBytes && HasNamedItems(i.Kind)
 }
 
 // Named returns op with its target set to the given set member or hash field. A long name is shortened by

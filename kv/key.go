@@ -130,7 +130,7 @@ func (k Key) CheckItem() error {
 	switch {
 	case k.Kind == 0 && k.Item == "":
 		return nil
-	case k.Kind == 0 || k.Kind > lastItemKind:
+	case k.Kind == 0 || !k.Kind.isKnown():
 		return fmt.Errorf("an item of kind %d is not known to this version", k.Kind)
 	case k.Item == "":
 		return errors.New("the name of an item is empty: it needs at least 1 byte")

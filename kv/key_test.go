@@ -2,6 +2,7 @@ package kv
 
 import (
 	"bytes"
+	"slices"
 	"strings"
 	"testing"
 
@@ -35,7 +36,7 @@ func TestKeyValidate(t *testing.T) {
 		{"item without a name", Key{Bucket: "b", Name: "k", Kind: ItemSet}, "at least 1 byte"},
 		{"long name of a list item", Key{Bucket: "b", Name: "k", Kind: ItemList, Item: strings.Repeat("i", LongNameBytes)}, "1 to 2048 bytes"},
 		{"item without a kind", Key{Bucket: "b", Name: "k", Item: "i"}, "not known"},
-		{"item of a later version", Key{Bucket: "b", Name: "k", Kind: lastItemKind + 1, Item: "i"}, "not known"},
+		{"item of a later version", Key{Bucket: "b", Name: "k", Kind: slices.Max(slices.Collect(ItemKinds())) + 1, Item: "i"}, "not known"},
 		{"name over the limit", Key{Bucket: "b", Name: strings.Repeat("k", MaxKeyBytes+1)}, "hash or shorten it"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

@@ -72,7 +72,7 @@ func (p Precondition) Check(key kv.Key, wanted kv.ItemKind, kinds []kv.ItemKind)
 }
 
 // ItemKinds lists the kinds of collections that clients can see.
-var ItemKinds = []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
+var ItemKinds = kv.CollectionKinds()
 
 // ReadSet lists the data that a script or command has read, for optimistic concurrency control. In a bucket
 // that is not linearizable, the script's writes are stored only if that data is unchanged. There are two

@@ -208,7 +208,7 @@ func (buf *WriteBuffer) open(ctx context.Context, key kv.Key) error {
 	return nil
 }
 
-var itemKinds = []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
+var itemKinds = kv.CollectionKinds()
 
 // loadItem returns the buffered state of a collection item, or of the key's value. It reads the stored record
 // if the buffer does not have it yet.

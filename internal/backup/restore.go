@@ -52,7 +52,7 @@ func (b *KeyBatch) Bytes() (n int) {
 }
 
 // IsListOrStream reports whether a record is part of a list or a stream.
-func IsListOrStream(key kv.Key) bool { return key.Kind == kv.ItemList || key.Kind == kv.ItemStream }
+func IsListOrStream(key kv.Key) bool { return kv.IsChunked(key.Kind) }
 
 // SplitKey divides all records of one key into batches, which must be restored in order. It leaves out the
 // collection items that have expired, and returns their number. It reorders the slice records.

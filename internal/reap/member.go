@@ -311,7 +311,7 @@ func (e *examiner) ownRecordMatches(it Item, holdsItem bool) bool {
 }
 
 func (e *examiner) hasItems(key kv.Key) bool {
-	for kind := kv.ItemSet; kind <= kv.ItemReceipt; kind++ {
+	for kind := range kv.ItemKinds() {
 		if e.hasItemsOfKind(key, kind, "") {
 			return true
 		}

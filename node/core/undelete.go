@@ -221,7 +221,7 @@ func (u *keyUndelete) run(ctx context.Context) (err error) {
 	if err := u.restoreChain(ctx); err != nil {
 		return err
 	}
-	for _, kind := range []kv.ItemKind{0, kv.ItemSet, kv.ItemHash, kv.ItemZSet} {
+	for _, kind := range append([]kv.ItemKind{0}, kv.SelectKinds(kv.HasNamedItems)...) {
 		if err := u.restoreKind(ctx, kind); err != nil {
 			return err
 		}

@@ -137,8 +137,7 @@ func (c *call) Mutate(mutation coordinator.Mutation) (result coordinator.Mutatio
 
 // ClearItems implements [command.Storage].
 func (c *call) ClearItems(key kv.Key) (removed int, err error) {
-	all := []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
-	removed, err = c.Store().Clear(c.Ctx, coordinator.Mutation{Options: c.Options(), Key: key}, all...)
+	removed, err = c.Store().Clear(c.Ctx, coordinator.Mutation{Options: c.Options(), Key: key}, kv.CollectionKinds()...)
 	c.progressed = c.progressed || removed > 0
 	return removed, err
 }

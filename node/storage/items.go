@@ -59,7 +59,7 @@ func (s *Store) KindsOf(own kv.Slot, kinds []kv.ItemKind) (found []kv.ItemKind, 
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
 	for _, kind := range kinds {
-		if kind > kv.ItemReceipt && !rows {
+		if kv.IsChunked(kind) && !rows {
 			continue
 		}
 		if keys.SetKind(key, kind); !s.trees.isAbsentLocked(own.Partition, keys.LeafOf(key), xxhash.Sum64(key)) {

@@ -162,7 +162,7 @@ func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]messa
 // metadata. Other records are always stored, so that clients who watch them see every version.
 func (r *logRound) maySkip(m message.RecordChange) bool {
 	_, superseded := r.addedAt[m.Slot.Key]
-	return r.skipsSuperseded && superseded && (m.Slot.Key.Kind == kv.ItemList || m.Slot.Key.Kind == kv.ItemStream)
+	return r.skipsSuperseded && superseded && kv.IsChunked(m.Slot.Key.Kind)
 }
 
 // applyWrite returns the data record that results from applying a committed write to the stored record.

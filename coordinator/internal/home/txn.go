@@ -202,7 +202,7 @@ func (t *Txn) checkStorable(ctx context.Context, ops []message.Op) error {
 		return err
 	}
 	switch {
-	case !slices.ContainsFunc(ops, func(op message.Op) bool { return op.Item.Kind > kv.ItemReceipt }):
+	case !slices.ContainsFunc(ops, func(op message.Op) bool { return kv.IsChunked(op.Item.Kind) }):
 		return nil
 	case t.home == nil:
 		return message.BadRequest("lists and streams need a bucket with homes: run starling bucket set %s --home", t.Key.Bucket)

@@ -294,7 +294,7 @@ func printExplanation(p *base.Page, e schema.Explanation) {
 // are chunks, so their number is not its length.
 func formatCollectionSize(c schema.CollectionSummary) string {
 	unit := "item"
-	if c.Kind == kv.ItemList.String() || c.Kind == kv.ItemStream.String() {
+	if kind, err := kv.ParseItemKind(c.Kind); err == nil && kv.IsChunked(kind) {
 		unit = "record"
 	}
 	text := english.Plural(int(c.Records), unit, "")

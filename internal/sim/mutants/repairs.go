@@ -135,6 +135,13 @@ func repairBugs() []plantedBug {
 			new:  "slot.Target != kv.Quarantine {",
 		},
 		{
+			name: "the collector overlooks lists and streams", breaks: "a key's record stays while its items need it",
+			pkg: "./internal/sim", test: "TestCollectorSparesEveryKind",
+			file: "internal/reap/member.go",
+			old:  `		if e.hasItemsOfKind(key, kind, "") {`,
+			new:  `		if !kv.IsChunked(kind) && e.hasItemsOfKind(key, kind, "") {`,
+		},
+		{
 			name: "an expired value takes its siblings along", breaks: "unexpired values are kept",
 			file: "kv/reap.go",
 			old:  "	out.Set = r.Without(func(v Version) bool { return slices.Contains(p.Drop, v.Dot) })",

@@ -165,7 +165,7 @@ func (s *Service) deleteWithItems(x *httpd.Exchange, c *call) error {
 	if c.hasContext || c.ifMatch.given || c.ifNoneMatch.given {
 		return httpd.BadRequest("items=true deletes the value and all collections: remove the context, If-Match and If-None-Match")
 	}
-	if _, err := s.clearKey(x, c, kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream, 0); err != nil {
+	if _, err := s.clearKey(x, c, append(kv.CollectionKinds(), 0)...); err != nil {
 		return err
 	}
 	x.SetStatus(fasthttp.StatusNoContent)

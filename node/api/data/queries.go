@@ -388,7 +388,7 @@ func (s *Service) getExpiry(x *httpd.Exchange) error {
 		return err
 	}
 	l := coordinator.Query{Options: c.params.Options, Key: c.key, NoValues: true}
-	for _, kind := range []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream} {
+	for _, kind := range kv.CollectionKinds() {
 		l.Ranges = append(l.Ranges, coordinator.Range{Kind: kind, Limit: 1})
 	}
 	if err := c.awaitAdmission(x); err != nil {

@@ -61,7 +61,7 @@ const (
 
 // exportOrder lists the kinds of data in the order of a key's lines. Kind 0 is the value. Lists and streams
 // come first, because they can be created only in an empty key.
-var exportOrder = []kv.ItemKind{kv.ItemList, kv.ItemStream, 0, kv.ItemSet, kv.ItemHash, kv.ItemZSet}
+var exportOrder = slices.Concat(kv.SelectKinds(kv.IsChunked), []kv.ItemKind{0}, kv.SelectKinds(kv.HasNamedItems))
 
 // cursor says where an export continues: in Key while Kinds is not empty, and otherwise after Key.
 type cursor struct {
@@ -257,7 +257,7 @@ func (p *page) readLine(
 		line, err = p.readValues(ctx, key)
 		return line, next, err
 	}
-	q := coordinator.Query{Key: key, Memory: p.memory, NoValues: kind == kv.ItemList || kind == kv.ItemStream}
+	q := coordinator.Query{Key: key, Memory: p.memory, NoValues: kv.IsChunked(kind)}
 	if !q.NoValues {
 		q.Ranges = []coordinator.Range{{Kind: kind, From: string(at.Name), Limit: coordinator.MaxRange}}
 	}
@@ -284,7 +284,9 @@ func convertItems(kind kv.ItemKind, items []coordinator.Entry) (exportfile.Line,
 			line.Members = append(line.Members, name)
 		case kv.ItemHash:
 			line.Fields[exportfile.EncodeFieldName(string(name))] = exportfile.Data(item.Data)
-		default:
+		case kv.ItemReceipt, kv.ItemList, kv.ItemStream:
+			return line, fmt.Errorf("a %v cannot be exported item by item", kind)
+		case kv.ItemZSet:
 			score, err := kv.ParseNumber(string(item.Data))
 			if err != nil {
 				return line, &kv.Error{Code: kv.CodeNotNumber, Message: fmt.Sprintf("the score of %.50q is invalid: set it again", name)}

@@ -234,7 +234,7 @@ func (im *importer) importLine(ctx context.Context, key kv.Key, l *exportfile.Li
 
 // clearKey removes a key's collections and, if withValue is set, its values.
 func (im *importer) clearKey(ctx context.Context, key kv.Key, withValue bool) error {
-	kinds := []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
+	kinds := kv.CollectionKinds()
 	if withValue {
 		kinds = append(kinds, 0)
 	}

@@ -143,7 +143,7 @@ func (k *contents) diffOps(has contents) (ops []coordinator.Op) {
 		ops = append(ops, coordinator.Op{Verb: coordinator.VerbRemove, Item: item})
 	}
 	isHead := func(op coordinator.Op) int {
-		if op.Item.Kind > kv.ItemReceipt && op.Item.Name == queues.HeadName {
+		if kv.IsChunked(op.Item.Kind) && op.Item.Name == queues.HeadName {
 			return 0
 		}
 		return 1

@@ -31,6 +31,6 @@ func (d Deleter) Delete(ctx context.Context, key kv.Key) (removed bool, err erro
 			return removed, err
 		}
 	}
-	n, err := d.Coordinator.Clear(ctx, coordinator.Mutation{Key: key}, kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream, 0)
+	n, err := d.Coordinator.Clear(ctx, coordinator.Mutation{Key: key}, append(kv.CollectionKinds(), 0)...)
 	return removed || n > 0, err
 }

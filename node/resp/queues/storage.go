@@ -97,7 +97,7 @@ type ClearProgress struct {
 // progress is not nil, it may leave part of a long list or stream for a later call, and records that in
 // *progress.
 func ClearItems(c *command.Call, key kv.Key, progress *ClearProgress) (removed int, err error) {
-	for _, kind := range []kv.ItemKind{kv.ItemList, kv.ItemStream} {
+	for _, kind := range kv.SelectKinds(kv.IsChunked) {
 		r, err := openChunkList(c, key, kind)
 		if errors.Is(err, proto.ErrWrongType) || err == nil && !r.hasHead {
 			continue
@@ -110,7 +110,7 @@ func ClearItems(c *command.Call, key kv.Key, progress *ClearProgress) (removed i
 		}
 		removed++
 	}
-	others, err := c.Store().Clear(c.Ctx, coordinator.Mutation{Options: c.Options(), Key: key}, kv.ItemSet, kv.ItemHash, kv.ItemZSet)
+	others, err := c.Store().Clear(c.Ctx, coordinator.Mutation{Options: c.Options(), Key: key}, kv.SelectKinds(kv.HasNamedItems)...)
 	return removed + others, err
 }
 
