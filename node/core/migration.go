@@ -73,6 +73,11 @@ func (m *migration) advanceBucket(ctx context.Context, name string) error {
 		if !m.oldWritesDrained(ctx, name, e) {
 			return nil
 		}
+		if e.HasHomes {
+			if err := m.adoptHomeEpochs(ctx); err != nil {
+				return err
+			}
+		}
 		if err := m.migrateBucket(ctx, name, e.NOrDefault(m.opts.Defaults.N)); err != nil {
 			return err
 		}
@@ -98,6 +103,28 @@ func (m *migration) oldWritesDrained(ctx context.Context, name string, e bucket.
 		m.announced[name] = announcement{e.Last, time.Now()}
 	}
 	return false
+}
+
+// adoptHomeEpochs raises this node's epochs to the highest that any member knows. A home has announced its epoch
+// only to a quorum of the old n, so a quorum of the new n might otherwise accept writes from the home that it deposed.
+func (m *migration) adoptHomeEpochs(ctx context.Context) error {
+	view := m.views.Current()
+	partitions := make([]uint16, view.Partitions())
+	for p := range partitions {
+		partitions[p] = uint16(p)
+	}
+	for _, id := range memberIDs(view) {
+		if id == m.id {
+			continue
+		}
+		call, cancel := context.WithTimeout(ctx, coordinator.MaxTimeout)
+		err := m.fetchHomeEpochs(call, id, partitions)
+		cancel()
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // migrateBucket raises the replication factor of this node's records of a bucket to n, and copies them to

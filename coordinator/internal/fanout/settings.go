@@ -27,6 +27,16 @@ func (p *Pool) BucketOf(key kv.Key) (bucket.Entry, error) {
 	return p.Bucket(key.Bucket)
 }
 
+// FactorsFor returns the other values of n for which a request needs a quorum while its bucket's n is changing. n is
+// the request's own, or 0. A request that chooses its n needs none, unless it names the n of a linearizable bucket:
+// a home that skipped the old quorum would overwrite the writes that it missed.
+func (p *Pool) FactorsFor(b *bucket.Entry, n int) bucket.Factors {
+	if n != 0 && (!b.HasHomes || n != b.NOrDefault(p.Defaults.N)) {
+		return 0
+	}
+	return b.Factors
+}
+
 // CheckBucket validates the properties of a bucket. strict reports whether r + w > n holds for requests that
 // specify neither r nor w, so that reads see earlier writes.
 func (d Defaults) CheckBucket(p bucket.Properties) (strict bool, err error) {

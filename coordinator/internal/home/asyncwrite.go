@@ -77,8 +77,7 @@ func (w *asyncWrite) tryLock() (ok bool) {
 	if w.locks, ok = w.homes.tryLock(w.key); !ok {
 		return false
 	}
-	p := w.pl.Partition
-	if w.term = w.homes.findTerm(p, w.Local.HomeEpoch(uint16(p))); w.term == nil || !w.BeginWork() {
+	if w.term = w.resumeTerm(w.pl.Partition); w.term == nil || !w.BeginWork() {
 		w.homes.unlock(w.locks)
 		return false
 	}

@@ -40,9 +40,7 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 	if err != nil {
 		return nil, err
 	}
-	if p.N != 0 { // the client chose n, so do not also require a quorum for the bucket's previous values of n
-		b.Factors = 0
-	}
+	b.Factors = sq.FactorsFor(&b, p.N)
 	if p.Options, err = sq.ResolveOptions(p.Key, p.Options); err != nil {
 		return nil, err
 	}

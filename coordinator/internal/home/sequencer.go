@@ -142,7 +142,7 @@ func (hr *homeRequest) runOnce(ctx context.Context, do func(*homeRequest) error)
 // joinTerm sets hr.term to this node's current term as the leader of the key's partition, and begins a term
 // if there is none.
 func (hr *homeRequest) joinTerm(ctx context.Context) (err error) {
-	if hr.term = hr.homes.findTerm(hr.pl.Partition, hr.Local.HomeEpoch(uint16(hr.pl.Partition))); hr.term != nil {
+	if hr.term = hr.resumeTerm(hr.pl.Partition); hr.term != nil {
 		return nil
 	}
 	if err := hr.checkNoLargeStep(ctx); err != nil {

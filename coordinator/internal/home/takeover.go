@@ -170,6 +170,7 @@ func (hr *homeRequest) reissueWrites(held []kv.Record, writes []kv.PendingWrite)
 		}
 		record := w.Record.Reissued(hr.epoch, hr.term.nextStep())
 		record.Mine = held[1+i].Mine
+		record.NMax = max(record.NMax, uint8(max(hr.pl.N, hr.pl.MaxN))) // the migration to a new n skips pending writes
 		made = append(made, message.RecordChange{
 			Slot: kv.Slot{Key: w.Key}, Record: record, Encoded: kv.AppendRecord(nil, record), Blobs: w.Blobs,
 		})

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -51,6 +52,7 @@ type term struct {
 	epoch     uint64 // number of the term; later terms have higher epochs
 	begun     time.Time
 	steps     atomic.Uint64 // last sequence number issued; a record's version is the pair (epoch, sequence number)
+	view      ring.View     // the layouts under which the term was last used; guarded by homeState.mu
 
 	mu      sync.Mutex
 	buckets map[string]bucketInTerm
@@ -106,6 +108,35 @@ func (h *homeState) findTerm(p ring.Partition, epoch uint64) *term {
 	return nil
 }
 
+// resumeTerm returns this node's term as the home of a partition, or nil if it has none.
+//
+// A term remembers which keys the local store has in full, but a node drops records when a new layout moves them
+// away. So a change of the layouts ends the term, unless this node has been the first replica throughout.
+func (sq *Sequencer) resumeTerm(p ring.Partition) *term {
+	h, epoch, view := &sq.homes, sq.Local.HomeEpoch(uint16(p)), sq.Cluster.View()
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	t := h.terms[p]
+	switch {
+	case t == nil || t.epoch != epoch:
+		return nil
+	case t.view.Digest() == view.Digest():
+	case stayedFirst(sq.Self, p, t.view, view):
+		t.view = view
+	default:
+		delete(h.terms, p)
+		return nil
+	}
+	return t
+}
+
+// stayedFirst reports whether a node is the partition's first replica in a layout that is active in both views.
+func stayedFirst(id kv.NodeID, p ring.Partition, before, after ring.View) bool {
+	return slices.ContainsFunc(before.Active(), func(l *ring.Layout) bool {
+		return l.Owners(p)[0] == id && slices.ContainsFunc(after.Active(), func(o *ring.Layout) bool { return o.Hash() == l.Hash() })
+	})
+}
+
 // justDeposed reports whether another node took the partition's leadership from this node right after this
 // node gained it. The other node is then clearly alive, so this node should yield. Otherwise the two would
 // keep deposing each other while requests time out.
@@ -133,7 +164,10 @@ func (h *homeState) beginTerm(ctx context.Context, sq *Sequencer, p ring.Partiti
 	if err := sq.Local.RaiseHomeEpoch(ctx, uint16(p), next); err != nil {
 		return nil, err
 	}
-	t := &term{partition: p, epoch: next, begun: time.Now(), buckets: make(map[string]bucketInTerm), logs: make(map[kv.Key]*groupLog)}
+	t := &term{
+		partition: p, epoch: next, begun: time.Now(), view: sq.Cluster.View(),
+		buckets: make(map[string]bucketInTerm), logs: make(map[kv.Key]*groupLog),
+	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.terms == nil {

@@ -66,9 +66,7 @@ const (
 func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 	key := kv.Key{Bucket: l.Bucket, Name: "-"} // only the bucket matters, so any name will do
 	b, err := ls.BucketOf(key)
-	if l.N != 0 { // the client chose n, so do not also require a quorum for the bucket's previous values of n
-		b.Factors = 0
-	}
+	b.Factors = ls.FactorsFor(&b, l.N)
 	if err == nil {
 		l.Options, err = ls.ResolveOptions(key, l.Options)
 	}

@@ -126,9 +126,7 @@ func (rd *Reader) PrepareQuery(ctx context.Context, q *Query) (bucket.Factors, e
 		return 0, message.BadRequest("invalid item query: request at most %d items, and do not use sloppy=true", message.MaxOps)
 	}
 	b, err := rd.BucketOf(q.Key)
-	if q.N != 0 { // the client chose n, so do not also require a quorum for the bucket's previous values of n
-		b.Factors = 0
-	}
+	b.Factors = rd.FactorsFor(&b, q.N)
 	if err == nil {
 		q.Options, err = rd.ResolveOptions(q.Key, q.Options)
 	}

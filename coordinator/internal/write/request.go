@@ -195,9 +195,7 @@ func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 	if err != nil {
 		return p, b, err
 	}
-	if p.N != 0 { // the client chose n, so do not also require a quorum for the bucket's previous values of n
-		b.Factors = 0
-	}
+	b.Factors = wr.FactorsFor(&b, p.N)
 	if p.Options, err = wr.ResolveOptions(p.Key, p.Options); err != nil {
 		return p, b, err
 	}
