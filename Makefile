@@ -100,6 +100,11 @@ chaos-slice: ## inject the faults of one seed for three minutes, as CI does
 		--faults kill,kill-all,pause,restart-empty,restart-old,layout+kill,layout+cut,cut,one-way,bridge,flap \
 		--faults delay+loss+duplicate+corrupt,frozen-disk,slow-disk,failing-disk,power-cut,descriptors,processor
 
+.PHONY: linearizable
+linearizable: ## check every data command on real processes under faults, for DURATION (1h) (needs redis-server)
+	@command -v redis-server >/dev/null || { echo "redis-server is missing: install version 7 or later"; exit 1; }
+	$(GO) test ./chaos/replay -tags e2e -count=1 -timeout=0 -v -run='^TestLinearizable$$' -replay.for=$(DURATION) $(OPTIONS)
+
 # The previous release, for the test of upgrades.
 bin/starling-0.3:
 	rm -rf bin/0.3 && mkdir -p bin/0.3 && git archive 3ea77b2 | tar -x -C bin/0.3

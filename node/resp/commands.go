@@ -34,6 +34,9 @@ func commandFamilies() []command.Family {
 	}
 }
 
+// Commands returns the command table, so that checkers can verify that they cover all of it.
+func Commands() []command.Family { return commandFamilies() }
+
 // NewRunner returns the executor for the commands and scripts that are forwarded to this node to run
 // atomically. It keeps compiled scripts in the given cache.
 func NewRunner(scripts *lua.Cache, lines *executor.WaitQueues, clock *kv.Clock, log *zap.Logger) *executor.Runner {
