@@ -67,6 +67,48 @@ func TestWriteAtReplicaWithOutdatedExpiry(t *testing.T) {
 	})
 }
 
+// A write to an expired key finds a renewal on any reachable replica, even one that is too slow for the quorum.
+func TestRenewalOnSlowReplica(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.setZones("aab")
+		a, far := w.nodes[0], w.nodes[2]
+		w.mustChange(a, add(Item{}, 100), Op{Verb: VerbExpire, Ends: w.now().UnixMilli() + 1000})
+		w.sleep(100 * time.Millisecond)
+		for _, n := range w.nodes[:2] {
+			n.setFault(nodeFault{refused: true})
+		}
+		renewal := Mutation{Options: Options{W: quorum.LocalQuorum}, Key: key, Ops: []Op{{Verb: VerbExpire}}}
+		if _, err := far.Mutate(context.Background(), renewal); err != nil {
+			t.Error(err)
+		}
+		w.sleep(2 * time.Second)
+		for _, n := range w.nodes {
+			n.setFault(nodeFault{})
+		}
+		far.setFault(nodeFault{slow: 20 * time.Millisecond})
+		w.mustChange(a, add(Item{}, 3))
+		a.checkRead("103")
+	})
+}
+
+// One replica that has missed an item must not decide that the key is empty, and so remove its expiry.
+func TestRemovalWithLowRKeepsExpiry(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		a, behind := w.nodes[0], w.nodes[2]
+		w.mustChange(a, set(item("milk"), ""), Op{Verb: VerbExpire, Ends: w.now().UnixMilli() + 1000})
+		behind.setFault(nodeFault{refused: true})
+		w.mustChange(a, set(item("tea"), ""))
+		w.sleep(100 * time.Millisecond)
+		behind.setFault(nodeFault{})
+		removal := Mutation{Options: Options{R: One}, Key: key, Ops: []Op{remove(item("milk"))}}
+		if _, err := behind.Mutate(context.Background(), removal); err != nil {
+			t.Error(err)
+		}
+		w.sleep(2 * time.Second)
+		w.checkMembers(a, 0)
+	})
+}
+
 // A write that cannot ask a majority about an expiry neither makes it permanent nor removes it.
 func TestWriteToExpiredKeyWithoutMajority(t *testing.T) {
 	for _, count := range []Count{One, quorum.LocalQuorum} {

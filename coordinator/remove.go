@@ -27,6 +27,10 @@ func (c *Coordinator) finishMutation(ctx context.Context, e Mutation, done Mutat
 // clearExpiry removes the given expiry time from a key that has become empty, so that later data does not
 // inherit it. e is the mutation that may have emptied the key.
 func (c *Coordinator) clearExpiry(ctx context.Context, e Mutation, expiry int64) error {
+	// A low r could miss the remaining items, or the removal itself. So read as many replicas as a mutation does.
+	if o, err := c.ResolveOptions(e.Key, e.Options); err == nil && !o.R.Overlaps(o.W, o.N) {
+		e.R = Put{Options: o}.PreReadCount()
+	}
 	kinds, err := c.KindsOf(ctx, e.Options, e.Key)
 	if err == nil && len(kinds) == 0 {
 		_, err = c.applyMutation(ctx, Mutation{Options: e.Options, Key: e.Key, Ops: []Op{{Verb: VerbSettle, Ends: expiry}}})

@@ -183,7 +183,8 @@ func (p Put) Validate() error {
 // succeed.
 func (p Put) CheckExclusive() error {
 	exclusive := slices.ContainsFunc(p.Ops, func(op Op) bool { return op.Exclusive })
-	if exclusive && !p.W.Overlaps(p.W, p.N) {
+	// Even with n=2, two zones may each have a local quorum of their own.
+	if exclusive && (!p.W.Overlaps(p.W, p.N) || (p.W.IsLocal() && p.N > 1)) {
 		return BadRequest("with w=%v and n=%d, several concurrent writes with exclusive=true could succeed: use w=quorum", p.W, p.N)
 	}
 	return nil

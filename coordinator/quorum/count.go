@@ -81,6 +81,18 @@ func (c Count) Overlaps(o Count, n int) bool {
 	return c.Of(n)+o.Of(n) > n
 }
 
+// ReadQuorum returns an r that sees every write acknowledged with w=c, and every write acknowledged by a majority of
+// the n replicas.
+func (c Count) ReadQuorum(n int) Count {
+	switch {
+	case c.IsLocal():
+		return EachQuorum
+	case c.Overlaps(Quorum, n):
+		return Quorum
+	}
+	return Exactly(n - c.number + 1)
+}
+
 // neededAmong returns how many of the replicas in owners must reply. The client chose c with n replicas in
 // mind, but there may be more or fewer. So a number that is at least a majority of n is treated as a keyword.
 // With n=3, for example, 3 means "all" and 2 means "quorum".

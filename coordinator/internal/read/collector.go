@@ -94,6 +94,9 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 	rd.HedgeBudget.Earn(c.Tally.Need())
 	c.growBuffers()
 	err := c.run()
+	if err == nil && q.Linger > 0 {
+		err = c.awaitRemaining()
+	}
 	c.observeUnanswered()
 	if q.ItemQuery != nil {
 		rd.ObserveClocks(c.Replies)
@@ -148,6 +151,25 @@ func (c *collector) run() error {
 			}
 		}
 	}
+}
+
+// awaitRemaining merges the replies that arrive within [Request.Linger].
+func (c *collector) awaitRemaining() error {
+	timer := c.AcquireTimer(c.Linger)
+	defer c.ReleaseTimer(timer)
+	isAwaited := func(a fetchCall) bool { return !c.Tally.HasReplied(a.owner) && c.Cluster.Alive(a.node) }
+	for len(c.inbox) > 0 || slices.ContainsFunc(c.calls, isAwaited) {
+		select {
+		case r := <-c.inbox:
+			c.observeLatency(r)
+			if err := c.handleReply(r); err != nil {
+				return err
+			}
+		case <-timer.C:
+			return nil
+		}
+	}
+	return nil
 }
 
 // rescueLate calls further nodes because replies are overdue, and adds those calls to the statistics.

@@ -22,6 +22,9 @@ type Request struct {
 	Floor    vclock.Clock // wait for additional replies until the result covers this version vector
 	Reap     uint64       // number of a tombstone garbage collection that each replica must catch up with before it replies
 	AwaitAll bool         // wait for all replies, even once the quorum in Need has become impossible
+	// Linger is how long a read that has its quorum waits for the other nodes that it has called, unless they are known
+	// to be unreachable.
+	Linger time.Duration
 	// Timeout, if not nil, makes the read succeed with whatever replies have arrived in that time.
 	Timeout   func(context.Context) time.Duration
 	WithHints bool               // also read the records that fallback nodes keep for other replicas

@@ -178,6 +178,21 @@ func (res *Result) countHolders(need quorum.Count) (held *quorum.Tally, lacking 
 	return held, lacking
 }
 
+// Recount returns how far the replicas that have replied satisfy another r. Fallback nodes do not count.
+func (res *Result) Recount(need quorum.Count) *quorum.Tally {
+	t := res.Plan.NewTally(need)
+	for _, v := range res.Tally.Votes {
+		switch {
+		case !v.Yes:
+			t.No(v.Owner, v.Reason)
+		case v.Fallback == 0:
+			t.Yes(v.Owner)
+		}
+	}
+	t.MarkSilent(t.Owners())
+	return t
+}
+
 // ItemSums returns a checksum for each collection named in the query's Counts. A checksum is marked as known
 // only if the replicas agree on it.
 func (res *Result) ItemSums() (all []message.ItemSum) {

@@ -59,10 +59,6 @@ func catchingUpError() error {
 // lacks one, no data is lost: a late retry appears as a sibling, until a replica that knows its ID is reached.
 var errUnseen = errors.New("the context covers writes that this replica lacks")
 
-// errExpired says that the key has expired according to the local record. The coordinator must first read other
-// replicas and their item counts: see [Request.recordExpiry].
-var errExpired = errors.New("the key has expired on this replica")
-
 // assignWrite applies a put or delete to the key's local record, and gives it a dot. It is called inside the
 // store's read-modify-write. After an error the record is unchanged, and the outcome is not_applied unless
 // the error says otherwise. now comes from the hybrid clock.
@@ -119,31 +115,6 @@ func (in *Request) replaceRetries(r kv.Record) kv.Record {
 		}
 	}
 	return r
-}
-
-// recordExpiry makes an expiry that has passed permanent. Only the key's record says that its collection items
-// have expired, so they would come back when the write replaces the expired siblings.
-//
-// The recorded expiry also hides everything older that other replicas hold. A quorum must therefore confirm that
-// the expiry was not extended. The TTL of a plain value must not hide a concurrent value that the quorum lacks,
-// so it is recorded only if the key has items, or if last write wins would hide that value anyway.
-//
-// If the expiry is not recorded, [Request.dropOverwritten] keeps the sibling that sets it.
-func (in *Request) recordExpiry(base kv.Record, stamp kv.HLC) (kv.Record, error) {
-	if !base.HasUnrecordedExpiry(stamp) {
-		return base, nil
-	}
-	hidesNothing := base.Told() != 0 || in.policy == bucket.LWW && (in.Overwrite || !in.Tombstone)
-	switch {
-	case in.Home != nil: // the key's leader has all its writes
-	case in.W.ByZone(): // another zone may have extended the expiry
-		return base, nil
-	case in.PreRead == nil, !hidesNothing && !in.countedItems:
-		return base, errExpired
-	case !in.hasReadQuorum(), !hidesNothing && !in.PreRead.MayHaveItems():
-		return base, nil
-	}
-	return kv.Author{Stamp: stamp, Siblings: in.policy == bucket.Siblings}.Lives(kv.Item{}, base), nil
 }
 
 func (in *Request) hasReadQuorum() bool {

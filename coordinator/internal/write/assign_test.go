@@ -50,7 +50,7 @@ func (d *testReplica) assign(in Request, at time.Time) (Assignment, error) {
 	state := message.SlotState{Records: []kv.Record{d.record}, Session: 1, Reap: d.reap, InSync: true}
 	a, err := assignWrite(&in, state, d.mint, at)
 	if errors.Is(err, errExpired) { // continue as if a quorum had confirmed the expiry, and had no items
-		in.PreRead, in.countedItems = &read.Result{Tally: new(quorum.Tally)}, true
+		in.PreRead, in.renewalQuorums = &read.Result{Tally: new(quorum.Tally)}, []quorum.Count{}
 		a, err = assignWrite(&in, state, d.mint, at)
 	}
 	if err == nil {

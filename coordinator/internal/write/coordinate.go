@@ -81,7 +81,9 @@ func (wr *Writer) AssignIf(ctx context.Context, pl quorum.Plan, in Request) (*Re
 	case in.policy != bucket.LWW || !in.Overwrite || in.Home != nil:
 		rep, err := wr.assignLocally(ctx, pl, in)
 		if errors.Is(err, errExpired) {
-			in.countItemsIn(&q)
+			if err := wr.searchForRenewal(ctx, &in, &q); err != nil {
+				return nil, err
+			}
 		} else if !errors.Is(err, errUnseen) {
 			return rep, err
 		}
@@ -90,11 +92,6 @@ func (wr *Writer) AssignIf(ctx context.Context, pl quorum.Plan, in Request) (*Re
 	// node lacks, and writes to an expired key. All depend on versions that only other replicas may have so far,
 	// and need a later timestamp than those. So read the reachable replicas first.
 	return wr.AssignAfterRead(ctx, pl, in, q.BestEffort())
-}
-
-// countItemsIn makes q, the read that precedes the write, also count the key's collection items.
-func (in *Request) countItemsIn(q *read.Request) {
-	in.countedItems, q.ItemQuery = true, &message.ItemQuery{Counts: message.ItemKinds}
 }
 
 func (wr *Writer) assignOnCondition(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
@@ -139,7 +136,9 @@ func (wr *Writer) AssignAfterRead(ctx context.Context, pl quorum.Plan, in Reques
 		in.PreRead = &preRead
 		rep, err := wr.assignLocally(ctx, pl, in)
 		if errors.Is(err, errExpired) {
-			in.countItemsIn(&q)
+			if err := wr.searchForRenewal(ctx, &in, &q); err != nil {
+				return nil, err
+			}
 			continue
 		}
 		stale, ok := errors.AsType[*message.StaleReapError](err)

@@ -33,8 +33,10 @@ type Request struct {
 	// so add it before comparing them with hybrid times.
 	ClockOffset time.Duration
 
-	preReadAt    time.Time // when the read for PreRead began, in hybrid time
-	countedItems bool      // PreRead has asked the replicas how many collection items the key has
+	preReadAt time.Time // when the read for PreRead began, in hybrid time
+	// renewalQuorums are the replies that PreRead needs to confirm the key's expiry. It is nil unless that read has
+	// searched for a renewal: see [Writer.searchForRenewal].
+	renewalQuorums []quorum.Count
 
 	externals map[uint64][]byte // the large values of Ops, by checksum: see [Request.findExternal]
 	lost      *lostAttempt      // the set-if-absent write that lost a race, which VerbAbandon and VerbWithdraw undo

@@ -259,6 +259,9 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 	if stale := message.NewerView(pl, a.Err); stale != nil {
 		return stale
 	}
+	if isUnconfirmedExpiry(a.Err) { // trying the silent replicas would only turn the refusal into an unknown outcome
+		return a.Err
+	}
 	switch message.ConsequenceOf(a.Err) {
 	case message.Final:
 		return a.Err

@@ -56,7 +56,7 @@ func (p plantedBug) apply(root string) (map[string][]byte, error) {
 func bugs() []plantedBug {
 	return slices.Concat(
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
-		watchBugs(), estimateBugs(), resizeBugs(),
+		watchBugs(), estimateBugs(), renewalBugs(), resizeBugs(),
 	)
 }
 
@@ -293,23 +293,23 @@ func replacementBugs() []plantedBug {
 		{
 			name: "a write revives expired items", breaks: "expired data stays expired",
 			pkg: coordinator, test: "TestWriteDoesNotReviveExpiredItems",
-			file: "coordinator/internal/write/assign.go",
+			file: "coordinator/internal/write/expiry.go",
 			old:  "	if !base.HasUnrecordedExpiry(stamp) {",
 			new:  "	if true {",
 		},
 		{
 			name: "one replica decides that a key has expired", breaks: "a removed expiry removes nothing",
 			pkg: coordinator, test: "TestWriteAtReplicaWithOutdatedExpiry",
-			file: "coordinator/internal/write/assign.go",
+			file: "coordinator/internal/write/expiry.go",
 			old:  "	case in.Home != nil: //",
 			new:  "	case true: //",
 		},
 		{
 			name: "one zone decides that a key has expired", breaks: "a removed expiry removes nothing",
 			pkg: coordinator, test: "TestWriteToExpiredKeyWithoutMajority",
-			file: "coordinator/internal/write/assign.go",
-			old:  "case in.W.ByZone(): //",
-			new:  "case false: //",
+			file: "coordinator/internal/write/expiry.go",
+			old:  "case in.W.IsLocal() || in.Sloppy: //",
+			new:  "case in.W.IsLocal():\n	case in.Sloppy: //",
 		},
 		{
 			name: "a write drops an expiry that it cannot record", breaks: "expired data stays expired",
@@ -328,9 +328,9 @@ func replacementBugs() []plantedBug {
 		{
 			name: "a value's TTL hides an unknown sibling", breaks: "concurrent writes are both kept",
 			pkg: coordinator, test: "TestExpiredValueSparesItsSiblings",
-			file: "coordinator/internal/write/assign.go",
+			file: "coordinator/internal/write/expiry.go",
 			old:  "!hidesNothing && !in.PreRead.MayHaveItems():",
-			new:  "false:",
+			new:  "!hidesNothing && false:",
 		},
 		{
 			name: "a value's TTL removes its siblings", breaks: "concurrent writes are both kept",

@@ -1,0 +1,143 @@
+package write
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/internal/read"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/kv"
+)
+
+// A write to an expired key discards the expired data, and records a time before which every replica hides everything
+// ([kv.Notes.Cut]). That cannot be undone. Without a home, another replica may hold a renewal: an acknowledged write that
+// has extended or removed the expiry. So such a write first searches all reachable replicas for one, and the expiry
+// counts as confirmed only if the replicas that did not reply are too few to have acknowledged a renewal.
+
+// errExpired says that the key seems to have expired, and that the coordinator must first search for a renewal.
+var errExpired = errors.New("the key has expired on this replica")
+
+// searchForRenewal makes q, the read that precedes the write, ask all replicas, and count the key's items.
+func (wr *Writer) searchForRenewal(ctx context.Context, in *Request, q *read.Request) error {
+	defaults, err := wr.ResolveOptions(in.Key, message.Options{})
+	if err != nil {
+		return err
+	}
+	in.renewalQuorums = []quorum.Count{in.W.ReadQuorum(in.N), defaults.W.ReadQuorum(in.N)}
+	q.ItemQuery = in.ItemsToRead()
+	q.ItemQuery.Counts = message.ItemKinds
+	q.CountSelf, q.Hedge, q.Linger = 0, message.HedgeAll, fanout.ReplicaDelay(ctx)
+	if !slices.ContainsFunc(in.renewalQuorums, func(c quorum.Count) bool { return c != quorum.Quorum }) {
+		q.Linger /= 4 // the write can do without the slow replicas
+	}
+	return nil
+}
+
+// checkExpiryConfirmed returns an error unless the search for a renewal would have found one that was written with the
+// request's w, with the bucket's, or to a majority.
+func (in *Request) checkExpiryConfirmed() error {
+	for _, need := range in.renewalQuorums {
+		t := in.PreRead.Recount(need)
+		if t.Progress() == quorum.Reached {
+			continue
+		}
+		e := in.PreRead.Plan.ShortfallError(kv.CodeQuorumUnreached, t)
+		e.Outcome, e.R, e.Acked, e.RetryAfter = kv.NotApplied, t.Need(), nil, time.Second
+		e.Message = fmt.Sprintf("%s, because the request or its bucket has a w below a majority: %s; try again when those nodes are reachable",
+			unconfirmedPrefix, in.PreRead.Plan.DescribeTally(t))
+		return e
+	}
+	return nil
+}
+
+// unconfirmedPrefix starts the error for an expiry that is not confirmed. Other nodes match this text.
+const unconfirmedPrefix = "the key seems to have expired, but a replica that did not reply may have extended its TTL"
+
+func isUnconfirmedExpiry(err error) bool {
+	e, ok := errors.AsType[*kv.Error](err)
+	return ok && strings.HasPrefix(e.Message, unconfirmedPrefix)
+}
+
+// recordExpiry makes an expiry that has passed permanent, for a put or delete. Only the key's record says that its
+// collection items have expired, so they would come back when the write replaces the expired siblings.
+//
+// The TTL of a plain value must not hide a concurrent value that the replies lack, so it is recorded only if the key
+// has items, or if last write wins would hide that value anyway.
+//
+// If the expiry is not recorded, [Request.dropOverwritten] keeps the sibling that sets it.
+func (in *Request) recordExpiry(base kv.Record, stamp kv.HLC) (kv.Record, error) {
+	if !base.HasUnrecordedExpiry(stamp) {
+		return base, nil
+	}
+	hidesNothing := base.Told() != 0 || (in.policy == bucket.LWW && (in.Overwrite || !in.Tombstone))
+	switch {
+	case in.Home != nil: // the key's home has all its writes
+	case in.W.IsLocal() || in.Sloppy: // the write should not wait for other zones, and any fallback node may hold a renewal
+		return base, nil
+	case in.renewalQuorums == nil:
+		return base, errExpired
+	case in.checkExpiryConfirmed() != nil, !hidesNothing && !in.PreRead.MayHaveItems():
+		return base, nil
+	}
+	return kv.Author{Stamp: stamp, Siblings: in.policy == bucket.Siblings}.Lives(kv.Item{}, base), nil
+}
+
+// applyUnlessRenewed is [mutator.applyAll], but fails if the result depends on an expiry that is not confirmed. Unlike
+// a put, a mutation cannot leave that open: an increment must either add to the old number or start from zero.
+func (m *mutator) applyUnlessRenewed(held []kv.Record) ([]mutatedRecord, []message.OpDone, error) {
+	next, done, err := m.applyAll(held)
+	if err != nil || m.Home != nil || m.lost != nil || !m.discardsExpired(held, next) {
+		return next, done, err
+	}
+	if m.renewalQuorums == nil {
+		return nil, nil, errExpired
+	}
+	if held[0].Told() != 0 || m.PreRead.MayHaveItems() {
+		return next, done, m.checkExpiryConfirmed()
+	}
+	// Only the TTL of a value has run out. Removing the versions that were read is enough, and spares a newer value that
+	// only an unreachable replica or a fallback node has.
+	if err := m.checkExpiryConfirmed(); err != nil && !m.replacesValue() {
+		return nil, nil, err
+	}
+	live := m.author.Lives(kv.Item{}, held[0])
+	held = slices.Clone(held)
+	held[0] = held[0].Replace(func(v kv.Version) bool { return !live.Holds(v.Dot) })
+	return m.applyAll(held)
+}
+
+// discardsExpired reports whether a mutation that turns held into next destroys data because of an expiry that is not
+// permanent yet. Adding an item does not, and neither does setting one regardless of its old value.
+func (m *mutator) discardsExpired(held []kv.Record, next []mutatedRecord) bool {
+	if !held[0].HasUnrecordedExpiry(m.author.Stamp) {
+		return false
+	}
+	at := 0
+	for i := range m.Ops {
+		op := &m.Ops[i]
+		if op.Item.Kind == 0 {
+			continue
+		}
+		at++
+		isBlind := op.Verb == message.VerbSet && !op.Exclusive && m.ReadSet == nil
+		isDiscarded := func(v kv.Version) bool { return v.Value.Stamp < m.author.Over && !next[at].record.Holds(v.Dot) }
+		if !isBlind && held[at].Shows(0) && slices.ContainsFunc(held[at].Live, isDiscarded) {
+			return true
+		}
+	}
+	return !held[0].Covers(next[0].record)
+}
+
+// replacesValue reports whether the mutation sets or removes the key's value, without building on the old one.
+func (m *mutator) replacesValue() bool {
+	return m.ReadSet == nil && slices.ContainsFunc(m.Ops, func(op message.Op) bool {
+		return op.Item.Kind == 0 && (op.Verb == message.VerbSet || op.Verb == message.VerbRemove)
+	})
+}
