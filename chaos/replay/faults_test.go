@@ -169,12 +169,13 @@ func (r *run) listReplicas(keys Keys) []*clustertest.Node {
 
 // prepareHistories returns two new histories of each data type, whose keys are in one partition, and its preference list.
 func (r *run) prepareHistories(database int) (histories []*History, replicas []*clustertest.Node) {
-	partition := func(keys Keys) uint64 {
-		return kv.Key{Bucket: keys.Bucket, Name: keys.Names[0]}.Hash() >> (64 - partitionBits)
-	}
 	for len(histories) < 2*len(families) {
 		keys := r.pickKeys()
-		if keys.Database != database || keys.Scope != OneGroup || (histories != nil && partition(keys) != partition(histories[0].Keys)) {
+		if keys.Database != database || keys.Siblings || keys.Scope != OneGroup || (histories != nil && !sharePartition(keys, histories[0].Keys)) {
+			continue
+		}
+		// Half of the histories have a single key, which takes other paths than two keys do.
+		if len(keys.Names) != 1+len(histories)/len(families) {
 			continue
 		}
 		h := NewHistory(keys, uint64(rand.Uint32()))
@@ -184,6 +185,11 @@ func (r *run) prepareHistories(database int) (histories []*History, replicas []*
 		histories = append(histories, h)
 	}
 	return histories, r.listReplicas(histories[0].Keys)
+}
+
+func sharePartition(a, b Keys) bool {
+	hash := func(keys Keys) uint64 { return kv.Key{Bucket: keys.Bucket, Name: keys.Names[0]}.Hash() }
+	return (hash(a)^hash(b))>>(64-partitionBits) == 0
 }
 
 func (r *run) change(h *History, n *clustertest.Node, then string) {
@@ -211,9 +217,13 @@ func (r *run) collectGarbage() bool {
 				h.Change(ctx, c, "COPY $key $other")
 			}
 		})
-		r.park(h, 15*time.Second+rand.N(2*time.Minute))
+		// A record is collected in several rounds, and the key must look the same after each.
+		for range 6 {
+			r.wait(time.Second)
+			r.withClient(r.pickNode(), func(ctx context.Context, c *Client) { h.Read(ctx, c) })
+		}
+		r.park(h, rand.N(2*time.Minute))
 	})
-	r.wait(5 * time.Second)
 	return true
 }
 
@@ -297,7 +307,7 @@ func (r *run) awaitMigrations() (waited bool) {
 // changeN switches a database between three and five replicas. It then silences the first three, so that another node
 // becomes the home of keys that were last written under the old n.
 func (r *run) changeN() bool {
-	database := []int{0, 8}[r.faults["change-n"]%2]
+	database := []int{8, 0}[r.faults["change-n"]%2]
 	bucket := newKeys(database, OneGroup).Bucket
 	current, migrating := r.readN(database)
 	if migrating {
@@ -315,10 +325,21 @@ func (r *run) changeN() bool {
 		return false
 	}
 	var requests sync.WaitGroup
+	// Requests on other partitions make the fourth node skip the silent ones. If those received requests on this partition,
+	// they would take it back as soon as they resume.
+	r.quiet.Lock()
+	defer r.quiet.Unlock()
 	r.pause(replicas[:3]...)
+	for range 20 {
+		if keys := newKeys(0, OneGroup, fmt.Sprint("k", r.names.Add(1))); !sharePartition(keys, histories[0].Keys) {
+			h := NewHistory(keys, uint64(rand.Uint32()))
+			requests.Go(func() { r.change(h, replicas[3], ""); r.park(h, ExpiryTime) })
+		}
+	}
+	r.wait(1500 * time.Millisecond)
 	for _, h := range histories {
 		requests.Go(func() { r.change(h, replicas[3], "") })
-		r.wait(120 * time.Millisecond)
+		r.wait(20 * time.Millisecond)
 	}
 	r.resume(replicas[:3]...)
 	requests.Wait()

@@ -59,6 +59,13 @@ func newGenerator(keys Keys, number uint64) *generator {
 		rng: rng, keys: keys, family: f.family, members: allMembers[:pick(rng, []int{1, 2, 5, 12, 12, 12})],
 		shortTTLs: rng.IntN(3) == 0, serverIDs: rng.IntN(2) == 0 && f.template.name() != "XSETID",
 	}
+	if keys.Siblings {
+		for !slices.Contains(strings.Split(allTypes, ","), g.family.name) {
+			g.family = pick(rng, families)
+		}
+		g.templates = listRouteTemplates(g.family.name)
+		return g
+	}
 	if keys.Scope == WholeCluster {
 		g.templates = wholeCluster.listTemplates()
 	}

@@ -55,6 +55,7 @@ const (
 type Keys struct {
 	Database int
 	Bucket   string
+	Siblings bool // whether the bucket keeps concurrent values, which allows only HTTP requests
 	Names    []string
 	Scope    Scope
 }

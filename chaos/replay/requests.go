@@ -10,6 +10,12 @@ import (
 
 // Fill creates most of the history's keys. Some get a TTL, and some of those lose it again.
 func (h *History) Fill(ctx context.Context, c *Client) {
+	if h.Keys.Siblings {
+		for range 4 {
+			h.SendRandom(ctx, c)
+		}
+		return
+	}
 	var batches [][]command
 	h.mu.Lock()
 	g := h.generator
@@ -62,6 +68,14 @@ func (h *History) Read(ctx context.Context, c *Client) bool {
 
 // Audit reads the contents and the expiry of every key. It reports whether all reads got a reply.
 func (h *History) Audit(ctx context.Context, c *Client) bool {
+	if h.Keys.Siblings {
+		for _, t := range h.generator.templates {
+			if t.readOnly && !h.sendRoute(ctx, c, t, h.Keys.Names[0]) {
+				return false
+			}
+		}
+		return true
+	}
 	return h.readKeys(ctx, c, h.generator.family.audit+";"+anyType.audit, h.Keys.Names)
 }
 
@@ -85,6 +99,11 @@ func (h *History) SendRandom(ctx context.Context, c *Client) {
 	h.mu.Lock()
 	g := h.generator
 	t, key, dice := pick(g.rng, g.templates), g.pickKey(), g.rng.IntN(100)
+	if t.route != nil && !t.isIterator() {
+		h.mu.Unlock()
+		h.sendRoute(ctx, c, t, key)
+		return
+	}
 	single, nested := g.expand(t, key), g.pickNested()
 	h.mu.Unlock()
 	switch {
@@ -100,16 +119,23 @@ func (h *History) SendRandom(ctx context.Context, c *Client) {
 		h.record(c.sendDiscarded(ctx, h.Keys, nested))
 	case t.isIterator():
 		h.record(c.iterate(ctx, h.Keys, single)...)
-	case t.route != nil:
-		o, etag := c.sendHTTP(ctx, single)
-		if h.record(o); etag != "" && single.name == "PUT /kv/" {
-			h.mu.Lock()
-			g.etag.tag, g.etag.value = etag, single.args[2]
-			h.mu.Unlock()
-		}
 	default:
 		h.record(c.sendCommand(ctx, h.Keys, single))
 	}
+}
+
+// sendRoute sends an HTTP request, and reports whether it got a response.
+func (h *History) sendRoute(ctx context.Context, c *Client, t template, key string) bool {
+	h.mu.Lock()
+	request := h.generator.expand(t, key)
+	h.mu.Unlock()
+	o, etag := c.sendHTTP(ctx, request)
+	if h.record(o); etag != "" && request.name == "PUT /kv/" {
+		h.mu.Lock()
+		h.generator.etag.tag, h.generator.etag.value = etag, request.args[2]
+		h.mu.Unlock()
+	}
+	return o.outcome == linear.OK
 }
 
 func isForbiddenInScript(c command) bool {

@@ -40,19 +40,19 @@ const (
 var routes = []route{
 	{"string,counter", "GET /kv/$path?exact=true", readValue},
 	{"string,counter", "GET /kv/$path", readValue},
-	{"string", "PUT /kv/$path $value", `r('SET', $value) return 204`},
-	{"string", "PUT /kv/$path?overwrite=true&ttl=$seconds $value", `r('SET', $value, 'EX', $seconds) return 204`},
+	{"string", "PUT /kv/$path?overwrite=$overwrite $value", `r('SET', $value) return 204`},
+	{"string", "PUT /kv/$path?overwrite=$overwrite&ttl=$seconds $value", `r('SET', $value, 'EX', $seconds) return 204`},
 	{"string", "PUT /kv/$path?exclusive=true $value", putIfNew},
 	{"string", "PUT /kv/$path $value If-None-Match:*", putIfNew},
 	{"string", "PUT /kv/$path $value If-Match:$etag", `return r('GET') == $tagged and r('SET', $value) and 204`},
 	{"string", "DELETE /kv/$path - If-Match:$etag", `return r('GET') == $tagged and r('DEL') and 204`},
-	{"string,counter", "DELETE /kv/$path", `r('DEL') return 204`},
+	{"string,counter", "DELETE /kv/$path?overwrite=$overwrite", `r('DEL') return 204`},
 	{allTypes + ",list,stream", "DELETE /kv/$path?items=true", `r('DEL') return 204`},
 	{"database", "GET /kv/$bucket?limit=2", ""},
 
 	{"counter", `POST /batch {"requests":[{"get":"$path"}]}`, readValue},
-	{"string", `POST /batch {"requests":[{"put":"$path","value":"$value"}]}`, `r('SET', $value) return 204`},
-	{"string", `POST /batch {"requests":[{"delete":"$path"}]}`, `r('DEL') return 204`},
+	{"string", `POST /batch {"requests":[{"put":"$path","value":"$value","overwrite":$overwrite}]}`, `r('SET', $value) return 204`},
+	{"string", `POST /batch {"requests":[{"delete":"$path","overwrite":$overwrite}]}`, `r('DEL') return 204`},
 
 	{"counter", "GET /counter/$path", `return r('GET') or 0`},
 	{"counter", `POST /counter/$path {"add":$unique}`, `return r('INCRBYFLOAT', $unique)`},
@@ -95,7 +95,7 @@ var routes = []route{
 	},
 	{"zset", "DELETE /zset/$path", `return clear('ZCARD')`},
 
-	{"string,set,list", "GET /expire/$path", readExpiry},
+	{allTypes + ",list", "GET /expire/$path", readExpiry},
 	{allTypes + ",list", `POST /expire/$path {"ttl":$seconds}`, `return r('EXPIRE', $seconds) == 1 and 200 or 404`},
 	{"string,hash,stream", `POST /expire/$path {"ttl":"never"}`, `r('PERSIST') return r('EXISTS') == 1 and 200 or 404`},
 }
@@ -121,7 +121,8 @@ func (g *generator) expandRoute(c command, t template, key string) command {
 	member := g.rng.IntN(len(g.members))
 	sent := map[string]string{
 		"$bucket": g.keys.Bucket, "$path": g.keys.Bucket + "/" + url.PathEscape(key), "$etag": g.etag.tag, "$tagged": g.etag.value,
-		"$member": allMembers[member], "$second": allMembers[(member+1+g.rng.IntN(len(allMembers)-1))%len(allMembers)],
+		"$overwrite": strconv.FormatBool(g.keys.Siblings || g.rng.IntN(2) == 0),
+		"$member":    allMembers[member], "$second": allMembers[(member+1+g.rng.IntN(len(allMembers)-1))%len(allMembers)],
 	}
 	replayed := maps.Clone(sent)
 	c.args = strings.Fields(placeholder.ReplaceAllStringFunc(t.text, func(word string) string {

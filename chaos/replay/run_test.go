@@ -7,6 +7,7 @@ import (
 	"flag"
 	"fmt"
 	"math/rand/v2"
+	"net/http"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -32,7 +33,8 @@ const (
 	workerCount       = 4 // histories that run concurrently
 	clientsPerHistory = 3
 	requestsPerClient = 5
-	maxUnknown        = 3 // writes with unknown outcomes after which a history only reads, because each multiplies the search
+	maxUnknown        = 3       // writes with unknown outcomes after which a history only reads, because each multiplies the search
+	siblingsBucket    = "plain" // has only the property home=true
 	maxParked         = 1000
 )
 
@@ -49,6 +51,8 @@ type run struct {
 	names   atomic.Uint64 // of keys
 	faults  map[string]int
 	weights map[string]int // by node name
+
+	quiet sync.RWMutex // locked by a fault that needs the workers to send nothing
 
 	oracleMu sync.Mutex
 	oracle   *Oracle
@@ -79,7 +83,9 @@ func TestLinearizable(t *testing.T) {
 	for range workerCount {
 		workers.Go(func() {
 			for ctx.Err() == nil {
+				r.quiet.RLock()
 				r.runNextHistory()
+				r.quiet.RUnlock()
 			}
 		})
 	}
@@ -115,6 +121,16 @@ func startRun(t *testing.T) *run {
 	}
 	r.cluster.Program, r.cluster.Redis = clustertest.Binary, true
 	r.nodes = r.cluster.StartFounders(fmt.Sprint("--partitions=", 1<<partitionBits), "--reap-after=2s", "--reap-every=2s")
+	clustertest.Await(t, "the bucket with siblings exists", func() bool {
+		_, err := r.cluster.CLI(r.nodes[0].URL, "bucket", "set", siblingsBucket, "--home")
+		return err == nil
+	})
+	for _, n := range r.nodes {
+		clustertest.Await(t, "all nodes know the bucket", func() bool {
+			status, _ := clustertest.Send(http.MethodGet, n.Listen, "/buckets/"+siblingsBucket, "")
+			return status == http.StatusOK
+		})
+	}
 	for i := range r.idle {
 		r.idle[i] = make(chan *Client, workerCount*clientsPerHistory)
 		t.Cleanup(func() { r.closeClients(i) })
@@ -146,6 +162,7 @@ func (r *run) pickKeys() Keys {
 		newKeys(0, OneGroup, name, tagged+"b"),
 		newKeys(0, OneGroup, tagged+"a", tagged+"b"),
 		newKeys(0, SeveralGroups, name+"a", name+"b"),
+		{Bucket: siblingsBucket, Siblings: true, Names: []string{name}},
 		newKeys(8, OneGroup, name),
 		newKeys(8, OneGroup, name+"a", name+"b"),
 	}
@@ -212,7 +229,7 @@ func (r *run) runNextHistory() {
 	}
 	h := r.newHistory(r.pickKeys())
 	r.withClient(r.pickNode(), h.Fill)
-	if rand.IntN(4) == 0 {
+	if rand.IntN(4) == 0 && !h.Keys.Siblings {
 		r.recreateKey(h)
 	}
 	r.sendConcurrently(h, requestsPerClient)

@@ -212,8 +212,8 @@ func (s *search) noteDeadEnd(p position, next []int) {
 
 func (s *search) describe(keys Keys, all []*operation) string {
 	var b strings.Builder
-	fmt.Fprintf(&b, "Database %d, keys %s, from %s. The first column gives the longest legal order.\n",
-		keys.Database, keys.Names, all[0].begin.Format("15:04:05.000"))
+	fmt.Fprintf(&b, "Bucket %s, keys %s, from %s. The first column gives the longest legal order.\n",
+		keys.Bucket, keys.Names, all[0].begin.Format("15:04:05.000"))
 	b.WriteString("order  sent/ms  reply/ms\n")
 	for _, o := range all {
 		rank := ""

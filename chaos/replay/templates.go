@@ -84,7 +84,7 @@ var families = []family{
 	},
 	{
 		// Versions of Redis differ in whether a command that delivers nothing creates its consumer. The consumers that read
-		// are therefore created together with their group, and never deleted.
+		// are therefore created together with their group, and again as soon as they are deleted.
 		name: "consumer group", audit: "XINFO STREAM $key FULL COUNT 0", drain: "PEXPIRE $key 0",
 		fill: "EVAL $newgroup 1 $key;" + strings.Repeat("XADD $key $newid f $value;", 10) +
 			"XREADGROUP GROUP g ann COUNT $count STREAMS $key >; XADD $key $newid f $value",
@@ -92,7 +92,7 @@ var families = []family{
 		writes: `XREADGROUP GROUP g ann|bob |COUNT,2 |BLOCK,50 ||NOACK STREAMS $key >; XREADGROUP GROUP g ann|bob STREAMS $key 0;
 			XACK $key g $id $id $id; XCLAIM $key g ann|bob 0 $id $id |JUSTID; XAUTOCLAIM $key g ann|bob 0 0|$id |COUNT,$count |JUSTID;
 			XGROUP CREATE $key h 0|$ |MKSTREAM; XGROUP DESTROY $key g|h; XGROUP SETID $key g 0|$|$id; XGROUP CREATECONSUMER $key g cid;
-			XGROUP DELCONSUMER $key g cid; EVAL $newgroup 1 $key; XDEL $key $id; XTRIM $key MAXLEN $count`,
+			XGROUP DELCONSUMER $key g cid; EVAL $newgroup 1 $key; XDEL $key $id; XTRIM $key MAXLEN $count; EVAL $resetconsumer 1 $key`,
 	},
 }
 
@@ -118,6 +118,8 @@ var wrappers = strings.Fields("MULTI EXEC DISCARD WATCH UNWATCH EVAL EVALSHA EVA
 // scripts holds the scripts that templates refer to.
 var scripts = map[string]string{
 	"$limiter": `local n = redis.call('incr', KEYS[1]) if n == 1 then redis.call('pexpire', KEYS[1], ARGV[1]) end return n`,
+	"$resetconsumer": `local n = redis.pcall('xgroup', 'delconsumer', KEYS[1], 'g', 'ann') ` +
+		`redis.pcall('xgroup', 'createconsumer', KEYS[1], 'g', 'ann') return n`,
 	"$newgroup": `redis.pcall('xgroup', 'create', KEYS[1], 'g', 0, 'mkstream') ` +
 		`for _, c in ipairs{'ann', 'bob'} do redis.pcall('xgroup', 'createconsumer', KEYS[1], 'g', c) end`,
 }
