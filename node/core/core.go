@@ -289,7 +289,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Announcements: c.ledger, AntiEntropy: c.repairs.responder, ReapRounds: c.repairs.reapMember,
 		Layouts: layoutService{c}, Buckets: newBucketAdmin(c).Told, Access: newAccessAdmin(c).Told,
 		SchedulerLag: c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
-		Clocks: c.clockSync.localClocks, Changes: c.watches,
+		Clocks: c.clockSync.localClocks, Changes: c.watches, ReserveReapNumbers: c.replica.ReserveReapNumbers,
 	})
 	if err := c.store.ScanDamagedLeaves(c.repairs.exchanger.ScheduleCheck); err != nil {
 		return err

@@ -61,6 +61,7 @@ type repairs struct {
 	responder    *antientropy.Responder
 	reapMember   *reap.Member
 	reaper       *reap.Reaper
+	reservations *reservingPeers
 	rebalancer   *rebalance.Rebalancer
 	cleaner      *cleanup.Cleaner
 	rivals       *rivalFinder
@@ -111,8 +112,9 @@ func (c *Core) initRepairs() {
 	})
 	r.readRepairer = readrepair.New(readrepair.Config{Owners: c.coordinator, Peers: c.client, Log: log.Named("readrepair")})
 	r.reapMember = reap.NewMember(c.replica, adapter, c.world.Clock.Passed)
+	r.reservations = newReservingPeers(c, reapPeers{c.client, c.id, r.reapMember, c.replica.HomeEpoch})
 	r.reaper = reap.New(reap.Config{
-		Rules: o.Reap, Self: c.id, Local: adapter, Peers: reapPeers{c.client, c.id, r.reapMember, c.replica.HomeEpoch},
+		Rules: o.Reap, Self: c.id, Local: adapter, Peers: r.reservations,
 		View: adapter.View, Starts: adapter.StartsDigest, LastWriteWins: adapter.isLastWriteWins, Now: c.world.Clock.Passed,
 		Random: forkRandom(c.world.Random), Log: log.Named("reap"), Interval: o.ReapEvery,
 	})
@@ -168,7 +170,9 @@ func (r *repairs) ReportStale(key kv.Key, n int) { r.readRepairer.Enqueue(key, n
 
 // ReapStats returns the counters of tombstone garbage collection since the node started. It must be called
 // after Connect.
-func (c *Core) ReapStats() reap.Stats { return c.repairs.reaper.Stats() }
+func (c *Core) ReapStats() reap.Stats {
+	return c.repairs.reservations.addMissing(c.repairs.reaper.Stats())
+}
 
 // quarantineAll handles a rolled-back disk before the node serves any request. It moves all records to
 // quarantine, where they are not served. The rollback also lowered the node's restart counter, so
@@ -227,7 +231,7 @@ type RepairStats struct {
 func (c *Core) RepairStats() RepairStats {
 	r := &c.repairs
 	return RepairStats{
-		Hints: r.replayer.Stats(), ReadRepair: r.readRepairer.Stats(), AntiEntropy: r.exchanger.Stats(), Reap: r.reaper.Stats(),
+		Hints: r.replayer.Stats(), ReadRepair: r.readRepairer.Stats(), AntiEntropy: r.exchanger.Stats(), Reap: c.ReapStats(),
 		Cleanup: r.cleaner.Stats(), FedKeys: c.feeder.KeysSent(), Quarantined: r.quarantine.Len(),
 	}
 }

@@ -75,6 +75,7 @@ const (
 	methodProgress       transport.Method = 50
 	methodDeposit        transport.Method = 51
 	methodPublishBatches transport.Method = 60
+	methodReserve        transport.Method = 70
 )
 
 // The first byte of a reply says what follows it.

@@ -3,6 +3,7 @@ package peer
 import (
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"time"
@@ -141,6 +142,22 @@ func (c *Client) ReapNumbers(ctx context.Context, from kv.NodeID) ([]PartitionNu
 	return callDecoded(ctx, c, from, methodReapNumbers, emptyRequest{}, decodeNumbers)
 }
 
+// ReserveReapNumbers makes a node durably record that a partition's rounds of tombstone garbage collection may use
+// numbers up to the limit. It returns the highest number that was reserved or used before. A node of release 0.4 or
+// earlier keeps no reservations, and the result is then 0.
+func (c *Client) ReserveReapNumbers(ctx context.Context, at kv.NodeID, partition uint16, limit uint64) (previous uint64, err error) {
+	reply, err := callDecoded(ctx, c, at, methodReserve, partitionNumbers{{Partition: partition, Number: limit}}, decodeNumbers)
+	switch {
+	case isUnknownMethod(err):
+		return 0, nil
+	case err != nil:
+		return 0, err
+	case len(reply) != 1:
+		return 0, fmt.Errorf("invalid reservation reply from node %v: it has %d numbers", at, len(reply))
+	}
+	return reply[0].Number, nil
+}
+
 // HomeEpochs asks a node for the term number (epoch) of the latest leader that it knows for each partition.
 // Only keys in linearizable buckets have a leader.
 func (c *Client) HomeEpochs(ctx context.Context, from kv.NodeID, partitions []uint16) ([]PartitionNumber, error) {
@@ -236,6 +253,9 @@ func (s *Server) buildHandlers() map[transport.Method]handler {
 	if r := s.ReapRounds; r != nil {
 		m[methodConfirm] = newHandler(s, s.maintenanceSlots, reap.DecodeRequest, withoutSender(r.Confirm))
 		m[methodApply] = newHandler(s, s.maintenanceSlots, reap.DecodeRequest, withoutSender(r.Apply))
+	}
+	if s.ReserveReapNumbers != nil {
+		m[methodReserve] = newHandler(s, s.maintenanceSlots, decodeNumbers, s.serveReserve)
 	}
 	if s.SchedulerLag != nil {
 		m[methodLag] = newHandler(s, nil, decodeEmptyRequest, func(context.Context, kv.NodeID, emptyRequest) (lagReply, error) {
@@ -348,6 +368,18 @@ func (s *Server) serveReapNumbers(context.Context, kv.NodeID, emptyRequest) (par
 	reply := make(partitionNumbers, 0, len(all))
 	for _, p := range slices.Sorted(maps.Keys(all)) {
 		reply = append(reply, PartitionNumber{Partition: p, Number: all[p]})
+	}
+	return reply, nil
+}
+
+func (s *Server) serveReserve(ctx context.Context, _ kv.NodeID, limits []PartitionNumber) (partitionNumbers, error) {
+	reply := make(partitionNumbers, len(limits))
+	for i, limit := range limits {
+		previous, err := s.ReserveReapNumbers(ctx, limit.Partition, limit.Number)
+		if err != nil {
+			return nil, err
+		}
+		reply[i] = PartitionNumber{Partition: limit.Partition, Number: previous}
 	}
 	return reply, nil
 }

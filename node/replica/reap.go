@@ -16,12 +16,13 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// These prefixes begin the metadata keys of two counters per partition: the rounds of tombstone garbage
-// collection, and the leader terms (epochs) of linearizable keys. The partition follows as four hexadecimal
-// digits.
+// These prefixes begin the metadata keys of three counters per partition: the rounds of tombstone garbage
+// collection, the numbers reserved for such rounds, and the leader terms (epochs) of linearizable keys. The
+// partition follows as four hexadecimal digits.
 const (
-	reapPrefix = "reap/"
-	homePrefix = "home/"
+	reapPrefix     = "reap/"
+	reservedPrefix = "reserved/"
+	homePrefix     = "home/"
 )
 
 // partitionNumber is a per-partition number that only grows. It is used for the leadership term (home epoch),
@@ -40,9 +41,8 @@ type partitionNumber struct {
 	pending       int // number of changes that are applied but not yet committed
 }
 
-// numberTable holds one growing counter per partition. A replica has two such tables: one counts the rounds
-// of tombstone garbage collection, and the other the leader terms (epochs) of linearizable keys. It is safe
-// for concurrent use.
+// numberTable holds one growing counter per partition. A replica has one table for each of the prefixes above.
+// It is safe for concurrent use.
 type numberTable struct {
 	store  *storage.Store
 	prefix string // prefix of the table's metadata keys
@@ -197,6 +197,13 @@ func (r *Replica) Raise(ctx context.Context, partition uint16, to uint64) error 
 // deleted data.
 func (r *Replica) RecoverReapNumber(ctx context.Context, partition uint16, to uint64) error {
 	return r.reapNumbers.raiseAndWait(ctx, partition, to)
+}
+
+// ReserveReapNumbers durably records that a partition's rounds of tombstone garbage collection may use numbers up to
+// the limit. It returns the highest number that was reserved or used before. A reservation rejects no records.
+func (r *Replica) ReserveReapNumbers(ctx context.Context, partition uint16, limit uint64) (previous uint64, err error) {
+	previous = max(r.reapReserved.get(partition).known, r.ReapNumber(partition))
+	return previous, r.reapReserved.raiseAndWait(ctx, partition, limit)
 }
 
 func (n *numberTable) raiseAndWait(ctx context.Context, partition uint16, to uint64) error {

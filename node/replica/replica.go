@@ -44,6 +44,7 @@ type Replica struct {
 	log           *zap.Logger
 
 	reapNumbers   numberTable // last tombstone garbage collection round of each partition
+	reapReserved  numberTable // highest number that is reserved for such rounds
 	homeEpochs    numberTable
 	homeBuckets   HomeBuckets
 	lastItems     lastItems
@@ -113,7 +114,9 @@ func New(c Config) (*Replica, error) {
 		self: c.Self, store: c.Store, view: c.View, pendingView: c.PendingView, sync: c.Sync, tracker: c.Tracker, scheduleCheck: c.ScheduleCheck,
 		homeBuckets: c.HomeBuckets, clock: c.Clock, log: c.Log,
 	}
-	if err := cmp.Or(r.reapNumbers.load(c.Store, reapPrefix), r.homeEpochs.load(c.Store, homePrefix)); err != nil {
+	if err := cmp.Or(
+		r.reapNumbers.load(c.Store, reapPrefix), r.reapReserved.load(c.Store, reservedPrefix), r.homeEpochs.load(c.Store, homePrefix),
+	); err != nil {
 		return nil, err
 	}
 	if c.Store.Starts() > 1 {

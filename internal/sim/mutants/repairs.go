@@ -196,6 +196,20 @@ func repairBugs() []plantedBug {
 			new:   "		if numbers[p] > 0 {",
 		},
 		{
+			name: "a round ignores earlier reservations", breaks: "a round's number exceeds those that were lost with a disk",
+			file: "node/core/reservation.go",
+			old:  "if previous >= req.Number {",
+			new:  "if false {",
+			pkg:  "./internal/sim", test: "TestReplyOutlivesItsSendersDisk",
+		},
+		{
+			name: "a reservation survives a member's restart", breaks: "a round's number exceeds those that were lost with a disk",
+			file: "node/core/reservation.go",
+			old:  " && r.starts == req.Starts",
+			new:  "",
+			pkg:  "./node/core", test: "TestWhichRoundsNeedAReservation",
+		},
+		{
 			name: "a corrupt record counts as absent", breaks: "an unreadable record is an error",
 			scene: "lost",
 			file:  "node/replica/read.go",

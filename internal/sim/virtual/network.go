@@ -46,6 +46,7 @@ type linkFaults struct {
 	duplication []*float64
 	delays      []*time.Duration
 	lags        []*lag
+	stalls      []*[]Link
 }
 
 // lag is an injected fault that delays every message on a link by up to maxDelay.
@@ -98,6 +99,21 @@ func (n *Network) AddDelay(d time.Duration) (heal func()) { return addFault(&n.d
 
 // AddLag raises the maximum delay on one link by d until heal is called.
 func (n *Network) AddLag(l Link, d time.Duration) (heal func()) { return addFault(&n.lags, lag{l, d}) }
+
+// Stall holds back all messages on the given links until resume is called. The nodes do not take the links for cut.
+func (n *Network) Stall(links ...Link) (resume func()) { return addFault(&n.stalls, links) }
+
+// stallCheckInterval is how often a message checks whether its link is still stalled.
+const stallCheckInterval = 20 * time.Millisecond
+
+// heldUntil reports whether a message that arrives now must wait, because its link is stalled or its receiver is paused. It
+// also returns when to try the delivery again.
+func (n *Network) heldUntil(l Link) (time.Duration, bool) {
+	if slices.ContainsFunc(n.stalls, func(links *[]Link) bool { return slices.Contains(*links, l) }) {
+		return n.sched.Now() + stallCheckInterval, true
+	}
+	return n.PausedUntil(l.To)
+}
 
 // addFault appends a fault to a list, and returns a function that removes it again.
 func addFault[T any](list *[]*T, fault T) (heal func()) {

@@ -205,7 +205,7 @@ func (x *call) deliverRequest(first bool) {
 	if n.isCut(x.from.id, x.to) {
 		return
 	}
-	if until, ok := n.PausedUntil(x.to); ok {
+	if until, ok := n.heldUntil(Link{From: x.from.id, To: x.to}); ok {
 		n.sched.Schedule(until+n.drawJitter(x.id), x.name, func() { x.deliverRequest(first) })
 		return
 	}
@@ -286,7 +286,7 @@ func (x *call) sendReply(what string, id uint64, r reply) {
 func (x *call) deliverReply(at time.Duration, name string, r reply) {
 	n := x.net
 	n.sched.Schedule(at, name, func() {
-		if until, ok := n.PausedUntil(x.from.id); ok {
+		if until, ok := n.heldUntil(Link{From: x.to, To: x.from.id}); ok {
 			x.deliverReply(until+n.drawJitter(x.id), name, r)
 			return
 		}
