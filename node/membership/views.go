@@ -62,7 +62,10 @@ type Views struct {
 	foreign atomic.Pointer[func(ring.View) bool]
 	self    atomic.Uint64 // this node's ID; 0 until SetSelf is called
 
-	mu        sync.Mutex // serializes writes to the field durable, and guards the next three fields
+	mu sync.Mutex // serializes writes to the field durable, and guards the fields below
+	// These count the views that have taken effect, up to the current one and up to the durable one.
+	currentSerial, durableSerial uint64
+
 	listeners []func(ring.View)
 	// learning holds the ring layouts that are being stored, by digest. Each event fires when that write
 	// ends.
@@ -239,13 +242,16 @@ func (v *Views) watchChange() (changed *staggeredEvent, delay time.Duration) {
 	return v.changed, v.changed.addWaiter()
 }
 
-// setCurrent puts the given ring layouts into effect, and wakes the callers of Follow that wait for them.
-func (v *Views) setCurrent(now *ring.View) {
+// setCurrent puts the given ring layouts into effect, and wakes the callers of Follow that wait for them. It
+// returns the view's position in the order of commits.
+func (v *Views) setCurrent(now *ring.View) (serial uint64) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.current.Store(now)
 	close(v.changed.fired)
 	v.changed = newStaggeredEvent()
+	v.currentSerial++
+	return v.currentSerial
 }
 
 // Wait blocks until the ring layouts passed to Follow have been stored. Follow must not be called
@@ -297,6 +303,7 @@ func (v *Views) bindCluster(cluster ring.ClusterID) error {
 
 func (v *Views) commitView(fn func(ring.View) (ring.View, error)) error {
 	var merged *ring.View // set once the merged ring layouts are in effect
+	var serial uint64
 	err := v.journal.Update(func([]byte) ([]byte, error) {
 		now := v.Current()
 		next, err := fn(now)
@@ -306,8 +313,7 @@ func (v *Views) commitView(fn func(ring.View) (ring.View, error)) error {
 		if err != nil {
 			return nil, err
 		}
-		v.setCurrent(&next)
-		merged = &next
+		merged, serial = &next, v.setCurrent(&next)
 		return next.Append(nil), nil
 	})
 	switch {
@@ -318,15 +324,17 @@ func (v *Views) commitView(fn func(ring.View) (ring.View, error)) error {
 		return fmt.Errorf("learn layouts: %w", err)
 	}
 	v.failed.Store(false) // all ring layouts are on disk now, including any that failed to be stored before
-	v.publishDurable(merged)
+	v.publishDurable(merged, serial)
 	return nil
 }
 
 // publishDurable records that the ring layouts in merged are on disk, unless later ones have already been
-// recorded, and calls the OnChange listeners.
-func (v *Views) publishDurable(merged *ring.View) {
+// recorded, and calls the OnChange listeners. Only the serial number tells which view is later, because a node
+// can give up a view for one that does not contain it.
+func (v *Views) publishDurable(merged *ring.View, serial uint64) {
 	v.mu.Lock()
-	if !v.Durable().Contains(*merged) {
+	if serial > v.durableSerial {
+		v.durableSerial = serial
 		v.durable.Store(merged)
 	}
 	listeners := v.listeners

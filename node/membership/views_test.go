@@ -345,3 +345,43 @@ func TestDiskInMemory(t *testing.T) {
 		membershiptest.TestBinder(t, func(*testing.T) membership.Binder { return d })
 	})
 }
+
+// lateJournal delays the return of one update, as if its goroutine were not scheduled.
+type lateJournal struct {
+	membership.Journal
+
+	delayNext atomic.Bool
+}
+
+func (j *lateJournal) Update(fn func([]byte) ([]byte, error)) error {
+	if j.delayNext.Swap(false) {
+		defer time.Sleep(time.Second)
+	}
+	return j.Journal.Update(fn)
+}
+
+// A node stores a view, and then gives it up. The first update returns last, and must not restore its view.
+func TestLateUpdateDoesNotRestoreAView(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		one, two := newLayout(t, ours, 1, "one"), newLayout(t, ours, 2, "two")
+		withdrawn, errWithdraw := viewOf(t, one).Withdraw(two)
+		completed, errRetire := viewOf(t, one, two).Retire(one.Hash())
+		disk := new(membershiptest.Disk)
+		journal := &lateJournal{Journal: disk}
+		views, err := membership.OpenViews(journal, disk)
+		if err := errors.Join(err, errWithdraw, errRetire); err != nil {
+			t.Fatal(err)
+		}
+		journal.delayNext.Store(true)
+		late := make(chan error)
+		go func() { late <- views.Learn(withdrawn) }()
+		synctest.Wait()
+		err = views.Change(func(ring.View) (ring.View, error) { return completed, nil })
+		if err := errors.Join(err, <-late); err != nil {
+			t.Fatal(err)
+		}
+		if got := views.Durable(); got.Digest() != completed.Digest() {
+			t.Errorf("the node announces layout %d, want 2", got.Newest().Version())
+		}
+	})
+}

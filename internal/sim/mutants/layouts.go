@@ -95,6 +95,13 @@ func layoutBugs() []plantedBug {
 			pkg:  "./internal/rebalance", test: "TestSyncWithOverruledNode",
 		},
 		{
+			name: "a late update restores an overruled view", breaks: "a node announces its latest stored view",
+			file: "node/membership/views.go",
+			old:  "serial > v.durableSerial",
+			new:  "!v.Durable().Contains(*merged)",
+			pkg:  "./node/membership", test: "TestLateUpdateDoesNotRestoreAView",
+		},
+		{
 			name: "a removal builds on the removed side's proposal", breaks: "only the named nodes leave",
 			file: "internal/rebalance/plan_layout.go",
 			old:  "	return Situation{View: p.View, Prospect: p.Prospect}.isProposalForeign()",
