@@ -140,17 +140,12 @@ func (f *feed) followMember(ctx context.Context, id kv.NodeID, m *member, late b
 func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late bool) error {
 	f.w.yieldToSim("ask", uint64(id))
 	f.mu.Lock()
-	f.polls++
-	since, poll := m.polledUpTo, f.polls
+	since := m.polledUpTo
 	f.mu.Unlock()
-	pollCtx, cancel := context.WithTimeout(ctx, pollWait+pollGrace)
-	defer cancel()
-	r, err := f.w.nodes.Changes(pollCtx, id, ChangesRequest{Bucket: f.bucket, Since: since, Wait: pollWait})
-	f.w.yieldToSim("hear", uint64(id))
+	r, err := f.requestChanges(ctx, id, m, since)
 	if err != nil {
 		return err
 	}
-	f.update(func() { m.floor, m.latest, m.latestPoll = r.Floor, r.Until, poll })
 	switch {
 	case since == 0 && !late:
 		f.restartMember(m, r.Until)
@@ -177,6 +172,29 @@ func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late boo
 		}
 		m.tried, m.reachable, m.polledUpTo = true, true, r.Until
 	})
+}
+
+// requestChanges asks a member for its changes after a sequence number, and notes the number that it has reached. If since
+// is 0, the member replies immediately.
+func (f *feed) requestChanges(ctx context.Context, id kv.NodeID, m *member, since kv.Moment) (ChangesReply, error) {
+	f.mu.Lock()
+	f.polls++
+	poll := f.polls
+	f.mu.Unlock()
+	ctx, cancel := context.WithTimeout(ctx, pollWait+pollGrace)
+	defer cancel()
+	r, err := f.w.nodes.Changes(ctx, id, ChangesRequest{Bucket: f.bucket, Since: since, Wait: pollWait})
+	f.w.yieldToSim("hear", uint64(id))
+	if err != nil {
+		return r, err
+	}
+	f.update(func() {
+		m.floor = r.Floor
+		if poll > m.latestPoll {
+			m.latest, m.latestPoll = r.Until, poll
+		}
+	})
+	return r, nil
 }
 
 // restartMember skips ahead in a node's changes: the next poll of that node starts at the sequence number

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/starling-kv/starling/internal/deadline"
@@ -46,6 +47,7 @@ func (w *Hub) Follow(ctx context.Context, q Query, c Cursor, send func(events []
 	c.Partial = false
 	follower := &follower{w: w, f: f, q: q, c: c, start: c, logReader: logReader{logIndex: -1}, now: q.Now && c.IsZero(), owesCursor: true}
 	follower.resumed = resumePoint{positions: c.Delivered.Merge(c.Until), polls: f.pollCount()}
+	f.pollMembersBehind(ctx, follower.resumed.positions)
 	follower.send = func(events []*Event, c Cursor) error {
 		follower.sentAt, follower.owesCursor = time.Now(), c.Partial
 		err := send(events, c)
@@ -182,6 +184,26 @@ func (f *feed) pollCount() uint64 {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.polls
+}
+
+// pollMembersBehind fetches the current sequence numbers of the reachable members that seem to be behind a client's cursor.
+// The regular polls can take longer than a long-polling client stays connected, so [feed.isAheadOfMember] would never have
+// evidence for such a client.
+func (f *feed) pollMembersBehind(ctx context.Context, cursor Positions) {
+	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
+	defer cancel()
+	var polls sync.WaitGroup
+	defer polls.Wait()
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for id, m := range f.members {
+		if m.reachable && m.latest < positionOf(cursor, id) {
+			polls.Go(func() {
+				f.w.yieldToSim("verify", uint64(id))
+				_, _ = f.requestChanges(ctx, id, m, 0) // after a failure, a regular poll or the next connection decides
+			})
+		}
+	}
 }
 
 // isAheadOfMember reports whether a client has resumed from a sequence number that a member has not reached. That happens

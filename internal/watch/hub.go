@@ -22,8 +22,8 @@ type Nodes interface {
 	Partitions() int
 	Owners(bucket string, partition uint16) []kv.NodeID
 	Partition(key kv.Key) uint16
-	// SettledLayout identifies the ring layout. The result is 0 during a rebalancing, and never returns to an
-	// earlier layout's value after that layout was replaced.
+	// SettledLayout identifies the ring layout. The result is 0 if a rebalancing may be in progress, and never
+	// returns to an earlier layout's value after that layout was replaced.
 	SettledLayout() uint64
 
 	Changes(ctx context.Context, to kv.NodeID, req ChangesRequest) (ChangesReply, error)

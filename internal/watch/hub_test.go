@@ -488,6 +488,23 @@ func TestCursorAheadOfTheMembersIsReset(t *testing.T) {
 	})
 }
 
+// A long-polling watcher may disconnect before any member has replied to the feed's next poll. It must be reset before the
+// members pass its cursor, after which nothing would show that it has missed changes.
+func TestShortPollWithACursorAheadIsReset(t *testing.T) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
+		ahead := c.cursor().advanceNode(1, 100).advanceNode(2, 100).advanceNode(3, 100)
+		for poll := range 30 {
+			var v client
+			ctx, cancel := context.WithTimeout(ctx, time.Second)
+			v.watch(ctx, w, ahead, nil)
+			cancel()
+			if v.resets != 1 {
+				t.Errorf("poll %d got %d resets, want 1", poll, v.resets)
+			}
+		}
+	})
+}
+
 // A cursor from another node may be newer than all that this node has heard from a member.
 func TestCursorAheadOfTheLastPollIsNotReset(t *testing.T) {
 	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {

@@ -29,10 +29,11 @@ func (w watchAdapter) Owners(bucket string, partition uint16) []kv.NodeID {
 	return w.views.Current().Owners(ring.Partition(partition), cmp.Or(properties.N, w.opts.Defaults.N, 3))
 }
 
-// SettledLayout returns the digest of the ring layout, or 0 if another layout is active or proposed too.
+// SettledLayout returns the digest of the ring layout, or 0 if another layout is active or proposed too. It is
+// always 0 on a non-member, because a rebalancing does not wait until such a node has learned of it.
 func (w watchAdapter) SettledLayout() uint64 {
 	view := w.pendingLayouts.PendingView()
-	if len(view.Active()) != 1 {
+	if _, member := view.Member(w.id); !member || len(view.Active()) != 1 {
 		return 0
 	}
 	return view.Digest()

@@ -24,6 +24,20 @@ func watchBugs() []plantedBug {
 			pkg:  "./internal/watch", test: "TestCursorAheadOfTheMembersIsReset",
 		},
 		{
+			name: "only the regular polls check a cursor", breaks: "a watcher is notified of every change",
+			file: "internal/watch/follower.go",
+			old:  "	f.pollMembersBehind(ctx, follower.resumed.positions)\n",
+			new:  "",
+			pkg:  "./internal/watch", test: "TestShortPollWithACursorAheadIsReset",
+		},
+		{
+			name: "a non-member trusts that no record has moved", breaks: "a watcher is notified of every change",
+			file: "node/core/watch.go",
+			old:  "!member ||",
+			new:  "(!member && false) ||",
+			pkg:  "./internal/sim", test: "TestWatchAtNonMemberThatMissedARebalancing",
+		},
+		{
 			name: "a cursor vouches for a change that a restart lost", breaks: "a watcher is notified of every change",
 			file: "internal/watch/follower.go",
 			old:  "return restarted ||",
