@@ -75,7 +75,19 @@ func (tr *Tracker) Generation() Generation {
 func (tr *Tracker) IsReplaced(id kv.NodeID, gen Generation) bool {
 	tr.mu.RLock()
 	defer tr.mu.RUnlock()
-	return gen < tr.generations[id]
+	return gen < max(tr.generations[id], tr.greeted[id])
+}
+
+// NoteGeneration remembers the generation that a node has shown in a handshake, so that its older directories count as
+// replaced. The node cannot announce itself while a process on one of them is connected.
+//
+// A directory that has not registered yet has replaced nothing, and must not displace a running process.
+func (tr *Tracker) NoteGeneration(id kv.NodeID, gen Generation) {
+	tr.mu.Lock()
+	defer tr.mu.Unlock()
+	if gen != PendingGeneration && gen > tr.greeted[id] {
+		tr.greeted[id] = gen
+	}
 }
 
 // recordGeneration durably stores the generation of the announcing node's data directory, if it is higher

@@ -59,7 +59,9 @@ type Tracker struct {
 	catchup     map[uint16]catchup       // per partition, the replicas that this node has fetched from since it last lost data
 	others      map[kv.NodeID]Position   // the latest start and checkpoint that each other node has announced
 	generations map[kv.NodeID]Generation // the latest known data directory generation of each other node
-	suspects    map[leaf]struct{}
+	// greeted holds the highest generation that each node has shown in a handshake. Unlike generations, it is not on disk.
+	greeted  map[kv.NodeID]Generation
+	suspects map[leaf]struct{}
 }
 
 // leaf identifies a leaf of a partition's Merkle trees.
@@ -75,6 +77,7 @@ func Open(c TrackerConfig) (*Tracker, error) {
 	tr := &Tracker{
 		config: c, wake: make(chan struct{}, 1),
 		catchup: make(map[uint16]catchup), others: make(map[kv.NodeID]Position), generations: make(map[kv.NodeID]Generation),
+		greeted:  make(map[kv.NodeID]Generation),
 		suspects: make(map[leaf]struct{}),
 	}
 	for _, step := range []func() error{

@@ -303,14 +303,16 @@ func (w *world) startReplaced(m *machine) func() {
 	}
 	old.disk.EndFaults()
 	w.checkDiskError(old.start())
-	finished := false
+	finished, forgotten := false, false
 	var poll func()
 	poll = func() {
 		if finished || old.process == nil {
 			return
 		}
+		// A member may confirm the old directory's start, and only then learn of the replacement again.
+		forgotten = forgotten || w.isReplacementForgotten(m)
 		if old.process.IsAdmitted() {
-			if w.isReplacementForgotten(m) {
+			if forgotten {
 				old.crash(loseNothing, true)
 			} else {
 				w.violatef("identity", "the replaced data directory of %s serves as a member", m.name)
@@ -336,9 +338,10 @@ func (w *world) isReplacementForgotten(m *machine) bool {
 }
 
 // mayYieldToReplaced reports whether a process on m's old data directory is running, and may be connected to a node that
-// does not know of the replacement. That node rejects m like any second process with the same ID.
+// does not know of the replacement. Until m's directory has registered, that node rejects m like any second process with the
+// same ID.
 func (w *world) mayYieldToReplaced(m *machine) bool {
-	if m.replaced == nil || m.replaced.process == nil {
+	if m.replaced == nil || m.replaced.process == nil || m.process.Tracker().Generation() != recovery.PendingGeneration {
 		return false
 	}
 	generation := m.replaced.process.Tracker().Generation()
@@ -374,10 +377,10 @@ func (m *machine) handleQuit(start int, why error) {
 			if gone && w.history.SplitBrain {
 				w.history.ReunitedAt = w.history.NextSeq()
 			}
-			m.crash(loseNothing, true)
 			if !gone && !w.isExitAllowed(m, why) {
 				w.violatef("identity", "%s exited unexpectedly: %v", m.name, why)
 			}
+			m.crash(loseNothing, true)
 		})
 	})
 }

@@ -65,6 +65,7 @@ func (c *Core) Admit(h transport.Hello) error {
 	if c.ledger.IsReplaced(h.Node, recovery.Generation(h.Generation)) {
 		return errReplaced
 	}
+	c.ledger.NoteGeneration(h.Node, recovery.Generation(h.Generation))
 	return nil
 }
 

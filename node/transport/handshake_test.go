@@ -98,6 +98,29 @@ func TestRecheckPeersEndsConnections(t *testing.T) {
 	}
 }
 
+// A connected process must give way to a second one whose handshake makes the peer reject the first.
+func TestReplacedProcessGivesWay(t *testing.T) {
+	var newest atomic.Uint64
+	c := newCluster(t)
+	c.start(2, echoHandler, "127.0.0.1:0", func(o *transport.Options) {
+		o.Admit = func(h transport.Hello) error {
+			if h.Generation < newest.Load() {
+				return errors.New("replaced")
+			}
+			newest.Store(h.Generation)
+			return nil
+		}
+	})
+	processes := make([]*transport.TCP, 2)
+	for n := range uint64(2) {
+		processes[n] = c.start(1, echoHandler, "127.0.0.1:0", withHello(func(h *transport.Hello) { h.Process, h.Generation = 10+n, n }))
+		if _, err := processes[n].Call(timeoutContext(t, testTimeout), 2, 1, nil); err != nil {
+			t.Fatalf("call from generation %d: %v", n, err)
+		}
+	}
+	eventually(t, func() bool { return !processes[0].Connected(2) })
+}
+
 // If two processes use the same node id, a peer must talk to only one of them at a time, whichever side
 // dialed. The second process, at any address, can connect once the first has exited.
 func TestOneProcessOfANode(t *testing.T) {

@@ -103,6 +103,12 @@ func (t *TCP) admitPeer(other Hello) error {
 			return e
 		}
 	}
+	// This handshake may have shown that a connected process runs on a replaced data directory.
+	for _, k := range t.allLinks() {
+		if k.remote.ID == other.Node && k.remote.Process != other.Process {
+			t.recheckLink(k)
+		}
+	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.checkSingleProcess(other.Peer())

@@ -224,13 +224,17 @@ func (t *TCP) getPeer(id kv.NodeID) (*peer, error) {
 // RecheckPeers calls [Options.Admit] again for every connected node, and closes the links of the nodes that
 // it rejects.
 func (t *TCP) RecheckPeers() {
+	for _, k := range t.allLinks() {
+		t.recheckLink(k)
+	}
+}
+
+func (t *TCP) recheckLink(k *link) {
 	if t.opts.Admit == nil {
 		return
 	}
-	for _, k := range t.allLinks() {
-		if err := t.opts.Admit(k.remote.toHello()); err != nil {
-			k.fail(fmt.Errorf("the node is not admitted anymore: %w", err))
-		}
+	if err := t.opts.Admit(k.remote.toHello()); err != nil {
+		k.fail(fmt.Errorf("the node is not admitted anymore: %w", err))
 	}
 }
 

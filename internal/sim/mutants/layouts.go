@@ -67,6 +67,27 @@ func layoutBugs() []plantedBug {
 			new:   "	return id == 0",
 		},
 		{
+			name: "a handshake's generation is ignored", breaks: "a replacement prevails over the old data directory",
+			file: "internal/recovery/generation.go",
+			old:  "max(tr.generations[id], tr.greeted[id])",
+			new:  "tr.generations[id]",
+			pkg:  "./internal/sim", test: "TestForgottenReplacementPrevails",
+		},
+		{
+			name: "a replaced process keeps its connection", breaks: "a replacement prevails over the old data directory",
+			file: "node/transport/serve.go",
+			old:  "k.remote.ID == other.Node && k.remote.Process != other.Process",
+			new:  "false",
+			pkg:  "./node/transport", test: "TestReplacedProcessGivesWay",
+		},
+		{
+			name: "an unregistered directory displaces a member", breaks: "of two processes, the running one stays",
+			file: "internal/recovery/generation.go",
+			old:  "gen != PendingGeneration && gen > tr.greeted[id]",
+			new:  "gen > tr.greeted[id]",
+			pkg:  "./internal/sim", test: "TestEmptyDirectoryDisplacesNoRunningMember",
+		},
+		{
 			name: "both sides of a partition shut down", breaks: "if two sides remove each other, one keeps running",
 			scene: "parted",
 			file:  "ring/removal.go",

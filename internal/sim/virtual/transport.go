@@ -29,6 +29,8 @@ type Endpoint struct {
 	// tests of the transport.
 	Core  atomic.Pointer[core.Core]
 	peers map[kv.NodeID]admittedPeer // peers that passed the handshake; used only on the scheduler's goroutine
+	// displacedAt holds the IDs of the nodes that have disconnected this process, because its data directory was replaced.
+	displacedAt sync.Map
 
 	Lifetime context.Context //nolint:containedctx // ends with the process
 	cancel   context.CancelFunc
@@ -168,7 +170,8 @@ func (x *call) traceName(deadline time.Duration) string {
 
 // Connected implements [transport.Transport].
 func (e *Endpoint) Connected(to kv.NodeID) bool {
-	return !e.dead.Load() && e.net.IsUp(to) && !e.net.IsKnownCut(e.id, to) && !e.net.isDisconnected(e.id, to)
+	_, displaced := e.displacedAt.Load(to)
+	return !displaced && !e.dead.Load() && e.net.IsUp(to) && !e.net.IsKnownCut(e.id, to) && !e.net.isDisconnected(e.id, to)
 }
 
 // Close implements [transport.Transport]. It also works after the scheduler has stopped running.
@@ -351,7 +354,7 @@ func performHandshake(from, target *Endpoint) error {
 // if not. byOther is true if o opened the connection. The process is refused in these cases:
 //
 //   - The local node rejects its handshake.
-//   - Another process with the same node ID is still connected.
+//   - Another process with the same node ID is still connected, and its data directory is not known to be replaced.
 //   - It was accepted earlier, but has since been removed from the cluster, as in
 //     [transport.TCP.RecheckPeers].
 func (e *Endpoint) admitPeer(o *Endpoint, byOther bool) error {
@@ -365,8 +368,12 @@ func (e *Endpoint) admitPeer(o *Endpoint, byOther bool) error {
 		refused.Remote, refused.Proven = byOther, true
 		return refused
 	}
-	if known.endpoint != nil && !known.endpoint.dead.Load() && !e.net.IsKnownCut(e.id, o.id) {
+	isConnected := known.endpoint != nil && !known.endpoint.dead.Load() && !e.net.IsKnownCut(e.id, o.id)
+	if isConnected && e.Core.Load().Admit(transport.Hello{Node: o.id, Generation: known.peer.Generation}) == nil {
 		return &transport.HandshakeError{Reason: transport.ReasonOtherProcess, Text: "another process is connected", Remote: byOther}
+	}
+	if isConnected {
+		known.endpoint.displacedAt.Store(e.id, true)
 	}
 	if e.peers == nil {
 		e.peers = make(map[kv.NodeID]admittedPeer)
@@ -378,7 +385,7 @@ func (e *Endpoint) admitPeer(o *Endpoint, byOther bool) error {
 
 // HasRemoved reports whether e's node knows that o's node has been permanently removed from the cluster.
 func (e *Endpoint) HasRemoved(o *Endpoint) bool {
-	return e.Core.Load() != nil && o.Core.Load() != nil && errors.Is(e.Core.Load().Admit(o.Core.Load().Hello()), transport.ErrGone)
+	return e.Core.Load() != nil && o.Core.Load() != nil && errors.Is(e.Core.Load().Admit(transport.Hello{Node: o.id}), transport.ErrGone)
 }
 
 // peerInfo returns the identity that o sent in its handshake with e.
