@@ -161,14 +161,19 @@ func (v View) Contains(other View) bool {
 	return !slices.ContainsFunc(other.retired, func(h Hash) bool { return !v.isRetired(h) })
 }
 
-// Overrules reports whether v has completed the change to a layout that old has withdrawn (see [View.Withdraw]). That is
-// so if v uses a newer layout that old has retired, and has itself retired every layout that old uses. A merge of the two
-// would lose that layout, and may leave no active layout at all.
+// IsRevertedBy reports whether other has withdrawn a layout that v has adopted (see [View.Withdraw]). That is so if other
+// has retired that layout, and uses only older ones.
+func (v View) IsRevertedBy(other View) bool {
+	return slices.ContainsFunc(v.active, func(l *Layout) bool {
+		return other.isRetired(l.hash) && (len(other.active) == 0 || l.version > other.Newest().version)
+	})
+}
+
+// Overrules reports whether v has completed the change to a layout that old has withdrawn, and so has retired every layout
+// that old uses. A merge of the two would lose the new layout, and may leave no active layout at all. old may omit the
+// layouts that v has retired (see [View.Without]).
 func (v View) Overrules(old View) bool {
-	if len(old.active) == 0 || slices.ContainsFunc(old.active, func(l *Layout) bool { return !v.isRetired(l.hash) }) {
-		return false
-	}
-	return slices.ContainsFunc(v.active, func(l *Layout) bool { return old.isRetired(l.hash) && l.version > old.Newest().version })
+	return v.IsRevertedBy(old) && !slices.ContainsFunc(old.active, func(l *Layout) bool { return !v.isRetired(l.hash) })
 }
 
 // Without returns a copy of v that omits each active layout for which has returns true. Use it to avoid

@@ -107,14 +107,11 @@ func (d *modelNode) setView(next ring.View, err error) {
 	d.mergeProspect(ring.Prospect{Gone: DroppedMembers(before, next)})
 }
 
-func (d *modelNode) mergeState(v ring.View, p ring.Prospect) {
+func (d *modelNode) mergeState(from *modelNode) {
+	v, p := from.knownLayouts()
 	d.mergeProspect(p)
-	switch _, member := d.view.Member(d.ID); {
-	case d.view.Contains(v) || d.prospect.Foreign(d.view, v, d.ID) || d.view.Overrules(v):
-	case !member && v.Overrules(d.view):
-		d.setView(v, nil)
-	default:
-		d.setView(d.view.Merge(v))
+	if !d.view.Contains(v) && !d.prospect.Foreign(d.view, v, d.ID) {
+		d.setView(d.prospect.Reconcile(d.view, v, d.ID, from.ID))
 	}
 	d.mergeProspect(p)
 }
@@ -132,12 +129,12 @@ func (d *modelNode) syncWith(o *modelNode) (Status, bool) {
 		gone.mergeProspect(ring.Prospect{Gone: []kv.NodeID{gone.ID}})
 		return Status{}, false
 	}
-	o.mergeState(d.knownLayouts())
+	o.mergeState(d)
 	if !d.healed && d.drawInt("lost answer", 8) == 0 {
 		return Status{}, false
 	}
 	v, p := o.knownLayouts()
-	d.mergeState(v, p)
+	d.mergeState(o)
 	return Status{View: v.Digest(), PendingView: v.Ahead(p).Digest(), Registered: true, Synced: d.healed || d.drawInt("copies", 4) > 0}, true
 }
 
@@ -433,7 +430,7 @@ func TestWithdrawalThatOnlyANonMemberKnows(t *testing.T) {
 		}
 		other.mergeProspect(ring.Prospect{Proposed: proposed})
 		wiped.withdrawProposal(proposed)
-		outsider.mergeState(wiped.knownLayouts())
+		outsider.mergeState(wiped)
 		wiped.view, outsider.up, outsider.lost = other.view, false, true
 		for _, d := range c.nodes {
 			d.syncWith(other)

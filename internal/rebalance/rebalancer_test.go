@@ -311,7 +311,7 @@ func (c *lossyNode) Known() (ring.View, ring.Prospect) {
 	return c.view, c.prospect.Under(c.view)
 }
 
-func (c *lossyNode) Learn(v ring.View, p ring.Prospect) error {
+func (c *lossyNode) Learn(_ kv.NodeID, v ring.View, p ring.Prospect) error {
 	time.Sleep(fsyncTime)
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -353,7 +353,7 @@ func (c *lossyNode) UpdateView(fn func(ring.View) (ring.View, error)) error {
 	if err != nil {
 		return err
 	}
-	return c.Learn(next, ring.Prospect{})
+	return c.Learn(c.id, next, ring.Prospect{})
 }
 
 func (c *lossyNode) Alive(id kv.NodeID) bool {
@@ -378,7 +378,7 @@ func (c *lossyNode) send(ctx context.Context, to kv.NodeID, w SyncMessage) (Repl
 	if w, err = DecodeSyncMessage(request); err != nil {
 		return Reply{}, err
 	}
-	reply, err := there.syncer.Handle(w)
+	reply, err := there.syncer.Handle(c.id, w)
 	if err != nil {
 		return Reply{}, err
 	}

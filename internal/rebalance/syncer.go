@@ -16,8 +16,8 @@ import (
 type LocalNode interface {
 	// Known returns the active and proposed ring layouts that the node has stored on disk.
 	Known() (ring.View, ring.Prospect)
-	// Learn merges v and p into the node's state, and stores the result on disk before it returns.
-	Learn(v ring.View, p ring.Prospect) error
+	// Learn merges a peer's v and p into the node's state, and stores the result on disk before it returns.
+	Learn(from kv.NodeID, v ring.View, p ring.Prospect) error
 	// Status returns the node's rebalancing status.
 	Status() Status
 	// Ready reports whether the node has done its part for the next step of the current topology change.
@@ -62,7 +62,7 @@ func (c *Syncer) Sync(
 		if err != nil {
 			return Status{}, err
 		}
-		if err := c.mergeMessage(reply.Message); err != nil {
+		if err := c.mergeMessage(to, reply.Message); err != nil {
 			return Status{}, err
 		}
 		own := c.localState()
@@ -89,8 +89,8 @@ func (c *Syncer) Sync(
 }
 
 // Handle merges a peer's message into the local state and returns the reply.
-func (c *Syncer) Handle(w SyncMessage) (Reply, error) {
-	if err := c.mergeMessage(w); err != nil {
+func (c *Syncer) Handle(from kv.NodeID, w SyncMessage) (Reply, error) {
+	if err := c.mergeMessage(from, w); err != nil {
 		return Reply{}, err
 	}
 	own, status := c.localState(), c.Status()
@@ -107,12 +107,12 @@ func (c *Syncer) localState() layoutState {
 	return layoutState{v, p}
 }
 
-func (c *Syncer) mergeMessage(w SyncMessage) error {
+func (c *Syncer) mergeMessage(from kv.NodeID, w SyncMessage) error {
 	received, err := c.localState().decodeMessage(w)
 	if err != nil || received.isEmpty() {
 		return err
 	}
-	return c.Learn(received.view, received.prospect)
+	return c.Learn(from, received.view, received.prospect)
 }
 
 // shouldRequest reports whether to ask a peer for its topology state, given the peer's message (theirs). It
@@ -195,7 +195,10 @@ func (k layoutState) deltaFor(theirs SyncMessage) SyncMessage {
 		}
 	}
 	if theirs.ViewDigest != w.ViewDigest {
-		w.View = k.view.Without(func(h ring.Hash) bool { return has(h) && !k.hasWithdrawn(theirs, h) }).Append(nil)
+		// A peer that uses only retired layouts holds none of this node's, except as a proposal. It may have withdrawn one of
+		// them, and would then not request it.
+		outdated := k.hasRetiredAll(theirs.Active)
+		w.View = k.view.Without(func(h ring.Hash) bool { return has(h) && (!outdated || h == theirs.Proposed) }).Append(nil)
 	}
 	if theirs.ProspectDigest != w.ProspectDigest {
 		p := k.prospect
@@ -207,28 +210,13 @@ func (k layoutState) deltaFor(theirs SyncMessage) SyncMessage {
 	return w
 }
 
-// hasWithdrawn reports whether a peer has withdrawn the layout h, although this node has completed the change to it.
-// theirs is the peer's request for state. The peer does not request a layout that it has retired, but it needs this one to
-// see the conflict (see [ring.View.Overrules]).
-func (k layoutState) hasWithdrawn(theirs SyncMessage, h ring.Hash) bool {
-	return h != theirs.Proposed && k.hasRetiredAll(theirs.Active)
-}
-
-// overrulesSender reports whether the sender of w has withdrawn the older of the layouts between which this node is
-// changing. Merging the received view would retire that layout too early. [ring.View.Overrules] cannot tell, because the
-// received view omits the layouts that this node knows.
-func (k layoutState) overrulesSender(w SyncMessage, received ring.View) bool {
-	return len(k.view.Active()) > 1 && k.hasRetiredAll(w.Active) &&
-		slices.ContainsFunc(k.view.Active(), func(l *ring.Layout) bool { return slices.Contains(received.Retired(), l.Hash()) })
-}
-
 // hasRetiredAll reports whether this node has retired all of a peer's active layouts, and there is at least one.
 func (k layoutState) hasRetiredAll(active []ring.Hash) bool {
 	return len(active) > 0 && !slices.ContainsFunc(active, func(h ring.Hash) bool { return !slices.Contains(k.view.Retired(), h) })
 }
 
 // decodeMessage returns the ring layouts that w carries. To save space, w may give only the hash of a
-// proposed layout that this node already has. The result then contains this node's copy of that layout.
+// layout that this node already has. The result then contains this node's copy of that layout.
 func (k layoutState) decodeMessage(w SyncMessage) (received layoutState, err error) {
 	if received.view, err = w.DecodeView(); err != nil {
 		return layoutState{}, err
@@ -236,8 +224,12 @@ func (k layoutState) decodeMessage(w SyncMessage) (received layoutState, err err
 	if received.prospect, err = w.DecodeProspect(); err != nil {
 		return layoutState{}, err
 	}
-	if k.overrulesSender(w, received.view) {
-		received.view = ring.View{}
+	for _, l := range k.view.Active() {
+		if len(w.View) > 0 && slices.Contains(w.Active, l.Hash()) {
+			if received.view, err = received.view.With(l); err != nil {
+				return layoutState{}, err
+			}
+		}
 	}
 	switch {
 	case w.Proposal.Hash == ring.Hash{} || w.Proposal.Hash != k.proposalHash():

@@ -80,8 +80,8 @@ func TestLayoutIsRequestedOnce(t *testing.T) {
 	}
 }
 
-// A node that is not a member knows a layout as withdrawn. The members have completed the change to it, and have begun the
-// next one. The node must receive their complete view, and they must not take over the withdrawal.
+// A node that is not a member knows a layout as withdrawn. The members have completed the change to it, and may have begun
+// the next one. The node must receive their complete view, and they must not take over the withdrawal.
 func TestSyncWithOverruledNode(t *testing.T) {
 	must := func(v ring.View, err error) ring.View {
 		t.Helper()
@@ -107,11 +107,20 @@ func TestSyncWithOverruledNode(t *testing.T) {
 		received, err := to.decodeMessage(from.deltaFor(request))
 		return must(received.view, err)
 	}
-	if got := receive(outsider, member); got.Digest() != member.view.Digest() {
-		t.Errorf("the node received %d active layouts, want both", len(got.Active()))
-	}
-	if got := must(member.view.Merge(receive(member, outsider))); got.Digest() != member.view.Digest() {
-		t.Errorf("the member is left with %d active layouts, want both", len(got.Active()))
+	completed := layoutState{view: must(RetireOlder(adopted))}
+	midway := must(withSuccessor(adopted))
+	for name, tc := range map[string]struct{ winner, loser layoutState }{
+		"the change is complete":       {completed, outsider},
+		"the next change has begun":    {member, outsider},
+		"the loser uses two layouts":   {layoutState{view: must(RetireOlder(midway))}, layoutState{view: must(adopted.Withdraw(midway.Newest()))}},
+		"the loser is merely outdated": {completed, layoutState{view: adopted}},
+	} {
+		for _, pair := range [][2]layoutState{{tc.winner, tc.loser}, {tc.loser, tc.winner}} {
+			got, err := ring.Prospect{}.Reconcile(pair[0].view, receive(pair[0], pair[1]), 0, 0)
+			if got.Digest() != tc.winner.view.Digest() {
+				t.Errorf("%s: the node with layout %d does not end up with the members' view (%v)", name, pair[0].view.Newest().Version(), err)
+			}
+		}
 	}
 }
 

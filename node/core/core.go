@@ -195,7 +195,7 @@ func (c *Core) openViews() (err error) {
 		err = errGone
 	}
 	if err == nil {
-		c.views.SetSelf(c.id)
+		c.views.SetSelf(c.id, c.pendingLayouts.Current)
 		c.views.SetForeignCheck(func(in ring.View) bool { return c.pendingLayouts.IsForeign(in, c.id) })
 	}
 	// Register this callback first, so that the other OnChange callbacks run after departed nodes have been

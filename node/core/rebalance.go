@@ -22,7 +22,7 @@ type layoutService struct{ *Core }
 // Exchange merges the ring layouts that another node has sent, and replies with this node's layouts and
 // rebalancing status.
 func (l layoutService) Exchange(_ context.Context, from kv.NodeID, w rebalance.SyncMessage) (rebalance.Reply, error) {
-	reply, err := l.courier.Handle(w)
+	reply, err := l.courier.Handle(from, w)
 	if err == nil && w.Ready && w.ViewDigest == reply.Message.ViewDigest && w.ProspectDigest == reply.Message.ProspectDigest {
 		l.repairs.rebalancer.MarkReady(from)
 	}
@@ -70,14 +70,15 @@ func (l layoutService) durableLayouts() (ring.View, ring.Prospect) {
 //
 // Learn fails if the two sides of a network partition have removed each other, and the sender's side is the
 // one that must leave. See [ring.Prospect.Yields].
-func (h layoutHolder) Learn(view ring.View, pending ring.Prospect) error {
+func (h layoutHolder) Learn(from kv.NodeID, view ring.View, pending ring.Prospect) error {
 	if pending.IsGone(h.id) && !h.pendingLayouts.Durable().Yields(0, pending.RemovedBy(h.id)) {
 		return errRival
 	}
 	if err := h.pendingLayouts.Learn(pending); err != nil {
 		return err
 	}
-	if err := h.views.Learn(view); err != nil {
+	// The exchange must go on after an overruled view, so that the sender receives this node's view.
+	if err := h.views.LearnFrom(from, view); err != nil && !errors.Is(err, ring.ErrOverruled) {
 		return err
 	}
 	return h.pendingLayouts.Learn(pending)

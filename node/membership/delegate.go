@@ -1,6 +1,7 @@
 package membership
 
 import (
+	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -256,7 +257,8 @@ type viewInbox struct {
 func (i *viewInbox) addView(v ring.View) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	if merged, err := i.view.Merge(v); err == nil {
+	// A plain merge would hide that one of the views is overruled. The inbox resolves that as a non-member does.
+	if merged, err := (ring.Prospect{}).Reconcile(i.view, v, 0, 0); err == nil {
 		i.view = merged
 	}
 	notify.Set(i.changed)
@@ -282,7 +284,7 @@ func (g *Gossip) learnViews() {
 		if g.failure.Load() != nil {
 			continue
 		}
-		if err := g.views.Learn(g.inbox.takeView()); err != nil {
+		if err := g.views.Learn(g.inbox.takeView()); err != nil && !errors.Is(err, ring.ErrOverruled) {
 			g.log.Error("could not apply a layout from another node", zap.Error(err))
 		}
 	}

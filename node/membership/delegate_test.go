@@ -50,3 +50,34 @@ func TestStateCarriesViewIfNeeded(t *testing.T) {
 		}
 	}
 }
+
+// Gossip receives an overruled view and the members' view before it stores either. Their merge would look like the end of
+// the members' current change.
+func TestInboxDropsAnOverruledView(t *testing.T) {
+	must := func(v ring.View, err error) ring.View {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+		return v
+	}
+	var layouts [3]*ring.Layout
+	var all ring.View
+	for i := range layouts {
+		l, err := ring.Compute(ring.ClusterID{7}, uint64(i+1), []ring.Member{{ID: 1, Name: "n1", Address: "n1:1", Weight: 1}}, 1, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		layouts[i], all = l, must(all.With(l))
+	}
+	overruled := must(must(ring.View{}.With(layouts[0])).Withdraw(layouts[1]))
+	changing := must(all.Retire(layouts[0].Hash()))
+	for _, order := range [][2]ring.View{{overruled, changing}, {changing, overruled}} {
+		var inbox viewInbox
+		inbox.addView(order[0])
+		inbox.addView(order[1])
+		if got := inbox.takeView(); got.Digest() != changing.Digest() {
+			t.Errorf("the inbox has %d active layouts, want both", len(got.Active()))
+		}
+	}
+}

@@ -60,7 +60,9 @@ type Views struct {
 	durable atomic.Pointer[ring.View] // ring layouts that are on disk; may lag behind v.current
 	failed  atomic.Bool
 	foreign atomic.Pointer[func(ring.View) bool]
-	self    atomic.Uint64 // this node's ID; 0 until SetSelf is called
+	// self is this node's ID, and pending returns its pending layout changes. See [Views.SetSelf].
+	self    kv.NodeID
+	pending func() ring.Prospect
 
 	mu sync.Mutex // serializes writes to the field durable, and guards the fields below
 	// These count the views that have taken effect, up to the current one and up to the durable one.
@@ -108,6 +110,7 @@ func OpenViews(journal Journal, binder Binder) (*Views, error) {
 		}
 	}
 	v := &Views{journal: journal, binder: binder, learning: make(map[uint64]*staggeredEvent), changed: newStaggeredEvent()}
+	v.pending = func() ring.Prospect { return ring.Prospect{} }
 	if view.Cluster() != (ring.ClusterID{}) {
 		if own, bound := binder.Cluster(); bound && own != view.Cluster() {
 			return nil, fmt.Errorf("the data directory is damaged: it belongs to cluster %s, but holds the layouts of cluster %s: %s",
@@ -150,29 +153,9 @@ var ErrForeign = errors.New("the layouts were created by removed nodes, and excl
 // [ErrForeign] if f returns true. f must not block.
 func (v *Views) SetForeignCheck(f func(ring.View) bool) { v.foreign.Store(&f) }
 
-// ErrOverruled means that [Views.Learn] rejected a view, because it has withdrawn a layout that the cluster has adopted.
-// See [ring.View.Overrules].
-var ErrOverruled = errors.New("the other node has withdrawn a layout that this cluster uses")
-
-// SetSelf sets this node's ID, which [Views.Learn] needs to tell whether the node is a member.
-func (v *Views) SetSelf(id kv.NodeID) { v.self.Store(uint64(id)) }
-
-// mergeView returns the view that results if this node, whose view is now, learns of the view in.
-//
-// A node that is not a member may be the only one to know that a proposal was withdrawn, if the member that withdrew it has
-// lost its disk. The members then complete that change, and could never merge this node's view. They did not wait for this
-// node, and it holds no data that counts, so it gives up its own view. Until then the members reject that view: during a
-// later change, it would retire the older layout before the new replicas have caught up.
-func (v *Views) mergeView(now, in ring.View) (ring.View, error) {
-	self := kv.NodeID(v.self.Load())
-	if _, member := now.Member(self); self != 0 && !member && in.Overrules(now) {
-		return in, nil
-	}
-	if len(now.Active()) > 1 && now.Overrules(in) { // with a single layout, commitView fails with ErrNoLayout
-		return now, ErrOverruled
-	}
-	return now.Merge(in)
-}
+// SetSelf sets this node's ID and the source of its pending layout changes, which [Views.Learn] needs to reconcile
+// conflicting views. It may be called only before v is shared. pending must not block.
+func (v *Views) SetSelf(id kv.NodeID, pending func() ring.Prospect) { v.self, v.pending = id, pending }
 
 func (v *Views) isForeign(in ring.View) bool {
 	f := v.foreign.Load()
@@ -184,9 +167,13 @@ func (v *Views) isForeign(in ring.View) bool {
 // stores the view's cluster id as its own.
 //
 // Learn returns a [*ring.ClusterError] if the view belongs to another cluster. It can also fail with
-// [ErrForeign], [ErrNoLayout], [ErrOverruled], [ring.ErrViewFull] or an error of the journal. If the journal
+// [ErrForeign], [ErrNoLayout], [ring.ErrOverruled], [ring.ErrViewFull] or an error of the journal. If the journal
 // fails after the view has taken effect, the error also wraps [ErrViewNotDurable].
-func (v *Views) Learn(in ring.View) error {
+func (v *Views) Learn(in ring.View) error { return v.LearnFrom(0, in) }
+
+// LearnFrom is like Learn, for the view that a known node has just sent as its own. Only in this way does a member learn
+// that a layout which it has adopted was withdrawn (see [ring.Prospect.Reconcile]).
+func (v *Views) LearnFrom(from kv.NodeID, in ring.View) error {
 	cluster := in.Cluster()
 	if cluster == (ring.ClusterID{}) {
 		return nil
@@ -204,7 +191,7 @@ func (v *Views) Learn(in ring.View) error {
 		attempt, delay, first := v.beginLearning(in.Digest())
 		if first {
 			defer v.endLearning(in.Digest())
-			return v.Change(func(now ring.View) (ring.View, error) { return v.mergeView(now, in) })
+			return v.Change(func(now ring.View) (ring.View, error) { return v.pending().Reconcile(now, in, v.self, from) })
 		}
 		<-attempt.fired
 		time.Sleep(delay)

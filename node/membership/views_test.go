@@ -291,8 +291,8 @@ func loadStored(t *testing.T, d *membershiptest.Disk) []byte {
 	return b
 }
 
-// Two views have each retired the other's ring layout, so a merge would leave none. A member must keep its own view. Any
-// other node must end up with the view of the newer layout.
+// Two views have each retired the other's ring layout, so a merge would leave none. A node must end up with the view of
+// the newer layout, unless it is a member and the cluster may be split.
 func TestLastLayoutIsNeverRetired(t *testing.T) {
 	one, two := newLayout(t, ours, 1, "one"), newLayout(t, ours, 2, "two")
 	withdrawn, err := viewOf(t, one).Withdraw(two)
@@ -307,20 +307,31 @@ func TestLastLayoutIsNeverRetired(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	other, err := ring.Compute(ours, 2, []ring.Member{{ID: 2, Name: "other", Address: "h:2", Weight: 1}}, 1, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	without, errRetire := viewOf(t, one, other).Retire(one.Hash())
+	if withdrawn, err = withdrawn.Withdraw(other); err != nil || errRetire != nil {
+		t.Fatal(err, errRetire)
+	}
 	const outsider = 0xdead
 	for name, tc := range map[string]struct {
 		self          kv.NodeID
 		own, in, want ring.View
+		gone          []kv.NodeID
 		err           error
 	}{
-		"member":                           {one.Members()[0].ID, withdrawn, completed, withdrawn, membership.ErrNoLayout},
-		"non-member":                       {outsider, withdrawn, completed, completed, nil},
-		"member during the next change":    {two.Members()[0].ID, changing, withdrawn, changing, membership.ErrOverruled},
-		"non-member with the newer layout": {outsider, completed, withdrawn, completed, membership.ErrNoLayout},
+		"member":                           {1, withdrawn, completed, completed, nil, nil},
+		"member after a removal":           {1, withdrawn, completed, withdrawn, []kv.NodeID{1}, membership.ErrNoLayout},
+		"member that the others dropped":   {1, withdrawn, without, withdrawn, nil, membership.ErrNoLayout},
+		"non-member":                       {outsider, withdrawn, completed, completed, nil, nil},
+		"member during the next change":    {1, changing, withdrawn, changing, nil, ring.ErrOverruled},
+		"non-member with the newer layout": {outsider, completed, withdrawn, completed, nil, ring.ErrOverruled},
 	} {
 		disk := new(membershiptest.Disk)
 		views := openViews(t, disk)
-		views.SetSelf(tc.self)
+		views.SetSelf(tc.self, func() ring.Prospect { return ring.Prospect{Gone: tc.gone} })
 		if err := views.Learn(tc.own); err != nil {
 			t.Fatal(err)
 		}
