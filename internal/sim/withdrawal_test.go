@@ -5,6 +5,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/internal/sim/plan"
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/ring"
@@ -100,5 +101,27 @@ func TestEmptyMemberLearnsALostWithdrawal(t *testing.T) {
 		d.loseDisk(w.machines[1], plan.Wipe)
 		d.runUntil("all members use the new layout", useOnly(proposed, w.machines...))
 		d.runUntil("the member has caught up", w.machines[1].isInSync)
+	})
+}
+
+// After a change is complete, a member's disk is rolled back to the time of the proposal. An operator cancels the change
+// there before the member has reached any other. The member must not withdraw the layout that it has already reported.
+func TestRolledBackMemberWithdrawsNothing(t *testing.T) {
+	directScene(t, 3, core.RepairOptions{}, func(t *testing.T, w *world, d director) {
+		w.addNodes(1)
+		member := w.machines[0]
+		proposed, _ := d.startJoin()
+		member.snapshot = member.disk.Clone()
+		d.runUntil("the change is complete", useOnly(proposed, w.machines...))
+		w.net.Stall(linksBetween(member, w.machines[1:]...)...)
+		d.loseDisk(member, plan.Rollback)
+		cancel, err := rebalance.ChangeRequest{Kind: rebalance.KindCancel}.Plan(w.clusterStateAt(member))
+		if err != nil {
+			t.Fatal(err)
+		}
+		err = w.runCall("cancel", func(ctx context.Context) error { return member.process.ApplyPlan(ctx, cancel) })
+		if err == nil || member.process.Views().Current().Knows(proposed.Hash()) {
+			t.Errorf("the member has withdrawn the cluster's layout (error: %v)", err)
+		}
 	})
 }

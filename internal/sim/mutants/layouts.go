@@ -99,7 +99,7 @@ func layoutBugs() []plantedBug {
 			file: "node/core/rebalance.go",
 			old:  "	if c.IsAdmitted() {",
 			new:  "	if true {",
-			pkg:  "./internal/sim", test: "TestWatchedRegressionSeeds",
+			pkg:  "./internal/sim", test: "TestRolledBackMemberWithdrawsNothing",
 		},
 		{
 			name: "a non-member keeps an overruled view", breaks: "every layout change finishes",
