@@ -285,7 +285,7 @@ func (b *batch) completeQuery(r *Request) bool {
 			differ = differ || i > 0
 		}
 	}
-	if b.ObserveClocks(found.Replies); r.Query.Atomic && !found.IsSettled(r.Query.Key) {
+	if b.ObserveClocks(found.Replies); r.Query.Atomic && !found.IsSettled(r.Query.Key, b.Clock) {
 		return false
 	}
 	if r.QueryResult, r.Err = b.BuildQueryResult(b.ctx, r.plan, r.Query, found); r.Err == nil && r.Query.Kinds && !r.QueryResult.HasData() {

@@ -8,6 +8,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/read"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -89,6 +91,29 @@ func TestUnlockedReadHidesUncommittedValue(t *testing.T) {
 		got, err := owners[0].Get(context.Background(), Get{Key: cart, Exact: true})
 		if err != nil || len(got.Values) > 0 && time.Since(begun) < slowCommit {
 			t.Errorf("the read returned %d values before a quorum had them: %v", len(got.Values), err)
+		}
+	})
+}
+
+// An expiry is judged by the time of the read, not by the time at which the result is presented. The expiry may
+// have been removed in between.
+func TestResultIsJudgedAtItsReadTime(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		home := startBusyKey(t, w, cart)[0]
+		mutateKey(t, home, cart, set(Item{}, "v"))
+		mutateKey(t, home, cart, Op{Verb: VerbExpire, Ends: time.Now().Add(time.Second).UnixMilli()})
+		reply := read.Reply{FetchReply: message.FetchReply{
+			Record: home.record(cart), InSync: true, ItemResult: &message.ItemResult{Clock: home.Clock.Now()},
+		}}
+		fromQuorum := read.Result{Merged: reply.Record, Replies: []read.Reply{reply, reply}}
+		if !fromQuorum.IsSettled(cart, home.Clock) {
+			t.Fatal("equal replies are not settled")
+		}
+		w.sleep(2 * time.Second)
+		for _, found := range []read.Result{fromQuorum, {Merged: reply.Record, Replies: []read.Reply{reply}, FromHome: true}} {
+			if got, err := home.BuildQueryResult(t.Context(), found.Plan, Query{Key: cart}, found); err != nil || !got.Own.Exists {
+				t.Errorf("FromHome=%v: the value is missing: %v", found.FromHome, err)
+			}
 		}
 	})
 }

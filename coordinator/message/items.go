@@ -163,6 +163,17 @@ func (f *ItemResult) LogSummary(asked int) (summary kv.Record, ok bool) {
 	return f.Items[asked], true
 }
 
+// MarkUnproven notes that the replica's copy of the log record does not help to prove that the record is
+// committed. f must have a log summary. The note is a field of the summary that is otherwise unused, because
+// nodes of release 0.4 refuse a reply with an unknown flag.
+func (f *ItemResult) MarkUnproven() { f.Items[len(f.Items)-1].Notes = &kv.Notes{Cut: 1} }
+
+// IsUnproven reports whether the replica has called [ItemResult.MarkUnproven]. asked is the number of requested
+// items.
+func (f *ItemResult) IsUnproven(asked int) bool {
+	return len(f.Items) == asked+1 && f.Items[asked].Notes != nil
+}
+
 // HasSameData reports whether two replicas returned the same data. If one replica truncated a list, only the
 // common prefix of the two lists is compared.
 func (f *ItemResult) HasSameData(o *ItemResult) bool {

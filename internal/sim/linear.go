@@ -299,7 +299,6 @@ func (r *linearRun) sendCommand(o *object, m *machine, c linear.Command, then fu
 	r.scheduleAfter(r.between(time.Microsecond, 200*time.Microsecond), name, func() {
 		p := m.process
 		op.Begin, op.AnyReply = r.sched.Now(), !r.homed[o.database]
-		op.Weak = c.Access == linear.PlainRead && c.Args[0] == "GET" && isLogKey(r.databases[o.database], c.Args[1])
 		if p == nil {
 			finish(linear.Failed, "connection refused")
 			return
@@ -325,14 +324,6 @@ func (r *linearRun) sendCommand(o *object, m *machine, c linear.Command, then fu
 		})
 	})
 	return op
-}
-
-// isLogKey reports whether a key's record also serves as the transaction log for writes to the key. If so, a
-// replica stores a write's log entry and its new value together. A non-linearizable read can then see the
-// value before a quorum has committed it. Any other key gets its new value only after the commit.
-func isLogKey(bucket, name string) bool {
-	key := kv.Key{Bucket: bucket, Name: name}
-	return key == key.Log()
 }
 
 // startCommand starts a command without waiting for it.

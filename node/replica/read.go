@@ -77,7 +77,7 @@ func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, no
 	reply.Reap = r.reapNumbers.getStored(own.Partition)
 	inSync := r.isInSync(v, own)
 	var log logSnapshot
-	summarize := req.WantsLogSummary() && r.homeBuckets != nil && r.homeBuckets.HasHomes(req.Key.Bucket)
+	summarize := req.WantsLogSummary() && r.hasHomes(req.Key.Bucket)
 	if summarize {
 		if log, err = r.readLog(slotOf(v, req.Key.Log(), 0), log); err != nil {
 			return message.FetchReply{}, clientError(err)
@@ -108,8 +108,9 @@ func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, no
 		inSync = inSync && !r.tracker.IsSuspect(slot.Partition, slot.Key.Leaf())
 	}
 	reply.InSync = inSync && r.isInSync(v, own)
+	err = r.reportUnproven(own, &req, &reply)
 	reply.Record.Mine = kv.Mine{}
-	return reply, nil
+	return reply, clientError(err)
 }
 
 // logSnapshot caches a decoded log record, with its digest to detect changes. In a linearizable bucket, a log

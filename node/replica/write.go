@@ -85,9 +85,11 @@ func (a *assignCall) run(tx *storage.Tx) error {
 			return err
 		}
 		a.lastItems.noteWrite(m.Slot.Key, &m.Record)
-		tx.Put(m.Slot, storage.Change{
+		c := storage.Change{
 			Record: m.Record, Encoded: m.Encoded, Blobs: m.Blobs, Unchanged: old.Covers(m.Record), Quiet: m.Record.SameDataAs(old),
-		})
+		}
+		a.markOrigin(m.Slot.Key, &old, &c, a.req.Epoch)
+		tx.Put(m.Slot, c)
 	}
 	return err
 }
@@ -142,7 +144,7 @@ func (r *Replica) Store(req message.StoreRequest, done func(error)) {
 	s.req, s.reply = req, done
 	step, err := s.buildStep()
 	if err == nil {
-		err = r.submitForHome(s.parts[0].slot, req.Epoch, func() error { return r.store.SubmitStep(step) }, done)
+		err = r.submitForHome(s.parts[0].slot, req.Epoch, func() error { return s.submitStep(step) }, done)
 	}
 	if err != nil {
 		s.recycle()
@@ -210,6 +212,21 @@ func (s *storeCall) buildStep() (step storage.Step, err error) {
 	return storage.Step{Sync: sync, Size: size, FreesSpace: removes, Reads: &s.parts[0].slot, Run: s.runFunc, Done: s.finishFunc}, nil
 }
 
+// submitStep queues the step. A full disk admits a takeover like a removal if it only gives the stored data a new
+// version, because reads may depend on it.
+func (s *storeCall) submitStep(step storage.Step) error {
+	err := s.store.SubmitStep(step)
+	if !errors.Is(err, storage.ErrDiskFull) || len(s.parts) > 1 {
+		return err
+	}
+	log := &s.parts[0]
+	if old, getErr := s.getRecord(log.slot); getErr != nil || len(log.incoming.Pending()) > 0 || !log.incoming.SameDataAs(old) {
+		return err
+	}
+	step.FreesSpace = true
+	return s.store.SubmitStep(step)
+}
+
 func (s *storeCall) run(tx *storage.Tx) error {
 	if _, err := s.checkFence(s.req.Fence.Digest); err != nil {
 		return err
@@ -219,7 +236,7 @@ func (s *storeCall) run(tx *storage.Tx) error {
 		return err
 	}
 	for _, p := range s.parts {
-		if err := s.mergeInTx(tx, p, s.req.Blobs); err != nil {
+		if err := s.mergeInTx(tx, p, s.req.Blobs, s.req.Epoch); err != nil {
 			return err
 		}
 	}
@@ -272,11 +289,11 @@ func (s *storeCall) checkExclusive(tx *storage.Tx) error {
 	return nil
 }
 
-// mergeInTx merges one record within a transaction.
+// mergeInTx merges one record within a transaction. epoch is that of the sender, or [fromRepair].
 //
 // A retried counter increment must count only once, so a separate record, the receipt, says which attempt
 // takes effect. When mergeInTx merges a receipt, it also updates the counter accordingly.
-func (r *Replica) mergeInTx(tx *storage.Tx, p incomingRecord, blobs []kv.Blob) error {
+func (r *Replica) mergeInTx(tx *storage.Tx, p incomingRecord, blobs []kv.Blob, epoch uint64) error {
 	old, err := tx.Get(p.slot)
 	if err != nil {
 		return err
@@ -286,6 +303,7 @@ func (r *Replica) mergeInTx(tx *storage.Tx, p incomingRecord, blobs []kv.Blob) e
 		return err
 	}
 	c.AfterDamage = r.tracker.IsSuspect(p.slot.Partition, p.slot.Key.Leaf())
+	r.markOrigin(p.slot.Key, &old, &c, epoch)
 	tx.Put(p.slot, c)
 	r.lastItems.noteWrite(p.slot.Key, &c.Record)
 	of, _, ok := p.slot.Key.Received()

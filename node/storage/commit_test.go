@@ -502,6 +502,37 @@ func TestBackgroundSync(t *testing.T) {
 	})
 }
 
+// With a background sync, a record is visible before it is durable. Readers must be able to tell.
+func TestAwaitsSync(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, err := storage.Open(&slowSyncEngine{Engine: memory.New().Open()}, options(1))
+		if err != nil {
+			t.Fatal(err)
+		}
+		source, at, done := slot("unsynced"), slot("synced"), make(chan error)
+		mustSubmit(t, s, source, false, put(minter(), []byte("x"), replaceAll))
+		change := storage.Change{Record: mustGet(t, s, source)}
+		err = s.SubmitStep(storage.Step{Sync: true, Reads: &at, Done: func(err error) { done <- err }, Run: func(tx *storage.Tx) error {
+			_, err := tx.Get(at)
+			tx.Put(at, change)
+			return err
+		}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		synctest.Wait()
+		if mustGet(t, s, at).Absent() || !s.AwaitsSync(at) || s.AwaitsSync(source) {
+			t.Error("want the record visible during its sync, and no other reported as awaiting one")
+		}
+		if err := <-done; err != nil || s.AwaitsSync(at) {
+			t.Errorf("after the sync: error %v, AwaitsSync %v", err, s.AwaitsSync(at))
+		}
+		if err := s.Close(); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
 func TestBackgroundSyncFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		eng := &slowSyncEngine{Engine: memory.New().Open()}

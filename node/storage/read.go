@@ -30,7 +30,7 @@ func (s *Store) Get(slot kv.Slot) (kv.Record, error) {
 }
 
 // GetIfChanged returns the record in slot and its [kv.Digest]. If that equals the digest that the caller
-// already knows, it skips decoding and returns a zero record. If there is no record, both results are zero.
+// already knows, it decodes only the record's field Mine. If there is no record, both results are zero.
 func (s *Store) GetIfChanged(slot kv.Slot, known uint64) (r kv.Record, digest uint64, err error) {
 	if err := keys.CheckKey(slot.Key); err != nil {
 		return kv.Record{}, 0, err
@@ -46,7 +46,7 @@ func (s *Store) GetIfChanged(slot kv.Slot, known uint64) (r kv.Record, digest ui
 		return kv.Record{}, 0, err
 	}
 	if digest = kv.Digest(slot.Key, kv.Canonical(payload)); digest == known {
-		return kv.Record{}, digest, nil
+		return kv.Record{Mine: kv.MineOf(payload)}, digest, nil
 	}
 	if scratch != nil && len(payload) <= cap(scratch) {
 		payload = bytes.Clone(payload) // the decoded record refers to these bytes

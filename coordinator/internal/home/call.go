@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
@@ -45,6 +46,11 @@ type homeCall[T any] struct {
 
 	monitor *fanout.Monitor // failure detector for the replica being waited for; set while the reply is overdue
 	arrival uint64          // position in the order of arrival; simulation tests use it to order requests reproducibly
+
+	// isRead says that the caller can do without a home if disks are full. The call then tries each replica only
+	// once, and fails with fullDiskErr.
+	isRead      bool
+	fullDiskErr error
 }
 
 // attemptState is the state of the request at one replica.
@@ -178,6 +184,9 @@ func (c *homeCall[T]) tryAnother(ctx context.Context, pl quorum.Plan, timer *tim
 
 // exhaustedError returns the error for a request that no replica has executed.
 func (c *homeCall[T]) exhaustedError(ctx context.Context) error {
+	if c.fullDiskErr != nil {
+		return c.fullDiskErr
+	}
 	if kvErr, ok := errors.AsType[*kv.Error](c.lastErr); ok {
 		return kvErr
 	}
@@ -252,6 +261,9 @@ func (c *homeCall[T]) handleResult(pl quorum.Plan, a fanout.Outcome[int, T]) {
 		a.Err = asBusy(a.Err)
 	}
 	c.recordOutcome(pl, a)
+	if c.isRead && read.IsDiskFull(a.Err) {
+		c.fullDiskErr, c.rounds, c.inDoubt = a.Err, maxRounds, false
+	}
 	if a.From == c.latest {
 		c.stopWatching(a.Err == nil)
 		if kvErr, isKV := errors.AsType[*kv.Error](a.Err); c.homed && isKV && isBusyHome(kvErr) {

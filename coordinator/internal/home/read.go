@@ -12,12 +12,18 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
 )
 
 // readAtHome reads a key's record, and the collection items that query names, at the key's home (the replica
 // that orders its writes). It is a [read.HomeReader].
 func (sq *Sequencer) readAtHome(ctx context.Context, pl quorum.Plan, key kv.Key, query *message.ItemQuery) (read.Result, error) {
-	c := &homeCall[read.Reply]{Sequencer: sq, delay: fanout.HomeDelay, homed: true}
+	// The read may have an n of its own, but a home must catch up and take over with the bucket's quorums.
+	pl, err := sq.planForHome(pl.View, key)
+	if err != nil {
+		return read.Result{}, err
+	}
+	c := &homeCall[read.Reply]{Sequencer: sq, delay: fanout.HomeDelay, homed: true, isRead: true}
 	defer c.releaseID()
 	c.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, _ kv.WriteID, retry message.RetryInfo, done func(read.Reply, error)) {
 		req := message.ExactRequest{FetchRequest: message.FetchRequest{Key: key, ItemQuery: query}, Retry: retry}
@@ -36,6 +42,19 @@ func (sq *Sequencer) readAtHome(ctx context.Context, pl quorum.Plan, key kv.Key,
 	found.Merge(r)
 	sq.ObserveClocks(found.Replies)
 	return found, nil
+}
+
+// planForHome returns the quorums that the home of a key must use.
+func (sq *Sequencer) planForHome(v ring.View, key kv.Key) (quorum.Plan, error) {
+	b, err := sq.BucketOf(key)
+	if err != nil {
+		return quorum.Plan{}, err
+	}
+	pl, err := quorum.NewPlan(v, key, b.NOrDefault(sq.Defaults.N))
+	if err != nil {
+		return quorum.Plan{}, err
+	}
+	return pl.WithFactors(b.Factors), nil
 }
 
 func (sq *Sequencer) sendExact(
@@ -58,11 +77,7 @@ func (sq *Sequencer) ServeExact(ctx context.Context, req message.ExactRequest) (
 	if v.Digest() != req.Fence.Digest {
 		return got, &message.StaleViewError{View: v}
 	}
-	b, err := sq.BucketOf(req.Key)
-	if err != nil {
-		return got, err
-	}
-	pl, err := quorum.NewPlan(v, req.Key, b.NOrDefault(sq.Defaults.N))
+	pl, err := sq.planForHome(v, req.Key)
 	if err != nil {
 		return got, err
 	}
@@ -73,7 +88,7 @@ func (sq *Sequencer) ServeExact(ctx context.Context, req message.ExactRequest) (
 	defer cancel()
 	to := sq.chooseHome(pl, &req.Retry)
 	return callHome(ctx, sq, to, func(done func(message.FetchReply, error)) {
-		sq.sendExact(ctx, pl.WithFactors(b.Factors), to, req, done)
+		sq.sendExact(ctx, pl, to, req, done)
 	})
 }
 

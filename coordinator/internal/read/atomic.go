@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strings"
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
@@ -11,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// ReadsAtomically reports whether a read with the options o must show all of a multi-record change or nothing
-// of it. That holds for quorum reads in linearizable buckets.
+// ReadsAtomically reports whether a read with the options o must show one committed state of its key.
+// That holds for quorum reads in linearizable buckets.
 func ReadsAtomically(b *bucket.Entry, o message.Options) bool {
 	return b.HasHomes && !o.LocalOnly && !o.Sloppy && !o.R.ByZone() && o.R.Overlaps(quorum.Quorum, o.N)
 }
@@ -35,7 +36,7 @@ func (rd *Reader) collectOrAskHome(ctx context.Context, atomic bool, p quorum.Pl
 	atHome, err := rd.readAtHome(ctx, p, q.Key, q.ItemQuery.ForNode(true))
 	// Use a quorum read after all if the leader is too old to return items (release 0.3), or if its disk is
 	// full.
-	if err == nil && atHome.Replies[0].ItemResult == nil || isDiskFull(err) {
+	if err == nil && atHome.Replies[0].ItemResult == nil || IsDiskFull(err) {
 		q.StopIfUnsettled = false
 		return rd.Collect(ctx, p, q)
 	}
@@ -52,36 +53,112 @@ func (c *collector) isOwnReplyUnsettled() bool {
 	return ok && len(log.Pending()) > 0
 }
 
-func isDiskFull(err error) bool {
+// IsDiskFull reports whether a home has failed because its own disk is full, or that of another replica.
+func IsDiskFull(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
-	return ok && e.Code == kv.CodeDiskFull
+	return ok && (e.Code == kv.CodeDiskFull || slices.ContainsFunc(e.Failed, func(f kv.Failure) bool {
+		return strings.HasPrefix(f.Reason, string(kv.CodeDiskFull))
+	}))
 }
 
-// settleRead makes sure that a read in a linearizable bucket does not see half of an atomic change. found is
-// the result of a quorum read, and is normally returned as it is. If a change of several records was in
-// progress, settleRead reads the key again from its leader.
+// settleRead makes sure that a read in a linearizable bucket shows one committed state. found is the result of
+// a quorum read, and is normally returned as it is. If it is not settled, settleRead reads the key again from
+// its leader.
 func (rd *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q Request, found Result) (Result, error) {
-	if !atomic || found.FromHome || found.IsSettled(q.Key) {
+	if !atomic || found.FromHome || found.IsSettled(q.Key, rd.Clock) {
 		return found, nil
 	}
 	atHome, err := rd.readAtHome(ctx, p, q.Key, q.ItemQuery.ForNode(true))
-	// Fall back to the quorum's result in two cases where that is safe:
-	//
-	//   - The leader's reply has no ItemResult, which means that it runs release 0.3. In such a cluster,
-	//     every acknowledged write is fully stored on a quorum.
-	//   - The leader failed because its disk is full, but the quorum's replies show no unfinished write.
-	if err == nil && atHome.Replies[0].ItemResult == nil || isDiskFull(err) && found.hasIdleLog() {
+	// A leader that returns no ItemResult runs release 0.3. In such a cluster, every acknowledged write is
+	// fully stored on a quorum.
+	if err == nil && atHome.Replies[0].ItemResult == nil {
 		return found, nil
+	}
+	if IsDiskFull(err) {
+		if settled, ok := rd.findSettledQuorum(ctx, p, q); ok {
+			return settled, nil
+		}
+		// Reads must work on full disks. The result has every acknowledged write, and may have a failed one.
+		if found.showsWholeSteps(q.Key) || found.hasIdleLog() {
+			return found, nil
+		}
 	}
 	return atHome, err
 }
 
-// IsSettled reports whether the replies to a read in a linearizable bucket are certain not to show half of an
-// atomic change.
+// findSettledQuorum reads all replicas, and looks for a quorum among them whose replies are settled. Unlike a
+// read at the home, it never needs to write.
+func (rd *Reader) findSettledQuorum(ctx context.Context, p quorum.Plan, q Request) (Result, bool) {
+	q.ItemQuery = new(*q.ItemQuery.ForNode(true)) // Collect changes the query, which late calls may still use
+	all, err := rd.Collect(ctx, p, q.toAllOwners())
+	if err != nil {
+		return Result{}, false
+	}
+	proven := slices.DeleteFunc(slices.Clone(all.Replies), func(r Reply) bool {
+		return r.Err != nil || !r.InSync || r.ItemResult == nil || r.ItemResult.IsUnproven(len(all.Items))
+	})
+	for _, candidate := range proven {
+		some := Result{Plan: p, Tally: p.NewTally(quorum.Quorum), Items: all.Items, collector: all.collector}
+		for _, r := range proven {
+			if r.hasSameData(&candidate) {
+				some.Replies = append(some.Replies, r)
+				some.Merge(r)
+				some.Tally.Yes(r.From)
+			}
+		}
+		if some.Tally.Progress() == quorum.Reached && some.IsSettled(q.Key, rd.Clock) {
+			return some, true
+		}
+	}
+	return Result{}, false
+}
+
+// IsSettled reports whether the replies to a read in a linearizable bucket are certain to show one committed
+// state of the key. It also fixes the time by which the result's expiry is judged.
+//
+// Only the home can declare a key expired, because a step that began before the expiry may still extend it.
+func (res *Result) IsSettled(key kv.Key, clock *kv.Clock) bool {
+	res.checkedAt = clock.Now()
+	return res.showsWholeSteps(key) && (res.isCommitted() || key != key.Log()) && !res.Merged.HasUnrecordedExpiry(res.checkedAt)
+}
+
+// readTime returns the time that decides whether the result's key has expired. A later time would be wrong in
+// a linearizable bucket, because the expiry may have been extended since the replies were read.
+func (res *Result) readTime(clock *kv.Clock) kv.HLC {
+	at := res.checkedAt
+	if res.FromHome && res.Replies[0].ItemResult != nil {
+		at = res.Replies[0].ItemResult.Clock
+	}
+	if at == 0 {
+		return clock.Now()
+	}
+	return at
+}
+
+// isCommitted reports whether the replies prove that the merged record, a log record, is committed. Every
+// replica that counts toward the quorum must hold it, and none may call its copy unproven.
+func (res *Result) isCommitted() bool {
+	for i := range res.Replies {
+		r := &res.Replies[i]
+		if r.Err != nil || !r.InSync {
+			continue
+		}
+		if r.ItemResult != nil && r.ItemResult.IsUnproven(len(res.Items)) {
+			return false
+		}
+		// A record from before the bucket had homes has no version.
+		if kv.CompareVersions(r.Record, res.Merged) != 0 || (r.Record.Home == nil && !r.Record.Covers(res.Merged)) {
+			return false
+		}
+	}
+	return true
+}
+
+// showsWholeSteps reports whether the replies are certain not to show half of an atomic change.
 //
 // That requires that no reply shows an unfinished write of the key. The replies must also agree on the data,
 // on the version of the key's replicated log, and on their progress in garbage-collecting tombstones.
-func (res *Result) IsSettled(key kv.Key) bool {
+func (res *Result) showsWholeSteps(key kv.Key) bool {
 	var first *Reply
 	for i := range res.Replies {
 		r := &res.Replies[i]

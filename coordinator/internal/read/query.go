@@ -312,7 +312,7 @@ func (pr *presenter) readNextPage(p quorum.Plan, q Query, minRecords int, skipRe
 
 func (pr *presenter) presentOwn() (QueryResult, error) {
 	own := pr.found.Merged
-	pr.cutoff = own.Over(pr.Clock.Now())
+	pr.cutoff = own.Over(pr.found.readTime(pr.Clock))
 	got := QueryResult{Cutoff: pr.cutoff}
 	if expiry := own.End(); expiry != 0 && kv.Instant(expiry) > pr.cutoff {
 		got.Expiry = expiry

@@ -112,8 +112,8 @@ func requestBugs() []plantedBug {
 		{
 			name: "a hint is not stored", breaks: "a write that counted toward a sloppy w is kept",
 			file: "node/replica/write.go",
-			old:  "		if err := s.mergeInTx(tx, p, s.req.Blobs); err != nil {",
-			new:  "		if p.slot.Target != 0 {\n			continue\n		}\n		if err := s.mergeInTx(tx, p, s.req.Blobs); err != nil {",
+			old:  "		if err := s.mergeInTx(tx, p, s.req.Blobs, s.req.Epoch); err != nil {",
+			new:  "		if p.slot.Target != 0 {\n			continue\n		}\n		if err := s.mergeInTx(tx, p, s.req.Blobs, s.req.Epoch); err != nil {",
 		},
 		{
 			name: "the merge drops tombstones", breaks: "deleted data stays deleted",

@@ -52,8 +52,8 @@ func replyBugs() []plantedBug {
 			name: "a monotonic read skips the log record", breaks: "a quorum read shows every acknowledged write",
 			pkg: sim, test: linearizable,
 			file: "coordinator/internal/read/get.go",
-			old:  "g.atomic = g.inGroup &&",
-			new:  "g.atomic = g.inGroup && !g.Monotonic &&",
+			old:  "g.atomic = g.Key.Kind == 0 &&",
+			new:  "g.atomic = g.Key.Kind == 0 && !g.Monotonic &&",
 		},
 		{
 			name: "nobody prompts the home about stuck writes", breaks: "a watcher is notified of every acknowledged write",
@@ -89,6 +89,34 @@ func replyBugs() []plantedBug {
 			file: "coordinator/internal/home/readwindow.go",
 			old:  "return !expiresBefore(",
 			new:  "return true || !expiresBefore(",
+		},
+		{
+			name: "plain reads accept differing log records", breaks: "a read shows only committed values",
+			pkg: sim, test: "TestReadCommitsValueThatOneReplicaHas",
+			file: "coordinator/internal/read/atomic.go",
+			old:  "if kv.CompareVersions(r.Record, res.Merged) != 0 ||",
+			new:  "if kv.CompareVersions(r.Record, res.Merged) > 0 ||",
+		},
+		{
+			name: "a repaired copy proves a commit", breaks: "a read shows only committed values",
+			pkg: sim, test: "TestReadDistrustsRepairedCopy",
+			file: "node/replica/unproven.go",
+			old:  "case copied && r.isLogRecord(",
+			new:  "case false && copied && r.isLogRecord(",
+		},
+		{
+			name: "a repaired log record is not synced", breaks: "a value that was read survives a power failure",
+			pkg: sim, test: "TestRepairedCopySurvivesPowerCut",
+			file: "node/replica/repair.go",
+			old:  "Sync: r.provesCommit(",
+			new:  "Sync: false && r.provesCommit(",
+		},
+		{
+			name: "a quorum read declares a key expired", breaks: "an expired key does not return",
+			pkg: sim, test: "TestExpiredKeyDoesNotReturn",
+			file: "coordinator/internal/read/atomic.go",
+			old:  "HasUnrecordedExpiry(res.checkedAt)",
+			new:  "HasUnrecordedExpiry(0)",
 		},
 	}
 }
