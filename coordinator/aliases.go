@@ -64,6 +64,8 @@ type (
 	Procedure = message.Procedure
 	// ReadSet records the data that a [Procedure], such as a script, has read, to detect concurrent changes.
 	ReadSet = message.ReadSet
+	// Snapshot checks that several reads see one version of a key.
+	Snapshot = message.Snapshot
 	// ItemRead holds the timestamp that a collection item had when a [Procedure], such as a script, read it.
 	ItemRead = message.ItemRead
 )
@@ -189,3 +191,6 @@ func EntryOf(name string, r kv.Record, policy bucket.Policy, over kv.HLC) (s Ent
 func VisibleValues(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Version, deleted bool) {
 	return read.Visible(policy, r, now)
 }
+
+// IsDiskFull reports whether a key's home has failed because its own disk is full, or that of another replica.
+func IsDiskFull(err error) bool { return read.IsDiskFull(err) }

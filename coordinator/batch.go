@@ -167,7 +167,8 @@ func (b *batch) addQuery(r *Request, size int) bool {
 	}
 	r.Query.Atomic = q.Atomic
 	r.Query.Counts, r.plan, r.need, r.replies = q.Counts, p, need, r.replyBuffer[:0]
-	query := &message.ItemQuery{Clock: b.Clock.Now(), Items: q.Items, Counts: q.Counts, CountIfEmpty: q.Kinds}
+	query := q.BuildItemQuery()
+	query.Clock = b.Clock.Now()
 	for _, id := range owners[:need] {
 		at := slices.IndexFunc(b.fetches, func(f *nodeFetch) bool { return f.to == id })
 		if at < 0 {

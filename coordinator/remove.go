@@ -47,11 +47,11 @@ func (c *Coordinator) Expire(ctx context.Context, e Mutation, ttl time.Duration)
 	if ttl != 0 && (ttl < MinTTL || ttl > MaxTTL) {
 		return 0, message.BadRequest("the TTL must be between %v and 10 years, not %v", MinTTL, ttl)
 	}
-	kinds, err := c.KindsOf(ctx, e.Options, e.Key)
-	switch {
-	case err != nil:
+	if b, err := c.BucketOf(e.Key); err == nil && b.HasHomes {
+		e.Precondition = PreconditionExists // the home checks this in the step that sets the expiry
+	} else if kinds, err := c.KindsOf(ctx, e.Options, e.Key); err != nil {
 		return 0, message.WithOutcome(err, kv.NotApplied)
-	case len(kinds) == 0:
+	} else if len(kinds) == 0 {
 		return 0, &kv.Error{Code: kv.CodeNotFound, Outcome: kv.NotApplied, Message: "the key does not exist, so it cannot expire"}
 	}
 	if ttl != 0 {

@@ -118,6 +118,13 @@ func (by Author) Apply(key Key, op *Op, r Record) (Record, OpDone, error) {
 	return r, done, err
 }
 
+// Cut returns the key's own record after a delete that also hides all items with an earlier timestamp, as an
+// expiry does. Its cost does not depend on their number. Only the record's single writer may use it, because it
+// would also hide concurrent writes.
+func (by Author) Cut(own Record) Record {
+	return by.replaceAll(&Op{Verb: VerbRemove}, own).addNotes(&Notes{Cut: by.Stamp})
+}
+
 // applyRemove returns r after the removal op. live is the unexpired part of r.
 func (by Author) applyRemove(op *Op, r, live Record) Record {
 	if (live.Shows(0) || live.End() != 0 || op.Force) && !live.SplitsCounter(nil, by.First) {

@@ -30,6 +30,8 @@ type ItemQuery struct {
 	// may omit tombstones, but its counts of sorted-set members must be exact. ByHome is never sent over the
 	// network.
 	ByHome bool
+	// At, if not 0, is the time at which expiries are judged: see [Options.At]. It is never sent over the network.
+	At kv.HLC
 }
 
 // ShouldCount reports whether a replica must count the collections in u.Counts. It always must, unless

@@ -38,6 +38,11 @@ const (
 	VerbWithdraw Verb = 6 // removes a set-if-absent value that has lost against a concurrent one
 	VerbResend   Verb = 7 // stores the record again, unchanged
 	VerbAbandon  Verb = 8 // marks a set-if-absent attempt as having lost a race, so that its value may be removed
+
+	// Only a key's home uses the following, and never sends them.
+
+	VerbCut   Verb = 9  // removes the key with all its items by writing one record: see [kv.Author.Cut]
+	VerbSweep Verb = 10 // replaces an item with a tombstone, but only if the item is invisible already
 )
 
 // Precondition restricts the kinds of data (value, set, hash, and so on) that a key may hold for a mutation

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
 )
 
 // Hedge selects when a read contacts more replicas than it needs, to reduce tail latency.
@@ -53,6 +54,12 @@ type Options struct {
 	// LocalOnly reads only this node's store, which must be up to date. Only the coordinator sets it, and it
 	// is not encoded.
 	LocalOnly bool
+	// At is the one reading of the clock of a procedure at a key's home. Its reads judge expiries at this time,
+	// and its writes get this timestamp. It is 0 for other requests, and it is not encoded.
+	At kv.HLC
+	// Snapshot, if not nil, makes all quorum reads that share it see the same version of a key in a linearizable
+	// bucket. It is not encoded.
+	Snapshot *Snapshot
 }
 
 // MaxTimeout is the longest timeout that a request may ask for.

@@ -194,6 +194,8 @@ type Procedure struct {
 	// ID lets replicas recognize a retry, so that the procedure runs only once even after a failover. It is
 	// zero if the sender will not retry on another replica.
 	ID kv.WriteID
+	// First says that a client has chosen ID, and has not sent it before. It is not encoded.
+	First bool
 }
 
 // RunRequest asks a replica to run a [Procedure], such as a Redis script.

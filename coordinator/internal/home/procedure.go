@@ -47,7 +47,7 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 	if err := sq.CheckItemSupport(ctx); err != nil {
 		return nil, err
 	}
-	c := &homeCall[[]byte]{Sequencer: sq, id: p.ID, delay: fanout.OwnerDelay, homed: b.HasHomes}
+	c := &homeCall[[]byte]{Sequencer: sq, id: p.ID, isFirst: p.First, delay: fanout.OwnerDelay, homed: b.HasHomes}
 	mode := message.RunUnderLease
 	if b.HasHomes {
 		c.delay, mode = fanout.HomeDelay, message.RunAtHome
@@ -347,8 +347,12 @@ func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure
 	if t.Options.LocalOnly = true; len(fresh[0].Body) > applyBytes {
 		hr.markLarge()
 	}
+	// Every procedure of the batch has been sent, and none has its reply, so all may take effect at this instant.
+	t.Options.At = hr.Clock.Stamp()
 	replies, err := hr.runner.Run(ctx, t, procedureBodies(fresh))
 	switch {
+	case errors.Is(err, message.ErrChanged):
+		return errDeposed // this error makes runAsHome run the batch again, at a later time
 	case err != nil && !t.writes:
 		return t.classifyError(err)
 	case err != nil:

@@ -38,6 +38,7 @@ type homeState struct {
 	locks      keytable.Table[kv.Key, *semaphore.Weighted]
 	procedures procedureQueues
 	arrivals   atomic.Uint64 // numbers requests in their order of arrival
+	sweeps     atomic.Int32  // number of goroutines that free the items of deleted keys
 
 	senders  senders
 	progress atomic.Uint64 // number of quorum reads and writes completed: see [Sequencer.Progress]

@@ -69,6 +69,12 @@ type KeyState struct {
 	Items  map[message.Item]kv.Record
 	TTL    time.Duration // the bucket's default TTL; 0 if it has none
 	AtHome bool          // the script runs at the key's home (leader replica), so no other request writes the key
+	// Now is the time at which a procedure at the key's home takes effect. It is 0 under a lease.
+	Now kv.HLC
+	// MayCut says that all data of the key is older than Now, so that [message.VerbCut] removes it.
+	MayCut bool
+	// Siblings is the number of the key's visible values if its bucket keeps concurrent ones, and otherwise 0.
+	Siblings int
 }
 
 func recordsOf(all []read.Entry) []kv.Record {
@@ -135,7 +141,7 @@ func (t *Txn) MutateAll(ctx context.Context, changes []write.Change) error {
 	t.writes = true
 	var all []message.Op
 	for _, ch := range changes {
-		if err := (write.Mutation{Options: t.Options, Key: ch.Key, Ops: ch.Ops}).ValidateOps(); err != nil {
+		if err := t.validateOps(ch.Key, ch.Ops); err != nil {
 			return err
 		}
 		all = append(all, ch.Ops...)
@@ -160,10 +166,15 @@ func (t *Txn) List(ctx context.Context, l list.List) (page list.Result, err erro
 	if t.home == nil || !kv.IsOneGroup(t.Key.Bucket) {
 		return page, message.BadRequest("a script can list keys only in a bucket that is one group and has homes")
 	}
+	if l.After != "" {
+		t.home.markLarge()
+	}
+	ctx, cancel := t.renewDeadline(ctx)
+	defer cancel()
 	pl := t.home.pl
 	lists, err := t.home.fetchNames(ctx, message.ListRequest{
 		Bucket: t.Key.Bucket, Prefix: l.Prefix, After: l.After, N: max(pl.N, pl.MaxN), Limit: cmp.Or(l.Limit, message.MaxList),
-		At: t.Clock.Now(), LastWriteWins: t.bucket.Policy() == bucket.LWW,
+		At: t.Options.At, LastWriteWins: t.bucket.Policy() == bucket.LWW,
 	})
 	if err != nil {
 		return page, err
@@ -233,6 +244,8 @@ func (t *Txn) IsRetry(i int) bool { return t.home != nil && t.procedures[i].isRe
 //   - The script made a change that a later one undid, such as a push before a pop. A client has seen that
 //     change.
 func (t *Txn) confirmUnchanged(ctx context.Context, replies [][]byte) error {
+	ctx, cancel := t.renewDeadline(ctx)
+	defer cancel()
 	if err := t.verifyKeys(ctx); err != nil {
 		return err
 	}
@@ -252,10 +265,18 @@ func (t *Txn) confirmUnchanged(ctx context.Context, replies [][]byte) error {
 // mutateAtHome validates ops and stores them in t.Key. It is the part of [Txn.Mutate] that runs when this
 // node is the key's home (leader).
 func (t *Txn) mutateAtHome(ctx context.Context, ops []message.Op, expiry int64) error {
-	if err := (write.Mutation{Options: t.Options, Key: t.Key, Ops: ops}).ValidateOps(); err != nil {
+	if err := t.validateOps(t.Key, ops); err != nil {
 		return err
 	}
 	return t.storeAtHome(ctx, message.Put{Ops: ops, ReadSet: &message.ReadSet{Expiry: expiry}}, nil)
+}
+
+// validateOps checks the operations of a procedure at the key's home, which alone may begin with [message.VerbCut].
+func (t *Txn) validateOps(key kv.Key, ops []message.Op) error {
+	if beginsWithCut(ops) {
+		ops = ops[1:]
+	}
+	return write.Mutation{Options: t.Options, Key: key, Ops: ops}.ValidateOps()
 }
 
 // storeAtHome atomically stores changes to one or more keys. It stores t.Replies with them, so that a retried
@@ -276,6 +297,9 @@ func (t *Txn) storeAtHome(ctx context.Context, p message.Put, changes []write.Ch
 	}
 	done, err := t.home.applyWrite(ctx, in)
 	t.Acked = len(done.Acked)
+	if err == nil {
+		t.startSweeps(p.Ops, changes)
+	}
 	if errors.Is(err, message.ErrChanged) { // the key is locked, so this can only mean that it expired while the script ran
 		return errDeposed // this error makes runAsHome run the batch's scripts again
 	}
@@ -362,6 +386,18 @@ func (t *Txn) Open(ctx context.Context) (o KeyState, err error) {
 	}
 	t.openedSums = got.Sums
 	o = KeyState{Own: *got.Own.Record, TTL: b.TTL, AtHome: t.home != nil, Items: make(map[message.Item]kv.Record, len(t.usedItems))}
+	if t.home != nil {
+		o.Now, o.MayCut = t.Options.At, got.Latest < t.Options.At
+		// An earlier home's clock may have been ahead. A step must be later than the data that it replaces, unless
+		// that data is so far in the future that the clock refuses to follow.
+		if t.Clock.Hear(got.Latest); !o.MayCut && got.Latest <= t.Clock.Now() {
+			return o, message.ErrChanged
+		}
+		if b.Policy() == bucket.Siblings {
+			values, _ := read.Visible(bucket.Siblings, o.Own, o.Now.Time())
+			o.Siblings = len(values)
+		}
+	}
 	for i, at := range t.usedItems {
 		o.Items[at] = *got.Items[i].Record
 	}
@@ -402,7 +438,7 @@ func (t *Txn) Range(ctx context.Context, r message.Range) (p message.Page, err e
 		return p, err
 	}
 	page := got.Pages[0]
-	if t.home != nil && len(page.Items) == message.MaxRange && r.From != "" {
+	if t.home != nil && r.Limit == message.MaxRange && page.Next != "" && r.From != "" {
 		t.home.markLarge()
 	}
 	for i := range page.Items {

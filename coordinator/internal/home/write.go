@@ -169,7 +169,10 @@ func (sq *Sequencer) writeAsHome(ctx context.Context, pl quorum.Plan, req *messa
 		return done, err
 	}
 	err = sq.runAsHome(ctx, pl, req.Put.Key, false, func(hr *homeRequest) error {
-		done, err = hr.applyWrite(ctx, requestAtHome(*req, hr, &b))
+		in := requestAtHome(*req, hr, &b)
+		if in.Emptiness, err = hr.findEmptiness(ctx, &in); err == nil {
+			done, err = hr.applyWrite(ctx, in)
+		}
 		return err
 	})
 	return done, err
@@ -249,11 +252,12 @@ func (hr *homeRequest) awaitOutcome(ctx context.Context, rep *write.Replication)
 func (hr *homeRequest) recordRefusal(ctx context.Context, in write.Request, err error) error {
 	e, isKV := errors.AsType[*kv.Error](err)
 	again := !in.Fresh && !in.ReplyID.IsZero() && in.Replies == nil
-	if !hr.exclusive || !again || !isKV || e.Code != kv.CodePrecondition || e == write.ErrRefusedBefore {
+	if !hr.exclusive || !again || !isKV || write.EncodeRefusal(e) == nil {
 		return hr.confirmUnchanged(ctx, err)
 	}
 	in.Ops, in.Precondition = []message.Op{{Verb: message.VerbResend}}, message.PreconditionNone
-	in.Replies = []kv.Answer{{ID: in.ReplyID, Data: write.RefusalReply}}
+	in.Emptiness = write.KeepsData
+	in.Replies = []kv.Answer{{ID: in.ReplyID, Data: write.EncodeRefusal(e)}}
 	if _, failed := hr.applyWrite(ctx, in); failed != nil {
 		return failed
 	}

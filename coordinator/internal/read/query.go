@@ -57,6 +57,7 @@ type QueryResult struct {
 
 	Counts    []KindCount       // sizes of the collections that the query counts, in the order of the request
 	Sums      []message.ItemSum // a checksum of each collection in Counts
+	Latest    kv.HLC            // no counted item, and no sibling of the key's record, has a later timestamp
 	positions scorePositions
 }
 
@@ -163,7 +164,7 @@ func (rd *Reader) BuildQueryResult(ctx context.Context, p quorum.Plan, q Query, 
 	// Report the sizes of the collections, unless the query only asks for the key's type and a plain value
 	// already answers that.
 	if !q.Kinds || !got.Own.Exists || len(q.Items)+len(q.Ranges) > 0 {
-		got.Counts, got.Sums = pr.countKinds(q.Counts), found.ItemSums()
+		got.Counts, got.Sums, got.Latest = pr.countKinds(q.Counts), found.ItemSums(), found.findLatestStamp()
 		got.positions = found.mergePositions(q.scores, q.LocalOnly || found.collector == nil)
 	}
 	got.Pages = make([]EntryPage, len(q.Ranges))
@@ -198,9 +199,8 @@ func (q *Query) buildRequest(minRecords int) Request {
 	for i := range ranges {
 		ranges[i].Limit = max(minRecords, min(ranges[i].Limit, message.MaxRange)+1)
 	}
-	// Always request the collections' sizes if the caller wants to know why a key is absent (q.Absence). With
-	// CountIfEmpty, a replica that holds an expired value could leave them out.
-	u := &message.ItemQuery{Items: q.Items, Ranges: ranges, Counts: q.Counts, CountIfEmpty: q.Kinds && q.Absence == nil, Scores: q.scores}
+	u := q.BuildItemQuery()
+	u.Ranges = ranges
 	return Request{Key: q.Key, Need: q.R, Hedge: q.Hedge, ItemQuery: u, LocalOnly: q.LocalOnly}
 }
 
@@ -271,6 +271,9 @@ func (pr *presenter) fillPage(p quorum.Plan, q Query, i int, r message.Range) (E
 		if pr.found, err = pr.readNextPage(p, q, minRecords, pr.found.isMostlyRemoved(i)); err != nil {
 			break
 		}
+		if err = pr.checkSnapshot(pr.findCutoff()); err != nil {
+			break
+		}
 		i = 0
 		// the whole collection is empty, so stop: further pages would hold only tombstones
 		if n, known := pr.countKind(0); known && n == 0 {
@@ -312,7 +315,10 @@ func (pr *presenter) readNextPage(p quorum.Plan, q Query, minRecords int, skipRe
 
 func (pr *presenter) presentOwn() (QueryResult, error) {
 	own := pr.found.Merged
-	pr.cutoff = own.Over(pr.found.readTime(pr.Clock))
+	pr.cutoff = pr.findCutoff()
+	if err := pr.checkSnapshot(pr.cutoff); err != nil {
+		return QueryResult{}, err
+	}
 	got := QueryResult{Cutoff: pr.cutoff}
 	if expiry := own.End(); expiry != 0 && kv.Instant(expiry) > pr.cutoff {
 		got.Expiry = expiry

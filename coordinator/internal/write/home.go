@@ -2,6 +2,7 @@ package write
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"slices"
 	"time"
@@ -124,15 +125,26 @@ func (rep *Replication) checkDirect(log kv.Record) error {
 	return errNeedsLog
 }
 
-// RefusalReply is stored as the reply to a mutation whose condition did not hold, so that a retry is refused
-// too.
-var RefusalReply = []byte("refused")
+// refusalReply is stored as the reply to a mutation whose condition did not hold, so that a retry is refused
+// too. For other refusals, the error's code follows it.
+const refusalReply = "refused"
 
-// ErrRefusedBefore rejects a retried mutation because its condition did not hold on an earlier attempt.
-var ErrRefusedBefore = &kv.Error{
-	Code: kv.CodePrecondition, Outcome: kv.NotApplied,
-	Message: "the condition did not hold for an earlier attempt of this request: send it again under a new write id",
+// EncodeRefusal returns the reply to store for a mutation that was refused because of the key's data. It returns nil
+// if any attempt would get the same error anyway.
+func EncodeRefusal(e *kv.Error) []byte {
+	switch {
+	case e.Message == refusedBefore:
+		return nil
+	case e.Code == kv.CodePrecondition:
+		return []byte(refusalReply)
+	case e.Code == kv.CodeWrongKind, e.Code == kv.CodeNotFound, e.Code == kv.CodeNotNumber:
+		return append([]byte(refusalReply), e.Code...)
+	}
+	return nil
 }
+
+// refusedBefore is the message for a retried mutation whose refusal is stored.
+const refusedBefore = "the condition did not hold for an earlier attempt of this request: send it again under a new write id"
 
 // hasEnded reports whether a stored reply can be discarded. Records keep the replies to recent requests, so
 // that a retry gets the same reply.
@@ -193,7 +205,32 @@ func (rep *Replication) checkAtHome(at message.SlotState, base []kv.Record) (rep
 	if err := rep.Request.checkAttemptWithoutHome(base); err != nil {
 		return false, err
 	}
+	if rep.Request.Emptiness == EmptinessUnknown && rep.Request.MayEndExpiry(base[0], rep.Clock) {
+		return false, ErrNeedsLock
+	}
 	return false, rep.Request.Home.CheckPrecondition(&rep.Request, base[0])
+}
+
+// Emptiness says whether a mutation removes the last items of a key that has an expiry. The same step then removes
+// the expiry, which a new key of that name would otherwise inherit.
+type Emptiness uint8
+
+// The home finds out under the key's exclusive lock, and only if [Request.MayEndExpiry] is true.
+const (
+	EmptinessUnknown Emptiness = iota
+	KeepsData
+	BecomesEmpty
+)
+
+// MayEndExpiry reports whether the request only removes items, from a key that has an expiry and no value. own is the
+// key's record. The result is false for a procedure, whose write buffer tracks the expiry itself.
+func (in *Request) MayEndExpiry(own kv.Record, clock *kv.Clock) bool {
+	keeps := func(op message.Op) bool { return op.Verb != message.VerbRemove || op.Item.Kind == 0 }
+	if in.At != 0 || len(in.Ops) == 0 || slices.ContainsFunc(in.Ops, keeps) {
+		return false
+	}
+	own = own.Conclude(clock.Now())
+	return own.End() != 0 && !own.Shows(0)
 }
 
 // checkClearID checks the write id of a request to delete a collection, if the mutation is one batch of such a request.
@@ -226,8 +263,8 @@ func (rep *Replication) repeatReply(at message.SlotState, base []kv.Record) (aga
 		if !ok {
 			continue
 		}
-		if bytes.Equal(kept, RefusalReply) {
-			return true, ErrRefusedBefore
+		if code, refused := bytes.CutPrefix(kept, []byte(refusalReply)); refused {
+			return true, &kv.Error{Code: cmp.Or(kv.Code(code), kv.CodePrecondition), Outcome: kv.NotApplied, Message: refusedBefore}
 		}
 		next := make([]mutatedRecord, len(base))
 		for i := range base {
@@ -308,7 +345,7 @@ func (in *Request) recordReply(base []kv.Record, next []mutatedRecord, done []me
 		next[i].repeated = true
 		var replies []kv.Answer
 		if i == changed {
-			replies = in.repliesToKeep(done, next[0].record.Conclude(m.author.Stamp).End())
+			replies = in.repliesToKeep(done, m.expiryForReply(next[0].record))
 		}
 		next[i].record = in.StampVersion(next[i].record, base[i], replies...)
 	}

@@ -26,8 +26,8 @@ type MutationResult struct {
 	// that value and no later one, as when it releases a lock.
 	Token vclock.Token
 	ETag  uint64
-	// Expiry is the key's expiry time. Removing the key's last item clears the expiry; this field then holds
-	// the expiry that the key had before the removal.
+	// Expiry is the key's expiry time. After a removal, it is the expiry that remains to be cleared if the key has
+	// become empty. A key's home leaves none.
 	Expiry int64
 	// Kinds lists the kinds of data (set, hash, and so on) that the key held before the mutation. It is set
 	// only if the mutation has a precondition. Kind 0 is the key's value.

@@ -45,8 +45,9 @@ type Request struct {
 	// is nil, and the other fields of this block are unused.
 	Home            Home
 	ReplyID         kv.WriteID    // id under which the reply is stored for retries
-	Replies         []kv.Answer   // if set, the replies to store for retries: script results, or [RefusalReply]
+	Replies         []kv.Answer   // if set, the replies to store for retries: script results, or one from [EncodeRefusal]
 	KindsBefore     []kv.ItemKind // the kinds of data that the key held before the write
+	Emptiness       Emptiness     // whether the write removes the last items of a key that has an expiry
 	IsCopy          bool          // the write copies existing records, and keeps their versions
 	viaLog          bool          // replicate through the key's log even if only one record changes, to stay behind earlier writes
 	ReceiptsChecked bool          // the replicas were searched for an earlier attempt at this increment, and none was found
