@@ -291,12 +291,13 @@ func (n *Node) startServers() (err error) {
 	n.registerMetrics()
 	n.slowLog.SetThreshold(n.cfg.SlowLogThreshold)
 	samples := &history{hasRedis: n.listeners.redis != nil}
+	collections := resp.Collections{Sampler: coordinator.Sampler{Coordinator: n.Coordinator()}}
 	n.api, err = api.New(api.Options{
-		KV: coordinator.Sampler{Coordinator: n.Coordinator()}, Watch: watchService{n}, Clock: n.Clock(),
+		KV: collections, BulkKV: collections.Sampler, Watch: watchService{n}, Clock: n.Clock(),
 		Inspector: inspector{n}, Repairs: &repairService{Node: n}, Rebalancer: changeService{n},
 		Backups: n.Backups(), Overview: consoleService{n, samples}, Usage: newUsageService(n), DevSocket: n.cfg.DevSocket,
 		Copy:    resp.Copier{Procedures: n.Coordinator()}.Copy,
-		Delete:  resp.Deleter{Coordinator: n.Coordinator(), Buckets: n.Buckets}.Delete,
+		Delete:  collections.Delete,
 		Compact: n.compactStore,
 		Queues:  resp.Copier{Procedures: n.Coordinator()}, HasOldMember: n.HasOldMember,
 		Buckets: n.BucketAdmin(), Access: n.AccessAdmin(), Gate: n.gate, Audit: n.audit,

@@ -16,8 +16,9 @@ import (
 // dozen items takes several pages, chunks and batches.
 var smallConstants = map[string]map[string]string{
 	"coordinator":               {"clearBatchSize": "2"},
-	"coordinator/internal/home": {"roundBytes": "6 << 10", "applyBytes": "16 << 10"},
+	"coordinator/internal/home": {"roundBytes": "6 << 10", "applyBytes": "16 << 10", "sweepBatchSize": "2"},
 	"coordinator/internal/read": {"MinPage": "2"},
+	"coordinator/txn":           {"maxTombstoneBytes": "1500"},
 	"coordinator/message": {
 		"MaxRange": "4", "MaxList": "4", "MaxOps": "8",
 		"MaxItems": "4000", // only limits decoding, so it must not shrink with MaxOps
@@ -30,8 +31,7 @@ var smallConstants = map[string]map[string]string{
 	"node/replica":        {"maxInlineItems": "2", "removedInFirstPage": "2", "listBatch": "2"},
 	"node/resp/chunklist": {"chunkElements": "4", "MaxRemovedChunks": "2", "maxReadAhead": "2"},
 	"node/resp/datatypes": {"minScanCount": "2", "maxRemoteSample": "1"},
-	"node/resp/queues":    {"maxPushElements": "16"},
-	"node/resp/executor":  {"maxBatchOps": "16"},
+	"node/resp/executor":  {"maxBatchOps": "16", "replyPartBytes": "256"},
 	"node/storage":        {"manyRemoved": "4", "longWalk": "6", "MaxSmallCollection": "4"},
 }
 

@@ -13,6 +13,7 @@ import (
 	"slices"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
@@ -50,6 +51,12 @@ type WriteBuffer struct {
 	// even if a later write restores the old expiry. It is set only in linearizable buckets.
 	expiryChanged bool
 
+	mayCut   bool // see [coordinator.KeyState.MayCut]
+	siblings int  // see [coordinator.KeyState.Siblings]
+	isCut    bool // the commit begins by removing all stored data of the key: see [WriteBuffer.cutKey]
+	// tombstoneBytes is how much of the commit the removals of whole collections take. The buffers of a group share it.
+	tombstoneBytes *int
+
 	journal       []*undoEntry // the undo log since the last [WriteBuffer.Savepoint]
 	savedExpiryOp kv.Op        // the value of expiryOp at the last savepoint
 
@@ -74,6 +81,7 @@ type item struct {
 type undoEntry struct {
 	item   *item
 	before item
+	uncut  func() // restores the collections, if the change was [WriteBuffer.cutKey]
 }
 
 // existed reports whether the item was present before the buffered writes. The method exists reports whether
@@ -145,23 +153,9 @@ func (i *item) adjustCounts(by int) {
 	}
 }
 
-const (
-	// maxCleared is an upper bound on the number of items that one commit can remove, since each removal
-	// takes at least 64 bytes of the commit's size limit.
-	maxCleared = coordinator.MaxStepBytes / 64
-	// maxClearedBytes limits how many bytes of names and values may be read in order to remove all items of a
-	// key.
-	maxClearedBytes = 256 << 20
-)
-
-var errTooLargeToClear = &kv.Error{
-	Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
-	Message: "the key is too large to be removed atomically: delete it with a separate DEL, outside scripts and transactions",
-}
-
 // New returns an empty write buffer for a key, which reads the stored records from source.
 func New(source Source, key kv.Key, clock *kv.Clock) *WriteBuffer {
-	return &WriteBuffer{source: source, key: key, clock: clock}
+	return &WriteBuffer{source: source, key: key, clock: clock, tombstoneBytes: new(int)}
 }
 
 // errOtherKey is returned when a script that was given a single key accesses a different key.
@@ -192,8 +186,12 @@ func (buf *WriteBuffer) open(ctx context.Context, key kv.Key) error {
 	if err != nil {
 		return err
 	}
+	if got.Now == 0 {
+		got.Now = buf.clock.Stamp()
+	}
+	buf.mayCut, buf.siblings = got.MayCut, got.Siblings
 	buf.author = kv.Author{
-		Stamp: buf.clock.Stamp(), Session: math.MaxUint64, Mint: func() vclock.Actor { return 1 }, TTL: got.TTL, Home: got.AtHome,
+		Stamp: got.Now, Session: math.MaxUint64, Mint: func() vclock.Actor { return 1 }, TTL: got.TTL, Home: got.AtHome,
 	}
 	buf.author.Over = got.Own.Over(buf.author.Stamp)
 	own := buf.author.Lives(kv.Item{}, got.Own)
@@ -267,37 +265,6 @@ func (buf *WriteBuffer) addStored(at kv.Item, r kv.Record, listed bool) {
 	}
 }
 
-// loadAll reads a whole collection into the buffer, and returns the sorted names of the items that are not
-// deleted or expired.
-func (buf *WriteBuffer) loadAll(ctx context.Context, kind kv.ItemKind) ([]string, error) {
-	c := &buf.kinds[kind]
-	buf.dependOnAbsence(c)
-	var size uint64
-	for r := (coordinator.Range{Kind: kind, Limit: coordinator.MaxRange}); !c.complete; c.complete = r.From == "" {
-		page, err := buf.readPage(ctx, r)
-		if err != nil {
-			return nil, err
-		}
-		for n, name := range page.Names {
-			buf.addStored(kv.Item{Kind: kind, Name: name}, page.Records[n], true)
-			size += uint64(len(name)) + page.Records[n].Bytes()
-		}
-		var count uint64
-		if r.From == "" && page.More {
-			if count, err = buf.readCount(ctx, kind); err != nil {
-				return nil, err
-			}
-		}
-		if count > maxCleared || size > maxClearedBytes {
-			return nil, errTooLargeToClear
-		}
-		r.From = nextStart(page)
-	}
-	names := slices.DeleteFunc(slices.Collect(maps.Keys(c.known)), func(name string) bool { return !c.known[name].exists() })
-	slices.Sort(names)
-	return names, nil
-}
-
 // nextStart returns the name at which a range continues after the page p, or "" if p is the last page.
 func nextStart(p coordinator.Page) string {
 	if !p.More {
@@ -345,6 +312,9 @@ func (buf *WriteBuffer) Pending() (ops, size int) {
 		}
 	}
 	add(&buf.own)
+	if buf.isCut || buf.expiryOp.Verb != 0 {
+		ops++
+	}
 	for _, kind := range itemKinds {
 		for _, i := range buf.kinds[kind].known {
 			add(i)
@@ -379,6 +349,9 @@ func (buf *WriteBuffer) collectOps() (ops []kv.Op, readSet coordinator.ReadSet) 
 	}
 	add := func(i *item, op kv.Op) {
 		ops, readSet.Stamps = append(ops, op), append(readSet.Stamps, i.storedStamp())
+	}
+	if buf.isCut {
+		add(&buf.own, kv.Op{Verb: message.VerbCut})
 	}
 	for _, kind := range itemKinds {
 		known := buf.kinds[kind].known

@@ -16,6 +16,8 @@ type Group struct {
 	txn     *coordinator.Txn
 	buffers map[kv.Key]*WriteBuffer
 	order   []*WriteBuffer // the buffers in the order of their first use
+
+	tombstoneBytes int // shared by the buffers
 }
 
 // NewGroup returns a Group without buffered writes. t must be a transaction on the special key that stands
@@ -36,7 +38,7 @@ func (g *Group) bufferFor(key kv.Key) (*WriteBuffer, error) {
 	if err != nil {
 		return nil, err
 	}
-	buf = New(t, key, t.Clock)
+	buf = &WriteBuffer{source: t, key: key, clock: t.Clock, tombstoneBytes: &g.tombstoneBytes}
 	g.buffers[key], g.order = buf, append(g.order, buf)
 	return buf, nil
 }
@@ -103,15 +105,6 @@ func (g *Group) Mutate(ctx context.Context, m coordinator.Mutation) (done coordi
 		return done, err
 	}
 	return buf.Mutate(ctx, m)
-}
-
-// Put calls [WriteBuffer.Put] on the buffer of the request's key.
-func (g *Group) Put(ctx context.Context, p coordinator.Put) (done coordinator.PutResult, err error) {
-	buf, err := g.bufferFor(p.Key)
-	if err != nil {
-		return done, err
-	}
-	return buf.Put(ctx, p)
 }
 
 // Clear calls [WriteBuffer.Clear] on the buffer of the request's key.

@@ -60,7 +60,7 @@ func (buf *WriteBuffer) Mutate(ctx context.Context, m coordinator.Mutation) (don
 
 // saveForUndo appends the current state of an item to the undo log.
 func (buf *WriteBuffer) saveForUndo(it *item) {
-	buf.journal = append(buf.journal, &undoEntry{it, *it})
+	buf.journal = append(buf.journal, &undoEntry{item: it, before: *it})
 	it.journaled = true
 }
 
@@ -70,6 +70,9 @@ func (buf *WriteBuffer) undoTo(entries int) {
 		f.item.adjustCounts(-1)
 		*f.item = f.before
 		f.item.adjustCounts(1)
+		if f.uncut != nil {
+			f.uncut()
+		}
 	}
 	buf.journal, buf.prefix = buf.journal[:entries], changedPrefix{}
 }
@@ -171,45 +174,4 @@ func (buf *WriteBuffer) setExpiry(op *kv.Op) {
 		return
 	}
 	buf.expiryOp = *op
-}
-
-// Clear removes all of the key's data of the given kinds, and returns the number of removed entries.
-func (buf *WriteBuffer) Clear(ctx context.Context, m coordinator.Mutation, kinds ...kv.ItemKind) (removed int, err error) {
-	if err := buf.open(ctx, m.Key); err != nil {
-		return 0, err
-	}
-	for _, kind := range kinds {
-		names := []string{""}
-		if kind != 0 {
-			if names, err = buf.loadAll(ctx, kind); err != nil {
-				return removed, err
-			}
-		}
-		for _, name := range names {
-			i := &buf.own
-			if kind != 0 {
-				i = buf.kinds[kind].known[name]
-			}
-			if !i.exists() {
-				continue
-			}
-			if _, err := buf.applyOp(i, &kv.Op{Verb: kv.VerbRemove, Item: kv.Item{Kind: kind, Name: name}}); err != nil {
-				return removed, err
-			}
-			removed++
-		}
-	}
-	return removed, buf.clearExpiryIfEmpty(ctx)
-}
-
-// Put writes the key's value to the buffer, or removes it if p is a delete.
-func (buf *WriteBuffer) Put(ctx context.Context, p coordinator.Put) (done coordinator.PutResult, err error) {
-	op := kv.Op{Verb: kv.VerbSet, Value: p.Value, ContentType: p.ContentType, Meta: p.Meta}
-	if p.Tombstone {
-		op.Verb = kv.VerbRemove
-	} else if p.TTL > 0 {
-		op.Ends = buf.clock.EndAfter(p.TTL)
-	}
-	_, err = buf.Mutate(ctx, coordinator.Mutation{Key: p.Key, Ops: []kv.Op{op}})
-	return done, err
 }

@@ -52,6 +52,8 @@ type Options struct {
 	Buckets    admin.Buckets
 	Access     admin.Access
 	Overview   admin.Overview
+	// BulkKV serves exports and imports, which work page by page. By default it is KV.
+	BulkKV data.KV
 	// Usage estimates the size of buckets. By default it is nil, and requests for estimates are refused.
 	Usage admin.Usage
 	// Copy copies one key to another bucket, for the route /copy/. By default it is nil, and the route cannot
@@ -160,7 +162,7 @@ func New(o Options) (*Server, error) {
 		SlowLog: o.SlowLog, HotKeys: o.HotKeys, LogLevel: o.LogLevel,
 	}
 	transferService := &transfer.Service{
-		Server: server, KV: o.KV, Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table, HasOldMember: o.HasOldMember,
+		Server: server, KV: cmp.Or(o.BulkKV, o.KV), Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table, HasOldMember: o.HasOldMember,
 	}
 	routes := slices.Concat(dataService.Routes(), transferService.Routes(), adminService.Routes(), openapi.Routes())
 	s := &Server{server: server, routes: routes}

@@ -46,6 +46,8 @@ type client struct {
 	waiter        *waiter // current or recently timed-out blocking command, or nil; guarded by Waits.mu
 
 	lastAcks atomic.Int32 // number of replicas that had acknowledged the last write, for WAIT
+	// nextHomeRead is when the client may again lock a busy key in order to read it, in Unix nanoseconds.
+	nextHomeRead atomic.Int64
 
 	visitor            access.Session
 	hubVisitor         access.Session // copy of the client's authorization state, for pub/sub delivery; guarded by Hub.mu

@@ -54,8 +54,8 @@ type (
 	Batch = executor.Batch
 	// Copier copies keys between buckets.
 	Copier = executor.Copier
-	// Deleter deletes keys of any type.
-	Deleter = executor.Deleter
+	// Collections reads and deletes collections atomically, for the HTTP API.
+	Collections = executor.Collections
 	// Fill holds the collection items that [Copier.Fill] writes to a key.
 	Fill = executor.Fill
 )

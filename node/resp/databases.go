@@ -201,7 +201,7 @@ func (c *call) flushBuckets(buckets ...string) error {
 		if !exists || e.Policy() != bucket.LWW {
 			continue // skip a bucket that is missing or not last-write-wins: no Redis command has written to it
 		}
-		if err := datatypes.EmptyBucket(&c.Call, name, e.HasHomes); err != nil {
+		if err := c.emptyBucket(name); err != nil {
 			return err
 		}
 	}

@@ -106,29 +106,8 @@ func (c *call) routeCommand(cmd *command.Spec) error {
 		if cmd.Blocking != nil {
 			return c.runWithoutBlocking(cmd)
 		}
-		homeKey, atHome, err := c.chooseHome(cmd)
-		if err != nil {
-			return err
-		}
-		if atHome {
-			// Forwarding fails with CodeDiskFull if a full disk keeps a replica from becoming the keys' home,
-			// which orders their writes. Reads must keep working, so a read then runs on this node instead.
-			if err := c.ForwardToHome(homeKey); cmd.Flags&(command.Writes|command.RunsAtHome) != 0 || !proto.HasCode(err, kv.CodeDiskFull) {
-				return err
-			}
-		}
-		return c.runHere(cmd)
+		return c.runDataCommand(cmd)
 	})
-}
-
-// runHere runs a command's handler on this node. The command may then take several steps, like an MSET of keys on
-// different replicas. Once a step has been applied, the reply must not claim that the command had no effect.
-func (c *call) runHere(cmd *command.Spec) error {
-	err := cmd.Run(&c.Call)
-	if c.progressed && cmd.Flags&command.Writes != 0 && proto.MeansNotApplied(err) {
-		return &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "only a part of the command failed: " + err.Error()}
-	}
-	return err
 }
 
 // acceptCommand authorizes a command, and then marks it for the latency metrics and samples its keys. Refused
@@ -198,29 +177,6 @@ func (c *call) groupHomeKey(names [][]byte) (kv.Key, error) {
 		homeKey = group
 	}
 	return homeKey, err
-}
-
-// maxAtomicRead is the largest number of keys that one command reads atomically. A larger atomic read would
-// block other commands for too long and might exceed the request deadline, so each key is then read
-// separately.
-const maxAtomicRead = 10_000
-
-// chooseHome reports whether the command must run at its keys' home, the replica that orders their writes,
-// and returns the key that identifies that home. A command on several keys runs there, atomically, if the
-// keys are in one group (for example, share a {tag}).
-func (c *call) chooseHome(cmd *command.Spec) (homeKey kv.Key, atHome bool, err error) {
-	if cmd.Keys == command.OneKey {
-		return c.Key(1), cmd.Flags&command.RunsAtHome != 0 || c.readsWatched(), nil
-	}
-	names := c.keyNames(cmd)
-	if len(names) == 0 || cmd.Flags&command.NoScript != 0 {
-		return homeKey, false, nil
-	}
-	homeKey, err = c.client.commonHomeKey(names)
-	if cmd.Flags&command.RunsAtHome != 0 {
-		return homeKey, true, err
-	}
-	return homeKey, err == nil && len(names) > 1 && (cmd.Flags&command.Writes != 0 || len(names) <= maxAtomicRead && c.HasHomes()), nil
 }
 
 // keyNames returns the arguments that are keys.

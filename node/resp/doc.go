@@ -22,13 +22,14 @@
 // # The path of a command
 //
 // A client's goroutine reads from the socket and parses all complete commands without copying them
-// (client.go). Commands on different keys run concurrently (pipeline.go). Each command is looked up and
-// authorized, and then either handled on this node or forwarded to its home (dispatch.go). Replies collect in
-// the connection's buffer, which is flushed when it is full or no command is left.
+// (client.go). Commands on different groups run concurrently (pipeline.go). Each command is looked up and
+// authorized (dispatch.go), and then either handled on this node or forwarded to its home (atomic.go). Replies
+// collect in the connection's buffer, which is flushed when it is full or no command is left.
 //
 // # Invariants
 //
-//   - Replies are sent in the order of the commands, and commands on the same key run in that order.
+//   - Replies are sent in the order of the commands, and commands on the same group run in that order.
+//   - In a linearizable bucket, a command on one group takes one step or reads one version (storage.go).
 //   - Buffers, unsent replies, queued transactions and subscriptions count towards [Settings.HeldBytes].
 //   - The reply to a write that has taken effect is not replaced by an out-of-memory error.
 //   - A panic in a handler fails only that command.

@@ -158,5 +158,7 @@ func transferTimeout(n int) time.Duration {
 // accepts batches.
 type Cluster interface {
 	command.Store
+	command.CursorStore
+	IsLinearizableRead(key kv.Key, o coordinator.Options) bool
 	Batch(ctx context.Context, all []*coordinator.Request)
 }

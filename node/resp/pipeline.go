@@ -5,6 +5,7 @@ import (
 	"errors"
 	"strings"
 
+	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
@@ -109,7 +110,7 @@ func (c *client) runPipelined(batch []parsedCommand) {
 	}
 	c.runConcurrently(calls)
 	for i := range calls {
-		if errors.Is(calls[i].err, proto.ErrOutOfMemory) && c.server.table.Find(calls[i].Args).Flags&command.Writes == 0 {
+		if calls[i].postponed || calls[i].needsFlush() {
 			c.retryAfterFlush(&calls[i])
 			continue
 		}
@@ -155,30 +156,13 @@ type lane struct {
 // assignLanes splits pipelined commands into lanes. The commands of a lane run in order, and lanes run
 // concurrently.
 //
-// Commands on the same key share a lane. So do commands on the same group of keys, such as one {tag}, unless
-// they are all single-key reads. For example, a client may write {q}job and then push its ID onto {q}list. A
-// worker that pops the ID must find the job.
+// Commands on the same key or key group share a lane. For example, a client may write {q}job and then push its ID onto
+// {q}list, and a worker that pops the ID must find the job. So must a client that only reads the two keys, in the
+// opposite order.
 func (c *client) assignLanes(calls []call) []lane {
-	sites := make([]kv.Key, len(calls))
-	var whole map[string]bool // names of the key groups that need a single lane for the whole group
-	for i := range calls {
-		cmd, names := c.server.table.FindWithKeys(calls[i].Args)
-		sites[i] = kv.Key{Bucket: c.bucket, Name: string(names[0])}
-		if cmd.Flags&command.Writes == 0 && len(names) == 1 && !strings.HasPrefix(cmd.Name, executor.NameEval) {
-			continue
-		}
-		if group, ok := sites[i].Group(); ok {
-			if whole == nil {
-				whole = make(map[string]bool, len(calls))
-			}
-			whole[group.Name] = true
-		}
-	}
 	all, at := make([]lane, 0, len(calls)), make(map[string]int, len(calls))
-	for i, homeKey := range sites {
-		if group, ok := homeKey.Group(); ok && whole[group.Name] {
-			homeKey = group
-		}
+	for i := range calls {
+		homeKey := c.findLaneKey(calls[i].Args)
 		if _, ok := at[homeKey.Name]; !ok {
 			at[homeKey.Name], all = len(all), append(all, lane{homeKey: homeKey})
 		}
@@ -186,6 +170,12 @@ func (c *client) assignLanes(calls []call) []lane {
 		l.calls = append(l.calls, &calls[i])
 	}
 	return all
+}
+
+// findLaneKey returns the key that stands for the group of a command's keys, or the command's key if it has no group.
+func (c *client) findLaneKey(args [][]byte) kv.Key {
+	_, names := c.server.table.FindWithKeys(args)
+	return kv.Key{Bucket: c.bucket, Name: string(names[0])}.Log()
 }
 
 func (l lane) runCommands(on *coroutine.Coroutine) {
@@ -198,15 +188,34 @@ func (l lane) runCommands(on *coroutine.Coroutine) {
 			l.calls[0].runAndReply()
 			n = 1
 		}
+		last := l.calls[n-1]
 		l.calls = l.calls[n:]
+		if last.queued {
+			for _, c := range l.calls {
+				c.skipAfter(last)
+			}
+		} else if last.needsFlush() { // the later commands must not overtake the repeated read
+			for _, c := range l.calls {
+				c.postponed = true
+			}
+			return
+		}
 	}
 }
 
-// retryAfterFlush repeats a read that ran out of memory because of the other commands in its pipeline. It
-// first sends their replies, which frees that memory.
+// needsFlush reports whether a read ran out of memory, which the replies to the other commands of its pipeline may hold.
+func (c *call) needsFlush() bool {
+	return errors.Is(c.err, proto.ErrOutOfMemory) && c.server.table.Find(c.Args).Flags&command.Writes == 0
+}
+
+// retryAfterFlush runs a read that ran out of memory because of the other commands in its pipeline, or a command that
+// has waited for such a read. It first sends the earlier replies, which frees that memory.
 func (c *client) retryAfterFlush(one *call) {
 	if c.closing = c.closing || c.flush() != nil; !c.closing {
-		one.Reply, one.err, one.coroutine = &c.reply, nil, nil
+		if !one.postponed { // a postponed command keeps its error, which may be that it is not authorized
+			one.err = nil
+		}
+		one.Reply, one.coroutine, one.access, one.attempt = &c.reply, nil, separateRequests, nil
 		one.runAndReply()
 		c.server.Stats.CountError(c.reply.Buf)
 	}
@@ -221,7 +230,8 @@ const (
 
 // buildSeries returns the longest prefix of l.calls that can be forwarded in one request and committed
 // together. The prefix ends before any read that may be slow, because all writes to the key would wait for
-// that read. The result is nil unless it has at least two commands and one of them writes.
+// that read. The result is nil unless it has at least two commands. Reads that were configured to need less
+// than a quorum are forwarded only together with a write.
 func (l lane) buildSeries() (all []executor.Procedure) {
 	if len(l.calls) < 2 || !l.calls[0].HasHomes() {
 		return nil
@@ -244,7 +254,7 @@ func (l lane) buildSeries() (all []executor.Procedure) {
 		all, changes = append(all, executor.Procedure{RESP3: c.RESP3, Args: args}), changes || cmd.Flags&command.Writes != 0
 		l.calls[0].noteScript(script)
 	}
-	if len(all) < 2 || !changes {
+	if len(all) < 2 || (!changes && !l.calls[0].readsQuorum()) {
 		return nil
 	}
 	return all
@@ -280,13 +290,15 @@ func (l lane) runSeries() (n int) {
 
 // commandsFailedBy returns how many pipelined commands fail with err, the error of their combined request.
 // The rest are tried again. All commands fail if something may have been stored. None fails if the request
-// was too large or the node overloaded, because a single command might succeed. Otherwise only the first
+// was too large, or the node overloaded or full, because a single command might succeed. Otherwise only the first
 // fails.
 func commandsFailedBy(err error, commands int) int {
 	switch e, ours := errors.AsType[*kv.Error](err); {
+	case errors.Is(err, proto.ErrOutOfMemory): // the request was not sent
+		return 0
 	case !ours || e.Outcome != kv.NotApplied:
 		return commands
-	case command.IsTooLarge(err) || e.Code == kv.CodeOverloaded:
+	case command.IsTooLarge(err) || e.Code == kv.CodeOverloaded || coordinator.IsDiskFull(err):
 		return 0
 	}
 	return 1

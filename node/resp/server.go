@@ -64,7 +64,7 @@ func New(o Options) *Server {
 	s.base = s.conns.Base
 	s.env = command.Env{
 		Table: s.table, Clock: o.Clock, Log: o.Log, MaxValue: o.MaxValue,
-		ListOptions: coordinator.Options{N: o.N, R: o.R}, EnsureBucket: s.ensureBucket,
+		Cursors: o.KV, EnsureBucket: s.ensureBucket,
 	}
 	s.coroutines = coroutine.Pool{Go: s.workers.Do, Batch: func(requests []*coordinator.Request) { s.KV.Batch(s.base, requests) }}
 	s.notifier = keyspace.Notifier{

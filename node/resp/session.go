@@ -3,6 +3,7 @@ package resp
 import (
 	"cmp"
 	"slices"
+	"time"
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
@@ -30,11 +31,16 @@ type call struct {
 	admitted      bool
 	leftAdmission bool          // the command gave up its slot in the node's request limit to wait for a busy key
 	queued        bool          // the command is part of a transaction, so it must not block
+	postponed     bool          // the command waits for an earlier read of its pipeline to be repeated
 	progressed    bool          // a part of the command may have taken effect
 	kind          monitor.Kind  // set once the command is authorized
 	finished      uint32        // the node's count of commands when this one finished, which orders a pipeline's commands
 	err           error         // reason why the command failed
 	scripts       []*lua.Script // scripts whose sources may be replaced by their SHA when the command is forwarded
+
+	access  accessMode    // which reads and writes the handler may make on this node
+	attempt *readAttempt  // set if access is readsOnly
+	timeout time.Duration // for a request to the key's home that is known to take long; 0 selects the default
 }
 
 // init prepares c to run a command of the given client. The caller must set the reply.
@@ -65,9 +71,15 @@ func onConnection(handler func(*call) error) func(*command.Call) error {
 func (c *call) Bucket() string { return c.client.bucket }
 
 // Reserve implements [command.Session].
-func (c *call) Reserve(n int) error { return c.client.reserveMemory(n) }
+func (c *call) Reserve(n int) error {
+	err := c.client.reserveMemory(n)
+	if err == nil && c.attempt != nil {
+		c.attempt.reserved.Add(int64(n))
+	}
+	return err
+}
 
-// Options implements [command.Session]. It returns the quorum options of the Redis port, except for those
+// Options returns the quorum options of the Redis port, except for those
 // that the bucket's own properties override. A linearizable bucket has a fixed n and needs at least a quorum
 // for writes.
 func (c *call) Options() coordinator.Options {
@@ -90,10 +102,15 @@ func (c *call) Options() coordinator.Options {
 	return o
 }
 
-// HasHomes implements [command.Session].
+// HasHomes reports whether the selected database is linearizable.
 func (c *call) HasHomes() bool {
 	e, _ := c.server.Properties.Table().Get(c.client.bucket)
 	return e.HasHomes
+}
+
+// readsQuorum reports whether the database's reads are configured to be linearizable.
+func (c *call) readsQuorum() bool {
+	return c.server.KV.IsLinearizableRead(kv.Key{Bucket: c.client.bucket, Name: "-"}, c.Options())
 }
 
 // HasOldMember implements [command.Session].
@@ -103,43 +120,6 @@ func (c *call) HasOldMember() bool {
 	}
 	c.coroutine.Detach()
 	return c.server.HasOldMember(c.Ctx)
-}
-
-// Store implements [command.Storage].
-func (c *call) Store() command.Store {
-	c.coroutine.Detach()
-	return c.store
-}
-
-// Query implements [command.Storage].
-func (c *call) Query(query coordinator.Query) (coordinator.QueryResult, error) {
-	if c.coroutine.CanBatch() {
-		return c.coroutine.Query(&query)
-	}
-	return c.Store().Query(c.Ctx, query)
-}
-
-// Mutate implements [command.Storage]. It also records how many replicas acknowledged the write, for WAIT.
-func (c *call) Mutate(mutation coordinator.Mutation) (result coordinator.MutationResult, err error) {
-	// Do not batch a write with long item names. Only the unbatched path checks that all cluster members can
-	// store them.
-	if c.coroutine.CanBatch() && !slices.ContainsFunc(mutation.Ops, func(op coordinator.Op) bool { return op.Item.HasLongName() }) {
-		result, err = c.coroutine.Mutate(&mutation)
-	} else {
-		result, err = c.Store().Mutate(c.Ctx, mutation)
-	}
-	if len(result.Acked) > 0 {
-		c.client.lastAcks.Store(int32(len(result.Acked)))
-	}
-	c.progressed = c.progressed || err == nil
-	return result, err
-}
-
-// ClearItems implements [command.Storage].
-func (c *call) ClearItems(key kv.Key) (removed int, err error) {
-	removed, err = c.Store().Clear(c.Ctx, coordinator.Mutation{Options: c.Options(), Key: key}, kv.CollectionKinds()...)
-	c.progressed = c.progressed || removed > 0
-	return removed, err
 }
 
 // Parallel implements [command.Session]. The calls run concurrently, like the commands of a pipeline.
@@ -167,17 +147,19 @@ func (c *call) Parallel(n int, do func(one *command.Call, i int) error) (err err
 	return err
 }
 
-// RunAtHome implements [command.Session]. It also publishes the pub/sub messages that come back with the
-// reply.
+// RunAtHome runs a command atomically at the key's home, or under a lease if the bucket has no homes, and returns the
+// encoded reply. It also publishes the pub/sub messages that come back with the reply.
 func (c *call) RunAtHome(key kv.Key, args ...[]byte) (reply []byte, err error) {
 	if err := c.client.checkOverdraft(); err != nil {
 		return nil, err
 	}
 	c.coroutine.Detach()
 	p := executor.Procedure{RESP3: c.RESP3, Args: args}
+	options := c.Options()
+	options.Timeout = cmp.Or(c.timeout, options.Timeout)
 	err = c.withKeyPermit(key, func() (err error) {
 		reply, err = c.server.sender.Send(p.Encode(), c.scripts, func(body []byte) ([]byte, error) {
-			return c.server.Procedures.Run(c.Ctx, coordinator.Procedure{Options: c.Options(), Key: key, Body: body})
+			return c.server.Procedures.Run(c.Ctx, coordinator.Procedure{Options: options, Key: key, Body: body})
 		})
 		return err
 	})
@@ -186,7 +168,7 @@ func (c *call) RunAtHome(key kv.Key, args ...[]byte) (reply []byte, err error) {
 	}
 	text, acked, sends, err := executor.DecodeResult(reply)
 	if !c.client.reserveReply(text) {
-		if cmd := c.server.table.Find(args); cmd != nil && cmd.Flags&command.Writes == 0 {
+		if cmd := c.server.table.Find(args); c.access == readsOnly || (cmd != nil && cmd.Flags&command.Writes == 0) {
 			return nil, proto.ErrOutOfMemory
 		}
 	}
@@ -195,4 +177,11 @@ func (c *call) RunAtHome(key kv.Key, args ...[]byte) (reply []byte, err error) {
 	}
 	c.publishReturned(sends)
 	return text, err
+}
+
+// ForwardToHome calls [call.RunAtHome] for the current command, and appends the home's reply.
+func (c *call) ForwardToHome(key kv.Key) error {
+	reply, err := c.RunAtHome(key, c.Args...)
+	c.Buf = append(c.Buf, reply...)
+	return err
 }

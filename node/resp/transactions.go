@@ -22,7 +22,7 @@ var transactionCommands = []command.Spec{
 	{
 		Name: "exec", Arity: 1, Flags: command.NoScript | command.NoMulti, Run: onConnection(handleExec),
 		Summary: "Runs the commands queued since MULTI.",
-		Differs: "A transaction on one key or one group is atomic. Any other transaction runs like a pipeline.",
+		Differs: "A transaction on one key or one group is atomic. Any other runs its commands one after the other.",
 	},
 	{
 		Name: "multi", Arity: 1, Flags: command.Fast | command.NoScript | command.NoMulti, Run: onConnection(handleMulti),
@@ -131,17 +131,26 @@ func (c *call) transactionHomeKey(t *transaction) (kv.Key, error) {
 		}
 		names = slices.Clone(w.names)
 	}
-	runs := false
+	runs, scans := false, false
 	for _, args := range t.commands {
 		cmd, concerned := c.server.table.FindWithKeys(args)
 		switch {
 		case cmd != nil:
+		case c.usesWholeGroup(args):
+			cmd, concerned = c.server.table.Find(args), [][]byte{[]byte(groupKey(c.client.bucket).Name)}
+			scans = scans || cmd.Flags&command.ScansKeys != 0
 		case c.server.table.Find(args) == nil: // an unsupported command gets an error reply, and the other commands still run
 			continue
 		default:
 			return kv.Key{}, errCrossGroup
 		}
 		names, runs = append(names, concerned...), runs || strings.HasPrefix(cmd.Name, executor.NameEval)
+	}
+	if scans {
+		// If the listing fails, the transaction most likely fails too. It must not lose its atomicity instead.
+		if keys, _, _ := c.measureGroup(c.client.bucket, nil, maxLockedKeys); keys > maxLockedKeys {
+			return kv.Key{}, errCrossGroup
+		}
 	}
 	switch {
 	case len(names) == 0:
@@ -152,29 +161,64 @@ func (c *call) transactionHomeKey(t *transaction) (kv.Key, error) {
 	return c.client.commonHomeKey(names)
 }
 
+// usesWholeGroup reports whether a command names no keys, but can only use those of the selected database, which is one
+// key group. Examples are FLUSHDB and a script that declares no keys.
+func (c *call) usesWholeGroup(args [][]byte) bool {
+	cmd := c.server.table.Find(args)
+	if cmd == nil || !kv.IsOneGroup(c.client.bucket) || c.client.lacksHomes() {
+		return false
+	}
+	return cmd.Flags&(command.ScansKeys|command.NoScript|command.Iterates) == command.ScansKeys || strings.HasPrefix(cmd.Name, executor.NameEval)
+}
+
 const errTransactionReply = proto.Error("OOM command skipped: the replies of this transaction exceed redis-memory, split it")
 
-// execSeparately runs the commands of a transaction like a pipeline, without atomicity.
+// execSeparately runs the commands of a transaction in order, without atomicity. Consecutive commands on one key group
+// share requests, as in a pipeline.
 func (c *call) execSeparately(calls []call) {
 	start := len(c.Buf)
 	c.WriteArray(len(calls))
 	for len(calls) > 0 {
+		n := 1
 		if len(c.Buf)-start > c.server.HeldBytes {
 			c.WriteError(errTransactionReply)
-			calls = calls[1:]
-			continue
-		}
-		n := c.client.concurrentPrefix(len(calls), func(i int) [][]byte { return calls[i].Args })
-		if n < 2 {
+		} else if n = c.client.countSameGroup(calls); n == 1 {
 			calls[0].runAndReply()
-			calls = calls[1:]
-			continue
+		} else {
+			c.client.runConcurrently(calls[:n])
+			for i := range calls[:n] {
+				c.Buf = append(c.Buf, calls[i].Buf...)
+			}
 		}
-		c.client.runConcurrently(calls[:n])
-		for i := range calls[:n] {
-			c.Buf = append(c.Buf, calls[i].Buf...)
+		if n < len(calls) {
+			calls[n].skipAfter(&calls[n-1])
 		}
 		calls = calls[n:]
+	}
+}
+
+// countSameGroup returns how many of the leading commands can run in one lane of a pipeline. It is at least 1.
+func (c *client) countSameGroup(calls []call) int {
+	argsAt := func(i int) [][]byte { return calls[i].Args }
+	isInLane := func(i int) bool { return c.findLaneKey(argsAt(i)) == c.findLaneKey(argsAt(0)) }
+	if c.concurrentPrefix(min(2, len(calls)), argsAt) < 2 || !isInLane(1) {
+		return 1
+	}
+	n, most := 2, c.concurrentPrefix(len(calls), argsAt)
+	for n < most && isInLane(n) {
+		n++
+	}
+	return n
+}
+
+const errSkipped = proto.Error("TRYAGAIN command skipped: an earlier command of this transaction has timed out, and may still take effect")
+
+// skipAfter makes a command of a transaction fail if it could take effect before an earlier one.
+func (c *call) skipAfter(previous *call) {
+	e, ours := errors.AsType[*kv.Error](previous.err)
+	isInDoubt := ours && e.Outcome == kv.Unknown && !slices.Contains(executor.RequestErrorCodes, e.Code)
+	if isInDoubt || errors.Is(previous.err, errSkipped) {
+		c.err = errSkipped
 	}
 }
 
@@ -303,10 +347,10 @@ func (c *call) execInGroup(homeKey kv.Key, calls []call, w *watchSet) error {
 	size := 0
 	for i := range calls {
 		one := &calls[i]
-		cmd, names := c.server.table.FindWithKeys(one.Args)
-		if len(names) == 0 {
+		if _, names := c.server.table.FindWithKeys(one.Args); len(names) == 0 && !c.usesWholeGroup(one.Args) {
 			continue
 		}
+		cmd := c.server.table.Find(one.Args)
 		var script *lua.Script
 		if one.err = one.acceptCommand(cmd, homeKey.Bucket); one.err == nil {
 			one.Args, script, one.err = one.argsForHome(cmd)

@@ -17,11 +17,17 @@ type Env struct {
 	Clock    *kv.Clock
 	Log      *zap.Logger
 	MaxValue int // size limit of a value, in bytes
-	// ListOptions are the quorum options for listing the keys of a bucket.
-	ListOptions coordinator.Options
+	// Cursors stores the positions of SCAN and its relatives. It must not be used from a procedure.
+	Cursors CursorStore
 	// EnsureBucket creates a bucket unless it exists. It must not be called from a procedure (a command that
 	// runs atomically at one replica).
 	EnsureBucket func(ctx context.Context, name string) error
+}
+
+// CursorStore reads and writes the ordinary values in which the positions of scans are kept.
+type CursorStore interface {
+	Query(ctx context.Context, l coordinator.Query) (coordinator.QueryResult, error)
+	Put(ctx context.Context, p coordinator.Put) (coordinator.PutResult, error)
 }
 
 // Call is one command in progress. Its handler either writes a reply or returns an error. An error replaces
@@ -50,6 +56,10 @@ func (c *Call) Now() int64 {
 	return c.nowMillis
 }
 
+// SetNow fixes the time that [Call.Now] returns, for a command that takes effect together with others. Zero leaves it
+// open.
+func (c *Call) SetNow(now kv.HLC) { c.nowMillis = now.Time().UnixMilli() }
+
 // Guard calls do and converts a panic into an error, so that a faulty command cannot crash the node.
 func (c *Call) Guard(do func() error) (err error) {
 	defer func() {
@@ -60,14 +70,6 @@ func (c *Call) Guard(do func() error) (err error) {
 		}
 	}()
 	return do()
-}
-
-// ForwardToHome runs the current command atomically at the key's home, the replica that orders its writes,
-// and appends the home's reply.
-func (c *Call) ForwardToHome(key kv.Key) error {
-	reply, err := c.RunAtHome(key, c.Args...)
-	c.Buf = append(c.Buf, reply...)
-	return err
 }
 
 // MaxProcedureMemory limits the memory of one command or transaction that runs atomically at a replica (a

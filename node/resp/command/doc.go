@@ -3,12 +3,13 @@
 //
 // A handler runs in one of two places:
 //
-//   - On the client's node. Each read and write is then a separate request to the cluster.
+//   - On the client's node. That is cheaper, but serves only a command that just reads, or makes a single write.
 //   - At the key's home, the replica that orders the key's writes. This is called a procedure. The handler
 //     has exclusive access to the key, and all its writes are stored atomically.
 //
-// A read-modify-write command must run as a procedure. Usually its [Spec] has the flag [RunsAtHome]. A
-// handler can also forward itself, by calling [Call.ForwardToHome] when [Call.InProcedure] is false.
+// A handler need not know where it runs: [Storage] sends a command to the home if it would otherwise take several
+// steps. The flag [RunsAtHome] saves the first attempt. In a bucket without homes, a read-modify-write needs that flag,
+// or must return [ErrNeedsHome] unless [Call.InProcedure] is set.
 //
 // # Adding a command
 //

@@ -18,7 +18,7 @@ func (c *Call) Read(l coordinator.Query, kind kv.ItemKind) (coordinator.QueryRes
 
 // ReadReserving is like [Call.Read], but accounts for the memory of the values in the given reservation.
 func (c *Call) ReadReserving(l coordinator.Query, kind kv.ItemKind, reservation *Reservation) (coordinator.QueryResult, error) {
-	l.Options, l.Kinds = c.Options(), true
+	l.Kinds = true
 	if len(l.Ranges) == 0 { // for range reads, the caller reserves the memory page by page
 		l.Memory = reservation
 	}
@@ -90,11 +90,11 @@ func (e LargeValueError) Error() string { return "the value has " + strconv.Itoa
 // the given item. It stops after about limit bytes, and returns in next the item at which to continue. A key
 // that does not exist yields no operations.
 func (c *Call) ReadContents(key kv.Key, from coordinator.Item, limit int) (ops []coordinator.Op, next coordinator.Item, err error) {
-	kinds, err := c.Store().KindsOf(c.Ctx, c.Options(), key)
+	kinds, err := c.KindsOf(key)
 	if err != nil || len(kinds) == 0 {
 		return nil, next, err
 	}
-	own, err := c.Store().Query(c.Ctx, coordinator.Query{Options: c.Options(), Key: key, NoValues: from.Kind != 0})
+	own, err := c.Query(coordinator.Query{Key: key, NoValues: from.Kind != 0})
 	if err != nil {
 		return nil, next, err
 	}
@@ -130,7 +130,7 @@ func (c *Call) readItemContents(key kv.Key, from coordinator.Item, room *int) (o
 			return ops, from, nil
 		}
 		r := coordinator.Range{Kind: from.Kind, From: from.Name, Limit: coordinator.MaxRange}
-		got, err := c.Store().Query(c.Ctx, coordinator.Query{Options: c.Options(), Key: key, Ranges: []coordinator.Range{r}})
+		got, err := c.Query(coordinator.Query{Key: key, Ranges: []coordinator.Range{r}})
 		if err != nil {
 			return nil, next, err
 		}

@@ -16,20 +16,11 @@ type Session interface {
 
 	// Bucket returns the bucket that holds the selected database.
 	Bucket() string
-	// Options returns the quorum and durability options for requests to the bucket.
-	Options() coordinator.Options
-	// HasHomes reports whether commands can be forwarded to a key's home, the replica that orders its writes
-	// in a linearizable bucket. It is false for a command that has already been forwarded.
-	HasHomes() bool
 	// HasOldMember reports whether a cluster member still runs Starling 0.3. It works only on the node to
 	// which the client is connected. In a forwarded command it always returns false.
 	HasOldMember() bool
 	// Reserve accounts for n bytes of memory until the reply is sent. It returns an error if that exceeds the limit.
 	Reserve(n int) error
-	// RunAtHome runs a command atomically at the key's home, the replica that orders its writes, and returns
-	// the encoded reply. If the bucket is not linearizable, a replica runs the command under a lease instead.
-	// A command that was itself forwarded must not call RunAtHome.
-	RunAtHome(key kv.Key, args ...[]byte) ([]byte, error)
 	// Parallel runs a function n times, with i from 0 to n-1, and returns the first error. The runs are
 	// concurrent if the session allows that. The function must make its requests through the Call that it is
 	// given, and must not write a reply.
@@ -42,26 +33,45 @@ type Session interface {
 	Eval() error
 }
 
-// Storage is the part of a [Session] that reads and writes keys.
+// Storage is a handler's only way to the data. In a linearizable bucket, all calls of a command on one key group
+// take effect together, and all its reads see one committed version.
+//
+// At the key's home, a lock and a write buffer ensure that. The client's node serves a command only as long as it
+// just reads an unchanging key, or makes one small write. Any other call fails with [ErrNeedsHome] before anything has
+// been stored.
 type Storage interface {
-	// Store returns the store, for requests that are not batched with those of other commands.
-	Store() Store
-	// Query reads a key. On a connection, the request may be batched with those of other pipelined commands.
-	Query(query coordinator.Query) (coordinator.QueryResult, error)
-	// Mutate changes a key atomically. On a connection, the request may be batched with those of other pipelined commands.
-	Mutate(mutation coordinator.Mutation) (coordinator.MutationResult, error)
-	// ClearItems removes all collection items of a key, and returns a positive count if there were any. On a
-	// client's connection this takes several writes and is not atomic.
-	ClearItems(key kv.Key) (removed int, err error)
+	Reader
+
+	// Mutate applies any number of operations to a key, provided that the precondition holds. On the client's node, it
+	// must be the command's last access.
+	Mutate(key kv.Key, precondition coordinator.Precondition, ops ...coordinator.Op) ([]coordinator.OpDone, error)
+	// Replace sets or removes a key's value, as op says, and removes all its collections. It reports whether the key
+	// existed. If op is exclusive and the key exists, it fails with [kv.CodePrecondition].
+	Replace(key kv.Key, op coordinator.Op) (existed bool, err error)
+	// Clear removes a key's collections of the given kinds, whatever their size, and returns the number of their items.
+	Clear(key kv.Key, kinds ...kv.ItemKind) (removed int, err error)
 }
 
-// Store provides the reads and writes from which commands are built. It has two main implementations. A
+// Reader is the part of [Storage] that reads. Its methods are those of [Store], with the session's context and options.
+type Reader interface {
+	Query(query coordinator.Query) (coordinator.QueryResult, error)
+	KindsOf(key kv.Key) ([]kv.ItemKind, error)
+	Count(key kv.Key, kind kv.ItemKind) (uint64, error)
+	ByScore(key kv.Key, q kv.Scores) (found []coordinator.ScoredMember, more bool, err error)
+	CountScores(key kv.Key, q kv.Scores) (uint64, error)
+	List(l coordinator.List) (coordinator.ListResult, error)
+}
+
+// ErrNeedsHome stops a command on the client's node before it has changed anything. The whole command then runs
+// again at its key's home, or under a lease if the bucket is not linearizable.
+var ErrNeedsHome = errors.New("the command must run at the home of its key")
+
+// Store provides the reads and writes from which a [Storage] is built. It has two main implementations. A
 // command on the client's node uses the coordinator, which sends each operation to the replicas. A command
 // that runs atomically at one replica uses a write buffer, whose reads see the buffered writes.
 type Store interface {
 	Query(ctx context.Context, l coordinator.Query) (coordinator.QueryResult, error)
 	Mutate(ctx context.Context, e coordinator.Mutation) (coordinator.MutationResult, error)
-	Put(ctx context.Context, p coordinator.Put) (coordinator.PutResult, error)
 	Clear(ctx context.Context, e coordinator.Mutation, kinds ...kv.ItemKind) (removed int, err error)
 	KindsOf(ctx context.Context, o coordinator.Options, key kv.Key) ([]kv.ItemKind, error)
 	ByScore(ctx context.Context, q coordinator.ScoreQuery) (found []coordinator.ScoredMember, more bool, err error)
@@ -92,11 +102,6 @@ func (u *KeyProbe) Query(_ context.Context, l coordinator.Query) (coordinator.Qu
 // Mutate implements [Store].
 func (u *KeyProbe) Mutate(_ context.Context, e coordinator.Mutation) (coordinator.MutationResult, error) {
 	return coordinator.MutationResult{}, u.recordKey(e.Key)
-}
-
-// Put implements [Store].
-func (u *KeyProbe) Put(_ context.Context, p coordinator.Put) (coordinator.PutResult, error) {
-	return coordinator.PutResult{}, u.recordKey(p.Key)
 }
 
 // Clear implements [Store].

@@ -46,6 +46,7 @@ const (
 	NeedsWrite                       // requires write access to the database although it writes no key
 	NeedsWriteAll                    // requires write access to all buckets
 	NeedsHome                        // works on a list or stream, which requires a linearizable bucket
+	Iterates                         // returns a page and a cursor, and so promises no snapshot
 )
 
 // flagNames lists the flags that COMMAND reports, with their Redis names.

@@ -83,7 +83,7 @@ func handleExpire(c *command.Call, u timeUnit) error {
 		return invalidExpiryError(c)
 	}
 	if len(c.Args) > 3 && !c.InProcedure {
-		return c.ForwardToHome(c.Key(1))
+		return command.ErrNeedsHome
 	}
 	may, err := checkExpireConditions(c, expiry)
 	if err == nil && may {
@@ -139,7 +139,7 @@ func setExpiry(c *command.Call, key kv.Key, expiry int64) (bool, error) {
 	if expiry != 0 && expiry <= c.Now() {
 		return c.DeleteKey(key)
 	}
-	_, err := c.ApplyStep(key, coordinator.PreconditionExists, coordinator.Op{Verb: coordinator.VerbExpire, Ends: expiry})
+	_, err := c.Mutate(key, coordinator.PreconditionExists, coordinator.Op{Verb: coordinator.VerbExpire, Ends: expiry})
 	if proto.HasCode(err, kv.CodeNotFound) {
 		return false, nil
 	}
@@ -167,7 +167,7 @@ func ttlHandler(millis int64, at bool) func(*command.Call) error {
 		case at:
 			c.WriteInt(c.Env.Clock.DayOf(got.Expiry) / millis)
 		default:
-			c.WriteInt((max(0, got.Expiry-c.Env.Clock.EndAfter(0)) + millis/2) / millis)
+			c.WriteInt((max(0, got.Expiry-c.Now()) + millis/2) / millis)
 		}
 		return err
 	}

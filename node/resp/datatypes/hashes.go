@@ -25,7 +25,7 @@ var HashCommands = []command.Spec{
 	{
 		Name: "hgetall", Syntax: "key", Arity: 2, Flags: command.Reads, Keys: command.OneKey, Run: handleHGetAll,
 		Summary: "Returns all fields with their values.",
-		Differs: notePaged,
+		Differs: noteSorted,
 	},
 	{
 		Name: "hincrby", Syntax: "key field increment", Arity: 4, Flags: command.Writes | command.Fast, Keys: command.OneKey, Run: handleHIncrBy,
@@ -38,7 +38,7 @@ var HashCommands = []command.Spec{
 	},
 	{
 		Name: "hkeys", Syntax: "key", Arity: 2, Flags: command.Reads, Keys: command.OneKey, Run: handleHKeys,
-		Summary: "Returns the names of all fields.", Differs: notePaged,
+		Summary: "Returns the names of all fields.", Differs: noteSorted,
 	},
 	{
 		Name: "hlen", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey,
@@ -59,8 +59,8 @@ var HashCommands = []command.Spec{
 		Differs: noteLinearTime,
 	},
 	{
-		Name: "hscan", Syntax: "key cursor [MATCH pattern] [COUNT count]", Arity: -3, Flags: command.Reads, Keys: command.OneKey,
-		Run: handleHScan, Summary: "Iterates over the fields of a hash.",
+		Name: "hscan", Syntax: "key cursor [MATCH pattern] [COUNT count]", Arity: -3, Flags: command.Reads | command.Iterates,
+		Keys: command.OneKey, Run: handleHScan, Summary: "Iterates over the fields of a hash.",
 	},
 	{
 		Name: "hset", Syntax: "key field value [field value ...]", Arity: -4, Flags: command.Writes | command.Fast, Keys: command.OneKey,
@@ -76,7 +76,7 @@ var HashCommands = []command.Spec{
 	},
 	{
 		Name: "hvals", Syntax: "key", Arity: 2, Flags: command.Reads, Keys: command.OneKey, Run: handleHVals,
-		Summary: "Returns the values of all fields.", Differs: notePaged,
+		Summary: "Returns the values of all fields.", Differs: noteSorted,
 	},
 }
 
@@ -216,18 +216,12 @@ func setFields(c *command.Call) (int64, error) {
 }
 
 func handleHSet(c *command.Call) error {
-	if done, err := c.ForwardIfLarge(2); done {
-		return err
-	}
 	created, err := setFields(c)
 	c.WriteInt(created)
 	return err
 }
 
 func handleHMSet(c *command.Call) error {
-	if done, err := c.ForwardIfLarge(2); done {
-		return err
-	}
 	_, err := setFields(c)
 	c.WriteOK()
 	return err

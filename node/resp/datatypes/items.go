@@ -18,7 +18,7 @@ import (
 
 // Differences from Redis, for the table in docs/redis.md.
 const (
-	notePaged        = "Items are sorted by name. More than 1000 are read in pages, so the result is not a snapshot."
+	noteSorted       = "Items are sorted by name."
 	noteLinearTime   = "The time grows with the number of items."
 	noteIntegerRange = "Integers range from -2^59 to 2^59."
 	noteFloats       = "Numbers are 64-bit floats: 1.1 plus 2.2 is 3.3000000000000003."
@@ -127,7 +127,7 @@ func findRepeats(names [][]byte) map[int]int {
 
 // checkType returns a WRONGTYPE error if the key holds data, but none of the given kind.
 func checkType(c *command.Call, key kv.Key, kind kv.ItemKind) error {
-	kinds, err := c.Store().KindsOf(c.Ctx, c.Options(), key)
+	kinds, err := c.KindsOf(key)
 	if err == nil && len(kinds) > 0 && !slices.Contains(kinds, kind) {
 		err = proto.ErrWrongType
 	}
@@ -136,7 +136,7 @@ func checkType(c *command.Call, key kv.Key, kind kv.ItemKind) error {
 
 // writeItemCount replies with the number of items of the given kind under the command's key.
 func writeItemCount(c *command.Call, kind kv.ItemKind) error {
-	n, err := c.Store().Count(c.Ctx, c.Options(), c.Key(1), kind)
+	n, err := c.Count(c.Key(1), kind)
 	if err == nil && n == 0 {
 		err = checkType(c, c.Key(1), kind)
 	}
@@ -191,7 +191,7 @@ const maxSampleSize = 1 << 20
 // negative. It takes a small sample of a large collection without listing the collection.
 func sampleItems(c *command.Call, kind kv.ItemKind, n int64, noValues bool) ([]*coordinator.Entry, error) {
 	if n > -maxRemoteSample && n <= maxRemoteSample {
-		size, err := c.Store().Count(c.Ctx, c.Options(), c.Key(1), kind)
+		size, err := c.Count(c.Key(1), kind)
 		if err != nil {
 			return nil, err
 		}
@@ -304,9 +304,6 @@ func removeItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...string)
 
 // removeNamedItems implements HDEL, SREM and ZREM. It replies with the number of items that existed.
 func removeNamedItems(c *command.Call, kind kv.ItemKind) error {
-	if done, err := c.ForwardIfLarge(1); done {
-		return err
-	}
 	var names []string
 	for _, name := range c.Args[2:] {
 		if mayExist(c, name) {

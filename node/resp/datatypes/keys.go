@@ -60,8 +60,9 @@ var KeyCommands = []command.Spec{
 		Summary: "Returns a random key.", Differs: "The choice is not uniform.",
 	},
 	{
-		Name: "scan", Syntax: "cursor [MATCH pattern] [COUNT count] [TYPE type]", Arity: -2, Flags: command.Reads | command.ScansKeys,
-		Run: handleScan, Summary: "Iterates over the keys of the database.", Differs: "A cursor is valid on every node for one hour.",
+		Name: "scan", Syntax: "cursor [MATCH pattern] [COUNT count] [TYPE type]", Arity: -2,
+		Flags: command.Reads | command.ScansKeys | command.Iterates, Run: handleScan,
+		Summary: "Iterates over the keys of the database.", Differs: "A cursor is valid on every node for one hour.",
 	},
 	{
 		Name: "touch", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads | command.Fast, Keys: command.AllKeys, Run: handleExists,
@@ -91,7 +92,7 @@ func handleDel(c *command.Call) error {
 func handleExists(c *command.Call) error {
 	exists := make([]bool, len(c.Args)-1)
 	err := c.Parallel(len(exists), func(one *command.Call, i int) error {
-		got, err := one.Query(coordinator.Query{Options: c.Options(), Key: c.Key(i + 1), Kinds: true, NoValues: true})
+		got, err := one.Query(coordinator.Query{Key: c.Key(i + 1), Kinds: true, NoValues: true})
 		exists[i] = got.Own.Exists || len(got.Kinds) > 0
 		return err
 	})
@@ -122,7 +123,7 @@ func typeName(has func(kv.ItemKind) bool) string {
 }
 
 func handleType(c *command.Call) error {
-	kinds, err := c.Store().KindsOf(c.Ctx, c.Options(), c.Key(1))
+	kinds, err := c.KindsOf(c.Key(1))
 	c.WriteStatus(typeName(func(k kv.ItemKind) bool { return slices.Contains(kinds, k) }))
 	return err
 }

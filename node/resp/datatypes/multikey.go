@@ -82,7 +82,7 @@ func replaceContents(c *command.Call, key kv.Key, ops []coordinator.Op) error {
 	if _, err := c.DeleteKey(key); err != nil || len(ops) == 0 {
 		return err
 	}
-	_, err := c.Store().Mutate(c.Ctx, coordinator.Mutation{Options: c.Options(), Key: key, Ops: ops})
+	_, err := c.Mutate(key, coordinator.PreconditionNone, ops...)
 	return err
 }
 

@@ -37,7 +37,7 @@ func incrementAndReply(c *command.Call, op coordinator.Op, notNumber error) erro
 	n, err := incrementNumber(c, op)
 	if proto.HasCode(err, kv.CodeNotNumber) {
 		if !c.InProcedure {
-			return c.ForwardToHome(c.Key(1))
+			return command.ErrNeedsHome
 		}
 		n, err = incrementText(c, op, notNumber)
 	}

@@ -42,17 +42,17 @@ const recordOverhead = 64
 
 func handleMemoryUsage(c *command.Call) error {
 	key := c.Key(2)
-	l := coordinator.Query{Options: c.Options(), Key: key, NoValues: true}
+	l := coordinator.Query{Key: key, NoValues: true}
 	for _, t := range typeNames[1:] {
 		l.Ranges = append(l.Ranges, coordinator.Range{Kind: t.kind, Limit: minScanCount})
 	}
-	got, err := c.Store().Query(c.Ctx, l)
+	got, err := c.Query(l)
 	if err != nil {
 		return err
 	}
 	size, exists := int64(recordOverhead+len(key.Name)), got.Own.Exists
 	if exists {
-		value, err := c.Store().Query(c.Ctx, coordinator.Query{Options: c.Options(), Key: key})
+		value, err := c.Query(coordinator.Query{Key: key})
 		if err != nil {
 			return err
 		}
@@ -63,7 +63,7 @@ func handleMemoryUsage(c *command.Call) error {
 			continue
 		}
 		exists = true
-		items, err := c.Store().Count(c.Ctx, c.Options(), key, l.Ranges[i].Kind)
+		items, err := c.Count(key, l.Ranges[i].Kind)
 		if err != nil {
 			return err
 		}
@@ -82,7 +82,7 @@ func handleMemoryUsage(c *command.Call) error {
 }
 
 func handleObjectEncoding(c *command.Call) error {
-	kinds, err := c.Store().KindsOf(c.Ctx, c.Options(), c.Key(2))
+	kinds, err := c.KindsOf(c.Key(2))
 	if err != nil {
 		return err
 	}
@@ -106,7 +106,7 @@ func handleObjectEncoding(c *command.Call) error {
 }
 
 func handleObjectRefCount(c *command.Call) error {
-	kinds, err := c.Store().KindsOf(c.Ctx, c.Options(), c.Key(2))
+	kinds, err := c.KindsOf(c.Key(2))
 	if len(kinds) == 0 {
 		c.WriteNull()
 		return err

@@ -2,7 +2,6 @@ package datatypes
 
 import (
 	"encoding/binary"
-	"errors"
 	"math/rand/v2"
 	"strconv"
 	"time"
@@ -42,7 +41,7 @@ func saveCursor(c *command.Call, scope, after string) (uint64, error) {
 	if err := c.Env.EnsureBucket(c.Ctx, cursorBucket); err != nil {
 		return 0, err
 	}
-	_, err := c.Store().Put(c.Ctx, coordinator.Put{Key: cursorKey(n), Value: []byte(place), TTL: cursorTTL, Overwrite: true})
+	_, err := c.Env.Cursors.Put(c.Ctx, coordinator.Put{Key: cursorKey(n), Value: []byte(place), TTL: cursorTTL, Overwrite: true})
 	return n, err
 }
 
@@ -62,7 +61,7 @@ func loadCursor(c *command.Call, i int, scope string) (string, error) {
 	if c.InProcedure {
 		return "", proto.Errorf("invalid cursor: a script must use the cursor 0, which returns all results")
 	}
-	got, err := c.Store().Query(c.Ctx, coordinator.Query{Key: cursorKey(n)})
+	got, err := c.Env.Cursors.Query(c.Ctx, coordinator.Query{Key: cursorKey(n)})
 	if err != nil {
 		return "", err
 	}
@@ -172,9 +171,7 @@ type KeyPage struct {
 // the pattern. A nil pattern matches all keys.
 func ListKeys(c *command.Call, bucket string, pattern []byte, after string, limit int) (KeyPage, error) {
 	begin := proto.LiteralPrefix(pattern)
-	got, err := c.Store().List(c.Ctx, coordinator.List{
-		Options: c.Env.ListOptions, Bucket: bucket, Prefix: begin, After: after, Limit: limit,
-	})
+	got, err := c.List(coordinator.List{Bucket: bucket, Prefix: begin, After: after, Limit: limit})
 	page := KeyPage{Next: got.Next}
 	for _, k := range got.Keys {
 		if pattern == nil || proto.Match(pattern, []byte(k.Name)) {
@@ -197,43 +194,7 @@ func forEachKeyPage(c *command.Call, bucket string, pattern []byte, visit func([
 	}
 }
 
-// canScanAtHome reports whether a whole-database command, such as KEYS or FLUSHDB, can be forwarded to one
-// replica and run there atomically. This is possible only if a single replica, the home, orders the writes of
-// every key in the bucket.
-func canScanAtHome(c *command.Call, bucket string) bool {
-	return !c.InProcedure && kv.IsOneGroup(bucket) && !c.HasOldMember()
-}
-
-// fitsOnePage reports whether the keys that can match a pattern fit into one page of a listing. Listing keys
-// atomically blocks all other clients of the bucket, so callers do that only for a single page.
-func fitsOnePage(c *command.Call, bucket string, pattern []byte) (bool, error) {
-	page, err := ListKeys(c, bucket, pattern, "", MaxScanCount)
-	return page.Next == "", err
-}
-
-// groupKey returns the key by which commands on a whole bucket are routed, for a bucket in which all keys can
-// change together atomically.
-func groupKey(bucket string) kv.Key { return kv.Key{Bucket: bucket}.Log() }
-
-// listAtHome forwards a command that lists keys to the bucket's home (the replica that orders all its
-// writes), if possible. An ordinary listing is not atomic, and could show a concurrently renamed key twice or
-// not at all. If done is false, the caller must list the keys itself.
-func listAtHome(c *command.Call, pattern []byte) (done bool, err error) {
-	bucket := c.Bucket()
-	if !c.HasHomes() || !canScanAtHome(c, bucket) {
-		return false, nil
-	}
-	if fits, err := fitsOnePage(c, bucket, pattern); !fits || err != nil {
-		return err != nil, err
-	}
-	err = c.ForwardToHome(groupKey(bucket))
-	return !proto.HasCode(err, kv.CodeDiskFull), err // on a full disk, fall back to an ordinary listing
-}
-
 func handleDBSize(c *command.Call) error {
-	if done, err := listAtHome(c, nil); done {
-		return err
-	}
 	n := 0
 	err := forEachKeyPage(c, c.Bucket(), nil, func(keys []ListedKey) error {
 		n += len(keys)
@@ -245,9 +206,6 @@ func handleDBSize(c *command.Call) error {
 
 func handleKeys(c *command.Call) error {
 	if err := proto.CheckPattern(c.Args[1]); err != nil {
-		return err
-	}
-	if done, err := listAtHome(c, c.Args[1]); done {
 		return err
 	}
 	var names []string
@@ -283,45 +241,6 @@ func handleRandomKey(c *command.Call) error {
 	}
 	c.WriteNull()
 	return nil
-}
-
-// EmptyBucket deletes all keys of a bucket.
-//
-// If the bucket supports atomic changes across all keys and is small, EmptyBucket deletes the keys
-// atomically. If such a bucket is large, it deletes them one by one, and then atomically deletes any that
-// were renamed or moved meanwhile. In other buckets it only deletes the keys one by one.
-func EmptyBucket(c *command.Call, bucket string, hasHomes bool) error {
-	if !hasHomes || !canScanAtHome(c, bucket) {
-		return DeleteAllKeys(c, bucket)
-	}
-	fits, err := fitsOnePage(c, bucket, nil)
-	if err != nil {
-		return err
-	}
-	if fits {
-		if refused, err := flushAtHome(c, bucket); !refused {
-			return err
-		}
-	}
-	if err := DeleteAllKeys(c, bucket); err != nil {
-		return err
-	}
-	if refused, err := flushAtHome(c, bucket); !refused {
-		return err
-	}
-	return nil // the last flushAtHome was refused, but DeleteAllKeys has already deleted the keys
-}
-
-// flushAtHome deletes all keys of a bucket atomically at its home, the replica that orders its writes. If
-// refused is true, nothing was deleted, because the change is too large or the disk is full.
-func flushAtHome(c *command.Call, bucket string) (refused bool, err error) {
-	reply, err := c.RunAtHome(groupKey(bucket), []byte("flushdb"))
-	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.Unknown {
-		// The flush may still run later. Do not report a refusal, or the caller would delete the keys itself
-		// and report success, and the late flush would delete newer keys.
-		return false, err
-	}
-	return len(reply) > 0 && reply[0] == '-' || command.IsTooLarge(err) || proto.HasCode(err, kv.CodeDiskFull), err
 }
 
 // DeleteAllKeys deletes the keys of a bucket one by one.

@@ -42,7 +42,7 @@ var SetCommands = []command.Spec{
 	},
 	{
 		Name: "smembers", Syntax: "key", Arity: 2, Flags: command.Reads, Keys: command.OneKey, Run: handleSMembers,
-		Summary: "Returns all members.", Differs: notePaged,
+		Summary: "Returns all members.", Differs: noteSorted,
 	},
 	{
 		Name: "smismember", Syntax: "key member [member ...]", Arity: -3, Flags: command.Reads | command.Fast, Keys: command.OneKey,
@@ -62,8 +62,8 @@ var SetCommands = []command.Spec{
 		Summary: "Removes members and returns how many existed.",
 	},
 	{
-		Name: "sscan", Syntax: "key cursor [MATCH pattern] [COUNT count]", Arity: -3, Flags: command.Reads, Keys: command.OneKey,
-		Run: handleSScan, Summary: "Iterates over the members of a set.",
+		Name: "sscan", Syntax: "key cursor [MATCH pattern] [COUNT count]", Arity: -3, Flags: command.Reads | command.Iterates,
+		Keys: command.OneKey, Run: handleSScan, Summary: "Iterates over the members of a set.",
 	},
 	{
 		Name: "sunion", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads, Keys: command.AllKeys, Run: setCombineHandler(uniteSets),
@@ -72,9 +72,6 @@ var SetCommands = []command.Spec{
 }
 
 func handleSAdd(c *command.Call) error {
-	if done, err := c.ForwardIfLarge(1); done {
-		return err
-	}
 	add := newOpSet(len(c.Args) - 2)
 	for i := 2; i < len(c.Args); i++ {
 		add.putOp(addMemberOp(c.Text(i)))

@@ -131,7 +131,7 @@ func handleSet(c *command.Call) error {
 		return err
 	}
 	if (s.absent || s.present || s.get || s.keepTTL) && !c.InProcedure {
-		return c.ForwardToHome(c.Key(1))
+		return command.ErrNeedsHome
 	}
 	old, err := readOldValue(c, &s)
 	if err != nil {
@@ -226,7 +226,7 @@ func handleGetDel(c *command.Call) error {
 func swapValue(c *command.Call, op coordinator.Op) error {
 	old, err := c.Read(coordinator.Query{Key: c.Key(1)}, 0)
 	if err == nil && (old.Own.Exists || op.Verb == coordinator.VerbSet) {
-		_, err = c.ApplyStep(c.Key(1), coordinator.PreconditionKind, op)
+		_, err = c.Mutate(c.Key(1), coordinator.PreconditionKind, op)
 	}
 	writeEntry(c, old.Own)
 	return err
@@ -247,7 +247,7 @@ func handleGetEx(c *command.Call) error {
 		return proto.ErrSyntax
 	}
 	if len(c.Args) > 2 && !c.InProcedure {
-		return c.ForwardToHome(c.Key(1))
+		return command.ErrNeedsHome
 	}
 	got, err := c.Read(coordinator.Query{Key: c.Key(1)}, 0)
 	if err != nil {
@@ -371,7 +371,7 @@ func handleSetRange(c *command.Call) error {
 		return err
 	}
 	if !c.InProcedure {
-		return c.ForwardToHome(c.Key(1))
+		return command.ErrNeedsHome
 	}
 	value, err := c.UpdateValue(c.Key(1), func(old []byte) ([]byte, error) {
 		if len(part) == 0 {

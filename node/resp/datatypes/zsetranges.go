@@ -181,7 +181,7 @@ func membersByScore(c *command.Call, key kv.Key, q kv.Scores, estimate int64) it
 	return func(yield func(coordinator.ScoredMember, error) bool) {
 		q.Limit = int(max(1, min(estimate, coordinator.MaxRange)))
 		for {
-			found, more, err := c.Store().ByScore(c.Ctx, coordinator.ScoreQuery{Options: c.Options(), Key: key, Scores: q})
+			found, more, err := c.ByScore(key, q)
 			if err == nil && len(found) == 0 && q.After == nil {
 				err = checkType(c, key, kv.ItemZSet)
 			}
@@ -265,7 +265,7 @@ func selectAll(c *command.Call, key kv.Key, q kv.Scores) ([]coordinator.ScoredMe
 func selectByRank(c *command.Call, key kv.Key, s selection) ([]coordinator.ScoredMember, error) {
 	first, last := s.first, s.last
 	if first < 0 != (last < 0) && last != -1 {
-		n, err := c.Store().Count(c.Ctx, c.Options(), key, kv.ItemZSet)
+		n, err := c.Count(key, kv.ItemZSet)
 		if err != nil {
 			return nil, err
 		}
@@ -368,35 +368,12 @@ func zcountHandler(by rangeKind) func(*command.Call) error {
 
 // writeScoreCount replies with the number of members in a range of scores.
 func writeScoreCount(c *command.Call, q kv.Scores) error {
-	n, err := c.Store().CountScores(c.Ctx, coordinator.ScoreQuery{Options: c.Options(), Key: c.Key(1), Scores: q})
+	n, err := c.CountScores(c.Key(1), q)
 	if err == nil && n == 0 {
 		err = checkType(c, c.Key(1), kv.ItemZSet)
 	}
 	c.WriteInt(int64(n))
 	return err
-}
-
-// zremRangeHandler returns the handler of ZREMRANGEBYRANK, ZREMRANGEBYSCORE or ZREMRANGEBYLEX. The members
-// are selected and removed atomically at one replica, unless they are too many for one write.
-func zremRangeHandler(by rangeKind) func(*command.Call) error {
-	return func(c *command.Call) error {
-		if !c.InProcedure && c.HasHomes() {
-			if err := c.ForwardToHome(c.Key(1)); !command.IsTooLarge(err) {
-				return err
-			}
-		}
-		s, err := parseSelection(c, selection{by: by})
-		if err != nil {
-			return err
-		}
-		found, err := selectMembers(c, c.Key(1), s)
-		if err != nil {
-			return err
-		}
-		removed, err := removeMembers(c, c.Key(1), found)
-		c.WriteInt(int64(removed))
-		return err
-	}
 }
 
 // removeMembers removes members of a sorted set and returns how many of them existed.
@@ -422,7 +399,7 @@ func zrankHandler(reverse bool) func(*command.Call) error {
 		before := kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: !reverse}
 		score := storedScore(scoreOf(found[0]))
 		before.After = &kv.Place{Score: score, Name: storedItem(kv.ItemZSet, found[0].Name).Name}
-		n, err := c.Store().CountScores(c.Ctx, coordinator.ScoreQuery{Options: c.Options(), Key: c.Key(1), Scores: before})
+		n, err := c.CountScores(c.Key(1), before)
 		if err != nil {
 			return err
 		}

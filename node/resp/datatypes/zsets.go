@@ -92,15 +92,15 @@ var SortedSetCommands = []command.Spec{
 		Summary: "Removes members and returns how many existed.",
 	},
 	{
-		Name: "zremrangebylex", Syntax: "key min max", Arity: 4, Flags: command.Writes, Keys: command.OneKey, Run: zremRangeHandler(byName),
+		Name: "zremrangebylex", Syntax: "key min max", Arity: 4, Flags: command.Writes, Keys: command.OneKey, Run: handleZRemRange,
 		Summary: "Removes the members in a range of names.",
 	},
 	{
-		Name: "zremrangebyrank", Syntax: "key start stop", Arity: 4, Flags: command.Writes, Keys: command.OneKey, Run: zremRangeHandler(byRank),
+		Name: "zremrangebyrank", Syntax: "key start stop", Arity: 4, Flags: command.Writes, Keys: command.OneKey, Run: handleZRemRange,
 		Summary: "Removes the members in a range of ranks.",
 	},
 	{
-		Name: "zremrangebyscore", Syntax: "key min max", Arity: 4, Flags: command.Writes, Keys: command.OneKey, Run: zremRangeHandler(byScore),
+		Name: "zremrangebyscore", Syntax: "key min max", Arity: 4, Flags: command.Writes, Keys: command.OneKey, Run: handleZRemRange,
 		Summary: "Removes the members in a range of scores.",
 	},
 	{
@@ -123,8 +123,8 @@ var SortedSetCommands = []command.Spec{
 		Summary: "Returns the rank of a member in descending order of score.",
 	},
 	{
-		Name: "zscan", Syntax: "key cursor [MATCH pattern] [COUNT count]", Arity: -3, Flags: command.Reads, Keys: command.OneKey,
-		Run: handleZScan, Summary: "Iterates over the members of a sorted set.",
+		Name: "zscan", Syntax: "key cursor [MATCH pattern] [COUNT count]", Arity: -3, Flags: command.Reads | command.Iterates,
+		Keys: command.OneKey, Run: handleZScan, Summary: "Iterates over the members of a sorted set.",
 	},
 	{
 		Name: "zscore", Syntax: "key member", Arity: 3, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: handleZScore,
@@ -187,9 +187,6 @@ func handleZAdd(c *command.Call) error {
 	if err != nil {
 		return err
 	}
-	if done, err := c.ForwardIfLarge(2); done {
-		return err
-	}
 	elements := c.Args[a.firstScore:]
 	scores, members := make([]float64, len(elements)/2), make([][]byte, len(elements)/2)
 	for i := range scores {
@@ -201,7 +198,7 @@ func handleZAdd(c *command.Call) error {
 	old := make([]coordinator.Entry, len(members))
 	if a.isConditional() {
 		if !c.InProcedure {
-			return c.ForwardToHome(c.Key(1))
+			return command.ErrNeedsHome
 		}
 		if old, err = readItems(c, c.Key(1), kv.ItemZSet, members...); err != nil {
 			return err
@@ -272,7 +269,7 @@ func incrementScore(c *command.Call, member string, by float64) error {
 // the score is read and replaced atomically at one replica.
 func addInfiniteScore(c *command.Call, member string, score float64) error {
 	if !c.InProcedure {
-		return c.ForwardToHome(c.Key(1))
+		return command.ErrNeedsHome
 	}
 	old, err := readItems(c, c.Key(1), kv.ItemZSet, []byte(member))
 	if err == nil && math.IsNaN(scoreOf(old[0])+score) {

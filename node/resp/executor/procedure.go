@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"bytes"
 	"encoding/binary"
 	"slices"
 
@@ -34,7 +35,20 @@ const (
 	ProcExec  = "\x00exec"  // runs a transaction; its arguments are the encoded watched keys (may be empty) and the commands
 	procRead  = "\x00read"  // reads the contents of a key; see runRead
 	procWrite = "\x00write" // applies operations to a key; see runWrite
+	procClear = "\x00clear" // deletes a key; only nodes of release 0.4 send it
+
+	// A home of release 0.4 replies to the following with an error: see isUnknownCommand.
+
+	procSnapshot   = "\x00snapshot"   // runs a command that reads any amount of data; see [ReadAtHome]
+	procReplyPart  = "\x00part"       // returns the next part of a reply to procSnapshot
+	procItems      = "\x00items"      // reads a page of a collection, or counts it; see [Collections]
+	procClearKinds = "\x00clearkinds" // removes some of a key's collections; see [Collections.Clear]
 )
+
+// isUnknownCommand reports whether a home has replied that its release lacks an internal command.
+func isUnknownCommand(reply []byte) bool {
+	return bytes.HasPrefix(reply, []byte("-ERR unknown command"))
+}
 
 // These limits apply when a [Procedure] is decoded.
 const (

@@ -14,7 +14,6 @@ import (
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/lua"
 	"github.com/starling-kv/starling/node/resp/proto"
-	"github.com/starling-kv/starling/node/resp/queues"
 )
 
 // Runner runs commands at their key's home, the replica that orders its writes. Each command has exclusive
@@ -25,6 +24,10 @@ type Runner struct {
 	scripts *lua.Cache
 	queues  *WaitQueues // clients that are blocked on keys whose writes this node orders
 	outbox  *outbox     // sends the pub/sub messages of scripts; if nil, the client's node sends them
+
+	pacer     readPacer
+	parked    parkedReplies
+	largeRead chan struct{} // holds a token while a read may exceed [command.MaxProcedureMemory]
 }
 
 var _ coordinator.Runner = (*Runner)(nil)
@@ -35,7 +38,10 @@ const MaxValueBytes = 16 << 20
 
 // New returns a Runner for the commands in table. It keeps compiled scripts in the given cache.
 func New(commands *command.Table, scripts *lua.Cache, lines *WaitQueues, clock *kv.Clock, log *zap.Logger) *Runner {
-	return &Runner{env: &command.Env{Table: commands, MaxValue: MaxValueBytes, Clock: clock, Log: log}, scripts: scripts, queues: lines}
+	return &Runner{
+		env:     &command.Env{Table: commands, MaxValue: MaxValueBytes, Clock: clock, Log: log},
+		scripts: scripts, queues: lines, largeRead: make(chan struct{}, 1),
+	}
 }
 
 // Connect gives the runner access to the pub/sub subscribers on this node (hub) and on other nodes. The
@@ -49,7 +55,7 @@ func (r *Runner) Connect(hub LocalSubscribers, others RemoteSubscribers) {
 // of keys. It commits their changes together and returns their results. It may stop before the end of the
 // batch. The coordinator calls it at the replica that orders the keys' writes.
 func (r *Runner) Run(ctx context.Context, t *coordinator.Txn, bodies [][]byte) ([][]byte, error) {
-	e := &execution{Runner: r, txn: t, bucket: t.Key.Bucket, buffer: newWriteBuffer(t), started: time.Now()}
+	e := &execution{Runner: r, txn: t, now: t.Options.At, bucket: t.Key.Bucket, buffer: newWriteBuffer(t), started: time.Now()}
 	for i, body := range bodies {
 		p, err := DecodeProcedure(body)
 		if err == nil {
@@ -60,7 +66,7 @@ func (r *Runner) Run(ctx context.Context, t *coordinator.Txn, bodies [][]byte) (
 		}
 		if fits, err := e.runNext(ctx, p, i == 0); err != nil {
 			return nil, err
-		} else if !fits || e.keptBytes > maxBatchReplyBytes {
+		} else if !fits || e.keptBytes > maxBatchReplyBytes || time.Since(e.started) > seriesTimeLimit {
 			break
 		}
 	}
@@ -168,16 +174,18 @@ func newWriteBuffer(t *coordinator.Txn) writeBuffer {
 type execution struct {
 	*Runner
 
-	txn      *coordinator.Txn
-	started  time.Time
-	bucket   string
-	buffer   writeBuffer
-	results  []result
-	messages [][]byte              // channels and payloads that the current script or transaction has published
-	replied  int                   // bytes of the replies and messages so far in the current transaction
-	changed  bool                  // a forwarded pipeline of commands is running, and has made writes that Rollback cannot revert
-	reserved int                   // memory reserved by the current command, and for earlier replies in its transaction
-	clearing *queues.ClearProgress // non-nil while a DEL is allowed to remove a long list or stream in several commits
+	txn         *coordinator.Txn
+	now         kv.HLC // the time at which all procedures take effect; 0 unless this node is the key's home
+	started     time.Time
+	bucket      string
+	buffer      writeBuffer
+	results     []result
+	messages    [][]byte // channels and payloads that the current script or transaction has published
+	replied     int      // bytes of the replies and messages so far in the current transaction
+	changed     bool     // a forwarded pipeline of commands is running, and has made writes that Rollback cannot revert
+	reserved    int      // memory reserved by the current command, and for earlier replies in its transaction
+	isLargeRead bool     // the current command holds the token of largeRead
+	memoryLimit int      // raises the memory limit of the current command: see [ReadAtHome]
 
 	keptBytes int // total size of the replies that must be kept for retries
 }
@@ -198,8 +206,15 @@ func (e *execution) runProcedure(ctx context.Context, p Procedure) (reply []byte
 		return reply, err != nil, err
 	case ProcWait:
 		return e.runBlocking(ctx, p)
-	case command.ProcClear:
-		return e.runClear(ctx, p.Args[1])
+	case procClear:
+		return e.runCommand(ctx, Procedure{Args: [][]byte{[]byte("del"), p.Args[1]}})
+	case procSnapshot:
+		reply, err = e.runSnapshotRead(ctx, p)
+		return reply, false, err
+	case procReplyPart:
+		return e.parked.takePart(p.Args[1]), false, nil
+	case procItems, procClearKinds:
+		return e.runCollectionRequest(ctx, p)
 	case procExport, procImport:
 		return e.runTransfer(ctx, p)
 	case procRead:
@@ -217,6 +232,7 @@ func (e *execution) newCall(ctx context.Context, p Procedure) *command.Call {
 	e.reserved = e.replied
 	s := &procedureSession{exec: e}
 	s.call = command.Call{Reply: &proto.Reply{RESP3: p.RESP3}, Session: s, Env: e.env, Ctx: ctx, Args: p.Args, InProcedure: true}
+	s.call.SetNow(e.now)
 	return &s.call
 }
 
@@ -251,15 +267,4 @@ func isClusterError(err error) bool {
 // RequestErrorCodes are the error codes that blame the command rather than the cluster.
 var RequestErrorCodes = []kv.Code{
 	kv.CodeBadRequest, kv.CodePrecondition, kv.CodeTooLarge, kv.CodeNotNumber, kv.CodeNotFound, kv.CodeWrongKind,
-}
-
-// runClear removes as much of a key's data as fits into one commit; see [command.ProcClear].
-func (e *execution) runClear(ctx context.Context, name []byte) (reply []byte, failed bool, err error) {
-	e.clearing = &queues.ClearProgress{}
-	defer func() { e.clearing = nil }()
-	reply, failed, err = e.runCommand(ctx, Procedure{Args: [][]byte{[]byte("del"), name}})
-	if err == nil && !failed && e.clearing.Unfinished {
-		reply = []byte(command.ClearAgain)
-	}
-	return reply, failed, err
 }

@@ -58,7 +58,7 @@ var errNextStep = errors.New("the series does not fit into the current commit")
 
 // runSeries runs a client's pipelined commands in order, as many as fit into one commit. If a command fails,
 // runSeries returns only the replies before it. The node that the client is connected to then retries the
-// failed command separately, in several writes if it is too large for one.
+// failed command separately.
 func (e *execution) runSeries(ctx context.Context, commands [][]byte) (replies []byte, err error) {
 	var second []byte
 	for i, body := range commands {

@@ -1,8 +1,6 @@
 package executor
 
 import (
-	"errors"
-
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
@@ -17,29 +15,15 @@ type procedureSession struct {
 	exec *execution
 }
 
-var errNestedProcedure = errors.New("a procedure cannot forward a command to another home")
-
 func (s *procedureSession) Bucket() string { return s.exec.bucket }
-
-func (s *procedureSession) HasHomes() bool { return false }
 
 func (s *procedureSession) HasOldMember() bool { return false }
 
-func (s *procedureSession) Store() command.Store { return s.exec.buffer }
-
-// Options returns the zero value. Quorum options are set once for the commit of the whole forwarded request,
-// so its individual commands have none.
-func (s *procedureSession) Options() coordinator.Options { return coordinator.Options{} }
-
 func (s *procedureSession) Reserve(n int) error {
 	if s.exec.reserved += n; s.exec.reserved > command.MaxProcedureMemory {
-		return command.ErrProcedureMemory
+		return s.exec.exceedMemory()
 	}
 	return nil
-}
-
-func (s *procedureSession) RunAtHome(kv.Key, ...[]byte) ([]byte, error) {
-	return nil, errNestedProcedure
 }
 
 func (s *procedureSession) Parallel(n int, do func(one *command.Call, i int) error) (err error) {
@@ -58,12 +42,44 @@ func (s *procedureSession) Query(query coordinator.Query) (coordinator.QueryResu
 	return s.exec.buffer.Query(s.call.Ctx, query)
 }
 
-func (s *procedureSession) Mutate(mutation coordinator.Mutation) (coordinator.MutationResult, error) {
-	return s.exec.buffer.Mutate(s.call.Ctx, mutation)
+func (s *procedureSession) KindsOf(key kv.Key) ([]kv.ItemKind, error) {
+	return s.exec.buffer.KindsOf(s.call.Ctx, coordinator.Options{}, key)
 }
 
-func (s *procedureSession) ClearItems(key kv.Key) (int, error) {
-	return queues.ClearItems(&s.call, key, s.exec.clearing)
+func (s *procedureSession) Count(key kv.Key, kind kv.ItemKind) (uint64, error) {
+	return s.exec.buffer.Count(s.call.Ctx, coordinator.Options{}, key, kind)
+}
+
+func (s *procedureSession) ByScore(key kv.Key, q kv.Scores) ([]coordinator.ScoredMember, bool, error) {
+	return s.exec.buffer.ByScore(s.call.Ctx, coordinator.ScoreQuery{Key: key, Scores: q})
+}
+
+func (s *procedureSession) CountScores(key kv.Key, q kv.Scores) (uint64, error) {
+	return s.exec.buffer.CountScores(s.call.Ctx, coordinator.ScoreQuery{Key: key, Scores: q})
+}
+
+func (s *procedureSession) List(l coordinator.List) (coordinator.ListResult, error) {
+	return s.exec.buffer.List(s.call.Ctx, l)
+}
+
+func (s *procedureSession) Mutate(key kv.Key, precondition coordinator.Precondition, ops ...coordinator.Op) ([]coordinator.OpDone, error) {
+	done, err := s.exec.buffer.Mutate(s.call.Ctx, coordinator.Mutation{Key: key, Precondition: precondition, Ops: ops})
+	return done.Ops, err
+}
+
+func (s *procedureSession) Replace(key kv.Key, op coordinator.Op) (existed bool, err error) {
+	done, err := s.Mutate(key, coordinator.PreconditionNoItems, op)
+	if !proto.HasCode(err, kv.CodePrecondition) || op.Exclusive {
+		return err == nil && done[0].Was, err
+	}
+	if err = queues.ClearKey(&s.call, key); err == nil && op.Verb == coordinator.VerbSet {
+		_, err = s.Mutate(key, coordinator.PreconditionNone, op)
+	}
+	return true, err
+}
+
+func (s *procedureSession) Clear(key kv.Key, kinds ...kv.ItemKind) (int, error) {
+	return s.exec.buffer.Clear(s.call.Ctx, coordinator.Mutation{Key: key}, kinds...)
 }
 
 func (s *procedureSession) Eval() error {

@@ -213,7 +213,7 @@ func handleXGroupDestroy(c *command.Call) error {
 	if c.WriteBool(g != nil); err != nil || g == nil {
 		return err
 	}
-	if _, err = s.removeByPrefix(g.prefix); err != nil {
+	if err = s.removeByPrefix(g.prefix); err != nil {
 		return err
 	}
 	s.groups = slices.DeleteFunc(s.groups, func(name string) bool { return name == g.name })

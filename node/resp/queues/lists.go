@@ -3,9 +3,7 @@ package queues
 import (
 	"bytes"
 	"math"
-	"slices"
 
-	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/chunklist"
 	"github.com/starling-kv/starling/node/resp/command"
@@ -15,9 +13,7 @@ import (
 const (
 	readFlags  = command.Reads | command.RunsAtHome | command.NeedsHome
 	writeFlags = command.Writes | command.RunsAtHome | command.NeedsHome
-	// Push commands omit RunsAtHome, the flag that forwards a command automatically to the replica that
-	// orders the key's writes. pushInParts forwards them itself.
-	pushFlags = command.Writes | command.Fast | command.NeedsHome
+	pushFlags  = writeFlags | command.Fast
 )
 
 // ListCommands are the commands on a single list.
@@ -82,12 +78,6 @@ var ListCommands = []command.Spec{
 
 func pushHandler(end chunklist.End, create bool) func(*command.Call) error {
 	return func(c *command.Call) error {
-		if !c.InProcedure {
-			if done, err := c.ForwardIfLarge(1); done {
-				return err
-			}
-			return pushInParts(c, c.Key(1))
-		}
 		l, err := openChunkList(c, c.Key(1), kv.ItemList)
 		if err != nil {
 			return err
@@ -134,33 +124,6 @@ func popHandler(end chunklist.End) func(*command.Call) error {
 		c.WriteBulks(removed)
 		return nil
 	}
-}
-
-// These constants limit the size of a push that is sent to a node on Starling 0.3, which cannot store a
-// larger one atomically.
-const (
-	maxPushElements = 30_000
-	maxPushBytes    = coordinator.MaxMutationBytes * 3 / 4
-)
-
-// pushInParts forwards a push to the list's home, the replica that orders its writes. It splits the push into
-// several commands if it is too large for a home that still runs Starling 0.3.
-func pushInParts(c *command.Call, key kv.Key) error {
-	args := c.Args
-	for from := 2; from < len(args); {
-		size, end := len(args[from]), from+1
-		for end < len(args) && end-from < maxPushElements && size+len(args[end]) <= maxPushBytes {
-			size += len(args[end])
-			end++
-		}
-		reply, err := c.RunAtHome(key, slices.Concat(args[:2], args[from:end])...)
-		if err != nil || end == len(args) || reply[0] == '-' {
-			c.Buf = append(c.Buf, reply...)
-			return err
-		}
-		from = end
-	}
-	return nil
 }
 
 // popAndSave removes up to n elements from one end, saves the list and returns the elements.

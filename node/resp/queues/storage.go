@@ -52,7 +52,7 @@ func openChunkList(c *command.Call, key kv.Key, kind kv.ItemKind) (*storedList, 
 	// An unfinished delete can remove a list's metadata record (its head) and leave elements behind. Delete
 	// them now.
 	if !head.Exists && slices.Contains(got.Kinds, kind) {
-		if _, err := c.Store().Clear(c.Ctx, coordinator.Mutation{Options: c.Options(), Key: key}, kind); err != nil {
+		if _, err := c.Clear(key, kind); err != nil {
 			return nil, err
 		}
 	}
@@ -77,6 +77,11 @@ func (r *storedList) readChunks(numbers []uint64) ([][]byte, error) {
 // saveChunks writes the records that have changed.
 func (r *storedList) saveChunks() error {
 	changes := r.Changes()
+	// An empty list must not leave chunks for later commands to remove: its key would still exist, and keep its expiry.
+	if r.kind == kv.ItemList && r.Len() == 0 && r.HasDeadChunks() {
+		_, err := r.call.Clear(r.key, r.kind)
+		return err
+	}
 	ops := make([]coordinator.Op, len(changes))
 	for i, change := range changes {
 		ops[i] = coordinator.Op{Verb: coordinator.VerbSet, Item: r.chunkItem(change.Number), Value: change.Data}
@@ -88,69 +93,32 @@ func (r *storedList) saveChunks() error {
 	return err
 }
 
-// ClearProgress tracks one step of a DEL that may need several atomic writes to remove a long list or stream.
-type ClearProgress struct {
-	Unfinished bool // chunks remain, so the deletion must be repeated
-}
-
-// ClearItems removes all collection items of a key, to which the command must have exclusive access. If
-// progress is not nil, it may leave part of a long list or stream for a later call, and records that in
-// *progress.
-func ClearItems(c *command.Call, key kv.Key, progress *ClearProgress) (removed int, err error) {
-	for _, kind := range kv.SelectKinds(kv.IsChunked) {
-		r, err := openChunkList(c, key, kind)
-		if errors.Is(err, proto.ErrWrongType) || err == nil && !r.hasHead {
-			continue
+// ClearKey removes the value and all collections of a key, to which the command must have exclusive access.
+func ClearKey(c *command.Call, key kv.Key) error {
+	// The head of a short list names all its records, which saves reading them.
+	list, err := openChunkList(c, key, kv.ItemList)
+	kinds := append(kv.CollectionKinds(), 0)
+	if err == nil && list.hasHead && list.Chunks() <= chunklist.MaxRemovedChunks {
+		list.Note = nil
+		if err = list.Trim(0, 0); err == nil {
+			err = list.saveChunks()
 		}
-		if err == nil {
-			err = r.removeAll(progress)
-		}
-		if err != nil {
-			return removed, err
-		}
-		removed++
+		kinds = slices.DeleteFunc(kinds, func(kind kv.ItemKind) bool { return kind == kv.ItemList })
 	}
-	others, err := c.Store().Clear(c.Ctx, coordinator.Mutation{Options: c.Options(), Key: key}, kv.SelectKinds(kv.HasNamedItems)...)
-	return removed + others, err
-}
-
-// removeAll removes the list's records. If progress is not nil, it may leave part of a long list for a later
-// call. The consumer groups of a stream are removed first, because only the stream's head record lists them.
-func (r *storedList) removeAll(progress *ClearProgress) (err error) {
-	swept := 0
-	if r.kind == kv.ItemStream {
-		if swept, err = r.removeByPrefix(groupsPrefix); err != nil {
-			return err
-		}
-	}
-	long := swept == chunklist.MaxRemovedChunks || swept+r.Chunks() > chunklist.MaxRemovedChunks
-	if long && progress == nil {
-		_, err = r.call.Store().Clear(r.call.Ctx, coordinator.Mutation{Options: r.call.Options(), Key: r.key}, r.kind)
-		return err
-	}
-	if long && swept > 0 {
-		progress.Unfinished = true
-		return nil
-	}
-	r.Note = nil
-	if err = r.Trim(0, 0); err == nil {
-		err = r.saveChunks()
-	}
-	if progress != nil && r.HasDeadChunks() {
-		progress.Unfinished = true
+	if err == nil || errors.Is(err, proto.ErrWrongType) {
+		_, err = c.Clear(key, kinds...)
 	}
 	return err
 }
 
-// removeByPrefix removes as many items whose names begin with prefix as one atomic write allows, and returns
-// their number.
-func (r *storedList) removeByPrefix(prefix string) (int, error) {
+// removeByPrefix removes as many items whose names begin with prefix as one atomic write allows.
+func (r *storedList) removeByPrefix(prefix string) error {
 	all := coordinator.Range{Kind: r.kind, From: prefix, To: prefix + "\xff", Limit: chunklist.MaxRemovedChunks}
 	var ops []coordinator.Op
 	for more := true; more && all.Limit > 0; more = all.From != "" {
 		got, err := r.call.Read(coordinator.Query{Key: r.key, Ranges: []coordinator.Range{all}}, r.kind)
 		if err != nil {
-			return 0, err
+			return err
 		}
 		for _, i := range got.Pages[0].Items {
 			ops = append(ops, coordinator.Op{Verb: coordinator.VerbRemove, Item: coordinator.Item{Kind: r.kind, Name: i.Name}})
@@ -158,5 +126,5 @@ func (r *storedList) removeByPrefix(prefix string) (int, error) {
 		all.From, all.Limit = got.Pages[0].Next, chunklist.MaxRemovedChunks-len(ops)
 	}
 	_, err := r.call.Apply(r.key, ops...)
-	return len(ops), err
+	return err
 }

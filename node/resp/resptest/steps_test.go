@@ -1,0 +1,176 @@
+package resptest
+
+import (
+	"fmt"
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/node"
+)
+
+// These tests use keys that are too large to be changed item by item in one step, or to be read in one message. Their
+// members have 2,000 bytes, so that a few thousand suffice.
+
+const largeKeyMembers = 9000
+
+func longMember(i int) string { return fmt.Sprintf("%02000d", i) }
+
+// fillSortedSet adds the members from 0 to n-1, each with its number as its score, to a key in database 8.
+func fillSortedSet(t *testing.T, key string, n int) *conn {
+	t.Helper()
+	skipIfShort(t)
+	c := connect(t)
+	c.doLine("SELECT 8")
+	for from := 0; from < n; from += 1000 {
+		args := []string{"ZADD", key}
+		for i := from; i < from+1000; i++ {
+			args = append(args, strconv.Itoa(i), longMember(i))
+		}
+		if got := c.do(args...); got != "1000" {
+			t.Fatal(got)
+		}
+	}
+	return c
+}
+
+// repeatBeside calls background with c, which it switches to database 8, until foreground has returned.
+func repeatBeside(c *conn, background func(c *conn, i int), foreground func()) {
+	c.doLine("SELECT 8")
+	var done atomic.Bool
+	var running sync.WaitGroup
+	defer running.Wait()
+	defer done.Store(true)
+	running.Go(func() {
+		for i := 0; !done.Load(); i++ {
+			background(c, i)
+		}
+	})
+	foreground()
+}
+
+// expectOneStep checks that a sorted set has no other size than the two given ones while change runs.
+func expectOneStep(t *testing.T, key string, before, after int, change func()) {
+	t.Helper()
+	repeatBeside(connect(t), func(c *conn, _ int) {
+		if n, err := strconv.Atoi(c.do("ZCARD", key)); err == nil && n != before && n != after {
+			t.Errorf("the sorted set had %d members, want %d or %d", n, before, after)
+		}
+	}, change)
+}
+
+func TestScriptReplacesLargeKey(t *testing.T) {
+	c := fillSortedSet(t, "replaced", largeKeyMembers)
+	c.expect(t, "EXPIRE replaced 1000", "1")
+	const script = `redis.call('zadd', KEYS[1], 1, 'early') redis.call('del', KEYS[1]) redis.call('zincrby', KEYS[1], 2, ARGV[1]) `
+	c.do("EVAL", script+"error('undo')", "1", "replaced", longMember(5))
+	c.expect(t, "ZCARD replaced", strconv.Itoa(largeKeyMembers))
+	c.do("EVAL", script, "1", "replaced", longMember(5))
+	c.expect(t, "ZCARD replaced", "1")
+	c.expect(t, "ZCOUNT replaced 2 2", "1")
+	c.expect(t, "TTL replaced", "-1")
+}
+
+func TestLargeRangeIsRemovedInOneStep(t *testing.T) {
+	c := fillSortedSet(t, "trimmed", largeKeyMembers)
+	c.expect(t, "EXPIREAT trimmed 9000000000", "1")
+	expectOneStep(t, "trimmed", largeKeyMembers, 3, func() {
+		c.expect(t, "ZREMRANGEBYRANK trimmed 1 -3", strconv.Itoa(largeKeyMembers-3))
+	})
+	c.expect(t, "ZRANGE trimmed 0 -1", quotedList(longMember(0), longMember(largeKeyMembers-2), longMember(largeKeyMembers-1)))
+	c.expect(t, "EXPIRETIME trimmed", "9000000000")
+}
+
+// Neither half fits into one step. A member that leaves the range while the steps run must stay.
+func TestHalfOfLargeSortedSetIsRemovedInSteps(t *testing.T) {
+	c, moved := fillSortedSet(t, "halved", 2*largeKeyMembers), 0
+	var removed string
+	repeatBeside(connect(t), func(c *conn, _ int) {
+		hasBegun := c.do("ZCOUNT", "halved", "0", "0") == "0"
+		if hasBegun && moved == 0 && c.do("ZADD", "halved", "XX", "CH", "-1", longMember(largeKeyMembers-1)) == "1" {
+			moved = 1
+		}
+	}, func() { removed = c.do("ZREMRANGEBYSCORE", "halved", "0", strconv.Itoa(largeKeyMembers-1)) })
+	if removed != strconv.Itoa(largeKeyMembers-moved) {
+		t.Errorf("removed %s members, after %d had left the range", removed, moved)
+	}
+	c.expect(t, "ZCARD halved", strconv.Itoa(largeKeyMembers+moved))
+}
+
+func TestHTTPDeletesLargeCollectionInOneStep(t *testing.T) {
+	c := fillSortedSet(t, "mixed", largeKeyMembers)
+	httpRequest(t, http.MethodPost, "/hash/redis-8~one/mixed", "", `{"set": {"name": "Ann"}}`)
+	httpRequest(t, http.MethodPost, "/counter/redis-8~one/mixed", "", `{"add": 7}`)
+	c.expect(t, "EXPIREAT mixed 9000000000", "1")
+	expectOneStep(t, "mixed", largeKeyMembers, 0, func() {
+		if _, reply := httpRequest(t, http.MethodDelete, "/zset/redis-8~one/mixed", "", ""); !strings.Contains(reply, `"removed":9000`) {
+			t.Error(reply)
+		}
+	})
+	c.expect(t, "HGET mixed name", `"Ann"`)
+	c.expect(t, "GET mixed", `"7"`)
+	c.expect(t, "EXPIRETIME mixed", "9000000000")
+}
+
+func TestHTTPReadsOneVersion(t *testing.T) {
+	c := connect(t)
+	c.doLine("SELECT 8")
+	c.expect(t, repeatArgs("ZADD paged 1 a", 300, "0 m%d"), "301")
+	c.expect(t, repeatArgs("ZREM paged", 300, "m%d"), "300")
+	repeatBeside(connect(t), func(c *conn, i int) {
+		const swap = `redis.call('zrem', KEYS[1], ARGV[1]) redis.call('zadd', KEYS[1], 1, ARGV[2])`
+		c.do("EVAL", swap, "1", "paged", "az"[i%2:][:1], "za"[i%2:][:1])
+	}, func() {
+		for i := range 200 {
+			target := "/zset/redis-8~one/paged?by=" + []string{"name", "score"}[i%2]
+			if _, reply := httpRequest(t, http.MethodGet, target, "", ""); strings.Count(reply, `"score":1`) != 1 {
+				t.Fatalf("%s: %s, want one member", target, reply)
+			}
+		}
+	})
+}
+
+// The reply exceeds the memory of a procedure, and the size of a message between nodes.
+func TestLargeReadBesideWriter(t *testing.T) {
+	skipIfShort(t)
+	cfg := nodeConfig(t.TempDir())
+	cfg.Redis.HeldBytes = 256 << 20
+	n, err := node.Start(t.Context(), cfg, zap.NewNop())
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = n.Close() })
+	if err := awaitReady(n.RedisAddress()); err != nil {
+		t.Fatal(err)
+	}
+	c := connectTo(t, n.RedisAddress())
+	c.doLine("SELECT 8")
+	c.expect(t, "HSET wide a 0 z 0", "2")
+	value := strings.Repeat("v", 1<<20)
+	for i := range 40 {
+		c.do("HSET", "wide", fmt.Sprint("m", i), value)
+	}
+	repeatBeside(connectTo(t, n.RedisAddress()), func(c *conn, i int) {
+		c.do("HSET", "wide", "a", strconv.Itoa(i), "z", strconv.Itoa(i))
+	}, func() {
+		got := strings.Fields(strings.Trim(c.do("HVALS", "wide"), "[]"))
+		if len(got) != 42 || got[0] != got[41] || len(slices.Compact(got[1:41])) != 1 {
+			t.Errorf("HVALS returned %.20q", got)
+		}
+	})
+}
+
+func TestTransactionListsKeysOfGroup(t *testing.T) {
+	c := connect(t)
+	for _, line := range []string{"SELECT 15", repeatArgs("MSET", 2500, "k%d v"), "WATCH k1", "MULTI", "FLUSHDB", "SET a 1", "DBSIZE"} {
+		c.doLine(line)
+	}
+	c.expect(t, "EXEC", "[OK OK 1]")
+	c.expect(t, "FLUSHDB", "OK")
+}
