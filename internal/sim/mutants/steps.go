@@ -1,0 +1,67 @@
+package main
+
+// stepBugs lists bugs that make a command take several steps, or read the clock twice.
+func stepBugs() []plantedBug {
+	const sim, mutator = "./internal/sim", "coordinator/internal/write/mutator.go"
+	return []plantedBug{
+		{
+			name: "a command's sweep removes later writes", breaks: "later steps free only invisible storage",
+			pkg: sim, test: "TestDeleteOfLongListSparesLaterPushes",
+			file: mutator,
+			old:  "if old.Shows(0) && !live.Shows(0) {",
+			new:  "if old.Shows(0) {",
+			and:  []edit{{"coordinator/internal/home/remove.go", "r.Shows(0) && !r.Shows(cut) {", "r.Shows(0) {"}},
+		},
+		{
+			name: "a command's empty list keeps its chunks", breaks: "a key ends with its last element",
+			pkg: sim, test: "TestEmptiedLongListLosesItsExpiry",
+			file: "node/resp/queues/storage.go",
+			old:  "r.Len() == 0 && r.HasDeadChunks() {",
+			new:  "false {",
+		},
+		{
+			name: "a command's second step clears the expiry", breaks: "the step that empties a key removes its expiry",
+			pkg: sim, test: "TestNewSetDoesNotInheritExpiry",
+			file: mutator,
+			old:  "if m.Emptiness == BecomesEmpty {",
+			new:  "if false {",
+			and:  []edit{{mutator, "if m.Home != nil && slices.ContainsFunc(m.Ops,", "if false && slices.ContainsFunc(m.Ops,"}},
+		},
+		{
+			name: "a command's data is stamped when it is stored", breaks: "a step reads the clock once",
+			pkg: sim, test: "TestDelayedStepKeepsItsExpiry",
+			file: mutator,
+			old:  "Stamp: cmp.Or(rep.Request.At, now),",
+			new:  "Stamp: now,",
+			and:  []edit{{mutator, "m.postponePassedExpiry(op), old)", "op, old)"}},
+		},
+	}
+}
+
+// commandOrderBugs lists bugs that let a client see a state that never existed, or its commands in another order.
+func commandOrderBugs() []plantedBug {
+	const sim = "./internal/sim"
+	return []plantedBug{
+		{
+			name: "a command's reads are not compared", breaks: "a command reads one committed version",
+			pkg: sim, test: "TestReadOfSeveralPagesSeesOneVersion",
+			file: "coordinator/message/snapshot.go",
+			old:  "if itemsDiffer || v.Own",
+			new:  "if (itemsDiffer && false) || v.Own",
+		},
+		{
+			name: "a command's place in a transaction is ignored", breaks: "a transaction across groups runs in order",
+			pkg: sim, test: "TestTransactionAcrossGroupsRunsInOrder",
+			file: "node/resp/transactions.go",
+			old:  "for n < most && isInLane(n) {",
+			new:  "for n < most {",
+		},
+		{
+			name: "a command's place in a pipeline is kept only per key", breaks: "a pipeline runs in order within a group",
+			pkg: sim, test: "TestPipelinedReadsOfGroupRunInOrder",
+			file: "node/resp/pipeline.go",
+			old:  "Name: string(names[0])}.Log()",
+			new:  "Name: string(names[0])}",
+		},
+	}
+}
