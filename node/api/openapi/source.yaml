@@ -184,7 +184,7 @@ paths:
       operationId: deleteCounter
       tags: [types]
       summary: Delete a counter
-      description: The delete is not atomic, so repeat it if it fails. Its default `timeout` is 60 seconds.
+      description: The delete is atomic only in a linearizable bucket. Repeat it if it fails. Its default `timeout` is 60 seconds.
       role: write
       parameters: [*common, *writeID]
       responses: {"200": {description: The data is deleted., headers: [X-Starling-Write-Id, X-Starling-Expires], json: Removal}}
