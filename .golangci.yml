@@ -129,6 +129,10 @@ linters:
         text: (Close|Shutdown)`? is not checked
       - path: ^node/resp/
         linters: [goconst] # the table of commands reads best with its values in it
+      - path: ^chaos/replay/
+        linters: [goconst] # so do the templates of commands
+      - path: ^chaos/replay/.*_test
+        linters: [contextcheck] # a history that has begun must finish after the workers' context has ended
       - path: ^docs/examples/
         linters: [goconst] # each function of an example can be copied by itself
       - path: ^internal/cli/|^internal/devcluster/.*_test

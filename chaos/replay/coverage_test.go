@@ -1,6 +1,7 @@
 package replay
 
 import (
+	"maps"
 	"net/http"
 	"slices"
 	"strings"
@@ -29,10 +30,7 @@ var exemptRoutes = map[string]string{
 
 func TestEveryCommandHasAGenerator(t *testing.T) {
 	covered := CoveredNames()
-	var exempt []string
-	for _, names := range exemptCommands {
-		exempt = append(exempt, strings.Fields(names)...)
-	}
+	exempt := strings.Fields(strings.Join(slices.Collect(maps.Values(exemptCommands)), " "))
 	check := func(name string, spec table.Spec) {
 		name = strings.ToUpper(name)
 		isExempt := slices.Contains(exempt, strings.Fields(name)[0]) || spec.Name == "help"

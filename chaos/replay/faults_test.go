@@ -171,7 +171,8 @@ func (r *run) listReplicas(keys Keys) []*clustertest.Node {
 func (r *run) prepareHistories(database int) (histories []*History, replicas []*clustertest.Node) {
 	for len(histories) < 2*len(families) {
 		keys := r.pickKeys()
-		if keys.Database != database || keys.Siblings || keys.Scope != OneGroup || (histories != nil && !sharePartition(keys, histories[0].Keys)) {
+		fits := keys.Database == database && !keys.Siblings && keys.Scope == OneGroup
+		if !fits || (histories != nil && !sharePartition(keys, histories[0].Keys)) {
 			continue
 		}
 		// Half of the histories have a single key, which takes other paths than two keys do.

@@ -190,7 +190,7 @@ func decodeResponse(c command, status int, body []byte) (linear.Reply, linear.Ou
 	case status != http.StatusOK || c.name == "POST /expire/":
 		texts = []string{strconv.Itoa(status)}
 	case r.Next != "":
-		texts = append(texts, morePages)
+		texts = slices.Concat(texts, []string{morePages})
 	}
 	return linear.Reply{Kind: linear.Bulk, Text: strings.Join(texts, " ")}, linear.OK
 }

@@ -22,12 +22,13 @@ import (
 
 var (
 	duration      = flag.Duration("replay.for", 50*time.Second, "how long to inject faults")
-	source        = flag.String("replay.source", "../..", "the source tree of the server")
+	source        = flag.String("replay.source", ownSource, "the source tree of the server")
 	onlyFaults    = flag.String("replay.faults", "", "the faults to inject, separated by commas; all by default")
 	maxViolations = flag.Int("replay.violations", 5, "stop after this many violations")
 )
 
 const (
+	ownSource         = "../.."
 	nodeCount         = 5
 	partitionBits     = 4
 	workerCount       = 4 // histories that run concurrently
@@ -113,8 +114,10 @@ func startRun(t *testing.T) *run {
 		faults: map[string]int{}, weights: map[string]int{}, results: map[linear.Result]int{}, succeeded: map[string]bool{},
 	}
 	texts, err := ShrinkConstants(*source)
-	if err != nil {
+	if err != nil && *source == ownSource {
 		t.Fatal(err)
+	} else if err != nil {
+		t.Log(err) // another release has other constants
 	}
 	if clustertest.Binary, err = rig.Build(t.Context(), *source, t.TempDir(), texts); err != nil {
 		t.Fatal(err)

@@ -1,6 +1,7 @@
 package replay
 
 import (
+	"errors"
 	"fmt"
 	"go/ast"
 	"go/parser"
@@ -36,7 +37,7 @@ var smallConstants = map[string]map[string]string{
 }
 
 // ShrinkConstants returns new texts, by absolute path, for the files under root that declare the server's page, chunk and
-// batch sizes. It fails if one of the constants no longer exists.
+// batch sizes. If some constants do not exist, it returns an error together with the texts for the others.
 func ShrinkConstants(root string) (map[string][]byte, error) {
 	root, err := filepath.Abs(root)
 	if err != nil {
@@ -45,12 +46,10 @@ func ShrinkConstants(root string) (map[string][]byte, error) {
 	texts := map[string][]byte{}
 	for dir, values := range smallConstants {
 		for name, value := range values {
-			if err := replaceConstant(texts, filepath.Join(root, dir), name, value); err != nil {
-				return nil, err
-			}
+			err = errors.Join(err, replaceConstant(texts, filepath.Join(root, dir), name, value))
 		}
 	}
-	return texts, nil
+	return texts, err
 }
 
 // replaceConstant changes a constant of the package in dir. texts holds the files that have been changed so far.

@@ -70,8 +70,8 @@ var families = []family{
 		reads: `LLEN $key; LRANGE $key $range; LINDEX $key 0|-1|$count; LPOS $key $member |RANK,-1 |COUNT,0`,
 		writes: `LPUSH $key $value|$values; RPUSH $key $value; LPUSHX $key $values; RPUSHX $key $value; LPOP $key |$count;
 			RPOP $key |$count; LSET $key 0|-1|$count $value; LINSERT $key BEFORE|AFTER $member $value; LREM $key 0|1|-2 $member;
-			LTRIM $key $range; LMOVE $key $other LEFT|RIGHT LEFT|RIGHT; RPOPLPUSH $key $other; LMPOP 2 $key $other LEFT|RIGHT |COUNT,$count;
-			BLPOP $key |$other 0.05; BRPOP $key |$other 0.05; BLMOVE $key $other LEFT|RIGHT LEFT|RIGHT 0.05; BRPOPLPUSH $key $other 0.05;
+			LTRIM $key $range; LMOVE $key $other LEFT|RIGHT RIGHT|LEFT; RPOPLPUSH $key $other; LMPOP 2 $key $other LEFT|RIGHT |COUNT,$count;
+			BLPOP $key |$other 0.05; BRPOP $key |$other 0.05; BLMOVE $key $other LEFT|RIGHT RIGHT|LEFT 0.05; BRPOPLPUSH $key $other 0.05;
 			BLMPOP 0.05 1 $key LEFT|RIGHT |COUNT,30`,
 	},
 	{
