@@ -76,6 +76,8 @@ func TestRegressionSeeds(t *testing.T) {
 
 // TestWatchedRegressionSeeds is like [TestRegressionSeeds], for seeds that were found with a watcher running.
 func TestWatchedRegressionSeeds(t *testing.T) {
+	// These plans expose their bugs only with the message delays of a later seed, which is this far from their own.
+	delayOffsets := map[uint64]uint64{1798428534003166: 1, 1798531862018414: 7}
 	for seed, why := range map[uint64]string{
 		1798416307000029: "coordinator: a retried script read its own change, which a repair had copied without the receipt",
 		1798417228001462: "sim: a rollback was detected late, so the only copy of a newer write waited in quarantine",
@@ -97,8 +99,10 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 		1798555579001694: "membership: only a new node knew of a withdrawn proposal, so it could never merge the members' view",
 		1798555579001737: "watch: all disks were lost, and the new sequence numbers were below the watcher's cursor",
 	} {
-		if r := Run(t, seed, plan.Config{Watched: true}); r.Failed() {
-			t.Errorf("%s\n%s", why, Explain(t, r))
+		p := plan.Draw(seed, plan.Config{Watched: true})
+		p.Seed += delayOffsets[seed]
+		if r := Execute(t, p); r.Failed() {
+			t.Errorf("plan of seed %d: %s\n%s", seed, why, Explain(t, r))
 		}
 	}
 }
