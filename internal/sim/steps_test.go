@@ -180,15 +180,18 @@ func TestNewSetDoesNotInheritExpiry(t *testing.T) {
 	})
 }
 
-// The script is stored after the expiry that it sets, because the round before it waits for two paused replicas.
+// The transaction is stored after the expiry that it sets, because another key's step waits for two paused replicas.
 func TestDelayedStepKeepsItsExpiry(t *testing.T) {
 	playStepScene(t, 2, func(s stepScene) {
-		s.expectReply(wholeDB, "INCR other", "1")
+		s.expectReply(wholeDB, "MSET other 0 hits 0", "OK")
+		s.wait(time.Second)
 		s.startFault(plan.Pause, s.owners[1], nil, 1500*time.Millisecond)
 		s.startFault(plan.Pause, s.owners[2], nil, 1500*time.Millisecond)
-		s.wait(30 * time.Millisecond)
-		s.expectReply(wholeDB, "EVAL redis.call('incr',KEYS[1])return(redis.call('pexpire',KEYS[1],1000)) 1 hits", "1")
-		s.wait(10 * time.Millisecond)
+		s.runClients(func() { s.send(0, wholeDB, "INCR other") }, func() {
+			time.Sleep(30 * time.Millisecond)
+			s.transact(0, wholeDB, "INCR hits", "PEXPIRE hits 1000")
+		})
+		s.wait(2 * time.Second)
 		s.expectReply(wholeDB, "TTL hits", "-2")
 	})
 }
