@@ -268,6 +268,9 @@ func (t *Txn) mutateAtHome(ctx context.Context, ops []message.Op, expiry int64) 
 	if err := t.validateOps(t.Key, ops); err != nil {
 		return err
 	}
+	if err := t.verifyKeys(ctx); err != nil { // a transaction may have watched other keys of the group
+		return err
+	}
 	return t.storeAtHome(ctx, message.Put{Ops: ops, ReadSet: &message.ReadSet{Expiry: expiry}}, nil)
 }
 
