@@ -18,7 +18,7 @@ func (buf *WriteBuffer) Query(ctx context.Context, q coordinator.Query) (got coo
 	if err = buf.loadItems(ctx, q.Items); err != nil {
 		return got, err
 	}
-	got.Own, got.Expiry = buf.own.toEntry(""), buf.own.current.End()
+	got.Own, got.Expiry, got.IsExemptFromTTL = buf.own.toEntry(""), buf.own.current.End(), buf.isExemptFromTTL()
 	buf.usedOpenState = buf.usedOpenState || len(q.Items)+len(q.Ranges) == 0
 	for _, at := range q.Items {
 		i, err := buf.loadItem(ctx, at)

@@ -112,6 +112,11 @@ func (buf *WriteBuffer) applyOp(it *item, op *kv.Op) (kv.OpDone, error) {
 	if buf.isRedundantAdd(it, op) {
 		return kv.OpDone{Was: true}, nil
 	}
+	// The buffer's records hold no expired data, so a value that has expired already is a removal.
+	isExpired := op.Verb == kv.VerbSet && op.Ends != 0 && kv.Instant(op.Ends) <= buf.author.Stamp
+	if isExpired && (!op.Exclusive || !it.exists()) {
+		op = &kv.Op{Verb: kv.VerbRemove}
+	}
 	next, done, err := buf.author.Apply(buf.key, op, it.current)
 	if err != nil {
 		return done, err
@@ -147,6 +152,8 @@ func (buf *WriteBuffer) foldOp(it *item, op *kv.Op, done kv.OpDone) {
 		if it == &buf.own {
 			buf.expiryOp = kv.Op{}
 		}
+	case buf.author.Home && buf.siblings == 0:
+		buf.foldSum(it, op, done.Number)
 	case merged.Verb == 0 || merged.Verb == kv.VerbAdd:
 		*merged = kv.Op{Verb: kv.VerbAdd, Item: op.Item, NameTail: op.NameTail, Amount: merged.Amount.Plus(op.Amount)}
 	// The item was overwritten or removed earlier in this transaction, so write the resulting number instead
@@ -154,6 +161,27 @@ func (buf *WriteBuffer) foldOp(it *item, op *kv.Op, done kv.OpDone) {
 	default:
 		merged.Verb, merged.NameTail, merged.Value = kv.VerbSet, op.NameTail, []byte(done.Number.String())
 	}
+}
+
+// foldSum buffers the result of an increment as a new value, which is exact at the key's only writer. If the commit
+// repeated the increments, it would round differently, and would apply them before any change of the expiry.
+func (buf *WriteBuffer) foldSum(it *item, op *kv.Op, sum kv.Number) {
+	last, _ := it.current.Latest(0)
+	it.op = kv.Op{
+		Verb: kv.VerbSet, Item: op.Item, NameTail: op.NameTail,
+		Value: []byte(sum.String()), ContentType: last.Value.ContentType, Meta: last.Value.Meta,
+	}
+	if it != &buf.own {
+		return
+	}
+	if it.op.Ends, buf.expiryOp = it.current.End(), (kv.Op{}); buf.isExemptFromTTL() {
+		buf.expiryOp = kv.Op{Verb: kv.VerbExpire}
+	}
+}
+
+// isExemptFromTTL reports whether the key's bucket has a default TTL, which a client has turned off for this key.
+func (buf *WriteBuffer) isExemptFromTTL() bool {
+	return buf.author.TTL != 0 && buf.own.current.Told() != 0 && buf.own.current.End() == 0
 }
 
 // isRedundantAdd reports whether op can be skipped because it adds a member that the set already has. That is

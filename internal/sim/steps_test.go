@@ -14,6 +14,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/linear"
 	"github.com/starling-kv/starling/internal/sim/plan"
 	"github.com/starling-kv/starling/kv"
@@ -243,5 +244,63 @@ func TestPipelinedReadsOfGroupRunInOrder(t *testing.T) {
 				}
 			}
 		})
+	})
+}
+
+// The returning home has an old copy of the watched key, and the transaction writes only the group's own key.
+func TestWatchNoticesWriteThatHomeMissed(t *testing.T) {
+	playStepScene(t, 4, func(s stepScene) {
+		s.expectReply(wholeDB, "SET watched old", "OK")
+		s.wait(time.Second)
+		conn, _ := s.owners[1].process.redis.listener.dial()
+		defer conn.Close()
+		call := func(args ...string) (reply []string) {
+			s.runClients(func() { reply, _ = linear.NewConn(conn).Call(args...) })
+			return reply
+		}
+		call("SELECT", strconv.Itoa(wholeDB))
+		call("WATCH", "watched")
+		call("MULTI")
+		call("SET", kv.Key{Bucket: s.databases[wholeDB]}.Log().Name, "1")
+		rejoin := s.startFault(plan.Isolate, s.owners[0], nil, time.Hour)
+		s.runClients(func() { s.send(2, wholeDB, "SET watched new") })
+		s.wait(time.Second)
+		rejoin()
+		if reply := call("EXEC"); !slices.Equal(reply, []string{"nil"}) {
+			s.t.Errorf("EXEC replied %q although the watched key has changed", reply)
+		}
+	})
+}
+
+// One of the keys expires in every millisecond, and so between any run of the command and its commit.
+func TestStepFinishesWhileItsKeysExpire(t *testing.T) {
+	playStepScene(t, 1, func(s stepScene) {
+		const script = "for i=1,500 do redis.call('set','k'..i,1,'px',100+i)end"
+		s.runClients(func() { _, _ = s.owners[0].process.redis.call(wholeDB, []string{"EVAL", script, "1", "k"}) })
+		s.wait(100 * time.Millisecond)
+		s.expectReply(wholeDB, "SET stays 1", "OK")
+		begun := s.sched.Now()
+		s.expectReply(wholeDB, "FLUSHDB", "OK")
+		if took := s.sched.Now() - begun; took > 200*time.Millisecond {
+			s.t.Errorf("FLUSHDB took %v", took)
+		}
+		s.expectReply(wholeDB, "DBSIZE", "0")
+	})
+}
+
+func TestUpdateKeepsKeyExemptFromDefaultTTL(t *testing.T) {
+	playStepScene(t, 1, func(s stepScene) {
+		s.runClients(func() {
+			change := bucket.Change{Policy: bucket.LWW, Properties: bucket.Properties{TTL: time.Hour}}
+			if _, err := s.owners[0].process.PutBucket(s.t.Context(), s.databases[wholeDB], change); err != nil {
+				s.t.Error(err)
+			}
+			s.send(0, wholeDB, "SET k 1")
+		})
+		s.expectReply(wholeDB, "PERSIST k", "1")
+		for _, commands := range [][]string{{"APPEND k 1"}, {"SET k 2 KEEPTTL"}, {"INCR k"}, {"RENAME k j", "RENAME j k"}} {
+			s.runClients(func() { s.transact(0, wholeDB, commands...) })
+			s.expectReply(wholeDB, "TTL k", "-1")
+		}
 	})
 }

@@ -21,7 +21,7 @@ import (
 // runDataCommand runs a command that reads or writes keys, and does not block.
 func (c *call) runDataCommand(cmd *command.Spec) error {
 	switch {
-	case cmd.Flags&(command.NoScript|command.Iterates) != 0 && !c.readsWatched(): // a script finds its home itself
+	case cmd.Flags&(command.NoScript|command.Iterates) != 0: // a script finds its home itself
 		return c.runHere(cmd, separateRequests)
 	case cmd.Flags&command.ScansKeys != 0:
 		return c.runOnDatabase(cmd)

@@ -264,7 +264,7 @@ const (
 	errOutsideWatchedGroup = proto.Error("ERR nothing was done: after WATCH, a transaction may use only the watched key or other " +
 		"keys in its group. Use a database from 8 on, whose keys are all one group (redis://HOST:PORT/8), " +
 		"or change other keys after EXEC")
-	errTransactionTooLarge = proto.Error("ERR nothing was done: after WATCH a transaction may change at most 16,384 items and 16 MiB")
+	errTransactionTooLarge = proto.Error("ERR nothing was done: after WATCH a transaction may change at most 16 MiB")
 )
 
 func handleWatch(c *call) error {

@@ -54,6 +54,9 @@ type QueryResult struct {
 	Pages  []EntryPage // one page for each requested range
 	Cutoff kv.HLC      // any data with an earlier write timestamp has expired
 	Kinds  []kv.ItemKind
+	// IsExemptFromTTL says that a client has turned the bucket's default TTL off for this key. Only a procedure's
+	// write buffer sets it.
+	IsExemptFromTTL bool
 
 	Counts    []KindCount       // sizes of the collections that the query counts, in the order of the request
 	Sums      []message.ItemSum // a checksum of each collection in Counts

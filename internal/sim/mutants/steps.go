@@ -50,6 +50,20 @@ func commandOrderBugs() []plantedBug {
 			new:  "if (itemsDiffer && false) || v.Own",
 		},
 		{
+			name: "a batch trusts its copy of a watched key", breaks: "EXEC fails if a watched key has changed",
+			pkg: sim, test: "TestWatchNoticesWriteThatHomeMissed",
+			file: "coordinator/internal/home/txn.go",
+			old:  "t.verifyKeys(ctx); err != nil { // a transaction",
+			new:  "ctx.Err(); err != nil { // a transaction",
+		},
+		{
+			name: "a batch runs again whenever a key expires", breaks: "a step judges expiries at its own time",
+			pkg: sim, test: "TestStepFinishesWhileItsKeysExpire",
+			file: "coordinator/internal/write/mutator.go",
+			old:  "		return m.now\n	}\n	return m.author.Stamp\n",
+			new:  "		return m.now\n	}\n	return m.now\n",
+		},
+		{
 			name: "a command's place in a transaction is ignored", breaks: "a transaction across groups runs in order",
 			pkg: sim, test: "TestTransactionAcrossGroupsRunsInOrder",
 			file: "node/resp/transactions.go",

@@ -116,7 +116,7 @@ func (c *Call) ReadContents(key kv.Key, from coordinator.Item, limit int) (ops [
 			return ops, next, err
 		}
 	}
-	if own.Expiry != 0 {
+	if own.Expiry != 0 || own.IsExemptFromTTL {
 		ops = append(ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: own.Expiry})
 	}
 	return ops, next, nil

@@ -62,5 +62,17 @@ func (c *Call) UpdateValue(key kv.Key, next func(old []byte) ([]byte, error)) ([
 		return value, err
 	}
 	_, err = c.Mutate(key, coordinator.PreconditionKind, coordinator.Op{Verb: coordinator.VerbSet, Value: value, Ends: old.Expiry})
-	return value, err
+	if err != nil {
+		return nil, err
+	}
+	return value, c.KeepExemption(key, &old)
+}
+
+// KeepExemption turns the bucket's default TTL off again after a write of the key's value, if it was off when the
+// command read the key. Every new value gets that TTL, even from a command that must keep the key's expiry.
+func (c *Call) KeepExemption(key kv.Key, old *coordinator.QueryResult) (err error) {
+	if old.IsExemptFromTTL {
+		_, err = c.Mutate(key, coordinator.PreconditionNone, coordinator.Op{Verb: coordinator.VerbExpire})
+	}
+	return err
 }

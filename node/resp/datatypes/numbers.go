@@ -97,7 +97,13 @@ func incrementText(c *command.Call, op coordinator.Op, notNumber error) (kv.Numb
 	plain := coordinator.Op{
 		Verb: coordinator.VerbSet, Item: op.Item, NameTail: op.NameTail, Value: []byte(kv.NumberOf(f).String()), Ends: old.Expiry,
 	}
-	if _, err := c.Apply(c.Key(1), plain); err != nil {
+	if op.Item.Kind != 0 { // only the key has an expiry
+		plain.Ends = 0
+	}
+	if _, err = c.Apply(c.Key(1), plain); err == nil {
+		err = c.KeepExemption(c.Key(1), &old)
+	}
+	if err != nil {
 		return kv.Number{}, err
 	}
 	return incrementNumber(c, op)

@@ -140,9 +140,10 @@ func handleSet(c *command.Call) error {
 	written := !s.present || old.Own.Exists || len(old.Kinds) > 0
 	if written {
 		op := coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(2), Ends: s.expiry, Exclusive: s.absent}
-		if written, err = c.ReplaceValue(c.Key(1), op); err != nil {
-			return err
-		}
+		written, err = c.ReplaceValue(c.Key(1), op)
+	}
+	if written && s.keepTTL {
+		err = c.KeepExemption(c.Key(1), &old)
 	}
 	switch {
 	case s.get:
@@ -152,7 +153,7 @@ func handleSet(c *command.Call) error {
 	default:
 		c.WriteNull()
 	}
-	return nil
+	return err
 }
 
 // readOldValue reads the key if an option of SET depends on its current state. For KEEPTTL it copies the

@@ -174,3 +174,29 @@ func TestTransactionListsKeysOfGroup(t *testing.T) {
 	c.expect(t, "EXEC", "[OK OK 1]")
 	c.expect(t, "FLUSHDB", "OK")
 }
+
+// A transaction combines its changes into one operation for each record. That must store what the commands would
+// store one by one. The test tries all short sequences of commands that affect a value or its expiry.
+func TestTransactionStoresSameAsSingleCommands(t *testing.T) {
+	skipIfShort(t)
+	commands := []string{
+		"SET k 1e20", "SET k 5 PXAT 1", "SET k 7 KEEPTTL", "INCRBYFLOAT k -1e20", "INCRBYFLOAT k 0.5", "DEL k", "LPOP k", "PERSIST k",
+		"EXPIREAT k 8000000000",
+	}
+	c, keys := connect(t), 0
+	run := func(lines ...string) string {
+		keys++
+		lines = slices.Concat([]string{"RPUSH k a", "EXPIREAT k 9000000000"}, lines, []string{"GET k", "EXPIRETIME k"})
+		for i, line := range lines {
+			lines[i] = c.doLine(strings.Replace(line, " k", fmt.Sprint(" combined", keys), 1))
+		}
+		return fmt.Sprint(lines[len(lines)-2:])
+	}
+	for i, n := 0, len(commands); i < n*n*n; i++ {
+		first, second, third := commands[i/n/n], commands[i/n%n], commands[i%n]
+		want := run(first, second, third)
+		if all, two := run("MULTI", first, second, third, "EXEC"), run(first, "MULTI", second, third, "EXEC"); all != want || two != want {
+			t.Fatalf("%s; %s; %s: transactions left %s and %s, want %s", first, second, third, all, two, want)
+		}
+	}
+}
