@@ -79,18 +79,23 @@ func (wr *Writer) AssignIf(ctx context.Context, pl quorum.Plan, in Request) (*Re
 	case !in.Condition.IsZero():
 		return wr.assignOnCondition(ctx, pl, in, q)
 	case in.policy != bucket.LWW || !in.Overwrite || in.Home != nil:
-		rep, err := wr.assignLocally(ctx, pl, in)
-		if errors.Is(err, errExpired) {
-			if err := wr.searchForRenewal(ctx, &in, &q); err != nil {
-				return nil, err
-			}
-		} else if !errors.Is(err, errUnseen) {
-			return rep, err
-		}
+		return wr.assignOrRead(ctx, pl, in, q)
 	}
-	// Three kinds of writes get here: last-write-wins overwrites, writes whose token covers versions that this
-	// node lacks, and writes to an expired key. All depend on versions that only other replicas may have so far,
-	// and need a later timestamp than those. So read the reachable replicas first.
+	// A last-write-wins overwrite needs a later timestamp than the versions that only other replicas have so far.
+	return wr.AssignAfterRead(ctx, pl, in, q.BestEffort())
+}
+
+// assignOrRead applies a put or delete to the local record. It first reads the reachable replicas only if the token
+// covers versions that this node lacks, or if the key has expired.
+func (wr *Writer) assignOrRead(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
+	rep, err := wr.assignLocally(ctx, pl, in)
+	if errors.Is(err, errExpired) {
+		if err := wr.searchForRenewal(ctx, &in, &q); err != nil {
+			return nil, err
+		}
+	} else if !errors.Is(err, errUnseen) {
+		return rep, err
+	}
 	return wr.AssignAfterRead(ctx, pl, in, q.BestEffort())
 }
 

@@ -84,7 +84,7 @@ func (in *Request) recordExpiry(base kv.Record, stamp kv.HLC) (kv.Record, error)
 	case in.renewalQuorums == nil:
 		return base, errExpired
 	case in.checkExpiryConfirmed() != nil, !hidesNothing && !in.PreRead.MayHaveItems():
-		return base, nil
+		return base, nil //nolint:nilerr // a put succeeds without recording the expiry
 	}
 	return kv.Author{Stamp: stamp, Siblings: in.policy == bucket.Siblings}.Lives(kv.Item{}, base), nil
 }
