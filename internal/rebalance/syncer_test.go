@@ -109,10 +109,11 @@ func TestSyncWithOverruledNode(t *testing.T) {
 	}
 	completed := layoutState{view: must(RetireOlder(adopted))}
 	midway := must(withSuccessor(adopted))
+	withdrawnMidway := layoutState{view: must(adopted.Withdraw(midway.Newest()))}
 	for name, tc := range map[string]struct{ winner, loser layoutState }{
 		"the change is complete":       {completed, outsider},
 		"the next change has begun":    {member, outsider},
-		"the loser uses two layouts":   {layoutState{view: must(RetireOlder(midway))}, layoutState{view: must(adopted.Withdraw(midway.Newest()))}},
+		"the loser uses two layouts":   {layoutState{view: must(RetireOlder(midway))}, withdrawnMidway},
 		"the loser is merely outdated": {completed, layoutState{view: adopted}},
 	} {
 		for _, pair := range [][2]layoutState{{tc.winner, tc.loser}, {tc.loser, tc.winner}} {

@@ -25,8 +25,8 @@ func repairBugs() []plantedBug {
 		{
 			name: "a replaced data directory is accepted", breaks: "a replaced directory never rejoins",
 			file: "internal/recovery/generation.go",
-			old:  "	return gen < tr.generations[id]",
-			new:  "	return gen < tr.generations[id] && false",
+			old:  "	return gen < max(tr.generations[id], tr.greeted[id])",
+			new:  "	return gen < max(tr.generations[id], tr.greeted[id]) && false",
 		},
 		{
 			name: "a node starts without registering", breaks: "a rolled-back disk is detected before the node serves",
