@@ -34,6 +34,8 @@ type KeyBatch struct {
 	Kinds uint8 `json:"kinds"`
 	// Expires is when the key expires, in Unix milliseconds, or 0 if it does not.
 	Expires int64 `json:"expires,omitempty"`
+	// NeverExpires says that a client had turned the expiry off, so that the bucket's default TTL does not apply.
+	NeverExpires bool `json:"never_expires,omitempty"`
 	// A long list or stream is split across several KeyBatch values. ListBegun is set in all but the first of
 	// them, and ListUnfinished in all but the last.
 	ListBegun      bool `json:"chain_begun,omitempty"`
@@ -64,6 +66,7 @@ func SplitKey(records []Record, now kv.HLC) (batches []KeyBatch, expired int) {
 		if since = own.Over(now); kv.Instant(own.End()) > since {
 			whole.Expires = own.End()
 		}
+		whole.NeverExpires = own.Told() != 0 && own.End() == 0
 	}
 	all := len(records)
 	records = slices.DeleteFunc(records, func(r Record) bool {

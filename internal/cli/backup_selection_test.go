@@ -231,3 +231,25 @@ func TestRestoreIntoRenamedDatabase(t *testing.T) {
 		checkKeys("saved")
 	}
 }
+
+func TestRestoreKeepsExemptionFromDefaultTTL(t *testing.T) {
+	t.Parallel()
+	c := startBackupCluster(t, node.RepairOptions{})
+	keys := []string{"string", "hash", "list"}
+	c.do("DBSIZE") // creates the buckets
+	c.run("bucket", "set", "redis-8~one", "--ttl=1h")
+	c.do("SET", "string", "v")
+	c.do("HSET", "hash", "f", "v")
+	c.do("RPUSH", "list", "x")
+	for _, key := range keys {
+		c.do("PERSIST", key)
+	}
+	c.run("backup", "create", c.repository)
+	c.do("FLUSHDB")
+	c.restore("--deleted", "--database=8")
+	for _, key := range keys {
+		if ttl, err := c.redis[1].Do(t.Context(), "TTL", key).Int(); ttl != -1 {
+			t.Errorf("the restored %s has the TTL %d (%v), want none", key, ttl, err)
+		}
+	}
+}

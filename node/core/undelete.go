@@ -251,7 +251,7 @@ func (u *keyUndelete) restoreChain(ctx context.Context) error {
 	if len(positions) == 0 {
 		return nil
 	}
-	fill := resp.Fill{Expires: u.batch.Expires, Begun: u.batch.ListBegun, Unfinished: u.batch.ListUnfinished}
+	fill := resp.Fill{Expires: u.batch.Expires, NeverExpires: u.isExempt(), Begun: u.batch.ListBegun, Unfinished: u.batch.ListUnfinished}
 	for _, i := range positions {
 		fill.Items = append(fill.Items, itemOp(&u.records[i]))
 	}
@@ -351,6 +351,7 @@ func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.BackupRecord) (
 	}
 	for _, v := range missing {
 		put := coordinator.Put{Options: u.options, Key: u.key, Value: valueBytes(l, v), ContentType: v.Value.ContentType, Meta: v.Value.Meta}
+		put.NoDefaultTTL = u.isExempt()
 		// The TTL applies to the whole key, so restore it only if the key has no collection items that would
 		// expire too.
 		if v.Value.Expires != 0 && !u.holdsItems() {
@@ -377,11 +378,26 @@ func (u *keyUndelete) restoreOnlyValue(ctx context.Context, l *admin.BackupRecor
 		}
 		op.Ends, premise = got.Expiry, coordinator.PreconditionNone
 	}
-	_, err := u.coordinator.Mutate(ctx, coordinator.Mutation{Options: u.options, Key: u.key, Ops: []coordinator.Op{op}, Precondition: premise})
+	m := coordinator.Mutation{Options: u.options, Key: u.key, Ops: []coordinator.Op{op}, Precondition: premise, NoDefaultTTL: u.isExempt()}
+	// Later updates keep the exemption only if it is stored. A very large value must be a mutation's only operation,
+	// and so must an exclusive write without a home, which may be withdrawn.
+	if b, _ := u.coordinator.BucketOf(u.key); b.HasHomes && u.isExempt() && op.Ends == 0 && op.Size() <= coordinator.MaxMutationBytes {
+		m.Ops = append(m.Ops, coordinator.Op{Verb: coordinator.VerbExpire})
+	}
+	_, err := u.coordinator.Mutate(ctx, m)
 	if wasRefused(err, kv.CodePrecondition) {
 		return admin.RestoreSuperseded, nil
 	}
 	return admin.RestoreMerged, err
+}
+
+// isExempt reports whether the key was exempt from the default TTL of the bucket to which it returns.
+func (u *keyUndelete) isExempt() bool { return u.batch.NeverExpires && !u.records[0].Moved }
+
+// restoresExpiry reports whether the key is absent, and had an expiry or was exempt from one. A key that exists keeps
+// its current expiry.
+func (u *keyUndelete) restoresExpiry() bool {
+	return len(u.kinds) == 0 && (u.batch.Expires != 0 || u.isExempt())
 }
 
 func (u *keyUndelete) holdsItems() bool {
@@ -413,7 +429,7 @@ func (u *keyUndelete) restoreItems(ctx context.Context, positions []int) error {
 		if len(u.kinds) == 0 || slices.Contains(u.kinds, kind) {
 			edit.Precondition = coordinator.PreconditionKind
 		}
-		if len(u.kinds) == 0 && u.batch.Expires != 0 { // no kinds means that the key is absent; only then restore its expiry too
+		if u.restoresExpiry() {
 			edit.Ops = append(edit.Ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: u.batch.Expires})
 		}
 		switch err = u.mutate(ctx, edit); {

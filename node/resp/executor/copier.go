@@ -74,6 +74,8 @@ const UnfinishedCopy = unfinishedType
 type Fill struct {
 	Items   []coordinator.Op
 	Expires int64 // expiry of the key in Unix milliseconds; 0 means never
+	// NeverExpires exempts the key from its bucket's default TTL.
+	NeverExpires bool
 	// Begun means that an earlier call wrote items of the key. Unfinished means that a later call will write
 	// more.
 	Begun, Unfinished bool
@@ -93,7 +95,7 @@ func (c Copier) Fill(ctx context.Context, key kv.Key, f Fill) (wrote bool, err e
 			some = append(some, coordinator.Op{Verb: coordinator.VerbSet, ContentType: unfinishedType})
 		} else {
 			some = append(some, coordinator.Op{Verb: coordinator.VerbRemove})
-			if f.Expires != 0 {
+			if f.Expires != 0 || f.NeverExpires {
 				some = append(some, coordinator.Op{Verb: coordinator.VerbExpire, Ends: f.Expires})
 			}
 		}
