@@ -268,7 +268,7 @@ func (l *redisWorkload) beginRandom(o *redisObject, h *host) *linear.Operation {
 // beginCommand adds a command to the history of an object. The caller must hold l.mu, and must pass the
 // result to executeCommand.
 func (l *redisWorkload) beginCommand(o *redisObject, h *host, c linear.Command) *linear.Operation {
-	op := &linear.Operation{Command: c, Node: h.index + 1, Begin: l.t.now(), Weak: o.database == ungroupedDatabase && c.Args[0] == "GET"}
+	op := &linear.Operation{Command: c, Node: h.index + 1, Begin: l.t.now()}
 	o.history, o.running = append(o.history, op), append(o.running, h)
 	return op
 }

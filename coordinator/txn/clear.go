@@ -53,17 +53,26 @@ func (buf *WriteBuffer) Clear(ctx context.Context, m coordinator.Mutation, kinds
 		return 0, err
 	}
 	*buf.tombstoneBytes += size
+	return buf.clearByTombstones(ctx, kinds, items)
+}
+
+// clearByTombstones removes the given items, which are all those of the given kinds, and the value if kinds names it.
+func (buf *WriteBuffer) clearByTombstones(ctx context.Context, kinds []kv.ItemKind, items []kv.Item) (removed int, err error) {
 	for _, at := range items {
 		if _, err := buf.applyOp(buf.kinds[at.Kind].known[at.Name], &kv.Op{Verb: kv.VerbRemove, Item: at}); err != nil {
 			return 0, err
 		}
 	}
-	if removed = len(items); slices.Contains(kinds, 0) && buf.hasValue() {
-		if _, err := buf.applyOp(&buf.own, &kv.Op{Verb: kv.VerbRemove}); err != nil {
+	removed = len(items)
+	// The tombstone of a deleted key also ends its exemption from the bucket's default TTL.
+	if hadValue := buf.hasValue(); slices.Contains(kinds, 0) && (hadValue || (len(kinds) > 1 && buf.isExemptFromTTL())) {
+		if _, err := buf.applyOp(&buf.own, &kv.Op{Verb: kv.VerbRemove, Force: true}); err != nil {
 			return 0, err
 		}
 		buf.own.op.Force = true // the buffer does not hold an older sibling that has outlived the latest value
-		removed++
+		if hadValue {
+			removed++
+		}
 	}
 	return removed, buf.clearExpiryIfEmpty(ctx)
 }

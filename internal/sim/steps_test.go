@@ -112,6 +112,15 @@ func (s stepScene) expectReply(database int, command, want string) {
 	}
 }
 
+func (s stepScene) setProperties(p bucket.Properties) {
+	s.runClients(func() {
+		change := bucket.Change{Policy: bucket.LWW, Properties: p}
+		if _, err := s.owners[0].process.PutBucket(s.t.Context(), s.databases[wholeDB], change); err != nil {
+			s.t.Error(err)
+		}
+	})
+}
+
 func numberWords(format string, n int) string {
 	var all strings.Builder
 	for i := range n {
@@ -290,17 +299,40 @@ func TestStepFinishesWhileItsKeysExpire(t *testing.T) {
 
 func TestUpdateKeepsKeyExemptFromDefaultTTL(t *testing.T) {
 	playStepScene(t, 1, func(s stepScene) {
-		s.runClients(func() {
-			change := bucket.Change{Policy: bucket.LWW, Properties: bucket.Properties{TTL: time.Hour}}
-			if _, err := s.owners[0].process.PutBucket(s.t.Context(), s.databases[wholeDB], change); err != nil {
-				s.t.Error(err)
-			}
-			s.send(0, wholeDB, "SET k 1")
-		})
+		s.setProperties(bucket.Properties{TTL: time.Hour})
+		s.expectReply(wholeDB, "SET k 1", "OK")
 		s.expectReply(wholeDB, "PERSIST k", "1")
 		for _, commands := range [][]string{{"APPEND k 1"}, {"SET k 2 KEEPTTL"}, {"INCR k"}, {"RENAME k j", "RENAME j k"}} {
 			s.runClients(func() { s.transact(0, wholeDB, commands...) })
 			s.expectReply(wholeDB, "TTL k", "-1")
 		}
+		s.runClients(func() { s.send(0, wholeDB, "HSET h f 1", "PERSIST h") })
+		s.expectReply(wholeDB, "DEL h", "1")
+		s.expectReply(wholeDB, "HSET h f 1", "1")
+		s.expectReply(wholeDB, "TTL h", "3600")
+	})
+}
+
+// A transaction that is told "too large" runs its commands separately, or a second time if it was a retry.
+func TestRefusalReachesOnlyItsOwnRequest(t *testing.T) {
+	playStepScene(t, 2, func(s stepScene) {
+		s.setProperties(bucket.Properties{MaxValue: 100})
+		increment := func() {
+			for range 10 {
+				if a, b, _ := strings.Cut(s.transact(1, wholeDB, "INCR a", "INCR b"), " "); a != b {
+					s.t.Errorf("a transaction saw %s and %s", a, b)
+				}
+				s.send(1, wholeDB, "MGET a b")
+			}
+		}
+		s.runClients(increment, increment, increment, func() {
+			for range 20 {
+				reply, _ := s.owners[2].process.redis.call(wholeDB, []string{"MSET", "x", "1", "y", strings.Repeat("v", 200)})
+				if !linear.IsError(reply) {
+					s.t.Errorf("a value above max_value got the reply %q", reply)
+				}
+			}
+		})
+		s.expectReply(wholeDB, "MGET a b x", "30 30 nil")
 	})
 }

@@ -73,7 +73,7 @@ func (c *call) runOnKey(cmd *command.Spec, name []byte) error {
 		return errCommandTooLarge
 	}
 	err := c.ForwardToHome(key)
-	if proto.HasCode(err, kv.CodeTooLarge) && datatypes.IsRangeRemoval(cmd) {
+	if command.IsTooLarge(err) && datatypes.IsRangeRemoval(cmd) {
 		return c.explainPartialFailure(c.removeRangeInSteps(key))
 	}
 	return err

@@ -216,7 +216,7 @@ const errSkipped = proto.Error("TRYAGAIN command skipped: an earlier command of 
 // skipAfter makes a command of a transaction fail if it could take effect before an earlier one.
 func (c *call) skipAfter(previous *call) {
 	e, ours := errors.AsType[*kv.Error](previous.err)
-	isInDoubt := ours && e.Outcome == kv.Unknown && !slices.Contains(executor.RequestErrorCodes, e.Code)
+	isInDoubt := ours && e.Outcome == kv.Unknown && e.Code != kv.CodeWrongKind
 	if isInDoubt || errors.Is(previous.err, errSkipped) {
 		c.err = errSkipped
 	}

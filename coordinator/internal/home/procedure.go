@@ -184,6 +184,7 @@ type queuedProcedure struct {
 
 	since   kv.WriteID // the sender has finished all its requests with IDs lower than since, and will not retry them
 	isRetry bool
+	isAlone bool // a batch with this request was refused, so it must run without others
 	mode    message.RunMode
 	next    chan struct{} // closed when the reply is ready, or when it is this request's turn to run the key's queue
 	done    bool
@@ -247,7 +248,7 @@ func (qs *procedureQueues) takeBatch(first *queuedProcedure, more int) (batch []
 		// Never batch two requests with the same id. The retry must run later, to find the original's stored
 		// reply.
 		same := func(o *queuedProcedure) bool { return !q.ID.IsZero() && o.ID == q.ID }
-		if len(batch) < more && q.Options == first.Options && !same(first) && !slices.ContainsFunc(batch, same) {
+		if len(batch) < more && !first.isAlone && !q.isAlone && q.Options == first.Options && !same(first) && !slices.ContainsFunc(batch, same) {
 			batch = append(batch, q)
 		} else {
 			rest = append(rest, q)
@@ -307,13 +308,22 @@ func (sq *Sequencer) runBatch(pl quorum.Plan, first *queuedProcedure, b bucket.E
 	ctx, cancel := sq.WithTimeout(sq.Lifetime, sq.Defaults.Timeout)
 	defer cancel()
 	all := []*queuedProcedure{first}
-	err := sq.runAsHome(ctx, pl, first.Key, true, func(hr *homeRequest) error {
+	run := func(hr *homeRequest) error {
 		if len(all) == 1 {
 			all = append(all, sq.homes.procedures.takeBatch(first, maxBatch-1)...)
 		}
 		return hr.runProcedures(ctx, all, b)
-	})
+	}
+	err := sq.runAsHome(ctx, pl, first.Key, true, run)
 	var unfinished []*queuedProcedure
+	// A refusal, such as "too large", is the fault of one request. The senders of the others would take it for their own.
+	if len(all) > 1 && blamesRequest(err) {
+		for _, q := range all {
+			q.done, q.isAlone = false, true
+		}
+		all, unfinished = all[:1:1], all[1:]
+		err = sq.runAsHome(ctx, pl, first.Key, true, run)
+	}
 	for _, q := range all {
 		switch {
 		case err != nil:
@@ -327,6 +337,12 @@ func (sq *Sequencer) runBatch(pl quorum.Plan, first *queuedProcedure, b bucket.E
 		}
 	}
 	sq.homes.procedures.handOver(first.Key, unfinished)
+}
+
+// blamesRequest reports whether a step was refused because of what it tried to write.
+func blamesRequest(err error) bool {
+	e, isKV := errors.AsType[*kv.Error](err)
+	return isKV && message.IsRefusal(e) && e.Code != kv.CodeTimeout
 }
 
 // runProcedures runs the first of the queued scripts or commands, and as many of the others as fit into the

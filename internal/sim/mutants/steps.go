@@ -57,6 +57,13 @@ func commandOrderBugs() []plantedBug {
 			new:  "ctx.Err(); err != nil { // a transaction",
 		},
 		{
+			name: "a batch shares one request's refusal", breaks: "a transaction is atomic, and runs once",
+			pkg: sim, test: "TestRefusalReachesOnlyItsOwnRequest",
+			file: "coordinator/internal/home/procedure.go",
+			old:  "if len(all) > 1 && blamesRequest(err) {",
+			new:  "if false {",
+		},
+		{
 			name: "a batch runs again whenever a key expires", breaks: "a step judges expiries at its own time",
 			pkg: sim, test: "TestStepFinishesWhileItsKeysExpire",
 			file: "coordinator/internal/write/mutator.go",

@@ -2,6 +2,7 @@ package command
 
 import (
 	"bytes"
+	"errors"
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
@@ -39,9 +40,10 @@ func (c *Call) ReplaceValue(key kv.Key, op coordinator.Op) (bool, error) {
 }
 
 // IsTooLarge reports whether a command, script or transaction was refused because its changes do not fit into
-// one atomic write.
+// one atomic write. It is false if an earlier attempt may have been applied, because callers go on in smaller steps.
 func IsTooLarge(err error) bool {
-	return proto.HasCode(err, kv.CodeBadRequest) || proto.HasCode(err, kv.CodeTooLarge)
+	e, ok := errors.AsType[*kv.Error](err)
+	return ok && e.Outcome != kv.Unknown && (e.Code == kv.CodeBadRequest || e.Code == kv.CodeTooLarge)
 }
 
 // DeleteKey removes all data of a key, and reports whether the key existed.

@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
@@ -91,7 +92,7 @@ func (c Collections) hasHomes(key kv.Key) bool {
 // the same step.
 func (c Collections) Clear(ctx context.Context, m coordinator.Mutation, kinds ...kv.ItemKind) (removed int, err error) {
 	if c.hasHomes(m.Key) {
-		if removed, err = c.clearAtHome(ctx, m, kinds); !errors.Is(err, errOldHome) && !proto.HasCode(err, kv.CodeTooLarge) {
+		if removed, err = c.clearAtHome(ctx, m, kinds); !errors.Is(err, errOldHome) && !command.IsTooLarge(err) {
 			return removed, err
 		}
 	}
