@@ -29,6 +29,7 @@ type fault struct {
 var faults = []fault{
 	{"collect", (*run).collectGarbage},
 	{"stall", (*run).stallFollowers},
+	{"renew", (*run).stallRenewals},
 	{"orphan", (*run).orphanWrites},
 	{"change-n", (*run).changeN},
 	{"kill", (*run).killOne},
@@ -236,6 +237,27 @@ func (r *run) stallFollowers() bool {
 	for _, h := range histories {
 		requests.Go(func() { r.change(h, replicas[0], "PEXPIRE $key $short") })
 		r.wait(20 * time.Millisecond)
+	}
+	r.wait(maxShortTTL)
+	r.resume(replicas[1:]...)
+	requests.Wait()
+	r.parkAll(histories)
+	return true
+}
+
+// stallRenewals keeps a home from committing the renewals of keys until their old TTLs have run out, and reads the keys
+// at that moment. A key that a client has seen expire must not come back.
+func (r *run) stallRenewals() bool {
+	histories, replicas := r.prepareHistories(8 * (r.faults["renew"] % 2))
+	forEach(histories, func(h *History) { r.change(h, replicas[0], "EXPIRE $key $onesecond") })
+	r.wait(100 * time.Millisecond)
+	var requests sync.WaitGroup
+	r.pause(replicas[1:]...)
+	for _, h := range histories {
+		requests.Go(func() {
+			r.withClient(replicas[0], func(ctx context.Context, c *Client) { h.Write(ctx, c, "EXPIRE $key $long") })
+		})
+		requests.Go(func() { r.withClient(replicas[1], func(ctx context.Context, c *Client) { h.Read(ctx, c) }) })
 	}
 	r.wait(maxShortTTL)
 	r.resume(replicas[1:]...)

@@ -138,7 +138,7 @@ func (g *generator) expand(t template, key string) command {
 func (g *generator) expandWord(c *command, word, key string) (args, model []string) {
 	switch word {
 	case "":
-	case "$seconds", "$millis", "$long", "$short", "$atseconds", "$atmillis":
+	case "$seconds", "$millis", "$long", "$short", "$onesecond", "$atseconds", "$atmillis":
 		var sent, replayed int64
 		c.ttl, sent, replayed = g.newTTL(word)
 		return []string{strconv.FormatInt(sent, 10)}, []string{strconv.FormatInt(replayed, 10)}
@@ -242,7 +242,7 @@ func (g *generator) newTTL(word string) (t ttl, sent, replayed int64) {
 		t.at = time.Now().Add(t.duration).Truncate(unit)
 		return t, t.at.UnixNano() / int64(unit), t.at.UnixNano() / int64(unit)
 	}
-	if word == "$short" || (word != "$long" && g.shortTTLs && g.rng.IntN(4) > 0) {
+	if word == "$short" || word == "$onesecond" || (word != "$long" && g.shortTTLs && g.rng.IntN(4) > 0) {
 		t = ttl{number: g.ttls, duration: max(unit, maxShortTTL/pick(g.rng, []time.Duration{1, 10, 30, 100, 500}))}
 	}
 	return t, int64(t.duration / unit), int64(time.Duration(t.number) * ttlUnit / unit)
