@@ -116,7 +116,7 @@ var layers = []layer{
 	{path: "chaos", rank: 150},
 	{path: "docs/examples", rank: 150},
 	{path: "internal/typecheck", rank: 150, only: []string{}},
-	{path: "internal/layers", rank: 150, only: []string{}},
+	{path: "internal/layers", rank: 150, only: []string{"kv"}},
 }
 
 // allowedPeers lists the imports that are allowed between layers of the same rank.

@@ -108,6 +108,7 @@ func TestReplyOutlivesItsSendersDisk(t *testing.T) {
 	const short = 100 * time.Millisecond
 	repairs := core.RepairOptions{ReapEvery: short, Reap: reap.Rules{After: short, IDMemory: short}}
 	directScene(t, 4, repairs, func(t *testing.T, w *world, d director) {
+		t.Helper()
 		key, garbage := w.key(0), w.key(1)
 		partition := w.view.Partition(key.Hash())
 		for k := 2; w.view.Partition(garbage.Hash()) != partition; k++ {

@@ -24,6 +24,7 @@ func (d director) forgetReplacement() *machine {
 // connects to it first. That process must give way when the replacement connects.
 func TestForgottenReplacementPrevails(t *testing.T) {
 	directScene(t, 2, core.RepairOptions{}, func(t *testing.T, w *world, d director) {
+		t.Helper()
 		node := d.forgetReplacement()
 		old := node.replaced
 		w.restartMachine(old)
@@ -43,6 +44,7 @@ func TestForgottenReplacementPrevails(t *testing.T) {
 // A second process is started by mistake, with an empty directory and the ID of a running member. The member must stay.
 func TestEmptyDirectoryDisplacesNoRunningMember(t *testing.T) {
 	directScene(t, 3, core.RepairOptions{}, func(t *testing.T, w *world, d director) {
+		t.Helper()
 		member, second := w.machines[0], newMachine(w, 0)
 		w.wait(time.Second)
 		second.name, second.starts, second.newDirectory = "second", 1000, true

@@ -34,11 +34,11 @@ func playResizeScene(t *testing.T, nodes, database int, play func(*resizeScene))
 	})
 }
 
-func (s *resizeScene) setN(n int) {
+func (s *resizeScene) raiseN() {
 	s.t.Helper()
 	s.wait(time.Second)
 	s.mustRun(s.owners[0], func(ctx context.Context, _ *coordinator.Coordinator) error {
-		change := bucket.Change{Properties: bucket.Properties{N: n}, KeepPolicy: true, Home: true}
+		change := bucket.Change{Properties: bucket.Properties{N: 5}, KeepPolicy: true, Home: true}
 		_, err := s.owners[0].process.PutBucket(ctx, s.databases[s.database], change)
 		return err
 	})
@@ -77,7 +77,7 @@ func TestNewReplicaAsHome(t *testing.T) {
 				add, _ := collectionCommands(kind, s.findKey(database, kind.String()).Name)
 				s.mustCall(s.t, s.owners[0], database, add...)
 			}
-			s.setN(5)
+			s.raiseN()
 			s.startFault(plan.Kill, s.owners[0], nil, healTimeout)
 			for _, want := range []string{"21", "22"} {
 				s.expectReply(s.owners[3], want, "INCR", counter)
@@ -97,7 +97,7 @@ func TestRequestNamesTheNewN(t *testing.T) {
 	playResizeScene(t, 5, ungroupedDB, func(s *resizeScene) {
 		key := s.findKey(s.database, "counter")
 		s.expectReply(s.owners[0], "20", "INCRBY", key.Name, "20")
-		s.setN(5)
+		s.raiseN()
 		s.startFault(plan.Kill, s.owners[0], nil, healTimeout)
 		s.startFault(plan.Kill, s.owners[1], nil, healTimeout)
 		err := s.callCoordinator(s.owners[2], func(ctx context.Context, c *coordinator.Coordinator) error {
@@ -133,7 +133,7 @@ func TestPendingWriteOutlivesItsN(t *testing.T) {
 		s.expectReply(s.owners[0], "20", "HINCRBY", key.Name, "field", "20")
 		s.startFault(plan.PowerCut, s.owners[0], nil, healTimeout)
 		s.endFaults()
-		s.setN(5)
+		s.raiseN()
 		s.waitForNewN()
 		if log, _, err := s.owners[1].process.Replica().Inspect(key); err != nil || len(log.Pending()) == 0 {
 			s.t.Fatalf("the scene has left no pending write: %v", err)
@@ -158,7 +158,7 @@ func TestDeposedHomeAfterNewN(t *testing.T) {
 		s.mustRun(s.preferAsHome(second), readAtHome)
 		s.wait(10 * time.Second)
 		s.endFaults()
-		s.setN(5)
+		s.raiseN()
 		s.waitForNewN()
 		s.startFault(plan.Cut, first, second, healTimeout)
 		s.startFault(plan.Cut, first, s.owners[2], healTimeout)
@@ -186,7 +186,7 @@ func TestFormerHomeReturnsEmpty(t *testing.T) {
 		}
 		s.waitForLayout(5)
 		s.wait(25 * time.Second)
-		s.setN(5)
+		s.raiseN()
 		emptied := 0
 		for i, key := range keys {
 			if r, _, err := homes[i].process.Replica().Inspect(key); err == nil && r.Absent() {

@@ -224,7 +224,7 @@ func TestReadOfSeveralPagesSeesOneVersion(t *testing.T) {
 
 func TestTransactionAcrossGroupsRunsInOrder(t *testing.T) {
 	playStepScene(t, 4, func(s stepScene) {
-		var increments []string
+		increments := make([]string, 0, 8)
 		for i := range 8 {
 			increments = append(increments, fmt.Sprint("INCR k", i))
 		}

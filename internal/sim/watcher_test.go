@@ -50,6 +50,7 @@ func (w *world) findMovedKey(next *ring.Layout) (kv.Key, *machine) {
 // and must receive the change from the other replicas.
 func TestWatchAtNonMemberThatMissedARebalancing(t *testing.T) {
 	directScene(t, 4, core.RepairOptions{}, func(t *testing.T, w *world, d director) {
+		t.Helper()
 		members := plan.Members(4)
 		members[0].Weight, members[1].Weight = 3, 3
 		next, err := w.view.Succeed(members)

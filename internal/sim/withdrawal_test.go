@@ -50,6 +50,7 @@ func TestLostWithdrawalAfterTheLastReport(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			directScene(t, 3, core.RepairOptions{}, func(t *testing.T, w *world, d director) {
+				t.Helper()
 				w.addNodes(2)
 				leader, member, outsider := w.machines[0], w.machines[1], w.machines[4]
 				d.runUntil("the non-member has started", outsider.isInSync)
@@ -108,6 +109,7 @@ func TestEmptyMemberLearnsALostWithdrawal(t *testing.T) {
 // there before the member has reached any other. The member must not withdraw the layout that it has already reported.
 func TestRolledBackMemberWithdrawsNothing(t *testing.T) {
 	directScene(t, 3, core.RepairOptions{}, func(t *testing.T, w *world, d director) {
+		t.Helper()
 		w.addNodes(1)
 		member := w.machines[0]
 		proposed, _ := d.startJoin()

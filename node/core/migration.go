@@ -69,7 +69,8 @@ func (m *migration) advanceBucket(ctx context.Context, name string) error {
 		return nil
 	}
 	e, _ := m.bucketTable.Durable().Get(name)
-	if !slices.Contains(e.Migrated, m.id) {
+	switch {
+	case !slices.Contains(e.Migrated, m.id):
 		if !m.oldWritesDrained(ctx, name, e) {
 			return nil
 		}
@@ -81,7 +82,7 @@ func (m *migration) advanceBucket(ctx context.Context, name string) error {
 		if err := m.migrateBucket(ctx, name, e.NOrDefault(m.opts.Defaults.N)); err != nil {
 			return err
 		}
-	} else if len(e.Migrated) < len(ahead.Members()) {
+	case len(e.Migrated) < len(ahead.Members()):
 		return nil // this node is done, but other members are still migrating
 	}
 	err := m.bucketTable.Change(func(t bucket.Table) (bucket.Table, error) {

@@ -52,10 +52,15 @@ func (r *Replica) provesCommit(slot kv.Slot, rec *kv.Record) bool {
 	return rec.Home != nil && slot.Key == slot.Key.Log() && rec.HomeNumber() >= r.homeEpochs.getStored(slot.Partition)
 }
 
+// isPlainRead reports whether a request may be part of a quorum read that bypasses the key's home.
+func isPlainRead(req *message.FetchRequest) bool {
+	return req.ItemQuery != nil && !req.ItemQuery.ByHome && req.Epoch == 0 && !req.Fallback
+}
+
 // reportUnproven marks the reply to a plain read of a log record if this replica's copy is unproven. It does the
 // same if the record has changed since it was read, because the item counts may then belong to a later step.
 func (r *Replica) reportUnproven(own kv.Slot, req *message.FetchRequest, reply *message.FetchReply) error {
-	if req.ItemQuery == nil || req.ItemQuery.ByHome || req.Epoch != 0 || req.Fallback {
+	if !isPlainRead(req) {
 		return nil
 	}
 	copied, unsynced := isCopy(reply.Record.Mine), r.store.AwaitsSync(own)

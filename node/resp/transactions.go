@@ -168,7 +168,8 @@ func (c *call) usesWholeGroup(args [][]byte) bool {
 	if cmd == nil || !kv.IsOneGroup(c.client.bucket) || c.client.lacksHomes() {
 		return false
 	}
-	return cmd.Flags&(command.ScansKeys|command.NoScript|command.Iterates) == command.ScansKeys || strings.HasPrefix(cmd.Name, executor.NameEval)
+	listsKeys := cmd.Flags&(command.ScansKeys|command.NoScript|command.Iterates) == command.ScansKeys
+	return listsKeys || strings.HasPrefix(cmd.Name, executor.NameEval)
 }
 
 const errTransactionReply = proto.Error("OOM command skipped: the replies of this transaction exceed redis-memory, split it")

@@ -125,12 +125,14 @@ type setOptions struct {
 	expiry          int64
 }
 
+func (s *setOptions) readsOldValue() bool { return s.present || s.get || s.keepTTL }
+
 func handleSet(c *command.Call) error {
 	s, err := parseSetOptions(c)
 	if err != nil {
 		return err
 	}
-	if (s.absent || s.present || s.get || s.keepTTL) && !c.InProcedure {
+	if (s.absent || s.readsOldValue()) && !c.InProcedure {
 		return command.ErrNeedsHome
 	}
 	old, err := readOldValue(c, &s)
@@ -159,7 +161,7 @@ func handleSet(c *command.Call) error {
 // readOldValue reads the key if an option of SET depends on its current state. For KEEPTTL it copies the
 // key's expiry into s.
 func readOldValue(c *command.Call, s *setOptions) (old coordinator.QueryResult, err error) {
-	if !s.present && !s.get && !s.keepTTL {
+	if !s.readsOldValue() {
 		return old, nil
 	}
 	old, err = c.Read(coordinator.Query{Key: c.Key(1)}, 0)

@@ -87,9 +87,8 @@ func rewriteWithout(c *command.Call, key kv.Key, members []coordinator.ScoredMem
 // An empty score matches any.
 const removeUnchangedScript = `local removed = 0
 for i = 1, #ARGV, 2 do
-	if ARGV[i + 1] == '' or redis.call('zscore', KEYS[1], ARGV[i]) == ARGV[i + 1] then
-		removed = removed + redis.call('zrem', KEYS[1], ARGV[i])
-	end
+	local unchanged = ARGV[i + 1] == '' or redis.call('zscore', KEYS[1], ARGV[i]) == ARGV[i + 1]
+	removed = removed + (unchanged and redis.call('zrem', KEYS[1], ARGV[i]) or 0)
 end
 return removed`
 
