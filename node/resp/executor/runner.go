@@ -84,7 +84,7 @@ func (e *execution) runNext(ctx context.Context, p Procedure, first bool) (fits 
 	if !first && e.needsStoredState(p) {
 		return false, nil
 	}
-	e.messages, e.changed = nil, false
+	e.messages, e.changed, e.abort = nil, false, nil
 	reply, failed, err := e.runProcedure(ctx, p)
 	if first && err != nil {
 		return false, err
@@ -187,7 +187,8 @@ type execution struct {
 	isLargeRead bool     // the current command holds the token of largeRead
 	memoryLimit int      // raises the memory limit of the current command: see [ReadAtHome]
 
-	keptBytes int // total size of the replies that must be kept for retries
+	abort     error // why the current script or transaction must fail as a whole, even if it ignores errors
+	keptBytes int   // total size of the replies that must be kept for retries
 }
 
 // runProcedure runs one command, script, transaction or internal request. If failed is true, its changes must
@@ -243,6 +244,15 @@ func (e *execution) runCommand(ctx context.Context, p Procedure) (reply []byte, 
 	cmd, err := c.Lookup()
 	if err == nil {
 		err = c.Guard(func() error { return cmd.Run(c) })
+	}
+	// A transaction keeps the writes of a failed command. Handlers check arguments and types before they write, but a
+	// limit can stop one halfway.
+	s, _ := c.Session.(*procedureSession)
+	if err != nil && s.hasWritten && (errors.Is(err, command.ErrProcedureMemory) || command.IsTooLarge(err)) {
+		e.abort = &kv.Error{Code: kv.CodePrecondition, Outcome: kv.NotApplied, Message: "nothing was done: " + err.Error()}
+	}
+	if e.abort != nil {
+		return nil, true, e.abort
 	}
 	if err == nil {
 		return c.Buf, false, nil

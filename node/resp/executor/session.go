@@ -11,8 +11,9 @@ import (
 // procedureSession is the [command.Session] of a command that runs atomically at one replica (in a
 // procedure). All reads and writes go to a write buffer, which only one goroutine may use.
 type procedureSession struct {
-	call command.Call
-	exec *execution
+	call       command.Call
+	exec       *execution
+	hasWritten bool
 }
 
 func (s *procedureSession) Bucket() string { return s.exec.bucket }
@@ -64,6 +65,7 @@ func (s *procedureSession) List(l coordinator.List) (coordinator.ListResult, err
 
 func (s *procedureSession) Mutate(key kv.Key, precondition coordinator.Precondition, ops ...coordinator.Op) ([]coordinator.OpDone, error) {
 	done, err := s.exec.buffer.Mutate(s.call.Ctx, coordinator.Mutation{Key: key, Precondition: precondition, Ops: ops})
+	s.hasWritten = s.hasWritten || err == nil
 	return done.Ops, err
 }
 
@@ -79,7 +81,9 @@ func (s *procedureSession) Replace(key kv.Key, op coordinator.Op) (existed bool,
 }
 
 func (s *procedureSession) Clear(key kv.Key, kinds ...kv.ItemKind) (int, error) {
-	return s.exec.buffer.Clear(s.call.Ctx, coordinator.Mutation{Key: key}, kinds...)
+	removed, err := s.exec.buffer.Clear(s.call.Ctx, coordinator.Mutation{Key: key}, kinds...)
+	s.hasWritten = s.hasWritten || removed > 0
+	return removed, err
 }
 
 func (s *procedureSession) Eval() error {
