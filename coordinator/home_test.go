@@ -18,6 +18,7 @@ import (
 	"github.com/anishathalye/porcupine"
 
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 )
@@ -365,9 +366,15 @@ func TestHomeWritesInOneRound(t *testing.T) {
 	})
 }
 
-// A key expires while a script increments it. The script must be rerun. Otherwise it would store the expired
-// number plus the increment, without an expiry.
+// A key expires while a script increments it. The increment takes effect at the script's time, and expires with the
+// key. A script that also removes the expiry must be rerun, because garbage collection may have begun meanwhile.
 func TestKeyExpiresDuringProcedure(t *testing.T) {
+	expireDuringProcedure(t, "", 1)
+	expireDuringProcedure(t, "100", 2, Op{Verb: VerbExpire})
+}
+
+func expireDuringProcedure(t *testing.T, want string, wantRuns int, more ...Op) {
+	t.Helper()
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
 		runs := 0
@@ -384,15 +391,15 @@ func TestKeyExpiresDuringProcedure(t *testing.T) {
 			if !own.Shows(0) {
 				op = Op{Verb: VerbSet, Value: []byte("100")}
 			}
-			return nil, tx.Mutate(ctx, []Op{op}, ReadSet{Expiry: own.End()})
+			return nil, tx.Mutate(ctx, append([]Op{op}, more...), ReadSet{Expiry: own.End()})
 		}
 		n := w.owners(cart)[0]
 		mustMutate(t, n, Op{Verb: VerbSet, Value: []byte("5"), Ends: n.Clock.EndAfter(200 * time.Millisecond)})
 		if _, err := n.Coordinator.Run(context.Background(), Procedure{Key: cart}); err != nil {
 			t.Fatal(err)
 		}
-		if got := visibleData(t, n); got != "100" || runs != 2 {
-			t.Errorf("after %d runs the key is %q, want 100 after 2 runs, because it expired", runs, got)
+		if got := visibleData(t, n); got != want || runs != wantRuns {
+			t.Errorf("after %d runs the key is %q, want %q after %d runs", runs, got, want, wantRuns)
 		}
 	})
 }
@@ -786,6 +793,30 @@ func TestCommandInDoubtIsRetried(t *testing.T) {
 		done, err := owners[4].Mutate(context.Background(), Mutation{Options: Options{Timeout: 5 * time.Second}, Key: cart, Ops: one})
 		if err != nil || done.Ops[0].Number.Whole != 2 {
 			t.Errorf("the second increment returns %+v, %v", done.Ops, err)
+		}
+	})
+}
+
+// A key's items expire with its latest value. They stay gone although an older sibling keeps the key alive.
+func TestExpiredItemsStayGoneBesideSibling(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.createBucket(bucket.Change{Policy: bucket.Siblings, Home: true})
+		n := w.owners(cart)[0]
+		put := func(value string, ttl time.Duration) {
+			if _, err := n.Coordinator.Put(w.t.Context(), Put{Key: cart, Value: []byte(value), TTL: ttl}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		put("old", 0)
+		mustMutate(t, n, set(Item{Kind: kv.ItemSet, Name: "member"}, ""))
+		put("brief", time.Second)
+		w.sleep(2 * time.Second)
+		put("new", 0)
+		if count, err := n.Coordinator.Count(w.t.Context(), Options{}, cart, kv.ItemSet); count != 0 || err != nil {
+			t.Errorf("the set has %d members (%v), want none", count, err)
+		}
+		if got, err := n.Coordinator.Get(w.t.Context(), Get{Key: cart}); len(got.Values) != 2 {
+			t.Errorf("the key has the values %v (%v), want the old and the new one", got.Values, err)
 		}
 	})
 }

@@ -150,13 +150,35 @@ func (by Author) Lives(at Item, r Record) Record {
 	if by.Siblings && r.HasUnrecordedExpiry(by.Stamp) && r.Told() == 0 {
 		if visible, _ := r.Visible(by.Stamp.Time()); len(visible) > 0 {
 			since := r.Over(by.Stamp)
-			return r.Replace(func(v Version) bool {
+			r = r.Replace(func(v Version) bool {
 				isVisible := slices.ContainsFunc(visible, func(w Version) bool { return v.Dot == w.Dot || sameWrite(v, w) })
 				return !isVisible && (v.Value.Stamp < since || v.Value.Expired(by.Stamp.Time()))
 			})
+			if by.Home {
+				r = r.cutItems(since)
+			}
+			return r
 		}
 	}
 	return r.Conclude(by.Stamp)
+}
+
+// cutItems makes the expiry of a key's items final, although the siblings of r outlive it. Readers have seen the items
+// as gone, and a delete has found none to remove. The siblings get later timestamps in the same order, which only a
+// record's single writer may give them.
+func (r Record) cutItems(since HLC) Record {
+	old := r.Live
+	r.Live = slices.Clone(old)
+	for i := range r.Live {
+		stamp := since
+		for j := range old {
+			if old[j].Value.Stamp < old[i].Value.Stamp {
+				stamp++
+			}
+		}
+		r.Live[i].Value.Stamp = max(old[i].Value.Stamp, stamp)
+	}
+	return r.addNotes(&Notes{Cut: since})
 }
 
 // Limit applies the bucket's default TTL to a key. It sets an expiry if ops wrote data and the key has no

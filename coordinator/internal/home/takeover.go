@@ -115,6 +115,7 @@ func (hr *homeRequest) catchUpWith(ctx context.Context, key kv.Key) error {
 // store.
 func (hr *homeRequest) readPending(ctx context.Context, log kv.Record) ([]kv.PendingWrite, error) {
 	writes := make([]kv.PendingWrite, len(log.Pending()))
+	log.Live = slices.Clone(log.Live) // pendingValue reorders the siblings
 	for i, pending := range log.Pending() {
 		record, err := kv.DecodeRecord(pending.Record)
 		if err != nil {
@@ -149,7 +150,12 @@ func (hr *homeRequest) pendingValue(ctx context.Context, log kv.Record, pending 
 	if i < 0 {
 		return nil, nil
 	}
-	return hr.FetchValueFrom(ctx, hr.pl, hr.key, log.Live[i], read.Source{ID: hr.Self})
+	// Different values can have the same checksum. They were attached in the order of their writes, so move this
+	// one behind those that later writes need.
+	attachment := log.Live[i]
+	copy(log.Live[i:], log.Live[i+1:])
+	log.Live[len(log.Live)-1] = attachment
+	return hr.FetchValueFrom(ctx, hr.pl, hr.key, attachment, read.Source{ID: hr.Self})
 }
 
 // reissueWrites rewrites an earlier leader's last change with new versions from this leader's epoch. held[0]

@@ -86,7 +86,7 @@ func (in *Request) recordExpiry(base kv.Record, stamp kv.HLC) (kv.Record, error)
 	case in.checkExpiryConfirmed() != nil, !hidesNothing && !in.PreRead.MayHaveItems():
 		return base, nil //nolint:nilerr // a put succeeds without recording the expiry
 	}
-	return kv.Author{Stamp: stamp, Siblings: in.policy == bucket.Siblings}.Lives(kv.Item{}, base), nil
+	return kv.Author{Stamp: stamp, Siblings: in.policy == bucket.Siblings, Home: in.Home != nil}.Lives(kv.Item{}, base), nil
 }
 
 // applyUnlessRenewed is [mutator.applyAll], but fails if the result depends on an expiry that is not confirmed. Unlike

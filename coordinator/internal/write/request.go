@@ -38,8 +38,8 @@ type Request struct {
 	// searched for a renewal: see [Writer.searchForRenewal].
 	renewalQuorums []quorum.Count
 
-	externals map[uint64][]byte // the large values of Ops, by checksum: see [Request.findExternal]
-	lost      *lostAttempt      // the set-if-absent write that lost a race, which VerbAbandon and VerbWithdraw undo
+	externals map[kv.Key]*message.Op // the operations with large values, by record: see [Request.findExternal]
+	lost      *lostAttempt           // the set-if-absent write that lost a race, which VerbAbandon and VerbWithdraw undo
 
 	// Home is set when this node runs the write as the key's leader, in a linearizable bucket. Otherwise it
 	// is nil, and the other fields of this block are unused.
@@ -156,24 +156,32 @@ func (in *Request) ItemsToRead() *message.ItemQuery {
 	return u
 }
 
-// findExternal returns the bytes of v if it is a large value that one of the write's operations carries.
-func (in *Request) findExternal(v kv.Version) ([]byte, bool) {
+// findExternal returns the bytes of v, a large value in the given record, if one of the write's operations carries
+// them. The checksum alone would not do, because a client can choose two values that have the same.
+func (in *Request) findExternal(record kv.Key, v kv.Version) ([]byte, bool) {
 	if in.externals == nil { // index all values once, since a write may bring thousands
-		in.externals = make(map[uint64][]byte)
-		for i := range in.Ops {
-			if value := in.Ops[i].Value; len(value) > kv.InlineLimit {
-				in.externals[kv.Checksum(value)] = value
-			}
-			if len(in.Ops[i].NameTail) > kv.InlineLimit {
-				tail := []byte(in.Ops[i].NameTail)
-				in.externals[kv.Checksum(tail)] = tail
+		in.externals = make(map[kv.Key]*message.Op)
+		changes := in.GroupChanges
+		if changes == nil {
+			changes = []Change{{Key: in.Key, Ops: in.Ops}}
+		}
+		for _, change := range changes {
+			for i := range change.Ops {
+				if op := &change.Ops[i]; max(len(op.Value), len(op.NameTail)) > kv.InlineLimit {
+					in.externals[op.Item.Of(change.Key)] = op
+				}
 			}
 		}
 	}
-	if value := in.externals[v.Value.Checksum]; uint64(len(value)) == v.Value.Length {
-		return value, true
+	op := in.externals[record]
+	if op == nil {
+		return nil, false
 	}
-	return nil, false
+	value := op.Value
+	if kv.IsNameTail(v) {
+		value = []byte(op.NameTail)
+	}
+	return value, uint64(len(value)) == v.Value.Length && kv.Checksum(value) == v.Value.Checksum
 }
 
 // readOptions returns the options for reads that the write depends on.

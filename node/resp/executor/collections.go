@@ -210,7 +210,9 @@ func (e *execution) clearKinds(ctx context.Context, request *wire.Reader) ([]byt
 		if err != nil {
 			return nil, err
 		}
-		if _, err := kv.ParseNumber(string(got.Own.Data)); got.Own.Exists && err != nil {
+		if !got.Own.Exists { // a sibling that has outlived the latest value is not a counter
+			kinds = nil
+		} else if _, err := kv.ParseNumber(string(got.Own.Data)); err != nil {
 			return nil, &kv.Error{Code: kv.CodeNotNumber, Message: "the key's value is not a number: read or delete it under /kv/"}
 		}
 	}

@@ -1,7 +1,9 @@
 package resptest
 
 import (
+	"encoding/binary"
 	"fmt"
+	"math/bits"
 	"net/http"
 	"slices"
 	"strconv"
@@ -12,6 +14,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 )
 
@@ -199,4 +202,37 @@ func TestTransactionStoresSameAsSingleCommands(t *testing.T) {
 			t.Fatalf("%s; %s; %s: transactions left %s and %s, want %s", first, second, third, all, two, want)
 		}
 	}
+}
+
+func TestValuesWithEqualChecksumsStayApart(t *testing.T) {
+	// These are constants of xxHash64. The fifth word of b cancels the effect of its first.
+	var p1, p2, inverseP2 uint64 = 11400714785074694791, 14029467366897019727, 839798700976720815
+	mix := func(word uint64) uint64 { return bits.RotateLeft64(p1+p2+word*p2, 31) * p1 }
+	a, b := make([]byte, 8192), make([]byte, 8192)
+	b[0] = 1
+	if binary.LittleEndian.PutUint64(b[32:], (mix(0)-mix(1))*inverseP2); kv.Checksum(a) != kv.Checksum(b) {
+		t.Fatal("the checksums differ")
+	}
+	c := checker{conn: connect(t), t: t}
+	c.want("OK", "MSET", "{equal}a", string(a), "{equal}b", string(b))
+	c.want("2", "HSET", "equal", "a", string(a), "b", string(b))
+	c.want(quotedList(string(a), string(b)), "MGET", "{equal}a", "{equal}b")
+	c.want(quotedList(string(a), string(b)), "HVALS", "equal")
+}
+
+// The transaction's replies use up its memory. DEL then removes the string, but cannot read the list.
+func TestLimitStopsNoCommandHalfway(t *testing.T) {
+	skipIfShort(t)
+	c := connect(t)
+	c.do("SET", "{limit}a", strings.Repeat("v", 1<<20-len("$1048564\r\n\r\n")))
+	c.doLine("RPUSH {limit}b x")
+	c.doLine("MULTI")
+	for range 64 {
+		c.doLine("GET {limit}a")
+	}
+	c.doLine("DEL {limit}a {limit}b")
+	if got := c.doLine("EXEC"); !strings.Contains(got, "nothing was done") {
+		t.Errorf("the reply of EXEC ends in %q", got[max(0, len(got)-200):])
+	}
+	c.expect(t, "EXISTS {limit}a {limit}b", "2")
 }
