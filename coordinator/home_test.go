@@ -801,21 +801,24 @@ func TestCommandInDoubtIsRetried(t *testing.T) {
 func TestExpiredItemsStayGoneBesideSibling(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.createBucket(bucket.Change{Policy: bucket.Siblings, Home: true})
-		n := w.owners(cart)[0]
+		n := w.owners(key)[0]
 		put := func(value string, ttl time.Duration) {
-			if _, err := n.Coordinator.Put(w.t.Context(), Put{Key: cart, Value: []byte(value), TTL: ttl}); err != nil {
+			if _, err := n.Coordinator.Put(w.t.Context(), Put{Key: key, Value: []byte(value), TTL: ttl}); err != nil {
 				t.Fatal(err)
 			}
 		}
 		put("old", 0)
-		mustMutate(t, n, set(Item{Kind: kv.ItemSet, Name: "member"}, ""))
+		member := set(Item{Kind: kv.ItemSet, Name: "member"}, "")
+		if _, err := n.Coordinator.Mutate(w.t.Context(), Mutation{Key: key, Ops: []Op{member}}); err != nil {
+			t.Fatal(err)
+		}
 		put("brief", time.Second)
 		w.sleep(2 * time.Second)
 		put("new", 0)
-		if count, err := n.Coordinator.Count(w.t.Context(), Options{}, cart, kv.ItemSet); count != 0 || err != nil {
+		if count, err := n.Coordinator.Count(w.t.Context(), Options{}, key, kv.ItemSet); count != 0 || err != nil {
 			t.Errorf("the set has %d members (%v), want none", count, err)
 		}
-		if got, err := n.Coordinator.Get(w.t.Context(), Get{Key: cart}); len(got.Values) != 2 {
+		if got, err := n.Coordinator.Get(w.t.Context(), Get{Key: key}); len(got.Values) != 2 {
 			t.Errorf("the key has the values %v (%v), want the old and the new one", got.Values, err)
 		}
 	})
