@@ -823,3 +823,52 @@ func TestExpiredItemsStayGoneBesideSibling(t *testing.T) {
 		}
 	})
 }
+
+// A first attempt waits at a paused node while its retry succeeds, and until the key has forgotten their write id.
+func TestFirstAttemptAfterForgottenRetry(t *testing.T) {
+	for name, write := range map[string]Put{
+		"put":       {Key: cart, Value: []byte("1"), Overwrite: true},
+		"increment": {Key: cart, Ops: []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}}}},
+	} {
+		runWorld(t, 3, func(w *world) {
+			w.hasHomes = true
+			n := w.owners(cart)[0]
+			newID := func() kv.WriteID {
+				w.sleep(2 * time.Millisecond)
+				return kv.NewWriteID(w.now(), n.Random)
+			}
+			send := func(id kv.WriteID, first bool) error {
+				write.WriteID, write.FirstAttempt = id, first
+				_, err := n.Coordinator.Put(w.t.Context(), write)
+				return err
+			}
+			retried, delayed := newID(), newID()
+			err := send(retried, false)
+			for range 2 * kv.MaxAnswers {
+				err = errors.Join(err, send(newID(), true))
+			}
+			if err = errors.Join(err, send(delayed, true)); err != nil {
+				t.Errorf("%s: %v", name, err)
+			}
+			if send(retried, true) == nil {
+				t.Errorf("%s: the first attempt was applied after its retry", name)
+			}
+		})
+	}
+}
+
+// The client was told that its conditional put had failed, so the first attempt must not succeed later.
+func TestFirstAttemptAfterRefusedPut(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
+		n := w.owners(cart)[0]
+		mustMutate(t, n, set(Item{}, "taken"))
+		p := Put{Key: cart, Value: []byte("late"), Condition: Condition{IfAbsent: true}, WriteID: kv.NewWriteID(w.now(), n.Random)}
+		for _, p.FirstAttempt = range []bool{false, true} {
+			if _, err := n.Coordinator.Put(w.t.Context(), p); err == nil {
+				t.Errorf("the put has succeeded; first attempt: %v", p.FirstAttempt)
+			}
+			mustMutate(t, n, Op{Verb: VerbRemove})
+		}
+	})
+}

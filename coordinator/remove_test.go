@@ -157,24 +157,28 @@ func TestRetriedClearAtHome(t *testing.T) {
 }
 
 // A key stores a limited number of replies. Once it may have dropped that of a Clear, a retry must not remove newer
-// items. A first attempt with an equally old id must still succeed.
+// items. Nor must its first attempt. A first attempt that is newer than all retries must still succeed, however old.
 func TestClearAtHomeAfterManyWrites(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.turnHomesOn()
 		ctx, n := context.Background(), w.nodes[0]
-		retried, unsent := Mutation{Key: cart, WriteID: w.writeID()}, Mutation{Key: cart, WriteID: w.writeID(), First: true}
+		retried := Mutation{Key: cart, WriteID: w.writeID()}
+		w.sleep(time.Millisecond)
+		unsent := Mutation{Key: cart, WriteID: w.writeID(), First: true}
 		_, err := n.Clear(ctx, retried, kv.ItemSet)
 		for i := 0; i < 10*kv.MaxAnswers && err == nil; i++ {
 			w.sleep(time.Millisecond)
-			_, err = n.Mutate(ctx, Mutation{Key: cart, WriteID: w.writeID(), Ops: []Op{set(Item{}, "v")}})
+			_, err = n.Mutate(ctx, Mutation{Key: cart, WriteID: w.writeID(), First: true, Ops: []Op{set(Item{}, "v")}})
 		}
 		if err != nil {
 			t.Error(err)
 		}
 		mustMutate(t, n, set(item("tea"), ""))
-		_, err = n.Clear(ctx, retried, kv.ItemSet)
-		if got := visibleData(t, n); err == nil || got != "tea v" {
-			t.Errorf("the retry returned %v, and left %q", err, got)
+		for _, retried.First = range []bool{false, true} {
+			_, err = n.Clear(ctx, retried, kv.ItemSet)
+			if got := visibleData(t, n); err == nil || got != "tea v" {
+				t.Errorf("another attempt returned %v, and left %q", err, got)
+			}
 		}
 		_, err = n.Clear(ctx, unsent, kv.ItemSet)
 		if got := visibleData(t, n); err != nil || got != "v" {

@@ -297,6 +297,9 @@ func (t *Txn) storeAtHome(ctx context.Context, p message.Put, changes []write.Ch
 	}
 	for _, q := range t.procedures {
 		in.BatchSince = append(in.BatchSince, q.since)
+		if q.isRetry && q.ID.Compare(in.RetryID) > 0 {
+			in.RetryID = q.ID
+		}
 	}
 	done, err := t.home.applyWrite(ctx, in)
 	t.Acked = len(done.Acked)

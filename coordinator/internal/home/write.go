@@ -1,6 +1,7 @@
 package home
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -251,6 +252,7 @@ func (hr *homeRequest) awaitOutcome(ctx context.Context, rep *write.Replication)
 // Otherwise the duplicate could succeed later, after the client was told that the write had failed.
 func (hr *homeRequest) recordRefusal(ctx context.Context, in write.Request, err error) error {
 	e, isKV := errors.AsType[*kv.Error](err)
+	in.ReplyID, in.WriteID = cmp.Or(in.ReplyID, in.WriteID), kv.WriteID{} // a conditional put has only a write id
 	again := !in.Fresh && !in.ReplyID.IsZero() && in.Replies == nil
 	if !hr.exclusive || !again || !isKV || write.EncodeRefusal(e) == nil {
 		return hr.confirmUnchanged(ctx, err)
@@ -321,6 +323,9 @@ func (hr *homeRequest) CheckPrecondition(in *write.Request, own kv.Record) error
 func requestAtHome(r message.ForwardRequest, hr *homeRequest, b *bucket.Entry) write.Request {
 	in := write.NewRequest(r, hr.pl, b)
 	in.Home, in.ReadAll, in.Searched, in.Since = hr, true, true, r.Retry.EndedBefore
+	if !in.Fresh {
+		in.RetryID = in.WriteID
+	}
 	if len(in.Ops) > 0 {
 		in.ReplyID, in.WriteID = in.WriteID, kv.WriteID{}
 	}

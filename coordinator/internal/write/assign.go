@@ -82,6 +82,9 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 	if dots := base.Attempts(in.WriteID); len(dots) > 0 && !in.WriteID.IsZero() {
 		return repeatAssignment(in, base, dots[0], now)
 	}
+	if kept, _ := base.Answered(in.WriteID); string(kept) == refusalReply {
+		return Assignment{}, &kv.Error{Code: kv.CodePrecondition, Outcome: kv.NotApplied, Message: refusedBefore}
+	}
 	if err := in.CheckID(base, now); err != nil {
 		return Assignment{}, err
 	}
@@ -282,7 +285,7 @@ func (in *Request) CheckID(base kv.Record, now time.Time) error {
 			Message: fmt.Sprintf("the write id was issued %v in the future: correct the client's clock, then write under a new id",
 				(-age).Round(time.Second)),
 		}
-	case id.Compare(base.IDFloor) <= 0 && !in.Fresh, base.DroppedAnswer(id):
+	case id.Compare(base.IDFloor) <= 0 && (!in.Fresh || base.MayHaveRetry(id)), base.DroppedAnswer(id):
 		// Report an unknown outcome, which stops the sender from trying another node. A node that never saw
 		// the earlier attempt would apply the write again.
 		return &kv.Error{

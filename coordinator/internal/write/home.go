@@ -172,7 +172,11 @@ const largeReply = 128
 // also saves the given replies in the record, where retries of their requests will find them.
 func (in *Request) StampVersion(next, old kv.Record, replies ...kv.Answer) kv.Record {
 	next.NMax = max(next.NMax, uint8(in.MaxN))
-	return next.By(in.Home.Epoch(), in.Home.NextStep(), old, in.hasEnded, replies...)
+	next = next.By(in.Home.Epoch(), in.Home.NextStep(), old, in.hasEnded, replies...)
+	if keepsID := len(replies) > 0 || len(in.Ops) == 0; keepsID && !in.RetryID.IsZero() {
+		next = next.WithRetry(in.RetryID)
+	}
+	return next
 }
 
 // checkMutation runs the checks that keep a mutation from being applied twice, or to stale data, in a

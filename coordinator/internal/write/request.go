@@ -45,6 +45,7 @@ type Request struct {
 	// is nil, and the other fields of this block are unused.
 	Home            Home
 	ReplyID         kv.WriteID    // id under which the reply is stored for retries
+	RetryID         kv.WriteID    // the highest id among the step's requests that are retries, or zero
 	Replies         []kv.Answer   // if set, the replies to store for retries: script results, or one from [EncodeRefusal]
 	KindsBefore     []kv.ItemKind // the kinds of data that the key held before the write
 	Emptiness       Emptiness     // whether the write removes the last items of a key that has an expiry

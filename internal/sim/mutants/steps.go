@@ -13,6 +13,13 @@ func stepBugs() []plantedBug {
 			and:  []edit{{"coordinator/internal/home/remove.go", "r.Shows(0) && !r.Shows(cut) {", "r.Shows(0) {"}},
 		},
 		{
+			name: "a batch of writes erases the trace of a retry", breaks: "a delayed first attempt is not applied after its retry",
+			pkg: "./coordinator", test: "TestFirstAttemptAfterForgottenRetry",
+			file: "coordinator/internal/write/assign.go",
+			old:  "(!in.Fresh || base.MayHaveRetry(id))",
+			new:  "!in.Fresh",
+		},
+		{
 			name: "a command's empty list keeps its chunks", breaks: "a key ends with its last element",
 			pkg: sim, test: "TestEmptiedLongListLosesItsExpiry",
 			file: "node/resp/queues/storage.go",
