@@ -9,6 +9,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
@@ -206,20 +207,36 @@ func (e *execution) clearKinds(ctx context.Context, request *wire.Reader) ([]byt
 		return nil, nil
 	}
 	if slices.Equal(kinds, []kv.ItemKind{0}) {
-		got, err := e.buffer.Query(ctx, coordinator.Query{Key: e.txn.Key})
-		if err != nil {
+		if err := e.checkCounter(ctx); err != nil {
 			return nil, err
-		}
-		if !got.Own.Exists { // a sibling that has outlived the latest value is not a counter
-			kinds = nil
-		} else if _, err := kv.ParseNumber(string(got.Own.Data)); err != nil {
-			return nil, &kv.Error{Code: kv.CodeNotNumber, Message: "the key's value is not a number: read or delete it under /kv/"}
 		}
 	}
 	removed, err := e.buffer.Clear(ctx, coordinator.Mutation{Key: e.txn.Key}, kinds...)
 	// Store the reply even if there was nothing to remove, so that a duplicate of the request spares later items.
 	e.changed = hasID && removed == 0
 	return binary.AppendUvarint(nil, uint64(removed)), err
+}
+
+// checkCounter returns an error if the key has a value, but no number.
+func (e *execution) checkCounter(ctx context.Context) error {
+	got, err := e.buffer.Query(ctx, coordinator.Query{Key: e.txn.Key})
+	if err != nil {
+		return err
+	}
+	values := []kv.Version{{Value: kv.Sibling{Inline: got.Own.Data}}}
+	if !got.Own.Exists { // the buffer does not show older siblings that have outlived the latest value
+		stored, err := e.txn.Open(ctx)
+		if err != nil || stored.Siblings == 0 {
+			return err
+		}
+		values, _ = coordinator.VisibleValues(bucket.Siblings, stored.Own, stored.Now.Time())
+	}
+	for _, v := range values {
+		if _, err := kv.ParseNumber(string(v.Value.Inline)); err == nil {
+			return nil
+		}
+	}
+	return &kv.Error{Code: kv.CodeNotNumber, Message: "the key's value is not a number: read or delete it under /kv/"}
 }
 
 func appendPages(dst []byte, got *coordinator.QueryResult) []byte {

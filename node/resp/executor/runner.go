@@ -187,8 +187,9 @@ type execution struct {
 	isLargeRead bool     // the current command holds the token of largeRead
 	memoryLimit int      // raises the memory limit of the current command: see [ReadAtHome]
 
-	abort     error // why the current script or transaction must fail as a whole, even if it ignores errors
-	keptBytes int   // total size of the replies that must be kept for retries
+	inTransaction bool
+	abort         error // why the current script or transaction must fail as a whole, even if it ignores errors
+	keptBytes     int   // total size of the replies that must be kept for retries
 }
 
 // runProcedure runs one command, script, transaction or internal request. If failed is true, its changes must
@@ -249,7 +250,7 @@ func (e *execution) runCommand(ctx context.Context, p Procedure) (reply []byte, 
 	// limit can stop one halfway.
 	s, _ := c.Session.(*procedureSession)
 	if err != nil && s.hasWritten && (errors.Is(err, command.ErrProcedureMemory) || command.IsTooLarge(err)) {
-		e.abort = &kv.Error{Code: kv.CodePrecondition, Outcome: kv.NotApplied, Message: "nothing was done: " + err.Error()}
+		e.abortProcedure(err)
 	}
 	if e.abort != nil {
 		return nil, true, e.abort
@@ -263,6 +264,11 @@ func (e *execution) runCommand(ctx context.Context, p Procedure) (reply []byte, 
 	c.Buf = c.Buf[:0]
 	c.WriteError(err)
 	return c.Buf, true, nil
+}
+
+// abortProcedure makes the current script or transaction fail as a whole, and store nothing.
+func (e *execution) abortProcedure(err error) {
+	e.abort = &kv.Error{Code: kv.CodePrecondition, Outcome: kv.NotApplied, Message: "nothing was done: " + err.Error()}
 }
 
 // isClusterError reports whether err is a failure of the cluster rather than a fault of the command.

@@ -74,6 +74,11 @@ func (e *execution) runScript(c *command.Call, eval EvalRequest) error {
 		in.Args = append(in.Args, string(a))
 	}
 	reply, err := eval.Script.Run(c.Ctx, in)
+	// A limit promises that the script has written nothing, and a transaction cannot undo a single command.
+	_, isLimit := errors.AsType[*lua.LimitError](err)
+	if (isLimit || errors.Is(err, lua.ErrMemory)) && host.mayHaveWritten && e.inTransaction {
+		e.abortProcedure(err)
+	}
 	if _, ok := errors.AsType[lua.RunError](err); ok {
 		return proto.Error(err.Error())
 	}
@@ -92,7 +97,8 @@ type scriptHost struct {
 	call *command.Call
 	exec *execution
 
-	readOnly bool
+	readOnly       bool
+	mayHaveWritten bool
 }
 
 // Call runs a command for redis.call or redis.pcall, and returns the encoded reply.
@@ -115,6 +121,7 @@ func (c *scriptHost) Call(args [][]byte, resp3 bool) ([]byte, error) {
 	if _, waits := cmd.Blocking.TimeoutPosition(args); waits {
 		return refuse("%s command is not allowed with BLOCK option from scripts", args[0])
 	}
+	c.mayHaveWritten = c.mayHaveWritten || cmd.Flags&command.Writes != 0
 	reply, _, err := c.exec.runCommand(c.call.Ctx, Procedure{RESP3: resp3, Args: args})
 	return reply, err
 }

@@ -31,7 +31,8 @@ func (e *execution) keyStates(ctx context.Context, names [][]byte) (all []byte, 
 // writes must be discarded.
 func (e *execution) runTransaction(ctx context.Context, args [][]byte) (reply []byte, changed bool, err error) {
 	reply = wire.AppendBool(nil, true)
-	defer func() { e.replied = 0 }()
+	e.inTransaction = true
+	defer func() { e.replied, e.inTransaction = 0, false }()
 	for _, body := range args[1:] {
 		p, err := DecodeProcedure(body)
 		if err = cmp.Or(err, ctx.Err()); err != nil {

@@ -236,3 +236,30 @@ func TestLimitStopsNoCommandHalfway(t *testing.T) {
 	}
 	c.expect(t, "EXISTS {limit}a {limit}b", "2")
 }
+
+func TestStoppedScriptInTransactionWritesNothing(t *testing.T) {
+	c := connect(t)
+	c.doLine("RPUSH stopped job")
+	c.doLine("MULTI")
+	c.do("EVAL", "redis.call('lpop', KEYS[1]) return #string.rep('x', 1e9)", "1", "stopped")
+	if got := c.doLine("EXEC"); !strings.Contains(got, "nothing was written") {
+		t.Errorf("EXEC replied %s", got)
+	}
+	c.expect(t, "LLEN stopped", "1")
+}
+
+func TestHTTPDeletesCounterThatOutlivedItsSibling(t *testing.T) {
+	httpRequest(t, http.MethodPut, "/buckets/outlived", "", `{"home": true}`)
+	for value, want := range map[string]int{"10": http.StatusNotFound, "text": http.StatusOK} {
+		getStatus := func() int {
+			status, _ := httpRequest(t, http.MethodGet, "/kv/outlived/"+value+"?exact=true", "", "")
+			return status
+		}
+		httpRequest(t, http.MethodPut, "/kv/outlived/"+value, "", value)
+		httpRequest(t, http.MethodPut, "/kv/outlived/"+value+"?ttl=1s", "", "50")
+		waitUntil(t, func() bool { return getStatus() == http.StatusOK })
+		if httpRequest(t, http.MethodDelete, "/counter/outlived/"+value, "", ""); getStatus() != want {
+			t.Errorf("after the delete, the value %q has the status %d, want %d", value, getStatus(), want)
+		}
+	}
+}
