@@ -9,6 +9,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/txn"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
@@ -276,8 +277,12 @@ func isClusterError(err error) bool {
 	if errors.Is(err, coordinator.ErrChanged) || errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
 		return true
 	}
-	e, ours := errors.AsType[*kv.Error](err)
-	return ours && !slices.Contains(RequestErrorCodes, e.Code)
+	if e, ours := errors.AsType[*kv.Error](err); ours {
+		return !slices.Contains(RequestErrorCodes, e.Code)
+	}
+	// A listing reads other replicas, which may know a newer home or layout.
+	_, isStaleView := errors.AsType[*message.StaleViewError](err)
+	return isStaleView || message.NotRun(err)
 }
 
 // RequestErrorCodes are the error codes that blame the command rather than the cluster.

@@ -8,9 +8,11 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/lua"
+	"github.com/starling-kv/starling/node/resp/proto"
 )
 
 // A handler that panics in a forwarded command fails only that command, and does not crash the node that runs
@@ -27,6 +29,22 @@ func TestHandlerPanicInProcedure(t *testing.T) {
 		reply, failed, err := (&execution{Runner: r}).runCommand(t.Context(), Procedure{Args: [][]byte{[]byte("BAD")}})
 		if !failed || err != nil || !strings.HasPrefix(string(reply), "-ERR the node failed") {
 			t.Errorf("panic %s: got %q, failed=%v, error %v; want an internal error as the reply", name, reply, failed, err)
+		}
+	}
+}
+
+// A failure of the cluster must end the whole procedure, which then runs elsewhere. As the reply of one command, it would
+// let the rest of a transaction commit.
+func TestChangeOfHomeIsNotTheCommandsFault(t *testing.T) {
+	for err, want := range map[error]bool{
+		message.MarkNotRun(errors.New("deposed")):     true,
+		message.NotStarted(&message.StaleHomeError{}): true,
+		&message.StaleViewError{}:                     true,
+		message.BadRequest("invalid key"):             false,
+		proto.ErrWrongType:                            false,
+	} {
+		if got := isClusterError(err); got != want {
+			t.Errorf("isClusterError(%T) = %v, want %v", err, got, want)
 		}
 	}
 }
