@@ -170,6 +170,7 @@ func TestLargeReadBesideWriter(t *testing.T) {
 }
 
 func TestTransactionListsKeysOfGroup(t *testing.T) {
+	skipIfShort(t)
 	c := connect(t)
 	for _, line := range []string{"SELECT 15", repeatArgs("MSET", 2500, "k%d v"), "WATCH k1", "MULTI", "FLUSHDB", "SET a 1", "DBSIZE"} {
 		c.doLine(line)
