@@ -15,7 +15,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// This file chooses where a command runs, so that it takes effect in one step or reads one committed version. The
+// This file chooses where a command runs, so that it takes effect atomically or reads one committed version. The
 // client's node is cheaper than the key's home, and is tried first where it can succeed: see storage.go.
 
 // runDataCommand runs a command that reads or writes keys, and does not block.
@@ -261,7 +261,7 @@ func (c *call) measureGroup(bucket string, pattern []byte, limit int) (keys int,
 // groupKey returns the key by which commands on a whole bucket are routed, if the bucket is one key group.
 func groupKey(bucket string) kv.Key { return kv.Key{Bucket: bucket}.Log() }
 
-// emptyBucket deletes all keys of a bucket, in one step if they are one key group and fit. Otherwise it deletes them
+// emptyBucket deletes all keys of a bucket, atomically if they are one key group and fit. Otherwise it deletes them
 // one by one. In a key group, a last step then deletes the keys that were renamed in the meantime.
 func (c *call) emptyBucket(bucket string) error {
 	keys, isGroup, err := c.measureGroup(bucket, nil, maxLockedKeys)
@@ -282,7 +282,7 @@ func (c *call) emptyBucket(bucket string) error {
 	return nil
 }
 
-// flushAtHome deletes all keys of a bucket in one step. If refused is true, nothing was deleted, because the change is
+// flushAtHome deletes all keys of a bucket atomically. If refused is true, nothing was deleted, because the change is
 // too large or the disk is full.
 func (c *call) flushAtHome(bucket string) (refused bool, err error) {
 	reply, err := c.RunAtHome(groupKey(bucket), []byte("flushdb"))

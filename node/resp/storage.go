@@ -182,7 +182,7 @@ func (c *call) Replace(key kv.Key, op coordinator.Op) (existed bool, err error) 
 	return true, err
 }
 
-// replaceAtHome replaces one key of a command on several key groups, such as MSET, in one step.
+// replaceAtHome replaces one key of a command on several key groups, such as MSET, atomically.
 func (c *call) replaceAtHome(key kv.Key, op coordinator.Op) (existed bool, err error) {
 	args := [][]byte{[]byte("del"), []byte(key.Name)}
 	if op.Verb == coordinator.VerbSet {

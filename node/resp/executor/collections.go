@@ -87,7 +87,7 @@ func (c Collections) hasHomes(key kv.Key) bool {
 	return err == nil && b.HasHomes
 }
 
-// Clear is [coordinator.Coordinator.Clear] in one step. If it removes only the key's value, that must be a number.
+// Clear is an atomic [coordinator.Coordinator.Clear]. If it removes only the key's value, that must be a number.
 //
 // It takes several steps only if a large collection is removed, and the key's other data cannot be written again in
 // the same step.
