@@ -135,7 +135,7 @@ linters:
         linters: [contextcheck] # a history that has begun must finish after the workers' context has ended
       - path: ^docs/examples/
         linters: [goconst] # each function of an example can be copied by itself
-      - path: ^internal/cli/|^internal/devcluster/.*_test
+      - path: ^cmd/starling/internal/cli/|^internal/devcluster/.*_test
         linters: [forbidigo] # printing is what a command does
         text: fmt\.Print
       - path: ^internal/sim/mutants/ # a tool for developers,

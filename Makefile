@@ -52,7 +52,7 @@ check: cross ## check formatting, vet, other platforms, layers and linters befor
 
 .PHONY: docs
 docs: ## regenerate the references: commands, configuration, metrics, error codes, Redis commands and OpenAPI
-	$(GO) test ./internal/cli ./node ./node/api/httpd ./node/api/openapi ./node/resp -run='Reference$$' -update
+	$(GO) test ./cmd/starling/internal/cli ./node ./node/api/httpd ./node/api/openapi ./node/resp -run='Reference$$' -update
 
 .PHONY: cross
 cross: ## type-check the node for macOS, FreeBSD and 32-bit ARM, and the client packages for Windows too

@@ -23,7 +23,7 @@ var (
 	lock = client.Key{Bucket: "locks", Name: "job"}
 )
 
-// TestCluster covers the features that are specific to clienttest. The scenarios in internal/cli compare its
+// TestCluster covers the features that are specific to clienttest. The scenarios in cmd/starling/internal/cli compare its
 // handling of values with a real node's.
 func TestCluster(t *testing.T) {
 	c := clienttest.New(t)

@@ -108,7 +108,7 @@ var layers = []layer{
 	}},
 	{path: "client/clienttest", rank: 140},
 
-	{path: "internal/cli", rank: 150},
+	{path: "cmd/starling/internal/cli", rank: 150},
 	{path: "cmd", rank: 160},
 	{path: "bench", rank: 150},
 	{path: "internal/sim", rank: 150},
@@ -123,8 +123,8 @@ var layers = []layer{
 var allowedPeers = []struct{ from, to, why string }{
 	{"client/clienttest", "client", "it returns a client for its test cluster"},
 	{"client", "client/clienttest", "the examples, which are tests, run on that cluster"},
-	{"internal/cli", "bench", "the bench command is part of the one binary"},
-	{"internal/cli", "chaos", "the chaos command is part of the one binary"},
+	{"cmd/starling/internal/cli", "bench", "the bench command is part of the one binary"},
+	{"cmd/starling/internal/cli", "chaos", "the chaos command is part of the one binary"},
 	{"chaos", "bench", "the timeline is drawn with the benchmark's chart code"},
 	{"node/replica", "node/storage", "a replica applies requests to the store"},
 	{"node/peer", "node/transport", "the peer protocol is sent in the transport's requests and replies"},

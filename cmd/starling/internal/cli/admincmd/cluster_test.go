@@ -1,0 +1,42 @@
+package admincmd
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/rebalance"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// checkOnlyNeeded must not allow a leaving node to be stopped until the topology change is complete.
+func TestClusterOnly(t *testing.T) {
+	s := ClusterSummary{Members: []memberRow{{Node: "n1"}, {Node: "n2"}}, Others: []string{"n3", "n9"}}
+	if err := s.checkOnlyNeeded([]string{"n1", "n2"}); err != nil {
+		t.Errorf("non-members are reported as needed: %v", err)
+	}
+	s.Change = &schema.Change{Description: "n3 leaves", Waits: []schema.Wait{{Node: "n3"}, {Node: "n1"}}}
+	if err := s.checkOnlyNeeded([]string{"n1", "n2"}); err == nil ||
+		!strings.Contains(err.Error(), "(n3 leaves) and may still need n3 and n9") {
+		t.Errorf("a node that leaves may be stopped: %v", err)
+	}
+	if err := s.checkOnlyNeeded([]string{"n1", "n2", "n3", "n9"}); err != nil {
+		t.Errorf("no node is to be stopped, but got: %v", err)
+	}
+	if err := s.checkOnlyNeeded([]string{"n2"}); err == nil ||
+		!strings.Contains(err.Error(), "n1 is a member of the cluster: before you stop it") {
+		t.Errorf("a member may be stopped: %v", err)
+	}
+}
+
+func TestRemovalNamesTheWritesAtRisk(t *testing.T) {
+	for lost, want := range map[string]string{
+		"n2": "w=1", "n2 n3": "quorum writes with n=3 or less", "n2 n3 n4": "quorum writes with n=5 or less",
+	} {
+		var out strings.Builder
+		err := base.PrintPage(&out, func(p *base.Page) { printPlan(p, rebalance.Plan{Lost: strings.Fields(lost)}) })
+		if err != nil || !strings.Contains(out.String(), want) {
+			t.Errorf("removing %s: %s%v", lost, out.String(), err)
+		}
+	}
+}

@@ -1,0 +1,98 @@
+package admincmd
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+
+	"github.com/dustin/go-humanize"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// CompactCmd implements starling compact.
+type CompactCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+
+	Node string `placeholder:"NAME" help:"Compact only this node."`
+}
+
+// Help returns the long description that --help prints for the command.
+func (*CompactCmd) Help() string {
+	return `Compacts one node at a time, while it keeps serving requests. If you interrupt the command, the
+current node finishes its compaction. Nodes also compact on their own when they have few writes.
+
+Examples:
+  starling compact
+  starling compact --node n2`
+}
+
+// compactResult is the JSON output for one node.
+type compactResult struct {
+	schema.Compaction
+
+	Node string `json:"node"`
+}
+
+// Run compacts the selected nodes. It reports those that fail, and continues with the others.
+func (c *CompactCmd) Run(ctx context.Context, env *base.Env) error {
+	cluster, err := c.FetchCluster(ctx)
+	if err != nil {
+		return err
+	}
+	if n, ok := base.FindNode(cluster.Nodes, c.Node); c.Node != "" && (!ok || !n.Member) {
+		return base.Usagef("no member is named %s: see starling status", c.Node)
+	}
+	results := []compactResult{}
+	var failed error
+	isChosen := func(n schema.Node) bool { return n.Member && (c.Node == "" || c.Node == n.Name) }
+	for _, o := range base.FindAdminEndpoints(ctx, cluster, isChosen) {
+		state, err := compactNode(ctx, env, o)
+		if err != nil {
+			state.Error = err.Error()
+		}
+		if state.Error != "" && failed == nil {
+			failed = fmt.Errorf("compaction of %s: %s", o.Name, state.Error)
+		}
+		results = append(results, compactResult{state, o.Name})
+	}
+	return cmp.Or(c.Print(env.Stdout, results, func(p *base.Page) {
+		p.AddRow("NODE", "BEFORE", "AFTER", "FREED", "RESULT")
+		for _, r := range results {
+			if r.Error != "" && r.After == 0 {
+				p.AddRow(r.Node, "-", "-", "-", r.Error)
+				continue
+			}
+			p.AddRow(r.Node, humanize.IBytes(r.Before), humanize.IBytes(r.After), humanize.IBytes(r.Before-min(r.Before, r.After)),
+				cmp.Or(r.Error, "done"))
+		}
+	}), failed)
+}
+
+// compactNode starts a full compaction on one node, and waits for it to end.
+func compactNode(ctx context.Context, env *base.Env, o base.AdminEndpoint) (state schema.Compaction, err error) {
+	if o.Err != nil {
+		return state, o.Err
+	}
+	err = base.CallJSON(ctx, http.MethodPost, o.URL+"/compact", &state)
+	if reported, ok := errors.AsType[*kv.Error](err); ok && reported.Code == schema.CodeNoRoute {
+		return state, errors.New("the node runs a release that cannot compact on request: upgrade it")
+	}
+	before, report := state.Before, base.NewWaitReporter(env)
+	for err == nil && state.Running {
+		report("compacting " + o.Name)
+		if err = deadline.Sleep(ctx, repairPoll); err == nil {
+			err = base.GetJSON(ctx, o.URL+"/compact", &state)
+		}
+	}
+	if err == nil && state.Before != before {
+		err = errors.New("the node restarted during the compaction: run the command again")
+	}
+	return state, err
+}

@@ -1,0 +1,73 @@
+package admincmd
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/servecmd"
+	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// DoctorCmd implements starling doctor.
+type DoctorCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+
+	BeforeStart bool   `help:"Check this machine before a node's first start. Run it as the node's user."`
+	Config      string `type:"path" placeholder:"FILE" help:"With --before-start: the node's configuration file."`
+}
+
+// Help returns the long description that --help prints for the command.
+func (*DoctorCmd) Help() string {
+	return `Checks all nodes and prints each problem with its remedy, most severe first. FAIL means that
+a node or some requests are failing. WARN means that something needs attention. See
+docs/runbook.md for details. The exit code is 0 if there are no problems, 1 if there are, and
+6 if no node responds.
+
+Examples:
+  starling doctor
+  starling doctor --endpoint 192.0.2.1:8701 --secret-file /etc/starling/secret
+  starling doctor --before-start --config /etc/starling/node.toml`
+}
+
+// Run diagnoses the running cluster, or checks whether a node could start on this machine.
+func (c *DoctorCmd) Run(ctx context.Context, env *base.Env, parse servecmd.ParseFunc) error {
+	if c.BeforeStart {
+		return c.printFindings(env, servecmd.Rehearse(ctx, env, parse, c.Config))
+	}
+	if c.Config != "" {
+		return base.Usagef("--config works only with --before-start")
+	}
+	cluster, err := c.FetchCluster(ctx)
+	if err != nil {
+		return err
+	}
+	state, err := fetchClusterState(ctx, cluster, func(n schema.Node) bool { return n.Alive })
+	if err != nil {
+		return err
+	}
+	return c.printFindings(env, doctor.Examine(state, env.Now()))
+}
+
+// printFindings prints the doctor's findings, and returns an error if any of them is a warning or a failure.
+func (c *DoctorCmd) printFindings(env *base.Env, found []doctor.Finding) error {
+	err := c.Print(env.Stdout, found, func(p *base.Page) {
+		for _, f := range found {
+			p.Linef("%s", f)
+		}
+	})
+	var rows []string
+	for _, f := range found {
+		if f.Level > doctor.OK && !slices.Contains(rows, string(f.Row)) {
+			rows = append(rows, string(f.Row))
+		}
+	}
+	if err != nil || len(rows) == 0 {
+		return err
+	}
+	return fmt.Errorf("see docs/runbook.md: %s", strings.Join(rows, ", "))
+}

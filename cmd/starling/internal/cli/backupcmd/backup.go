@@ -1,0 +1,547 @@
+package backupcmd
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/dustin/go-humanize"
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// BackupCmd implements starling backup.
+type BackupCmd struct {
+	Create  backupCreateCmd  `cmd:"" help:"Back up the cluster, writing only the changes since the last backup."`
+	Restore backupRestoreCmd `cmd:"" help:"Restore the data that the cluster is missing."`
+	List    backupListCmd    `cmd:"" help:"List the backups in a repository."`
+	Verify  backupVerifyCmd  `cmd:"" help:"Check a backup for damage."`
+	Get     backupGetCmd     `cmd:"" help:"Print one key from a backup."`
+	Prune   backupPruneCmd   `cmd:"" help:"Delete old backups."`
+}
+
+// Help returns the long description that --help prints for the command.
+func (*BackupCmd) Help() string {
+	return `Backups are stored in a repository, which is a directory or s3://BUCKET/PREFIX.
+
+Examples:
+  starling backup create /backup/shop
+  starling backup restore /backup/shop
+  starling backup get /backup/shop carts/ann`
+}
+
+// repositoryFlags select the backup repository and its encryption key.
+type repositoryFlags struct {
+	Place   string `arg:"" help:"The repository: a directory, or s3://BUCKET/PREFIX."`
+	KeyFile string `type:"path" env:"STARLING_BACKUP_KEY_FILE" placeholder:"FILE" help:"Encrypt and decrypt with this age key."`
+
+	AddressingStyle string `enum:"auto,path,virtual" default:"auto" env:"STARLING_BACKUP_ADDRESSING_STYLE" help:"How to address the S3 bucket: auto, path or virtual (in the host name)."` //nolint:lll // a struct tag cannot be split
+}
+
+func (c repositoryFlags) openRepository(env *base.Env) (*repository.Repository, error) {
+	v := &repository.Repository{}
+	if c.KeyFile != "" {
+		file, err := os.ReadFile(c.KeyFile)
+		if err != nil {
+			return nil, base.Usagef("--key-file: %w", err)
+		}
+		if v.Key, err = repository.ParseKey(file); err != nil {
+			return nil, base.Usagef("--key-file %s: %w", c.KeyFile, err)
+		}
+	}
+	var err error
+	v.Backend, err = repository.Open(c.Place, repository.Options{
+		Getenv: env.Getenv, Addressing: c.AddressingStyle, OnWait: base.NewWaitReporter(env),
+	})
+	if err != nil {
+		return nil, base.Usagef("%w", err)
+	}
+	return v, nil
+}
+
+// backupIDFlag selects one backup in a repository.
+type backupIDFlag struct {
+	At string `placeholder:"ID" help:"ID of the backup, as shown by backup list. Default: the latest."`
+}
+
+type backupCreateCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+	repositoryFlags
+
+	Full bool `help:"Write all data again, for example after the repository was damaged."`
+}
+
+// Help returns the long description that --help prints for the command.
+func (*backupCreateCmd) Help() string {
+	return `The backup contains every write that was acknowledged before it began, because one replica
+of each partition first merges the data of the others. The cluster keeps serving, and client
+requests have priority. If a node fails, the backup continues on another one. If the command
+is interrupted, run it again to resume. When it finishes, the nodes record the time, so that
+starling doctor and the alerts can tell how old the latest backup is.
+
+Examples:
+  starling backup create /backup/shop
+  starling backup create s3://backups/shop --key-file shop.key`
+}
+
+// Run creates a backup.
+func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
+	v, err := c.openRepository(env)
+	if err != nil {
+		return err
+	}
+	source, creation, err := Connect(ctx, c.ClusterFlags, env)
+	if err != nil {
+		return err
+	}
+	// Record how many times each bucket has been deleted; Summarize fetches these counts as a side effect. A
+	// restore compares them with the current counts to find buckets that were deleted since. Fetch them
+	// before any data, so that a delete during the backup is detected too.
+	if _, err := source.Summarize(ctx, []int{0}); err != nil {
+		return err
+	}
+	creation.Deletes = source.Deletes()
+	if creation.Buckets, err = source.fetchBuckets(ctx); err != nil {
+		return err
+	}
+	progress := base.NewProgress(env, "backed up", "partitions", int(creation.Space))
+	creation.Done, creation.Full = progress.Add, c.Full
+	m, err := v.Create(ctx, source, creation)
+	progress.Close()
+	if ctx.Err() != nil && c.Full {
+		return errors.New("interrupted: run the command again without --full to resume")
+	}
+	if ctx.Err() != nil {
+		return errors.New("interrupted: run the same command again to resume")
+	}
+	if err != nil {
+		return err
+	}
+	warnAboutUnreachable(env.Stderr, m)
+	source.warnAboutUnsettled(env.Stderr)
+	if source.broadcastJSON(ctx, "/backup/made", schema.BackupInfo{Time: m.Time, Complete: len(m.Unreachable) == 0}) == 0 {
+		base.Printf(env.Stderr, "warning: no node recorded this backup, so starling doctor and alerts still use the previous one\n")
+	}
+	return c.Print(env.Stdout, summarizeBackup(m), func(p *base.Page) {
+		keys := english.Plural(int(m.Keys), "key", "")
+		p.Linef("%s  %s, %s new of %s, %s", m.ID, keys, humanize.IBytes(m.New), humanize.IBytes(m.Bytes), describeCoverage(m))
+	})
+}
+
+// warnAboutUnreachable prints a warning if some members could not be read during the backup. The exit code
+// stays 0, because the backup still has every write that also reached another member.
+func warnAboutUnreachable(to io.Writer, m *backup.Manifest) {
+	if len(m.Unreachable) > 0 {
+		base.Printf(to, "warning: the backup lacks any data that only %s had: see starling status, and run the same command again "+
+			"once all members are up\n", unreachableNames(m))
+	}
+}
+
+// backupSummary is the JSON output for one backup.
+type backupSummary struct {
+	ID    string         `json:"id"`
+	Time  string         `json:"time"`
+	Keys  uint64         `json:"keys"`
+	New   uint64         `json:"new_bytes"`
+	Bytes uint64         `json:"bytes"`
+	Away  map[string]int `json:"away,omitempty"`
+	Error string         `json:"error,omitempty"`
+}
+
+func summarizeBackup(m *backup.Manifest) backupSummary {
+	return backupSummary{
+		ID: m.ID, Time: m.Time.UTC().Format("2006-01-02T15:04:05Z"), Keys: m.Keys, New: m.New, Bytes: m.Bytes, Away: m.Unreachable,
+	}
+}
+
+// describeCoverage returns a phrase that says whether the backup read all replicas, and names the nodes that
+// it missed.
+func describeCoverage(m *backup.Manifest) string {
+	if len(m.Unreachable) == 0 {
+		return "all replicas read"
+	}
+	return fmt.Sprintf("unreachable: %s; data that only they have is missing", unreachableNames(m))
+}
+
+func unreachableNames(m *backup.Manifest) string {
+	return strings.Join(slices.SortedFunc(maps.Keys(m.Unreachable), base.CompareNames), ", ")
+}
+
+type backupRestoreCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+	repositoryFlags
+	backupIDFlag
+	selectionFlags
+
+	Deleted bool `help:"Also restore the data that was deleted since the backup."`
+	DryRun  bool `help:"Report what the restore would do, and write nothing."`
+}
+
+// Help returns the long description that --help prints for the command.
+func (*backupRestoreCmd) Help() string {
+	return `A restore never replaces data that was written since the backup. Keys that were
+deleted since are listed and skipped. Add --deleted to restore them too.
+
+Examples:
+  starling backup restore /backup/shop
+  starling backup restore /backup/shop --deleted
+  starling backup restore /backup/shop --deleted --database 0
+  starling backup restore /backup/shop --deleted --bucket carts --key ann
+  starling backup restore /backup/shop --bucket carts --into carts-old --dry-run
+  starling backup restore /backup/shop --at 2026-12-20T0300`
+}
+
+// RestoreResult is the JSON output of backup restore.
+type RestoreResult struct {
+	repository.RestoreResult
+
+	ID      string         `json:"id"`
+	DryRun  bool           `json:"dry_run,omitempty"`
+	Created []string       `json:"created_buckets,omitempty"`
+	Deleted []string       `json:"maybe_deleted,omitempty"`
+	Changed []string       `json:"changed,omitempty"`
+	Failed  []base.Failure `json:"failures,omitempty"`
+}
+
+// Run restores a backup.
+func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
+	v, err := c.openRepository(env)
+	if err != nil {
+		return err
+	}
+	m, err := v.Choose(ctx, c.At)
+	if err != nil {
+		return err
+	}
+	options := repository.RestoreOptions{Manifest: m, Now: env.Now()}
+	if options.Only, err = c.resolveSelection(ctx, v, m); err != nil {
+		return err
+	}
+	if c.Into != nil && *c.Into != options.Only.Bucket {
+		options.TargetBucket = *c.Into
+	}
+	options.Deleted = c.Deleted || options.TargetBucket != ""
+	out, err := c.restore(ctx, env, v, options)
+	if ctx.Err() != nil {
+		return errors.New("interrupted: run the same command again to resume")
+	}
+	if err != nil {
+		return err
+	}
+	if err := c.Print(env.Stdout, out, func(p *base.Page) { printRestoreResult(p, out, options) }); err != nil {
+		return err
+	}
+	return explainFailures(out.RestoreResult)
+}
+
+// restore connects to the cluster, creates the missing buckets and restores the records.
+func (c *backupRestoreCmd) restore(
+	ctx context.Context, env *base.Env, v *repository.Repository, options repository.RestoreOptions,
+) (out RestoreResult, err error) {
+	target, creation, err := Connect(ctx, c.ClusterFlags, env)
+	if err != nil {
+		return out, err
+	}
+	target.SetRestoreSource(options.Manifest, options.Deleted)
+	target.into, target.dryRun = options.TargetBucket, c.DryRun
+	suspended, err := target.probeMembers(ctx)
+	if err != nil {
+		return out, err
+	}
+	created, err := target.restoreBuckets(ctx, options.Only.Bucket)
+	if err != nil {
+		return out, err
+	}
+	verb := "checked"
+	if !c.DryRun {
+		verb = "restored"
+		target.announceRestore(ctx, schema.RestoreHeader{})
+	}
+	progress := base.NewProgress(env, verb, "partitions", len(options.Parts))
+	options.Target, options.Into, options.Done = target, creation.Space, progress.Add
+	got, err := v.Restore(ctx, options)
+	progress.Close()
+	if err != nil {
+		return out, err
+	}
+	switch {
+	case c.DryRun, len(got.Failed) > 0: // after a failure, garbage collection stays suspended for the operator's next restore
+	case suspended && options.Only.Bucket != "":
+		base.Printf(env.Stderr, "note: an earlier restore has not finished, so garbage collection stays paused for a day, "+
+			"or until a whole backup is restored\n")
+	default:
+		target.announceRestore(ctx, schema.RestoreHeader{Finished: true})
+	}
+	if target.oldNodeCounted.Load() {
+		base.Printf(env.Stderr, "warning: some nodes run release 0.3 or older, which counts deleted keys as \"already present\"\n")
+	}
+	return RestoreResult{
+		RestoreResult: got, ID: options.ID, DryRun: c.DryRun, Created: created,
+		Deleted: recordNames(got.Deleted), Changed: recordNames(got.Changed), Failed: convertFailures(got.Failed),
+	}, nil
+}
+
+// explainFailures returns an error that names the remedy if some records were not restored.
+func explainFailures(got repository.RestoreResult) error {
+	if len(got.Failed) == 0 {
+		return nil
+	}
+	remedy := "run the same command again once the cluster is healthy"
+	if slices.ContainsFunc(got.Failed, func(f repository.Failure) bool { return repository.IsLost(f.Err) }) {
+		remedy = "an older backup may have them: find it with starling backup list, and restore it with --at"
+	}
+	return fmt.Errorf("%s not restored: %s", english.Plural(len(got.Failed), "record was", "records were"), remedy)
+}
+
+// recordNames sorts keys and returns their names.
+func recordNames(keys []kv.Key) (names []string) {
+	slices.SortFunc(keys, kv.Key.Compare)
+	for _, key := range keys {
+		names = append(names, key.String())
+	}
+	return names
+}
+
+// printRestoreResult prints the result of a restore. With --deleted, it also lists the keys that were skipped
+// because they have newer data. An operator who uses that flag wants specific keys back, and needs to know
+// which ones were not restored.
+func printRestoreResult(p *base.Page, r RestoreResult, options repository.RestoreOptions) {
+	restored, created, changed := "restored ", "created", "changed since"
+	if r.DryRun {
+		restored, created = "dry run: would restore ", "would create"
+	}
+	if options.TargetBucket != "" {
+		changed = "different in the target"
+	}
+	counts := []string{restored + humanize.Comma(int64(r.RestoreResult.Restored)), "already present " + humanize.Comma(int64(r.Present))}
+	for _, skipped := range []struct {
+		label string
+		count int
+	}{{changed, len(r.Changed)}, {"expired", int(r.Expired)}, {"maybe deleted", len(r.Deleted)}} {
+		if skipped.count > 0 {
+			counts = append(counts, skipped.label+" "+humanize.Comma(int64(skipped.count)))
+		}
+	}
+	p.Linef("%s", strings.Join(counts, ", "))
+	if len(r.Created) > 0 && (r.DryRun || options.TargetBucket != "") {
+		p.Linef("%s %s %s", created, english.PluralWord(len(r.Created), "bucket", ""), strings.Join(r.Created, ", "))
+	}
+	if options.Deleted {
+		listSkippedKeys(p, changed, r.RestoreResult.Changed)
+	}
+	if n := listSkippedKeys(p, "maybe deleted", r.RestoreResult.Deleted); n > 0 {
+		p.Linef("skipped the deleted data of %s: to restore it, run the same command with --deleted", english.Plural(n, "key", ""))
+	}
+	base.PrintFailures(p, r.Failed)
+}
+
+// listSkippedKeys prints the first few keys that the sorted records belong to, and returns the total number
+// of distinct keys.
+func listSkippedKeys(p *base.Page, label string, records []kv.Key) int {
+	keys := slices.CompactFunc(slices.Clone(records), func(a, b kv.Key) bool { return a.Own() == b.Own() })
+	for _, key := range keys[:min(len(keys), base.MaxListed)] {
+		p.Linef("%s: %v", label, key.Own())
+	}
+	if len(keys) > base.MaxListed {
+		p.Linef("and %d more: -o json lists all", len(keys)-base.MaxListed)
+	}
+	return len(keys)
+}
+
+func convertFailures(all []repository.Failure) []base.Failure {
+	out := make([]base.Failure, len(all))
+	for i, f := range all {
+		out[i] = base.Failure{Error: f.Err.Error()}
+		if f.Key != (kv.Key{}) {
+			out[i].Key = f.Key.String()
+		}
+	}
+	slices.SortFunc(out, func(a, b base.Failure) int { return cmp.Compare(a.Key, b.Key) })
+	return out
+}
+
+type backupListCmd struct {
+	base.OutputFlags
+	repositoryFlags
+}
+
+// Run lists the backups.
+func (c *backupListCmd) Run(ctx context.Context, env *base.Env) error {
+	v, err := c.openRepository(env)
+	if err != nil {
+		return err
+	}
+	all, err := v.List(ctx)
+	if err != nil {
+		return err
+	}
+	out := make([]backupSummary, len(all))
+	for i, s := range all {
+		if repository.IsUsageError(s.Err) {
+			return s.Err
+		}
+		if s.Err != nil {
+			out[i] = backupSummary{ID: s.ID, Error: s.Err.Error()}
+		} else {
+			out[i] = summarizeBackup(s.Manifest)
+		}
+	}
+	return c.Print(env.Stdout, out, func(p *base.Page) {
+		p.AddRow("BACKUP", "KEYS", "NEW", "TOTAL", "NODES MISSED")
+		for i, s := range all {
+			if s.Err != nil {
+				p.AddRow(s.ID, "cannot be read: "+out[i].Error)
+				continue
+			}
+			p.AddRow(s.ID, humanize.Comma(int64(s.Keys)), humanize.IBytes(s.New), humanize.IBytes(s.Bytes), len(s.Unreachable))
+		}
+	})
+}
+
+type backupVerifyCmd struct {
+	base.OutputFlags
+	repositoryFlags
+	backupIDFlag
+}
+
+// Help returns the long description that --help prints for the command.
+func (*backupVerifyCmd) Help() string {
+	return `Reads all data that the backup refers to and checks it against its hashes. If any is damaged,
+the command lists the affected keys and exits with code 1.`
+}
+
+// Run verifies a backup, and fails if it is damaged.
+func (c *backupVerifyCmd) Run(ctx context.Context, env *base.Env) error {
+	v, err := c.openRepository(env)
+	if err != nil {
+		return err
+	}
+	m, err := v.Choose(ctx, c.At)
+	if err != nil {
+		return err
+	}
+	progress := base.NewProgress(env, "verified", "partitions", len(m.Parts))
+	lost, err := v.Verify(ctx, m, progress.Add)
+	progress.Close()
+	if err != nil {
+		return err
+	}
+	out := struct {
+		ID     string         `json:"id"`
+		Keys   uint64         `json:"keys"`
+		Failed []base.Failure `json:"failures,omitempty"`
+	}{m.ID, m.Keys, convertFailures(lost)}
+	err = c.Print(env.Stdout, out, func(p *base.Page) {
+		if len(lost) == 0 {
+			p.Linef("%s  %s, no damage found", m.ID, english.Plural(int(m.Keys), "key", ""))
+		}
+		base.PrintFailures(p, out.Failed)
+	})
+	if err == nil && len(lost) > 0 {
+		err = errors.New("the backup is damaged: the intact keys can be restored, and starling backup create --full makes a new one")
+	}
+	return err
+}
+
+type backupPruneCmd struct {
+	base.OutputFlags
+	repositoryFlags
+
+	Keep int `required:"true" placeholder:"COUNT" help:"Number of most recent backups to keep."`
+}
+
+// Run removes old backups.
+func (c *backupPruneCmd) Run(ctx context.Context, env *base.Env) error {
+	if c.Keep < 1 {
+		return base.Usagef("--keep %d: use 1 or more", c.Keep)
+	}
+	v, err := c.openRepository(env)
+	if err != nil {
+		return err
+	}
+	gone, err := v.Prune(ctx, c.Keep, env.Now())
+	if err != nil {
+		return err
+	}
+	return c.Print(env.Stdout, gone, func(p *base.Page) {
+		backups, files := english.Plural(len(gone.Backups), "backup", ""), english.Plural(gone.Files, "file", "")
+		p.Linef("removed %s and %s, %s", backups, files, humanize.IBytes(gone.Bytes))
+	})
+}
+
+type backupGetCmd struct {
+	base.OutputFlags
+	repositoryFlags
+	backupIDFlag
+
+	Key base.KeyArg `arg:"" placeholder:"BUCKET/KEY" help:"The key, as BUCKET/KEY."`
+}
+
+// Help returns the long description that --help prints for the command.
+func (*backupGetCmd) Help() string {
+	return `Prints the key's value. If the key has siblings, a counter or a collection, or with -o json,
+it prints all of the key's records in the backup's own format instead.`
+}
+
+// Run prints a key as it is stored in a backup.
+func (c *backupGetCmd) Run(ctx context.Context, env *base.Env) error {
+	v, err := c.openRepository(env)
+	if err != nil {
+		return err
+	}
+	m, err := v.Choose(ctx, c.At)
+	if err != nil {
+		return err
+	}
+	records, err := v.Find(ctx, m, kv.Key(c.Key))
+	if err != nil {
+		return err
+	}
+	if len(records) == 0 {
+		return base.WithExitCode(base.ExitNotFound, fmt.Errorf("backup %s does not contain %v", m.ID, kv.Key(c.Key)))
+	}
+	if value, ok := onlyValue(records, env.Now()); ok && !c.IsJSON() {
+		_, err := env.Stdout.Write(value)
+		return err
+	}
+	for _, r := range records {
+		if _, err := env.Stdout.Write(r.Raw); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// onlyValue returns the key's value if the records hold exactly one value and nothing else.
+func onlyValue(records []backup.Record, now time.Time) ([]byte, bool) {
+	if len(records) != 1 {
+		return nil, false
+	}
+	values, _ := records[0].Record.Visible(now)
+	if len(values) != 1 {
+		return nil, false
+	}
+	if !values[0].Value.External {
+		return values[0].Value.Inline, true
+	}
+	for _, b := range records[0].Blobs {
+		if b.Dot == values[0].Dot {
+			return b.Data, true
+		}
+	}
+	return nil, false
+}

@@ -1,0 +1,156 @@
+package backupcmd
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// bucketProperties holds the properties of buckets by name.
+type bucketProperties map[string]schema.Bucket
+
+// parseBuckets decodes properties in the format of GET /buckets, and skips any that are malformed.
+func parseBuckets(documents []json.RawMessage) bucketProperties {
+	all := make(bucketProperties)
+	for _, document := range documents {
+		var b schema.Bucket
+		if json.Unmarshal(document, &b) == nil && b.Bucket != "" {
+			all[b.Bucket] = b
+		}
+	}
+	return all
+}
+
+func (p bucketProperties) has(name string) bool { return p[name].Bucket != "" }
+
+// isShadowed reports whether a bucket is named for a Redis database that prefers another of the buckets.
+func (p bucketProperties) isShadowed(name string) bool {
+	_, _, shadowed := bucket.FindRedisRival(name, p.has)
+	return shadowed
+}
+
+// get returns the properties of a bucket, or the defaults if it has none.
+func (p bucketProperties) get(name string) schema.Bucket {
+	if !p.has(name) {
+		return schema.Bucket{Bucket: name, Policy: bucket.Siblings.String()}
+	}
+	return p[name]
+}
+
+// restoreBuckets creates the buckets that the restore needs, and returns their names. A dry run only returns
+// the names. The argument selected is the bucket to restore, or empty for all buckets.
+func (s *Cluster) restoreBuckets(ctx context.Context, selected string) (created []string, err error) {
+	missing, err := s.findMissingBuckets(ctx, selected)
+	if err != nil {
+		return nil, err
+	}
+	created = slices.Sorted(maps.Keys(missing))
+	if s.dryRun {
+		return created, nil
+	}
+	// The cluster refuses a bucket that would take over a Redis database, so create the preferred buckets first.
+	preferred := slices.DeleteFunc(slices.Clone(created), missing.isShadowed)
+	shadowed := slices.DeleteFunc(slices.Clone(created), func(name string) bool { return !missing.isShadowed(name) })
+	for _, name := range slices.Concat(preferred, shadowed) {
+		properties, err := json.Marshal(missing[name])
+		if err == nil {
+			err = s.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
+				return putJSON(ctx, o.URL+"/buckets/"+name, properties, &struct{}{})
+			})
+		}
+		if err != nil {
+			return nil, fmt.Errorf("restore the properties of bucket %s: %w", name, err)
+		}
+	}
+	return created, nil
+}
+
+// findMissingBuckets returns the selected buckets of the backup that the cluster has never had. With
+// --deleted, it includes those that were deleted after the backup. With --into, only that bucket counts.
+func (s *Cluster) findMissingBuckets(ctx context.Context, selected string) (missing bucketProperties, err error) {
+	if _, err := s.Summarize(ctx, []int{0}); err != nil { // called only to fetch the number of times that each bucket was deleted
+		return nil, err
+	}
+	documents, err := s.fetchBuckets(ctx)
+	if err != nil {
+		return nil, err
+	}
+	present, saved := parseBuckets(documents), parseBuckets(s.manifest.Buckets)
+	if missing = maps.Clone(saved); s.into != "" {
+		if missing, err = s.planTargetBucket(ctx, saved, present, selected); err != nil {
+			return nil, err
+		}
+		selected = s.into
+	}
+	maps.DeleteFunc(missing, func(name string, _ schema.Bucket) bool {
+		return selected != "" && name != selected || present.has(name) || !s.undelete && s.Deletes()[name] > 0
+	})
+	used := maps.Clone(missing)
+	if selected == "" { // a bucket that its Redis database did not use in the backup need not be used here either
+		maps.DeleteFunc(used, func(name string, _ schema.Bucket) bool { return saved.isShadowed(name) })
+	}
+	return missing, checkRedisBuckets(used, present)
+}
+
+// planTargetBucket returns the properties with which to create the bucket of --into. It returns none if that
+// bucket is already in use, because new properties would change the meaning of its keys.
+func (s *Cluster) planTargetBucket(ctx context.Context, saved, present bucketProperties, selected string) (bucketProperties, error) {
+	source, inUse := saved.get(selected), present.has(s.into)
+	// A bucket without properties can hold keys, unless it has key groups.
+	if !inUse && !kv.Grouped(s.into) {
+		var page struct {
+			Keys []json.RawMessage `json:"keys"`
+			Next json.RawMessage   `json:"next"`
+		}
+		err := s.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
+			return base.GetJSON(ctx, o.URL+"/kv/"+s.into, &page)
+		})
+		if err != nil {
+			return nil, fmt.Errorf("check whether bucket %s has keys: %w", s.into, err)
+		}
+		inUse = len(page.Keys) > 0 || page.Next != nil
+	}
+	if inUse {
+		return bucketProperties{}, checkCompatible(source, present.get(s.into))
+	}
+	if source.Bucket = s.into; kv.Grouped(s.into) {
+		source.Home = new(true)
+	}
+	return bucketProperties{s.into: source}, nil
+}
+
+// checkCompatible returns an error if the target bucket cannot hold the source's data. Last write wins would
+// drop siblings, siblings would bring back overwritten values, and lists and streams need a linearizable
+// bucket.
+func checkCompatible(source, target schema.Bucket) error {
+	const remedy = "name a new bucket with --into, which the restore creates with the right properties"
+	isLinearizable := func(b schema.Bucket) bool { return b.Home != nil && *b.Home }
+	switch {
+	case source.Policy != target.Policy:
+		return base.Usagef("bucket %s has policy=%s, but %s in the backup has policy=%s: %s",
+			target.Bucket, target.Policy, source.Bucket, source.Policy, remedy)
+	case isLinearizable(source) && !isLinearizable(target):
+		return base.Usagef("bucket %s is not linearizable, but %s in the backup is: run starling bucket set %[1]s --home, or %[3]s",
+			target.Bucket, source.Bucket, remedy)
+	}
+	return nil
+}
+
+// checkRedisBuckets returns an error if creating the missing buckets would give a Redis database a second bucket.
+// The database would use only one of them, and the keys of the other would seem to be lost.
+func checkRedisBuckets(missing, present bucketProperties) error {
+	for _, name := range slices.Sorted(maps.Keys(missing)) {
+		if db, rival, ok := bucket.FindRedisRival(name, present.has); ok {
+			return base.Usagef("Redis database %d uses bucket %s, not %s: restore it with --database %[1]d --into %[2]s, and other buckets "+
+				"with --bucket; or, if its current keys are not needed, first run starling bucket delete %[2]s --with-keys", db, rival, name)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,108 @@
+package backupcmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+
+	"github.com/dustin/go-humanize"
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// Drop deletes the keys of a bucket that begin with Prefix, or all of them if Prefix is empty.
+type Drop struct {
+	base.ClusterFlags
+
+	Bucket, Prefix string
+	Yes            bool // do not ask for confirmation
+}
+
+// DropResult is the JSON output of a [Drop].
+type DropResult struct {
+	Bucket      string         `json:"bucket"`
+	DeletedKeys int            `json:"deleted_keys"`
+	Failed      int            `json:"failed"`
+	Failures    []base.Failure `json:"failures,omitempty"`
+	KeysRemain  bool           `json:"keys_remain"` // keys failed, or were written meanwhile
+}
+
+// Run asks for confirmation, deletes the keys page by page, and then checks whether any remain. Any member can
+// delete a page, so it continues at another member if one fails.
+func (d Drop) Run(ctx context.Context, env *base.Env) (DropResult, error) {
+	out := DropResult{Bucket: d.Bucket}
+	question := "Permanently delete bucket " + base.Printable(d.Bucket) + " and all its keys?"
+	if d.Prefix != "" {
+		question = fmt.Sprintf("Permanently delete all keys in bucket %s that begin with %q?", base.Printable(d.Bucket), d.Prefix)
+	}
+	if err := base.RequireConfirmation(env, d.Yes, question); err != nil {
+		return out, err
+	}
+	cluster, _, err := Connect(ctx, d.ClusterFlags, env)
+	if err != nil {
+		return out, err
+	}
+	progress := base.NewProgress(env, "deleted", "keys", -1)
+	defer progress.Close()
+	err = d.requestPages(ctx, cluster, false, func(page schema.DropResult) bool {
+		out.DeletedKeys, out.Failed = out.DeletedKeys+page.Deleted, out.Failed+len(page.Failed)
+		for _, f := range page.Failed {
+			out.Failures = append(out.Failures, base.Failure{Key: kv.Key{Bucket: d.Bucket, Name: string(f.Key)}.String(), Error: f.Error})
+		}
+		progress.Add(page.Deleted)
+		return true
+	})
+	if err == nil {
+		err = d.requestPages(ctx, cluster, true, func(page schema.DropResult) bool {
+			out.KeysRemain = page.Found > 0
+			return !out.KeysRemain
+		})
+	}
+	if err == nil {
+		return out, nil
+	}
+	if ctx.Err() != nil {
+		err = errors.New("interrupted")
+	} else if reported, ok := errors.AsType[*kv.Error](err); ok && reported.Code == schema.CodeNoRoute {
+		return out, errors.New("a node runs a release that cannot delete keys in bulk: upgrade all nodes, and run the same command again")
+	}
+	return out, fmt.Errorf("%w; at least %s deleted: run the same command again to resume",
+		base.StripErrorCode(err), english.Plural(out.DeletedKeys, "key was", "keys were"))
+}
+
+// requestPages deletes or only counts one page of keys after another, for as long as visit returns true.
+func (d Drop) requestPages(ctx context.Context, cluster *Cluster, dryRun bool, visit func(schema.DropResult) bool) error {
+	for after := ""; ; {
+		path := fmt.Sprintf("/drop/%s?prefix=%s&all=%t&after=%s&dry_run=%t",
+			kv.EscapeName(d.Bucket), kv.EscapeName(d.Prefix), d.Prefix == "", kv.EscapeName(after), dryRun)
+		var page schema.DropResult
+		err := cluster.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
+			return base.CallJSONWithin(ctx, copyPageTimeout, http.MethodPost, o.URL+path, &page)
+		})
+		if err != nil || !visit(page) || !page.More {
+			return err
+		}
+		after = string(page.Next)
+	}
+}
+
+// Describe adds the result to a page of output.
+func (r DropResult) Describe(p *base.Page) {
+	p.Linef("deleted %s, failed %s", humanize.Comma(int64(r.DeletedKeys)), humanize.Comma(int64(r.Failed)))
+	base.PrintFailures(p, r.Failures)
+}
+
+// Err returns an error unless all keys are gone.
+func (r DropResult) Err() error {
+	switch {
+	case r.Failed > 0:
+		return errors.New("some keys were not deleted: run the same command again to retry them")
+	case r.KeysRemain:
+		return errors.New("some keys remain, because they were written meanwhile: stop their writers, and run the same command again")
+	}
+	return nil
+}

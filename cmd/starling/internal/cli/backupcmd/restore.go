@@ -1,0 +1,283 @@
+package backupcmd
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/kv/kvjson"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// UndeletesPerRequest limits the number of keys in one request of a restore with --deleted. It is small
+// because each key takes several quorum operations, and a node times a request out after one minute.
+const UndeletesPerRequest = 128
+
+// announceRestore notifies all members that a restore has begun or ended. Members suspend tombstone garbage
+// collection in between. A member that misses the second notice resumes collection after a day.
+func (s *Cluster) announceRestore(ctx context.Context, head schema.RestoreHeader) {
+	s.broadcastJSON(ctx, "/backup/records", head)
+}
+
+// probeMembers sends an empty dry run to all reachable members. It reports whether another restore has
+// suspended garbage collection, and fails if a member is too old for the options of this restore.
+func (s *Cluster) probeMembers(ctx context.Context) (suspended bool, err error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, base.RequestTimeout, base.TimeoutError(base.RequestTimeout))
+	defer cancel()
+	var found atomic.Bool
+	var requests errgroup.Group
+	for _, o := range s.reachableMembers() {
+		requests.Go(func() error {
+			var got schema.RestoreResult
+			err := putJSON(ctx, o.URL+"/backup/records?dry_run=true", []byte("{}"), &got)
+			found.CompareAndSwap(false, got.WasRestoring)
+			if refusal, ok := errors.AsType[*kv.Error](err); ok && refusal.Code == kv.CodeBadRequest && (s.dryRun || s.into != "") {
+				return fmt.Errorf("%s runs release 0.3 or older, which supports neither --dry-run nor --into: "+
+					"upgrade all nodes, then run the same command again", o.Name)
+			}
+			return nil // the restore itself deals with any other failure
+		})
+	}
+	err = requests.Wait()
+	return found.Load(), err
+}
+
+// broadcastJSON sends the same JSON document to all reachable members, and returns how many accepted it.
+func (s *Cluster) broadcastJSON(ctx context.Context, path string, what any) int {
+	content, err := json.Marshal(what)
+	if err != nil {
+		return 0 // cannot happen with the types that callers pass
+	}
+	ctx, cancel := context.WithTimeoutCause(ctx, base.RequestTimeout, base.TimeoutError(base.RequestTimeout))
+	defer cancel()
+	var received atomic.Int32
+	var requests sync.WaitGroup
+	for _, o := range s.reachableMembers() {
+		requests.Go(func() {
+			var response struct{}
+			if putJSON(ctx, o.URL+path, content, &response) == nil {
+				received.Add(1)
+			}
+		})
+	}
+	requests.Wait()
+	return int(received.Load())
+}
+
+// Restore sends records from the backup to their replicas, and returns what happened to each record.
+func (s *Cluster) Restore(ctx context.Context, records []backup.Record) (repository.RestoreResult, error) {
+	batches := make([]backup.KeyBatch, len(records))
+	for i := range records {
+		batches[i].Records = records[i : i+1]
+	}
+	return s.restoreBatches(ctx, batches, backup.BatchRecords)
+}
+
+// Undelete is like Restore, but also brings back data that was deleted after the backup.
+func (s *Cluster) Undelete(ctx context.Context, batches []backup.KeyBatch) (repository.RestoreResult, error) {
+	return s.restoreBatches(ctx, batches, UndeletesPerRequest)
+}
+
+// restoreBatches sends each batch to a replica of its key, with at most perRequest batches in a request.
+func (s *Cluster) restoreBatches(ctx context.Context, batches []backup.KeyBatch, perRequest int) (out repository.RestoreResult, err error) {
+	var mu sync.Mutex
+	of := func(b backup.KeyBatch) int { return s.PartitionOf(b.Records[0].Key) }
+	call := func(ctx context.Context, o base.AdminEndpoint, batch []backup.KeyBatch) error {
+		got, err := s.restoreAt(ctx, o, batch)
+		if err != nil {
+			return err
+		}
+		mu.Lock()
+		defer mu.Unlock()
+		return countRestored(&out, got)
+	}
+	err = callOwnersWithRetry(ctx, s.router, batches, of, perRequest, call)
+	return out, err
+}
+
+// countRestored adds the response of a node to the totals.
+func countRestored(out *repository.RestoreResult, got schema.RestoreResult) (err error) {
+	out.Restored += got.Restored
+	out.Present += got.Present
+	out.Expired += got.Expired
+	if out.Deleted, err = appendRestoreKeys(out.Deleted, got.Deleted); err != nil {
+		return err
+	}
+	if out.Changed, err = appendRestoreKeys(out.Changed, got.Changed); err != nil {
+		return err
+	}
+	for _, k := range got.Failed {
+		key, err := parseRestoreKey(k)
+		if err != nil {
+			return err
+		}
+		out.Failed = append(out.Failed, repository.Failure{Key: key, Err: errors.New(k.Error)})
+	}
+	return nil
+}
+
+func appendRestoreKeys(keys []kv.Key, names []schema.RestoreKey) ([]kv.Key, error) {
+	for _, k := range names {
+		key, err := parseRestoreKey(k)
+		if err != nil {
+			return nil, err
+		}
+		keys = append(keys, key)
+	}
+	return keys, nil
+}
+
+func parseRestoreKey(k schema.RestoreKey) (kv.Key, error) {
+	j := kvjson.Record{Bucket: k.Bucket, Key: k.Key, Kind: k.Kind, Item: k.Item}
+	return j.ParseKey()
+}
+
+// restoreAt sends batches of records to one replica. It resends, with backoff, the records that the replica
+// was too busy or not ready to take.
+func (s *Cluster) restoreAt(ctx context.Context, o base.AdminEndpoint, batches []backup.KeyBatch) (out schema.RestoreResult, err error) {
+	for last, rest := time.Now(), minBackoff; ; rest = min(2*rest, maxBackoff) {
+		got, err := s.sendBatches(ctx, o, batches)
+		if err != nil {
+			return out, err
+		}
+		out.Restored, out.Present, out.Deleted = out.Restored+got.Restored, out.Present+got.Present, append(out.Deleted, got.Deleted...)
+		out.Expired, out.Changed = out.Expired+got.Expired, append(out.Changed, got.Changed...)
+		again := make(map[kv.Key]bool)
+		for _, k := range got.Failed {
+			key, err := parseRestoreKey(k)
+			if err != nil {
+				return out, err
+			}
+			switch {
+			case k.Code == kv.CodeDiskFull:
+				return out, fmt.Errorf("%s; run the same command again to resume", k.Error)
+			case (k.Code == kv.CodeOverloaded || k.Code == kv.CodeNotReady) && time.Since(last) < retryWindow:
+				again[key] = true
+			default:
+				out.Failed = append(out.Failed, k)
+			}
+		}
+		if len(again) == 0 {
+			return out, nil
+		}
+		sent := len(batches)
+		batches = slices.DeleteFunc(slices.Clone(batches), func(b backup.KeyBatch) bool { return !again[b.Records[0].Key] })
+		if len(batches) < sent {
+			last, rest = time.Now(), minBackoff
+		}
+		if err := deadline.Sleep(ctx, rest); err != nil {
+			return out, err
+		}
+	}
+}
+
+var errCannotUndelete = errors.New("this node runs release 0.3 or older, which cannot restore deleted keys: " +
+	"upgrade all nodes, then run the same command again")
+
+// sendBatches sends one restore request to a replica, and repeats it for as long as the replica reports
+// overload.
+func (s *Cluster) sendBatches(ctx context.Context, o base.AdminEndpoint, batches []backup.KeyBatch) (out schema.RestoreResult, err error) {
+	body, err := s.encodeRestore(batches)
+	if err != nil {
+		return out, err
+	}
+	for {
+		attempt, cancel := context.WithTimeoutCause(ctx, backupRequestTimeout, base.TimeoutError(backupRequestTimeout))
+		err = putJSON(attempt, o.URL+s.restorePath(), body, &out)
+		cancel()
+		wait, busy := overloadDelay(err)
+		if !busy {
+			break
+		}
+		if err := deadline.Sleep(ctx, wait); err != nil {
+			return out, err
+		}
+	}
+	if err == nil && out.Changed == nil {
+		if s.undelete {
+			return out, errCannotUndelete
+		}
+		s.oldNodeCounted.Store(true)
+	}
+	return out, err
+}
+
+// restorePath returns the path and query of a restore request. The query is empty unless it is needed,
+// because a node of release 0.3 rejects every parameter.
+func (s *Cluster) restorePath() string {
+	target, query := url.URL{Path: "/backup/records"}, url.Values{}
+	if s.dryRun {
+		query.Set("dry_run", "true")
+	}
+	if s.into != "" {
+		query.Set("into", s.into)
+	}
+	target.RawQuery = query.Encode()
+	return target.String()
+}
+
+// encodeRestore returns the body of a restore request.
+func (s *Cluster) encodeRestore(batches []backup.KeyBatch) ([]byte, error) {
+	head := schema.RestoreHeader{Reap: make(map[int]uint64)}
+	if s.manifest.Cluster == s.clusterID() {
+		head.Deletes = s.manifest.Deletes
+	}
+	if s.undelete {
+		head.Undelete = batches
+	}
+	for _, b := range batches {
+		partition := b.Records[0].Partition
+		if then := s.manifest.ReapNumber(s.clusterID(), partition); then > 0 {
+			head.Reap[partition] = then
+		}
+	}
+	body, err := json.Marshal(head)
+	if err != nil {
+		return nil, err
+	}
+	body = append(body, '\n')
+	for _, b := range batches {
+		for i := range b.Records {
+			body = append(body, b.Records[i].Raw...)
+		}
+	}
+	return body, nil
+}
+
+// putJSON sends content to a node with PUT, and decodes the JSON response into the last argument.
+func putJSON(ctx context.Context, target string, content []byte, into any) error {
+	response, err := base.Send(ctx, http.MethodPut, target, bytes.NewReader(content))
+	if err != nil {
+		return err
+	}
+	defer response.Close() //nolint:errcheck // the body is only read
+	if err := json.NewDecoder(response).Decode(into); err != nil {
+		return base.NoResponseError(ctx, target, err)
+	}
+	return nil
+}
+
+// overloadDelay reports whether err means that a node is overloaded, and returns how long to wait before a
+// retry.
+func overloadDelay(err error) (time.Duration, bool) {
+	reported, ok := errors.AsType[*kv.Error](err)
+	if !ok || reported.Code != kv.CodeOverloaded {
+		return 0, false
+	}
+	return max(reported.RetryAfter, time.Second/4), true
+}

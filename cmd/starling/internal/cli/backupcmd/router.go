@@ -1,0 +1,340 @@
+package backupcmd
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// router chooses the node that gets the requests for a partition. When a node fails, the router fetches the
+// current ring layout and picks another replica. This matters because a cluster can change during a long
+// backup or restore.
+type router struct {
+	// rediscover fetches the current state of the cluster, given the last known state.
+	rediscover func(context.Context, schema.Cluster) (schema.Cluster, error)
+	refreshing chan struct{} // semaphore of size 1, held during a refresh
+
+	mu          sync.Mutex
+	cluster     schema.Cluster
+	members     map[string]base.AdminEndpoint
+	unreachable map[string]time.Time // the members that do not respond, with the time at which that was first noticed
+	generation  int                  // number of times that the cluster state was fetched
+	sawFailure  bool                 // whether a member has failed since the cluster state was last fetched
+
+	// unwritable holds the members that have failed a backup request because their disks take no writes, as they
+	// described themselves at the time. They cannot fetch the writes that they have missed, so other replicas are preferred.
+	unwritable map[string]schema.Node
+}
+
+const (
+	// retryWindow is how long requests are retried without any progress. It is long enough for a node to
+	// restart.
+	retryWindow = 2 * time.Minute
+	minBackoff  = 250 * time.Millisecond // first delay between retries
+	maxBackoff  = 5 * time.Second
+	// restartGrace is how long a backup waits for failed members before it accepts a partition without a quorum.
+	restartGrace = 5 * time.Second
+)
+
+// errLayoutChanged means that the cluster's ring layout has changed since the router fetched it.
+var errLayoutChanged = errors.New("the layout has changed")
+
+// errUnwritable means that a member's disk has just been found to take no writes, so a retry may use another replica.
+var errUnwritable = errors.New("its disk takes no writes: see starling doctor")
+
+func newRouter(ctx context.Context, r base.ClusterFlags) (*router, error) {
+	s := &router{refreshing: make(chan struct{}, 1), rediscover: func(ctx context.Context, known schema.Cluster) (schema.Cluster, error) {
+		return rediscoverCluster(ctx, r, known)
+	}}
+	c, err := r.FetchCluster(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if c.Layout == nil {
+		return nil, errors.New("the cluster has no layout yet: wait, or see starling status")
+	}
+	members := base.FindAdminEndpoints(ctx, c, base.IsMember)
+	s.setCluster(c, members)
+	return s, base.CheckAnyReachable(members)
+}
+
+// rediscoverCluster fetches the cluster state from the seed nodes or, if they fail, from any previously known
+// node.
+func rediscoverCluster(ctx context.Context, r base.ClusterFlags, known schema.Cluster) (schema.Cluster, error) {
+	c, err := r.FetchCluster(ctx)
+	for _, n := range known.Nodes {
+		if err == nil || n.ClientAddr == "" {
+			continue
+		}
+		err = base.GetJSON(ctx, base.URLFor(ctx, n.ClientAddr)+"/cluster", &c)
+	}
+	return c, err
+}
+
+// setCluster replaces the router's cluster state and member list.
+func (s *router) setCluster(c schema.Cluster, members []base.AdminEndpoint) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	before := s.unreachable
+	s.cluster, s.members, s.unreachable = c, make(map[string]base.AdminEndpoint), make(map[string]time.Time)
+	s.generation++
+	s.sawFailure = false
+	for _, o := range members {
+		s.members[o.Name] = o
+		if o.Err != nil {
+			s.unreachable[o.Name] = cmp.Or(before[o.Name], time.Now())
+		} else if then := s.unwritable[o.Name]; o.Self.Store != then.Store || o.Self.Incarnation != then.Incarnation {
+			delete(s.unwritable, o.Name)
+		}
+	}
+}
+
+// refreshCluster fetches the cluster state again, unless another goroutine has already done so. The argument
+// seen is the value of s.generation that the caller last read.
+func (s *router) refreshCluster(ctx context.Context, seen int) error {
+	select {
+	case s.refreshing <- struct{}{}:
+		defer func() { <-s.refreshing }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	s.mu.Lock()
+	known, found := s.cluster, s.generation
+	s.mu.Unlock()
+	if found != seen || s.rediscover == nil {
+		return nil
+	}
+	c, err := s.rediscover(ctx, known)
+	if err != nil || c.Layout == nil {
+		return ctx.Err() // keep the old cluster state; the next retry fetches it again
+	}
+	if c.ID != known.ID || len(c.Layout.Partitions) != len(known.Layout.Partitions) {
+		return errors.New("the endpoints now belong to a different cluster")
+	}
+	s.setCluster(c, base.FindAdminEndpoints(ctx, c, base.IsMember))
+	return ctx.Err()
+}
+
+func (s *router) clusterID() string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.cluster.ID
+}
+
+// PartitionOf returns the number of the partition that holds key.
+func (s *router) PartitionOf(key kv.Key) int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return backup.Space(len(s.cluster.Layout.Partitions)).Partition(key)
+}
+
+// firstReachableOwner returns the admin endpoint of the first node in a partition's preference list that
+// is usable.
+func (s *router) firstReachableOwner(partition int) (base.AdminEndpoint, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, name := range s.cluster.Layout.Partitions[partition] {
+		if s.isUsableLocked(partition, name) {
+			return s.members[name], nil
+		}
+	}
+	err := fmt.Errorf("no replica of partition %d responds: see starling status", partition)
+	return base.AdminEndpoint{}, base.WithExitCode(base.ExitNoResponse, err)
+}
+
+// isUsable reports whether the named member may get the requests for a partition. It must respond. If its disk takes no
+// writes, it is usable only as a last resort.
+func (s *router) isUsable(partition int, name string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.isUsableLocked(partition, name)
+}
+
+func (s *router) isUsableLocked(partition int, name string) bool {
+	responds := func(name string) bool {
+		_, member := s.members[name]
+		return member && s.unreachable[name].IsZero()
+	}
+	isHealthy := func(name string) bool {
+		_, unwritable := s.unwritable[name]
+		return responds(name) && !unwritable
+	}
+	owners := s.cluster.Layout.Partitions[partition]
+	return isHealthy(name) || responds(name) && !slices.ContainsFunc(owners[:min(len(owners), defaultReplicas)], isHealthy)
+}
+
+func (s *router) isUnwritable(name string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	_, unwritable := s.unwritable[name]
+	return unwritable
+}
+
+// checkDisk asks a member that has failed a request for the state of its disk. If the disk takes no writes, it
+// remembers that and returns errUnwritable. A node does not report a disk that hangs, so the caller says whether
+// the request hung.
+func (s *router) checkDisk(ctx context.Context, o base.AdminEndpoint, hung bool) error {
+	var state schema.Cluster
+	responds := base.GetJSON(ctx, o.URL+"/cluster", &state) == nil
+	self, _ := base.FindNode(state.Nodes, o.Name)
+	if !responds || !hung && (self.Store == "ok" || self.Store == "") {
+		return nil
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.unwritable == nil {
+		s.unwritable = make(map[string]schema.Node)
+	}
+	s.unwritable[o.Name] = self
+	return errUnwritable
+}
+
+func (s *router) reachableMembers() (out []base.AdminEndpoint) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for name, o := range s.members {
+		if s.unreachable[name].IsZero() {
+			out = append(out, o)
+		}
+	}
+	return out
+}
+
+// isUnreachable reports whether the named node does not respond, or is not a member.
+func (s *router) isUnreachable(name string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	_, member := s.members[name]
+	return !s.unreachable[name].IsZero() || !member
+}
+
+// mayBeRestarting reports whether the named member stopped responding only a moment ago.
+func (s *router) mayBeRestarting(name string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	since, down := s.unreachable[name]
+	return down && time.Since(since) < restartGrace
+}
+
+// recordFailure marks a member as unreachable if err means that it did not respond.
+func (s *router) recordFailure(name string, err error) {
+	if isNoResponse(err) {
+		s.markUnreachable(name)
+	}
+}
+
+// markUnreachable keeps requests away from a member until the cluster state is fetched again.
+func (s *router) markUnreachable(name string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.unreachable[name], s.sawFailure = cmp.Or(s.unreachable[name], time.Now()), true
+}
+
+// failureState returns how many times the cluster state has been fetched, and whether a member has failed
+// since the last fetch.
+func (s *router) failureState() (seen int, failed bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.generation, s.sawFailure
+}
+
+// isNoResponse reports whether err means that the target node did not respond, either to this process or to
+// the node that proxied the request.
+func isNoResponse(err error) bool {
+	reported, _ := errors.AsType[*kv.Error](err)
+	return base.ExitCode(err) == base.ExitNoResponse || reported != nil && reported.Code == schema.CodeUnreached
+}
+
+// isRetryable reports whether a request that failed with err may succeed later or at another node.
+func isRetryable(err error) bool {
+	reported, _ := errors.AsType[*kv.Error](err)
+	return isNoResponse(err) || errors.Is(err, errLayoutChanged) || errors.Is(err, errUnsettled) || errors.Is(err, errUnwritable) ||
+		reported != nil && slices.Contains([]kv.Code{kv.CodeNotReady, kv.CodeOverloaded, kv.CodeTimeout}, reported.Code)
+}
+
+// ownerCall sends one request for a batch of elements to a replica of their partitions.
+type ownerCall[T any] func(ctx context.Context, o base.AdminEndpoint, batch []T) error
+
+// callOwners groups the elements of list by the replica that serves their partition. It calls ask for each
+// replica concurrently, with at most limit elements in a call. After a retryable failure, it returns the
+// unprocessed elements and the error. After any other error, it returns no elements.
+func callOwners[T any](ctx context.Context, s *router, list []T, of func(T) int, limit int, ask ownerCall[T]) (left []T, err error) {
+	by, names := make(map[string][]T), make(map[string]base.AdminEndpoint)
+	for _, x := range list {
+		o, err := s.firstReachableOwner(of(x))
+		if err != nil {
+			return list, err
+		}
+		by[o.Name], names[o.Name] = append(by[o.Name], x), o
+	}
+	var mu sync.Mutex
+	var why error
+	group, running := errgroup.WithContext(ctx)
+	for _, name := range slices.Sorted(maps.Keys(by)) {
+		group.Go(func() error {
+			for rest := by[name]; len(rest) > 0; {
+				batch := rest[:min(limit, len(rest))]
+				err := ask(running, names[name], batch)
+				if err == nil {
+					rest = rest[len(batch):]
+					continue
+				}
+				err = fmt.Errorf("%s: %w", name, err)
+				if ctx.Err() != nil || !isRetryable(err) {
+					return err
+				}
+				s.recordFailure(name, err)
+				mu.Lock()
+				left, why = append(left, rest...), err
+				mu.Unlock()
+				return nil
+			}
+			return nil
+		})
+	}
+	if err := group.Wait(); err != nil {
+		return nil, err
+	}
+	return left, why
+}
+
+// callOwnersWithRetry repeats callOwners with backoff until all elements are processed. It gives up after
+// retryWindow without progress.
+func callOwnersWithRetry[T any](ctx context.Context, s *router, list []T, of func(T) int, limit int, ask ownerCall[T]) error {
+	last, rest := time.Now(), minBackoff
+	for {
+		s.mu.Lock()
+		seen := s.generation
+		s.mu.Unlock()
+		left, err := callOwners(ctx, s, list, of, limit, ask)
+		switch {
+		case len(left) == 0:
+			return err
+		case len(left) < len(list), errors.Is(err, errUnwritable):
+			last, rest = time.Now(), minBackoff
+		case time.Since(last) > retryWindow:
+			return err
+		}
+		list = left
+		if err := deadline.Sleep(ctx, rest); err != nil {
+			return err
+		}
+		if err := s.refreshCluster(ctx, seen); err != nil {
+			return err
+		}
+		rest = min(2*rest, maxBackoff)
+	}
+}

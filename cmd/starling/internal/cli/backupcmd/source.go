@@ -1,0 +1,491 @@
+package backupcmd
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// Cluster is a running cluster as the source of a backup or the target of a restore. It sends the requests
+// for each partition to the first reachable node in its preference list. The order matters because writes
+// made with n=1 exist only on the list's first node. Cluster implements the Source and Target interfaces of
+// package repository.
+type Cluster struct {
+	*router
+
+	manifest *backup.Manifest // the backup that is being restored
+	undelete bool             // whether to also restore data that was deleted after the backup
+	into     string           // the bucket that receives the restored keys, if it is not their own
+	dryRun   bool             // whether the nodes only report what they would restore
+	// oldNodeCounted is set if a node of release 0.3 replied to a restore request. Such a node reports
+	// records that were deleted after the backup as already present.
+	oldNodeCounted atomic.Bool
+
+	mu            sync.Mutex
+	bucketDeletes map[string]uint64
+	mergedBy      map[int]string // for each partition, the node that merged the other replicas' data for this backup
+
+	// unsettled contains the partitions whose latest snapshot may hold only part of an atomic change.
+	unsettled map[int]bool
+
+	failedReads map[partitionReplica]int // counts the failed requests for records, by the first partition that they asked for
+}
+
+// partitionReplica identifies one node's copy of a partition.
+type partitionReplica struct {
+	partition int
+	node      string
+}
+
+const (
+	partitionsPerRequest = 64 // maximum number of partitions in one request
+	backupRequestTimeout = 3 * time.Minute
+	releaseTimeout       = 5 * time.Second
+	// maxFailedReads is how often a replica may fail to send a partition although it responds to other requests.
+	// After that the backup uses the next replica in the preference list, which may lack some records.
+	maxFailedReads = 4
+	// defaultReplicas is the default replication factor. Nodes that come later in a partition's preference list
+	// usually have none of its data.
+	defaultReplicas = 3
+)
+
+// Connect finds the cluster and the admin ports of its members. It also returns the initial options for
+// creating a backup of that cluster.
+func Connect(ctx context.Context, r base.ClusterFlags, env *base.Env) (*Cluster, repository.CreateOptions, error) {
+	found, err := newRouter(ctx, r)
+	if err != nil {
+		return nil, repository.CreateOptions{}, err
+	}
+	c := found.cluster
+	return newCluster(found), repository.CreateOptions{
+		Manifest: backup.Manifest{Cluster: c.ID, Time: env.Now().UTC(), Release: node.Version()}, Space: backup.Space(len(c.Layout.Partitions)),
+	}, nil
+}
+
+func newCluster(r *router) *Cluster {
+	return &Cluster{
+		router: r, bucketDeletes: make(map[string]uint64), mergedBy: make(map[int]string), unsettled: make(map[int]bool),
+		failedReads: make(map[partitionReplica]int),
+	}
+}
+
+// SetRestoreSource sets the backup to restore from, and whether to restore data that was deleted after it.
+// Call it before Restore or Undelete.
+func (s *Cluster) SetRestoreSource(m *backup.Manifest, deleted bool) {
+	s.manifest, s.undelete = m, deleted
+}
+
+func partitionOf(w backup.Want) int { return w.Partition }
+
+// Summarize makes one replica of each of the partitions merge the other replicas' data, and returns
+// the resulting Merkle trees.
+func (s *Cluster) Summarize(ctx context.Context, partitions []int) ([]backup.Summary, error) {
+	return s.queryPartitions(ctx, partitions, fetchTrees)
+}
+
+// Snapshot is like Summarize, but the replicas also keep a snapshot of each partition for Read. The returned
+// function releases the snapshots.
+func (s *Cluster) Snapshot(ctx context.Context, partitions []int) ([]backup.Summary, func(), error) {
+	var taken sync.Map // set of URLs that release the snapshots taken so far
+	release := func() {
+		for target := range taken.Range {
+			releaseSnapshots(ctx, fmt.Sprint(target))
+		}
+	}
+	fetch := func(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.BackupTrees, error) {
+		lastResort := s.isUnwritable(o.Name)
+		got, err := fetchSnapshot(ctx, o, wants, lastResort)
+		var held []backup.Want
+		for _, p := range got.Partitions {
+			if p.Snapshot != 0 && !slices.ContainsFunc(held, func(w backup.Want) bool { return w.Snapshot == p.Snapshot }) {
+				held = append(held, backup.Want{Partition: p.Partition, Snapshot: p.Snapshot})
+			}
+		}
+		if len(held) == 0 {
+			return got, err
+		}
+		target := o.URL + "/backup/release" + wantsQuery(held)
+		if err := s.checkSettled(got.Partitions); err != nil && !lastResort {
+			releaseSnapshots(ctx, target)
+			return got, err
+		}
+		taken.Store(target, true)
+		return got, err
+	}
+	looks, err := s.queryPartitions(ctx, partitions, fetch)
+	if err != nil {
+		release()
+		return nil, nil, err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for i := range looks {
+		if delete(s.unsettled, looks[i].Partition); looks[i].Unsettled {
+			s.unsettled[looks[i].Partition] = true
+		}
+	}
+	return looks, release, nil
+}
+
+func releaseSnapshots(ctx context.Context, target string) {
+	// if the request fails, the snapshots expire by themselves
+	_ = base.CallJSONWithin(context.WithoutCancel(ctx), releaseTimeout, http.MethodPost, target, &struct{}{})
+}
+
+// errUnsettled means that a snapshot may hold only part of an atomic change, and that a retry may get a
+// consistent one.
+var errUnsettled = errors.New("no consistent snapshot")
+
+// checkSettled returns an error if a snapshot may hold only part of an atomic change.
+//
+// There is one exception. If so many replicas are down that the partition has no quorum, the snapshot is
+// accepted and the backup ends with a warning. An operator must be able to back up a failing cluster. Replicas
+// that have only just failed may be restarting, so the backup waits for them first.
+func (s *Cluster) checkSettled(snapshots []schema.PartitionTree) error {
+	const remedy = "see starling status, and run the same command again once the members reach each other"
+	for _, p := range snapshots {
+		lacksData := p.NoQuorum || len(p.EarlierOwners) >= defaultReplicas
+		switch {
+		case lacksData && slices.ContainsFunc(slices.Concat(p.EarlierOwners, p.Unreachable), s.mayBeRestarting):
+			return fmt.Errorf("%w of partition %d, because its replicas keep failing: %s", errUnsettled, p.Partition, remedy)
+		case !p.Unsettled:
+		case !p.NoQuorum:
+			return fmt.Errorf("%w of partition %d, because another node is its home: %s", errUnsettled, p.Partition, remedy)
+		case s.missedLiveMember(p):
+			return fmt.Errorf("%w of partition %d, because it could not be merged from %s: %s",
+				errUnsettled, p.Partition, strings.Join(p.Unreachable, ", "), remedy)
+		}
+	}
+	return nil
+}
+
+// treeFetcher requests the Merkle trees of some partitions from a node's /backup/look route.
+type treeFetcher func(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.BackupTrees, error)
+
+func wantsQuery(wants []backup.Want) string {
+	return "?partition=" + url.QueryEscape(schema.FormatWants(wants))
+}
+
+func fetchTrees(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (got schema.BackupTrees, err error) {
+	err = base.CallJSONWithin(ctx, backupRequestTimeout, http.MethodGet, o.URL+"/backup/look"+wantsQuery(wants), &got)
+	return got, err
+}
+
+// fetchSnapshot requests Merkle trees together with a snapshot. A node of release 0.3 rejects the snapshot
+// parameter, and is then read without a snapshot. So is a node that cannot take one because its disk is unwritable.
+func fetchSnapshot(ctx context.Context, o base.AdminEndpoint, wants []backup.Want, unwritable bool) (got schema.BackupTrees, err error) {
+	err = base.CallJSONWithin(ctx, backupRequestTimeout, http.MethodGet, o.URL+"/backup/look"+wantsQuery(wants)+"&snapshot=true", &got)
+	if refusal, ok := errors.AsType[*kv.Error](err); !ok || refusal.Code != kv.CodeBadRequest && !unwritable {
+		return got, err
+	}
+	got, err = fetchTrees(ctx, o, wants)
+	for i := range got.Partitions {
+		got.Partitions[i].Unsettled = true
+	}
+	return got, err
+}
+
+// warnAboutUnsettled prints a warning if the backup may hold only part of an atomic change.
+func (s *Cluster) warnAboutUnsettled(to io.Writer) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if n := len(s.unsettled); n > 0 {
+		base.Printf(to, "warning: %s had no consistent snapshot, so linearizable buckets may hold part of an atomic change: "+
+			"run the same command again once all members are reachable and run this release\n", english.Plural(n, "partition", ""))
+	}
+}
+
+// queryPartitions fetches the Merkle trees of the partitions, each from its first reachable replica.
+func (s *Cluster) queryPartitions(ctx context.Context, partitions []int, fetch treeFetcher) ([]backup.Summary, error) {
+	if err := s.recheckFailedMembers(ctx, partitions); err != nil {
+		return nil, err
+	}
+	wants := make([]backup.Want, len(partitions))
+	for i := range wants {
+		wants[i] = backup.Want{Partition: partitions[i], Leaves: make([]uint8, merkle.Leaves)}
+	}
+	out := make([]backup.Summary, len(wants))
+	call := func(ctx context.Context, o base.AdminEndpoint, batch []backup.Want) error {
+		looks, err := s.queryOwner(ctx, o, batch, fetch)
+		for _, l := range looks {
+			out[slices.Index(partitions, l.Partition)] = l
+		}
+		return err
+	}
+	err := callOwnersWithRetry(ctx, s.router, wants, partitionOf, partitionsPerRequest, call)
+	return out, err
+}
+
+// recheckFailedMembers checks again which members are reachable after one has failed, because it may have restarted,
+// or only its connection may have broken. A member that keeps failing to send one of the partitions stays excluded.
+func (s *Cluster) recheckFailedMembers(ctx context.Context, partitions []int) error {
+	if seen, failed := s.failureState(); failed {
+		if err := s.refreshCluster(ctx, seen); err != nil {
+			return err
+		}
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for replica, failures := range s.failedReads {
+		if failures >= maxFailedReads && slices.Contains(partitions, replica.partition) {
+			s.markUnreachable(replica.node)
+		}
+	}
+	return nil
+}
+
+// queryOwner asks one replica to merge a batch of partitions from the other replicas, and returns their
+// Merkle trees.
+func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []backup.Want, fetch treeFetcher) ([]backup.Summary, error) {
+	got, err := s.fetchAndCheckDisk(ctx, o, batch, fetch)
+	if err != nil {
+		return nil, err
+	}
+	if got.HashVersion != merkle.HashVersion || len(got.Partitions) != len(batch) {
+		return nil, errors.New("the node runs an incompatible release: run this command with that release")
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	maps.Copy(s.bucketDeletes, got.Deletes)
+	out := make([]backup.Summary, len(batch))
+	for i, p := range got.Partitions {
+		tree, err := merkle.DecodeTree(p.Tree)
+		if err != nil {
+			return nil, err
+		}
+		if p.Partition != batch[i].Partition {
+			return nil, fmt.Errorf("the node returned partition %d, which was not requested", p.Partition)
+		}
+		// The backup must read from the first reachable replica in the preference list. If a replica ahead of
+		// this node is reachable, the backup chose this node from an outdated ring layout.
+		//
+		// If all replicas ahead of this node are unreachable, list them as such in the summary. The backup
+		// may lack writes that only they hold, such as a write with n=1.
+		before := p.EarlierOwners
+		if there := slices.IndexFunc(before, func(name string) bool { return s.isUsable(p.Partition, name) }); there >= 0 {
+			return nil, fmt.Errorf("%w: %s is an earlier replica of partition %d", errLayoutChanged, before[there], p.Partition)
+		}
+		for _, name := range before {
+			if !slices.Contains(p.Unreachable, name) {
+				p.Unreachable = append(p.Unreachable, name)
+			}
+		}
+		s.mergedBy[p.Partition] = o.Name
+		out[i] = backup.Summary{
+			Partition: p.Partition, Reap: p.Reap, Tree: tree, Unreachable: p.Unreachable, Snapshot: p.Snapshot, Unsettled: p.Unsettled,
+		}
+	}
+	return out, nil
+}
+
+// fetchAndCheckDisk calls fetch. If the replica fails, or cannot merge from a member that is up, its own disk may be the
+// reason. The error is then errUnwritable. A replica that succeeds and has missed nothing is used even if its disk is
+// full, because only it has the writes that were made with n=1.
+func (s *Cluster) fetchAndCheckDisk(
+	ctx context.Context, o base.AdminEndpoint, batch []backup.Want, fetch treeFetcher,
+) (schema.BackupTrees, error) {
+	began, known := time.Now(), s.isUnwritable(o.Name)
+	got, err := fetch(ctx, o, batch)
+	if known || err == nil && !slices.ContainsFunc(got.Partitions, s.missedLiveMember) {
+		return got, err
+	}
+	return got, cmp.Or(s.checkDisk(ctx, o, time.Since(began) >= backupRequestTimeout), err)
+}
+
+// missedLiveMember reports whether the partition could not be merged from a member that responds to this command.
+func (s *Cluster) missedLiveMember(p schema.PartitionTree) bool {
+	return slices.ContainsFunc(p.Unreachable, func(name string) bool { return !s.isUnreachable(name) })
+}
+
+// selectMergedBy returns the wants whose partitions o summarized earlier in this backup, and an error if there are
+// others. The summarizing node first fetched the other replicas' records, so only that node is sure to have them all.
+func (s *Cluster) selectMergedBy(o base.AdminEndpoint, wants []backup.Want) (merged []backup.Want, err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, w := range wants {
+		if merger := s.mergedBy[w.Partition]; merger == o.Name {
+			merged = append(merged, w)
+		} else {
+			err = fmt.Errorf("%s has merged partition %d but is no longer its first reachable replica", merger, w.Partition)
+		}
+	}
+	return merged, err
+}
+
+// Deletes returns how many times each bucket has been deleted, as reported by the nodes queried so far.
+func (s *Cluster) Deletes() map[string]uint64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return maps.Clone(s.bucketDeletes)
+}
+
+// callAnyOwner calls fn with a reachable node, and fails over to others. It is for requests that any member
+// can handle, and uses the replicas of partition 0.
+func (s *Cluster) callAnyOwner(ctx context.Context, fn func(ctx context.Context, o base.AdminEndpoint) error) error {
+	call := func(ctx context.Context, o base.AdminEndpoint, _ []backup.Want) error {
+		return fn(ctx, o)
+	}
+	return callOwnersWithRetry(ctx, s.router, []backup.Want{{}}, partitionOf, 1, call)
+}
+
+// fetchBuckets returns the properties of all buckets, each as a JSON document.
+func (s *Cluster) fetchBuckets(ctx context.Context) ([]json.RawMessage, error) {
+	var all struct {
+		Buckets []json.RawMessage `json:"buckets"`
+	}
+	err := s.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
+		return base.GetJSON(ctx, o.URL+"/buckets", &all)
+	})
+	return all.Buckets, err
+}
+
+// ReadChunkBytes is how many bytes of records Read fetches from a node before it closes the response and
+// passes them to its callback. The callback may take minutes to upload them, and the node would not keep a
+// response open for that long.
+const ReadChunkBytes = 8 << 20
+
+// Read calls fn with each record in the requested Merkle leaves.
+//
+// The caller must have requested the partitions' Merkle trees first. The replica that computed a tree has
+// merged in the other replicas' records, so Read uses only that replica. If that replica fails, the error
+// tells the caller to request the trees again, which makes another replica do the merge. Read first delivers all
+// the records that it can get, so that the next attempt has less to do.
+func (s *Cluster) Read(ctx context.Context, wants []backup.Want, fn func(backup.Record) error) error {
+	var deliverMu sync.Mutex // serializes calls of fn, because several replicas are read concurrently
+	var failed error         // the first error that fn returned
+	deliver := func(records []backup.Record) error {
+		deliverMu.Lock()
+		defer deliverMu.Unlock()
+		for _, r := range records {
+			if failed == nil {
+				failed = fn(r)
+			}
+		}
+		return failed
+	}
+	var skipped atomic.Pointer[error] // why a partition was left out
+	call := func(ctx context.Context, o base.AdminEndpoint, batch []backup.Want) error {
+		merged, err := s.selectMergedBy(o, batch)
+		if err != nil {
+			skipped.Store(&err)
+		}
+		return s.readFrom(ctx, o, merged, deliver)
+	}
+	left, err := callOwners(ctx, s.router, wants, partitionOf, partitionsPerRequest, call)
+	switch {
+	case failed != nil:
+		return failed
+	case len(left) > 0:
+		return fmt.Errorf("%w: %w", repository.ErrAgain, err)
+	case err == nil && skipped.Load() != nil:
+		return fmt.Errorf("%w: %w", repository.ErrAgain, *skipped.Load())
+	}
+	return err
+}
+
+// readFrom reads records from one replica, and passes them to deliver in chunks.
+func (s *Cluster) readFrom(ctx context.Context, o base.AdminEndpoint, wants []backup.Want, deliver func([]backup.Record) error) error {
+	for rest := newRecordCursor(s, wants); len(rest.wants) > 0; {
+		replica := partitionReplica{rest.wants[0].Partition, o.Name}
+		records, readErr := rest.readChunk(ctx, o)
+		if err := deliver(records); err != nil {
+			return err
+		}
+		if readErr != nil {
+			s.mu.Lock()
+			s.failedReads[replica]++
+			s.mu.Unlock()
+			return readErr
+		}
+	}
+	return nil
+}
+
+// recordCursor tracks which records the backup has yet to read from one replica.
+type recordCursor struct {
+	*Cluster
+
+	wants     []backup.Want
+	delivered map[kv.Key]bool // records already read from the Merkle leaf that is being read
+}
+
+func newRecordCursor(s *Cluster, wants []backup.Want) *recordCursor {
+	return &recordCursor{Cluster: s, wants: slices.Clone(wants)}
+}
+
+// readChunk reads about ReadChunkBytes of records and then closes the response. If the response breaks, it returns
+// the complete records together with the error.
+func (r *recordCursor) readChunk(ctx context.Context, o base.AdminEndpoint) (out []backup.Record, err error) {
+	// Use a long idle timeout, because a node pauses its backup traffic while it serves clients.
+	body, err := base.OpenStreamWithin(ctx, backupRequestTimeout, o.URL+"/backup/records"+wantsQuery(r.wants))
+	if err != nil {
+		return nil, err
+	}
+	defer body.Close() //nolint:errcheck // the body is only read
+	records := backup.NewReader(body)
+	for size := 0; size < ReadChunkBytes; {
+		record, err := records.NextSent()
+		switch {
+		case errors.Is(err, io.EOF):
+			r.wants = nil
+			return out, nil
+		case errors.Is(err, io.ErrUnexpectedEOF):
+			return out, base.WithExitCode(base.ExitNoResponse, fmt.Errorf("the response was cut short: %w", err))
+		case err != nil:
+			return out, err
+		}
+		if known, err := r.advanceTo(record.Key); known || err != nil {
+			if err != nil {
+				return nil, err
+			}
+			continue
+		}
+		record.Raw = bytes.Clone(record.Raw)
+		out, size = append(out, record), size+len(record.Raw)
+	}
+	return out, nil
+}
+
+// advanceTo moves the cursor to a record that has just arrived, and reports whether the record is a
+// duplicate. Replicas send Merkle leaves in order, so all leaves before the one that contains key are
+// complete. advanceTo removes those leaves from r.wants.
+func (r *recordCursor) advanceTo(key kv.Key) (known bool, err error) {
+	for partition := r.PartitionOf(key); len(r.wants) > 0; r.delivered = nil {
+		w := &r.wants[0]
+		if w.Partition == partition && len(w.Leaves) > 0 && w.Leaves[0] == key.Leaf() {
+			if known = r.delivered[key]; r.delivered == nil {
+				r.delivered = make(map[kv.Key]bool)
+			}
+			r.delivered[key] = true
+			return known, nil
+		}
+		if w.Partition == partition && len(w.Leaves) > 0 {
+			w.Leaves = w.Leaves[1:]
+		} else {
+			r.wants = r.wants[1:]
+		}
+	}
+	return false, fmt.Errorf("the node sent %v, which was not requested", key)
+}

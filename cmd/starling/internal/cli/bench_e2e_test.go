@@ -1,0 +1,194 @@
+//go:build e2e
+
+package cli
+
+import (
+	"encoding/json"
+	"os"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/starling-kv/starling/bench"
+	"github.com/starling-kv/starling/bench/lab"
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/admincmd"
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+)
+
+// A cluster that bench starts with --own is stopped after the run.
+func TestBenchOwnCluster(t *testing.T) {
+	t.Setenv(roleVar, "real")
+	t.Setenv("XDG_RUNTIME_DIR", shortDir(t))
+	portBase := strconv.Itoa(clustertest.FreePortBase(t, 3))
+	args := []string{"--own=2", "--port-base=" + portBase, "-o", "json", "--set=log-level=error"}
+	for range 2 { // the second run needs the ports of the first to be free
+		var got bench.Result
+		r := benchRun(t, args...)
+		if err := json.Unmarshal([]byte(r.out), &got); err != nil || r.code != 0 || got.Done == 0 || got.Failed()+got.Missing != 0 {
+			t.Fatalf("%v: %+v", err, r)
+		}
+		if runtime.GOOS == "linux" && got.CPU == nil {
+			t.Error("the processor time of the nodes is missing")
+		}
+	}
+	r := benchRun(t, slices.Concat(args, []string{"--set=durability=maybe"})...)
+	if r.code != base.ExitFailure || !strings.Contains(r.err, "--durability") {
+		t.Errorf("nodes that do not start: %+v", r)
+	}
+}
+
+// Two rounds of bench compare, with Starling and the two baseline servers (an echo server and a minimal
+// quorum store), must produce a complete report.
+func TestBenchCompare(t *testing.T) {
+	t.Setenv(roleVar, "real")
+	t.Setenv("XDG_RUNTIME_DIR", shortDir(t))
+	dir := t.TempDir()
+	report := filepath.Join(dir, "report.json")
+	r := starling(t, "", "bench", "compare", "--rounds=2", "--seconds=0.2", "--settle=100ms", "--warm-up=0s", "--keys=50", "--overwrites=0",
+		"--only=echo,skeleton,starling", "--rows=reads,mix-4", "--port-base="+strconv.Itoa(clustertest.FreePortBase(t, 3)),
+		"--dir="+dir, "--json="+report, "--svg="+filepath.Join(dir, "report.svg"))
+	if r.code != 0 || strings.Count(r.err, "round 2 of 2") != 8 {
+		t.Fatalf("%+v", r)
+	}
+	var got bench.Report
+	text, err := os.ReadFile(report)
+	if err == nil {
+		err = json.Unmarshal(text, &got)
+	}
+	if err != nil || len(got.Rows) != 2 || len(got.Rows[1].Cells) != 5 {
+		t.Fatalf("%v: %+v", err, got)
+	}
+	for _, row := range got.Rows {
+		for _, c := range row.Cells {
+			if c.Rounds != 2 || c.Throughput == 0 || c.Failed+c.Missing != 0 || c.OfSkeleton == 0 {
+				t.Errorf("%s: %+v", row.Name, c)
+			}
+		}
+	}
+	if left, err := os.ReadDir(dir); err != nil || len(left) != 2 {
+		t.Errorf("left behind: %v, %v", left, err)
+	}
+}
+
+// benchTrial runs a very short benchmark that starts its own cluster, and decodes its JSON output into
+// report.
+func benchTrial(t *testing.T, report any, args ...string) {
+	t.Helper()
+	if runtime.GOOS != "linux" {
+		t.Skip("it needs addresses of loopback beside 127.0.0.1, and /proc")
+	}
+	t.Setenv(roleVar, "real")
+	t.Setenv("XDG_RUNTIME_DIR", shortDir(t))
+	quick := []string{
+		"--keys=50", "--connections=4", "--warm-up=0s", "--duration=300ms", "-o", "json", "--set=durability=async",
+		"--dir=" + t.TempDir(), "--port-base=" + strconv.Itoa(clustertest.FreePortBase(t, 3)),
+	}
+	r := starling(t, "", slices.Concat([]string{"bench"}, args, quick)...)
+	if err := json.Unmarshal([]byte(r.out), report); err != nil || r.code != 0 {
+		t.Fatalf("%v: %+v", err, r)
+	}
+}
+
+func TestBenchGray(t *testing.T) {
+	var got lab.GrayReport
+	benchTrial(t, &got, "gray", "--onset=300ms")
+	if got.Peak.Throughput == 0 || got.Healthy.Reads.P50 == 0 || got.Healthy.PeerCalls == 0 || len(got.Faults) != 3 {
+		t.Fatalf("%+v", got)
+	}
+	for _, f := range got.Faults {
+		if f.During.Reads.P50 == 0 || f.During.Writes.P50 == 0 || f.ReadsP99 == 0 || f.During.Counts.Failed() != 0 {
+			t.Errorf("%+v", f)
+		}
+	}
+}
+
+func TestBenchOverload(t *testing.T) {
+	var got lab.OverloadReport
+	benchTrial(t, &got, "overload", "--flood-connections=100", "--aftermath=300ms")
+	o := got.Overload
+	if got.Peak.Throughput == 0 || got.Normal.Throughput == 0 || o.Throughput == 0 || got.Aftermath.Throughput == 0 ||
+		got.Offered < 9*got.Peak.Throughput || got.Sent < o.Throughput || o.Counts.GivenUp == 0 {
+		t.Errorf("%+v", got)
+	}
+}
+
+func TestBenchReturn(t *testing.T) {
+	var got lab.ReturnReport
+	benchTrial(t, &got, "return", "--missed=200", "--meanwhile=1s")
+	if got.Missed != 200 || got.Converged == 0 || got.Return.Counts.Failed() != 0 || got.After.Throughput == 0 || got.OverP99 == 0 {
+		t.Errorf("%+v", got)
+	}
+	var r admincmd.ReplicaReport
+	if err := json.Unmarshal(got.Replicas, &r); err != nil || r.Keys != 250 || r.Divergent+r.Missing != 0 {
+		t.Errorf("%v: %+v", err, r)
+	}
+}
+
+func TestBenchMemory(t *testing.T) {
+	var got lab.MemoryReport
+	benchTrial(t, &got, "memory", "--settle=100ms")
+	if len(got.Looks) < 4 || got.Looks[0].Keys != 0 || got.Met {
+		t.Fatalf("%+v", got)
+	}
+	for _, l := range got.Looks {
+		if l.Resident.Anon == 0 || l.Live == 0 || l.Most < l.Resident.Anon {
+			t.Errorf("%+v", l)
+		}
+	}
+}
+
+// Clients that send requests directly to a replica must cause fewer calls between nodes, because their writes
+// need no forwarding.
+func TestBenchGrowth(t *testing.T) {
+	var got lab.GrowthReport
+	benchTrial(t, &got, "growth", "--key-counts=50,100", "--clusters=3,5", "--rounds=2", "--idle=100ms")
+	if len(got.Rows) != 6 || got.Rows[0].Keys != 50 || got.Rows[1].Keys != 100 || got.Rows[5].Nodes != 5 {
+		t.Fatalf("%+v", got)
+	}
+	for _, r := range got.Rows {
+		if r.Throughput == 0 || r.CPU == 0 || r.Growth == 0 || len(r.Rounds) != 2 || r.Rounds[1].Counts.Failed()+r.Rounds[1].Counts.Missing != 0 {
+			t.Errorf("%+v", r)
+		}
+	}
+	if plain, routed := got.Rows[4].Calls, got.Rows[5].Calls; routed >= plain {
+		t.Errorf("%.2f calls for a routed request, %.2f for any", routed, plain)
+	}
+}
+
+func TestBenchTypes(t *testing.T) {
+	var got lab.TypesReport
+	benchTrial(t, &got, "types", "--rounds=2")
+	if len(got.Rows) != 8 {
+		t.Fatalf("%+v", got)
+	}
+	for _, r := range got.Rows {
+		if r.CPU == 0 || r.Throughput == 0 || r.Than != "" && r.Over == 0 || r.Rounds[1].Counts.Failed()+r.Rounds[1].Counts.Missing != 0 {
+			t.Errorf("%+v", r)
+		}
+	}
+}
+
+func TestBenchChange(t *testing.T) {
+	var got lab.ChangeReport
+	benchTrial(t, &got, "change")
+	if got.Join.Moved == 0 {
+		t.Error("no record moved")
+	}
+	for _, c := range []lab.ChangePart{got.Join, got.Killed} {
+		if c.Seconds == 0 || c.OverP99 == 0 || c.Failed != 0 {
+			t.Errorf("%+v", c)
+		}
+	}
+}
+
+func TestBenchWhatIf(t *testing.T) {
+	var got lab.WhatIfReport
+	benchTrial(t, &got, "whatif")
+	if len(got.Rows) != 3 || got.Rows[2].Missed != 0 {
+		t.Errorf("%+v", got)
+	}
+}

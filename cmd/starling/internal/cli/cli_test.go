@@ -1,0 +1,173 @@
+package cli
+
+import (
+	"net/http"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/node"
+)
+
+// Each kind of failure has the right exit code, and a one-line message that helps to fix it.
+func TestErrors(t *testing.T) {
+	f := newFakeCluster(t, 1)
+	const nobody, one = "--endpoint=http://127.0.0.1:1", "--attempts=1"
+	tests := []struct {
+		args   []string
+		fault  int // HTTP status to inject into every request for a key; 0 for none
+		code   int
+		remedy string
+	}{
+		{[]string{"frobnicate"}, 0, base.ExitUsage, "frobnicate"},
+		{[]string{"get"}, 0, base.ExitUsage, "<key>"},
+		{[]string{"get", "carts"}, 0, base.ExitUsage, "BUCKET/KEY"},
+		{[]string{"get", "my carts/ann"}, 0, base.ExitUsage, "letters, digits"},
+		{[]string{"get", "carts/"}, 0, base.ExitUsage, "the key is empty"},
+		{[]string{"put", "carts/ann"}, 0, base.ExitUsage, "--file"},
+		{[]string{"put", "carts/ann", "v", "--file=/etc/hosts"}, 0, base.ExitUsage, "give the value exactly once"},
+		{[]string{"put", "carts/ann", "v", "--write-id=7"}, 0, base.ExitUsage, "UUID of version 7"},
+		{[]string{"get", "carts/ann", "-o", "xml"}, 0, base.ExitUsage, "table"},
+		{[]string{"get", "carts/ann", "--endpoint=localhost"}, 0, base.ExitUsage, "host:port"},
+		{[]string{"get", "carts/ann", "--timeout=5 m"}, 0, base.ExitUsage, "write seconds"},
+		{[]string{"get", "carts/ann"}, 400, base.ExitUsage, "400"},
+		{[]string{"get", "carts/ann"}, 404, base.ExitNotFound, "404"},
+		{[]string{"delete", "--blind", "carts/ann"}, 428, base.ExitUsage, "428"},
+		{[]string{"put", "--blind", "carts/ann", "v", one}, 507, base.ExitUnknown, "write id"},
+		{[]string{"put", "--blind", "carts/ann", "v"}, 412, base.ExitFailure, "412"},
+		{[]string{"put", "carts/ann", "v"}, 400, base.ExitUsage, "put carts/ann: bad_request"},
+		{[]string{"put", "carts/ann", "v", "--meta", "two words=x"}, 0, base.ExitUsage, "use letters"},
+		{[]string{"delete", "carts/ann"}, 0, base.ExitNotFound, "delete carts/ann: not_found: the key has no value"},
+		{[]string{"get", "carts/ann", nobody, one}, 0, base.ExitNoResponse, "127.0.0.1:1"},
+		{[]string{"status", nobody, one}, 0, base.ExitNoResponse, "choose another one with --endpoint"},
+		{[]string{"import", t.TempDir(), "--parallel=0"}, 0, base.ExitUsage, "--parallel"},
+		{[]string{"verify", t.TempDir(), "--parallel=0"}, 0, base.ExitUsage, "--parallel"},
+		{[]string{"import", t.TempDir(), "--bucket=a/b"}, 0, base.ExitUsage, "--bucket"},
+		{[]string{"import", "/no/such/directory"}, 0, base.ExitUsage, "/no/such/directory"},
+		{[]string{"dev", "--nodes=100"}, 0, base.ExitUsage, "use 1 to 99"},
+		{[]string{"dev", "--port-base=65500"}, 0, base.ExitUsage, "--port-base"},
+	}
+	for _, tt := range tests {
+		t.Run(strings.Join(tt.args, " "), func(t *testing.T) {
+			f.setFault(func(_ string, r *http.Request) int {
+				if strings.HasPrefix(r.URL.Path, "/kv/") {
+					return tt.fault
+				}
+				return 0
+			})
+			r := starling(t, "", tt.args...)
+			if r.code != tt.code || !strings.Contains(r.err, tt.remedy) || !strings.HasPrefix(r.err, "starling: ") {
+				t.Errorf("exit %d, %q; want %d and %q", r.code, r.err, tt.code, tt.remedy)
+			}
+			if strings.Count(r.err, "\n") != 1 {
+				t.Errorf("more than a line: %q", r.err)
+			}
+		})
+	}
+}
+
+func TestHelp(t *testing.T) {
+	r := starling(t, "", "--help")
+	if r.code != 0 || r.err != "" {
+		t.Errorf("exit %d, standard error %q", r.code, r.err)
+	}
+	checkGolden(t, "help", r.out)
+	if alone := starling(t, ""); alone != (result{out: r.out, code: base.ExitUsage}) {
+		t.Errorf("without a command: %+v", alone)
+	}
+	if alone := starling(t, "", "set"); alone.code != base.ExitUsage || !strings.Contains(alone.out, "set add ") {
+		t.Errorf("without a command of set: %+v", alone)
+	}
+	const commands = "dev serve put get delete counter set hash zset expire list status repair quarantine import verify bench chaos"
+	for command := range strings.FieldsSeq(commands) {
+		if r := starling(t, "", command, "--help"); r.code != 0 || !strings.Contains(r.out, "Examples:\n\n    starling "+command) {
+			t.Errorf("help of %s: %+v", command, r)
+		}
+	}
+}
+
+func TestHelpCommand(t *testing.T) {
+	for _, command := range []string{"", "put", "cluster", "backup restore", "help"} {
+		words := strings.Fields(command)
+		got, want := starling(t, "", append([]string{"help"}, words...)...), starling(t, "", append(words, "--help")...)
+		if got != want || got.code != 0 || !strings.Contains(got.out, "Usage: starling "+command) {
+			t.Errorf("starling help %s: %+v, want %+v", command, got, want)
+		}
+	}
+	if r := starling(t, "", "help", "putt"); r.code != base.ExitUsage || !strings.Contains(r.err, `"put"`) {
+		t.Errorf("help for an unknown command: %+v", r)
+	}
+}
+
+func TestVersion(t *testing.T) {
+	for _, args := range [][]string{{"version"}, {"--version"}, {"serve", "--version"}} {
+		if r := starling(t, "", args...); r.code != 0 || r.err != "" || !strings.HasPrefix(r.out, "starling "+node.Version()+", go") {
+			t.Errorf("%q: %+v", args, r)
+		}
+	}
+}
+
+func TestCA(t *testing.T) {
+	both := writeFile(t, "secret", testSecret+"\n"+strings.Repeat("6b", 32)+"\n")
+	r := starling(t, "", "ca", "--secret-file="+both)
+	if n := strings.Count(r.out, "BEGIN CERTIFICATE"); n != 2 || r.code != 0 {
+		t.Errorf("%d certificates of two secrets: %+v", n, r)
+	}
+	for _, args := range [][]string{{"ca"}, {"ca", "--secret-file=" + writeFile(t, "empty", "")}} {
+		if r := starling(t, "", args...); r.code != base.ExitUsage || r.out != "" {
+			t.Errorf("%v: %+v", args, r)
+		}
+	}
+}
+
+func TestChaosRefusesBadFlags(t *testing.T) {
+	const cluster = "--cluster=127.0.0.1:1 "
+	for flags, want := range map[string]string{
+		"--faults=kil":                     "choose from layout, kill",
+		"--faults=restart-empty+cut":       "combined only with",
+		"--nodes=2":                        "use 3 to 15",
+		"--rate=0":                         "use 1 or more",
+		"--redis-rate=-1":                  "use 0 or more",
+		"--hold=1s,-1s":                    "negative",
+		"--port-base=65500":                "--port-base 65500",
+		"--homes":                          "name it with --cluster",
+		cluster + "--faults=kill":          "need both --script",
+		cluster + "--script=" + os.DevNull: "need both --script",
+		cluster + "--count=3":              "use --duration",
+	} {
+		if r := starling(t, "", strings.Fields("chaos "+flags)...); r.code != base.ExitUsage || !strings.Contains(r.err, want) {
+			t.Errorf("%s: %+v", flags, r)
+		}
+	}
+}
+
+func TestBenchErrors(t *testing.T) {
+	newFakeCluster(t, 1)
+	for _, tt := range []struct {
+		args   []string
+		remedy string
+	}{
+		{[]string{"bench", "--workload=e"}, "does not support"},
+		{[]string{"bench", "--workload=z"}, "reads, writes, mix"},
+		{[]string{"bench", "--keys=0"}, "at least one key"},
+		{[]string{"bench", "--key-size=2"}, "need at least 6"},
+		{[]string{"bench", "--own=100"}, "use 1 to 99"},
+		{[]string{"bench", "compare", "--only=mysql"}, "use some of echo, skeleton, starling"},
+		{[]string{"bench", "compare", "--rows=scans"}, "use some of reads, writes"},
+		{[]string{"bench", "compare", "--rounds=0"}, "must be positive"},
+		{[]string{"bench", "compare", "--settle=-5s"}, "not be less than 0"},
+		{[]string{"bench", "compare", "--overwrites=-1"}, "not be less than 0"},
+		{[]string{"bench", "--overwrites=-1"}, "not be less than 0"},
+		{[]string{"bench", "growth", "--overwrites=-1"}, "not be less than 0"},
+		{[]string{"bench", "growth", "--rounds=0"}, "must be positive"},
+	} {
+		r := starling(t, "", tt.args...)
+		if r.code != base.ExitUsage || !strings.Contains(r.err, tt.remedy) {
+			t.Errorf("%v: %+v", tt.args, r)
+		}
+	}
+	if r := starling(t, "", "bench", "--endpoint=http://127.0.0.1:1", "--no-preload"); r.code != base.ExitFailure {
+		t.Errorf("with an unreachable endpoint: %+v", r)
+	}
+}

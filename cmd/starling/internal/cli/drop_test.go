@@ -1,0 +1,44 @@
+package cli
+
+import (
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/node"
+)
+
+func TestDropKeys(t *testing.T) {
+	c := startBackupCluster(t, node.RepairOptions{})
+	c.do("RPUSH", "list", "a", "b")
+	c.do("XADD", "stream", "*", "a", "b")
+	set, pairs := append(make([]any, 0, 1202), "SADD", "set"), append(make([]any, 0, 1201), "MSET")
+	for i := range 600 { // more than one page of keys
+		set, pairs = append(set, i, -i-1), append(pairs, "{k}"+strconv.Itoa(i), i)
+	}
+	c.do(set...)
+	c.do(pairs...)
+	for _, line := range []string{"put b/a1 x", "put b/a1 y --blind", "set add b/a2 x", "put b/kept x"} {
+		c.run(strings.Fields(line)...)
+	}
+	for _, line := range []string{"delete b --prefix a", "delete b --prefix= --yes", "bucket delete b --with-keys"} {
+		if r := c.try(strings.Fields(line)...); r.code != base.ExitUsage {
+			t.Errorf("%s: %+v", line, r)
+		}
+	}
+	c.run("delete", "b", "--prefix=a", "--yes")
+	c.run("compact")
+	c.run("bench", "run", "--bucket=b", "--workload=d", "--keys=20", "--connections=2", "--warm-up=0s", "--duration=50ms")
+	if left := c.run("list", "b"); left != "kept\n" {
+		t.Errorf("keys left: %q", left)
+	}
+	for _, name := range []string{"redis-0~slot", "redis-8~one"} {
+		if out := c.run("bucket", "delete", name, "--with-keys", "--yes"); !strings.Contains(out, "deleted 603, failed 0") {
+			t.Errorf("%s: %s", name, out)
+		}
+		if r := c.try("bucket", "show", name); r.code != base.ExitNotFound {
+			t.Errorf("%s keeps its properties: %+v", name, r)
+		}
+	}
+}

@@ -1,0 +1,356 @@
+package servecmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"runtime"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/alecthomas/kong"
+	"github.com/coreos/go-systemd/v22/daemon"
+	"github.com/dustin/go-humanize"
+	"go.uber.org/zap"
+	"go.uber.org/zap/zapcore"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/resp"
+)
+
+// ServeCmd implements starling serve.
+type ServeCmd struct {
+	nodeFlags       `group:"node"`
+	networkFlags    `group:"network"`
+	membershipFlags `group:"membership"`
+	protectionFlags `group:"protection"`
+	defaultsFlags   `group:"defaults"`
+	redisFlags      `group:"redis"`
+	resourceFlags   `group:"resources"`
+	repairFlags     `group:"repair"`
+	loggingFlags    `group:"logging"`
+
+	PlainPeers    bool `hidden:"" help:"Do not use TLS between nodes. For benchmarks only."`
+	ExitWithStdin bool `hidden:"" help:"Exit when standard input is closed."`
+
+	DevSocket string `hidden:"" help:"Control socket of starling dev, through which the console stops and starts nodes."`
+
+	hasIdentity      bool // whether the user gave a name, a directory, seeds or a secret
+	unknownVariables []unknownVariable
+}
+
+// The non-default values of --durability, --join and --access.
+const (
+	durabilityAsync = "async"
+	joinManual      = "manual"
+	accessClosed    = "closed"
+)
+
+// Help returns the long description that --help prints for the command.
+func (*ServeCmd) Help() string {
+	return `Without a name, a directory, seeds or a secret, the node forms a single-node cluster and stores
+its data in ./starling-data. A node that has run before reads its name, and any secret that was
+generated for it, from its directory.
+
+Each setting is available as a flag (--default-n=3), an environment variable
+(STARLING_DEFAULT_N=3) and a key in the configuration file (default-n = 3). Flags override
+variables, and both override the file.
+
+Examples:
+  starling serve
+  starling serve --name n1 --dir /var/lib/starling --secret-file /etc/starling/secret --bootstrap --expect 3
+  starling serve --config /etc/starling/node.toml`
+}
+
+// BeforeResolve is a kong hook that adds the configuration file, if there is one, as a source of flag values.
+func (*ServeCmd) BeforeResolve(k *kong.Context) error {
+	for _, f := range k.Flags() {
+		if f.Name != configFlag {
+			continue
+		}
+		if path, ok := k.FlagValue(f).(string); ok && path != "" {
+			r, err := openConfig(path, k.Selected().Flags)
+			if err != nil {
+				return err
+			}
+			k.AddResolver(r)
+		}
+	}
+	return nil
+}
+
+// Run runs the node until ctx is done or the node fails.
+func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
+	level, err := zap.ParseAtomicLevel(c.LogLevel)
+	if err != nil {
+		return base.Usagef("--log-level: %w", err)
+	}
+	log, auditLog := newLoggers(env.Stderr, level, c.LogFormat)
+	log.Info("starling", zap.String("version", node.Version()), zap.String("go", runtime.Version()))
+	for _, s := range c.unknownVariables {
+		log.Warn(s.String())
+	}
+	memory, err := c.planMemory(env.Getenv, containerMemory)
+	if err != nil {
+		return err
+	}
+	cfg, err := c.nodeConfig(env.Getenv, log)
+	if err != nil {
+		return err
+	}
+	cfg.RecordCache, cfg.LogLevel, cfg.AuditLog = int(memory.cache), &level, auditLog
+	cfg.Compacting = manageThreads(env.Getenv)
+	memory.applyToRuntime(env.Getenv)
+	logResources(log, memory)
+	if c.ExitWithStdin {
+		ctx = base.UntilEOF(ctx, env.Stdin)
+	}
+	ctx, release := base.IgnoreServerSignals(ctx, func() {
+		log.Info("ignoring SIGHUP: the secret, certificate and key files are reloaded whenever they change, " +
+			"and other settings need a restart")
+	})
+	defer release()
+	ctx, stopDelay := delayShutdown(ctx, c.ShutdownDelay, log)
+	defer stopDelay()
+	for {
+		n, err := env.StartNode(ctx, cfg, log)
+		if err != nil {
+			return err
+		}
+		if err = serveUntil(ctx, n, log); err == nil || ctx.Err() != nil {
+			return err
+		}
+		err = n.Rejoin(err)
+		if errors.Is(err, node.ErrHolderAlive) {
+			log.Info("waiting until the name of this node is free", zap.Error(err))
+			if err = deadline.Sleep(ctx, rejoinPause); err != nil {
+				return nil // the command was stopped while waiting to retry, so there is no running node to close
+			}
+		}
+		if err != nil {
+			return err
+		}
+	}
+}
+
+// rejoinPause is the retry delay of a node that has an empty disk and tries to replace the member of the same
+// name. The attempts fail until the other nodes notice that this member is down.
+const rejoinPause = 2 * time.Second
+
+// startupPoll is the interval at which serve checks whether a starting node is ready.
+const startupPoll = 100 * time.Millisecond
+
+// serveUntil waits until ctx is done or the node fails, and closes the node. It sends READY=1 to systemd only
+// once the node holds its share of the data, because rolling restart scripts move to the next machine when
+// systemctl returns.
+func serveUntil(ctx context.Context, n base.RunningNode, log *zap.Logger) error {
+	ended := make(chan error, 1)
+	go func() { ended <- n.Wait() }()
+	poll := time.NewTicker(startupPoll)
+	defer poll.Stop()
+	var status string
+	for ctx.Err() == nil {
+		select {
+		case <-poll.C:
+			pending := strings.Join(n.Pending(), "; ")
+			if pending != status {
+				status = pending
+				notifyServiceManager(log, "STATUS="+status)
+			}
+			if pending == "" {
+				poll.Stop()
+				notifyServiceManager(log, daemon.SdNotifyReady)
+			}
+		case err := <-ended:
+			return errors.Join(err, n.Close())
+		case <-ctx.Done():
+		}
+	}
+	log.Info("closing")
+	notifyServiceManager(log, daemon.SdNotifyStopping)
+	err := n.Close()
+	return errors.Join(err, <-ended)
+}
+
+// notifyServiceManager sends the node's state to systemd, or to any other service manager that has set
+// NOTIFY_SOCKET.
+func notifyServiceManager(log *zap.Logger, state string) {
+	if _, err := daemon.SdNotify(false, state); err != nil {
+		log.Warn("cannot notify the service manager: check NOTIFY_SOCKET", zap.String("state", state), zap.Error(err))
+	}
+}
+
+// nodeConfig validates the flags and converts them to a node's configuration.
+func (c *ServeCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node.Config, error) {
+	if err := c.checkRanges(); err != nil {
+		return node.Config{}, err
+	}
+	r, err := quorum.ParseCount(c.DefaultR)
+	if err != nil {
+		return node.Config{}, base.Usagef("--default-r: %w", err)
+	}
+	w, err := quorum.ParseCount(c.DefaultW)
+	if err != nil {
+		return node.Config{}, base.Usagef("--default-w: %w", err)
+	}
+	if c.Zone == "" && (r == coordinator.LocalQuorum || w == coordinator.LocalQuorum) {
+		return node.Config{}, base.Usagef("a default of local_quorum needs the node's zone: give it with --zone, or use quorum")
+	}
+	redis, err := c.redisSettings()
+	if err != nil {
+		return node.Config{}, err
+	}
+	if err := c.resolveIdentity(getenv, log); err != nil {
+		return node.Config{}, err
+	}
+	if c.Name == "" {
+		return node.Config{}, base.Usagef("the node needs a name that never changes, such as --name n1")
+	}
+	if c.Dir == "" {
+		return node.Config{}, base.Usagef("the node needs a data directory, such as --dir /var/lib/starling")
+	}
+	secrets, err := loadSecret(c.SecretFile, getenv(base.SecretVariable), log)
+	if err != nil {
+		return node.Config{}, err
+	}
+	web := api.Web{AllowedHosts: c.AllowedHosts, Origins: c.CORSOrigins}
+	if err := web.Validate(); err != nil {
+		return node.Config{}, base.Usagef("%w", err)
+	}
+	return node.Config{
+		Name: c.Name, Dir: c.Dir, Web: web,
+		Listen: c.Listen, Admin: c.Admin, Peer: c.Peer, Gossip: c.Gossip,
+		AdvertiseHost: c.AdvertiseHost, AdvertisePorts: c.AdvertisePorts, Seeds: c.Seeds, Secrets: secrets, SecretFile: c.SecretFile,
+		TLSCert: c.TLSCert, TLSKey: c.TLSKey, PlainPeers: c.PlainPeers, DevSocket: c.DevSocket,
+		Closed: c.Access == accessClosed, RejoinEmpty: c.RejoinEmpty, JoinManual: c.Join == joinManual,
+		Zone: c.Zone, Weight: c.Weight,
+		Bootstrap: c.Bootstrap, Expect: c.Expect, Partitions: c.Partitions,
+		Async:    c.Durability == durabilityAsync,
+		Defaults: coordinator.Defaults{N: c.DefaultN, R: r, W: w, Timeout: c.Timeout},
+		MaxValue: int(c.MaxValue), MinFree: uint64(c.MinFree), Redis: redis, SlowLogThreshold: c.SlowlogThreshold,
+		Repairs: node.RepairOptions{
+			Exchange: c.ExchangeEvery, ReapEvery: c.ReapEvery, Reap: reap.Rules{After: c.ReapAfter}, Scrub: c.ScrubEvery,
+		},
+	}, nil
+}
+
+// checkRanges rejects numbers and durations that can never work, even for a feature that is turned off.
+// A zero is accepted wherever it selects the default.
+func (c *ServeCmd) checkRanges() error {
+	for _, f := range []struct {
+		name, example string
+		value         time.Duration
+	}{
+		{"timeout", "5s", c.Timeout},
+		{"exchange-every", "30s", c.ExchangeEvery},
+		{"reap-after", "48h", c.ReapAfter},
+		{"reap-every", "1m", c.ReapEvery},
+		{"shutdown-delay", "5s", c.ShutdownDelay},
+		{"slowlog-threshold", "100ms", c.SlowlogThreshold},
+	} {
+		if f.value < 0 {
+			return base.Usagef("--%s cannot be negative: give a duration such as %s", f.name, f.example)
+		}
+	}
+	switch {
+	case c.ScrubEvery < time.Second:
+		return base.Usagef("--scrub-every %v is too short: use at least 1s", c.ScrubEvery)
+	case c.RedisN < 0 || c.RedisN > kv.MaxN:
+		return base.Usagef("--redis-n %d is out of range: use 1 to %d replicas", c.RedisN, kv.MaxN)
+	case c.RedisConnections < 0:
+		return base.Usagef("--redis-connections cannot be negative: give a limit such as 10000")
+	}
+	return nil
+}
+
+// redisSettings converts the --redis flags to the settings of the Redis port.
+func (c *ServeCmd) redisSettings() (resp.Settings, error) {
+	s := resp.Settings{
+		Listen: c.Redis, Buckets: c.RedisBuckets, N: c.RedisN, Connections: c.RedisConnections, HeldBytes: int(c.RedisMemory),
+	}
+	switch c.RedisDurability {
+	case "":
+	case durabilityAsync:
+		s.Durability = coordinator.DurabilityAsync
+	default:
+		s.Durability = coordinator.DurabilitySync
+	}
+	for _, f := range []struct {
+		name, value string
+		into        *coordinator.Count
+	}{{"redis-r", c.RedisR, &s.R}, {"redis-w", c.RedisW, &s.W}} {
+		if f.value == "" {
+			continue
+		}
+		count, err := quorum.ParseCount(f.value)
+		if err != nil {
+			return s, base.Usagef("--%s: %w", f.name, err)
+		}
+		*f.into = count
+	}
+	if c.Redis == "" {
+		return resp.Settings{}, nil
+	}
+	return s, nil
+}
+
+// byteSize is a number of bytes, written as 4MiB or 1048576.
+type byteSize uint64
+
+// UnmarshalText reads a number with or without a unit.
+func (s *byteSize) UnmarshalText(b []byte) error {
+	n, err := humanize.ParseBytes(string(b))
+	if err != nil {
+		return fmt.Errorf("invalid size %q: use a form such as 1048576, 512KiB or 4MiB", b)
+	}
+	*s = byteSize(n)
+	return nil
+}
+
+// newLoggers returns the node's logger, which follows changes of the level, and the logger for its audit log. The
+// audit log also keeps everything that the initial level allows, so that an admin cannot silence it at run time.
+func newLoggers(out io.Writer, level zap.AtomicLevel, format string) (log, auditLog *zap.Logger) {
+	cfg := zap.NewProductionEncoderConfig()
+	cfg.EncodeTime = zapcore.RFC3339NanoTimeEncoder
+	cfg.EncodeDuration = zapcore.StringDurationEncoder
+	encoder := zapcore.NewJSONEncoder(cfg)
+	if format == "console" {
+		cfg.EncodeLevel = zapcore.CapitalLevelEncoder
+		encoder = zapcore.NewConsoleEncoder(cfg)
+	}
+	sink, initial := zapcore.Lock(zapcore.AddSync(out)), level.Level()
+	audited := zap.LevelEnablerFunc(func(l zapcore.Level) bool { return initial.Enabled(l) || level.Enabled(l) })
+	return zap.New(zapcore.NewCore(encoder, sink, level)), zap.New(zapcore.NewCore(encoder, sink, audited))
+}
+
+// delayShutdown returns a context that is canceled the given delay after ctx is. The caller must call stop
+// when it is done.
+func delayShutdown(ctx context.Context, delay time.Duration, log *zap.Logger) (_ context.Context, stop func()) {
+	if delay <= 0 {
+		return ctx, func() {}
+	}
+	delayed, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	var waiter sync.WaitGroup
+	waiter.Go(func() {
+		select {
+		case <-delayed.Done():
+		case <-ctx.Done():
+			log.Info("still serving during the shutdown delay", zap.Duration("delay", delay))
+			_ = deadline.Sleep(delayed, delay)
+			cancel()
+		}
+	})
+	return delayed, func() {
+		cancel()
+		waiter.Wait()
+	}
+}
