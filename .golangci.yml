@@ -138,7 +138,7 @@ linters:
       - path: ^cmd/starling/internal/cli/|^internal/devcluster/.*_test
         linters: [forbidigo] # printing is what a command does
         text: fmt\.Print
-      - path: ^internal/sim/mutants/ # a tool for developers,
+      - path: ^chaos/sim/mutants/ # a tool for developers,
         linters:
           - funlen   # whose table of source edits is long,
           - goconst  # names the same files again and again,

@@ -140,7 +140,7 @@ table: ## print the placement table of package ring
 
 # With SEED=n alone that seed is run again. The commit goes into the report of
 # a failure, for test binaries do not know theirs.
-SIM = $(GO) test -c -o bin/sim.test ./internal/sim && \
+SIM = $(GO) test -c -o bin/sim.test ./chaos/sim && \
 	STARLING_COMMIT=$$(git rev-parse --short HEAD 2>/dev/null) bin/sim.test -test.run='^TestSim$$'
 
 .PHONY: sim
@@ -153,8 +153,8 @@ sim-soak: ## simulate for DURATION (1h), with a line of progress every ten secon
 
 .PHONY: sim-trace
 sim-trace: ## prove that one seed is one history, under the race detector too
-	TRIALS=all STARLING_SIM_RACE=1 $(GO) test -count=1 ./internal/sim -run='^TestOneSeedOneTrace'
+	TRIALS=all STARLING_SIM_RACE=1 $(GO) test -count=1 ./chaos/sim -run='^TestOneSeedOneTrace'
 
 .PHONY: sim-mutants
 sim-mutants: ## plant bugs in the production code and see that the simulation catches them
-	$(GO) run ./internal/sim/mutants
+	$(GO) run ./chaos/sim/mutants

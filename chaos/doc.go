@@ -6,7 +6,7 @@
 // failed. A run on its own cluster leaves no processes, mounts or control groups behind.
 //
 // Package schedule chooses the faults, package rig implements the faults that need kernel support, and
-// package history checks the results of the HTTP clients. Package internal/linear provides the workloads and
+// package history checks the results of the HTTP clients. Package chaos/linear provides the workloads and
 // models for the Redis port.
 //
 // The tests with the build tag e2e also cover scenarios that no schedule produces, such as an upgrade, or a

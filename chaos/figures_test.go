@@ -7,9 +7,9 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/chaos/history"
+	"github.com/starling-kv/starling/chaos/linear"
 	"github.com/starling-kv/starling/chaos/schedule"
 	"github.com/starling-kv/starling/client"
-	"github.com/starling-kv/starling/internal/linear"
 	"github.com/starling-kv/starling/kv"
 )
 

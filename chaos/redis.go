@@ -18,8 +18,8 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/starling-kv/starling/chaos/history"
+	"github.com/starling-kv/starling/chaos/linear"
 	"github.com/starling-kv/starling/client"
-	"github.com/starling-kv/starling/internal/linear"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -14,8 +14,8 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/starling-kv/starling/chaos/linear"
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
-	"github.com/starling-kv/starling/internal/linear"
 )
 
 // startRedisTester starts a single-node cluster, and returns a tester whose Redis workload has not been

@@ -13,7 +13,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/starling-kv/starling/internal/linear"
+	"github.com/starling-kv/starling/chaos/linear"
 )
 
 // replyTimeout is how long a client waits before it treats an outcome as unknown.

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/starling-kv/starling/internal/linear"
+	"github.com/starling-kv/starling/chaos/linear"
 )
 
 // listReplays returns the sequences of Redis commands that an operation may have been equivalent to.

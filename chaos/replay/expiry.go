@@ -3,7 +3,7 @@ package replay
 import (
 	"time"
 
-	"github.com/starling-kv/starling/internal/linear"
+	"github.com/starling-kv/starling/chaos/linear"
 )
 
 // A replay runs later and faster than the history did, so keys must not expire in Redis by themselves. Each TTL of a

@@ -8,7 +8,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/internal/linear"
+	"github.com/starling-kv/starling/chaos/linear"
 )
 
 // command is one Redis command or HTTP request.

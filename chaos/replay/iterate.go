@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/starling-kv/starling/internal/linear"
+	"github.com/starling-kv/starling/chaos/linear"
 )
 
 // iterate runs an iterator such as HSCAN to its end. An iteration is not a snapshot. It must return the items that exist

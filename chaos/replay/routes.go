@@ -12,7 +12,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/starling-kv/starling/internal/linear"
+	"github.com/starling-kv/starling/chaos/linear"
 )
 
 // route describes an HTTP request by its equivalent in Redis. The two share their placeholders.

@@ -14,10 +14,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/chaos/linear"
 	"github.com/starling-kv/starling/chaos/rig"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
-	"github.com/starling-kv/starling/internal/linear"
 )
 
 var (

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/starling-kv/starling/internal/linear"
+	"github.com/starling-kv/starling/chaos/linear"
 )
 
 // maxSteps limits a search. Unlike a time limit, it does not make the result depend on the machine's load.

@@ -14,9 +14,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/chaos/linear"
 	"github.com/starling-kv/starling/internal/devcluster"
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
-	"github.com/starling-kv/starling/internal/linear"
 )
 
 // startOracle starts a redis-server that ends with the test.

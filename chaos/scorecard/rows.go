@@ -92,8 +92,8 @@ var simulationRows = []row{
 	{
 		number:   1,
 		promise:  "Two hours of simulation with fresh seeds violate no guarantee, and the same seed gives the same trace.",
-		short:    "TRIALS=all " + goTest("./internal/sim", "TestSim|TestOneSeedOneTrace") + " -sim.seeds=500",
-		full:     "TRIALS=all " + goTest("./internal/sim", "TestSim|TestOneSeedOneTrace") + " -sim.for=2h -sim.from=$(date +%s)000000",
+		short:    "TRIALS=all " + goTest("./chaos/sim", "TestSim|TestOneSeedOneTrace") + " -sim.seeds=500",
+		full:     "TRIALS=all " + goTest("./chaos/sim", "TestSim|TestOneSeedOneTrace") + " -sim.for=2h -sim.from=$(date +%s)000000",
 		headline: []string{`\A\d+ seeds`, `\d+ operations`, `\d+ faults`},
 		// The simulation also has a goal of a hundred million operations, which would take weeks.
 		goals: noGoals,
@@ -101,9 +101,9 @@ var simulationRows = []row{
 	{
 		number:  2,
 		promise: "The checkers catch every planted bug, and raise no false alarm in 100 clean runs.",
-		short: "TRIALS=all " + goTest("./internal/sim", "TestNoFalseAlarm") +
-			" && go run ./internal/sim/mutants -only='a quorum is one reply short'",
-		full:     goTest("./internal/sim", "TestNoFalseAlarm") + " -sim.clean && go run ./internal/sim/mutants",
+		short: "TRIALS=all " + goTest("./chaos/sim", "TestNoFalseAlarm") +
+			" && go run ./chaos/sim/mutants -only='a quorum is one reply short'",
+		full:     goTest("./chaos/sim", "TestNoFalseAlarm") + " -sim.clean && go run ./chaos/sim/mutants",
 		headline: []string{`\d+ of \d+ planted bugs caught`, `no false alarm in \d+ clean runs`},
 		quiet:    true, // the search for each bug has a time limit, which a busy machine can reach before the bug is caught
 	},

@@ -1,0 +1,82 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/internal/bucket"
+)
+
+// enableHomes makes [plan.HomedBucket] linearizable, by giving each key a home: one replica that orders its
+// writes. It retries until all members have the change.
+func (w *world) enableHomes(f plan.Fault) {
+	retry := func() {
+		w.sched.Schedule(w.sched.Now()+200*time.Millisecond, "homes once more", func() { w.enableHomes(f) })
+	}
+	m := w.machines[f.Node]
+	if m.process == nil {
+		retry()
+		return
+	}
+	core := m.process.Core
+	w.requests.Go(func() {
+		ctx, cancel := context.WithTimeout(context.Background(), operatorTimeout)
+		defer cancel()
+		unreached, err := core.PutBucket(ctx, plan.HomedBucket, bucket.Change{Policy: bucket.LWW, Home: true})
+		w.sched.Post("homes at "+m.name, func(uint64) {
+			w.sched.Tracef("%s: homes, unheard %v, %v", m.name, unreached, err)
+			if err != nil || len(unreached) > 0 {
+				retry()
+				return
+			}
+			w.history.HomesEnabledAt = w.history.NextSeq()
+		})
+	})
+}
+
+// changeN makes a node change the default bucket's replication factor n.
+func (w *world) changeN(f plan.Fault) {
+	m := w.machines[f.Node]
+	if m.process == nil {
+		return
+	}
+	core, n := m.process.Core, 1+f.Other
+	w.requests.Go(func() {
+		ctx, cancel := context.WithTimeout(context.Background(), operatorTimeout)
+		defer cancel()
+		unreached, err := core.PutBucket(ctx, plan.DefaultKey(0).Bucket, bucket.Change{Properties: bucket.Properties{N: n}, KeepPolicy: true})
+		w.sched.Post("n changed at "+m.name, func(uint64) { w.sched.Tracef("%s: n=%d, unheard %v, %v", m.name, n, unreached, err) })
+	})
+}
+
+// waitForNewN waits until all values of the bucket have been migrated to its latest n, and reports a
+// violation if that takes too long.
+func (w *world) waitForNewN() {
+	for started := w.sched.Now(); slices.ContainsFunc(w.members(), (*machine).hasMixedN); w.wait(time.Second) {
+		if w.sched.Now()-started > healTimeout {
+			w.violatef("buckets", "the migration to the bucket's new n does not finish on a healed cluster: %s", w.describeBucket())
+			return
+		}
+	}
+}
+
+// hasMixedN reports whether the node knows a bucket whose values are still being migrated to a new n.
+func (m *machine) hasMixedN() bool {
+	return m.process != nil && len(m.process.Buckets().Migrating()) > 0
+}
+
+// describeBucket returns each member's settings for the default bucket, for a failure report.
+func (w *world) describeBucket() string {
+	var all []string
+	for _, m := range w.members() {
+		if m.process != nil {
+			e, _ := m.process.Buckets().Get(plan.DefaultKey(0).Bucket)
+			all = append(all, fmt.Sprintf("%s: %+v", m.name, e))
+		}
+	}
+	return strings.Join(all, "; ")
+}

@@ -1,0 +1,95 @@
+package main
+
+// stepBugs lists bugs that make a command take several steps, or read the clock twice.
+func stepBugs() []plantedBug {
+	const sim, mutator = "./chaos/sim", "coordinator/internal/write/mutator.go"
+	return []plantedBug{
+		{
+			name: "a command's sweep removes later writes", breaks: "later steps free only invisible storage",
+			pkg: sim, test: "TestDeleteOfLongListSparesLaterPushes",
+			file: mutator,
+			old:  "if old.Shows(0) && !live.Shows(0) {",
+			new:  "if old.Shows(0) {",
+			and:  []edit{{"coordinator/internal/home/remove.go", "r.Shows(0) && !r.Shows(cut) {", "r.Shows(0) {"}},
+		},
+		{
+			name: "a batch of writes erases the trace of a retry", breaks: "a delayed first attempt is not applied after its retry",
+			pkg: "./coordinator", test: "TestFirstAttemptAfterForgottenRetry",
+			file: "coordinator/internal/write/assign.go",
+			old:  "(!in.Fresh || base.MayHaveRetry(id))",
+			new:  "!in.Fresh",
+		},
+		{
+			name: "a command's empty list keeps its chunks", breaks: "a key ends with its last element",
+			pkg: sim, test: "TestEmptiedLongListLosesItsExpiry",
+			file: "node/resp/queues/storage.go",
+			old:  "r.Len() == 0 && r.HasDeadChunks() {",
+			new:  "false {",
+		},
+		{
+			name: "a command's second step clears the expiry", breaks: "the step that empties a key removes its expiry",
+			pkg: sim, test: "TestNewSetDoesNotInheritExpiry",
+			file: mutator,
+			old:  "if m.Emptiness == BecomesEmpty {",
+			new:  "if false {",
+			and:  []edit{{mutator, "if m.Home != nil && slices.ContainsFunc(m.Ops,", "if false && slices.ContainsFunc(m.Ops,"}},
+		},
+		{
+			name: "a command's data is stamped when it is stored", breaks: "a step reads the clock once",
+			pkg: sim, test: "TestDelayedStepKeepsItsExpiry",
+			file: mutator,
+			old:  "Stamp: cmp.Or(rep.Request.At, now),",
+			new:  "Stamp: now,",
+			and:  []edit{{mutator, "m.postponePassedExpiry(op), old)", "op, old)"}},
+		},
+	}
+}
+
+// commandOrderBugs lists bugs that let a client see a state that never existed, or its commands in another order.
+func commandOrderBugs() []plantedBug {
+	const sim = "./chaos/sim"
+	return []plantedBug{
+		{
+			name: "a command's reads are not compared", breaks: "a command reads one committed version",
+			pkg: sim, test: "TestReadOfSeveralPagesSeesOneVersion",
+			file: "coordinator/message/snapshot.go",
+			old:  "if itemsDiffer || v.Own",
+			new:  "if (itemsDiffer && false) || v.Own",
+		},
+		{
+			name: "a batch trusts its copy of a watched key", breaks: "EXEC fails if a watched key has changed",
+			pkg: sim, test: "TestWatchNoticesWriteThatHomeMissed",
+			file: "coordinator/internal/home/txn.go",
+			old:  "t.verifyKeys(ctx); err != nil { // a transaction",
+			new:  "ctx.Err(); err != nil { // a transaction",
+		},
+		{
+			name: "a batch shares one request's refusal", breaks: "a transaction is atomic, and runs once",
+			pkg: sim, test: "TestRefusalReachesOnlyItsOwnRequest",
+			file: "coordinator/internal/home/procedure.go",
+			old:  "if len(all) > 1 && blamesRequest(err) {",
+			new:  "if false {",
+		},
+		{
+			name: "a batch runs again whenever a key expires", breaks: "a step judges expiries at its own time",
+			pkg: sim, test: "TestStepFinishesWhileItsKeysExpire",
+			file: "coordinator/internal/write/mutator.go",
+			old:  "		return m.now\n	}\n	return m.author.Stamp\n",
+			new:  "		return m.now\n	}\n	return m.now\n",
+		},
+		{
+			name: "a command's place in a transaction is ignored", breaks: "a transaction across groups runs in order",
+			pkg: sim, test: "TestTransactionAcrossGroupsRunsInOrder",
+			file: "node/resp/transactions.go",
+			old:  "for n < most && isInLane(n) {",
+			new:  "for n < most {",
+		},
+		{
+			name: "a command's place in a pipeline is kept only per key", breaks: "a pipeline runs in order within a group",
+			pkg: sim, test: "TestPipelinedReadsOfGroupRunInOrder",
+			file: "node/resp/pipeline.go",
+			old:  "Name: string(names[0])}.Log()",
+			new:  "Name: string(names[0])}",
+		},
+	}
+}

@@ -1,0 +1,240 @@
+package sim
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"fmt"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/chaos/sim/random"
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/txn"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/chunklist"
+)
+
+// procedureRunner runs the simulation's procedures (functions that execute atomically at one replica) on
+// every node. The request body selects the procedure.
+type procedureRunner struct{}
+
+// Run implements [coordinator.Runner].
+func (procedureRunner) Run(ctx context.Context, t *coordinator.Txn, bodies [][]byte) ([][]byte, error) {
+	do := takeNumber
+	if body := bodies[0]; string(body) == string(plan.ChangeList) {
+		do = changeList
+	} else if len(body) > 0 {
+		do = func(ctx context.Context, t *coordinator.Txn) ([]byte, error) { return copyField(ctx, t, body[0] == 1) }
+	}
+	answer, err := do(ctx, t)
+	return [][]byte{answer}, err
+}
+
+// takeNumber implements [plan.TakeNumber]. It reads a number, and stores and returns the next one. If the
+// cluster failed to run it atomically, two calls could return the same number.
+func takeNumber(ctx context.Context, t *coordinator.Txn) ([]byte, error) {
+	got, err := t.Open(ctx)
+	if err != nil {
+		return nil, err
+	}
+	own, _ := coordinator.EntryOf("", got.Own, bucket.LWW, 0)
+	last, _ := strconv.Atoi(string(own.Data))
+	number := strconv.AppendInt(nil, int64(last)+1, 10)
+	t.Replies = [][]byte{number}
+	return number, t.Mutate(ctx, []coordinator.Op{{Verb: coordinator.VerbSet, Value: number}},
+		coordinator.ReadSet{Expiry: got.Own.End(), Stamps: []kv.HLC{own.Stamp}})
+}
+
+func (a *attempt) buildProcedureRequest() func(*coordinator.Coordinator) result {
+	p := coordinator.Procedure{Options: a.op.Options(), Key: a.put.Key}
+	if a.op.Kind == plan.CopyField {
+		p.Body = wire.AppendBool(nil, a.op.Large)
+	}
+	if a.op.Kind == plan.ChangeList {
+		p.Body = []byte(plan.ChangeList)
+	}
+	return func(c *coordinator.Coordinator) (res result) {
+		got, err := c.Run(context.Background(), p)
+		res.procedure, res.err = string(got), err
+		return res
+	}
+}
+
+// copyField implements [plan.CopyField], which copies one hash field to another. If listing is true, it reads
+// the field by listing the whole hash. The reply contains the value that was read, and the time just before
+// the transaction commits.
+func copyField(ctx context.Context, t *coordinator.Txn, listing bool) ([]byte, error) {
+	d := txn.New(t, t.Key, t.Clock)
+	look := coordinator.Query{Key: t.Key, Items: []coordinator.Item{hashField(0)}}
+	if listing {
+		look.Items, look.Ranges = nil, []coordinator.Range{{Kind: kv.ItemHash, Limit: plan.HashFields + 1}}
+	}
+	got, err := d.Query(ctx, look)
+	if err != nil {
+		return nil, err
+	}
+	if listing {
+		got.Items = got.Pages[0].Items
+	}
+	read := "none"
+	for _, i := range got.Items {
+		if i.Exists && i.Name == hashField(0).Name {
+			read = string(i.Data)
+		}
+	}
+	to := coordinator.Item{Kind: kv.ItemHash, Name: "copy"}
+	op := coordinator.Op{Verb: coordinator.VerbSet, Item: to, Value: []byte(read)}
+	if _, err = d.Mutate(ctx, coordinator.Mutation{Key: t.Key, Ops: []coordinator.Op{op}}); err != nil {
+		return nil, err
+	}
+	answer := fmt.Appendf(nil, "%d %s", time.Now().UnixNano(), read)
+	t.Replies = [][]byte{answer}
+	return answer, d.Commit(ctx)
+}
+
+// acceptCopy parses and checks the reply of [copyField].
+func (a *attempt) acceptCopy(answer string) {
+	w, r := a.client.w, a.op
+	var at int64
+	var read string
+	if _, err := fmt.Sscan(answer, &at, &read); err != nil {
+		w.violatef("reads", "#%d returned the malformed reply %q", r.ID, answer)
+		return
+	}
+	id, err := plan.IDOfValue([]byte(read))
+	if err != nil {
+		id = -1
+	}
+	w.sched.Tracef("#%d has read #%d", r.ID, id)
+	w.violations = append(w.violations, w.history.CheckCopy(r, id, time.Unix(0, at).Sub(w.sched.Start))...)
+}
+
+// elementBytes is the size of a list element. It is chosen so that a chunk of the list holds three elements.
+const elementBytes = 1000
+
+// listChange returns the change with the given sequence number: the side of the list, and the element to push
+// there, or nil for a pop.
+func listChange(number uint64) (end chunklist.End, element []byte) {
+	draw := random.Mix(number)
+	if draw>>1%8 < 5 {
+		element = fmt.Appendf(nil, "%-*d", elementBytes, number)
+	}
+	return draw&1 == 0, element
+}
+
+// listAfter returns the expected contents of the list after the given number of changes.
+func listAfter(changes uint64) (list [][]byte) {
+	for number := range changes {
+		switch end, element := listChange(number + 1); {
+		case element != nil && end == chunklist.Back:
+			list = append(list, element)
+		case element != nil:
+			list = slices.Insert(list, 0, element)
+		case len(list) == 0:
+		case end == chunklist.Back:
+			list = list[:len(list)-1]
+		default:
+			list = list[1:]
+		}
+	}
+	return list
+}
+
+// listItem returns the collection item that stores the list's chunk with the given number. Number 0 is the
+// list's header record.
+func listItem(number uint64) coordinator.Item {
+	return coordinator.Item{Kind: kv.ItemList, Name: strconv.FormatUint(number, 16)}
+}
+
+// changeCount returns the number of changes made to a list, which changeList stores in the list's header
+// record.
+func changeCount(c *chunklist.List) uint64 {
+	changes, _ := binary.Uvarint(c.Note)
+	return changes
+}
+
+func openList(ctx context.Context, d *txn.WriteBuffer, key kv.Key) (*chunklist.List, error) {
+	read := func(numbers []uint64) (records [][]byte, err error) {
+		look := coordinator.Query{Key: key}
+		for _, n := range numbers {
+			look.Items = append(look.Items, listItem(n))
+		}
+		got, err := d.Query(ctx, look)
+		for _, item := range got.Items {
+			records = append(records, item.Data)
+		}
+		return records, err
+	}
+	head, err := read([]uint64{0})
+	if err != nil {
+		return nil, err
+	}
+	return chunklist.Open(head[0], read)
+}
+
+// tornList is the reply of changeList if the list's contents do not match the pushes and pops made so far.
+const tornList = "torn"
+
+// changeList implements [plan.ChangeList]. It verifies the whole list, applies the next push or pop, and
+// returns the sequence number of that change.
+func changeList(ctx context.Context, t *coordinator.Txn) ([]byte, error) {
+	d := txn.New(t, t.Key, t.Clock)
+	c, err := openList(ctx, d, t.Key)
+	if err != nil {
+		return nil, err
+	}
+	number := changeCount(c) + 1
+	all, err := c.Pop(chunklist.Front, c.Len())
+	if err != nil {
+		return nil, err
+	}
+	if !slices.EqualFunc(all, listAfter(number-1), bytes.Equal) {
+		return []byte(tornList), nil
+	}
+	if c, err = openList(ctx, d, t.Key); err != nil {
+		return nil, err
+	}
+	if end, element := listChange(number); element != nil {
+		err = c.Push(end, element)
+	} else {
+		_, err = c.Pop(end, 1)
+	}
+	if err != nil {
+		return nil, err
+	}
+	c.Note = binary.AppendUvarint(nil, number)
+	t.Replies = [][]byte{strconv.AppendUint(nil, number, 10)}
+	return t.Replies[0], storeList(ctx, d, t.Key, c)
+}
+
+func storeList(ctx context.Context, d *txn.WriteBuffer, key kv.Key, c *chunklist.List) error {
+	edit := coordinator.Mutation{Key: key}
+	for _, r := range c.Changes() {
+		op := coordinator.Op{Verb: coordinator.VerbSet, Item: listItem(r.Number), Value: r.Data}
+		if r.Data == nil {
+			op.Verb = coordinator.VerbRemove
+		}
+		edit.Ops = append(edit.Ops, op)
+	}
+	if _, err := d.Mutate(ctx, edit); err != nil {
+		return err
+	}
+	return d.Commit(ctx)
+}
+
+// isListKey reports whether the plan stores a list under the key.
+func (w *world) isListKey(key int) bool {
+	return slices.ContainsFunc(w.plan.Ops, func(o plan.Op) bool { return o.Key == key && o.Kind == plan.ChangeList })
+}
+
+// listHeadAsNumber takes the result of reading a list's header record, and converts it into a result whose
+// value is the number of changes made to the list.
+func listHeadAsNumber(got coordinator.QueryResult) (coordinator.QueryResult, error) {
+	c, err := chunklist.Open(got.Items[0].Data, nil)
+	return coordinator.QueryResult{Own: coordinator.Entry{Exists: true, Data: strconv.AppendUint(nil, changeCount(c), 10)}}, err
+}

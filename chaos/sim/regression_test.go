@@ -1,0 +1,108 @@
+package sim
+
+import (
+	"os"
+	"testing"
+
+	"github.com/starling-kv/starling/chaos/sim/plan"
+)
+
+// TestRegressionSeeds reruns the simulation with seeds that have exposed a bug. Each seed is listed with
+// the bug that it found. The seeds in the first table run with random faults only, without scripted
+// scenarios. A seed stops guarding against its bug if a change to the simulation makes it generate other
+// operations, faults or message delays.
+func TestRegressionSeeds(t *testing.T) {
+	isSkipped := func(i int) bool { return os.Getenv("TRIALS") == "" && i%5 != 0 } // a quick run takes every fifth seed
+	for i, tt := range []struct {
+		seed uint64
+		why  string
+	}{
+		{1795313776046340, "node/peer: a duplicate of a forwarded write was applied after the write was reported as not applied"},
+		{1795314811027974, "coordinator: a fast clock made all replicas forget the attempts of a write"},
+		{1795316272221356, "coordinator: a late attempt of an If-Match write replaced a later delete"},
+		{1795321321023659, "coordinator: a token's floor that only a fallback node held was treated as garbage-collected"},
+		{1795325862009962, "recovery: after a restart, a node forgot that a partly rewritten record had been lost"},
+		{1795327029000717, "node/storage: a key with both a record and a hint on one node could not be quarantined"},
+		{500414, "node/replica: a wiped replica served n=1 reads before it had merged the writes with a larger n"},
+		{9494, "coordinator: a late attempt of an overwrite replaced writes made after its acknowledgement"},
+		{18517, "coordinator: a late attempt of an If-None-Match write replaced a later delete"},
+		{4351, "coordinator: a request with less than 4 ns left looked for fallback nodes in an endless loop"},
+		{3941, "node/storage: after the clock went back, a full disk was not checked for free space again"},
+		{1491, "coordinator: after one attempt of a write was replaced, the other reappeared permanently"},
+		{76, "coordinator: a slow disk and the routing timed out at the same instant, which gave two traces"},
+		{1795315909067471, "sim: an overwrite replaced a write that began less than a millisecond after it"},
+		{1795323685028295, "sim: the final check read the disks during a round of garbage collection"},
+		{569, "sim: a crash after a failed sync lost async writes, which is allowed"},
+		{10617, "sim: a slow commit returned its error after the faults had ended"},
+		{23282, "sim: the only disk that linked two attempts of one write was wiped"},
+	} {
+		if isSkipped(i) {
+			continue
+		}
+		if r := Run(t, tt.seed, plan.Config{Scenes: []plan.Scene{}}); r.Failed() {
+			t.Errorf("%s\n%s", tt.why, Explain(t, r))
+		}
+	}
+	for i, tt := range []struct {
+		seed   uint64
+		scenes []plan.Scene
+		why    string
+	}{
+		{1795345725009255, nil, "sim: a node resolved a quarantined record while the operator discarded it"},
+		{7000439, nil, "recovery: a member that had just been wiped vouched for another member"},
+		{1105, nil, "sim: a fallback node handed a write to its only replica, which was then wiped"},
+		{700316, nil, "node: a quarantined record could not be restored if its n exceeded the key's current replicas"},
+		{1795346948000325, nil, "kv: a write ID was forgotten, so a delete replaced only one of the write's three attempts"},
+		{600135, nil, "membership: a node stopped accepting layouts after its disk was full, which blocked a change"},
+		{806366, nil, "cleanup: a node left with the last copy of writes that it had owned two layouts earlier"},
+		{802614, nil, "sim: a leaving member had a quarantined record, which needs an operator"},
+		{803446, nil, "sim: a removed member restarted and learned of its removal, and the only other node that knew was wiped"},
+		{804139, nil, "sim: the connections of a removed node were not closed"},
+		{809595, nil, "sim: a node was wiped after it had removed all others"},
+		{701188, nil, "node/storage: a write treated a key hidden by corruption as new, and a stale read quorum then counted it"},
+		{1005391, nil, "reap: only a wiped member knew of a round, so its number was reused and a backup undid deletes"},
+		{2001471, nil, "sim: one of the three replicas of a w=2 write left, and the other two were rolled back"},
+		{3001771, nil, "quarantine: the receipt of an increment waited for an operator, who could not resolve it"},
+		{20047, []plan.Scene{plan.SceneFolded}, "sim: three disks were rolled back, one undetectably, after a vector clock was compacted"},
+	} {
+		if isSkipped(i) {
+			continue
+		}
+		if r := Run(t, tt.seed, plan.Config{Scenes: tt.scenes}); r.Failed() {
+			t.Errorf("%s\n%s", tt.why, Explain(t, r))
+		}
+	}
+}
+
+// TestWatchedRegressionSeeds is like [TestRegressionSeeds], for seeds that were found with a watcher running.
+func TestWatchedRegressionSeeds(t *testing.T) {
+	// These plans expose their bugs only with the message delays of a later seed, which is this far from their own.
+	delayOffsets := map[uint64]uint64{1798428534003166: 1, 1798531862018414: 7}
+	for seed, why := range map[uint64]string{
+		1798416307000029: "coordinator: a retried script read its own change, which a repair had copied without the receipt",
+		1798417228001462: "sim: a rollback was detected late, so the only copy of a newer write waited in quarantine",
+		1798420650000099: "sim: the only node that knew of a replaced data directory was wiped",
+		1798421873000014: "watch: a scan skipped a damaged record, and its repair was dropped as a duplicate",
+		1798428534003166: "sim: the newest value of a linearizable counter was restored from quarantine, as a plain value",
+		1798439571000034: "storage: records that a replaced disk received before its first watcher were numbered below the old disk's",
+		1798449571000000: "coordinator: after a garbage collection, a monotonic read needed a quorum of all six nodes",
+		1798450536002972: "sim: the watcher received an old value from the side of a partition that the other side had removed",
+		1798500510004990: "reap: the cluster's time stepped back during a cycle, and the next cycle waited until it had caught up",
+		1798513159001663: "rebalance: the surviving side of a partition waited forever for the removed side's proposal",
+		1798513159002607: "sim: a query showed both attempts at an increment before their receipts had met",
+		1798513159003600: "coordinator: a change of the layout made a request forget that a slow home had executed it",
+		1798515115001659: "core: a node with a rolled-back disk withdrew a proposal that had become the only layout",
+		1798531504502743: "sim: a tombstone lifetime of zero selected the default of a day",
+		1798531862018414: "watch: a change counted as delivered, although the node that reported it first had lost it",
+		1798543405005048: "sim: a wiped node accepted a process on a replaced data directory, so the replacement had to exit",
+		1798543405011490: "sim: the operator destroyed the last member, while its successor was only in a proposed layout",
+		1798555579001694: "membership: only a new node knew of a withdrawn proposal, so it could never merge the members' view",
+		1798555579001737: "watch: all disks were lost, and the new sequence numbers were below the watcher's cursor",
+	} {
+		p := plan.Draw(seed, plan.Config{Watched: true})
+		p.Seed += delayOffsets[seed]
+		if r := Execute(t, p); r.Failed() {
+			t.Errorf("plan of seed %d: %s\n%s", seed, why, Explain(t, r))
+		}
+	}
+}

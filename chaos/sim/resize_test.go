@@ -1,0 +1,201 @@
+package sim
+
+import (
+	"context"
+	"slices"
+	"strconv"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/kv"
+)
+
+// resizeScene tests keys of a linearizable bucket that are written once, and used again only after their replicas
+// have changed. Busy keys would hide these faults, because every write brings a record to the bucket's current n.
+type resizeScene struct {
+	*linearRun
+
+	t        *testing.T
+	database int
+}
+
+func playResizeScene(t *testing.T, nodes, database int, play func(*resizeScene)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		s := &resizeScene{linearRun: newLinearRun(1, LinearConfig{}, nodes), t: t, database: database}
+		s.start()
+		defer s.stop()
+		s.putBucket(database, database != switchedDB)
+		play(s)
+	})
+}
+
+func (s *resizeScene) raiseN() {
+	s.t.Helper()
+	s.wait(time.Second)
+	s.mustRun(s.owners[0], func(ctx context.Context, _ *coordinator.Coordinator) error {
+		change := bucket.Change{Properties: bucket.Properties{N: 5}, KeepPolicy: true, Home: true}
+		_, err := s.owners[0].process.PutBucket(ctx, s.databases[s.database], change)
+		return err
+	})
+}
+
+func (s *resizeScene) mustRun(m *machine, do func(context.Context, *coordinator.Coordinator) error) {
+	s.t.Helper()
+	if err := s.callCoordinator(m, do); err != nil {
+		s.t.Fatal(err)
+	}
+}
+
+// preferAsHome makes a machine try itself first, as it does when the other replicas have been silent for a moment.
+func (s *resizeScene) preferAsHome(m *machine) *machine {
+	for _, other := range without(s.machines, m) {
+		m.process.Coordinator().Avoid(other.id)
+	}
+	return m
+}
+
+// expectReply runs a command with the given machine as its home.
+func (s *resizeScene) expectReply(home *machine, want string, args ...string) {
+	s.t.Helper()
+	if got := s.mustCall(s.t, s.preferAsHome(home), s.database, args...); !slices.Equal(got, []string{want}) {
+		s.t.Errorf("%q at %s: got %q, want %s", args, home.name, got, want)
+	}
+}
+
+// TestNewReplicaAsHome makes an empty replica the home while n rises, and while one of the old replicas is down.
+func TestNewReplicaAsHome(t *testing.T) {
+	for _, database := range []int{ungroupedDB, taggedDB, wholeDB} {
+		playResizeScene(t, 5, database, func(s *resizeScene) {
+			counter := s.findKey(database, "counter").Name
+			s.expectReply(s.owners[0], "20", "INCRBY", counter, "20")
+			for _, kind := range kv.CollectionKinds() {
+				add, _ := collectionCommands(kind, s.findKey(database, kind.String()).Name)
+				s.mustCall(s.t, s.owners[0], database, add...)
+			}
+			s.raiseN()
+			s.startFault(plan.Kill, s.owners[0], nil, healTimeout)
+			for _, want := range []string{"21", "22"} {
+				s.expectReply(s.owners[3], want, "INCR", counter)
+				for _, kind := range kv.CollectionKinds() {
+					_, count := collectionCommands(kind, s.findKey(database, kind.String()).Name)
+					s.expectReply(s.owners[3], "1", "EVAL", "return redis.call(ARGV[1], KEYS[1])", "1", count[1], count[0])
+				}
+				s.endFaults()
+				s.wait(25 * time.Second) // the nodes drop the records that they need not store
+			}
+		})
+	}
+}
+
+// TestRequestNamesTheNewN sends the bucket's new n with a request, at replicas that have no quorum of the old n.
+func TestRequestNamesTheNewN(t *testing.T) {
+	playResizeScene(t, 5, ungroupedDB, func(s *resizeScene) {
+		key := s.findKey(s.database, "counter")
+		s.expectReply(s.owners[0], "20", "INCRBY", key.Name, "20")
+		s.raiseN()
+		s.startFault(plan.Kill, s.owners[0], nil, healTimeout)
+		s.startFault(plan.Kill, s.owners[1], nil, healTimeout)
+		err := s.callCoordinator(s.owners[2], func(ctx context.Context, c *coordinator.Coordinator) error {
+			add := coordinator.Op{Verb: coordinator.VerbAdd, Amount: kv.Number{Whole: 1}}
+			_, err := c.Mutate(ctx, coordinator.Mutation{Options: coordinator.Options{N: 5}, Key: key, Ops: []coordinator.Op{add}})
+			return err
+		})
+		if err == nil {
+			s.t.Error("an increment succeeded on only one of the three old replicas")
+		}
+	})
+}
+
+// TestHomeBeyondTheRecordsN uses a record that has fewer replicas than its bucket, as after the restore of an old backup.
+func TestHomeBeyondTheRecordsN(t *testing.T) {
+	playResizeScene(t, 3, switchedDB, func(s *resizeScene) {
+		key := s.findKey(s.database, "counter")
+		s.mustRun(s.owners[0], func(ctx context.Context, c *coordinator.Coordinator) error {
+			_, err := c.Put(ctx, coordinator.Put{Options: coordinator.Options{N: 2}, Key: key, Value: []byte("20")})
+			return err
+		})
+		s.putBucket(s.database, true)
+		s.expectReply(s.owners[2], "21", "INCR", key.Name)
+	})
+}
+
+// TestPendingWriteOutlivesItsN leaves a write in the log record until the bucket has been migrated to a higher n.
+func TestPendingWriteOutlivesItsN(t *testing.T) {
+	playResizeScene(t, 5, ungroupedDB, func(s *resizeScene) {
+		key := s.findKey(s.database, "hash")
+		s.expectReply(s.owners[0], "1", "HINCRBY", key.Name, "other", "1")
+		s.wait(time.Second)
+		s.expectReply(s.owners[0], "20", "HINCRBY", key.Name, "field", "20")
+		s.startFault(plan.PowerCut, s.owners[0], nil, healTimeout)
+		s.endFaults()
+		s.raiseN()
+		s.waitForNewN()
+		if log, _, err := s.owners[1].process.Replica().Inspect(key); err != nil || len(log.Pending()) == 0 {
+			s.t.Fatalf("the scene has left no pending write: %v", err)
+		}
+		s.expectReply(s.owners[3], "2", "HINCRBY", key.Name, "other", "1")
+		s.wait(25 * time.Second) // the nodes drop the records that they need not store
+		s.expectReply(s.owners[3], "21", "HINCRBY", key.Name, "field", "1")
+	})
+}
+
+// TestDeposedHomeAfterNewN deposes a home without its knowledge. After a change of n, it has a quorum of replicas
+// that its successor has never contacted.
+func TestDeposedHomeAfterNewN(t *testing.T) {
+	playResizeScene(t, 5, ungroupedDB, func(s *resizeScene) {
+		key, first, second := s.findKey(s.database, "counter"), s.owners[0], s.owners[1]
+		readAtHome := func(ctx context.Context, c *coordinator.Coordinator) error {
+			_, err := c.Get(ctx, coordinator.Get{Key: key, Exact: true})
+			return err
+		}
+		s.mustRun(first, readAtHome)
+		s.startFault(plan.Isolate, first, nil, healTimeout)
+		s.mustRun(s.preferAsHome(second), readAtHome)
+		s.wait(10 * time.Second)
+		s.endFaults()
+		s.raiseN()
+		s.waitForNewN()
+		s.startFault(plan.Cut, first, second, healTimeout)
+		s.startFault(plan.Cut, first, s.owners[2], healTimeout)
+		s.expectReply(first, "1", "INCR", key.Name)
+		s.startFault(plan.Kill, first, nil, healTimeout)
+		_ = s.callCoordinator(s.preferAsHome(second), readAtHome) // fails if the node learns that it was deposed in turn
+		s.expectReply(second, "2", "INCR", key.Name)
+	})
+}
+
+// TestFormerHomeReturnsEmpty moves idle partitions away from their homes, which drop the data. A higher n then makes
+// those nodes replicas again, and no other home has deposed them meanwhile.
+func TestFormerHomeReturnsEmpty(t *testing.T) {
+	playResizeScene(t, 3, ungroupedDB, func(s *resizeScene) {
+		keys, homes := make([]kv.Key, 32), make([]*machine, 32)
+		for i := range keys {
+			keys[i] = kv.Key{Bucket: s.databases[s.database], Name: strconv.Itoa(i)}
+			homes[i] = s.ownersOf(keys[i], 1)[0]
+			s.expectReply(homes[i], "20", "INCRBY", keys[i].Name, "20")
+		}
+		s.addNodes(2)
+		s.wait(time.Second)
+		if err := s.proposeLayout(s.machines[0], 5); err != nil {
+			s.t.Fatal(err)
+		}
+		s.waitForLayout(5)
+		s.wait(25 * time.Second)
+		s.raiseN()
+		emptied := 0
+		for i, key := range keys {
+			if r, _, err := homes[i].process.Replica().Inspect(key); err == nil && r.Absent() {
+				emptied++
+				s.expectReply(homes[i], "21", "INCR", key.Name)
+			}
+		}
+		if emptied == 0 {
+			s.t.Error("no home has dropped its data")
+		}
+	})
+}

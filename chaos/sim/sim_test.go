@@ -1,0 +1,187 @@
+package sim
+
+import (
+	"cmp"
+	"flag"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/chaos/sim/check"
+	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/internal/trials"
+)
+
+var (
+	seedFlag  = flag.Int64("sim.seed", -1, "replay only this seed")
+	fromFlag  = flag.Uint64("sim.from", 1, "the first seed")
+	seedsFlag = flag.Uint64("sim.seeds", 0, "number of seeds to run (default: depends on the test and on TRIALS)")
+	forFlag   = flag.Duration("sim.for", 0, "run seeds for this long, and print the progress every ten seconds")
+	opsFlag   = flag.Int("sim.ops", 0, "number of operations per run (default: drawn from the seed)")
+	sceneFlag = flag.String("sim.scene", "", "add this scene to half of all plans (default: drawn from the seed)")
+	logFlag   = flag.Bool("sim.log", false, "with -sim.seed, print every event")
+	cleanFlag = flag.Bool("sim.clean", false, "make 100 runs in TestNoFalseAlarm")
+	watchFlag = flag.Bool("sim.watch", true, "add a watcher to every run; its reads trigger read repair, which hides some bugs")
+	quietFlag = flag.Bool("sim.checker", false, "stop at the first failure and print only its seed and checkers")
+)
+
+// maxFailedSeeds ends a timed run early, because more failures than this probably have the same cause.
+const maxFailedSeeds = 20
+
+// TestSim runs consecutive seeds until one violates a guarantee or all have passed. A timed run continues after a
+// failure, so that its hours find more than one bug. The -sim flags select the seeds. By default it runs only a few, to
+// keep go test fast.
+func TestSim(t *testing.T) {
+	if *seedFlag >= 0 {
+		replaySeed(t, uint64(*seedFlag))
+		return
+	}
+	started, printed := time.Now(), time.Now()
+	var sum totals
+	var failed []string
+	defer func() { // also after a failure, so that the scorecard shows how many seeds have run
+		_, _ = fmt.Fprint(os.Stdout, "figure: ")
+		printProgress(&sum, started)
+	}()
+	for seed := *fromFlag; hasMoreSeeds(seed, started); seed++ {
+		r := Run(t, seed, configFromFlags())
+		sum.add(r)
+		if r.Failed() && *quietFlag {
+			t.Fatalf("caught by %v at seed %d, run %d", r.Checkers(), seed, sum.runs)
+		}
+		if r.Failed() {
+			failed = append(failed, Explain(t, r))
+			_, _ = fmt.Fprintf(os.Stdout, "broken: seed %d violates %v\n", seed, r.Checkers())
+		}
+		if len(failed) > 0 && *forFlag == 0 || len(failed) == maxFailedSeeds {
+			break
+		}
+		if *forFlag > 0 && time.Since(printed) > 10*time.Second {
+			printed = time.Now()
+			printProgress(&sum, started)
+		}
+	}
+	for _, report := range failed {
+		t.Error(report)
+	}
+}
+
+func configFromFlags() plan.Config {
+	cfg := plan.Config{Ops: *opsFlag, Watched: *watchFlag}
+	if *sceneFlag != "" {
+		cfg.Scenes = []plan.Scene{plan.Scene(*sceneFlag)}
+	}
+	return cfg
+}
+
+func hasMoreSeeds(seed uint64, started time.Time) bool {
+	if *forFlag > 0 {
+		return time.Since(started) < *forFlag
+	}
+	return seed < *fromFlag+cmp.Or(*seedsFlag, runCount(8, 300))
+}
+
+// runCount returns how many runs a slow test makes. By default that is the small number "quick". If the
+// environment variable TRIALS is set, it selects a share of the large number "full".
+func runCount(quick, full uint64) uint64 {
+	if os.Getenv("TRIALS") == "" {
+		return quick
+	}
+	return trials.Of(full)
+}
+
+func printProgress(sum *totals, started time.Time) {
+	_, _ = fmt.Fprintf(os.Stdout, "%v, %.0f seeds per second\n", sum, float64(sum.runs)/time.Since(started).Seconds())
+}
+
+// replaySeed runs one seed and prints the hash of its trace.
+func replaySeed(t *testing.T, seed uint64) {
+	t.Helper()
+	log := io.Discard
+	if *logFlag {
+		log = os.Stdout
+	}
+	r := ExecuteLogged(t, plan.Draw(seed, configFromFlags()), log)
+	_, _ = fmt.Fprintf(os.Stdout, "seed %d trace %016x\n", seed, r.Trace)
+	if r.Failed() {
+		t.Fatalf("%s", Explain(t, r))
+	}
+	if testing.Verbose() {
+		_, _ = fmt.Fprint(os.Stdout, r)
+	}
+}
+
+// totals accumulates the statistics of many runs.
+type totals struct {
+	runs     int
+	virtual  time.Duration
+	events   int
+	reaped   uint64
+	restored int
+	layouts  int
+	slowest  time.Duration // longest time that a run took to converge
+	outcomes map[check.Outcome]int
+	faults   map[plan.FaultKind]int
+}
+
+func (s *totals) add(r Report) {
+	if s.outcomes == nil {
+		s.outcomes, s.faults = make(map[check.Outcome]int), make(map[plan.FaultKind]int)
+	}
+	s.runs++
+	s.virtual += r.Virtual
+	s.events += r.Events
+	s.reaped += r.Reaped
+	s.restored += r.Restored
+	s.layouts += r.Layouts
+	s.slowest = max(s.slowest, r.Converged)
+	for o, n := range r.Outcomes {
+		s.outcomes[o] += n
+	}
+	for _, f := range r.Plan.Faults {
+		s.faults[f.Kind]++
+	}
+}
+
+// String summarizes the runs in one line: simulated time, operations by outcome, and faults by kind.
+func (s *totals) String() string {
+	ops := s.outcomes[check.OK] + s.outcomes[check.Failed] + s.outcomes[check.Unknown]
+	var kinds []string
+	count := 0
+	for _, k := range slices.Concat(plan.FaultKinds(), plan.ChangeKinds()) {
+		if n := s.faults[k]; n > 0 {
+			kinds = append(kinds, fmt.Sprintf("%s %d", k, n))
+			count += n
+		}
+	}
+	return fmt.Sprintf("%d seeds, %v simulated, %d events, %d operations (%d ok, %d failed, %d unknown), %d faults (%s), "+
+		"%d new layouts, %d records garbage-collected under faults, %d values restored, slowest convergence %v",
+		s.runs, s.virtual.Round(time.Second), s.events, ops, s.outcomes[check.OK], s.outcomes[check.Failed], s.outcomes[check.Unknown],
+		count, strings.Join(kinds, ", "), s.layouts, s.reaped, s.restored, s.slowest)
+}
+
+// TestNoFalseAlarm checks that the checkers report nothing in long runs without faults, and that at least
+// half of the operations succeed.
+func TestNoFalseAlarm(t *testing.T) {
+	runs := runCount(1, 5)
+	switch {
+	case *cleanFlag:
+		runs = 100
+	case testing.Short():
+		runs = 2
+	}
+	for seed := range runs {
+		r := Run(t, seed, plan.Config{Ops: 1000, Faults: []plan.FaultKind{}})
+		if r.Failed() {
+			t.Fatalf("%s", Explain(t, r))
+		}
+		if r.Outcomes[check.OK] < 500 {
+			t.Errorf("seed %d: only %d of 1000 operations succeeded, although there were no faults", seed, r.Outcomes[check.OK])
+		}
+	}
+	t.Logf("figure: no false alarm in %d clean runs", runs)
+}

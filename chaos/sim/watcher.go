@@ -1,0 +1,178 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/chaos/sim/random"
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/watch"
+	"github.com/starling-kv/starling/kv"
+)
+
+// watcher is a client that watches the default bucket during the whole run. It loses its connection
+// repeatedly, and each time resumes at a random node with its latest cursor. At the end it must know the
+// values of every key, although it never reads one.
+type watcher struct {
+	w                *world
+	cursor           watch.Cursor
+	values           map[string][]coordinator.Value // the values in the latest event for each key, by key name
+	connections      int
+	keepConnection   bool // set at the end of the run, to stop the random disconnects
+	end              func()
+	resets           int
+	events           int
+	servedAfterSplit []*machine // the nodes that sent events after a running node was removed
+}
+
+func (w *world) startWatcher() *watcher {
+	v := &watcher{w: w, values: make(map[string][]coordinator.Value), end: func() {}}
+	v.connect()
+	return v
+}
+
+// drawNumber returns a pseudo-random number derived from the seed, the watcher's connection count and the
+// argument.
+func (v *watcher) drawNumber(about uint64) uint64 {
+	return random.Mix(v.w.plan.Seed, random.SaltWatch, uint64(v.connections), about)
+}
+
+// connect starts watching at a random node, and schedules a disconnect after a random time.
+func (v *watcher) connect() {
+	w := v.w
+	v.connections++
+	m := w.machines[v.drawNumber(1)%uint64(len(w.machines))]
+	if _, paused := w.net.PausedUntil(m.id); paused || m.process == nil || m.writtenOff {
+		v.reconnectAfter(20*time.Millisecond + time.Duration(v.drawNumber(2)%uint64(20*time.Millisecond)))
+		return
+	}
+	p, call, finished := m.process, v.connections, false
+	ctx, cancel := context.WithCancel(p.endpoint.Lifetime)
+	v.end = func() {
+		finished = true
+		cancel()
+	}
+	name := fmt.Sprintf("watcher at %s, call %d", m.name, call)
+	batches := 0
+	receive := func(events []*watch.Event, c watch.Cursor) error { //nolint:unparam // as it is called
+		batches++
+		w.sched.Post(fmt.Sprintf("%s, events %06d", name, batches), func(uint64) {
+			if !finished && !p.endpoint.IsDead() {
+				v.applyEvents(m, events, c)
+			}
+		})
+		return nil
+	}
+	from := v.cursor
+	w.requests.Go(func() {
+		err := p.Watch(ctx, watch.Query{Bucket: plan.DefaultKey(0).Bucket}, from, receive)
+		w.sched.Post("end of "+name, func(uint64) {
+			cancel()
+			w.sched.Tracef("end of %s: %v", name, err)
+			finished = true
+			v.reconnectAfter(10*time.Millisecond + time.Duration(v.drawNumber(3)%uint64(40*time.Millisecond)))
+		})
+	})
+	if !v.keepConnection {
+		w.sched.Schedule(w.sched.Now()+time.Duration(v.drawNumber(4)%uint64(3*time.Second)), "cut "+name, func() {
+			if !v.keepConnection {
+				finished = true
+				cancel()
+			}
+		})
+	}
+}
+
+func (v *watcher) reconnectAfter(after time.Duration) {
+	v.w.sched.Schedule(v.w.sched.Now()+after, fmt.Sprintf("watcher goes on after call %d", v.connections), func() {
+		if !v.w.stopped {
+			v.connect()
+		}
+	})
+}
+
+// applyEvents updates the watcher's values and cursor from a batch of events.
+func (v *watcher) applyEvents(from *machine, events []*watch.Event, c watch.Cursor) {
+	if len(events) > 0 && v.w.history.SplitBrain {
+		v.servedAfterSplit = append(v.servedAfterSplit, from)
+	}
+	for _, e := range events {
+		v.events++
+		if e.Reset {
+			v.resets++
+			clear(v.values)
+			continue
+		}
+		v.values[e.Key] = e.Result.Values
+		v.w.sched.Tracef("watcher hears of %s: %v", e.Key, e.Result.Values)
+	}
+	v.cursor = c
+	v.w.sched.Tracef("watcher is at %v", c)
+}
+
+// watchTimeout is how long the watcher may take to catch up with a healed cluster.
+const watchTimeout = 2 * time.Minute
+
+// checkWatcher checks that the watcher's values match the replicas within watchTimeout.
+func (w *world) checkWatcher() {
+	if w.watcher == nil {
+		return
+	}
+	w.watcher.keepConnection = true
+	// Nothing is guaranteed for reads at a node that was removed while it kept running. A watcher that used such a node
+	// starts over, as docs/watch.md instructs.
+	if v := w.watcher; slices.ContainsFunc(v.servedAfterSplit, (*machine).isRemoved) {
+		v.end()
+		v.cursor = watch.Cursor{}
+		clear(v.values)
+	}
+	wrong := ""
+	for started := w.sched.Now(); w.sched.Now()-started < watchTimeout; w.wait(time.Second) {
+		if wrong = w.findWatcherMismatch(); wrong == "" {
+			return
+		}
+	}
+	w.violatef("watch", "%s", wrong)
+}
+
+// findWatcherMismatch describes the first key for which the watcher's values differ from those on the disks.
+// It returns an empty string if there is none.
+func (w *world) findWatcherMismatch() string {
+	byKey, err := w.scanAllDisks()
+	w.checkDiskError(err)
+	for k := range w.plan.Keys {
+		key := w.key(k)
+		if w.isTypedKey(k) || key.Bucket != plan.DefaultKey(0).Bucket || w.history.MayHaveLostWrites(k) {
+			continue
+		}
+		merged := mergeAll(byKey[key], nil)
+		target, _ := merged.Visible(time.Now())
+		var want, got []uint64
+		for _, v := range target {
+			want = append(want, v.Value.Checksum)
+		}
+		for _, v := range w.watcher.values[key.Name] {
+			if !v.Value.Expired(time.Now()) {
+				got = append(got, v.Value.Checksum)
+			}
+		}
+		slices.Sort(want)
+		slices.Sort(got)
+		if !slices.Equal(want, got) {
+			return fmt.Sprintf("k%d has %d values %v, but the watcher received %d values %v",
+				k, len(want), w.visibleWrites(k, merged).List(), len(got), w.writersOf(k, got))
+		}
+	}
+	return ""
+}
+
+func (w *world) writersOf(k int, checksums []uint64) (all []int) {
+	for _, sum := range checksums {
+		id, _ := w.writerOf(k, kv.Sibling{Kind: kv.KindValue, Checksum: sum})
+		all = append(all, id)
+	}
+	return all
+}

@@ -1,0 +1,90 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/internal/watch"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/core"
+	"github.com/starling-kv/starling/ring"
+)
+
+// watchBriefly watches the default bucket at one machine for a few seconds. It advances the cursor, and returns the number of
+// events.
+func (d director) watchBriefly(at *machine, cursor *watch.Cursor) (events int) {
+	d.t.Helper()
+	d.runStep("watch at "+at.name, func(ctx context.Context) error {
+		ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
+		defer cancel()
+		err := at.process.Watch(ctx, watch.Query{Bucket: d.w.key(0).Bucket}, *cursor, func(batch []*watch.Event, c watch.Cursor) error {
+			events, *cursor = events+len(batch), c
+			return nil
+		})
+		if errors.Is(err, context.DeadlineExceeded) {
+			return nil
+		}
+		return err
+	})
+	return events
+}
+
+// findMovedKey returns a key and one of its replicas that the next layout replaces.
+func (w *world) findMovedKey(next *ring.Layout) (kv.Key, *machine) {
+	for k := 0; ; k++ {
+		replicas, _ := w.splitByOwnership(w.key(k))
+		for _, m := range replicas {
+			if !slices.Contains(next.Owners(next.Partition(w.key(k).Hash()))[:3], m.id) {
+				return w.key(k), m
+			}
+		}
+	}
+}
+
+// A replica is the first to report a change to a non-member, and then hands the record off. A watcher's cursor passes the
+// change at that replica without an event. The watcher resumes at the non-member, which has not learned of the rebalancing,
+// and must receive the change from the other replicas.
+func TestWatchAtNonMemberThatMissedARebalancing(t *testing.T) {
+	directScene(t, 4, core.RepairOptions{}, func(t *testing.T, w *world, d director) {
+		t.Helper()
+		members := plan.Members(4)
+		members[0].Weight, members[1].Weight = 3, 3
+		next, err := w.view.Succeed(members)
+		if err != nil {
+			t.Fatal(err)
+		}
+		key, former := w.findMovedKey(next)
+		rest := without(w.machines, former)
+		w.addNodes(1)
+		guest := w.machines[4]
+		d.runUntil("the non-member has started", guest.isInSync)
+		var cursor watch.Cursor
+		d.watchBriefly(former, new(watch.Cursor)) // the first watch at a node needs all members
+		w.wait(2 * time.Minute)                   // the node discards its feed
+		d.watchBriefly(guest, &cursor)
+
+		resume := w.net.Stall(linksBetween(guest, rest...)...)
+		d.overwriteKey(former, key, "new")
+		w.wait(100 * time.Millisecond)
+		resume()
+		w.wait(time.Second)
+		d.runStep("propose", func(ctx context.Context) error {
+			return former.process.Propose(ctx, ring.Prospect{Proposed: next}, false)
+		})
+		d.runUntil("the record is handed off", func() bool { return !former.holdsKey(key) })
+
+		resume = w.net.Stall(linksBetween(former, rest...)...)
+		events := d.watchBriefly(former, &cursor)
+		resume()
+		if learned := guest.process.Views().Current().Knows(next.Hash()); events > 0 || learned {
+			t.Fatalf("the scene went wrong: %d early events; the non-member knows the new layout: %t", events, learned)
+		}
+		if d.watchBriefly(guest, &cursor)+d.watchBriefly(rest[0], &cursor) == 0 {
+			t.Error("the watcher has missed the change")
+		}
+	})
+}
