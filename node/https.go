@@ -11,8 +11,8 @@ import (
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/doctor"
-	"github.com/starling-kv/starling/internal/netio/tlsport"
 	"github.com/starling-kv/starling/node/certificate"
+	"github.com/starling-kv/starling/node/internal/netio/tlsport"
 )
 
 // certificatePollInterval is how often the node checks the state of its TLS certificate.

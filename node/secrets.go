@@ -15,10 +15,10 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/filewatch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/core"
+	"github.com/starling-kv/starling/node/internal/filewatch"
 	"github.com/starling-kv/starling/vclock"
 )
 

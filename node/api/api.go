@@ -16,7 +16,6 @@ import (
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/hotkeys"
-	"github.com/starling-kv/starling/internal/netio/tlsport"
 	"github.com/starling-kv/starling/internal/slowlog"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
@@ -24,6 +23,7 @@ import (
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/openapi"
 	"github.com/starling-kv/starling/node/api/transfer"
+	"github.com/starling-kv/starling/node/internal/netio/tlsport"
 	"github.com/starling-kv/starling/vclock"
 )
 

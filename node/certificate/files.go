@@ -8,7 +8,7 @@ import (
 	"os"
 	"time"
 
-	"github.com/starling-kv/starling/internal/filewatch"
+	"github.com/starling-kv/starling/node/internal/filewatch"
 )
 
 const (

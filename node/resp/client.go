@@ -10,7 +10,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/auth/access"
-	"github.com/starling-kv/starling/internal/netio/preauth"
+	"github.com/starling-kv/starling/node/internal/netio/preauth"
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 

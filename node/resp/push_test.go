@@ -11,9 +11,9 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/auth/access"
-	"github.com/starling-kv/starling/internal/netio/listener"
-	"github.com/starling-kv/starling/internal/netio/preauth"
 	"github.com/starling-kv/starling/internal/workerpool"
+	"github.com/starling-kv/starling/node/internal/netio/listener"
+	"github.com/starling-kv/starling/node/internal/netio/preauth"
 )
 
 // Subscribers that do not read their messages are disconnected when memory is needed, and other clients are

@@ -9,8 +9,8 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
-	"github.com/starling-kv/starling/internal/bufpool"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/internal/bufpool"
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/internal/readcache"
 	"github.com/starling-kv/starling/node/storage/keys"

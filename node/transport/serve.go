@@ -11,9 +11,9 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/netio/preauth"
-	"github.com/starling-kv/starling/internal/netio/rawconn"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/internal/netio/preauth"
+	"github.com/starling-kv/starling/node/internal/netio/rawconn"
 )
 
 // maxHandshakes limits the accepted connections that have not authenticated yet. Beyond the limit,

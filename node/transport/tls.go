@@ -13,7 +13,7 @@ import (
 	"net"
 	"syscall"
 
-	"github.com/starling-kv/starling/internal/netio/tlsport"
+	"github.com/starling-kv/starling/node/internal/netio/tlsport"
 )
 
 // Nodes use TLS 1.3 with a self-signed key that each process generates for itself. The certificates prove

@@ -8,8 +8,8 @@ import (
 	"os"
 	"time"
 
-	"github.com/starling-kv/starling/internal/bufpool"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/internal/bufpool"
 )
 
 // ReadBody reads the whole request body, and fails if it is longer than limit bytes. The caller owns the

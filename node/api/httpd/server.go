@@ -11,9 +11,9 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
-	"github.com/starling-kv/starling/internal/netio/listener"
-	"github.com/starling-kv/starling/internal/netio/tlsport"
 	"github.com/starling-kv/starling/internal/slowlog"
+	"github.com/starling-kv/starling/node/internal/netio/listener"
+	"github.com/starling-kv/starling/node/internal/netio/tlsport"
 )
 
 // Config configures a [Server]. TLS, Web, Limits and SchedulerLag are optional.

@@ -7,7 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/starling-kv/starling/internal/filewatch"
+	"github.com/starling-kv/starling/node/internal/filewatch"
 )
 
 // While a read hangs, the previous value stays available, and cancellation does not wait for the read.

@@ -11,7 +11,7 @@ import (
 
 	"golang.org/x/net/nettest"
 
-	"github.com/starling-kv/starling/internal/netio/rawconn"
+	"github.com/starling-kv/starling/node/internal/netio/rawconn"
 )
 
 func makePair() (near, far net.Conn, stop func(), err error) {

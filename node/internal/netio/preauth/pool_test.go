@@ -4,7 +4,7 @@ import (
 	"net"
 	"testing"
 
-	"github.com/starling-kv/starling/internal/netio/preauth"
+	"github.com/starling-kv/starling/node/internal/netio/preauth"
 )
 
 // fakeConn is a connection with a given remote IP address.

@@ -11,7 +11,7 @@ import (
 	"runtime"
 	"time"
 
-	"github.com/starling-kv/starling/internal/netio/preauth"
+	"github.com/starling-kv/starling/node/internal/netio/preauth"
 )
 
 // clientHello is the first byte of every TLS connection. No HTTP or Redis request starts with this byte.

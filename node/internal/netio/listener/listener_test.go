@@ -11,8 +11,8 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/netio/listener"
-	"github.com/starling-kv/starling/internal/netio/preauth"
+	"github.com/starling-kv/starling/node/internal/netio/listener"
+	"github.com/starling-kv/starling/node/internal/netio/preauth"
 )
 
 // busyConn is a connection with a request in progress.

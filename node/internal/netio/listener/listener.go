@@ -16,8 +16,8 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/netio/preauth"
-	"github.com/starling-kv/starling/internal/netio/rawconn"
+	"github.com/starling-kv/starling/node/internal/netio/preauth"
+	"github.com/starling-kv/starling/node/internal/netio/rawconn"
 )
 
 // Conn is a server's handle on one client connection.
