@@ -107,7 +107,6 @@ var layers = []layer{
 	}},
 	{path: "client/clienttest", rank: 140},
 
-	{path: "cmd/starling/internal/cli", rank: 150},
 	{path: "cmd", rank: 160},
 	{path: "bench", rank: 150},
 	{path: "node/resp/resptest", rank: 150},
@@ -121,8 +120,6 @@ var layers = []layer{
 var allowedPeers = []struct{ from, to, why string }{
 	{"client/clienttest", "client", "it returns a client for its test cluster"},
 	{"client", "client/clienttest", "the examples, which are tests, run on that cluster"},
-	{"cmd/starling/internal/cli", "bench", "the bench command is part of the one binary"},
-	{"cmd/starling/internal/cli", "chaos", "the chaos command is part of the one binary"},
 	{"chaos", "bench", "the timeline is drawn with the benchmark's chart code"},
 	{"node/replica", "node/storage", "a replica applies requests to the store"},
 	{"node/peer", "node/transport", "the peer protocol is sent in the transport's requests and replies"},
