@@ -110,6 +110,17 @@ type Node struct {
 
 // Start opens the data directory, joins the cluster and starts serving. If it fails, it releases everything
 // that it has opened.
+//
+// The storage engine hooks into badger, which has two consequences for the calling program:
+//
+//   - Start fails if the program was built with another version of badger than Starling's go.mod names.
+//   - The node wraps the global OpenTelemetry tracer provider, because badger announces its compactions only there.
+//     All other spans reach the program's provider. Keep a reference to that provider to shut it down, because
+//     otel.GetTracerProvider returns the wrapper.
+//
+// Install a provider before calling Start if you can. A later one is wrapped at the node's next write or compaction.
+// A compaction that is already due at that moment may run without checking its input, so a damaged file could
+// crash the process.
 func Start(ctx context.Context, cfg Config, log *zap.Logger) (*Node, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {

@@ -2,7 +2,6 @@ package badgerengine
 
 import (
 	"bytes"
-	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -16,9 +15,7 @@ import (
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
-	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/attribute"
-	"go.opentelemetry.io/otel/trace"
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/kv"
@@ -173,48 +170,31 @@ func TestCompactionsPause(t *testing.T) {
 	}
 }
 
-// These tracing types record badger's descriptions of its compactions, and forward them to the engine's
-// tracer.
-type (
-	recordingProvider struct {
-		compactionTracerProvider
-
-		descriptions *[]string
-	}
-	recordingTracer struct {
-		compactionTracer
-		recordingProvider
-	}
-	recordingSpan struct {
-		*compactionTrace
-
-		descriptions *[]string
-	}
-)
-
-func (o recordingProvider) Tracer(string, ...trace.TracerOption) trace.Tracer {
-	return recordingTracer{recordingProvider: o}
-}
-
-func (o recordingTracer) Start(ctx context.Context, _ string, _ ...trace.SpanStartOption) (context.Context, trace.Span) {
-	return ctx, recordingSpan{compactionTrace: new(compactionTrace), descriptions: o.descriptions}
-}
-
-func (o recordingSpan) SetAttributes(attributes ...attribute.KeyValue) {
-	if attributes[0].Key == compactionAttribute {
-		*o.descriptions = append(*o.descriptions, attributes[0].Value.AsString())
-	}
-	o.compactionTrace.SetAttributes(attributes...)
-}
-
-// Damage that occurs while the engine is open is repaired before a compaction reads it.
+// Damage that occurs while the engine is open is repaired before a compaction reads it, even if the program has
+// its own tracer provider.
 func TestCompactionsReadNoDamage(t *testing.T) {
-	d := newFilledDisk(t)
-	s := openStore(t, d)
+	for _, installed := range []string{"never", "before", "after"} {
+		t.Run("provider installed "+installed, func(t *testing.T) {
+			d := newFilledDisk(t)
+			if installed == "before" {
+				installRecorder(t)
+			}
+			s := openStore(t, d)
+			if installed == "after" {
+				installRecorder(t)
+			}
+			compactDamagedTables(t, d)
+			verifyWrites(t, s, 600)
+			checkTrees(t, s)
+			closeStore(t, s)
+		})
+	}
+}
+
+// compactDamagedTables flips bits in all tables, compacts them, and checks that each bit was repaired.
+func compactDamagedTables(t *testing.T, d *disk) {
+	t.Helper()
 	e := d.lastEngine(t)
-	var descriptions []string
-	otel.SetTracerProvider(recordingProvider{descriptions: &descriptions})
-	defer otel.SetTracerProvider(compactionTracerProvider{})
 	paths, err := filepath.Glob(d.enginePath("*" + tableSuffix))
 	if err != nil || len(paths) < 3 {
 		t.Fatal(paths, err)
@@ -232,15 +212,9 @@ func TestCompactionsReadNoDamage(t *testing.T) {
 	if levels := e.db.Levels(); levels[0].NumTables != 0 {
 		t.Fatalf("%d tables were not compacted", levels[0].NumTables)
 	}
-	if len(descriptions) != 1 || !compactionPattern.MatchString(descriptions[0]) {
-		t.Errorf("badger described its compactions as %q, want one description that matches the pattern", descriptions)
-	}
 	if got, want := e.Damage(), (engine.Damage{Repaired: uint64(3 * len(paths))}); got != want {
 		t.Errorf("%+v, want %+v", got, want)
 	}
-	verifyWrites(t, s, 600)
-	checkTrees(t, s)
-	closeStore(t, s)
 }
 
 // A table that is damaged beyond repair stops writes, but does not crash the process.
@@ -291,7 +265,7 @@ func TestCompactionInputs(t *testing.T) {
 		{"something else", []uint64{1, 2, 3, 4, 5}},
 	} {
 		var got []uint64
-		for _, t := range compactionInputs(c.what, all) {
+		for _, t := range parseCompaction(c.what).selectInputs(all) {
 			got = append(got, t.id)
 		}
 		if !slices.Equal(got, c.want) {

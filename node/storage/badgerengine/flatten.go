@@ -3,12 +3,8 @@ package badgerengine
 import (
 	"bytes"
 	"errors"
-	"fmt"
 	"io/fs"
 	"os"
-	"strings"
-
-	"github.com/dgraph-io/badger/v4"
 
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/engine"
@@ -17,53 +13,13 @@ import (
 // This file has the two operations that a full compaction needs and badger lacks: running a single compaction,
 // and flushing the memtable.
 
-// These texts identify the messages that badger's Flatten logs on its caller's goroutine, before and after each
-// compaction. TestFlattenMessagesMatchBadger fails if a new version of badger changes them.
-const (
-	flattenBeginsPrefix = "Attempting to compact with"
-	flattenEndedPrefix  = "%d compactor(s) succeeded"
-	flattenFailedPrefix = "While running doCompact with"
-	tablesTakenText     = "Unable to fill tables" // the error if another compactor is working on the same tables
-)
-
-// endOfStep is the value of the panic with which interceptFlatten ends Flatten.
-type endOfStep struct{}
-
 // compactTopLevel runs one compaction of the first level that has tables. It does nothing if a background
 // compactor takes these tables first. It leaves the compactors running.
 func (s *compactorSwitch) compactTopLevel() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.stopped = false
-	defer func() {
-		if r := recover(); r != nil && r != (endOfStep{}) {
-			panic(r)
-		}
-	}()
-	return s.db.Flatten(1)
-}
-
-// interceptFlatten receives badger's log messages, and makes Flatten return after its first compaction.
-//
-// By itself, Flatten stops the background compactors, compacts until one level is left, and restarts them in a
-// deferred call. It cannot be interrupted, and writes could stall meanwhile. So interceptFlatten runs the
-// background compactors during the first compaction. That is safe, because badger reserves the key ranges of each
-// compaction. It then stops them for the deferred call, and ends Flatten with a panic. Flatten holds no lock and
-// has no goroutine at that point.
-func interceptFlatten(db *badger.DB, format string, args []any) {
-	switch {
-	case strings.HasPrefix(format, flattenBeginsPrefix):
-		startCompactions(db)
-	case strings.HasPrefix(format, flattenEndedPrefix):
-		stopCompactions(db)
-		panic(endOfStep{})
-	case strings.HasPrefix(format, flattenFailedPrefix):
-		stopCompactions(db)
-		if fmt.Sprint(args[len(args)-1]) == tablesTakenText {
-			panic(endOfStep{})
-		}
-		// Flatten returns any other error by itself.
-	}
+	return flattenOnce(s.db)
 }
 
 // Padding fills the memtable, which is the only way to make badger flush it without blocking reads.

@@ -17,7 +17,7 @@ import (
 
 // inspections are all the ways in which a running engine reads its table files.
 var inspections = map[string]func(*badgerEngine) error{
-	"before a compaction": func(e *badgerEngine) error { return e.prepareCompaction("all tables", new(compactionTrace)) },
+	"before a compaction": func(e *badgerEngine) error { return e.prepareCompaction(new(compaction)) },
 	"Patrol":              func(e *badgerEngine) error { return e.Patrol(0) },
 	"Check":               func(e *badgerEngine) error { return e.Check(nil, nil) },
 	"listing new tables": func(e *badgerEngine) error {

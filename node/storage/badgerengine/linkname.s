@@ -1,1 +1,1 @@
-// This empty assembly file allows the bodyless go:linkname declarations in compaction.go.
+// This empty assembly file allows the bodyless go:linkname declarations in hooks.go.
