@@ -85,21 +85,16 @@ func TestRoundsBeforeTheReply(t *testing.T) {
 	for _, c := range []struct {
 		name     string
 		mutation Mutation
-		outdated bool // a member runs release 0.3
 		rounds   int
 	}{
 		{name: "a key outside any group", mutation: Mutation{Key: cart}, rounds: 1},
 		{name: "a bucket that is one group", mutation: Mutation{Key: kv.Key{Bucket: "b" + kv.GroupAll, Name: "k"}}, rounds: 1},
 		{name: "a key of a tag, which listings would miss", mutation: Mutation{Key: kv.Key{Bucket: "b" + kv.GroupTag, Name: "{t}k"}}, rounds: 2},
 		{name: "w=all, which r=1 must see", mutation: Mutation{Key: cart, Options: Options{W: All}}, rounds: 2},
-		{name: "during an upgrade", mutation: Mutation{Key: cart}, outdated: true, rounds: 2},
 	} {
 		runWorld(t, 3, func(w *world) {
 			w.hasHomes = true
 			owners := w.owners(c.mutation.Key)
-			if c.outdated {
-				owners[0].RequireUpgrade = func(context.Context) error { return message.ErrOutdated }
-			}
 			var took time.Duration
 			for i := range 2 { // the first write also makes the node the key's leader, so only the second is timed
 				c.mutation.Ops = []Op{set(field("a"), strconv.Itoa(i))}

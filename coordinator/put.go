@@ -47,9 +47,6 @@ func (c *Coordinator) applyMutation(ctx context.Context, e Mutation, internal ..
 	if err := c.CheckItemSupport(ctx); err != nil {
 		return MutationResult{}, err
 	}
-	if err := c.CheckLongNames(ctx, e.Ops); err != nil {
-		return MutationResult{}, err
-	}
 	e.Ops = append(e.Ops, internal...)
 	done, err := c.Put(ctx, e.ToPut())
 	if err != nil {

@@ -179,7 +179,7 @@ func decodeClientError(rd *wire.Reader) error {
 		return fmt.Errorf("decode the error of a peer: %w", err)
 	}
 	e.RetryAfter = time.Duration(min(pause, uint64(MaxTimeout/time.Millisecond))) * time.Millisecond
-	return e
+	return AttachCause(e)
 }
 
 // Error implements the error interface.

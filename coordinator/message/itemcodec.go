@@ -191,7 +191,7 @@ func appendOps(dst []byte, clock kv.HLC, ops []Op, precondition Precondition) []
 		dst = appendMeta(dst, op.Meta)
 		dst = binary.AppendVarint(wire.AppendBool(wire.AppendBool(dst, op.Exclusive), op.Whole), op.Ends)
 		dst = kv.AppendNumber(dst, op.Amount)
-		if op.Item.HasLongName() { // long names are never sent to a node of release 0.3
+		if op.Item.HasLongName() {
 			dst = wire.AppendString(dst, op.NameTail)
 		}
 	}

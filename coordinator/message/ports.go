@@ -29,7 +29,7 @@ type Replicas interface {
 	// Names lists the keys of a bucket that a node holds.
 	Names(ctx context.Context, to kv.NodeID, req ListRequest) (ListReply, error)
 	// Lease asks a node to grant or release a lease, and returns nil on success. The error matches
-	// [ErrLeased] if the node refuses, and [ErrOutdated] if the node's software is too old to support leases.
+	// [ErrLeased] if the node refuses.
 	Lease(ctx context.Context, to kv.NodeID, req LeaseRequest) error
 	Connectivity
 }
@@ -37,14 +37,12 @@ type Replicas interface {
 // Forwarder sends requests to another node, which coordinates them as a replica of the key.
 type Forwarder interface {
 	Forward(ctx context.Context, to kv.NodeID, req ForwardRequest, done func(PutResult, error))
-	// Run runs a procedure (a script or command) on the node. It fails with [ErrOutdated] if the node's
-	// release does not support procedures.
+	// Run runs a procedure (a script or command) on the node.
 	Run(ctx context.Context, to kv.NodeID, req RunRequest, done func([]byte, error))
 	// Deposit sends a long reply to the node that started a procedure, and returns a short reference to it.
 	Deposit(ctx context.Context, to kv.NodeID, req DepositRequest) (reference []byte, err error)
 	Exact(ctx context.Context, to kv.NodeID, req ExactRequest, done func(FetchReply, error))
-	// Progress asks a node how many requests it has completed as a leader: see [home.Sequencer.Progress]. It
-	// fails with [ErrOutdated] at a node of release 0.3.
+	// Progress asks a node how many requests it has completed as a leader: see [home.Sequencer.Progress].
 	Progress(ctx context.Context, to kv.NodeID, done func(uint64, error))
 }
 

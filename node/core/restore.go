@@ -72,11 +72,7 @@ func (b backupService) mergeBackup(ctx context.Context, records []admin.BackupRe
 		b.mergeRecords(ctx, records, fates, merged)
 		return fates
 	}
-	err := b.allowItems(ctx)
-	if err == nil && slices.ContainsFunc(merged, func(i int) bool { return records[i].Record.Schema(records[i].Key) == kv.SchemaLarge }) {
-		err = b.allowLarge(ctx)
-	}
-	if err != nil {
+	if err := b.allowItems(ctx); err != nil {
 		for _, i := range merged {
 			fates[i] = admin.RestoreOutcome{Status: admin.RestoreFailed, Err: err}
 		}

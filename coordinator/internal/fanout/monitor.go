@@ -2,7 +2,6 @@ package fanout
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -116,15 +115,13 @@ func (l *liveness) tick(credit time.Duration) monitorAction {
 func (l *liveness) noteProgress() { l.silent, l.stuck = 0, 0 }
 
 // noteProbe records the reply to a health check, in which a node reports how many requests it has completed.
-// A node of release 0.3 refuses the check. The refusal shows that the node is running, but not that it
-// completes requests.
 func (l *liveness) noteProbe(progress uint64, err error) {
 	l.probing = false
 	switch {
 	case err == nil && progress != l.progress:
 		l.progress = progress
 		l.noteProgress()
-	case err == nil, errors.Is(err, message.ErrOutdated):
+	case err == nil:
 		l.silent = 0
 	}
 }

@@ -28,8 +28,8 @@ const (
 	MaxRestarts = 8
 )
 
-// Config holds the dependencies and settings of a coordinator. Repairs, Bucket, Clock, OnResume and the
-// Require functions are optional. Without Repairs, stale replicas stay stale.
+// Config holds the dependencies and settings of a coordinator. Repairs, Bucket, Clock, OnResume and
+// RequireItems are optional. Without Repairs, stale replicas stay stale.
 type Config struct {
 	Self     kv.NodeID
 	Cluster  message.Cluster
@@ -42,21 +42,9 @@ type Config struct {
 	Bucket func(name string) (bucket.Entry, error)
 	// Clock is the node's hybrid clock, which also decides when values expire. If it is nil, the pool creates one.
 	Clock *kv.Clock
-	// RequireItems returns nil if all members can store items (the entries of sets, hashes and sorted sets),
+	// RequireItems returns nil if this node is ready for items (the entries of sets, hashes and sorted sets),
 	// and otherwise an error that names the remedy.
 	RequireItems func(context.Context) error
-	// RequireLists returns nil if all members can store lists and streams, and otherwise an error that names
-	// the remedy.
-	RequireLists func(context.Context) error
-	// RequireUpgrade returns nil if all members run release 0.4 or later, and otherwise an error that names
-	// the remedy. These features need that release:
-	//
-	//   - long names for collection items, such as hash fields;
-	//   - atomic changes of more than [kv.MaxPendingWritesOld] records;
-	//   - acknowledging a linearizable write after one round trip instead of two.
-	RequireUpgrade func(context.Context) error
-	// AllowsAttempts reports whether context tokens may name write attempts, which release 0.3 rejects. It does not block.
-	AllowsAttempts func() bool
 	// Now returns the wall-clock time, which goes into write ids.
 	Now    func() time.Time
 	Random func() uint64

@@ -144,28 +144,10 @@ func (p *Pool) bindZone(count quorum.Count) quorum.Count {
 	return count
 }
 
-// CheckItemSupport returns nil if all members can store items, the entries of collections.
+// CheckItemSupport returns nil if this node is ready for items, the entries of collections.
 func (p *Pool) CheckItemSupport(ctx context.Context) error {
 	if p.RequireItems == nil {
 		return nil
 	}
 	return p.RequireItems(ctx)
-}
-
-// CheckLongNames refuses operations on collection items with long names until all members can store such
-// names.
-func (p *Pool) CheckLongNames(ctx context.Context, ops []message.Op) error {
-	if p.RequireUpgrade == nil || !hasLongNames(ops) {
-		return nil
-	}
-	return p.RequireUpgrade(ctx)
-}
-
-func hasLongNames(ops []message.Op) bool {
-	for i := range ops {
-		if ops[i].Item.HasLongName() {
-			return true
-		}
-	}
-	return false
 }

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
@@ -358,7 +357,7 @@ func (l *groupLog) mayReplyEarly() bool {
 	}
 	takesOver := slices.ContainsFunc(l.committed, func(s *logStep) bool { return s.isTakeover })
 	unlisted := slices.ContainsFunc(l.pending, func(w kv.PendingWrite) bool { return !list.SeesPending(w.Key) })
-	return !takesOver && !unlisted && l.allUpgraded()
+	return !takesOver && !unlisted
 }
 
 // applyLocally copies the committed writes from the log to this node's data records, where the next request
@@ -392,40 +391,6 @@ func (l *groupLog) applyLocally() bool {
 		return err == nil
 	case <-timer.C:
 	case <-l.Lifetime.Done():
-	}
-	return false
-}
-
-// upgradeCheck remembers whether all members run release 0.4 or later. Older nodes do not check the
-// replicated log when they read, so they would miss a write that is acknowledged while it is only in the log.
-type upgradeCheck struct {
-	passed atomic.Bool
-	mu     sync.Mutex
-	next   time.Time // earliest time of the next check of the members' software versions
-}
-
-// upgradeCheckInterval is how often the members are asked for their releases while one of them runs release
-// 0.3 or is down.
-const upgradeCheckInterval = 5 * time.Second
-
-// allUpgraded reports whether all members are known to run release 0.4 or later. If not, it rechecks in the
-// background.
-func (sq *Sequencer) allUpgraded() bool {
-	u := &sq.homes.upgrade
-	if sq.RequireUpgrade == nil || u.passed.Load() {
-		return true
-	}
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if now := time.Now(); !now.Before(u.next) {
-		u.next = now.Add(upgradeCheckInterval)
-		sq.Spawn(func() {
-			ctx, cancel := sq.WithTimeout(sq.Lifetime, upgradeCheckInterval)
-			defer cancel()
-			if sq.RequireUpgrade(ctx) == nil {
-				u.passed.Store(true)
-			}
-		})
 	}
 	return false
 }

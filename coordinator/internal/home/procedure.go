@@ -101,12 +101,7 @@ func (sq *Sequencer) sendProcedure(ctx context.Context, pl quorum.Plan, to kv.No
 	fanout.CallAsync(pl, func(f message.Fence, done func([]byte, error)) {
 		req.Fence = f
 		sq.Replicas.Run(ctx, to, req, done)
-	}, func(reply []byte, err error) {
-		if errors.Is(err, message.ErrOutdated) {
-			err = lease.OutdatedError(pl, to)
-		}
-		done(reply, err)
-	})
+	}, done)
 }
 
 // ServeRun runs a procedure (a script or command) that another node has sent to this one.

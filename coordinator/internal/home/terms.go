@@ -43,7 +43,6 @@ type homeState struct {
 	senders  senders
 	progress atomic.Uint64 // number of quorum reads and writes completed: see [Sequencer.Progress]
 	catchUps catchUps
-	upgrade  upgradeCheck
 	reads    readBatches
 }
 

@@ -146,7 +146,7 @@ func (t *Txn) MutateAll(ctx context.Context, changes []write.Change) error {
 		}
 		all = append(all, ch.Ops...)
 	}
-	if err := t.checkStorable(ctx, all); err != nil {
+	if err := t.checkStorable(all); err != nil {
 		return err
 	}
 	if err := t.verifyKeys(ctx); err != nil {
@@ -206,21 +206,12 @@ func (t *Txn) readPresence(ctx context.Context, key kv.Key) (message.Presence, e
 	return message.PresenceOf(kinds), err
 }
 
-// checkStorable refuses operations that some member's release cannot store yet, and operations on lists and
-// streams in a bucket that is not linearizable.
-func (t *Txn) checkStorable(ctx context.Context, ops []message.Op) error {
-	if err := t.CheckLongNames(ctx, ops); err != nil {
-		return err
-	}
-	switch {
-	case !slices.ContainsFunc(ops, func(op message.Op) bool { return kv.IsChunked(op.Item.Kind) }):
-		return nil
-	case t.home == nil:
+// checkStorable refuses operations on lists and streams in a bucket that is not linearizable.
+func (t *Txn) checkStorable(ops []message.Op) error {
+	if t.home == nil && slices.ContainsFunc(ops, func(op message.Op) bool { return kv.IsChunked(op.Item.Kind) }) {
 		return message.BadRequest("lists and streams need a bucket with homes: run starling bucket set %s --home", t.Key.Bucket)
-	case t.RequireLists == nil:
-		return nil
 	}
-	return t.RequireLists(ctx)
+	return nil
 }
 
 // startEffects starts the side effects of the batch's scripts, such as publishing messages, in the order in
@@ -481,7 +472,7 @@ func (t *Txn) Count(ctx context.Context, kind kv.ItemKind) (uint64, error) {
 func (t *Txn) Mutate(ctx context.Context, ops []message.Op, readSet message.ReadSet) error {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
-	if err := t.checkStorable(ctx, ops); err != nil {
+	if err := t.checkStorable(ops); err != nil {
 		return err
 	}
 	t.writes = true

@@ -182,7 +182,7 @@ func (sq *Sequencer) writeAsHome(ctx context.Context, pl quorum.Plan, req *messa
 // applyWrite executes one write and returns its reply.
 func (hr *homeRequest) applyWrite(ctx context.Context, in write.Request) (done message.PutResult, err error) {
 	if len(in.Ops) > message.MaxOps {
-		if err := hr.checkStepSize(ctx, &in); err != nil {
+		if err := checkStepSize(&in); err != nil {
 			return done, err
 		}
 		hr.markLarge()
@@ -333,17 +333,12 @@ func requestAtHome(r message.ForwardRequest, hr *homeRequest, b *bucket.Entry) w
 }
 
 // checkStepSize refuses an oversized atomic change early, from an estimate; the exact size is checked at
-// commit. It also refuses more records than release 0.3 can decode, unless all nodes are upgraded.
-func (sq *Sequencer) checkStepSize(ctx context.Context, in *write.Request) error {
+// commit.
+func checkStepSize(in *write.Request) error {
 	if in.Size()+minRecordBytes*len(in.Ops) > MaxStepBytes {
 		return errStepTooLarge
 	}
-	// Only a change of many records needs upgraded nodes. Try a cheap bound first: at most two records per
-	// operation.
-	if sq.RequireUpgrade == nil || 2*len(in.Ops) < kv.MaxPendingWritesOld || len(in.RecordKeys()) <= kv.MaxPendingWritesOld {
-		return nil
-	}
-	return sq.RequireUpgrade(ctx)
+	return nil
 }
 
 // minRecordBytes is a lower bound on the bytes that one record adds to an atomic change.

@@ -222,9 +222,6 @@ func refusalError(ctx context.Context, pl quorum.Plan, t *quorum.Tally) error {
 		if errors.Is(v.Reason, message.ErrLeased) {
 			return message.ErrLeased
 		}
-		if errors.Is(v.Reason, message.ErrOutdated) {
-			return OutdatedError(pl, id)
-		}
 	}
 	e := pl.ShortfallError(message.ShortfallCode(ctx), t)
 	e.Outcome, e.W, e.Acked = kv.NotApplied, t.Need(), nil
@@ -249,14 +246,5 @@ func (m *Manager) sendRequest(ctx context.Context, l *Lease, to kv.NodeID, relea
 func (m *Manager) releaseLease(l *Lease) {
 	for _, id := range l.pl.Owners(max(l.pl.N, l.pl.MaxN)) {
 		m.Spawn(func() { _ = m.sendRequest(m.Lifetime, l, id, true) })
-	}
-}
-
-// OutdatedError returns the error for a replica whose release is too old to run procedures (scripts and
-// atomic commands).
-func OutdatedError(pl quorum.Plan, id kv.NodeID) error {
-	return &kv.Error{
-		Code: kv.CodeNotReady, Outcome: kv.NotApplied,
-		Message: "node " + pl.NodeName(id) + " runs a release that does not support scripts: upgrade it first",
 	}
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"strings"
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
@@ -34,9 +33,7 @@ func (rd *Reader) collectOrAskHome(ctx context.Context, atomic bool, p quorum.Pl
 	}
 	found.release()
 	atHome, err := rd.readAtHome(ctx, p, q.Key, q.ItemQuery.ForNode(true))
-	// Use a quorum read after all if the leader is too old to return items (release 0.3), or if its disk is
-	// full.
-	if err == nil && atHome.Replies[0].ItemResult == nil || IsDiskFull(err) {
+	if IsDiskFull(err) { // a quorum read needs no disk space
 		q.StopIfUnsettled = false
 		return rd.Collect(ctx, p, q)
 	}
@@ -56,9 +53,7 @@ func (c *collector) isOwnReplyUnsettled() bool {
 // IsDiskFull reports whether a home has failed because its own disk is full, or that of another replica.
 func IsDiskFull(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
-	return ok && (e.Code == kv.CodeDiskFull || slices.ContainsFunc(e.Failed, func(f kv.Failure) bool {
-		return strings.HasPrefix(f.Reason, string(kv.CodeDiskFull))
-	}))
+	return ok && message.HasCode(e, kv.CodeDiskFull)
 }
 
 // settleRead makes sure that a read in a linearizable bucket shows one committed state. found is the result of
@@ -69,11 +64,6 @@ func (rd *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q 
 		return found, nil
 	}
 	atHome, err := rd.readAtHome(ctx, p, q.Key, q.ItemQuery.ForNode(true))
-	// A leader that returns no ItemResult runs release 0.3. In such a cluster, every acknowledged write is
-	// fully stored on a quorum.
-	if err == nil && atHome.Replies[0].ItemResult == nil {
-		return found, nil
-	}
 	if IsDiskFull(err) {
 		if settled, ok := rd.findSettledQuorum(ctx, p, q); ok {
 			return settled, nil
@@ -166,8 +156,8 @@ func (res *Result) showsWholeSteps(key kv.Key) bool {
 			continue
 		}
 		log, ok := r.ItemResult.LogSummary(len(res.Items))
-		// The replica sent no separate report of unfinished writes. Either they are listed in the key's own
-		// record, which the reply contains anyway, or the replica runs release 0.3.
+		// The replica sent no separate report of unfinished writes. They are listed in the key's own
+		// record, which the reply contains anyway.
 		if !ok {
 			return !res.Merged.HasPendingFor(key) || key != key.Log() || len(res.Items)+len(r.ItemResult.Pages) == 0 && res.Merged.Shows(0)
 		}

@@ -299,9 +299,8 @@ func (pr *presenter) readNextPage(p quorum.Plan, q Query, minRecords int, skipRe
 	switch {
 	case !skipRemoved || q.LocalOnly:
 	case q.Atomic:
-		// Try the key's leader. Fall back to a quorum read if the leader fails or is too old to return items
-		// (release 0.3).
-		if found, err := pr.readAtHome(pr.ctx, p, q.Key, q.buildRequest(minRecords).ItemQuery); err == nil && found.Replies[0].ItemResult != nil {
+		// Try the key's leader. Fall back to a quorum read if the leader fails.
+		if found, err := pr.readAtHome(pr.ctx, p, q.Key, q.buildRequest(minRecords).ItemQuery); err == nil {
 			return found, nil
 		}
 	case pr.found.HasReplyFrom(pr.Self) && len(pr.found.StaleOwners()) == 0:

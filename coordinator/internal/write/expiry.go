@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
@@ -51,18 +50,10 @@ func (in *Request) checkExpiryConfirmed() error {
 		e := in.PreRead.Plan.ShortfallError(kv.CodeQuorumUnreached, t)
 		e.Outcome, e.R, e.Acked, e.RetryAfter = kv.NotApplied, t.Need(), nil, time.Second
 		e.Message = fmt.Sprintf("%s, because the request or its bucket has a w below a majority: %s; try again when those nodes are reachable",
-			unconfirmedPrefix, in.PreRead.Plan.DescribeTally(t))
-		return e
+			message.ErrUnconfirmedExpiry, in.PreRead.Plan.DescribeTally(t))
+		return message.AttachCause(e)
 	}
 	return nil
-}
-
-// unconfirmedPrefix starts the error for an expiry that is not confirmed. Other nodes match this text.
-const unconfirmedPrefix = "the key seems to have expired, but a replica that did not reply may have extended its TTL"
-
-func isUnconfirmedExpiry(err error) bool {
-	e, ok := errors.AsType[*kv.Error](err)
-	return ok && strings.HasPrefix(e.Message, unconfirmedPrefix)
 }
 
 // recordExpiry makes an expiry that has passed permanent, for a put or delete. Only the key's record says that its

@@ -259,7 +259,7 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 	if stale := message.NewerView(pl, a.Err); stale != nil {
 		return stale
 	}
-	if isUnconfirmedExpiry(a.Err) { // trying the silent replicas would only turn the refusal into an unknown outcome
+	if errors.Is(a.Err, message.ErrUnconfirmedExpiry) { // trying the silent replicas would only turn the refusal into an unknown outcome
 		return a.Err
 	}
 	switch message.ConsequenceOf(a.Err) {

@@ -1,0 +1,48 @@
+package message
+
+import (
+	"errors"
+	"slices"
+	"strings"
+
+	"github.com/starling-kv/starling/kv"
+)
+
+// ErrUnconfirmedExpiry matches the refusal of a write that depends on an expiry which too few replicas have confirmed.
+var ErrUnconfirmedExpiry = errors.New("the key seems to have expired, but a replica that did not reply may have extended its TTL")
+
+// causes lists the conditions that nodes must tell apart although they share an error code. On the wire, the text of the
+// cause starts the error's message, so these texts must never change.
+var causes = []error{ErrUnconfirmedExpiry}
+
+// causedError is a client's error that also matches one of the causes.
+type causedError struct {
+	err   *kv.Error
+	cause error
+}
+
+func (e causedError) Error() string { return e.err.Error() }
+
+func (e causedError) Unwrap() error { return e.err }
+
+func (e causedError) Is(target error) bool { return errors.Is(e.cause, target) }
+
+// AttachCause returns e as an error that also matches the cause with which its message starts, if there is one. Call it
+// where such an error is created. [DecodeError] calls it for the errors of other nodes.
+func AttachCause(e *kv.Error) error {
+	for _, cause := range causes {
+		if strings.HasPrefix(e.Message, cause.Error()) {
+			return causedError{err: e, cause: cause}
+		}
+	}
+	return e
+}
+
+// HasCode reports whether e, or the error of a replica that e lists as failed, has the code. A replica's code travels at
+// the start of [kv.Failure.Reason], followed by a colon.
+func HasCode(e *kv.Error, code kv.Code) bool {
+	return e.Code == code || slices.ContainsFunc(e.Failed, func(f kv.Failure) bool {
+		first, _, _ := strings.Cut(f.Reason, ":")
+		return kv.Code(first) == code
+	})
+}
