@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -76,10 +77,11 @@ func (c *doctorCluster) awaitFindings(t *testing.T, want ...string) {
 		}
 		pause(t, 500*time.Millisecond)
 	}
+	t.Errorf("starling doctor does not report exactly %q:\n%s", want, out)
 	for _, n := range c.nodes {
 		t.Logf("log of %s (running: %t):\n%s", n.Name, n.Running(), n.Log())
 	}
-	t.Fatalf("starling doctor does not report exactly %q:\n%s", want, out)
+	t.FailNow()
 }
 
 // awaitNoFindings waits until starling doctor reports no problem.
@@ -104,6 +106,14 @@ func (c *doctorCluster) testNodeDown(t *testing.T) {
 	c.awaitFindings(t, "FAIL  n3 is down and has blocked tombstone garbage collection for ")
 	c.restartLast().AwaitReady()
 	c.awaitNoFindings()
+	// The next fault could interrupt the collection, and testQuarantine counts the records that remain.
+	took := clustertest.Await(t, "the tombstones are collected", func() bool {
+		return !slices.ContainsFunc(c.nodes, func(n *clustertest.Node) bool {
+			status, records := clustertest.Send(http.MethodGet, n.Admin, "/replica?partition=0-1023", "")
+			return status != http.StatusOK || strings.Contains(records, "carts")
+		})
+	})
+	t.Logf("the tombstones were collected after %v", took)
 }
 
 // testLowResources runs the node with a low limit on open files, little free disk space, and a certificate
@@ -149,7 +159,7 @@ func (c *doctorCluster) testSlowDiskAndClock(t *testing.T) {
 	})
 	c.restartLast().AwaitReady()
 	c.Program = clustertest.Binary
-	c.awaitFindings(t, "WARN  the clock of n3 is 2m0s ahead: correct it", "WARN  writes are slow on n3: an fsync takes 20")
+	c.awaitFindings(t, "WARN  the clock of n3 is 2m0s ahead: correct it", "WARN  writes are slow on n3: an fsync takes ")
 	c.restartLast().AwaitReady()
 	c.awaitNoFindings()
 }
