@@ -42,13 +42,13 @@ run: build ## run a local cluster of NODES (5); Ctrl-C stops it
 	bin/starling dev --nodes $(NODES)
 
 .PHONY: check
-check: cross ## check formatting, vet, other platforms, layers and linters before a commit
+check: cross ## check formatting, vet, other platforms, layers and linters before a commit (needs git)
 	@unformatted=$$("$$($(GO) env GOROOT)/bin/gofmt" -l .); \
 	if [ -n "$$unformatted" ]; then echo "run gofmt -w on:"; echo "$$unformatted"; exit 1; fi
-	$(GO) vet -tags e2e ./...
-	$(GO) vet -C internal/e2e -tags e2e ./...
-	$(GO) test -count=1 ./internal/layers
+	.ci/lint/run
 	$(GOLANGCI) run
+	$(GO) vet -C internal/e2e -tags e2e ./...
+	$(GO) test -count=1 -vet=off ./internal/layers
 
 .PHONY: docs
 docs: ## regenerate the references: commands, configuration, metrics, error codes, Redis commands and OpenAPI

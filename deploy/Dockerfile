@@ -2,6 +2,8 @@
 FROM golang:1.26 AS build
 WORKDIR /src
 COPY . .
+# --build-arg PGO=off compiles faster, without the profile.
+ARG PGO
 RUN make build && mkdir /data
 
 FROM scratch

@@ -68,7 +68,7 @@ image() {
 	echo "STARLING_SECRET=example" >"$work/source/deploy/.env"
 	builder bud -q -o "$work/context" -f - "$work/source" <<<$'FROM scratch\nCOPY deploy /' >/dev/null
 	[ -e "$work/context/compose.yml" ] && [ ! -e "$work/context/.env" ] || { echo "the build context contains deploy/.env"; return 1; }
-	builder bud -q -t starling -f deploy/Dockerfile -v /usr:/usr:ro -v "$(go env GOROOT):/golang:ro" \
+	builder bud -q -t starling -f deploy/Dockerfile ${PGO:+--build-arg "PGO=$PGO"} -v /usr:/usr:ro -v "$(go env GOROOT):/golang:ro" \
 		-v "$(go env GOMODCACHE):/modules" -v "$(go env GOCACHE):/cache" "$work/source"
 
 	local node url=127.0.0.1:25701
