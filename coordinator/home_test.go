@@ -426,23 +426,34 @@ func TestLateAttemptKeepsItsReply(t *testing.T) {
 	})
 }
 
-// In a linearizable bucket, a key's new leader may find collection items that only one replica has. It must
+// In a linearizable bucket, a key's new home may find collection items that only one reachable replica has. It must
 // copy them to a quorum, even if the key has no other data.
 func TestNewHomeLearnsItems(t *testing.T) {
-	runWorld(t, 3, func(w *world) {
-		w.hasHomes = true
-		owners := w.owners(cart)
-		item := func(name string) Op { return set(Item{Kind: kv.ItemHash, Name: name}, "1") }
-		mustMutate(t, owners[0], item("a"))
-		synctest.Wait() // let background replication finish
-		owners[2].replaceDisk(nil)
-		owners[0].setFault(nodeFault{refused: true, suspected: true})
-		mustMutate(t, owners[1], item("b"), item("c"))
-		synctest.Wait()
-		if a := (Item{Kind: kv.ItemHash, Name: "a"}).Of(cart); !hasRecord(owners[2], a) {
-			t.Error("the third replica lacks the item that the new home found")
-		}
-	})
+	for name, stale := range map[string]int{"the new home lacks the item": 1, "the third replica lacks the item": 2} {
+		t.Run(name, func(t *testing.T) {
+			runWorld(t, 3, func(w *world) {
+				w.hasHomes = true
+				owners := w.owners(cart)
+				field := func(name string) Item { return Item{Kind: kv.ItemHash, Name: name} }
+				mustMutate(w.t, owners[0], set(field("a"), "1"))
+				time.Sleep(time.Minute) // let the home trim its log
+				for _, n := range owners {
+					for _, r := range n.copyDisk() {
+						if len(r.Pending()) > 0 {
+							w.t.Fatal("the log still lists the item, so a takeover would copy it without any catch-up")
+						}
+					}
+				}
+				owners[stale].replaceDisk(nil)
+				owners[0].setFault(nodeFault{refused: true, suspected: true})
+				mustMutate(w.t, owners[1], set(field("b"), "1"), set(field("c"), "1"))
+				synctest.Wait()
+				if !hasRecord(owners[stale], field("a").Of(cart)) {
+					w.t.Error("the new home has not copied the item")
+				}
+			})
+		})
+	}
 }
 
 func hasRecord(n *node, key kv.Key) bool {
