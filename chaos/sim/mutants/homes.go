@@ -8,9 +8,9 @@ func groupLogBugs() []plantedBug {
 		{
 			name: "data records are written before the commit", breaks: "data records hold only committed changes",
 			pkg: sim, test: linearizable,
-			file: "coordinator/internal/write/home.go",
-			old:  "	if !in.isStep() {\n		return false",
-			new:  "	if !in.isStep() || !in.viaLog {\n		return false",
+			file: "coordinator/internal/write/homeorder.go",
+			old:  "if !rep.Request.needsLog() {",
+			new:  "if true {",
 		},
 		{
 			name: "the log is trimmed in the round that applies", breaks: "a committed change is on a quorum",
@@ -163,7 +163,7 @@ func groupLogBugs() []plantedBug {
 			name: "a home ignores attempts without a home", breaks: "an increment counts once while homes are turned on",
 			pkg: coordinator, test: "TestRetryAcrossTurningHomesOn",
 			file: "coordinator/internal/write/home.go",
-			old:  "	if in.Fresh || in.ReplyID.IsZero() {",
+			old:  "	if in.Fresh || in.AtHome.ReplyID.IsZero() {",
 			new:  "	if in.Fresh || true {",
 		},
 	}
@@ -204,7 +204,7 @@ func switchBugs() []plantedBug {
 		{
 			name: "a replica without homes ignores a home's reply", breaks: "an increment counts once while homes are turned on",
 			pkg: coordinator, test: "TestRetryAtReplicaWithoutHomes",
-			file: "coordinator/internal/write/home.go",
+			file: "coordinator/internal/write/mutator.go",
 			old:  "Answered(in.WriteID); answered {",
 			new:  "Answered(in.WriteID); answered && false {",
 		},
@@ -296,8 +296,8 @@ func homeBugs() []plantedBug {
 			name: "a retried command runs again", breaks: "a command runs once, on whichever replica it is retried",
 			pkg: coordinator, test: answers,
 			file: "coordinator/internal/write/home.go",
-			old:  "		kept, ok := r.Answered(rep.Request.ReplyID)\n		if !ok {",
-			new:  "		kept, ok := r.Answered(rep.Request.ReplyID)\n		if !ok || true {",
+			old:  "		kept, ok := r.Answered(rep.Request.AtHome.ReplyID)\n		if !ok {",
+			new:  "		kept, ok := r.Answered(rep.Request.AtHome.ReplyID)\n		if !ok || true {",
 			and: []edit{
 				{"coordinator/internal/home/procedure.go", "	case !ok:\n", "	case !ok || true:\n"},
 				// The two edits above make a retry run again, so a record would cache two replies for one
@@ -311,7 +311,7 @@ func homeBugs() []plantedBug {
 			name: "replies without a change are not stored", breaks: "a retry gets the same reply, even if the command changed nothing",
 			pkg: coordinator, test: "TestLateAttemptKeepsItsReply",
 			file: "coordinator/internal/write/home.go",
-			old:  "	case changed < 0 && in.Fresh && in.Replies == nil:",
+			old:  "	case changed < 0 && in.Fresh && in.AtHome.Replies == nil:",
 			new:  "	case changed < 0:",
 			and:  []edit{{"coordinator/internal/home/txn.go", "t.home != nil && t.procedures[i].isRetry", "false"}},
 		},

@@ -91,7 +91,7 @@ func requestBugs() []plantedBug {
 			name: "a write replicates only its new value", breaks: "a replica receives the coordinator's whole record",
 			file: "coordinator/internal/write/local.go",
 			old:  "Encoded: kv.AppendRecord(nil, made.record)",
-			new:  "Encoded: kv.AppendRecord(nil, latestAlone(made))",
+			new:  "Encoded: kv.AppendRecord(nil, latestAlone(*made))",
 			and: []edit{{
 				"coordinator/internal/write/local.go", "// makeWrite applies a put",
 				"func latestAlone(a Assignment) kv.Record {\n	r := a.record\n	r.Set = r.Without(func(v kv.Version) bool { return v.Dot != a.dot })\n	return r\n}\n\n// makeWrite applies a put",
@@ -301,8 +301,8 @@ func replacementBugs() []plantedBug {
 			name: "one replica decides that a key has expired", breaks: "a removed expiry removes nothing",
 			pkg: coordinator, test: "TestWriteAtReplicaWithOutdatedExpiry",
 			file: "coordinator/internal/write/expiry.go",
-			old:  "	case in.Home != nil: //",
-			new:  "	case true: //",
+			old:  "	case in.W.IsLocal() || in.Sloppy: //",
+			new:  "	case true:\n	case in.W.IsLocal() || in.Sloppy: //",
 		},
 		{
 			name: "one zone decides that a key has expired", breaks: "a removed expiry removes nothing",

@@ -53,13 +53,13 @@ func (sq *Sequencer) TryServeForward(ctx context.Context, req message.ForwardReq
 	sq.Clock.Hear(req.Clock)
 	w.ctx = deadline.Context{Parent: ctx, Also: sq.Lifetime, At: w.begun.Add(fanout.ReplyTimeout(ctx))}
 	in := requestAtHome(req, &w.homeRequest, &b)
-	w.write.Init(&w.ctx, sq.Writer, pl, in, w.onProgress)    //nolint:contextcheck // w.ctx is a child of ctx
+	sq.PrepareAsync(&w.ctx, pl, in, &w.write, w.onProgress)  //nolint:contextcheck // w.ctx is a child of ctx
 	w.timer = time.AfterFunc(fanout.HomeDelay(ctx), func() { //nolint:contextcheck // the callback uses w.ctx, a child of ctx
 		if w.claimed.CompareAndSwap(false, true) {
 			w.awaitInGoroutine()
 		}
 	})
-	if err := w.write.Submit(pl); err != nil {
+	if err := w.write.Enqueue(pl); err != nil {
 		w.write.Abort(err)
 	}
 	return true
@@ -103,7 +103,7 @@ func (w *asyncWrite) onProgress() {
 // awaitInGoroutine is the slow path: it blocks until the mutation has finished, and then sends the reply.
 func (w *asyncWrite) awaitInGoroutine() {
 	w.write.Waited = time.Since(w.begun)
-	switch err := w.write.AwaitDot(); {
+	switch err := w.write.AwaitDotAtHome(nil); {
 	case err == nil:
 		w.sendReply(w.awaitOutcome(&w.ctx, &w.write))
 	case errors.Is(err, write.ErrSlowDisk):

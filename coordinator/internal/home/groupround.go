@@ -78,10 +78,7 @@ func (r *logRound) submitRound(ctx context.Context, pl quorum.Plan, o message.Op
 		return nil, message.ErrNotOwner
 	}
 	hr := &homeRequest{Sequencer: l.Sequencer, pl: pl, key: l.key, term: l.term, epoch: l.term.epoch}
-	put := message.Put{
-		Options: message.Options{N: pl.N, W: o.W, Durability: o.Durability}, Key: r.keys[0], Ops: []message.Op{{Verb: message.VerbResend}},
-	}
-	return l.AssignOnce(ctx, pl, write.Request{Put: put, MaxN: max(pl.N, pl.MaxN), Fresh: true, Home: hr, LogRound: r}, nil)
+	return l.AssignRound(ctx, pl, hr, r, o)
 }
 
 // awaitQuorum returns once a quorum has stored the records of this replication round.
@@ -142,7 +139,7 @@ func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]messa
 		_, replaced := r.addedAt[w.Key]
 		return replaced
 	})
-	author := kv.Author{N: uint8(rep.Request.MaxN), Session: at.Session, Mint: rep.NewActor, Stamp: rep.Clock.Stamp()}
+	author := kv.Author{N: uint8(rep.Request.MaxN), Session: at.Session, Mint: hr.NewActor, Stamp: hr.Clock.Stamp()}
 	log, attached := rep.Request.StampVersion(r.records[0], r.records[0]).WithPending(r.log.key, append(listed, r.added...), author)
 	made[0] = message.RecordChange{
 		Slot: rep.Slots[0], Record: log, Encoded: kv.AppendRecord(nil, log), Blobs: append(liveBlobs(log, r.blobs), attached...),

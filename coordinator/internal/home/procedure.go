@@ -421,7 +421,7 @@ func (hr *homeRequest) findStoredReply(q *queuedProcedure, own kv.Record) bool {
 	kept, ok := own.Answered(q.ID)
 	switch {
 	case !ok:
-		late := write.Request{ReplyID: q.ID, Fresh: !q.isRetry, ClockOffset: hr.Clock.Ahead()}
+		late := write.Request{Put: message.Put{WriteID: q.ID}, Fresh: !q.isRetry, ClockOffset: hr.Clock.Ahead()}
 		q.err = late.CheckID(own, hr.Clock.Time())
 		return q.err != nil
 	case len(kept) == 0:

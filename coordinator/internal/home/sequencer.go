@@ -34,7 +34,7 @@ type Sequencer struct {
 func NewSequencer(pool *fanout.Pool, runner Runner) *Sequencer {
 	process := pool.Random()
 	sq := &Sequencer{runner: runner, leaseManager: lease.NewManager(pool, process), ids: idSource{process: process}}
-	sq.Writer = &write.Writer{Reader: read.NewReader(pool, sq.readAtHome)}
+	sq.Writer = write.NewWriter(read.NewReader(pool, sq.readAtHome))
 	return sq
 }
 
@@ -324,7 +324,7 @@ func (hr *homeRequest) HoldsLock() bool { return hr.exclusive }
 
 // homeRequestOf returns the homeRequest that started the write rep.
 func homeRequestOf(rep *write.Replication) *homeRequest {
-	hr, _ := rep.Request.Home.(*homeRequest) // safe: only *homeRequest implements write.Home
+	hr, _ := rep.Request.AtHome.Home.(*homeRequest) // safe: only *homeRequest implements write.Home
 	return hr
 }
 

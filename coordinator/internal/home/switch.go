@@ -144,8 +144,8 @@ func (hr *homeRequest) voidRepeatedIncrements(ctx context.Context, page *read.Re
 // later requests it reads only a quorum. Otherwise most retries would fail, since their usual cause is a
 // stopped replica.
 func (hr *homeRequest) checkReceipts(ctx context.Context, in *write.Request) error {
-	err := hr.checkNoReceipts(ctx, in.ReceiptItems(), hr.isNearSwitch(in.ReplyID))
-	in.ReceiptsChecked = err == nil
+	err := hr.checkNoReceipts(ctx, in.ReceiptItems(), hr.isNearSwitch(in.AtHome.ReplyID))
+	in.AtHome.ReceiptsChecked = err == nil
 	return err
 }
 

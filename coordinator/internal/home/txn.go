@@ -282,14 +282,14 @@ func (t *Txn) storeAtHome(ctx context.Context, p message.Put, changes []write.Ch
 		return err
 	}
 	in := requestAtHome(message.ForwardRequest{Put: p, Fresh: true, Retry: &message.RetryInfo{}}, t.home, &t.bucket)
-	in.GroupChanges = changes
-	if in.Replies, err = t.prepareReplies(ctx); err != nil {
+	in.AtHome.GroupChanges = changes
+	if in.AtHome.Replies, err = t.prepareReplies(ctx); err != nil {
 		return err
 	}
 	for _, q := range t.procedures {
-		in.BatchSince = append(in.BatchSince, q.since)
-		if q.isRetry && q.ID.Compare(in.RetryID) > 0 {
-			in.RetryID = q.ID
+		in.AtHome.BatchSince = append(in.AtHome.BatchSince, q.since)
+		if q.isRetry && q.ID.Compare(in.AtHome.RetryID) > 0 {
+			in.AtHome.RetryID = q.ID
 		}
 	}
 	done, err := t.home.applyWrite(ctx, in)

@@ -171,7 +171,7 @@ func (sq *Sequencer) writeAsHome(ctx context.Context, pl quorum.Plan, req *messa
 	}
 	err = sq.runAsHome(ctx, pl, req.Put.Key, false, func(hr *homeRequest) error {
 		in := requestAtHome(*req, hr, &b)
-		if in.Emptiness, err = hr.findEmptiness(ctx, &in); err == nil {
+		if in.AtHome.Emptiness, err = hr.findEmptiness(ctx, &in); err == nil {
 			done, err = hr.applyWrite(ctx, in)
 		}
 		return err
@@ -187,12 +187,12 @@ func (hr *homeRequest) applyWrite(ctx context.Context, in write.Request) (done m
 		}
 		hr.markLarge()
 	}
-	rep, err := hr.AssignIf(ctx, hr.pl, in)
+	rep, err := hr.AssignStep(ctx, hr.pl, in)
 	if errors.Is(err, write.ErrReceipts) {
 		if err := hr.checkReceipts(ctx, &in); err != nil {
 			return done, err
 		}
-		rep, err = hr.AssignIf(ctx, hr.pl, in)
+		rep, err = hr.AssignStep(ctx, hr.pl, in)
 	}
 	if message.IsRefusal(err) {
 		return done, hr.recordRefusal(ctx, in, err)
@@ -214,7 +214,7 @@ func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error
 	}
 	st.decide = func(at message.SlotState) ([]message.RecordChange, error) {
 		rep.Assignment = write.Assignment{}
-		err := rep.MakeChanges(at)
+		err := rep.MakeStep(at)
 		return rep.Changes, err
 	}
 	if err := hr.commitStep(rep.Context, st); err != nil {
@@ -252,14 +252,14 @@ func (hr *homeRequest) awaitOutcome(ctx context.Context, rep *write.Replication)
 // Otherwise the duplicate could succeed later, after the client was told that the write had failed.
 func (hr *homeRequest) recordRefusal(ctx context.Context, in write.Request, err error) error {
 	e, isKV := errors.AsType[*kv.Error](err)
-	in.ReplyID, in.WriteID = cmp.Or(in.ReplyID, in.WriteID), kv.WriteID{} // a conditional put has only a write id
-	again := !in.Fresh && !in.ReplyID.IsZero() && in.Replies == nil
+	in.AtHome.ReplyID, in.WriteID = cmp.Or(in.AtHome.ReplyID, in.WriteID), kv.WriteID{} // a conditional put has only a write id
+	again := !in.Fresh && !in.AtHome.ReplyID.IsZero() && in.AtHome.Replies == nil
 	if !hr.exclusive || !again || !isKV || write.EncodeRefusal(e) == nil {
 		return hr.confirmUnchanged(ctx, err)
 	}
 	in.Ops, in.Precondition = []message.Op{{Verb: message.VerbResend}}, message.PreconditionNone
-	in.Emptiness = write.KeepsData
-	in.Replies = []kv.Answer{{ID: in.ReplyID, Data: write.EncodeRefusal(e)}}
+	in.AtHome.Emptiness = write.KeepsData
+	in.AtHome.Replies = []kv.Answer{{ID: in.AtHome.ReplyID, Data: write.EncodeRefusal(e)}}
 	if _, failed := hr.applyWrite(ctx, in); failed != nil {
 		return failed
 	}
@@ -315,21 +315,13 @@ func (hr *homeRequest) CheckPrecondition(in *write.Request, own kv.Record) error
 	if (len(kinds) == 0 || in.Precondition == message.PreconditionExists) && !hr.TryLock() {
 		return write.ErrNeedsLock // without the exclusive lock, a concurrent write could change the key's type or empty the key
 	}
-	in.KindsBefore = kinds
+	in.AtHome.KindsBefore = kinds
 	return in.Precondition.Check(in.Key, in.Ops[0].Item.Kind, kinds)
 }
 
 // requestAtHome converts a forwarded write into the request that the key's home (leader replica) executes.
 func requestAtHome(r message.ForwardRequest, hr *homeRequest, b *bucket.Entry) write.Request {
-	in := write.NewRequest(r, hr.pl, b)
-	in.Home, in.ReadAll, in.Searched, in.Since = hr, true, true, r.Retry.EndedBefore
-	if !in.Fresh {
-		in.RetryID = in.WriteID
-	}
-	if len(in.Ops) > 0 {
-		in.ReplyID, in.WriteID = in.WriteID, kv.WriteID{}
-	}
-	return in
+	return write.NewStep(r, hr.pl, b, hr)
 }
 
 // checkStepSize refuses an oversized atomic change early, from an estimate; the exact size is checked at

@@ -96,7 +96,7 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 		return Assignment{}, err
 	}
 	s := newSibling(in, base, now)
-	live, err := in.recordExpiry(base, s.Stamp)
+	live, err := in.order.recordExpiry(in, base, s.Stamp)
 	if err != nil {
 		return Assignment{}, err
 	}
@@ -177,7 +177,7 @@ func (in *Request) replacedRange(base kv.Record) (seen vclock.Clock, upTo time.T
 	switch {
 	case !in.namesValues() && !in.replacesAll():
 		return in.Token.Seen, upTo
-	case in.WriteID.IsZero() || in.Home != nil:
+	case !in.order.mayArriveLate(in.WriteID):
 		return in.Token.Seen.Merge(base.Clock), upTo
 	}
 	return in.Token.Seen, in.overwriteCutoff(base)
@@ -269,7 +269,7 @@ func isSameWrite(in *Request, s kv.Sibling) bool {
 // longer remember whether it was applied. An id from the future is refused too, because a record keeps only a
 // limited number of the newest ids, and future ones would crowd out the rest.
 func (in *Request) CheckID(base kv.Record, now time.Time) error {
-	id := cmp.Or(in.WriteID, in.ReplyID)
+	id := in.clientID()
 	switch age := now.Sub(id.Issued().Add(in.ClockOffset)); {
 	case id.IsZero():
 		return nil

@@ -30,7 +30,7 @@ func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.Fo
 	if err != nil {
 		return message.PutResult{}, err
 	}
-	rep, err := wr.AssignIf(ctx, pl, NewRequest(req, pl, &b))
+	rep, err := wr.assignIf(ctx, pl, NewRequest(req, pl, &b))
 	if err != nil {
 		return message.PutResult{}, err
 	}
@@ -51,38 +51,28 @@ func (wr *Writer) Replicate(ctx context.Context, pl quorum.Plan, rep *Replicatio
 	return rep.Run(ctx)
 }
 
-// AssignIf applies a write locally and gives it its dot (version), provided that its condition holds. It
+// assignIf applies a write locally and gives it its dot (version), provided that its condition holds. It
 // first reads a quorum if the write depends on more than the local record.
-func (wr *Writer) AssignIf(ctx context.Context, pl quorum.Plan, in Request) (*Replication, error) {
+func (wr *Writer) assignIf(ctx context.Context, pl quorum.Plan, in Request) (*Replication, error) {
 	q := read.Request{Key: in.Key, Need: in.PreReadCount(), Sloppy: in.Sloppy, Floor: in.Token.Seen}
-	if in.Home != nil {
-		q.LocalOnly, q.Floor, in.Searched = true, nil, true
-	}
 	switch {
 	case len(in.Ops) > 0:
 		q.ItemQuery = in.ItemsToRead()
-		switch {
-		case in.Home != nil:
-			rep, err := wr.assignLocally(ctx, pl, in)
-			if !errors.Is(err, ErrKindsUnknown) {
-				return rep, err
-			}
+		if in.Precondition != message.PreconditionNone || (in.ReadSet != nil && len(in.ReadSet.Kinds) > 0) {
 			q.ItemQuery.Counts = message.ItemKinds
-		case in.Precondition != message.PreconditionNone || in.ReadSet != nil && len(in.ReadSet.Kinds) > 0:
-			q.ItemQuery.Counts = message.ItemKinds
-		default:
+		} else {
 			// Count this node toward the read quorum without reading it. The write merges in the local record
 			// later, and fails if this node is still recovering from data loss.
 			q.CountSelf = wr.Self
 		}
-		return wr.AssignAfterRead(ctx, pl, in, q)
+		return wr.assignAfterRead(ctx, pl, in, q)
 	case !in.Condition.IsZero():
 		return wr.assignOnCondition(ctx, pl, in, q)
-	case in.policy != bucket.LWW || !in.Overwrite || in.Home != nil:
+	case in.policy != bucket.LWW || !in.Overwrite:
 		return wr.assignOrRead(ctx, pl, in, q)
 	}
 	// A last-write-wins overwrite needs a later timestamp than the versions that only other replicas have so far.
-	return wr.AssignAfterRead(ctx, pl, in, q.BestEffort())
+	return wr.assignAfterRead(ctx, pl, in, q.BestEffort())
 }
 
 // assignOrRead applies a put or delete to the local record. It first reads the reachable replicas only if the token
@@ -96,18 +86,18 @@ func (wr *Writer) assignOrRead(ctx context.Context, pl quorum.Plan, in Request, 
 	} else if !errors.Is(err, errUnseen) {
 		return rep, err
 	}
-	return wr.AssignAfterRead(ctx, pl, in, q.BestEffort())
+	return wr.assignAfterRead(ctx, pl, in, q.BestEffort())
 }
 
 func (wr *Writer) assignOnCondition(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
-	rep, err := wr.AssignAfterRead(ctx, pl, in, q)
+	rep, err := wr.assignAfterRead(ctx, pl, in, q)
 	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodePrecondition || e.Outcome != kv.Unknown || in.Sloppy {
 		return rep, err
 	}
 	// The condition failed, but an earlier attempt of this write may have succeeded on a replica that was not
 	// read. Read all replicas, to turn the outcome "unknown" into a definite one.
 	q.Need, in.ReadAll = quorum.All, true
-	rep, again := wr.AssignAfterRead(ctx, pl, in, q.BestEffort())
+	rep, again := wr.assignAfterRead(ctx, pl, in, q.BestEffort())
 	if errors.Is(again, errIncompleteRead) {
 		return nil, err
 	}
@@ -118,19 +108,19 @@ func (wr *Writer) assignOnCondition(ctx context.Context, pl quorum.Plan, in Requ
 // after its previous read. A low limit is enough, because a partition's collections are minutes apart.
 const maxReapRounds = 3
 
-// AssignAfterRead reads the replicas, merges their records into the local one, and gives the write its dot
+// assignAfterRead reads the replicas, merges their records into the local one, and gives the write its dot
 // (version).
 //
 // If this node garbage-collects tombstones between the read and the merge, the merge could bring back deleted
-// data. In that case AssignAfterRead starts over, and its new read tells the replicas about the garbage
+// data. In that case assignAfterRead starts over, and its new read tells the replicas about the garbage
 // collection.
-func (wr *Writer) AssignAfterRead(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
+func (wr *Writer) assignAfterRead(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
 	in.Searched = true
 	for range maxReapRounds {
 		in.preReadAt = wr.Clock.Time()
 		preRead, err := wr.Collect(ctx, pl.WithFactors(in.factors), q)
 		if err == nil {
-			err = wr.checkPreconditions(ctx, &in, &preRead)
+			err = wr.checkPreconditions(ctx, &in, &q, &preRead)
 		}
 		if err == nil {
 			err = wr.searchAllNodes(ctx, q, &preRead)
@@ -158,14 +148,14 @@ func (wr *Writer) AssignAfterRead(ctx context.Context, pl quorum.Plan, in Reques
 	}
 }
 
-// checkPreconditions returns an error if preRead, the data read from the replicas before a write, shows that
+// checkPreconditions returns an error if preRead, the result of the read q before a write, shows that
 // the write must not go ahead.
-func (wr *Writer) checkPreconditions(ctx context.Context, in *Request, preRead *read.Result) error {
+func (wr *Writer) checkPreconditions(ctx context.Context, in *Request, q *read.Request, preRead *read.Result) error {
 	switch {
 	case in.ReadAll && preRead.Tally.Progress() != quorum.Reached:
 		return errIncompleteRead
 	case in.Precondition != message.PreconditionNone:
-		return wr.checkKinds(ctx, in, preRead)
+		return wr.checkKinds(ctx, in, q, preRead)
 	case in.ReadSet != nil:
 		return in.ReadSet.CheckKinds(ctx, in.InitialSums, preRead.ItemSums())
 	}
@@ -264,12 +254,11 @@ func unreachableError(pl quorum.Plan, w quorum.Count, t *quorum.Tally, code kv.C
 
 // checkKinds determines which kinds of data (value, set, hash, and so on) the key holds, and returns an error
 // if the mutation's precondition does not allow them.
-func (wr *Writer) checkKinds(ctx context.Context, in *Request, found *read.Result) error {
-	if err := wr.FillKinds(ctx, in.readOptions(), in.Key, found); err != nil {
+func (wr *Writer) checkKinds(ctx context.Context, in *Request, q *read.Request, found *read.Result) error {
+	o := in.Options
+	o.LocalOnly = q.LocalOnly
+	if err := wr.FillKinds(ctx, o, in.Key, found); err != nil {
 		return err
 	}
-	if in.Home != nil && !in.Home.HoldsLock() && (len(found.Kinds) == 0 || in.Precondition == message.PreconditionExists) {
-		return ErrNeedsLock // without the exclusive lock, a concurrent write could change the key's type or empty the key
-	}
-	return in.Precondition.Check(in.Key, in.Ops[0].Item.Kind, found.Kinds)
+	return in.order.checkKinds(*in, found.Kinds)
 }

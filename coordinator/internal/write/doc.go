@@ -1,13 +1,17 @@
 // Package write coordinates a write: one replica gives the write its dot (its unique version in the key's
 // vector clock), and replicates the resulting records.
 //
-// [Writer.Route] finds the replica that coordinates a write. There, [Writer.AssignIf] reads other replicas if
-// the write depends on them, and applies the write in one read-modify-write of the local store. A
-// [Replication] sends the changed records to the other replicas while the local commit runs, and waits for w
-// of them.
+// A leaderless put passes through these files, in this order:
 //
-// In a linearizable bucket, package home runs the same steps, and adds its rules through the interface
-// [Home].
+//   - request.go validates it ([Writer.Admit]).
+//   - routing.go finds the replica that coordinates it ([Writer.Route]).
+//   - coordinate.go reads other replicas first, if the write depends on them ([Writer.Coordinate]).
+//   - local.go applies it in one read-modify-write of the local store.
+//   - assign.go computes the new record. For a mutation, mutator.go does.
+//   - replicate.go sends the record to the other replicas while the local commit runs, and waits for w of them.
+//
+// The files home*.go serve linearizable buckets, and a reader of the leaderless path can skip them. They build a home's
+// writes from the same parts. Where a shared part has to behave differently, it calls the request's [ordering].
 //
 // Invariants:
 //   - Dots are assigned only inside the local store's serial order, and replicas are always sent whole

@@ -192,7 +192,7 @@ func (rep *Replication) storeAbandonMarkers(ctx context.Context, pl quorum.Plan,
 // write applies verb to every item that the attempt set. VerbAbandon marks the attempt as given up, and
 // VerbWithdraw removes its values.
 func (rep *Replication) followUp(verb message.Verb, lost *lostAttempt) Request {
-	in := Request{Put: rep.Request.Put, MaxN: rep.Request.MaxN, Fresh: true, lost: lost}
+	in := Request{Put: rep.Request.Put, MaxN: rep.Request.MaxN, Fresh: true, lost: lost, order: leaderless{}}
 	in.WriteID, in.Ops, in.ReadSet = kv.WriteID{}, nil, nil
 	for i := range rep.Request.Ops {
 		if _, claimed := lost.claims[rep.Request.Ops[i].Item]; claimed {
@@ -231,9 +231,6 @@ func holdsAbandonMarkers(f *read.Result, in *Request) bool {
 
 // exclusiveDots returns the dots (versions) of the values that the write sets only if absent.
 func (in *Request) exclusiveDots(made []message.RecordChange) (dots []vclock.Dot) {
-	if in.Home != nil { // a leader orders all writes of the key, so there can be no concurrent one to detect
-		return nil
-	}
 	for i := range in.Ops {
 		if !in.Ops[i].Exclusive {
 			continue
@@ -257,4 +254,9 @@ func (in *Request) exclusiveToken(m message.RecordChange, reap uint64) vclock.To
 		t.Seen = m.Record.Clock
 	}
 	return t
+}
+
+// createsValue reports whether the mutation is a set-if-absent write of the key's value, such as a request for a lock.
+func (in *Request) createsValue() bool {
+	return len(in.Ops) > 0 && in.Ops[0].Exclusive && in.Ops[0].Item.Kind == 0
 }

@@ -63,13 +63,12 @@ func (in *Request) checkExpiryConfirmed() error {
 // has items, or if last write wins would hide that value anyway.
 //
 // If the expiry is not recorded, [Request.dropOverwritten] keeps the sibling that sets it.
-func (in *Request) recordExpiry(base kv.Record, stamp kv.HLC) (kv.Record, error) {
+func (leaderless) recordExpiry(in *Request, base kv.Record, stamp kv.HLC) (kv.Record, error) {
 	if !base.HasUnrecordedExpiry(stamp) {
 		return base, nil
 	}
 	hidesNothing := base.Told() != 0 || (in.policy == bucket.LWW && (in.Overwrite || !in.Tombstone))
 	switch {
-	case in.Home != nil: // the key's home has all its writes
 	case in.W.IsLocal() || in.Sloppy: // the write should not wait for other zones, and any fallback node may hold a renewal
 		return base, nil
 	case in.renewalQuorums == nil:
@@ -77,14 +76,14 @@ func (in *Request) recordExpiry(base kv.Record, stamp kv.HLC) (kv.Record, error)
 	case in.checkExpiryConfirmed() != nil, !hidesNothing && !in.PreRead.MayHaveItems():
 		return base, nil //nolint:nilerr // a put succeeds without recording the expiry
 	}
-	return kv.Author{Stamp: stamp, Siblings: in.policy == bucket.Siblings, Home: in.Home != nil}.Lives(kv.Item{}, base), nil
+	return kv.Author{Stamp: stamp, Siblings: in.policy == bucket.Siblings}.Lives(kv.Item{}, base), nil
 }
 
-// applyUnlessRenewed is [mutator.applyAll], but fails if the result depends on an expiry that is not confirmed. Unlike
+// applyUnlessRenewed is [mutator.applyAttempt], but fails if the result depends on an expiry that is not confirmed. Unlike
 // a put, a mutation cannot leave that open: an increment must either add to the old number or start from zero.
 func (m *mutator) applyUnlessRenewed(held []kv.Record) ([]mutatedRecord, []message.OpDone, error) {
-	next, done, err := m.applyAll(held)
-	if err != nil || m.Home != nil || m.lost != nil || !m.discardsExpired(held, next) {
+	next, done, err := m.applyAttempt(held)
+	if err != nil || m.lost != nil || !m.discardsExpired(held, next) {
 		return next, done, err
 	}
 	if m.renewalQuorums == nil {
@@ -101,7 +100,7 @@ func (m *mutator) applyUnlessRenewed(held []kv.Record) ([]mutatedRecord, []messa
 	live := m.author.Lives(kv.Item{}, held[0])
 	held = slices.Clone(held)
 	held[0] = held[0].Replace(func(v kv.Version) bool { return !live.Holds(v.Dot) })
-	return m.applyAll(held)
+	return m.applyAttempt(held)
 }
 
 // discardsExpired reports whether a mutation that turns held into next destroys data because of an expiry that is not

@@ -78,52 +78,40 @@ type Round interface {
 	Decide(s *Replication, at message.SlotState) ([]message.RecordChange, error)
 }
 
-// epoch returns the term number of the leader that orders this write. Only linearizable buckets have leaders;
-// in other buckets it returns 0.
-func (in *Request) epoch() uint64 {
-	if in.Home == nil {
-		return 0
-	}
-	return in.Home.Epoch()
+// HomeFields is the part of a [Request] that only the key's home uses.
+type HomeFields struct {
+	Home            Home
+	ReplyID         kv.WriteID    // id under which the reply is stored for retries
+	RetryID         kv.WriteID    // the highest id among the step's requests that are retries, or zero
+	Replies         []kv.Answer   // if set, the replies to store for retries: script results, or one from [EncodeRefusal]
+	KindsBefore     []kv.ItemKind // the kinds of data that the key held before the write
+	Emptiness       Emptiness     // whether the write removes the last items of a key that has an expiry
+	ReceiptsChecked bool          // the replicas were searched for an earlier attempt at this increment, and none was found
+	// GroupChanges holds changes to several keys that must be stored atomically. Such keys form a group, and
+	// the request's Key then names the record that stands for the whole group.
+	GroupChanges []Change
+	Since        kv.WriteID   // the requesting node has finished all requests with lower IDs, and will not retry them
+	BatchSince   []kv.WriteID // for each script in a batch, the ID below which its sender has finished all requests
+
+	round Round // set only by [Writer.AssignRound]
 }
 
-// errNeedsLog says that a write cannot be stored directly, because earlier writes in the key's replicated log
-// are unfinished. The caller must resubmit the write through the log, which keeps the writes in order.
-var errNeedsLog = errors.New("the log record has pending writes")
+// clientID returns the id that all attempts at the request share. A home keeps a mutation's id with the stored reply,
+// and not with the values.
+func (in *Request) clientID() kv.WriteID { return cmp.Or(in.WriteID, in.AtHome.ReplyID) }
+
+// kindsForReply returns the kinds of data (value, set, hash, and so on) that the key held before the write,
+// if checking a precondition has determined them.
+func (in *Request) kindsForReply() []kv.ItemKind {
+	if in.PreRead == nil {
+		return in.AtHome.KindsBefore
+	}
+	return in.PreRead.Kinds
+}
 
 // ErrKindsUnknown says that the sizes of a key's collections are not available, so their items must be read
 // to know which collections exist.
 var ErrKindsUnknown = errors.New("the item counts are not available")
-
-// isStep reports whether the write is a client's change to a key in a linearizable bucket. It returns false
-// for the writes that a key's leader makes internally, to copy existing records or to maintain its replicated
-// log.
-func (in *Request) isStep() bool { return in.Home != nil && !in.IsCopy && in.LogRound == nil }
-
-// needsLog reports whether a write in a linearizable bucket must go through the key's replicated log, which
-// makes changes of several records atomic. A write can skip the log if it uses only the record in which the
-// log itself is stored.
-func (in *Request) needsLog() bool {
-	if !in.isStep() {
-		return false
-	}
-	item := func(op message.Op) bool { return op.Item.Kind != 0 }
-	return in.viaLog || in.GroupChanges != nil || in.Key != in.Key.Log() || slices.ContainsFunc(in.Ops, item) ||
-		len(in.ReadSet.ItemsRead()) > 0
-}
-
-// checkDirect returns nil if a write of a key's value may bypass the key's replicated log, in a linearizable
-// bucket. It may not if the log has unfinished writes, or holds a change that an earlier leader may have left
-// uncommitted. The argument is the key's record, which stores both the value and the log.
-func (rep *Replication) checkDirect(log kv.Record) error {
-	if !rep.Request.isStep() {
-		return nil
-	}
-	if err := rep.Request.Home.CheckLog(log); err != nil || len(log.Pending()) == 0 {
-		return err
-	}
-	return errNeedsLog
-}
 
 // refusalReply is stored as the reply to a mutation whose condition did not hold, so that a retry is refused
 // too. For other refusals, the error's code follows it.
@@ -153,10 +141,10 @@ const refusedBefore = "the condition did not hold for an earlier attempt of this
 // that. So a large reply is also discarded if its node has been silent for twice in.Timeout, because it would
 // enlarge every later write of the record.
 func (in *Request) hasEnded(a kv.Answer) bool {
-	if isEarlierID(a.ID, in.Since) || slices.ContainsFunc(in.BatchSince, func(since kv.WriteID) bool { return isEarlierID(a.ID, since) }) {
+	if isEarlierID(a.ID, in.AtHome.Since) || slices.ContainsFunc(in.AtHome.BatchSince, func(since kv.WriteID) bool { return isEarlierID(a.ID, since) }) {
 		return true
 	}
-	return in.BatchSince != nil && len(a.Data) > largeReply && in.Home.SilentFor(a.ID) > 2*in.Timeout
+	return in.AtHome.BatchSince != nil && len(a.Data) > largeReply && in.AtHome.Home.SilentFor(a.ID) > 2*in.Timeout
 }
 
 // isEarlierID reports whether both write ids are from the same process, and the first is earlier than the
@@ -172,32 +160,17 @@ const largeReply = 128
 // also saves the given replies in the record, where retries of their requests will find them.
 func (in *Request) StampVersion(next, old kv.Record, replies ...kv.Answer) kv.Record {
 	next.NMax = max(next.NMax, uint8(in.MaxN))
-	next = next.By(in.Home.Epoch(), in.Home.NextStep(), old, in.hasEnded, replies...)
-	if keepsID := len(replies) > 0 || len(in.Ops) == 0; keepsID && !in.RetryID.IsZero() {
-		next = next.WithRetry(in.RetryID)
+	next = next.By(in.AtHome.Home.Epoch(), in.AtHome.Home.NextStep(), old, in.hasEnded, replies...)
+	if keepsID := len(replies) > 0 || len(in.Ops) == 0; keepsID && !in.AtHome.RetryID.IsZero() {
+		next = next.WithRetry(in.AtHome.RetryID)
 	}
 	return next
-}
-
-// checkMutation runs the checks that keep a mutation from being applied twice, or to stale data, in a
-// linearizable bucket. repeated reports that an earlier attempt has already applied the mutation.
-//
-// Leaderless writes need a check too. The bucket may have become linearizable without this node knowing, and
-// a leader may already have applied the mutation.
-func (rep *Replication) checkMutation(at message.SlotState, base []kv.Record) (repeated bool, err error) {
-	switch {
-	case rep.Request.isStep():
-		return rep.checkAtHome(at, base)
-	case rep.Request.Home == nil:
-		return false, rep.Request.checkAttemptAtHome(base)
-	}
-	return false, nil
 }
 
 // checkAtHome runs the checks that a key's leader makes before a mutation in a linearizable bucket. repeated
 // reports that an earlier attempt has already applied the mutation.
 func (rep *Replication) checkAtHome(at message.SlotState, base []kv.Record) (repeated bool, err error) {
-	if err := rep.Request.Home.CheckCaughtUp(at.Records[0]); err != nil {
+	if err := rep.Request.AtHome.Home.CheckCaughtUp(at.Records[0]); err != nil {
 		return false, err
 	}
 	if err := rep.checkClearID(base[0]); err != nil {
@@ -209,10 +182,10 @@ func (rep *Replication) checkAtHome(at message.SlotState, base []kv.Record) (rep
 	if err := rep.Request.checkAttemptWithoutHome(base); err != nil {
 		return false, err
 	}
-	if rep.Request.Emptiness == EmptinessUnknown && rep.Request.MayEndExpiry(base[0], rep.Clock) {
+	if rep.Request.AtHome.Emptiness == EmptinessUnknown && rep.Request.MayEndExpiry(base[0], rep.Clock) {
 		return false, ErrNeedsLock
 	}
-	return false, rep.Request.Home.CheckPrecondition(&rep.Request, base[0])
+	return false, rep.Request.AtHome.Home.CheckPrecondition(&rep.Request, base[0])
 }
 
 // Emptiness says whether a mutation removes the last items of a key that has an expiry. The same step then removes
@@ -251,10 +224,10 @@ func (rep *Replication) checkClearID(own kv.Record) error {
 		return nil
 	}
 	if _, isComplete := own.Answered(id); isComplete {
-		in.ReplyID = id
+		in.AtHome.ReplyID = id
 		return nil
 	}
-	whole := Request{ReplyID: id, Fresh: in.Fresh, ClockOffset: in.ClockOffset}
+	whole := Request{Put: message.Put{WriteID: id}, Fresh: in.Fresh, ClockOffset: in.ClockOffset}
 	return whole.CheckID(own, rep.Clock.Time())
 }
 
@@ -263,7 +236,7 @@ func (rep *Replication) checkClearID(own kv.Record) error {
 // and a quorum has the first attempt by the time the retry succeeds.
 func (rep *Replication) repeatReply(at message.SlotState, base []kv.Record) (again bool, err error) {
 	for found, r := range base {
-		kept, ok := r.Answered(rep.Request.ReplyID)
+		kept, ok := r.Answered(rep.Request.AtHome.ReplyID)
 		if !ok {
 			continue
 		}
@@ -290,11 +263,6 @@ func (rep *Replication) repeatReply(at message.SlotState, base []kv.Record) (aga
 		}
 	}
 	return false, nil
-}
-
-// createsValue reports whether the mutation is a set-if-absent write of the key's value, such as a request for a lock.
-func (in *Request) createsValue() bool {
-	return len(in.Ops) > 0 && in.Ops[0].Exclusive && in.Ops[0].Item.Kind == 0
 }
 
 // noteCreatedValue adds the new value's ETag to the results of a set-if-absent write, which are stored for
@@ -330,16 +298,16 @@ func (rep *Replication) findCreatedValue() {
 func (in *Request) recordReply(base []kv.Record, next []mutatedRecord, done []message.OpDone, m *mutator) error {
 	changed := firstChange(base, next)
 	switch {
-	case changed < 0 && !in.Home.TryLock():
+	case changed < 0 && !in.AtHome.Home.TryLock():
 		return ErrNeedsLock
-	case changed < 0 && in.Fresh && in.Replies == nil:
+	case changed < 0 && in.Fresh && in.AtHome.Replies == nil:
 		return nil
 	// Store the reply in the key's main record, next[0], in two cases: if no record has changed, or if the
 	// caller has supplied the replies, as it does for scripts. Retries look for their replies there.
-	case changed < 0 || in.Replies != nil:
+	case changed < 0 || in.AtHome.Replies != nil:
 		next[0].repeated, changed = true, 0
 	}
-	if in.Replies == nil && in.createsValue() {
+	if in.AtHome.Replies == nil && in.createsValue() {
 		done = noteCreatedValue(done, base[0], next[0].record)
 	}
 	for i := range next {
@@ -373,10 +341,10 @@ func firstChange(base []kv.Record, next []mutatedRecord) int {
 // repliesToKeep returns the replies to store with the changes, so that a retry gets the same reply and is not
 // applied again.
 func (in *Request) repliesToKeep(done []message.OpDone, expiry int64) []kv.Answer {
-	if in.Replies != nil || in.ReplyID.IsZero() {
-		return in.Replies
+	if in.AtHome.Replies != nil || in.AtHome.ReplyID.IsZero() {
+		return in.AtHome.Replies
 	}
-	return []kv.Answer{{ID: in.ReplyID, Data: message.AppendOpResults(nil, message.PutResult{Ops: done, Expiry: expiry})}}
+	return []kv.Answer{{ID: in.AtHome.ReplyID, Data: message.AppendOpResults(nil, message.PutResult{Ops: done, Expiry: expiry})}}
 }
 
 func decodeReply(kept []byte) ([]message.OpDone, int64, error) {
@@ -402,43 +370,25 @@ var ErrReceipts = errors.New("the increment may have been applied without a home
 // checkAttemptWithoutHome returns an error if the records show that an earlier attempt may have been applied
 // before the bucket was made linearizable.
 func (in *Request) checkAttemptWithoutHome(records []kv.Record) error {
-	if in.Fresh || in.ReplyID.IsZero() {
+	if in.Fresh || in.AtHome.ReplyID.IsZero() {
 		return nil
 	}
-	if slices.ContainsFunc(records, func(r kv.Record) bool { return len(r.Attempts(in.ReplyID)) > 0 }) {
+	if slices.ContainsFunc(records, func(r kv.Record) bool { return len(r.Attempts(in.AtHome.ReplyID)) > 0 }) {
 		return ErrAttemptedWithoutHome
 	}
 	incremented := func(r kv.Record) bool {
 		_, added := r.Added(0)
 		return added || r.Notes != nil && len(r.Notes.Base) > 0
 	}
-	if in.ReceiptsChecked || len(in.ReceiptItems()) == 0 || !slices.ContainsFunc(records, incremented) {
+	if in.AtHome.ReceiptsChecked || len(in.ReceiptItems()) == 0 || !slices.ContainsFunc(records, incremented) {
 		return nil
 	}
 	// Skip the search for an earlier, leaderless attempt if the bucket has been linearizable for longer than
 	// WriteIDMemory. The IDs of all leaderless writes have expired by then, so none can be retried.
-	if time.Since(in.Home.ServedSince(in.Key.Bucket)) > message.WriteIDMemory {
+	if time.Since(in.AtHome.Home.ServedSince(in.Key.Bucket)) > message.WriteIDMemory {
 		return nil
 	}
 	return ErrReceipts
-}
-
-var errAttemptedAtHome = &kv.Error{
-	Code: kv.CodeNotReady, Outcome: kv.Unknown, RetryAfter: time.Second,
-	Message: "another attempt has reached the key's home, but this node has not learned yet that the bucket has homes: " +
-		"repeat the request under the same write id, or read the key",
-}
-
-// checkAttemptAtHome keeps a node from applying a mutation twice when it does not know yet that the bucket is
-// linearizable. It returns an error if a record holds a reply under the mutation's write id, because that
-// shows that the key's leader has already applied the mutation.
-func (in *Request) checkAttemptAtHome(records []kv.Record) error {
-	for i := range records {
-		if _, answered := records[i].Answered(in.WriteID); answered {
-			return errAttemptedAtHome
-		}
-	}
-	return nil
 }
 
 // ReceiptItems returns the names of the receipts for the mutation's increments. A receipt is a hidden item
@@ -447,7 +397,7 @@ func (in *Request) checkAttemptAtHome(records []kv.Record) error {
 func (in *Request) ReceiptItems() (items []message.Item) {
 	for i := range in.Ops {
 		if in.Ops[i].Verb == message.VerbAdd {
-			receipt := in.Ops[i].Item.Of(in.Key).Receipt(in.ReplyID)
+			receipt := in.Ops[i].Item.Of(in.Key).Receipt(in.AtHome.ReplyID)
 			items = append(items, message.Item{Kind: receipt.Kind, Name: receipt.Item})
 		}
 	}

@@ -20,11 +20,7 @@ import (
 func (wr *Writer) assignLocally(ctx context.Context, pl quorum.Plan, in Request) (*Replication, error) {
 	fetched := newBlobs(&in)
 	for {
-		rep, err := wr.AssignOnce(ctx, pl, in, fetched)
-		if errors.Is(err, errNeedsLog) {
-			in.viaLog = true
-			continue
-		}
+		rep, err := in.order.submit(wr.newReplication(ctx, &in, fetched), pl)
 		missing, ok := errors.AsType[*message.MissingBlobsError](err)
 		if !ok {
 			return rep, err
@@ -65,59 +61,56 @@ var ErrSlowDisk = &kv.Error{
 
 var errWithdrawn = errors.New("the write was withdrawn before the store applied it")
 
-// AssignOnce applies a write in one read-modify-write of the local store, which also sends the record to the
+// submit applies a write in one read-modify-write of the local store, which also sends the record to the
 // other replicas. If the write waits too long in the store's queue, it is canceled, and has certainly done
 // nothing.
-func (wr *Writer) AssignOnce(ctx context.Context, pl quorum.Plan, in Request, fetched []kv.Blob) (*Replication, error) {
-	rep := &Replication{Writer: wr, Context: ctx, Request: in, blobs: fetched}
-	if in.needsLog() {
-		return rep, in.Home.CommitInLog(rep, pl)
-	}
+func (leaderless) submit(rep *Replication, pl quorum.Plan) (*Replication, error) {
 	rep.prepareBroadcast(pl)
-	if err := rep.Submit(pl); err != nil {
+	if err := rep.Enqueue(pl); err != nil {
 		return nil, message.NotAssigned(err)
 	}
-	return rep, rep.AwaitDot()
+	return rep, rep.awaitDot()
 }
 
 // prepareBroadcast sets up the first broadcast of the write to its replicas.
 func (rep *Replication) prepareBroadcast(pl quorum.Plan) {
-	// Measure latency only for writes that carry a client's change, not for the leader's background cleanup.
-	if rep.Request.LogRound == nil || rep.Request.LogRound.HasSteps() {
-		rep.first.inbox.stopwatch = rep.startStopwatch(pl, rep.Request.Key, rep.Request.W)
-	}
+	rep.first.inbox.stopwatch = rep.startStopwatch(pl, rep.Request.Key, rep.Request.W)
 	rep.beginBroadcast(&rep.first, pl)
 }
 
-// Submit hands the write to the local store.
-func (rep *Replication) Submit(pl quorum.Plan) error {
-	size, removes := rep.SetSlots(pl), rep.Request.OnlyRemoves()
-	if rep.Request.LogRound != nil {
-		size, removes = rep.Request.LogRound.EstimateSize()
-	}
+// Enqueue puts the write into the local store's queue. The store then calls [Replication.decideChanges].
+func (rep *Replication) Enqueue(pl quorum.Plan) error {
+	return rep.enqueueSlots(pl, rep.SetSlots(pl), rep.Request.OnlyRemoves())
+}
+
+func (rep *Replication) enqueueSlots(pl quorum.Plan, size int, onlyRemoves bool) error {
 	return rep.Local.Assign(message.AssignRequest{
-		Epoch: rep.Request.epoch(), Slots: rep.Slots, Fence: pl.View.Digest(), Durability: rep.Request.Durability, Size: size, Removes: removes,
-		Decide: rep.decideChanges, Done: rep.commit.end,
+		Epoch: rep.Request.order.epoch(rep), Slots: rep.Slots, Fence: pl.View.Digest(), Durability: rep.Request.Durability,
+		Size: size, Removes: onlyRemoves, Decide: rep.decideChanges, Done: rep.commit.end,
 	})
 }
 
 // SetSlots sets Slots to the records that the write may change, and returns about how many bytes it stores.
 func (rep *Replication) SetSlots(pl quorum.Plan) (size int) {
-	slots := rep.slotBuffer[:]
-	rep.slotBuffer[0] = kv.Slot{Target: rep.Request.fallbackFor, Partition: uint16(pl.Partition), Key: rep.Request.Key}
+	var others []kv.Key
 	if len(rep.Request.Ops) > 0 {
-		keys := rep.Request.RecordKeys()[1:]
-		slots = slices.Grow(slots, len(keys))
-		for _, key := range keys {
-			slots = append(slots, kv.Slot{Partition: uint16(pl.Partition), Key: key})
-		}
+		others = rep.Request.RecordKeys()[1:]
 	}
-	size = rep.Request.Size() + 256*len(slots)
+	rep.fillSlots(pl, others)
+	size = rep.Request.Size() + 256*len(rep.Slots)
 	for _, b := range rep.blobs {
 		size += len(b.Data)
 	}
-	rep.Slots = slots
 	return size
+}
+
+// fillSlots sets Slots to the record of the request's key, followed by the others.
+func (rep *Replication) fillSlots(pl quorum.Plan, others []kv.Key) {
+	rep.slotBuffer[0] = kv.Slot{Target: rep.Request.fallbackFor, Partition: uint16(pl.Partition), Key: rep.Request.Key}
+	rep.Slots = slices.Grow(rep.slotBuffer[:], len(others))
+	for _, key := range others {
+		rep.Slots = append(rep.Slots, kv.Slot{Partition: uint16(pl.Partition), Key: key})
+	}
 }
 
 // decideChanges computes the changed records and starts sending them. The local store calls it serially with
@@ -129,10 +122,7 @@ func (rep *Replication) decideChanges(at message.SlotState) ([]message.RecordCha
 	if !rep.advanceStage(stageWaiting, stageDeciding) {
 		return nil, errWithdrawn
 	}
-	if err := rep.checkDirect(at.Records[0]); err != nil {
-		return nil, err
-	}
-	if err := rep.MakeChanges(at); err != nil {
+	if err := rep.Request.order.decide(rep, at); err != nil {
 		return nil, err
 	}
 	if len(rep.Changes) > 0 {
@@ -144,15 +134,9 @@ func (rep *Replication) decideChanges(at message.SlotState) ([]message.RecordCha
 	return rep.Changes, nil
 }
 
-// MakeChanges applies the write to the given local records, and stores the result in rep.Assignment.
-func (rep *Replication) MakeChanges(at message.SlotState) (err error) {
+func (leaderless) decide(rep *Replication, at message.SlotState) error {
 	rep.Request.ClockOffset = rep.Clock.Ahead()
-	switch {
-	case rep.Request.LogRound != nil:
-		rep.reap = at.Reap
-		rep.Changes, err = rep.Request.LogRound.Decide(rep, at)
-		return err
-	case len(rep.Request.Ops) > 0:
+	if len(rep.Request.Ops) > 0 {
 		return rep.makeMutation(at)
 	}
 	return rep.makeWrite(at)
@@ -163,23 +147,20 @@ func (rep *Replication) makeWrite(at message.SlotState) error {
 	if err := rep.Request.checkInSync(at); err != nil {
 		return err
 	}
-	if rep.Request.Home != nil {
-		if err := rep.Request.Home.CheckCaughtUp(at.Records[0]); err != nil {
-			return err
-		}
-	}
-	made, err := assignWrite(&rep.Request, at, rep.NewActor, rep.Clock.Time())
+	made, err := assignWrite(&rep.Request, at, rep.newActor, rep.Clock.Time())
 	if err != nil {
 		return err
 	}
-	if rep.Request.Home != nil {
-		made.record = rep.Request.StampVersion(made.record, at.Records[0])
-	}
+	return rep.setWrite(at, &made)
+}
+
+// setWrite makes the new record of a put or delete the write's only change.
+func (rep *Replication) setWrite(at message.SlotState, made *Assignment) error {
 	blobs, err := made.neededBlobs(at.Records[0], rep.blobs)
 	if err != nil {
 		return err
 	}
-	rep.Assignment = made
+	rep.Assignment = *made
 	rep.changeBuffer[0] = message.RecordChange{
 		Slot: rep.slotBuffer[0], Record: made.record, Encoded: kv.AppendRecord(nil, made.record), Blobs: blobs, Dot: made.dot,
 	}
@@ -202,66 +183,24 @@ func (rep *Replication) advanceStage(from, to stage) bool {
 	return true
 }
 
-// AwaitDot waits until the local store has applied the write and given it its dot (version). To save a
+// awaitDot waits until the local store has applied the write and given it its dot (version). To save a
 // goroutine wakeup, it usually returns only once enough replicas have replied too, one has failed, or a short
 // delay has passed.
 //
-// If the store has not begun the write after that delay, AwaitDot cancels the write and returns
-// [ErrSlowDisk]. In a linearizable bucket it waits longer, as long as the store completes other work.
-func (rep *Replication) AwaitDot() error {
+// If the store has not begun the write after that delay, awaitDot cancels the write and returns
+// [ErrSlowDisk].
+func (rep *Replication) awaitDot() error {
 	delay := fanout.RescueDelay(rep.Context) / 2 // give up before the node that forwarded the write tries another replica
-	if rep.Request.Home != nil {
-		if delay = fanout.HomeDelay(rep.Context); rep.IsDiskHung() && rep.tryWithdraw() {
-			return ErrSlowDisk
-		}
-	}
 	timer := rep.AcquireTimer(delay - rep.Waited)
 	defer rep.ReleaseTimer(timer)
-	var closing <-chan struct{}
-	if rep.Request.LogRound != nil { // no client request can cancel this background write, so watch for node shutdown
-		closing = rep.Lifetime.Done()
-	}
 	for {
 		select {
 		case <-rep.inbox.wake:
-		case <-closing:
-			if closing = nil; rep.tryWithdraw() {
-				return message.MarkNotRun(fanout.ErrClosed)
-			}
 		case <-timer.C:
 			rep.Waited = max(rep.Waited, delay)
-			if rep.Request.Home != nil {
-				return rep.awaitBusyStore()
-			}
 			if rep.tryWithdraw() {
 				return ErrSlowDisk
 			}
-		}
-		if assigned, err := rep.hasDot(); assigned || err != nil {
-			return err
-		}
-	}
-}
-
-// awaitBusyStore waits for a slow local store to apply a write in a linearizable bucket. It waits until the
-// request's deadline, but gives up early if the store stops completing any work.
-func (rep *Replication) awaitBusyStore() error {
-	if assigned, err := rep.hasDot(); assigned || err != nil {
-		return err
-	}
-	m := rep.Watch(rep.Context, rep.Self)
-	defer rep.Unwatch(m, false)
-	for hangs, expired := m.Failure(), rep.Context.Done(); ; {
-		var refusal error
-		select {
-		case <-rep.inbox.wake:
-		case <-hangs:
-			hangs, refusal = nil, ErrSlowDisk
-		case <-expired:
-			expired, refusal = nil, fanout.ErrQueueTimeout
-		}
-		if refusal != nil && rep.tryWithdraw() {
-			return refusal
 		}
 		if assigned, err := rep.hasDot(); assigned || err != nil {
 			return err
@@ -311,25 +250,3 @@ func (a Assignment) neededBlobs(old kv.Record, fetched []kv.Blob) ([]kv.Blob, er
 	}
 	return out, nil
 }
-
-// Init prepares an asynchronous write, which the caller then starts with [Replication.Submit]. notify is
-// called, on any goroutine, when a replica fails or when it is time to check whether the write has its
-// quorum.
-func (rep *Replication) Init(ctx context.Context, wr *Writer, pl quorum.Plan, in Request, notify func()) {
-	*rep = Replication{Writer: wr, Context: ctx, Request: in}
-	rep.first.inbox.notify = notify
-	rep.prepareBroadcast(pl)
-}
-
-// Abort ends a write that the local store has refused.
-func (rep *Replication) Abort(err error) { rep.commit.end(err) }
-
-// CommitResult reports whether the local commit has ended, and with which error.
-func (rep *Replication) CommitResult() (ended bool, err error) { return rep.commit.result() }
-
-// CommitDone returns a channel that is closed when the local commit has ended.
-func (rep *Replication) CommitDone() <-chan struct{} { return rep.commit.doneChan() }
-
-// Detach lets the write finish replicating in the background. Call either Detach or [Replication.Run], not
-// both.
-func (rep *Replication) Detach() { rep.lifetime.release() }

@@ -48,6 +48,10 @@ type Replication struct {
 	reported  reportedOwners
 }
 
+func (wr *Writer) newReplication(ctx context.Context, in *Request, blobs []kv.Blob) *Replication {
+	return &Replication{Writer: wr, Context: ctx, Request: *in, blobs: blobs}
+}
+
 // Broadcast sends a write to its replicas under one cluster view, and counts the results.
 type Broadcast struct {
 	Plan      quorum.Plan
@@ -103,9 +107,7 @@ func (rep *Replication) Run(ctx context.Context) (message.PutResult, error) {
 		stale, ok := errors.AsType[*message.StaleViewError](err)
 		switch {
 		case err == nil:
-			if rep.Request.Home != nil {
-				rep.Request.Home.NoteProgress()
-			}
+			rep.Request.order.noteQuorum(rep)
 			return rep.BuildReply(), nil
 		case !ok:
 			return message.PutResult{}, err
@@ -146,7 +148,7 @@ func (rep *Replication) replanWrite(stale *message.StaleViewError) (quorum.Plan,
 // the one just written. Otherwise the ETag would cover values that the client has never seen.
 func (rep *Replication) BuildReply() message.PutResult {
 	d := message.PutResult{
-		Token: rep.token, Dot: rep.dot, WriteID: cmp.Or(rep.Request.WriteID, rep.Request.ReplyID),
+		Token: rep.token, Dot: rep.dot, WriteID: rep.Request.clientID(),
 		Ops: rep.ops, Expiry: rep.expiry, Kinds: rep.Request.kindsForReply(),
 	}
 	values, _ := read.Visible(rep.Request.policy, rep.record, rep.Clock.Time())
@@ -253,19 +255,6 @@ func (rep *Replication) countAll() (enough bool, err error) {
 	return true, nil
 }
 
-// CountSuccesses tallies the acknowledgements received so far, and reports whether they satisfy w. It does
-// not wait, and stops at the first failed send.
-func (rep *Replication) CountSuccesses() bool {
-	for rep.tally.Progress() != quorum.Reached {
-		r, ok := rep.inbox.nextSuccess()
-		if !ok {
-			return false
-		}
-		_ = rep.countResult(r) // countResult cannot fail for a successful result
-	}
-	return true
-}
-
 const tooFewStored = "too few replicas stored the write"
 
 // replaceSilent sends the record to a fallback node for each replica that has not replied.
@@ -313,9 +302,7 @@ func (rep *Replication) countResult(r sendResult) error {
 }
 
 func (rep *Replication) countFailure(owner kv.NodeID, reason error) {
-	if _, later := errors.AsType[*message.StaleHomeError](reason); later && rep.Request.Home != nil {
-		rep.Request.Home.NoteDeposed()
-	}
+	rep.Request.order.noteFailure(rep, reason)
 	rep.tally.No(owner, reason)
 	rep.sendToFallback(owner)
 }
@@ -354,8 +341,8 @@ func (rep *Replication) sendTo(to, owner kv.NodeID) {
 func (rep *Replication) buildStoreRequest(pl quorum.Plan, to, owner kv.NodeID) message.StoreRequest {
 	first := &rep.Changes[0]
 	req := message.StoreRequest{
-		Fence: message.FenceOf(pl), Key: first.Slot.Key, Durability: rep.Request.Durability, Epoch: rep.Request.epoch(), Reap: rep.reap,
-		Record: first.Encoded, Blobs: first.Blobs,
+		Fence: message.FenceOf(pl), Key: first.Slot.Key, Durability: rep.Request.Durability, Epoch: rep.Request.order.epoch(rep),
+		Reap: rep.reap, Record: first.Encoded, Blobs: first.Blobs,
 	}
 	if len(rep.Request.Ops) > 0 {
 		rep.addOtherRecords(&req)
@@ -434,7 +421,7 @@ func (rep *Replication) RunMutation(ctx context.Context, pl quorum.Plan) (messag
 // BuildUnchangedReply returns the reply to a mutation that has changed nothing.
 func (rep *Replication) BuildUnchangedReply() message.PutResult {
 	return message.PutResult{
-		WriteID: cmp.Or(rep.Request.WriteID, rep.Request.ReplyID), Ops: rep.ops, Expiry: rep.expiry, Kinds: rep.Request.kindsForReply(),
+		WriteID: rep.Request.clientID(), Ops: rep.ops, Expiry: rep.expiry, Kinds: rep.Request.kindsForReply(),
 	}
 }
 

@@ -10,10 +10,20 @@ import (
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
 )
 
 // Writer writes keys and their items to a quorum of replicas. It is safe for concurrent use.
-type Writer struct{ *read.Reader }
+type Writer struct {
+	*read.Reader
+
+	newActor func() vclock.Actor // bound once, which saves each write an allocation
+}
+
+// NewWriter returns a writer that uses reader for the reads on which writes depend.
+func NewWriter(reader *read.Reader) *Writer {
+	return &Writer{Reader: reader, newActor: reader.NewActor}
+}
 
 // Request is a write as the coordinating node executes it.
 type Request struct {
@@ -41,23 +51,8 @@ type Request struct {
 	externals map[kv.Key]*message.Op // the operations with large values, by record: see [Request.findExternal]
 	lost      *lostAttempt           // the set-if-absent write that lost a race, which VerbAbandon and VerbWithdraw undo
 
-	// Home is set when this node runs the write as the key's leader, in a linearizable bucket. Otherwise it
-	// is nil, and the other fields of this block are unused.
-	Home            Home
-	ReplyID         kv.WriteID    // id under which the reply is stored for retries
-	RetryID         kv.WriteID    // the highest id among the step's requests that are retries, or zero
-	Replies         []kv.Answer   // if set, the replies to store for retries: script results, or one from [EncodeRefusal]
-	KindsBefore     []kv.ItemKind // the kinds of data that the key held before the write
-	Emptiness       Emptiness     // whether the write removes the last items of a key that has an expiry
-	IsCopy          bool          // the write copies existing records, and keeps their versions
-	viaLog          bool          // replicate through the key's log even if only one record changes, to stay behind earlier writes
-	ReceiptsChecked bool          // the replicas were searched for an earlier attempt at this increment, and none was found
-	LogRound        Round         // set if this is not a client's write, but a batch that the leader replicates
-	// GroupChanges holds changes to several keys that must be stored atomically. Such keys form a group, and
-	// Key then names the record that stands for the whole group.
-	GroupChanges []Change
-	Since        kv.WriteID   // the requesting node has finished all requests with lower IDs, and will not retry them
-	BatchSince   []kv.WriteID // for each script in a batch, the ID below which its sender has finished all requests
+	order  ordering   // how the write is ordered among the key's other writes; chosen when the request is built
+	AtHome HomeFields // zero for a leaderless write
 
 	// policy, maxSiblings and factors are properties of the bucket.
 	policy      bucket.Policy
@@ -65,30 +60,19 @@ type Request struct {
 	factors     bucket.Factors
 }
 
-// NewRequest returns the request with which this node coordinates a write.
+// NewRequest returns the request with which this node coordinates a leaderless write.
 func NewRequest(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Request {
 	return Request{
 		Put: r.Put, MaxN: max(pl.N, pl.MaxN), fallbackFor: r.FallbackFor, Fresh: r.Fresh || r.Put.WriteID.IsZero(),
-		policy: b.Policy(), maxSiblings: b.MaxSiblings, factors: b.Factors,
+		policy: b.Policy(), maxSiblings: b.MaxSiblings, factors: b.Factors, order: leaderless{},
 	}
-}
-
-// Change is the part of a multi-key script's write that concerns one key. A script may change several keys
-// atomically if they form a group: see [kv.Key.Group].
-type Change struct {
-	Key    kv.Key
-	Ops    []message.Op
-	Expiry int64 // the key's expiry time as the script read it
 }
 
 // RecordKeys returns the keys of the records that the write may change or must read. They are, in order: the
 // key's main record, the collection items of the operations, the receipts that deduplicate increments, and
 // the items that a script has only read.
 func (in *Request) RecordKeys() []kv.Key {
-	if in.LogRound != nil {
-		return in.LogRound.RecordKeys()
-	}
-	if in.GroupChanges != nil {
+	if in.AtHome.GroupChanges != nil {
 		return in.groupKeys()
 	}
 	keys := append(make([]kv.Key, 0, 1+2*len(in.Ops)), in.Key)
@@ -104,27 +88,6 @@ func (in *Request) RecordKeys() []kv.Key {
 	}
 	for _, i := range in.ReadSet.ItemsRead() {
 		keys = append(keys, i.Of(in.Key))
-	}
-	return keys
-}
-
-// groupKeys returns the keys of the records that an atomic write of several keys uses. The first is in.Key,
-// which stands for the whole group of keys. Each changed key follows, and after each key its changed
-// collection items.
-func (in *Request) groupKeys() []kv.Key {
-	keys := []kv.Key{in.Key}
-	add := func(key kv.Key) {
-		if key != in.Key {
-			keys = append(keys, key)
-		}
-	}
-	for _, p := range in.GroupChanges {
-		add(p.Key)
-		for i := range p.Ops {
-			if p.Ops[i].Item.Kind != 0 {
-				add(p.Ops[i].Item.Of(p.Key))
-			}
-		}
 	}
 	return keys
 }
@@ -162,7 +125,7 @@ func (in *Request) ItemsToRead() *message.ItemQuery {
 func (in *Request) findExternal(record kv.Key, v kv.Version) ([]byte, bool) {
 	if in.externals == nil { // index all values once, since a write may bring thousands
 		in.externals = make(map[kv.Key]*message.Op)
-		changes := in.GroupChanges
+		changes := in.AtHome.GroupChanges
 		if changes == nil {
 			changes = []Change{{Key: in.Key, Ops: in.Ops}}
 		}
@@ -183,22 +146,6 @@ func (in *Request) findExternal(record kv.Key, v kv.Version) ([]byte, bool) {
 		value = []byte(op.NameTail)
 	}
 	return value, uint64(len(value)) == v.Value.Length && kv.Checksum(value) == v.Value.Checksum
-}
-
-// readOptions returns the options for reads that the write depends on.
-func (in *Request) readOptions() message.Options {
-	o := in.Options
-	o.LocalOnly = in.Home != nil
-	return o
-}
-
-// kindsForReply returns the kinds of data (value, set, hash, and so on) that the key held before the write,
-// if checking a precondition has determined them.
-func (in *Request) kindsForReply() []kv.ItemKind {
-	if in.PreRead == nil {
-		return in.KindsBefore
-	}
-	return in.PreRead.Kinds
 }
 
 // Admit validates a write, and fills in the defaults of its bucket and of the cluster.
