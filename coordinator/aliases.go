@@ -6,6 +6,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/internal/home"
 	"github.com/starling-kv/starling/coordinator/internal/list"
+	"github.com/starling-kv/starling/coordinator/internal/procedure"
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/internal/write"
 	"github.com/starling-kv/starling/coordinator/message"
@@ -125,13 +126,13 @@ type (
 // Procedures: code, such as a Redis script, that runs on a replica of its key.
 type (
 	// Runner executes the code of procedures, such as Redis scripts.
-	Runner = home.Runner
+	Runner = procedure.Runner
 	// Txn is the transaction through which a procedure, such as a script, reads and writes its key.
-	Txn = home.Txn
+	Txn = procedure.Txn
 	// Effect is a side effect of a script or command outside the store, such as publishing messages.
-	Effect = home.Effect
+	Effect = procedure.Effect
 	// KeyState is the state of a key when a procedure, such as a script, first accesses it.
-	KeyState = home.KeyState
+	KeyState = procedure.KeyState
 )
 
 // Options, operations and limits. Package message documents them.

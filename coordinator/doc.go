@@ -9,7 +9,8 @@
 //   - internal/read reads values and collection items.
 //   - internal/list lists keys.
 //   - internal/write gives a write its version, commits it locally and replicates it.
-//   - internal/lease locks keys for scripts in buckets that are not linearizable.
+//   - internal/procedure defines the transaction in which a script runs.
+//   - internal/lease runs scripts in buckets that are not linearizable.
 //   - internal/home implements linearizable buckets, and runs Redis scripts and transactions. In such a
 //     bucket, one replica orders the writes of each key. It is the key's leader, which the code calls its home.
 //

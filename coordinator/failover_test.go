@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -192,10 +193,11 @@ func TestHomeWithoutProgressIsReplaced(t *testing.T) {
 		w.hasHomes = true
 		owners := w.owners(cart)
 		w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
-			if tx.Self == owners[0].id {
+			self := owners[slices.IndexFunc(owners, func(n *node) bool { return n.Clock == tx.Clock })].id
+			if self == owners[0].id {
 				<-ctx.Done()
 			}
-			return []byte(tx.Self.String()), ctx.Err()
+			return []byte(self.String()), ctx.Err()
 		}
 		neighbor := cart
 		for i := 0; neighbor == cart || w.owners(neighbor)[0] != owners[0]; i++ {

@@ -67,9 +67,10 @@ var layers = []layer{
 	{path: "coordinator/message", rank: 60, pure: true},
 	{path: "coordinator/internal/fanout", rank: 70},
 	{path: "coordinator/internal/read", rank: 80},
-	{path: "coordinator/internal/lease", rank: 80},
 	{path: "coordinator/internal/list", rank: 90},
 	{path: "coordinator/internal/write", rank: 90},
+	{path: "coordinator/internal/procedure", rank: 93},
+	{path: "coordinator/internal/lease", rank: 96},
 	{path: "coordinator/internal/home", rank: 100},
 	{path: "coordinator", rank: 110},
 

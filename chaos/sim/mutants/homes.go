@@ -114,7 +114,7 @@ func groupLogBugs() []plantedBug {
 			name: "changes that cancel out store no reply", breaks: "a command is done once, even if another undoes it in the same batch",
 			pkg: coordinator, test: "TestProceduresThatCancelOutKeepTheirReplies",
 			file: "coordinator/internal/home/txn.go",
-			old:  "	copy(kept, t.Replies)\n",
+			old:  "	copy(kept, t.txn.Replies)\n",
 			new:  "",
 		},
 		{
@@ -313,7 +313,7 @@ func homeBugs() []plantedBug {
 			file: "coordinator/internal/write/home.go",
 			old:  "	case changed < 0 && in.Fresh && in.AtHome.Replies == nil:",
 			new:  "	case changed < 0:",
-			and:  []edit{{"coordinator/internal/home/txn.go", "t.home != nil && t.procedures[i].isRetry", "false"}},
+			and:  []edit{{"coordinator/internal/home/txn.go", "t.procedures[i].isRetry", "false"}},
 		},
 		{
 			name: "the first attempt's reply counts", breaks: "only the last attempt at a command gives its reply",

@@ -165,13 +165,13 @@ func requestBugs() []plantedBug {
 		},
 		{
 			name: "a retried procedure runs again", breaks: "a procedure runs once, on whichever replica it is retried", scene: "taken",
-			file: "coordinator/internal/home/txn.go",
+			file: "coordinator/internal/lease/txn.go",
 			old:  "; kept.Exists {",
 			new:  "; kept.Exists && false {",
 			// A retry without a stored result gives up, and the commit looks for that result once more. Disable those
 			// checks too, because they would mask the edit above.
 			and: []edit{
-				{"coordinator/internal/home/txn.go", "if t.inDoubt {", "if false {"},
+				{"coordinator/internal/lease/txn.go", "if t.inDoubt {", "if false {"},
 				{"coordinator/internal/write/mutator.go", "m.ReadSet.Stamps[i]) {", "m.ReadSet.Stamps[i]) && m.Ops[i].Item.Kind != kv.ItemReceipt {"},
 			},
 		},
@@ -470,14 +470,14 @@ func retryBugs() []plantedBug {
 		{
 			name: "a retried script runs without a receipt", breaks: "a script runs at most once",
 			pkg: "./coordinator", test: "TestRetryOfUnreplicatedProcedure",
-			file: "coordinator/internal/home/txn.go",
+			file: "coordinator/internal/lease/txn.go",
 			old:  "if t.inDoubt {",
 			new:  "if false {",
 		},
 		{
 			name: "a receipt counts despite a rival script", breaks: "scripts on a key are isolated",
 			pkg: "./coordinator", test: "TestRetryOfPartlyReplicatedProcedure",
-			file: "coordinator/internal/home/receipt.go",
+			file: "coordinator/internal/lease/receipt.go",
 			old:  "return err == nil && isLatest",
 			new:  "return err == nil",
 		},

@@ -60,16 +60,16 @@ func (sq *Sequencer) shortenReply(ctx context.Context, origin kv.NodeID, id kv.W
 
 // prepareReplies returns the replies to store with the changes of a batch. If a long reply cannot be deposited,
 // the error makes runAsHome repeat the batch without the requests from that reply's origin.
-func (t *Txn) prepareReplies(ctx context.Context) (stored []kv.Answer, err error) {
-	for i, reply := range t.Replies {
+func (t *homeTxn) prepareReplies(ctx context.Context) (stored []kv.Answer, err error) {
+	for i, reply := range t.txn.Replies {
 		q := t.procedures[i]
 		if q.ID.IsZero() || reply == nil {
 			continue
 		}
-		if reply, err = t.shortenReply(ctx, q.origin, q.ID, reply); err != nil {
+		if reply, err = t.sq.shortenReply(ctx, q.origin, q.ID, reply); err != nil {
 			// A failover helps only if the origin cannot be reached from here. Otherwise it would depose a healthy leader.
-			if !t.IsUnreachable(q.origin) {
-				err = t.markBusy(err)
+			if !t.sq.IsUnreachable(q.origin) {
+				err = t.sq.markBusy(err)
 			}
 			for _, other := range t.procedures {
 				if other.origin == q.origin {

@@ -8,26 +8,13 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
-	"github.com/starling-kv/starling/coordinator/internal/lease"
+	"github.com/starling-kv/starling/coordinator/internal/procedure"
 	"github.com/starling-kv/starling/coordinator/internal/write"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
-
-// Runner runs procedures, such as Redis scripts, at a replica of their key. It is safe for concurrent use.
-type Runner interface {
-	// Run executes procedures (scripts or commands) on the key one after the other, and stores all their
-	// changes atomically. It may stop after any procedure but must execute the first, and it returns one
-	// reply for each that it has executed. If its error matches [message.ErrChanged], it may be called again
-	// for the same procedures, so it must have no effects except through t.
-	Run(ctx context.Context, t *Txn, bodies [][]byte) (replies [][]byte, err error)
-}
-
-// maxRuns bounds how often a procedure (a script or command) is run again because of concurrent writes to its
-// key.
-const maxRuns = 50
 
 // Run runs a procedure (a script or command) atomically at a replica of its key, and returns its reply. All
 // nodes try the same replica first, and that replica runs the procedures on a key one at a time. The error is
@@ -150,22 +137,7 @@ func (sq *Sequencer) runProcedure(ctx context.Context, pl quorum.Plan, req messa
 	if req.Mode == message.RunAtHome {
 		return nil, errNotHomedYet
 	}
-	err = sq.leaseManager.WithLease(ctx, p.Key, func(ctx context.Context, l *lease.Lease) error {
-		t := &Txn{Sequencer: sq, Options: p.Options, Key: p.Key, lease: l, id: p.ID, writeID: p.ID, origin: req.Origin}
-		t.inDoubt = req.Retry != nil && req.Retry.MayHaveRun
-		for range maxRuns {
-			reply, err = t.runOnce(ctx, p.Body)
-			if !errors.Is(err, message.ErrChanged) {
-				return t.classifyError(err)
-			}
-			t = t.newAttempt()
-		}
-		return &kv.Error{
-			Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: time.Second,
-			Message: "concurrent writes kept changing the key, nothing was written: do not mix scripts and plain writes on a busy key",
-		}
-	})
-	return reply, err
+	return sq.leases.Run(ctx, req, sq.runner)
 }
 
 // maxBatch limits how many scripts or commands are committed together. A key remembers [kv.MaxAnswers]
@@ -185,7 +157,7 @@ type queuedProcedure struct {
 	done    bool
 	reply   []byte
 	err     error
-	finish  func(context.Context) // completes the request's side effect (see [Effect]); nil if it has none
+	finish  func(context.Context) // completes the request's side effect (see [procedure.Effect]); nil if it has none
 
 	origin     kv.NodeID // see [message.RunRequest.Origin]
 	depositErr error     // why the origin did not accept a long reply; if set, the request is refused
@@ -354,18 +326,18 @@ func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure
 			return err
 		}
 	}
-	t := &Txn{Sequencer: hr.Sequencer, Options: all[0].Options, Key: hr.key, home: hr, bucket: b, procedures: fresh}
-	if t.Options.LocalOnly = true; len(fresh[0].Body) > applyBytes {
+	t := hr.newTxn(all[0].Options, &b, fresh)
+	if t.txn.LocalOnly = true; len(fresh[0].Body) > applyBytes {
 		hr.markLarge()
 	}
 	// Every procedure of the batch has been sent, and none has its reply, so all may take effect at this instant.
-	t.Options.At = hr.Clock.Stamp()
-	replies, err := hr.runner.Run(ctx, t, procedureBodies(fresh))
+	t.txn.Options.At = hr.Clock.Stamp()
+	replies, err := hr.runner.Run(ctx, &t.txn, procedureBodies(fresh))
 	switch {
 	case errors.Is(err, message.ErrChanged):
 		return errDeposed // this error makes runAsHome run the batch again, at a later time
 	case err != nil && !t.writes:
-		return t.classifyError(err)
+		return procedure.MarkNotApplied(err)
 	case err != nil:
 		return err
 	}

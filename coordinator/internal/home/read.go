@@ -93,11 +93,8 @@ func (sq *Sequencer) ServeExact(ctx context.Context, req message.ExactRequest) (
 }
 
 // readItems reads collection items directly from this node's store. ok is false if a full read is necessary:
-// hr is nil, a value is stored outside its record, or the disk may have lost a record.
+// a value is stored outside its record, or the disk may have lost a record.
 func (hr *homeRequest) readItems(items []message.Item) (records []kv.Record, ok bool) {
-	if hr == nil {
-		return nil, false
-	}
 	records = make([]kv.Record, len(items))
 	for i, item := range items {
 		if records[i], ok = hr.Local.Item(kv.Slot{Partition: uint16(hr.pl.Partition), Key: item.Of(hr.key)}); !ok || records[i].Outside() {

@@ -62,10 +62,10 @@ const (
 //
 // A sweep may be skipped or fail, because garbage collection removes hidden items too. That, however, comes later,
 // and needs all members.
-func (t *Txn) startSweeps(ops []message.Op, changes []write.Change) {
+func (t *homeTxn) startSweeps(ops []message.Op, changes []write.Change) {
 	var keys []kv.Key
 	if changes == nil && beginsWithCut(ops) {
-		keys = append(keys, t.Key)
+		keys = append(keys, t.txn.Key)
 	}
 	for _, change := range changes {
 		if beginsWithCut(change.Ops) {
@@ -75,8 +75,8 @@ func (t *Txn) startSweeps(ops []message.Op, changes []write.Change) {
 	if len(keys) == 0 {
 		return
 	}
-	hr := &homeRequest{Sequencer: t.Sequencer, pl: t.home.pl, term: t.home.term, epoch: t.home.epoch}
-	b, cut := t.bucket, t.Options.At
+	hr := &homeRequest{Sequencer: t.sq, pl: t.home.pl, term: t.home.term, epoch: t.home.epoch}
+	b, cut := t.bucket, t.txn.Options.At
 	sweep := func() {
 		defer hr.homes.sweeps.Add(-1)
 		for _, hr.key = range keys {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/internal/lease"
+	"github.com/starling-kv/starling/coordinator/internal/procedure"
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/internal/write"
 	"github.com/starling-kv/starling/coordinator/message"
@@ -24,17 +25,18 @@ var errDeposed = message.MarkNotRun(errors.New("another node has become the home
 type Sequencer struct {
 	*write.Writer
 
-	runner       Runner         // runs scripts and commands; nil if this node runs none
-	leaseManager *lease.Manager // locks keys for scripts in buckets that are not linearizable
-	homes        homeState
-	ids          idSource
+	runner procedure.Runner // runs scripts and commands; nil if this node runs none
+	leases *lease.Executor  // runs scripts in buckets that are not linearizable
+	homes  homeState
+	ids    idSource
 }
 
 // NewSequencer returns a sequencer that reaches replicas through pool. If runner is nil, it refuses scripts.
-func NewSequencer(pool *fanout.Pool, runner Runner) *Sequencer {
+func NewSequencer(pool *fanout.Pool, runner procedure.Runner) *Sequencer {
 	process := pool.Random()
-	sq := &Sequencer{runner: runner, leaseManager: lease.NewManager(pool, process), ids: idSource{process: process}}
+	sq := &Sequencer{runner: runner, ids: idSource{process: process}}
 	sq.Writer = write.NewWriter(read.NewReader(pool, sq.readAtHome))
+	sq.leases = lease.NewExecutor(pool, process, sq.Reader, sq.Writer, sq.shortenReply)
 	return sq
 }
 

@@ -5,6 +5,9 @@
 // lease from a quorum may run its procedures. Any two quorums share a replica, so the next holder finds the
 // changes of the previous one, provided that those were stored in time.
 //
+// An [Executor] acquires the lease, runs the procedure, and stores its changes with a receipt, by which a retry finds
+// the reply.
+//
 // Invariants:
 //
 //   - A holder counts the lease time from before its request, and stops relying on the lease well before the

@@ -1,0 +1,219 @@
+package procedure
+
+import (
+	"context"
+	"encoding/binary"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/internal/list"
+	"github.com/starling-kv/starling/coordinator/internal/read"
+	"github.com/starling-kv/starling/coordinator/internal/write"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/kv"
+)
+
+// Txn is the transaction in which a batch of procedures (scripts or commands) runs. It gives them exclusive
+// access to a key: in a linearizable bucket by running at the key's leader, and otherwise by a lease.
+type Txn struct {
+	message.Options
+	Key kv.Key
+	// Acked is how many replicas had stored the changes when [Txn.Mutate] returned.
+	Acked int
+	// Replies holds the reply of each script or command in the batch. Set it before [Txn.Mutate], which
+	// stores the replies so that a retry gets the same reply. An element may be nil only if its script
+	// changed nothing and is not a retry (see [Txn.IsRetry]).
+	Replies [][]byte
+	// Effects holds each script's side effect outside the store, in the order of Replies, or nil for a script
+	// without one. Effects are carried out only if [Txn.AtHome] is true.
+	Effects []Effect
+
+	Clock  *kv.Clock     // the node's hybrid clock
+	Random func() uint64 // the node's source of randomness
+
+	backend Backend
+	reader  Reader
+	pool    *fanout.Pool
+}
+
+// NewTxn returns a transaction on key. It returns a value, so that a backend and its transaction can share one allocation.
+func NewTxn(key kv.Key, o message.Options, backend Backend, reader Reader, pool *fanout.Pool) Txn {
+	return Txn{Options: o, Key: key, Clock: pool.Clock, Random: pool.Random, backend: backend, reader: reader, pool: pool}
+}
+
+// Effect starts a script's side effect outside the store, such as publishing messages. The key's leader calls
+// it after the script's outcome is final and before the key's next script runs, so it must not block. Slow
+// work belongs in the returned function, finish. The leader calls finish once, after it unlocks the key and
+// before it replies to the client.
+type Effect func() (finish func(context.Context))
+
+// KeyState is the state of a key when a procedure (a script or command) begins.
+type KeyState struct {
+	Own   kv.Record
+	Kinds []kv.ItemKind // kinds of collections in which the key has items
+	// Items holds prefetched collection items. When a conflict reruns a script, these are the items it used
+	// before.
+	Items  map[message.Item]kv.Record
+	TTL    time.Duration // the bucket's default TTL; 0 if it has none
+	AtHome bool          // the script runs at the key's home (leader replica), so no other request writes the key
+	// Now is the time at which a procedure at the key's home takes effect. It is 0 under a lease.
+	Now kv.HLC
+	// MayCut says that all data of the key is older than Now, so that [message.VerbCut] removes it.
+	MayCut bool
+	// Siblings is the number of the key's visible values if its bucket keeps concurrent ones, and otherwise 0.
+	Siblings int
+}
+
+// AtHome reports whether the transaction runs at its key's home (the leader replica in a linearizable
+// bucket). Otherwise it holds a lease on the key.
+func (t *Txn) AtHome() bool { return t.backend.AtHome() }
+
+// IsRetry reports whether the i-th script of the batch is a retry, whose earlier attempt may still arrive.
+// The script's reply must then be stored even if it changes nothing. Otherwise the delayed attempt would run
+// the script a second time, on different data.
+func (t *Txn) IsRetry(i int) bool { return t.backend.IsRetry(i) }
+
+// At returns a transaction for another key in the same group as t.Key, so that both keys change atomically.
+// Its reads may use a local copy that is not yet known to be current. Such a copy is checked against a quorum
+// before anything is stored or returned.
+func (t *Txn) At(key kv.Key) (*Txn, error) {
+	if key == t.Key {
+		return t, nil
+	}
+	return t.backend.At(key)
+}
+
+// Open reads the key and returns its state. Large values are loaded too, so the caller need not fetch them.
+// The same holds for all records that a [Txn] returns.
+func (t *Txn) Open(ctx context.Context) (o KeyState, err error) {
+	ctx, cancel := t.backend.RenewDeadline(ctx)
+	defer cancel()
+	b, err := t.pool.BucketOf(t.Key)
+	if err != nil {
+		return o, err
+	}
+	o, counts, err := t.backend.ReadState(ctx, b.Policy())
+	if err != nil {
+		return o, err
+	}
+	o.TTL, o.AtHome = b.TTL, t.AtHome()
+	o.Kinds, err = t.reader.ListKinds(ctx, read.Query{Options: t.Options, Key: t.Key}, counts)
+	return o, err
+}
+
+// Query is [read.Reader.Query] for the transaction's key.
+func (t *Txn) Query(ctx context.Context, q read.Query) (read.QueryResult, error) {
+	ctx, cancel := t.backend.RenewDeadline(ctx)
+	defer cancel()
+	q.Options, q.Key = t.Options, t.Key
+	return t.reader.Query(ctx, q)
+}
+
+// Items returns the records of the given collection items, such as hash fields, of the transaction's key.
+func (t *Txn) Items(ctx context.Context, items []message.Item) ([]kv.Record, error) {
+	if records, ok := t.backend.ReadLocalItems(items); ok {
+		return records, nil
+	}
+	got, err := t.Query(ctx, read.Query{Items: items, WithRecords: true})
+	return recordsOf(got.Items), err
+}
+
+func recordsOf(all []read.Entry) []kv.Record {
+	records := make([]kv.Record, len(all))
+	for i := range all {
+		records[i] = *all[i].Record
+	}
+	return records
+}
+
+// Range returns the first page of a range of items.
+func (t *Txn) Range(ctx context.Context, r message.Range) (p message.Page, err error) {
+	got, err := t.Query(ctx, read.Query{Ranges: []message.Range{r}, WithRecords: true})
+	if err != nil {
+		return p, err
+	}
+	page := got.Pages[0]
+	if r.Limit == message.MaxRange && page.Next != "" && r.From != "" {
+		t.backend.NoteLongScan()
+	}
+	for i := range page.Items {
+		p.Names = append(p.Names, page.Items[i].Name)
+	}
+	p.Records, p.More = recordsOf(page.Items), page.Next != ""
+	return p, nil
+}
+
+// ByScore is [read.Reader.ByScore] for the key.
+func (t *Txn) ByScore(ctx context.Context, q kv.Scores) (found []read.ScoredMember, more bool, err error) {
+	if q.Limit == message.MaxRange && q.After != nil {
+		t.backend.NoteLongScan()
+	}
+	ctx, cancel := t.backend.RenewDeadline(ctx)
+	defer cancel()
+	return t.reader.ByScore(ctx, read.ScoreQuery{Options: t.Options, Scores: q, Key: t.Key})
+}
+
+// CountScores is [read.Reader.CountScores] for the key.
+func (t *Txn) CountScores(ctx context.Context, q kv.Scores) (uint64, error) {
+	return t.reader.CountScores(ctx, read.ScoreQuery{Options: t.Options, Scores: q, Key: t.Key})
+}
+
+// Count is [read.Reader.Count] for the key.
+func (t *Txn) Count(ctx context.Context, kind kv.ItemKind) (uint64, error) {
+	ctx, cancel := t.backend.RenewDeadline(ctx)
+	defer cancel()
+	return t.reader.Count(ctx, t.Options, t.Key, kind)
+}
+
+// State returns a hash of the key's value and collections, which differs after every change. It may also
+// change without a write, for example after a failover. The transaction must run at the key's leader.
+func (t *Txn) State(ctx context.Context) (uint64, error) {
+	got, err := t.Query(ctx, read.Query{NoValues: true, Counts: message.ItemKinds, WithRecords: true})
+	if err != nil {
+		return 0, err
+	}
+	own := got.Own.Record.WithoutAttachments()
+	own.Home = nil // Home holds the leader's version number, which can change while the data stays the same
+	b := kv.AppendRecord(binary.BigEndian.AppendUint64(nil, uint64(got.Cutoff)), own)
+	for _, s := range got.Sums {
+		if !s.Known {
+			return 0, &kv.Error{
+				Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
+				Message: "the home of the key is still counting its items: try again",
+			}
+		}
+		b = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, s.Records), s.Sum)
+	}
+	return xxhash.Sum64(b), nil
+}
+
+// List returns a page of the keys of a bucket in which all keys have the same home (leader replica) and can
+// change together. The transaction must run at that home, so no key changes meanwhile. Only the fields
+// Prefix, After and Limit of l are used.
+func (t *Txn) List(ctx context.Context, l list.List) (list.Result, error) {
+	return t.backend.List(ctx, l)
+}
+
+// Mutate changes the key atomically. If the key no longer matches readSet, the data that the script has read,
+// the error matches [message.ErrChanged]. Mutate may be called only once.
+func (t *Txn) Mutate(ctx context.Context, ops []message.Op, readSet message.ReadSet) error {
+	ctx, cancel := t.backend.RenewDeadline(ctx)
+	defer cancel()
+	return t.backend.Mutate(ctx, ops, readSet)
+}
+
+// MutateAll changes several keys atomically. They must belong to the same key group: see [kv.Key.Group]. It
+// may be called only once.
+func (t *Txn) MutateAll(ctx context.Context, changes []write.Change) error {
+	ctx, cancel := t.backend.RenewDeadline(ctx)
+	defer cancel()
+	return t.backend.MutateAll(ctx, changes)
+}
+
+// Confirm checks that the reads of a read-only script were all valid at one moment. Otherwise the error
+// matches [message.ErrChanged].
+func (t *Txn) Confirm(ctx context.Context, readSet message.ReadSet) error {
+	return t.backend.Confirm(ctx, readSet)
+}
