@@ -37,7 +37,7 @@ type Request struct {
 // node commit them together. A request that fails, is late or needs a second round trip continues in its own
 // goroutine.
 type batch struct {
-	*Coordinator
+	co *Coordinator
 
 	ctx       context.Context //nolint:containedctx // shared by all requests of the batch
 	fetches   []*nodeFetch    // one for each node that the queries read from
@@ -49,11 +49,11 @@ type batch struct {
 func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 	var timeout time.Duration
 	for _, r := range all {
-		timeout = max(timeout, cmp.Or(r.Query.Timeout, r.Mutation.Timeout, c.Defaults.Timeout))
+		timeout = max(timeout, cmp.Or(r.Query.Timeout, r.Mutation.Timeout, c.pool.Defaults.Timeout))
 	}
-	ctx, cancel := c.WithTimeout(ctx, min(timeout, MaxTimeout))
+	ctx, cancel := c.pool.WithTimeout(ctx, min(timeout, MaxTimeout))
 	defer cancel()
-	b := &batch{Coordinator: c, ctx: ctx}
+	b := &batch{co: c, ctx: ctx}
 	for _, r := range all {
 		if r.IsMutation && !b.beginMutation(r) || !r.IsMutation && !b.addQuery(r, len(all)) { //nolint:contextcheck // probes outlive the request
 			b.runUnbatched(r)
@@ -73,11 +73,11 @@ func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 
 // runUnbatched runs a request outside the batch: it calls Query or Mutate in a new goroutine.
 func (b *batch) runUnbatched(r *Request) {
-	b.SpawnOrRun(&b.unbatched, func() {
+	b.co.pool.SpawnOrRun(&b.unbatched, func() {
 		if r.IsMutation {
-			r.MutationResult, r.Err = b.Mutate(b.ctx, r.Mutation)
+			r.MutationResult, r.Err = b.co.Mutate(b.ctx, r.Mutation)
 		} else {
-			r.QueryResult, r.Err = b.Query(b.ctx, r.Query)
+			r.QueryResult, r.Err = b.co.Query(b.ctx, r.Query)
 		}
 	})
 }
@@ -85,26 +85,26 @@ func (b *batch) runUnbatched(r *Request) {
 // beginMutation sends a mutation to the replica that orders its key's writes, and does not wait for the
 // reply. It returns false if the mutation must run unbatched.
 func (b *batch) beginMutation(r *Request) bool {
-	if r.Mutation.Validate() != nil || b.CheckItemSupport(b.ctx) != nil {
+	if r.Mutation.Validate() != nil || b.co.pool.CheckItemSupport(b.ctx) != nil {
 		return false
 	}
-	p, entry, err := b.Admit(r.Mutation.ToPut())
-	if err != nil || !entry.HasHomes || p.CheckHome(&entry, b.Defaults.N) != nil {
+	p, entry, err := b.co.writer.Admit(r.Mutation.ToPut())
+	if err != nil || !entry.HasHomes || p.CheckHome(&entry, b.co.pool.Defaults.N) != nil {
 		return false
 	}
-	pl, err := quorum.NewPlan(b.Cluster.View(), p.Key, p.N)
+	pl, err := quorum.NewPlan(b.co.pool.Cluster.View(), p.Key, p.N)
 	if err != nil {
 		return false
 	}
-	r.write = b.BeginWrite(b.ctx, pl, p, entry.Factors)
+	r.write = b.co.sequencer.BeginWrite(b.ctx, pl, p, entry.Factors)
 	return true
 }
 
 // finishMutations collects the results of the batched mutations. A mutation that is late or needs more work
 // finishes in its own goroutine.
 func (b *batch) finishMutations(all []*Request) {
-	timer, late := b.AcquireTimer(fanout.HomeDelay(b.ctx)), false
-	defer b.ReleaseTimer(timer)
+	timer, late := b.co.pool.AcquireTimer(fanout.HomeDelay(b.ctx)), false
+	defer b.co.pool.ReleaseTimer(timer)
 	for _, r := range all {
 		if r.write == nil {
 			continue
@@ -112,14 +112,14 @@ func (b *batch) finishMutations(all []*Request) {
 		if done, ok := r.write.Peek(timer.C, &late); ok && !mayEmptyKey(r.Mutation, toMutationResult(done)) {
 			b.completeMutation(r)
 		} else {
-			b.SpawnOrRun(&b.unbatched, func() { b.completeMutation(r) })
+			b.co.pool.SpawnOrRun(&b.unbatched, func() { b.completeMutation(r) })
 		}
 	}
 }
 
 func (b *batch) completeMutation(r *Request) {
 	done, err := r.write.Finish(b.ctx)
-	r.MutationResult, r.Err = b.finishMutation(b.ctx, r.Mutation, toMutationResult(done), err)
+	r.MutationResult, r.Err = b.co.finishMutation(b.ctx, r.Mutation, toMutationResult(done), err)
 }
 
 // nodeFetch is one message that reads many keys of a batch from one node. With a separate message for each
@@ -146,29 +146,29 @@ func (f *nodeFetch) extraLatency() time.Duration {
 // must run unbatched. size is the number of requests in the batch.
 func (b *batch) addQuery(r *Request, size int) bool {
 	q := r.Query
-	factors, err := b.PrepareQuery(b.ctx, &q)
+	factors, err := b.co.reader.PrepareQuery(b.ctx, &q)
 	if err != nil || len(q.Ranges) > 0 || q.R.ByZone() {
 		return false
 	}
-	p, err := quorum.NewPlan(b.Cluster.View(), q.Key, q.N)
+	p, err := quorum.NewPlan(b.co.pool.Cluster.View(), q.Key, q.N)
 	if err != nil || p.CheckCount("r", q.R) != nil {
 		return false
 	}
 	p = p.WithFactors(factors)
-	here := b.Locality(p.View)
-	owners, need := b.ReadOrder(p, here), p.RepliesNeeded(q.R)
+	here := b.co.pool.Locality(p.View)
+	owners, need := b.co.pool.ReadOrder(p, here), p.RepliesNeeded(q.R)
 	if len(p.Groups) > 1 || len(owners) < need {
 		return false
 	}
 	if len(b.fetches) == 0 {
-		if suspect := b.Latencies.NoteSkipped(owners[need:], owners[:need], here.Class); suspect != 0 {
-			b.Probe(p, q.Key, suspect)
+		if suspect := b.co.pool.Latencies.NoteSkipped(owners[need:], owners[:need], here.Class); suspect != 0 {
+			b.co.reader.Probe(p, q.Key, suspect)
 		}
 	}
 	r.Query.Atomic = q.Atomic
 	r.Query.Counts, r.plan, r.need, r.replies = q.Counts, p, need, r.replyBuffer[:0]
 	query := q.BuildItemQuery()
-	query.Clock = b.Clock.Now()
+	query.Clock = b.co.pool.Clock.Now()
 	for _, id := range owners[:need] {
 		at := slices.IndexFunc(b.fetches, func(f *nodeFetch) bool { return f.to == id })
 		if at < 0 {
@@ -184,9 +184,9 @@ func (b *batch) addQuery(r *Request, size int) bool {
 
 // fetchAll sends the fetches, and collects their replies until one is overdue.
 func (b *batch) fetchAll() {
-	calls, hedgeDelay := fanout.NewCalls[*nodeFetch, message.FetchReplies](b.Pool, len(b.fetches)), fanout.HedgeFloor
-	if at := slices.IndexFunc(b.fetches, func(f *nodeFetch) bool { return f.to == b.Self }); at >= 0 {
-		b.Replicas.FetchAll(b.ctx, b.Self, b.fetches[at].requests, calls.Expect(b.fetches[at]))
+	calls, hedgeDelay := fanout.NewCalls[*nodeFetch, message.FetchReplies](b.co.pool, len(b.fetches)), fanout.HedgeFloor
+	if at := slices.IndexFunc(b.fetches, func(f *nodeFetch) bool { return f.to == b.co.pool.Self }); at >= 0 {
+		b.co.pool.Replicas.FetchAll(b.ctx, b.co.pool.Self, b.fetches[at].requests, calls.Expect(b.fetches[at]))
 		// Handle the local reply first if it is ready. The remote requests can then carry digests of the
 		// local records, and a replica with an identical record need not send it.
 		if len(calls.Results) > 0 {
@@ -196,7 +196,7 @@ func (b *batch) fetchAll() {
 	}
 	begun := time.Now()
 	for _, f := range b.fetches {
-		if b.HedgeBudget.Earn(len(f.queries)); f.to == b.Self {
+		if b.co.pool.HedgeBudget.Earn(len(f.queries)); f.to == b.co.pool.Self {
 			continue
 		}
 		for i, r := range f.queries {
@@ -204,8 +204,8 @@ func (b *batch) fetchAll() {
 				f.requests[i].KnownDigest = f.requests[i].DigestToOffer(&r.replies[0].FetchReply)
 			}
 		}
-		hedgeDelay = max(hedgeDelay, b.Latencies.HedgeDelay(f.to)+f.extraLatency())
-		b.Replicas.FetchAll(b.ctx, f.to, f.requests, calls.Expect(f))
+		hedgeDelay = max(hedgeDelay, b.co.pool.Latencies.HedgeDelay(f.to)+f.extraLatency())
+		b.co.pool.Replicas.FetchAll(b.ctx, f.to, f.requests, calls.Expect(f))
 	}
 	b.awaitFetches(calls, begun, hedgeDelay)
 }
@@ -214,8 +214,8 @@ func (b *batch) fetchAll() {
 // it, and the affected queries are retried outside the batch, on all replicas. The wait is longer if the rate
 // limit on such extra (hedged) reads has been reached.
 func (b *batch) awaitFetches(calls *fanout.Calls[*nodeFetch, message.FetchReplies], begun time.Time, hedgeDelay time.Duration) {
-	timer := b.AcquireTimer(hedgeDelay)
-	defer b.ReleaseTimer(timer)
+	timer := b.co.pool.AcquireTimer(hedgeDelay)
+	defer b.co.pool.ReleaseTimer(timer)
 	for waited := false; calls.Open > 0; {
 		select {
 		case a := <-calls.Results:
@@ -233,7 +233,7 @@ func (b *batch) awaitFetches(calls *fanout.Calls[*nodeFetch, message.FetchReplie
 		if f.finished {
 			continue
 		}
-		b.Latencies.Observe(f.to, time.Since(begun)-f.extraLatency(), false)
+		b.co.pool.Latencies.Observe(f.to, time.Since(begun)-f.extraLatency(), false)
 		for _, r := range f.queries {
 			r.Query.Hedge = HedgeAll
 		}
@@ -247,10 +247,10 @@ func (b *batch) tryHedge() bool {
 			open += len(f.queries)
 		}
 	}
-	if !b.HedgeBudget.Spend(min(open, fanout.BudgetBurst)) {
+	if !b.co.pool.HedgeBudget.Spend(min(open, fanout.BudgetBurst)) {
 		return false
 	}
-	b.Counters.Hedges.Add(uint64(open))
+	b.co.pool.Counters.Hedges.Add(uint64(open))
 	return true
 }
 
@@ -259,7 +259,7 @@ func (b *batch) handleReplies(a fanout.Outcome[*nodeFetch, message.FetchReplies]
 	if f.finished = true; a.Err != nil || len(a.Value) != len(f.queries) {
 		return
 	}
-	b.Latencies.Observe(f.to, max(0, took-f.extraLatency()), true)
+	b.co.pool.Latencies.Observe(f.to, max(0, took-f.extraLatency()), true)
 	for i, r := range f.queries {
 		got := &a.Value[i]
 		if got.Same && len(r.replies) > 0 {
@@ -286,18 +286,19 @@ func (b *batch) completeQuery(r *Request) bool {
 			differ = differ || i > 0
 		}
 	}
-	if b.ObserveClocks(found.Replies); r.Query.Atomic && !found.IsSettled(r.Query.Key, b.Clock) {
+	if b.co.reader.ObserveClocks(found.Replies); r.Query.Atomic && !found.IsSettled(r.Query.Key, b.co.pool.Clock) {
 		return false
 	}
-	if r.QueryResult, r.Err = b.BuildQueryResult(b.ctx, r.plan, r.Query, found); r.Err == nil && r.Query.Kinds && !r.QueryResult.HasData() {
+	r.QueryResult, r.Err = b.co.reader.BuildQueryResult(b.ctx, r.plan, r.Query, found)
+	if r.Err == nil && r.Query.Kinds && !r.QueryResult.HasData() {
 		if slices.ContainsFunc(r.QueryResult.Counts, func(n read.KindCount) bool { return !n.Known && !n.NonEmpty }) {
 			return false
 		}
-		r.QueryResult.Kinds, r.Err = b.ListKinds(b.ctx, r.Query, r.QueryResult.Counts)
+		r.QueryResult.Kinds, r.Err = b.co.reader.ListKinds(b.ctx, r.Query, r.QueryResult.Counts)
 	}
 	r.Err = message.WithoutOutcome(r.Err)
 	if differ {
-		b.RequestRepairs(found, r.Query.Key)
+		b.co.reader.RequestRepairs(found, r.Query.Key)
 	}
 	return true
 }

@@ -125,7 +125,7 @@ func TestBatchProbesSlowNode(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		slow := w.nodes[1]
 		for range 10 {
-			w.nodes[0].Latencies.Observe(slow.id, time.Second, false)
+			w.nodes[0].pool.Latencies.Observe(slow.id, time.Second, false)
 		}
 		for range 2 * fanout.ProbeEvery {
 			queryEach(w.nodes[0], 4)

@@ -22,7 +22,7 @@ func (w *world) createBucket(changes ...bucket.Change) {
 		}
 	}
 	for _, n := range w.nodes {
-		n.Bucket = func(name string) (bucket.Entry, error) {
+		n.pool.Bucket = func(name string) (bucket.Entry, error) {
 			e, _ := table.Get(name)
 			return e, nil
 		}

@@ -8,27 +8,37 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/internal/home"
 	"github.com/starling-kv/starling/coordinator/internal/list"
+	"github.com/starling-kv/starling/coordinator/internal/read"
+	"github.com/starling-kv/starling/coordinator/internal/write"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
 
 // Coordinator executes the requests of clients on the replicas of their keys. It is safe for concurrent use.
 type Coordinator struct {
-	*home.Sequencer
-
-	lister list.Lister
+	pool      *fanout.Pool
+	reader    *read.Reader
+	lister    *list.Lister
+	writer    *write.Writer
+	sequencer *home.Sequencer
 }
 
 // New returns a coordinator, which the caller must close. runner runs procedures; if it is nil, they are
 // refused.
 func New(cfg Config, runner Runner) *Coordinator {
-	s := home.NewSequencer(fanout.NewPool(cfg), runner)
-	return &Coordinator{Sequencer: s, lister: list.Lister{Reader: s.Reader}}
+	c := &Coordinator{pool: fanout.NewPool(cfg)}
+	c.reader = read.NewReader(c.pool, c.readAtHome)
+	c.lister = list.NewLister(c.pool, c.reader)
+	c.writer = write.NewWriter(c.pool, c.reader)
+	c.sequencer = home.NewSequencer(c.pool, c.reader, c.writer, runner)
+	return c
 }
 
-// List returns a page of the keys of a bucket: see [list.Lister.List]. The error is a [kv.Error].
-func (c *Coordinator) List(ctx context.Context, l List) (ListResult, error) {
-	return c.lister.List(ctx, l)
+// readAtHome is the only call from a lower part to a higher one. The reader makes it if a quorum cannot serve a read.
+func (c *Coordinator) readAtHome(ctx context.Context, pl quorum.Plan, key kv.Key, items *message.ItemQuery) (read.Result, error) {
+	return c.sequencer.ReadAtHome(ctx, pl, key, items)
 }
 
 // CheckEmpty returns an error that matches [bucket.ErrRefused] if a bucket has a visible key. Such a bucket must not be

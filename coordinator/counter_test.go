@@ -94,7 +94,7 @@ func TestSiblingOfCounterExpires(t *testing.T) {
 // counter's initial value.
 func TestCounterOfThePreviousRelease(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
-		by := kv.Author{N: 3, Stamp: kv.Instant(w.now().UnixMilli()), Session: 7, Mint: w.nodes[0].NewActor}
+		by := kv.Author{N: 3, Stamp: kv.Instant(w.now().UnixMilli()), Session: 7, Mint: w.nodes[0].pool.NewActor}
 		old, _, err := kv.Record{}.Add(kv.Number{Whole: 50}, by)
 		if err != nil {
 			t.Fatal(err)

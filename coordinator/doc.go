@@ -14,9 +14,8 @@
 //   - internal/home implements linearizable buckets, and runs Redis scripts and transactions. In such a
 //     bucket, one replica orders the writes of each key. It is the key's leader, which the code calls its home.
 //
-// A [Coordinator] embeds a [home.Sequencer], which embeds a [write.Writer], a [read.Reader] and a
-// [fanout.Pool] in turn. Get, Query, Count, Run and Close are methods of those. The types that callers need
-// have aliases here.
+// [New] connects these parts. They share one [fanout.Pool], and each declares an interface for the methods that it
+// needs from the others. The types that callers need have aliases here.
 //
 // Every error for a client is a [kv.Error]. The outcome not_applied guarantees that no replica has stored the
 // write or ever will.

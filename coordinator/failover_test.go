@@ -193,7 +193,7 @@ func TestHomeWithoutProgressIsReplaced(t *testing.T) {
 		w.hasHomes = true
 		owners := w.owners(cart)
 		w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
-			self := owners[slices.IndexFunc(owners, func(n *node) bool { return n.Clock == tx.Clock })].id
+			self := owners[slices.IndexFunc(owners, func(n *node) bool { return n.pool.Clock == tx.Clock })].id
 			if self == owners[0].id {
 				<-ctx.Done()
 			}
@@ -203,7 +203,7 @@ func TestHomeWithoutProgressIsReplaced(t *testing.T) {
 		for i := 0; neighbor == cart || w.owners(neighbor)[0] != owners[0]; i++ {
 			neighbor.Name = strconv.Itoa(i)
 		}
-		owners[0].Defaults.Timeout = 10 * time.Second
+		owners[0].pool.Defaults.Timeout = 10 * time.Second
 		var other sync.WaitGroup
 		defer other.Wait()
 		begun := time.Now()

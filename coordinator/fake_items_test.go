@@ -23,8 +23,8 @@ func (n *node) storeRecord(slot kv.Slot, r kv.Record, blobs []kv.Blob) {
 
 // queryItems executes an item query on the node's records. The caller must hold n.mu.
 func (n *node) queryItems(own kv.Slot, u *message.ItemQuery) *message.ItemResult {
-	n.Clock.Hear(u.Clock)
-	f := &message.ItemResult{Clock: n.Clock.Now()}
+	n.pool.Clock.Hear(u.Clock)
+	f := &message.ItemResult{Clock: n.pool.Clock.Now()}
 	at := func(item Item) kv.Record {
 		slot := own
 		slot.Key = item.Of(own.Key)
@@ -50,7 +50,7 @@ func (n *node) queryItems(own kv.Slot, u *message.ItemQuery) *message.ItemResult
 		slices.Sort(names)
 		if u.Recent {
 			names = slices.DeleteFunc(names, func(name string) bool {
-				return n.Clock.Time().Sub(at(Item{Kind: r.Kind, Name: name}).LatestStamp().Time()) > 10*time.Second
+				return n.pool.Clock.Time().Sub(at(Item{Kind: r.Kind, Name: name}).LatestStamp().Time()) > 10*time.Second
 			})
 		}
 		names = names[r.StartIndex(len(names)):]

@@ -255,7 +255,7 @@ func TestFailuresAreNotFast(t *testing.T) {
 			reader.mustGet(Get{Options: Options{R: One}})
 		}
 		order := []kv.NodeID{owners[0].id, owners[1].id, owners[2].id}
-		reader.Latencies.Sort(order, reader.Locality(reader.View()).Class)
+		reader.pool.Latencies.Sort(order, reader.pool.Locality(reader.View()).Class)
 		if order[2] != owners[1].id {
 			t.Errorf("the order of the next read is %v, the refusing node is %v", order, owners[1].id)
 		}

@@ -363,7 +363,7 @@ func TestLargeStepOutlastsTimeout(t *testing.T) {
 			w.hasHomes = true
 			owners, runs := w.owners(cart), 0
 			w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
-				_ = sleepCtx(context.WithoutCancel(ctx), owners[0].Defaults.Timeout+time.Millisecond) // simulate a node that is short of CPU
+				_ = sleepCtx(context.WithoutCancel(ctx), owners[0].pool.Defaults.Timeout+time.Millisecond) // simulate a node that is short of CPU
 				ops := make([]Op, items)
 				for i := range ops {
 					ops[i] = set(field(strconv.Itoa(i)+strings.Repeat("-", 500)), "v")
@@ -372,7 +372,7 @@ func TestLargeStepOutlastsTimeout(t *testing.T) {
 				tx.Replies = [][]byte{[]byte("done")}
 				return tx.Replies[0], tx.Mutate(ctx, ops, ReadSet{})
 			}
-			timeout := owners[0].Defaults.Timeout
+			timeout := owners[0].pool.Defaults.Timeout
 			for _, n := range owners {
 				n.setFault(nodeFault{slow: 50 * time.Millisecond})
 			}

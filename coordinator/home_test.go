@@ -394,7 +394,7 @@ func expireDuringProcedure(t *testing.T, want string, wantRuns int, more ...Op) 
 			return nil, tx.Mutate(ctx, append([]Op{op}, more...), ReadSet{Expiry: own.End()})
 		}
 		n := w.owners(cart)[0]
-		mustMutate(t, n, Op{Verb: VerbSet, Value: []byte("5"), Ends: n.Clock.EndAfter(200 * time.Millisecond)})
+		mustMutate(t, n, Op{Verb: VerbSet, Value: []byte("5"), Ends: n.pool.Clock.EndAfter(200 * time.Millisecond)})
 		if _, err := n.Coordinator.Run(context.Background(), Procedure{Key: cart}); err != nil {
 			t.Fatal(err)
 		}
@@ -636,11 +636,11 @@ func TestLargeReplyOfSilentSenderIsDropped(t *testing.T) {
 			return len(owners[0].record(cart).Home.Answers)
 		}
 		kept(owners[1], make([]byte, 1000))
-		w.sleep(w.nodes[0].Defaults.Timeout)
+		w.sleep(w.nodes[0].pool.Defaults.Timeout)
 		if n := kept(owners[2], []byte("small")); n != 2 {
 			t.Errorf("%d stored replies while the request may be retried, want 2", n)
 		}
-		w.sleep(2 * w.nodes[0].Defaults.Timeout)
+		w.sleep(2 * w.nodes[0].pool.Defaults.Timeout)
 		if n := kept(owners[2], []byte("small")); n != 1 {
 			t.Errorf("%d stored replies after the request has timed out, want 1", n)
 		}
@@ -700,8 +700,8 @@ func TestDeposedHomeGivesWayToEarlierOwner(t *testing.T) {
 				t.Fatalf("increment %d returns %d, %v", i+1, got, ok)
 			}
 		}
-		if terms := second.Stats().Homes; terms != 1 || sender.IsAvoided(first.id) {
-			t.Errorf("the second replica began %d terms; the sender still avoids the first: %v", terms, sender.IsAvoided(first.id))
+		if terms := second.Stats().Homes; terms != 1 || sender.pool.IsAvoided(first.id) {
+			t.Errorf("the second replica began %d terms; the sender still avoids the first: %v", terms, sender.pool.IsAvoided(first.id))
 		}
 	})
 }
@@ -747,7 +747,7 @@ func TestVeryLateAttemptIsNotDone(t *testing.T) {
 		ctx, owners := context.Background(), w.owners(cart)
 		sender, one := owners[4], []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true}}
 		var late message.ForwardRequest
-		sender.Replicas = forwardRecorder{Replicas: sender.Replicas, to: owners[0].id, first: &late}
+		sender.pool.Replicas = forwardRecorder{Replicas: sender.pool.Replicas, to: owners[0].id, first: &late}
 		owners[0].setFault(nodeFault{silent: true})
 		if _, err := sender.Mutate(ctx, Mutation{Key: cart, Precondition: PreconditionAny, Ops: one}); err != nil {
 			t.Fatal(err)
@@ -846,7 +846,7 @@ func TestFirstAttemptAfterForgottenRetry(t *testing.T) {
 			n := w.owners(cart)[0]
 			newID := func() kv.WriteID {
 				w.sleep(2 * time.Millisecond)
-				return kv.NewWriteID(w.now(), n.Random)
+				return kv.NewWriteID(w.now(), n.pool.Random)
 			}
 			send := func(id kv.WriteID, first bool) error {
 				write.WriteID, write.FirstAttempt = id, first
@@ -874,7 +874,7 @@ func TestFirstAttemptAfterRefusedPut(t *testing.T) {
 		w.hasHomes = true
 		n := w.owners(cart)[0]
 		mustMutate(t, n, set(Item{}, "taken"))
-		p := Put{Key: cart, Value: []byte("late"), Condition: Condition{IfAbsent: true}, WriteID: kv.NewWriteID(w.now(), n.Random)}
+		p := Put{Key: cart, Value: []byte("late"), Condition: Condition{IfAbsent: true}, WriteID: kv.NewWriteID(w.now(), n.pool.Random)}
 		for _, p.FirstAttempt = range []bool{false, true} {
 			if _, err := n.Coordinator.Put(w.t.Context(), p); err == nil {
 				t.Errorf("the put has succeeded; first attempt: %v", p.FirstAttempt)

@@ -138,7 +138,7 @@ func TestConcurrentAddSurvivesRemove(t *testing.T) {
 		w.nodes[2].setFault(nodeFault{})
 		slot := w.nodes[2].slot(item("milk").Of(cart), 0)
 		empty := kv.Sibling{Kind: kv.KindValue, N: 3, Stamp: 1, Checksum: kv.Checksum(nil)}
-		again, _ := seen.Put(empty, seen.Clock, 9, w.nodes[2].NewActor, w.now())
+		again, _ := seen.Put(empty, seen.Clock, 9, w.nodes[2].pool.NewActor, w.now())
 		w.nodes[2].mu.Lock()
 		w.nodes[2].slots[slot] = again
 		w.nodes[2].mu.Unlock()

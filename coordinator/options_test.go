@@ -36,11 +36,11 @@ func TestResolve(t *testing.T) {
 		}},
 		{"time", Options{Timeout: time.Minute}, Options{N: 5, R: One, W: All, Timeout: time.Minute}},
 	} {
-		got, err := c.ResolveOptions(key, tt.ask)
+		got, err := c.pool.ResolveOptions(key, tt.ask)
 		if err != nil || got != tt.want {
 			t.Errorf("%s: %+v, %v; want %+v", tt.name, got, err, tt.want)
 		}
-		if again, err := c.ResolveOptions(key, got); err != nil || again != got {
+		if again, err := c.pool.ResolveOptions(key, got); err != nil || again != got {
 			t.Errorf("%s: resolved twice: %+v, %v", tt.name, again, err)
 		}
 	}

@@ -485,7 +485,7 @@ func TestLeasesAreShared(t *testing.T) {
 		owners := w.owners(cart)
 		var busy sync.WaitGroup
 		stop := make(chan struct{})
-		managers := []*lease.Manager{lease.NewManager(owners[0].Pool, 1), lease.NewManager(owners[1].Pool, 2)}
+		managers := []*lease.Manager{lease.NewManager(owners[0].pool, 1), lease.NewManager(owners[1].pool, 2)}
 		useLease := func(m *lease.Manager) error {
 			ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 			defer cancel()

@@ -11,23 +11,23 @@ import (
 // whose outcome says whether the write may have been applied. The caller must not modify the data that p refers to,
 // even after Put has returned, because the remaining replicas may still be receiving it.
 func (c *Coordinator) Put(ctx context.Context, p Put) (PutResult, error) {
-	p, b, err := c.Admit(p)
+	p, b, err := c.writer.Admit(p)
 	if err != nil {
 		return PutResult{}, err
 	}
 	if b.HasHomes {
-		return c.PutAtHome(ctx, p, b)
+		return c.sequencer.PutAtHome(ctx, p, b)
 	}
-	ctx, cancel := c.WithTimeout(ctx, p.Timeout)
+	ctx, cancel := c.pool.WithTimeout(ctx, p.Timeout)
 	defer cancel()
-	done, err := c.Route(ctx, p, b.Factors)
+	done, err := c.writer.Route(ctx, p, b.Factors)
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.NotApplied {
 		// retry through the key's leader if the bucket became linearizable during the write
-		if b, unknown := c.BucketOf(p.Key); unknown == nil && b.HasHomes {
-			return c.PutAtHome(ctx, p, b)
+		if b, unknown := c.pool.BucketOf(p.Key); unknown == nil && b.HasHomes {
+			return c.sequencer.PutAtHome(ctx, p, b)
 		}
 	}
-	return done, c.CountFailure(err)
+	return done, c.pool.CountFailure(err)
 }
 
 // Mutate atomically changes a key's value or items on n replicas, and returns once w of them have stored the
@@ -44,7 +44,7 @@ func (c *Coordinator) applyMutation(ctx context.Context, e Mutation, internal ..
 	if err := e.Validate(); err != nil {
 		return MutationResult{}, err
 	}
-	if err := c.CheckItemSupport(ctx); err != nil {
+	if err := c.pool.CheckItemSupport(ctx); err != nil {
 		return MutationResult{}, err
 	}
 	e.Ops = append(e.Ops, internal...)

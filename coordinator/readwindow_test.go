@@ -103,15 +103,15 @@ func TestResultIsJudgedAtItsReadTime(t *testing.T) {
 		mutateKey(t, home, cart, set(Item{}, "v"))
 		mutateKey(t, home, cart, Op{Verb: VerbExpire, Ends: time.Now().Add(time.Second).UnixMilli()})
 		reply := read.Reply{FetchReply: message.FetchReply{
-			Record: home.record(cart), InSync: true, ItemResult: &message.ItemResult{Clock: home.Clock.Now()},
+			Record: home.record(cart), InSync: true, ItemResult: &message.ItemResult{Clock: home.pool.Clock.Now()},
 		}}
 		fromQuorum := read.Result{Merged: reply.Record, Replies: []read.Reply{reply, reply}}
-		if !fromQuorum.IsSettled(cart, home.Clock) {
+		if !fromQuorum.IsSettled(cart, home.pool.Clock) {
 			t.Fatal("equal replies are not settled")
 		}
 		w.sleep(2 * time.Second)
 		for _, found := range []read.Result{fromQuorum, {Merged: reply.Record, Replies: []read.Reply{reply}, FromHome: true}} {
-			if got, err := home.BuildQueryResult(t.Context(), found.Plan, Query{Key: cart}, found); err != nil || !got.Own.Exists {
+			if got, err := home.reader.BuildQueryResult(t.Context(), found.Plan, Query{Key: cart}, found); err != nil || !got.Own.Exists {
 				t.Errorf("FromHome=%v: the value is missing: %v", found.FromHome, err)
 			}
 		}

@@ -28,10 +28,10 @@ func (c *Coordinator) finishMutation(ctx context.Context, e Mutation, done Mutat
 // inherit it. e is the mutation that may have emptied the key.
 func (c *Coordinator) clearExpiry(ctx context.Context, e Mutation, expiry int64) error {
 	// A low r could miss the remaining items, or the removal itself. So read as many replicas as a mutation does.
-	if o, err := c.ResolveOptions(e.Key, e.Options); err == nil && !o.R.Overlaps(o.W, o.N) {
+	if o, err := c.pool.ResolveOptions(e.Key, e.Options); err == nil && !o.R.Overlaps(o.W, o.N) {
 		e.R = Put{Options: o}.PreReadCount()
 	}
-	kinds, err := c.KindsOf(ctx, e.Options, e.Key)
+	kinds, err := c.reader.KindsOf(ctx, e.Options, e.Key)
 	if err == nil && len(kinds) == 0 {
 		_, err = c.applyMutation(ctx, Mutation{Options: e.Options, Key: e.Key, Ops: []Op{{Verb: VerbSettle, Ends: expiry}}})
 	}
@@ -47,15 +47,15 @@ func (c *Coordinator) Expire(ctx context.Context, e Mutation, ttl time.Duration)
 	if ttl != 0 && (ttl < MinTTL || ttl > MaxTTL) {
 		return 0, message.BadRequest("the TTL must be between %v and 10 years, not %v", MinTTL, ttl)
 	}
-	if b, err := c.BucketOf(e.Key); err == nil && b.HasHomes {
+	if b, err := c.pool.BucketOf(e.Key); err == nil && b.HasHomes {
 		e.Precondition = PreconditionExists // the home checks this in the step that sets the expiry
-	} else if kinds, err := c.KindsOf(ctx, e.Options, e.Key); err != nil {
+	} else if kinds, err := c.reader.KindsOf(ctx, e.Options, e.Key); err != nil {
 		return 0, message.WithOutcome(err, kv.NotApplied)
 	} else if len(kinds) == 0 {
 		return 0, &kv.Error{Code: kv.CodeNotFound, Outcome: kv.NotApplied, Message: "the key does not exist, so it cannot expire"}
 	}
 	if ttl != 0 {
-		expiry = c.Clock.EndAfter(ttl)
+		expiry = c.pool.Clock.EndAfter(ttl)
 	}
 	e.Ops = []Op{{Verb: VerbExpire, Ends: expiry}}
 	_, err = c.applyMutation(ctx, e)
@@ -70,17 +70,17 @@ func (c *Coordinator) Clear(ctx context.Context, e Mutation, kinds ...kv.ItemKin
 	// One read finds which collections exist, which saves a read for each absent one. A retry reads them all, because
 	// an earlier attempt may have emptied a collection on too few replicas.
 	if len(kinds) > 2 && !isRetry {
-		present, err := c.KindsOf(ctx, e.Options, e.Key)
+		present, err := c.reader.KindsOf(ctx, e.Options, e.Key)
 		if err != nil {
 			return 0, message.WithOutcome(err, kv.NotApplied)
 		}
 		kinds = slices.DeleteFunc(slices.Clone(kinds), func(k kv.ItemKind) bool { return k != 0 && !slices.Contains(present, k) })
 	}
-	b, err := c.BucketOf(e.Key)
+	b, err := c.pool.BucketOf(e.Key)
 	if err != nil {
 		return 0, message.WithOutcome(err, kv.NotApplied)
 	}
-	s := &clearer{Coordinator: c, mutation: e, isLeaderless: !b.HasHomes}
+	s := &clearer{co: c, mutation: e, isLeaderless: !b.HasHomes}
 	for _, kind := range kinds {
 		if kind == 0 {
 			err = s.applyRemovals(ctx, []Op{{Verb: VerbRemove}})
@@ -102,7 +102,7 @@ func (c *Coordinator) Clear(ctx context.Context, e Mutation, kinds ...kv.ItemKin
 
 // clearer holds the state of one call of [Coordinator.Clear].
 type clearer struct {
-	*Coordinator
+	co *Coordinator
 
 	mutation     Mutation
 	isLeaderless bool
@@ -130,7 +130,7 @@ func (s *clearer) recordCompletion(ctx context.Context) error {
 		return nil
 	}
 	m.Ops, m.First = s.receiptOps(), false // a first attempt that changes nothing would not be stored
-	_, err := s.Put(ctx, m.ToPut())
+	_, err := s.co.Put(ctx, m.ToPut())
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodeWriteIDExpired && s.mutation.First {
 		return nil // the key refuses every retry with this id, so there is nothing to record
 	}
@@ -141,7 +141,7 @@ func (s *clearer) recordCompletion(ctx context.Context) error {
 // added meanwhile may or may not be removed.
 func (s *clearer) removeItems(ctx context.Context, kind kv.ItemKind) error {
 	for from := ""; ; {
-		got, err := s.Query(ctx, Query{
+		got, err := s.co.Query(ctx, Query{
 			Options: s.mutation.Options, Key: s.mutation.Key, NoValues: true, PartlyRemoved: s.isLeaderless,
 			Ranges: []Range{{Kind: kind, From: from, Limit: MaxRange}},
 		})
@@ -169,9 +169,9 @@ func (s *clearer) applyRemovals(ctx context.Context, ops []Op) error {
 	// A key's leader skips a whole mutation if it has seen the id before, but the attempts at a request may divide the
 	// items into different batches. Each batch therefore gets a new id.
 	if !s.isLeaderless && ops[0].Item.Kind != 0 && !m.WriteID.IsZero() {
-		m.WriteID = kv.NewWriteID(s.Now(), s.Random)
+		m.WriteID = kv.NewWriteID(s.co.pool.Now(), s.co.pool.Random)
 	}
-	done, err := s.Coordinator.applyMutation(ctx, m, s.receiptOps()...)
+	done, err := s.co.applyMutation(ctx, m, s.receiptOps()...)
 	if err != nil {
 		return err
 	}

@@ -144,7 +144,7 @@ func TestRetriedClearAtHome(t *testing.T) {
 			if m.First {
 				_, err = n.Clear(ctx, m, kv.ItemSet)
 			} else {
-				err = (&clearer{Coordinator: n.Coordinator, mutation: m}).applyRemovals(ctx, []Op{remove(item(tt.interrupted))})
+				err = (&clearer{co: n.Coordinator, mutation: m}).applyRemovals(ctx, []Op{remove(item(tt.interrupted))})
 			}
 			mustMutate(t, n, set(item("egg"), ""), set(item("tea"), ""))
 			m.First = false

@@ -11,16 +11,16 @@ type Sampler struct{ *Coordinator }
 
 // Get calls [Coordinator.Get], and samples the read if a sample is due.
 func (c Sampler) Get(ctx context.Context, g Get) (GetResult, error) {
-	if !g.Exact && c.Sampling.Reads.ShouldSample() {
-		c.SampleRead(g.Key, g.Options, nil) //nolint:contextcheck // the sample outlives the request
+	if !g.Exact && c.pool.Sampling.Reads.ShouldSample() {
+		c.reader.SampleRead(g.Key, g.Options, nil) //nolint:contextcheck // the sample outlives the request
 	}
 	return c.Coordinator.Get(ctx, g)
 }
 
 // Query calls [Coordinator.Query], and samples the read if a sample is due.
 func (c Sampler) Query(ctx context.Context, l Query) (QueryResult, error) {
-	if c.Sampling.Reads.ShouldSample() {
-		c.SampleQuery(ctx, l)
+	if c.pool.Sampling.Reads.ShouldSample() {
+		c.reader.SampleQuery(ctx, l)
 	}
 	return c.Coordinator.Query(ctx, l)
 }
@@ -28,8 +28,8 @@ func (c Sampler) Query(ctx context.Context, l Query) (QueryResult, error) {
 // Batch calls [Coordinator.Batch], and samples each query for which a sample is due.
 func (c Sampler) Batch(ctx context.Context, all []*Request) {
 	for _, r := range all {
-		if !r.IsMutation && c.Sampling.Reads.ShouldSample() {
-			c.SampleQuery(ctx, r.Query)
+		if !r.IsMutation && c.pool.Sampling.Reads.ShouldSample() {
+			c.reader.SampleQuery(ctx, r.Query)
 		}
 	}
 	c.Coordinator.Batch(ctx, all)

@@ -92,7 +92,7 @@ func TestSurveyChangesNothing(t *testing.T) {
 			if got := w.estimate().Surveyed; got != uint64(10*i) {
 				t.Errorf("%d surveys", got)
 			}
-			if reports := o[0].takeReports(); len(reports) > 0 || o[0].Stats() != (Stats{}) || !o[0].HedgeBudget.Spend(fanout.BudgetBurst) {
+			if reports := o[0].takeReports(); len(reports) > 0 || o[0].Stats() != (Stats{}) || !o[0].pool.HedgeBudget.Spend(fanout.BudgetBurst) {
 				t.Errorf("repairs: %q, stats: %+v; or the hedge budget is not full", reports, o[0].Stats())
 			}
 			believed[i] = o[0].PeerLatencies()

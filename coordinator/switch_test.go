@@ -19,7 +19,7 @@ import (
 // turnHomesOn makes all buckets linearizable, as of now.
 func (w *world) turnHomesOn() {
 	synctest.Wait()
-	w.hasHomes, w.switched = true, w.nodes[0].Clock.Now()
+	w.hasHomes, w.switched = true, w.nodes[0].pool.Clock.Now()
 }
 
 // incrementTwice simulates retried increments that two replicas, 0 and 2, both apply. Each of the two keeps a
@@ -95,7 +95,7 @@ func TestFirstHomeWaitsForAllReceipts(t *testing.T) {
 			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.NotApplied || !strings.Contains(e.Message, owners[2].name()) {
 				t.Fatalf("%+v: got %v, %v; want an error that names the replica", fault, done.Ops, err)
 			}
-			if terms := owners[1].Counters.Homes.Load(); terms != 0 {
+			if terms := owners[1].pool.Counters.Homes.Load(); terms != 0 {
 				t.Errorf("%+v: the second replica began %d terms", fault, terms)
 			}
 			if _, err := owners[0].Mutate(context.Background(), other); err != nil {
@@ -325,7 +325,7 @@ func TestProcedureRetriedAcrossTurningHomesOn(t *testing.T) {
 			t.Fatal(err)
 		}
 		synctest.Wait()
-		w.hasHomes, w.switched = true, home.Clock.Now()
+		w.hasHomes, w.switched = true, home.pool.Clock.Now()
 		_, err := home.Coordinator.Run(context.Background(), procedure)
 		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown || runs != 1 {
 			t.Errorf("the retry returned %v, and the procedure ran %d times", err, runs)

@@ -50,7 +50,7 @@ func TestLocksWithWrongClocks(t *testing.T) {
 					continue // a node that is still starting refuses requests
 				}
 				err := w.callCoordinator(at, func(ctx context.Context, c *coordinator.Coordinator) error {
-					lock := coordinator.Op{Verb: coordinator.VerbSet, Value: []byte("ann"), Exclusive: true, Ends: c.Clock.EndAfter(ttl)}
+					lock := coordinator.Op{Verb: coordinator.VerbSet, Value: []byte("ann"), Exclusive: true, Ends: at.process.Clock().EndAfter(ttl)}
 					_, err := c.Mutate(ctx, coordinator.Mutation{Key: w.key(0), Ops: []coordinator.Op{lock}})
 					return err
 				})

@@ -213,7 +213,7 @@ func switchBugs() []plantedBug {
 			pkg: coordinator, test: "TestFirstHomeWaitsForAllReceipts",
 			file: "coordinator/internal/home/switch.go",
 			old:  "	if len(names) == 0 {",
-			new:  "	if len(names) == 0 || hr.Clock.Time().After(hr.switchEnd()) {",
+			new:  "	if len(names) == 0 || hr.sq.pool.Clock.Time().After(hr.switchEnd()) {",
 		},
 		{
 			name: "a replaced home's reply is forgotten", breaks: "not_applied means that nothing was applied",
@@ -410,7 +410,7 @@ func homeBugs() []plantedBug {
 			name: "a catch-up ends with its request", breaks: "a new home catches up with a collection of any size",
 			pkg: coordinator, test: "TestCatchUpOutlivesItsRequests",
 			file: "coordinator/internal/home/catchup.go",
-			old:  "own.copyKey(own.Lifetime, kinds,",
+			old:  "own.copyKey(own.sq.pool.Lifetime, kinds,",
 			new:  "own.copyKey(ctx, kinds,",
 		},
 		{

@@ -130,8 +130,8 @@ func requestBugs() []plantedBug {
 		{
 			name: "a batched read asks one replica", breaks: "each key of a batch is read from r replicas",
 			file: "coordinator/batch.go",
-			old:  "b.ReadOrder(p, here), p.RepliesNeeded(q.R)\n",
-			new:  "b.ReadOrder(p, here), 1\n",
+			old:  "b.co.pool.ReadOrder(p, here), p.RepliesNeeded(q.R)\n",
+			new:  "b.co.pool.ReadOrder(p, here), 1\n",
 		},
 		{
 			name: "refusals count as acknowledgements", breaks: "w replicas hold an acknowledged write",

@@ -6,8 +6,8 @@ func estimateBugs() []plantedBug {
 		{
 			name: "a survey asks only the replicas of the read", breaks: "a survey asks all replicas, and reports for each r",
 			file: "coordinator/internal/read/sampling.go",
-			old:  "rd.ReadOrder(p, rd.Locality(p.View))",
-			new:  "rd.ReadOrder(p, rd.Locality(p.View))[:s.R]",
+			old:  "rd.pool.ReadOrder(p, rd.pool.Locality(p.View))",
+			new:  "rd.pool.ReadOrder(p, rd.pool.Locality(p.View))[:s.R]",
 			pkg:  "./coordinator", test: "TestSurveyAsksAllOwners",
 		},
 		{
@@ -62,8 +62,8 @@ func estimateBugs() []plantedBug {
 		{
 			name: "a survey updates latency estimates", breaks: "a survey does not affect how reads are routed",
 			file: "coordinator/internal/read/sampling.go",
-			old:  "		rd.Spawn(func() {",
-			new:  "		for _, r := range replies {\n			rd.Latencies.Observe(r.From, r.took, r.Err == nil)\n		}\n		rd.Spawn(func() {",
+			old:  "		rd.pool.Spawn(func() {",
+			new:  "		for _, r := range replies {\n			rd.pool.Latencies.Observe(r.From, r.took, r.Err == nil)\n		}\n		rd.pool.Spawn(func() {",
 			pkg:  "./coordinator", test: "TestSurveyChangesNothing",
 		},
 		{

@@ -23,7 +23,7 @@ type Outcome[From, T any] struct {
 
 // Calls is a set of concurrent calls whose results arrive on one channel. One goroutine uses it.
 type Calls[From, T any] struct {
-	*Pool
+	pool *Pool
 
 	Results chan Outcome[From, T]
 	Open    int // number of results not yet received; the receiver decrements it
@@ -31,7 +31,7 @@ type Calls[From, T any] struct {
 
 // NewCalls returns an empty set whose channel can buffer the results of capacity calls.
 func NewCalls[From, T any](p *Pool, capacity int) *Calls[From, T] {
-	return &Calls[From, T]{Pool: p, Results: make(chan Outcome[From, T], capacity)}
+	return &Calls[From, T]{pool: p, Results: make(chan Outcome[From, T], capacity)}
 }
 
 // Expect registers an asynchronous call as outstanding, and returns the callback that delivers its result.
@@ -43,7 +43,7 @@ func (c *Calls[From, T]) Expect(from From) func(T, error) {
 // Go runs a blocking call in a new goroutine. After Close, the call fails without running.
 func (c *Calls[From, T]) Go(from From, call func() (T, error)) {
 	done := c.Expect(from)
-	if !c.Spawn(func() { done(call()) }) {
+	if !c.pool.Spawn(func() { done(call()) }) {
 		var none T
 		done(none, message.MarkNotRun(ErrClosed))
 	}

@@ -284,7 +284,7 @@ type nodeClasses struct {
 
 // Locality classifies other nodes by their distance from this one.
 type Locality struct {
-	*Pool
+	pool *Pool
 
 	classes *nodeClasses
 }
@@ -313,9 +313,9 @@ func (p *Pool) Locality(v ring.View) Locality {
 // another zone, still joining the cluster, and dead.
 func (l Locality) Class(id kv.NodeID) int {
 	switch {
-	case id == l.Self:
+	case id == l.pool.Self:
 		return classSelf
-	case !l.Cluster.Alive(id):
+	case !l.pool.Cluster.Alive(id):
 		return classDead
 	}
 	return cmp.Or(l.classes.class[id], classNear)

@@ -37,24 +37,24 @@ func (sq *Sequencer) TryServeForward(ctx context.Context, req message.ForwardReq
 	if req.Retry == nil || len(req.Put.Ops) != 1 || req.Put.Ops[0].Item.Kind != 0 || req.Put.Key != req.Put.Key.Log() {
 		return false
 	}
-	v := sq.Cluster.View()
+	v := sq.pool.Cluster.View()
 	pl, err := quorum.NewPlan(v, req.Put.Key, req.Put.N)
 	if err != nil || v.Digest() != req.Fence.Digest || !sq.isFirstOwner(pl) || pl.CheckCount("w", req.Put.W) != nil {
 		return false
 	}
-	b, err := sq.BucketOf(req.Put.Key)
-	if pl = pl.WithFactors(req.Factors); err != nil || !b.HasHomes || !sq.AllConnected(pl) {
+	b, err := sq.pool.BucketOf(req.Put.Key)
+	if pl = pl.WithFactors(req.Factors); err != nil || !b.HasHomes || !sq.writer.AllConnected(pl) {
 		return false
 	}
-	w := &asyncWrite{homeRequest: homeRequest{Sequencer: sq, pl: pl, key: req.Put.Key.Own()}, req: req, done: done, begun: time.Now()}
+	w := &asyncWrite{homeRequest: homeRequest{sq: sq, pl: pl, key: req.Put.Key.Own()}, req: req, done: done, begun: time.Now()}
 	if !w.tryLock() {
 		return false
 	}
-	sq.Clock.Hear(req.Clock)
-	w.ctx = deadline.Context{Parent: ctx, Also: sq.Lifetime, At: w.begun.Add(fanout.ReplyTimeout(ctx))}
+	sq.pool.Clock.Hear(req.Clock)
+	w.ctx = deadline.Context{Parent: ctx, Also: sq.pool.Lifetime, At: w.begun.Add(fanout.ReplyTimeout(ctx))}
 	in := requestAtHome(req, &w.homeRequest, &b)
-	sq.PrepareAsync(&w.ctx, pl, in, &w.write, w.onProgress)  //nolint:contextcheck // w.ctx is a child of ctx
-	w.timer = time.AfterFunc(fanout.HomeDelay(ctx), func() { //nolint:contextcheck // the callback uses w.ctx, a child of ctx
+	sq.writer.PrepareAsync(&w.ctx, pl, in, &w.write, w.onProgress) //nolint:contextcheck // w.ctx is a child of ctx
+	w.timer = time.AfterFunc(fanout.HomeDelay(ctx), func() {       //nolint:contextcheck // the callback uses w.ctx, a child of ctx
 		if w.claimed.CompareAndSwap(false, true) {
 			w.awaitInGoroutine()
 		}
@@ -68,17 +68,17 @@ func (sq *Sequencer) TryServeForward(ctx context.Context, req message.ForwardReq
 // isFirstOwner reports whether this node is the key's first replica, and so its leader unless it fails.
 func (sq *Sequencer) isFirstOwner(pl quorum.Plan) bool {
 	owners := pl.View.Owners(pl.Partition, pl.N)
-	return len(owners) > 0 && owners[0] == sq.Self && !pl.IsDown(sq.Self) && !sq.IsAvoided(sq.Self)
+	return len(owners) > 0 && owners[0] == sq.pool.Self && !pl.IsDown(sq.pool.Self) && !sq.pool.IsAvoided(sq.pool.Self)
 }
 
 // tryLock takes a shared lock on the key. It fails if this node is not the key's leader yet, or would have to
 // wait.
 func (w *asyncWrite) tryLock() (ok bool) {
-	if w.locks, ok = w.homes.tryLock(w.key); !ok {
+	if w.locks, ok = w.sq.homes.tryLock(w.key); !ok {
 		return false
 	}
-	if w.term = w.resumeTerm(w.pl.Partition); w.term == nil || !w.BeginWork() {
-		w.homes.unlock(w.locks)
+	if w.term = w.sq.resumeTerm(w.pl.Partition); w.term == nil || !w.sq.pool.BeginWork() {
+		w.sq.homes.unlock(w.locks)
 		return false
 	}
 	w.epoch, w.caughtUp = w.term.epoch, w.isCaughtUp(w.key)
@@ -97,7 +97,7 @@ func (w *asyncWrite) onProgress() {
 		w.sendReply(w.awaitOutcome(&w.ctx, rep))
 		return
 	}
-	w.Resume(w.awaitInGoroutine)
+	w.sq.pool.Resume(w.awaitInGoroutine)
 }
 
 // awaitInGoroutine is the slow path: it blocks until the mutation has finished, and then sends the reply.
@@ -115,12 +115,12 @@ func (w *asyncWrite) awaitInGoroutine() {
 
 // sendReply sends the reply. After a retryable error, it first reruns the mutation through ServeForward.
 func (w *asyncWrite) sendReply(done message.PutResult, err error) {
-	defer w.EndWork()
+	defer w.sq.pool.EndWork()
 	err = w.handleError(err)
-	w.homes.unlock(w.locks)
+	w.sq.homes.unlock(w.locks)
 	w.ctx.Cancel()
 	if errors.Is(err, write.ErrNeedsLock) || errors.Is(err, errDeposed) || errors.Is(err, errTakeOver) {
-		w.done(w.ServeForward(w.ctx.Parent, w.req))
+		w.done(w.sq.ServeForward(w.ctx.Parent, w.req))
 		return
 	}
 	w.done(done, message.FinishError(err, w.req.Put, w.pl.RepliesNeeded(w.req.Put.W)))

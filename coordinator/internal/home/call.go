@@ -20,7 +20,7 @@ import (
 // A silent replica may still have executed the request. To prevent a second execution, each replica stores
 // its reply with the changes, under the request's id, and the next replica first looks for that reply.
 type homeCall[T any] struct {
-	*Sequencer
+	sq *Sequencer
 
 	id      kv.WriteID // identifies the request across retries; may be zero in a leaderless bucket until the request leaves this node
 	delay   func(context.Context) time.Duration
@@ -89,11 +89,11 @@ func findFinalReply[T any](attempts []attemptState[T], homed bool) int {
 // sendFirst sends the first attempt.
 func (c *homeCall[T]) sendFirst(ctx context.Context, pl quorum.Plan) {
 	c.inDoubt = c.inDoubt || c.openAttempts() > 0 // when the request restarts, its unanswered earlier attempts may still take effect
-	if c.OnResume != nil {
-		c.arrival = c.homes.arrivals.Add(1)
+	if c.sq.pool.OnResume != nil {
+		c.arrival = c.sq.homes.arrivals.Add(1)
 	}
-	c.owners, c.attempts, c.lastErr, c.view = c.homeOrder(pl), nil, quorum.ErrTakenDown, pl.View.Digest()
-	c.calls, c.first = fanout.NewCalls[int, T](c.Pool, len(c.owners)), 0
+	c.owners, c.attempts, c.lastErr, c.view = c.sq.homeOrder(pl), nil, quorum.ErrTakenDown, pl.View.Digest()
+	c.calls, c.first = fanout.NewCalls[int, T](c.sq.pool, len(c.owners)), 0
 	c.tryNext(ctx, pl)
 }
 
@@ -106,8 +106,8 @@ func (c *homeCall[T]) run(ctx context.Context, pl quorum.Plan) (none T, err erro
 	} else {
 		c.sendFirst(ctx, pl)
 	}
-	timer := c.AcquireTimer(delay - waited)
-	defer c.ReleaseTimer(timer)
+	timer := c.sq.pool.AcquireTimer(delay - waited)
+	defer c.sq.pool.ReleaseTimer(timer)
 	defer c.stopWatching(false)
 	for c.isWaiting() || c.tryAnother(ctx, pl, timer, delay) || c.openAttempts() > 0 {
 		select {
@@ -138,8 +138,8 @@ func (c *homeCall[T]) run(ctx context.Context, pl quorum.Plan) (none T, err erro
 // noteResume calls a test hook when the request moves on to another replica. Simulation tests use the hook to
 // run simultaneous requests in a reproducible order.
 func (c *homeCall[T]) noteResume() {
-	if c.OnResume != nil {
-		c.OnResume(c.arrival)
+	if c.sq.pool.OnResume != nil {
+		c.sq.pool.OnResume(c.arrival)
 	}
 }
 
@@ -155,20 +155,20 @@ func (c *homeCall[T]) isWaiting() bool {
 func (c *homeCall[T]) handleDelay(ctx context.Context, pl quorum.Plan, timer *time.Timer, delay time.Duration) {
 	latest := &c.attempts[c.latest]
 	if c.homed {
-		if latest.state == attemptOpen && latest.owner != c.Self && c.monitor == nil {
-			c.monitor = c.Watch(ctx, latest.owner)
+		if latest.state == attemptOpen && latest.owner != c.sq.pool.Self && c.monitor == nil {
+			c.monitor = c.sq.pool.Watch(ctx, latest.owner)
 		}
 		return
 	}
 	if len(c.calls.Results) == 0 && !c.id.IsZero() {
-		c.Avoid(latest.owner)
+		c.sq.pool.Avoid(latest.owner)
 		c.tryNext(ctx, pl)
 	}
 	timer.Reset(delay)
 }
 
 func (c *homeCall[T]) stopWatching(served bool) {
-	c.Unwatch(c.monitor, served)
+	c.sq.pool.Unwatch(c.monitor, served)
 	c.monitor = nil
 }
 
@@ -207,7 +207,7 @@ const (
 
 // beginRound pauses and then starts again at the first replica. It returns false if the request must give up instead.
 func (c *homeCall[T]) beginRound(ctx context.Context, pl quorum.Plan) bool {
-	reachable := len(slices.DeleteFunc(pl.Owners(pl.N), c.IsUnreachable))
+	reachable := len(slices.DeleteFunc(pl.Owners(pl.N), c.sq.pool.IsUnreachable))
 	if c.rounds++; !c.homed || c.rounds >= maxRounds && !c.inDoubt || reachable < quorum.Quorum.Of(pl.N) {
 		return false
 	}
@@ -215,11 +215,11 @@ func (c *homeCall[T]) beginRound(ctx context.Context, pl quorum.Plan) bool {
 	// The retry needs the reply that was stored then, and a busy key soon discards that reply, because it
 	// keeps only its last [kv.MaxAnswers].
 	hurries := c.inDoubt && c.rounds < maxRounds && metRival(c.lastErr)
-	if !hurries && c.Sleep(ctx, roundPause<<min(c.rounds, maxRounds-1)) != nil {
+	if !hurries && c.sq.pool.Sleep(ctx, roundPause<<min(c.rounds, maxRounds-1)) != nil {
 		return false
 	}
 	c.noteResume()
-	c.owners = c.homeOrder(pl)
+	c.owners = c.sq.homeOrder(pl)
 	c.tryNext(ctx, pl)
 	return c.isWaiting()
 }
@@ -243,7 +243,7 @@ func (c *homeCall[T]) recordOutcome(pl quorum.Plan, a fanout.Outcome[int, T]) {
 	case message.ConsequenceOf(a.Err) == message.Harmless, message.IsRefusal(a.Err):
 		t.state, c.lastErr = attemptNotRun, pl.WithNodeName(t.owner, a.Err)
 		if isKV && kvErr.Code == kv.CodeOverloaded && !busy {
-			c.Avoid(t.owner)
+			c.sq.pool.Avoid(t.owner)
 		}
 	// Without an ID, or with an expired one, no replica could detect a duplicate. So return the error and do
 	// not retry.
@@ -285,8 +285,8 @@ func (c *homeCall[T]) yieldToRival(pl quorum.Plan, err error) {
 	}
 	c.endRound()
 	for _, id := range pl.Owners(pl.N) {
-		if id != c.Self || !c.IsDiskHung() {
-			c.StopAvoiding(id)
+		if id != c.sq.pool.Self || !c.sq.pool.IsDiskHung() {
+			c.sq.pool.StopAvoiding(id)
 		}
 	}
 }
@@ -322,12 +322,12 @@ func (c *homeCall[T]) tryNext(ctx context.Context, pl quorum.Plan) {
 		return
 	}
 	clientRetry := !c.id.IsZero() && !c.issued && !c.isFirst // the client may have sent the request to other nodes before
-	if (to != c.Self || c.homed) && c.id.IsZero() {
-		c.id, c.issued = c.ids.issueID(c.Now()), true
+	if (to != c.sq.pool.Self || c.homed) && c.id.IsZero() {
+		c.id, c.issued = c.sq.ids.issueID(c.sq.pool.Now()), true
 	}
 	retry := message.RetryInfo{
 		MayHaveRun: clientRetry || c.inDoubt || c.openAttempts() > 0,
-		NoRedirect: len(c.attempts) > c.first || c.AvoidsAnyOwner(pl), EndedBefore: c.ids.oldestOpen(),
+		NoRedirect: len(c.attempts) > c.first || c.sq.pool.AvoidsAnyOwner(pl), EndedBefore: c.sq.ids.oldestOpen(),
 	}
 	c.latest, c.attempts = len(c.attempts), append(c.attempts, attemptState[T]{owner: to, begun: time.Now()})
 	c.sendAttempt(ctx, pl, to, retry)
@@ -341,10 +341,10 @@ func (c *homeCall[T]) sendAttempt(ctx context.Context, pl quorum.Plan, to kv.Nod
 	waits := c.homed && c.openAttempts() == 0 && !c.started
 	id, do, done := c.id, c.send, c.calls.Expect(len(c.attempts)-1)
 	switch {
-	case to != c.Self || waits:
+	case to != c.sq.pool.Self || waits:
 		do(ctx, pl, to, id, retry, done)
 	case c.started && c.sendNow != nil && c.sendNow(ctx, pl, id, retry, done):
-	case !c.Spawn(func() { do(ctx, pl, to, id, retry, done) }):
+	case !c.sq.pool.Spawn(func() { do(ctx, pl, to, id, retry, done) }):
 		var none T
 		done(none, message.MarkNotRun(fanout.ErrClosed))
 	}
@@ -354,7 +354,7 @@ func (c *homeCall[T]) sendAttempt(ctx context.Context, pl quorum.Plan, to kv.Nod
 // ID.
 func (c *homeCall[T]) releaseID() {
 	if c.issued {
-		c.ids.endID(c.id)
+		c.sq.ids.endID(c.id)
 	}
 }
 
@@ -366,7 +366,7 @@ func (sq *Sequencer) chooseHome(pl quorum.Plan, retry *message.RetryInfo) kv.Nod
 		retry.NoRedirect = true
 		return first[0]
 	}
-	return sq.Self
+	return sq.pool.Self
 }
 
 // homeOrder returns the replicas in the order in which they are tried as the key's home (leader). It follows
@@ -375,7 +375,7 @@ func (sq *Sequencer) chooseHome(pl quorum.Plan, retry *message.RetryInfo) kv.Nod
 func (sq *Sequencer) homeOrder(pl quorum.Plan) []kv.NodeID {
 	owners := slices.DeleteFunc(pl.Owners(pl.N), pl.IsDown)
 	last := func(id kv.NodeID) int {
-		if sq.IsDownOrAvoided(id) {
+		if sq.pool.IsDownOrAvoided(id) {
 			return 1
 		}
 		return 0
@@ -388,8 +388,8 @@ func (sq *Sequencer) homeOrder(pl quorum.Plan) []kv.NodeID {
 // list.
 func (sq *Sequencer) reachesEarlierOwner(pl quorum.Plan) bool {
 	for _, id := range pl.Owners(pl.N) {
-		if !pl.IsDown(id) && !sq.IsUnreachable(id) {
-			return id != sq.Self
+		if !pl.IsDown(id) && !sq.pool.IsUnreachable(id) {
+			return id != sq.pool.Self
 		}
 	}
 	return false
@@ -398,11 +398,11 @@ func (sq *Sequencer) reachesEarlierOwner(pl quorum.Plan) bool {
 // HomeOf returns the replica that this node tries first as a key's home (the replica that orders its writes),
 // or 0 if there is none.
 func (sq *Sequencer) HomeOf(key kv.Key) kv.NodeID {
-	b, err := sq.BucketOf(key)
+	b, err := sq.pool.BucketOf(key)
 	if err != nil {
 		return 0
 	}
-	pl, err := quorum.NewPlan(sq.Cluster.View(), key, b.NOrDefault(sq.Defaults.N))
+	pl, err := quorum.NewPlan(sq.pool.Cluster.View(), key, b.NOrDefault(sq.pool.Defaults.N))
 	if err != nil {
 		return 0
 	}

@@ -8,8 +8,6 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/internal/coordtest"
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
-	"github.com/starling-kv/starling/coordinator/internal/read"
-	"github.com/starling-kv/starling/coordinator/internal/write"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
@@ -57,7 +55,7 @@ func TestFailuresNameNodes(t *testing.T) {
 	id := coordtest.Member(1).ID
 	refused := message.MarkNotRun(fmt.Errorf("call to node %v not run: %w", id, errConnRefused))
 	c := &homeCall[int]{
-		Sequencer: &Sequencer{Writer: &write.Writer{Reader: new(read.Reader)}}, homed: true, attempts: []attemptState[int]{{owner: id}},
+		sq: new(Sequencer), homed: true, attempts: []attemptState[int]{{owner: id}},
 	}
 	c.recordOutcome(pl, fanout.Outcome[int, int]{Err: refused})
 	for _, text := range []string{pl.Failure(id, refused).Reason, c.exhaustedError(t.Context()).Error()} {

@@ -18,7 +18,7 @@ func (sq *Sequencer) homeHasLargeStep(ctx context.Context, key kv.Key) bool {
 	if home == 0 || ctx.Err() != nil {
 		return false
 	}
-	if home == sq.Self {
+	if home == sq.pool.Self {
 		return sq.Progress()&fanout.LargeStepFlag != 0
 	}
 	return sq.hasLargeStep(ctx, home)
@@ -27,12 +27,12 @@ func (sq *Sequencer) homeHasLargeStep(ctx context.Context, key kv.Key) bool {
 // hasLargeStep reports whether the node id says that it is working on a large step, an atomic change of many
 // records.
 func (sq *Sequencer) hasLargeStep(ctx context.Context, id kv.NodeID) bool {
-	if sq.IsUnreachable(id) {
+	if sq.pool.IsUnreachable(id) {
 		return false
 	}
-	ctx, cancel := sq.WithTimeout(ctx, fanout.LargeSilenceLimit)
+	ctx, cancel := sq.pool.WithTimeout(ctx, fanout.LargeSilenceLimit)
 	defer cancel()
-	progress, err := fanout.Await(func(done func(uint64, error)) { sq.Replicas.Progress(ctx, id, done) })
+	progress, err := fanout.Await(func(done func(uint64, error)) { sq.pool.Replicas.Progress(ctx, id, done) })
 	return err == nil && progress&fanout.LargeStepFlag != 0
 }
 
@@ -42,12 +42,12 @@ func (sq *Sequencer) hasLargeStep(ctx context.Context, id kv.NodeID) bool {
 // It returns errBusyHome if the key's replicated log holds a large unfinished change, and another replica
 // reports that it is working on one.
 func (hr *homeRequest) checkNoLargeStep(ctx context.Context) error {
-	log, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key.Log()})
+	log, _, err := hr.sq.pool.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key.Log()})
 	if err != nil || len(log.Pending()) == 0 || logBytes(log) <= largeStepBytes {
 		return nil //nolint:nilerr // the catch-up repairs a damaged record
 	}
 	for _, id := range hr.pl.Owners(hr.pl.N) {
-		if id != hr.Self && (hr.hasLargeStep(ctx, id) || ctx.Err() != nil) {
+		if id != hr.sq.pool.Self && (hr.sq.hasLargeStep(ctx, id) || ctx.Err() != nil) {
 			return errBusyHome
 		}
 	}
@@ -57,7 +57,7 @@ func (hr *homeRequest) checkNoLargeStep(ctx context.Context) error {
 // Progress returns how many quorum reads and writes this node has completed as the home (leader) of keys.
 // Other nodes keep waiting for a slow home, and do not fail over, while this count grows.
 func (sq *Sequencer) Progress() uint64 {
-	if sq.LargeSteps.Load() > 0 && sq.StoreStall() == 0 {
+	if sq.pool.LargeSteps.Load() > 0 && sq.pool.StoreStall() == 0 {
 		return sq.homes.progress.Add(1) | fanout.LargeStepFlag
 	}
 	return sq.homes.progress.Load()
@@ -69,15 +69,15 @@ var errUnresponsive = errors.New("the home of the key does not respond")
 // receiveFrom receives from the result channel while it watches the given node for failure. It returns
 // errUnresponsive if that node fails first, and an error if ctx ends.
 func receiveFrom[T any](ctx context.Context, sq *Sequencer, id kv.NodeID, result <-chan T) (got T, err error) {
-	timer := sq.AcquireTimer(fanout.HomeDelay(ctx))
-	defer sq.ReleaseTimer(timer)
+	timer := sq.pool.AcquireTimer(fanout.HomeDelay(ctx))
+	defer sq.pool.ReleaseTimer(timer)
 	select {
 	case got = <-result:
 		return got, nil
 	case <-timer.C:
 	}
-	m := sq.Watch(ctx, id)
-	defer sq.Unwatch(m, false)
+	m := sq.pool.Watch(ctx, id)
+	defer sq.pool.Unwatch(m, false)
 	select {
 	case got = <-result:
 		return got, nil
@@ -92,10 +92,10 @@ func receiveFrom[T any](ctx context.Context, sq *Sequencer, id kv.NodeID, result
 // the reply. The home is usually this node. If it is another node, this node must watch it for failure,
 // because the original sender watches only this node.
 func callHome[T any](ctx context.Context, sq *Sequencer, home kv.NodeID, call func(done func(T, error))) (T, error) {
-	if home == sq.Self {
+	if home == sq.pool.Self {
 		return fanout.Await(call)
 	}
-	calls := fanout.NewCalls[kv.NodeID, T](sq.Pool, 1)
+	calls := fanout.NewCalls[kv.NodeID, T](sq.pool, 1)
 	call(calls.Expect(home))
 	reply, err := receiveFrom(ctx, sq, home, calls.Results)
 	if err != nil {
@@ -127,10 +127,10 @@ func asBusy(err error) error {
 // helps there.
 func (sq *Sequencer) markBusy(err error) error {
 	e, isKV := errors.AsType[*kv.Error](err)
-	if !isKV || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || isBusyHome(e) || sq.IsAvoided(sq.Self) {
+	if !isKV || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || isBusyHome(e) || sq.pool.IsAvoided(sq.pool.Self) {
 		return err
 	}
-	if e != fanout.ErrQueueFull && sq.StoreStall() >= fanout.HomeDiskTimeout {
+	if e != fanout.ErrQueueFull && sq.pool.StoreStall() >= fanout.HomeDiskTimeout {
 		return err
 	}
 	busy := *e

@@ -25,7 +25,7 @@ import (
 // The two phases are pipelined. Each round trip commits the queued changes and applies the previous ones.
 // Only one round trip is in flight at a time.
 type groupLog struct {
-	*Sequencer
+	sq *Sequencer
 
 	term  *term
 	key   kv.Key        // the key of the record that holds the replicated log
@@ -143,7 +143,7 @@ func (hr *homeRequest) commitStep(ctx context.Context, s *logStep) error {
 	}
 	// The change may still commit after its locks are released, so the local data cannot be trusted. Give up
 	// leadership, which forces the next request to check the key against a quorum.
-	hr.homes.endTerm(hr.pl.Partition, hr.epoch)
+	hr.sq.homes.endTerm(hr.pl.Partition, hr.epoch)
 	return &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "the replicas did not store the change in time: read the key"}
 }
 
@@ -161,8 +161,8 @@ func (hr *homeRequest) enqueueStep(s *logStep) bool {
 		}
 		return true
 	}
-	l := &groupLog{Sequencer: hr.Sequencer, term: t, key: key, woken: make(chan struct{}, 1), queue: []*logStep{s}}
-	if !hr.Spawn(l.run) {
+	l := &groupLog{sq: hr.sq, term: t, key: key, woken: make(chan struct{}, 1), queue: []*logStep{s}}
+	if !hr.sq.pool.Spawn(l.run) {
 		return false
 	}
 	t.logs[key] = l
@@ -221,13 +221,13 @@ func (l *groupLog) awaitStep() bool {
 	if l.commits > 1 {
 		linger = busyLingerTime
 	}
-	timer := l.AcquireTimer(linger)
-	defer l.ReleaseTimer(timer)
+	timer := l.sq.pool.AcquireTimer(linger)
+	defer l.sq.pool.ReleaseTimer(timer)
 	select {
 	case <-l.woken:
 		return true
 	case <-timer.C:
-	case <-l.Lifetime.Done():
+	case <-l.sq.pool.Lifetime.Done():
 	}
 	return false
 }
@@ -241,7 +241,8 @@ func (l *groupLog) hasQueuedSteps() bool {
 // commitSteps runs a replication round that commits the given atomic changes, and applies all writes that
 // earlier rounds have committed.
 func (l *groupLog) commitSteps(steps []*logStep) {
-	ctx, cancel := l.WithTimeout(l.Lifetime, scaleTimeout(max(l.Defaults.Timeout, steps[0].opts.Timeout), steps[0].size))
+	timeout := scaleTimeout(max(l.sq.pool.Defaults.Timeout, steps[0].opts.Timeout), steps[0].size)
+	ctx, cancel := l.sq.pool.WithTimeout(l.sq.pool.Lifetime, timeout)
 	defer cancel()
 	r := newLogRound(l, steps, l.pending)
 	l.commits++
@@ -285,11 +286,11 @@ func (l *groupLog) applyPending() {
 			break
 		}
 	}
-	ctx, cancel := l.WithTimeout(l.Lifetime, scaleTimeout(max(l.Defaults.Timeout, l.last.opts.Timeout), l.last.size))
+	ctx, cancel := l.sq.pool.WithTimeout(l.sq.pool.Lifetime, scaleTimeout(max(l.sq.pool.Defaults.Timeout, l.last.opts.Timeout), l.last.size))
 	defer cancel()
 	var r *logRound
 	var rep *write.Replication
-	err := l.RunWithPlan(ctx, l.key, l.last.home.pl.N, func(pl quorum.Plan) (err error) {
+	err := l.sq.pool.RunWithPlan(ctx, l.key, l.last.home.pl.N, func(pl quorum.Plan) (err error) {
 		r = newLogRound(l, nil, l.pending[:n])
 		rep, err = r.submitRound(ctx, pl.WithFactors(l.last.home.pl.Factors), l.last.opts)
 		return err
@@ -370,7 +371,7 @@ func (l *groupLog) applyLocally() bool {
 		slots[i] = kv.Slot{Partition: uint16(pl.Partition), Key: writes[i].Key}
 	}
 	done := make(chan error, 1)
-	err := l.Local.Assign(message.AssignRequest{
+	err := l.sq.pool.Local.Assign(message.AssignRequest{
 		Slots: slots, Fence: pl.View.Digest(), Epoch: l.term.epoch, Redundant: true, Size: storedBytes(writes), Removes: true,
 		Decide: func(at message.SlotState) ([]message.RecordChange, error) {
 			made := make([]message.RecordChange, len(writes))
@@ -384,13 +385,13 @@ func (l *groupLog) applyLocally() bool {
 	if err != nil {
 		return false
 	}
-	timer := l.AcquireTimer(fanout.HomeDiskTimeout)
-	defer l.ReleaseTimer(timer)
+	timer := l.sq.pool.AcquireTimer(fanout.HomeDiskTimeout)
+	defer l.sq.pool.ReleaseTimer(timer)
 	select {
 	case err := <-done:
 		return err == nil
 	case <-timer.C:
-	case <-l.Lifetime.Done():
+	case <-l.sq.pool.Lifetime.Done():
 	}
 	return false
 }
@@ -401,7 +402,7 @@ func (l *groupLog) applyLocally() bool {
 // writes again. It does wait after a large change, which would be expensive to repeat.
 func (l *groupLog) trimLog() {
 	l.untrimmed = false
-	ctx, cancel := l.WithTimeout(l.Lifetime, scaleTimeout(l.Defaults.Timeout, l.last.size))
+	ctx, cancel := l.sq.pool.WithTimeout(l.sq.pool.Lifetime, scaleTimeout(l.sq.pool.Defaults.Timeout, l.last.size))
 	defer cancel()
 	r := newLogRound(l, nil, nil)
 	rep, err := r.submitRound(ctx, l.last.home.pl, l.last.opts)
@@ -419,7 +420,7 @@ func (l *groupLog) trimLog() {
 // gives up the leadership, and the next leader finishes the committed changes.
 func (l *groupLog) failCommitted(cause error) {
 	l.window.setOpen(false)
-	l.homes.endTerm(l.term.partition, l.term.epoch)
+	l.sq.homes.endTerm(l.term.partition, l.term.epoch)
 	e := &kv.Error{Code: kv.CodeTimeout, Message: "too few replicas are known to have the change: " + quorum.Describe(cause)}
 	if kvErr, ok := errors.AsType[*kv.Error](cause); ok {
 		*e = *kvErr

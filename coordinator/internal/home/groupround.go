@@ -74,11 +74,11 @@ func (r *logRound) addKey(key kv.Key) {
 // the other replicas. If it returns an error, nothing was sent.
 func (r *logRound) submitRound(ctx context.Context, pl quorum.Plan, o message.Options) (*write.Replication, error) {
 	l := r.log
-	if !pl.Owns(l.Self) {
+	if !pl.Owns(l.sq.pool.Self) {
 		return nil, message.ErrNotOwner
 	}
-	hr := &homeRequest{Sequencer: l.Sequencer, pl: pl, key: l.key, term: l.term, epoch: l.term.epoch}
-	return l.AssignRound(ctx, pl, hr, r, o)
+	hr := &homeRequest{sq: l.sq, pl: pl, key: l.key, term: l.term, epoch: l.term.epoch}
+	return l.sq.writer.AssignRound(ctx, pl, hr, r, o)
 }
 
 // awaitQuorum returns once a quorum has stored the records of this replication round.
@@ -109,7 +109,7 @@ func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]messa
 	hr := homeRequestOf(rep)
 	// Only the current leader may rewrite the replicated log. A former leader could erase writes that its
 	// successor has listed there. Copying committed writes to their data records is always safe.
-	if onlyApplies := len(r.steps) == 0 && len(r.applies) > 0; !onlyApplies && hr.homes.findTerm(hr.pl.Partition, hr.epoch) == nil {
+	if onlyApplies := len(r.steps) == 0 && len(r.applies) > 0; !onlyApplies && hr.sq.homes.findTerm(hr.pl.Partition, hr.epoch) == nil {
 		return nil, errDeposed
 	}
 	r.records = slices.Clone(at.Records)
@@ -139,7 +139,7 @@ func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]messa
 		_, replaced := r.addedAt[w.Key]
 		return replaced
 	})
-	author := kv.Author{N: uint8(rep.Request.MaxN), Session: at.Session, Mint: hr.NewActor, Stamp: hr.Clock.Stamp()}
+	author := kv.Author{N: uint8(rep.Request.MaxN), Session: at.Session, Mint: hr.sq.pool.NewActor, Stamp: hr.sq.pool.Clock.Stamp()}
 	log, attached := rep.Request.StampVersion(r.records[0], r.records[0]).WithPending(r.log.key, append(listed, r.added...), author)
 	made[0] = message.RecordChange{
 		Slot: rep.Slots[0], Record: log, Encoded: kv.AppendRecord(nil, log), Blobs: append(liveBlobs(log, r.blobs), attached...),

@@ -35,7 +35,7 @@ type heldLocks struct{ own, group heldLock }
 
 // lock locks the request's key and the key's group, first come first served. It gives up when ctx ends.
 func (hr *homeRequest) lock(ctx context.Context) (heldLocks, error) {
-	return hr.homes.lockWith(hr.key, hr.exclusive, func(l *keyLock, weight int64) bool {
+	return hr.sq.homes.lockWith(hr.key, hr.exclusive, func(l *keyLock, weight int64) bool {
 		if l.Value.TryAcquire(weight) { // try first, because Acquire makes ctx allocate its timer
 			return true
 		}

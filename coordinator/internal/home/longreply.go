@@ -26,7 +26,7 @@ func (sq *Sequencer) originOf(p *message.Procedure) kv.NodeID {
 	if !p.ID.IsZero() {
 		return 0
 	}
-	return sq.Self
+	return sq.pool.Self
 }
 
 // ServeDeposit keeps a reply until this node has finished the request that it belongs to. It returns a
@@ -42,12 +42,12 @@ func (sq *Sequencer) shortenReply(ctx context.Context, origin kv.NodeID, id kv.W
 		return reply, nil
 	}
 	// The key stays locked meanwhile. Give up on a hanging origin before other requests time out or fail over.
-	ctx, cancel := sq.WithTimeout(ctx, scaleTimeout(sq.Defaults.Timeout/4, len(reply)))
+	ctx, cancel := sq.pool.WithTimeout(ctx, scaleTimeout(sq.pool.Defaults.Timeout/4, len(reply)))
 	defer cancel()
-	if req := (message.DepositRequest{ID: id, Reply: reply}); origin == sq.Self {
+	if req := (message.DepositRequest{ID: id, Reply: reply}); origin == sq.pool.Self {
 		short, err = sq.ServeDeposit(req)
 	} else {
-		short, err = sq.Replicas.Deposit(ctx, origin, req)
+		short, err = sq.pool.Replicas.Deposit(ctx, origin, req)
 	}
 	if err != nil {
 		return nil, &kv.Error{
@@ -68,7 +68,7 @@ func (t *homeTxn) prepareReplies(ctx context.Context) (stored []kv.Answer, err e
 		}
 		if reply, err = t.sq.shortenReply(ctx, q.origin, q.ID, reply); err != nil {
 			// A failover helps only if the origin cannot be reached from here. Otherwise it would depose a healthy leader.
-			if !t.sq.IsUnreachable(q.origin) {
+			if !t.sq.pool.IsUnreachable(q.origin) {
 				err = t.sq.markBusy(err)
 			}
 			for _, other := range t.procedures {

@@ -23,25 +23,25 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 	if p.Sloppy {
 		return nil, message.BadRequest("sloppy=true is supported only for plain values: remove it from this request")
 	}
-	b, err := sq.BucketOf(p.Key)
+	b, err := sq.pool.BucketOf(p.Key)
 	if err != nil {
 		return nil, err
 	}
-	b.Factors = sq.FactorsFor(&b, p.N)
-	if p.Options, err = sq.ResolveOptions(p.Key, p.Options); err != nil {
+	b.Factors = sq.pool.FactorsFor(&b, p.N)
+	if p.Options, err = sq.pool.ResolveOptions(p.Key, p.Options); err != nil {
 		return nil, err
 	}
-	if err := sq.CheckItemSupport(ctx); err != nil {
+	if err := sq.pool.CheckItemSupport(ctx); err != nil {
 		return nil, err
 	}
-	c := &homeCall[[]byte]{Sequencer: sq, id: p.ID, isFirst: p.First, delay: fanout.OwnerDelay, homed: b.HasHomes}
+	c := &homeCall[[]byte]{sq: sq, id: p.ID, isFirst: p.First, delay: fanout.OwnerDelay, homed: b.HasHomes}
 	mode := message.RunUnderLease
 	if b.HasHomes {
 		c.delay, mode = fanout.HomeDelay, message.RunAtHome
 	}
 	defer c.releaseID()
 	c.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, retry message.RetryInfo, done func([]byte, error)) {
-		req := message.RunRequest{Clock: sq.Clock.Now(), Procedure: p, Retry: &retry, Mode: mode, Origin: sq.originOf(&p)}
+		req := message.RunRequest{Clock: sq.pool.Clock.Now(), Procedure: p, Retry: &retry, Mode: mode, Origin: sq.originOf(&p)}
 		req.Procedure.ID, req.Procedure.R, req.Procedure.W = id, pl.QuorumAtLeast(p.R), pl.QuorumAtLeast(p.W)
 		sq.sendProcedure(ctx, pl, to, req, done)
 	}
@@ -49,8 +49,8 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 	// key's leader is busy with a large change. When the leader is no longer busy, resend one last time: the
 	// change may have finished just as the previous attempt timed out.
 	for begun, again, large := time.Now(), true, false; again; {
-		attempt, cancel := sq.WithTimeout(ctx, p.Timeout)
-		err = sq.RunWithPlan(attempt, p.Key, p.N, func(pl quorum.Plan) error {
+		attempt, cancel := sq.pool.WithTimeout(ctx, p.Timeout)
+		err = sq.pool.RunWithPlan(attempt, p.Key, p.N, func(pl quorum.Plan) error {
 			reply, err = c.run(attempt, pl.WithFactors(b.Factors))
 			return err
 		})
@@ -62,7 +62,7 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 		cancel()
 	}
 	reply = sq.ids.resolveReply(c.id, reply)
-	return reply, sq.CountFailure(message.FinishError(c.markInDoubt(err), message.Put{Options: p.Options, Key: p.Key}, 0))
+	return reply, sq.pool.CountFailure(message.FinishError(c.markInDoubt(err), message.Put{Options: p.Options, Key: p.Key}, 0))
 }
 
 // ProceduresPerKey returns how many scripts or commands this node should have in flight on one key.
@@ -71,7 +71,7 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 // a key remembers only [kv.MaxAnswers] replies for retries. So that number is divided among the cluster's
 // members.
 func (sq *Sequencer) ProceduresPerKey() int {
-	members := max(len(sq.Cluster.View().Members()), 1)
+	members := max(len(sq.pool.Cluster.View().Members()), 1)
 	return min(max(kv.MaxAnswers/members, minProceduresPerKey), maxBatch)
 }
 
@@ -81,22 +81,22 @@ func (sq *Sequencer) ProceduresPerKey() int {
 const minProceduresPerKey = 16
 
 func (sq *Sequencer) sendProcedure(ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.RunRequest, done func([]byte, error)) {
-	if to == sq.Self {
+	if to == sq.pool.Self {
 		done(sq.runProcedure(ctx, pl, req))
 		return
 	}
 	fanout.CallAsync(pl, func(f message.Fence, done func([]byte, error)) {
 		req.Fence = f
-		sq.Replicas.Run(ctx, to, req, done)
+		sq.pool.Replicas.Run(ctx, to, req, done)
 	}, done)
 }
 
 // ServeRun runs a procedure (a script or command) that another node has sent to this one.
 func (sq *Sequencer) ServeRun(ctx context.Context, req message.RunRequest) ([]byte, error) {
-	if sq.Lifetime.Err() != nil {
+	if sq.pool.Lifetime.Err() != nil {
 		return nil, fanout.ErrShuttingDown
 	}
-	v := sq.Cluster.View()
+	v := sq.pool.Cluster.View()
 	if v.Digest() != req.Fence.Digest {
 		return nil, &message.StaleViewError{View: v}
 	}
@@ -104,17 +104,17 @@ func (sq *Sequencer) ServeRun(ctx context.Context, req message.RunRequest) ([]by
 	if err != nil {
 		return nil, err
 	}
-	if !pl.Owns(sq.Self) {
+	if !pl.Owns(sq.pool.Self) {
 		return nil, message.ErrNotOwner
 	}
-	sq.Clock.Hear(req.Clock)
-	ctx, cancel := sq.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
+	sq.pool.Clock.Hear(req.Clock)
+	ctx, cancel := sq.pool.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
 	defer cancel()
-	b, err := sq.BucketOf(req.Procedure.Key)
+	b, err := sq.pool.BucketOf(req.Procedure.Key)
 	if err != nil {
 		return nil, err
 	}
-	pl, to := pl.WithFactors(b.Factors), sq.Self
+	pl, to := pl.WithFactors(b.Factors), sq.pool.Self
 	if b.HasHomes && req.Retry != nil {
 		to = sq.chooseHome(pl, req.Retry)
 	}
@@ -127,7 +127,7 @@ func (sq *Sequencer) runProcedure(ctx context.Context, pl quorum.Plan, req messa
 	if sq.runner == nil {
 		return nil, &kv.Error{Code: kv.CodeNotReady, Outcome: kv.NotApplied, Message: "this node does not run scripts or other procedures"}
 	}
-	b, err := sq.BucketOf(p.Key)
+	b, err := sq.pool.BucketOf(p.Key)
 	if err != nil {
 		return nil, err
 	}
@@ -272,7 +272,7 @@ func (sq *Sequencer) queueProcedure(ctx context.Context, pl quorum.Plan, req mes
 // runBatch runs a procedure (a script or command) and those that have queued up behind it. The batch has its
 // own timeout.
 func (sq *Sequencer) runBatch(pl quorum.Plan, first *queuedProcedure, b bucket.Entry) {
-	ctx, cancel := sq.WithTimeout(sq.Lifetime, sq.Defaults.Timeout)
+	ctx, cancel := sq.pool.WithTimeout(sq.pool.Lifetime, sq.pool.Defaults.Timeout)
 	defer cancel()
 	all := []*queuedProcedure{first}
 	run := func(hr *homeRequest) error {
@@ -331,8 +331,8 @@ func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure
 		hr.markLarge()
 	}
 	// Every procedure of the batch has been sent, and none has its reply, so all may take effect at this instant.
-	t.txn.Options.At = hr.Clock.Stamp()
-	replies, err := hr.runner.Run(ctx, &t.txn, procedureBodies(fresh))
+	t.txn.Options.At = hr.sq.pool.Clock.Stamp()
+	replies, err := hr.sq.runner.Run(ctx, &t.txn, procedureBodies(fresh))
 	switch {
 	case errors.Is(err, message.ErrChanged):
 		return errDeposed // this error makes runAsHome run the batch again, at a later time
@@ -356,7 +356,7 @@ func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure
 // selectNew returns the procedures (scripts or commands) that have not run before. Retries get their stored
 // replies or errors instead, and requests whose long reply could not be deposited are refused.
 func (hr *homeRequest) selectNew(ctx context.Context, all []*queuedProcedure) ([]*queuedProcedure, error) {
-	own, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key})
+	own, _, err := hr.sq.pool.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key})
 	if err != nil {
 		return nil, message.NotStarted(err)
 	}
@@ -393,8 +393,8 @@ func (hr *homeRequest) findStoredReply(q *queuedProcedure, own kv.Record) bool {
 	kept, ok := own.Answered(q.ID)
 	switch {
 	case !ok:
-		late := write.Request{Put: message.Put{WriteID: q.ID}, Fresh: !q.isRetry, ClockOffset: hr.Clock.Ahead()}
-		q.err = late.CheckID(own, hr.Clock.Time())
+		late := write.Request{Put: message.Put{WriteID: q.ID}, Fresh: !q.isRetry, ClockOffset: hr.sq.pool.Clock.Ahead()}
+		q.err = late.CheckID(own, hr.sq.pool.Clock.Time())
 		return q.err != nil
 	case len(kept) == 0:
 		q.err = errReplyLost

@@ -15,15 +15,15 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// readAtHome reads a key's record, and the collection items that query names, at the key's home (the replica
+// ReadAtHome reads a key's record, and the collection items that query names, at the key's home (the replica
 // that orders its writes). It is a [read.HomeReader].
-func (sq *Sequencer) readAtHome(ctx context.Context, pl quorum.Plan, key kv.Key, query *message.ItemQuery) (read.Result, error) {
+func (sq *Sequencer) ReadAtHome(ctx context.Context, pl quorum.Plan, key kv.Key, query *message.ItemQuery) (read.Result, error) {
 	// The read may have an n of its own, but a home must catch up and take over with the bucket's quorums.
 	pl, err := sq.planForHome(pl.View, key)
 	if err != nil {
 		return read.Result{}, err
 	}
-	c := &homeCall[read.Reply]{Sequencer: sq, delay: fanout.HomeDelay, homed: true, isRead: true}
+	c := &homeCall[read.Reply]{sq: sq, delay: fanout.HomeDelay, homed: true, isRead: true}
 	defer c.releaseID()
 	c.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, _ kv.WriteID, retry message.RetryInfo, done func(read.Reply, error)) {
 		req := message.ExactRequest{FetchRequest: message.FetchRequest{Key: key, ItemQuery: query}, Retry: retry}
@@ -40,17 +40,17 @@ func (sq *Sequencer) readAtHome(ctx context.Context, pl quorum.Plan, key kv.Key,
 		found.Items = query.Items
 	}
 	found.Merge(r)
-	sq.ObserveClocks(found.Replies)
+	sq.reader.ObserveClocks(found.Replies)
 	return found, nil
 }
 
 // planForHome returns the quorums that the home of a key must use.
 func (sq *Sequencer) planForHome(v ring.View, key kv.Key) (quorum.Plan, error) {
-	b, err := sq.BucketOf(key)
+	b, err := sq.pool.BucketOf(key)
 	if err != nil {
 		return quorum.Plan{}, err
 	}
-	pl, err := quorum.NewPlan(v, key, b.NOrDefault(sq.Defaults.N))
+	pl, err := quorum.NewPlan(v, key, b.NOrDefault(sq.pool.Defaults.N))
 	if err != nil {
 		return quorum.Plan{}, err
 	}
@@ -60,20 +60,20 @@ func (sq *Sequencer) planForHome(v ring.View, key kv.Key) (quorum.Plan, error) {
 func (sq *Sequencer) sendExact(
 	ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.ExactRequest, done func(message.FetchReply, error),
 ) {
-	if to == sq.Self {
+	if to == sq.pool.Self {
 		done(sq.readAsHome(ctx, pl, req.Key, req.ItemQuery))
 		return
 	}
 	fanout.CallAsync(pl, func(f message.Fence, done func(message.FetchReply, error)) {
 		req.Fence = f
-		sq.Replicas.Exact(ctx, to, req, done)
+		sq.pool.Replicas.Exact(ctx, to, req, done)
 	}, done)
 }
 
 // ServeExact serves a linearizable read that another node has sent here because this node is the key's
 // leader.
 func (sq *Sequencer) ServeExact(ctx context.Context, req message.ExactRequest) (got message.FetchReply, err error) {
-	v := sq.Cluster.View()
+	v := sq.pool.Cluster.View()
 	if v.Digest() != req.Fence.Digest {
 		return got, &message.StaleViewError{View: v}
 	}
@@ -81,10 +81,10 @@ func (sq *Sequencer) ServeExact(ctx context.Context, req message.ExactRequest) (
 	if err != nil {
 		return got, err
 	}
-	if !pl.Owns(sq.Self) {
+	if !pl.Owns(sq.pool.Self) {
 		return got, message.ErrNotOwner
 	}
-	ctx, cancel := sq.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
+	ctx, cancel := sq.pool.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
 	defer cancel()
 	to := sq.chooseHome(pl, &req.Retry)
 	return callHome(ctx, sq, to, func(done func(message.FetchReply, error)) {
@@ -97,7 +97,8 @@ func (sq *Sequencer) ServeExact(ctx context.Context, req message.ExactRequest) (
 func (hr *homeRequest) readItems(items []message.Item) (records []kv.Record, ok bool) {
 	records = make([]kv.Record, len(items))
 	for i, item := range items {
-		if records[i], ok = hr.Local.Item(kv.Slot{Partition: uint16(hr.pl.Partition), Key: item.Of(hr.key)}); !ok || records[i].Outside() {
+		slot := kv.Slot{Partition: uint16(hr.pl.Partition), Key: item.Of(hr.key)}
+		if records[i], ok = hr.sq.pool.Local.Item(slot); !ok || records[i].Outside() {
 			return nil, false
 		}
 	}
@@ -191,8 +192,8 @@ func (sq *Sequencer) readAsHome(ctx context.Context, pl quorum.Plan, key kv.Key,
 	case <-ctx.Done():
 		return message.FetchReply{}, sq.markBusy(fanout.ErrQueueTimeout)
 	}
-	if sq.OnResume != nil {
-		sq.OnResume(arrival)
+	if sq.pool.OnResume != nil {
+		sq.pool.OnResume(arrival)
 	}
 	if b.expired && ctx.Err() == nil {
 		return sq.readAsHome(ctx, pl, key, query)
@@ -210,7 +211,7 @@ func (b *readBatch) resultAt(index int) (message.FetchReply, error) {
 // runReadBatch runs the reads of a batch in this node's store, and has a quorum confirm that this node is
 // still the key's leader.
 func (sq *Sequencer) runReadBatch(ctx context.Context, pl quorum.Plan, b *readBatch) error {
-	unlocked := &homeRequest{Sequencer: sq, pl: pl, key: b.id.key.Own(), arrival: sq.homes.arrivals.Add(1)}
+	unlocked := &homeRequest{sq: sq, pl: pl, key: b.id.key.Own(), arrival: sq.homes.arrivals.Add(1)}
 	if b.after != nil {
 		select {
 		case <-b.after:
@@ -229,7 +230,7 @@ func (sq *Sequencer) runReadBatch(ctx context.Context, pl quorum.Plan, b *readBa
 		if err := hr.readBatchLocally(ctx, b); err != nil {
 			return err
 		}
-		hr.homes.unlock(hr.locks) // the reads are done, so writers need not wait while a quorum confirms the leadership
+		hr.sq.homes.unlock(hr.locks) // the reads are done, so writers need not wait while a quorum confirms the leadership
 		hr.locks = heldLocks{}
 		_, err := hr.readQuorum(ctx, nil)
 		return err
@@ -238,15 +239,15 @@ func (sq *Sequencer) runReadBatch(ctx context.Context, pl quorum.Plan, b *readBa
 
 // readBatchLocally stops further reads from joining b, and runs b's reads against this node's store.
 func (hr *homeRequest) readBatchLocally(ctx context.Context, b *readBatch) error {
-	hr.homes.reads.sealBatch(b)
+	hr.sq.homes.reads.sealBatch(b)
 	b.replies = b.replies[:0]
 	for _, query := range b.queries {
 		q := read.Request{Key: b.id.key, LocalOnly: true}
 		if query != nil {
-			hr.Clock.Hear(query.Clock)
+			hr.sq.pool.Clock.Hear(query.Clock)
 			q.ItemQuery = new(*query) // copy the query: Collect changes it, and the caller may be sending it to another node
 		}
-		found, err := hr.Collect(ctx, hr.pl, q)
+		found, err := hr.sq.reader.Collect(ctx, hr.pl, q)
 		if err != nil {
 			return message.NotStarted(err)
 		}
@@ -260,13 +261,13 @@ func (hr *homeRequest) readBatchLocally(ctx context.Context, b *readBatch) error
 func (hr *homeRequest) fetchNames(ctx context.Context, req message.ListRequest) ([]list.NodeList, error) {
 	pl, tally := hr.pl, hr.pl.NewTally(quorum.Quorum)
 	owners := tally.Owners()
-	calls := fanout.NewCalls[kv.NodeID, message.ListReply](hr.Pool, len(owners))
+	calls := fanout.NewCalls[kv.NodeID, message.ListReply](hr.sq.pool, len(owners))
 	for _, id := range owners {
 		calls.Go(id, func() (message.ListReply, error) {
 			return fanout.Call(pl, func(f message.Fence) (message.ListReply, error) {
 				fenced := req
 				fenced.Fence = f
-				return hr.Replicas.Names(ctx, id, fenced)
+				return hr.sq.pool.Replicas.Names(ctx, id, fenced)
 			})
 		})
 	}
@@ -280,7 +281,7 @@ func (hr *homeRequest) fetchNames(ctx context.Context, req message.ListRequest) 
 			return nil, stale
 		}
 		switch {
-		case a.Err != nil && a.From == hr.Self:
+		case a.Err != nil && a.From == hr.sq.pool.Self:
 			return nil, message.NotStarted(a.Err)
 		case a.Err != nil:
 			tally.No(a.From, a.Err)
@@ -290,7 +291,7 @@ func (hr *homeRequest) fetchNames(ctx context.Context, req message.ListRequest) 
 		default:
 			tally.Yes(a.From)
 		}
-		lists, hasOwn = append(lists, list.NodeList{ListReply: a.Value, From: a.From}), hasOwn || a.From == hr.Self
+		lists, hasOwn = append(lists, list.NodeList{ListReply: a.Value, From: a.From}), hasOwn || a.From == hr.sq.pool.Self
 	}
 	return lists, nil
 }

@@ -94,7 +94,7 @@ func (hr *homeRequest) readUnlocked(ctx context.Context, b *readBatch) bool {
 // returns the [readWindow] that says when such a read is safe. It returns nil unless this node is the key's
 // leader and is currently replicating writes to the key's group.
 func (hr *homeRequest) joinBusyLog() *readWindow {
-	t := hr.homes.findTerm(hr.pl.Partition, hr.Local.HomeEpoch(uint16(hr.pl.Partition)))
+	t := hr.sq.homes.findTerm(hr.pl.Partition, hr.sq.pool.Local.HomeEpoch(uint16(hr.pl.Partition)))
 	if t == nil {
 		return nil
 	}
@@ -116,7 +116,7 @@ func (hr *homeRequest) mayReadUnlocked() bool {
 	if err != nil || hr.CheckCaughtUp(own) != nil {
 		return false
 	}
-	return !expiresBefore(own, hr.Clock.Time().Add(hr.Defaults.Timeout))
+	return !expiresBefore(own, hr.sq.pool.Clock.Time().Add(hr.sq.pool.Defaults.Timeout))
 }
 
 // expiresBefore reports whether a key, or one of its values, expires before t. own is the key's record.

@@ -24,7 +24,7 @@ func (hr *homeRequest) findEmptiness(ctx context.Context, in *write.Request) (wr
 		return write.EmptinessUnknown, nil
 	}
 	own, err := hr.readLocal(hr.key)
-	if err != nil || !in.MayEndExpiry(own, hr.Clock) {
+	if err != nil || !in.MayEndExpiry(own, hr.sq.pool.Clock) {
 		return write.KeepsData, err
 	}
 	removed := make(map[message.Item]bool, len(in.Ops))
@@ -36,7 +36,7 @@ func (hr *homeRequest) findEmptiness(ctx context.Context, in *write.Request) (wr
 		q.Ranges = []message.Range{{Kind: kind, Limit: min(len(removed)+1, message.MaxRange)}}
 		stays := func(e read.Entry) bool { return !removed[message.Item{Kind: kind, Name: e.Name}] }
 		for more := true; more; more = q.Ranges[0].From != "" {
-			got, err := hr.Query(ctx, q)
+			got, err := hr.sq.reader.Query(ctx, q)
 			if err != nil {
 				return write.EmptinessUnknown, message.NotStarted(err)
 			}
@@ -75,19 +75,19 @@ func (t *homeTxn) startSweeps(ops []message.Op, changes []write.Change) {
 	if len(keys) == 0 {
 		return
 	}
-	hr := &homeRequest{Sequencer: t.sq, pl: t.home.pl, term: t.home.term, epoch: t.home.epoch}
+	hr := &homeRequest{sq: t.sq, pl: t.home.pl, term: t.home.term, epoch: t.home.epoch}
 	b, cut := t.bucket, t.txn.Options.At
 	sweep := func() {
-		defer hr.homes.sweeps.Add(-1)
+		defer hr.sq.homes.sweeps.Add(-1)
 		for _, hr.key = range keys {
-			if err := hr.sweepKey(hr.Lifetime, &b, cut); err != nil {
-				hr.Log.Info("left the items of a deleted key to garbage collection", zap.String("bucket", hr.key.Bucket), zap.Error(err))
+			if err := hr.sweepKey(hr.sq.pool.Lifetime, &b, cut); err != nil {
+				hr.sq.pool.Log.Info("left the items of a deleted key to garbage collection", zap.String("bucket", hr.key.Bucket), zap.Error(err))
 				return
 			}
 		}
 	}
-	if hr.homes.sweeps.Add(1) > maxSweeps || !hr.Spawn(sweep) {
-		hr.homes.sweeps.Add(-1)
+	if hr.sq.homes.sweeps.Add(1) > maxSweeps || !hr.sq.pool.Spawn(sweep) {
+		hr.sq.homes.sweeps.Add(-1)
 	}
 }
 
@@ -117,13 +117,13 @@ func (hr *homeRequest) sweepKey(ctx context.Context, b *bucket.Entry, cut kv.HLC
 
 // sweepItems runs one step of a sweep, unless another node has become the key's home.
 func (hr *homeRequest) sweepItems(ctx context.Context, b *bucket.Entry, ops []message.Op) error {
-	if hr.homes.findTerm(hr.pl.Partition, hr.epoch) == nil {
+	if hr.sq.homes.findTerm(hr.pl.Partition, hr.epoch) == nil {
 		return errDeposed
 	}
-	ctx, cancel := hr.WithTimeout(ctx, hr.Defaults.Timeout)
+	ctx, cancel := hr.sq.pool.WithTimeout(ctx, hr.sq.pool.Defaults.Timeout)
 	defer cancel()
 	put := message.Put{Options: message.Options{N: hr.pl.N, W: quorum.Quorum}, Key: hr.key, Ops: ops}
-	return hr.runAsHome(ctx, hr.pl, hr.key, true, func(step *homeRequest) error {
+	return hr.sq.runAsHome(ctx, hr.pl, hr.key, true, func(step *homeRequest) error {
 		_, err := step.applyWrite(ctx, requestAtHome(message.ForwardRequest{Put: put, Fresh: true, Retry: &message.RetryInfo{}}, step, b))
 		return err
 	})

@@ -23,7 +23,9 @@ var errDeposed = message.MarkNotRun(errors.New("another node has become the home
 // Sequencer sends each request to its key's home, the replica that orders the key's writes. It also executes
 // the requests for which this node is the home. It is safe for concurrent use.
 type Sequencer struct {
-	*write.Writer
+	pool   *fanout.Pool
+	reader Reader
+	writer Writer
 
 	runner procedure.Runner // runs scripts and commands; nil if this node runs none
 	leases *lease.Executor  // runs scripts in buckets that are not linearizable
@@ -31,12 +33,35 @@ type Sequencer struct {
 	ids    idSource
 }
 
+// Reader is the part of [read.Reader] that a home uses. DESIGN.md lists the assumptions that these methods make.
+type Reader interface {
+	procedure.Reader
+
+	Collect(ctx context.Context, p quorum.Plan, q read.Request) (read.Result, error)
+	FetchValueFrom(ctx context.Context, p quorum.Plan, key kv.Key, v kv.Version, from read.Source) ([]byte, error)
+	KindsOf(ctx context.Context, o message.Options, key kv.Key) (kinds []kv.ItemKind, err error)
+	ObserveClocks(replies []read.Reply)
+}
+
+// Writer is the part of [write.Writer] that a home uses.
+type Writer interface {
+	lease.Writer
+
+	Forward(ctx context.Context, pl quorum.Plan, to kv.NodeID, req *message.ForwardRequest, done func(message.PutResult, error))
+	CheckReachable(ctx context.Context, pl quorum.Plan, p message.Put) error
+	AllConnected(pl quorum.Plan) bool
+	AssignStep(ctx context.Context, pl quorum.Plan, in write.Request) (*write.Replication, error)
+	AssignCopy(ctx context.Context, pl quorum.Plan, home write.Home, q read.Request, items []message.Item) (*write.Replication, error)
+	AssignRound(ctx context.Context, pl quorum.Plan, home write.Home, round write.Round, o message.Options) (*write.Replication, error)
+	PrepareAsync(ctx context.Context, pl quorum.Plan, in write.Request, rep *write.Replication, notify func())
+	Replicate(ctx context.Context, pl quorum.Plan, rep *write.Replication) (message.PutResult, error)
+}
+
 // NewSequencer returns a sequencer that reaches replicas through pool. If runner is nil, it refuses scripts.
-func NewSequencer(pool *fanout.Pool, runner procedure.Runner) *Sequencer {
+func NewSequencer(pool *fanout.Pool, reader Reader, writer Writer, runner procedure.Runner) *Sequencer {
 	process := pool.Random()
-	sq := &Sequencer{runner: runner, ids: idSource{process: process}}
-	sq.Writer = write.NewWriter(read.NewReader(pool, sq.readAtHome))
-	sq.leases = lease.NewExecutor(pool, process, sq.Reader, sq.Writer, sq.shortenReply)
+	sq := &Sequencer{pool: pool, reader: reader, writer: writer, runner: runner, ids: idSource{process: process}}
+	sq.leases = lease.NewExecutor(pool, process, reader, writer, sq.shortenReply)
 	return sq
 }
 
@@ -56,7 +81,7 @@ const maxTerms = 5
 // homeRequest is the state of one request at its key's home, the replica that orders the key's writes. It
 // implements [write.Home].
 type homeRequest struct {
-	*Sequencer
+	sq *Sequencer
 
 	pl        quorum.Plan
 	key       kv.Key // the key of the request; it never names a collection item
@@ -84,7 +109,7 @@ type homeRequest struct {
 // changed nothing, and can be called again. runAsHome then fixes the cause and retries: it takes the lock
 // exclusively, finishes the previous leader's last commit, or becomes the leader again.
 func (sq *Sequencer) runAsHome(ctx context.Context, pl quorum.Plan, key kv.Key, exclusive bool, do func(*homeRequest) error) error {
-	hr := &homeRequest{Sequencer: sq, pl: pl, key: key.Own(), exclusive: exclusive, arrival: sq.homes.arrivals.Add(1)}
+	hr := &homeRequest{sq: sq, pl: pl, key: key.Own(), exclusive: exclusive, arrival: sq.homes.arrivals.Add(1)}
 	for terms := 0; ; {
 		shared := !hr.exclusive
 		err := hr.runOnce(ctx, do)
@@ -111,12 +136,12 @@ func (hr *homeRequest) runOnce(ctx context.Context, do func(*homeRequest) error)
 		return err
 	}
 	defer func() {
-		if hr.homes.unlock(hr.locks); hr.large {
+		if hr.sq.homes.unlock(hr.locks); hr.large {
 			hr.large = false
-			hr.LargeSteps.Add(-1)
+			hr.sq.pool.LargeSteps.Add(-1)
 		}
 	}()
-	if hr.IsDiskHung() {
+	if hr.sq.pool.IsDiskHung() {
 		return write.ErrSlowDisk
 	}
 	if err := hr.joinTerm(ctx); err != nil {
@@ -144,14 +169,14 @@ func (hr *homeRequest) runOnce(ctx context.Context, do func(*homeRequest) error)
 // joinTerm sets hr.term to this node's current term as the leader of the key's partition, and begins a term
 // if there is none.
 func (hr *homeRequest) joinTerm(ctx context.Context) (err error) {
-	if hr.term = hr.resumeTerm(hr.pl.Partition); hr.term != nil {
+	if hr.term = hr.sq.resumeTerm(hr.pl.Partition); hr.term != nil {
 		return nil
 	}
 	if err := hr.checkNoLargeStep(ctx); err != nil {
 		return err
 	}
 	hr.noteResume() // lets simulation tests fix which of several waiting requests begins the term
-	if hr.term, err = hr.homes.currentTerm(ctx, hr.Sequencer, hr.pl); err != nil {
+	if hr.term, err = hr.sq.homes.currentTerm(ctx, hr.sq, hr.pl); err != nil {
 		return message.NotStarted(err)
 	}
 	return nil
@@ -160,8 +185,8 @@ func (hr *homeRequest) joinTerm(ctx context.Context) (err error) {
 // noteResume calls the test hook OnResume after a wait. Simulation tests use it to run requests in a fixed
 // order.
 func (hr *homeRequest) noteResume() {
-	if hr.OnResume != nil {
-		hr.OnResume(hr.arrival)
+	if hr.sq.pool.OnResume != nil {
+		hr.sq.pool.OnResume(hr.arrival)
 	}
 }
 
@@ -172,7 +197,7 @@ func (hr *homeRequest) noteResume() {
 // TryLock also fails if this node is no longer the key's leader. The lock's previous holder may have given up
 // the leadership just before unlocking.
 func (hr *homeRequest) TryLock() bool {
-	hr.exclusive = hr.exclusive || hr.locks.own.tryUpgrade() && hr.homes.findTerm(hr.pl.Partition, hr.epoch) != nil
+	hr.exclusive = hr.exclusive || hr.locks.own.tryUpgrade() && hr.sq.homes.findTerm(hr.pl.Partition, hr.epoch) != nil
 	return hr.exclusive
 }
 
@@ -195,14 +220,14 @@ func (hr *homeRequest) prepareKey(ctx context.Context) error {
 	if _, grouped := hr.key.Group(); grouped && !hr.caughtUp {
 		// Remember that this key is up to date. Requests for other keys of its group need to know that, and
 		// cannot tell from this key's record, because they do not read it.
-		hr.homes.markCaughtUp(hr.key, hr.epoch)
+		hr.sq.homes.markCaughtUp(hr.key, hr.epoch)
 	}
 	hr.caughtUp, hr.seenLog = true, &own
 	return nil
 }
 
 func (hr *homeRequest) readLocal(key kv.Key) (kv.Record, error) {
-	r, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: key})
+	r, _, err := hr.sq.pool.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: key})
 	if err != nil {
 		return r, message.NotStarted(err)
 	}
@@ -226,13 +251,13 @@ func (hr *homeRequest) handleError(err error) error {
 		return err
 	}
 	if later, ok := errors.AsType[*message.StaleHomeError](err); ok && message.NotRun(err) {
-		if err := hr.Local.RaiseHomeEpoch(hr.Lifetime, uint16(hr.pl.Partition), later.Epoch); err != nil {
+		if err := hr.sq.pool.Local.RaiseHomeEpoch(hr.sq.pool.Lifetime, uint16(hr.pl.Partition), later.Epoch); err != nil {
 			return message.NotStarted(err)
 		}
 		return errDeposed
 	}
 	if message.ConsequenceOf(err) != message.Harmless && !message.IsRefusal(err) {
-		hr.homes.endTerm(hr.pl.Partition, hr.epoch)
+		hr.sq.homes.endTerm(hr.pl.Partition, hr.epoch)
 	}
 	return hr.markRivalError(err)
 }
@@ -251,11 +276,11 @@ func (hr *homeRequest) markRivalError(err error) error {
 // readQuorum reads the key's record, and the collection items that query names, from a quorum. As in a Paxos
 // prepare, the replicas that reply refuse leaders with earlier epochs from then on.
 func (hr *homeRequest) readQuorum(ctx context.Context, query *message.ItemQuery) (read.Result, error) {
-	found, err := hr.Collect(ctx, hr.pl, hr.quorumRequest(query))
+	found, err := hr.sq.reader.Collect(ctx, hr.pl, hr.quorumRequest(query))
 	if err != nil {
 		return found, message.NotStarted(err)
 	}
-	hr.homes.progress.Add(1)
+	hr.sq.homes.progress.Add(1)
 	return found, nil
 }
 
@@ -313,10 +338,12 @@ func (hr *homeRequest) ServedSince(bucket string) time.Time {
 }
 
 // SilentFor implements [write.Term].
-func (hr *homeRequest) SilentFor(id kv.WriteID) time.Duration { return hr.homes.senders.silentFor(id) }
+func (hr *homeRequest) SilentFor(id kv.WriteID) time.Duration {
+	return hr.sq.homes.senders.silentFor(id)
+}
 
 // NoteProgress implements [write.Term].
-func (hr *homeRequest) NoteProgress() { hr.homes.progress.Add(1) }
+func (hr *homeRequest) NoteProgress() { hr.sq.homes.progress.Add(1) }
 
 // NoteDeposed implements [write.Term].
 func (hr *homeRequest) NoteDeposed() { hr.deposed = true }
@@ -336,7 +363,7 @@ func homeRequestOf(rep *write.Replication) *homeRequest {
 func (hr *homeRequest) markLarge() {
 	if root := hr.rootRequest(); !root.large {
 		root.large = true
-		hr.LargeSteps.Add(1)
+		hr.sq.pool.LargeSteps.Add(1)
 	}
 }
 

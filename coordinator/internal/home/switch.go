@@ -27,12 +27,12 @@ const switchTime = time.Minute
 // any bucket setting, or the time when this node heard the news from another leader if that is later. It then
 // adds switchTime for the news to spread.
 func (hr *homeRequest) switchEnd() time.Time {
-	b, err := hr.BucketOf(hr.key)
+	b, err := hr.sq.pool.BucketOf(hr.key)
 	if err != nil {
-		return hr.Clock.Time().Add(switchTime) // assume the worst: the bucket became linearizable just now
+		return hr.sq.pool.Clock.Time().Add(switchTime) // assume the worst: the bucket became linearizable just now
 	}
 	begun := b.Last.At.Time()
-	if learned := hr.Local.HomesLearnedAt(hr.key.Bucket); learned.After(begun) {
+	if learned := hr.sq.pool.Local.HomesLearnedAt(hr.key.Bucket); learned.After(begun) {
 		begun = learned
 	}
 	return begun.Add(switchTime)
@@ -45,7 +45,7 @@ func (hr *homeRequest) isNearSwitch(id kv.WriteID) bool { return id.Issued().Bef
 // needsAllReceipts reports whether the key may have deduplication records from before its bucket became
 // linearizable. If so, the leader must read all replicas, even if a quorum of them agree.
 func (hr *homeRequest) needsAllReceipts(key kv.Key) bool {
-	return hr.Local.MayHaveReceipts(kv.Slot{Partition: uint16(hr.pl.Partition), Key: key})
+	return hr.sq.pool.Local.MayHaveReceipts(kv.Slot{Partition: uint16(hr.pl.Partition), Key: key})
 }
 
 // mayHaveIncrements reports whether the key may hold counters that were incremented before the bucket was
@@ -96,7 +96,7 @@ func (hr *homeRequest) findReceipts(ctx context.Context) (exist bool, err error)
 func (hr *homeRequest) tryAllReplicas(ctx context.Context, query *message.ItemQuery) (read.Result, error) {
 	q := hr.quorumRequest(query)
 	q.Need, q.AwaitAll = quorum.All, true
-	found, err := hr.Collect(ctx, hr.pl, q.BestEffort())
+	found, err := hr.sq.reader.Collect(ctx, hr.pl, q.BestEffort())
 	if err != nil {
 		return found, message.NotStarted(err)
 	}

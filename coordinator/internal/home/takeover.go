@@ -70,7 +70,7 @@ func (hr *homeRequest) takeOver(ctx context.Context, log kv.Record) error { //no
 	size := storedBytes(writes)
 	if size > largeStepBytes { // a large takeover blocks its keys until it ends, so let it outlast the request's deadline
 		var cancel context.CancelFunc
-		ctx, cancel = hr.WithTimeout(hr.Lifetime, largeTakeoverTime)
+		ctx, cancel = hr.sq.pool.WithTimeout(hr.sq.pool.Lifetime, largeTakeoverTime)
 		defer cancel()
 		hr.markLarge()
 	}
@@ -155,7 +155,7 @@ func (hr *homeRequest) pendingValue(ctx context.Context, log kv.Record, pending 
 	attachment := log.Live[i]
 	copy(log.Live[i:], log.Live[i+1:])
 	log.Live[len(log.Live)-1] = attachment
-	return hr.FetchValueFrom(ctx, hr.pl, hr.key, attachment, read.Source{ID: hr.Self})
+	return hr.sq.reader.FetchValueFrom(ctx, hr.pl, hr.key, attachment, read.Source{ID: hr.sq.pool.Self})
 }
 
 // reissueWrites rewrites an earlier leader's last change with new versions from this leader's epoch. held[0]

@@ -81,15 +81,15 @@ func (t *term) bucketState(name string) (b bucketInTerm, known bool) {
 // none, or knows that another node has taken over since.
 func (h *homeState) currentTerm(ctx context.Context, sq *Sequencer, pl quorum.Plan) (*term, error) {
 	p := pl.Partition
-	knownEpoch := sq.Local.HomeEpoch(uint16(p))
+	knownEpoch := sq.pool.Local.HomeEpoch(uint16(p))
 	if t := h.findTerm(p, knownEpoch); t != nil {
 		return t, nil
 	}
 	if h.justDeposed(p, knownEpoch) && sq.reachesEarlierOwner(pl) {
 		return nil, errRivals
 	}
-	taken := h.flights.DoChan(fmt.Sprint(p), func() (any, error) { return h.beginTerm(sq.Lifetime, sq, p) })
-	got, err := receiveFrom(ctx, sq, sq.Self, taken)
+	taken := h.flights.DoChan(fmt.Sprint(p), func() (any, error) { return h.beginTerm(sq.pool.Lifetime, sq, p) })
+	got, err := receiveFrom(ctx, sq, sq.pool.Self, taken)
 	if errors.Is(err, errUnresponsive) {
 		err = write.ErrSlowDisk
 	}
@@ -113,7 +113,7 @@ func (h *homeState) findTerm(p ring.Partition, epoch uint64) *term {
 // A term remembers which keys the local store has in full, but a node drops records when a new layout moves them
 // away. So a change of the layouts ends the term, unless this node has been the first replica throughout.
 func (sq *Sequencer) resumeTerm(p ring.Partition) *term {
-	h, epoch, view := &sq.homes, sq.Local.HomeEpoch(uint16(p)), sq.Cluster.View()
+	h, epoch, view := &sq.homes, sq.pool.Local.HomeEpoch(uint16(p)), sq.pool.Cluster.View()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	t := h.terms[p]
@@ -121,7 +121,7 @@ func (sq *Sequencer) resumeTerm(p ring.Partition) *term {
 	case t == nil || t.epoch != epoch:
 		return nil
 	case t.view.Digest() == view.Digest():
-	case stayedFirst(sq.Self, p, t.view, view):
+	case stayedFirst(sq.pool.Self, p, t.view, view):
 		t.view = view
 	default:
 		delete(h.terms, p)
@@ -157,15 +157,15 @@ func (h *homeState) justDeposed(p ring.Partition, knownEpoch uint64) bool {
 // beginTerm makes this node the leader of a partition under a new epoch. The lower 32 bits of the epoch are
 // random, so that no other node takes the same one.
 func (h *homeState) beginTerm(ctx context.Context, sq *Sequencer, p ring.Partition) (*term, error) {
-	if t := h.findTerm(p, sq.Local.HomeEpoch(uint16(p))); t != nil { // another request has just begun a term
+	if t := h.findTerm(p, sq.pool.Local.HomeEpoch(uint16(p))); t != nil { // another request has just begun a term
 		return t, nil
 	}
-	next := (sq.Local.HomeEpoch(uint16(p))>>32+1)<<32 | sq.Random()&math.MaxUint32
-	if err := sq.Local.RaiseHomeEpoch(ctx, uint16(p), next); err != nil {
+	next := (sq.pool.Local.HomeEpoch(uint16(p))>>32+1)<<32 | sq.pool.Random()&math.MaxUint32
+	if err := sq.pool.Local.RaiseHomeEpoch(ctx, uint16(p), next); err != nil {
 		return nil, err
 	}
 	t := &term{
-		partition: p, epoch: next, begun: time.Now(), view: sq.Cluster.View(),
+		partition: p, epoch: next, begun: time.Now(), view: sq.pool.Cluster.View(),
 		buckets: make(map[string]bucketInTerm), logs: make(map[kv.Key]*groupLog),
 	}
 	h.mu.Lock()
@@ -174,7 +174,7 @@ func (h *homeState) beginTerm(ctx context.Context, sq *Sequencer, p ring.Partiti
 		h.terms = make(map[ring.Partition]*term)
 	}
 	h.terms[p] = t
-	sq.Counters.Homes.Add(1)
+	sq.pool.Counters.Homes.Add(1)
 	return t, nil
 }
 
@@ -213,7 +213,7 @@ func (hr *homeRequest) isGroupCaughtUp() bool {
 // it has compared the key with a quorum in its current term, either by reading the key or through Merkle
 // trees.
 func (hr *homeRequest) isCaughtUp(key kv.Key) bool {
-	t, h := hr.term, &hr.homes
+	t, h := hr.term, &hr.sq.homes
 	if b, _ := t.bucketState(key.Bucket); b.equal.has(key.Leaf()) && !hr.needsAllReceipts(key) {
 		return true
 	}
@@ -229,7 +229,7 @@ func (hr *homeRequest) isCaughtUp(key kv.Key) bool {
 // A nonzero result means that a quorum refuses all earlier leaders, because a leader announces its term to a
 // quorum before its first write.
 func (sq *Sequencer) ActiveEpoch(partition uint16) uint64 {
-	t := sq.homes.findTerm(ring.Partition(partition), sq.Local.HomeEpoch(partition))
+	t := sq.homes.findTerm(ring.Partition(partition), sq.pool.Local.HomeEpoch(partition))
 	if t == nil || t.steps.Load() == 0 {
 		return 0
 	}

@@ -29,8 +29,8 @@ type homeTxn struct {
 }
 
 func (hr *homeRequest) newTxn(o message.Options, b *bucket.Entry, procedures []*queuedProcedure) *homeTxn {
-	t := &homeTxn{sq: hr.Sequencer, home: hr, bucket: *b, procedures: procedures}
-	t.txn = procedure.NewTxn(hr.key, o, t, hr.Reader, hr.Pool)
+	t := &homeTxn{sq: hr.sq, home: hr, bucket: *b, procedures: procedures}
+	t.txn = procedure.NewTxn(hr.key, o, t, hr.sq.reader, hr.sq.pool)
 	return t
 }
 
@@ -46,7 +46,7 @@ func (t *homeTxn) RenewDeadline(ctx context.Context) (context.Context, context.C
 	if !t.home.rootRequest().large {
 		return ctx, func() {}
 	}
-	return t.sq.WithTimeout(t.sq.Lifetime, t.sq.Defaults.Timeout)
+	return t.sq.pool.WithTimeout(t.sq.pool.Lifetime, t.sq.pool.Defaults.Timeout)
 }
 
 // NoteLongScan implements [procedure.Backend].
@@ -54,7 +54,7 @@ func (t *homeTxn) NoteLongScan() { t.home.markLarge() }
 
 // ReadState implements [procedure.Backend].
 func (t *homeTxn) ReadState(ctx context.Context, policy bucket.Policy) (o procedure.KeyState, counts []read.KindCount, err error) {
-	got, err := t.sq.Query(ctx, read.Query{Options: t.txn.Options, Key: t.txn.Key, Counts: message.ItemKinds, WithRecords: true})
+	got, err := t.sq.reader.Query(ctx, read.Query{Options: t.txn.Options, Key: t.txn.Key, Counts: message.ItemKinds, WithRecords: true})
 	if err != nil {
 		return o, nil, err
 	}
@@ -62,7 +62,7 @@ func (t *homeTxn) ReadState(ctx context.Context, policy bucket.Policy) (o proced
 	o.Now, o.MayCut = t.txn.Options.At, got.Latest < t.txn.Options.At
 	// An earlier home's clock may have been ahead. A step must be later than the data that it replaces, unless
 	// that data is so far in the future that the clock refuses to follow.
-	if t.sq.Clock.Hear(got.Latest); !o.MayCut && got.Latest <= t.sq.Clock.Now() {
+	if t.sq.pool.Clock.Hear(got.Latest); !o.MayCut && got.Latest <= t.sq.pool.Clock.Now() {
 		return o, nil, message.ErrChanged
 	}
 	if policy == bucket.Siblings {
@@ -81,12 +81,12 @@ func (t *homeTxn) ReadLocalItems(items []message.Item) ([]kv.Record, bool) {
 func (t *homeTxn) At(key kv.Key) (*procedure.Txn, error) {
 	hr := *t.home
 	hr.key, hr.caughtUp, hr.parent = key, hr.isCaughtUp(key), t.home
-	own, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: key})
+	own, _, err := hr.sq.pool.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: key})
 	if err != nil {
 		return nil, err
 	}
 	if hr.CheckCaughtUp(own) != nil {
-		held, err := hr.readOwnSums(hr.Lifetime)
+		held, err := hr.readOwnSums(hr.sq.pool.Lifetime)
 		if err != nil {
 			return nil, err
 		}
@@ -101,7 +101,7 @@ func (t *homeTxn) verifyKeys(ctx context.Context) error {
 	var all sync.WaitGroup
 	more, errs := make([]bool, len(t.unverified)), make([]error, len(t.unverified))
 	for i, k := range t.unverified {
-		t.sq.SpawnOrRun(&all, func() { more[i], errs[i] = k.isStale(ctx) })
+		t.sq.pool.SpawnOrRun(&all, func() { more[i], errs[i] = k.isStale(ctx) })
 	}
 	all.Wait()
 	t.unverified = nil
@@ -159,7 +159,7 @@ func (t *homeTxn) readPresence(ctx context.Context, key kv.Key) (message.Presenc
 	if err := t.home.catchUpWith(ctx, key); err != nil {
 		return message.Presence{}, err
 	}
-	kinds, err := t.sq.KindsOf(ctx, t.txn.Options, key)
+	kinds, err := t.sq.reader.KindsOf(ctx, t.txn.Options, key)
 	return message.PresenceOf(kinds), err
 }
 
@@ -269,14 +269,14 @@ func (t *homeTxn) startEffects() {
 // unverifiedKey is a key that a script has read from the local store before this node had checked it against
 // a quorum.
 type unverifiedKey struct {
-	*homeRequest
-
+	home *homeRequest
 	held read.Result // snapshot of the local copy (record and item checksums) from before the script read it
 }
 
 // readOwnSums returns this node's own record of the key, and the checksums of its items.
 func (hr *homeRequest) readOwnSums(ctx context.Context) (read.Result, error) {
-	return hr.Collect(ctx, hr.pl, read.Request{Key: hr.key, LocalOnly: true, ItemQuery: &message.ItemQuery{Counts: message.ItemKinds}})
+	q := read.Request{Key: hr.key, LocalOnly: true, ItemQuery: &message.ItemQuery{Counts: message.ItemKinds}}
+	return hr.sq.reader.Collect(ctx, hr.pl, q)
 }
 
 // isStale reports whether a script may have read an outdated copy of the key from this node's store. There
@@ -285,10 +285,10 @@ func (hr *homeRequest) readOwnSums(ctx context.Context) (read.Result, error) {
 //   - A quorum has data that the local copy lacks. isStale also updates the copy in that case.
 //   - The local copy has changed since the script read it, for example through a repair.
 func (k unverifiedKey) isStale(ctx context.Context) (bool, error) {
-	if more, err := k.catchUp(ctx); more || err != nil {
+	if more, err := k.home.catchUp(ctx); more || err != nil {
 		return more, err
 	}
-	now, err := k.readOwnSums(ctx)
+	now, err := k.home.readOwnSums(ctx)
 	if err != nil {
 		return false, message.NotStarted(err)
 	}

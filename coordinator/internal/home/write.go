@@ -18,7 +18,7 @@ import (
 func (sq *Sequencer) BeginWrite(ctx context.Context, pl quorum.Plan, p message.Put, factors bucket.Factors) *Write {
 	w := sq.newHomeWrite(p, factors)
 	w.sendNow = func(ctx context.Context, pl quorum.Plan, id kv.WriteID, retry message.RetryInfo, done func(message.PutResult, error)) bool {
-		return w.TryServeForward(ctx, w.buildRequest(pl, id, retry), done)
+		return w.sq.TryServeForward(ctx, w.buildRequest(pl, id, retry), done)
 	}
 	w.started = true
 	w.sendFirst(ctx, pl.WithFactors(factors))
@@ -28,10 +28,10 @@ func (sq *Sequencer) BeginWrite(ctx context.Context, pl quorum.Plan, p message.P
 // ServeForward coordinates a write that another node has forwarded. This node must be a replica of the key,
 // or a fallback node for one.
 func (sq *Sequencer) ServeForward(ctx context.Context, req message.ForwardRequest) (message.PutResult, error) {
-	if sq.Lifetime.Err() != nil {
+	if sq.pool.Lifetime.Err() != nil {
 		return message.PutResult{}, fanout.ErrShuttingDown
 	}
-	v := sq.Cluster.View()
+	v := sq.pool.Cluster.View()
 	if v.Digest() != req.Fence.Digest {
 		return message.PutResult{}, &message.StaleViewError{View: v}
 	}
@@ -39,17 +39,17 @@ func (sq *Sequencer) ServeForward(ctx context.Context, req message.ForwardReques
 	if err != nil {
 		return message.PutResult{}, err
 	}
-	if req.FallbackFor == 0 && !pl.Owns(sq.Self) || req.FallbackFor != 0 && !pl.Owns(req.FallbackFor) {
+	if req.FallbackFor == 0 && !pl.Owns(sq.pool.Self) || req.FallbackFor != 0 && !pl.Owns(req.FallbackFor) {
 		return message.PutResult{}, message.ErrNotOwner
 	}
 	if err := pl.CheckCount("w", req.Put.W); err != nil {
 		return message.PutResult{}, err
 	}
 	pl = pl.WithFactors(req.Factors)
-	sq.Clock.Hear(req.Clock)
-	ctx, cancel := sq.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
+	sq.pool.Clock.Hear(req.Clock)
+	ctx, cancel := sq.pool.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
 	defer cancel()
-	b, err := sq.BucketOf(req.Put.Key)
+	b, err := sq.pool.BucketOf(req.Put.Key)
 	if err != nil {
 		return message.PutResult{}, err
 	}
@@ -58,7 +58,7 @@ func (sq *Sequencer) ServeForward(ctx context.Context, req message.ForwardReques
 	case !b.HasHomes && req.Retry != nil:
 		return done, errNotHomedYet
 	case !b.HasHomes:
-		done, err = sq.Coordinate(ctx, pl, req)
+		done, err = sq.writer.Coordinate(ctx, pl, req)
 	case req.Retry == nil: // the sender did not know that the bucket is linearizable, so pass its write to the leader
 		return sq.PutAtHome(ctx, req.Put, b)
 	default:
@@ -78,10 +78,10 @@ var errNotHomedYet = &kv.Error{
 
 // PutAtHome sends a validated write to its key's home (leader replica), and waits for the reply.
 func (sq *Sequencer) PutAtHome(ctx context.Context, p message.Put, b bucket.Entry) (done message.PutResult, err error) {
-	if err := p.CheckHome(&b, sq.Defaults.N); err != nil {
+	if err := p.CheckHome(&b, sq.pool.Defaults.N); err != nil {
 		return done, err
 	}
-	ctx, cancel := sq.WithTimeout(ctx, p.Timeout)
+	ctx, cancel := sq.pool.WithTimeout(ctx, p.Timeout)
 	defer cancel()
 	return sq.newHomeWrite(p, b.Factors).Finish(ctx)
 }
@@ -96,7 +96,7 @@ type Write struct {
 
 func (sq *Sequencer) newHomeWrite(p message.Put, factors bucket.Factors) *Write {
 	w := &Write{
-		homeCall: homeCall[message.PutResult]{Sequencer: sq, id: p.WriteID, delay: fanout.HomeDelay, homed: true},
+		homeCall: homeCall[message.PutResult]{sq: sq, id: p.WriteID, delay: fanout.HomeDelay, homed: true},
 		put:      p, factors: factors,
 	}
 	w.isFirst = p.FirstAttempt
@@ -111,7 +111,7 @@ func (sq *Sequencer) newHomeWrite(p message.Put, factors bucket.Factors) *Write 
 
 func (w *Write) buildRequest(pl quorum.Plan, id kv.WriteID, retry message.RetryInfo) message.ForwardRequest {
 	req := message.ForwardRequest{
-		Fence: message.FenceOf(pl), Put: w.put, Fresh: !retry.MayHaveRun, Factors: pl.Factors, Clock: w.Clock.Now(), Retry: &retry,
+		Fence: message.FenceOf(pl), Put: w.put, Fresh: !retry.MayHaveRun, Factors: pl.Factors, Clock: w.sq.pool.Clock.Now(), Retry: &retry,
 	}
 	req.Put.WriteID = id
 	return req
@@ -127,7 +127,7 @@ func (w *Write) Peek(alarm <-chan time.Time, late *bool) (done message.PutResult
 	select {
 	case a := <-w.calls.Results:
 		w.calls.Results <- a
-		return a.Value, a.Err == nil && w.view == w.Cluster.View().Digest()
+		return a.Value, a.Err == nil && w.view == w.sq.pool.Cluster.View().Digest()
 	case <-alarm:
 		*late = true
 		return done, false
@@ -138,14 +138,14 @@ func (w *Write) Peek(alarm <-chan time.Time, late *bool) (done message.PutResult
 func (w *Write) Finish(ctx context.Context) (done message.PutResult, err error) {
 	defer w.releaseID()
 	var need int
-	err = w.RunWithPlan(ctx, w.put.Key, w.put.N, func(pl quorum.Plan) error {
+	err = w.sq.pool.RunWithPlan(ctx, w.put.Key, w.put.N, func(pl quorum.Plan) error {
 		pl = pl.WithFactors(w.factors)
 		need = pl.RepliesNeeded(w.put.W)
 		done, err = w.run(ctx, pl)
 		return err
 	})
 	if err != nil {
-		err = w.CountFailure(message.FinishError(w.markInDoubt(err), w.put, need))
+		err = w.sq.pool.CountFailure(message.FinishError(w.markInDoubt(err), w.put, need))
 	}
 	return done, err
 }
@@ -153,20 +153,20 @@ func (w *Write) Finish(ctx context.Context) (done message.PutResult, err error) 
 func (sq *Sequencer) sendWrite(
 	ctx context.Context, pl quorum.Plan, to kv.NodeID, req *message.ForwardRequest, done func(message.PutResult, error),
 ) {
-	if to == sq.Self {
+	if to == sq.pool.Self {
 		done(sq.writeAsHome(ctx, pl, req))
 		return
 	}
-	sq.Forward(ctx, pl, to, req, done)
+	sq.writer.Forward(ctx, pl, to, req, done)
 }
 
 // writeAsHome executes a write on this node, as the key's home (leader replica).
 func (sq *Sequencer) writeAsHome(ctx context.Context, pl quorum.Plan, req *message.ForwardRequest) (done message.PutResult, err error) {
-	b, err := sq.BucketOf(req.Put.Key)
+	b, err := sq.pool.BucketOf(req.Put.Key)
 	if err != nil {
 		return done, err
 	}
-	if err := sq.CheckReachable(ctx, pl, req.Put); err != nil {
+	if err := sq.writer.CheckReachable(ctx, pl, req.Put); err != nil {
 		return done, err
 	}
 	err = sq.runAsHome(ctx, pl, req.Put.Key, false, func(hr *homeRequest) error {
@@ -187,12 +187,12 @@ func (hr *homeRequest) applyWrite(ctx context.Context, in write.Request) (done m
 		}
 		hr.markLarge()
 	}
-	rep, err := hr.AssignStep(ctx, hr.pl, in)
+	rep, err := hr.sq.writer.AssignStep(ctx, hr.pl, in)
 	if errors.Is(err, write.ErrReceipts) {
 		if err := hr.checkReceipts(ctx, &in); err != nil {
 			return done, err
 		}
-		rep, err = hr.AssignStep(ctx, hr.pl, in)
+		rep, err = hr.sq.writer.AssignStep(ctx, hr.pl, in)
 	}
 	if message.IsRefusal(err) {
 		return done, hr.recordRefusal(ctx, in, err)
@@ -236,7 +236,7 @@ func (hr *homeRequest) awaitOutcome(ctx context.Context, rep *write.Replication)
 		return rep.BuildReply(), nil
 	}
 	if !rep.Logged {
-		done, err = hr.Replicate(ctx, hr.pl, rep)
+		done, err = hr.sq.writer.Replicate(ctx, hr.pl, rep)
 	}
 	if err == nil && len(rep.Changes) == 0 {
 		return rep.BuildUnchangedReply(), hr.confirmUnchanged(ctx, nil)
@@ -275,11 +275,11 @@ func (hr *homeRequest) awaitLocalCommit(rep *write.Replication, stepBytes int) e
 	}
 	limit := fanout.HomeDiskTimeout
 	// Wait longer during a large atomic change of any key, because it slows the whole store.
-	if stepBytes > largeStepBytes || hr.LargeSteps.Load() > 0 {
+	if stepBytes > largeStepBytes || hr.sq.pool.LargeSteps.Load() > 0 {
 		limit = message.MaxTimeout
 	}
 	for waited := time.Duration(0); waited < limit; {
-		took, ok := hr.AwaitTick(rep.CommitDone())
+		took, ok := hr.sq.pool.AwaitTick(rep.CommitDone())
 		if !ok {
 			break
 		}
@@ -288,8 +288,8 @@ func (hr *homeRequest) awaitLocalCommit(rep *write.Replication, stepBytes int) e
 	if ended, err := rep.CommitResult(); ended && err == nil {
 		return nil
 	}
-	hr.Avoid(hr.Self)
-	hr.homes.endTerm(hr.pl.Partition, hr.epoch)
+	hr.sq.pool.Avoid(hr.sq.pool.Self)
+	hr.sq.homes.endTerm(hr.pl.Partition, hr.epoch)
 	return errOwnDisk
 }
 
@@ -304,8 +304,8 @@ func (hr *homeRequest) CheckPrecondition(in *write.Request, own kv.Record) error
 	if in.Precondition == message.PreconditionNone || in.PreRead != nil {
 		return nil
 	}
-	cutoff := own.Over(hr.Clock.Now())
-	kinds, known := hr.Local.Kinds(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key}, cutoff)
+	cutoff := own.Over(hr.sq.pool.Clock.Now())
+	kinds, known := hr.sq.pool.Local.Kinds(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key}, cutoff)
 	if !known {
 		return write.ErrKindsUnknown
 	}

@@ -17,7 +17,7 @@ import (
 // Manager acquires leases on keys for the procedures (scripts or commands) that run on this node. It is safe
 // for concurrent use.
 type Manager struct {
-	*fanout.Pool
+	pool *fanout.Pool
 
 	holder uint64 // identifies this process to the replicas
 	queues keyQueues
@@ -25,7 +25,7 @@ type Manager struct {
 
 // NewManager returns a manager. holder must be random, so that replicas can tell this process from an earlier one.
 func NewManager(pool *fanout.Pool, holder uint64) *Manager {
-	return &Manager{Pool: pool, holder: holder}
+	return &Manager{pool: pool, holder: holder}
 }
 
 const (
@@ -134,7 +134,7 @@ func (m *Manager) WithLease(ctx context.Context, key kv.Key, fn func(context.Con
 			m.releaseLease(unused)
 		}
 	}()
-	if l == nil || !l.ValidUnder(m.Cluster.View()) {
+	if l == nil || !l.ValidUnder(m.pool.Cluster.View()) {
 		if l, err = m.acquireLease(ctx, key); err != nil {
 			return err
 		}
@@ -146,14 +146,14 @@ func (m *Manager) WithLease(ctx context.Context, key kv.Key, fn func(context.Con
 
 // acquireLease requests the lease of a key until a quorum has granted it.
 func (m *Manager) acquireLease(ctx context.Context, key kv.Key) (*Lease, error) {
-	b, err := m.BucketOf(key)
+	b, err := m.pool.BucketOf(key)
 	if err != nil {
 		return nil, err
 	}
 	for pause := firstPause; ; pause = min(2*pause, message.MaxLeasePause) {
 		var l *Lease
 		// The request's own n is ignored: all nodes must request the lease from the same replicas.
-		err := m.RunWithPlan(ctx, key, cmp.Or(b.N, m.Defaults.N), func(pl quorum.Plan) (err error) {
+		err := m.pool.RunWithPlan(ctx, key, cmp.Or(b.N, m.pool.Defaults.N), func(pl quorum.Plan) (err error) {
 			l, err = m.requestOnce(ctx, pl.WithFactors(b.Factors), key)
 			return err
 		})
@@ -161,7 +161,7 @@ func (m *Manager) acquireLease(ctx context.Context, key kv.Key) (*Lease, error) 
 			return l, err
 		}
 		// Two concurrent requesters may each get half of the replicas. A random pause lets one of them win.
-		if m.Sleep(ctx, pause/2+time.Duration(m.Random()%uint64(pause))) != nil {
+		if m.pool.Sleep(ctx, pause/2+time.Duration(m.pool.Random()%uint64(pause))) != nil {
 			return nil, &kv.Error{
 				Code: kv.CodeTimeout, Outcome: kv.NotApplied, RetryAfter: message.LeaseTime,
 				Message: "timed out waiting for a script or command on another node to release the key: nothing was written",
@@ -177,7 +177,7 @@ type leaseReply struct {
 
 // requestOnce sends one lease request to each replica, and waits for a quorum.
 func (m *Manager) requestOnce(ctx context.Context, pl quorum.Plan, key kv.Key) (*Lease, error) {
-	l := &Lease{key: key, id: max(1, m.Random()), requested: time.Now(), pl: pl}
+	l := &Lease{key: key, id: max(1, m.pool.Random()), requested: time.Now(), pl: pl}
 	owners := pl.Owners(max(pl.N, pl.MaxN))
 	inbox := make(chan leaseReply, len(owners))
 	for _, id := range owners {
@@ -185,7 +185,7 @@ func (m *Manager) requestOnce(ctx context.Context, pl quorum.Plan, key kv.Key) (
 			inbox <- leaseReply{id, quorum.ErrTakenDown}
 			continue
 		}
-		if !m.Spawn(func() { inbox <- leaseReply{id, m.sendRequest(ctx, l, id, false)} }) {
+		if !m.pool.Spawn(func() { inbox <- leaseReply{id, m.sendRequest(ctx, l, id, false)} }) {
 			return nil, fanout.ErrShuttingDown
 		}
 	}
@@ -236,7 +236,8 @@ func (m *Manager) sendRequest(ctx context.Context, l *Lease, to kv.NodeID, relea
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	_, err := fanout.Call(l.pl, func(f message.Fence) (struct{}, error) {
-		return struct{}{}, m.Replicas.Lease(ctx, to, message.LeaseRequest{Fence: f, Key: l.key, ID: l.id, Holder: m.holder, Release: release})
+		req := message.LeaseRequest{Fence: f, Key: l.key, ID: l.id, Holder: m.holder, Release: release}
+		return struct{}{}, m.pool.Replicas.Lease(ctx, to, req)
 	})
 	return err
 }
@@ -245,6 +246,6 @@ func (m *Manager) sendRequest(ctx context.Context, l *Lease, to kv.NodeID, relea
 // expires.
 func (m *Manager) releaseLease(l *Lease) {
 	for _, id := range l.pl.Owners(max(l.pl.N, l.pl.MaxN)) {
-		m.Spawn(func() { _ = m.sendRequest(m.Lifetime, l, id, true) })
+		m.pool.Spawn(func() { _ = m.sendRequest(m.pool.Lifetime, l, id, true) })
 	}
 }

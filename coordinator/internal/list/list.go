@@ -21,7 +21,22 @@ import (
 )
 
 // Lister lists the keys of buckets. It is safe for concurrent use.
-type Lister struct{ *read.Reader }
+type Lister struct {
+	pool   *fanout.Pool
+	reader Reader
+}
+
+// Reader is the part of [read.Reader] with which a listing checks single keys.
+type Reader interface {
+	Collect(ctx context.Context, p quorum.Plan, q read.Request) (read.Result, error)
+	Get(ctx context.Context, g read.Get) (read.GetResult, error)
+	KindsOf(ctx context.Context, o message.Options, key kv.Key) (kinds []kv.ItemKind, err error)
+}
+
+// NewLister returns a lister that reaches replicas through pool.
+func NewLister(pool *fanout.Pool, reader Reader) *Lister {
+	return &Lister{pool: pool, reader: reader}
+}
 
 // List is a request for the keys of a bucket, in the bytewise order of their names.
 type List struct {
@@ -65,10 +80,10 @@ const (
 // keys on which they differ. It may miss keys that are created or deleted meanwhile. The error is a [kv.Error].
 func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 	key := kv.Key{Bucket: l.Bucket, Name: "-"} // only the bucket matters, so any name will do
-	b, err := ls.BucketOf(key)
-	b.Factors = ls.FactorsFor(&b, l.N)
+	b, err := ls.pool.BucketOf(key)
+	b.Factors = ls.pool.FactorsFor(&b, l.N)
 	if err == nil {
-		l.Options, err = ls.ResolveOptions(key, l.Options)
+		l.Options, err = ls.pool.ResolveOptions(key, l.Options)
 	}
 	if err != nil {
 		return Result{}, message.WithoutOutcome(err)
@@ -80,12 +95,12 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 		return Result{}, message.WithoutOutcome(message.BadRequest("prefix or after is too long: use at most %d bytes", kv.MaxKeyBytes))
 	}
 	begun := time.Now()
-	ctx, cancel := ls.WithTimeout(ctx, l.Timeout)
+	ctx, cancel := ls.pool.WithTimeout(ctx, l.Timeout)
 	defer cancel()
 	out := Result{Next: l.After}
 	for {
 		var more bool
-		err := ls.RunWithPlan(ctx, key, l.N, func(p quorum.Plan) (err error) {
+		err := ls.pool.RunWithPlan(ctx, key, l.N, func(p quorum.Plan) (err error) {
 			if err := p.CheckCount("r", l.R); err != nil {
 				return err
 			}
@@ -94,7 +109,7 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 		})
 		switch {
 		case err != nil:
-			return Result{}, ls.CountFailure(message.WithoutOutcome(err))
+			return Result{}, ls.pool.CountFailure(message.WithoutOutcome(err))
 		case !more:
 			out.Next = ""
 			return out, nil
@@ -157,7 +172,7 @@ func (ls *Lister) listPending(ctx context.Context, p quorum.Plan, l List, b *buc
 		return message.ListReply{}, nil
 	}
 	log := kv.Key{Bucket: l.Bucket, Name: "-"}.Log()
-	found, err := ls.Collect(ctx, p.WithFactors(b.Factors), read.Request{Key: log, Need: l.R})
+	found, err := ls.reader.Collect(ctx, p.WithFactors(b.Factors), read.Request{Key: log, Need: l.R})
 	if err != nil {
 		return message.ListReply{}, err
 	}
@@ -187,26 +202,26 @@ func namesPerNode(p quorum.Plan, l List) int {
 
 // fetchLists requests a list of key names from enough nodes to give every partition its read quorum.
 func (ls *Lister) fetchLists(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, after string) ([]NodeList, *coverage, error) {
-	locality := ls.Locality(p.View)
+	locality := ls.pool.Locality(p.View)
 	planAt := func(at ring.Partition) quorum.Plan {
 		return quorum.NewPartitionPlan(p.View, at, l.N).WithFactors(b.Factors)
 	}
-	covered := newCoverage(p.View.Partitions(), planAt, l.R, func(ids []kv.NodeID) { ls.Latencies.Sort(ids, locality.Class) })
+	covered := newCoverage(p.View.Partitions(), planAt, l.R, func(ids []kv.NodeID) { ls.pool.Latencies.Sort(ids, locality.Class) })
 	req := message.ListRequest{
-		Bucket: l.Bucket, Prefix: l.Prefix, After: after, N: max(l.N, planAt(0).MaxN), Limit: namesPerNode(p, l), At: ls.Clock.Now(),
+		Bucket: l.Bucket, Prefix: l.Prefix, After: after, N: max(l.N, planAt(0).MaxN), Limit: namesPerNode(p, l), At: ls.pool.Clock.Now(),
 		LastWriteWins: b.Policy() == bucket.LWW,
 	}
-	calls := fanout.NewCalls[kv.NodeID, message.ListReply](ls.Pool, len(covered.nodes))
+	calls := fanout.NewCalls[kv.NodeID, message.ListReply](ls.pool, len(covered.nodes))
 	var lists []NodeList
-	timer := ls.AcquireTimer(fanout.RescueDelay(ctx))
-	defer ls.ReleaseTimer(timer)
+	timer := ls.pool.AcquireTimer(fanout.RescueDelay(ctx))
+	defer ls.pool.ReleaseTimer(timer)
 	for {
 		for _, id := range covered.nextNodes() {
 			calls.Go(id, func() (message.ListReply, error) {
 				return fanout.Call(p, func(f message.Fence) (message.ListReply, error) {
 					asked := req
 					asked.Fence = f
-					return ls.Replicas.Names(ctx, id, asked)
+					return ls.pool.Replicas.Names(ctx, id, asked)
 				})
 			})
 		}
@@ -270,11 +285,11 @@ func (ls *Lister) readDiffering(ctx context.Context, l List, names []MergedName,
 // readPresence reads which kinds of data (value, set, hash, and so on) a key holds. It looks for collections
 // only if the argument items is true.
 func (ls *Lister) readPresence(ctx context.Context, o message.Options, key kv.Key, items bool) (s message.Presence, err error) {
-	got, err := ls.Get(ctx, read.Get{Options: o, Key: key, NoValues: true})
+	got, err := ls.reader.Get(ctx, read.Get{Options: o, Key: key, NoValues: true})
 	if s.Values = len(got.Values); err != nil || !items {
 		return s, err
 	}
-	kinds, err := ls.KindsOf(ctx, o, key)
+	kinds, err := ls.reader.KindsOf(ctx, o, key)
 	for _, kind := range kinds {
 		if kind == 0 {
 			s.Values = max(s.Values, 1)

@@ -60,7 +60,7 @@ func IsDiskFull(err error) bool {
 // a quorum read, and is normally returned as it is. If it is not settled, settleRead reads the key again from
 // its leader.
 func (rd *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q Request, found Result) (Result, error) {
-	if !atomic || found.FromHome || found.IsSettled(q.Key, rd.Clock) {
+	if !atomic || found.FromHome || found.IsSettled(q.Key, rd.pool.Clock) {
 		return found, nil
 	}
 	atHome, err := rd.readAtHome(ctx, p, q.Key, q.ItemQuery.ForNode(true))
@@ -96,7 +96,7 @@ func (rd *Reader) findSettledQuorum(ctx context.Context, p quorum.Plan, q Reques
 				some.Tally.Yes(r.From)
 			}
 		}
-		if some.Tally.Progress() == quorum.Reached && some.IsSettled(q.Key, rd.Clock) {
+		if some.Tally.Progress() == quorum.Reached && some.IsSettled(q.Key, rd.pool.Clock) {
 			return some, true
 		}
 	}

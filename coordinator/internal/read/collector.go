@@ -15,8 +15,9 @@ import (
 // collector does the I/O of one quorum read: it sends requests to replicas, runs the timers and receives the
 // replies. The embedded [quorumRead] decides which replicas to ask, and when there are enough replies.
 type collector struct {
-	*Reader
 	quorumRead
+
+	rd *Reader
 
 	// Calls to slow replicas may outlive the read. They use ctx, inbox and the key, so these must not change
 	// until every call has ended.
@@ -35,7 +36,7 @@ func (rd *Reader) acquireCollector(ctx context.Context) *collector {
 	if !ok {
 		c = new(collector)
 	}
-	c.Reader, c.ctx = rd, ctx
+	c.rd, c.ctx = rd, ctx
 	return c
 }
 
@@ -54,7 +55,7 @@ func (c *collector) release() {
 	if c == nil || len(c.Replies) < len(c.begun) { // c may be nil: a result that came from the key's leader has no collector
 		return
 	}
-	rd := c.Reader
+	rd := c.rd
 	clear(c.Replies)
 	*c = collector{inbox: c.inbox, begun: c.begun[:0], replyBuffer: c.Replies[:0]}
 	rd.collectors.Put(c)
@@ -73,25 +74,25 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 		defer cancel()
 	}
 	if q.ItemQuery != nil {
-		q.ItemQuery.Clock, q.ItemQuery.ByHome = rd.Clock.Now(), q.LocalOnly
+		q.ItemQuery.Clock, q.ItemQuery.ByHome = rd.pool.Clock.Now(), q.LocalOnly
 	}
-	locality := rd.Locality(p.View)
+	locality := rd.pool.Locality(p.View)
 	var owners []kv.NodeID
 	if q.LocalOnly {
-		p, q.Need, q.Hedge, q.Floor = p.RestrictTo(rd.Self), quorum.One, message.HedgeOff, nil
-		owners = []kv.NodeID{rd.Self}
+		p, q.Need, q.Hedge, q.Floor = p.RestrictTo(rd.pool.Self), quorum.One, message.HedgeOff, nil
+		owners = []kv.NodeID{rd.pool.Self}
 	} else {
-		owners = rd.ReadOrder(p, locality)
+		owners = rd.pool.ReadOrder(p, locality)
 	}
 	if q.Epoch != 0 {
-		rd.DeferEarlierOwners(p, owners)
+		rd.pool.DeferEarlierOwners(p, owners)
 	}
 	c := rd.acquireCollector(ctx)
 	asked := c.start(p, q, owners)
-	if suspect := rd.Latencies.NoteSkipped(c.owners, asked, locality.Class); suspect != 0 && q.Hedge == message.HedgeAuto {
+	if suspect := rd.pool.Latencies.NoteSkipped(c.owners, asked, locality.Class); suspect != 0 && q.Hedge == message.HedgeAuto {
 		rd.Probe(p, q.Key, suspect) //nolint:contextcheck // no request waits for a probe
 	}
-	rd.HedgeBudget.Earn(c.Tally.Need())
+	rd.pool.HedgeBudget.Earn(c.Tally.Need())
 	c.growBuffers()
 	err := c.run()
 	if err == nil && q.Linger > 0 {
@@ -109,15 +110,15 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 
 func (c *collector) run() error {
 	timers := readTimers{hedgeEvery: c.hedgeDelay(), rescueEvery: fanout.ReplicaDelay(c.ctx)}
-	if c.StopIfUnsettled && len(c.calls) > 0 && c.calls[0].node == c.Self {
+	if c.StopIfUnsettled && len(c.calls) > 0 && c.calls[0].node == c.rd.pool.Self {
 		if c.sendNext(); c.isOwnReplyUnsettled() {
 			c.Replies = append(c.Replies, <-c.inbox)
 			return errUnsettled
 		}
 	}
 	c.sendPending()
-	timer := c.AcquireTimer(timers.start(time.Now()))
-	defer c.ReleaseTimer(timer)
+	timer := c.rd.pool.AcquireTimer(timers.start(time.Now()))
+	defer c.rd.pool.ReleaseTimer(timer)
 	// ctxDone stays nil until the timer above first fires. Fast reads thus never call ctx.Done, which
 	// allocates.
 	var ctxDone <-chan struct{}
@@ -155,9 +156,9 @@ func (c *collector) run() error {
 
 // awaitRemaining merges the replies that arrive within [Request.Linger].
 func (c *collector) awaitRemaining() error {
-	timer := c.AcquireTimer(c.Linger)
-	defer c.ReleaseTimer(timer)
-	isAwaited := func(a fetchCall) bool { return !c.Tally.HasReplied(a.owner) && c.Cluster.Alive(a.node) }
+	timer := c.rd.pool.AcquireTimer(c.Linger)
+	defer c.rd.pool.ReleaseTimer(timer)
+	isAwaited := func(a fetchCall) bool { return !c.Tally.HasReplied(a.owner) && c.rd.pool.Cluster.Alive(a.node) }
 	for len(c.inbox) > 0 || slices.ContainsFunc(c.calls, isAwaited) {
 		select {
 		case r := <-c.inbox:
@@ -176,13 +177,13 @@ func (c *collector) awaitRemaining() error {
 func (c *collector) rescueLate() {
 	before := len(c.calls)
 	c.handleDelay()
-	c.Counters.Rescues.Add(uint64(len(c.calls) - before))
+	c.rd.pool.Counters.Rescues.Add(uint64(len(c.calls) - before))
 }
 
 // hedgeNow calls one more replica, if the budget for hedged reads allows it.
 func (c *collector) hedgeNow() {
-	if c.mayHedge() && len(c.inbox) == 0 && c.HedgeBudget.Spend(1) {
-		c.Counters.Hedges.Add(1)
+	if c.mayHedge() && len(c.inbox) == 0 && c.rd.pool.HedgeBudget.Spend(1) {
+		c.rd.pool.Counters.Hedges.Add(1)
 		c.callNext()
 	}
 }
@@ -192,8 +193,8 @@ func (c *collector) hedgeNow() {
 func (c *collector) hedgeDelay() time.Duration {
 	longest := fanout.HedgeFloor
 	for _, a := range c.calls {
-		if a.node != c.Self {
-			longest = max(longest, c.Latencies.HedgeDelay(a.node))
+		if a.node != c.rd.pool.Self {
+			longest = max(longest, c.rd.pool.Latencies.HedgeDelay(a.node))
 		}
 	}
 	return longest
@@ -210,20 +211,21 @@ func (c *collector) sendPending() {
 func (c *collector) sendNext() {
 	a, begun := c.calls[len(c.begun)], time.Now()
 	c.begun = append(c.begun, begun)
-	c.Replicas.Fetch(c.ctx, a.node, c.buildRequest(a, message.FenceOf(c.Plan)), func(got message.FetchReply, err error) {
+	c.rd.pool.Replicas.Fetch(c.ctx, a.node, c.buildRequest(a, message.FenceOf(c.Plan)), func(got message.FetchReply, err error) {
 		full, again := message.FullFence(c.Plan, err)
 		if !again {
 			c.deliverReply(a, begun, got, err)
 			return
 		}
-		c.Replicas.Fetch(c.ctx, a.node, c.buildRequest(a, full), func(got message.FetchReply, err error) { c.deliverReply(a, begun, got, err) })
+		deliver := func(got message.FetchReply, err error) { c.deliverReply(a, begun, got, err) }
+		c.rd.pool.Replicas.Fetch(c.ctx, a.node, c.buildRequest(a, full), deliver)
 	})
 }
 
 func (c *collector) buildRequest(a fetchCall, f message.Fence) message.FetchRequest {
 	req := message.FetchRequest{
 		Fence: f, Key: c.Key, Fallback: c.WithHints || a.node != a.owner, Reap: c.Reap,
-		ItemQuery: c.ItemQuery.ForNode(a.node == c.Self), Epoch: c.Epoch,
+		ItemQuery: c.ItemQuery.ForNode(a.node == c.rd.pool.Self), Epoch: c.Epoch,
 	}
 	if c.hasOwn.Load() {
 		req.KnownDigest = req.DigestToOffer(&c.own)
@@ -234,7 +236,7 @@ func (c *collector) buildRequest(a fetchCall, f message.Fence) message.FetchRequ
 func (c *collector) deliverReply(a fetchCall, begun time.Time, got message.FetchReply, err error) {
 	switch {
 	case err != nil:
-	case a.node == c.Self:
+	case a.node == c.rd.pool.Self:
 		c.own = got
 		c.hasOwn.Store(true)
 	case got.Same:
@@ -248,7 +250,7 @@ func (c *collector) observeLatency(r Reply) {
 	if r.Err != nil && c.ctx.Err() == nil {
 		r.took = max(r.took, fanout.HedgeCap) // a quick failure must not make the node look fast
 	}
-	c.Latencies.Observe(r.From, r.took, r.Err == nil)
+	c.rd.pool.Latencies.Observe(r.From, r.took, r.Err == nil)
 }
 
 // observeUnanswered updates the latency estimates of the nodes that had not replied when the read ended. Their replies
@@ -256,7 +258,7 @@ func (c *collector) observeLatency(r Reply) {
 func (c *collector) observeUnanswered() {
 	for i, begun := range c.begun {
 		if id := c.calls[i].node; !slices.ContainsFunc(c.Replies, func(r Reply) bool { return r.From == id }) {
-			c.Latencies.Observe(id, time.Since(begun), false)
+			c.rd.pool.Latencies.Observe(id, time.Since(begun), false)
 		}
 	}
 }
@@ -297,10 +299,10 @@ func (t *readTimers) advance(now time.Time, hedges bool) time.Duration {
 // fetchInBackground fetches from nodes concurrently, in the background. It calls done with all replies, in the order of the
 // nodes, unless the pool is closed. done must not block.
 func (rd *Reader) fetchInBackground(nodes []kv.NodeID, req message.FetchRequest, timeout time.Duration, done func([]Reply)) {
-	if len(nodes) == 0 || !rd.BeginWork() {
+	if len(nodes) == 0 || !rd.pool.BeginWork() {
 		return
 	}
-	ctx, cancel := context.WithTimeout(rd.Lifetime, timeout)
+	ctx, cancel := context.WithTimeout(rd.pool.Lifetime, timeout)
 	replies := make([]Reply, len(nodes))
 	var open atomic.Int64
 	open.Store(int64(len(nodes)))
@@ -308,10 +310,10 @@ func (rd *Reader) fetchInBackground(nodes []kv.NodeID, req message.FetchRequest,
 	finish := func() {
 		done(replies)
 		cancel()
-		rd.EndWork()
+		rd.pool.EndWork()
 	}
 	for i, id := range nodes {
-		rd.Replicas.Fetch(ctx, id, req, func(got message.FetchReply, err error) {
+		rd.pool.Replicas.Fetch(ctx, id, req, func(got message.FetchReply, err error) {
 			replies[i] = Reply{FetchReply: got, From: id, Owner: id, took: time.Since(begun), Err: err}
 			if open.Add(-1) == 0 {
 				finish()
@@ -322,12 +324,12 @@ func (rd *Reader) fetchInBackground(nodes []kv.NodeID, req message.FetchRequest,
 
 // Probe measures the latency of a node that reads avoid, to notice when it has recovered. No request waits for it.
 func (rd *Reader) Probe(p quorum.Plan, key kv.Key, id kv.NodeID) {
-	if !rd.HedgeBudget.Spend(1) {
+	if !rd.pool.HedgeBudget.Spend(1) {
 		return
 	}
-	rd.Counters.Probes.Add(1)
+	rd.pool.Counters.Probes.Add(1)
 	req := message.FetchRequest{Fence: message.FenceOf(p), Key: key}
 	rd.fetchInBackground([]kv.NodeID{id}, req, fanout.MaxRescueDelay, func(replies []Reply) {
-		rd.Latencies.Observe(id, replies[0].took, replies[0].Err == nil)
+		rd.pool.Latencies.Observe(id, replies[0].took, replies[0].Err == nil)
 	})
 }

@@ -13,7 +13,7 @@ import (
 // argument found must come from a read that counted the items of all collections. If further reads are
 // needed, they use the options o.
 func (rd *Reader) FillKinds(ctx context.Context, o message.Options, key kv.Key, found *Result) error {
-	pr := &presenter{Reader: rd, ctx: ctx, query: Query{Key: key, NoValues: true}, found: *found}
+	pr := &presenter{rd: rd, ctx: ctx, query: Query{Key: key, NoValues: true}, found: *found}
 	got, err := pr.presentOwn()
 	if err != nil {
 		return err
@@ -51,7 +51,7 @@ func (rd *Reader) Count(ctx context.Context, o message.Options, key kv.Key, kind
 		if try < countTries {
 			continue
 		}
-		if err := rd.Sleep(ctx, countPause); err != nil {
+		if err := rd.pool.Sleep(ctx, countPause); err != nil {
 			return 0, message.WithoutOutcome(err)
 		}
 	}

@@ -26,13 +26,13 @@ type Source struct {
 func (rd *Reader) fetchExternal(ctx context.Context, key kv.Key, found Result, v kv.Version) ([]byte, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	sources := found.listSources(v, rd.Self)
+	sources := found.listSources(v, rd.pool.Self)
 	ids := make([]kv.NodeID, len(sources))
 	for i, s := range sources {
 		ids[i] = s.ID
 	}
 	tally := quorum.NewTally(quorum.One, [][]kv.NodeID{ids})
-	calls, asked := fanout.NewCalls[Source, []byte](rd.Pool, len(sources)), 0
+	calls, asked := fanout.NewCalls[Source, []byte](rd.pool, len(sources)), 0
 	callNext := func() {
 		if asked < len(sources) {
 			from := sources[asked]
@@ -41,8 +41,8 @@ func (rd *Reader) fetchExternal(ctx context.Context, key kv.Key, found Result, v
 		}
 	}
 	delay := fanout.RescueDelay(ctx)
-	timer := rd.AcquireTimer(delay)
-	defer rd.ReleaseTimer(timer)
+	timer := rd.pool.AcquireTimer(delay)
+	defer rd.pool.ReleaseTimer(timer)
 	for callNext(); calls.Open > 0; {
 		select {
 		case d := <-calls.Results:
@@ -73,7 +73,7 @@ func (rd *Reader) fetchExternal(ctx context.Context, key kv.Key, found Result, v
 // FetchValueFrom fetches the bytes of v from one source, and verifies their checksum.
 func (rd *Reader) FetchValueFrom(ctx context.Context, p quorum.Plan, key kv.Key, v kv.Version, from Source) ([]byte, error) {
 	data, err := fanout.Call(p, func(f message.Fence) ([]byte, error) {
-		return rd.Replicas.Value(ctx, from.ID, message.ValueRequest{
+		return rd.pool.Replicas.Value(ctx, from.ID, message.ValueRequest{
 			Fence: f, Key: key, Fallback: from.fallback,
 			Dot: v.Dot, Length: v.Value.Length, Checksum: v.Value.Checksum,
 		})

@@ -31,7 +31,7 @@ func (g Get) requiredCount() quorum.Count {
 // replicas hold the record to satisfy need, in every active ring layout.
 func (rd *Reader) writeBack(ctx context.Context, key kv.Key, found Result, need quorum.Count) error {
 	held, lacking := found.countHolders(need)
-	calls := fanout.NewCalls[kv.NodeID, struct{}](rd.Pool, len(lacking))
+	calls := fanout.NewCalls[kv.NodeID, struct{}](rd.pool, len(lacking))
 	for _, id := range lacking {
 		calls.Go(id, func() (struct{}, error) { return struct{}{}, rd.sendMerged(ctx, key, found, id) })
 	}
@@ -69,9 +69,9 @@ func checkEnoughReplicas(found Result, c quorum.Count) error {
 func (rd *Reader) sendMerged(ctx context.Context, key kv.Key, found Result, to kv.NodeID) error {
 	req := message.StoreRequest{Key: key, Reap: found.ReapNumber(), Record: kv.AppendRecord(nil, found.Merged)}
 	deadline, _ := ctx.Deadline()
-	ctx, cancel := context.WithDeadline(rd.Lifetime, deadline) //nolint:contextcheck // the store may outlive the read
+	ctx, cancel := context.WithDeadline(rd.pool.Lifetime, deadline) //nolint:contextcheck // the store may outlive the read
 	defer cancel()
-	return rd.StoreRecord(ctx, found.Plan, to, req, func(d vclock.Dot) ([]byte, error) {
+	return rd.pool.StoreRecord(ctx, found.Plan, to, req, func(d vclock.Dot) ([]byte, error) {
 		b, err := rd.FetchBlob(ctx, key, &found, d)
 		return b.Data, err
 	})

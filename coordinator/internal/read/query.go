@@ -99,10 +99,10 @@ func (rd *Reader) Query(ctx context.Context, q Query) (QueryResult, error) {
 	if err != nil {
 		return QueryResult{}, message.WithoutOutcome(err)
 	}
-	ctx, cancel := rd.WithTimeout(ctx, q.Timeout)
+	ctx, cancel := rd.pool.WithTimeout(ctx, q.Timeout)
 	defer cancel()
 	var got QueryResult
-	err = rd.RunWithPlan(ctx, q.Key, q.N, func(p quorum.Plan) error {
+	err = rd.pool.RunWithPlan(ctx, q.Key, q.N, func(p quorum.Plan) error {
 		if err := p.CheckCount("r", q.R); err != nil {
 			return err
 		}
@@ -119,7 +119,7 @@ func (rd *Reader) Query(ctx context.Context, q Query) (QueryResult, error) {
 		}
 		return err
 	})
-	return got, rd.CountFailure(message.WithoutOutcome(err))
+	return got, rd.pool.CountFailure(message.WithoutOutcome(err))
 }
 
 // PrepareQuery validates a query, and fills in the defaults of its bucket and of the cluster. If the bucket's
@@ -129,13 +129,13 @@ func (rd *Reader) PrepareQuery(ctx context.Context, q *Query) (bucket.Factors, e
 	if q.Sloppy || len(q.Items) > message.MaxOps || len(q.Ranges) > message.MaxRanges {
 		return 0, message.BadRequest("invalid item query: request at most %d items, and do not use sloppy=true", message.MaxOps)
 	}
-	b, err := rd.BucketOf(q.Key)
-	b.Factors = rd.FactorsFor(&b, q.N)
+	b, err := rd.pool.BucketOf(q.Key)
+	b.Factors = rd.pool.FactorsFor(&b, q.N)
 	if err == nil {
-		q.Options, err = rd.ResolveOptions(q.Key, q.Options)
+		q.Options, err = rd.pool.ResolveOptions(q.Key, q.Options)
 	}
 	if err == nil {
-		err = rd.CheckItemSupport(ctx)
+		err = rd.pool.CheckItemSupport(ctx)
 	}
 	if q.Kinds {
 		q.Counts = message.ItemKinds
@@ -156,7 +156,7 @@ func (res *QueryResult) HasData() bool {
 // BuildQueryResult turns the first replies to a query into its result. It reads further pages if a range
 // needs them.
 func (rd *Reader) BuildQueryResult(ctx context.Context, p quorum.Plan, q Query, found Result) (QueryResult, error) {
-	pr := &presenter{Reader: rd, ctx: ctx, query: q, found: found}
+	pr := &presenter{rd: rd, ctx: ctx, query: q, found: found}
 	got, err := pr.presentOwn()
 	if err != nil {
 		return QueryResult{}, err
@@ -186,7 +186,7 @@ func (rd *Reader) queryOnce(ctx context.Context, p quorum.Plan, query Query, min
 	q := query.buildRequest(minRecords)
 	offered := rd.offerDigests(p, q.Key, q.ItemQuery.Ranges)
 	found, err := rd.collectOrAskHome(ctx, query.Atomic, p, q)
-	if err == nil && offered && !found.fillMatchingPages(rd.Self) {
+	if err == nil && offered && !found.fillMatchingPages(rd.pool.Self) {
 		q.ItemQuery = q.ItemQuery.ForNode(true)
 		found, err = rd.Collect(ctx, p, q)
 	}
@@ -211,7 +211,7 @@ func (q *Query) buildRequest(minRecords int) Request {
 func (rd *Reader) ObserveClocks(replies []Reply) {
 	for _, r := range replies {
 		if r.Err == nil && r.ItemResult != nil {
-			rd.Clock.Hear(r.ItemResult.Clock)
+			rd.pool.Clock.Hear(r.ItemResult.Clock)
 		}
 	}
 }
@@ -219,19 +219,19 @@ func (rd *Reader) ObserveClocks(replies []Reply) {
 // RequestRepairs requests read repair for the key and the named items on which replicas differ.
 func (rd *Reader) RequestRepairs(found Result, key kv.Key) {
 	if len(found.StaleOwners()) > 0 {
-		rd.Repairs.ReportStale(key, found.Plan.N)
+		rd.pool.Repairs.ReportStale(key, found.Plan.N)
 	}
 	for i := range found.Items {
 		of := found.RecordAt(i + 1)
 		if len(of.StaleOwners()) > 0 {
-			rd.Repairs.ReportStale(found.Items[i].Of(key), found.Plan.N)
+			rd.pool.Repairs.ReportStale(found.Items[i].Of(key), found.Plan.N)
 		}
 	}
 }
 
 // presenter turns a read result into the values that a client sees.
 type presenter struct {
-	*Reader
+	rd *Reader
 
 	ctx    context.Context //nolint:containedctx // the presenter lives for one query
 	query  Query
@@ -300,19 +300,19 @@ func (pr *presenter) readNextPage(p quorum.Plan, q Query, minRecords int, skipRe
 	case !skipRemoved || q.LocalOnly:
 	case q.Atomic:
 		// Try the key's leader. Fall back to a quorum read if the leader fails.
-		if found, err := pr.readAtHome(pr.ctx, p, q.Key, q.buildRequest(minRecords).ItemQuery); err == nil {
+		if found, err := pr.rd.readAtHome(pr.ctx, p, q.Key, q.buildRequest(minRecords).ItemQuery); err == nil {
 			return found, nil
 		}
-	case pr.found.HasReplyFrom(pr.Self) && len(pr.found.StaleOwners()) == 0:
+	case pr.found.HasReplyFrom(pr.rd.pool.Self) && len(pr.found.StaleOwners()) == 0:
 		if agreed := pr.found.ItemSums(); len(agreed) == 1 && agreed[0].Known {
 			local := q
 			local.LocalOnly = true
-			if found, err := pr.queryOnce(pr.ctx, p, local, minRecords); err == nil && slices.Equal(found.ItemSums(), agreed) {
+			if found, err := pr.rd.queryOnce(pr.ctx, p, local, minRecords); err == nil && slices.Equal(found.ItemSums(), agreed) {
 				return found, nil
 			}
 		}
 	}
-	return pr.queryOnce(pr.ctx, p, q, minRecords)
+	return pr.rd.queryOnce(pr.ctx, p, q, minRecords)
 }
 
 func (pr *presenter) presentOwn() (QueryResult, error) {
@@ -403,7 +403,7 @@ func (pr *presenter) isListed(item *Entry, found *Result) bool {
 // repairIfStale requests read repair for an item if some replica lacks part of its merged record.
 func (pr *presenter) repairIfStale(item kv.Key, found *Result) {
 	if len(found.StaleOwners()) > 0 {
-		pr.Repairs.ReportStale(item, pr.found.Plan.N)
+		pr.rd.pool.Repairs.ReportStale(item, pr.found.Plan.N)
 	}
 }
 
@@ -419,7 +419,7 @@ func (pr *presenter) presentRecord(key kv.Key, name string, found Result) (entry
 		cutoff = 0
 	}
 	if key.Kind == 0 && hasCounterOrExpiry(&r) {
-		b, err := pr.BucketOf(key)
+		b, err := pr.rd.pool.BucketOf(key)
 		if err != nil {
 			return Entry{}, err
 		}
@@ -432,7 +432,7 @@ func (pr *presenter) presentRecord(key kv.Key, name string, found Result) (entry
 				return Entry{}, err
 			}
 		}
-		entry.Data, err = pr.fetchExternal(pr.ctx, key, found, v)
+		entry.Data, err = pr.rd.fetchExternal(pr.ctx, key, found, v)
 	}
 	if pr.query.WithRecords {
 		entry.Record = withInlineValue(r, v, entry.Data)
@@ -447,7 +447,7 @@ func (pr *presenter) loadNameTail(key kv.Key, found Result, entry *Entry) error 
 		return nil
 	}
 	if v, _ := found.Merged.NameTail(); v.Value.External {
-		tail, err := pr.fetchExternal(pr.ctx, key, found, v)
+		tail, err := pr.rd.fetchExternal(pr.ctx, key, found, v)
 		if err != nil {
 			return err
 		}
@@ -463,13 +463,13 @@ func (pr *presenter) loadNameTail(key kv.Key, found Result, entry *Entry) error 
 // collection. A replica with the same checksum then omits its list of items. That saves traffic, because
 // replicas nearly always agree.
 func (rd *Reader) offerDigests(p quorum.Plan, key kv.Key, ranges []message.Range) (offered bool) {
-	if !p.Owns(rd.Self) {
+	if !p.Owns(rd.pool.Self) {
 		return false
 	}
 	own := kv.Slot{Partition: uint16(p.Partition), Key: key}
 	for i := range ranges {
 		if r := &ranges[i]; r.From == "" && r.To == "" && r.RandomStart == 0 {
-			r.Digest = rd.Local.Sum(own, r.Kind)
+			r.Digest = rd.pool.Local.Sum(own, r.Kind)
 			offered = offered || r.Digest != 0
 		}
 	}

@@ -12,7 +12,7 @@ import (
 
 // Reader reads keys and their items from a quorum of replicas. It is safe for concurrent use.
 type Reader struct {
-	*fanout.Pool
+	pool *fanout.Pool
 
 	readAtHome HomeReader
 	collectors sync.Pool // idle *collector values, for reuse by later reads
@@ -24,5 +24,5 @@ type HomeReader func(ctx context.Context, pl quorum.Plan, key kv.Key, items *mes
 
 // NewReader returns a reader that calls readAtHome for the reads that a quorum cannot serve.
 func NewReader(pool *fanout.Pool, readAtHome HomeReader) *Reader {
-	return &Reader{Pool: pool, readAtHome: readAtHome}
+	return &Reader{pool: pool, readAtHome: readAtHome}
 }

@@ -34,15 +34,15 @@ func (rd *Reader) SampleRead(key kv.Key, o message.Options, items *message.ItemQ
 	if !ok {
 		return
 	}
-	s := &whatif.Survey{At: rd.Clock.Time(), R: p.RepliesNeeded(o.R), W: p.RepliesNeeded(o.W)}
-	asked := rd.ReadOrder(p, rd.Locality(p.View))
+	s := &whatif.Survey{At: rd.pool.Clock.Time(), R: p.RepliesNeeded(o.R), W: p.RepliesNeeded(o.W)}
+	asked := rd.pool.ReadOrder(p, rd.pool.Locality(p.View))
 	rd.fetchInBackground(asked, message.FetchRequest{Fence: message.FenceOf(p), Key: key, ItemQuery: items}, o.Timeout, func(replies []Reply) {
 		if slices.ContainsFunc(replies, func(r Reply) bool { return message.IsStaleView(r.Err) }) {
 			return
 		}
-		rd.Spawn(func() { // use a goroutine, because comparing long pages of items takes a while
+		rd.pool.Spawn(func() { // use a goroutine, because comparing long pages of items takes a while
 			s.Replies = surveyAnswers(p.Groups[0], replies, items)
-			rd.Sampling.Ledger.Add(key.Bucket, rd.Now(), s.Counts())
+			rd.pool.Sampling.Ledger.Add(key.Bucket, rd.pool.Now(), s.Counts())
 		})
 	})
 }
@@ -50,12 +50,12 @@ func (rd *Reader) SampleRead(key kv.Key, o message.Options, items *message.ItemQ
 // planSample returns the replicas and the resolved options for a read that is to be sampled. ok is false if
 // the read is invalid or cannot be sampled.
 func (rd *Reader) planSample(key kv.Key, asked message.Options) (p quorum.Plan, o message.Options, ok bool) {
-	b, err := rd.BucketOf(key)
+	b, err := rd.pool.BucketOf(key)
 	if err == nil {
-		o, err = rd.ResolveOptions(key, asked)
+		o, err = rd.pool.ResolveOptions(key, asked)
 	}
 	if err == nil {
-		p, err = quorum.NewPlan(rd.Cluster.View(), key, o.N)
+		p, err = quorum.NewPlan(rd.pool.Cluster.View(), key, o.N)
 	}
 	if err != nil || p.CheckCount("r", o.R) != nil {
 		return p, o, false

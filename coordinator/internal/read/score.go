@@ -37,7 +37,7 @@ func (rd *Reader) ByScore(ctx context.Context, q ScoreQuery) (found []ScoredMemb
 	if q.Limit < 1 || q.Limit > message.MaxRange {
 		return nil, false, message.WithoutOutcome(message.BadRequest("limit=%d: use 1 to %d", q.Limit, message.MaxRange))
 	}
-	ctx, cancel := rd.WithTimeout(ctx, cmp.Or(q.Timeout, rd.Defaults.Timeout))
+	ctx, cancel := rd.pool.WithTimeout(ctx, cmp.Or(q.Timeout, rd.pool.Defaults.Timeout))
 	defer cancel()
 	if q.Skip > 0 {
 		if q.After, err = rd.skipMembers(ctx, q); err != nil || q.After == nil {

@@ -38,7 +38,7 @@ func (q *Query) readsItems() bool {
 
 // findCutoff returns the time before which the key's data has expired, according to the latest read.
 func (pr *presenter) findCutoff() kv.HLC {
-	return pr.found.Merged.Over(cmp.Or(pr.query.At, pr.found.readTime(pr.Clock)))
+	return pr.found.Merged.Over(cmp.Or(pr.query.At, pr.found.readTime(pr.rd.pool.Clock)))
 }
 
 // checkSnapshot returns [message.ErrChanged] if the latest read, which was judged by the given cutoff, saw another
@@ -95,9 +95,9 @@ func (res *Result) findLatestStamp() kv.HLC {
 
 // IsLinearizableRead is [ReadsAtomically] for options whose defaults are not filled in yet.
 func (rd *Reader) IsLinearizableRead(key kv.Key, o message.Options) bool {
-	b, err := rd.BucketOf(key)
+	b, err := rd.pool.BucketOf(key)
 	if err == nil {
-		o, err = rd.ResolveOptions(key, o)
+		o, err = rd.pool.ResolveOptions(key, o)
 	}
 	return err == nil && ReadsAtomically(&b, o)
 }

@@ -16,7 +16,7 @@ import (
 // Survey returns the records of a key's first n replicas in every active ring layout, for read repair. It
 // leaves out replicas that do not reply in time. ctx must have a deadline.
 func (rd *Reader) Survey(ctx context.Context, key kv.Key, n int) (replies []readrepair.Reply, err error) {
-	err = rd.RunWithPlan(ctx, key, n, func(p quorum.Plan) error {
+	err = rd.pool.RunWithPlan(ctx, key, n, func(p quorum.Plan) error {
 		found, err := rd.Collect(ctx, p, Request{Key: key}.toAllOwners())
 		replies = replies[:0]
 		for _, r := range found.Replies {
@@ -65,14 +65,14 @@ type Explanation struct {
 // nodes are labeled as replicas. If n is 0, Explain uses the largest n that the key was written with. It
 // repairs nothing, and reports an error for each node that does not reply within timeout.
 func (rd *Reader) Explain(ctx context.Context, key kv.Key, n int, timeout time.Duration) (Explanation, error) {
-	o, err := rd.ResolveOptions(key, message.Options{N: n, Timeout: timeout})
+	o, err := rd.pool.ResolveOptions(key, message.Options{N: n, Timeout: timeout})
 	if err != nil {
 		return Explanation{}, err
 	}
-	ctx, cancel := rd.WithTimeout(ctx, o.Timeout)
+	ctx, cancel := rd.pool.WithTimeout(ctx, o.Timeout)
 	defer cancel()
 	var ex Explanation
-	err = rd.RunWithPlan(ctx, key, o.N, func(p quorum.Plan) error {
+	err = rd.pool.RunWithPlan(ctx, key, o.N, func(p quorum.Plan) error {
 		ex = rd.explainPlan(ctx, p, key, n)
 		return nil
 	})
@@ -89,11 +89,11 @@ func (rd *Reader) explainPlan(ctx context.Context, p quorum.Plan, key kv.Key, re
 	}
 	inbox := make(chan indexedReply, len(list))
 	for i, id := range list {
-		ex.Replicas[i] = ReplicaState{Node: id, Name: p.NodeName(id), Alive: id == rd.Self || rd.Cluster.Alive(id)}
+		ex.Replicas[i] = ReplicaState{Node: id, Name: p.NodeName(id), Alive: id == rd.pool.Self || rd.pool.Cluster.Alive(id)}
 		// Fallback nodes also return the records that they keep for unreachable replicas.
 		req := message.FetchRequest{Fence: message.FenceOf(p), Key: key, Fallback: !p.Owns(id)}
 		req.ItemQuery = &message.ItemQuery{Counts: message.ItemKinds}
-		rd.Replicas.Fetch(ctx, id, req, func(got message.FetchReply, err error) { inbox <- indexedReply{got, i, err} })
+		rd.pool.Replicas.Fetch(ctx, id, req, func(got message.FetchReply, err error) { inbox <- indexedReply{got, i, err} })
 	}
 	var merged kv.Record
 	counts := make([][]message.ItemCount, len(list))
@@ -116,7 +116,7 @@ func (rd *Reader) explainPlan(ctx context.Context, p quorum.Plan, key kv.Key, re
 		h.Owner = slices.Contains(owners, h.Node)
 		h.Stale = h.Owner && h.Err == nil && !h.Record.Covers(merged)
 	}
-	ex.addCollections(counts, merged.Over(rd.Clock.Now()))
+	ex.addCollections(counts, merged.Over(rd.pool.Clock.Now()))
 	return ex
 }
 

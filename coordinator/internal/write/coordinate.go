@@ -26,7 +26,7 @@ func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.Fo
 			return message.PutResult{}, err
 		}
 	}
-	b, err := wr.BucketOf(req.Put.Key)
+	b, err := wr.pool.BucketOf(req.Put.Key)
 	if err != nil {
 		return message.PutResult{}, err
 	}
@@ -44,8 +44,8 @@ func (wr *Writer) Replicate(ctx context.Context, pl quorum.Plan, rep *Replicatio
 		return rep.RunMutation(ctx, pl)
 	}
 	if len(rep.record.Live) >= message.SiblingsWarn {
-		wr.Counters.ManySiblings.Add(1)
-		wr.Log.Warn("a key has many siblings; clients should read it and send the context with their writes",
+		wr.pool.Counters.ManySiblings.Add(1)
+		wr.pool.Log.Warn("a key has many siblings; clients should read it and send the context with their writes",
 			zap.Stringer("key", rep.Request.Key), zap.Int("siblings", len(rep.record.Live)))
 	}
 	return rep.Run(ctx)
@@ -63,7 +63,7 @@ func (wr *Writer) assignIf(ctx context.Context, pl quorum.Plan, in Request) (*Re
 		} else {
 			// Count this node toward the read quorum without reading it. The write merges in the local record
 			// later, and fails if this node is still recovering from data loss.
-			q.CountSelf = wr.Self
+			q.CountSelf = wr.pool.Self
 		}
 		return wr.assignAfterRead(ctx, pl, in, q)
 	case !in.Condition.IsZero():
@@ -117,8 +117,8 @@ const maxReapRounds = 3
 func (wr *Writer) assignAfterRead(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
 	in.Searched = true
 	for range maxReapRounds {
-		in.preReadAt = wr.Clock.Time()
-		preRead, err := wr.Collect(ctx, pl.WithFactors(in.factors), q)
+		in.preReadAt = wr.pool.Clock.Time()
+		preRead, err := wr.reader.Collect(ctx, pl.WithFactors(in.factors), q)
 		if err == nil {
 			err = wr.checkPreconditions(ctx, &in, &q, &preRead)
 		}
@@ -176,7 +176,7 @@ func (wr *Writer) searchAllNodes(ctx context.Context, q read.Request, preRead *r
 		return err
 	}
 	q.Need, q.WithHints = quorum.One, true
-	found, err := wr.Collect(ctx, pl, q.BestEffort())
+	found, err := wr.reader.Collect(ctx, pl, q.BestEffort())
 	for _, r := range found.Replies {
 		// This reply may include hinted records that the node holds for other replicas. Clear Owner, so that
 		// the reply never counts toward a quorum.
@@ -194,13 +194,13 @@ func (wr *Writer) CheckReachable(ctx context.Context, pl quorum.Plan, p message.
 		return nil
 	}
 	t := pl.NewTally(p.W)
-	t.Yes(wr.Self)
+	t.Yes(wr.pool.Self)
 	for _, id := range t.Owners() {
 		switch {
-		case id == wr.Self:
+		case id == wr.pool.Self:
 		case pl.IsDown(id):
 			t.No(id, quorum.ErrTakenDown)
-		case wr.Replicas.Connected(id):
+		case wr.pool.Replicas.Connected(id):
 			t.Yes(id)
 		}
 	}
@@ -214,7 +214,7 @@ func (wr *Writer) CheckReachable(ctx context.Context, pl quorum.Plan, p message.
 func (wr *Writer) AllConnected(pl quorum.Plan) bool {
 	for _, group := range pl.Groups {
 		for _, id := range group {
-			if id != wr.Self && (pl.IsDown(id) || !wr.Replicas.Connected(id)) {
+			if id != wr.pool.Self && (pl.IsDown(id) || !wr.pool.Replicas.Connected(id)) {
 				return false
 			}
 		}
@@ -228,10 +228,10 @@ func (wr *Writer) awaitConnections(ctx context.Context, pl quorum.Plan, w quorum
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	owners := t.Owners()
-	calls := fanout.NewCalls[kv.NodeID, struct{}](wr.Pool, len(owners))
+	calls := fanout.NewCalls[kv.NodeID, struct{}](wr.pool, len(owners))
 	for _, id := range owners {
 		if !t.HasReplied(id) {
-			calls.Go(id, func() (struct{}, error) { return struct{}{}, wr.Replicas.Reachable(ctx, id) })
+			calls.Go(id, func() (struct{}, error) { return struct{}{}, wr.pool.Replicas.Reachable(ctx, id) })
 		}
 	}
 	if err := fanout.AwaitTally(ctx, pl, calls, t, owners); err != nil || t.Progress() == quorum.Reached {
@@ -257,7 +257,7 @@ func unreachableError(pl quorum.Plan, w quorum.Count, t *quorum.Tally, code kv.C
 func (wr *Writer) checkKinds(ctx context.Context, in *Request, q *read.Request, found *read.Result) error {
 	o := in.Options
 	o.LocalOnly = q.LocalOnly
-	if err := wr.FillKinds(ctx, o, in.Key, found); err != nil {
+	if err := wr.reader.FillKinds(ctx, o, in.Key, found); err != nil {
 		return err
 	}
 	return in.order.checkKinds(*in, found.Kinds)

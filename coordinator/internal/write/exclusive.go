@@ -58,7 +58,7 @@ func (rep *Replication) awaitExclusive(ctx context.Context) error {
 		if rep.rivalWins.Load() || waited > rivalTimeout {
 			return errRivalValue
 		}
-		if err := rep.Sleep(ctx, pause); err != nil {
+		if err := rep.wr.pool.Sleep(ctx, pause); err != nil {
 			return errRivalValue
 		}
 		pause = min(2*pause, rivalTimeout/8)
@@ -80,16 +80,16 @@ func (rep *Replication) isExclusiveHere() bool {
 	if committed, err := rep.commit.result(); !committed || err != nil {
 		return true
 	}
-	ownRecord, _, err := rep.Local.Read(kv.Slot{Partition: uint16(rep.Plan.Partition), Key: rep.Request.Key})
+	ownRecord, _, err := rep.wr.pool.Local.Read(kv.Slot{Partition: uint16(rep.Plan.Partition), Key: rep.Request.Key})
 	if err != nil {
 		return false
 	}
-	cutoff := ownRecord.Over(rep.Clock.Now())
+	cutoff := ownRecord.Over(rep.wr.pool.Clock.Now())
 	for _, m := range rep.Changes {
 		if !rep.Request.isExclusive(m) {
 			continue
 		}
-		r, _, err := rep.Local.Read(m.Slot)
+		r, _, err := rep.wr.pool.Local.Read(m.Slot)
 		exclusive, first := r.Alone(m.Dot, cutoff)
 		if !first {
 			rep.rivalWins.Store(true)
@@ -175,14 +175,14 @@ func (rep *Replication) storeAbandonMarkers(ctx context.Context, pl quorum.Plan,
 		return nil, err
 	}
 	for pause := rivalPause; ; pause = min(2*pause, rivalTimeout/8) {
-		found, err := rep.Collect(ctx, pl, read.Request{Key: in.Key, Need: in.W, ItemQuery: in.ItemsToRead()})
+		found, err := rep.wr.reader.Collect(ctx, pl, read.Request{Key: in.Key, Need: in.W, ItemQuery: in.ItemsToRead()})
 		if err != nil {
 			return nil, err
 		}
 		if holdsAbandonMarkers(&found, &in) {
 			return &found, nil
 		}
-		if err := rep.Sleep(ctx, pause); err != nil {
+		if err := rep.wr.pool.Sleep(ctx, pause); err != nil {
 			return nil, err
 		}
 	}
@@ -203,7 +203,7 @@ func (rep *Replication) followUp(verb message.Verb, lost *lostAttempt) Request {
 }
 
 func (rep *Replication) storeFollowUp(ctx context.Context, pl quorum.Plan, in Request) error {
-	next, err := rep.assignLocally(ctx, pl, in)
+	next, err := rep.wr.assignLocally(ctx, pl, in)
 	if err == nil && len(next.Changes) > 0 {
 		_, err = next.Run(ctx)
 	}

@@ -25,7 +25,7 @@ var errExpired = errors.New("the key has expired on this replica")
 
 // searchForRenewal makes q, the read that precedes the write, ask all replicas, and count the key's items.
 func (wr *Writer) searchForRenewal(ctx context.Context, in *Request, q *read.Request) error {
-	defaults, err := wr.ResolveOptions(in.Key, message.Options{})
+	defaults, err := wr.pool.ResolveOptions(in.Key, message.Options{})
 	if err != nil {
 		return err
 	}

@@ -141,7 +141,8 @@ const refusedBefore = "the condition did not hold for an earlier attempt of this
 // that. So a large reply is also discarded if its node has been silent for twice in.Timeout, because it would
 // enlarge every later write of the record.
 func (in *Request) hasEnded(a kv.Answer) bool {
-	if isEarlierID(a.ID, in.AtHome.Since) || slices.ContainsFunc(in.AtHome.BatchSince, func(since kv.WriteID) bool { return isEarlierID(a.ID, since) }) {
+	isBefore := func(since kv.WriteID) bool { return isEarlierID(a.ID, since) }
+	if isBefore(in.AtHome.Since) || slices.ContainsFunc(in.AtHome.BatchSince, isBefore) {
 		return true
 	}
 	return in.AtHome.BatchSince != nil && len(a.Data) > largeReply && in.AtHome.Home.SilentFor(a.ID) > 2*in.Timeout
@@ -182,7 +183,7 @@ func (rep *Replication) checkAtHome(at message.SlotState, base []kv.Record) (rep
 	if err := rep.Request.checkAttemptWithoutHome(base); err != nil {
 		return false, err
 	}
-	if rep.Request.AtHome.Emptiness == EmptinessUnknown && rep.Request.MayEndExpiry(base[0], rep.Clock) {
+	if rep.Request.AtHome.Emptiness == EmptinessUnknown && rep.Request.MayEndExpiry(base[0], rep.wr.pool.Clock) {
 		return false, ErrNeedsLock
 	}
 	return false, rep.Request.AtHome.Home.CheckPrecondition(&rep.Request, base[0])
@@ -228,7 +229,7 @@ func (rep *Replication) checkClearID(own kv.Record) error {
 		return nil
 	}
 	whole := Request{Put: message.Put{WriteID: id}, Fresh: in.Fresh, ClockOffset: in.ClockOffset}
-	return whole.CheckID(own, rep.Clock.Time())
+	return whole.CheckID(own, rep.wr.pool.Clock.Time())
 }
 
 // repeatReply answers a retried mutation with the reply that the first attempt stored, if there is one. The
@@ -258,7 +259,7 @@ func (rep *Replication) repeatReply(at message.SlotState, base []kv.Record) (aga
 		return true, err
 	}
 	for _, r := range base {
-		if err := rep.Request.CheckID(r, rep.Clock.Time()); err != nil {
+		if err := rep.Request.CheckID(r, rep.wr.pool.Clock.Time()); err != nil {
 			return false, err
 		}
 	}

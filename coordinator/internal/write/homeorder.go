@@ -88,7 +88,7 @@ func (homeStep) submit(rep *Replication, pl quorum.Plan) (*Replication, error) {
 		if err := rep.submitDirectly(pl); !errors.Is(err, errNeedsLog) {
 			return rep, err
 		}
-		rep = rep.newReplication(rep.Context, &rep.Request, rep.blobs)
+		rep = rep.wr.newReplication(rep.Context, &rep.Request, rep.blobs)
 	}
 	return rep, rep.Request.AtHome.Home.CommitInLog(rep, pl)
 }
@@ -125,7 +125,7 @@ func (rep *Replication) checkDirect(log kv.Record) error {
 
 // MakeStep applies a request from [NewStep] to the given records, and sets rep.Assignment.
 func (rep *Replication) MakeStep(at message.SlotState) error {
-	rep.Request.ClockOffset = rep.Clock.Ahead()
+	rep.Request.ClockOffset = rep.wr.pool.Clock.Ahead()
 	if len(rep.Request.Ops) > 0 {
 		return rep.makeMutationAtHome(at)
 	}
@@ -138,7 +138,7 @@ func (rep *Replication) makeWriteAtHome(at message.SlotState) error {
 	if err := cmp.Or(in.checkInSync(at), in.AtHome.Home.CheckCaughtUp(at.Records[0])); err != nil {
 		return err
 	}
-	made, err := assignWrite(in, at, rep.newActor, rep.Clock.Time())
+	made, err := assignWrite(in, at, rep.wr.newActor, rep.wr.pool.Clock.Time())
 	if err != nil {
 		return err
 	}
@@ -261,7 +261,7 @@ func (homeRound) submit(rep *Replication, pl quorum.Plan) (*Replication, error) 
 	if err := rep.enqueueSlots(pl, size, onlyRemoves); err != nil {
 		return nil, message.NotAssigned(err)
 	}
-	return rep, rep.AwaitDotAtHome(rep.Lifetime.Done()) // no client can cancel a round, so watch for shutdown
+	return rep, rep.AwaitDotAtHome(rep.wr.pool.Lifetime.Done()) // no client can cancel a round, so watch for shutdown
 }
 
 func (homeRound) decide(rep *Replication, at message.SlotState) (err error) {

@@ -24,11 +24,11 @@ func (rep *Replication) submitDirectly(pl quorum.Plan) error {
 // during the first delay.
 func (rep *Replication) AwaitDotAtHome(closing <-chan struct{}) error {
 	delay := fanout.HomeDelay(rep.Context)
-	if rep.IsDiskHung() && rep.tryWithdraw() {
+	if rep.wr.pool.IsDiskHung() && rep.tryWithdraw() {
 		return ErrSlowDisk
 	}
-	timer := rep.AcquireTimer(delay - rep.Waited)
-	defer rep.ReleaseTimer(timer)
+	timer := rep.wr.pool.AcquireTimer(delay - rep.Waited)
+	defer rep.wr.pool.ReleaseTimer(timer)
 	for {
 		select {
 		case <-rep.inbox.wake:
@@ -52,8 +52,8 @@ func (rep *Replication) awaitBusyStore() error {
 	if assigned, err := rep.hasDot(); assigned || err != nil {
 		return err
 	}
-	m := rep.Watch(rep.Context, rep.Self)
-	defer rep.Unwatch(m, false)
+	m := rep.wr.pool.Watch(rep.Context, rep.wr.pool.Self)
+	defer rep.wr.pool.Unwatch(m, false)
 	for hangs, expired := m.Failure(), rep.Context.Done(); ; {
 		var refusal error
 		select {
@@ -75,7 +75,7 @@ func (rep *Replication) awaitBusyStore() error {
 // PrepareAsync sets up rep for a step that no goroutine waits for. The caller starts it with [Replication.Enqueue].
 // notify is called, on any goroutine, when a replica fails or when it is time to check whether the write has its quorum.
 func (wr *Writer) PrepareAsync(ctx context.Context, pl quorum.Plan, in Request, rep *Replication, notify func()) {
-	*rep = Replication{Writer: wr, Context: ctx, Request: in}
+	*rep = Replication{wr: wr, Context: ctx, Request: in}
 	rep.first.inbox.notify = notify
 	rep.prepareBroadcast(pl)
 }

@@ -26,7 +26,7 @@ func (wr *Writer) assignLocally(ctx context.Context, pl quorum.Plan, in Request)
 			return rep, err
 		}
 		for _, d := range missing.Dots {
-			b, err := wr.FetchBlob(ctx, in.Key, in.PreRead, d)
+			b, err := wr.reader.FetchBlob(ctx, in.Key, in.PreRead, d)
 			if err != nil {
 				return nil, message.NotStarted(err)
 			}
@@ -74,7 +74,7 @@ func (leaderless) submit(rep *Replication, pl quorum.Plan) (*Replication, error)
 
 // prepareBroadcast sets up the first broadcast of the write to its replicas.
 func (rep *Replication) prepareBroadcast(pl quorum.Plan) {
-	rep.first.inbox.stopwatch = rep.startStopwatch(pl, rep.Request.Key, rep.Request.W)
+	rep.first.inbox.stopwatch = rep.wr.startStopwatch(pl, rep.Request.Key, rep.Request.W)
 	rep.beginBroadcast(&rep.first, pl)
 }
 
@@ -84,7 +84,7 @@ func (rep *Replication) Enqueue(pl quorum.Plan) error {
 }
 
 func (rep *Replication) enqueueSlots(pl quorum.Plan, size int, onlyRemoves bool) error {
-	return rep.Local.Assign(message.AssignRequest{
+	return rep.wr.pool.Local.Assign(message.AssignRequest{
 		Epoch: rep.Request.order.epoch(rep), Slots: rep.Slots, Fence: pl.View.Digest(), Durability: rep.Request.Durability,
 		Size: size, Removes: onlyRemoves, Decide: rep.decideChanges, Done: rep.commit.end,
 	})
@@ -135,7 +135,7 @@ func (rep *Replication) decideChanges(at message.SlotState) ([]message.RecordCha
 }
 
 func (leaderless) decide(rep *Replication, at message.SlotState) error {
-	rep.Request.ClockOffset = rep.Clock.Ahead()
+	rep.Request.ClockOffset = rep.wr.pool.Clock.Ahead()
 	if len(rep.Request.Ops) > 0 {
 		return rep.makeMutation(at)
 	}
@@ -147,7 +147,7 @@ func (rep *Replication) makeWrite(at message.SlotState) error {
 	if err := rep.Request.checkInSync(at); err != nil {
 		return err
 	}
-	made, err := assignWrite(&rep.Request, at, rep.newActor, rep.Clock.Time())
+	made, err := assignWrite(&rep.Request, at, rep.wr.newActor, rep.wr.pool.Clock.Time())
 	if err != nil {
 		return err
 	}
@@ -191,8 +191,8 @@ func (rep *Replication) advanceStage(from, to stage) bool {
 // [ErrSlowDisk].
 func (rep *Replication) awaitDot() error {
 	delay := fanout.RescueDelay(rep.Context) / 2 // give up before the node that forwarded the write tries another replica
-	timer := rep.AcquireTimer(delay - rep.Waited)
-	defer rep.ReleaseTimer(timer)
+	timer := rep.wr.pool.AcquireTimer(delay - rep.Waited)
+	defer rep.wr.pool.ReleaseTimer(timer)
 	for {
 		select {
 		case <-rep.inbox.wake:

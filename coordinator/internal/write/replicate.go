@@ -22,10 +22,10 @@ import (
 // Replication is the state of a write at its coordinating node. The local store computes the new record and
 // starts sending it to the replicas. The request's goroutine counts their acknowledgements.
 type Replication struct {
-	*Writer
 	*Broadcast // the sends to the replicas under the current cluster view
 	Assignment // set once the local store has applied the write and assigned its dot (version)
 
+	wr           *Writer
 	Context      context.Context //nolint:containedctx // a Replication lives for one request
 	Request      Request
 	blobs        []kv.Blob // large values that the write brings or has fetched
@@ -49,7 +49,7 @@ type Replication struct {
 }
 
 func (wr *Writer) newReplication(ctx context.Context, in *Request, blobs []kv.Blob) *Replication {
-	return &Replication{Writer: wr, Context: ctx, Request: *in, blobs: blobs}
+	return &Replication{wr: wr, Context: ctx, Request: *in, blobs: blobs}
 }
 
 // Broadcast sends a write to its replicas under one cluster view, and counts the results.
@@ -90,7 +90,7 @@ func (r *reportedOwners) add(owner kv.NodeID) bool {
 // startSends starts sending the changed records to the replicas. It runs on the store's commit goroutine.
 func (rep *Replication) startSends() {
 	deadline, _ := rep.Context.Deadline()
-	rep.lifetime.begin(rep.Lifetime, deadline) // the remaining replicas need the write even after the client has its reply
+	rep.lifetime.begin(rep.wr.pool.Lifetime, deadline) // the remaining replicas need the write even after the client has its reply
 	rep.inbox.stopwatch.noteSent(rep.Plan, rep.Request.fallbackFor)
 	rep.sendAll()
 }
@@ -134,10 +134,10 @@ func (rep *Replication) restartUnder(stale *message.StaleViewError) error {
 
 // replanWrite learns a replica's newer cluster view, and returns the write's replicas and quorums under it.
 func (rep *Replication) replanWrite(stale *message.StaleViewError) (quorum.Plan, error) {
-	if err := rep.LearnView(stale); err != nil {
+	if err := rep.wr.pool.LearnView(stale); err != nil {
 		return quorum.Plan{}, err
 	}
-	pl, err := quorum.NewPlan(rep.Cluster.View(), rep.Request.Key, rep.Request.N)
+	pl, err := quorum.NewPlan(rep.wr.pool.Cluster.View(), rep.Request.Key, rep.Request.N)
 	if err != nil {
 		return pl, err
 	}
@@ -151,7 +151,7 @@ func (rep *Replication) BuildReply() message.PutResult {
 		Token: rep.token, Dot: rep.dot, WriteID: rep.Request.clientID(),
 		Ops: rep.ops, Expiry: rep.expiry, Kinds: rep.Request.kindsForReply(),
 	}
-	values, _ := read.Visible(rep.Request.policy, rep.record, rep.Clock.Time())
+	values, _ := read.Visible(rep.Request.policy, rep.record, rep.wr.pool.Clock.Time())
 	d.Siblings = len(values)
 	if len(values) == 1 && rep.Request.isOwnVersion(values[0], rep.dot) {
 		d.ETag = kv.ETag(values)
@@ -165,7 +165,7 @@ func (rep *Replication) BuildReply() message.PutResult {
 func (rep *Replication) sendAll() {
 	rep.tally, rep.open = rep.Plan.NewTally(rep.Request.W), 1
 	if rep.Request.Sloppy {
-		rep.fallbacks = slices.DeleteFunc(rep.Plan.Fallbacks(), func(id kv.NodeID) bool { return id == rep.Self })
+		rep.fallbacks = slices.DeleteFunc(rep.Plan.Fallbacks(), func(id kv.NodeID) bool { return id == rep.wr.pool.Self })
 	}
 	for _, id := range rep.listTargets(rep.Plan) {
 		switch {
@@ -186,7 +186,7 @@ func (rep *Replication) listTargets(pl quorum.Plan) []kv.NodeID {
 		widest = max(widest, int(rep.Changes[i].Record.NMax))
 	}
 	return slices.DeleteFunc(pl.Owners(widest), func(id kv.NodeID) bool {
-		return id == rep.Self || id == rep.Request.fallbackFor
+		return id == rep.wr.pool.Self || id == rep.Request.fallbackFor
 	})
 }
 
@@ -200,8 +200,8 @@ func (rep *Replication) awaitQuorum(ctx context.Context) error {
 	// allocates.
 	var ctxDone <-chan struct{}
 	delay := fanout.ReplicaDelay(ctx)
-	timer := rep.AcquireTimer(delay - rep.Waited)
-	defer rep.ReleaseTimer(timer)
+	timer := rep.wr.pool.AcquireTimer(delay - rep.Waited)
+	defer rep.wr.pool.ReleaseTimer(timer)
 	for {
 		var overdue, expired bool
 		if rep.open == 0 && rep.tally.Progress() == quorum.Lost {
@@ -268,12 +268,12 @@ func (rep *Replication) replaceSilent() {
 
 // countSelf counts the result of the local commit toward w.
 func (rep *Replication) countSelf(err error) {
-	owner := cmp.Or(rep.Request.fallbackFor, rep.Self)
+	owner := cmp.Or(rep.Request.fallbackFor, rep.wr.pool.Self)
 	switch {
 	case err != nil:
 		rep.countFailure(owner, err)
-	case owner != rep.Self:
-		rep.tally.RecordFallback(owner, rep.Self)
+	case owner != rep.wr.pool.Self:
+		rep.tally.RecordFallback(owner, rep.wr.pool.Self)
 	default:
 		rep.tally.Yes(owner)
 	}
@@ -321,12 +321,12 @@ func (rep *Replication) sendToFallback(owner kv.NodeID) {
 func (rep *Replication) sendTo(to, owner kv.NodeID) {
 	broadcast := rep.Broadcast
 	rep.open++
-	if !rep.BeginWork() {
+	if !rep.wr.pool.BeginWork() {
 		broadcast.inbox.addResult(sendResult{to: to, owner: owner, err: fanout.ErrClosed})
 		return
 	}
 	rep.lifetime.retain()
-	rep.Replicas.Store(rep.lifetime.ctx, to, rep.buildStoreRequest(broadcast.Plan, to, owner), func(err error) {
+	rep.wr.pool.Replicas.Store(rep.lifetime.ctx, to, rep.buildStoreRequest(broadcast.Plan, to, owner), func(err error) {
 		if err = rep.noteRival(err); err != nil {
 			go rep.retrySend(broadcast, to, owner, err)
 			return
@@ -357,13 +357,13 @@ func (rep *Replication) buildStoreRequest(pl quorum.Plan, to, owner kv.NodeID) m
 // or delays shutdown.
 func (rep *Replication) endSend() {
 	rep.lifetime.release()
-	rep.EndWork()
+	rep.wr.pool.EndWork()
 }
 
 // reportMissed reports in the background that the given replica lacks the write, for hinted handoff.
 func (rep *Replication) reportMissed(owner kv.NodeID) {
 	pl := rep.Plan
-	rep.Spawn(func() { rep.reportAfterCommit(pl, owner) })
+	rep.wr.pool.Spawn(func() { rep.reportAfterCommit(pl, owner) })
 }
 
 // reportAllMissed reports, for hinted handoff, every replica that has not acknowledged the write, even one
@@ -381,13 +381,13 @@ func (rep *Replication) reportAllMissed() {
 func (rep *Replication) reportAfterCommit(pl quorum.Plan, owner kv.NodeID) {
 	select {
 	case <-rep.commit.doneChan():
-	case <-rep.Lifetime.Done():
+	case <-rep.wr.pool.Lifetime.Done():
 	}
 	if !rep.reported.add(owner) {
 		return
 	}
 	for i := range rep.Changes {
-		rep.Repairs.ReportMissed(owner, uint16(pl.Partition), rep.Changes[i].Slot.Key)
+		rep.wr.pool.Repairs.ReportMissed(owner, uint16(pl.Partition), rep.Changes[i].Slot.Key)
 	}
 }
 
@@ -430,7 +430,7 @@ func (rep *Replication) addOtherRecords(req *message.StoreRequest) {
 	for i := range rep.Changes[1:] {
 		req.Blobs = append(slices.Clip(req.Blobs), rep.Changes[1+i].Blobs...)
 	}
-	t := message.StoreExtra{Clock: rep.Clock.Now(), ExclusiveDots: rep.exclusive}
+	t := message.StoreExtra{Clock: rep.wr.pool.Clock.Now(), ExclusiveDots: rep.exclusive}
 	req.Extra = t.WithRecords(rep.Changes)
 }
 
@@ -456,7 +456,7 @@ func (rep *Replication) retrySend(broadcast *Broadcast, to, owner kv.NodeID, err
 func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.StoreRequest, err error) error {
 	records := rep.Changes
 	for tries := 1; ; tries++ {
-		err = rep.RetryStore(ctx, pl, to, req, err, func(d vclock.Dot) ([]byte, error) { return rep.loadExternal(ctx, pl, records, d) })
+		err = rep.wr.pool.RetryStore(ctx, pl, to, req, err, func(d vclock.Dot) ([]byte, error) { return rep.loadExternal(ctx, pl, records, d) })
 		stale, ok := errors.AsType[*message.StaleReapError](err)
 		if !ok || tries == maxReapRounds {
 			return err
@@ -468,7 +468,7 @@ func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.No
 		if req.Extra != nil {
 			req.Extra = req.Extra.WithRecords(records)
 		}
-		err = rep.StoreOnce(ctx, to, req)
+		err = rep.wr.pool.StoreOnce(ctx, to, req)
 	}
 }
 
@@ -484,12 +484,12 @@ func (rep *Replication) readAgain(
 	if err := rep.awaitCommit(ctx); err != nil {
 		return nil, 0, err
 	}
-	if err := rep.Local.Raise(ctx, uint16(pl.Partition), number); err != nil {
+	if err := rep.wr.pool.Local.Raise(ctx, uint16(pl.Partition), number); err != nil {
 		return nil, 0, fmt.Errorf("record a round of tombstone garbage collection: %w", err)
 	}
 	reap = math.MaxUint64
 	for _, m := range rep.Changes {
-		record, number, err := rep.Local.Read(m.Slot)
+		record, number, err := rep.wr.pool.Local.Read(m.Slot)
 		if err == nil && !m.Dot.IsZero() && !record.Clock.Covers(m.Dot) {
 			err = errWriteLost
 		}
@@ -533,7 +533,7 @@ func (rep *Replication) loadExternal(ctx context.Context, pl quorum.Plan, record
 		return nil, ctx.Err()
 	}
 	v := record.Live[i].Value
-	return rep.Replicas.Value(ctx, rep.Self, message.ValueRequest{
+	return rep.wr.pool.Replicas.Value(ctx, rep.wr.pool.Self, message.ValueRequest{
 		Fence: message.Fence{Digest: pl.View.Digest()}, Key: records[at].Slot.Key, Fallback: rep.Request.fallbackFor != 0,
 		Dot: d, Length: v.Length, Checksum: v.Checksum,
 	})

@@ -2,9 +2,11 @@ package write
 
 import (
 	"cmp"
+	"context"
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
@@ -15,14 +17,21 @@ import (
 
 // Writer writes keys and their items to a quorum of replicas. It is safe for concurrent use.
 type Writer struct {
-	*read.Reader
-
+	pool     *fanout.Pool
+	reader   Reader
 	newActor func() vclock.Actor // bound once, which saves each write an allocation
 }
 
-// NewWriter returns a writer that uses reader for the reads on which writes depend.
-func NewWriter(reader *read.Reader) *Writer {
-	return &Writer{Reader: reader, newActor: reader.NewActor}
+// Reader is the part of [read.Reader] that reads the data on which a write depends.
+type Reader interface {
+	Collect(ctx context.Context, p quorum.Plan, q read.Request) (read.Result, error)
+	FillKinds(ctx context.Context, o message.Options, key kv.Key, found *read.Result) error
+	FetchBlob(ctx context.Context, key kv.Key, known *read.Result, d vclock.Dot) (kv.Blob, error)
+}
+
+// NewWriter returns a writer that reaches replicas through pool.
+func NewWriter(pool *fanout.Pool, reader Reader) *Writer {
+	return &Writer{pool: pool, reader: reader, newActor: pool.NewActor}
 }
 
 // Request is a write as the coordinating node executes it.
@@ -150,12 +159,12 @@ func (in *Request) findExternal(record kv.Key, v kv.Version) ([]byte, bool) {
 
 // Admit validates a write, and fills in the defaults of its bucket and of the cluster.
 func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
-	b, err := wr.BucketOf(p.Key)
+	b, err := wr.pool.BucketOf(p.Key)
 	if err != nil {
 		return p, b, err
 	}
-	b.Factors = wr.FactorsFor(&b, p.N)
-	if p.Options, err = wr.ResolveOptions(p.Key, p.Options); err != nil {
+	b.Factors = wr.pool.FactorsFor(&b, p.N)
+	if p.Options, err = wr.pool.ResolveOptions(p.Key, p.Options); err != nil {
 		return p, b, err
 	}
 	if err := cmp.Or(p.Validate(), p.CheckExclusive()); err != nil {

@@ -17,9 +17,9 @@ import (
 // Route finds a replica of the key to coordinate a write, in a bucket that is not linearizable, and returns
 // its reply. p must be validated, and ctx must have a deadline.
 func (wr *Writer) Route(ctx context.Context, p message.Put, factors bucket.Factors) (done message.PutResult, err error) {
-	r := &router{Writer: wr, put: p, newID: p.FirstAttempt}
+	r := &router{wr: wr, put: p, newID: p.FirstAttempt}
 	need := p.W.Number() // number of replies needed; stays 0 for a w such as "quorum" until the replicas are known
-	err = wr.RunWithPlan(ctx, p.Key, p.N, func(pl quorum.Plan) error {
+	err = wr.pool.RunWithPlan(ctx, p.Key, p.N, func(pl quorum.Plan) error {
 		if err := pl.CheckCount("w", p.W); err != nil {
 			return err
 		}
@@ -41,7 +41,7 @@ type candidate struct{ node, fallbackFor kv.NodeID }
 // other replicas, and then fallback nodes if the request is sloppy.
 func (wr *Writer) listCandidates(pl quorum.Plan, p message.Put) []candidate {
 	owners := slices.DeleteFunc(pl.Owners(pl.N), pl.IsDown)
-	wr.Latencies.Sort(owners, wr.Locality(pl.View).Class)
+	wr.pool.Latencies.Sort(owners, wr.pool.Locality(pl.View).Class)
 	list := make([]candidate, 0, len(owners)+1)
 	for _, id := range owners {
 		list = append(list, candidate{node: id})
@@ -50,7 +50,7 @@ func (wr *Writer) listCandidates(pl quorum.Plan, p message.Put) []candidate {
 		return list
 	}
 	counting, all := pl.NewTally(p.W), pl.Owners(pl.N)
-	for _, id := range selfFirst(pl.Fallbacks(), wr.Self) {
+	for _, id := range selfFirst(pl.Fallbacks(), wr.pool.Self) {
 		i := slices.IndexFunc(all, func(owner kv.NodeID) bool { return counting.Counts(owner) && pl.CanReplace(p.W, id, owner) })
 		if i >= 0 {
 			list = append(list, candidate{node: id, fallbackFor: all[i]})
@@ -73,7 +73,7 @@ type attempt = fanout.Outcome[candidate, message.PutResult]
 // the write. That is safe, because replicas deduplicate attempts by their write id. If this node is a
 // replica, it goes first, and no other candidate is tried meanwhile.
 type router struct {
-	*Writer
+	wr         *Writer
 	put        message.Put // the write, whose id is the same in all attempts
 	newID      bool
 	candidates []candidate
@@ -96,7 +96,7 @@ func (r *router) run(ctx context.Context, pl quorum.Plan) (message.PutResult, er
 		if err == nil || !r.shouldRetry(ctx, err, pause) {
 			return done, err
 		}
-		if err := r.Sleep(ctx, pause); err != nil {
+		if err := r.wr.pool.Sleep(ctx, pause); err != nil {
 			return done, err
 		}
 	}
@@ -121,30 +121,30 @@ func (r *router) shouldRetry(ctx context.Context, err error, pause time.Duration
 // tryAll tries each candidate once.
 func (r *router) tryAll(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
 	r.tried, r.refused, r.first, r.sameCode = 0, nil, nil, true
-	if pl.Owns(r.Self) && !pl.IsDown(r.Self) { // this node is the first candidate, and sends the write to the other replicas itself
+	if self := r.wr.pool.Self; pl.Owns(self) && !pl.IsDown(self) { // this node is the first candidate
 		done, err := r.coordinateHere(ctx, pl)
 		if err == nil {
 			return done, nil
 		}
-		if err := r.handleFailure(pl, attempt{From: candidate{node: r.Self}, Err: err}); err != nil {
+		if err := r.handleFailure(pl, attempt{From: candidate{node: self}, Err: err}); err != nil {
 			return message.PutResult{}, err
 		}
 		r.tried = 1
 	}
 	if r.candidates == nil {
-		r.candidates = r.listCandidates(pl, r.put)
-		r.calls = fanout.NewCalls[candidate, message.PutResult](r.Pool, len(r.candidates)+1) // one node may get a second attempt
+		r.candidates = r.wr.listCandidates(pl, r.put)
+		r.calls = fanout.NewCalls[candidate, message.PutResult](r.wr.pool, len(r.candidates)+1) // one node may get a second attempt
 	}
 	return r.tryOthers(ctx, pl)
 }
 
 // coordinateHere coordinates the write on this node, in the calling goroutine.
 func (r *router) coordinateHere(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
-	if !r.BeginWork() {
+	if !r.wr.pool.BeginWork() {
 		return message.PutResult{}, message.MarkNotRun(fanout.ErrClosed)
 	}
-	defer r.EndWork()
-	return r.Coordinate(ctx, pl, message.ForwardRequest{Put: r.put, Fresh: r.isFirst()})
+	defer r.wr.pool.EndWork()
+	return r.wr.Coordinate(ctx, pl, message.ForwardRequest{Put: r.put, Fresh: r.isFirst()})
 }
 
 // openAttempts returns how many attempts under the current cluster view are still in flight.
@@ -161,8 +161,8 @@ func (r *router) isFirst() bool { return r.newID && r.openAttempts() == 0 && !r.
 // tryOthers tries the candidates that were not tried yet.
 func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
 	delay := fanout.RescueDelay(ctx)
-	timer := r.AcquireTimer(delay)
-	defer r.ReleaseTimer(timer)
+	timer := r.wr.pool.AcquireTimer(delay)
+	defer r.wr.pool.ReleaseTimer(timer)
 	// The loop does not watch ctx: when ctx ends, each attempt ends too, and reports whether it may have been
 	// applied.
 	for r.tryNext(ctx, pl); r.openAttempts() > 0; {
@@ -211,7 +211,7 @@ func (r *router) needsRecordedID(a attempt) bool {
 func (r *router) rescueLate(ctx context.Context, pl quorum.Plan) {
 	before := r.tried
 	r.tryNext(ctx, pl)
-	r.Counters.Rescues.Add(uint64(r.tried - before))
+	r.wr.pool.Counters.Rescues.Add(uint64(r.tried - before))
 }
 
 // tryNext starts the attempt of the next candidate, if one is left.
@@ -225,31 +225,31 @@ func (r *router) tryNext(ctx context.Context, pl quorum.Plan) {
 
 // startAttempt sends the write to a candidate. The result arrives in r.calls.
 func (r *router) startAttempt(ctx context.Context, pl quorum.Plan, to candidate) {
-	if to.node != r.Self && r.put.WriteID.IsZero() {
-		r.put.WriteID, r.newID = kv.NewWriteID(r.Now(), r.Random), true
+	if to.node != r.wr.pool.Self && r.put.WriteID.IsZero() {
+		r.put.WriteID, r.newID = kv.NewWriteID(r.wr.pool.Now(), r.wr.pool.Random), true
 	}
 	req := message.ForwardRequest{Put: r.put, FallbackFor: to.fallbackFor, Fresh: r.isFirst(), Factors: pl.Factors}
 	if len(r.put.Ops) > 0 {
-		req.Clock = r.Clock.Now()
+		req.Clock = r.wr.pool.Clock.Now()
 	}
 	if req.Fresh {
 		r.freshAt = to.node
 	}
-	if to.node != r.Self {
-		r.Forward(ctx, pl, to.node, &req, r.calls.Expect(to))
+	if to.node != r.wr.pool.Self {
+		r.wr.Forward(ctx, pl, to.node, &req, r.calls.Expect(to))
 		return
 	}
-	r.calls.Go(to, func() (message.PutResult, error) { return r.Coordinate(ctx, pl, req) })
+	r.calls.Go(to, func() (message.PutResult, error) { return r.wr.Coordinate(ctx, pl, req) })
 }
 
 // Forward sends a write to another node, which coordinates it.
 func (wr *Writer) Forward(
 	ctx context.Context, pl quorum.Plan, to kv.NodeID, req *message.ForwardRequest, done func(message.PutResult, error),
 ) {
-	wr.Counters.Forwards.Add(1)
+	wr.pool.Counters.Forwards.Add(1)
 	fanout.CallAsync(pl, func(f message.Fence, done func(message.PutResult, error)) {
 		req.Fence = f
-		wr.Replicas.Forward(ctx, to, *req, done)
+		wr.pool.Replicas.Forward(ctx, to, *req, done)
 	}, done)
 }
 

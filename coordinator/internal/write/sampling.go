@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/whatif"
@@ -14,7 +15,7 @@ import (
 // stopwatch measures when each replica has stored a sampled write, even after the write is acknowledged. Writes that
 // are not sampled have a nil stopwatch, whose methods do nothing. It is safe for concurrent use.
 type stopwatch struct {
-	writer *Writer
+	pool   *fanout.Pool
 	bucket string
 	owners []kv.NodeID
 	begun  time.Time
@@ -28,11 +29,11 @@ type stopwatch struct {
 // startStopwatch samples one of every [whatif.SampleInterval] writes. It returns a stopwatch for those, and
 // nil for the others.
 func (wr *Writer) startStopwatch(pl quorum.Plan, key kv.Key, w quorum.Count) *stopwatch {
-	if !wr.Sampling.Writes.ShouldSample() || !pl.CanSample() {
+	if !wr.pool.Sampling.Writes.ShouldSample() || !pl.CanSample() {
 		return nil
 	}
 	write := whatif.Write{W: pl.RepliesNeeded(w), Acks: make([]whatif.Ack, len(pl.Groups[0]))}
-	return &stopwatch{writer: wr, bucket: key.Bucket, owners: pl.Groups[0], begun: time.Now(), write: write}
+	return &stopwatch{pool: wr.pool, bucket: key.Bucket, owners: pl.Groups[0], begun: time.Now(), write: write}
 }
 
 // noteSent records the time at which the write is sent to the replicas. Some replicas are not sent the write,
@@ -47,7 +48,7 @@ func (sw *stopwatch) noteSent(pl quorum.Plan, fallbackFor kv.NodeID) {
 	sw.stamped = time.Now()
 	sw.write.Queued = sw.stamped.Sub(sw.begun)
 	for i, id := range sw.owners {
-		if id == fallbackFor || id != sw.writer.Self && pl.IsDown(id) {
+		if id == fallbackFor || id != sw.pool.Self && pl.IsDown(id) {
 			sw.write.Acks[i].Failed = true
 		} else {
 			sw.open = append(sw.open, id)
@@ -62,7 +63,7 @@ func (sw *stopwatch) noteResult(r sendResult) {
 		return
 	}
 	if r.to == 0 {
-		r.to = sw.writer.Self
+		r.to = sw.pool.Self
 	}
 	sw.mu.Lock()
 	defer sw.mu.Unlock()
@@ -83,11 +84,11 @@ func (sw *stopwatch) noteRefused(pl quorum.Plan) {
 	}
 	sw.write.Refused = true
 	for i, id := range sw.owners {
-		sw.write.Acks[i].Failed = id != sw.writer.Self && (pl.IsDown(id) || !sw.writer.Replicas.Connected(id))
+		sw.write.Acks[i].Failed = id != sw.pool.Self && (pl.IsDown(id) || !sw.pool.Replicas.Connected(id))
 	}
 	sw.addToLedger()
 }
 
 func (sw *stopwatch) addToLedger() {
-	sw.writer.Sampling.Ledger.Add(sw.bucket, sw.writer.Now(), sw.write.Counts())
+	sw.pool.Sampling.Ledger.Add(sw.bucket, sw.pool.Now(), sw.write.Counts())
 }

@@ -103,7 +103,7 @@ func (c Collections) Clear(ctx context.Context, m coordinator.Mutation, kinds ..
 func (c Collections) clearAtHome(ctx context.Context, m coordinator.Mutation, kinds []kv.ItemKind) (int, error) {
 	put, b, err := c.Admit(m.ToPut())
 	if err == nil {
-		err = put.CheckHome(&b, c.Defaults.N)
+		err = put.CheckHome(&b, c.Defaults().N)
 	}
 	p, hasID := coordinator.Procedure{Options: m.Options, Key: m.Key}, !m.WriteID.IsZero()
 	// A home of release 0.4 would store its refusal as the reply to the client's write ID. Ask without the ID first.

@@ -1,0 +1,159 @@
+package coordinator
+
+import (
+	"context"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/whatif"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/readrepair"
+)
+
+// This file lists the methods that one part of the coordinator serves by itself.
+
+// Get reads a key's values from r replicas: see [read.Reader.Get].
+func (c *Coordinator) Get(ctx context.Context, g Get) (GetResult, error) {
+	return c.reader.Get(ctx, g)
+}
+
+// Query reads a key's value and collection items: see [read.Reader.Query].
+func (c *Coordinator) Query(ctx context.Context, q Query) (QueryResult, error) {
+	return c.reader.Query(ctx, q)
+}
+
+// Count counts the items of a collection: see [read.Reader.Count].
+func (c *Coordinator) Count(ctx context.Context, o Options, key kv.Key, kind kv.ItemKind) (n uint64, err error) {
+	return c.reader.Count(ctx, o, key, kind)
+}
+
+// KindsOf returns the kinds of data that a key holds: see [read.Reader.KindsOf].
+func (c *Coordinator) KindsOf(ctx context.Context, o Options, key kv.Key) (kinds []kv.ItemKind, err error) {
+	return c.reader.KindsOf(ctx, o, key)
+}
+
+// ByScore returns members of a sorted set in the order of their scores: see [read.Reader.ByScore].
+func (c *Coordinator) ByScore(ctx context.Context, q ScoreQuery) (found []ScoredMember, more bool, err error) {
+	return c.reader.ByScore(ctx, q)
+}
+
+// CountScores counts the members of a sorted set within a range of scores: see [read.Reader.CountScores].
+func (c *Coordinator) CountScores(ctx context.Context, q ScoreQuery) (n uint64, err error) {
+	return c.reader.CountScores(ctx, q)
+}
+
+// IsLinearizableRead reports whether a read with these options is linearizable: see [read.Reader.IsLinearizableRead].
+func (c *Coordinator) IsLinearizableRead(key kv.Key, o Options) bool {
+	return c.reader.IsLinearizableRead(key, o)
+}
+
+// Explain reports each replica's state for a key: see [read.Reader.Explain].
+func (c *Coordinator) Explain(ctx context.Context, key kv.Key, n int, timeout time.Duration) (Explanation, error) {
+	return c.reader.Explain(ctx, key, n, timeout)
+}
+
+// Survey reads all replicas of a key for read repair: see [read.Reader.Survey].
+func (c *Coordinator) Survey(ctx context.Context, key kv.Key, n int) (replies []readrepair.Reply, err error) {
+	return c.reader.Survey(ctx, key, n)
+}
+
+// List returns a page of the keys of a bucket: see [list.Lister.List]. The error is a [kv.Error].
+func (c *Coordinator) List(ctx context.Context, l List) (ListResult, error) {
+	return c.lister.List(ctx, l)
+}
+
+// Admit validates a write and fills in its defaults: see [write.Writer.Admit].
+func (c *Coordinator) Admit(p Put) (Put, bucket.Entry, error) {
+	return c.writer.Admit(p)
+}
+
+// Run runs a procedure atomically at a replica of its key: see [home.Sequencer.Run].
+func (c *Coordinator) Run(ctx context.Context, p Procedure) (reply []byte, err error) {
+	return c.sequencer.Run(ctx, p)
+}
+
+// ProceduresPerKey limits the procedures in flight on one key: see [home.Sequencer.ProceduresPerKey].
+func (c *Coordinator) ProceduresPerKey() int {
+	return c.sequencer.ProceduresPerKey()
+}
+
+// HomeOf returns the replica that is tried first as a key's home: see [home.Sequencer.HomeOf].
+func (c *Coordinator) HomeOf(key kv.Key) kv.NodeID {
+	return c.sequencer.HomeOf(key)
+}
+
+// ActiveEpoch returns this node's epoch as the home of a partition: see [home.Sequencer.ActiveEpoch].
+func (c *Coordinator) ActiveEpoch(partition uint16) uint64 {
+	return c.sequencer.ActiveEpoch(partition)
+}
+
+// ServeForward coordinates a write for another node: see [home.Sequencer.ServeForward].
+func (c *Coordinator) ServeForward(ctx context.Context, req message.ForwardRequest) (PutResult, error) {
+	return c.sequencer.ServeForward(ctx, req)
+}
+
+// TryServeForward starts a write for another node, and does not wait: see [home.Sequencer.TryServeForward].
+func (c *Coordinator) TryServeForward(ctx context.Context, req message.ForwardRequest, done func(PutResult, error)) bool {
+	return c.sequencer.TryServeForward(ctx, req, done)
+}
+
+// ServeRun runs a procedure for another node: see [home.Sequencer.ServeRun].
+func (c *Coordinator) ServeRun(ctx context.Context, req message.RunRequest) ([]byte, error) {
+	return c.sequencer.ServeRun(ctx, req)
+}
+
+// ServeExact reads a key at its home for another node: see [home.Sequencer.ServeExact].
+func (c *Coordinator) ServeExact(ctx context.Context, req message.ExactRequest) (got message.FetchReply, err error) {
+	return c.sequencer.ServeExact(ctx, req)
+}
+
+// ServeDeposit keeps a long reply for a request of this node: see [home.Sequencer.ServeDeposit].
+func (c *Coordinator) ServeDeposit(req message.DepositRequest) (reference []byte, err error) {
+	return c.sequencer.ServeDeposit(req)
+}
+
+// Progress returns how much work this node has completed as a home: see [home.Sequencer.Progress].
+func (c *Coordinator) Progress() uint64 {
+	return c.sequencer.Progress()
+}
+
+// Defaults returns the cluster's defaults for requests.
+func (c *Coordinator) Defaults() Defaults {
+	return c.pool.Defaults
+}
+
+// BucketOf returns the properties of a key's bucket: see [fanout.Pool.BucketOf].
+func (c *Coordinator) BucketOf(key kv.Key) (bucket.Entry, error) {
+	return c.pool.BucketOf(key)
+}
+
+// IsDownOrAvoided reports whether a node is tried last as a home: see [fanout.Pool.IsDownOrAvoided].
+func (c *Coordinator) IsDownOrAvoided(id kv.NodeID) bool {
+	return c.pool.IsDownOrAvoided(id)
+}
+
+// Avoid makes requests try a node last as a home for a while: see [fanout.Pool.Avoid].
+func (c *Coordinator) Avoid(id kv.NodeID) {
+	c.pool.Avoid(id)
+}
+
+// Stats returns the counts of events so far: see [fanout.Pool.Stats].
+func (c *Coordinator) Stats() Stats {
+	return c.pool.Stats()
+}
+
+// WhatIf returns the measurements of sampled requests: see [fanout.Pool.WhatIf].
+func (c *Coordinator) WhatIf(period whatif.Period) whatif.Buckets {
+	return c.pool.WhatIf(period)
+}
+
+// PeerLatencies returns the estimated latency of each peer: see [fanout.Pool.PeerLatencies].
+func (c *Coordinator) PeerLatencies() map[kv.NodeID]time.Duration {
+	return c.pool.PeerLatencies()
+}
+
+// Close cancels all calls in flight and waits for them: see [fanout.Pool.Close].
+func (c *Coordinator) Close() {
+	c.pool.Close()
+}
