@@ -11,9 +11,16 @@ import (
 // ErrUnconfirmedExpiry matches the refusal of a write that depends on an expiry which too few replicas have confirmed.
 var ErrUnconfirmedExpiry = errors.New("the key seems to have expired, but a replica that did not reply may have extended its TTL")
 
+// ErrBusyHome matches the error of a home that is healthy, but cannot serve a request now. The sender does not fail over
+// to another replica. It does fail over after other overload errors, which may mean that the home's disk hangs.
+var ErrBusyHome = errors.New("the home of the key is busy")
+
+// ErrRivalHomes matches the error of a home that another node has deposed during a request.
+var ErrRivalHomes = errors.New("several nodes take themselves for the home of the key")
+
 // causes lists the conditions that nodes must tell apart although they share an error code. On the wire, the text of the
 // cause starts the error's message, so these texts must never change.
-var causes = []error{ErrUnconfirmedExpiry}
+var causes = []error{ErrUnconfirmedExpiry, ErrBusyHome, ErrRivalHomes}
 
 // causedError is a client's error that also matches one of the causes.
 type causedError struct {
@@ -28,7 +35,7 @@ func (e causedError) Unwrap() error { return e.err }
 func (e causedError) Is(target error) bool { return errors.Is(e.cause, target) }
 
 // AttachCause returns e as an error that also matches the cause with which its message starts, if there is one. Call it
-// where such an error is created. [DecodeError] calls it for the errors of other nodes.
+// where such an error is created or copied. [DecodeError] calls it for the errors of other nodes.
 func AttachCause(e *kv.Error) error {
 	for _, cause := range causes {
 		if strings.HasPrefix(e.Message, cause.Error()) {
@@ -36,6 +43,13 @@ func AttachCause(e *kv.Error) error {
 		}
 	}
 	return e
+}
+
+// WithCause returns a copy of e that matches cause, here and on the nodes that receive it.
+func WithCause(cause error, e *kv.Error) error {
+	marked := *e
+	marked.Message = cause.Error() + ": " + e.Message
+	return causedError{err: &marked, cause: cause}
 }
 
 // HasCode reports whether e, or the error of a replica that e lists as failed, has the code. A replica's code travels at

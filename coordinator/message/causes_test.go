@@ -13,6 +13,9 @@ func TestCausesSurviveTheWire(t *testing.T) {
 	for text, want := range map[string]error{
 		"the key seems to have expired, but a replica that did not reply may have extended its TTL": ErrUnconfirmedExpiry,
 
+		"the home of the key is busy":                           ErrBusyHome,
+		"several nodes take themselves for the home of the key": ErrRivalHomes,
+
 		"too few replicas have replied": nil,
 	} {
 		sent := &kv.Error{Code: kv.CodeQuorumUnreached, Message: text + ": details"}
@@ -27,6 +30,24 @@ func TestCausesSurviveTheWire(t *testing.T) {
 		}
 		if want != nil && want.Error() != text {
 			t.Errorf("the text %q has become %q", text, want)
+		}
+	}
+}
+
+// The error of a local home is never decoded, so it must keep its cause on its way to the sender.
+func TestCausesSurviveCopies(t *testing.T) {
+	for _, cause := range causes {
+		err := WithCause(cause, &kv.Error{Code: kv.CodeNotReady, Outcome: kv.NotApplied, Message: "details"})
+		for name, got := range map[string]error{
+			"WithCause":   err,
+			"WithOutcome": WithOutcome(err, kv.Unknown),
+			"MarkInDoubt": MarkInDoubt(err, true),
+			"FinishError": FinishError(err, Put{}, 2),
+			"DecodeError": DecodeError(AppendError(nil, err)),
+		} {
+			if !errors.Is(got, cause) {
+				t.Errorf("%s loses the cause %q", name, cause)
+			}
 		}
 	}
 }

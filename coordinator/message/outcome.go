@@ -70,7 +70,7 @@ func WithOutcome(err error, o kv.Outcome) error {
 	}
 	changed := *e
 	changed.Outcome = o
-	return &changed
+	return AttachCause(&changed)
 }
 
 // WithoutOutcome clears the field of an error that says whether a write was applied. It is for the errors of
@@ -111,7 +111,7 @@ func MarkInDoubt(err error, doubt bool) error {
 	if doubt {
 		unknown.Message += "; an attempt may have been applied: retry the write with the same write id, or read the key"
 	}
-	return &unknown
+	return AttachCause(&unknown)
 }
 
 // FinishError completes the error of a write for the client. It adds the write id, n and w, and marks an
@@ -142,7 +142,7 @@ func FinishError(err error, p Put, need int) error {
 	if !p.WriteID.IsZero() {
 		e.WriteID = p.WriteID.String()
 	}
-	return e
+	return AttachCause(e)
 }
 
 // IsStaleView reports whether a replica has refused a request because its cluster view differs from the

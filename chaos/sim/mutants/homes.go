@@ -396,8 +396,8 @@ func homeBugs() []plantedBug {
 			name: "a refusal for overload moves the home", breaks: "a request that a busy home refuses goes to no other replica",
 			pkg: coordinator, test: "TestOverloadedHomeIsKept",
 			file: "coordinator/internal/home/call.go",
-			old:  "c.homed && isKV && isBusyHome(kvErr) {\n",
-			new:  "isKV && isBusyHome(kvErr) && false {\n",
+			old:  "c.homed && isBusyHome(a.Err) {\n",
+			new:  "isBusyHome(a.Err) && false {\n",
 		},
 		{
 			name: "a home that replies to probes is always kept", breaks: "a home that completes nothing is replaced",

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
@@ -214,7 +213,7 @@ func (c *homeCall[T]) beginRound(ctx context.Context, pl quorum.Plan) bool {
 	// Normally, pause before retrying. But hurry if a leader that was just deposed may have run the request.
 	// The retry needs the reply that was stored then, and a busy key soon discards that reply, because it
 	// keeps only its last [kv.MaxAnswers].
-	hurries := c.inDoubt && c.rounds < maxRounds && metRival(c.lastErr)
+	hurries := c.inDoubt && c.rounds < maxRounds && errors.Is(c.lastErr, message.ErrRivalHomes)
 	if !hurries && c.sq.pool.Sleep(ctx, roundPause<<min(c.rounds, maxRounds-1)) != nil {
 		return false
 	}
@@ -236,7 +235,7 @@ func (c *homeCall[T]) recordOutcome(pl quorum.Plan, a fanout.Outcome[int, T]) {
 	t := &c.attempts[a.From]
 	t.reply, t.err = a.Value, a.Err
 	kvErr, isKV := errors.AsType[*kv.Error](a.Err)
-	busy := c.homed && isKV && isBusyHome(kvErr)
+	busy := c.homed && isBusyHome(a.Err)
 	switch {
 	case a.Err == nil, message.IsRefusal(a.Err) && !busy:
 		t.state = attemptReplied
@@ -266,7 +265,7 @@ func (c *homeCall[T]) handleResult(pl quorum.Plan, a fanout.Outcome[int, T]) {
 	}
 	if a.From == c.latest {
 		c.stopWatching(a.Err == nil)
-		if kvErr, isKV := errors.AsType[*kv.Error](a.Err); c.homed && isKV && isBusyHome(kvErr) {
+		if c.homed && isBusyHome(a.Err) {
 			c.endRound()
 		}
 	}
@@ -280,7 +279,7 @@ func (c *homeCall[T]) endRound() { c.owners, c.first = nil, len(c.attempts) }
 // yieldToRival stops the failover if err says that another node has taken over as the key's leader. Trying a
 // further replica would depose that node in turn, and under load the replicas would keep deposing each other.
 func (c *homeCall[T]) yieldToRival(pl quorum.Plan, err error) {
-	if !metRival(err) {
+	if !errors.Is(err, message.ErrRivalHomes) {
 		return
 	}
 	c.endRound()
@@ -289,12 +288,6 @@ func (c *homeCall[T]) yieldToRival(pl quorum.Plan, err error) {
 			c.sq.pool.StopAvoiding(id)
 		}
 	}
-}
-
-// metRival reports whether err comes from a leader that another node deposed during the request.
-func metRival(err error) bool {
-	e, isKV := errors.AsType[*kv.Error](err)
-	return isKV && strings.HasPrefix(e.Message, rivalsPrefix)
 }
 
 // markInDoubt changes the outcome of err to unknown if a replica may have executed the request.

@@ -3,7 +3,6 @@ package home
 import (
 	"context"
 	"errors"
-	"strings"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
@@ -104,15 +103,10 @@ func callHome[T any](ctx context.Context, sq *Sequencer, home kv.NodeID, call fu
 	return reply.Value, asBusy(reply.Err)
 }
 
-// busyPrefix starts the error message of a leader that is healthy, but too busy for a request. The requesting
-// node recognizes this text, and does not fail over to another replica. It does fail over after other
-// overload errors, which may mean that the leader's disk hangs.
-const busyPrefix = "the home of the key is busy"
-
-var errBusyHome = &kv.Error{
+var errBusyHome = message.AttachCause(&kv.Error{
 	Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: time.Second,
-	Message: busyPrefix + ", and nothing was done: try again, or send fewer requests concurrently",
-}
+	Message: message.ErrBusyHome.Error() + ", and nothing was done: try again, or send fewer requests concurrently",
+})
 
 // asBusy returns errBusyHome in place of [message.ErrOverloaded], and any other error as it is.
 func asBusy(err error) error {
@@ -122,24 +116,23 @@ func asBusy(err error) error {
 	return err
 }
 
-// markBusy marks an overload error as "busy but healthy", by adding busyPrefix. The requesting node then does
+// markBusy marks an overload error with the cause [message.ErrBusyHome]. The requesting node then does
 // not fail over to another replica. An error caused by a hanging disk stays unmarked, because a failover
 // helps there.
 func (sq *Sequencer) markBusy(err error) error {
 	e, isKV := errors.AsType[*kv.Error](err)
-	if !isKV || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || isBusyHome(e) || sq.pool.IsAvoided(sq.pool.Self) {
+	if !isKV || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || isBusyHome(err) || sq.pool.IsAvoided(sq.pool.Self) {
 		return err
 	}
 	if e != fanout.ErrQueueFull && sq.pool.StoreStall() >= fanout.HomeDiskTimeout {
 		return err
 	}
-	busy := *e
-	busy.Message = busyPrefix + ": " + e.Message
-	return &busy
+	return message.WithCause(message.ErrBusyHome, e)
 }
 
-// isBusyHome reports whether e comes from a home (leader replica) that is healthy, but had no capacity or no
+// isBusyHome reports whether err comes from a home (leader replica) that is healthy, but had no capacity or no
 // time for a request.
-func isBusyHome(e *kv.Error) bool {
-	return e.Code == kv.CodeTimeout || strings.HasPrefix(e.Message, busyPrefix)
+func isBusyHome(err error) bool {
+	e, isKV := errors.AsType[*kv.Error](err)
+	return (isKV && e.Code == kv.CodeTimeout) || errors.Is(err, message.ErrBusyHome)
 }

@@ -427,7 +427,7 @@ func (l *groupLog) failCommitted(cause error) {
 	}
 	e.Outcome = kv.Unknown
 	for _, st := range l.committed {
-		st.finish(e)
+		st.finish(message.AttachCause(e))
 	}
 	l.pending, l.committed, l.untrimmed = nil, nil, false
 }

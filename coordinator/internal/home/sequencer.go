@@ -65,14 +65,10 @@ func NewSequencer(pool *fanout.Pool, reader Reader, writer Writer, runner proced
 	return sq
 }
 
-// rivalsPrefix starts the error message of a home (leader replica) that another node deposed during a
-// request. Senders match this text, so it must not change.
-const rivalsPrefix = "several nodes take themselves for the home of the key"
-
-var errRivals = &kv.Error{
+var errRivals = message.WithCause(message.ErrRivalHomes, &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-	Message: rivalsPrefix + ": there may be a partial network partition; try again",
-}
+	Message: "there may be a partial network partition; try again",
+})
 
 // maxTerms bounds how many times one request may make this node the key's leader. Without a bound, two nodes
 // that cannot reach each other could keep taking the leadership from each other.
@@ -262,13 +258,11 @@ func (hr *homeRequest) handleError(err error) error {
 	return hr.markRivalError(err)
 }
 
-// markRivalError prefixes the error of a write with rivalsPrefix if a replica has refused the write because
+// markRivalError gives the error of a write the cause [message.ErrRivalHomes] if a replica has refused the write because
 // it knows a newer leader of the key.
 func (hr *homeRequest) markRivalError(err error) error {
 	if e, isKV := errors.AsType[*kv.Error](err); isKV && hr.deposed {
-		marked := *e
-		marked.Message = rivalsPrefix + ": " + e.Message
-		return &marked
+		return message.WithCause(message.ErrRivalHomes, e)
 	}
 	return err
 }

@@ -82,13 +82,12 @@ func (hr *homeRequest) findReceipts(ctx context.Context) (exist bool, err error)
 	if err != nil || found.Tally.Progress() == quorum.Reached {
 		return true, err
 	}
-	// The message starts with busyPrefix so that the sender does not fail over. Any other leader would need
-	// all replicas too.
-	return true, &kv.Error{
+	// This cause keeps the sender from failing over. Any other leader would need all replicas too.
+	return true, message.WithCause(message.ErrBusyHome, &kv.Error{
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-		Message: busyPrefix + ": the key was incremented shortly before its bucket got homes, so it must first be read from all its replicas: " +
+		Message: "the key was incremented shortly before its bucket got homes, so it must first be read from all its replicas: " +
 			hr.pl.DescribeTally(found.Tally) + "; start those nodes, or remove them if they are lost",
-	}
+	})
 }
 
 // tryAllReplicas reads every replica, but waits for slow ones only briefly (see [read.Request.BestEffort]).
