@@ -94,7 +94,7 @@ func Run(ctx context.Context, env *base.Env, cfg Config) (*Result, error) {
 		result: Result{Source: cfg.Source.String(), Target: cfg.Target.String()},
 	}
 	// Closing the clients also interrupts the commands that wait for a reply.
-	closeClients := func() { _, _ = im.source.client.Close(), im.target.client.Close() }
+	closeClients := func() { im.source.pool.close(); im.target.pool.close() }
 	defer closeClients()
 	defer context.AfterFunc(ctx, closeClients)()
 	began := env.Now()

@@ -11,7 +11,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/redis/go-redis/v9"
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
@@ -51,7 +50,7 @@ func openDatabase(t *testing.T, hostPort string, number int) database {
 		t.Fatal(err)
 	}
 	d := database{newServer(a, 1), t}
-	t.Cleanup(func() { d.client.Close() })
+	t.Cleanup(d.pool.close)
 	im := importer{Config: Config{Attempts: 20}}
 	if err := im.retry(t.Context(), func() error { return d.send(t.Context(), request{args: []any{"DEL", "ready"}}) }); err != nil {
 		t.Fatal(err)
@@ -100,12 +99,11 @@ func checkAllTypes(t *testing.T, source, target database) {
 	source.run("SET s\x00\xff v\x00\xff", "SET empty ", "SET ttl v PXAT 99999999999123", "HSET h"+repeatItem("f%[1]d v%[1]d"),
 		"SADD set"+repeatItem("m%d"), "ZADD z inf top -inf bottom"+repeatItem("%[1]d.1 m%[1]d"), "RPUSH l a a"+repeatItem("e%d"),
 		"PEXPIREAT l 99999999999456", "XADD drained 7-7 a b", "XDEL drained 7-7", "XGROUP CREATE unused g $ MKSTREAM")
-	if _, err := source.client.Pipelined(t.Context(), func(p redis.Pipeliner) error {
-		for i := range pageItems + 5 {
-			p.Do(t.Context(), "XADD", "x", i+1, "f", i, "f", "again")
-		}
-		return nil
-	}); err != nil {
+	entries := make([]request, pageItems+5)
+	for i := range entries {
+		entries[i].args = []any{"XADD", "x", i + 1, "f", i, "f", "again"}
+	}
+	if err := source.send(t.Context(), entries...); err != nil {
 		t.Fatal(err)
 	}
 	source.run("XGROUP CREATE x g 0", "XGROUP CREATECONSUMER x g idle", "XREADGROUP GROUP g ann COUNT 1002 STREAMS x >",

@@ -11,11 +11,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"sync"
-	"time"
 
-	"github.com/redis/go-redis/v9"
-	"github.com/redis/go-redis/v9/logging"
+	"github.com/gomodule/redigo/redis"
 )
 
 // Address locates a database and holds the credentials for it.
@@ -66,26 +63,15 @@ func (a Address) String() string {
 	return fmt.Sprintf("%s://%s/%d", scheme, net.JoinHostPort(a.Host, a.Port), a.Database)
 }
 
-// server is a pool of connections to the source or the target.
+// server is the source or the target.
 type server struct {
-	client  *redis.Client
+	pool    *pool
 	address Address
 	legacy  bool // older than Redis 7, so it lacks PEXPIRETIME and the counters of streams
 }
 
-// disableLogging stops go-redis from printing errors that it also returns.
-var disableLogging = sync.OnceFunc(logging.Disable)
-
-// replyTimeout exceeds the minute that a node allows for its largest commands.
-const replyTimeout = 90 * time.Second
-
 func newServer(a Address, connections int) *server {
-	disableLogging()
-	return &server{address: a, client: redis.NewClient(&redis.Options{
-		Addr: net.JoinHostPort(a.Host, a.Port), DB: a.Database, Username: a.User, Password: a.Password, TLSConfig: a.TLS,
-		Protocol: 2, DisableIdentity: true, PoolSize: connections, DialerRetries: 1, ReadTimeout: replyTimeout, WriteTimeout: replyTimeout,
-		MaxRetries: -1, // only the importer knows whether a command is safe to repeat
-	})}
+	return &server{address: a, pool: newPool(a, connections)}
 }
 
 // A request is a command for one key, and the function that receives its reply.
@@ -108,19 +94,18 @@ func isTransient(err error) bool {
 
 // send runs the requests in one pipeline.
 func (s *server) send(ctx context.Context, requests ...request) error {
-	pipe, commands := s.client.Pipeline(), make([]*redis.Cmd, len(requests))
-	for i, r := range requests {
-		commands[i] = pipe.Do(ctx, r.args...)
+	if len(requests) == 0 {
+		return nil
 	}
-	// An error that belongs to no command comes from setting up the connection.
-	if _, err := pipe.Exec(ctx); err != nil && !slices.ContainsFunc(commands, func(c *redis.Cmd) bool { return c.Err() != nil }) {
+	replies, err := s.pool.runPipeline(ctx, requests)
+	if err != nil {
 		return s.wrapError(err)
 	}
 	for i, r := range requests {
-		switch reply, err := commands[i].Result(); {
-		case err == nil || errors.Is(err, redis.Nil):
+		switch err, failed := replies[i].(redis.Error); {
+		case !failed:
 			if r.handle != nil {
-				r.handle(reply)
+				r.handle(convertToStrings(replies[i]))
 			}
 		case isTransient(err) || r.reject == nil:
 			return s.wrapError(err)
@@ -129,6 +114,19 @@ func (s *server) send(ctx context.Context, requests ...request) error {
 		}
 	}
 	return nil
+}
+
+// convertToStrings replaces the byte slices in a reply with strings, which can be compared.
+func convertToStrings(reply any) any {
+	switch reply := reply.(type) {
+	case []byte:
+		return string(reply)
+	case []any:
+		for i := range reply {
+			reply[i] = convertToStrings(reply[i])
+		}
+	}
+	return reply
 }
 
 // wrapError names the server in an error, and removes the user name that Redis puts in permission errors.
