@@ -99,6 +99,7 @@ var layers = []layer{
 	{path: "node/resp", rank: 130},
 
 	{path: "internal/doctor", rank: 135, pure: true},
+	{path: "node/backups", rank: 135},
 	{path: "node/usage", rank: 135},
 	{path: "node/core", rank: 138},
 	{path: "node", rank: 140},

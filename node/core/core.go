@@ -19,7 +19,7 @@ import (
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api/admin"
+	"github.com/starling-kv/starling/node/backups"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/peer"
 	"github.com/starling-kv/starling/node/replica"
@@ -128,9 +128,8 @@ type Core struct {
 	watches        *watch.Hub
 	pendingLogs    watch.PendingLogs
 	repairs        repairs
-	backupPacer    pacer
-	snapshots      snapshotTable
-	restore        restoreState
+	backupState    *backups.State
+	backups        *backups.Service
 	discovery      Discovery
 	lastViewMu     sync.Mutex // guards lastView
 	lastView       ring.View  // the ring layouts that recordDepartures last checked for departed nodes
@@ -172,7 +171,7 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	}
 	c.store = store
 	c.stopping, c.stop = context.WithCancel(context.Background())
-	for _, step := range []func() error{c.openViews, c.openTables, c.openLedger, c.openRestore, c.openReplica} {
+	for _, step := range []func() error{c.openViews, c.openTables, c.openLedger, c.openBackupState, c.openReplica} {
 		if err := step(); err != nil {
 			return nil, errors.Join(err, c.Close())
 		}
@@ -283,6 +282,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 	}, c.opts.Runner)
 	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
 	c.initRepairs()
+	c.initBackups()
 	c.watchLayouts()
 	c.peers = peer.NewServer(peer.Handlers{
 		Replica: c.replica, Coordinator: c.coordinator, Learn: c.views.Follow, Source: recordSource{c.replica, c.feeder}, Repairer: c.client,
@@ -339,10 +339,6 @@ func (c *Core) RebalanceStatus() rebalance.Status { return layoutService{c}.curr
 // Quarantine returns the quarantine, which holds the records found on a rolled-back disk. It is nil before
 // Connect.
 func (c *Core) Quarantine() *quarantine.Quarantine { return c.repairs.quarantine }
-
-// Backups returns the operations that back up and restore this node's records. Most of them need Connect to
-// have been called.
-func (c *Core) Backups() admin.Backups { return backupService{c} }
 
 // IsAdmitted reports whether the node accepts records. It does so once enough members have acknowledged its
 // startup.

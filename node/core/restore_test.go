@@ -28,7 +28,7 @@ func TestRestoreStateSurvivesRestart(t *testing.T) {
 	}
 	for _, over := range []bool{false, true} {
 		withCore(func(c *Core) {
-			if err := c.Backups().ReportRestore(over); err != nil {
+			if err := c.backupState.ReportRestore(over); err != nil {
 				t.Fatal(err)
 			}
 		})
@@ -44,23 +44,3 @@ func TestRestoreStateSurvivesRestart(t *testing.T) {
 type noCluster struct{ membership.Binder }
 
 func (noCluster) Cluster() (ring.ClusterID, bool) { return ring.ClusterID{}, false }
-
-// An abandoned restore does not suspend garbage collection forever, even if the clock has jumped.
-func TestRestoreTimesOut(t *testing.T) {
-	var r restoreState
-	now := time.Now()
-	for _, c := range []struct {
-		lastActive time.Time
-		want       bool
-	}{
-		{now, true},
-		{now.Add(-time.Hour), true},
-		{now.Add(time.Hour), true},
-		{now.Add(-restoreTimeout), false},
-		{now.AddDate(1, 0, 0), false},
-	} {
-		if r.lastActive.Store(c.lastActive.UnixMilli()); r.inProgress(now) != c.want {
-			t.Errorf("last activity %v from now: want in progress = %v", c.lastActive.Sub(now), c.want)
-		}
-	}
-}

@@ -22,22 +22,22 @@ func groupLogBugs() []plantedBug {
 		{
 			name: "a backup reads outside its snapshot", breaks: "a backup shows each group as it was at one moment",
 			pkg: sim, test: linearizable,
-			file: "node/core/backup.go",
+			file: "node/backups/backup.go",
 			old:  "	if want.Snapshot != 0 {",
 			new:  "	if false {",
 		},
 		{
 			name: "a backup needs no quorum", breaks: "a snapshot counts only after a merge with a quorum",
 			pkg: sim, test: linearizable,
-			file: "node/core/snapshots.go",
+			file: "node/backups/snapshots.go",
 			old:  "if 2*len(lacking) > len(replicas) {",
 			new:  "if len(lacking) > len(replicas) {",
 		},
 		{
 			name: "a backup reads a node beyond the replicas", breaks: "only a replica's snapshot can have a quorum",
 			pkg: "./node", test: "TestSnapshotBeyondReplicasHasNoQuorum",
-			file: "node/core/snapshots.go",
-			old:  "if !slices.Contains(owners, b.id) {",
+			file: "node/backups/snapshots.go",
+			old:  "if !slices.Contains(owners, b.cfg.Self) {",
 			new:  "if false {",
 		},
 		{

@@ -117,9 +117,9 @@ func repairBugs() []plantedBug {
 		},
 		{
 			name: "a restore ignores reap numbers", breaks: "data deleted after a backup stays deleted",
-			file: "node/core/restore.go",
+			file: "node/backups/restore.go",
 			old:  "		fates[i] = b.decideFate(records[i], records[i].Reap)",
-			new:  "		records[i].Reap = b.replica.ReapNumber(b.slotOf(records[i].Key).Partition)\n		fates[i] = b.decideFate(records[i], records[i].Reap)",
+			new:  "		records[i].Reap = b.cfg.Replica.ReapNumber(b.slotOf(records[i].Key).Partition)\n		fates[i] = b.decideFate(records[i], records[i].Reap)",
 		},
 		{
 			name: "garbage collection runs during a restore", breaks: "a restore brings back all data that was not deleted since",

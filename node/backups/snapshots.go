@@ -1,4 +1,4 @@
-package core
+package backups
 
 import (
 	"cmp"
@@ -56,7 +56,7 @@ var (
 
 // Snapshot takes snapshots of the partitions for a backup, and retries those that are not consistent. It
 // returns the Merkle tree and the snapshot id of each partition.
-func (b backupService) Snapshot(ctx context.Context, partitions []uint16) ([]backup.Summary, error) {
+func (b *Service) Snapshot(ctx context.Context, partitions []uint16) ([]backup.Summary, error) {
 	settled := make(map[uint16]backup.Summary)
 	for attempt, unsettled := 1, partitions; len(unsettled) > 0; attempt++ {
 		snapshot, looks, err := b.takeSnapshot(ctx, unsettled)
@@ -90,16 +90,16 @@ func (b backupService) Snapshot(ctx context.Context, partitions []uint16) ([]bac
 }
 
 // Release frees a snapshot that a backup has finished reading.
-func (b backupService) Release(snapshot uint64) { b.snapshots.release(snapshot) }
+func (b *Service) Release(snapshot uint64) { b.snapshots.release(snapshot) }
 
 // takeSnapshot brings partitions up to date from their other replicas, and takes a snapshot of the store. It
 // sets Unsettled for the partitions in which the snapshot may hold only part of an atomic change.
-func (b backupService) takeSnapshot(ctx context.Context, partitions []uint16) (*storage.Snapshot, []backup.Summary, error) {
+func (b *Service) takeSnapshot(ctx context.Context, partitions []uint16) (*storage.Snapshot, []backup.Summary, error) {
 	epochs := make([]uint64, len(partitions))
 	for i, p := range partitions {
-		epochs[i] = b.coordinator.ActiveEpoch(p)
+		epochs[i] = b.cfg.Coordinator.ActiveEpoch(p)
 	}
-	before, oldTrees, err := b.store.Snapshot(partitions)
+	before, oldTrees, err := b.cfg.Store.Snapshot(partitions)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -108,7 +108,7 @@ func (b backupService) takeSnapshot(ctx context.Context, partitions []uint16) (*
 	if err != nil {
 		return nil, nil, err
 	}
-	after, trees, err := b.store.Snapshot(partitions)
+	after, trees, err := b.cfg.Store.Snapshot(partitions)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -119,7 +119,7 @@ func (b backupService) takeSnapshot(ctx context.Context, partitions []uint16) (*
 			looks[i].Unsettled, looks[i].NoQuorum = true, true
 			continue
 		}
-		if b.replica.HomeEpoch(p) == 0 { // only linearizable writes span several keys, and epoch 0 means that the partition never had one
+		if b.cfg.Replica.HomeEpoch(p) == 0 { // only linearizable writes span several keys, and epoch 0 means that the partition never had one
 			continue
 		}
 		if looks[i].Unsettled, err = changedByOtherHome(ctx, before, after, p, oldTrees[i].Diff(&trees[i]), epochs[i]); err != nil {
@@ -131,11 +131,11 @@ func (b backupService) takeSnapshot(ctx context.Context, partitions []uint16) (*
 }
 
 // homedReplicaCounts returns the current and former replication factors of all linearizable buckets.
-func (b backupService) homedReplicaCounts() []int {
+func (b *Service) homedReplicaCounts() []int {
 	var counts bucket.Factors
-	for _, e := range b.bucketTable.Current().All() {
+	for _, e := range b.cfg.Buckets().All() {
 		if e.HasHomes && !e.Deleted {
-			counts |= e.Factors | bucket.FactorsOf(cmp.Or(e.N, b.opts.Defaults.N))
+			counts |= e.Factors | bucket.FactorsOf(cmp.Or(e.N, b.cfg.DefaultN))
 		}
 	}
 	return counts.All()
@@ -145,20 +145,20 @@ func (b backupService) homedReplicaCounts() []int {
 // has every write that a majority stored. missed names the replicas that it failed to copy from. This node
 // counts as a copied replica, unless it is recovering from data loss. The condition must hold for each of the
 // given replication factors, in each active ring layout.
-func (b backupService) mergedQuorum(partition uint16, replicaCounts []int, missed []string) bool {
-	view := b.views.Current()
+func (b *Service) mergedQuorum(partition uint16, replicaCounts []int, missed []string) bool {
+	view := b.cfg.View()
 	for _, n := range replicaCounts {
 		owners := view.Owners(ring.Partition(partition), n)
-		if !slices.Contains(owners, b.id) {
+		if !slices.Contains(owners, b.cfg.Self) {
 			return false // a merge copies only the records that this node is a replica of
 		}
 		if len(missed) == 0 {
 			continue
 		}
-		inSync := b.ledger.InSync(partition, owners)
+		inSync := b.cfg.Tracker.InSync(partition, owners)
 		for _, replicas := range view.OwnersByLayout(ring.Partition(partition), n) {
 			lacking := slices.DeleteFunc(slices.Clone(replicas), func(id kv.NodeID) bool {
-				return id == b.id && inSync || id != b.id && !slices.Contains(missed, b.NodeName(id))
+				return id == b.cfg.Self && inSync || id != b.cfg.Self && !slices.Contains(missed, b.cfg.NodeName(id))
 			})
 			if 2*len(lacking) > len(replicas) {
 				return false
@@ -198,7 +198,7 @@ func changedByOtherHome(
 }
 
 // scanSnapshot reads a range of Merkle tree leaves from the snapshot with the id want.Snapshot.
-func (b backupService) scanSnapshot(ctx context.Context, want backup.Want, first, last uint8, visit recordVisitor) error {
+func (b *Service) scanSnapshot(ctx context.Context, want backup.Want, first, last uint8, visit recordVisitor) error {
 	snapshot, ok := b.snapshots.acquire(want.Snapshot)
 	if !ok {
 		return errNoSnapshot

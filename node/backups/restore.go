@@ -1,16 +1,12 @@
-package core
+package backups
 
 import (
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
-
-	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/deadline"
@@ -21,7 +17,7 @@ import (
 )
 
 // Restore restores records from a backup in the given mode, and reports what happened to each.
-func (b backupService) Restore(ctx context.Context, records []admin.BackupRecord, mode admin.RestoreMode) (fates []admin.RestoreOutcome) {
+func (b *Service) Restore(ctx context.Context, records []admin.BackupRecord, mode admin.RestoreMode) (fates []admin.RestoreOutcome) {
 	if mode.Into == "" && !mode.DryRun {
 		fates = b.mergeBackup(ctx, records)
 	} else {
@@ -38,7 +34,7 @@ func (b backupService) Restore(ctx context.Context, records []admin.BackupRecord
 // decideWithoutMerging compares a backup record with the local one, and writes nothing. If into is set, it
 // first moves the record to that bucket. Such a record must never be merged, because its versions, epochs and
 // pending writes describe another key's history. It counts as deleted instead, so that it is written again.
-func (b backupService) decideWithoutMerging(l *admin.BackupRecord, into string) admin.RestoreOutcome {
+func (b *Service) decideWithoutMerging(l *admin.BackupRecord, into string) admin.RestoreOutcome {
 	if into == "" {
 		return b.decideFate(*l, l.Reap)
 	}
@@ -48,7 +44,7 @@ func (b backupService) decideWithoutMerging(l *admin.BackupRecord, into string) 
 	return admin.RestoreOutcome{Status: status, Err: err}
 }
 
-func (b backupService) mergeBackup(ctx context.Context, records []admin.BackupRecord) []admin.RestoreOutcome {
+func (b *Service) mergeBackup(ctx context.Context, records []admin.BackupRecord) []admin.RestoreOutcome {
 	fates := make([]admin.RestoreOutcome, len(records))
 	if err := b.raiseEpochs(ctx, records); err != nil {
 		for i := range fates {
@@ -72,7 +68,7 @@ func (b backupService) mergeBackup(ctx context.Context, records []admin.BackupRe
 		b.mergeRecords(ctx, records, fates, merged)
 		return fates
 	}
-	if err := b.allowItems(ctx); err != nil {
+	if err := b.cfg.RequireItems(ctx); err != nil {
 		for _, i := range merged {
 			fates[i] = admin.RestoreOutcome{Status: admin.RestoreFailed, Err: err}
 		}
@@ -85,10 +81,10 @@ func (b backupService) mergeBackup(ctx context.Context, records []admin.BackupRe
 // decideFate compares a record from a backup with the local record of the same key, and decides whether to
 // merge it. reapNumber is the number of the partition's latest tombstone garbage collection round at the time
 // of the backup.
-func (b backupService) decideFate(l admin.BackupRecord, reapNumber uint64) admin.RestoreOutcome {
-	partition := uint16(b.PartitionOf(l.Key))
-	current := b.replica.ReapNumber(partition)
-	if e, _ := b.bucketTable.Current().Get(l.Key.Bucket); countDeletions(e) > l.Deletes {
+func (b *Service) decideFate(l admin.BackupRecord, reapNumber uint64) admin.RestoreOutcome {
+	partition := uint16(b.partitionOf(l.Key))
+	current := b.cfg.Replica.ReapNumber(partition)
+	if e, _ := b.cfg.Buckets().Get(l.Key.Bucket); countDeletions(e) > l.Deletes {
 		// The bucket was deleted after the backup, so the record must count as deleted too. ClassifyOld gives
 		// that result if tombstones were garbage-collected since the backup. Simulate such a collection by
 		// making the backup's count of collections differ from the current one.
@@ -114,14 +110,14 @@ func (b backupService) decideFate(l admin.BackupRecord, reapNumber uint64) admin
 // mergeRecords merges the backup records with the given indexes into the local store, as if they were delayed
 // replication messages. It then replicates them, and records any failures in fates, which holds each record's
 // result.
-func (b backupService) mergeRecords(ctx context.Context, records []admin.BackupRecord, fates []admin.RestoreOutcome, positions []int) {
+func (b *Service) mergeRecords(ctx context.Context, records []admin.BackupRecord, fates []admin.RestoreOutcome, positions []int) {
 	encoded := make([]kv.Parcel, len(positions))
 	for n, i := range positions {
 		l := &records[i]
 		encoded[n] = kv.Parcel{Key: l.Key, Reap: l.Reap, Record: kv.AppendRecord(nil, l.Record)}
 	}
-	errs := b.replica.MergeParcels(ctx, b.views.Current().Digest(), encoded, externalValues(records))
-	synced := b.replica.Sync(ctx)
+	errs := b.cfg.Replica.MergeParcels(ctx, b.cfg.View().Digest(), encoded, externalValues(records))
+	synced := b.cfg.Replica.Sync(ctx)
 	var done []int
 	for n, i := range positions {
 		err := errs[n]
@@ -170,7 +166,7 @@ func externalValues(records []admin.BackupRecord) replica.ValueFetcher {
 
 // replicateRestored makes the other replicas fetch the records that were merged locally. It marks a record as
 // failed unless a majority of its replicas then holds it.
-func (b backupService) replicateRestored(ctx context.Context, records []admin.BackupRecord, fates []admin.RestoreOutcome, merged []int) {
+func (b *Service) replicateRestored(ctx context.Context, records []admin.BackupRecord, fates []admin.RestoreOutcome, merged []int) {
 	held := make([]int, len(records))
 	owners := make([][]kv.NodeID, len(records))
 	pending := make(map[kv.NodeID][]int)
@@ -178,14 +174,14 @@ func (b backupService) replicateRestored(ctx context.Context, records []admin.Ba
 		key, held := records[i].Key, &held[i]
 		*held = 1
 		// The stored record may have a higher replication factor than the record in the backup.
-		r, err := b.store.Get(kv.Slot{Partition: uint16(b.PartitionOf(key)), Key: key})
+		r, err := b.cfg.Store.Get(kv.Slot{Partition: uint16(b.partitionOf(key)), Key: key})
 		if err != nil {
 			fates[i] = admin.RestoreOutcome{Status: admin.RestoreFailed, Err: err}
 			continue
 		}
-		owners[i] = b.views.Current().Owners(b.PartitionOf(key), int(r.NMax))
+		owners[i] = b.cfg.View().Owners(b.partitionOf(key), int(r.NMax))
 		for _, owner := range owners[i] {
-			if owner != b.id {
+			if owner != b.cfg.Self {
 				pending[owner] = append(pending[owner], i)
 			}
 		}
@@ -216,17 +212,17 @@ func (b backupService) replicateRestored(ctx context.Context, records []admin.Ba
 // pushToReplica asks another replica to fetch records from this node, and retries until ctx is done or the
 // replica fails. It returns the indexes of the records that the replica still lacks, and stores hints for
 // them.
-func (b backupService) pushToReplica(
+func (b *Service) pushToReplica(
 	ctx context.Context, owner kv.NodeID, records []admin.BackupRecord, positions []int,
 ) (remaining []int) {
 	remaining = slices.Clone(positions)
-	for len(remaining) > 0 && b.client.Connected(owner) && ctx.Err() == nil {
+	for len(remaining) > 0 && b.cfg.Peers.Connected(owner) && ctx.Err() == nil {
 		batch := remaining[:min(len(remaining), pushBatchSize)]
 		keys := make([]kv.Key, len(batch))
 		for n, i := range batch {
 			keys[n] = records[i].Key
 		}
-		held, _, wait, err := b.client.RequestRepair(ctx, owner, 0, keys, false)
+		held, _, wait, err := b.cfg.Peers.RequestRepair(ctx, owner, 0, keys, false)
 		if refusal, ok := errors.AsType[*kv.Error](err); ok && refusal.Code == kv.CodeOverloaded {
 			wait = refusal.RetryAfter
 		} else if err != nil {
@@ -245,7 +241,7 @@ func (b backupService) pushToReplica(
 		_ = deadline.Sleep(ctx, wait)
 	}
 	for _, i := range remaining {
-		b.repairs.ReportMissed(owner, uint16(b.PartitionOf(records[i].Key)), records[i].Key)
+		b.cfg.Hints.Missed(owner, uint16(b.partitionOf(records[i].Key)), records[i].Key)
 	}
 	return remaining
 }
@@ -264,7 +260,7 @@ const (
 // record with the higher leader term (epoch) wins a merge. So raiseEpochs raises this node's epochs to those
 // in the backup, and later client writes win. It also waits until the writes in progress are stored, so that
 // the restore can see them and leave them alone.
-func (b backupService) raiseEpochs(ctx context.Context, records []admin.BackupRecord) error {
+func (b *Service) raiseEpochs(ctx context.Context, records []admin.BackupRecord) error {
 	epochs := make(map[uint16]uint64)
 	for i := range records {
 		if epoch := records[i].Record.HomeNumber(); epoch != 0 {
@@ -275,7 +271,7 @@ func (b backupService) raiseEpochs(ctx context.Context, records []admin.BackupRe
 	if len(epochs) == 0 {
 		return nil
 	}
-	return b.replica.RaiseHomeEpochs(ctx, epochs)
+	return b.cfg.Replica.RaiseHomeEpochs(ctx, epochs)
 }
 
 // mustKeep reports whether the local record (present) must be protected from a merge with the backup's record
@@ -292,7 +288,7 @@ func mustKeep(present, saved kv.Record) bool {
 // dropOutdatedWrites keeps a restore from replaying old writes over newer data. A backup record may list the
 // unfinished writes of an atomic change to several keys. dropOutdatedWrites removes from that list each write
 // that would replace newer data.
-func (b backupService) dropOutdatedWrites(l *admin.BackupRecord) error {
+func (b *Service) dropOutdatedWrites(l *admin.BackupRecord) error {
 	if len(l.Record.Pending()) == 0 {
 		return nil
 	}
@@ -316,58 +312,4 @@ func (b backupService) dropOutdatedWrites(l *admin.BackupRecord) error {
 	}
 	l.Record.Home = &home
 	return nil
-}
-
-// restoreState tracks whether a backup is being restored. It holds the time of the restore's last activity in
-// Unix milliseconds, or 0 if there is no restore. The time is also saved to disk, to survive a restart.
-type restoreState struct{ lastActive atomic.Int64 }
-
-const (
-	// restoreTimeout is how long after its last activity a restore still counts as in progress. An
-	// interrupted restore can be resumed within that time.
-	restoreTimeout      = 24 * time.Hour
-	restoreSaveInterval = time.Minute // minimum time between two saves of restoreState to disk
-)
-
-// inProgress reports whether a backup is being restored. It uses the absolute time difference, because the
-// clock may have jumped backward.
-func (r *restoreState) inProgress(now time.Time) bool {
-	lastActive := r.lastActive.Load()
-	return lastActive != 0 && now.Sub(time.UnixMilli(lastActive)).Abs() < restoreTimeout
-}
-
-func (c *Core) openRestore() error {
-	stored, err := c.store.GetMeta(metadataRestore)
-	if err != nil {
-		return fmt.Errorf("load the state of the last restore: %w", err)
-	}
-	lastActive, _ := binary.Uvarint(stored) // yields 0 (no restore in progress) if nothing is stored
-	c.restore.lastActive.Store(int64(lastActive))
-	return nil
-}
-
-// IsRestoring reports whether a restore has suspended tombstone garbage collection.
-func (b backupService) IsRestoring() bool { return b.restore.inProgress(b.world.Now()) }
-
-// ReportRestore records that a restore is active, or that it is over. Tombstone garbage collection is suspended
-// while a restore is active.
-func (b backupService) ReportRestore(over bool) error {
-	now, wasRestoring := b.world.Now(), b.restore.inProgress(b.world.Now())
-	lastActive := now.UnixMilli()
-	if over {
-		lastActive = 0
-	}
-	if over && !wasRestoring || !over && wasRestoring && now.Sub(time.UnixMilli(b.restore.lastActive.Load())).Abs() < restoreSaveInterval {
-		return nil
-	}
-	b.restore.lastActive.Store(lastActive)
-	switch {
-	case over:
-		b.world.Log.Info("the restore has finished: garbage collection of tombstones and expired values resumes")
-	case !wasRestoring:
-		b.world.Log.Info("a backup is being restored: garbage collection of tombstones and expired values is suspended",
-			zap.Duration("at_most", restoreTimeout))
-	}
-	encoded := binary.AppendUvarint(nil, uint64(lastActive))
-	return b.UpdateMetadata(metadataRestore, func([]byte) ([]byte, error) { return encoded, nil })
 }

@@ -1,4 +1,4 @@
-package core
+package backups
 
 import (
 	"bytes"
@@ -107,7 +107,7 @@ func containsValue(values []kv.Version, v kv.Version) bool {
 // classifyRecord reports what has happened to a record since the backup: it is still present, or was
 // overwritten, has expired or was deleted. It looks at this replica's copy of the key. It is used for records
 // that a plain merge cannot restore.
-func (b backupService) classifyRecord(l *admin.BackupRecord) (admin.RestoreStatus, error) {
+func (b *Service) classifyRecord(l *admin.BackupRecord) (admin.RestoreStatus, error) {
 	if l.Key.Kind == kv.ItemReceipt { // these records only detect retried increments, and hold no client data
 		return admin.RestorePresent, nil
 	}
@@ -115,7 +115,7 @@ func (b backupService) classifyRecord(l *admin.BackupRecord) (admin.RestoreStatu
 	if err != nil {
 		return admin.RestoreFailed, err
 	}
-	now, policy, record := b.world.Clock.Time(), b.policyOf(l.Key.Bucket), own
+	now, policy, record := b.cfg.Clock.Time(), policyOf(b.cfg.Buckets(), l.Key.Bucket), own
 	since := own.Over(kv.Instant(now.UnixMilli()))
 	if l.Key.Kind != 0 {
 		if record, err = b.readLocal(l.Key); err != nil {
@@ -142,16 +142,16 @@ func (b backupService) classifyRecord(l *admin.BackupRecord) (admin.RestoreStatu
 }
 
 // readLocal returns this replica's record of a key. It treats a corrupt record as absent.
-func (b backupService) readLocal(key kv.Key) (kv.Record, error) {
-	r, err := b.store.Get(b.slotOf(key))
+func (b *Service) readLocal(key kv.Key) (kv.Record, error) {
+	r, err := b.cfg.Store.Get(b.slotOf(key))
 	if errors.Is(err, storage.ErrCorrupt) {
 		return kv.Record{}, nil
 	}
 	return r, err
 }
 
-func (b backupService) policyOf(name string) bucket.Policy {
-	if b.isLastWriteWins(name) {
+func policyOf(buckets bucket.Table, name string) bucket.Policy {
+	if e, ok := buckets.Get(name); ok && e.Policy() == bucket.LWW {
 		return bucket.LWW
 	}
 	return bucket.Siblings
@@ -160,7 +160,7 @@ func (b backupService) policyOf(name string) bucket.Policy {
 // undeleteRecords writes again each record whose entry in fates says that it was deleted after the backup. It
 // updates the entry with the outcome. If one record of a key's batch fails, the whole batch fails, so that
 // the sender repeats it. A dry run makes the same reads and skips the writes.
-func (b backupService) undeleteRecords(ctx context.Context, records []admin.BackupRecord, fates []admin.RestoreOutcome, dryRun bool) {
+func (b *Service) undeleteRecords(ctx context.Context, records []admin.BackupRecord, fates []admin.RestoreOutcome, dryRun bool) {
 	var workers errgroup.Group
 	workers.SetLimit(undeleteWorkers)
 	for from := 0; from < len(records); {
@@ -168,7 +168,10 @@ func (b backupService) undeleteRecords(ctx context.Context, records []admin.Back
 		for to < len(records) && records[to].Batch != nil && records[to].Batch == records[from].Batch {
 			to++
 		}
-		u := &keyUndelete{backupService: b, key: records[from].Key.Own(), records: records[from:to], fates: fates[from:to], dryRun: dryRun}
+		u := &keyUndelete{
+			coordinator: b.cfg.Coordinator, buckets: b.cfg.Buckets, clock: b.cfg.Clock,
+			key: records[from].Key.Own(), records: records[from:to], fates: fates[from:to], dryRun: dryRun,
+		}
 		workers.Go(func() error {
 			if err := u.run(ctx); err != nil {
 				for i := range u.fates {
@@ -184,7 +187,9 @@ func (b backupService) undeleteRecords(ctx context.Context, records []admin.Back
 
 // keyUndelete restores one batch of deleted records that all belong to the same key.
 type keyUndelete struct {
-	backupService
+	coordinator *coordinator.Coordinator
+	buckets     func() bucket.Table
+	clock       *kv.Clock
 
 	key     kv.Key
 	records []admin.BackupRecord
@@ -214,7 +219,7 @@ func (u *keyUndelete) run(ctx context.Context) (err error) {
 		u.batch = &backup.KeyBatch{Kinds: 1 << u.records[0].Key.Kind}
 	}
 	// A bucket with key groups cannot be read until it exists, and a dry run does not create it.
-	if e, known := u.bucketTable.Current().Get(u.key.Bucket); u.dryRun && kv.Grouped(u.key.Bucket) && (!known || e.Deleted) {
+	if e, known := u.buckets().Get(u.key.Bucket); u.dryRun && kv.Grouped(u.key.Bucket) && (!known || e.Deleted) {
 		u.setFate(admin.RestoreMerged, u.deletedPositions(func(kv.Key) bool { return true })...)
 		return nil
 	}
@@ -322,7 +327,7 @@ func (u *keyUndelete) restoreKind(ctx context.Context, kind kv.ItemKind) (err er
 // bucket always uses its own factor.
 func (u *keyUndelete) writeOptions(old kv.Record) coordinator.Options {
 	o := coordinator.Options{N: int(old.NMax), R: coordinator.Quorum, W: coordinator.Quorum, Durability: coordinator.DurabilitySync}
-	if e, err := u.lookUpBucket(u.key.Bucket); err == nil && (e.HasHomes || e.N >= o.N) {
+	if e, err := u.coordinator.BucketOf(u.key); err == nil && (e.HasHomes || e.N >= o.N) {
 		o.N = 0
 	}
 	return o
@@ -338,7 +343,7 @@ func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.BackupRecord) (
 	for i := range got.Values {
 		present.values = append(present.values, got.Values[i].Version)
 	}
-	policy, now := u.policyOf(u.key.Bucket), u.world.Clock.Time()
+	policy, now := policyOf(u.buckets(), u.key.Bucket), u.clock.Time()
 	fate, missing := compareValues(policy, l.Record, present, now)
 	if fate != admin.RestoreDeleted {
 		return fate, nil

@@ -1,10 +1,8 @@
-package core
+package backups
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
-	"fmt"
 	"iter"
 	"slices"
 	"sync"
@@ -15,33 +13,28 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/ring"
 )
-
-// backupService reads a node's records for backups, and restores records from them. It implements
-// [admin.Backups].
-type backupService struct{ *Core }
 
 // errNotOwned tells the backup command to read the partition from another node.
 var errNotOwned = &kv.Error{Code: kv.CodeNotReady, RetryAfter: time.Second, Message: "this node is not a replica of the partition: " +
 	"use a node that the current layout lists for it"}
 
 // ownsAll reports whether this node is a replica of all the given partitions.
-func (b backupService) ownsAll(partitions []uint16) bool {
-	view := b.views.Current()
+func (b *Service) ownsAll(partitions []uint16) bool {
+	view := b.cfg.View()
 	return !slices.ContainsFunc(partitions, func(p uint16) bool {
-		return int(p) >= view.Partitions() || !slices.Contains(view.Owners(ring.Partition(p), kv.MaxN), b.id)
+		return int(p) >= view.Partitions() || !slices.Contains(view.Owners(ring.Partition(p), kv.MaxN), b.cfg.Self)
 	})
 }
 
 // Summarize first brings the partitions up to date from their other replicas. It then returns each
 // partition's Merkle tree and latest tombstone garbage collection round.
-func (b backupService) Summarize(ctx context.Context, partitions []uint16) ([]backup.Summary, error) {
+func (b *Service) Summarize(ctx context.Context, partitions []uint16) ([]backup.Summary, error) {
 	if !b.ownsAll(partitions) {
 		return nil, errNotOwned
 	}
-	missed, err := b.repairs.exchanger.MergeFromAll(ctx, partitions)
+	missed, err := b.cfg.Exchanger.MergeFromAll(ctx, partitions)
 	if errors.Is(err, antientropy.ErrUnregistered) {
 		err = &kv.Error{Code: kv.CodeNotReady, RetryAfter: time.Second, Message: err.Error()}
 	}
@@ -50,27 +43,27 @@ func (b backupService) Summarize(ctx context.Context, partitions []uint16) ([]ba
 	}
 	out := make([]backup.Summary, len(partitions))
 	for i, p := range partitions {
-		out[i] = backup.Summary{Partition: int(p), Reap: b.replica.StoredReapNumber(p)}
-		out[i].Tree = b.store.Tree(p, 0) // the tree must be read after StoredReapNumber, not before
+		out[i] = backup.Summary{Partition: int(p), Reap: b.cfg.Replica.StoredReapNumber(p)}
+		out[i].Tree = b.cfg.Store.Tree(p, 0) // the tree must be read after StoredReapNumber, not before
 		out[i].Unreachable, out[i].Preceding = b.nodeNames(missed[p]), b.nodeNames(b.precedingReplicas(p))
 	}
 	return out, nil
 }
 
-func (b backupService) nodeNames(ids []kv.NodeID) (out []string) {
+func (b *Service) nodeNames(ids []kv.NodeID) (out []string) {
 	for _, id := range ids {
-		out = append(out, b.NodeName(id))
+		out = append(out, b.cfg.NodeName(id))
 	}
 	return out
 }
 
 // precedingReplicas returns the replicas that come before this node in a partition's preference list. During
 // a rebalancing, it uses the ring layout in which this node comes earliest.
-func (b backupService) precedingReplicas(partition uint16) (out []kv.NodeID) {
+func (b *Service) precedingReplicas(partition uint16) (out []kv.NodeID) {
 	found := false
-	for _, l := range b.views.Current().Active() {
+	for _, l := range b.cfg.View().Active() {
 		owners := l.Owners(ring.Partition(partition))
-		if i := slices.Index(owners, b.id); i >= 0 && (!found || i < len(out)) {
+		if i := slices.Index(owners, b.cfg.Self); i >= 0 && (!found || i < len(out)) {
 			out, found = owners[:i], true
 		}
 	}
@@ -79,9 +72,9 @@ func (b backupService) precedingReplicas(partition uint16) (out []kv.NodeID) {
 
 // Deletes returns the number of times that each bucket has been deleted. It omits buckets that were never
 // deleted.
-func (b backupService) Deletes() map[string]uint64 {
+func (b *Service) Deletes() map[string]uint64 {
 	out := make(map[string]uint64)
-	table := b.bucketTable.Current()
+	table := b.cfg.Buckets()
 	for name, e := range table.All() {
 		if n := countDeletions(e); n > 0 {
 			out[name] = n
@@ -100,7 +93,7 @@ func countDeletions(e bucket.Entry) uint64 {
 
 // Read calls fn with each encoded record in the requested Merkle tree leaves. While the node is serving
 // clients, it pauses between records to give them priority.
-func (b backupService) Read(ctx context.Context, want backup.Want, fn func(record []byte) error) error {
+func (b *Service) Read(ctx context.Context, want backup.Want, fn func(record []byte) error) error {
 	if !b.ownsAll([]uint16{uint16(want.Partition)}) {
 		return errNotOwned
 	}
@@ -109,7 +102,7 @@ func (b backupService) Read(ctx context.Context, want backup.Want, fn func(recor
 		scan = b.scanSnapshot
 	}
 	var record, sent []byte
-	work := pacedStream{core: b.Core, began: time.Now()}
+	work := pacedStream{pacer: &b.pacer, lag: b.cfg.SchedulerLag, began: time.Now()}
 	for first, last := range leafRuns(want.Leaves) {
 		err := scan(ctx, want, first, last, func(key kv.Key, r kv.Record, digest uint64, values [][]byte) (err error) {
 			if record, err = backup.AppendRecord(record[:0], key, want.Partition, r, values); err != nil {
@@ -148,8 +141,8 @@ type recordVisitor = func(key kv.Key, r kv.Record, digest uint64, values [][]byt
 
 // scanCurrent reads the records of some Merkle tree leaves from the live store instead of a snapshot. It
 // exists for the backup command of release 0.3, which requests no snapshots.
-func (b backupService) scanCurrent(ctx context.Context, want backup.Want, first, last uint8, visit recordVisitor) error {
-	return b.store.ScanLeaves(uint16(want.Partition), first, last, kv.Key{}, func(key kv.Key, r kv.Record, digest uint64) error {
+func (b *Service) scanCurrent(ctx context.Context, want backup.Want, first, last uint8, visit recordVisitor) error {
+	return b.cfg.Store.ScanLeaves(uint16(want.Partition), first, last, kv.Key{}, func(key kv.Key, r kv.Record, digest uint64) error {
 		values, err := b.readValues(ctx, key, r)
 		if errors.Is(err, errOverwritten) {
 			r, values, err = b.readCurrent(ctx, key)
@@ -166,15 +159,15 @@ func (b backupService) scanCurrent(ctx context.Context, want backup.Want, first,
 // was read.
 var errOverwritten = errors.New("the value was overwritten")
 
-func (b backupService) slotOf(key kv.Key) kv.Slot {
-	return kv.Slot{Partition: uint16(b.PartitionOf(key)), Key: key}
+func (b *Service) slotOf(key kv.Key) kv.Slot {
+	return kv.Slot{Partition: uint16(b.partitionOf(key)), Key: key}
 }
 
 // readCurrent returns the latest record of a key and its values. It retries if a value is overwritten between
 // reading the record and reading that value.
-func (b backupService) readCurrent(ctx context.Context, key kv.Key) (r kv.Record, values [][]byte, err error) {
+func (b *Service) readCurrent(ctx context.Context, key kv.Key) (r kv.Record, values [][]byte, err error) {
 	for {
-		if r, err = b.store.GetUncached(b.slotOf(key)); err != nil {
+		if r, err = b.cfg.Store.GetUncached(b.slotOf(key)); err != nil {
 			return r, nil, err
 		}
 		if values, err = b.readValues(ctx, key, r); !errors.Is(err, errOverwritten) || ctx.Err() != nil {
@@ -185,21 +178,21 @@ func (b backupService) readCurrent(ctx context.Context, key kv.Key) (r kv.Record
 
 // readValues returns the bytes of each value of a record. It fetches a value from another replica if the
 // local disk has lost it.
-func (b backupService) readValues(ctx context.Context, key kv.Key, r kv.Record) ([][]byte, error) {
+func (b *Service) readValues(ctx context.Context, key kv.Key, r kv.Record) ([][]byte, error) {
 	out := make([][]byte, len(r.Live))
 	for i, v := range r.Live {
-		data, err := b.replica.ValueOf(key, 0, v)
+		data, err := b.cfg.Replica.ValueOf(key, 0, v)
 		if err != nil {
-			if now, read := b.store.GetUncached(b.slotOf(key)); read == nil && !now.Holds(v.Dot) {
+			if now, read := b.cfg.Store.GetUncached(b.slotOf(key)); read == nil && !now.Holds(v.Dot) {
 				return nil, errOverwritten
 			}
 		}
-		for _, owner := range b.views.Current().Owners(b.PartitionOf(key), int(r.NMax)) {
+		for _, owner := range b.cfg.View().Owners(b.partitionOf(key), int(r.NMax)) {
 			if err == nil {
 				break
 			}
-			if owner != b.id && b.client.PullValue(ctx, owner, key, v) == nil {
-				data, err = b.replica.ValueOf(key, 0, v)
+			if owner != b.cfg.Self && b.cfg.Peers.PullValue(ctx, owner, key, v) == nil {
+				data, err = b.cfg.Replica.ValueOf(key, 0, v)
 			}
 		}
 		if err != nil {
@@ -208,47 +201,6 @@ func (b backupService) readValues(ctx context.Context, key kv.Key, r kv.Record) 
 		out[i] = data
 	}
 	return out, nil
-}
-
-// RecordBackup records that a backup was completed. If the backup's time is in the future, it uses the
-// current time instead, because later backups would otherwise appear older.
-func (b backupService) RecordBackup(made schema.BackupInfo) error {
-	if now := b.world.Now(); made.Time.After(now) {
-		made.Time = now.UTC()
-	}
-	return b.metadata().updateEntry(metadataBackup, func(old []byte) ([]byte, error) {
-		last, err := decodeLastBackup(old)
-		if err != nil {
-			return nil, err
-		}
-		if last != nil && !made.Time.After(last.Time) {
-			return old, nil
-		}
-		if last != nil {
-			made.Previous = &last.Time
-		}
-		return json.Marshal(made)
-	})
-}
-
-// LastBackup returns the most recent backup that was reported to this node, or nil if there is none.
-func (c *Core) LastBackup() (*schema.BackupInfo, error) {
-	stored, err := c.store.GetMeta(metadataBackup)
-	if err != nil {
-		return nil, err
-	}
-	return decodeLastBackup(stored)
-}
-
-func decodeLastBackup(stored []byte) (*schema.BackupInfo, error) {
-	if len(stored) == 0 {
-		return nil, nil //nolint:nilnil // no backup has been reported
-	}
-	made := new(schema.BackupInfo)
-	if err := json.Unmarshal(stored, made); err != nil {
-		return nil, fmt.Errorf("decode the stored time of the last backup: %w", err)
-	}
-	return made, nil
 }
 
 // A backup must not slow down clients. So while the node has clients, a backup alternates between working and
@@ -304,7 +256,8 @@ func (p *pacer) nextPause(now time.Time, worked, lag time.Duration) time.Duratio
 
 // pacedStream measures how long one backup stream works between pauses, so that the pacer can slow it down.
 type pacedStream struct {
-	core   *Core
+	pacer  *pacer
+	lag    func() time.Duration
 	began  time.Time
 	worked time.Duration
 }
@@ -316,7 +269,7 @@ func (s *pacedStream) pauseIfDue(ctx context.Context) error {
 	if s.worked += now.Sub(s.began); s.worked < workQuantum {
 		return ctx.Err()
 	}
-	pause := s.core.backupPacer.nextPause(now, s.worked, s.core.schedulerLag())
+	pause := s.pacer.nextPause(now, s.worked, s.lag())
 	s.worked = 0
 	return deadline.Sleep(ctx, pause)
 }
