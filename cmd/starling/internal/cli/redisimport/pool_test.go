@@ -84,6 +84,13 @@ func TestConnectionSetup(t *testing.T) {
 	}
 }
 
+func TestHTTPPortIsExplained(t *testing.T) {
+	a := startFakeServer(t, nil, func(string) string { return "HTTP/1.1 400 Bad Request\r\n\r\n" })
+	if err := pingServer(t.Context(), a); err == nil || !strings.Contains(err.Error(), "does not speak the Redis protocol") {
+		t.Errorf("got error %v, want one that names the protocol", err)
+	}
+}
+
 func TestCertificateIsVerified(t *testing.T) {
 	https := httptest.NewTLSServer(nil) // only for its certificate
 	https.Close()

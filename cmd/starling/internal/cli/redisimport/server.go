@@ -131,6 +131,9 @@ func convertToStrings(reply any) any {
 
 // wrapError names the server in an error, and removes the user name that Redis puts in permission errors.
 func (s *server) wrapError(err error) error {
+	if strings.Contains(err.Error(), "unsupported concurrent read") { // redigo's misleading text for any malformed reply
+		err = errors.New("invalid reply: the server does not speak the Redis protocol")
+	}
 	wrapped := fmt.Errorf("%s: %s", s.address, strings.ReplaceAll(err.Error(), "User "+s.address.User+" ", "the user "))
 	if isTransient(err) {
 		return transientError{wrapped}
