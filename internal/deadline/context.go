@@ -3,6 +3,8 @@
 // Most requests finish long before their deadline. Their handlers check the deadline or the error, but never
 // wait for cancellation. A standard context would still cost each request a timer and an entry in its
 // parent's list of children, which all requests share under one lock.
+//
+// The package also has [Backoff] and [Sleep], for the pauses between retries.
 package deadline
 
 import (

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/deadline"
 )
 
 // Config describes an import.
@@ -262,15 +263,14 @@ func (im *importer) scanKeys(ctx context.Context, s *server, progress *base.Prog
 
 // retry repeats attempt, with growing pauses, while it fails with a transient error.
 func (im *importer) retry(ctx context.Context, attempt func() error) error {
-	for n, pause := 1, 50*time.Millisecond; ; n, pause = n+1, min(2*pause, 3*time.Second) {
+	backoff := deadline.Backoff{Initial: 50 * time.Millisecond, Max: 3 * time.Second}
+	for n := 1; ; n++ {
 		err := attempt()
 		if _, transient := errors.AsType[transientError](err); !transient || n >= im.Attempts {
 			return err
 		}
-		select {
-		case <-ctx.Done():
-			return ctx.Err()
-		case <-time.After(pause):
+		if err := deadline.Sleep(ctx, backoff.Delay(n)); err != nil {
+			return err
 		}
 		im.mu.Lock()
 		im.result.Retried++
