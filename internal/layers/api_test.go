@@ -8,6 +8,7 @@ import (
 	"io"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -20,7 +21,7 @@ var writeAPI = flag.String("write-api", "", "write the public API to this file, 
 // Node is public, and so are the types of kv that the public API uses.
 var publicPackages = []string{"client", "client/clienttest", "merkle", "ring", "vclock"}
 
-// TestPublicAPI checks that every declaration of release 0.3 still exists with the same type.
+// TestPublicAPI checks that every declaration of the recorded releases still exists with the same type.
 func TestPublicAPI(t *testing.T) {
 	current := listAPI(t)
 	if *writeAPI != "" {
@@ -29,13 +30,19 @@ func TestPublicAPI(t *testing.T) {
 		}
 		return
 	}
-	released, err := os.ReadFile("testdata/api-3ea77b2.txt")
-	if err != nil {
-		t.Fatal(err)
+	records, _ := filepath.Glob("testdata/api-*.txt") // the pattern is valid
+	if len(records) == 0 {
+		t.Fatal("testdata has no record of a release's API")
 	}
-	for line := range strings.Lines(string(released)) {
-		if _, found := slices.BinarySearch(current, strings.TrimSpace(line)); !found {
-			t.Errorf("removed or changed: %s", line)
+	for _, record := range records {
+		released, err := os.ReadFile(record)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for line := range strings.Lines(string(released)) {
+			if _, found := slices.BinarySearch(current, strings.TrimSpace(line)); !found {
+				t.Errorf("removed or changed since %s: %s", record, line)
+			}
 		}
 	}
 }
