@@ -4,6 +4,7 @@ import (
 	"archive/tar"
 	"compress/gzip"
 	"errors"
+	"flag"
 	"fmt"
 	"io"
 	"os"
@@ -17,59 +18,54 @@ import (
 	"github.com/starling-kv/starling/node/storage/datadir"
 )
 
-// TestReleaseOpens opens a data directory that release 0.1 wrote. Every record digest and every Merkle root
-// must equal the value that release 0.1 read from the same directory.
-func TestReleaseOpens(t *testing.T) {
-	path := t.TempDir()
-	unpackArchive(t, "testdata/release-4f30ae9.tar.gz", path)
-	want, err := os.ReadFile("testdata/release-4f30ae9.golden")
-	if err != nil {
-		t.Fatal(err)
-	}
-	random := uint64(1)
-	draw := func() uint64 { random++; return random }
-	dir, err := datadir.Open(filepath.Join(path, "data"), "n1", draw)
-	if err != nil {
-		t.Fatal(err)
-	}
-	e, err := Open(dir, Options{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	s, err := storage.Open(e, storage.Options{Random: draw, Now: time.Now})
-	if err != nil {
-		t.Fatal(err)
-	}
-	got := dumpStore(t, s)
-	if err := errors.Join(s.Close(), dir.Close()); err != nil {
-		t.Error(err)
-	}
-	if got != string(want) {
-		t.Errorf("the directory holds\n%s\nthe release read\n%s", got, want)
+var writeGolden = flag.String("write-golden", "", "write the golden file for the archive of this release, such as 0.4")
+
+// TestReleasesOpen opens the data directories that each release wrote. Every record digest, Merkle root and hint must
+// equal the one in the golden file, which lists what that release read from the same directories.
+//
+// Since 0.2, the archives hold values, siblings, large values, tombstones, TTLs, counters and collections. Release 0.3
+// adds lists and streams. Since 0.4, an archive is a cluster with blob files, hints, pending writes and a crashed node.
+func TestReleasesOpen(t *testing.T) {
+	for release, commit := range map[string]string{"0.1": "4f30ae9", "0.2": "6999e0b", "0.3": "3ea77b2", "0.4": "40677aa"} {
+		t.Run(release, func(t *testing.T) {
+			name := "testdata/release-" + commit
+			got := dumpArchive(t, name+".tar.gz")
+			if *writeGolden == release {
+				if err := os.WriteFile(name+".golden", []byte(got), 0o600); err != nil {
+					t.Fatal(err)
+				}
+			}
+			want, err := os.ReadFile(name + ".golden")
+			if err != nil {
+				t.Fatal(err)
+			}
+			if got != string(want) {
+				t.Errorf("this build reads\n%s\nthe release read\n%s", got, want)
+			}
+		})
 	}
 }
 
-// TestLaterReleasesOpen opens data directories that releases 0.2 and 0.3 wrote. Both hold values, siblings,
-// large values, tombstones, TTLs, counters and collections. The 0.3 directory also holds lists and streams,
-// in linearizable buckets.
-func TestLaterReleasesOpen(t *testing.T) {
-	t.Run("0.2", func(t *testing.T) { checkReleaseData(t, "testdata/release-6999e0b") })
-	t.Run("0.3", func(t *testing.T) { checkReleaseData(t, "testdata/release-3ea77b2") })
-}
-
-// checkReleaseData opens a data directory that an earlier release wrote, archived in name.tar.gz. It compares
-// every record and Merkle root with name.golden, which lists what that release read from the directory.
-func checkReleaseData(t *testing.T, name string) {
+// dumpArchive lists the contents of an archive's data directories: "data" for a single node, or one for each of three.
+func dumpArchive(t *testing.T, archive string) string {
 	t.Helper()
 	path := t.TempDir()
-	unpackArchive(t, name+".tar.gz", path)
-	want, err := os.ReadFile(name + ".golden")
-	if err != nil {
-		t.Fatal(err)
+	unpackArchive(t, archive, path)
+	if _, err := os.Stat(filepath.Join(path, "data")); err == nil {
+		return dumpDirectory(t, filepath.Join(path, "data"), "n1")
 	}
+	var b strings.Builder
+	for _, node := range []string{"n1", "n2", "n3"} {
+		fmt.Fprintf(&b, "node %s\n%s", node, dumpDirectory(t, filepath.Join(path, node), node))
+	}
+	return b.String()
+}
+
+func dumpDirectory(t *testing.T, path, node string) string {
+	t.Helper()
 	random := uint64(1)
 	draw := func() uint64 { random++; return random }
-	dir, err := datadir.Open(filepath.Join(path, "data"), "n1", draw)
+	dir, err := datadir.Open(path, node, draw)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -81,13 +77,34 @@ func checkReleaseData(t *testing.T, name string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	got := dumpStore(t, s)
+	got := dumpStore(t, s) + dumpHints(t, s)
 	if err := errors.Join(s.Close(), dir.Close()); err != nil {
 		t.Error(err)
 	}
-	if got != string(want) {
-		t.Errorf("this build reads\n%s\nthe release read\n%s", got, want)
+	return got
+}
+
+// dumpHints lists the hints and the fallback records that s keeps for other nodes.
+func dumpHints(t *testing.T, s *storage.Store) string {
+	t.Helper()
+	var b strings.Builder
+	targets, err := s.MissedTargets()
+	for _, target := range targets {
+		err = errors.Join(err, s.ScanMissed(target, func(m storage.Missed) error {
+			fmt.Fprintf(&b, "hint for %v: %v since %d\n", target, m.Key, m.Since.UnixMilli())
+			return nil
+		}))
 	}
+	for _, target := range s.FallbackTargets() {
+		err = errors.Join(err, s.ScanHints(target, func(slot kv.Slot, r kv.Record) error {
+			fmt.Fprintf(&b, "fallback record for %v: %v %016x\n", target, slot.Key, kv.Digest(slot.Key, kv.AppendRecord(nil, r)))
+			return nil
+		}))
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return b.String()
 }
 
 // dumpStore returns a text listing of the records and Merkle trees in the first sixteen partitions of s.
@@ -108,6 +125,9 @@ func dumpStore(t *testing.T, s *storage.Store) string {
 				}
 			}
 			fmt.Fprintf(&b, "%v %016x\n", k, kv.Digest(k, kv.AppendRecord(nil, r)))
+			for _, write := range r.Pending() {
+				fmt.Fprintf(&b, "pending write of %v\n", write.Of(k))
+			}
 			return nil
 		})
 		if err != nil {
