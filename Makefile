@@ -105,11 +105,11 @@ linearizable: ## check every data command on real processes under faults, for DU
 	@command -v redis-server >/dev/null || { echo "redis-server is missing: install version 7 or later"; exit 1; }
 	$(GO) test ./chaos/replay -tags e2e -count=1 -timeout=0 -v -run='^TestLinearizable$$' -replay.for=$(DURATION) $(OPTIONS)
 
-# The previous release, for the test of upgrades.
-bin/starling-0.3:
-	rm -rf bin/0.3 && mkdir -p bin/0.3 && git archive 3ea77b2 | tar -x -C bin/0.3
-	cd bin/0.3 && $(GO) build -buildvcs=false -o ../starling-0.3 ./cmd/starling
-	rm -rf bin/0.3
+# The previous release, for the tests of upgrades. It is built from this repository's history, which a shallow clone lacks.
+bin/starling-0.4:
+	rm -rf bin/_0.4 && mkdir -p bin/_0.4 && git archive 40677aaa | tar -x -C bin/_0.4
+	CGO_ENABLED=0 $(GO) build -C bin/_0.4 -trimpath -pgo=off -buildvcs=false -o ../starling-0.4 ./cmd/starling
+	rm -rf bin/_0.4
 
 .PHONY: bench
 bench: ## run the benchmarks that match BENCH (.), COUNT (1) times

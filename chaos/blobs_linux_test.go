@@ -105,35 +105,27 @@ func TestLargeValuesFreeTheirSpace(t *testing.T) {
 	awaitSpace(0)
 }
 
-// TestUpgradeWithLargeValues upgrades a cluster that stores large values. While any member runs the previous
-// release, an upgraded node must still be able to downgrade. Once all are upgraded, new values go into blob
-// files, and the old values stay readable.
+// TestUpgradeWithLargeValues upgrades two nodes, downgrades them, and then upgrades all. Each release must read the
+// blob files that the other has written, and add values to them.
 func TestUpgradeWithLargeValues(t *testing.T) {
-	previous := previousRelease(t)
-	s := clustertest.New(t, founders, founders)
-	s.Program = previous
-	nodes, values := s.StartFounders(), newLargeValues(t)
-	values.write(nodes[0], 10, 1)
-	s.Program = clustertest.Binary
-	nodes[0].Restart()
-	nodes[1].Restart()
-	for revision := range 20 {
-		values.write(nodes[revision%len(nodes)], 8, revision)
+	t.Parallel()
+	s, values := startPreviousRelease(t, founders), newLargeValues(t)
+	values.awaitBlobFiles(s.nodes)
+	values.write(s.nodes[0], 4, 1)
+	for i, step := range []struct {
+		program string
+		nodes   int
+	}{{clustertest.Binary, founders - 1}, {s.previous, founders - 1}, {clustertest.Binary, founders}} {
+		for _, node := range s.nodes[:step.nodes] {
+			s.restartAs(step.program, node)
+		}
+		values.check(s.nodes)
+		values.write(s.nodes[i], 3-i, 2+i) // fewer keys each time, so that a value of every step remains
 	}
-	s.Program = previous
-	nodes[0].Restart()
-	values.check(nodes)
-	if used := blobBytes(nodes[0]) + blobBytes(nodes[1]); used > 0 {
-		t.Errorf("%d bytes are in blob files although a member runs the previous release", used)
-	}
-	s.Program = clustertest.Binary
-	nodes[0].Restart()
-	nodes[2].Restart()
-	values.awaitBlobFiles(nodes)
-	values.check(nodes)
-	s.Program = previous
-	nodes[0].Stop()
-	if nodes[0].Start(); nodes[0].BecomesReady() || !strings.Contains(nodes[0].Log(), "schema 7") {
-		t.Errorf("the previous release does not refuse a directory with blob files:\n%s", nodes[0].Log())
+	values.check(s.nodes)
+	for _, node := range s.nodes {
+		if used, want := blobBytes(node), int64(len(values.want))*largeValueBytes; used < want {
+			t.Errorf("%s has %d bytes in blob files, want at least %d", node.Name, used, want)
+		}
 	}
 }

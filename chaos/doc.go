@@ -16,5 +16,5 @@
 //     [TestExpiryWithSkewedClocks] and [TestLoseZone], run only if this is set.
 //   - CHAOS_SEED: the random seed; by default the test chooses and prints one.
 //   - CHAOS_PORTS: the first port to try.
-//   - CHAOS_LAST_RELEASE: the binary of the previous release, for [TestUpgrade].
+//   - CHAOS_LAST_RELEASE: the binary of the previous release, for the tests whose names begin with TestUpgrade.
 package chaos

@@ -30,6 +30,7 @@ const writers = 8
 type load struct {
 	t        *testing.T
 	client   *client.Client
+	pace     *rate.Limiter
 	cancel   context.CancelFunc
 	running  sync.WaitGroup
 	progress chan struct{} // signaled after each request
@@ -59,10 +60,10 @@ func (l *load) start(t *testing.T, endpoints []string, step func(ctx context.Con
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	l.t, l.client, l.cancel, l.progress = t, cl, cancel, make(chan struct{}, 1)
-	pace := newPace()
+	l.pace = newPace()
 	for writer := range writers {
 		l.running.Go(func() {
-			for pace.Wait(ctx) == nil {
+			for l.pace.Wait(ctx) == nil {
 				step(ctx, writer)
 			}
 		})

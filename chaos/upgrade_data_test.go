@@ -5,31 +5,122 @@ package chaos
 import (
 	"fmt"
 	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
-
-	"github.com/redis/go-redis/v9"
 
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// releaseData is the data directory of a single-node cluster of release 0.3 that was shut down cleanly. A
-// test in package badgerengine checks its records individually.
-const releaseData = "../node/storage/badgerengine/testdata/release-3ea77b2.tar.gz"
+// recordedReleases maps releases to the commits in the names of their archives, which [recordRelease] wrote. A test in
+// package badgerengine checks the records in these archives individually.
+var recordedReleases = map[string]string{"0.4": "40677aa"}
 
-// TestServesDataOfPreviousRelease starts a node on a data directory written by release 0.3. Clients must be
-// able to read every kind of data, and to continue writing to it.
-func TestServesDataOfPreviousRelease(t *testing.T) {
-	t.Parallel()
-	s := clustertest.New(t, 1, 1)
+// unpackRelease returns a cluster that is not running yet, and whose directory holds the archive of the given commit.
+func unpackRelease(t *testing.T, commit string, nodes int, files ...string) *clustertest.Cluster {
+	t.Helper()
+	s := clustertest.New(t, nodes, nodes)
 	s.Redis = true
-	if out, err := s.Run("tar", "-xzf", releaseData, "-C", s.Dir); err != nil {
-		t.Fatalf("%v: %s", err, out)
+	archive := "../node/storage/badgerengine/testdata/release-" + commit + ".tar.gz"
+	mustRun(s, append([]string{"tar", "-xzf", archive, "-C", s.Dir}, files...)...)
+	return s
+}
+
+func mustRun(s *clustertest.Cluster, command ...string) {
+	s.T.Helper()
+	if out, err := s.Run(command...); err != nil {
+		s.T.Fatalf("%v: %v: %s", command, err, out)
 	}
-	node := s.StartFounders("--dir="+s.DataDir("data"), "--timeout=30s")[0]
+}
 
-	large := strings.Repeat("large ", 350_000)
+// TestServesDataOfReleases starts nodes on the data directories of earlier releases, restores their backups and imports
+// their exports. Clients must be able to read every kind of data, and to continue writing to it.
+func TestServesDataOfReleases(t *testing.T) {
+	if *recordTo != "" {
+		recordRelease(t, *recordTo)
+		return
+	}
+	t.Parallel()
+	t.Run("0.3/directory", func(t *testing.T) {
+		s := unpackRelease(t, "3ea77b2", 1)
+		checkSampleData(t, s.StartFounders("--dir="+s.DataDir("data"), longTimeout)[0], "redis-0~tag")
+	})
+	for release, commit := range recordedReleases {
+		t.Run(release+"/directories", func(t *testing.T) {
+			s := unpackRelease(t, commit, founders)
+			checkRecordedData(s, resumeRecordedCluster(s))
+		})
+		t.Run(release+"/backup", func(t *testing.T) {
+			s := unpackRelease(t, commit, 1, backupDir, exportDir)
+			node := s.StartFounders(longTimeout, "--partitions=16")[0]
+			mustRun(s, clustertest.Binary, "backup", "verify", filepath.Join(s.Dir, backupDir))
+			s.MustCLI(node.URL, "backup", "restore", filepath.Join(s.Dir, backupDir))
+			checkRecordedData(s, node)
+		})
+		t.Run(release+"/export", func(t *testing.T) {
+			s := unpackRelease(t, commit, 1, exportDir)
+			node := s.StartFounders(longTimeout, "--partitions=16")[0]
+			for _, bucket := range sampleBuckets {
+				s.MustCLI(node.URL, "import", exportPath(s, bucket))
+			}
+			checkRecordedData(s, node)
+		})
+	}
+}
 
+var replayedHints = regexp.MustCompile(`(?m)^starling_hints_replayed_total [1-9]`)
+
+// resumeRecordedCluster starts the nodes of an archive, and checks that they complete the work that [interruptCluster]
+// left behind. It returns the node that had crashed.
+func resumeRecordedCluster(s *clustertest.Cluster) *clustertest.Node {
+	t := s.T
+	t.Helper()
+	home, follower, absent := s.NewNode(0, longTimeout), s.NewNode(1, longTimeout), s.NewNode(2, longTimeout)
+	// Without its home, the second field exists only as a pending write on the follower.
+	clustertest.StartAll(follower, absent)
+	key, r := findKey(follower, pendingBucket, "hash", home.Name), dialRedis(t, absent.Redis, pendingDB)
+	clustertest.Await(t, "two nodes form a quorum", func() bool { return r.HLen(t.Context(), key).Err() == nil })
+	requireReply(t, r, "[a 1 b 2]", "HGETALL", key)
+
+	clustertest.StartAll(home)
+	clustertest.Await(t, "the follower delivers its hints", func() bool {
+		_, metrics := clustertest.Send(http.MethodGet, follower.Admin, "/metrics", "")
+		return replayedHints.MatchString(metrics)
+	})
+	awaitStable([]*clustertest.Node{home, follower, absent})
+	for _, key := range []string{"hinted", findKey(absent, "missed", "sloppy", absent.Name)} {
+		clustertest.Await(t, absent.Name+" stores the key "+key, func() bool {
+			return len(describeCopy(absent, "missed", key).Siblings) == 1
+		})
+	}
+	return home
+}
+
+// checkRecordedData checks that a node serves the sample data, and exports it exactly as the recorded release did.
+func checkRecordedData(s *clustertest.Cluster, node *clustertest.Node) {
+	s.T.Helper()
+	for _, bucket := range sampleBuckets {
+		recorded, err := os.ReadFile(exportPath(s, bucket))
+		if err != nil {
+			s.T.Fatal(err)
+		}
+		got, want := strings.Split(string(exportBucket(node, bucket)), "\n"), strings.Split(string(recorded), "\n")
+		for i := range min(len(got), len(want)) { // only the last line is empty, so a different length shows too
+			if got[i] != want[i] {
+				s.T.Errorf("line %d of the export of %s is\n%.400s\nwant\n%.400s", i+1, bucket, got[i], want[i])
+				break
+			}
+		}
+	}
+	checkSampleData(s.T, node, taggedBucket)
+}
+
+// checkSampleData reads and changes the data of [writeSampleData]. firstBucket is the bucket of Redis database 0.
+func checkSampleData(t *testing.T, node *clustertest.Node, firstBucket string) {
+	t.Helper()
+	large := largeSample()
 	web := rawClient{t: t, http: http.DefaultClient}
 	for _, c := range []struct {
 		path   string
@@ -46,7 +137,7 @@ func TestServesDataOfPreviousRelease(t *testing.T) {
 		{"/set/plain/set", http.StatusOK, []string{`["milk","tea"]`}},
 		{"/hash/plain/hash", http.StatusOK, []string{`{"logins":"3","name":"Ann"}`}},
 		{"/zset/plain/zset", http.StatusOK, []string{`[{"item":"ann","score":12.5},{"item":"cid","score":3}]`}},
-		{"/buckets/redis-0~tag", http.StatusOK, []string{`"home":true`}},
+		{"/buckets/" + firstBucket, http.StatusOK, []string{`"home":true`}},
 		{"/buckets/redis-8~one", http.StatusOK, []string{`"home":true`}},
 	} {
 		r := web.send(t.Context(), node.URL, http.MethodGet, c.path, "", "")
@@ -65,8 +156,7 @@ func TestServesDataOfPreviousRelease(t *testing.T) {
 		jobs = append(jobs, job)
 	}
 	for _, db := range []int{taggedDB, queueDB} {
-		r := redis.NewClient(&redis.Options{Addr: node.Redis, DB: db, Protocol: 2, MaxRetries: -1, ReadTimeout: clustertest.Timeout})
-		t.Cleanup(func() { _ = r.Close() })
+		r := dialRedis(t, node.Redis, db)
 		for _, c := range [][2]string{
 			{"MGET value counter expiring expired deleted", "[milk 5 tea <nil> <nil>]"},
 			{"GET large", large},
@@ -86,13 +176,16 @@ func TestServesDataOfPreviousRelease(t *testing.T) {
 			{"LRANGE {q}active 0 -1", "[1 2]"},
 			{"XREADGROUP GROUP workers bob STREAMS stream >", "[[stream [[2-1 [job b]]]]]"},
 		} {
-			var command []any
-			for word := range strings.FieldsSeq(c[0]) {
-				command = append(command, word)
-			}
-			if got, err := r.Do(t.Context(), command...).Result(); err != nil || fmt.Sprint(got) != c[1] {
-				t.Errorf("%s in database %d: %.80s, error %v; want %.80s", c[0], db, fmt.Sprint(got), err, c[1])
+			if err := checkReply(t.Context(), r, c[1], splitCommand(c[0])...); err != nil {
+				t.Error(err)
 			}
 		}
 	}
+}
+
+func splitCommand(line string) (command []any) {
+	for word := range strings.FieldsSeq(line) {
+		command = append(command, word)
+	}
+	return command
 }

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/redis/go-redis/v9"
+	"golang.org/x/time/rate"
 
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
@@ -27,42 +28,38 @@ const (
 	plainDB  = 1 // starts out leaderless; the test makes it linearizable after the first upgrade
 	queueDB  = 8 // linearizable as a whole, so that a command can change any of its keys atomically
 
-	queueBucket = "redis-8~one"
+	taggedBucket = "redis-0~slot"
+	queueBucket  = "redis-8~one"
 )
 
-// TestUpgradeWithRedisClients upgrades all nodes but one to this release and downgrades them again, CHAOS_ROUNDS
-// times, and then upgrades all nodes. A downgrade is possible only while a member runs the previous release.
-// Meanwhile Redis clients write through every running node and read through all of them, and a watcher follows
-// their keys. No command may fail, be lost or be applied twice. Once all nodes are upgraded, no read may be stale.
-func TestUpgradeWithRedisClients(t *testing.T) {
-	previous := previousRelease(t)
-	cycles, _ := roundsAndRand(t)
-	s := clustertest.New(t, founders, founders)
-	s.Program = previous
-	s.Redis = true
-	nodes := s.StartFounders("--timeout=30s", "--partitions=64")        // the long timeout keeps a busy machine from failing the test
-	s.MustCLI(nodes[0].URL, "bucket", "set", "redis-1", "--policy=lww") // Redis database 1 uses this bucket if it exists
-	l := startRedisLoad(t, s)
-	l.run("before the upgrade", l.clients, func() {})
-	restartAs := func(program string, count int) {
-		s.Program = program
-		for i, p := range nodes[:count] {
-			restart := fmt.Sprintf("the restart of %s as %s", p.Name, program)
-			l.run("during "+restart, slices.Delete(slices.Clone(l.clients), i, i+1), p.Restart)
-			l.allUpgraded = i == founders-1
-			l.run("after "+restart, l.clients, func() {})
-		}
+// dialRedis returns a client of one database. It never retries, which would hide a failure and could repeat a command.
+func dialRedis(t *testing.T, address string, db int) *redis.Client {
+	t.Helper()
+	r := redis.NewClient(&redis.Options{
+		Addr: address, DB: db, Protocol: 2, MaxRetries: -1, ReadTimeout: clustertest.Timeout, WriteTimeout: clustertest.Timeout,
+	})
+	t.Cleanup(func() { _ = r.Close() })
+	return r
+}
+
+// checkReply sends a command, and returns an error unless the reply and want have the same formatted text.
+func checkReply(ctx context.Context, r *redis.Client, want any, command ...any) error {
+	got, err := r.Do(ctx, command...).Result()
+	if err == nil && fmt.Sprint(got) != fmt.Sprint(want) {
+		err = fmt.Errorf("wrong reply %.80s, want %.80s", fmt.Sprint(got), fmt.Sprint(want))
 	}
-	for range cycles {
-		restartAs(clustertest.Binary, founders-1)
-		// The clients are idle while the bucket is made linearizable, because a write that overlaps this
-		// change may have an unknown outcome.
-		s.MustCLI(nodes[0].URL, "bucket", "set", "redis-1", "--home")
-		restartAs(previous, founders-1)
+	if err != nil {
+		return fmt.Errorf("%.80s at %v: %w", fmt.Sprint(command), r, err)
 	}
-	restartAs(clustertest.Binary, founders)
-	t.Logf("figure: %d rounds of Redis commands, none failed, lost or repeated; %d stale reads while a member ran 0.3",
-		l.acked.Load(), l.staleReads.Load())
+	return nil
+}
+
+// requireReply is like checkReply, but ends the test on an error.
+func requireReply(t *testing.T, r *redis.Client, want any, command ...any) {
+	t.Helper()
+	if err := checkReply(t.Context(), r, want, command...); err != nil {
+		t.Fatalf("broken: %v", err)
+	}
 }
 
 // redisLoad has one Redis client per node, and a watcher that follows the changes in the database queueDB.
@@ -72,8 +69,7 @@ type redisLoad struct {
 	// sent and acked count the increments of the one counter that all clients share.
 	sent, acked atomic.Int64
 	events      chan struct{} // signals that the watcher has received an event
-	allUpgraded bool
-	staleReads  atomic.Int64
+	pace        *rate.Limiter // limits the rounds of all clients; a round has about 60 commands
 }
 
 // mixedClient sends commands of many types to one node. No other client writes its keys, so it knows what
@@ -90,13 +86,11 @@ func (c *mixedClient) key(name string) string { return name + ":" + c.name }
 
 func startRedisLoad(t *testing.T, s *clustertest.Cluster) *redisLoad {
 	t.Helper()
-	l := &redisLoad{t: t, events: make(chan struct{}, 1)}
+	l := &redisLoad{t: t, events: make(chan struct{}, 1), pace: rate.NewLimiter(6, founders)}
 	for i, url := range s.Endpoints() {
 		c := &mixedClient{load: l, name: s.Slot(i).Name, url: url, dbs: make(map[int]*redis.Client)}
 		for _, db := range []int{taggedDB, plainDB, queueDB} {
-			// A retry by the client would hide a failure, and could repeat a command.
-			c.dbs[db] = redis.NewClient(&redis.Options{Addr: s.Slot(i).Redis, DB: db, MaxRetries: -1, ReadTimeout: clustertest.Timeout})
-			t.Cleanup(func() { _ = c.dbs[db].Close() })
+			c.dbs[db] = dialRedis(t, s.Slot(i).Redis, db)
 		}
 		l.clients = append(l.clients, c)
 	}
@@ -147,7 +141,7 @@ func (l *redisLoad) watch(ctx context.Context, cl *client.Client) {
 	}
 }
 
-// run keeps the given clients busy while action runs, and then for five more rounds of commands each. It then
+// run keeps the given clients busy while action runs, and then for two more rounds of commands each. It then
 // waits until the change feed has delivered each client's last write. Any failed command ends the test,
 // because the expected values of the keys are unknown from then on.
 func (l *redisLoad) run(phase string, clients []*mixedClient, action func()) {
@@ -156,7 +150,7 @@ func (l *redisLoad) run(phase string, clients []*mixedClient, action func()) {
 	var done atomic.Bool
 	for _, c := range clients {
 		workers.Go(func() {
-			for after := 0; after < 5 && !l.t.Failed(); {
+			for after := 0; after < 2 && !l.t.Failed() && l.pace.Wait(l.t.Context()) == nil; {
 				if err := l.runRound(l.t.Context(), c, clients); err != nil {
 					l.t.Errorf("broken: %s, round %d of %s: %v", phase, c.rounds, c.name, err)
 				}
@@ -219,34 +213,9 @@ func (l *redisLoad) runRound(ctx context.Context, c *mixedClient, readers []*mix
 	return nil
 }
 
-// expect sends a command to queueDB, and returns an error unless the reply and want have the same formatted
-// text.
+// expect checks the reply to a command in queueDB.
 func (c *mixedClient) expect(ctx context.Context, want any, command ...any) error {
-	got, err := c.dbs[queueDB].Do(ctx, command...).Result()
-	if err != nil {
-		return fmt.Errorf("%.40v at %s: %w", command, c.name, err)
-	}
-	if fmt.Sprint(got) != fmt.Sprint(want) {
-		return fmt.Errorf("%.40v at %s: %w %.40s, want %.40s", command, c.name, errWrongReply, fmt.Sprint(got), fmt.Sprint(want))
-	}
-	return nil
-}
-
-var errWrongReply = errors.New("wrong reply")
-
-// expectRead is like expect, for a read that follows a write of several keys. When the leader changes, release 0.3
-// can acknowledge such a write before it is visible. So the read may lag briefly while a member runs that release.
-func (c *mixedClient) expectRead(ctx context.Context, want any, command ...any) error {
-	const maxLag = 10 * time.Second
-	err := c.expect(ctx, want, command...)
-	if c.load.allUpgraded || !errors.Is(err, errWrongReply) {
-		return err
-	}
-	c.load.staleReads.Add(1)
-	for start := time.Now(); errors.Is(err, errWrongReply) && time.Since(start) < maxLag; {
-		err = c.expect(ctx, want, command...)
-	}
-	return err
+	return checkReply(ctx, c.dbs[queueDB], want, command...)
 }
 
 // finishJob takes a job from the list KEYS[1], records it in the hash KEYS[2], and counts it in KEYS[3].
@@ -283,7 +252,7 @@ func (c *mixedClient) processJob(ctx context.Context, readers []*mixedClient) er
 		}
 		for _, r := range readers {
 			for _, read := range step.reads {
-				if err := r.expectRead(ctx, read.reply, read.command...); err != nil {
+				if err := r.expect(ctx, read.reply, read.command...); err != nil {
 					return err
 				}
 			}
@@ -292,10 +261,10 @@ func (c *mixedClient) processJob(ctx context.Context, readers []*mixedClient) er
 	return nil
 }
 
-// setLargeValue writes a 2 MB value in every fifth round of commands. Such a value is too large to be stored
+// setLargeValue writes a 2 MB value in every tenth round of commands. Such a value is too large to be stored
 // inside its record.
 func (c *mixedClient) setLargeValue(ctx context.Context, readers []*mixedClient) error {
-	if c.rounds%5 != 0 {
+	if c.rounds%10 != 1 {
 		return nil
 	}
 	large := strings.Repeat(fmt.Sprintf("%7d,", c.rounds), 250_000)

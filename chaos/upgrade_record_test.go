@@ -1,0 +1,171 @@
+//go:build e2e
+
+package chaos
+
+import (
+	"flag"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+var recordTo = flag.String("write-archive", "", "write data directories, a backup and exports to this file, to record a release")
+
+const (
+	backupDir, exportDir     = "backup", "exports"
+	pendingDB, pendingBucket = 2, "redis-2~slot"
+)
+
+// sampleBuckets are the buckets that writeSampleData fills.
+var sampleBuckets = []string{"plain", taggedBucket, queueBucket}
+
+// recordRelease writes an archive with the data directories of three nodes, a backup and exports. It needs Linux and GNU tar.
+func recordRelease(t *testing.T, archive string) {
+	t.Helper()
+	s := clustertest.New(t, founders, founders)
+	s.Redis = true
+	// Nodes remember their peers' addresses. Use a loopback address at which they will never find another test's nodes.
+	s.Host = func(int) string { return "127.0.4.1" }
+	nodes := s.StartFounders(longTimeout, "--partitions=16")
+	awaitStable(nodes)
+	web := &rawClient{t: t, nodes: s.Endpoints(), http: clustertest.HTTPClient}
+	for _, node := range nodes {
+		clustertest.Await(t, node.Name+" uses blob files", func() bool {
+			web.mustSend(http.MethodPut, "/kv/plain/blob?overwrite=true&w=all", strings.Repeat("blob ", 4000))
+			files, _ := filepath.Glob(filepath.Join(node.DataDir(), "engine", "blobs", "*.blob")) // the pattern is valid
+			return len(files) > 0
+		})
+	}
+	writeSampleData(web, nodes[0])
+	s.MustCLI(nodes[0].URL, "backup", "create", filepath.Join(s.Dir, backupDir))
+	if err := os.Mkdir(filepath.Join(s.Dir, exportDir), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	for _, bucket := range sampleBuckets {
+		if err := os.WriteFile(exportPath(s, bucket), exportBucket(nodes[0], bucket), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	interruptCluster(t, nodes[0], nodes[1], nodes[2])
+	mustRun(s, "tar", "--sparse", "--hole-detection=raw", "-czf", archive, "-C", s.Dir, "n1", "n2", "n3", backupDir, exportDir)
+}
+
+func exportPath(s *clustertest.Cluster, bucket string) string {
+	return filepath.Join(s.Dir, exportDir, bucket+".jsonl")
+}
+
+func exportBucket(node *clustertest.Node, bucket string) []byte {
+	node.T.Helper()
+	var messages strings.Builder
+	export := exec.CommandContext(node.T.Context(), clustertest.Binary, "export", bucket, "--endpoint="+node.URL)
+	export.Stderr = &messages
+	lines, err := export.Output()
+	if err != nil {
+		node.T.Fatalf("export %s: %v: %s", bucket, err, messages.String())
+	}
+	return lines
+}
+
+func largeSample() string { return strings.Repeat("large ", 350_000) }
+
+// writeSampleData stores every type of data over HTTP and in two Redis databases. A new type needs a line here. The
+// comparison of exports then covers it, whereas [checkSampleData] reads only the keys that all archives have.
+func writeSampleData(web *rawClient, node *clustertest.Node) {
+	t := web.t
+	t.Helper()
+	for _, request := range [][3]string{
+		{http.MethodPut, "/kv/plain/expired?ttl=1s", "gone"},
+		{http.MethodPut, "/kv/plain/value", "milk"},
+		{http.MethodPut, "/kv/plain/binary%FF", "\x00\xff"},
+		{http.MethodPut, "/kv/plain/siblings", "milk"},
+		{http.MethodPut, "/kv/plain/siblings", "eggs"},
+		{http.MethodPut, "/kv/plain/large", largeSample()},
+		{http.MethodPut, "/kv/plain/lock?exclusive=true", "held"},
+		{http.MethodPut, "/kv/plain/deleted", "gone"},
+		{http.MethodDelete, "/kv/plain/deleted?overwrite=true", ""},
+		{http.MethodPost, "/counter/plain/counter", `{"add": 5}`},
+		{http.MethodPost, "/set/plain/set", `{"add": ["milk", "tea", "eggs"]}`},
+		{http.MethodPost, "/set/plain/set", `{"remove": ["eggs"]}`},
+		{http.MethodPost, "/hash/plain/hash", `{"set": {"name": "Ann"}, "add": {"logins": 3}}`},
+		{http.MethodPost, "/zset/plain/zset", `{"set": {"ann": 12.5, "cid": 3}}`},
+		{http.MethodPost, "/expire/plain/zset", `{"ttl": "never"}`}, // any TTL that HTTP accepts would pass within ten years
+	} {
+		web.mustSend(request[0], request[1], request[2])
+	}
+	jobs := make([]string, 300)
+	for i := range jobs {
+		jobs[i] = strconv.Itoa(i + 1)
+	}
+	for _, db := range []int{taggedDB, queueDB} {
+		r := dialRedis(t, node.Redis, db)
+		requireReply(t, r, "OK", "SET", "large", largeSample())
+		for _, line := range []string{
+			"SET value milk", "INCRBY counter 5", "SET deleted gone", "DEL deleted",
+			"SET expired gone EX 1", "SET expiring tea EXAT 4102444800",
+			"HSET hash name Ann", "HINCRBY hash logins 3", "EXPIREAT hash 4102444800",
+			"SADD set milk eggs", "SREM set eggs", "SADD long " + strings.Repeat("member", 400),
+			"ZADD zset 12.5 ann 3 cid",
+			"RPUSH {q}ready " + strings.Join(jobs, " "), "LMOVE {q}ready {q}active LEFT RIGHT", "MSET {q}first a {q}second b",
+			"XADD stream 1-1 job a", "XADD stream 2-1 job b", "XGROUP CREATE stream workers 0",
+			"XREADGROUP GROUP workers ann COUNT 1 STREAMS stream >",
+		} {
+			if err := r.Do(t.Context(), splitCommand(line)...).Err(); err != nil {
+				t.Fatalf("%.40s: %v", line, err)
+			}
+		}
+	}
+	pause(t, 2*time.Second) // the short TTLs pass
+}
+
+var owedHints = regexp.MustCompile(`(?m)^starling_hints_owed\S* [1-9]`)
+
+// interruptCluster stops all nodes with work left to do. The absent node misses writes, for which the others keep hints
+// and a fallback record. The home crashes after it has acknowledged a command, whose writes stay pending on the follower.
+func interruptCluster(t *testing.T, home, follower, absent *clustertest.Node) {
+	t.Helper()
+	r := dialRedis(t, home.Redis, pendingDB)
+	requireReply(t, r, 0, "DEL", "any") // creates the bucket
+	hash, sloppy := findKey(home, pendingBucket, "hash", home.Name), findKey(home, "missed", "sloppy", absent.Name)
+	absent.Stop()
+	web := &rawClient{t: t, nodes: []string{follower.URL}, http: clustertest.HTTPClient}
+	web.mustSend(http.MethodPut, "/kv/missed/hinted", "milk")
+	web.mustSend(http.MethodPut, "/kv/missed/"+sloppy+"?n=2&w=2&sloppy=true", "milk")
+	clustertest.Await(t, "the follower has hints", func() bool {
+		_, metrics := clustertest.Send(http.MethodGet, follower.Admin, "/metrics", "")
+		return owedHints.MatchString(metrics)
+	})
+	pause(t, 2*time.Second) // hints reach the disk in the background
+
+	// The home applies its pending writes a few milliseconds after its reply, and a little later if the key is busy.
+	clustertest.Await(t, "the home is killed with a pending write", func() bool {
+		if !home.Running() {
+			clustertest.StartAll(home)
+			requireReply(t, r, 1, "HDEL", hash, "b")
+		}
+		for value := 10; value > 0; value-- {
+			requireReply(t, r, "OK", "HMSET", hash, "a", value)
+		}
+		requireReply(t, r, 1, "HSET", hash, "b", 2, "a", 1)
+		home.Kill()
+		stored := describeCopy(follower, pendingBucket, hash).Collections
+		return len(stored) == 1 && stored[0].Records == 1
+	})
+	follower.Stop()
+}
+
+// describeCopy returns the state of a key in a node's own store, without repairing it.
+func describeCopy(node *clustertest.Node, bucket, key string) schema.ReplicaState {
+	node.T.Helper()
+	replicas := listReplicas(node, bucket, key)
+	return replicas[slices.IndexFunc(replicas, func(r schema.ReplicaState) bool { return r.Node == node.Name })]
+}
