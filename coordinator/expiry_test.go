@@ -171,3 +171,25 @@ func TestExpiredValueSparesItsSiblings(t *testing.T) {
 		})
 	})
 }
+
+// A procedure takes effect at the time when it began. If its data were stamped when it is stored, that data would be
+// newer than an expiry which has passed meanwhile, and would stay forever.
+func TestSlowProcedureKeepsItsExpiry(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
+		w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
+			expire := Op{Verb: VerbExpire, Ends: tx.Clock.EndAfter(100 * time.Millisecond)}
+			time.Sleep(300 * time.Millisecond)
+			return nil, tx.Mutate(ctx, []Op{set(field("a"), "1"), expire}, ReadSet{})
+		}
+		home := w.owners(cart)[0]
+		if _, err := home.Coordinator.Run(context.Background(), Procedure{Key: cart}); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		got, err := home.Query(context.Background(), Query{Key: cart, Items: []Item{field("a")}})
+		if err != nil || got.Items[0].Exists {
+			t.Errorf("got %+v, %v; want the field to have expired", got.Items, err)
+		}
+	})
+}

@@ -36,7 +36,7 @@ func stepBugs() []plantedBug {
 		},
 		{
 			name: "a command's data is stamped when it is stored", breaks: "a step reads the clock once",
-			pkg: sim, test: "TestDelayedStepKeepsItsExpiry",
+			pkg: "./coordinator", test: "TestSlowProcedureKeepsItsExpiry",
 			file: mutator,
 			old:  "Stamp: cmp.Or(rep.Request.At, now)}",
 			new:  "Stamp: now}",
