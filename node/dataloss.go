@@ -66,25 +66,15 @@ const (
 )
 
 // classifyCopy determines from another node's report whether that node still has a partition's data. The
-// report is nil if the node did not respond. established is true if the node was already a replica of the
-// partition before any current rebalancing.
-//
-// Nodes of release 0.3 do not report whether they have lost data. Such a node is assumed to have the data if
-// it is an established replica and is not catching up. Otherwise the result is copyUnknown, which never
-// causes a false alarm.
-func classifyCopy(report *schema.RepairState, partition int, established bool) copyState {
+// report is nil if the node did not respond.
+func classifyCopy(report *schema.RepairState, partition int) copyState {
 	switch {
-	case report == nil || !report.Sync.Registered:
+	case report == nil || report.Copies == nil || !report.Sync.Registered:
 		return copyUnknown
-	case report.Copies != nil && report.Copies.Intact.Has(partition):
+	case report.Copies.Intact.Has(partition):
 		return copyIntact
-	case report.Copies != nil:
-		return copyNotIntact
 	}
-	if _, behind := slices.BinarySearch(report.Sync.CatchingUpPartitions, partition); behind || !established {
-		return copyUnknown
-	}
-	return copyIntact
+	return copyNotIntact
 }
 
 const (
@@ -262,7 +252,7 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 	report := d.fetchSourceReport(ctx, source)
 	d.updateRecord(func(r *copyRecord) (changed bool) {
 		for _, p := range wanted {
-			if r.Falls == falls && classifyCopy(report, p, d.isEstablished(source, p)) == copyIntact {
+			if r.Falls == falls && classifyCopy(report, p) == copyIntact {
 				r.Intact = r.Intact.Add(p)
 				changed = true
 			}
@@ -352,7 +342,7 @@ func (d *lossDetector) classifyPartitions(
 		var states []copyState
 		for _, id := range ahead.Owners(ring.Partition(p), n.cfg.Defaults.N) {
 			if id != n.ID() {
-				states = append(states, classifyCopy(reports[id], p, d.isEstablished(id, p)))
+				states = append(states, classifyCopy(reports[id], p))
 			}
 		}
 		switch {

@@ -136,20 +136,16 @@ func TestRebalancingIsNotReportedAsLoss(t *testing.T) {
 func TestClassifyCopy(t *testing.T) {
 	running := schema.SyncState{Registered: true}
 	for _, c := range []struct {
-		name        string
-		report      *schema.RepairState
-		established bool
-		want        copyState
+		name   string
+		report *schema.RepairState
+		want   copyState
 	}{
-		{"no response", nil, true, copyUnknown},
-		{"its disk may be rolled back", &schema.RepairState{Copies: &schema.CopyState{Intact: schema.PartitionSet{0, 2}}}, true, copyUnknown},
-		{"intact", &schema.RepairState{Sync: running, Copies: &schema.CopyState{Intact: schema.PartitionSet{0, 2}}}, false, copyIntact},
-		{"not intact", &schema.RepairState{Sync: running, Copies: &schema.CopyState{Intact: schema.PartitionSet{2}}}, true, copyNotIntact},
-		{"0.3, in sync", &schema.RepairState{Sync: running}, true, copyIntact},
-		{"0.3, joining", &schema.RepairState{Sync: running}, false, copyUnknown},
-		{"0.3, catching up", &schema.RepairState{Sync: schema.SyncState{Registered: true, CatchingUpPartitions: []int{9}}}, true, copyUnknown},
+		{"no response", nil, copyUnknown},
+		{"its disk may be rolled back", &schema.RepairState{Copies: &schema.CopyState{Intact: schema.PartitionSet{0, 2}}}, copyUnknown},
+		{"intact", &schema.RepairState{Sync: running, Copies: &schema.CopyState{Intact: schema.PartitionSet{0, 2}}}, copyIntact},
+		{"not intact", &schema.RepairState{Sync: running, Copies: &schema.CopyState{Intact: schema.PartitionSet{2}}}, copyNotIntact},
 	} {
-		if got := classifyCopy(c.report, 9, c.established); got != c.want {
+		if got := classifyCopy(c.report, 9); got != c.want {
 			t.Errorf("%s: got %d, want %d", c.name, got, c.want)
 		}
 	}

@@ -27,7 +27,7 @@ func (i inspector) Cluster() schema.Cluster {
 	view := i.Views().Current()
 	out := schema.Cluster{Node: i.cfg.Name, View: fmt.Sprintf("%016x", view.Digest()), Access: accessMode(i.gate)}
 	if id, ok := i.Views().Cluster(); ok {
-		out.ID = id.String()
+		out.ID, out.OldestRelease = id.String(), i.OldestRelease().String()
 	}
 	nodes := make(map[kv.NodeID]*schema.Node)
 	for _, p := range i.gossip.Peers() {
@@ -49,6 +49,7 @@ func (i inspector) Cluster() schema.Cluster {
 	pending, off := i.PendingLayouts().Current(), i.ClockOffsets()
 	for _, n := range nodes {
 		n.ClockOffset, n.Gone = off[n.Name].Seconds(), n.Member && pending.IsGone(n.ID)
+		n.Release = i.ReleaseOf(n.ID).String()
 		// Omit non-members that are down, and nodes that have left the cluster.
 		if out.Layout == nil || n.Member || n.Alive && !pending.IsGone(n.ID) {
 			out.Nodes = append(out.Nodes, *n)

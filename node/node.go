@@ -43,6 +43,7 @@ import (
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/internal/netio/tlsport"
 	"github.com/starling-kv/starling/node/membership"
+	"github.com/starling-kv/starling/node/peer"
 	"github.com/starling-kv/starling/node/resp"
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/storage/engine"
@@ -274,6 +275,7 @@ func (n *Node) connectPeers() error {
 		t, err := transport.NewTCP(transport.Options{
 			Listener: n.listeners.peer, Handler: n.inbound.wrapHandler(h), Secrets: n.currentSecrets,
 			Local: n.localHello, Admit: n.Admit, Resolve: n.resolvePeer, Stream: n.adminStreams.enqueue, Plain: n.cfg.PlainPeers,
+			ProbeRelease: peer.ProbeRelease, NoteRelease: n.NoteRelease,
 			Rand: func() float64 { return float64(randomUint64()>>11) / (1 << 53) },
 			Log:  n.log.Named("transport"),
 		})
@@ -302,7 +304,7 @@ func (n *Node) startServers() (err error) {
 	n.registerMetrics()
 	n.slowLog.SetThreshold(n.cfg.SlowLogThreshold)
 	samples := &history{hasRedis: n.listeners.redis != nil}
-	collections := resp.Collections{Sampler: coordinator.Sampler{Coordinator: n.Coordinator()}}
+	collections := resp.Collections{Sampler: coordinator.Sampler{Coordinator: n.Coordinator()}, OldestRelease: n.OldestRelease}
 	n.api, err = api.New(api.Options{
 		KV: collections, BulkKV: collections.Sampler, Watch: watchService{n}, Clock: n.Clock(),
 		Inspector: inspector{n}, Repairs: &repairService{Node: n}, Rebalancer: changeService{n},
@@ -310,7 +312,7 @@ func (n *Node) startServers() (err error) {
 		Copy:    resp.Copier{Procedures: n.Coordinator()}.Copy,
 		Delete:  collections.Delete,
 		Compact: n.compactStore,
-		Queues:  resp.Copier{Procedures: n.Coordinator()}, HasOldMember: n.HasOldMember,
+		Queues:  resp.Copier{Procedures: n.Coordinator()},
 		Buckets: n.BucketAdmin(), Access: n.AccessAdmin(), Gate: n.gate, Audit: n.audit,
 		Defaults: n.cfg.Defaults, Reach: n.dialAdminByName,
 		Keyring: n.tokenKeyring, Registry: n.registry, Log: n.log.Named("api"), Web: n.cfg.Web, TLS: n.tlsPort,
@@ -333,7 +335,6 @@ func (n *Node) startServers() (err error) {
 	n.serving.Go(inspector{n}.awaitReady)
 	n.serving.Go(n.watchCertificate)
 	n.serving.Go(n.watchSecrets)
-	n.serving.Go(func() { n.AdoptBlobFiles(n.running) })
 	if n.sharesName && !n.Options().JoinManual {
 		n.serving.Go((&replacer{changeService: changeService{n}}).run)
 	}

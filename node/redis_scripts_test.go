@@ -64,24 +64,12 @@ func TestScriptsAreSerialized(t *testing.T) {
 }
 
 // The first Redis command in a new cluster creates the linearizable bucket that holds the Redis data. That
-// must work even while a member is down. But a node may create the bucket only if it knows which release the
-// missing member runs.
+// must work even while a member is down.
 func TestFirstRedisCommandWithMemberDown(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
-	waitFor(t, "the others know the release of the member", func() bool {
-		return nodes[0].IsUpgraded(nodes[2].ID()) && nodes[1].IsUpgraded(nodes[2].ID())
-	})
 	if err := nodes[2].Close(); err != nil {
 		t.Fatal(err)
-	}
-	// Restart n2, so that it forgets which software release n3 runs.
-	stopNodes(t, nodes[1])
-	nodes[1].cfg.Repairs.Patience = 1
-	nodes[1] = startNode(t, restartConfig(nodes[1], nodes[0]))
-	waitReady(t, nodes[1])
-	if got, names := runRedis(t, nodes[1], "SET a 1"), nodes[1].Buckets().Names(); !strings.HasPrefix(got, "-LOADING") || len(names) > 0 {
-		t.Errorf("without knowing the release: %s, and the buckets are %q", got, names)
 	}
 	for _, step := range []struct{ command, want string }{{"RPUSH {q}a job", ":1"}, {"RENAME {q}a {q}b", "+OK"}, {"LPOP {q}b", "job"}} {
 		if got := runRedis(t, nodes[0], "%s", step.command); got != step.want {

@@ -112,8 +112,6 @@ func (u usageService) gatherUsage(
 		case !isWanted(reply.From.ID):
 		case reply.Err == nil:
 			reports[reply.From.ID] = reply.Value
-		case strings.HasPrefix(reply.Err.Error(), httpd.NoRouteMessage):
-			silent[reply.From.Name] = "it runs an older release, which cannot count keys"
 		case errors.Is(reply.Err, context.DeadlineExceeded):
 			silent[reply.From.Name] = "it did not respond within " + timeout.String()
 		default:

@@ -3,6 +3,8 @@ package node
 import (
 	"runtime/debug"
 	"testing"
+
+	"github.com/starling-kv/starling/internal/release"
 )
 
 func TestVersion(t *testing.T) {
@@ -18,5 +20,11 @@ func TestVersion(t *testing.T) {
 		if got := versionOf(info); got != want {
 			t.Errorf("%+v: %s, want %s", info, got, want)
 		}
+	}
+}
+
+func TestHandshakeStatesTheRelease(t *testing.T) {
+	if got := release.Current.String(); got != Release {
+		t.Errorf("release %s calls itself %s in the handshake", Release, got)
 	}
 }

@@ -31,10 +31,6 @@ var (
 	ErrRefused = errors.New("the bucket was not changed")
 	ErrPolicy  = fmt.Errorf("%w: the policy cannot be changed from lww (last write wins) back to siblings; "+
 		"use another bucket; or, if none of its keys is needed, delete them and the bucket, and create it again", ErrRefused)
-	// ErrOldMember rejects a bucket that groups its keys like Redis hash slots ([kv.GroupSlot]) while a
-	// member still runs release 0.3.
-	ErrOldMember = fmt.Errorf("%w: a member runs release 0.3, which cannot store a bucket whose name ends in %s; upgrade it, or use %s",
-		ErrRefused, kv.GroupSlot, kv.GroupTag)
 	ErrTooManyBuckets = fmt.Errorf("%w: at most %d buckets can have properties; delete one, or use a key prefix in an existing bucket",
 		ErrRefused, MaxBuckets)
 	ErrTableTooLarge = fmt.Errorf("%w: the bucket table is full, because it also keeps the names of deleted buckets; "+

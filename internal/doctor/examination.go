@@ -258,7 +258,7 @@ func ListNonLinearizable(s State) (lines []string) {
 	}
 	for _, name := range slices.Sorted(maps.Keys(against)) {
 		line := fmt.Sprintf("%s is not linearizable, so concurrent increments may return the same number: "+
-			"starling bucket set %s --home fixes that permanently. No member can be downgraded to release 0.2 afterwards", name, name)
+			"starling bucket set %s --home fixes that permanently", name, name)
 		if why := against[name]; why != "" {
 			line = fmt.Sprintf("%s is not linearizable, so concurrent increments may return the same number: %s", name, why)
 		}

@@ -68,6 +68,10 @@ func TestExamine(t *testing.T) {
 				r.Reap = schema.ReapState{Waiting: 5 * 86400, Blocked: 3 * 86400, Missing: []string{"n3"}}
 			})
 		},
+		"FAIL  n2 runs a release that cannot share a cluster with that of n1: " +
+			"upgrade one release at a time, and run 0.4 on every node before 0.5 on any": func(s *State) {
+			unreached(s, 0, schema.UnreachablePeer{Node: "n2", Reason: schema.UnreachableVersion})
+		},
 		"FAIL  n2 cannot be reached by n1, n3 at 10.0.0.2:8901: open the port, or set --advertise-host": func(s *State) {
 			unreached(s, 0, schema.UnreachablePeer{Node: "n2", Address: "10.0.0.2:8901", Reason: schema.UnreachableSilent})
 			unreached(s, 2, schema.UnreachablePeer{Node: "n2", Address: "10.0.0.2:8901", Reason: schema.UnreachableSilent})
@@ -247,7 +251,7 @@ func TestListNonLinearizable(t *testing.T) {
 	}}
 	want := []string{
 		"redis-0 is not linearizable, so concurrent increments may return the same number: " +
-			"starling bucket set redis-0 --home fixes that permanently. No member can be downgraded to release 0.2 afterwards",
+			"starling bucket set redis-0 --home fixes that permanently",
 		"redis-1 is not linearizable, so concurrent increments may return the same number: w=1: no",
 	}
 	if got := ListNonLinearizable(s); !slices.Equal(got, want) {

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -17,6 +18,7 @@ type complaint struct {
 	// The field connectsOut is set if the node has connected to one of the reporting nodes. Both suggest that
 	// the node is running.
 	listening, connectsOut bool
+	otherRelease           bool // a handshake has failed because the releases are too far apart
 }
 
 func (e *examination) complaintsAbout(name string) (c complaint) {
@@ -25,15 +27,11 @@ func (e *examination) complaintsAbout(name string) (c complaint) {
 		if report.Machine == nil {
 			continue
 		}
-		// A node of release 0.3 keeps dialing a member that has been replaced, so its complaint means
-		// nothing. Such a node can be recognized because it reports no uptime.
-		if report.Machine.Uptime == 0 && e.Change != nil && strings.HasPrefix(e.Change.Description, name+" is replaced") {
-			continue
-		}
 		for _, u := range report.Machine.Unreachable {
 			if u.Node == name && u.Reason != schema.UnreachableSecret && !slices.Contains(c.by, reporter.Name) {
 				c.by, c.address = append(c.by, reporter.Name), u.Address
 				c.listening, c.connectsOut = c.listening || u.Reason != schema.UnreachableRefused, c.connectsOut || u.Inbound
+				c.otherRelease = c.otherRelease || u.Reason == schema.UnreachableVersion
 			}
 		}
 	}
@@ -47,6 +45,9 @@ func (e *examination) checkReachable(n schema.Node) bool {
 	runs := c.connectsOut || n.Alive && (c.listening || len(c.by) == 0)
 	switch {
 	case !n.Alive && e.secretMismatch[n.Name]: // already reported by checkSecrets
+	case c.otherRelease:
+		e.addf(Fail, NotReached, release.DescribeUpgradePath(),
+			"%s runs a release that cannot share a cluster with that of %s", n.Name, strings.Join(c.by, ", "))
 	case !runs:
 		e.reportDown(n)
 	case len(c.by) > 0:

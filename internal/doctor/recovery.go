@@ -102,8 +102,7 @@ func (e *examination) checkUncontacted() bool {
 }
 
 // checkStartConfirmed reports a restarted node that does not serve its data, because too few members are up
-// to confirm that its disk was not rolled back. It skips nodes of release 0.3, which report no uptime and do
-// not support starling cluster confirm-start.
+// to confirm that its disk was not rolled back.
 func (e *examination) checkStartConfirmed(n schema.Node, report schema.RepairState) {
 	m := report.Machine
 	if !n.Member || report.Sync.Registered || !e.lacksMajority || e.secretMismatch[n.Name] ||

@@ -39,10 +39,6 @@ func TestExamineRecovery(t *testing.T) {
 			addSuccessor(s)
 			s.Change = replacing
 		}, []string{"WARN  n3 is being replaced by a new node of the same name: keep the other nodes running"}},
-		{"nodes of 0.3 still try to reach the replaced member", func(s *State) {
-			s.Repairs["n1"].Machine.Unreachable = []schema.UnreachablePeer{{Node: "n3", Reason: schema.UnreachableSilent}}
-			s.Change = replacing
-		}, []string{"WARN  a replacement has not finished"}},
 		{"the layout already names the new node", func(s *State) {
 			s.Change = replacing
 		}, []string{"WARN  a replacement has not finished (n3 is replaced by a new node of its name): keep the other nodes running"}},

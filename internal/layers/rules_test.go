@@ -42,6 +42,7 @@ var layers = []layer{
 	{path: "node/resp/lua", rank: 20},
 
 	{path: "ring", rank: 30, pure: true},
+	{path: "internal/release", rank: 25, pure: true},
 	{path: "internal/bucket", rank: 30, pure: true},
 	{path: "internal/auth/access", rank: 30, pure: true},
 	{path: "node/resp/waitqueue", rank: 30, pure: true},

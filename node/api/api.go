@@ -66,9 +66,6 @@ type Options struct {
 	// Queues reads and writes lists and streams for the routes /export/ and /import/. By default it is nil, and
 	// these routes cannot be used on lists and streams.
 	Queues transfer.Queues
-	// HasOldMember reports whether a member of the cluster runs release 0.3. By default it is nil, and the route
-	// /import/ cannot be used on lists, streams and long item names.
-	HasOldMember func(context.Context) bool
 	// DevSocket is the control socket of "starling dev". By default, the routes under /dev respond with 404.
 	DevSocket string
 	// Gate authorizes requests. Audit logs denied requests and the changes that admins make.
@@ -162,7 +159,7 @@ func New(o Options) (*Server, error) {
 		SlowLog: o.SlowLog, HotKeys: o.HotKeys, LogLevel: o.LogLevel,
 	}
 	transferService := &transfer.Service{
-		Server: server, KV: cmp.Or(o.BulkKV, o.KV), Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table, HasOldMember: o.HasOldMember,
+		Server: server, KV: cmp.Or(o.BulkKV, o.KV), Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table,
 	}
 	routes := slices.Concat(dataService.Routes(), transferService.Routes(), adminService.Routes(), openapi.Routes())
 	s := &Server{server: server, routes: routes}

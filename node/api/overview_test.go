@@ -17,7 +17,6 @@ import (
 	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
-	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -183,7 +182,7 @@ func TestWhatIfAddsUpAllNodes(t *testing.T) {
 	}
 	own, table := overviewWithSamples("b"), new(fakeAccess)
 	own.replies = map[string]admin.NodeReply{
-		"n2": {Body: theirs}, "n3": {Failure: "does not answer"}, "n4": {Failure: httpd.NoRouteMessage + ": keys are under /kv/"},
+		"n2": {Body: theirs}, "n3": {Failure: "does not answer"},
 		"n5": {Body: json.RawMessage(`[]`)}, "n6": {Body: json.RawMessage(`{"b":null}`)},
 	}
 	n := startServer(t, new(fakeKV), withAccess(table), func(o *Options) { o.Overview = own })
@@ -202,7 +201,7 @@ func TestWhatIfAddsUpAllNodes(t *testing.T) {
 		}
 	}
 	got := get("/whatif")
-	if !slices.Contains(got.Nodes, "n2") || len(got.Silent) != 3 || !strings.Contains(got.Silent["n4"], "older release") ||
+	if !slices.Contains(got.Nodes, "n2") || len(got.Silent) != 2 || got.Silent["n3"] != "does not answer" ||
 		len(got.Busiest) != 2 || got.Busiest[0].Bucket != "b" {
 		t.Errorf("%+v", got)
 	}
@@ -219,5 +218,13 @@ func TestWhatIfAddsUpAllNodes(t *testing.T) {
 	table.requireTokens()
 	if got := get("/whatif", "Authorization: Bearer "+text); got.Timed != 4 || len(got.Busiest) > 0 {
 		t.Errorf("a token that may read no bucket got %+v", got)
+	}
+}
+
+// Nodes of release 0.4 match this text in the responses of other nodes.
+func TestNoRouteTextIsStable(t *testing.T) {
+	n := startServer(t, new(fakeKV))
+	if a := do(t, n.admin, "GET", "/missing", ""); !strings.Contains(a.body, `"nothing is served under this path`) {
+		t.Errorf("%d %s", a.status, a.body)
 	}
 }

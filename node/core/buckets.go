@@ -32,15 +32,26 @@ func (c *Core) lookUpBucket(name string) (bucket.Entry, error) {
 	}
 	e, known := c.bucketTable.Current().Get(name)
 	// Never create a bucket implicitly if its name ends in "~slot", which groups its keys like Redis
-	// Cluster's hash slots. Release 0.3 rejects such names, and only an explicit creation checks that no
-	// member runs 0.3.
+	// Cluster's hash slots. Such a bucket must be linearizable.
 	if !known && kv.HasSlots(name) {
 		return e, &kv.Error{
 			Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 			Message: "this node does not know bucket " + name + ": create it with starling bucket set " + name + " --home",
 		}
 	}
+	if e.HasHomes {
+		return e, c.checkNoSkippedRelease()
+	}
 	return e, nil
+}
+
+// allowItems returns nil if this node may use counters, collections and expiry times. A request to a node whose clock
+// is not synchronized may have computed a wrong expiry time.
+func (c *Core) allowItems(context.Context) error {
+	if !c.world.Clock.Runs() {
+		return errClockNotSynced
+	}
+	return nil
 }
 
 // homedBuckets tells the replica which buckets are linearizable, that is, have a home node that orders the
@@ -69,19 +80,11 @@ func (c *Core) PutBucket(ctx context.Context, name string, change bucket.Change)
 	return newBucketAdmin(c).Put(ctx, name, change)
 }
 
-// Put creates a bucket or changes its properties, after checking that all members support them.
+// Put creates a bucket or changes its properties.
 func (b bucketAdmin) Put(ctx context.Context, name string, c bucket.Change) (unreached []string, err error) {
 	c.DefaultN = b.opts.Defaults.N
 	if e, _ := b.bucketTable.Current().Get(name); c.Home || e.HasHomes {
 		if err := b.opts.Defaults.CheckHome(c.Properties); err != nil {
-			return nil, err
-		}
-		if err := b.requireCapability(ctx, b.schemaCapability(kv.SchemaHomes, "buckets with homes")); err != nil {
-			return nil, err
-		}
-	}
-	if kv.HasSlots(name) {
-		if err := b.allowSlots(ctx); err != nil {
 			return nil, err
 		}
 	}

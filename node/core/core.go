@@ -17,6 +17,7 @@ import (
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/backups"
@@ -124,7 +125,7 @@ type Core struct {
 	courier        *rebalance.Syncer
 	feeder         *antientropy.Feeder
 	siblings       siblingTracker
-	releases       memberReleases
+	releases       knownReleases
 	watches        *watch.Hub
 	pendingLogs    watch.PendingLogs
 	repairs        repairs
@@ -156,6 +157,7 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	c := &Core{id: id, world: w, opts: o}
 	c.clockSync = clockSync{core: c, readings: make(map[kv.NodeID]kv.Reading)}
 	o.Storage.OnSuspect = c.markSuspect
+	o.Storage.AllowsLarge = func() bool { return c.OldestRelease() >= release.V04 }
 	c.feeder = newFeeder(c)
 	o.Storage.OnChange = func(partition uint16, key kv.Key, r kv.Record) {
 		c.feeder.NoteChange(partition, key)
@@ -170,6 +172,7 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 		return nil, err
 	}
 	c.store = store
+	c.loadReleases()
 	c.stopping, c.stop = context.WithCancel(context.Background())
 	for _, step := range []func() error{c.openViews, c.openTables, c.openLedger, c.openBackupState, c.openReplica} {
 		if err := step(); err != nil {
@@ -290,6 +293,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Layouts: layoutService{c}, Buckets: newBucketAdmin(c).Told, Access: newAccessAdmin(c).Told,
 		SchedulerLag: c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
 		Clocks: c.clockSync.localClocks, Changes: c.watches, ReserveReapNumbers: c.replica.ReserveReapNumbers,
+		Releases: c.releases.currentTable,
 	})
 	if err := c.store.ScanDamagedLeaves(c.repairs.exchanger.ScheduleCheck); err != nil {
 		return err

@@ -19,6 +19,7 @@ const (
 	MetadataSecrets       = "secrets"
 	metadataRestore       = "restore"
 	metadataBackup        = "backup"
+	metadataReleases      = "releases"
 	MetadataCopies        = "copies"
 	MetadataFactors       = "factors"
 )

@@ -11,6 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/internal/recovery"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
@@ -49,7 +50,7 @@ func (c *Core) Hello() transport.Hello {
 	id, _ := c.views.Cluster()
 	return transport.Hello{
 		Cluster: id, Node: c.id, Start: c.store.Starts(), View: c.views.Durable().Digest(),
-		Process: c.ledger.Start().Nonce, Generation: uint64(c.ledger.Generation()),
+		Process: c.ledger.Start().Nonce, Generation: uint64(c.ledger.Generation()), Release: release.Current,
 	}
 }
 

@@ -157,7 +157,7 @@ func (r *repairs) run(ctx context.Context, feeder *antientropy.Feeder, running *
 			fn(ctx)
 		})
 	}
-	running.Go(func() { r.admission.core.learnReleases(ctx) })
+	running.Go(func() { r.admission.core.maintainReleases(ctx) })
 }
 
 // ReportMissed stores a hint that the target replica has missed a write. It implements [message.Repairs].

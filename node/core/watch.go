@@ -3,6 +3,7 @@ package core
 import (
 	"cmp"
 	"context"
+	"time"
 
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
@@ -55,11 +56,15 @@ func (w watchAdapter) Scan(ctx context.Context, to kv.NodeID, req watch.ScanRequ
 	return w.client.Scan(ctx, to, req)
 }
 
-// CanWatch returns nil if all members can report changes to watchers.
-func (c *Core) CanWatch(ctx context.Context) error {
-	supported := c.schemaCapability(kv.SchemaTimes, "watchers")
-	supported.enable = c.store.EnableWatch
-	return c.requireCapability(ctx, supported)
+// CanWatch enables the change feed of this node, and returns an error if its store cannot record that.
+func (c *Core) CanWatch(context.Context) error {
+	if err := c.store.EnableWatch(); err != nil {
+		return &kv.Error{
+			Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
+			Message: "this node could not enable its change feed, so use another node: " + err.Error(),
+		}
+	}
+	return nil
 }
 
 // Watch calls deliver with the changes in a bucket, starting after the given cursor. See [watch.Hub.Follow].

@@ -16,8 +16,6 @@ package peer
 import (
 	"context"
 	"errors"
-	"fmt"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -76,6 +74,7 @@ const (
 	methodDeposit        transport.Method = 51
 	methodPublishBatches transport.Method = 60
 	methodReserve        transport.Method = 70
+	methodReleases       transport.Method = 71
 )
 
 // The first byte of a reply says what follows it.
@@ -333,10 +332,8 @@ func putBuffer(buf *[]byte) {
 // transport error proves that the request never ran, the returned error says so; see [message.NotRun].
 func unwrapReply(b []byte, err error) ([]byte, error) {
 	switch {
-	case err != nil && isOverload(err):
-		return nil, message.MarkNotRun(fmt.Errorf("%w: %w", message.ErrOverloaded, err))
 	case err != nil && transport.NotRun(err):
-		return nil, message.MarkNotRun(err)
+		return nil, message.MarkNotRun(classifyRefusal(err))
 	case err != nil:
 		return nil, err
 	case len(b) == 0:
@@ -347,13 +344,6 @@ func unwrapReply(b []byte, err error) ([]byte, error) {
 		return nil, decodeStaleDigest(b[1:])
 	}
 	return b[1:], nil
-}
-
-// isOverload reports whether a call did not run because too many calls are in progress. A node also rejects
-// calls for other reasons, such as a shutdown, and only the error text tells these cases apart.
-func isOverload(err error) bool {
-	return transport.NotRun(err) &&
-		(errors.Is(err, transport.ErrQueueFull) || errors.Is(err, transport.ErrBusy) && strings.Contains(err.Error(), tooManyRequests))
 }
 
 // FetchAll implements [message.Replicas].

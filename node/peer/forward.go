@@ -36,7 +36,7 @@ func (c *Client) Run(ctx context.Context, to kv.NodeID, req message.RunRequest, 
 	sendViewOnce(c, to, req.Fence, func(f message.Fence, done func([]byte, error)) {
 		req.Fence = f
 		sendAsync(ctx, c, to, methodRun, withSequence(c, req), decodeCallback(c, func(b []byte) ([]byte, error) { return b, nil }, done))
-	}, func(answer []byte, err error) { done(answer, markOutdated(err)) })
+	}, done)
 }
 
 // Deposit implements [message.Forwarder].
@@ -63,7 +63,7 @@ func (c *Client) Exact(ctx context.Context, to kv.NodeID, req message.ExactReque
 
 // Progress implements [message.Forwarder].
 func (c *Client) Progress(ctx context.Context, to kv.NodeID, done func(uint64, error)) {
-	receive := decodeCallback(c, decodeProgress, func(n uint64, err error) { done(n, markOutdated(err)) })
+	receive := decodeCallback(c, decodeProgress, done)
 	sendAsync(ctx, c, to, methodProgress, emptyRequest{}, receive)
 }
 
@@ -130,7 +130,7 @@ func (c *Client) Lease(ctx context.Context, to kv.NodeID, req message.LeaseReque
 	if err == nil && !bool(granted) {
 		return message.ErrLeased
 	}
-	return markOutdated(err)
+	return err
 }
 
 func (s *Server) handleLease(req *transport.Request) {

@@ -172,21 +172,10 @@ func decodeBatches(body []byte) (all Batches, err error) {
 	return all, rd.Finish("pub/sub batches")
 }
 
-// PublishBatches asks a node to deliver batches of pub/sub messages to its clients. A node of release 0.3
-// lacks this method, so it is sent the messages one by one.
+// PublishBatches asks a node to deliver batches of pub/sub messages to its clients.
 func (c *Client) PublishBatches(ctx context.Context, to kv.NodeID, all Batches) error {
 	_, err := c.call(ctx, to, methodPublishBatches, all)
-	if !isUnknownMethod(err) {
-		return err
-	}
-	for _, b := range all {
-		for m := range slices.Chunk(b.Parts, 2) {
-			if _, err := c.Publish(ctx, to, Publication{Bucket: b.Bucket, Channel: m[0], Message: m[1]}); err != nil {
-				return err
-			}
-		}
-	}
-	return nil
+	return err
 }
 
 func (s *Server) handlePublishBatches(req *transport.Request) {

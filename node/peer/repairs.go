@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/internal/recovery"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/tablesync"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
@@ -113,20 +114,11 @@ func (c *Client) ExchangeLayouts(ctx context.Context, to kv.NodeID, w rebalance.
 	return callDecoded(ctx, c, to, methodLayouts, w, rebalance.DecodeReply)
 }
 
-// schemaMethods maps each storage schema to the method that asks a node whether it supports that schema.
+// schemaMethods maps each storage schema to the method that asks a node whether it has enabled that schema. A node of
+// release 0.4 uses a feature only after the other members have answered.
 var schemaMethods = map[kv.Schema]transport.Method{
 	kv.SchemaItems: methodSchemaItems, kv.SchemaHomes: methodSchemaHomes, kv.SchemaLists: methodSchemaLists,
 	kv.SchemaTimes: methodSchemaTimes, kv.SchemaLarge: methodSchemaLarge,
-}
-
-// QuerySchema asks a node whether its release supports a storage schema, and whether the node has enabled it.
-// A node enables a schema once all members are known to support it.
-func (c *Client) QuerySchema(ctx context.Context, to kv.NodeID, schema kv.Schema) (supported, enabled bool, err error) {
-	reply, err := callDecoded(ctx, c, to, schemaMethods[schema], emptyRequest{}, decodeBoolReply)
-	if isUnknownMethod(err) {
-		return false, false, nil
-	}
-	return err == nil, bool(reply), err
 }
 
 // Announce notifies a member that this node has started.
@@ -143,12 +135,12 @@ func (c *Client) ReapNumbers(ctx context.Context, from kv.NodeID) ([]PartitionNu
 }
 
 // ReserveReapNumbers makes a node durably record that a partition's rounds of tombstone garbage collection may use
-// numbers up to the limit. It returns the highest number that was reserved or used before. A node of release 0.4 or
-// earlier keeps no reservations, and the result is then 0.
+// numbers up to the limit. It returns the highest number that was reserved or used before. A node of release 0.4
+// keeps no reservations, and the result is then 0.
 func (c *Client) ReserveReapNumbers(ctx context.Context, at kv.NodeID, partition uint16, limit uint64) (previous uint64, err error) {
 	reply, err := callDecoded(ctx, c, at, methodReserve, partitionNumbers{{Partition: partition, Number: limit}}, decodeNumbers)
 	switch {
-	case isUnknownMethod(err):
+	case errors.Is(err, message.ErrOutdated):
 		return 0, nil
 	case err != nil:
 		return 0, err
@@ -169,7 +161,7 @@ func (c *Client) HomeEpochs(ctx context.Context, from kv.NodeID, partitions []ui
 }
 
 // RaiseHomeEpoch makes a node reject former leaders of a partition's linearizable keys: those with a term
-// number (epoch) below the given one. A node of release 0.3 ignores the request.
+// number (epoch) below the given one.
 func (c *Client) RaiseHomeEpoch(ctx context.Context, at kv.NodeID, partition uint16, to uint64) error {
 	_, err := callDecoded(ctx, c, at, methodHomeEpochs, partitionNumbers{{Partition: partition, Number: to}}, decodeNumbers)
 	return err
@@ -273,6 +265,11 @@ func (s *Server) buildHandlers() map[transport.Method]handler {
 				return boolReply(s.HasSchema(schema)), nil
 			})
 		}
+	}
+	if s.Releases != nil {
+		m[methodReleases] = newHandler(s, nil, decodeEmptyRequest, func(context.Context, kv.NodeID, emptyRequest) (release.Table, error) {
+			return s.Releases(), nil
+		})
 	}
 	if l := s.Layouts; l != nil {
 		m[methodLayouts] = newHandler(s, s.maintenanceSlots, rebalance.DecodeSyncMessage, l.Exchange)

@@ -147,8 +147,8 @@ func TestMalformedRepairRequests(t *testing.T) {
 				t.Errorf("method %d: %v", m, err)
 			}
 		}
-		if _, err := p.client.Compare(p.ctx, 2, antientropy.CompareRequest{}); !isOverloadedError(err) || !message.NotRun(err) {
-			t.Errorf("call rejected by the transport: got %v, want an overload error", err)
+		if _, err := p.client.Compare(p.ctx, 2, antientropy.CompareRequest{}); !errors.Is(err, message.ErrOutdated) || !message.NotRun(err) {
+			t.Errorf("unknown method: got %v, want ErrOutdated", err)
 		}
 	})
 	withTrio(t, func(c *trio) {

@@ -244,7 +244,7 @@ func (c *call) runOnDatabase(cmd *command.Spec) error {
 // measureGroup reports whether a bucket is linearizable and one key group. If so, it counts the keys that a listing
 // by the pattern visits, but stops once they exceed the limit. A limit of 0 skips the count.
 func (c *call) measureGroup(bucket string, pattern []byte, limit int) (keys int, isGroup bool, err error) {
-	if e, _ := c.server.Properties.Table().Get(bucket); !e.HasHomes || !kv.IsOneGroup(bucket) || c.HasOldMember() {
+	if e, _ := c.server.Properties.Table().Get(bucket); !e.HasHomes || !kv.IsOneGroup(bucket) {
 		return 0, false, nil
 	}
 	l := coordinator.List{Bucket: bucket, Prefix: proto.LiteralPrefix(pattern), Limit: coordinator.MaxList}

@@ -67,8 +67,8 @@ func (c *client) ensureDatabase(ctx context.Context) error {
 }
 
 // createTaggedBucket creates the bucket of a database in which keys with the same {tag} can change together
-// atomically. The bucket's name ends in "~slot", or in "~tag" if a member still runs Starling 0.3. A database
-// must not get both buckets, so neither is created if another node has already created the other.
+// atomically. The bucket's name ends in "~slot". It is not created if the database turns out to have the
+// "~tag" bucket of an earlier release.
 func (c *client) createTaggedBucket(ctx context.Context) error {
 	s := c.server
 	if exists, err := s.checkBucket(c.bucket); exists {
@@ -76,9 +76,6 @@ func (c *client) createTaggedBucket(ctx context.Context) error {
 	}
 	slots, tags := c.bucket, s.Buckets[c.db]+kv.GroupTag
 	_, err := s.Properties.Put(ctx, slots, bucket.Change{Policy: bucket.LWW, Home: true, Unless: tags})
-	if errors.Is(err, bucket.ErrOldMember) {
-		_, err = s.Properties.Put(ctx, tags, bucket.Change{Policy: bucket.LWW, Home: true, Unless: slots})
-	}
 	c.bucket = s.bucketOf(s.Properties.Table(), c.db)
 	return err
 }

@@ -261,7 +261,7 @@ func (h *Hub) countSubscribers(args [][]byte) subscriberCounts {
 			found.addClients(pattern, clients)
 		}
 	case "channels":
-		if len(args) > 1 && proto.CheckPattern(args[1]) != nil { // Starling 0.3 nodes forward patterns without checking them
+		if len(args) > 1 && proto.CheckPattern(args[1]) != nil { // the pattern comes from another node
 			break
 		}
 		for name, clients := range h.subscribers[0] {

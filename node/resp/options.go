@@ -117,12 +117,10 @@ type Options struct {
 	Waits      *Waits
 	Watcher    keyspace.Watcher // nil disables keyspace notifications
 	Procedures executor.Procedures
-	// HasOldMember reports whether a cluster member still runs Starling 0.3. Nil means that none does.
-	HasOldMember func(context.Context) bool
-	Scripts      Scripts
-	KV           Cluster
-	Clock        *kv.Clock // sets and checks the expiry of keys
-	Properties   Buckets
+	Scripts    Scripts
+	KV         Cluster
+	Clock      *kv.Clock // sets and checks the expiry of keys
+	Properties Buckets
 	// SlowLog and HotKeys are shared with the node's HTTP server. If they are nil, the server creates its own.
 	SlowLog *slowlog.Log
 	HotKeys *hotkeys.Tracker

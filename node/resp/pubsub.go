@@ -193,7 +193,7 @@ func (c *call) Publish(messages [][]byte) (receivers int64) {
 // transaction.
 func (c *call) publishReturned(b executor.Batch) {
 	// A batch ID of 0 means that the remote node has not tried to publish the messages, so publish them here.
-	// That happens if the bucket is not linearizable, or if the remote node runs Starling 0.3.
+	// That happens if the bucket is not linearizable.
 	if b.ID == 0 {
 		c.Publish(b.Parts)
 		return

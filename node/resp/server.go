@@ -19,7 +19,6 @@ import (
 	"github.com/starling-kv/starling/node/internal/netio/listener"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/coroutine"
-	"github.com/starling-kv/starling/node/resp/executor"
 	"github.com/starling-kv/starling/node/resp/keyspace"
 	"github.com/starling-kv/starling/node/resp/monitor"
 	"github.com/starling-kv/starling/node/resp/proto"
@@ -44,7 +43,6 @@ type Server struct {
 	keyLimiter keyLimiter
 	coroutines coroutine.Pool
 	notifier   keyspace.Notifier
-	sender     executor.ScriptSender
 
 	base    context.Context //nolint:containedctx // the parent of all commands
 	conns   *listener.Conns[*client]

@@ -113,15 +113,6 @@ func (c *call) readsQuorum() bool {
 	return c.server.KV.IsLinearizableRead(kv.Key{Bucket: c.client.bucket, Name: "-"}, c.Options())
 }
 
-// HasOldMember implements [command.Session].
-func (c *call) HasOldMember() bool {
-	if c.server.HasOldMember == nil {
-		return false
-	}
-	c.coroutine.Detach()
-	return c.server.HasOldMember(c.Ctx)
-}
-
 // Parallel implements [command.Session]. The calls run concurrently, like the commands of a pipeline.
 func (c *call) Parallel(n int, do func(one *command.Call, i int) error) (err error) {
 	if n == 1 {
@@ -158,7 +149,7 @@ func (c *call) RunAtHome(key kv.Key, args ...[]byte) (reply []byte, err error) {
 	options := c.Options()
 	options.Timeout = cmp.Or(c.timeout, options.Timeout)
 	err = c.withKeyPermit(key, func() (err error) {
-		reply, err = c.server.sender.Send(p.Encode(), c.scripts, func(body []byte) ([]byte, error) {
+		reply, err = executor.SendScripts(p.Encode(), c.scripts, func(body []byte) ([]byte, error) {
 			return c.server.Procedures.Run(c.Ctx, coordinator.Procedure{Options: options, Key: key, Body: body})
 		})
 		return err

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
@@ -113,10 +114,20 @@ func (r *round) ensureSchema(slot kv.Slot, c *Change) error {
 	if r.s.HasSchema(kv.SchemaLatest) || c.Unchanged {
 		return nil
 	}
-	if needs := c.Record.Schema(slot.Key); !r.s.HasSchema(needs) {
+	needs := c.Record.Schema(slot.Key)
+	if r.s.opts.AllowsLarge != nil && usesLargeSchema(c) && r.s.opts.AllowsLarge() {
+		needs = max(needs, kv.SchemaLarge)
+	}
+	if !r.s.HasSchema(needs) {
 		return r.raiseSchema(needs)
 	}
 	return nil
+}
+
+// usesLargeSchema reports whether c has a value for a blob file, or writes that may be acknowledged while they are only in a
+// log record. Other stores keep their schema, because a higher one adds a sequence number to every record.
+func usesLargeSchema(c *Change) bool {
+	return len(c.Record.Pending()) > 0 || slices.ContainsFunc(c.Blobs, func(b kv.Blob) bool { return len(b.Data) >= keys.MinLargePieceBytes })
 }
 
 func (r *round) raiseSchema(schema kv.Schema) error {

@@ -30,7 +30,8 @@ type peer struct {
 	backoff  backoff
 	linkAddr string // address to which the most recent link was dialed
 
-	plain atomic.Bool // the peer has TLS disabled
+	plain  atomic.Bool           // the peer has TLS disabled
+	probed atomic.Pointer[Hello] // the last process whose release was found out by a probe
 }
 
 // dialAttempt is one attempt to establish a link. link and err are valid once done is closed.
@@ -184,15 +185,13 @@ func logLevelFor(err error) zapcore.Level {
 // dialLink opens all TCP connections (lanes) of a new link to the peer. If one fails, it closes the others.
 func (p *peer) dialLink(addr string) (*link, error) {
 	t := p.t
-	var random [8]byte
-	_, _ = rand.Read(random[:]) // rand.Read crashes the process instead of returning an error
-	id := laneID{link: binary.BigEndian.Uint64(random[:])}
+	id := laneID{link: newLinkID()}
 	var lanes [laneCount]socket
 	var remote Hello
 	for i := range lanes {
 		var err error
 		id.lane = uint8(i)
-		if lanes[i], remote, err = p.dialLane(addr, id); err != nil {
+		if lanes[i], remote, err = p.dialLane(&t.handshaker, addr, id); err != nil {
 			closeAll(lanes[:i])
 			return nil, err
 		}
@@ -210,6 +209,12 @@ func (p *peer) dialLink(addr string) (*link, error) {
 	return k, nil
 }
 
+func newLinkID() uint64 {
+	var random [8]byte
+	_, _ = rand.Read(random[:]) // rand.Read crashes the process instead of returning an error
+	return binary.BigEndian.Uint64(random[:])
+}
+
 func closeAll(lanes []socket) {
 	for _, s := range lanes {
 		s.abort()
@@ -218,12 +223,12 @@ func closeAll(lanes []socket) {
 
 // dialLane opens one connection and runs the handshake. It uses TLS if the previous connection to the peer
 // did. If the peer's TLS setting turns out to differ, it dials again with the opposite setting.
-func (p *peer) dialLane(addr string, id laneID) (socket, Hello, error) {
+func (p *peer) dialLane(h *handshaker, addr string, id laneID) (socket, Hello, error) {
 	plain := p.plain.Load() || p.t.opts.Plain
-	s, remote, err := p.t.dialConn(p.id, addr, id, plain)
+	s, remote, err := p.t.dialConn(h, p.id, addr, id, plain)
 	if isTLSMismatch(err, plain) && !p.t.opts.Plain {
 		plain = !plain
-		s, remote, err = p.t.dialConn(p.id, addr, id, plain)
+		s, remote, err = p.t.dialConn(h, p.id, addr, id, plain)
 	}
 	if err == nil {
 		p.plain.Store(plain)
@@ -231,7 +236,7 @@ func (p *peer) dialLane(addr string, id laneID) (socket, Hello, error) {
 	return s, remote, err
 }
 
-func (t *TCP) dialConn(to kv.NodeID, addr string, id laneID, plain bool) (socket, Hello, error) {
+func (t *TCP) dialConn(h *handshaker, to kv.NodeID, addr string, id laneID, plain bool) (socket, Hello, error) {
 	t.count.dials.Add(1)
 	ctx, cancel := context.WithTimeout(t.ctx, t.opts.DialTimeout)
 	raw, err := t.opts.Dial(ctx, "tcp", addr)
@@ -248,7 +253,7 @@ func (t *TCP) dialConn(to kv.NodeID, addr string, id laneID, plain bool) (socket
 	err = t.runHandshake(raw, func() error {
 		opened, binding, err := t.clientTLS(raw, plain)
 		if s = opened; err == nil {
-			remote, err = t.handshaker.dial(s, to, id, binding)
+			remote, err = h.dial(s, to, id, binding)
 		}
 		return err
 	})

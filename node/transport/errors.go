@@ -97,6 +97,10 @@ const (
 	refusedTooBig  refusalCode = 3 // the request ran, but the reply exceeds the size limit
 )
 
+// TooManyRequests begins the refusal of a request that exceeds a concurrency limit. Other nodes match this text, so it
+// must not change.
+const TooManyRequests = "too many requests"
+
 // maxRefusalText limits the text of a refusal, in bytes.
 const maxRefusalText = 256
 

@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 )
@@ -41,6 +42,8 @@ type Hello struct {
 	// Generation numbers the successive data directories of a node, so that peers can tell a newer one from
 	// an older one; see package recovery.
 	Generation uint64
+	// Release is the release that the node runs. Releases up to 0.4 do not state it, and it is then 0.
+	Release release.Number
 }
 
 // Peer converts h to the [Peer] that identifies the sender of each request on the connection.
@@ -92,6 +95,9 @@ func (h wireHello) encode() []byte {
 			dst = binary.BigEndian.AppendUint32(dst, name)
 		}
 	}
+	if h.Release != 0 {
+		dst = binary.BigEndian.AppendUint16(dst, uint16(h.Release))
+	}
 	return dst
 }
 
@@ -120,6 +126,9 @@ func decodeHello(b []byte) (wireHello, error) {
 			h.secrets[i] = r.Uint32()
 		}
 	}
+	if r.Len() > 0 {
+		h.Release = release.Number(r.Uint16())
+	}
 	if err := r.Err(); err != nil {
 		return wireHello{oldest: h.oldest, newest: h.newest}, fmt.Errorf("hello: %w", err)
 	}
@@ -139,7 +148,7 @@ type Reason uint8
 // The reasons for a [*HandshakeError]. The values are sent on the wire and must never be reused.
 const (
 	ReasonMalformed   Reason = 1 // the peer did not send a valid Starling handshake
-	ReasonVersion     Reason = 2 // the nodes have no protocol version in common
+	ReasonVersion     Reason = 2 // the releases or protocol versions of the nodes are too far apart
 	ReasonNoCluster   Reason = 3 // one side has not joined a cluster yet
 	ReasonCluster     Reason = 4 // the nodes belong to different clusters
 	ReasonOwnID       Reason = 5 // both sides have the same node id
@@ -212,7 +221,7 @@ func checkVersion(self, other wireHello) error {
 	switch {
 	case other.newest < self.oldest:
 		return newHandshakeError(ReasonVersion, text, self.Node, self.oldest, self.newest, other.oldest, other.newest,
-			"the peer, which runs release 0.1, to 0.2 first")
+			"the peer, which runs release 0.1, to 0.2 first; "+release.DescribeUpgradePath())
 	case self.newest < other.oldest:
 		return newHandshakeError(ReasonVersion, text, self.Node, self.oldest, self.newest, other.oldest, other.newest, self.Node)
 	}

@@ -9,6 +9,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -27,6 +28,7 @@ func drawHello(t *rapid.T) wireHello {
 	h.lane = rapid.Byte().Draw(t, "lane")
 	h.Process = rapid.Uint64().Draw(t, "process")
 	h.Generation = rapid.Uint64().Draw(t, "tenure")
+	h.Release = release.Number(rapid.Uint16Min(1).Draw(t, "release"))
 	if h.newest >= protocolTLS {
 		h.secrets[0], h.secrets[3] = rapid.Uint32().Draw(t, "first secret"), rapid.Uint32().Draw(t, "last secret")
 	}
@@ -40,6 +42,10 @@ func TestHelloRoundTrip(t *testing.T) {
 		b := want.encode()
 		if got, err := decodeHello(append(b, later...)); err != nil || got != want {
 			t.Fatalf("%+v, error %v, want %+v", got, err, want)
+		}
+		b, want.Release = b[:len(b)-2], 0
+		if got, err := decodeHello(b); err != nil || got != want {
+			t.Fatalf("as release 0.4 sends it: %+v, error %v, want %+v", got, err, want)
 		}
 		short := b[:rapid.IntRange(0, len(b)-1).Draw(t, "cut")]
 		if _, err := decodeHello(short); err == nil {

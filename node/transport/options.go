@@ -10,6 +10,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -36,6 +37,13 @@ type Options struct {
 	// [TCP.RecheckPeers] calls it again, without the Cluster and View fields. By default every node that
 	// knows the secret is admitted.
 	Admit func(Hello) error
+	// ProbeRelease finds out the release of a peer whose hello states none, with one call to that peer. By default
+	// such a peer is admitted unchecked.
+	ProbeRelease func(call func(Method) ([]byte, error)) (release.Number, error)
+	// NoteRelease receives the hello of each peer that Admit has accepted, with its release filled in, before the
+	// connection carries any request. That includes a peer that is then refused as too old. It must not block, and
+	// by default does nothing.
+	NoteRelease func(Hello)
 	// Rand returns uniform random numbers in [0, 1), which jitter the redial delays. It is never called
 	// concurrently.
 	Rand func() float64

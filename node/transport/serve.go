@@ -242,7 +242,7 @@ func (t *TCP) serveRequest(l *lane, f frame) error {
 		return err
 	case full:
 		t.count.busy.Add(1)
-		l.sendRefusal(f.id, refusedBusy, "too many requests are being served")
+		l.sendRefusal(f.id, refusedBusy, TooManyRequests+" are being served")
 		return nil
 	case t.isClosing(l.link):
 		req.Refuse(ErrClosed.Error())

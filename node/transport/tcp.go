@@ -3,9 +3,7 @@ package transport
 import (
 	"bytes"
 	"context"
-	"crypto/rand"
 	"crypto/tls"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"maps"
@@ -71,7 +69,7 @@ func NewTCP(opts Options) (*TCP, error) {
 		accepted:   make(map[linkKey]*link),
 	}
 	t.preAuth = t.port.NewPool(maxHandshakes)
-	t.handshaker = handshaker{local: opts.Local, admit: t.admitPeer, secrets: opts.Secrets, newest: newestProtocol}
+	t.handshaker = handshaker{local: opts.Local, admit: t.admitWithRelease, secrets: opts.Secrets, newest: newestProtocol}
 	if opts.Plain {
 		t.handshaker.newest = protocolTLS - 1
 	}
@@ -360,10 +358,8 @@ func (t *TCP) DialStream(ctx context.Context, to kv.NodeID) (net.Conn, error) {
 	if !ok {
 		return nil, notRun(to, ErrUnknownPeer)
 	}
-	var random [8]byte
-	_, _ = rand.Read(random[:]) // rand.Read crashes the process instead of returning an error
-	lane := laneID{link: binary.BigEndian.Uint64(random[:]), lane: laneStream}
-	s, _, err := p.dialLane(addr, lane) //nolint:contextcheck // options bound it
+	lane := laneID{link: newLinkID(), lane: laneStream}
+	s, _, err := p.dialLane(&t.handshaker, addr, lane) //nolint:contextcheck // options bound it
 	if err == nil && ctx.Err() != nil {
 		s.abort()
 		err = ctx.Err()

@@ -379,6 +379,7 @@ func (e *Endpoint) admitPeer(o *Endpoint, byOther bool) error {
 		e.peers = make(map[kv.NodeID]admittedPeer)
 	}
 	hello.Name = o.self.Name
+	e.Core.Load().NoteRelease(hello)
 	e.peers[o.id] = admittedPeer{o, hello.Peer()}
 	return nil
 }

@@ -7,7 +7,6 @@ import (
 	"maps"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/valyala/fasthttp"
@@ -52,8 +51,6 @@ func gatherReports[T any](s *Service, x *httpd.Exchange, target string) (reports
 	for node, reply := range s.Overview.QueryNodes(ctx, target) {
 		var report T
 		switch {
-		case strings.HasPrefix(reply.Failure, httpd.NoRouteMessage):
-			silent[node] = "it runs an older release, which collects no samples"
 		case reply.Failure != "":
 			silent[node] = reply.Failure
 		case json.Unmarshal(reply.Body, &report) != nil:

@@ -85,7 +85,7 @@ func (s *Service) forwardRequest(x *httpd.Exchange) error {
 
 func unreachableError(name string, err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		err = errors.New("it has just stopped, or runs an older release that accepts no forwarded requests")
+		err = errors.New("it has just stopped")
 	}
 	return &httpd.Error{
 		Status: fasthttp.StatusBadGateway, Code: schema.CodeUnreached,

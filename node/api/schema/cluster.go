@@ -20,6 +20,8 @@ type Cluster struct {
 	Layout *Layout `json:"layout"`
 	// Change is the rebalancing in progress, or nil if there is none.
 	Change *Change `json:"change"`
+	// OldestRelease is the oldest release in the cluster, which decides the features that the responding node uses.
+	OldestRelease string `json:"oldest_release,omitempty"`
 }
 
 // Node describes a member of the cluster, or a node that has been seen but is not a member.
@@ -43,6 +45,8 @@ type Node struct {
 	// ClockOffset is how many seconds the node's clock is ahead of most members' clocks, or behind if
 	// negative. It is zero unless the offset exceeds a minute.
 	ClockOffset float64 `json:"clock_off_seconds,omitempty"`
+	// Release is the release that the node last ran, such as "0.5". Unlike Version, it is also known while the node is down.
+	Release string `json:"release,omitempty"`
 
 	// The fields below, like AdminAddr, are empty unless the described node has reported them itself.
 	Version  string   `json:"version,omitempty"`  // release of Starling

@@ -143,6 +143,7 @@ const (
 	UnreachableRefused = "refused"
 	UnreachableSilent  = "silent"
 	UnreachableSecret  = "secret"
+	UnreachableVersion = "version" // the releases of the two nodes are too far apart
 )
 
 // CopyState says which of a node's partitions still hold the cluster's data, and which may have lost it to

@@ -41,8 +41,6 @@ type Service struct {
 	Queues  Queues
 	Clock   *kv.Clock
 	Buckets func() bucket.Table
-	// HasOldMember reports whether a member of the cluster runs release 0.3.
-	HasOldMember func(context.Context) bool
 }
 
 // Routes returns the routes that the service handles, with the role that each method requires.

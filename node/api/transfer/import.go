@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -49,7 +48,6 @@ type importer struct {
 
 	name          string
 	bucket        bucket.Entry
-	hasOldMember  func() bool // queries the other nodes at most once
 	keys, expired atomic.Int64
 }
 
@@ -76,7 +74,7 @@ func (s *Service) serveImport(x *httpd.Exchange) error {
 	defer s.Server.Leave()
 	ctx, cancel := x.WithTimeout(schema.TransferTimeout)
 	defer cancel()
-	im := &importer{Service: s, name: name, hasOldMember: sync.OnceValue(func() bool { return s.HasOldMember(ctx) })}
+	im := &importer{Service: s, name: name}
 	im.bucket, _ = s.Buckets().Get(name)
 	byKey, err := im.parseLines(body, max(1, first))
 	if err != nil {
@@ -120,24 +118,21 @@ func (im *importer) parseLines(body []byte, number int) (map[jsontext.Text][]num
 
 // checkFits returns an error if the bucket cannot hold the line. It runs before the key's old data is removed.
 func (im *importer) checkFits(l *exportfile.Line) error {
-	largestValue, longestName := measureLine(l)
+	largestValue := measureLine(l)
 	switch limit := cmp.Or(im.bucket.MaxValue, im.Server.Limits().ValueBytes); {
 	case largestValue > limit:
 		return fmt.Errorf("a value has %d bytes, but the limit is %d: raise the bucket's max_value, or --max-value on the nodes",
 			largestValue, limit)
 	case l.IsQueue() && !im.bucket.HasHomes:
 		return fmt.Errorf("lists and streams need a linearizable bucket: run starling bucket set %s --home", im.name)
-	case (l.IsQueue() || longestName > kv.MaxItemBytes) && im.hasOldMember():
-		return fmt.Errorf("a node runs release 0.3, which cannot import lists, streams, or members and field names above %d KiB: "+
-			"finish upgrading the cluster", kv.MaxItemBytes>>10)
 	case len(l.Values) > 1:
 		return im.checkSiblings(l.Values)
 	}
 	return nil
 }
 
-// measureLine returns the size of a line's largest value, and of its longest member or field name.
-func measureLine(l *exportfile.Line) (largestValue, longestName int) {
+// measureLine returns the size of a line's largest value.
+func measureLine(l *exportfile.Line) (largestValue int) {
 	var values []exportfile.Data
 	for _, v := range l.Values {
 		values = append(values, *v.Data)
@@ -155,9 +150,9 @@ func measureLine(l *exportfile.Line) (largestValue, longestName int) {
 	}
 	ops, _ := l.ItemOps() // ParseLine has checked the items
 	for _, op := range ops {
-		largestValue, longestName = max(largestValue, len(op.Value)), max(longestName, len(op.Item.Name)+len(op.NameTail))
+		largestValue = max(largestValue, len(op.Value))
 	}
-	return largestValue, longestName
+	return largestValue
 }
 
 func (im *importer) checkSiblings(values []exportfile.Value) error {

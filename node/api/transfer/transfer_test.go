@@ -24,13 +24,10 @@ func TestImportRefusesBeforeWriting(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	im := &importer{Service: &Service{Server: server, Clock: kv.NewClock(time.Now)}, hasOldMember: func() bool { return true }}
+	im := &importer{Service: &Service{Server: server, Clock: kv.NewClock(time.Now)}}
 	im.bucket.HasHomes = true
 	longName := strings.Repeat("a", kv.MaxItemBytes+1)
 	for fields, want := range map[string]string{
-		`"type":"list","list":{"elements":["a"]}`:                                                    "release 0.3",
-		`"type":"stream","stream":{}`:                                                                "release 0.3",
-		`"type":"set","members":["` + longName + `"]`:                                                "release 0.3",
 		`"type":"list","list":{"elements":["large"]}`:                                                "a value has 5 bytes",
 		`"type":"stream","stream":{"last_id":"1-1","entries":[{"id":"1-1","fields":["a","large"]}]}`: "a value has 5 bytes",
 		`"type":"value","values":[{"data":"a"},{"data":"b","expires":"2500-01-01T00:00:00Z"}]`:       "more than 10 years",
@@ -39,8 +36,8 @@ func TestImportRefusesBeforeWriting(t *testing.T) {
 			t.Errorf("%.100s: %v, want %s", fields, err, want)
 		}
 	}
-	if _, err := im.parseLines([]byte(`{"key":"k","type":"set","members":["`+longName[1:]+`"]}`), 1); err != nil {
-		t.Errorf("a set that release 0.3 can store: %v", err)
+	if _, err := im.parseLines([]byte(`{"key":"k","type":"set","members":["`+longName+`"]}`), 1); err != nil {
+		t.Errorf("a set with a long member: %v", err)
 	}
 	half := exportfile.Value{Data: new(exportfile.Data(make([]byte, coordinator.ObjectBytes/2+1)))}
 	if err := im.checkSiblings([]exportfile.Value{half, half}); err == nil || !strings.Contains(err.Error(), "in total") {

@@ -16,9 +16,6 @@ type Session interface {
 
 	// Bucket returns the bucket that holds the selected database.
 	Bucket() string
-	// HasOldMember reports whether a cluster member still runs Starling 0.3. It works only on the node to
-	// which the client is connected. In a forwarded command it always returns false.
-	HasOldMember() bool
 	// Reserve accounts for n bytes of memory until the reply is sent. It returns an error if that exceeds the limit.
 	Reserve(n int) error
 	// Parallel runs a function n times, with i from 0 to n-1, and returns the first error. The runs are

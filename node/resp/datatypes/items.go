@@ -77,7 +77,7 @@ func readItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...[]byte) (
 	items, at := make([]coordinator.Item, 0, len(names)), make([]int, 0, len(names))
 	repeats := findRepeats(names)
 	for i, name := range names {
-		if _, repeated := repeats[i]; !repeated && mayExist(c, name) {
+		if _, repeated := repeats[i]; !repeated {
 			items, at = append(items, storedItem(kind, string(name))), append(at, i)
 		}
 	}
@@ -304,11 +304,9 @@ func removeItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...string)
 
 // removeNamedItems implements HDEL, SREM and ZREM. It replies with the number of items that existed.
 func removeNamedItems(c *command.Call, kind kv.ItemKind) error {
-	var names []string
+	names := make([]string, 0, len(c.Args))
 	for _, name := range c.Args[2:] {
-		if mayExist(c, name) {
-			names = append(names, string(name))
-		}
+		names = append(names, string(name))
 	}
 	slices.Sort(names)
 	removed, err := removeItems(c, c.Key(1), kind, slices.Compact(names)...)

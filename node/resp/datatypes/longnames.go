@@ -27,12 +27,6 @@ func tieRange(name string) coordinator.Range {
 	return coordinator.Range{From: prefix + "\x00", To: prefix + strings.Repeat("\xff", kv.LongNameBytes-kv.MaxItemBytes+1)}
 }
 
-// mayExist reports whether a field or member with this name can exist. Starling 0.3 does not support names
-// over 2 KiB, and fails requests that contain them. While a member runs 0.3, no such name can exist.
-func mayExist(c *command.Call, name []byte) bool {
-	return len(name) <= kv.MaxItemBytes || !c.HasOldMember()
-}
-
 // readTie returns the sorted set members that follow m in the given direction and tie with it: they have the
 // same score, and their names share the first 2 KiB.
 func readTie(c *command.Call, key kv.Key, m coordinator.ScoredMember, reverse bool) (tied []coordinator.ScoredMember, err error) {

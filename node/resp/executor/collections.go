@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
@@ -18,10 +19,15 @@ import (
 
 // Collections is the coordinator as the HTTP API uses it. In a linearizable bucket, it turns the requests that the
 // coordinator would serve with several reads or writes into one step at the key's home.
-type Collections struct{ coordinator.Sampler }
+//
+// A home of release 0.4 refuses these steps, and the request then takes several. An upgraded home is asked even in a mixed
+// cluster, so that its keys get the stronger guarantee.
+type Collections struct {
+	coordinator.Sampler
 
-// errOldHome says that the key's home runs release 0.4, so that the request must take several steps.
-var errOldHome = errors.New("the key's home runs an older release: finish upgrading the cluster")
+	// OldestRelease returns the oldest release in the cluster.
+	OldestRelease func() release.Number
+}
 
 // Query reads pages of a key's collections from one committed version. Entries that were read at the home have no
 // metadata.
@@ -72,7 +78,7 @@ func (c Collections) readSnapshot(
 	}
 	p := coordinator.Procedure{Options: coordinator.Options{Timeout: o.Timeout}, Key: key}
 	rd, err := c.runAtHome(ctx, p, procItems, message.FetchRequest{Key: key, ItemQuery: &query}.Append(nil))
-	if errors.Is(err, errOldHome) {
+	if errors.Is(err, message.ErrOutdated) {
 		return readQuorum(o)
 	}
 	if err != nil {
@@ -93,7 +99,7 @@ func (c Collections) hasHomes(key kv.Key) bool {
 // the same step.
 func (c Collections) Clear(ctx context.Context, m coordinator.Mutation, kinds ...kv.ItemKind) (removed int, err error) {
 	if c.hasHomes(m.Key) {
-		if removed, err = c.clearAtHome(ctx, m, kinds); !errors.Is(err, errOldHome) && !command.IsTooLarge(err) {
+		if removed, err = c.clearAtHome(ctx, m, kinds); !errors.Is(err, message.ErrOutdated) && !command.IsTooLarge(err) {
 			return removed, err
 		}
 	}
@@ -107,7 +113,7 @@ func (c Collections) clearAtHome(ctx context.Context, m coordinator.Mutation, ki
 	}
 	p, hasID := coordinator.Procedure{Options: m.Options, Key: m.Key}, !m.WriteID.IsZero()
 	// A home of release 0.4 would store its refusal as the reply to the client's write ID. Ask without the ID first.
-	if err == nil && hasID {
+	if err == nil && hasID && c.OldestRelease() < release.V05 {
 		_, err = c.runAtHome(ctx, p, procClearKinds, wire.AppendBool(nil, false))
 	}
 	if err != nil {
@@ -146,12 +152,10 @@ const (
 // runAtHome sends procItems or procClearKinds, and returns a reader of the result.
 func (c Collections) runAtHome(ctx context.Context, p coordinator.Procedure, name string, request []byte) (*wire.Reader, error) {
 	p.Body = Procedure{Args: [][]byte{[]byte(name), request}}.Encode()
-	reply, err := c.Run(ctx, p)
+	reply, err := checkSupported(c.Run(ctx, p))
 	switch {
 	case err != nil:
 		return nil, err
-	case isUnknownCommand(reply):
-		return nil, errOldHome
 	case len(reply) == 0 || (reply[0] != replyDone && reply[0] != replyRefused):
 		// An earlier attempt has completed the request in several steps, and stored this reply.
 		return wire.NewReader(nil), nil

@@ -56,9 +56,6 @@ func (c Copier) runJSON(ctx context.Context, key kv.Key, name string, in, out an
 		return json.Unmarshal(reply, out)
 	}
 	message := strings.TrimPrefix(strings.TrimSpace(string(reply[1:])), "ERR ")
-	if strings.HasPrefix(message, "unknown command") {
-		message = "a replica runs a release that cannot export or import lists and streams: finish upgrading the cluster"
-	}
 	return &kv.Error{Code: kv.CodePrecondition, Message: message}
 }
 

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"slices"
 
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/wire"
 )
 
@@ -37,7 +38,7 @@ const (
 	procWrite = "\x00write" // applies operations to a key; see runWrite
 	procClear = "\x00clear" // deletes a key; only nodes of release 0.4 send it
 
-	// A home of release 0.4 replies to the following with an error: see isUnknownCommand.
+	// A home of release 0.4 replies to the following with an error: see checkSupported.
 
 	procSnapshot   = "\x00snapshot"   // runs a command that reads any amount of data; see [ReadAtHome]
 	procReplyPart  = "\x00part"       // returns the next part of a reply to procSnapshot
@@ -45,9 +46,13 @@ const (
 	procClearKinds = "\x00clearkinds" // removes some of a key's collections; see [Collections.Clear]
 )
 
-// isUnknownCommand reports whether a home has replied that its release lacks an internal command.
-func isUnknownCommand(reply []byte) bool {
-	return bytes.HasPrefix(reply, []byte("-ERR unknown command"))
+// checkSupported passes on the result of an internal command, but returns [message.ErrOutdated] if the home has replied
+// that its release lacks the command.
+func checkSupported(reply []byte, err error) ([]byte, error) {
+	if err == nil && bytes.HasPrefix(reply, []byte("-ERR unknown command")) {
+		return nil, message.ErrOutdated
+	}
+	return reply, err
 }
 
 // These limits apply when a [Procedure] is decoded.
@@ -84,7 +89,7 @@ func (d result) encode(acked int) []byte {
 	if len(d.messages) == 0 {
 		return append(reply, byte(acked))
 	}
-	messages := binary.AppendUvarint(Procedure{Args: d.messages}.Encode(), d.batchID) // nodes on Starling 0.3 ignore the trailing ID
+	messages := binary.AppendUvarint(Procedure{Args: d.messages}.Encode(), d.batchID)
 	reply = binary.BigEndian.AppendUint32(append(reply, messages...), uint32(len(messages)))
 	return append(reply, byte(acked)|hasMessages)
 }

@@ -3,8 +3,6 @@ package executor
 import (
 	"bytes"
 	"slices"
-	"sync/atomic"
-	"time"
 
 	"github.com/starling-kv/starling/node/resp/lua"
 )
@@ -26,13 +24,9 @@ const (
 	// MaxShortenedScripts limits the number of different scripts whose sources are replaced by SHAs in one
 	// request.
 	MaxShortenedScripts = 32
-	// sendSourcesPeriod is how long a node sends full script sources after a node on Starling 0.3 has
-	// rejected a request with SHAs.
-	sendSourcesPeriod = time.Minute
 )
 
 // The first byte of the reply to a procBySHA request says whether the receiver had all scripts cached.
-// Starling 0.3 replies with an error instead, which begins with a minus sign.
 const (
 	scriptsMissing = 0
 	scriptsFound   = 1
@@ -81,25 +75,15 @@ func (r *Runner) restoreSources(p Procedure) (Procedure, error) {
 	return whole, err
 }
 
-// ScriptSender forwards requests that may contain Lua scripts, with SHAs in place of the sources where
-// possible. The zero value is ready to use, and safe for concurrent use.
-type ScriptSender struct {
-	// metOldHome is the last time that a receiver rejected script SHAs because it runs an older release.
-	metOldHome atomic.Pointer[time.Time]
-}
-
-// Send sends an encoded request by calling the function run, and returns the reply. It first tries with SHAs
+// SendScripts sends an encoded request by calling the function run, and returns the reply. It first tries with SHAs
 // in place of the given scripts' sources.
-func (s *ScriptSender) Send(body []byte, scripts []*lua.Script, run func(body []byte) ([]byte, error)) ([]byte, error) {
-	if met := s.metOldHome.Load(); len(scripts) == 0 || met != nil && time.Since(*met) < sendSourcesPeriod {
+func SendScripts(body []byte, scripts []*lua.Script, run func(body []byte) ([]byte, error)) ([]byte, error) {
+	if len(scripts) == 0 {
 		return run(body)
 	}
 	reply, err := run(removeSources(body, scripts).Encode())
 	if reply, found := bytes.CutPrefix(reply, []byte{scriptsFound}); found || err != nil {
 		return reply, err
-	}
-	if !bytes.HasPrefix(reply, []byte{scriptsMissing}) {
-		s.metOldHome.Store(new(time.Now()))
 	}
 	return run(body)
 }

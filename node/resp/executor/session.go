@@ -18,8 +18,6 @@ type procedureSession struct {
 
 func (s *procedureSession) Bucket() string { return s.exec.bucket }
 
-func (s *procedureSession) HasOldMember() bool { return false }
-
 func (s *procedureSession) Reserve(n int) error {
 	if s.exec.reserved += n; s.exec.reserved > command.MaxProcedureMemory {
 		return s.exec.exceedMemory()

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/binary"
+	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -11,6 +12,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
@@ -39,13 +41,14 @@ const (
 // ReadAtHome runs a command that only reads at the home of its keys, where it may use memoryLimit bytes. send must run
 // an internal command there. The client should wait for the returned pause before its next such read.
 func ReadAtHome(args [][]byte, memoryLimit int, send func(args ...[]byte) ([]byte, error)) (reply []byte, pause time.Duration, err error) {
-	first, err := send(slices.Concat([][]byte{[]byte(procSnapshot), binary.AppendUvarint(nil, uint64(memoryLimit))}, args)...)
-	if err != nil {
-		return nil, 0, err
-	}
-	if isUnknownCommand(first) {
+	head := [][]byte{[]byte(procSnapshot), binary.AppendUvarint(nil, uint64(memoryLimit))}
+	first, err := checkSupported(send(slices.Concat(head, args)...))
+	if errors.Is(err, message.ErrOutdated) {
 		reply, err = send(args...)
 		return reply, 0, err
+	}
+	if err != nil {
+		return nil, 0, err
 	}
 	rd := wire.NewReader(first)
 	pause, id, size := time.Duration(rd.Uint64()), rd.Uint64(), rd.Uint64()

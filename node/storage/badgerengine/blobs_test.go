@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"runtime"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -316,24 +317,25 @@ func TestDestroyedBlobIsRepaired(t *testing.T) {
 func TestBlobFilesNeedTheirSchema(t *testing.T) {
 	d := newBlobDisk(t)
 	d.blobs = false
+	var allowed atomic.Bool
+	options := testOptions()
+	options.AllowsLarge = allowed.Load
 	open := func() *storage.Store {
 		d.Open(t)
-		s, err := storage.Open(d.lastEngine(t), testOptions())
+		s, err := storage.Open(d.lastEngine(t), options)
 		if err != nil {
 			t.Fatal(err)
 		}
 		return s
 	}
 	s := open()
-	if fillStore(t, s, 1, 50); d.lastEngine(t).WantsBlobFiles() {
-		t.Error("small values made the engine ask for blob files")
-	}
 	fillStore(t, s, 0, 1)
-	if n := len(d.blobFiles(t)); n != 0 || !d.lastEngine(t).WantsBlobFiles() {
-		t.Errorf("%d blob files under the old schema; the engine asks for them: %t", n, d.lastEngine(t).WantsBlobFiles())
+	if n := len(d.blobFiles(t)); n != 0 {
+		t.Errorf("%d blob files under the old schema", n)
 	}
-	if err := s.RaiseSchema(kv.SchemaLarge); err != nil {
-		t.Fatal(err)
+	allowed.Store(true)
+	if fillStore(t, s, 1, 50); s.HasSchema(kv.SchemaLarge) {
+		t.Error("small values have raised the schema")
 	}
 	for start := range uint64(2) {
 		fillStore(t, s, 50+50*start, 100+50*start)

@@ -19,9 +19,9 @@ import (
 // drops the reference. So if a reader finds a piece missing, a writer has replaced the data in the meantime.
 const (
 	pieceBytes = 256 << 10
-	// minLargePieceBytes is the size from which a piece may be kept in a blob file. A blob wastes half a disk
+	// MinLargePieceBytes is the size from which a piece may be kept in a blob file. A blob wastes half a disk
 	// block on average and needs a sync of its own, which does not pay for smaller pieces.
-	minLargePieceBytes = 16 << 10
+	MinLargePieceBytes = 16 << 10
 	// MaxPieces is the largest number of pieces per value, because a piece number has 16 bits.
 	MaxPieces = 1 << 16
 )
@@ -36,7 +36,7 @@ func SetPieces(first Address, data []byte) []engine.Op {
 	for i := 0; len(data) > 0; i++ {
 		n := min(len(data), pieceBytes)
 		key := first.withPiece(i).Bytes()
-		ops = append(ops, engine.Op{Key: key, Value: Seal(key, append(NewEnvelope(n), data[:n]...)), Large: n >= minLargePieceBytes})
+		ops = append(ops, engine.Op{Key: key, Value: Seal(key, append(NewEnvelope(n), data[:n]...)), Large: n >= MinLargePieceBytes})
 		data = data[n:]
 	}
 	return ops
@@ -46,7 +46,7 @@ func SetPieces(first Address, data []byte) []engine.Op {
 func DeletePieces(first Address, length uint64) []engine.Op {
 	ops := make([]engine.Op, 0, PieceCount(length))
 	for i := range int(PieceCount(length)) {
-		large := length-uint64(i)*pieceBytes >= minLargePieceBytes
+		large := length-uint64(i)*pieceBytes >= MinLargePieceBytes
 		ops = append(ops, engine.Op{Key: first.withPiece(i).Bytes(), Delete: true, Large: large})
 	}
 	return ops

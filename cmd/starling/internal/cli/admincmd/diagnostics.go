@@ -2,7 +2,6 @@ package admincmd
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -22,7 +21,6 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/internal/slowlog"
-	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -204,23 +202,8 @@ func (f diagnosticFlags) fetchReport(ctx context.Context, path string, limit int
 		err = base.GetJSON(ctx, first.URL+"/node/"+url.PathEscape(f.Node)+path+"&self=true", into)
 	} else {
 		err = base.GetJSON(ctx, first.URL+path, into)
-		for _, n := range cluster.Nodes { // during an upgrade, only some nodes can assemble the report
-			if n.Alive && isMissingRoute(err) {
-				err = base.GetJSON(ctx, first.URL+"/node/"+n.Name+path, into)
-			}
-		}
-	}
-	if isMissingRoute(err) {
-		return fmt.Errorf("%s: %w", cmp.Or(f.Node, first.Name), errOlderRelease)
 	}
 	return base.StripErrorCode(err)
-}
-
-var errOlderRelease = errors.New("it runs an older release, which lacks this command: upgrade it")
-
-func isMissingRoute(err error) bool {
-	e, ok := errors.AsType[*kv.Error](err)
-	return ok && e.Code == schema.CodeNoRoute
 }
 
 func printSilentNodes(p *base.Page, silent map[string]string) {
@@ -249,9 +232,6 @@ func (r nodeRequest) sendTo(ctx context.Context, n base.AdminEndpoint, into any)
 	ctx, cancel := context.WithTimeoutCause(ctx, base.RequestTimeout, base.TimeoutError(base.RequestTimeout))
 	defer cancel()
 	response, err := base.Send(ctx, r.method, n.URL+r.path, bytes.NewReader(content))
-	if isMissingRoute(err) {
-		return errOlderRelease
-	}
 	if err != nil {
 		return err
 	}

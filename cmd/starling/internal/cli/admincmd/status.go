@@ -160,8 +160,8 @@ func nodeRemarks(nodes []schema.Node) []string {
 		if off := time.Duration(n.ClockOffset * float64(time.Second)).Round(time.Second); off != 0 {
 			lines = append(lines, fmt.Sprintf("%s: its clock is off by %v: correct it, and keep it synchronized with NTP", n.Name, off))
 		}
-		if n.Version != "" {
-			by[n.Version] = append(by[n.Version], n.Name)
+		if version := cmp.Or(n.Version, n.Release); version != "" {
+			by[version] = append(by[version], n.Name)
 		}
 	}
 	for _, version := range slices.Sorted(maps.Keys(by)) {

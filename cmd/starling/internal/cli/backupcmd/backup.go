@@ -286,9 +286,6 @@ func (c *backupRestoreCmd) restore(
 	default:
 		target.announceRestore(ctx, schema.RestoreHeader{Finished: true})
 	}
-	if target.oldNodeCounted.Load() {
-		base.Printf(env.Stderr, "warning: some nodes run release 0.3 or older, which counts deleted keys as \"already present\"\n")
-	}
 	return RestoreResult{
 		RestoreResult: got, ID: options.ID, DryRun: c.DryRun, Created: created,
 		Deleted: recordNames(got.Deleted), Changed: recordNames(got.Changed), Failed: convertFailures(got.Failed),

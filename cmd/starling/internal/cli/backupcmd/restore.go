@@ -35,7 +35,7 @@ func (s *Cluster) announceRestore(ctx context.Context, head schema.RestoreHeader
 }
 
 // probeMembers sends an empty dry run to all reachable members. It reports whether another restore has
-// suspended garbage collection, and fails if a member is too old for the options of this restore.
+// suspended garbage collection, and fails if a member is too old for this command.
 func (s *Cluster) probeMembers(ctx context.Context) (suspended bool, err error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, base.RequestTimeout, base.TimeoutError(base.RequestTimeout))
 	defer cancel()
@@ -46,9 +46,8 @@ func (s *Cluster) probeMembers(ctx context.Context) (suspended bool, err error) 
 			var got schema.RestoreResult
 			err := putJSON(ctx, o.URL+"/backup/records?dry_run=true", []byte("{}"), &got)
 			found.CompareAndSwap(false, got.WasRestoring)
-			if refusal, ok := errors.AsType[*kv.Error](err); ok && refusal.Code == kv.CodeBadRequest && (s.dryRun || s.into != "") {
-				return fmt.Errorf("%s runs release 0.3 or older, which supports neither --dry-run nor --into: "+
-					"upgrade all nodes, then run the same command again", o.Name)
+			if refusal, ok := errors.AsType[*kv.Error](err); ok && refusal.Code == kv.CodeBadRequest {
+				return fmt.Errorf("%s runs release 0.3 or older, which is too old for this command: upgrade all nodes to 0.4 first", o.Name)
 			}
 			return nil // the restore itself deals with any other failure
 		})
@@ -186,9 +185,6 @@ func (s *Cluster) restoreAt(ctx context.Context, o base.AdminEndpoint, batches [
 	}
 }
 
-var errCannotUndelete = errors.New("this node runs release 0.3 or older, which cannot restore deleted keys: " +
-	"upgrade all nodes, then run the same command again")
-
 // sendBatches sends one restore request to a replica, and repeats it for as long as the replica reports
 // overload.
 func (s *Cluster) sendBatches(ctx context.Context, o base.AdminEndpoint, batches []backup.KeyBatch) (out schema.RestoreResult, err error) {
@@ -208,17 +204,10 @@ func (s *Cluster) sendBatches(ctx context.Context, o base.AdminEndpoint, batches
 			return out, err
 		}
 	}
-	if err == nil && out.Changed == nil {
-		if s.undelete {
-			return out, errCannotUndelete
-		}
-		s.oldNodeCounted.Store(true)
-	}
 	return out, err
 }
 
-// restorePath returns the path and query of a restore request. The query is empty unless it is needed,
-// because a node of release 0.3 rejects every parameter.
+// restorePath returns the path and query of a restore request.
 func (s *Cluster) restorePath() string {
 	target, query := url.URL{Path: "/backup/records"}, url.Values{}
 	if s.dryRun {

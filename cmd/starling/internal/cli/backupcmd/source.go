@@ -39,9 +39,6 @@ type Cluster struct {
 	undelete bool             // whether to also restore data that was deleted after the backup
 	into     string           // the bucket that receives the restored keys, if it is not their own
 	dryRun   bool             // whether the nodes only report what they would restore
-	// oldNodeCounted is set if a node of release 0.3 replied to a restore request. Such a node reports
-	// records that were deleted after the backup as already present.
-	oldNodeCounted atomic.Bool
 
 	mu            sync.Mutex
 	bucketDeletes map[string]uint64
@@ -193,11 +190,11 @@ func fetchTrees(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) 
 	return got, err
 }
 
-// fetchSnapshot requests Merkle trees together with a snapshot. A node of release 0.3 rejects the snapshot
-// parameter, and is then read without a snapshot. So is a node that cannot take one because its disk is unwritable.
+// fetchSnapshot requests Merkle trees together with a snapshot. A node that cannot take one because its disk is
+// unwritable is read without a snapshot.
 func fetchSnapshot(ctx context.Context, o base.AdminEndpoint, wants []backup.Want, unwritable bool) (got schema.BackupTrees, err error) {
 	err = base.CallJSONWithin(ctx, backupRequestTimeout, http.MethodGet, o.URL+"/backup/look"+wantsQuery(wants)+"&snapshot=true", &got)
-	if refusal, ok := errors.AsType[*kv.Error](err); !ok || refusal.Code != kv.CodeBadRequest && !unwritable {
+	if _, refused := errors.AsType[*kv.Error](err); !refused || !unwritable {
 		return got, err
 	}
 	got, err = fetchTrees(ctx, o, wants)
@@ -213,7 +210,7 @@ func (s *Cluster) warnAboutUnsettled(to io.Writer) {
 	defer s.mu.Unlock()
 	if n := len(s.unsettled); n > 0 {
 		base.Printf(to, "warning: %s had no consistent snapshot, so linearizable buckets may hold part of an atomic change: "+
-			"run the same command again once all members are reachable and run this release\n", english.Plural(n, "partition", ""))
+			"run the same command again once all members are reachable\n", english.Plural(n, "partition", ""))
 	}
 }
 

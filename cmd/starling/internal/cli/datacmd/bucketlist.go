@@ -48,11 +48,11 @@ func (c *bucketListCmd) Run(ctx context.Context, env *base.Env) error {
 	for i, b := range list.Buckets {
 		all[i] = newListedBucket(b)
 	}
-	if usageErr != nil { // a node of release 0.3 can still list the buckets that have properties
+	if usageErr != nil { // a node may still list the buckets that have properties
 		if all, err = c.fetchProperties(ctx); err != nil {
 			return err
 		}
-		base.Printf(env.Stderr, "only buckets with properties are listed, because no node could count keys (release 0.3 cannot): %v\n", usageErr)
+		base.Printf(env.Stderr, "only buckets with properties are listed, because no node could count keys: %v\n", usageErr)
 	}
 	for _, name := range slices.SortedFunc(maps.Keys(list.Silent), base.CompareNames) {
 		base.Printf(env.Stderr, "%s did not count its keys, so any that only it stores are missing: %s\n", name, list.Silent[name])
