@@ -179,14 +179,14 @@ func TestSlowProcedureKeepsItsExpiry(t *testing.T) {
 		w.hasHomes = true
 		w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
 			expire := Op{Verb: VerbExpire, Ends: tx.Clock.EndAfter(100 * time.Millisecond)}
-			time.Sleep(300 * time.Millisecond)
+			w.sleep(300 * time.Millisecond)
 			return nil, tx.Mutate(ctx, []Op{set(field("a"), "1"), expire}, ReadSet{})
 		}
 		home := w.owners(cart)[0]
 		if _, err := home.Coordinator.Run(context.Background(), Procedure{Key: cart}); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(time.Second)
+		w.sleep(time.Second)
 		got, err := home.Query(context.Background(), Query{Key: cart, Items: []Item{field("a")}})
 		if err != nil || got.Items[0].Exists {
 			t.Errorf("got %+v, %v; want the field to have expired", got.Items, err)
