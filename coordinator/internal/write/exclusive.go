@@ -163,6 +163,28 @@ func (rep *Replication) withdrawValues(ctx context.Context, pl quorum.Plan) (err
 	return rep.storeFollowUp(ctx, pl, in)
 }
 
+// awaitWithdrawals lets the other attempts at a set-if-absent write finish after one has lost with the error err. Only the
+// last attempt to give up can remove the value, so canceling it would leave the loser's value next to the winner's.
+// The argument grace is the time that an attempt needs besides waiting for its rivals.
+func (r *router) awaitWithdrawals(err error, grace time.Duration) {
+	e, ok := errors.AsType[*kv.Error](err)
+	mayRemain := ok && e.Code == kv.CodePrecondition && e.Outcome == kv.Unknown
+	if !mayRemain || !slices.ContainsFunc(r.put.Ops, func(op message.Op) bool { return op.Exclusive }) {
+		return
+	}
+	timer := r.wr.pool.AcquireTimer(rivalTimeout + grace)
+	defer r.wr.pool.ReleaseTimer(timer)
+	for r.openAttempts() > 0 {
+		select {
+		case <-r.calls.Results:
+			r.calls.Open--
+			r.inDoubt = true
+		case <-timer.C:
+			return
+		}
+	}
+}
+
 // storeAbandonMarkers is the first step in undoing a set-if-absent write that has lost to a concurrent
 // writer. It marks this attempt as abandoned on the replicas, waits until w of them show the mark, and
 // returns their replies.

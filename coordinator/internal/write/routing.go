@@ -178,6 +178,7 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResu
 				return a.Value, nil
 			}
 			if err := r.handleFailure(pl, a); err != nil {
+				r.awaitWithdrawals(err, delay)
 				return message.PutResult{}, err
 			}
 			r.tryNext(ctx, pl)
