@@ -12,6 +12,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
@@ -110,6 +111,10 @@ func (c *Core) loadReleases() {
 	}
 }
 
+// releasesStoreDelay lets the handshakes of a starting node share one write. It also keeps that write from racing with the
+// first request after a handshake, which a simulation could not replay.
+const releasesStoreDelay = 7 * time.Millisecond
+
 // maintainReleases keeps the table complete and stored, until ctx is done.
 func (c *Core) maintainReleases(ctx context.Context) {
 	ticker := time.NewTicker(livenessPollInterval)
@@ -119,6 +124,7 @@ func (c *Core) maintainReleases(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-c.releases.changed:
+			_ = deadline.Sleep(ctx, releasesStoreDelay) // a node that is stopping stores the change too
 		case <-ticker.C:
 			turn++
 			c.forgetDepartedReleases()

@@ -149,7 +149,7 @@ func (r *repairs) run(ctx context.Context, feeder *antientropy.Feeder, running *
 	for _, fn := range []func(context.Context){
 		r.keeper.Run, r.admission.Run, r.quarantine.Run, r.hintLog.Run, r.replayer.Run, r.readRepairer.Run, r.exchanger.Run, r.reaper.Run,
 		r.rebalancer.Run, r.cleaner.Run, feeder.Run, r.rivals.Run, r.buckets.Run, r.tokens.Run, r.migration.Run,
-		r.admission.core.clockSync.Run,
+		r.admission.core.clockSync.Run, r.admission.core.maintainReleases,
 	} {
 		delay := time.Duration(random() % uint64(maxStartDelay))
 		running.Go(func() {
@@ -157,7 +157,6 @@ func (r *repairs) run(ctx context.Context, feeder *antientropy.Feeder, running *
 			fn(ctx)
 		})
 	}
-	running.Go(func() { r.admission.core.maintainReleases(ctx) })
 }
 
 // ReportMissed stores a hint that the target replica has missed a write. It implements [message.Repairs].

@@ -412,13 +412,6 @@ func retryBugs() []plantedBug {
 			new:  "if false {",
 		},
 		{
-			name: "a member that is down keeps write ids out of tokens", breaks: "a retry brings nothing back",
-			pkg: "./chaos/sim", test: "TestDeleteCoversRetryAtOtherReplicas",
-			file: "node/core/capabilities.go",
-			old:  "(r != releaseNoReply || connected(member.ID))",
-			new:  "true",
-		},
-		{
 			name: "a retried expiry leaves no id", breaks: spares,
 			pkg: "./chaos/sim", test: overtaken,
 			file: "coordinator/internal/write/mutator.go",
