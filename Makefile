@@ -75,7 +75,7 @@ e2e: ## run all tests of both modules, including those that start processes, a b
 test-arm64: ## run the storage tests for linux/arm64 in an emulator (needs qemu-user)
 	@command -v $(QEMU) >/dev/null || { echo "$(QEMU) is missing: install qemu-user"; exit 1; }
 	GOOS=linux GOARCH=arm64 CGO_ENABLED=0 TRIALS=few STARLING_TEST_EMULATOR=$(QEMU) \
-		$(GO) test -exec=$(QEMU) -tags e2e -vet=off -short -skip='^TestPowerCut' ./node/storage/...
+		$(GO) test -exec=$(QEMU) -tags e2e -vet=off -short -skip='^TestPowerCut' $(OPTIONS) ./node/storage/...
 
 .PHONY: race
 race: ## run all tests under the race detector (needs a C compiler)
