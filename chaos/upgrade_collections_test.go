@@ -86,7 +86,7 @@ func (c *collectionClient) checkHash(atomicReads bool) {
 	defer stop()
 	writer.Go(func() {
 		for n, pace := 1, rate.NewLimiter(100, 1); pace.Wait(ctx) == nil; n++ {
-			if err := checkReply(c.t.Context(), c.redis, 0, "HSET", c.key, first, n, last, n); err != nil {
+			if err := checkReply(context.WithoutCancel(ctx), c.redis, 0, "HSET", c.key, first, n, last, n); err != nil {
 				c.t.Errorf("broken: %v", err)
 				return
 			}

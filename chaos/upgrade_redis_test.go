@@ -49,7 +49,7 @@ func checkReply(ctx context.Context, r *redis.Client, want any, command ...any) 
 		err = fmt.Errorf("wrong reply %.80s, want %.80s", fmt.Sprint(got), fmt.Sprint(want))
 	}
 	if err != nil {
-		return fmt.Errorf("%.80s at %v: %w", fmt.Sprint(command), r, err)
+		return fmt.Errorf("%.80s at %v: %w", fmt.Sprintf("%v", command), r, err)
 	}
 	return nil
 }

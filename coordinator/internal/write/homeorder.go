@@ -33,7 +33,7 @@ func (atHome) checkKinds(in Request, kinds []kv.ItemKind) error {
 func (atHome) mayArriveLate(kv.WriteID) bool { return false }
 
 // recordExpiry need not search for a renewal, because the home has all writes of the key.
-func (atHome) recordExpiry(in *Request, base kv.Record, stamp kv.HLC) (kv.Record, error) {
+func (atHome) recordExpiry(in *Request, base kv.Record, stamp kv.HLC) (kv.Record, error) { //nolint:unparam // see ordering
 	if !base.HasUnrecordedExpiry(stamp) {
 		return base, nil
 	}

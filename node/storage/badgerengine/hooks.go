@@ -326,7 +326,7 @@ func (t *hookTracer) Start(ctx context.Context, name string, options ...trace.Sp
 		return ctx, new(compactionTrace)
 	}
 	if ctx == nil { // OpenTelemetry's SDK tolerates this
-		ctx = context.Background() //nolint:contextcheck // there is no context to inherit from
+		ctx = context.Background()
 	}
 	next := t.provider.wrapped.Tracer(t.name, t.options...)
 	if hook, ok := next.(*hookTracer); ok && hook.provider == t.provider {

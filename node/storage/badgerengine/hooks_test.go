@@ -3,7 +3,6 @@ package badgerengine
 import (
 	"context"
 	"os"
-	"os/exec"
 	"runtime/debug"
 	"slices"
 	"strings"
@@ -12,6 +11,8 @@ import (
 	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/trace"
 	"go.opentelemetry.io/otel/trace/noop"
+
+	"github.com/starling-kv/starling/node/storage/enginetest"
 )
 
 // spanRecorder is the tracer provider of a program that embeds a node. It records the names of spans, and passes
@@ -37,12 +38,11 @@ func (r recordingTracer) Start(ctx context.Context, name string, o ...trace.Span
 	return r.Tracer.Start(ctx, name, o...) //nolint:spancheck // the caller ends the span
 }
 
-func installRecorder(t *testing.T) *spanRecorder {
+func installRecorder(t *testing.T) {
 	t.Helper()
 	previous, r := otel.GetTracerProvider(), &spanRecorder{TracerProvider: noop.NewTracerProvider()}
 	otel.SetTracerProvider(r)
 	t.Cleanup(func() { otel.SetTracerProvider(previous) })
-	return r
 }
 
 // A program's provider receives the program's spans, whenever it was installed and whenever the tracers were created.
@@ -52,7 +52,7 @@ func TestProgramKeepsItsSpans(t *testing.T) {
 	installed := os.Getenv(variable)
 	if installed == "" {
 		for _, installed := range []string{"before", "after", "around the engine's"} {
-			child := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$")
+			child := enginetest.SelfCommand("-test.run=^" + t.Name() + "$")
 			child.Env = append(os.Environ(), variable+"="+installed)
 			if output, err := child.CombinedOutput(); err != nil {
 				t.Errorf("provider installed %s: %v\n%.2000s", installed, err, output)
@@ -61,7 +61,7 @@ func TestProgramKeepsItsSpans(t *testing.T) {
 		return
 	}
 	recorder := &spanRecorder{TracerProvider: noop.NewTracerProvider()}
-	tracers := []trace.Tracer{otel.Tracer("early")}
+	tracers := append(make([]trace.Tracer, 0, 3), otel.Tracer("early"))
 	if installed == "before" {
 		otel.SetTracerProvider(recorder)
 	}
