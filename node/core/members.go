@@ -73,6 +73,9 @@ func CallOthers[T any](ctx context.Context, c *Core, timeout time.Duration, call
 	return replies
 }
 
+// RoundTrip returns the network's round-trip time to a node, or 0 if it has not been measured.
+func (c *Core) RoundTrip(id kv.NodeID) time.Duration { return c.client.RoundTrip(id) }
+
 // NodeName returns the name of a member or a joining node. For any other node it returns the id as text.
 func (c *Core) NodeName(id kv.NodeID) string {
 	for _, v := range []ring.View{c.views.Current(), c.pendingLayouts.PendingView()} {

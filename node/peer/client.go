@@ -264,6 +264,9 @@ func (c *Client) Reachable(ctx context.Context, to kv.NodeID) error {
 // Connected implements [message.Replicas].
 func (c *Client) Connected(id kv.NodeID) bool { return id == c.self || c.transport.Connected(id) }
 
+// RoundTrip returns the network's round-trip time to a node. It is 0 for this node, and for one that has not been measured.
+func (c *Client) RoundTrip(id kv.NodeID) time.Duration { return c.transport.RoundTrip(id) }
+
 // encodable is a request or reply that can append its wire encoding to a buffer.
 type encodable interface {
 	Append(dst []byte) []byte

@@ -136,6 +136,9 @@ func (k *link) failLostCall(c *call) {
 func handleReplyFrame(l *lane, f frame) error {
 	switch f.kind {
 	case kindPing:
+		if f.id == echoID {
+			l.link.noteEcho()
+		}
 		return nil
 	case kindReply:
 		if c := l.link.calls.remove(f.id); c != nil {

@@ -32,6 +32,8 @@ type peer struct {
 
 	plain  atomic.Bool           // the peer has TLS disabled
 	probed atomic.Pointer[Hello] // the last process whose release was found out by a probe
+
+	roundTrips roundTrips
 }
 
 // dialAttempt is one attempt to establish a link. link and err are valid once done is closed.
@@ -197,6 +199,7 @@ func (p *peer) dialLink(addr string) (*link, error) {
 		}
 	}
 	k := newLink(remote.Peer(), &t.opts, &t.count, handleReplyFrame)
+	k.roundTrips = &p.roundTrips
 	if err := t.registerLink(k); err != nil {
 		closeAll(lanes[:])
 		return nil, err
@@ -206,6 +209,7 @@ func (p *peer) dialLink(addr string) (*link, error) {
 			k.fail(errLinkEnded)
 		}
 	}
+	k.requestEcho()
 	return k, nil
 }
 

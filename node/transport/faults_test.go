@@ -146,6 +146,40 @@ func TestPingsKeepAnIdleLink(t *testing.T) {
 	}
 }
 
+// distantConn is a connection whose writes are delayed.
+type distantConn struct {
+	net.Conn
+
+	delay *atomic.Int64
+}
+
+func (c distantConn) Write(b []byte) (int, error) {
+	<-time.After(time.Duration(c.delay.Load()))
+	return c.Conn.Write(b)
+}
+
+func TestRoundTripFollowsTheLink(t *testing.T) {
+	const far = 100 * time.Millisecond
+	c, delay := newCluster(t), new(atomic.Int64)
+	a := c.start(1, echoHandler, "127.0.0.1:0", func(o *transport.Options) {
+		o.PingEvery = 10 * time.Millisecond
+		o.Dial = func(ctx context.Context, network, addr string) (net.Conn, error) {
+			conn, err := new(net.Dialer).DialContext(ctx, network, addr)
+			return distantConn{conn, delay}, err
+		}
+	})
+	c.start(2, echoHandler, "127.0.0.1:0", nil)
+	if err := a.Reachable(timeoutContext(t, testTimeout), 2); err != nil {
+		t.Fatal(err)
+	}
+	isNear := func() bool { return a.RoundTrip(2) > 0 && a.RoundTrip(2) < far }
+	eventually(t, isNear)
+	delay.Store(int64(far))
+	eventually(t, func() bool { return a.RoundTrip(2) >= far })
+	delay.Store(0)
+	eventually(t, isNear)
+}
+
 // fragileConn is a connection that closes abruptly after a set number of bytes in either direction.
 type fragileConn struct {
 	net.Conn

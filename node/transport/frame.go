@@ -16,7 +16,7 @@ import (
 //	length  4  size of the rest of the frame
 //	kind    1
 //	method  1  0 unless the frame is a request
-//	id      8  pairs a request with its reply and its cancellation; 0 for a ping
+//	id      8  pairs a request with its reply and its cancellation; in a ping, 0 or echoID
 //	budget  4  in a request, microseconds until the caller's deadline
 //	body
 //	sum     8  xxhash-64 of all preceding bytes
@@ -34,7 +34,7 @@ const (
 	kindReply   frameKind = 2
 	kindRefuse  frameKind = 3 // an error instead of a reply; see refusalCode
 	kindCancel  frameKind = 4 // the caller has canceled the request
-	kindPing    frameKind = 5 // keepalive on an idle connection
+	kindPing    frameKind = 5 // keeps an idle connection alive, or measures the round trip
 )
 
 // These errors indicate a corrupt stream. Nothing after a corrupt frame can be trusted, so the connection is

@@ -37,6 +37,9 @@ type link struct {
 	receive func(*lane, frame) error // handles each frame, in the read loop of its connection
 	calls   callTable                // calls in flight; used only on the dialing side
 
+	roundTrips *roundTrips               // the peer's estimate, which outlives the link; nil on the accepting side
+	echoSent   atomic.Pointer[time.Time] // when the unanswered request for an echo was sent, or nil
+
 	ctx  context.Context // canceled when the link ends
 	fail context.CancelCauseFunc
 
@@ -225,7 +228,7 @@ func (l *lane) Write(b []byte) (int, error) {
 
 // checkLiveness runs once per ping interval (tick). It queues a ping if nothing was written since the last
 // tick. It returns an error after more than limit ticks in which the peer sent nothing, or in which one write
-// made no progress. Both sides send pings, so a ping needs no reply.
+// made no progress. Both sides send these pings, so they need no reply.
 //
 // It counts ticks instead of elapsed time. A process that resumes after being suspended thus gets time to
 // read its peers' buffered bytes before it declares them dead.

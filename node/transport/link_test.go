@@ -3,6 +3,7 @@ package transport
 import (
 	"errors"
 	"testing"
+	"time"
 )
 
 // runTicks runs up to n liveness checks on a lane, and returns the tick at which one failed. step simulates
@@ -60,5 +61,15 @@ func TestTickPingsAnIdleLane(t *testing.T) {
 	}
 	if _, err := runTicks(l, 1, 100, func(int) {}); err != nil || queued() != 1 {
 		t.Errorf("%d pings queued a tick later, error %v", queued(), err)
+	}
+}
+
+func TestRoundTripIgnoresSingleDelays(t *testing.T) {
+	var r roundTrips
+	for i, step := range []struct{ sample, want time.Duration }{{80, 80}, {5000, 80}, {81, 80}, {250, 81}, {251, 81}, {252, 250}, {1, 1}} {
+		r.addSample(step.sample)
+		if got := time.Duration(r.shortest.Load()); got != step.want {
+			t.Errorf("estimate after sample %d = %d, want %d", i, got, step.want)
+		}
 	}
 }

@@ -218,6 +218,9 @@ func (s *requestTable) remove(req *Request) {
 func (t *TCP) handleRequestFrame(l *lane, f frame) error {
 	switch f.kind {
 	case kindPing:
+		if f.id == echoID {
+			_ = l.out.addControl(f.header, nil) // without the echo, the peer keeps its last estimate
+		}
 		return nil
 	case kindRequest:
 		return t.serveRequest(l, f)

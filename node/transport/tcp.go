@@ -177,6 +177,15 @@ func (t *TCP) Connected(to kv.NodeID) bool {
 	return ok && p.(*peer).liveLink() != nil //nolint:errcheck,forcetypeassert // nothing else is stored
 }
 
+// RoundTrip implements [Transport].
+func (t *TCP) RoundTrip(to kv.NodeID) time.Duration {
+	stored, _ := t.peers.Load(to)
+	if p, ok := stored.(*peer); ok {
+		return time.Duration(p.roundTrips.shortest.Load())
+	}
+	return 0
+}
+
 // AddressChanged returns a node's current address, and whether the live link to that node was dialed to a
 // different address. If so, the link does not prove that the node is reachable at its new address.
 func (t *TCP) AddressChanged(to kv.NodeID) (addr string, moved bool) {
@@ -331,6 +340,7 @@ func (t *TCP) livenessLoop() {
 		case <-ticker.C:
 		}
 		for _, k := range t.allLinks() {
+			k.requestEcho()
 			k.checkLiveness()
 		}
 	}

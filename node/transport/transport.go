@@ -11,6 +11,7 @@ package transport
 
 import (
 	"context"
+	"time"
 
 	"github.com/starling-kv/starling/kv"
 )
@@ -38,6 +39,9 @@ type Transport interface {
 	Reachable(ctx context.Context, to kv.NodeID) error
 	// Connected reports whether there is an authenticated connection to the node. It does not block.
 	Connected(to kv.NodeID) bool
+	// RoundTrip returns the latest estimate of the network's round-trip time to the node, even if the node has
+	// since gone down. It returns 0 if there is no estimate, and does not block.
+	RoundTrip(to kv.NodeID) time.Duration
 	// Close fails the calls in flight and waits for the transport's goroutines. It is idempotent and takes at
 	// most a few seconds.
 	Close() error

@@ -36,6 +36,9 @@ type Network struct {
 	pausedUntil  map[kv.NodeID]time.Duration
 	open         []*call // unfinished calls, in the order in which they were sent
 
+	// Distance returns the round-trip time between two nodes, to which the random delays are added. It must not be
+	// replaced once a node has started.
+	Distance func(a, b kv.NodeID) time.Duration
 	// OnSend, if set, is called on the scheduler's goroutine after a node has sent a request.
 	OnSend func(from kv.NodeID)
 }
@@ -66,6 +69,7 @@ type cut struct {
 func NewNetwork(g *Scheduler, seed uint64) *Network {
 	n := &Network{sched: g, seed: seed, pausedUntil: make(map[kv.NodeID]time.Duration)}
 	n.cuts.Store(new([]*cut))
+	n.Distance = func(_, _ kv.NodeID) time.Duration { return 0 }
 	return n
 }
 
@@ -191,8 +195,8 @@ func (n *Network) drawFault(list []*float64, id, salt uint64) bool {
 	return p > 0 && random.Fraction(random.Mix(n.seed, salt, id)) < p
 }
 
-// drawDelay returns the travel time of a message. Without faults it is usually up to 2 ms, and sometimes up
-// to 40 ms, so that messages overtake each other.
+// drawDelay returns the travel time of a message. Between nearby nodes without faults, it is usually up to 2 ms, and
+// sometimes up to 40 ms, so that messages overtake each other.
 func (n *Network) drawDelay(from, to kv.NodeID, id uint64) time.Duration {
 	x := random.Mix(n.seed, random.SaltDelay, id)
 	longest := 2 * time.Millisecond
@@ -207,7 +211,7 @@ func (n *Network) drawDelay(from, to kv.NodeID, id uint64) time.Duration {
 			longest += l.maxDelay
 		}
 	}
-	return 100*time.Microsecond + time.Duration(random.Fraction(x)*float64(longest))
+	return n.Distance(from, to)/2 + 100*time.Microsecond + time.Duration(random.Fraction(x)*float64(longest))
 }
 
 // DepartureTime returns when a message that a node sends now actually leaves: immediately, or shortly after

@@ -174,6 +174,9 @@ func (e *Endpoint) Connected(to kv.NodeID) bool {
 	return !displaced && !e.dead.Load() && e.net.IsUp(to) && !e.net.IsKnownCut(e.id, to) && !e.net.isDisconnected(e.id, to)
 }
 
+// RoundTrip implements [transport.Transport].
+func (e *Endpoint) RoundTrip(to kv.NodeID) time.Duration { return e.net.Distance(e.id, to) }
+
 // Close implements [transport.Transport]. It also works after the scheduler has stopped running.
 func (e *Endpoint) Close() error {
 	if !e.dead.Swap(true) {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"time"
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
@@ -288,6 +289,9 @@ func (e *endpoint) Connected(to kv.NodeID) bool {
 	_, cut, err := e.probeRoute(to)
 	return err == nil && !cut
 }
+
+// RoundTrip implements [transport.Transport]. The nodes of this network have no distance between them.
+func (*endpoint) RoundTrip(kv.NodeID) time.Duration { return 0 }
 
 // probeRoute returns the route to a node, and whether it is partitioned in either direction.
 func (e *endpoint) probeRoute(to kv.NodeID) (x *exchange, cut bool, err error) {
