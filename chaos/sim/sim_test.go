@@ -71,7 +71,7 @@ func TestSim(t *testing.T) {
 }
 
 func configFromFlags() plan.Config {
-	cfg := plan.Config{Ops: *opsFlag, Watched: *watchFlag}
+	cfg := plan.Config{Ops: *opsFlag, Watched: *watchFlag, Regions: *regionsFlag}
 	if *sceneFlag != "" {
 		cfg.Scenes = []plan.Scene{plan.Scene(*sceneFlag)}
 	}

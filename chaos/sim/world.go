@@ -91,7 +91,7 @@ func ExecuteLogged(t *testing.T, p plan.Plan, log io.Writer) Report {
 func newWorld(p plan.Plan) *world {
 	g := virtual.NewScheduler()
 	w := &world{plan: p, sched: g, net: virtual.NewNetwork(g, p.Seed), history: check.NewHistory(p, g.Now), dotLog: newDotLog()}
-	w.view = p.InitialView()
+	w.view, w.net.Distance = p.InitialView(), p.Distance
 	for i := range p.LastMachine() + 1 {
 		w.machines = append(w.machines, newMachine(w, i))
 	}

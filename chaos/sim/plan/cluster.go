@@ -1,10 +1,13 @@
 package plan
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strconv"
+	"time"
 
+	"github.com/starling-kv/starling/chaos/sim/random"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
@@ -78,6 +81,23 @@ func DefaultKey(k int) kv.Key { return kv.Key{Bucket: "b", Name: "k" + strconv.I
 
 // zoneOf returns the zone of a node. Nodes are assigned to zones round-robin.
 func (p Plan) zoneOf(node int) string { return "z" + strconv.Itoa(node%p.Zones) }
+
+// DrawRoundTrip returns a seed's round-trip time between regions, from 20 to 400 ms, or 0 if the run has no regions.
+func DrawRoundTrip(seed uint64, regions bool) time.Duration {
+	if !regions {
+		return 0
+	}
+	return time.Duration(20+random.NewRand(seed, random.SaltDelay).IntN(381)) * time.Millisecond
+}
+
+// Distance returns the round-trip time between two nodes. Each zone is a region. Nodes without zones are spread over three
+// regions, as if the operator had not declared them.
+func (p Plan) Distance(a, b kv.NodeID) time.Duration {
+	if regions := kv.NodeID(cmp.Or(p.Zones, 3)); a%regions == b%regions {
+		return 0
+	}
+	return p.RoundTrip
+}
 
 // QuorumsOverlap reports whether the quorums of the read r and the write w must have a replica in common. For
 // an operation with a per-zone quorum, it assumes that every node is a replica of the key.

@@ -30,6 +30,8 @@ type Plan struct {
 	Zones  int // number of zones, assigned to the nodes round-robin; 0 for no zones
 	Keys   int
 	Length time.Duration // period over which the operations and faults are spread
+	// RoundTrip is the round-trip time between regions: see [Plan.Distance].
+	RoundTrip time.Duration
 	// Repairs configures the nodes' anti-entropy, scrubbing and tombstone garbage collection.
 	Repairs core.RepairOptions
 	// Aging is true if values expire and tombstones are garbage-collected during the run. An aging plan is
@@ -59,6 +61,7 @@ type Config struct {
 	Workloads []Workload  // client behaviors to combine; nil draws a subset of all workloads
 	Scenes    []Scene     // scripted scenarios to choose from; nil allows all, unless Ops, Faults or Workloads is set
 	Watched   bool        // adds a client that watches the keys for changes; see Plan.Watched
+	Regions   bool        // puts the nodes far apart; see DrawRoundTrip
 }
 
 // Workload is a pattern of client behavior. A plan combines several workloads.
@@ -129,7 +132,7 @@ func Draw(seed uint64, cfg Config) Plan {
 		p.Length = max(p.Length, 5*time.Second)
 	}
 	p.Nodes = cmp.Or(cfg.Nodes, p.Nodes)
-	p.Watched = cfg.Watched
+	p.Watched, p.RoundTrip = cfg.Watched, DrawRoundTrip(seed, cfg.Regions)
 	ops = cmp.Or(cfg.Ops, ops)
 	p.Length = cmp.Or(cfg.Length, p.Length)
 	if workloads[ManyKeys] {
