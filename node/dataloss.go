@@ -270,7 +270,7 @@ func (d *lossDetector) fetchSourceReport(ctx context.Context, source kv.NodeID) 
 	if last := d.reports[source]; time.Since(last.at) < reportLifetime {
 		return last.state
 	}
-	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	ctx, cancel := d.node.WithTimeoutFor(ctx, source, statusTimeout)
 	defer cancel()
 	// A failed request must not block catching up, so ignore the error. checkCopies will ask the replicas
 	// again later.

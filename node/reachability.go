@@ -178,7 +178,7 @@ func (c *inboundProber) diagnoseResults(requested int, replies []callBackResult)
 
 // requestCallBack asks one node to connect to this node's peer and gossip addresses, and returns the result.
 func (c *inboundProber) requestCallBack(id kv.NodeID) (callBackResult, error) {
-	ctx, cancel := context.WithTimeout(c.running, callTimeout+callGrace)
+	ctx, cancel := c.WithTimeoutFor(c.running, id, callTimeout+callGrace)
 	defer cancel()
 	token := randomUint64()
 	called, forget := c.gossip.ExpectCall(token)
@@ -236,7 +236,7 @@ func (c *inboundProber) serveCallBack(ctx context.Context, req *transport.Reques
 		req.Refuse(err.Error())
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	ctx, cancel := c.WithTimeoutFor(ctx, req.From.ID, callTimeout)
 	defer cancel()
 	req.Reply(callBackResult{
 		peer:   failureReason(c.tcp.Reachable(ctx, req.From.ID)),
@@ -311,14 +311,14 @@ func (l *outboundProber) run() {
 
 // dialAll tries to connect to all other members, and returns the errors by member.
 func (l *outboundProber) dialAll() map[kv.NodeID]error {
-	ctx, cancel := context.WithTimeout(l.running, dialTimeout)
-	defer cancel()
 	members := l.dialTargets()
 	errs := make([]error, len(members))
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentDials)
 	for i, m := range members {
 		group.Go(func() error {
+			ctx, cancel := l.WithTimeoutFor(l.running, m.ID, dialTimeout)
+			defer cancel()
 			errs[i] = l.dialMember(ctx, m.ID)
 			return nil
 		})

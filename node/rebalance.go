@@ -117,7 +117,9 @@ func (o changeService) probeConnectivity(ctx context.Context, request rebalance.
 // probePath makes one node request /livez from another. It retries until probeTimeout, because not all nodes
 // discover a new node at the same time.
 func (o changeService) probePath(ctx context.Context, from, to kv.NodeID) error {
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	// The two nodes are at most as far apart as they are by way of this node.
+	between := o.RoundTrip(from) + o.RoundTrip(to)
+	ctx, cancel := o.WithTimeoutFor(ctx, from, deadline.AddDistance(probeTimeout, between))
 	defer cancel()
 	probe := func() error { return o.callAdminAPI(ctx, from, http.MethodGet, "/node/"+to.String()+"/livez", nil) }
 	err := probe()

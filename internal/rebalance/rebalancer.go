@@ -10,6 +10,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
@@ -50,6 +51,8 @@ type Layouts interface {
 	UpdateView(fn func(ring.View) (ring.View, error)) error
 	// Alive reports whether a node is believed to be up. It does not block.
 	Alive(id kv.NodeID) bool
+	// RoundTrip returns the network's round-trip time to a node, or 0 if it is unknown.
+	RoundTrip(id kv.NodeID) time.Duration
 	// Newcomers returns the live nodes that are not members.
 	Newcomers() []ring.Member
 	// Admit proposes a ring layout that adds the given nodes.
@@ -214,7 +217,7 @@ func (s *Rebalancer) checkSelf(ctx context.Context, now Situation, leader kv.Nod
 // syncWithLeader tells the leader whether this node is ready, and fetches the progress of the change. It
 // reports whether the leader replied.
 func (s *Rebalancer) syncWithLeader(ctx context.Context, leader kv.NodeID) bool {
-	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
+	ctx, cancel := s.withTimeoutFor(ctx, leader, pollTimeout)
 	defer cancel()
 	status, err := s.Layouts.Sync(ctx, leader)
 	if err == nil {
@@ -296,8 +299,6 @@ func (s *Rebalancer) takeStep(ctx context.Context, step Step, now Situation) err
 
 // Poll syncs with the members concurrently, and returns the statuses of the members that replied.
 func (s *Rebalancer) Poll(ctx context.Context, members []ring.Member) map[kv.NodeID]Status {
-	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
-	defer cancel()
 	statuses := make(map[kv.NodeID]Status, len(members))
 	var mu sync.Mutex
 	var wg sync.WaitGroup
@@ -320,8 +321,10 @@ func (s *Rebalancer) Poll(ctx context.Context, members []ring.Member) map[kv.Nod
 // syncWithRetry syncs with a member and retries after a timeout, so that one lost message does not delay a
 // step that needs every member.
 func (s *Rebalancer) syncWithRetry(ctx context.Context, id kv.NodeID) (Status, error) {
+	ctx, cancel := s.withTimeoutFor(ctx, id, pollTimeout)
+	defer cancel()
 	for timeout := pollTimeout / 8; timeout <= pollTimeout/4; timeout *= 2 {
-		try, cancel := context.WithTimeout(ctx, timeout)
+		try, cancel := s.withTimeoutFor(ctx, id, timeout)
 		status, err := s.Layouts.Sync(try, id)
 		late := try.Err() != nil
 		cancel()
@@ -330,6 +333,10 @@ func (s *Rebalancer) syncWithRetry(ctx context.Context, id kv.NodeID) (Status, e
 		}
 	}
 	return s.Layouts.Sync(ctx, id)
+}
+
+func (s *Rebalancer) withTimeoutFor(ctx context.Context, id kv.NodeID, nearby time.Duration) (context.Context, context.CancelFunc) {
+	return context.WithTimeout(ctx, deadline.AddDistance(nearby, s.Layouts.RoundTrip(id)))
 }
 
 // logStep logs a step of the topology change. It logs the step Wait only if the members being waited for, or

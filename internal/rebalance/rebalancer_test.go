@@ -82,6 +82,8 @@ func (h *fakeNode) Alive(id kv.NodeID) bool {
 	return !slices.Contains(h.down, id)
 }
 
+func (*fakeNode) RoundTrip(kv.NodeID) time.Duration { return 0 }
+
 func (h *fakeNode) Newcomers() []ring.Member {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -361,6 +363,8 @@ func (c *lossyNode) Alive(id kv.NodeID) bool {
 	defer c.mu.Unlock()
 	return !c.nodes[id].down
 }
+
+func (*lossyNode) RoundTrip(kv.NodeID) time.Duration { return 0 }
 
 func (*lossyNode) Newcomers() []ring.Member { return nil }
 

@@ -15,9 +15,6 @@ import (
 )
 
 const (
-	// announceTimeout limits one request that asks a member to save this node's rollback detection counters.
-	// It includes the member's disk sync.
-	announceTimeout = 2 * time.Second
 	// maxAnnouncing limits the number of members to which the [Announcer] sends concurrently.
 	maxAnnouncing = 16
 	// minRetryDelay and maxRetryDelay bound the delay after a failed attempt. The delay doubles with each
@@ -45,8 +42,8 @@ var (
 type AnnouncerConfig struct {
 	Tracker *Tracker
 	// Announce sends a member the counters by which it can detect a rollback of this node's disk, and returns
-	// the reply. It is called concurrently, but never twice at once for the same member. It must return soon
-	// after ctx is canceled.
+	// the reply. It is called concurrently, but never twice at once for the same member. It must set its
+	// own deadlines, and return soon after ctx is canceled.
 	Announce func(ctx context.Context, to kv.NodeID, a Announcement) (AnnounceReply, error)
 	// Connected reports whether there is an open connection to a member. It must not block. After a
 	// disconnect, the Announcer introduces this process to the member again, because a second process may
@@ -366,8 +363,6 @@ func (an *Announcer) needsAnnouncement(id kv.NodeID) bool {
 func (an *Announcer) sendAnnouncement(ctx context.Context, id kv.NodeID) {
 	announced := an.Tracker.currentHistory()
 	an.calls.Go(func() {
-		ctx, cancel := context.WithTimeout(ctx, announceTimeout)
-		defer cancel()
 		reply, err := an.Announce(ctx, id, Announcement{From: an.Tracker.config.Self, History: announced})
 		an.results <- announceResult{from: id, announced: announced, reply: reply, err: err}
 	})

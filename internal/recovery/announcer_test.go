@@ -109,6 +109,8 @@ func (c *cluster) startOne(m *machine) {
 				time.Sleep(2 * latency)
 				return AnnounceReply{}, ErrOtherProcess
 			}
+			ctx, cancel := context.WithTimeout(ctx, announceTimeout)
+			defer cancel()
 			return c.announce(ctx, m.id, to, a)
 		},
 		Connected: func(to kv.NodeID) bool { return !c.rejectsProcess(to, m) && c.connected(m.id, to) }, Quit: func(error) { m.quits.Add(1) },
@@ -129,6 +131,9 @@ func (c *cluster) startOne(m *machine) {
 		m.up.Store(nil)
 	}
 }
+
+// announceTimeout is the deadline that the fake nodes give each announcement.
+const announceTimeout = 2 * time.Second
 
 // raiseStarts is a minimal OnRollback handler. The fake node has no records to quarantine, so the handler
 // only advances the node's restart counter.

@@ -2,6 +2,8 @@ package core
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"sync"
@@ -9,6 +11,7 @@ import (
 	"time"
 
 	"go.uber.org/zap"
+	"golang.org/x/time/rate"
 
 	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/internal/recovery"
@@ -38,6 +41,8 @@ type admission struct {
 	// syncedProposal is the proposed ring layout for which this joining node has fetched the members'
 	// progress in tombstone garbage collection. The node must fetch that again for each new proposal.
 	syncedProposal atomic.Pointer[ring.Layout]
+	// repliedTo holds the latest proposal for which each member has sent that progress. Only Run uses it.
+	repliedTo map[kv.NodeID]ring.Hash
 
 	mu          sync.Mutex
 	reapNumbers map[uint16]uint64 // latest tombstone garbage collection round that any member has reported, by partition
@@ -46,7 +51,10 @@ type admission struct {
 var _ replica.SyncTracker = (*admission)(nil)
 
 func newAdmission(c *Core) *admission {
-	return &admission{Tracker: c.ledger, core: c, wakeup: make(chan struct{}, 1), reapNumbers: make(map[uint16]uint64)}
+	return &admission{
+		Tracker: c.ledger, core: c, wakeup: make(chan struct{}, 1),
+		repliedTo: make(map[kv.NodeID]ring.Hash), reapNumbers: make(map[uint16]uint64),
+	}
 }
 
 // Ready reports whether the node accepts requests.
@@ -75,21 +83,33 @@ func (a *admission) wake() { notify.Set(a.wakeup) }
 // ring layouts, buckets, access tokens, clock readings and garbage collection progress. Without current
 // layouts, the caller could not know how many acknowledgments it needs.
 func (a *admission) announceStart(ctx context.Context, to kv.NodeID, announcement recovery.Announcement) (recovery.AnnounceReply, error) {
-	known, err := a.core.client.Announce(ctx, to, announcement)
-	err = a.core.handleRejection(ctx, to, err)
+	call, cancel := a.core.WithTimeoutFor(ctx, to, admissionTimeout)
+	defer cancel()
+	known, err := a.core.client.Announce(call, to, announcement)
+	err = a.core.handleRejection(call, to, err)
 	if err != nil || !known.Stored || a.open.Load() {
 		return known, err
 	}
-	if _, err := a.core.Sync(ctx, to); err != nil {
-		return known, err
+	return known, a.runSteps(ctx, to, a.syncLayouts, a.syncTables, a.core.clockSync.readPeerClocks, a.fetchReapNumbers)
+}
+
+// runSteps runs exchanges with a member in order, until one fails. Each has its own timeout, so that a slow
+// exchange does not use up the time of the next.
+func (a *admission) runSteps(ctx context.Context, member kv.NodeID, steps ...func(context.Context, kv.NodeID) error) error {
+	for _, step := range steps {
+		call, cancel := a.core.WithTimeoutFor(ctx, member, admissionTimeout)
+		err := step(call, member)
+		cancel()
+		if err != nil {
+			return err
+		}
 	}
-	if err := a.syncTables(ctx, to); err != nil {
-		return known, err
-	}
-	if err := a.core.clockSync.readPeerClocks(ctx, to); err != nil {
-		return known, err
-	}
-	return known, a.fetchReapNumbers(ctx, to)
+	return nil
+}
+
+func (a *admission) syncLayouts(ctx context.Context, with kv.NodeID) error {
+	_, err := a.core.Sync(ctx, with)
+	return err
 }
 
 // syncTables syncs the bucket table and the access table with a member, in both directions.
@@ -142,17 +162,27 @@ func (a *admission) needsReapNumbers() bool {
 // syncReapNumbers lets a joining node learn how many rounds of garbage collection each partition has had.
 // It sends each member the proposed ring layout before it asks for the member's numbers. From then on, the
 // member involves this node in every new round, so the node misses none.
+// A retry for the same proposal asks only the members that have not replied.
 func (a *admission) syncReapNumbers(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, reapSyncTimeout)
-	defer cancel()
 	proposed := a.core.pendingLayouts.PendingView().Proposed()
-	for _, m := range a.core.pendingLayouts.ActiveView().Members() {
-		if _, err := a.core.Sync(ctx, m.ID); err != nil {
-			return err
+	if proposed == nil {
+		return nil
+	}
+	missing := slices.DeleteFunc(slices.Clone(a.core.pendingLayouts.ActiveView().Members()), func(m ring.Member) bool {
+		return a.repliedTo[m.ID] == proposed.Hash()
+	})
+	var failures []error
+	for _, r := range callMembers(missing, func(id kv.NodeID) (struct{}, error) {
+		return struct{}{}, a.runSteps(ctx, id, a.syncLayouts, a.fetchReapNumbers)
+	}) {
+		if r.Err != nil {
+			failures = append(failures, fmt.Errorf("%s: %w", r.From.Name, r.Err))
+			continue
 		}
-		if err := a.fetchReapNumbers(ctx, m.ID); err != nil {
-			return err
-		}
+		a.repliedTo[r.From.ID] = proposed.Hash()
+	}
+	if len(failures) > 0 {
+		return errors.Join(failures...)
 	}
 	if err := a.storeReapNumbers(ctx); err != nil {
 		return err
@@ -166,13 +196,16 @@ const (
 	// startup.
 	admissionPollInterval = 10 * time.Millisecond
 	// A joining node must fetch every member's progress in tombstone garbage collection. reapSyncRetryDelay
-	// is the pause between attempts, and reapSyncTimeout limits each attempt.
-	reapSyncRetryDelay, reapSyncTimeout = 250 * time.Millisecond, 10 * time.Second
+	// is the pause between attempts.
+	reapSyncRetryDelay = 250 * time.Millisecond
+	// admissionTimeout limits each exchange with a nearby member, including that member's disk sync.
+	admissionTimeout = 2 * time.Second
 )
 
 // Run lets the node accept records as soon as enough members have acknowledged its startup. It keeps running
 // until ctx is done, because the node may have to be admitted again.
 func (a *admission) Run(ctx context.Context) {
+	occasionally := rate.Sometimes{Interval: time.Minute}
 	for {
 		var poll <-chan time.Time // a nil channel, which never fires, unless there is something to retry
 		switch {
@@ -191,7 +224,9 @@ func (a *admission) Run(ctx context.Context) {
 			a.core.world.Log.Warn("could not store the reap numbers of the other members; retrying", zap.Error(err))
 		case a.needsReapNumbers():
 			if err := a.syncReapNumbers(ctx); err != nil {
-				a.core.world.Log.Debug("could not fetch the reap numbers of all members; retrying", zap.Error(err))
+				occasionally.Do(func() {
+					a.core.world.Log.Info("could not fetch the reap numbers of all members; retrying", zap.Error(err))
+				})
 				poll = time.After(reapSyncRetryDelay)
 			}
 		}

@@ -81,7 +81,7 @@ func (c *clockSync) localClocks() peer.Clocks {
 
 // readPeerClocks requests the clock readings of another node and stores them.
 func (c *clockSync) readPeerClocks(ctx context.Context, node kv.NodeID) error {
-	ctx, cancel := context.WithTimeout(ctx, clockTimeout)
+	ctx, cancel := c.core.WithTimeoutFor(ctx, node, clockTimeout)
 	defer cancel()
 	sent := c.core.world.Clock.Own()
 	got, err := c.core.client.Clocks(ctx, node)
@@ -172,16 +172,18 @@ func (c *clockSync) Run(ctx context.Context) {
 			due = time.Now().Add(clockSyncInterval)
 		}
 		members := c.core.pendingLayouts.PendingView().Members()
-		for _, m := range members {
-			if m.ID == c.core.id || !c.core.discovery.Alive(m.ID) {
-				continue
-			}
-			if err := c.readPeerClocks(ctx, m.ID); err != nil {
-				c.core.world.Log.Debug("could not read the clock of a member", zap.String("of", m.Name), zap.Error(err))
-			}
-		}
+		c.readMemberClocks(ctx, members)
 		if len(members) > 0 && (c.core.admission.Ready() || c.hasMajority(members) || time.Since(begun) > clockQuorumTimeout) {
 			c.adjustClock()
+		}
+	}
+}
+
+func (c *clockSync) readMemberClocks(ctx context.Context, members []ring.Member) {
+	live := slices.DeleteFunc(slices.Clone(members), func(m ring.Member) bool { return m.ID == c.core.id || !c.core.discovery.Alive(m.ID) })
+	for _, r := range callMembers(live, func(id kv.NodeID) (struct{}, error) { return struct{}{}, c.readPeerClocks(ctx, id) }) {
+		if r.Err != nil {
+			c.core.world.Log.Debug("could not read the clock of a member", zap.String("of", r.From.Name), zap.Error(r.Err))
 		}
 	}
 }

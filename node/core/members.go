@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -37,8 +38,8 @@ func (c *Core) otherNodes() []ring.Member {
 	return slices.DeleteFunc(c.allNodes(), func(m ring.Member) bool { return m.ID == c.id })
 }
 
-// maxConcurrentCalls limits how many nodes [CallOthers] calls at the same time.
-const maxConcurrentCalls = 16
+// maxConcurrentCalls limits how many nodes callMembers calls at the same time. The calls mostly wait for the network.
+const maxConcurrentCalls = 128
 
 // errNodeDown is the error for a node that was not called because the failure detector considers it down.
 var errNodeDown = errors.New("the node appears to be down")
@@ -50,27 +51,41 @@ type Reply[T any] struct {
 	Err   error
 }
 
-// CallOthers runs call concurrently for every other live node, with one timeout for all calls. It returns a
-// reply for every other node, sorted by id. A node that is considered down is not called, and its reply holds
-// an error.
+// CallOthers runs call concurrently for every other live node, each with the deadline of [Core.WithTimeoutFor].
+// It returns a reply for every other node, sorted by id. A node that is considered down is not called, and its
+// reply holds an error.
 func CallOthers[T any](ctx context.Context, c *Core, timeout time.Duration, call func(context.Context, kv.NodeID) (T, error)) []Reply[T] {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	others := c.otherNodes()
-	replies := make([]Reply[T], len(others))
+	return callMembers(c.otherNodes(), func(id kv.NodeID) (none T, err error) {
+		if !c.discovery.Alive(id) {
+			return none, errNodeDown
+		}
+		ctx, cancel := c.WithTimeoutFor(ctx, id, timeout)
+		defer cancel()
+		return call(ctx, id)
+	})
+}
+
+// callMembers runs call concurrently for the members, so that their round trips do not add up. The replies are
+// in the order of the members.
+func callMembers[T any](members []ring.Member, call func(kv.NodeID) (T, error)) []Reply[T] {
+	replies := make([]Reply[T], len(members))
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentCalls)
-	for i, m := range others {
-		replies[i] = Reply[T]{From: m, Err: errNodeDown}
-		if c.discovery.Alive(m.ID) {
-			group.Go(func() error {
-				replies[i].Value, replies[i].Err = call(ctx, m.ID)
-				return nil
-			})
-		}
+	for i, m := range members {
+		replies[i].From = m
+		group.Go(func() error {
+			replies[i].Value, replies[i].Err = call(m.ID)
+			return nil
+		})
 	}
 	_ = group.Wait() // the goroutines always return nil
 	return replies
+}
+
+// WithTimeoutFor returns a context for calling a node. Its timeout is the one for a node nearby, extended
+// according to the node's distance.
+func (c *Core) WithTimeoutFor(ctx context.Context, id kv.NodeID, nearby time.Duration) (context.Context, context.CancelFunc) {
+	return context.WithTimeout(ctx, deadline.AddDistance(nearby, c.RoundTrip(id)))
 }
 
 // RoundTrip returns the network's round-trip time to a node, or 0 if it has not been measured.

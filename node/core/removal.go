@@ -171,7 +171,7 @@ func (r *rivalFinder) removedByMinority() []kv.NodeID {
 // contactRival tries to connect to a node that was removed without a majority, in case it is still running.
 // It returns true if the node's last known address now belongs to a different node.
 func (r *rivalFinder) contactRival(ctx context.Context, id kv.NodeID) (moved bool) {
-	ctx, cancel := context.WithTimeout(ctx, rivalContactTimeout)
+	ctx, cancel := r.WithTimeoutFor(ctx, id, rivalContactTimeout)
 	defer cancel()
 	err := r.handleRejection(ctx, id, r.client.Reachable(ctx, id))
 	refused, ok := errors.AsType[*transport.HandshakeError](err)

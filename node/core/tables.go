@@ -103,7 +103,7 @@ func (s tableSyncer[T]) Run(ctx context.Context) {
 		if err := s.table.Prune(); err != nil {
 			s.world.Log.Debug("could not remove expired entries from a table", zap.String("of", s.name), zap.Error(err))
 		}
-		callCtx, cancel := context.WithTimeout(ctx, syncTimeout)
+		callCtx, cancel := s.WithTimeoutFor(ctx, m.ID, syncTimeout)
 		if err := s.syncWith(callCtx, m.ID); err != nil {
 			s.world.Log.Debug("could not sync a table", zap.String("of", s.name), zap.String("with", m.Name), zap.Error(err))
 		}
