@@ -226,7 +226,7 @@ func (b *batch) awaitFetches(calls *fanout.Calls[*nodeFetch, message.FetchReplie
 				calls.Open = 0
 			}
 			waited = true
-			timer.Reset(fanout.ReplicaDelay(b.ctx))
+			timer.Reset(fanout.ReplicaDelay(b.ctx, b.co.pool.RoundTripAcross()))
 		}
 	}
 	for _, f := range b.fetches {

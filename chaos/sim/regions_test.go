@@ -90,6 +90,7 @@ func TestRegionsLetNodesRestartAndJoin(t *testing.T) {
 					t.Fatalf("%s takes longer than %v", what, limit)
 				}
 			}
+			t.Logf("%s ended at %v", what, w.sched.Now())
 		}
 		expectWithin(15*time.Second, "the first start", w.allInSync)
 		w.machines[0].crash(loseNothing, true)

@@ -91,7 +91,11 @@ func Explain(t *testing.T, r Report) string {
 	for _, v := range r.Violations {
 		fmt.Fprintf(&b, "  %v\n", v)
 	}
-	fmt.Fprintf(&b, "replay it: make sim SEED=%d\n", r.Plan.Seed)
+	replay := "make sim SEED"
+	if r.Plan.RoundTrip > 0 {
+		replay = "go test ./chaos/sim -run '^TestSim$' -sim.regions -sim.seed"
+	}
+	fmt.Fprintf(&b, "replay it: %s=%d\n", replay, r.Plan.Seed)
 	fmt.Fprintf(&b, "the smallest failing plan found has %d of %d operations and %d of %d faults:\n",
 		len(small.Plan.Ops), len(r.Plan.Ops), len(small.Plan.Faults), len(r.Plan.Faults))
 	return b.String() + small.String()

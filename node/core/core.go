@@ -279,8 +279,8 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 	})
 	c.coordinator = coordinator.New(coordinator.Config{
 		Self: c.id, Cluster: known, Replicas: c.client, Local: c.replica, Repairs: &c.repairs, Clock: c.world.Clock,
-		RequireItems: c.allowItems,
-		OnResume:     c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
+		RequireItems: c.allowItems, RoundTrip: c.client.RoundTrip,
+		OnResume: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
 		Log: c.world.Log.Named("coordinator"),
 	}, c.opts.Runner)
 	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)

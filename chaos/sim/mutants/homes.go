@@ -375,8 +375,8 @@ func homeBugs() []plantedBug {
 			name: "a deposed home begins a new term immediately", breaks: "a home defers to an earlier replica that is alive",
 			pkg: coordinator, test: "TestDeposedHomeGivesWayToEarlierOwner",
 			file: "coordinator/internal/home/terms.go",
-			old:  "	return time.Since(t.begun) < fanout.HomeDiskTimeout",
-			new:  "	return time.Since(t.begun) < 0*fanout.HomeDiskTimeout",
+			old:  "	return time.Since(t.begun) < deadline.AddDistance(",
+			new:  "	return time.Since(t.begun) < 0*deadline.AddDistance(",
 		},
 		{
 			name: "a late home is replaced", breaks: "a home is replaced only if it serves nobody",

@@ -79,7 +79,7 @@ func AwaitTally(ctx context.Context, pl quorum.Plan, c *Calls[kv.NodeID, struct{
 	var late <-chan time.Time
 	for state := t.Progress(); state != quorum.Reached && c.Open > 0; state = t.Progress() {
 		if state == quorum.Lost && late == nil {
-			late = time.After(ReplicaDelay(ctx))
+			late = time.After(ReplicaDelay(ctx, 0)) // the request has failed, so it does not wait for distant nodes
 		}
 		select {
 		case result := <-c.Results:

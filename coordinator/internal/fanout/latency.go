@@ -49,10 +49,15 @@ const (
 	probeTolerance     = 2.0
 	// remoteZoneFactor is how much faster a node in another zone must seem before it is preferred to one in this zone.
 	remoteZoneFactor = 2.0
+	// minDistance is the shortest round trip that counts as distance. Load alone can cause shorter ones.
+	minDistance = 10 * time.Millisecond
 )
 
-// Latencies estimates how fast each replica replies to reads. It is safe for concurrent use.
+// Latencies estimates how fast each replica replies to reads. The estimates and their bounds exclude the time
+// on a long link, so a replica does not count as late merely for being far away. It is safe for concurrent use.
 type Latencies struct {
+	roundTrip func(kv.NodeID) time.Duration
+
 	mu     sync.Mutex
 	byNode map[kv.NodeID]*estimate
 }
@@ -138,11 +143,22 @@ func (e *estimate) noteSkipped(slowest float64, class int) bool {
 	return true
 }
 
-func newLatencies() *Latencies { return &Latencies{byNode: make(map[kv.NodeID]*estimate)} }
+func newLatencies(roundTrip func(kv.NodeID) time.Duration) *Latencies {
+	return &Latencies{roundTrip: roundTrip, byNode: make(map[kv.NodeID]*estimate)}
+}
+
+// distanceTo returns the round-trip time to a node, or 0 if the node is nearby.
+func (l *Latencies) distanceTo(id kv.NodeID) time.Duration {
+	if d := l.roundTrip(id); d >= minDistance {
+		return d
+	}
+	return 0
+}
 
 // Observe updates a node's latency estimate with a call that took d. If replied is false, the caller stopped
 // waiting after d. Such a call is ignored unless d exceeds the current estimate or reaches [HedgeCap].
 func (l *Latencies) Observe(id kv.NodeID, d time.Duration, replied bool) {
+	d = max(d-l.distanceTo(id), 0)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if e := l.estimateOf(id); replied || float64(d) > e.p98 || d >= HedgeCap {
@@ -156,7 +172,7 @@ func (l *Latencies) snapshot() map[kv.NodeID]time.Duration {
 	defer l.mu.Unlock()
 	all := make(map[kv.NodeID]time.Duration, len(l.byNode))
 	for id, e := range l.byNode {
-		all[id] = time.Duration(e.p98)
+		all[id] = min(l.distanceTo(id)+time.Duration(e.p98), maxEstimate)
 	}
 	return all
 }
@@ -165,7 +181,7 @@ func (l *Latencies) snapshot() map[kv.NodeID]time.Duration {
 func (l *Latencies) HedgeDelay(id kv.NodeID) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return min(max(time.Duration(l.estimateOf(id).p98), HedgeFloor), HedgeCap)
+	return l.distanceTo(id) + min(max(time.Duration(l.estimateOf(id).p98), HedgeFloor), HedgeCap)
 }
 
 // The classes into which reads sort nodes, by location and health. Within a class, faster nodes come first.
@@ -178,13 +194,13 @@ const (
 )
 
 // Sort stably sorts nodes from best to worst: this node, live nodes, new members, and nodes that seem dead. Within a
-// class, avoided nodes come last, and the others are ordered by speed and zone.
+// class, avoided and distant nodes come last, and speed and zone decide the rest.
 func (l *Latencies) Sort(ids []kv.NodeID, class func(kv.NodeID) int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	slices.SortStableFunc(ids, func(a, b kv.NodeID) int {
-		groupA, costA := l.estimateOf(a).computeRank(class(a))
-		groupB, costB := l.estimateOf(b).computeRank(class(b))
+		groupA, costA := l.estimateOf(a).computeRank(class(a), l.distanceTo(a))
+		groupB, costB := l.estimateOf(b).computeRank(class(b), l.distanceTo(b))
 		return cmp.Or(cmp.Compare(groupA, groupB), cmp.Compare(costA, costB))
 	})
 }
@@ -192,15 +208,18 @@ func (l *Latencies) Sort(ids []kv.NodeID, class func(kv.NodeID) int) {
 // computeRank returns a node's sort key, which decides the order in which reads try replicas. Nodes are
 // compared by group, which reflects their health, and then by cost, which reflects their latency. Lower is
 // better.
-func (e *estimate) computeRank(class int) (group int, cost float64) {
+func (e *estimate) computeRank(class int, distance time.Duration) (group int, cost float64) {
 	group, cost = 2*class, e.p98
 	if class == classFar {
 		group, cost = 2*classNear, remoteZoneFactor*e.p98
 	}
-	if e.avoided {
+	if e.avoided || distance > 0 { // a slow node nearby may still be faster than a distant one
 		group++
 	}
-	return group, cost
+	if e.avoided && distance > 0 {
+		cost += float64(maxEstimate)
+	}
+	return group, cost + float64(distance)
 }
 
 // NoteSkipped records that a read calls the nodes in asked and skips the nodes in others. It returns a

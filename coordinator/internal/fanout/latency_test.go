@@ -16,7 +16,7 @@ func TestEstimateFollowsThePercentile(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	fast := func() time.Duration { return time.Duration((0.5 + random.ExpFloat64()) * float64(time.Millisecond)) }
 	slow := func() time.Duration { return 20 * fast() }
-	l := newLatencies()
+	l := newLatencies(assumeNearby)
 	for _, tt := range []struct {
 		name    string
 		draw    func() time.Duration
@@ -44,7 +44,7 @@ func TestEstimateFollowsThePercentile(t *testing.T) {
 }
 
 func TestEstimateIsBounded(t *testing.T) {
-	l := newLatencies()
+	l := newLatencies(assumeNearby)
 	if got := l.HedgeDelay(1); got != initialEstimate {
 		t.Errorf("the hedge delay of an unknown node is %v, want the initial estimate", got)
 	}
@@ -62,7 +62,7 @@ func TestEstimateIsBounded(t *testing.T) {
 
 // A canceled call gives only a lower bound on the latency. It may raise the estimate, but must not lower it.
 func TestEstimateOfCancelledCalls(t *testing.T) {
-	l := newLatencies()
+	l := newLatencies(assumeNearby)
 	before := l.estimateOf(1).p98
 	l.Observe(1, time.Microsecond, false)
 	if l.estimateOf(1).p98 != before {
@@ -84,7 +84,7 @@ func (l *Latencies) chooseNodes(ids []kv.NodeID, k int, class func(kv.NodeID) in
 // A node that was slow is eventually tried again, because its latency estimate shrinks each time a read skips
 // it.
 func TestSlowNodeIsTriedAgain(t *testing.T) {
-	l := newLatencies()
+	l := newLatencies(assumeNearby)
 	for range 200 {
 		l.Observe(1, 50*time.Millisecond, true)
 		l.Observe(2, time.Millisecond, true)
@@ -143,7 +143,7 @@ func TestUnhealthyNodesAreOnlyProbed(t *testing.T) {
 		"stalled": func() (time.Duration, bool) { return time.Second, false },
 		"slow":    func() (time.Duration, bool) { return 20 * time.Millisecond, true },
 	} {
-		l := newLatencies()
+		l := newLatencies(assumeNearby)
 		simulateReads(l, 5000, healthy)
 		oneFaulty := func(id kv.NodeID) (time.Duration, bool) {
 			if id == 1 {
@@ -172,7 +172,7 @@ func TestUnhealthyNodesAreOnlyProbed(t *testing.T) {
 // to be used again, but that must delay only a few reads.
 func TestLossyNodesAreAvoided(t *testing.T) {
 	random := rand.New(rand.NewPCG(3, 4))
-	l := newLatencies()
+	l := newLatencies(assumeNearby)
 	asked, _ := simulateReads(l, 500_000, func(id kv.NodeID) (time.Duration, bool) {
 		return time.Millisecond, id != 1 || random.IntN(10) > 0
 	})
@@ -190,7 +190,7 @@ func TestReadsPreferTheirZone(t *testing.T) {
 	const near, far = 1, 2
 	class := func(id kv.NodeID) int { return map[kv.NodeID]int{near: classNear, far: classFar}[id] }
 	around := func(d time.Duration) time.Duration { return time.Duration((0.5 + random.Float64()) * float64(d)) }
-	l := newLatencies()
+	l := newLatencies(assumeNearby)
 	for _, tt := range []struct {
 		name            string
 		near, far       time.Duration
@@ -235,7 +235,7 @@ func TestReadsPreferTheirZone(t *testing.T) {
 // A node that stops replying must drop to the last rank. The hard case is a node whose latency estimate is
 // already above HedgeCap: reads give up on it sooner than its estimate, which could make it look faster.
 func TestSilenceCountsDespiteHighEstimate(t *testing.T) {
-	l := newLatencies()
+	l := newLatencies(assumeNearby)
 	for range 1000 {
 		l.Observe(1, 40*time.Millisecond, true)
 		l.Observe(2, 50*time.Millisecond, true)
@@ -250,7 +250,7 @@ func TestSilenceCountsDespiteHighEstimate(t *testing.T) {
 
 // A node that gossip believes to be dead gets neither reads nor probes.
 func TestDeadNodesAreNotProbed(t *testing.T) {
-	l := newLatencies()
+	l := newLatencies(assumeNearby)
 	for range 200 {
 		l.Observe(1, time.Second, true)
 	}
@@ -288,5 +288,22 @@ func TestBudget(t *testing.T) {
 	}
 	if spent != BudgetBurst {
 		t.Errorf("a full budget allows %d hedges, want %d", spent, BudgetBurst)
+	}
+}
+
+func TestDistanceIsNotLateness(t *testing.T) {
+	distances := map[kv.NodeID]time.Duration{1: 300 * time.Millisecond, 2: 150 * time.Millisecond}
+	l := newLatencies(func(id kv.NodeID) time.Duration { return distances[id] })
+	for range 100 {
+		l.Observe(1, distances[1]+time.Millisecond, true)
+		l.Observe(2, distances[2]+time.Millisecond, true)
+		l.Observe(3, HedgeCap, false)
+	}
+	if got := l.HedgeDelay(2) - distances[2]; got < time.Millisecond || got >= HedgeCap {
+		t.Errorf("a read hedges %v after the round trip", got)
+	}
+	ids := []kv.NodeID{1, 2, 3, 4}
+	if l.Sort(ids, func(kv.NodeID) int { return classNear }); !slices.Equal(ids, []kv.NodeID{4, 3, 2, 1}) {
+		t.Errorf("order = %v, want the nearby nodes first, and then the others by distance", ids)
 	}
 }

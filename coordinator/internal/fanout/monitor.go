@@ -8,6 +8,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -22,7 +23,7 @@ const (
 	// WatchDelay is how long a request in a linearizable bucket waits for its key's leader before failure
 	// detection starts. If this node is the leader, failure detection watches the local store.
 	WatchDelay = 100 * time.Millisecond
-	// SilenceLimit is how long a monitored node may show no sign of life.
+	// SilenceLimit is how long a monitored node nearby may show no sign of life.
 	SilenceLimit = 200 * time.Millisecond
 	// LargeSilenceLimit is how long a monitored node may show no sign of life while it commits an atomic
 	// change of many records. The limit is long because Go's garbage collector then delays the node's
@@ -71,6 +72,9 @@ type liveness struct {
 	probing    bool   // a probe is in flight
 	progress   uint64 // the node's count of completed requests, as it last reported it
 
+	roundTrip time.Duration // to the monitored node
+	across    time.Duration // the longest round trip that the monitored node may need to complete a request
+
 	silent time.Duration // time since the node's last sign of life
 	stuck  time.Duration // time since the monitored node last completed a request
 	idle   time.Duration // time since a request last waited for the node
@@ -100,10 +104,12 @@ func (l *liveness) tick(credit time.Duration) monitorAction {
 	if l.progress&LargeStepFlag != 0 {
 		limit = LargeSilenceLimit
 	}
+	isSilent := l.silent >= deadline.AddDistance(limit, l.roundTrip)
+	isStuck := l.stuck >= deadline.AddDistance(max(l.stuckLimit, minStuckLimit), l.across)
 	switch {
-	case l.silent >= limit, l.waiting > 0 && l.stuck >= max(l.stuckLimit, minStuckLimit):
+	case isSilent, l.waiting > 0 && isStuck:
 		return reportFailure
-	case l.idle > SilenceLimit:
+	case l.idle > deadline.AddDistance(SilenceLimit, l.roundTrip):
 		return stopWatching
 	case !l.probing && l.silent >= SilenceLimit/4:
 		return sendProbe
@@ -202,11 +208,13 @@ func (p *Pool) runMonitor(m *Monitor) {
 // node has failed, or if requests have stopped waiting for that node.
 func (p *Pool) advanceMonitor(m *Monitor, took time.Duration) monitorAction {
 	storeWorks := m.node == p.Self && p.StoreStall() < took
+	roundTrip, across := p.RoundTrip(m.node), p.RoundTripAcross()
 	p.monitors.mu.Lock()
 	defer p.monitors.mu.Unlock()
 	if storeWorks {
 		m.state.noteProgress()
 	}
+	m.state.roundTrip, m.state.across = roundTrip, across
 	action := m.state.tick(TickCredit(took))
 	if action == reportFailure {
 		p.Avoid(m.node)

@@ -20,7 +20,7 @@ import (
 )
 
 const (
-	// MaxRescueDelay is the upper bound of [RescueDelay].
+	// MaxRescueDelay is the upper bound of [RescueDelay] among nearby nodes.
 	MaxRescueDelay = 400 * time.Millisecond
 	// MaxRestarts bounds how often a request restarts because a replica has a different cluster view. Nodes
 	// merge each other's views and never go back to an older one, so they agree quickly. More than two
@@ -28,8 +28,8 @@ const (
 	MaxRestarts = 8
 )
 
-// Config holds the dependencies and settings of a coordinator. Repairs, Bucket, Clock, OnResume and
-// RequireItems are optional. Without Repairs, stale replicas stay stale.
+// Config holds the dependencies and settings of a coordinator. Repairs, Bucket, Clock, OnResume, RoundTrip
+// and RequireItems are optional. Without Repairs, stale replicas stay stale.
 type Config struct {
 	Self     kv.NodeID
 	Cluster  message.Cluster
@@ -45,6 +45,8 @@ type Config struct {
 	// RequireItems returns nil if this node is ready for items (the entries of sets, hashes and sorted sets),
 	// and otherwise an error that names the remedy.
 	RequireItems func(context.Context) error
+	// RoundTrip returns the network's round-trip time to a node, and must not block. If it is nil, all nodes are nearby.
+	RoundTrip func(kv.NodeID) time.Duration
 	// Now returns the wall-clock time, which goes into write ids.
 	Now    func() time.Time
 	Random func() uint64
@@ -90,7 +92,32 @@ func NewPool(cfg Config) *Pool {
 	if cfg.Clock == nil {
 		cfg.Clock = kv.NewClock(cfg.Now)
 	}
-	return &Pool{Config: cfg, Latencies: newLatencies(), HedgeBudget: newBudget(), workers: workerpool.New(), Lifetime: base, stop: stop}
+	if cfg.RoundTrip == nil {
+		cfg.RoundTrip = assumeNearby
+	}
+	return &Pool{
+		Config: cfg, Latencies: newLatencies(cfg.RoundTrip), HedgeBudget: newBudget(), workers: workerpool.New(), Lifetime: base, stop: stop,
+	}
+}
+
+func assumeNearby(kv.NodeID) time.Duration { return 0 }
+
+// LongestRoundTrip returns the round-trip time to the plan's most distant replica.
+func (p *Pool) LongestRoundTrip(pl quorum.Plan) (longest time.Duration) {
+	for _, group := range pl.Groups {
+		for _, id := range group {
+			longest = max(longest, p.RoundTrip(id))
+		}
+	}
+	return longest
+}
+
+// RoundTripAcross returns the round-trip time to the most distant member, for waits that may involve any of them.
+func (p *Pool) RoundTripAcross() (longest time.Duration) {
+	for _, m := range p.Cluster.View().Members() {
+		longest = max(longest, p.RoundTrip(m.ID))
+	}
+	return longest
 }
 
 // Close cancels all calls in flight and waits until they have ended. Later requests are refused.
@@ -212,17 +239,21 @@ func (p *Pool) Stats() Stats {
 // RescueDelay returns how long a request waits for a silent node before it also tries another, even if the
 // budget for hedged reads is empty. The delay is a quarter of the time until ctx's deadline, and at most
 // MaxRescueDelay. It does not use Config.Now, which may jump or be wrong.
-func RescueDelay(ctx context.Context) time.Duration {
+// It allows for two round trips, because the node may have to call another.
+func RescueDelay(ctx context.Context, roundTrip time.Duration) time.Duration {
+	delay := MaxRescueDelay + 2*roundTrip
 	if deadline, ok := ctx.Deadline(); ok {
-		return min(MaxRescueDelay, max(time.Until(deadline)/4, time.Millisecond))
+		return min(delay, max(time.Until(deadline)/4, time.Millisecond))
 	}
-	return MaxRescueDelay
+	return delay
 }
 
 // ReplicaDelay returns how long a coordinator waits for a silent replica. It is slightly shorter than
 // [RescueDelay], which is how long a node that has forwarded a write waits for the coordinator. So a
 // coordinator is not abandoned just because one of its replicas is silent.
-func ReplicaDelay(ctx context.Context) time.Duration { return RescueDelay(ctx) / 8 * 7 }
+func ReplicaDelay(ctx context.Context, roundTrip time.Duration) time.Duration {
+	return RescueDelay(ctx, roundTrip) / 8 * 7
+}
 
 // RunWithPlan calls try with the key's plan: its replicas under the current cluster view. If try fails
 // because a replica has a newer view, RunWithPlan learns that view and calls try again.

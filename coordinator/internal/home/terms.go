@@ -17,6 +17,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/internal/write"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/keytable"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
@@ -85,7 +86,7 @@ func (h *homeState) currentTerm(ctx context.Context, sq *Sequencer, pl quorum.Pl
 	if t := h.findTerm(p, knownEpoch); t != nil {
 		return t, nil
 	}
-	if h.justDeposed(p, knownEpoch) && sq.reachesEarlierOwner(pl) {
+	if h.justDeposed(p, knownEpoch, sq.pool.LongestRoundTrip(pl)) && sq.reachesEarlierOwner(pl) {
 		return nil, errRivals
 	}
 	taken := h.flights.DoChan(fmt.Sprint(p), func() (any, error) { return h.beginTerm(sq.pool.Lifetime, sq, p) })
@@ -143,7 +144,7 @@ func stayedFirst(id kv.NodeID, p ring.Partition, before, after ring.View) bool {
 //
 // knownEpoch is the newest leader's term number. If this node's own term is older, justDeposed also forgets
 // that term.
-func (h *homeState) justDeposed(p ring.Partition, knownEpoch uint64) bool {
+func (h *homeState) justDeposed(p ring.Partition, knownEpoch uint64, roundTrip time.Duration) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	t, had := h.terms[p]
@@ -151,7 +152,7 @@ func (h *homeState) justDeposed(p ring.Partition, knownEpoch uint64) bool {
 		return false
 	}
 	delete(h.terms, p)
-	return time.Since(t.begun) < fanout.HomeDiskTimeout
+	return time.Since(t.begun) < deadline.AddDistance(fanout.HomeDiskTimeout, roundTrip)
 }
 
 // beginTerm makes this node the leader of a partition under a new epoch. The lower 32 bits of the epoch are

@@ -233,7 +233,7 @@ func refusalError(ctx context.Context, pl quorum.Plan, t *quorum.Tally) error {
 const callTimeout = time.Second
 
 func (m *Manager) sendRequest(ctx context.Context, l *Lease, to kv.NodeID, release bool) error {
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout+m.pool.RoundTrip(to))
 	defer cancel()
 	_, err := fanout.Call(l.pl, func(f message.Fence) (struct{}, error) {
 		req := message.LeaseRequest{Fence: f, Key: l.key, ID: l.id, Holder: m.holder, Release: release}

@@ -213,7 +213,7 @@ func (ls *Lister) fetchLists(ctx context.Context, p quorum.Plan, l List, b bucke
 	}
 	calls := fanout.NewCalls[kv.NodeID, message.ListReply](ls.pool, len(covered.nodes))
 	var lists []NodeList
-	timer := ls.pool.AcquireTimer(fanout.RescueDelay(ctx))
+	timer := ls.pool.AcquireTimer(fanout.RescueDelay(ctx, ls.pool.RoundTripAcross()))
 	defer ls.pool.ReleaseTimer(timer)
 	for {
 		for _, id := range covered.nextNodes() {

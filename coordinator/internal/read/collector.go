@@ -70,7 +70,7 @@ func (c *collector) release() {
 func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result, error) {
 	if q.Timeout != nil {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, q.Timeout(ctx))
+		ctx, cancel = context.WithTimeout(ctx, q.Timeout(ctx, rd.pool.LongestRoundTrip(p)))
 		defer cancel()
 	}
 	if q.ItemQuery != nil {
@@ -109,7 +109,7 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 }
 
 func (c *collector) run() error {
-	timers := readTimers{hedgeEvery: c.hedgeDelay(), rescueEvery: fanout.ReplicaDelay(c.ctx)}
+	timers := readTimers{hedgeEvery: c.hedgeDelay(), rescueEvery: fanout.ReplicaDelay(c.ctx, c.rd.pool.LongestRoundTrip(c.Plan))}
 	if c.StopIfUnsettled && len(c.calls) > 0 && c.calls[0].node == c.rd.pool.Self {
 		if c.sendNext(); c.isOwnReplyUnsettled() {
 			c.Replies = append(c.Replies, <-c.inbox)
@@ -248,7 +248,7 @@ func (c *collector) deliverReply(a fetchCall, begun time.Time, got message.Fetch
 // observeLatency updates a node's latency estimate from its reply.
 func (c *collector) observeLatency(r Reply) {
 	if r.Err != nil && c.ctx.Err() == nil {
-		r.took = max(r.took, fanout.HedgeCap) // a quick failure must not make the node look fast
+		r.took = max(r.took, fanout.HedgeCap+c.rd.pool.RoundTrip(r.From)) // a quick failure must not make the node look fast
 	}
 	c.rd.pool.Latencies.Observe(r.From, r.took, r.Err == nil)
 }
@@ -329,7 +329,7 @@ func (rd *Reader) Probe(p quorum.Plan, key kv.Key, id kv.NodeID) {
 	}
 	rd.pool.Counters.Probes.Add(1)
 	req := message.FetchRequest{Fence: message.FenceOf(p), Key: key}
-	rd.fetchInBackground([]kv.NodeID{id}, req, fanout.MaxRescueDelay, func(replies []Reply) {
+	rd.fetchInBackground([]kv.NodeID{id}, req, fanout.MaxRescueDelay+rd.pool.RoundTrip(id), func(replies []Reply) {
 		rd.pool.Latencies.Observe(id, replies[0].took, replies[0].Err == nil)
 	})
 }

@@ -40,7 +40,7 @@ func (rd *Reader) fetchExternal(ctx context.Context, key kv.Key, found Result, v
 			asked++
 		}
 	}
-	delay := fanout.RescueDelay(ctx)
+	delay := fanout.RescueDelay(ctx, rd.pool.RoundTripAcross())
 	timer := rd.pool.AcquireTimer(delay)
 	defer rd.pool.ReleaseTimer(timer)
 	for callNext(); calls.Open > 0; {

@@ -26,7 +26,7 @@ type Request struct {
 	// to be unreachable.
 	Linger time.Duration
 	// Timeout, if not nil, makes the read succeed with whatever replies have arrived in that time.
-	Timeout   func(context.Context) time.Duration
+	Timeout   func(ctx context.Context, roundTrip time.Duration) time.Duration
 	WithHints bool               // also read the records that fallback nodes keep for other replicas
 	ItemQuery *message.ItemQuery // set members, hash fields and the like to read along with the key's record, or nil
 	// CountSelf, if set to this node's id, counts this node toward the quorum without reading from it. The
@@ -264,7 +264,10 @@ func (r *quorumRead) addCall(node, owner kv.NodeID) {
 // BestEffort returns a copy of q that reads all replicas, and succeeds with whatever replies arrive in time.
 // Its timeout is a little below [fanout.ReplicaDelay], which leaves time for a follow-up read.
 func (q Request) BestEffort() Request {
-	q.Hedge, q.Timeout = message.HedgeAll, func(ctx context.Context) time.Duration { return fanout.ReplicaDelay(ctx) / 8 * 7 }
+	q.Hedge = message.HedgeAll
+	q.Timeout = func(ctx context.Context, roundTrip time.Duration) time.Duration {
+		return fanout.ReplicaDelay(ctx, roundTrip) / 8 * 7
+	}
 	return q
 }
 

@@ -32,7 +32,7 @@ func (wr *Writer) searchForRenewal(ctx context.Context, in *Request, q *read.Req
 	in.renewalQuorums = []quorum.Count{in.W.ReadQuorum(in.N), defaults.W.ReadQuorum(in.N)}
 	q.ItemQuery = in.ItemsToRead()
 	q.ItemQuery.Counts = message.ItemKinds
-	q.CountSelf, q.Hedge, q.Linger = 0, message.HedgeAll, fanout.ReplicaDelay(ctx)
+	q.CountSelf, q.Hedge, q.Linger = 0, message.HedgeAll, fanout.ReplicaDelay(ctx, wr.pool.RoundTripAcross())
 	if !slices.ContainsFunc(in.renewalQuorums, func(c quorum.Count) bool { return c != quorum.Quorum }) {
 		q.Linger /= 4 // the write can do without the slow replicas
 	}

@@ -190,7 +190,7 @@ func (rep *Replication) advanceStage(from, to stage) bool {
 // If the store has not begun the write after that delay, awaitDot cancels the write and returns
 // [ErrSlowDisk].
 func (rep *Replication) awaitDot() error {
-	delay := fanout.RescueDelay(rep.Context) / 2 // give up before the node that forwarded the write tries another replica
+	delay := fanout.RescueDelay(rep.Context, 0) / 2 // give up before the node that forwarded the write tries another replica
 	timer := rep.wr.pool.AcquireTimer(delay - rep.Waited)
 	defer rep.wr.pool.ReleaseTimer(timer)
 	for {

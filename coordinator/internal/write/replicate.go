@@ -199,7 +199,7 @@ func (rep *Replication) awaitQuorum(ctx context.Context) error {
 	// ctxDone stays nil until the timer below first fires. Fast writes thus never call ctx.Done, which
 	// allocates.
 	var ctxDone <-chan struct{}
-	delay := fanout.ReplicaDelay(ctx)
+	delay := fanout.ReplicaDelay(ctx, rep.wr.pool.LongestRoundTrip(rep.Plan))
 	timer := rep.wr.pool.AcquireTimer(delay - rep.Waited)
 	defer rep.wr.pool.ReleaseTimer(timer)
 	for {

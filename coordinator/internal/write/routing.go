@@ -160,7 +160,7 @@ func (r *router) isFirst() bool { return r.newID && r.openAttempts() == 0 && !r.
 
 // tryOthers tries the candidates that were not tried yet.
 func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
-	delay := fanout.RescueDelay(ctx)
+	delay := fanout.RescueDelay(ctx, r.wr.pool.LongestRoundTrip(pl))
 	timer := r.wr.pool.AcquireTimer(delay)
 	defer r.wr.pool.ReleaseTimer(timer)
 	// The loop does not watch ctx: when ctx ends, each attempt ends too, and reports whether it may have been
