@@ -115,7 +115,10 @@ func (m *repairService) reapState() schema.ReapState {
 	s := m.ReapStats()
 	out := schema.ReapState{Reaped: s.Reaped}
 	if !s.Oldest.IsZero() {
-		out.Waiting, out.Blocked = time.Since(s.Oldest).Seconds(), max(0, time.Since(s.BlockedSince).Seconds())
+		out.Waiting = time.Since(s.Oldest).Seconds()
+	}
+	if !s.BlockedSince.IsZero() {
+		out.Blocked = max(0, time.Since(s.BlockedSince).Seconds())
 	}
 	for _, id := range s.Missing {
 		out.Missing = append(out.Missing, m.NodeName(id))

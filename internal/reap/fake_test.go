@@ -8,12 +8,14 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
 	"go.uber.org/goleak"
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -159,6 +161,9 @@ type cluster struct {
 	// The before hook runs ahead of each request's delivery, and the after hook ahead of each reply's return.
 	// If a hook returns an error, the message is dropped.
 	before, after func(to kv.NodeID, what string) error
+
+	roundTrip time.Duration // how long each call takes; requires virtual time
+	mu        sync.Mutex    // serializes the deliveries and their hooks
 }
 
 func newCluster(t *testing.T, n int) *cluster {
@@ -194,12 +199,20 @@ func (c *cluster) call(
 	if _, ok := ctx.Deadline(); !ok {
 		c.t.Errorf("%s without a deadline", what)
 	}
+	if c.roundTrip > 0 {
+		if err := deadline.Sleep(ctx, c.roundTrip); err != nil {
+			return Reply{}, err
+		}
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	if err := c.before(to, what); err != nil {
 		return Reply{}, err
 	}
 	got, err := DecodeRequest(req.Append(nil))
 	if err != nil {
-		c.t.Fatal(err)
+		c.t.Error(err)
+		return Reply{}, err
 	}
 	reply, err := do(c.hosts[to-1].member, ctx, got)
 	if err != nil {
@@ -217,7 +230,7 @@ func (c *cluster) newReaper(partition uint16) (*Reaper, *host) {
 	h := c.hosts[c.hosts[0].view.Active()[0].Owners(ring.Partition(partition))[0]-1]
 	return New(Config{
 		Self: h.id, Local: h, Peers: c, View: h.View, Starts: h.StartsDigest, Now: func() time.Time { return c.now },
-		Random: func() uint64 { return 0 }, Log: zap.NewNop(),
+		Random: func() uint64 { return 0 }, Log: zap.NewNop(), RoundTrip: func(kv.NodeID) time.Duration { return c.roundTrip },
 	}), h
 }
 

@@ -445,34 +445,43 @@ func (n *modelNode) startRound(items []Item) {
 	if n.flaw == flawMissing {
 		r.members = r.members[:len(r.members)-1]
 	}
+	if n.flaw == flawNone && n.oneIn(3) {
+		r.doubted = n.randomNode().id
+	}
 	n.rounds = append(n.rounds, r)
 	n.logf("%d begins round %d of %+v", n.id, r.Number, items)
 	n.continueRound(r, confirmed)
 }
 
-// continueRound asks the next member to confirm a garbage collection round. Once all have confirmed, it tells
+// continueRound asks the next members to confirm a garbage collection round. Once all have confirmed, it tells
 // them to remove the records.
 func (n *modelNode) continueRound(r *round, confirmed map[kv.Key]kv.Record) {
-	id, more := r.nextMember()
-	if !more {
-		if r.isConfirmed() {
-			n.applyEverywhere(r, confirmed)
-		}
+	if r.isConfirmed() {
+		n.applyEverywhere(r, confirmed)
 		return
 	}
-	to, req, asked := n.nodes[id-1], r.Request, r.asked
-	n.send(func() {
-		reply, err := to.member.Confirm(n.t.Context(), req)
-		if err != nil {
-			n.failf("confirm: %v", err)
-		}
-		n.logf("%d answers round %d with %+v", to.id, req.Number, reply)
+	next, req := r.nextMembers(), r.Request
+	if n.flaw != flawNone { // the rarer planted bugs need a slow round, and detectingSeeds relies on this order
+		next = next[:min(1, len(next))]
+	}
+	open := len(next)
+	for _, id := range next {
 		n.send(func() {
-			if slices.Contains(n.rounds, r) && r.asked == asked && r.handleReply(reply) == nil {
-				n.continueRound(r, confirmed)
+			reply, err := n.nodes[id-1].member.Confirm(n.t.Context(), req)
+			if err != nil {
+				n.failf("confirm: %v", err)
 			}
+			n.logf("%d answers round %d with %+v", id, req.Number, reply)
+			n.send(func() {
+				if !slices.Contains(n.rounds, r) || r.replied[id] || r.handleReply(id, req.Items, reply) != nil {
+					return
+				}
+				if open--; open == 0 {
+					n.continueRound(r, confirmed)
+				}
+			})
 		})
-	})
+	}
 }
 
 func (n *modelNode) applyEverywhere(r *round, confirmed map[kv.Key]kv.Record) {

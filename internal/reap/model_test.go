@@ -231,6 +231,7 @@ func TestLearntNumberConfirmsNothing(t *testing.T) {
 		m.now, m.inFlight = m.now.Add(time.Hour), nil
 
 		a.startRound(a.dueItems())
+		a.rounds[0].doubted = b.id
 		oldest := func() { do := m.inFlight[0]; m.inFlight = m.inFlight[1:]; do() }
 		for range 4 { // deliver four messages, after which nodes a and b have agreed to remove the tombstone
 			oldest()

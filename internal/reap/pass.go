@@ -1,11 +1,14 @@
 package reap
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
@@ -31,6 +34,7 @@ type pass struct {
 	nextDue   time.Time     // earliest time at which another record may become ready for collection
 	sleepDebt time.Duration // how long the scan still has to sleep to obey the rate limit
 	err       error         // most recent error
+	left      []uint64      // digests of the first [MaxItems] records that were due but not collected
 }
 
 // candidate is a record that is ready for garbage collection, with the time of its oldest tombstone, if it
@@ -229,8 +233,18 @@ func (p *pass) reapFirst(ctx context.Context, n int) {
 	}
 	for _, c := range batch {
 		if !slices.ContainsFunc(done, func(it Item) bool { return it.Key == c.Key }) {
-			p.Oldest = earlierOf(p.Oldest, c.deleted)
+			p.noteLeftBehind(c)
 		}
+	}
+}
+
+// noteLeftBehind records that a due record was not collected. That is normal for one pass: a client may have just
+// rewritten an expired key, or the value may not be due yet by another member's clock.
+func (p *pass) noteLeftBehind(c candidate) {
+	p.Oldest = earlierOf(p.Oldest, c.deleted)
+	p.Stuck = p.Stuck || slices.Contains(p.leftBehind[p.partition], c.Digest)
+	if len(p.left) < MaxItems {
+		p.left = append(p.left, c.Digest)
 	}
 }
 
@@ -252,7 +266,7 @@ func (p *pass) reapItems(ctx context.Context, items []Item) ([]Item, error) {
 		if done, err = p.runRound(ctx, v, items); err == nil {
 			return done, nil
 		}
-		if refused, ok := errors.AsType[*RefusedError](err); !ok || refused.Reason != RefusedNumber {
+		if !isNumberConflict(err) {
 			break
 		}
 	}
@@ -277,9 +291,11 @@ func (p *pass) runRound(ctx context.Context, v ring.View, items []Item) ([]Item,
 	number := max(p.Local.ReapNumber(p.partition), p.numbers[p.partition]) + 1 + p.randomBelow(maxNumberStep)
 	rd := newRound(p.Self, v, p.Starts(), p.partition, number, items)
 	p.Rounds++
-	for to, more := rd.nextMember(); more; to, more = rd.nextMember() {
-		if err := p.requestConfirm(ctx, to, rd); err != nil {
-			return nil, fmt.Errorf("round %d of partition %d at %v: %w", rd.Number, p.partition, to, err)
+	rd.doubted = p.vetoes[p.partition]
+	delete(p.vetoes, p.partition)
+	for next := rd.nextMembers(); len(next) > 0; next = rd.nextMembers() {
+		if err := p.requestConfirm(ctx, next, rd); err != nil {
+			return nil, err
 		}
 	}
 	if !rd.isConfirmed() {
@@ -289,46 +305,82 @@ func (p *pass) runRound(ctx context.Context, v ring.View, items []Item) ([]Item,
 	return rd.Items, p.applyRound(ctx, rd)
 }
 
-func (p *pass) requestConfirm(ctx context.Context, to kv.NodeID, rd *round) error {
-	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
-	defer cancel()
-	reply, err := p.Peers.Confirm(ctx, to, rd.Request)
-	if err == nil {
-		p.numbers[p.partition] = max(p.numbers[p.partition], reply.Number)
-		err = rd.handleReply(reply)
+// requestConfirm asks the members concurrently to confirm a round. It returns a conflict of round numbers only if no
+// member has failed in another way, because the caller retries after such a conflict.
+func (p *pass) requestConfirm(ctx context.Context, members []kv.NodeID, rd *round) error {
+	var failure, conflict error
+	asked := rd.Items
+	replies, errs := p.callMembers(ctx, members, rd, p.Peers.Confirm)
+	for i, from := range members {
+		err := errs[i]
+		if err == nil {
+			p.numbers[p.partition] = max(p.numbers[p.partition], replies[i].Number)
+			err = rd.handleReply(from, asked, replies[i])
+		}
+		if err != nil {
+			err = fmt.Errorf("round %d of partition %d at %v: %w", rd.Number, p.partition, from, err)
+		}
+		switch {
+		case isNumberConflict(err):
+			conflict = err
+		case err != nil:
+			failure, p.vetoes[p.partition] = err, from
+			p.markMissing(from)
+		case !slices.Contains(replies[i].Done, true):
+			p.vetoes[p.partition] = from
+		}
 	}
-	if refused, ok := errors.AsType[*RefusedError](err); err != nil && (!ok || refused.Reason != RefusedNumber) {
-		p.markMissing(to)
+	return cmp.Or(failure, conflict)
+}
+
+func isNumberConflict(err error) bool {
+	refused, ok := errors.AsType[*RefusedError](err)
+	return ok && refused.Reason == RefusedNumber
+}
+
+// maxConcurrentCalls limits how many members are called at the same time. The calls mostly wait for the network.
+const maxConcurrentCalls = 128
+
+// callMembers sends a round's request to the members concurrently, and returns their results in the same order. Every
+// timeout allows for the round's most distant member, because even the call to this node may have to reserve the round's
+// number on all members.
+func (p *pass) callMembers(
+	ctx context.Context, members []kv.NodeID, rd *round, call func(context.Context, kv.NodeID, Request) (Reply, error),
+) ([]Reply, []error) {
+	var longest time.Duration
+	for _, id := range rd.members {
+		longest = max(longest, p.RoundTrip(id))
 	}
-	return err
+	replies, errs := make([]Reply, len(members)), make([]error, len(members))
+	var calls errgroup.Group
+	calls.SetLimit(maxConcurrentCalls)
+	for i, to := range members {
+		calls.Go(func() error {
+			ctx, cancel := context.WithTimeout(ctx, deadline.AddDistance(p.Timeout, longest))
+			defer cancel()
+			replies[i], errs[i] = call(ctx, to, rd.Request)
+			return nil
+		})
+	}
+	_ = calls.Wait() // the goroutines always return nil
+	return replies, errs
 }
 
 // applyRound tells all members to remove the records that they all agreed to remove. This node goes last, so
 // that its next scan still finds the records if it crashes midway. A member that misses the request keeps the
 // records, and may replicate them back to the others until a later round removes them.
 func (p *pass) applyRound(ctx context.Context, rd *round) error {
-	for i := range rd.members {
-		to := rd.members[len(rd.members)-1-i]
-		reply, err := p.applyAt(ctx, to, rd.Request)
-		switch {
-		case to != p.Self: // ignore a peer's error: a later round removes the records from that peer
-		case err != nil:
-			return fmt.Errorf("apply round locally: %w", err)
-		default:
-			for _, done := range reply.Done {
-				if done {
-					p.Reaped++
-				}
-			}
+	p.callMembers(ctx, rd.members[1:], rd, p.Peers.Apply)
+	replies, errs := p.callMembers(ctx, rd.members[:1], rd, p.Peers.Apply)
+	if errs[0] != nil {
+		return fmt.Errorf("apply round locally: %w", errs[0])
+	}
+	for _, done := range replies[0].Done {
+		if done {
+			p.Reaped++
 		}
 	}
 	return nil
-}
-
-func (p *pass) applyAt(ctx context.Context, to kv.NodeID, req Request) (Reply, error) {
-	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
-	defer cancel()
-	return p.Peers.Apply(ctx, to, req)
 }
 
 // throttle sleeps as needed to examine at most Rate records per second.
@@ -343,14 +395,15 @@ func (p *pass) throttle(ctx context.Context, seen int) {
 // round tracks the first phase of a garbage collection round, in which every member must agree to remove the
 // proposed records.
 //
-// Agreeing is costly: the member raises its round number, and so rejects all replication messages in flight,
-// which carry the old number. The members are therefore asked one at a time, and only about the records that
-// all previous members agreed to. The first refusal ends the round.
+// The members may agree in any order. But agreeing is costly: the member raises its round number, and so rejects all
+// replication messages in flight, which carry the old number. The reaper therefore asks itself first, then the member
+// that is likely to refuse, if there is one, and only then all the others concurrently. A refusal ends the round.
 type round struct {
 	Request
 
-	members []kv.NodeID // in the order in which they are asked, starting with the reaper
-	asked   int
+	members []kv.NodeID // starting with the reaper
+	doubted kv.NodeID   // the member that made the previous round fail, or 0
+	replied map[kv.NodeID]bool
 }
 
 // newRound returns a garbage collection round for the members of v. starts is a hash of the members' restart
@@ -358,7 +411,7 @@ type round struct {
 func newRound(self kv.NodeID, v ring.View, starts uint64, partition uint16, number uint64, items []Item) *round {
 	return &round{
 		Request: Request{View: v.Digest(), Starts: starts, Partition: partition, Number: number, Items: items},
-		members: listMembers(self, v),
+		members: listMembers(self, v), replied: make(map[kv.NodeID]bool),
 	}
 }
 
@@ -373,41 +426,50 @@ func listMembers(self kv.NodeID, v ring.View) []kv.NodeID {
 	return list
 }
 
-// nextMember returns the next member to ask. It returns false if all members have replied or no items are
-// left.
-func (r *round) nextMember() (kv.NodeID, bool) {
-	if r.asked == len(r.members) || len(r.Items) == 0 {
-		return 0, false
+// nextMembers returns the members to ask now. It returns none if all members have replied or no items are left.
+func (r *round) nextMembers() []kv.NodeID {
+	waiting := slices.DeleteFunc(slices.Clone(r.members), func(id kv.NodeID) bool { return r.replied[id] })
+	switch {
+	case len(r.Items) == 0:
+		return nil
+	case len(r.replied) == 0:
+		return waiting[:1]
+	case slices.Contains(waiting, r.doubted):
+		return []kv.NodeID{r.doubted}
 	}
-	return r.members[r.asked], true
+	return waiting
 }
 
-// handleReply processes one member's vote on the records proposed for garbage collection. The reply must come
-// from the member that nextMember returned.
+// handleReply processes one member's vote on the records that it was asked about. Other members may have declined some
+// of those records in the meantime.
 //
 // Records that the member did not confirm are dropped from the proposal. So are the counter subtotals that
 // the member still increments. The proposal only shrinks, so the earlier members need not vote again.
-func (r *round) handleReply(reply Reply) error {
+func (r *round) handleReply(from kv.NodeID, asked []Item, reply Reply) error {
 	if reply.Refusal != 0 {
 		return &RefusedError{Reason: reply.Refusal, Number: reply.Number}
 	}
-	if len(reply.Done) != len(r.Items) {
-		return fmt.Errorf("reply has %d results for %d items", len(reply.Done), len(r.Items))
+	if len(reply.Done) != len(asked) {
+		return fmt.Errorf("reply has %d results for %d items", len(reply.Done), len(asked))
+	}
+	agreed := make(map[kv.Key]bool, len(asked))
+	for i, it := range asked {
+		agreed[it.Key] = reply.Done[i]
 	}
 	left := make([]Item, 0, len(r.Items))
-	for i, it := range r.Items {
-		if it, ok := it.withoutTotals(reply.ActiveActors); ok && reply.Done[i] {
+	for _, it := range r.Items {
+		if it, ok := it.withoutTotals(reply.ActiveActors); ok && agreed[it.Key] {
 			left = append(left, it)
 		}
 	}
 	r.Items = left
-	r.asked++
+	r.replied[from] = true
 	return nil
 }
 
 // isConfirmed reports whether all members have agreed to garbage-collect the records in r.Items, and there is
 // at least one such record.
-func (r *round) isConfirmed() bool { return r.asked == len(r.members) && len(r.Items) > 0 }
+func (r *round) isConfirmed() bool { return len(r.replied) == len(r.members) && len(r.Items) > 0 }
 
 // RefusedError reports that a member refused to take part in a round of garbage collection.
 type RefusedError struct {

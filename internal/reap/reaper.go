@@ -34,7 +34,7 @@ type Local interface {
 }
 
 // Peers sends requests to the members of the cluster, including this node. Every context passed to it has a
-// deadline.
+// deadline. A round's first call is Confirm at this node. Once that has returned, other members are called concurrently.
 type Peers interface {
 	Confirm(ctx context.Context, to kv.NodeID, req Request) (Reply, error)
 	Apply(ctx context.Context, to kv.NodeID, req Request) (Reply, error)
@@ -54,6 +54,8 @@ type Config struct {
 	Now    func() time.Time
 	// LastWriteWins reports whether a bucket uses last write wins. It may be nil if no bucket does.
 	LastWriteWins func(bucket string) bool
+	// RoundTrip returns the network's round-trip time to a member. If it is nil, all members are nearby.
+	RoundTrip func(kv.NodeID) time.Duration
 	// Random returns random bits. They jitter Interval, and randomize the sequence number that identifies
 	// each garbage collection round. Random is never called concurrently.
 	Random func() uint64
@@ -69,7 +71,7 @@ type Config struct {
 	Rescan time.Duration
 	// Rate is the maximum number of records examined per second. Default 5,000.
 	Rate int
-	// Timeout limits each request to a member. Default 5 s.
+	// Timeout limits each request if all members are nearby. Default 5 s.
 	Timeout time.Duration
 }
 
@@ -84,7 +86,12 @@ type Result struct {
 	Oldest time.Time
 	// Missing lists the members that kept a garbage collection round from starting or finishing.
 	Missing []kv.NodeID
+	// Stuck is true if both this pass and the previous one failed to collect the same record, of any kind.
+	Stuck bool
 }
+
+// isBlocked reports whether garbage remains for a reason that may last.
+func (r Result) isBlocked() bool { return r.Stuck || len(r.Missing) > 0 || !r.Oldest.IsZero() }
 
 // Stats holds a reaper's statistics.
 type Stats struct {
@@ -96,8 +103,8 @@ type Stats struct {
 	// node's partitions.
 	Oldest  time.Time
 	Missing []kv.NodeID
-	// BlockedSince is the time since which every sweep of the partitions has left behind tombstones that were
-	// old enough to collect. It is zero if the last sweep left none.
+	// BlockedSince is the time since which every sweep of the partitions has been unable to collect some garbage:
+	// tombstones, expired data, receipts, or obsolete parts of clocks and counters. It is zero if the last sweep succeeded.
 	BlockedSince time.Time
 }
 
@@ -114,7 +121,10 @@ type Reaper struct {
 	passLock chan struct{} // semaphore held by the running pass
 	// The following fields are guarded by passLock.
 	scanned map[uint16]cleanScan
-	numbers map[uint16]uint64 // by partition, the highest garbage collection round that any member has reported
+	numbers map[uint16]uint64    // by partition, the highest garbage collection round that any member has reported
+	vetoes  map[uint16]kv.NodeID // by partition, the member that made the last round fail
+	// leftBehind holds, by partition, the digests of some due records that the last pass did not collect.
+	leftBehind map[uint16][]uint64
 }
 
 // cleanScan records a scan of a partition that found nothing to garbage-collect.
@@ -148,8 +158,12 @@ func New(cfg Config) *Reaper {
 	cfg.Rescan = cmp.Or(cfg.Rescan, min(cfg.After/16, 10*time.Minute))
 	cfg.Rate = cmp.Or(cfg.Rate, 5_000)
 	cfg.Timeout = cmp.Or(cfg.Timeout, 5*time.Second)
+	if cfg.RoundTrip == nil {
+		cfg.RoundTrip = func(kv.NodeID) time.Duration { return 0 }
+	}
 	return &Reaper{
 		Config: cfg, passLock: make(chan struct{}, 1), scanned: make(map[uint16]cleanScan), numbers: make(map[uint16]uint64),
+		vetoes: make(map[uint16]kv.NodeID), leftBehind: make(map[uint16][]uint64),
 	}
 }
 
@@ -198,6 +212,7 @@ func (r *Reaper) runCycle(ctx context.Context) {
 		}
 		all.Oldest = earlierOf(all.Oldest, res.Oldest)
 		all.Missing = append(all.Missing, res.Missing...)
+		all.Stuck = all.Stuck || res.Stuck
 	}
 	if n := len(failed); n > 0 { // log one line, because a single unreachable node makes hundreds of partitions fail
 		r.Log.Warn("tombstone garbage collection failed; will retry",
@@ -208,7 +223,7 @@ func (r *Reaper) runCycle(ctx context.Context) {
 	defer r.mu.Unlock()
 	r.stats.Oldest, r.stats.Missing = all.Oldest, slices.Compact(all.Missing)
 	switch {
-	case all.Oldest.IsZero():
+	case !all.isBlocked():
 		r.stats.BlockedSince = time.Time{}
 	case r.stats.BlockedSince.IsZero():
 		r.stats.BlockedSince = r.Now()
@@ -236,6 +251,7 @@ func (r *Reaper) reapPartition(ctx context.Context, partition uint16, rescan tim
 	}
 	delete(r.scanned, partition)
 	err := p.run(ctx)
+	r.leftBehind[partition] = p.left
 	if err == nil && !p.foundDue {
 		r.scanned[partition] = cleanScan{at: now, root: root, next: p.nextDue}
 	}

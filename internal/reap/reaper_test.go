@@ -93,8 +93,7 @@ func TestReapOnlyWhatAllConfirm(t *testing.T) {
 	}
 }
 
-// If one member refuses to remove any of the proposed records, the reaper must not ask the remaining members.
-// They would raise their round numbers for nothing.
+// Members that agree to none of the proposed records must not raise their round numbers.
 func TestReapStopsWhenNothingIsLeft(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.newReaper(1)
@@ -108,6 +107,69 @@ func TestReapStopsWhenNothingIsLeft(t *testing.T) {
 	}
 	if numbers != 1 {
 		t.Errorf("%d numbers were raised", numbers)
+	}
+}
+
+// A member that keeps refusing must not make the other members raise their round numbers again and again.
+func TestRefusingMemberIsAskedFirst(t *testing.T) {
+	for _, outOfSync := range []bool{false, true} {
+		c := newCluster(t, 3)
+		r, h := c.newReaper(1)
+		c.putAll(1, deleted, keysOf(h.view, 1, 1)...)
+		refusing, willing := c.hosts[h.id%3], c.hosts[(h.id+1)%3]
+		refusing.outOfSync, refusing.restoring = outOfSync, !outOfSync
+		for range 5 {
+			if _, err := r.Reap(t.Context(), 1); (err != nil) != outOfSync {
+				t.Fatalf("out of sync: %t, error: %v", outOfSync, err)
+			}
+		}
+		if h.number[1] != 5 || willing.number[1] != 1 {
+			t.Errorf("the reaper has the number %d and the willing member %d, want 5 and 1", h.number[1], willing.number[1])
+		}
+	}
+}
+
+// Each phase makes one call to the reaper itself, and concurrent calls to the others, whose timeout grows with distance.
+func TestRoundTripsDoNotAddUp(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t, 12)
+		r, h := c.newReaper(1)
+		c.roundTrip, r.Timeout = 400*time.Millisecond, 100*time.Millisecond
+		c.putAll(1, deleted, keysOf(h.view, 1, 1)...)
+		begun := time.Now()
+		mustReap(t, r, Result{Rounds: 1, Confirmed: 1, Reaped: 1})
+		if took := time.Since(begun); took != 4*c.roundTrip || c.countRecords() != 0 {
+			t.Errorf("the round took %v, and left %d records", took, c.countRecords())
+		}
+	})
+}
+
+func TestAllGarbageCountsAsBlocked(t *testing.T) {
+	for name, garbage := range map[string]kv.Record{
+		"an expired value": recordOf(siblingSpec{written: ago(time.Hour), expires: ago(time.Hour)}),
+		"a long clock":     overwrittenRecord(20, siblingSpec{written: ago(time.Hour)}),
+	} {
+		c := newCluster(t, 3)
+		r, h := c.newReaper(1)
+		other, keys := c.hosts[h.id%3], keysOf(h.view, 1, 2)
+		expectBlocked := func(when string, want bool) {
+			t.Helper()
+			r.runCycle(t.Context())
+			if s := r.Stats(); s.BlockedSince.IsZero() == want || !s.Oldest.IsZero() {
+				t.Errorf("%s, %s: %+v, want blocked: %t", name, when, s, want)
+			}
+		}
+		c.putAll(1, garbage, keys[0])
+		c.unreachable[other.id] = true
+		expectBlocked("with a member down", true)
+
+		clear(c.unreachable)
+		c.putAll(1, garbage, keys[1])
+		other.records[kv.Slot{Partition: 1, Key: keys[1]}] = older
+		expectBlocked("declined once", false)
+		expectBlocked("declined twice", true)
+		c.putAll(1, garbage, keys[1])
+		expectBlocked("after a repair", false)
 	}
 }
 
@@ -178,7 +240,12 @@ func TestReapRefused(t *testing.T) {
 		{
 			"a member's number keeps rising",
 			func(c *cluster, other *host) {
-				c.before = func(kv.NodeID, string) error { other.number[1] += 5; return nil }
+				c.before = func(to kv.NodeID, _ string) error {
+					if to == other.id {
+						other.number[1] += 5
+					}
+					return nil
+				}
 			},
 			func(c *cluster, _ *host) { c.before = func(kv.NodeID, string) error { return nil } }, false, 0,
 		},

@@ -10,12 +10,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-const (
-	// reservationSize is how many reap numbers a reaper reserves at a time. They last for about 500 rounds.
-	reservationSize = 1 << 24
-	// maxReserving limits the number of members that are asked for a reservation concurrently.
-	maxReserving = 16
-)
+// reservationSize is how many reap numbers a reaper reserves at a time. They last for about 500 rounds.
+const reservationSize = 1 << 24
 
 // reservingPeers reserves the number of a garbage collection round on all members before any member confirms it. It
 // implements [reap.Peers].
@@ -30,7 +26,7 @@ type reservingPeers struct {
 	// reserve durably raises a member's highest reserved number to the limit, and returns the previous one.
 	reserve func(ctx context.Context, at kv.NodeID, partition uint16, limit uint64) (previous uint64, err error)
 
-	held map[uint16]reservation // by partition; the reaper runs only one round at a time
+	held map[uint16]reservation // by partition; only a round's first call writes it, and no other call runs then
 
 	mu     sync.Mutex
 	failed []kv.NodeID // the members at which the last attempt at a reservation failed
@@ -84,7 +80,7 @@ func (p *reservingPeers) reserveOnAll(ctx context.Context, partition uint16, lim
 	members := p.members()
 	previous, errs := make([]uint64, len(members)), make([]error, len(members))
 	var calls sync.WaitGroup
-	slots := make(chan struct{}, maxReserving)
+	slots := make(chan struct{}, maxConcurrentCalls)
 	for i, id := range members {
 		slots <- struct{}{}
 		calls.Go(func() {
