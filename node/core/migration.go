@@ -132,7 +132,9 @@ func (m *migration) adoptHomeEpochs(ctx context.Context) error {
 // their other replicas.
 func (m *migration) migrateBucket(ctx context.Context, name string, n int) error {
 	begun, raised := time.Now(), 0
-	for p := range m.views.Current().Partitions() {
+	view := m.views.Current()
+	first, end := bucket.PartitionRange(name, view.Partitions(), view.Partition)
+	for p := first; p < end; p++ {
 		for after, more := (kv.Key{}), true; more; {
 			page, next, err := m.scanUnmigrated(uint16(p), after, name, n)
 			if err != nil {

@@ -11,6 +11,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/storage"
@@ -31,7 +32,7 @@ func (r *Replica) Names(req message.ListRequest) (reply message.ListReply, err e
 	}
 	// Find the partitions in which this node's data may be incomplete. Check again after the listing, because
 	// a repair or a data loss may happen while it runs.
-	behind := r.stalePartitions(v, req.N)
+	behind := r.stalePartitions(v, req.Bucket, req.N)
 	for after := req.After; len(reply.Names) < req.Limit; {
 		keys, more, err := r.store.List(req.Bucket, req.Prefix, after, min(listBatch, req.Limit-len(reply.Names)))
 		if err != nil {
@@ -52,7 +53,7 @@ func (r *Replica) Names(req message.ListRequest) (reply message.ListReply, err e
 		}
 		runtime.Gosched()
 	}
-	reply.OutOfSync = slices.Concat(behind, r.stalePartitions(v, req.N))
+	reply.OutOfSync = slices.Concat(behind, r.stalePartitions(v, req.Bucket, req.N))
 	slices.Sort(reply.OutOfSync)
 	reply.OutOfSync = slices.Compact(reply.OutOfSync)
 	return reply, nil
@@ -69,10 +70,11 @@ func listError(err error) error {
 	}
 }
 
-// stalePartitions returns the partitions that this node owns but whose data may be incomplete, because it is
+// stalePartitions returns a bucket's partitions that this node owns but whose data may be incomplete, because it is
 // catching up or may have lost records. Its replies for those partitions do not count toward a quorum.
-func (r *Replica) stalePartitions(v ring.View, n int) (all []uint16) {
-	for i := range v.Partitions() {
+func (r *Replica) stalePartitions(v ring.View, name string, n int) (all []uint16) {
+	first, end := bucket.PartitionRange(name, v.Partitions(), v.Partition)
+	for i := first; i < end; i++ {
 		p := ring.Partition(i)
 		if v.Owns(r.self, p, n) && (!r.tracker.InSync(uint16(i), v.Owners(p, kv.MaxN)) || r.hasSuspectLeaf(uint16(i))) {
 			all = append(all, uint16(i))

@@ -6,6 +6,7 @@ import (
 	"runtime"
 	"time"
 
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
@@ -116,12 +117,18 @@ func (r *Replica) Scan(ctx context.Context, req watch.ScanRequest) (reply watch.
 		reply.Changes = watch.AppendChange(reply.Changes, n)
 		return ctx.Err()
 	}
-	end := watch.Leaf(r.view().Partitions() * merkle.Leaves)
+	v := r.view()
+	first, limit := bucket.PartitionRange(req.Bucket, v.Partitions(), v.Partition)
+	end := watch.Leaf(limit * merkle.Leaves)
+	reply.Next = max(reply.Next, watch.Leaf(first*merkle.Leaves))
 	for began := time.Now(); reply.Next < end && len(reply.Changes) < maxScanChanges && time.Since(began) < maxScanTime; {
 		if reply.Next, err = r.scanLeaves(req, reply.Next, emit); err != nil {
 			return watch.ScanReply{}, clientError(err)
 		}
 		runtime.Gosched()
+	}
+	if reply.Next >= end { // the remaining partitions have no keys of the bucket
+		reply.Next = max(reply.Next, watch.Leaf(v.Partitions()*merkle.Leaves))
 	}
 	return reply, nil
 }

@@ -15,6 +15,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/storage"
@@ -44,13 +45,11 @@ func findFirst(owners, nodes []kv.NodeID) int {
 func Sum(
 	l *ring.Layout, asked []kv.NodeID, reports map[kv.NodeID]schema.NodeUsage, replicas func(bucket string) int,
 ) map[string]schema.Usage {
-	var covered [kv.MaxN + 1]int // covered[n] counts the partitions that one of their first n owners has measured
-	for p := range l.Partitions() {
+	ranks := make([]int, l.Partitions()) // for each partition, the index of the owner that has measured it
+	for p := range ranks {
 		owners := l.Owners(ring.Partition(p))
-		if rank := findFirst(owners, asked); rank >= 0 && reports[owners[rank]].Layout != "" {
-			for n := rank + 1; n < len(covered); n++ {
-				covered[n]++
-			}
+		if ranks[p] = findFirst(owners, asked); ranks[p] < 0 || reports[owners[ranks[p]]].Layout == "" {
+			ranks[p] = math.MaxInt
 		}
 	}
 	total, sameLayout := make(map[string]schema.Usage), true
@@ -62,14 +61,24 @@ func Sum(
 		}
 	}
 	for name, u := range total {
-		measured := covered[replicas(name)]
-		u.Exact = u.Exact && sameLayout && measured == l.Partitions()
-		if measured > 0 && !kv.IsOneGroup(name) { // a single group is in one partition, and says nothing about the others
-			u = scaleUsage(u, float64(l.Partitions())/float64(measured))
+		first, end := bucket.PartitionRange(name, l.Partitions(), l.Partition)
+		measured := countBelow(ranks[first:end], replicas(name))
+		u.Exact = u.Exact && sameLayout && measured == end-first
+		if measured > 0 {
+			u = scaleUsage(u, float64(end-first)/float64(measured))
 		}
 		total[name] = u
 	}
 	return total
+}
+
+func countBelow(values []int, limit int) (count int) {
+	for _, v := range values {
+		if v < limit {
+			count++
+		}
+	}
+	return count
 }
 
 func scaleUsage(u schema.Usage, factor float64) schema.Usage {

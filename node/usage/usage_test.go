@@ -161,4 +161,10 @@ func TestSum(t *testing.T) {
 			t.Errorf("nodes %v: %+v, want %+v", nodes, got, want)
 		}
 	}
+	const group = "jobs~one"
+	replica, want := l.Owners(l.Partition(kv.Key{Bucket: group, Name: "k"}.Hash()))[2], schema.Usage{Keys: 10, Exact: true}
+	reports := map[kv.NodeID]schema.NodeUsage{replica: {Layout: l.Hash().String(), Buckets: map[string]schema.Usage{group: want}}}
+	if got := Sum(l, []kv.NodeID{replica}, reports, func(string) int { return 3 })[group]; got != want {
+		t.Errorf("a single key group with one replica up: %+v, want %+v", got, want)
+	}
 }

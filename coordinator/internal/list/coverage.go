@@ -9,21 +9,23 @@ import (
 )
 
 // coverage decides which nodes to ask when listing a bucket's keys. It picks as few nodes as possible that
-// give every partition its read quorum, in every active ring layout. It does no I/O and has no clock.
+// give each of the bucket's partitions its read quorum, in every active ring layout.
+// It does no I/O and has no clock.
 type coverage struct {
-	tallies    []*quorum.Tally     // replies counted so far, indexed by partition
-	partitions map[kv.NodeID][]int // partitions of which each node is a replica
+	first      int                 // the bucket's first partition
+	tallies    []*quorum.Tally     // replies counted so far, for each partition from first on
+	partitions map[kv.NodeID][]int // indexes in tallies of the partitions of which each node is a replica
 	nodes      []kv.NodeID         // nodes not called yet, best first
 	asked      map[kv.NodeID]bool  // maps each node that was called to whether it has replied
 	late       bool                // outstanding replies are overdue, so other nodes are called in their place
 }
 
-// newCoverage returns a coverage that requires need replies for each partition. sortNodes sorts nodes into
-// the order in which to call them.
-func newCoverage(partitions int, plan func(ring.Partition) quorum.Plan, need quorum.Count, sortNodes func([]kv.NodeID)) *coverage {
-	c := &coverage{partitions: make(map[kv.NodeID][]int), asked: make(map[kv.NodeID]bool)}
-	for i := range partitions {
-		p := plan(ring.Partition(i))
+// newCoverage returns a coverage that requires need replies for each partition in [first, end). sortNodes sorts
+// nodes into the order in which to call them.
+func newCoverage(first, end int, plan func(ring.Partition) quorum.Plan, need quorum.Count, sortNodes func([]kv.NodeID)) *coverage {
+	c := &coverage{first: first, partitions: make(map[kv.NodeID][]int), asked: make(map[kv.NodeID]bool)}
+	for i := range end - first {
+		p := plan(ring.Partition(first + i))
 		t := p.NewTally(need)
 		for _, id := range t.Owners() {
 			if p.IsDown(id) {
@@ -84,7 +86,7 @@ func (c *coverage) recordReply(id kv.NodeID, outOfSync []uint16, err error) {
 		switch {
 		case err != nil:
 			c.tallies[i].No(id, err)
-		case slices.Contains(outOfSync, uint16(i)):
+		case slices.Contains(outOfSync, uint16(c.first+i)):
 			c.tallies[i].No(id, quorum.ErrNotInSync)
 		default:
 			c.tallies[i].Yes(id)
@@ -110,7 +112,7 @@ func (c *coverage) progress() (quorum.Progress, ring.Partition) {
 		switch t.Progress() {
 		case quorum.Reached:
 		case quorum.Lost:
-			return quorum.Lost, ring.Partition(i)
+			return quorum.Lost, ring.Partition(c.first + i)
 		case quorum.Pending:
 			state = quorum.Pending
 		}
@@ -120,6 +122,8 @@ func (c *coverage) progress() (quorum.Progress, ring.Partition) {
 
 // countsFor reports whether a node's reply counts toward r for a partition.
 func (c *coverage) countsFor(id kv.NodeID, p ring.Partition) bool {
-	v, _ := c.tallies[p].VoteOf(id)
+	v, _ := c.tallyOf(p).VoteOf(id)
 	return v.Yes
 }
+
+func (c *coverage) tallyOf(p ring.Partition) *quorum.Tally { return c.tallies[int(p)-c.first] }

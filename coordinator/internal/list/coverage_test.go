@@ -12,6 +12,17 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
+func TestOneGroupIsListedInWholePages(t *testing.T) {
+	view := coordtest.View(t, coordtest.Layout(t, 1, nil, coordtest.Members(12)...))
+	for name, whole := range map[string]bool{"jobs~one": true, "jobs~slot": false} {
+		l := List{Bucket: name, Limit: 1000}
+		l.N = 3
+		if got := namesPerNode(quorum.NewPartitionPlan(view, 0, l.N), l); (got == l.Limit) != whole {
+			t.Errorf("%s: each node is asked for %d of %d names", name, got, l.Limit)
+		}
+	}
+}
+
 // Whichever nodes fail, a listing calls other nodes until enough replicas of every partition have replied in
 // every ring layout, or until that is impossible.
 func TestCoverage(t *testing.T) {
@@ -22,7 +33,7 @@ func TestCoverage(t *testing.T) {
 		random := rand.New(rand.NewPCG(seed, 2))
 		need := []quorum.Count{quorum.One, quorum.Quorum, quorum.All}[random.IntN(3)]
 		planAt := func(p ring.Partition) quorum.Plan { return quorum.NewPartitionPlan(view, p, 3) }
-		c := newCoverage(view.Partitions(), planAt, need, func(ids []kv.NodeID) {
+		c := newCoverage(0, view.Partitions(), planAt, need, func(ids []kv.NodeID) {
 			random.Shuffle(len(ids), func(i, j int) { ids[i], ids[j] = ids[j], ids[i] })
 		})
 		bad := map[kv.NodeID]bool{}

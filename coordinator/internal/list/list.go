@@ -197,16 +197,20 @@ func (l *List) includesKey(s message.Presence) bool {
 
 // namesPerNode returns how many names to request from each node: slightly more than its average share of the page.
 func namesPerNode(p quorum.Plan, l List) int {
+	if kv.IsOneGroup(l.Bucket) { // each replica has all keys
+		return l.Limit
+	}
 	return min(l.Limit, l.Limit*l.N*5/4/len(p.View.Members())+16)
 }
 
-// fetchLists requests a list of key names from enough nodes to give every partition its read quorum.
+// fetchLists requests a list of key names from enough nodes to give each of the bucket's partitions its read quorum.
 func (ls *Lister) fetchLists(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, after string) ([]NodeList, *coverage, error) {
 	locality := ls.pool.Locality(p.View)
 	planAt := func(at ring.Partition) quorum.Plan {
 		return quorum.NewPartitionPlan(p.View, at, l.N).WithFactors(b.Factors)
 	}
-	covered := newCoverage(p.View.Partitions(), planAt, l.R, func(ids []kv.NodeID) { ls.pool.Latencies.Sort(ids, locality.Class) })
+	first, end := bucket.PartitionRange(l.Bucket, p.View.Partitions(), p.View.Partition)
+	covered := newCoverage(first, end, planAt, l.R, func(ids []kv.NodeID) { ls.pool.Latencies.Sort(ids, locality.Class) })
 	req := message.ListRequest{
 		Bucket: l.Bucket, Prefix: l.Prefix, After: after, N: max(l.N, planAt(0).MaxN), Limit: namesPerNode(p, l), At: ls.pool.Clock.Now(),
 		LastWriteWins: b.Policy() == bucket.LWW,
@@ -229,7 +233,7 @@ func (ls *Lister) fetchLists(ctx context.Context, p quorum.Plan, l List, b bucke
 		case quorum.Reached:
 			return lists, covered, nil
 		case quorum.Lost:
-			return nil, nil, ShortfallError(ctx, planAt(at), covered.tallies[at])
+			return nil, nil, ShortfallError(ctx, planAt(at), covered.tallyOf(at))
 		case quorum.Pending:
 		}
 		select {
