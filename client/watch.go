@@ -45,10 +45,21 @@ type Event struct {
 	Cursor string
 }
 
+// UnreadableError reports that a watch cannot read some partitions, usually because too many of their replicas are down.
+// The watch continues and loses no event, but events of any key may be delayed. Only [Config.OnRetry] receives this error.
+type UnreadableError struct {
+	Partitions []int // in ascending order
+}
+
+// Error describes the problem and its remedy.
+func (e *UnreadableError) Error() string {
+	return fmt.Sprintf("events may be delayed, because %d of the bucket's partitions cannot be read: run starling doctor", len(e.Partitions))
+}
+
 // Watch iterates over the keys of a bucket as they change. Each changed key is reported at least once after
 // its last change. Changes in quick succession may be combined into one event, and there is no order between
 // keys. Watch fails over to other nodes, and runs until ctx is done or the loop exits. The iteration stops
-// after an error.
+// after an error. Partitions that cannot be read do not stop it; see [UnreadableError].
 //
 //nolint:gocognit // a single loop with many exits
 func (c *Client) Watch(ctx context.Context, bucket string, w Watch) iter.Seq2[Event, error] {
@@ -58,6 +69,7 @@ func (c *Client) Watch(ctx context.Context, bucket string, w Watch) iter.Seq2[Ev
 			yield(Event{}, &Error{Op: opWatch, Key: kv.Key{Bucket: bucket}, Err: err})
 			return
 		}
+		var unreadable []int
 		for {
 			page, err := c.pollChanges(ctx, bucket, w)
 			if err == nil {
@@ -73,25 +85,37 @@ func (c *Client) Watch(ctx context.Context, bucket string, w Watch) iter.Seq2[Ev
 				yield(Event{}, err)
 				return
 			}
+			c.reportUnreadable(bucket, page, unreadable)
 			for i := range page.Events {
 				if !yield(page.toEvent(bucket, w.Cursor, i), nil) {
 					return
 				}
 			}
-			w.Cursor = page.Cursor
+			w.Cursor, unreadable = page.Cursor, page.Unreadable
 		}
+	}
+}
+
+// reportUnreadable passes a page's unreadable partitions to OnRetry. While events keep arriving, it does so only if the
+// partitions differ from those of the previous page.
+func (c *Client) reportUnreadable(bucket string, page changesJSON, previous []int) {
+	if len(page.Unreadable) > 0 && (len(page.Events) == 0 || !slices.Equal(page.Unreadable, previous)) {
+		c.cfg.OnRetry(&Error{Op: opWatch, Key: kv.Key{Bucket: bucket}, Attempts: 1, Err: &UnreadableError{Partitions: page.Unreadable}})
 	}
 }
 
 const (
 	opWatch     = "watch"
 	pollTimeout = 30 * time.Second // how long a node may hold a request while it waits for a change
+	// firstPollTimeout is shorter, so that a new watcher soon learns if the existing keys cannot be read.
+	firstPollTimeout = 5 * time.Second
 )
 
 // changesJSON is one page of watch events, with the cursor from which to request the next page.
 type changesJSON struct {
-	Events []eventJSON `json:"events"`
-	Cursor string      `json:"cursor"`
+	Events     []eventJSON `json:"events"`
+	Cursor     string      `json:"cursor"`
+	Unreadable []int       `json:"unreadable_partitions"`
 }
 
 type eventJSON struct {
@@ -114,8 +138,11 @@ type valueJSON struct {
 }
 
 func (c *Client) pollChanges(ctx context.Context, bucket string, w Watch) (p changesJSON, err error) {
-	q := query{}
-	q.set("wait", pollTimeout.String(), true)
+	q, wait := query{}, pollTimeout
+	if w.Cursor == "" && !w.Now {
+		wait = firstPollTimeout
+	}
+	q.set("wait", wait.String(), true)
 	q.set("prefix", w.Prefix, w.Prefix != "")
 	q.set("since", w.Cursor, w.Cursor != "")
 	q.set("from", "now", w.Now && w.Cursor == "")

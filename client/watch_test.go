@@ -3,6 +3,11 @@ package client_test
 import (
 	"bytes"
 	"context"
+	"errors"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"slices"
 	"strconv"
 	"testing"
 	"time"
@@ -111,4 +116,37 @@ func TestWatchReportsExpiry(t *testing.T) {
 	expect("set", false)
 	cluster.Advance(2 * time.Hour)
 	expect("set", true)
+}
+
+func TestWatchReportsUnreadablePartitions(t *testing.T) {
+	pages := map[string]string{
+		"":  `{"events":[],"cursor":"1","unreadable_partitions":[3,7]}`,
+		"1": `{"events":[{"key":"ann"}],"cursor":"2","unreadable_partitions":[3,7]}`,
+		"2": `{"events":[{"key":"bob"}],"cursor":"3","unreadable_partitions":[9]}`,
+	}
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		_, _ = io.WriteString(w, pages[r.URL.Query().Get("since")])
+	}))
+	defer server.Close()
+	var reported []int
+	c, err := client.New([]string{server.URL}, client.Config{OnRetry: func(err error) {
+		if e, ok := errors.AsType[*client.UnreadableError](err); ok {
+			reported = append(reported, e.Partitions...)
+		}
+	}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	for e, err := range c.Watch(t.Context(), "carts", client.Watch{}) {
+		if err != nil {
+			t.Fatal(err)
+		}
+		if e.Key.Name == "bob" {
+			break
+		}
+	}
+	if want := []int{3, 7, 9}; !slices.Equal(reported, want) {
+		t.Errorf("OnRetry received the partitions %v, want %v", reported, want)
+	}
 }

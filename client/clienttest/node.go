@@ -205,6 +205,12 @@ func (w watchNodes) Partitions() int { return w.view.Partitions() }
 
 func (w watchNodes) Partition(key kv.Key) uint16 { return uint16(w.view.Partition(key.Hash())) }
 
+func (w watchNodes) PartitionRange(name string) (first, end int) {
+	return bucket.PartitionRange(name, w.view.Partitions(), w.view.Partition)
+}
+
+func (watchNodes) LongestRoundTrip() time.Duration { return 0 }
+
 func (watchNodes) Owners(string, uint16) []kv.NodeID { return []kv.NodeID{self} }
 
 func (w watchNodes) SettledLayout() uint64 { return w.view.Digest() }

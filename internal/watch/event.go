@@ -68,8 +68,10 @@ func (w *Hub) readChanges(ctx context.Context, changes []*change) ([]*Event, err
 	for i, c := range changes {
 		group.Go(func() (err error) {
 			w.yieldToSim(c.key.Name, 0)
-			events[i], err = w.readEvent(ctx, c)
-			return err
+			if events[i], err = w.readEvent(ctx, c); err != nil {
+				return &readError{key: c.key, err: err}
+			}
+			return nil
 		})
 	}
 	if err := group.Wait(); err != nil {
@@ -80,8 +82,8 @@ func (w *Hub) readChanges(ctx context.Context, changes []*change) ([]*Event, err
 
 // readEvents reads the current state of the changed keys, and returns an event for each change that is
 // visible to clients.
-func (w *Hub) readEvents(ctx context.Context, changes []*change) ([]*Event, error) {
-	events, err := w.readChanges(ctx, changes)
+func (f *feed) readEvents(ctx context.Context, changes []*change) ([]*Event, error) {
+	events, err := f.readChanges(ctx, changes)
 	return slices.DeleteFunc(events, func(e *Event) bool { return e == nil }), err
 }
 
@@ -188,7 +190,7 @@ func showsDelete(a *coordinator.Absence) bool {
 // higher replication factor than the bucket's, the read uses that factor, because quorums over different
 // replica sets may disagree.
 func (w *Hub) readOptions(n kv.News) coordinator.Options {
-	o := coordinator.Options{R: coordinator.Quorum, Timeout: readTimeout}
+	o := coordinator.Options{R: coordinator.Quorum, Timeout: min(w.addDistance(readTimeout), coordinator.MaxTimeout)}
 	if copies := int(n.NMax); copies > len(w.nodes.Owners(n.Key.Bucket, w.nodes.Partition(n.Key))) {
 		o.N = copies
 	}

@@ -17,7 +17,7 @@ import (
 const (
 	// expiryDelay is how long a replica waits after a key has expired before it reports the key as changed.
 	// The delay ensures that the node that then reads the key also considers it expired, although their
-	// hybrid clocks differ by about the latency between them.
+	// hybrid clocks differ by about the latency between them. Half of the longest round trip is added to it.
 	expiryDelay = 250 * time.Millisecond
 	// expiryQueueBytes bounds the memory of one bucket's expiry queue. It holds about 40,000 keys with short names.
 	expiryQueueBytes = 4 << 20
@@ -50,6 +50,7 @@ func (w *Hub) runTracker(t *expiryTracker) {
 	t.yield = func() { w.yieldToSim("expiry", xxhash.Sum64String(t.bucket)) }
 	for w.base.Err() == nil && w.keepTracking(t.bucket) {
 		t.yield()
+		t.roundTrip = w.nodes.LongestRoundTrip()
 		if t.doWork(w.base) != nil {
 			_ = deadline.Sleep(w.base, maxBackoff)
 		}
@@ -86,6 +87,8 @@ type expiryTracker struct {
 	bucket string
 	queue  *expiryQueue
 	yield  func() // lets the simulation decide which goroutine runs next; called before each step and after each wait
+
+	roundTrip time.Duration // to the most distant member
 
 	// logs tracks the writes in a linearizable bucket that were committed but have not reached their keys
 	// yet. Watchers cannot see such a write, so the tracker asks for it to be applied if it stays stuck.
@@ -126,7 +129,7 @@ type sweep struct {
 func (t *expiryTracker) doWork(ctx context.Context) error {
 	t.promptHomes(ctx)
 	now := t.store.Now()
-	due := now.Add(-expiryDelay).UnixMilli()
+	due := t.dueBy(now)
 	t.startSweep(now)
 	wait := time.Duration(min(max(t.queue.earliestTime()-due, 0), memberCheckInterval.Milliseconds())) * time.Millisecond
 	if t.sweep != nil {
@@ -141,6 +144,11 @@ func (t *expiryTracker) doWork(ctx context.Context) error {
 		return t.touchExpired(ctx, due)
 	}
 	return t.continueSweep()
+}
+
+// dueBy returns the latest expiry time that may be reported now.
+func (t *expiryTracker) dueBy(now time.Time) int64 {
+	return now.Add(-expiryDelay - t.roundTrip/2).UnixMilli()
 }
 
 // followChanges updates the expiry queue from the records that have changed. A key whose TTL was extended or
@@ -190,7 +198,7 @@ func (t *expiryTracker) touchExpired(ctx context.Context, due int64) error {
 func (t *expiryTracker) startSweep(now time.Time) {
 	horizon := t.queue.horizon
 	soon := horizon <= now.Add(max(sweepLead, 2*t.sweepTime)).UnixMilli()
-	refill := soon && t.queue.bytes <= t.queue.limit/2 || horizon <= now.Add(-expiryDelay).UnixMilli()
+	refill := soon && t.queue.bytes <= t.queue.limit/2 || horizon <= t.dueBy(now)
 	if t.sweep == nil && (refill || t.unknownFrom != never) {
 		t.sweep = &sweep{from: min(horizon, t.unknownFrom), began: now}
 		t.queue.horizon, t.unknownFrom = never, never

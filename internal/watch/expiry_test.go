@@ -206,7 +206,7 @@ func TestTrackerFollowsChangedTTLs(t *testing.T) {
 func TestNoWorkWhileNobodyWatches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newFakeStore()
-		w := New(nil, nil, s, new(PendingLogs), nil)
+		w := New(new(cluster), nil, s, new(PendingLogs), nil)
 		defer w.Close()
 		callsInAnHour := func() int {
 			synctest.Wait()

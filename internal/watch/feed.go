@@ -38,6 +38,7 @@ type feed struct {
 	// the logical time at which it began.
 	inFlight map[tick]struct{}
 	polls    uint64 // number of polls of members that have begun
+	outages  outages
 }
 
 // tick is a reading of the logical clock that orders a feed's reads of changed keys.
@@ -62,6 +63,7 @@ type logEntry struct {
 type member struct {
 	tried      bool      // at least one poll has finished
 	reachable  bool      // the last poll succeeded
+	silent     bool      // the node did not reply to the last poll; a poll can also fail later, while its keys are read
 	logStart   kv.Moment // the feed's log has all of the node's changes after this sequence number
 	logEnd     kv.Moment // the feed's log has all of the node's changes up to this sequence number
 	polledUpTo kv.Moment // the next poll requests the changes after this sequence number
@@ -84,7 +86,7 @@ const (
 func newFeed(w *Hub, bucket string) *feed {
 	return &feed{
 		w: w, bucket: bucket, members: make(map[kv.NodeID]*member), changed: make(chan struct{}), digests: newDigestCache(),
-		inFlight: make(map[tick]struct{}),
+		inFlight: make(map[tick]struct{}), outages: outages{failedUntil: make(map[uint16]time.Time)},
 	}
 }
 
@@ -179,12 +181,18 @@ func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late boo
 func (f *feed) requestChanges(ctx context.Context, id kv.NodeID, m *member, since kv.Moment) (ChangesReply, error) {
 	f.mu.Lock()
 	f.polls++
-	poll := f.polls
+	poll, wait := f.polls, pollWait
+	if m.silent { // notice its return immediately, even if it has no changes
+		wait = 0
+	}
 	f.mu.Unlock()
-	ctx, cancel := context.WithTimeout(ctx, pollWait+pollGrace)
+	call, cancel := context.WithTimeout(ctx, pollWait+f.w.addDistance(pollGrace))
 	defer cancel()
-	r, err := f.w.nodes.Changes(ctx, id, ChangesRequest{Bucket: f.bucket, Since: since, Wait: pollWait})
+	r, err := f.w.nodes.Changes(call, id, ChangesRequest{Bucket: f.bucket, Since: since, Wait: wait})
 	f.w.yieldToSim("hear", uint64(id))
+	if ctx.Err() == nil {
+		f.noteResponse(m, err == nil)
+	}
 	if err != nil {
 		return r, err
 	}
@@ -215,7 +223,7 @@ func (f *feed) logChanges(ctx context.Context, id kv.NodeID, changes []*change, 
 	for {
 		mine, theirs, reported, ready := f.digests.claimReads(changes, f.w.store.Now().UnixMilli())
 		began := f.beginReads()
-		events, err := f.w.readChanges(ctx, mine)
+		events, err := f.readChanges(ctx, mine)
 		f.update(func() {
 			if delete(f.inFlight, began); err != nil {
 				return
@@ -275,7 +283,7 @@ func (f *feed) scanMember(ctx context.Context, id kv.NodeID, m *member, since kv
 	s.send = func([]*Event, Cursor) error { return ctx.Err() }
 	c, err := s.run(ctx, []kv.NodeID{id})
 	if errors.Is(err, errMustReset) {
-		r, err := f.w.nodes.Changes(ctx, id, ChangesRequest{Bucket: f.bucket})
+		r, err := f.requestChanges(ctx, id, m, 0)
 		if err == nil {
 			f.restartMember(m, r.Until)
 		}

@@ -20,12 +20,16 @@ type Query struct {
 	// Now skips the initial events for keys that already exist, so that only later changes are sent. It
 	// applies only if the watch starts from the zero cursor.
 	Now bool
+	// OnUnreadable, if set, receives the partitions that cannot be read: whenever that list changes, and periodically
+	// while it is not empty. It runs on the goroutine that sends the events, and must not modify the list. An error ends
+	// the watch.
+	OnUnreadable func(partitions []uint16) error
 }
 
 const (
 	// heartbeat is how long a watch may be silent before the client is sent its cursor again.
 	heartbeat    = 10 * time.Second
-	readyTimeout = time.Second // how long a new watch waits for each cluster member's first reply
+	readyTimeout = time.Second // how long a new watch waits for a nearby member's first reply
 )
 
 // Follow watches the keys selected by q, starting at the cursor c. It calls send with each batch of events
@@ -50,7 +54,10 @@ func (w *Hub) Follow(ctx context.Context, q Query, c Cursor, send func(events []
 	f.pollMembersBehind(ctx, follower.resumed.positions)
 	follower.send = func(events []*Event, c Cursor) error {
 		follower.sentAt, follower.owesCursor = time.Now(), c.Partial
-		err := send(events, c)
+		err := follower.reportUnreadable() // a long poll may end with these events
+		if err == nil {
+			err = send(events, c)
+		}
 		if err != nil {
 			cancel(err)
 		}
@@ -58,6 +65,9 @@ func (w *Hub) Follow(ctx context.Context, q Query, c Cursor, send func(events []
 	}
 	for ctx.Err() == nil {
 		w.yieldToSim("follow", 0)
+		if err := follower.reportUnreadable(); err != nil {
+			return err
+		}
 		follower.runOnce(ctx)
 	}
 	return context.Cause(ctx)
@@ -84,6 +94,9 @@ type follower struct {
 	// owesCursor is true if the client must be sent its cursor even without new events. That is so at the
 	// start of a watch, and when the last cursor sent did not cover all events delivered so far.
 	owesCursor bool
+
+	reported   []uint16 // the last argument of [Query.OnUnreadable]
+	reportedAt time.Time
 }
 
 // runOnce sends the client its next batch of events, or waits for one.
@@ -100,7 +113,7 @@ func (r *follower) runOnce(ctx context.Context) {
 	}
 	if len(r.missed) > 0 {
 		var err error
-		if events, err = r.w.readEvents(ctx, r.missed); err != nil { // if the read fails, retry from the client's previous cursor
+		if events, err = r.f.readEvents(ctx, r.missed); err != nil { // if the read fails, retry from the client's previous cursor
 			r.logReader = logReader{logIndex: -1}
 			r.backOff(ctx)
 			return
@@ -153,7 +166,7 @@ func (r *follower) awaitChange(ctx context.Context, changed <-chan struct{}) {
 // catchUpByScan asks the given nodes to scan their records for changes that the client has missed and that
 // are not in the log of recent events.
 func (r *follower) catchUpByScan(ctx context.Context, lacking []kv.NodeID) {
-	s := &scan{Hub: r.w, bucket: r.q.Bucket, prefix: r.q.Prefix, c: r.c, read: r.w.readEvents, send: r.send}
+	s := &scan{Hub: r.w, bucket: r.q.Bucket, prefix: r.q.Prefix, c: r.c, read: r.f.readEvents, send: r.send}
 	var err error
 	r.c, err = s.run(ctx, lacking)
 	switch {
@@ -190,7 +203,7 @@ func (f *feed) pollCount() uint64 {
 // The regular polls can take longer than a long-polling client stays connected, so [feed.isAheadOfMember] would never have
 // evidence for such a client.
 func (f *feed) pollMembersBehind(ctx context.Context, cursor Positions) {
-	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
+	ctx, cancel := context.WithTimeout(ctx, f.w.addDistance(readyTimeout))
 	defer cancel()
 	var polls sync.WaitGroup
 	defer polls.Wait()
@@ -232,9 +245,9 @@ func (r *follower) backOff(ctx context.Context) {
 }
 
 // awaitReady waits until every cluster member has been polled for changes once, but no longer than
-// readyTimeout.
+// readyTimeout and an allowance for distance.
 func (f *feed) awaitReady(ctx context.Context) error {
-	timer := time.NewTimer(readyTimeout)
+	timer := time.NewTimer(f.w.addDistance(readyTimeout))
 	defer timer.Stop()
 	for {
 		f.mu.Lock()

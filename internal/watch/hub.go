@@ -9,6 +9,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -22,6 +23,10 @@ type Nodes interface {
 	Partitions() int
 	Owners(bucket string, partition uint16) []kv.NodeID
 	Partition(key kv.Key) uint16
+	// PartitionRange returns the partitions [first, end) in which a bucket can have keys.
+	PartitionRange(bucket string) (first, end int)
+	// LongestRoundTrip returns the network's round-trip time to the most distant member.
+	LongestRoundTrip() time.Duration
 	// SettledLayout identifies the ring layout. The result is 0 if a rebalancing may be in progress, and never
 	// returns to an earlier layout's value after that layout was replaced.
 	SettledLayout() uint64
@@ -94,6 +99,11 @@ func (w *Hub) Changes(ctx context.Context, req ChangesRequest) (ChangesReply, er
 // Scan searches this node's records for changes that are too old for [Hub.Changes] to list.
 func (w *Hub) Scan(ctx context.Context, req ScanRequest) (ScanReply, error) {
 	return w.store.Scan(ctx, req)
+}
+
+// addDistance extends a timeout that suits nearby nodes, so that it suits the most distant member.
+func (w *Hub) addDistance(nearby time.Duration) time.Duration {
+	return deadline.AddDistance(nearby, w.nodes.LongestRoundTrip())
 }
 
 // yieldToSim lets the deterministic simulation order goroutines that wake up at the same instant, so that a

@@ -30,6 +30,9 @@ type cluster struct {
 	former  kv.NodeID                                      // this member is no longer a replica of any key
 	delay   time.Duration                                  // how long the next read sleeps after it has fetched the value
 	layout  atomic.Uint64                                  // result of SettledLayout
+
+	failReads atomic.Bool
+	roundTrip time.Duration // how long a poll travels to a member other than 1
 }
 
 // start is every fake node's sequence number before its first change.
@@ -94,6 +97,10 @@ func (*cluster) Members() []kv.NodeID { return []kv.NodeID{1, 2, 3} }
 
 func (*cluster) Partitions() int { return 1 }
 
+func (*cluster) PartitionRange(string) (first, end int) { return 0, 1 }
+
+func (c *cluster) LongestRoundTrip() time.Duration { return c.roundTrip }
+
 func (c *cluster) Owners(string, uint16) []kv.NodeID {
 	return slices.DeleteFunc(c.Members(), func(id kv.NodeID) bool { return id == c.former })
 }
@@ -110,6 +117,12 @@ func (c *cluster) changesAfter(since kv.Moment) (news []kv.News, until kv.Moment
 }
 
 func (c *cluster) Changes(ctx context.Context, member kv.NodeID, req ChangesRequest) (ChangesReply, error) {
+	if _, ok := ctx.Deadline(); !ok {
+		return ChangesReply{}, errors.New("the transport refuses a call without a deadline")
+	}
+	if member != 1 {
+		time.Sleep(c.roundTrip)
+	}
 	// member 1 reports a change immediately, and members 2 and 3 both 1 ms later
 	defer time.Sleep(time.Duration(member/2) * time.Millisecond)
 	ctx, cancel := context.WithTimeout(ctx, req.Wait)
@@ -144,6 +157,9 @@ func (c *cluster) Scan(_ context.Context, member kv.NodeID, req ScanRequest) (r 
 
 // Get returns the sequence number of the key's last change as its value.
 func (c *cluster) Get(_ context.Context, g coordinator.Get) (coordinator.GetResult, error) {
+	if c.failReads.Load() {
+		return coordinator.GetResult{}, errUnavailable
+	}
 	c.mu.Lock()
 	c.reads++
 	n, delay := c.last[g.Key.Name], c.delay
@@ -519,6 +535,64 @@ func TestCursorAheadOfTheLastPollIsNotReset(t *testing.T) {
 		time.Sleep(3 * pollWait)
 		if synctest.Wait(); resumed.resets != 0 {
 			t.Errorf("the watcher got %d resets, want 0", resumed.resets)
+		}
+	})
+}
+
+// All members reply to polls, but reads fail, as they do while too many replicas are catching up.
+func TestFailedReadsAreReported(t *testing.T) {
+	for _, now := range []bool{false, true} {
+		withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
+			var reports, unreadable atomic.Int64
+			v := client{query: Query{Now: now, OnUnreadable: func(partitions []uint16) error {
+				reports.Add(1)
+				unreadable.Store(int64(len(partitions)))
+				return nil
+			}}}
+			c.write("k")
+			c.failReads.Store(true)
+			go v.watch(ctx, w, Cursor{}, nil)
+			c.write()
+			c.write("k")
+			time.Sleep(time.Minute)
+			if n := reports.Load(); unreadable.Load() != 1 || n < 6 || n > 15 {
+				t.Errorf("now=%t: %d reports in a minute, the last of %d partitions", now, n, unreadable.Load())
+			}
+			c.failReads.Store(false)
+			time.Sleep(3 * time.Second)
+			if v.checkUpToDate(t, c); unreadable.Load() != 0 {
+				t.Errorf("now=%t: the partition is still reported", now)
+			}
+		})
+	}
+}
+
+// A first cursor without a member would make the next connection receive all existing keys of that member.
+func TestFirstCursorWaitsForDistantMembers(t *testing.T) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
+		c.roundTrip = 2 * readyTimeout
+		var first Cursor
+		_ = w.Follow(ctx, Query{Bucket: "b", Now: true}, Cursor{}, func(_ []*Event, at Cursor) error {
+			first = at
+			return context.Canceled
+		})
+		if !first.Equal(c.cursor()) {
+			t.Errorf("the first cursor is %v, want %v", first, c.cursor())
+		}
+	})
+}
+
+// If a member has garbage-collected changes that the feed missed, the feed must continue from the member's latest change.
+func TestFeedSkipsCollectedChanges(t *testing.T) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
+		c.write("k")
+		c.scanned = func(_ kv.NodeID, _ ScanRequest, r *ScanReply) error {
+			r.History.Reaped = map[uint16]kv.Moment{0: start + 1}
+			return nil
+		}
+		var m member
+		if err := newFeed(w, "b").scanMember(ctx, 2, &m, start); err != nil || m.logStart != start+1 {
+			t.Errorf("the log starts at %d, want %d; error: %v", m.logStart, start+1, err)
 		}
 	})
 }

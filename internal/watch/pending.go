@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -20,7 +21,7 @@ import (
 
 const (
 	// stuckAfter is how long committed writes may remain unapplied before a replica prompts the key's home
-	// (the replica that orders its writes) to apply them.
+	// (the replica that orders its writes) to apply them, if all members are nearby.
 	stuckAfter = time.Second
 	// maxPendingLogs limits how many write-ahead log records one bucketLogs tracks.
 	maxPendingLogs = 1 << 15
@@ -50,16 +51,16 @@ func (p *bucketLogs) noteRecord(name string, r kv.Record) {
 	}
 }
 
-// takeStuck finds writes that were committed at least stuckAfter ago, but have not been applied to their
+// takeStuck finds writes that were committed at least age ago, but have not been applied to their
 // keys. It returns the names of up to limit records that hold such writes, and stops tracking those records.
 //
 // missedSome is true if there were too many records to track, so that some stuck writes may have gone
 // unnoticed. It is reported only once there are no more names to return.
-func (p *bucketLogs) takeStuck(limit int) (names []string, missedSome bool) {
+func (p *bucketLogs) takeStuck(age time.Duration, limit int) (names []string, missedSome bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for name, since := range p.since {
-		if time.Since(since) >= stuckAfter {
+		if time.Since(since) >= age {
 			names = append(names, name)
 		}
 	}
@@ -101,19 +102,21 @@ func (t *expiryTracker) promptHomes(ctx context.Context) {
 	if time.Since(t.prompted) < stuckAfter/4 {
 		return
 	}
-	names, missedSome := t.logs.takeStuck(expiryBatch)
+	names, missedSome := t.logs.takeStuck(deadline.AddDistance(stuckAfter, t.roundTrip), expiryBatch)
 	if t.prompted = time.Now(); missedSome {
 		// There were too many unapplied writes to track, so some may be stuck unnoticed. Schedule a pass over
 		// all keys of the bucket to find them.
 		t.unknownFrom = min(t.unknownFrom, t.settled)
 	}
+	// The read may have to wait for the failed home, call the next one, and wait for its takeover.
+	timeout := min(deadline.AddDistance(stuckAfter, 3*t.roundTrip), coordinator.MaxTimeout)
 	var err error
 	for _, name := range names {
 		key := kv.Key{Bucket: t.bucket, Name: name}
 		// After one read fails, postpone the remaining reads. Otherwise their timeouts would delay the expiry
 		// events, which this goroutine also produces.
 		if err == nil {
-			_, err = t.reader.Get(ctx, coordinator.Get{Key: key, Exact: true, NoValues: true, Options: coordinator.Options{Timeout: stuckAfter}})
+			_, err = t.reader.Get(ctx, coordinator.Get{Key: key, Exact: true, NoValues: true, Options: coordinator.Options{Timeout: timeout}})
 			t.yield()
 		}
 		if err == nil {

@@ -87,7 +87,8 @@ func (s *scan) startScan(ctx context.Context, lacking []kv.NodeID) error {
 	}
 	owners := func(p uint16) []kv.NodeID { return s.nodes.Owners(s.bucket, p) }
 	current := func(id kv.NodeID) bool { return !slices.Contains(lacking, id) }
-	switch s.c.checkResume(s.nodes.Partitions(), owners, histories, current) {
+	first, limit := s.nodes.PartitionRange(s.bucket)
+	switch s.c.checkResume(first, limit, owners, histories, current) {
 	case mustReset:
 		return errMustReset
 	case undecided:
@@ -154,7 +155,7 @@ func (s *scan) sendPages(ctx context.Context, changes []*change, upto Leaf) erro
 // requestAll sends req to the nodes concurrently, with Since set to the cursor's sequence number for each
 // node. Nodes that fail have no entry in the result.
 func (s *scan) requestAll(ctx context.Context, nodes []kv.NodeID, req ScanRequest) map[kv.NodeID]ScanReply {
-	ctx, cancel := context.WithTimeout(ctx, scanTimeout)
+	ctx, cancel := context.WithTimeout(ctx, s.addDistance(scanTimeout))
 	defer cancel()
 	var mu sync.Mutex
 	var wg sync.WaitGroup
@@ -195,15 +196,15 @@ const (
 )
 
 // checkResume decides whether a client may resume its watch from the cursor c. The client must start over if
-// it may have missed a delete whose tombstone has since been garbage-collected.
+// it may have missed a delete whose tombstone has since been garbage-collected in the partitions [first, end).
 //
 // histories tells how far garbage collection has progressed on each node that was asked. For a node that was
 // not asked, the function current must report whether the client has received all of that node's changes.
 func (c Cursor) checkResume(
-	partitions int, owners func(uint16) []kv.NodeID, histories map[kv.NodeID]RemovalHistory, current func(kv.NodeID) bool,
+	first, end int, owners func(uint16) []kv.NodeID, histories map[kv.NodeID]RemovalHistory, current func(kv.NodeID) bool,
 ) verdict {
 	out := canResume
-	for p := range partitions {
+	for p := first; p < end; p++ {
 		out = max(out, c.checkPartition(uint16(p), owners(uint16(p)), histories, current))
 	}
 	return out

@@ -79,7 +79,7 @@ func TestCheckResume(t *testing.T) {
 		},
 	} {
 		owners := func(uint16) []kv.NodeID { return []kv.NodeID{1, 2, 3} }
-		got := tt.cursor.checkResume(1, owners, tt.histories, func(id kv.NodeID) bool { return slices.Contains(tt.current, id) })
+		got := tt.cursor.checkResume(0, 1, owners, tt.histories, func(id kv.NodeID) bool { return slices.Contains(tt.current, id) })
 		if got != tt.want {
 			t.Errorf("%s: %d, want %d", tt.name, got, tt.want)
 		}

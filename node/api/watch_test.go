@@ -192,3 +192,33 @@ func TestAllKeysFollowAResetDespiteFromNow(t *testing.T) {
 		}
 	}
 }
+
+// unreadableBucket is a [data.Watcher] that reports each of its lists of unreadable partitions, and then its events.
+type unreadableBucket struct {
+	fixedEvents
+
+	reports [][]uint16
+}
+
+func (u unreadableBucket) Watch(ctx context.Context, q watch.Query, c watch.Cursor, take func([]*watch.Event, watch.Cursor) error) error {
+	for _, partitions := range u.reports {
+		if err := q.OnUnreadable(partitions); err != nil {
+			return err
+		}
+	}
+	return u.fixedEvents.Watch(ctx, q, c, take)
+}
+
+func TestWatchReportsUnreadablePartitions(t *testing.T) {
+	s := startServer(t, new(fakeKV), func(o *Options) { o.Watch = unreadableBucket{reports: [][]uint16{nil, {3, 700}}} })
+	a := do(t, s.data, "GET", "/watch/b?wait=10ms", "")
+	if a.status != http.StatusOK || !strings.Contains(a.body, `"events":[]`) || !strings.Contains(a.body, `"unreadable_partitions":[3,700]`) {
+		t.Errorf("a long poll: %d %s", a.status, a.body)
+	}
+	want := httpd.EventStreamRetry + ": unreadable_partitions []\n\n: unreadable_partitions [3,700]\n\n"
+	got := make([]byte, len(want))
+	resp := getWatch(t, s, "", "") //nolint:bodyclose // the test closes it
+	if _, err := io.ReadFull(resp.Body, got); err != nil || string(got) != want {
+		t.Errorf("a stream: %q, %v", got, err)
+	}
+}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
@@ -23,6 +24,20 @@ func (w watchAdapter) Partitions() int { return w.views.Current().Partitions() }
 
 // Partition returns the partition of a key.
 func (w watchAdapter) Partition(key kv.Key) uint16 { return uint16(w.PartitionOf(key)) }
+
+// PartitionRange returns the partitions in which a bucket can have keys.
+func (w watchAdapter) PartitionRange(name string) (first, end int) {
+	view := w.views.Current()
+	return bucket.PartitionRange(name, view.Partitions(), view.Partition)
+}
+
+// LongestRoundTrip returns the round-trip time to the most distant member.
+func (w watchAdapter) LongestRoundTrip() (longest time.Duration) {
+	for _, m := range w.views.Current().Members() {
+		longest = max(longest, w.RoundTrip(m.ID))
+	}
+	return longest
+}
 
 // Owners returns the replicas of a partition, by the bucket's replication factor.
 func (w watchAdapter) Owners(bucket string, partition uint16) []kv.NodeID {

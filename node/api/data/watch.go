@@ -153,14 +153,22 @@ func (v *watchSession) openCursor(text string) (c watch.Cursor, expired bool, er
 // followEvents calls deliver with each batch of events, which may be empty, and the cursor at which to resume
 // after it. If the client's cursor has expired, a reset event comes first to tell it to start over. The
 // client's access is checked again for every batch.
+//
+// It calls report with the partitions that cannot be read; see [watch.Query.OnUnreadable].
 func (v *watchSession) followEvents(
-	ctx context.Context, from watch.Cursor, expired bool, deliver func([]*watch.Event, watch.Cursor) error,
+	ctx context.Context, from watch.Cursor, expired bool, report func([]uint16) error, deliver func([]*watch.Event, watch.Cursor) error,
 ) error {
 	send := func(events []*watch.Event, c watch.Cursor) error {
-		if !v.exchange.Visitor().CanRead(v.Bucket) {
-			return &access.RefusedError{Reason: access.Forbidden, Needs: access.Read, Bucket: v.Bucket}
+		if err := v.checkAccess(); err != nil {
+			return err
 		}
 		return deliver(events, c)
+	}
+	v.OnUnreadable = func(partitions []uint16) error {
+		if err := v.checkAccess(); err != nil {
+			return err
+		}
+		return report(partitions)
 	}
 	if expired {
 		if err := send([]*watch.Event{{Reset: true}}, from); err != nil {
@@ -168,6 +176,13 @@ func (v *watchSession) followEvents(
 		}
 	}
 	return v.service.Watcher.Watch(ctx, v.Query, from, send)
+}
+
+func (v *watchSession) checkAccess() error {
+	if !v.exchange.Visitor().CanRead(v.Bucket) {
+		return &access.RefusedError{Reason: access.Forbidden, Needs: access.Read, Bucket: v.Bucket}
+	}
+	return nil
 }
 
 // streamEvents sends server-sent events until the client disconnects or the node stops.
@@ -178,8 +193,16 @@ func (v *watchSession) streamEvents(out io.Writer, from watch.Cursor, expired bo
 	if err := v.exchange.Flush(); err != nil {
 		return err
 	}
+	// The report is a comment, because a client may take every line of data for a change of a key.
+	report := func(partitions []uint16) error {
+		list := httpd.AppendJSON(nil, append([]uint16{}, partitions...)) // never null, and ends with a line break
+		if _, err := fmt.Fprintf(out, ": unreadable_partitions %s\n", list); err != nil {
+			return err
+		}
+		return v.exchange.Flush()
+	}
 	id, sentAt := v.sealCursor(from), time.Time{}
-	return v.followEvents(v.service.Server.BaseContext(), from, expired, func(events []*watch.Event, c watch.Cursor) error {
+	return v.followEvents(v.service.Server.BaseContext(), from, expired, report, func(events []*watch.Event, c watch.Cursor) error {
 		before := id
 		if id = v.sealCursor(c); len(events) == 0 && time.Since(sentAt) < idleCursorInterval {
 			return nil
@@ -214,6 +237,8 @@ func (v *watchSession) appendBatch(dst []byte, events []*watch.Event, before, af
 type pollJSON struct {
 	Events []rawJSON `json:"events"`
 	Cursor string    `json:"cursor"`
+	// Unreadable lists the partitions that cannot be read at present. Events may be delayed until they can.
+	Unreadable []uint16 `json:"unreadable_partitions,omitempty"`
 }
 
 type rawJSON []byte
@@ -233,7 +258,11 @@ func (v *watchSession) longPoll(from watch.Cursor, expired bool) error {
 	ctx, cancel := v.exchange.WithTimeout(v.wait)
 	defer cancel()
 	out, last, size := pollJSON{Events: []rawJSON{}}, from, 0
-	err := v.followEvents(ctx, from, expired, func(events []*watch.Event, c watch.Cursor) error {
+	report := func(partitions []uint16) error {
+		out.Unreadable = partitions
+		return nil // ending the poll here would make clients spin throughout an outage
+	}
+	err := v.followEvents(ctx, from, expired, report, func(events []*watch.Event, c watch.Cursor) error {
 		last = c
 		for _, e := range events {
 			text := httpd.AppendJSON(nil, v.formatEvent(e))
