@@ -144,6 +144,8 @@ func (n *benchNode) Slices(_ context.Context, to kv.NodeID, req SlicesRequest) (
 	return callDirectly(n.id, req, DecodeSlicesRequest, n.others[to].responder.Slices, DecodeSlicesReply)
 }
 
+func (*benchNode) RoundTrip(kv.NodeID) time.Duration { return 0 }
+
 func (*benchNode) SchedulerLag(context.Context, kv.NodeID) (time.Duration, error) { return 0, nil }
 
 func (n *benchNode) Connected(kv.NodeID) bool { return true }

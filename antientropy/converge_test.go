@@ -71,6 +71,9 @@ func randomRun(t *testing.T, seed uint64) (trace string) {
 	size := 2 + r.IntN(5)
 	withCluster(t, seed, size, 1<<(1+r.IntN(5)), func(c *cluster) {
 		h := history{cluster: c, Rand: r}
+		if seed%3 == 0 {
+			c.setRegion(longLink, 1, 3)
+		}
 		if r.IntN(2) == 0 {
 			h.addLayout()
 		}

@@ -74,6 +74,9 @@ type exchange struct {
 	hasPeerStarts bool
 	stats         exchangeStats
 	scratch       []byte
+
+	pulls  pipeline
+	listed []keyRange // the key ranges that repairListed will compare key by key
 }
 
 // exchangeStats holds the counters of one exchange.
@@ -212,20 +215,18 @@ func (e *exchange) requestRoots(ctx context.Context) (CompareReply, error) {
 // repairPartitions repairs the given partitions. It starts with those that are empty on this node, which it
 // fetches in bulk without comparing keys.
 func (e *exchange) repairPartitions(ctx context.Context, list []*treeDiff) error {
+	defer e.pulls.awaitAll() // an error can leave pulls in flight
 	var partly []*treeDiff
-	var listed []keyRange
 	for _, c := range list {
 		if c.local.Count() > 0 {
 			partly = append(partly, c)
 			continue
 		}
-		more, err := e.streamLeaves(ctx, c.nonEmptyLeaves())
-		if err != nil {
+		if err := e.streamLeaves(ctx, c.nonEmptyLeaves()); err != nil {
 			return err
 		}
-		listed = append(listed, more...)
 	}
-	if err := e.repairRanges(ctx, listed); err != nil {
+	if err := e.repairListed(ctx); err != nil {
 		return err
 	}
 	for len(partly) > 0 {
@@ -281,7 +282,6 @@ func (e *exchange) diffLeaves(ctx context.Context, list []*treeDiff) ([]leafDiff
 // repairLeaves repairs the Merkle leaves that differ. It fetches those that are empty on this node in bulk,
 // and compares the others key by key.
 func (e *exchange) repairLeaves(ctx context.Context, diffs []leafDiff) error {
-	var listed []keyRange
 	for len(diffs) > 0 {
 		n := countSamePartition(diffs)
 		var empty []leafDiff
@@ -294,47 +294,71 @@ func (e *exchange) repairLeaves(ctx context.Context, diffs []leafDiff) error {
 			if err != nil {
 				return err
 			}
-			listed = append(listed, more...)
+			e.listed = append(e.listed, more...)
 		}
-		more, err := e.streamLeaves(ctx, empty)
-		if err != nil {
+		if err := e.streamLeaves(ctx, empty); err != nil {
 			return err
-		}
-		listed, diffs = append(listed, more...), diffs[n:]
-	}
-	return e.repairRanges(ctx, listed)
-}
-
-// streamLeaves pulls all records of the given Merkle leaves in bulk. The leaves belong to one partition. It
-// returns the key ranges that must be compared key by key instead. That is necessary if only one bucket is
-// being repaired, or if the bulk transfer fails because the peer cannot read a record.
-func (e *exchange) streamLeaves(ctx context.Context, diffs []leafDiff) (listed []keyRange, err error) {
-	for len(diffs) > 0 {
-		n := batchOfLeaves(diffs, e.batchLimit(streamRecords))
-		if e.bucket != "" || e.streamBatch(ctx, diffs[:n]) != nil {
-			for _, s := range diffs[:n] {
-				listed = append(listed, s.splitIntoRanges()...)
-			}
 		}
 		diffs = diffs[n:]
 	}
-	return listed, ctx.Err()
+	return e.repairListed(ctx)
 }
 
-func (e *exchange) streamBatch(ctx context.Context, diffs []leafDiff) error {
+// streamLeaves starts to pull all records of the given Merkle leaves in bulk. The leaves belong to one partition. It
+// adds to e.listed the key ranges that must be compared key by key instead. That is necessary if only one bucket is
+// being repaired, or if the bulk transfer fails because the peer cannot read a record.
+func (e *exchange) streamLeaves(ctx context.Context, diffs []leafDiff) error {
+	if e.bucket != "" {
+		e.listLeaves(diffs)
+		return ctx.Err()
+	}
+	for len(diffs) > 0 {
+		n := batchOfLeaves(diffs, e.batchLimit(streamRecords))
+		e.streamBatch(ctx, diffs[:n])
+		diffs = diffs[n:]
+	}
+	return ctx.Err()
+}
+
+func (e *exchange) streamBatch(ctx context.Context, diffs []leafDiff) {
 	partition, leaves := diffs[0].partition, make([]uint8, len(diffs))
 	for i, s := range diffs {
 		leaves[i] = s.leaf
 	}
-	return e.retryWhileBusy(ctx, transferTimeoutFactor*e.Timeout, func(ctx context.Context) error {
-		records, bytes, err := e.Mover.PullLeaves(ctx, e.peer, partition, leaves)
-		e.stats.records += uint64(records)
-		e.stats.bytes += uint64(bytes)
-		if err == nil {
-			e.noteResult(partition, resultRepaired)
+	var got exchangeStats
+	var failed error
+	e.pulls.startPull(ctx, e.Peers.RoundTrip(e.peer), func() {
+		failed = e.retryWhileBusy(ctx, e.transferTimeout(e.peer), func(ctx context.Context) error {
+			records, bytes, err := e.Mover.PullLeaves(ctx, e.peer, partition, leaves)
+			got.records += uint64(records)
+			got.bytes += uint64(bytes)
+			return err
+		})
+	}, func() {
+		e.stats.records += got.records
+		e.stats.bytes += got.bytes
+		if failed != nil {
+			e.listLeaves(diffs)
+			return
 		}
-		return err
+		e.noteResult(partition, resultRepaired)
 	})
+}
+
+// listLeaves queues Merkle leaves to be compared key by key.
+func (e *exchange) listLeaves(diffs []leafDiff) {
+	for _, s := range diffs {
+		e.listed = append(e.listed, s.splitIntoRanges()...)
+	}
+}
+
+// repairListed repairs the key ranges in e.listed. It first waits for the bulk transfers, because one that fails adds its ranges.
+func (e *exchange) repairListed(ctx context.Context) error {
+	e.pulls.awaitAll()
+	list := e.listed
+	e.listed = nil
+	slices.SortStableFunc(list, func(a, b keyRange) int { return cmp.Compare(a.part.Partition, b.part.Partition) })
+	return e.repairRanges(ctx, list)
 }
 
 // noteResult records v as a partition's result in this exchange so far, unless a worse result is already
@@ -453,7 +477,7 @@ func (e *exchange) recheckAndRepair(ctx context.Context, list []keyDiff) error {
 	if len(list) == 0 {
 		return nil
 	}
-	if err := deadline.Sleep(ctx, e.RecheckDelay); err != nil {
+	if err := deadline.Sleep(ctx, e.RecheckDelay+e.Peers.RoundTrip(e.peer)); err != nil {
 		return err
 	}
 	if err := e.refreshLocal(list); err != nil {

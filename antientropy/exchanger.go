@@ -24,6 +24,14 @@ const (
 	nonEmptyBatch = 256 // batch size for partitions that this node already has records of, and that probably need little data
 )
 
+// An exchange needs three round trips besides its pulls, so batches from a distant peer are combined. These constants limit the
+// combined size, because progress is recorded only at the end of an exchange.
+const (
+	combinedPartitions = 64
+	combinedRecords    = 1 << 12
+	combinedBytes      = 4 << 20
+)
+
 // Config configures an [Exchanger]. The interfaces, Self, View, Now, Random and Log are required. For all
 // other fields, the zero value selects the default. All interfaces and functions except Random must be safe
 // for concurrent use.
@@ -59,8 +67,8 @@ type Config struct {
 	// ScrubPeriod is how long the background scrub takes to verify all local records against the Merkle trees
 	// once. The default is 24 h.
 	ScrubPeriod time.Duration
-	// Timeout limits one call to a peer. Calls that transfer records get six times as long. The default is 5
-	// s.
+	// Timeout limits one call to a nearby peer, and grows with the distance. Calls that transfer records get six
+	// times as long. The default is 5 s.
 	Timeout time.Duration
 	// MaxPeers limits the number of peers with which exchanges run concurrently. The default is 4.
 	MaxPeers int
@@ -219,10 +227,13 @@ func (x *Exchanger) planTasks(s *schedule) []task {
 	if !x.Node.Registered() {
 		return nil
 	}
+	s.updateDistances(x.Peers.RoundTrip)
 	behind := 0
 	tasks := s.nextTasks(now, x.Peers.Connected, func(h ownedPartition) []kv.NodeID {
 		unmerged, _ := x.Node.PendingSources(h.partition, h.owners)
-		sources := appendMissing(unmerged, x.rounds.pendingSources(h.partition))
+		sources := appendMissing(s.distances.selectNearer(unmerged), unmerged)
+		sources = appendMissing(sources, x.rounds.promoteNearer(h.partition, s.distances))
+		sources = appendMissing(sources, x.rounds.pendingSources(h.partition))
 		if len(sources) > 0 {
 			behind++
 		}
@@ -247,7 +258,11 @@ func (x *Exchanger) runTask(ctx context.Context, t task) outcome {
 				empty = append(empty, p)
 			}
 		}
-		size := min(max(len(nonEmpty)/x.throttle.streamLimit(x.Streams), emptyBatch), nonEmptyBatch)
+		streams := x.Streams
+		if !x.isDistant(t.peer) {
+			streams = x.throttle.streamLimit(streams)
+		}
+		size := min(max(len(nonEmpty)/streams, emptyBatch), nonEmptyBatch)
 		o.err = errors.Join(x.runStreams(ctx, o, nonEmpty, size), x.runStreams(ctx, o, empty, emptyBatch))
 	}
 	x.logOutcome(o)
@@ -277,10 +292,13 @@ func (x *Exchanger) runStreams(ctx context.Context, o outcome, partitions []uint
 // into numbered batches of the given size. For example, with first = 1 and stride = 4, runStripe handles the
 // batches 1, 5, 9 and so on. It stops at the first error.
 func (x *Exchanger) runStripe(ctx context.Context, o outcome, size, first, stride int) error {
+	var left []sharedPartition
 	for i := first * size; i < len(o.shares); i += stride * size {
-		end := min(i+size, len(o.shares))
+		left = append(left, o.shares[i:min(i+size, len(o.shares))]...)
+	}
+	for next := size; len(left) > 0; {
 		e := &exchange{
-			Exchanger: x, peer: o.peer, ownership: o.ownership, shares: o.shares[i:end],
+			Exchanger: x, peer: o.peer, ownership: o.ownership, shares: left[:min(next, len(left))],
 			catchUp: o.catchUp, rootsOnly: o.catchUp && !o.knownToDiffer, window: o.window,
 		}
 		// Tell the throttle how busy both nodes are before copying a batch. Several goroutines run runStripe,
@@ -290,19 +308,32 @@ func (x *Exchanger) runStripe(ctx context.Context, o outcome, size, first, strid
 			x.sampleLag(ctx, o.peer)
 		}
 		err := x.runExchange(ctx, e)
-		copy(o.results[i:end], e.results)
+		for i, s := range e.shares {
+			o.results[o.shareIndex(s.partition)] = e.results[i]
+		}
 		if err != nil {
 			return err
 		}
+		left, next = left[len(e.shares):], size
+		if x.isDistant(o.peer) {
+			next = max(size, combineBatches(len(e.shares), e.stats))
+		}
 	}
 	return nil
+}
+
+// combineBatches returns how many partitions the next exchange with a distant peer should cover, given how many the last one
+// covered and what it transferred.
+func combineBatches(partitions int, last exchangeStats) int {
+	n := uint64(partitions)
+	return int(min(combinedPartitions, n*combinedRecords/max(last.records+last.differ, 1), n*combinedBytes/max(last.bytes, 1)))
 }
 
 // sampleLag measures how busy this node and source are, so that copying can slow down if either is
 // overloaded. The measure is how late a node's timers fire. sampleLag does nothing if source does not report
 // that delay, for example because it runs an older release.
 func (x *Exchanger) sampleLag(ctx context.Context, source kv.NodeID) {
-	_ = withTimeout(ctx, x.Timeout, func(ctx context.Context) error {
+	_ = withTimeout(ctx, x.callTimeout(source), func(ctx context.Context) error {
 		lag, err := x.Peers.SchedulerLag(ctx, source)
 		if err == nil {
 			x.throttle.observeLag(time.Now(), max(lag, x.SchedulerLag()))
@@ -354,7 +385,7 @@ func (x *Exchanger) copyHomeEpochs(ctx context.Context, e *exchange) error {
 	if len(merged) == 0 {
 		return nil
 	}
-	return withTimeout(ctx, x.Timeout, func(ctx context.Context) error { return x.Node.CopyHomeEpochs(ctx, e.peer, merged) })
+	return withTimeout(ctx, x.callTimeout(e.peer), func(ctx context.Context) error { return x.Node.CopyHomeEpochs(ctx, e.peer, merged) })
 }
 
 // pendingMerge is a partition that this node must copy from a peer to recover from a data loss. The field

@@ -43,6 +43,9 @@ type cluster struct {
 	calls map[string]int // number of messages of each kind
 	hooks map[string]func()
 
+	region   []kv.NodeID   // nodes that are far from all others
+	distance time.Duration // the round trip between those nodes and the others
+
 	scanned atomic.Int64 // number of records scanned by all nodes
 }
 
@@ -158,6 +161,23 @@ func (n *node) isIsolated() bool {
 // Connected implements [Peers].
 func (n *node) Connected(id kv.NodeID) bool { return !n.isIsolated() && !n.c.node(id).isIsolated() }
 
+// setRegion moves some nodes to a region that is the given round trip away from the others.
+func (c *cluster) setRegion(roundTrip time.Duration, nodes ...kv.NodeID) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.distance, c.region = roundTrip, nodes
+}
+
+// RoundTrip implements [Peers].
+func (n *node) RoundTrip(id kv.NodeID) time.Duration {
+	n.c.mu.Lock()
+	defer n.c.mu.Unlock()
+	if slices.Contains(n.c.region, n.id) == slices.Contains(n.c.region, id) {
+		return 0
+	}
+	return n.c.distance
+}
+
 // messagePlan holds the faults and delays of one message. A fault field is 1 if that fault occurs.
 type messagePlan struct {
 	faultRates
@@ -212,7 +232,7 @@ func (n *node) callWith(
 	if f.refused == 1 || !n.Connected(to) {
 		return errRefused
 	}
-	if err := deadline.Sleep(ctx, f.delay); err != nil {
+	if err := deadline.Sleep(ctx, f.delay+n.RoundTrip(to)/2); err != nil {
 		return err
 	}
 	if f.lostRequest == 1 || !n.Connected(to) {
@@ -226,7 +246,7 @@ func (n *node) callWith(
 	if err := serve(other); err != nil {
 		return err
 	}
-	if err := deadline.Sleep(ctx, f.back); err != nil {
+	if err := deadline.Sleep(ctx, f.back+n.RoundTrip(to)/2); err != nil {
 		return err
 	}
 	if f.lostReply == 1 || !n.Connected(to) {
@@ -337,6 +357,9 @@ func (n *node) PullLeaves(ctx context.Context, from kv.NodeID, partition uint16,
 	}
 	for i, k := range keys {
 		n.merge(k, records[i])
+	}
+	if n.RoundTrip(from) > 0 {
+		n.streamedFar.Add(int64(len(keys)))
 	}
 	n.mu.Lock()
 	n.streamed += len(keys)

@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.uber.org/zap"
@@ -25,6 +26,8 @@ type node struct {
 	id     kv.NodeID
 	x      *Exchanger
 	random *rand.Rand // used only by the test goroutine
+
+	streamedFar atomic.Int64 // records that this node has fetched in bulk from another region
 
 	mu           sync.Mutex
 	view         ring.View

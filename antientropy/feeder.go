@@ -37,6 +37,8 @@ type Feeder struct {
 	View func() ring.View
 	// RequestRepair makes the node "to" pull keys from this node.
 	RequestRepair func(ctx context.Context, to kv.NodeID, keys []kv.Key) error
+	// RoundTrip returns the network's round-trip time to a node, or 0 if it is unknown. It must not block.
+	RoundTrip func(kv.NodeID) time.Duration
 
 	active   atomic.Bool // true while at least one node is copying a partition from this one
 	keysSent atomic.Uint64
@@ -55,8 +57,10 @@ type keyQueue struct {
 }
 
 // NewFeeder returns a Feeder. It sends nothing until [Feeder.Run] is called.
-func NewFeeder(view func() ring.View, requestRepair func(ctx context.Context, to kv.NodeID, keys []kv.Key) error) *Feeder {
-	return &Feeder{View: view, RequestRepair: requestRepair, wake: make(chan struct{}, 1)}
+func NewFeeder(
+	view func() ring.View, roundTrip func(kv.NodeID) time.Duration, requestRepair func(ctx context.Context, to kv.NodeID, keys []kv.Key) error,
+) *Feeder {
+	return &Feeder{View: view, RoundTrip: roundTrip, RequestRepair: requestRepair, wake: make(chan struct{}, 1)}
 }
 
 // KeysSent returns the number of changed keys that future replicas were asked to pull.
@@ -117,11 +121,22 @@ func (f *Feeder) Run(ctx context.Context) {
 			if !active {
 				break
 			}
-			for _, id := range slices.Sorted(maps.Keys(all)) {
-				f.sendKeys(ctx, id, all[id].keys)
-			}
+			f.sendQueues(ctx, all)
 		}
 	}
+}
+
+// sendQueues sends each node its changed keys. It calls nearby nodes in turn, and distant ones concurrently.
+func (f *Feeder) sendQueues(ctx context.Context, all map[kv.NodeID]keyQueue) {
+	var distant sync.WaitGroup
+	for _, id := range slices.Sorted(maps.Keys(all)) {
+		if deadline.IsDistant(f.RoundTrip(id)) {
+			distant.Go(func() { f.sendKeys(ctx, id, all[id].keys) })
+		} else {
+			f.sendKeys(ctx, id, all[id].keys)
+		}
+	}
+	distant.Wait()
 }
 
 // takeQueues empties the queues of changed keys and returns their contents, by destination node. If the ring
@@ -143,8 +158,9 @@ func (f *Feeder) takeQueues() (all map[kv.NodeID]keyQueue, active bool) {
 // sendKeys asks the node with the given ID to pull keys, in batches. It drops the remaining keys after the
 // first error.
 func (f *Feeder) sendKeys(ctx context.Context, id kv.NodeID, keys []kv.Key) {
+	timeout := deadline.AddDistance(feedTimeout, 2*f.RoundTrip(id)) // the request, and the pull that it causes
 	for some := range slices.Chunk(keys, feedKeys) {
-		err := withTimeout(ctx, feedTimeout, func(ctx context.Context) error { return f.RequestRepair(ctx, id, some) })
+		err := withTimeout(ctx, timeout, func(ctx context.Context) error { return f.RequestRepair(ctx, id, some) })
 		if err != nil {
 			return
 		}

@@ -35,7 +35,8 @@ func withFeeder(t *testing.T, fn func(n *feederHarness, two, proposed, three rin
 		}
 		n := &feederHarness{t: t}
 		n.now.Store(&two)
-		n.Feeder = NewFeeder(func() ring.View { return *n.now.Load() }, func(_ context.Context, to kv.NodeID, keys []kv.Key) error {
+		view := func() ring.View { return *n.now.Load() }
+		n.Feeder = NewFeeder(view, distances{}.lookUp, func(_ context.Context, to kv.NodeID, keys []kv.Key) error {
 			if to != 3 {
 				t.Errorf("node %v received keys, want only node 3", to)
 			}

@@ -61,7 +61,7 @@ func runParallel(n int, fn func(i int)) {
 // partitions that it could not merge. It retries if the peer is busy or briefly disagrees about the ring
 // layouts.
 func (x *Exchanger) mergeFromPeer(ctx context.Context, peer kv.NodeID, partitions []uint16) []uint16 {
-	for end, attempts := time.Now().Add(mergeTimeout), 0; ; {
+	for end, attempts := time.Now().Add(deadline.AddDistance(mergeTimeout, x.Peers.RoundTrip(peer))), 0; ; {
 		ownership := x.ownerships.forView(x.View())
 		shares := pickShares(ownership.sharedWith(peer), partitions)
 		if len(shares) == 0 || !x.Peers.Connected(peer) {
@@ -165,7 +165,7 @@ func (e *exchange) pullFallback(ctx context.Context, group []FallbackRecord, los
 		keys[i] = k.Slot.Key
 	}
 	var held []bool
-	_ = e.retryWhileBusy(ctx, transferTimeoutFactor*e.Timeout, func(ctx context.Context) (err error) {
+	_ = e.retryWhileBusy(ctx, e.transferTimeout(e.peer), func(ctx context.Context) (err error) {
 		held, err = e.Mover.Pull(ctx, e.peer, keys, true)
 		return err
 	})

@@ -108,6 +108,8 @@ type Peers interface {
 	SchedulerLag(ctx context.Context, to kv.NodeID) (time.Duration, error)
 	// Connected reports whether there is an open connection to the node. It must not block.
 	Connected(id kv.NodeID) bool
+	// RoundTrip returns the network's round-trip time to a node, or 0 if it is unknown. It must not block.
+	RoundTrip(id kv.NodeID) time.Duration
 }
 
 // Mover transfers records between nodes. The receiver always pulls the records, and merges them in the commit

@@ -40,6 +40,8 @@ type mergeRounds struct {
 	owned    int
 	pending  map[uint16][]kv.NodeID // for each partition, the replicas from which it must still be pulled in the current pass
 	gained   map[uint16]bool        // partitions in which this node will store more records under the proposed ring layout
+	// promoted lists, for each partition, the replicas that are merged ahead of their turn because they are near.
+	promoted map[uint16][]kv.NodeID
 	// newOwners lists, for each partition that this node already stored before the rebalancing, the nodes
 	// that are becoming its new replicas.
 	newOwners    map[uint16][]kv.NodeID
@@ -62,6 +64,7 @@ func (r *mergeRounds) updateView(now time.Time, v ring.View, ownership *ownershi
 		r.proposed = onlyProposed(v)
 	}
 	r.began, r.pending, r.gained, r.newOwners = now, make(map[uint16][]kv.NodeID), make(map[uint16]bool), make(map[uint16][]kv.NodeID)
+	r.promoted = make(map[uint16][]kv.NodeID)
 	if len(v.Active()) == 1 {
 		r.synced = true // no rebalancing is in progress, so there is nothing to merge
 		return
@@ -99,7 +102,7 @@ func (r *mergeRounds) recordMerge(now time.Time, digest uint64, partition uint16
 	}
 	took = now.Sub(r.began)
 	r.pending[partition] = slices.DeleteFunc(r.pending[partition], func(id kv.NodeID) bool { return id == source })
-	if r.proposed || len(r.pending[partition]) == 0 {
+	if (r.proposed && !slices.Contains(r.promoted[partition], source)) || len(r.pending[partition]) == 0 {
 		delete(r.pending, partition)
 	}
 	r.finishIfDone(now)
@@ -133,6 +136,19 @@ func (r *mergeRounds) pendingSources(partition uint16) []kv.NodeID {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.Clone(r.pending[partition])
+}
+
+// promoteNearer returns the pending sources of a partition that should be merged first because they are near. Such a merge never
+// replaces another one, because a near replica may be out of sync, or store only the keys with a larger replication factor.
+func (r *mergeRounds) promoteNearer(partition uint16, d distances) []kv.NodeID {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	isNew := func(id kv.NodeID) bool { return slices.Contains(r.newOwners[partition], id) }
+	nearer := slices.DeleteFunc(d.selectNearer(r.pending[partition]), isNew)
+	if len(nearer) > 0 {
+		r.promoted[partition] = appendMissing(r.promoted[partition], nearer)
+	}
+	return nearer
 }
 
 // mustHurry reports whether rebalancing must copy without pauses. There are two such cases:

@@ -152,6 +152,9 @@ func TestSyncedIsTrue(t *testing.T) {
 				c.t.Fatal(err)
 			}
 			c.setFaults(faultRates{refused: 10 * r.Uint64N(2), lostRequest: 20 * r.Uint64N(2), lostReply: 20 * r.Uint64N(2)})
+			if seed%3 == 0 {
+				c.setRegion(longLink, 1, 3)
+			}
 			held := make(map[kv.NodeID]map[kv.Key]kv.Record)
 			for len(held) < size {
 				n, k, nmax := c.nodes[r.IntN(size)], keyAt(r.IntN(100)), uint8(1+r.IntN(size))

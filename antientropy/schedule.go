@@ -18,6 +18,7 @@ type schedule struct {
 
 	ownership  *ownershipMap
 	peers      []*peerPlan // in the same order as ownership.peers
+	distances  distances
 	suspects   []*suspectLeaf
 	running    int // number of routine anti-entropy tasks in progress
 	catchingUp int // number of tasks in progress that fetch missing data, after data loss or for rebalancing
@@ -85,7 +86,7 @@ func (s *schedule) updateOwnership(now time.Time, ownership *ownershipMap) bool 
 		return false
 	}
 	before := s.peers
-	s.ownership, s.peers = ownership, nil
+	s.ownership, s.peers, s.distances = ownership, nil, make(distances)
 	for _, n := range ownership.peers {
 		i := slices.IndexFunc(before, func(p *peerPlan) bool { return p.id == n.id })
 		if i < 0 {
@@ -102,6 +103,16 @@ func (s *schedule) updateOwnership(now time.Time, ownership *ownershipMap) bool 
 		d.from = slices.DeleteFunc(d.from, func(id kv.NodeID) bool { return !slices.Contains(owners, id) })
 	}
 	return true
+}
+
+// updateDistances records the round-trip times by which sources are ordered. A known time does not change while data is being
+// copied, because a partition would then be assigned to a second source and transferred twice.
+func (s *schedule) updateDistances(roundTrip func(kv.NodeID) time.Duration) {
+	for _, p := range s.peers {
+		if s.catchingUp == 0 || s.distances[p.id] == 0 {
+			s.distances[p.id] = roundTrip(p.id)
+		}
+	}
 }
 
 // planFor returns the plan for a peer, or nil if this node shares no partition with it.

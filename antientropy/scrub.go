@@ -220,7 +220,7 @@ func (x *Exchanger) fetchValue(ctx context.Context, partition uint16, v lostValu
 }
 
 func (x *Exchanger) pullValue(ctx context.Context, from kv.NodeID, v lostValue) error {
-	ctx, cancel := context.WithTimeout(ctx, transferTimeoutFactor*x.Timeout)
+	ctx, cancel := context.WithTimeout(ctx, x.transferTimeout(from))
 	defer cancel()
 	return x.Node.PullValue(ctx, from, v.key, v.version)
 }

@@ -11,12 +11,14 @@ import (
 type speed struct {
 	concurrency int     // maximum number of concurrent batches
 	rest        float64 // pause after each batch, as a multiple of the batch's duration
+	// distantRest replaces both fields for calls to distant peers. Those calls must overlap, so only pauses slow them down.
+	distantRest float64
 }
 
 // speeds lists the throttle levels for copying data, from slowest to fastest. Even the slowest makes
 // progress, so copying finishes however busy the nodes are. The lower levels run one batch at a time, because
 // client latency depends mainly on how many goroutines compete for the processors.
-var speeds = [...]speed{{1, 1}, {1, 0.5}, {1, 0}, {2, 0}, {4, 0}, {8, 0}, {math.MaxInt, 0}}
+var speeds = [...]speed{{1, 1, 1}, {1, 0.5, 0.5}, {1, 0, 0.2}, {2, 0, 0.1}, {4, 0, 0.05}, {8, 0, 0.02}, {math.MaxInt, 0, 0}}
 
 const (
 	fullSpeed  = len(speeds) - 1
@@ -77,6 +79,9 @@ type throttle struct {
 	working   int
 	next      time.Time     // end of the pause after the last batch
 	ended     chan struct{} // closed and replaced whenever a batch finishes
+
+	distantEnd  time.Time // when the last call to a distant peer ended
+	distantNext time.Time // end of the pause after that call
 }
 
 func newThrottle() *throttle {
@@ -141,6 +146,23 @@ func (t *throttle) tryAcquire(now time.Time, minSpeed int) (wait time.Duration, 
 	}
 	t.working++
 	return 0, nil
+}
+
+// chargeDistantCall returns how long to pause after a call to a distant peer. The argument work is the call's duration without its
+// round trips. Time in which several calls were working counts once. The pauses end one after another, so that the next calls are
+// spread out.
+func (t *throttle) chargeDistantCall(now time.Time, work time.Duration, minSpeed int) time.Duration {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	share := speeds[max(t.regulator.speed, minSpeed)].distantRest
+	if share == 0 {
+		return 0
+	}
+	work = max(min(work, now.Sub(t.distantEnd)), 0)
+	owed := max(t.distantNext.Sub(now.Add(-work)), 0) // the part of the earlier pauses that was left when this work began
+	rest := min(owed+time.Duration(share*float64(work)), maxRest)
+	t.distantEnd, t.distantNext = now, now.Add(rest)
+	return rest
 }
 
 func (t *throttle) release(began, now time.Time) {

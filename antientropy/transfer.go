@@ -1,6 +1,7 @@
 package antientropy
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -74,21 +75,28 @@ func (e *exchange) pullRecords(ctx context.Context, list []keyDiff, want func(ke
 	for i := range list {
 		list[i].pulled = !want(list[i])
 	}
-	wanted := selectDiffs(list, want)
-	for group := range slices.Chunk(wanted, pullKeys) {
-		keys := keysOf(group)
-		err := e.retryWhileBusy(ctx, transferTimeoutFactor*e.Timeout, func(ctx context.Context) error {
-			held, err := e.Mover.Pull(ctx, e.peer, keys, false)
-			for i, ok := range held[:min(len(held), len(group))] {
-				group[i].pulled = ok
-			}
-			return err
-		})
-		if err != nil {
-			return err
+	var failed error
+	for group := range slices.Chunk(selectDiffs(list, want), pullKeys) {
+		var err error
+		e.pulls.startPull(ctx, e.Peers.RoundTrip(e.peer), func() { err = e.pullGroup(ctx, group) }, func() { failed = cmp.Or(failed, err) })
+		if failed != nil {
+			break
 		}
 	}
-	return nil
+	e.pulls.awaitAll()
+	return failed
+}
+
+// pullGroup pulls the records of some keys in one call, and marks those that are now durable as pulled.
+func (e *exchange) pullGroup(ctx context.Context, group []*keyDiff) error {
+	keys := keysOf(group)
+	return e.retryWhileBusy(ctx, e.transferTimeout(e.peer), func(ctx context.Context) error {
+		held, err := e.Mover.Pull(ctx, e.peer, keys, false)
+		for i, ok := range held[:min(len(held), len(group))] {
+			group[i].pulled = ok
+		}
+		return err
+	})
 }
 
 // refreshLocal rereads the local record of each key in list. If its digest equals the peer's, the key does
@@ -152,7 +160,7 @@ func (e *exchange) pushRecords(ctx context.Context, list []keyDiff) error {
 		var held []bool
 		var room int
 		var pause time.Duration
-		err := e.retryWhileBusy(ctx, transferTimeoutFactor*e.Timeout, func(ctx context.Context) (err error) {
+		err := e.retryWhileBusy(ctx, e.transferTimeout(e.peer), func(ctx context.Context) (err error) {
 			held, room, pause, err = e.Mover.RequestRepair(ctx, e.peer, e.Self, keysOf(group), false)
 			return err
 		})
@@ -207,7 +215,7 @@ func (e *exchange) retryWhileBusy(ctx context.Context, timeout time.Duration, do
 		if err := e.yieldToClients(ctx); err != nil {
 			return err
 		}
-		err := e.runThrottled(ctx, func() error { return withTimeout(ctx, timeout, do) })
+		err := e.callThrottled(ctx, timeout, do)
 		wait, busy := busyDelay(err)
 		if !busy || busyReplies == maxBusyReplies {
 			return err
@@ -236,11 +244,33 @@ func (e *exchange) runThrottled(ctx context.Context, work func() error) error {
 	if !e.catchUp {
 		return work()
 	}
-	minSpeed := 0
-	if e.rounds.mustHurry(e.Now()) {
-		minSpeed = hurriedSpeed
+	return e.throttle.run(ctx, e.minSpeed(), work)
+}
+
+// callThrottled is like runThrottled, for a call to the peer. If the peer is distant, the call does not wait for its turn, and
+// its round trips do not count as work. It pauses afterwards instead.
+func (e *exchange) callThrottled(ctx context.Context, timeout time.Duration, do func(context.Context) error) error {
+	roundTrip := e.Peers.RoundTrip(e.peer)
+	if !e.catchUp || !deadline.IsDistant(roundTrip) {
+		return e.runThrottled(ctx, func() error { return withTimeout(ctx, timeout, do) })
 	}
-	return e.throttle.run(ctx, minSpeed, work)
+	began, counter := time.Now(), new(tripCounter)
+	if err := withTimeout(context.WithValue(ctx, tripCounterKey{}, counter), timeout, do); err != nil {
+		return err
+	}
+	work := time.Since(began) - roundTrip*time.Duration(max(counter.countTrips(), 1))
+	if rest := e.throttle.chargeDistantCall(time.Now(), work, e.minSpeed()); rest > 0 {
+		return deadline.Sleep(ctx, rest)
+	}
+	return nil
+}
+
+// minSpeed returns the slowest throttle level that may apply now, as an index into the speeds table.
+func (e *exchange) minSpeed() int {
+	if e.rounds.mustHurry(e.Now()) {
+		return hurriedSpeed
+	}
+	return 0
 }
 
 // batchLimit returns the number of records for the next batch. That is normally the given maximum. It is
@@ -280,7 +310,7 @@ func callPeer[Q, A interface{ Append(dst []byte) []byte }](
 	ctx context.Context, e *exchange, call func(context.Context, kv.NodeID, Q) (A, error), req Q,
 ) (A, error) {
 	var reply A
-	err := e.retryWhileBusy(ctx, e.Timeout, func(ctx context.Context) (err error) {
+	err := e.retryWhileBusy(ctx, e.callTimeout(e.peer), func(ctx context.Context) (err error) {
 		reply, err = call(ctx, e.peer, req)
 		return err
 	})

@@ -10,3 +10,9 @@ const roundTripsPerCall = 6
 func AddDistance(local, roundTrip time.Duration) time.Duration {
 	return local + roundTripsPerCall*roundTrip
 }
+
+// minDistantRoundTrip is well above the round trips that busy nodes measure on a local network.
+const minDistantRoundTrip = 10 * time.Millisecond
+
+// IsDistant reports whether a node is so far away that calls to it mostly wait for the network, and should therefore overlap.
+func IsDistant(roundTrip time.Duration) bool { return roundTrip >= minDistantRoundTrip }

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
@@ -173,6 +174,8 @@ func (p *pull) fetchPage(ctx context.Context, req PullRequest) (reply PullReply,
 		}
 		reply, err = sendViewOnceSync(p.Client, p.from, f, func(f message.Fence) (PullReply, error) {
 			req.Fence = f
+			endTrip := antientropy.BeginRoundTrip(ctx)
+			defer endTrip()
 			return callDecoded(ctx, p.Client, p.from, methodPull, req, DecodePullReply)
 		})
 		return err
@@ -189,7 +192,9 @@ func (p *pull) mergeParcels(ctx context.Context, digest uint64, parcels []kv.Par
 			Fence: message.Fence{Digest: digest}, Key: key, Fallback: p.fallback,
 			Dot: v.Dot, Length: v.Value.Length, Checksum: v.Value.Checksum,
 		}
+		endTrip := antientropy.BeginRoundTrip(ctx)
 		data, err := p.Value(ctx, p.from, req)
+		endTrip()
 		p.bytes.Add(int64(len(data)))
 		return data, err
 	})
