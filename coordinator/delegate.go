@@ -53,6 +53,9 @@ func (c *Coordinator) Explain(ctx context.Context, key kv.Key, n int, timeout ti
 	return c.reader.Explain(ctx, key, n, timeout)
 }
 
+// RoundTripAcross returns the network's round-trip time to the most distant member.
+func (c *Coordinator) RoundTripAcross() time.Duration { return c.pool.RoundTripAcross() }
+
 // Survey reads all replicas of a key for read repair: see [read.Reader.Survey].
 func (c *Coordinator) Survey(ctx context.Context, key kv.Key, n int) (replies []readrepair.Reply, err error) {
 	return c.reader.Survey(ctx, key, n)

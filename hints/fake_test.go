@@ -52,6 +52,7 @@ type peer struct {
 	capacity int               // keys accepted per request; 0 means no limit
 	pause    time.Duration     // if nonzero, the peer replies that it is busy and asks for this retry delay
 	slow     time.Duration     // duration of every repair request
+	distance time.Duration     // the measured round trip
 	refuse   func(kv.Key) bool // selects the keys that the peer fails to pull
 	holds    map[kv.Key]uint64 // digest of each record that the peer has pulled
 	onPull   func(key kv.Key)  // called before each key is pulled
@@ -383,6 +384,11 @@ func (w *world) RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv
 		}
 	}
 	return held, cmp.Or(p.capacity, 1<<20), 0, nil
+}
+
+func (w *world) RoundTrip(id kv.NodeID) time.Duration {
+	defer w.lock()()
+	return w.peers[id].distance
 }
 
 func (w *world) Owners(partition uint16, n int) []kv.NodeID {

@@ -79,6 +79,8 @@ type Peers interface {
 	// Connected reports whether there is an open connection to the node, and is always true for this node. It
 	// must not block.
 	Connected(id kv.NodeID) bool
+	// RoundTrip returns the network's round-trip time to a node, or 0 if it is unknown. It must not block.
+	RoundTrip(id kv.NodeID) time.Duration
 	// RequestRepair asks the node "to" to fetch keys from the node "from" and merge them. If fallback is set,
 	// the fetch includes the records that "from" holds for other replicas. If both nodes are this node, it
 	// merges those records into its own.

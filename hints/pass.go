@@ -9,6 +9,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -211,7 +212,8 @@ func (p *pass) requestRepair(ctx context.Context, a repairRequest, batch []entry
 	for at, i := range a.entries {
 		keys[at] = batch[i].Key
 	}
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	// The request takes one round trip, and the pull that it causes takes another.
+	ctx, cancel := context.WithTimeout(ctx, deadline.AddDistance(requestTimeout, 2*p.cfg.Peers.RoundTrip(a.to)))
 	defer cancel()
 	held, capacity, pause, err := p.cfg.Peers.RequestRepair(ctx, a.to, p.cfg.Self, keys, p.includeFallback)
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodeOverloaded {

@@ -464,3 +464,14 @@ func TestReplayModel(t *testing.T) {
 		}
 	})
 }
+
+func TestReplayWaitsForADistantTarget(t *testing.T) {
+	withWorld(t, func(w *world) {
+		w.peer(2, func(p *peer) { p.distance, p.slow = 400*time.Millisecond, requestTimeout+time.Second })
+		w.miss(2, key(0))
+		time.Sleep(2 * requestTimeout)
+		if s := w.replay.Stats(); s.Replayed != 1 || s.Failed > 0 {
+			t.Errorf("got %+v, want one delivery and no failure", s)
+		}
+	})
+}

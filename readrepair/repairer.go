@@ -10,6 +10,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
 )
@@ -27,6 +28,8 @@ type Owners interface {
 	// Survey reads key from its first n replicas. While the cluster rebalances, it does so for both the old
 	// and the new ring layout. It omits the replicas that do not reply in time.
 	Survey(ctx context.Context, key kv.Key, n int) ([]Reply, error)
+	// RoundTripAcross returns the network's round-trip time to the most distant member.
+	RoundTripAcross() time.Duration
 }
 
 // Peers sends repair requests to other nodes.
@@ -216,7 +219,7 @@ func (r *Repairer) repairKey(ctx context.Context, key kv.Key, n int) {
 // reads again from that many.
 func (r *Repairer) surveyReplicas(ctx context.Context, key kv.Key, n int) (replies []Reply, err error) {
 	r.surveys.Add(1)
-	ctx, cancel := context.WithTimeout(ctx, surveyTimeout)
+	ctx, cancel := context.WithTimeout(ctx, deadline.AddDistance(surveyTimeout, r.cfg.Owners.RoundTripAcross()))
 	defer cancel()
 	for wide := n; wide > 0; {
 		if replies, err = r.cfg.Owners.Survey(ctx, key, wide); err != nil {
@@ -235,7 +238,8 @@ func (r *Repairer) surveyReplicas(ctx context.Context, key kv.Key, n int) (repli
 
 // repairReplica asks one stale replica to pull key from each of its sources.
 func (r *Repairer) repairReplica(ctx context.Context, key kv.Key, p Repair) error {
-	ctx, cancel := context.WithTimeout(ctx, repairTimeout)
+	// The request takes one round trip, and the pull that it causes takes another.
+	ctx, cancel := context.WithTimeout(ctx, deadline.AddDistance(repairTimeout, 2*r.cfg.Owners.RoundTripAcross()))
 	defer cancel()
 	for _, from := range p.Sources {
 		held, _, _, err := r.cfg.Peers.RequestRepair(ctx, p.Target, from, []kv.Key{key}, false)

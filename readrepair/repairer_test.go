@@ -27,6 +27,7 @@ type world struct {
 	inFlight    map[kv.Key]int // number of calls in progress, per key
 	maxInFlight int            // highest number of keys with calls in progress at the same time
 	slow        time.Duration  // duration of every call
+	distance    time.Duration  // the measured round trip
 	failing     error          // if set, Survey returns this error
 	busy        kv.NodeID      // this node rejects all repair requests
 }
@@ -97,8 +98,10 @@ func (w *world) Survey(ctx context.Context, k kv.Key, n int) ([]Reply, error) {
 	for id := range kv.NodeID(n) {
 		replies = append(replies, Reply{From: id + 1, Record: w.holds[id+1][k], InSync: true})
 	}
-	return replies, nil
+	return replies, ctx.Err()
 }
+
+func (w *world) RoundTripAcross() time.Duration { return w.distance }
 
 func (w *world) RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) ([]bool, int, time.Duration, error) {
 	if _, ok := ctx.Deadline(); !ok || fallback || len(keys) != 1 {
@@ -111,7 +114,7 @@ func (w *world) RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv
 		return []bool{false}, 0, time.Second, nil
 	}
 	w.holds[to][keys[0]] = w.holds[to][keys[0]].Merge(w.holds[from][keys[0]])
-	return []bool{true}, 10, 0, nil
+	return []bool{true}, 10, 0, ctx.Err()
 }
 
 func (w *world) takeSurveys() []survey {
@@ -243,5 +246,17 @@ func TestRepairEnds(t *testing.T) {
 			w.Enqueue(key(i), 3)
 		}
 		time.Sleep(time.Second)
+	})
+}
+
+func TestRepairWaitsForDistantReplicas(t *testing.T) {
+	withRepairer(t, func(w *world) {
+		w.locked(func() {
+			w.distance, w.slow = time.Second, repairTimeout+time.Second
+			w.holds[1][key(1)] = recordOf(1)
+		})
+		w.Enqueue(key(1), 3)
+		time.Sleep(time.Minute)
+		w.expect(t, Stats{Surveys: 1, Behind: 2, Repaired: 2})
 	})
 }

@@ -206,7 +206,8 @@ const clientIdleTime = 2 * time.Second
 
 // isReplayingHints reports whether this node has recently sent or received hints.
 func (c *Core) isReplayingHints() bool {
-	return time.Since(c.repairs.replayer.LastProgress()) < replayIdleTime || time.Since(c.client.LastRepair()) < replayIdleTime
+	idle := deadline.AddDistance(replayIdleTime, c.coordinator.RoundTripAcross())
+	return time.Since(c.repairs.replayer.LastProgress()) < idle || time.Since(c.client.LastRepair()) < idle
 }
 
 // replayIdleTime is how long hinted handoff must be inactive before it counts as finished.

@@ -32,6 +32,8 @@ func (a *fakePeer) Connected(kv.NodeID) bool {
 	return a.up
 }
 
+func (*fakePeer) RoundTrip(kv.NodeID) time.Duration { return 0 }
+
 func (a *fakePeer) RequestRepair(_ context.Context, _, _ kv.NodeID, keys []kv.Key, _ bool) ([]bool, int, time.Duration, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -34,6 +35,8 @@ type Local interface {
 type Peers interface {
 	// Connected reports whether there is a connection to the node. It does not block.
 	Connected(id kv.NodeID) bool
+	// RoundTrip returns the network's round-trip time to a node, or 0 if it is unknown. It must not block.
+	RoundTrip(id kv.NodeID) time.Duration
 	// Holds asks a node which of the records it stores with the same digest. The digest of that node's ring
 	// layouts must equal view. The records may not have been synced to its disk yet.
 	Holds(ctx context.Context, to kv.NodeID, view uint64, records []Record) ([]bool, error)
@@ -62,7 +65,7 @@ type Config struct {
 	Interval time.Duration
 	// Rate is the maximum number of records removed per second. Default 5,000.
 	Rate int
-	// Timeout limits each request to a peer. Default 10 s.
+	// Timeout limits each request to a nearby peer, and grows with the distance. Default 10 s.
 	Timeout time.Duration
 }
 
@@ -137,6 +140,8 @@ const (
 	maxBusyDelays = 4
 	// maxAttempts is the maximum number of times that a request is sent to an overloaded replica.
 	maxAttempts = 10
+	// confirmTrips is the number of round trips in which a replica confirms a batch: two requests, and its own pull.
+	confirmTrips = 3
 )
 
 // runPass removes unowned records from every partition once. It stops early if the ring layouts change from
@@ -194,17 +199,7 @@ func (h *Cleaner) cleanBatch(ctx context.Context, v ring.View, batch []Record) {
 	}
 	h.yieldToClients(ctx)
 	began := time.Now()
-	all := groupByReplica(v, batch)
-	votes := newBallot(all, len(batch))
-	var errs []error
-	for _, a := range all {
-		held, err := h.confirmRecords(ctx, v, a, batch)
-		if err != nil {
-			errs = append(errs, err)
-			continue
-		}
-		votes.addReply(a, held)
-	}
+	votes, waited, errs := h.collectVotes(ctx, v, batch)
 	passed := votes.confirmedRecords(batch)
 	dropped, err := h.removeRecords(ctx, v, passed)
 	h.dropped.Add(uint64(dropped))
@@ -212,8 +207,35 @@ func (h *Cleaner) cleanBatch(ctx context.Context, v ring.View, batch []Record) {
 		h.failed.Add(1)
 		h.Log.Debug("keeping unowned records until their replicas have them", zap.Int("records", len(batch)-dropped), zap.Error(err))
 	}
-	_ = deadline.Sleep(ctx, max(time.Duration(len(batch))*time.Second/time.Duration(h.Rate),
-		backoffAfter(time.Since(began), h.SchedulerLag())))
+	// Waiting for the network is not work, and has already provided a part of the pause.
+	pause := max(time.Duration(len(batch))*time.Second/time.Duration(h.Rate), backoffAfter(time.Since(began)-waited, h.SchedulerLag()))
+	_ = deadline.Sleep(ctx, max(pause-waited, 0))
+}
+
+// collectVotes asks the replicas to confirm a batch: nearby ones in turn, and distant ones concurrently. It also returns how
+// long it waited only for the network.
+func (h *Cleaner) collectVotes(ctx context.Context, v ring.View, batch []Record) (votes ballot, waited time.Duration, errs []error) {
+	all := groupByReplica(v, batch)
+	held, errs := make([][]bool, len(all)), make([]error, len(all))
+	var distant sync.WaitGroup
+	for i, a := range all {
+		confirm := func() { held[i], errs[i] = h.confirmRecords(ctx, v, a, batch) }
+		if roundTrip := h.Peers.RoundTrip(a.to); deadline.IsDistant(roundTrip) {
+			waited = max(waited, confirmTrips*roundTrip)
+			distant.Go(confirm)
+		} else {
+			confirm()
+		}
+	}
+	began := time.Now()
+	distant.Wait()
+	votes = newBallot(all, len(batch))
+	for i, a := range all {
+		if errs[i] == nil {
+			votes.addReply(a, held[i])
+		}
+	}
+	return votes, min(waited, time.Since(began)), errs
 }
 
 // backoffAfter returns how long to sleep after a batch, given how long the batch took and how late the node's
@@ -255,7 +277,7 @@ func (h *Cleaner) confirmRecords(ctx context.Context, v ring.View, a replicaQuer
 	if !h.Peers.Connected(a.to) {
 		return nil, errNotConnected
 	}
-	ctx, cancel := context.WithTimeout(ctx, h.Timeout)
+	ctx, cancel := context.WithTimeout(ctx, deadline.AddDistance(h.Timeout, confirmTrips*h.Peers.RoundTrip(a.to)))
 	defer cancel()
 	records := make([]Record, len(a.records))
 	for at, i := range a.records {

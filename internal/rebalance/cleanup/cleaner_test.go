@@ -35,6 +35,8 @@ type fakeCluster struct {
 	peers map[kv.NodeID]*peer
 	calls int
 	busy  bool
+	// distance is the round trip to every peer.
+	distance time.Duration
 	// before is called before records are removed, with no lock held.
 	before func()
 
@@ -130,6 +132,18 @@ func TestUnownedRecordsAreRemoved(t *testing.T) {
 		time.Sleep(5 * time.Minute)
 		if w.calls > 0 {
 			t.Errorf("%d calls when there is nothing to do", w.calls)
+		}
+	})
+}
+
+// Distant replicas confirm a batch concurrently, and waiting for them does not lengthen the pause on a busy node.
+func TestDistantReplicas(t *testing.T) {
+	const roundTrip = 80 * time.Millisecond
+	withCleaner(t, 1500, func(w *fakeCluster, h *Cleaner) {
+		w.update(func() { w.distance, h.SchedulerLag = roundTrip, func() time.Duration { return highLag } })
+		time.Sleep(time.Duration(w.counted/batchLen+1)*confirmTrips*roundTrip + time.Millisecond)
+		if _, unowned := w.countRecords(); unowned != 0 {
+			t.Errorf("%d of %d unowned records remain", unowned, w.counted)
 		}
 	})
 }
@@ -269,7 +283,13 @@ func (w *fakeCluster) Connected(id kv.NodeID) bool {
 	return !w.peers[id].down
 }
 
+func (w *fakeCluster) RoundTrip(kv.NodeID) time.Duration {
+	defer w.lock()()
+	return w.distance
+}
+
 func (w *fakeCluster) Holds(_ context.Context, to kv.NodeID, view uint64, records []Record) ([]bool, error) {
+	time.Sleep(w.RoundTrip(to))
 	defer w.lock()()
 	w.calls++
 	if w.view.Digest() != view {
@@ -283,6 +303,7 @@ func (w *fakeCluster) Holds(_ context.Context, to kv.NodeID, view uint64, record
 }
 
 func (w *fakeCluster) Take(_ context.Context, to kv.NodeID, keys []kv.Key) ([]bool, error) {
+	time.Sleep(2 * w.RoundTrip(to))
 	defer w.lock()()
 	w.calls++
 	p := w.peers[to]
