@@ -337,6 +337,7 @@ func (e *exchange) streamBatch(ctx context.Context, diffs []leafDiff) {
 	}, func() {
 		e.stats.records += got.records
 		e.stats.bytes += got.bytes
+		e.collector.addStreamed(got, e.catchUp)
 		if failed != nil {
 			e.listLeaves(diffs)
 			return

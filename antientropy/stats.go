@@ -69,13 +69,7 @@ func (c *statsCollector) addExchange(e *exchange, began time.Time) {
 	s := &c.stats
 	s.KeysDiffer += e.stats.differ
 	s.KeysRepaired += e.stats.repaired
-	s.StreamedRecords += e.stats.records
-	s.StreamedBytes += e.stats.bytes
 	s.ComparedBytes += e.stats.comparedBytes
-	if e.catchUp {
-		s.CatchUp.Records += e.stats.records
-		s.CatchUp.Bytes += e.stats.bytes
-	}
 	for i, v := range e.results {
 		switch {
 		case v == resultUnfinished:
@@ -147,4 +141,16 @@ func (x *Exchanger) Stats() Stats {
 		}
 	}
 	return s
+}
+
+// addStreamed counts one bulk transfer. The counters do not wait for the end of the exchange, which can take long.
+func (c *statsCollector) addStreamed(got exchangeStats, catchUp bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.stats.StreamedRecords += got.records
+	c.stats.StreamedBytes += got.bytes
+	if catchUp {
+		c.stats.CatchUp.Records += got.records
+		c.stats.CatchUp.Bytes += got.bytes
+	}
 }
