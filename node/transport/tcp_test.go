@@ -269,7 +269,10 @@ func TestManyCallersShareOneLink(t *testing.T) {
 	}
 	// Bytes are counted after the write returns, which can be later than the arrival of the reply.
 	const sent = 50 * (transport.FrameOverhead + 4)
-	eventually(t, func() bool { return a.Stats().BytesOut == sent && b.Stats().BytesIn == sent })
+	eventually(t, func() bool {
+		out := a.Stats().BytesOut // includes the pings that measure the round trip, which have no body
+		return out > sent && (out-sent)%transport.FrameOverhead == 0 && b.Stats().BytesIn == out
+	})
 }
 
 // Replies that were queued before Close still arrive.
