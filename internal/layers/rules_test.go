@@ -30,6 +30,7 @@ var layers = []layer{
 	{path: "node/internal/filewatch", rank: 0},
 	{path: "node/internal/netio/tlsport", rank: 10},
 	{path: "node/internal/netio/listener", rank: 10},
+	{path: "node/internal/netio/delay", rank: 10},
 	{path: "internal/auth/bearer", rank: 0},
 
 	{path: "internal/tablesync", rank: 10, pure: true},
