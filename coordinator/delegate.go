@@ -86,6 +86,11 @@ func (c *Coordinator) HomeOf(key kv.Key) kv.NodeID {
 	return c.sequencer.HomeOf(key)
 }
 
+// ListUnstableHomes returns the partitions whose home keeps changing: see [home.Sequencer.ListUnstableHomes].
+func (c *Coordinator) ListUnstableHomes() []int {
+	return c.sequencer.ListUnstableHomes()
+}
+
 // ActiveEpoch returns this node's epoch as the home of a partition: see [home.Sequencer.ActiveEpoch].
 func (c *Coordinator) ActiveEpoch(partition uint16) uint64 {
 	return c.sequencer.ActiveEpoch(partition)

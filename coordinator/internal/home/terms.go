@@ -28,6 +28,8 @@ import (
 type homeState struct {
 	mu    sync.Mutex
 	terms map[ring.Partition]*term
+	// takeovers outlasts the terms: see [Sequencer.ListUnstableHomes].
+	takeovers map[ring.Partition]takeoverHistory
 	// caughtUp and caughtUpOlder cache which keys this node, as leader, has already brought up to date from a
 	// quorum. They map a key's hash to the leadership term in which that happened. A key that was written in
 	// the current term needs no entry, because its record shows the term.
@@ -161,7 +163,8 @@ func (h *homeState) beginTerm(ctx context.Context, sq *Sequencer, p ring.Partiti
 	if t := h.findTerm(p, sq.pool.Local.HomeEpoch(uint16(p))); t != nil { // another request has just begun a term
 		return t, nil
 	}
-	next := (sq.pool.Local.HomeEpoch(uint16(p))>>32+1)<<32 | sq.pool.Random()&math.MaxUint32
+	previous := sq.pool.Local.HomeEpoch(uint16(p))
+	next := (previous>>32+1)<<32 | sq.pool.Random()&math.MaxUint32
 	if err := sq.pool.Local.RaiseHomeEpoch(ctx, uint16(p), next); err != nil {
 		return nil, err
 	}
@@ -173,8 +176,10 @@ func (h *homeState) beginTerm(ctx context.Context, sq *Sequencer, p ring.Partiti
 	defer h.mu.Unlock()
 	if h.terms == nil {
 		h.terms = make(map[ring.Partition]*term)
+		h.takeovers = make(map[ring.Partition]takeoverHistory)
 	}
 	h.terms[p] = t
+	h.takeovers[p] = h.takeovers[p].addTerm(previous, next, t.begun)
 	sq.pool.Counters.Homes.Add(1)
 	return t, nil
 }
