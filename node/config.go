@@ -61,6 +61,9 @@ type Config struct {
 	// DevSocket is the control socket of starling dev, through which operators can stop and start the
 	// processes of a local cluster. By default the node does not offer that.
 	DevSocket string
+	// DevLatency is a round-trip time that the node adds to its connections to the peer ports of other zones. With it,
+	// starling dev imitates regions on one machine. By default nothing is added.
+	DevLatency time.Duration
 
 	// PlainPeers disables TLS between nodes. It is meant for benchmarks.
 	PlainPeers bool

@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"net/http"
 	"sync"
 	"time"
@@ -41,7 +42,7 @@ func (o consoleService) QueryNodes(ctx context.Context, target string) map[strin
 	}) {
 		t := admin.NodeReply{Body: a.Value}
 		if a.Err != nil {
-			t.Failure = a.Err.Error()
+			t.Failure, t.TimedOut = a.Err.Error(), errors.Is(a.Err, context.DeadlineExceeded)
 		}
 		// A failed member and the node that replaces it have the same name. Prefer the reply of whichever
 		// responded.

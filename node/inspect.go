@@ -37,6 +37,7 @@ func (i inspector) Cluster() schema.Cluster {
 		nodes[p.ID] = &schema.Node{
 			Name: p.Name, ID: p.ID, Zone: p.Zone, ClientAddr: strings.TrimPrefix(p.ClientURL, "http://"),
 			PeerAddr: p.PeerAddress, Alive: p.State == membership.Alive, Incarnation: p.Start,
+			Late: p.State == membership.Dead && i.tcp.MayBeRunning(p.ID),
 		}
 	}
 	if own, ok := nodes[i.ID()]; ok {
@@ -51,7 +52,7 @@ func (i inspector) Cluster() schema.Cluster {
 		n.ClockOffset, n.Gone = off[n.Name].Seconds(), n.Member && pending.IsGone(n.ID)
 		n.Release = i.ReleaseOf(n.ID).String()
 		// Omit non-members that are down, and nodes that have left the cluster.
-		if out.Layout == nil || n.Member || n.Alive && !pending.IsGone(n.ID) {
+		if out.Layout == nil || n.Member || (n.MayBeRunning() && !pending.IsGone(n.ID)) {
 			out.Nodes = append(out.Nodes, *n)
 		}
 	}
@@ -231,7 +232,7 @@ func (n *Node) describeMachine() *schema.Machine {
 		FilesNeeded: max(MinOpenFiles, 2*uint64(n.Store().Tables())),
 		DiskFree:    store.Free, DiskMinimum: n.Options().Storage.LowWater, Sync: store.Sync.Seconds(), Resources: n.measureResources(),
 		ClockAhead: n.ClockOffset().Seconds(), CertificateFile: n.cfg.TLSCert, Unreachable: n.outbound.listUnreachable(),
-		GossipBlocked: n.gossip.PeersWithoutUDP(), NameConflicts: n.gossip.NameConflicts(nameConflictWindow),
+		GossipBlocked: n.gossip.PeersWithoutUDP(), NameConflicts: n.gossip.NameConflicts(nameConflictWindow), RoundTrips: n.reportRoundTrips(),
 	}
 	files, err := fdlimit.Get()
 	if err != nil {

@@ -273,7 +273,7 @@ func (n *Node) connectPeers() error {
 	n.runner.Connect(n.hub, n.RedisMessages())
 	err := n.Connect(gossipDiscovery{n.gossip}, func(h transport.Handler) (transport.Transport, error) {
 		t, err := transport.NewTCP(transport.Options{
-			Listener: n.listeners.peer, Handler: n.inbound.wrapHandler(h), Secrets: n.currentSecrets,
+			Listener: n.listeners.peer, Handler: n.inbound.wrapHandler(h), Secrets: n.currentSecrets, Dial: n.dialPeer,
 			Local: n.localHello, Admit: n.Admit, Resolve: n.resolvePeer, Stream: n.adminStreams.enqueue, Plain: n.cfg.PlainPeers,
 			ProbeRelease: peer.ProbeRelease, NoteRelease: n.NoteRelease,
 			Rand: func() float64 { return float64(randomUint64()>>11) / (1 << 53) },

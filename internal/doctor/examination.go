@@ -58,6 +58,8 @@ func Examine(s State, now time.Time) []Finding {
 	}
 	e.checkDefaultN()
 	e.checkPacketLoss()
+	e.checkRoundTrips()
+	e.checkHomes()
 	e.checkRebalancing()
 	e.checkReplacement()
 	e.checkBackup()
@@ -111,7 +113,7 @@ func (e *examination) checkQuorums() {
 			continue
 		}
 		unreachable++
-		if !e.secretMismatch[n.Name] && !e.isRetiring(n) {
+		if !n.Late && !e.secretMismatch[n.Name] && !e.isRetiring(n) {
 			down = append(down, n.Name)
 		}
 	}
@@ -232,6 +234,7 @@ func (e *examination) summarizeHealthy() string {
 	if slowest > 0 && slowest <= slowSync {
 		parts = append(parts, "syncs "+formatMillis(slowest))
 	}
+	parts = append(parts, e.summarizeRoundTrips()...)
 	incomplete := slices.ContainsFunc(e.found, func(f Finding) bool { return f.Row == DataLost || f.Row == CatchingUp })
 	if l := e.Layout.Copies; l.Wanted > 0 && l.Fewest == l.Wanted && !incomplete {
 		parts = append(parts, fmt.Sprintf("%d of %d copies of every partition", l.Fewest, l.Wanted))

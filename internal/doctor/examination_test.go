@@ -45,6 +45,7 @@ func killNode(s *State, i int) {
 // TestExamine checks the finding for each single fault. Symptoms with a common cause must produce only one
 // finding.
 func TestExamine(t *testing.T) {
+	const late = " is late (it seems to be running, but does not respond in time): check its load, its disk and its network"
 	unreached := func(s *State, by int, u schema.UnreachablePeer) {
 		m := s.Repairs[s.Nodes[by].Name].Machine
 		m.Unreachable = append(m.Unreachable, u)
@@ -83,6 +84,33 @@ func TestExamine(t *testing.T) {
 		"FAIL  n2 is down: start it, with --rejoin-empty if its disk is lost; " +
 			"or, if it will not return: starling cluster remove n2": func(s *State) {
 			unreached(s, 0, schema.UnreachablePeer{Node: "n2", Address: "10.0.0.2:8901", Reason: schema.UnreachableRefused})
+		},
+		"FAIL  n3" + late: func(s *State) { // gossip has given up on n3, but n1 is still connected to it
+			killNode(s, 2)
+			s.Nodes[2].Late = true
+		},
+		"FAIL  n2" + late: func(s *State) { // only n3 has evidence of the process
+			killNode(s, 1)
+			unreached(s, 0, schema.UnreachablePeer{Node: "n2", Reason: schema.UnreachableSilent})
+			unreached(s, 2, schema.UnreachablePeer{Node: "n2", Reason: schema.UnreachableTimeout})
+		},
+		"WARN  n2" + late: func(s *State) {
+			delete(s.Repairs, "n2")
+			s.Nodes[1].Late, s.Unresponsive["n2"] = true, "no data for 5s"
+		},
+		"FAIL  n3 cannot be reached by n1 at 10.0.0.9:8901: open the port, or set --advertise-host": func(s *State) {
+			killNode(s, 2)
+			s.Nodes[2].Late = true
+			unreached(s, 0, schema.UnreachablePeer{Node: "n3", Address: "10.0.0.9:8901", Reason: schema.UnreachableRefused, Inbound: true})
+		},
+		"WARN  a round trip between east and west takes 625 ms: " +
+			"check the link and the load, and keep round trips at or below 400 ms": func(s *State) {
+			spreadOverZones(s, 0.625)
+		},
+		"WARN  the home (leader) keeps changing in 2 partitions, which n1 and n2 took over repeatedly in the last few minutes: " +
+			"look for an overloaded node, a slow disk or packet loss": func(s *State) {
+			change(s, "n1", func(r *schema.RepairState) { r.UnstableHomes = []int{4, 9} })
+			change(s, "n2", func(r *schema.RepairState) { r.UnstableHomes = []int{4} })
 		},
 		"WARN  packets are lost between n2 and n1, n3: open the gossip port for UDP in both directions": func(s *State) {
 			s.Repairs["n1"].Machine.GossipBlocked = []string{"n2"}
@@ -172,6 +200,21 @@ func TestExamine(t *testing.T) {
 		if got != want || want == "" && lines[0] != healthySummary {
 			t.Errorf("found\n%s\nwant\n%s", strings.Join(lines, "\n"), want)
 		}
+	}
+}
+
+// spreadOverZones puts n3 at a distance from the other nodes. Node n2 is overloaded, and measures far too much.
+func spreadOverZones(s *State, seconds float64) {
+	s.Nodes[0].Zone, s.Repairs["n1"].Machine.RoundTrips = "west", map[string]float64{"east": seconds}
+	s.Nodes[1].Zone, s.Repairs["n2"].Machine.RoundTrips = "west", map[string]float64{"east": 3}
+	s.Nodes[2].Zone, s.Repairs["n3"].Machine.RoundTrips = "east", map[string]float64{"west": seconds}
+}
+
+func TestSummaryShowsRoundTrips(t *testing.T) {
+	s := healthyState()
+	spreadOverZones(&s, 0.25)
+	if found := Examine(s, now); len(found) != 1 || !strings.Contains(found[0].Text, "; round trips between zones up to 250 ms; ") {
+		t.Errorf("%v", found)
 	}
 }
 

@@ -97,6 +97,7 @@ const (
 	DiskFailed       Row = "disk-failed"
 	Certificate      Row = "certificate"
 	NodeDown         Row = "node-down"
+	NodeLate         Row = "node-late"
 	DiskLost         Row = "disk-lost"
 	NotReached       Row = "not-reached"
 	OtherSecret      Row = "other-secret"
@@ -119,7 +120,7 @@ const (
 
 // Rows lists all rows in the order of the runbook.
 var Rows = []Row{
-	DataLost, RequestsRefused, RequestsFail, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, DiskLost, NotReached,
-	OtherSecret, OtherDefaultN, OpenFiles, Memory, SlowRequests, RedisConnections, HomeChanges, DiskSlow, CatchingUp, Quarantine, Clocks,
-	Hints, ReplicasDiffer, DeletesWait, Backup, Siblings,
+	DataLost, RequestsRefused, RequestsFail, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, NodeLate, DiskLost,
+	NotReached, OtherSecret, OtherDefaultN, OpenFiles, Memory, SlowRequests, RedisConnections, HomeChanges, DiskSlow, CatchingUp, Quarantine,
+	Clocks, Hints, ReplicasDiffer, DeletesWait, Backup, Siblings,
 }

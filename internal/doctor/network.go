@@ -19,6 +19,7 @@ type complaint struct {
 	// the node is running.
 	listening, connectsOut bool
 	otherRelease           bool // a handshake has failed because the releases are too far apart
+	stalled                bool // the node accepted a connection, but did not finish the handshake
 }
 
 func (e *examination) complaintsAbout(name string) (c complaint) {
@@ -32,6 +33,7 @@ func (e *examination) complaintsAbout(name string) (c complaint) {
 				c.by, c.address = append(c.by, reporter.Name), u.Address
 				c.listening, c.connectsOut = c.listening || u.Reason != schema.UnreachableRefused, c.connectsOut || u.Inbound
 				c.otherRelease = c.otherRelease || u.Reason == schema.UnreachableVersion
+				c.stalled = c.stalled || u.Reason == schema.UnreachableTimeout
 			}
 		}
 	}
@@ -42,24 +44,42 @@ func (e *examination) complaintsAbout(name string) (c complaint) {
 func (e *examination) checkReachable(n schema.Node) bool {
 	c := e.complaintsAbout(n.Name)
 	// Do not rely only on n.Alive, because gossip takes a while to notice that a process has exited.
-	runs := c.connectsOut || n.Alive && (c.listening || len(c.by) == 0)
+	runs := n.Late || c.connectsOut || (n.Alive && (c.listening || len(c.by) == 0))
 	switch {
 	case !n.Alive && e.secretMismatch[n.Name]: // already reported by checkSecrets
 	case c.otherRelease:
 		e.addf(Fail, NotReached, release.DescribeUpgradePath(),
 			"%s runs a release that cannot share a cluster with that of %s", n.Name, strings.Join(c.by, ", "))
+	case e.isLate(n, c):
+		e.reportLate(n)
 	case !runs:
 		e.reportDown(n)
 	case len(c.by) > 0:
 		e.addf(Fail, NotReached, "open the port, or set --advertise-host",
 			"%s cannot be reached by %s at %s", n.Name, strings.Join(c.by, ", "), c.address)
-	case !n.Alive:
-		e.addf(Fail, NotReached, "open its gossip port for TCP and UDP, or set --advertise-host",
-			"%s is running, but gossip cannot reach it", n.Name)
 	default:
 		return true
 	}
 	return false
+}
+
+// isLate reports whether a member seems to be running, but too slowly to respond. If other nodes cannot even open a connection
+// to a running member, the network is the likelier cause.
+func (e *examination) isLate(n schema.Node, c complaint) bool {
+	_, reported := e.Repairs[n.Name]
+	return !reported && (c.stalled || (n.Late && len(c.by) == 0))
+}
+
+// LateRemedy is the advice for a late node. Such a node still has its data, so removing it could only lose writes.
+const LateRemedy = "check its load, its disk and its network"
+
+// reportLate reports a late member. It is a failure once gossip has given up on the member too.
+func (e *examination) reportLate(n schema.Node) {
+	level := Fail
+	if n.Alive {
+		level = Warn
+	}
+	e.addf(level, NodeLate, LateRemedy, "%s is late (it seems to be running, but does not respond in time)", n.Name)
 }
 
 // pairs maps each node to the nodes with which it has a problem. The relation is symmetric.

@@ -91,6 +91,8 @@ func (c *stopCheck) checkReplica(n schema.Node) {
 	state, reported := c.Repairs[n.Name]
 	standing := state.Sync
 	switch unreachedBy := c.findUnreachedBy(n.Name); {
+	case n.Late:
+		c.addf(schema.StopReplicaDown, n.Name, "%s does not respond in time", n.Name)
 	case !n.Alive:
 		c.addf(schema.StopReplicaDown, n.Name, "%s is down", n.Name)
 	case !reported:

@@ -120,8 +120,8 @@ func (p *planner) planLeave() {
 	members := p.remainingMembers(p.targetLayout(), p.namedIDs()...)
 	for _, name := range p.Nodes {
 		if n, _ := p.findMember(name); n.Status == nil {
-			p.refusef("%s does not respond, so it cannot hand off its data: start it, with --rejoin-empty if its disk is lost; "+
-				"or, if it will not return: starling cluster remove %s", name, name)
+			p.refusef("%s does not respond, so it cannot hand off its data: try again, unless starling status shows it as down. "+
+				"In that case, start it, with --rejoin-empty if its disk is lost; or, if it will not return: starling cluster remove %s", name, name)
 		}
 	}
 	p.proposeMembers(members)

@@ -331,6 +331,21 @@ func (r backoff) checkSilent(addr string) error {
 	return r.err
 }
 
+// stallMemory is how long a failure counts as evidence of a stalled process. Members are redialed much sooner than that.
+const stallMemory = 30 * time.Second
+
+// suggestsStall reports whether the last failure is recent, and fits a process that is suspended or overloaded. The kernel still
+// accepts connections for such a process, so the handshake times out. A link that fell silent counts until the next attempt ends.
+func (r backoff) suggestsStall(now time.Time) bool {
+	if now.Sub(r.failed) > stallMemory {
+		return false
+	}
+	if refused, ok := errors.AsType[*HandshakeError](r.err); ok {
+		return refused.Reason == ReasonTimeout
+	}
+	return errors.Is(r.err, errSilent) || errors.Is(r.err, errStalled)
+}
+
 // backoffAfterSilence returns the redial state to use after a connection to addr was closed because the peer
 // stopped responding. That state allows a new attempt immediately.
 func backoffAfterSilence(now time.Time, addr string, cause error) backoff {

@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 )
 
@@ -178,6 +179,22 @@ func TestRoundTripFollowsTheLink(t *testing.T) {
 	eventually(t, func() bool { return a.RoundTrip(2) >= far })
 	delay.Store(0)
 	eventually(t, isNear)
+}
+
+// A port that accepts connections without answering belongs to a stalled process. A closed port belongs to none.
+func TestStalledPeerMayBeRunning(t *testing.T) {
+	port, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer port.Close()
+	a := newCluster(t).start(1, echoHandler, "127.0.0.1:0", func(o *transport.Options) {
+		o.HandshakeTimeout = 20 * time.Millisecond
+		o.Resolve = func(kv.NodeID) (string, bool) { return port.Addr().String(), true }
+	})
+	eventually(t, func() bool { return a.Reachable(timeoutContext(t, testTimeout), 2) != nil && a.MayBeRunning(2) })
+	port.Close()
+	eventually(t, func() bool { return a.Reachable(timeoutContext(t, testTimeout), 2) != nil && !a.MayBeRunning(2) })
 }
 
 // fragileConn is a connection that closes abruptly after a set number of bytes in either direction.

@@ -213,6 +213,21 @@ func (t *TCP) HasInbound(from kv.NodeID) bool {
 	return false
 }
 
+// MayBeRunning reports whether the connections to a node suggest that its process exists, even if it does not respond.
+func (t *TCP) MayBeRunning(id kv.NodeID) bool {
+	if t.Connected(id) || t.HasInbound(id) {
+		return true
+	}
+	stored, _ := t.peers.Load(id)
+	p, ok := stored.(*peer)
+	if !ok {
+		return false
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.backoff.suggestsStall(time.Now())
+}
+
 // getPeer returns the connection state for a node. It creates the state if the node's address is known.
 func (t *TCP) getPeer(id kv.NodeID) (*peer, error) {
 	if t.ctx.Err() != nil {

@@ -43,8 +43,9 @@ type Overview interface {
 
 // NodeReply is another node's response body, or the reason why there is none.
 type NodeReply struct {
-	Body    json.RawMessage
-	Failure string
+	Body     json.RawMessage
+	Failure  string
+	TimedOut bool // whether the failure is a timeout
 }
 
 // selfParams are the query parameters of the routes that report on all nodes, or with self=true only on this
@@ -80,7 +81,8 @@ func (s *Service) getNodes(x *httpd.Exchange) error {
 	if known.Layout != nil {
 		out.Layout, out.Copies = known.Layout.Version, countCopies(known.Layout.Partitions, out.Nodes, s.Defaults.N)
 	}
-	out.Findings = s.Overview.Diagnose(splitStates(known, out.Nodes))
+	known, reports, silent := splitStates(known, out.Nodes)
+	out.Findings, out.RoundTrips = s.Overview.Diagnose(known, reports, silent), schema.ListRoundTrips(known.Nodes, reports)
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
@@ -136,6 +138,7 @@ func (s *Service) localState(known schema.Cluster) schema.NodeState {
 func mergeNodeState(known schema.Node, reply NodeReply) schema.NodeState {
 	out := schema.NodeState{Node: known, Silent: reply.Failure}
 	if out.Silent != "" {
+		out.Late = known.Late || (known.Alive && reply.TimedOut)
 		return out
 	}
 	var self schema.NodeState

@@ -35,6 +35,8 @@ type Node struct {
 	Alive       bool      `json:"alive"` // whether gossip considers the node alive
 	Member      bool      `json:"member"`
 	Incarnation uint64    `json:"incarnation"`
+	// Late is true for a node that seems to be running, but does not answer gossip or a request for its state in time.
+	Late bool `json:"late,omitempty"`
 	// Gone is true for a member that was removed or replaced, but is still listed in the ring layout.
 	Gone bool `json:"gone,omitempty"`
 	// Weight is the member's share of the data, relative to the weights of the other members.
@@ -53,6 +55,9 @@ type Node struct {
 	Store    string   `json:"store,omitempty"`    // state of the node's storage: "ok", "full", "failed" or "short of open files"
 	Problems []string `json:"problems,omitempty"` // reasons why the node is not ready
 }
+
+// MayBeRunning reports whether the node is alive or late. Operators are never advised to remove such a node.
+func (n Node) MayBeRunning() bool { return n.Alive || n.Late }
 
 // Layout assigns each partition to its owners.
 type Layout struct {
@@ -135,6 +140,8 @@ type Nodes struct {
 	Change   *Change     `json:"change"`
 	Nodes    []NodeState `json:"nodes"`
 	Findings any         `json:"findings"` // problems diagnosed by "starling doctor", most severe first
+	// RoundTrips has an entry for each pair of zones between which the nodes have measured the round-trip time.
+	RoundTrips []RoundTrip `json:"round_trips,omitempty"`
 }
 
 // NodeState is a node's own report of its state. For a node that did not reply, it holds only what the other

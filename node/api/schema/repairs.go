@@ -40,6 +40,9 @@ type RepairState struct {
 	WithoutHomes map[string]string `json:"databases_without_homes,omitempty"`
 	// DefaultN is the node's default replication factor. It is absent on nodes of release 0.3.
 	DefaultN int `json:"default_n,omitempty"`
+	// UnstableHomes lists the partitions that the node took over from another home (leader) at least four times in the last
+	// five minutes.
+	UnstableHomes []int `json:"unstable_homes,omitempty"`
 }
 
 // SyncState says whether a node's replies count toward read quorums.
@@ -115,6 +118,8 @@ type Machine struct {
 	// NameConflicts lists the node names that a different data directory recently tried to claim. Either the
 	// node's disk was emptied, or a second node was given the same name.
 	NameConflicts []string `json:"usurped,omitempty"`
+	// RoundTrips gives the network's round-trip time to the nearest connected member of each other zone, by zone.
+	RoundTrips map[string]float64 `json:"round_trip_seconds,omitempty"`
 }
 
 // Resources is the disk space, memory and client connections that a node uses.
@@ -138,12 +143,13 @@ type UnreachablePeer struct {
 }
 
 // Values of [UnreachablePeer.Reason]. UnreachableSecret means that the two nodes have different cluster
-// secrets.
+// secrets. UnreachableTimeout means that the member accepted the connection, but did not finish the handshake.
 const (
 	UnreachableRefused = "refused"
 	UnreachableSilent  = "silent"
 	UnreachableSecret  = "secret"
 	UnreachableVersion = "version" // the releases of the two nodes are too far apart
+	UnreachableTimeout = "timeout"
 )
 
 // CopyState says which of a node's partitions still hold the cluster's data, and which may have lost it to

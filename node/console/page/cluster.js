@@ -1,10 +1,11 @@
 import { get, post } from './api.js';
 import { runAction, showToast } from './dialog.js';
-import { bytes, count, h, plural, duration, svg } from './dom.js';
+import { bytes, count, h, latency, plural, duration, svg } from './dom.js';
 import { compareNames, nodeStatus, replicaCounts, findingsOf, clusterHealth } from './health.js';
 import { resourcesCard } from './resources.js';
 import { ring } from './ring.js';
 import { statusIcon } from './icons.js';
+import { table } from './table.js';
 
 let selected = '';
 let processes = new Map(); // the node processes under "starling dev", by node name
@@ -41,6 +42,13 @@ function replicaCard(nodes) {
       `${count(partitions)} with ${n >= full ? (full === 1 ? '1 replica' : `all ${full} replicas`) : `${n} of ${full}`}`,
       n < quorum && ': no quorum'))),
   );
+}
+
+function roundTripCard(nodes) {
+  if (!nodes.round_trips) return null;
+  return h('section', { class: 'card', id: 'round-trips' },
+    h('h2', {}, 'Round trips between zones'),
+    table(['Zones', 'Round trip'], nodes.round_trips.map((r) => [`${r.from || '(no zone)'} and ${r.to}`, latency(r.seconds)])));
 }
 
 // formatRemedy formats the starling command at the end of a remedy as code.
@@ -116,7 +124,7 @@ export function view(state) {
     h('div', { class: 'pair' },
       h('section', { class: 'card center' }, ring(nodes, { selected, onSelect: (name) => toggleSelected(name, state.draw) }),
         h('p', { class: 'muted' }, 'Each arc is a node. Its length shows the node’s share of the partitions.')),
-      h('div', { class: 'stack' }, findingsCard(nodes), replicaCard(nodes), rebalanceCard(nodes.change))),
+      h('div', { class: 'stack' }, findingsCard(nodes), replicaCard(nodes), rebalanceCard(nodes.change), roundTripCard(nodes))),
     nodeTable(state),
     resourcesCard(state),
   ];

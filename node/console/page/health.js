@@ -7,11 +7,13 @@ export const compareNames = (a, b) => byName.compare(a.name, b.name);
 
 // nodeStatus returns a node's status level (ok, warn, bad or off) and a short label for it.
 export function nodeStatus(node) {
+  if (node.late) return { level: 'warn', word: 'late' };
   if (node.silent !== undefined) return node.alive ? { level: 'bad', word: 'not responding' } : { level: 'bad', word: 'down' };
   if (!node.member) return { level: 'off', word: 'not a member' };
   if (node.problems?.length) return { level: 'bad', word: 'not ready' };
   if (node.store !== 'ok') return { level: 'bad', word: node.store === 'full' ? 'disk full' : node.store };
   if (node.repairs?.standing.fallen) return { level: 'warn', word: 'catching up' };
+  if (node.repairs?.unstable_homes) return { level: 'warn', word: 'homes keep changing' };
   if (node.warnings?.length || node.clock_off_seconds) return { level: 'warn', word: 'has warnings' };
   return { level: 'ok', word: 'up' };
 }

@@ -46,6 +46,8 @@ func TestErrors(t *testing.T) {
 		{[]string{"import", t.TempDir(), "--bucket=a/b"}, 0, base.ExitUsage, "--bucket"},
 		{[]string{"import", "/no/such/directory"}, 0, base.ExitUsage, "/no/such/directory"},
 		{[]string{"dev", "--nodes=100"}, 0, base.ExitUsage, "use 1 to 99"},
+		{[]string{"dev", "--latency=80ms"}, 0, base.ExitUsage, "--zones 3"},
+		{[]string{"dev", "--zones=3", "--latency=80s"}, 0, base.ExitUsage, "use 0 to 400ms"},
 		{[]string{"dev", "--port-base=65500"}, 0, base.ExitUsage, "--port-base"},
 	}
 	for _, tt := range tests {

@@ -280,7 +280,7 @@ func awaitChange(ctx context.Context, env *base.Env, urls []string, layout uint6
 			case s.Change == nil || s.Change.Layout != layout:
 				return fmt.Errorf("the change to layout %d was cancelled or superseded: see starling cluster", layout)
 			}
-			if now := formatWaits(s.Change); now != reported {
+			if now := formatWaits(s); now != reported {
 				reported = now
 				_ = base.PrintPage(env.Stderr, func(p *base.Page) { printWaits(p, s) }) // progress output is best effort
 			}
@@ -303,10 +303,10 @@ func fetchClusterFromAny(ctx context.Context, urls []string) (c schema.Cluster, 
 }
 
 // formatWaits lists the nodes that a topology change waits for and the reasons, in a stable order.
-func formatWaits(c *schema.Change) string {
-	all := make([]string, len(c.Waits))
-	for i, w := range c.Waits {
-		all[i] = w.Node + " " + w.Reason
+func formatWaits(s ClusterSummary) string {
+	all := make([]string, len(s.Change.Waits))
+	for i, w := range s.Change.Waits {
+		all[i] = fmt.Sprintf("%s %s %t", w.Node, w.Reason, s.running[w.Node])
 	}
 	slices.Sort(all)
 	return strings.Join(all, ", ")

@@ -246,6 +246,8 @@ type ClusterSummary struct {
 	// Others are the names of live nodes that are not members.
 	Others []string       `json:"others"`
 	Change *schema.Change `json:"change"`
+
+	running map[string]bool // by name, whether a node is alive or late
 }
 
 type memberRow struct {
@@ -254,6 +256,7 @@ type memberRow struct {
 	Weight   uint32 `json:"weight"`
 	Replicas int    `json:"replicas"`
 	Alive    bool   `json:"alive"`
+	Late     bool   `json:"late,omitempty"`
 }
 
 // Run prints the members and the topology change in progress, if there is one.
@@ -308,20 +311,50 @@ func (s ClusterSummary) checkOnlyNeeded(names []string) error {
 }
 
 func summarizeCluster(c schema.Cluster) ClusterSummary {
-	s := ClusterSummary{Layout: c.Layout.Version, Change: c.Change, Members: []memberRow{}, Others: []string{}}
+	s := ClusterSummary{Layout: c.Layout.Version, Change: c.Change, Members: []memberRow{}, Others: []string{}, running: map[string]bool{}}
 	if c.Change != nil {
 		s.Layout = c.Change.From
 	}
 	slices.SortFunc(c.Nodes, func(a, b schema.Node) int { return base.CompareNames(a.Name, b.Name) })
 	for _, n := range c.Nodes {
+		if _, shared := s.running[n.Name]; !shared || n.Member { // a new node of the same name must not hide a dead member
+			s.running[n.Name] = n.MayBeRunning()
+		}
 		switch {
 		case n.Member:
-			s.Members = append(s.Members, memberRow{n.Name, n.Zone, n.Weight, n.Partitions, n.Alive})
+			s.Members = append(s.Members, memberRow{n.Name, n.Zone, n.Weight, n.Partitions, n.Alive, n.Late})
 		case n.Alive:
 			s.Others = append(s.Others, n.Name)
 		}
 	}
 	return s
+}
+
+// describeMember returns a member's state, with advice unless it is alive.
+func (s ClusterSummary) describeMember(m memberRow) string {
+	switch {
+	case m.Late:
+		return "late: " + lateAdvice
+	case m.Alive:
+		return "alive"
+	case !s.seesMajority():
+		return "down: start it; or, if it is running, see starling doctor"
+	}
+	return "down: start it, with --rejoin-empty if its disk is lost; or, if it will not return: starling cluster remove " + m.Node
+}
+
+const lateAdvice = "it seems to be running, so " + doctor.LateRemedy
+
+// seesMajority reports whether the queried node considers most members alive. Otherwise that node may itself be overloaded or
+// cut off, so its view does not justify removing another node.
+func (s ClusterSummary) seesMajority() bool {
+	alive := 0
+	for _, m := range s.Members {
+		if m.Alive {
+			alive++
+		}
+	}
+	return 2*alive > len(s.Members)
 }
 
 func printSummary(p *base.Page, s ClusterSummary) {
@@ -332,11 +365,7 @@ func printSummary(p *base.Page, s ClusterSummary) {
 	p.Linef("layout %d is active", s.Layout)
 	p.AddRow("NODE", "ZONE", "WEIGHT", "REPLICAS", "STATE")
 	for _, m := range s.Members {
-		state := "alive"
-		if !m.Alive {
-			state = "down: start it, with --rejoin-empty if its disk is lost; or, if it will not return: starling cluster remove " + m.Node
-		}
-		p.AddRow(m.Node, cmp.Or(m.Zone, "-"), m.Weight, m.Replicas, state)
+		p.AddRow(m.Node, cmp.Or(m.Zone, "-"), m.Weight, m.Replicas, s.describeMember(m))
 	}
 	var others []string
 	for _, name := range s.Others {
@@ -395,13 +424,17 @@ var waitReasons = []struct {
 	{rebalance.ReasonHandoff, " to deliver its hints and empty its quarantine: see starling quarantine"},
 }
 
-// printWaits prints the nodes that a topology change waits for. A node that is down gets its own line and a
+// printWaits prints the nodes that a topology change waits for. A node that is late or down gets its own line and a
 // remedy.
 func printWaits(p *base.Page, s ClusterSummary) {
 	waits := make(map[string][]string)
 	for _, w := range s.Change.Waits {
 		if w.Reason != rebalance.ReasonUnreachable.String() {
 			waits[w.Reason] = append(waits[w.Reason], w.Node)
+			continue
+		}
+		if s.running[w.Node] {
+			p.Linef("waiting for %s, late for %s: %s", w.Node, formatDuration(w.Seconds), lateAdvice)
 			continue
 		}
 		what := "it may have writes that no other node has"
@@ -411,7 +444,9 @@ func printWaits(p *base.Page, s ClusterSummary) {
 		}
 		p.Linef("waiting for %s, down for %s: %s", w.Node, formatDuration(w.Seconds), what)
 		p.Linef("  start %s, with --rejoin-empty if its disk is lost", w.Node)
-		p.AddRow("  or, if it will not return:", "starling cluster remove "+w.Node)
+		if s.seesMajority() {
+			p.AddRow("  or, if it will not return:", "starling cluster remove "+w.Node)
+		}
 	}
 	for _, r := range waitReasons {
 		if names := waits[r.why.String()]; len(names) > 0 {

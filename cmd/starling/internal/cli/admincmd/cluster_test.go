@@ -40,3 +40,32 @@ func TestRemovalNamesTheWritesAtRisk(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyDeadNodesAreOfferedForRemoval(t *testing.T) {
+	waiting := &schema.Change{Waits: []schema.Wait{{Node: "n3", Reason: rebalance.ReasonUnreachable.String()}}}
+	for name, c := range map[string]struct {
+		n3      schema.Node
+		n2Down  bool
+		change  *schema.Change
+		want    string
+		removal bool
+	}{
+		"dead":                    {n3: schema.Node{Member: true}, want: "down", removal: true},
+		"dead during a change":    {n3: schema.Node{Member: true}, change: waiting, want: "n3, down", removal: true},
+		"late":                    {n3: schema.Node{Member: true, Late: true}, want: "late"},
+		"late during a change":    {n3: schema.Node{Member: true, Late: true}, change: waiting, want: "n3, late"},
+		"only a poll timed out":   {n3: schema.Node{Member: true, Alive: true}, change: waiting, want: "n3, late"},
+		"a joining node is late":  {n3: schema.Node{Late: true}, change: waiting, want: "n3, late"},
+		"this node sees no other": {n3: schema.Node{Member: true}, n2Down: true, want: "down"},
+	} {
+		c.n3.Name = "n3"
+		s := summarizeCluster(schema.Cluster{Layout: new(schema.Layout), Change: c.change, Nodes: []schema.Node{
+			{Name: "n1", Member: true, Alive: true}, {Name: "n2", Member: true, Alive: !c.n2Down}, c.n3,
+		}})
+		var out strings.Builder
+		err := base.PrintPage(&out, func(p *base.Page) { printSummary(p, s) })
+		if err != nil || !strings.Contains(out.String(), c.want) || strings.Contains(out.String(), "cluster remove") != c.removal {
+			t.Errorf("%s: %s%v", name, &out, err)
+		}
+	}
+}

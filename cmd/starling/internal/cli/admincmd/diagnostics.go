@@ -13,7 +13,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -220,9 +219,6 @@ type nodeRequest struct {
 
 // sendTo sends the request to one node, and decodes the JSON response into the last argument.
 func (r nodeRequest) sendTo(ctx context.Context, n base.AdminEndpoint, into any) (err error) {
-	if n.Err != nil {
-		return n.Err
-	}
 	var content []byte
 	if r.body != nil {
 		if content, err = json.Marshal(r.body); err != nil {
@@ -246,20 +242,18 @@ func callNodes[T any](ctx context.Context, env *base.Env, f diagnosticFlags, r n
 	if err != nil {
 		return err
 	}
-	responses := make([]T, len(nodes))
-	var calls sync.WaitGroup
-	for i := range nodes {
-		calls.Go(func() { nodes[i].Err = base.StripErrorCode(r.sendTo(ctx, nodes[i], &responses[i])) })
-	}
-	calls.Wait()
+	responses := base.CallEach(nodes, func(n base.AdminEndpoint) (response T, err error) {
+		err = r.sendTo(ctx, n, &response)
+		return response, err
+	})
 	out := struct {
 		Nodes  map[string]T      `json:"nodes"`
 		Failed map[string]string `json:"failed,omitempty"`
 	}{make(map[string]T), make(map[string]string)}
 	var failed error
 	for i, n := range nodes {
-		if n.Err != nil {
-			out.Failed[n.Name], failed = n.Err.Error(), errors.Join(failed, fmt.Errorf("%s: %w", n.Name, n.Err))
+		if err := base.StripErrorCode(n.Err); err != nil {
+			out.Failed[n.Name], failed = err.Error(), errors.Join(failed, fmt.Errorf("%s: %w", n.Name, err))
 		} else {
 			out.Nodes[n.Name] = responses[i]
 		}

@@ -152,8 +152,11 @@ func (c *quarantineFilter) fetchStates(ctx context.Context, r base.ClusterFlags,
 	if err != nil {
 		return nil, err
 	}
-	for _, o := range base.FindAdminEndpoints(ctx, cluster, c.matchesNode) {
-		s, err := c.fetchState(ctx, o, limit)
+	nodes := base.FindAdminEndpoints(ctx, cluster, c.matchesNode)
+	for i, s := range base.CallEach(nodes, func(o base.AdminEndpoint) (QuarantineState, error) { return c.fetchState(ctx, o, limit) }) {
+		s.Node, s.endpoint = nodes[i].Name, nodes[i]
+		s.Records = append([]schema.QuarantinedRecord{}, s.Records...) // never null in JSON
+		err := nodes[i].Err
 		if err != nil {
 			s.Error = err.Error()
 		}
@@ -173,10 +176,7 @@ func (c *quarantineFilter) fetchStates(ctx context.Context, r base.ClusterFlags,
 // fetchState reads one node's quarantine page by page, until it has limit matching records or reaches the
 // end.
 func (c *quarantineFilter) fetchState(ctx context.Context, o base.AdminEndpoint, limit int) (QuarantineState, error) {
-	all := QuarantineState{Node: o.Name, Records: []schema.QuarantinedRecord{}, endpoint: o}
-	if o.Err != nil {
-		return all, o.Err
-	}
+	var all QuarantineState
 	for after := ""; ; {
 		size := MaxQuarantinePage
 		if limit > 0 && !c.filtersKeys() {

@@ -171,10 +171,9 @@ func (c *clusterAcknowledgeLossCmd) Run(ctx context.Context, env *base.Env) erro
 		return err
 	}
 	isSelected := func(n schema.Node) bool { return n.Alive && state.Repairs[n.Name].Copies != nil }
-	for _, o := range base.FindAdminEndpoints(ctx, cluster, isSelected) {
-		if o.Err == nil {
-			o.Err = base.CallJSON(ctx, http.MethodPost, o.URL+"/acknowledge-loss", new(schema.RepairState))
-		}
+	nodes := base.FindAdminEndpoints(ctx, cluster, isSelected)
+	base.CallEachJSON[schema.RepairState](ctx, nodes, http.MethodPost, "/acknowledge-loss")
+	for _, o := range nodes {
 		if o.Err != nil {
 			failed = append(failed, fmt.Errorf("%s: %w", o.Name, o.Err))
 		}

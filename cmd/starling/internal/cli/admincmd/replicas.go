@@ -122,19 +122,11 @@ func compareRange(
 	if last < first {
 		return total, nil
 	}
-	dumps := make([]*replicaDump, 0, len(members))
-	defer func() {
-		for _, d := range dumps {
-			d.close()
-		}
-	}()
-	for _, m := range members {
-		d, err := openDump(ctx, m, fmt.Sprintf("partition=%d-%d", first, last))
-		if err != nil {
-			return total, err
-		}
-		dumps = append(dumps, d)
+	dumps, err := openDumps(ctx, members, fmt.Sprintf("partition=%d-%d", first, last))
+	if err != nil {
+		return total, err
 	}
+	defer closeDumps(dumps)
 	for p := first; p <= last; p++ {
 		held := partitionKeys{}
 		for _, d := range dumps {
@@ -156,18 +148,39 @@ func compareRange(
 // countHints counts the records that the members store on behalf of other nodes.
 func countHints(ctx context.Context, members []base.AdminEndpoint, last int) (ReplicaReport, error) {
 	total := newReplicaReport()
-	for _, m := range members {
+	members = slices.Clone(members) // CallEach writes to the list, which other goroutines share
+	counts := base.CallEach(members, func(m base.AdminEndpoint) (hints int, err error) {
 		d, err := openDump(ctx, m, fmt.Sprintf("partition=0-%d&hints=true", last))
 		if err != nil {
-			return total, err
+			return 0, err
 		}
-		err = d.readAll(func(schema.RecordDigest) { total.Hints++ })
-		d.close()
-		if err != nil {
-			return total, err
+		defer d.close()
+		err = d.readAll(func(schema.RecordDigest) { hints++ })
+		return hints, err
+	})
+	for _, hints := range counts {
+		total.Hints += hints
+	}
+	return total, base.FirstError(members)
+}
+
+// openDumps opens the same dump on all members concurrently. If one fails, it closes the others.
+func openDumps(ctx context.Context, members []base.AdminEndpoint, query string) ([]*replicaDump, error) {
+	members = slices.Clone(members) // CallEach writes to the list, which other goroutines share
+	dumps := base.CallEach(members, func(m base.AdminEndpoint) (*replicaDump, error) { return openDump(ctx, m, query) })
+	if err := base.FirstError(members); err != nil {
+		closeDumps(dumps)
+		return nil, err
+	}
+	return dumps, nil
+}
+
+func closeDumps(dumps []*replicaDump) {
+	for _, d := range dumps {
+		if d != nil {
+			d.close()
 		}
 	}
-	return total, nil
 }
 
 // partitionKeys holds all nodes' copies of the keys in one partition, indexed by "bucket/key".

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"slices"
 	"strings"
 	"time"
@@ -55,15 +56,11 @@ func (c *secretStatusCmd) Run(ctx context.Context, env *base.Env) error {
 	var reported []schema.Secrets
 	var unresponsive []string
 	var failed error
-	for _, o := range base.FindAdminEndpoints(ctx, cluster, base.IsMember) {
-		var s schema.Secrets
-		err := o.Err
-		if err == nil {
-			err = base.GetJSON(ctx, o.URL+"/secrets", &s)
-		}
-		if err != nil {
+	members := base.FindAdminEndpoints(ctx, cluster, base.IsMember)
+	for i, s := range base.CallEachJSON[schema.Secrets](ctx, members, http.MethodGet, "/secrets") {
+		if o := members[i]; o.Err != nil {
 			unresponsive = append(unresponsive, o.Name)
-			failed = errors.Join(failed, fmt.Errorf("%s: %w", o.Name, err))
+			failed = errors.Join(failed, fmt.Errorf("%s: %w", o.Name, o.Err))
 			continue
 		}
 		reported = append(reported, s)

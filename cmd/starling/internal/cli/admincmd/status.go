@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net/http"
 	"net/url"
 	"slices"
 	"strconv"
@@ -39,6 +40,7 @@ type StatusCmd struct {
 func (*StatusCmd) Help() string {
 	return `Shows the cluster as one node sees it. Each node reports the columns after REPLICA itself.
 
+  STATE          alive, down, or late: it seems to be running, but does not respond in time
   PRIMARY        partitions of which the node is the first replica
   REPLICA        other partitions that the node stores
   SYNC           whether the node has its data, and so counts for reads
@@ -46,6 +48,8 @@ func (*StatusCmd) Help() string {
   DIVERGED       keys found to differ between replicas since the node started
   HEALED         keys repaired since the node started
   CLEAN SINCE    time since all its partitions were last found equal to their replicas
+
+Below the table are the round trips between zones, and a warning if homes keep changing.
 
 To list quarantined records, use starling quarantine. With -o json, the output also has each
 node's disk space, memory and client connections.
@@ -93,24 +97,24 @@ func (c *StatusCmd) Run(ctx context.Context, env *base.Env) error {
 func fetchClusterState(ctx context.Context, c schema.Cluster, want func(schema.Node) bool) (doctor.State, error) {
 	state := doctor.State{Cluster: c, Repairs: make(map[string]schema.RepairState), Unresponsive: make(map[string]string)}
 	members := base.FindAdminEndpoints(ctx, c, want)
-	for _, o := range members {
-		var repairs schema.RepairState
+	unreachable := base.CheckAnyReachable(members)
+	reports := base.CallEachJSON[schema.RepairState](ctx, members, http.MethodGet, "/repairs")
+	for at, o := range members {
 		if o.Err == nil {
-			o.Err = base.GetJSON(ctx, o.URL+"/repairs", &repairs)
-		}
-		if o.Err == nil {
-			state.Repairs[o.Name] = repairs
+			state.Repairs[o.Name] = reports[at]
 		} else {
 			state.Unresponsive[o.Name] = o.Err.Error()
 		}
 		for i := range c.Nodes {
 			if n := &c.Nodes[i]; n.Name == o.Name {
 				n.AdminAddr, n.Version, n.Store, n.Problems = o.Self.AdminAddr, o.Self.Version, o.Self.Store, o.Self.Problems
+				// If no node is reachable, a timeout more likely comes from a firewall in front of this machine.
+				n.Late = n.Late || (n.Alive && unreachable == nil && errors.Is(o.Err, base.ErrTimeout))
 			}
 		}
 	}
 	slices.SortFunc(c.Nodes, func(a, b schema.Node) int { return base.CompareNames(a.Name, b.Name) })
-	return state, base.CheckAnyReachable(members)
+	return state, unreachable
 }
 
 func printNodes(p *base.Page, c doctor.State) {
@@ -142,6 +146,12 @@ func printNodes(p *base.Page, c doctor.State) {
 		for _, name := range slices.SortedFunc(maps.Keys(c.Unresponsive), base.CompareNames) {
 			p.Linef("%s did not report its state: %s", name, c.Unresponsive[name])
 		}
+	}
+	for _, r := range schema.ListRoundTrips(c.Nodes, c.Repairs) {
+		p.Linef("%s", doctor.DescribeRoundTrip(r))
+	}
+	if text := doctor.DescribeUnstableHomes(c); text != "" {
+		p.Linef("%s: see starling doctor", text)
 	}
 	for _, line := range append(nodeRemarks(c.Nodes), doctor.ListNonLinearizable(c)...) {
 		p.Linef("%s", line)
@@ -231,6 +241,8 @@ func clusterLine(c schema.Cluster) string {
 
 func nodeState(n schema.Node) string {
 	switch {
+	case n.Late:
+		return "late"
 	case n.Alive && n.Member:
 		return "alive"
 	case n.Alive:

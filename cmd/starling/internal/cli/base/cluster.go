@@ -160,8 +160,50 @@ type AdminEndpoint struct {
 	Err  error       // why the admin port is unreachable; nil if it is reachable
 }
 
-// maxConcurrentLookups is how many admin endpoints are resolved concurrently.
-const maxConcurrentLookups = 8
+// maxConcurrentCalls is how many nodes a command calls at the same time.
+const maxConcurrentCalls = 64
+
+// CallEach runs call concurrently for the nodes, so that their round trips do not add up. It returns the results in the order
+// of the nodes, and stores each error in the node's Err. It skips a node whose Err is already set.
+func CallEach[T any](nodes []AdminEndpoint, call func(AdminEndpoint) (T, error)) []T {
+	results := make([]T, len(nodes))
+	runConcurrently(len(nodes), func(i int) {
+		if nodes[i].Err == nil {
+			results[i], nodes[i].Err = call(nodes[i])
+		}
+	})
+	return results
+}
+
+// CallEachJSON uses [CallEach] to send the same request, without a body, to the nodes. It returns their decoded responses.
+func CallEachJSON[T any](ctx context.Context, nodes []AdminEndpoint, method, path string) []T {
+	return CallEach(nodes, func(o AdminEndpoint) (response T, err error) {
+		err = CallJSON(ctx, method, o.URL+path, &response)
+		return response, err
+	})
+}
+
+// FirstError returns the error of the first node that has one, or nil.
+func FirstError(nodes []AdminEndpoint) error {
+	for _, o := range nodes {
+		if o.Err != nil {
+			return o.Err
+		}
+	}
+	return nil
+}
+
+func runConcurrently(count int, call func(i int)) {
+	var group errgroup.Group
+	group.SetLimit(maxConcurrentCalls)
+	for i := range count {
+		group.Go(func() error {
+			call(i)
+			return nil
+		})
+	}
+	_ = group.Wait() // the goroutines always return nil
+}
 
 // FindAdminEndpoints returns the admin endpoints of the nodes for which want is true, sorted by name. It
 // reaches the nodes through one node that proxies admin requests, and contacts a node directly if that fails.
@@ -172,15 +214,7 @@ func FindAdminEndpoints(ctx context.Context, c schema.Cluster, want func(schema.
 	nodes = slices.CompactFunc(nodes, func(a, b schema.Node) bool { return a.Name == b.Name })
 	first := FindAnyAdminEndpoint(ctx, c)
 	out := make([]AdminEndpoint, len(nodes))
-	var group errgroup.Group
-	group.SetLimit(maxConcurrentLookups)
-	for i, n := range nodes {
-		group.Go(func() error {
-			out[i] = first.resolveThrough(ctx, n)
-			return nil
-		})
-	}
-	_ = group.Wait() // each endpoint records its own error
+	runConcurrently(len(nodes), func(i int) { out[i] = first.resolveThrough(ctx, nodes[i]) })
 	return out
 }
 

@@ -24,15 +24,24 @@ const (
 
 var defaultHTTPClient = &http.Client{Transport: &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}}
 
-// GetJSON fetches a JSON document from a node within RequestTimeout, and decodes it into the last argument.
+// chooseTimeout returns the time limit for a request to target. A request that one node forwards to another gets RequestTimeout for
+// each hop, because each opens a connection. Between regions, that takes seconds.
+func chooseTimeout(target string) time.Duration {
+	if u, err := url.Parse(target); err == nil && strings.HasPrefix(u.Path, "/node/") {
+		return 2 * RequestTimeout
+	}
+	return RequestTimeout
+}
+
+// GetJSON fetches a JSON document from a node like [CallJSON], and decodes it into the last argument.
 func GetJSON(ctx context.Context, target string, into any) error {
 	return CallJSON(ctx, http.MethodGet, target, into)
 }
 
-// CallJSON sends a request without a body to a node within RequestTimeout, and decodes the JSON response into
+// CallJSON sends a request without a body to a node within RequestTimeout per hop, and decodes the JSON response into
 // the last argument.
 func CallJSON(ctx context.Context, method, target string, into any) error {
-	return CallJSONWithin(ctx, RequestTimeout, method, target, into)
+	return CallJSONWithin(ctx, chooseTimeout(target), method, target, into)
 }
 
 // CallJSONWithin is like [CallJSON], but with the given timeout.
@@ -54,8 +63,11 @@ func CallJSONWithin(ctx context.Context, timeout time.Duration, method, target s
 	return nil
 }
 
+// ErrTimeout matches the errors of [TimeoutError].
+var ErrTimeout = errors.New("no data")
+
 // TimeoutError returns the cause to report when a node has sent nothing for the duration d.
-func TimeoutError(d time.Duration) error { return fmt.Errorf("no data for %v", d) }
+func TimeoutError(d time.Duration) error { return fmt.Errorf("%w for %v", ErrTimeout, d) }
 
 // Open sends a request without a body, and returns the response body if the status is 2xx. The caller must
 // close it. If the node does not respond, the error has the exit code ExitNoResponse.
@@ -114,9 +126,9 @@ func parseErrorResponse(target, status string, body []byte) error {
 }
 
 // OpenStream sends a GET request whose response may be of any length. Each read from the returned body fails
-// after RequestTimeout without data. The caller must close the body.
+// after RequestTimeout per hop without data. The caller must close the body.
 func OpenStream(ctx context.Context, target string) (io.ReadCloser, error) {
-	return OpenStreamWithin(ctx, RequestTimeout, target)
+	return OpenStreamWithin(ctx, chooseTimeout(target), target)
 }
 
 // OpenStreamWithin is like [OpenStream], but with the given idle timeout.

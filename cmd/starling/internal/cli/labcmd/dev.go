@@ -55,6 +55,8 @@ type devRunCmd struct {
 	Zones int               `placeholder:"COUNT" help:"Number of zones to spread the nodes over; 0 for none."`
 	Dir   string            `type:"path" placeholder:"DIR" help:"Keep the data here instead of deleting it on exit."`
 	Set   map[string]string `placeholder:"KEY=VALUE" help:"A setting of starling serve for every node, such as durability=async."`
+
+	Latency time.Duration `placeholder:"DURATION" help:"Round-trip time to add between zones, such as 80ms. At most 400ms."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -66,8 +68,12 @@ restarts the same cluster with its data.
 Node i listens on 127.0.0.1. Its client port is 8700+i, its Redis port 8750+i, its admin port
 8800+i, its peer port 8900+i and its gossip port 9000+i. --port-base shifts all of them.
 
+With --latency, the zones behave like distant regions. Requests between nodes of different
+zones are delayed, but clients and gossip are not.
+
 Examples:
   starling dev --nodes 5
+  starling dev --zones 3 --latency 80ms
   starling dev --nodes 3 --zones 3 --dir ./cluster --set durability=async`
 }
 
@@ -80,7 +86,7 @@ const devStopTimeout = 10 * time.Second
 // Run runs the cluster until ctx is done.
 func (c *devRunCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) (err error) {
 	plan := devcluster.Plan{Nodes: c.Nodes, Zones: c.Zones, PortBase: dev.PortBase}
-	if err := plan.Validate(); err != nil {
+	if err := cmp.Or(plan.Validate(), c.checkLatency()); err != nil {
 		return base.Usagef("%w", err)
 	}
 	program, err := os.Executable()
@@ -115,6 +121,19 @@ func (c *devRunCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) (err er
 	}, control)
 }
 
+// maxDevLatency is the longest round trip that docs/zones.md recommends. Far above it, the nodes could not connect.
+const maxDevLatency = 400 * time.Millisecond
+
+func (c *devRunCmd) checkLatency() error {
+	switch {
+	case c.Latency < 0 || c.Latency > maxDevLatency:
+		return fmt.Errorf("--latency %v: use 0 to %v", c.Latency, maxDevLatency)
+	case c.Latency > 0 && c.Zones < 2:
+		return errors.New("--latency needs at least two zones: add a flag such as --zones 3")
+	}
+	return nil
+}
+
 // serveArgs returns the command line of a node. Every node has all others as seeds, so that it can restart
 // while any of them are down. Node n1 bootstraps the cluster if it does not exist yet. A node that was added
 // later waits until starling dev add tells it to join.
@@ -132,6 +151,9 @@ func (c *devRunCmd) serveArgs(p devcluster.Plan, h devcluster.Workspace, n devcl
 	}
 	if n.Zone != "" {
 		args = append(args, "--zone="+n.Zone)
+	}
+	if c.Latency > 0 {
+		args = append(args, "--dev-latency="+c.Latency.String())
 	}
 	if n.Name == nodes[0].Name {
 		args = append(args, "--bootstrap", "--expect="+strconv.Itoa(p.Nodes))

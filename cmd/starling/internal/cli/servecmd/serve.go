@@ -44,6 +44,8 @@ type ServeCmd struct {
 
 	DevSocket string `hidden:"" help:"Control socket of starling dev, through which the console stops and starts nodes."`
 
+	DevLatency time.Duration `hidden:"" help:"Round-trip time to add between zones, for starling dev."`
+
 	hasIdentity      bool // whether the user gave a name, a directory, seeds or a secret
 	unknownVariables []unknownVariable
 }
@@ -230,7 +232,7 @@ func (c *ServeCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node
 		Name: c.Name, Dir: c.Dir, Web: web,
 		Listen: c.Listen, Admin: c.Admin, Peer: c.Peer, Gossip: c.Gossip,
 		AdvertiseHost: c.AdvertiseHost, AdvertisePorts: c.AdvertisePorts, Seeds: c.Seeds, Secrets: secrets, SecretFile: c.SecretFile,
-		TLSCert: c.TLSCert, TLSKey: c.TLSKey, PlainPeers: c.PlainPeers, DevSocket: c.DevSocket,
+		TLSCert: c.TLSCert, TLSKey: c.TLSKey, PlainPeers: c.PlainPeers, DevSocket: c.DevSocket, DevLatency: c.DevLatency,
 		Closed: c.Access == accessClosed, RejoinEmpty: c.RejoinEmpty, JoinManual: c.Join == joinManual,
 		Zone: c.Zone, Weight: c.Weight,
 		Bootstrap: c.Bootstrap, Expect: c.Expect, Partitions: c.Partitions,

@@ -1,0 +1,57 @@
+package node
+
+import (
+	"context"
+	"net"
+	"slices"
+
+	"github.com/starling-kv/starling/node/internal/netio/delay"
+	"github.com/starling-kv/starling/node/membership"
+)
+
+// dialPeer connects to another node's peer port. With [Config.DevLatency], it delays connections to other zones.
+func (n *Node) dialPeer(ctx context.Context, network, address string) (net.Conn, error) {
+	if n.cfg.DevLatency > 0 && !n.isInOwnZone(address) {
+		return delay.Dial(ctx, network, address, n.cfg.DevLatency)
+	}
+	return new(net.Dialer).DialContext(ctx, network, address)
+}
+
+// isInOwnZone reports whether the node at a peer address was started in the same zone as this one. Like the address itself,
+// the zone comes from the layout until gossip has seen the node.
+func (n *Node) isInOwnZone(address string) bool {
+	peers := n.gossip.Peers()
+	if i := slices.IndexFunc(peers, func(p membership.Peer) bool { return p.PeerAddress == address }); i >= 0 {
+		return peers[i].Zone == n.cfg.Zone
+	}
+	for _, m := range n.Views().Current().Members() {
+		if m.Address == address {
+			return m.Zone == n.cfg.Zone
+		}
+	}
+	return false
+}
+
+// reportRoundTrips returns the seconds of a round trip to the nearest connected member of each other zone. The nearest member
+// shows the distance best, because load can only lengthen a measurement.
+func (n *Node) reportRoundTrips() map[string]float64 {
+	layout := n.Views().Current().Newest()
+	if layout == nil {
+		return nil
+	}
+	self, isMember := layout.Member(n.ID())
+	if !isMember {
+		return nil
+	}
+	byZone := make(map[string]float64)
+	for _, m := range layout.Members() {
+		seconds := n.RoundTrip(m.ID).Seconds()
+		if m.Zone == self.Zone || seconds == 0 || !n.tcp.Connected(m.ID) {
+			continue
+		}
+		if shortest, known := byZone[m.Zone]; !known || seconds < shortest {
+			byZone[m.Zone] = seconds
+		}
+	}
+	return byZone
+}
