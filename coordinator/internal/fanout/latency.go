@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -49,8 +50,6 @@ const (
 	probeTolerance     = 2.0
 	// remoteZoneFactor is how much faster a node in another zone must seem before it is preferred to one in this zone.
 	remoteZoneFactor = 2.0
-	// minDistance is the shortest round trip that counts as distance. Load alone can cause shorter ones.
-	minDistance = 10 * time.Millisecond
 )
 
 // Latencies estimates how fast each replica replies to reads. The estimates and their bounds exclude the time
@@ -149,7 +148,7 @@ func newLatencies(roundTrip func(kv.NodeID) time.Duration) *Latencies {
 
 // distanceTo returns the round-trip time to a node, or 0 if the node is nearby.
 func (l *Latencies) distanceTo(id kv.NodeID) time.Duration {
-	if d := l.roundTrip(id); d >= minDistance {
+	if d := l.roundTrip(id); deadline.IsDistant(d) {
 		return d
 	}
 	return 0
