@@ -170,7 +170,7 @@ func TestDistantCallsPauseForTheirWork(t *testing.T) {
 				})
 			}
 			c.wait(work)
-			return nil
+			return ctx.Err()
 		}
 		began := time.Now()
 		runParallel(4, func(int) {
