@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/random"
 	"github.com/starling-kv/starling/chaos/sim/virtual"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/membership"
@@ -123,7 +124,8 @@ func (m *machine) start() error {
 		Storage: storage.Options{
 			Free: m.disk.Free, LowWater: lowWater, BeforeRound: pause, AfterDone: pause, Cache: m.disk.NewCache(m.starts),
 		},
-		Defaults: coordinator.Defaults{N: 3, Timeout: 5 * time.Second}, Sync: true,
+		// As docs/zones.md advises, the timeout lets a request outlast a failover between regions.
+		Defaults: coordinator.Defaults{N: 3, Timeout: deadline.AddDistance(5*time.Second, m.w.plan.RoundTrip)}, Sync: true,
 		Repairs: m.w.plan.Repairs, Emptied: m.newDirectory, Runner: procedureRunner{}, Turn: virtual.StaggerByPlace,
 	}
 	var redis *redisPort

@@ -103,7 +103,7 @@ func TestRegionsLetNodesRestartAndJoin(t *testing.T) {
 		if err := w.proposeLayout(w.machines[0], members+1); err != nil {
 			t.Fatal(err)
 		}
-		expectWithin(time.Minute, "a join", func() bool {
+		expectWithin(27*time.Second, "a join", func() bool {
 			v := newcomer.process.Views().Current()
 			return len(v.Active()) == 1 && len(v.Members()) == members+1
 		})
