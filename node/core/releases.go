@@ -115,22 +115,28 @@ func (c *Core) loadReleases() {
 // first request after a handshake, which a simulation could not replay.
 const releasesStoreDelay = 7 * time.Millisecond
 
-// maintainReleases keeps the table complete and stored, until ctx is done.
+// maintainReleases keeps the table complete and stored, until ctx is done. It does the same work whichever event wakes it,
+// because select chooses at random, and a simulation must be repeatable.
 func (c *Core) maintainReleases(ctx context.Context) {
-	ticker := time.NewTicker(livenessPollInterval)
-	defer ticker.Stop()
-	for turn := 0; ; {
+	for turn, due := 0, time.Now().Add(livenessPollInterval); ; {
 		select {
 		case <-ctx.Done():
 			return
 		case <-c.releases.changed:
-			_ = deadline.Sleep(ctx, releasesStoreDelay) // a node that is stopping stores the change too
-		case <-ticker.C:
+		case <-time.After(time.Until(due)):
+		}
+		_ = deadline.Sleep(ctx, releasesStoreDelay) // a node that is stopping stores the change too
+		select {
+		case <-c.releases.changed: // the write below includes this change
+		default:
+		}
+		c.storeReleases() //nolint:contextcheck // the store always completes a write, or fails it
+		if !time.Now().Before(due) {
 			turn++
 			c.forgetDepartedReleases()
 			c.fetchMissingReleases(ctx, turn)
+			due = time.Now().Add(livenessPollInterval)
 		}
-		c.storeReleases() //nolint:contextcheck // the store always completes a write, or fails it
 	}
 }
 
