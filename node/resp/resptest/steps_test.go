@@ -124,8 +124,11 @@ func TestHTTPDeletesLargeCollectionInOneStep(t *testing.T) {
 func TestHTTPReadsOneVersion(t *testing.T) {
 	c := connect(t)
 	c.doLine("SELECT 8")
-	c.expect(t, repeatArgs("ZADD paged 1 a", 300, "0 m%d"), "301")
-	c.expect(t, repeatArgs("ZREM paged", 300, "m%d"), "300")
+	c.expect(t, "ZADD paged 1 a", "1")
+	for batch := range strings.SplitSeq("0123456789", "") { // under the race detector, one large write can time out
+		c.expect(t, repeatArgs("ZADD paged", 30, "0 m"+batch+"-%d"), "30")
+		c.expect(t, repeatArgs("ZREM paged", 30, "m"+batch+"-%d"), "30")
+	}
 	repeatBeside(connect(t), func(c *conn, i int) {
 		const swap = `redis.call('zrem', KEYS[1], ARGV[1]) redis.call('zadd', KEYS[1], 1, ARGV[2])`
 		c.do("EVAL", swap, "1", "paged", "az"[i%2:][:1], "za"[i%2:][:1])
