@@ -2,8 +2,8 @@ package coordinator
 
 import (
 	"context"
-	"errors"
 	"fmt"
+	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/internal/home"
@@ -44,9 +44,14 @@ func (c *Coordinator) readAtHome(ctx context.Context, pl quorum.Plan, key kv.Key
 // CheckEmpty returns an error that matches [bucket.ErrRefused] if a bucket has a visible key. Such a bucket must not be
 // deleted.
 func (c *Coordinator) CheckEmpty(ctx context.Context, name string) error {
+	begun := time.Now()
 	found, err := c.List(ctx, List{Bucket: name, Limit: 1})
-	if err == nil && len(found.Keys) == 0 && found.Next != "" {
-		err = errors.New("checking the bucket for keys timed out: try again")
+	for err == nil && len(found.Keys) == 0 && found.Next != "" {
+		if end, ok := ctx.Deadline(); ok && time.Until(end) < time.Since(begun) { // leave the caller time for its change
+			return fmt.Errorf("%w: it has too many tombstones to check it for keys in time; wait for their garbage collection, "+
+				"which a lower reap_after hastens, or skip the check with keep_keys=true", bucket.ErrRefused)
+		}
+		found, err = c.List(ctx, List{Bucket: name, Limit: 1, After: found.Next})
 	}
 	if err != nil || len(found.Keys) == 0 {
 		return err

@@ -194,3 +194,34 @@ func TestListUnderAnotherView(t *testing.T) {
 		}
 	})
 }
+
+// A listing with a small limit must not take a round trip for each tombstone.
+func TestListSkipsTombstonesInBulk(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		n := w.nodes[0]
+		for i := range 100 {
+			k := kv.Key{Bucket: "b", Name: fmt.Sprint("k", i)}
+			put, err := n.Put(w.t.Context(), Put{Key: k, Value: []byte("v")})
+			if err == nil {
+				_, err = n.Put(w.t.Context(), Put{Key: k, Tombstone: true, Token: put.Token})
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
+		delayReplies := func(d time.Duration) {
+			w.sleep(time.Second)
+			w.nodes[1].setFault(nodeFault{slow: d})
+			w.nodes[2].setFault(nodeFault{slow: d})
+		}
+		delayReplies(n.pool.Defaults.Timeout / 10) // so that one page does not reach the end
+		if err := n.CheckEmpty(w.t.Context(), "b"); err != nil {
+			t.Errorf("a bucket of tombstones is not empty: %v", err)
+		}
+		delayReplies(n.pool.Defaults.Timeout / 50)
+		w.putKeys("b", "y", "z")
+		if page, err := n.List(w.t.Context(), List{Bucket: "b", Limit: 1}); err != nil || len(page.Keys) != 1 || page.Next != "y" {
+			t.Errorf("got %+v, %v, want the key y", page, err)
+		}
+	})
+}

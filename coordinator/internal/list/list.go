@@ -76,6 +76,9 @@ const (
 	readAhead          = 100
 )
 
+// namesGrowth is the factor by which a listing enlarges its requests while its page is not full.
+const namesGrowth = 8
+
 // List returns a page of the keys of a bucket. It merges the names from r replicas of each partition, and reads the
 // keys on which they differ. It may miss keys that are created or deleted meanwhile. The error is a [kv.Error].
 func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
@@ -98,13 +101,14 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 	ctx, cancel := ls.pool.WithTimeout(ctx, l.Timeout)
 	defer cancel()
 	out := Result{Next: l.After}
-	for {
+	// Tombstones take up room in the replies but not on the page, so each further request asks for more names.
+	for names := l.Limit; ; names = min(namesGrowth*names, message.MaxList) {
 		var more bool
 		err := ls.pool.RunWithPlan(ctx, key, l.N, func(p quorum.Plan) (err error) {
 			if err := p.CheckCount("r", l.R); err != nil {
 				return err
 			}
-			more, err = ls.listPage(ctx, p, l, b, &out)
+			more, err = ls.listPage(ctx, p, l, b, names, &out)
 			return err
 		})
 		switch {
@@ -121,8 +125,8 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 }
 
 // listPage appends the keys after out.Next to out, and advances out.Next. more reports whether further keys
-// follow.
-func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, out *Result) (more bool, err error) {
+// follow. It examines about count names.
+func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, count int, out *Result) (more bool, err error) {
 	// In a linearizable bucket, a new key is first added to a replicated log, and then moved to the data.
 	// Read the log first, so that a key which moves between the two reads shows in both. In the opposite
 	// order, it could show in neither.
@@ -130,7 +134,9 @@ func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.
 	if err != nil {
 		return false, err
 	}
-	lists, covered, err := ls.fetchLists(ctx, p, l, b, out.Next)
+	fetch := l
+	fetch.Limit = count
+	lists, covered, err := ls.fetchLists(ctx, p, fetch, b, out.Next)
 	if err != nil {
 		return false, err
 	}
