@@ -105,7 +105,7 @@ func (r *Replica) Scan(ctx context.Context, req watch.ScanRequest) (reply watch.
 	}
 	reply.Next, reply.Until = req.Next, r.store.Sequence()
 	if req.WantHistory {
-		reply.History.Floor, reply.History.Reaped = r.store.RemovalHistory()
+		reply.History.Floor, reply.History.Reaped = r.store.RemovalHistory(req.Bucket)
 	}
 	if req.Since == 0 && req.Next == 0 {
 		if news, ok := r.listSmallBucket(req); ok {

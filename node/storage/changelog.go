@@ -12,6 +12,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cespare/xxhash/v2"
+
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
@@ -35,7 +37,15 @@ type changeTracker struct {
 	removed map[uint16]kv.Moment  // by partition, the sequence number of the newest record that was deleted
 	logs    map[string]*changeLog // recent changes of each watched bucket
 	hasLogs atomic.Bool           // whether any bucket has been watched since Open
+
+	// Buckets keep their tombstones for different periods, and removals in one bucket should not reset the watchers of
+	// another. So the removals since Open are also tracked by bucket. Buckets that share a slot only cause extra resets.
+	removedAtOpen   map[uint16]kv.Moment
+	removedByBucket map[uint16]kv.Moment // by [hashBucket]
 }
+
+// hashBucket maps a bucket's name to one of a bounded number of slots.
+func hashBucket(name string) uint16 { return uint16(xxhash.Sum64String(name)) }
 
 // floorAddress is where the store saves [Store.Floor], the sequence number at which it began to track
 // deletions.
@@ -56,6 +66,7 @@ func (s *Store) loadChangeTracker() error { //nolint:unparam // has the same sig
 	t.assigned = kv.FirstMoment(s.Starts())
 	t.committed.Store(uint64(t.assigned))
 	t.removed, t.logs = make(map[uint16]kv.Moment), make(map[string]*changeLog)
+	t.removedByBucket = make(map[uint16]kv.Moment)
 	if !s.HasSchema(kv.SchemaTimes) {
 		return nil
 	}
@@ -75,6 +86,7 @@ func (s *Store) loadChangeTracker() error { //nolint:unparam // has the same sig
 		}
 		return nil
 	})
+	t.removedAtOpen = maps.Clone(t.removed)
 	if err == nil {
 		t.floor = floor
 	}
@@ -134,16 +146,18 @@ func (r *round) assignSeq(x *stagedSlot) {
 	case !x.change.Record.Absent():
 		*now = x.seq
 	case !x.old.record.Absent():
-		r.recordRemoval(x.slot.Partition, was)
+		r.recordRemoval(x.slot.Partition, x.slot.Key.Bucket, was)
 	}
 }
 
 // recordRemoval notes that a record was deleted, so that watchers can tell whether they may have missed its
 // last change. "was" is that change's sequence number. Only the highest is kept for each partition.
-func (r *round) recordRemoval(partition uint16, was kv.Moment) {
+func (r *round) recordRemoval(partition uint16, bucket string, was kv.Moment) {
 	t := &r.s.changes
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	slot := hashBucket(bucket)
+	t.removedByBucket[slot] = max(t.removedByBucket[slot], was)
 	if was <= max(t.floor, t.removed[partition]) {
 		return
 	}
@@ -215,13 +229,18 @@ func (s *Store) Floor() kv.Moment {
 	return s.changes.floor
 }
 
-// RemovalHistory returns the sequence number since which removals are tracked and, for each partition, the
-// highest sequence number of any record that was removed.
-func (s *Store) RemovalHistory() (floor kv.Moment, removed map[uint16]kv.Moment) {
+// RemovalHistory returns the sequence number since which removals are tracked and, for each partition, an
+// upper bound on the sequence numbers of the bucket's records that were removed.
+func (s *Store) RemovalHistory(bucket string) (floor kv.Moment, removed map[uint16]kv.Moment) {
 	t := &s.changes
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	return t.floor, maps.Clone(t.removed)
+	removed = make(map[uint16]kv.Moment, len(t.removed))
+	inBucket := t.removedByBucket[hashBucket(bucket)]
+	for p, inPartition := range t.removed {
+		removed[p] = max(t.removedAtOpen[p], min(inPartition, inBucket))
+	}
+	return t.floor, removed
 }
 
 // ChangedLeaves returns the Merkle leaves of a partition whose records may have changed after the given

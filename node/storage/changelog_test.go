@@ -73,11 +73,16 @@ func TestRemovalHistory(t *testing.T) {
 	})
 	changed := s.Sequence()
 	mustSubmit(t, s, slot("a"), true, func(kv.Record, uint64) (storage.Change, error) { return storage.Change{}, nil })
+	for bucket, want := range map[string]kv.Moment{slot("a").Key.Bucket: changed, "unrelated": 0} {
+		if _, removed := s.RemovalHistory(bucket); removed[3] != want {
+			t.Errorf("bucket %s: removed %v, want %d in partition 3", bucket, removed, want)
+		}
+	}
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
 	s = open(t, disk, options(2))
-	if floor, removed := s.RemovalHistory(); removed[3] != changed || floor == 0 || floor > changed {
+	if floor, removed := s.RemovalHistory(slot("a").Key.Bucket); removed[3] != changed || floor == 0 || floor > changed {
 		t.Errorf("floor %d, removed %v, want %d in partition 3", floor, removed, changed)
 	}
 }
