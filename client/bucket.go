@@ -35,6 +35,14 @@ type Properties struct {
 	// Increments, conditional writes and exclusive writes then behave as on a single server. Once set, Home
 	// cannot be turned off.
 	Home bool
+	// HomeZone is the zone in which a linearizable bucket prefers to have its homes. Writes from that zone then save a
+	// round trip.
+	HomeZone string
+	// ReplicasOnly refuses sloppy requests and those with a larger N. Garbage collection then needs only a key's
+	// replicas, and not all nodes.
+	ReplicasOnly bool
+	// ReapAfter is how long tombstones are kept. A watcher that is disconnected for longer may have to start over.
+	ReapAfter time.Duration
 }
 
 // Bucket describes a bucket whose properties were set explicitly, instead of using the cluster's defaults.
@@ -78,6 +86,10 @@ func (c *Client) Bucket(ctx context.Context, name string) (Bucket, error) {
 func (c *Client) PutBucket(ctx context.Context, name string, p Properties) (Bucket, error) {
 	in := bucketJSON{
 		Policy: p.Policy, N: p.N, R: numberJSON(p.R), W: numberJSON(p.W), MaxValue: p.MaxValue, MaxSiblings: p.MaxSiblings, Home: p.Home,
+		HomeZone: p.HomeZone, ReplicasOnly: p.ReplicasOnly,
+	}
+	if p.ReapAfter != 0 {
+		in.ReapAfter = p.ReapAfter.String()
 	}
 	if p.TTL != 0 {
 		in.TTL = p.TTL.String()
@@ -151,6 +163,10 @@ type bucketJSON struct {
 	NPending    []string   `json:"n_pending,omitempty"`
 	Modified    time.Time  `json:"modified,omitzero"`
 	Unheard     []string   `json:"unheard,omitempty"`
+
+	HomeZone     string `json:"home_zone,omitempty"`
+	ReplicasOnly bool   `json:"replicas_only,omitempty"`
+	ReapAfter    string `json:"reap_after,omitempty"`
 }
 
 // numberJSON is a quorum size, which JSON may hold as a number or as a word such as "quorum".
@@ -171,9 +187,14 @@ func (b bucketJSON) toBucket() Bucket {
 	if err != nil {
 		ttl = 0 // an empty or unparsable TTL means that the bucket has none
 	}
+	reapAfter, err := time.ParseDuration(b.ReapAfter)
+	if err != nil {
+		reapAfter = 0
+	}
 	return Bucket{
 		Properties: Properties{
 			Policy: b.Policy, N: b.N, R: string(b.R), W: string(b.W), TTL: ttl, MaxValue: b.MaxValue, MaxSiblings: b.MaxSiblings, Home: b.Home,
+			HomeZone: b.HomeZone, ReplicasOnly: b.ReplicasOnly, ReapAfter: reapAfter,
 		},
 		Name: b.Bucket, Strict: b.Strict, NInUse: b.NInUse, NPending: b.NPending, Modified: b.Modified, Unheard: b.Unheard,
 	}

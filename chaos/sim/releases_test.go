@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"errors"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
@@ -74,5 +76,30 @@ func TestOldNodeClosesTheGate(t *testing.T) {
 		if err := r.runRequest("read", read); err != nil {
 			t.Errorf("with a member that all others refuse: %v", err)
 		}
+	})
+}
+
+// While a node runs the previous release, the bucket properties that it lacks can be cleared, but not set.
+func TestOldNodeHoldsBackBucketProperties(t *testing.T) {
+	playReleaseScene(t, func(t *testing.T, r *linearRun) {
+		t.Helper()
+		p := r.owners[0].process
+		put := func(properties bucket.Properties, want error) {
+			t.Helper()
+			err := r.runRequest("bucket change", func(ctx context.Context) error {
+				_, err := p.PutBucket(ctx, "b", bucket.Change{Properties: properties})
+				return err
+			})
+			if !errors.Is(err, want) {
+				t.Errorf("%+v: got %v, want %v", properties, err, want)
+			}
+		}
+		put(bucket.Properties{ReapAfter: time.Hour}, nil)
+		p.NoteRelease(transport.Hello{Node: r.owners[1].id, Release: release.Previous})
+		for _, properties := range []bucket.Properties{{ReplicasOnly: true}, {ReapAfter: time.Minute}, {HomeZone: "z1"}} {
+			put(properties, bucket.ErrOldRelease)
+		}
+		put(bucket.Properties{ReapAfter: time.Hour, TTL: time.Hour}, nil)
+		put(bucket.Properties{}, nil)
 	})
 }

@@ -20,6 +20,18 @@ const tableVersion = 1
 // keys, and the unknown version stops it from loading the table from disk or from a peer.
 const slotsVersion = 2
 
+// extendedVersion is the first byte while any bucket sets ReplicasOnly, ReapAfter or HomeZone, which every entry then
+// includes. Release 0.4 would ignore those properties, and drop them when it changes the bucket. The unknown version
+// stops it from loading the table from disk, and from completing its start with the table of a peer.
+const extendedVersion = 3
+
+// AddsExtended reports whether p gives a new value to a property that release 0.4 lacks. Clearing one does not count.
+func (p Properties) AddsExtended(old Properties) bool {
+	return (p.ReplicasOnly && !old.ReplicasOnly) ||
+		(p.ReapAfter != 0 && p.ReapAfter != old.ReapAfter) ||
+		(p.HomeZone != "" && p.HomeZone != old.HomeZone)
+}
+
 // HasSlots reports whether a bucket that groups its keys like Redis hash slots ([kv.GroupSlot]) was ever
 // created.
 func (t Table) HasSlots() bool {
@@ -32,6 +44,11 @@ func (t Table) HasSlots() bool {
 }
 
 func (t Table) version() byte {
+	for _, e := range t.entries {
+		if e.AddsExtended(Properties{}) {
+			return extendedVersion
+		}
+	}
 	if t.HasSlots() {
 		return slotsVersion
 	}
@@ -48,10 +65,11 @@ const (
 
 // Append appends the encoding of t. Equal tables have equal encodings.
 func (t Table) Append(dst []byte) []byte {
-	dst = binary.AppendUvarint(append(dst, t.version()), uint64(len(t.entries)))
+	version := t.version()
+	dst = binary.AppendUvarint(append(dst, version), uint64(len(t.entries)))
 	var entry []byte
 	for _, name := range slices.Sorted(maps.Keys(t.entries)) {
-		entry = t.entries[name].append(entry[:0])
+		entry = t.entries[name].append(entry[:0], version)
 		dst = wire.AppendBytes(wire.AppendString(dst, name), entry)
 	}
 	return dst
@@ -64,14 +82,14 @@ func Decode(b []byte) (Table, error) {
 	}
 	rd := wire.NewReader(b)
 	v := rd.Byte()
-	if v != tableVersion && v != slotsVersion {
+	if v < tableVersion || v > extendedVersion {
 		return Table{}, fmt.Errorf("decode bucket table: version %d is from a later release: upgrade this node", v)
 	}
 	entries := make(map[string]Entry)
 	last := ""
 	for range rd.Count(minEntryLen, maxEntries) {
 		name := rd.String(kv.MaxBucketBytes)
-		e, err := readEntry(rd.Bytes(maxEntryBytes))
+		e, err := readEntry(rd.Bytes(maxEntryBytes), v)
 		rd.RejectIf(err != nil || name <= last)
 		entries[name], last = e, name
 	}
@@ -82,7 +100,7 @@ func Decode(b []byte) (Table, error) {
 	return newTable(entries), nil
 }
 
-func (e Entry) append(dst []byte) []byte {
+func (e Entry) append(dst []byte, version byte) []byte {
 	dst = binary.AppendUvarint(dst, e.Generation)
 	dst = wire.AppendBool(append(appendStamp(dst, e.First), byte(e.Created)), e.Switched)
 	dst = binary.AppendUvarint(binary.BigEndian.AppendUint64(dst, uint64(e.MigratedAt)), uint64(len(e.Uses)))
@@ -90,24 +108,28 @@ func (e Entry) append(dst []byte) []byte {
 		dst = binary.BigEndian.AppendUint64(append(dst, u.N), uint64(u.Last))
 	}
 	dst = wire.AppendUint64s(dst, e.Migrated)
-	return e.appendChange(dst)
+	return e.appendChange(dst, version)
 }
 
 // appendChange appends the timestamp of the bucket's latest change, and the bucket's properties. These fields
 // come last in an encoded entry, so that later releases can add properties.
-func (e Entry) appendChange(dst []byte) []byte {
+func (e Entry) appendChange(dst []byte, version byte) []byte {
 	dst = wire.AppendBool(appendStamp(dst, e.Last), e.Deleted)
 	dst = wire.AppendString(wire.AppendString(append(dst, byte(e.N)), e.R), e.W)
 	for _, v := range []uint64{uint64(e.TTL), uint64(e.MaxValue), uint64(e.MaxSiblings)} {
 		dst = binary.AppendUvarint(dst, v)
 	}
-	if e.HasHomes || e.unknownFields != "" {
+	if e.HasHomes || e.unknownFields != "" || version == extendedVersion {
 		dst = wire.AppendBool(dst, e.HasHomes)
+	}
+	if version == extendedVersion {
+		dst = binary.AppendUvarint(wire.AppendBool(dst, e.ReplicasOnly), uint64(e.ReapAfter))
+		dst = wire.AppendString(dst, e.HomeZone)
 	}
 	return append(dst, e.unknownFields...)
 }
 
-func readEntry(b []byte) (Entry, error) {
+func readEntry(b []byte, version byte) (Entry, error) {
 	rd := wire.NewReader(b)
 	e := Entry{
 		Generation: rd.Uvarint(), First: readStamp(rd), Created: Policy(rd.Byte()), Switched: rd.Bool(), MigratedAt: kv.HLC(rd.Uint64()),
@@ -121,7 +143,10 @@ func readEntry(b []byte) (Entry, error) {
 	if rd.Err() == nil && rd.Len() > 0 {
 		e.HasHomes = rd.Bool()
 	}
-	rd.RejectIf(e.N > kv.MaxN || e.TTL < 0 || e.MaxValue < 0 || e.MaxSiblings < 0)
+	if version == extendedVersion {
+		e.ReplicasOnly, e.ReapAfter, e.HomeZone = rd.Bool(), time.Duration(rd.Uvarint()), rd.String(maxEntryBytes)
+	}
+	rd.RejectIf(e.N > kv.MaxN || e.TTL < 0 || e.MaxValue < 0 || e.MaxSiblings < 0 || e.ReapAfter < 0)
 	e.unknownFields = string(rd.Rest())
 	return e, rd.Err()
 }

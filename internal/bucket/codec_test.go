@@ -92,6 +92,40 @@ func TestVersionOfTable(t *testing.T) {
 	}
 }
 
+// writtenBy04 is a table that release 0.4 encoded. It has the linearizable bucket "q~slot", with a TTL of an hour.
+const writtenBy04 = "020106717e736c6f744301018bcfe568000000000000000000000700000000000000000000010301" +
+	"8bcfe56800000000018bcfe56800000000000000000000070000000080c0e285e368000001"
+
+// Each property that release 0.4 lacks must make the table unreadable for that release, but only while it is set.
+func TestExtendedProperties(t *testing.T) {
+	stored, err := hex.DecodeString(writtenBy04)
+	if err != nil {
+		t.Fatal(err)
+	}
+	old, err := Decode(stored)
+	if e, _ := old.Get("q~slot"); err != nil || !e.HasHomes || e.Properties != (Properties{TTL: time.Hour}) {
+		t.Fatalf("decodes to %+v, %v", e, err)
+	}
+	if got := hex.EncodeToString(old.Append(nil)); got != writtenBy04 {
+		t.Errorf("encodes to %s", got)
+	}
+	for ending, p := range map[string]Properties{
+		"00010000": {ReplicasOnly: true}, "00008094ebdc0300": {ReapAfter: time.Second}, "000000027a31": {HomeZone: "z1"},
+	} {
+		n := &testNode{Table: old, t: t, id: 1}
+		n.put(Change{Properties: p})
+		b := n.Append(nil)
+		got, err := Decode(b)
+		e, _ := got.Get("b")
+		if err != nil || b[0] != 3 || e.Properties != p || !strings.HasSuffix(hex.EncodeToString(e.append(nil, 3)), ending) {
+			t.Errorf("%+v encodes to %x, and decodes to %+v, %v", p, b, e, err)
+		}
+		if n.put(Change{}); n.version() != 2 {
+			t.Errorf("version %d after %+v was cleared", n.version(), p)
+		}
+	}
+}
+
 func FuzzTable(f *testing.F) {
 	b, err := hex.DecodeString(golden)
 	if err != nil {
@@ -106,7 +140,7 @@ func FuzzTable(f *testing.F) {
 		return table.Merge(known), err
 	}
 	wiretest.Fuzz(f,
-		wiretest.Message(Decode, known),
+		wiretest.Message(Decode, known, known.withEntry("jobs", Entry{Properties: Properties{ReapAfter: 1, HomeZone: "z"}}.normalizeUses())),
 		wiretest.Message(merged),
 		wiretest.Message(tablesync.Decoder(Decode), tablesync.Message[Table]{Digest: 1, Table: known}),
 	)

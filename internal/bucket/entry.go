@@ -49,6 +49,11 @@ type Properties struct {
 	MaxValue    int           // maximum value size in bytes
 	MaxSiblings int
 
+	// ReplicasOnly keeps the bucket's records on its n replicas, so that garbage collection needs no other node.
+	ReplicasOnly bool
+	ReapAfter    time.Duration // age at which tombstones are garbage-collected
+	HomeZone     string        // zone whose replicas are tried first as homes: see [Table.ResolveHomeZones]
+
 	// unknownFields preserves the encoded fields that a later release has added.
 	unknownFields string
 }
@@ -221,5 +226,5 @@ func (e Entry) compareChange(o Entry) int {
 	if c := e.Last.Compare(o.Last); c != 0 {
 		return c
 	}
-	return cmp.Compare(string(e.appendChange(nil)), string(o.appendChange(nil)))
+	return cmp.Compare(string(e.appendChange(nil, extendedVersion)), string(o.appendChange(nil, extendedVersion)))
 }

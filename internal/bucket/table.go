@@ -35,6 +35,8 @@ var (
 		ErrRefused, MaxBuckets)
 	ErrTableTooLarge = fmt.Errorf("%w: the bucket table is full, because it also keeps the names of deleted buckets; "+
 		"reuse the name of a deleted bucket, or use a key prefix in an existing bucket", ErrRefused)
+	ErrOldRelease = fmt.Errorf("%w: replicas_only, reap_after and home_zone need release 0.5 on every node; "+
+		"upgrade the others first, including those that are down: see starling status", ErrRefused)
 )
 
 // Table maps bucket names to their entries. It is immutable: changes return a new Table. The zero Table is
@@ -42,6 +44,8 @@ var (
 type Table struct {
 	entries map[string]Entry // never modified after construction
 	digest  uint64
+
+	minReapAfter time.Duration
 }
 
 func newTable(entries map[string]Entry) Table {
@@ -49,8 +53,16 @@ func newTable(entries map[string]Entry) Table {
 	if len(entries) > 0 {
 		t.digest = xxhash.Sum64(t.Append(nil))
 	}
+	for _, e := range entries {
+		if e.ReapAfter != 0 && (t.minReapAfter == 0 || e.ReapAfter < t.minReapAfter) {
+			t.minReapAfter = e.ReapAfter
+		}
+	}
 	return t
 }
+
+// MinReapAfter returns the shortest ReapAfter of all buckets, or 0 if none sets it.
+func (t Table) MinReapAfter() time.Duration { return t.minReapAfter }
 
 // Digest returns a hash of the table's contents.
 func (t Table) Digest() uint64 { return t.digest }

@@ -86,6 +86,10 @@ func TestBuckets(t *testing.T) {
 		{"PUT", "/buckets/carts/ann", ""},
 		{"PUT", "/buckets/a%20b", ""},
 		{"POST", "/buckets/carts", ""},
+		{"PUT", "/buckets/jobs", `{"home": true, "home_zone": "east", "replicas_only": true, "reap_after": 600}`},
+		{"PUT", "/buckets/jobs", `{"reap_after": "-5m"}`},
+		{"PUT", "/buckets/jobs", `{"reap_after": 0}`},
+		{"PUT", "/buckets/jobs", ""},
 	} {
 		a := n.do(c[0], c[1], c[2])
 		_, _ = fmt.Fprintf(&log, "%s %s %s\n%d %s\n", c[0], c[1], c[2], a.status, a.body)

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
 )
@@ -88,7 +89,28 @@ func (b bucketAdmin) Put(ctx context.Context, name string, c bucket.Change) (unr
 			return nil, err
 		}
 	}
-	return b.updateTable(ctx, func(t bucket.Table) (bucket.Table, error) { return t.Put(name, c, b.id, b.world.Now()) })
+	return b.updateTable(ctx, func(t bucket.Table) (bucket.Table, error) {
+		if err := b.checkSupport(t, name, c); err != nil {
+			return t, err
+		}
+		return t.Put(name, c, b.id, b.world.Now())
+	})
+}
+
+// checkSupport refuses properties that the releases or zones of the members do not allow.
+func (b bucketAdmin) checkSupport(t bucket.Table, name string, c bucket.Change) error {
+	if old, _ := t.Get(name); c.AddsExtended(old.Properties) && b.OldestRelease() < release.V05 {
+		return bucket.ErrOldRelease
+	}
+	v := b.pendingLayouts.PendingView()
+	var zones []string
+	for _, m := range v.Members() {
+		if m.Zone != "" {
+			zones = append(zones, m.Zone)
+		}
+	}
+	slices.Sort(zones)
+	return t.CheckHomeZone(name, c, slices.Compact(zones), func(hash uint64) uint16 { return uint16(v.Partition(hash)) })
 }
 
 // Delete removes a bucket from the table. Unless keepKeys is true, the bucket must exist and be empty.

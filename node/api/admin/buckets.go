@@ -95,10 +95,13 @@ func (s *Service) respondBucket(x *httpd.Exchange, name string, unconfirmed []st
 func (s *Service) describeBucket(name string, e bucket.Entry) schema.Bucket {
 	out := schema.Bucket{
 		Bucket: name, Policy: e.Policy().String(), N: e.N, R: schema.NumberOrString(e.R), W: schema.NumberOrString(e.W),
-		MaxValue: e.MaxValue, MaxSiblings: e.MaxSiblings, Modified: e.Last.At.Time().UTC(),
+		MaxValue: e.MaxValue, MaxSiblings: e.MaxSiblings, HomeZone: e.HomeZone, ReplicasOnly: e.ReplicasOnly, Modified: e.Last.At.Time().UTC(),
 	}
 	if e.TTL != 0 {
 		out.TTL = shortDuration(e.TTL)
+	}
+	if e.ReapAfter != 0 {
+		out.ReapAfter = shortDuration(e.ReapAfter)
 	}
 	if e.HasHomes {
 		out.Home = &e.HasHomes
@@ -160,12 +163,15 @@ func (s *Service) parseProperties(name string, body []byte) (c bucket.Change, er
 	decoder.DisallowUnknownFields()
 	if err := decoder.Decode(&in); len(bytes.TrimSpace(body)) > 0 && (err != nil || decoder.More()) {
 		return c, httpd.BadRequest(fmt.Sprintf("invalid bucket properties: %v: send a JSON object with any of policy, n, r, w, ttl, max_value, "+
-			`max_siblings and home, such as {"n": 5, "ttl": "36h"}`, orTrailingData(err)))
+			`max_siblings, home, home_zone, replicas_only and reap_after, such as {"n": 5, "ttl": "36h"}`, orTrailingData(err)))
 	}
 	if in.Bucket != "" && in.Bucket != name {
 		return c, httpd.BadRequest(fmt.Sprintf("the body names bucket %s but the path names %s: use the same name in both", in.Bucket, name))
 	}
-	c.Properties = bucket.Properties{N: in.N, R: string(in.R), W: string(in.W), MaxValue: in.MaxValue, MaxSiblings: in.MaxSiblings}
+	c.Properties = bucket.Properties{
+		N: in.N, R: string(in.R), W: string(in.W), MaxValue: in.MaxValue, MaxSiblings: in.MaxSiblings,
+		HomeZone: in.HomeZone, ReplicasOnly: in.ReplicasOnly,
+	}
 	if c.KeepPolicy = in.Policy == ""; !c.KeepPolicy {
 		if c.Policy, err = bucket.ParsePolicy(in.Policy); err != nil {
 			return c, httpd.BadRequest(err.Error())
@@ -176,10 +182,11 @@ func (s *Service) parseProperties(name string, body []byte) (c bucket.Change, er
 			return c, httpd.BadRequest("home=false: homes cannot be turned off once a bucket has them: use another bucket")
 		}
 	}
-	if in.TTL != "" {
-		if c.TTL, err = parse.TTL(string(in.TTL)); err != nil {
-			return c, httpd.BadRequest("ttl: " + err.Error())
-		}
+	if c.TTL, err = parseDurationProperty("ttl", in.TTL); err != nil {
+		return c, err
+	}
+	if c.ReapAfter, err = parseDurationProperty("reap_after", in.ReapAfter); err != nil {
+		return c, err
 	}
 	if c.MaxValue > s.Server.Limits().ValueBytes {
 		return c, httpd.BadRequest(fmt.Sprintf("max_value=%d exceeds the nodes' limit of %d bytes: raise --max-value on the nodes first",
@@ -187,6 +194,18 @@ func (s *Service) parseProperties(name string, body []byte) (c bucket.Change, er
 	}
 	_, err = s.Defaults.CheckBucket(c.Properties)
 	return c, err
+}
+
+// parseDurationProperty parses a number of seconds or a duration. It returns 0 if the property was omitted.
+func parseDurationProperty(name string, value schema.NumberOrString) (time.Duration, error) {
+	if value == "" {
+		return 0, nil
+	}
+	d, err := parse.TTL(string(value))
+	if err != nil {
+		return 0, httpd.BadRequest(name + ": " + err.Error())
+	}
+	return d, nil
 }
 
 func orTrailingData(err error) error {

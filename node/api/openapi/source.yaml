@@ -1161,6 +1161,9 @@ components:
         max_siblings: {minimum: 0, maximum: 100, description: The most siblings that a key may have.}
         policy: {enum: [siblings, lww], description: Whether concurrent values are kept or the last write wins. Cannot be changed.}
         home: {description: Makes the bucket linearizable. Cannot be undone.}
+        home_zone: {description: The zone in which a linearizable bucket prefers to have its homes.}
+        replicas_only: {description: "Refuses `sloppy` and a larger `n`, so that garbage collection needs only replicas."}
+        reap_after: {description: "How long tombstones are kept, in seconds or as a duration such as `10m`."}
       examples: [{n: 3, w: quorum, ttl: 36h}, {home: true}]
     BucketDeletion:
       type: object

@@ -20,6 +20,10 @@ type Bucket struct {
 	MaxSiblings int            `json:"max_siblings,omitempty"`
 	Home        *bool          `json:"home,omitempty"`
 
+	HomeZone     string         `json:"home_zone,omitempty"`
+	ReplicasOnly bool           `json:"replicas_only,omitempty"`
+	ReapAfter    NumberOrString `json:"reap_after,omitempty"`
+
 	// The remaining fields are read-only. The server ignores them in a request.
 
 	// Strict is true if a read is guaranteed to see earlier writes, provided that neither overrides n, r or

@@ -36,7 +36,8 @@ const approximately = (usage) => (usage.exact ? '' : '~');
 
 function propertiesOf(b) {
   if (b.defaults) return 'defaults';
-  return [b.policy === 'lww' ? 'last write wins' : b.policy, b.home && 'linearizable', ...['n', 'r', 'w', 'ttl'].map((name) => b[name] && `${name}=${b[name]}`)].filter(Boolean).join(', ');
+  return [b.policy === 'lww' ? 'last write wins' : b.policy, b.home && 'linearizable', b.replicas_only && 'replicas only',
+    ...['n', 'r', 'w', 'ttl', 'home_zone', 'reap_after'].map((name) => b[name] && `${name}=${b[name]}`)].filter(Boolean).join(', ');
 }
 
 function bucketsCard(state) {

@@ -164,6 +164,8 @@ func testBuckets(t *testing.T, endpoint string) {
 		"bucket", "bucket set carts --n=1 --r=1 --w=1 --ttl=36h --max-value=1024", "bucket set carts --n=0 --w= --max-siblings=2 --r=1",
 		"bucket set locks --policy=lww --r=quorum", "bucket set locks --policy=siblings", "bucket list", "bucket show carts", "bucket show other",
 		"put carts/ann milk", "bucket delete carts", "bucket delete carts --keep-keys", "bucket set a/b", "bucket set carts --r=5",
+		"bucket set locks --replicas-only --reap-after=10m", "bucket set locks --ttl=1h", "bucket set locks --reap-after=0",
+		"bucket set locks --no-replicas-only", "bucket set locks --home --home-zone=east",
 		"put locks/job ann", "put locks/job bob --blind", "get locks/job",
 	} {
 		r := starling(t, "", strings.Fields(args)...)

@@ -262,7 +262,7 @@ func (c *backupRestoreCmd) restore(
 	if err != nil {
 		return out, err
 	}
-	created, err := target.restoreBuckets(ctx, options.Only.Bucket)
+	created, err := target.restoreBuckets(ctx, options.Only.Bucket, env.Stderr)
 	if err != nil {
 		return out, err
 	}

@@ -3,7 +3,9 @@ package backupcmd
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
+	"io"
 	"maps"
 	"slices"
 
@@ -46,7 +48,7 @@ func (p bucketProperties) get(name string) schema.Bucket {
 
 // restoreBuckets creates the buckets that the restore needs, and returns their names. A dry run only returns
 // the names. The argument selected is the bucket to restore, or empty for all buckets.
-func (s *Cluster) restoreBuckets(ctx context.Context, selected string) (created []string, err error) {
+func (s *Cluster) restoreBuckets(ctx context.Context, selected string, notes io.Writer) (created []string, err error) {
 	missing, err := s.findMissingBuckets(ctx, selected)
 	if err != nil {
 		return nil, err
@@ -59,17 +61,29 @@ func (s *Cluster) restoreBuckets(ctx context.Context, selected string) (created 
 	preferred := slices.DeleteFunc(slices.Clone(created), missing.isShadowed)
 	shadowed := slices.DeleteFunc(slices.Clone(created), func(name string) bool { return !missing.isShadowed(name) })
 	for _, name := range slices.Concat(preferred, shadowed) {
-		properties, err := json.Marshal(missing[name])
-		if err == nil {
-			err = s.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
-				return putJSON(ctx, o.URL+"/buckets/"+name, properties, &struct{}{})
-			})
-		}
-		if err != nil {
+		if err := s.createBucket(ctx, missing[name], notes); err != nil {
 			return nil, fmt.Errorf("restore the properties of bucket %s: %w", name, err)
 		}
 	}
 	return created, nil
+}
+
+// createBucket sets a bucket's properties. It leaves out a home zone that the cluster refuses, because a backup must
+// also fit a cluster with other zones.
+func (s *Cluster) createBucket(ctx context.Context, b schema.Bucket, notes io.Writer) error {
+	properties, err := json.Marshal(b)
+	if err != nil {
+		return err
+	}
+	err = s.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
+		return putJSON(ctx, o.URL+"/buckets/"+b.Bucket, properties, &struct{}{})
+	})
+	if reported, ok := errors.AsType[*kv.Error](err); ok && reported.Code == "refused" && b.HomeZone != "" {
+		base.Printf(notes, "note: restoring bucket %s without home_zone=%s, which this cluster refuses\n", b.Bucket, b.HomeZone)
+		b.HomeZone = ""
+		return s.createBucket(ctx, b, notes)
+	}
+	return err
 }
 
 // findMissingBuckets returns the selected buckets of the backup that the cluster has never had. With

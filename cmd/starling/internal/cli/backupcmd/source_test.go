@@ -432,3 +432,23 @@ func TestBackupRetriesUnsettledSnapshot(t *testing.T) {
 		})
 	}
 }
+
+func TestRestoreOmitsARefusedHomeZone(t *testing.T) {
+	var created atomic.Pointer[schema.Bucket]
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		var b schema.Bucket
+		if err := json.NewDecoder(r.Body).Decode(&b); err != nil || b.HomeZone != "" {
+			http.Error(w, `{"code":"refused","message":"no member is in that zone"}`, http.StatusConflict)
+			return
+		}
+		created.Store(&b)
+		_ = json.NewEncoder(w).Encode(b)
+	}))
+	defer server.Close()
+	var notes strings.Builder
+	saved := schema.Bucket{Bucket: "jobs", HomeZone: "east", ReapAfter: "5m"}
+	err := newTestCluster([]string{"n1"}, server.URL, "n1").createBucket(t.Context(), saved, &notes)
+	if err != nil || created.Load().ReapAfter != "5m" || !strings.Contains(notes.String(), "without home_zone=east") {
+		t.Errorf("created %+v, %v, with the notes %q", created.Load(), err, notes.String())
+	}
+}

@@ -40,21 +40,25 @@ type BucketResult struct {
 	NPending    []string  `json:"n_pending,omitempty"`
 	Modified    time.Time `json:"modified,omitzero"`
 	Unheard     []string  `json:"unheard,omitempty"`
+
+	HomeZone     string `json:"home_zone,omitempty"`
+	ReplicasOnly bool   `json:"replicas_only,omitempty"`
+	ReapAfter    string `json:"reap_after,omitempty"`
 }
 
 func newBucketResult(b client.Bucket) BucketResult {
 	return BucketResult{
-		Bucket: b.Name, Policy: b.Policy, N: b.N, R: b.R, W: b.W, TTL: formatTTL(b), MaxValue: b.MaxValue, MaxSiblings: b.MaxSiblings,
-		Home:   b.Home,
+		Bucket: b.Name, Policy: b.Policy, N: b.N, R: b.R, W: b.W, TTL: formatDuration(b.TTL), MaxValue: b.MaxValue, MaxSiblings: b.MaxSiblings,
+		Home: b.Home, HomeZone: b.HomeZone, ReplicasOnly: b.ReplicasOnly, ReapAfter: formatDuration(b.ReapAfter),
 		Strict: b.Strict, NInUse: b.NInUse, NPending: b.NPending, Modified: b.Modified, Unheard: b.Unheard,
 	}
 }
 
-func formatTTL(b client.Bucket) string {
-	if b.TTL == 0 {
+func formatDuration(d time.Duration) string {
+	if d == 0 {
 		return ""
 	}
-	return strings.NewReplacer("h0m0s", "h", "m0s", "m").Replace(b.TTL.String())
+	return strings.NewReplacer("h0m0s", "h", "m0s", "m").Replace(d.String())
 }
 
 // propertyHeadings are the headings of the table cells that propertyCells returns.
@@ -106,6 +110,15 @@ func (c *bucketShowCmd) Run(ctx context.Context, env *base.Env) error {
 func printBucket(p *base.Page, b client.Bucket) {
 	p.AddRow(append([]any{"BUCKET"}, propertyHeadings...)...)
 	p.AddRow(append([]any{b.Name}, newBucketResult(b).propertyCells()...)...)
+	if b.HomeZone != "" {
+		p.Linef("home zone: %s", b.HomeZone)
+	}
+	if b.ReplicasOnly {
+		p.Linef("replicas only: sloppy requests and those with a larger n are refused")
+	}
+	if b.ReapAfter != 0 {
+		p.Linef("reap after: tombstones are kept for %s", formatDuration(b.ReapAfter))
+	}
 	if !b.Strict {
 		p.Linef("reads may miss recent writes, because r + w is not greater than n")
 	}
@@ -135,6 +148,10 @@ type bucketSetCmd struct {
 	MaxValue    *int           `placeholder:"BYTES" help:"Maximum size of a value."`
 	MaxSiblings *int           `placeholder:"COUNT" help:"Maximum number of siblings per key."`
 	Home        bool           `help:"Make the bucket linearizable. This cannot be undone."`
+
+	HomeZone     *string        `placeholder:"ZONE" help:"Zone in which a linearizable bucket prefers to have its homes."`
+	ReplicasOnly *bool          `negatable:"" help:"Refuse sloppy requests and a larger n, so that garbage collection needs only replicas."`
+	ReapAfter    *time.Duration `placeholder:"TIME" help:"Keep the bucket's tombstones for this long."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -150,6 +167,7 @@ Examples:
   starling bucket set sessions --ttl 30m --policy lww
   starling bucket set ledger --n 5 --w 4
   starling bucket set orders --home
+  starling bucket set orders --home-zone east --reap-after 10m
   starling bucket set ledger --w ''`
 }
 
@@ -172,6 +190,9 @@ func (c *bucketSetCmd) Run(ctx context.Context, env *base.Env) error {
 	setIfGiven(&p.TTL, c.TTL)
 	setIfGiven(&p.MaxValue, c.MaxValue)
 	setIfGiven(&p.MaxSiblings, c.MaxSiblings)
+	setIfGiven(&p.HomeZone, c.HomeZone)
+	setIfGiven(&p.ReapAfter, c.ReapAfter)
+	setIfGiven(&p.ReplicasOnly, c.ReplicasOnly)
 	p.Home = p.Home || c.Home
 	b, err := cl.PutBucket(ctx, c.Name, p)
 	if err != nil {

@@ -94,7 +94,7 @@ func newListedBucket(b schema.ListedBucket) listedBucket {
 	return listedBucket{Defaults: b.Defaults, Usage: b.Usage, BucketResult: BucketResult{
 		Bucket: b.Bucket.Bucket, Policy: b.Policy, N: b.N, R: string(b.R), W: string(b.W), TTL: string(b.TTL), MaxValue: b.MaxValue,
 		MaxSiblings: b.MaxSiblings, Home: b.Home != nil && *b.Home, Strict: b.Strict, NInUse: b.NInUse, NPending: b.NPending,
-		Modified: b.Modified,
+		Modified: b.Modified, HomeZone: b.HomeZone, ReplicasOnly: b.ReplicasOnly, ReapAfter: string(b.ReapAfter),
 	}}
 }
 

@@ -164,7 +164,9 @@ func fetchJSON(ctx context.Context, method, target string, body []byte, into any
 }
 
 // writableProperties are the fields of [schema.Bucket] that are settings.
-var writableProperties = []string{"policy", "n", "r", "w", "ttl", "max_value", "max_siblings", "home"}
+var writableProperties = []string{
+	"policy", "n", "r", "w", "ttl", "max_value", "max_siblings", "home", "home_zone", "replicas_only", "reap_after",
+}
 
 // inspectBucket returns a bucket's properties, and reports whether it has properties or keys.
 func (c *cluster) inspectBucket(ctx context.Context, name string) (properties map[string]json.RawMessage, exists bool, err error) {
