@@ -134,6 +134,8 @@ func (p *pass) examineRecord(key kv.Key, r kv.Record, digest uint64) {
 		p.leaf.noteItem(key)
 	}
 	s := subject{key: key, record: r, lastWriteWins: p.LastWriteWins != nil && p.LastWriteWins(key.Bucket)}
+	properties, _ := p.Buckets().Get(key.Bucket)
+	s.reapAfter = properties.ReapAfter
 	if key.Kind != 0 && key.Kind != kv.ItemReceipt {
 		var err error
 		if s.own, err = p.getOwnRecord(key); err != nil {

@@ -10,6 +10,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
@@ -54,6 +55,8 @@ type Config struct {
 	Now    func() time.Time
 	// LastWriteWins reports whether a bucket uses last write wins. It may be nil if no bucket does.
 	LastWriteWins func(bucket string) bool
+	// Buckets returns the properties of the buckets, whose ReapAfter overrides [Rules.After]. It may be nil.
+	Buckets func() bucket.Table
 	// RoundTrip returns the network's round-trip time to a member. If it is nil, all members are nearby.
 	RoundTrip func(kv.NodeID) time.Duration
 	// Random returns random bits. They jitter Interval, and randomize the sequence number that identifies
@@ -132,15 +135,18 @@ type cleanScan struct {
 	at   time.Time
 	root uint64
 	next time.Time // earliest time at which a scanned record may become collectable; zero if never
+
+	buckets uint64 // digest of the bucket properties, on which next depends
 }
 
 // canSkip reports whether the partition need not be scanned yet, because a scan would find little or no
 // garbage.
-func (s cleanScan) canSkip(now time.Time, root uint64, rescan time.Duration) bool {
-	if !s.next.IsZero() && !now.Before(s.next) {
+func (s cleanScan) canSkip(now time.Time, root uint64, rescan time.Duration, buckets bucket.Table) bool {
+	if s.buckets != buckets.Digest() || (!s.next.IsZero() && !now.Before(s.next)) {
 		return false
 	}
-	return s.root == root || now.Sub(s.at).Abs() < rescan // the clock may have stepped back
+	rescan = min(rescan, cmp.Or(buckets.MinReapAfter(), rescan)) // find each new tombstone by the time that it is due
+	return s.root == root || now.Sub(s.at).Abs() < rescan        // the clock may have stepped back
 }
 
 // minSleep is the shortest wait that is worth a timer.
@@ -158,6 +164,9 @@ func New(cfg Config) *Reaper {
 	cfg.Rescan = cmp.Or(cfg.Rescan, min(cfg.After/16, 10*time.Minute))
 	cfg.Rate = cmp.Or(cfg.Rate, 5_000)
 	cfg.Timeout = cmp.Or(cfg.Timeout, 5*time.Second)
+	if cfg.Buckets == nil {
+		cfg.Buckets = func() bucket.Table { return bucket.Table{} }
+	}
 	if cfg.RoundTrip == nil {
 		cfg.RoundTrip = func(kv.NodeID) time.Duration { return 0 }
 	}
@@ -245,15 +254,15 @@ func (r *Reaper) reapPartition(ctx context.Context, partition uint16, rescan tim
 	}
 	p := &pass{Reaper: r, partition: partition}
 	last, known := r.scanned[partition]
-	root, now := r.Local.Root(partition), r.Now()
-	if known && last.canSkip(now, root, rescan) {
+	root, now, buckets := r.Local.Root(partition), r.Now(), r.Buckets()
+	if known && last.canSkip(now, root, rescan, buckets) {
 		return Result{}, nil
 	}
 	delete(r.scanned, partition)
 	err := p.run(ctx)
 	r.leftBehind[partition] = p.left
 	if err == nil && !p.foundDue {
-		r.scanned[partition] = cleanScan{at: now, root: root, next: p.nextDue}
+		r.scanned[partition] = cleanScan{at: now, root: root, next: p.nextDue, buckets: buckets.Digest()}
 	}
 	r.addStats(p.Result)
 	return p.Result, err

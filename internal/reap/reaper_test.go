@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -367,6 +368,38 @@ func TestRescanOnlyWhenNeeded(t *testing.T) {
 	if c.countRecords() != 3 {
 		t.Errorf("%d left", c.countRecords())
 	}
+}
+
+// A bucket's ReapAfter applies to its own tombstones only, including those that an earlier scan has seen.
+func TestReapAfterOfABucket(t *testing.T) {
+	c := newCluster(t, 3)
+	r, h := c.newReaper(1)
+	key := keysOf(h.view, 1, 1)[0]
+	setReapAfter := func(name string, after time.Duration) {
+		table, err := r.Buckets().Put(name, bucket.Change{Properties: bucket.Properties{ReapAfter: after}}, 1, c.now)
+		if err != nil {
+			t.Fatal(err)
+		}
+		r.Buckets = func() bucket.Table { return table }
+	}
+	expectAfter := func(wait time.Duration, records int) {
+		t.Helper()
+		c.now = c.now.Add(wait)
+		if r.runCycle(t.Context()); c.countRecords() != records {
+			t.Fatalf("%d records are left, want %d", c.countRecords(), records)
+		}
+	}
+	c.putAll(1, recordOf(siblingSpec{deletes: true, written: c.now}), key)
+	setReapAfter("unrelated", time.Hour)
+	expectAfter(2*time.Hour, 3)
+	setReapAfter(key.Bucket, 100*time.Hour)
+	expectAfter(50*time.Hour, 3)
+	setReapAfter(key.Bucket, time.Minute)
+	expectAfter(0, 0)
+	expectAfter(0, 0) // this scan finds no garbage, which postpones the next one
+	c.putAll(1, recordOf(siblingSpec{deletes: true, written: c.now}), key)
+	expectAfter(time.Minute-time.Second, 3)
+	expectAfter(time.Second, 0)
 }
 
 // In each cycle, a node garbage-collects only the partitions whose first replica it is.

@@ -50,6 +50,8 @@ type subject struct {
 	record        kv.Record
 	own           kv.Record // the record of the parent key, if record is a collection item
 	lastWriteWins bool      // the bucket uses last write wins
+
+	reapAfter time.Duration // the bucket's replacement for [Rules.After], or 0
 }
 
 // evaluate returns an Item that says what may be removed from a record at now and what the members must
@@ -165,6 +167,7 @@ type lifetime struct {
 }
 
 func (u Rules) lifetimeOf(s subject, now time.Time) lifetime {
+	u.After = cmp.Or(s.reapAfter, u.After)
 	l, own := lifetime{Rules: u, Record: s.record}, s.own
 	if s.key.Kind == 0 {
 		own, l.expirySetAt, l.isOwnRecord = s.record, s.record.Told(), true

@@ -116,7 +116,7 @@ func (c *Core) initRepairs() {
 	r.reaper = reap.New(reap.Config{
 		Rules: o.Reap, Self: c.id, Local: adapter, Peers: r.reservations,
 		View: adapter.View, Starts: adapter.StartsDigest, LastWriteWins: adapter.isLastWriteWins, Now: c.world.Clock.Passed,
-		Random: forkRandom(c.world.Random), Log: log.Named("reap"), Interval: o.ReapEvery, RoundTrip: c.RoundTrip,
+		Random: forkRandom(c.world.Random), Log: log.Named("reap"), Interval: o.ReapEvery, RoundTrip: c.RoundTrip, Buckets: c.Buckets,
 	})
 	r.cleaner = cleanup.New(cleanup.Config{
 		Self: c.id, View: adapter.View, Local: cleanupAdapter{adapter}, Peers: cleanupAdapter{adapter},

@@ -75,7 +75,7 @@ func (c *client) createTaggedBucket(ctx context.Context) error {
 		return err
 	}
 	slots, tags := c.bucket, s.Buckets[c.db]+kv.GroupTag
-	_, err := s.Properties.Put(ctx, slots, bucket.Change{Policy: bucket.LWW, Home: true, Unless: tags})
+	err := s.createBucket(ctx, slots, bucket.Change{Policy: bucket.LWW, Home: true, Unless: tags})
 	c.bucket = s.bucketOf(s.Properties.Table(), c.db)
 	return err
 }
@@ -90,12 +90,23 @@ func (s *Server) ensureBucket(ctx context.Context, name string) error {
 	if s.N != s.defaults.N {
 		made.N = s.N // exports, copies and changes of n must know where the keys are
 	}
-	_, err := s.Properties.Put(ctx, name, made)
+	err := s.createBucket(ctx, name, made)
 	// A bad request here means that the default w is too low for a linearizable bucket. Create an ordinary
 	// one.
 	if proto.HasCode(err, kv.CodeBadRequest) && made.Home && !kv.Grouped(name) {
 		made.Home = false
-		_, err = s.Properties.Put(ctx, name, made)
+		err = s.createBucket(ctx, name, made)
+	}
+	return err
+}
+
+// createBucket creates a database's bucket. During an upgrade it omits ReapAfter, which the older nodes lack.
+func (s *Server) createBucket(ctx context.Context, name string, c bucket.Change) error {
+	c.ReapAfter = s.ReapAfter
+	_, err := s.Properties.Put(ctx, name, c)
+	if errors.Is(err, bucket.ErrOldRelease) {
+		c.ReapAfter = 0
+		_, err = s.Properties.Put(ctx, name, c)
 	}
 	return err
 }

@@ -85,3 +85,37 @@ func TestBucketsWithoutHomes(t *testing.T) {
 		}
 	}
 }
+
+// gatedBuckets implements [Buckets] for a cluster that may have a node of release 0.4.
+type gatedBuckets struct {
+	table      bucket.Table
+	hasOldNode bool
+}
+
+func (g *gatedBuckets) Table() bucket.Table { return g.table }
+
+func (g *gatedBuckets) Put(_ context.Context, name string, c bucket.Change) (_ []string, err error) {
+	if g.hasOldNode && c.AddsExtended(bucket.Properties{}) {
+		return nil, bucket.ErrOldRelease
+	}
+	g.table, err = g.table.Put(name, c, 1, time.Now())
+	return nil, err
+}
+
+func TestReapAfterOfNewDatabases(t *testing.T) {
+	settings, err := Settings{Listen: "127.0.0.1:0", ReapAfter: time.Minute}.WithDefaults(coordinator.Defaults{N: 3})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for hasOldNode, want := range map[bool]time.Duration{false: time.Minute, true: 0} {
+		buckets := &gatedBuckets{hasOldNode: hasOldNode}
+		for _, db := range []int{0, 8} {
+			c := &client{server: New(Options{Settings: settings, Properties: buckets})}
+			c.db = db
+			err := c.ensureDatabase(t.Context())
+			if e, _ := buckets.table.Get(c.bucket); err != nil || !e.HasHomes || e.ReapAfter != want {
+				t.Errorf("database %d, old node %t: %+v, %v", db, hasOldNode, e, err)
+			}
+		}
+	}
+}

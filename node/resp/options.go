@@ -41,6 +41,8 @@ type Settings struct {
 	// HeldBytes limits the memory for incoming commands and unsent replies, apart from a small fixed buffer
 	// per connection. It is the flag redis-memory. The default is 64 MiB.
 	HeldBytes int
+	// ReapAfter is the reap_after property of the buckets that the port creates. Zero leaves it unset.
+	ReapAfter time.Duration
 
 	grouped  bool                 // the operator named no buckets, so the server creates buckets that allow atomic multi-key changes
 	defaults coordinator.Defaults // the cluster's default quorum settings

@@ -116,7 +116,8 @@ func TestServeSettings(t *testing.T) {
 		Defaults: coordinator.Defaults{N: 5, R: coordinator.One, W: quorum.Exactly(4), Timeout: 250 * time.Millisecond},
 		Repairs:  defaults.Repairs, RecordCache: 32 << 20,
 		Redis: resp.Settings{
-			Listen: "127.0.0.1:6379", Buckets: []string{"sessions", "cache"}, N: 3, R: coordinator.One, W: quorum.Exactly(3),
+			ReapAfter: 5 * time.Minute,
+			Listen:    "127.0.0.1:6379", Buckets: []string{"sessions", "cache"}, N: 3, R: coordinator.One, W: quorum.Exactly(3),
 			Durability: coordinator.DurabilitySync, Connections: 100, HeldBytes: 1 << 20,
 		},
 	}
@@ -481,5 +482,15 @@ func TestMisspeltVariablesAreNamed(t *testing.T) {
 	t.Setenv("STARLING_SEED", "box1:9001")
 	if cfg, r := parseServe(t); cfg != nil {
 		t.Errorf("a node with a misspelled seeds variable bootstrapped a cluster: %+v", r)
+	}
+}
+
+// An operator's reap-after also applies to new Redis databases, even if it equals the default.
+func TestServeReapAfter(t *testing.T) {
+	t.Setenv(base.SecretVariable, testSecret)
+	t.Setenv("STARLING_REAP_AFTER", "48h")
+	cfg, r := parseServe(t, "--name=n1", "--dir=/data", "--redis=127.0.0.1:6379")
+	if cfg == nil || cfg.Redis.ReapAfter != 0 || cfg.Repairs.Reap.After != 48*time.Hour {
+		t.Errorf("%+v, %+v", cfg, r)
 	}
 }

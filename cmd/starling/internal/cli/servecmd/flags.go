@@ -86,7 +86,21 @@ type repairFlags struct {
 	ScrubEvery    time.Duration `default:"24h" help:"Interval between scrubs, which read the whole disk and repair damaged records."`
 	ReapEvery     time.Duration `default:"1m" help:"Interval between rounds of tombstone garbage collection."`
 
-	ReapAfter time.Duration `default:"48h" help:"Keep tombstones for this long. A change feed client that is offline for longer starts over."`
+	ReapAfter *time.Duration `placeholder:"DURATION" help:"Keep tombstones for this long, unless their bucket sets reap_after. A change feed client that is offline for longer starts over. Default: 48h, but 5m in new Redis databases."`
+}
+
+// These periods apply if the operator does not set reap-after. Job queues leave several tombstones per job, so Redis
+// databases keep theirs only slightly longer than retries need them.
+const (
+	defaultReapAfter      = 48 * time.Hour
+	defaultRedisReapAfter = 5 * time.Minute
+)
+
+func (f *repairFlags) resolveReapAfter() time.Duration {
+	if f.ReapAfter == nil {
+		return defaultReapAfter
+	}
+	return *f.ReapAfter
 }
 
 type loggingFlags struct {

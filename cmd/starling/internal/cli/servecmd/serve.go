@@ -240,7 +240,7 @@ func (c *ServeCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node
 		Defaults: coordinator.Defaults{N: c.DefaultN, R: r, W: w, Timeout: c.Timeout},
 		MaxValue: int(c.MaxValue), MinFree: uint64(c.MinFree), Redis: redis, SlowLogThreshold: c.SlowlogThreshold,
 		Repairs: node.RepairOptions{
-			Exchange: c.ExchangeEvery, ReapEvery: c.ReapEvery, Reap: reap.Rules{After: c.ReapAfter}, Scrub: c.ScrubEvery,
+			Exchange: c.ExchangeEvery, ReapEvery: c.ReapEvery, Reap: reap.Rules{After: c.resolveReapAfter()}, Scrub: c.ScrubEvery,
 		},
 	}, nil
 }
@@ -254,7 +254,7 @@ func (c *ServeCmd) checkRanges() error {
 	}{
 		{"timeout", "5s", c.Timeout},
 		{"exchange-every", "30s", c.ExchangeEvery},
-		{"reap-after", "48h", c.ReapAfter},
+		{"reap-after", "48h", c.resolveReapAfter()},
 		{"reap-every", "1m", c.ReapEvery},
 		{"shutdown-delay", "5s", c.ShutdownDelay},
 		{"slowlog-threshold", "100ms", c.SlowlogThreshold},
@@ -278,6 +278,9 @@ func (c *ServeCmd) checkRanges() error {
 func (c *ServeCmd) redisSettings() (resp.Settings, error) {
 	s := resp.Settings{
 		Listen: c.Redis, Buckets: c.RedisBuckets, N: c.RedisN, Connections: c.RedisConnections, HeldBytes: int(c.RedisMemory),
+	}
+	if c.ReapAfter == nil {
+		s.ReapAfter = defaultRedisReapAfter
 	}
 	switch c.RedisDurability {
 	case "":
