@@ -32,6 +32,8 @@ type LinearConfig struct {
 	NoFaults bool
 	// Regions puts the nodes far apart: see [plan.DrawRoundTrip].
 	Regions bool
+	// Zones, if not 0, is the number of zones that the nodes declare.
+	Zones int
 	// Log, if set, receives every event.
 	Log io.Writer
 }
@@ -117,7 +119,8 @@ const (
 func newLinearRun(seed uint64, cfg LinearConfig, nodes int) *linearRun {
 	rng := random.NewRand(seed, random.SaltLinear)
 	r := &linearRun{cfg: cfg, rng: rng, partition: uint16(rng.IntN(plan.Partitions)), homed: make(map[int]bool)}
-	r.world = newWorld(plan.Plan{Seed: seed, Nodes: nodes, RoundTrip: plan.DrawRoundTrip(seed, cfg.Regions), Repairs: core.RepairOptions{
+	roundTrip := plan.DrawRoundTrip(seed, cfg.Regions)
+	r.world = newWorld(plan.Plan{Seed: seed, Nodes: nodes, Zones: cfg.Zones, RoundTrip: roundTrip, Repairs: core.RepairOptions{
 		Exchange: r.between(time.Second, 20*time.Second), SecondLook: 200 * time.Millisecond, Scrub: time.Hour,
 		Chapter: r.between(200*time.Millisecond, 2*time.Second), ReapEvery: r.between(500*time.Millisecond, 3*time.Second),
 		Reap: reap.Rules{

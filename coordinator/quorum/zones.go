@@ -3,6 +3,7 @@ package quorum
 import (
 	"slices"
 
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -100,4 +101,23 @@ func (p Plan) NextFallback(c Count, owner kv.NodeID, list *[]kv.NodeID) kv.NodeI
 	id := (*list)[i]
 	*list = slices.Delete(*list, i, i+1)
 	return id
+}
+
+// OrderHomes returns the key's replicas in the order in which they are tried as its home: the preferred ones, and then the
+// others, each in layout order. The caller must not modify the slice.
+func (p Plan) OrderHomes(preferred bucket.HomePreference) []kv.NodeID {
+	owners := p.View.Owners(p.Partition, p.N)
+	if preferred.Zone == "" {
+		return owners
+	}
+	newest := p.View.Newest().Owners(p.Partition)
+	rank := func(id kv.NodeID) int {
+		if m, _ := p.View.Member(id); m.Zone == preferred.Zone && slices.Contains(newest[:min(preferred.N, len(newest))], id) {
+			return 0
+		}
+		return 1
+	}
+	owners = slices.Clone(owners)
+	slices.SortStableFunc(owners, func(a, b kv.NodeID) int { return rank(a) - rank(b) })
+	return owners
 }

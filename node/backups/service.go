@@ -46,6 +46,8 @@ type Config struct {
 	NodeName func(kv.NodeID) string
 	// RequireItems returns an error if the node cannot store collection items yet.
 	RequireItems func(context.Context) error
+	// SuspendHomeZones moves the homes of partitions from a preferred zone to their first reachable replicas for a while.
+	SuspendHomeZones func(ctx context.Context, partitions []uint16)
 	// SchedulerLag returns how late timers fire, or 0 if the node has no clients.
 	SchedulerLag func() time.Duration
 }

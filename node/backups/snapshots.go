@@ -32,6 +32,9 @@ import (
 // A backup reads from the first replica that responds. That is normally the leader, so client writes do not
 // break the second condition. If a snapshot is inconsistent, the backup command discards it and retries until
 // the fault is over.
+//
+// A bucket's home zone can make another replica the leader. The backup cannot read from that one, which lacks the
+// records that were written with a lower n. So if a snapshot is inconsistent, the leadership briefly moves here.
 
 const (
 	// snapshotAttempts is the number of times that a backup tries to take a consistent snapshot. If none is
@@ -59,6 +62,9 @@ var (
 func (b *Service) Snapshot(ctx context.Context, partitions []uint16) ([]backup.Summary, error) {
 	settled := make(map[uint16]backup.Summary)
 	for attempt, unsettled := 1, partitions; len(unsettled) > 0; attempt++ {
+		if attempt > 1 {
+			b.cfg.SuspendHomeZones(ctx, unsettled)
+		}
 		snapshot, looks, err := b.takeSnapshot(ctx, unsettled)
 		var id uint64
 		if err == nil {

@@ -113,6 +113,7 @@ type Core struct {
 	views          *membership.Views
 	pendingLayouts *membership.PendingLayouts
 	bucketTable    *membership.SharedTable[bucket.Table]
+	homeZones      homeZones
 	accessTable    *membership.SharedTable[access.Table]
 	tablesUnknown  atomic.Bool // whether the node has never received the bucket and access tables
 	ledger         *recovery.Tracker
@@ -279,7 +280,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 	})
 	c.coordinator = coordinator.New(coordinator.Config{
 		Self: c.id, Cluster: known, Replicas: c.client, Local: c.replica, Repairs: &c.repairs, Clock: c.world.Clock,
-		RequireItems: c.allowItems, RoundTrip: c.client.RoundTrip,
+		RequireItems: c.allowItems, RoundTrip: c.client.RoundTrip, HomePreference: c.findHomePreference,
 		OnResume: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
 		Log: c.world.Log.Named("coordinator"),
 	}, c.opts.Runner)
@@ -290,7 +291,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 	c.peers = peer.NewServer(peer.Handlers{
 		Replica: c.replica, Coordinator: c.coordinator, Learn: c.views.Follow, Source: recordSource{c.replica, c.feeder}, Repairer: c.client,
 		Announcements: c.ledger, AntiEntropy: c.repairs.responder, ReapRounds: c.repairs.reapMember,
-		Layouts: layoutService{c}, Buckets: newBucketAdmin(c).Told, Access: newAccessAdmin(c).Told,
+		Layouts: layoutService{c}, Buckets: newBucketAdmin(c).Told, Access: newAccessAdmin(c).Told, SuspendHomeZone: c.homeZones.suspend,
 		SchedulerLag: c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
 		Clocks: c.clockSync.localClocks, Changes: c.watches, ReserveReapNumbers: c.replica.ReserveReapNumbers,
 		Releases: c.releases.currentTable,

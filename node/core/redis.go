@@ -178,8 +178,8 @@ func (w blockingRelay) Heartbeat(ctx context.Context, to kv.NodeID, visit kv.HLC
 // HomeOf returns the node that runs the Redis commands on a key.
 func (w blockingRelay) HomeOf(key kv.Key) kv.NodeID { return w.coordinator.HomeOf(key) }
 
-// Reached returns a fingerprint of the ring layout and of the members that this node can reach. Callers
-// compare fingerprints to detect that either has changed.
+// Reached returns a fingerprint of the ring layout, the preferred homes and the members that this node can reach.
+// Callers compare fingerprints to detect that a home may have moved.
 func (w blockingRelay) Reached() uint64 {
 	v := w.views.Current()
 	b := binary.BigEndian.AppendUint64(nil, v.Digest())
@@ -188,5 +188,5 @@ func (w blockingRelay) Reached() uint64 {
 			b = binary.BigEndian.AppendUint64(b, uint64(m.ID))
 		}
 	}
-	return xxhash.Sum64(b)
+	return xxhash.Sum64(b) ^ w.hashHomePreferences()
 }

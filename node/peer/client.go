@@ -75,6 +75,7 @@ const (
 	methodPublishBatches transport.Method = 60
 	methodReserve        transport.Method = 70
 	methodReleases       transport.Method = 71
+	methodSuspendZones   transport.Method = 80
 )
 
 // The first byte of a reply says what follows it.

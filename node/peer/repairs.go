@@ -254,6 +254,9 @@ func (s *Server) buildHandlers() map[transport.Method]handler {
 			return lagReply(s.SchedulerLag()), nil
 		})
 	}
+	if s.SuspendHomeZone != nil {
+		m[methodSuspendZones] = newHandler(s, nil, decodeNumbers, s.serveSuspendZones)
+	}
 	if s.Clocks != nil {
 		m[methodClocks] = newHandler(s, nil, decodeEmptyRequest, func(context.Context, kv.NodeID, emptyRequest) (Clocks, error) {
 			return s.Clocks(), nil

@@ -45,8 +45,8 @@ type Homes interface {
 	// when it queued the clients. The remote node changes that number if it drops them.
 	Heartbeat(ctx context.Context, to kv.NodeID, visit kv.HLC, gone []uint64) (exists bool, err error)
 	// HomeOf returns a key's home, the replica that orders its writes, as far as this node knows. The home
-	// can change only when the ring layout or the set of reachable nodes changes. Reached returns a hash of
-	// both.
+	// can change only when the ring layout, a preferred zone or the set of reachable nodes changes. Reached
+	// returns a hash of these.
 	HomeOf(key kv.Key) kv.NodeID
 	Reached() uint64
 }

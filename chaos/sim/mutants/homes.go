@@ -358,6 +358,27 @@ func homeBugs() []plantedBug {
 			new:  "		if false && r.homeBuckets != nil && slot.Target == 0 &&",
 		},
 		{
+			name: "homes ignore the preferred zone", breaks: "a write from a bucket's home zone takes one round trip",
+			pkg: "./chaos/sim", test: "TestHomeZoneFailsOverAndReturns",
+			file: "coordinator/quorum/zones.go",
+			old:  "m.Zone == preferred.Zone &&",
+			new:  "m.Zone == preferred.Zone && false &&",
+		},
+		{
+			name: "a home zone ignores a lower n", breaks: "all buckets of a partition choose the same home",
+			pkg: "./chaos/sim", test: "TestHomeZoneIsSharedByBuckets",
+			file: "internal/bucket/zones.go",
+			old:  "min(h.N, o.N)",
+			new:  "max(h.N, o.N)",
+		},
+		{
+			name: "a backup leaves the home in its zone", breaks: "a busy bucket with a home zone can be backed up",
+			pkg: "./chaos/sim", test: "TestHomeZoneYieldsToABackup",
+			file: "node/backups/snapshots.go",
+			old:  "if attempt > 1 {",
+			new:  "if attempt > 1 && false {",
+		},
+		{
 			name: "a new home reads all items", breaks: "a queue of any length fails over quickly",
 			pkg: coordinator, test: "TestHomeOfALargeCollectionReturns",
 			file: "coordinator/internal/home/catchup.go",

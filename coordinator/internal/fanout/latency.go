@@ -348,13 +348,13 @@ func (p *Pool) ReadOrder(pl quorum.Plan, locality Locality) []kv.NodeID {
 }
 
 // DeferEarlierOwners moves replicas that have probably failed to the end of the slice, so that they are read
-// last. These are the unreachable replicas, and those that precede this node in the key's preference list.
+// last. These are the unreachable replicas, and those that precede this node in [Pool.OrderHomes].
 //
 // It is called by a key's leader in a linearizable bucket. A node becomes leader only if the replicas before
 // it have failed, which their latency estimates may not show yet.
 func (p *Pool) DeferEarlierOwners(pl quorum.Plan, order []kv.NodeID) {
-	layout := pl.View.Owners(pl.Partition, pl.N)
-	earlier := layout[:max(slices.Index(layout, p.Self), 0)]
+	homes := p.OrderHomes(pl)
+	earlier := homes[:max(slices.Index(homes, p.Self), 0)]
 	rank := func(id kv.NodeID) int {
 		if slices.Contains(earlier, id) || p.IsUnreachable(id) {
 			return 1

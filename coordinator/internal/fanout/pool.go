@@ -16,6 +16,7 @@ import (
 	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/internal/workerpool"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -40,6 +41,8 @@ type Config struct {
 	// Bucket returns the properties of a bucket, and must not block. Its error, a [kv.Error], refuses the request. If
 	// Bucket is nil, no bucket has properties.
 	Bucket func(name string) (bucket.Entry, error)
+	// HomePreference returns which replicas of a partition are tried first as its home, and must not block. It may be nil.
+	HomePreference func(ring.Partition) bucket.HomePreference
 	// Clock is the node's hybrid clock, which also decides when values expire. If it is nil, the pool creates one.
 	Clock *kv.Clock
 	// RequireItems returns nil if this node is ready for items (the entries of sets, hashes and sorted sets),
@@ -101,6 +104,16 @@ func NewPool(cfg Config) *Pool {
 }
 
 func assumeNearby(kv.NodeID) time.Duration { return 0 }
+
+// OrderHomes returns the plan's replicas in the order in which all nodes try them as the home, regardless of their health.
+// The caller must not modify the slice.
+func (p *Pool) OrderHomes(pl quorum.Plan) []kv.NodeID {
+	var preferred bucket.HomePreference
+	if p.HomePreference != nil {
+		preferred = p.HomePreference(pl.Partition)
+	}
+	return pl.OrderHomes(preferred)
+}
 
 // LongestRoundTrip returns the round-trip time to the plan's most distant replica.
 func (p *Pool) LongestRoundTrip(pl quorum.Plan) (longest time.Duration) {

@@ -65,9 +65,9 @@ func (sq *Sequencer) TryServeForward(ctx context.Context, req message.ForwardReq
 	return true
 }
 
-// isFirstOwner reports whether this node is the key's first replica, and so its leader unless it fails.
+// isFirstOwner reports whether this node is tried first as the key's home.
 func (sq *Sequencer) isFirstOwner(pl quorum.Plan) bool {
-	owners := pl.View.Owners(pl.Partition, pl.N)
+	owners := sq.pool.OrderHomes(pl)
 	return len(owners) > 0 && owners[0] == sq.pool.Self && !pl.IsDown(sq.pool.Self) && !sq.pool.IsAvoided(sq.pool.Self)
 }
 

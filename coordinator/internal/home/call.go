@@ -363,10 +363,10 @@ func (sq *Sequencer) chooseHome(pl quorum.Plan, retry *message.RetryInfo) kv.Nod
 }
 
 // homeOrder returns the replicas in the order in which they are tried as the key's home (leader). It follows
-// the preference list, so that all nodes choose the same one, except that replicas which seem to be down come
+// [fanout.Pool.OrderHomes], so that all nodes choose the same one, except that replicas which seem to be down come
 // last.
 func (sq *Sequencer) homeOrder(pl quorum.Plan) []kv.NodeID {
-	owners := slices.DeleteFunc(pl.Owners(pl.N), pl.IsDown)
+	owners := slices.DeleteFunc(slices.Clone(sq.pool.OrderHomes(pl)), pl.IsDown)
 	last := func(id kv.NodeID) int {
 		if sq.pool.IsDownOrAvoided(id) {
 			return 1
@@ -377,10 +377,9 @@ func (sq *Sequencer) homeOrder(pl quorum.Plan) []kv.NodeID {
 	return owners
 }
 
-// reachesEarlierOwner reports whether this node can reach a replica that precedes it in the key's preference
-// list.
+// reachesEarlierOwner reports whether this node can reach a replica that precedes it in the order of homes.
 func (sq *Sequencer) reachesEarlierOwner(pl quorum.Plan) bool {
-	for _, id := range pl.Owners(pl.N) {
+	for _, id := range sq.pool.OrderHomes(pl) {
 		if !pl.IsDown(id) && !sq.pool.IsUnreachable(id) {
 			return id != sq.pool.Self
 		}
