@@ -82,7 +82,9 @@ func expectTraces(t *testing.T, run *exec.Cmd, want string) {
 	if err != nil {
 		t.Fatalf("%v: %v\n%s", run, err, out)
 	}
-	if !strings.Contains(string(out), want) {
-		t.Errorf("%v printed\n%s\nwant\n%s", run, out, want)
+	for line := range strings.Lines(want) {
+		if !strings.Contains(string(out), line) {
+			t.Errorf("broken: %v did not repeat this trace: %s", run, line)
+		}
 	}
 }

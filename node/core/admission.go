@@ -125,6 +125,7 @@ func (a *admission) syncTables(ctx context.Context, with kv.NodeID) error {
 
 // fetchReapNumbers asks a member for the number of each partition's latest tombstone garbage collection
 // round. It remembers the highest number per partition, in memory only.
+// It leaves Run to its polling: a wake-up would race with the announcer, which handles the same reply.
 func (a *admission) fetchReapNumbers(ctx context.Context, member kv.NodeID) error {
 	numbers, err := a.core.client.ReapNumbers(ctx, member)
 	if err != nil {
@@ -135,7 +136,6 @@ func (a *admission) fetchReapNumbers(ctx context.Context, member kv.NodeID) erro
 		a.reapNumbers[n.Partition] = max(a.reapNumbers[n.Partition], n.Number)
 	}
 	a.mu.Unlock()
-	a.wake()
 	return nil
 }
 
