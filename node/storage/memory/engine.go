@@ -3,8 +3,9 @@ package memory
 import (
 	"bytes"
 	"fmt"
-	"slices"
 	"sync/atomic"
+
+	"github.com/google/btree"
 
 	"github.com/starling-kv/starling/node/storage/engine"
 )
@@ -34,49 +35,36 @@ func (e *memEngine) Get(key []byte) ([]byte, error) {
 }
 
 func (e *memEngine) Scan(from, to []byte, fn func(key, value []byte) error) error {
-	entries, err := e.copyEntries(from, to)
+	t, err := e.freezeTable()
 	if err != nil {
 		return err
 	}
-	return visitEntries(entries, fn)
+	return t.scan(from, to, fn)
 }
 
 func (e *memEngine) ScanBack(from, to []byte, fn func(key, value []byte) error) error {
-	entries, err := e.copyEntries(from, to)
+	t, err := e.freezeTable()
 	if err != nil {
 		return err
 	}
-	slices.Reverse(entries)
-	return visitEntries(entries, fn)
+	return t.scanBack(from, to, fn)
 }
 
-func visitEntries(entries []entry, fn func(key, value []byte) error) error {
-	for _, x := range entries {
-		if err := fn(bytes.Clone(x.key), bytes.Clone(x.value)); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-func (e *memEngine) copyEntries(from, to []byte) ([]entry, error) {
+func (e *memEngine) freezeTable() (table, error) {
 	if e.closed.Load() {
-		return nil, engine.ErrClosed
+		return table{}, engine.ErrClosed
 	}
 	e.disk.mu.Lock()
 	defer e.disk.mu.Unlock()
-	if err := e.disk.checkAlive(e.generation); err != nil {
-		return nil, err
-	}
-	return e.disk.current.copyRange(from, to), nil
+	return e.disk.current.freeze(), e.disk.checkAlive(e.generation)
 }
 
 func (e *memEngine) Snapshot() (engine.Snapshot, error) {
-	entries, err := e.copyEntries(nil, nil)
+	t, err := e.freezeTable()
 	if err != nil {
 		return nil, err
 	}
-	return &snapshot{engine: e, table: table{entries: entries}}, nil
+	return &snapshot{engine: e, table: t}, nil
 }
 
 // snapshot implements [engine.Snapshot] with a copy of the table.
@@ -110,7 +98,7 @@ func (s *snapshot) Scan(from, to []byte, fn func(key, value []byte) error) error
 	if err := s.checkOpen(); err != nil {
 		return err
 	}
-	return visitEntries(s.table.copyRange(from, to), fn)
+	return s.table.scan(from, to, fn)
 }
 
 func (s *snapshot) Release() { s.released.Store(true) }
@@ -150,54 +138,83 @@ func (e *memEngine) Close() error {
 	return e.disk.trySync()
 }
 
-// table is an ordered map of byte strings, kept as a sorted slice. The bytes of keys and values are never
-// modified, so a shallow copy of the entries is a snapshot.
+// table is an ordered map of byte strings. The bytes of keys and values are never modified, so clones can share them.
 type table struct {
-	entries []entry
+	entries *btree.BTreeG[entry]
 	bytes   int
+	frozen  *btree.BTreeG[entry] // a clone that all readers share until the next change, or nil
 }
 
 type entry struct{ key, value []byte }
 
-func (t *table) findKey(key []byte) (int, bool) {
-	return slices.BinarySearchFunc(t.entries, key, func(e entry, key []byte) int { return bytes.Compare(e.key, key) })
+func newTable() table {
+	const degree = 8
+	return table{entries: btree.NewG(degree, func(a, b entry) bool { return bytes.Compare(a.key, b.key) < 0 })}
 }
 
 func (t *table) get(key []byte) ([]byte, bool) {
-	i, ok := t.findKey(key)
-	if !ok {
-		return nil, false
-	}
-	return t.entries[i].value, true
+	e, ok := t.entries.Get(entry{key: key})
+	return e.value, ok
 }
 
-func (t *table) copyRange(from, to []byte) []entry {
-	i, _ := t.findKey(from)
-	j := len(t.entries)
-	if to != nil {
-		j, _ = t.findKey(to)
+// findNth returns the n-th entry, counted from 0, whose key begins with prefix.
+func (t *table) findNth(prefix string, n int) (found entry, ok bool) {
+	t.entries.AscendGreaterOrEqual(entry{key: []byte(prefix)}, func(e entry) bool {
+		found = e
+		n--
+		return n >= 0
+	})
+	return found, n < 0 && bytes.HasPrefix(found.key, []byte(prefix))
+}
+
+func (t *table) scan(from, to []byte, fn func(key, value []byte) error) (err error) {
+	t.entries.AscendGreaterOrEqual(entry{key: from}, func(e entry) bool {
+		if to != nil && bytes.Compare(e.key, to) >= 0 {
+			return false
+		}
+		err = fn(bytes.Clone(e.key), bytes.Clone(e.value))
+		return err == nil
+	})
+	return err
+}
+
+func (t *table) scanBack(from, to []byte, fn func(key, value []byte) error) (err error) {
+	visit := func(e entry) bool {
+		if bytes.Compare(e.key, from) < 0 {
+			return false
+		}
+		err = fn(bytes.Clone(e.key), bytes.Clone(e.value))
+		return err == nil
 	}
-	return slices.Clone(t.entries[i:max(i, j)])
+	if to == nil {
+		t.entries.Descend(visit)
+	} else {
+		t.entries.DescendLessOrEqual(entry{key: to}, func(e entry) bool { return bytes.Equal(e.key, to) || visit(e) })
+	}
+	return err
 }
 
 func (t *table) applyOps(ops []engine.Op) {
+	t.frozen = nil
 	for _, op := range ops {
-		i, ok := t.findKey(op.Key)
-		if ok {
-			t.bytes -= len(t.entries[i].key) + len(t.entries[i].value)
-		}
-		switch {
-		case op.Delete && ok:
-			t.entries = slices.Delete(t.entries, i, i+1)
-		case op.Delete:
-		case ok:
-			t.entries[i].value = op.Value
-			t.bytes += len(op.Key) + len(op.Value)
-		default:
-			t.entries = slices.Insert(t.entries, i, entry{op.Key, op.Value})
+		var old entry
+		if op.Delete {
+			old, _ = t.entries.Delete(entry{key: op.Key})
+		} else {
+			old, _ = t.entries.ReplaceOrInsert(entry{op.Key, op.Value})
 			t.bytes += len(op.Key) + len(op.Value)
 		}
+		t.bytes -= len(old.key) + len(old.value)
 	}
 }
 
-func (t *table) clone() table { return table{entries: slices.Clone(t.entries), bytes: t.bytes} }
+// clone takes constant time, because the tree copies a node only when it is changed.
+func (t *table) clone() table { return table{entries: t.entries.Clone(), bytes: t.bytes} }
+
+// freeze returns a read-only copy of the table.
+func (t *table) freeze() table {
+	if t.frozen == nil {
+		t.frozen = t.entries.Clone()
+	}
+	return table{entries: t.frozen, bytes: t.bytes}
+}

@@ -19,8 +19,7 @@ import (
 // sync, as with an operating system's writeback.
 const maxUnsyncedBytes = 16 << 20
 
-// Disk is a simulated disk that holds an engine's commits. The zero value is an empty disk with unlimited
-// capacity and no faults. It is safe for concurrent use.
+// Disk is a simulated disk that holds an engine's commits. It is safe for concurrent use.
 type Disk struct {
 	mu            sync.Mutex
 	current       table    // data that reads see
@@ -38,8 +37,8 @@ type commit struct {
 	size int
 }
 
-// New returns an empty disk.
-func New() *Disk { return &Disk{} }
+// New returns an empty disk with unlimited capacity and no faults.
+func New() *Disk { return &Disk{current: newTable(), durable: newTable()} }
 
 // Open returns a new engine on the disk. The previous engine stops working, as if its process had been
 // killed, but all its commits survive, synced or not.
@@ -170,11 +169,10 @@ func (d *Disk) Flip(prefix string, n, bit int) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.makeDurable()
-	first, _ := d.current.findKey([]byte(prefix))
-	if n += first; n >= len(d.current.entries) || !bytes.HasPrefix(d.current.entries[n].key, []byte(prefix)) {
+	e, ok := d.current.findNth(prefix, n)
+	if !ok {
 		return false
 	}
-	e := d.current.entries[n]
 	value := bytes.Clone(e.value)
 	value[bit/8%len(value)] ^= 1 << (bit % 8)
 	op := []engine.Op{{Key: e.key, Value: value}}
@@ -189,11 +187,10 @@ func (d *Disk) Misplace(prefix string, n, bit int) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.makeDurable()
-	first, _ := d.current.findKey([]byte(prefix))
-	if n += first; n >= len(d.current.entries) || !bytes.HasPrefix(d.current.entries[n].key, []byte(prefix)) {
+	e, ok := d.current.findNth(prefix, n)
+	if !ok {
 		return false
 	}
-	e := d.current.entries[n]
 	key := bytes.Clone(e.key)
 	key[len(prefix)+bit/8%(len(key)-len(prefix))] ^= 1 << (bit % 8)
 	ops := []engine.Op{{Key: e.key, Delete: true}, {Key: key, Value: e.value}}
