@@ -133,7 +133,6 @@ func (x *Exchanger) checkLeaf(ctx context.Context, id leafID) {
 	}
 	err := x.Node.CheckLeaf(id.partition, id.leaf)
 	x.collector.addScrubbedLeaf(errors.Is(err, kv.ErrDamaged))
-	where := []zap.Field{zap.Uint16("partition", id.partition), zap.Uint8("leaf", id.leaf), zap.Error(err)}
 	switch {
 	case err == nil && x.Suspects.IsSuspect(id.partition, id.leaf):
 		x.postToInbox(func(in *inbox) { in.suspects = append(in.suspects, id) })
@@ -141,7 +140,9 @@ func (x *Exchanger) checkLeaf(ctx context.Context, id leafID) {
 	case err == nil:
 		x.checkValues(ctx, id)
 		return
-	case !errors.Is(err, kv.ErrDamaged):
+	}
+	where := []zap.Field{zap.Uint16("partition", id.partition), zap.Uint8("leaf", id.leaf), zap.Error(err)}
+	if !errors.Is(err, kv.ErrDamaged) {
 		x.Log.Warn("failed to check a Merkle leaf", where...)
 		return
 	}

@@ -314,18 +314,20 @@ func (s *Store) checkLeafConcurrently(partition uint16, leaf uint8) error {
 
 // verify returns [ErrLeafMismatch] if the scanned records are damaged or do not match the Merkle trees.
 func (r *leafScan) verify(partition uint16, leaf uint8) error {
-	name := fmt.Sprintf("leaf %d of partition %d", leaf, partition)
+	var err error
 	switch {
 	case errors.Is(r.err, ErrCorrupt) || errors.Is(r.err, ErrFormat):
-		return fmt.Errorf("%s: %w: %w", name, ErrLeafMismatch, r.err)
+		err = fmt.Errorf("%w: %w", ErrLeafMismatch, r.err)
 	case r.err != nil:
-		return fmt.Errorf("%s: %w", name, r.err)
+		err = r.err
 	case len(r.damage.keys) > 0:
-		return fmt.Errorf("%s: %w: %w", name, ErrLeafMismatch, r.damage.err())
+		err = fmt.Errorf("%w: %w", ErrLeafMismatch, r.damage.err())
 	case !maps.Equal(r.got, r.want):
-		return fmt.Errorf("%s: %w: by n_max, the tree has %v but the records give %v", name, ErrLeafMismatch, r.want, r.got)
+		err = fmt.Errorf("%w: by n_max, the tree has %v but the records give %v", ErrLeafMismatch, r.want, r.got)
+	default:
+		return nil
 	}
-	return nil
+	return fmt.Errorf("leaf %d of partition %d: %w", leaf, partition, err)
 }
 
 // beginLeafScan returns the current state of a Merkle leaf. Until endLeafScan, the keys that writes add to
