@@ -2,6 +2,7 @@ package antientropy
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -50,8 +51,13 @@ func TestLargeLeavesAreReadOnce(t *testing.T) {
 	withCluster(t, 1, 3, 8, func(c *cluster) {
 		cart := kv.Key{Bucket: "cart", Name: "ann"}
 		const items = 20_000
-		for i := range items {
-			c.writeReplicated(cart.Of(kv.ItemSet, fmt.Sprintf("item %d", i)), 3)
+		keys := make([]kv.Key, items)
+		for i := range keys {
+			keys[i] = cart.Of(kv.ItemSet, fmt.Sprintf("item %d", i))
+		}
+		slices.SortFunc(keys, kv.Key.Compare) // the fake store takes quadratic time in any other order
+		for _, key := range keys {
+			c.writeReplicated(key, 3)
 		}
 		c.wait(3 * 40 * time.Second)
 		owners := c.ownersOf(cart, 3)

@@ -36,6 +36,7 @@ type node struct {
 	starts       uint64
 	session      uint64
 	records      map[kv.Key]kv.Record
+	digests      map[kv.Key]uint64
 	leaves       map[leafID][]kv.Key // the sorted keys of each Merkle leaf
 	trees        map[merkle.ID]*merkle.Tree
 	damaged      map[kv.Key]bool
@@ -99,6 +100,7 @@ func owns(v ring.View, k kv.Key, nmax uint8, id kv.NodeID) bool {
 
 func (n *node) resetStore() {
 	n.records = make(map[kv.Key]kv.Record)
+	n.digests = make(map[kv.Key]uint64)
 	n.leaves = make(map[leafID][]kv.Key)
 	n.trees = make(map[merkle.ID]*merkle.Tree)
 	n.damaged = make(map[kv.Key]bool)
@@ -110,7 +112,7 @@ func (n *node) resetStore() {
 func (n *node) set(k kv.Key, r kv.Record) {
 	before, held := n.records[k]
 	if held && !n.damaged[k] {
-		n.tree(k, before.NMax).Apply(merkle.Removed(merkle.ID{}, k.Leaf(), digestOf(k, before)))
+		n.tree(k, before.NMax).Apply(merkle.Removed(merkle.ID{}, k.Leaf(), n.digests[k]))
 	}
 	if !held {
 		id := leafID{n.partition(k), k.Leaf()}
@@ -118,8 +120,8 @@ func (n *node) set(k kv.Key, r kv.Record) {
 		n.leaves[id] = slices.Insert(n.leaves[id], i, k)
 	}
 	delete(n.damaged, k)
-	n.records[k] = r
-	n.tree(k, r.NMax).Apply(merkle.Added(merkle.ID{}, k.Leaf(), digestOf(k, r)))
+	n.records[k], n.digests[k] = r, digestOf(k, r)
+	n.tree(k, r.NMax).Apply(merkle.Added(merkle.ID{}, k.Leaf(), n.digests[k]))
 }
 
 func (n *node) tree(k kv.Key, nmax uint8) *merkle.Tree {
@@ -225,7 +227,7 @@ func (n *node) ScanOutlines(partition uint16, first, last uint8, fn func(kv.Key,
 				damage = fmt.Errorf("%v: %w", k, kv.ErrDamaged)
 				continue
 			}
-			if err := fn(k, n.records[k], digestOf(k, n.records[k])); err != nil {
+			if err := fn(k, n.records[k], n.digests[k]); err != nil {
 				return err
 			}
 		}

@@ -177,8 +177,8 @@ func TestModelFindsMistakes(t *testing.T) {
 	})
 }
 
-// detectingSeeds has the first seed that detects each of the rarer planted bugs. Unless TRIALS=all is set, the
-// search starts there instead of at seed 1. An outdated entry only makes the search longer.
+// detectingSeeds has the first seed that detects each of the rarer planted bugs. The search starts there
+// instead of at seed 1. An outdated entry only makes the search longer.
 var detectingSeeds = map[flaw]uint64{
 	flawAdopted: 1272, flawTaken: 887, flawReadBefore: 751, flawIDs: 974, flawEarly: 139,
 	flawNoCut: 674, flawOwnFirst: 122, flawAnyEnd: 261, flawValueEnd: 54, flawSlowClock: 2128, flawFoldEarly: 321, flawTakeOver: 199,
@@ -193,7 +193,7 @@ func findMistakes(t *testing.T, run func(*testing.T, uint64, flaw, []ring.View, 
 			first, most, found := uint64(1), 20_000, 0
 			if *rates {
 				most = *runs
-			} else if !trials.All() {
+			} else {
 				first = max(first, detectingSeeds[f])
 			}
 			for seed := first; seed <= uint64(most) && (found == 0 || *rates); seed++ {

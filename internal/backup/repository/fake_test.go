@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"slices"
 	"sync"
 	"testing"
@@ -97,11 +96,16 @@ func (c *cluster) valuesOf(r kv.Record) [][]byte {
 func (c *cluster) Read(_ context.Context, wants []backup.Want, fn func(backup.Record) error) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	keys := slices.SortedFunc(maps.Keys(c.records), kv.Key.Compare)
+	keys := make(map[int][]kv.Key)
+	for key := range c.records {
+		partition := c.space.Partition(key)
+		keys[partition] = append(keys[partition], key)
+	}
 	for _, w := range wants {
 		var raw []byte
-		for _, key := range keys {
-			if c.space.Partition(key) == w.Partition && slices.Contains(w.Leaves, key.Leaf()) {
+		slices.SortFunc(keys[w.Partition], kv.Key.Compare)
+		for _, key := range keys[w.Partition] {
+			if bytes.IndexByte(w.Leaves, key.Leaf()) >= 0 {
 				var err error
 				if raw, err = backup.AppendRecord(raw, key, w.Partition, c.records[key], c.valuesOf(c.records[key])); err != nil {
 					return err

@@ -87,9 +87,14 @@ func (s *shard) checkInvariants(t *rapid.T) {
 func TestUpdatesTakeNoRoom(t *testing.T) {
 	c := newCache(t, 16<<20)
 	const keys = 60_000 // about 200 bytes each, 12 MB in total
+	names := make([][]byte, keys)
+	for i := range names {
+		names[i] = fmt.Appendf(nil, "key %06d", i)
+	}
 	for round := range 20 {
-		for i := range keys {
-			c.Set(fmt.Appendf(nil, "key %06d", i), fmt.Appendf(nil, "%0*d", 180+round/7*9, round))
+		value := fmt.Appendf(nil, "%0*d", 180+round/7*9, round)
+		for _, name := range names {
+			c.Set(name, value)
 		}
 	}
 	kept := 0
