@@ -42,14 +42,8 @@ type load struct {
 }
 
 // newPace returns the rate limiter that all writers of a load share. Without a limit, the load would occupy
-// two CPUs, and would pile up keys during a slow rebalancing. The environment variable TRIALS=all removes the
-// limit.
-func newPace() *rate.Limiter {
-	if trials.All() {
-		return rate.NewLimiter(rate.Inf, writers)
-	}
-	return rate.NewLimiter(80, writers)
-}
+// two CPUs, and would pile up keys during a slow rebalancing. The environment variable TRIALS scales the rate.
+func newPace() *rate.Limiter { return rate.NewLimiter(rate.Limit(trials.Of(400)), writers) }
 
 // start starts the writers. Each calls step repeatedly until the load is stopped or the test ends.
 func (l *load) start(t *testing.T, endpoints []string, step func(ctx context.Context, writer int)) {

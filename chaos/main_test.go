@@ -38,7 +38,7 @@ const manualJoin = "--join=manual"
 
 func TestMain(m *testing.M) {
 	trials.SetParallel(3)
-	if trials.All() { // with TRIALS=all the load is unthrottled, and leaves no CPU time for a parallel test
+	if trials.All() { // with TRIALS=all the load leaves no CPU time for a parallel test
 		trials.SetParallel(1)
 	}
 	os.Exit(clustertest.Main(m, ".."))
