@@ -114,7 +114,7 @@ func (m *repairService) hintStates() []schema.HintState {
 
 func (m *repairService) reapState() schema.ReapState {
 	s := m.ReapStats()
-	out := schema.ReapState{Reaped: s.Reaped}
+	out := schema.ReapState{Reaped: s.Reaped, Avoidable: s.Avoidable}
 	if !s.Oldest.IsZero() {
 		out.Waiting = time.Since(s.Oldest).Seconds()
 	}

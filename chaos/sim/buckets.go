@@ -38,6 +38,26 @@ func (w *world) enableHomes(f plan.Fault) {
 	})
 }
 
+// pledgeTime is how long a healthy cluster needs until garbage collection makes use of replicas_only.
+const pledgeTime = 3 * time.Second
+
+// enableReplicasOnly gives the default bucket that property at the first running node. Faults may keep it from taking effect.
+func (w *world) enableReplicasOnly() {
+	i := slices.IndexFunc(w.machines, func(m *machine) bool { return m.process != nil })
+	if i < 0 {
+		return
+	}
+	core, name := w.machines[i].process.Core, plan.DefaultKey(0).Bucket
+	w.requests.Go(func() {
+		ctx, cancel := context.WithTimeout(context.Background(), operatorTimeout)
+		defer cancel()
+		e, _ := core.Buckets().Get(name)
+		e.ReplicasOnly = true
+		unreached, err := core.PutBucket(ctx, name, bucket.Change{Properties: e.Properties, KeepPolicy: true})
+		w.sched.Post("replicas_only is set", func(uint64) { w.sched.Tracef("replicas_only, unheard %v, %v", unreached, err) })
+	})
+}
+
 // changeN makes a node change the default bucket's replication factor n.
 func (w *world) changeN(f plan.Fault) {
 	m := w.machines[f.Node]

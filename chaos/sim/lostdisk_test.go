@@ -28,20 +28,25 @@ type director struct {
 func directScene(t *testing.T, nodes int, repairs core.RepairOptions, play func(*testing.T, *world, director)) {
 	t.Helper()
 	for seed := range uint64(3) {
-		synctest.Test(t, func(t *testing.T) {
-			t.Logf("seed %d", seed)
-			w := newWorld(plan.Plan{Seed: seed, Nodes: nodes, Keys: 1, Repairs: repairs})
-			if *logFlag {
-				w.sched.Log = os.Stdout
-			}
-			defer w.stop()
-			w.start()
-			play(t, w, director{t: t, w: w})
-			for _, v := range w.violations {
-				t.Error(v)
-			}
-		})
+		directPlan(t, plan.Plan{Seed: seed, Nodes: nodes, Keys: 1, Repairs: repairs}, play)
 	}
+}
+
+func directPlan(t *testing.T, p plan.Plan, play func(*testing.T, *world, director)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		t.Logf("seed %d", p.Seed)
+		w := newWorld(p)
+		if *logFlag {
+			w.sched.Log = os.Stdout
+		}
+		defer w.stop()
+		w.start()
+		play(t, w, director{t: t, w: w})
+		for _, v := range w.violations {
+			t.Error(v)
+		}
+	})
 }
 
 // runUntil runs the cluster, and stops right after the event that makes the condition true.

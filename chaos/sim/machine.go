@@ -179,6 +179,7 @@ func (m *machine) crash(forgets memory.Loss, reset bool) {
 	}
 	m.process, m.hasParticipated = nil, m.hasParticipated || p.IsAdmitted()
 	m.w.reaped += p.ReapStats().Reaped
+	m.w.narrow += p.ReapStats().Narrow
 	p.endpoint.Kill(reset)
 	m.w.failAttempts(p)
 	m.w.closing.Go(func() {

@@ -29,6 +29,7 @@ type Report struct {
 	// Reaped counts the records that garbage collection removed, or whose vector clocks it compacted, before
 	// the faults ended.
 	Reaped uint64
+	Narrow uint64 // completed rounds of garbage collection that left out a member
 	// Converged is the time that the replicas took to become identical after the faults ended.
 	Converged  time.Duration
 	Changed    time.Duration // time that the last layout change took to finish after the faults ended
@@ -43,7 +44,7 @@ func (w *world) buildReport() Report {
 		Plan: w.plan, Trace: w.sched.TraceHash(), Events: w.sched.Released, Virtual: w.sched.Now(),
 		Outcomes: make(map[check.Outcome]int), Violations: w.violations, FalseSiblings: w.falseSiblings,
 		Reaped: w.reapedBeforeHeal, Converged: w.convergeTime, Changed: w.changeTime, Restored: w.restored,
-		Layouts: int(w.view.Newest().Version()) - 1,
+		Layouts: int(w.view.Newest().Version()) - 1, Narrow: w.narrow,
 	}
 	for _, m := range w.members() {
 		r.Members |= 1 << m.index
@@ -92,8 +93,8 @@ func Explain(t *testing.T, r Report) string {
 		fmt.Fprintf(&b, "  %v\n", v)
 	}
 	replay := "make sim SEED"
-	if r.Plan.RoundTrip > 0 {
-		replay = "go test ./chaos/sim -run '^TestSim$' -sim.regions -sim.seed"
+	if regions, narrow := r.Plan.RoundTrip > 0, r.Plan.ReplicasOnly; regions || narrow {
+		replay = fmt.Sprintf("go test ./chaos/sim -run '^TestSim$' -sim.regions=%t -sim.narrow=%t -sim.seed", regions, narrow)
 	}
 	fmt.Fprintf(&b, "replay it: %s=%d\n", replay, r.Plan.Seed)
 	fmt.Fprintf(&b, "the smallest failing plan found has %d of %d operations and %d of %d faults:\n",

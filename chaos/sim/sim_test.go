@@ -48,7 +48,7 @@ func TestSim(t *testing.T) {
 		printProgress(&sum, started)
 	}()
 	for seed := *fromFlag; hasMoreSeeds(seed, started); seed++ {
-		r := Run(t, seed, configFromFlags())
+		r := Execute(t, drawFromFlags(seed))
 		sum.add(r)
 		if r.Failed() && *quietFlag {
 			t.Fatalf("caught by %v at seed %d, run %d", r.Checkers(), seed, sum.runs)
@@ -68,6 +68,13 @@ func TestSim(t *testing.T) {
 	for _, report := range failed {
 		t.Error(report)
 	}
+}
+
+func drawFromFlags(seed uint64) plan.Plan {
+	if *narrowFlag {
+		return plan.DrawNarrow(seed, configFromFlags())
+	}
+	return plan.Draw(seed, configFromFlags())
 }
 
 func configFromFlags() plan.Config {
@@ -105,7 +112,7 @@ func replaySeed(t *testing.T, seed uint64) {
 	if *logFlag {
 		log = os.Stdout
 	}
-	r := ExecuteLogged(t, plan.Draw(seed, configFromFlags()), log)
+	r := ExecuteLogged(t, drawFromFlags(seed), log)
 	_, _ = fmt.Fprintf(os.Stdout, "seed %d trace %016x\n", seed, r.Trace)
 	if r.Failed() {
 		t.Fatalf("%s", Explain(t, r))

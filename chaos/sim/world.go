@@ -47,6 +47,7 @@ type world struct {
 	changeTime       time.Duration        // time that the last layout change took to finish after the faults ended
 	reaped           uint64               // records that garbage collection changed, as counted by processes that have since crashed
 	reapedBeforeHeal uint64               // records changed by garbage collection before the faults ended
+	narrow           uint64               // completed rounds that left out a member, as counted by processes that have ended
 	restored         int                  // number of values that the operator restored from quarantine
 	saved            []admin.BackupRecord // records that saveRecord has copied, to be restored at the end
 }
@@ -120,6 +121,12 @@ func (w *world) start() {
 	}
 	for !w.allInSync() {
 		w.wait(10 * time.Millisecond)
+	}
+	if w.plan.ReplicasOnly {
+		w.sched.Schedule(w.sched.Now()+w.plan.ReplicasOnlyAt, "set replicas_only", w.enableReplicasOnly)
+		if w.plan.ReplicasOnlyAt == 0 {
+			w.wait(pledgeTime)
+		}
 	}
 	w.zero = w.sched.Now()
 	w.activeClients = len(w.clients)

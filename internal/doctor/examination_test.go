@@ -301,3 +301,17 @@ func TestListNonLinearizable(t *testing.T) {
 		t.Errorf("%q, want %q", got, want)
 	}
 }
+
+func TestSuggestsReplicasOnly(t *testing.T) {
+	s := healthyState()
+	killNode(&s, 2)
+	for _, avoidable := range [][]string{nil, {"carts", "sessions"}} {
+		r := s.Repairs["n1"]
+		r.Reap = schema.ReapState{Blocked: 60, Missing: []string{"n3"}, Avoidable: avoidable}
+		s.Repairs["n1"] = r
+		suggests := func(f Finding) bool { return strings.HasSuffix(f.Remedy, "starling bucket set carts --replicas-only") }
+		if found := Examine(s, now); slices.ContainsFunc(found, suggests) != (avoidable != nil) {
+			t.Errorf("with the buckets %q: %v", avoidable, found)
+		}
+	}
+}

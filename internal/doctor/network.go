@@ -174,6 +174,22 @@ func (e *examination) reportDown(n schema.Node) {
 	e.addf(Fail, row, remedy, "%s", text)
 }
 
+// suggestReplicasOnly names the buckets whose garbage waits for a member that is not one of their replicas.
+func (e *examination) suggestReplicasOnly() {
+	var buckets []string
+	for _, report := range e.Repairs {
+		isDown := func(n schema.Node) bool { return !n.Alive && slices.Contains(report.Reap.Missing, n.Name) }
+		if slices.ContainsFunc(e.Nodes, isDown) {
+			buckets = append(buckets, report.Reap.Avoidable...)
+		}
+	}
+	if slices.Sort(buckets); len(buckets) > 0 {
+		e.addf(Warn, DeletesWait, "for later outages, if its clients never use sloppy or a larger n: starling bucket set "+buckets[0]+
+			" --replicas-only", "garbage collection in %s waits for a member that is not a replica of the keys",
+			strings.Join(slices.Compact(buckets), ", "))
+	}
+}
+
 // hasNameConflict reports whether a node with a different data directory was rejected for using the member's
 // name.
 func (e *examination) hasNameConflict(name string) bool {

@@ -57,6 +57,7 @@ var layers = []layer{
 	{path: "readrepair", rank: 40},
 	{path: "antientropy", rank: 40},
 	{path: "internal/recovery", rank: 40},
+	{path: "internal/reap/pledge", rank: 35, pure: true},
 	{path: "internal/reap", rank: 40},
 	{path: "internal/rebalance", rank: 40},
 	{path: "internal/rebalance/cleanup", rank: 40},

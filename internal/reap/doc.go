@@ -1,6 +1,6 @@
 // Package reap implements tombstone garbage collection ("reaping"). It removes tombstones, expired values and
-// dead vector clock entries once every member of the cluster has confirmed that nothing can resurrect the
-// data.
+// dead vector clock entries once every member that may hold a copy has confirmed that nothing can resurrect
+// the data. Package pledge determines which members cannot hold one.
 //
 // A tombstone must outlive every copy of the value that it deleted. Age does not guarantee that: a disk may
 // be restored, a message delayed, or a hint kept for a node that was down. Garbage collection therefore runs

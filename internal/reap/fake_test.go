@@ -16,6 +16,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/reap/pledge"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -34,6 +35,7 @@ type host struct {
 	outOfSync   bool
 	restoring   bool
 	starts      uint64
+	pledges     pledge.Table
 	session     uint64
 	onRaise     func() // if set, called after a partition's garbage collection round number is raised
 	stepErr     error
@@ -51,7 +53,9 @@ func (h *host) InSync(uint16) bool { return !h.outOfSync }
 
 func (h *host) Restoring() bool { return h.restoring }
 
-func (h *host) StartsDigest() uint64 { return h.starts }
+func (h *host) StartsDigest([]kv.NodeID) uint64 { return h.starts }
+
+func (h *host) Pledges() pledge.Table { return h.pledges }
 
 func (h *host) Step(_ context.Context, _ bool, fn func(Tx) error) error {
 	if h.stepErr != nil {
@@ -185,43 +189,52 @@ func newCluster(t *testing.T, n int) *cluster {
 
 func (c *cluster) Connected(id kv.NodeID) bool { return !c.unreachable[id] }
 
-func (c *cluster) Confirm(ctx context.Context, to kv.NodeID, req Request) (Reply, error) {
-	return c.call(ctx, to, "confirm", req, (*Member).Confirm)
+func (c *cluster) CanBatch() bool { return true }
+
+// Reserve keeps no reservations, so that the tests can predict the numbers of rounds.
+func (c *cluster) Reserve(_ context.Context, at kv.NodeID, _ map[uint16]uint64) (map[uint16]uint64, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return nil, c.before(at, "reserve")
 }
 
-func (c *cluster) Apply(ctx context.Context, to kv.NodeID, req Request) (Reply, error) {
-	return c.call(ctx, to, "apply", req, (*Member).Apply)
+func (c *cluster) ConfirmAll(ctx context.Context, to kv.NodeID, req Requests) (Replies, error) {
+	return c.call(ctx, to, "confirm", req, (*Member).ConfirmAll)
+}
+
+func (c *cluster) ApplyAll(ctx context.Context, to kv.NodeID, req Requests) (Replies, error) {
+	return c.call(ctx, to, "apply", req, (*Member).ApplyAll)
 }
 
 func (c *cluster) call(
-	ctx context.Context, to kv.NodeID, what string, req Request, do func(*Member, context.Context, Request) (Reply, error),
-) (Reply, error) {
+	ctx context.Context, to kv.NodeID, what string, req Requests, do func(*Member, context.Context, Requests) (Replies, error),
+) (Replies, error) {
 	if _, ok := ctx.Deadline(); !ok {
 		c.t.Errorf("%s without a deadline", what)
 	}
 	if c.roundTrip > 0 {
 		if err := deadline.Sleep(ctx, c.roundTrip); err != nil {
-			return Reply{}, err
+			return nil, err
 		}
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if err := c.before(to, what); err != nil {
-		return Reply{}, err
+		return nil, err
 	}
-	got, err := DecodeRequest(req.Append(nil))
+	got, err := DecodeRequests(req.Append(nil))
 	if err != nil {
 		c.t.Error(err)
-		return Reply{}, err
+		return nil, err
 	}
 	reply, err := do(c.hosts[to-1].member, ctx, got)
 	if err != nil {
-		return Reply{}, err
+		return nil, err
 	}
 	if err := c.after(to, what); err != nil {
-		return Reply{}, err
+		return nil, err
 	}
-	return DecodeReply(reply.Append(nil))
+	return DecodeReplies(reply.Append(nil))
 }
 
 // newReaper returns a Reaper (tombstone garbage collector) that runs on the partition's first replica, and
@@ -230,7 +243,8 @@ func (c *cluster) newReaper(partition uint16) (*Reaper, *host) {
 	h := c.hosts[c.hosts[0].view.Active()[0].Owners(ring.Partition(partition))[0]-1]
 	return New(Config{
 		Self: h.id, Local: h, Peers: c, View: h.View, Starts: h.StartsDigest, Now: func() time.Time { return c.now },
-		Random: func() uint64 { return 0 }, Log: zap.NewNop(), RoundTrip: func(kv.NodeID) time.Duration { return c.roundTrip },
+		Pledges: h.Pledges,
+		Random:  func() uint64 { return 0 }, Log: zap.NewNop(), RoundTrip: func(kv.NodeID) time.Duration { return c.roundTrip },
 	}), h
 }
 

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/internal/reap/pledge"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"
@@ -58,13 +59,16 @@ type Node interface {
 	// have recovered from any data loss. Also, enough members must have recorded the node's latest restart,
 	// because that is how a rolled-back disk is detected.
 	InSync(partition uint16) bool
-	// StartsDigest returns a hash of every member's restart count, as far as this node knows them.
+	// StartsDigest returns a hash of the given members' restart counts, as far as this node knows them.
 	// [Member.Confirm] compares such hashes to notice that a member has restarted during a garbage collection
 	// round, and may have forgotten the round.
 	//
 	// A restarted member asks this node for the number of the latest round. The hash must reflect that
 	// restart before this node replies.
-	StartsDigest() uint64
+	StartsDigest(members []kv.NodeID) uint64
+	// Pledges returns the pledges on which rounds may rely. Like a restart, a new pledge must show here before this
+	// node sends its author any reap numbers.
+	Pledges() pledge.Table
 	// Restoring reports whether a backup is being restored. Garbage collection must wait until the restore
 	// ends. Otherwise the restore could not tell whether a missing record was lost, or was deleted and then
 	// garbage-collected; see [ClassifyOld].
@@ -95,7 +99,7 @@ func NewMember(store Store, node Node, now func() time.Time) *Member {
 // The member refuses if its own round number is already req.Number or higher. An equal number proves nothing:
 // the member may have learned it from a peer, or from a different round.
 //
-// The member also refuses if any node has restarted since the round began, and checks that both before and
+// The member also refuses if any participant has restarted since the round began, and checks that both before and
 // after it stores the number. Suppose that node A confirms the round, loses its disk, restarts, and asks this
 // member for the latest round number. The member records A's restart before it replies. Two orders are
 // possible, and both are safe:
@@ -103,7 +107,19 @@ func NewMember(store Store, node Node, now func() time.Time) *Member {
 //   - The member stores the number first. A then learns the number from the reply.
 //   - The member records the restart first. Confirm then sees the restart, and refuses the round.
 func (m *Member) Confirm(ctx context.Context, req Request) (Reply, error) {
-	return m.runStep(ctx, req, true, func(tx Tx, number uint64) Reply {
+	return takeOnlyReply(m.ConfirmAll(ctx, Requests{req}))
+}
+
+func takeOnlyReply(replies Replies, err error) (Reply, error) {
+	if err != nil {
+		return Reply{}, err
+	}
+	return replies[0], nil
+}
+
+// ConfirmAll is like [Member.Confirm] for several rounds, which share one transaction and one sync.
+func (m *Member) ConfirmAll(ctx context.Context, requests Requests) (Replies, error) {
+	return m.runStep(ctx, requests, true, func(tx Tx, req Request, number uint64) Reply {
 		switch {
 		case number >= req.Number:
 			return Reply{Refusal: RefusedNumber, Number: number}
@@ -132,8 +148,12 @@ func (m *Member) Confirm(ctx context.Context, req Request) (Reply, error) {
 
 // startsDiffer reports whether this member and the sender of req disagree on how many times some member has
 // restarted. The sender took its counts when the garbage collection round began, so a restart during the
-// round shows as a difference.
-func (m *Member) startsDiffer(req Request) bool { return m.node.StartsDigest() != req.Starts }
+// round shows as a difference. So does a different pledge, unless the sender asks all members.
+func (m *Member) startsDiffer(req Request) bool {
+	known := newRoster(m.node.View(), m.node.Pledges())
+	return req.Starts != m.node.StartsDigest(known.members) &&
+		req.Starts != known.digestRound(known.listParticipants(req.Partition, req.Items...), m.node.StartsDigest)
+}
 
 // Apply is the second phase of a garbage collection round. It removes every local copy of the requested
 // records that is unchanged since [Member.Confirm], including copies held for other replicas. A request that
@@ -142,7 +162,7 @@ func (m *Member) startsDiffer(req Request) bool { return m.node.StartsDigest() !
 // A member that has not confirmed the round refuses. Such a member still accepts stale copies of the keys, so
 // removing its tombstones could bring deleted values back.
 func (m *Member) Apply(ctx context.Context, req Request) (Reply, error) {
-	reply, err := m.applyInOneStep(ctx, req)
+	reply, err := takeOnlyReply(m.applyInOneStep(ctx, Requests{req}))
 	half := len(req.Items) / 2
 	if !errors.Is(err, ErrTooLarge) || half == 0 {
 		return reply, err
@@ -159,8 +179,23 @@ func (m *Member) Apply(ctx context.Context, req Request) (Reply, error) {
 	return reply, err
 }
 
-func (m *Member) applyInOneStep(ctx context.Context, req Request) (Reply, error) {
-	return m.runStep(ctx, req, false, func(tx Tx, number uint64) Reply {
+// ApplyAll is like [Member.Apply] for several rounds.
+func (m *Member) ApplyAll(ctx context.Context, requests Requests) (Replies, error) {
+	replies, err := m.applyInOneStep(ctx, requests)
+	if !errors.Is(err, ErrTooLarge) {
+		return replies, err
+	}
+	replies = make(Replies, len(requests))
+	for i, req := range requests {
+		if replies[i], err = m.Apply(ctx, req); err != nil {
+			return nil, err
+		}
+	}
+	return replies, nil
+}
+
+func (m *Member) applyInOneStep(ctx context.Context, requests Requests) (Replies, error) {
+	return m.runStep(ctx, requests, false, func(tx Tx, req Request, number uint64) Reply {
 		if number < req.Number {
 			return Reply{Refusal: RefusedNumber, Number: number}
 		}
@@ -172,31 +207,33 @@ func (m *Member) applyInOneStep(ctx context.Context, req Request) (Reply, error)
 	})
 }
 
-// runStep runs fn in a store transaction, unless the member must refuse the request.
-func (m *Member) runStep(ctx context.Context, req Request, sync bool, fn func(Tx, uint64) Reply) (Reply, error) {
-	var reply Reply // written by the callback below; must not be read while the callback may still be running
+// runStep runs fn in one store transaction for each request that the member need not refuse.
+func (m *Member) runStep(ctx context.Context, requests Requests, sync bool, fn func(Tx, Request, uint64) Reply) (Replies, error) {
+	replies := make(Replies, len(requests))
 	err := m.store.Step(ctx, sync, func(tx Tx) error {
-		number, err := tx.ReapNumber(req.Partition)
-		if err != nil {
-			return fmt.Errorf("read the reap number: %w", err)
-		}
-		view := m.node.View()
-		switch {
-		case view.Digest() != req.View:
-			reply = Reply{Refusal: RefusedView, Number: number}
-		case !inPartition(view, req):
-			return errWrongPartition
-		case !m.node.InSync(req.Partition):
-			reply = Reply{Refusal: RefusedOutOfSync, Number: number}
-		default:
-			reply = fn(tx, number)
+		for i, req := range requests {
+			number, err := tx.ReapNumber(req.Partition)
+			if err != nil {
+				return fmt.Errorf("read the reap number: %w", err)
+			}
+			view := m.node.View()
+			switch {
+			case view.Digest() != req.View:
+				replies[i] = Reply{Refusal: RefusedView, Number: number}
+			case !inPartition(view, req):
+				return errWrongPartition
+			case !m.node.InSync(req.Partition):
+				replies[i] = Reply{Refusal: RefusedOutOfSync, Number: number}
+			default:
+				replies[i] = fn(tx, req, number)
+			}
 		}
 		return nil
 	})
 	if err != nil {
-		return Reply{}, err // the transaction may still be running, so reply must not be read
+		return nil, err // the transaction may still be running, so replies must not be read
 	}
-	return reply, nil
+	return replies, nil
 }
 
 var errWrongPartition = errors.New("garbage collection request has keys of another partition")

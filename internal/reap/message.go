@@ -14,6 +14,9 @@ import (
 // MaxItems is the maximum number of keys in one round of garbage collection.
 const MaxItems = 256
 
+// MaxRounds is the maximum number of rounds whose requests share one message.
+const MaxRounds = 32
+
 // These are the versions of the message encoding. Messages use plainVersion where possible, because older
 // releases can read only that version. itemsVersion adds fields for collections (such as sets) and counters.
 const (
@@ -79,7 +82,7 @@ func (it Item) withoutTotals(active []vclock.Actor) (left Item, ok bool) {
 // removes the items that all members confirmed.
 type Request struct {
 	View      uint64 // digest of the ring layouts that the sender knows
-	Starts    uint64 // digest of the members' restart counts when the round began; see [Node.StartsDigest]
+	Starts    uint64 // digest of the participants' restart counts when the round began; see [roster.digestRound]
 	Partition uint16
 	Number    uint64 // number of this garbage collection round
 	Items     []Item // the records to garbage-collect; between 1 and [MaxItems]
@@ -103,7 +106,7 @@ const (
 	RefusedNumber
 	// RefusedStarts means that some node may have restarted during the garbage collection round: the member
 	// and the sender have different restart counts for that node. The member may have stored the round's
-	// number before it noticed.
+	// number before it noticed. In a round that leaves out members, the two may also know different pledges.
 	RefusedStarts
 )
 
@@ -119,7 +122,7 @@ func (f Refusal) String() string {
 	case RefusedNumber:
 		return "the member's reap number conflicts with the round's"
 	case RefusedStarts:
-		return "the member knows different start counts"
+		return "the member knows different start counts or pledges"
 	}
 	return fmt.Sprintf("refusal %d", uint8(f))
 }
@@ -205,6 +208,40 @@ func DecodeReply(b []byte) (Reply, error) {
 	}
 	rd.RejectIf(r.version() != version)
 	return r, rd.Finish("reap reply")
+}
+
+// Requests holds the requests of up to [MaxRounds] rounds in different partitions.
+type Requests []Request
+
+// Replies holds one reply for each element of a [Requests].
+type Replies []Reply
+
+// Append appends the encoding of r.
+func (r Requests) Append(dst []byte) []byte { return appendBatch(dst, r, Request.Append) }
+
+// Append appends the encoding of r.
+func (r Replies) Append(dst []byte) []byte { return appendBatch(dst, r, Reply.Append) }
+
+// DecodeRequests decodes the output of [Requests.Append].
+func DecodeRequests(b []byte) (Requests, error) { return decodeBatch(b, DecodeRequest) }
+
+// DecodeReplies decodes the output of [Replies.Append].
+func DecodeReplies(b []byte) (Replies, error) { return decodeBatch(b, DecodeReply) }
+
+func appendBatch[T any](dst []byte, batch []T, encode func(T, []byte) []byte) []byte {
+	return wire.AppendList(dst, batch, func(dst []byte, m T) []byte { return wire.AppendBytes(dst, encode(m, nil)) })
+}
+
+func decodeBatch[T any](b []byte, decode func([]byte) (T, error)) ([]T, error) {
+	rd := wire.NewReader(b)
+	batch := wire.ReadList(rd, 1, MaxRounds, func() T {
+		m, err := decode(rd.Bytes(len(b)))
+		if err != nil {
+			rd.Fail(err)
+		}
+		return m
+	})
+	return batch, rd.Finish("batch of reap messages")
 }
 
 func (it Item) append(dst []byte) []byte {

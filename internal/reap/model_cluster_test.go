@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/reap/pledge"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"
@@ -441,7 +442,7 @@ func (n *modelNode) startRound(items []Item) {
 	for _, it := range items {
 		confirmed[it.Key] = n.slots[kv.Slot{Key: it.Key}].record
 	}
-	r := newRound(n.id, n.view, 0, 0, 1+n.number, items)
+	r := newRound(n.id, newRoster(n.view, n.Pledges()).members, Request{View: n.view.Digest(), Number: 1 + n.number, Items: items})
 	if n.flaw == flawMissing {
 		r.members = r.members[:len(r.members)-1]
 	}
@@ -518,7 +519,10 @@ func (n *modelNode) InSync(uint16) bool { return true }
 func (n *modelNode) Restoring() bool { return false }
 
 // StartsDigest is constant, because restarts matter only after a lost disk, which the model does not simulate.
-func (n *modelNode) StartsDigest() uint64 { return 0 }
+func (n *modelNode) StartsDigest([]kv.NodeID) uint64 { return 0 }
+
+// Pledges returns none, because package pledge has its own model.
+func (n *modelNode) Pledges() pledge.Table { return pledge.Table{} }
 
 func (n *modelNode) Step(_ context.Context, sync bool, fn func(Tx) error) error {
 	return fn(&modelTx{modelNode: n, confirming: sync})

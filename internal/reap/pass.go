@@ -1,16 +1,14 @@
 package reap
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/reap/pledge"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -81,24 +79,22 @@ func (l *leafCandidates) add(c *candidate) {
 	l.list, l.byKey[c.Key] = append(l.list, c), c
 }
 
-func (p *pass) run(ctx context.Context) error {
+// scanRecords queues the partition's garbage. It collects full rounds immediately, and leaves the rest in p.pending.
+func (p *pass) scanRecords(ctx context.Context) {
 	after := kv.Key{}
 	for more := true; more; {
 		if ctx.Err() != nil {
-			return ctx.Err()
+			p.pending, p.err = nil, ctx.Err()
+			return
 		}
 		var seen int
 		after, seen, more = p.scanBatch(after)
 		for len(p.pending) >= MaxItems {
-			p.reapFirst(ctx, MaxItems)
+			p.runBatch(ctx, []*pass{p})
 		}
 		p.throttle(ctx, seen)
 	}
 	p.finishLeaf()
-	for len(p.pending) > 0 {
-		p.reapFirst(ctx, min(len(p.pending), MaxItems))
-	}
-	return p.err
 }
 
 // scanBatch examines the next batch of records after a key. It returns the last key, the number of records,
@@ -220,24 +216,56 @@ func (p *pass) finishLeaf() {
 	p.leaf = leafCandidates{}
 }
 
-// reapFirst tries to garbage-collect the first n queued records.
-func (p *pass) reapFirst(ctx context.Context, n int) {
-	batch := p.pending[:n]
-	p.pending = p.pending[n:]
-	items := make([]Item, n)
-	for i, c := range batch {
-		items[i] = c.Item
-	}
-	done, err := p.reapItems(ctx, items)
-	if err != nil {
-		p.err = err
-		p.Refused++
-	}
-	for _, c := range batch {
-		if !slices.ContainsFunc(done, func(it Item) bool { return it.Key == c.Key }) {
-			p.noteLeftBehind(c)
+// takeJob removes up to [MaxItems] queued records that need the same members, and returns the job of collecting them.
+func (p *pass) takeJob(r roster) *job {
+	j := &job{pass: p, participants: r.listParticipants(p.partition, p.pending[0].Item)}
+	fits := make(map[string]bool)
+	var rest []candidate
+	for _, c := range p.pending {
+		if _, known := fits[c.Key.Bucket]; !known {
+			fits[c.Key.Bucket] = slices.Equal(r.listParticipants(p.partition, c.Item), j.participants)
+		}
+		if fits[c.Key.Bucket] && len(j.candidates) < MaxItems {
+			j.candidates = append(j.candidates, c)
+		} else {
+			rest = append(rest, c)
 		}
 	}
+	p.pending = rest
+	return j
+}
+
+// finishJob adds the outcome of a job to the result of the pass.
+func (p *pass) finishJob(j *job, v ring.View) {
+	if j.err != nil {
+		p.err = j.err
+		p.Refused++
+	}
+	for _, c := range j.candidates {
+		if j.err != nil || !slices.ContainsFunc(j.round.Items, func(it Item) bool { return it.Key == c.Key }) {
+			p.noteLeftBehind(c)
+			p.noteAvoidableWait(c.Key.Bucket, v)
+		}
+	}
+}
+
+// noteAvoidableWait records the bucket if its garbage waits only for members that replicas_only would leave out.
+func (p *pass) noteAvoidableWait(name string, v ring.View) {
+	e, _ := p.Buckets().Get(name)
+	isReplica := func(id kv.NodeID) bool { return v.Owns(id, ring.Partition(p.partition), max(e.N, pledge.Anchors)) }
+	if !e.HasHomes && !e.ReplicasOnly && len(p.Missing) > 0 && !slices.ContainsFunc(p.Missing, isReplica) {
+		p.Avoidable = addBuckets(p.Avoidable, name)
+	}
+}
+
+// maxReportedBuckets limits [Result.Avoidable], because a cluster can have any number of buckets without properties.
+const maxReportedBuckets = 8
+
+func addBuckets(list []string, names ...string) []string {
+	list = append(list, names...)
+	slices.Sort(list)
+	list = slices.Compact(list)
+	return list[:min(len(list), maxReportedBuckets)]
 }
 
 // noteLeftBehind records that a due record was not collected. That is normal for one pass: a client may have just
@@ -250,139 +278,10 @@ func (p *pass) noteLeftBehind(c candidate) {
 	}
 }
 
-// reapItems runs a garbage collection round for the items, and returns those that all members confirmed. If a
-// member already knows a round with an equal or higher number, it retries with a higher one.
-func (p *pass) reapItems(ctx context.Context, items []Item) ([]Item, error) {
-	v := p.View()
-	for _, id := range listMembers(p.Self, v) {
-		if !p.Peers.Connected(id) {
-			p.markMissing(id)
-		}
-	}
-	if len(p.Missing) > 0 {
-		return nil, fmt.Errorf("not connected to %v", p.Missing)
-	}
-	var err error
-	for range maxAttempts {
-		var done []Item
-		if done, err = p.runRound(ctx, v, items); err == nil {
-			return done, nil
-		}
-		if !isNumberConflict(err) {
-			break
-		}
-	}
-	return nil, err
-}
-
 func (p *pass) markMissing(id kv.NodeID) {
 	if !slices.Contains(p.Missing, id) {
 		p.Missing = append(p.Missing, id)
 	}
-}
-
-// maxNumberStep is the largest gap between the numbers of two consecutive garbage collection rounds. The gap
-// is random, so that a number is unlikely to be reused even if a lost disk held its only copy. Reuse would be
-// dangerous. A backup records the latest round number, and a restore that finds the same number assumes that
-// nothing has been garbage-collected since.
-const maxNumberStep = 1 << 16
-
-// runRound runs one round of garbage collection: the members first confirm the items, and then remove them.
-// It returns the items that all members confirmed.
-func (p *pass) runRound(ctx context.Context, v ring.View, items []Item) ([]Item, error) {
-	number := max(p.Local.ReapNumber(p.partition), p.numbers[p.partition]) + 1 + p.randomBelow(maxNumberStep)
-	rd := newRound(p.Self, v, p.Starts(), p.partition, number, items)
-	p.Rounds++
-	rd.doubted = p.vetoes[p.partition]
-	delete(p.vetoes, p.partition)
-	for next := rd.nextMembers(); len(next) > 0; next = rd.nextMembers() {
-		if err := p.requestConfirm(ctx, next, rd); err != nil {
-			return nil, err
-		}
-	}
-	if !rd.isConfirmed() {
-		return nil, nil
-	}
-	p.Confirmed += len(rd.Items)
-	return rd.Items, p.applyRound(ctx, rd)
-}
-
-// requestConfirm asks the members concurrently to confirm a round. It returns a conflict of round numbers only if no
-// member has failed in another way, because the caller retries after such a conflict.
-func (p *pass) requestConfirm(ctx context.Context, members []kv.NodeID, rd *round) error {
-	var failure, conflict error
-	asked := rd.Items
-	replies, errs := p.callMembers(ctx, members, rd, p.Peers.Confirm)
-	for i, from := range members {
-		err := errs[i]
-		if err == nil {
-			p.numbers[p.partition] = max(p.numbers[p.partition], replies[i].Number)
-			err = rd.handleReply(from, asked, replies[i])
-		}
-		if err != nil {
-			err = fmt.Errorf("round %d of partition %d at %v: %w", rd.Number, p.partition, from, err)
-		}
-		switch {
-		case isNumberConflict(err):
-			conflict = err
-		case err != nil:
-			failure, p.vetoes[p.partition] = err, from
-			p.markMissing(from)
-		case !slices.Contains(replies[i].Done, true):
-			p.vetoes[p.partition] = from
-		}
-	}
-	return cmp.Or(failure, conflict)
-}
-
-func isNumberConflict(err error) bool {
-	refused, ok := errors.AsType[*RefusedError](err)
-	return ok && refused.Reason == RefusedNumber
-}
-
-// maxConcurrentCalls limits how many members are called at the same time. The calls mostly wait for the network.
-const maxConcurrentCalls = 128
-
-// callMembers sends a round's request to the members concurrently, and returns their results in the same order. Every
-// timeout allows for the round's most distant member, because even the call to this node may have to reserve the round's
-// number on all members.
-func (p *pass) callMembers(
-	ctx context.Context, members []kv.NodeID, rd *round, call func(context.Context, kv.NodeID, Request) (Reply, error),
-) ([]Reply, []error) {
-	var longest time.Duration
-	for _, id := range rd.members {
-		longest = max(longest, p.RoundTrip(id))
-	}
-	replies, errs := make([]Reply, len(members)), make([]error, len(members))
-	var calls errgroup.Group
-	calls.SetLimit(maxConcurrentCalls)
-	for i, to := range members {
-		calls.Go(func() error {
-			ctx, cancel := context.WithTimeout(ctx, deadline.AddDistance(p.Timeout, longest))
-			defer cancel()
-			replies[i], errs[i] = call(ctx, to, rd.Request)
-			return nil
-		})
-	}
-	_ = calls.Wait() // the goroutines always return nil
-	return replies, errs
-}
-
-// applyRound tells all members to remove the records that they all agreed to remove. This node goes last, so
-// that its next scan still finds the records if it crashes midway. A member that misses the request keeps the
-// records, and may replicate them back to the others until a later round removes them.
-func (p *pass) applyRound(ctx context.Context, rd *round) error {
-	p.callMembers(ctx, rd.members[1:], rd, p.Peers.Apply)
-	replies, errs := p.callMembers(ctx, rd.members[:1], rd, p.Peers.Apply)
-	if errs[0] != nil {
-		return fmt.Errorf("apply round locally: %w", errs[0])
-	}
-	for _, done := range replies[0].Done {
-		if done {
-			p.Reaped++
-		}
-	}
-	return nil
 }
 
 // throttle sleeps as needed to examine at most Rate records per second.
@@ -394,7 +293,7 @@ func (p *pass) throttle(ctx context.Context, seen int) {
 	}
 }
 
-// round tracks the first phase of a garbage collection round, in which every member must agree to remove the
+// round tracks the first phase of a garbage collection round, in which every participant must agree to remove the
 // proposed records.
 //
 // The members may agree in any order. But agreeing is costly: the member raises its round number, and so rejects all
@@ -408,21 +307,17 @@ type round struct {
 	replied map[kv.NodeID]bool
 }
 
-// newRound returns a garbage collection round for the members of v. starts is a hash of the members' restart
-// counts, with which they can detect a restart during the round.
-func newRound(self kv.NodeID, v ring.View, starts uint64, partition uint16, number uint64, items []Item) *round {
-	return &round{
-		Request: Request{View: v.Digest(), Starts: starts, Partition: partition, Number: number, Items: items},
-		members: listMembers(self, v), replied: make(map[kv.NodeID]bool),
-	}
+// newRound returns a garbage collection round that this node leads.
+func newRound(self kv.NodeID, participants []kv.NodeID, req Request) *round {
+	return &round{Request: req, members: listMembers(self, participants), replied: make(map[kv.NodeID]bool)}
 }
 
-// listMembers returns the members of all active ring layouts: self first, then the others by ID.
-func listMembers(self kv.NodeID, v ring.View) []kv.NodeID {
+// listMembers returns the members that a round asks: self first, then the other participants.
+func listMembers(self kv.NodeID, participants []kv.NodeID) []kv.NodeID {
 	list := []kv.NodeID{self}
-	for _, m := range v.Members() {
-		if m.ID != self {
-			list = append(list, m.ID)
+	for _, id := range participants {
+		if id != self {
+			list = append(list, id)
 		}
 	}
 	return list

@@ -12,6 +12,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/reap/pledge"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -35,10 +36,14 @@ type Local interface {
 }
 
 // Peers sends requests to the members of the cluster, including this node. Every context passed to it has a
-// deadline. A round's first call is Confirm at this node. Once that has returned, other members are called concurrently.
+// deadline. Different members are called concurrently.
 type Peers interface {
-	Confirm(ctx context.Context, to kv.NodeID, req Request) (Reply, error)
-	Apply(ctx context.Context, to kv.NodeID, req Request) (Reply, error)
+	// Reserve durably raises the highest reserved number of each partition to its limit, and returns the previous ones.
+	Reserve(ctx context.Context, at kv.NodeID, limits map[uint16]uint64) (previous map[uint16]uint64, err error)
+	ConfirmAll(ctx context.Context, to kv.NodeID, requests Requests) (Replies, error)
+	ApplyAll(ctx context.Context, to kv.NodeID, requests Requests) (Replies, error)
+	// CanBatch reports whether all members accept several requests in one message.
+	CanBatch() bool
 	// Connected reports whether there is a connection to the node. It does not block.
 	Connected(id kv.NodeID) bool
 }
@@ -51,12 +56,14 @@ type Config struct {
 	Local  Local
 	Peers  Peers
 	View   func() ring.View
-	Starts func() uint64 // returns a digest of the members' restart counts; see [Node.StartsDigest]
+	Starts func([]kv.NodeID) uint64 // returns a digest of the members' restart counts; see [Node.StartsDigest]
 	Now    func() time.Time
 	// LastWriteWins reports whether a bucket uses last write wins. It may be nil if no bucket does.
 	LastWriteWins func(bucket string) bool
 	// Buckets returns the properties of the buckets, whose ReapAfter overrides [Rules.After]. It may be nil.
 	Buckets func() bucket.Table
+	// Pledges returns the pledges on which rounds may rely. If it is nil, every round asks all members.
+	Pledges func() pledge.Table
 	// RoundTrip returns the network's round-trip time to a member. If it is nil, all members are nearby.
 	RoundTrip func(kv.NodeID) time.Duration
 	// Random returns random bits. They jitter Interval, and randomize the sequence number that identifies
@@ -74,13 +81,14 @@ type Config struct {
 	Rescan time.Duration
 	// Rate is the maximum number of records examined per second. Default 5,000.
 	Rate int
-	// Timeout limits each request if all members are nearby. Default 5 s.
+	// Timeout limits each request to a nearby member. Default 5 s.
 	Timeout time.Duration
 }
 
 // Result summarizes one garbage collection pass over a partition.
 type Result struct {
 	Rounds    int // garbage collection rounds started
+	Narrow    int // confirmed rounds that left out a member
 	Confirmed int // number of records whose removal all members agreed to
 	Reaped    int // records that this node removed or shrank
 	Refused   int // batches of records not collected because a member refused or was unreachable
@@ -89,6 +97,8 @@ type Result struct {
 	Oldest time.Time
 	// Missing lists the members that kept a garbage collection round from starting or finishing.
 	Missing []kv.NodeID
+	// Avoidable names some buckets whose garbage waits only for members that replicas_only would leave out.
+	Avoidable []string
 	// Stuck is true if both this pass and the previous one failed to collect the same record, of any kind.
 	Stuck bool
 }
@@ -98,14 +108,16 @@ func (r Result) isBlocked() bool { return r.Stuck || len(r.Missing) > 0 || !r.Ol
 
 // Stats holds a reaper's statistics.
 type Stats struct {
-	// Rounds, Confirmed, Reaped and Refused are the sums of the [Result] fields since the process started.
-	Rounds, Confirmed, Reaped, Refused uint64
+	// Rounds, Narrow, Confirmed, Reaped and Refused are the sums of the [Result] fields since the process started.
+	Rounds, Narrow, Confirmed, Reaped, Refused uint64
 
 	// Oldest is the timestamp of the oldest tombstone that was due for removal but remained. Missing lists
 	// the members that kept garbage collection from finishing. Both describe the last complete sweep of this
 	// node's partitions.
 	Oldest  time.Time
 	Missing []kv.NodeID
+	// Avoidable combines [Result.Avoidable] over that sweep. The caller must not modify it.
+	Avoidable []string
 	// BlockedSince is the time since which every sweep of the partitions has been unable to collect some garbage:
 	// tombstones, expired data, receipts, or obsolete parts of clocks and counters. It is zero if the last sweep succeeded.
 	BlockedSince time.Time
@@ -123,9 +135,10 @@ type Reaper struct {
 
 	passLock chan struct{} // semaphore held by the running pass
 	// The following fields are guarded by passLock.
-	scanned map[uint16]cleanScan
-	numbers map[uint16]uint64    // by partition, the highest garbage collection round that any member has reported
-	vetoes  map[uint16]kv.NodeID // by partition, the member that made the last round fail
+	scanned  map[uint16]cleanScan
+	numbers  map[uint16]uint64    // by partition, the highest garbage collection round that any member has reported
+	vetoes   map[uint16]kv.NodeID // by partition, the member that made the last round fail
+	reserved map[uint16]reservation
 	// leftBehind holds, by partition, the digests of some due records that the last pass did not collect.
 	leftBehind map[uint16][]uint64
 }
@@ -167,12 +180,15 @@ func New(cfg Config) *Reaper {
 	if cfg.Buckets == nil {
 		cfg.Buckets = func() bucket.Table { return bucket.Table{} }
 	}
+	if cfg.Pledges == nil {
+		cfg.Pledges = func() pledge.Table { return pledge.Table{} }
+	}
 	if cfg.RoundTrip == nil {
 		cfg.RoundTrip = func(kv.NodeID) time.Duration { return 0 }
 	}
 	return &Reaper{
 		Config: cfg, passLock: make(chan struct{}, 1), scanned: make(map[uint16]cleanScan), numbers: make(map[uint16]uint64),
-		vetoes: make(map[uint16]kv.NodeID), leftBehind: make(map[uint16][]uint64),
+		vetoes: make(map[uint16]kv.NodeID), leftBehind: make(map[uint16][]uint64), reserved: make(map[uint16]reservation),
 	}
 }
 
@@ -208,20 +224,27 @@ func (r *Reaper) runCycle(ctx context.Context) {
 	var all Result
 	var failed []int
 	var lastErr error
+	var own []uint16
 	for p := range v.Partitions() {
-		if owners := v.Owners(ring.Partition(p), 1); len(owners) == 0 || owners[0] != r.Self {
-			continue
+		if owners := v.Owners(ring.Partition(p), 1); len(owners) > 0 && owners[0] == r.Self {
+			own = append(own, uint16(p))
 		}
-		res, err := r.reapPartition(ctx, uint16(p), r.Rescan)
+	}
+	for len(own) > 0 {
+		passes := r.reapPartitions(ctx, own, r.Rescan)
 		if ctx.Err() != nil {
 			return
 		}
-		if err != nil {
-			failed, lastErr = append(failed, p), err
+		own = own[len(passes):]
+		for _, p := range passes {
+			if p.err != nil {
+				failed, lastErr = append(failed, int(p.partition)), p.err
+			}
+			all.Oldest = earlierOf(all.Oldest, p.Oldest)
+			all.Missing = append(all.Missing, p.Missing...)
+			all.Avoidable = addBuckets(all.Avoidable, p.Avoidable...)
+			all.Stuck = all.Stuck || p.Stuck
 		}
-		all.Oldest = earlierOf(all.Oldest, res.Oldest)
-		all.Missing = append(all.Missing, res.Missing...)
-		all.Stuck = all.Stuck || res.Stuck
 	}
 	if n := len(failed); n > 0 { // log one line, because a single unreachable node makes hundreds of partitions fail
 		r.Log.Warn("tombstone garbage collection failed; will retry",
@@ -230,7 +253,7 @@ func (r *Reaper) runCycle(ctx context.Context) {
 	slices.Sort(all.Missing)
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.stats.Oldest, r.stats.Missing = all.Oldest, slices.Compact(all.Missing)
+	r.stats.Oldest, r.stats.Missing, r.stats.Avoidable = all.Oldest, slices.Compact(all.Missing), all.Avoidable
 	switch {
 	case !all.isBlocked():
 		r.stats.BlockedSince = time.Time{}
@@ -242,36 +265,63 @@ func (r *Reaper) runCycle(ctx context.Context) {
 // Reap garbage-collects a partition immediately, even if this node is not its first replica. It continues
 // after errors, and returns the last one.
 func (r *Reaper) Reap(ctx context.Context, partition uint16) (Result, error) {
-	return r.reapPartition(ctx, partition, 0)
+	passes := r.reapPartitions(ctx, []uint16{partition}, 0)
+	if len(passes) == 0 {
+		return Result{}, ctx.Err()
+	}
+	return passes[0].Result, passes[0].err
 }
 
-func (r *Reaper) reapPartition(ctx context.Context, partition uint16, rescan time.Duration) (Result, error) {
+// maxBatchDelay is the time after which no further partition is scanned for a batch, because the records found may change.
+const maxBatchDelay = time.Second
+
+// reapPartitions garbage-collects as many of the partitions as fill one batch of rounds, starting with the first. It returns
+// one pass for each of those, and none only if ctx is done.
+func (r *Reaper) reapPartitions(ctx context.Context, partitions []uint16, rescan time.Duration) (passes []*pass) {
 	select {
 	case r.passLock <- struct{}{}:
 		defer func() { <-r.passLock }()
 	case <-ctx.Done():
-		return Result{}, ctx.Err()
+		return nil
 	}
+	begun, rounds, items := time.Now(), 0, 0
+	for _, partition := range partitions {
+		p := r.scanPartition(ctx, partition, rescan)
+		passes, rounds, items = append(passes, p), rounds+min(1, len(p.pending)), items+len(p.pending)
+		if rounds == MaxRounds || items >= MaxItems || time.Since(begun) >= maxBatchDelay || !r.Peers.CanBatch() {
+			break
+		}
+	}
+	for slices.ContainsFunc(passes, func(p *pass) bool { return len(p.pending) > 0 }) {
+		r.runBatch(ctx, passes)
+	}
+	for _, p := range passes {
+		r.leftBehind[p.partition] = p.left
+		r.addStats(p.Result)
+	}
+	return passes
+}
+
+// scanPartition begins a pass. It skips the scan if the last one shows that there is little or no garbage.
+func (r *Reaper) scanPartition(ctx context.Context, partition uint16, rescan time.Duration) *pass {
 	p := &pass{Reaper: r, partition: partition}
 	last, known := r.scanned[partition]
 	root, now, buckets := r.Local.Root(partition), r.Now(), r.Buckets()
 	if known && last.canSkip(now, root, rescan, buckets) {
-		return Result{}, nil
+		return p
 	}
 	delete(r.scanned, partition)
-	err := p.run(ctx)
-	r.leftBehind[partition] = p.left
-	if err == nil && !p.foundDue {
+	if p.scanRecords(ctx); p.err == nil && !p.foundDue {
 		r.scanned[partition] = cleanScan{at: now, root: root, next: p.nextDue, buckets: buckets.Digest()}
 	}
-	r.addStats(p.Result)
-	return p.Result, err
+	return p
 }
 
 func (r *Reaper) addStats(res Result) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.stats.Rounds += uint64(res.Rounds)
+	r.stats.Narrow += uint64(res.Narrow)
 	r.stats.Confirmed += uint64(res.Confirmed)
 	r.stats.Reaped += uint64(res.Reaped)
 	r.stats.Refused += uint64(res.Refused)

@@ -324,10 +324,10 @@ func (u *keyUndelete) restoreKind(ctx context.Context, kind kv.ItemKind) (err er
 
 // writeOptions returns the options for writing a backup record again: a quorum write that is synced to disk.
 // The write uses the bucket's replication factor, or the record's own if that is higher. A linearizable
-// bucket always uses its own factor.
+// bucket, or one with replicas_only, always uses its own factor.
 func (u *keyUndelete) writeOptions(old kv.Record) coordinator.Options {
 	o := coordinator.Options{N: int(old.NMax), R: coordinator.Quorum, W: coordinator.Quorum, Durability: coordinator.DurabilitySync}
-	if e, err := u.coordinator.BucketOf(u.key); err == nil && (e.HasHomes || e.N >= o.N) {
+	if e, err := u.coordinator.BucketOf(u.key); err == nil && (e.HasHomes || e.ReplicasOnly || e.N >= o.N) {
 		o.N = 0
 	}
 	return o

@@ -127,6 +127,9 @@ func (a *admission) syncTables(ctx context.Context, with kv.NodeID) error {
 // round. It remembers the highest number per partition, in memory only.
 // It leaves Run to its polling: a wake-up would race with the announcer, which handles the same reply.
 func (a *admission) fetchReapNumbers(ctx context.Context, member kv.NodeID) error {
+	if err := a.core.pledges.fetchIfForgotten(ctx, member); err != nil {
+		return err
+	}
 	numbers, err := a.core.client.ReapNumbers(ctx, member)
 	if err != nil {
 		return err
@@ -240,8 +243,12 @@ func (a *admission) Run(ctx context.Context) {
 }
 
 // storeReapNumbers durably raises each partition's counter of tombstone garbage collection rounds to the
-// highest value that a member has reported.
+// highest value that a member has reported. That covers the rounds that ask all members. For the other rounds, see
+// [pledgeKeeper.refuseIfForgotten].
 func (a *admission) storeReapNumbers(ctx context.Context) error {
+	if err := a.core.pledges.refuseIfForgotten(); err != nil {
+		return err
+	}
 	a.mu.Lock()
 	numbers := maps.Clone(a.reapNumbers)
 	a.mu.Unlock()

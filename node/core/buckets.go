@@ -7,6 +7,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/release"
+	"github.com/starling-kv/starling/internal/tablesync"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
 )
@@ -154,7 +155,16 @@ func (b bucketAdmin) updateTable(ctx context.Context, fn func(bucket.Table) (buc
 	if err != nil {
 		return nil, err
 	}
+	defer b.pledges.wake()
 	return b.syncAll(ctx).failed, nil
+}
+
+// Told merges another node's table. A change may give this node records that it has pledged to refuse.
+func (b bucketAdmin) Told(m tablesync.Message[bucket.Table]) (tablesync.Message[bucket.Table], error) {
+	if m.Table.Digest() != 0 {
+		defer b.pledges.wake()
+	}
+	return b.tableSyncer.Told(m)
 }
 
 // BucketAdmin returns the operations that create, change and delete buckets. It must be called after Connect.

@@ -118,6 +118,7 @@ type Core struct {
 	tablesUnknown  atomic.Bool // whether the node has never received the bucket and access tables
 	ledger         *recovery.Tracker
 	admission      *admission
+	pledges        *pledgeKeeper
 	replica        *replica.Replica
 	coordinator    *coordinator.Coordinator
 	transport      transport.Transport
@@ -175,7 +176,7 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	c.store = store
 	c.loadReleases()
 	c.stopping, c.stop = context.WithCancel(context.Background())
-	for _, step := range []func() error{c.openViews, c.openTables, c.openLedger, c.openBackupState, c.openReplica} {
+	for _, step := range []func() error{c.openViews, c.openTables, c.openLedger, c.openPledges, c.openBackupState, c.openReplica} {
 		if err := step(); err != nil {
 			return nil, errors.Join(err, c.Close())
 		}
@@ -258,6 +259,7 @@ func (c *Core) openReplica() (err error) {
 	c.replica, err = replica.New(replica.Config{
 		Self: c.id, Store: c.store, View: c.views.Current, PendingView: c.pendingLayouts.PendingView, Sync: c.opts.Sync, Tracker: c.admission,
 		ScheduleCheck: func(partition uint16, leaf uint8) { c.repairs.exchanger.ScheduleCheck(partition, leaf) },
+		Refuses:       c.pledges.refuses,
 		HomeBuckets:   homedBuckets{c},
 		Clock:         c.world.Clock,
 		Log:           c.world.Log.Named("replica"),
@@ -294,7 +296,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Layouts: layoutService{c}, Buckets: newBucketAdmin(c).Told, Access: newAccessAdmin(c).Told, SuspendHomeZone: c.homeZones.suspend,
 		SchedulerLag: c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
 		Clocks: c.clockSync.localClocks, Changes: c.watches, ReserveReapNumbers: c.replica.ReserveReapNumbers,
-		Releases: c.releases.currentTable,
+		Releases: c.releases.currentTable, Pledges: c.pledges,
 	})
 	if err := c.store.ScanDamagedLeaves(c.repairs.exchanger.ScheduleCheck); err != nil {
 		return err

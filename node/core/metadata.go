@@ -20,6 +20,8 @@ const (
 	metadataRestore       = "restore"
 	metadataBackup        = "backup"
 	metadataReleases      = "releases"
+	metadataPledges       = "pledges"
+	metadataRefused       = "refused"
 	MetadataCopies        = "copies"
 	MetadataFactors       = "factors"
 )

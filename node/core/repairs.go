@@ -61,7 +61,6 @@ type repairs struct {
 	responder    *antientropy.Responder
 	reapMember   *reap.Member
 	reaper       *reap.Reaper
-	reservations *reservingPeers
 	rebalancer   *rebalance.Rebalancer
 	cleaner      *cleanup.Cleaner
 	rivals       *rivalFinder
@@ -82,7 +81,8 @@ func (c *Core) initRepairs() {
 	r.admission = c.admission
 	r.quarantine = quarantine.New(quarantine.Config{
 		Self: c.id, Records: replica.QuarantineStore{Replica: c.replica}, Metadata: recoveryMetadata{c.metadata()}, Tracker: adapter,
-		Requests: c.coordinator, Partition: func(key kv.Key) uint16 { return uint16(c.PartitionOf(key)) }, Owners: adapter.Owners,
+		Requests: restoreRequests{c.coordinator}, Owners: adapter.Owners,
+		Partition:     func(key kv.Key) uint16 { return uint16(c.PartitionOf(key)) },
 		IsMember:      func() bool { _, is := c.views.Current().Member(c.id); return is },
 		LastWriteWins: adapter.isLastWriteWins, Name: c.NodeName, Now: c.world.Clock.Day, Random: c.world.Random, Log: log.Named("quarantine"),
 	})
@@ -112,9 +112,9 @@ func (c *Core) initRepairs() {
 	})
 	r.readRepairer = readrepair.New(readrepair.Config{Owners: c.coordinator, Peers: c.client, Log: log.Named("readrepair")})
 	r.reapMember = reap.NewMember(c.replica, adapter, c.world.Clock.Passed)
-	r.reservations = newReservingPeers(c, reapPeers{c.client, c.id, r.reapMember, c.replica.HomeEpoch})
+	peers := reapPeers{c.client, c.id, r.reapMember, c.replica, c.OldestRelease, c.replica.HomeEpoch}
 	r.reaper = reap.New(reap.Config{
-		Rules: o.Reap, Self: c.id, Local: adapter, Peers: r.reservations,
+		Rules: o.Reap, Self: c.id, Local: adapter, Peers: peers, Pledges: adapter.Pledges,
 		View: adapter.View, Starts: adapter.StartsDigest, LastWriteWins: adapter.isLastWriteWins, Now: c.world.Clock.Passed,
 		Random: forkRandom(c.world.Random), Log: log.Named("reap"), Interval: o.ReapEvery, RoundTrip: c.RoundTrip, Buckets: c.Buckets,
 	})
@@ -149,7 +149,7 @@ func (r *repairs) run(ctx context.Context, feeder *antientropy.Feeder, running *
 	for _, fn := range []func(context.Context){
 		r.keeper.Run, r.admission.Run, r.quarantine.Run, r.hintLog.Run, r.replayer.Run, r.readRepairer.Run, r.exchanger.Run, r.reaper.Run,
 		r.rebalancer.Run, r.cleaner.Run, feeder.Run, r.rivals.Run, r.buckets.Run, r.tokens.Run, r.migration.Run,
-		r.admission.core.clockSync.Run, r.admission.core.maintainReleases,
+		r.admission.core.clockSync.Run, r.admission.core.maintainReleases, r.admission.core.pledges.Run,
 	} {
 		delay := time.Duration(random() % uint64(maxStartDelay))
 		running.Go(func() {
@@ -170,7 +170,7 @@ func (r *repairs) ReportStale(key kv.Key, n int) { r.readRepairer.Enqueue(key, n
 // ReapStats returns the counters of tombstone garbage collection since the node started. It must be called
 // after Connect.
 func (c *Core) ReapStats() reap.Stats {
-	return c.repairs.reservations.addMissing(c.repairs.reaper.Stats())
+	return c.repairs.reaper.Stats()
 }
 
 // quarantineAll handles a rolled-back disk before the node serves any request. It moves all records to

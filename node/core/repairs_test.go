@@ -460,7 +460,7 @@ func TestReapingRaisesEpochs(t *testing.T) {
 	peers := reapPeers{Client: reaper.client, self: 1, epochOf: reaper.HomeEpoch}
 	// Confirm must send the epoch to the member before it sends the request. The request itself fails on
 	// these test nodes, so ignore the result.
-	_, _ = peers.Confirm(m.ctx, 2, reap.Request{})
+	_, _ = peers.ConfirmAll(m.ctx, 2, reap.Requests{{}})
 	if epoch := member.HomeEpoch(0); epoch != 7 {
 		t.Errorf("the member knows epoch %d, want 7", epoch)
 	}

@@ -75,6 +75,10 @@ const (
 	methodPublishBatches transport.Method = 60
 	methodReserve        transport.Method = 70
 	methodReleases       transport.Method = 71
+	methodPledges        transport.Method = 72
+	methodPledgeReport   transport.Method = 73
+	methodConfirmAll     transport.Method = 74
+	methodApplyAll       transport.Method = 75
 	methodSuspendZones   transport.Method = 80
 )
 

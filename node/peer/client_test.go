@@ -27,6 +27,8 @@ var key = kv.Key{Bucket: "b", Name: "k"}
 
 // stub implements the server's handlers. It records each request and returns err.
 type stub struct {
+	ReapRounds // nil; supplies the methods for batches, which the simulation tests
+
 	err      error
 	wait     chan bool // if set, blocking handlers wait until this channel is closed
 	learnErr error

@@ -12,7 +12,6 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/internal/release"
@@ -72,13 +71,6 @@ type AntiEntropy interface {
 	ListFallback(from kv.NodeID, req antientropy.FallbackRequest) (antientropy.FallbackReply, error)
 }
 
-// ReapRounds serves the two phases of a round of tombstone garbage collection: confirming the tombstones, and
-// removing them.
-type ReapRounds interface {
-	Confirm(ctx context.Context, req reap.Request) (reap.Reply, error)
-	Apply(ctx context.Context, req reap.Request) (reap.Reply, error)
-}
-
 // Layouts exchanges cluster layouts and rebalancing status with other nodes.
 type Layouts interface {
 	// Exchange durably merges the layouts that another node sent. It replies with this node's status and with
@@ -134,20 +126,19 @@ func (c *Client) ReapNumbers(ctx context.Context, from kv.NodeID) ([]PartitionNu
 	return callDecoded(ctx, c, from, methodReapNumbers, emptyRequest{}, decodeNumbers)
 }
 
-// ReserveReapNumbers makes a node durably record that a partition's rounds of tombstone garbage collection may use
-// numbers up to the limit. It returns the highest number that was reserved or used before. A node of release 0.4
-// keeps no reservations, and the result is then 0.
-func (c *Client) ReserveReapNumbers(ctx context.Context, at kv.NodeID, partition uint16, limit uint64) (previous uint64, err error) {
-	reply, err := callDecoded(ctx, c, at, methodReserve, partitionNumbers{{Partition: partition, Number: limit}}, decodeNumbers)
+// ReserveReapNumbers makes a node durably record that each partition's rounds of tombstone garbage collection may use
+// numbers up to its limit. It returns the highest numbers that were reserved or used before. A node of release 0.4
+// keeps no reservations, and the result is then empty.
+func (c *Client) ReserveReapNumbers(ctx context.Context, at kv.NodeID, limits map[uint16]uint64) (previous map[uint16]uint64, err error) {
+	reply, err := callDecoded(ctx, c, at, methodReserve, listNumbers(limits), decodeNumbers)
 	switch {
 	case errors.Is(err, message.ErrOutdated):
-		return 0, nil
 	case err != nil:
-		return 0, err
-	case len(reply) != 1:
-		return 0, fmt.Errorf("invalid reservation reply from node %v: it has %d numbers", at, len(reply))
+		return nil, err
+	case len(reply) != len(limits):
+		return nil, fmt.Errorf("invalid reservation reply from node %v: it has %d numbers", at, len(reply))
 	}
-	return reply[0].Number, nil
+	return mapNumbers(reply), nil
 }
 
 // HomeEpochs asks a node for the term number (epoch) of the latest leader that it knows for each partition.
@@ -160,10 +151,9 @@ func (c *Client) HomeEpochs(ctx context.Context, from kv.NodeID, partitions []ui
 	return callDecoded(ctx, c, from, methodHomeEpochs, query, decodeNumbers)
 }
 
-// RaiseHomeEpoch makes a node reject former leaders of a partition's linearizable keys: those with a term
-// number (epoch) below the given one.
-func (c *Client) RaiseHomeEpoch(ctx context.Context, at kv.NodeID, partition uint16, to uint64) error {
-	_, err := callDecoded(ctx, c, at, methodHomeEpochs, partitionNumbers{{Partition: partition, Number: to}}, decodeNumbers)
+// RaiseHomeEpochs makes a node reject former homes: those with an epoch below the one given for their partition.
+func (c *Client) RaiseHomeEpochs(ctx context.Context, at kv.NodeID, atLeast map[uint16]uint64) error {
+	_, err := callDecoded(ctx, c, at, methodHomeEpochs, listNumbers(atLeast), decodeNumbers)
 	return err
 }
 
@@ -203,18 +193,6 @@ func (c *Client) Clocks(ctx context.Context, to kv.NodeID) (Clocks, error) {
 	return callDecoded(ctx, c, to, methodClocks, emptyRequest{}, decodeClocks)
 }
 
-// Confirm asks a member to agree that a set of tombstones may be garbage-collected. The tombstones are
-// removed only after all members have agreed. The member must not be this node.
-func (c *Client) Confirm(ctx context.Context, to kv.NodeID, req reap.Request) (reap.Reply, error) {
-	return callDecoded(ctx, c, to, methodConfirm, req, reap.DecodeReply)
-}
-
-// Apply asks a member to remove the tombstones of a confirmed garbage collection round. The member must not
-// be this node.
-func (c *Client) Apply(ctx context.Context, to kv.NodeID, req reap.Request) (reap.Reply, error) {
-	return callDecoded(ctx, c, to, methodApply, req, reap.DecodeReply)
-}
-
 // handler serves the requests of one method.
 type handler func(ctx context.Context, req *transport.Request)
 
@@ -242,13 +220,7 @@ func (s *Server) buildHandlers() map[transport.Method]handler {
 		m[methodKeys] = newHandler(s, s.maintenanceSlots, antientropy.DecodeKeysRequest, withoutContext(x.Keys))
 		m[methodFallback] = newHandler(s, s.maintenanceSlots, antientropy.DecodeFallbackRequest, withoutContext(x.ListFallback))
 	}
-	if r := s.ReapRounds; r != nil {
-		m[methodConfirm] = newHandler(s, s.maintenanceSlots, reap.DecodeRequest, withoutSender(r.Confirm))
-		m[methodApply] = newHandler(s, s.maintenanceSlots, reap.DecodeRequest, withoutSender(r.Apply))
-	}
-	if s.ReserveReapNumbers != nil {
-		m[methodReserve] = newHandler(s, s.maintenanceSlots, decodeNumbers, s.serveReserve)
-	}
+	s.addReapHandlers(m)
 	if s.SchedulerLag != nil {
 		m[methodLag] = newHandler(s, nil, decodeEmptyRequest, func(context.Context, kv.NodeID, emptyRequest) (lagReply, error) {
 			return lagReply(s.SchedulerLag()), nil
@@ -364,32 +336,32 @@ func (s *Server) serveNames(_ context.Context, from kv.NodeID, m message.ListReq
 }
 
 func (s *Server) serveReapNumbers(context.Context, kv.NodeID, emptyRequest) (partitionNumbers, error) {
-	all := s.Source.Numbers()
-	reply := make(partitionNumbers, 0, len(all))
+	return listNumbers(s.Source.Numbers()), nil
+}
+
+func listNumbers(all map[uint16]uint64) partitionNumbers {
+	list := make(partitionNumbers, 0, len(all))
 	for _, p := range slices.Sorted(maps.Keys(all)) {
-		reply = append(reply, PartitionNumber{Partition: p, Number: all[p]})
+		list = append(list, PartitionNumber{Partition: p, Number: all[p]})
 	}
-	return reply, nil
+	return list
+}
+
+func mapNumbers(list []PartitionNumber) map[uint16]uint64 {
+	all := make(map[uint16]uint64, len(list))
+	for _, n := range list {
+		all[n.Partition] = n.Number
+	}
+	return all
 }
 
 func (s *Server) serveReserve(ctx context.Context, _ kv.NodeID, limits []PartitionNumber) (partitionNumbers, error) {
-	reply := make(partitionNumbers, len(limits))
-	for i, limit := range limits {
-		previous, err := s.ReserveReapNumbers(ctx, limit.Partition, limit.Number)
-		if err != nil {
-			return nil, err
-		}
-		reply[i] = PartitionNumber{Partition: limit.Partition, Number: previous}
-	}
-	return reply, nil
+	previous, err := s.ReserveReapNumbers(ctx, mapNumbers(limits))
+	return listNumbers(previous), err
 }
 
 func (s *Server) serveHomeEpochs(ctx context.Context, _ kv.NodeID, query []PartitionNumber) (partitionNumbers, error) {
-	atLeast := make(map[uint16]uint64, len(query))
-	for _, n := range query {
-		atLeast[n.Partition] = n.Number
-	}
-	if err := s.Source.RaiseHomeEpochs(ctx, atLeast); err != nil {
+	if err := s.Source.RaiseHomeEpochs(ctx, mapNumbers(query)); err != nil {
 		return nil, err
 	}
 	reply := partitionNumbers(query)

@@ -65,14 +65,15 @@ func (s *stub) syncBuckets(w tablesync.Message[bucket.Table]) (tablesync.Message
 func (c *trio) callRepairMethods() map[string]error {
 	client, to := c.clients[0], nodeID(1)
 	history := recovery.History{Base: recovery.Position{Start: recovery.Start{Number: 1, Nonce: 2}}}
-	round := reap.Request{Number: 1, Items: []reap.Item{{Key: key}}}
+	round := reap.Requests{{Number: 1, Items: []reap.Item{{Key: key}}}}
 	known, announce := client.Announce(c.ctx, to, recovery.Announcement{From: nodeID(0), History: history})
 	roots, compare := client.Compare(c.ctx, to, antientropy.CompareRequest{})
 	leaves, children := client.Children(c.ctx, to, antientropy.ChildrenRequest{})
 	listed, keys := client.Keys(c.ctx, to, antientropy.KeysRequest{})
-	confirmed, confirm := client.Confirm(c.ctx, to, round)
-	applied, apply := client.Apply(c.ctx, to, round)
-	whole := known.Stored && roots.Starts == 7 && leaves.Starts == 7 && listed.Starts == 7 && confirmed.Number == 7 && applied.Number == 7
+	confirmed, confirm := client.ConfirmAll(c.ctx, to, round)
+	applied, apply := client.ApplyAll(c.ctx, to, round)
+	whole := known.Stored && roots.Starts == 7 && leaves.Starts == 7 && listed.Starts == 7 &&
+		confirmed[0].Number == 7 && applied[0].Number == 7
 	errs := map[string]error{
 		"announce": announce, "compare": compare, "children": children, "keys": keys, "confirm": confirm, "apply": apply,
 	}

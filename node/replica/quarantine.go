@@ -206,6 +206,9 @@ func (q QuarantineStore) applyVerdict(
 	}
 	verdict = decide(old, present, q.ReapNumber(partition))
 	if verdict == quarantine.Restore {
+		if err := q.checkPledge(own); err != nil {
+			return quarantine.Keep, 0, err
+		}
 		var blobs []kv.Blob
 		if blobs, size, err = q.readMissingValues(quarantined, old, present); err != nil {
 			return quarantine.Keep, 0, err

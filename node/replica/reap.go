@@ -5,6 +5,8 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -176,7 +178,7 @@ func (r *Replica) Read(slot kv.Slot) (kv.Record, uint64, error) {
 // Raise lets a node that has missed rounds of tombstone garbage collection skip ahead. It sets a partition's
 // count of rounds to at least the given number, and waits until the count is on disk.
 //
-// Skipping ahead cannot cause tombstones to be removed early. Every node must agree to a round before
+// Skipping ahead cannot cause tombstones to be removed early. Every participant must agree to a round before
 // tombstones are removed, and a node never agrees to a round that it has skipped to.
 //
 // Raise fails until the cluster has acknowledged this node's startup. Before that, the disk may have been
@@ -199,11 +201,75 @@ func (r *Replica) RecoverReapNumber(ctx context.Context, partition uint16, to ui
 	return r.reapNumbers.raiseAndWait(ctx, partition, to)
 }
 
-// ReserveReapNumbers durably records that a partition's rounds of tombstone garbage collection may use numbers up to
-// the limit. It returns the highest number that was reserved or used before. A reservation rejects no records.
-func (r *Replica) ReserveReapNumbers(ctx context.Context, partition uint16, limit uint64) (previous uint64, err error) {
-	previous = max(r.reapReserved.get(partition).known, r.ReapNumber(partition))
-	return previous, r.reapReserved.raiseAndWait(ctx, partition, limit)
+// ReserveReapNumbers durably records that each partition's rounds of tombstone garbage collection may use numbers up to
+// its limit. It returns the highest numbers that were reserved or used before. A reservation rejects no records.
+func (r *Replica) ReserveReapNumbers(ctx context.Context, limits map[uint16]uint64) (previous map[uint16]uint64, err error) {
+	previous = make(map[uint16]uint64, len(limits))
+	for partition := range limits {
+		previous[partition] = max(r.reapReserved.get(partition).known, r.ReapNumber(partition))
+	}
+	return previous, r.reapReserved.raiseAll(ctx, limits)
+}
+
+// ReservedNumbers returns the highest reserved reap number of each partition, omitting zeros.
+func (r *Replica) ReservedNumbers() map[uint16]uint64 { return r.reapReserved.snapshot() }
+
+// LearnReapNumbers is like [Replica.Raise] for many partitions, and also adopts their reservations.
+func (r *Replica) LearnReapNumbers(ctx context.Context, numbers, reserved map[uint16]uint64) error {
+	if !r.tracker.Registered() {
+		return errNotRegistered()
+	}
+	if err := r.reapReserved.raiseAll(ctx, reserved); err != nil {
+		return err
+	}
+	return r.reapNumbers.raiseAll(ctx, numbers)
+}
+
+// maxRaisesPerStep limits how many numbers one transaction raises.
+const maxRaisesPerStep = 256
+
+// raiseAll durably raises the numbers of several partitions, which share their syncs.
+func (n *numberTable) raiseAll(ctx context.Context, to map[uint16]uint64) error {
+	behind := slices.DeleteFunc(slices.Sorted(maps.Keys(to)), func(p uint16) bool { return n.getStored(p) >= to[p] })
+	for partitions := range slices.Chunk(behind, maxRaisesPerStep) {
+		if err := storage.Wait(ctx, func(done func(error)) error { return n.submitRaises(partitions, to, done) }); err != nil {
+			return clientError(err)
+		}
+	}
+	return nil
+}
+
+func (n *numberTable) submitRaises(partitions []uint16, to map[uint16]uint64, done func(error)) error {
+	var begun []uint16 // used only by the store's commit goroutine
+	return n.store.SubmitStep(storage.Step{
+		Sync: true, FreesSpace: true,
+		Run: func(tx *storage.Tx) error {
+			for _, p := range partitions {
+				at, err := n.readInTx(tx, p)
+				if err != nil {
+					return err
+				}
+				tx.SetMeta(n.metaKey(p), binary.AppendUvarint(nil, max(at, to[p])))
+				n.beginRaise(p, to[p])
+				begun = append(begun, p)
+			}
+			return nil
+		},
+		Done: func(err error) {
+			for _, p := range begun {
+				n.finishRaise(p, to[p], err)
+			}
+			done(err)
+		},
+	})
+}
+
+func (n *numberTable) readInTx(tx *storage.Tx, partition uint16) (uint64, error) {
+	meta, err := tx.Meta(n.metaKey(partition))
+	if err != nil {
+		return 0, err
+	}
+	return decodeNumber(meta)
 }
 
 func (n *numberTable) raiseAndWait(ctx context.Context, partition uint16, to uint64) error {
@@ -323,11 +389,7 @@ func (s *reapTx) Session() uint64 { return s.replica.currentSession(s.Tx.Session
 
 // ReapNumber returns a partition's latest round of tombstone garbage collection.
 func (s *reapTx) ReapNumber(partition uint16) (uint64, error) {
-	meta, err := s.Meta(s.replica.reapNumbers.metaKey(partition))
-	if err != nil {
-		return 0, err
-	}
-	return decodeNumber(meta)
+	return s.replica.reapNumbers.readInTx(s.Tx, partition)
 }
 
 // Raise advances a partition's tombstone garbage collection round. The new round takes effect immediately,

@@ -40,6 +40,7 @@ type Replica struct {
 	sync          bool
 	tracker       SyncTracker
 	scheduleCheck func(partition uint16, leaf uint8)
+	refuses       func(kv.Slot) bool
 	clock         *kv.Clock
 	log           *zap.Logger
 
@@ -85,7 +86,7 @@ type SyncTracker interface {
 	BeforeUnsynced() error
 }
 
-// Config holds the dependencies of a [Replica]. All fields except HomeBuckets are required.
+// Config holds the dependencies of a [Replica]. All fields except HomeBuckets and Refuses are required.
 type Config struct {
 	Self  kv.NodeID
 	Store *storage.Store
@@ -102,6 +103,8 @@ type Config struct {
 	ScheduleCheck func(partition uint16, leaf uint8)
 	// HomeBuckets tracks which buckets are linearizable. If it is nil, none is.
 	HomeBuckets HomeBuckets
+	// Refuses reports whether garbage collection relies on this node not to store a record. It must not block.
+	Refuses func(kv.Slot) bool
 	// Clock is the node's hybrid logical clock.
 	Clock *kv.Clock
 	Log   *zap.Logger
@@ -112,7 +115,7 @@ type Config struct {
 func New(c Config) (*Replica, error) {
 	r := &Replica{
 		self: c.Self, store: c.Store, view: c.View, pendingView: c.PendingView, sync: c.Sync, tracker: c.Tracker, scheduleCheck: c.ScheduleCheck,
-		homeBuckets: c.HomeBuckets, clock: c.Clock, log: c.Log,
+		homeBuckets: c.HomeBuckets, refuses: c.Refuses, clock: c.Clock, log: c.Log,
 	}
 	if err := cmp.Or(
 		r.reapNumbers.load(c.Store, reapPrefix), r.reapReserved.load(c.Store, reservedPrefix), r.homeEpochs.load(c.Store, homePrefix),
@@ -192,6 +195,18 @@ func errNotRegistered() error {
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 		Message: "the node is starting and has not yet registered with a majority of the members: try again later",
 	}
+}
+
+// errPledged rejects a record that garbage collection would not look for on this node. It concerns only that record, so
+// unlike the error of a node that is not ready, it does not end a repair.
+var errPledged = errors.New("the node does not accept this bucket's records in this partition until the other replicas know that it does")
+
+// checkPledge must pass inside every transaction that adds a record to this node.
+func (r *Replica) checkPledge(slot kv.Slot) error {
+	if r.refuses != nil && r.refuses(slot) {
+		return errPledged
+	}
+	return nil
 }
 
 // ownsKey reports whether a node is among the first n replicas of a key in any active ring layout.

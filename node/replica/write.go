@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"slices"
+	"time"
 
 	"go.uber.org/zap"
 
@@ -23,6 +24,9 @@ func (r *Replica) Assign(req message.AssignRequest) error {
 	if _, err := r.admitWrite(req.Fence); err != nil {
 		return err
 	}
+	if err := r.checkWritePledge(req.Slots[0]); err != nil {
+		return err
+	}
 	a := &assignCall{Replica: r, req: req}
 	if !req.Redundant {
 		var err error
@@ -31,6 +35,15 @@ func (r *Replica) Assign(req message.AssignRequest) error {
 		}
 	}
 	return clientError(a.submitStep())
+}
+
+// checkWritePledge is like checkPledge for a client's write, which another replica or a retry can complete. All records of
+// a write have the same bucket and partition.
+func (r *Replica) checkWritePledge(slot kv.Slot) error {
+	if err := r.checkPledge(slot); err != nil {
+		return &kv.Error{Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second, Message: err.Error() + ": try again later"}
+	}
+	return nil
 }
 
 // assignCall holds the state of one call to Assign while it waits in the store's queue.
@@ -59,6 +72,9 @@ func (a *assignCall) run(tx *storage.Tx) error {
 	}
 	own := a.req.Slots[0]
 	if err := a.checkHomeEpoch(own, a.req.Epoch); err != nil {
+		return err
+	}
+	if err := a.checkWritePledge(own); err != nil {
 		return err
 	}
 	number, settled := a.reapNumbers.getKnown(own.Partition)
@@ -232,6 +248,9 @@ func (s *storeCall) run(tx *storage.Tx) error {
 		return err
 	}
 	slot := s.parts[0].slot
+	if err := s.checkWritePledge(slot); err != nil {
+		return err
+	}
 	if err := cmp.Or(s.checkHomeEpoch(slot, s.req.Epoch), s.reapNumbers.checkReap(slot.Partition, s.req.Reap)); err != nil {
 		return err
 	}

@@ -20,7 +20,7 @@ func outageBugs() []plantedBug {
 		{
 			name: "a round calls each member in turn", breaks: "a round does not slow down with more members",
 			pkg: "./internal/reap", test: "TestRoundTripsDoNotAddUp",
-			file: "internal/reap/pass.go",
+			file: "internal/reap/batch.go",
 			old:  "calls.SetLimit(maxConcurrentCalls)",
 			new:  "calls.SetLimit(1)",
 		},

@@ -164,8 +164,8 @@ func repairBugs() []plantedBug {
 			name: "a wiped member's confirmation still counts", breaks: "a round fails if a member loses its disk during it",
 			pkg: "./internal/reap", test: "TestConfirmWhileAMemberStarts",
 			file: "internal/reap/member.go",
-			old:  "bool { return m.node.StartsDigest() != req.Starts }",
-			new:  "bool { return false && m.node.StartsDigest() != req.Starts }",
+			old:  "return req.Starts != m.node.StartsDigest(known.members) &&",
+			new:  "return false &&",
 		},
 		{
 			name: "an expired value is returned", breaks: "expired values are invisible",
@@ -197,17 +197,17 @@ func repairBugs() []plantedBug {
 		},
 		{
 			name: "a round ignores earlier reservations", breaks: "a round's number exceeds those that were lost with a disk",
-			file: "node/core/reservation.go",
-			old:  "if previous >= req.Number {",
+			file: "internal/reap/reservation.go",
+			old:  "if previous >= a.request.Number {",
 			new:  "if false {",
 			pkg:  "./chaos/sim", test: "TestReplyOutlivesItsSendersDisk",
 		},
 		{
 			name: "a reservation survives a member's restart", breaks: "a round's number exceeds those that were lost with a disk",
-			file: "node/core/reservation.go",
-			old:  " && r.starts == req.Starts",
+			file: "internal/reap/reservation.go",
+			old:  " && r.starts == starts(r.members)",
 			new:  "",
-			pkg:  "./node/core", test: "TestWhichRoundsNeedAReservation",
+			pkg:  "./internal/reap", test: "TestWhichRoundsNeedAReservation",
 		},
 		{
 			name: "a corrupt record counts as absent", breaks: "an unreadable record is an error",

@@ -46,8 +46,11 @@ type Plan struct {
 	// HomedKey selects the one key that is stored in a linearizable bucket ([HomedBucket]). It is the key's
 	// number plus one, so that 0 means none.
 	HomedKey int
-	Ops      []Op
-	Faults   []Fault
+	// ReplicasOnly gives the default bucket that property at the time ReplicasOnlyAt, or before the run if that is 0.
+	ReplicasOnly   bool
+	ReplicasOnlyAt time.Duration
+	Ops            []Op
+	Faults         []Fault
 }
 
 // Config restricts what [Draw] generates. With the zero value, the seed decides everything.
@@ -62,6 +65,7 @@ type Config struct {
 	Scenes    []Scene     // scripted scenarios to choose from; nil allows all, unless Ops, Faults or Workloads is set
 	Watched   bool        // adds a client that watches the keys for changes; see Plan.Watched
 	Regions   bool        // puts the nodes far apart; see DrawRoundTrip
+	Aging     bool        // makes every plan an aging one; see Plan.Aging
 }
 
 // Workload is a pattern of client behavior. A plan combines several workloads.
@@ -118,7 +122,7 @@ func Draw(seed uint64, cfg Config) Plan {
 		faults[PowerCut], faults[Blackout], faults[Wipe], faults[Rollback], faults[SyncError] = false, false, false, false, false
 	}
 	agingRNG := random.NewRand(seed, random.SaltAging)
-	if p.Aging = agingRNG.IntN(6) == 0 && cfg.Length == 0; p.Aging {
+	if p.Aging = (agingRNG.IntN(6) == 0 || cfg.Aging) && cfg.Length == 0; p.Aging {
 		p = p.withAging(agingRNG)
 		ops *= 3
 		workloads[Deletes], faults[ClockJump], faults[ClockDrift] = true, false, false
@@ -189,6 +193,9 @@ func (p Plan) String() string {
 	slices.SortStableFunc(lines, func(a, b line) int { return int(a.at - b.at) })
 	var b strings.Builder
 	fmt.Fprintf(&b, "%d nodes, %d keys, %v\n", p.Nodes, p.Keys, p.Length)
+	if p.ReplicasOnly {
+		fmt.Fprintf(&b, "replicas_only from %v\n", p.ReplicasOnlyAt)
+	}
 	for _, l := range lines {
 		b.WriteString(l.text + "\n")
 	}

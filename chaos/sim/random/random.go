@@ -49,6 +49,7 @@ const (
 	SaltListed
 	SaltRevived
 	SaltLinear
+	SaltNarrow
 )
 
 // Mix hashes its arguments to 64 bits by chaining SplitMix64 (Steele et al., 2014).

@@ -113,6 +113,9 @@ func (p *Pool) ResolveOptions(key kv.Key, o message.Options) (message.Options, e
 	if err != nil {
 		return o, err
 	}
+	if o.Sloppy && b.ReplicasOnly {
+		return o, message.BadRequest("sloppy=true is not allowed: bucket %s has replicas_only=true: omit sloppy", key.Bucket)
+	}
 	if o.N == 0 {
 		o.N = cmp.Or(b.N, p.Defaults.N)
 	}

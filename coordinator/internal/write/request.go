@@ -163,6 +163,10 @@ func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 	if err != nil {
 		return p, b, err
 	}
+	if n := b.NOrDefault(wr.pool.Defaults.N); b.ReplicasOnly && p.N > n && !b.Factors.Has(p.N) {
+		return p, b, message.BadRequest("n=%d is not allowed: bucket %s has replicas_only=true and n=%d: omit n, or raise the bucket's n",
+			p.N, p.Key.Bucket, n)
+	}
 	b.Factors = wr.pool.FactorsFor(&b, p.N)
 	if p.Options, err = wr.pool.ResolveOptions(p.Key, p.Options); err != nil {
 		return p, b, err

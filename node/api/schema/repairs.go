@@ -76,6 +76,8 @@ type ReapState struct {
 	// Waiting field is not a measure of that, because it includes the time for which every tombstone is kept
 	// anyway (the setting reap-after).
 	Blocked float64 `json:"blocked_seconds,omitempty"`
+	// Avoidable names up to eight buckets whose garbage waits only for members that replicas_only would leave out.
+	Avoidable []string `json:"avoidable,omitempty"`
 }
 
 // RepairRun is the progress of a repair that an operator started.

@@ -1,0 +1,119 @@
+package main
+
+// pledgeBugs lists bugs in the rounds of garbage collection that leave out members.
+func pledgeBugs() []plantedBug {
+	return []plantedBug{
+		{
+			name: "a pledge counts for every bucket", breaks: "a round asks every member that holds a copy",
+			pkg: "./chaos/sim", test: "TestNarrowRoundsSpareOnlyPledgedBuckets",
+			file: "internal/reap/pledge/table.go",
+			old:  "t.pledges[id].Excluded.Has(bucket, partition)",
+			new:  "t.pledges[id].Excluded.Partitions().Has(partition)",
+		},
+		{
+			name: "a pledge overlooks fallback copies", breaks: "a round asks every member that holds a copy",
+			pkg: "./chaos/sim", test: "TestCopyElsewhereBlocksNarrowRounds",
+			file: "node/core/pledgeupdate.go",
+			old:  "range store.FallbackTargets() {",
+			new:  "range store.FallbackTargets()[:0] {",
+		},
+		{
+			name: "a pledge overlooks the node's own records", breaks: "a round asks every member that holds a copy",
+			pkg: "./chaos/sim", test: "TestCopyElsewhereBlocksNarrowRounds",
+			file: "node/core/pledgeupdate.go",
+			old:  "merkle.Leaves-1, visit)",
+			new:  "merkle.Leaves-1, func(kv.Key, kv.Record, uint64) error { return nil })",
+		},
+		{
+			name: "a pledge relies on the scan before the refusal", breaks: "a round asks every member that holds a copy",
+			pkg: "./chaos/sim", test: "TestQueuedCopyPreventsAPledge",
+			file: "node/core/pledgeupdate.go",
+			old:  "excluded.Plus(u.findVacant(ctx, vacant))",
+			new:  "excluded.Plus(vacant)",
+		},
+		{
+			name: "a write ignores the pledge", breaks: "no node accepts a record from before a narrow round",
+			pkg: "./chaos/sim", test: "TestLateRecordAfterNarrowRound",
+			file: "node/replica/write.go",
+			old:  "s.checkWritePledge(slot); err != nil {",
+			new:  "s.checkWritePledge(slot); false {",
+		},
+		{
+			name: "a repair ignores the pledge", breaks: "no node accepts a record from before a narrow round",
+			pkg: "./chaos/sim", test: "TestLateRecordAfterNarrowRound",
+			file: "node/replica/repair.go",
+			old:  "r.checkPledge(slot); err != nil {",
+			new:  "r.checkPledge(slot); false {",
+		},
+		{
+			name: "a withdrawal does not store reap numbers", breaks: "no node accepts a record from before a narrow round",
+			pkg: "./chaos/sim", test: "TestLateRecordAfterNarrowRound",
+			file: "node/core/pledgeupdate.go",
+			old:  "LearnReapNumbers(ctx, numbers, reserved)",
+			new:  "LearnReapNumbers(ctx, nil, reserved)",
+		},
+		{
+			name: "a wiped node accepts pledged buckets", breaks: "no node accepts a record from before a narrow round",
+			pkg: "./chaos/sim", test: "TestLateRecordAfterNarrowRound",
+			file: "node/core/pledges.go",
+			old:  "losses != k.state.Load().DataLosses || !isMember",
+			new:  "losses == 0 && !isMember",
+		},
+		{
+			name: "a wiped anchor vouches for the reap number", breaks: "no node accepts a record from before a narrow round",
+			pkg: "./chaos/sim", test: "TestLateRecordAfterNarrowRound",
+			file: "internal/reap/pledge/release.go",
+			old:  " && !reports[id].Refused.Has(bucket, p)",
+			new:  "",
+		},
+		{
+			name: "one anchor releases a pledge", breaks: "a withdrawal survives a lost disk and a change of the layout",
+			pkg: "./chaos/sim", test: "TestWithdrawalNeedsTwoAnchors",
+			file: "internal/reap/pledge/release.go",
+			old:  "2*len(replied) < len(anchors) &&",
+			new:  "len(replied) == 0 &&",
+		},
+		{
+			name: "the anchors of another view release a pledge", breaks: "a withdrawal survives a lost disk and a change of the layout",
+			pkg: "./internal/reap/pledge", test: "TestWithdrawalIgnoresOtherViewsAndPledges",
+			file: "internal/reap/pledge/release.go",
+			old:  " || r.View != w.View",
+			new:  "",
+		},
+		{
+			name: "catching up does not copy pledges and numbers", breaks: "a withdrawal survives a lost disk and a change of the layout",
+			pkg: "./chaos/sim", test: "TestNarrowRoundsAfterALeave",
+			file: "node/core/pledges.go",
+			old:  "if k.table.Current().Digest() == 0 {",
+			new:  "if true {",
+		},
+		{
+			name: "participants do not compare their pledges", breaks: "a round asks every member that holds a copy",
+			pkg: "./internal/reap", test: "TestPledgeExcusesOnlyItsBucket",
+			file: "internal/reap/roster.go",
+			old:  " ^ r.pledges.HashVersions(r.members)",
+			new:  "",
+		},
+		{
+			name: "a bucket is pledged before all members know it", breaks: "a wiped node learns which buckets to refuse",
+			pkg: "./chaos/sim", test: "TestPledgesWaitForAllMembers",
+			file: "internal/reap/pledge/table.go",
+			old:  "return !named",
+			new:  "return !named && false",
+		},
+		{
+			name: "a rolled-back member keeps its pledge", breaks: "no round relies on a pledge that release 0.4 may have broken",
+			pkg: "./chaos/sim", test: "TestOldReleaseVoidsPledges",
+			file: "node/core/pledgeupdate.go",
+			old:  "c.ReleaseOf(id) == release.V04",
+			new:  "false",
+		},
+		{
+			name: "an upgraded node keeps its stored pledges", breaks: "no round relies on a pledge that release 0.4 may have broken",
+			pkg: "./chaos/sim", test: "TestOldReleaseVoidsPledges",
+			file: "node/core/pledges.go",
+			old:  "state.Start+1 != c.store.Starts()",
+			new:  "false",
+		},
+	}
+}

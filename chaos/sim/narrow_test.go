@@ -1,0 +1,333 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/chaos/sim/virtual"
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/internal/reap/pledge"
+	"github.com/starling-kv/starling/internal/release"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/core"
+	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/transport"
+	"github.com/starling-kv/starling/ring"
+)
+
+var narrowFlag = flag.Bool("sim.narrow", false, "give the bucket replicas_only, so that garbage collection leaves out members")
+
+func TestNarrowRoundsUnderRandomFaults(t *testing.T) {
+	var narrow uint64
+	for seed := range uint64(6) {
+		r := Execute(t, plan.DrawNarrow(seed, plan.Config{Watched: true}))
+		if r.Failed() {
+			t.Fatal(Explain(t, r))
+		}
+		narrow += r.Narrow
+	}
+	if t.Logf("%d rounds left out a member", narrow); narrow == 0 {
+		t.Error("the plans do not exercise narrow rounds")
+	}
+}
+
+// narrowScene is a cluster of six nodes with one key, whose bucket can get replicas_only.
+type narrowScene struct {
+	director
+
+	key              kv.Key
+	partition        uint16
+	replicas, others []*machine // in the order of the partition's owners
+}
+
+func playNarrowScene(t *testing.T, play func(narrowScene)) {
+	t.Helper()
+	const short = 300 * time.Millisecond
+	repairs := core.RepairOptions{ReapEvery: short, Reap: reap.Rules{After: short, IDMemory: short}, Patience: time.Second}
+	directPlan(t, plan.Plan{Nodes: 6, Keys: 1, Repairs: repairs}, func(_ *testing.T, w *world, d director) {
+		partition := w.view.Partition(w.key(0).Hash())
+		var owners []*machine
+		for _, id := range w.view.Owners(partition, kv.MaxN) {
+			owners = append(owners, w.machines[id-1])
+		}
+		play(narrowScene{d, w.key(0), uint16(partition), owners[:3:3], owners[3:]})
+	})
+}
+
+func (s narrowScene) setReplicasOnly(at *machine, n int) {
+	s.runStep("set replicas_only", func(ctx context.Context) error {
+		_, err := at.process.PutBucket(ctx, s.key.Bucket, bucket.Change{Properties: bucket.Properties{ReplicasOnly: true, N: n}})
+		return err
+	})
+}
+
+func (s narrowScene) awaitPledges() {
+	s.setReplicasOnly(s.replicas[0], 0)
+	s.w.wait(pledgeTime)
+}
+
+// isExcused reports whether the key's reaper would leave out the machine.
+func (s narrowScene) isExcused(m *machine) bool {
+	return s.replicas[0].process.Pledges().Get(m.id).Excluded.Has(s.key.Bucket, s.partition)
+}
+
+// isGone reports whether no running node has a record of the key, not even as a fallback node.
+func (s narrowScene) isGone() bool { return !slices.ContainsFunc(s.w.machines, s.holdsCopy) }
+
+func (s narrowScene) holdsCopy(m *machine) bool {
+	if m.process == nil {
+		return false
+	}
+	own, fallback, err := m.process.Replica().Inspect(s.key)
+	return err != nil || !own.Absent() || len(fallback) > 0
+}
+
+func (s narrowScene) cutBetween(some, others []*machine) (heal func()) {
+	var links []virtual.Link
+	for _, m := range some {
+		links = append(links, linksBetween(m, others...)...)
+	}
+	return s.w.net.Cut(links...)
+}
+
+// writeAndCopy writes a value, and returns its record as a message with n=4 would carry it.
+func (s narrowScene) writeAndCopy() kv.Parcel {
+	s.overwriteKey(s.replicas[0], s.key, "deleted")
+	r, number, err := s.replicas[0].process.Replica().Read(kv.Slot{Partition: s.partition, Key: s.key})
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	r.NMax = 4
+	return kv.Parcel{Key: s.key, Reap: number, Record: kv.AppendRecord(nil, r)}
+}
+
+// storeCopy delivers a record as a write does. If target is not 0, the machine is a fallback node.
+func (s narrowScene) storeCopy(at *machine, target kv.NodeID, p kv.Parcel) error {
+	return s.w.runCall("store a copy", func(ctx context.Context) error {
+		fence := message.Fence{Digest: at.process.Views().Current().Digest()}
+		return storage.Wait(ctx, func(done func(error)) error {
+			at.process.Replica().Store(message.StoreRequest{Fence: fence, Key: p.Key, Target: target, Reap: p.Reap, Record: p.Record}, done)
+			return nil
+		})
+	})
+}
+
+// mergeCopy delivers a record as a repair does.
+func (s narrowScene) mergeCopy(at *machine, p kv.Parcel) error {
+	return s.w.runCall("merge a copy", func(ctx context.Context) error {
+		return at.process.Replica().MergeParcels(ctx, at.process.Views().Current().Digest(), []kv.Parcel{p}, nil)[0]
+	})
+}
+
+func (s narrowScene) deleteAndCollect() {
+	s.t.Helper()
+	s.overwriteKey(s.replicas[0], s.key, "")
+	s.runUntil("the tombstone is garbage-collected", s.isGone)
+}
+
+func TestNarrowRoundsSpareOnlyPledgedBuckets(t *testing.T) {
+	playNarrowScene(t, func(s narrowScene) {
+		reaper, ordinary := s.replicas[0], kv.Key{Bucket: "ordinary", Name: "k"}
+		for s.w.view.Partition(ordinary.Hash()) != ring.Partition(s.partition) {
+			ordinary.Name += "k"
+		}
+		s.awaitPledges()
+		s.w.crashMachines([]*machine{s.others[0], reaper})
+		s.w.restartMachine(reaper)
+		s.runUntil("the reaper is back", reaper.isInSync)
+		s.overwriteKey(reaper, ordinary, "")
+		s.deleteAndCollect()
+		s.w.wait(2 * time.Second)
+		if stats := reaper.process.ReapStats(); !reaper.holdsKey(ordinary) || !slices.Equal(stats.Avoidable, []string{"ordinary"}) {
+			s.t.Errorf("the ordinary bucket does not wait for the member: %+v", stats)
+		}
+		for _, o := range []coordinator.Options{{Sloppy: true}, {N: 4, W: quorum.Exactly(1)}} {
+			err := s.w.runCall("put", func(ctx context.Context) error {
+				_, err := reaper.process.Coordinator().Put(ctx, coordinator.Put{Key: s.key, Options: o})
+				return err
+			})
+			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeBadRequest {
+				s.t.Errorf("a write with %+v returned %v", o, err)
+			}
+		}
+	})
+}
+
+// A node outside the replicas has a copy from before replicas_only was set, and is down while the key is deleted.
+func TestCopyElsewhereBlocksNarrowRounds(t *testing.T) {
+	for _, isFallback := range []bool{true, false} {
+		playNarrowScene(t, func(s narrowScene) {
+			holder, target := s.others[0], kv.NodeID(0)
+			if isFallback {
+				holder, target = s.others[1], s.replicas[2].id
+			}
+			old := s.writeAndCopy()
+			heal := s.w.net.Cut(linksBetween(holder, s.replicas[2])...)
+			if err := s.storeCopy(holder, target, old); err != nil {
+				s.t.Fatal(err)
+			}
+			s.setReplicasOnly(s.replicas[0], 0)
+			s.runUntil("the holder has pledged", func() bool { return !s.replicas[2].process.Pledges().Get(holder.id).Excluded.IsEmpty() })
+			s.w.crashMachines([]*machine{holder})
+			heal()
+			s.overwriteKey(s.replicas[0], s.key, "")
+			if s.w.wait(5 * time.Second); s.isGone() {
+				s.t.Fatal("the tombstone was collected without the node that holds the value")
+			}
+			s.w.restartMachine(holder)
+			s.runUntil("the key is collected, and the holder excused", func() bool { return s.isGone() && s.isExcused(holder) })
+		})
+	}
+}
+
+// A fallback copy is in the queue of a slow disk while the node looks for copies.
+func TestQueuedCopyPreventsAPledge(t *testing.T) {
+	playNarrowScene(t, func(s narrowScene) {
+		old, holder, last := s.writeAndCopy(), s.others[0], s.others[1]
+		s.w.crashMachines([]*machine{last})
+		s.awaitPledges()
+		s.w.crashMachines(s.replicas[2:])
+		s.w.restartMachine(last)
+		s.runUntil("all members have named the bucket", func() bool { return len(holder.process.Pledges().Get(last.id).Excluded) > 0 })
+		s.w.wait(20 * time.Millisecond)
+		stall := func(*storage.Tx) error { return deadline.Sleep(s.t.Context(), 1500*time.Millisecond) } // in virtual time
+		if err := holder.process.Store().SubmitStep(storage.Step{Run: stall, Done: func(error) {}}); err != nil {
+			s.t.Fatal(err)
+		}
+		err := s.storeCopy(holder, s.replicas[2].id, old)
+		if s.w.wait(pledgeTime); s.isExcused(holder) != (err != nil) {
+			s.t.Errorf("the node is excused: %t, and storing the copy returned %v", s.isExcused(holder), err)
+		}
+	})
+}
+
+// Only the replicas know of a round. A message from before it then reaches a node that lacks the round's number.
+func TestLateRecordAfterNarrowRound(t *testing.T) {
+	loseDisks := func(kind plan.FaultKind, count int) func(narrowScene, func()) *machine {
+		return func(s narrowScene, heal func()) *machine {
+			s.cutBetween(s.replicas[count:], slices.Concat(s.replicas[:count], s.others))
+			s.w.crashMachines(s.replicas[:count])
+			heal()
+			for _, m := range s.replicas[:count] {
+				s.loseDisk(m, kind)
+				s.runUntil("the replica is admitted", m.process.IsAdmitted)
+			}
+			s.w.wait(3 * pledgeTime)
+			return s.replicas[0]
+		}
+	}
+	for name, prepare := range map[string]func(s narrowScene, heal func()) *machine{
+		"a fallback node":    func(s narrowScene, _ func()) *machine { return s.others[0] },
+		"a wiped replica":    loseDisks(plan.Wipe, 1),
+		"two wiped replicas": loseDisks(plan.Wipe, 2),
+		"a new replica": func(s narrowScene, heal func()) *machine {
+			heal()
+			s.setReplicasOnly(s.others[0], 4)
+			s.runUntil("the pledge is withdrawn", func() bool { return !s.isExcused(s.others[0]) })
+			s.w.wait(200 * time.Millisecond)
+			return s.others[0]
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			playNarrowScene(t, func(s narrowScene) {
+				s.awaitPledges()
+				heal := s.cutBetween(s.replicas, s.others)
+				old := s.writeAndCopy()
+				s.deleteAndCollect()
+				if to := prepare(s, heal); s.storeCopy(to, s.replicas[2].id, old) == nil || s.mergeCopy(to, old) == nil {
+					s.t.Error("the deleted value has returned")
+				}
+			})
+		})
+	}
+}
+
+// The fourth owner is sent a record with n=4, and must withdraw its pledge before it accepts the record.
+func TestWithdrawalNeedsTwoAnchors(t *testing.T) {
+	playNarrowScene(t, func(s narrowScene) {
+		s.awaitPledges()
+		record := s.writeAndCopy()
+		s.w.crashMachines(slices.Concat(s.replicas[2:], s.others[1:]))
+		accepts := func() bool {
+			_ = s.mergeCopy(s.others[0], record) // a refusal starts the withdrawal
+			s.w.wait(3 * pledgeTime)
+			return s.mergeCopy(s.others[0], record) == nil
+		}
+		heal := s.cutBetween(s.others[:1], s.replicas[1:2])
+		if accepts() {
+			s.t.Error("the node accepts records after one anchor has replied")
+		}
+		if heal(); !accepts() {
+			s.t.Error("the node refuses records although two anchors are reachable")
+		}
+	})
+}
+
+func TestPledgesWaitForAllMembers(t *testing.T) {
+	playNarrowScene(t, func(s narrowScene) {
+		s.w.crashMachines(s.others[:1])
+		s.awaitPledges()
+		s.overwriteKey(s.replicas[0], s.key, "")
+		if s.w.wait(2 * time.Second); s.isGone() || slices.ContainsFunc(s.others, s.isExcused) {
+			s.t.Error("a member is left out, although one has never learned of the bucket")
+		}
+		s.w.restartMachine(s.others[0])
+		s.runUntil("the member has pledged", func() bool { return s.isExcused(s.others[0]) })
+	})
+}
+
+// A replica leaves right after a narrow round. Its number must stay, and rounds must go on without a member that is down.
+func TestNarrowRoundsAfterALeave(t *testing.T) {
+	playNarrowScene(t, func(s narrowScene) {
+		s.awaitPledges()
+		s.deleteAndCollect()
+		leaving := s.replicas[2]
+		number, staying := leaving.process.Replica().ReapNumber(s.partition), without(s.w.machines, leaving)
+		s.w.startChange(plan.Fault{Kind: plan.Leave, Node: leaving.index})
+		s.runUntil("the replica has left", func() bool {
+			return !slices.ContainsFunc(staying, func(m *machine) bool { return isMember(m.process.Views().Current(), leaving.id) })
+		})
+		for _, m := range staying {
+			if got := m.process.Replica().ReapNumber(s.partition); got < number {
+				s.t.Errorf("%s has merged the partition, but has the reap number %d instead of %d", m.name, got, number)
+			}
+		}
+		s.w.wait(pledgeTime)
+		owners := staying[0].process.Views().Current().Owners(ring.Partition(s.partition), pledge.Anchors+1)
+		s.replicas[0] = s.w.machines[owners[0]-1]
+		s.w.crashMachines([]*machine{leaving, s.w.machines[owners[pledge.Anchors]-1]})
+		s.deleteAndCollect()
+	})
+}
+
+func TestOldReleaseVoidsPledges(t *testing.T) {
+	playNarrowScene(t, func(s narrowScene) {
+		s.awaitPledges()
+		reaper := s.replicas[0]
+		s.w.crashMachines(s.others[:2])
+		reaper.process.NoteRelease(transport.Hello{Node: s.others[0].id, Release: release.V04})
+		if s.w.wait(pledgeTime); s.isExcused(s.others[0]) || !s.isExcused(s.others[1]) {
+			s.t.Error("only the pledge of the member that was rolled back must be void")
+		}
+		store := reaper.process.Store()
+		s.runStep("count a start of another release", func(context.Context) error { return store.RaiseStarts(store.Starts() + 1) })
+		s.w.crashMachines(s.replicas[:1])
+		if s.w.restartMachine(reaper); s.isExcused(s.others[1]) {
+			s.t.Error("the node relies on a pledge whose withdrawal it may have missed")
+		}
+		for _, m := range s.others {
+			s.w.restartMachine(m)
+		}
+		s.runUntil("all have pledged again", func() bool { return s.isExcused(s.others[0]) && s.isExcused(s.others[2]) })
+	})
+}

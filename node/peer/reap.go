@@ -1,0 +1,89 @@
+package peer
+
+import (
+	"context"
+	"errors"
+
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/internal/reap/pledge"
+	"github.com/starling-kv/starling/internal/tablesync"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/transport"
+)
+
+// ReapRounds serves the two phases of a round of tombstone garbage collection: confirming the tombstones, and
+// removing them.
+type ReapRounds interface {
+	Confirm(ctx context.Context, req reap.Request) (reap.Reply, error)
+	Apply(ctx context.Context, req reap.Request) (reap.Reply, error)
+	ConfirmAll(ctx context.Context, requests reap.Requests) (reap.Replies, error)
+	ApplyAll(ctx context.Context, requests reap.Requests) (reap.Replies, error)
+}
+
+// Pledges serves the requests by which members exchange and withdraw their pledges.
+type Pledges interface {
+	MergeTable(m tablesync.Message[pledge.Table]) (tablesync.Message[pledge.Table], error)
+	BuildReport(from kv.NodeID, q pledge.Query) pledge.Report
+}
+
+var decodePledges = tablesync.Decoder(pledge.DecodeTable)
+
+// ConfirmAll asks another member to agree that the records of some rounds may be garbage-collected.
+func (c *Client) ConfirmAll(ctx context.Context, to kv.NodeID, requests reap.Requests) (reap.Replies, error) {
+	return c.sendRounds(ctx, to, methodConfirm, methodConfirmAll, requests)
+}
+
+// ApplyAll asks another member to remove the records of some confirmed rounds.
+func (c *Client) ApplyAll(ctx context.Context, to kv.NodeID, requests reap.Requests) (reap.Replies, error) {
+	return c.sendRounds(ctx, to, methodApply, methodApplyAll, requests)
+}
+
+// sendRounds sends a single request by the method that release 0.4 knows too.
+func (c *Client) sendRounds(ctx context.Context, to kv.NodeID, one, many transport.Method, requests reap.Requests) (reap.Replies, error) {
+	if len(requests) != 1 {
+		return callDecoded(ctx, c, to, many, requests, reap.DecodeReplies)
+	}
+	reply, err := callDecoded(ctx, c, to, one, requests[0], reap.DecodeReply)
+	return reap.Replies{reply}, err
+}
+
+// SyncPledges exchanges the table of pledges with a node. A node of release 0.4 keeps none, so nothing is left to exchange.
+func (c *Client) SyncPledges(
+	ctx context.Context, to kv.NodeID, m tablesync.Message[pledge.Table],
+) (tablesync.Message[pledge.Table], error) {
+	reply, err := callDecoded(ctx, c, to, methodPledges, m, decodePledges)
+	if errors.Is(err, message.ErrOutdated) {
+		return tablesync.Message[pledge.Table]{Digest: m.Digest}, nil
+	}
+	return reply, err
+}
+
+// FetchPledgeReport asks a member for its reap numbers, and for the pledge of this node that it has stored. For a node of
+// release 0.4, isOld is true and the report has only the numbers.
+func (c *Client) FetchPledgeReport(ctx context.Context, from kv.NodeID, q pledge.Query) (r pledge.Report, isOld bool, err error) {
+	if r, err = callDecoded(ctx, c, from, methodPledgeReport, q, pledge.DecodeReport); !errors.Is(err, message.ErrOutdated) {
+		return r, false, err
+	}
+	numbers, err := c.ReapNumbers(ctx, from)
+	return pledge.Report{Numbers: mapNumbers(numbers)}, true, err
+}
+
+func (s *Server) addReapHandlers(m map[transport.Method]handler) {
+	if r := s.ReapRounds; r != nil {
+		m[methodConfirm] = newHandler(s, s.maintenanceSlots, reap.DecodeRequest, withoutSender(r.Confirm))
+		m[methodApply] = newHandler(s, s.maintenanceSlots, reap.DecodeRequest, withoutSender(r.Apply))
+		m[methodConfirmAll] = newHandler(s, s.maintenanceSlots, reap.DecodeRequests, withoutSender(r.ConfirmAll))
+		m[methodApplyAll] = newHandler(s, s.maintenanceSlots, reap.DecodeRequests, withoutSender(r.ApplyAll))
+	}
+	if s.ReserveReapNumbers != nil {
+		m[methodReserve] = newHandler(s, s.maintenanceSlots, decodeNumbers, s.serveReserve)
+	}
+	// All members change their pledges at the same time, and would take every slot from other maintenance. Like announcements,
+	// these requests are limited by the number of members.
+	if p := s.Pledges; p != nil {
+		m[methodPledges] = newHandler(s, nil, decodePledges, withRequestOnly(p.MergeTable))
+		report := func(from kv.NodeID, q pledge.Query) (pledge.Report, error) { return p.BuildReport(from, q), nil }
+		m[methodPledgeReport] = newHandler(s, nil, pledge.DecodeQuery, withoutContext(report))
+	}
+}
