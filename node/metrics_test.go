@@ -113,8 +113,8 @@ var metricSections = []struct{ title, prefixes, notes string }{
 	},
 	{
 		"Tombstone garbage collection", "reap_",
-		"A delete leaves a marker, called a tombstone, which is garbage-collected after the `reap-after` period, once all its holders have\n" +
-			"agreed. A tombstone is overdue only after that period, so `starling_reap_waiting_seconds` is either 0 or at least `reap-after`.\n" +
+		"A delete leaves a marker, called a tombstone, which is garbage-collected after its bucket's `reap_after`, once all its holders have\n" +
+			"agreed. A tombstone is overdue only after that period, so `starling_reap_waiting_seconds` is either 0 or at least that long.\n" +
 			"Investigate if it is much higher, or if garbage collection is blocked for hours.",
 	},
 	{

@@ -226,9 +226,6 @@ func (s *Server) buildHandlers() map[transport.Method]handler {
 			return lagReply(s.SchedulerLag()), nil
 		})
 	}
-	if s.SuspendHomeZone != nil {
-		m[methodSuspendZones] = newHandler(s, nil, decodeNumbers, s.serveSuspendZones)
-	}
 	if s.Clocks != nil {
 		m[methodClocks] = newHandler(s, nil, decodeEmptyRequest, func(context.Context, kv.NodeID, emptyRequest) (Clocks, error) {
 			return s.Clocks(), nil
@@ -251,6 +248,7 @@ func (s *Server) buildHandlers() map[transport.Method]handler {
 	}
 	if s.Buckets != nil {
 		m[methodBuckets] = newHandler(s, s.maintenanceSlots, decodeBuckets, withRequestOnly(s.Buckets))
+		m[methodSuspendZones] = newHandler(s, nil, decodeNumbers, s.serveSuspendZones)
 	}
 	if s.Access != nil {
 		m[methodAccess] = newHandler(s, s.maintenanceSlots, decodeAccess, withRequestOnly(s.Access))

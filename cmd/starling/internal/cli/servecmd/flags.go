@@ -81,6 +81,7 @@ type resourceFlags struct {
 	MinFree  byteSize `default:"0" help:"Reject writes when less disk space than this is free. The storage engine's own minimum applies if it is higher."`
 }
 
+//nolint:lll // a tag cannot be wrapped
 type repairFlags struct {
 	ExchangeEvery time.Duration `default:"30s" help:"Interval between anti-entropy rounds with each other node."`
 	ScrubEvery    time.Duration `default:"24h" help:"Interval between scrubs, which read the whole disk and repair damaged records."`
