@@ -127,3 +127,22 @@ func TestHomeZoneYieldsToABackup(t *testing.T) {
 		r.expectOneRoundTrip(t, o, r.owners[2])
 	})
 }
+
+// The first replica collects the garbage, even while the home in another zone writes without a pause.
+func TestHomeZoneLetsGarbageBeCollected(t *testing.T) {
+	playWithHomeZone(t, func(t *testing.T, r *linearRun, _ *object) {
+		t.Helper()
+		home, reaper := r.owners[2], r.owners[0].process
+		r.mustCall(t, home, wholeDB, "HSET", "job", "a", "1", "b", "2")
+		r.mustCall(t, home, wholeDB, "DEL", "job")
+		r.wait(plan.IDMemory - 2*time.Second) // the key's own record stays for as long as the delete can be retried
+		before := reaper.ReapStats()
+		for end := r.sched.Now() + 20*time.Second; reaper.ReapStats().Reaped == before.Reaped; {
+			if r.mustCall(t, home, wholeDB, "INCR", "busy"); r.sched.Now() > end {
+				t.Errorf("the tombstone is not collected: %+v", reaper.ReapStats())
+				return
+			}
+		}
+		t.Logf("garbage collection took %d rounds", reaper.ReapStats().Rounds-before.Rounds)
+	})
+}

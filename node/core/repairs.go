@@ -112,7 +112,7 @@ func (c *Core) initRepairs() {
 	})
 	r.readRepairer = readrepair.New(readrepair.Config{Owners: c.coordinator, Peers: c.client, Log: log.Named("readrepair")})
 	r.reapMember = reap.NewMember(c.replica, adapter, c.world.Clock.Passed)
-	peers := reapPeers{c.client, c.id, r.reapMember, c.replica, c.OldestRelease, c.replica.HomeEpoch}
+	peers := reapPeers{c.client, c.id, r.reapMember, c.replica, c.OldestRelease, c.replica.HomeEpoch, new(sync.Map)}
 	r.reaper = reap.New(reap.Config{
 		Rules: o.Reap, Self: c.id, Local: adapter, Peers: peers, Pledges: adapter.Pledges,
 		View: adapter.View, Starts: adapter.StartsDigest, LastWriteWins: adapter.isLastWriteWins, Now: c.world.Clock.Passed,

@@ -457,11 +457,20 @@ func TestReapingRaisesEpochs(t *testing.T) {
 	if err := reaper.RaiseHomeEpoch(m.ctx, 0, 7); err != nil {
 		t.Fatal(err)
 	}
-	peers := reapPeers{Client: reaper.client, self: 1, epochOf: reaper.HomeEpoch}
+	peers := reapPeers{Client: reaper.client, self: 1, epochOf: reaper.HomeEpoch, sentEpochs: new(sync.Map)}
 	// Confirm must send the epoch to the member before it sends the request. The request itself fails on
 	// these test nodes, so ignore the result.
 	_, _ = peers.ConfirmAll(m.ctx, 2, reap.Requests{{}})
 	if epoch := member.HomeEpoch(0); epoch != 7 {
 		t.Errorf("the member knows epoch %d, want 7", epoch)
+	}
+	// A member that has restarted may have lost the epoch that it was sent.
+	if err := reaper.RaiseHomeEpoch(m.ctx, 0, 8); err != nil {
+		t.Fatal(err)
+	}
+	peers.sentEpochs.Store(memberPartition{member: 2}, sentEpoch{epoch: 8, starts: 1})
+	_, _ = peers.ConfirmAll(m.ctx, 2, reap.Requests{{Starts: 2}})
+	if epoch := member.HomeEpoch(0); epoch != 8 {
+		t.Errorf("after a restart, the member knows epoch %d, want 8", epoch)
 	}
 }

@@ -379,6 +379,13 @@ func homeBugs() []plantedBug {
 			new:  "if attempt > 1 && false {",
 		},
 		{
+			name: "every reap round sends the epoch first", breaks: "a busy home on another node does not block garbage collection",
+			pkg: "./chaos/sim", test: "TestHomeZoneLetsGarbageBeCollected",
+			file: "node/core/adapters.go",
+			old:  "sent != current {",
+			new:  "sent != current || true {",
+		},
+		{
 			name: "a new home reads all items", breaks: "a queue of any length fails over quickly",
 			pkg: coordinator, test: "TestHomeOfALargeCollectionReturns",
 			file: "coordinator/internal/home/catchup.go",
