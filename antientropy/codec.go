@@ -82,13 +82,9 @@ func readPartitionGap(rd *wire.Reader, next *uint64) (partition uint16, flag boo
 // Append appends the encoding of r to dst.
 func (r CompareReply) Append(dst []byte) []byte {
 	dst = append(appendReplyHeader(dst, r.Refusal, r.Starts), byte(r.Window))
-	dst = binary.AppendUvarint(dst, uint64(len(r.Behind)))
-	next := uint64(0)
-	for _, p := range r.Behind {
-		dst = appendPartitionGap(dst, &next, p, false)
-	}
+	dst = appendPartitionList(dst, r.Behind)
 	dst = binary.AppendUvarint(dst, uint64(len(r.Differ)))
-	next = 0
+	next := uint64(0)
 	for _, d := range r.Differ {
 		dst = appendPartitionGap(dst, &next, d.Partition, d.Count > 0)
 		if d.Count == 0 {
@@ -97,7 +93,25 @@ func (r CompareReply) Append(dst []byte) []byte {
 		dst = binary.AppendUvarint(dst, d.Count)
 		dst = appendSummary(dst, d.Inner, r.Window)
 	}
+	if len(r.Incomplete) > 0 {
+		dst = appendPartitionList(dst, r.Incomplete)
+	}
 	return dst
+}
+
+func appendPartitionList(dst []byte, partitions []uint16) []byte {
+	next := uint64(0)
+	return wire.AppendList(dst, partitions, func(dst []byte, p uint16) []byte { return appendPartitionGap(dst, &next, p, false) })
+}
+
+func readPartitionList(rd *wire.Reader) []uint16 {
+	partitions, next := make([]uint16, rd.Count(1, maxPartitions)), uint64(0)
+	for i := range partitions {
+		p, flag := readPartitionGap(rd, &next)
+		rd.RejectIf(flag)
+		partitions[i] = p
+	}
+	return partitions
 }
 
 // DecodeCompareReply decodes the output of [CompareReply.Append].
@@ -106,15 +120,13 @@ func DecodeCompareReply(b []byte) (CompareReply, error) {
 	var r CompareReply
 	r.Refusal, r.Starts = readReplyHeader(rd)
 	r.Window = readWindow(rd)
-	r.Behind = make([]uint16, 0, rd.Count(1, maxPartitions))
+	r.Behind = readPartitionList(rd)
 	next := uint64(0)
-	for range cap(r.Behind) {
-		p, flag := readPartitionGap(rd, &next)
-		rd.RejectIf(flag)
-		r.Behind = append(r.Behind, p)
-	}
-	next = 0
 	r.Differ = wire.ReadList(rd, 1, maxPartitions, func() PartitionDiff { return readPartitionDiff(rd, &next, r.Window) })
+	if rd.Err() == nil && rd.Len() > 0 {
+		r.Incomplete = readPartitionList(rd)
+		rd.RejectIf(len(r.Incomplete) == 0)
+	}
 	return r, rd.Finish("compare reply")
 }
 

@@ -209,6 +209,9 @@ func (e *exchange) requestRoots(ctx context.Context) (CompareReply, error) {
 	if err == nil && reply.Window != e.window {
 		err = fmt.Errorf("%w: got window %d, requested %d", errBadMessage, reply.Window, e.window)
 	}
+	if err == nil && e.catchUp {
+		e.rounds.noteIncomplete(e.ownership.digest, reply.Incomplete)
+	}
 	return reply, err
 }
 

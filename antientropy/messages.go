@@ -103,6 +103,9 @@ type CompareReply struct {
 	Behind []uint16
 	// Differ lists the partitions whose roots differ, in ascending order.
 	Differ []PartitionDiff
+	// Incomplete lists, in ascending order, the partitions in which the responder may have lost writes that only an
+	// absent member still has. It is empty, and not encoded, unless the layout has absent members.
+	Incomplete []uint16
 }
 
 // PartitionDiff describes the responder's Merkle tree for a partition whose root hash differs from the

@@ -63,6 +63,7 @@ type ownershipMap struct {
 	digest uint64
 	owned  []ownedPartition // sorted by partition
 	peers  []peerShares     // sorted by node ID
+	absent []kv.NodeID      // see listAbsent
 }
 
 // peerShares lists the partitions that this node shares with one peer.
@@ -72,7 +73,7 @@ type peerShares struct {
 }
 
 func newOwnershipMap(v ring.View, self kv.NodeID) *ownershipMap {
-	t := &ownershipMap{self: self, digest: v.Digest()}
+	t := &ownershipMap{self: self, digest: v.Digest(), absent: listAbsent(v)}
 	for p := range v.Partitions() {
 		owners := v.Owners(ring.Partition(p), kv.MaxN)
 		if !slices.Contains(owners, self) {

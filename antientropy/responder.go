@@ -30,6 +30,8 @@ type ResponderConfig struct {
 	// ScheduleCheck is called for each Merkle leaf in which a damaged record is found. It must not block. See
 	// [Exchanger.ScheduleCheck].
 	ScheduleCheck func(partition uint16, leaf uint8)
+	// IsSuspect reports whether a Merkle leaf may be missing records.
+	IsSuspect func(partition uint16, leaf uint8) bool
 }
 
 // Responder serves the anti-entropy requests of other nodes. It changes no data, waits only for the local
@@ -78,6 +80,9 @@ func (r *Responder) Compare(from kv.NodeID, req CompareRequest) (CompareReply, e
 		sources, _ := r.Tracker.PendingSources(asked.Partition, ownership.ownersOf(asked.Partition))
 		if slices.Contains(sources, from) || r.NeedsMerge(ownership.digest, asked.Partition, from) {
 			reply.Behind = append(reply.Behind, asked.Partition)
+		}
+		if r.isIncomplete(ownership, asked.Partition, sources) {
+			reply.Incomplete = append(reply.Incomplete, asked.Partition)
 		}
 		if inner, count := r.Local.Summary(asked.Partition, least); inner.Node() != asked.Node {
 			reply.Differ = append(reply.Differ, PartitionDiff{asked.Partition, count, req.Window.applyMask(inner)})

@@ -48,6 +48,8 @@ type mergeRounds struct {
 	began        time.Time     // start time of the current round; between rounds, the time at which the next one is due
 	lastDuration time.Duration // duration of the previous pass over the partitions; 0 if there was none
 	synced       bool
+	absent       []kv.NodeID // the members without which rebalancing may finish
+	incomplete   []uint16    // the partitions in which a source had lost data, in ascending order
 }
 
 // updateView starts another pass of copying partitions for rebalancing, if one is needed. A pass is needed
@@ -61,7 +63,7 @@ func (r *mergeRounds) updateView(now time.Time, v ring.View, ownership *ownershi
 	}
 	if r.digest != ownership.digest {
 		r.digest, r.owned, r.synced, r.lastDuration = ownership.digest, len(ownership.owned), false, 0
-		r.proposed = onlyProposed(v)
+		r.proposed, r.absent, r.incomplete = onlyProposed(v), ownership.absent, nil
 	}
 	r.began, r.pending, r.gained, r.newOwners = now, make(map[uint16][]kv.NodeID), make(map[uint16]bool), make(map[uint16][]kv.NodeID)
 	r.promoted = make(map[uint16][]kv.NodeID)
@@ -195,6 +197,9 @@ type MergeStatus struct {
 	// Synced is true once this node has copied all partitions that rebalancing requires. Before the new ring
 	// layout takes effect, a synced node may still lack the most recent writes.
 	Synced bool
+	// SyncedWithPresent is true if only merges from absent members are left, and none of them is required.
+	// NeedsAbsent is true if one is required, because another source had lost data.
+	SyncedWithPresent, NeedsAbsent bool
 	// Behind is the number of partitions with pending merges. Partitions is the number of partitions that
 	// this node owns.
 	Behind, Partitions int
@@ -212,6 +217,9 @@ func (x *Exchanger) MergeStatus(digest uint64) MergeStatus {
 		c.Synced, c.Behind = false, c.Partitions
 	case r.synced:
 		c.Behind = 0
+	case !r.proposed && len(r.absent) > 0:
+		c.Behind, c.NeedsAbsent = r.countRequired()
+		c.SyncedWithPresent = c.Behind == 0
 	}
 	return c
 }

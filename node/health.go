@@ -61,6 +61,9 @@ func (n *Node) countMembers() (c memberCount) {
 	}
 	self, _ := newest.Member(n.ID())
 	for _, m := range newest.Members() {
+		if m.IsPlaceholder() {
+			continue
+		}
 		alive := 0
 		if m.ID == n.ID() || n.gossip.Alive(m.ID) {
 			alive = 1

@@ -26,6 +26,10 @@ import (
 //   - the owners of each partition in order of preference, as member indexes (2 bytes each, big-endian).
 const layoutEncoding = 1
 
+// absentEncoding replaces layoutEncoding if the layout has absent members. Their number (varint) and their ids (8 bytes
+// each) then follow the members. Release 0.4 does not know the rules for such a layout, and refuses to decode it.
+const absentEncoding = 2
+
 // maxLayoutLen is an upper bound on the size of an encoded ring layout: 2 MiB for the table of partition
 // owners, plus 4,096 members of about 400 bytes each.
 const maxLayoutLen = 4 << 20
@@ -35,11 +39,18 @@ var ErrEncoding = errors.New("unknown encoding version: written by a newer Starl
 
 // Append appends the canonical encoding of the layout to dst.
 func (l *Layout) Append(dst []byte) []byte {
-	dst = append(dst, layoutEncoding)
+	encoding := byte(layoutEncoding)
+	if len(l.absent) > 0 {
+		encoding = absentEncoding
+	}
+	dst = append(dst, encoding)
 	dst = append(dst, l.cluster[:]...)
 	dst = binary.AppendUvarint(dst, l.version)
 	dst = appendHashes(dst, l.ancestors)
 	dst = wire.AppendList(dst, l.members, appendMember)
+	if encoding == absentEncoding {
+		dst = wire.AppendUint64s(dst, l.absent)
+	}
 	dst = append(dst, byte(64-l.shift))
 	for _, m := range l.slots {
 		dst = binary.BigEndian.AppendUint16(dst, m)
@@ -83,13 +94,18 @@ func DecodeLayout(b []byte) (*Layout, error) {
 }
 
 func decodeLayout(r *wire.Reader) (l Layout, err error) {
-	if v := r.Byte(); v != layoutEncoding && r.Err() == nil {
+	v := r.Byte()
+	if v != layoutEncoding && v != absentEncoding && r.Err() == nil {
 		return l, fmt.Errorf("%w (version %d)", ErrEncoding, v)
 	}
 	l.cluster = ClusterID(r.Array16())
 	l.version = r.Uvarint()
 	l.ancestors = readHashes(r, MaxAncestors)
 	l.members = readMembers(r)
+	if v == absentEncoding {
+		l.absent = wire.ReadUint64s[kv.NodeID](r, MaxMembers)
+		r.RejectIf(len(l.absent) == 0)
+	}
 	l.partitions = 1 << min(r.Byte(), 63)
 	if r.Err() != nil {
 		return l, r.Err()
@@ -121,6 +137,9 @@ func checkHeader(l *Layout) error {
 	}
 	if err := checkPartitions(l.partitions); err != nil {
 		return err
+	}
+	if !isAscending(l.absent) || slices.ContainsFunc(l.absent, l.lacksMember) {
+		return fmt.Errorf("absent nodes are unsorted, or are not members: %w", wire.ErrBadValue)
 	}
 	sorted := slices.SortedFunc(slices.Values(l.ancestors), compareHash)
 	if len(slices.Compact(sorted)) != len(l.ancestors) {

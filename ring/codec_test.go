@@ -128,7 +128,7 @@ func TestDecodeLayoutRefuses(t *testing.T) {
 		edit func(*rawLayout)
 		want error
 	}{
-		{"unknown encoding", func(r *rawLayout) { r.encoding = 2 }, ErrEncoding},
+		{"unknown encoding", func(r *rawLayout) { r.encoding = 3 }, ErrEncoding},
 		{"no cluster", func(r *rawLayout) { r.cluster = ClusterID{} }, ErrInvalid},
 		{"version 0", func(r *rawLayout) { r.version = 0 }, ErrInvalid},
 		{"ancestor twice", func(r *rawLayout) { r.ancestors = []Hash{{1}, {1}} }, wire.ErrBadValue},

@@ -79,6 +79,8 @@ type Layout struct {
 	partitions int      // number of partitions, a power of two
 	width      int      // number of owners per partition
 
+	absent []kv.NodeID // see [Layout.Absent]
+
 	slots  []uint16    // partition p's owners, as indexes into members, are slots[p*width:][:width]
 	owners []kv.NodeID // same table as slots, but with node ids, so that a lookup copies nothing
 	shift  uint        // 64 - log2(partitions); the top bits of a hash select its partition

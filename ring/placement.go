@@ -85,7 +85,7 @@ func computeTable(l, prev *Layout) []uint16 {
 	}
 	if prev != nil {
 		pl.old, pl.oldWidth = translateTable(prev, l.members), prev.width
-		if samePlacement(l.members, prev.members) {
+		if samePlacement(l.members, prev.members) && len(prev.absent) == 0 { // a layout with absent members is unbalanced
 			return pl.old
 		}
 	}

@@ -53,6 +53,8 @@ func (v View) Succeed(members []Member) (*Layout, error) {
 func (v View) Restore(old *Layout) *Layout {
 	next := *old
 	next.version = v.Newest().version + 1
+	// A change that did not need a member can usually be undone without it, too.
+	next.absent = slices.DeleteFunc(slices.Clone(unionIDs(old.absent, v.Newest().absent)), old.lacksMember)
 	return v.finishSuccessor(next)
 }
 
@@ -114,6 +116,11 @@ func (v View) finishSuccessor(l Layout) *Layout {
 		add(a.hash)
 	}
 	l.ancestors = l.ancestors[max(0, len(l.ancestors)-MaxAncestors):]
+	return v.finishLayout(l)
+}
+
+// finishLayout computes the derived fields of a successor of v.
+func (v View) finishLayout(l Layout) *Layout {
 	next := newLayout(l)
 	// a withdrawn layout can never become active, so if this one has the same hash, raise its version
 	for v.Knows(next.hash) {

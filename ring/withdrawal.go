@@ -23,6 +23,9 @@ var ErrOverruled = errors.New("the other node has withdrawn a layout that this c
 func (p Prospect) Reconcile(own, in View, self, from kv.NodeID) (View, error) {
 	_, isMember := own.Member(self)
 	_, isFromMember := own.Member(from)
+	if slices.ContainsFunc(own.active, func(l *Layout) bool { return l.IsAbsent(from) && in.isRetired(l.hash) }) {
+		isFromMember = false // the change does not wait for an absent member either
+	}
 	switch {
 	case own.Overrules(in), isMember && !isFromMember && own.IsRevertedBy(in):
 		return own, ErrOverruled
@@ -37,7 +40,7 @@ func (p Prospect) Reconcile(own, in View, self, from kv.NodeID) (View, error) {
 func (p Prospect) maySplit(own, in View, self kv.NodeID) bool {
 	_, stays := in.Member(self)
 	return !stays || slices.ContainsFunc(own.Members(), func(m Member) bool {
-		_, named := in.Member(m.ID)
-		return named && p.IsGone(m.ID)
+		there, named := in.Member(m.ID)
+		return named && !there.IsPlaceholder() && p.IsGone(m.ID)
 	})
 }

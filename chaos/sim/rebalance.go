@@ -12,6 +12,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/chaos/sim/virtual"
 	"github.com/starling-kv/starling/internal/rebalance"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -96,8 +97,10 @@ func (w *world) submitChange(o rebalance.ChangeRequest, f plan.Fault, tries int)
 	var candidates []*machine
 	for _, m := range w.machines {
 		if m.process != nil {
-			// only members qualify, because non-members refuse some topology changes
-			if view, prospect := m.process.KnownLayouts(); isMember(view, m.id) && !prospect.IsGone(m.id) {
+			// non-members refuse some topology changes, and absent members refuse to cancel one
+			view, prospect := m.process.KnownLayouts()
+			refuses := o.Kind == rebalance.KindCancel && prospect.Proposed != nil && prospect.Proposed.IsAbsent(m.id)
+			if isMember(view, m.id) && !prospect.IsGone(m.id) && !refuses {
 				candidates = append(candidates, m)
 			}
 		}
@@ -136,7 +139,7 @@ func isMember(v ring.View, id kv.NodeID) bool {
 
 // clusterStateAt returns the state of the cluster that the member m would collect by polling all other nodes.
 func (w *world) clusterStateAt(m *machine) rebalance.ClusterState {
-	k := rebalance.ClusterState{N: 3}
+	k := rebalance.ClusterState{N: 3, CanBypass: m.process.OldestRelease() >= release.V05}
 	k.View, k.Prospect = m.process.KnownLayouts()
 	for _, o := range w.machines {
 		if o.starts == 0 {
@@ -146,7 +149,7 @@ func (w *world) clusterStateAt(m *machine) rebalance.ClusterState {
 		if o.process != nil && !w.net.IsKnownCut(m.id, o.id) {
 			status := o.process.RebalanceStatus()
 			status.Free = 1 << 40
-			n.Status = &status
+			n.Status, k.MaxN = &status, max(k.MaxN, int(o.process.Store().MaxN()))
 		}
 		k.All = append(k.All, n)
 	}
@@ -168,11 +171,11 @@ func (w *world) newestView() (view ring.View, prospect ring.Prospect) {
 	return view, prospect
 }
 
-// isLayoutStable reports whether no topology change is in progress, and all members are up and know the same
+// isLayoutStable reports whether no topology change is in progress or due, and all members are up and know the same
 // ring layouts.
 func (w *world) isLayoutStable() bool {
 	view, _ := w.newestView()
-	if len(view.Active()) != 1 || w.history.SplitBrain && w.hasRemovedNodeRunning() {
+	if len(view.Active()) != 1 || len(view.Newest().Absent()) > 0 || w.history.SplitBrain && w.hasRemovedNodeRunning() {
 		return false
 	}
 	for _, member := range view.Members() {

@@ -167,7 +167,7 @@ func (w *world) scanAllDisks() (map[kv.Key][]storedRecord, error) {
 				errs = append(errs, fmt.Errorf("%s: %w", m.name, err))
 			}
 		}
-		for p := range uint16(plan.Partitions) {
+		for p := range uint16(w.view.Partitions()) {
 			note(store.ScanPartition(p, func(k kv.Key, r kv.Record) error {
 				found[k] = append(found[k], storedRecord{m: m, record: r})
 				return nil
@@ -213,7 +213,7 @@ func (w *world) checkKey(k int, held []storedRecord) {
 // checkTrees checks that a node's Merkle trees match its records.
 func (w *world) checkTrees(m *machine) {
 	store := m.process.Store()
-	for p := range uint16(plan.Partitions) {
+	for p := range uint16(w.view.Partitions()) {
 		want := make(map[uint8]merkle.Tree)
 		w.checkDiskError(store.ScanPartition(p, func(k kv.Key, r kv.Record) error {
 			t := want[r.NMax]
@@ -449,7 +449,7 @@ func (w *world) visibleWrites(k int, r kv.Record) check.IDSet {
 func (w *world) checkIndex(m *machine) {
 	store, want := m.process.Store(), make(map[kv.Key]string)
 	items := make(map[kv.Key]map[kv.ItemKind]kv.Items)
-	for p := range uint16(plan.Partitions) {
+	for p := range uint16(w.view.Partitions()) {
 		w.checkDiskError(store.ScanPartition(p, func(k kv.Key, r kv.Record) error {
 			own, digest := k.Own(), kv.Digest(k, kv.AppendRecord(nil, r))
 			if items[own] == nil {

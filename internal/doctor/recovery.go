@@ -65,6 +65,9 @@ func (e *examination) isRetiring(n schema.Node) bool {
 // reportRetiring explains what is happening to a member for which isRetiring is true.
 func (e *examination) reportRetiring(n schema.Node) {
 	switch {
+	case n.Gone && e.Change == nil && slices.ContainsFunc(e.Nodes, func(o schema.Node) bool { return o.Member && !o.Gone && !o.Alive }):
+		e.addf(Warn, CatchingUp, "start the members that are down, or remove them if they will not return",
+			"%s holds the place of a removed node in the partitions that it shared with a member that is down", n.Name)
 	case !e.hasSuccessor(n):
 		e.addf(Warn, CatchingUp, keepRunning, "%s was removed, and other nodes are taking over its partitions", n.Name)
 	case e.Change != nil:

@@ -3,8 +3,10 @@ package rebalance
 import (
 	"encoding/binary"
 	"fmt"
+	"slices"
 
 	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -59,6 +61,10 @@ type Status struct {
 	// fetched each partition that it owns or will own from every other replica. A fetch counts only if both
 	// nodes knew the same ring layouts at the time.
 	Synced bool
+	// SyncedWithPresent is like Synced, but leaves out the absent members (see [ring.Layout.Absent]).
+	SyncedWithPresent bool
+	// NeedsAbsent is set if the node, or one from which it has copied, has lost data that perhaps only an absent member has.
+	NeedsAbsent bool
 	// WantsToJoin is set if the node is not a member and should be added as soon as possible.
 	WantsToJoin bool
 	// These fields show the node's progress in copying data for a topology change. Partitions is how many
@@ -75,6 +81,8 @@ type Status struct {
 	MaxN uint64
 	// Progress is how far the current topology change has come, as far as the node knows.
 	Progress Progress
+	// Sightings has an entry for each absent member.
+	Sightings []Sighting
 }
 
 // encodingVersion is the first byte of each message. Later versions append their fields at the end, where
@@ -168,14 +176,21 @@ func readHashes(r *wire.Reader) []ring.Hash {
 }
 
 // Append appends the encoding of s to dst: the version, the flags, View and PendingView (8 bytes each), the
-// other numbers as varints in field order, and the length-prefixed progress.
+// other numbers as varints in field order, the length-prefixed progress, and the sightings if there are any.
 func (s Status) Append(dst []byte) []byte {
-	dst = append(dst, encodingVersion, packFlags(s.Registered, s.Synced, s.WantsToJoin))
+	flags := packFlags(s.Registered, s.Synced, s.WantsToJoin, s.SyncedWithPresent, s.NeedsAbsent, len(s.Sightings) > 0)
+	dst = append(dst, encodingVersion, flags)
 	dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, s.View), s.PendingView)
 	for _, n := range []uint64{s.Start, s.Behind, s.Partitions, s.Unowned, s.ToHandOff, s.Bytes, s.Free, s.MaxN} {
 		dst = binary.AppendUvarint(dst, n)
 	}
-	return wire.AppendBytes(dst, s.Progress.append(nil))
+	dst = wire.AppendBytes(dst, s.Progress.append(nil))
+	if len(s.Sightings) == 0 {
+		return dst
+	}
+	return wire.AppendList(dst, s.Sightings, func(dst []byte, o Sighting) []byte {
+		return wire.AppendBytes(binary.AppendUvarint(binary.BigEndian.AppendUint64(dst, uint64(o.Node)), o.Start), o.Evidence)
+	})
 }
 
 // DecodeStatus reads what [Status.Append] writes.
@@ -184,12 +199,17 @@ func DecodeStatus(b []byte) (Status, error) {
 	version, flags := r.Byte(), r.Byte()
 	s := Status{
 		View: r.Uint64(), PendingView: r.Uint64(),
-		Registered: flags&1 != 0, Synced: flags&2 != 0, WantsToJoin: flags&4 != 0,
+		Registered: flags&1 != 0, Synced: flags&2 != 0, WantsToJoin: flags&4 != 0, SyncedWithPresent: flags&8 != 0, NeedsAbsent: flags&16 != 0,
 	}
 	for _, n := range []*uint64{&s.Start, &s.Behind, &s.Partitions, &s.Unowned, &s.ToHandOff, &s.Bytes, &s.Free, &s.MaxN} {
 		*n = r.Uvarint()
 	}
 	progress := r.Bytes(maxPartLen)
+	if flags&32 != 0 {
+		s.Sightings = wire.ReadList(r, 10, ring.MaxMembers, func() Sighting {
+			return Sighting{Node: kv.NodeID(r.Uint64()), Start: r.Uvarint(), Evidence: slices.Clone(r.Bytes(maxPartLen))}
+		})
+	}
 	r.RejectIf(version < encodingVersion)
 	err := r.Err()
 	if err == nil {

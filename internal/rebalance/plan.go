@@ -50,6 +50,8 @@ type ClusterState struct {
 	All      []Node // the members and all other known nodes
 	N        int    // default replication factor
 	MaxN     int    // highest replication factor of any stored key
+	// CanBypass is set if all nodes run a release that can finish a change without the members that are down.
+	CanBypass bool
 }
 
 // Node is the latest information about one node.
@@ -58,6 +60,8 @@ type Node struct {
 	// newest ring layout.
 	ring.Member
 	Status *Status // nil if the node does not respond
+	// Connected is set if the node seems to be running, so that a missing status is probably only late.
+	Connected bool
 	// Unreachable has one explanation for each connectivity problem between this node and a member.
 	Unreachable []string
 }
@@ -127,11 +131,20 @@ type planner struct {
 
 // Plan computes the plan for the request. Any error is a [*RefusedError].
 func (o ChangeRequest) Plan(k ClusterState) (Plan, error) {
-	k.Prospect = k.Prospect.Under(k.View)
-	p := &planner{ChangeRequest: o, ClusterState: k, plan: Plan{ChangeRequest: o, View: k.View, Prospect: k.Prospect, from: k.View}}
+	p := newPlanner(o, k)
 	if p.checkRequest(); len(p.refused.Reasons) == 0 {
 		p.computeLayout()
 	}
+	return p.finishPlan()
+}
+
+func newPlanner(o ChangeRequest, k ClusterState) *planner {
+	k.Prospect = k.Prospect.Under(k.View)
+	return &planner{ChangeRequest: o, ClusterState: k, plan: Plan{ChangeRequest: o, View: k.View, Prospect: k.Prospect, from: k.View}}
+}
+
+// finishPlan returns the plan with its effects, or the objections to it.
+func (p *planner) finishPlan() (Plan, error) {
 	if len(p.refused.Reasons) == 0 {
 		p.estimateEffects()
 	}
@@ -151,6 +164,7 @@ func (p *planner) estimateEffects() {
 		p.computeShares(next)
 		p.warnOfZones(next)
 		p.warnOfSize(next)
+		p.warnOfPlaceholders(next)
 	}
 	p.warnOfWait()
 }
@@ -399,7 +413,7 @@ func DescribeChange(l, next *ring.Layout, gone func(kv.NodeID) bool) string {
 	for _, m := range l.Members() {
 		_, stays := next.Member(m.ID)
 		switch {
-		case slices.Contains(replaced, m.Name):
+		case slices.Contains(replaced, m.Name), m.IsPlaceholder():
 		case gone(m.ID):
 			lost = append(lost, m.Name)
 		case !stays:

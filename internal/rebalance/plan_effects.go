@@ -45,6 +45,11 @@ func (p *planner) computeShares(next *ring.Layout) {
 		_, stays := next.Member(m.ID)
 		return stays
 	}))
+	for i, m := range members {
+		if m.IsPlaceholder() {
+			members[i], _ = now.Member(m.ID) // the operator knows the node by its old name
+		}
+	}
 	slices.SortFunc(members, func(a, b ring.Member) int { return compareNames(a.Name, b.Name) })
 	var most uint64
 	for _, m := range members {
@@ -71,16 +76,19 @@ func (p *planner) computeShares(next *ring.Layout) {
 	p.plan.Seconds = float64(most) / copyRate
 }
 
-// warnOfWait warns about unreachable members, for which the change will have to wait.
+// warnOfWait warns about unreachable members, and says whether the change will wait for them.
 func (p *planner) warnOfWait() {
 	if p.plan.Done {
 		return
 	}
-	var down []string
-	for _, m := range p.plan.View.Ahead(p.plan.Prospect).Members() {
-		if !p.isResponding(m.ID) {
-			down = append(down, m.Name)
-		}
+	down, bypassed := p.listDownMembers()
+	if len(bypassed) > 0 {
+		p.warnf("%s partitions stay in place, and are balanced after %s",
+			formatClause(bypassed, "does not respond: its", "do not respond: their"),
+			english.PluralWord(len(bypassed), "it returns", "they return"))
+	}
+	if recovering := p.listRecovering(); len(down) > 0 && len(recovering) > 0 {
+		p.warnf("%s catching up after a data loss, so the change cannot skip members that are down", formatClause(recovering, "is", "are"))
 	}
 	if len(down) > 0 {
 		p.warnf("%s: the change waits until %s", formatClause(down, "does not respond", "do not respond"),

@@ -18,8 +18,13 @@ func (p *planner) targetLayout() *ring.Layout { return p.View.Ahead(p.Prospect).
 // argument out.
 func (p *planner) remainingMembers(l *ring.Layout, out ...kv.NodeID) []ring.Member {
 	return slices.DeleteFunc(slices.Clone(l.Members()), func(m ring.Member) bool {
-		return p.plan.Prospect.IsGone(m.ID) || slices.Contains(out, m.ID)
+		return p.plan.Prospect.IsGone(m.ID) || m.IsPlaceholder() || slices.Contains(out, m.ID)
 	})
+}
+
+// countMembers returns the number of members of l, without placeholders.
+func countMembers(l *ring.Layout) int {
+	return len(slices.DeleteFunc(slices.Clone(l.Members()), ring.Member.IsPlaceholder))
 }
 
 // proposeMembers proposes a ring layout with the given members, replacing any existing proposal. The new
@@ -51,7 +56,7 @@ func (p *planner) setProposal(next *ring.Layout, err error) {
 		return
 	}
 	p.withdrawProposal()
-	p.plan.Prospect.Proposed, p.plan.Prospect.Pauses = next, 0
+	p.plan.Prospect.Proposed, p.plan.Prospect.Pauses = p.bypassDownMembers(next), 0
 }
 
 // withdrawProposal cancels the proposed ring layout, if there is one.
@@ -102,7 +107,7 @@ func (p *planner) planJoin() {
 	if len(p.refused.Reasons) == 0 {
 		p.proposeMembers(members)
 	}
-	p.setResizeTitle(len(p.View.Newest().Members()), len(members))
+	p.setResizeTitle(countMembers(p.View.Newest()), len(members))
 }
 
 func (p *planner) setResizeTitle(before, after int) {
@@ -163,8 +168,10 @@ func (p *planner) planRemove() {
 	members := p.remainingMembers(target)
 	p.plan.Title = "the change continues without " + english.WordSeries(p.Nodes, "and")
 	switch {
-	case len(members) == len(target.Members()): // the nodes to remove are already leaving, so no new ring layout is needed
-	case p.Prospect.Proposed != nil && len(members) == len(current.Members()) && !p.membersDiffer(current, members):
+	case len(members) == countMembers(target) && (p.Prospect.Proposed == nil || len(target.Absent()) == 0):
+		// The nodes to remove are already leaving, so no new ring layout is needed. Beside absent members, they may
+		// need placeholders.
+	case p.Prospect.Proposed != nil && len(members) == countMembers(current) && !p.membersDiffer(current, members):
 		// Without the removed nodes, the proposed layout has the same members as the current one, so it is
 		// not needed.
 		p.withdrawProposal()
@@ -257,7 +264,7 @@ func (p *planner) planCancel() {
 	gone := p.nodesToDrop(root)
 	// The cluster can return to its original layout only if none of that layout's members has been
 	// permanently removed. Otherwise a new layout with the remaining members is proposed.
-	removed := len(stay) < len(root.Members())
+	removed := len(stay) < countMembers(root)
 	if len(p.View.Active()) > 1 && !removed {
 		view, err := p.View.With(p.View.Ahead(p.Prospect).Restore(root))
 		if err != nil {
@@ -285,9 +292,12 @@ func CanCancel(v ring.View, prospect ring.Prospect) bool {
 func (p *planner) explainNothingToCancel(root *ring.Layout) string {
 	var removed []string
 	for _, m := range root.Members() {
-		if p.Prospect.IsGone(m.ID) {
+		if p.Prospect.IsGone(m.ID) && !m.IsPlaceholder() {
 			removed = append(removed, m.Name)
 		}
+	}
+	if len(removed) == 0 && IsBalancing(root, p.targetLayout()) {
+		return "the change only balances the partitions of a member that has returned: postpone it with starling cluster pause"
 	}
 	if len(removed) == 0 {
 		return "the change is already being canceled: wait until that finishes"

@@ -57,6 +57,8 @@ type Layouts interface {
 	Newcomers() []ring.Member
 	// Admit proposes a ring layout that adds the given nodes.
 	Admit(ctx context.Context, newcomers []ring.Member) error
+	// Balance proposes the layout that follows the return of an absent member; see [PlanBalance].
+	Balance(ctx context.Context) error
 	// ApplyPlan carries out a plan by sending it to the other nodes.
 	ApplyPlan(ctx context.Context, p Plan) error
 }
@@ -86,6 +88,7 @@ type Rebalancer struct {
 	blockers        []Blocker // the members last logged as holding up the topology change
 	candidates      []kv.NodeID
 	candidatesSince time.Time // when the list of nodes waiting to join (candidates) last changed
+	balanceAt       time.Time // when to balance the partitions of a member that has returned; zero if none has
 }
 
 // statusCache holds the statuses that members reported. They are valid for one set of active and proposed
@@ -160,7 +163,7 @@ func (s *Rebalancer) Run(ctx context.Context) {
 // runOnce does any pending work, and returns how long to sleep unless woken earlier.
 func (s *Rebalancer) runOnce(ctx context.Context) time.Duration {
 	view, prospect := s.Layouts.Known()
-	situation, pending := Situation{View: view, Prospect: prospect}, view.Ahead(prospect)
+	situation, pending := Situation{View: view, Prospect: prospect, N: s.N}, view.Ahead(prospect)
 	if _, member := pending.Member(s.Self); !member {
 		return idleInterval
 	}
@@ -168,7 +171,7 @@ func (s *Rebalancer) runOnce(ctx context.Context) time.Duration {
 	idle := situation.isIdle()
 	if idle && leader == s.Self {
 		s.setProgress(Progress{})
-		return s.admitNewcomers(ctx, pending)
+		return min(s.admitNewcomers(ctx, pending), s.balanceAfterReturn(ctx, view.Newest()))
 	}
 	if leader != s.leader {
 		s.leader, s.nextPoll = leader, time.Time{}
@@ -389,6 +392,24 @@ func (s *Rebalancer) admitNewcomers(ctx context.Context, pending ring.View) time
 		s.candidatesSince = time.Now()
 	}
 	return 0
+}
+
+// balanceAfterReturn proposes a balanced layout once an absent member has been up for joinDelay, so that a node in a
+// crash loop starts no change. It returns how long to wait before the next attempt.
+func (s *Rebalancer) balanceAfterReturn(ctx context.Context, l *ring.Layout) time.Duration {
+	switch {
+	case !slices.ContainsFunc(l.Absent(), func(id kv.NodeID) bool { return id == s.Self || s.Layouts.Alive(id) }):
+		s.balanceAt = time.Time{}
+		return idleInterval
+	case s.balanceAt.IsZero():
+		s.balanceAt = time.Now().Add(joinDelay)
+	case !time.Now().Before(s.balanceAt):
+		s.balanceAt = time.Time{}
+		if err := s.Layouts.Balance(ctx); err != nil {
+			s.Log.Warn("could not balance the partitions of a member that has returned; retrying", zap.Error(err))
+		}
+	}
+	return followInterval
 }
 
 // intervalPerMember is how much each member adds to the polling interval, so that the leader's message rate

@@ -102,6 +102,8 @@ func (h *fakeNode) ApplyPlan(_ context.Context, p Plan) error {
 	return h.mergeState(p.View, p.Prospect)
 }
 
+func (*fakeNode) Balance(context.Context) error { return nil }
+
 func (h *fakeNode) Admit(_ context.Context, newcomers []ring.Member) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -369,6 +371,8 @@ func (*lossyNode) RoundTrip(kv.NodeID) time.Duration { return 0 }
 func (*lossyNode) Newcomers() []ring.Member { return nil }
 
 func (*lossyNode) Admit(context.Context, []ring.Member) error { return nil }
+
+func (*lossyNode) Balance(context.Context) error { return nil }
 
 func (*lossyNode) ApplyPlan(context.Context, Plan) error { return nil }
 

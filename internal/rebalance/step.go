@@ -17,6 +17,7 @@ type Situation struct {
 	// Statuses holds the latest Status that each member has reported. It includes this node, and nodes that
 	// are members only of the proposed layout. A member that did not respond has no entry.
 	Statuses map[kv.NodeID]Status
+	N        int // the default replication factor
 }
 
 // Step is the next action in a topology change.
@@ -84,7 +85,7 @@ func (s Situation) Next() (Step, []Blocker) {
 		return Idle, nil
 	case len(s.View.Heads()) > 1:
 		return Join, nil
-	case len(s.View.Active()) > 1 && proposed == nil && slices.ContainsFunc(s.View.Newest().Members(), s.isGone):
+	case len(s.View.Active()) > 1 && proposed == nil && slices.ContainsFunc(s.View.Newest().Members(), s.needsDropping):
 		// The newest ring layout assigns keys to nodes that have been permanently removed, so some keys may
 		// have no live replica in it. This happens when an operator removes nodes and then cancels the
 		// change. The Join step fixes that by creating a layout without those nodes.
@@ -136,7 +137,7 @@ func (s Situation) chooseLeader(alive func(kv.NodeID) bool) kv.NodeID {
 // isIdle reports whether no topology change is in progress.
 func (s Situation) isIdle() bool {
 	return len(s.View.Active()) <= 1 && s.Prospect.Under(s.View).Proposed == nil &&
-		(len(s.Prospect.Gone) == 0 || !slices.ContainsFunc(s.View.Members(), s.isGone))
+		(len(s.Prospect.Gone) == 0 || !slices.ContainsFunc(s.View.Members(), s.needsDropping))
 }
 
 // shouldRetire reports whether the next step is to stop using all ring layouts but the newest.
@@ -157,13 +158,24 @@ func (s Situation) shouldRetire() bool {
 
 func (s Situation) isGone(m ring.Member) bool { return s.Prospect.IsGone(m.ID) }
 
-// stepOrWait returns step if all members are ready for it. Otherwise it returns Wait and the blocking
+// needsDropping reports whether a layout with this member needs a successor without it.
+func (s Situation) needsDropping(m ring.Member) bool { return s.isGone(m) && !m.IsPlaceholder() }
+
+// findTarget returns the layout toward which a step leads.
+func (s Situation) findTarget(step Step) *ring.Layout {
+	if step == Adopt {
+		return s.Prospect.Proposed
+	}
+	return s.View.Newest()
+}
+
+// stepOrWait returns step if all members that it needs are ready for it. Otherwise it returns Wait and the blocking
 // members.
 func (s Situation) stepOrWait(step Step) (Step, []Blocker) {
 	var all []Blocker
-	pending := s.View.Ahead(s.Prospect)
+	pending, excused := s.View.Ahead(s.Prospect), s.findExcused(step)
 	for _, m := range pending.Members() {
-		if why, ready := s.checkMember(m.ID, pending.Digest(), step); !ready {
+		if why, ready := s.checkMember(m.ID, pending.Digest(), step, len(excused) > 0); !ready && !slices.Contains(excused, m.ID) {
 			all = append(all, Blocker{Node: m.ID, Reason: why})
 		}
 	}
@@ -182,21 +194,19 @@ func (s Situation) isReady(id kv.NodeID) bool {
 	if step == Adopt && s.Prospect.Proposed == nil {
 		return false
 	}
-	_, ready := s.checkMember(id, s.View.Ahead(s.Prospect).Digest(), step)
+	_, ready := s.checkMember(id, s.View.Ahead(s.Prospect).Digest(), step, true)
 	return ready
 }
 
-// checkMember reports whether a member is ready for a step, and if not, why.
-func (s Situation) checkMember(id kv.NodeID, pending uint64, step Step) (why Reason, ready bool) {
+// checkMember reports whether a member is ready for a step, and if not, why. bypass says whether the step goes on
+// without the absent members.
+func (s Situation) checkMember(id kv.NodeID, pending uint64, step Step, bypass bool) (why Reason, ready bool) {
 	status, replied := s.Statuses[id]
-	next := s.View.Newest()
-	if step == Adopt {
-		// A member that the proposed layout omits must hand off its records before the cluster adopts that
-		// layout. After adoption, requests need a quorum in both the old and the new layout, and a later
-		// handoff would prolong that period.
-		next = s.Prospect.Proposed
-	}
-	_, stays := next.Member(id)
+	status.Synced = status.Synced || (bypass && status.SyncedWithPresent)
+	// A member that the proposed layout omits must hand off its records before the cluster adopts that
+	// layout. After adoption, requests need a quorum in both the old and the new layout, and a later
+	// handoff would prolong that period.
+	_, stays := s.findTarget(step).Member(id)
 	switch {
 	case !replied:
 		return ReasonUnreachable, false
@@ -260,7 +270,7 @@ func MergeHeads(v ring.View, gone func(kv.NodeID) bool) (*ring.Layout, error) {
 			members = append(members, m)
 		}
 	}
-	return v.Succeed(members)
+	return v.Succeed(slices.DeleteFunc(members, ring.Member.IsPlaceholder))
 }
 
 // amendPlan returns a plan that corrects the ring layouts. There are three cases:
@@ -289,7 +299,7 @@ func (s Situation) amendPlan() (Plan, error) {
 
 // overrideProposal returns a layout that keeps all remaining members, and that wins against the proposed one.
 func (s Situation) overrideProposal(proposed *ring.Layout) (*ring.Layout, error) {
-	members := slices.DeleteFunc(slices.Clone(s.View.Members()), s.isGone)
+	members := slices.DeleteFunc(slices.Clone(s.View.Members()), func(m ring.Member) bool { return s.isGone(m) || m.IsPlaceholder() })
 	for version := max(proposed.Version(), s.View.Newest().Version()) + 1; ; version++ {
 		next, err := ring.Compute(s.View.Cluster(), version, members, s.View.Partitions(), s.View.Newest())
 		if err != nil || !s.View.Knows(next.Hash()) { // an earlier attempt that found no majority has been withdrawn

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/starling-kv/starling/internal/notify"
+	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/replica"
@@ -166,18 +167,27 @@ func (a *admission) needsReapNumbers() bool {
 // It sends each member the proposed ring layout before it asks for the member's numbers. From then on, the
 // member involves this node in every new round, so the node misses none.
 // A retry for the same proposal asks only the members that have not replied.
+//
+// Absent members are skipped, because every round that concerns this node also needs a member that is asked.
 func (a *admission) syncReapNumbers(ctx context.Context) error {
 	proposed := a.core.pendingLayouts.PendingView().Proposed()
 	if proposed == nil {
 		return nil
 	}
 	missing := slices.DeleteFunc(slices.Clone(a.core.pendingLayouts.ActiveView().Members()), func(m ring.Member) bool {
-		return a.repliedTo[m.ID] == proposed.Hash()
+		return a.repliedTo[m.ID] == proposed.Hash() || proposed.IsAbsent(m.ID)
 	})
 	var failures []error
-	for _, r := range callMembers(missing, func(id kv.NodeID) (struct{}, error) {
-		return struct{}{}, a.runSteps(ctx, id, a.syncLayouts, a.fetchReapNumbers)
+	for _, r := range callMembers(missing, func(id kv.NodeID) (status rebalance.Status, err error) {
+		err = a.runSteps(ctx, id, func(ctx context.Context, id kv.NodeID) (err error) {
+			status, err = a.core.Sync(ctx, id)
+			return err
+		}, a.fetchReapNumbers)
+		return status, err
 	}) {
+		if r.Err == nil {
+			r.Err = a.core.storeSightings(r.Value.Sightings)
+		}
 		if r.Err != nil {
 			failures = append(failures, fmt.Errorf("%s: %w", r.From.Name, r.Err))
 			continue

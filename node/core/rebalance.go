@@ -11,6 +11,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/rebalance"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/ring"
@@ -101,11 +102,14 @@ func (l layoutService) statusWithSizes() rebalance.Status {
 // currentStatus returns how far this node has got in copying the data that the active and proposed ring
 // layouts assign to it.
 func (l layoutService) currentStatus() rebalance.Status {
-	ahead := l.pendingLayouts.PendingView().Digest()
+	pending := l.pendingLayouts.PendingView()
+	ahead := pending.Digest()
 	merging := l.repairs.exchanger.MergeStatus(ahead)
 	return rebalance.Status{
 		View: l.views.Durable().Digest(), PendingView: ahead, Start: l.ledger.Start().Number, WantsToJoin: l.wantsToJoin(),
 		Registered: l.ledger.Settled(ahead), Synced: l.admission.Registered() && merging.Synced,
+		SyncedWithPresent: l.admission.Registered() && merging.SyncedWithPresent,
+		NeedsAbsent:       merging.NeedsAbsent || l.isRecovering(), Sightings: l.listSightings(pending),
 		Behind: uint64(merging.Behind), Partitions: uint64(merging.Partitions),
 		Unowned: l.repairs.cleaner.Unowned(), ToHandOff: l.countHeldForOthers(),
 	}
@@ -195,8 +199,8 @@ func (c *Core) Propose(ctx context.Context, p ring.Prospect, minority bool) erro
 	return errors.Join(err, c.withdrawProposal(p.Proposed))
 }
 
-// withdrawProposal cancels a proposed ring layout that has not become active yet. Any member can safely do so
-// alone, because the old layout stays in use until all members have confirmed the new one. On a node that is
+// withdrawProposal cancels a proposed ring layout that has not become active yet. The member that proposed it can
+// safely do so alone, because the old layout stays in use until that member has confirmed the new one. On a node that is
 // not a member, withdrawProposal does nothing: only members decide the fate of a proposal.
 func (c *Core) withdrawProposal(proposed *ring.Layout) error {
 	if _, member := c.pendingLayouts.ActiveView().Member(c.id); !member {
@@ -318,6 +322,9 @@ func (c *Core) updateView(p rebalance.Plan) error {
 	if _, member := c.pendingLayouts.ActiveView().Member(c.id); !member {
 		return errNotMember
 	}
+	if err := c.checkNotAbsent(p); err != nil {
+		return err
+	}
 	proposed := p.Prospect.Proposed
 	if proposed != nil {
 		if err := c.pendingLayouts.Learn(revocablePart(p.Prospect)); err != nil {
@@ -341,11 +348,11 @@ func (c *Core) Survey(ctx context.Context) rebalance.ClusterState {
 // effect, it syncs the ring layouts with the nodes that reply.
 func (c *Core) surveyNodes(ctx context.Context, all []ring.Member) rebalance.ClusterState {
 	statuses := c.repairs.rebalancer.Poll(ctx, all)
-	known := rebalance.ClusterState{All: make([]rebalance.Node, len(all)), N: c.opts.Defaults.N}
+	known := rebalance.ClusterState{All: make([]rebalance.Node, len(all)), N: c.opts.Defaults.N, CanBypass: c.OldestRelease() >= release.V05}
 	known.View, known.Prospect = layoutService{c}.durableLayouts()
 	for i, m := range all {
 		n := &known.All[i]
-		n.Member = m
+		n.Member, n.Connected = m, c.discovery.Alive(m.ID) && c.client.Connected(m.ID)
 		if status, replied := statuses[m.ID]; replied {
 			n.Status = &status
 			known.MaxN = max(known.MaxN, int(status.MaxN))
@@ -372,6 +379,9 @@ func (c *Core) Rebalancing() *schema.Change {
 	}
 	if out.Description == "" {
 		out.Description = fmt.Sprintf("layout %d is rolled back", next.Version()-1)
+		if rebalance.IsBalancing(roots[0], next) {
+			out.Description = "the partitions of a member that has returned are balanced"
+		}
 	}
 	switch {
 	case len(view.Active()) > 1:

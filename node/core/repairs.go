@@ -101,7 +101,7 @@ func (c *Core) initRepairs() {
 	r.responder = antientropy.NewResponder(antientropy.ResponderConfig{
 		Self: c.id, View: c.pendingLayouts.AntiEntropyView, Local: adapter, Fallback: adapter, Tracker: adapter,
 		Starts:        func() uint64 { return c.ledger.Start().Number },
-		ScheduleCheck: r.exchanger.ScheduleCheck, NeedsMerge: r.exchanger.NeedsMerge,
+		ScheduleCheck: r.exchanger.ScheduleCheck, NeedsMerge: r.exchanger.NeedsMerge, IsSuspect: c.ledger.IsSuspect,
 	})
 	r.hintLog = hints.NewLog(hints.LogConfig{
 		Store: c.store, MarkDivergent: r.exchanger.MarkDivergent, Now: c.world.Now, Log: log.Named("hints"),

@@ -55,6 +55,7 @@ func (p plantedBug) apply(root string) (map[string][]byte, error) {
 // out.
 func bugs() []plantedBug {
 	return slices.Concat(
+		absenceBugs(),
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(),

@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Partitions is the number of partitions in every simulated cluster. It is small, so that keys share
+// Partitions is the number of partitions in a simulated cluster. It is small, so that keys share
 // partitions.
 const Partitions = 8
 
@@ -31,8 +31,10 @@ func Members(nodes int) []ring.Member {
 }
 
 // initialView returns the ring layout of a new cluster with the given number of nodes and no zones.
-func initialView(nodes int) ring.View {
-	layout, err := ring.Compute(ring.ClusterID{1}, 1, Members(nodes), Partitions, nil)
+func initialView(nodes int) ring.View { return computeView(nodes, Partitions) }
+
+func computeView(nodes, partitions int) ring.View {
+	layout, err := ring.Compute(ring.ClusterID{1}, 1, Members(nodes), partitions, nil)
 	if err != nil {
 		panic(err) // unreachable: the member list is valid
 	}
@@ -45,7 +47,11 @@ func initialView(nodes int) ring.View {
 
 // InitialView returns the ring layout with which the cluster starts, including its zones.
 func (p Plan) InitialView() ring.View {
-	v := initialView(p.Nodes)
+	partitions := Partitions
+	for partitions < p.Nodes*p.PartitionsPerNode {
+		partitions *= 2
+	}
+	v := computeView(p.Nodes, partitions)
 	if p.Zones == 0 {
 		return v
 	}

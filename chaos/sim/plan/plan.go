@@ -30,6 +30,8 @@ type Plan struct {
 	Zones  int // number of zones, assigned to the nodes round-robin; 0 for no zones
 	Keys   int
 	Length time.Duration // period over which the operations and faults are spread
+	// PartitionsPerNode gives a large cluster at least so many partitions for each node, instead of [Partitions].
+	PartitionsPerNode int
 	// RoundTrip is the round-trip time between regions: see [Plan.Distance].
 	RoundTrip time.Duration
 	// Repairs configures the nodes' anti-entropy, scrubbing and tombstone garbage collection.

@@ -40,6 +40,7 @@ const (
 	SceneHomed     Scene = "homed"     // clients take sequence numbers from a linearizable key while replicas fail
 	SceneListed    Scene = "listed"    // clients push and pop at both ends of a list while replicas fail
 	SceneRevived   Scene = "revived"   // a rolled-back disk has a value whose tombstone was garbage-collected
+	SceneAbsent    Scene = "absent"    // the topology changes twice while a member is down or partitioned
 )
 
 // Scenes returns all scripted scenarios that a plan can include.
@@ -47,7 +48,7 @@ func Scenes() []Scene {
 	return []Scene{
 		SceneLost, SceneKept, SceneFolded, SceneRotten, SceneReplaced, SceneZoned, SceneMoved, SceneParted, SceneGuest,
 		SceneStuck, SceneSurplus, SceneForked, SceneCounted, SceneHidden, SceneResized, SceneTaken, SceneCopied, SceneSaved,
-		SceneRecovered, SceneStepped, SceneHomed, SceneListed, SceneRevived,
+		SceneRecovered, SceneStepped, SceneHomed, SceneListed, SceneRevived, SceneAbsent,
 	}
 }
 
@@ -59,7 +60,7 @@ func (p Plan) compatibleScenes(cfg Config, bitRot bool) map[Scene]bool {
 		SceneStuck: true, SceneSurplus: !bitRot, SceneForked: !bitRot, SceneCounted: true, SceneHidden: bitRot,
 		SceneResized: true, SceneTaken: true, SceneCopied: true, SceneSaved: !bitRot && p.Nodes > 3, SceneRecovered: true,
 		SceneStepped: !bitRot && !p.changesLayout(cfg), SceneHomed: true, SceneListed: true,
-		SceneRevived: !bitRot && !p.HasClockFaults(),
+		SceneRevived: !bitRot && !p.HasClockFaults(), SceneAbsent: !bitRot,
 	}
 }
 
@@ -97,7 +98,7 @@ func (p Plan) withScene(cfg Config, bitRot bool) Plan {
 		SceneGuest: s.buildGuest, SceneStuck: s.buildStuck, SceneSurplus: s.buildSurplus, SceneForked: s.buildForked,
 		SceneCounted: s.buildCounted, SceneHidden: s.buildHidden, SceneResized: s.buildResized, SceneTaken: s.buildTaken,
 		SceneCopied: s.buildCopied, SceneSaved: s.buildSaved, SceneRecovered: s.buildRecovered, SceneStepped: s.buildStepped,
-		SceneHomed: s.buildHomed, SceneListed: s.buildListed, SceneRevived: s.buildRevived,
+		SceneHomed: s.buildHomed, SceneListed: s.buildListed, SceneRevived: s.buildRevived, SceneAbsent: s.buildAbsent,
 	}[candidates[rng.IntN(len(candidates))]]()
 	for _, f := range p.Faults {
 		p.Length = max(p.Length, f.At+time.Millisecond)
@@ -137,6 +138,7 @@ func (p Plan) chooseRareScene(candidates []Scene, plays bool) ([]Scene, bool) {
 		{SceneHomed, random.SaltHomed},
 		{SceneListed, random.SaltListed},
 		{SceneRevived, random.SaltRevived},
+		{SceneAbsent, random.SaltAbsent},
 	} {
 		i := slices.Index(candidates, s.Scene)
 		if i < 0 {

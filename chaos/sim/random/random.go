@@ -50,6 +50,7 @@ const (
 	SaltRevived
 	SaltLinear
 	SaltNarrow
+	SaltAbsent
 )
 
 // Mix hashes its arguments to 64 bits by chaining SplitMix64 (Steele et al., 2014).

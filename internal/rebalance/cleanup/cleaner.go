@@ -339,10 +339,13 @@ type Record struct {
 }
 
 // isStableMember reports whether self is a member and no topology change is pending: no ring layout is
-// proposed or waiting to be retired, and none names a permanently removed node.
+// proposed or waiting to be retired, and none names a permanently removed node other than a placeholder.
 func isStableMember(v ring.View, self kv.NodeID) bool {
 	_, member := v.Member(self)
-	return member && len(v.Active()) == 1 && len(v.Members()) == len(v.Newest().Members())
+	return member && len(v.Active()) == 1 && !slices.ContainsFunc(v.Newest().Members(), func(m ring.Member) bool {
+		_, present := v.Member(m.ID)
+		return !present && !m.IsPlaceholder()
+	})
 }
 
 // IsLeaving reports whether a node is in one of the ring layouts of v, but not in the newest. The topology

@@ -257,6 +257,7 @@ type memberRow struct {
 	Replicas int    `json:"replicas"`
 	Alive    bool   `json:"alive"`
 	Late     bool   `json:"late,omitempty"`
+	Gone     bool   `json:"gone,omitempty"`
 }
 
 // Run prints the members and the topology change in progress, if there is one.
@@ -322,7 +323,7 @@ func summarizeCluster(c schema.Cluster) ClusterSummary {
 		}
 		switch {
 		case n.Member:
-			s.Members = append(s.Members, memberRow{n.Name, n.Zone, n.Weight, n.Partitions, n.Alive, n.Late})
+			s.Members = append(s.Members, memberRow{n.Name, n.Zone, n.Weight, n.Partitions, n.Alive, n.Late, n.Gone})
 		case n.Alive:
 			s.Others = append(s.Others, n.Name)
 		}
@@ -333,6 +334,10 @@ func summarizeCluster(c schema.Cluster) ClusterSummary {
 // describeMember returns a member's state, with advice unless it is alive.
 func (s ClusterSummary) describeMember(m memberRow) string {
 	switch {
+	case m.Gone && s.Change != nil:
+		return "removed"
+	case m.Gone:
+		return "removed: its remaining replicas are rebuilt once all members are up"
 	case m.Late:
 		return "late: " + lateAdvice
 	case m.Alive:
