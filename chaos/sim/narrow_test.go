@@ -17,6 +17,7 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/reap/pledge"
+	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
@@ -307,6 +308,29 @@ func TestNarrowRoundsAfterALeave(t *testing.T) {
 		s.replicas[0] = s.w.machines[owners[0]-1]
 		s.w.crashMachines([]*machine{leaving, s.w.machines[owners[pledge.Anchors]-1]})
 		s.deleteAndCollect()
+	})
+}
+
+// A member that is down cannot pledge again, so its pledge must outlast the layout. The new node must learn it from the others.
+func TestNarrowRoundsAfterAJoinAroundAMember(t *testing.T) {
+	playNarrowScene(t, func(s narrowScene) {
+		s.awaitPledges()
+		down, at := s.others[0], s.replicas[0]
+		s.w.crashMachines([]*machine{down})
+		joining := s.w.addNode()
+		s.runUntil("the new node has started", joining.isInSync)
+		s.completeChange(at, rebalance.KindJoin, joining)
+		v, shared := at.process.Views().Current(), 0
+		for k := range 2 * plan.Partitions {
+			s.key = plan.DefaultKey(k)
+			if p := v.Partition(s.key.Hash()); !v.Owns(down.id, p, pledge.Anchors) && v.Owns(joining.id, p, pledge.Anchors) {
+				s.deleteAndCollect()
+				shared++
+			}
+		}
+		if shared == 0 {
+			s.t.Error("the new node is a replica of none of the keys")
+		}
 	})
 }
 
