@@ -57,10 +57,7 @@ func playNarrowScene(t *testing.T, play func(narrowScene)) {
 	repairs := core.RepairOptions{ReapEvery: short, Reap: reap.Rules{After: short, IDMemory: short}, Patience: time.Second}
 	directPlan(t, plan.Plan{Nodes: 6, Keys: 1, Repairs: repairs}, func(_ *testing.T, w *world, d director) {
 		partition := w.view.Partition(w.key(0).Hash())
-		var owners []*machine
-		for _, id := range w.view.Owners(partition, kv.MaxN) {
-			owners = append(owners, w.machines[id-1])
-		}
+		owners := w.ownersOf(w.key(0), kv.MaxN)
 		play(narrowScene{d, w.key(0), uint16(partition), owners[:3:3], owners[3:]})
 	})
 }
@@ -94,7 +91,7 @@ func (s narrowScene) holdsCopy(m *machine) bool {
 }
 
 func (s narrowScene) cutBetween(some, others []*machine) (heal func()) {
-	var links []virtual.Link
+	links := make([]virtual.Link, 0, 2*len(some)*len(others))
 	for _, m := range some {
 		links = append(links, linksBetween(m, others...)...)
 	}

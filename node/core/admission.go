@@ -256,7 +256,7 @@ func (a *admission) Run(ctx context.Context) {
 // highest value that a member has reported. That covers the rounds that ask all members. For the other rounds, see
 // [pledgeKeeper.refuseIfForgotten].
 func (a *admission) storeReapNumbers(ctx context.Context) error {
-	if err := a.core.pledges.refuseIfForgotten(); err != nil {
+	if err := a.core.pledges.refuseIfForgotten(); err != nil { //nolint:contextcheck // the store always completes a write, or fails it
 		return err
 	}
 	a.mu.Lock()

@@ -150,7 +150,7 @@ func (u *pledgeUpdater) withdrawPledge(ctx context.Context, v ring.View) error {
 	}
 	released := pledge.FindReleased(w, reports)
 	if !released.IsEmpty() {
-		if err := u.keeper.acceptRecords(released, began); err != nil {
+		if err := u.keeper.acceptRecords(released, began); err != nil { //nolint:contextcheck // the store always completes a write, or fails it
 			return err
 		}
 		c.repairs.quarantine.Wake()
@@ -195,7 +195,7 @@ func (u *pledgeUpdater) extendPledge(ctx context.Context, v ring.View, excluded,
 	if vacant.IsEmpty() {
 		return nil
 	}
-	err := u.keeper.changeState(func(s *pledge.State) error {
+	err := u.keeper.changeState(func(s *pledge.State) error { //nolint:contextcheck // the store always completes a write, or fails it
 		s.Refused = s.Refused.Plus(vacant)
 		return nil
 	})

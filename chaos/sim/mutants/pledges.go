@@ -2,65 +2,69 @@ package main
 
 // pledgeBugs lists bugs in the rounds of garbage collection that leave out members.
 func pledgeBugs() []plantedBug {
+	const (
+		asksHolders = "a round asks every member that holds a copy"
+		refusesLate = "no node accepts a record from before a narrow round"
+	)
 	return []plantedBug{
 		{
-			name: "a pledge counts for every bucket", breaks: "a round asks every member that holds a copy",
+			name: "a pledge counts for every bucket", breaks: asksHolders,
 			pkg: "./chaos/sim", test: "TestNarrowRoundsSpareOnlyPledgedBuckets",
 			file: "internal/reap/pledge/table.go",
 			old:  "t.pledges[id].Excluded.Has(bucket, partition)",
 			new:  "t.pledges[id].Excluded.Partitions().Has(partition)",
 		},
 		{
-			name: "a pledge overlooks fallback copies", breaks: "a round asks every member that holds a copy",
+			name: "a pledge overlooks fallback copies", breaks: asksHolders,
 			pkg: "./chaos/sim", test: "TestCopyElsewhereBlocksNarrowRounds",
 			file: "node/core/pledgeupdate.go",
 			old:  "range store.FallbackTargets() {",
 			new:  "range store.FallbackTargets()[:0] {",
 		},
 		{
-			name: "a pledge overlooks the node's own records", breaks: "a round asks every member that holds a copy",
+			name: "a pledge overlooks the node's own records", breaks: asksHolders,
 			pkg: "./chaos/sim", test: "TestCopyElsewhereBlocksNarrowRounds",
 			file: "node/core/pledgeupdate.go",
 			old:  "merkle.Leaves-1, visit)",
 			new:  "merkle.Leaves-1, func(kv.Key, kv.Record, uint64) error { return nil })",
 		},
 		{
-			name: "a pledge relies on the scan before the refusal", breaks: "a round asks every member that holds a copy",
+			name: "a pledge relies on the scan before the refusal", breaks: asksHolders,
 			pkg: "./chaos/sim", test: "TestQueuedCopyPreventsAPledge",
 			file: "node/core/pledgeupdate.go",
 			old:  "excluded.Plus(u.findVacant(ctx, vacant))",
 			new:  "excluded.Plus(vacant)",
 		},
 		{
-			name: "a write ignores the pledge", breaks: "no node accepts a record from before a narrow round",
+			name: "a write ignores the pledge", breaks: refusesLate,
 			pkg: "./chaos/sim", test: "TestLateRecordAfterNarrowRound",
 			file: "node/replica/write.go",
 			old:  "s.checkWritePledge(slot); err != nil {",
 			new:  "s.checkWritePledge(slot); false {",
 		},
 		{
-			name: "a repair ignores the pledge", breaks: "no node accepts a record from before a narrow round",
+			name: "a repair ignores the pledge", breaks: refusesLate,
 			pkg: "./chaos/sim", test: "TestLateRecordAfterNarrowRound",
 			file: "node/replica/repair.go",
 			old:  "r.checkPledge(slot); err != nil {",
 			new:  "r.checkPledge(slot); false {",
 		},
 		{
-			name: "a withdrawal does not store reap numbers", breaks: "no node accepts a record from before a narrow round",
+			name: "a withdrawal does not store reap numbers", breaks: refusesLate,
 			pkg: "./chaos/sim", test: "TestLateRecordAfterNarrowRound",
 			file: "node/core/pledgeupdate.go",
 			old:  "LearnReapNumbers(ctx, numbers, reserved)",
 			new:  "LearnReapNumbers(ctx, nil, reserved)",
 		},
 		{
-			name: "a wiped node accepts pledged buckets", breaks: "no node accepts a record from before a narrow round",
+			name: "a wiped node accepts pledged buckets", breaks: refusesLate,
 			pkg: "./chaos/sim", test: "TestLateRecordAfterNarrowRound",
 			file: "node/core/pledges.go",
 			old:  "losses != k.state.Load().DataLosses || !isMember",
 			new:  "losses == 0 && !isMember",
 		},
 		{
-			name: "a wiped anchor vouches for the reap number", breaks: "no node accepts a record from before a narrow round",
+			name: "a wiped anchor vouches for the reap number", breaks: refusesLate,
 			pkg: "./chaos/sim", test: "TestLateRecordAfterNarrowRound",
 			file: "internal/reap/pledge/release.go",
 			old:  " && !reports[id].Refused.Has(bucket, p)",
@@ -88,7 +92,7 @@ func pledgeBugs() []plantedBug {
 			new:  "if true {",
 		},
 		{
-			name: "participants do not compare their pledges", breaks: "a round asks every member that holds a copy",
+			name: "participants do not compare their pledges", breaks: asksHolders,
 			pkg: "./internal/reap", test: "TestPledgeExcusesOnlyItsBucket",
 			file: "internal/reap/roster.go",
 			old:  " ^ r.pledges.HashVersions(r.members)",
