@@ -20,11 +20,12 @@ import (
 )
 
 // redisPort runs the production Redis server for one simulated process, on in-memory connections. Ordinary
-// commands and EVAL work. Blocking commands, EVALSHA and pub/sub do not, because they need glue code that
+// commands, pub/sub and EVAL work. Blocking commands and EVALSHA do not, because they need glue code that
 // package node does not export.
 type redisPort struct {
 	clock    *kv.Clock
 	scripts  *lua.Cache
+	hub *resp.Hub
 	waits    *resp.Waits
 	listener *pipeListener
 	server   *resp.Server
@@ -37,10 +38,11 @@ type redisPort struct {
 func newRedisPort(id kv.NodeID, w *core.World, o *core.Options) *redisPort {
 	w.Clock = core.NewClock(w.Now)
 	p := &redisPort{
-		clock: w.Clock, scripts: lua.NewCache(), waits: resp.NewWaits(id, w.Clock),
+		clock: w.Clock, scripts: lua.NewCache(), hub: resp.NewHub(), waits: resp.NewWaits(id, w.Clock),
 		listener: &pipeListener{conns: make(chan net.Conn), closed: make(chan struct{})},
 	}
 	o.Runner, o.Scripts = resp.NewRunner(p.scripts, &p.waits.WaitQueues, w.Clock, w.Log), p.scripts
+	o.Hub = p.hub
 	return p
 }
 
@@ -55,9 +57,10 @@ func (p *redisPort) serve(core *core.Core, databases []string, defaults coordina
 		Admin: func(string) bool { return false }, Now: p.clock.Day,
 	})
 	p.server = resp.New(resp.Options{
-		Settings: settings, Gate: noAuthentication, Audit: audit.New(zap.NewNop()), Hub: resp.NewHub(), Waits: p.waits, Clock: p.clock,
+		Settings: settings, Gate: noAuthentication, Audit: audit.New(zap.NewNop()), Hub: p.hub, Waits: p.waits, Clock: p.clock,
 		KV: coordinator.Sampler{Coordinator: core.Coordinator()}, Procedures: core.Coordinator(), Scripts: localScripts{cache: p.scripts},
 		Properties: coreBuckets{core}, Enter: func() error { return nil }, Leave: func() {}, MaxValue: 1 << 20, Log: zap.NewNop(),
+		Messages: core.RedisMessages(),
 	})
 	p.serving.Go(func() { _ = p.server.Serve(p.listener) }) // the listener fails only when it is closed
 }

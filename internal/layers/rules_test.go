@@ -51,6 +51,7 @@ var layers = []layer{
 	{path: "internal/exportfile", rank: 30, pure: true},
 	{path: "internal/slowlog", rank: 30},
 	{path: "internal/hotkeys", rank: 30},
+	{path: "internal/pubsub", rank: 30},
 
 	{path: "internal/auth/audit", rank: 40},
 	{path: "hints", rank: 40},

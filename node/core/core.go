@@ -128,6 +128,7 @@ type Core struct {
 	feeder         *antientropy.Feeder
 	siblings       siblingTracker
 	releases       knownReleases
+	pubsub         pubsubRelay
 	watches        *watch.Hub
 	pendingLogs    watch.PendingLogs
 	repairs        repairs
@@ -158,6 +159,7 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	}
 	c := &Core{id: id, world: w, opts: o}
 	c.clockSync = clockSync{core: c, readings: make(map[kv.NodeID]kv.Reading)}
+	c.pubsub = pubsubRelay{core: c, introduced: make(chan struct{})}
 	o.Storage.OnSuspect = c.markSuspect
 	o.Storage.AllowsLarge = func() bool { return c.OldestRelease() >= release.V04 }
 	c.feeder = newFeeder(c)
@@ -294,7 +296,8 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Replica: c.replica, Coordinator: c.coordinator, Learn: c.views.Follow, Source: recordSource{c.replica, c.feeder}, Repairer: c.client,
 		Announcements: c.ledger, AntiEntropy: c.repairs.responder, ReapRounds: c.repairs.reapMember,
 		Layouts: layoutService{c}, Buckets: newBucketAdmin(c).Told, Access: newAccessAdmin(c).Told, SuspendHomeZone: c.homeZones.suspend,
-		SchedulerLag: c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
+		RevokePromises: c.pubsub.serveRevocation,
+		SchedulerLag:   c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
 		Clocks: c.clockSync.localClocks, Changes: c.watches, ReserveReapNumbers: c.replica.ReserveReapNumbers,
 		Releases: c.releases.currentTable, Pledges: c.pledges,
 	})

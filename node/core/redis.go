@@ -20,47 +20,6 @@ import (
 // broadcastTimeout limits how long a Redis command waits for the other live nodes.
 const broadcastTimeout = time.Second
 
-// pubsubRelay forwards pub/sub messages and queries to the other nodes. It implements [resp.Messages].
-type pubsubRelay struct{ *Core }
-
-// Publish sends a message once to every other live node, and returns the number of clients that received it
-// on those nodes.
-func (m pubsubRelay) Publish(ctx context.Context, bucket string, channel, message []byte) (receivers int) {
-	for _, a := range CallOthers(ctx, m.Core, broadcastTimeout, func(ctx context.Context, id kv.NodeID) (int, error) {
-		return m.client.Publish(ctx, id, peer.Publication{Bucket: bucket, Channel: channel, Message: message})
-	}) {
-		receivers += a.Value
-	}
-	return receivers
-}
-
-// PublishBatches sends the messages that Lua scripts have published to all other live nodes.
-func (m pubsubRelay) PublishBatches(ctx context.Context, batches []resp.Batch) {
-	all := make(peer.Batches, len(batches))
-	for i, b := range batches {
-		all[i] = peer.Batch(b)
-	}
-	CallOthers(ctx, m.Core, broadcastTimeout, func(ctx context.Context, id kv.NodeID) (struct{}, error) {
-		return struct{}{}, m.client.PublishBatches(ctx, id, all)
-	})
-}
-
-// SubscriberCounts sends a PUBSUB query to all other live nodes, and returns the replies that it receives.
-func (m pubsubRelay) SubscriberCounts(ctx context.Context, words []byte) (replies [][]byte) {
-	for _, a := range CallOthers(ctx, m.Core, broadcastTimeout, func(ctx context.Context, id kv.NodeID) ([]byte, error) {
-		return m.client.Audience(ctx, id, words)
-	}) {
-		if a.Err == nil {
-			replies = append(replies, a.Value)
-		}
-	}
-	return replies
-}
-
-// RedisMessages returns the interface through which the Redis server reaches the pub/sub clients of other
-// nodes.
-func (c *Core) RedisMessages() resp.Messages { return pubsubRelay{c} }
-
 // RedisScripts returns the cluster-wide cache of the Lua scripts of Redis clients.
 func (c *Core) RedisScripts() resp.Scripts { return clusterScripts{c} }
 

@@ -82,6 +82,13 @@ const (
 	methodSuspendZones   transport.Method = 80
 )
 
+// These methods save calls in a large cluster. Release 0.4 lacks them.
+const (
+	methodPublishRenewing transport.Method = 82 // like methodPublish, but the reply ends with a promise
+	methodBatchesRenewing transport.Method = 83 // the same for methodPublishBatches
+	methodRevokePromises transport.Method = 84
+)
+
 // The first byte of a reply says what follows it.
 const (
 	replyOK    = 0

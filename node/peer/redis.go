@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"slices"
 
+	"github.com/starling-kv/starling/internal/pubsub"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/lua"
@@ -93,6 +94,8 @@ type Hub interface {
 	Deliver(bucket string, channel, encodable []byte) (receivers int)
 	// DeliverOnce delivers the messages of a [Batch], unless a batch with this id was already delivered.
 	DeliverOnce(id uint64, bucket string, parts [][]byte)
+	// Promise is [pubsub.Subscriptions.Promise].
+	Promise(to kv.NodeID) pubsub.Filter
 	// Audience counts this node's subscribers. The hub defines the encoding of the query and of the result.
 	Audience(question []byte) (answer []byte)
 }
@@ -117,14 +120,18 @@ func decodePublication(b []byte) (Publication, error) {
 }
 
 // Publish asks a node to deliver a pub/sub message, and returns the number of its clients that received the
-// message.
-func (c *Client) Publish(ctx context.Context, to kv.NodeID, p Publication) (receivers int, err error) {
-	b, err := c.call(ctx, to, methodPublish, p)
+// message. If accept is not nil, it receives the node's promise: see [pubsub.Routes.BeginRenewal].
+func (c *Client) Publish(ctx context.Context, to kv.NodeID, p Publication, accept func(pubsub.Filter)) (receivers int, err error) {
+	method := methodPublish
+	if accept != nil {
+		method = methodPublishRenewing
+	}
+	b, err := c.call(ctx, to, method, p)
 	if err != nil {
 		return 0, err
 	}
 	rd := wire.NewReader(b)
-	return int(rd.Uvarint()), rd.Finish("publish reply")
+	return int(rd.Uvarint()), finishPublishReply(rd, accept)
 }
 
 func (s *Server) handlePublish(req *transport.Request) {
@@ -133,7 +140,7 @@ func (s *Server) handlePublish(req *transport.Request) {
 	if err == nil && s.Hub != nil {
 		receivers = s.Hub.Deliver(p.Bucket, p.Channel, p.Message)
 	}
-	s.replyBytes(req, binary.AppendUvarint(nil, uint64(receivers)), err)
+	s.replyToPublisher(req, binary.AppendUvarint(nil, uint64(receivers)), err)
 }
 
 // Batch holds the pub/sub messages that one script has published.
@@ -172,10 +179,17 @@ func decodeBatches(body []byte) (all Batches, err error) {
 	return all, rd.Finish("pub/sub batches")
 }
 
-// PublishBatches asks a node to deliver batches of pub/sub messages to its clients.
-func (c *Client) PublishBatches(ctx context.Context, to kv.NodeID, all Batches) error {
-	_, err := c.call(ctx, to, methodPublishBatches, all)
-	return err
+// PublishBatches asks a node to deliver batches of pub/sub messages to its clients. See [Client.Publish] for accept.
+func (c *Client) PublishBatches(ctx context.Context, to kv.NodeID, all Batches, accept func(pubsub.Filter)) error {
+	method := methodPublishBatches
+	if accept != nil {
+		method = methodBatchesRenewing
+	}
+	b, err := c.call(ctx, to, method, all)
+	if err != nil {
+		return err
+	}
+	return finishPublishReply(wire.NewReader(b), accept)
 }
 
 func (s *Server) handlePublishBatches(req *transport.Request) {
@@ -185,7 +199,7 @@ func (s *Server) handlePublishBatches(req *transport.Request) {
 			s.Hub.DeliverOnce(b.ID, b.Bucket, b.Parts)
 		}
 	}
-	s.replyBytes(req, nil, err)
+	s.replyToPublisher(req, nil, err)
 }
 
 // Audience asks a node to count its pub/sub subscribers. See [Hub].

@@ -8,6 +8,8 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/internal/pubsub"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/executor"
@@ -26,6 +28,10 @@ type Messages interface {
 	PublishBatches(ctx context.Context, batches []executor.Batch)
 	// SubscriberCounts calls [Hub.Audience] on the other nodes and returns the results of those that reply.
 	SubscriberCounts(ctx context.Context, args []byte) [][]byte
+	// Introduce returns once the other nodes know that this node is running, or have timed out.
+	Introduce(ctx context.Context)
+	// Revoke ends the promises that [Hub.Promise] has made to a node.
+	Revoke(ctx context.Context, at kv.NodeID) error
 }
 
 // Hub tracks the subscriptions of this node's clients and delivers messages to them. It is safe for
@@ -34,6 +40,7 @@ type Hub struct {
 	mu          sync.Mutex
 	subscribers [2]map[string]map[*client]struct{} // subscribers by channel (index 0) and by pattern (index 1)
 
+	announced pubsub.Subscriptions // also counts the subscriptions that are about to be acknowledged
 	delivered recentIDs // IDs of recently delivered message batches, to drop duplicates
 }
 
@@ -41,6 +48,9 @@ type Hub struct {
 func NewHub() *Hub {
 	return &Hub{subscribers: [2]map[string]map[*client]struct{}{{}, {}}}
 }
+
+// Promise tells a node which channels may have subscribers here. See [pubsub.Subscriptions.Promise].
+func (h *Hub) Promise(to kv.NodeID) pubsub.Filter { return h.announced.Promise(to) }
 
 // Deliver sends a message to this node's subscribers that may read the bucket, and returns their number.
 func (h *Hub) Deliver(bucket string, channel, message []byte) (receivers int) {

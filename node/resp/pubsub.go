@@ -70,6 +70,8 @@ func subscribeHandler(patterns bool) func(*call) error {
 		if err := c.reserveSubscriptions(patterns); err != nil {
 			return err
 		}
+		c.server.Messages.Introduce(c.Ctx)
+		c.server.Hub.announced.Add(c.Ctx, c.Args[1:], patterns, c.server.Messages.Revoke)
 		c.server.notifier.Subscribe(c.Ctx, c.Args[1:], patterns)
 		// Send the subscription's confirmation before any message on the new channels.
 		return c.client.flushBeforePushes(func() {
@@ -79,7 +81,7 @@ func subscribeHandler(patterns bool) func(*call) error {
 					c.client.subscriptions[kind] = map[string]struct{}{}
 				}
 				if _, again := c.client.subscriptions[kind][name]; again {
-					c.server.releaseMemory(subscriptionBytes(name))
+					c.server.releaseSubscription(kind, name)
 				}
 				c.client.subscriptions[kind][name] = struct{}{}
 				c.server.Hub.setSubscribed(c.client, kind, name, true)
@@ -113,10 +115,16 @@ func (c *call) reserveSubscriptions(patterns bool) error {
 	return c.server.reserveMemory(size)
 }
 
+// releaseSubscription frees the memory of one subscription, and stops asking other nodes for its messages.
+func (s *Server) releaseSubscription(kind int, name string) {
+	s.releaseMemory(subscriptionBytes(name))
+	s.Hub.announced.Remove(name, kind == subscriptionKind(true))
+}
+
 // removeSubscription ends one subscription, if the client has it.
 func (c *client) removeSubscription(kind int, name string) {
 	if _, has := c.subscriptions[kind][name]; has {
-		c.server.releaseMemory(subscriptionBytes(name))
+		c.server.releaseSubscription(kind, name)
 	}
 	delete(c.subscriptions[kind], name)
 	c.server.Hub.setSubscribed(c, kind, name, false)
