@@ -25,7 +25,7 @@ import (
 type redisPort struct {
 	clock    *kv.Clock
 	scripts  *lua.Cache
-	hub *resp.Hub
+	hub      *resp.Hub
 	waits    *resp.Waits
 	listener *pipeListener
 	server   *resp.Server

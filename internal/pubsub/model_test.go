@@ -23,7 +23,9 @@ type model struct {
 const publisher, subscriber kv.NodeID = 1, 2
 
 // pause lets between a few milliseconds and a few seconds of virtual time pass.
-func pause(rng *rand.Rand) { time.Sleep(time.Duration(rng.Int64N(int64(8 * time.Millisecond << rng.IntN(10))))) }
+func pause(rng *rand.Rand) {
+	time.Sleep(time.Duration(rng.Int64N(int64(8 * time.Millisecond << rng.IntN(10)))))
+}
 
 func (m *model) renewPromise(rng *rand.Rand) {
 	accept := m.routes.BeginRenewal(subscriber)

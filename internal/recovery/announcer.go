@@ -45,6 +45,10 @@ type AnnouncerConfig struct {
 	// the reply. It is called concurrently, but never twice at once for the same member. It must set its
 	// own deadlines, and return soon after ctx is canceled.
 	Announce func(ctx context.Context, to kv.NodeID, a Announcement) (AnnounceReply, error)
+	// Relay calls [Relay.Forward] on a member, which may be this node. It is used only while CanRelay reports that all
+	// members support it.
+	Relay    func(ctx context.Context, via kv.NodeID, own Checkpoint) (NodeIDs, error)
+	CanRelay func() bool
 	// Connected reports whether there is an open connection to a member. It must not block. After a
 	// disconnect, the Announcer introduces this process to the member again, because a second process may
 	// have connected to the member under the same node ID in the meantime.
@@ -57,7 +61,7 @@ type AnnouncerConfig struct {
 	// durably set the node's restart counter to a value > beyond, and return that value. If OnRollback fails
 	// or the process exits, it is called again, even after a restart.
 	OnRollback func(ctx context.Context, beyond uint64) (starts uint64, err error)
-	// CheckpointInterval is the minimum time between two checkpoints. In a checkpoint, the node increments a
+	// CheckpointInterval is the time within which a checkpoint follows a write. In a checkpoint, the node increments a
 	// counter on its disk and sends the new value to the other members. If the counter is lower after a
 	// restart, they know that the disk was rolled back to an older state.
 	//
@@ -95,6 +99,9 @@ type Announcer struct {
 	inFlight int
 	results  chan announceResult // has room for the results of all announcements in flight
 	calls    sync.WaitGroup
+
+	lastTip  Position // the position that relayCheckpoint has last considered
+	relaying bool     // a checkpoint is on its way through a relay
 
 	// lost is set when members detect that this node's disk was rolled back. It holds the highest restart and
 	// checkpoint counters that they remember from before the rollback.
@@ -135,6 +142,8 @@ type announceResult struct {
 	announced History
 	reply     AnnounceReply
 	err       error
+	relayed   bool // the result is from a relay, and storedBy takes the place of from and reply
+	storedBy  NodeIDs
 }
 
 // NewAnnouncer returns an Announcer. It does nothing until [Announcer.Run] is called.
@@ -160,6 +169,7 @@ func (an *Announcer) Run(ctx context.Context) {
 		now := time.Now()
 		if an.ensureQuarantined(ctx, now) {
 			an.updateRegistration(now)
+			an.relayCheckpoint(ctx)
 			an.announceToMembers(ctx, now)
 		}
 		// Handle finished announcements before the select. A select chooses randomly among ready cases, and
@@ -261,7 +271,7 @@ func (an *Announcer) recordProgress(now time.Time, start Start, wasRegistered, r
 			msg = "enough members have registered this node's start: the node takes part in the cluster"
 		}
 		an.Log.Info(msg, zap.Bool("registered", an.Tracker.Registered()), zap.Uint64("starts", start.Number))
-	case registered && now.Sub(an.checkpointAt) >= an.CheckpointInterval && an.acknowledged != an.Acknowledged():
+	case registered && an.isCheckpointDue(now) && an.acknowledged != an.Acknowledged():
 		an.checkpointAt, an.acknowledged = now, an.Acknowledged()
 		an.logStoreError(an.Tracker.addCheckpoint())
 	}
@@ -357,7 +367,7 @@ func (an *Announcer) announceToMembers(ctx context.Context, now time.Time) {
 // restarted, because the member may have lost its disk.
 func (an *Announcer) needsAnnouncement(id kv.NodeID) bool {
 	m := an.members[id]
-	return m.stored != an.Tracker.currentHistory().Tip() || an.Tracker.startsOf(id) > m.by.Number || !an.Connected(id)
+	return !an.isUpToDate(m) || an.Tracker.startsOf(id) > m.by.Number || !an.Connected(id)
 }
 
 func (an *Announcer) sendAnnouncement(ctx context.Context, id kv.NodeID) {
@@ -371,6 +381,10 @@ func (an *Announcer) sendAnnouncement(ctx context.Context, id kv.NodeID) {
 // handleResult processes the result of one announcement.
 func (an *Announcer) handleResult(a announceResult) {
 	an.inFlight--
+	if a.relayed {
+		an.handleRelayResult(a)
+		return
+	}
 	m := an.members[a.from]
 	if m == nil {
 		return // the member that replied has since left the cluster
@@ -436,7 +450,7 @@ func (an *Announcer) handleRollback(a announceResult) {
 
 // nextWakeup returns when Run must next wake up if no event occurs.
 func (an *Announcer) nextWakeup(now time.Time) time.Time {
-	next := now.Add(reviewInterval)
+	next := now.Add(an.untilReview())
 	if an.Tracker.isQuarantinePending() {
 		return an.retryAt
 	}

@@ -34,6 +34,9 @@ type cluster struct {
 	ahead atomic.Pointer[ring.View] // the ring layouts including a proposed one; nil if the same as view
 	nodes map[kv.NodeID]*machine
 
+	relayCalls atomic.Int64
+	relayHangs atomic.Bool
+
 	mu          sync.Mutex
 	blocked     map[[2]kv.NodeID]bool
 	trace       []string
@@ -47,6 +50,7 @@ type machine struct {
 	id     kv.NodeID
 	disk   *disk
 	up     atomic.Pointer[Tracker] // nil while the node is down
+	relay  atomic.Pointer[Relay]
 	acked  atomic.Uint64
 	starts uint64
 	stop   func()
@@ -100,8 +104,10 @@ func (c *cluster) startOne(m *machine) {
 		View: func() ring.View { return *c.view.Load() }, PendingView: c.pendingView, Now: time.Now,
 	})
 	noError(c.t, err)
+	relay := c.startRelay(m, l)
 	m.up.Store(l)
 	k := NewAnnouncer(AnnouncerConfig{
+		Relay: relay, CanRelay: func() bool { return true },
 		Tracker: l, CheckpointInterval: checkpointInterval, Acknowledged: m.acked.Load, Log: zap.NewNop(),
 		Random: func() uint64 { return uint64(m.id) },
 		Announce: func(ctx context.Context, to kv.NodeID, a Announcement) (AnnounceReply, error) {

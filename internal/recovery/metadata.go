@@ -22,6 +22,8 @@ type MetadataStore interface {
 	// fn fails, Update stores nothing and returns that error. After any other error, the new value may or may
 	// not be stored.
 	Update(name string, fn func(old []byte) ([]byte, error)) error
+	// UpdateAll is like Update for several values, which share one sync. fn receives the index of each name.
+	UpdateAll(names []string, fn func(i int, old []byte) ([]byte, error)) error
 	// Scan calls fn for each value whose name starts with prefix, in name order.
 	Scan(prefix string, fn func(name string, value []byte) error) error
 }

@@ -61,6 +61,7 @@ func TestNoRollbackGoesUnnoticed(t *testing.T) {
 			"announce":             step(m.announce),
 			"announce again":       step(m.announce), // listed twice to make announcements twice as likely
 			"repeat":               step(m.repeat),
+			"relay":                step(m.relay),
 			"other starts":         step(func() { m.startOther(m.drawOther()) }),
 			"checkpoint":           step(m.checkpoint),
 			"confirmed checkpoint": step(m.checkpointConfirmed),
@@ -295,6 +296,20 @@ func (m *model) repeat() {
 	if len(m.sent) > 0 {
 		_, err := m.others[to].HandleAnnouncement(rapid.SampledFrom(m.sent).Draw(m.T, "copy"))
 		m.check(err)
+	}
+}
+
+// relay delivers the node's current position, or a delayed earlier one, through a relay.
+func (m *model) relay() {
+	m.sent = append(m.sent, Announcement{From: 1, History: m.ledger.currentHistory()})
+	position := m.sent[len(m.sent)-1-rapid.IntRange(0, len(m.sent)-1).Draw(m.T, "age")].History.Tip()
+	for _, to := range otherMembers(m.known, 1) {
+		if rapid.IntRange(0, 3).Draw(m.T, "lost if 3") < 3 {
+			stored, err := m.others[to].StoreCheckpoints(Checkpoints{{Node: 1, Position: position}})
+			if m.check(err); len(stored) > 0 {
+				m.noteEnough()
+			}
+		}
 	}
 }
 

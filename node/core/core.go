@@ -294,7 +294,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 	c.watchLayouts()
 	c.peers = peer.NewServer(peer.Handlers{
 		Replica: c.replica, Coordinator: c.coordinator, Learn: c.views.Follow, Source: recordSource{c.replica, c.feeder}, Repairer: c.client,
-		Announcements: c.ledger, AntiEntropy: c.repairs.responder, ReapRounds: c.repairs.reapMember,
+		Announcements: c.ledger, Relay: c.repairs.relay, AntiEntropy: c.repairs.responder, ReapRounds: c.repairs.reapMember,
 		Layouts: layoutService{c}, Buckets: newBucketAdmin(c).Told, Access: newAccessAdmin(c).Told, SuspendHomeZone: c.homeZones.suspend,
 		RevokePromises: c.pubsub.serveRevocation,
 		SchedulerLag:   c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,

@@ -91,6 +91,26 @@ func (f recoveryMetadata) Update(name string, fn func(old []byte) ([]byte, error
 	return f.updateEntry(recoveryPrefix+name, fn)
 }
 
+// UpdateAll replaces the values of several entries in one transaction.
+func (f recoveryMetadata) UpdateAll(names []string, fn func(i int, old []byte) ([]byte, error)) error {
+	run := func(tx *storage.Tx) error {
+		for i, name := range names {
+			value, err := tx.Meta(recoveryPrefix + name)
+			if err == nil {
+				value, err = fn(i, value)
+			}
+			if err != nil {
+				return err
+			}
+			tx.SetMeta(recoveryPrefix+name, value)
+		}
+		return nil
+	}
+	return storage.Wait(context.Background(), func(done func(error)) error {
+		return f.store.SubmitStep(storage.Step{Sync: true, Run: run, Done: done})
+	})
+}
+
 // Scan calls fn with each metadata entry whose name begins with prefix.
 func (f recoveryMetadata) Scan(prefix string, fn func(name string, value []byte) error) error {
 	return f.store.ScanMeta(recoveryPrefix+prefix, func(name string, value []byte) error {

@@ -137,4 +137,3 @@ func (m *pubsubRelay) SubscriberCounts(ctx context.Context, words []byte) (repli
 	}
 	return replies
 }
-

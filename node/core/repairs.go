@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/hints"
 	"github.com/starling-kv/starling/internal/deadline"
@@ -28,7 +29,7 @@ type RepairOptions struct {
 	// difference between replicas must persist before it is repaired. Scrub is the duration of one
 	// verification pass over the whole disk.
 	Exchange, SecondLook, Scrub time.Duration
-	// Chapter is the minimum time between two checkpoints. A node reports each checkpoint to the other
+	// Chapter is the time within which a checkpoint follows a write. A node reports each checkpoint to the other
 	// members, so that they can detect if its disk is later rolled back. A rollback by less than this time
 	// may go unnoticed; package recovery lists the other undetectable cases. The default is 10 s.
 	Chapter time.Duration
@@ -45,13 +46,14 @@ type RepairOptions struct {
 }
 
 // defaultChapter is the default time between the checkpoints that let other members detect a rollback of this
-// node's disk. Each checkpoint costs one synced metadata write on every member.
+// node's disk.
 const defaultChapter = 10 * time.Second
 
 // repairs holds the background components that keep a node consistent with the others. They do not know one
 // another, and initRepairs wires them together.
 type repairs struct {
 	keeper       *recovery.Announcer
+	relay *recovery.Relay
 	quarantine   *quarantine.Quarantine
 	admission    *admission
 	hintLog      *hints.Log
@@ -86,11 +88,7 @@ func (c *Core) initRepairs() {
 		IsMember:      func() bool { _, is := c.views.Current().Member(c.id); return is },
 		LastWriteWins: adapter.isLastWriteWins, Name: c.NodeName, Now: c.world.Clock.Day, Random: c.world.Random, Log: log.Named("quarantine"),
 	})
-	r.keeper = recovery.NewAnnouncer(recovery.AnnouncerConfig{
-		Tracker: c.ledger, Announce: c.admission.announceStart, Connected: c.client.Connected, Quit: c.world.Quit, OnRollback: c.quarantineAll,
-		RegisterTimeout: o.Patience, CheckpointInterval: cmp.Or(o.Chapter, defaultChapter), Acknowledged: c.replica.Acknowledged,
-		Random: c.world.Random, Log: log.Named("standing"),
-	})
+	c.initAnnouncer()
 	r.exchanger = antientropy.New(antientropy.Config{
 		Self: c.id, View: c.pendingLayouts.AntiEntropyView, Node: adapter, Suspects: suspectLeaves{c},
 		Peers: c.client, Mover: c.client,
@@ -128,6 +126,25 @@ func (c *Core) initRepairs() {
 	r.rivals = newRivalFinder(c)
 	r.buckets, r.tokens = newBucketAdmin(c), newAccessAdmin(c)
 	r.migration = &migration{bucketAdmin: r.buckets, announced: make(map[string]announcement)}
+}
+
+// initAnnouncer creates the components that send this node's starts and checkpoints to the other members.
+func (c *Core) initAnnouncer() {
+	r, o := &c.repairs, c.opts.Repairs
+	interval := cmp.Or(o.Chapter, defaultChapter)
+	r.relay = &recovery.Relay{Tracker: c.ledger, Send: c.client.StoreCheckpoints, CheckpointInterval: interval}
+	r.keeper = recovery.NewAnnouncer(recovery.AnnouncerConfig{
+		Tracker: c.ledger, Announce: c.admission.announceStart, Connected: c.client.Connected, Quit: c.world.Quit, OnRollback: c.quarantineAll,
+		RegisterTimeout: o.Patience, CheckpointInterval: interval, Acknowledged: c.replica.Acknowledged,
+		Random: c.world.Random, Log: c.world.Log.Named("standing"),
+		CanRelay: func() bool { return c.OldestRelease() >= release.V05 },
+		Relay: func(ctx context.Context, via kv.NodeID, own recovery.Checkpoint) (recovery.NodeIDs, error) {
+			if via == c.id {
+				return r.relay.Forward(ctx, own)
+			}
+			return c.client.RelayCheckpoint(ctx, via, own)
+		},
+	})
 }
 
 // forkRandom returns a new random source for one goroutine, seeded from the given source. If goroutines

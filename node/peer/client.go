@@ -84,9 +84,11 @@ const (
 
 // These methods save calls in a large cluster. Release 0.4 lacks them.
 const (
-	methodPublishRenewing transport.Method = 82 // like methodPublish, but the reply ends with a promise
-	methodBatchesRenewing transport.Method = 83 // the same for methodPublishBatches
-	methodRevokePromises transport.Method = 84
+	methodPublishRenewing  transport.Method = 82 // like methodPublish, but the reply ends with a promise
+	methodBatchesRenewing  transport.Method = 83 // the same for methodPublishBatches
+	methodRevokePromises   transport.Method = 84
+	methodRelayCheckpoint  transport.Method = 85
+	methodStoreCheckpoints transport.Method = 86
 )
 
 // The first byte of a reply says what follows it.

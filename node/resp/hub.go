@@ -8,9 +8,9 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/internal/pubsub"
 	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/executor"
 	"github.com/starling-kv/starling/node/resp/keyspace"
@@ -41,7 +41,7 @@ type Hub struct {
 	subscribers [2]map[string]map[*client]struct{} // subscribers by channel (index 0) and by pattern (index 1)
 
 	announced pubsub.Subscriptions // also counts the subscriptions that are about to be acknowledged
-	delivered recentIDs // IDs of recently delivered message batches, to drop duplicates
+	delivered recentIDs            // IDs of recently delivered message batches, to drop duplicates
 }
 
 // NewHub returns a hub without subscribers.
