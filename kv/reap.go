@@ -82,3 +82,32 @@ func (r Record) foldClock(totals []vclock.Actor) vclock.Clock {
 	}
 	return clock
 }
+
+// UsesActor reports whether an actor wrote one of r's siblings, or a write that r remembers for detecting retries.
+func (r Record) UsesActor(a vclock.Actor) bool {
+	isBy := func(d vclock.Dot) bool { return d.Actor == a }
+	return slices.ContainsFunc(r.Live, func(v Version) bool { return isBy(v.Dot) }) ||
+		slices.ContainsFunc(r.IDs, func(id IssuedID) bool { return slices.ContainsFunc(id.Dots, isBy) })
+}
+
+// TrimmedFor prepares r for a merge with a later write, by dropping the clock entries that this write has dropped (see
+// [vclock.Retirement]). The merge would otherwise keep them. It returns r unchanged if next is not later, so that
+// repairs still converge.
+func (r Record) TrimmedFor(next Record) Record {
+	if !slices.ContainsFunc(r.Clock, vclock.Dot.IsMarker) || next.LatestStamp() <= r.LatestStamp() {
+		return r
+	}
+	return r.dropReleased(next.LatestStamp())
+}
+
+// dropReleased removes the clock entries that garbage collection has released for a write with the given timestamp.
+func (r Record) dropReleased(stamp HLC) Record {
+	old := r.Clock
+	r.Clock = old.WithoutRetired(func(entry vclock.Dot, state vclock.Retirement) bool {
+		return state.Released && !state.At.After(stamp.Time()) && !r.UsesActor(entry.Actor)
+	})
+	if len(r.Clock) == len(old) {
+		return r
+	}
+	return r.foldNotes(old)
+}

@@ -203,6 +203,9 @@ func (r Record) Put(s Sibling, seen vclock.Clock, session uint64, mint func() vc
 	if !s.WriteID.IsZero() {
 		out.IDs, out.IDFloor = mergeIDs(r, Record{IDs: []IssuedID{{ID: s.WriteID, Dots: []vclock.Dot{dot}}}})
 	}
+	if slices.ContainsFunc(out.Clock, vclock.Dot.IsMarker) {
+		out = out.dropReleased(s.Stamp)
+	}
 	if !isPlain(&r) {
 		out = out.noteRemoved(r.Live)
 	}

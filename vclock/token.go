@@ -253,9 +253,9 @@ func (k *Keyring) signingKey(epoch uint32) *signingKey {
 
 // appendToken appends the encoding of t. The token's two version vectors are written as one list, in which
 // each actor is followed by two counters: one from t.Seen and one from t.Floor. A counter is 0 if that vector
-// lacks the actor. t.Reap comes last.
+// lacks the actor. t.Reap comes last. Retired entries are left out: see [Retirement].
 func appendToken(dst []byte, t Token) []byte {
-	all := t.Seen.Merge(t.Floor)
+	all := t.Seen.Merge(t.Floor).WithoutRetired(nil)
 	dst = binary.AppendUvarint(dst, uint64(len(all)))
 	for _, d := range all {
 		dst = binary.BigEndian.AppendUint64(dst, uint64(d.Actor))

@@ -32,6 +32,9 @@ type Tx interface {
 	// HasItems reports whether the node stores any copy of a collection item (such as a set member or hash
 	// field) of the key, with the given kind and name prefix.
 	HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix string) (bool, error)
+	// FindItem is like HasItems for the kind and name in prefix, but finds only names that sort before end, and slots
+	// for which match returns true. match must not use the transaction.
+	FindItem(partition uint16, prefix kv.Key, end string, match func(kv.Slot) bool) (bool, error)
 	// Session identifies the period since the store was last opened or may have lost a write.
 	//
 	// A node writes under a new vector clock actor ID in each session; see [kv.Mine]. Garbage collection can
@@ -201,6 +204,9 @@ func (m *Member) applyInOneStep(ctx context.Context, requests Requests) (Replies
 		}
 		reply := Reply{Number: number, Done: make([]bool, len(req.Items))}
 		for i, it := range req.Items {
+			if number > req.Number && it.combinesTotals() {
+				continue // a later round may combine some of the same totals, and a merge would then count them twice
+			}
 			reply.Done[i] = reapItem(tx, req.Partition, it)
 		}
 		return reply
@@ -247,6 +253,9 @@ func inPartition(v ring.View, req Request) bool {
 }
 
 func reapItem(tx Tx, partition uint16, it Item) (done bool) {
+	if len(it.Trims) > 0 {
+		return trimItem(tx, partition, it)
+	}
 	for _, slot := range slotsOf(tx, partition, it.Key) {
 		r, err := tx.Get(slot)
 		if err == nil && !r.Absent() && slot.Target != kv.Quarantine && digestOf(it.Key, r) == it.Digest {
@@ -292,6 +301,9 @@ type ownRecord struct {
 // A copy that was quarantined after a disk rollback makes the node refuse too, because the copy's history is
 // unknown.
 func (e *examiner) canConfirm(it Item) bool {
+	if len(it.Trims) > 0 {
+		return e.canTrim(it)
+	}
 	held, ok := e.getIfMatches(it.Key, it.Digest)
 	if !ok || e.hasPending(it.Key) || it.OwnDigest != 0 && !e.ownRecordMatches(it, !held.Absent()) {
 		return false

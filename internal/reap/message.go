@@ -22,6 +22,7 @@ const MaxRounds = 32
 const (
 	plainVersion = 2
 	itemsVersion = 3
+	trimsVersion = 4 // adds Item.Trims, which release 0.4 cannot read
 )
 
 const (
@@ -48,6 +49,8 @@ type Item struct {
 	// IsCounter is set if the record has been incremented. A member refuses to garbage-collect a counter
 	// while the member still holds receipts, the records that deduplicate the counter's retried increments.
 	IsCounter bool
+	// Trims is set for a busy record, and then takes the place of Reaping and Digest.
+	Trims []Trim
 }
 
 // isPlain reports whether the Item fits the older message encoding, which has no fields for collections or
@@ -60,13 +63,16 @@ func (it Item) isPlain() bool {
 // wait until the elements of the key's collections are gone. Otherwise deleted or expired elements would
 // become visible again.
 func (it Item) removesKeyState() bool {
-	return it.Key.Kind == 0 && (len(it.Drop) > 0 || !it.Fold && len(it.Totals) == 0)
+	return it.Key.Kind == 0 && len(it.Trims) == 0 && (len(it.Drop) > 0 || !it.Fold && len(it.Totals) == 0)
 }
 
 // withoutTotals returns a copy of the Item with the given actors removed from Totals. A counter keeps one
 // subtotal per actor (writer), and Totals lists the subtotals to combine. An active actor still adds to its
 // subtotal, which must therefore stay separate. ok is false if the copy has nothing left to garbage-collect.
 func (it Item) withoutTotals(active []vclock.Actor) (left Item, ok bool) {
+	if len(it.Trims) > 0 {
+		return it.withoutTrims(active)
+	}
 	if len(it.Totals) == 0 {
 		return it, true
 	}
@@ -138,7 +144,8 @@ type Reply struct {
 	// had the record and has removed it. Done is empty after a refusal.
 	Done []bool
 	// ActiveActors lists the actors (writer IDs) under which the member still increments a counter. The
-	// sender must remove them from Item.Totals, so that their subtotals are not combined.
+	// sender must remove them from Item.Totals, so that their subtotals are not combined. It also lists the actors
+	// in Item.Trims to which the member objects.
 	ActiveActors []vclock.Actor
 }
 
@@ -152,14 +159,20 @@ func (r Request) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(dst, r.Number)
 	dst = binary.AppendUvarint(dst, uint64(len(r.Items)))
 	for _, it := range r.Items {
-		if dst = it.append(dst); version == itemsVersion {
+		if dst = it.append(dst); version >= itemsVersion {
 			dst = it.appendExtension(dst)
+		}
+		if version >= trimsVersion {
+			dst = wire.AppendList(dst, it.Trims, appendTrim)
 		}
 	}
 	return dst
 }
 
 func (r Request) version() byte {
+	if slices.ContainsFunc(r.Items, func(it Item) bool { return len(it.Trims) > 0 }) {
+		return trimsVersion
+	}
 	if slices.ContainsFunc(r.Items, func(it Item) bool { return !it.isPlain() }) {
 		return itemsVersion
 	}
@@ -255,8 +268,11 @@ func readItem(rd *wire.Reader, version byte) Item {
 	it := Item{Key: kv.ReadKey(rd), Digest: rd.Uint64()}
 	it.Due, it.Forget, it.Fold = readTime(rd), readTime(rd), rd.Bool()
 	it.Drop = wire.ReadList(rd, 9, maxDrop, func() vclock.Dot { return vclock.ReadDot(rd) })
-	if version == itemsVersion {
+	if version >= itemsVersion {
 		it.OwnDigest, it.IsCounter, it.Cut, it.Totals = rd.Uint64(), rd.Bool(), kv.HLC(rd.Uvarint()), readActors(rd)
+	}
+	if version >= trimsVersion {
+		it.Trims = readTrims(rd)
 	}
 	return it
 }
@@ -298,7 +314,7 @@ const maxMillis = 1 << 48
 
 func readVersion(rd *wire.Reader) byte {
 	v := rd.Byte()
-	if rd.Err() == nil && v != plainVersion && v != itemsVersion {
+	if rd.Err() == nil && (v < plainVersion || v > trimsVersion) {
 		rd.Fail(fmt.Errorf("unknown message version %d", v))
 	}
 	return v

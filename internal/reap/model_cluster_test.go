@@ -77,7 +77,8 @@ type model struct {
 	inFlight []func()
 	minted   uint64
 	trace    bool
-	twins    *twins // nil if the keys have no collection items
+	busy     *busyStats // nil unless busy records are trimmed
+	twins    *twins     // nil if the keys have no collection items
 
 	// The following fields are the random parameters of the run and its progress.
 	retries     int           // percentage of steps that retry a write; 0 means that writes have no IDs
@@ -186,7 +187,7 @@ func (m *model) step() {
 		m.retryWrite(n)
 	case p < 65:
 		at := n.slots[ownSlot(k)]
-		m.reads[k] = append(m.reads[k], readContext{at.record.Clock, at.known})
+		m.reads[k] = append(m.reads[k], readContext{at.record.Clock.WithoutRetired(nil), at.known})
 	case p < 67:
 		n.pullRecord(m.randomNode(), modelKey(k))
 	case p < 69:
@@ -234,7 +235,7 @@ func (m *model) newWrite(n *modelNode, k int) int {
 			in.seen = old[m.rng.IntN(len(old))]
 		}
 	default:
-		in.seen = readContext{at.record.Clock, at.known}
+		in.seen = readContext{at.record.Clock.WithoutRetired(nil), at.known}
 	}
 	switch m.rng.IntN(10) {
 	case 0, 1, 2, 3:
@@ -352,7 +353,7 @@ func (n *modelNode) merge(slot kv.Slot, in slotState) {
 		n.failf("node %d: a dot of %v was assigned twice", n.id, slot)
 	}
 	n.logf("%d merges %v %v into %v", n.id, slot, in.record.Set, at.record.Set)
-	at.record = at.record.Merge(in.record)
+	at.record = at.record.TrimmedFor(in.record).Merge(in.record)
 	at.known |= in.known
 	at.twin = at.twin.Merge(in.twin)
 	n.slots[slot] = at
@@ -425,7 +426,7 @@ func (n *modelNode) dueItems() []Item {
 	var items []Item
 	for k := range modelKeys {
 		r := n.slots[ownSlot(k)].record
-		if it, ok := rules.evaluate(subject{key: modelKey(k), record: r}, n.clock()); ok {
+		if it, ok := n.evaluateRecord(rules, subject{key: modelKey(k), record: r}, n.clock()); ok {
 			it.Digest = digestOf(modelKey(k), r)
 			items = append(items, it)
 		}
@@ -486,6 +487,9 @@ func (n *modelNode) continueRound(r *round, confirmed map[kv.Key]kv.Record) {
 }
 
 func (n *modelNode) applyEverywhere(r *round, confirmed map[kv.Key]kv.Record) {
+	if n.busy != nil {
+		n.busy.countTrims(r.Items)
+	}
 	for _, to := range n.nodes {
 		if n.twins != nil && n.oneIn(3) {
 			continue

@@ -370,7 +370,7 @@ func (n *modelNode) itemsOfTwins() (items []Item) {
 		if n.flaw == flawValueEnd && key.Kind == 0 {
 			s.record.Set = s.record.Without(func(v kv.Version) bool { return v.Value.Kind == kv.KindEnd })
 		}
-		it, ok := modelRules.evaluate(s, now)
+		it, ok := n.evaluateRecord(modelRules, s, now)
 		if !ok {
 			continue
 		}

@@ -139,7 +139,7 @@ func (p *pass) examineRecord(key kv.Key, r kv.Record, digest uint64) {
 			return
 		}
 	}
-	it, ok := p.evaluate(s, p.Now())
+	it, ok := p.proposeItem(s)
 	p.countYoungReceipt(key, ok)
 	if !ok {
 		p.nextDue = earlierOf(p.nextDue, p.Rules.nextDue(s, p.Now()))
@@ -271,6 +271,9 @@ func addBuckets(list []string, names ...string) []string {
 // noteLeftBehind records that a due record was not collected. That is normal for one pass: a client may have just
 // rewritten an expired key, or the value may not be due yet by another member's clock.
 func (p *pass) noteLeftBehind(c candidate) {
+	if len(c.Trims) > 0 {
+		return // a trim normally waits several passes for receipts to expire
+	}
 	p.Oldest = earlierOf(p.Oldest, c.deleted)
 	p.Stuck = p.Stuck || slices.Contains(p.leftBehind[p.partition], c.Digest)
 	if len(p.left) < MaxItems {

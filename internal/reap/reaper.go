@@ -66,6 +66,8 @@ type Config struct {
 	Pledges func() pledge.Table
 	// RoundTrip returns the network's round-trip time to a member. If it is nil, all members are nearby.
 	RoundTrip func(kv.NodeID) time.Duration
+	// CanTrim reports whether all members understand a [Trim]. If it is nil, busy records are not trimmed.
+	CanTrim func() bool
 	// Random returns random bits. They jitter Interval, and randomize the sequence number that identifies
 	// each garbage collection round. Random is never called concurrently.
 	Random func() uint64

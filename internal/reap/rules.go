@@ -23,7 +23,7 @@ type Rules struct {
 	// Default 4 min.
 	IDMemory time.Duration
 	// FoldEntries is how many obsolete entries a record's vector clock must have before garbage collection
-	// prunes them. Default 16.
+	// prunes them. A busy record is trimmed at a quarter of that. Default 16.
 	FoldEntries int
 	// FoldTotals is how many unused subtotals a counter must have before garbage collection combines them. A
 	// counter keeps one subtotal for each writer that has ever incremented it. One subtotal per replica is
@@ -125,7 +125,7 @@ func (u Rules) nextDue(s subject, now time.Time) (first time.Time) {
 			first = earlierOf(first, time.UnixMilli(l.keyExpiry).Add(u.Skew))
 		}
 	}
-	if len(l.Clock) >= u.FoldEntries || len(l.foldableTotals()) > 0 {
+	if countEntries(l.Clock) >= u.FoldEntries || len(l.foldableTotals()) > 0 {
 		first = earlierOf(first, l.LatestStamp().Time().Add(u.FoldQuiet))
 	}
 	return first
@@ -301,7 +301,7 @@ func (l lifetime) planFold(p kv.Reaping, now time.Time) (kv.Reaping, time.Time) 
 		}
 	}
 	whole.Fold = true
-	if len(l.Clock)-len(l.Reaped(whole).Clock) < l.FoldEntries {
+	if countEntries(l.Clock)-len(l.Reaped(whole).Clock) < l.FoldEntries {
 		return p, time.Time{}
 	}
 	return whole, refused

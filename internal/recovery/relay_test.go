@@ -3,6 +3,7 @@ package recovery
 import (
 	"context"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/starling-kv/starling/internal/wire/wiretest"
@@ -49,6 +50,7 @@ func (c *cluster) writeFor(seconds, nodes int) {
 			c.nodes[id].acked.Add(1)
 		}
 		time.Sleep(time.Second)
+		synctest.Wait()
 	}
 }
 

@@ -149,7 +149,7 @@ const maxExtraAge = 100 * time.Millisecond
 // evenly spaced writes.
 func (c *comparison) missedOverwritten(other kv.Record, age time.Duration) (all []missedWrite) {
 	span := max(0, c.at.Sub(c.read.LatestStamp().Time())-age)
-	for _, last := range other.Clock {
+	for _, last := range other.Clock.WithoutRetired(nil) {
 		first := vclock.Dot{Actor: last.Actor, Counter: c.read.Clock.Counter(last.Actor) + 1}
 		if first.Counter > last.Counter || slices.ContainsFunc(c.others, func(o kv.Record) bool { return o.Holds(first) }) {
 			continue

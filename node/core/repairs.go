@@ -8,7 +8,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/hints"
 	"github.com/starling-kv/starling/internal/deadline"
@@ -17,6 +16,7 @@ import (
 	"github.com/starling-kv/starling/internal/rebalance/cleanup"
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/replica"
 	"github.com/starling-kv/starling/readrepair"
@@ -53,7 +53,7 @@ const defaultChapter = 10 * time.Second
 // another, and initRepairs wires them together.
 type repairs struct {
 	keeper       *recovery.Announcer
-	relay *recovery.Relay
+	relay        *recovery.Relay
 	quarantine   *quarantine.Quarantine
 	admission    *admission
 	hintLog      *hints.Log
@@ -115,6 +115,7 @@ func (c *Core) initRepairs() {
 		Rules: o.Reap, Self: c.id, Local: adapter, Peers: peers, Pledges: adapter.Pledges,
 		View: adapter.View, Starts: adapter.StartsDigest, LastWriteWins: adapter.isLastWriteWins, Now: c.world.Clock.Passed,
 		Random: forkRandom(c.world.Random), Log: log.Named("reap"), Interval: o.ReapEvery, RoundTrip: c.RoundTrip, Buckets: c.Buckets,
+		CanTrim: func() bool { return c.OldestRelease() >= release.V05 },
 	})
 	r.cleaner = cleanup.New(cleanup.Config{
 		Self: c.id, View: adapter.View, Local: cleanupAdapter{adapter}, Peers: cleanupAdapter{adapter},

@@ -355,6 +355,7 @@ func (r *Replica) computeChange(
 	if old.Covers(incoming) {
 		return storage.Change{Record: old, Unchanged: true}, nil
 	}
+	old = old.TrimmedFor(incoming)
 	c := storage.Change{Blobs: blobs}
 	if incoming.Covers(old) { // the common case: store the record as it arrived
 		c.Record, c.Encoded = incoming, encoded

@@ -365,11 +365,18 @@ func decodeCollection(b []byte, summary kv.Items) (items []Item, ok bool) {
 // given name prefix. It searches this node's own records, those held for other nodes, and quarantined ones.
 // It includes damaged items and the transaction's own changes.
 func (tx *Tx) HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix string) (bool, error) {
+	return tx.FindItem(partition, key.Of(kind, prefix), "", nil)
+}
+
+// FindItem is like [Tx.HasItems] for the kind and name in prefix, but finds only names that sort before end, and slots for
+// which match returns true. An empty end or a nil match sets no condition. Otherwise end must begin with the prefix. match
+// may see a slot more than once, and must not use the transaction.
+func (tx *Tx) FindItem(partition uint16, prefix kv.Key, end string, match func(kv.Slot) bool) (bool, error) {
+	matches := func(s kv.Slot) bool {
+		return s.Partition == partition && isItemInRange(s.Key, prefix, end) && (match == nil || match(s))
+	}
 	for i := range tx.slots {
-		x := &tx.slots[i]
-		k := x.slot.Key
-		if x.slot.Partition == partition && k.Own() == key.Own() && k.Kind == kind && strings.HasPrefix(k.Item, prefix) &&
-			!x.currentRecord().Absent() {
+		if x := &tx.slots[i]; !x.currentRecord().Absent() && matches(x.slot) {
 			return true, nil
 		}
 	}
@@ -384,12 +391,20 @@ func (tx *Tx) HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix st
 		if !mayHave {
 			continue
 		}
-		first := keys.SlotAddress(kv.Slot{Target: target, Partition: partition, Key: key.Of(kind, prefix)}).Bytes()
-		if found, err := tx.hasRecord(first); found || err != nil {
+		first := keys.SlotAddress(kv.Slot{Target: target, Partition: partition, Key: prefix}).Bytes()
+		from, to := keys.PrefixRange(first)
+		if end != "" {
+			to = keys.SlotAddress(kv.Slot{Target: target, Partition: partition, Key: prefix.Of(prefix.Kind, end)}).Bytes()
+		}
+		if found, err := tx.hasRecord(from, to, match); found || err != nil {
 			return found, err
 		}
 	}
 	return false, nil
+}
+
+func isItemInRange(k, prefix kv.Key, end string) bool {
+	return k.Own() == prefix.Own() && k.Kind == prefix.Kind && strings.HasPrefix(k.Item, prefix.Item) && (end == "" || k.Item < end)
 }
 
 // mayHaveHints reports whether the store may hold hinted handoff records for the node "target" in a
@@ -404,7 +419,8 @@ func (tx *Tx) mayHaveHints(target kv.NodeID, partition uint16) (bool, error) {
 		return found, nil
 	}
 	prefix, _ := keys.TargetRange(keys.SpaceHint, target)
-	found, err := tx.hasRecord(binary.BigEndian.AppendUint16(prefix, partition))
+	from, to := keys.PrefixRange(binary.BigEndian.AppendUint16(prefix, partition))
+	found, err := tx.hasRecord(from, to, nil)
 	if err == nil {
 		if tx.hasHints == nil {
 			tx.hasHints = make(map[kv.Slot]bool)
@@ -416,17 +432,17 @@ func (tx *Tx) mayHaveHints(target kv.NodeID, partition uint16) (bool, error) {
 
 var errFound = errors.New("found")
 
-// hasRecord reports whether a record exists whose storage key begins with prefix. It includes the uncommitted
+// hasRecord reports whether a record exists whose storage key is in [from, to). It includes the uncommitted
 // changes of this transaction and of earlier ones in the same batch.
-func (tx *Tx) hasRecord(prefix []byte) (bool, error) {
+func (tx *Tx) hasRecord(from, to []byte, match func(kv.Slot) bool) (bool, error) {
 	for _, written := range tx.round.written.list {
-		if bytes.HasPrefix(written.key, prefix) && tx.recordExists(written.key, false) {
+		if bytes.Compare(written.key, from) >= 0 && bytes.Compare(written.key, to) < 0 && tx.recordExists(written.key, false) &&
+			matchesSlot(written.key, match) {
 			return true, nil
 		}
 	}
-	from, to := keys.PrefixRange(prefix)
 	err := tx.round.s.engine.Scan(from, to, func(key, _ []byte) error {
-		if tx.recordExists(key, true) {
+		if tx.recordExists(key, true) && matchesSlot(key, match) {
 			return errFound
 		}
 		return nil
@@ -435,6 +451,15 @@ func (tx *Tx) hasRecord(prefix []byte) (bool, error) {
 		return true, nil
 	}
 	return false, err
+}
+
+// matchesSlot applies an optional condition to a record's storage key. A damaged key meets every condition.
+func matchesSlot(key []byte, match func(kv.Slot) bool) bool {
+	if match == nil {
+		return true
+	}
+	a, err := keys.ParseAddress(key)
+	return err != nil || match(a.Slot)
 }
 
 // recordExists reports whether the record under key will exist once the pending writes are committed. If no

@@ -109,7 +109,18 @@ func (s *itemModel) step(tx *storage.Tx) error {
 	if got, err := tx.HasItems(3, key, kv.ItemSet, prefix); err != nil || got != want {
 		s.t.Errorf("seed %d: %v has members that begin with %q: %v, %v; model: %v", s.seed, key, prefix, got, err, s.exists)
 	}
+	s.checkItemsBefore(tx, key, prefix, prefix+oneOf(s.rnd, "a", "i", "j", "z"))
 	return nil
+}
+
+func (s *itemModel) checkItemsBefore(tx *storage.Tx, key kv.Key, prefix, end string) {
+	want, isOwn := false, func(at kv.Slot) bool { return at.Target == 0 && s.exists[at] }
+	for at, is := range s.exists {
+		want = want || (isOwn(at) && is && at.Key.Own() == key.Own() && at.Key.Kind == kv.ItemSet && at.Key.Item >= prefix && at.Key.Item < end)
+	}
+	if got, err := tx.FindItem(3, key.Of(kv.ItemSet, prefix), end, isOwn); err != nil || got != want {
+		s.t.Errorf("seed %d: %v has members from %q to %q: %v, %v; model: %v", s.seed, key, prefix, end, got, err, s.exists)
+	}
 }
 
 // HasItems must see collection items from earlier commits, from earlier transactions in the same uncommitted

@@ -166,7 +166,7 @@ func (r *logRound) maySkip(m message.RecordChange) bool {
 func applyWrite(w *kv.PendingWrite, slot kv.Slot, stored kv.Record) message.RecordChange {
 	m := message.RecordChange{Slot: slot, Record: w.Record, Encoded: w.Encoded, Blobs: w.Blobs}
 	if !w.Record.Covers(stored) { // a repair gave the stored record newer versions or a larger n: keep those
-		m.Record = w.Record.Merge(stored)
+		m.Record = w.Record.Merge(stored.TrimmedFor(w.Record))
 		m.Encoded = kv.AppendRecord(nil, m.Record)
 	}
 	return m
