@@ -20,7 +20,7 @@ func (c *Client) RevokePromises(ctx context.Context, at kv.NodeID) (known bool, 
 	return rd.Bool(), rd.Finish("revocation reply")
 }
 
-func (s *Server) handleRevokePromises(req *transport.Request) {
+func (s *Server) handleRevokePromises(_ context.Context, req *transport.Request) {
 	s.replyBytes(req, wire.AppendBool(nil, s.RevokePromises != nil && s.RevokePromises(req.From.ID)), nil)
 }
 
