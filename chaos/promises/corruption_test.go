@@ -160,12 +160,12 @@ func TestScrub(t *testing.T) {
 	// leaves is the number of Merkle leaves in one complete scrub cycle. The test corrupts the file only
 	// after the first cycle. The startup check is over by then, so the periodic scrub has to find the damage.
 	const leaves = 1024 * 256
-	before := victim.metric("process_cpu_seconds_total")
+	before := victim.Metric("process_cpu_seconds_total")
 	clustertest.Await(t, "the first cycle ends", func() bool {
 		<-time.After(time.Second) // poll rarely, so that rendering the metrics adds little to the measured CPU time
-		return victim.metric("starling_scrub_leaves_total") >= leaves
+		return victim.Metric("starling_scrub_leaves_total") >= leaves
 	})
-	cost := victim.metric("process_cpu_seconds_total") - before
+	cost := victim.Metric("process_cpu_seconds_total") - before
 
 	table := slices.MaxFunc(victim.dataFiles()[".sst"], func(a, b string) int {
 		return len(readWithoutPadding(t, a)) - len(readWithoutPadding(t, b))
@@ -175,7 +175,7 @@ func TestScrub(t *testing.T) {
 		overwrite(t, table, length*(i+1)/(spots+2), bytes.Repeat([]byte{0xa5}, 24)...)
 	}
 	found := clustertest.Await(t, "all corrupt blocks are found", func() bool {
-		return victim.metric("starling_store_lost_blocks_total") >= spots
+		return victim.Metric("starling_store_lost_blocks_total") >= spots
 	})
 	healed := found + clustertest.Await(t, "the corrupt blocks are repaired", func() bool { return haveSameRecords(all, *size) })
 	for i, a := range victim.sendBatches(*size, "r=1", get) {

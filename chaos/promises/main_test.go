@@ -5,10 +5,7 @@ package promises
 import (
 	"flag"
 	"fmt"
-	"net/http"
 	"os"
-	"regexp"
-	"strconv"
 	"testing"
 	"time"
 
@@ -28,7 +25,7 @@ func TestMain(m *testing.M) {
 	os.Exit(clustertest.Main(m, "../.."))
 }
 
-// node wraps a node of a test cluster with helper methods that send requests and read metrics.
+// node wraps a node of a test cluster with helper methods that send requests.
 type node struct{ *clustertest.Node }
 
 // newCluster returns a cluster whose only gossip seed is its first node. It has room for one additional node.
@@ -46,21 +43,6 @@ func startNodes(c *clustertest.Cluster, flags ...string) (all []*node) {
 		all = append(all, &node{n})
 	}
 	return all
-}
-
-// metric returns the sum of all series of one of the node's Prometheus metrics.
-func (n *node) metric(name string) (sum float64) {
-	n.T.Helper()
-	_, text := clustertest.Send(http.MethodGet, n.Admin, "/metrics", "")
-	found := regexp.MustCompile(`(?m)^`+name+`(?:\{.*\})? (\S+)$`).FindAllStringSubmatch(text, -1)
-	if found == nil {
-		n.T.Fatalf("broken: %s has no metric %s: %.200s\n%s", n.Name, name, text, n.Log())
-	}
-	for _, m := range found {
-		v, _ := strconv.ParseFloat(m[1], 64)
-		sum += v
-	}
-	return sum
 }
 
 // checkGoalf reports a missed performance goal if met is false, by printing a "missed" line that

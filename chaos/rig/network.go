@@ -31,6 +31,12 @@ type Noise struct {
 	// These are the probabilities that a packet is lost, duplicated, reordered or corrupted. A reordered
 	// packet is delayed so that later packets overtake it.
 	Loss, Duplicate, Reorder, Corrupt float64
+	// Regions, unless zero, puts host i into region i % Regions, and spares the packets within a region.
+	Regions int
+}
+
+func (n Noise) affects(from, to int) bool {
+	return from != Harness && to != Harness && (n.Regions == 0 || from%n.Regions != to%n.Regions)
 }
 
 // Traffic counts the packets between hosts, and how many of them each kind of fault has affected.
@@ -169,7 +175,7 @@ func (n *Network) switchPackets(from int, rng *rand.Rand) {
 		case to < Harness || to+1 >= len(n.ports):
 		case (*n.blocked.Load())(from, to):
 			n.Traffic.Blocked.Add(1)
-		case from == Harness || to == Harness:
+		case !n.Noise().affects(from, to):
 			n.ports[to+1].deliverPacket(packet)
 		default:
 			n.forwardWithNoise(n.ports[to+1], packet, rng)

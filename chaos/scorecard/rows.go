@@ -428,4 +428,19 @@ var featureRows = []row{
 		full:     scriptedTest("TestLoseZone", 30),
 		headline: []string{firstClause},
 	},
+	{
+		number:   37,
+		promise:  "Nine nodes in three regions, 250 and 400 ms apart with 1% loss, fail no command and keep their home for ten minutes each.",
+		short:    scriptedTest("TestRegions", 1),
+		full:     scriptedTest("TestRegions", 20),
+		headline: []string{firstClause},
+		quiet:    true,
+	},
+	{
+		number:   38,
+		promise:  "While one of 12 nodes stays down, three nodes join, and all partitions without it collect the garbage of `replicas_only`.",
+		short:    scriptedTest("TestPermanentOutage", 1),
+		full:     scriptedTest("TestPermanentOutage", 3),
+		headline: []string{firstClause},
+	},
 }

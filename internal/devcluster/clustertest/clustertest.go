@@ -12,6 +12,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -227,6 +228,21 @@ func (n *Node) StopWith(signal os.Signal) {
 
 // Log returns the last lines that the node has logged since its latest start.
 func (n *Node) Log() string { return strings.Join(n.LogTail(40), "\n") }
+
+// Metric returns the sum of all series of one of the node's Prometheus metrics.
+func (n *Node) Metric(name string) (sum float64) {
+	n.T.Helper()
+	_, text := Send(http.MethodGet, n.Admin, "/metrics", "")
+	found := regexp.MustCompile(`(?m)^`+name+`(?:\{.*\})? (\S+)$`).FindAllStringSubmatch(text, -1)
+	if found == nil {
+		n.T.Fatalf("broken: %s has no metric %s: %.200s\n%s", n.Name, name, text, n.Log())
+	}
+	for _, m := range found {
+		v, _ := strconv.ParseFloat(m[1], 64)
+		sum += v
+	}
+	return sum
+}
 
 // AwaitReady waits until the node accepts requests. It fails the test if the node exits instead.
 func (n *Node) AwaitReady() {
