@@ -105,13 +105,12 @@ func (r *regions) countTerms() (terms float64) {
 // incrementFor runs two clients in each region, and returns the number of successful commands.
 func (r *regions) incrementFor(duration time.Duration) int {
 	terms := r.countTerms()
-	running, cancel := context.WithTimeout(r.t.Context(), duration)
-	defer cancel()
+	end := time.Now().Add(duration)
 	replies := make([][]int64, 2*regionCount)
 	var clients sync.WaitGroup
 	for i := range replies {
 		clients.Go(func() {
-			for running.Err() == nil {
+			for time.Now().Before(end) {
 				number, err := r.clients[i].Incr(r.t.Context(), "orders").Result()
 				if err != nil {
 					r.t.Errorf("broken: INCR failed on a healthy cluster: %v", err)
