@@ -114,15 +114,16 @@ func (m *migration) adoptHomeEpochs(ctx context.Context) error {
 	for p := range partitions {
 		partitions[p] = uint16(p)
 	}
-	for _, id := range memberIDs(view) {
+	for _, r := range callMembers(view.Members(), func(id kv.NodeID) (none struct{}, err error) {
 		if id == m.id {
-			continue
+			return none, nil
 		}
 		call, cancel := context.WithTimeout(ctx, coordinator.MaxTimeout)
-		err := m.fetchHomeEpochs(call, id, partitions)
-		cancel()
-		if err != nil {
-			return err
+		defer cancel()
+		return none, m.fetchHomeEpochs(call, id, partitions)
+	}) {
+		if r.Err != nil {
+			return r.Err
 		}
 	}
 	return nil
