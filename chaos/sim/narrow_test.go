@@ -188,6 +188,29 @@ func TestCopyElsewhereBlocksNarrowRounds(t *testing.T) {
 	}
 }
 
+// A disk goes back by less than the interval between checkpoints, to when it had a fallback copy and no pledge.
+func TestBriefRollbackKeepsAPledge(t *testing.T) {
+	playNarrowScene(t, func(s narrowScene) {
+		holder := s.others[1]
+		if err := s.storeCopy(holder, s.replicas[2].id, s.writeAndCopy()); err != nil {
+			s.t.Fatal(err)
+		}
+		snapshot := holder.disk.Clone()
+		s.setReplicasOnly(s.replicas[0], 0)
+		s.runUntil("the holder is excused", func() bool { return s.isExcused(holder) })
+		s.w.crashMachines([]*machine{holder})
+		s.deleteAndCollect()
+		holder.disk.Disk = snapshot
+		s.w.restartMachine(holder)
+		if s.w.wait(10 * time.Second); slices.ContainsFunc(s.replicas, s.holdsCopy) {
+			s.t.Fatal("the deleted value is back")
+		}
+		if holder.process.RepairStats().Quarantined != 1 {
+			s.t.Error("the old copy is not in quarantine")
+		}
+	})
+}
+
 // A fallback copy is in the queue of a slow disk while the node looks for copies.
 func TestQueuedCopyPreventsAPledge(t *testing.T) {
 	playNarrowScene(t, func(s narrowScene) {

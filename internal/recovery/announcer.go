@@ -103,6 +103,9 @@ type Announcer struct {
 	lastTip  Position // the position that relayCheckpoint has last considered
 	relaying bool     // a checkpoint is on its way through a relay
 
+	requested     Position // the latest checkpoint that was taken for [Tracker.AwaitCheckpoint]
+	requestsTaken uint64   // the number of requests that preceded it
+
 	// lost is set when members detect that this node's disk was rolled back. It holds the highest restart and
 	// checkpoint counters that they remember from before the rollback.
 	lost               Position
@@ -169,6 +172,7 @@ func (an *Announcer) Run(ctx context.Context) {
 		now := time.Now()
 		if an.ensureQuarantined(ctx, now) {
 			an.updateRegistration(now)
+			an.serveCheckpointRequests()
 			an.relayCheckpoint(ctx)
 			an.announceToMembers(ctx, now)
 		}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -95,5 +96,41 @@ func (an *Announcer) handleRelayResult(a announceResult) {
 		if m := an.members[id]; m != nil && a.announced.Tip().continues(m.stored) {
 			m.stored = a.announced.Tip()
 		}
+	}
+}
+
+// checkpointPollInterval is how often [Tracker.AwaitCheckpoint] looks for its result.
+const checkpointPollInterval = 10 * time.Millisecond
+
+// AwaitCheckpoint returns once a start quorum has stored a checkpoint that was taken after the call. A rollback of the
+// disk to any time before the call is then detected, however brief it is.
+func (tr *Tracker) AwaitCheckpoint(ctx context.Context) error {
+	request := tr.requestsMade.Add(1)
+	tr.WakeAnnouncer()
+	for tr.requestsMet.Load() < request {
+		if err := deadline.Sleep(ctx, checkpointPollInterval); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// serveCheckpointRequests takes the checkpoints that [Tracker.AwaitCheckpoint] asks for, and reports when they have a quorum.
+func (an *Announcer) serveCheckpointRequests() {
+	tr := an.Tracker
+	made := tr.requestsMade.Load()
+	if made == tr.requestsMet.Load() || !tr.Registered() {
+		return
+	}
+	if made > an.requestsTaken {
+		err := tr.addCheckpoint()
+		if an.logStoreError(err); err != nil {
+			return
+		}
+		an.requested, an.requestsTaken = tr.currentHistory().Tip(), made
+	}
+	hasStored := func(id kv.NodeID) bool { return an.members[id] != nil && an.members[id].stored.continues(an.requested) }
+	if HasStartQuorum(tr.config.PendingView(), tr.config.Self, hasStored) {
+		tr.requestsMet.Store(made)
 	}
 }

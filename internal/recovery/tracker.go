@@ -52,6 +52,9 @@ type Tracker struct {
 	wake         chan struct{}
 	generation   Generation // generation of the data directory; changes only before the Tracker is shared
 
+	// These count the calls of [Tracker.AwaitCheckpoint], and those for which a quorum has stored a later checkpoint.
+	requestsMade, requestsMet atomic.Uint64
+
 	mu          sync.RWMutex // never held across disk I/O or any other wait
 	history     History
 	quorumStart uint64 // number of a start that a quorum has acknowledged: see [Tracker.lastRegistered]

@@ -11,6 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/reap/pledge"
+	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
@@ -38,6 +39,9 @@ const (
 	pledgeDelay = 3 * time.Millisecond
 	// rescanFactor is the ratio of the pause between two scans for leftover records to the duration of one.
 	rescanFactor = 100
+	// checkpointTimeout outlasts a relay that hangs. It is not a multiple of the polling interval, because the simulation
+	// cannot replay simultaneous timers.
+	checkpointTimeout = 3005 * time.Millisecond
 )
 
 // Run keeps this node's pledge up to date until ctx is done. It does the same work whichever event wakes it.
@@ -186,7 +190,7 @@ func (u *pledgeUpdater) extendPledge(ctx context.Context, v ring.View, excluded,
 		u.occupied = nil
 	}
 	added := u.keeper.table.Durable().KeepNamedByAll(wanted.Minus(excluded).Minus(u.occupied), memberIDs(v))
-	if added.IsEmpty() || u.core.OldestRelease() < release.V05 {
+	if added.IsEmpty() || u.core.OldestRelease() < release.V05 || !recovery.HasStartQuorum(v, u.core.id, u.core.discovery.Alive) {
 		return nil
 	}
 	// The first scan keeps the node from refusing updates of the records that it holds. Only the second one proves anything.
@@ -202,7 +206,14 @@ func (u *pledgeUpdater) extendPledge(ctx context.Context, v ring.View, excluded,
 	if err != nil {
 		return err
 	}
-	return u.publishPledge(excluded.Plus(u.findVacant(ctx, vacant)))
+	extended := excluded.Plus(u.findVacant(ctx, vacant))
+	// Rounds may rely on the pledge for months. A disk that went back by only seconds would break it unnoticed.
+	ctx, cancel := context.WithTimeout(ctx, deadline.AddDistance(checkpointTimeout, u.core.coordinator.RoundTripAcross()))
+	defer cancel()
+	if err := u.core.ledger.AwaitCheckpoint(ctx); err != nil {
+		return err
+	}
+	return u.publishPledge(extended)
 }
 
 var errNoneVacant = errors.New("the partition has records of all the buckets")

@@ -36,6 +36,13 @@ func pledgeBugs() []plantedBug {
 			new:  "excluded.Plus(vacant)",
 		},
 		{
+			name: "a pledge needs no checkpoint", breaks: asksHolders,
+			pkg: "./chaos/sim", test: "TestBriefRollbackKeepsAPledge",
+			file: "node/core/pledgeupdate.go",
+			old:  "u.core.ledger.AwaitCheckpoint(ctx)",
+			new:  "ctx.Err()",
+		},
+		{
 			name: "a write ignores the pledge", breaks: refusesLate,
 			pkg: "./chaos/sim", test: "TestLateRecordAfterNarrowRound",
 			file: "node/replica/write.go",
