@@ -426,7 +426,7 @@ var waitReasons = []struct {
 	{rebalance.ReasonOtherView, " to receive the new layout"},
 	{rebalance.ReasonUnregistered, " to finish starting"},
 	{rebalance.ReasonCopying, " to catch up"},
-	{rebalance.ReasonHandoff, " to deliver its hints and empty its quarantine: see starling quarantine"},
+	{rebalance.ReasonHandoff, " to deliver its hints and empty its quarantine: start any member that is down, and see starling quarantine"},
 }
 
 // printWaits prints the nodes that a topology change waits for. A node that is late or down gets its own line and a
