@@ -46,7 +46,7 @@ func TestChoose(t *testing.T) {
 	if list, err := selectRows(allRows(), "5, 3, 5"); err != nil || len(list) != 2 || list[0].number != 5 || list[1].number != 3 {
 		t.Errorf("5, 3: %v, %v", list, err)
 	}
-	for _, bad := range []string{"0", "37", "3,", "3-5"} {
+	for _, bad := range []string{"0", "1000", "3,", "3-5"} {
 		if _, err := selectRows(allRows(), bad); err == nil {
 			t.Errorf("%q was accepted", bad)
 		}
