@@ -247,7 +247,11 @@ func dial(t *testing.T, addr string) *rawClient {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = c.Close() })
-	if err := c.SetDeadline(time.Now().Add(20 * time.Second)); err != nil {
+	limit := 20 * time.Second
+	if testing.Short() { // short runs use the race detector, under which a large reply can take that long
+		limit = 2 * time.Minute
+	}
+	if err := c.SetDeadline(time.Now().Add(limit)); err != nil {
 		t.Fatal(err)
 	}
 	return &rawClient{Conn: c, t: t, in: bufio.NewReader(c)}
