@@ -216,7 +216,7 @@ func TestConsoleData(t *testing.T) {
 	p.click(`nav a[href="#/"]`)
 	p.awaitText("#resources", "1 Redis")
 	p.press(`button[aria-label="Compact n1"]`)
-	p.awaitText("#resources", "freed")
+	p.awaitText("#resources", "skipped")
 
 	const hotKey = "<b>hot</b>"
 	redis(slices.Repeat([]string{"GET " + hotKey}, 2000)...) // one request in 64 is sampled

@@ -743,7 +743,12 @@ paths:
       summary: Read the state of this node's latest full compaction
       role: admin
       responses: {"200": {description: The state of the compaction., json: Compaction}}
-    post: {<<: *compaction, operationId: startCompaction, summary: Start a full compaction unless one is running}
+    post:
+      <<: *compaction
+      operationId: startCompaction
+      summary: Start a full compaction unless one is running
+      parameters:
+        - {name: force, schema: {type: boolean}, description: "Erases all deleted and overwritten data, however little that is."}
 
   /acknowledge-loss:
     x-admin-port: true

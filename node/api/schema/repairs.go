@@ -200,6 +200,7 @@ func (s PartitionSet) List() (partitions []int) {
 // Compaction is the response of /compact: the state of a node's latest full compaction.
 type Compaction struct {
 	Running bool   `json:"running"`
+	Skipped bool   `json:"skipped,omitempty"` // nothing was done, because too little data is obsolete
 	Before  uint64 `json:"bytes_before"`
 	After   uint64 `json:"bytes_after"` // 0 while the compaction runs
 	Error   string `json:"error,omitempty"`

@@ -37,6 +37,7 @@ async function compact(names, state) {
 function compactionText(result) {
   if (!result) return null;
   if (result.error) return [statusIcon('bad'), ` ${result.error}`];
+  if (result.skipped) return 'skipped: little data is obsolete';
   if (result.waiting || result.running) return result.running ? 'compacting …' : 'waiting';
   return `freed ${bytes(Math.max(0, result.bytes_before - result.bytes_after))}`;
 }

@@ -57,25 +57,36 @@ func (e *badgerEngine) flushMemtable() error {
 // writePadding writes an expired entry, which no read sees, not even one by an older release. It writes nothing
 // and returns true if the write-ahead log with the given number is full already.
 func (e *badgerEngine) writePadding(log int, padding []byte) (full bool, err error) {
+	err = e.writeExpired([]byte(paddingKey), padding, func() bool {
+		full = e.wal.number != log
+		return !full
+	})
+	return full, err
+}
+
+// writeExpired writes an expired entry with the lowest version, which hides no other version of the key. It does so
+// only if isWanted, which it calls while no commit is running, returns true.
+func (e *badgerEngine) writeExpired(key, value []byte, isWanted func() bool) error {
 	version, ok := e.readers.beginRead()
 	if !ok {
-		return false, engine.ErrClosed
+		return engine.ErrClosed
 	}
 	defer e.readers.endRead(version)
 	e.writing.Lock()
 	defer e.writing.Unlock()
 	if e.failed.Load() || e.alarm.err() != nil {
-		return false, storage.ErrFailed
+		return storage.ErrFailed
 	}
 	// Until the first commit after a start, badger does not know that it may drop old versions.
 	e.db.SetDiscardTs(e.readers.oldestVersion())
-	if e.wal.number != log {
-		return true, nil
+	if !isWanted() {
+		return nil
 	}
 	var b engine.Batch
-	b.Add(engine.Op{Key: []byte(paddingKey), Value: padding, Delete: true})
-	if err = e.commitBatch(&b, paddingVersion, false); err != nil {
+	b.Add(engine.Op{Key: key, Value: value, Delete: true})
+	err := e.commitBatch(&b, paddingVersion, false)
+	if err != nil {
 		e.alarm.raise(err) // stop all writes, as after any other failed commit
 	}
-	return false, err
+	return err
 }

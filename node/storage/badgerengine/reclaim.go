@@ -1,7 +1,6 @@
 package badgerengine
 
 import (
-	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
@@ -50,6 +49,7 @@ var (
 	errBusy         = errors.New("stopped early because of heavy writes: try again when the node is less busy")
 	errSnapshotOpen = errors.New("a running backup still needs the deleted data: try again when it has finished")
 	errStepTooLarge = errors.New("the next step is too large to run automatically: run starling compact")
+	errSkipped      = errors.New("too little data is obsolete")
 )
 
 // reclaimer runs full compactions, which merge all levels into the last one and so drop deleted data. Badger
@@ -69,6 +69,9 @@ type reclaimer struct {
 
 	mu    sync.Mutex
 	state engine.Compaction
+	// forcePending means that a forced compaction has been requested, and has not begun. It follows the running
+	// compaction, which may have begun before the deletes that the caller wants to erase.
+	forcePending bool
 }
 
 func startReclaimer(e *badgerEngine, o Options) *reclaimer {
@@ -83,8 +86,8 @@ func startReclaimer(e *badgerEngine, o Options) *reclaimer {
 var _ engine.Compacter = (*badgerEngine)(nil)
 
 // StartCompaction implements [engine.Compacter].
-func (e *badgerEngine) StartCompaction() {
-	if e.reclaimer.markRunning() {
+func (e *badgerEngine) StartCompaction(force bool) {
+	if e.reclaimer.markRunning(force) {
 		e.reclaimer.requested <- struct{}{}
 	}
 }
@@ -101,9 +104,10 @@ func (e *badgerEngine) Compaction() engine.Compaction {
 }
 
 // markRunning records that a compaction begins. It returns false if one is already running.
-func (r *reclaimer) markRunning() bool {
+func (r *reclaimer) markRunning(force bool) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	r.forcePending = r.forcePending || force
 	if r.state.Running {
 		return false
 	}
@@ -111,12 +115,29 @@ func (r *reclaimer) markRunning() bool {
 	return true
 }
 
-func (r *reclaimer) markFinished(err error) {
+// finishCompaction records the result of a compaction. If a forced one is pending, it runs that first, and records
+// its result instead.
+func (r *reclaimer) finishCompaction(err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	for r.forcePending {
+		r.forcePending = false
+		r.mu.Unlock()
+		err = r.eraseGarbage()
+		r.mu.Lock()
+	}
+	if r.state.Skipped = errors.Is(err, errSkipped); r.state.Skipped {
+		err = nil
+	}
 	r.state.Running, r.state.After, r.state.Err = false, r.Size(), err
 	r.inspector.log.Info("a full compaction has ended",
-		zap.Uint64("before", r.state.Before), zap.Uint64("after", r.state.After), zap.Error(err))
+		zap.Uint64("before", r.state.Before), zap.Uint64("after", r.state.After), zap.Bool("skipped", r.state.Skipped), zap.Error(err))
+}
+
+func (r *reclaimer) isForcePending() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.forcePending
 }
 
 // run serves requests for a full compaction, and starts one itself when the engine is quiet and holds much garbage.
@@ -130,7 +151,11 @@ func (r *reclaimer) run() {
 		case <-r.throttle.closing:
 			return
 		case <-r.requested:
-			r.markFinished(r.compactAll(math.MaxUint64))
+			var err error
+			if !r.isForcePending() {
+				err = r.compactAll(math.MaxUint64)
+			}
+			r.finishCompaction(err)
 		case <-tick.C:
 			if !r.readers.hasSnapshots() {
 				r.compactIfDue(&schedule)
@@ -145,14 +170,14 @@ func (r *reclaimer) compactIfDue(s *reclaimSchedule) {
 	if !s.shouldMeasure(r.writtenBytes(), size) {
 		return
 	}
-	if garbage, err := r.estimateGarbage(); err != nil || !s.shouldCompact(garbage, size) || !r.markRunning() {
+	if garbage, err := r.estimateGarbage(); err != nil || !s.shouldCompact(garbage, size) || !r.markRunning(false) {
 		return
 	}
 	err := r.compactAll(maxAutomaticStep)
 	if err == nil {
 		s.unfreed, err = r.estimateGarbage()
 	}
-	r.markFinished(err)
+	r.finishCompaction(err)
 }
 
 // reclaimSchedule decides when an engine measures its garbage, and when it compacts automatically.
@@ -194,14 +219,20 @@ func (e *badgerEngine) writtenBytes() uint64 {
 	return e.written
 }
 
-// compactAll merges the levels step by step. It stops before a step that could write more than maxStep bytes.
+// compactAll merges the levels until little garbage is left. It returns errSkipped if that is so from the start.
 func (r *reclaimer) compactAll(maxStep uint64) error {
 	if r.readers.hasSnapshots() {
 		return errSnapshotOpen
 	}
 	if clean, err := r.isClean(); clean || err != nil {
-		return err
+		return cmp.Or(err, errSkipped)
 	}
+	return r.mergeLevels(maxStep, r.isClean)
+}
+
+// mergeLevels merges the levels step by step, until one is left or isDone returns true. It stops before a step that
+// could write more than maxStep bytes.
+func (r *reclaimer) mergeLevels(maxStep uint64, isDone func() (bool, error)) error {
 	if err := r.flushDeletes(); err != nil {
 		return err
 	}
@@ -217,7 +248,7 @@ func (r *reclaimer) compactAll(maxStep uint64) error {
 		written := r.writtenBytes()
 		if written-checkedAt >= memtable {
 			checkedAt = written
-			if clean, err := r.isClean(); clean || err != nil {
+			if done, err := isDone(); done || err != nil {
 				return err
 			}
 		}
@@ -359,7 +390,7 @@ func (r *reclaimer) scanGarbage(from []byte, limit uint64) (dead, all uint64, er
 	for it.Seek(from); it.Valid() && all < limit; it.Next() {
 		item := it.Item()
 		size := uint64(item.EstimatedSize())
-		if all += size; item.IsDeletedOrExpired() || bytes.Equal(item.Key(), previous) {
+		if all += size; isObsolete(item, previous) {
 			dead += size
 		}
 		previous = item.KeyCopy(previous)

@@ -103,7 +103,7 @@ func (m *modelDisk) awaitCompaction() engine.Compaction {
 
 func (m *modelDisk) compact() engine.Compaction {
 	m.t.Helper()
-	m.e.StartCompaction()
+	m.e.StartCompaction(false)
 	return m.awaitCompaction()
 }
 
@@ -198,9 +198,58 @@ func TestCompactionRefusals(t *testing.T) {
 	snapshot.Release()
 	m.expectFreed(m.compact())
 	log := m.e.wal.number
-	if m.expectFreed(m.compact()); m.e.wal.number != log {
-		t.Error("a store without garbage was flushed")
+	if m.expectFreed(m.compact()); m.e.wal.number != log || !m.e.Compaction().Skipped {
+		t.Error("a store without garbage was flushed, or not reported as skipped")
 	}
+}
+
+// countFilesWith returns how many of the engine's files contain text.
+func (m *modelDisk) countFilesWith(text string) (count int) {
+	m.check(filepath.WalkDir(m.path, func(path string, _ os.DirEntry, _ error) error {
+		if data, _ := os.ReadFile(path); bytes.Contains(data, []byte(text)) {
+			count++
+		}
+		return nil
+	}))
+	return count
+}
+
+func TestForcedCompactionErases(t *testing.T) {
+	m := openModelDisk(t, nil)
+	commit := func(ops ...engine.Op) {
+		for _, op := range ops {
+			var b engine.Batch
+			b.Add(op)
+			m.check(m.e.Commit(&b, false))
+		}
+	}
+	// A snapshot makes old versions reach the last level, in a range that later writes do not touch.
+	m.write(0, 10)
+	snapshot, err := m.e.Snapshot()
+	m.check(err)
+	commit(engine.Op{Key: []byte("r1"), Value: []byte("secret in a table")}, engine.Op{Key: []byte("r1"), Value: []byte("new")},
+		engine.Op{Key: []byte("r-secret-name"), Delete: true}, engine.Op{Key: []byte("x")})
+	m.model["r1"] = "new"
+	if m.e.StartCompaction(true); !errors.Is(m.awaitCompaction().Err, errSnapshotOpen) {
+		t.Errorf("during a backup: %+v", m.e.Compaction())
+	}
+	snapshot.Release()
+	m.check(errors.Join(m.e.db.DropPrefix([]byte("x")), m.live.Close()))
+	m.open()
+	m.e.EnableBlobFiles()
+	commit(engine.Op{Key: []byte("a"), Value: []byte("secret in a blob"), Large: true}, engine.Op{Key: []byte("a"), Delete: true, Large: true})
+	m.check(m.live.Close())
+	m.open()
+	commit(engine.Op{Key: []byte("b"), Value: []byte("secret in the log")}, engine.Op{Key: []byte("b"), Delete: true})
+	if c, files := m.compact(), m.countFilesWith("secret"); !c.Skipped || files != 3 {
+		t.Fatalf("without force, %d files have old data: %+v", files, c)
+	}
+	m.e.StartCompaction(false) // the forced compaction must not be lost behind this one
+	m.e.StartCompaction(true)
+	if c, files := m.awaitCompaction(), m.countFilesWith("secret"); c.Skipped || c.Err != nil || files != 0 {
+		t.Errorf("with force, %d files have old data: %+v", files, c)
+	}
+	m.expectModel()
 }
 
 func TestCompactionUnderLoad(t *testing.T) {
@@ -221,8 +270,8 @@ func TestCompactionUnderLoad(t *testing.T) {
 		}
 	})
 	random := rand.New(rand.NewPCG(1, 2))
-	for range 3 {
-		m.e.StartCompaction()
+	for round := range 3 {
+		m.e.StartCompaction(round == 1)
 		for i := 0; i < 1000 || i < 4000 && m.e.Compaction().Running; i++ {
 			m.write(random.IntN(500), random.IntN(2)*(5<<10))
 		}
@@ -248,7 +297,7 @@ func TestCloseAndKillDuringCompaction(t *testing.T) {
 	})
 	m.writeDeepGarbage()
 	hold.Store(true)
-	m.e.StartCompaction()
+	m.e.StartCompaction(false)
 	<-begun
 	m.write(100, 0) // these two follow padding in the log
 	m.write(101, 10)

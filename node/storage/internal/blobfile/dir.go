@@ -117,7 +117,8 @@ func (d *Dir) Repaired() uint64 { return d.repaired.Load() }
 
 // Prepare starts a new file if there is none to append to, or if the current one is full. It must succeed
 // before each Append. After an error, nothing has changed. The error matches [errors.ErrUnsupported] if the
-// file system cannot punch holes, so that the space of deleted values could not be freed.
+// file system cannot punch holes, so that the space of deleted values could not be freed, and [ErrProbeFailed]
+// if that is unknown.
 func (d *Dir) Prepare() error {
 	if d.active != nil && d.end < fullFileBytes {
 		return nil
@@ -147,13 +148,28 @@ func (d *Dir) createFile(id uint64) (*os.File, error) {
 		return nil, err
 	}
 	err = errors.Join(f.Sync(), datadir.Sync(d.path), datadir.Sync(filepath.Dir(d.path)))
-	if err == nil && fileio.PunchHole(f, 0, blockBytes) != nil { // the file is empty, so this only tests for support
-		err = fmt.Errorf("punching holes: %w", errors.ErrUnsupported)
+	if err == nil {
+		err = classifyProbeError(fileio.PunchHole(f, 0, blockBytes)) // the file is empty, so this only tests for support
 	}
 	if err != nil {
 		return nil, errors.Join(err, f.Close(), os.Remove(f.Name()))
 	}
 	return f, nil
+}
+
+// ErrProbeFailed means that the test for punching holes has failed for a reason that may pass, such as a full disk.
+var ErrProbeFailed = errors.New("cannot test whether the file system can punch holes")
+
+// classifyProbeError wraps an error from punching a hole in [errors.ErrUnsupported] or in [ErrProbeFailed].
+func classifyProbeError(err error) error {
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, errors.ErrUnsupported), datadir.CausedBy(err, syscall.EINVAL, syscall.EPERM): // sandboxes return the last two
+		return fmt.Errorf("punching holes: %w: %w", errors.ErrUnsupported, err)
+	default:
+		return fmt.Errorf("%w: %w", ErrProbeFailed, err)
+	}
 }
 
 // markDiskFull wraps err in [engine.ErrDiskFull] if it was caused by a lack of space.
@@ -322,10 +338,14 @@ func (d *Dir) ScheduleWalk(id uint64) {
 // the file whose last scan is oldest, provided that at least the given interval has passed. It never picks
 // the file that receives new blobs.
 func (d *Dir) TakeOverdue(every time.Duration) (id uint64, ok bool) {
+	return d.TakeWalkedBefore(time.Now().Add(-every))
+}
+
+// TakeWalkedBefore is like [Dir.TakeOverdue] for the files that have not been scanned after the given time.
+func (d *Dir) TakeWalkedBefore(oldest time.Time) (id uint64, ok bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	now := time.Now()
-	oldest := now.Add(-every)
 	for candidate, f := range d.files {
 		if candidate != d.activeID && !f.lastWalked.After(oldest) {
 			id, oldest, ok = candidate, f.lastWalked, true

@@ -20,17 +20,19 @@ type CompactCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
 
-	Node string `placeholder:"NAME" help:"Compact only this node."`
+	Node  string `placeholder:"NAME" help:"Compact only this node."`
+	Force bool   `help:"Erase all deleted and overwritten data from the files, however little that is."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*CompactCmd) Help() string {
 	return `Compacts one node at a time, while it keeps serving requests. If you interrupt the command, the
 current node finishes its compaction. Nodes also compact on their own when they have few writes.
+Without --force, a node is skipped if less than 1% or 1 MiB of its data is obsolete.
 
 Examples:
   starling compact
-  starling compact --node n2`
+  starling compact --node n2 --force`
 }
 
 // compactResult is the JSON output for one node.
@@ -53,7 +55,7 @@ func (c *CompactCmd) Run(ctx context.Context, env *base.Env) error {
 	var failed error
 	isChosen := func(n schema.Node) bool { return n.Member && (c.Node == "" || c.Node == n.Name) }
 	for _, o := range base.FindAdminEndpoints(ctx, cluster, isChosen) {
-		state, err := compactNode(ctx, env, o)
+		state, err := c.compactNode(ctx, env, o)
 		if err != nil {
 			state.Error = err.Error()
 		}
@@ -69,20 +71,30 @@ func (c *CompactCmd) Run(ctx context.Context, env *base.Env) error {
 				p.AddRow(r.Node, "-", "-", "-", r.Error)
 				continue
 			}
+			result := "done"
+			if r.Skipped {
+				result = "skipped: little data is obsolete (use --force to erase it)"
+			}
 			p.AddRow(r.Node, humanize.IBytes(r.Before), humanize.IBytes(r.After), humanize.IBytes(r.Before-min(r.Before, r.After)),
-				cmp.Or(r.Error, "done"))
+				cmp.Or(r.Error, result))
 		}
 	}), failed)
 }
 
 // compactNode starts a full compaction on one node, and waits for it to end.
-func compactNode(ctx context.Context, env *base.Env, o base.AdminEndpoint) (state schema.Compaction, err error) {
+func (c *CompactCmd) compactNode(ctx context.Context, env *base.Env, o base.AdminEndpoint) (state schema.Compaction, err error) {
 	if o.Err != nil {
 		return state, o.Err
 	}
-	err = base.CallJSON(ctx, http.MethodPost, o.URL+"/compact", &state)
+	target := o.URL + "/compact"
+	if c.Force {
+		target += "?force=true"
+	}
+	err = base.CallJSON(ctx, http.MethodPost, target, &state)
 	if reported, ok := errors.AsType[*kv.Error](err); ok && reported.Code == schema.CodeNoRoute {
 		return state, errors.New("the node runs a release that cannot compact on request: upgrade it")
+	} else if ok && c.Force && reported.Code == kv.CodeBadRequest {
+		return state, errors.New("the node runs a release without --force: upgrade it")
 	}
 	before, report := state.Before, base.NewWaitReporter(env)
 	for err == nil && state.Running {
