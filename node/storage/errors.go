@@ -38,4 +38,6 @@ var (
 	ErrClosed   = engine.ErrClosed
 	ErrTooLarge = engine.ErrTooLarge
 	ErrBadKey   = keys.ErrBadKey
+
+	ErrWouldBlock = engine.ErrWouldBlock
 )

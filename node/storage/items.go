@@ -36,11 +36,20 @@ func itemsOf(r entryState) kv.Items { return kv.ItemsOf(r.record, r.digest) }
 // The argument own locates the collection's key, and kind is its type. While the key index is being built,
 // the error is an [IndexError].
 func (s *Store) ItemsOf(own kv.Slot, kind kv.ItemKind) (kv.Items, error) {
+	return s.loadItemCounts(own, kind, s.loadPayload)
+}
+
+// ItemsOfNow is like [Store.ItemsOf], but returns [ErrWouldBlock] instead of waiting for the disk.
+func (s *Store) ItemsOfNow(own kv.Slot, kind kv.ItemKind) (kv.Items, error) {
+	return s.loadItemCounts(own, kind, s.loadPayloadNow)
+}
+
+func (s *Store) loadItemCounts(own kv.Slot, kind kv.ItemKind, load payloadLoader) (kv.Items, error) {
 	if err := s.index.readyError(); err != nil {
 		return kv.Items{}, err
 	}
 	at := keys.ItemsAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kind, "")})
-	payload, _, err := s.loadCached(nil, at, at.Bytes())
+	payload, _, err := s.loadCached(nil, at, at.Bytes(), load)
 	if err != nil {
 		return kv.Items{}, err
 	}
@@ -135,7 +144,7 @@ func (r *round) itemCountFor(slot kv.Slot) *itemCount {
 	}
 	x := &itemCount{slot: slot}
 	at := keys.ItemsAddress(slot)
-	payload, _, err := r.s.loadCached(nil, at, at.Bytes())
+	payload, _, err := r.s.loadCached(nil, at, at.Bytes(), r.s.loadPayload)
 	if err == nil {
 		x.Items, err = decodeItems(payload)
 	}

@@ -1,6 +1,7 @@
 package storage_test
 
 import (
+	"errors"
 	"strconv"
 	"sync"
 	"testing"
@@ -20,6 +21,32 @@ type slowEngine struct{ engine.Engine }
 func (e slowEngine) Get(key []byte) ([]byte, error) {
 	time.Sleep(time.Millisecond)
 	return e.Engine.Get(key)
+}
+
+func (slowEngine) GetNow([]byte) ([]byte, error) { return nil, engine.ErrWouldBlock }
+
+func TestReadWithoutWaiting(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		disk, at := memory.New(), slot("ann")
+		s := open(t, disk, options(1))
+		mustSubmit(t, s, at, false, put(minter(), []byte("milk"), replaceAll))
+		if err := s.Close(); err != nil {
+			t.Fatal(err)
+		}
+		s = openSlowStore(t, disk, 0)
+		_, _, recordErr := s.GetIfChangedNow(at, 0)
+		_, itemsErr := s.ItemsOfNow(at, kv.ItemSet)
+		if !errors.Is(recordErr, storage.ErrWouldBlock) || !errors.Is(itemsErr, storage.ErrWouldBlock) {
+			t.Errorf("reads of cold data returned %v and %v", recordErr, itemsErr)
+		}
+		mustGet(t, s, at)
+		if r, _, err := s.GetIfChangedNow(at, 0); err != nil || r.Absent() {
+			t.Errorf("a read of a cached record returned %+v, %v", r, err)
+		}
+		if err := s.Close(); err != nil {
+			t.Fatal(err)
+		}
+	})
 }
 
 // While lookups are slow, the old records of a batch are read concurrently, and each update still sees the

@@ -32,6 +32,15 @@ func (s *Store) Get(slot kv.Slot) (kv.Record, error) {
 // GetIfChanged returns the record in slot and its [kv.Digest]. If that equals the digest that the caller
 // already knows, it decodes only the record's field Mine. If there is no record, both results are zero.
 func (s *Store) GetIfChanged(slot kv.Slot, known uint64) (r kv.Record, digest uint64, err error) {
+	return s.getIfChanged(slot, known, s.loadPayload)
+}
+
+// GetIfChangedNow is like [Store.GetIfChanged], but returns [ErrWouldBlock] instead of waiting for the disk.
+func (s *Store) GetIfChangedNow(slot kv.Slot, known uint64) (r kv.Record, digest uint64, err error) {
+	return s.getIfChanged(slot, known, s.loadPayloadNow)
+}
+
+func (s *Store) getIfChanged(slot kv.Slot, known uint64, load payloadLoader) (r kv.Record, digest uint64, err error) {
 	if err := keys.CheckKey(slot.Key); err != nil {
 		return kv.Record{}, 0, err
 	}
@@ -41,7 +50,7 @@ func (s *Store) GetIfChanged(slot kv.Slot, known uint64) (r kv.Record, digest ui
 		scratch = bufpool.Get(readcache.MaxRecordBytes)
 		defer bufpool.Put(scratch)
 	}
-	payload, _, err := s.loadCached(scratch, at, at.Bytes())
+	payload, _, err := s.loadCached(scratch, at, at.Bytes(), load)
 	if err != nil || payload == nil {
 		return kv.Record{}, 0, err
 	}
@@ -74,7 +83,7 @@ func (s *Store) getRecord(at keys.Address, key []byte) (kv.Record, []byte, keys.
 	if at.Space != keys.SpaceRecord {
 		return s.readRecord(at, key)
 	}
-	payload, ref, err := s.loadCached(nil, at, key)
+	payload, ref, err := s.loadCached(nil, at, key, s.loadPayload)
 	if err != nil || payload == nil {
 		return kv.Record{}, nil, keys.Reference{}, err
 	}
@@ -85,9 +94,12 @@ func (s *Store) getRecord(at keys.Address, key []byte) (kv.Record, []byte, keys.
 	return r, payload, ref, nil
 }
 
-// loadCached is like loadPayload, but uses the Bloom filters and the record cache. The address must be in
+// A payloadLoader is loadPayload or loadPayloadNow.
+type payloadLoader func(at keys.Address, key []byte) ([]byte, keys.Reference, error)
+
+// loadCached calls load unless the Bloom filters or the record cache have the result. The address must be in
 // [keys.SpaceRecord] or [keys.SpaceItems]. A cached payload is appended to dst.
-func (s *Store) loadCached(dst []byte, at keys.Address, key []byte) ([]byte, keys.Reference, error) {
+func (s *Store) loadCached(dst []byte, at keys.Address, key []byte, load payloadLoader) ([]byte, keys.Reference, error) {
 	isAbsent := func() bool { return s.trees.isAbsent(at.Slot.Partition, keys.LeafOf(key), xxhash.Sum64(key)) }
 	if at.Space == keys.SpaceItems && isAbsent() { // most keys have no collection items, so try the Bloom filter first
 		return nil, keys.Reference{}, nil
@@ -99,7 +111,7 @@ func (s *Store) loadCached(dst []byte, at keys.Address, key []byte) ([]byte, key
 		return nil, keys.Reference{}, nil
 	}
 	commits, begun := s.cache.BeginRead(key), time.Now()
-	payload, ref, err := s.loadPayload(at, key)
+	payload, ref, err := load(at, key)
 	s.prefetch.observeLookup(time.Since(begun))
 	if err != nil || s.cache.AddIfCurrent(key, commits, payload, ref) {
 		return payload, ref, err
@@ -216,6 +228,30 @@ func (s *Store) loadPayload(at keys.Address, key []byte) ([]byte, keys.Reference
 		before = envelope
 	}
 }
+
+// loadPayloadNow is like loadPayload, but returns [ErrWouldBlock] if the entry is not in memory, is stored in parts,
+// or needs a repair.
+func (s *Store) loadPayloadNow(at keys.Address, key []byte) ([]byte, keys.Reference, error) {
+	e, ok := s.engine.(engine.NonBlocking)
+	if !ok {
+		return s.loadPayload(at, key)
+	}
+	envelope, err := e.GetNow(key)
+	if errors.Is(err, ErrNotFound) {
+		return nil, keys.Reference{}, nil
+	}
+	if err == nil {
+		if payload, ref, err := keys.UnsealEntry(noParts{}, key, envelope); err == nil {
+			return payload, ref, nil
+		}
+	}
+	return nil, keys.Reference{}, ErrWouldBlock
+}
+
+// noParts refuses to read the parts of a large entry.
+type noParts struct{}
+
+func (noParts) Get([]byte) ([]byte, error) { return nil, ErrWouldBlock }
 
 // scanEntries calls fn with every entry in [from, to) that can be decoded. If it skipped any entries, it
 // returns [ErrCorrupt] at the end.

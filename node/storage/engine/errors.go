@@ -35,6 +35,9 @@ var (
 	// Writes resume once some are available.
 	ErrShortage = errors.New("the node has run out of file descriptors or memory maps for its storage")
 
+	// ErrWouldBlock means that a read which must not wait needs data from the disk.
+	ErrWouldBlock = errors.New("the data is not in memory")
+
 	// ErrClosed means that the store or engine is closed.
 	ErrClosed = errors.New("storage is closed")
 
