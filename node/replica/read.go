@@ -28,15 +28,13 @@ func (r *Replica) Fetch(req message.FetchRequest) (message.FetchReply, error) {
 	if err := r.promiseEpoch(own, req.Epoch); err != nil {
 		return message.FetchReply{}, err
 	}
-	// Check for data loss first, and read the record second. In the opposite order, the read could miss a
-	// lost record, a repair could then restore it, and the check would pass. The reply would wrongly say that
-	// the key does not exist.
-	agrees := req.ItemQuery != nil || r.verifyLeaf(own)
-	reply, err = r.readKey(v, own, req, false)
-	if err == nil && req.ItemQuery != nil && r.mayHaveLost(v, own, req, &reply) {
-		agrees = r.verifyLeaf(own)
-		reply, err = r.readKey(v, own, req, false)
+	if reply, err = r.readKey(v, own, req, false); err != nil || !r.mayHaveLost(v, own, req, &reply) {
+		return reply, err
 	}
+	// Read the record again after the check for data loss. The first read may have missed a lost record that a
+	// repair has restored since. The check would pass, and the reply would wrongly say that the key does not exist.
+	agrees := r.verifyLeaf(own)
+	reply, err = r.readKey(v, own, req, false)
 	reply.InSync = reply.InSync && (agrees || reply.HasRecord() && req.ItemQuery == nil)
 	return reply, err
 }
