@@ -127,7 +127,7 @@ compare: build ## measure Starling beside other stores and the limits, ROUNDS (5
 
 .PHONY: guard
 guard: BASE = HEAD
-guard: ## compare processor time, rates and disk writes with those of the commit BASE (HEAD); OPTIONS=--help lists more
+guard: ## compare processor time, rates and disk writes with those of the commit BASE (HEAD); OPTIONS=--help lists more, LARGE= adds large data
 	bench/guard/guard.sh $(BASE) $(OPTIONS)
 
 .PHONY: entered

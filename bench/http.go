@@ -280,5 +280,5 @@ func (c *typedConn) sendRequest(key []byte) (Reply, error) {
 	if err == nil && status != fasthttp.StatusOK {
 		err = c.statusError(status)
 	}
-	return Reply{Found: true, Siblings: 1}, err
+	return Reply{Found: true, Siblings: 1, Value: c.response.Body()}, err
 }

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Builds a commit and the working tree, and compares their performance: guard.sh COMMIT [options of ab.py]
+# If LARGE is set, even to nothing, it also runs ./large with the options in that variable.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 commit=${1:?name the commit to compare with: make guard BASE=commit}
@@ -10,4 +11,11 @@ mkdir "$d/source"
 git archive "$commit" | tar -C "$d/source" -x
 (cd "$d/source" && go build -o "$d/old" ./cmd/starling)
 go build -o "$d/new" ./cmd/starling
-bench/guard/ab.py "$d/old" "$d/new" "$@"
+status=0
+bench/guard/ab.py "$d/old" "$d/new" "$@" || status=$?
+if [[ -v LARGE ]]; then
+	read -ra options <<<"$LARGE"
+	go build -o "$d/large" ./bench/guard/large
+	"$d/large" "$d/old" "$d/new" "${options[@]}"
+fi
+exit "$status"

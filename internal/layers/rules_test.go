@@ -26,6 +26,7 @@ var layers = []layer{
 	{path: "internal/keytable", rank: 0},
 	{path: "internal/hugepage", rank: 0},
 	{path: "internal/trials", rank: 0},
+	{path: "internal/sampledata", rank: 0},
 	{path: "internal/docstest", rank: 0},
 	{path: "node/internal/filewatch", rank: 0},
 	{path: "node/internal/netio/tlsport", rank: 10},
