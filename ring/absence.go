@@ -39,11 +39,21 @@ type Outage struct {
 	Gone   []kv.NodeID // nodes that have been removed permanently
 	N      int         // the default replication factor
 	MaxN   int         // the highest replication factor of any record on the other members
+
+	// wasStretched and mayStretch say whether the old and the new layout are stretched: see [Layout.isStretched].
+	wasStretched, mayStretch bool
+}
+
+// completeFor completes the outage for the change between two layouts.
+func (o Outage) completeFor(from, to *Layout) Outage {
+	o.wasStretched, o.mayStretch = from.isStretched && slices.ContainsFunc(o.Absent, from.IsAbsent), to.isStretched
+	return o
 }
 
 // Allows reports whether a change between two layouts may finish without the absent members.
 func (o Outage) Allows(from, to *Layout) bool {
-	if !o.isMinorityOf(from) || !o.isMinorityOf(to) {
+	o = o.completeFor(from, to)
+	if !o.isMinorityOf(from) || !o.isMinorityOf(to) || (o.wasStretched && !o.mayStretch) {
 		return false
 	}
 	for p := range from.partitions {
@@ -104,20 +114,22 @@ func matchZone(zone string) func(*Member) bool {
 
 func (o Outage) isInUse(n int) bool { return n <= max(o.N, o.MaxN) }
 
-// findPinned returns the nodes whose positions in a list must not change. These are the absent members, and the removed
-// nodes that may have acknowledged a write together with only absent members.
+// findFirstAbsent returns the lowest position of an absent member, or MaxOwners if the list has none.
+func (o Outage) findFirstAbsent(list ownerList) int {
+	first := MaxOwners
+	for _, id := range o.Absent {
+		first = min(first, list.findPosition(id))
+	}
+	return first
+}
+
+// findPinned returns the nodes that must stay in a list. These are the absent members, and the removed nodes that may have
+// acknowledged a write together with only absent members. No running member need know the n of such a write.
 func (o Outage) findPinned(before ownerList) []kv.NodeID {
-	pinned, absent := o.Absent, 0
-	var gone []kv.NodeID
-	for i, m := range before {
-		switch {
-		case slices.Contains(o.Absent, m.ID):
-			absent++
-		case slices.Contains(o.Gone, m.ID):
-			gone = append(gone, m.ID)
-		}
-		if n := i + 1; absent > 0 && (o.isInUse(n) || 2*(absent+len(gone)) > n) {
-			pinned = slices.Concat(o.Absent, gone)
+	pinned := slices.Clip(o.Absent)
+	for _, m := range before {
+		if slices.Contains(o.Gone, m.ID) && o.findFirstAbsent(before) < MaxOwners {
+			pinned = append(pinned, m.ID)
 		}
 	}
 	return pinned
@@ -125,11 +137,11 @@ func (o Outage) findPinned(before ownerList) []kv.NodeID {
 
 // allowsOwners reports whether one partition's list may change without the absent members.
 func (o Outage) allowsOwners(before, after ownerList) bool {
-	pinned := o.findPinned(before)
+	pinned, firstAbsent := o.findPinned(before), o.findFirstAbsent(before)
 	for _, id := range pinned {
 		was, is := before.findPosition(id), after.findPosition(id)
 		switch {
-		case is > was: // it would no longer be a replica of writes that only it has
+		case is > max(was, firstAbsent): // it would no longer be a replica of writes that only absent members have
 			return false
 		case is < was && o.isInUse(is+1): // it would count for records that it has never received
 			return false
@@ -149,31 +161,53 @@ func (o Outage) allowsOwners(before, after ownerList) bool {
 // list, both among all replicas and within a zone.
 func (o Outage) keepsMajorities(before, after ownerList, pinned []kv.NodeID, zone string) bool {
 	for n := 1; n <= max(len(before), len(after)); n++ {
-		keeps := func(belongs func(*Member) bool, slack int) bool {
-			size, held := before.takeFirst(n).countGroup(belongs, pinned)
-			nextSize, nextHeld := after.takeFirst(n).countGroup(belongs, pinned)
-			hasMajority := 2*held > size || 2*nextHeld > nextSize
-			return !hasMajority || max(size-nextSize, nextSize-size, nextHeld-held) <= slack
-		}
 		// Majorities still overlap if a group grows or shrinks by one, which is unavoidable when a list gets shorter.
-		// Such steps could add up over several changes, so they are allowed only for an n that is not in use.
+		// That is allowed only for an n that is not in use.
 		slack := 1
 		if o.isInUse(n) {
 			slack = 0
 		}
-		if !keeps(matchAny, 0) || !keeps(matchZone(zone), slack) {
+		was, is := before.takeFirst(n), after.takeFirst(n)
+		if !o.keepsMajority(was, is, pinned, matchAny, 0) || !o.keepsMajority(was, is, pinned, matchZone(zone), slack) {
 			return false
 		}
 	}
 	return true
 }
 
+// keepsMajority checks one group of a key's replicas, whose size may change by slack.
+func (o Outage) keepsMajority(before, after ownerList, pinned []kv.NodeID, belongs func(*Member) bool, slack int) bool {
+	if _, absent := after.countGroup(belongs, o.Absent); absent == 0 {
+		return true
+	}
+	size, held := before.countGroup(belongs, pinned)
+	nextSize, nextHeld := after.countGroup(belongs, pinned)
+	// After a majority has grown by one, the pinned nodes may be only half of the group. They overlap every majority
+	// only as long as the group grows no further.
+	if (!o.mayStretch && 2*held > size && nextSize/2 > size/2) || (o.wasStretched && 2*held >= size && nextSize > size) {
+		return false
+	}
+	hasMajority := 2*held > size || 2*nextHeld > nextSize
+	return !hasMajority || max(size-nextSize, nextSize-size, nextHeld-held) <= slack
+}
+
 // Bypass adapts the planned successor of v, so that the change can finish without the absent members. Partitions with an
 // absent replica keep all replicas that stay in the cluster, and the others follow the plan as far as possible. Bypass
 // returns false if it finds no such layout.
 func (v View) Bypass(planned *Layout, o Outage) (*Layout, bool) {
-	from, l := v.Newest(), *planned
-	l.absent = o.Absent
+	for _, isStretched := range []bool{false, true} {
+		l := *planned
+		l.absent, l.isStretched = o.Absent, isStretched
+		if next, ok := v.fillAround(l, planned, o.completeFor(v.Newest(), &l)); ok {
+			return next, true
+		}
+	}
+	return nil, false
+}
+
+// fillAround chooses the members and owners of l.
+func (v View) fillAround(l Layout, planned *Layout, o Outage) (*Layout, bool) {
+	from := v.Newest()
 	l.members = slices.Concat(planned.members, o.listPlaceholders(from))
 	slices.SortFunc(l.members, byID)
 	if len(l.absent) == 0 || checkHeader(&l) != nil {
@@ -216,15 +250,39 @@ func (o Outage) chooseOwners(l *Layout, before ownerList, planned []kv.NodeID) (
 	if _, absent := before.takeFirst(o.N).countGroup(matchAny, o.Absent); absent > 0 {
 		kept = min(o.N, len(before))
 	}
-	for ; kept <= len(before); kept++ {
-		b := listBuilder{layout: l, list: make(ownerList, l.width), n: o.N}
-		b.placePinned(before, o.findPinned(before))
-		b.fillGaps(before[:kept], planned)
-		if o.allowsOwners(before, b.list) {
-			return b.list, true
+	for _, model := range []ownerList{o.demoteRemoved(before), before} {
+		for count := kept; count <= len(before); count++ {
+			for _, zones := range []ownerList{before[:count], before} {
+				b := listBuilder{layout: l, list: make(ownerList, l.width), n: o.N}
+				b.placePinned(model, o.findPinned(before))
+				b.fillGaps(before[:count], zones, planned)
+				if o.allowsOwners(before, b.list) {
+					return b.list, true
+				}
+			}
 		}
 	}
 	return nil, false
+}
+
+// demoteRemoved moves each removed node that is a replica for an n in use to a later position before the first absent member,
+// if there is one. Its replicas can then be rebuilt. It prefers a position of the same zone, so that no zone's share changes.
+func (o Outage) demoteRemoved(before ownerList) ownerList {
+	list := slices.Clone(before)
+	ahead := list.takeFirst(o.findFirstAbsent(list))
+	inUse := ahead.takeFirst(max(o.N, o.MaxN))
+	spare := ahead[len(inUse):]
+	isLive := func(m *Member) bool { return !slices.Contains(o.Gone, m.ID) }
+	for i, removed := range inUse {
+		to := slices.IndexFunc(spare, func(m *Member) bool { return isLive(m) && m.Zone == removed.Zone })
+		if to < 0 {
+			to = slices.IndexFunc(spare, isLive)
+		}
+		if !isLive(removed) && to >= 0 {
+			inUse[i], spare[to] = spare[to], removed
+		}
+	}
+	return list
 }
 
 // listBuilder fills one preference list of a layout with absent members.
@@ -255,8 +313,8 @@ func (b listBuilder) placePinned(before ownerList, pinned []kv.NodeID) {
 	}
 }
 
-// fillGaps completes the list. Its beginning follows kept, and replaces a departed node by one of the same zone.
-func (b listBuilder) fillGaps(kept ownerList, planned []kv.NodeID) {
+// fillGaps completes the list. It begins with the nodes of kept, and fills a position with a node of the zone that it has in zones.
+func (b listBuilder) fillGaps(kept, zones ownerList, planned []kv.NodeID) {
 	for i, old := range kept.takeFirst(len(b.list)) {
 		if m := b.findUnplaced(old.ID); b.list[i] == nil && m != nil && !m.IsPlaceholder() {
 			b.list[i] = m
@@ -267,7 +325,7 @@ func (b listBuilder) fillGaps(kept ownerList, planned []kv.NodeID) {
 			continue
 		}
 		b.list[i] = b.chooseCheapest(planned, func(m *Member) int {
-			if i < len(kept) && m.Zone == kept[i].Zone {
+			if i < len(zones) && m.Zone == zones[i].Zone {
 				return -1
 			}
 			sameZone, _ := b.list.takeFirst(max(i, b.n)).countGroup(matchZone(m.Zone), nil)

@@ -85,3 +85,58 @@ func TestPlaceholderDisplacesNoReplica(t *testing.T) {
 		t.Error("a placeholder may displace the only replica")
 	}
 }
+
+// findMissedWrite looks for a write that the nodes in down could acknowledge by themselves under the list before, and that a
+// read which should overlap it can miss under the list after. It returns the write's n, or 0.
+func findMissedWrite(before, after ownerList, absent, down []kv.NodeID) int {
+	for n := 1; n <= len(before); n++ {
+		var writers []kv.NodeID
+		for _, m := range before[:n] {
+			if slices.Contains(down, m.ID) {
+				writers = append(writers, m.ID)
+			}
+		}
+		_, stay := after.takeFirst(n).countGroup(matchAny, writers)
+		for _, m := range before[:n] {
+			size, held := before[:n].countGroup(matchZone(m.Zone), writers)
+			nextSize, _ := after.takeFirst(n).countGroup(matchZone(m.Zone), nil)
+			isOutvoted := 2*held > size && (size/2+1)+(nextSize/2+1) <= nextSize
+			if slices.Contains(absent, m.ID) && (stay < len(writers) || isOutvoted) {
+				return n
+			}
+		}
+	}
+	return 0
+}
+
+// One node is removed while another is down, and then nodes join and leave. The two may have acknowledged a write with any n.
+func TestChangesKeepTheWritesOfAnAbsentMember(t *testing.T) {
+	const partitions = 32
+	for _, size := range []int{6, 9, 12, 18} {
+		for _, zones := range [][]int{{1}, {1, 1}, {1, 1, 1}} {
+			all := members(size+3, zones...)
+			start := compute(t, all[:size], partitions, nil)
+			for _, absent := range all[1:4] {
+				from, o := start, Outage{Absent: ids(absent.ID), Gone: ids(all[0].ID), N: 3}
+				for step, count := range []int{size, size + 1, size + 3, size + 2, size + 1} {
+					next, ok := viewWith(t, from).Bypass(compute(t, all[1:count], partitions, from), o)
+					if !ok {
+						if !from.isStretched {
+							t.Errorf("step %d in %d nodes and %d zones: no layout", step, size, len(zones))
+						}
+						break
+					}
+					for p := range partitions {
+						if n := findMissedWrite(start.listOwners(p), next.listOwners(p), o.Absent, ids(absent.ID, all[0].ID)); n > 0 {
+							t.Fatalf("step %d in %d nodes and %d zones: a read with n=%d can miss a write", step, size, len(zones), n)
+						}
+					}
+					if was, is := start.Replicas(3)[all[0].ID], next.Replicas(3)[all[0].ID]; size > 9 && is >= was {
+						t.Errorf("step %d in %d nodes and %d zones: %d of the removed node's %d replicas wait", step, size, len(zones), is, was)
+					}
+					from = next
+				}
+			}
+		}
+	}
+}

@@ -27,7 +27,8 @@ import (
 const layoutEncoding = 1
 
 // absentEncoding replaces layoutEncoding if the layout has absent members. Their number (varint) and their ids (8 bytes
-// each) then follow the members. Release 0.4 does not know the rules for such a layout, and refuses to decode it.
+// each) then follow the members, and one byte says whether the layout is stretched. Release 0.4 does not know the rules
+// for such a layout, and refuses to decode it.
 const absentEncoding = 2
 
 // maxLayoutLen is an upper bound on the size of an encoded ring layout: 2 MiB for the table of partition
@@ -49,7 +50,7 @@ func (l *Layout) Append(dst []byte) []byte {
 	dst = appendHashes(dst, l.ancestors)
 	dst = wire.AppendList(dst, l.members, appendMember)
 	if encoding == absentEncoding {
-		dst = wire.AppendUint64s(dst, l.absent)
+		dst = wire.AppendBool(wire.AppendUint64s(dst, l.absent), l.isStretched)
 	}
 	dst = append(dst, byte(64-l.shift))
 	for _, m := range l.slots {
@@ -103,7 +104,7 @@ func decodeLayout(r *wire.Reader) (l Layout, err error) {
 	l.ancestors = readHashes(r, MaxAncestors)
 	l.members = readMembers(r)
 	if v == absentEncoding {
-		l.absent = wire.ReadUint64s[kv.NodeID](r, MaxMembers)
+		l.absent, l.isStretched = wire.ReadUint64s[kv.NodeID](r, MaxMembers), r.Bool()
 		r.RejectIf(len(l.absent) == 0)
 	}
 	l.partitions = 1 << min(r.Byte(), 63)

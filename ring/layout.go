@@ -80,6 +80,9 @@ type Layout struct {
 	width      int      // number of owners per partition
 
 	absent []kv.NodeID // see [Layout.Absent]
+	// isStretched is set if a zone's majority may have grown by one since absent members could form it by themselves.
+	// That may happen only once during their absence.
+	isStretched bool
 
 	slots  []uint16    // partition p's owners, as indexes into members, are slots[p*width:][:width]
 	owners []kv.NodeID // same table as slots, but with node ids, so that a lookup copies nothing

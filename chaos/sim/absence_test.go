@@ -170,6 +170,27 @@ func TestAbsentBesideARemovedNode(t *testing.T) {
 	})
 }
 
+// As above, but no running node has a record with so large an n. The removed node's replica for the default n is rebuilt.
+func TestAbsentBesideARemovedNodeWithAnUnusedN(t *testing.T) {
+	playAbsence(t, 7, func(w *world, d director, owners []*machine) {
+		removed, absent, at := owners[0], owners[4], owners[2]
+		reconnect := w.isolateMachines(removed, absent)
+		d.writeWithQuorum(absent, w.key(0), 5, 2)
+		w.crashMachines([]*machine{removed, absent})
+		reconnect()
+		next := d.completeChange(at, rebalance.KindRemove, removed)
+		_ = d.checkNotMissed(at, w.key(0), 5, 4)
+		if slices.Contains(next.Owners(w.view.Partition(w.key(0).Hash()))[:3], removed.id) {
+			d.t.Error("the removed node is still one of the first three replicas")
+		}
+		w.restartMachine(absent)
+		w.finishChanges()
+		if err := d.checkNotMissed(at, w.key(0), 5, 4); err != nil {
+			d.t.Error(err)
+		}
+	})
+}
+
 // A replica loses its disk while it is being replaced, so a write that it acknowledged may be only on the absent member.
 // It catches up from that member after all others have merged from it. The change must still wait.
 func TestAbsentBesideALostDisk(t *testing.T) {
