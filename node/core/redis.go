@@ -119,6 +119,9 @@ type blockingRelay struct{ *Core }
 // wakeTimeout limits how long a woken client may take to retry its blocking command.
 const wakeTimeout = 10 * time.Second
 
+// heartbeatTimeout limits the heartbeat of blocked clients to a nearby node.
+const heartbeatTimeout = 2 * time.Second
+
 // Wake wakes a blocked client on another node, so that the client retries its command.
 func (w blockingRelay) Wake(to kv.NodeID, ticket uint64, done func(error)) {
 	ctx := &deadline.Context{Parent: w.stopping, At: time.Now().Add(wakeTimeout)}
@@ -131,6 +134,8 @@ func (w blockingRelay) Wake(to kv.NodeID, ticket uint64, done func(error)) {
 // Heartbeat tells the node that queues blocked Redis clients (as in BLPOP) that this node's clients are still
 // waiting, except those whose ids are in gone. It reports whether that node still has them queued.
 func (w blockingRelay) Heartbeat(ctx context.Context, to kv.NodeID, visit kv.HLC, gone []uint64) (known bool, err error) {
+	ctx, cancel := w.WithTimeoutFor(ctx, to, heartbeatTimeout)
+	defer cancel()
 	return w.client.SendHeartbeat(ctx, to, peer.Heartbeat{Number: visit, Gone: gone})
 }
 

@@ -42,7 +42,7 @@ type Homes interface {
 	Wake(to kv.NodeID, ticket uint64, done func(error))
 	// Heartbeat asks a remote node to remove the wait queue entries listed in gone, and reports whether this
 	// node's other clients are still queued there. Pass as visit the number that the remote node returned
-	// when it queued the clients. The remote node changes that number if it drops them.
+	// when it queued the clients. The remote node changes that number if it drops them. The call sets its own deadline.
 	Heartbeat(ctx context.Context, to kv.NodeID, visit kv.HLC, gone []uint64) (exists bool, err error)
 	// HomeOf returns a key's home, the replica that orders its writes, as far as this node knows. The home
 	// can change only when the ring layout, a preferred zone or the set of reachable nodes changes. Reached
@@ -343,9 +343,8 @@ const (
 	// (the replica that holds their wait queue). The check sends no message.
 	homeCheckInterval = 250 * time.Millisecond
 	// heartbeatInterval is how often this node checks that its blocked clients are still queued on the other
-	// nodes. heartbeatTimeout limits each check.
+	// nodes.
 	heartbeatInterval = 3 * time.Second
-	heartbeatTimeout  = 2 * time.Second
 	// retainPeriod is how long a client keeps its queue entries after its blocking command has timed out.
 	retainPeriod = 500 * time.Millisecond
 	// maxEntryAge limits how long a client can reuse a wait queue entry without running its command on the
@@ -421,8 +420,6 @@ func (w *Waits) collectHeartbeats(periodic, stopping bool) (all map[kv.NodeID]he
 }
 
 func (w *Waits) sendHeartbeat(ctx context.Context, home kv.NodeID, r heartbeat) {
-	ctx, cancel := context.WithTimeout(ctx, heartbeatTimeout)
-	defer cancel()
 	ask := w.homes.Heartbeat
 	if home == w.Self {
 		ask = func(context.Context, kv.NodeID, kv.HLC, []uint64) (bool, error) {

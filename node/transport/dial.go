@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/binary"
@@ -14,6 +15,7 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
 
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/internal/netio/rawconn"
 )
@@ -34,6 +36,8 @@ type peer struct {
 	probed atomic.Pointer[Hello] // the last process whose release was found out by a probe
 
 	roundTrips roundTrips
+	// connectTime is how long the latest TCP connection took to open. It stands in for the round trip until a link has measured one.
+	connectTime atomic.Int64
 }
 
 // dialAttempt is one attempt to establish a link. link and err are valid once done is closed.
@@ -229,10 +233,10 @@ func closeAll(lanes []socket) {
 // did. If the peer's TLS setting turns out to differ, it dials again with the opposite setting.
 func (p *peer) dialLane(h *handshaker, addr string, id laneID) (socket, Hello, error) {
 	plain := p.plain.Load() || p.t.opts.Plain
-	s, remote, err := p.t.dialConn(h, p.id, addr, id, plain)
+	s, remote, err := p.dialConn(h, addr, id, plain)
 	if isTLSMismatch(err, plain) && !p.t.opts.Plain {
 		plain = !plain
-		s, remote, err = p.t.dialConn(h, p.id, addr, id, plain)
+		s, remote, err = p.dialConn(h, addr, id, plain)
 	}
 	if err == nil {
 		p.plain.Store(plain)
@@ -240,9 +244,30 @@ func (p *peer) dialLane(h *handshaker, addr string, id laneID) (socket, Hello, e
 	return s, remote, err
 }
 
-func (t *TCP) dialConn(h *handshaker, to kv.NodeID, addr string, id laneID, plain bool) (socket, Hello, error) {
+// estimateRoundTrip returns the round-trip time on which the timeouts of a new connection are based.
+func (p *peer) estimateRoundTrip() time.Duration {
+	return time.Duration(cmp.Or(p.roundTrips.shortest.Load(), p.connectTime.Load()))
+}
+
+func (p *peer) computeHandshakeTimeout() time.Duration {
+	return deadline.AddDistance(p.t.opts.HandshakeTimeout, p.estimateRoundTrip())
+}
+
+// computeAcceptTimeout returns the handshake timeout for an incoming connection, which may come from the most distant peer.
+func (t *TCP) computeAcceptTimeout() time.Duration {
+	longest := t.opts.HandshakeTimeout
+	for _, stored := range t.peers.Range {
+		if p, ok := stored.(*peer); ok {
+			longest = max(longest, p.computeHandshakeTimeout())
+		}
+	}
+	return longest
+}
+
+func (p *peer) dialConn(h *handshaker, addr string, id laneID, plain bool) (socket, Hello, error) {
+	t, begun := p.t, time.Now()
 	t.count.dials.Add(1)
-	ctx, cancel := context.WithTimeout(t.ctx, t.opts.DialTimeout)
+	ctx, cancel := context.WithTimeout(t.ctx, deadline.AddDistance(t.opts.DialTimeout, p.estimateRoundTrip()))
 	raw, err := t.opts.Dial(ctx, "tcp", addr)
 	cancel()
 	switch {
@@ -251,13 +276,14 @@ func (t *TCP) dialConn(h *handshaker, to kv.NodeID, addr string, id laneID, plai
 	case err != nil:
 		return socket{}, Hello{}, fmt.Errorf("%w: %w", ErrUnreachable, err)
 	}
+	p.connectTime.Store(int64(time.Since(begun)))
 	raw = rawconn.Conn(raw)
 	var s socket
 	var remote Hello
-	err = t.runHandshake(raw, func() error {
+	err = t.runHandshake(raw, p.computeHandshakeTimeout(), func() error {
 		opened, binding, err := t.clientTLS(raw, plain)
 		if s = opened; err == nil {
-			remote, err = h.dial(s, to, id, binding)
+			remote, err = h.dial(s, p.id, id, binding)
 		}
 		return err
 	})

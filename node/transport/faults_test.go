@@ -181,6 +181,27 @@ func TestRoundTripFollowsTheLink(t *testing.T) {
 	eventually(t, isNear)
 }
 
+// Neither node has ever reached the other, and one round trip takes longer than a nearby node's whole handshake may.
+func TestHandshakeFollowsTheDistance(t *testing.T) {
+	t.Parallel()
+	const far = 100 * time.Millisecond
+	c, delay := newCluster(t), new(atomic.Int64)
+	delay.Store(int64(far))
+	moveAway := func(o *transport.Options) {
+		o.HandshakeTimeout = far / 2
+		o.Dial = func(ctx context.Context, network, addr string) (net.Conn, error) {
+			<-time.After(2 * far)
+			conn, err := new(net.Dialer).DialContext(ctx, network, addr)
+			return distantConn{conn, delay}, err
+		}
+	}
+	a, b := c.start(1, echoHandler, "127.0.0.1:0", moveAway), c.start(2, echoHandler, "127.0.0.1:0", moveAway)
+	eventually(t, func() bool {
+		ctx := timeoutContext(t, testTimeout)
+		return errors.Join(a.Reachable(ctx, 2), b.Reachable(ctx, 1)) == nil
+	})
+}
+
 // A port that accepts connections without answering belongs to a stalled process. A closed port belongs to none.
 func TestStalledPeerMayBeRunning(t *testing.T) {
 	port, err := net.Listen("tcp", "127.0.0.1:0")

@@ -69,7 +69,7 @@ type Options struct {
 	// default is 5 s.
 	PingEvery, DeadAfter time.Duration
 	// DialTimeout limits a connection attempt, and HandshakeTimeout limits the handshake that follows. The
-	// default for each is 2 s.
+	// default for each is 2 s. Both grow with the round trip to the peer.
 	DialTimeout, HandshakeTimeout time.Duration
 	// RedialMin and RedialMax bound the jittered exponential backoff between attempts to connect to a node.
 	// The defaults are 50 ms and 2 s. While the node's host responds, even if only to refuse the connection,

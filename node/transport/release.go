@@ -66,8 +66,9 @@ func (t *TCP) probeRelease(other Hello) (release.Number, error) {
 	if remote.Process != other.Process {
 		return 0, errOtherProcess
 	}
-	err = t.runHandshake(s.raw, func() (err error) {
-		remote.Release, err = t.opts.ProbeRelease(func(m Method) ([]byte, error) { return p.callOnSocket(s, m, t.opts.HandshakeTimeout) })
+	timeout := p.computeHandshakeTimeout()
+	err = t.runHandshake(s.raw, timeout, func() (err error) {
+		remote.Release, err = t.opts.ProbeRelease(func(m Method) ([]byte, error) { return p.callOnSocket(s, m, timeout) })
 		return err
 	})
 	if err != nil {

@@ -64,8 +64,9 @@ func (t *TCP) acceptConn(raw net.Conn, guest *preauth.Entry) {
 	var s socket
 	var remote Hello
 	var id laneID
-	err := t.runHandshake(raw, func() error {
-		opened, binding, err := t.serverTLS(raw)
+	timeout := t.computeAcceptTimeout()
+	err := t.runHandshake(raw, timeout, func() error {
+		opened, binding, err := t.serverTLS(raw, timeout)
 		if s = opened; err == nil {
 			remote, id, err = t.handshaker.accept(s, binding)
 		}
@@ -154,13 +155,13 @@ func (t *TCP) serveLink(key linkKey, k *link) {
 	t.unregisterLink(k, cause)
 }
 
-// runHandshake calls handshake under the handshake timeout, and aborts it if the transport closes. On failure
+// runHandshake calls handshake under the timeout, and aborts it if the transport closes. On failure
 // it closes the connection and counts the rejection.
-func (t *TCP) runHandshake(raw net.Conn, handshake func() error) error {
+func (t *TCP) runHandshake(raw net.Conn, timeout time.Duration, handshake func() error) error {
 	abort := func() { _ = raw.Close() }
 	release := context.AfterFunc(t.ctx, abort)
 	defer release()
-	err := raw.SetDeadline(time.Now().Add(t.opts.HandshakeTimeout))
+	err := raw.SetDeadline(time.Now().Add(timeout))
 	if err == nil {
 		err = handshake()
 	}

@@ -12,6 +12,7 @@ import (
 	"math/big"
 	"net"
 	"syscall"
+	"time"
 
 	"github.com/starling-kv/starling/node/internal/netio/tlsport"
 )
@@ -71,7 +72,7 @@ func (t *TCP) clientTLS(raw net.Conn, plain bool) (s socket, binding []byte, err
 
 // serverTLS runs the server side of the TLS handshake if the dialer starts one. It returns the socket and its
 // channel binding.
-func (t *TCP) serverTLS(raw net.Conn) (s socket, binding []byte, err error) {
+func (t *TCP) serverTLS(raw net.Conn, timeout time.Duration) (s socket, binding []byte, err error) {
 	first := make([]byte, 1)
 	s = socket{Conn: &peekedConn{raw, first}, raw: raw}
 	if _, err := io.ReadFull(raw, first); err != nil {
@@ -80,7 +81,7 @@ func (t *TCP) serverTLS(raw net.Conn) (s socket, binding []byte, err error) {
 	if !tlsport.IsHandshake(first) || t.opts.Plain {
 		return s, nil, nil
 	}
-	secured, err := t.port.Handshake(raw, first, t.opts.HandshakeTimeout)
+	secured, err := t.port.Handshake(raw, first, timeout)
 	if err != nil {
 		return s, nil, classifyTLSError(err)
 	}
