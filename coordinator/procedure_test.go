@@ -16,6 +16,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
@@ -518,6 +519,38 @@ func TestLeasesAreShared(t *testing.T) {
 		close(stop)
 		busy.Wait()
 	})
+}
+
+// A holder with distant replicas keeps its lease for longer, against a rival. If its renewal fails, it stops before the rival begins.
+func TestLeaseFollowsTheDistance(t *testing.T) {
+	const roundTrip, work = 400 * time.Millisecond, 3500 * time.Millisecond
+	for _, isCutOff := range []bool{false, true} {
+		runWorld(t, 3, func(w *world) {
+			owners := w.owners(cart)
+			owners[0].pool.RoundTrip = func(kv.NodeID) time.Duration { return roundTrip }
+			setFaults := func(f nodeFault) { owners[1].setFault(f); owners[2].setFault(f) }
+			setFaults(nodeFault{slow: roundTrip})
+			ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+			defer cancel()
+			var rival sync.WaitGroup
+			defer rival.Wait()
+			err := lease.NewManager(owners[0].pool, 1).WithLease(ctx, cart, func(held context.Context, _ *lease.Lease) error {
+				setFaults(nodeFault{slow: roundTrip, silent: isCutOff})
+				rival.Go(func() {
+					w.sleep(time.Second)
+					setFaults(nodeFault{slow: roundTrip})
+					err := lease.NewManager(owners[1].pool, 2).WithLease(ctx, cart, func(context.Context, *lease.Lease) error { return held.Err() })
+					if !errors.Is(err, context.Canceled) {
+						t.Errorf("the rival did not get the lease after the holder had stopped: %v", err)
+					}
+				})
+				return deadline.Sleep(held, work)
+			})
+			if (err != nil) != isCutOff {
+				t.Errorf("cut off: %t, and the holder's work ended with %v", isCutOff, err)
+			}
+		})
+	}
 }
 
 // Scripts that arrive while another is being committed are committed together in one batch.

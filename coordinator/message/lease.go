@@ -78,6 +78,10 @@ func (l *LeaseTable) Handle(req LeaseRequest, now time.Time) error {
 		held.next, held.refusedAt = req.Holder, now
 		l.granted[req.Key] = held
 		return ErrLeased
+	case held.id == req.ID && now.Before(held.until): // a renewal, which keeps the reservation
+		held.until = now.Add(LeaseTime)
+		l.granted[req.Key] = held
+		return nil
 	case reserved && held.next != req.Holder:
 		return ErrLeased
 	}

@@ -238,6 +238,13 @@ func switchBugs() []plantedBug {
 			new:  "false)",
 		},
 		{
+			name: "a failed renewal extends a lease", breaks: "procedures on a key run one at a time",
+			pkg: coordinator, test: "TestLeaseFollowsTheDistance",
+			file: "coordinator/internal/lease/lease.go",
+			old:  "err != nil || left <= 0",
+			new:  "err != nil && left > time.Hour",
+		},
+		{
 			name: "a procedure for a home runs under a lease", breaks: "a script runs once while homes are turned on",
 			pkg: coordinator, test: "TestDelayedProcedureRunsOnce",
 			file: "coordinator/internal/home/procedure.go",

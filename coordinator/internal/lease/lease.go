@@ -4,11 +4,14 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/keytable"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
@@ -35,6 +38,8 @@ const (
 	// maxReuseAge limits the reuse of leases. When a script finishes, the next script that waits for the same
 	// key inherits its lease, unless the lease is older than this.
 	maxReuseAge = message.LeaseTime / 2
+	// renewalMargin is how much later than expected the replies to a renewal may arrive.
+	renewalMargin = message.LeaseTime / 4
 
 	firstPause = 2 * time.Millisecond // first pause before a refused lease request is repeated
 )
@@ -46,13 +51,15 @@ type Lease struct {
 	id        uint64
 	requested time.Time
 	pl        quorum.Plan
+	renewed   atomic.Pointer[time.Time] // when the latest successful renewal was requested, or nil
 }
 
 // TimeLeft returns how long the holder may still rely on the lease. It checks the wall clock too, because the monotonic
 // clock stands still while a machine is suspended.
 func (l *Lease) TimeLeft(now time.Time) time.Duration {
-	wall := now.Round(0).Sub(l.requested.Round(0))
-	return usableTime - max(now.Sub(l.requested), wall)
+	since := *cmp.Or(l.renewed.Load(), &l.requested)
+	wall := now.Round(0).Sub(since.Round(0))
+	return usableTime - max(now.Sub(since), wall)
 }
 
 // ValidUnder reports whether the lease still excludes other holders under the cluster view v. It does if v
@@ -139,9 +146,43 @@ func (m *Manager) WithLease(ctx context.Context, key kv.Key, fn func(context.Con
 			return err
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, l.TimeLeft(time.Now()))
+	return m.runWhileHeld(ctx, l, fn)
+}
+
+// runWhileHeld gives fn the rest of the lease. If replicas are distant, it adds some round trips, and renews the lease for them.
+// A longer lease would not do, because a restarted replica must outwait all leases without knowing their lengths.
+func (m *Manager) runWhileHeld(ctx context.Context, l *Lease, fn func(context.Context, *Lease) error) error {
+	roundTrip := m.pool.LongestRoundTrip(l.pl)
+	if !deadline.IsDistant(roundTrip) {
+		roundTrip = 0
+	}
+	ctx, cancel := context.WithTimeout(ctx, deadline.AddDistance(l.TimeLeft(time.Now()), roundTrip))
+	var renewer sync.WaitGroup
+	defer renewer.Wait()
 	defer cancel()
+	if roundTrip > 0 {
+		renewer.Go(func() {
+			defer cancel()
+			m.renewUntilLost(ctx, l, roundTrip)
+		})
+	}
 	return fn(ctx, l)
+}
+
+// renewUntilLost returns when ctx is done, or when the holder may no longer rely on the lease. A renewal counts only if a quorum
+// has granted it before that, so no other node can have held the lease in between.
+func (m *Manager) renewUntilLost(ctx context.Context, l *Lease, roundTrip time.Duration) {
+	for deadline.Sleep(ctx, l.TimeLeft(time.Now())-renewalMargin-roundTrip) == nil {
+		begun := time.Now()
+		renewal, cancel := context.WithTimeout(ctx, l.TimeLeft(begun))
+		err := m.collectGrants(renewal, l)
+		cancel()
+		if left := l.TimeLeft(time.Now()); err != nil || left <= 0 {
+			_ = deadline.Sleep(ctx, left) // either outcome ends the procedure
+			return
+		}
+		l.renewed.Store(&begun)
+	}
 }
 
 // acquireLease requests the lease of a key until a quorum has granted it.
@@ -175,9 +216,19 @@ type leaseReply struct {
 	err  error
 }
 
-// requestOnce sends one lease request to each replica, and waits for a quorum.
+// requestOnce makes one attempt to acquire a new lease.
 func (m *Manager) requestOnce(ctx context.Context, pl quorum.Plan, key kv.Key) (*Lease, error) {
 	l := &Lease{key: key, id: max(1, m.pool.Random()), requested: time.Now(), pl: pl}
+	if err := m.collectGrants(ctx, l); err != nil {
+		m.releaseLease(l)
+		return nil, err
+	}
+	return l, nil
+}
+
+// collectGrants sends one lease request to each replica, and waits for a quorum.
+func (m *Manager) collectGrants(ctx context.Context, l *Lease) error {
+	pl := l.pl
 	owners := pl.Owners(max(pl.N, pl.MaxN))
 	inbox := make(chan leaseReply, len(owners))
 	for _, id := range owners {
@@ -186,20 +237,18 @@ func (m *Manager) requestOnce(ctx context.Context, pl quorum.Plan, key kv.Key) (
 			continue
 		}
 		if !m.pool.Spawn(func() { inbox <- leaseReply{id, m.sendRequest(ctx, l, id, false)} }) {
-			return nil, fanout.ErrShuttingDown
+			return fanout.ErrShuttingDown
 		}
 	}
 	tally := pl.NewZonelessTally(quorum.Quorum)
 	for state := tally.Progress(); state != quorum.Reached; state = tally.Progress() {
 		if state == quorum.Lost {
-			m.releaseLease(l)
-			return nil, refusalError(ctx, pl, tally)
+			return refusalError(ctx, pl, tally)
 		}
 		select {
 		case a := <-inbox:
 			if stale := message.NewerView(pl, a.err); stale != nil {
-				m.releaseLease(l)
-				return nil, stale
+				return stale
 			}
 			if a.err != nil {
 				tally.No(a.from, a.err)
@@ -212,7 +261,7 @@ func (m *Manager) requestOnce(ctx context.Context, pl quorum.Plan, key kv.Key) (
 			}
 		}
 	}
-	return l, nil
+	return nil
 }
 
 // refusalError returns the reason why too few replicas have granted a lease.

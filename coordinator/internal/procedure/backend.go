@@ -68,7 +68,7 @@ func MarkNotApplied(err error) error {
 		return message.WithOutcome(err, kv.NotApplied)
 	}
 	e := &kv.Error{Code: kv.CodeInternal, Outcome: kv.NotApplied, Message: "the script or command failed, nothing was written: " + err.Error()}
-	if errors.Is(err, context.DeadlineExceeded) {
+	if errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled) { // a lease that runs out cancels its procedure
 		e.Code, e.Message = kv.CodeTimeout, "the script or command timed out, nothing was written"
 	}
 	return e
