@@ -232,7 +232,33 @@ func TestQueuedCopyPreventsAPledge(t *testing.T) {
 	})
 }
 
-// Only the replicas know of a round. A message from before it then reaches a node that lacks the round's number.
+// All replicas lose their disks right after a round. A record from before it, as in a backup, must still count as outdated.
+func TestNarrowRoundOutlivesAllReplicas(t *testing.T) {
+	playNarrowScene(t, func(s narrowScene) {
+		s.awaitPledges()
+		old := s.writeAndCopy()
+		heal := s.cutBetween(s.replicas, s.others)
+		s.overwriteKey(s.replicas[0], s.key, "")
+		if s.w.wait(2 * virtual.DetectionTime); s.isGone() {
+			s.t.Fatal("a round has removed the tombstone without witnesses")
+		}
+		heal()
+		s.runUntil("the tombstone is garbage-collected", s.isGone)
+		number := s.replicas[0].process.Replica().ReapNumber(s.partition)
+		s.w.crashMachines(s.replicas)
+		for _, m := range s.replicas {
+			s.loseDisk(m, plan.Wipe)
+		}
+		s.w.wait(3 * pledgeTime)
+		for _, m := range s.replicas {
+			if got := m.process.Replica().ReapNumber(s.partition); got < number || s.mergeCopy(m, old) == nil {
+				s.t.Errorf("%s accepts the deleted value, or has the reap number %d instead of %d", m.name, got, number)
+			}
+		}
+	})
+}
+
+// Only the replicas know of a round so far. A message from before it then reaches a node that lacks the round's number.
 func TestLateRecordAfterNarrowRound(t *testing.T) {
 	loseDisks := func(kind plan.FaultKind, count int) func(narrowScene, func()) *machine {
 		return func(s narrowScene, heal func()) *machine {
@@ -264,7 +290,11 @@ func TestLateRecordAfterNarrowRound(t *testing.T) {
 				s.awaitPledges()
 				heal := s.cutBetween(s.replicas, s.others)
 				old := s.writeAndCopy()
-				s.deleteAndCollect()
+				s.overwriteKey(s.replicas[0], s.key, "")
+				s.runUntil("the replicas have confirmed a round", func() bool {
+					return !slices.ContainsFunc(s.replicas, func(m *machine) bool { return m.process.Replica().ReapNumber(s.partition) == old.Reap })
+				})
+				s.w.wait(100 * time.Millisecond) // for the syncs
 				if to := prepare(s, heal); s.storeCopy(to, s.replicas[2].id, old) == nil || s.mergeCopy(to, old) == nil {
 					s.t.Error("the deleted value has returned")
 				}
@@ -307,11 +337,15 @@ func TestPledgesWaitForAllMembers(t *testing.T) {
 	})
 }
 
-// A replica leaves right after a narrow round. Its number must stay, and rounds must go on without a member that is down.
+// A replica leaves right after a narrow round that two members have missed. All must learn its number, and rounds must go on
+// without a member that is down.
 func TestNarrowRoundsAfterALeave(t *testing.T) {
 	playNarrowScene(t, func(s narrowScene) {
 		s.awaitPledges()
+		heal := s.cutBetween(s.replicas[:1], s.others[1:])
+		s.w.wait(virtual.DetectionTime)
 		s.deleteAndCollect()
+		heal()
 		leaving := s.replicas[2]
 		number, staying := leaving.process.Replica().ReapNumber(s.partition), without(s.w.machines, leaving)
 		s.w.startChange(plan.Fault{Kind: plan.Leave, Node: leaving.index})

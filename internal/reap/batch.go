@@ -34,7 +34,7 @@ func (r *Reaper) runBatch(ctx context.Context, passes []*pass) {
 			continue
 		}
 		j := p.takeJob(known)
-		if jobs, j.err = append(jobs, j), j.checkReachable(); j.err == nil {
+		if jobs, j.err = append(jobs, j), j.checkReachable(known); j.err == nil {
 			open = append(open, j)
 		}
 	}
@@ -52,15 +52,19 @@ func (r *Reaper) runBatch(ctx context.Context, passes []*pass) {
 	}
 }
 
-// checkReachable fails if a participant is not connected, or has already failed during this pass.
-func (j *job) checkReachable() (err error) {
+// checkReachable fails if a participant is not connected, or has already failed during this pass. It also fails if too
+// few witnesses are available.
+func (j *job) checkReachable(known roster) (err error) {
 	for _, id := range j.participants {
 		if !j.pass.Peers.Connected(id) || slices.Contains(j.pass.Missing, id) {
 			j.pass.markMissing(id)
 			err = fmt.Errorf("not connected to %v", j.pass.Missing)
 		}
 	}
-	return err
+	if err != nil {
+		return err
+	}
+	return j.checkWitnesses(known, j.pass.listAvailable(known))
 }
 
 // maxNumberStep is the largest gap between the numbers of two consecutive garbage collection rounds. The gap
@@ -127,6 +131,7 @@ func isNumberConflict(err error) bool {
 // records, and may replicate them back to the others until a later round removes them.
 func (r *Reaper) applyRounds(ctx context.Context, jobs []*job, known roster) {
 	jobs = slices.DeleteFunc(slices.Clone(jobs), func(j *job) bool { return !j.round.isConfirmed() })
+	r.informWitnesses(ctx, jobs, known)
 	r.callMembers(ctx, jobs, func(rd *round) []kv.NodeID { return rd.members[1:] }, r.Peers.ApplyAll)
 	for _, a := range r.callMembers(ctx, jobs, func(rd *round) []kv.NodeID { return rd.members[:1] }, r.Peers.ApplyAll) {
 		a.job.pass.Confirmed += len(a.request.Items)

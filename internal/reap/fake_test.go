@@ -198,6 +198,12 @@ func (c *cluster) Reserve(_ context.Context, at kv.NodeID, _ map[uint16]uint64) 
 	return nil, c.before(at, "reserve")
 }
 
+func (c *cluster) RaiseReapNumbers(_ context.Context, at kv.NodeID, _ map[uint16]uint64) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.before(at, "raise")
+}
+
 func (c *cluster) ConfirmAll(ctx context.Context, to kv.NodeID, req Requests) (Replies, error) {
 	return c.call(ctx, to, "confirm", req, (*Member).ConfirmAll)
 }

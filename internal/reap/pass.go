@@ -33,6 +33,8 @@ type pass struct {
 	sleepDebt time.Duration // how long the scan still has to sleep to obey the rate limit
 	err       error         // most recent error
 	left      []uint64      // digests of the first [MaxItems] records that were due but not collected
+	// failedWitnesses holds the members that are sent no further numbers, because each attempt could take a whole timeout.
+	failedWitnesses []kv.NodeID
 }
 
 // candidate is a record that is ready for garbage collection, with the time of its oldest tombstone, if it

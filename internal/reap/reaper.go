@@ -42,6 +42,8 @@ type Peers interface {
 	Reserve(ctx context.Context, at kv.NodeID, limits map[uint16]uint64) (previous map[uint16]uint64, err error)
 	ConfirmAll(ctx context.Context, to kv.NodeID, requests Requests) (Replies, error)
 	ApplyAll(ctx context.Context, to kv.NodeID, requests Requests) (Replies, error)
+	// RaiseReapNumbers makes another member durably store the numbers of rounds in which it took no part.
+	RaiseReapNumbers(ctx context.Context, at kv.NodeID, numbers map[uint16]uint64) error
 	// CanBatch reports whether all members accept several requests in one message.
 	CanBatch() bool
 	// Connected reports whether there is a connection to the node. It does not block.

@@ -184,6 +184,11 @@ func (k *pledgeKeeper) BuildReport(from kv.NodeID, q pledge.Query) pledge.Report
 	return r
 }
 
+// RaiseReapNumbers implements [peer.Pledges].
+func (k *pledgeKeeper) RaiseReapNumbers(ctx context.Context, numbers map[uint16]uint64) error {
+	return k.core.replica.LearnReapNumbers(ctx, numbers, nil)
+}
+
 // fetchReport exchanges the pledges with a member, and then asks for its report.
 func (k *pledgeKeeper) fetchReport(ctx context.Context, from kv.NodeID, partitions pledge.Set) (pledge.Report, error) {
 	if err := k.newSyncer().syncWith(ctx, from); err != nil {

@@ -260,7 +260,7 @@ func (u *pledgeUpdater) scanCopies(partition uint16, visit func(kv.Key, kv.Recor
 }
 
 // spreadPledges sends this node's pledge to the live members that lack it. Every few seconds it also copies one member's
-// pledges and reap numbers, so that a partition's number survives even if all of its replicas lose their disks.
+// pledges and reap numbers, in case this node was unreachable when they were sent.
 func (u *pledgeUpdater) spreadPledges(ctx context.Context, v ring.View) error {
 	c := u.core
 	version := u.keeper.table.Durable().Get(c.id).Version

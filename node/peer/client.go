@@ -89,6 +89,7 @@ const (
 	methodRevokePromises   transport.Method = 84
 	methodRelayCheckpoint  transport.Method = 85
 	methodStoreCheckpoints transport.Method = 86
+	methodRaiseReapNumbers transport.Method = 90
 )
 
 // The first byte of a reply says what follows it.

@@ -21,10 +21,11 @@ type ReapRounds interface {
 	ApplyAll(ctx context.Context, requests reap.Requests) (reap.Replies, error)
 }
 
-// Pledges serves the requests by which members exchange and withdraw their pledges.
+// Pledges serves the requests by which members exchange and withdraw their pledges, and learn of the rounds that left them out.
 type Pledges interface {
 	MergeTable(m tablesync.Message[pledge.Table]) (tablesync.Message[pledge.Table], error)
 	BuildReport(from kv.NodeID, q pledge.Query) pledge.Report
+	RaiseReapNumbers(ctx context.Context, numbers map[uint16]uint64) error
 }
 
 var decodePledges = tablesync.Decoder(pledge.DecodeTable)
@@ -69,6 +70,16 @@ func (c *Client) FetchPledgeReport(ctx context.Context, from kv.NodeID, q pledge
 	return pledge.Report{Numbers: mapNumbers(numbers)}, true, err
 }
 
+// RaiseReapNumbers makes a member durably store the numbers of rounds in which it took no part.
+func (c *Client) RaiseReapNumbers(ctx context.Context, at kv.NodeID, numbers map[uint16]uint64) error {
+	_, err := callDecoded(ctx, c, at, methodRaiseReapNumbers, listNumbers(numbers), decodeNumbers)
+	return err
+}
+
+func (s *Server) serveRaiseReapNumbers(ctx context.Context, _ kv.NodeID, numbers []PartitionNumber) (partitionNumbers, error) {
+	return partitionNumbers{}, s.Pledges.RaiseReapNumbers(ctx, mapNumbers(numbers))
+}
+
 func (s *Server) addReapHandlers(m map[transport.Method]handler) {
 	if r := s.ReapRounds; r != nil {
 		m[methodConfirm] = newHandler(s, s.maintenanceSlots, reap.DecodeRequest, withoutSender(r.Confirm))
@@ -85,5 +96,6 @@ func (s *Server) addReapHandlers(m map[transport.Method]handler) {
 		m[methodPledges] = newHandler(s, nil, decodePledges, withRequestOnly(p.MergeTable))
 		report := func(from kv.NodeID, q pledge.Query) (pledge.Report, error) { return p.BuildReport(from, q), nil }
 		m[methodPledgeReport] = newHandler(s, nil, pledge.DecodeQuery, withoutContext(report))
+		m[methodRaiseReapNumbers] = newHandler(s, nil, decodeNumbers, s.serveRaiseReapNumbers)
 	}
 }

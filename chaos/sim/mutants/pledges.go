@@ -43,6 +43,20 @@ func pledgeBugs() []plantedBug {
 			new:  "ctx.Err()",
 		},
 		{
+			name: "a round does not wait for witnesses", breaks: "a round's number outlives its participants",
+			pkg: "./chaos/sim", test: "TestNarrowRoundOutlivesAllReplicas",
+			file: "internal/reap/witness.go",
+			old:  "j.err = j.checkWitnesses(known, informed[j])",
+			new:  "_ = informed",
+		},
+		{
+			name: "a witness stores nothing", breaks: "a round's number outlives its participants",
+			pkg: "./chaos/sim", test: "TestNarrowRoundOutlivesAllReplicas",
+			file: "node/core/pledges.go",
+			old:  "LearnReapNumbers(ctx, numbers, nil)",
+			new:  "LearnReapNumbers(ctx, nil, nil)",
+		},
+		{
 			name: "a write ignores the pledge", breaks: refusesLate,
 			pkg: "./chaos/sim", test: "TestLateRecordAfterNarrowRound",
 			file: "node/replica/write.go",

@@ -17,7 +17,8 @@ import (
 //
 // Any member may be sent any record, which covers fallback nodes, a request's own n and former replicas. Each member changes
 // its mind at random about whether it wants to pledge, which covers every change of bucket properties in any order of arrival.
-// Round numbers always grow, as reservations ensure.
+// Round numbers always grow, as reservations ensure. A change of the layout may add a member, and may go on without absent
+// members, which keep running under their old view.
 
 var (
 	modelRuns  = flag.Uint64("model.runs", 500, "random runs of the model")
@@ -50,6 +51,8 @@ const (
 	flawTrustsDisk   flaw = "a member accepts records after a data loss"
 	flawNotNamed     flaw = "a bucket is excluded before all members know it"
 	flawNotInherited flaw = "catching up does not copy pledges and numbers"
+	flawNoWitnesses  flaw = "only the participants store a round's number"
+	flawJoinAccepts  flaw = "a joining node accepts records immediately"
 )
 
 // smallTable is a [Table] for one bucket in one partition, which makes the model much faster.
@@ -84,6 +87,7 @@ type member struct {
 
 	m          *model
 	id         kv.NodeID
+	joinedAt   int // the first view that has the member
 	start      uint64
 	snapshot   disk
 	wantsOut   bool
@@ -98,16 +102,19 @@ type model struct {
 	members  []*member
 	ids      []kv.NodeID
 	views    [][][]kv.NodeID // the anchors of each layout in each view so far
+	absent   []kv.NodeID     // the members that the latest change goes on without
 	inFlight []func()
 	// These are the run's random parameters. If mergesFromAll is set, a member catches up from all others, as in a cluster of up to
 	// 16, and two may be catching up together. Otherwise it catches up from the anchors, and only one may.
 	mergesFromAll bool
 	delayOneIn    int
+	hasWitnesses  bool
 
 	written, collected [len(modelBuckets)]int
 	completed          [len(modelBuckets)]uint64 // the highest number of a completed round
 	lastNumber         uint64
 	narrow, released   int
+	bypassed           int
 	violation          string
 }
 
@@ -141,6 +148,14 @@ func (n *member) deliverDelayed() {
 }
 
 func (n *member) listAnchors() []kv.NodeID { return slices.Concat(n.m.views[n.view]...) }
+
+func (n *member) listMembers() []kv.NodeID {
+	return slices.DeleteFunc(slices.Clone(n.m.ids), func(id kv.NodeID) bool { return n.m.members[id].joinedAt > n.view })
+}
+
+func (m *model) dropAbsent(ids []kv.NodeID) []kv.NodeID {
+	return slices.DeleteFunc(slices.Clone(ids), func(id kv.NodeID) bool { return slices.Contains(m.absent, id) })
+}
 
 func (n *member) accepts(b int) bool { return b != 0 || !n.refuses || n.m.flaw == flawNotRefused }
 
@@ -181,10 +196,10 @@ func (n *member) handOffCopies() {
 // describeRound returns the participants of a round, and the facts on which they must agree.
 func (n *member) describeRound(b int) (participants []kv.NodeID, pledges smallTable) {
 	anchors := n.listAnchors()
-	participants = slices.DeleteFunc(slices.Clone(n.m.ids), func(id kv.NodeID) bool {
+	participants = slices.DeleteFunc(n.listMembers(), func(id kv.NodeID) bool {
 		return (b == 0 || n.m.flaw == flawOtherBucket) && (n.table[id].excludes || n.m.flaw == flawAnchorsOnly) && !slices.Contains(anchors, id)
 	})
-	if len(participants) < len(n.m.ids) && n.m.flaw != flawReaperTable {
+	if len(participants) < len(n.listMembers()) && n.m.flaw != flawReaperTable {
 		pledges = n.table
 	}
 	return participants, pledges
@@ -212,8 +227,20 @@ func (n *member) startRound() {
 			if confirmed++; confirmed == len(participants) {
 				m.completed[b] = max(m.completed[b], number)
 				m.applyRound(participants, b, version)
+				m.informWitnesses(number)
 			}
 		})
+	}
+}
+
+// informWitnesses stores a round's number on enough members, if the run has witnesses. Random runs have none, because they lose at
+// most two disks together, and the other rules must hold before the witnesses have replied.
+func (m *model) informWitnesses(number uint64) {
+	if !m.hasWitnesses || m.flaw == flawNoWitnesses {
+		return
+	}
+	for _, id := range m.rng.Perm(len(m.ids))[:CountWitnesses(len(m.ids))] {
+		m.members[id].number = max(m.members[id].number, number)
 	}
 }
 
@@ -239,7 +266,7 @@ func (n *member) publishPledge(excludes bool) {
 
 func (n *member) updatePledge() {
 	n.attempt++
-	isNamed := !slices.ContainsFunc(n.m.ids, func(id kv.NodeID) bool { return n.table[id].version == Version{} })
+	isNamed := !slices.ContainsFunc(n.listMembers(), func(id kv.NodeID) bool { return n.table[id].version == Version{} })
 	switch {
 	case n.wantsOut && (isNamed || n.m.flaw == flawNotNamed) && !slices.Contains(n.listAnchors(), n.id):
 		n.extendPledge()
@@ -268,9 +295,9 @@ func (n *member) withdrawPledge() {
 	if m.flaw == flawOneAnchor {
 		anchors = [][]kv.NodeID{{anchors[0][m.rng.IntN(Anchors)]}}
 	}
-	w := Withdrawal{n.id, wholeBucket, table[n.id].version, uint64(n.view), m.ids, func(uint16) [][]kv.NodeID { return anchors }}
+	w := Withdrawal{n.id, wholeBucket, table[n.id].version, uint64(n.view), n.listMembers(), func(uint16) [][]kv.NodeID { return anchors }}
 	reports := make(map[kv.NodeID]Report)
-	for _, id := range slices.DeleteFunc(slices.Clone(m.ids), func(id kv.NodeID) bool { return id == n.id || m.oneIn(2) }) {
+	for _, id := range slices.DeleteFunc(n.listMembers(), func(id kv.NodeID) bool { return id == n.id || m.oneIn(2) }) {
 		a := m.members[id]
 		m.send(a, func() {
 			a.table = a.table.merge(table)
@@ -338,6 +365,11 @@ func (n *member) loseDisk() {
 		(!m.mergesFromAll || slices.ContainsFunc(others[i+1:], func(o *member) bool { return o.catchingUp })) {
 		return
 	}
+	n.restartAmong(others)
+}
+
+func (n *member) restartAmong(others []*member) {
+	m := n.m
 	old := []disk{{}, n.snapshot}[m.rng.IntN(2)]
 	n.disk, n.catchingUp, n.start, n.attempt = old, true, n.start+1, n.attempt+1
 	clear(n.records[:])
@@ -378,23 +410,55 @@ func (n *member) catchUp() {
 	}
 }
 
-// changeLayout adds a layout with any anchors, or ends the change in favor of either layout. Only the anchors take part.
+// changeLayout adds a layout, or ends the change in favor of either layout. Only the anchors that are not absent take part.
 func (n *member) changeLayout() {
 	m := n.m
 	layouts := m.views[len(m.views)-1]
 	if len(layouts) == 1 {
-		order := m.rng.Perm(len(m.ids))
-		m.views = append(m.views, [][]kv.NodeID{{m.ids[order[0]], m.ids[order[1]], m.ids[order[2]]}, layouts[0]})
+		m.proposeLayout(layouts[0])
 		n.view = len(m.views) - 1
 		return
 	}
-	anchors := slices.Concat(layouts...)
+	if slices.ContainsFunc(m.members, func(o *member) bool { return o.catchingUp }) {
+		m.absent = nil // only an absent member may still have what that one has lost
+	}
+	m.bypassed += min(1, len(m.absent))
+	anchors := m.dropAbsent(slices.Concat(layouts...))
 	for _, id := range anchors {
 		m.members[id].view = len(m.views) - 1
 		m.members[id].mergeFrom(anchors)
 	}
 	m.views = append(m.views, [][]kv.NodeID{layouts[m.rng.IntN(2)]})
 	n.view = len(m.views) - 1
+}
+
+// proposeLayout chooses the absent members, which keep their positions, and any other anchors.
+func (m *model) proposeLayout(old []kv.NodeID) {
+	m.absent = nil
+	for _, id := range m.rng.Perm(len(m.ids))[:m.rng.IntN(len(m.ids)/2)] {
+		m.absent = append(m.absent, kv.NodeID(id))
+	}
+	if len(m.ids) < modelMemberCount && m.oneIn(4) {
+		m.addMember()
+	}
+	present, anchors := m.dropAbsent(m.ids), slices.Clone(old)
+	for i, chosen := range m.rng.Perm(len(present))[:Anchors] {
+		if !slices.Contains(m.absent, old[i]) {
+			anchors[i] = present[chosen]
+		}
+	}
+	m.views = append(m.views, [][]kv.NodeID{anchors, old})
+}
+
+// addMember lets a node join. It sends the next view to the members that are not absent, and fetches their numbers and pledges.
+func (m *model) addMember() {
+	n := &member{m: m, id: kv.NodeID(len(m.ids)), joinedAt: len(m.views), wantsOut: !m.oneIn(4)}
+	m.ids, m.members = append(m.ids, n.id), append(m.members, n)
+	for _, id := range m.dropAbsent(m.ids) {
+		o := m.members[id]
+		o.view, n.number, n.table = n.joinedAt, max(n.number, o.number), n.table.merge(o.table)
+	}
+	n.refuses = n.table != smallTable{} && m.flaw != flawJoinAccepts
 }
 
 // drawActions returns a run's actions, each repeated by a random weight, so that runs stress different rules.
@@ -456,16 +520,16 @@ func runModel(seed uint64, f flaw) *model {
 }
 
 func TestModel(t *testing.T) {
-	var narrow, released int
+	var narrow, released, bypassed int
 	for seed := *modelSeed; seed < *modelSeed+*modelRuns; seed++ {
 		m := runModel(seed, flawNone)
 		if m.violation != "" {
 			t.Fatalf("-model.seed=%d: %s", seed, m.violation)
 		}
-		narrow, released = narrow+m.narrow, released+m.released
+		narrow, released, bypassed = narrow+m.narrow, released+m.released, bypassed+m.bypassed
 	}
-	t.Logf("%d runs: %d rounds left out a member, and %d pledges were withdrawn", *modelRuns, narrow, released)
-	if uint64(min(narrow, released)) < *modelRuns/4 {
+	t.Logf("%d runs: %d rounds and %d changes left out a member, and %d pledges were withdrawn", *modelRuns, narrow, bypassed, released)
+	if uint64(min(narrow, released, bypassed)) < *modelRuns/4 {
 		t.Error("the model rarely exercises pledges")
 	}
 }
@@ -473,8 +537,8 @@ func TestModel(t *testing.T) {
 // The search for each planted bug starts at a seed that is known to detect it. An outdated seed only makes the search longer.
 func TestModelFindsPlantedBugs(t *testing.T) {
 	for f, seed := range map[flaw]uint64{
-		flawAnchorsOnly: 2, flawOtherBucket: 23, flawHoldsCopy: 290, flawScanFirst: 7130, flawNotRefused: 5, flawNoNumber: 205,
-		flawOneAnchor: 10774, flawReaperTable: 3795, flawTrustsDisk: 57,
+		flawAnchorsOnly: 2, flawOtherBucket: 23, flawHoldsCopy: 370, flawScanFirst: 17390, flawNotRefused: 5, flawNoNumber: 205,
+		flawOneAnchor: 14445, flawReaperTable: 3795, flawTrustsDisk: 57,
 	} {
 		t.Run(string(f), func(t *testing.T) {
 			var found []uint64
@@ -514,6 +578,21 @@ var scripts = map[flaw]func(m *model){
 		m.members[0].loseDisk()
 		m.members[1].loseDisk()
 		m.members[0].updatePledge()
+	},
+	flawNoWitnesses: func(m *model) {
+		m.hasWitnesses = true
+		m.runNarrowRound()
+		for _, n := range m.members[:Anchors] {
+			n.restartAmong(slices.Clone(m.members[Anchors:]))
+		}
+		m.members[0].updatePledge()
+	},
+	flawJoinAccepts: func(m *model) {
+		m.ids, m.members = m.ids[:6], m.members[:6]
+		m.runNarrowRound()
+		m.members[2].loseDisk()
+		m.absent = []kv.NodeID{0, 1}
+		m.addMember()
 	},
 	flawNotInherited: func(m *model) {
 		m.runNarrowRound()

@@ -10,6 +10,10 @@ import (
 // keep the partition's reap number, so even a bucket with n=1 needs more than one.
 const Anchors = 3
 
+// CountWitnesses returns how many of a layout's members, including the participants, must store a round's number before the
+// round removes anything. They are more than half even without any one of them, so every start quorum includes one.
+func CountWitnesses(members int) int { return min(members, (members+1)/2+1) }
+
 // Query asks a member for a [Report].
 type Query struct {
 	Partitions Set // the partitions whose numbers are wanted
