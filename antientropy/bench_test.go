@@ -35,6 +35,8 @@ func (healthyNode) PendingSources(uint16, []kv.NodeID) ([]kv.NodeID, uint64)  { 
 func (healthyNode) RecordMerge(uint16, kv.NodeID, uint64, uint64) error       { return nil }
 func (healthyNode) CopyHomeEpochs(context.Context, kv.NodeID, []uint16) error { return nil }
 func (healthyNode) CheckLeaf(uint16, uint8) error                             { return nil }
+func (healthyNode) ScrubProgress() float64                                    { return 0 }
+func (healthyNode) SaveScrubProgress(float64)                                 {}
 func (healthyNode) CheckFiles(time.Duration, func(uint16, uint8)) error       { return nil }
 func (healthyNode) RebuildLeaf(_ uint16, _ uint8, done func(error)) error     { done(nil); return nil }
 

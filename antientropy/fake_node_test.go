@@ -346,6 +346,9 @@ func (n *node) CheckLeaf(partition uint16, leaf uint8) error {
 	return nil
 }
 
+func (n *node) ScrubProgress() float64    { return 0 }
+func (n *node) SaveScrubProgress(float64) {}
+
 // CheckFiles implements [LeafChecker].
 func (n *node) CheckFiles(time.Duration, func(uint16, uint8)) error { return nil }
 

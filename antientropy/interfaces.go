@@ -49,6 +49,10 @@ type LeafChecker interface {
 	// per second, and sizes the portions so that all files are covered within the given period. It reports
 	// each damaged Merkle leaf to the callback.
 	CheckFiles(every time.Duration, lost func(partition uint16, leaf uint8)) error
+	// ScrubProgress returns the last argument of SaveScrubProgress, even after a restart, or 0.
+	ScrubProgress() float64
+	// SaveScrubProgress stores which share of the leaves the current scrub has checked. It does not wait for the disk.
+	SaveScrubProgress(share float64)
 }
 
 // ValueChecker verifies and repairs external values, which are large values stored outside their records. A

@@ -360,6 +360,10 @@ func TestScrubVisitsEveryLeafOnceAPeriod(t *testing.T) {
 	met := make(map[leafID]int)
 	most := 0
 	for s := range 3600 + 1 {
+		if s == 1801 { // the node restarts after a day
+			begin = begin.Add(24 * time.Hour)
+			w = resumeScrub(begin.Add(1800*time.Second), time.Hour, w.share)
+		}
 		list := w.dueLeaves(begin.Add(time.Duration(s)*time.Second), holdings)
 		most = max(most, len(list))
 		for _, id := range list {

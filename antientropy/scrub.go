@@ -19,6 +19,8 @@ const (
 	scrubTick        = time.Second // how often the scrub wakes up to verify the next Merkle leaves
 	minCheckInterval = time.Minute // minimum time between two checks of the same Merkle leaf through ScheduleCheck
 	maxQueuedChecks  = 1 << 12     // maximum Merkle leaves queued for a check; any more are left to the periodic scrub
+
+	scrubSaveInterval = 5 * time.Minute // how much of the scrub a restart repeats at most
 )
 
 // leafID identifies a Merkle leaf of a partition. It covers all records in that leaf, whatever their
@@ -80,7 +82,8 @@ func (s *scrubber) takeDueChecks(now time.Time) []leafID {
 // runScrub checks all local leaves, spread evenly over [Config.ScrubPeriod], until ctx is canceled. In
 // between, it checks the queued leaves and the storage files.
 func (x *Exchanger) runScrub(ctx context.Context) {
-	walk := scrubWalk{began: x.Now(), period: x.ScrubPeriod}
+	walk := resumeScrub(x.Now(), x.ScrubPeriod, x.Node.ScrubProgress())
+	saved := x.Now()
 	for ctx.Err() == nil {
 		if err := x.Node.CheckFiles(x.ScrubPeriod, x.ScheduleCheck); err != nil {
 			x.Log.Error("storage files are damaged or unreadable: check the disk", zap.Error(err))
@@ -91,6 +94,10 @@ func (x *Exchanger) runScrub(ctx context.Context) {
 		for _, id := range walk.dueLeaves(x.Now(), x.ownerships.forView(x.View()).owned) {
 			x.checkLeaf(ctx, id)
 		}
+		if x.Now().Sub(saved) >= scrubSaveInterval && ctx.Err() == nil {
+			x.Node.SaveScrubProgress(walk.share)
+			saved = x.Now()
+		}
 		waitFor(ctx, x.scrubber.wake, scrubTick)
 	}
 }
@@ -100,7 +107,12 @@ func (x *Exchanger) runScrub(ctx context.Context) {
 type scrubWalk struct {
 	began  time.Time
 	period time.Duration
-	done   int // number of Merkle leaves checked in the current pass over the disk
+	share  float64 // share of the Merkle leaves that the current pass over the disk has checked
+}
+
+// resumeScrub returns a walk that has already checked the given share of the leaves.
+func resumeScrub(now time.Time, period time.Duration, share float64) scrubWalk {
+	return scrubWalk{began: now.Add(-time.Duration(share * float64(period))), period: period, share: share}
 }
 
 // dueLeaves returns the Merkle leaves that the periodic scrub should check now to stay on schedule, and
@@ -110,11 +122,11 @@ func (w *scrubWalk) dueLeaves(now time.Time, holdings []ownedPartition) []leafID
 	share := float64(now.Sub(w.began)) / float64(w.period)
 	want := min(all, int(share*float64(all)))
 	var out []leafID
-	for ; w.done < want; w.done++ {
-		out = append(out, leafID{holdings[w.done/merkle.Leaves].partition, uint8(w.done % merkle.Leaves)})
+	for i := int(w.share * float64(all)); i < want; i++ {
+		out = append(out, leafID{holdings[i/merkle.Leaves].partition, uint8(i % merkle.Leaves)})
 	}
-	if share >= 1 {
-		w.began, w.done = now, 0
+	if w.share = max(w.share, share); share >= 1 {
+		w.began, w.share = now, 0
 	}
 	return out
 }

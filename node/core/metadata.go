@@ -22,6 +22,7 @@ const (
 	metadataReleases      = "releases"
 	metadataPledges       = "pledges"
 	metadataRefused       = "refused"
+	metadataScrub         = "scrub"
 	MetadataCopies        = "copies"
 	MetadataFactors       = "factors"
 )
