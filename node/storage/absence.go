@@ -138,16 +138,25 @@ func (ts *trees) filterExcludes(partition uint16, leaf uint8, hash uint64) bool 
 	return ts.fresh
 }
 
-// MayHold reports whether this node may ever have stored a record in slot (a partition and key). If so, and a
-// read finds no record, [Store.CheckLeaf] can tell whether the disk lost it. MayHold does not read the disk.
+// MayHold reports whether a read that has just found no record in slot may have missed one that the disk has lost. If so,
+// [Store.CheckLeaf] can tell. MayHold does not read the disk.
 func (s *Store) MayHold(slot kv.Slot) bool {
-	may, _ := s.trees.mayHold(slot.Partition, slot.Key.Leaf(), xxhash.Sum64(keys.SlotAddress(slot).Bytes()))
+	may, _ := s.mayHaveLost(slot.Partition, keys.SlotAddress(slot).Bytes())
 	return may
 }
 
+// mayHaveLost is [Store.MayHold] for a storage key. If may is true, records is the size of the key's leaf.
+func (s *Store) mayHaveLost(partition uint16, key []byte) (may bool, records int) {
+	// The order matters: a loss is noted in the trees before the engine forgets its range.
+	if s.checker != nil && !s.checker.IsUnverified(key) && !s.trees.hadLoss(leafID{partition, keys.LeafOf(key)}) {
+		return false, 0
+	}
+	return s.trees.mayHold(partition, keys.LeafOf(key), xxhash.Sum64(key))
+}
+
 // loadSlotChecked loads a record that the caller may overwrite. If the record is missing, the disk may have
-// lost it, and a new record would hide that loss. So loadSlotChecked then checks that the key's Merkle leaf
-// still matches the records on disk. A leaf that is too large for a quick check is reported to
+// lost it, and a new record would hide that loss. Unless [Store.MayHold] rules that out, loadSlotChecked checks that
+// the key's Merkle leaf still matches the records on disk. A leaf that is too large for a quick check is reported to
 // [Options.OnSuspect] instead.
 func (r *round) loadSlotChecked(slot kv.Slot, key []byte, repair bool) (entryState, error) {
 	found, err := r.loadSlot(slot, key, repair)
@@ -155,7 +164,7 @@ func (r *round) loadSlotChecked(slot kv.Slot, key []byte, repair bool) (entrySta
 		return found, err
 	}
 	partition, leaf := slot.Partition, slot.Key.Leaf()
-	may, records := r.s.trees.mayHold(partition, leaf, xxhash.Sum64(key))
+	may, records := r.s.mayHaveLost(partition, key)
 	switch {
 	case !may:
 		return found, nil

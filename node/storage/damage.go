@@ -15,16 +15,15 @@ import (
 // tryRepair asks the engine to verify and repair a key range, if err reports damage. It reports whether the
 // failed read is worth retrying.
 func (s *Store) tryRepair(err error, from, to []byte) bool {
-	c, ok := s.engine.(engine.Checker)
-	return ok && errors.Is(err, ErrCorrupt) && c.Check(from, to) == nil
+	return s.checker != nil && errors.Is(err, ErrCorrupt) && s.checker.Check(from, to) == nil
 }
 
 // CheckFiles does one step of a continuous scrub of the engine's files, if the engine supports that. One
 // goroutine must call it once a second. The steps are paced so that a full pass takes the duration "every".
 // CheckFiles calls lost for each Merkle leaf that has lost records, however the engine discovered the loss.
 func (s *Store) CheckFiles(every time.Duration, lost func(partition uint16, leaf uint8)) error {
-	c, ok := s.engine.(engine.Checker)
-	if !ok {
+	c := s.checker
+	if c == nil {
 		return nil
 	}
 	err := c.Patrol(every)
@@ -43,7 +42,7 @@ func (s *Store) CheckFiles(every time.Duration, lost func(partition uint16, leaf
 			}
 		}
 	}
-	return err
+	return errors.Join(err, s.verifyRanges(scrubVerifyTime, func(id leafID) { s.reportSuspect(id.partition, id.leaf, true) }))
 }
 
 // emptyCache empties the record cache and the in-memory indexes of collections. They may be stale: if disk

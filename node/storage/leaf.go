@@ -207,6 +207,7 @@ func (r *round) rebuildLeaf(partition uint16, leaf uint8) error {
 		}
 	}
 	r.s.counts.rebuilt.Add(1)
+	r.s.trees.noteLosses([]leafID{{partition, leaf}})
 	r.markDamaged(partition, leaf)
 	r.newKeys = append(r.newKeys, newKey{partition: partition, leaf: leaf, unknown: true})
 	r.deltas = append(r.deltas, correctionDeltas(partition, leaf, r.s.trees.getLeaf(partition, leaf), found)...)

@@ -88,6 +88,26 @@ func TestOldRecordsAreReadConcurrently(t *testing.T) {
 	}
 }
 
+// An update whose record is in memory does not wait for the disk read of a later update.
+func TestCommitsContinueDuringDiskReads(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		disk, mint := memory.New(), minter()
+		if err := open(t, disk, options(1)).Close(); err != nil {
+			t.Fatal(err)
+		}
+		s := openSlowStore(t, disk, 1)
+		mustSubmit(t, s, slot("cached"), false, put(mint, []byte("old"), replaceAll))
+		var took []time.Duration
+		begun := time.Now()
+		for _, name := range []string{"cached", "cold", "cached"} {
+			submitSibling(t, s, slot(name), put(mint, []byte("new"), replaceAll), func() { took = append(took, time.Since(begun)) })
+		}
+		if err := s.Close(); err != nil || len(took) != 3 || took[0] != 0 || took[1] == 0 {
+			t.Errorf("the updates finished after %v, %v; want only the first immediately, since they keep their order", took, err)
+		}
+	})
+}
+
 func openSlowStore(t *testing.T, disk *memory.Disk, prefetchers int) *storage.Store {
 	t.Helper()
 	cache, err := recordcache.New(16 << 20)

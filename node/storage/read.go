@@ -112,7 +112,9 @@ func (s *Store) loadCached(dst []byte, at keys.Address, key []byte, load payload
 	}
 	commits, begun := s.cache.BeginRead(key), time.Now()
 	payload, ref, err := load(at, key)
-	s.prefetch.observeLookup(time.Since(begun))
+	if !errors.Is(err, ErrWouldBlock) {
+		s.prefetch.observeLookup(time.Since(begun))
+	}
 	if err != nil || s.cache.AddIfCurrent(key, commits, payload, ref) {
 		return payload, ref, err
 	}

@@ -22,6 +22,7 @@ type trees struct {
 	filters    map[uint16]*keyfilter.Filters
 	scans      map[leafID][]newKey // for each Merkle leaf that is being scanned, the keys added since the scan began
 	pending    pendingKeys
+	losses     map[leafID]bool // leaves that were found to have lost records since the store was opened
 }
 
 // tree is one Merkle tree. The leaves are behind a pointer to keep the struct small, so that finding a tree

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/internal/readcache"
 	"github.com/starling-kv/starling/node/storage/keys"
 )
@@ -13,6 +14,9 @@ const (
 	// warmStepRecords is the number of records that one scan of the cache warmer reads. Scans must be short,
 	// because a running scan keeps the engine from freeing old versions and compacted tables.
 	warmStepRecords = 512
+	// maxWarmedRatio is how many times larger than the cache a store may be and still be warmed. In a larger store few
+	// requests would want the warmed records, and the scans would compete with the others for the disk.
+	maxWarmedRatio = 4
 	// stepPause is the pause between two steps of a background job, such as cache warming. It is several
 	// times as long as a step, because these jobs run after a start, when the node is busy. busyStepPause
 	// replaces it while updates are waiting or the machine is overloaded.
@@ -37,6 +41,9 @@ type warmer struct {
 // start together do not all cache the same records.
 func (w *warmer) start() {
 	if w.remaining <= 0 || w.s.cache.Backend == nil {
+		return
+	}
+	if e, ok := w.s.engine.(engine.Sizer); ok && e.Size() > maxWarmedRatio*uint64(w.remaining) {
 		return
 	}
 	begin, end := keys.SpaceRecord.Range()

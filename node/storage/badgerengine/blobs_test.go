@@ -225,7 +225,7 @@ func TestHiddenPointerKeepsItsBlob(t *testing.T) {
 		t.Fatal(err)
 	}
 	flipBit(t, table, 8*(bytes.Index(text, blobKey(7))+3))
-	if _, err := e.Get(blobKey(7)); !errors.Is(err, engine.ErrNotFound) {
+	if _, err := getValue(d.lastEngine(t).db, d.lastEngine(t).version, blobKey(7)); !errors.Is(err, engine.ErrNotFound) {
 		t.Fatalf("the damage does not hide the key: %v", err)
 	}
 	d.expectBlobSpace(t, 1)

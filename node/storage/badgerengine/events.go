@@ -58,8 +58,12 @@ func (h eventHandler) onMemtableFull() {
 	h.shortages.awaitResources()
 }
 
-// onTableWritten is called when a compaction has built an output table, which took the given time.
-func (h eventHandler) onTableWritten(took time.Duration) {
+// onTableWritten is called when a compaction has built an output table, which took the given time. Badger then creates
+// the table's file, unless it has no entries.
+func (h eventHandler) onTableWritten(entries uint64, took time.Duration) {
+	if entries > 0 {
+		h.alarm.tablesBuilt.Add(1)
+	}
 	h.throttle.pauseAfter(took)
 	h.shortages.awaitResources()
 }
@@ -77,6 +81,8 @@ type alarm struct {
 
 	rotated  atomic.Bool   // set when a memtable fills up; the next commit clears it
 	flushing chan struct{} // signaled whenever a memtable fills up
+
+	tablesBuilt atomic.Uint64 // by compactions
 }
 
 func newAlarm() *alarm { return &alarm{raised: make(chan struct{}), flushing: make(chan struct{}, 1)} }

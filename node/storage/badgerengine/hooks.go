@@ -81,9 +81,9 @@ var fatalPrefixes = []string{
 const memtableFullPrefix = "Flushing memtable, "
 
 // tableWrittenPrefix begins the message that badger logs after a compaction has built an output table
-// (levels.go, subcompact). It is logged on the compaction's goroutine with no lock held, and its last
-// argument is the time that the table took. TestCompactionsPause fails if a new version of badger changes
-// the text.
+// (levels.go, subcompact). It is logged on the compaction's goroutine with no lock held. Its second argument is
+// the number of entries, and its last the time that the table took. TestCompactionsPause fails if a new version of
+// badger changes the text.
 const tableWrittenPrefix = "[%d] LOG Compact. Added"
 
 func (l logger) Errorf(format string, args ...any) {
@@ -112,9 +112,10 @@ func (l logger) Debugf(format string, args ...any) {
 	if strings.HasPrefix(format, memtableFullPrefix) {
 		l.events.onMemtableFull()
 	}
-	if strings.HasPrefix(format, tableWrittenPrefix) && len(args) > 0 {
+	if strings.HasPrefix(format, tableWrittenPrefix) && len(args) > 1 {
+		entries, _ := args[1].(uint64)
 		took, _ := args[len(args)-1].(time.Duration)
-		l.events.onTableWritten(took)
+		l.events.onTableWritten(entries, took)
 	}
 }
 

@@ -290,7 +290,9 @@ func removeUnusedFiles(dir string) error {
 	}
 	var errs []error
 	for _, path := range paths {
-		errs = append(errs, os.Remove(path))
+		if filepath.Base(path) != checkStateName {
+			errs = append(errs, os.Remove(path))
+		}
 	}
 	return errors.Join(errs...)
 }

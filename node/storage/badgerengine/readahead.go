@@ -16,7 +16,7 @@ import (
 	"github.com/starling-kv/starling/node/storage/internal/fileio"
 )
 
-// readAhead turns the kernel's read-ahead on or off for badger's memory-mapped tables. A lookup needs one
+// readAhead turns the kernel's read-ahead on or off for badger's memory-mapped tables. A short scan needs one
 // block, but with read-ahead each page fault reads hundreds of kilobytes. If all tables fit into the page
 // cache, this helps, because it warms the cache quickly. If they do not, it only evicts useful blocks. So a
 // large store turns read-ahead off, except for the tables that a compaction is reading. Long scans do their

@@ -10,7 +10,7 @@ import (
 // things. A commit becomes visible only when it has finished. Compactions keep the versions that reads still
 // need. The database unmaps its files only after the last read.
 //
-// A version is a badger timestamp, which here counts commits. Badger can manage timestamps itself, but then
+// A version is a badger timestamp, which here grows with each commit. Badger can manage timestamps itself, but then
 // every new read waits for the commit in progress (see readTs in its txn.go). A stalled disk would block all
 // reads.
 type readTracker struct {

@@ -22,7 +22,7 @@ func TestRepairFlippedBit(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if f, err := checkFile(path, engine.Range{}); err != nil || f.repaired+len(f.lost) != 0 {
+	if f, err := checkFile(path, engine.Range{}, nil); err != nil || f.repaired+len(f.lost) != 0 {
 		t.Fatalf("undamaged table: %+v, %v", f, err)
 	}
 	flips := int(trials.Of(300))
@@ -40,7 +40,7 @@ func TestRepairFlippedBit(t *testing.T) {
 		if err := os.WriteFile(path, flipped, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		f, err := checkFile(path, engine.Range{})
+		f, err := checkFile(path, engine.Range{}, nil)
 		if err != nil || f.repaired != 1 || len(f.lost) != 0 {
 			t.Fatalf("bit %d of %d: %+v, %v", bit, len(text)*8, f, err)
 		}

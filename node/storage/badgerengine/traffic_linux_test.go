@@ -110,10 +110,12 @@ func evictTables(t *testing.T, d *disk) {
 	}
 }
 
-// A lookup that misses the page cache reads only the pages of its block.
+// A lookup that misses the page cache reads only the pages of its block. A scrub must not have loaded them.
 func TestLookupReadsLittle(t *testing.T) {
 	const values, lookups = 24_000, 40
 	e := newColdEngine(t, values)
+	cold, _ := diskTraffic(t)
+	must(t, e.Patrol(0))
 	before, _ := diskTraffic(t)
 	for i := range lookups {
 		if _, err := e.Get(blobKey(i * values / lookups)); err != nil {
@@ -121,10 +123,10 @@ func TestLookupReadsLittle(t *testing.T) {
 		}
 	}
 	after, _ := diskTraffic(t)
-	if after == before {
+	if after == cold {
 		t.Skip("NOT TESTED: this file system does not read from a disk")
 	}
-	if each := (after - before) / lookups; each > int64(8*unix.Getpagesize()) {
+	if each := (after - before) / lookups; each == 0 || each > int64(4*unix.Getpagesize()) {
 		t.Errorf("a lookup read %d bytes", each)
 	}
 }

@@ -3,7 +3,9 @@
 package fileio
 
 import (
+	"bufio"
 	"errors"
+	"io"
 	"os"
 )
 
@@ -47,3 +49,19 @@ func Prefetch(*os.File, int64, int64) {}
 
 // SetReadAhead does nothing on this platform.
 func SetReadAhead(string, bool, func(string) bool) {}
+
+func openForRandomReads(path string) (*os.File, error) { return os.Open(path) }
+
+func readCached(*os.File, []byte, int64) error { return errors.ErrUnsupported }
+
+// ReadUncached calls read with the content of a file. On this platform it uses the page cache.
+func ReadUncached(path string, read func(io.Reader) error) error {
+	f, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	return errors.Join(read(bufio.NewReaderSize(f, 256<<10)), f.Close())
+}
+
+// Evict does nothing on this platform.
+func Evict(string) {}
