@@ -84,6 +84,16 @@ func (x *blockIndex) findBlocks(key []byte) (first, end int) {
 	return max(0, below-1) * x.stride, min(upTo*x.stride, len(x.offsets)-1)
 }
 
+// offsetsIn returns the offsets of the blocks that may hold keys in r, and the end of the last one.
+func (x *blockIndex) offsetsIn(r engine.Range) []uint32 {
+	first, _ := x.findBlocks(r.From)
+	if r.To == nil {
+		return x.offsets[first:]
+	}
+	_, end := x.findBlocks(r.To)
+	return x.offsets[first : max(first, end)+1]
+}
+
 // verifyFile compares the whole table with its checksums, without filling the page cache.
 func (x *blockIndex) verifyFile(path string) error {
 	return fileio.ReadUncached(path, func(file io.Reader) error {
@@ -123,15 +133,19 @@ func newKeyList(sorted [][]byte) (l keyList) {
 		if i%keysPerRestart == 0 {
 			l.restarts, previous = append(l.restarts, uint32(len(l.data))), nil
 		}
-		shared := 0
-		for shared < min(len(key), len(previous), 255) && key[shared] == previous[shared] {
-			shared++
-		}
+		shared := min(sharedPrefixLen(key, previous), 255)
 		l.data = binary.AppendUvarint(append(l.data, byte(shared)), uint64(len(key)-shared))
 		l.data, previous = append(l.data, key[shared:]...), key
 	}
 	l.data = bytes.Clone(l.data) // free the spare capacity
 	return l
+}
+
+func sharedPrefixLen(a, b []byte) (n int) {
+	for n < min(len(a), len(b)) && a[n] == b[n] {
+		n++
+	}
+	return n
 }
 
 // decodeKey returns the key at an offset, and the offset of the next one. It overwrites the previous key.

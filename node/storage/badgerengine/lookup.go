@@ -2,7 +2,6 @@ package badgerengine
 
 import (
 	"bytes"
-	"encoding/binary"
 	"errors"
 	"io"
 	"slices"
@@ -135,23 +134,27 @@ func (e *badgerEngine) searchRecent(l *lookup, hash uint32) (*tableSet, error) {
 		if tables == nil {
 			return nil, errNoCatalog
 		}
-		since := tables.version
-		if since >= e.recent.opened { // otherwise a memtable still holds commits of the previous process
-			if e.recent.versionOf(hash).Load() <= since {
-				return tables, nil
-			}
-			since++
+		if max(e.recent.opened, e.recent.versionOf(hash).Load()) <= tables.version {
+			return tables, nil
 		}
 		// If the catalog has changed, a compaction may have dropped a delete whose key is still in the old tables.
-		if err := l.searchBadger(e.db, since); err != nil || e.catalog.current.Load() == tables {
+		if err := l.searchIterator(e.iterateAfter(tables, l.version, l.key)); err != nil || e.catalog.current.Load() == tables {
 			return tables, err
 		}
 	}
 }
 
-// searchBadger searches the versions above since.
-func (l *lookup) searchBadger(db *badger.DB, since uint64) (err error) {
-	it := db.NewTransactionAt(l.version, false).NewIterator(badger.IteratorOptions{Prefix: l.key, SinceTs: since, AllVersions: true})
+// iterateAfter returns an iterator over all entries up to a version that are newer than the tables.
+func (e *badgerEngine) iterateAfter(tables *tableSet, version uint64, prefix []byte) *badger.Iterator {
+	since := tables.version
+	if since >= e.recent.opened { // the previous process may have left no version unused
+		since++
+	}
+	return e.db.NewTransactionAt(version, false).NewIterator(badger.IteratorOptions{Prefix: prefix, SinceTs: since, AllVersions: true})
+}
+
+// searchIterator closes the iterator.
+func (l *lookup) searchIterator(it *badger.Iterator) (err error) {
 	defer it.Close()
 	if it.Seek(l.key); it.Valid() && bytes.Equal(it.Item().Key(), l.key) {
 		l.foundVersion, l.exists = it.Item().Version(), !it.Item().IsDeletedOrExpired()
@@ -163,7 +166,7 @@ func (l *lookup) searchBadger(db *badger.DB, since uint64) (err error) {
 func (l *lookup) searchTables(set *tableSet, hash uint32) error {
 	for level, tables := range &set.levels {
 		if level > 0 {
-			i := sort.Search(len(tables), func(i int) bool { return bytes.Compare(tables[i].keys.last, l.key) >= 0 })
+			i := findTable(tables, l.key)
 			tables = tables[i:min(i+1, len(tables))]
 		}
 		for _, t := range tables {
@@ -176,6 +179,11 @@ func (l *lookup) searchTables(set *tableSet, hash uint32) error {
 		}
 	}
 	return nil
+}
+
+// findTable returns the position of the first of the sorted tables that does not end before key.
+func findTable(tables []*openTable, key []byte) int {
+	return sort.Search(len(tables), func(i int) bool { return bytes.Compare(tables[i].keys.last, key) >= 0 })
 }
 
 var blockBuffers = sync.Pool{New: func() any { return new([]byte) }}
@@ -192,12 +200,8 @@ func (l *lookup) searchTable(t *openTable) error {
 			return err
 		}
 		for ; len(offsets) > 1; first, offsets = first+1, offsets[1:] {
-			block := (*buffer)[offsets[0]-start : offsets[1]-start]
-			if !isIntact(block) {
-				return engine.ErrCorrupt
-			}
-			if l.searchBlock(block) {
-				return nil
+			if block, err := parseBlock((*buffer)[offsets[0]-start : offsets[1]-start]); err != nil || l.searchBlock(block) {
+				return err
 			}
 		}
 	}
@@ -209,39 +213,24 @@ func (l *lookup) readBlocks(file *fileio.Reader, buffer []byte, offset int64) er
 		if file.Read(buffer, offset, false) == nil {
 			return nil
 		}
-		file.Prefetch(offset-offset%minPrefetchBytes, minPrefetchBytes)
+		file.Prefetch(offset-offset%maxWindowBytes, maxWindowBytes)
 	}
 	return file.Read(buffer, offset, l.wait)
 }
 
-// searchBlock searches an intact block, whose format table.go describes. It returns false if the search must continue
-// in the next block.
-func (l *lookup) searchBlock(block []byte) (finished bool) {
-	end := len(block) - 4 - int(binary.BigEndian.Uint32(block[len(block)-4:])) - 4
-	count := int(binary.BigEndian.Uint32(block[end:]))
-	entries, offsets, scratch := block[:end-4*count], block[end-4*count:end], make([]byte, 0, 128)
-	entryAt := func(i int) (key, value []byte) {
-		b := entries
-		if i+1 < count {
-			b = b[:binary.LittleEndian.Uint32(offsets[4*i+4:])]
-		}
-		b = b[binary.LittleEndian.Uint32(offsets[4*i:]):]
-		shared, keyEnd := int(binary.LittleEndian.Uint16(b)), entryHeaderLen+int(binary.LittleEndian.Uint16(b[2:]))
-		return append(append(scratch, entries[entryHeaderLen:][:shared]...), b[entryHeaderLen:keyEnd]...), b[keyEnd:]
-	}
-	i := sort.Search(count, func(i int) bool {
-		key, _ := entryAt(i)
+// searchBlock returns false if the search must continue in the next block.
+func (l *lookup) searchBlock(block tableBlock) (finished bool) {
+	scratch := make([]byte, 0, 128)
+	i := sort.Search(block.len(), func(i int) bool {
+		key, _ := block.splitEntry(i, scratch)
 		order := bytes.Compare(userKey(key), l.key)
 		return order > 0 || (order == 0 && y.ParseTs(key) <= l.version)
 	})
-	if i == count {
+	if i == block.len() {
 		return false
 	}
-	if key, value := entryAt(i); bytes.Equal(userKey(key), l.key) && y.ParseTs(key) > l.foundVersion {
-		var v y.ValueStruct
-		v.Decode(value)
-		// Only padding has an expiry, which is in the past.
-		l.foundVersion, l.exists, l.value = y.ParseTs(key), v.Meta&metaDelete == 0 && v.ExpiresAt == 0, bytes.Clone(v.Value)
+	if found := block.entryAt(i, scratch); bytes.Equal(found.key, l.key) && found.version > l.foundVersion {
+		l.foundVersion, l.exists, l.value = found.version, found.exists, bytes.Clone(found.value)
 	}
 	return true
 }

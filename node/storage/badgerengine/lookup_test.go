@@ -7,7 +7,9 @@ import (
 	"math/rand/v2"
 	"os"
 	"reflect"
+	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -33,8 +35,8 @@ func compactFlushed(t *testing.T, e *badgerEngine) {
 	must(t, e.db.DropPrefix([]byte("qq")))
 }
 
-// The engine's lookups agree with badger's at every version, in memtables and in all levels, with any amount of memory.
-func TestLookupsAgreeWithBadger(t *testing.T) {
+// The engine's lookups and scans agree with badger's at every version, in memtables and in all levels, with any amount of memory.
+func TestReadsAgreeWithBadger(t *testing.T) {
 	d, random := newDisk(t), rand.New(rand.NewPCG(1, 2))
 	opened := d.Open(t)
 	e := d.lastEngine(t)
@@ -65,6 +67,10 @@ func TestLookupsAgreeWithBadger(t *testing.T) {
 			compactFlushed(t, e)
 		}
 		for _, version := range versions {
+			compareScans(t, e, version, scanRange{}, func() {})
+			for range 10 {
+				compareScans(t, e, version, scanRange{from: keyOf(random.IntN(620)), to: keyOf(random.IntN(620))}, func() {})
+			}
 			for n := range 620 {
 				want, wantErr := getValue(e.db, version, keyOf(n))
 				got, err := e.searchKey(lookup{key: keyOf(n), version: version, wait: true})
@@ -74,10 +80,29 @@ func TestLookupsAgreeWithBadger(t *testing.T) {
 			}
 		}
 	}
+	compareScans(t, e, e.version, scanRange{}, sync.OnceFunc(func() { compactFlushed(t, e) }))
 	if want := (indexDetail{maxStride, true}); e.catalog.detail != want {
 		t.Errorf("without memory, the indexes have the detail %+v", e.catalog.detail)
 	}
 	must(t, opened.Close())
+}
+
+// compareScans compares a scan of the catalog with badger's. It calls interrupt at each key of the former.
+func compareScans(t *testing.T, e *badgerEngine, version uint64, r scanRange, interrupt func()) {
+	t.Helper()
+	var got, want []string
+	must(t, e.scanAt(version, r, func(key, value []byte) error {
+		want = append(want, string(key), string(value))
+		return nil
+	}))
+	finished, err := e.scanCatalog(version, &r, func(key, value []byte) error {
+		got = append(got, string(key), string(value))
+		interrupt()
+		return nil
+	})
+	if !finished || err != nil || !slices.Equal(got, want) {
+		t.Fatalf("scan of [%s, %s) at version %d: got %d keys, %t, %v; want %d", r.from, r.to, version, len(got)/2, finished, err, len(want)/2)
+	}
 }
 
 // scanCounter counts the scans of local records.

@@ -1,26 +1,21 @@
 package badgerengine
 
 import (
-	"bytes"
 	"maps"
-	"os"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/dgraph-io/badger/v4/table"
-	"github.com/dgraph-io/ristretto/v2/z"
 
-	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/internal/fileio"
 )
 
 // readAhead turns the kernel's read-ahead on or off for badger's memory-mapped tables. A short scan needs one
 // block, but with read-ahead each page fault reads hundreds of kilobytes. If all tables fit into the page
 // cache, this helps, because it warms the cache quickly. If they do not, it only evicts useful blocks. So a
-// large store turns read-ahead off, except for the tables that a compaction is reading. Long scans do their
-// own prefetching; see [scanPrefetcher].
+// large store turns read-ahead off, except for the tables that a compaction is reading. Its ascending scans
+// do not use the maps; see tablescan.go.
 type readAhead struct {
 	dir        string
 	largeBytes uint64      // size of all tables above which the store counts as large
@@ -89,66 +84,4 @@ func (r *readAhead) setInTables(ids map[uint64]bool, on bool) {
 		id, isTable := table.ParseFileID(name)
 		return isTable && ids[id]
 	})
-}
-
-const (
-	// diskWaitTime is the duration above which one step of a scan has probably waited for the disk. A step in
-	// memory takes about a microsecond.
-	diskWaitTime = 40 * time.Microsecond
-	// A scan's first prefetch covers minPrefetchBytes of each table, and each later one twice as much, up to
-	// maxPrefetchBytes. A scan that stops early then wastes at most about as much as it has read.
-	minPrefetchBytes, maxPrefetchBytes = 128 << 10, 2 << 20
-)
-
-// scanPrefetcher decides when an ascending scan should ask the kernel for the blocks ahead of it. Without
-// that, the scan would wait for the disk once per block. The zero value suits a new scan.
-type scanPrefetcher struct {
-	// faults is the process's count of major page faults when the scan was last slow. It is stored plus one,
-	// so that 0 means that the scan has not been slow yet.
-	faults int64
-	window int // how many bytes were last prefetched from each table
-}
-
-// observeSlowStep is called when a scan was slow to reach its next key. It returns how many bytes of each
-// table to prefetch. majorFaults is the process's count of page faults that had to read the disk. If the
-// count has not grown, the disk was not the cause, and the result is 0.
-func (p *scanPrefetcher) observeSlowStep(majorFaults int64) (window int) {
-	previous := p.faults
-	if p.faults = majorFaults + 1; previous == 0 || previous == p.faults {
-		return 0
-	}
-	p.window = min(max(2*p.window, minPrefetchBytes), maxPrefetchBytes)
-	return p.window
-}
-
-// prefetchRange asks the kernel to load the start of a key range into the page cache, ahead of a scan. It
-// loads up to window bytes from each table that may contain r.From. It skips level 0, whose tables are recent
-// and have few blocks in any one range. Errors are ignored, because the scan itself will report them.
-func (e *badgerEngine) prefetchRange(r engine.Range, window int) {
-	if window == 0 {
-		return
-	}
-	for _, t := range e.inspector.recentTables() {
-		if t.level > 0 && t.keys.overlaps(r.From, append(bytes.Clone(r.From), 0)) {
-			_ = prefetchTable(table.NewFilename(t.id, e.path), r, window)
-		}
-	}
-}
-
-func prefetchTable(path string, r engine.Range, window int) (err error) {
-	file, err := z.OpenMmapFile(path, os.O_RDONLY, 0)
-	if err != nil {
-		return err
-	}
-	defer file.Close(-1) //nolint:errcheck // only read from
-	defer recoverFaults(&err)()
-	index, intact := intactIndex(file.Data)
-	if !intact {
-		return engine.ErrCorrupt
-	}
-	blocks := parseIndex(index)
-	if first, end := findBlocks(blocks, r); first < end {
-		fileio.Prefetch(file.Fd, int64(blocks[first].from), int64(min(window, blocks[end-1].to-blocks[first].from)))
-	}
-	return nil
 }

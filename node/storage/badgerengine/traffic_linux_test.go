@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"slices"
 	"testing"
 	"time"
 
@@ -12,7 +11,6 @@ import (
 
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/enginetest"
-	"github.com/starling-kv/starling/node/storage/internal/fileio"
 )
 
 // diskTraffic returns how many bytes the process has so far read from disks, and made dirty in the page cache.
@@ -131,42 +129,36 @@ func TestLookupReadsLittle(t *testing.T) {
 	}
 }
 
-// prefetchRange must read only the requested key range from the disk, and must stop at the given byte limit.
-func TestPrefetchReadsItsRange(t *testing.T) {
+// A scan of cold data reads little more than it uses, whether its range or its caller ends it.
+func TestColdScanReadsLittle(t *testing.T) {
 	e := newColdEngine(t, 24_000)
-	for _, c := range []struct{ from, to, window, want int }{{100, 300, 1 << 20, 200_000}, {600, 20_000, 256 << 10, 256 << 10}} {
+	for _, c := range []struct{ from, to, used, want int }{{100, 300, 200, 200_000}, {600, 20_000, 100, 120_000}} {
 		before, _ := diskTraffic(t)
-		e.prefetchRange(engine.Range{From: blobKey(c.from), To: blobKey(c.to)}, c.window)
+		err := e.Scan(blobKey(c.from), blobKey(c.to), func(_, _ []byte) error {
+			if c.used--; c.used == 0 {
+				return errStopScan
+			}
+			return nil
+		})
 		after, _ := diskTraffic(t)
 		if after == before {
 			t.Skip("NOT TESTED: this file system does not read from a disk")
 		}
-		if read := int(after - before); read < c.want*3/4 || read > c.want*3/2 {
-			t.Errorf("%+v: read %d bytes", c, read)
+		if read := int(after - before); !errors.Is(err, errStopScan) || read > c.want*3/2 {
+			t.Errorf("%+v: read %d bytes, %v", c, read, err)
 		}
 	}
 }
 
-// A scan of cold data waits for the disk far less often than once per block.
-func TestColdScanPrefetches(t *testing.T) {
+// A scan of cold data does not wait for the disk in page faults, which would stop a Go processor.
+func TestColdScanAvoidsPageFaults(t *testing.T) {
 	const values = 24_000
-	e := newColdEngine(t, values)
-	seen, before := 0, fileio.MajorFaults()
-	if err := e.Scan(nil, nil, func(_, _ []byte) error { seen++; return nil }); err != nil || seen != values {
-		t.Fatalf("the scan found %d values: %v", seen, err)
-	}
-	if faults, pages := fileio.MajorFaults()-before, int64(values*1000/unix.Getpagesize()); faults > pages/4 {
-		t.Errorf("the scan waited for %d of its %d pages", faults, pages)
-	}
-}
-
-func TestScanPrefetchesOnlyAfterPageFaults(t *testing.T) {
-	var p scanPrefetcher
-	windows := make([]int, 0, 10)
-	for _, faults := range []int64{0, 0, 1, 1, 2, 5, 6, 7, 8, 8} {
-		windows = append(windows, p.observeSlowStep(faults)>>10)
-	}
-	if want := []int{0, 0, 128, 0, 256, 512, 1024, 2048, 2048, 0}; !slices.Equal(windows, want) {
-		t.Errorf("prefetched %v KiB, want %v", windows, want)
+	e, seen := newColdEngine(t, values), 0
+	var before, after unix.Rusage
+	must(t, unix.Getrusage(unix.RUSAGE_SELF, &before))
+	must(t, e.Scan(nil, nil, func(_, _ []byte) error { seen++; return nil }))
+	must(t, unix.Getrusage(unix.RUSAGE_SELF, &after))
+	if faults := after.Majflt - before.Majflt; seen != values || faults > 100 { // the test's own code may be paged in
+		t.Errorf("the scan found %d values, and took %d page faults", seen, faults)
 	}
 }

@@ -72,20 +72,13 @@ func SkipHole(f *os.File, offset int64) (int64, error) {
 	return next, err
 }
 
-// MajorFaults returns how often this process has waited for the disk to read a page of a memory map.
-func MajorFaults() int64 {
-	var usage unix.Rusage
-	_ = unix.Getrusage(unix.RUSAGE_SELF, &usage) // fails only for invalid arguments
-	return int64(usage.Majflt)                   //nolint:unconvert // the field has 32 bits on 32-bit platforms
-}
-
 // Prefetch asks the kernel to start reading a part of f into the page cache, and does not wait.
 func Prefetch(f *os.File, offset, length int64) {
 	// Prefetch in steps, because the kernel truncates each request to the disk's read-ahead size. That size
 	// is usually 128 KiB or more.
 	const step = 128 << 10
 	for end := offset + length; offset < end; offset += step {
-		_ = unix.Fadvise(int(f.Fd()), offset, min(step, end-offset), unix.FADV_WILLNEED)
+		withDescriptor(f, func(fd int) { _ = unix.Fadvise(fd, offset, min(step, end-offset), unix.FADV_WILLNEED) })
 	}
 }
 

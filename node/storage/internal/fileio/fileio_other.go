@@ -41,9 +41,6 @@ func PunchHole(*os.File, int64, int64) error { return errors.ErrUnsupported }
 // SkipHole returns offset unchanged on this platform. The caller then reads any hole as zeros.
 func SkipHole(_ *os.File, offset int64) (int64, error) { return offset, nil }
 
-// MajorFaults returns 0 on this platform.
-func MajorFaults() int64 { return 0 }
-
 // Prefetch does nothing on this platform, where the kernel's own read-ahead stays on.
 func Prefetch(*os.File, int64, int64) {}
 

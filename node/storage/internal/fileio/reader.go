@@ -57,14 +57,7 @@ func (r *Reader) Read(b []byte, offset int64, wait bool) (err error) {
 // Prefetch starts to read a part of the file into the page cache, if the file is open.
 func (r *Reader) Prefetch(offset, length int64) {
 	if r.file != nil {
-		withDescriptor(r.file, func(int) { Prefetch(r.file, offset, length) })
-	}
-}
-
-// withDescriptor calls fn unless f is closed, and keeps the descriptor valid during the call.
-func withDescriptor(f *os.File, fn func(fd int)) {
-	if conn, err := f.SyscallConn(); err == nil {
-		_ = conn.Control(func(fd uintptr) { fn(int(fd)) })
+		Prefetch(r.file, offset, length)
 	}
 }
 
@@ -84,6 +77,7 @@ func awaitRead(f *os.File, b []byte, offset int64) error {
 	if readCached(f, b, offset) == nil {
 		return nil
 	}
+	Prefetch(f, offset, int64(len(b))) // before Linux 5.9, readCached starts nothing
 	timer := time.NewTimer(maxTurnWait)
 	defer timer.Stop()
 	select {

@@ -69,3 +69,10 @@ func Evict(path string) {
 		_ = f.Close()
 	}
 }
+
+// withDescriptor calls fn unless f is closed, and keeps the descriptor valid during the call.
+func withDescriptor(f *os.File, fn func(fd int)) {
+	if conn, err := f.SyscallConn(); err == nil {
+		_ = conn.Control(func(fd uintptr) { fn(int(fd)) })
+	}
+}
