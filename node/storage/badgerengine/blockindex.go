@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"io"
+	"math/bits"
 	"os"
 	"slices"
 	"sort"
@@ -118,8 +119,9 @@ func (x *blockIndex) verifyFile(path string) error {
 	})
 }
 
-// A keyList holds sorted keys. Each is stored as the length of the prefix that it shares with its predecessor, the
-// length of the rest, and the rest.
+// A keyList holds sorted keys. Neighboring keys often differ in an early byte, the leaf, and then agree in their bucket and
+// most of their name. So a key is stored as its length and, for every eight bytes, a mask of those that differ from the
+// previous key's, followed by these bytes.
 type keyList struct {
 	data     []byte
 	restarts []uint32 // offsets of the keys that are stored whole, for a binary search
@@ -133,26 +135,34 @@ func newKeyList(sorted [][]byte) (l keyList) {
 		if i%keysPerRestart == 0 {
 			l.restarts, previous = append(l.restarts, uint32(len(l.data))), nil
 		}
-		shared := min(sharedPrefixLen(key, previous), 255)
-		l.data = binary.AppendUvarint(append(l.data, byte(shared)), uint64(len(key)-shared))
-		l.data, previous = append(l.data, key[shared:]...), key
+		l.data = binary.AppendUvarint(l.data, uint64(len(key)))
+		mask := 0
+		for j, b := range key {
+			if j%8 == 0 {
+				mask, l.data = len(l.data), append(l.data, 0)
+			}
+			if j >= len(previous) || b != previous[j] {
+				l.data[mask] |= 1 << (j % 8)
+				l.data = append(l.data, b)
+			}
+		}
+		previous = key
 	}
 	l.data = bytes.Clone(l.data) // free the spare capacity
 	return l
 }
 
-func sharedPrefixLen(a, b []byte) (n int) {
-	for n < min(len(a), len(b)) && a[n] == b[n] {
-		n++
-	}
-	return n
-}
-
 // decodeKey returns the key at an offset, and the offset of the next one. It overwrites the previous key.
 func (l keyList) decodeKey(previous []byte, at int) (key []byte, next int) {
-	length, size := binary.Uvarint(l.data[at+1:])
-	next = at + 1 + size + int(length)
-	return append(previous[:l.data[at]], l.data[at+1+size:next]...), next
+	length, size := binary.Uvarint(l.data[at:])
+	key, next = slices.Grow(previous, max(0, int(length)-len(previous)))[:length], at+size
+	for start := 0; start < len(key); start += 8 {
+		mask := l.data[next]
+		for next++; mask != 0; next, mask = next+1, mask&(mask-1) {
+			key[start+bits.TrailingZeros8(mask)] = l.data[next]
+		}
+	}
+	return key, next
 }
 
 // countUpTo returns how many keys are less than key, and how many are less or equal.

@@ -94,6 +94,13 @@ func (m *merger) open(e *badgerEngine, set *tableSet) (err error) {
 	return nil
 }
 
+func sharedPrefixLen(a, b []byte) (n int) {
+	for n < min(len(a), len(b)) && a[n] == b[n] {
+		n++
+	}
+	return n
+}
+
 // addRun adds a cursor for sorted, disjoint tables. It starts their first read, so that all runs wait for the disk together.
 func (m *merger) addRun(tables []*openTable) {
 	run := &tableRun{keys: m.keys, later: tables[findTable(tables, m.keys.From):], window: minWindowBytes}
