@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/recovery"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/storage"
@@ -21,7 +22,7 @@ func (i inspector) Checks() []schema.Check {
 	joined, why := i.gossip.Ready()
 	unreached := i.inbound.currentProblem()
 	stats := i.Store().Stats()
-	members := i.countMembers()
+	members := i.countMembers(i.gossip.Alive)
 	// The order of these two calls matters. A starting node detects a rolled-back disk before the members
 	// admit it. So if IsAdmitted returns true, the statistics read afterward include any rollback.
 	admitted, ledger := i.IsAdmitted(), i.Tracker().Stats()
@@ -30,7 +31,7 @@ func (i inspector) Checks() []schema.Check {
 	secrets := i.Secrets()
 	access, stale := i.describeAccess()
 	clocks := core.DescribeClockOffsets(i.ClockOffsets())
-	return []schema.Check{
+	return append([]schema.Check{
 		{Name: "layout", OK: joined, Detail: why},
 		{Name: "standing", OK: admitted, Detail: describeAdmission(admitted, ledger)},
 		{
@@ -47,14 +48,14 @@ func (i inspector) Checks() []schema.Check {
 		// A wrong system clock is only a warning, because the node follows the clocks of the other members.
 		{Name: "clocks", OK: true, Detail: clocks, Warning: clocks != ""},
 		{Name: schema.CheckSynced, OK: true, Detail: unsynced, Warning: unsynced != ""},
-	}
+	}, i.redisChecks()...)
 }
 
 // memberCount holds the number of members and of live members, in the whole cluster and in this node's zone.
 // The zone counts are zero if the node has no zone.
 type memberCount struct{ all, alive, zone, zoneAlive int }
 
-func (n *Node) countMembers() (c memberCount) {
+func (n *Node) countMembers(isAlive func(kv.NodeID) bool) (c memberCount) {
 	newest := n.Views().Current().Newest()
 	if newest == nil {
 		return c
@@ -65,7 +66,7 @@ func (n *Node) countMembers() (c memberCount) {
 			continue
 		}
 		alive := 0
-		if m.ID == n.ID() || n.gossip.Alive(m.ID) {
+		if m.ID == n.ID() || isAlive(m.ID) {
 			alive = 1
 		}
 		c.all, c.alive = c.all+1, c.alive+alive

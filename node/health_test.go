@@ -167,7 +167,7 @@ func TestSurvivingZoneStaysReady(t *testing.T) {
 	nodes := startZones(t, 4)
 	stopNodes(t, nodes[2:]...)
 	for _, n := range nodes[:2] {
-		waitFor(t, "the other zone is seen down", func() bool { return n.countMembers().alive == 2 })
+		waitFor(t, "the other zone is seen down", func() bool { return n.countMembers(n.gossip.Alive).alive == 2 })
 		if res := doRequest(t, http.MethodGet, n.ClientURL()+"/readyz?synced", nil, nil); res.status != http.StatusOK {
 			t.Errorf("%s: %d %s", n.cfg.Name, res.status, res.body)
 		}

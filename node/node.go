@@ -45,6 +45,7 @@ import (
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/peer"
 	"github.com/starling-kv/starling/node/resp"
+	"github.com/starling-kv/starling/node/resp/roster"
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/transport"
@@ -72,6 +73,7 @@ type Node struct {
 	hub         *resp.Hub    // pub/sub subscriptions of Redis clients
 	waits       *resp.Waits  // Redis clients that are blocked in commands such as BLPOP
 	runner      *resp.Runner
+	roster      *roster.Tracker
 	registry    *prometheus.Registry
 	slowLog     slowlog.Log
 	hotKeys     hotkeys.Tracker
@@ -133,7 +135,7 @@ func Start(ctx context.Context, cfg Config, log *zap.Logger) (*Node, error) {
 	n.running, n.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	for _, step := range []func() error{
 		n.initTLS, n.resolveHosts, n.openListeners, n.openStore, n.checkReplicationFactors, n.openLossDetector, n.loadSecretUse,
-		n.startGossip, n.connectPeers, n.startServers,
+		n.checkRedisMode, n.startGossip, n.connectPeers, n.startServers,
 	} {
 		if err := step(); err != nil {
 			return nil, errors.Join(err, n.Close())

@@ -20,7 +20,7 @@ func (n *Node) serveRedis() {
 	n.redis = resp.New(resp.Options{
 		Settings: n.cfg.Redis, Gate: n.gate, Audit: n.audit, TLS: n.tlsPort, Hub: n.hub, Messages: n.RedisMessages(),
 		Waits: n.waits, Watcher: watchService{n}, Clock: n.Clock(), KV: coordinator.Sampler{Coordinator: n.Coordinator()},
-		Procedures: n.Coordinator(), Scripts: n.RedisScripts(),
+		Procedures: n.Coordinator(), Scripts: n.RedisScripts(), Roster: n.roster, OldestRelease: n.OldestRelease,
 		Properties: n.BucketAdmin(), Enter: n.api.Enter, Leave: n.api.Leave, SlowLog: &n.slowLog, HotKeys: &n.hotKeys,
 		MaxValue: n.cfg.MaxValue, Version: Version(), Node: n.cfg.Name, Log: n.log.Named("redis"),
 	})
@@ -31,6 +31,9 @@ func (n *Node) serveRedis() {
 		return n.redis.Close(ctx)
 	})
 	n.serving.Go(func() { n.reportListenerError("redis", n.redis.Serve(n.listeners.redis)) })
+	if n.cfg.Redis.Mode != resp.NoMode {
+		n.serving.Go(func() { n.redis.TrackNodes(n.running, &rosterCluster{node: n}) })
+	}
 }
 
 // registerRedisMetrics exports the counters of the Redis server. They are read only when Prometheus scrapes

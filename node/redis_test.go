@@ -24,18 +24,7 @@ import (
 // startRedis is like startCluster, but gives each node a Redis port.
 func startRedis(t *testing.T, k int) []*Node {
 	t.Helper()
-	nodes := make([]*Node, k)
-	seeds := make([]string, 0, k)
-	for i := range nodes {
-		cfg := testConfig(t, i, k, seeds)
-		cfg.Redis = resp.Settings{Listen: "127.0.0.1:0"}
-		nodes[i] = startNode(t, cfg)
-		seeds = append(seeds, nodes[i].gossip.Address())
-	}
-	for _, n := range nodes {
-		waitReady(t, n)
-	}
-	return nodes
+	return startModes(t, make([]resp.Mode, k)...)
 }
 
 // runRedis sends one inline command to a node. It returns the first line of the reply, or the contents if the

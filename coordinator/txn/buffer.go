@@ -159,15 +159,17 @@ func New(source Source, key kv.Key, clock *kv.Clock) *WriteBuffer {
 }
 
 // errOtherKey is returned when a script that was given a single key accesses a different key.
-var errOtherKey = badRequest("a script can access only the one key that it is given in KEYS: " + useGroup +
+var errOtherKey = badRequest("a script can access only the one key that it is given in KEYS: " + OneGroupAdvice +
 	", or store related data as fields of one hash")
 
-const useGroup = "use a database from 8 on, whose keys are all one group (redis://HOST:PORT/8)"
+// OneGroupAdvice is the remedy in errors for keys that cannot change together.
+const OneGroupAdvice = "make all keys one group with redis-mode=standalone (without a mode, use a database from 8 on: redis://HOST:PORT/8)"
 
 var errNoList = badRequest("a script can access only the keys that it names, and cannot list keys")
 
 func errOtherGroup(key kv.Key) error {
-	return badRequest(fmt.Sprintf("%v is in another group than the first key: %s, or put the same {tag} in all key names", key, useGroup))
+	return badRequest(fmt.Sprintf("%v is in another group than the first key: %s, or put the same {tag} in all key names",
+		key, OneGroupAdvice))
 }
 
 func badRequest(reason string) error {

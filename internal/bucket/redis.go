@@ -11,6 +11,7 @@ import (
 //
 //   - In databases 0 to 7, keys with the same {tag} form a group.
 //   - From database 8 on, all keys of a database form one group.
+//   - With redis-mode=standalone, every database is created as one group.
 //
 // Buckets from earlier releases keep their names, because renaming a bucket would move its keys to other
 // nodes.
@@ -28,7 +29,7 @@ func RedisBaseName(db int) string { return fmt.Sprintf(redisNameFormat, db) }
 
 // RedisBucket returns the bucket that a Redis database uses, given the buckets that exist.
 // Releases have used different suffixes, so it tries them from oldest to newest and returns the first name that
-// exists. If none exists, it returns the name to create.
+// exists. If none exists, it returns the name to create without a redis-mode.
 func RedisBucket(db int, exists func(name string) bool) string {
 	switch base := RedisBaseName(db); {
 	case exists(base):
@@ -37,6 +38,8 @@ func RedisBucket(db int, exists func(name string) bool) string {
 		return base + kv.GroupAll
 	case exists(base + kv.GroupTag):
 		return base + kv.GroupTag
+	case exists(base+kv.GroupAll) && !exists(base+kv.GroupSlot):
+		return base + kv.GroupAll
 	default:
 		return base + kv.GroupSlot
 	}

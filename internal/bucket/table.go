@@ -116,13 +116,13 @@ type Change struct {
 	KeepPolicy bool // ignore Policy if the bucket already exists
 	Home       bool // make the bucket linearizable, permanently
 	DefaultN   int  // the cluster's default replication factor
-	// Unless is the name of another bucket, or empty. If that bucket exists, the change has no effect.
-	Unless string
+	// UnlessRival makes the change have no effect if the bucket is meant for a Redis database that already uses another one.
+	UnlessRival bool
 }
 
 // Put creates a bucket or replaces all of its properties. The argument by is the node that makes the change.
 func (t Table) Put(name string, c Change, by kv.NodeID, now time.Time) (Table, error) {
-	if t.Has(c.Unless) {
+	if _, _, hasRival := FindRedisRival(name, t.Has); hasRival && c.UnlessRival {
 		return t, nil
 	}
 	e, known := t.Get(name)

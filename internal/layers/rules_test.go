@@ -85,6 +85,7 @@ var layers = []layer{
 
 	{path: "node/resp/costtest", rank: 0},
 	{path: "node/resp/proto", rank: 40, pure: true},
+	{path: "node/resp/roster", rank: 120},
 	{path: "node/resp/coroutine", rank: 120},
 	{path: "node/resp/command", rank: 120},
 	{path: "node/resp/keyspace", rank: 123},

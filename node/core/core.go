@@ -91,6 +91,8 @@ type Options struct {
 	// Waits tracks the Redis clients that are blocked in commands such as BLPOP. It is nil if the node has no
 	// such clients.
 	Waits Waits
+	// RedisStatus serves [Core.ExchangeRedisStatus]. It must not block, and may be nil.
+	RedisStatus func(from kv.NodeID, status []byte) ([]byte, error)
 }
 
 // Waits tracks blocked Redis clients, and is notified of stored records so that it can wake them.
@@ -299,7 +301,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		RevokePromises: c.pubsub.serveRevocation,
 		SchedulerLag:   c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
 		Clocks: c.clockSync.localClocks, Changes: c.watches, ReserveReapNumbers: c.replica.ReserveReapNumbers,
-		Releases: c.releases.currentTable, Pledges: c.pledges,
+		Releases: c.releases.currentTable, Pledges: c.pledges, RedisStatus: c.opts.RedisStatus,
 	})
 	if err := c.store.ScanDamagedLeaves(c.repairs.exchanger.ScheduleCheck); err != nil {
 		return err

@@ -25,6 +25,7 @@ const (
 	metadataScrub         = "scrub"
 	MetadataCopies        = "copies"
 	MetadataFactors       = "factors"
+	MetadataRedisMode     = "redis-mode"
 )
 
 // metadataStore keeps metadata in the node's store, where updates are serialized with record writes. It

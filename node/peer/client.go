@@ -80,6 +80,7 @@ const (
 	methodConfirmAll     transport.Method = 74
 	methodApplyAll       transport.Method = 75
 	methodSuspendZones   transport.Method = 80
+	methodRedisStatus    transport.Method = 81
 )
 
 // These methods save calls in a large cluster. Release 0.4 lacks them.

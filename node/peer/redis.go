@@ -292,3 +292,13 @@ func (s *Server) handleHeartbeat(req *transport.Request) {
 	known := err == nil && s.Waits != nil && s.Waits.Heartbeat(req.From.ID, v.Number, v.Gone)
 	s.replyBytes(req, wire.AppendBool(nil, known), err)
 }
+
+// ExchangeRedisStatus sends the status of this node's Redis port, and returns the other node's. Package roster encodes both.
+func (c *Client) ExchangeRedisStatus(ctx context.Context, with kv.NodeID, status []byte) ([]byte, error) {
+	return c.call(ctx, with, methodRedisStatus, rawMessage(status))
+}
+
+func (s *Server) handleRedisStatus(_ context.Context, req *transport.Request) {
+	reply, err := s.RedisStatus(req.From.ID, req.Body)
+	s.replyBytes(req, reply, err)
+}

@@ -218,7 +218,10 @@ var forAnyToken = []string{
 	"command|list", "command|help", "config|get", "config|resetstat", "config|set", "config|help", "discard", "echo", "exec",
 	"function|flush", "function|list", "function|help", "info", "memory|help", "module|list", "module|help", "multi", "object|help",
 	"ping", "role", "script|kill", "select", "slowlog|get", "slowlog|len", "slowlog|help",
-	"time", "unwatch", "wait", "xgroup|help", "xinfo|help",
+	"time", "unwatch", "wait", "xgroup|help", "xinfo|help", "client|no-cluster", "asking", "readonly", "readwrite",
+	"cluster|info", "cluster|keyslot", "cluster|myid", "cluster|nodes", "cluster|shards", "cluster|slots", "cluster|help",
+	"sentinel|get-master-addr-by-name", "sentinel|master", "sentinel|masters", "sentinel|myid", "sentinel|replicas",
+	"sentinel|sentinels", "sentinel|slaves", "sentinel|help",
 }
 
 // Each command requires the role that matches its flags, in the bucket of the connection.
@@ -264,7 +267,7 @@ func TestCommandPermissions(t *testing.T) {
 			}
 		}
 	}
-	for _, f := range commandFamilies() {
+	for _, f := range listAllFamilies() {
 		for _, cmd := range f.Commands {
 			if cmd.Run != nil {
 				each(cmd.Name, &cmd)

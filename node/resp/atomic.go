@@ -21,6 +21,8 @@ import (
 // runDataCommand runs a command that reads or writes keys, and does not block.
 func (c *call) runDataCommand(cmd *command.Spec) error {
 	switch {
+	case c.client.isClusterClient() && isKeyListing(cmd):
+		return c.runClusterListing(cmd)
 	case cmd.Flags&(command.NoScript|command.Iterates) != 0: // a script finds its home itself
 		return c.runHere(cmd, separateRequests)
 	case cmd.Flags&command.ScansKeys != 0:

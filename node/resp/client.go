@@ -59,6 +59,7 @@ type client struct {
 
 	authenticated  bool // the client has a valid token, or needs none
 	leftPreAuth    bool // the connection does not count against the limit on unauthenticated connections anymore
+	noCluster      bool // the client has sent CLIENT NO-CLUSTER ON
 	closing        bool
 	protocolBroken bool                       // a protocol error has made further input unparsable
 	db             int                        // number of the selected database
@@ -95,7 +96,7 @@ func (c *client) reset() {
 	c.endTransaction()
 	c.stopWatching()
 	c.unsubscribeAll()
-	c.replyMode = replyOn
+	c.replyMode, c.noCluster = replyOn, false
 	c.setProtocol(false)
 	c.selectDatabase(0)
 	c.visitor = c.server.Gate.NewSession()

@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/queues"
 )
 
-// commandFamilies returns all commands, in the order in which docs/redis.md lists them.
+// commandFamilies returns the commands that every mode has, in the order in which docs/redis.md lists them.
 func commandFamilies() []command.Family {
 	return []command.Family{
 		{Name: "string", Title: "Strings", Commands: datatypes.StringCommands},
@@ -32,6 +32,16 @@ func commandFamilies() []command.Family {
 		{Name: "connection", Title: "Connection", Commands: connectionCommands},
 		{Name: "server", Title: "Server", Commands: serverCommands},
 	}
+}
+
+// modeFamilies holds the commands that exist in only one mode.
+var modeFamilies = map[Mode]command.Family{
+	StandaloneMode: {Name: "server", Title: "Standalone mode", Commands: sentinelCommands},
+	ClusterMode:    {Name: "server", Title: "Cluster mode", Commands: clusterCommands},
+}
+
+func newCommandTable(m Mode) *command.Table {
+	return command.NewTable(append(commandFamilies(), modeFamilies[m]))
 }
 
 // Commands returns the command table, so that checkers can verify that they cover all of it.

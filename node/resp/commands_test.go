@@ -19,10 +19,14 @@ func TestCommandReference(t *testing.T) {
 	docstest.Check(t, "../../docs/redis.md", commandsTable()+skippedTable(t), *update)
 }
 
+func listAllFamilies() []command.Family {
+	return append(commandFamilies(), modeFamilies[StandaloneMode], modeFamilies[ClusterMode])
+}
+
 func commandsTable() string {
 	var out strings.Builder
 	out.WriteString("| | commands | differences from a single Redis |\n|---|---|---|\n")
-	for _, f := range commandFamilies() {
+	for _, f := range listAllFamilies() {
 		var names, differs []string
 		of := map[string][]string{} // command names, by the note on how they differ from Redis
 		for _, c := range f.Commands {
@@ -72,7 +76,7 @@ var hasKeys = regexp.MustCompile("key|destination|dst")
 
 // Every command has a summary, a handler and an arity, and has a key spec exactly if its syntax names a key.
 func TestCommandSpecsAreComplete(t *testing.T) {
-	for _, f := range commandFamilies() {
+	for _, f := range listAllFamilies() {
 		for _, c := range f.Commands {
 			for _, sub := range append(c.Subcommands, c) {
 				if sub.Summary == "" || sub.Run == nil && len(sub.Subcommands) == 0 || sub.Name != strings.ToLower(sub.Name) || sub.Arity == 0 {

@@ -34,6 +34,10 @@ var connectionCommands = []command.Spec{
 				Run: onConnection(handleClientList), Summary: "Describes the connections to this node.",
 			},
 			{
+				Name: "no-cluster", Syntax: "ON | OFF", Arity: 3, Flags: command.NoScript, Run: onConnection(handleClientNoCluster),
+				Summary: "In cluster mode, lets the connection list all keys and name keys of several slots.",
+			},
+			{
 				Name: "no-evict", Syntax: "ON | OFF", Arity: 3, Flags: command.NoScript, Run: replyOK,
 				Summary: "Has no effect, because clients are never evicted.",
 			},
@@ -167,7 +171,7 @@ func (c *call) writeServerInfo() {
 	c.WriteText("id")
 	c.WriteInt(c.client.id)
 	c.WriteText("mode")
-	c.WriteText("standalone")
+	c.WriteText(c.server.Mode.redisName())
 	c.WriteText("role")
 	c.WriteText("master")
 	c.WriteText("modules")
@@ -212,6 +216,9 @@ func handleSelect(c *call) error {
 	n, err := c.Int(1)
 	if err != nil {
 		return err
+	}
+	if n != 0 && c.server.Mode == ClusterMode {
+		return proto.Errorf("SELECT is not allowed in cluster mode")
 	}
 	if n < 0 || n >= int64(len(c.server.Buckets)) {
 		return proto.Errorf("DB index is out of range: redis-buckets defines %d databases", len(c.server.Buckets))

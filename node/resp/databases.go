@@ -22,6 +22,9 @@ func (s Settings) bucketOf(t bucket.Table, db int) string {
 		return s.Buckets[db]
 	}
 	name := bucket.RedisBucket(db, t.Has)
+	if !t.Has(name) && s.Mode != NoMode {
+		return s.Buckets[db] + s.Mode.bucketSuffix()
+	}
 	if !t.Has(name) && s.obstacleToHomes(name, bucket.Properties{}) != "" {
 		return s.Buckets[db] // a bucket with key groups would have to be linearizable
 	}
@@ -53,38 +56,29 @@ func (c *client) ensureDatabase(ctx context.Context) error {
 		return ctx.Err()
 	}
 	c.bucket = s.bucketOf(s.Properties.Table(), c.db)
-	var err error
-	if s.grouped && kv.HasSlots(c.bucket) {
-		err = c.createTaggedBucket(ctx)
-	} else {
-		err = s.ensureBucket(ctx, c.bucket)
-	}
-	if proto.HasCode(err, kv.CodeBadRequest) && kv.Grouped(c.bucket) && s.grouped {
-		c.bucket = s.Buckets[c.db] // the default w is too low for atomic multi-key changes, so use a plain bucket
-		err = s.ensureBucket(ctx, c.bucket)
-	}
-	return err
-}
-
-// createTaggedBucket creates the bucket of a database in which keys with the same {tag} can change together
-// atomically. The bucket's name ends in "~slot". It is not created if the database turns out to have the
-// "~tag" bucket of an earlier release.
-func (c *client) createTaggedBucket(ctx context.Context) error {
-	s := c.server
 	if exists, err := s.checkBucket(c.bucket); exists {
 		return err
 	}
-	slots, tags := c.bucket, s.Buckets[c.db]+kv.GroupTag
-	err := s.createBucket(ctx, slots, bucket.Change{Policy: bucket.LWW, Home: true, Unless: tags})
-	c.bucket = s.bucketOf(s.Properties.Table(), c.db)
+	if err := s.checkMayCreate(ctx, c.db); err != nil {
+		return err
+	}
+	err := s.ensureBucket(ctx, c.bucket)
+	if proto.HasCode(err, kv.CodeBadRequest) && kv.Grouped(c.bucket) && s.grouped && s.Mode == NoMode {
+		err = s.ensureBucket(ctx, s.Buckets[c.db]) // the default w is too low for atomic multi-key changes, so use a plain bucket
+	}
+	if err != nil {
+		return err
+	}
+	c.bucket = s.bucketOf(s.Properties.Table(), c.db) // another node may have given the database a different bucket
+	_, err = s.checkBucket(c.bucket)
 	return err
 }
 
 // ensureBucket creates a bucket unless it exists. The bucket is linearizable if the settings allow that. A
 // bucket with atomic groups of keys must be linearizable.
 func (s *Server) ensureBucket(ctx context.Context, name string) error {
-	if exists, err := s.checkBucket(name); exists {
-		return err
+	if e, known := s.Properties.Table().Get(name); known && !e.Deleted {
+		return checkPolicy(name, e.Policy())
 	}
 	made := bucket.Change{Policy: bucket.LWW, Home: kv.Grouped(name) || s.obstacleToHomes(name, bucket.Properties{}) == ""}
 	if s.N != s.defaults.N {
@@ -102,7 +96,7 @@ func (s *Server) ensureBucket(ctx context.Context, name string) error {
 
 // createBucket creates a database's bucket. During an upgrade it omits ReapAfter, which the older nodes lack.
 func (s *Server) createBucket(ctx context.Context, name string, c bucket.Change) error {
-	c.ReapAfter = s.ReapAfter
+	c.ReapAfter, c.UnlessRival = s.ReapAfter, s.grouped
 	_, err := s.Properties.Put(ctx, name, c)
 	if errors.Is(err, bucket.ErrOldRelease) {
 		c.ReapAfter = 0

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"slices"
 
+	"github.com/starling-kv/starling/coordinator/txn"
 	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
@@ -116,6 +117,9 @@ func (c *call) acceptCommand(cmd *command.Spec, bucket string) error {
 	if err := c.authorizeCommand(cmd, bucket); err != nil {
 		return err
 	}
+	if err := c.checkModeAllows(cmd); err != nil {
+		return err
+	}
 	c.kind = monitor.KindOf(cmd)
 	if hotkeys.ShouldSample() {
 		monitor.RecordKeys(c.server.HotKeys, cmd, c.Args, bucket)
@@ -143,12 +147,12 @@ func (c *call) withAdmission(do func() error) error {
 	return do()
 }
 
-const errCrossGroup = proto.Error("ERR these keys are not in one group, so they cannot change atomically: use a database from 8 on, " +
-	"whose keys are all one group (redis://HOST:PORT/8), or put the same {tag} in all key names")
+const errCrossGroup = proto.Error("ERR these keys are not in one group, so they cannot change atomically: " + txn.OneGroupAdvice +
+	", or put the same {tag} in all key names")
 
 // commonHomeKey returns the key by which a command is routed to the one replica (home) that can change all
 // named keys atomically. For a single name, it returns that name's key. For several names, it returns the key
-// that represents their atomic group, or errCrossGroup if they are not in one group.
+// that represents their atomic group, or an error if they are not in one group.
 func (c *client) commonHomeKey(names [][]byte) (kv.Key, error) {
 	key := func(name []byte) kv.Key { return kv.Key{Bucket: c.bucket, Name: string(name)} }
 	homeKey := key(names[0])
@@ -158,6 +162,9 @@ func (c *client) commonHomeKey(names [][]byte) (kv.Key, error) {
 			continue
 		}
 		if of, ok := key(name).Group(); !grouped || !ok || of != group {
+			if c.isClusterClient() {
+				return kv.Key{}, errCrossSlot
+			}
 			return kv.Key{}, errCrossGroup
 		}
 		if c.lacksHomes() {

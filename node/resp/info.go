@@ -2,6 +2,7 @@ package resp
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"os"
 	"runtime"
@@ -190,7 +191,7 @@ func handleInfo(c *call) error {
 				c.server.ids.Load(), c.server.commands.Load())
 		}},
 		{"Replication", func() string { return "role:master\nconnected_slaves:0\n" }},
-		{"Cluster", func() string { return "cluster_enabled:0\n" }},
+		{"Cluster", c.infoCluster},
 		{"Keyspace", c.infoKeys},
 	}
 	var out strings.Builder
@@ -208,10 +209,11 @@ func handleInfo(c *call) error {
 
 func (c *call) infoServer() string {
 	up := int(time.Since(c.server.started).Seconds())
-	return fmt.Sprintf("redis_version:%s\nredis_mode:standalone\nos:%s %s\narch_bits:64\nstarling_version:%s\n"+
-		"starling_node:%s\nprocess_id:%d\n"+
+	return fmt.Sprintf("redis_version:%s\nredis_mode:%s\nos:%s %s\narch_bits:64\nstarling_version:%s\n"+
+		"starling_node:%s\nstarling_redis_mode:%s\nprocess_id:%d\n"+
 		"uptime_in_seconds:%d\nuptime_in_days:%d\n",
-		redisVersion, runtime.GOOS, runtime.GOARCH, c.server.Version, c.server.Node, os.Getpid(), up, up/86400)
+		redisVersion, c.server.Mode.redisName(), runtime.GOOS, runtime.GOARCH, c.server.Version, c.server.Node,
+		cmp.Or(c.server.Mode, "none"), os.Getpid(), up, up/86400)
 }
 
 func infoMemory() string {
@@ -222,6 +224,9 @@ func infoMemory() string {
 }
 
 func (c *call) infoKeys() string {
+	if c.client.isCountedElsewhere() {
+		return ""
+	}
 	var out strings.Builder
 	for db, name := range c.server.DatabaseBuckets(c.server.Properties.Table()) {
 		if _, exists := c.server.Properties.Table().Get(name); !exists || !c.client.visitor.CanRead(name) {

@@ -16,18 +16,24 @@ import (
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/hotkeys"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/slowlog"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/internal/netio/tlsport"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/executor"
 	"github.com/starling-kv/starling/node/resp/keyspace"
+	"github.com/starling-kv/starling/node/resp/roster"
 )
 
 // Settings is the operator's configuration of the Redis port.
 type Settings struct {
 	// Listen is the address to listen on, as host:port. If it is empty, the node has no Redis port.
 	Listen string
+	// Mode is the kind of Redis deployment that the port imitates.
+	Mode Mode
+	// SentinelName is the master's name for Sentinel clients. The default is mymaster.
+	SentinelName string
 	// Buckets names the bucket of each database, starting with database 0. By default, database N uses the
 	// bucket redis-N if that exists. Otherwise the name gets a suffix such as "~slot" or "~one", which tells
 	// the cluster to place related keys together so that they can change atomically.
@@ -59,6 +65,9 @@ func (s Settings) WithDefaults(defaults coordinator.Defaults) (Settings, error) 
 		for i := range defaultDatabases {
 			s.Buckets = append(s.Buckets, bucket.RedisBaseName(i))
 		}
+		if s.Mode == ClusterMode {
+			s.Buckets = s.Buckets[:1]
+		}
 	}
 	for i, name := range s.Buckets {
 		if err := (kv.Key{Bucket: name, Name: "-"}).Validate(); err != nil { // validates only the bucket name; "-" is a dummy key
@@ -68,7 +77,7 @@ func (s Settings) WithDefaults(defaults coordinator.Defaults) (Settings, error) 
 			return s, fmt.Errorf("redis-buckets: %s is named twice: each database needs its own bucket", name)
 		}
 	}
-	s.defaults = defaults
+	s.defaults, s.SentinelName = defaults, cmp.Or(s.SentinelName, defaultSentinelName)
 	s.Connections, s.HeldBytes = cmp.Or(s.Connections, 10000), cmp.Or(s.HeldBytes, 64<<20)
 	if s.Connections < 0 || s.HeldBytes < 0 {
 		return s, errors.New("redis-connections, redis-memory: a limit cannot be negative")
@@ -76,7 +85,7 @@ func (s Settings) WithDefaults(defaults coordinator.Defaults) (Settings, error) 
 	if _, _, err := net.SplitHostPort(s.Listen); err != nil {
 		return s, fmt.Errorf("redis address %q: give a host and a port, such as 127.0.0.1:6379", s.Listen)
 	}
-	return s, s.checkQuorums()
+	return s, cmp.Or(s.checkQuorums(), s.checkMode())
 }
 
 // checkQuorums rejects values of n, r and w with which a read could miss an earlier write.
@@ -123,6 +132,9 @@ type Options struct {
 	KV         Cluster
 	Clock      *kv.Clock // sets and checks the expiry of keys
 	Properties Buckets
+	// Roster and OldestRelease are required only with a mode.
+	Roster        *roster.Tracker
+	OldestRelease func() release.Number
 	// SlowLog and HotKeys are shared with the node's HTTP server. If they are nil, the server creates its own.
 	SlowLog *slowlog.Log
 	HotKeys *hotkeys.Tracker

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/starling-kv/starling/coordinator/txn"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/executor"
@@ -114,6 +115,9 @@ func (c *call) evalAtHome(e executor.EvalRequest, names [][]byte) error {
 	homeKey, err := c.groupHomeKey(names)
 	if err != nil {
 		return err
+	}
+	if homeKey.Name == "" { // some libraries pass an empty prefix as a key
+		return proto.Errorf("the key is empty, so it belongs to no group: %s", txn.OneGroupAdvice)
 	}
 	c.Args = e.ArgsWithSource()
 	c.noteScript(e.Script)

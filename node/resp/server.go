@@ -54,7 +54,7 @@ type Server struct {
 func New(o Options) *Server {
 	o.SlowLog, o.HotKeys = cmp.Or(o.SlowLog, new(slowlog.Log)), cmp.Or(o.HotKeys, new(hotkeys.Tracker))
 	s := &Server{
-		Options: o, table: command.NewTable(commandFamilies()), started: time.Now(), creating: make(chan struct{}, 1),
+		Options: o, table: newCommandTable(o.Mode), started: time.Now(), creating: make(chan struct{}, 1),
 		options: coordinator.Options{N: o.N, R: o.R, W: o.W, Durability: o.Durability},
 		conns:   listener.New[*client](o.Log), port: listener.Port{MaxConns: o.Connections, PreAuth: o.TLS.NewPool(o.Connections)},
 		workers: workerpool.New(),
@@ -136,11 +136,21 @@ func (s *Server) releaseMemory(n int) { s.reserved.Add(-int64(n)) }
 // checkBucket reports whether a bucket exists, and returns an error if it cannot serve as a Redis database.
 func (s *Server) checkBucket(name string) (exists bool, err error) {
 	e, exists := s.Properties.Table().Get(name)
-	if exists = exists && !e.Deleted; exists && e.Policy() != bucket.LWW {
-		err = proto.Errorf("bucket %s keeps concurrent writes as siblings: switch it to last write wins with starling bucket set %s "+
-			"--policy lww, or name another bucket in redis-buckets", name, name)
+	if !exists || e.Deleted {
+		return false, nil
 	}
-	return exists, err
+	if err := checkPolicy(name, e.Policy()); err != nil {
+		return true, err
+	}
+	return true, s.Mode.checkBucketMode(name, e.HasHomes)
+}
+
+func checkPolicy(name string, policy bucket.Policy) error {
+	if policy == bucket.LWW {
+		return nil
+	}
+	return proto.Errorf("bucket %s keeps concurrent writes as siblings: switch it to last write wins with starling bucket set %s "+
+		"--policy lww, or name another bucket in redis-buckets", name, name)
 }
 
 // admissionTimeout is how long commands wait for an overloaded node to admit them before they are refused. It

@@ -23,6 +23,7 @@ const (
 	readsOnly                   // any number of reads, which must see the same version
 	oneWrite                    // a single mutation, which depends on no read
 	written                     // the mutation may have taken effect, so nothing may follow it
+	listsNothing                // only listings, which are empty because another node returns the keys
 )
 
 // readAttempt is the state of a read on the client's node, which is given up if its keys change.
@@ -110,6 +111,9 @@ func (c *call) CountScores(key kv.Key, q kv.Scores) (uint64, error) {
 
 // List implements [command.Reader].
 func (c *call) List(l coordinator.List) (coordinator.ListResult, error) {
+	if c.access == listsNothing {
+		return coordinator.ListResult{}, nil
+	}
 	if err := c.checkAccess(separateRequests); err != nil {
 		return coordinator.ListResult{}, err
 	}

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/starling-kv/starling/coordinator/txn"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
@@ -22,7 +23,7 @@ var transactionCommands = []command.Spec{
 	{
 		Name: "exec", Arity: 1, Flags: command.NoScript | command.NoMulti, Run: onConnection(handleExec),
 		Summary: "Runs the commands queued since MULTI.",
-		Differs: "A transaction on one key or one group is atomic. Any other runs its commands one after the other.",
+		Differs: "A transaction on one key or one group is atomic. For others, see [below](#transactions).",
 	},
 	{
 		Name: "multi", Arity: 1, Flags: command.Fast | command.NoScript | command.NoMulti, Run: onConnection(handleMulti),
@@ -114,11 +115,23 @@ func handleExec(c *call) error {
 	switch w := t.watched; {
 	case err == nil:
 		return c.execInGroup(homeKey, calls, w)
-	case w != nil:
-		return errOutsideWatchedGroup
+	case w == nil:
+		return c.splitTransaction(calls)
+	case errors.Is(err, errCrossSlot):
+		return err
+	case c.client.requiresAtomicity():
+		return errNotAtomic
 	}
-	c.execSeparately(calls)
-	return nil
+	return errOutsideWatchedGroup
+}
+
+// splitTransaction runs the commands of a transaction that cannot be atomic, if the port's mode allows that.
+func (c *call) splitTransaction(calls []call) error {
+	err := c.checkMaySplit(calls)
+	if err == nil {
+		c.execSeparately(calls)
+	}
+	return err
 }
 
 // transactionHomeKey returns the key by which a transaction is routed to the one replica (home) that can run
@@ -263,8 +276,7 @@ func (c *client) stopWatching() *watchSet {
 
 const (
 	errOutsideWatchedGroup = proto.Error("ERR nothing was done: after WATCH, a transaction may use only the watched key or other " +
-		"keys in its group. Use a database from 8 on, whose keys are all one group (redis://HOST:PORT/8), " +
-		"or change other keys after EXEC")
+		"keys in its group: " + txn.OneGroupAdvice + ", or change other keys after EXEC")
 	errTransactionTooLarge = proto.Error("ERR nothing was done: after WATCH a transaction may change at most 16 MiB")
 )
 
@@ -378,8 +390,7 @@ func (c *call) execInGroup(homeKey kv.Key, calls []call, w *watchSet) error {
 		}
 		// If the transaction is too large to be atomic and no key is watched, run its commands separately.
 		if w == nil && errors.Is(err, errTransactionTooLarge) {
-			c.execSeparately(calls)
-			return nil
+			return c.splitTransaction(calls)
 		}
 		return err
 	})

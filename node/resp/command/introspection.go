@@ -72,7 +72,7 @@ func (c *Call) writeCommandInfo(cmd *Spec, name string) {
 	if cmd.Blocking != nil {
 		is = append(is, "blocking")
 	}
-	if cmd.Keys.CountAt > 0 {
+	if cmd.Keys.CountAt > 0 || cmd.Keys.Streams {
 		is = append(is, "movablekeys")
 	}
 	c.writeStatusSet(is)

@@ -56,7 +56,10 @@ func (c *Call) unknownCommandError() error {
 		return proto.Errorf("unknown subcommand '%.128s'. Try %s HELP.", c.Args[1], strings.ToUpper(parent.Name))
 	}
 	if slices.Contains(clusterCommands, Lower(c.Args[0])) {
-		return proto.Errorf("This instance has cluster support disabled")
+		return proto.Errorf("This instance has cluster support disabled") // programs match this text to detect the mode
+	}
+	if c.IsOption(0, "SENTINEL") {
+		return proto.Errorf("unknown command 'sentinel': Sentinel clients need redis-mode=standalone on the nodes")
 	}
 	var some strings.Builder
 	for _, a := range c.Args[1:] {

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strconv"
 
+	"github.com/starling-kv/starling/coordinator/txn"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/lua"
@@ -141,7 +142,7 @@ func (c *scriptHost) rejectionReason(cmd *command.Spec) string {
 	case cmd.Flags&command.Writes != 0 && c.readOnly:
 		return "Write commands are not allowed from read-only scripts."
 	case cmd.Flags&command.ScansKeys != 0 && !kv.IsOneGroup(c.exec.bucket):
-		return "a script can list keys only if they are all one group: use a database from 8 on (redis://HOST:PORT/8)"
+		return "a script can list keys only if they are all one group: " + txn.OneGroupAdvice
 	}
 	return ""
 }

@@ -7,8 +7,10 @@ import (
 	"testing"
 )
 
-const errNotOneGroup = "ERR these keys are not in one group, so they cannot change atomically: use a database from 8 on, " +
-	"whose keys are all one group (redis://HOST:PORT/8), or put the same {tag} in all key names"
+const useOneGroup = "make all keys one group with redis-mode=standalone (without a mode, use a database from 8 on: redis://HOST:PORT/8)"
+
+const errNotOneGroup = "ERR these keys are not in one group, so they cannot change atomically: " + useOneGroup +
+	", or put the same {tag} in all key names"
 
 // Commands on several keys work if the keys are in one atomic group. In databases 0 to 7, the keys with the
 // same hash tag form a group. From database 8 on, all keys do.

@@ -75,10 +75,9 @@ func TestTransactionOnOneKey(t *testing.T) {
 
 func TestWatch(t *testing.T) {
 	const (
-		one = "ERR these keys are not in one group, so they cannot change atomically: use a database from 8 on, " +
-			"whose keys are all one group (redis://HOST:PORT/8), or put the same {tag} in all key names"
-		none = "ERR nothing was done: after WATCH, a transaction may use only the watched key or other keys in its group. " +
-			"Use a database from 8 on, whose keys are all one group (redis://HOST:PORT/8), or change other keys after EXEC"
+		one  = errNotOneGroup
+		none = "ERR nothing was done: after WATCH, a transaction may use only the watched key or other keys in its group: " +
+			useOneGroup + ", or change other keys after EXEC"
 	)
 	testBothProtocols(t, []step{
 		{"WATCH KEY", "OK", ""},

@@ -62,12 +62,15 @@ type defaultsFlags struct {
 
 type redisFlags struct {
 	Redis            string   `placeholder:"HOST:PORT" help:"Address of the Redis port, such as 127.0.0.1:6379. Default: off."`
-	RedisBuckets     []string `placeholder:"NAME" help:"Buckets for Redis databases 0, 1 and so on. Default: the 16 buckets above."`
+	RedisMode        string   `enum:",standalone,cluster" default:"" help:"Act as Redis with Sentinel (standalone) or Redis Cluster (cluster)."`
+	RedisBuckets     []string `placeholder:"NAME" help:"Buckets for Redis databases 0, 1 and so on. Default: the buckets above."`
 	RedisN           int      `placeholder:"NODES" help:"Replication factor for Redis clients. Default: --default-n."`
 	RedisR           string   `placeholder:"COUNT" help:"Read quorum for Redis clients. Default: --default-r."`
 	RedisW           string   `placeholder:"COUNT" help:"Write quorum for Redis clients. Default: --default-w."`
 	RedisDurability  string   `enum:",sync,async" default:"" help:"Durability for Redis clients: sync or async. Default: --durability."`
 	RedisConnections int      `default:"10000" help:"Maximum number of Redis connections to this node."`
+
+	RedisSentinelName string `placeholder:"NAME" help:"Master name for Sentinel clients, in standalone mode. Default: mymaster."`
 
 	RedisMemory byteSize `default:"64MiB" help:"Memory limit for commands, replies and pub/sub messages. It does not limit stored data."`
 }

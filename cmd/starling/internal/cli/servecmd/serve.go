@@ -278,6 +278,7 @@ func (c *ServeCmd) checkRanges() error {
 func (c *ServeCmd) redisSettings() (resp.Settings, error) {
 	s := resp.Settings{
 		Listen: c.Redis, Buckets: c.RedisBuckets, N: c.RedisN, Connections: c.RedisConnections, HeldBytes: int(c.RedisMemory),
+		Mode: resp.Mode(c.RedisMode), SentinelName: c.RedisSentinelName,
 	}
 	if c.ReapAfter == nil {
 		s.ReapAfter = defaultRedisReapAfter

@@ -1,0 +1,105 @@
+package node
+
+import (
+	"context"
+	"net"
+	"strconv"
+
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node/core"
+	"github.com/starling-kv/starling/node/resp"
+	"github.com/starling-kv/starling/node/resp/roster"
+)
+
+// describeRedisPort returns the mode and the address that Sentinel and cluster clients are given for this node.
+func (n *Node) describeRedisPort(id kv.NodeID) roster.Node {
+	self := roster.Node{ID: id, Name: n.cfg.Name}
+	host, port, err := net.SplitHostPort(n.RedisAddress())
+	if err != nil { // the node has no Redis port
+		return self
+	}
+	if bound, ok := n.listeners.redis.Addr().(*net.TCPAddr); ok && bound.IP.IsLoopback() {
+		host = bound.IP.String() // the port may not be open at the advertised host
+	}
+	self.Mode, self.Host = string(n.cfg.Redis.Mode), host
+	self.Port, _ = strconv.Atoi(port) // cannot fail: the port comes from the listener or from a validated mapping
+	return self
+}
+
+// checkRedisMode refuses a change of redis-mode that contradicts a stored database, which stops a rolling change at its first
+// node. A contradiction that arises later, as from a restore, fails only that database's commands, and never a restart.
+func (n *Node) checkRedisMode() error {
+	mode := string(n.cfg.Redis.Mode)
+	stored, err := n.Store().GetMeta(core.MetadataRedisMode)
+	if err != nil || n.listeners.redis == nil || string(stored) == mode {
+		return err
+	}
+	if _, err := n.cfg.Redis.CheckDatabases(n.Buckets()); err != nil {
+		return configError("%w", err)
+	}
+	return n.UpdateMetadata(core.MetadataRedisMode, func([]byte) ([]byte, error) { return []byte(mode), nil })
+}
+
+// explainModeConflict returns how redis-mode contradicts another node or a database, or "" if it does not.
+func (n *Node) explainModeConflict() string {
+	if others := n.roster.Current().Mismatched; len(others) > 0 {
+		return n.cfg.Redis.Mode.DescribeMismatch(others[0])
+	}
+	if _, err := n.cfg.Redis.CheckDatabases(n.Buckets()); err != nil {
+		return err.Error()
+	}
+	return ""
+}
+
+// redisChecks returns the health check of redis-mode, if that is set. It only warns, because HTTP clients are not affected.
+func (n *Node) redisChecks() []schema.Check {
+	if n.listeners.redis == nil || n.cfg.Redis.Mode == resp.NoMode {
+		return nil
+	}
+	conflict := n.explainModeConflict()
+	return []schema.Check{{Name: "redis-mode", OK: true, Detail: conflict, Warning: conflict != ""}}
+}
+
+// rosterCluster implements [roster.Cluster].
+type rosterCluster struct {
+	node           *Node
+	loggedConflict string
+}
+
+// ListPeers returns the other nodes that gossip has seen.
+func (c *rosterCluster) ListPeers() (peers []roster.Peer) {
+	n := c.node
+	seen := map[kv.NodeID]bool{n.ID(): true} // gossip may know a node under two names
+	for _, m := range (gossipDiscovery{n.gossip}).KnownNodes(n.PendingLayouts().PendingView()) {
+		if !seen[m.ID] {
+			seen[m.ID] = true
+			peers = append(peers, roster.Peer{ID: m.ID, Alive: n.gossip.Alive(m.ID), RoundTrip: n.RoundTrip(m.ID)})
+		}
+	}
+	return peers
+}
+
+// ExchangeStatus sends this node's status to another node, and returns that node's.
+func (c *rosterCluster) ExchangeStatus(ctx context.Context, with kv.NodeID, status []byte) ([]byte, error) {
+	return c.node.ExchangeRedisStatus(ctx, with, status)
+}
+
+// IsHealthy reports whether the node passes its health checks and can serve database 0. It also logs each new conflict.
+func (c *rosterCluster) IsHealthy() bool {
+	n := c.node
+	if conflict := n.explainModeConflict(); conflict != c.loggedConflict {
+		if c.loggedConflict = conflict; conflict != "" {
+			n.log.Warn("redis-mode contradicts another node or a database", zap.String("why", conflict))
+		}
+	}
+	db, err := n.cfg.Redis.CheckDatabases(n.Buckets())
+	return (err == nil || db > 0) && len(inspector{n}.failedChecks()) == 0
+}
+
+// HasMajority applies the rule of the health check "members".
+func (c *rosterCluster) HasMajority(isReachable func(kv.NodeID) bool) bool {
+	return c.node.countMembers(isReachable).toCheck(c.node.cfg.Defaults).OK
+}

@@ -1,0 +1,151 @@
+package node
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	client "github.com/redis/go-redis/v9"
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/node/resp"
+)
+
+// startModes starts a cluster with one node for each given mode.
+func startModes(t *testing.T, modes ...resp.Mode) []*Node {
+	t.Helper()
+	nodes := make([]*Node, len(modes))
+	seeds := make([]string, 0, len(modes))
+	for i, mode := range modes {
+		cfg := testConfig(t, i, len(modes), seeds)
+		cfg.Redis = resp.Settings{Listen: "127.0.0.1:0", Mode: mode}
+		nodes[i] = startNode(t, cfg)
+		seeds = append(seeds, nodes[i].gossip.Address())
+	}
+	for _, n := range nodes {
+		waitReady(t, n)
+	}
+	return nodes
+}
+
+// sendCommands pipelines commands, which are separated by semicolons, on a new connection. It returns the last reply.
+func sendCommands(t *testing.T, n *Node, commands string) string {
+	t.Helper()
+	c := client.NewClient(&client.Options{Addr: n.RedisAddress(), ReadTimeout: time.Minute, MaxRetries: -1})
+	defer c.Close()
+	pipeline := c.Pipeline()
+	var last *client.Cmd
+	for command := range strings.SplitSeq(commands, ";") {
+		var args []any
+		for word := range strings.FieldsSeq(command) {
+			args = append(args, word)
+		}
+		last = pipeline.Do(t.Context(), args...)
+	}
+	if _, _ = pipeline.Exec(t.Context()); last.Err() != nil {
+		return last.Err().Error()
+	}
+	return fmt.Sprint(last.Val())
+}
+
+// awaitReply repeats commands until the last reply contains want, because nodes learn of each other in the background.
+func awaitReply(t *testing.T, n *Node, commands, want string) {
+	t.Helper()
+	var got string
+	defer func() {
+		if t.Failed() {
+			t.Log("last reply:", got)
+		}
+	}()
+	waitFor(t, commands+" returns "+want, func() bool {
+		got = sendCommands(t, n, commands)
+		return strings.Contains(got, want)
+	})
+}
+
+func TestStandaloneMode(t *testing.T) {
+	t.Parallel()
+	nodes := startModes(t, resp.StandaloneMode, resp.StandaloneMode, resp.StandaloneMode)
+	for _, step := range [][2]string{
+		{"WATCH a; MULTI; SET a 1; RENAME a b; GET b; EXEC", "[OK OK 1]"},
+		{"MULTI; SET b 2; SELECT 1; SET b 2; EXEC", "cannot be atomic"},
+		{"MULTI; PING; EXEC", "[PONG]"},
+		{"MGET a b", "[<nil> 1]"},
+		{"SENTINEL MASTERS", "name:mymaster num-other-sentinels:2"},
+		{"SENTINEL MASTER other", "redis-sentinel-name"},
+		{"SENTINEL GET-MASTER-ADDR-BY-NAME other", "redis: nil"},
+		{"CLUSTER SLOTS", "cluster support disabled"},
+	} {
+		awaitReply(t, nodes[0], step[0], step[1])
+	}
+	for len(nodes) > 1 { // stop each master in turn
+		var master int
+		waitFor(t, "a running node is the master", func() bool {
+			address := sendCommands(t, nodes[0], "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster")
+			master = slices.IndexFunc(nodes, func(n *Node) bool { return address == fmt.Sprint(strings.Split(n.RedisAddress(), ":")) })
+			return master >= 0
+		})
+		if err := nodes[master].Close(); err != nil {
+			t.Fatal(err)
+		}
+		nodes = slices.Delete(nodes, master, master+1)
+	}
+	awaitReply(t, nodes[0], "SENTINEL MASTERS", "cannot reach a majority")
+	awaitReply(t, nodes[0], "SUBSCRIBE news", "NOREPLICAS this node cannot reach a majority")
+}
+
+func TestClusterMode(t *testing.T) {
+	t.Parallel()
+	nodes := startModes(t, resp.ClusterMode, resp.ClusterMode)
+	for _, step := range [][2]string{
+		{"MULTI; SET a 1; SET {a}b 2; EXEC", "[OK OK]"},
+		{"MULTI; SET a 3; SET b 3; EXEC", "CROSSSLOT"},
+		{"WATCH a; MULTI; SET b 3; EXEC", "CROSSSLOT"},
+		{"GET a; MSET a 3 b 3", "CROSSSLOT"},
+		{"BLPOP x y 1", "CROSSSLOT"},
+		{"EVAL return 2 a b", "CROSSSLOT"},
+		{"RENAME a k68769", "CROSSSLOT"}, // these two keys share a slot by chance
+		{"MGET a k68769", "[1 <nil>]"},
+		{"CLIENT NO-CLUSTER ON; MGET a b", "[1 <nil>]"},
+		{"SELECT 1", "not allowed in cluster mode"},
+		{"INFO cluster", "cluster_enabled:1"},
+		{"CLUSTER INFO", "cluster_size:2"},
+		{"CLUSTER NODES", "connected 8192-16383"},
+		{"CLUSTER SHARDS", "slots:[0 8191]"},
+		{"CLUSTER SLOTS", "[8192 16383 [127.0.0.1 "},
+		{"SENTINEL MASTERS", "redis-mode=standalone"},
+	} {
+		awaitReply(t, nodes[0], step[0], step[1])
+	}
+	for commands, want := range map[string][]string{
+		"DBSIZE": {"0", "2"}, "KEYS {a}*": {"[]", "[{a}b]"}, "SCAN 0": {"[0 []]", "[0 [a {a}b]]"}, "CLIENT NO-CLUSTER ON; DBSIZE": {"2", "2"},
+	} {
+		waitFor(t, fmt.Sprint(commands, " returns ", want), func() bool {
+			got := []string{sendCommands(t, nodes[0], commands), sendCommands(t, nodes[1], commands)}
+			slices.Sort(got)
+			return slices.Equal(got, want)
+		})
+	}
+}
+
+func TestContradictingModes(t *testing.T) {
+	t.Parallel()
+	nodes := startModes(t, resp.StandaloneMode, resp.NoMode)
+	waitFor(t, "the health check warns", func() bool { return nodes[0].redisChecks()[0].Warning })
+	awaitReply(t, nodes[0], "SET a 1", "but n2 has no redis-mode")
+	awaitReply(t, nodes[1], "SET a 1", "OK")
+	awaitReply(t, nodes[0], "GET a", "the database is stored in redis-0~slot")
+
+	cfg := testConfig(t, 1, 2, []string{nodes[0].gossip.Address()})
+	cfg.Dir, cfg.Redis = nodes[1].cfg.Dir, resp.Settings{Listen: "127.0.0.1:0", Mode: resp.StandaloneMode}
+	if err := nodes[1].Close(); err != nil {
+		t.Fatal(err)
+	}
+	if n, err := Start(t.Context(), cfg, zap.NewNop()); err == nil {
+		t.Error("the node started with a mode that contradicts its data", n.Close())
+	} else if !strings.Contains(err.Error(), "the database is stored in redis-0~slot") {
+		t.Error(err)
+	}
+}

@@ -1,0 +1,250 @@
+package resp
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/proto"
+	"github.com/starling-kv/starling/node/resp/roster"
+)
+
+// In cluster mode, the hash slots are divided evenly among the ready nodes. That spreads the clients' requests, but does not
+// say where keys are stored. Every node serves every key, so no node replies with MOVED.
+
+var clusterCommands = []command.Spec{
+	{Name: "asking", Arity: 1, Flags: command.Fast, Run: replyOK, Summary: servesAllSummary},
+	{
+		Name: "cluster", Arity: -2, Summary: "Directs clients to the ready nodes.",
+		Differs: "The subcommands are INFO, KEYSLOT, MYID, NODES, SHARDS and SLOTS.",
+		Subcommands: []command.Spec{
+			{Name: "info", Arity: 2, Run: onConnection(handleClusterInfo), Summary: "Describes the state of the cluster."},
+			{Name: "keyslot", Syntax: "name", Arity: 3, Run: handleClusterKeySlot, Summary: "Returns the hash slot of a key."},
+			{Name: "myid", Arity: 2, Run: onConnection(handleMyID), Summary: "Returns the ID of this node."},
+			{Name: "nodes", Arity: 2, Run: withReadyNodes(handleClusterNodes), Summary: "Lists the ready nodes and their slots, as text."},
+			{Name: "shards", Arity: 2, Run: withReadyNodes(handleClusterShards), Summary: "Lists the ready nodes and their slots."},
+			{Name: "slots", Arity: 2, Run: withReadyNodes(handleClusterSlots), Summary: "Lists the ranges of slots and their nodes."},
+			command.HelpSubcommand(),
+		},
+	},
+	{Name: "readonly", Arity: 1, Flags: command.Fast, Run: replyOK, Summary: servesAllSummary},
+	{Name: "readwrite", Arity: 1, Flags: command.Fast, Run: replyOK, Summary: servesAllSummary},
+}
+
+const servesAllSummary = "Has no effect, because every node serves every key."
+
+const slotCount = 16384
+
+// findHashTag returns the text between the first braces in name, and the position at which it ends. The tag may be empty.
+func findHashTag(name []byte) (tag []byte, end int) {
+	before, rest, _ := bytes.Cut(name, []byte("{"))
+	if tag, _, closed := bytes.Cut(rest, []byte("}")); closed {
+		return tag, len(before) + 1 + len(tag)
+	}
+	return nil, 0
+}
+
+// computeSlot returns a key's hash slot, which Redis Cluster defines by CRC-16/XMODEM.
+func computeSlot(name []byte) int {
+	if tag, _ := findHashTag(name); len(tag) > 0 {
+		name = tag
+	}
+	var crc uint16
+	for _, b := range name {
+		crc ^= uint16(b) << 8
+		for range 8 {
+			crc = (crc << 1) ^ ((crc >> 15) * 0x1021)
+		}
+	}
+	return int(crc % slotCount)
+}
+
+// findSlotRange returns the first and last slot of r.Ready[i].
+func findSlotRange(r *roster.Roster, i int) (first, last int) {
+	return i * slotCount / len(r.Ready), (i+1)*slotCount/len(r.Ready) - 1
+}
+
+func handleClusterKeySlot(c *command.Call) error {
+	c.WriteInt(int64(computeSlot(c.Args[2])))
+	return nil
+}
+
+func handleMyID(c *call) error {
+	c.WriteText(formatNodeID(c.server.Roster.Current().Self))
+	return nil
+}
+
+func handleClusterInfo(c *call) error {
+	r := c.server.Roster.AwaitSettled(c.Ctx, discoveryWait)
+	state, served := "ok", slotCount
+	if r.Isolated || len(r.Ready) == 0 {
+		state, served = "fail", 0
+	}
+	c.WriteVerbatim(fmt.Sprintf("cluster_state:%s\r\ncluster_slots_assigned:%d\r\ncluster_slots_ok:%d\r\ncluster_slots_pfail:0\r\n"+
+		"cluster_slots_fail:%d\r\ncluster_known_nodes:%d\r\ncluster_size:%[5]d\r\ncluster_current_epoch:%d\r\ncluster_my_epoch:%[6]d\r\n",
+		state, slotCount, served, slotCount-served, len(r.Ready), r.Epoch))
+	return nil
+}
+
+func handleClusterNodes(c *call, r *roster.Roster) error {
+	var out strings.Builder
+	writeLine := func(n roster.Node, slots string) {
+		flags := "master"
+		if n.ID == r.Self.ID {
+			flags = "myself,master"
+		}
+		fmt.Fprintf(&out, "%s %s:%d@0 %s - 0 0 %d connected%s\n", formatNodeID(n), n.Host, n.Port, flags, r.Epoch, slots)
+	}
+	for i, n := range r.Ready {
+		first, last := findSlotRange(r, i)
+		writeLine(n, fmt.Sprintf(" %d-%d", first, last))
+	}
+	if !slices.Contains(r.Ready, r.Self) { // clients expect a line with "myself"
+		writeLine(r.Self, "")
+	}
+	c.WriteVerbatim(out.String())
+	return nil
+}
+
+func handleClusterSlots(c *call, r *roster.Roster) error {
+	c.WriteArray(len(r.Ready))
+	for i, n := range r.Ready {
+		c.WriteArray(3)
+		c.writeSlotRange(r, i)
+		c.WriteArray(4)
+		c.WriteText(n.Host)
+		c.WriteInt(int64(n.Port))
+		c.WriteText(formatNodeID(n))
+		c.WriteMap(0)
+	}
+	return nil
+}
+
+func handleClusterShards(c *call, r *roster.Roster) error {
+	c.WriteArray(len(r.Ready))
+	for i, n := range r.Ready {
+		c.WriteMap(2)
+		c.WriteText("slots")
+		c.WriteArray(2)
+		c.writeSlotRange(r, i)
+		c.WriteText("nodes")
+		c.WriteArray(1)
+		c.WriteMap(8)
+		for _, text := range []string{"id", formatNodeID(n), "ip", n.Host, "endpoint", n.Host, "role", "master", "health", "online"} {
+			c.WriteText(text)
+		}
+		for _, field := range []string{"port", "tls-port"} {
+			c.WriteText(field)
+			c.WriteInt(int64(n.Port))
+		}
+		c.WriteText("replication-offset")
+		c.WriteInt(0)
+	}
+	return nil
+}
+
+func (c *call) writeSlotRange(r *roster.Roster, i int) {
+	first, last := findSlotRange(r, i)
+	c.WriteInt(int64(first))
+	c.WriteInt(int64(last))
+}
+
+func (c *call) infoCluster() string {
+	if c.server.Mode == ClusterMode {
+		return "cluster_enabled:1\n"
+	}
+	return "cluster_enabled:0\n"
+}
+
+// isClusterClient reports whether the rules of Redis Cluster apply to the connection.
+func (c *client) isClusterClient() bool { return c.server.Mode == ClusterMode && !c.noCluster }
+
+func handleClientNoCluster(c *call) error {
+	if !c.IsOption(2, "ON") && !c.IsOption(2, "OFF") {
+		return proto.ErrSyntax
+	}
+	c.client.noCluster = c.IsOption(2, "ON")
+	c.WriteOK()
+	return nil
+}
+
+const errCrossSlot = proto.Error("CROSSSLOT Keys in request don't hash to the same slot: put the same {tag} in all key names")
+
+// splitBySlot lists the commands that cluster clients split into one request per slot.
+var splitBySlot = []string{"del", "exists", "mget", "mset", "touch", "unlink"}
+
+// checkSameSlot refuses a command whose keys are in several groups. There is one exception: a client that splits a command
+// by slot expects no atomicity, and among a few hundred unrelated keys, some share a slot by chance.
+func (c *call) checkSameSlot(cmd *command.Spec) error {
+	names := c.keyNames(cmd)
+	if len(names) < 2 {
+		return nil
+	}
+	_, err := c.client.commonHomeKey(names)
+	if err != nil && slices.Contains(splitBySlot, cmd.Name) {
+		slot := computeSlot(names[0])
+		if !slices.ContainsFunc(names[1:], func(name []byte) bool { return computeSlot(name) != slot }) {
+			return nil
+		}
+	}
+	return err
+}
+
+func isKeyListing(cmd *command.Spec) bool {
+	return cmd.Flags&(command.ScansKeys|command.Writes) == command.ScansKeys && cmd.Name != "randomkey"
+}
+
+// runClusterListing runs SCAN, KEYS or DBSIZE for a cluster client, which sends it to every node and combines the replies. One
+// node returns all keys, and the others none. If each node returned the keys of its slots, each would have to read the whole
+// database, and a client that has not noticed a node's return would miss keys.
+func (c *call) runClusterListing(cmd *command.Spec) error {
+	if cmd.Name == "scan" && c.Text(1) != "0" { // a scan ends at the node where it began
+		return c.runHere(cmd, separateRequests)
+	}
+	r := c.server.Roster.AwaitSettled(c.Ctx, agreementWait)
+	switch {
+	case !r.Settled:
+		return proto.Error("TRYAGAIN the nodes do not agree yet on which of them lists the keys")
+	case findListingNode(r, c.findPattern(cmd)).ID == r.Self.ID:
+		return c.runHere(cmd, separateRequests)
+	}
+	return c.runHere(cmd, listsNothing)
+}
+
+// findPattern returns the pattern of KEYS or SCAN, or nil if the command has none.
+func (c *call) findPattern(cmd *command.Spec) (pattern []byte) {
+	if cmd.Name == "keys" {
+		return c.Args[1]
+	}
+	for i := 2; i+1 < len(c.Args); i += 2 {
+		if c.IsOption(i, "MATCH") {
+			pattern = c.Args[i+1]
+		}
+	}
+	return pattern
+}
+
+// findListingNode returns the node that lists the keys matching a pattern. That is the primary, unless the pattern selects one
+// slot: some clients send such a pattern only to that slot's node.
+func findListingNode(r *roster.Roster, pattern []byte) roster.Node {
+	if tag, end := findHashTag(pattern); len(tag) > 0 && !bytes.ContainsAny(pattern[:end], `*?[\`) {
+		slot := computeSlot(pattern)
+		for i, n := range r.Ready {
+			if _, last := findSlotRange(r, i); slot <= last {
+				return n
+			}
+		}
+	}
+	return r.Primary
+}
+
+// isCountedElsewhere reports whether another node counts the keys for INFO, because cluster clients add up all nodes' counts.
+func (c *client) isCountedElsewhere() bool {
+	if !c.isClusterClient() {
+		return false
+	}
+	r := c.server.Roster.Current()
+	return r.Primary.ID != r.Self.ID
+}

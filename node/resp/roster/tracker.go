@@ -1,0 +1,254 @@
+package roster
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/kv"
+)
+
+const (
+	tickInterval     = 200 * time.Millisecond
+	exchangeInterval = 800 * time.Millisecond
+	// maxSilence is how long a node nearby may stay silent before it counts as unreachable. It leaves clients time for their
+	// own timeouts within a failover of ten seconds.
+	maxSilence = 3 * time.Second
+)
+
+// Peer is another node of the cluster.
+type Peer struct {
+	ID        kv.NodeID
+	Alive     bool // according to gossip
+	RoundTrip time.Duration
+}
+
+// Cluster connects a [Tracker] to its node.
+type Cluster interface {
+	ListPeers() []Peer
+	// ExchangeStatus calls [Tracker.Serve] on another node. The reply is empty if that node's release has no tracker.
+	ExchangeStatus(ctx context.Context, with kv.NodeID, status []byte) ([]byte, error)
+	// IsHealthy reports whether this node could serve Redis clients.
+	IsHealthy() bool
+	// HasMajority reports whether this node and the reachable ones suffice to serve clients.
+	HasMajority(isReachable func(kv.NodeID) bool) bool
+}
+
+// Tracker maintains a node's [Roster]. It is safe for concurrent use.
+type Tracker struct {
+	current atomic.Pointer[Roster]
+
+	mu          sync.Mutex
+	own         status
+	peers       map[kv.NodeID]*peerState
+	highestRank uint64
+	isolated    bool
+	hadMajority bool
+}
+
+// peerState is what the tracker knows about another node.
+type peerState struct {
+	Peer
+
+	status      status
+	hasReplied  bool
+	isCalled    bool   // an exchange is in progress
+	acked       uint64 // the latest version of this node's status that the peer has received
+	droppedRank uint64 // see status
+	// silence is the time since the last contact. It is counted in ticks, so that a node that was paused does not blame the others.
+	silence time.Duration
+}
+
+func (p *peerState) isReachable() bool {
+	return p.Alive && p.silence <= deadline.AddDistance(maxSilence, p.RoundTrip)
+}
+
+// NewTracker returns the tracker of a node. The argument start must differ between the node's processes.
+func NewTracker(self Node, start uint64) *Tracker {
+	t := &Tracker{own: status{node: self, start: start, version: 1}}
+	t.current.Store(&Roster{Self: self, replaced: make(chan struct{})})
+	return t
+}
+
+// Current returns the latest roster without blocking.
+func (t *Tracker) Current() *Roster { return t.current.Load() }
+
+// AwaitSettled returns the roster as soon as it is settled or the node is isolated, and at the latest after the timeout.
+func (t *Tracker) AwaitSettled(ctx context.Context, timeout time.Duration) *Roster {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	for {
+		r := t.Current()
+		if r.Settled || r.Isolated || ctx.Err() != nil {
+			return r
+		}
+		select {
+		case <-r.replaced:
+		case <-ctx.Done():
+		}
+	}
+}
+
+// Serve records another node's status, and returns this node's. It does not block, and also works without [Tracker.Run].
+func (t *Tracker) Serve(from kv.NodeID, request []byte) ([]byte, error) {
+	s, err := decodeStatus(from, request)
+	if err != nil {
+		return nil, err
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	p := t.peers[from]
+	if p == nil {
+		return t.own.encode(), nil
+	}
+	t.recordStatus(p, s)
+	return t.statusFor(p).encode(), nil
+}
+
+// Run keeps the roster current until ctx is done. It passes the roster to observe several times a second.
+func (t *Tracker) Run(ctx context.Context, c Cluster, observe func(*Roster)) {
+	var calls sync.WaitGroup
+	defer calls.Wait()
+	for ; ctx.Err() == nil; _ = deadline.Sleep(ctx, tickInterval) {
+		peers, isHealthy := c.ListPeers(), c.IsHealthy()
+		t.mu.Lock()
+		t.advancePeers(peers)
+		t.updateReadiness(isHealthy, c.HasMajority(func(id kv.NodeID) bool {
+			p := t.peers[id]
+			return p != nil && p.hasReplied && p.isReachable()
+		}))
+		t.publishRoster()
+		for _, peer := range peers {
+			p := t.peers[peer.ID]
+			if isDue := p.silence >= exchangeInterval || p.acked != t.own.version; isDue && p.Alive && !p.isCalled {
+				p.isCalled = true
+				own := t.statusFor(p)
+				calls.Go(func() { t.exchangeWith(ctx, c, peer, own) })
+			}
+		}
+		t.mu.Unlock()
+		observe(t.Current())
+	}
+}
+
+func (t *Tracker) exchangeWith(ctx context.Context, c Cluster, peer Peer, own status) {
+	ctx, cancel := context.WithTimeout(ctx, deadline.AddDistance(maxSilence, peer.RoundTrip))
+	defer cancel()
+	var s status
+	reply, err := c.ExchangeStatus(ctx, peer.ID, own.encode())
+	if err == nil && len(reply) > 0 {
+		s, err = decodeStatus(peer.ID, reply)
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if p := t.peers[peer.ID]; p != nil {
+		if p.isCalled = false; err == nil {
+			p.acked = own.version
+			t.recordStatus(p, s)
+		}
+	}
+}
+
+// The remaining methods require t.mu.
+
+func (t *Tracker) statusFor(p *peerState) status {
+	s := t.own
+	s.droppedRank = p.droppedRank
+	return s
+}
+
+func (t *Tracker) recordStatus(p *peerState, s status) {
+	if s.start != p.status.start || s.version >= p.status.version { // a reply can be overtaken by the peer's next request
+		p.status = s
+	}
+	p.silence, p.hasReplied = 0, true
+	t.highestRank = max(t.highestRank, s.rank, s.droppedRank)
+	if t.own.rank != 0 && s.droppedRank == t.own.rank {
+		t.setRank(t.highestRank + 1)
+	}
+	t.publishRoster()
+}
+
+func (t *Tracker) setRank(rank uint64) {
+	t.own.rank, t.highestRank = rank, max(t.highestRank, rank)
+	t.own.version++
+}
+
+// advancePeers replaces the set of peers, and adds one tick to their silence.
+func (t *Tracker) advancePeers(peers []Peer) {
+	next := make(map[kv.NodeID]*peerState, len(peers))
+	for _, peer := range peers {
+		p := t.peers[peer.ID]
+		if p == nil {
+			p = new(peerState)
+		}
+		wasReachable := p.isReachable()
+		if p.Peer = peer; p.Alive || p.hasReplied {
+			p.silence += tickInterval
+		}
+		if t.own.rank == 0 { // the fault may be this node's, so it must not demote others
+			p.droppedRank = 0
+		} else if wasReachable && !p.isReachable() {
+			p.droppedRank = p.status.rank
+		}
+		next[peer.ID] = p
+	}
+	t.peers = next
+}
+
+func (t *Tracker) updateReadiness(isHealthy, hasMajority bool) {
+	t.hadMajority = t.hadMajority || hasMajority
+	t.isolated = t.hadMajority && !hasMajority
+	switch isReady := isHealthy && hasMajority; {
+	case !isReady && t.own.rank != 0:
+		t.setRank(0)
+	case isReady && t.own.rank == 0:
+		t.setRank(t.highestRank + 1)
+	}
+}
+
+func (t *Tracker) publishRoster() {
+	r := &Roster{Self: t.own.node, Isolated: t.isolated, replaced: make(chan struct{})}
+	var ready []status
+	if t.own.rank != 0 {
+		ready = append(ready, t.own)
+	}
+	for _, id := range slices.Sorted(maps.Keys(t.peers)) {
+		switch p := t.peers[id]; {
+		case !p.isReachable() || p.status.node.Port == 0:
+		case p.status.node.Mode != r.Self.Mode:
+			r.Mismatched = append(r.Mismatched, p.status.node)
+		case p.status.rank != 0 && p.status.rank != p.droppedRank:
+			ready = append(ready, p.status)
+		}
+	}
+	slices.SortFunc(ready, func(a, b status) int { return cmp.Or(cmp.Compare(a.rank, b.rank), cmp.Compare(a.node.ID, b.node.ID)) })
+	for _, s := range ready {
+		r.Ready, r.Epoch = append(r.Ready, s.node), max(r.Epoch, s.rank)
+	}
+	if len(ready) > 0 {
+		r.Primary = r.Ready[0]
+	}
+	if t.own.primary != r.Primary.ID {
+		t.own.primary = r.Primary.ID
+		t.own.version++
+	}
+	r.Settled = len(ready) > 0 && t.isAgreed()
+	close(t.current.Swap(r).replaced)
+}
+
+// isAgreed reports whether all reachable peers know this node's status, and the ready ones name the same primary.
+func (t *Tracker) isAgreed() bool {
+	for _, p := range t.peers {
+		disagrees := p.status.rank != 0 && p.status.node.Mode == t.own.node.Mode && p.status.primary != t.own.primary
+		if p.isReachable() && (disagrees || p.acked != t.own.version) {
+			return false
+		}
+	}
+	return true
+}
