@@ -4,7 +4,7 @@
 version: "2"
 
 run:
-  build-tags: [e2e] # the tests that start processes are linted too
+  build-tags: [e2e, clients] # the tests that start processes are linted too
 
 linters:
   default: all
