@@ -135,7 +135,7 @@ func (c *client) serve() {
 		if c.flushAt(c.began) != nil || c.closing || c.protocolBroken {
 			return
 		}
-		c.shrinkBuffers()
+		c.shrinkBuffers(c.retainedBufferSize())
 	}
 }
 
@@ -266,8 +266,17 @@ func (c *client) fillBuffer() error {
 	if err := c.setReadDeadline(); err != nil {
 		return err
 	}
-	return c.readInput()
+	err := c.readInput()
+	if err != nil && errors.Is(err, os.ErrDeadlineExceeded) && !c.isInCommand() && c.hasGrownBuffers() {
+		c.shrinkBuffers(minBufferSize) // the client is idle; if the server is closing, the next read notices that
+		return nil
+	}
+	return err
 }
+
+func (c *client) isInCommand() bool { return len(c.buf) > 0 || c.parser.ArgsLeft > 0 }
+
+func (c *client) hasGrownBuffers() bool { return max(cap(c.buf), cap(c.reply.Buf)) > minBufferSize }
 
 // growBuffer doubles the input buffer if it is full. It leaves the old buffer intact, because the arguments
 // of parsed commands still point into it.
@@ -313,12 +322,14 @@ func (c *client) readInput() error {
 	return err
 }
 
-// setReadDeadline limits the next read if the client is in the middle of a command. An idle client has no
-// deadline.
+// setReadDeadline limits the next read if the client is in the middle of a command, or has buffers to
+// release once it is idle.
 func (c *client) setReadDeadline() error {
 	var deadline time.Time
-	if len(c.buf) > 0 || c.parser.ArgsLeft > 0 {
+	if c.isInCommand() {
 		deadline = time.Now().Add(transferTimeout(0))
+	} else if c.hasGrownBuffers() {
+		deadline = time.Now().Add(bufferIdleTime)
 	}
 	if err := c.conn.SetReadDeadline(deadline); err != nil {
 		return err
@@ -329,15 +340,27 @@ func (c *client) setReadDeadline() error {
 	return nil
 }
 
-// shrinkBuffers releases large buffers that are empty.
-func (c *client) shrinkBuffers() {
-	if cap(c.buf) > minBufferSize && c.parser.Consumed() == len(c.buf) {
+// bufferIdleTime is how long an idle connection keeps buffers that have grown.
+const bufferIdleTime = 100 * time.Millisecond
+
+// retainedBufferSize returns the size up to which buffers are kept for the next commands. A smaller input buffer
+// would split every pipeline into parts that run one after the other.
+func (c *client) retainedBufferSize() int {
+	if c.authenticated && c.server.reserved.Load() <= int64(c.server.HeldBytes/4) {
+		return maxReadAhead
+	}
+	return minBufferSize
+}
+
+// shrinkBuffers releases the empty buffers that are larger than limit.
+func (c *client) shrinkBuffers(limit int) {
+	if cap(c.buf) > limit && c.parser.Consumed() == len(c.buf) {
 		c.server.releaseMemory(cap(c.buf) - minBufferSize)
 		c.buf = make([]byte, 0, minBufferSize)
 		c.parser.Shift(c.parser.Pos)
 		c.argBuffer, c.batch, c.parser.Spans = nil, nil, nil
 	}
-	if cap(c.reply.Buf) > minBufferSize {
+	if cap(c.reply.Buf) > limit {
 		c.reply.Buf = nil
 	}
 }

@@ -5,6 +5,8 @@ import (
 	"net"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 )
 
 // countBatches sends a pipeline of 100 commands with values of the given size, and returns the number of
@@ -29,7 +31,7 @@ func countBatches(t *testing.T, s *Server, valueBytes int) (batches int) {
 				t.Fatalf("command %d is damaged: %.20q, %v", commands, cmd.args, cmd.err)
 			}
 		}
-		c.shrinkBuffers()
+		c.shrinkBuffers(minBufferSize)
 	}
 	return batches
 }
@@ -54,4 +56,36 @@ func TestPipelineArrivesInFewBatches(t *testing.T) {
 	if batches := countBatches(t, s, 700); batches < 50 {
 		t.Errorf("the commands arrived in %d batches although memory was short, want at least 50", batches)
 	}
+}
+
+func TestBuffersStayUntilIdle(t *testing.T) {
+	auth := new(fakeAccess)
+	auth.setAuthentication(false)
+	s := newTestServer(t, auth)
+	synctest.Test(t, func(t *testing.T) {
+		near, far := net.Pipe()
+		c := newClient(s, near)
+		c.receivedData, c.isLocal, c.leftPreAuth = true, true, true
+		sizes := make(chan int, 100)
+		go func() {
+			for c.receiveCommands() {
+				sizes <- len(c.batch)
+				c.shrinkBuffers(c.retainedBufferSize())
+			}
+		}()
+		defer far.Close()
+		sendPipeline := func() (parts int) {
+			before := len(sizes)
+			_, _ = far.Write([]byte(strings.Repeat("ECHO "+strings.Repeat("x", 100)+"\r\n", 16)))
+			synctest.Wait()
+			return len(sizes) - before
+		}
+		if first, second := sendPipeline(), sendPipeline(); first != 2 || second != 1 {
+			t.Errorf("two pipelines arrived in %d and %d parts, want 2 and 1", first, second)
+		}
+		time.Sleep(2 * bufferIdleTime)
+		if held := s.reserved.Load(); held != 0 || sendPipeline() != 2 {
+			t.Errorf("an idle connection held %d bytes, or did not receive the next pipeline", held)
+		}
+	})
 }
