@@ -40,11 +40,11 @@ func (r *Replica) Fetch(req message.FetchRequest) (message.FetchReply, error) {
 }
 
 // FetchNow is the non-blocking form of [Replica.Fetch]. If it returns waits == true, the caller must call
-// Fetch instead. That happens in three cases:
+// Fetch instead. That happens in these cases:
 //
 //   - This node must first write to disk, because the request has a newer leadership epoch or tombstone
 //     garbage collection round.
-//   - The request needs a scan.
+//   - The request needs a scan, or data that is not in memory.
 //   - The record is missing, and this node must verify its Merkle tree leaf to rule out data loss.
 func (r *Replica) FetchNow(req message.FetchRequest) (reply message.FetchReply, waits bool, err error) {
 	v, err := r.checkFence(req.Fence.Digest)
@@ -62,12 +62,12 @@ func (r *Replica) FetchNow(req message.FetchRequest) (reply message.FetchReply, 
 	}
 	reply, err = r.readKey(v, own, req, true)
 	counts := err == nil && reply.InSync && !req.Fallback
-	return reply, errors.Is(err, errWouldBlock) || counts && r.mayHaveLost(v, own, req, &reply), err
+	return reply, errors.Is(err, storage.ErrWouldBlock) || counts && r.mayHaveLost(v, own, req, &reply), err
 }
 
 // readKey reads a key, and sets reply.InSync if the reply may count toward a quorum. It cannot tell a lost
 // record from one that never existed, so the caller must check a missing record with verifyLeaf. If noWait is
-// set, readKey fails with errWouldBlock instead of doing a slow read.
+// set, readKey fails with storage.ErrWouldBlock instead of doing a slow read.
 func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, noWait bool) (reply message.FetchReply, err error) {
 	// The reply says how many rounds of tombstone garbage collection its record reflects. Read that count
 	// before the record, so that the count is never too high. Check that the node is in sync both before and
@@ -77,18 +77,11 @@ func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, no
 	var log logSnapshot
 	summarize := req.WantsLogSummary() && r.hasHomes(req.Key.Bucket)
 	if summarize {
-		if log, err = r.readLog(slotOf(v, req.Key.Log(), 0), log); err != nil {
+		if log, err = r.readLog(slotOf(v, req.Key.Log(), 0), log, noWait); err != nil {
 			return message.FetchReply{}, clientError(err)
 		}
 	}
-	if req.Fallback {
-		reply.Record, err = r.readMerged(v, req.Key, true)
-	} else {
-		reply.Record, reply.Digest, err = r.store.GetIfChanged(own, req.KnownDigest)
-		reply.Same = reply.Digest != 0 && reply.Digest == req.KnownDigest
-		r.noteCorruption(own, err)
-	}
-	if err != nil {
+	if err = r.readOwn(v, own, &req, &reply, noWait); err != nil {
 		return message.FetchReply{}, clientError(err)
 	}
 	if req.ItemQuery != nil {
@@ -98,7 +91,7 @@ func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, no
 	}
 	if summarize {
 		slot := slotOf(v, req.Key.Log(), 0)
-		after, err := r.readLog(slot, log)
+		after, err := r.readLog(slot, log, noWait)
 		if err != nil {
 			return message.FetchReply{}, clientError(err)
 		}
@@ -106,9 +99,36 @@ func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, no
 		inSync = inSync && !r.tracker.IsSuspect(slot.Partition, slot.Key.Leaf())
 	}
 	reply.InSync = inSync && r.isInSync(v, own)
-	err = r.reportUnproven(own, &req, &reply)
+	err = r.reportUnproven(own, &req, &reply, noWait)
 	reply.Record.Mine = kv.Mine{}
 	return reply, clientError(err)
+}
+
+// readOwn reads the record of the key itself into reply.
+func (r *Replica) readOwn(v ring.View, own kv.Slot, req *message.FetchRequest, reply *message.FetchReply, noWait bool) (err error) {
+	switch {
+	case !req.Fallback:
+		reply.Record, reply.Digest, err = r.getIfChanged(own, req.KnownDigest, noWait)
+		reply.Same = reply.Digest != 0 && reply.Digest == req.KnownDigest
+	case !noWait:
+		reply.Record, err = r.readMerged(v, req.Key, true)
+	case len(r.slotsOf(v, req.Key, true)) > 1: // there may be hinted copies, which are not cached
+		err = storage.ErrWouldBlock
+	default:
+		reply.Record, _, err = r.getIfChanged(own, 0, true)
+	}
+	return err
+}
+
+// getIfChanged calls [storage.Store.GetIfChanged] or, with noWait, its non-blocking form.
+func (r *Replica) getIfChanged(slot kv.Slot, known uint64, noWait bool) (rec kv.Record, digest uint64, err error) {
+	if noWait {
+		rec, digest, err = r.store.GetIfChangedNow(slot, known)
+	} else {
+		rec, digest, err = r.store.GetIfChanged(slot, known)
+	}
+	r.noteCorruption(slot, err)
+	return rec, digest, err
 }
 
 // logSnapshot caches a decoded log record, with its digest to detect changes. In a linearizable bucket, a log
@@ -123,12 +143,12 @@ type logSnapshot struct {
 // That record is read twice per request, and can be costly to decode. So the caller may pass an earlier
 // result as known, which readLog returns if the record is unchanged. By default, readLog tries the result
 // that it cached last.
-func (r *Replica) readLog(slot kv.Slot, known logSnapshot) (logSnapshot, error) {
+func (r *Replica) readLog(slot kv.Slot, known logSnapshot, noWait bool) (logSnapshot, error) {
 	if last := r.busyLog.Load(); last != nil && known.digest == 0 {
 		known = *last
 	}
-	record, digest, err := r.store.GetIfChanged(slot, known.digest)
-	if r.noteCorruption(slot, err); digest != 0 && digest == known.digest {
+	record, digest, err := r.getIfChanged(slot, known.digest, noWait)
+	if digest != 0 && digest == known.digest {
 		return known, nil
 	}
 	if len(record.Pending()) > 0 && kv.SizeHint(record) <= pageBytes { // do not cache a huge record, which would pin its memory

@@ -59,7 +59,7 @@ func isPlainRead(req *message.FetchRequest) bool {
 
 // reportUnproven marks the reply to a plain read of a log record if this replica's copy is unproven. It does the
 // same if the record has changed since it was read, because the item counts may then belong to a later step.
-func (r *Replica) reportUnproven(own kv.Slot, req *message.FetchRequest, reply *message.FetchReply) error {
+func (r *Replica) reportUnproven(own kv.Slot, req *message.FetchRequest, reply *message.FetchReply, noWait bool) error {
 	if !isPlainRead(req) {
 		return nil
 	}
@@ -68,7 +68,7 @@ func (r *Replica) reportUnproven(own kv.Slot, req *message.FetchRequest, reply *
 	if inDoubt := copied || unsynced || countsUnchecked; !inDoubt || !r.isLogRecord(own.Key, &reply.Record) {
 		return nil
 	}
-	log, digest, err := r.store.GetIfChanged(own, 0)
+	log, digest, err := r.getIfChanged(own, 0, noWait)
 	if err != nil {
 		return err
 	}
