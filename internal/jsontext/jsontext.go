@@ -101,6 +101,10 @@ func cutEscape(b []byte) (plain []byte, escape string, rest []byte) {
 func (t *Text) UnmarshalJSON(b []byte) error {
 	switch b[0] {
 	case '"':
+		if len(b) > 1 && bytes.IndexByte(b, '\\') < 0 && utf8.Valid(b) { // package json has already checked the syntax
+			*t = Text(b[1 : len(b)-1])
+			return nil
+		}
 		return json.Unmarshal(b, (*string)(t))
 	case '{':
 		var in binaryText

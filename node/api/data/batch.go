@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
@@ -42,6 +43,8 @@ type batchRequest struct {
 	Context     string         `json:"context"`
 	Overwrite   bool           `json:"overwrite"`
 	WriteID     string         `json:"write_id"`
+
+	decodeErr error
 }
 
 // batchResult is the result of one request of a batch. Status is the HTTP status that the request would have
@@ -76,26 +79,15 @@ func (s *Service) serveBatch(x *httpd.Exchange) error {
 	if c.keyring == nil {
 		return httpd.NotReady("this node has not joined a cluster yet: try another node, or see /readyz?verbose")
 	}
-	var body struct {
-		Requests []json.RawMessage `json:"requests"`
-	}
-	if err := s.readJSON(x, &c, &body, batchExample); err != nil {
+	requests, err := s.readBatch(x, &c)
+	if err != nil {
 		return err
 	}
-	if n := len(body.Requests); n == 0 || n > maxBatch {
+	if n := len(requests); n == 0 || n > maxBatch {
 		return httpd.BadRequest(fmt.Sprintf("a batch must have 1 to %d requests, not %d: send JSON such as %s", maxBatch, n, batchExample))
 	}
-	results := make([]batchResult, len(body.Requests))
-	var running sync.WaitGroup
-	slots, budget := make(chan struct{}, batchConcurrency), &batchBudget{x: x, server: s.Server}
-	for i, raw := range body.Requests {
-		slots <- struct{}{}
-		running.Go(func() {
-			results[i] = s.runBatchRequest(c, raw, budget)
-			<-slots
-		})
-	}
-	running.Wait()
+	budget := &batchBudget{x: x, server: s.Server}
+	results := s.runBatch(&c, requests, budget)
 	for i := range results {
 		if err := results[i].err; err != nil {
 			x.Attempted = results[i].attempted
@@ -110,13 +102,67 @@ func (s *Service) serveBatch(x *httpd.Exchange) error {
 	return budget.respondWith(results)
 }
 
-// runBatchRequest parses, authorizes and runs one request of a batch.
-func (s *Service) runBatchRequest(c call, raw json.RawMessage, budget *batchBudget) batchResult {
-	var r batchRequest
-	if err := parse.JSON(raw, &r); err != nil {
-		return batchResult{err: httpd.BadRequest(parse.DescribeJSONError(err) + "; " + batchFieldsHint), read: r.Get != ""}
+// readBatch reads the requests of a batch. It decodes them one by one only if some are invalid.
+func (s *Service) readBatch(x *httpd.Exchange, c *call) ([]batchRequest, error) {
+	body, err := s.readJSONBody(x, c)
+	if err != nil {
+		return nil, err
 	}
-	err := c.parseBatchRequest(&r)
+	var valid struct {
+		Requests []batchRequest `json:"requests"`
+	}
+	if parse.JSON(body, &valid) == nil {
+		return valid.Requests, nil
+	}
+	var raw struct {
+		Requests []json.RawMessage `json:"requests"`
+	}
+	if err := decodeBody(body, &raw, batchExample); err != nil {
+		return nil, err
+	}
+	requests := make([]batchRequest, len(raw.Requests))
+	for i := range requests {
+		requests[i].decodeErr = parse.JSON(raw.Requests[i], &requests[i])
+	}
+	return requests, nil
+}
+
+// batchAdmission is one slot under the server's limit on concurrent requests. Like the commands of a Redis pipeline,
+// batchConcurrency requests share it, so that they can also share a commit on a busy node.
+type batchAdmission struct {
+	once    sync.Once
+	timeout time.Duration
+	err     error
+	ended   atomic.Int32 // how many of the requests have ended
+}
+
+// runBatch runs the requests on a few goroutines. A new goroutine for each would spend its time growing its stack.
+func (s *Service) runBatch(c *call, requests []batchRequest, budget *batchBudget) []batchResult {
+	results, admissions := make([]batchResult, len(requests)), make([]batchAdmission, len(requests)/batchConcurrency+1)
+	var taken atomic.Int32
+	var running sync.WaitGroup
+	for range min(batchConcurrency, len(requests)) {
+		running.Go(func() {
+			for i := int(taken.Add(1)) - 1; i < len(requests); i = int(taken.Add(1)) - 1 {
+				a, first := &admissions[i/batchConcurrency], i-i%batchConcurrency
+				a.once.Do(func() { a.timeout, a.err = s.Server.Enter(c.params.Timeout) })
+				results[i] = s.runBatchRequest(*c, &requests[i], a, budget)
+				if int(a.ended.Add(1)) == min(batchConcurrency, len(requests)-first) && a.err == nil {
+					s.Server.Leave()
+				}
+			}
+		})
+	}
+	running.Wait()
+	return results
+}
+
+// runBatchRequest validates, authorizes and runs one request of a batch.
+func (s *Service) runBatchRequest(c call, r *batchRequest, admission *batchAdmission, budget *batchBudget) batchResult {
+	if r.decodeErr != nil {
+		return batchResult{err: httpd.BadRequest(parse.DescribeJSONError(r.decodeErr) + "; " + batchFieldsHint), read: r.Get != ""}
+	}
+	err := c.parseBatchRequest(r)
 	if err == nil {
 		if err = c.visitor.Authorize(r.requiredRole(), c.key.Bucket); err != nil {
 			s.Audit.Refused(c.visitor.Name(), c.remoteAddr, fmt.Sprintf("a request on %v in POST /batch", c.key), err)
@@ -124,12 +170,11 @@ func (s *Service) runBatchRequest(c call, raw json.RawMessage, budget *batchBudg
 		err = httpd.AccessError(err)
 	}
 	if err == nil {
-		c.params.Timeout, err = s.Server.Enter(c.params.Timeout)
+		c.params.Timeout, err = admission.timeout, admission.err
 	}
 	if err != nil {
 		return batchResult{err: err, read: r.Get != ""}
 	}
-	defer s.Server.Leave()
 	if hotkeys.ShouldSample() {
 		s.HotKeys.Record(c.key, r.Get == "")
 	}

@@ -36,19 +36,32 @@ const maxMutationJSON = 6*coordinator.MaxMutationBytes + 64<<10
 // readJSON reads the request body and decodes it as JSON. If the body is invalid, the error message shows the
 // argument example as a sample of a valid body.
 func (s *Service) readJSON(x *httpd.Exchange, c *call, into any, example string) error {
-	body, err := s.readWriteBody(x, c, maxMutationJSON)
-	if e := (*kv.Error)(nil); errors.As(err, &e) && e.Code == kv.CodeTooLarge {
-		return httpd.TooLarge(fmt.Sprintf("the names and values exceed %d bytes: send several smaller requests", coordinator.MaxMutationBytes))
-	}
+	body, err := s.readJSONBody(x, c)
 	if err != nil {
 		return err
 	}
+	return decodeBody(body, into, example)
+}
+
+// readJSONBody reads the request body, and checks that it is safe to decode.
+func (s *Service) readJSONBody(x *httpd.Exchange, c *call) ([]byte, error) {
+	body, err := s.readWriteBody(x, c, maxMutationJSON)
+	if e := (*kv.Error)(nil); errors.As(err, &e) && e.Code == kv.CodeTooLarge {
+		return nil, httpd.TooLarge(fmt.Sprintf("the names and values exceed %d bytes: send several smaller requests", coordinator.MaxMutationBytes))
+	}
+	if err != nil {
+		return nil, err
+	}
 	if !utf8.Valid(body) {
-		return httpd.BadRequest(`the body is not UTF-8: encode binary data in base64, such as {"base64": "/w=="}`)
+		return nil, httpd.BadRequest(`the body is not UTF-8: encode binary data in base64, such as {"base64": "/w=="}`)
 	}
 	if hasTooManyElements(body) {
-		return httpd.BadRequest(fmt.Sprintf("the request has more than %d operations: send several smaller requests", coordinator.MaxOps))
+		return nil, httpd.BadRequest(fmt.Sprintf("the request has more than %d operations: send several smaller requests", coordinator.MaxOps))
 	}
+	return body, nil
+}
+
+func decodeBody(body []byte, into any, example string) error {
 	if err := parse.JSON(body, into); err != nil {
 		return httpd.BadRequest(fmt.Sprintf("invalid request body: %s; send JSON such as %s", parse.DescribeJSONError(err), example))
 	}
