@@ -30,6 +30,7 @@ type Request struct {
 	replies     []read.Reply // the usable replies to the query so far
 	replyBuffer [2]read.Reply
 	write       *home.Write
+	isSent      bool // the batch waits for the first attempt of the write
 }
 
 // batch holds the state of one call of [Coordinator.Batch]. One goroutine sends all requests before it waits
@@ -39,8 +40,9 @@ type Request struct {
 type batch struct {
 	co *Coordinator
 
-	ctx       context.Context //nolint:containedctx // shared by all requests of the batch
-	fetches   []*nodeFetch    // one for each node that the queries read from
+	ctx       context.Context  //nolint:containedctx // shared by all requests of the batch
+	fetches   []*nodeFetch     // one for each node that the queries read from
+	writes    *home.WriteBatch // nil if there are none
 	unbatched sync.WaitGroup
 }
 
@@ -67,7 +69,9 @@ func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 			b.runUnbatched(r)
 		}
 	}
-	b.finishMutations(all)
+	if b.writes != nil {
+		b.finishMutations(all)
+	}
 	b.unbatched.Wait()
 }
 
@@ -92,24 +96,24 @@ func (b *batch) beginMutation(r *Request) bool {
 	if err != nil || !entry.HasHomes || p.CheckHome(&entry, b.co.pool.Defaults.N) != nil {
 		return false
 	}
-	pl, err := quorum.NewPlan(b.co.pool.Cluster.View(), p.Key, p.N)
-	if err != nil {
-		return false
+	if b.writes == nil {
+		b.writes = b.co.sequencer.NewWriteBatch()
 	}
-	r.write = b.co.sequencer.BeginWrite(b.ctx, pl, p, entry.Factors)
+	if r.write, r.isSent = b.writes.Begin(b.ctx, &p, entry.Factors); !r.isSent {
+		b.co.pool.SpawnOrRun(&b.unbatched, func() { b.completeMutation(r) })
+	}
 	return true
 }
 
 // finishMutations collects the results of the batched mutations. A mutation that is late or needs more work
 // finishes in its own goroutine.
 func (b *batch) finishMutations(all []*Request) {
-	timer, late := b.co.pool.AcquireTimer(fanout.HomeDelay(b.ctx)), false
-	defer b.co.pool.ReleaseTimer(timer)
+	b.writes.Await(b.ctx)
 	for _, r := range all {
-		if r.write == nil {
+		if !r.isSent {
 			continue
 		}
-		if done, ok := r.write.Peek(timer.C, &late); ok && !mayEmptyKey(r.Mutation, toMutationResult(done)) {
+		if done := r.write.Peek(); done != nil && !mayEmptyKey(r.Mutation, toMutationResult(*done)) {
 			b.completeMutation(r)
 		} else {
 			b.co.pool.SpawnOrRun(&b.unbatched, func() { b.completeMutation(r) })

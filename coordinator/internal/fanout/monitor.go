@@ -312,7 +312,7 @@ func (p *Pool) IsAvoided(id kv.NodeID) bool {
 
 // AvoidsAnyOwner reports whether [Pool.Avoid] is in effect for any replica of the plan.
 func (p *Pool) AvoidsAnyOwner(pl quorum.Plan) bool {
-	return slices.ContainsFunc(pl.Owners(pl.N), p.IsAvoided)
+	return slices.ContainsFunc(pl.View.Owners(pl.Partition, pl.N), p.IsAvoided)
 }
 
 // IsDownOrAvoided reports whether a node is unreachable or has recently failed, so that other replicas are

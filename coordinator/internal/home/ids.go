@@ -50,7 +50,8 @@ func (s *idSource) endID(id kv.WriteID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if at, ok := slices.BinarySearchFunc(s.open, id, kv.WriteID.Compare); ok {
-		s.open = slices.Delete(s.open, at, at+1)
+		copy(s.open[1:], s.open[:at]) // requests end roughly in order, so few IDs precede this one
+		s.open = s.open[1:]
 	}
 	delete(s.deposits, id)
 }

@@ -14,17 +14,6 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// BeginWrite sends a write to its key's leader, and does not wait. The caller must call [Write.Finish].
-func (sq *Sequencer) BeginWrite(ctx context.Context, pl quorum.Plan, p message.Put, factors bucket.Factors) *Write {
-	w := sq.newHomeWrite(p, factors)
-	w.sendNow = func(ctx context.Context, pl quorum.Plan, id kv.WriteID, retry message.RetryInfo, done func(message.PutResult, error)) bool {
-		return w.sq.TryServeForward(ctx, w.buildRequest(pl, id, retry), done)
-	}
-	w.started = true
-	w.sendFirst(ctx, pl.WithFactors(factors))
-	return w
-}
-
 // ServeForward coordinates a write that another node has forwarded. This node must be a replica of the key,
 // or a fallback node for one.
 func (sq *Sequencer) ServeForward(ctx context.Context, req message.ForwardRequest) (message.PutResult, error) {
@@ -74,80 +63,6 @@ func (sq *Sequencer) ServeForward(ctx context.Context, req message.ForwardReques
 var errNotHomedYet = &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 	Message: "a replica has not learned yet that the bucket has homes: try again",
-}
-
-// PutAtHome sends a validated write to its key's home (leader replica), and waits for the reply.
-func (sq *Sequencer) PutAtHome(ctx context.Context, p message.Put, b bucket.Entry) (done message.PutResult, err error) {
-	if err := p.CheckHome(&b, sq.pool.Defaults.N); err != nil {
-		return done, err
-	}
-	ctx, cancel := sq.pool.WithTimeout(ctx, p.Timeout)
-	defer cancel()
-	return sq.newHomeWrite(p, b.Factors).Finish(ctx)
-}
-
-// Write is a write on its way to its key's home, the replica that orders the key's writes.
-type Write struct {
-	homeCall[message.PutResult]
-
-	put     message.Put
-	factors bucket.Factors
-}
-
-func (sq *Sequencer) newHomeWrite(p message.Put, factors bucket.Factors) *Write {
-	w := &Write{
-		homeCall: homeCall[message.PutResult]{sq: sq, id: p.WriteID, delay: fanout.HomeDelay, homed: true},
-		put:      p, factors: factors,
-	}
-	w.isFirst = p.FirstAttempt
-	w.send = func(
-		ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, retry message.RetryInfo, done func(message.PutResult, error),
-	) {
-		req := w.buildRequest(pl, id, retry)
-		sq.sendWrite(ctx, pl, to, &req, done)
-	}
-	return w
-}
-
-func (w *Write) buildRequest(pl quorum.Plan, id kv.WriteID, retry message.RetryInfo) message.ForwardRequest {
-	req := message.ForwardRequest{
-		Fence: message.FenceOf(pl), Put: w.put, Fresh: !retry.MayHaveRun, Factors: pl.Factors, Clock: w.sq.pool.Clock.Now(), Retry: &retry,
-	}
-	req.Put.WriteID = id
-	return req
-}
-
-// Peek waits for the first reply, and leaves it for [Write.Finish]. It reports whether the write has
-// succeeded, in which case Finish will not block. If alarm fires first, Peek sets *late. While *late is set,
-// Peek does not wait.
-func (w *Write) Peek(alarm <-chan time.Time, late *bool) (done message.PutResult, ok bool) {
-	if w.calls.Open == 0 || *late && len(w.calls.Results) == 0 {
-		return done, false
-	}
-	select {
-	case a := <-w.calls.Results:
-		w.calls.Results <- a
-		return a.Value, a.Err == nil && w.view == w.sq.pool.Cluster.View().Digest()
-	case <-alarm:
-		*late = true
-		return done, false
-	}
-}
-
-// Finish waits until the key's leader has replied, or no replica is left to fail over to.
-func (w *Write) Finish(ctx context.Context) (done message.PutResult, err error) {
-	defer w.releaseID()
-	var need int
-	err = w.sq.pool.RunWithPlan(ctx, w.put.Key, w.put.N, func(pl quorum.Plan) error {
-		pl = pl.WithFactors(w.factors)
-		need = pl.RepliesNeeded(w.put.W)
-		done, err = w.run(ctx, pl)
-		return err
-	})
-	if err != nil {
-		err = w.sq.pool.CountFailure(message.FinishError(w.markInDoubt(err), w.put, need))
-	}
-	return done, err
 }
 
 func (sq *Sequencer) sendWrite(
