@@ -195,3 +195,6 @@ func VisibleValues(policy bucket.Policy, r kv.Record, now time.Time) (values []k
 
 // IsDiskFull reports whether a key's home has failed because its own disk is full, or that of another replica.
 func IsDiskFull(err error) bool { return read.IsDiskFull(err) }
+
+// ValueRead is one key of [Coordinator.ReadValues], with its result.
+type ValueRead = read.ValueRead

@@ -165,3 +165,8 @@ func (c *Coordinator) PeerLatencies() map[kv.NodeID]time.Duration {
 func (c *Coordinator) Close() {
 	c.pool.Close()
 }
+
+// ReadValues reads the values of those keys on which the replicas agree: see [read.Reader.ReadValues].
+func (c *Coordinator) ReadValues(ctx context.Context, o Options, bucket string, reads []ValueRead) {
+	c.reader.ReadValues(ctx, o, bucket, reads)
+}

@@ -2,6 +2,8 @@ package coordinator
 
 import (
 	"context"
+
+	"github.com/starling-kv/starling/kv"
 )
 
 // Sampler wraps a coordinator for the requests of clients. For one of every [whatif.SampleInterval] reads, it
@@ -23,6 +25,16 @@ func (c Sampler) Query(ctx context.Context, l Query) (QueryResult, error) {
 		c.reader.SampleQuery(ctx, l)
 	}
 	return c.Coordinator.Query(ctx, l)
+}
+
+// ReadValues calls [Coordinator.ReadValues], and samples each completed read for which a sample is due.
+func (c Sampler) ReadValues(ctx context.Context, o Options, bucket string, reads []ValueRead) {
+	c.Coordinator.ReadValues(ctx, o, bucket, reads)
+	for i := range reads {
+		if reads[i].Done && c.pool.Sampling.Reads.ShouldSample() {
+			c.reader.SampleRead(kv.Key{Bucket: bucket, Name: reads[i].Name}, o, nil) //nolint:contextcheck // the sample outlives the request
+		}
+	}
 }
 
 // Batch calls [Coordinator.Batch], and samples each query for which a sample is due.

@@ -41,6 +41,7 @@ func playReadScene(t *testing.T, play func(*readScene)) {
 			got, err := c.Query(ctx, coordinator.Query{Key: key, Items: []coordinator.Item{{Kind: kv.ItemList, Name: "any"}}})
 			return string(got.Own.Data), err
 		},
+		"values": readAsGetDoes,
 		"batch": func(ctx context.Context, c *coordinator.Coordinator, key kv.Key) (string, error) {
 			req := &coordinator.Request{Query: coordinator.Query{Key: key, Kinds: true}}
 			c.Batch(ctx, []*coordinator.Request{req})

@@ -122,6 +122,9 @@ type StoreRequest struct {
 	Blobs      []kv.Blob
 	// Extra, if not nil, holds further records that are stored atomically with Record.
 	Extra *StoreExtra
+	// InCommit says that the request is made from [AssignRequest.Decide]. It may then share a call with the other
+	// writes of the same local commit, and gets the latest of their deadlines. InCommit is not encoded.
+	InCommit bool
 }
 
 // EncodedRecord is a further record of a [StoreRequest], which the replica stores atomically with the first.

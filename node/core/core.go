@@ -125,6 +125,7 @@ type Core struct {
 	coordinator    *coordinator.Coordinator
 	transport      transport.Transport
 	client         *peer.Client
+	storeSender    atomic.Pointer[peer.Client] // the same client, for the commit goroutine, which starts before Connect
 	peers          *peer.Server
 	courier        *rebalance.Syncer
 	feeder         *antientropy.Feeder
@@ -164,6 +165,11 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	c.pubsub = pubsubRelay{core: c, introduced: make(chan struct{})}
 	o.Storage.OnSuspect = c.markSuspect
 	o.Storage.AllowsLarge = func() bool { return c.OldestRelease() >= release.V04 }
+	o.Storage.BeforeCommit = func() {
+		if client := c.storeSender.Load(); client != nil {
+			client.FlushStores()
+		}
+	}
 	c.feeder = newFeeder(c)
 	o.Storage.OnChange = func(partition uint16, key kv.Key, r kv.Record) {
 		c.feeder.NoteChange(partition, key)
@@ -282,11 +288,13 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 	known := clusterView{c.views, discovery.Alive}
 	c.client = peer.NewClient(peer.Config{
 		Self: c.id, Local: c.replica, Merger: c.replica, Views: known, Transport: c.transport, StoreBusy: c.IsBusy,
-		Member: func(id kv.NodeID) bool { _, is := c.pendingLayouts.PendingView().Member(id); return is },
+		Member:   func(id kv.NodeID) bool { _, is := c.pendingLayouts.PendingView().Member(id); return is },
+		CanBatch: func() bool { return c.OldestRelease() >= release.V05 }, OnResume: c.opts.Turn,
 	})
+	c.storeSender.Store(c.client)
 	c.coordinator = coordinator.New(coordinator.Config{
 		Self: c.id, Cluster: known, Replicas: c.client, Local: c.replica, Repairs: &c.repairs, Clock: c.world.Clock,
-		RequireItems: c.allowItems, RoundTrip: c.client.RoundTrip, HomePreference: c.findHomePreference,
+		RequireItems: c.allowItems, RoundTrip: c.client.RoundTrip, HomePreference: c.findHomePreference, Matcher: c.client,
 		OnResume: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
 		Log: c.world.Log.Named("coordinator"),
 	}, c.opts.Runner)

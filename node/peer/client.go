@@ -93,6 +93,12 @@ const (
 	methodRaiseReapNumbers transport.Method = 90
 )
 
+// These methods carry the keys of several requests. Release 0.4 lacks them.
+const (
+	methodMatch    transport.Method = 76
+	methodStoreAll transport.Method = 77
+)
+
 // The first byte of a reply says what follows it.
 const (
 	replyOK    = 0
@@ -108,6 +114,9 @@ type Replica interface {
 	// FetchNow is the non-blocking form of Fetch. If Fetch would block or read a lot of data, FetchNow does
 	// nothing and sets the result waits to true.
 	FetchNow(req message.FetchRequest) (reply message.FetchReply, waits bool, err error)
+	// ReadSettled and Match serve [message.Matcher], and do not block.
+	ReadSettled(fence uint64, own kv.Slot) (r kv.Record, digest uint64, ok bool)
+	Match(req *message.MatchRequest) (message.MatchReply, error)
 	Value(req message.ValueRequest) ([]byte, error)
 	Store(req message.StoreRequest, done func(error))
 	Names(req message.ListRequest) (message.ListReply, error)
@@ -130,11 +139,14 @@ type Client struct {
 	isMember     func(kv.NodeID) bool
 	running      sync.WaitGroup // tracks the goroutines that run blocking reads of the local replica
 	exchange     viewExchange
+	canBatch     func() bool
+	onResume     func(place uint64)
+	stores       []storeBatch // not sent yet; used only by the store's commit goroutine
 }
 
 var _ message.Replicas = (*Client)(nil)
 
-// Config holds the dependencies of a [Client]. All fields except StoreBusy are required.
+// Config holds the dependencies of a [Client]. All fields except StoreBusy, CanBatch and OnResume are required.
 type Config struct {
 	Self      kv.NodeID
 	Local     Replica
@@ -146,13 +158,19 @@ type Config struct {
 	// StoreBusy reports whether this node is so busy with client requests that peers should pause between the
 	// repair requests that they send it. If it is nil, the node is never considered busy.
 	StoreBusy func() bool
+	// CanBatch reports whether all nodes know methodMatch and methodStoreAll. If it is set, the store must call
+	// [Client.FlushStores].
+	CanBatch func() bool
+	// OnResume is called between the results of a batch. The simulation pauses in it, so that the writes resume in order.
+	OnResume func(place uint64)
 }
 
 // NewClient returns a client for the node cfg.Self.
 func NewClient(cfg Config) *Client {
 	return &Client{
 		self: cfg.Self, local: cfg.Local, merger: cfg.Merger, views: cfg.Views, transport: cfg.Transport,
-		repairSlots: make(chan struct{}, maxRepairs), storeBusy: cfg.StoreBusy, isMember: cfg.Member,
+		repairSlots: make(chan struct{}, maxRepairs), storeBusy: cfg.StoreBusy, isMember: cfg.Member, canBatch: cfg.CanBatch,
+		onResume: cfg.OnResume,
 	}
 }
 
@@ -219,6 +237,9 @@ func (c *Client) fetchLocal(req message.FetchRequest, done func(message.FetchRep
 
 // Store implements [message.Replicas].
 func (c *Client) Store(ctx context.Context, to kv.NodeID, req message.StoreRequest, done func(error)) {
+	if req.InCommit && to != c.self && c.allowsBatches() && c.queueStore(ctx, to, &req, done) {
+		return
+	}
 	c.noteRequest()
 	if to == c.self {
 		c.local.Store(req, done)
@@ -232,18 +253,21 @@ func (c *Client) Store(ctx context.Context, to kv.NodeID, req message.StoreReque
 }
 
 func (c *Client) storeRemote(ctx context.Context, to kv.NodeID, req message.StoreRequest, done func(error)) {
-	receive := func(b []byte, err error) {
-		if _, err = unwrapReply(b, err); err != nil {
-			c.exchange.resolveError(err, done)
-			return
-		}
-		done(nil)
-	}
+	receive := func(b []byte, err error) { c.finishStore(b, err, done) }
 	if req.Epoch != 0 {
 		sendAsync(ctx, c, to, methodStoreByHome, message.StoreByHome{StoreRequest: req}, receive)
 		return
 	}
 	sendAsync(ctx, c, to, methodStore, req, receive)
+}
+
+// finishStore passes the outcome of a store request to done.
+func (c *Client) finishStore(reply []byte, err error, done func(error)) {
+	if _, err = unwrapReply(reply, err); err != nil {
+		c.exchange.resolveError(err, done)
+		return
+	}
+	done(nil)
 }
 
 // Value implements [message.Replicas].
@@ -363,42 +387,4 @@ func unwrapReply(b []byte, err error) ([]byte, error) {
 		return nil, decodeStaleDigest(b[1:])
 	}
 	return b[1:], nil
-}
-
-// FetchAll implements [message.Replicas].
-func (c *Client) FetchAll(
-	ctx context.Context, to kv.NodeID, reqs message.FetchRequests, done func(message.FetchReplies, error),
-) {
-	c.noteRequest()
-	if to == c.self {
-		if got, waits, err := fetchAllNow(c.local, reqs); !waits {
-			done(got, err)
-			return
-		}
-		c.running.Go(func() { done(fetchAll(c.local, reqs)) })
-		return
-	}
-	sendAsync(ctx, c, to, methodFetchAll, reqs, decodeCallback(c, message.DecodeFetchReplies, done))
-}
-
-// fetchAllNow is the non-blocking form of fetchAll. If any fetch would block, it returns no replies and waits
-// == true.
-func fetchAllNow(r Replica, reqs message.FetchRequests) (all []message.FetchReply, waits bool, err error) {
-	all = make([]message.FetchReply, len(reqs))
-	for i, req := range reqs {
-		if all[i], waits, err = r.FetchNow(req.FetchRequest); waits || err != nil {
-			return nil, waits, err
-		}
-	}
-	return all, false, nil
-}
-
-func fetchAll(r Replica, reqs message.FetchRequests) (all []message.FetchReply, err error) {
-	all = make([]message.FetchReply, len(reqs))
-	for i, req := range reqs {
-		if all[i], err = r.Fetch(req.FetchRequest); err != nil {
-			return nil, err
-		}
-	}
-	return all, nil
 }

@@ -68,6 +68,12 @@ func (s *stub) FetchNow(req message.FetchRequest) (message.FetchReply, bool, err
 	return reply, false, err
 }
 
+func (s *stub) ReadSettled(uint64, kv.Slot) (kv.Record, uint64, bool) { return kv.Record{}, 0, false }
+
+func (s *stub) Match(*message.MatchRequest) (message.MatchReply, error) {
+	return message.MatchReply{}, s.err
+}
+
 func (s *stub) Lease(message.LeaseRequest) error { return s.err }
 
 func (s *stub) Names(req message.ListRequest) (message.ListReply, error) {

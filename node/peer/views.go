@@ -203,14 +203,18 @@ func (s *repliedViews) forget(id kv.NodeID) {
 	delete(s.to, id)
 }
 
-// replyError replies to req with err. An error about a ring layout mismatch normally includes this node's
-// layouts. If the peer has been sent those layouts before, replyError sends only their digest.
+// replyError replies to req with err.
 func (s *Server) replyError(req *transport.Request, err error) {
-	if stale, ok := errors.AsType[*message.StaleViewError](err); ok && !s.replied.markSent(req.From, stale.View.Digest()) {
-		req.Reply(binary.BigEndian.AppendUint64([]byte{replyStale}, stale.View.Digest()))
-		return
+	req.Reply(s.encodeError(req.From, err))
+}
+
+// encodeError returns the reply for an error. An error about a ring layout mismatch normally includes this node's
+// layouts. If the peer has been sent those layouts before, the reply has only their digest.
+func (s *Server) encodeError(to transport.Peer, err error) []byte {
+	if stale, ok := errors.AsType[*message.StaleViewError](err); ok && !s.replied.markSent(to, stale.View.Digest()) {
+		return binary.BigEndian.AppendUint64([]byte{replyStale}, stale.View.Digest())
 	}
-	req.Reply(message.AppendError([]byte{replyError}, err))
+	return message.AppendError([]byte{replyError}, err)
 }
 
 // learnView merges the ring layouts that a peer attached to its request after the two nodes disagreed on

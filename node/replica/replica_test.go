@@ -42,6 +42,7 @@ type testReplica struct {
 	// far. It may replace the view.
 	onViewRead func(nth int)
 	viewReads  int
+	isCold     bool // the next store gets a coldEngine
 }
 
 func newTestReplica(tb testing.TB, options storage.Options) *testReplica {
@@ -59,7 +60,9 @@ func (r *testReplica) open(o storage.Options) {
 		clock = clock.Add(time.Second)
 		return clock
 	}
-	r.engine = r.disk.Open()
+	if r.engine = r.disk.Open(); r.isCold {
+		r.engine = coldEngine{r.engine}
+	}
 	store, err := storage.Open(r.engine, o)
 	if err != nil {
 		r.tb.Fatal(err)

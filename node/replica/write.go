@@ -155,12 +155,13 @@ func (r *Replica) Store(req message.StoreRequest, done func(error)) {
 	s, ok := r.storeCalls.Get().(*storeCall)
 	if !ok {
 		s = &storeCall{Replica: r}
-		s.runFunc, s.finishFunc = s.run, s.finish
+		s.submitFunc, s.runFunc, s.finishFunc = s.submitStep, s.run, s.finish
 	}
 	s.req, s.reply = req, done
-	step, err := s.buildStep()
+	var err error
+	s.step, err = s.buildStep()
 	if err == nil {
-		err = r.submitForHome(s.parts[0].slot, req.Epoch, func() error { return s.submitStep(step) }, done)
+		err = r.submitForHome(s.parts[0].slot, req.Epoch, s.submitFunc, done)
 	}
 	if err != nil {
 		s.recycle()
@@ -178,13 +179,15 @@ type storeCall struct {
 	inline   [1]incomingRecord // backing array of parts, since most requests have one record
 	conflict *message.SiblingError
 
+	step       storage.Step
+	submitFunc func() error            // the submitStep method, bound once to avoid an allocation per request
 	runFunc    func(*storage.Tx) error // the run method, bound once to avoid an allocation per request
 	finishFunc func(error)             // the finish method, bound once to avoid an allocation per request
 }
 
 // recycle returns s to the pool. The store must have finished with it.
 func (s *storeCall) recycle() {
-	*s = storeCall{Replica: s.Replica, runFunc: s.runFunc, finishFunc: s.finishFunc}
+	*s = storeCall{Replica: s.Replica, submitFunc: s.submitFunc, runFunc: s.runFunc, finishFunc: s.finishFunc}
 	s.storeCalls.Put(s)
 }
 
@@ -230,7 +233,8 @@ func (s *storeCall) buildStep() (step storage.Step, err error) {
 
 // submitStep queues the step. A full disk admits a takeover like a removal if it only gives the stored data a new
 // version, because reads may depend on it.
-func (s *storeCall) submitStep(step storage.Step) error {
+func (s *storeCall) submitStep() error {
+	step := s.step
 	err := s.store.SubmitStep(step)
 	if !errors.Is(err, storage.ErrDiskFull) || len(s.parts) > 1 {
 		return err

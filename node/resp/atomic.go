@@ -23,6 +23,8 @@ func (c *call) runDataCommand(cmd *command.Spec) error {
 	switch {
 	case c.client.isClusterClient() && isKeyListing(cmd):
 		return c.runClusterListing(cmd)
+	case c.tryGet():
+		return nil
 	case cmd.Flags&(command.NoScript|command.Iterates) != 0: // a script finds its home itself
 		return c.runHere(cmd, separateRequests)
 	case cmd.Flags&command.ScansKeys != 0:

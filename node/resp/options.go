@@ -172,5 +172,6 @@ type Cluster interface {
 	command.Store
 	command.CursorStore
 	IsLinearizableRead(key kv.Key, o coordinator.Options) bool
+	ReadValues(ctx context.Context, o coordinator.Options, bucket string, reads []coordinator.ValueRead)
 	Batch(ctx context.Context, all []*coordinator.Request)
 }

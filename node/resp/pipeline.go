@@ -3,7 +3,9 @@ package resp
 import (
 	"cmp"
 	"errors"
+	"slices"
 	"strings"
+	"sync"
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/wire"
@@ -102,14 +104,37 @@ func (c *client) concurrentPrefix(n int, argsAt func(i int) [][]byte) int {
 	return min(n, maxConcurrent)
 }
 
+// pipeline holds commands that run concurrently.
+type pipeline struct {
+	calls []call
+	reads []coordinator.ValueRead
+}
+
+var pipelines = sync.Pool{New: func() any { return new(pipeline) }}
+
+func (p *pipeline) release() {
+	p.calls, p.reads = slices.Delete(p.calls, 0, len(p.calls)), slices.Delete(p.reads, 0, len(p.reads))
+	pipelines.Put(p)
+}
+
 // runPipelined runs commands concurrently and buffers their replies in order.
 func (c *client) runPipelined(batch []parsedCommand) {
-	calls := make([]call, len(batch))
+	p, _ := pipelines.Get().(*pipeline) // the pool holds no other type
+	defer p.release()
+	p.calls = slices.Grow(p.calls, len(batch))[:len(batch)]
+	calls := p.calls
 	for i, a := range batch {
 		calls[i].init(c, a.args)
 	}
-	c.runConcurrently(calls)
+	c.admitTogether(calls, func() {
+		p.tryGets()
+		c.runLanes(calls)
+	})
 	for i := range calls {
+		if calls[i].value != nil {
+			writeValue(&c.reply, calls[i].value)
+			continue
+		}
 		if calls[i].postponed || calls[i].needsFlush() {
 			c.retryAfterFlush(&calls[i])
 			continue
@@ -120,13 +145,12 @@ func (c *client) runPipelined(batch []parsedCommand) {
 	c.observePipeline(calls)
 }
 
-// runConcurrently runs commands concurrently, each with its own reply buffer. They count as one request
+// admitTogether authorizes commands, and calls run once the node has admitted them. They count as one request
 // against the node's limit, so that overload does not reject only some commands of a pipeline.
-func (c *client) runConcurrently(calls []call) {
-	replies, enters := make([]proto.Reply, len(calls)), false
+func (c *client) admitTogether(calls []call, run func()) {
+	enters := false
 	for i := range calls {
 		one := &calls[i]
-		one.Reply, replies[i].RESP3 = &replies[i], c.reply.RESP3
 		if !one.admitted && one.err == nil {
 			// Authorize each command only once, here, because every authorization counts against the token's
 			// rate limit.
@@ -142,6 +166,21 @@ func (c *client) runConcurrently(calls []call) {
 	}
 	for i := range calls {
 		calls[i].admitted, calls[i].err = true, cmp.Or(calls[i].err, err)
+	}
+	run()
+}
+
+// runLanes runs the admitted commands that have no result yet concurrently, each with its own reply buffer.
+func (c *client) runLanes(calls []call) {
+	for len(calls) > 0 && calls[0].value != nil {
+		calls = calls[1:]
+	}
+	if len(calls) == 0 {
+		return
+	}
+	replies := make([]proto.Reply, len(calls))
+	for i := range calls {
+		calls[i].Reply, replies[i].RESP3 = &replies[i], c.reply.RESP3
 	}
 	lanes := c.assignLanes(calls)
 	c.server.coroutines.Run(len(lanes), func(on *coroutine.Coroutine, i int) { lanes[i].runCommands(on) })
@@ -162,6 +201,9 @@ type lane struct {
 func (c *client) assignLanes(calls []call) []lane {
 	all, at := make([]lane, 0, len(calls)), make(map[string]int, len(calls))
 	for i := range calls {
+		if calls[i].value != nil {
+			continue
+		}
 		homeKey := c.findLaneKey(calls[i].Args)
 		if _, ok := at[homeKey.Name]; !ok {
 			at[homeKey.Name], all = len(all), append(all, lane{homeKey: homeKey})

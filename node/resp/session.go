@@ -38,6 +38,8 @@ type call struct {
 	err           error         // reason why the command failed
 	scripts       []*lua.Script // scripts whose sources may be replaced by their SHA when the command is forwarded
 
+	value *coordinator.ValueRead // the result of a pipelined GET that needs no handler
+
 	access  accessMode    // which reads and writes the handler may make on this node
 	attempt *readAttempt  // set if access is readsOnly
 	timeout time.Duration // for a request to the key's home that is known to take long; 0 selects the default

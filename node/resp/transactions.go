@@ -199,7 +199,7 @@ func (c *call) execSeparately(calls []call) {
 		} else if n = c.client.countSameGroup(calls); n == 1 {
 			calls[0].runAndReply()
 		} else {
-			c.client.runConcurrently(calls[:n])
+			c.client.admitTogether(calls[:n], func() { c.client.runLanes(calls[:n]) })
 			for i := range calls[:n] {
 				c.Buf = append(c.Buf, calls[i].Buf...)
 			}

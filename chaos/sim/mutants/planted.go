@@ -57,6 +57,7 @@ func bugs() []plantedBug {
 	return slices.Concat(
 		absenceBugs(),
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
+		matchBugs(), batchBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(),
 		broadcastBugs(), trimBugs(),

@@ -41,6 +41,8 @@ type Network struct {
 	Distance func(a, b kv.NodeID) time.Duration
 	// OnSend, if set, is called on the scheduler's goroutine after a node has sent a request.
 	OnSend func(from kv.NodeID)
+	// OnRequest, if set, lets a test inspect each request as it is sent.
+	OnRequest func(m transport.Method, body []byte)
 }
 
 // linkFaults holds the active faults that drop, duplicate or delay messages.

@@ -198,6 +198,9 @@ func (x *call) sendRequest(id uint64) {
 	if x.net.OnSend != nil && !x.connectOnly {
 		defer x.net.OnSend(x.from.id)
 	}
+	if x.net.OnRequest != nil {
+		x.net.OnRequest(x.method, x.body)
+	}
 	if x.net.isLost(id) {
 		return
 	}

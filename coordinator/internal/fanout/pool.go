@@ -37,6 +37,7 @@ type Config struct {
 	Replicas message.Replicas
 	Local    message.Local
 	Repairs  message.Repairs
+	Matcher  message.Matcher // if nil, every read is a full query
 	Defaults Defaults
 	// Bucket returns the properties of a bucket, and must not block. Its error, a [kv.Error], refuses the request. If
 	// Bucket is nil, no bucket has properties.

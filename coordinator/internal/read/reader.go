@@ -14,8 +14,10 @@ import (
 type Reader struct {
 	pool *fanout.Pool
 
-	readAtHome HomeReader
-	collectors sync.Pool // idle *collector values, for reuse by later reads
+	readAtHome   HomeReader
+	matches      matchQueues
+	valueReaders sync.Pool
+	collectors   sync.Pool // idle *collector values, for reuse by later reads
 }
 
 // HomeReader reads a key's own record, and the requested items, at the key's home: the replica that orders

@@ -38,7 +38,8 @@ type Replication struct {
 	wakeOnStage bool          // the request's goroutine must be woken when the field stage changes
 	Waited      time.Duration // time already spent waiting for the local store; deducted from the wait for the replicas
 
-	Logged bool // the write went through its key's replicated log, and is complete
+	inCommit bool // the sends are being made by the store's commit goroutine
+	Logged   bool // the write went through its key's replicated log, and is complete
 
 	commit    localCommit
 	lifetime  lifetime
@@ -92,7 +93,9 @@ func (rep *Replication) startSends() {
 	deadline, _ := rep.Context.Deadline()
 	rep.lifetime.begin(rep.wr.pool.Lifetime, deadline) // the remaining replicas need the write even after the client has its reply
 	rep.inbox.stopwatch.noteSent(rep.Plan, rep.Request.fallbackFor)
+	rep.inCommit = true
 	rep.sendAll()
+	rep.inCommit = false
 }
 
 // Run returns once w replicas have stored the record, in every active ring layout. The remaining sends
@@ -326,7 +329,9 @@ func (rep *Replication) sendTo(to, owner kv.NodeID) {
 		return
 	}
 	rep.lifetime.retain()
-	rep.wr.pool.Replicas.Store(rep.lifetime.ctx, to, rep.buildStoreRequest(broadcast.Plan, to, owner), func(err error) {
+	req := rep.buildStoreRequest(broadcast.Plan, to, owner)
+	req.InCommit = rep.inCommit
+	rep.wr.pool.Replicas.Store(rep.lifetime.ctx, to, req, func(err error) {
 		if err = rep.noteRival(err); err != nil {
 			go rep.retrySend(broadcast, to, owner, err)
 			return

@@ -187,6 +187,9 @@ func (t *Table) FindWithKeys(args [][]byte) (cmd *Spec, names [][]byte) {
 	if cmd.Flags&(Reads|Writes) == 0 {
 		return cmd, nil
 	}
+	if cmd.Keys == OneKey && len(args) > 1 { // the common case needs no allocation
+		return cmd, args[1:2:2]
+	}
 	for _, at := range cmd.Keys.Positions(args) {
 		names = append(names, args[at])
 	}

@@ -1,0 +1,108 @@
+package main
+
+// matchBugs lists bugs that give wrong results to reads which compare digests.
+func matchBugs() []plantedBug {
+	return []plantedBug{
+		{
+			name: "a shared call takes a read after it has left", breaks: "a read shows every acknowledged write",
+			pkg: "./chaos/sim", test: "TestBatchThatHasLeftTakesNoRead", file: "coordinator/internal/read/matchqueue.go",
+			old: "\tif q.waiting == nil {\n\t\tq.waiting = rd.newMatchBatch(target)\n",
+			new: "\tsent := matchTarget{node: target.node}\n\tif b = qs.busy[sent].waiting; b != nil && b.state.Load() != matchEnded {\n" +
+				"\t\tb.waiters = append(b.waiters, wake)\n\t\tqs.mu.Unlock()\n" +
+				"\t\treturn b, 0\n\t}\n" +
+				"\tif q.waiting == nil {\n\t\tq.waiting = rd.newMatchBatch(target)\n" +
+				"\t\tqs.advanceQueue(sent, matchQueue{inFlight: maxMatchesInFlight, waiting: q.waiting}, false)\n",
+		},
+		{
+			name: "a shared call confirms any digest", breaks: "a read shows every acknowledged write",
+			pkg: "./chaos/sim", test: "TestBatchThatHasLeftTakesNoRead", file: "node/replica/match.go",
+			old: "ok && digest == k.Digest",
+			new: "ok || digest == k.Digest",
+		},
+		{
+			name: "a shared call confirms a repaired copy", breaks: "a read shows only committed values",
+			pkg: "./chaos/sim", test: "TestReadDistrustsRepairedCopy", file: "node/replica/match.go",
+			old: "if isUnproven ||",
+			new: "if (isUnproven && false) ||",
+		},
+		{
+			name: "a shared call counts a wiped replica", breaks: "a replica counts only while it is in sync",
+			pkg: "./chaos/sim", test: "TestBatchIgnoresWipedReplica", file: "node/replica/match.go",
+			old: "wasInSync && r.isInSync(*v, own)",
+			new: "wasInSync || true",
+		},
+		{
+			name: "a shared call overlooks items", breaks: "a key with items is not absent",
+			pkg: "./chaos/sim", test: "TestBatchLeavesUncertainKeys", file: "node/replica/match.go",
+			old: "!n.Known || n.Records > 0",
+			new: "!n.Known",
+		},
+		{
+			name: "a shared call asks one replica twice", breaks: "a read needs r different replicas",
+			pkg: "./chaos/sim", test: "TestBatchLeavesUncertainKeys", file: "coordinator/internal/read/values.go",
+			old: "own.asked&(1<<at) == 0",
+			new: "(own.asked&(1<<at) == 0 || own.missing == 1)",
+		},
+		{
+			name: "a shared call overtakes a read of its group", breaks: "a pipeline runs in order within a group",
+			pkg: "./chaos/sim", test: "TestBatchLeavesUncertainKeys", file: "coordinator/internal/read/values.go",
+			old: "r.Done = false",
+			new: "r.Done = true",
+		},
+		{
+			name: "a shared call declares a key expired", breaks: "an expired key does not return",
+			pkg: "./chaos/sim", test: "TestBatchLeavesUncertainKeys", file: "coordinator/internal/read/values.go",
+			old: " && !own.record.HasUnrecordedExpiry(now)",
+			new: "",
+			and: []edit{{"coordinator/internal/read/values.go", "entry.Exists || own.digest == 0", "true"}},
+		},
+	}
+}
+
+// batchBugs lists bugs in the sending of calls that several keys share.
+func batchBugs() []plantedBug {
+	return []plantedBug{
+		{
+			name: "a shared call is never hedged", breaks: "a frozen replica does not delay reads",
+			pkg: "./chaos/sim", test: "TestBatchesPassAFrozenNode", file: "coordinator/internal/read/matchqueue.go",
+			old: "b.state.Store(matchHedged)",
+			new: "",
+		},
+		{
+			name: "a shared call crosses regions", breaks: "batching adds no long round trip",
+			pkg: "./chaos/sim", test: "TestBatchSkipsDistantReplicas", file: "coordinator/internal/read/values.go",
+			old: "deadline.IsDistant(pool.RoundTrip(id))",
+			new: "deadline.IsDistant(0)",
+		},
+		{
+			name: "a shared call goes to an old node", breaks: "an old node meets no new feature",
+			pkg: "./chaos/sim", test: "TestBatchesWaitForTheUpgrade", file: "node/peer/readbatch.go",
+			old: "c.canBatch != nil && c.canBatch()",
+			new: "c.canBatch != nil",
+		},
+		{
+			name: "a shared call has one outcome", breaks: "each write keeps its own outcome",
+			pkg: "./node/peer", test: "TestBatchedStoresKeepTheirOutcomes", file: "node/peer/storebatch.go",
+			old: "o.errs[i] = err;",
+			new: "o.errs[0] = err;",
+		},
+		{
+			name: "a shared call is acknowledged after its first write", breaks: "w nodes hold an acknowledged write",
+			pkg: "./node/peer", test: "TestBatchedStoresKeepTheirOutcomes", file: "node/peer/storebatch.go",
+			old: "outcomes.open.Store(int64(count))",
+			new: "outcomes.open.Store(1)",
+		},
+		{
+			name: "a shared call ends at its first deadline", breaks: "each write keeps its own outcome",
+			pkg: "./node/peer", test: "TestBatchedStoresKeepTheirOutcomes", file: "node/peer/storebatch.go",
+			old: "end.After(b.deadline)",
+			new: "b.deadline.IsZero()",
+		},
+		{
+			name: "a shared call's late write counts as done", breaks: "a late write fails over",
+			pkg: "./chaos/sim", test: "TestBatchesPassAFrozenNode", file: "coordinator/internal/home/writebatch.go",
+			old: "!w.hasEnded || w.err != nil",
+			new: "w.owners == nil || w.err != nil",
+		},
+	}
+}
