@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 )
@@ -20,9 +21,9 @@ const assumedKeyBytes = 32 << 10
 var (
 	errExists  = errors.New("the target already has this key with other contents or another expiry: use --replace to overwrite it")
 	errMissing = errors.New("the key is missing in the target, probably because it was created during the import: run the import again")
-	errChanged = errors.New("the copy differs, probably because the key changed during the import: " +
-		"stop the writers, and run the import again with --replace")
-	errDeleted = errors.New("the key was deleted in the source during the import: delete it in the target too")
+	errChanged = errors.New("the copy differs: if the key changed during the import, use --follow, or stop the writers and " +
+		"run the import again with --replace; otherwise, Starling cannot store it exactly")
+	errExtra = errors.New("only the target has this key, perhaps because it was deleted in the source: use --delete-extra or --keep-extra")
 )
 
 // A key is one key of a batch. It outlives the attempts to copy or verify the batch.
@@ -33,6 +34,8 @@ type key struct {
 	marked     bool  // the key may be listed in unfinishedSet
 	written    bool  // this run has sent writes for the key
 	overwrites bool  // the target had other contents before this run
+	erased     bool  // this run has deleted those contents
+	patch      bool  // write only the items that differ, if the type allows it
 
 	source, target *reader // the state of the current attempt
 }
@@ -62,23 +65,29 @@ func (im *importer) splitBySize(ctx context.Context, names []string) (batches []
 }
 
 // describeKeys begins an attempt. It gives each key new readers, and reads its type and expiry from both servers.
-func (im *importer) describeKeys(ctx context.Context, keys []*key) error {
-	sourceRequests, targetRequests := make([]request, 0, 2*len(keys)), make([]request, 0, len(keys))
-	var expiryRequests []request
+// With assumeNew, it does not look for unwritten strings in the target, where SET NX cannot harm an existing key.
+func (im *importer) describeKeys(ctx context.Context, keys []*key, assumeNew bool) error {
+	requests := make([]request, 0, 3*len(keys))
 	for _, k := range keys {
-		k.source, k.target = &reader{name: k.name, legacy: im.source.legacy}, &reader{name: k.name, legacy: im.source.legacy}
-		sourceRequests = append(sourceRequests, k.source.requestType(), k.source.requestExpiry(im.source))
-		targetRequests = append(targetRequests, k.target.requestType())
+		k.source = &reader{name: k.name, features: im.source.features}
+		k.target = &reader{name: k.name, features: features{legacy: im.source.legacy}}
+		requests = append(requests, k.source.requestType(), k.source.requestExpiry(im.source.legacy))
 	}
-	if err := cmp.Or(im.source.send(ctx, sourceRequests...), im.target.send(ctx, targetRequests...)); err != nil {
+	if err := im.source.send(ctx, requests...); err != nil {
 		return err
 	}
+	requests = requests[:0]
 	for _, k := range keys {
-		if k.target.kind != typeNone {
-			expiryRequests = append(expiryRequests, k.target.requestExpiry(im.target))
+		switch {
+		case k.source.kind != typeString:
+			requests = append(requests, k.target.requestType(), k.target.requestExpiry(false))
+		case assumeNew && !k.written:
+			k.target.kind = typeNone
+		default: // a node loads a key only once for consecutive commands
+			requests = append(requests, k.target.requestType(), k.target.requestExpiry(false), k.target.requestString())
 		}
 	}
-	return im.target.send(ctx, expiryRequests...)
+	return im.target.send(ctx, requests...)
 }
 
 // readChecksums reads the keys from both servers.
@@ -88,6 +97,9 @@ func (im *importer) readChecksums(ctx context.Context, keys []*key) error {
 		k.source.start(k.size)
 		sources = append(sources, k.source)
 		if k.target.kind == k.source.kind {
+			if k.patch {
+				k.target.wanted = k.source
+			}
 			k.target.start(k.size)
 			targets = append(targets, k.target)
 		}
@@ -97,6 +109,19 @@ func (im *importer) readChecksums(ctx context.Context, keys []*key) error {
 		return err
 	}
 	return readPages(ctx, im.target, targets, discard)
+}
+
+// compareKeys reads all that isEqual needs.
+func (im *importer) compareKeys(ctx context.Context, keys []*key) error {
+	if err := im.describeKeys(ctx, keys, false); err != nil {
+		return err
+	}
+	return im.readChecksums(ctx, keys)
+}
+
+// isDifferent reports whether the source has the key, and the target's copy differs for a reason other than expiry.
+func (k *key) isDifferent() bool {
+	return !k.source.isGone() && !k.isEqual() && !isExpiring(k.source.expiry)
 }
 
 // isEqual reports whether both servers have the same contents and expiry, according to readChecksums.
@@ -115,7 +140,7 @@ func isExpiring(expiry int64) bool {
 
 // copyBatch makes one attempt to copy the keys. It counts them only if it succeeds, and is safe to repeat.
 func (im *importer) copyBatch(ctx context.Context, keys []*key) error {
-	if err := im.describeKeys(ctx, keys); err != nil {
+	if err := im.describeKeys(ctx, keys, im.targetWasEmpty); err != nil {
 		return err
 	}
 	if err := im.readChecksums(ctx, selectKeys(keys, func(k *key) bool { return k.target.kind != typeNone })); err != nil {
@@ -147,19 +172,48 @@ func (im *importer) copyBatch(ctx context.Context, keys []*key) error {
 
 // writeKeys copies the keys page by page. It removes the partial copy of a key that cannot be completed.
 func (im *importer) writeKeys(ctx context.Context, keys []*key) error {
-	if err := im.deleteKeys(ctx, selectKeys(keys, func(k *key) bool { return k.target.kind != typeNone })); err != nil {
-		return err
-	}
+	removals := make([]request, 0, len(keys))
 	readers := make([]*reader, len(keys))
 	for i, k := range keys {
-		k.source = &reader{name: k.name, legacy: k.source.legacy, keyState: keyState{kind: k.source.kind, expiry: k.source.expiry}}
-		k.source.start(k.size)
+		removals = append(removals, k.prepareWrite(im.maxValue)...)
 		readers[i] = k.source
+	}
+	if err := im.target.send(ctx, removals...); err != nil {
+		return err
 	}
 	if err := readPages(ctx, im.source, readers, func() error { return im.writePages(ctx, keys) }); err != nil {
 		return err
 	}
 	return im.deleteKeys(ctx, selectKeys(keys, func(k *key) bool { return k.marked && k.source.err != nil }))
+}
+
+// prepareWrite gives the key a new reader for the source, and returns the requests that remove the target's old
+// contents. It keeps those contents if the comparison has shown that the new ones exceed maxValue.
+func (k *key) prepareWrite(maxValue int) (removals []request) {
+	compared := k.source
+	k.source = &reader{
+		name: k.name, features: compared.features, keyState: keyState{kind: compared.kind, expiry: compared.expiry},
+	}
+	switch {
+	case k.target.kind == typeNone:
+	case compared.longest > maxValue:
+		k.source.fail(fmt.Errorf("a value of %d bytes exceeds the limit of %d: raise max-value, or split the value", compared.longest, maxValue))
+	case compared.kind == typeString:
+		k.source.overwrite = true
+	case k.patch && k.target.kind == compared.kind && (compared.hashes != nil || compared.kind == typeStream):
+		k.source.existing = k.target
+		if k.target.expiry > 0 {
+			removals = append(removals, request{args: []any{"PERSIST", k.name}})
+		}
+		for _, args := range k.target.removals {
+			removals = append(removals, request{args: args, reject: k.source.fail})
+		}
+	default:
+		k.erased = k.overwrites
+		removals = append(removals, requestDelete(k.name))
+	}
+	k.source.start(k.size)
+	return removals
 }
 
 // writePages sends the page that was last read for each key.
@@ -189,17 +243,19 @@ func (im *importer) writePages(ctx context.Context, keys []*key) error {
 	return im.target.send(ctx, writes...)
 }
 
+func requestDelete(name string) request { return request{args: []any{"DEL", name}} }
+
 func (im *importer) deleteKeys(ctx context.Context, keys []*key) error {
 	requests := make([]request, len(keys))
 	for i, k := range keys {
-		requests[i].args = []any{"DEL", k.name}
+		requests[i] = requestDelete(k.name)
 	}
 	return im.target.send(ctx, requests...)
 }
 
 // updateUnfinished applies SADD or SREM to unfinishedSet.
 func (im *importer) updateUnfinished(ctx context.Context, command string, keys []*key) error {
-	if len(keys) == 0 {
+	if len(keys) == 0 || im.ownsTarget {
 		return nil
 	}
 	args := []any{command, unfinishedSet}
@@ -221,6 +277,9 @@ func (im *importer) countCopied(keys []*key) {
 		case k.source.isGone() && k.target.err == nil:
 			im.result.Vanished++
 		case err != nil:
+			if k.erased && k.source.err != nil {
+				err = fmt.Errorf("%w; the key's previous value in the target was deleted", err)
+			}
 			im.result.Failed++
 			im.result.addFailure(k.name, err)
 		case !k.written:
@@ -236,10 +295,7 @@ func (im *importer) countCopied(keys []*key) {
 
 // verifyBatch compares the keys on both servers.
 func (im *importer) verifyBatch(ctx context.Context, keys []*key) error {
-	if err := im.describeKeys(ctx, keys); err != nil {
-		return err
-	}
-	if err := im.readChecksums(ctx, keys); err != nil {
+	if err := im.compareKeys(ctx, keys); err != nil {
 		return err
 	}
 	im.mu.Lock()
@@ -251,46 +307,59 @@ func (im *importer) verifyBatch(ctx context.Context, keys []*key) error {
 		}
 		switch {
 		case k.source.isGone():
-		case k.isEqual():
+		case k.isEqual() && k.source.lost == nil:
 			im.result.Verified++
+			im.result.addNote(k.source.note, k.name)
 		case !isExpiring(k.source.expiry):
-			im.result.Different++
-			im.result.addFailure(k.name, cmp.Or(k.source.err, k.target.err, reason))
+			im.result.addDifference(k.name, cmp.Or(k.source.err, k.target.err, k.source.lost, reason))
 		}
 	}
 	return nil
 }
 
-// findExtraKeys counts those of the target's keys that the source lacks.
-func (im *importer) findExtraKeys(ctx context.Context, names []string) error {
-	var extra []string
-	var expiryRequests []request
-	existsRequests := make([]request, 0, len(names))
-	for _, name := range names {
-		checkExpiry := request{args: []any{"PEXPIRETIME", name}, handle: func(reply any) {
-			if expiry := asInt(reply); expiry != -2 && !isExpiring(expiry) { // -2 means that the key does not exist
-				extra = append(extra, name)
+// findMissingInSource returns those of the names that the source lacks.
+func (im *importer) findMissingInSource(ctx context.Context, names []string) (missing []string, err error) {
+	requests := make([]request, len(names))
+	for i, name := range names {
+		requests[i] = request{args: []any{"EXISTS", name}, handle: func(reply any) {
+			if asInt(reply) == 0 {
+				missing = append(missing, name)
 			}
 		}}
-		existsRequests = append(existsRequests, request{args: []any{"EXISTS", name}, reject: func(error) {}, handle: func(reply any) {
-			if asInt(reply) == 0 {
-				expiryRequests = append(expiryRequests, checkExpiry)
-			}
-		}})
 	}
-	if err := im.source.send(ctx, existsRequests...); err != nil {
-		return err
+	err = im.retry(ctx, func() error {
+		missing = nil
+		return im.source.send(ctx, requests...)
+	})
+	return missing, err
+}
+
+// handleExtraKeys reports or deletes keys that only the target has.
+func (im *importer) handleExtraKeys(ctx context.Context, names []string) error {
+	expiries, requests := make([]int64, len(names)), make([]request, len(names))
+	for i, name := range names {
+		requests[i] = request{args: []any{"PEXPIRETIME", name}, handle: func(reply any) { expiries[i] = asInt(reply) }}
+		if im.DeleteExtra {
+			requests[i] = requestDelete(name)
+		}
 	}
-	if err := im.target.send(ctx, expiryRequests...); err != nil {
+	if err := im.retry(ctx, func() error { return im.target.send(ctx, requests...) }); err != nil {
 		return err
 	}
 	im.mu.Lock()
 	defer im.mu.Unlock()
-	im.result.OnlyInTarget += len(extra)
-	if im.targetWasEmpty {
-		im.result.Different += len(extra)
-		for _, name := range extra {
-			im.result.addFailure(name, errDeleted)
+	for i, name := range names {
+		switch {
+		case expiries[i] == -2 || isExpiring(expiries[i]): // -2 means that the key does not exist
+		case im.DeleteExtra:
+			im.result.Deleted++
+			im.result.addExtraKey(name)
+		case im.KeepExtra:
+			im.result.OnlyInTarget++
+			im.result.addExtraKey(name)
+		default:
+			im.result.OnlyInTarget++
+			im.result.addDifference(name, errExtra)
 		}
 	}
 	return nil

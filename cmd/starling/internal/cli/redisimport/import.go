@@ -1,11 +1,11 @@
 package redisimport
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"maps"
-	"regexp"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -16,6 +16,7 @@ import (
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/node/resp/proto"
 )
 
 // Config describes an import.
@@ -24,9 +25,22 @@ type Config struct {
 	Replace        bool // overwrite keys that the target has with other contents
 	Connections    int  // number of concurrent pipelines to each server
 	Attempts       int  // maximum attempts per batch of keys
+	DeleteExtra    bool // delete the keys that only the target has
+	KeepExtra      bool // accept the keys that only the target has
+
+	// Match is a glob pattern. If it is not empty, all other keys are ignored, in the source and in the target.
+	Match string
+	// Cutover, if not nil, makes the import follow the source. A signal means that the writers have stopped.
+	Cutover <-chan os.Signal
 }
 
-// Result is the outcome of an import, and its JSON output. A key that SCAN returns twice is counted twice.
+// includesKey reports whether the import covers the key.
+func (c *Config) includesKey(name string) bool {
+	return name != unfinishedSet && (c.Match == "" || proto.Match([]byte(c.Match), []byte(name)))
+}
+
+// Result is the outcome of an import, and its JSON output. A key that SCAN returns twice is counted twice. An
+// import that follows the source also counts a key as verified after each change.
 type Result struct {
 	Source   string `json:"source"`
 	Target   string `json:"target"`
@@ -39,6 +53,10 @@ type Result struct {
 	// Different counts the keys that failed the verification, including those that could not be copied.
 	Different    int `json:"different"`
 	OnlyInTarget int `json:"only_in_target"`
+	Deleted      int `json:"deleted"` // keys that were deleted in the target, because the source lacks them
+	Updated      int `json:"updated"` // how often a changed key was written while following the source
+	// ExtraKeys names at most maxFailures of the keys that DeleteExtra deleted or KeepExtra accepted.
+	ExtraKeys []string `json:"extra_keys,omitempty"`
 	// ExpiringFields counts the hashes that lost the expiries of their fields, a feature of Redis 7.4.
 	ExpiringFields int            `json:"hashes_with_expiring_fields"`
 	Retried        int            `json:"retried_attempts"`
@@ -58,13 +76,39 @@ func (r *Result) addFailure(name string, err error) {
 	if len(r.Failures) == maxFailures {
 		return
 	}
-	if len(name) > maxNameBytes {
-		name = name[:maxNameBytes] + "..."
-	}
-	name = base.Printable(name)
+	name = formatName(name)
 	if !slices.ContainsFunc(r.Failures, func(f base.Failure) bool { return f.Key == name }) {
 		r.Failures = append(r.Failures, base.Failure{Key: name, Error: strings.Map(replaceControl, err.Error())})
 	}
+}
+
+// addDifference records a key that failed the verification.
+func (r *Result) addDifference(name string, err error) {
+	r.Different++
+	if errors.Is(err, errFieldExpiry) {
+		r.ExpiringFields++
+	}
+	r.addFailure(name, err)
+}
+
+func (r *Result) addExtraKey(name string) {
+	if len(r.ExtraKeys) < maxFailures {
+		r.ExtraKeys = append(r.ExtraKeys, formatName(name))
+	}
+}
+
+// addNote lists a note once, with the first key that it applies to. It ignores an empty note.
+func (r *Result) addNote(note, name string) {
+	if note != "" && !slices.ContainsFunc(r.Notes, func(listed string) bool { return strings.HasPrefix(listed, note) }) {
+		r.Notes = append(r.Notes, note+", for example in the key "+formatName(name))
+	}
+}
+
+func formatName(name string) string {
+	if len(name) > maxNameBytes {
+		name = name[:maxNameBytes] + "..."
+	}
+	return base.Printable(name)
 }
 
 // replaceControl makes an error reply, which may quote a key, safe to print on a terminal.
@@ -79,9 +123,14 @@ func replaceControl(c rune) rune {
 type importer struct {
 	Config
 
-	source, target *server
+	env            *base.Env
+	reportWait     func(reason string)
+	source         *source
+	target         *server
+	maxValue       int             // the target's limit on the bytes of one value
 	unfinished     map[string]bool // the members of unfinishedSet when the import began
 	targetWasEmpty bool
+	ownsTarget     bool // any key may be rewritten, so unfinishedSet is not needed
 
 	mu     sync.Mutex
 	result Result
@@ -91,108 +140,143 @@ type importer struct {
 // import could not begin.
 func Run(ctx context.Context, env *base.Env, cfg Config) (*Result, error) {
 	im := &importer{
-		Config: cfg, source: newServer(cfg.Source, cfg.Connections), target: newServer(cfg.Target, cfg.Connections),
+		Config: cfg, source: newSource(cfg.Source, cfg.Connections), target: newServer(cfg.Target, cfg.Connections),
+		env: env, reportWait: base.NewWaitReporter(env),
 		result: Result{Source: cfg.Source.String(), Target: cfg.Target.String()},
 	}
+	im.target.pool.noCluster = true
 	// Closing the clients also interrupts the commands that wait for a reply.
-	closeClients := func() { im.source.pool.close(); im.target.pool.close() }
+	closeClients := func() { im.source.close(); im.target.pool.close() }
 	defer closeClients()
 	defer context.AfterFunc(ctx, closeClients)()
 	began := env.Now()
-	if err := im.inspectSource(ctx); err != nil {
-		return nil, err
+	state, err := im.source.inspect(ctx)
+	if err != nil {
+		return nil, markNoResponse(err)
 	}
+	im.result.Notes = state.listNotes()
 	if err := im.inspectTarget(ctx); err != nil {
+		return nil, markNoResponse(err)
+	}
+	if err := im.checkStart(ctx, state); err != nil {
 		return nil, err
 	}
-	err := im.copyAndVerify(ctx, env)
+	resume := "run the same command again to resume"
+	if im.Cutover == nil {
+		err = im.copyAndVerify(ctx, state)
+	} else {
+		resume = "to resume, run the command again with --replace and --delete-extra"
+		err = newFollower(im, state).run(ctx)
+	}
 	r := &im.result
 	r.Seconds = env.Now().Sub(began).Seconds()
 	switch {
 	case ctx.Err() != nil:
-		err = errors.New("interrupted: run the same command again to resume")
+		err = errors.New("interrupted: " + resume)
 	case err != nil:
-		err = fmt.Errorf("%w: run the same command again to resume", err)
-	case r.Failed+r.Different+r.ExpiringFields > 0:
-		err = errors.New("the copy is incomplete: see the reasons in the output")
+		err = fmt.Errorf("%w: %s", err, resume)
+	case r.Failed+r.Different > 0:
+		err = errors.New("the target differs from the source: see the reasons in the output")
 	}
 	return r, err
 }
 
-var (
-	databaseField = regexp.MustCompile(`^db(\d+)$`)
-	expiringField = regexp.MustCompile(`subexpiry=(\d+)`)
-)
-
-// inspectSource checks that the source can be copied, and notes the data that the import leaves behind.
-func (im *importer) inspectSource(ctx context.Context) error {
-	info, err := im.source.fetchInfo(ctx)
+// checkStart refuses an import that could not finish, or that would probably destroy data by mistake.
+func (im *importer) checkStart(ctx context.Context, state sourceState) error {
 	switch {
-	case err != nil:
-		return explainConnectError(err, "check the source's URL; give its password in REDISCLI_AUTH or with --source-password-file, "+
-			"and a private CA with --source-ca")
-	case info["cluster_enabled"] == "1" || info["redis_mode"] == "sentinel":
-		return fmt.Errorf("%s belongs to a Redis Cluster or is a Sentinel: only a standalone server or its replica can be imported", im.Source)
+	case im.DeleteExtra && !im.targetWasEmpty && !slices.Contains(state.databases, im.Source.Database):
+		return base.Usagef("%s is empty, so --delete-extra would delete every key: check the URL, or empty the target with FLUSHDB", im.Source)
+	case im.Cutover == nil:
+		return nil
+	case !im.targetWasEmpty && (!im.Replace || !im.DeleteExtra):
+		return base.Usagef("%s has keys, which --follow would overwrite or delete: "+
+			"choose an empty database, or allow that with --replace and --delete-extra", im.Target)
 	}
-	im.source.legacy = info["redis_version"] < "7" && strings.Index(info["redis_version"], ".") == 1
-	for _, field := range slices.Sorted(maps.Keys(info)) {
-		database, expiring := databaseField.FindStringSubmatch(field), expiringField.FindStringSubmatch(info[field])
-		switch {
-		case database == nil:
-		case database[1] != strconv.Itoa(im.Source.Database):
-			im.result.Notes = append(im.result.Notes, fmt.Sprintf("database %s of the source also has keys: import it separately", database[1]))
-		case expiring != nil && expiring[1] != "0":
-			im.result.ExpiringFields, _ = strconv.Atoi(expiring[1]) // the pattern matches only digits
-			im.result.Notes = append(im.result.Notes, "hash fields do not expire in Starling; hashes that lose such expiries: "+expiring[1])
-		}
+	if err := state.checkFollowable(state); err != nil {
+		return err
 	}
-	return nil
+	feed, err := openFeed(ctx, im.source.primaries, &im.Config)
+	if err == nil {
+		feed.close()
+	}
+	return err
 }
 
 // inspectTarget checks that the target is a Starling node, and finds the keys that an earlier run left unfinished.
 func (im *importer) inspectTarget(ctx context.Context) error {
-	info, err := im.target.fetchInfo(ctx)
+	info, err := im.target.fetchInfo(ctx, "server")
 	switch {
 	case err != nil:
-		return explainConnectError(err, "give a node's Redis port (see starling serve --redis) with --to, "+
-			"and if needed, a token with --token-file and the cluster's CA with --ca")
+		return fmt.Errorf("%w: give a node's Redis port (see starling serve --redis) with --to, "+
+			"and if needed, a token with --token-file and the cluster's CA with --ca", err)
 	case info["starling_version"] == "":
 		return base.Usagef("%s is not a Starling node: give a node's Redis port with --to", im.Target)
 	}
 	im.unfinished = make(map[string]bool)
-	return im.retry(ctx, func() error {
+	if err := im.retry(ctx, func() error {
 		return im.target.send(ctx,
-			request{args: []any{"RANDOMKEY"}, handle: func(reply any) { im.targetWasEmpty = reply == nil }},
+			request{args: []any{"CONFIG", "GET", "proto-max-bulk-len"}, handle: func(reply any) {
+				im.maxValue, _ = strconv.Atoi(asText(elementAt(reply, 1))) // every node replies with a number
+			}},
 			request{args: []any{"SMEMBERS", unfinishedSet}, handle: func(reply any) {
 				for _, name := range asArray(reply) {
-					im.unfinished[asText(name)] = true
+					im.unfinished[asText(name)] = im.includesKey(asText(name))
 				}
 			}})
-	})
+	}); err != nil {
+		return err
+	}
+	for cursor := "0"; ; {
+		var names []string
+		names, cursor, err = im.fetchNames(ctx, im.target, cursor, scanCount)
+		if im.targetWasEmpty = len(names) == 0; err != nil || cursor == "0" || !im.targetWasEmpty {
+			return err
+		}
+	}
 }
 
-func explainConnectError(err error, advice string) error {
-	err = fmt.Errorf("%w: %s", err, advice)
+// markNoResponse gives a transient error the exit code for an unreachable server.
+func markNoResponse(err error) error {
 	if _, ok := errors.AsType[transientError](err); ok {
 		return base.WithExitCode(base.ExitNoResponse, err)
 	}
 	return err
 }
 
-func (im *importer) copyAndVerify(ctx context.Context, env *base.Env) error {
-	if err := im.scanKeys(ctx, im.source, base.NewProgress(env, "copying", "keys", -1), im.inBatches(im.copyBatch)); err != nil {
+func (im *importer) copyAndVerify(ctx context.Context, initial sourceState) error {
+	if err := im.scanKeys(ctx, im.source.primaries, "copying", im.inParallel(im.inBatches(im.copyBatch))); err != nil {
 		return err
 	}
 	if err := im.retry(ctx, func() error { return im.removeUnfinished(ctx) }); err != nil {
 		return err
 	}
-	if err := im.scanKeys(ctx, im.source, base.NewProgress(env, "verifying", "keys", -1), im.inBatches(im.verifyBatch)); err != nil {
+	if err := im.confirmSource(ctx, initial); err != nil {
 		return err
 	}
-	return im.scanKeys(ctx, im.target, base.NewProgress(env, "checking for deletions", "keys", -1),
-		func(ctx context.Context, names []string) error {
-			return im.retry(ctx, func() error { return im.findExtraKeys(ctx, names) })
-		})
+	if err := im.scanKeys(ctx, im.source.primaries, "verifying", im.inParallel(im.inBatches(im.verifyBatch))); err != nil {
+		return err
+	}
+	return im.scanKeys(ctx, []*server{im.target}, "checking for deletions", func(ctx context.Context, names []string) error {
+		extra, err := im.findMissingInSource(ctx, names)
+		if err != nil {
+			return err
+		}
+		if err := im.confirmSource(ctx, initial); err != nil { // a source that has restarted empty must not empty the target
+			return err
+		}
+		return im.handleExtraKeys(ctx, extra)
+	})
+}
+
+// confirmSource returns an error if the source has changed in a way that can make a scan miss keys.
+func (im *importer) confirmSource(ctx context.Context, initial sourceState) error {
+	return im.retry(ctx, func() error {
+		state, err := im.source.inspect(ctx)
+		if err == nil && !state.hasSameLayout(initial) {
+			return errLayoutChanged
+		}
+		return err
+	})
 }
 
 // removeUnfinished deletes the partial copies that an earlier run left of keys that the source no longer has.
@@ -227,38 +311,55 @@ func (im *importer) inBatches(process func(context.Context, []*key) error) pageF
 	}
 }
 
-// scanKeys divides each page of a server's keys among concurrent calls of process. It finishes one page before it
-// starts the next, so a key that SCAN returns twice is never processed twice at the same time.
-func (im *importer) scanKeys(ctx context.Context, s *server, progress *base.Progress, process pageFunc) error {
-	defer progress.Close()
-	for cursor := "0"; ; {
-		var reply any
-		if err := im.retry(ctx, func() (err error) {
-			reply, err = s.call(ctx, "SCAN", cursor, "COUNT", pageItems)
-			return err
-		}); err != nil {
-			return err
-		}
-		var names []string
-		for _, name := range asArray(elementAt(reply, 1)) {
-			if name != unfinishedSet {
-				names = append(names, asText(name))
-			}
-		}
-		slices.Sort(names)
-		names = slices.Compact(names)
+// inParallel returns a pageFunc that divides the keys among concurrent calls of process.
+func (im *importer) inParallel(process pageFunc) pageFunc {
+	return func(ctx context.Context, names []string) error {
 		group, groupCtx := errgroup.WithContext(ctx)
 		for part := range slices.Chunk(names, len(names)/im.Connections+1) {
 			group.Go(func() error { return process(groupCtx, part) })
 		}
-		if err := group.Wait(); err != nil {
+		return group.Wait()
+	}
+}
+
+// scanCount is the number of keys to request with one SCAN. It occupies Redis for a few milliseconds.
+const scanCount = 4000
+
+// scanKeys passes the keys of the servers to process. It finishes one page before it starts the next, so a key that
+// SCAN returns twice is never processed twice at the same time.
+func (im *importer) scanKeys(ctx context.Context, servers []*server, label string, process pageFunc) error {
+	progress := base.NewProgress(im.env, label, "keys", -1)
+	defer progress.Close()
+	for cursor := "0"; len(servers) > 0; {
+		names, next, err := im.fetchNames(ctx, servers[0], cursor, scanCount)
+		if err != nil {
+			return err
+		}
+		if err := process(ctx, names); err != nil {
 			return err
 		}
 		progress.Add(len(names))
-		if cursor = asText(elementAt(reply, 0)); cursor == "0" {
-			return nil
+		if cursor = next; cursor == "0" {
+			servers = servers[1:]
 		}
 	}
+	return nil
+}
+
+// fetchNames returns the distinct keys of one page of a scan, and the next cursor.
+func (im *importer) fetchNames(ctx context.Context, s *server, cursor string, count int) (names []string, next string, err error) {
+	var reply any
+	err = im.retry(ctx, func() (err error) {
+		reply, err = s.call(ctx, "SCAN", cursor, "COUNT", count, "MATCH", cmp.Or(im.Match, "*"))
+		return err
+	})
+	for _, name := range asArray(elementAt(reply, 1)) {
+		if im.includesKey(asText(name)) {
+			names = append(names, asText(name))
+		}
+	}
+	slices.Sort(names)
+	return slices.Compact(names), asText(elementAt(reply, 0)), err
 }
 
 // retry repeats attempt, with growing pauses, while it fails with a transient error.
@@ -272,6 +373,7 @@ func (im *importer) retry(ctx context.Context, attempt func() error) error {
 		if err := deadline.Sleep(ctx, backoff.Delay(n)); err != nil {
 			return err
 		}
+		im.reportWait("retrying: " + strings.Map(replaceControl, err.Error()))
 		im.mu.Lock()
 		im.result.Retried++
 		im.mu.Unlock()

@@ -51,7 +51,7 @@ func openDatabase(t *testing.T, hostPort string, number int) database {
 	}
 	d := database{newServer(a, 1), t}
 	t.Cleanup(d.pool.close)
-	im := importer{Config: Config{Attempts: 20}}
+	im := importer{Config: Config{Attempts: 20}, reportWait: func(string) {}}
 	if err := im.retry(t.Context(), func() error { return d.send(t.Context(), request{args: []any{"DEL", "ready"}}) }); err != nil {
 		t.Fatal(err)
 	}
@@ -188,7 +188,7 @@ func TestImport(t *testing.T) {
 		source, target := openPair(t)
 		source.run("RPUSH order a b", "SET type v", "SET expiry v", "SET new v")
 		target.run("RPUSH order b a", "SADD type v", "SET expiry v EX 9999", "SET unrelated v")
-		cfg := Config{Source: source.address, Target: target.address}
+		cfg := Config{Source: source.address, Target: target.address, KeepExtra: true}
 		r, err := runImport(t, cfg)
 		if err == nil || r.Copied != 1 || r.Failed != 3 || len(r.Failures) != 3 || target.run("LRANGE order 0 -1") != "[b a]" {
 			t.Fatalf("without Replace: got %+v, %v; want three keys to be kept and reported", r, err)
@@ -197,6 +197,23 @@ func TestImport(t *testing.T) {
 		r, err = runImport(t, cfg)
 		if err != nil || r.Replaced != 3 || r.OnlyInTarget != 1 || target.run("LRANGE order 0 -1") != "[a b]" {
 			t.Fatalf("with Replace: got %+v, %v; want three keys to be replaced", r, err)
+		}
+	})
+	t.Run("extra keys", func(t *testing.T) {
+		source, target := openPair(t)
+		target.run("SET app:old v", "SET other v")
+		cfg := Config{Source: source.address, Target: target.address, Match: "app:*", DeleteExtra: true}
+		if r, err := runImport(t, cfg); err == nil {
+			t.Fatalf("got %+v, want an empty source to be refused", r)
+		}
+		source.run("SET app:new v", "SET ignored v")
+		cfg.DeleteExtra = false
+		if r, err := runImport(t, cfg); err == nil || len(r.Failures) != 1 || r.Failures[0].Key != "app:old" {
+			t.Fatalf("got %+v, %v; want a failure that names app:old", r, err)
+		}
+		cfg.DeleteExtra = true
+		if r, err := runImport(t, cfg); err != nil || fmt.Sprint(r.ExtraKeys) != "[app:old]" || target.run("KEYS *") != "[app:new other]" {
+			t.Fatalf("got %+v, %v; want only app:old to be deleted", r, err)
 		}
 	})
 	t.Run("broken connections", func(t *testing.T) {
@@ -246,6 +263,51 @@ func TestModuleTypeIsReported(t *testing.T) {
 	}
 }
 
+func TestRepeatedItemCountsOnce(t *testing.T) {
+	read := func(members ...any) keyState {
+		r := reader{keyState: keyState{kind: "set"}}
+		r.start(0)
+		r.reads[0].handle([]any{"0", members})
+		return r.keyState
+	}
+	if got, want := read("a", "b", "a"), read("b", "a"); got != want {
+		t.Errorf("got %+v, want %+v", got, want)
+	}
+}
+
+func TestFieldExpiryIsReported(t *testing.T) {
+	for _, keyspace := range []string{"keys=1,subexpiry=1", "keys=1,keys_with_volatile_items=10"} {
+		state := sourceState{runIDs: map[string]string{}}
+		if err := state.addServer(Address{}, map[string]string{"db0": keyspace}); err != nil || !state.expiringFields {
+			t.Fatalf("%s: got %+v, %v; want expiring fields", keyspace, state, err)
+		}
+		r := reader{features: state.features}
+		r.checkFields([]any{"a", "1", "b", "2"})
+		if r.reads[0].handle([]any{int64(-1), int64(500)}); r.lost == nil {
+			t.Errorf("%s: the expiry was not reported", keyspace)
+		}
+	}
+}
+
+func TestUnreliableSourceIsRefused(t *testing.T) {
+	for _, tt := range []struct {
+		info                 map[string]string
+		copyable, followable bool
+	}{
+		{map[string]string{"run_id": "first"}, true, true},
+		{map[string]string{"run_id": "restarted"}, true, false},
+		{map[string]string{"run_id": "first", "master_host": "h", "master_link_status": "up"}, true, false},
+		{map[string]string{"run_id": "first", "master_host": "h", "master_link_status": "down"}, false, false},
+		{map[string]string{"run_id": "first", "server_mode": "sentinel"}, false, false},
+	} {
+		state, earlier := sourceState{runIDs: map[string]string{}}, sourceState{runIDs: map[string]string{Address{}.String(): "first"}}
+		copyable := state.addServer(Address{}, tt.info) == nil
+		if followable := copyable && state.checkFollowable(earlier) == nil; copyable != tt.copyable || followable != tt.followable {
+			t.Errorf("%v: got copyable=%v, followable=%v", tt.info, copyable, followable)
+		}
+	}
+}
+
 func TestURLNeverShowsCredentials(t *testing.T) {
 	for url, want := range map[string]string{
 		"redis://ann:hunter2@host":            "redis://host:6379/5",
@@ -253,7 +315,7 @@ func TestURLNeverShowsCredentials(t *testing.T) {
 		"redis://ann:hunter2/x@host":          errBadURL.Error(),
 		"redis://ann:12#hunter2@host":         errBadURL.Error(),
 		"redis://ann:12/hunter2@host":         errBadURL.Error(),
-		"redis://host:6379/0?password=hunter": errBadURL.Error(),
+		"redis://host:6379/0?password=hunter": errURLQuery.Error(),
 	} {
 		a, err := ParseURL(url, 5)
 		got := a.String()

@@ -6,6 +6,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"net"
+	"strings"
 	"time"
 
 	"github.com/gomodule/redigo/redis"
@@ -26,6 +27,9 @@ type pool struct {
 	address     Address
 	open        context.Context // ends when the pool is closed
 	cancel      context.CancelFunc
+
+	// noCluster makes a Starling node in cluster mode list all keys. It must be set before the first connection opens.
+	noCluster bool
 }
 
 func newPool(a Address, size int) *pool {
@@ -78,6 +82,11 @@ func (p *pool) dial(ctx context.Context) (redis.Conn, error) {
 	detach := context.AfterFunc(p.open, func() { _ = socket.Close() }) //nolint:contextcheck // the socket outlives this call
 	conn := redis.NewConn(pooledSocket{socket, detach}, replyTimeout, replyTimeout)
 	err = authenticate(conn, p.address.User, p.address.Password)
+	if err == nil && p.noCluster {
+		if _, err = conn.Do("CLIENT", "NO-CLUSTER", "ON"); err != nil && strings.Contains(strings.ToLower(err.Error()), "unknown subcommand") {
+			err = nil // release 0.4 has no cluster mode
+		}
+	}
 	if err == nil && p.address.Database != 0 {
 		_, err = conn.Do("SELECT", p.address.Database)
 	}

@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"github.com/cespare/xxhash/v2"
+
+	"github.com/starling-kv/starling/kv"
 )
 
 const (
@@ -20,6 +22,21 @@ const (
 	pageItems = 1000
 	// maxStringBytes is the size above which a string is not even read. No node accepts half as much.
 	maxStringBytes = 64 << 20
+	// maxExpiry is the latest expiry that a node stores, in Unix milliseconds.
+	maxExpiry = 1 << 47
+)
+
+// These notes describe data that is copied, but behaves differently in Starling.
+const (
+	noteFarExpiry    = "expiries after the year 6429 were moved to that year"
+	noteLargeInteger = "integers beyond 2^59 were copied, but Starling cannot increment or decrement them"
+)
+
+var (
+	errFieldExpiry = errors.New("copied without the expiries of its fields, which Starling does not support: " +
+		"remove them in the source with HPERSIST")
+	errLargestScore = errors.New("copied with an infinite score in place of the largest finite one, which Starling cannot store: " +
+		"change that score in the source")
 )
 
 // Replies of TYPE that need special treatment.
@@ -27,7 +44,21 @@ const (
 	typeNone   = "none"
 	typeString = "string"
 	typeZSet   = "zset"
+	typeHash   = "hash"
+	typeStream = "stream"
 )
+
+// itemCommands are the commands for a collection whose items have names.
+type itemCommands struct {
+	scan, add, remove string
+	width             int // elements per item
+}
+
+var commandsByType = map[string]itemCommands{
+	typeHash: {"HSCAN", "HSET", "HDEL", 2},
+	"set":    {"SSCAN", "SADD", "SREM", 1},
+	typeZSet: {"ZSCAN", "ZADD", "ZREM", 2},
+}
 
 // keyState describes a key on one server.
 type keyState struct {
@@ -41,29 +72,46 @@ type keyState struct {
 // that recreate it. It does no I/O itself, so that the pages of many keys can share a pipeline.
 type reader struct {
 	keyState
+	features
 
-	name     string
-	legacy   bool // ignore the counters that Redis 7 added to streams
-	pageSize int  // number of items to request next
+	name        string
+	pageSize    int  // number of items to request next
+	started     bool // the first read has been queued
+	skipEntries bool // read only the counters and consumer groups of a stream
+	overwrite   bool // a string may replace an existing key
+
+	// hashes maps the hash of each item's name to the hash of the whole item.
+	hashes  map[uint64]uint64
+	longest int    // bytes in the longest name or value
+	lastID  string // of a stream
+
+	// These fields serve to patch a collection in the target, instead of rewriting it.
+	wanted   *reader // when reading the target: the contents of the source
+	removals [][]any // when reading the target: commands that remove the unwanted items and all consumer groups
+	existing *reader // when reading the source: the contents of the target, which need not be written again
 
 	reads  []request // requests still to send, in order
 	writes []request // commands that recreate the last page
 	err    error     // why the key cannot be read or written
 	lost   error     // what is missing from a copy that is otherwise usable
+	note   string    // how a complete copy behaves differently
 }
 
 func (r *reader) requestType() request {
 	return request{args: []any{"TYPE", r.name}, reject: r.fail, handle: func(reply any) { r.kind = asText(reply) }}
 }
 
-func (r *reader) requestExpiry(s *server) request {
+func (r *reader) requestExpiry(legacy bool) request {
 	command, offset := "PEXPIRETIME", int64(0)
-	if s.legacy {
+	if legacy {
 		command, offset = "PTTL", time.Now().UnixMilli()
 	}
 	return request{args: []any{command, r.name}, reject: r.fail, handle: func(reply any) {
 		if ms := asInt(reply); ms >= 0 {
-			r.expiry = offset + ms
+			r.expiry = offset + min(ms, maxExpiry)
+		}
+		if r.expiry >= maxExpiry {
+			r.expiry, r.note = maxExpiry, noteFarExpiry
 		}
 	}}
 }
@@ -84,9 +132,17 @@ func (r *reader) queueWrite(args ...any) {
 
 // start queues the first read of a key whose type is known and whose size is about size bytes.
 func (r *reader) start(size int64) {
-	r.pageSize = pageItems
+	if r.started {
+		return
+	}
+	r.started, r.pageSize = true, pageItems
 	if size > pageBytes {
 		r.pageSize = 1 // a few items may account for the size; resizePage raises this if they are small
+	}
+	if commands, ok := commandsByType[r.kind]; ok {
+		r.hashes = make(map[uint64]uint64)
+		r.scanItems(commands, "0")
+		return
 	}
 	switch r.kind {
 	case typeNone:
@@ -95,23 +151,17 @@ func (r *reader) start(size int64) {
 			r.fail(errors.New("the value is too large for Starling: split it into smaller values"))
 		}
 		r.queueRead(r.handleString, "GET", r.name)
-	case "hash":
-		r.scanItems("HSCAN", "HSET", 2, "0")
-	case "set":
-		r.scanItems("SSCAN", "SADD", 1, "0")
-	case typeZSet:
-		r.scanItems("ZSCAN", "ZADD", 2, "0")
 	case "list":
 		r.readList()
-	case "stream":
+	case typeStream:
 		r.queueRead(r.handleStream, "XINFO", "STREAM", r.name)
 	default:
 		r.fail(fmt.Errorf("the type %q belongs to a Redis module, which Starling does not support", r.kind))
 	}
 }
 
-// addItem adds an item, which consists of strings and integers, to the checksum.
-func (r *reader) addItem(parts ...any) {
+// addItem adds an item, which consists of strings and integers, to the checksum. It returns the item's hash.
+func (r *reader) addItem(parts ...any) uint64 {
 	var hash xxhash.Digest
 	hash.Reset()
 	for _, part := range parts {
@@ -121,9 +171,11 @@ func (r *reader) addItem(parts ...any) {
 		}
 		_, _ = hash.WriteString(strconv.Itoa(len(text)) + ":") // a hash never fails
 		_, _ = hash.WriteString(text)
+		r.longest = max(r.longest, len(text))
 	}
 	r.checksum += hash.Sum64()
 	r.items++
+	return hash.Sum64()
 }
 
 // resizePage chooses the next page's number of items, so that the page has about pageBytes if its items
@@ -152,44 +204,113 @@ func splitPage(page []any, width int) (parts [][]any) {
 	return parts
 }
 
+// requestString reads the key in case it is a string. It must follow requestType in the same pipeline.
+func (r *reader) requestString() request {
+	return request{args: []any{"GET", r.name}, reject: func(error) {}, handle: func(value any) {
+		if r.kind == typeString && value != nil {
+			r.started = true
+			r.addItem(value)
+		}
+	}}
+}
+
 func (r *reader) handleString(value any) {
 	if value == nil {
 		return
 	}
 	r.addItem(value)
-	if r.expiry == 0 {
-		r.queueWrite("SET", r.name, value, "NX")
-	} else {
-		r.queueWrite("SET", r.name, value, "NX", "PXAT", r.expiry)
+	r.noteIfLargeInteger(asText(value))
+	set := []any{"SET", r.name, value}
+	if !r.overwrite {
+		set = append(set, "NX")
+	}
+	if r.expiry > 0 {
+		set = append(set, "PXAT", r.expiry)
+	}
+	r.queueWrite(set...)
+}
+
+func (r *reader) noteIfLargeInteger(value string) {
+	if len(value) > len("-9223372036854775808") {
+		return
+	}
+	if n, err := strconv.ParseInt(value, 10, 64); err == nil && (n > kv.MaxWhole || n < -kv.MaxWhole) {
+		r.note = noteLargeInteger
 	}
 }
 
 // scanItems reads a hash, a set or a sorted set from the cursor on.
-func (r *reader) scanItems(scan, add string, width int, cursor string) {
+func (r *reader) scanItems(commands itemCommands, cursor string) {
 	r.queueRead(func(reply any) {
 		page := asArray(elementAt(reply, 1))
-		for item := range slices.Chunk(page, width) {
-			if r.kind == typeZSet && len(item) == 2 {
-				item[0], item[1] = normalizeScore(asText(item[1])), item[0]
-			}
-			r.addItem(item...)
+		missing, unwanted := r.addNamedItems(page, commands.width)
+		for _, part := range splitPage(missing, commands.width) {
+			r.queueWrite(append([]any{commands.add, r.name}, part...)...)
 		}
-		for _, part := range splitPage(page, width) {
-			r.queueWrite(append([]any{add, r.name}, part...)...)
+		for _, part := range splitPage(unwanted, 1) {
+			r.removals = append(r.removals, append([]any{commands.remove, r.name}, part...))
+		}
+		if r.kind == typeHash {
+			r.checkFields(page)
 		}
 		if next := asText(elementAt(reply, 0)); next != "0" {
 			r.resizePage(page)
-			r.scanItems(scan, add, width, next)
+			r.scanItems(commands, next)
 		}
-	}, scan, r.name, cursor, "COUNT", r.pageSize)
+	}, commands.scan, r.name, cursor, "COUNT", r.pageSize)
+}
+
+// addNamedItems adds a page of a scan to the checksum. It returns the items that r.existing lacks, and the names
+// that r.wanted lacks.
+func (r *reader) addNamedItems(page []any, width int) (missing, unwanted []any) {
+	for item := range slices.Chunk(page, width) {
+		name := item[0]
+		id := xxhash.Sum64String(asText(name))
+		if _, repeated := r.hashes[id]; repeated { // a scan may return an item twice
+			continue
+		}
+		if r.kind == typeZSet && len(item) == 2 {
+			item[0], item[1] = r.normalizeScore(asText(item[1])), name
+		}
+		r.hashes[id] = r.addItem(item...)
+		if r.existing == nil || r.existing.hashes[id] != r.hashes[id] {
+			missing = append(missing, item...)
+		}
+		if r.wanted != nil && r.wanted.hashes[id] == 0 {
+			unwanted = append(unwanted, name)
+		}
+	}
+	return missing, unwanted
+}
+
+// checkFields looks for hash fields that would behave differently in Starling.
+func (r *reader) checkFields(page []any) {
+	args := []any{"HPTTL", r.name, "FIELDS", len(page) / 2}
+	for field := range slices.Chunk(page, 2) {
+		args = append(args, field[0])
+		r.noteIfLargeInteger(asText(elementAt(field, 1)))
+	}
+	if r.expiringFields && len(page) > 0 {
+		r.queueRead(func(ttls any) {
+			if slices.ContainsFunc(asArray(ttls), func(ttl any) bool { return asInt(ttl) >= 0 }) {
+				r.lost = errFieldExpiry
+			}
+		}, args...)
+	}
 }
 
 // normalizeScore returns the same text for equal scores, which servers print with different numbers of digits.
-func normalizeScore(text string) string {
+func (r *reader) normalizeScore(text string) string {
 	score, err := strconv.ParseFloat(text, 64)
 	switch {
 	case err != nil || math.IsInf(score, 0):
 		return text
+	case score == math.MaxFloat64:
+		r.lost = errLargestScore
+		return "inf"
+	case score == -math.MaxFloat64:
+		r.lost = errLargestScore
+		return "-inf"
 	case score == 0:
 		return "0" // also for -0
 	}
@@ -223,12 +344,25 @@ func (r *reader) handleStream(info any) {
 	if !r.legacy {
 		setID = append(setID, "ENTRIESADDED", fieldOf(info, "entries-added"), "MAXDELETEDID", fieldOf(info, "max-deleted-entry-id"))
 	}
-	r.readEntries("-", last, setID)
+	r.lastID = asText(last)
+	switch {
+	case r.skipEntries:
+		r.finishStream(setID)
+	case r.existing != nil:
+		// Most streams only grow at one end and are trimmed at the other. For any other, the next comparison fails.
+		if first := elementAt(fieldOf(info, "first-entry"), 0); first != nil {
+			r.queueWrite("XTRIM", r.name, "MINID", first)
+		} else {
+			r.queueWrite("XTRIM", r.name, "MAXLEN", 0)
+		}
+		r.readEntries("("+r.existing.lastID, setID)
+	default:
+		r.readEntries("-", setID)
+	}
 }
 
-// readEntries reads a range of a stream. It then queues setID, which restores the stream's last ID, and goes on
-// to read the consumer groups.
-func (r *reader) readEntries(first string, last any, setID []any) {
+// readEntries reads a stream from the ID first to r.lastID.
+func (r *reader) readEntries(first string, setID []any) {
 	r.queueRead(func(reply any) {
 		page := asArray(reply)
 		for _, entry := range page {
@@ -238,17 +372,22 @@ func (r *reader) readEntries(first string, last any, setID []any) {
 		}
 		if len(page) == r.pageSize {
 			r.resizePage(page)
-			r.readEntries(startAfter(page), last, setID)
+			r.readEntries(startAfter(page), setID)
 			return
 		}
 		if r.items == 0 { // only XGROUP CREATE can create a stream without adding an entry
 			r.queueWrite("XGROUP", "CREATE", r.name, "import", "0", "MKSTREAM")
 			r.queueWrite("XGROUP", "DESTROY", r.name, "import")
 		}
-		r.addItem(setID...)
-		r.queueWrite(setID...)
-		r.queueRead(r.handleGroups, "XINFO", "GROUPS", r.name)
-	}, "XRANGE", r.name, first, last, "COUNT", r.pageSize)
+		r.finishStream(setID)
+	}, "XRANGE", r.name, first, r.lastID, "COUNT", r.pageSize)
+}
+
+// finishStream queues setID, which restores the stream's last ID, and goes on to read the consumer groups.
+func (r *reader) finishStream(setID []any) {
+	r.addItem(setID...)
+	r.queueWrite(setID...)
+	r.queueRead(r.handleGroups, "XINFO", "GROUPS", r.name)
 }
 
 // startAfter returns the start of the range that follows a page of XRANGE or XPENDING.
@@ -257,6 +396,7 @@ func startAfter(page []any) string { return "(" + asText(elementAt(page[len(page
 func (r *reader) handleGroups(groups any) {
 	for _, info := range asArray(groups) {
 		group := fieldOf(info, "name")
+		r.removals = append(r.removals, []any{"XGROUP", "DESTROY", r.name, group})
 		create := []any{"XGROUP", "CREATE", r.name, group, fieldOf(info, "last-delivered-id")}
 		if n := fieldOf(info, "entries-read"); n != nil && !r.legacy {
 			create = append(create, "ENTRIESREAD", n)
@@ -294,12 +434,12 @@ func (r *reader) readPending(group any, first string) {
 		if len(page) == pageItems {
 			r.readPending(group, startAfter(page))
 		}
-	}, "XPENDING", r.name, group, first, "+", pageItems)
+	}, "XPENDING", r.name, group, first, r.lastID, pageItems)
 }
 
 // readPages reads the keys to their ends, with one page of each key per pipeline. After each pipeline, it calls
 // consume, which may send the readers' writes.
-func readPages(ctx context.Context, s *server, readers []*reader, consume func() error) error {
+func readPages(ctx context.Context, s sender, readers []*reader, consume func() error) error {
 	for {
 		var requests []request
 		for _, r := range readers {

@@ -35,8 +35,14 @@ func IsURL(text string) bool {
 var errBadURL = errors.New("invalid URL: use redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], or rediss:// for TLS, " +
 	"and percent-encode special characters in the password")
 
+var errURLQuery = errors.New("the URL has options, which are not supported: remove the ? and everything after it, " +
+	"and give the database as in redis://HOST/2")
+
 // ParseURL parses a redis:// or rediss:// URL. It uses defaultDatabase if the URL names no database.
 func ParseURL(text string, defaultDatabase int) (Address, error) {
+	if _, query, found := strings.Cut(text, "?"); found && !strings.Contains(query, "@") {
+		return Address{}, errURLQuery
+	}
 	u, err := url.Parse(text)
 	if err != nil || !IsURL(text) || u.Hostname() == "" || strings.ContainsAny(text, "?#") {
 		return Address{}, errBadURL
@@ -63,11 +69,10 @@ func (a Address) String() string {
 	return fmt.Sprintf("%s://%s/%d", scheme, net.JoinHostPort(a.Host, a.Port), a.Database)
 }
 
-// server is the source or the target.
+// server is one Redis server or Starling node.
 type server struct {
 	pool    *pool
 	address Address
-	legacy  bool // older than Redis 7, so it lacks PEXPIRETIME and the counters of streams
 }
 
 func newServer(a Address, connections int) *server {
@@ -81,6 +86,11 @@ type request struct {
 	reject func(err error) // receives an error that a retry would not fix; if nil, that error fails the whole pipeline
 }
 
+// A sender runs requests. It is the source or a single server.
+type sender interface {
+	send(ctx context.Context, requests ...request) error
+}
+
 // transientError wraps a failure that may go away. Any command of the failed pipeline may have been applied.
 type transientError struct{ error }
 
@@ -89,7 +99,9 @@ func isTransient(err error) bool {
 		return true
 	}
 	code, _, _ := strings.Cut(err.Error(), " ")
-	return slices.Contains([]string{"TIMEOUT", "TRYAGAIN", "LOADING", "NOREPLICAS", "OOM", "BUSY", "MASTERDOWN"}, code)
+	return slices.Contains([]string{
+		"TIMEOUT", "TRYAGAIN", "LOADING", "NOREPLICAS", "OOM", "BUSY", "MASTERDOWN", "CLUSTERDOWN", "MOVED", "ASK",
+	}, code)
 }
 
 // send runs the requests in one pipeline.
@@ -147,9 +159,9 @@ func (s *server) call(ctx context.Context, args ...any) (reply any, err error) {
 	return reply, err
 }
 
-// fetchInfo returns the fields of the server's INFO reply.
-func (s *server) fetchInfo(ctx context.Context) (map[string]string, error) {
-	reply, err := s.call(ctx, "INFO")
+// fetchInfo returns the fields of a section of the server's INFO reply.
+func (s *server) fetchInfo(ctx context.Context, section string) (map[string]string, error) {
+	reply, err := s.call(ctx, "INFO", section)
 	info := make(map[string]string)
 	for line := range strings.Lines(asText(reply)) {
 		name, value, _ := strings.Cut(strings.TrimSpace(line), ":")
