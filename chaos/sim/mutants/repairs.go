@@ -225,6 +225,20 @@ func repairBugs() []plantedBug {
 			new:   "	case !may || slot.Target == 0:\n",
 		},
 		{
+			name: "a compaction's output is trusted", breaks: "a key in a lost table does not pass for an absent one",
+			file: "node/storage/badgerengine/checkstate.go",
+			old:  "	if complete {\n",
+			new:  "	if complete || running {\n",
+			pkg:  "./node/storage/badgerengine", test: "TestLostKeysNeverPassForAbsent",
+		},
+		{
+			name: "a rebuilt block is trusted", breaks: "a key in a damaged block does not pass for an absent one",
+			file: "node/storage/badgerengine/checkstate.go",
+			old:  "	s.addUnverified(r)\n",
+			new:  "",
+			pkg:  "./node/storage/badgerengine", test: "TestLostKeysNeverPassForAbsent",
+		},
+		{
 			name: "a corrupt record is not repaired", breaks: "bit rot is repaired from other replicas",
 			file: "node/replica/repair.go",
 			old:  "			if suspect { ",
