@@ -196,6 +196,9 @@ func (s *Store) CheckValues(partition uint16, leaf uint8, lost func(kv.Key, kv.V
 	if s.LeafEmpty(partition, leaf) {
 		return 0, nil
 	}
+	if e, ok := s.engine.(engine.Evicter); ok { // this is the scrub's last read of the leaf
+		defer e.Evict(keys.LeafRange(partition, leaf))
+	}
 	type external struct {
 		key     kv.Key
 		version kv.Version

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"math"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -206,7 +207,7 @@ func (c *catalog) scrubTable(id uint64) error {
 	if set := c.current.Load(); set != nil && set.byID[id] != nil && set.byID[id].index.verifyFile(path) == nil {
 		return nil
 	}
-	fileio.Evict(path) // intact pages in memory would hide the damage on disk
+	fileio.Evict(path, 0, math.MaxUint32) // intact pages in memory would hide the damage on disk
 	return c.inspector.checkTable(id, engine.Range{})
 }
 

@@ -231,7 +231,7 @@ func (s *checkState) markChecked(id uint64) {
 func (s *checkState) overdueTables(every time.Duration, now time.Time) []uint64 {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	// A time in the future was saved before the clock was set back.
+	// A time in the future means that the clock has jumped backward.
 	due := slices.DeleteFunc(slices.Collect(maps.Keys(s.tables)), func(id uint64) bool { return now.Sub(s.tables[id].checked).Abs() < every })
 	slices.SortFunc(due, func(a, b uint64) int { return s.tables[a].checked.Compare(s.tables[b].checked) })
 	return due

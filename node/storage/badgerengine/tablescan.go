@@ -7,8 +7,10 @@ import (
 	"sort"
 
 	"github.com/dgraph-io/badger/v4"
+	"github.com/dgraph-io/badger/v4/table"
 
 	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/internal/fileio"
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
@@ -212,4 +214,22 @@ func (r *tableRun) readWindow(wait bool) (found bool, err error) {
 	r.bufferStart, r.buffered, r.unread = start, r.unread[:blocks+1], r.unread[blocks:]
 	r.window = min(2*r.window, maxWindowBytes)
 	return true, nil
+}
+
+var _ engine.Evicter = (*badgerEngine)(nil)
+
+// Evict implements [engine.Evicter]. It spares a store that fits into memory, and level 0, whose blocks each span many leaves.
+func (e *badgerEngine) Evict(from, to []byte) {
+	set := e.catalog.current.Load()
+	if set == nil || !e.readAhead.isOff.Load() {
+		return
+	}
+	for _, tables := range set.levels[1:] {
+		for i := findTable(tables, from); i < len(tables) && tables[i].keys.overlaps(from, to); i++ {
+			// The last block stays, because the next leaf begins in it.
+			if offsets := tables[i].index.offsetsIn(engine.Range{From: from, To: to}); len(offsets) > 2 {
+				fileio.Evict(table.NewFilename(tables[i].id, e.path), int64(offsets[0]), int64(offsets[len(offsets)-2]))
+			}
+		}
+	}
 }

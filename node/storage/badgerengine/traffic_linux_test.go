@@ -148,6 +148,12 @@ func TestColdScanReadsLittle(t *testing.T) {
 			t.Errorf("%+v: read %d bytes, %v", c, read, err)
 		}
 	}
+	e.Evict(blobKey(100), blobKey(300))
+	before, _ := diskTraffic(t)
+	_, err := e.Get(blobKey(200))
+	if after, _ := diskTraffic(t); err != nil || after == before {
+		t.Errorf("a lookup in an evicted range read nothing from the disk: %v", err)
+	}
 }
 
 // A scan of cold data does not wait for the disk in page faults, which would stop a Go processor.

@@ -61,4 +61,4 @@ func ReadUncached(path string, read func(io.Reader) error) error {
 }
 
 // Evict does nothing on this platform.
-func Evict(string) {}
+func Evict(string, int64, int64) {}

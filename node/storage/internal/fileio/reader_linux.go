@@ -62,10 +62,11 @@ func (r *alignedReader) Read(b []byte) (int, error) {
 	return n, nil
 }
 
-// Evict drops the pages of a file from the page cache, unless they are dirty or mapped.
-func Evict(path string) {
+// Evict drops the bytes [from, to) of a file from the page cache, except for pages that are dirty or mapped.
+func Evict(path string, from, to int64) {
+	from -= from % int64(os.Getpagesize()) // the kernel keeps partial pages
 	if f, err := os.Open(path); err == nil {
-		_ = unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_DONTNEED)
+		_ = unix.Fadvise(int(f.Fd()), from, to-from, unix.FADV_DONTNEED)
 		_ = f.Close()
 	}
 }
