@@ -140,3 +140,17 @@ func TestChangesKeepTheWritesOfAnAbsentMember(t *testing.T) {
 		}
 	}
 }
+
+// An absent member is alone in its zone. One node can join that zone, but a second would form a local quorum with the first.
+func TestZoneOfAnAbsentMemberGrowsOnce(t *testing.T) {
+	all := members(8, 1, 1)
+	all[0].Zone, all[6].Zone, all[7].Zone = "small", "small", "small"
+	from, o := compute(t, all[:6], 8, nil), Outage{Absent: ids(all[0].ID), N: 3}
+	next, ok := viewWith(t, from).Bypass(compute(t, all[:7], 8, from), o)
+	if !ok {
+		t.Fatal("the first join has no layout")
+	}
+	if _, ok := viewWith(t, next).Bypass(compute(t, all, 8, next), o); ok {
+		t.Error("the second join does not wait for the absent member")
+	}
+}

@@ -111,7 +111,7 @@ func absenceBugs() []plantedBug {
 		},
 		{
 			name: "an absent member's zone grows twice", breaks: "two local quorums of a zone overlap",
-			pkg: "./ring", test: "TestChangesKeepTheWritesOfAnAbsentMember",
+			pkg: "./ring", test: "TestZoneOfAnAbsentMemberGrowsOnce",
 			file: "ring/absence.go",
 			old:  "from.isStretched && slices",
 			new:  "false && slices",
