@@ -112,6 +112,8 @@ type Config struct {
 	// MinFree is the free disk space in bytes below which the node rejects writes. The default is the space
 	// that the storage engine needs to keep running, and a smaller value is raised to that.
 	MinFree uint64
+	// NoCompression stores new values uncompressed. Values that are already compressed stay readable.
+	NoCompression bool
 
 	// SlowLogThreshold is the latency from which a request is recorded in the slow log. The default is 100 ms.
 	SlowLogThreshold time.Duration

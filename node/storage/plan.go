@@ -90,6 +90,7 @@ func (p *writePlan) addChange(slot kv.Slot, key []byte, old entryState, c Change
 			next.digest = kv.Digest(slot.Key, kv.Canonical(envelope[keys.EnvelopeBytes:]))
 		}
 		parts, entry, ref := keys.SealEntry(key, envelope, id)
+		entry.Compressible = ref.IsZero() && isWorthCompressing(c.Record)
 		p.pieces, next.ref = append(p.pieces, parts...), ref
 		p.entry = append(p.entry, entry)
 	}
@@ -103,6 +104,19 @@ func (p *writePlan) addChange(slot kv.Slot, key []byte, old entryState, c Change
 		}
 	}
 	return next, nil
+}
+
+// minCompressedBytes is the size from which a value is compressed. With a smaller one, most of a key's space
+// goes to its name, its clock and its index entry.
+const minCompressedBytes = 256
+
+func isWorthCompressing(r kv.Record) bool {
+	for i := range r.Live {
+		if len(r.Live[i].Value.Inline) >= minCompressedBytes {
+			return true
+		}
+	}
+	return false
 }
 
 // maxLocalHeaderBytes is the largest size of the header that precedes a stored record. The header holds the
@@ -192,6 +206,9 @@ func (p *writePlan) addMeta(key, value []byte, oldRef keys.Reference, id func() 
 		return entryState{}
 	}
 	parts, entry, ref := keys.SealEntry(key, append(keys.NewEnvelope(len(value)), value...), id)
+	for i := range parts {
+		parts[i].Compressible = false // no other node has this metadata, so it must not depend on a dictionary
+	}
 	p.pieces, p.entry = append(p.pieces, parts...), append(p.entry, entry)
 	return entryState{payload: value, ref: ref}
 }

@@ -20,6 +20,9 @@ var errGarbageLeft = errors.New("some deleted data is still in the files: run th
 // eraseGarbage runs a forced compaction. If it returns nil, no file holds an entry that was deleted or overwritten
 // before the call.
 func (r *reclaimer) eraseGarbage() error {
+	if err := r.replaceDictionaries(); err != nil {
+		return err
+	}
 	if err := r.findAllBlobGarbage(); err != nil {
 		return err
 	}

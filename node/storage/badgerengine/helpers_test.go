@@ -13,6 +13,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/starling-kv/starling/internal/sampledata"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/storage"
@@ -63,6 +64,9 @@ func (d *disk) openWith(o Options) (engine.Engine, error) {
 	}
 	if keeper, ok := e.(engine.BlobKeeper); ok && d.blobs {
 		keeper.EnableBlobFiles()
+	}
+	if compressor, ok := e.(engine.Compressor); ok {
+		compressor.EnableCompression(func() bool { return true })
 	}
 	d.live = &engineWithDir{Checker: checker, dir: dir}
 	return d.live, nil
@@ -199,7 +203,7 @@ func testOptions() storage.Options {
 }
 
 // testValue returns the value of the n-th test record. Every 50th value is large enough to be stored outside
-// its record.
+// its record. Two thirds of the others can be compressed.
 func testValue(n uint64) []byte {
 	size := 100 + n%900
 	if n%50 == 0 {
@@ -208,6 +212,9 @@ func testValue(n uint64) []byte {
 	b := make([]byte, size)
 	source := rand.NewChaCha8([32]byte(fmt.Appendf(nil, "%032d", n)))
 	_, _ = source.Read(b)
+	if n%3 != 0 {
+		copy(b, sampledata.AppendOrder(nil, int64(n)))
+	}
 	return b
 }
 

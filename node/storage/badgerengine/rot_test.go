@@ -107,6 +107,9 @@ func newUsedDirs(t *testing.T) []dirContents {
 		}
 		closeStore(t, s)
 	}
+	if d.countFiles(t, dictionaryFilePrefix+"*") == 0 {
+		t.Fatal("no value was compressed")
+	}
 	return append(out, readFiles(t, d.path))
 }
 

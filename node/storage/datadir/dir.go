@@ -36,12 +36,12 @@ var (
 	ErrIncomplete = errors.New("directory is incomplete")
 )
 
-// Dir is an open data directory, locked against other processes. BindCluster, TakeOver, Renew, ClearPending
-// and MarkEngineOpened rewrite the marker file and must not be called concurrently with each other. The other
-// methods are safe for concurrent use.
+// Dir is an open data directory, locked against other processes. It is safe for concurrent use.
 type Dir struct {
 	path string
 	lock *os.File
+
+	updating sync.Mutex // held while the marker file is rewritten
 
 	mu     sync.Mutex // guards marker
 	marker marker
@@ -328,8 +328,18 @@ func (d *Dir) MarkEngineOpened(kind string) error {
 	})
 }
 
+// MarkCompressed durably records whether the engine may hold compressed values.
+func (d *Dir) MarkCompressed(compressed bool) error {
+	return d.updateMarker(func(m *marker) error {
+		m.Compressed = compressed
+		return nil
+	})
+}
+
 // updateMarker applies change to the marker, and durably rewrites the file if the marker changed.
 func (d *Dir) updateMarker(change func(*marker) error) error {
+	d.updating.Lock()
+	defer d.updating.Unlock()
 	old := d.currentMarker()
 	m := old
 	if err := change(&m); err != nil {

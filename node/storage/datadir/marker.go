@@ -21,6 +21,9 @@ const (
 	// node id ([Identity.Renewed]). Release 0.1 rejects this version, which keeps it from serving that
 	// obsolete data.
 	renewedFormat = 2
+	// compressedFormat is the format version while the engine may hold compressed values. Release 0.4 cannot
+	// read those, and rejects this version.
+	compressedFormat = 3
 )
 
 // damagedMarkerAdvice ends the errors that damage can cause too. The marker file has no checksum, so a changed value
@@ -43,10 +46,15 @@ type marker struct {
 	// served. [Dir.ClearPending] resets Renewed.
 	Former  kv.NodeID `json:"former,omitzero"`
 	Renewed bool      `json:"renewed,omitzero"`
+	// Compressed says that the engine may hold compressed values.
+	Compressed bool `json:"compressed,omitzero"`
 }
 
 // minFormat returns the oldest format version of the marker file that can represent m.
 func (m marker) minFormat() int {
+	if m.Compressed {
+		return compressedFormat
+	}
 	if m.Renewed {
 		return renewedFormat
 	}
@@ -96,8 +104,8 @@ func parseMarker(text []byte) (marker, error) {
 		return marker{}, fmt.Errorf("%w: %w", engine.ErrCorrupt, err)
 	}
 	switch {
-	case m.Format > renewedFormat:
-		return marker{}, fmt.Errorf("%w: found format %d, but this version supports up to %d", engine.ErrFormat, m.Format, renewedFormat)
+	case m.Format > compressedFormat:
+		return marker{}, fmt.Errorf("%w: found format %d, but this version supports up to %d", engine.ErrFormat, m.Format, compressedFormat)
 	case m.NodeID == 0 || m.Node == "":
 		return marker{}, fmt.Errorf("%w: the node id or name is missing", engine.ErrCorrupt)
 	case m.Format < markerFormat:

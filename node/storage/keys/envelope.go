@@ -30,6 +30,9 @@ const (
 	// kindPointer means that the engine keeps the real envelope in a blob file, and the payload says where.
 	// Only the engine sees this kind.
 	kindPointer payloadKind = 2
+	// kindCompressed means that the payload is the real envelope in compressed form. The store sees this kind
+	// only if the engine could not decompress it.
+	kindCompressed payloadKind = 3
 )
 
 // NewEnvelope returns an empty envelope with capacity for a payload of size bytes. Append the payload to it,
@@ -59,11 +62,26 @@ func SealPointer(key, location []byte) []byte {
 // UnsealPointer returns the location in an intact envelope from [SealPointer]. It returns false for any other
 // value.
 func UnsealPointer(key, envelope []byte) (location []byte, ok bool) {
-	if len(envelope) < EnvelopeBytes || payloadKind(envelope[1]) != kindPointer {
+	return unsealKind(kindPointer, key, envelope)
+}
+
+// SealCompressed returns the envelope that an engine stores under key in place of one that it has compressed.
+func SealCompressed(key, compressed []byte) []byte {
+	return sealAs(kindCompressed, key, append(NewEnvelope(len(compressed)), compressed...))
+}
+
+// UnsealCompressed returns the payload of an intact envelope from [SealCompressed]. It returns false for any
+// other value.
+func UnsealCompressed(key, envelope []byte) (compressed []byte, ok bool) {
+	return unsealKind(kindCompressed, key, envelope)
+}
+
+func unsealKind(k payloadKind, key, envelope []byte) (payload []byte, ok bool) {
+	if len(envelope) < EnvelopeBytes || payloadKind(envelope[1]) != k {
 		return nil, false
 	}
-	_, location, err := openEnvelope(key, envelope)
-	return location, err == nil
+	_, payload, err := openEnvelope(key, envelope)
+	return payload, err == nil
 }
 
 // sealAs fills in the header of an envelope from [NewEnvelope] that will be stored under key.

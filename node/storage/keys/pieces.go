@@ -36,7 +36,8 @@ func SetPieces(first Address, data []byte) []engine.Op {
 	for i := 0; len(data) > 0; i++ {
 		n := min(len(data), pieceBytes)
 		key := first.withPiece(i).Bytes()
-		ops = append(ops, engine.Op{Key: key, Value: Seal(key, append(NewEnvelope(n), data[:n]...)), Large: n >= MinLargePieceBytes})
+		large := n >= MinLargePieceBytes
+		ops = append(ops, engine.Op{Key: key, Value: Seal(key, append(NewEnvelope(n), data[:n]...)), Large: large, Compressible: !large})
 		data = data[n:]
 	}
 	return ops
@@ -165,6 +166,8 @@ func UnsealEntry(e engine.Getter, key, envelope []byte) ([]byte, Reference, erro
 		return nil, Reference{}, err
 	case k == kindWhole:
 		return payload, Reference{}, nil
+	case k == kindCompressed:
+		return nil, Reference{}, fmt.Errorf("%w: the entry's compression dictionary is lost", engine.ErrCorrupt)
 	case k != kindParts:
 		return nil, Reference{}, fmt.Errorf("%w: unknown payload kind %d", engine.ErrFormat, k)
 	}

@@ -99,6 +99,7 @@ func TestServeSettings(t *testing.T) {
 		{"redis-memory", "1MiB", `"1MiB"`},
 		{"max-value", "1MiB", `"1MiB"`},
 		{"min-free", "4096", `4096`},
+		{"compression", "off", `"off"`},
 		{"record-cache", "32MiB", `"32MiB"`},
 		{"memory-limit", "1GiB", `"1GiB"`},
 		{"slowlog-threshold", "20ms", `"20ms"`},
@@ -112,7 +113,7 @@ func TestServeSettings(t *testing.T) {
 		TLSCert: "/cert.pem", TLSKey: "/key.pem",
 		Web:    api.Web{AllowedHosts: []string{"db", "kv.example.com"}, Origins: []string{"https://shop.example.com"}},
 		Closed: true, JoinManual: true, Zone: "west", Weight: 3, Bootstrap: true, Expect: 5, Partitions: 64, Async: true,
-		MaxValue: 1 << 20, MinFree: 4096, SlowLogThreshold: 20 * time.Millisecond,
+		MaxValue: 1 << 20, MinFree: 4096, NoCompression: true, SlowLogThreshold: 20 * time.Millisecond,
 		Defaults: coordinator.Defaults{N: 5, R: coordinator.One, W: quorum.Exactly(4), Timeout: 250 * time.Millisecond},
 		Repairs:  defaults.Repairs, RecordCache: 32 << 20,
 		Redis: resp.Settings{

@@ -82,6 +82,8 @@ type resourceFlags struct {
 
 	MaxValue byteSize `default:"4MiB" help:"Maximum size of a value, up to 16MiB."`
 	MinFree  byteSize `default:"0" help:"Reject writes when less disk space than this is free. The storage engine's own minimum applies if it is higher."`
+
+	Compression string `enum:"on,off" default:"on" help:"Whether to compress new values on disk: on or off."`
 }
 
 //nolint:lll // a tag cannot be wrapped

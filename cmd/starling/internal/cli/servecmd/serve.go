@@ -239,6 +239,7 @@ func (c *ServeCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node
 		Async:    c.Durability == durabilityAsync,
 		Defaults: coordinator.Defaults{N: c.DefaultN, R: r, W: w, Timeout: c.Timeout},
 		MaxValue: int(c.MaxValue), MinFree: uint64(c.MinFree), Redis: redis, SlowLogThreshold: c.SlowlogThreshold,
+		NoCompression: c.Compression == "off",
 		Repairs: node.RepairOptions{
 			Exchange: c.ExchangeEvery, ReapEvery: c.ReapEvery, Reap: reap.Rules{After: c.resolveReapAfter()}, Scrub: c.ScrubEvery,
 		},
