@@ -106,6 +106,9 @@ type Config struct {
 	// RecordCache is the size in bytes of the cache of recently used records, which lies outside the Go heap.
 	// It must be at least 32 MiB, or 0 for no cache.
 	RecordCache int
+	// HeapLimit is how many bytes of the Go heap the node may use. The node does not enforce it, but sizes the
+	// storage engine's buffers by it. Zero selects the smallest buffers.
+	HeapLimit int64
 	// Compacting, if not nil, is called when the storage engine starts a compaction. The function that it
 	// returns is called when the compaction ends.
 	Compacting func() (ended func()) `json:"-"`

@@ -57,7 +57,7 @@ func (n *Node) checkDiskSpace() []doctor.Finding {
 		return []doctor.Finding{cannotStart(err)}
 	}
 	var o storage.Options
-	n.setWatermarks(total, badgerengine.Options{MemTableSize: maxMemTableSize}.Reserve(total), &o)
+	n.setWatermarks(total, badgerengine.Options{MemTableSize: n.chooseMemTableSize(free, total)}.Reserve(total), &o)
 	if free >= doctor.LowSpaceFactor*o.LowWater {
 		return []doctor.Finding{{Text: humanize.Bytes(free) + " free on the disk of " + n.cfg.Dir}}
 	}

@@ -102,6 +102,7 @@ func (n Node) ServeArgs(dataDir, secretFile string) []string {
 	return []string{
 		"serve", "--exit-with-stdin", "--name=" + n.Name, "--dir=" + dataDir, "--secret-file=" + secretFile,
 		"--listen=" + n.Listen, "--admin=" + n.Admin, "--peer=" + n.Peer, "--gossip=" + n.Gossip,
+		"--memory-limit=448MiB", // many nodes share this machine, and a test must not depend on its size
 	}
 }
 

@@ -26,6 +26,17 @@ func TestReserve(t *testing.T) {
 	}
 }
 
+func TestChooseMemTableSize(t *testing.T) {
+	for _, tt := range []struct{ heap, spare, want int64 }{ // in MiB
+		{0, 9000, 8}, {512, 9000, 8}, {1024, 9000, 16}, {2048, 9000, 32}, {99000, 9000, 32}, {2048, 1800, 16}, {2048, 0, 8},
+	} {
+		o := Options{MemTableSize: ChooseMemTableSize(tt.heap<<20, 100<<30, uint64(tt.spare)<<20)}
+		if o.MemTableSize != tt.want<<20 || o.maxBatch() != (Options{MemTableSize: smallMemTable}).maxBatch() {
+			t.Errorf("%+v: memtables of %d MiB, and batches of %d bytes", tt, o.MemTableSize>>20, o.maxBatch())
+		}
+	}
+}
+
 // Only small disks start compactions earlier than usual, because doing so increases write amplification.
 func TestCompactionTrigger(t *testing.T) {
 	for disk, want := range map[uint64]int{0: 16, 100 << 20: 2, 400 << 20: 2, 640 << 20: 6, 2 << 30: 16, 1 << 40: 16} {

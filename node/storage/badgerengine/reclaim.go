@@ -26,6 +26,7 @@ const (
 	// An automatic compaction that has failed is retried then.
 	recheckIntervals = 60
 	// writeHeadroom is the free space that logs and flushes may take during one step of a full compaction.
+	// It grows with memtables above smallMemTable.
 	writeHeadroom = 80 << 20
 	// maxAutomaticStep limits the bytes that one step of an automatic compaction rewrites, because Close has to
 	// wait for the step, and so may other compactions.
@@ -239,7 +240,7 @@ func (r *reclaimer) mergeLevels(maxStep uint64, isDone func() (bool, error)) err
 	// A step always takes the top level, so each new flush is merged through all levels too. Limit that extra
 	// work, and check after each flush whether the goal has been reached already.
 	memtable, checkedAt := uint64(r.options.memTable()), r.writtenBytes()
-	limit := checkedAt + (4+r.tableBytes()/baseLevelSize)*memtable
+	limit := checkedAt + (4+r.tableBytes()/r.options.baseLevel())*memtable
 	for {
 		levels := slices.DeleteFunc(r.db.Levels(), func(l badger.LevelInfo) bool { return l.NumTables == 0 })
 		if len(levels) <= 1 {
@@ -347,8 +348,8 @@ func (r *reclaimer) largestStep(top, below badger.LevelInfo) (uint64, error) {
 
 // checkSpace fails unless the disk can take a compaction's output, because a full disk crashes the process.
 func (r *reclaimer) checkSpace(output uint64) error {
-	need := output + writeHeadroom
-	if output > 2*baseLevelSize { // the store's reserve does not cover this step, and clients keep writing during it
+	need := output + max(writeHeadroom, writeHeadroom/smallMemTable*uint64(r.memTable))
+	if output > 2*r.options.baseLevel() { // the store's reserve does not cover this step, and clients keep writing during it
 		need = 2*output + r.options.Reserve(r.options.diskBytes)
 	}
 	free, _, err := r.diskSpace(r.path)

@@ -103,9 +103,12 @@ func (c *Cache) Reset() {
 	for i := range c.shards {
 		s := &c.shards[i]
 		s.mu.Lock()
-		clear(s.memory[:ringStart])
+		// Linux zeroes the pages that it takes back. Clearing them here would first allocate the whole index,
+		// which takes seconds in a large cache.
+		if err := unix.Madvise(s.memory, unix.MADV_DONTNEED); err != nil || runtime.GOOS != "linux" {
+			clear(s.memory[:ringStart])
+		}
 		s.resetRing()
-		_ = unix.Madvise(s.memory, unix.MADV_DONTNEED) // on failure the memory stays allocated, which is harmless
 		s.mu.Unlock()
 	}
 }

@@ -44,7 +44,7 @@ func parseServe(t *testing.T, args ...string) (*node.Config, result) {
 var defaults = node.Config{
 	Name: "n1", Dir: "/data", Secrets: secret.Set{testSecretRaw},
 	Listen: "127.0.0.1:8701", Admin: "127.0.0.1:8801", Peer: "127.0.0.1:8901", Gossip: "127.0.0.1:9001",
-	Weight: 1, Expect: 1, Partitions: 1024, MaxValue: 4 << 20, RecordCache: 224 << 20, SlowLogThreshold: 100 * time.Millisecond,
+	Weight: 1, Expect: 1, Partitions: 1024, MaxValue: 4 << 20, SlowLogThreshold: 100 * time.Millisecond,
 	Defaults: coordinator.Defaults{N: 3, R: coordinator.Quorum, W: coordinator.Quorum, Timeout: 5 * time.Second},
 	Repairs: node.RepairOptions{
 		Exchange: 30 * time.Second, ReapEvery: time.Minute, Reap: reap.Rules{After: 48 * time.Hour}, Scrub: 24 * time.Hour,
@@ -54,7 +54,11 @@ var defaults = node.Config{
 func TestServeDefaults(t *testing.T) {
 	t.Setenv("STARLING_SECRET", testSecret)
 	got, r := parseServe(t, "--name=n1", "--dir=/data")
-	if got == nil || !reflect.DeepEqual(*got, defaults) {
+	if got == nil || got.RecordCache == 0 || got.HeapLimit == 0 {
+		t.Fatalf("got %+v, %+v", got, r)
+	}
+	got.RecordCache, got.HeapLimit = 0, 0 // they depend on the machine
+	if !reflect.DeepEqual(*got, defaults) {
 		t.Errorf("got %+v, %+v", got, r)
 	}
 }
@@ -115,7 +119,7 @@ func TestServeSettings(t *testing.T) {
 		Closed: true, JoinManual: true, Zone: "west", Weight: 3, Bootstrap: true, Expect: 5, Partitions: 64, Async: true,
 		MaxValue: 1 << 20, MinFree: 4096, NoCompression: true, SlowLogThreshold: 20 * time.Millisecond,
 		Defaults: coordinator.Defaults{N: 5, R: coordinator.One, W: quorum.Exactly(4), Timeout: 250 * time.Millisecond},
-		Repairs:  defaults.Repairs, RecordCache: 32 << 20,
+		Repairs:  defaults.Repairs, RecordCache: 32 << 20, HeapLimit: 992 << 20,
 		Redis: resp.Settings{
 			ReapAfter: 5 * time.Minute,
 			Listen:    "127.0.0.1:6379", Buckets: []string{"sessions", "cache"}, N: 3, R: coordinator.One, W: quorum.Exactly(3),

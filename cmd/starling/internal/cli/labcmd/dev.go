@@ -144,7 +144,7 @@ func (c *devRunCmd) serveArgs(p devcluster.Plan, h devcluster.Workspace, n devcl
 	args := []string{
 		servecmd.CommandName, exitWithStdinFlag, "--rejoin-empty", "--name=" + n.Name, "--dir=" + h.Data(n.Name), "--secret-file=" + h.Secret(),
 		"--listen=" + n.Listen, "--admin=" + n.Admin, "--peer=" + n.Peer, "--gossip=" + n.Gossip,
-		"--log-format=console", "--dev-socket=" + devcluster.SocketPath(p.PortBase),
+		"--log-format=console", "--dev-socket=" + devcluster.SocketPath(p.PortBase), "--dev-nodes=" + strconv.Itoa(grown.Nodes),
 	}
 	if n.Redis != "" { // The Redis port requires r + w > n. The cluster's default r and w may be too low, so set both to "quorum".
 		args = append(args, "--redis="+n.Redis, "--redis-r=quorum", "--redis-w=quorum")

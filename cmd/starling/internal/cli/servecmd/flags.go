@@ -77,7 +77,7 @@ type redisFlags struct {
 
 //nolint:lll // a tag cannot be wrapped
 type resourceFlags struct {
-	MemoryLimit *byteSize `placeholder:"SIZE" help:"Soft memory limit for the process; 0 for none. GOMEMLIMIT overrides it. Default: 448MiB, or 90% of the container's limit if that is less."`
+	MemoryLimit *byteSize `placeholder:"SIZE" help:"Soft memory limit for the process; 0 for none. GOMEMLIMIT overrides it. Default: a quarter of the machine's memory or half of the container's, and at least 448MiB if that fits."`
 	RecordCache *byteSize `placeholder:"SIZE" help:"Part of the memory limit that caches records. It can be at most half; 0 turns the cache off. Default: half of the limit, but leaving at least 112MiB."`
 
 	MaxValue byteSize `default:"4MiB" help:"Maximum size of a value, up to 16MiB."`

@@ -60,10 +60,12 @@ func rehearsalConfig(env *base.Env, parse ParseFunc, configFile string, log *zap
 			return env.Getenv(name)
 		}
 	}
-	memory, err := serve.planMemory(getenv, containerMemory)
+	memory, err := serve.planMemory(getenv, readHostMemory())
 	if err != nil {
 		return node.Config{}, err
 	}
 	logResources(log, memory)
-	return serve.nodeConfig(getenv, log)
+	cfg, err := serve.nodeConfig(getenv, log)
+	cfg.HeapLimit = int64(memory.heapLimit()) // the disk space that a node reserves depends on it
+	return cfg, err
 }

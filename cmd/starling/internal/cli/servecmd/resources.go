@@ -1,6 +1,7 @@
 package servecmd
 
 import (
+	"math"
 	"runtime"
 	"runtime/debug"
 	"sync"
@@ -17,9 +18,8 @@ import (
 )
 
 const (
-	// defaultMemory is a node's default memory limit in bytes. In a container that is too small for it, the
-	// default is 90% of the container's limit.
-	defaultMemory = 448 << 20
+	// smallMemory is the lowest default memory limit in bytes, unless the machine or container has even less.
+	smallMemory = 448 << 20
 	// minHeap is the heap that a node under load needs in addition to the record cache, for memtables,
 	// compaction buffers, Merkle trees and requests. With less, the garbage collector runs constantly.
 	minHeap = 112 << 20
@@ -58,8 +58,8 @@ func splitMemory(limit byteSize, asked *byteSize) memoryBudget {
 }
 
 // planMemory returns the node's memory budget. The limit comes from GOMEMLIMIT, else from --memory-limit,
-// else from defaultMemory, reduced to fit a small container.
-func (c *ServeCmd) planMemory(getenv func(string) string, container func() (uint64, error)) (memoryBudget, error) {
+// else from the memory of the host.
+func (c *ServeCmd) planMemory(getenv func(string) string, host hostMemory) (memoryBudget, error) {
 	if text := getenv("GOMEMLIMIT"); text != "" {
 		var limit byteSize
 		if text != "off" {
@@ -69,21 +69,45 @@ func (c *ServeCmd) planMemory(getenv func(string) string, container func() (uint
 		}
 		return splitMemory(limit, c.RecordCache), nil
 	}
-	limit := byteSize(defaultMemory)
+	limit := host.chooseLimit(c.DevNodes)
 	if c.MemoryLimit != nil {
 		limit = *c.MemoryLimit
 	}
-	if limit > 0 && c.RecordCache != nil && *c.RecordCache > limit/2 {
-		return memoryBudget{}, base.Usagef("--record-cache is more than half of --memory-limit: lower it, or raise the limit")
+	checked := limit
+	if c.MemoryLimit == nil { // a small container reduces the cache instead of preventing the start
+		checked = max(limit, smallMemory)
 	}
-	if has, err := container(); err == nil && c.MemoryLimit == nil {
-		limit = min(limit, byteSize(has/10*9))
+	if limit > 0 && c.RecordCache != nil && *c.RecordCache > checked/2 {
+		return memoryBudget{}, base.Usagef("--record-cache is more than half of --memory-limit: lower it, or raise the limit")
 	}
 	return splitMemory(limit, c.RecordCache), nil
 }
 
-// containerMemory returns the memory limit of the process's cgroup, or an error if it has none.
-func containerMemory() (uint64, error) { return memlimit.FromCgroup() }
+// hostMemory holds the bytes of memory of the machine and of the process's cgroup, or 0 if there is no such limit.
+type hostMemory struct{ machine, container uint64 }
+
+func readHostMemory() hostMemory {
+	machine, _ := memlimit.FromSystem() // both return 0 with an error
+	container, _ := memlimit.FromCgroup()
+	return hostMemory{machine, container}
+}
+
+// chooseLimit returns the default memory limit for each of the nodes that share the host. They get half of a
+// container, which leaves the rest to the page cache. Of a machine they get a quarter, because other programs
+// may run there too.
+func (h hostMemory) chooseLimit(nodes int) byteSize {
+	total, share := h.machine, h.machine/4
+	if h.container > 0 && (h.machine == 0 || h.container < h.machine) {
+		total, share = h.container, h.container/2
+	}
+	if total == 0 {
+		return smallMemory
+	}
+	return byteSize(min(max(share/uint64(max(nodes, 1)), smallMemory), total/10*9, math.MaxInt/2))
+}
+
+// heapLimit returns the memory that the record cache leaves, or 0 if there is no limit.
+func (m memoryBudget) heapLimit() byteSize { return m.limit - min(m.limit, m.cache) }
 
 // applyToRuntime limits the Go heap to the memory that the record cache leaves, and makes garbage collection
 // less frequent below that limit.
@@ -91,7 +115,7 @@ func (m memoryBudget) applyToRuntime(getenv func(string) string) {
 	if m.limit == 0 {
 		return
 	}
-	heap := m.limit - m.cache
+	heap := m.heapLimit()
 	enableHugePages(min(heap, maxHugePageHeap))
 	debug.SetMemoryLimit(int64(heap))
 	if getenv("GOGC") == "" {

@@ -1,9 +1,6 @@
 package servecmd
 
-import (
-	"errors"
-	"testing"
-)
+import "testing"
 
 func TestMemory(t *testing.T) {
 	const mib = 1 << 20
@@ -12,12 +9,19 @@ func TestMemory(t *testing.T) {
 		name         string
 		gomemlimit   string
 		limit, cache *byteSize
+		machine      uint64
 		container    uint64
+		nodes        int
 		want         memoryBudget
 		fails        bool
 	}{
 		{name: "defaults", want: memoryBudget{448 * mib, 224 * mib}},
-		{name: "a large container", container: 4096 * mib, want: memoryBudget{448 * mib, 224 * mib}},
+		{name: "a large container", machine: 8192 * mib, container: 2048 * mib, want: memoryBudget{1024 * mib, 512 * mib}},
+		{name: "a container beyond the machine", machine: 4096 * mib, container: 9000 * mib, want: memoryBudget{1024 * mib, 512 * mib}},
+		{name: "a large machine", machine: 16384 * mib, want: memoryBudget{4096 * mib, 2048 * mib}},
+		{name: "a small machine", machine: 1024 * mib, want: memoryBudget{448 * mib, 224 * mib}},
+		{name: "four nodes", machine: 16384 * mib, nodes: 4, want: memoryBudget{1024 * mib, 512 * mib}},
+		{name: "many nodes", machine: 16384 * mib, nodes: 50, want: memoryBudget{448 * mib, 224 * mib}},
 		{name: "a small container", container: 300 * mib, want: memoryBudget{270 * mib, 135 * mib}},
 		{name: "the flag overrides the container", limit: size(512), container: 300 * mib, want: memoryBudget{512 * mib, 256 * mib}},
 		{name: "no limit", limit: size(0), container: 300 * mib, want: memoryBudget{0, 224 * mib}},
@@ -30,15 +34,8 @@ func TestMemory(t *testing.T) {
 		{name: "no cache", cache: size(0), want: memoryBudget{448 * mib, 0}},
 		{name: "a cache of more than half", limit: size(300), cache: size(200), fails: true},
 	} {
-		c := &ServeCmd{resourceFlags: resourceFlags{MemoryLimit: tt.limit, RecordCache: tt.cache}}
-		got, err := c.planMemory(
-			func(string) string { return tt.gomemlimit },
-			func() (uint64, error) {
-				if tt.container == 0 {
-					return 0, errors.New("none")
-				}
-				return tt.container, nil
-			})
+		c := &ServeCmd{resourceFlags: resourceFlags{MemoryLimit: tt.limit, RecordCache: tt.cache}, DevNodes: tt.nodes}
+		got, err := c.planMemory(func(string) string { return tt.gomemlimit }, hostMemory{tt.machine, tt.container})
 		if got.limit/mib != tt.want.limit/mib || got.cache/mib != tt.want.cache/mib || (err != nil) != tt.fails {
 			t.Errorf("%s: %d and %d MiB, %v; want %d and %d", tt.name, got.limit/mib, got.cache/mib, err, tt.want.limit/mib, tt.want.cache/mib)
 		}

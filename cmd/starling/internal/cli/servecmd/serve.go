@@ -45,6 +45,7 @@ type ServeCmd struct {
 	DevSocket string `hidden:"" help:"Control socket of starling dev, through which the console stops and starts nodes."`
 
 	DevLatency time.Duration `hidden:"" help:"Round-trip time to add between zones, for starling dev."`
+	DevNodes   int           `hidden:"" help:"Number of nodes that share the default memory limit, for starling dev."`
 
 	hasIdentity      bool // whether the user gave a name, a directory, seeds or a secret
 	unknownVariables []unknownVariable
@@ -101,7 +102,7 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 	for _, s := range c.unknownVariables {
 		log.Warn(s.String())
 	}
-	memory, err := c.planMemory(env.Getenv, containerMemory)
+	memory, err := c.planMemory(env.Getenv, readHostMemory())
 	if err != nil {
 		return err
 	}
@@ -110,7 +111,7 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	cfg.RecordCache, cfg.LogLevel, cfg.AuditLog = int(memory.cache), &level, auditLog
-	cfg.Compacting = manageThreads(env.Getenv)
+	cfg.HeapLimit, cfg.Compacting = int64(memory.heapLimit()), manageThreads(env.Getenv)
 	memory.applyToRuntime(env.Getenv)
 	logResources(log, memory)
 	if c.ExitWithStdin {
