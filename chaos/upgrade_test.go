@@ -141,6 +141,8 @@ func TestUpgrade(t *testing.T) {
 func TestUpgradeAndBack(t *testing.T) {
 	t.Parallel()
 	s := startPreviousRelease(t, founders)
+	// Compressed values would add a step to each rollback, which TestUpgradeWithCompression covers.
+	s.Prefix = func(int) []string { return []string{"env", "STARLING_COMPRESSION=off"} }
 	cycles, _ := roundsAndRand(t)
 	s.MustCLI(s.nodes[0].URL, "bucket", "set", "redis-1", "--policy=lww") // Redis database 1 uses this bucket if it exists
 	commands, puts := startRedisLoad(t, s.Cluster), startKeyLoad(t, s.Endpoints())
