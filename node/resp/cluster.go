@@ -35,7 +35,8 @@ var clusterCommands = []command.Spec{
 
 const servesAllSummary = "Has no effect, because every node serves every key."
 
-const slotCount = 16384
+// SlotCount is the number of hash slots in a Redis Cluster.
+const SlotCount = 16384
 
 // findHashTag returns the text between the first braces in name, and the position at which it ends. The tag may be empty.
 func findHashTag(name []byte) (tag []byte, end int) {
@@ -46,8 +47,8 @@ func findHashTag(name []byte) (tag []byte, end int) {
 	return nil, 0
 }
 
-// computeSlot returns a key's hash slot, which Redis Cluster defines by CRC-16/XMODEM.
-func computeSlot(name []byte) int {
+// ComputeSlot returns a key's hash slot, which Redis Cluster defines by CRC-16/XMODEM.
+func ComputeSlot(name []byte) int {
 	if tag, _ := findHashTag(name); len(tag) > 0 {
 		name = tag
 	}
@@ -58,16 +59,16 @@ func computeSlot(name []byte) int {
 			crc = (crc << 1) ^ ((crc >> 15) * 0x1021)
 		}
 	}
-	return int(crc % slotCount)
+	return int(crc % SlotCount)
 }
 
 // findSlotRange returns the first and last slot of r.Ready[i].
 func findSlotRange(r *roster.Roster, i int) (first, last int) {
-	return i * slotCount / len(r.Ready), (i+1)*slotCount/len(r.Ready) - 1
+	return i * SlotCount / len(r.Ready), (i+1)*SlotCount/len(r.Ready) - 1
 }
 
 func handleClusterKeySlot(c *command.Call) error {
-	c.WriteInt(int64(computeSlot(c.Args[2])))
+	c.WriteInt(int64(ComputeSlot(c.Args[2])))
 	return nil
 }
 
@@ -78,13 +79,13 @@ func handleMyID(c *call) error {
 
 func handleClusterInfo(c *call) error {
 	r := c.server.Roster.AwaitSettled(c.Ctx, discoveryWait)
-	state, served := "ok", slotCount
+	state, served := "ok", SlotCount
 	if r.Isolated || len(r.Ready) == 0 {
 		state, served = "fail", 0
 	}
 	c.WriteVerbatim(fmt.Sprintf("cluster_state:%s\r\ncluster_slots_assigned:%d\r\ncluster_slots_ok:%d\r\ncluster_slots_pfail:0\r\n"+
 		"cluster_slots_fail:%d\r\ncluster_known_nodes:%d\r\ncluster_size:%[5]d\r\ncluster_current_epoch:%d\r\ncluster_my_epoch:%[6]d\r\n",
-		state, slotCount, served, slotCount-served, len(r.Ready), r.Epoch))
+		state, SlotCount, served, SlotCount-served, len(r.Ready), r.Epoch))
 	return nil
 }
 
@@ -184,8 +185,8 @@ func (c *call) checkSameSlot(cmd *command.Spec) error {
 	}
 	_, err := c.client.commonHomeKey(names)
 	if err != nil && slices.Contains(splitBySlot, cmd.Name) {
-		slot := computeSlot(names[0])
-		if !slices.ContainsFunc(names[1:], func(name []byte) bool { return computeSlot(name) != slot }) {
+		slot := ComputeSlot(names[0])
+		if !slices.ContainsFunc(names[1:], func(name []byte) bool { return ComputeSlot(name) != slot }) {
 			return nil
 		}
 	}
@@ -230,7 +231,7 @@ func (c *call) findPattern(cmd *command.Spec) (pattern []byte) {
 // slot: some clients send such a pattern only to that slot's node.
 func findListingNode(r *roster.Roster, pattern []byte) roster.Node {
 	if tag, end := findHashTag(pattern); len(tag) > 0 && !bytes.ContainsAny(pattern[:end], `*?[\`) {
-		slot := computeSlot(pattern)
+		slot := ComputeSlot(pattern)
 		for i, n := range r.Ready {
 			if _, last := findSlotRange(r, i); slot <= last {
 				return n

@@ -75,7 +75,7 @@ func TestStandaloneDatabaseWaitsForUpgrade(t *testing.T) {
 
 func TestSlots(t *testing.T) {
 	for name, want := range map[string]int{"123456789": 0x31c3, "foo": 12182, "a{foo}{b}": 12182, "foo{}{bar}": 8363, "foo{{bar}}zap": 4015} {
-		if got := computeSlot([]byte(name)); got != want {
+		if got := ComputeSlot([]byte(name)); got != want {
 			t.Errorf("%s has slot %d, want %d", name, got, want)
 		}
 	}

@@ -12,6 +12,8 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+
+	"github.com/starling-kv/starling/node/resp"
 )
 
 // features describes how the keys of a source must be read.
@@ -70,7 +72,7 @@ func (s *source) send(ctx context.Context, requests ...request) error {
 		if r.args[0] == "XINFO" || r.args[0] == "MEMORY" { // the key follows a subcommand
 			name = r.args[2]
 		}
-		primary := s.slots[hashSlot(asText(name))]
+		primary := s.slots[resp.ComputeSlot([]byte(asText(name)))]
 		pipelines[primary] = append(pipelines[primary], r)
 	}
 	for _, primary := range s.primaries {
@@ -232,12 +234,12 @@ func (s *source) discoverSlots(ctx context.Context) (err error) {
 
 // setSlots adopts the reply of a member to CLUSTER SLOTS.
 func (s *source) setSlots(member Address, ranges []any) error {
-	slots := make([]*server, slotCount)
+	slots := make([]*server, resp.SlotCount)
 	for _, r := range ranges {
 		a, endpoint := member, elementAt(r, 2)
 		a.Host, a.Port = cmp.Or(asText(elementAt(endpoint, 0)), member.Host), strconv.FormatInt(asInt(elementAt(endpoint, 1)), 10)
 		primary := s.openServer(a)
-		for slot := max(0, asInt(elementAt(r, 0))); slot <= min(slotCount-1, asInt(elementAt(r, 1))); slot++ {
+		for slot := max(0, asInt(elementAt(r, 0))); slot <= min(resp.SlotCount-1, asInt(elementAt(r, 1))); slot++ {
 			slots[slot] = primary
 		}
 	}
@@ -251,22 +253,4 @@ func (s *source) setSlots(member Address, ranges []any) error {
 		}
 	}
 	return nil
-}
-
-const slotCount = 16384
-
-// hashSlot returns a key's slot in a Redis Cluster, which is the CRC-16 of its hash tag or its name.
-func hashSlot(name string) int {
-	_, rest, _ := strings.Cut(name, "{")
-	if tag, _, closed := strings.Cut(rest, "}"); closed && tag != "" {
-		name = tag
-	}
-	var crc uint16
-	for i := range len(name) {
-		crc ^= uint16(name[i]) << 8
-		for range 8 {
-			crc = crc<<1 ^ (crc>>15)*0x1021
-		}
-	}
-	return int(crc % slotCount)
 }
