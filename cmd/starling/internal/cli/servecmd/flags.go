@@ -61,8 +61,9 @@ type defaultsFlags struct {
 }
 
 type redisFlags struct {
-	Redis            string   `placeholder:"HOST:PORT" help:"Address of the Redis port, such as 127.0.0.1:6379. Default: off."`
-	RedisMode        string   `enum:",standalone,cluster" default:"" help:"Act as Redis with Sentinel (standalone) or Redis Cluster (cluster)."`
+	Redis     string `placeholder:"HOST:PORT" help:"Address of the Redis port, such as 127.0.0.1:6379. Default: off."`
+	RedisMode string `enum:",standalone,cluster" default:"" help:"Act as Redis with Sentinel (standalone) or Redis Cluster (cluster)."`
+
 	RedisBuckets     []string `placeholder:"NAME" help:"Buckets for Redis databases 0, 1 and so on. Default: the buckets above."`
 	RedisN           int      `placeholder:"NODES" help:"Replication factor for Redis clients. Default: --default-n."`
 	RedisR           string   `placeholder:"COUNT" help:"Read quorum for Redis clients. Default: --default-r."`
