@@ -57,11 +57,13 @@ backup:
   claimName: ""
   # For S3: a Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
   credentialsSecretName: ""
+  # For S3 without static keys: an existing ServiceAccount that is bound to an IAM role.
+  serviceAccountName: ""
   # For S3 with a private CA: a Secret that holds the CA certificate under the key "ca.crt".
   caSecretName: ""
   # To encrypt the backups: a Secret that holds a private age key under the key "key".
   keySecretName: ""
-  # After each successful backup, delete all but this many backups. 0 keeps all of them.
+  # After a new backup has been verified, delete all but this many backups. 0 keeps all of them.
   keep: 0
   # Stop a run after this time, so that it cannot block later runs forever.
   deadlineSeconds: 21600

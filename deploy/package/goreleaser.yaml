@@ -25,6 +25,7 @@ archives:
         info: &text {owner: root, group: root, mode: 0644, mtime: "{{ .CommitDate }}"}
       - {src: deploy/starling.service, strip_parent: true, info: *text}
       - {src: deploy/starling.conf, strip_parent: true, info: *text}
+      - {src: bin/stage/THIRD-PARTY-LICENSES, strip_parent: true, info: *text}
       - {src: bin/stage/completions, dst: completions, info: *text}
 
 nfpms:
@@ -32,7 +33,7 @@ nfpms:
     file_name_template: "starling_{{ .Env.VERSION }}_{{ .Arch }}"
     section: database
     priority: optional
-    maintainer: Starling project
+    maintainer: "{{ .Env.MAINTAINER }}"
     description: |-
       Leaderless, replicated key-value store
       Starling stores keys on a cluster of equal nodes, and serves HTTP and Redis
@@ -46,7 +47,12 @@ nfpms:
       - {src: bin/stage/completions/starling.bash, dst: /usr/share/bash-completion/completions/starling, file_info: *text}
       - {src: bin/stage/completions/_starling, dst: /usr/share/zsh/vendor-completions/_starling, file_info: *text}
       - {src: bin/stage/completions/starling.fish, dst: /usr/share/fish/vendor_completions.d/starling.fish, file_info: *text}
-      - {src: LICENSE, dst: /usr/share/doc/starling/copyright, file_info: *text}
+      - {src: bin/stage/copyright, dst: /usr/share/doc/starling/copyright, file_info: *text}
+      - {src: bin/stage/THIRD-PARTY-LICENSES, dst: /usr/share/doc/starling/THIRD-PARTY-LICENSES, file_info: *text}
+      - {src: bin/stage/changelog.gz, dst: /usr/share/doc/starling/changelog.gz, file_info: *text}
+      - {src: docs/upgrading.md, dst: /usr/share/doc/starling/upgrading.md, file_info: *text}
+      - {src: bin/stage/node.toml, dst: /usr/share/doc/starling/examples/node.toml, file_info: *text}
+      - {src: bin/stage/starling.1.gz, dst: /usr/share/man/man1/starling.1.gz, file_info: *text}
       - {type: dir, dst: /etc/starling, file_info: *program}
     scripts:
       postinstall: deploy/package/postinst

@@ -294,8 +294,8 @@ func TestChartOptionalParts(t *testing.T) {
 	if selects(o.budget.Spec.Selector.MatchLabels, job.Labels) || selects(o.services[0].Spec.Selector, job.Labels) {
 		t.Errorf("the labels %v make the backup pod count as a node", job.Labels)
 	}
-	if args := job.Spec.Containers[0].Args; !slices.Contains(args, "create") {
-		t.Errorf("without backup.keep, the job runs %q", args)
+	if args := job.Spec.Containers[0].Args; !slices.Contains(args, "verify") {
+		t.Errorf("without backup.keep, the job ends with %q", args)
 	}
 	endpoint := o.monitor.Spec.Endpoints[0]
 	if o.monitor.Metadata.Labels["release"] != "prometheus" || endpoint.Interval != "15s" ||
@@ -311,5 +311,17 @@ func TestChartRendersWithoutNewerValues(t *testing.T) {
 		withMonitor+",serviceMonitor.labels=null")
 	if want := render(t, backupToVolume, withMonitor); !reflect.DeepEqual(got, want) {
 		t.Errorf("the defaults in the templates differ from values.yaml:\n%+v\nwant\n%+v", got.backup, want.backup)
+	}
+}
+
+func TestChartVerifiesBeforePruning(t *testing.T) {
+	o := render(t, backupToS3+",backup.keep=1,backup.credentialsSecretName=,backup.serviceAccountName=backups")
+	spec := o.backup.Spec.JobTemplate.Spec.Template.Spec
+	steps := make([]string, 0, 3)
+	for _, c := range slices.Concat(spec.InitContainers, spec.Containers) {
+		steps = append(steps, c.Args[1])
+	}
+	if !slices.Equal(steps, []string{"create", "verify", "prune"}) || len(spec.Containers) != 1 || spec.ServiceAccountName != "backups" {
+		t.Errorf("the job runs %q as %q, the last %d concurrently", steps, spec.ServiceAccountName, len(spec.Containers))
 	}
 }

@@ -118,6 +118,7 @@ func checkBackups(k *kube, repo, values string) {
 	if !strings.Contains(out, "removed 1 backup") {
 		t.Errorf("%s: the second run did not prune the first backup: %s", repo, out)
 	}
+	spec.InitContainers = nil
 	spec.Containers[0].Args = []string{"backup", "verify", repo}
 	run(spec)
 	spec.Containers[0].Args = []string{"backup", "get", repo, "orders/1"}

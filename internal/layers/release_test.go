@@ -12,7 +12,7 @@ import (
 // make release takes too long to run for every change, so this test catches a renamed file or a broken script.
 func TestReleaseFiles(t *testing.T) {
 	config, script := readRepoFile(t, "deploy/package/goreleaser.yaml"), readRepoFile(t, "deploy/package/release.sh")
-	sources := regexp.MustCompile(`(?:src|install|remove): ([\w./]+)`).FindAllStringSubmatch(config, -1)
+	sources := regexp.MustCompile(`(?:src|install|remove): ([\w./-]+)`).FindAllStringSubmatch(config, -1)
 	if len(sources) == 0 {
 		t.Fatal("goreleaser.yaml names no files")
 	}

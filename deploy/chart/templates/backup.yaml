@@ -7,8 +7,8 @@
 {{- else if hasPrefix "s3://" $backup.repository }}
 {{- if $backup.claimName }}
 {{- fail "backup.repository is in S3, so the volume would stay empty: remove backup.claimName, or set backup.repository to /backup/NAME" }}
-{{- else if not $backup.credentialsSecretName }}
-{{- fail "backups to S3 need credentials: set backup.credentialsSecretName to a Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY" }}
+{{- else if not (or $backup.credentialsSecretName $backup.serviceAccountName) }}
+{{- fail "backups to S3 need credentials: set backup.credentialsSecretName to a Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or backup.serviceAccountName to an account with an IAM role" }}
 {{- end }}
 {{- else if not $backup.claimName }}
 {{- fail "backups to a directory need a volume: set backup.claimName to an existing PersistentVolumeClaim" }}
@@ -16,6 +16,10 @@
 {{- fail "backup.credentialsSecretName and backup.caSecretName apply only to S3: remove them, or set backup.repository to s3://BUCKET/PREFIX" }}
 {{- end }}
 {{- $create := list "backup" "create" $backup.repository (printf "--endpoint=%s:8701" $name) "--secret-file=/run/starling/secret" }}
+{{- $steps := list $create (list "backup" "verify" $backup.repository) }}
+{{- if $backup.keep }}
+{{- $steps = append $steps (list "backup" "prune" $backup.repository (printf "--keep=%d" (int $backup.keep))) }}
+{{- end }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -43,19 +47,20 @@ spec:
         spec:
           restartPolicy: Never
           enableServiceLinks: false
+          {{- with $backup.serviceAccountName }}
+          serviceAccountName: {{ quote . }}
+          {{- end }}
+          # The job does not use the Kubernetes API. The token for an IAM role is mounted separately.
           automountServiceAccountToken: false
           {{- with include "starling.scheduling" . | trim }}{{ nindent 10 . }}{{ end }}
           securityContext: {{- include "starling.podSecurity" . | nindent 12 }}
-          {{- if $backup.keep }}
-          # The image has no shell. An init container ensures that pruning starts only after the backup has succeeded.
+          # The image has no shell. Init containers ensure that a step starts only after the previous one has succeeded.
           initContainers:
-            {{- include "starling.backupContainer" (list . $create) | nindent 12 }}
+            {{- range initial $steps }}
+            {{- include "starling.backupContainer" (list $ .) | nindent 12 }}
+            {{- end }}
           containers:
-            {{- include "starling.backupContainer" (list . (list "backup" "prune" $backup.repository (printf "--keep=%d" (int $backup.keep)))) | nindent 12 }}
-          {{- else }}
-          containers:
-            {{- include "starling.backupContainer" (list . $create) | nindent 12 }}
-          {{- end }}
+            {{- include "starling.backupContainer" (list . (last $steps)) | nindent 12 }}
           volumes:
             - name: secret
               secret: {secretName: {{ quote .Values.secretName }}, defaultMode: 0440}
@@ -86,7 +91,7 @@ spec:
   envFrom: [{secretRef: {name: {{ quote . }}}}]
   {{- end }}
   env:
-    # If the Secret lacks the credentials, the command must not fall back to the role of the machine.
+    # If the Secret or the service account gives no credentials, the command must not fall back to the role of the machine.
     - {name: AWS_EC2_METADATA_DISABLED, value: "true"}
     {{- if $backup.caSecretName }}
     - {name: AWS_CA_BUNDLE, value: /run/backup-ca/ca.crt}
