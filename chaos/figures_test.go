@@ -89,7 +89,8 @@ func TestCorruptValuesAreDetected(t *testing.T) {
 }
 
 func TestCommandLineIsQuoted(t *testing.T) {
-	if got := commandLine([]string{"chaos", "--report", "ann's dir"}, 7); got != `starling chaos --report 'ann'\''s dir' --seed 7` {
+	args := []string{"chaos", "--seed", "7", "--report", "ann's dir"}
+	if got := commandLine(args, 7); got != `starling chaos --report 'ann'\''s dir' --seed 7` {
 		t.Error(got)
 	}
 }

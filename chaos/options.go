@@ -121,12 +121,14 @@ var shellSafeWord = regexp.MustCompile(`^[\w=,.:/+@-]+$`)
 // commandLine returns a shell command that repeats a run with the given arguments and seed.
 func commandLine(args []string, seed uint64) string {
 	words := make([]string, 0, len(args))
-	for _, a := range args {
+	for i, a := range args {
+		if a == "--seed" || strings.HasPrefix(a, "--seed=") || (i > 0 && args[i-1] == "--seed") {
+			continue // a flag may be given only once
+		}
 		if !shellSafeWord.MatchString(a) {
 			a = "'" + strings.ReplaceAll(a, "'", `'\''`) + "'"
 		}
 		words = append(words, a)
 	}
-	// If args already contain --seed, the last one takes effect.
 	return fmt.Sprintf("starling %s --seed %d", strings.Join(words, " "), seed)
 }

@@ -27,7 +27,7 @@ import (
 // chaosCommand returns a starling chaos command that keeps its temporary files in dir.
 func chaosCommand(t *testing.T, dir string, flags ...string) *exec.Cmd {
 	t.Helper()
-	args := []string{"chaos", "--output=json", "--seed=1", "--rest=1s", "--rate=100", "--report=" + t.ArtifactDir()}
+	args := []string{"chaos", "--output=json", "--seed=1", "--rate=100", "--report=" + t.ArtifactDir()}
 	cmd := exec.CommandContext(t.Context(), clustertest.Binary, slices.Concat(args, flags)...)
 	cmd.Env = append(os.Environ(), "TMPDIR="+dir)
 	return cmd
@@ -57,7 +57,7 @@ func runAndParseReport(t *testing.T, cmd *exec.Cmd, code int) (r Report, verdict
 // checked something, and none may find a violation.
 func TestRun(t *testing.T) {
 	dir := t.TempDir()
-	cmd := chaosCommand(t, dir, append(smallClusterFlags(t), "--faults=kill,kill-all,pause,clock", "--count=3", "--hold=1s")...)
+	cmd := chaosCommand(t, dir, append(smallClusterFlags(t), "--faults=kill,kill-all,pause,clock", "--count=3", "--hold=1s", "--rest=1s")...)
 	r, verdicts := runAndParseReport(t, cmd, 0)
 	t.Log(r.String())
 	for _, checker := range []string{"set", "causal register", "session", "convergence", "dot uniqueness", "nodes recover"} {
@@ -100,7 +100,7 @@ func TestStaging(t *testing.T) {
 	if err := os.WriteFile(script, []byte("#!/bin/sh\necho \"$@\" >> \"$0.calls\"\n"), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	cmd := chaosCommand(t, t.TempDir(), "--cluster="+liar.URL, "--script="+script, "--faults=cut", "--count=1", "--hold=1s")
+	cmd := chaosCommand(t, t.TempDir(), "--cluster="+liar.URL, "--script="+script, "--faults=cut", "--count=1", "--hold=1s", "--rest=1s")
 	r, verdicts := runAndParseReport(t, cmd, 1)
 	if verdicts["set"].Violations == 0 || len(r.Skipped) != 3 || len(r.Buckets) != 1 {
 		t.Error(r.String())

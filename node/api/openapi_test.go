@@ -113,7 +113,7 @@ func checkDescribedParameters(t *testing.T, n *testServer, method, template stri
 	t.Helper()
 	prefix, _, _ := strings.Cut(template, "{")
 	// These routes ignore their query or pass it on.
-	if slices.Contains([]string{"/", "/console/", "/debug/pprof/", "/dev", "/dev/", "/metrics", "/node/", "/repairs"}, prefix) {
+	if slices.Contains([]string{"/", "/console/", "/debug/pprof/", "/metrics", "/node/"}, prefix) {
 		return
 	}
 	// The server knows these parameters, but refuses any value that would have an effect.

@@ -42,7 +42,8 @@ class Client:
         """Return a response whose status is below 400 or in allow, or raise Error. The path must be percent-encoded."""
         headers = dict(headers or {})
         write = method != "GET"
-        new_write = write and "X-Starling-Write-Id" not in headers
+        on_one_key = not path.startswith(("/batch", "/import/", "/tokens"))  # these routes refuse a write ID
+        new_write = write and on_one_key and "X-Starling-Write-Id" not in headers
         if new_write:
             headers["X-Starling-Write-Id"] = new_write_id()  # all attempts with this ID count as one write
         nodes = random.sample(self.nodes, len(self.nodes))

@@ -3,7 +3,6 @@ package admin
 import (
 	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"strings"
@@ -159,11 +158,9 @@ func (s *Service) putBucket(x *httpd.Exchange) error {
 // parseProperties parses and validates the body of PUT /buckets/{bucket}. An empty body selects all defaults.
 func (s *Service) parseProperties(name string, body []byte) (c bucket.Change, err error) {
 	var in schema.Bucket
-	decoder := json.NewDecoder(bytes.NewReader(body))
-	decoder.DisallowUnknownFields()
-	if err := decoder.Decode(&in); len(bytes.TrimSpace(body)) > 0 && (err != nil || decoder.More()) {
+	if err := parse.JSON(body, &in); len(bytes.TrimSpace(body)) > 0 && err != nil {
 		return c, httpd.BadRequest(fmt.Sprintf("invalid bucket properties: %v: send a JSON object with any of policy, n, r, w, ttl, max_value, "+
-			`max_siblings, home, home_zone, replicas_only and reap_after, such as {"n": 5, "ttl": "36h"}`, orTrailingData(err)))
+			`max_siblings, home, home_zone, replicas_only and reap_after, such as {"n": 5, "ttl": "36h"}`, parse.DescribeJSONError(err)))
 	}
 	if in.Bucket != "" && in.Bucket != name {
 		return c, httpd.BadRequest(fmt.Sprintf("the body names bucket %s but the path names %s: use the same name in both", in.Bucket, name))
@@ -206,13 +203,6 @@ func parseDurationProperty(name string, value schema.NumberOrString) (time.Durat
 		return 0, httpd.BadRequest(name + ": " + err.Error())
 	}
 	return d, nil
-}
-
-func orTrailingData(err error) error {
-	if err == nil {
-		return errors.New("unexpected data after the JSON object")
-	}
-	return err
 }
 
 // deleteParams are the query parameters of DELETE /buckets/{bucket}.

@@ -42,11 +42,17 @@ var errNoDev = &httpd.Error{
 
 // getDevStatus responds with the node processes of the development cluster.
 func (s *Service) getDevStatus(x *httpd.Exchange) error {
+	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
+		return err
+	}
 	return s.callDevCluster(x, devcluster.OpStatus, "")
 }
 
 // controlDevNode kills, pauses, resumes or restarts a node of the development cluster, as in /dev/kill/n2.
 func (s *Service) controlDevNode(x *httpd.Exchange) error {
+	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
+		return err
+	}
 	op, name, _ := strings.Cut(string(x.Path), "/")
 	switch o := devcluster.Op(op); o {
 	case devcluster.OpKill, devcluster.OpPause, devcluster.OpResume, devcluster.OpRestart:

@@ -9,6 +9,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"slices"
 	"time"
 
 	"github.com/valyala/fasthttp"
@@ -20,6 +21,9 @@ import (
 // forwardTimeout limits the time for a request that is forwarded to another node. It is long because dumping
 // the records of a large node takes a while.
 const forwardTimeout = 10 * time.Minute
+
+// forwardedHeaders are the request headers that the other node receives.
+var forwardedHeaders = []string{fasthttp.HeaderAuthorization, fasthttp.HeaderContentType, schema.HeaderWriteID, schema.HeaderAttempt}
 
 // forwardRequest proxies a request to another node. For example, /node/n2/repairs returns the response of
 // node n2 to /repairs.
@@ -54,8 +58,10 @@ func (s *Service) forwardRequest(x *httpd.Exchange) error {
 		request = append(append(request, '?'), x.Query...)
 	}
 	request = append(request, " HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"...)
-	if credentials := x.Header.Peek(fasthttp.HeaderAuthorization); len(credentials) > 0 {
-		request = fmt.Appendf(request, "Authorization: %s\r\n", credentials)
+	for name, value := range x.Header.All() {
+		if slices.Contains(forwardedHeaders, string(name)) {
+			request = fmt.Appendf(request, "%s: %s\r\n", name, value)
+		}
 	}
 	if x.Header.IsPut() {
 		request = fmt.Appendf(request, "Content-Length: %d\r\n", len(body))

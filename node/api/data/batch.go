@@ -227,14 +227,11 @@ func (r *batchRequest) requiredRole() access.Role {
 	return access.Write
 }
 
-// parseBatchRequest validates one request of a batch, and copies its key, write id and context token into the
-// call.
-func (c *call) parseBatchRequest(r *batchRequest) (err error) {
-	named := slices.DeleteFunc([]string{r.Get, r.Put, r.Delete}, func(s string) bool { return s == "" })
-	if len(named) != 1 {
-		return httpd.BadRequest(`each request must have exactly one of "get", "put" and "delete", with a key such as "carts/ann"`)
-	}
+// checkFields refuses the fields that do not fit the request's operation.
+func (r *batchRequest) checkFields() error {
 	switch {
+	case r.Get != "" && (r.Overwrite || r.WriteID != ""):
+		return httpd.BadRequest(`"overwrite" and "write_id" do not apply to "get": remove them`)
 	case r.Put != "" && r.Value == nil:
 		return httpd.BadRequest(`a "put" needs a "value": send "" for an empty one`)
 	case r.Put == "" && (r.Value != nil || r.TTL != nil || r.ContentType != ""):
@@ -242,6 +239,19 @@ func (c *call) parseBatchRequest(r *batchRequest) (err error) {
 	case len(r.ContentType) > maxContentType || strings.ContainsAny(r.ContentType, "\r\n\x00"):
 		return httpd.BadRequest(fmt.Sprintf(`"content_type" must fit into an HTTP header: use at most %d bytes, and no line breaks`,
 			maxContentType))
+	}
+	return nil
+}
+
+// parseBatchRequest validates one request of a batch, and copies its key, write id and context token into the
+// call.
+func (c *call) parseBatchRequest(r *batchRequest) (err error) {
+	named := slices.DeleteFunc([]string{r.Get, r.Put, r.Delete}, func(s string) bool { return s == "" })
+	if len(named) != 1 {
+		return httpd.BadRequest(`each request must have exactly one of "get", "put" and "delete", with a key such as "carts/ann"`)
+	}
+	if err := r.checkFields(); err != nil {
+		return err
 	}
 	if c.key, err = parse.Key([]byte(named[0])); err != nil {
 		return err

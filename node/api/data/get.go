@@ -187,7 +187,7 @@ func isBucketPath(path []byte) bool { return len(path) > 0 && bytes.IndexByte(pa
 // listKeys responds with one page of a bucket's keys.
 func (s *Service) listKeys(x *httpd.Exchange) error {
 	l, err := parse.Query(x.Query, listParameters)
-	if err != nil {
+	if err = cmp.Or(err, x.RefuseKeyHeaders()); err != nil {
 		return err
 	}
 	if l.Bucket, err = parse.Unescape(string(x.Path)); err != nil {

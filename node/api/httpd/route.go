@@ -39,6 +39,8 @@ type Route struct {
 	Ports   Port
 	scope   Scope
 	Methods []Method
+
+	hasKeyHeaders bool // see [Route.WithKeyHeaders]
 }
 
 // A Scope says for which buckets a client must have the role that a route requires.
@@ -223,7 +225,7 @@ func (s *Server) forwardsAuthenticatedRoute(target []byte) bool {
 }
 
 // checkRequest runs the checks that precede the handler: browser protection, authorization, and the absence
-// of a body where none is allowed.
+// of headers and of a body that the handler would ignore.
 func (r *Route) checkRequest(s *Server, x *Exchange, v Method) error {
 	// Only a POST on a data port route writes keys. A POST on an admin-only route is an operator's command.
 	x.isPostWrite = v.Name == fasthttp.MethodPost && r.Ports&DataPort != 0
@@ -237,6 +239,11 @@ func (r *Route) checkRequest(s *Server, x *Exchange, v Method) error {
 	}
 	if err := s.authorizeRequest(x, v.role, r.scope); err != nil {
 		return err
+	}
+	if !r.hasKeyHeaders {
+		if err := x.RefuseKeyHeaders(); err != nil {
+			return err
+		}
 	}
 	if x.requestHead.length != 0 && v.Name != fasthttp.MethodPut && !x.isPostWrite {
 		return x.readEmptyBody()

@@ -234,7 +234,7 @@ func TestKeyGroupsWithItsHashTag(t *testing.T) {
 func TestExistingDatabaseKeepsItsGroups(t *testing.T) {
 	c := connect(t)
 	c.doLine("SELECT 7") // select the database before its bucket exists
-	status, reply := httpRequest(t, http.MethodPut, "/buckets/redis-7~tag", "application/json", `{"policy":"lww","home":true}`)
+	status, reply := httpRequest(t, http.MethodPut, "/buckets/redis-7~tag", "", `{"policy":"lww","home":true}`)
 	if status >= 300 {
 		t.Fatal(status, reply)
 	}

@@ -131,6 +131,9 @@ func run(ctx context.Context, env *base.Env, args []string) (code int) {
 	}
 	command, err := newParser(ctx, env, new(commandLine), omitOtherCommands(args)).Parse(escapeNegativeNumbers(args))
 	if err == nil {
+		err = checkFlags(command, env.Stderr)
+	}
+	if err == nil {
 		err = command.Run()
 	}
 	if printUsageIfCommandMissing(err) {

@@ -112,7 +112,7 @@ type clusterRemoveCmd struct {
 	changeFlags
 
 	Nodes []string            `arg:"" name:"node" help:"The members, such as n5."`
-	Yes   removalConfirmation `help:"Skip confirmation. Put it after the nodes. --yes=n5 also checks their names."`
+	Yes   removalConfirmation `repeatable:"" help:"Skip confirmation. Put it after the nodes. --yes=n5 also checks their names."`
 }
 
 // removalConfirmation is the --yes flag of cluster remove, whose value is optional.

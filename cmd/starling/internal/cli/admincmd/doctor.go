@@ -17,8 +17,8 @@ type DoctorCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
 
-	BeforeStart bool   `help:"Check this machine before a node's first start. Run it as the node's user."`
-	Config      string `type:"path" placeholder:"FILE" help:"With --before-start: the node's configuration file."`
+	BeforeStart bool   `excludes:"endpoint" help:"Check this machine before a node's first start. Run it as the node's user."`
+	Config      string `needs:"before-start" type:"path" placeholder:"FILE" help:"With --before-start: the node's configuration file."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -38,9 +38,6 @@ Examples:
 func (c *DoctorCmd) Run(ctx context.Context, env *base.Env, parse servecmd.ParseFunc) error {
 	if c.BeforeStart {
 		return c.printFindings(env, servecmd.Rehearse(ctx, env, parse, c.Config))
-	}
-	if c.Config != "" {
-		return base.Usagef("--config works only with --before-start")
 	}
 	cluster, err := c.FetchCluster(ctx)
 	if err != nil {

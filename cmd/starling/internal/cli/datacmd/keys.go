@@ -3,6 +3,7 @@ package datacmd
 import (
 	"bufio"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"iter"
@@ -286,6 +287,7 @@ func previewValue(data []byte) string {
 // DeleteCmd implements starling delete.
 type DeleteCmd struct {
 	base.ClusterFlags
+	base.CoverageFlags
 	base.OutputFlags
 	writeFlags `group:"request"`
 
@@ -361,6 +363,9 @@ Examples:
 
 // Run sets or prints the expiry of a key.
 func (c *ExpireCmd) Run(ctx context.Context, env *base.Env) error {
+	if c.After == "" && (c.W != "" || c.Sync != nil || c.WriteID != "") {
+		return base.Usagef("--w, --sync and --write-id apply only to a change of the expiry: give a TTL, or remove them")
+	}
 	after, err := c.parseTTL()
 	if err != nil {
 		return err
@@ -448,9 +453,7 @@ func (c *ListCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	defer cl.Close()
-	keys := cl.List(ctx, c.Bucket, client.List{
-		Prefix: string(c.Prefix), After: string(c.After), Siblings: c.Siblings, N: c.N, R: c.R, Timeout: c.Timeout, Page: min(c.Limit, 1000),
-	})
+	keys := c.listKeys(ctx, cl)
 	if c.IsJSON() {
 		all := ListResult{Bucket: c.Bucket, Keys: []jsontext.Text{}}
 		if err := c.forEachKey(keys, func(name string) { all.Keys = append(all.Keys, jsontext.Text(name)) }); err != nil {
@@ -465,6 +468,35 @@ func (c *ListCmd) Run(ctx context.Context, env *base.Env) error {
 		err = flushed
 	}
 	return err
+}
+
+// listKeys returns the selected keys. Without --n and --r, it asks all replicas, because a key that was written with a
+// smaller n may be on only one.
+func (c *ListCmd) listKeys(ctx context.Context, cl *client.Client) iter.Seq2[kv.Key, error] {
+	l := client.List{
+		Prefix: string(c.Prefix), After: string(c.After), Siblings: c.Siblings, N: c.N, R: c.R, Timeout: c.Timeout, Page: min(c.Limit, 1000),
+	}
+	if c.N != 0 || c.R != "" || isLinearizable(ctx, cl, c.Bucket) {
+		return cl.List(ctx, c.Bucket, l)
+	}
+	l.R = "all"
+	return func(yield func(kv.Key, error) bool) {
+		for key, err := range cl.List(ctx, c.Bucket, l) {
+			if e, ok := errors.AsType[*kv.Error](err); ok && e.R > 0 { // too few replicas have replied
+				err = fmt.Errorf("%w; a key that was written with a smaller n may be only on a missing replica: "+
+					"try again when all nodes are up, or leave such keys out with --r quorum", err)
+			}
+			if !yield(key, err) {
+				return
+			}
+		}
+	}
+}
+
+// isLinearizable reports whether a bucket is known to have homes, which allow only the bucket's n.
+func isLinearizable(ctx context.Context, cl *client.Client, name string) bool {
+	b, err := cl.Bucket(ctx, name)
+	return err == nil && b.Home
 }
 
 // forEachKey calls fn with the name of each key, up to --limit keys.

@@ -24,13 +24,14 @@ type ChaosCmd struct {
 
 	// The --cluster flag deliberately ignores STARLING_ENDPOINT, because that variable may name a production
 	// cluster.
-	Cluster    []base.NodeURL `group:"staging" placeholder:"URL" help:"Use these nodes of a running cluster instead of starting one."`
-	Script     string         `group:"staging" type:"existingfile" placeholder:"FILE" help:"Fault script: FILE inject|heal KIND NODE."`
-	Admin      base.NodeURL   `group:"staging" placeholder:"URL" help:"Compare replicas through this admin port."`
-	Homes      bool           `group:"staging" help:"Also create a linearizable bucket (home=true)."`
-	CA         string         `group:"staging" name:"ca" type:"path" placeholder:"FILE" help:"Use HTTPS, and trust this CA certificate."`
-	TokenFile  string         `group:"staging" type:"path" placeholder:"FILE" help:"Send the access token in this file."`
-	SecretFile string         `group:"staging" type:"path" placeholder:"FILE" help:"Act as admin over HTTPS, using the cluster secret."`
+	Cluster []base.NodeURL `group:"staging" excludes:"nodes,port-base,set,filesystem,disk-mb,source" placeholder:"URL" help:"Use these nodes of a running cluster instead of starting one."` //nolint:lll // a tag cannot be wrapped
+
+	Script     string       `group:"staging" type:"existingfile" placeholder:"FILE" help:"Fault script: FILE inject|heal KIND NODE."`
+	Admin      base.NodeURL `group:"staging" placeholder:"URL" help:"Compare replicas through this admin port."`
+	Homes      bool         `group:"staging" help:"Also create a linearizable bucket (home=true)."`
+	CA         string       `group:"staging" name:"ca" type:"path" placeholder:"FILE" help:"Use HTTPS, and trust this CA certificate."`
+	TokenFile  string       `group:"staging" type:"path" placeholder:"FILE" help:"Send the access token in this file."`
+	SecretFile string       `group:"staging" type:"path" placeholder:"FILE" help:"Act as admin over HTTPS, using the cluster secret."`
 }
 
 // Help returns the long description that --help prints for the command.

@@ -1,0 +1,67 @@
+package cli
+
+import (
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/alecthomas/kong"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/servecmd"
+)
+
+// checkFlags refuses a command line with a flag that would have no effect. Only lists, maps and flags with the struct tag
+// "repeatable" may be given twice. Two other tags list names of flags.
+// Unlike kong's own tags, they disregard defaults and environment variables.
+//
+//   - needs: the flag works only together with one of these. Names that the command does not have are skipped.
+//   - excludes: the flag cannot take effect together with any of these.
+func checkFlags(k *kong.Context, stderr io.Writer) error {
+	given := make(map[string]int)
+	for _, step := range k.Path {
+		if step.Flag != nil && !step.Resolved {
+			given[step.Flag.Name]++
+		}
+	}
+	for _, f := range k.Flags() {
+		switch times := given[f.Name]; {
+		case times == 0:
+			continue
+		case times == 1, f.IsSlice(), f.Tag.Has("repeatable"), f.IsMap() && f.Target.Len() >= times:
+		case f.IsMap():
+			return base.Usagef("--%s sets the same name more than once: keep one value", f.Name)
+		case k.Command() == servecmd.CommandName: // start scripts override flags this way, and an upgraded node must still start
+			base.Printf(stderr, "starling: --%s is given more than once: the last value applies\n", f.Name)
+		default:
+			return base.Usagef("--%s is given more than once, but takes one value: run the command once for each", f.Name)
+		}
+		if err := checkCombination(k, f, func(name string) bool { return given[name] > 0 }); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// checkCombination checks the tags "needs" and "excludes" of a flag that was given.
+func checkCombination(k *kong.Context, f *kong.Flag, isGiven func(name string) bool) error {
+	if needs := listTaggedFlags(k.Flags(), f, "needs"); len(needs) > 0 && !slices.ContainsFunc(needs, isGiven) {
+		return base.Usagef("--%s works only with --%s", f.Name, strings.Join(needs, " or --"))
+	}
+	excluded := listTaggedFlags(k.Flags(), f, "excludes")
+	if i := slices.IndexFunc(excluded, isGiven); i >= 0 {
+		return base.Usagef("--%s cannot be combined with --%s: remove one of them", f.Name, excluded[i])
+	}
+	return nil
+}
+
+// listTaggedFlags returns the names of those flags that a tag of f lists.
+func listTaggedFlags(flags []*kong.Flag, f *kong.Flag, tag string) (names []string) {
+	listed := strings.Split(f.Tag.Get(tag), ",")
+	for _, other := range flags {
+		if slices.Contains(listed, other.Name) {
+			names = append(names, other.Name)
+		}
+	}
+	return names
+}

@@ -1,0 +1,90 @@
+package api
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// TestNoRouteDropsInput adds one header, parameter or JSON field at a time to a valid request on each route. The server
+// must refuse it, or pass it on to the store.
+func TestNoRouteDropsInput(t *testing.T) {
+	store := new(fakeKV)
+	n := startServer(t, store, withDev(t), func(o *Options) {
+		o.Reach = func(context.Context, string) (net.Conn, error) { return nil, net.ErrClosed }
+	})
+	// observe returns the response's status, and describes what the store has received and which write ID was confirmed.
+	observe := func(method, target, body string, headers ...string) (status int, effect string) {
+		a := do(t, n.admin, method, target, body, append(headers, adminHeader)...)
+		store.mu.Lock()
+		defer store.mu.Unlock()
+		effect = fmt.Sprintf("%+v %s", store.puts, a.Header.Get("X-Starling-Write-Id"))
+		for _, g := range store.gets {
+			effect += fmt.Sprint(g.Floor)
+		}
+		store.puts, store.gets = nil, nil
+		return a.status, effect
+	}
+	check := func(path, method, target string) {
+		body := validBody(path, method)
+		status, plain := observe(method, target, body)
+		if status == 400 {
+			t.Fatalf("%s %s is not valid", method, target)
+		}
+		for _, header := range listMeaningfulHeaders(method) {
+			if status, effect := observe(method, target, body, header); status != 400 && status != 412 && effect == plain {
+				t.Errorf("%s %s ignores %s", method, target, header)
+			}
+		}
+		// Browsers and Prometheus add parameters of their own. Those of the last two routes are passed on.
+		if !slices.Contains([]string{"/", "/console/", "/metrics", "/debug/pprof/", "/node/"}, path) {
+			route, query, _ := strings.Cut(target, "?")
+			if status, _ := observe(method, route+"?unknown=1&"+query, body); status != 400 {
+				t.Errorf("%s %s ignores an unknown parameter", method, target)
+			}
+		}
+		for _, body := range listInvalidBodies(path, method) {
+			if status, _ := observe(method, target, body); status != 400 && status != 413 {
+				t.Errorf("%s %s accepts the body %s", method, target, body)
+			}
+		}
+	}
+	check("/kv/", "GET", "/kv/b")
+	for _, r := range n.routes {
+		for _, m := range r.Methods {
+			check(r.Path, m.Name, validTarget(r.Path, m.Name))
+		}
+	}
+}
+
+// listMeaningfulHeaders returns the headers that change what a request with the given method should do.
+func listMeaningfulHeaders(method string) []string {
+	headers := []string{
+		`If-Match: "0000000000000001"`, "X-Starling-Unknown: 1", "X-Starling-Context: " + testKeyring().Seal(newToken(7, 9), "b", "k"),
+	}
+	if method == "GET" || method == "HEAD" {
+		return headers
+	}
+	if method == "POST" { // the only method that is not idempotent
+		headers = append(headers, "X-Starling-Write-Id: "+testID)
+	}
+	return append(headers, "If-None-Match: *", "If-Unmodified-Since: Thu, 01 Jan 2026 00:00:00 GMT", "Content-Encoding: gzip",
+		"Content-Range: bytes 0-0/9", "X-Starling-Meta-A: b")
+}
+
+// listInvalidBodies returns bodies with something that the route has no use for.
+func listInvalidBodies(path, method string) []string {
+	valid := validBody(path, method)
+	switch {
+	case method == "PUT" && path == "/buckets/":
+		valid = `{"n": 3}`
+	case method == "PUT" && (path == "/kv/" || valid == "{}"): // a value, or a restore, whose header later releases may extend
+		return nil
+	case valid == "":
+		return []string{`{"unknown": 1}`}
+	}
+	return []string{`{"unknown": 1, ` + valid[1:], valid[:len(valid)-1] + ", " + valid[1:], valid + valid}
+}
