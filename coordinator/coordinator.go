@@ -45,13 +45,15 @@ func (c *Coordinator) readAtHome(ctx context.Context, pl quorum.Plan, key kv.Key
 // deleted.
 func (c *Coordinator) CheckEmpty(ctx context.Context, name string) error {
 	begun := time.Now()
-	found, err := c.List(ctx, List{Bucket: name, Limit: 1})
+	l := List{Options: Options{AnyN: true}, Bucket: name, Limit: 1, Alternative: "skip the check with --keep-keys (keep_keys=true)"}
+	found, err := c.List(ctx, l)
 	for err == nil && len(found.Keys) == 0 && found.Next != "" {
 		if end, ok := ctx.Deadline(); ok && time.Until(end) < time.Since(begun) { // leave the caller time for its change
 			return fmt.Errorf("%w: it has too many tombstones to check it for keys in time; wait for their garbage collection, "+
 				"which a lower reap_after hastens, or skip the check with keep_keys=true", bucket.ErrRefused)
 		}
-		found, err = c.List(ctx, List{Bucket: name, Limit: 1, After: found.Next})
+		l.After = found.Next
+		found, err = c.List(ctx, l)
 	}
 	if err != nil || len(found.Keys) == 0 {
 		return err

@@ -55,6 +55,7 @@ func TestBucketChangesConverge(t *testing.T) {
 	if got, want := loadBuckets(t, back), loadBuckets(t, nodes[0]); got.Digest() != want.Digest() {
 		t.Errorf("the restarted node has the buckets %v", got.Names())
 	}
+	waitFor(t, "all replicas, which the check for keys needs", func() bool { return back.Coordinator().CheckEmpty(ctx, "sessions") == nil })
 	unreached, err = back.BucketAdmin().Delete(ctx, "sessions", false)
 	if e := bucketAt(nodes[1], "sessions"); err != nil || len(unreached) > 0 || !e.Deleted {
 		t.Errorf("Delete: missed %v, error %v, entry on another node %+v", unreached, err, e)

@@ -161,6 +161,7 @@ func New(o Options) (*Server, error) {
 	transferService := &transfer.Service{
 		Server: server, KV: cmp.Or(o.BulkKV, o.KV), Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table,
 	}
+	adminService.CopySiblings = transferService.CopySiblings
 	routes := slices.Concat(dataService.Routes(), transferService.Routes(), adminService.Routes(), openapi.Routes())
 	s := &Server{server: server, routes: routes}
 	server.SetRoutes(s.routes)

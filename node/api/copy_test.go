@@ -15,12 +15,15 @@ import (
 // A copy needs a token that may read the source bucket and write the target bucket.
 func TestCopying(t *testing.T) {
 	table := new(fakeAccess)
-	store := &fakeKV{list: func(context.Context, coordinator.List) (coordinator.ListResult, error) {
+	store := &fakeKV{list: func(_ context.Context, l coordinator.List) (coordinator.ListResult, error) {
+		if l.Bucket == "none" {
+			return coordinator.ListResult{}, nil
+		}
 		return coordinator.ListResult{Keys: []coordinator.ListedKey{{Name: "a"}, {Name: "b"}}, Next: "b"}, nil
 	}}
 	var once sync.Once
 	n := startServer(t, store, withAccess(table), func(o *Options) {
-		o.Copy = func(_ context.Context, from, to kv.Key, _ bool) (_ bool, err error) {
+		o.Copy = func(_ context.Context, _ coordinator.Options, from, to kv.Key, _ bool) (_ bool, err error) {
 			once.Do(func() { err = &kv.Error{Code: kv.CodeTimeout} }) // fail once, so that the handler has to retry
 			if err != nil {
 				return false, err

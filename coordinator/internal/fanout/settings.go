@@ -122,6 +122,9 @@ func (p *Pool) ResolveOptions(key kv.Key, o message.Options) (message.Options, e
 	if o.N < 1 || o.N > kv.MaxN {
 		return o, message.BadRequest("n=%d: use 1 to %d replicas", o.N, kv.MaxN)
 	}
+	if o.AnyN = o.AnyN && !b.HasHomes; o.AnyN {
+		o.R, o.W = quorum.All, quorum.All
+	}
 	if o.R, err = p.resolveCount(o.R, b.R, p.Defaults.R); err != nil {
 		return o, err
 	}

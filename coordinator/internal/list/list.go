@@ -40,7 +40,7 @@ func NewLister(pool *fanout.Pool, reader Reader) *Lister {
 
 // List is a request for the keys of a bucket, in the bytewise order of their names.
 type List struct {
-	message.Options // only N, R and Timeout apply
+	message.Options // only N, R, AnyN and Timeout apply
 
 	Bucket string
 	Prefix string // list only names with this prefix
@@ -51,6 +51,8 @@ type List struct {
 	// Removed also lists keys that have only invisible records: tombstones, expired values, and the receipts
 	// that deduplicate retries.
 	Removed bool
+	// Alternative tells the client how to do without AnyN. It ends the error if a replica is unreachable.
+	Alternative string
 }
 
 // Result is one page of a bucket's keys.
@@ -239,7 +241,7 @@ func (ls *Lister) fetchLists(ctx context.Context, p quorum.Plan, l List, b bucke
 		case quorum.Reached:
 			return lists, covered, nil
 		case quorum.Lost:
-			return nil, nil, ShortfallError(ctx, planAt(at), covered.tallyOf(at))
+			return nil, nil, l.explainShortfall(ShortfallError(ctx, planAt(at), covered.tallyOf(at)))
 		case quorum.Pending:
 		}
 		select {
@@ -257,6 +259,15 @@ func (ls *Lister) fetchLists(ctx context.Context, p quorum.Plan, l List, b bucke
 			covered.handleDeadline()
 		}
 	}
+}
+
+// explainShortfall adds to err why a listing with AnyN needs more than a quorum.
+func (l *List) explainShortfall(err error) error {
+	if e, ok := errors.AsType[*kv.Error](err); ok && l.AnyN {
+		e.Message += "; a key that was written with a smaller n may be only on a missing replica: try again when all nodes are up, or " +
+			l.Alternative
+	}
+	return err
 }
 
 // ShortfallError returns the error for a listing in which too few replicas of a partition have replied.

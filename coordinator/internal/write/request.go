@@ -171,6 +171,9 @@ func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 	if p.Options, err = wr.pool.ResolveOptions(p.Key, p.Options); err != nil {
 		return p, b, err
 	}
+	for n := 1; p.AnyN && n < p.N; n++ { // the read before a write ignores r, but needs a quorum for each factor
+		b.Factors |= bucket.FactorsOf(n)
+	}
 	if err := cmp.Or(p.Validate(), p.CheckExclusive()); err != nil {
 		return p, b, err
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"
@@ -22,7 +23,7 @@ import (
 
 // Copier copies the contents of one key to another, and reports whether that changed the target. If the
 // argument missing is true, it copies only if the target key does not exist.
-type Copier func(ctx context.Context, from, to kv.Key, missing bool) (changed bool, err error)
+type Copier func(ctx context.Context, o coordinator.Options, from, to kv.Key, missing bool) (changed bool, err error)
 
 const (
 	copyPageSize    = 500 // number of keys that one copy request handles
@@ -36,11 +37,13 @@ const (
 type copyParams struct {
 	from, after          string
 	missing, deleteExtra bool
+	quorumOnly           bool
 }
 
 var knownCopyParams = []parse.Param[copyParams]{
 	{Name: "from", Set: func(p *copyParams, v string) error { p.from = v; return nil }},
 	{Name: paramAfter, Set: func(p *copyParams, v string) error { p.after = v; return nil }},
+	{Name: schema.ParamQuorumOnly, Set: func(p *copyParams, v string) (err error) { p.quorumOnly, err = parse.Bool(v); return err }},
 	{Name: "missing", Set: func(p *copyParams, v string) (err error) { p.missing, err = parse.Bool(v); return err }},
 	{Name: "delete", Set: func(p *copyParams, v string) (err error) { p.deleteExtra, err = parse.Bool(v); return err }},
 }
@@ -55,7 +58,7 @@ func (s *Service) copyKeys(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	if err := s.checkCopy(p, to); err != nil {
+	if err := checkCopy(p, to); err != nil {
 		return err
 	}
 	if err := httpd.AccessError(x.Visitor().Authorize(access.Read, p.from)); err != nil {
@@ -67,6 +70,9 @@ func (s *Service) copyKeys(x *httpd.Exchange) error {
 	defer s.Server.Leave()
 	ctx, cancel := x.WithTimeout(schema.CopyTimeout)
 	defer cancel()
+	if err := s.checkTarget(ctx, p, to); err != nil {
+		return err
+	}
 	keys, next, err := s.keysToCopy(ctx, p, to)
 	if err != nil {
 		return err
@@ -77,8 +83,8 @@ func (s *Service) copyKeys(x *httpd.Exchange) error {
 	return nil
 }
 
-// checkCopy validates the parameters of a copy, and checks that the target bucket exists.
-func (s *Service) checkCopy(p copyParams, to string) error {
+// checkCopy validates the parameters of a copy.
+func checkCopy(p copyParams, to string) error {
 	if err := (kv.Key{Bucket: p.from, Name: "-"}).Validate(); err != nil {
 		return httpd.BadRequest("parameter from: " + err.Error())
 	}
@@ -88,24 +94,44 @@ func (s *Service) checkCopy(p copyParams, to string) error {
 	if p.missing && p.deleteExtra {
 		return httpd.BadRequest("missing=true and delete=true cannot be combined: choose one of them")
 	}
-	if e, known := s.Buckets.Table().Get(to); !known || e.Deleted {
-		return &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf(
-			"target bucket %s does not exist: create it first (for Redis clients: starling bucket set %s --policy lww --home)", to, to)}
-	}
 	return nil
+}
+
+// newPageListing returns the request for the next page of keys that a copy or a drop handles.
+func newPageListing(name, after string, quorumOnly bool) coordinator.List {
+	return coordinator.List{
+		Options: coordinator.Options{AnyN: !quorumOnly}, Bucket: name, After: after, Limit: copyPageSize, Alternative: schema.QuorumOnlyAdvice,
+	}
+}
+
+// checkTarget fails if a bucket has neither properties nor keys, not even deleted ones. Its name is then probably misspelled.
+func (s *Service) checkTarget(ctx context.Context, p copyParams, to string) error {
+	if e, known := s.Buckets.Table().Get(to); known && !e.Deleted {
+		return nil
+	}
+	if to != kv.Ungrouped(to)+kv.GroupSlot { // such a bucket refuses all requests until it is created
+		l := newPageListing(to, "", p.quorumOnly)
+		l.Limit, l.Removed = 1, true
+		if page, err := s.List(ctx, l); err != nil || len(page.Keys) > 0 {
+			return err
+		}
+	}
+	return &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf("target bucket %s does not exist and has no keys: "+
+		"create it with starling bucket set %s --policy siblings (for Redis clients: --policy lww --home)", to, to)}
 }
 
 // keyToCopy is a key that exists in the source bucket, the target bucket, or both.
 type keyToCopy struct {
 	coordinator.ListedKey
 
-	onlyInTarget bool // the key is not in the source bucket
-	inTarget     bool // the key has already been copied to the target bucket
+	target       coordinator.Presence // the key's data in the target bucket, if that was listed
+	onlyInTarget bool                 // the key is not in the source bucket
+	inTarget     bool                 // the key has already been copied to the target bucket
 }
 
 // keysToCopy lists the next page of keys to copy or delete, and returns the cursor for the following page.
 func (s *Service) keysToCopy(ctx context.Context, p copyParams, to string) (keys []keyToCopy, next string, err error) {
-	from, err := s.List(ctx, coordinator.List{Bucket: p.from, After: p.after, Limit: copyPageSize})
+	from, err := s.List(ctx, newPageListing(p.from, p.after, p.quorumOnly))
 	if err != nil {
 		return nil, "", err
 	}
@@ -114,8 +140,8 @@ func (s *Service) keysToCopy(ctx context.Context, p copyParams, to string) (keys
 			"source bucket %s does not exist and has no keys: run starling bucket list to see the buckets", p.from)}
 	}
 	var target coordinator.ListResult
-	if p.missing || p.deleteExtra {
-		if target, err = s.List(ctx, coordinator.List{Bucket: to, After: p.after, Limit: copyPageSize}); err != nil {
+	if e, _ := s.Buckets.Table().Get(to); p.missing || p.deleteExtra || e.Policy() != bucket.LWW { // the last may have siblings
+		if target, err = s.List(ctx, newPageListing(to, p.after, p.quorumOnly)); err != nil {
 			return nil, "", err
 		}
 	}
@@ -138,7 +164,7 @@ func mergeKeyLists(from, target coordinator.ListResult, deleteExtra bool) (keys 
 		other, ok := inTarget[k.Name]
 		// While a large collection is being copied, the target key also holds a placeholder value that marks
 		// it as incomplete. So a key with both a value and items does not count as already copied.
-		keys = append(keys, keyToCopy{ListedKey: k, inTarget: ok && (other.Values == 0 || other.Items == 0)})
+		keys = append(keys, keyToCopy{ListedKey: k, target: other.Presence, inTarget: ok && (other.Values == 0 || other.Items == 0)})
 		delete(inTarget, k.Name)
 	}
 	for _, k := range target.Keys {
@@ -170,6 +196,26 @@ func newFailedKey(name string, err error) schema.FailedKey {
 	return schema.FailedKey{Key: jsontext.Text(name), Error: reason}
 }
 
+// copyKey makes one key of the target bucket equal to that of the source, and reports whether that changed it.
+func (s *Service) copyKey(ctx context.Context, k keyToCopy, p copyParams, target string) (changed bool, err error) {
+	o, from, to := coordinator.Options{AnyN: !p.quorumOnly}, kv.Key{Bucket: p.from, Name: k.Name}, kv.Key{Bucket: target, Name: k.Name}
+	switch {
+	case k.onlyInTarget, k.Values == 0, max(k.Values, k.target.Values) == 1:
+		return s.Copy(ctx, o, from, to, p.missing)
+	case p.missing: // siblings take several writes, which could replace a value that a client writes meanwhile
+		return false, errors.New("the key has siblings: write a value that replaces them, or copy without --missing")
+	}
+	// The values come first, so that a target that cannot hold them stays unchanged.
+	if changed, err = s.CopySiblings(ctx, o, from, to); err != nil || k.Items|k.target.Items == 0 {
+		return changed, err
+	}
+	if copied, err := s.Copy(ctx, o, from, to, false); err != nil || !copied {
+		return changed, err
+	}
+	_, err = s.CopySiblings(ctx, o, from, to) // the copy of a large collection has replaced the values
+	return true, err
+}
+
 func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, to string) schema.CopyResult {
 	changed, errs := make([]bool, len(keys)), make([]error, len(keys))
 	var all errgroup.Group
@@ -178,13 +224,9 @@ func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, t
 		if k.inTarget && p.missing {
 			continue
 		}
-		if k.Values > 1 && !k.onlyInTarget {
-			errs[i] = fmt.Errorf("the key has %d siblings: write a value that replaces them, then copy it again", k.Values)
-			continue
-		}
 		all.Go(func() error {
 			errs[i] = retryTransient(ctx, func() (err error) {
-				changed[i], err = s.Copy(ctx, kv.Key{Bucket: p.from, Name: k.Name}, kv.Key{Bucket: to, Name: k.Name}, p.missing)
+				changed[i], err = s.copyKey(ctx, k, p, to)
 				return err
 			})
 			return nil

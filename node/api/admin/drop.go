@@ -15,16 +15,17 @@ import (
 )
 
 // Deleter deletes a key's values and collections. It reports whether it removed anything, even if it then failed.
-type Deleter func(ctx context.Context, key kv.Key) (removed bool, err error)
+type Deleter func(ctx context.Context, o coordinator.Options, key kv.Key) (removed bool, err error)
 
 type dropParams struct {
-	prefix, after string
-	all, dryRun   bool
+	prefix, after           string
+	all, dryRun, quorumOnly bool
 }
 
 var knownDropParams = []parse.Param[dropParams]{
 	{Name: "prefix", Set: func(p *dropParams, v string) error { p.prefix = v; return nil }},
 	{Name: paramAfter, Set: func(p *dropParams, v string) error { p.after = v; return nil }},
+	{Name: schema.ParamQuorumOnly, Set: func(p *dropParams, v string) (err error) { p.quorumOnly, err = parse.Bool(v); return err }},
 	{Name: "all", Set: func(p *dropParams, v string) (err error) { p.all, err = parse.Bool(v); return err }},
 	{Name: "dry_run", Set: func(p *dropParams, v string) (err error) { p.dryRun, err = parse.Bool(v); return err }},
 }
@@ -48,21 +49,23 @@ func (s *Service) dropKeys(x *httpd.Exchange) error {
 	defer s.Server.Leave()
 	ctx, cancel := x.WithTimeout(schema.CopyTimeout)
 	defer cancel()
-	page, err := s.List(ctx, coordinator.List{Bucket: name, Prefix: p.prefix, After: p.after, Limit: copyPageSize})
+	l := newPageListing(name, p.after, p.quorumOnly)
+	l.Prefix = p.prefix
+	page, err := s.List(ctx, l)
 	if err != nil {
 		return err
 	}
 	out := schema.DropResult{Found: len(page.Keys), Failed: []schema.FailedKey{}, More: page.Next != "", Next: jsontext.Text(page.Next)}
 	if !p.dryRun {
-		s.dropPage(ctx, name, page.Keys, p.after, &out)
+		s.dropPage(ctx, l, page.Keys, &out)
 	}
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
-// dropPage deletes the keys that were listed after the given name, and records the results in out. If time
+// dropPage deletes the keys that the listing l has returned, and records the results in out. If time
 // runs out, it moves the cursor back, so that the next page begins with the first unfinished key.
-func (s *Service) dropPage(ctx context.Context, bucket string, keys []coordinator.ListedKey, after string, out *schema.DropResult) {
+func (s *Service) dropPage(ctx context.Context, l coordinator.List, keys []coordinator.ListedKey, out *schema.DropResult) {
 	errs, unfinished := make([]error, len(keys)), make([]bool, len(keys))
 	var all errgroup.Group
 	all.SetLimit(copyConcurrency)
@@ -70,7 +73,7 @@ func (s *Service) dropPage(ctx context.Context, bucket string, keys []coordinato
 		all.Go(func() error {
 			progressed := false
 			errs[i] = retryTransient(ctx, func() error {
-				removed, err := s.Delete(ctx, kv.Key{Bucket: bucket, Name: k.Name})
+				removed, err := s.Delete(ctx, l.Options, kv.Key{Bucket: l.Bucket, Name: k.Name})
 				progressed = progressed || removed
 				return err
 			})
@@ -80,7 +83,7 @@ func (s *Service) dropPage(ctx context.Context, bucket string, keys []coordinato
 		})
 	}
 	_ = all.Wait() // the goroutines report their errors in errs
-	rewound := false
+	after, rewound := l.After, false
 	for i, k := range keys {
 		switch {
 		case errs[i] == nil:

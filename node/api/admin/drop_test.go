@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -15,7 +16,7 @@ import (
 // A key's name says how its deletion goes: "long" keys make progress until time runs out, "stuck" keys make none,
 // and "bad" keys fail immediately.
 func TestDropPageRewindsAfterTimeout(t *testing.T) {
-	s := &Service{Delete: func(ctx context.Context, key kv.Key) (bool, error) {
+	s := &Service{Delete: func(ctx context.Context, _ coordinator.Options, key kv.Key) (bool, error) {
 		switch key.Name {
 		case "long", "stuck":
 			<-ctx.Done()
@@ -38,7 +39,7 @@ func TestDropPageRewindsAfterTimeout(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
 			out := schema.DropResult{Next: "end"}
-			s.dropPage(ctx, "b", keyList(names, "").Keys, "start", &out)
+			s.dropPage(ctx, coordinator.List{Bucket: "b", After: "start"}, keyList(names, "").Keys, &out)
 			failed := make([]string, 0, len(out.Failed))
 			for _, f := range out.Failed {
 				failed = append(failed, string(f.Key))

@@ -37,6 +37,8 @@ type Service struct {
 	// which copies one bucket into another.
 	List func(context.Context, coordinator.List) (coordinator.ListResult, error)
 	Copy Copier
+	// CopySiblings replaces all values of a key with those of another, whereas Copy sees only the latest value.
+	CopySiblings func(ctx context.Context, o coordinator.Options, from, to kv.Key) (changed bool, err error)
 	// Delete deletes one key, for the route /drop/.
 	Delete Deleter
 	// Compact serves the route /compact.

@@ -323,6 +323,10 @@ paths:
       role: read
       parameters:
         - after
+        - &quorumOnly
+          name: quorum_only
+          schema: *bool
+          description: Needs only a quorum of replicas, but can miss keys that were written with a smaller `n` than the bucket's.
         - {name: key, schema: {type: string, minLength: 1, maxLength: 2048}, description: Exports only this key. Requires `type`.}
         - name: type
           description: Exports only lines of this type, one in each page. Requires `key`.
@@ -355,6 +359,7 @@ paths:
       parameters:
         - {name: from, required: true, schema: BucketName, description: The source bucket. The client must be allowed to read it.}
         - after
+        - *quorumOnly
         - {name: missing, schema: *bool, description: Copies only the keys that the target lacks.}
         - {name: delete, schema: *bool, description: Also deletes the keys that only the target has. Cannot be combined with `missing`.}
       responses: {"200": {description: The result for this page., json: CopyResult}}
@@ -369,7 +374,7 @@ paths:
       summary: Delete one page of keys
       description: Needs either a `prefix` that is not empty, or `all=true`.
       role: write
-      parameters: [prefix, after, dry_run, {name: all, schema: *bool, description: Selects every key of the bucket.}]
+      parameters: [prefix, after, dry_run, *quorumOnly, {name: all, schema: *bool, description: Selects every key of the bucket.}]
       responses: {"200": {description: The result for this page., json: DropResult}}
       errors: [413, 504]
 

@@ -23,3 +23,10 @@ type ImportResult struct {
 	Keys    int `json:"keys"`    // number of keys whose first part was stored
 	Expired int `json:"expired"` // number of keys that were skipped because they have expired
 }
+
+// The routes on a whole bucket need all replicas, unless the parameter ParamQuorumOnly is true. QuorumOnlyAdvice ends their
+// error if a replica is unreachable.
+const (
+	ParamQuorumOnly  = "quorum_only"
+	QuorumOnlyAdvice = "leave such keys out with --quorum-only (" + ParamQuorumOnly + "=true)"
+)

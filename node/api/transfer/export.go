@@ -81,6 +81,7 @@ func (c cursor) isValid() bool {
 type exportParams struct {
 	after         cursor
 	key, lineType string
+	quorumOnly    bool
 }
 
 // kindOfLine gives the kind of data from which each type of line is read.
@@ -97,6 +98,7 @@ var knownExportParams = []parse.Param[exportParams]{
 		}
 		return nil
 	}},
+	{Name: schema.ParamQuorumOnly, Set: func(p *exportParams, v string) (err error) { p.quorumOnly, err = parse.Bool(v); return err }},
 	{Name: "key", Set: func(p *exportParams, v string) error {
 		p.key = v
 		return kv.Key{Bucket: validName, Name: v}.Validate()
@@ -154,6 +156,7 @@ func (s *Service) serveExport(x *httpd.Exchange) error {
 	p := &page{Service: s, memory: x, bucket: name, at: params.after, maxSize: pageBytes, out: schema.ExportPage{Lines: []json.RawMessage{}}}
 	var more bool
 	if params.key == "" {
+		p.options.AnyN = !params.quorumOnly
 		more, err = p.addKeys(ctx)
 	} else {
 		more, err = p.addOneLine(ctx, params.key, params.lineType)
@@ -181,6 +184,7 @@ type page struct {
 	*Service
 
 	memory  coordinator.MemoryBudget // must grant the memory for a large value before it is fetched
+	options coordinator.Options
 	bucket  string
 	at      cursor
 	out     schema.ExportPage
@@ -203,7 +207,9 @@ func (p *page) addKeys(ctx context.Context) (more bool, err error) {
 	if err := p.addLines(ctx); err != nil || p.size >= p.maxSize {
 		return true, err
 	}
-	listed, err := p.KV.List(ctx, coordinator.List{Bucket: p.bucket, After: string(p.at.Key), Limit: pageKeys})
+	listed, err := p.KV.List(ctx, coordinator.List{
+		Options: p.options, Bucket: p.bucket, After: string(p.at.Key), Limit: pageKeys, Alternative: schema.QuorumOnlyAdvice,
+	})
 	if err != nil {
 		return false, err
 	}
@@ -255,7 +261,7 @@ func (p *page) readLine(
 		line, err = p.readValues(ctx, key)
 		return line, next, err
 	}
-	q := coordinator.Query{Key: key, Memory: p.memory, NoValues: kv.IsChunked(kind)}
+	q := coordinator.Query{Options: p.options, Key: key, Memory: p.memory, NoValues: kv.IsChunked(kind)}
 	if !q.NoValues {
 		q.Ranges = []coordinator.Range{{Kind: kind, From: string(at.Name), Limit: coordinator.MaxRange}}
 	}
@@ -296,7 +302,7 @@ func convertItems(kind kv.ItemKind, items []coordinator.Entry) (exportfile.Line,
 }
 
 func (p *page) readValues(ctx context.Context, key kv.Key) (line exportfile.Line, err error) {
-	got, err := p.KV.Get(ctx, coordinator.Get{Key: key, Memory: p.memory})
+	got, err := p.KV.Get(ctx, coordinator.Get{Options: p.options, Key: key, Memory: p.memory})
 	// An import writes the siblings in order, so the newest, which Redis clients see, must come last. A
 	// counter is returned first with the newest timestamp, and the reversal makes it last among equals.
 	slices.Reverse(got.Values)

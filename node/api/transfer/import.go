@@ -46,6 +46,7 @@ type numberedLine struct {
 type importer struct {
 	*Service
 
+	options       coordinator.Options
 	name          string
 	bucket        bucket.Entry
 	keys, expired atomic.Int64
@@ -165,7 +166,7 @@ func (im *importer) checkSiblings(values []exportfile.Value) error {
 	}
 	switch most := cmp.Or(im.bucket.MaxSiblings, coordinator.SiblingsMax); {
 	case im.bucket.Policy() == bucket.LWW:
-		return fmt.Errorf("the key has siblings, but bucket %s has policy=lww: import into another bucket, or keep one value", im.name)
+		return fmt.Errorf("the key has siblings, but bucket %s has policy=lww: choose another bucket, or keep one value", im.name)
 	case len(values) > most:
 		return fmt.Errorf("the key has more than the %d siblings that bucket %s allows: raise max_siblings, or remove some", most, im.name)
 	case size > coordinator.ObjectBytes:
@@ -239,7 +240,7 @@ func (im *importer) clearKey(ctx context.Context, key kv.Key, withValue bool) er
 
 // applyOps changes a key atomically. The file alone determines expiries, so the bucket's default TTL does not apply.
 func (im *importer) applyOps(ctx context.Context, key kv.Key, ops ...coordinator.Op) error {
-	_, err := im.KV.Mutate(ctx, coordinator.Mutation{Key: key, Ops: ops, NoDefaultTTL: true})
+	_, err := im.KV.Mutate(ctx, coordinator.Mutation{Options: im.options, Key: key, Ops: ops, NoDefaultTTL: true})
 	return err
 }
 
@@ -271,7 +272,7 @@ func (im *importer) writeValues(ctx context.Context, key kv.Key, values []export
 }
 
 func (im *importer) addSibling(ctx context.Context, key kv.Key, op coordinator.Op) error {
-	p := coordinator.Put{Key: key, Value: op.Value, ContentType: op.ContentType, Meta: op.Meta, NoDefaultTTL: true}
+	p := coordinator.Put{Options: im.options, Key: key, Value: op.Value, ContentType: op.ContentType, Meta: op.Meta, NoDefaultTTL: true}
 	if op.Ends != 0 {
 		millis := min(op.Ends-im.Clock.EndAfter(0), coordinator.MaxTTL.Milliseconds())
 		p.TTL = max(coordinator.MinTTL, time.Duration(millis)*time.Millisecond)

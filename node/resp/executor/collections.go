@@ -132,14 +132,16 @@ func (c Collections) clearAtHome(ctx context.Context, m coordinator.Mutation, ki
 }
 
 // Delete removes a key's values and collections. It reports whether it removed anything, even if it then failed.
-func (c Collections) Delete(ctx context.Context, key kv.Key) (removed bool, err error) {
-	done, err := c.Mutate(ctx, coordinator.Mutation{
-		Key: key, Precondition: coordinator.PreconditionNoItems, Ops: []coordinator.Op{{Verb: coordinator.VerbRemove}},
-	})
-	if !proto.HasCode(err, kv.CodePrecondition) {
-		return err == nil && done.Ops[0].Was, err
+func (c Collections) Delete(ctx context.Context, o coordinator.Options, key kv.Key) (removed bool, err error) {
+	if !o.AnyN || c.hasHomes(key) { // the precondition can miss items that only one replica has
+		done, err := c.Mutate(ctx, coordinator.Mutation{
+			Options: o, Key: key, Precondition: coordinator.PreconditionNoItems, Ops: []coordinator.Op{{Verb: coordinator.VerbRemove}},
+		})
+		if !proto.HasCode(err, kv.CodePrecondition) {
+			return err == nil && done.Ops[0].Was, err
+		}
 	}
-	n, err := c.Clear(ctx, coordinator.Mutation{Key: key}, append(kv.CollectionKinds(), 0)...)
+	n, err := c.Clear(ctx, coordinator.Mutation{Options: o, Key: key}, append(kv.CollectionKinds(), 0)...)
 	return n > 0, err
 }
 

@@ -26,12 +26,17 @@ type Procedures interface {
 
 // Copier copies keys from one bucket to another. It reads and writes each key at its home, the replica that
 // orders the key's writes.
-type Copier struct{ Procedures }
+type Copier struct {
+	Procedures
+
+	options coordinator.Options // set only during Copy
+}
 
 // Copy makes the destination key equal to the source key, and reports whether it changed anything. If missing
 // is true, Copy leaves an existing destination unchanged. The source is read at a single point in time, and
 // the destination changes atomically if the difference fits into one write.
-func (c Copier) Copy(ctx context.Context, from, to kv.Key, missing bool) (changed bool, err error) {
+func (c Copier) Copy(ctx context.Context, o coordinator.Options, from, to kv.Key, missing bool) (changed bool, err error) {
+	c.options = o
 	wanted, err := c.readConsistent(ctx, from)
 	if err != nil {
 		return false, err
@@ -212,7 +217,7 @@ func (c Copier) readOnce(ctx context.Context, key kv.Key) (k contents, same bool
 // the key's name as the first argument.
 func (c Copier) runProcedure(ctx context.Context, key kv.Key, name string, args ...[]byte) ([]byte, error) {
 	p := Procedure{Args: append([][]byte{[]byte(name), []byte(key.Name)}, args...)}
-	reply, err := c.Run(ctx, coordinator.Procedure{Key: key, Body: p.Encode()})
+	reply, err := c.Run(ctx, coordinator.Procedure{Options: c.options, Key: key, Body: p.Encode()})
 	if err == nil {
 		reply, _, _, err = DecodeResult(reply)
 	}

@@ -18,10 +18,11 @@ import (
 // BucketCopyCmd implements starling bucket copy.
 type BucketCopyCmd struct {
 	base.ClusterFlags
+	base.CoverageFlags
 	base.OutputFlags
 
 	From    string `arg:"" help:"The source bucket."`
-	To      string `arg:"" help:"The target bucket. Create it first with starling bucket set."`
+	To      string `arg:"" help:"The target bucket. If it has no keys, create it first with starling bucket set."`
 	Missing bool   `xor:"keys" help:"Copy only keys that TO lacks, including keys that were deleted there."`
 	Delete  bool   `xor:"keys" help:"Delete the keys in TO that FROM lacks."`
 }
@@ -92,7 +93,7 @@ func (c *BucketCopyCmd) Run(ctx context.Context, env *base.Env) error {
 // pagePath returns the request path that copies the next page of keys. The page starts after the given key.
 func (c *BucketCopyCmd) pagePath(after string) string {
 	return fmt.Sprintf("/copy/%s?from=%s&after=%s&missing=%t&delete=%t",
-		kv.EscapeName(c.To), kv.EscapeName(c.From), kv.EscapeName(after), c.Missing, c.Delete)
+		kv.EscapeName(c.To), kv.EscapeName(c.From), kv.EscapeName(after), c.Missing, c.Delete) + c.QuerySuffix()
 }
 
 func (r *copyResult) addPage(page schema.CopyResult) {

@@ -17,6 +17,7 @@ import (
 // Drop deletes the keys of a bucket that begin with Prefix, or all of them if Prefix is empty.
 type Drop struct {
 	base.ClusterFlags
+	base.CoverageFlags
 
 	Bucket, Prefix string
 	Yes            bool // do not ask for confirmation
@@ -78,7 +79,7 @@ func (d Drop) Run(ctx context.Context, env *base.Env) (DropResult, error) {
 func (d Drop) requestPages(ctx context.Context, cluster *Cluster, dryRun bool, visit func(schema.DropResult) bool) error {
 	for after := ""; ; {
 		path := fmt.Sprintf("/drop/%s?prefix=%s&all=%t&after=%s&dry_run=%t",
-			kv.EscapeName(d.Bucket), kv.EscapeName(d.Prefix), d.Prefix == "", kv.EscapeName(after), dryRun)
+			kv.EscapeName(d.Bucket), kv.EscapeName(d.Prefix), d.Prefix == "", kv.EscapeName(after), dryRun) + d.QuerySuffix()
 		var page schema.DropResult
 		err := cluster.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
 			return base.CallJSONWithin(ctx, copyPageTimeout, http.MethodPost, o.URL+path, &page)

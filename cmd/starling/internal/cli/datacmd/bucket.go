@@ -210,6 +210,7 @@ func setIfGiven[T any](property, flag *T) {
 
 type bucketDeleteCmd struct {
 	base.ClusterFlags
+	base.CoverageFlags
 	base.OutputFlags
 
 	Name     string `arg:"" help:"The bucket."`

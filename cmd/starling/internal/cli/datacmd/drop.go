@@ -21,7 +21,9 @@ func (c *DeleteCmd) deleteByPrefix(ctx context.Context, env *base.Env) error {
 	case c.writeFlags != writeFlags{} || c.Blind:
 		return base.Usagef("--prefix uses the bucket's settings: remove the options for a single write, such as --w and --context")
 	}
-	out, err := backupcmd.Drop{ClusterFlags: c.ClusterFlags, Bucket: string(c.Key), Prefix: string(c.Prefix), Yes: c.Yes}.Run(ctx, env)
+	out, err := backupcmd.Drop{
+		ClusterFlags: c.ClusterFlags, CoverageFlags: c.CoverageFlags, Bucket: string(c.Key), Prefix: string(c.Prefix), Yes: c.Yes,
+	}.Run(ctx, env)
 	if err != nil {
 		return err
 	}
@@ -30,7 +32,7 @@ func (c *DeleteCmd) deleteByPrefix(ctx context.Context, env *base.Env) error {
 
 // deleteWithKeys implements starling bucket delete --with-keys.
 func (c *bucketDeleteCmd) deleteWithKeys(ctx context.Context, env *base.Env) error {
-	keys, err := backupcmd.Drop{ClusterFlags: c.ClusterFlags, Bucket: c.Name, Yes: c.Yes}.Run(ctx, env)
+	keys, err := backupcmd.Drop{ClusterFlags: c.ClusterFlags, CoverageFlags: c.CoverageFlags, Bucket: c.Name, Yes: c.Yes}.Run(ctx, env)
 	if err != nil {
 		return err
 	}

@@ -28,6 +28,7 @@ import (
 // ExportCmd implements starling export.
 type ExportCmd struct {
 	base.ClusterFlags
+	base.CoverageFlags
 
 	Bucket string `arg:"" help:"The bucket."`
 }
@@ -56,10 +57,25 @@ func (c *ExportCmd) Run(ctx context.Context, env *base.Env) error {
 	if header.Properties, exists, err = nodes.inspectBucket(ctx, c.Bucket); err != nil {
 		return err
 	}
+	if !exists && !mustBeCreated(c.Bucket) { // a listing can miss the keys that were written with a smaller n
+		page, err := c.fetchPage(ctx, nodes, "")
+		if exists = len(page.Lines) > 0 || page.Next != ""; err != nil {
+			return base.StripErrorCode(err)
+		}
+	}
 	if !exists {
 		return base.WithExitCode(base.ExitNotFound,
 			fmt.Errorf("bucket %s does not exist and has no keys: run starling bucket list to see the buckets", c.Bucket))
 	}
+	return c.writeLines(ctx, env, nodes, header)
+}
+
+func (c *ExportCmd) fetchPage(ctx context.Context, nodes *cluster, after string) (page schema.ExportPage, err error) {
+	err = nodes.call(ctx, http.MethodGet, "/export/"+c.Bucket+"?after="+after+c.QuerySuffix(), nil, &page)
+	return page, err
+}
+
+func (c *ExportCmd) writeLines(ctx context.Context, env *base.Env, nodes *cluster, header exportfile.Header) (err error) {
 	progress := base.NewProgress(env, "exported", "lines", -1)
 	defer progress.Close()
 	out := bufio.NewWriter(env.Stdout)
@@ -69,7 +85,7 @@ func (c *ExportCmd) Run(ctx context.Context, env *base.Env) error {
 	err = encoder.Encode(header)
 	for after, more := "", true; more && err == nil; more = after != "" {
 		var page schema.ExportPage
-		err = nodes.call(ctx, http.MethodGet, "/export/"+c.Bucket+"?after="+after, nil, &page)
+		page, err = c.fetchPage(ctx, nodes, after)
 		for _, line := range page.Lines {
 			err = cmp.Or(err, encoder.Encode(line))
 			progress.AddOne(len(line))
@@ -168,6 +184,9 @@ var writableProperties = []string{
 	"policy", "n", "r", "w", "ttl", "max_value", "max_siblings", "home", "home_zone", "replicas_only", "reap_after",
 }
 
+// mustBeCreated reports whether a bucket refuses all requests until it has properties.
+func mustBeCreated(name string) bool { return name == kv.Ungrouped(name)+kv.GroupSlot }
+
 // inspectBucket returns a bucket's properties, and reports whether it has properties or keys.
 func (c *cluster) inspectBucket(ctx context.Context, name string) (properties map[string]json.RawMessage, exists bool, err error) {
 	err = c.call(ctx, http.MethodGet, "/buckets/"+name, nil, &properties)
@@ -175,7 +194,7 @@ func (c *cluster) inspectBucket(ctx context.Context, name string) (properties ma
 		maps.DeleteFunc(properties, func(field string, _ json.RawMessage) bool { return !slices.Contains(writableProperties, field) })
 		return properties, true, err
 	}
-	if name == kv.Ungrouped(name)+kv.GroupSlot { // such a bucket refuses all requests until it is created
+	if mustBeCreated(name) {
 		return nil, false, nil
 	}
 	var page struct {
