@@ -2,6 +2,7 @@ package backups
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -354,6 +355,8 @@ func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.BackupRecord) (
 	if policy == bucket.LWW {
 		return u.restoreOnlyValue(ctx, l, missing[0])
 	}
+	// Each write gets a new timestamp, so write the oldest sibling first. The latest value then stays the latest.
+	slices.SortStableFunc(missing, func(a, b kv.Version) int { return cmp.Compare(a.Value.Stamp, b.Value.Stamp) })
 	for _, v := range missing {
 		put := coordinator.Put{Options: u.options, Key: u.key, Value: valueBytes(l, v), ContentType: v.Value.ContentType, Meta: v.Value.Meta}
 		put.NoDefaultTTL = u.isExempt()
