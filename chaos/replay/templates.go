@@ -32,6 +32,12 @@ var families = []family{
 			EVAL $limiter 1 $key $millis`,
 	},
 	{
+		// PFCOUNT always gets two keys. With one, Redis would cache the count in the value, which is a write.
+		name: "hyperloglog", fill: "PFADD $key $unique", audit: "PFCOUNT $key $key", drain: "UNLINK $key",
+		reads:  `PFCOUNT $key $other`,
+		writes: `PFADD $key $unique|$members; PFMERGE $key $other`,
+	},
+	{
 		name: "hash", fill: "HSET $key $fields", audit: "HGETALL $key; HLEN $key", drain: "HDEL $key $all",
 		reads: `HGET $key $member; HMGET $key $members; HGETALL $key; HKEYS $key; HVALS $key; HLEN $key; HEXISTS $key $member;
 			HSTRLEN $key $member; HRANDFIELD $key |1|$count|-3|$count,WITHVALUES; HSCAN $key 0 COUNT 2`,

@@ -38,6 +38,7 @@ var layers = []layer{
 	{path: "internal/auth/secret", rank: 10, pure: true},
 	{path: "vclock", rank: 10, pure: true},
 	{path: "merkle", rank: 10, pure: true},
+	{path: "node/resp/hyperloglog", rank: 10, pure: true},
 	{path: "node/resp/chunklist", rank: 10, pure: true},
 
 	{path: "kv", rank: 20, pure: true},

@@ -18,6 +18,7 @@ func commandFamilies() []command.Family {
 	return []command.Family{
 		{Name: "string", Title: "Strings", Commands: datatypes.StringCommands},
 		{Name: "bitmap", Title: "Bitmaps", Commands: datatypes.BitCommands},
+		{Name: "hyperloglog", Title: "HyperLogLog", Commands: datatypes.HyperLogLogCommands},
 		{Name: "generic", Title: "Keys", Commands: slices.Concat(datatypes.KeyCommands, flushCommands)},
 		{Name: "hash", Title: "Hashes", Commands: datatypes.HashCommands},
 		{Name: "set", Title: "Sets", Commands: datatypes.SetCommands},

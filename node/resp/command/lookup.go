@@ -85,7 +85,6 @@ var Unsupported = []struct{ Names, Advice string }{
 		"geoadd geodist geohash geopos geosearch geosearchstore georadius georadius_ro georadiusbymember georadiusbymember_ro",
 		"compute geohashes in the client and store them in a sorted set",
 	},
-	{"pfadd pfcount pfmerge", "store the items in a set and count them with SCARD"},
 	{"fcall fcall_ro function|load function|delete function|restore function|dump function|stats function|kill", "use EVAL"},
 	{"ssubscribe sunsubscribe spublish pubsub|shardchannels pubsub|shardnumsub", "use SUBSCRIBE and PUBLISH: messages reach all nodes"},
 	{"dump restore migrate", "use starling import to copy from Redis, starling export to copy out, or starling backup"},

@@ -63,11 +63,16 @@ func (c *Call) UpdateValue(key kv.Key, next func(old []byte) ([]byte, error)) ([
 	if err != nil || value == nil || old.Own.Exists && bytes.Equal(value, old.Own.Data) {
 		return value, err
 	}
-	_, err = c.Mutate(key, coordinator.PreconditionKind, coordinator.Op{Verb: coordinator.VerbSet, Value: value, Ends: old.Expiry})
+	return value, c.WriteKeepingExpiry(key, value, &old)
+}
+
+// WriteKeepingExpiry stores a key's value with the expiry that the key had when the command read it.
+func (c *Call) WriteKeepingExpiry(key kv.Key, value []byte, old *coordinator.QueryResult) error {
+	_, err := c.Mutate(key, coordinator.PreconditionKind, coordinator.Op{Verb: coordinator.VerbSet, Value: value, Ends: old.Expiry})
 	if err != nil {
-		return nil, err
+		return err
 	}
-	return value, c.KeepExemption(key, &old)
+	return c.KeepExemption(key, old)
 }
 
 // KeepExemption turns the bucket's default TTL off again after a write of the key's value, if it was off when the

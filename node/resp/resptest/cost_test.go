@@ -22,6 +22,7 @@ import (
 var repeatingCommands = []string{
 	"BITFIELD KEYbits <SET u1 # 1>", "BITFIELD KEYbits <OVERFLOW SAT INCRBY u8 0 0>", "BITFIELD_RO KEYbits <GET u8 #>",
 	"BITOP OR KEYout KEYbits <KEYnone#>", "BITOP AND KEYout KEYbits <KEYnone#>",
+	"PFADD KEYhll <e#>", "PFCOUNT KEYhll <KEYnone#>", "PFMERGE KEYhll <KEYnone#>",
 	"DEL <KEYnone#>", "UNLINK <KEYnone#>", "EXISTS <KEYnone#>", "TOUCH <KEYnone#>",
 	"MGET <KEYnone#>", "MSET <KEYnew# v>", "MSETNX <KEYnone# v> KEYbits v",
 	"HSET KEYhash <m# v>", "HMSET KEYhash <m# v>", "HMGET KEYhash <m#>", "HDEL KEYhash <none#>",

@@ -35,7 +35,7 @@ func TestServer(t *testing.T) {
 		{"HSET KEY-hash name Ann", "1", ""},
 		{"OBJECT ENCODING KEY-hash", `"listpack"`, ""},
 		{"CLUSTER INFO", "ERR This instance has cluster support disabled", ""},
-		{"PFCOUNT KEY-bits", "ERR unknown command 'pfcount': store the items in a set and count them with SCARD", ""},
+		{"LCS a b", "ERR unknown command 'lcs': read both values and compare them in the client", ""},
 	})
 	c := connect(t)
 	for command, want := range map[string]string{
