@@ -305,12 +305,12 @@ func (n *Node) startServers() (err error) {
 	n.initAccessGate()
 	n.registerMetrics()
 	n.slowLog.SetThreshold(n.cfg.SlowLogThreshold)
-	samples := &history{hasRedis: n.listeners.redis != nil}
+	samples, sizes := &history{hasRedis: n.listeners.redis != nil}, newUsageService(n)
 	collections := resp.Collections{Sampler: coordinator.Sampler{Coordinator: n.Coordinator()}, OldestRelease: n.OldestRelease}
 	n.api, err = api.New(api.Options{
 		KV: collections, BulkKV: collections.Sampler, Watch: watchService{n}, Clock: n.Clock(),
 		Inspector: inspector{n}, Repairs: &repairService{Node: n}, Rebalancer: changeService{n},
-		Backups: n.Backups(), Overview: consoleService{n, samples}, Usage: newUsageService(n), DevSocket: n.cfg.DevSocket,
+		Backups: n.Backups(), Overview: consoleService{n, samples}, Usage: sizes, DevSocket: n.cfg.DevSocket,
 		Copy:    resp.Copier{Procedures: n.Coordinator()}.Copy,
 		Delete:  collections.Delete,
 		Compact: n.compactStore,
@@ -329,7 +329,7 @@ func (n *Node) startServers() (err error) {
 		defer cancel()
 		return n.api.Close(ctx)
 	})
-	n.serveRedis() // before the HTTP ports, whose handlers read n.redis
+	n.serveRedis(sizes) // before the HTTP ports, whose handlers read n.redis
 	n.serving.Go(func() { n.recordHistory(n.running, samples) })
 	n.serving.Go(func() { n.reportListenerError("client", n.api.Serve(n.listeners.client)) })
 	n.serving.Go(func() { n.reportListenerError("admin", n.api.ServeAdmin(n.listeners.admin)) })

@@ -13,7 +13,7 @@ import (
 )
 
 // serveRedis starts the Redis server, if the node has a Redis port.
-func (n *Node) serveRedis() {
+func (n *Node) serveRedis(sizes usageService) {
 	if n.listeners.redis == nil {
 		return
 	}
@@ -23,6 +23,7 @@ func (n *Node) serveRedis() {
 		Procedures: n.Coordinator(), Scripts: n.RedisScripts(), Roster: n.roster, OldestRelease: n.OldestRelease,
 		Properties: n.BucketAdmin(), Enter: n.api.Enter, Leave: n.api.Leave, SlowLog: &n.slowLog, HotKeys: &n.hotKeys,
 		MaxValue: n.cfg.MaxValue, Version: Version(), Node: n.cfg.Name, Log: n.log.Named("redis"),
+		CountKeys: sizes.countKeys, ResidentMemory: measureMemory,
 	})
 	registerRedisMetrics(n.registry, n.redis)
 	n.onClose(func() error {

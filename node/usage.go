@@ -17,6 +17,7 @@ import (
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/core"
+	"github.com/starling-kv/starling/node/resp/monitor"
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/usage"
 	"github.com/starling-kv/starling/ring"
@@ -80,6 +81,16 @@ func (u usageService) MeasureCluster(ctx context.Context) (buckets map[string]sc
 		}
 		return u.cfg.Defaults.N
 	}), silent, nil
+}
+
+// countKeys returns the figures of each bucket that the Redis command INFO shows.
+func (u usageService) countKeys(ctx context.Context) (map[string]monitor.KeyCount, error) {
+	buckets, _, err := u.MeasureCluster(ctx)
+	counts := make(map[string]monitor.KeyCount, len(buckets))
+	for name, b := range buckets {
+		counts[name] = monitor.KeyCount{Keys: b.Keys, Expiring: b.Expiring, AverageTTL: b.TotalTTL / max(b.Expiring, 1) * 1000}
+	}
+	return counts, err
 }
 
 // gatherUsage calls MeasureNode on the members of a layout concurrently, and returns their reports. It skips

@@ -315,6 +315,7 @@ func (c *client) readInput() error {
 	n, err := c.conn.Read(c.buf[len(c.buf):cap(c.buf)])
 	c.buf = c.buf[:len(c.buf)+n]
 	if n > 0 {
+		c.server.Stats.BytesIn.Add(uint64(n))
 		c.lastRead = time.Now()
 		c.lastActive.Store(c.lastRead.Unix())
 		return c.checkAccess()
@@ -390,6 +391,7 @@ func (c *client) flushAt(now time.Time) error {
 func (c *client) writeOutput(b []byte, now time.Time) error {
 	err := c.conn.SetWriteDeadline(now.Add(transferTimeout(len(b))))
 	if err == nil {
+		c.server.Stats.BytesOut.Add(uint64(len(b)))
 		_, err = c.conn.Write(b)
 	}
 	if err != nil {

@@ -27,7 +27,9 @@ func (c *client) runCommand(args [][]byte) {
 	}
 	var counts monitor.Counts
 	counts[cmd.kind] = 1
-	if took, isSlow := c.observeLatency(&counts); isSlow {
+	took, isSlow := c.observeLatency(&counts)
+	cmd.counter.ObserveReply(args, c.reply.Buf[min(c.replyStart, len(c.reply.Buf)):], took)
+	if isSlow {
 		c.logSlow(monitor.NewSlowEntry(c.server.table, args, queued), bucket, took)
 	}
 }
@@ -124,6 +126,7 @@ func (c *call) acceptCommand(cmd *command.Spec, bucket string) error {
 	if hotkeys.ShouldSample() {
 		monitor.RecordKeys(c.server.HotKeys, cmd, c.Args, bucket)
 	}
+	c.counter = c.server.commandStats.CountCall(cmd)
 	return nil
 }
 

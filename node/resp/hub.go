@@ -44,6 +44,13 @@ type Hub struct {
 	delivered recentIDs            // IDs of recently delivered message batches, to drop duplicates
 }
 
+// countChannels returns how many channels and patterns have subscribers on this node.
+func (h *Hub) countChannels() (channels, patterns int) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return len(h.subscribers[0]), len(h.subscribers[1])
+}
+
 // NewHub returns a hub without subscribers.
 func NewHub() *Hub {
 	return &Hub{subscribers: [2]map[string]map[*client]struct{}{{}, {}}}

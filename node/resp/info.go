@@ -58,7 +58,7 @@ var serverCommands = []command.Spec{
 	},
 	{
 		Name: "info", Syntax: "[section [section ...]]", Arity: -1, Run: onConnection(handleInfo),
-		Summary: "Describes the node.", Differs: "At most 1000 keys of each database are counted.",
+		Summary: "Describes the node.", Differs: "Some [fields](metrics.md#redis-info) are estimates.",
 	},
 	datatypes.MemoryCommand,
 	{
@@ -184,20 +184,22 @@ func handleInfo(c *call) error {
 			return fmt.Sprintf("connected_clients:%d\nmaxclients:%d\nblocked_clients:%d\n",
 				len(c.server.sortedClients()), c.server.Connections, c.server.Waits.countBlocked())
 		}},
-		{"Memory", infoMemory},
+		{"Memory", c.infoMemory},
 		{"Persistence", func() string { return "loading:0\naof_enabled:1\n" }},
-		{"Stats", func() string {
-			return fmt.Sprintf("total_connections_received:%d\ntotal_commands_processed:%d\nevicted_keys:0\n",
-				c.server.ids.Load(), c.server.commands.Load())
-		}},
+		{"Stats", c.infoStats},
+		{"CPU", infoCPU},
+		{"Commandstats", c.server.commandStats.FormatInfo},
+		{"Errorstats", func() string { lines, _ := c.server.Stats.FormatErrors(); return lines }},
 		{"Replication", func() string { return "role:master\nconnected_slaves:0\n" }},
 		{"Cluster", c.infoCluster},
 		{"Keyspace", c.infoKeys},
 	}
 	var out strings.Builder
 	for _, s := range sections {
-		wanted := len(c.Args) == 1 || slices.ContainsFunc(c.Args[1:], func(a []byte) bool {
-			return slices.Contains([]string{strings.ToLower(s.name), "all", "default", "everything"}, command.Lower(a))
+		isDefault := s.name != "Commandstats"
+		wanted := (len(c.Args) == 1 && isDefault) || slices.ContainsFunc(c.Args[1:], func(a []byte) bool {
+			name := command.Lower(a)
+			return slices.Contains([]string{strings.ToLower(s.name), "all", "everything"}, name) || (name == "default" && isDefault)
 		})
 		if wanted {
 			fmt.Fprintf(&out, "# %s\n%s\n", s.name, s.text())
@@ -216,11 +218,11 @@ func (c *call) infoServer() string {
 		cmp.Or(c.server.Mode, "none"), os.Getpid(), up, up/86400)
 }
 
-func infoMemory() string {
+func (c *call) infoMemory() string {
 	var m runtime.MemStats
 	runtime.ReadMemStats(&m)
-	return fmt.Sprintf("used_memory:%d\nused_memory_human:%.2fM\nmaxmemory:0\nmaxmemory_policy:noeviction\n",
-		m.HeapInuse, float64(m.HeapInuse)/(1<<20))
+	return fmt.Sprintf("used_memory:%d\nused_memory_human:%.2fM\nused_memory_rss:%d\nmaxmemory:0\nmaxmemory_policy:noeviction\n",
+		m.HeapInuse, float64(m.HeapInuse)/(1<<20), c.server.ResidentMemory())
 }
 
 func (c *call) infoKeys() string {
@@ -232,9 +234,8 @@ func (c *call) infoKeys() string {
 		if _, exists := c.server.Properties.Table().Get(name); !exists || !c.client.visitor.CanRead(name) {
 			continue
 		}
-		page, err := datatypes.ListKeys(&c.Call, name, nil, "", datatypes.MaxScanCount)
-		if err == nil && len(page.Keys) > 0 {
-			fmt.Fprintf(&out, "db%d:keys=%d,expires=0,avg_ttl=0\n", db, len(page.Keys))
+		if n, err := c.countKeys(name); err == nil && n.Keys > 0 {
+			fmt.Fprintf(&out, "db%d:keys=%d,expires=%d,avg_ttl=%d\n", db, n.Keys, n.Expiring, n.AverageTTL)
 		}
 	}
 	return out.String()

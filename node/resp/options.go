@@ -23,6 +23,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/executor"
 	"github.com/starling-kv/starling/node/resp/keyspace"
+	"github.com/starling-kv/starling/node/resp/monitor"
 	"github.com/starling-kv/starling/node/resp/roster"
 )
 
@@ -142,6 +143,9 @@ type Options struct {
 	// Leave must be called when an admitted request ends.
 	Enter func() error
 	Leave func()
+	// CountKeys estimates the keys of all buckets, and ResidentMemory returns the process's memory in bytes. Only INFO uses them.
+	CountKeys      func(context.Context) (map[string]monitor.KeyCount, error)
+	ResidentMemory func() uint64
 	// MaxValue is the size limit of a value, in bytes.
 	MaxValue int
 	Version  string // Starling version, for INFO

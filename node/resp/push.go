@@ -109,6 +109,7 @@ func (c *client) sendPushes() {
 		c.pushes.writing.Lock()
 		err := c.conn.SetWriteDeadline(time.Now().Add(transferTimeout(size)))
 		if err == nil {
+			c.server.Stats.BytesOut.Add(uint64(size))
 			_, err = parts.WriteTo(c.conn)
 		}
 		c.pushes.writing.Unlock()

@@ -31,6 +31,9 @@ type Server struct {
 	// Stats holds the latencies and errors of the commands.
 	Stats monitor.Stats
 
+	commandStats monitor.CommandStats
+	keyCounter   monitor.KeyCounter
+
 	options    coordinator.Options // default quorum options of all requests
 	table      *command.Table
 	env        command.Env
@@ -60,6 +63,8 @@ func New(o Options) *Server {
 		workers: workerpool.New(),
 	}
 	s.base = s.conns.Base
+	s.commandStats = monitor.NewCommandStats(s.table)
+	s.keyCounter = monitor.KeyCounter{Go: s.workers.Do, Estimate: func() (map[string]monitor.KeyCount, error) { return o.CountKeys(s.base) }}
 	s.env = command.Env{
 		Table: s.table, Clock: o.Clock, Log: o.Log, MaxValue: o.MaxValue,
 		Cursors: o.KV, EnsureBucket: s.ensureBucket,
@@ -84,6 +89,7 @@ func (s *Server) acceptClient(conn net.Conn) {
 		go c.serve()
 		return
 	}
+	s.Stats.Rejected.Add(1)
 	_ = conn.SetDeadline(time.Now().Add(10 * time.Millisecond))
 	_, _ = conn.Write([]byte("-ERR max number of clients reached\r\n"))
 	_ = conn.Close()

@@ -26,6 +26,8 @@ type call struct {
 	store     command.Store
 	coroutine *coroutine.Coroutine // coroutine that runs the command; nil on an ordinary goroutine
 
+	counter *monitor.CommandCounter // set once the command is authorized
+
 	// admitted means that the command is already authorized, and counts against the node's request limit as
 	// part of a batch.
 	admitted      bool

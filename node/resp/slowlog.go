@@ -29,7 +29,17 @@ func (c *client) observePipeline(calls []call) {
 			last = one
 		}
 	}
-	if took, isSlow := c.observeLatency(&counts); isSlow && last != nil {
+	took, isSlow := c.observeLatency(&counts)
+	share := took / time.Duration(len(calls)) // the times in INFO add up to the time that clients have waited
+	for i := range calls {
+		switch one := &calls[i]; {
+		case one.value != nil: // a GET that needed no handler has no reply buffer
+			one.counter.ObserveLookup(one.value.Exists, share)
+		case one.Reply != &c.reply: // the reply of a repeated command may have been sent already
+			one.counter.ObserveReply(one.Args, one.Buf, share)
+		}
+	}
+	if isSlow && last != nil {
 		e := monitor.NewSlowEntry(c.server.table, last.Args, nil)
 		e.Pipelined = len(calls)
 		c.logSlow(e, c.bucket, took)

@@ -245,7 +245,7 @@ func (s *survey) measureSample(found *sample, lww bool, maxItems int) (schema.Us
 		if err := errors.Join(err, s.checkStopped()); err != nil {
 			return total, err
 		}
-		total = schema.Usage{Keys: total.Keys + u.Keys, Bytes: total.Bytes + u.Bytes, Exact: total.Exact && u.Exact}
+		total = addUsage(total, u)
 	}
 	return scaleUsage(total, found.names/float64(max(len(found.slots), 1))), nil
 }
@@ -274,6 +274,9 @@ func (s *survey) measureKey(slot kv.Slot, lww bool, maxItems int) (schema.Usage,
 			return u, err
 		}
 		u = schema.Usage{Keys: max(u.Keys, c.Keys), Bytes: u.Bytes + c.Bytes, Exact: u.Exact && c.Exact}
+	}
+	if left := record.End() - s.now.Time().UnixMilli(); left > 0 && u.Keys > 0 {
+		u.Expiring, u.TotalTTL = 1, uint64(left+500)/1000
 	}
 	u.Bytes += u.Keys * uint64(len(slot.Key.Name))
 	return u, nil

@@ -57,7 +57,8 @@ func Sum(
 		sameLayout = sameLayout && report.Layout == l.Hash().String()
 		for name, u := range report.Buckets {
 			sum, seen := total[name]
-			total[name] = schema.Usage{Keys: sum.Keys + u.Keys, Bytes: sum.Bytes + u.Bytes, Exact: u.Exact && (sum.Exact || !seen)}
+			sum.Exact = sum.Exact || !seen
+			total[name] = addUsage(sum, u)
 		}
 	}
 	for name, u := range total {
@@ -81,8 +82,17 @@ func countBelow(values []int, limit int) (count int) {
 	return count
 }
 
+func addUsage(a, b schema.Usage) schema.Usage {
+	return schema.Usage{
+		Keys: a.Keys + b.Keys, Bytes: a.Bytes + b.Bytes, Exact: a.Exact && b.Exact,
+		Expiring: a.Expiring + b.Expiring, TotalTTL: a.TotalTTL + b.TotalTTL,
+	}
+}
+
 func scaleUsage(u schema.Usage, factor float64) schema.Usage {
-	u.Keys, u.Bytes = uint64(math.Round(float64(u.Keys)*factor)), uint64(math.Round(float64(u.Bytes)*factor))
+	for _, n := range []*uint64{&u.Keys, &u.Bytes, &u.Expiring, &u.TotalTTL} {
+		*n = uint64(math.Round(float64(*n) * factor))
+	}
 	return u
 }
 

@@ -60,6 +60,9 @@ type Usage struct {
 	Keys  uint64 `json:"keys"`
 	Bytes uint64 `json:"bytes"` // total length of the key names, values and collection items
 	Exact bool   `json:"exact"` // false if the figures were extrapolated from a sample
+
+	Expiring uint64 `json:"expiring,omitempty"`          // keys that have an expiry
+	TotalTTL uint64 `json:"total_ttl_seconds,omitempty"` // sum of the times that these keys have left
 }
 
 // NodeUsage is the response to /usage: the usage of the buckets in the partitions that one node has measured.

@@ -169,6 +169,18 @@ func (c *Spec) findSubcommand(name []byte) *Spec {
 // sortedNames returns the names of all commands in alphabetical order.
 func (t *Table) sortedNames() []string { return slices.Sorted(maps.Keys(t.byName)) }
 
+// FullNames returns the name of each command and subcommand, such as "get" or "client|id".
+func (t *Table) FullNames() map[*Spec]string {
+	names := make(map[*Spec]string)
+	for name, cmd := range t.byName {
+		names[cmd] = name
+		for i := range cmd.Subcommands {
+			names[&cmd.Subcommands[i]] = name + "|" + cmd.Subcommands[i].Name
+		}
+	}
+	return names
+}
+
 // AcceptsArgCount reports whether the command can have n arguments, including its name.
 func (c *Spec) AcceptsArgCount(args int) bool {
 	if c.Arity < 0 {

@@ -6,6 +6,7 @@ package monitor
 
 import (
 	"bytes"
+	"fmt"
 	"math/bits"
 	"slices"
 	"sync/atomic"
@@ -71,6 +72,9 @@ var errorCodes = [...]string{
 // Stats holds the latencies and errors of a node's Redis commands. It is a [prometheus.Collector]. The zero value is
 // ready to use, and safe for concurrent use.
 type Stats struct {
+	// These count the bytes of all connections, and the connections that were refused because of their limit.
+	BytesIn, BytesOut, Rejected atomic.Uint64
+
 	latencies [kinds]histogram
 	errors    [len(errorCodes)]atomic.Uint64
 }
@@ -97,6 +101,17 @@ func (s *Stats) CountError(reply []byte) {
 		i = len(errorCodes) - 1
 	}
 	s.errors[i].Add(1)
+}
+
+// FormatErrors returns the lines of INFO errorstats, and the sum of their counts.
+func (s *Stats) FormatErrors() (lines string, total uint64) {
+	var out []byte
+	for i, code := range errorCodes {
+		if n := s.errors[i].Load(); n > 0 {
+			out, total = fmt.Appendf(out, "errorstat_%s:count=%d\n", code, n), total+n
+		}
+	}
+	return string(out), total
 }
 
 // Totals are cumulative counts for the console's history, which needs only their differences. They wrap around.
