@@ -114,9 +114,9 @@ var batchSeeds = flag.Int("batches.seeds", 4, "the number of runs of TestBatches
 // checkPipelines increments 16 counters and reads them, and returns how long the reads took.
 func (s stepScene) checkPipelines(want int) (took time.Duration) {
 	s.t.Helper()
-	var increments, reads []string
+	increments, reads := make([]string, 16), make([]string, 16)
 	for i := range 16 {
-		increments, reads = append(increments, fmt.Sprintf("INCRBY k%d %[1]d", i+1)), append(reads, fmt.Sprint("GET k", i+1))
+		increments[i], reads[i] = fmt.Sprintf("INCRBY k%d %[1]d", i+1), fmt.Sprint("GET k", i+1)
 	}
 	s.runClients(func() {
 		written := s.send(0, ungroupedDB, increments...)

@@ -61,6 +61,7 @@ func matchBugs() []plantedBug {
 
 // batchBugs lists bugs in the sending of calls that several keys share.
 func batchBugs() []plantedBug {
+	const outcomes, stores = "TestBatchedStoresKeepTheirOutcomes", "node/peer/storebatch.go"
 	return []plantedBug{
 		{
 			name: "a shared call is never hedged", breaks: "a frozen replica does not delay reads",
@@ -82,19 +83,19 @@ func batchBugs() []plantedBug {
 		},
 		{
 			name: "a shared call has one outcome", breaks: "each write keeps its own outcome",
-			pkg: "./node/peer", test: "TestBatchedStoresKeepTheirOutcomes", file: "node/peer/storebatch.go",
+			pkg: "./node/peer", test: outcomes, file: stores,
 			old: "o.errs[i] = err;",
 			new: "o.errs[0] = err;",
 		},
 		{
 			name: "a shared call is acknowledged after its first write", breaks: "w nodes hold an acknowledged write",
-			pkg: "./node/peer", test: "TestBatchedStoresKeepTheirOutcomes", file: "node/peer/storebatch.go",
+			pkg: "./node/peer", test: outcomes, file: stores,
 			old: "outcomes.open.Store(int64(count))",
 			new: "outcomes.open.Store(1)",
 		},
 		{
 			name: "a shared call ends at its first deadline", breaks: "each write keeps its own outcome",
-			pkg: "./node/peer", test: "TestBatchedStoresKeepTheirOutcomes", file: "node/peer/storebatch.go",
+			pkg: "./node/peer", test: outcomes, file: stores,
 			old: "end.After(b.deadline)",
 			new: "b.deadline.IsZero()",
 		},

@@ -48,10 +48,7 @@ func (rd *Reader) ReadValues(ctx context.Context, o message.Options, bucketName 
 	if len(vr.copies) == 0 {
 		return
 	}
-	vr.orderPeers()
-	vr.askPeers()
-	vr.noteSkipped() //nolint:contextcheck // no request waits for a probe
-	vr.awaitPeers()
+	vr.confirmCopies() //nolint:contextcheck // batches and probes do not belong to one request
 	vr.setResults()
 }
 
@@ -142,6 +139,13 @@ func (vr *valueReader) readLocal(i int) {
 			vr.peers = append(vr.peers, id)
 		}
 	}
+}
+
+func (vr *valueReader) confirmCopies() {
+	vr.orderPeers()
+	vr.askPeers()
+	vr.noteSkipped()
+	vr.awaitPeers()
 }
 
 // orderPeers sorts the peers, best first. It drops the distant ones, because waiting for a batch, or repeating a read

@@ -47,7 +47,8 @@ func (s *Service) readJSON(x *httpd.Exchange, c *call, into any, example string)
 func (s *Service) readJSONBody(x *httpd.Exchange, c *call) ([]byte, error) {
 	body, err := s.readWriteBody(x, c, maxMutationJSON)
 	if e := (*kv.Error)(nil); errors.As(err, &e) && e.Code == kv.CodeTooLarge {
-		return nil, httpd.TooLarge(fmt.Sprintf("the names and values exceed %d bytes: send several smaller requests", coordinator.MaxMutationBytes))
+		return nil, httpd.TooLarge(fmt.Sprintf("the names and values exceed %d bytes: send several smaller requests",
+			coordinator.MaxMutationBytes))
 	}
 	if err != nil {
 		return nil, err
