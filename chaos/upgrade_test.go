@@ -162,6 +162,7 @@ func TestUpgradeAndBack(t *testing.T) {
 		// The Redis clients are idle while the bucket is made linearizable, because a write that overlaps this
 		// change may have an unknown outcome.
 		s.MustCLI(s.nodes[0].URL, "bucket", "set", "redis-1", "--home")
+		commands.run("while counters need all replicas", commands.clients, func() {})
 		restartNodes(clustertest.Binary, cycle+founders-1, 1)
 		restartNodes(s.previous, cycle, founders)
 	}
