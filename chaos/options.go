@@ -121,8 +121,10 @@ var shellSafeWord = regexp.MustCompile(`^[\w=,.:/+@-]+$`)
 // commandLine returns a shell command that repeats a run with the given arguments and seed.
 func commandLine(args []string, seed uint64) string {
 	words := make([]string, 0, len(args))
-	for i, a := range args {
-		if a == "--seed" || strings.HasPrefix(a, "--seed=") || (i > 0 && args[i-1] == "--seed") {
+	previous := ""
+	for _, a := range args {
+		isSeed := a == "--seed" || previous == "--seed" || strings.HasPrefix(a, "--seed=")
+		if previous = a; isSeed {
 			continue // a flag may be given only once
 		}
 		if !shellSafeWord.MatchString(a) {

@@ -116,7 +116,7 @@ func (c goClient) countKeys(ctx context.Context, pattern string) (_ int64, err e
 	var count atomic.Int64
 	scan := func(ctx context.Context, node *redis.Client) error {
 		keys := node.Scan(ctx, 0, pattern, 0).Iterator()
-		for keys.Next(ctx) {
+		for range keys.Vals(ctx) {
 			count.Add(1)
 		}
 		return keys.Err()

@@ -51,6 +51,8 @@ type grant struct {
 	refusedAt time.Time
 }
 
+func (g grant) isHeld(now time.Time) bool { return g.id != 0 && now.Before(g.until) }
+
 // reservationTime is how long a lease stays reserved for a process whose request was refused. A process that
 // still wants the lease retries within that time.
 const reservationTime = 4 * MaxLeasePause
@@ -74,11 +76,11 @@ func (l *LeaseTable) Handle(req LeaseRequest, now time.Time) error {
 		return nil
 	case now.Before(l.NotBefore):
 		return ErrLeased
-	case held.id != 0 && held.holder != req.Holder && now.Before(held.until):
+	case held.isHeld(now) && held.holder != req.Holder:
 		held.next, held.refusedAt = req.Holder, now
 		l.granted[req.Key] = held
 		return ErrLeased
-	case held.id == req.ID && now.Before(held.until): // a renewal, which keeps the reservation
+	case held.isHeld(now) && held.id == req.ID: // a renewal, which keeps the reservation
 		held.until = now.Add(LeaseTime)
 		l.granted[req.Key] = held
 		return nil

@@ -21,12 +21,12 @@ func TestNoRouteDropsInput(t *testing.T) {
 		a := do(t, n.admin, method, target, body, append(headers, adminHeader)...)
 		store.mu.Lock()
 		defer store.mu.Unlock()
-		effect = fmt.Sprintf("%+v %s", store.puts, a.Header.Get("X-Starling-Write-Id"))
+		seen := fmt.Appendf(nil, "%+v %s", store.puts, a.Header.Get("X-Starling-Write-Id"))
 		for _, g := range store.gets {
-			effect += fmt.Sprint(g.Floor)
+			seen = fmt.Append(seen, g.Floor)
 		}
 		store.puts, store.gets = nil, nil
-		return a.status, effect
+		return a.status, string(seen)
 	}
 	check := func(path, method, target string) {
 		body := validBody(path, method)

@@ -40,6 +40,7 @@ type copyParams struct {
 	quorumOnly           bool
 }
 
+//nolint:dupl // the parameters of a drop merely have the same types
 var knownCopyParams = []parse.Param[copyParams]{
 	{Name: "from", Set: func(p *copyParams, v string) error { p.from = v; return nil }},
 	{Name: paramAfter, Set: func(p *copyParams, v string) error { p.after = v; return nil }},

@@ -41,10 +41,11 @@ func TestReadsAgreeWithBadger(t *testing.T) {
 	opened := d.Open(t)
 	e := d.lastEngine(t)
 	keyOf := func(n int) []byte { return fmt.Appendf(nil, "r%s%d", strings.Repeat("long", n%3*40), n) }
-	var versions []uint64
+	versions := make([]uint64, 0, 6)
 	for round := range 6 {
 		for range 20 {
-			ops := []engine.Op{{Key: keyOf(7), Value: fmt.Appendf(nil, "%1500d", random.Int())}} // its versions fill several blocks
+			ops := make([]engine.Op, 0, 21)
+			ops = append(ops, engine.Op{Key: keyOf(7), Value: fmt.Appendf(nil, "%1500d", random.Int())}) // its versions fill several blocks
 			for range 20 {
 				op := engine.Op{Key: keyOf(random.IntN(600)), Delete: random.IntN(4) == 0}
 				if !op.Delete {

@@ -86,7 +86,7 @@ func TestKeyCommandsUseEveryFlag(t *testing.T) {
 		body, _ := io.ReadAll(r.Body)
 		mu.Lock()
 		defer mu.Unlock()
-		requests = append(requests, fmt.Sprint(r.Method, r.URL, r.Header, body))
+		requests = append(requests, fmt.Sprint(r.Method, r.URL, r.Header, string(body)))
 		w.Header().Set("X-Starling-Context", "token")
 		_, _ = io.WriteString(w, "{}")
 	}))

@@ -64,21 +64,23 @@ func (c *CompactCmd) Run(ctx context.Context, env *base.Env) error {
 		}
 		results = append(results, compactResult{state, o.Name})
 	}
-	return cmp.Or(c.Print(env.Stdout, results, func(p *base.Page) {
-		p.AddRow("NODE", "BEFORE", "AFTER", "FREED", "RESULT")
-		for _, r := range results {
-			if r.Error != "" && r.After == 0 {
-				p.AddRow(r.Node, "-", "-", "-", r.Error)
-				continue
-			}
-			result := "done"
-			if r.Skipped {
-				result = "skipped: little data is obsolete (use --force to erase it)"
-			}
-			p.AddRow(r.Node, humanize.IBytes(r.Before), humanize.IBytes(r.After), humanize.IBytes(r.Before-min(r.Before, r.After)),
-				cmp.Or(r.Error, result))
+	return cmp.Or(c.Print(env.Stdout, results, func(p *base.Page) { printCompactions(p, results) }), failed)
+}
+
+func printCompactions(p *base.Page, results []compactResult) {
+	p.AddRow("NODE", "BEFORE", "AFTER", "FREED", "RESULT")
+	for _, r := range results {
+		if r.Error != "" && r.After == 0 {
+			p.AddRow(r.Node, "-", "-", "-", r.Error)
+			continue
 		}
-	}), failed)
+		result := "done"
+		if r.Skipped {
+			result = "skipped: little data is obsolete (use --force to erase it)"
+		}
+		p.AddRow(r.Node, humanize.IBytes(r.Before), humanize.IBytes(r.After), humanize.IBytes(r.Before-min(r.Before, r.After)),
+			cmp.Or(r.Error, result))
+	}
 }
 
 // compactNode starts a full compaction on one node, and waits for it to end.
