@@ -1,0 +1,124 @@
+import { encodeText, escapeName, formatDuration } from "./encoding.js";
+import { type ErrorJSON, parseError, StarlingError } from "./errors.js";
+import { checkConditions, type Conditions, type GetOptions, type WriteOptions } from "./options.js";
+import { backoffDelay, sleep } from "./time.js";
+import type { Reply, Transport } from "./transport.js";
+import { type Entry, expandValue, parseSibling, type Value, type ValueJSON } from "./values.js";
+
+type Target = { bucket: string; key: string };
+type Get = Target & { op: "get" };
+type Change = Target & Conditions & { overwrite?: boolean } & ({ op: "put"; value: Value; ttl?: number } | { op: "delete" });
+
+/** One request of a batch. Unlike `Bucket.put`, a put without `context`, `ifMatch` or `overwrite` adds a sibling. */
+export type BatchRequest = (Get & { context?: string }) | (Change & { context?: string; writeId?: string });
+
+/** One request of an atomic batch. A "check" only tests its condition. */
+export type AtomicRequest = Get | Change | (Target & Conditions & { op: "check" });
+
+export type BatchOptions = Omit<GetOptions & WriteOptions, "context" | "writeId">;
+
+/** The result of one request. Only reads have `siblings`. Reading a missing key is not an error. */
+export interface BatchResult extends Entry {
+  siblingCount: number;
+  error?: StarlingError;
+}
+
+interface AnswerJSON {
+  status: number;
+  values?: ValueJSON[];
+  context?: string;
+  etag?: string;
+  sibling_count?: number;
+  error?: ErrorJSON;
+}
+
+/** The state of one request across the rounds of a batch. */
+class Slot {
+  result?: BatchResult;
+  writeId?: string;
+  #inDoubt = false;
+
+  constructor(readonly transport: Transport, readonly request: BatchRequest) {}
+
+  /** Encodes the request. Its write ID is created only now, because the transport first has to learn the cluster's time. */
+  toJSON(): object {
+    if (this.request.op !== "get") this.writeId ??= this.request.writeId ?? this.transport.clock.createWriteId();
+    return encodeRequest(this.request, this.writeId);
+  }
+
+  /** Records a result. `inDoubt` says that an earlier attempt of the whole round may have been applied. */
+  record(result: BatchResult, inDoubt: boolean, attempts: number): void {
+    this.result = result;
+    if (!result.error) return;
+    this.#inDoubt ||= inDoubt || result.error.outcome === "unknown";
+    const outcome = this.writeId && (this.#inDoubt ? "unknown" : "not_applied");
+    Object.assign(result.error, { outcome, attempts, writeId: this.writeId, context: this.request.context });
+  }
+}
+
+/** Sends a batch, and then sends again those of its requests that may succeed on a retry. */
+export async function runBatch(transport: Transport, requests: BatchRequest[], options: BatchOptions): Promise<BatchResult[]> {
+  const slots = requests.map((request) => new Slot(transport, request));
+  const { sloppy, monotonic, exact, signal } = options;
+  let pending = slots;
+  let attempts = 0;
+  while (pending.length > 0) {
+    try {
+      const reply = await transport.send({
+        method: "POST", path: "/batch", options, query: { sloppy, monotonic, exact },
+        write: pending.some((slot) => slot.request.op !== "get") ? "body" : undefined, json: { requests: pending },
+      });
+      const results = parseResults(reply, pending.map((slot) => slot.request));
+      attempts += reply.call.attempts;
+      pending.forEach((slot, i) => slot.record(results[i], reply.call.inDoubt, attempts));
+    } catch (cause) {
+      if (attempts === 0 || !(cause instanceof StarlingError)) throw cause;
+      // Throwing would hide the results of the requests that have succeeded.
+      for (const slot of pending) {
+        const error = new StarlingError(cause.code, cause.message, cause);
+        slot.record({ key: slot.request.key, siblings: [], siblingCount: 0, error }, false, attempts + cause.attempts);
+      }
+      break;
+    }
+    pending = pending.filter((slot) => slot.result?.error?.retryable && attempts < transport.attempts);
+    const error = pending[0]?.result?.error;
+    if (error) {
+      transport.onRetry(error);
+      await sleep(backoffDelay(attempts), signal);
+    }
+  }
+  return slots.flatMap((slot) => slot.result ?? []);
+}
+
+export async function runAtomic(transport: Transport, requests: AtomicRequest[], options: WriteOptions): Promise<Entry[]> {
+  if (requests.length === 0) return [];
+  const reply = await transport.send({
+    method: "POST", path: "/batch", options, write: requests.some(({ op }) => op !== "get") ? "header" : undefined,
+    json: { atomic: true, requests: requests.map((request) => encodeRequest(request)) },
+  });
+  return parseResults(reply, requests);
+}
+
+function encodeRequest(request: AtomicRequest & Conditions & { context?: string; overwrite?: boolean }, writeId?: string): object {
+  checkConditions(request);
+  const { op, bucket, key, context, overwrite, ifMatch, ifNoneMatch } = request;
+  const common = {
+    [op]: `${escapeName(bucket)}/${escapeName(key)}`,
+    context: context || undefined, overwrite, if_match: ifMatch, if_none_match: ifNoneMatch, write_id: writeId,
+  };
+  if (request.op !== "put") return common;
+  const { data, contentType, contentEncoding, meta } = expandValue(request.value);
+  const ttl = formatDuration(request.ttl);
+  return { ...common, value: encodeText(data), content_type: contentType, content_encoding: contentEncoding, meta, ttl };
+}
+
+function parseResults(reply: Reply, requests: AtomicRequest[]): BatchResult[] {
+  const { answers } = reply.json<{ answers?: AnswerJSON[] }>();
+  if (answers?.length !== requests.length) throw reply.reject("does not have a result for each request");
+  return answers.map(({ status, values = [], context, etag, sibling_count, error }, i) => {
+    const { op, key } = requests[i];
+    const result = { key, siblings: values.map(parseSibling), context, etag, siblingCount: sibling_count ?? values.length };
+    if (error && !(op === "get" && status === 404)) return { ...result, error: parseError(status, error, op !== "get") };
+    return op === "put" ? { ...result, siblingCount: sibling_count ?? 1 } : result;
+  });
+}

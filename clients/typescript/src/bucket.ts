@@ -1,0 +1,179 @@
+import { Counter, Hash, ItemSet, SortedSet } from "./datatypes.js";
+import { decodeName, formatDuration, formatPath, parseTime, type Text, toBytes } from "./encoding.js";
+import { StarlingError } from "./errors.js";
+import { type FeedPage, followFeed, type WatchEvent, watchKeys, type WatchOptions } from "./feed.js";
+import {
+  checkConditions, type DeleteOptions, type GetOptions, type ListOptions, type PutOptions,
+  type RequestOptions, type UpdateOptions, type WriteOptions,
+} from "./options.js";
+import { fetchPages } from "./paging.js";
+import { backoffDelay, sleep } from "./time.js";
+import { LONG_TIMEOUT, type Reply, type Request, type Transport } from "./transport.js";
+import {
+  CONTEXT, type Entry, expandValue, formatValueHeaders, parseSibling, parseSiblings, parseVersion,
+  type Sibling, type Value, type ValueJSON, type Written,
+} from "./values.js";
+
+const MAX_UPDATE_ROUNDS = 16;
+
+interface ListingJSON {
+  keys: Text[];
+  entries?: { key: Text; values: ValueJSON[]; context?: string; etag?: string }[];
+}
+
+/** A namespace of keys. It does not have to be created first. */
+export class Bucket {
+  readonly #transport: Transport;
+
+  constructor(transport: Transport, readonly name: string) {
+    this.#transport = transport;
+  }
+
+  /** Reads a key. The entry has no siblings if the key has no value, and several after concurrent writes. */
+  async get(key: string, options: GetOptions = {}): Promise<Entry> {
+    const reply = await this.#read(key, options);
+    return { key, siblings: parseSiblings(reply), ...parseVersion(reply) };
+  }
+
+  /**
+   * Stores a value. Without `context`, it reads the key and replaces every value that it finds, including values that the caller
+   * has never seen. To change a value based on its content, use `update`.
+   */
+  async put(key: string, value: Value, options: PutOptions = {}): Promise<Written> {
+    checkConditions(options);
+    const full = expandValue(value);
+    const { blind, exclusive, overwrite, ttl } = options;
+    if (!("context" in options || blind || exclusive || overwrite)) {
+      options = { ...options, context: parseVersion(await this.#readBeforeWrite(key, options, "*")).context };
+    }
+    return this.#write(key, options, {
+      method: "PUT", body: toBytes(full.data), headers: formatValueHeaders(full), query: { exclusive, ttl: formatDuration(ttl) },
+    });
+  }
+
+  /** Deletes the values that `context` covers. Without one, it reads the key and deletes every value that it finds, if any. */
+  async delete(key: string, options: DeleteOptions = {}): Promise<Written> {
+    checkConditions(options);
+    const { items, overwrite, ifMatch } = options;
+    if (items) {
+      options = { ...options, timeout: options.timeout ?? LONG_TIMEOUT };
+    } else if (!("context" in options || overwrite)) {
+      const reply = await this.#readBeforeWrite(key, options, "*");
+      const { context } = parseVersion(reply);
+      if (reply.status === 404 && ifMatch === undefined) return { context, siblingCount: 0, writeId: "" };
+      options = { ...options, context };
+    }
+    return this.#write(key, options, { method: "DELETE", query: { items } });
+  }
+
+  /**
+   * Reads a key, and replaces its siblings with the result of `change`. If another client wrote in between, it starts again.
+   * Unless the bucket is linearizable, concurrent updates can still leave siblings, which the next call of `change` should merge.
+   */
+  async update(key: string, change: (siblings: Sibling[]) => Value | Promise<Value>, options: UpdateOptions = {}): Promise<Written> {
+    for (let round = 1; ; round++) {
+      const reply = await this.#readBeforeWrite(key, options);
+      const { context, etag } = parseVersion(reply);
+      const value = await change(parseSiblings(reply));
+      try {
+        return await this.put(key, value, { ...options, context, ...(reply.status === 404 ? { ifNoneMatch: "*" } : { ifMatch: etag }) });
+      } catch (error) {
+        // After an unknown outcome, another round could apply the change twice.
+        const lostRace = error instanceof StarlingError && error.code === "precondition" && error.outcome === "not_applied";
+        if (!lostRace || round === MAX_UPDATE_ROUNDS) throw error;
+      }
+      await sleep(backoffDelay(round), options.signal);
+    }
+  }
+
+  /** Lists keys in bytewise order. It fetches pages as the loop proceeds, so the result is not a snapshot. */
+  async *keys(options: ListOptions = {}): AsyncGenerator<string> {
+    for await (const page of this.#list(options)) yield* page.keys.map(decodeName);
+  }
+
+  /** Lists keys with their values. */
+  async *entries(options: ListOptions = {}): AsyncGenerator<Entry> {
+    for await (const { entries = [] } of this.#list(options, "values")) {
+      yield* entries.map(({ key, values, context, etag }) => ({ key: decodeName(key), siblings: values.map(parseSibling), context, etag }));
+    }
+  }
+
+  /** Yields the existing keys, then a "synced" event, and then each change. It fails over, and runs until `signal` aborts. */
+  watch(options: WatchOptions = {}): AsyncGenerator<WatchEvent> {
+    return watchKeys(this.#transport, this, options);
+  }
+
+  /** Like `watch`, but yields the events in pages, and does not read the values that are too large for an event. */
+  feed(options: WatchOptions = {}): AsyncGenerator<FeedPage> {
+    return followFeed(this.#transport, this.name, options);
+  }
+
+  /** Sets the time to live of a key and its collections, or removes it with null. It returns the expiry time. */
+  expire(key: string, ttl: number | null, options: WriteOptions = {}): Promise<Date | undefined> {
+    const json = { ttl: ttl === null ? "never" : formatDuration(ttl) };
+    return this.#requestExpiry(key, { method: "POST", write: "header", options, json });
+  }
+
+  /** Returns a key's expiry time, if it has one. It fails with the code "not_found" if the key does not exist. */
+  expires(key: string, options: RequestOptions = {}): Promise<Date | undefined> {
+    return this.#requestExpiry(key, { method: "GET", options });
+  }
+
+  counter(key: string): Counter {
+    return new Counter(this.#transport, formatPath("counter", this.name, key));
+  }
+
+  set(key: string): ItemSet {
+    return new ItemSet(this.#transport, formatPath("set", this.name, key));
+  }
+
+  hash(key: string): Hash {
+    return new Hash(this.#transport, formatPath("hash", this.name, key));
+  }
+
+  sortedSet(key: string): SortedSet {
+    return new SortedSet(this.#transport, formatPath("zset", this.name, key));
+  }
+
+  /** With `ifNoneMatch` set to "*", the response has no body. Unlike with HEAD, errors still have theirs. */
+  #read(key: string, options: GetOptions, ifNoneMatch?: "*"): Promise<Reply> {
+    const { sloppy, monotonic, exact, context } = options;
+    return this.#transport.send({
+      method: "GET", path: formatPath("kv", this.name, key), options, allowMissing: true,
+      query: { sloppy, monotonic, exact }, headers: { [CONTEXT]: context || undefined, "if-none-match": ifNoneMatch },
+    });
+  }
+
+  async #readBeforeWrite(key: string, { n, r, w, sloppy, timeout, signal }: UpdateOptions, ifNoneMatch?: "*"): Promise<Reply> {
+    try {
+      // A write that needs only its own zone must not wait for a read of the others.
+      return await this.#read(key, { n, r: r ?? (w === "local_quorum" ? w : undefined), sloppy, timeout, signal }, ifNoneMatch);
+    } catch (error) {
+      if (error instanceof StarlingError) error.outcome = "not_applied";
+      throw error;
+    }
+  }
+
+  async #write(key: string, options: PutOptions, request: Omit<Request, "path" | "options">): Promise<Written> {
+    const { context, ifMatch, ifNoneMatch, overwrite, sloppy } = options;
+    const reply = await this.#transport.send({
+      ...request, path: formatPath("kv", this.name, key), options, write: "header", query: { ...request.query, overwrite, sloppy },
+      headers: { ...request.headers, [CONTEXT]: context || undefined, "if-match": ifMatch, "if-none-match": ifNoneMatch },
+    });
+    // A captive portal or a misconfigured proxy responds with 200 to everything.
+    if (reply.status !== 204) throw reply.reject(`has status ${reply.status} instead of 204`);
+    const siblingCount = Number(reply.headers.get("x-starling-siblings") ?? (request.method === "PUT" ? 1 : 0));
+    return { ...parseVersion(reply), siblingCount, writeId: reply.call.writeId ?? "" };
+  }
+
+  #list(options: ListOptions, include?: "values"): AsyncGenerator<ListingJSON> {
+    const { prefix, start, end, after, reverse, pageSize } = options;
+    const query = { prefix, start, end, after, include, limit: pageSize, order: reverse ? "desc" : undefined };
+    return fetchPages(this.#transport, { path: formatPath("kv", this.name), options, query });
+  }
+
+  async #requestExpiry(key: string, request: Omit<Request, "path">): Promise<Date | undefined> {
+    const reply = await this.#transport.send({ ...request, path: formatPath("expire", this.name, key) });
+    return parseTime(reply.json<{ expires: string | null }>().expires);
+  }
+}

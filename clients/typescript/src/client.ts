@@ -1,0 +1,54 @@
+import { type AtomicRequest, type BatchOptions, type BatchRequest, type BatchResult, runAtomic, runBatch } from "./batch.js";
+import { Bucket } from "./bucket.js";
+import { encodeText, formatDuration } from "./encoding.js";
+import type { ClientOptions, WriteOptions } from "./options.js";
+import { Transport } from "./transport.js";
+import type { Entry } from "./values.js";
+
+/** The access that a derived token grants. */
+export interface TokenScope {
+  role: "read" | "write";
+  bucket: string;
+  prefix: string;
+  /** The token's lifetime in milliseconds, at most an hour. */
+  ttl?: number;
+  /** The maximum number of requests per second. */
+  rate?: number;
+}
+
+/** A client for one cluster. It does no work in the background, so it does not have to be closed. */
+export class Client {
+  readonly #transport: Transport;
+
+  /** Each endpoint is the address of a node or a proxy, as host:port or as a URL. */
+  constructor(endpoints: string | readonly string[], options: ClientOptions = {}) {
+    this.#transport = new Transport([endpoints].flat(), options);
+  }
+
+  bucket(name: string): Bucket {
+    return new Bucket(this.#transport, name);
+  }
+
+  /** Sends up to 1000 requests together. Each succeeds or fails independently, so check the `error` of every result. */
+  batch(requests: BatchRequest[], options: BatchOptions = {}): Promise<BatchResult[]> {
+    return runBatch(this.#transport, requests, options);
+  }
+
+  /** Reads one snapshot, or applies all changes or none. The keys must be in one key group of a linearizable bucket. */
+  atomic(requests: AtomicRequest[], options: WriteOptions = {}): Promise<Entry[]> {
+    return runAtomic(this.#transport, requests, options);
+  }
+
+  /** Derives a short-lived token for an end user from this client's token. */
+  async deriveToken(scope: TokenScope, { signal }: { signal?: AbortSignal } = {}): Promise<{ token: string; expires: Date }> {
+    const json = { ...scope, prefix: encodeText(scope.prefix), ttl: formatDuration(scope.ttl) };
+    const reply = await this.#transport.send({ method: "POST", path: "/tokens/derive", json, options: { signal } });
+    const { token, until } = reply.json<{ token: string; until: string }>();
+    return { token, expires: new Date(until) };
+  }
+
+  /** Returns the cluster's time in milliseconds since 1970, to within about two seconds once a node has responded. */
+  now(): number {
+    return this.#transport.clock.now();
+  }
+}

@@ -1,0 +1,168 @@
+import { decodeField, decodeName, encodeField, encodeText, type Query, type Text } from "./encoding.js";
+import { badRequest } from "./errors.js";
+import type { RequestOptions, WriteOptions } from "./options.js";
+import { fetchPages } from "./paging.js";
+import { LONG_TIMEOUT, type Transport } from "./transport.js";
+
+/** The result of a change to a collection. */
+export interface Changed {
+  /** The number of items that were new. */
+  added: number;
+  /** The number of items that existed and were removed. */
+  removed: number;
+  /** The new values of the items that were incremented. */
+  values: Record<string, number>;
+}
+
+interface PageOptions extends RequestOptions {
+  /** The number of items to fetch per request, up to 1000. */
+  pageSize?: number;
+}
+
+export interface ScoreOptions extends PageOptions {
+  /** The lowest score, inclusive. */
+  min?: number;
+  /** The highest score, inclusive. */
+  max?: number;
+  reverse?: boolean;
+}
+
+class DataType {
+  constructor(protected readonly transport: Transport, protected readonly path: string) {}
+
+  /** Deletes the counter or the whole collection, and returns the number of items that it had. */
+  async delete(options: WriteOptions = {}): Promise<number> {
+    options = { ...options, timeout: options.timeout ?? LONG_TIMEOUT };
+    return (await this.transport.send({ method: "DELETE", path: this.path, write: "header", options })).json<Changed>().removed;
+  }
+
+  protected async read<T>(query: Query, options: RequestOptions = {}): Promise<T> {
+    return (await this.transport.send({ method: "GET", path: this.path, query, options })).json();
+  }
+
+  protected async write<T>(json: object, options: WriteOptions = {}): Promise<T> {
+    return (await this.transport.send({ method: "POST", path: this.path, write: "header", json, options })).json();
+  }
+}
+
+/** A number whose concurrent increments all count. Values beyond Number.MAX_SAFE_INTEGER are returned rounded. */
+export class Counter extends DataType {
+  /** Returns the value, or 0 if the counter does not exist. */
+  async get(options?: RequestOptions): Promise<number> {
+    return (await this.read<{ value: number }>({}, options)).value;
+  }
+
+  /** Returns the new value. Concurrent increments may return the same value, unless the bucket is linearizable. */
+  async add(amount: number, options?: WriteOptions): Promise<number> {
+    return (await this.write<{ value: number }>({ add: checkFinite(amount) }, options)).value;
+  }
+
+  async set(value: number, options?: WriteOptions): Promise<void> {
+    await this.write({ set: checkFinite(value) }, options);
+  }
+}
+
+class Collection extends DataType {
+  async count(options?: RequestOptions): Promise<number> {
+    return (await this.read<{ count: number }>({ count: true }, options)).count;
+  }
+
+  /** Removes items, and returns how many of them existed. */
+  async remove(items: string[], options?: WriteOptions): Promise<number> {
+    return (await this.applyChange({ remove: items.map(encodeText) }, options)).removed;
+  }
+
+  protected async applyChange(json: object, options?: WriteOptions): Promise<Changed> {
+    const { added, removed, values = {} } = await this.write<Changed>(json, options);
+    return { added, removed, values: Object.fromEntries(Object.entries(values).map(([name, value]) => [decodeField(name), value])) };
+  }
+
+  protected readPages<Items>(options: PageOptions, query?: Query): AsyncGenerator<{ items: Items }> {
+    return fetchPages(this.transport, { path: this.path, options, query: { ...query, limit: options.pageSize } });
+  }
+}
+
+/** A set of strings. If one client adds an item while another removes it, the item stays. */
+export class ItemSet extends Collection {
+  /** Adds items, and returns how many of them were new. */
+  async add(items: string[], options?: WriteOptions): Promise<number> {
+    return (await this.change({ add: items }, options)).added;
+  }
+
+  /** Adds and removes up to 1000 items atomically. */
+  async change({ add, remove }: { add?: string[]; remove?: string[] }, options?: WriteOptions): Promise<Changed> {
+    return this.applyChange({ add: add?.map(encodeText), remove: remove?.map(encodeText) }, options);
+  }
+
+  async has(item: string, options?: RequestOptions): Promise<boolean> {
+    return (await this.read<{ items: Text[] }>({ item }, options)).items.length > 0;
+  }
+
+  /** Yields the items in bytewise order. */
+  async *items(options: PageOptions = {}): AsyncGenerator<string> {
+    for await (const { items } of this.readPages<Text[]>(options)) yield* items.map(decodeName);
+  }
+}
+
+/** A collection whose items have values. For one item, the later write wins and all increments count. */
+class Mapping<V extends string | number> extends Collection {
+  /** Assigns values, and returns how many of the items were new. */
+  async set(values: Record<string, V>, options?: WriteOptions): Promise<number> {
+    return (await this.change({ set: values }, options)).added;
+  }
+
+  /** Increments an item, and returns its new value. */
+  async add(item: string, amount: number, options?: WriteOptions): Promise<number> {
+    return Object.values((await this.change({ add: { [item]: amount } }, options)).values)[0];
+  }
+
+  /** Assigns, increments and removes up to 1000 items atomically. */
+  async change(
+    { set, add, remove }: { set?: Record<string, V>; add?: Record<string, number>; remove?: string[] },
+    options?: WriteOptions,
+  ): Promise<Changed> {
+    return this.applyChange({ set: set && encodeValues(set), add: add && encodeValues(add), remove: remove?.map(encodeText) }, options);
+  }
+}
+
+/** Fields with string values. */
+export class Hash extends Mapping<string> {
+  async get(field: string, options?: RequestOptions): Promise<string | undefined> {
+    return Object.values((await this.read<{ items: Record<string, Text> }>({ field }, options)).items).map(decodeName)[0];
+  }
+
+  /** Yields the fields and their values, in no particular order. */
+  async *items(options: PageOptions = {}): AsyncGenerator<[string, string]> {
+    for await (const { items } of this.readPages<Record<string, Text>>(options)) {
+      for (const [field, value] of Object.entries(items)) yield [decodeField(field), decodeName(value)];
+    }
+  }
+}
+
+type ScoresJSON = { item: Text; score: number }[];
+
+/** Items with scores. */
+export class SortedSet extends Mapping<number> {
+  async score(item: string, options?: RequestOptions): Promise<number | undefined> {
+    return (await this.read<{ items: ScoresJSON }>({ item }, options)).items[0]?.score;
+  }
+
+  /** Yields the items and their scores, ordered by score. */
+  async *items(options: ScoreOptions = {}): AsyncGenerator<[string, number]> {
+    const query = { by: "score", from: options.min, to: options.max, order: options.reverse ? "desc" : undefined };
+    for await (const { items } of this.readPages<ScoresJSON>(options, query)) {
+      for (const { item, score } of items) yield [decodeName(item), score];
+    }
+  }
+}
+
+function encodeValues(values: Record<string, string | number>): object {
+  const encode = (value: string | number) => (typeof value === "string" ? encodeText(value) : checkFinite(value));
+  return Object.fromEntries(Object.entries(values).map(([name, value]) => [encodeField(name), encode(value)]));
+}
+
+/** Rejects the numbers that JSON.stringify would silently turn into null. */
+function checkFinite(value: number): number {
+  if (!Number.isFinite(value)) throw badRequest(`${value} cannot be stored: use a finite number`);
+  return value;
+}

@@ -1,0 +1,94 @@
+// Names may contain any bytes. If a name is not valid UTF-8, its string holds each byte above 0x7f as a lone surrogate from
+// U+DC80 to U+DCFF. No valid text contains those, so every name can be listed and then read.
+import { badRequest } from "./errors.js";
+
+/** The JSON form of bytes. */
+export type Text = string | { base64: string };
+
+const encoder = new TextEncoder();
+const strictDecoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
+
+export function toBytes(data: string | Uint8Array): Uint8Array {
+  if (typeof data !== "string") return data;
+  if (!/[\udc80-\udcff]/u.test(data)) return encoder.encode(data);
+  return Uint8Array.from([...data].flatMap((c) => (c >= "\udc80" && c <= "\udcff" ? [c.charCodeAt(0) & 0xff] : [...encoder.encode(c)])));
+}
+
+export function toName(bytes: Uint8Array): string {
+  try {
+    return strictDecoder.decode(bytes);
+  } catch {
+    return Array.from(bytes, (b) => String.fromCharCode(b < 0x80 ? b : 0xdc00 + b)).join("");
+  }
+}
+
+/** Returns a string with one character for each byte, as btoa and Headers expect. */
+export function toLatin1(bytes: Uint8Array): string {
+  let text = "";
+  for (let i = 0; i < bytes.length; i += 8192) text += String.fromCharCode(...bytes.subarray(i, i + 8192));
+  return text;
+}
+
+export function fromLatin1(text: string): Uint8Array {
+  const bytes = new Uint8Array(text.length);
+  for (let i = 0; i < text.length; i++) bytes[i] = text.charCodeAt(i);
+  return bytes;
+}
+
+export function encodeText(data: string | Uint8Array): Text {
+  const bytes = toBytes(data);
+  try {
+    return strictDecoder.decode(bytes);
+  } catch {
+    return { base64: btoa(toLatin1(bytes)) };
+  }
+}
+
+export function decodeBytes(text: Text): Uint8Array {
+  return typeof text === "string" ? encoder.encode(text) : fromLatin1(atob(text.base64));
+}
+
+export function decodeName(text: Text): string {
+  return typeof text === "string" ? text : toName(decodeBytes(text));
+}
+
+const BINARY_FIELD = "base64:";
+
+/** Encodes a name for use as the key of a JSON object. */
+export function encodeField(name: string): string {
+  const text = encodeText(name);
+  return typeof text === "string" && !text.startsWith(BINARY_FIELD) ? text : BINARY_FIELD + btoa(toLatin1(toBytes(name)));
+}
+
+export function decodeField(field: string): string {
+  return field.startsWith(BINARY_FIELD) ? decodeName({ base64: field.slice(BINARY_FIELD.length) }) : field;
+}
+
+export function escapeName(name: string): string {
+  return toLatin1(toBytes(name)).replace(/[^\w.~-]/g, (c) => "%" + c.charCodeAt(0).toString(16).toUpperCase().padStart(2, "0"));
+}
+
+/** Returns the path of a bucket or a key. */
+export function formatPath(route: string, ...names: string[]): string {
+  for (const name of names) {
+    if (typeof name !== "string" || name === "") throw badRequest("a bucket name or key must be a string that is not empty");
+    // fetch removes these segments even if they are percent-encoded, so the request would reach another route.
+    if (name === "." || name === "..") throw badRequest(`the name "${name}" cannot be part of a URL: use it in a batch`);
+  }
+  return `/${route}/${names.map(escapeName).join("/")}`;
+}
+
+export type Query = Record<string, string | number | boolean | undefined>;
+
+export function formatQuery(query: Query = {}): string {
+  const pairs = Object.entries(query).flatMap(([name, value]) => (value === undefined ? [] : [`${name}=${escapeName(String(value))}`]));
+  return pairs.length > 0 ? "?" + pairs.join("&") : "";
+}
+
+export function formatDuration(milliseconds?: number): string | undefined {
+  return milliseconds === undefined ? undefined : `${Math.ceil(milliseconds)}ms`;
+}
+
+export function parseTime(text?: string | null): Date | undefined {
+  return text ? new Date(text) : undefined;
+}

@@ -1,0 +1,69 @@
+/** Whether a failed write certainly left nothing behind, or may be visible now or later. */
+export type Outcome = "not_applied" | "unknown";
+
+/** A request that has failed after all its attempts. */
+export class StarlingError extends Error {
+  override name = "StarlingError";
+  /** The server's error code, or one of "unreachable", "aborted", "token_unavailable", "bad_response" and "bad_request". */
+  readonly code: string;
+  /** The HTTP status of the last attempt, if it got a response. */
+  status?: number;
+  /** For a write, "unknown" if any of its attempts may have been applied. Reads have no outcome. */
+  outcome?: Outcome;
+  /** Pass this ID as `writeId` to repeat the write safely, for up to two minutes. */
+  writeId?: string;
+  /** The causal context that the write was sent with. A repetition must send the same one. */
+  context?: string;
+  /** The indexes of the requests that made an atomic batch fail. */
+  requests?: number[];
+  attempts = 0;
+  /** Whether the same request may succeed later. */
+  retryable = false;
+
+  constructor(code: string, message: string, fields: Partial<StarlingError> = {}) {
+    super(message);
+    this.code = code;
+    Object.assign(this, fields);
+  }
+}
+
+export interface ErrorJSON {
+  code: string;
+  message: string;
+  outcome?: Outcome;
+  requests?: number[];
+}
+
+/** Converts an error response to the error of one attempt. */
+export function parseError(status: number, body: ErrorJSON, isWrite: boolean): StarlingError {
+  const outcome = isWrite ? (body.outcome ?? (status >= 500 ? "unknown" : "not_applied")) : undefined;
+  const retryable = [429, 502, 503, 504].includes(status) || (status >= 500 && outcome !== "not_applied");
+  const message = body.code === "no_route" ? `${body.message} (this client needs Starling 0.5 or later)` : body.message;
+  return new StarlingError(body.code, message, { status, outcome, retryable, requests: body.requests });
+}
+
+/** Reads the body of an error response, which may come from a proxy instead of a node. */
+export function readErrorBody(status: number, text: string): ErrorJSON {
+  try {
+    const body = JSON.parse(text);
+    if (typeof body.code === "string" && typeof body.message === "string") return body;
+  } catch {
+    // The text itself is reported below.
+  }
+  return { code: "bad_response", message: `status ${status}: ${text.slice(0, 200).replace(/\s+/g, " ")}` };
+}
+
+/** Converts a failure of fetch. Only Node reveals that no connection was made, and hence that nothing was sent. */
+export function convertNetworkError(url: string, error: unknown): StarlingError {
+  const cause = (error as { cause?: { code?: string; syscall?: string; message?: string } } | undefined)?.cause;
+  const unsent = ["connect", "getaddrinfo"].includes(cause?.syscall ?? "") ||
+    ["ECONNREFUSED", "UND_ERR_CONNECT_TIMEOUT"].includes(cause?.code ?? "");
+  return new StarlingError("unreachable", `${url}: ${cause?.message || cause?.code || error}`, {
+    outcome: unsent ? "not_applied" : "unknown", retryable: true, cause: error,
+  });
+}
+
+/** Returns the error for a request that is rejected before it is sent. */
+export function badRequest(message: string): StarlingError {
+  return new StarlingError("bad_request", message, { outcome: "not_applied" });
+}

@@ -1,0 +1,256 @@
+import { formatDuration, formatQuery, type Query, toBytes } from "./encoding.js";
+import { badRequest, convertNetworkError, parseError, readErrorBody, StarlingError } from "./errors.js";
+import type { ClientOptions, WriteOptions } from "./options.js";
+import { type Endpoint, Pool, type Roster } from "./pool.js";
+import { backoffDelay, Clock, Deadline, sleep } from "./time.js";
+import { isDerived, Tokens } from "./tokens.js";
+import { CONTEXT } from "./values.js";
+
+/** The cluster's default time limit for a request, and how much longer the client waits. */
+const DEFAULT_TIMEOUT = 5000;
+const GRACE = 5000;
+/** The time limit for deleting a collection, which may be large. */
+export const LONG_TIMEOUT = 60_000;
+const PROBE_TIMEOUT = 3000;
+const MAX_RETRY_AFTER = 30_000;
+
+// A browser silently resends a request if a reused connection breaks. The client then cannot promise that an attempt is the
+// first, nor conclude from a failure of the cluster that nothing was written.
+const inBrowser = "document" in globalThis || "importScripts" in globalThis;
+
+/** A request that may be sent several times. */
+export interface Request {
+  method: "GET" | "PUT" | "POST" | "DELETE";
+  path: string;
+  options: WriteOptions;
+  query?: Query;
+  headers?: Record<string, string | undefined>;
+  body?: Uint8Array;
+  json?: unknown;
+  /** Marks a write, and says where its write IDs are. The transport adds the ID only to the header. */
+  write?: "header" | "body";
+  /** Makes the error not_found an ordinary reply. */
+  allowMissing?: boolean;
+  /** Leaves the body of a successful response unread, in `Reply.stream`. */
+  stream?: boolean;
+}
+
+/** A response, and the history of the request that led to it. */
+export class Reply {
+  body = new Uint8Array();
+  /** The receiver must close the deadline and cancel the reader. */
+  stream?: { reader: ReadableStreamDefaultReader<Uint8Array>; deadline: Deadline };
+
+  constructor(readonly status: number, readonly headers: Headers, readonly endpoint: Endpoint, readonly call: Call) {}
+
+  json<T>(): T {
+    try {
+      return JSON.parse(new TextDecoder().decode(this.body));
+    } catch {
+      throw this.reject("is not JSON");
+    }
+  }
+
+  /** Returns the error for a response that reports success, but cannot have come from a node. */
+  reject(problem: string): StarlingError {
+    const message = `the response of ${this.endpoint.url} ${problem}: check that the address leads to Starling`;
+    return this.call.recordFailure(new StarlingError("bad_response", message, { status: this.status, outcome: "unknown" }));
+  }
+}
+
+/** The state of one request across its attempts. */
+class Call {
+  readonly tried: Endpoint[] = [];
+  attempts = 0;
+  /** The number of attempts that may have reached a node. */
+  sent = 0;
+  /** Once an attempt may have been applied, the outcome stays unknown, whatever later attempts report. */
+  inDoubt = false;
+  hasRenewedToken = false;
+  writeId?: string;
+
+  constructor(readonly request: Request) {
+    this.writeId = request.write ? request.options.writeId : undefined;
+  }
+
+  /** Records the error of one attempt, and makes it describe the whole request. */
+  recordFailure(error: StarlingError): StarlingError {
+    this.inDoubt ||= error.outcome === "unknown" || (inBrowser && (error.status ?? 0) >= 500);
+    error.outcome = this.request.write && (this.inDoubt ? "unknown" : "not_applied");
+    error.message = `${this.request.method} ${this.request.path}: ${error.message}${error.outcome ? `; outcome ${error.outcome}` : ""}`;
+    return Object.assign(error, { attempts: this.attempts, writeId: this.writeId, context: this.request.headers?.[CONTEXT] });
+  }
+}
+
+/** Sends requests, with retries and failover. Writes are as safe to retry as reads, because all attempts carry the same write ID. */
+export class Transport {
+  readonly clock: Clock;
+  readonly attempts: number;
+  readonly onRetry: (error: StarlingError) => void;
+  readonly #fetch: NonNullable<ClientOptions["fetch"]>;
+  readonly #pool: Pool;
+  readonly #tokens: Tokens;
+  readonly #discovery: boolean;
+
+  constructor(endpoints: readonly string[], options: ClientOptions) {
+    this.clock = new Clock(options.now ?? (() => Date.now()));
+    this.attempts = options.attempts ?? 8;
+    if (!(this.attempts >= 1)) throw badRequest("attempts must be at least 1");
+    this.onRetry = options.onRetry ?? (() => {});
+    // Browsers refuse to run fetch as a method of another object.
+    this.#fetch = (url, init) => (options.fetch ?? fetch)(url, init);
+    this.#pool = new Pool(endpoints);
+    this.#tokens = new Tokens(options.token);
+    this.#discovery = options.discovery ?? !(inBrowser || options.fetch || this.#pool.isSecure);
+  }
+
+  /** Sends a request until it succeeds, fails permanently, has no attempts left, or is aborted. */
+  async send(request: Request): Promise<Reply> {
+    const call = new Call(request);
+    const { signal } = request.options;
+    while (!signal?.aborted) {
+      call.attempts++;
+      try {
+        return await this.#attempt(call);
+      } catch (error) {
+        if (!(error instanceof StarlingError)) throw error;
+        call.recordFailure(error);
+        if (signal?.aborted) break;
+        if (!error.retryable || call.attempts >= this.attempts) throw error;
+        this.onRetry(error);
+        await sleep(backoffDelay(call.attempts), signal);
+      }
+    }
+    throw call.recordFailure(new StarlingError("aborted", "the request was aborted", { cause: signal?.reason }));
+  }
+
+  async #attempt(call: Call): Promise<Reply> {
+    const { write, allowMissing, options } = call.request;
+    let token = await this.#tokens.get(options.signal);
+    const endpoint = await this.#chooseEndpoint(call, token);
+    await sleep(endpoint.busyUntil - performance.now(), options.signal);
+    if (write && !this.clock.isCalibrated()) await this.#calibrateClock(endpoint, options.signal);
+    if (write === "header") call.writeId ??= this.clock.createWriteId();
+    for (;;) {
+      const sentToken = endpoint.getsToken;
+      const reply = await this.#exchange(endpoint, call, token, (options.timeout ?? DEFAULT_TIMEOUT) + GRACE);
+      const error = findError(reply);
+      if (error?.code === "not_ready") endpoint.markFailed();
+      else endpoint.markResponded();
+      if (!error || (allowMissing && error.code === "not_found")) return reply;
+      endpoint.busyUntil = performance.now() + Math.min(MAX_RETRY_AFTER, 1000 * Number(reply.headers.get("retry-after")) || 0);
+
+      // Each of these remedies applies once, and does not count as an attempt.
+      if (reply.status === 401 && token && !sentToken && endpoint.node === undefined) {
+        endpoint.getsToken = true;
+      } else if (reply.status === 401 && !call.hasRenewedToken && this.#tokens.discard(token)) {
+        call.hasRenewedToken = true;
+        token = await this.#tokens.get(options.signal);
+      } else {
+        throw error;
+      }
+      call.sent--;
+    }
+  }
+
+  /** Learns the cluster's time from a request that needs no token. Any response will do. */
+  async #calibrateClock(endpoint: Endpoint, signal?: AbortSignal): Promise<void> {
+    try {
+      await this.#exchange(endpoint, new Call({ method: "GET", path: "/livez", options: { signal } }), "", DEFAULT_TIMEOUT + GRACE);
+    } catch (error) {
+      if (error instanceof StarlingError) error.outcome = "not_applied";
+      throw error;
+    }
+  }
+
+  async #chooseEndpoint(call: Call, token: string): Promise<Endpoint> {
+    const { signal } = call.request.options;
+    const discover = this.#discovery && !isDerived(token);
+    for (const spare of discover ? this.#pool.listSpares() : []) {
+      if (!(await this.#probe(spare, token, signal))) return spare;
+    }
+    const endpoint = this.#pool.pick(call.tried);
+    call.tried.push(endpoint);
+    // This request tests whether the endpoint has recovered. Keep the others away from it meanwhile.
+    if (endpoint.failures > 0) endpoint.startPenalty();
+    const error = discover && (await this.#probe(endpoint, token, signal));
+    if (error) throw error;
+    return endpoint;
+  }
+
+  /** Fetches the member list from an endpoint if that is due. It returns an error if the endpoint must not be used. */
+  async #probe(endpoint: Endpoint, token: string, signal?: AbortSignal): Promise<StarlingError | undefined> {
+    if (!this.#pool.claimProbe(endpoint)) return;
+    const call = new Call({ method: "GET", path: "/cluster", headers: { prefer: "return=minimal" }, options: { signal } });
+    let roster: Roster = {};
+    try {
+      const reply = await this.#exchange(endpoint, call, token, PROBE_TIMEOUT);
+      // An expired token would otherwise keep the client from verifying any spare.
+      if (reply.status === 401 && endpoint.getsToken && this.#tokens.discard(token)) this.#pool.expireRoster();
+      roster = reply.json<Roster | null>() ?? {};
+    } catch (error) {
+      if (!(error instanceof StarlingError)) throw error;
+      if (error.code !== "bad_response") {
+        this.#pool.expireRoster();
+        return Object.assign(error, { outcome: "not_applied" });
+      }
+    }
+    if (this.#pool.acceptRoster(endpoint, roster)) return;
+    endpoint.markFailed();
+    return new StarlingError("unreachable", `${endpoint.url} does not lead to node ${endpoint.node}`);
+  }
+
+  /** Sends one HTTP request, and reads its response within the time limit. */
+  async #exchange(endpoint: Endpoint, call: Call, token: string, limit: number): Promise<Reply> {
+    const { method, path, query, json, stream, write, options: { n, r, w, sync, timeout, signal } } = call.request;
+    if (signal?.aborted) throw new StarlingError("aborted", "the request was aborted");
+    const url = `${endpoint.url}/v1${path}${formatQuery({ n, r, ...(write && { w, sync }), timeout: formatDuration(timeout), ...query })}`;
+    const headers = buildHeaders(call, endpoint.getsToken ? token : "");
+    const body = (json === undefined ? call.request.body : toBytes(JSON.stringify(json))) as BodyInit | undefined;
+    const deadline = new Deadline(limit, signal);
+    const began = this.clock.local();
+    let reply: Reply | undefined;
+    try {
+      call.sent++;
+      const response = await this.#fetch(url, { method, headers, body, signal: deadline.signal, redirect: "manual", cache: "no-store" });
+      this.clock.observe(endpoint.url, response.headers.get("date"), began);
+      reply = new Reply(response.status, response.headers, endpoint, call);
+      if (stream && response.ok && response.body) reply.stream = { reader: response.body.getReader(), deadline };
+      else reply.body = new Uint8Array(await response.arrayBuffer());
+      return reply;
+    } catch (cause) {
+      if (!signal?.aborted) endpoint.markFailed();
+      const error = convertNetworkError(endpoint.url, cause);
+      if (error.outcome === "not_applied") call.sent--;
+      throw error;
+    } finally {
+      if (!reply?.stream) deadline.close();
+    }
+  }
+}
+
+function findError({ status, body, call }: Reply): StarlingError | undefined {
+  if ((status >= 200 && status <= 300) || status === 304) return;
+  return parseError(status, readErrorBody(status, new TextDecoder().decode(body)), call.request.write !== undefined);
+}
+
+function buildHeaders({ request, writeId, sent }: Call, token: string): Headers {
+  // The caller's own ID may have been sent before, so its attempts cannot be numbered.
+  const isNumbered = writeId && !request.options.writeId && !inBrowser;
+  const headers = new Headers();
+  for (const [name, value] of Object.entries({
+    accept: request.stream ? "text/event-stream" : "application/json",
+    authorization: token ? `Bearer ${token}` : undefined,
+    "content-type": request.json === undefined ? undefined : "application/json",
+    "x-starling-write-id": writeId,
+    "x-starling-attempt": isNumbered ? String(sent + 1) : undefined,
+    ...request.headers,
+  })) {
+    if (value === undefined) continue;
+    if (!/^[\w!#$%&'*+.^`|~-]+$/.test(name) || /[^ -~\x80-\xff]/.test(value)) {
+      throw badRequest(`header "${name}" has characters that HTTP cannot carry: encode them`);
+    }
+    headers.append(name, value);
+  }
+  return headers;
+}

@@ -1,0 +1,116 @@
+import { decodeBytes, fromLatin1, parseTime, type Text, toBytes, toLatin1, toName } from "./encoding.js";
+import { badRequest } from "./errors.js";
+import type { Reply } from "./transport.js";
+
+interface FullValue {
+  data: string | Uint8Array;
+  contentType?: string;
+  contentEncoding?: string;
+  meta?: Record<string, string>;
+}
+
+/** Data to store, optionally with a content type and metadata. Strings are stored as UTF-8. */
+export type Value = string | Uint8Array | FullValue;
+
+/** Returns a value that holds `data` as JSON. */
+export function json(data: unknown, meta?: Record<string, string>): Value {
+  return { data: JSON.stringify(data), contentType: "application/json", meta };
+}
+
+/** One value of a key. A key has several after concurrent writes. */
+export class Sibling {
+  contentType?: string;
+  /** Set if `data` is compressed. When `get` finds a single value, fetch has already decompressed it. */
+  contentEncoding?: string;
+  /** The metadata, with names in lower case. */
+  meta: Record<string, string> = {};
+  modified?: Date;
+  expires?: Date;
+
+  constructor(readonly data: Uint8Array, fields: Partial<Sibling> = {}) {
+    Object.assign(this, fields);
+  }
+
+  text(): string {
+    return new TextDecoder().decode(this.data);
+  }
+
+  json<T = unknown>(): T {
+    return JSON.parse(this.text());
+  }
+}
+
+/** The result of reading a key. */
+export interface Entry {
+  key: string;
+  /** Empty if the key has no value. */
+  siblings: Sibling[];
+  /** Pass this to a write to replace exactly these siblings. */
+  context?: string;
+  etag?: string;
+}
+
+/** The result of a successful write. */
+export interface Written {
+  context?: string;
+  etag?: string;
+  /** The number of values that the key has now. More than one after a put, or any after a delete, indicates a concurrent write. */
+  siblingCount: number;
+  writeId: string;
+}
+
+export interface ValueJSON {
+  data?: Text;
+  length?: number;
+  content_type?: string;
+  content_encoding?: string;
+  meta?: Record<string, string>;
+  modified?: string;
+  expires?: string;
+}
+
+export const CONTEXT = "x-starling-context";
+const META = "x-starling-meta-";
+
+export function expandValue(value: Value): FullValue {
+  const isData = (data: unknown): data is string | Uint8Array => typeof data === "string" || ArrayBuffer.isView(data);
+  if (isData(value)) return { data: value };
+  if (!isData(value?.data)) throw badRequest("a value must be a string or a Uint8Array: use json() to store other data");
+  return value;
+}
+
+export function formatValueHeaders(value: FullValue): Record<string, string | undefined> {
+  const meta = Object.entries(value.meta ?? {}).map(([name, text]) => [META + name, toLatin1(toBytes(String(text)))]);
+  return { "content-type": value.contentType, "content-encoding": value.contentEncoding, ...Object.fromEntries(meta) };
+}
+
+export function parseAttributes(value: ValueJSON) {
+  return {
+    contentType: value.content_type, contentEncoding: value.content_encoding, meta: value.meta ?? {},
+    modified: parseTime(value.modified), expires: parseTime(value.expires),
+  };
+}
+
+export function parseSibling(value: ValueJSON): Sibling {
+  return new Sibling(decodeBytes(value.data ?? ""), parseAttributes(value));
+}
+
+/** Returns the values in the response to a read of one key. */
+export function parseSiblings(reply: Reply): Sibling[] {
+  if (reply.status === 300) {
+    const { siblings } = reply.json<{ siblings: (ValueJSON & { value?: string })[] }>();
+    return siblings.map((s) => parseSibling({ ...s, data: { base64: s.value ?? "" } }));
+  }
+  if (reply.status !== 200) return [];
+  const meta = [...reply.headers].filter(([name]) => name.startsWith(META));
+  return [new Sibling(reply.body, {
+    contentType: reply.headers.get("content-type") ?? undefined,
+    meta: Object.fromEntries(meta.map(([name, text]) => [name.slice(META.length), toName(fromLatin1(text))])),
+    modified: parseTime(reply.headers.get("last-modified")),
+    expires: parseTime(reply.headers.get("x-starling-expires")),
+  })];
+}
+
+export function parseVersion({ headers }: Reply): Pick<Entry, "context" | "etag"> {
+  return { context: headers.get(CONTEXT) ?? undefined, etag: headers.get("etag") ?? undefined };
+}

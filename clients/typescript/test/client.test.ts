@@ -1,0 +1,181 @@
+// These tests use a mock of fetch, for the cases that clients/scenarios cannot produce with a real cluster.
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { Client, type ClientOptions, type StarlingError } from "../src/index.js";
+
+type Sent = { url: URL; headers: Headers; body: string; signal: AbortSignal };
+
+function connect(respond: (request: Sent) => Response | Promise<Response>, options: ClientOptions = {}, endpoint = "localhost:1") {
+  const sent: Sent[] = [];
+  const fetch = async (url: string, { headers, body, signal }: RequestInit) => {
+    if (url.endsWith("/livez")) return new Response("ok", { headers: { date: new Date().toUTCString() } });
+    sent.push({ url: new URL(url), headers: headers as Headers, body: new TextDecoder().decode(body as Uint8Array), signal: signal! });
+    return respond(sent.at(-1)!);
+  };
+  const client = new Client(endpoint, { ...options, fetch });
+  return { client, bucket: client.bucket("b"), sent };
+}
+
+const failure = (status: number, code: string, headers = {}) => Response.json({ code, message: code }, { status, headers });
+const written = () => new Response(null, { status: 204 });
+const hang = ({ signal }: Sent) => new Promise<Response>((_, reject) => signal.addEventListener("abort", () => reject(signal.reason)));
+const message = (id: string, event: object) => `id: ${id}\ndata: ${JSON.stringify(event)}\n\n`;
+
+test("write IDs follow the server's clock, also after the local clock is set", async () => {
+  let skew = 0;
+  const { bucket } = connect(written, { now: () => Date.now() + skew });
+  for (skew of [3_600_000, -90_000, 0]) {
+    const before = Date.now();
+    const { writeId } = await bucket.put("k", "v", { blind: true });
+    const time = parseInt(writeId.replace("-", "").slice(0, 12), 16);
+    const elapsed = Date.now() - before;
+    assert.ok(time >= before && time <= before + 2 * elapsed + (skew ? 1000 : 0), `skew ${skew}: the ID is ${time - before} ms ahead`);
+  }
+});
+
+test("only the attempts with a generated ID are numbered", async () => {
+  const replies = [failure(504, "timeout"), written(), written()];
+  const { bucket, sent } = connect(() => replies.shift()!);
+  const { writeId } = await bucket.put("k", "v", { context: undefined });
+  await bucket.put("k", "v", { context: undefined, writeId });
+  assert.deepEqual(sent.map((r) => r.headers.get("x-starling-attempt")), ["1", "2", null]);
+  assert.deepEqual(sent.map((r) => r.headers.get("x-starling-write-id")), [writeId, writeId, writeId]);
+});
+
+test("concurrent requests share one new token, and a second rejection is final", async () => {
+  let calls = 0;
+  let valid = "Bearer t2";
+  const respond = ({ headers }: Sent) => (headers.get("authorization") === valid ? new Response("v") : failure(401, "no_access"));
+  const { bucket } = connect(respond, { token: async () => `t${++calls}`, attempts: 1 });
+  await Promise.all([bucket.get("a"), bucket.get("b"), bucket.get("c")]);
+  assert.equal(calls, 2);
+  valid = "";
+  await assert.rejects(bucket.get("a"), { code: "no_access" });
+  assert.equal(calls, 3);
+});
+
+test("a failing token function sends nothing", async () => {
+  const { bucket } = connect(written, { token: () => Promise.reject(new Error("offline")), attempts: 2 });
+  await assert.rejects(bucket.counter("k").add(1), { code: "token_unavailable", outcome: "not_applied", retryable: true, attempts: 2 });
+});
+
+test("plain HTTP to another machine carries the token only on demand", async () => {
+  const replies = [new Response("v"), failure(401, "no_access"), new Response("v")];
+  const { bucket, sent } = connect(() => replies.shift()!, { token: "t" }, "http://db.invalid/proxy/");
+  await bucket.get("k");
+  await bucket.get("k");
+  assert.deepEqual(sent.map((r) => r.headers.get("authorization")), [null, null, "Bearer t"]);
+  assert.equal(sent[0].url.pathname, "/proxy/v1/kv/b/k");
+});
+
+test("a discovered address is used only if it leads to the expected node", async () => {
+  for (const [cluster, node, isUsed] of [["c", "n2", true], ["other", "n2", false], ["c", "n9", false]] as const) {
+    const nodes = [{ name: "n2", client_addr: "localhost:2", member: true }];
+    const { bucket, sent } = connect(({ url }) => {
+      if (url.pathname !== "/v1/cluster") return url.port === "1" ? failure(503, "not_ready") : new Response("v");
+      return Response.json(url.port === "1" ? { cluster_id: "c", node: "n1", nodes } : { cluster_id: cluster, node, nodes });
+    }, { discovery: true, attempts: 2 });
+    await (isUsed ? bucket.get("k") : assert.rejects(bucket.get("k"), { code: "not_ready" }));
+    assert.equal(sent.some(({ url }) => url.href === "http://localhost:2/v1/kv/b/k"), isUsed);
+  }
+});
+
+test("a derived token turns discovery off", async () => {
+  const { bucket, sent } = connect(() => new Response("v"), { discovery: true, token: () => "sd_x" });
+  await bucket.get("k");
+  assert.deepEqual(sent.map((r) => r.url.pathname), ["/v1/kv/b/k"]);
+});
+
+test("an aborted write has an unknown outcome once it was sent", async () => {
+  const controller = new AbortController();
+  const { bucket } = connect((request) => (queueMicrotask(() => controller.abort()), hang(request)));
+  for (const outcome of ["unknown", "not_applied"]) {
+    await assert.rejects(bucket.counter("k").add(1, { signal: controller.signal }), { code: "aborted", outcome });
+  }
+});
+
+test("a node that hangs is given up", async (t) => {
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  const { bucket } = connect((request) => (queueMicrotask(() => t.mock.timers.tick(10_000)), hang(request)), { attempts: 1 });
+  await assert.rejects(bucket.counter("k").add(1), { code: "unreachable", outcome: "unknown" });
+});
+
+test("Retry-After delays the next attempt", async () => {
+  const { bucket, sent } = connect(() => failure(429, "over_rate", { "retry-after": "30" }));
+  await assert.rejects(bucket.get("k", { signal: AbortSignal.timeout(200) }), { code: "aborted" });
+  assert.equal(sent.length, 1);
+});
+
+test("a proxy's page is neither a missing key nor a successful write", async () => {
+  await assert.rejects(connect(() => new Response("<h1>", { status: 404 })).bucket.get("k"), { code: "bad_response" });
+  const { bucket } = connect(() => new Response("<h1>"));
+  await assert.rejects(bucket.put("k", "v", { blind: true }), { code: "bad_response", outcome: "unknown" });
+  await assert.rejects(bucket.counter("k").add(1), { code: "bad_response", outcome: "unknown" });
+});
+
+test("invalid input is rejected before anything is sent", async () => {
+  const { client, bucket, sent } = connect(written);
+  for (const request of [
+    () => bucket.get(""),
+    () => bucket.delete(".."),
+    () => bucket.put("k", { items: [] } as never),
+    () => bucket.put("k", { data: "v", meta: { a: "b\nc" } }, { blind: true }),
+    () => bucket.put("k", "v", { ifMatch: undefined }),
+    () => client.batch([{ op: "put", bucket: "b", key: "k", value: "v", ifMatch: undefined }]),
+    () => bucket.counter("k").add(NaN),
+  ]) await assert.rejects(request, { code: "bad_request" });
+  assert.deepEqual(sent, []);
+  for (const endpoint of ["", "db", "db:port", "a:1,b:2", "redis://db:1"]) assert.throws(() => new Client(endpoint), /host:port/);
+});
+
+test("a batch repeats only its failed requests, and keeps their IDs and outcomes", async () => {
+  const failed = (outcome: string) => ({ status: 503, error: { code: "overloaded", message: "", outcome } });
+  const replies = [Response.json({ answers: [{ status: 204 }, failed("unknown"), failed("not_applied")] }), failure(403, "lacks_role")];
+  const { client, sent } = connect(() => replies.shift()!);
+  const results = await client.batch(["a", "b", "c"].map((key) => ({ op: "put", bucket: "b", key, value: "v" })));
+  assert.deepEqual(results.map((r) => r.error?.outcome), [undefined, "unknown", "not_applied"]);
+  assert.deepEqual(JSON.parse(sent[1].body).requests, JSON.parse(sent[0].body).requests.slice(1));
+});
+
+test("a listing continues after an empty page, but not for ever", async () => {
+  const pages = [{ keys: [], next: "a" }, { keys: ["b"], next: "b" }, { keys: ["b"], next: "b" }];
+  const keys = connect(() => Response.json(pages.shift())).bucket.keys();
+  assert.equal((await keys.next()).value, "b");
+  await assert.rejects(keys.next(), { code: "bad_response" });
+});
+
+test("a watch resumes after the last complete message, however the stream is split", async () => {
+  const streams = [
+    `retry: 1000\n\n: unreadable_partitions [3]\n\n${message("1", { key: "é", deleted: true })}id: 2\n\nid: 3\ndata: {"ke`,
+    message("4", { reset: true }) + message("5", { future: true }) + message("6", { synced: true }),
+  ];
+  const errors: StarlingError[] = [];
+  const { bucket, sent } = connect(() => new Response(new ReadableStream({
+    start(stream) {
+      for (const byte of new TextEncoder().encode(streams.shift())) stream.enqueue(Uint8Array.of(byte));
+      stream.close();
+    },
+  })), { onRetry: (error) => errors.push(error) });
+  const controller = new AbortController();
+  const seen = [];
+  for await (const event of bucket.watch({ fromNow: true, signal: controller.signal })) {
+    seen.push(`${event.type === "change" ? event.key : event.type} ${event.cursor}`);
+    if (event.type === "synced") controller.abort();
+  }
+  assert.deepEqual(seen, ["é 1", "reset 4", "synced 6"]);
+  assert.deepEqual(sent.map((r) => r.url.search), ["?from=now&synced=true", "?since=2&synced=true"]);
+  assert.deepEqual(errors.map((e) => e.code), ["unreadable_partitions", "unreachable"]);
+});
+
+test("a watch does not go back in time after it has read a large value", async () => {
+  const values = [{ length: 5000 }, { data: "1" }, { data: "2" }, { data: "3" }];
+  const stream = values.map((value, i) => message(`id${i}`, { key: "k", values: [value], context: `c${i}` })).join("");
+  const { bucket } = connect(({ url }) => new Response(url.pathname.includes("watch") ? stream : "2", {
+    headers: { "x-starling-context": "c2" },
+  }));
+  const seen = [];
+  for await (const event of bucket.watch({ cursor: "start" })) {
+    if (event.type === "change" && seen.push(`${event.siblings[0].text()} ${event.cursor}`) === values.length) break;
+  }
+  assert.deepEqual(seen, ["2 start", "2 start", "2 start", "3 id3"]);
+});
