@@ -162,7 +162,11 @@ func formatMetricReference(t *testing.T, n *Node) string {
 	}
 	rows := map[string][]string{}
 	addRow := func(name, kind, help string, labels []string) {
-		rows[name] = []string{docstest.Code(name), strings.ToLower(kind), docstest.Code(labels...), docstest.Prose(help)}
+		series := name
+		if len(labels) > 0 {
+			series += "{" + strings.Join(labels, ",") + "}"
+		}
+		rows[name] = []string{docstest.Code(series), strings.ToLower(kind), docstest.Prose(help)}
 	}
 	for _, family := range families {
 		var labels []string
@@ -191,7 +195,7 @@ func formatMetricReference(t *testing.T, n *Node) string {
 	var page strings.Builder
 	for i, section := range metricSections {
 		page.WriteString(strings.TrimSpace("### "+section.title+"\n\n"+section.notes) + "\n\n")
-		page.WriteString(docstest.Table([]string{"Metric", "Type", "Labels", "Meaning"}, tables[i]))
+		page.WriteString(docstest.Table([]string{"Metric", "Type", "Meaning"}, tables[i]))
 	}
 	return page.String()
 }

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"os"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -55,17 +56,27 @@ func describeFirstDifference(page, generated string) string {
 	}
 }
 
-// Table returns a Markdown table, followed by an empty line. The cells are Markdown.
+// Table returns a Markdown table, followed by an empty line. The cells are Markdown. It leaves out columns that are
+// empty in every row, and returns nothing if there are no rows.
 func Table(header []string, rows [][]string) string {
+	var columns []int
+	for i := range header {
+		if slices.ContainsFunc(rows, func(row []string) bool { return row[i] != "" }) {
+			columns = append(columns, i)
+		}
+	}
+	if columns == nil {
+		return ""
+	}
 	var out strings.Builder
 	writeRow := func(cells []string) {
-		for _, cell := range cells {
-			out.WriteString("| " + strings.ReplaceAll(cell, "|", `\|`) + " ")
+		for _, i := range columns {
+			out.WriteString("| " + strings.ReplaceAll(cells[i], "|", `\|`) + " ")
 		}
 		out.WriteString("|\n")
 	}
 	writeRow(header)
-	out.WriteString(strings.Repeat("|---", len(header)) + "|\n")
+	out.WriteString(strings.Repeat("|---", len(columns)) + "|\n")
 	for _, row := range rows {
 		writeRow(row)
 	}

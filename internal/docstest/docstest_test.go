@@ -50,3 +50,14 @@ func TestProse(t *testing.T) {
 		}
 	}
 }
+
+func TestTableOmitsEmptyColumns(t *testing.T) {
+	header := []string{"A", "B", "C"}
+	got := Table(header, [][]string{{"x|y", "", ""}, {"z", "", "1"}})
+	if want := "| A | C |\n|---|---|\n| x\\|y |  |\n| z | 1 |\n\n"; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+	if empty := Table(header, nil); empty != "" {
+		t.Errorf("a table without rows is %q", empty)
+	}
+}

@@ -26,7 +26,7 @@ func parseModel(t *testing.T) *kong.Node {
 
 func TestCommandReference(t *testing.T) {
 	root := parseModel(t)
-	page := commandPage{t: t, shared: map[string]string{}}
+	page := commandPage{t: t, described: map[option]*kong.Node{}}
 	groups := groupBy(visibleCommands(root), func(c *kong.Node) kong.Group { return *c.Group })
 	index := make([][]string, 0, len(groups))
 	for _, group := range groups {
@@ -34,12 +34,13 @@ func TestCommandReference(t *testing.T) {
 		fmt.Fprintf(&page.body, "## %s\n\n", group.heading())
 		for _, command := range group.members {
 			links = append(links, linkTo(command.Name, command.FullPath()))
+			page.arguments = map[string]option{}
 			page.addCommand(command)
 		}
 		index = append(index, []string{linkTo(group.heading(), group.heading()), strings.Join(links, ", ")})
 	}
 	text := docstest.Table([]string{"Purpose", "Commands"}, index) + "## Exit codes\n\n" + exitCodeTable() +
-		"## Shared flags\n\nEach command's entry says which of these flags it accepts.\n\n" + page.sharedBody.String() + page.body.String()
+		"## Shared flags\n\n" + formatSharedFlags(t, root) + page.body.String()
 	docstest.Check(t, "../../../../docs/cli.md", text, *update)
 }
 
@@ -89,94 +90,199 @@ func TestHelpGroupsFlags(t *testing.T) {
 	}
 }
 
-// commandPage collects the sections of the command reference.
-type commandPage struct {
-	t          *testing.T
-	body       strings.Builder
-	sharedBody strings.Builder
-	shared     map[string]string // the table of each shared group of flags, by the group's key
+// An option is the description of a flag or an argument, in Markdown.
+type option struct{ syntax, meaning string }
+
+func newOption(syntax, meaning, value string) option {
+	if value != "" {
+		meaning += " Default: " + value + "."
+	}
+	return option{docstest.Code(syntax), meaning}
 }
 
-// addCommand appends the section for a command, followed by those for its subcommands.
+// keyHelp describes the argument <key> of most commands. The introduction of the page states it once.
+const keyHelp = "The key, as BUCKET/KEY."
+
+// commandPage collects the sections of the command reference. It describes a flag at the first command that accepts it.
+// A later command links there if its flag has the same syntax, default and meaning.
+type commandPage struct {
+	t         *testing.T
+	body      strings.Builder
+	described map[option]*kong.Node // the command whose section describes each flag
+	arguments map[string]option     // the latest description of each argument, within the current top-level command
+}
+
+// addCommand appends the section for a command, followed by its subcommands.
 func (p *commandPage) addCommand(command *kong.Node) {
-	level := "###"
+	level, subcommands := "###", visibleCommands(command)
 	if command.Parent.Parent != nil {
 		level = "####"
 	}
-	fmt.Fprintf(&p.body, "%s %s\n\n%s\n\n```text\nstarling %s\n```\n\n%s",
-		level, command.FullPath(), docstest.Prose(command.Help), command.Summary(), formatHelp(command.Detail))
+	fmt.Fprintf(&p.body, "%s %s\n\n", level, command.FullPath())
+	if usage := formatUsage(command); len(subcommands) == 0 && usage != command.Path() {
+		fmt.Fprintf(&p.body, "    starling %s\n\n", usage)
+	}
+	fmt.Fprintf(&p.body, "%s\n\n%s", docstest.Prose(command.Help), formatHelp(dropRepeatedExamples(command)))
 	if command.Name == servecmd.CommandName {
 		p.body.WriteString("The [configuration reference](configuration.md) lists the flags.\n\n")
 		return
 	}
-	var arguments [][]string
-	for _, arg := range command.Positional {
-		meaning, value := splitDefault(p.t, arg)
-		if value != "" {
-			meaning += " Default: " + value + "."
-		}
-		arguments = append(arguments, []string{docstest.Code(arg.Summary()), meaning})
+	flags, links := p.splitFlags(command)
+	for _, f := range flags {
+		p.described[f] = command
 	}
-	if arguments != nil {
-		p.body.WriteString(docstest.Table([]string{"Argument", "Meaning"}, arguments))
+	p.body.WriteString(formatOptions(append(p.takeArguments(command), flags...)))
+	if links != "" {
+		fmt.Fprintf(&p.body, "Shared flags: %s.\n\n", links)
 	}
-	p.addFlags(command)
-	for _, sub := range visibleCommands(command) {
-		p.addCommand(sub)
-	}
+	p.addSubcommands(subcommands)
 }
 
-// addFlags appends a table of a command's own flags, and links to the shared flags that it also accepts.
-func (p *commandPage) addFlags(command *kong.Node) {
-	var own []*kong.Flag
-	var links []string
-	if len(command.Parent.Flags) > 0 && command.Parent.Parent != nil {
-		links = append(links, linkTo("flags of `"+command.Parent.FullPath()+"`", command.Parent.FullPath()))
+// dropRepeatedExamples returns the long help of a command without the examples that only repeat its name, or that one of its
+// subcommands also has. It drops their heading too, because the page shows examples as code.
+func dropRepeatedExamples(command *kong.Node) string {
+	repeated := []string{"Example:", "Examples:", "  " + command.FullPath()}
+	for _, sub := range visibleCommands(command) {
+		for line := range strings.SplitSeq(sub.Detail, "\n") {
+			if strings.HasPrefix(line, "  starling ") {
+				repeated = append(repeated, line)
+			}
+		}
 	}
-	for _, group := range groupBy(visibleFlags(command), groupOf) {
-		if !slices.Contains(sharedGroups, group.Key) {
-			own = append(own, group.members...)
+	lines := strings.Split(command.Detail, "\n")
+	return strings.Join(slices.DeleteFunc(lines, func(line string) bool { return slices.Contains(repeated, line) }), "\n")
+}
+
+// addSubcommands appends a table of the subcommands that need only one line, and a section for each of the others.
+func (p *commandPage) addSubcommands(commands []*kong.Node) {
+	var rows [][]string
+	var long []*kong.Node
+	for _, command := range commands {
+		flags, links := p.splitFlags(command)
+		if command.Detail != "" || len(flags) > 0 || len(command.Children) > 0 {
+			long = append(long, command)
 			continue
 		}
-		table := p.flagTable(group.members)
-		if p.shared[group.Key] == "" {
-			p.shared[group.Key] = table
-			fmt.Fprintf(&p.sharedBody, "### %s\n\n%s%s", group.heading(), formatHelp(group.Description), table)
+		lines := []string{docstest.Prose(command.Help)}
+		for _, arg := range p.takeArguments(command) {
+			lines = append(lines, arg.syntax+": "+arg.meaning)
 		}
-		if p.shared[group.Key] != table {
-			p.t.Errorf("the %s flags of %s differ from those of other commands", group.Key, command.FullPath())
-		}
-		links = append(links, linkTo(strings.ToLower(group.heading()), group.heading()))
+		rows = append(rows, []string{docstest.Code(formatUsage(command)), strings.Join(lines, "<br>"), links})
 	}
-	if own != nil {
-		p.body.WriteString(p.flagTable(own))
-	}
-	if links != nil {
-		fmt.Fprintf(&p.body, "Shared flags: %s.\n\n", strings.Join(links, ", "))
+	p.body.WriteString(docstest.Table([]string{"Command", "Meaning", "Shared flags"}, rows))
+	for _, command := range long {
+		p.addCommand(command)
 	}
 }
 
-func (p *commandPage) flagTable(flags []*kong.Flag) string {
-	rows := make([][]string, len(flags))
-	for i, f := range flags {
-		syntax := f.String()
-		if f.PlaceHolder == "" && !f.IsBool() && !f.IsMap() { // kong would show the default, or the name of a Go type
-			name, _, _ := strings.Cut(syntax, "=")
-			syntax = name + "=" + describeType(f)
+// takeArguments returns the arguments of a command, except those whose help only repeats their name, the introduction
+// or the preceding subcommand.
+func (p *commandPage) takeArguments(command *kong.Node) []option {
+	var arguments []option
+	for _, arg := range command.Positional {
+		meaning, value := splitDefault(p.t, arg)
+		o := newOption("<"+arg.Name+">", meaning, value)
+		known := []string{"The " + arg.Name + ".", "The " + arg.Name + "s.", keyHelp, p.arguments[arg.Name].meaning}
+		if !slices.Contains(known, o.meaning) {
+			arguments = append(arguments, o)
 		}
-		if f.Tag.Negatable != "" {
-			syntax = strings.Replace(syntax, "--", "--[no-]", 1)
-		}
-		meaning, value := splitDefault(p.t, f.Value)
-		if f.Required {
-			value = "required"
-		}
-		if len(f.Envs) > 0 {
-			meaning += " Or set " + docstest.Code(f.Envs...) + "."
-		}
-		rows[i] = []string{docstest.Code(syntax), value, meaning}
+		p.arguments[arg.Name] = o
 	}
-	return docstest.Table([]string{"Flag", "Default", "Meaning"}, rows)
+	return arguments
+}
+
+// splitFlags returns the flags of a command that the page has not described yet, and links to the others. It leaves out
+// the groups that formatSharedFlags describes.
+func (p *commandPage) splitFlags(command *kong.Node) (flags []option, links string) {
+	var linked []string
+	for _, f := range visibleFlags(command) {
+		o := describeFlag(p.t, f)
+		switch first := p.described[o]; {
+		case slices.Contains(sharedGroups, groupOf(f).Key):
+		case first != nil:
+			linked = append(linked, linkTo(docstest.Code("--"+f.Name), first.FullPath()))
+		default:
+			flags = append(flags, o)
+		}
+	}
+	return flags, strings.Join(linked, ", ")
+}
+
+// formatSharedFlags describes the groups of flags that nearly all commands accept, and names the exceptions.
+func formatSharedFlags(t *testing.T, root *kong.Node) string {
+	t.Helper()
+	var out strings.Builder
+	tables := map[string]string{}
+	for _, command := range root.Leaves(true) {
+		for _, group := range groupBy(visibleFlags(command), groupOf) {
+			if !slices.Contains(sharedGroups, group.Key) {
+				continue
+			}
+			flags := make([]option, len(group.members))
+			for i, f := range group.members {
+				flags[i] = describeFlag(t, f)
+			}
+			table := formatOptions(flags)
+			if tables[group.Key] == "" {
+				tables[group.Key] = table
+				fmt.Fprintf(&out, "### %s\n\n%s%sAll commands accept these flags, except %s.\n\n",
+					group.heading(), formatHelp(group.Description), table, docstest.Code(listCommandsWithout(root, group.Key)...))
+			}
+			if tables[group.Key] != table {
+				t.Errorf("the %s flags of %s differ from those of other commands", group.Key, command.FullPath())
+			}
+		}
+	}
+	return out.String()
+}
+
+// listCommandsWithout names the commands below parent that lack a group of flags. A command stands for its subcommands
+// if all of them lack it.
+func listCommandsWithout(parent *kong.Node, key string) []string {
+	accepts := func(c *kong.Node) bool {
+		return slices.ContainsFunc(visibleFlags(c), func(f *kong.Flag) bool { return groupOf(f).Key == key })
+	}
+	var names []string
+	for _, command := range visibleCommands(parent) {
+		switch {
+		case accepts(command):
+		case slices.ContainsFunc(command.Leaves(true), accepts):
+			names = append(names, listCommandsWithout(command, key)...)
+		default:
+			names = append(names, command.Path())
+		}
+	}
+	return names
+}
+
+func formatUsage(command *kong.Node) string { return strings.TrimSuffix(command.Summary(), " [flags]") }
+
+func formatOptions(options []option) string {
+	rows := make([][]string, len(options))
+	for i, o := range options {
+		rows[i] = []string{o.syntax, o.meaning}
+	}
+	return docstest.Table([]string{"Parameter", "Meaning"}, rows)
+}
+
+func describeFlag(t *testing.T, f *kong.Flag) option {
+	t.Helper()
+	syntax := f.String()
+	if f.PlaceHolder == "" && !f.IsBool() && !f.IsMap() { // kong would show the default, or the name of a Go type
+		name, _, _ := strings.Cut(syntax, "=")
+		syntax = name + "=" + describeType(f)
+	}
+	if f.Tag.Negatable != "" {
+		syntax = strings.Replace(syntax, "--", "--[no-]", 1)
+	}
+	meaning, value := splitDefault(t, f.Value)
+	if f.Required {
+		meaning += " Required."
+	}
+	if len(f.Envs) > 0 {
+		meaning += " Or set " + docstest.Code(f.Envs...) + "."
+	}
+	return newOption(syntax, meaning, value)
 }
 
 // describeType returns a placeholder for the value of a flag.
@@ -208,8 +314,8 @@ func splitDefault(t *testing.T, v *kong.Value) (meaning, value string) {
 // formatHelp converts a long help text to Markdown. Indented lines become code blocks.
 func formatHelp(text string) string {
 	var out strings.Builder
-	for paragraph := range strings.SplitSeq(strings.TrimSpace(text), "\n\n") {
-		lines := strings.Split(paragraph, "\n")
+	for paragraph := range strings.SplitSeq(strings.Trim(text, "\n"), "\n\n") {
+		lines := strings.Split(strings.Trim(paragraph, "\n"), "\n")
 		for len(lines) > 0 && paragraph != "" {
 			indented := strings.HasPrefix(lines[0], " ")
 			end := slices.IndexFunc(lines, func(line string) bool { return strings.HasPrefix(line, " ") != indented })
@@ -218,7 +324,7 @@ func formatHelp(text string) string {
 			}
 			block := strings.Join(lines[:end], "\n")
 			if indented {
-				out.WriteString("```text" + strings.ReplaceAll("\n"+block, "\n  ", "\n") + "\n```\n\n")
+				out.WriteString("  " + strings.ReplaceAll(block, "\n", "\n  ") + "\n\n") // the help indents by two spaces, and Markdown by four
 			} else {
 				out.WriteString(docstest.Prose(block) + "\n\n")
 			}

@@ -71,7 +71,7 @@ type mutationCmd struct {
 
 	W       string      `placeholder:"W" help:"Write quorum: a number, one, quorum, all, each_quorum or local_quorum."`
 	Sync    *bool       `negatable:"" help:"Wait for fsync before acknowledging. --no-sync does not wait."`
-	WriteID string      `placeholder:"ID" help:"ID that makes this change safe to retry: a version 7 UUID."`
+	WriteID string      `placeholder:"ID" help:"ID that makes this write safe to retry: a version 7 UUID."`
 	Key     base.KeyArg `arg:"" help:"The key, as BUCKET/KEY."`
 }
 
