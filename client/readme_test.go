@@ -12,16 +12,16 @@ import (
 	"github.com/starling-kv/starling/client/clienttest"
 )
 
-// addToCart is the example in the project's README.
-func addToCart(ctx context.Context, c *client.Client, user, item string) error {
-	key := client.Key{Bucket: "carts", Name: user}
-	_, err := c.Update(ctx, key, func(cart client.Object) (client.Value, error) {
-		items := []string{item}
-		for _, sibling := range cart.Siblings { // no siblings for a new key, several after concurrent writes
-			items = append(items, strings.Fields(string(sibling.Data))...)
+// addTag is the example in the project's README.
+func addTag(ctx context.Context, c *client.Client, post, tag string) error {
+	key := client.Key{Bucket: "tags", Name: post}
+	_, err := c.Update(ctx, key, func(current client.Object) (client.Value, error) {
+		tags := []string{tag}
+		for _, sibling := range current.Siblings { // no siblings for a new key, several after concurrent writes
+			tags = append(tags, strings.Fields(string(sibling.Data))...)
 		}
-		slices.Sort(items)
-		return client.Value{Data: []byte(strings.Join(slices.Compact(items), " "))}, nil
+		slices.Sort(tags)
+		return client.Value{Data: []byte(strings.Join(slices.Compact(tags), " "))}, nil
 	}, client.Write{})
 	return err
 }
@@ -37,8 +37,8 @@ func TestReadmeShowsTheTestedExample(t *testing.T) {
 	}
 	_, example, _ := strings.Cut(string(readme), "```go\n")
 	example, _, _ = strings.Cut(example, "```")
-	if !strings.HasPrefix(example, "func addToCart(") || !strings.Contains(string(source), example) {
-		t.Errorf("the Go example in README.md differs from addToCart in this file:\n%s", example)
+	if !strings.HasPrefix(example, "func addTag(") || !strings.Contains(string(source), example) {
+		t.Errorf("the Go example in README.md differs from addTag in this file:\n%s", example)
 	}
 }
 
@@ -57,7 +57,7 @@ func TestReadmeExampleLosesNoUpdate(t *testing.T) {
 		go func() {
 			var err error
 			for i := 0; i < additions && err == nil; i++ {
-				err = addToCart(t.Context(), c, "ann", fmt.Sprintf("item-%d-%d", w, i))
+				err = addTag(t.Context(), c, "post-7", fmt.Sprintf("tag-%d-%d", w, i))
 			}
 			failures <- err
 		}()
@@ -67,8 +67,8 @@ func TestReadmeExampleLosesNoUpdate(t *testing.T) {
 			t.Error(err)
 		}
 	}
-	cart, err := c.Get(t.Context(), client.Key{Bucket: "carts", Name: "ann"}, client.Read{})
-	if got := items(cart.Siblings); err != nil || len(got) != writers*additions {
-		t.Errorf("the cart has %d of %d items: %v", len(got), writers*additions, err)
+	post, err := c.Get(t.Context(), client.Key{Bucket: "tags", Name: "post-7"}, client.Read{})
+	if got := items(post.Siblings); err != nil || len(got) != writers*additions {
+		t.Errorf("the post has %d of %d tags: %v", len(got), writers*additions, err)
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Spec describes one command. Dispatch, authorization, the COMMAND command and the table in docs/redis.md are
+// Spec describes one command. Dispatch, authorization, the COMMAND command and the table in docs/redis-reference.md are
 // all derived from it.
 type Spec struct {
 	Name    string // the command's name in lower case
@@ -17,7 +17,7 @@ type Spec struct {
 	Flags   Flags
 	Keys    KeySpec
 	Summary string
-	// Differs describes how the command differs from Redis, as a sentence for docs/redis.md.
+	// Differs describes how the command differs from Redis, as a sentence for docs/redis-reference.md.
 	Differs string
 	Run     func(*Call) error
 	// Blocking describes how the command blocks. It is nil for commands that never block.
@@ -115,7 +115,7 @@ func (k KeySpec) Positions(args [][]byte) (at []int) {
 // Family is a set of related Redis commands, such as those on hashes.
 type Family struct {
 	Name     string // name of the family in COMMAND DOCS and ACL CAT
-	Title    string // heading in docs/redis.md
+	Title    string // heading in docs/redis-reference.md
 	Commands []Spec
 }
 

@@ -16,7 +16,7 @@ import (
 // Hashes, sets and sorted sets store each field or member as an item: a separate record under the key. The
 // functions in this file read, list, sample and remove items. Listings are in bytewise order of the names.
 
-// Differences from Redis, for the table in docs/redis.md.
+// Differences from Redis, for the table in docs/redis-reference.md.
 const (
 	noteSorted       = "Items are sorted by name."
 	noteLinearTime   = "The time grows with the number of items."
