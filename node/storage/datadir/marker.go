@@ -110,6 +110,8 @@ func parseMarker(text []byte) (marker, error) {
 		return marker{}, fmt.Errorf("%w: the node id or name is missing", engine.ErrCorrupt)
 	case m.Format < markerFormat:
 		return marker{}, fmt.Errorf("%w: the format is missing", engine.ErrCorrupt)
+	case m.Compressed != (m.Format == compressedFormat):
+		return marker{}, fmt.Errorf("%w: format %d contradicts the field compressed", engine.ErrCorrupt, m.Format)
 	}
 	// A damaged field name would otherwise silently reset its field, such as the warning that the node has lost its data.
 	strict := json.NewDecoder(bytes.NewReader(text))

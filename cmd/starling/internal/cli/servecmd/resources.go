@@ -93,7 +93,7 @@ func readHostMemory() hostMemory {
 }
 
 // chooseLimit returns the default memory limit for each of the nodes that share the host. They get half of a
-// container, which leaves the rest to the page cache. Of a machine they get a quarter, because other programs
+// container, which leaves the rest to the page cache. They get only a quarter of a machine, because other programs
 // may run there too.
 func (h hostMemory) chooseLimit(nodes int) byteSize {
 	total, share := h.machine, h.machine/4
