@@ -34,7 +34,7 @@ type Request struct {
 }
 
 // batch holds the state of one call of [Coordinator.Batch]. One goroutine sends all requests before it waits
-// for any reply. That lets the transport send all mutations for one node in one network write, and lets that
+// for any reply. All mutations for one node can thus travel in one call, which lets that
 // node commit them together. A request that fails, is late or needs a second round trip continues in its own
 // goroutine.
 type batch struct {
@@ -60,6 +60,9 @@ func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 		if r.IsMutation && !b.beginMutation(r) || !r.IsMutation && !b.addQuery(r, len(all)) { //nolint:contextcheck // probes outlive the request
 			b.runUnbatched(r)
 		}
+	}
+	if b.writes != nil {
+		b.writes.Send(ctx)
 	}
 	if len(b.fetches) > 0 {
 		b.fetchAll()

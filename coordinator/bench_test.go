@@ -54,6 +54,10 @@ func (b *stubCluster) Forward(_ context.Context, _ kv.NodeID, _ message.ForwardR
 	done(PutResult{}, nil)
 }
 
+func (b *stubCluster) ForwardAll(ctx context.Context, to kv.NodeID, all []*message.ForwardRequest, done func(int, PutResult, error)) {
+	forwardEach(ctx, b, to, all, done)
+}
+
 func (b *stubCluster) Exact(_ context.Context, _ kv.NodeID, _ message.ExactRequest, done func(message.FetchReply, error)) {
 	done(message.FetchReply{}, nil)
 }

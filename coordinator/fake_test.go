@@ -673,6 +673,16 @@ func (n *node) Forward(ctx context.Context, to kv.NodeID, req message.ForwardReq
 	}, done)
 }
 
+func (n *node) ForwardAll(ctx context.Context, to kv.NodeID, all []*message.ForwardRequest, done func(int, PutResult, error)) {
+	forwardEach(ctx, n, to, all, done)
+}
+
+func forwardEach(ctx context.Context, f message.Forwarder, to kv.NodeID, all []*message.ForwardRequest, done func(int, PutResult, error)) {
+	for i, req := range all {
+		f.Forward(ctx, to, *req, func(result PutResult, err error) { done(i, result, err) })
+	}
+}
+
 func (n *node) Exact(ctx context.Context, to kv.NodeID, req message.ExactRequest, done func(message.FetchReply, error)) {
 	req = recode(n.world.t, req, message.DecodeExactRequest)
 	forwardTo(ctx, n, to, "exact", req.Fence, func(ctx context.Context, peer *node) (message.FetchReply, error) {

@@ -739,6 +739,10 @@ func (r forwardRecorder) Forward(ctx context.Context, to kv.NodeID, req message.
 	r.Replicas.Forward(ctx, to, req, done)
 }
 
+func (r forwardRecorder) ForwardAll(ctx context.Context, to kv.NodeID, all []*message.ForwardRequest, done func(int, PutResult, error)) {
+	forwardEach(ctx, r, to, all, done)
+}
+
 // In a linearizable bucket, a command reaches a paused leader very late. Another leader has long since
 // executed that command, and many later ones. The command must not be executed a second time.
 func TestVeryLateAttemptIsNotDone(t *testing.T) {

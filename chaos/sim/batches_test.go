@@ -21,17 +21,20 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// These scenes concern the calls that several keys share: the digests of concurrent reads, and the records of one commit.
+// These scenes concern the calls that several keys share: the digests of concurrent reads, the writes of one pipeline,
+// and the records of one commit.
 
 // batchCounts counts such calls, and those among them that have several keys.
-type batchCounts struct{ calls, sharedReads, sharedWrites int }
+type batchCounts struct{ calls, sharedReads, sharedWrites, forwards int }
 
 func (n *batchCounts) countRequest(m transport.Method, body []byte) {
-	const methodMatch, methodStoreAll = 76, 77
-	if m != methodMatch && m != methodStoreAll {
+	const methodMatch, methodStoreAll, methodForwardAll = 76, 77, 78
+	if m < methodMatch || m > methodForwardAll {
 		return
 	}
-	n.calls++
+	if n.calls++; m == methodForwardAll {
+		n.forwards++
+	}
 	if req, _ := message.DecodeMatchRequest(body); m == methodMatch && len(req.Keys) > 1 {
 		n.sharedReads++
 	}
@@ -150,7 +153,7 @@ func TestBatchesWaitForTheUpgrade(t *testing.T) {
 		var n batchCounts
 		s.checkPipelines(1)
 		s.net.OnRequest = n.countRequest
-		if s.checkPipelines(2); n.sharedReads == 0 || n.sharedWrites == 0 {
+		if s.checkPipelines(2); n.sharedReads == 0 || n.sharedWrites == 0 || n.forwards == 0 {
 			s.t.Errorf("a pipeline shared no calls: %+v", n)
 		}
 		for i, m := range s.owners {

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/starling-kv/starling/kv"
 )
@@ -14,6 +15,12 @@ var ErrUnconfirmedExpiry = errors.New("the key seems to have expired, but a repl
 // ErrBusyHome matches the error of a home that is healthy, but cannot serve a request now. The sender does not fail over
 // to another replica. It does fail over after other overload errors, which may mean that the home's disk hangs.
 var ErrBusyHome = errors.New("the home of the key is busy")
+
+// ErrHomeAtCapacity is the error for a request that a home has refused, because it serves too many others.
+var ErrHomeAtCapacity = AttachCause(&kv.Error{
+	Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: time.Second,
+	Message: ErrBusyHome.Error() + ", and nothing was done: try again, or send fewer requests concurrently",
+})
 
 // ErrRivalHomes matches the error of a home that another node has deposed during a request.
 var ErrRivalHomes = errors.New("several nodes take themselves for the home of the key")

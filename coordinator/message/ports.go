@@ -37,6 +37,9 @@ type Replicas interface {
 // Forwarder sends requests to another node, which coordinates them as a replica of the key.
 type Forwarder interface {
 	Forward(ctx context.Context, to kv.NodeID, req ForwardRequest, done func(PutResult, error))
+	// ForwardAll sends writes to their home together, and calls done once for each. The writes must have IDs, and their
+	// fences only digests.
+	ForwardAll(ctx context.Context, to kv.NodeID, all []*ForwardRequest, done func(i int, result PutResult, err error))
 	// Run runs a procedure (a script or command) on the node.
 	Run(ctx context.Context, to kv.NodeID, req RunRequest, done func([]byte, error))
 	// Deposit sends a long reply to the node that started a procedure, and returns a short reference to it.

@@ -306,8 +306,8 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Replica: c.replica, Coordinator: c.coordinator, Learn: c.views.Follow, Source: recordSource{c.replica, c.feeder}, Repairer: c.client,
 		Announcements: c.ledger, Relay: c.repairs.relay, AntiEntropy: c.repairs.responder, ReapRounds: c.repairs.reapMember,
 		Layouts: layoutService{c}, Buckets: newBucketAdmin(c).Told, Access: newAccessAdmin(c).Told, SuspendHomeZone: c.homeZones.suspend,
-		RevokePromises: c.pubsub.serveRevocation,
-		SchedulerLag:   c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
+		RevokePromises: c.pubsub.serveRevocation, OnResume: c.opts.Turn,
+		SchedulerLag: c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
 		Clocks: c.clockSync.localClocks, Changes: c.watches, ReserveReapNumbers: c.replica.ReserveReapNumbers,
 		Releases: c.releases.currentTable, Pledges: c.pledges, RedisStatus: c.opts.RedisStatus,
 	})

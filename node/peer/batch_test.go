@@ -76,6 +76,59 @@ func TestBatchedStoresKeepTheirOutcomes(t *testing.T) {
 	})
 }
 
+// slowHome returns the length of a write's value as its number of siblings. It refuses the key "refused", and needs
+// 800 ms for the key "slow".
+type slowHome struct{ stub }
+
+func (h *slowHome) ServeForward(ctx context.Context, req message.ForwardRequest) (message.PutResult, error) {
+	switch req.Put.Key.Name {
+	case "refused":
+		return message.PutResult{}, message.ErrHomeAtCapacity
+	case "slow":
+		time.Sleep(800 * time.Millisecond)
+	}
+	if ctx.Err() == nil {
+		h.recordCall(req.Put.Key.Name)
+	}
+	return message.PutResult{Siblings: len(req.Put.Value)}, nil
+}
+
+func TestForwardedWritesKeepTheirOutcomes(t *testing.T) {
+	withPair(t, func(p *pair) {
+		home := new(slowHome)
+		p.server.Coordinator, p.client.canBatch = home, func() bool { return true }
+		ctx, cancel := context.WithTimeout(p.ctx, time.Second)
+		defer cancel()
+		all := make([]*message.ForwardRequest, 40) // these need several calls
+		for i := range all {
+			put := message.Put{Key: key, Value: make([]byte, fullBatchBytes/10+i)}
+			put.N = 3
+			all[i] = &message.ForwardRequest{Put: put}
+		}
+		all[1].Put.Key.Name, all[2].Put.Key.Name = "refused", "slow"
+		var open sync.WaitGroup
+		open.Add(len(all))
+		p.client.ForwardAll(ctx, 2, all, func(i int, result message.PutResult, err error) {
+			defer open.Done()
+			isRight := err == nil && result.Siblings == len(all[i].Put.Value)
+			switch all[i].Put.Key.Name {
+			case "refused":
+				isRight = errors.Is(err, message.ErrBusyHome)
+			case "slow":
+				e, ok := errors.AsType[*kv.Error](err)
+				isRight = ok && e.Code == kv.CodeTimeout && e.Outcome == kv.Unknown
+			}
+			if !isRight {
+				t.Errorf("write %d has %d siblings and the error %v", i, result.Siblings, err)
+			}
+		})
+		open.Wait()
+		if time.Sleep(time.Second); len(home.recordedCalls()) != len(all)-1 {
+			t.Errorf("the home finished %d writes, want %d", len(home.recordedCalls()), len(all)-1)
+		}
+	})
+}
+
 func TestMalformedBatchesAreRefused(t *testing.T) {
 	withPair(t, func(p *pair) {
 		match := (&message.MatchRequest{Bucket: "b", Keys: []message.KeyDigest{{Name: "key", Digest: 1}}}).Append(nil)

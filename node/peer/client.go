@@ -95,8 +95,9 @@ const (
 
 // These methods carry the keys of several requests. Release 0.4 lacks them.
 const (
-	methodMatch    transport.Method = 76
-	methodStoreAll transport.Method = 77
+	methodMatch      transport.Method = 76
+	methodStoreAll   transport.Method = 77
+	methodForwardAll transport.Method = 78
 )
 
 // The first byte of a reply says what follows it.
@@ -158,7 +159,7 @@ type Config struct {
 	// StoreBusy reports whether this node is so busy with client requests that peers should pause between the
 	// repair requests that they send it. If it is nil, the node is never considered busy.
 	StoreBusy func() bool
-	// CanBatch reports whether all nodes know methodMatch and methodStoreAll. If it is set, the store must call
+	// CanBatch reports whether all nodes know the methods that carry several requests. If it is set, the store must call
 	// [Client.FlushStores].
 	CanBatch func() bool
 	// OnResume is called between the results of a batch. The simulation pauses in it, so that the writes resume in order.

@@ -19,8 +19,8 @@ import (
 const (
 	// maxBatchedStoreBytes is the size of records above which a write gets its own call, so that it delays no others.
 	maxBatchedStoreBytes = 8 << 10
-	// fullStoreBatchBytes is the size at which a batch leaves early. It keeps batches off the transport's bulk lane.
-	fullStoreBatchBytes = 48 << 10
+	// fullBatchBytes is the size at which a batch leaves early. It keeps batches off the transport's bulk lane.
+	fullBatchBytes = 48 << 10
 )
 
 // storeBatch holds store requests for one node. They have the same durability, so that none waits for another's sync.
@@ -59,7 +59,7 @@ func (c *Client) queueStore(ctx context.Context, to kv.NodeID, req *message.Stor
 	one := getBuffer()
 	*one = message.StoreByHome{StoreRequest: *req}.Append(*one)
 	*b.body, b.done = wire.AppendBytes(*b.body, *one), append(b.done, done)
-	if putBuffer(one); len(*b.body) >= fullStoreBatchBytes {
+	if putBuffer(one); len(*b.body) >= fullBatchBytes {
 		c.FlushStores()
 	}
 	return true
@@ -68,19 +68,39 @@ func (c *Client) queueStore(ctx context.Context, to kv.NodeID, req *message.Stor
 // FlushStores sends the requests with [message.StoreRequest.InCommit]. Only the store's commit goroutine may call it.
 func (c *Client) FlushStores() {
 	for _, b := range c.stores {
-		c.noteRequest()
-		c.transport.Go(b.ctx, b.to, methodStoreAll, *b.body, func(reply []byte, err error) {
-			rd := wire.NewReader(reply)
-			for i, done := range b.done {
-				if i > 0 && err == nil && c.onResume != nil {
-					c.onResume(0)
-				}
-				c.finishStore(rd.Bytes(rd.Len()), err, done) // a missing reply is empty, which is an error
-			}
+		c.sendBatch(b.ctx, b.to, methodStoreAll, *b.body, len(b.done), func(i int, reply []byte, err error) {
+			c.finishStore(reply, err, b.done[i])
 		})
 		putBuffer(b.body)
 	}
 	c.stores = slices.Delete(c.stores, 0, len(c.stores))
+}
+
+// sendBatch sends count requests in one call, and calls done with the reply to each.
+func (c *Client) sendBatch(
+	ctx context.Context, to kv.NodeID, m transport.Method, body []byte, count int, done func(i int, reply []byte, err error),
+) {
+	c.noteRequest()
+	c.transport.Go(ctx, to, m, body, func(reply []byte, err error) {
+		rd := wire.NewReader(reply)
+		for i := range count {
+			if i > 0 && err == nil && c.onResume != nil {
+				c.onResume(0)
+			}
+			done(i, rd.Bytes(rd.Len()), err) // a missing reply is empty, which is an error
+		}
+	})
+}
+
+// splitBatch returns the encoded requests of a batch.
+func splitBatch(body []byte) (elements [][]byte, err error) {
+	rd := wire.NewReader(body)
+	for rd.Err() == nil && rd.Len() > 0 {
+		elements = append(elements, rd.Bytes(rd.Len()))
+		rd.RejectIf(len(elements) > maxKeys)
+	}
+	rd.RejectIf(len(elements) == 0)
+	return elements, rd.Finish("batch")
 }
 
 // storeOutcomes collects the results of a batch at the replica.
@@ -92,21 +112,15 @@ type storeOutcomes struct {
 }
 
 func (s *Server) handleStoreAll(req *transport.Request) {
-	rd, count := wire.NewReader(req.Body), 0
-	for ; rd.Err() == nil && rd.Len() > 0; count++ {
-		rd.Bytes(rd.Len())
-		rd.RejectIf(count == maxKeys)
-	}
-	rd.RejectIf(count == 0)
-	if err := rd.Finish("store batch"); err != nil {
+	elements, err := splitBatch(req.Body)
+	if err != nil {
 		req.Refuse(err.Error())
 		return
 	}
-	outcomes := &storeOutcomes{server: s, req: req, errs: make([]error, count)}
-	outcomes.open.Store(int64(count))
-	rd = wire.NewReader(req.Body)
-	for i := range count {
-		if m, err := message.DecodeStoreByHome(rd.Bytes(rd.Len())); err != nil {
+	outcomes := &storeOutcomes{server: s, req: req, errs: make([]error, len(elements))}
+	outcomes.open.Store(int64(len(elements)))
+	for i, element := range elements {
+		if m, err := message.DecodeStoreByHome(element); err != nil {
 			outcomes.setResult(i, errNotApplied(err))
 		} else {
 			s.Replica.Store(m.StoreRequest, func(err error) { outcomes.setResult(i, err) })

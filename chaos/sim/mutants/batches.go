@@ -90,7 +90,7 @@ func batchBugs() []plantedBug {
 		{
 			name: "a shared call is acknowledged after its first write", breaks: "w nodes hold an acknowledged write",
 			pkg: "./node/peer", test: outcomes, file: stores,
-			old: "outcomes.open.Store(int64(count))",
+			old: "outcomes.open.Store(int64(len(elements)))",
 			new: "outcomes.open.Store(1)",
 		},
 		{
@@ -98,6 +98,18 @@ func batchBugs() []plantedBug {
 			pkg: "./node/peer", test: outcomes, file: stores,
 			old: "end.After(b.deadline)",
 			new: "b.deadline.IsZero()",
+		},
+		{
+			name: "a shared call waits for its slowest write", breaks: "each write keeps its own outcome",
+			pkg: "./node/peer", test: "TestForwardedWritesKeepTheirOutcomes", file: "node/peer/forwardbatch.go",
+			old: "time.Until(end)/2",
+			new: "time.Until(end)*2",
+		},
+		{
+			name: "a shared call's running write counts as not applied", breaks: "a command is done once",
+			pkg: "./node/peer", test: "TestForwardedWritesKeepTheirOutcomes", file: "node/peer/forwardbatch.go",
+			old: "Outcome: kv.Unknown",
+			new: "Outcome: kv.NotApplied",
 		},
 		{
 			name: "a shared call's late write counts as done", breaks: "a late write fails over",

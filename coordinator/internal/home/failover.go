@@ -3,7 +3,6 @@ package home
 import (
 	"context"
 	"errors"
-	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/message"
@@ -38,7 +37,7 @@ func (sq *Sequencer) hasLargeStep(ctx context.Context, id kv.NodeID) bool {
 // checkNoLargeStep keeps this node from taking over as the key's leader while another replica is still
 // applying a large atomic change. A new leader would have to redo the whole change.
 //
-// It returns errBusyHome if the key's replicated log holds a large unfinished change, and another replica
+// It returns message.ErrHomeAtCapacity if the key's replicated log holds a large unfinished change, and another replica
 // reports that it is working on one.
 func (hr *homeRequest) checkNoLargeStep(ctx context.Context) error {
 	log, _, err := hr.sq.pool.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key.Log()})
@@ -47,7 +46,7 @@ func (hr *homeRequest) checkNoLargeStep(ctx context.Context) error {
 	}
 	for _, id := range hr.pl.Owners(hr.pl.N) {
 		if id != hr.sq.pool.Self && (hr.sq.hasLargeStep(ctx, id) || ctx.Err() != nil) {
-			return errBusyHome
+			return message.ErrHomeAtCapacity
 		}
 	}
 	return nil
@@ -103,15 +102,10 @@ func callHome[T any](ctx context.Context, sq *Sequencer, home kv.NodeID, call fu
 	return reply.Value, asBusy(reply.Err)
 }
 
-var errBusyHome = message.AttachCause(&kv.Error{
-	Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: time.Second,
-	Message: message.ErrBusyHome.Error() + ", and nothing was done: try again, or send fewer requests concurrently",
-})
-
-// asBusy returns errBusyHome in place of [message.ErrOverloaded], and any other error as it is.
+// asBusy returns message.ErrHomeAtCapacity in place of [message.ErrOverloaded], and any other error as it is.
 func asBusy(err error) error {
 	if errors.Is(err, message.ErrOverloaded) {
-		return errBusyHome
+		return message.ErrHomeAtCapacity
 	}
 	return err
 }

@@ -2,6 +2,7 @@ package home
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -22,6 +23,7 @@ func (sq *Sequencer) PutAtHome(ctx context.Context, p message.Put, b bucket.Entr
 	defer cancel()
 	batch := sq.NewWriteBatch()
 	w, _ := batch.Begin(ctx, &p, b.Factors)
+	batch.Send(ctx)
 	batch.Await(ctx)
 	return w.Finish(ctx)
 }
@@ -33,6 +35,13 @@ type WriteBatch struct {
 	begun time.Time
 	open  atomic.Int32  // the attempts without a reply, plus 1 until Await is called
 	done  chan struct{} // closed by the last reply
+	calls []homeWrites
+}
+
+// homeWrites are the writes of a batch whose home is the same other node.
+type homeWrites struct {
+	home   kv.NodeID
+	writes []*Write
 }
 
 // NewWriteBatch returns an empty batch, for use by one goroutine.
@@ -62,7 +71,8 @@ type Write struct {
 	deliver  func(message.PutResult, error) // set once a homeCall waits for the reply
 }
 
-// Begin sends a write to its home, unless that would block. The caller must call [Write.Finish].
+// Begin starts the first attempt of a write, unless that would block. The caller must call [WriteBatch.Send], and then
+// [Write.Finish].
 func (b *WriteBatch) Begin(ctx context.Context, p *message.Put, factors bucket.Factors) (w *Write, isSent bool) {
 	sq := b.sq
 	w = &Write{batch: b, clientID: p.WriteID, factors: factors}
@@ -84,13 +94,41 @@ func (b *WriteBatch) Begin(ctx context.Context, p *message.Put, factors bucket.F
 	sq.addressRequest(&w.request, &w.plan, &w.retry)
 	b.open.Add(1)
 	if owners[0] != sq.pool.Self {
-		sq.writer.Forward(ctx, w.plan, owners[0], &w.request, w.handleReply)
+		b.queueWrite(owners[0], w)
 	} else if !sq.TryServeForward(ctx, w.request, w.handleReply) {
 		b.open.Add(-1)
 		return w, false
 	}
 	w.owners = owners
 	return w, true
+}
+
+func (b *WriteBatch) queueWrite(home kv.NodeID, w *Write) {
+	at := slices.IndexFunc(b.calls, func(c homeWrites) bool { return c.home == home })
+	if at < 0 {
+		at, b.calls = len(b.calls), append(b.calls, homeWrites{home: home})
+	}
+	b.calls[at].writes = append(b.calls[at].writes, w)
+}
+
+// Send sends each of the other homes its writes.
+func (b *WriteBatch) Send(ctx context.Context) {
+	for _, c := range b.calls {
+		requests := make([]*message.ForwardRequest, len(c.writes))
+		for i, w := range c.writes {
+			requests[i] = &w.request
+		}
+		b.sq.pool.Counters.Forwards.Add(uint64(len(requests)))
+		b.sq.pool.Replicas.ForwardAll(ctx, c.home, requests, func(i int, result message.PutResult, err error) {
+			w := c.writes[i]
+			if full, isBehind := message.FullFence(w.plan, err); isBehind {
+				w.request.Fence = full
+				b.sq.pool.Replicas.Forward(ctx, c.home, w.request, w.handleReply)
+				return
+			}
+			w.handleReply(result, err)
+		})
+	}
 }
 
 // addressRequest fills in the fields of req that differ between attempts.
