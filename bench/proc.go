@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -79,32 +80,28 @@ func statFields(b []byte) ([][]byte, error) {
 	return fields, nil
 }
 
-// busyCPU returns the CPU time used on the whole machine.
-func busyCPU() (time.Duration, error) {
-	b, err := os.ReadFile("/proc/stat")
-	if err != nil {
-		return 0, err
+// sumProgramCPU returns the CPU time of all processes in proc, which is laid out like /proc. It leaves out the kernel's
+// threads, because they mostly write and sync files for the system under test.
+func sumProgramCPU(proc fs.FS) (sum time.Duration, err error) {
+	names, err := fs.Glob(proc, "[0-9]*/stat")
+	for _, name := range names {
+		stat, _ := fs.ReadFile(proc, name) // ignore the error, because the process may have just exited
+		if own, exited, err := parseStat(stat); err == nil && !isKernelThread(stat) {
+			sum += own + exited
+		}
 	}
-	return parseBusy(b)
+	return sum, err
 }
 
-// parseBusy reads the first line of /proc/stat: user, nice, system, idle,
-// iowait, irq, softirq.
-func parseBusy(b []byte) (time.Duration, error) {
-	line, _, _ := bytes.Cut(b, []byte("\n"))
-	fields := bytes.Fields(line)
-	if len(fields) < 8 || string(fields[0]) != "cpu" {
-		return 0, errors.New("/proc/stat does not begin with the total of all CPUs")
+// isKernelThread tests the flag PF_KTHREAD, in field 9 of /proc/PID/stat.
+func isKernelThread(stat []byte) bool {
+	const kernelThreadFlag = 0x200000
+	fields, err := statFields(stat)
+	if err != nil {
+		return false
 	}
-	var sum int64
-	for _, i := range []int{1, 2, 3, 6, 7} {
-		n, err := strconv.ParseInt(string(fields[i]), 10, 64)
-		if err != nil {
-			return 0, fmt.Errorf("/proc/stat: %w", err)
-		}
-		sum += n
-	}
-	return time.Duration(sum) * tick, nil
+	flags, err := strconv.ParseUint(string(fields[6]), 10, 64)
+	return err == nil && flags&kernelThreadFlag != 0
 }
 
 // cpuMeter measures the CPU time of the servers and of this process.
@@ -139,7 +136,7 @@ func (m *cpuMeter) readTimes() (now cpuTimes, err error) {
 	if now.self, _, err = cpuOf(os.Getpid()); err != nil {
 		return now, err
 	}
-	if now.all, err = busyCPU(); err != nil {
+	if now.all, err = sumProgramCPU(os.DirFS("/proc")); err != nil {
 		return now, err
 	}
 	now.servers, err = CPUOf(m.pids)
