@@ -18,29 +18,30 @@ import (
 // of the node.
 func (n *Node) initAccessGate() {
 	n.gate = access.NewGate(access.Config{
-		Table: n.currentAccess,
-		Admin: n.isAdmin,
-		Now:   time.Now,
+		Table:       n.currentAccess,
+		Admin:       func(token string) bool { return n.currentCredentials().admins.Has(token) },
+		SigningKeys: func() [][]byte { return n.currentCredentials().signingKeys },
+		Now:         time.Now,
 	})
 	n.audit = audit.New(cmp.Or(n.cfg.AuditLog, n.log))
 	n.serving.Go(n.awaitAccessSync)
 }
 
-// adminTokens caches the admin tokens that derive from one set of cluster secrets.
-type adminTokens struct {
-	secret.Admins
-
-	secrets *secret.Set
+// credentials caches the admin tokens and signing keys that derive from one set of cluster secrets.
+type credentials struct {
+	admins      secret.Admins
+	signingKeys [][]byte
+	secrets     *secret.Set
 }
 
-// isAdmin reports whether a token is an admin token, that is, derives from one of the cluster's secrets.
-func (n *Node) isAdmin(token string) bool {
-	known, admins := n.secrets.ordered.Load(), n.admins.Load()
-	if admins == nil || admins.secrets != known {
-		admins = &adminTokens{known.Admins(), known}
-		n.admins.Store(admins)
+// currentCredentials returns the credentials of the node's current secrets.
+func (n *Node) currentCredentials() *credentials {
+	known, cached := n.secrets.ordered.Load(), n.credentials.Load()
+	if cached == nil || cached.secrets != known {
+		cached = &credentials{known.Admins(), known.SigningKeys(), known}
+		n.credentials.Store(cached)
 	}
-	return admins.Has(token)
+	return cached
 }
 
 // warnIfUnauthenticated logs a warning for each HTTP port that other machines can reach while authentication

@@ -85,7 +85,7 @@ type Node struct {
 	outbound    *outboundProber
 	loss        lossDetector
 	gate        *access.Gate
-	admins      atomic.Pointer[adminTokens]
+	credentials atomic.Pointer[credentials]
 	// accessSynced is true once enough members have synced their access tokens with this node since it
 	// started.
 	accessSynced atomic.Bool

@@ -75,6 +75,8 @@ func (a *fakeAccess) Create(_ context.Context, g access.Grant) (string, access.T
 	return text, token, schema.Propagation{Known: []string{"n1"}, Unheard: []string{"n2"}}, err
 }
 
+func (a *fakeAccess) CheckDerivable() error { return a.refused }
+
 func (a *fakeAccess) Revoke(_ context.Context, name string) (schema.Propagation, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -106,7 +108,7 @@ func withAccess(a *fakeAccess) func(*Options) {
 				return a.Table(), map[bool]access.SyncState{false: access.Synced}[a.unsynced]
 			},
 			Admin: func(token string) bool { return "Authorization: Bearer "+token == adminHeader },
-			Now:   time.Now,
+			Now:   time.Now, SigningKeys: func() [][]byte { return [][]byte{[]byte("key")} },
 		})
 	}
 }
@@ -119,7 +121,7 @@ var requiredRoles = map[string][2]string{
 	"/counter/": {"read/", "write/"}, "/set/": {"read/", "write/"}, "/hash/": {"read/", "write/"}, "/zset/": {"read/", "write/"},
 	"/expire/": {"read/", "write/"}, "/livez": {"none", ""}, "/readyz": {"none", ""}, "/cluster": {"any", ""},
 	"/ok-to-stop": {"none", ""}, "/acknowledge-loss": {"", "admin"}, "/confirm-start": {"", "admin"},
-	"/access": {"", "admin"}, "/tokens": {"admin", "admin"}, "/tokens/": {"", "admin"},
+	"/access": {"", "admin"}, "/tokens": {"admin", "admin"}, "/tokens/": {"", "admin"}, "/tokens/derive": {"", "read/"},
 	"/metrics": {"metrics", ""}, "/replica": {"admin", ""}, "/replica/": {"admin/", ""}, "/explain/": {"read/", ""},
 	"/quarantine": {"admin", ""}, "/quarantine/restore/": {"", "admin/"}, "/quarantine/discard/": {"", "admin/"},
 	"/repairs": {"any", ""}, "/repair": {"", "admin"}, "/change": {"admin", "admin"}, "/node/": {"any", "admin"},

@@ -85,7 +85,7 @@ func checkDescribedRole(t *testing.T, method, template, role string) {
 	if method == "GET" || method == "HEAD" || prefix == httpd.ForwardPath {
 		want = requiredRoles[prefix][0]
 	}
-	if strings.Contains(template, "{bucket}") {
+	if strings.Contains(template, "{bucket}") || template == "/tokens/derive" { // that route has the bucket in its body
 		role += "/"
 	}
 	if role != want {

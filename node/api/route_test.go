@@ -131,7 +131,7 @@ func validBody(path, method string) string {
 	return map[string]string{
 		"/counter/": counterBody, "/set/": setBody, "/hash/": hashBody, "/zset/": zsetBody, "/expire/": expireBody,
 		"/batch": batchBody, "/tokens": tokenBody, "/access": `{"closed": false}`,
-		"/backup/made": madeBody,
+		"/backup/made": madeBody, "/tokens/derive": `{"role": "read", "bucket": "b", "prefix": "k"}`,
 	}[path]
 }
 

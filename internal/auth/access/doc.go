@@ -19,4 +19,10 @@
 // The error is nil or a [*RefusedError]. When authentication is off, the checks succeed on every node that
 // has learned so. A session hashes a repeated token only once, but still notices immediately when the token
 // is revoked or expires, or when authentication is turned on.
+//
+// # Derived tokens
+//
+// The holder of a token can derive short-lived tokens for end users, each limited to one key prefix ([KeyGrant]). They are
+// signed instead of stored, and are valid only while their parent is. The checks above refuse them, so a route accepts them
+// only if it names its keys to [Session.AuthorizeKeys].
 package access

@@ -16,15 +16,19 @@ type Gate struct {
 
 	mu    sync.Mutex
 	rates map[Hash]*rate.Limiter // limiters of the rate-limited tokens that clients have used
+
+	derivedRates derivedRates
 }
 
-// Config holds the dependencies of a [Gate]. All fields are required.
+// Config holds the dependencies of a [Gate]. All fields are required, except SigningKeys.
 type Config struct {
 	// Table returns the current token table, and whether it is in sync with the other nodes.
 	Table func() (Table, SyncState)
 	// Admin reports whether a token is derived from the cluster secret.
 	Admin func(token string) bool
 	Now   func() time.Time
+	// SigningKeys returns the keys that verify derived tokens. The first one also signs them. By default there are none.
+	SigningKeys func() [][]byte
 }
 
 // SyncState says whether a node has synchronized its token table with the cluster since it started.
@@ -42,7 +46,12 @@ const (
 )
 
 // NewGate returns the gate for a node.
-func NewGate(c Config) *Gate { return &Gate{cfg: c, rates: make(map[Hash]*rate.Limiter)} }
+func NewGate(c Config) *Gate {
+	if c.SigningKeys == nil {
+		c.SigningKeys = func() [][]byte { return nil }
+	}
+	return &Gate{cfg: c, rates: make(map[Hash]*rate.Limiter), derivedRates: derivedRates{limiters: make(map[derivedToken]*rate.Limiter)}}
+}
 
 // AuthRequired reports whether authentication is on, as far as this node knows.
 func (g *Gate) AuthRequired() bool {
@@ -87,8 +96,8 @@ type Session struct {
 
 	hash   Hash
 	hashed bool
-	// token caches the table entry of the presented token. The cache is valid as long as the token table's
-	// digest equals the field digest below.
+	// token caches the table entry of the presented token, or of a derived token's parent. The cache is valid as
+	// long as the token table's digest equals the field digest below.
 	token   Token
 	found   bool
 	digest  uint64
@@ -105,18 +114,26 @@ func (v *Session) SetToken(token []byte) {
 // HasToken reports whether the client has presented a token.
 func (v *Session) HasToken() bool { return len(v.presented) > 0 }
 
+// The names in logs of the admin token and of an invalid token.
+const (
+	nameSecret  = "secret"
+	nameUnknown = "unknown"
+)
+
 // Name returns the identity that the client claims, for logs: the public prefix of its token, or "secret" for
 // the admin token.
 func (v *Session) Name() string {
 	switch text := string(v.presented); {
 	case text == "":
 		return "nobody"
+	case v.HasDerivedToken():
+		return v.describeDerived()
 	case IsName(NameOf(text)):
 		return NameOf(text)
 	case v.gate.cfg.Admin(text):
-		return "secret"
+		return nameSecret
 	}
-	return "unknown"
+	return nameUnknown
 }
 
 // Authorize returns nil if the client has the needed role in bucket, and a [*RefusedError] otherwise. An
@@ -134,13 +151,7 @@ func (v *Session) Authorize(needs Role, bucket string) error {
 
 // CanRead reports whether the client may read a bucket. Listings use it to omit the other buckets, so it does
 // not count against the rate limit.
-func (v *Session) CanRead(bucket string) bool {
-	if v.gate.AllowsAll(Any) {
-		return true
-	}
-	admin, err := v.identify()
-	return admin || err == nil && v.token.Allows(Read, bucket)
-}
+func (v *Session) CanRead(bucket string) bool { return v.CheckReadable(bucket, "") == nil }
 
 // RequireToken is like Authorize, but requires a token even when authentication is off. It guards the
 // creation of tokens. Otherwise anyone could create a token while authentication is off, and use it after
@@ -150,10 +161,17 @@ func (v *Session) RequireToken(needs Role, bucket string) error {
 	if admin || err != nil {
 		return err
 	}
+	if err := v.checkRole(needs, bucket); err != nil {
+		return err
+	}
+	return v.checkRate()
+}
+
+func (v *Session) checkRole(needs Role, bucket string) error {
 	if !v.token.Allows(needs, bucket) {
 		return &RefusedError{Reason: Forbidden, Needs: needs, Bucket: bucket, Token: v.token}
 	}
-	return v.checkRate()
+	return nil
 }
 
 // Authenticate returns nil if the client's token is valid or none is needed, and a [*RefusedError] otherwise.
@@ -169,8 +187,16 @@ func (v *Session) Authenticate() error {
 }
 
 // identify reports whether the client presented the admin token that is derived from the cluster secret. Any
-// other token is looked up in the token table, and causes an error unless it is valid.
+// other token is looked up in the token table, and causes an error unless it is valid. A derived token always
+// causes an error, so every check that is not about particular keys refuses it.
 func (v *Session) identify() (admin bool, err error) {
+	if v.HasDerivedToken() {
+		d, err := v.identifyDerived()
+		if err != nil {
+			return false, err
+		}
+		return false, &RefusedError{Reason: Forbidden, Derived: new(d.KeyGrant)}
+	}
 	t, state := v.gate.cfg.Table()
 	switch {
 	case len(v.presented) > 0 && !bytes.HasPrefix(v.presented, []byte(tokenPrefix)) && v.gate.cfg.Admin(string(v.presented)):
@@ -183,17 +209,22 @@ func (v *Session) identify() (admin bool, err error) {
 	if !v.hashed {
 		v.hash, v.hashed = HashOf(v.presented), true
 	}
-	if v.digest != t.digest || !v.found {
-		v.token, v.found = t.tokens[v.hash]
-		v.digest, v.limiter = t.digest, nil
-	}
 	switch {
-	case !v.found || v.token.Revoked:
+	case !v.loadToken(t):
 		return false, &RefusedError{Reason: UnknownToken}
 	case v.token.isExpired(v.gate.cfg.Now(), 0):
 		return false, &RefusedError{Reason: Expired, Token: v.token}
 	}
 	return false, nil
+}
+
+// loadToken sets v.token to the table entry for v.hash, and reports whether it exists and is not revoked.
+func (v *Session) loadToken(t Table) bool {
+	if v.digest != t.digest || !v.found {
+		v.token, v.found = t.tokens[v.hash]
+		v.digest, v.limiter = t.digest, nil
+	}
+	return v.found && !v.token.Revoked
 }
 
 // checkRate counts a request, and refuses it if it exceeds the token's rate limit.
@@ -205,14 +236,10 @@ func (v *Session) checkRate() error {
 		t, _ := v.gate.cfg.Table()
 		v.limiter = v.gate.limiter(v.hash, t, v.token.Rate)
 	}
-	now := v.gate.cfg.Now()
-	if v.limiter.AllowN(now, 1) {
-		return nil
+	if wait := takeAllowance(v.limiter, v.gate.cfg.Now()); wait > 0 {
+		return &RefusedError{Reason: RateLimited, Token: v.token, RetryAfter: wait}
 	}
-	next := v.limiter.ReserveN(now, 1)
-	after := next.DelayFrom(now)
-	next.CancelAt(now)
-	return &RefusedError{Reason: RateLimited, Token: v.token, RetryAfter: max(after, time.Millisecond)}
+	return nil
 }
 
 // Reason is the reason why a request was refused.
@@ -234,11 +261,15 @@ type RefusedError struct {
 	Needs      Role          // the missing role, if the reason is Forbidden
 	Bucket     string        // the bucket in which the role is missing; empty means all buckets
 	Token      Token         // the presented token, if it is in the table
+	Derived    *KeyGrant     // set instead of the three fields above if a derived token was refused
 	RetryAfter time.Duration // when to retry; zero if a retry would not help
 }
 
 // Error returns a one-line message, which never contains the full token.
 func (r *RefusedError) Error() string {
+	if r.Derived != nil {
+		return r.Derived.explainRefusal(r.Reason)
+	}
 	switch r.Reason {
 	case NoToken:
 		return "an access token is required: an admin can create one with starling token create"

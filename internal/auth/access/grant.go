@@ -55,6 +55,8 @@ const (
 	MaxLife = 100 * 365 * 24 * time.Hour
 )
 
+var errRateTooHigh = fmt.Errorf("the rate can be at most %d requests a second: omit it for no limit", MaxRate)
+
 // Grant describes what a token allows, and for how long.
 type Grant struct {
 	Role Role
@@ -89,7 +91,7 @@ func (g Grant) Normalize(now time.Time) (Grant, error) {
 	case len(g.Buckets) > MaxPatterns:
 		return g, fmt.Errorf("a token can name at most %d buckets: give them a common prefix, and use it with a *", MaxPatterns)
 	case g.Rate > MaxRate:
-		return g, fmt.Errorf("the rate can be at most %d requests a second: omit it for no limit", MaxRate)
+		return g, errRateTooHigh
 	case !g.Until.IsZero() && !now.Before(g.Until):
 		return g, errors.New("the token's expiry is in the past: choose a later time")
 	case !g.Until.IsZero() && g.Until.Sub(now) > MaxLife:

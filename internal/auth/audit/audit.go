@@ -24,7 +24,7 @@ const (
 
 // tokenPattern matches a full token and captures its public name. A user may pass a token where only its name
 // is expected.
-var tokenPattern = regexp.MustCompile(`(s[at]_[[:xdigit:]]{8})[[:xdigit:]]+`)
+var tokenPattern = regexp.MustCompile(`(s[at]_[[:xdigit:]]{8})[[:xdigit:]]+|(sd_)[\w-]{64,}`)
 
 // maxActionBytes limits the length of a logged action, because the client controls that text.
 const maxActionBytes = 1 << 10
@@ -33,7 +33,7 @@ func sanitizeAction(action string) string {
 	if len(action) > maxActionBytes {
 		action = action[:maxActionBytes] + "..."
 	}
-	return tokenPattern.ReplaceAllString(action, "$1...")
+	return tokenPattern.ReplaceAllString(action, "$1$2...")
 }
 
 // Log is the audit log of one node. It is safe for concurrent use.

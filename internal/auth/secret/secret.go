@@ -117,6 +117,15 @@ func AdminToken(secret []byte) string {
 	return adminPrefix + hex.EncodeToString(Key(secret, "starling admin token v1"))
 }
 
+// SigningKeys derives from each secret the key that signs derived access tokens. Callers should cache the result.
+func (s Set) SigningKeys() [][]byte {
+	keys := make([][]byte, len(s))
+	for i, one := range s {
+		keys[i] = Key(one, "starling derived token v1")
+	}
+	return keys
+}
+
 // Admins holds the admin token of each secret in a set.
 type Admins []string
 

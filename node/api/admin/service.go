@@ -81,6 +81,8 @@ func (s *Service) sharedRoutes() []*httpd.Route {
 		httpd.NewRoute("/tokens", httpd.AllPorts, httpd.ScopeAuthenticated).
 			Get(access.Admin, s.listTokens).
 			Post(access.Admin, s.createToken),
+		// The handler checks that the client has the role that it passes on.
+		httpd.NewRoute("/tokens/derive", httpd.AllPorts, httpd.ScopeAuthenticated).Post(access.Any, s.deriveToken),
 		httpd.NewRoute("/tokens/", httpd.AllPorts, httpd.ScopeAuthenticated).Delete(access.Admin, s.revokeToken),
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/parse"
@@ -23,6 +24,8 @@ type Access interface {
 	Table() access.Table
 	// Create creates a token and returns its secret text, which cannot be retrieved later.
 	Create(ctx context.Context, g access.Grant) (text string, token access.Token, h schema.Propagation, err error)
+	// CheckDerivable returns an error while some node would reject derived tokens.
+	CheckDerivable() error
 	// Revoke revokes the token with the given name. The error may match [access.ErrUnknown].
 	Revoke(ctx context.Context, name string) (schema.Propagation, error)
 	// Set turns authentication on if the argument closed is true, and off otherwise.
@@ -38,6 +41,7 @@ const (
 	maxObjectBytes = 64 << 10
 	accessExample  = `{"closed": true}`
 	tokenExample   = `{"role": "write", "buckets": ["carts"], "ttl": "720h", "rate": 100}` //nolint:gosec // no credential
+	deriveExample  = `{"role": "write", "bucket": "notes", "prefix": "ann/", "ttl": "15m"}`
 )
 
 // defaultTokenTTL is the lifetime of an access token that is created without a ttl.
@@ -104,6 +108,41 @@ func (s *Service) createToken(x *httpd.Exchange) error {
 	}{newAccessToken(token), h}
 	out.Token = text
 	x.RespondJSON(fasthttp.StatusOK, out)
+	return nil
+}
+
+// defaultDerivedTTL is the lifetime of a token that is derived without a ttl.
+const defaultDerivedTTL = 15 * time.Minute
+
+// deriveToken responds with a token for one key prefix, whose parent is the client's token.
+func (s *Service) deriveToken(x *httpd.Exchange) error {
+	var in struct {
+		Role   string         `json:"role"`
+		Bucket string         `json:"bucket"`
+		Prefix jsontext.Text  `json:"prefix"`
+		TTL    *parse.JSONTTL `json:"ttl"`
+		Rate   uint32         `json:"rate"`
+	}
+	if err := readObject(x, &in, deriveExample); err != nil {
+		return err
+	}
+	if err := s.Access.CheckDerivable(); err != nil {
+		return refusedError(err.Error())
+	}
+	ttl := defaultDerivedTTL
+	if in.TTL != nil {
+		ttl = in.TTL.Duration
+	}
+	role, _ := access.ParseRole(in.Role) // Derive refuses an unknown role, and names the ones that it accepts
+	text, until, err := x.Visitor().Derive(access.KeyGrant{
+		Role: role, Bucket: in.Bucket, Prefix: string(in.Prefix), Until: time.Now().Add(ttl), Rate: in.Rate,
+	})
+	if err != nil {
+		return x.AuditRefusal(err)
+	}
+	x.RespondJSON(fasthttp.StatusOK, schema.DerivedToken{
+		Token: text, Role: in.Role, Bucket: in.Bucket, Prefix: in.Prefix, Until: until.UTC(), Rate: in.Rate,
+	})
 	return nil
 }
 

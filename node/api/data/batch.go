@@ -164,7 +164,7 @@ func (s *Service) runBatchRequest(c call, r *batchRequest, admission *batchAdmis
 	}
 	err := c.parseBatchRequest(r)
 	if err == nil {
-		if err = c.visitor.Authorize(r.requiredRole(), c.key.Bucket); err != nil {
+		if err = c.visitor.AuthorizeKeys(r.requiredRole(), c.key.Bucket, c.key.Name); err != nil {
 			s.Audit.Refused(c.visitor.Name(), c.remoteAddr, fmt.Sprintf("a request on %v in POST /batch", c.key), err)
 		}
 		err = httpd.AccessError(err)

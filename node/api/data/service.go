@@ -55,12 +55,12 @@ type Service struct {
 // Routes returns the routes that the service handles, with the role that each method requires.
 func (s *Service) Routes() []*httpd.Route {
 	return []*httpd.Route{
-		httpd.NewRoute("/kv/", httpd.AllPorts, httpd.ScopeBucket).WithKeyHeaders().
+		httpd.NewRoute("/kv/", httpd.AllPorts, httpd.ScopeKeys).WithKeyHeaders().
 			Get(access.Read, s.getKey).
 			Put(access.Write, s.putKey).
 			Delete(access.Write, s.deleteKey),
 		// The handler checks access for each request of the batch separately.
-		httpd.NewRoute("/batch", httpd.AllPorts, httpd.ScopeDeferred).Post(access.Any, s.serveBatch),
+		httpd.NewRoute("/batch", httpd.AllPorts, httpd.ScopeDeferredKeys).Post(access.Any, s.serveBatch),
 		httpd.NewRoute("/counter/", httpd.AllPorts, httpd.ScopeBucket).WithKeyHeaders().
 			Get(access.Read, s.getCounter).
 			Post(access.Write, s.updateCounter).
@@ -80,6 +80,6 @@ func (s *Service) Routes() []*httpd.Route {
 		httpd.NewRoute("/expire/", httpd.AllPorts, httpd.ScopeBucket).WithKeyHeaders().
 			Get(access.Read, s.getExpiry).
 			Post(access.Write, s.setExpiry),
-		httpd.NewRoute(httpd.WatchPath, httpd.AllPorts, httpd.ScopeBucket).Handle(fasthttp.MethodGet, access.Read, s.serveWatch),
+		httpd.NewRoute(httpd.WatchPath, httpd.AllPorts, httpd.ScopeKeys).Handle(fasthttp.MethodGet, access.Read, s.serveWatch),
 	}
 }

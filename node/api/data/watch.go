@@ -10,7 +10,6 @@ import (
 
 	"github.com/valyala/fasthttp"
 
-	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
@@ -179,10 +178,7 @@ func (v *watchSession) followEvents(
 }
 
 func (v *watchSession) checkAccess() error {
-	if !v.exchange.Visitor().CanRead(v.Bucket) {
-		return &access.RefusedError{Reason: access.Forbidden, Needs: access.Read, Bucket: v.Bucket}
-	}
-	return nil
+	return httpd.AccessError(v.exchange.Visitor().CheckReadable(v.Bucket, v.Prefix))
 }
 
 // streamEvents sends server-sent events until the client disconnects or the node stops.

@@ -2,6 +2,7 @@ package httpd
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -21,42 +22,81 @@ const codeHTTPSRequired kv.Code = "https_required"
 // the audit log. A connection's first authorized request removes it from the pool of unauthenticated
 // connections, which may be evicted to make room for new ones.
 func (s *Server) authorizeRequest(x *Exchange, role access.Role, scope Scope) error {
-	err := s.checkAccess(x, role, scope)
-	if err != nil && !access.IsTransient(err) {
-		s.audit.Refused(x.conn.visitor.Name(), x.conn.RemoteAddr(), x.methodAndPath(), err)
+	if err := s.checkAccess(x, role, scope); err != nil {
+		return x.AuditRefusal(err)
 	}
-	if err == nil && role != access.None && !x.conn.authorized {
+	if role != access.None && !x.conn.authorized {
 		x.conn.authorized = true
 		x.conn.preauth.MarkAuthenticated()
+	}
+	return nil
+}
+
+// AuditRefusal writes a refused request to the audit log, and returns the error that the client receives.
+func (x *Exchange) AuditRefusal(err error) error {
+	if !access.IsTransient(err) {
+		x.server.audit.Refused(x.conn.visitor.Name(), x.conn.RemoteAddr(), x.methodAndPath(), err)
 	}
 	return AccessError(err)
 }
 
 // checkAccess returns an error unless the client has the role in the given scope. A request that needs an
 // access token must also arrive over a secure connection.
-func (s *Server) checkAccess(x *Exchange, role access.Role, scope Scope) (err error) {
+func (s *Server) checkAccess(x *Exchange, role access.Role, scope Scope) error {
 	if role == access.None || scope != ScopeAuthenticated && s.gate.AllowsAll(role) {
 		return nil
 	}
 	if (scope == ScopeAuthenticated || s.gate.AuthRequired()) && !x.conn.isSecure() {
 		return httpsRequiredError(x)
 	}
+	x.identifyClient()
+	if x.conn.visitor.HasDerivedToken() && (scope == ScopeKeys || scope == ScopeDeferredKeys) {
+		return x.checkDerivedToken(role, scope)
+	}
+	return x.checkToken(role, scope)
+}
+
+// checkToken checks the client's token without regard to keys, and therefore refuses a derived token.
+func (x *Exchange) checkToken(role access.Role, scope Scope) (err error) {
 	bucket := ""
-	if scope == ScopeBucket {
+	switch scope {
+	case ScopeAuthenticated:
+		return x.conn.visitor.RequireToken(role, bucket)
+	case ScopeDeferred, ScopeDeferredKeys:
+		return x.conn.visitor.Authenticate()
+	case ScopeBucket, ScopeKeys:
 		name, _, _ := bytes.Cut(x.Path, []byte("/"))
 		if bucket, err = parse.Unescape(string(name)); err != nil {
 			return err
 		}
-	}
-	x.identifyClient()
-	switch scope {
-	case ScopeAuthenticated:
-		return x.conn.visitor.RequireToken(role, bucket)
-	case ScopeDeferred:
-		return x.conn.visitor.Authenticate()
-	case ScopeCluster, ScopeBucket:
+	case ScopeCluster:
 	}
 	return x.conn.visitor.Authorize(role, bucket)
+}
+
+// checkDerivedToken checks a derived token against the keys that the request names.
+func (x *Exchange) checkDerivedToken(role access.Role, scope Scope) error {
+	_, hasN, err := parse.FindParam(x.Query, "n")
+	switch {
+	case err != nil:
+		return err
+	case hasN: // an end user must not decide how many copies the cluster stores
+		return x.checkToken(role, scope)
+	case scope == ScopeDeferredKeys:
+		return x.conn.visitor.AuthenticateForKeys()
+	case bytes.IndexByte(x.Path, '/') >= 0:
+		key, err := parse.Key(x.Path)
+		if err != nil {
+			return err
+		}
+		return x.conn.visitor.AuthorizeKeys(role, key.Bucket, key.Name)
+	}
+	bucket, badBucket := parse.Unescape(string(x.Path))
+	prefix, _, err := parse.FindParam(x.Query, "prefix")
+	if err = cmp.Or(badBucket, err); err != nil {
+		return err
+	}
+	return x.conn.visitor.AuthorizeKeys(role, bucket, prefix)
 }
 
 func httpsRequiredError(x *Exchange) error {

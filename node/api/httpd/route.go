@@ -58,6 +58,11 @@ const (
 	// ScopeAuthenticated is like ScopeCluster, but requires a token and a secure connection even if
 	// authentication is off.
 	ScopeAuthenticated
+	// ScopeKeys is like ScopeBucket, but also accepts derived tokens. The handler must use only the key in the path or,
+	// if the path has only a bucket, the keys that the parameter "prefix" selects.
+	ScopeKeys
+	// ScopeDeferredKeys is like ScopeDeferred, but also accepts derived tokens.
+	ScopeDeferredKeys
 )
 
 // A Method is one HTTP method of a route, with its handler and the role that it requires.

@@ -407,6 +407,18 @@ paths:
       responses: {"200": {description: The token. Its secret text cannot be retrieved later., json: CreatedToken}}
       errors: [409, 413, 504]
 
+  /tokens/derive:
+    post:
+      operationId: deriveToken
+      tags: [access]
+      summary: Derive a short-lived token for one key prefix
+      description: The caller's token must have the requested role for the bucket. Revoking it revokes the derived token too.
+      role: any
+      security: *alwaysToken
+      requestBody: {required: true, json: DeriveRequest}
+      responses: {"200": {description: "A token that works only on `/kv/`, `/batch` and `/watch/`.", json: DerivedToken}}
+      errors: [409, 413]
+
   /tokens/{name}:
     parameters:
       - {name: name, in: path, schema: {type: string, pattern: "^st_[0-9a-fA-F]{8}$"}, description: The token's first 11 characters.}
@@ -1205,6 +1217,19 @@ components:
         ttl: TTL
         rate: {type: integer, minimum: 0, maximum: 1000000, description: The most requests per second at each node. 0 means no limit.}
       examples: [{role: write, buckets: [carts], ttl: 720h, rate: 100}]
+    DeriveRequest:
+      type: object
+      description: The default `ttl` is 15 minutes, and the maximum is an hour. The prefix must not be empty.
+      required: [role, bucket, prefix]
+      additionalProperties: false
+      properties:
+        role: {type: string, enum: [read, write]}
+        bucket: *string
+        prefix: Text
+        ttl: TTL
+        rate: {type: integer, minimum: 0, maximum: 1000000, description: The most requests per second at each node.}
+      examples: [{role: write, bucket: notes, prefix: ann/, ttl: 15m}]
+    DerivedToken: {go: node/api/schema.DerivedToken}
     TokenList: {type: object, required: [tokens], properties: {tokens: {type: array, items: AccessToken}}}
     CreatedToken:
       go: node/api/schema.AccessToken

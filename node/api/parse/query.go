@@ -31,12 +31,7 @@ func Query[T any](query []byte, known []Param[T]) (T, error) {
 	for rest := string(query); rest != ""; {
 		var piece string
 		piece, rest, _ = strings.Cut(rest, "&")
-		rawName, rawValue, _ := strings.Cut(piece, "=")
-		name, err := Unescape(rawName)
-		if err != nil {
-			return into, err
-		}
-		value, err := Unescape(rawValue)
+		name, value, err := decodeParam(piece)
 		if err != nil {
 			return into, err
 		}
@@ -53,6 +48,25 @@ func Query[T any](query []byte, known []Param[T]) (T, error) {
 		}
 	}
 	return into, nil
+}
+
+// FindParam returns the first value of one parameter, decoded exactly as by [Query].
+func FindParam(query []byte, wanted string) (value string, found bool, err error) {
+	for piece := range strings.SplitSeq(string(query), "&") {
+		if name, value, err := decodeParam(piece); err != nil || name == wanted {
+			return value, err == nil, err
+		}
+	}
+	return "", false, nil
+}
+
+// decodeParam decodes "name=value".
+func decodeParam(piece string) (name, value string, err error) {
+	name, value, _ = strings.Cut(piece, "=")
+	if name, err = Unescape(name); err == nil {
+		value, err = Unescape(value)
+	}
+	return name, value, err
 }
 
 func indexParam[T any](known []Param[T], name string) int {

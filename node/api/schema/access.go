@@ -1,6 +1,10 @@
 package schema
 
-import "time"
+import (
+	"time"
+
+	"github.com/starling-kv/starling/internal/jsontext"
+)
 
 // Propagation says how far a change to the access settings has spread. Known names the nodes that have
 // confirmed the change, and Unheard those that have not.
@@ -26,4 +30,14 @@ type AccessToken struct {
 	Until   *time.Time `json:"until,omitempty"`   // expiry time; nil if the token never expires
 	Rate    uint32     `json:"rate,omitempty"`    // rate limit in requests per second, applied at each node; 0 for no limit
 	Made    *time.Time `json:"made,omitempty"`
+}
+
+// DerivedToken is the response of POST /tokens/derive.
+type DerivedToken struct {
+	Token  string        `json:"token"` // the secret text
+	Role   string        `json:"role"`
+	Bucket string        `json:"bucket"`
+	Prefix jsontext.Text `json:"prefix"`
+	Until  time.Time     `json:"until"`          // expiry time
+	Rate   uint32        `json:"rate,omitempty"` // rate limit in requests per second, applied at each node
 }

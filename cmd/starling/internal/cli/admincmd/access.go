@@ -15,6 +15,7 @@ import (
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -109,6 +110,7 @@ func sendAccessRequestTo(ctx context.Context, method, target string, text []byte
 // TokenCmd implements starling token.
 type TokenCmd struct {
 	Create tokenCreateCmd `cmd:"" help:"Create an access token and print it."`
+	Derive tokenDeriveCmd `cmd:"" help:"Print a short-lived token for the keys of one end user."`
 	List   tokenListCmd   `cmd:"" default:"withargs" help:"List the valid access tokens (the default)."`
 	Revoke tokenRevokeCmd `cmd:"" help:"Revoke access tokens."`
 }
@@ -199,6 +201,39 @@ func (c *tokenCreateCmd) Run(ctx context.Context, env *base.Env) error {
 		p.Linef("%s; applied on %s", describeToken(out.AccessToken), strings.Join(out.Known, " "))
 		printUnreached(p, out.Propagation)
 	})
+}
+
+type tokenDeriveCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+
+	Role   string       `required:"true" placeholder:"ROLE" help:"The token's role: read or write."`
+	Bucket string       `required:"true" placeholder:"NAME" help:"The bucket."`
+	Prefix base.RawText `required:"true" placeholder:"TEXT" help:"Limit the token to the keys with this prefix."`
+	TTL    string       `name:"ttl" default:"15m" placeholder:"TIME" help:"Lifetime, at most 1h."`
+	Rate   uint32       `placeholder:"COUNT" help:"Maximum requests per second on each node."`
+}
+
+// Help returns the long description that --help prints for the command.
+func (*tokenDeriveCmd) Help() string {
+	return `Your own token must have the role for the bucket. Revoking it revokes the derived token too.
+
+Examples:
+  starling token derive --role write --bucket notes --prefix ann/ --token-file backend.token`
+}
+
+// Run derives a token.
+func (c *tokenDeriveCmd) Run(ctx context.Context, env *base.Env) error {
+	body := map[string]any{"role": c.Role, "bucket": c.Bucket, "prefix": jsontext.Text(c.Prefix), "ttl": c.TTL, "rate": c.Rate}
+	var out schema.DerivedToken
+	if err := sendAccessRequest(ctx, c.ClusterFlags, http.MethodPost, "/tokens/derive", body, &out); err != nil {
+		return err
+	}
+	if c.IsJSON() {
+		return c.Print(env.Stdout, out, nil)
+	}
+	_, err := fmt.Fprintln(env.Stdout, out.Token)
+	return err
 }
 
 // printUnreached lists the nodes that have not yet received a change to the tokens or to the authentication

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/devcluster"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -96,6 +97,9 @@ func (r ClusterFlags) explainUnreachable(err error) error {
 func (r ClusterFlags) FindEndpoints(ctx context.Context) ([]string, error) {
 	if len(r.Endpoint) > 0 {
 		return r.EndpointURLs(), nil
+	}
+	if access.IsDerived([]byte(CallerFrom(ctx).Token)) { // such a token may not list the nodes
+		return r.SeedURLs(ctx)[:1], nil
 	}
 	c, err := r.FetchCluster(ctx)
 	if err != nil {
