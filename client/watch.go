@@ -23,6 +23,8 @@ type Watch struct {
 	Cursor string
 	// Now skips the existing keys and reports only later changes. It is ignored if Cursor is set.
 	Now bool
+	// Synced requests an event with [Event.Synced], and another after each reset. It needs release 0.5 on the nodes.
+	Synced bool
 }
 
 // Event reports the current state of a key.
@@ -40,6 +42,9 @@ type Event struct {
 	// Reset tells the program to discard the state from earlier events. Events for all existing keys follow.
 	// A reset event has no Key.
 	Reset bool
+	// Synced reports that the program has received every write that a quorum had acknowledged when the watch
+	// began or was reset. Such an event has no Key.
+	Synced bool
 	// Cursor is the position from which another watch can resume after this event. The resumed watch may
 	// repeat the most recent events.
 	Cursor string
@@ -70,8 +75,9 @@ func (c *Client) Watch(ctx context.Context, bucket string, w Watch) iter.Seq2[Ev
 			return
 		}
 		var unreadable []int
+		awaitsSynced := true
 		for {
-			page, err := c.pollChanges(ctx, bucket, w)
+			page, err := c.pollChanges(ctx, bucket, w, w.Synced && awaitsSynced)
 			if err == nil {
 				page.Events, err = c.fetchLargeValues(ctx, bucket, page.Events)
 			}
@@ -92,6 +98,7 @@ func (c *Client) Watch(ctx context.Context, bucket string, w Watch) iter.Seq2[Ev
 				}
 			}
 			w.Cursor, unreadable = page.Cursor, page.Unreadable
+			awaitsSynced = page.leavesUnsynced(awaitsSynced)
 		}
 	}
 }
@@ -118,6 +125,14 @@ type changesJSON struct {
 	Unreadable []int       `json:"unreadable_partitions"`
 }
 
+// leavesUnsynced reports whether a watcher has yet to catch up after this page, given whether it had to before.
+func (p changesJSON) leavesUnsynced(unsynced bool) bool {
+	for i := range p.Events {
+		unsynced = p.Events[i].Reset || (unsynced && !p.Events[i].Synced)
+	}
+	return unsynced
+}
+
 type eventJSON struct {
 	Key     jsontext.Text `json:"key"`
 	Values  []valueJSON   `json:"values"`
@@ -126,6 +141,7 @@ type eventJSON struct {
 	Expired bool          `json:"expired"`
 	Context string        `json:"context"`
 	Reset   bool          `json:"reset"`
+	Synced  bool          `json:"synced"`
 
 	object *Object // result of a separate read, if the event omitted a large value
 }
@@ -137,7 +153,7 @@ type valueJSON struct {
 	Expires     time.Time         `json:"expires"`
 }
 
-func (c *Client) pollChanges(ctx context.Context, bucket string, w Watch) (p changesJSON, err error) {
+func (c *Client) pollChanges(ctx context.Context, bucket string, w Watch, synced bool) (p changesJSON, err error) {
 	q, wait := query{}, pollTimeout
 	if w.Cursor == "" && !w.Now {
 		wait = firstPollTimeout
@@ -145,6 +161,7 @@ func (c *Client) pollChanges(ctx context.Context, bucket string, w Watch) (p cha
 	q.set("wait", wait.String(), true)
 	q.set("prefix", w.Prefix, w.Prefix != "")
 	q.set("since", w.Cursor, w.Cursor != "")
+	q.set("synced", "true", synced)
 	q.set("from", "now", w.Now && w.Cursor == "")
 	req := request{
 		op: opWatch, method: http.MethodGet, key: kv.Key{Bucket: bucket}, path: "/watch/" + bucket, query: url.Values(q),
@@ -203,11 +220,11 @@ func (c *Client) getMonotonic(ctx context.Context, key Key, seen string) (Object
 // does not skip the rest of the page.
 func (p changesJSON) toEvent(bucket, before string, i int) Event {
 	in := p.Events[i]
-	e := Event{Holds: in.Holds, Deleted: in.Deleted, Expired: in.Expired, Reset: in.Reset, Cursor: before}
+	e := Event{Holds: in.Holds, Deleted: in.Deleted, Expired: in.Expired, Reset: in.Reset, Synced: in.Synced, Cursor: before}
 	if i == len(p.Events)-1 {
 		e.Cursor = p.Cursor
 	}
-	if e.Reset {
+	if e.Reset || e.Synced {
 		return e
 	}
 	e.Key = Key{Bucket: bucket, Name: string(in.Key)}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net/http"
 	"net/http/httptest"
@@ -148,5 +149,31 @@ func TestWatchReportsUnreadablePartitions(t *testing.T) {
 	}
 	if want := []int{3, 7, 9}; !slices.Equal(reported, want) {
 		t.Errorf("OnRetry received the partitions %v, want %v", reported, want)
+	}
+}
+
+// Every event names the collections beside a key's value, whether the key existed before the watch or its value changes.
+func TestWatchReportsCollectionsAndSynced(t *testing.T) {
+	c, key := clienttest.New(t).Client, client.Key{Bucket: "carts", Name: "ann"}
+	put := func() {
+		if _, err := c.Put(t.Context(), key, client.Value{Data: []byte("v")}, client.Write{}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	put()
+	if _, err := c.Set(key).Add(t.Context(), []string{"milk"}, client.Write{}); err != nil {
+		t.Fatal(err)
+	}
+	var got []string
+	for e, err := range c.Watch(t.Context(), "carts", client.Watch{Synced: true}) {
+		if got = append(got, fmt.Sprint(len(e.Siblings), e.Holds, e.Synced, err)); len(got) == 3 {
+			break
+		}
+		if e.Synced {
+			put()
+		}
+	}
+	if want := []string{"1 [set] false <nil>", "0 [] true <nil>", "1 [set] false <nil>"}; !slices.Equal(got, want) {
+		t.Errorf("got the events %q, want %q", got, want)
 	}
 }

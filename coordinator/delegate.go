@@ -66,6 +66,11 @@ func (c *Coordinator) List(ctx context.Context, l List) (ListResult, error) {
 	return c.lister.List(ctx, l)
 }
 
+// FindReadQuorum selects nodes that form a read quorum of each partition of a bucket: see [list.Lister.FindReadQuorum].
+func (c *Coordinator) FindReadQuorum(ctx context.Context, name string, candidates []kv.NodeID) (nodes []kv.NodeID, view uint64, err error) {
+	return c.lister.FindReadQuorum(ctx, name, candidates)
+}
+
 // Admit validates a write and fills in its defaults: see [write.Writer.Admit].
 func (c *Coordinator) Admit(p Put) (Put, bucket.Entry, error) {
 	return c.writer.Admit(p)

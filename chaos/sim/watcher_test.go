@@ -88,3 +88,48 @@ func TestWatchAtNonMemberThatMissedARebalancing(t *testing.T) {
 		}
 	})
 }
+
+// watchUntilSynced returns the events that a new watcher receives until it has caught up, and whether it does so in time.
+func (d director) watchUntilSynced(at *machine) (events []*watch.Event, synced bool) {
+	d.t.Helper()
+	d.runStep("catch up at "+at.name, func(ctx context.Context) error {
+		ctx, cancel := context.WithTimeout(ctx, 15*time.Second)
+		defer cancel()
+		q := watch.Query{Bucket: d.w.key(0).Bucket, Synced: true}
+		_ = at.process.Watch(ctx, q, watch.Cursor{}, func(batch []*watch.Event, _ watch.Cursor) error {
+			if synced = len(batch) == 1 && batch[0].Synced; synced {
+				return context.Canceled
+			}
+			events = append(events, batch...)
+			return nil
+		})
+		return nil
+	})
+	return events, synced
+}
+
+// Two of three replicas reply and have no keys, because one has missed a write and the other has lost its disk. A watcher
+// has not caught up until the third is back.
+func TestSyncedNeedsAReadQuorum(t *testing.T) {
+	directScene(t, 5, core.RepairOptions{}, func(t *testing.T, w *world, d director) {
+		t.Helper()
+		replicas, others := w.splitByOwnership(w.key(0))
+		w.crashMachines(replicas[2:])
+		d.writeWithQuorum(replicas[0], w.key(0), 3, 2)
+		if events, synced := d.watchUntilSynced(replicas[0]); !synced || len(events) != 1 {
+			t.Errorf("with one replica down: %d events; caught up: %t", len(events), synced)
+		}
+		w.crashMachines(replicas[:1])
+		d.loseDisk(replicas[1], plan.Wipe)
+		w.restartMachine(replicas[2])
+		w.wait(20 * time.Second)
+		if events, synced := d.watchUntilSynced(others[0]); synced {
+			t.Errorf("the watcher has caught up without a quorum, after %d events", len(events))
+		}
+		w.restartMachine(replicas[0])
+		d.runUntil("the nodes are back", w.allInSync)
+		if events, synced := d.watchUntilSynced(others[0]); !synced || len(events) == 0 {
+			t.Errorf("after the outage: %d events; caught up: %t", len(events), synced)
+		}
+	})
+}

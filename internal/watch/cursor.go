@@ -23,7 +23,8 @@ type Cursor struct {
 	Next  Leaf
 	// Partial is true if the cursor has not moved past the events that are sent with it, for example because
 	// they are only the first part of a batch. A client that resumed from this cursor would receive those
-	// events again. [Cursor.Token] does not encode Partial.
+	// events again. [Cursor.Token] does not encode Partial. It is also true while the event for [Query.Synced] is
+	// expected soon, so that a long poll waits for it.
 	Partial bool
 }
 
@@ -85,7 +86,9 @@ func CursorFromToken(t vclock.Token) Cursor {
 // advanceNode returns c, updated to say that the client has received the node's changes up to the sequence
 // number until.
 func (c Cursor) advanceNode(node kv.NodeID, until kv.Moment) Cursor {
-	c.Delivered = c.Delivered.Merge(singlePosition(node, until))
+	if until > positionOf(c.Delivered, node) {
+		c.Delivered = c.Delivered.Merge(singlePosition(node, until))
+	}
 	return c
 }
 

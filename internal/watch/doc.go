@@ -12,5 +12,6 @@
 // its TTL runs out, which reports it like any other change.
 //
 // On each node, one feed per bucket serves all watching clients, so that each change is read only once. If a
-// client falls behind the feed's log, the nodes scan their records for the missing changes.
+// client falls behind the feed's log, the nodes scan their records for the missing changes. A change wakes only
+// the clients whose prefix it matches.
 package watch

@@ -24,6 +24,8 @@ type Event struct {
 	// Reset tells the client to discard its state, because events for all existing keys follow. No other
 	// field is set.
 	Reset bool
+	// Synced tells the client that it has caught up; see [Query.Synced]. No other field is set.
+	Synced bool
 	// ExpiredAt is set if the key is gone because its TTL ran out. It is in Unix milliseconds of hybrid time.
 	ExpiredAt int64
 
@@ -39,7 +41,9 @@ func (e *Event) noteExpiry(at int64) {
 }
 
 // Gone reports whether the key has neither a value nor a collection.
-func (e *Event) Gone() bool { return !e.Reset && len(e.Result.Values) == 0 && len(e.Kinds) == 0 }
+func (e *Event) Gone() bool {
+	return !e.Reset && !e.Synced && len(e.Result.Values) == 0 && len(e.Kinds) == 0
+}
 
 // size estimates the event's memory use in bytes.
 func (e *Event) size() int {
@@ -57,6 +61,8 @@ const (
 	// the event is sent, each changed item is read, so that read repair brings it to a quorum. If more items
 	// than this have changed, these reads are skipped.
 	maxItemsPerChange = 16
+	// MaxReportedItems is the number of changed items of one collection after which a scan need not report more.
+	MaxReportedItems = maxItemsPerChange + 1
 )
 
 // readChanges reads the current state of the changed keys, several at a time. It returns one element for each
@@ -108,14 +114,14 @@ func (w *Hub) readEvent(ctx context.Context, c *change) (*Event, error) {
 		e.noteExpiry(v.Value.Expires)
 	}
 	if !items && len(e.Result.Values) > 0 {
-		return e, nil
+		return e, w.addKindsBesideValue(ctx, own, e)
 	}
 	absence, err := w.queryKey(ctx, own, e)
 	if err != nil {
 		return nil, err
 	}
 	if !e.Gone() {
-		return e, nil
+		return e, w.addKindsBesideValue(ctx, own, e)
 	}
 	e.ExpiredAt = expiredAt(absence, items)
 	// True if the key's tombstone has been garbage-collected since a node reported the change.
@@ -124,6 +130,17 @@ func (w *Hub) readEvent(ctx context.Context, c *change) (*Event, error) {
 		return nil, nil //nolint:nilnil // the change is not visible to clients
 	}
 	return e, nil
+}
+
+// addKindsBesideValue sets e.Kinds if the key has a value. Neither the value's record nor [Hub.queryKey] shows the
+// collections of such a key.
+func (w *Hub) addKindsBesideValue(ctx context.Context, own kv.News, e *Event) error {
+	if len(e.Result.Values) == 0 {
+		return nil
+	}
+	kinds, err := w.reader.KindsOf(ctx, w.readOptions(own), own.Key)
+	e.Kinds = slices.DeleteFunc(kinds, func(kind kv.ItemKind) bool { return kind == 0 })
+	return err
 }
 
 // readItems reads the changed elements of a collection, such as the fields of a hash, and reports whether any
@@ -247,6 +264,8 @@ type change struct {
 	// report causes an event. For each changed record, origins names the node that reported it first.
 	origins  []origin
 	logIndex int // index of the change in the bucket's log of recent events
+	// unread is true if the feed has logged the change without reading the key, because no client watched it.
+	unread bool
 }
 
 // add merges a node's report of a changed record into c.
@@ -273,7 +292,7 @@ func AppendChange(news []kv.News, n kv.News) []kv.News {
 	if n.Key.Kind == kv.ItemReceipt {
 		return news
 	}
-	if i := len(news) - maxItemsPerChange - 1; i >= 0 && news[i].Key.Name == n.Key.Name && news[i].Key.Kind == n.Key.Kind {
+	if i := len(news) - MaxReportedItems; i >= 0 && news[i].Key.Name == n.Key.Name && news[i].Key.Kind == n.Key.Kind {
 		last := &news[len(news)-1]
 		last.At = max(last.At, n.At)
 		return news

@@ -27,9 +27,11 @@ type feed struct {
 	dropped int // number of entries evicted from log, and so the absolute index of log[0]
 	size    int
 	members map[kv.NodeID]*member
-	// changed is closed and replaced whenever log or members changes, to wake the waiting clients.
-	changed chan struct{}
-	digests *digestCache
+	// changed is closed and replaced whenever log or members changes, to wake the few clients that need every
+	// update. The others sleep in audiences.
+	changed   chan struct{}
+	audiences audiences
+	digests   *digestCache
 	// ticks is a logical clock that counts the batches of changed keys that were fetched from the replicas.
 	// Each event is stamped with the count at which its fetch began. The stamp shows whether the event may be
 	// older than a value that a client already has.
@@ -71,6 +73,9 @@ type member struct {
 	latest     kv.Moment // the node's current sequence number, according to its last reply
 	latestPoll uint64    // value of feed.polls with which the poll for that reply began; 0 if there was no reply
 	cancel     context.CancelFunc
+	// loggedUpTo is polledUpTo as of the last reply that was logged completely. Partway through a reply, polledUpTo may have
+	// passed a change whose key changed again, and therefore has its event in a later batch.
+	loggedUpTo kv.Moment
 }
 
 const (
@@ -87,6 +92,7 @@ func newFeed(w *Hub, bucket string) *feed {
 	return &feed{
 		w: w, bucket: bucket, members: make(map[kv.NodeID]*member), changed: make(chan struct{}), digests: newDigestCache(),
 		inFlight: make(map[tick]struct{}), outages: outages{failedUntil: make(map[uint16]time.Time)},
+		audiences: audiences{byPrefix: make(map[string]*audience)},
 	}
 }
 
@@ -104,6 +110,7 @@ func (f *feed) run() {
 			if f.members[id] != nil {
 				continue
 			}
+			f.wakeEveryone() // a sleeper would skip the new member's progress markers
 			ctx, end := context.WithCancel(ctx)
 			m := &member{cancel: end}
 			f.members[id] = m
@@ -115,6 +122,7 @@ func (f *feed) run() {
 				delete(f.members, id)
 			}
 		}
+		f.audiences.dropAbandoned(time.Now())
 		f.mu.Unlock()
 		if deadline.Sleep(ctx, memberCheckInterval) != nil || f.w.removeIfIdle(f) {
 			return
@@ -162,7 +170,7 @@ func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late boo
 		until := changes[maxBatchEvents-1].at
 		err := f.logChanges(ctx, id, changes[:maxBatchEvents], func() {
 			f.addCheckpoint(id, m, until)
-			m.tried, m.reachable, m.polledUpTo = true, true, until
+			f.notePolled(m, until)
 		})
 		if err != nil {
 			return err
@@ -172,8 +180,17 @@ func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late boo
 		if len(r.Changes) > 0 {
 			f.addCheckpoint(id, m, r.Until)
 		}
-		m.tried, m.reachable, m.polledUpTo = true, true, r.Until
+		f.notePolled(m, r.Until)
+		m.loggedUpTo = r.Until
 	})
+}
+
+// notePolled records that a member's changes were polled up to a sequence number. The caller must hold f.mu.
+func (f *feed) notePolled(m *member, until kv.Moment) {
+	if !m.reachable {
+		f.wakeEveryone() // some clients may need a scan of this member
+	}
+	m.tried, m.reachable, m.polledUpTo = true, true, until
 }
 
 // requestChanges asks a member for its changes after a sequence number, and notes the number that it has reached. If since
@@ -209,17 +226,25 @@ func (f *feed) requestChanges(ctx context.Context, id kv.NodeID, m *member, sinc
 // "now". The log of recent events will lack the skipped changes. If a client needs them, the node must search
 // its stored records.
 func (f *feed) restartMember(m *member, now kv.Moment) {
-	f.update(func() { m.tried, m.reachable, m.logStart, m.logEnd, m.polledUpTo = true, true, now, now, now })
+	f.update(func() {
+		f.wakeEveryone() // a sleeper must not be moved across the gap
+		f.notePolled(m, now)
+		m.logStart, m.logEnd, m.loggedUpTo = now, now, now
+	})
 }
 
 // logChanges turns a node's changes into events, and appends them to the feed's log. Each key's current state
-// is read from the cluster, unless another node has already reported the same change. The callback done runs
-// together with the final append.
+// is read from the cluster, unless another node has already reported the same change or no client watches the
+// key. The callback done runs together with the final append.
 //
 // A key that another goroutine is reading has to wait for that read. Otherwise an older state could be logged
 // after a newer one.
 func (f *feed) logChanges(ctx context.Context, id kv.NodeID, changes []*change, done func()) error {
 	layout := f.w.nodes.SettledLayout()
+	changes, unread := f.splitByAudience(changes)
+	if len(unread) > 0 {
+		f.update(func() { f.appendChanges(id, unread, make([]*Event, len(unread)), 0) })
+	}
 	for {
 		mine, theirs, reported, ready := f.digests.claimReads(changes, f.w.store.Now().UnixMilli())
 		began := f.beginReads()
@@ -267,6 +292,9 @@ func (f *feed) currentTick() tick {
 
 func (f *feed) appendChanges(id kv.NodeID, changes []*change, events []*Event, began tick) {
 	for i, c := range changes {
+		for a := range f.audiences.matchKey(c.key.Name) {
+			f.wakeAudience(a)
+		}
 		c.logIndex = f.dropped + len(f.log)
 		f.appendEntry(logEntry{node: id, change: c, event: events[i], at: c.at, began: began})
 	}
@@ -294,12 +322,13 @@ func (f *feed) scanMember(ctx context.Context, id kv.NodeID, m *member, since kv
 	}
 	f.update(func() {
 		f.addCheckpoint(id, m, positionOf(c.Delivered, id))
-		m.tried, m.reachable, m.polledUpTo = true, true, m.logEnd
+		f.notePolled(m, m.logEnd)
+		m.loggedUpTo = m.logEnd
 	})
 	return nil
 }
 
-// update calls the given function with f.mu held, and then wakes the clients that are waiting for events.
+// update calls the given function with f.mu held, and then wakes the clients that need every update.
 func (f *feed) update(change func()) {
 	f.mu.Lock()
 	defer f.mu.Unlock()

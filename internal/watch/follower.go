@@ -20,6 +20,9 @@ type Query struct {
 	// Now skips the initial events for keys that already exist, so that only later changes are sent. It
 	// applies only if the watch starts from the zero cursor.
 	Now bool
+	// Synced requests an event with [Event.Synced] once the client has received every write that a quorum had acknowledged
+	// when the watch began. The event is sent again after each reset.
+	Synced bool
 	// OnUnreadable, if set, receives the partitions that cannot be read: whenever that list changes, and periodically
 	// while it is not empty. It runs on the goroutine that sends the events, and must not modify the list. An error ends
 	// the watch.
@@ -42,6 +45,8 @@ func (w *Hub) Follow(ctx context.Context, q Query, c Cursor, send func(events []
 		return err
 	}
 	defer w.releaseFeed(f)
+	f.joinAudience(q.Prefix)
+	defer f.leaveAudience(q.Prefix)
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(w.base, func() { cancel(errShuttingDown) })() //nolint:contextcheck // it also ends with the node
@@ -50,9 +55,11 @@ func (w *Hub) Follow(ctx context.Context, q Query, c Cursor, send func(events []
 	}
 	c.Partial = false
 	follower := &follower{w: w, f: f, q: q, c: c, start: c, logReader: logReader{logIndex: -1}, now: q.Now && c.IsZero(), owesCursor: true}
+	follower.sync.wanted = q.Synced
 	follower.resumed = resumePoint{positions: c.Delivered.Merge(c.Until), polls: f.pollCount()}
 	f.pollMembersBehind(ctx, follower.resumed.positions)
 	follower.send = func(events []*Event, c Cursor) error {
+		c.Partial = c.Partial || follower.sync.goal != nil
 		follower.sentAt, follower.owesCursor = time.Now(), c.Partial
 		err := follower.reportUnreadable() // a long poll may end with these events
 		if err == nil {
@@ -89,6 +96,8 @@ type follower struct {
 	now     bool
 	send    sendFunc
 	backoff time.Duration
+	sync    syncProgress
+	sleeper *sleeper // set between [feed.beginSleep] and [feed.endSleep]
 
 	sentAt time.Time // time of the last call of send
 	// owesCursor is true if the client must be sent its cursor even without new events. That is so at the
@@ -105,7 +114,9 @@ func (r *follower) runOnce(ctx context.Context) {
 		r.startOver()
 		return
 	}
+	r.setGoalIfDue(ctx)
 	events, c, lacking, changed := r.f.readLog(r)
+	defer r.f.endSleep(r)
 	if len(lacking) > 0 || len(r.c.Until) > 0 {
 		r.logReader = logReader{logIndex: -1}
 		r.catchUpByScan(ctx, lacking)
@@ -139,6 +150,8 @@ func (r *follower) deliverEvents(ctx context.Context, events []*Event, c Cursor,
 		case <-changed:
 		case <-ctx.Done():
 		}
+	case r.sync.goal != nil:
+		r.pursueGoal(ctx, changed)
 	case r.owesCursor && (r.sentAt.IsZero() || !c.Equal(r.start)):
 		_ = r.send(nil, c)
 	default:
@@ -153,6 +166,9 @@ func (r *follower) awaitChange(ctx context.Context, changed <-chan struct{}) {
 	if left <= 0 {
 		_ = r.send(nil, r.c)
 		return
+	}
+	if r.sync.wanted && r.sync.goal == nil {
+		left = min(left, time.Until(r.sync.retryAt))
 	}
 	idle := time.NewTimer(left)
 	defer idle.Stop()
@@ -183,6 +199,7 @@ func (r *follower) catchUpByScan(ctx context.Context, lacking []kv.NodeID) {
 // existing keys too.
 func (r *follower) startOver() {
 	r.c, r.now, r.resumed, r.logReader = Cursor{}, false, resumePoint{}, logReader{logIndex: -1}
+	r.sync = syncProgress{wanted: r.q.Synced}
 	_ = r.send([]*Event{{Reset: true}}, r.c)
 }
 
@@ -338,7 +355,10 @@ func (f *feed) readLog(r *follower) (events []*Event, c Cursor, lacking []kv.Nod
 	}
 	maps.DeleteFunc(r.reread, func(_ string, at tick) bool { return at < oldest })
 	lacking = f.findLagging(&c, r.now, func(m *member) kv.Moment { return m.logEnd })
-	return nil, c, lacking, f.changed
+	if len(lacking) > 0 || len(c.Until) > 0 {
+		return nil, c, lacking, nil
+	}
+	return nil, c, nil, f.beginSleep(r, c)
 }
 
 // readOne processes one entry of the shared event log for a client. It appends the event to the client's next
@@ -401,7 +421,7 @@ func (f *feed) isDeliveredViaOthers(r *follower, c Cursor, all *change) bool {
 			return false
 		}
 	}
-	return true
+	return !all.unread
 }
 
 // mayHaveDropped reports whether the node that reported a change may have lost the record in a restart, or handed it off

@@ -39,6 +39,8 @@ type Nodes interface {
 type Reader interface {
 	Get(ctx context.Context, g coordinator.Get) (coordinator.GetResult, error)
 	Query(ctx context.Context, l coordinator.Query) (coordinator.QueryResult, error)
+	KindsOf(ctx context.Context, o coordinator.Options, key kv.Key) ([]kv.ItemKind, error)
+	FindReadQuorum(ctx context.Context, bucket string, candidates []kv.NodeID) (nodes []kv.NodeID, view uint64, err error)
 }
 
 // Store gives access to this node's records. Implementations must be safe for concurrent use.

@@ -174,6 +174,17 @@ func (*cluster) Query(context.Context, coordinator.Query) (coordinator.QueryResu
 	return coordinator.QueryResult{}, nil
 }
 
+func (*cluster) KindsOf(context.Context, coordinator.Options, kv.Key) ([]kv.ItemKind, error) {
+	return []kv.ItemKind{0}, nil
+}
+
+func (c *cluster) FindReadQuorum(_ context.Context, _ string, candidates []kv.NodeID) (nodes []kv.NodeID, view uint64, err error) {
+	if nodes = slices.DeleteFunc(slices.Clone(candidates), c.isDown); len(nodes) < 2 {
+		return nil, 0, errUnavailable
+	}
+	return nodes[:2], c.layout.Load(), nil
+}
+
 // client is a watcher that remembers the last value it received for each key.
 type client struct {
 	latest  map[string]string
@@ -181,16 +192,23 @@ type client struct {
 	query   Query
 	batches int
 	resets  int
+	synced  []int // the number of known keys at each event with Synced
+	cursor  Cursor
 }
 
 func (v *client) watch(ctx context.Context, w *Hub, from Cursor, before func()) {
 	v.latest = make(map[string]string)
 	v.query.Bucket = "b"
-	_ = w.Follow(ctx, v.query, from, func(events []*Event, _ Cursor) error {
+	_ = w.Follow(ctx, v.query, from, func(events []*Event, at Cursor) error {
+		v.cursor = at
 		if len(events) > 0 && before != nil {
 			before()
 		}
 		for _, e := range events {
+			if e.Synced {
+				v.synced = append(v.synced, len(v.latest))
+				continue
+			}
 			if e.Reset {
 				clear(v.latest)
 				v.resets++

@@ -51,6 +51,7 @@ func (f *feed) readChanges(ctx context.Context, changes []*change) ([]*Event, er
 	}
 	if len(o.failedUntil) != before {
 		o.listedAt = time.Time{}
+		f.wakeEveryone()
 	}
 	return events, err
 }
@@ -61,6 +62,7 @@ func (f *feed) noteResponse(m *member, replied bool) {
 	defer f.mu.Unlock()
 	if m.silent == replied {
 		m.silent, f.outages.listedAt = !replied, time.Time{}
+		f.wakeEveryone()
 	}
 }
 

@@ -44,6 +44,17 @@ func newCoverage(first, end int, plan func(ring.Partition) quorum.Plan, need quo
 	return c
 }
 
+// excludeNodes counts the nodes for which isExcluded returns true as failed, without calling them. nil excludes none.
+func (c *coverage) excludeNodes(isExcluded func(kv.NodeID) bool) {
+	c.nodes = slices.DeleteFunc(c.nodes, func(id kv.NodeID) bool {
+		if isExcluded == nil || !isExcluded(id) {
+			return false
+		}
+		c.recordReply(id, nil, quorum.ErrNoReply)
+		return true
+	})
+}
+
 // nextNodes returns the further nodes to call now, so that every partition can reach its quorum. It assumes
 // that the calls in flight will succeed, unless they are overdue.
 func (c *coverage) nextNodes() (ask []kv.NodeID) {

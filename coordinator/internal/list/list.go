@@ -138,7 +138,7 @@ func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.
 	}
 	fetch := l
 	fetch.Limit = count
-	lists, covered, err := ls.fetchLists(ctx, p, fetch, b, out.Next)
+	lists, covered, err := ls.fetchLists(ctx, p, fetch, b, out.Next, nil)
 	if err != nil {
 		return false, err
 	}
@@ -212,7 +212,10 @@ func namesPerNode(p quorum.Plan, l List) int {
 }
 
 // fetchLists requests a list of key names from enough nodes to give each of the bucket's partitions its read quorum.
-func (ls *Lister) fetchLists(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, after string) ([]NodeList, *coverage, error) {
+// It leaves out the nodes for which isExcluded, which may be nil, returns true.
+func (ls *Lister) fetchLists(
+	ctx context.Context, p quorum.Plan, l List, b bucket.Entry, after string, isExcluded func(kv.NodeID) bool,
+) ([]NodeList, *coverage, error) {
 	locality := ls.pool.Locality(p.View)
 	planAt := func(at ring.Partition) quorum.Plan {
 		return quorum.NewPartitionPlan(p.View, at, l.N).WithFactors(b.Factors)
@@ -224,6 +227,7 @@ func (ls *Lister) fetchLists(ctx context.Context, p quorum.Plan, l List, b bucke
 		LastWriteWins: b.Policy() == bucket.LWW,
 	}
 	calls := fanout.NewCalls[kv.NodeID, message.ListReply](ls.pool, len(covered.nodes))
+	covered.excludeNodes(isExcluded)
 	var lists []NodeList
 	timer := ls.pool.AcquireTimer(fanout.RescueDelay(ctx, ls.pool.RoundTripAcross()))
 	defer ls.pool.ReleaseTimer(timer)

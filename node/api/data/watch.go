@@ -48,6 +48,7 @@ const (
 var watchParameters = []parse.Param[watchRequest]{
 	{Name: "prefix", Set: func(w *watchRequest, v string) error { w.Prefix = v; return nil }},
 	{Name: "since", Set: func(w *watchRequest, v string) error { w.since = v; return nil }},
+	{Name: "synced", Set: func(w *watchRequest, v string) (err error) { w.Synced, err = parse.Bool(v); return err }},
 	{Name: paramFrom, Set: func(w *watchRequest, v string) error {
 		if w.Now = v == "now"; !w.Now {
 			return fmt.Errorf("%q: use now, or omit the parameter to receive the existing keys first", v)
@@ -286,6 +287,7 @@ type eventJSON struct {
 	Expired bool          `json:"expired,omitempty"`
 	Context string        `json:"context,omitempty"`
 	Reset   bool          `json:"reset,omitempty"`
+	Synced  bool          `json:"synced,omitempty"`
 }
 
 type valueJSON struct {
@@ -297,8 +299,8 @@ type valueJSON struct {
 }
 
 func (v *watchSession) formatEvent(e *watch.Event) eventJSON {
-	if e.Reset {
-		return eventJSON{Reset: true}
+	if e.Reset || e.Synced {
+		return eventJSON{Reset: e.Reset, Synced: e.Synced}
 	}
 	out := eventJSON{Key: jsontext.Text(e.Key), Deleted: e.Gone(), Expired: e.ExpiredAt != 0}
 	c := call{key: kv.Key{Bucket: v.Bucket, Name: e.Key}, keyring: v.keyring}

@@ -150,6 +150,7 @@ paths:
         - prefix
         - {name: from, schema: {type: string, enum: [now]}, description: Skips the existing keys. Ignored if there is a cursor.}
         - {name: since, schema: *string, description: Resumes from this cursor.}
+        - {name: synced, schema: {type: boolean}, description: Adds an event when the watcher has caught up. That ends a long poll.}
         - name: wait
           description: Selects long polling, and waits for up to this time, at most `5m`. Without it, the response never ends.
           schema: {type: string, pattern: '^([0-9]+(\.[0-9]+)?(ms|s|m))+$'}
@@ -413,7 +414,7 @@ paths:
       tags: [access]
       summary: Derive a short-lived token for one key prefix
       description: The caller's token must have the requested role for the bucket. Revoking it revokes the derived token too.
-      role: any
+      role: read
       security: *alwaysToken
       requestBody: {required: true, json: DeriveRequest}
       responses: {"200": {description: "A token that works only on `/kv/`, `/batch` and `/watch/`.", json: DerivedToken}}
@@ -1124,6 +1125,7 @@ components:
         values: {description: The key's values. There are several if it has siblings.}
         holds: {description: The types of the key's collections.}
         reset: {description: The watcher must discard its state. Events for all existing keys follow.}
+        synced: {description: The watcher has received every write that a quorum had acknowledged before this request.}
       examples: [{key: ann, values: [{data: milk}, {data: eggs}], context: AQAAArXJ}]
     EventValue: {go: node/api/data.valueJSON}
 

@@ -220,7 +220,7 @@ var eventNameByKind = map[kv.ItemKind]string{
 // names the most common command that leaves the key in this state.
 func eventName(e *watching.Event) string {
 	switch {
-	case len(e.Kinds) > 0:
+	case len(e.Kinds) > 0 && len(e.Result.Values) == 0:
 		return eventNameByKind[e.Kinds[0]]
 	case !e.Gone():
 		return "set"

@@ -25,6 +25,7 @@ type WatchCmd struct {
 
 	Prefix base.RawText `placeholder:"TEXT" help:"Watch only the keys with this prefix."`
 	Now    bool         `help:"Skip the existing keys, and report only new changes."`
+	Synced bool         `help:"Also report when the watch has caught up."`
 	Cursor string       `type:"path" placeholder:"FILE" help:"Save the position in this file, and resume from it."`
 	Exec   string       `placeholder:"COMMAND" help:"Run this shell command for each change, instead of printing it."`
 
@@ -37,7 +38,7 @@ func (*WatchCmd) Help() string {
 the value. With -o json, it prints one object per line with the full event. Press Ctrl-C to stop.
 
 The --exec command gets the value on standard input, the key in STARLING_KEY, and one of set,
-deleted or reset in STARLING_CHANGE. An expired key counts as deleted, with
+deleted, reset or synced in STARLING_CHANGE. An expired key counts as deleted, with
 STARLING_EXPIRED=true. Only one command runs at a time.
 
 Examples:
@@ -51,7 +52,7 @@ func (c *WatchCmd) Run(ctx context.Context, env *base.Env) error {
 	if strings.Contains(c.Bucket, "/") {
 		return base.Usagef("invalid bucket %s: give only its name, such as carts, and select keys with --prefix", c.Bucket)
 	}
-	what := client.Watch{Prefix: string(c.Prefix), Now: c.Now}
+	what := client.Watch{Prefix: string(c.Prefix), Now: c.Now, Synced: c.Synced}
 	if c.Cursor != "" {
 		text, err := os.ReadFile(c.Cursor)
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -105,6 +106,8 @@ func describeEvent(e client.Event) string {
 	switch {
 	case e.Reset:
 		return "(reset: all current keys follow)"
+	case e.Synced:
+		return "(synced)"
 	case e.Expired:
 		return "(expired)"
 	case e.Deleted:
@@ -124,6 +127,8 @@ func (c *WatchCmd) runExec(ctx context.Context, env *base.Env, e client.Event) e
 	switch {
 	case e.Reset:
 		change = "reset"
+	case e.Synced:
+		change = "synced"
 	case e.Deleted:
 		change = "deleted"
 	case len(e.Siblings) > 0:
@@ -147,11 +152,14 @@ type eventJSON struct {
 	Deleted bool            `json:"deleted,omitempty"`
 	Expired bool            `json:"expired,omitempty"`
 	Reset   bool            `json:"reset,omitempty"`
+	Synced  bool            `json:"synced,omitempty"`
 	Cursor  string          `json:"cursor"`
 }
 
 func newEventJSON(e client.Event) eventJSON {
-	out := eventJSON{Key: jsontext.Text(e.Key.Name), Holds: e.Holds, Deleted: e.Deleted, Expired: e.Expired, Reset: e.Reset, Cursor: e.Cursor}
+	out := eventJSON{
+		Key: jsontext.Text(e.Key.Name), Holds: e.Holds, Deleted: e.Deleted, Expired: e.Expired, Reset: e.Reset, Synced: e.Synced, Cursor: e.Cursor,
+	}
 	for _, s := range e.Siblings {
 		out.Values = append(out.Values, jsontext.Text(s.Data))
 	}
