@@ -60,6 +60,8 @@ type Replica struct {
 	busyLog atomic.Pointer[logSnapshot] // the last decoded record that listed unfinished multi-key writes
 
 	storeCalls sync.Pool // reuses *storeCall values, since every replicated write needs one
+
+	unindexed unindexedScans
 }
 
 // SyncTracker tracks whether this node's data is complete enough to count toward quorums. Its methods are

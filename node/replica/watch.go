@@ -1,10 +1,15 @@
 package replica
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"runtime"
+	"slices"
+	"sync/atomic"
 	"time"
+
+	"github.com/cespare/xxhash/v2"
 
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/watch"
@@ -107,11 +112,9 @@ func (r *Replica) Scan(ctx context.Context, req watch.ScanRequest) (reply watch.
 	if req.WantHistory {
 		reply.History.Floor, reply.History.Reaped = r.store.RemovalHistory(req.Bucket)
 	}
-	if req.Since == 0 && req.Next == 0 {
-		if news, ok := r.listSmallBucket(req); ok {
-			reply.Changes, reply.Next = news, watch.Leaf(r.view().Partitions()*merkle.Leaves)
-			return reply, nil
-		}
+	if news, next, ok := r.scanIndex(req); ok {
+		reply.Changes, reply.Next = news, next
+		return reply, nil
 	}
 	emit := func(n kv.News) error {
 		reply.Changes = watch.AppendChange(reply.Changes, n)
@@ -133,23 +136,55 @@ func (r *Replica) Scan(ctx context.Context, req watch.ScanRequest) (reply watch.
 	return reply, nil
 }
 
-// listSmallBucket serves a watcher that starts from the beginning, to which every existing key is a change.
-// It lists the keys from the key index, which avoids scanning a large store for a small bucket. ok is false
-// if the bucket has too many keys or cannot be listed completely.
-func (r *Replica) listSmallBucket(req watch.ScanRequest) (news []kv.News, ok bool) {
-	keys, more, err := r.store.List(req.Bucket, req.Prefix, "", maxScanChanges)
-	if err != nil || more {
-		return nil, false
+// unindexedScans holds hashes of the latest scans for which the key index was of no use, so that their later pages do not
+// try it again. A collision costs only time.
+type unindexedScans [64]atomic.Uint64
+
+// scanIndex serves a scan from the key index, without reading the records of other prefixes. It returns the changes in the
+// leaves from req.Next up to next. ok is false if the caller must scan the leaves instead.
+func (r *Replica) scanIndex(req watch.ScanRequest) (news []kv.News, next watch.Leaf, ok bool) {
+	began, end := time.Now(), watch.Leaf(r.view().Partitions()*merkle.Leaves)
+	id := xxhash.Sum64String(req.Bucket+"/"+req.Prefix) + uint64(req.Since)
+	unindexed := &r.unindexed[id%uint64(len(r.unindexed))]
+	if req.Next >= end || (req.Next > 0 && unindexed.Load() == id) {
+		return nil, 0, false
 	}
-	for _, l := range keys {
-		if l.Damaged {
-			return nil, false
+	entries, ok := r.store.ListChangeCandidates(req.Bucket, req.Prefix, req.Since)
+	if !ok {
+		unindexed.Store(id)
+		return nil, 0, false
+	}
+	unindexed.CompareAndSwap(id, 0)
+	sorted := sortByLeaf(entries, req.Next)
+	limit := max(maxScanTime, 4*time.Since(began)) // the next page reads the index again, which must not dominate
+	for i, e := range sorted {
+		if i > 0 && e.leaf != sorted[i-1].leaf && (len(news) >= maxScanChanges || time.Since(began) >= limit) {
+			return news, e.leaf, true
 		}
-		news = append(news, kv.News{
-			Key: l.Slot.Key, At: max(l.Record.Mine.At, r.store.Floor()), Digest: l.Digest, NMax: l.Record.NMax, Clock: l.Record.Clock,
-		})
+		changes, err := r.store.ReadChanges(entries[e.index], req.Since, watch.MaxReportedItems)
+		if err != nil { // a scan of the leaves skips a damaged record
+			return nil, 0, false
+		}
+		news = append(news, changes...)
 	}
-	return news, true
+	return news, end, true
+}
+
+// entryInLeaf refers to an element of a list of index entries.
+type entryInLeaf struct {
+	leaf  watch.Leaf
+	index int
+}
+
+// sortByLeaf returns the index entries that watchers can see in the order of their leaves, starting at the leaf first.
+func sortByLeaf(entries []kv.Slot, first watch.Leaf) (sorted []entryInLeaf) {
+	for i, e := range entries {
+		if leaf := watch.LeafOf(e.Partition, e.Key); leaf >= first && e.Key.Kind != kv.ItemReceipt {
+			sorted = append(sorted, entryInLeaf{leaf, i})
+		}
+	}
+	slices.SortFunc(sorted, func(a, b entryInLeaf) int { return cmp.Or(cmp.Compare(a.leaf, b.leaf), a.index-b.index) })
+	return sorted
 }
 
 // scanLeaves scans a few changed Merkle tree leaves of one partition, and returns the leaf at which to

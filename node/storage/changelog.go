@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
-	"maps"
 	"slices"
 	"sort"
 	"strings"
@@ -12,12 +11,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/cespare/xxhash/v2"
-
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
-	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
@@ -34,30 +30,17 @@ type changeTracker struct {
 	mu      sync.RWMutex
 	newest  [][]kv.Moment         // by partition and Merkle leaf, the sequence number of the last change; 0 if unknown
 	floor   kv.Moment             // record removals are tracked only from this sequence number on
-	removed map[uint16]kv.Moment  // by partition, the sequence number of the newest record that was deleted
+	removed removalMarks          // by partition, the sequence number of the newest record that was deleted
 	logs    map[string]*changeLog // recent changes of each watched bucket
 	hasLogs atomic.Bool           // whether any bucket has been watched since Open
 
-	// Buckets keep their tombstones for different periods, and removals in one bucket should not reset the watchers of
-	// another. So the removals since Open are also tracked by bucket. Buckets that share a slot only cause extra resets.
-	removedAtOpen   map[uint16]kv.Moment
-	removedByBucket map[uint16]kv.Moment // by [hashBucket]
+	removedByBucket removalMarks // by [hashBucket]
+	unattributed    kv.Moment    // records with a sequence number up to this one may have been removed from any bucket
 }
-
-// hashBucket maps a bucket's name to one of a bounded number of slots.
-func hashBucket(name string) uint16 { return uint16(xxhash.Sum64String(name)) }
 
 // floorAddress is where the store saves [Store.Floor], the sequence number at which it began to track
 // deletions.
 var floorAddress = keys.Address{Space: keys.SpaceStore, Name: "times"}
-
-// removedPrefix begins the names of the metadata entries, one per partition, that show whether a watcher may
-// have missed a delete. Each holds the highest change sequence number of any record that was removed.
-const removedPrefix = "forgot/"
-
-func removedAddress(partition uint16) keys.Address {
-	return keys.Address{Space: keys.SpaceStore, Name: removedPrefix + string(binary.BigEndian.AppendUint16(nil, partition))}
-}
 
 // loadChangeTracker loads the history of record removals from disk: the sequence number since which removals
 // are tracked and, for each partition, the highest sequence number of any removed record.
@@ -65,8 +48,7 @@ func (s *Store) loadChangeTracker() error { //nolint:unparam // has the same sig
 	t := &s.changes
 	t.assigned = kv.FirstMoment(s.Starts())
 	t.committed.Store(uint64(t.assigned))
-	t.removed, t.logs = make(map[uint16]kv.Moment), make(map[string]*changeLog)
-	t.removedByBucket = make(map[uint16]kv.Moment)
+	t.removed, t.logs = make(removalMarks), make(map[string]*changeLog)
 	if !s.HasSchema(kv.SchemaTimes) {
 		return nil
 	}
@@ -79,15 +61,7 @@ func (s *Store) loadChangeTracker() error { //nolint:unparam // has the same sig
 	if err != nil {
 		return nil //nolint:nilerr // a damaged floor is treated like a missing one
 	}
-	from, to := keys.PrefixRange(keys.Address{Space: keys.SpaceStore, Name: removedPrefix}.Bytes())
-	err = scanEntries(s, from, to, decodeSeq, func(at keys.Address, last kv.Moment) error {
-		if name := at.Name[len(removedPrefix):]; len(name) == 2 {
-			t.removed[binary.BigEndian.Uint16([]byte(name))] = last
-		}
-		return nil
-	})
-	t.removedAtOpen = maps.Clone(t.removed)
-	if err == nil {
+	if t.removed, err = s.loadRemovalMarks(partitionMarks); err == nil {
 		t.floor = floor
 	}
 	return nil
@@ -148,22 +122,6 @@ func (r *round) assignSeq(x *stagedSlot) {
 	case !x.old.record.Absent():
 		r.recordRemoval(x.slot.Partition, x.slot.Key.Bucket, was)
 	}
-}
-
-// recordRemoval notes that a record was deleted, so that watchers can tell whether they may have missed its
-// last change. "was" is that change's sequence number. Only the highest is kept for each partition.
-func (r *round) recordRemoval(partition uint16, bucket string, was kv.Moment) {
-	t := &r.s.changes
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	slot := hashBucket(bucket)
-	t.removedByBucket[slot] = max(t.removedByBucket[slot], was)
-	if was <= max(t.floor, t.removed[partition]) {
-		return
-	}
-	t.removed[partition] = was
-	key := removedAddress(partition).Bytes()
-	r.plan.entry = append(r.plan.entry, engine.Op{Key: key, Value: keys.Seal(key, append(keys.NewEnvelope(8), encodeSeq(was)...))})
 }
 
 // queueChange remembers a change that has been added to the batch, so that publishChanges can report it after
@@ -229,20 +187,6 @@ func (s *Store) Floor() kv.Moment {
 	return s.changes.floor
 }
 
-// RemovalHistory returns the sequence number since which removals are tracked and, for each partition, an
-// upper bound on the sequence numbers of the bucket's records that were removed.
-func (s *Store) RemovalHistory(bucket string) (floor kv.Moment, removed map[uint16]kv.Moment) {
-	t := &s.changes
-	t.mu.RLock()
-	defer t.mu.RUnlock()
-	removed = make(map[uint16]kv.Moment, len(t.removed))
-	inBucket := t.removedByBucket[hashBucket(bucket)]
-	for p, inPartition := range t.removed {
-		removed[p] = max(t.removedAtOpen[p], min(inPartition, inBucket))
-	}
-	return t.floor, removed
-}
-
 // ChangedLeaves returns the Merkle leaves of a partition whose records may have changed after the given
 // sequence number. It skips the leaves whose index is less than "from". It does not read the disk.
 func (s *Store) ChangedLeaves(partition uint16, from uint8, since kv.Moment) (leaves []uint8) {
@@ -255,7 +199,7 @@ func (s *Store) ChangedLeaves(partition uint16, from uint8, since kv.Moment) (le
 		return nil
 	}
 	for leaf := int(from); leaf < merkle.Leaves; leaf++ {
-		if newest := t.newestOf(partition, uint8(leaf)); newest != 0 && newest <= since {
+		if t.isUnchanged(partition, uint8(leaf), since) {
 			continue
 		}
 		if _, empty := s.trees.leafCountLocked(partition, uint8(leaf)); !empty {
@@ -263,6 +207,12 @@ func (s *Store) ChangedLeaves(partition uint16, from uint8, since kv.Moment) (le
 		}
 	}
 	return leaves
+}
+
+// isUnchanged reports whether a leaf is known to have no change after since. The caller must hold t.mu.
+func (t *changeTracker) isUnchanged(partition uint16, leaf uint8, since kv.Moment) bool {
+	newest := t.newestOf(partition, leaf)
+	return newest != 0 && newest <= since
 }
 
 func (t *changeTracker) newestOf(partition uint16, leaf uint8) kv.Moment {
@@ -284,14 +234,13 @@ func (s *Store) ScanChanges(partition uint16, leaf uint8, bucket, prefix string,
 	from, to := keys.LeafRange(partition, leaf)
 	d, err := scanReadable(s, from, to, decodeChange, func(at keys.Address, n scannedChange) error {
 		last = max(last, n.At, floor)
-		if n.At = max(n.At, floor); n.At <= since {
+		if max(n.At, floor) <= since {
 			return nil
 		}
 		if at.Slot.Key.Bucket != bucket || !strings.HasPrefix(at.Slot.Key.Name, prefix) {
 			return nil
 		}
-		n.Key, n.Digest = at.Slot.Key, kv.Digest(at.Slot.Key, n.canonical)
-		return fn(n.News)
+		return fn(n.toNews(at.Slot.Key, floor))
 	})
 	if err == nil && len(d.keys) == 0 && newest == 0 {
 		t.setNewestIfUnknown(partition, leaf, last)
@@ -313,6 +262,10 @@ type scannedChange struct {
 	kv.News
 
 	canonical []byte
+}
+
+func (c scannedChange) toNews(key kv.Key, floor kv.Moment) kv.News {
+	return kv.News{Key: key, At: max(c.At, floor), Digest: kv.Digest(key, c.canonical), NMax: c.NMax, Clock: c.Clock}
 }
 
 func decodeChange(payload []byte) (scannedChange, error) {

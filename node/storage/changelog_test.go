@@ -2,10 +2,13 @@ package storage_test
 
 import (
 	"context"
+	"errors"
 	"testing"
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/keys"
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
@@ -61,7 +64,7 @@ func TestSequenceNumbers(t *testing.T) {
 }
 
 // After a record is removed, RemovalHistory must report the sequence number of that record's last change,
-// even after a restart.
+// even after a restart. Other buckets are affected only after a run of release 0.4, which keeps no marks by bucket.
 func TestRemovalHistory(t *testing.T) {
 	disk := memory.New()
 	s := open(t, disk, options(1))
@@ -73,17 +76,31 @@ func TestRemovalHistory(t *testing.T) {
 	})
 	changed := s.Sequence()
 	mustSubmit(t, s, slot("a"), true, func(kv.Record, uint64) (storage.Change, error) { return storage.Change{}, nil })
-	for bucket, want := range map[string]kv.Moment{slot("a").Key.Bucket: changed, "unrelated": 0} {
-		if _, removed := s.RemovalHistory(bucket); removed[3] != want {
-			t.Errorf("bucket %s: removed %v, want %d in partition 3", bucket, removed, want)
+	for start, unrelated := range []kv.Moment{0, 0, 0, changed, changed} {
+		for bucket, want := range map[string]kv.Moment{slot("a").Key.Bucket: changed, "unrelated": unrelated} {
+			if floor, removed := s.RemovalHistory(bucket); removed[3] != want || floor == 0 || floor > changed {
+				t.Errorf("start %d, bucket %s: floor %d, removed %v, want %d in partition 3", start, bucket, floor, removed, want)
+			}
 		}
+		starts := s.Starts()
+		if err := s.Close(); err != nil {
+			t.Fatal(err)
+		}
+		if start == 2 {
+			countStartOfOldRelease(t, disk, starts+1)
+		}
+		s = open(t, disk, options(uint64(2+start)))
 	}
-	if err := s.Close(); err != nil {
+}
+
+// countStartOfOldRelease changes a disk as a start of release 0.4 would.
+func countStartOfOldRelease(t *testing.T, disk *memory.Disk, starts uint64) {
+	t.Helper()
+	var b engine.Batch
+	e, key := disk.Open(), keys.Address{Space: keys.SpaceStore, Name: "starts"}.Bytes()
+	b.Set(key, keys.Seal(key, append(keys.NewEnvelope(2), byte(kv.SchemaTimes), byte(starts))))
+	if err := errors.Join(e.Commit(&b, true), e.Close()); err != nil {
 		t.Fatal(err)
-	}
-	s = open(t, disk, options(2))
-	if floor, removed := s.RemovalHistory(slot("a").Key.Bucket); removed[3] != changed || floor == 0 || floor > changed {
-		t.Errorf("floor %d, removed %v, want %d in partition 3", floor, removed, changed)
 	}
 }
 

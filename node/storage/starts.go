@@ -83,6 +83,7 @@ func (s *Store) countStart() error {
 		return err
 	}
 	b.Add(mark)
+	b.Add(s.loadBucketMarks())
 	return s.engine.Commit(&b, true)
 }
 

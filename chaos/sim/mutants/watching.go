@@ -153,6 +153,48 @@ func watchBugs() []plantedBug {
 			new:  "first && c.Next > max(begins, ends)",
 			pkg:  "./internal/watch", test: "TestCheckResume",
 		},
+		{
+			name: "a sleeping watcher skips a gap", breaks: "a watcher is notified of every change",
+			file: "internal/watch/feed.go",
+			old:  "f.wakeEveryone() // a sleeper must not be moved across the gap",
+			new:  "",
+			pkg:  "./internal/watch", test: "TestSleeperDoesNotSkipAGap",
+		},
+		{
+			name: "an unread change counts as delivered", breaks: "a watcher is notified of every change",
+			file: "internal/watch/follower.go",
+			old:  "return !all.unread",
+			new:  "return true",
+			pkg:  "./internal/watch", test: "TestUnreadChangeReachesALaterWatcher",
+		},
+		{
+			name: "an empty log means caught up", breaks: "a watcher that has caught up has every acknowledged write",
+			file: "internal/watch/synced.go",
+			old:  "m.loggedUpTo) >= target",
+			new:  "m.loggedUpTo) > 0",
+			pkg:  "./internal/watch", test: "TestSyncedWaitsForALaggingFeed",
+		},
+		{
+			name: "catching up ignores a new layout", breaks: "a watcher that has caught up has every acknowledged write",
+			file: "internal/watch/synced.go",
+			old:  "view == goal.view",
+			new:  "view != 0",
+			pkg:  "./internal/watch", test: "TestSyncedWaitsForRecordsThatMoved",
+		},
+		{
+			name: "one replica suffices to catch up", breaks: "a watcher that has caught up has every acknowledged write",
+			file: "coordinator/internal/list/quorum.go",
+			old:  "R: quorum.Quorum",
+			new:  "R: quorum.Exactly(1)",
+			pkg:  "./chaos/sim", test: "TestSyncedNeedsAReadQuorum",
+		},
+		{
+			name: "marks by bucket survive a rollback", breaks: "a watcher that may have missed a delete is reset",
+			file: "node/storage/removals.go",
+			old:  "starts+1 == s.Starts()",
+			new:  "starts < s.Starts()",
+			pkg:  "./node/storage", test: "TestRemovalHistory",
+		},
 	}
 	for i := range all {
 		all[i].watched = true
