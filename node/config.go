@@ -97,6 +97,8 @@ type Config struct {
 	Defaults coordinator.Defaults
 	// MaxValue is the maximum size of one value, in bytes. The default is 4 MiB.
 	MaxValue int
+	// MaxConnections limits the open connections on each HTTP port. Every watcher holds one. The default is 8,192.
+	MaxConnections int
 	// Web controls requests from web browsers. By default, pages from other origins have no access.
 	Web api.Web
 	// Redis configures the Redis port. By default the node has none.

@@ -318,7 +318,8 @@ func (n *Node) startServers() (err error) {
 		Buckets: n.BucketAdmin(), Access: n.AccessAdmin(), Gate: n.gate, Audit: n.audit,
 		Defaults: n.cfg.Defaults, Reach: n.dialAdminByName,
 		Keyring: n.tokenKeyring, Registry: n.registry, Log: n.log.Named("api"), Web: n.cfg.Web, TLS: n.tlsPort,
-		Limits: api.Limits{ValueBytes: n.cfg.MaxValue}, Timeout: n.cfg.Defaults.Timeout, SchedulerLag: n.lag.averageLag,
+		Limits:  api.Limits{ValueBytes: n.cfg.MaxValue, Connections: n.cfg.MaxConnections},
+		Timeout: n.cfg.Defaults.Timeout, SchedulerLag: n.lag.averageLag,
 		SlowLog: &n.slowLog, HotKeys: &n.hotKeys, LogLevel: n.cfg.LogLevel,
 	})
 	if err != nil {

@@ -84,6 +84,8 @@ type resourceFlags struct {
 	MaxValue byteSize `default:"4MiB" help:"Maximum size of a value, up to 16MiB."`
 	MinFree  byteSize `default:"0" help:"Reject writes when less disk space than this is free. The storage engine's own minimum applies if it is higher."`
 
+	MaxConnections uint32 `default:"8192" help:"Maximum open connections on each HTTP port. Every watcher holds one."`
+
 	Compression string `enum:"on,off" default:"on" help:"Whether to compress new values on disk: on or off."`
 }
 

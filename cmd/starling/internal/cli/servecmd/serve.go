@@ -237,9 +237,10 @@ func (c *ServeCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node
 		Closed: c.Access == accessClosed, RejoinEmpty: c.RejoinEmpty, JoinManual: c.Join == joinManual,
 		Zone: c.Zone, Weight: c.Weight,
 		Bootstrap: c.Bootstrap, Expect: c.Expect, Partitions: c.Partitions,
-		Async:    c.Durability == durabilityAsync,
-		Defaults: coordinator.Defaults{N: c.DefaultN, R: r, W: w, Timeout: c.Timeout},
-		MaxValue: int(c.MaxValue), MinFree: uint64(c.MinFree), Redis: redis, SlowLogThreshold: c.SlowlogThreshold,
+		Async:          c.Durability == durabilityAsync,
+		Defaults:       coordinator.Defaults{N: c.DefaultN, R: r, W: w, Timeout: c.Timeout},
+		MaxConnections: int(c.MaxConnections),
+		MaxValue:       int(c.MaxValue), MinFree: uint64(c.MinFree), Redis: redis, SlowLogThreshold: c.SlowlogThreshold,
 		NoCompression: c.Compression == "off",
 		Repairs: node.RepairOptions{
 			Exchange: c.ExchangeEvery, ReapEvery: c.ReapEvery, Reap: reap.Rules{After: c.resolveReapAfter()}, Scrub: c.ScrubEvery,
