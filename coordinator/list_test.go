@@ -105,6 +105,7 @@ func TestList(t *testing.T) {
 				{List{Limit: 2}, "a:1 b:1 ba:1 d:2 e:1"},
 				{List{Prefix: "b"}, "b:1 ba:1"},
 				{List{After: "b"}, "ba:1 d:2 e:1"},
+				{List{Start: "b", End: "d", Limit: 1}, "b:1 ba:1"}, // like release 0.4, serveList ignores the end
 				{List{Siblings: true}, "d:2"},
 				{List{Removed: true, Limit: 1}, "a:1 b:1 ba:1 c:0 d:2 e:1"},
 				{List{Options: Options{R: All}}, "a:1 b:1 ba:1 d:2 e:1"},

@@ -74,6 +74,8 @@ type Error struct {
 	// Context is the key's current causal context. It is set on errors after which a client may want to
 	// write, such as status 404 and 412.
 	Context string `json:"-"`
+	// Requests holds the indexes, from 0, of the requests that made an atomic batch fail.
+	Requests []int `json:"requests,omitempty"`
 }
 
 // Failure tells why one node did not count toward a quorum.

@@ -84,11 +84,11 @@ func (r ForwardRequest) Append(dst []byte) []byte {
 	dst = wire.AppendBool(dst, p.Tombstone)
 	dst = appendReplacement(dst, &p)
 	dst = append(dst, p.WriteID[:]...)
-	dst = appendCondition(dst, p.Condition)
+	dst = AppendCondition(dst, p.Condition)
 	dst = appendToken(dst, p.Token)
 	dst = wire.AppendString(dst, p.ContentType)
 	dst = binary.AppendUvarint(dst, uint64(p.TTL))
-	dst = appendOps(wire.AppendBytes(appendMeta(dst, p.Meta), p.Value), r.Clock, p.Ops, p.Precondition)
+	dst = appendOps(wire.AppendBytes(AppendMeta(dst, p.Meta), p.Value), r.Clock, p.Ops, p.Precondition)
 	if r.Factors == 0 && r.Retry == nil {
 		return dst
 	}
@@ -143,7 +143,8 @@ func readRetryInfo(rd *wire.Reader) *RetryInfo {
 // zero clock and zero operations, and is written only if other fields follow.
 var noOps [9]byte
 
-func appendMeta(dst []byte, meta []kv.Meta) []byte {
+// AppendMeta appends the encoding of a value's metadata.
+func AppendMeta(dst []byte, meta []kv.Meta) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(meta)))
 	for _, m := range meta {
 		dst = wire.AppendString(wire.AppendString(dst, m.Name), m.Value)
@@ -151,7 +152,8 @@ func appendMeta(dst []byte, meta []kv.Meta) []byte {
 	return dst
 }
 
-func readMeta(rd *wire.Reader) []kv.Meta {
+// ReadMeta reads what [AppendMeta] writes.
+func ReadMeta(rd *wire.Reader) []kv.Meta {
 	meta := wire.ReadList(rd, 2, maxListItems, func() kv.Meta {
 		return kv.Meta{Name: rd.String(maxTextBytes), Value: rd.String(maxTextBytes)}
 	})
@@ -172,12 +174,12 @@ func DecodeForwardRequest(b []byte) (ForwardRequest, error) {
 	p.Tombstone = rd.Bool()
 	overwrite, attempts := readReplacement(rd)
 	p.WriteID = rd.Array16()
-	p.Condition = readCondition(rd)
+	p.Condition = ReadCondition(rd)
 	p.Token = readToken(rd)
 	p.Overwrite, p.Token.Attempts = overwrite, attempts
 	p.ContentType = rd.String(maxTextBytes)
 	p.TTL = time.Duration(rd.Uvarint())
-	p.Meta = readMeta(rd)
+	p.Meta = ReadMeta(rd)
 	p.Value = rd.Bytes(maxValueBytes)
 	r.Clock, p.Ops, p.Precondition = readOps(rd)
 	if rd.Len() > 0 {
@@ -263,7 +265,8 @@ const (
 	conditionFlags = 1<<iota - 1
 )
 
-func appendCondition(dst []byte, c Condition) []byte {
+// AppendCondition appends the encoding of c.
+func AppendCondition(dst []byte, c Condition) []byte {
 	dst = append(dst, c.encodeFlags())
 	if c.IfMatch != nil {
 		dst = appendTags(dst, c.IfMatch)
@@ -274,7 +277,8 @@ func appendCondition(dst []byte, c Condition) []byte {
 	return dst
 }
 
-func readCondition(rd *wire.Reader) Condition {
+// ReadCondition reads what [AppendCondition] writes.
+func ReadCondition(rd *wire.Reader) Condition {
 	f := rd.Byte()
 	rd.RejectIf(f > conditionFlags)
 	c := Condition{IfMatchAny: f&conditionIfMatchAny != 0, IfAbsent: f&conditionIfAbsent != 0}

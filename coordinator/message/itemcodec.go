@@ -188,7 +188,7 @@ func appendOps(dst []byte, clock kv.HLC, ops []Op, precondition Precondition) []
 		op := &ops[i]
 		dst = AppendItem(append(dst, byte(op.Verb)), op.Item)
 		dst = wire.AppendString(wire.AppendBytes(dst, op.Value), op.ContentType)
-		dst = appendMeta(dst, op.Meta)
+		dst = AppendMeta(dst, op.Meta)
 		dst = binary.AppendVarint(wire.AppendBool(wire.AppendBool(dst, op.Exclusive), op.Whole), op.Ends)
 		dst = kv.AppendNumber(dst, op.Amount)
 		if op.Item.HasLongName() {
@@ -205,7 +205,7 @@ func readOps(rd *wire.Reader) (clock kv.HLC, ops []Op, precondition Precondition
 	clock = kv.HLC(rd.Uint64())
 	for range rd.Count(9, MaxOps) {
 		op := Op{Verb: Verb(rd.Byte()), Item: ReadItem(rd), Value: rd.Bytes(maxValueBytes), ContentType: rd.String(maxTextBytes)}
-		op.Meta, op.Exclusive, op.Whole, op.Ends = readMeta(rd), rd.Bool(), rd.Bool(), rd.Varint()
+		op.Meta, op.Exclusive, op.Whole, op.Ends = ReadMeta(rd), rd.Bool(), rd.Bool(), rd.Varint()
 		op.Amount = kv.ReadNumber(rd)
 		if op.Item.HasLongName() {
 			op.NameTail = rd.String(maxValueBytes)

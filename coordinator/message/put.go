@@ -79,6 +79,21 @@ func (c Condition) IsZero() bool {
 	return c.IfMatch == nil && !c.IfMatchAny && c.IfNoneMatch == nil && !c.IfAbsent
 }
 
+// DescribeFailure returns why c does not hold for a key with the given ETag, or "" if it holds.
+func (c Condition) DescribeFailure(tag uint64, hasValue bool) string {
+	switch {
+	case c.IfMatchAny && !hasValue:
+		return "If-Match: * requires a value, but the key has none"
+	case c.IfMatch != nil && (!hasValue || !slices.Contains(c.IfMatch, tag)):
+		return "the key's current ETag is not listed in If-Match"
+	case c.IfAbsent && hasValue:
+		return "If-None-Match: * requires that the key has no value, but it has one"
+	case hasValue && slices.Contains(c.IfNoneMatch, tag):
+		return "the key's current ETag is listed in If-None-Match"
+	}
+	return ""
+}
+
 // PutResult is the result of a successful [Put].
 type PutResult struct {
 	Token    vclock.Token

@@ -82,6 +82,7 @@ var layers = []layer{
 
 	{path: "internal/recovery/quarantine", rank: 120},
 	{path: "coordinator/txn", rank: 120},
+	{path: "coordinator/atomicbatch", rank: 120},
 	{path: "internal/watch", rank: 120},
 
 	{path: "node/resp/costtest", rank: 0},

@@ -11,6 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/atomicbatch"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/doctor"
@@ -297,7 +298,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		RequireItems: c.allowItems, RoundTrip: c.client.RoundTrip, HomePreference: c.findHomePreference, Matcher: c.client,
 		OnResume: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
 		Log: c.world.Log.Named("coordinator"),
-	}, c.opts.Runner)
+	}, atomicbatch.Runner{Next: c.opts.Runner})
 	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
 	c.initRepairs()
 	c.initBackups()

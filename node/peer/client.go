@@ -83,6 +83,9 @@ const (
 	methodRedisStatus    transport.Method = 81
 )
 
+// methodNamesReverse is methodNames for a listing in descending order, which release 0.4 must refuse and not ignore.
+const methodNamesReverse transport.Method = 91
+
 // These methods save calls in a large cluster. Release 0.4 lacks them.
 const (
 	methodPublishRenewing  transport.Method = 82 // like methodPublish, but the reply ends with a promise
@@ -290,6 +293,9 @@ func (c *Client) Names(ctx context.Context, to kv.NodeID, req message.ListReques
 	}
 	return sendViewOnceSync(c, to, req.Fence, func(f message.Fence) (message.ListReply, error) {
 		req.Fence = f
+		if req.Reverse {
+			return callDecoded(ctx, c, to, methodNamesReverse, req, message.DecodeReverseListReply)
+		}
 		return callDecoded(ctx, c, to, methodNames, req, message.DecodeListReply)
 	})
 }

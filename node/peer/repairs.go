@@ -202,6 +202,7 @@ type handler func(ctx context.Context, req *transport.Request)
 func (s *Server) buildHandlers() map[transport.Method]handler {
 	m := make(map[transport.Method]handler)
 	m[methodNames] = newHandler(s, s.listingSlots, message.DecodeListRequest, s.serveNames)
+	m[methodNamesReverse] = m[methodNames]
 	if s.Source != nil {
 		m[methodPull] = newHandler(s, s.pullSlots, DecodePullRequest, s.servePull)
 		m[methodReapNumbers] = newHandler(s, s.maintenanceSlots, decodeEmptyRequest, s.serveReapNumbers)

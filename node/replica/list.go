@@ -33,14 +33,19 @@ func (r *Replica) Names(req message.ListRequest) (reply message.ListReply, err e
 	// Find the partitions in which this node's data may be incomplete. Check again after the listing, because
 	// a repair or a data loss may happen while it runs.
 	behind := r.stalePartitions(v, req.Bucket, req.N)
-	for after := req.After; len(reply.Names) < req.Limit; {
-		keys, more, err := r.store.List(req.Bucket, req.Prefix, after, min(listBatch, req.Limit-len(reply.Names)))
+	rest := storage.NameRange{Bucket: req.Bucket, Prefix: req.Prefix, After: req.After, Before: req.Before, Reverse: req.Reverse}
+	cursor := &rest.After
+	if req.Reverse {
+		cursor = &rest.Before
+	}
+	for len(reply.Names) < req.Limit {
+		keys, more, err := r.store.ListRange(rest, min(listBatch, req.Limit-len(reply.Names)))
 		if err != nil {
 			return message.ListReply{}, clientError(listError(err))
 		}
 		for i := range keys {
 			l := &keys[i]
-			after = l.Slot.Key.Name
+			*cursor = l.Slot.Key.Name
 			if !v.Owns(r.self, ring.Partition(l.Slot.Partition), req.N) {
 				continue
 			}

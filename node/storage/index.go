@@ -1,7 +1,9 @@
 package storage
 
 import (
+	"cmp"
 	"errors"
+	"slices"
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage/engine"
@@ -35,13 +37,24 @@ type Collection struct {
 // created or removed during the call may be missed. While the key index is being built, the error is an
 // [IndexError].
 func (s *Store) List(bucket, prefix, after string, limit int) (entries []ListEntry, more bool, err error) {
-	if err := keys.CheckKey(kv.Key{Bucket: bucket, Name: "-"}); err != nil {
+	return s.ListRange(NameRange{Bucket: bucket, Prefix: prefix, After: after}, limit)
+}
+
+// NameRange selects the keys of a bucket that have a prefix and lie between two exclusive bounds. An empty bound is open.
+type NameRange struct {
+	Bucket, Prefix, After, Before string
+	Reverse                       bool // begin with the highest name
+}
+
+// ListRange is like [Store.List], with an upper bound and in either order.
+func (s *Store) ListRange(r NameRange, limit int) (entries []ListEntry, more bool, err error) {
+	if err := keys.CheckKey(kv.Key{Bucket: r.Bucket, Name: "-"}); err != nil {
 		return nil, false, err
 	}
 	if err := s.index.readyError(); err != nil {
 		return nil, false, err
 	}
-	found, more, err := s.scanIndex(bucket, prefix, after, limit)
+	found, more, err := s.scanIndex(r, limit)
 	for i := 0; i < len(found) && err == nil; i++ {
 		err = s.appendListEntry(&entries, found[i])
 	}
@@ -57,10 +70,13 @@ func (s *Store) List(bucket, prefix, after string, limit int) (entries []ListEnt
 
 // scanIndex reads the key index for [Store.List], and returns the entries of up to limit key names. A name
 // can have several adjacent entries: one for its record, and one for each kind of collection.
-func (s *Store) scanIndex(bucket, prefix, after string, limit int) (found []kv.Slot, more bool, err error) {
-	from, to := keys.IndexRange(bucket, prefix, after)
+func (s *Store) scanIndex(r NameRange, limit int) (found []kv.Slot, more bool, err error) {
+	from, to := keys.IndexRange(r.Bucket, r.Prefix, r.After)
+	if r.Before != "" {
+		to = slices.MinFunc([][]byte{to, keys.IndexStart(r.Bucket, r.Before)}, slices.Compare)
+	}
 	names := 0
-	err = scanEntries(s, from, to, skipPayload, func(at keys.Address, _ struct{}) error {
+	damage, err := scanInOrder(s, from, to, r.Reverse, skipPayload, func(at keys.Address, _ struct{}) error {
 		if len(found) == 0 || found[len(found)-1].Key.Name != at.Slot.Key.Name {
 			if names++; names > limit {
 				return errStopScan
@@ -70,9 +86,9 @@ func (s *Store) scanIndex(bucket, prefix, after string, limit int) (found []kv.S
 		return nil
 	})
 	if errors.Is(err, errStopScan) {
-		return found, true, nil
+		return found, true, damage.err()
 	}
-	return found, false, err
+	return found, false, cmp.Or(err, damage.err())
 }
 
 // ScanAddresses calls fn with the address of every entry in [from, to), and skips damaged entries. If fn

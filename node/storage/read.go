@@ -281,10 +281,20 @@ func (d scanDamage) err() error {
 // scanReadable calls fn with every entry in [from, to) that can be decoded, and returns the keys of the
 // others. An error means that the scan stopped early.
 func scanReadable[T any](s *Store, from, to []byte, decode func([]byte) (T, error), fn func(keys.Address, T) error) (scanDamage, error) {
+	return scanInOrder(s, from, to, false, decode, fn)
+}
+
+// scanInOrder is like scanReadable, but visits the entries in descending order if reverse is set.
+func scanInOrder[T any](
+	s *Store, from, to []byte, reverse bool, decode func([]byte) (T, error), fn func(keys.Address, T) error,
+) (scanDamage, error) {
 	var d scanDamage
-	last := from
-	err := s.engine.Scan(from, to, func(key, envelope []byte) error {
-		last = key
+	scan, reached := s.engine.Scan, &from // the range shrinks to its unread part
+	if reverse {
+		scan, reached = s.engine.ScanBack, &to
+	}
+	err := scan(from, to, func(key, envelope []byte) error {
+		*reached = key
 		at, payload, err := s.decodeEntry(key, envelope)
 		if payload == nil && err == nil {
 			return nil // the entry was removed after the scan began
@@ -305,7 +315,7 @@ func scanReadable[T any](s *Store, from, to []byte, decode func([]byte) (T, erro
 		return nil
 	})
 	if errors.Is(err, ErrCorrupt) {
-		s.tryRepair(err, last, to) // repair the damage, so that the next read of the range can succeed
+		s.tryRepair(err, from, to) // repair the damage, so that the next read of the range can succeed
 	}
 	return d, err
 }

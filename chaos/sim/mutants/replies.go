@@ -31,8 +31,8 @@ func replyBugs() []plantedBug {
 			name: "a listing skips the log record of its bucket", breaks: listed,
 			pkg: sim, test: linearizable,
 			file: "coordinator/internal/list/list.go",
-			old:  "name > after && strings.HasPrefix(name, l.Prefix)",
-			new:  "name > after && strings.HasPrefix(name, l.Prefix) && false",
+			old:  "wanted.Covers(name)",
+			new:  "wanted.Covers(name) && false",
 		},
 		{
 			name: "a replica lists a key with pending writes as certain", breaks: listed,

@@ -5,6 +5,27 @@ func stepBugs() []plantedBug {
 	const sim, mutator = "./chaos/sim", "coordinator/internal/write/mutator.go"
 	return []plantedBug{
 		{
+			name: "an atomic batch ignores earlier writes in its commit", breaks: "a condition sees all earlier writes",
+			pkg: sim, test: "TestAtomicBatchesLoseNoUpdate",
+			file: "coordinator/atomicbatch/runner.go",
+			old:  "!slices.ContainsFunc(requests, isChanged)",
+			new:  "!slices.ContainsFunc(requests[:0], isChanged)",
+		},
+		{
+			name: "an atomic batch stores no reply", breaks: "a retried batch gets its first result",
+			pkg: sim, test: "TestAtomicBatchesLoseNoUpdate",
+			file: "coordinator/atomicbatch/runner.go",
+			old:  "stored = reply",
+			new:  "stored = nil",
+		},
+		{
+			name: "an atomic batch writes despite a false condition", breaks: "a batch stores all writes or none",
+			pkg: sim, test: "TestRefusedAtomicBatchStaysRefused",
+			file: "coordinator/atomicbatch/runner.go",
+			old:  "if len(failed) == 0 {",
+			new:  "if true {",
+		},
+		{
 			name: "a command's sweep removes later writes", breaks: "later steps free only invisible storage",
 			pkg: sim, test: "TestDeleteOfLongListSparesLaterPushes",
 			file: mutator,

@@ -136,7 +136,7 @@ func (t *homeTxn) List(ctx context.Context, l list.List) (page list.Result, err 
 	if err != nil {
 		return page, err
 	}
-	names, more := list.Merge(lists, func(kv.NodeID, string) bool { return true })
+	names, more := list.Merge(lists, false, func(kv.NodeID, string) bool { return true })
 	for _, m := range names {
 		if !m.Agreed {
 			if m.Presence, err = t.readPresence(ctx, kv.Key{Bucket: t.txn.Key.Bucket, Name: m.Name}); err != nil {

@@ -44,8 +44,12 @@ type List struct {
 
 	Bucket string
 	Prefix string // list only names with this prefix
-	After  string // list only names after this one
+	After  string // list only names that follow this one in the order of the listing
 	Limit  int    // the most keys to return; 0 means [message.MaxList], which is also the maximum
+	// Start is the lowest name to list, and End is the lowest name above the listing. An empty one sets no bound.
+	Start, End string
+	// Reverse lists the highest name first.
+	Reverse bool
 	// Siblings lists only keys that have several concurrent values.
 	Siblings bool
 	// Removed also lists keys that have only invisible records: tombstones, expired values, and the receipts
@@ -53,6 +57,37 @@ type List struct {
 	Removed bool
 	// Alternative tells the client how to do without AnyN. It ends the error if a replica is unreachable.
 	Alternative string
+}
+
+// selectNames returns a request for the names of l that follow the cursor, which is empty at the start.
+func (l *List) selectNames(cursor string) message.ListRequest {
+	req := message.ListRequest{Bucket: l.Bucket, Prefix: l.Prefix, After: findPreviousName(l.Start), Before: l.End, Reverse: l.Reverse}
+	switch {
+	case !l.Reverse:
+		req.After = max(req.After, cursor)
+	case cursor != "" && (l.End == "" || cursor < l.End):
+		req.Before = cursor
+	}
+	return req
+}
+
+// findPreviousName returns the highest valid name below the given one, or "" if there is none. It turns an inclusive
+// bound into the exclusive one that nodes of all releases understand.
+func findPreviousName(name string) string {
+	if rest, found := strings.CutSuffix(name, "\x00"); found || name == "" {
+		return rest
+	}
+	previous := []byte(name + strings.Repeat("\xff", kv.MaxKeyBytes-len(name)))
+	previous[len(name)-1]--
+	return string(previous)
+}
+
+// trimReply removes the names that a node of release 0.4 has listed beyond the end of the request.
+func trimReply(reply message.ListReply, req message.ListRequest) message.ListReply {
+	if i := slices.IndexFunc(reply.Names, func(s message.NameState) bool { return !req.Covers(s.Name) }); i >= 0 {
+		reply.Names, reply.More = reply.Names[:i], false
+	}
+	return reply
 }
 
 // Result is one page of a bucket's keys.
@@ -96,8 +131,8 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 	if l.Limit = cmp.Or(l.Limit, message.MaxList); l.Limit < 1 || l.Limit > message.MaxList {
 		return Result{}, message.WithoutOutcome(message.BadRequest("limit=%d: use 1 to %d keys", l.Limit, message.MaxList))
 	}
-	if len(l.Prefix) > kv.MaxKeyBytes || len(l.After) > kv.MaxKeyBytes {
-		return Result{}, message.WithoutOutcome(message.BadRequest("prefix or after is too long: use at most %d bytes", kv.MaxKeyBytes))
+	if max(len(l.Prefix), len(l.After), len(l.Start), len(l.End)) > kv.MaxKeyBytes {
+		return Result{}, message.WithoutOutcome(message.BadRequest("prefix, start, end or after is too long: use at most %d bytes", kv.MaxKeyBytes))
 	}
 	begun := time.Now()
 	ctx, cancel := ls.pool.WithTimeout(ctx, l.Timeout)
@@ -142,7 +177,7 @@ func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.
 	if err != nil {
 		return false, err
 	}
-	names, more := Merge(append(lists, NodeList{ListReply: pending}), func(from kv.NodeID, name string) bool {
+	names, more := Merge(append(lists, NodeList{ListReply: pending}), l.Reverse, func(from kv.NodeID, name string) bool {
 		return covered.countsFor(from, p.View.Partition(kv.Key{Bucket: l.Bucket, Name: name}.Hash()))
 	})
 	for len(names) > 0 {
@@ -185,12 +220,13 @@ func (ls *Lister) listPending(ctx context.Context, p quorum.Plan, l List, b *buc
 		return message.ListReply{}, err
 	}
 	var reply message.ListReply
+	wanted := l.selectNames(after)
 	for _, pending := range found.Merged.Pending() {
-		if name := pending.Of(log).Name; name > after && strings.HasPrefix(name, l.Prefix) {
+		if name := pending.Of(log).Name; wanted.Covers(name) {
 			reply.Names = append(reply.Names, message.NameState{Name: name, Presence: message.Presence{}.Uncertain()})
 		}
 	}
-	slices.SortFunc(reply.Names, func(a, b message.NameState) int { return cmp.Compare(a.Name, b.Name) })
+	slices.SortFunc(reply.Names, func(a, b message.NameState) int { return message.CompareNames(a.Name, b.Name, l.Reverse) })
 	reply.Names = slices.Compact(reply.Names)
 	return reply, nil
 }
@@ -222,10 +258,9 @@ func (ls *Lister) fetchLists(
 	}
 	first, end := bucket.PartitionRange(l.Bucket, p.View.Partitions(), p.View.Partition)
 	covered := newCoverage(first, end, planAt, l.R, func(ids []kv.NodeID) { ls.pool.Latencies.Sort(ids, locality.Class) })
-	req := message.ListRequest{
-		Bucket: l.Bucket, Prefix: l.Prefix, After: after, N: max(l.N, planAt(0).MaxN), Limit: namesPerNode(p, l), At: ls.pool.Clock.Now(),
-		LastWriteWins: b.Policy() == bucket.LWW,
-	}
+	req := l.selectNames(after)
+	req.N, req.Limit, req.At = max(l.N, planAt(0).MaxN), namesPerNode(p, l), ls.pool.Clock.Now()
+	req.LastWriteWins = b.Policy() == bucket.LWW
 	calls := fanout.NewCalls[kv.NodeID, message.ListReply](ls.pool, len(covered.nodes))
 	covered.excludeNodes(isExcluded)
 	var lists []NodeList
@@ -255,7 +290,7 @@ func (ls *Lister) fetchLists(
 			}
 			covered.recordReply(a.From, a.Value.OutOfSync, a.Err)
 			if a.Err == nil {
-				lists = append(lists, NodeList{a.Value, a.From})
+				lists = append(lists, NodeList{trimReply(a.Value, req), a.From})
 			}
 		case <-timer.C:
 			covered.late = true

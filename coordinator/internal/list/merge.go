@@ -24,16 +24,16 @@ type MergedName struct {
 //
 // A node may have returned only its first page of names. The result then ends where the earliest such page
 // ends, because that node's view of later names is unknown.
-func Merge(lists []NodeList, counts func(from kv.NodeID, name string) bool) (names []MergedName, more bool) {
-	end := ""
+func Merge(lists []NodeList, reverse bool, counts func(from kv.NodeID, name string) bool) (names []MergedName, more bool) {
+	m, end := merger{lists, make([]int, len(lists)), reverse}, ""
 	for _, l := range lists {
-		if last := len(l.Names) - 1; l.More && last >= 0 && (!more || l.Names[last].Name < end) {
+		if last := len(l.Names) - 1; l.More && last >= 0 && (!more || m.precedes(l.Names[last].Name, end)) {
 			end, more = l.Names[last].Name, true
 		}
 	}
-	for m := (merger{lists, make([]int, len(lists))}); ; {
+	for {
 		name, found := m.firstName()
-		if !found || more && name > end {
+		if !found || (more && m.precedes(end, name)) {
 			return names, more
 		}
 		names = append(names, m.mergeName(name, counts))
@@ -42,9 +42,12 @@ func Merge(lists []NodeList, counts func(from kv.NodeID, name string) bool) (nam
 
 // merger holds the state of [Merge].
 type merger struct {
-	lists []NodeList
-	next  []int // index of the next entry in each list
+	lists   []NodeList
+	next    []int // index of the next entry in each list
+	reverse bool  // the lists are in descending order
 }
+
+func (m merger) precedes(a, b string) bool { return message.CompareNames(a, b, m.reverse) < 0 }
 
 // peek returns the next entry of the i-th list, or nil if none is left.
 func (m merger) peek(i int) *message.NameState {
@@ -54,10 +57,10 @@ func (m merger) peek(i int) *message.NameState {
 	return &m.lists[i].Names[m.next[i]]
 }
 
-// firstName returns the smallest name that is next in any list.
+// firstName returns the earliest name that is next in any list.
 func (m merger) firstName() (name string, found bool) {
 	for i := range m.lists {
-		if s := m.peek(i); s != nil && (!found || s.Name < name) {
+		if s := m.peek(i); s != nil && (!found || m.precedes(s.Name, name)) {
 			name, found = s.Name, true
 		}
 	}

@@ -67,7 +67,7 @@ func TestMergeLists(t *testing.T) {
 			j := (i + 1 + random.IntN(2)) % 3
 			lists := []NodeList{b.list(i, after, 1+random.IntN(4)), b.list(j, after, 1+random.IntN(4))}
 			var names []MergedName
-			names, more = Merge(lists, func(kv.NodeID, string) bool { return true })
+			names, more = Merge(lists, false, func(kv.NodeID, string) bool { return true })
 			if more && len(names) == 0 {
 				t.Fatalf("seed %d: the page after %q is empty; lists: %+v", seed, after, lists)
 			}

@@ -52,6 +52,7 @@ type backendWrites interface {
 
 // Reader is the part of [read.Reader] that a transaction uses.
 type Reader interface {
+	GetLocally(ctx context.Context, g read.Get) (read.GetResult, error)
 	Query(ctx context.Context, q read.Query) (read.QueryResult, error)
 	ByScore(ctx context.Context, q read.ScoreQuery) (found []read.ScoredMember, more bool, err error)
 	CountScores(ctx context.Context, q read.ScoreQuery) (uint64, error)

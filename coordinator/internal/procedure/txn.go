@@ -111,6 +111,14 @@ func (t *Txn) Query(ctx context.Context, q read.Query) (read.QueryResult, error)
 	return t.reader.Query(ctx, q)
 }
 
+// Get returns all siblings of the key, with their ETag and context. The transaction must run at the key's home.
+func (t *Txn) Get(ctx context.Context, g read.Get) (read.GetResult, error) {
+	ctx, cancel := t.backend.RenewDeadline(ctx)
+	defer cancel()
+	g.Options, g.Key = t.Options, t.Key
+	return t.reader.GetLocally(ctx, g)
+}
+
 // Items returns the records of the given collection items, such as hash fields, of the transaction's key.
 func (t *Txn) Items(ctx context.Context, items []message.Item) ([]kv.Record, error) {
 	if records, ok := t.backend.ReadLocalItems(items); ok {

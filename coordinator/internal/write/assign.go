@@ -226,18 +226,8 @@ func (in *Request) checkCondition(values []kv.Version) error {
 	if c.IsZero() {
 		return nil
 	}
-	tag := kv.ETag(values)
-	var failed string
-	switch {
-	case c.IfMatchAny && len(values) == 0:
-		failed = "If-Match: * requires a value, but the key has none"
-	case c.IfMatch != nil && (len(values) == 0 || !slices.Contains(c.IfMatch, tag)):
-		failed = "the key's current ETag is not listed in If-Match"
-	case c.IfAbsent && len(values) > 0:
-		failed = "If-None-Match: * requires that the key has no value, but it has one"
-	case c.IfNoneMatch != nil && len(values) > 0 && slices.Contains(c.IfNoneMatch, tag):
-		failed = "the key's current ETag is listed in If-None-Match"
-	default:
+	failed := c.DescribeFailure(kv.ETag(values), len(values) > 0)
+	if failed == "" {
 		return nil
 	}
 	e := &kv.Error{Code: kv.CodePrecondition, Message: failed + ": read the key again", Outcome: kv.NotApplied}

@@ -52,6 +52,11 @@ func IndexRange(bucket, prefix, after string) (from, to []byte) {
 	return from, to
 }
 
+// IndexStart returns the position in the key index that separates a bucket's names below name from the others.
+func IndexStart(bucket, name string) []byte {
+	return appendIndexName([]byte{byte(SpaceIndex)}, bucket, name)
+}
+
 // ScoresRange returns the storage key range of the score index entries that q selects. The argument own
 // locates the sorted set's key.
 func ScoresRange(own kv.Slot, q *kv.Scores) (from, to []byte) {

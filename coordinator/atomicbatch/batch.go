@@ -1,0 +1,142 @@
+// Package atomicbatch reads or changes the values of several keys of one group atomically, for the HTTP API.
+//
+// A batch is a procedure at the group's home, so it shares the lock, the log record and the stored replies with Redis
+// commands. [Sender] starts it on any node, and [Runner] runs it at the home.
+//
+// Invariants: a batch sees one committed state, and stores all its writes or none. The reply to a batch of writes is stored
+// even if a condition fails, so all attempts with one write ID get the same result.
+package atomicbatch
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/kv"
+)
+
+// Verb is the operation of a [Request]. Its values are sent between nodes.
+type Verb uint8
+
+// A batch consists either of gets, or of the other operations.
+const (
+	Get    Verb = iota
+	Check       // only tests the condition
+	Put         // replaces all values
+	Delete      // removes all values
+)
+
+// Request is the part of a batch that concerns one key.
+type Request struct {
+	Verb      Verb
+	Key       kv.Key
+	Condition coordinator.Condition
+
+	// The remaining fields describe the value of a put.
+	Value       []byte
+	ContentType string
+	Meta        []kv.Meta // sorted by name
+	TTL         time.Duration
+}
+
+// Batch holds 1 to [coordinator.MaxOps] requests.
+type Batch struct {
+	Options      coordinator.Options
+	Requests     []Request
+	WriteID      kv.WriteID
+	FirstAttempt bool // see [coordinator.Put]
+}
+
+// Sender starts batches. It is safe for concurrent use.
+type Sender struct{ Coordinator *coordinator.Coordinator }
+
+// Send runs a batch at the home of its keys. For a batch of gets, it returns the result of each. The error is a
+// [kv.Error].
+func (s Sender) Send(ctx context.Context, b Batch) ([]coordinator.GetResult, error) {
+	c, seen := s.Coordinator, make(map[kv.Key]bool, len(b.Requests))
+	for i := range b.Requests {
+		r := &b.Requests[i]
+		if err := cmp.Or(r.checkPlace(&b.Requests[0], seen), r.checkBucket(c, b.Options)); err != nil {
+			return nil, BlameRequest(err, i)
+		}
+		seen[r.Key] = true
+	}
+	p := coordinator.Procedure{Options: b.Options, Key: b.Requests[0].Key.Log(), Body: encodeRequests(b.Requests)}
+	// Reads take no write ID, because only a reply without one may be larger than a record.
+	if b.Requests[0].Verb == Get {
+		reply, err := c.Run(ctx, p)
+		if err != nil {
+			return nil, message.WithoutOutcome(err)
+		}
+		return decodeResults(reply, len(b.Requests))
+	}
+	p.ID, p.First = b.WriteID, b.FirstAttempt
+	reply, err := c.Run(ctx, p)
+	if err != nil {
+		return nil, err
+	}
+	return nil, b.interpretReply(p.Body, reply)
+}
+
+// BlameRequest returns err as the error of a batch that was refused because of its i-th request.
+func BlameRequest(err error, i int) error {
+	e, ok := errors.AsType[*kv.Error](err)
+	if !ok {
+		return err
+	}
+	blamed := *e
+	blamed.Message, blamed.Requests = fmt.Sprintf("request %d: %s", i, e.Message), []int{i}
+	return &blamed
+}
+
+// checkPlace returns an error if r cannot join a batch with the given first request and earlier keys.
+func (r *Request) checkPlace(first *Request, earlier map[kv.Key]bool) error {
+	switch {
+	case (r.Verb == Get) != (first.Verb == Get):
+		return message.BadRequest("an atomic batch cannot both read and write: read first, and then write with the ETags as conditions")
+	case r.Verb == Get && !r.Condition.IsZero():
+		return message.BadRequest("a get in an atomic batch cannot have a condition: remove it, or use a check")
+	case r.Verb == Check && r.Condition.IsZero():
+		return message.BadRequest("a check needs a condition: add if_match or if_none_match")
+	case r.Key.Log() != first.Key.Log():
+		return message.BadRequest("%v and %v are not in one key group: use a bucket named NAME~one, "+
+			"or put the same {tag} in all key names of a bucket named NAME~tag", first.Key, r.Key)
+	case earlier[r.Key]:
+		return message.BadRequest("%v is named twice: name each key of an atomic batch once", r.Key)
+	}
+	return nil
+}
+
+// checkBucket applies the rules of the key's bucket, as for a single request.
+func (r *Request) checkBucket(c *coordinator.Coordinator, o coordinator.Options) error {
+	put, b, err := c.Admit(coordinator.Put{Options: o, Key: r.Key, Value: r.Value, ContentType: r.ContentType, Meta: r.Meta, TTL: r.TTL})
+	if err != nil {
+		return err
+	}
+	if !b.HasHomes {
+		return message.BadRequest("an atomic batch requires a linearizable bucket: run starling bucket set %s --home", r.Key.Bucket)
+	}
+	return put.CheckHome(&b, c.Defaults().N)
+}
+
+// interpretReply returns nil if the reply says that the writes in body are stored.
+func (b *Batch) interpretReply(body, reply []byte) error {
+	failed, ok := decodeVerdict(body, reply, len(b.Requests))
+	switch {
+	case !ok:
+		return &kv.Error{
+			Code: kv.CodeWriteIDReused, Outcome: kv.NotApplied,
+			Message: "the write id was already used for another request: use a new id for a new batch",
+		}
+	case len(failed) > 0:
+		return &kv.Error{
+			Code: kv.CodePrecondition, Outcome: kv.NotApplied, Requests: failed,
+			Message: fmt.Sprintf("the condition on %v does not hold, so nothing was written: read the keys again", b.Requests[failed[0]].Key),
+		}
+	}
+	return nil
+}
