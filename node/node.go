@@ -31,6 +31,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/atomicbatch"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/deadline"
@@ -314,6 +315,7 @@ func (n *Node) startServers() (err error) {
 		Copy:    resp.Copier{Procedures: n.Coordinator()}.Copy,
 		Delete:  collections.Delete,
 		Compact: n.compactStore,
+		Atomic:  atomicbatch.Sender{Coordinator: n.Coordinator()}.Send, OldestRelease: n.OldestRelease,
 		Queues:  resp.Copier{Procedures: n.Coordinator()},
 		Buckets: n.BucketAdmin(), Access: n.AccessAdmin(), Gate: n.gate, Audit: n.audit,
 		Defaults: n.cfg.Defaults, Reach: n.dialAdminByName,

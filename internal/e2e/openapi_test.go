@@ -64,11 +64,11 @@ func (c *apiChecker) sendValueRequests() {
 	c.send(404, "GET /kv/carts/ann", "")
 	c.send(204, "PUT /kv/carts/ann?w=all&ttl=1h", "milk", "Content-Type: text/plain", "X-Starling-Meta-Shop: a", newWriteIDHeader())
 	etag := c.send(200, "GET /kv/carts/ann", "").header.Get("ETag")
+	c.send(412, "GET /kv/carts/ann", "", "If-Match: W/"+etag)
 	c.send(304, "GET /kv/carts/ann", "", "If-None-Match: "+etag)
 	c.send(204, "PUT /kv/carts/ann?w=all", "\xff", "Content-Encoding: br")
 	c.send(300, "GET /kv/carts/ann", "", asJSON)
 	c.send(300, "GET /kv/carts/ann", "")
-	c.send(412, "GET /kv/carts/ann", "", "If-Match: "+etag)
 	c.send(412, "PUT /kv/carts/ann?exclusive=true", "tea")
 	c.send(400, "PUT /kv/carts/ann", "tea", "X-Starling-Context: nonsense")
 	c.send(409, "PUT /kv/carts/ann", "tea", "X-Starling-Write-Id: 00000000-0001-7000-8000-000000000000")
@@ -104,12 +104,13 @@ func (c *apiChecker) sendTypeRequests() {
 			c.send(200, "GET"+target+"?limit=1", "")
 			c.send(200, "GET"+target+"?count=true", "")
 			c.send(200, "GET"+target+"?"+item+"=a", "")
-			c.send(404, "GET"+target+"?"+item+"=missing", "")
+			c.send(200, "GET"+target+"?"+item+"=missing", "")
 		}
 	}
 	c.send(200, "GET /zset/carts/zset?by=score&order=desc&limit=1", "")
 	c.send(409, "GET /counter/carts/%FF", "")
 	c.send(404, "POST /expire/carts/missing", `{"ttl": "never"}`)
+	c.send(200, "GET /kv/carts?include=values&order=desc", "")
 	c.send(200, "GET /watch/carts?wait=30s", "")
 }
 
@@ -117,6 +118,9 @@ func (c *apiChecker) sendBucketRequests() {
 	c.send(404, "GET /buckets/copy", "")
 	c.send(200, "PUT /buckets/copy", `{"n": 3, "r": 2, "w": "quorum", "ttl": "36h", "home": true, "policy": "lww"}`)
 	c.send(200, "GET /buckets/copy", "")
+	const create = `{"atomic": true, "requests": [{"put": "copy/new", "value": "v", "meta": {"a": "b"}, "if_none_match": "*"}]}`
+	c.send(200, "POST /batch", create, newWriteIDHeader())
+	c.send(412, "POST /batch", create)
 	c.send(200, "POST /copy/copy?from=carts", "")
 	c.send(409, "DELETE /buckets/copy", "")
 	c.send(200, "GET /buckets?usage=true", "")
@@ -359,7 +363,7 @@ func (c *apiChecker) send(wantStatus int, line, body string, headers ...string) 
 func (c *apiChecker) roundTrip(line, body string, headers []string) apiResponse {
 	c.t.Helper()
 	method, target, _ := strings.Cut(line, " ")
-	request, err := http.NewRequestWithContext(c.t.Context(), method, "http://"+c.address+target, strings.NewReader(body))
+	request, err := http.NewRequestWithContext(c.t.Context(), method, "http://"+c.address+"/v1"+target, strings.NewReader(body))
 	if err != nil {
 		c.t.Fatal(err)
 	}

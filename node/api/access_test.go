@@ -343,7 +343,7 @@ func TestHTTPSRequired(t *testing.T) {
 	defer s.Close(t.Context())
 	from := func(conn func(net.Conn) net.Conn, passed bool, target, field string) response {
 		port := httpd.DataPort
-		if strings.HasPrefix(target, httpd.ForwardPath) {
+		if strings.Contains(target, httpd.ForwardPath) {
 			port = httpd.AdminPort
 		}
 		here, there := net.Pipe()
@@ -364,6 +364,7 @@ func TestHTTPSRequired(t *testing.T) {
 	}
 	for path, needsHTTPS := range map[string]bool{
 		"/node/n2/repairs": false, "/node/n2/tokens": true, "/node/n2/access?x": true, "/node/n2/tokens/st_1": true,
+		"/v1/node/n2/tokens": true, "/node/n2/v1/tokens": true, "/v1/node/n2/v1/tokens": true,
 	} {
 		if a := ask(false, path, adminHeader); strings.Contains(a.body, "https_required") != needsHTTPS {
 			t.Errorf("%s: got %d %s, want HTTPS to be required: %t", path, a.status, a.body, needsHTTPS)

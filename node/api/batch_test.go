@@ -135,8 +135,9 @@ func TestBatchRefused(t *testing.T) {
 func TestBatchReadsAreBounded(t *testing.T) {
 	const size, budget = 1 << 20, 16 << 20
 	for name, data := range map[string]string{"plain": strings.Repeat("x", size), "escaped": strings.Repeat("\x01", size)} {
-		large := readResult(newValue(1, data))
+		value := newValue(1, data)
 		n := startServer(t, &fakeKV{get: func(_ context.Context, g coordinator.Get) (coordinator.GetResult, error) {
+			large := readResult(value)
 			if g.Memory == nil {
 				return large, nil
 			}

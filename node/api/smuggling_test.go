@@ -114,7 +114,7 @@ var smugglingCases = []smugglingCase{
 	{"method in mixed case", "Get /kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
 	{"no method", " /kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
 	{"method with a control", "GE\x01T /kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
-	{"absolute target", "GET http://a/kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
+	{"absolute target with a user", "GET http://evil@a/kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
 	{"absolute target of another host", "GET http://evil/kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
 	{"authority target", "CONNECT evil:80 HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
 	{"asterisk target", "OPTIONS * HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},

@@ -16,8 +16,7 @@ import (
 
 // serveConsole responds with a static file of the web console.
 func (*Service) serveConsole(x *httpd.Exchange) error {
-	path, _, _ := parse.Target(x.Target()) // cannot fail: routing has already validated the request target
-	file, found := console.Find(string(path))
+	file, found := console.Find(x.Route + string(x.Path))
 	if !found {
 		return &httpd.Error{Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: "no such file: the console is at /"}
 	}

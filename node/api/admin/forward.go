@@ -15,6 +15,7 @@ import (
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/parse"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -28,12 +29,12 @@ var forwardedHeaders = []string{fasthttp.HeaderAuthorization, fasthttp.HeaderCon
 // forwardRequest proxies a request to another node. For example, /node/n2/repairs returns the response of
 // node n2 to /repairs.
 func (s *Service) forwardRequest(x *httpd.Exchange) error {
-	name, path, found := bytes.Cut(x.Path, []byte("/"))
-	if !found || len(name) == 0 || s.Reach == nil {
+	name, path := x.SplitForwardPath()
+	if len(name) == 0 || s.Reach == nil {
 		return httpd.BadRequest("cannot forward this request: use /node/{name}/{path}, such as /node/n2/repairs")
 	}
 	// Refuse to forward a request twice, because each hop would hold a connection to the next.
-	if bytes.HasPrefix(path, []byte("node/")) {
+	if route, _ := parse.CutVersion(path); bytes.HasPrefix(route, []byte(httpd.ForwardPath)) {
 		return httpd.BadRequest("a request can be forwarded only once: use /node/{name}/{path}")
 	}
 	var body []byte
@@ -52,8 +53,7 @@ func (s *Service) forwardRequest(x *httpd.Exchange) error {
 		return unreachableError(string(name), err)
 	}
 	context.AfterFunc(ctx, func() { _ = conn.Close() })
-	request := append([]byte(nil), x.Method()...)
-	request = append(append(request, " /"...), path...)
+	request := fmt.Appendf(nil, "%s %s%s", x.Method(), chooseVersion(x, path), path)
 	if len(x.Query) > 0 {
 		request = append(append(request, '?'), x.Query...)
 	}
@@ -87,6 +87,16 @@ func (s *Service) forwardRequest(x *httpd.Exchange) error {
 		cancel()
 	}
 	return nil
+}
+
+// chooseVersion returns the prefix for a forwarded path. Release 0.4 lacks /v1, and the query is already converted, so
+// only the routes whose responses depend on the prefix keep it.
+func chooseVersion(x *httpd.Exchange, path []byte) string {
+	route, _, _ := bytes.Cut(path[1:], []byte("/"))
+	if x.IsV1 && slices.Contains([]string{"set", "hash", "zset"}, string(route)) {
+		return parse.V1
+	}
+	return ""
 }
 
 func unreachableError(name string, err error) error {

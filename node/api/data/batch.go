@@ -1,13 +1,10 @@
 package data
 
 import (
-	"bytes"
+	"cmp"
 	"encoding/json"
 	"fmt"
-	"io"
 	"net/http"
-	"os"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -16,33 +13,25 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/hotkeys"
-	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/parse"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 const (
 	maxBatch         = 1000
-	batchConcurrency = 32 // largest number of a batch's requests that run concurrently
+	maxBatchMeta     = 256 // as many metadata entries as a PUT can have header lines
+	batchConcurrency = 32  // largest number of a batch's requests that run concurrently
 	batchExample     = `{"requests": [{"put": "carts/ann", "value": "milk"}, {"get": "carts/bob"}]}`
-	batchFieldsHint  = `a request has "get", "put" or "delete", and optionally "value", "content_type", "ttl", "context", "overwrite" and ` +
-		`"write_id"; give n, r, w, timeout and sync as query parameters of the batch`
+	batchFieldsHint  = `a request has "get", "put", "delete" or "check", and optionally "value", "content_type", "content_encoding", ` +
+		`"meta", "ttl", "context", "overwrite", "if_match", "if_none_match" and "write_id"; ` +
+		`give n, r, w, timeout, sync and monotonic as query parameters of the batch`
 )
 
-// batchRequest is one request of a batch. Exactly one of Get, Put and Delete is set. It holds "bucket/key",
-// encoded as in a URL path.
+// batchRequest is one request of a batch, or the reason why it could not be decoded.
 type batchRequest struct {
-	Get    string `json:"get"`
-	Put    string `json:"put"`
-	Delete string `json:"delete"`
-
-	Value       *jsontext.Text `json:"value"`
-	ContentType string         `json:"content_type"`
-	TTL         *parse.JSONTTL `json:"ttl"`
-	Context     string         `json:"context"`
-	Overwrite   bool           `json:"overwrite"`
-	WriteID     string         `json:"write_id"`
+	parse.BatchRequest
 
 	decodeErr error
 }
@@ -50,81 +39,64 @@ type batchRequest struct {
 // batchResult is the result of one request of a batch. Status is the HTTP status that the request would have
 // had on its own.
 type batchResult struct {
-	Status      int    `json:"status"`
-	ContentType string `json:"content_type,omitempty"`
+	Status int `json:"status"`
 	// for a write: how many values the key has afterward, as in the header X-Starling-Siblings
 	Count   int       `json:"sibling_count,omitempty"`
+	ETag    string    `json:"etag,omitempty"` // as in the header ETag, with its quotes
 	Context string    `json:"context,omitempty"`
 	Error   *kv.Error `json:"error,omitempty"`
 
-	// values holds the result of a read. A single value is sent in the JSON field "value", and several values
-	// in "siblings".
-	values    []coordinator.Value
+	values    []coordinator.Value // the result of a read
 	err       error
 	read      bool
 	attempted bool // the write reached the coordinator, so it may be applied even if it failed
 }
 
-// serveBatch handles POST /batch. It runs the requests concurrently, and each succeeds or fails
-// independently.
+// serveBatch handles POST /batch. Unless the batch is atomic, it runs the requests concurrently, and each succeeds or
+// fails independently.
 func (s *Service) serveBatch(x *httpd.Exchange) error {
-	params, err := parseKeyParams(x.Query, commonParams)
-	if err != nil {
+	params, err := parseKeyParams(x.Query, readParams)
+	if err = cmp.Or(err, x.RefuseKeyHeaders(schema.HeaderWriteID, schema.HeaderAttempt)); err != nil {
 		return err
 	}
-	c := call{params: params, keyring: s.Keyring(), visitor: *x.Visitor(), remoteAddr: x.RemoteAddr()}
+	c := call{params: params, isV1: x.IsV1, keyring: s.Keyring(), visitor: *x.Visitor(), remoteAddr: x.RemoteAddr()}
 	if c.requestHeaders, err = parseHeaders(&x.Header, true); err != nil {
 		return err
 	}
 	if c.keyring == nil {
 		return httpd.NotReady("this node has not joined a cluster yet: try another node, or see /readyz?verbose")
 	}
-	requests, err := s.readBatch(x, &c)
+	batch, err := s.readBatch(x, &c)
 	if err != nil {
 		return err
 	}
-	if n := len(requests); n == 0 || n > maxBatch {
-		return httpd.BadRequest(fmt.Sprintf("a batch must have 1 to %d requests, not %d: send JSON such as %s", maxBatch, n, batchExample))
-	}
 	budget := &batchBudget{x: x, server: s.Server}
-	results := s.runBatch(&c, requests, budget)
-	for i := range results {
-		if err := results[i].err; err != nil {
-			x.Attempted = results[i].attempted
-			status, e := s.Server.DescribeError(x, err)
-			if results[i].read {
-				e.Outcome = "" // Outcome says whether a failed write was applied, so it is meaningless for a read
-			}
-			results[i] = batchResult{Status: status, Context: e.Context, Error: &e}
-		}
+	switch n := len(batch.Requests); {
+	case n == 0 || n > maxBatch:
+		return httpd.BadRequest(fmt.Sprintf("a batch must have 1 to %d requests, not %d: send JSON such as %s", maxBatch, n, batchExample))
+	case batch.Atomic:
+		return s.serveAtomicBatch(&c, batch.Requests, budget)
+	case !c.writeID.IsZero():
+		return httpd.BadRequest(schema.HeaderWriteID + ` applies only to an atomic batch: give each write its own "write_id"`)
 	}
-	x.Attempted = true
-	return budget.respondWith(results)
+	return budget.respondResults(s.runBatch(&c, batch.Requests, budget))
 }
 
 // readBatch reads the requests of a batch. It decodes them one by one only if some are invalid.
-func (s *Service) readBatch(x *httpd.Exchange, c *call) ([]batchRequest, error) {
+func (s *Service) readBatch(x *httpd.Exchange, c *call) (batch parse.Batch[batchRequest], err error) {
 	body, err := s.readJSONBody(x, c)
-	if err != nil {
-		return nil, err
+	if err != nil || parse.JSON(body, &batch) == nil {
+		return batch, err
 	}
-	var valid struct {
-		Requests []batchRequest `json:"requests"`
-	}
-	if parse.JSON(body, &valid) == nil {
-		return valid.Requests, nil
-	}
-	var raw struct {
-		Requests []json.RawMessage `json:"requests"`
-	}
+	var raw parse.Batch[json.RawMessage]
 	if err := decodeBody(body, &raw, batchExample); err != nil {
-		return nil, err
+		return batch, err
 	}
-	requests := make([]batchRequest, len(raw.Requests))
-	for i := range requests {
-		requests[i].decodeErr = parse.JSON(raw.Requests[i], &requests[i])
+	batch.Atomic, batch.Requests = raw.Atomic, make([]batchRequest, len(raw.Requests))
+	for i := range batch.Requests {
+		batch.Requests[i].decodeErr = parse.JSON(raw.Requests[i], &batch.Requests[i].BatchRequest)
 	}
-	return requests, nil
+	return batch, nil
 }
 
 // batchAdmission is one slot under the server's limit on concurrent requests. Like the commands of a Redis pipeline,
@@ -157,106 +129,87 @@ func (s *Service) runBatch(c *call, requests []batchRequest, budget *batchBudget
 	return results
 }
 
-// runBatchRequest validates, authorizes and runs one request of a batch.
+// runBatchRequest runs one request of a batch that is not atomic.
 func (s *Service) runBatchRequest(c call, r *batchRequest, admission *batchAdmission, budget *batchBudget) batchResult {
-	if r.decodeErr != nil {
-		return batchResult{err: httpd.BadRequest(parse.DescribeJSONError(r.decodeErr) + "; " + batchFieldsHint), read: r.Get != ""}
-	}
-	err := c.parseBatchRequest(r)
-	if err == nil {
-		if err = c.visitor.AuthorizeKeys(r.requiredRole(), c.key.Bucket, c.key.Name); err != nil {
-			s.Audit.Refused(c.visitor.Name(), c.remoteAddr, fmt.Sprintf("a request on %v in POST /batch", c.key), err)
-		}
-		err = httpd.AccessError(err)
-	}
-	if err == nil {
-		c.params.Timeout, err = admission.timeout, admission.err
-	}
-	if err != nil {
+	if err := cmp.Or(s.prepareBatchRequest(&c, r), admission.err); err != nil {
 		return batchResult{err: err, read: r.Get != ""}
 	}
-	if hotkeys.ShouldSample() {
-		s.HotKeys.Record(c.key, r.Get == "")
-	}
-	if r.Get != "" {
-		return s.runBatchRead(&c, &batchShare{budget: budget})
-	}
-	put := coordinator.Put{
-		Key: c.key, Options: c.params.Options, Token: c.token, Overwrite: r.Overwrite, WriteID: c.writeID, Tombstone: r.Delete != "",
-	}
-	if r.Put != "" {
-		put.Value, put.ContentType = []byte(*r.Value), r.ContentType
-	}
-	if r.TTL != nil {
-		put.TTL = r.TTL.Duration
-	}
-	if put.Tombstone && len(c.token.Seen) == 0 && !r.Overwrite && !s.isLastWriteWins(c.key.Bucket) {
+	switch c.params.Timeout = admission.timeout; {
+	case r.Get != "":
+		result, err := s.readWithin(s.Server.BaseContext(), budget, c.newGet())
+		if err != nil {
+			return batchResult{err: err, read: true}
+		}
+		return c.batchReadResult(result)
+	case r.Check != "":
+		return batchResult{err: httpd.BadRequest(`"check" applies only to an atomic batch: add "atomic": true, or use "get"`)}
+	case r.Delete != "" && !s.selectsValues(&c):
 		return batchResult{err: &kv.Error{
 			Code:    kv.CodeContextRequired,
-			Message: `the delete has no context: send the "context" of a read, or "overwrite": true to delete all values`,
+			Message: `the delete has no context: send the "context" of a read, an ETag in "if_match", or "overwrite": true to delete all values`,
 		}}
 	}
-	done, err := s.KV.Put(s.Server.BaseContext(), put)
-	return batchResult{
-		Status: http.StatusNoContent, Context: c.sealToken(done.Token), Count: siblingsAfter(done, put.Tombstone), err: err, attempted: true,
-	}
-}
-
-func (s *Service) runBatchRead(c *call, share *batchShare) batchResult {
-	result, err := s.KV.Get(s.Server.BaseContext(), coordinator.Get{
-		Key: c.key, Options: c.params.Options, Floor: c.token.Floor, FloorReap: c.token.Reap, Memory: share,
+	done, err := s.sendPut(&c, coordinator.Put{
+		Tombstone: r.Delete != "", Value: r.copyValue(), ContentType: c.contentType, Meta: c.meta, TTL: c.params.ttl,
 	})
-	if err == nil {
-		size := 0
-		for _, v := range result.Values {
-			size += jsontext.Size(v.Data)
-		}
-		err = share.Reserve(size)
+	return batchResult{
+		Status: http.StatusNoContent, Context: c.sealToken(done.Token), ETag: formatETag(done.ETag), Count: siblingsAfter(done, r.Delete != ""),
+		err: err, attempted: true,
 	}
-	if err != nil {
-		share.releaseBytes()
-		return batchResult{err: err, read: true}
-	}
-	return c.batchReadResult(result)
 }
 
-func (r *batchRequest) requiredRole() access.Role {
+func (r *batchRequest) copyValue() []byte {
+	if r.Value == nil {
+		return nil
+	}
+	return []byte(*r.Value)
+}
+
+// prepareBatchRequest validates and authorizes one request. It turns c, a copy of the batch's call, into the call that
+// the request would be on its own.
+func (s *Service) prepareBatchRequest(c *call, r *batchRequest) error {
+	if r.decodeErr != nil {
+		return httpd.BadRequest(parse.DescribeJSONError(r.decodeErr) + "; " + batchFieldsHint)
+	}
+	if err := c.parseBatchRequest(r); err != nil {
+		return err
+	}
+	if limit := s.Server.Limits().ValueBytes; r.Value != nil && len(*r.Value) > limit {
+		return httpd.ValueTooLarge(limit)
+	}
+	err := s.authorizeBatchRequest(c, r)
+	if err == nil && hotkeys.ShouldSample() {
+		s.HotKeys.Record(c.key, r.IsWrite())
+	}
+	return err
+}
+
+// authorizeBatchRequest checks the client's access to the call's key. A check counts as a write, because its result is
+// stored.
+func (s *Service) authorizeBatchRequest(c *call, r *batchRequest) error {
+	role := access.Write
 	if r.Get != "" {
-		return access.Read
+		role = access.Read
 	}
-	return access.Write
+	err := c.visitor.AuthorizeKeys(role, c.key.Bucket, c.key.Name)
+	if err != nil {
+		s.Audit.Refused(c.visitor.Name(), c.remoteAddr, fmt.Sprintf("a request on %v in POST /batch", c.key), err)
+	}
+	return httpd.AccessError(err)
 }
 
-// checkFields refuses the fields that do not fit the request's operation.
-func (r *batchRequest) checkFields() error {
-	switch {
-	case r.Get != "" && (r.Overwrite || r.WriteID != ""):
-		return httpd.BadRequest(`"overwrite" and "write_id" do not apply to "get": remove them`)
-	case r.Put != "" && r.Value == nil:
-		return httpd.BadRequest(`a "put" needs a "value": send "" for an empty one`)
-	case r.Put == "" && (r.Value != nil || r.TTL != nil || r.ContentType != ""):
-		return httpd.BadRequest(`"value", "ttl" and "content_type" apply only to "put": remove them`)
-	case len(r.ContentType) > maxContentType || strings.ContainsAny(r.ContentType, "\r\n\x00"):
-		return httpd.BadRequest(fmt.Sprintf(`"content_type" must fit into an HTTP header: use at most %d bytes, and no line breaks`,
-			maxContentType))
-	}
-	return nil
-}
-
-// parseBatchRequest validates one request of a batch, and copies its key, write id and context token into the
-// call.
+// parseBatchRequest copies the fields of one request of a batch into the call.
 func (c *call) parseBatchRequest(r *batchRequest) (err error) {
-	named := slices.DeleteFunc([]string{r.Get, r.Put, r.Delete}, func(s string) bool { return s == "" })
-	if len(named) != 1 {
-		return httpd.BadRequest(`each request must have exactly one of "get", "put" and "delete", with a key such as "carts/ann"`)
-	}
-	if err := r.checkFields(); err != nil {
+	if _, c.key, err = r.ParseOperation(); err != nil {
 		return err
 	}
-	if c.key, err = parse.Key([]byte(named[0])); err != nil {
+	err = cmp.Or(c.parseBatchAttributes(r), c.ifMatch.parseField(r.IfMatch, false), c.ifNoneMatch.parseField(r.IfNoneMatch, true))
+	if err != nil {
 		return err
 	}
-	c.writeID = kv.WriteID{}
+	if c.params.overwrite = r.Overwrite; r.TTL != nil {
+		c.params.ttl = r.TTL.Duration
+	}
 	if r.WriteID != "" {
 		if c.writeID, err = kv.ParseWriteID(r.WriteID); err != nil {
 			return httpd.BadRequest("write_id: " + err.Error())
@@ -268,166 +221,72 @@ func (c *call) parseBatchRequest(r *batchRequest) (err error) {
 	return contextError(err)
 }
 
+// parseBatchAttributes copies the attributes of a value into the call. A GET returns them as headers, so they must be
+// valid there.
+func (c *call) parseBatchAttributes(r *batchRequest) error {
+	if len(r.ContentType) > maxContentType || strings.ContainsAny(r.ContentType, "\r\n\x00") {
+		return httpd.BadRequest(fmt.Sprintf(`"content_type" must fit into an HTTP header: use at most %d bytes, and no line breaks`,
+			maxContentType))
+	}
+	c.contentType, c.encoding, c.meta = r.ContentType, r.ContentEncoding, nil
+	isValid := httpd.IsValidHeader(metaEncoding, r.ContentEncoding) && len(r.Meta) <= maxBatchMeta
+	for name, value := range r.Meta {
+		isValid = isValid && httpd.IsValidHeader(name, value)
+		c.meta = append(c.meta, kv.Meta{Name: strings.ToLower(name), Value: value})
+	}
+	if !isValid {
+		return httpd.BadRequest(fmt.Sprintf(`"meta" and "content_encoding" must fit into HTTP headers: use at most %d names `+
+			"of letters, digits and hyphens, and values without control characters or surrounding spaces", maxBatchMeta))
+	}
+	return c.checkMeta()
+}
+
 func (c *call) batchReadResult(result coordinator.GetResult) batchResult {
-	a := batchResult{Status: http.StatusOK, Context: c.sealToken(result.Token), values: result.Values}
-	switch len(result.Values) {
-	case 0:
+	a := batchResult{Status: http.StatusOK, Context: c.sealToken(result.Token), ETag: formatETag(result.ETag), values: result.Values}
+	switch err := c.checkIfMatch(result); {
+	case err != nil:
+		return batchResult{err: err, read: true}
+	case len(result.Values) == 0:
 		return batchResult{err: c.notFoundError(result), read: true}
-	case 1:
-		a.ContentType = result.Values[0].Value.ContentType
-	default:
+	case c.isNotModified(result, false):
+		a.Status, a.values = http.StatusNotModified, nil
+	case len(result.Values) > 1:
 		a.Status = http.StatusMultipleChoices
 	}
 	return a
 }
 
-// A batchBudget charges the values that a batch reads to the server's memory budget, as each value arrives.
-// Otherwise a batch of a thousand reads could use gigabytes.
-type batchBudget struct {
-	mu     sync.Mutex
-	x      *httpd.Exchange
-	server *httpd.Server
-	held   int
-}
-
-// A batchShare is the part of a batch's memory that one read has reserved.
-type batchShare struct {
-	budget *batchBudget
-	held   int
-}
-
-// Reserve raises the memory reserved for this read's values to n bytes in total. It implements
-// [coordinator.MemoryBudget].
-func (s *batchShare) Reserve(n int) error {
-	s.budget.mu.Lock()
-	defer s.budget.mu.Unlock()
-	more := max(0, n-s.held)
-	if s.budget.x.Reserve(s.budget.held+more) != nil {
-		return httpd.Overloaded("the node has no memory left for this batch's values: read this key in another batch")
-	}
-	s.held += more
-	s.budget.held += more
-	return nil
-}
-
-// releaseBytes makes the memory of a failed read available to the other reads of the batch.
-func (s *batchShare) releaseBytes() {
-	s.budget.mu.Lock()
-	defer s.budget.mu.Unlock()
-	s.budget.held -= s.held
-	s.held = 0
-}
-
-// batchStreamThreshold is the total size of values, in bytes, at which a batch response starts to be streamed
-// instead of built in memory.
-const batchStreamThreshold = 1 << 20
-
-// respondWith sends the results of a batch. It deliberately bypasses the server's memory limit. An error at
-// this point would keep the client from learning which writes succeeded.
-func (r *batchBudget) respondWith(results []batchResult) error {
-	if r.held < batchStreamThreshold {
-		const usualFields = 128 // typical size in bytes of a result without its values
-		out := bytes.NewBuffer(make([]byte, 0, r.held+usualFields*len(results)))
-		err := writeBatchResults(out, results)
-		r.x.RespondBytes(http.StatusOK, httpd.TypeJSON, out.Bytes())
-		return err
-	}
-	length := &deadlineWriter{to: io.Discard}
-	if err := writeBatchResults(length, results); err != nil {
-		return err
-	}
-	r.x.RespondStream(http.StatusOK, httpd.TypeJSON, length.written, func(w io.Writer) error {
-		return writeBatchResults(&deadlineWriter{to: w, deadline: time.Now().Add(r.server.Limits().TransferTime(length.written))}, results)
-	})
-	return nil
-}
-
-// deadlineWriter counts the bytes of a response, and fails once a deadline for the whole response has passed.
-// The connection's own deadline is extended with every write, which would let a slow client keep the values
-// in memory for hours.
-type deadlineWriter struct {
-	to       io.Writer
-	deadline time.Time // zero if there is no deadline
-	written  int
-	checked  int // number of bytes that had been written when the deadline was last checked
-}
-
-// Write implements [io.Writer].
-func (w *deadlineWriter) Write(b []byte) (int, error) {
-	if err := w.countBytes(len(b)); err != nil {
-		return 0, err
-	}
-	return w.to.Write(b)
-}
-
-// WriteString implements [io.StringWriter], so that JSON escape sequences can be written without copying each
-// to a byte slice.
-func (w *deadlineWriter) WriteString(s string) (int, error) {
-	if err := w.countBytes(len(s)); err != nil {
-		return 0, err
-	}
-	return io.WriteString(w.to, s)
-}
-
-// clockCheckBytes is the number of bytes that a deadlineWriter writes between two checks of its deadline.
-const clockCheckBytes = 8 << 10
-
-func (w *deadlineWriter) countBytes(n int) error {
-	if w.written += n; w.deadline.IsZero() || w.written-w.checked < clockCheckBytes {
-		return nil
-	}
-	if time.Now().After(w.deadline) {
-		return os.ErrDeadlineExceeded
-	}
-	w.checked = w.written
-	return nil
-}
-
-// writeBatchResults writes the JSON body of a batch response. It encodes the values itself, because package
-// json would copy them three times.
-func writeBatchResults(w io.Writer, results []batchResult) error {
-	var fields bytes.Buffer
-	encoder := json.NewEncoder(&fields)
-	encoder.SetEscapeHTML(false)
-	separator := `{"answers":[`
+// respondResults sends the results of a batch.
+func (r *batchBudget) respondResults(results []batchResult) error {
+	x := r.x
 	for i := range results {
-		fields.Reset()
-		fields.WriteString(separator)
-		if err := encoder.Encode(&results[i]); err != nil {
-			return err
+		if err := results[i].err; err != nil {
+			x.Attempted = results[i].attempted
+			status, e := r.server.DescribeError(x, err)
+			if results[i].read {
+				e.Outcome = "" // Outcome says whether a failed write was applied, so it is meaningless for a read
+			}
+			results[i] = batchResult{Status: status, Context: e.Context, Error: &e}
 		}
-		text := bytes.TrimSuffix(fields.Bytes(), []byte("\n"))
-		afterStatus := len(separator) + len(`{"status":200`)
-		if _, err := w.Write(text[:afterStatus]); err != nil {
-			return err
-		}
-		if err := writeBatchValues(w, results[i].values); err != nil {
-			return err
-		}
-		if _, err := w.Write(text[afterStatus:]); err != nil {
-			return err
-		}
-		separator = ","
 	}
-	_, err := io.WriteString(w, "]}\n")
-	return err
+	x.Attempted = true
+	return r.respondJSON(len(results), func(w *jsonWriter) {
+		w.writeArray(`{"answers":`, len(results), func(i int) { w.writeResult(&results[i], x.IsV1) })
+		w.writeRaw("}\n")
+	})
 }
 
-// writeBatchValues writes the field "value" or "siblings", preceded by a comma. Without values it writes nothing.
-func writeBatchValues(w io.Writer, values []coordinator.Value) error {
-	separator, closing := `,"value":`, ""
-	if len(values) > 1 {
-		separator, closing = `,"siblings":[`, "]"
+// writeResult writes one result of a batch. On the unprefixed route, its shape depends on the number of values.
+func (w *jsonWriter) writeResult(r *batchResult, isV1 bool) {
+	switch w.writeFields("{", r); {
+	case len(r.values) == 0:
+	case isV1:
+		w.writeValues(r.values, true)
+	case len(r.values) == 1:
+		w.writeFields(",", describeValue(r.values[0].Value))
+		w.writeText(`,"value":`, r.values[0].Data)
+	default:
+		w.writeArray(`,"siblings":`, len(r.values), func(i int) { w.writeText("", r.values[i].Data) })
 	}
-	for i := range values {
-		if _, err := io.WriteString(w, separator); err != nil {
-			return err
-		}
-		if err := jsontext.Write(w, values[i].Data); err != nil {
-			return err
-		}
-		separator = ","
-	}
-	_, err := io.WriteString(w, closing)
-	return err
+	w.writeRaw("}")
 }

@@ -2,9 +2,11 @@ package data
 
 import (
 	"bytes"
+	"errors"
 	"slices"
 	"strconv"
 
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 )
 
@@ -13,6 +15,7 @@ import (
 type etags struct {
 	given     bool
 	any       bool
+	hasWeak   bool     // a weak tag was ignored
 	list      []uint64 // entity tags without multipartSuffix; non-nil, even if empty, once parseLine has run
 	multipart []uint64 // entity tags that had multipartSuffix, and so refer to multipart responses
 }
@@ -53,6 +56,8 @@ func (e *etags) parseLine(value []byte, weak bool) error {
 		}
 		if weak || !isWeak {
 			e.addTag(tag)
+		} else {
+			e.hasWeak = true
 		}
 		if len(e.list)+len(e.multipart) > maxTags {
 			return httpd.BadRequest("If-Match or If-None-Match is too long: send at most " + strconv.Itoa(maxTags) + " tags")
@@ -67,6 +72,14 @@ func (e *etags) parseLine(value []byte, weak bool) error {
 	}
 }
 
+// parseField is like parseLine, for a JSON field that may be absent.
+func (e *etags) parseField(value *string, weak bool) error {
+	if value == nil {
+		return nil
+	}
+	return e.parseLine([]byte(*value), weak)
+}
+
 // addTag adds an entity tag to e. It ignores a tag that is not in the format that Starling issues.
 func (e *etags) addTag(tag []byte) {
 	tag, multipart := bytes.CutSuffix(tag, []byte(multipartSuffix))
@@ -77,6 +90,21 @@ func (e *etags) addTag(tag []byte) {
 	default:
 		e.list = append(e.list, id)
 	}
+}
+
+// explainWeakTag replaces the advice in the error for a failed If-Match if its tags were all weak. Reading the key
+// again would only yield another weak tag.
+func (e *etags) explainWeakTag(err error) error {
+	if !e.hasWeak || len(e.allTags()) > 0 {
+		return err
+	}
+	failed, ok := errors.AsType[*kv.Error](err)
+	if !ok || failed.Code != kv.CodePrecondition {
+		return err
+	}
+	explained := *failed
+	explained.Message = `the ETag in If-Match is weak, and so never matches: remove its "W/", which a compressing proxy may have added`
+	return &explained
 }
 
 // matchesTag reports whether the header lists the given ETag, with or without multipartSuffix. A key that
@@ -126,6 +154,14 @@ func parseTag(b []byte) (uint64, bool) {
 // appendETag appends id as a strong entity tag.
 func appendETag(dst []byte, id uint64) []byte {
 	return append(appendHex(append(dst, '"'), id), '"')
+}
+
+// formatETag returns id as a strong entity tag, or "" if it is 0.
+func formatETag(id uint64) string {
+	if id == 0 {
+		return ""
+	}
+	return string(appendETag(nil, id))
 }
 
 // appendHex appends v as sixteen hexadecimal digits.

@@ -1,21 +1,16 @@
 package data
 
 import (
-	"bytes"
 	"cmp"
-	"fmt"
-	"strconv"
+	"net/http"
 	"strings"
 	"time"
 
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/coordinator/quorum"
-	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
-	"github.com/starling-kv/starling/node/api/parse"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -41,7 +36,7 @@ func (s *Service) getKey(x *httpd.Exchange) error {
 		return err
 	}
 	s.convertToWallTime(result.Values)
-	if err := c.checkIfMatch(result); err != nil {
+	if err := cmp.Or(c.checkIfMatch(result), c.checkUnmodified(result.Values)); err != nil {
 		return err
 	}
 	if err := x.Reserve(valueBytes(result)); err != nil {
@@ -55,8 +50,10 @@ func (s *Service) getKey(x *httpd.Exchange) error {
 	switch {
 	case len(result.Values) == 0:
 		return c.notFoundError(result)
-	case c.ifNoneMatch.matchesForm(result.ETag, multipart):
+	case c.isNotModified(result, multipart):
 		x.SetStatus(fasthttp.StatusNotModified)
+		// An expiry can change while the ETag stays. A cache keeps the headers that a 304 omits, so send even an empty one.
+		x.AddHeader(schema.HeaderExpires, formatExpiry(findLastToExpire(result.Values)))
 	case hasSiblings:
 		respondSiblings(x, result.Values, multipart)
 	default:
@@ -82,13 +79,48 @@ func (s *Service) convertToWallTime(values []coordinator.Value) {
 }
 
 // checkIfMatch returns a precondition error if a read has an If-Match header that the result does not match.
+//
+// Conditions apply only to responses with status 200 (RFC 9110, section 13.2.1). The unprefixed routes also apply them to
+// siblings, and "*" to a missing key.
 func (c *call) checkIfMatch(result coordinator.GetResult) error {
-	if !c.ifMatch.given || c.ifMatch.matchesTag(result.ETag, len(result.Values) > 0) {
+	n := len(result.Values)
+	applies := n == 1 || (!c.isV1 && (n > 1 || c.ifMatch.any))
+	if !c.ifMatch.given || !applies || c.ifMatch.matchesTag(result.ETag, n > 0) {
 		return nil
 	}
-	return &kv.Error{
+	return c.ifMatch.explainWeakTag(&kv.Error{
 		Code: kv.CodePrecondition, Message: "the key's ETag does not match If-Match: read the key again", Context: c.sealToken(result.Token),
+	})
+}
+
+// checkUnmodified returns a precondition error if the key's only value is newer than If-Unmodified-Since. It ignores an
+// invalid date, as RFC 9110 requires.
+func (c *call) checkUnmodified(values []coordinator.Value) error {
+	if c.unmodifiedSince == "" || len(values) != 1 {
+		return nil
 	}
+	if since, err := http.ParseTime(c.unmodifiedSince); err == nil && values[0].Value.Stamp.Time().Unix() > since.Unix() {
+		return &kv.Error{Code: kv.CodePrecondition, Message: "the value is newer than If-Unmodified-Since: read it without that header"}
+	}
+	return nil
+}
+
+// isNotModified reports whether a read of a key that has values gets status 304.
+func (c *call) isNotModified(result coordinator.GetResult, multipart bool) bool {
+	return (len(result.Values) == 1 || !c.isV1) && c.ifNoneMatch.matchesForm(result.ETag, multipart)
+}
+
+// findLastToExpire returns the value that outlives the others.
+func findLastToExpire(values []coordinator.Value) (last kv.Sibling) {
+	for _, v := range values {
+		if v.Value.Expires == 0 {
+			return v.Value
+		}
+		if v.Value.Expires > last.Expires {
+			last = v.Value
+		}
+	}
+	return last
 }
 
 // notFoundError returns the error for a key without a value. The error includes the key's context token, so
@@ -157,64 +189,4 @@ func addETag(x *httpd.Exchange, id uint64) {
 // appendChecksum appends a value's checksum in the format of the header X-Starling-Checksum.
 func appendChecksum(dst []byte, sum uint64) []byte {
 	return appendHex(append(dst, "xxh64:"...), sum)
-}
-
-// listPage is one page of a bucket's keys. If more keys may follow, the client passes Next as the query
-// parameter "after" to get the next page.
-type listPage struct {
-	Keys []jsontext.Text `json:"keys"`
-	Next jsontext.Text   `json:"next,omitempty"`
-}
-
-var listParameters = []parse.Param[coordinator.List]{
-	{Name: "prefix", Set: func(l *coordinator.List, v string) error { l.Prefix = v; return nil }},
-	{Name: paramAfter, Set: func(l *coordinator.List, v string) error { l.After = v; return nil }},
-	{Name: paramLimit, Set: func(l *coordinator.List, v string) (err error) {
-		if l.Limit, err = strconv.Atoi(v); err != nil || l.Limit < 1 || l.Limit > coordinator.MaxList {
-			return fmt.Errorf("%q: use 1 to %d keys", v, coordinator.MaxList)
-		}
-		return nil
-	}},
-	{Name: "siblings", Set: func(l *coordinator.List, v string) (err error) { l.Siblings, err = parse.Bool(v); return err }},
-	{Name: "n", Set: func(l *coordinator.List, v string) (err error) { l.N, err = parse.ReplicaCount(v); return err }},
-	{Name: "r", Set: func(l *coordinator.List, v string) (err error) { l.R, err = quorum.ParseCount(v); return err }},
-	{Name: "timeout", Set: func(l *coordinator.List, v string) (err error) { l.Timeout, err = parse.Timeout(v); return err }},
-}
-
-// isBucketPath reports whether a path under /kv/ names only a bucket and no key.
-func isBucketPath(path []byte) bool { return len(path) > 0 && bytes.IndexByte(path, '/') < 0 }
-
-// listKeys responds with one page of a bucket's keys.
-func (s *Service) listKeys(x *httpd.Exchange) error {
-	l, err := parse.Query(x.Query, listParameters)
-	if err = cmp.Or(err, x.RefuseKeyHeaders()); err != nil {
-		return err
-	}
-	if l.Bucket, err = parse.Unescape(string(x.Path)); err != nil {
-		return err
-	}
-	// The key's name is a placeholder: only the bucket name is being validated.
-	if err := (kv.Key{Bucket: l.Bucket, Name: "-"}).Validate(); err != nil {
-		return httpd.BadRequest(err.Error())
-	}
-	c := call{params: keyParams{Options: l.Options}}
-	if err := c.awaitAdmission(x); err != nil {
-		return err
-	}
-	defer s.Server.Leave()
-	l.Timeout = cmp.Or(c.params.Timeout, l.Timeout)
-	found, err := s.KV.List(s.Server.BaseContext(), l)
-	if err != nil {
-		return err
-	}
-	page, size := listPage{Keys: make([]jsontext.Text, len(found.Keys)), Next: jsontext.Text(found.Next)}, 0
-	for i, k := range found.Keys {
-		page.Keys[i] = jsontext.Text(k.Name)
-		size += len(k.Name)
-	}
-	if err := x.Reserve(size); err != nil {
-		return err
-	}
-	x.RespondJSON(fasthttp.StatusOK, page)
-	return nil
 }

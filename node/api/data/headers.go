@@ -45,6 +45,8 @@ type requestHeaders struct {
 	ifMatch      etags
 	ifNoneMatch  etags
 	accept       []byte // value of the Accept header; points into the request's buffer, which is reused
+
+	unmodifiedSince string // value of If-Unmodified-Since, unless If-Match takes precedence
 }
 
 // parseHeaders parses the headers of a request on a key. The headers that describe a body are parsed only if
@@ -55,6 +57,12 @@ func parseHeaders(h *fasthttp.RequestHeader, write bool) (requestHeaders, error)
 		if err := f.parseHeader(name, value, write); err != nil {
 			return requestHeaders{}, err
 		}
+	}
+	if f.ifMatch.given { // RFC 9110, section 13.1.4
+		f.unmodifiedSince = ""
+	}
+	if write && f.unmodifiedSince != "" {
+		return f, httpd.BadRequest("If-Unmodified-Since is too imprecise for a write: use If-Match with an ETag, or the context of a read")
 	}
 	return f, f.checkMeta()
 }
@@ -73,7 +81,9 @@ func (f *requestHeaders) parseHeader(name, value []byte, write bool) error {
 		return f.ifMatch.parseLine(value, false)
 	case fasthttp.HeaderIfNoneMatch:
 		return f.ifNoneMatch.parseLine(value, true)
-	case fasthttp.HeaderContentType, fasthttp.HeaderContentEncoding, fasthttp.HeaderContentRange, fasthttp.HeaderIfUnmodifiedSince:
+	case fasthttp.HeaderIfUnmodifiedSince:
+		f.unmodifiedSince = string(value)
+	case fasthttp.HeaderContentType, fasthttp.HeaderContentEncoding, fasthttp.HeaderContentRange:
 		if write {
 			return f.parseEntityHeader(string(name), value)
 		}
@@ -95,8 +105,6 @@ func (f *requestHeaders) parseEntityHeader(name string, value []byte) error {
 		f.encoding += string(value)
 	case fasthttp.HeaderContentRange:
 		return httpd.BadRequest("Content-Range is not supported: send the whole value")
-	case fasthttp.HeaderIfUnmodifiedSince:
-		return httpd.BadRequest("If-Unmodified-Since is too imprecise for a write: use If-Match with an ETag, or the context of a read")
 	case fasthttp.HeaderContentType:
 		if len(value) > maxContentType {
 			return httpd.TooLarge(fmt.Sprintf("Content-Type is too long: use at most %d bytes", maxContentType))

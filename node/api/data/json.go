@@ -47,8 +47,7 @@ func (s *Service) readJSON(x *httpd.Exchange, c *call, into any, example string)
 func (s *Service) readJSONBody(x *httpd.Exchange, c *call) ([]byte, error) {
 	body, err := s.readWriteBody(x, c, maxMutationJSON)
 	if e := (*kv.Error)(nil); errors.As(err, &e) && e.Code == kv.CodeTooLarge {
-		return nil, httpd.TooLarge(fmt.Sprintf("the names and values exceed %d bytes: send several smaller requests",
-			coordinator.MaxMutationBytes))
+		return nil, httpd.TooLarge(fmt.Sprintf("the JSON body exceeds %d MiB: send several smaller requests", maxMutationJSON>>20))
 	}
 	if err != nil {
 		return nil, err
@@ -57,7 +56,8 @@ func (s *Service) readJSONBody(x *httpd.Exchange, c *call) ([]byte, error) {
 		return nil, httpd.BadRequest(`the body is not UTF-8: encode binary data in base64, such as {"base64": "/w=="}`)
 	}
 	if hasTooManyElements(body) {
-		return nil, httpd.BadRequest(fmt.Sprintf("the request has more than %d operations: send several smaller requests", coordinator.MaxOps))
+		return nil, httpd.BadRequest(fmt.Sprintf("the request has more than %d operations or %d JSON fields: send several smaller requests",
+			coordinator.MaxOps, maxElements))
 	}
 	return body, nil
 }
@@ -69,9 +69,9 @@ func decodeBody(body []byte, into any, example string) error {
 	return nil
 }
 
-// maxElements limits the number of JSON array elements and object fields in a request body. It is more than
-// the largest valid batch needs.
-const maxElements = 16 * maxBatch
+// maxElements limits the number of JSON array elements and object fields in a request body. It leaves room
+// for about 20 metadata entries in each request of a full batch.
+const maxElements = 32 * maxBatch
 
 // hasTooManyElements reports whether a JSON body has at least maxElements commas outside strings. This must
 // be checked before decoding, because an empty element takes three bytes to send but hundreds in memory.

@@ -82,7 +82,7 @@ func (s *Service) deleteKey(x *httpd.Exchange) error {
 	if c.params.items {
 		return s.deleteWithItems(x, &c)
 	}
-	if len(c.token.Seen) == 0 && !c.params.overwrite && !c.ifMatch.given && !s.isLastWriteWins(c.key.Bucket) {
+	if !s.selectsValues(&c) {
 		return &kv.Error{
 			Code: kv.CodeContextRequired,
 			Message: "the delete has no context: read the key and send the " + schema.HeaderContext +
@@ -99,6 +99,11 @@ func (s *Service) deleteKey(x *httpd.Exchange) error {
 	}
 	c.respondWritten(x, done)
 	return nil
+}
+
+// selectsValues reports whether a delete says which values to remove.
+func (s *Service) selectsValues(c *call) bool {
+	return len(c.token.Seen) > 0 || c.params.overwrite || c.ifMatch.given || s.isLastWriteWins(c.key.Bucket)
 }
 
 // respondWritten responds to a successful write with 204 and the context token for the client's next request

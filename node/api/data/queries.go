@@ -75,15 +75,20 @@ var (
 			p.itemSelection().to, err = p.itemSelection().parseScoreBound(v)
 			return err
 		}},
-		{Name: "order", Set: func(p *keyParams, v string) error {
-			p.itemSelection().hasScoreParams, p.itemSelection().reverse = true, v == "desc"
-			if v != "desc" && v != "asc" {
-				return fmt.Errorf("%q: use asc or desc", v)
-			}
-			return nil
+		{Name: "order", Set: func(p *keyParams, v string) (err error) {
+			p.itemSelection().hasScoreParams = true
+			p.itemSelection().reverse, err = parseOrder(v)
+			return err
 		}},
 	})
 )
+
+func parseOrder(v string) (reverse bool, err error) {
+	if reverse = v == "desc"; !reverse && v != "asc" {
+		return false, fmt.Errorf("%q: use asc or desc", v)
+	}
+	return reverse, nil
+}
 
 func parseLimit(v string) (int, error) {
 	n, err := strconv.Atoi(v)
@@ -216,9 +221,9 @@ func existingItems(result coordinator.QueryResult) (items []coordinator.Entry, n
 }
 
 // singleItem returns the item if the request names exactly one, or a not-found error if that item does not
-// exist. For other requests it returns nil.
-func (c *call) singleItem(result coordinator.QueryResult) (item *coordinator.Entry, err error) {
-	if len(c.params.itemSelection().names) != 1 {
+// exist. For other requests it returns nil, and so it does under /v1, where the response is always a page.
+func (c *call) singleItem(x *httpd.Exchange, result coordinator.QueryResult) (item *coordinator.Entry, err error) {
+	if x.IsV1 || len(c.params.itemSelection().names) != 1 {
 		return nil, nil //nolint:nilnil // none was named alone
 	}
 	if !result.Items[0].Exists {
@@ -246,7 +251,7 @@ func (s *Service) getSet(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	if _, err := c.singleItem(result); err != nil {
+	if _, err := c.singleItem(x, result); err != nil {
 		return err
 	}
 	items, next := existingItems(result)
@@ -257,7 +262,7 @@ func (s *Service) getSet(x *httpd.Exchange) error {
 	return respondItems(x, itemsJSON{names, next})
 }
 
-// getHash handles GET /hash/{bucket}/{key}. If the request names exactly one field, the response is the
+// getHash handles GET /hash/{bucket}/{key}. If an unprefixed request names exactly one field, the response is the
 // field's raw value.
 func (s *Service) getHash(x *httpd.Exchange) error {
 	c, err := s.newItemQueryCall(x, hashParams)
@@ -271,7 +276,7 @@ func (s *Service) getHash(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	if field, err := c.singleItem(result); err != nil || field != nil {
+	if field, err := c.singleItem(x, result); err != nil || field != nil {
 		return respondItem(x, typeOctetStream, field, err)
 	}
 	items, next := existingItems(result)
@@ -297,7 +302,7 @@ type memberJSON struct {
 	Score kv.Number     `json:"score"`
 }
 
-// getZSet handles GET /zset/{bucket}/{key}. If the request names exactly one member, the response is the
+// getZSet handles GET /zset/{bucket}/{key}. If an unprefixed request names exactly one member, the response is the
 // member's score as text.
 func (s *Service) getZSet(x *httpd.Exchange) error {
 	c, err := s.newItemQueryCall(x, zsetParams)
@@ -314,7 +319,7 @@ func (s *Service) getZSet(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	if member, err := c.singleItem(result); err != nil || member != nil {
+	if member, err := c.singleItem(x, result); err != nil || member != nil {
 		return respondItem(x, typeNumber, member, err)
 	}
 	items, next := existingItems(result)

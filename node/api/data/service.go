@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/hotkeys"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/vclock"
@@ -40,6 +41,11 @@ type Service struct {
 	Server  *httpd.Server
 	KV      KV
 	Watcher Watcher
+	Atomic  AtomicSender
+	// OldestRelease returns the oldest release in the cluster.
+	OldestRelease func() release.Number
+	// Timeout is the default timeout of a request.
+	Timeout time.Duration
 	// Clock converts expiry times between the cluster's hybrid clock and the wall clock.
 	Clock *kv.Clock
 	// Buckets returns this node's current table of bucket properties.
@@ -52,6 +58,14 @@ type Service struct {
 	HotKeys *hotkeys.Tracker
 }
 
+// requireUpgrade refuses a feature that needs release 0.5 on all nodes.
+func (s *Service) requireUpgrade(feature string) error {
+	if s.OldestRelease() >= release.V05 {
+		return nil
+	}
+	return httpd.BadRequest(feature + " requires release 0.5 on all nodes: finish the upgrade, whose progress `starling status` shows")
+}
+
 // Routes returns the routes that the service handles, with the role that each method requires.
 func (s *Service) Routes() []*httpd.Route {
 	return []*httpd.Route{
@@ -60,7 +74,7 @@ func (s *Service) Routes() []*httpd.Route {
 			Put(access.Write, s.putKey).
 			Delete(access.Write, s.deleteKey),
 		// The handler checks access for each request of the batch separately.
-		httpd.NewRoute("/batch", httpd.AllPorts, httpd.ScopeDeferredKeys).Post(access.Any, s.serveBatch),
+		httpd.NewRoute("/batch", httpd.AllPorts, httpd.ScopeDeferredKeys).WithKeyHeaders().Post(access.Any, s.serveBatch),
 		httpd.NewRoute("/counter/", httpd.AllPorts, httpd.ScopeBucket).WithKeyHeaders().
 			Get(access.Read, s.getCounter).
 			Post(access.Write, s.updateCounter).

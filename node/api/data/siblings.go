@@ -126,13 +126,10 @@ type jsonSibling struct {
 func writeJSONSiblings(w io.Writer, values []coordinator.Value) error {
 	separator := `{"siblings":[`
 	for _, v := range values {
-		s := v.Value
-		meta := kvjson.MetaMap(s.Meta)
-		encoding := meta[metaEncoding]
-		delete(meta, metaEncoding)
+		s, a := v.Value, describeValue(v.Value)
 		line := httpd.AppendJSON([]byte(separator), jsonSibling{
 			Sibling: fmt.Sprintf("%016x", siblingID(v)), Dot: v.Dot.String(), WriteID: kvjson.Optional(s.WriteID),
-			Modified: s.Stamp.Time().UTC(), Expires: formatExpiry(s), ContentType: s.ContentType, Encoding: encoding, Meta: meta,
+			Modified: a.Modified, Expires: a.Expires, ContentType: a.ContentType, Encoding: a.Encoding, Meta: a.Meta,
 			Length: s.Length, Checksum: string(appendChecksum(nil, s.Checksum)), Value: v.Data,
 		})
 		if _, err := w.Write(line); err != nil {

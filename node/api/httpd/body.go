@@ -17,7 +17,7 @@ import (
 func (x *Exchange) ReadBody(limit int) ([]byte, error) {
 	length := x.requestHead.length
 	if length > int64(limit) {
-		return nil, valueTooLarge(limit)
+		return nil, ValueTooLarge(limit)
 	}
 	if err := x.sendContinue(); err != nil {
 		return nil, err
@@ -72,7 +72,7 @@ func (x *Exchange) readChunks(limit int) ([]byte, error) {
 		return nil, err
 	}
 	if len(b) > limit {
-		return nil, valueTooLarge(limit)
+		return nil, ValueTooLarge(limit)
 	}
 	var end [2]byte
 	if _, err := io.ReadFull(x.conn.in, end[:]); err != nil {
@@ -146,7 +146,8 @@ func readError(err error) error {
 	return framingError("the chunked body is malformed: " + err.Error())
 }
 
-func valueTooLarge(limit int) error {
+// ValueTooLarge returns the error for a value above the node's limit.
+func ValueTooLarge(limit int) error {
 	return TooLarge(fmt.Sprintf("the value is larger than %d bytes: split it over several keys, or raise --max-value on the nodes", limit))
 }
 

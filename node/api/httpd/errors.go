@@ -218,7 +218,7 @@ const (
 // such as the 503 of a node that has just started.
 func (x *Exchange) respondRetryStream(status int, e *kv.Error) bool {
 	transient := status >= fasthttp.StatusInternalServerError || status == fasthttp.StatusTooManyRequests
-	if !transient || string(x.Header.Peek(fasthttp.HeaderAccept)) != TypeEventStream || !bytes.HasPrefix(x.Target(), []byte(WatchPath)) {
+	if !transient || string(x.Header.Peek(fasthttp.HeaderAccept)) != TypeEventStream || x.Route != WatchPath {
 		return false
 	}
 	x.RespondBytes(fasthttp.StatusOK, TypeEventStream, fmt.Appendf(nil, ": %s %q\n%s", e.Code, e.Message, EventStreamRetry))

@@ -97,8 +97,8 @@ func parseRequestLine(line []byte) (requestHead, error) {
 	}
 	target, version, _ := bytes.Cut(rest, space)
 	switch {
-	case len(target) == 0 || target[0] != '/':
-		return requestHead{}, framingError("the request target must be a path that begins with '/', not a whole URL, an authority or '*'")
+	case len(target) == 0 || (target[0] != '/' && !absoluteTarget.Match(target)):
+		return requestHead{}, framingError("the request target must be a path that begins with '/', or an HTTP URL with a path")
 	case !allBytes(target, isTargetByte):
 		return requestHead{}, framingError("the request target contains a control character: percent-encode it")
 	case string(version) == "HTTP/1.1":
@@ -111,6 +111,24 @@ func parseRequestLine(line []byte) (requestHead, error) {
 		}
 	}
 	return requestHead{}, framingError("invalid request line: send a method, a target and HTTP/1.1, separated by single spaces")
+}
+
+// absoluteTarget matches a request target that is a whole URL (RFC 9112, section 3.2.2), up to the start of its path.
+var absoluteTarget = regexp.MustCompile(`^[hH][tT][tT][pP][sS]?://([^/]+)/`)
+
+// stripAuthority reduces a request target that is a whole URL to its path and query. The URL must agree with the Host
+// header, or a proxy might check one name while the node checks the other.
+func stripAuthority(h *fasthttp.RequestHeader) error {
+	target := h.RequestURI()
+	if target[0] == '/' {
+		return nil
+	}
+	found := absoluteTarget.FindSubmatch(target)
+	if found == nil || !bytes.EqualFold(found[1], h.Host()) {
+		return framingError("the request target and the Host header name different hosts: send the same in both")
+	}
+	h.SetRequestURIBytes(target[len(found[0])-1:])
+	return nil
 }
 
 // isVersion reports whether b has the form of an HTTP version, supported or not.

@@ -2,6 +2,8 @@ package httpd
 
 import (
 	"bytes"
+	"slices"
+	"strings"
 
 	"github.com/valyala/fasthttp"
 
@@ -17,9 +19,10 @@ func (r *Route) WithKeyHeaders() *Route {
 
 // RefuseKeyHeaders returns an error if the request has a header, such as a condition, that changes its meaning but that
 // only requests on one key support. The server calls it for all other routes, so that none can ignore such a header.
-func (x *Exchange) RefuseKeyHeaders() error {
+// The arguments name the headers that the caller honors.
+func (x *Exchange) RefuseKeyHeaders(honored ...string) error {
 	for name, value := range x.Header.All() {
-		if x.isKeyHeader(name, value) {
+		if x.isKeyHeader(name, value) && !slices.Contains(honored, string(name)) {
 			return BadRequest("this route does not support the header " + string(name) + ": remove it, or send a separate request for each key")
 		}
 	}
@@ -38,4 +41,9 @@ func (x *Exchange) isKeyHeader(name, value []byte) bool {
 		return x.Header.IsPost() // the other methods are safe to retry without a write ID
 	}
 	return bytes.HasPrefix(name, []byte(schema.HeaderPrefix))
+}
+
+// IsValidHeader reports whether a header with this name and value can be sent, and reaches a client unchanged.
+func IsValidHeader(name, value string) bool {
+	return name != "" && allBytes([]byte(name), isTokenByte) && allBytes([]byte(value), isValueByte) && strings.Trim(value, " \t") == value
 }

@@ -32,8 +32,8 @@ const (
 )
 
 // A Route serves one path or, if the path ends in a slash and is not "/", all paths with that prefix. Paths
-// are compared byte for byte with the raw request target. Nothing is decoded or normalized before a route is
-// chosen.
+// are compared byte for byte with the raw request target, after an optional [parse.V1]. Nothing is decoded or
+// normalized before a route is chosen.
 type Route struct {
 	Path    string
 	Ports   Port
@@ -180,15 +180,18 @@ func (s *Server) routeRequest(x *Exchange) (*Route, error) {
 	if err != nil {
 		return nil, err
 	}
+	if path, x.IsV1 = parse.CutVersion(path); x.IsV1 {
+		query = parse.EscapeSpaces(query)
+	}
 	for _, r := range s.routes {
 		if r.matchesPath(path, x.conn.port) {
-			x.Path, x.Query = path[len(r.Path):], query
+			x.Route, x.Path, x.Query = r.Path, path[len(r.Path):], query
 			return r, r.serveMethod(s, x)
 		}
 	}
 	return nil, &Error{
 		Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute,
-		Message: NoRouteMessage + ": keys are under /kv/{bucket}/{key}, data types under /counter/, /set/, /hash/ and /zset/",
+		Message: NoRouteMessage + ": keys are under /v1/kv/{bucket}/{key}, data types under /v1/counter/, /v1/set/, /v1/hash/ and /v1/zset/",
 	}
 }
 
@@ -216,17 +219,28 @@ func (r *Route) serveMethod(s *Server, x *Exchange) error {
 	}
 }
 
-// forwardsAuthenticatedRoute reports whether target has the form /node/{name}/{route}, where the route has
+// forwardsAuthenticatedRoute reports whether the path has the form /node/{name}/{route}, where the route has
 // [ScopeAuthenticated]. Such a route requires a secure connection. The forwarding node must check that,
 // because the named node treats all forwarded requests as secure.
-func (s *Server) forwardsAuthenticatedRoute(target []byte) bool {
-	path, _, _ := bytes.Cut(target, []byte("?"))
-	name, forwarded := bytes.CutPrefix(path, []byte(ForwardPath))
-	_, path, _ = bytes.Cut(name, []byte("/"))
-	path = append([]byte("/"), path...)
-	return forwarded && slices.ContainsFunc(s.routes, func(r *Route) bool {
+func (s *Server) forwardsAuthenticatedRoute(x *Exchange) bool {
+	if x.Route != ForwardPath {
+		return false
+	}
+	_, path := x.SplitForwardPath()
+	path, _ = parse.CutVersion(path)
+	return slices.ContainsFunc(s.routes, func(r *Route) bool {
 		return r.scope == ScopeAuthenticated && r.matchesPath(path, AdminPort)
 	})
+}
+
+// SplitForwardPath returns the node that a request under [ForwardPath] names, and the path to request there. Both are
+// empty if the path is missing.
+func (x *Exchange) SplitForwardPath() (node, path []byte) {
+	i := bytes.IndexByte(x.Path, '/')
+	if i < 0 {
+		return nil, nil
+	}
+	return x.Path[:i], x.Path[i:]
 }
 
 // checkRequest runs the checks that precede the handler: browser protection, authorization, and the absence
@@ -239,7 +253,7 @@ func (r *Route) checkRequest(s *Server, x *Exchange, v Method) error {
 			return err
 		}
 	}
-	if !x.conn.isSecure() && s.forwardsAuthenticatedRoute(x.Target()) {
+	if !x.conn.isSecure() && s.forwardsAuthenticatedRoute(x) {
 		return httpsRequiredError(x)
 	}
 	if err := s.authorizeRequest(x, v.role, r.scope); err != nil {

@@ -26,7 +26,6 @@ info:
       Send `Accept: application/json` with every request, or the siblings arrive as `multipart/mixed`.
     - To replace a value, send the `X-Starling-Context` header of your latest response for that key. A PUT without it
       adds a sibling.
-    - A `+` in a query is not a space. Encode spaces as `%20`, although many libraries send `+` by default.
     - Percent-encode the dots and slashes in a key, so that no library or proxy normalizes the path.
     - Headers named `X-Starling-Meta-*` are stored with a value and returned by reads.
     - Ignore unknown fields in responses, because later releases may add some. Unknown fields, query parameters and
@@ -35,7 +34,7 @@ info:
     An unknown path gets status 404 with the code `no_route`, and an unsupported method gets status 405. The exception is a
     PUT or DELETE of `/kv/{bucket}`, which gets status 400 because the key is missing.
 servers:
-  - {url: /, description: The node and port that served this description.}
+  - {url: /v1, description: The node and port that served this description.}
 tags:
   - {name: values, description: "Read, write, list and watch keys."}
   - {name: types, description: "Counters, sets, hashes, sorted sets and expiry."}
@@ -58,8 +57,8 @@ paths:
       parameters:
         - [&common [n, r, w, timeout, sync, hedge], sloppy]
         - &conditions [X-Starling-Context, If-Match, If-None-Match]
-        - {name: exact, schema: &bool {type: boolean}, description: Makes the read linearizable. Requires a linearizable bucket.}
-        - {name: monotonic, schema: *bool, description: Guarantees that no later read with the same `r` returns an older state.}
+        - &exact {name: exact, schema: &bool {type: boolean}, description: Makes the read linearizable. Requires a linearizable bucket.}
+        - &monotonic {name: monotonic, schema: *bool, description: Guarantees that no later read with the same `r` returns an older state.}
       responses:
         "200":
           description: The key has one value. It is returned with its stored content type, regardless of `Accept`.
@@ -71,7 +70,7 @@ paths:
             `Accept` prefers `application/json`.
           headers: [X-Starling-Context, ETag, X-Starling-Siblings]
           content: {application/json: {schema: Siblings}, multipart/mixed: {}}
-        "304": {description: The key matches `If-None-Match`., headers: [X-Starling-Context, ETag]}
+        "304": {description: The key matches `If-None-Match`., headers: [X-Starling-Context, ETag, X-Starling-Expires]}
       errors: [404, 412, 413, 504]
     put:
       operationId: putValue
@@ -121,7 +120,13 @@ paths:
       summary: List one page of keys in bytewise order
       description: The listing is complete only when a page has no `next`. Earlier pages may be empty.
       role: read
-      parameters: [prefix, after, limit, n, r, timeout, {name: siblings, schema: *bool, description: Lists only keys with siblings.}]
+      parameters:
+        - [prefix, after, limit, n, r, timeout]
+        - {name: siblings, schema: *bool, description: Lists only keys with siblings.}
+        - {name: start, schema: *string, description: "The lowest key to list, in either order."}
+        - {name: end, schema: *string, description: "Lists only keys below this one, in either order."}
+        - {name: order, schema: {type: string, enum: [asc, desc]}, description: The direction. The default is `asc`.}
+        - {name: include, schema: {type: string, enum: [metadata, values]}, description: Adds `entries`. A page then ends after 4 MiB.}
       responses: {"200": {description: A page of keys., json: KeyPage}}
       errors: [413, 504]
 
@@ -130,12 +135,14 @@ paths:
       operationId: runBatch
       tags: [values]
       summary: Run up to 1000 reads, writes and deletes
-      description: A batch is not a transaction. Each request is authorized separately, and succeeds or fails independently.
+      description: >-
+        Each request is authorized separately, and succeeds or fails independently unless the batch is atomic. Only an atomic
+        batch takes `X-Starling-Write-Id`.
       role: any
-      parameters: [*common, sloppy]
+      parameters: [*common, sloppy, *exact, *monotonic, *writeID]
       requestBody: {required: true, json: Batch}
-      responses: {"200": {description: The results in the order of the requests., json: BatchResults}}
-      errors: [411, 413]
+      responses: {"200": {description: The results in the order of the requests., headers: [X-Starling-Write-Id], json: BatchResults}}
+      errors: [409, 411, 412, 413, 428, 504, 507]
 
   /watch/{bucket}:
     parameters: [bucket]
@@ -197,11 +204,11 @@ paths:
       operationId: getSet
       tags: [types]
       summary: Read members of a set
-      description: A missing collection reads as empty. Status 404 means that the only requested item does not exist.
+      description: A missing collection reads as empty. Requested items that do not exist are omitted.
       role: read
       parameters: [*common, after, limit, count, item]
       responses: {"200": {description: A page of members or their number., headers: [X-Starling-Expires], json: SetPage}}
-      errors: [404, 409, 413, 504]
+      errors: [409, 413, 504]
     post:
       <<: *update
       operationId: updateSet
@@ -221,11 +228,7 @@ paths:
         - name: field
           description: Returns only these fields. Cannot be combined with paging or `count`.
           schema: &names {type: array, items: {type: string, minLength: 1}}
-      responses:
-        "200":
-          description: A page of fields or their number. If exactly one `field` is requested, the body is its raw value.
-          headers: [X-Starling-Expires]
-          content: {application/json: {schema: HashPage}, application/octet-stream: *bytes}
+      responses: {"200": {description: A page of fields or their number., headers: [X-Starling-Expires], json: HashPage}}
     post:
       <<: *update
       operationId: updateHash
@@ -246,11 +249,7 @@ paths:
         - {name: order, schema: {type: string, enum: [asc, desc]}, description: The direction. Requires `by=score`.}
         - {name: from, schema: &number {type: number}, description: The lowest score to return. Requires `by=score`.}
         - {name: to, schema: *number, description: The highest score to return. Requires `by=score`.}
-      responses:
-        "200":
-          description: A page of members or their number. If exactly one `item` is requested, the body is its score as text.
-          headers: [X-Starling-Expires]
-          content: {application/json: {schema: SortedSetPage}, text/plain: *text}
+      responses: {"200": {description: A page of members or their number., headers: [X-Starling-Expires], json: SortedSetPage}}
     post:
       <<: *update
       operationId: updateSortedSet
@@ -992,7 +991,7 @@ components:
       description: The number of values. After a write, it is present only if values remain that the write did not replace.
       schema: *positive
     X-Starling-Checksum: {schema: {type: string, pattern: "^xxh64:[0-9a-f]{16}$"}, description: The xxHash of the value.}
-    X-Starling-Expires: {schema: &time {type: string, format: date-time}, description: The expiry time. Absent if there is no TTL.}
+    X-Starling-Expires: {schema: &time {type: string, format: date-time}, description: The expiry time. Absent or empty without a TTL.}
     X-Starling-Acked: {schema: *string, example: "n1, n3", description: The replicas that had stored the write.}
     X-Starling-Hinted: {schema: *string, example: n4 for n2, description: The nodes that stored the write in place of a replica.}
     X-Starling-Write-Id: {schema: *uuid, description: The write ID of the request.}
@@ -1022,7 +1021,7 @@ components:
     "412": {x-error-codes: [precondition], headers: [X-Starling-Context], description: A condition or `exclusive=true` failed.}
     "413": {x-error-codes: [too_large], description: "The key, the body or the metadata exceeds a limit."}
     "417": {x-error-codes: [bad_request], description: The `Expect` header is not supported.}
-    "428": {x-error-codes: [context_required], description: The delete does not say which values to remove.}
+    "428": {x-error-codes: [context_required], description: The request does not say which values to remove or replace.}
     "429": {x-error-codes: [over_rate], headers: [Retry-After], description: The access token has exceeded its rate limit.}
     "431": {x-error-codes: [too_large], description: The request line and headers exceed 96 KiB or 256 lines.}
     "500": {x-error-codes: [internal], description: The node had an unexpected error and logged its cause.}
@@ -1087,33 +1086,46 @@ components:
         value: {description: "The value. It is always base64-encoded, unlike in a batch or an event."}
     KeyPage:
       go: node/api/data.listPage
-      properties: {keys: &notNull {type: array}}
+      properties: {keys: &notNull {type: array}, entries: {type: array, items: KeyEntry, description: Present with `include`.}}
       examples: [{keys: [ann, arthur], next: arthur}]
+    KeyEntry: {go: node/api/data.listEntry, required: [key, values], properties: {expires: *time, values: &values {type: array, items: Value}}}
+    Value: {go: node/api/data.valueAttributes, properties: {expires: *time, data: Text}}
     Batch:
       type: object
       required: [requests]
       additionalProperties: false
-      properties: {requests: {type: array, minItems: 1, maxItems: 1000, items: BatchRequest}}
+      properties:
+        requests: {type: array, minItems: 1, maxItems: 1000, items: BatchRequest}
+        atomic:
+          type: boolean
+          description: >-
+            Makes the batch succeed or fail as a whole. Its keys must form one key group in a linearizable bucket. It has either
+            only gets, or puts, deletes and checks, and takes no `context` or `write_id`.
       examples: [{requests: [{put: carts/ann, value: milk}, {get: carts/bob}]}]
     BatchRequest:
       type: object
-      description: Has exactly one of `get`, `put` and `delete`, whose value is `bucket/key`, percent-encoded as in a path.
+      description: Has exactly one of `get`, `put`, `delete` and `check`, whose value is `bucket/key`, percent-encoded as in a path.
       additionalProperties: false
       properties:
         get: *string
         put: *string
         delete: *string
+        check: *string
         value: Text
         content_type: *string
+        content_encoding: *string
+        meta: {type: object, additionalProperties: *string}
         ttl: TTL
+        if_match: *etags
+        if_none_match: *etags
         context: *string
         overwrite: *bool
         write_id: *uuid
     BatchResults: {type: object, required: [answers], properties: {answers: {type: array, items: BatchResult}}}
     BatchResult:
       go: node/api/data.batchResult
-      properties: {value: Text, siblings: {type: array, items: Text, description: The values if the status is 300.}}
-      examples: [{status: 300, siblings: [milk, eggs], context: AQAAArXJ}]
+      properties: {values: *values}
+      examples: [{status: 200, values: [{data: milk, length: 4, modified: "2026-12-27T00:43:12Z"}], context: AQAAArXJ}]
     EventPage:
       go: node/api/data.pollJSON
       description: The response to a long poll. Send `cursor` as the parameter `since` of the next request.

@@ -1,0 +1,110 @@
+package data
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"strconv"
+	"time"
+
+	"github.com/valyala/fasthttp"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/parse"
+)
+
+// listPage is one page of a bucket's keys. If more keys may follow, the client passes Next as the query
+// parameter "after" to get the next page.
+type listPage struct {
+	Keys []jsontext.Text `json:"keys"`
+	Next jsontext.Text   `json:"next,omitempty"`
+}
+
+// listParams are the parsed query parameters of a listing.
+type listParams struct {
+	coordinator.List
+
+	withEntries, withData bool
+}
+
+var listParameters = []parse.Param[listParams]{
+	{Name: "prefix", Set: func(l *listParams, v string) error { l.Prefix = v; return nil }},
+	{Name: paramAfter, Set: func(l *listParams, v string) error { l.After = v; return nil }},
+	{Name: "start", Set: func(l *listParams, v string) error { l.Start = v; return nil }},
+	{Name: "end", Set: func(l *listParams, v string) error { l.End = v; return nil }},
+	{Name: "order", Set: func(l *listParams, v string) (err error) { l.Reverse, err = parseOrder(v); return err }},
+	{Name: "include", Set: func(l *listParams, v string) error {
+		if l.withEntries, l.withData = true, v == "values"; !l.withData && v != "metadata" {
+			return fmt.Errorf("%q: use metadata or values", v)
+		}
+		return nil
+	}},
+	{Name: paramLimit, Set: func(l *listParams, v string) (err error) {
+		if l.Limit, err = strconv.Atoi(v); err != nil || l.Limit < 1 || l.Limit > coordinator.MaxList {
+			return fmt.Errorf("%q: use 1 to %d keys", v, coordinator.MaxList)
+		}
+		return nil
+	}},
+	{Name: "siblings", Set: func(l *listParams, v string) (err error) { l.Siblings, err = parse.Bool(v); return err }},
+	{Name: "n", Set: func(l *listParams, v string) (err error) { l.N, err = parse.ReplicaCount(v); return err }},
+	{Name: "r", Set: func(l *listParams, v string) (err error) { l.R, err = quorum.ParseCount(v); return err }},
+	{Name: "timeout", Set: func(l *listParams, v string) (err error) { l.Timeout, err = parse.Timeout(v); return err }},
+}
+
+// isBucketPath reports whether a path under /kv/ names only a bucket and no key.
+func isBucketPath(path []byte) bool { return len(path) > 0 && bytes.IndexByte(path, '/') < 0 }
+
+func (s *Service) parseListing(x *httpd.Exchange) (listParams, error) {
+	l, err := parse.Query(x.Query, listParameters)
+	if err = cmp.Or(err, x.RefuseKeyHeaders()); err != nil {
+		return l, err
+	}
+	if l.Bucket, err = parse.Unescape(string(x.Path)); err != nil {
+		return l, err
+	}
+	// The key's name is a placeholder: only the bucket name is being validated.
+	switch err := (kv.Key{Bucket: l.Bucket, Name: "-"}).Validate(); {
+	case err != nil:
+		return l, httpd.BadRequest(err.Error())
+	case l.End != "" && l.Start > l.End:
+		return l, httpd.BadRequest("start is above end: give the lower bound as start, even with order=desc")
+	case l.Reverse:
+		return l, s.requireUpgrade("order=desc")
+	}
+	return l, nil
+}
+
+// listKeys responds with one page of a bucket's keys.
+func (s *Service) listKeys(x *httpd.Exchange) error {
+	l, err := s.parseListing(x)
+	if err != nil {
+		return err
+	}
+	if l.Timeout, err = x.Enter(l.Timeout); err != nil {
+		return err
+	}
+	defer s.Server.Leave()
+	deadline := time.Now().Add(cmp.Or(l.Timeout, s.Timeout))
+	found, err := s.KV.List(s.Server.BaseContext(), l.List)
+	if err != nil {
+		return err
+	}
+	if l.withEntries {
+		page := entryPage{service: s, params: l, keyring: s.Keyring(), budget: &batchBudget{x: x, server: s.Server}}
+		return page.respondEntries(found, time.Until(deadline))
+	}
+	page, size := listPage{Keys: make([]jsontext.Text, len(found.Keys)), Next: jsontext.Text(found.Next)}, 0
+	for i, k := range found.Keys {
+		page.Keys[i] = jsontext.Text(k.Name)
+		size += len(k.Name)
+	}
+	if err := x.Reserve(size); err != nil {
+		return err
+	}
+	x.RespondJSON(fasthttp.StatusOK, page)
+	return nil
+}

@@ -1,0 +1,70 @@
+package parse
+
+import (
+	"fmt"
+
+	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/kv"
+)
+
+// Batch is the JSON body of POST /batch. R is [BatchRequest], or raw JSON.
+type Batch[R any] struct {
+	Atomic   bool `json:"atomic"`
+	Requests []R  `json:"requests"`
+}
+
+// BatchRequest is one request of a batch.
+type BatchRequest struct {
+	// Exactly one of these fields holds "bucket/key", encoded as in a URL path.
+	Get    string `json:"get"`
+	Put    string `json:"put"`
+	Delete string `json:"delete"`
+	Check  string `json:"check"`
+
+	Value           *jsontext.Text    `json:"value"`
+	ContentType     string            `json:"content_type"`
+	ContentEncoding string            `json:"content_encoding"`
+	Meta            map[string]string `json:"meta"`
+	TTL             *JSONTTL          `json:"ttl"`
+
+	Context     string  `json:"context"`
+	Overwrite   bool    `json:"overwrite"`
+	WriteID     string  `json:"write_id"`
+	IfMatch     *string `json:"if_match"`
+	IfNoneMatch *string `json:"if_none_match"`
+}
+
+// ParseOperation returns the name of the request's operation, and its key. It refuses the fields that do not fit the
+// operation.
+func (r *BatchRequest) ParseOperation() (name string, key kv.Key, err error) {
+	path, count := "", 0
+	for _, op := range [...]struct{ name, path string }{{"get", r.Get}, {"put", r.Put}, {"delete", r.Delete}, {"check", r.Check}} {
+		if op.path != "" {
+			name, path, count = op.name, op.path, count+1
+		}
+	}
+	switch {
+	case count != 1:
+		err = badRequest(`each request must have exactly one of "get", "put", "delete" and "check", with a key such as "carts/ann"`)
+	case !r.IsWrite() && (r.Overwrite || r.WriteID != ""):
+		err = badRequest(fmt.Sprintf(`"overwrite" and "write_id" do not apply to %q: remove them`, name))
+	case r.Put != "" && r.Value == nil:
+		err = badRequest(`a "put" needs a "value": send "" for an empty one`)
+	case r.Put == "" && r.describesValue():
+		err = badRequest(`"value", "ttl", "content_type", "content_encoding" and "meta" apply only to "put": remove them`)
+	case isEmptyText(r.IfMatch), isEmptyText(r.IfNoneMatch):
+		err = badRequest(`"if_match" or "if_none_match" is empty: send an ETag or "*", or remove the field`)
+	default:
+		key, err = Key([]byte(path))
+	}
+	return name, key, err
+}
+
+// IsWrite reports whether the request is a put or a delete.
+func (r *BatchRequest) IsWrite() bool { return r.Put != "" || r.Delete != "" }
+
+func (r *BatchRequest) describesValue() bool {
+	return r.Value != nil || r.TTL != nil || r.ContentType != "" || r.ContentEncoding != "" || len(r.Meta) > 0
+}
+
+func isEmptyText(s *string) bool { return s != nil && *s == "" }
