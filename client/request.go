@@ -92,6 +92,7 @@ func (c *Client) do(ctx context.Context, req request) (response, error) {
 		}
 		res, err := c.tryEndpoint(ctx, e, req)
 		if err == nil {
+			res.inDoubt = run.outcome == kv.Unknown
 			return res, nil
 		}
 		run.recordFailure(req, e, res.status, err)

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -31,6 +32,8 @@ type response struct {
 	header http.Header
 	length int64 // the declared Content-Length, or -1 if there was none
 	body   []byte
+	// inDoubt says that an earlier attempt at the request may have been applied.
+	inDoubt bool
 }
 
 // toError returns the error that the response reports, or nil if it reports success.
@@ -99,7 +102,7 @@ func (a response) parseObject() (Object, error) {
 		o.Siblings = []Sibling{{
 			Value:    Value{Data: a.body, ContentType: a.header.Get("Content-Type"), Meta: a.parseMeta()},
 			Checksum: a.header.Get(headerChecksum),
-			Modified: a.modifiedTime(), Expires: a.expiryTime(),
+			Modified: a.modifiedTime(), Expires: a.expiryTime(), ContentEncoding: a.header.Get("Content-Encoding"),
 		}}
 		return o, nil
 	}
@@ -110,10 +113,7 @@ func (a response) parseObject() (Object, error) {
 		return Object{}, fmt.Errorf("read the list of siblings: %w", err)
 	}
 	for _, s := range list.Siblings {
-		o.Siblings = append(o.Siblings, Sibling{
-			Value: Value{Data: s.Value, ContentType: s.ContentType, Meta: s.Meta},
-			Dot:   s.Dot, Checksum: s.Checksum, Modified: s.Modified, Expires: s.Expires,
-		})
+		o.Siblings = append(o.Siblings, s.toSibling(s.Value))
 	}
 	return o, nil
 }
@@ -122,11 +122,41 @@ func (a response) parseObject() (Object, error) {
 type siblingJSON struct {
 	Dot         string            `json:"dot"`
 	ContentType string            `json:"content_type"`
+	Encoding    string            `json:"content_encoding"`
 	Meta        map[string]string `json:"meta"`
 	Value       []byte            `json:"value"`
 	Checksum    string            `json:"checksum"`
 	Modified    time.Time         `json:"modified"`
 	Expires     time.Time         `json:"expires"`
+}
+
+// objectJSON is the state of a key in a listing or in the response to a batch.
+type objectJSON struct {
+	Values []struct {
+		siblingJSON
+
+		Data   jsontext.Text `json:"data"`
+		Length int64         `json:"length"`
+	} `json:"values"`
+	Context string    `json:"context"`
+	ETag    string    `json:"etag"`
+	Holds   []string  `json:"holds"`
+	Expires time.Time `json:"expires"`
+}
+
+func (in *objectJSON) toObject() Object {
+	o := Object{Context: in.Context, ETag: in.ETag}
+	for _, v := range in.Values {
+		o.Siblings = append(o.Siblings, v.toSibling([]byte(v.Data)))
+	}
+	return o
+}
+
+func (s *siblingJSON) toSibling(data []byte) Sibling {
+	return Sibling{
+		Value: Value{Data: data, ContentType: s.ContentType, Meta: s.Meta},
+		Dot:   s.Dot, Checksum: s.Checksum, Modified: s.Modified, Expires: s.Expires, ContentEncoding: s.Encoding,
+	}
 }
 
 // parseSummary parses the response to a HEAD.

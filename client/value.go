@@ -38,6 +38,8 @@ type Sibling struct {
 	Checksum string    // checksum of Data, in the form xxh64:<16 hexadecimal digits>
 	Modified time.Time // time of the write, by the coordinating replica's clock; zero if not reported
 	Expires  time.Time // expiry time; zero if the value never expires or the time was not reported
+	// ContentEncoding is the encoding that Data was stored with, such as "gzip".
+	ContentEncoding string
 }
 
 // Object is the result of reading a key.

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/atomicbatch"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -17,15 +18,22 @@ type interceptor struct {
 	injectedError func(method string, key kv.Key) error
 }
 
-// admit returns the error that the test injects for a request, or nil. It also lowers n, r and w to 1,
-// because there is only one replica. It leaves quorums above n unchanged, so that the coordinator rejects
-// them.
+// admit returns the error that the test injects for a request, or nil. It also lowers the request's quorums.
 func (d *interceptor) admit(method string, key kv.Key, o *coordinator.Options) error {
+	d.lowerQuorums(key, o)
+	return d.injectedError(method, key)
+}
+
+// lowerQuorums sets n, r and w to 1, because there is only one replica. It leaves quorums above n unchanged, so that the
+// coordinator rejects them.
+func (d *interceptor) lowerQuorums(key kv.Key, o *coordinator.Options) {
 	of, _ := d.buckets.Table().Get(key.Bucket)
 	if n := cmp.Or(o.N, of.N, defaults.N); max(o.R.Of(n), o.W.Of(n)) <= n {
 		o.N, o.R, o.W = 1, coordinator.One, coordinator.One
+		if of.HasHomes { // such a bucket allows only its own n, and a quorum shrinks with the cluster
+			o.N, o.R, o.W = n, coordinator.Quorum, coordinator.Quorum
+		}
 	}
-	return d.injectedError(method, key)
 }
 
 func (d *interceptor) Get(ctx context.Context, g coordinator.Get) (coordinator.GetResult, error) {
@@ -101,4 +109,18 @@ func (d *interceptor) List(ctx context.Context, l coordinator.List) (coordinator
 		return coordinator.ListResult{}, err
 	}
 	return d.coordinator.List(ctx, l)
+}
+
+func (d *interceptor) sendAtomic(ctx context.Context, b atomicbatch.Batch) ([]coordinator.GetResult, error) {
+	methods := [...]string{
+		atomicbatch.Get: http.MethodGet, atomicbatch.Check: http.MethodHead,
+		atomicbatch.Put: http.MethodPut, atomicbatch.Delete: http.MethodDelete,
+	}
+	for _, r := range b.Requests {
+		if err := d.injectedError(methods[r.Verb], r.Key); err != nil {
+			return nil, err
+		}
+	}
+	d.lowerQuorums(b.Requests[0].Key, &b.Options)
+	return atomicbatch.Sender{Coordinator: d.coordinator}.Send(ctx, b)
 }

@@ -12,6 +12,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/atomicbatch"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
@@ -75,7 +76,7 @@ func startNode(now func() time.Time, injectedError func(method string, key kv.Ke
 	n.coordinator = coordinator.New(coordinator.Config{
 		Self: self, Cluster: member, Replicas: n.peers, Local: own, Defaults: defaults, Bucket: known.get,
 		Clock: n.clock, Now: time.Now, Random: rand.Uint64, Log: log,
-	}, nil)
+	}, atomicbatch.Runner{})
 	known.coordinator = n.coordinator
 	n.watches = watch.New(watchNodes{member, n}, n.coordinator, own, new(watch.PendingLogs), nil)
 	return n, n.serve(&interceptor{n.coordinator, known, injectedError}, now, log)
@@ -87,7 +88,7 @@ func (n *node) serve(d *interceptor, now func() time.Time, log *zap.Logger) (err
 	keyring := vclock.NewKeyring([]byte("clienttest"), nil, time.Now)
 	n.api, err = api.New(api.Options{
 		KV: d, Watch: n, Clock: kv.NewClock(now), // report expiry times by the test cluster's clock, which Advance moves
-		Buckets: d.buckets, Inspector: inspector{}, Defaults: defaults, Timeout: defaults.Timeout,
+		Atomic: d.sendAtomic, Buckets: d.buckets, Inspector: inspector{}, Defaults: defaults, Timeout: defaults.Timeout,
 		Keyring: func() *vclock.Keyring { return keyring }, Registry: prometheus.NewRegistry(), Log: log, Audit: audit.New(log),
 		Gate: access.NewGate(access.Config{
 			Table: func() (access.Table, access.SyncState) { return access.Table{}, access.Synced },

@@ -49,6 +49,7 @@ type commandLine struct {
 	Get     datacmd.GetCmd      `cmd:"" group:"data" help:"Print a value."`
 	Delete  datacmd.DeleteCmd   `cmd:"" group:"data" help:"Delete a key."`
 	List    datacmd.ListCmd     `cmd:"" group:"data" help:"List the keys in a bucket."`
+	Batch   datacmd.BatchCmd    `cmd:"" group:"data" help:"Send several reads or writes together, or atomically."`
 	Watch   datacmd.WatchCmd    `cmd:"" group:"data" help:"Print changes to keys, or run a command for each."`
 	Expire  datacmd.ExpireCmd   `cmd:"" group:"data" help:"Set or show a key's expiry."`
 	Counter datacmd.CounterCmd  `cmd:"" group:"data" help:"Increment or read a counter."`

@@ -1,25 +1,20 @@
 package datacmd
 
 import (
-	"bufio"
 	"context"
-	"errors"
 	"fmt"
 	"io"
-	"iter"
 	"mime"
 	"net/http"
 	"os"
 	"path/filepath"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/dustin/go-humanize"
 
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
-	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -216,6 +211,7 @@ type valueJSON struct {
 	Modified    time.Time         `json:"modified"`
 	Expires     time.Time         `json:"expires,omitzero"`
 	ContentType string            `json:"content_type,omitempty"`
+	Encoding    string            `json:"content_encoding,omitempty"`
 	Meta        map[string]string `json:"meta,omitempty"`
 	Checksum    string            `json:"checksum,omitempty"`
 	Value       []byte            `json:"value"` // base64-encoded in JSON
@@ -258,11 +254,11 @@ func (c *GetCmd) printObject(env *base.Env, key kv.Key, o client.Object) error {
 }
 
 func newGetResult(key kv.Key, o client.Object) GetResult {
-	out := GetResult{Bucket: key.Bucket, Key: client.Escape(key.Name), Context: o.Context, ETag: o.ETag}
+	out := GetResult{Bucket: key.Bucket, Key: client.Escape(key.Name), Context: o.Context, ETag: o.ETag, Values: []valueJSON{}}
 	for _, s := range o.Siblings {
 		out.Values = append(out.Values, valueJSON{
 			Dot: s.Dot, Modified: s.Modified, Expires: s.Expires,
-			ContentType: s.ContentType, Meta: s.Meta, Checksum: s.Checksum, Value: s.Data,
+			ContentType: s.ContentType, Encoding: s.ContentEncoding, Meta: s.Meta, Checksum: s.Checksum, Value: s.Data,
 		})
 	}
 	return out
@@ -405,111 +401,4 @@ func (c *ExpireCmd) parseTTL() (time.Duration, error) {
 		return 0, base.Usagef("invalid TTL %s: use at least one second, or never; starling delete --items deletes a key immediately", c.After)
 	}
 	return d, nil
-}
-
-// ListCmd implements starling list.
-type ListCmd struct {
-	base.ClusterFlags
-	base.OutputFlags
-
-	Prefix   base.RawText  `placeholder:"TEXT" help:"List only the keys with this prefix."`
-	After    base.RawText  `placeholder:"KEY" help:"List only the keys that sort after this one."`
-	Siblings bool          `help:"List only the keys with several values."`
-	Limit    int           `placeholder:"N" help:"Maximum number of keys."`
-	N        int           `placeholder:"N" help:"Replication factor."`
-	R        string        `placeholder:"R" help:"Read quorum: a number, one, quorum, all, each_quorum or local_quorum."`
-	Timeout  time.Duration `placeholder:"TIME" help:"Time limit for each page of keys: seconds, or a duration such as 250ms."`
-
-	Bucket string `arg:"" help:"The bucket."`
-}
-
-// Help returns the long description that --help prints for the command.
-func (*ListCmd) Help() string {
-	return `Prints one key per line, in byte order. A key is percent-encoded if it contains unprintable
-characters or already looks percent-encoded.
-
-Examples:
-  starling list carts
-  starling list carts --prefix a --limit 100
-  starling list carts --siblings`
-}
-
-// ListResult is the JSON output of list.
-type ListResult struct {
-	Bucket string          `json:"bucket"`
-	Keys   []jsontext.Text `json:"keys"`
-}
-
-// Run prints the keys.
-func (c *ListCmd) Run(ctx context.Context, env *base.Env) error {
-	if c.Limit < 0 {
-		return base.Usagef("--limit=%d is negative: give a number of keys, or omit it to list all", c.Limit)
-	}
-	if strings.Contains(c.Bucket, "/") {
-		return base.Usagef("invalid bucket %s: give only its name, such as carts, and select keys with --prefix", c.Bucket)
-	}
-	cl, err := c.NewClient(ctx, nil)
-	if err != nil {
-		return err
-	}
-	defer cl.Close()
-	keys := c.listKeys(ctx, cl)
-	if c.IsJSON() {
-		all := ListResult{Bucket: c.Bucket, Keys: []jsontext.Text{}}
-		if err := c.forEachKey(keys, func(name string) { all.Keys = append(all.Keys, jsontext.Text(name)) }); err != nil {
-			return err
-		}
-		return c.Print(env.Stdout, all, nil)
-	}
-	out := bufio.NewWriter(env.Stdout)
-	// a write error is reported later by Flush
-	err = c.forEachKey(keys, func(name string) { _, _ = fmt.Fprintln(out, base.Printable(name)) })
-	if flushed := out.Flush(); err == nil {
-		err = flushed
-	}
-	return err
-}
-
-// listKeys returns the selected keys. Without --n and --r, it asks all replicas, because a key that was written with a
-// smaller n may be on only one.
-func (c *ListCmd) listKeys(ctx context.Context, cl *client.Client) iter.Seq2[kv.Key, error] {
-	l := client.List{
-		Prefix: string(c.Prefix), After: string(c.After), Siblings: c.Siblings, N: c.N, R: c.R, Timeout: c.Timeout, Page: min(c.Limit, 1000),
-	}
-	if c.N != 0 || c.R != "" || isLinearizable(ctx, cl, c.Bucket) {
-		return cl.List(ctx, c.Bucket, l)
-	}
-	l.R = "all"
-	return func(yield func(kv.Key, error) bool) {
-		for key, err := range cl.List(ctx, c.Bucket, l) {
-			if e, ok := errors.AsType[*kv.Error](err); ok && e.R > 0 { // too few replicas have replied
-				err = fmt.Errorf("%w; a key that was written with a smaller n may be only on a missing replica: "+
-					"try again when all nodes are up, or leave such keys out with --r quorum", err)
-			}
-			if !yield(key, err) {
-				return
-			}
-		}
-	}
-}
-
-// isLinearizable reports whether a bucket is known to have homes, which allow only the bucket's n.
-func isLinearizable(ctx context.Context, cl *client.Client, name string) bool {
-	b, err := cl.Bucket(ctx, name)
-	return err == nil && b.Home
-}
-
-// forEachKey calls fn with the name of each key, up to --limit keys.
-func (c *ListCmd) forEachKey(keys iter.Seq2[kv.Key, error], fn func(name string)) error {
-	n := 0
-	for key, err := range keys {
-		if err != nil {
-			return err
-		}
-		fn(key.Name)
-		if n++; n == c.Limit {
-			return nil
-		}
-	}
-	return nil
 }

@@ -1,0 +1,175 @@
+package client
+
+import (
+	"cmp"
+	"context"
+	"encoding/binary"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/kv"
+)
+
+// BatchOp is the operation of a [BatchRequest].
+type BatchOp string
+
+// The operations in a batch.
+const (
+	BatchGet    BatchOp = "get"
+	BatchPut    BatchOp = "put"
+	BatchDelete BatchOp = "delete"
+	BatchCheck  BatchOp = "check" // only tests its condition, in an atomic batch
+)
+
+// BatchRequest is one request of [Client.Batch]. Unlike [Client.Put], a write does not read its key first: it replaces only
+// the values that Context, IfMatch or Overwrite selects.
+type BatchRequest struct {
+	Op  BatchOp
+	Key Key
+	// Value and ContentEncoding are what a put stores.
+	Value           Value
+	ContentEncoding string
+	// The remaining fields have the same meaning as in [Write]. An atomic batch takes no Context and no WriteID.
+	TTL                  time.Duration
+	Context              string
+	Overwrite            bool
+	IfMatch, IfNoneMatch string
+	WriteID              kv.WriteID
+}
+
+// Batch holds the options for [Client.Batch].
+type Batch struct {
+	// Atomic makes the batch succeed or fail as a whole. Its keys must form one key group in a linearizable bucket, and it
+	// must have either only gets or none.
+	Atomic bool
+	// The remaining fields have the same meaning as in [Read] and [Write]. A retry with the same WriteID must have the same
+	// requests in the same order.
+	N                        int
+	R, W                     string
+	Sloppy, Monotonic, Exact bool
+	Timeout                  time.Duration
+	Durability               Durability
+	WriteID                  kv.WriteID
+}
+
+// BatchResult is the result of a [BatchRequest]. Only a get has Siblings, and an atomic write has no Context or ETag.
+type BatchResult struct {
+	Object
+
+	Status int // the HTTP status that the request would have had on its own
+	// SiblingCount is the key's number of values after a write that did not replace them all, and otherwise 0.
+	SiblingCount int
+	Err          error // nil, or an [*Error] whose WriteID can go into [BatchRequest.WriteID] for a retry
+}
+
+// Batch sends up to 1000 requests together, and returns their results in the same order. It retries a batch that fails as a
+// whole, but not single requests that fail. If a condition of an atomic batch is false, the error has the code
+// [kv.CodePrecondition], and [kv.Error.Requests] names the requests. Nodes of release 0.4 refuse the call.
+func (c *Client) Batch(ctx context.Context, requests []BatchRequest, b Batch) ([]BatchResult, error) {
+	req, requests, err := c.newBatchRequest(requests, b)
+	if err != nil {
+		return nil, &Error{Op: req.op, Outcome: kv.NotApplied, Err: err}
+	}
+	res, err := c.do(ctx, req)
+	if CodeOf(err) == codeNoRoute {
+		kvError(err).Message = "the node runs a release before 0.5: upgrade it, or send single requests"
+	}
+	if err != nil {
+		return nil, err
+	}
+	var body struct {
+		Answers []batchResultJSON `json:"answers"`
+	}
+	if json.Unmarshal(res.body, &body) != nil || len(body.Answers) != len(requests) {
+		failed := &Error{Op: req.op, Attempts: 1, WriteID: req.writeID, Err: fmt.Errorf("unexpected response: %s", res.errorText())}
+		if req.isWrite() {
+			failed.Outcome = kv.Unknown
+		}
+		return nil, failed
+	}
+	results := make([]BatchResult, len(requests))
+	for i := range results {
+		results[i] = body.Answers[i].toResult(&requests[i], res.inDoubt)
+	}
+	return results, nil
+}
+
+// newBatchRequest builds the HTTP request for a batch. It also returns a copy of the requests, with their write IDs.
+func (c *Client) newBatchRequest(requests []BatchRequest, b Batch) (req request, withIDs []BatchRequest, err error) {
+	req = c.newWriteRequest("batch", http.MethodPost, Key{}, Write{
+		N: b.N, R: b.R, W: b.W, Sloppy: b.Sloppy, Timeout: b.Timeout, Durability: b.Durability, WriteID: b.WriteID,
+	})
+	req.path, req.sendAttempt = "/v1/batch", b.WriteID.IsZero()
+	query(req.query).set("monotonic", "true", b.Monotonic)
+	query(req.query).set("exact", "true", b.Exact)
+	req.header.Set("Content-Type", typeJSON)
+	withIDs, encoded, hasWrites := slices.Clone(requests), make([]map[string]any, len(requests)), false
+	for i := range withIDs {
+		r := &withIDs[i]
+		if err := r.Key.Validate(); err != nil {
+			return req, nil, fmt.Errorf("request %d: %w", i, err)
+		}
+		req.sendAttempt = req.sendAttempt && r.WriteID.IsZero() // the caller may have used its own ID before
+		if r.Op != BatchGet && !b.Atomic {
+			r.WriteID = cmp.Or(r.WriteID, deriveWriteID(req.writeID, i))
+		}
+		encoded[i], hasWrites = r.toJSON(), hasWrites || r.Op != BatchGet
+	}
+	if !b.Atomic {
+		req.header.Del(headerWriteID)
+	}
+	if !hasWrites {
+		req.writeID = kv.WriteID{}
+	}
+	req.body, err = json.Marshal(map[string]any{"atomic": b.Atomic, "requests": encoded})
+	return req, withIDs, err
+}
+
+// deriveWriteID returns the ID of the i-th request, so that the ID of the batch is enough to retry all of them.
+func deriveWriteID(id kv.WriteID, i int) kv.WriteID {
+	binary.BigEndian.PutUint32(id[12:], uint32(kv.Checksum(id[:]))+uint32(i))
+	return id
+}
+
+func (r *BatchRequest) toJSON() map[string]any {
+	out := map[string]any{string(r.Op): r.Key.Bucket + "/" + Escape(r.Key.Name)}
+	set := func(name string, value any, given bool) {
+		if given {
+			out[name] = value
+		}
+	}
+	set("value", jsontext.Text(r.Value.Data), r.Op == BatchPut || len(r.Value.Data) > 0)
+	set("content_type", r.Value.ContentType, r.Value.ContentType != "")
+	set("content_encoding", r.ContentEncoding, r.ContentEncoding != "")
+	set("meta", r.Value.Meta, len(r.Value.Meta) > 0)
+	set("ttl", r.TTL.String(), r.TTL != 0)
+	set("context", r.Context, r.Context != "")
+	set("overwrite", true, r.Overwrite)
+	set("if_match", r.IfMatch, r.IfMatch != "")
+	set("if_none_match", r.IfNoneMatch, r.IfNoneMatch != "")
+	set("write_id", r.WriteID.String(), !r.WriteID.IsZero())
+	return out
+}
+
+type batchResultJSON struct {
+	objectJSON
+
+	Status       int       `json:"status"`
+	SiblingCount int       `json:"sibling_count"`
+	Error        *kv.Error `json:"error"`
+}
+
+func (a *batchResultJSON) toResult(r *BatchRequest, inDoubt bool) BatchResult {
+	out := BatchResult{Object: a.toObject(), Status: a.Status, SiblingCount: a.SiblingCount}
+	if e := a.Error; e != nil {
+		if e.Context = a.Context; inDoubt && r.Op != BatchGet {
+			e.Outcome = kv.Unknown
+		}
+		out.Err = &Error{Op: string(r.Op), Key: r.Key, Attempts: 1, Outcome: e.Outcome, WriteID: r.WriteID, Err: e}
+	}
+	return out
+}
