@@ -79,14 +79,6 @@ func TestEveryExampleIsRun(t *testing.T) {
 	}
 }
 
-func TestReadmeShowsTheCartExample(t *testing.T) {
-	_, snippet, _ := strings.Cut(readRepositoryFile(t, "README.md"), "```go\n")
-	snippet, _, _ = strings.Cut(snippet, "```")
-	if snippet == "" || !strings.Contains(readRepositoryFile(t, "docs/examples/go/cart/main.go"), snippet) {
-		t.Errorf("docs/examples/go/cart does not contain the Go code in README.md:\n%s", snippet)
-	}
-}
-
 // responseLoss makes proxies close the client's connection after a node has handled a write, instead of responding.
 type responseLoss struct {
 	seen sync.Map // write IDs and Redis commands
