@@ -82,7 +82,7 @@ class Client:
 def send(node, method, path, body, headers, timeout):
     connection = http.client.HTTPConnection(node, timeout=timeout)
     try:
-        connection.request(method, path, body.encode() if isinstance(body, str) else body, headers)
+        connection.request(method, "/v1" + path, body.encode() if isinstance(body, str) else body, headers)
         response = connection.getresponse()
         return Response(response.status, response.headers, response.read())
     finally:

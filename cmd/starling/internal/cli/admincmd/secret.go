@@ -156,7 +156,7 @@ certificate for each, so that clients can trust a new secret before the nodes us
 
 Examples:
   starling ca --secret-file /etc/starling/secret > ca.pem
-  curl --cacert ca.pem https://127.0.0.1:8701/kv/carts/ann
+  curl --cacert ca.pem https://127.0.0.1:8701/v1/kv/carts/ann
   starling get --ca ca.pem --endpoint 127.0.0.1:8701 carts/ann`
 }
 
