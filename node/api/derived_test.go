@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-var apiVersions = []string{""}
+var apiVersions = []string{"", "/v1"}
 
 // deriveHeader returns the Authorization header of a token for a prefix of the bucket b, given its parent's header.
 func deriveHeader(t *testing.T, n *testServer, parent, role, prefix string) string {
