@@ -4,12 +4,11 @@ import (
 	"go/ast"
 	"go/parser"
 	"go/token"
-	"io/fs"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
 
+	"github.com/starling-kv/starling/internal/docstest"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -17,9 +16,9 @@ import (
 // linter "exhaustive", which sees only switches, and accepts any switch that has a default.
 func TestItemKindsAreNotListedByHand(t *testing.T) {
 	files := token.NewFileSet()
-	err := filepath.WalkDir("../..", func(path string, _ fs.DirEntry, err error) error {
-		if err != nil || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") || strings.Contains(path, "testdata") {
-			return err
+	err := docstest.WalkProject("../..", func(path string) error {
+		if !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") || strings.Contains(path, "testdata") {
+			return nil
 		}
 		file, err := parser.ParseFile(files, path, nil, parser.SkipObjectResolution)
 		if err != nil {

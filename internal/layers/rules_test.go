@@ -121,9 +121,10 @@ var layers = []layer{
 	{path: "bench", rank: 150},
 	{path: "node/resp/resptest", rank: 150},
 	{path: "chaos", rank: 150},
+	{path: "clients", rank: 150},
 	{path: "docs/examples", rank: 150},
 	{path: "internal/typecheck", rank: 150, only: []string{}},
-	{path: "internal/layers", rank: 150, only: []string{"kv"}},
+	{path: "internal/layers", rank: 150, only: []string{"kv", "internal/docstest"}},
 }
 
 // allowedPeers lists the imports that are allowed between layers of the same rank.

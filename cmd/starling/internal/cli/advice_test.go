@@ -6,7 +6,6 @@ import (
 	"go/scanner"
 	"go/token"
 	"io"
-	"io/fs"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -19,6 +18,7 @@ import (
 	"github.com/alecthomas/kong"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/docstest"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -27,11 +27,11 @@ import (
 func projectTexts(t *testing.T) map[string][]string {
 	t.Helper()
 	texts := make(map[string][]string)
-	err := filepath.WalkDir("../../../..", func(path string, e fs.DirEntry, err error) error {
+	err := docstest.WalkProject("../../../..", func(path string) error {
 		kind := filepath.Ext(path)
-		if err != nil || e.IsDir() || strings.HasSuffix(path, "_test.go") ||
+		if strings.HasSuffix(path, "_test.go") ||
 			!slices.Contains([]string{".go", ".md", ".js", ".txt", ".yml", ".yaml", ".service"}, kind) {
-			return err
+			return nil
 		}
 		content, err := os.ReadFile(path)
 		if kind == ".go" {
