@@ -1,0 +1,151 @@
+import copy
+from collections.abc import Sequence
+from dataclasses import KW_ONLY, dataclass
+from types import EllipsisType
+from typing import Any, ClassVar
+
+from ._encoding import check_conditions, drop_none, encode_text, format_duration, format_path
+from ._errors import StarlingError, parse_error
+from ._options import BatchOptions, Duration, WriteOptions
+from ._runners import Steps
+from ._transport import Call, Reply, Transport, back_off, create_write_id
+from ._values import Entry, Storable, expand_value, parse_entry
+
+
+@dataclass(frozen=True)
+class _Request:
+    _op: ClassVar[str]
+    bucket: str
+    key: str
+
+    def _encode(self) -> dict[str, Any]:
+        check_conditions(vars(self))
+        fields = {name: value for name, value in vars(self).items() if value not in (None, ...)}
+        path = format_path(fields.pop("bucket"), fields.pop("key"))
+        return {self._op: path, **fields}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Get(_Request):
+    """Reads a key in a batch."""
+
+    _op = "get"
+    context: str | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Conditional(_Request):
+    if_match: str | EllipsisType | None = ...  # The default is not None, which check_conditions rejects.
+    if_none_match: str | None = None
+
+
+class Check(_Conditional):
+    """Tests a condition in an atomic batch, without changing the key."""
+
+    _op = "check"
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Change(_Conditional):
+    context: str | None = None
+    overwrite: bool | None = None
+    write_id: str | None = None
+
+
+class Delete(_Change):
+    """Deletes a key's values in a batch. It needs context, if_match or overwrite."""
+
+    _op = "delete"
+
+
+@dataclass(frozen=True)
+class Put(_Change):
+    """Stores a value in a batch. Unlike Bucket.put, it adds a sibling unless it has context, if_match or overwrite."""
+
+    _op = "put"
+    value: Storable
+    _: KW_ONLY
+    ttl: Duration | None = None
+
+    def _encode(self) -> dict[str, Any]:
+        value = expand_value(self.value)
+        return super()._encode() | drop_none({
+            "value": encode_text(value.data), "content_type": value.content_type, "content_encoding": value.content_encoding,
+            "meta": dict(value.meta) or None, "ttl": format_duration(self.ttl),
+        })
+
+
+@dataclass(frozen=True)
+class Result(Entry):
+    """The result of one request of a batch. Only reads have siblings. Reading a missing key is not an error."""
+
+    sibling_count: int = 0
+    error: StarlingError | None = None
+
+
+class _Slot:
+    """The state of one request across the rounds of a batch."""
+
+    result: Result
+
+    def __init__(self, request: _Request) -> None:
+        self.request = request
+        self.fields = request._encode()
+        self.is_write = isinstance(request, _Change)
+        self._in_doubt = False
+        if self.is_write:
+            self.fields.setdefault("write_id", create_write_id())
+
+    def record(self, result: Result, in_doubt: bool, attempts: int) -> None:
+        """Record a result. in_doubt says that a failed attempt of the whole round may have been applied."""
+        self.result = result
+        if error := result.error:
+            self._in_doubt |= in_doubt or error.outcome == "unknown"
+            error.outcome = None if not self.is_write else "unknown" if self._in_doubt else "not_applied"
+            error.attempts, error.write_id, error.context = attempts, self.fields.get("write_id"), self.fields.get("context")
+
+
+def run_batch(transport: Transport, requests: Sequence[_Request], options: BatchOptions) -> Steps[list[Result]]:
+    """Send a batch, and then send again those of its requests that may succeed on a retry."""
+    pending = slots = [_Slot(request) for request in requests]
+    attempts = 0
+    while pending and attempts < transport.attempts:
+        if attempts:
+            yield back_off(attempts)
+        body = {"requests": [slot.fields for slot in pending]}
+        call = Call("POST", "batch", options, body, write="body" if any(slot.is_write for slot in pending) else None)
+        call.has_new_ids = not attempts and not any(isinstance(r, _Change) and r.write_id for r in requests)
+        try:
+            results = _parse_results((yield from transport.send(call)), [slot.request for slot in pending])
+        except StarlingError as error:
+            if not attempts:
+                raise
+            # Raising would hide the results of the requests that have succeeded.
+            results = [Result(slot.request.key, [], error=copy.copy(error)) for slot in pending]
+        attempts += call.attempts
+        for slot, result in zip(pending, results, strict=True):
+            slot.record(result, call.in_doubt, attempts)
+        pending = [slot for slot in pending if slot.result.error and slot.result.error.retryable]
+    return [slot.result for slot in slots]
+
+
+def run_atomic(transport: Transport, requests: Sequence[_Request], options: WriteOptions) -> Steps[Sequence[Entry]]:
+    if not requests:
+        return []
+    body = {"atomic": True, "requests": [request._encode() for request in requests]}
+    call = Call("POST", "batch", options, body, write=None if all(isinstance(r, Get) for r in requests) else "header")
+    return _parse_results((yield from transport.send(call)), requests)
+
+
+def _parse_results(reply: Reply, requests: Sequence[_Request]) -> list[Result]:
+    answers = reply.json().get("answers", [])
+    if len(answers) != len(requests):
+        raise reply.reject("does not have a result for each request")
+    return list(map(_parse_result, requests, answers))
+
+
+def _parse_result(request: _Request, answer: dict[str, Any]) -> Result:
+    entry, is_read = parse_entry(request.key, answer), isinstance(request, Get)
+    if "error" in answer and not (is_read and answer["status"] == 404):
+        return Result(**vars(entry), error=parse_error(answer["status"], answer["error"], not is_read))
+    return Result(**vars(entry), sibling_count=answer.get("sibling_count", 1 if isinstance(request, Put) else len(entry.siblings)))

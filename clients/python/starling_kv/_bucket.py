@@ -1,0 +1,144 @@
+from collections.abc import Awaitable, Callable, Mapping
+from datetime import datetime
+from typing import Any, Unpack
+
+from ._datatypes import Counter, Hash, Set, SortedSet
+from ._encoding import check_conditions, decode_name, format_duration, format_path, parse_time, to_bytes
+from ._errors import StarlingError
+from ._feed import Watcher
+from ._handles import Handle, R, iteration, operation
+from ._options import DeleteOptions, Duration, GetOptions, ListOptions, PutOptions, RequestOptions, UpdateOptions, WriteOptions
+from ._runners import Items, Resolve, Steps
+from ._transport import CONTEXT, LONG_TIMEOUT, Call, Reply, Transport, back_off
+from ._values import Entry, Event, Sibling, Storable, Value, Written, expand_value, format_value_headers, parse_entry, parse_read
+
+_MAX_UPDATE_ROUNDS = 16
+
+
+class BaseBucket(Handle[R]):
+    """A namespace of keys. It does not have to be created first."""
+
+    def __init__(self, runner: R, transport: Transport, name: str) -> None:
+        super().__init__(runner, transport)
+        self.name = name
+
+    @operation
+    def get(self, key: str, **options: Unpack[GetOptions]) -> Steps[Entry]:
+        """Read a key. The entry has no siblings if the key has no value, and several after concurrent writes."""
+        return parse_read(key, (yield from self._read(key, options)))
+
+    @operation
+    def put(self, key: str, value: Storable, **options: Unpack[PutOptions]) -> Steps[Written]:
+        """Store a value.
+
+        Without a context, this reads the key and replaces every value that it finds, including values that the caller has
+        never seen. To change a value based on its content, use update.
+        """
+        value = expand_value(value)
+        if not ("context" in options or options.get("overwrite") or options.get("exclusive")):
+            options["context"] = (yield from self._read_before_write(key, options, "*")).headers.get(CONTEXT)
+        return (yield from self._write(key, value, options))
+
+    @operation
+    def delete(self, key: str, **options: Unpack[DeleteOptions]) -> Steps[Written]:
+        """Delete the values that the context covers. Without one, read the key and delete all its values, if any."""
+        if options.get("items"):
+            options.setdefault("timeout", LONG_TIMEOUT)
+        elif not ("context" in options or options.get("overwrite")):
+            reply = yield from self._read_before_write(key, options, "*")
+            options["context"] = reply.headers.get(CONTEXT)
+            if reply.status == 404 and "if_match" not in options:
+                return Written(options["context"], None, 0, None)
+        return (yield from self._write(key, None, options))
+
+    @operation
+    def update(
+        self, key: str, change: Callable[[list[Sibling]], Storable | Awaitable[Storable]], **options: Unpack[UpdateOptions]
+    ) -> Steps[Written]:
+        """Read a key, and replace its siblings with the result of change. If another client wrote in between, start again.
+
+        Unless the bucket is linearizable, concurrent updates can still leave siblings, which the next call of change should merge.
+        """
+        rounds = 0
+        while True:
+            rounds += 1
+            entry = parse_read(key, (yield from self._read_before_write(key, options)))
+            value = expand_value((yield Resolve(change(list(entry.siblings)))))
+            condition = {"if_match": entry.etag} if entry.siblings else {"if_none_match": "*"}
+            try:
+                return (yield from self._write(key, value, {**options, **condition, "context": entry.context}))
+            except StarlingError as error:
+                # After an unknown outcome, another round could apply the change twice.
+                if error.code != "precondition" or error.outcome != "not_applied" or rounds == _MAX_UPDATE_ROUNDS:
+                    raise
+            yield back_off(rounds)
+
+    @iteration
+    def keys(self, **options: Unpack[ListOptions]) -> Items[str]:
+        """List keys in bytewise order. Pages are fetched as the loop proceeds, so the result is not a snapshot."""
+        return self._transport.fetch_pages(format_path("kv", self.name), options, lambda page: map(decode_name, page["keys"]))
+
+    @iteration
+    def entries(self, **options: Unpack[ListOptions]) -> Items[Entry]:
+        """List keys with their values."""
+        return self._transport.fetch_pages(
+            format_path("kv", self.name), {**options, "include": "values"},
+            lambda page: (parse_entry(decode_name(entry["key"]), entry) for entry in page.get("entries", [])),
+        )
+
+    @iteration
+    def watch(self, *, prefix: str | None = None, cursor: str | None = None, from_now: bool = False) -> Items[Event]:
+        """Yield the existing keys, then a "synced" event, and then each change. The watch fails over, and outlasts outages.
+
+        A cursor resumes an earlier watch of the same bucket and prefix. Without one, from_now skips the existing keys.
+        """
+        return Watcher(self._transport, self.name, prefix, cursor or "", from_now).run()
+
+    @operation
+    def expire(self, key: str, ttl: Duration | None, **options: Unpack[WriteOptions]) -> Steps[datetime | None]:
+        """Set the time to live of a key and its collections, or remove it with None. Return the expiry time."""
+        call = Call("POST", format_path("expire", self.name, key), options, {"ttl": format_duration(ttl) or "never"}, write="header")
+        return parse_time((yield from self._transport.fetch_json(call))["expires"])
+
+    @operation
+    def expires(self, key: str, **options: Unpack[RequestOptions]) -> Steps[datetime | None]:
+        """Return a key's expiry time, if it has one. This fails with the code "not_found" if the key does not exist."""
+        return parse_time((yield from self._transport.fetch_json(Call("GET", format_path("expire", self.name, key), options)))["expires"])
+
+    def counter(self, key: str) -> Counter[R]:
+        return Counter(self._runner, self._transport, format_path("counter", self.name, key))
+
+    def set(self, key: str) -> Set[R]:
+        return Set(self._runner, self._transport, format_path("set", self.name, key))
+
+    def hash(self, key: str) -> Hash[R]:
+        return Hash(self._runner, self._transport, format_path("hash", self.name, key))
+
+    def sorted_set(self, key: str) -> SortedSet[R]:
+        return SortedSet(self._runner, self._transport, format_path("zset", self.name, key))
+
+    def _read(self, key: str, options: Mapping[str, Any]) -> Steps[Reply]:
+        return self._transport.send(Call("GET", format_path("kv", self.name, key), options, allow_missing=True))
+
+    def _read_before_write(self, key: str, options: Mapping[str, Any], if_none_match: str | None = None) -> Steps[Reply]:
+        """With if_none_match="*", the response has no body. Unlike with HEAD, errors still have theirs."""
+        read = {name: options[name] for name in ("n", "r", "sloppy", "timeout") if name in options}
+        if options.get("w") == "local_quorum":
+            read.setdefault("r", "local_quorum")  # A write that needs only its own zone must not wait for a read of the others.
+        try:
+            return (yield from self._read(key, {**read, "if_none_match": if_none_match}))
+        except StarlingError as error:
+            error.outcome = "not_applied"
+            raise
+
+    def _write(self, key: str, value: Value | None, options: Mapping[str, Any]) -> Steps[Written]:
+        """Store a value, or delete if it is None."""
+        check_conditions(options)
+        call = Call("DELETE", format_path("kv", self.name, key), options, write="header")
+        if value:
+            call.method, call.body, call.headers = "PUT", to_bytes(value.data), format_value_headers(value)
+        reply = yield from self._transport.send(call)
+        if reply.status != 204:  # A misconfigured proxy may respond with 200 to everything.
+            raise reply.reject(f"has status {reply.status} instead of 204")
+        count = int(reply.headers.get("x-starling-siblings", 1 if value else 0))
+        return Written(reply.headers.get(CONTEXT), reply.headers.get("etag"), count, call.write_id)

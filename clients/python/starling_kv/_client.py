@@ -1,0 +1,116 @@
+import ssl
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any, Literal, Self, Unpack
+
+import httpx
+
+from ._batch import Check, Delete, Get, Put, Result, run_atomic, run_batch
+from ._bucket import BaseBucket
+from ._encoding import encode_text, format_duration
+from ._handles import Handle, R, operation
+from ._options import BatchOptions, Duration, WriteOptions
+from ._pool import Pool
+from ._runners import AsyncRunner, Steps, SyncRunner
+from ._transport import Call, Token, Transport
+from ._values import Entry
+
+Bucket = BaseBucket[SyncRunner]
+AsyncBucket = BaseBucket[AsyncRunner]
+
+
+@dataclass(frozen=True)
+class DerivedToken:
+    token: str = field(repr=False)
+    expires: datetime
+
+
+class _Store(Handle[R]):
+    """Access to the data of a cluster."""
+
+    def bucket(self, name: str) -> BaseBucket[R]:
+        return BaseBucket(self._runner, self._transport, name)
+
+    @operation
+    def batch(self, requests: Iterable[Get | Put | Delete], **options: Unpack[BatchOptions]) -> Steps[list[Result]]:
+        """Send up to 1000 requests together. Each succeeds or fails independently, so check the error of every result."""
+        return run_batch(self._transport, list(requests), options)
+
+    @operation
+    def atomic(self, requests: Iterable[Get | Put | Delete | Check], **options: Unpack[WriteOptions]) -> Steps[Sequence[Entry]]:
+        """Read one snapshot, or apply all changes or none. The keys must be in one key group of a linearizable bucket."""
+        return run_atomic(self._transport, list(requests), options)
+
+
+class _BaseClient(_Store[R], ABC):
+    def __init__(
+        self, endpoints: str | Sequence[str], *, token: Token = None, attempts: int = 8, discovery: bool | None = None,
+        tls: ssl.SSLContext | None = None, transport: httpx.BaseTransport | httpx.AsyncBaseTransport | None = None,
+    ) -> None:
+        """Create a client. It connects when it sends its first request.
+
+        Args:
+            endpoints: The addresses of nodes or proxies, as host:port or as URLs.
+            token: An access token, or a function that returns one. The function is called again when its token is rejected.
+            attempts: The maximum number of attempts for one request, across all nodes.
+            discovery: Whether to use the cluster's other nodes while the given ones are down. By default this is off with a
+                custom transport, and with HTTPS unless tls is set, because the nodes are then usually behind a proxy.
+            tls: Holds the cluster's CA certificate. All endpoints must then be https:// URLs.
+            transport: Replaces the transport of httpx. It must not retry requests itself.
+        """
+        addresses = [endpoints] if isinstance(endpoints, str) else endpoints
+        pool = Pool(addresses)
+        if tls and (transport or not all(address.startswith("https://") for address in addresses)):
+            raise ValueError("tls would be ignored: begin every endpoint with https://, and pass no transport")
+        if discovery is None:
+            discovery = transport is None and (tls is not None or not pool.is_secure)
+        # Watches hold their connections, so a limit on connections would let them starve other requests.
+        limits = httpx.Limits(max_connections=None, max_keepalive_connections=64)
+        runner = self._create_runner(verify=tls or True, transport=transport, limits=limits)
+        super().__init__(runner, Transport(pool, token, attempts, discovery))
+
+    @abstractmethod
+    def _create_runner(self, **settings: Any) -> R: ...
+
+    @operation
+    def derive_token(
+        self, *, role: Literal["read", "write"], bucket: str, prefix: str, ttl: Duration | None = None, rate: int | None = None
+    ) -> Steps[DerivedToken]:
+        """Derive a token for an end user from this client's token. It lasts at most an hour. The rate is in requests per second."""
+        body = {"role": role, "bucket": bucket, "prefix": encode_text(prefix), "ttl": format_duration(ttl), "rate": rate}
+        result = yield from self._transport.fetch_json(Call("POST", "tokens/derive", {}, body))
+        return DerivedToken(result["token"], datetime.fromisoformat(result["until"]))
+
+
+class Client(_BaseClient[SyncRunner]):
+    """A client for one cluster. Threads may share it."""
+
+    def _create_runner(self, **settings: Any) -> SyncRunner:
+        return SyncRunner(httpx.Client(**settings))
+
+    def close(self) -> None:
+        self._runner.http.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class AsyncClient(_BaseClient[AsyncRunner]):
+    """A client for one cluster, for asyncio. A write that is cancelled may still be applied."""
+
+    def _create_runner(self, **settings: Any) -> AsyncRunner:
+        return AsyncRunner(httpx.AsyncClient(**settings))
+
+    async def aclose(self) -> None:
+        await self._runner.http.aclose()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()

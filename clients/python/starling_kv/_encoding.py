@@ -1,0 +1,95 @@
+"""Names may contain any bytes. Those that are not valid UTF-8 are strings with surrogate escapes, like file names."""
+
+import base64
+import math
+from collections.abc import Mapping
+from datetime import datetime, timedelta
+from typing import Any
+from urllib.parse import quote
+
+from ._options import Duration
+
+Text = str | dict[str, str]
+"""The JSON form of bytes."""
+
+_BINARY_FIELD = "base64:"
+
+
+def to_bytes(data: str | bytes) -> bytes:
+    if isinstance(data, str):
+        return data.encode(errors="surrogateescape")
+    if isinstance(data, bytes | bytearray | memoryview):
+        return bytes(data)
+    raise TypeError(f"expected str or bytes, not {type(data).__name__}: convert it, or use Value.from_json for a value")
+
+
+def to_name(data: bytes) -> str:
+    return data.decode(errors="surrogateescape")
+
+
+def encode_text(data: str | bytes) -> Text:
+    raw = to_bytes(data)
+    try:
+        return raw.decode()
+    except UnicodeDecodeError:
+        return {"base64": base64.b64encode(raw).decode()}
+
+
+def decode_bytes(text: Text) -> bytes:
+    return text.encode() if isinstance(text, str) else base64.b64decode(text["base64"])
+
+
+def decode_name(text: Text) -> str:
+    return to_name(decode_bytes(text))
+
+
+def encode_field(name: str) -> str:
+    """Encode a name for use as the key of a JSON object."""
+    text = encode_text(name)
+    if isinstance(text, str) and not text.startswith(_BINARY_FIELD):
+        return text
+    return _BINARY_FIELD + base64.b64encode(to_bytes(name)).decode()
+
+
+def decode_field(field: str) -> str:
+    return decode_name({"base64": field.removeprefix(_BINARY_FIELD)}) if field.startswith(_BINARY_FIELD) else field
+
+
+def format_path(*names: str) -> str:
+    if not all(names):
+        raise ValueError("a bucket name or key must not be empty")
+    # Dots are encoded too, because httpx and proxies remove the segments "." and "..".
+    return "/".join(quote(to_bytes(name), safe="").replace(".", "%2E") for name in names)
+
+
+def format_query(query: Mapping[str, Any]) -> str:
+    pairs = []
+    for name, value in drop_none(query).items():
+        if name in ("ttl", "timeout", "wait"):
+            value = format_duration(value)
+        elif isinstance(value, int | float):
+            value = str(value).lower()
+        pairs.append(f"{name}={quote(to_bytes(value), safe='')}")
+    return "?" + "&".join(pairs) if pairs else ""
+
+
+def check_conditions(options: Mapping[str, Any]) -> None:
+    """Reject the ETag of a missing key or a lost lock, which is None and would be left out of the request."""
+    if "if_match" in options and not options["if_match"]:
+        raise ValueError('if_match has no ETag, so the write would be unconditional: use if_none_match="*" for a missing key')
+
+
+def drop_none(fields: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+def to_seconds(duration: Duration) -> float:
+    return duration.total_seconds() if isinstance(duration, timedelta) else float(duration)
+
+
+def format_duration(duration: Duration | None) -> str | None:
+    return None if duration is None else f"{math.ceil(to_seconds(duration) * 1000)}ms"
+
+
+def parse_time(text: str | None) -> datetime | None:
+    return datetime.fromisoformat(text) if text else None

@@ -1,0 +1,43 @@
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+Outcome = Literal["not_applied", "unknown"]
+
+
+@dataclass(eq=False)
+class StarlingError(Exception):
+    """A request that has failed after all its attempts."""
+
+    code: str
+    """The server's error code, or one of "unreachable", "token_unavailable" and "bad_response"."""
+    message: str
+    status: int | None = None
+    """The HTTP status of the last attempt, if it got a response."""
+    outcome: Outcome | None = None
+    """For a write, "unknown" if any of its attempts may have been applied. Reads have no outcome."""
+    write_id: str | None = None
+    """Pass this ID as write_id to repeat the write safely, for up to two minutes."""
+    context: str | None = None
+    """The causal context that the write was sent with. A repetition must send the same one."""
+    requests: list[int] = field(default_factory=list)
+    """The indexes of the requests that made an atomic batch fail."""
+    attempts: int = 0
+    retryable: bool = False
+    """Whether the same request may succeed later."""
+
+    def __post_init__(self) -> None:
+        self.args = (self.code, self.message)  # Pickling needs these, as when a worker process reports the error.
+
+    def __str__(self) -> str:
+        return f"{self.code}: {self.message}" + (f"; outcome {self.outcome}" if self.outcome else "")
+
+
+def parse_error(status: int, body: dict[str, Any], is_write: bool) -> StarlingError:
+    """Convert an error response to the error of one attempt."""
+    error = StarlingError(body["code"], body["message"], status, requests=body.get("requests", []))
+    if is_write:
+        error.outcome = body.get("outcome", "unknown" if status >= 500 else "not_applied")
+    error.retryable = status in (429, 502, 503, 504) or (status >= 500 and error.outcome != "not_applied")
+    if error.code == "no_route":
+        error.message += " (this client needs Starling 0.5 or later)"
+    return error

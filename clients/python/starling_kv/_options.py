@@ -1,0 +1,94 @@
+"""Keyword arguments of requests. Those that are left out have the defaults of the bucket or the cluster.
+
+Most become query parameters of the same name, so the node rejects a misspelled one.
+"""
+
+from datetime import timedelta
+from typing import Literal, TypedDict
+
+Quorum = int | Literal["one", "quorum", "all", "each_quorum", "local_quorum"]
+Duration = float | timedelta
+"""A number means seconds."""
+
+
+class RequestOptions(TypedDict, total=False):
+    n: int
+    """The replication factor."""
+    r: Quorum
+    """How many replicas must respond to a read."""
+    timeout: Duration
+    """The cluster's time limit for one attempt."""
+
+
+class _ReadOptions(RequestOptions, total=False):
+    sloppy: bool
+    """Lets fallback nodes replace unreachable replicas."""
+    monotonic: bool
+    """Guarantees that no later read with the same r returns an older state."""
+    exact: bool
+    """Requests a linearizable read, which needs a linearizable bucket."""
+
+
+class GetOptions(_ReadOptions, total=False):
+    context: str | None
+    """The read reflects at least the writes that this context covers."""
+
+
+class _DurabilityOptions(RequestOptions, total=False):
+    w: Quorum
+    """How many replicas must acknowledge the write."""
+    sync: bool
+    """Whether replicas sync the write to disk before they acknowledge it."""
+
+
+class WriteOptions(_DurabilityOptions, total=False):
+    write_id: str | None
+    """The ID of an earlier write that this one repeats. By default, the client generates an ID."""
+
+
+class UpdateOptions(_DurabilityOptions, total=False):
+    sloppy: bool
+    ttl: Duration
+    """The value's time to live, at least one second."""
+
+
+class _ReplaceOptions(WriteOptions, total=False):
+    context: str | None
+    """Replaces only the values that this context covers. An explicit None covers none, so a put then adds a sibling."""
+    overwrite: bool
+    """Replaces the current values without reading them first."""
+    if_match: str | None
+    """An ETag that the key must have, or "*" for any value. Conditions are atomic only in a linearizable bucket."""
+    if_none_match: str
+    """An ETag that the key must not have, or "*" for any value."""
+
+
+class PutOptions(_ReplaceOptions, UpdateOptions, total=False):
+    exclusive: bool
+    """Fails with the code "precondition" if the key has a value. At most one of several concurrent exclusive writes succeeds."""
+
+
+class DeleteOptions(_ReplaceOptions, total=False):
+    sloppy: bool
+    items: bool
+    """Also deletes the key's collections."""
+
+
+class BatchOptions(_ReadOptions, _DurabilityOptions, total=False):
+    pass
+
+
+class PageOptions(RequestOptions, total=False):
+    page_size: int
+    """The number of keys or items to fetch per request, up to 1000."""
+
+
+class ListOptions(PageOptions, total=False):
+    prefix: str
+    start: str
+    """The lowest key, inclusive."""
+    end: str
+    """The upper bound, exclusive."""
+    after: str
+    """Continues an earlier listing after this key."""
+    reverse: bool

@@ -1,0 +1,118 @@
+import contextlib
+import math
+import random
+import re
+import threading
+import time
+from collections.abc import Sequence
+from typing import Any
+
+import httpx
+
+_MAX_PENALTY = 30
+_ROSTER_INTERVAL = 60
+# A discovered address that was unused for this long is verified again, because another server may have taken it over.
+_IDENTITY_LIFETIME = 2
+
+
+class Endpoint:
+    """The address of one node, with its health. Health only guides the choice of a node, so threads update it without a lock."""
+
+    def __init__(self, address: str, node: str | None = None) -> None:
+        self.url = _parse_endpoint(address)
+        self.node = node  # The name of the member that is expected at a discovered address.
+        self.failures = 0
+        self.suspect_until = 0.0  # After a failure, other endpoints are preferred until this time.
+        self.busy_until = 0.0  # The node has asked, with Retry-After, for no requests until this time.
+        self.last_response = -math.inf
+        # Over plain HTTP to another machine, the token is withheld until the endpoint asks for it.
+        url = httpx.URL(self.url)
+        self.gets_token = url.scheme == "https" or bool(re.fullmatch(r"127(\.\d+){3}|::1|(.*\.)?localhost", url.host))
+
+    def is_suspect(self) -> bool:
+        return self.suspect_until > time.monotonic()
+
+    def is_avoided(self) -> bool:
+        return max(self.suspect_until, self.busy_until) > time.monotonic()
+
+    def mark_responded(self) -> None:
+        self.failures, self.suspect_until, self.last_response = 0, 0, time.monotonic()
+
+    def mark_failed(self) -> None:
+        self.failures += 1
+        self.start_penalty()
+
+    def start_penalty(self) -> None:
+        self.suspect_until = time.monotonic() + min(_MAX_PENALTY, 2 ** min(self.failures - 1, 10))
+
+
+class Pool:
+    """Chooses the endpoint for each attempt. Discovered nodes are spares, which are used only while all given endpoints fail."""
+
+    def __init__(self, addresses: Sequence[str]) -> None:
+        if not addresses:
+            raise ValueError("no endpoints given: name at least one node, as host:port")
+        self._given = [Endpoint(address) for address in addresses]
+        self.is_secure = any(e.url.startswith("https:") for e in self._given)
+        self._spares: list[Endpoint] = []
+        self._cluster: str | None = None
+        self._roster_due = 0.0
+        self._lock = threading.Lock()
+
+    def pick(self, tried: list[Endpoint]) -> Endpoint:
+        """Return a given endpoint. Prefer healthy ones, then those that the request has tried least, and otherwise take turns."""
+        with self._lock:
+            best = min(self._given, key=lambda e: (e.is_avoided(), tried.count(e)))
+            self._given.remove(best)
+            self._given.append(best)
+            return best
+
+    def list_spares(self) -> list[Endpoint]:
+        """Return the spares to try for one attempt. They are few, because advertised addresses may be unreachable from here."""
+        with self._lock:
+            if not all(e.is_suspect() for e in self._given):
+                return []
+            return sorted((e for e in self._spares if not e.is_suspect()), key=lambda e: (e.is_avoided(), e.failures))[:2]
+
+    def claim_probe(self, endpoint: Endpoint) -> bool:
+        """Report whether the caller must fetch the member list from the endpoint before it sends a request there."""
+        now = time.monotonic()
+        with self._lock:
+            if now < self._roster_due:
+                return endpoint.failures > 0 or (endpoint.node is not None and now - endpoint.last_response > _IDENTITY_LIFETIME)
+            self._roster_due = now + _ROSTER_INTERVAL
+            return True
+
+    def expire_roster(self) -> None:
+        """Make the next attempt fetch the member list."""
+        with self._lock:
+            self._roster_due = 0
+
+    def accept_roster(self, source: Endpoint, roster: dict[str, Any]) -> bool:
+        """Update the spares. Return False if a discovered endpoint is not the expected node. The first list fixes the cluster's ID."""
+        with self._lock:
+            self._cluster = self._cluster or roster.get("cluster_id")
+            is_ours = bool(self._cluster) and roster.get("cluster_id") == self._cluster
+            if source.node is not None and not (is_ours and roster.get("node") == source.node):
+                return False
+            if is_ours:
+                self._replace_spares(roster.get("nodes", []))
+            return True
+
+    def _replace_spares(self, nodes: list[dict[str, Any]]) -> None:
+        known = {(e.url, e.node): e for e in self._spares}
+        self._spares = []
+        for node in nodes:
+            url = f"{'https' if self.is_secure else 'http'}://{node.get('client_addr', '')}"
+            if node.get("member") and all(e.url != url for e in self._given):
+                with contextlib.suppress(ValueError):  # The member advertises no usable address.
+                    self._spares.append(known.get((url, node["name"])) or Endpoint(url, node["name"]))
+        random.shuffle(self._spares)  # This keeps all clients from failing over to the same node.
+
+
+def _parse_endpoint(address: str) -> str:
+    text = f"http://{address}" if re.fullmatch(r"[^/]+:\d+", address) else address
+    with contextlib.suppress(httpx.InvalidURL):
+        if re.fullmatch(r"https?://[^?#@\s,]+", text) and httpx.URL(text).host:
+            return text.rstrip("/").removesuffix("/v1")
+    raise ValueError(f"endpoint {address!r}: write it as host:port, or as an HTTP or HTTPS URL without a query or user name")

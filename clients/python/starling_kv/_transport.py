@@ -1,0 +1,292 @@
+"""Retries and failover. Writes are as safe to retry as reads, because all attempts carry the same write ID."""
+
+import contextlib
+import json
+import logging
+import os
+import random
+import re
+import time
+import uuid
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal, TypeVar
+
+import httpx
+
+from ._encoding import decode_name, drop_none, format_query, to_bytes, to_seconds
+from ._errors import StarlingError, parse_error
+from ._pool import Endpoint, Pool
+from ._runners import Emit, Items, Resolve, Send, Sleep, Steps
+
+T = TypeVar("T")
+Token = str | Callable[[], str | Awaitable[str]] | None
+
+CONTEXT = "x-starling-context"
+LONG_TIMEOUT = 60  # The time limit for deleting a collection, which may be large.
+_DEFAULT_TIMEOUT = 5  # The cluster's time limit for a request that sets none.
+_GRACE = 5  # The client waits this much longer than the cluster.
+_CONNECT_TIMEOUT = 3
+_MAX_RETRY_AFTER = 30
+_DERIVED_TOKEN_PREFIX = "sd_"
+_HEADER_OPTIONS = {"context": CONTEXT, "if_match": "if-match", "if_none_match": "if-none-match", "write_id": "x-starling-write-id"}
+
+log = logging.getLogger("starling_kv")
+
+
+@dataclass
+class Call:
+    """A request, and its state across attempts."""
+
+    method: str
+    path: str
+    options: Mapping[str, Any]
+    """Query parameters, except for those in _HEADER_OPTIONS."""
+    body: bytes | dict[str, Any] | None = None
+    headers: Mapping[str, str | None] = field(default_factory=dict)
+    write: Literal["header", "body"] | None = None
+    """Marks a write, and says where its write IDs are. The transport adds the ID only to the header."""
+    has_new_ids: bool = False
+    """Promises that no write ID has been sent before this call. Only then can its attempts be numbered."""
+    allow_missing: bool = False
+    """Makes the error not_found an ordinary reply."""
+
+    tried: list[Endpoint] = field(default_factory=list)
+    attempts: int = 0
+    sent: int = 0
+    """The number of attempts that may have reached a node."""
+    in_doubt: bool = False
+    """Once an attempt may have been applied, the outcome stays unknown, whatever later attempts report."""
+    has_renewed_token: bool = False
+    write_id: str | None = None
+
+    def record_failure(self, error: StarlingError) -> StarlingError:
+        """Record the error of one attempt, and make it describe the whole request."""
+        self.in_doubt |= error.outcome == "unknown"
+        error.outcome = None if not self.write else "unknown" if self.in_doubt else "not_applied"
+        error.message = f"{self.method} /{self.path}: {error.message}"
+        error.attempts, error.write_id, error.context = self.attempts, self.write_id, self.options.get("context")
+        return error
+
+    def build_request(self, endpoint: Endpoint, token: str, limit: float) -> httpx.Request:
+        headers = {"accept": "application/json", **self.headers}
+        headers.update({header: self.options.get(name) for name, header in _HEADER_OPTIONS.items()})
+        if token and endpoint.gets_token:
+            headers["authorization"] = f"Bearer {token}"
+        if self.write_id:
+            headers["x-starling-write-id"] = self.write_id
+        if self.write and self.has_new_ids:
+            headers["x-starling-attempt"] = str(self.sent + 1)
+        body = self.body
+        if isinstance(body, dict):
+            body, headers["content-type"] = json.dumps(drop_none(body), ensure_ascii=False, allow_nan=False).encode(), "application/json"
+        query = format_query({name: value for name, value in self.options.items() if name not in _HEADER_OPTIONS})
+        return httpx.Request(
+            self.method, f"{endpoint.url}/v1/{self.path}{query}", content=body,
+            headers=[_encode_header(name, text) for name, text in drop_none(headers).items()],
+            extensions={"timeout": httpx.Timeout(limit, connect=_CONNECT_TIMEOUT).as_dict()},
+        )
+
+
+def _encode_header(name: str, text: str) -> tuple[bytes, bytes]:
+    value = to_bytes(text)
+    if not re.fullmatch(r"[\w!#$%&'*+.^`|~-]+", name, re.ASCII) or re.search(rb"[\x00-\x1f\x7f]", value):
+        raise ValueError(f"header {name!r} has characters that HTTP cannot carry: encode them")
+    return name.encode(), value.strip()
+
+
+@dataclass
+class Reply:
+    status: int
+    headers: httpx.Headers
+    body: bytes
+    call: Call
+
+    def find_json(self) -> dict[str, Any]:
+        """Return the JSON object in the body, or an empty one. The response may come from a proxy instead of a node."""
+        with contextlib.suppress(ValueError):
+            if isinstance(fields := json.loads(self.body), dict):
+                return fields
+        return {}
+
+    def json(self) -> dict[str, Any]:
+        if fields := self.find_json():
+            return fields
+        raise self.reject("is not JSON")
+
+    def reject(self, problem: str) -> StarlingError:
+        """Return the error for a response that reports success, but cannot have come from a node."""
+        message = f"the response {problem}: check that the address leads to Starling"
+        return self.call.record_failure(StarlingError("bad_response", message, self.status, "unknown"))
+
+    def find_error(self) -> StarlingError | None:
+        if 200 <= self.status <= 300 or self.status == 304:
+            return None
+        fields = self.find_json()
+        if not (isinstance(fields.get("code"), str) and "message" in fields):
+            text = " ".join(self.body[:200].decode(errors="replace").split())
+            fields = {"code": "bad_response", "message": f"status {self.status}: {text}"}
+        return parse_error(self.status, fields, self.call.write is not None)
+
+
+class Transport:
+    def __init__(self, pool: Pool, token: Token, attempts: int, discovery: bool) -> None:
+        if attempts < 1:
+            raise ValueError("attempts must be at least 1")
+        self.attempts = attempts
+        self._pool = pool
+        self._tokens = _Tokens(token)
+        self._discovery = discovery
+
+    def send(self, call: Call) -> Steps[Reply]:
+        """Send a request until it succeeds, fails permanently, or has no attempts left."""
+        while True:
+            call.attempts += 1
+            try:
+                return (yield from self._attempt(call))
+            except StarlingError as error:
+                call.record_failure(error)
+                if not error.retryable or call.attempts >= self.attempts:
+                    raise
+                log.info("retrying after %s", error)
+            yield back_off(call.attempts)
+
+    def fetch_json(self, call: Call) -> Steps[dict[str, Any]]:
+        return (yield from self.send(call)).json()
+
+    def fetch_pages(self, path: str, options: Mapping[str, Any], parse: Callable[[dict[str, Any]], Iterable[T]]) -> Items[T]:
+        """Emit the items of a listing. A page may be empty without being the last."""
+        query = dict(options)
+        if "limit" in query:
+            raise TypeError("there is no option limit: use itertools.islice or break, and page_size for the size of a request")
+        query["limit"] = query.pop("page_size", None)
+        if query.pop("reverse", False):
+            query["order"] = "desc"
+        while True:
+            page = yield from self.fetch_json(Call("GET", path, query))
+            after = decode_name(page.get("next", ""))
+            if after and after == query.get("after"):
+                raise StarlingError("bad_response", "the listing does not advance: check that proxies pass on the query")
+            for item in parse(page):
+                yield Emit(item)
+            if not after:
+                return
+            query["after"] = after
+
+    def _attempt(self, call: Call) -> Steps[Reply]:
+        token = yield from self._tokens.get()
+        endpoint = yield from self._choose_endpoint(call, token)
+        if (delay := endpoint.busy_until - time.monotonic()) > 0:
+            yield Sleep(delay)
+        if call.write == "header" and not call.write_id:
+            call.write_id = call.options.get("write_id") or create_write_id()
+            call.has_new_ids = not call.options.get("write_id")
+        limit = to_seconds(call.options.get("wait") or call.options.get("timeout") or _DEFAULT_TIMEOUT) + _GRACE
+        while True:
+            sent_token = endpoint.gets_token
+            reply = yield from self._exchange(endpoint, call, token, limit)
+            error = reply.find_error()
+            if error and error.code == "not_ready":
+                endpoint.mark_failed()
+            else:
+                endpoint.mark_responded()
+            if not error or (call.allow_missing and error.code == "not_found"):
+                return reply
+            if (retry_after := reply.headers.get("retry-after", "")).isdecimal():
+                endpoint.busy_until = time.monotonic() + min(int(retry_after), _MAX_RETRY_AFTER)
+
+            # Each of these remedies applies once, and does not count as an attempt.
+            if reply.status == 401 and token and not sent_token and endpoint.node is None:
+                endpoint.gets_token = True
+            elif reply.status == 401 and not call.has_renewed_token and self._tokens.discard(token):
+                call.has_renewed_token = True
+                token = yield from self._tokens.get()
+            else:
+                raise error
+            call.sent -= 1
+
+    def _choose_endpoint(self, call: Call, token: str) -> Steps[Endpoint]:
+        discover = self._discovery and not token.startswith(_DERIVED_TOKEN_PREFIX)
+        for spare in self._pool.list_spares() if discover else []:
+            with contextlib.suppress(StarlingError):
+                yield from self._probe(spare, token)
+                return spare
+        endpoint = self._pool.pick(call.tried)
+        call.tried.append(endpoint)
+        if endpoint.failures:
+            endpoint.start_penalty()  # This request tests whether the endpoint has recovered. Keep the others away meanwhile.
+        if discover:
+            yield from self._probe(endpoint, token)
+        return endpoint
+
+    def _probe(self, endpoint: Endpoint, token: str) -> Steps[None]:
+        """Fetch the member list from an endpoint if that is due. Raise an error if the endpoint must not be used."""
+        if not self._pool.claim_probe(endpoint):
+            return
+        call = Call("GET", "cluster", {}, headers={"prefer": "return=minimal"})
+        try:
+            reply = yield from self._exchange(endpoint, call, token, _CONNECT_TIMEOUT)
+        except StarlingError as error:
+            self._pool.expire_roster()
+            error.outcome = "not_applied"
+            raise
+        # An expired token would otherwise keep the client from verifying any spare.
+        if reply.status == 401 and endpoint.gets_token and self._tokens.discard(token):
+            self._pool.expire_roster()
+        if not self._pool.accept_roster(endpoint, reply.find_json()):
+            endpoint.mark_failed()
+            raise StarlingError("unreachable", f"{endpoint.url} does not lead to node {endpoint.node}")
+
+    def _exchange(self, endpoint: Endpoint, call: Call, token: str, limit: float) -> Steps[Reply]:
+        """Send one HTTP request, and read its response."""
+        try:
+            response, body = yield Send(call.build_request(endpoint, token, limit))
+        except httpx.TransportError as cause:
+            endpoint.mark_failed()
+            error = StarlingError("unreachable", f"{endpoint.url}: {cause!r}", outcome="not_applied", retryable=True)
+            if not isinstance(cause, httpx.ConnectError | httpx.ConnectTimeout | httpx.PoolTimeout):
+                call.sent += 1
+                error.outcome = "unknown"
+            raise error from cause
+        call.sent += 1
+        return Reply(response.status_code, response.headers, body, call)
+
+
+class _Tokens:
+    """Caches the access token."""
+
+    def __init__(self, source: Token) -> None:
+        self._source = source
+        self._current: str | None = None
+
+    def get(self) -> Steps[str]:
+        """Return the token, or "" if there is none."""
+        if not callable(self._source):
+            return (self._source or "").strip()
+        if (token := self._current) is not None:
+            return token
+        try:
+            fresh: str = (yield Resolve(self._source())).strip()
+        except Exception as cause:
+            raise StarlingError("token_unavailable", f"the token function failed: {cause!r}", retryable=True) from cause
+        self._current = fresh
+        return fresh
+
+    def discard(self, token: str) -> bool:
+        """Forget a token that a node has rejected, and report whether another one can be requested."""
+        if self._current == token:
+            self._current = None
+        return callable(self._source)
+
+
+def back_off(failures: int) -> Sleep:
+    """Return the delay after a number of failures. It doubles from 50 ms to 2 s, and jitter shortens it by up to half."""
+    return Sleep(min(2, 0.025 * 2 ** min(failures, 10)) * random.uniform(0.5, 1))
+
+
+def create_write_id() -> str:
+    """Return a UUIDv7."""
+    raw = bytearray((time.time_ns() // 1_000_000).to_bytes(6) + os.urandom(10))
+    raw[6] = raw[6] & 0x0F | 0x70
+    raw[8] = raw[8] & 0x3F | 0x80
+    return str(uuid.UUID(bytes=bytes(raw)))

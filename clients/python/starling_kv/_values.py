@@ -1,0 +1,119 @@
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from email.utils import parsedate_to_datetime
+from typing import Any, Literal
+
+from ._encoding import decode_bytes, parse_time, to_bytes, to_name
+from ._transport import CONTEXT, Reply
+
+_META = "x-starling-meta-"
+
+
+@dataclass(frozen=True)
+class Value:
+    """Data to store, with a content type and metadata. Plain str and bytes can be stored too."""
+
+    data: str | bytes
+    content_type: str | None = None
+    meta: Mapping[str, str] = field(default_factory=dict)
+    content_encoding: str | None = None
+    """Names the compression of data. The client neither compresses nor decompresses values."""
+
+    @staticmethod
+    def from_json(data: object, meta: Mapping[str, str] | None = None) -> "Value":
+        """Return a value that holds data as JSON."""
+        return Value(json.dumps(data, allow_nan=False), "application/json", meta or {})
+
+
+@dataclass(frozen=True)
+class Sibling(Value):
+    """One value of a key. A key has several after concurrent writes. The names in meta are in lower case."""
+
+    data: bytes
+    modified: datetime | None = None
+    expires: datetime | None = None
+
+    @property
+    def text(self) -> str:
+        return self.data.decode()
+
+    def json(self) -> Any:
+        return json.loads(self.data)
+
+
+@dataclass(frozen=True)
+class Entry:
+    """The result of reading a key."""
+
+    key: str
+    siblings: list[Sibling]
+    """Empty if the key has no value."""
+    context: str | None = None
+    """Pass this to a write to replace exactly these siblings."""
+    etag: str | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Event(Entry):
+    """An event of the change feed."""
+
+    type: Literal["change", "reset", "synced"]
+    """Only a "change" has a key. After "reset", discard the state from earlier events. "synced" means that the watcher has caught up."""
+    cursor: str
+    """Save this once the event has been processed. A watch that resumes from it may repeat the most recent events."""
+    holds: list[str]
+    """The types of the key's collections, such as "set"."""
+    deleted: bool
+    """Whether the key has neither a value nor a collection."""
+    expired: bool
+
+
+@dataclass(frozen=True)
+class Written:
+    """The result of a successful write."""
+
+    context: str | None
+    etag: str | None
+    sibling_count: int
+    """The number of values that the key has now. More than one after a put, or any after a delete, indicates a concurrent write."""
+    write_id: str | None
+
+
+Storable = str | bytes | Value
+
+
+def expand_value(value: Storable) -> Value:
+    return value if isinstance(value, Value) else Value(to_bytes(value))
+
+
+def format_value_headers(value: Value) -> dict[str, str | None]:
+    meta = {_META + name: text for name, text in value.meta.items()}
+    return {"content-type": value.content_type, "content-encoding": value.content_encoding, **meta}
+
+
+def parse_sibling(value: dict[str, Any]) -> Sibling:
+    return Sibling(
+        decode_bytes(value["data"]), value.get("content_type"), value.get("meta", {}), value.get("content_encoding"),
+        parse_time(value.get("modified")), parse_time(value.get("expires")),
+    )
+
+
+def parse_entry(key: str, fields: dict[str, Any]) -> Entry:
+    """Parse a key's state in a listing, a batch or an event."""
+    return Entry(key, [parse_sibling(value) for value in fields.get("values", [])], fields.get("context"), fields.get("etag"))
+
+
+def parse_read(key: str, reply: Reply) -> Entry:
+    """Parse the response to a read of one key."""
+    headers, siblings = reply.headers, []
+    if reply.status == 300:
+        siblings = [parse_sibling({**s, "data": {"base64": s.get("value") or ""}}) for s in reply.json()["siblings"]]
+    elif reply.status == 200:
+        fields = {to_name(name).lower(): to_name(text) for name, text in headers.raw}
+        meta = {name.removeprefix(_META): text for name, text in fields.items() if name.startswith(_META)}
+        modified = parsedate_to_datetime(fields["last-modified"]) if "last-modified" in fields else None
+        expires = parse_time(fields.get("x-starling-expires"))
+        siblings = [Sibling(reply.body, fields.get("content-type"), meta, fields.get("content-encoding"), modified, expires)]
+    return Entry(key, siblings, headers.get(CONTEXT), headers.get("etag"))

@@ -1,0 +1,166 @@
+"""These tests use a mock transport, for the cases that clients/scenarios cannot produce with a real cluster."""
+
+import asyncio
+import gzip
+import itertools
+import json
+import pickle
+import ssl
+import unittest
+from collections.abc import Callable
+from typing import Any, assert_type
+from unittest import mock
+
+import httpx
+from httpx import Response
+from starling_kv import AsyncBucket, AsyncClient, Bucket, Client, Entry, Put, StarlingError, Value
+
+
+def failure(status: int, code: str, **headers: str) -> Response:
+    return Response(status, json={"code": code, "message": code}, headers={k.replace("_", "-"): v for k, v in headers.items()})
+
+
+class ClientTest(unittest.TestCase):
+    def setUp(self) -> None:
+        self.sleep = self.enterContext(mock.patch("time.sleep"))
+
+    def connect(self, *replies: Response | Exception, endpoint: str = "localhost:1", **settings: Any) -> Bucket:
+        self.respond = mock.Mock(side_effect=replies)
+        self.client = self.enterContext(Client(endpoint, transport=httpx.MockTransport(self.respond), **settings))
+        return self.client.bucket("b")
+
+    @property
+    def sent(self) -> list[httpx.Request]:
+        return [call.args[0] for call in self.respond.call_args_list]
+
+    def assert_headers(self, name: str, *values: str | None) -> None:
+        self.assertEqual([request.headers.get(name) for request in self.sent], list(values))
+
+    def assert_fails(self, request: Callable[[], object], code: str, outcome: str | None = None) -> None:
+        with self.assertRaises(StarlingError) as caught:
+            request()
+        error = pickle.loads(pickle.dumps(caught.exception))
+        self.assertEqual((error.code, error.outcome), (code, outcome))
+
+    def test_only_sent_attempts_with_a_generated_id_are_numbered(self) -> None:
+        bucket = self.connect(httpx.ConnectError(""), httpx.ReadTimeout(""), Response(204), Response(204))
+        write_id = bucket.put("k", "v", context=None).write_id
+        bucket.put("k", "v", context=None, write_id=write_id)
+        self.assert_headers("x-starling-attempt", "1", "1", "2", None)
+        self.assert_headers("x-starling-write-id", *[write_id] * 4)
+
+    def test_rejected_token_is_renewed_once(self) -> None:
+        rejected = failure(401, "no_access")
+        bucket = self.connect(rejected, Response(200), rejected, rejected, token=iter("abc").__next__, attempts=1)
+        bucket.get("k")
+        self.assert_fails(lambda: bucket.get("k"), "no_access")
+        self.assert_headers("authorization", "Bearer a", "Bearer b", "Bearer b", "Bearer c")
+
+    def test_failing_token_function_keeps_the_outcome(self) -> None:
+        bucket = self.connect(httpx.ReadError(""), failure(401, "no_access"), token=["a"].pop)
+        self.assert_fails(lambda: bucket.counter("k").add(1), "token_unavailable", "unknown")
+
+    def test_plain_http_to_another_machine_carries_the_token_only_on_demand(self) -> None:
+        bucket = self.connect(Response(200), failure(401, "no_access"), Response(200), endpoint="http://db.invalid/proxy/", token="t")
+        bucket.get("..")
+        bucket.get("k")
+        self.assert_headers("authorization", None, None, "Bearer t")
+        self.assertEqual(self.sent[0].url.raw_path, b"/proxy/v1/kv/b/%2E%2E")
+
+    def test_discovered_address_must_lead_to_the_expected_node(self) -> None:
+        def roster(cluster: str, node: str) -> Response:
+            nodes = [{"name": "n2", "client_addr": "localhost:2", "member": True}, {"name": "n3", "member": True}]
+            return Response(200, json={"cluster_id": cluster, "node": node, "nodes": nodes})
+
+        for cluster, node, port in ("c", "n2", 2), ("other", "n2", 1), ("c", "n9", 1):
+            replies = roster("c", "n1"), failure(503, "not_ready"), roster(cluster, node), Response(200), Response(200)
+            self.connect(*replies, discovery=True).get("k")
+            self.assertEqual(self.sent[-1].url, f"http://localhost:{port}/v1/kv/b/k")
+
+    def test_derived_token_turns_discovery_off(self) -> None:
+        self.connect(Response(200), discovery=True, token="sd_x").get("k")
+        self.assertEqual([request.url.path for request in self.sent], ["/v1/kv/b/k"])
+
+    def test_retry_after_delays_the_next_attempt(self) -> None:
+        self.connect(failure(429, "over_rate", retry_after="3600"), Response(200)).get("k")
+        self.assertAlmostEqual(self.sleep.call_args.args[0], 30, delta=15)
+
+    def test_proxy_page_is_neither_a_missing_key_nor_a_successful_write(self) -> None:
+        bucket = self.connect(*(Response(status, text="<h1>") for status in (404, 200, 200)))
+        self.assert_fails(lambda: bucket.get("k"), "bad_response")
+        self.assert_fails(lambda: bucket.put("k", "v", overwrite=True), "bad_response", "unknown")
+        self.assert_fails(lambda: bucket.counter("k").add(1), "bad_response", "unknown")
+
+    def test_value_is_returned_as_stored(self) -> None:
+        data = gzip.compress(b"v")
+        [sibling] = self.connect(Response(200, content=data, headers={"content-encoding": "gzip"})).get("k").siblings
+        self.assertEqual((sibling.data, sibling.content_encoding), (data, "gzip"))
+
+    def test_invalid_input_is_rejected_before_anything_is_sent(self) -> None:
+        bucket = self.connect()
+        self.assertRaises(ValueError, bucket.get, "")
+        self.assertRaises(TypeError, bucket.put, "k", 5)
+        self.assertRaises(ValueError, bucket.put, "k", Value("v", meta={"a": "b\nc"}), overwrite=True)
+        self.assertRaises(ValueError, bucket.put, "k", "v", context=None, if_match=None)
+        self.assertRaises(ValueError, self.client.atomic, [Put("b", "k", "v", if_match=None)])
+        self.assertRaises(ValueError, bucket.counter("k").add, float("nan"))
+        self.assertRaises(TypeError, bucket.set("k").change, add="milk")
+        self.assertEqual(self.sent, [])
+        for endpoint in "", "db", "db:port", "a:1,b:2", "redis://db:1":
+            self.assertRaisesRegex(ValueError, "host:port", Client, endpoint)
+        self.assertRaisesRegex(ValueError, "https", Client, "localhost:1", tls=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+
+    def test_batch_repeats_only_its_failed_requests(self) -> None:
+        failed = [{"status": 503, "error": {"code": "overloaded", "message": "", "outcome": o}} for o in ("unknown", "not_applied")]
+        self.connect(Response(200, json={"answers": [{"status": 204}, *failed]}), failure(403, "lacks_role"))
+        results = self.client.batch(Put("b", key, "v") for key in "abc")
+        self.assertEqual([r.error and r.error.outcome for r in results], [None, "unknown", "not_applied"])
+        first, second = (json.loads(request.content)["requests"] for request in self.sent)
+        self.assertEqual(second, first[1:])
+        self.assert_headers("x-starling-attempt", "1", None)
+
+    def test_listing_continues_after_an_empty_page_but_not_for_ever(self) -> None:
+        page = Response(200, json={"keys": ["b"], "next": "b"})
+        keys = self.connect(Response(200, json={"keys": [], "next": "a"}), page, page).keys()
+        self.assertEqual(next(keys), "b")
+        self.assert_fails(lambda: next(keys), "bad_response")
+
+    def test_watch_outlasts_an_outage_and_catches_up_after_a_reset(self) -> None:
+        kinds = ["synced", "reset", "future", "synced"]
+        pages = [Response(200, json={"events": [{kind: True}], "cursor": str(i)}) for i, kind in enumerate(kinds)]
+        events = self.connect(httpx.ConnectError(""), *pages, attempts=1).watch(from_now=True)
+        with self.assertLogs("starling_kv"):
+            self.assertEqual([event.type for event in itertools.islice(events, 3)], ["synced", "reset", "synced"])
+        queries = [str(request.url.params.remove("wait")) for request in self.sent[1:]]
+        self.assertEqual(queries, ["from=now&synced=true", "since=0", "since=1&synced=true", "since=2&synced=true"])
+
+    def test_watch_does_not_go_back_in_time_after_a_large_value(self) -> None:
+        page = {"events": [{"key": "k", "values": [{"length": 5000}]}, {"key": "k", "values": [{"data": "old"}]}], "cursor": "end"}
+        events = self.connect(Response(200, json=page), Response(200, text="new")).watch(cursor="start")
+        self.assertEqual([(e.siblings[0].text, e.cursor) for e in itertools.islice(events, 2)], [("new", "start"), ("new", "end")])
+
+
+class AsyncClientTest(unittest.IsolatedAsyncioTestCase):
+    async def test_cancellation_is_not_retried(self) -> None:
+        async def respond(request: httpx.Request) -> Response:
+            tokens.append(request.headers["authorization"])
+            task.cancel()
+            return await asyncio.sleep(1, Response(200))
+
+        tokens: list[str] = []
+        async with AsyncClient("localhost:1", token=mock.AsyncMock(return_value="t"), transport=httpx.MockTransport(respond)) as client:
+            task = asyncio.create_task(client.bucket("b").get("k"))
+            with self.assertRaises(asyncio.CancelledError):
+                await task
+        self.assertEqual(tokens, ["Bearer t"])
+
+
+async def check_types(blocking: Bucket, concurrent: AsyncBucket) -> None:
+    """Only mypy checks this function. It reports an ignored error that does not occur."""
+    assert_type(blocking.get("k", r="all"), Entry)
+    assert_type(await concurrent.get("k", r=1), Entry)
+    assert_type(list(blocking.keys()), list[str])
+    assert_type([item async for item in concurrent.sorted_set("k").items()], list[tuple[str, float]])
+    blocking.get("k", r="most")  # type: ignore[arg-type]
+    blocking.get("k", ttl=1)  # type: ignore[call-arg]
+    blocking.sorted_set("k").set({"a": "b"})  # type: ignore[dict-item]
