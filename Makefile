@@ -27,7 +27,7 @@ build: ## build bin/starling: static, optimized, and reproducible; PGO=off compi
 	CGO_ENABLED=0 $(GO) build -pgo=$(PGO) -trimpath -ldflags='$(GO_LDFLAGS)' -o bin/starling ./cmd/starling
 
 .PHONY: release
-release: ## build archives, Debian packages and checksums in bin/release; PLATFORMS=linux/amd64 builds fewer (needs git)
+release: ## build archives, Debian and client packages in bin/release; PLATFORMS=linux/amd64 builds fewer (needs git, pip and npm)
 	GO='$(GO)' GO_LDFLAGS='$(GO_LDFLAGS)' PGO='$(PGO)' PLATFORMS='$(PLATFORMS)' GORELEASER='$(GORELEASER)' deploy/package/release.sh
 
 # The profile is not named default.pgo, because then go run and the tests would use it too, and recompile every dependency.

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the release archives, the Debian packages and their checksums in bin/release. It publishes nothing.
+# Builds the release archives, the Debian packages, the client packages and their checksums in bin/release. It publishes nothing.
 # Run it with `make release`, which sets GO, GO_LDFLAGS, PGO, PLATFORMS and GORELEASER.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -90,4 +90,8 @@ $GORELEASER release --snapshot --timeout=2h --config=bin/stage/goreleaser.yaml
 mkdir bin/release
 mv bin/stage/dist/SHA256SUMS bin/release/
 while read -r _ file; do mv "bin/stage/dist/$file" bin/release/; done <bin/release/SHA256SUMS
+
+clients/build.sh bin/stage/clients
+(cd bin/stage/clients && shasum -a 256 -- *) >>bin/release/SHA256SUMS
+mv bin/stage/clients/* bin/release/
 cat bin/release/SHA256SUMS

@@ -193,7 +193,7 @@ func TestLayersAreDistinct(t *testing.T) {
 // The repository's root may contain only the public packages and the main components. Any other package
 // belongs under internal, or under the package that uses it.
 func TestRootFolders(t *testing.T) {
-	allowed := strings.Fields(`antientropy bench chaos client cmd coordinator deploy docs
+	allowed := strings.Fields(`antientropy bench chaos client clients cmd coordinator deploy docs
 		hints internal kv merkle node readrepair ring vclock`)
 	for _, folder := range folders(t) {
 		name, err := filepath.Rel(root, folder)

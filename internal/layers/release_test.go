@@ -28,6 +28,19 @@ func TestReleaseFiles(t *testing.T) {
 	}
 }
 
+func TestClientPackagesHaveTheCurrentVersion(t *testing.T) {
+	release := regexp.MustCompile(`const Release = "(.+)"`).FindStringSubmatch(readRepoFile(t, "node/version.go"))[1]
+	for name, prefix := range map[string]string{
+		"clients/python/pyproject.toml":   `version = "`,
+		"clients/typescript/package.json": `"version": "`,
+		"clients/typescript/README.md":    "starling-kv-client-",
+	} {
+		if !strings.Contains(readRepoFile(t, name), prefix+release+".") {
+			t.Errorf("%s has another version than the server: set it to %s.0", name, release)
+		}
+	}
+}
+
 func TestReleaseScriptSyntax(t *testing.T) {
 	if _, err := exec.LookPath("bash"); err != nil {
 		t.Skip("bash is missing")

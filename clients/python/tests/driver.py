@@ -1,0 +1,130 @@
+"""Performs the operations of clients/scenarios/scenarios.txt. The arguments are "sync" or "async", and the default bucket."""
+
+import asyncio
+import json
+import re
+import sys
+import time
+from collections.abc import Callable
+from datetime import datetime
+from typing import Any
+
+from starling_kv import AsyncClient, Check, Client, Delete, DerivedToken, Entry, Event, Get, Put, Sibling, StarlingError, Value, Written
+
+Step = dict[str, Any]
+
+
+class Driver:
+    def __init__(self, mode: str, bucket: str) -> None:
+        self.is_async = mode == "async"
+        self.bucket = bucket
+        self.loop = asyncio.new_event_loop()
+        self.client: Any = None
+        self.events: Any = None
+
+    def finish(self, result: Any) -> Any:
+        return self.loop.run_until_complete(result) if self.is_async else result
+
+    def collect(self, items: Any) -> Any:
+        async def collect_async() -> list[Any]:
+            return [item async for item in items]
+
+        return self.finish(collect_async()) if self.is_async else list(items)
+
+    def perform(self, op: str, step: Step) -> Any:
+        if op == "connect":
+            settings: Step = {"discovery": False, **step}
+            self.client = (AsyncClient if self.is_async else Client)(**settings)
+            return None
+        bucket, key, options = self.client.bucket(step.get("bucket", self.bucket)), step.get("key"), convert_options(step)
+        match op.split("."):
+            case ["derive"]:
+                return self.finish(self.client.derive_token(role="write", bucket=bucket.name, **step))
+            case ["get" | "delete"]:
+                return self.finish(getattr(bucket, op)(key, **options))
+            case ["put"]:
+                return self.finish(bucket.put(key, convert_value(step), ttl=step.get("ttl"), **options))
+            case ["update"]:
+                return self.finish(bucket.update(key, self.build_change(bucket, step)))
+            case ["expire"]:
+                return self.finish(bucket.expire(key, step.get("ttl")))
+            case ["keys" | "entries"]:
+                return self.collect(getattr(bucket, op)(**options))
+            case ["batch" | "atomic"]:
+                return self.finish(getattr(self.client, op)(convert_request(bucket.name, request) for request in step["requests"]))
+            case ["watch"]:
+                self.events = bucket.watch(**step)
+                return None
+            case ["await"]:
+                return self.finish(anext(self.events)) if self.is_async else next(self.events)
+            case [kind, method]:
+                handle = getattr(bucket, kind.replace("zset", "sorted_set"))(key)
+                arguments = step.get("items") or [step[name] for name in ("item", "amount", "fields", "scores") if name in step]
+                result = (self.collect if method == "items" else self.finish)(getattr(handle, method)(*arguments, **options))
+                return dict(result) if op == "hash.items" else result
+        raise ValueError(f"unknown operation {op}")
+
+    def build_change(self, bucket: Any, step: Step) -> Callable[[list[Sibling]], Any]:
+        def change(siblings: list[Sibling]) -> str:
+            if "rival" in step:
+                bucket.put(step["key"], step.pop("rival"), context=None)
+            return "+".join([*sort_values(siblings), step["value"]])
+
+        async def change_async(siblings: list[Sibling]) -> str:
+            if "rival" in step:
+                await bucket.put(step["key"], step.pop("rival"), context=None)
+            return change(siblings)
+
+        return change_async if self.is_async else change
+
+
+def convert_options(step: Step) -> Step:
+    options = {re.sub("([A-Z])", r"_\1", name).lower(): value for name, value in step.get("options", {}).items()}
+    if options.pop("blind", False):
+        options["context"] = None
+    return options
+
+
+def convert_value(step: Step) -> Value:
+    return Value(step["value"], meta=step.get("meta", {}))
+
+
+def convert_request(bucket: str, step: Step) -> object:
+    if step["op"] == "put":
+        return Put(bucket, step["key"], convert_value(step), **convert_options(step))
+    return {"get": Get, "delete": Delete, "check": Check}[step["op"]](bucket, step["key"], **convert_options(step))
+
+
+def sort_values(siblings: list[Sibling]) -> list[str]:
+    return sorted(s.data.decode(errors="surrogateescape") for s in siblings)
+
+
+def describe(result: Any) -> Step:
+    match getattr(result, "error", None) or result:
+        case StarlingError() as e:
+            return {"error": e.code, "message": str(e), "outcome": e.outcome, "attempts": e.attempts, "writeId": e.write_id}
+        case Entry(key, siblings, context, etag):
+            fields: Step = {"key": key, "values": sort_values(siblings), "context": context, "etag": etag, "meta": {}}
+            for sibling in siblings:
+                fields["meta"] |= sibling.meta
+                fields |= describe(sibling.expires)
+            if isinstance(result, Event):
+                fields |= {"type": result.type, "cursor": result.cursor, "deleted": result.deleted}
+            return fields
+        case Written(sibling_count=count):
+            return {"siblingCount": count}
+        case DerivedToken(token, expires):
+            return {"token": token, **describe(expires)}
+        case datetime():
+            return {"hours": round((result.timestamp() - time.time()) / 3600)}
+    return {"result": result}
+
+
+if __name__ == "__main__":
+    driver = Driver(*sys.argv[1:])
+    for line in sys.stdin.buffer:
+        try:
+            outcome = driver.perform(*json.loads(line))
+        except StarlingError as error:
+            outcome = error
+        print(json.dumps(describe(outcome), default=describe), flush=True)

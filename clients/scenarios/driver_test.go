@@ -1,0 +1,290 @@
+//go:build clients
+
+package scenarios
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"iter"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/client"
+)
+
+// goDriver performs the operations of scenarios.txt with the Go client.
+type goDriver struct {
+	t         *testing.T
+	bucket    string
+	client    *client.Client
+	nextEvent func() (client.Event, error, bool)
+}
+
+// step holds the arguments of all operations.
+type step struct {
+	Op, Bucket, Key, Value, Rival, Item, Prefix, Cursor, Token string
+
+	Endpoints, Items []string
+	Discovery        bool
+	Attempts         int
+	Amount, TTL      int64
+	Meta, Fields     map[string]string
+	Scores           map[string]float64
+	Requests         []step
+	Options          struct {
+		client.Write
+
+		Prefix, Start, End string
+		Monotonic, Reverse bool
+		PageSize           int
+		Min                *float64
+	}
+}
+
+var (
+	toBinary   = strings.NewReplacer(binaryMark, "\xff").Replace
+	fromBinary = strings.NewReplacer("\xff", binaryMark).Replace
+)
+
+func (s *step) toValue() client.Value {
+	return client.Value{Data: []byte(toBinary(s.Value)), Meta: s.Meta}
+}
+
+func (s *step) toTTL() time.Duration { return time.Duration(s.TTL) * time.Second }
+
+func (d *goDriver) run(ctx context.Context, op, arguments string) (string, error) {
+	s := &step{Op: op, Bucket: d.bucket}
+	if err := decodeJSON(arguments, s); err != nil {
+		return "", err
+	}
+	result, err := d.perform(ctx, s, client.Key{Bucket: s.Bucket, Name: toBinary(s.Key)})
+	if err != nil {
+		result = describeError(err)
+	}
+	text, err := json.Marshal(result)
+	return string(text), err
+}
+
+func (d *goDriver) perform(ctx context.Context, s *step, key client.Key) (object, error) {
+	o := &s.Options
+	list := client.List{Prefix: o.Prefix, Start: o.Start, End: o.End, Reverse: o.Reverse, Page: o.PageSize}
+	switch kind, _, _ := strings.Cut(s.Op, "."); kind {
+	case "connect":
+		return object{}, d.connect(s)
+	case "derive":
+		derived, err := d.client.DeriveToken(ctx, client.Grant{Role: "write", Bucket: s.Bucket, Prefix: s.Prefix, TTL: s.toTTL()})
+		return object{"token": derived.Token, "hours": countHours(derived.Until)}, err
+	case "keys":
+		return collectItems(d.client.List(ctx, s.Bucket, list), func(k client.Key) any { return fromBinary(k.Name) })
+	case "entries":
+		return collectItems(d.client.Scan(ctx, s.Bucket, list), func(e client.Entry) any { return describeObject(e.Key, e.Object) })
+	case "batch", "atomic":
+		return d.sendBatch(ctx, s)
+	case "watch":
+		var stop func()
+		d.nextEvent, stop = iter.Pull2(d.client.Watch(ctx, s.Bucket, client.Watch{Prefix: s.Prefix, Cursor: s.Cursor, Synced: true}))
+		d.t.Cleanup(stop)
+		return object{}, nil
+	case "await":
+		e, err, _ := d.nextEvent()
+		result := describeObject(e.Key, e.Object)
+		result["cursor"], result["deleted"] = e.Cursor, e.Deleted
+		if e.Synced {
+			result["type"] = "synced"
+		}
+		return result, err
+	case "set":
+		return useSet(ctx, s, d.client.Set(key))
+	case "hash":
+		return useHash(ctx, s, d.client.Hash(key))
+	case "zset":
+		return useSortedSet(ctx, s, d.client.ZSet(key))
+	}
+	return d.useValue(ctx, s, key)
+}
+
+func (d *goDriver) connect(s *step) (err error) {
+	config := client.Config{Attempts: s.Attempts, Token: s.Token, Discovery: client.DiscoveryOff}
+	if s.Discovery {
+		config.Discovery = client.DiscoveryOn
+	}
+	if d.client, err = client.New(s.Endpoints, config); err == nil {
+		d.t.Cleanup(d.client.Close)
+	}
+	return err
+}
+
+func (d *goDriver) useValue(ctx context.Context, s *step, key client.Key) (object, error) {
+	w := s.Options.Write
+	switch s.Op {
+	case "get":
+		o, err := d.client.Get(ctx, key, client.Read{N: w.N, R: w.R, Monotonic: s.Options.Monotonic})
+		if client.IsNotFound(err) {
+			err = nil
+		}
+		return describeObject(key, o), err
+	case "put":
+		w.TTL = s.toTTL()
+		return describeWritten(d.client.Put(ctx, key, s.toValue(), w))
+	case "delete":
+		return describeWritten(d.client.Delete(ctx, key, w))
+	case "update":
+		return describeWritten(d.client.Update(ctx, key, func(o client.Object) (_ client.Value, err error) {
+			if s.Rival != "" {
+				_, err = d.client.Put(ctx, key, client.Value{Data: []byte(s.Rival)}, client.Write{Blind: true})
+				s.Rival = ""
+			}
+			return client.Value{Data: []byte(toBinary(strings.Join(append(sortValues(o), s.Value), "+")))}, err
+		}, w))
+	case "expire":
+		at, err := d.client.Expire(ctx, key, s.toTTL(), w)
+		return object{"hours": countHours(at)}, err
+	case "counter.add":
+		return wrapResult(d.client.Counter(key).Add(ctx, s.Amount, w))
+	case "counter.get":
+		return wrapResult(d.client.Counter(key).Get(ctx, client.Read{}))
+	}
+	return nil, errors.ErrUnsupported
+}
+
+func (d *goDriver) sendBatch(ctx context.Context, s *step) (object, error) {
+	requests := make([]client.BatchRequest, len(s.Requests))
+	for i := range requests {
+		r := &s.Requests[i]
+		requests[i] = client.BatchRequest{
+			Op: client.BatchOp(r.Op), Key: client.Key{Bucket: s.Bucket, Name: r.Key}, Value: r.toValue(),
+			Overwrite: r.Options.Overwrite, IfNoneMatch: r.Options.IfNoneMatch,
+		}
+	}
+	results, err := d.client.Batch(ctx, requests, client.Batch{Atomic: s.Op == "atomic"})
+	described := make([]object, len(results))
+	for i, r := range results {
+		if described[i] = describeObject(requests[i].Key, r.Object); r.Err != nil && !client.IsNotFound(r.Err) {
+			described[i] = describeError(r.Err)
+		}
+	}
+	return wrapResult(described, err)
+}
+
+func useSet(ctx context.Context, s *step, set client.Set) (object, error) {
+	for i, item := range s.Items {
+		s.Items[i] = toBinary(item)
+	}
+	switch s.Op {
+	case "set.add":
+		return wrapResult(set.Add(ctx, s.Items, client.Write{}))
+	case "set.remove":
+		return wrapResult(set.Remove(ctx, s.Items, client.Write{}))
+	case "set.has":
+		return wrapResult(set.Has(ctx, s.Item, client.Read{}))
+	case "set.items":
+		return collectItems(set.Items(ctx, client.Span{}, client.Read{}), func(item string) any { return fromBinary(item) })
+	case "set.delete":
+		return wrapResult(set.Delete(ctx, client.Write{}))
+	}
+	return nil, errors.ErrUnsupported
+}
+
+func useHash(ctx context.Context, s *step, hash client.Hash) (object, error) {
+	fields := map[string]string{}
+	switch s.Op {
+	case "hash.set":
+		for name, value := range s.Fields {
+			fields[toBinary(name)] = toBinary(value)
+		}
+		return wrapResult(hash.Set(ctx, fields, client.Write{}))
+	case "hash.add":
+		return wrapResult(hash.Add(ctx, s.Item, s.Amount, client.Write{}))
+	case "hash.get":
+		value, err := hash.Get(ctx, s.Item, client.Read{})
+		if client.IsNotFound(err) {
+			return object{}, nil
+		}
+		return wrapResult(fromBinary(value), err)
+	case "hash.items":
+		for f, err := range hash.Items(ctx, client.Span{}, client.Read{}) {
+			if err != nil {
+				return nil, err
+			}
+			fields[fromBinary(f.Name)] = fromBinary(f.Value)
+		}
+		return wrapResult(fields, nil)
+	}
+	return nil, errors.ErrUnsupported
+}
+
+func useSortedSet(ctx context.Context, s *step, set client.ZSet) (object, error) {
+	switch s.Op {
+	case "zset.set":
+		return wrapResult(set.Set(ctx, s.Scores, client.Write{}))
+	case "zset.score":
+		return wrapResult(set.Score(ctx, s.Item, client.Read{}))
+	case "zset.count":
+		return wrapResult(set.Count(ctx, client.Read{}))
+	case "zset.items":
+		items := set.ByScore(ctx, client.Scores{From: s.Options.Min, Highest: s.Options.Reverse}, client.Read{})
+		return collectItems(items, func(item client.Scored) any { return []any{item.Item, item.Score} })
+	}
+	return nil, errors.ErrUnsupported
+}
+
+func wrapResult(result any, err error) (object, error) { return object{"result": result}, err }
+
+func collectItems[T any](items iter.Seq2[T, error], describe func(T) any) (object, error) {
+	all := []any{}
+	for item, err := range items {
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, describe(item))
+	}
+	return wrapResult(all, nil)
+}
+
+func sortValues(o client.Object) []string {
+	values := make([]string, len(o.Siblings))
+	for i := range values {
+		values[i] = fromBinary(string(o.Siblings[i].Data))
+	}
+	slices.Sort(values)
+	return values
+}
+
+func describeObject(key client.Key, o client.Object) object {
+	meta := map[string]string{}
+	result := object{"key": fromBinary(key.Name), "values": sortValues(o), "meta": meta, "context": o.Context, "etag": o.ETag}
+	for i := range o.Siblings {
+		maps.Copy(meta, o.Siblings[i].Meta)
+		result["hours"] = countHours(o.Siblings[i].Expires)
+	}
+	return result
+}
+
+func describeWritten(w client.Written, err error) (object, error) {
+	return object{"siblingCount": w.Siblings}, err
+}
+
+func describeError(err error) object {
+	result := object{"error": cmp.Or(client.CodeOf(err), "unreachable"), "message": err.Error()}
+	if e, ok := errors.AsType[*client.Error](err); ok {
+		result["attempts"], result["writeId"] = e.Attempts, e.WriteID.String()
+		if e.Outcome != "" {
+			result["outcome"] = e.Outcome
+		}
+	}
+	return result
+}
+
+// countHours returns the rounded number of hours until a time, or nil for the zero time.
+func countHours(until time.Time) any {
+	if until.IsZero() {
+		return nil
+	}
+	return math.Round(time.Until(until).Hours())
+}

@@ -1,0 +1,92 @@
+//go:build clients
+
+package scenarios
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+)
+
+// refusals are the faults in which a proxy responds with the outcome not_applied, instead of forwarding the write.
+var refusals = map[string]struct {
+	status int
+	code   string
+}{
+	"refuse":   {http.StatusServiceUnavailable, "overloaded"},
+	"full":     {http.StatusInsufficientStorage, "disk_full"},
+	"conflict": {http.StatusPreconditionFailed, "precondition"},
+}
+
+// proxies inject faults into the writes of one client. Besides the refusals, these faults exist:
+//
+//   - "lose" forwards the write, and closes the connection instead of responding.
+//   - "kill" does the same, but first kills node 1.
+//   - "gateway" responds with 502, in the way of a proxy that knows nothing of Starling.
+type proxies struct {
+	faults chan string
+	// kill returns once node 1 is dead, which happens when the proxies of all clients have called it.
+	kill func()
+	// discovered is closed when the client has received the member list.
+	discovered chan struct{}
+	once       sync.Once
+}
+
+// start returns the address of a new proxy for a node.
+func (p *proxies) start(t *testing.T, node string) string {
+	t.Helper()
+	forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: node})
+	forward.Transport = &http.Transport{IdleConnTimeout: time.Minute}
+	forward.ErrorHandler = func(http.ResponseWriter, *http.Request, error) { panic(http.ErrAbortHandler) }
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		switch fault := p.takeFault(r); fault {
+		case "":
+			forward.ServeHTTP(w, r)
+			if strings.HasSuffix(r.URL.Path, "/cluster") {
+				p.once.Do(func() { close(p.discovered) })
+			}
+		case "lose", "kill":
+			forward.ServeHTTP(httptest.NewRecorder(), r)
+			if fault == "kill" {
+				p.killAfterDiscovery(t.Context())
+			}
+			panic(http.ErrAbortHandler)
+		case "gateway":
+			http.Error(w, "<h1>Bad Gateway</h1>", http.StatusBadGateway)
+		default:
+			w.Header().Set("Content-Type", "application/json")
+			w.WriteHeader(refusals[fault].status)
+			fmt.Fprintf(w, `{"code": %q, "message": "injected", "outcome": "not_applied"}`, refusals[fault].code)
+		}
+	}))
+	t.Cleanup(server.Close)
+	return server.Listener.Addr().String()
+}
+
+func (p *proxies) takeFault(r *http.Request) string {
+	if r.Method == http.MethodGet || r.Method == http.MethodHead {
+		return ""
+	}
+	select {
+	case fault := <-p.faults:
+		return fault
+	default:
+		return ""
+	}
+}
+
+// killAfterDiscovery waits for the Go client, which fetches the member list in the background.
+func (p *proxies) killAfterDiscovery(ctx context.Context) {
+	select {
+	case <-p.discovered:
+		p.kill()
+	case <-ctx.Done():
+	}
+}

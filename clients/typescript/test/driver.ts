@@ -1,0 +1,113 @@
+// Performs the operations of clients/scenarios/scenarios.txt. The argument is the default bucket.
+import { createInterface } from "node:readline";
+import { toName } from "../src/encoding.js";
+import { type BatchRequest, type Bucket, Client, type Entry, type Sibling, StarlingError, type WatchEvent } from "../src/index.js";
+
+type Step = Record<"op" | "bucket" | "key" | "value" | "rival" | "item" | "prefix" | "token", string> & {
+  endpoints: string[];
+  items: string[];
+  amount: number;
+  ttl?: number;
+  meta?: Record<string, string>;
+  fields: Record<string, string>;
+  scores: Record<string, number>;
+  requests: Step[];
+  options?: object;
+};
+
+let client: Client;
+let events: AsyncGenerator<WatchEvent>;
+
+async function perform(op: string, step: Step): Promise<object> {
+  if (op === "connect") {
+    client = new Client(step.endpoints, { discovery: false, ...step });
+    return {};
+  }
+  const { key, options } = step;
+  const bucket = client.bucket(step.bucket ?? process.argv[2]);
+  const ttl = step.ttl && step.ttl * 1000;
+  switch (op) {
+    case "derive": {
+      const { token, expires } = await client.deriveToken({ role: "write", bucket: bucket.name, prefix: step.prefix, ttl });
+      return { token, hours: countHours(expires) };
+    }
+    case "get": return describeEntry(await bucket.get(key, options));
+    case "put": return bucket.put(key, { data: step.value, meta: step.meta }, { ...options, ttl });
+    case "delete": return bucket.delete(key, options);
+    case "update":
+      return bucket.update(key, async (siblings) => {
+        if (step.rival) await bucket.put(key, step.rival, { blind: true });
+        step.rival = "";
+        return [...sortValues(siblings), step.value].join("+");
+      });
+    case "expire": return { hours: countHours(await bucket.expire(key, ttl ?? null)) };
+    case "keys": return { result: await collect(bucket.keys(options)) };
+    case "entries": return { result: (await collect(bucket.entries(options))).map(describeEntry) };
+    case "batch":
+    case "atomic": {
+      const requests = step.requests.map((r) => ({ ...r, ...r.options, bucket: bucket.name, value: { data: r.value, meta: r.meta } }));
+      return { result: (await client[op](requests as BatchRequest[])).map(describeEntry) };
+    }
+    case "watch":
+      await events?.return(undefined);
+      events = bucket.watch(step);
+      return {};
+    case "await": {
+      const event: WatchEvent = (await events.next()).value;
+      return event.type === "change" ? describeEntry(event) : event;
+    }
+    default: return { result: await useDataType(op, bucket, step) };
+  }
+}
+
+async function useDataType(op: string, bucket: Bucket, { key, item, items, amount, fields, scores, options }: Step): Promise<unknown> {
+  switch (op) {
+    case "counter.add": return bucket.counter(key).add(amount, options);
+    case "counter.get": return bucket.counter(key).get();
+    case "set.add": return bucket.set(key).add(items);
+    case "set.remove": return bucket.set(key).remove(items);
+    case "set.has": return bucket.set(key).has(item);
+    case "set.items": return collect(bucket.set(key).items());
+    case "set.delete": return bucket.set(key).delete();
+    case "hash.set": return bucket.hash(key).set(fields);
+    case "hash.add": return bucket.hash(key).add(item, amount);
+    case "hash.get": return bucket.hash(key).get(item);
+    case "hash.items": return Object.fromEntries(await collect(bucket.hash(key).items()));
+    case "zset.set": return bucket.sortedSet(key).set(scores);
+    case "zset.score": return bucket.sortedSet(key).score(item);
+    case "zset.count": return bucket.sortedSet(key).count();
+    case "zset.items": return collect(bucket.sortedSet(key).items(options));
+    default: throw new Error(`unknown operation ${op}`);
+  }
+}
+
+async function collect<T>(items: AsyncIterable<T>): Promise<T[]> {
+  const all = [];
+  for await (const item of items) all.push(item);
+  return all;
+}
+
+function sortValues(siblings: Sibling[]): string[] {
+  return siblings.map((s) => toName(s.data)).sort();
+}
+
+function countHours(until?: Date): number | undefined {
+  return until && Math.round((until.getTime() - Date.now()) / 3_600_000);
+}
+
+function describeEntry({ siblings, error, ...rest }: Entry & { error?: StarlingError }): object {
+  if (error) return describeError(error);
+  const meta = Object.assign({}, ...siblings.map((s) => s.meta));
+  return { ...rest, values: sortValues(siblings), meta, hours: countHours(siblings[0]?.expires) };
+}
+
+function describeError(error: unknown): object {
+  if (!(error instanceof StarlingError)) throw error;
+  const { code, message, outcome, attempts, writeId } = error;
+  return { error: code, message, outcome, attempts, writeId };
+}
+
+for await (const line of createInterface({ input: process.stdin })) {
+  const [op, step] = JSON.parse(line);
+  console.log(JSON.stringify(await perform(op, step).catch(describeError)));
+}
