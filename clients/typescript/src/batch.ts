@@ -67,6 +67,7 @@ export async function runBatch(transport: Transport, requests: BatchRequest[], o
       const reply = await transport.send({
         method: "POST", path: "/batch", options, query: { sloppy, monotonic, exact },
         write: pending.some((slot) => slot.request.op !== "get") ? "body" : undefined, json: { requests: pending },
+        hasNewIds: attempts === 0 && requests.every((request) => request.op === "get" || !request.writeId),
       });
       const results = parseResults(reply, pending.map((slot) => slot.request));
       attempts += reply.call.attempts;

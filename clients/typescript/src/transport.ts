@@ -29,6 +29,8 @@ export interface Request {
   json?: unknown;
   /** Marks a write, and says where its write IDs are. The transport adds the ID only to the header. */
   write?: "header" | "body";
+  /** Promises that no write ID in the body has been sent before. */
+  hasNewIds?: boolean;
   /** Makes the error not_found an ordinary reply. */
   allowMissing?: boolean;
   /** Leaves the body of a successful response unread, in `Reply.stream`. */
@@ -236,7 +238,7 @@ function findError({ status, body, call }: Reply): StarlingError | undefined {
 
 function buildHeaders({ request, writeId, sent }: Call, token: string): Headers {
   // The caller's own ID may have been sent before, so its attempts cannot be numbered.
-  const isNumbered = writeId && !request.options.writeId && !inBrowser;
+  const isNumbered = (writeId ? !request.options.writeId : request.write && request.hasNewIds) && !inBrowser;
   const headers = new Headers();
   for (const [name, value] of Object.entries({
     accept: request.stream ? "text/event-stream" : "application/json",

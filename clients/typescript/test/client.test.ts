@@ -135,6 +135,7 @@ test("a batch repeats only its failed requests, and keeps their IDs and outcomes
   const results = await client.batch(["a", "b", "c"].map((key) => ({ op: "put", bucket: "b", key, value: "v" })));
   assert.deepEqual(results.map((r) => r.error?.outcome), [undefined, "unknown", "not_applied"]);
   assert.deepEqual(JSON.parse(sent[1].body).requests, JSON.parse(sent[0].body).requests.slice(1));
+  assert.deepEqual(sent.map((r) => r.headers.get("x-starling-attempt")), ["1", null]);
 });
 
 test("a listing continues after an empty page, but not for ever", async () => {
