@@ -1,9 +1,12 @@
 package client
 
 import (
+	"context"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -33,6 +36,28 @@ func TestAttemptsAreCounted(t *testing.T) {
 	}
 	if want := []string{"1", "2", "", "", "", ""}; !slices.Equal(told, want) {
 		t.Errorf("attempt headers were %q, want %q", told, want)
+	}
+}
+
+// Update starts again only after the outcome not_applied. While a replica is down, only a first attempt can get it.
+func TestConditionalWriteIsFirstAttemptAfterFailedDial(t *testing.T) {
+	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		if got := r.Header.Get(headerAttempt); got != "1" {
+			t.Errorf("the attempt header is %q, want 1", got)
+		}
+	}))
+	defer server.Close()
+	for _, w := range []Write{{Blind: true, IfMatch: `"1"`}, {Blind: true, IfNoneMatch: "*"}} {
+		var dials atomic.Int32
+		transport := &http.Transport{DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
+			if dials.Add(1) == 1 {
+				return nil, &net.OpError{Op: opDial, Err: net.ErrClosed}
+			}
+			return new(net.Dialer).DialContext(ctx, network, address)
+		}}
+		if _, err := newTestClient(t, Config{Transport: transport}, server.URL).Put(t.Context(), key, Value{}, w); err != nil {
+			t.Error(err)
+		}
 	}
 }
 

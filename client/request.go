@@ -69,6 +69,7 @@ func (r request) isWrite() bool { return !r.writeID.IsZero() }
 // attemptLog records the failed attempts of one request.
 type attemptLog struct {
 	attempts int
+	sent     int // the attempts that may have reached a node
 	tried    map[*endpoint]int
 	outcome  kv.Outcome
 	last     error
@@ -88,7 +89,7 @@ func (c *Client) do(ctx context.Context, req request) (response, error) {
 			return response{}, run.toError(req, run.abortError(err))
 		}
 		if req.sendAttempt {
-			req.header.Set(headerAttempt, strconv.Itoa(run.attempts+1))
+			req.header.Set(headerAttempt, strconv.Itoa(run.sent+1))
 		}
 		res, err := c.tryEndpoint(ctx, e, req)
 		if err == nil {
@@ -230,6 +231,9 @@ func (c *Client) sleep(ctx context.Context, wait time.Duration) error {
 // stays unknown, whatever later attempts report.
 func (r *attemptLog) recordFailure(req request, e *endpoint, status int, err error) {
 	r.attempts++
+	if !isDialError(err) {
+		r.sent++
+	}
 	r.tried[e]++
 	r.last, r.endpoint = err, e.base.String()
 	if !req.isWrite() {

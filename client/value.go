@@ -262,9 +262,11 @@ func (c *Client) newWriteRequest(op, method string, key kv.Key, w Write) request
 	setHeader(header, headerWriteID, w.WriteID.String())
 	setHeader(header, "If-Match", w.IfMatch)
 	setHeader(header, "If-None-Match", w.IfNoneMatch)
+	// While a replica is down, a failed condition has an unknown outcome, unless the node knows that the attempt is the first.
+	isConditional := w.Exclusive || w.IfMatch != "" || w.IfNoneMatch != ""
 	return request{
 		op: op, method: method, key: key, query: w.queryParams(), header: header,
-		timeout: attemptTimeout(w.Timeout), writeID: w.WriteID, sendAttempt: generated && (w.Exclusive || w.Items),
+		timeout: attemptTimeout(w.Timeout), writeID: w.WriteID, sendAttempt: generated && (isConditional || w.Items),
 	}
 }
 
