@@ -1,0 +1,309 @@
+import type { Sibling, Value } from "../index.js";
+import { addEdit, discardProblems, findNextEdit, findProblem, type Resolver, retryEdits, viewRow, withdrawEdits } from "./outbox.js";
+import type { Remote } from "./remote.js";
+import { type Edit, type Problem, type Version } from "./row.js";
+import type { Connection, Message, Store } from "./store.js";
+import { Synchronizer } from "./synchronizer.js";
+import { Table } from "./table.js";
+import type { Timer } from "./tasks.js";
+import { createResolver, type Merge, toSibling, toVersion } from "./values.js";
+
+/** A LocalEntry is a key as this device sees it. */
+export interface LocalEntry {
+  /** The key without the replica's prefix. */
+  key: string;
+  /** The values: none for a missing key, and several for a conflict that the merge function has not resolved. */
+  siblings: Sibling[];
+  /** True while the server has not acknowledged an edit of this key. */
+  pending: boolean;
+  problem?: Problem;
+}
+
+export interface EditOptions {
+  /** The entry that the user edited. The default is the entry that get, list or an edit last returned for the key. */
+  replaces?: LocalEntry;
+  /** The value expires this many milliseconds after its upload. */
+  ttl?: number;
+}
+
+export interface Status extends Connection {
+  /** The number of keys whose edits wait to be uploaded. */
+  pending: number;
+  /** The number of keys whose new values wait to be downloaded. */
+  downloads: number;
+  /** The rejected edits and dropped deletes. */
+  problems: (Problem & { key: string })[];
+  /** True if this is the tab that synchronizes. */
+  leader: boolean;
+}
+
+/** Replica.flush throws an EditError if edits were not applied. */
+export class EditError extends Error {
+  override readonly name = "EditError";
+  readonly problems: Status["problems"];
+
+  constructor(problems: Status["problems"]) {
+    super(problems.map(({ key, message }) => `${key}: ${message}`).join("; "));
+    this.problems = problems;
+  }
+}
+
+interface Config {
+  store: Store;
+  remote: Remote;
+  timer: Timer;
+  merge?: Merge;
+  onError(error: unknown): void;
+}
+
+// The property of an entry that holds the stored values behind it. It survives copies and the proxies of UI frameworks.
+const sources = Symbol("sources");
+type SourcedEntry = LocalEntry & { [sources]?: () => Version[] };
+
+/** A Replica is a local copy of the keys below one prefix. Reads and edits never wait for the network. Create it with openReplica. */
+export class Replica {
+  readonly #config: Config;
+  readonly #table: Table;
+  readonly #closing = new AbortController();
+  readonly #listeners = new Set<(keys: string[]) => void>();
+  // For each key, the values that the application last received, which its next edit replaces.
+  readonly #seen = new Map<string, Version[]>();
+  // The edits whose transactions are still running, with their keys. Reads include them, so that rapid edits follow each other.
+  readonly #unsaved = new Map<Edit, string>();
+  #connection: Connection = { state: "connecting" };
+  #synchronizer?: Synchronizer;
+  #stopped?: Promise<void>;
+
+  private constructor(config: Config) {
+    this.#config = config;
+    this.#table = new Table(config.store, (keys) => this.#notify(keys));
+  }
+
+  /** Loads the stored data and starts to synchronize. Applications call openReplica instead. */
+  static async open(config: Config): Promise<Replica> {
+    const replica = new Replica(config);
+    config.store.tabs?.listen((message) => replica.#receive(message));
+    try {
+      await replica.#table.reload();
+    } catch (error) {
+      await config.store.close();
+      throw error;
+    }
+    config.store.tabs?.post({ type: "opened" });
+    replica.#stopped = config.store.runAsLeader(replica.#closing.signal, () => replica.#synchronize()).catch(config.onError);
+    return replica;
+  }
+
+  get(key: string): LocalEntry {
+    let row = this.#table.get(key);
+    for (const [edit, editedKey] of this.#unsaved) {
+      if (editedKey === key) row = addEdit(row, edit);
+    }
+    const view = viewRow(row, this.#createResolver(key), this.#config.remote.now());
+    this.#markSeen(key, view.sources);
+    const entry: SourcedEntry = { key, siblings: view.shown.map(toSibling), pending: row.edits.length > 0, problem: findProblem(row) };
+    entry[sources] = () => view.sources;
+    return entry;
+  }
+
+  /** Returns the entries that have a value and whose keys begin with prefix, sorted by key. */
+  list(prefix = ""): LocalEntry[] {
+    // The keys in #seen are included because the application now learns that they are gone.
+    const keys = new Set([...this.#table.rows.keys(), ...this.#unsaved.values(), ...this.#seen.keys()]);
+    const matching = [...keys].filter((key) => key.startsWith(prefix)).sort();
+    return matching.map((key) => this.get(key)).filter((entry) => entry.siblings.length > 0);
+  }
+
+  /** Saves a value on this device. The result has only that value, and can be passed as `replaces` to the next edit. */
+  async put(key: string, value: Value, options: EditOptions = {}): Promise<LocalEntry> {
+    return this.#saveEdit(key, toVersion(value), options);
+  }
+
+  /** Saves a value under a new key, which is prefix followed by a random ID. Its upload needs no read. */
+  async add(prefix: string, value: Value, { ttl }: Pick<EditOptions, "ttl"> = {}): Promise<LocalEntry> {
+    return this.#saveEdit(prefix + crypto.randomUUID(), toVersion(value), { ttl, unique: true });
+  }
+
+  /** Replaces the key's current local values with the result of change. */
+  async update(key: string, change: (siblings: Sibling[]) => Value, { ttl }: Pick<EditOptions, "ttl"> = {}): Promise<LocalEntry> {
+    const replaces = this.get(key);
+    return this.put(key, change(replaces.siblings), { replaces, ttl });
+  }
+
+  /** Deletes the values that the application has seen. */
+  async delete(key: string, { replaces }: Pick<EditOptions, "replaces"> = {}): Promise<void> {
+    await this.#saveEdit(key, undefined, { replaces });
+  }
+
+  /** Calls listener with the keys that may have changed, or with none if only the status has. The result unsubscribes. */
+  subscribe(listener: (keys: string[]) => void): () => void {
+    this.#listeners.add(listener);
+    return () => void this.#listeners.delete(listener);
+  }
+
+  status(): Status {
+    const pending = new Set(this.#unsaved.values());
+    const problems = [];
+    let downloads = 0;
+    for (const key of this.#table.unsettled) {
+      const row = this.#table.get(key);
+      const problem = findProblem(row);
+      if (problem) problems.push({ key, ...problem });
+      if (findNextEdit(row)) pending.add(key);
+      if (row.download) downloads++;
+    }
+    return { ...this.#connection, pending: pending.size, downloads, problems, leader: this.#synchronizer !== undefined };
+  }
+
+  /** Waits until the server has the edits of all keys that have been edited so far, or of one key. It can throw an EditError. */
+  async flush({ key, signal }: { key?: string; signal?: AbortSignal } = {}): Promise<void> {
+    const keys = key === undefined ? [...this.#table.unsettled, ...this.#unsaved.values()] : [key];
+    const unsaved = [...this.#unsaved.keys()];
+    const isSettled = () => !unsaved.some((edit) => this.#unsaved.has(edit)) && !keys.some((name) => findNextEdit(this.#table.get(name)));
+    await this.#waitUntil(isSettled, signal);
+    const problems = this.status().problems.filter((problem) => keys.includes(problem.key));
+    if (problems.length > 0) throw new EditError(problems);
+  }
+
+  /** Waits until the replica is connected, and has downloaded everything that existed when it connected. */
+  waitUntilLive({ signal }: { signal?: AbortSignal } = {}): Promise<void> {
+    return this.#waitUntil(() => this.#connection.state === "live" && this.status().downloads === 0, signal);
+  }
+
+  /** Retries failed requests and rejected edits immediately. */
+  async retry(): Promise<void> {
+    this.#closing.signal.throwIfAborted();
+    await this.#table.update([...this.#table.unsettled], retryEdits);
+    if (this.#synchronizer) this.#synchronizer.retryNow();
+    else if (!this.#closing.signal.aborted) this.#config.store.tabs?.post({ type: "retry" });
+  }
+
+  /** Clears a key's problem. A rejected edit is lost, and the key shows the server's values again. */
+  async discard(key: string): Promise<void> {
+    this.#closing.signal.throwIfAborted();
+    await this.#table.update([key], discardProblems);
+  }
+
+  /** Undoes the pending edits of the given keys, except for those that may already have reached the server. */
+  async withdraw(keys: string[]): Promise<void> {
+    this.#closing.signal.throwIfAborted();
+    await this.#table.update(keys, withdrawEdits);
+  }
+
+  /** Stops synchronizing and closes the store. Edits that have not been uploaded stay stored. */
+  async close(): Promise<void> {
+    if (!this.#closing.signal.aborted) {
+      this.#closing.abort(new Error("the replica is closed: open a new one"));
+      this.#stopped = this.#stopped?.then(() => this.#table.close());
+      this.#setConnection({ state: "offline" });
+    }
+    await this.#stopped;
+  }
+
+  async #saveEdit(key: string, value: Version | undefined, options: EditOptions & { unique?: boolean }): Promise<LocalEntry> {
+    const { replaces, ttl, unique } = options;
+    this.#closing.signal.throwIfAborted();
+    if (typeof key !== "string") throw new TypeError(`invalid key ${key}: use a string`);
+    if (ttl !== undefined && !(ttl >= 1000 && ttl < Infinity)) throw new RangeError(`invalid ttl ${ttl}: use at least 1000 milliseconds`);
+    const base = replaces ? (replaces as SourcedEntry)[sources]?.() : (this.#seen.get(key) ?? []);
+    if (!base || (replaces && replaces.key !== key)) throw new TypeError(`invalid option replaces: pass the replica's entry for "${key}"`);
+
+    const id = crypto.randomUUID();
+    const written = value ? [{ ...value, label: id }] : [];
+    const edit: Edit = { id, value: written[0], base, sent: [], ttl, unique };
+    this.#unsaved.set(edit, key);
+    this.#markSeen(key, written);
+    try {
+      await this.#table.update([key], (row) => addEdit(row, edit));
+      this.#synchronizer?.notifyWork();
+    } catch (error) {
+      this.#markSeen(key, base);
+      throw error;
+    } finally {
+      this.#unsaved.delete(edit);
+      this.#notify([key]);
+    }
+    const entry: SourcedEntry = { key, siblings: written.map(toSibling), pending: true, [sources]: () => written };
+    return entry;
+  }
+
+  #markSeen(key: string, values: Version[]): void {
+    if (values.length > 0) this.#seen.set(key, values);
+    else this.#seen.delete(key);
+  }
+
+  #createResolver(key: string): Resolver {
+    return createResolver(key, this.#config.merge, this.#config.onError);
+  }
+
+  async #synchronize(): Promise<void> {
+    const { store, remote, timer } = this.#config;
+    const { signal } = this.#closing;
+    this.#synchronizer = new Synchronizer({
+      table: this.#table,
+      remote,
+      timer,
+      signal,
+      createResolver: (key) => this.#createResolver(key),
+      onConnection: (connection) => {
+        store.tabs?.post({ type: "connection", connection });
+        this.#setConnection(connection);
+      },
+    });
+    globalThis.addEventListener?.("online", () => this.#synchronizer?.retryNow(), { signal });
+    await this.#synchronizer.run();
+    this.#synchronizer = undefined;
+  }
+
+  #receive(message: Message): void {
+    if (this.#closing.signal.aborted) return;
+    switch (message.type) {
+      case "changed":
+        this.#table.reload(message.keys).then(() => this.#synchronizer?.notifyWork(), this.#config.onError);
+        break;
+      case "connection":
+        // The state must not say "live" before the changes from earlier messages have been loaded.
+        this.#table.reload([]).then(() => {
+          if (!this.#synchronizer && !this.#closing.signal.aborted) this.#setConnection(message.connection);
+        }, this.#config.onError);
+        break;
+      case "opened":
+        this.#synchronizer?.publishState();
+        break;
+      case "retry":
+        this.#synchronizer?.retryNow();
+    }
+  }
+
+  #setConnection(connection: Connection): void {
+    this.#connection = connection;
+    this.#notify([]);
+  }
+
+  #notify(keys: string[]): void {
+    for (const listener of [...this.#listeners]) {
+      try {
+        listener(keys);
+      } catch (error) {
+        this.#config.onError(error);
+      }
+    }
+  }
+
+  async #waitUntil(isDone: () => boolean, signal?: AbortSignal): Promise<void> {
+    let resume = () => {};
+    const listener = () => resume();
+    const unsubscribe = this.subscribe(listener);
+    signal?.addEventListener("abort", listener);
+    try {
+      while (!isDone()) {
+        signal?.throwIfAborted();
+        this.#closing.signal.throwIfAborted();
+        await new Promise<void>((resolve) => (resume = resolve));
+      }
+    } finally {
+      unsubscribe();
+      signal?.removeEventListener("abort", listener);
+    }
+  }
+}

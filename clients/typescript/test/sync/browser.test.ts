@@ -1,0 +1,103 @@
+// Drives the notes example in Chromium, which must be in PATH or named by CHROMIUM. Set SCREENSHOTS to a folder to keep pictures.
+
+import assert from "node:assert/strict";
+import { existsSync } from "node:fs";
+import { delimiter, join } from "node:path";
+import { test } from "node:test";
+import { type BrowserContext, chromium, type Page } from "playwright-core";
+import { eventually, startExample } from "./support.js";
+
+function findChromium(): string {
+  const candidates = String(process.env.PATH).split(delimiter).map((dir) => join(dir, "chromium"));
+  return process.env.CHROMIUM ?? candidates.find(existsSync) ?? assert.fail("Chromium is missing: install it, or set CHROMIUM to its path");
+}
+
+async function takeScreenshot(page: Page, name: string): Promise<void> {
+  if (process.env.SCREENSHOTS) await page.screenshot({ path: join(process.env.SCREENSHOTS, `${name}.png`) });
+}
+
+async function appendLine(page: Page, line: string): Promise<void> {
+  await page.press("#text", "Control+End");
+  await page.keyboard.insertText(`${line}\n`);
+}
+
+function awaitLines(page: Page, ...lines: string[]): Promise<void> {
+  return eventually(async () => assert.deepEqual((await page.inputValue("#text")).trim().split("\n").sort(), lines.sort()));
+}
+
+function awaitTexts(page: Page, selector: string, ...texts: string[]): Promise<void> {
+  return eventually(async () => assert.deepEqual((await page.locator(selector).allTextContents()).sort(), texts.sort()));
+}
+
+test("two profiles and a second tab edit offline, reload, reconnect while a node is dead, and converge", async (t) => {
+  const executablePath = findChromium();
+  const example = await startExample();
+  t.after(() => example.stop());
+  const browser = await chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic"] });
+  t.after(() => browser.close());
+
+  const errors: Error[] = [];
+  const streams = new Map<Page, string>();
+  async function openTab(profile: BrowserContext): Promise<Page> {
+    const page = await profile.newPage();
+    page.setDefaultTimeout(90_000);
+    page.on("pageerror", (error) => errors.push(error));
+    page.on("dialog", (dialog) => dialog.accept());
+    page.on("request", (request) => request.url().includes("/watch/") && streams.set(page, new URL(request.url()).origin));
+    await page.goto(example.origin);
+    await page.evaluate(() => navigator.serviceWorker.ready.then(() => {}));
+    await awaitTexts(page, "#status", "Up to date");
+    return page;
+  }
+  // Each context has its own storage, locks and network state.
+  const laptop = await browser.newContext({ viewport: { width: 1000, height: 560 } });
+  const phone = await browser.newContext({ viewport: { width: 390, height: 700 }, colorScheme: "dark" });
+  const pages = [await openTab(laptop), await openTab(laptop), await openTab(phone)];
+  const [first, second, other] = pages;
+  await takeScreenshot(first, "empty");
+
+  await second.click("#add");
+  await second.fill("#title", "Trip");
+  await appendLine(second, "Book the train");
+  for (const page of pages) await Promise.all([awaitLines(page, "Book the train"), awaitTexts(page, "#list a", "Trip")]);
+  await awaitTexts(first, "#status", "Up to date");
+  assert.deepEqual(pages.map((page) => streams.has(page)), [true, false, true], "only one tab of a profile may stream");
+
+  for (const profile of [laptop, phone]) await profile.setOffline(true);
+  await example.killNode(example.nodes.indexOf(streams.get(first)!) + 1);
+  await Promise.all([appendLine(first, "Pack the tent"), appendLine(second, "Buy a map"), appendLine(other, "Charge the camera")]);
+  await second.fill("#title", "Trip to the Alps");
+  await other.fill("#title", "Hiking weekend");
+  await awaitTexts(first, "#list a", "Trip to the Alps");
+  await awaitLines(second, "Book the train", "Pack the tent", "Buy a map");
+  // The new note opens only once it is saved, and so are the edits before it.
+  await other.click("#add");
+  await awaitLines(other, "");
+  await other.click("#list a >> text=Hiking weekend");
+
+  for (const page of pages) await page.reload();
+  for (const page of pages) await awaitTexts(page, "#status", "Offline, changes kept on this device");
+  for (const page of [first, second]) await awaitLines(page, "Book the train", "Pack the tent", "Buy a map");
+  await awaitLines(other, "Book the train", "Charge the camera");
+  await takeScreenshot(first, "offline");
+
+  streams.clear();
+  for (const profile of [laptop, phone]) await profile.setOffline(false);
+  for (const page of pages) {
+    await awaitLines(page, "Book the train", "Pack the tent", "Buy a map", "Charge the camera");
+    await awaitTexts(page, "#choices button", "Hiking weekend", "Trip to the Alps");
+    await awaitTexts(page, "#status", "Up to date");
+    assert.equal(await page.inputValue("#text"), await first.inputValue("#text"));
+  }
+  await takeScreenshot(first, "conflict");
+  await takeScreenshot(other, "conflict-phone");
+
+  const [leader, follower] = streams.has(first) ? [first, second] : [second, first];
+  assert.ok(!streams.has(follower));
+  await leader.close();
+  await follower.click("#choices >> text=Trip to the Alps");
+  await awaitTexts(other, "#list a", "Trip to the Alps", "Untitled");
+  await other.click("#remove");
+  await awaitTexts(follower, "#list a", "Untitled");
+  assert.deepEqual(errors, []);
+});
