@@ -81,12 +81,12 @@ func decodeStrictly(b []byte, into any) error {
 	case len(bytes.TrimSpace(b[d.InputOffset():])) > 0:
 		return errors.New("unexpected text after the JSON object: put one object on each line")
 	}
-	return checkLossless(b)
+	return CheckLossless(b)
 }
 
-// checkLossless rejects valid JSON that package json decodes with a silent loss: an object with a repeated
+// CheckLossless rejects valid JSON that package json decodes with a silent loss: an object with a repeated
 // name, or a string with half of a surrogate pair.
-func checkLossless(b []byte) error {
+func CheckLossless(b []byte) error {
 	var open []map[string]bool // the names so far in each enclosing object
 	var last []byte            // the latest string
 	for i := 0; i < len(b); i++ {

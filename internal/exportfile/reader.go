@@ -60,10 +60,9 @@ func NewReader(in io.Reader) (*Reader, error) {
 	// Check the version before the other fields, because a newer format may have more of them.
 	err = decodeStrictly(b, &r.Header)
 	switch h := r.Header; {
-	case bytes.IndexByte(b, 0) >= 0:
-		err = errors.New("the text is not UTF-8: decompress the file if it is compressed, or save it as UTF-8")
 	case h.Type != TypeHeader || h.Format != Format:
-		err = errors.New("the header is missing or invalid: use a file from starling export, with one JSON object on each line")
+		err = errors.New("the header is missing or invalid for an export: add --key-field NAME to import CSV or JSON, " +
+			"or use an unchanged file from starling export")
 	case h.Version == 0:
 		err = fmt.Errorf(`the version is missing or not an integer: write "version":%d`, Version)
 	case h.Version != Version:

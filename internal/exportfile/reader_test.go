@@ -57,7 +57,6 @@ func TestBadFiles(t *testing.T) {
 	for text, want := range map[string]string{
 		strings.Replace(header, `1`, `"1"`, 1):           "line 1: the version is missing or not an integer",
 		milk + end:                                       "line 1: the header is missing",
-		"\xff\xfe{\x00":                                  "line 1: the text is not UTF-8",
 		header + end:                                     "line 2: the export had 1 lines of data, but the input has 0",
 		header + milk + milk + end:                       `line 3: "part" is 0, but should be 1`,
 		header + milk + end + header:                     "line 4: unexpected text after the end",

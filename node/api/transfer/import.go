@@ -122,8 +122,8 @@ func (im *importer) checkFits(l *exportfile.Line) error {
 	largestValue := measureLine(l)
 	switch limit := cmp.Or(im.bucket.MaxValue, im.Server.Limits().ValueBytes); {
 	case largestValue > limit:
-		return fmt.Errorf("a value has %d bytes, but the limit is %d: raise the bucket's max_value, or --max-value on the nodes",
-			largestValue, limit)
+		return fmt.Errorf("a value has %d bytes, but the limit is %d (key %.100q): raise the bucket's max_value, or --max-value on the nodes",
+			largestValue, limit, string(l.Key))
 	case l.IsQueue() && !im.bucket.HasHomes:
 		return fmt.Errorf("lists and streams need a linearizable bucket: run starling bucket set %s --home", im.name)
 	case len(l.Values) > 1:

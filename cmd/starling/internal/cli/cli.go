@@ -58,7 +58,7 @@ type commandLine struct {
 	ZSet    datacmd.ZSetCmd     `cmd:"" group:"data" name:"zset" help:"Change or list a sorted set (items with scores)."`
 	Bucket  datacmd.BucketCmd   `cmd:"" group:"data" help:"Manage buckets and their settings."`
 	Export  exportcmd.ExportCmd `cmd:"" group:"data" help:"Write a bucket as JSON Lines."`
-	Import  datacmd.ImportCmd   `cmd:"" group:"data" help:"Import an export, a directory or a Redis database."`
+	Import  datacmd.ImportCmd   `cmd:"" group:"data" help:"Import CSV, JSON, an export, a directory or a Redis database."`
 	Verify  datacmd.VerifyCmd   `cmd:"" group:"data" help:"Check an imported directory through every node."`
 
 	Status     admincmd.StatusCmd     `cmd:"" group:"admin" help:"Show the nodes, or the replicas of a key."`

@@ -251,6 +251,8 @@ func TestExport(t *testing.T) {
 	t.Run("existing keys", n.testExistingKeys)
 	t.Run("expiries of siblings", n.testSiblingExpiries)
 	t.Run("counters", n.testImportedCounters)
+	t.Run("rows", n.testRows)
+	t.Run("invalid rows", n.testInvalidRows)
 }
 
 // testLargeKeys exceeds the limits of lines, pages and batches, and interrupts and repeats the import.

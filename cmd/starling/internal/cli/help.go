@@ -20,6 +20,7 @@ var flagGroups = kong.Groups{
 Without --endpoint, the command looks for a node on 127.0.0.1, ports 8701 to 8709.`,
 	"request": `Request flags:
 These override the defaults of the bucket and the node.`,
+	"from-rows":  "Importing CSV and JSON:",
 	"from-redis": "Importing from Redis:",
 
 	"node": "Node:",

@@ -15,7 +15,6 @@ import (
 
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
-	"github.com/starling-kv/starling/cmd/starling/internal/cli/exportcmd"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/redisimport"
 	"github.com/starling-kv/starling/kv"
 )
@@ -25,8 +24,8 @@ type ImportCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
 
-	Dir      base.RawText  `arg:"" name:"source" help:"An export (a file, or - for standard input), a directory, or a Redis URL."`
-	Bucket   string        `help:"Target bucket. Default: the exported bucket, or the directory's name."`
+	Dir      base.RawText  `arg:"" name:"source" help:"A file (CSV, JSON or an export), - for standard input, a directory, or a Redis URL."`
+	Bucket   string        `help:"Target bucket. Default: the exported bucket, or the name of the file or directory."`
 	Keep     bool          `help:"Never replace an existing value."`
 	Parallel int           `default:"32" help:"Number of files to process concurrently."`
 	N        int           `placeholder:"N" help:"Replication factor."`
@@ -34,13 +33,15 @@ type ImportCmd struct {
 	Sync     *bool         `negatable:"" help:"Wait for fsync before acknowledging. --no-sync does not wait."`
 	Timeout  time.Duration `placeholder:"TIME" help:"Time limit for each attempt."`
 
+	Rows  rowImportFlags   `embed:"" group:"from-rows"`
 	Redis redisImportFlags `embed:"" group:"from-redis"`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*ImportCmd) Help() string {
-	return `A file from starling export replaces the target's keys of the same names, and leaves other keys
-unchanged. A new bucket gets the exported properties. The import is safe to repeat.
+	return `With --key-field, each row of CSV, JSON Lines or a JSON array becomes a key. Without it, the file
+must come from starling export. Either may be gzipped. The import replaces keys of the same
+names, leaves other keys unchanged, and is safe to repeat.
 
 For a directory, every regular file is stored with its relative path as the key and a content
 type guessed from its name. Symbolic links are skipped. So are files that are already stored
@@ -52,6 +53,7 @@ Each value records its source directory, so the import can report how many value
 sources it replaced. With --keep, it replaces none.
 
 Examples:
+  starling import users.csv --key-field id
   starling import carts.jsonl --bucket carts-copy
   starling import ./site
   starling import "$(go env GOROOT)/src" --bucket go --n 3 --w all` + redisImportHelp
@@ -98,26 +100,19 @@ type importer struct {
 	result ImportResult
 }
 
-// importExport imports a file from starling export.
-func (c *ImportCmd) importExport(ctx context.Context, env *base.Env) error {
-	const defaultParallel = 32
-	if c.Keep || c.Parallel != defaultParallel || c.N != 0 || c.W != "" || c.Sync != nil || c.Timeout != 0 {
-		return base.Usagef("--keep, --parallel, --n, --w, --sync and --timeout do not apply to an export: remove them, " +
-			"and use --bucket to import into a bucket with other keys or properties")
-	}
-	return exportcmd.Import{ClusterFlags: c.ClusterFlags, OutputFlags: c.OutputFlags, Path: string(c.Dir), Bucket: c.Bucket}.Run(ctx, env)
-}
-
 // Run imports the source.
 func (c *ImportCmd) Run(ctx context.Context, env *base.Env) error {
+	if c.Rows.isGiven() && !isFile(string(c.Dir)) {
+		return base.Usagef("the source does not exist or is not a file: with --key-field, give a CSV or JSON file, or - for standard input")
+	}
 	if redisimport.IsURL(string(c.Dir)) || c.Redis != (redisImportFlags{}) {
 		return c.importRedis(ctx, env, string(c.Dir))
 	}
 	if c.Parallel < 1 {
 		return base.Usagef("--parallel %d: use 1 or more", c.Parallel)
 	}
-	if exportcmd.IsExport(string(c.Dir)) {
-		return c.importExport(ctx, env)
+	if isFile(string(c.Dir)) {
+		return c.importOneFile(ctx, env)
 	}
 	t, err := scanDirectory(ctx, string(c.Dir), c.Bucket)
 	if err != nil {

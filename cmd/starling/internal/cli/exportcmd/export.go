@@ -1,4 +1,4 @@
-// Package exportcmd implements starling export, and the form of starling import that reads an export. The nodes
+// Package exportcmd implements starling export, and the form of starling import that reads a file. The nodes
 // convert the data, one page per request. This package adds the header and the trailer, and retries requests.
 package exportcmd
 

@@ -1,7 +1,6 @@
 package exportcmd
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -10,11 +9,13 @@ import (
 	"io"
 	"net/http"
 	"os"
+	"strings"
+	"time"
 
 	"github.com/dustin/go-humanize"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
-	"github.com/starling-kv/starling/internal/exportfile"
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/rowfile"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -22,19 +23,15 @@ import (
 // batchBytes is the size limit of an import request, unless it has only one line.
 const batchBytes = 256 << 10
 
-// IsExport reports whether the argument of starling import names standard input or a file, and not a directory.
-func IsExport(path string) bool {
-	info, err := os.Stat(path)
-	return path == "-" || err == nil && !info.IsDir()
-}
-
-// Import holds the options for importing an export.
+// Import holds the options for importing a file.
 type Import struct {
 	base.ClusterFlags
 	base.OutputFlags
 
 	Path   string // a file, or "-" for standard input
 	Bucket string // the target; empty for the bucket that the export names
+
+	Rows *rowfile.Options // nil if the file is an export
 }
 
 // importResult is the JSON output of an import.
@@ -43,44 +40,59 @@ type importResult struct {
 
 	Bucket  string `json:"bucket"`
 	Created bool   `json:"created"` // the bucket was created with the properties in the export
+
+	Notes []string `json:"notes,omitempty"` // what was skipped or assumed in a file of rows
 }
 
 // Run imports the file. A regular file is checked completely before anything is written.
 func (c Import) Run(ctx context.Context, env *base.Env) error {
 	if c.Path == "-" {
-		return c.importFrom(ctx, env, env.Stdin)
+		return c.importFrom(ctx, env, env.Stdin, -1)
 	}
 	file, err := os.Open(c.Path)
 	if err != nil {
 		return base.Usagef("%w", err)
 	}
 	defer file.Close() //nolint:errcheck // the file is only read
+	keys := -1
 	if info, err := file.Stat(); err == nil && info.Mode().IsRegular() {
-		if err := checkFile(ctx, io.NewSectionReader(file, 0, info.Size())); err != nil {
+		if keys, err = c.checkFile(ctx, env, io.NewSectionReader(file, 0, info.Size())); err != nil {
 			return base.Usagef("nothing was imported: %w", err)
 		}
+		if c.Rows != nil { // searching for duplicates again would only cost memory
+			c.Rows = new(*c.Rows)
+			c.Rows.AllowDuplicates = true
+		}
 	}
-	return c.importFrom(ctx, env, file)
+	return c.importFrom(ctx, env, file, keys)
 }
 
-func checkFile(ctx context.Context, in io.Reader) error {
-	r, err := exportfile.NewReader(in)
+// checkFile reads the whole input, and returns the number of its keys.
+func (c Import) checkFile(ctx context.Context, env *base.Env, in io.Reader) (keys int, err error) {
+	progress := base.NewProgress(env, "checked", "keys", -1)
+	defer progress.Close()
+	from, err := openSource(in, c.Rows)
 	for err == nil {
-		_, _, err = r.Next()
+		var beginsKey bool
+		if beginsKey, err = from.checkLine(); errors.Is(err, io.EOF) {
+			return keys, nil
+		}
+		if beginsKey {
+			keys++
+			progress.Add(1)
+		}
 		err = cmp.Or(ctx.Err(), err)
 	}
-	if errors.Is(err, io.EOF) {
-		return nil
-	}
-	return err
+	return 0, err
 }
 
-func (c Import) importFrom(ctx context.Context, env *base.Env, in io.Reader) error {
-	r, err := exportfile.NewReader(in)
+// importFrom imports the input, which has the given number of keys, or -1 if that is unknown.
+func (c Import) importFrom(ctx context.Context, env *base.Env, in io.Reader, keys int) error {
+	from, err := openSource(in, c.Rows)
 	if err != nil {
 		return base.Usagef("nothing was imported: %w", err)
 	}
-	out := importResult{Bucket: cmp.Or(c.Bucket, r.Header.Bucket)}
+	out := importResult{Bucket: cmp.Or(c.Bucket, from.header.Bucket)}
 	if err := (kv.Key{Bucket: out.Bucket, Name: "any"}).Validate(); err != nil {
 		return base.Usagef("%w: choose the target with --bucket", err)
 	}
@@ -88,29 +100,50 @@ func (c Import) importFrom(ctx context.Context, env *base.Env, in io.Reader) err
 	if err != nil {
 		return err
 	}
-	if out.Created, err = nodes.createBucket(ctx, out.Bucket, r.Header.Properties); err != nil {
+	if from.rows != nil {
+		from.ttl, err = nodes.fetchDefaultTTL(ctx, out.Bucket)
+	} else {
+		out.Created, err = nodes.createBucket(ctx, out.Bucket, from.header.Properties)
+	}
+	if err != nil {
 		return err
 	}
-	progress := base.NewProgress(env, "imported", "keys", -1)
-	err = sendBatches(r, func(firstLine int, body []byte) error {
+	progress := base.NewProgress(env, "imported", "keys", keys)
+	err = sendBatches(from, func(body []byte) error {
 		var done schema.ImportResult
-		err := nodes.call(ctx, http.MethodPost, fmt.Sprintf("/import/%s?line=%d", out.Bucket, firstLine), body, &done)
+		err := nodes.call(ctx, http.MethodPost, "/import/"+out.Bucket, body, &done)
 		out.Keys, out.Expired = out.Keys+done.Keys, out.Expired+done.Expired
-		progress.Add(done.Keys)
+		progress.Add(done.Keys + done.Expired)
 		return base.StripErrorCode(err)
 	})
 	progress.Close()
 	if err != nil {
 		return fmt.Errorf("the import is incomplete, and can safely be repeated: %w", err)
 	}
+	if from.rows != nil {
+		out.Notes = from.rows.Notes()
+	}
 	return c.Print(env.Stdout, out, func(p *base.Page) {
 		if out.Created {
 			p.Linef("created bucket %s with the exported properties", out.Bucket)
-		} else if r.Header.Properties != nil {
+		} else if from.header.Properties != nil {
 			p.Linef("bucket %s already exists, and keeps its properties", out.Bucket)
 		}
 		p.Linef("keys imported into %s: %s, expired: %s", out.Bucket, humanize.Comma(int64(out.Keys)), humanize.Comma(int64(out.Expired)))
+		for _, note := range out.Notes {
+			p.Linef("note: %s", note)
+		}
 	})
+}
+
+// fetchDefaultTTL returns a bucket's default TTL, or 0. Nodes do not apply it to imported lines, because an
+// export states its own expiry times. Rows state none, so they get it like any other write.
+func (c *cluster) fetchDefaultTTL(ctx context.Context, name string) (time.Duration, error) {
+	var properties schema.Bucket
+	if err := c.call(ctx, http.MethodGet, "/buckets/"+name, nil, &properties); err != nil && codeOf(err) != kv.CodeNotFound {
+		return 0, err
+	}
+	return time.ParseDuration(cmp.Or(string(properties.TTL), "0"))
 }
 
 // createBucket creates a bucket with the given properties, unless it already has properties or keys.
@@ -131,30 +164,36 @@ func (c *cluster) createBucket(ctx context.Context, name string, properties map[
 	return true, nil
 }
 
-// sendBatches passes the lines of r to sendBatch in order. A batch keeps the blank lines of the file, so that
-// the node can report line numbers.
-func sendBatches(r *exportfile.Reader, sendBatch func(firstLine int, body []byte) error) error {
+// sendBatches passes the lines of a source to sendBatch in order.
+func sendBatches(from *source, sendBatch func(body []byte) error) error {
 	var body []byte
-	var first, last int
+	var numbers []int // the position in the input of each line of body
 	for {
-		_, text, err := r.Next()
+		line, err := from.readLine()
 		done := errors.Is(err, io.EOF)
 		if err != nil && !done {
 			return base.Usagef("%w", err)
 		}
-		if body != nil && (done || len(body)+len(text) > batchBytes || r.Number-first >= schema.MaxImportLines) {
-			if err := sendBatch(first, body); err != nil {
-				return err
+		if body != nil && (done || len(body)+len(line.text) >= batchBytes || len(numbers) == schema.MaxImportLines) {
+			if err := sendBatch(body); err != nil {
+				return renumberError(err, numbers)
 			}
-			body = nil
+			body, numbers = nil, nil
 		}
 		if done {
 			return nil
 		}
-		if body == nil {
-			first, last = r.Number, r.Number
-		}
-		body = append(append(body, bytes.Repeat([]byte("\n"), r.Number-last)...), text...)
-		last = r.Number
+		body, numbers = append(append(body, line.text...), '\n'), append(numbers, line.number)
 	}
+}
+
+// renumberError makes a node's error about a line of a request name the line of the input instead. The node
+// cannot count those itself, because one line of the input may hold many rows.
+func renumberError(err error, numbers []int) error {
+	for i, number := range numbers {
+		if cause, ok := strings.CutPrefix(err.Error(), fmt.Sprintf("line %d: ", i+1)); ok {
+			return base.WithExitCode(base.ExitCode(err), fmt.Errorf("line %d: %s", number, cause))
+		}
+	}
+	return err
 }

@@ -1,0 +1,94 @@
+package datacmd
+
+import (
+	"context"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/exportcmd"
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/rowfile"
+)
+
+// rowImportFlags are the flags of import that apply only to CSV, JSON Lines and JSON arrays.
+type rowImportFlags struct {
+	KeyField        []string     `placeholder:"NAME" sep:"none" help:"Column or field with the key. Repeat it to join several with colons."`
+	KeyPrefix       base.RawText `placeholder:"TEXT" help:"Text to put before each key."`
+	ValueField      string       `placeholder:"NAME" help:"Store only this column or field. Default: the whole row, as JSON."`
+	Separator       string       `placeholder:"CHAR" help:"CSV separator. Default: detect a comma, semicolon, tab or vertical bar."`
+	HeaderLine      int          `placeholder:"N" help:"Line with the CSV column names. Default: the first that names the key field."`
+	AllowDuplicates bool         `help:"If several rows have the same key, keep the last instead of failing."`
+}
+
+func (f rowImportFlags) isGiven() bool {
+	return len(f.KeyField) > 0 || len(f.KeyPrefix) > 0 || f.ValueField != "" || f.Separator != "" || f.HeaderLine != 0 || f.AllowDuplicates
+}
+
+func (f rowImportFlags) buildOptions(path string) (*rowfile.Options, error) {
+	if len(f.KeyField) == 0 || slices.Contains(f.KeyField, "") {
+		return nil, base.Usagef("--key-field is missing or empty: name the column or field that holds each row's key")
+	}
+	if f.HeaderLine < 0 {
+		return nil, base.Usagef("--header-line %d: use 1 or more", f.HeaderLine)
+	}
+	o := &rowfile.Options{
+		FileName: path, KeyFields: f.KeyField, KeyPrefix: string(f.KeyPrefix), ValueField: f.ValueField, HeaderLine: f.HeaderLine,
+		AllowDuplicates: f.AllowDuplicates,
+	}
+	switch {
+	case f.Separator == "tab", f.Separator == `\t`:
+		o.Separator = '\t'
+	case utf8.RuneCountInString(f.Separator) > 1, strings.ContainsAny(f.Separator, "\"\r\n\ufffd"):
+		return nil, base.Usagef("--separator %q: give the word tab, or one character other than a quote or a line break", f.Separator)
+	case f.Separator != "":
+		o.Separator, _ = utf8.DecodeRuneInString(f.Separator)
+	}
+	return o, nil
+}
+
+// isFile reports whether the argument of starling import names standard input or a file, and not a directory.
+func isFile(path string) bool {
+	info, err := os.Stat(path)
+	return path == "-" || (err == nil && !info.IsDir())
+}
+
+// importOneFile imports a file of rows, or a file from starling export.
+func (c *ImportCmd) importOneFile(ctx context.Context, env *base.Env) (err error) {
+	const defaultParallel = 32
+	if c.Keep || c.Parallel != defaultParallel || c.N != 0 || c.W != "" || c.Sync != nil || c.Timeout != 0 {
+		return base.Usagef("--keep, --parallel, --n, --w, --sync and --timeout do not apply to an export, CSV or JSON: remove them, " +
+			"and use --bucket to import into a bucket with other keys or properties")
+	}
+	job := exportcmd.Import{ClusterFlags: c.ClusterFlags, OutputFlags: c.OutputFlags, Path: string(c.Dir), Bucket: c.Bucket}
+	if c.Rows.isGiven() {
+		if job.Rows, err = c.Rows.buildOptions(job.Path); err != nil {
+			return err
+		}
+		if job.Bucket == "" {
+			if job.Bucket, err = deriveBucket(job.Path); err != nil {
+				return err
+			}
+		}
+	}
+	return job.Run(ctx, env)
+}
+
+// deriveBucket names a bucket after a file: users for users.csv.gz. It requires an extension, because names
+// such as - and /dev/fd/63 say nothing about the data.
+func deriveBucket(path string) (string, error) {
+	name := filepath.Base(path)
+	if filepath.Ext(name) == "" {
+		return "", base.Usagef("the input has no file name like users.csv to name the bucket after: add --bucket")
+	}
+	if strings.EqualFold(filepath.Ext(name), ".gz") {
+		name = strings.TrimSuffix(name, filepath.Ext(name))
+	}
+	name = strings.TrimSuffix(name, filepath.Ext(name))
+	if name != bucketFor(name) { // replacing characters could send two files to the same bucket
+		return "", base.Usagef("%q is not a valid bucket name: add --bucket", name)
+	}
+	return name, nil
+}
