@@ -170,6 +170,7 @@ func TestConsoleData(t *testing.T) {
 	p.await("the Key box is shown", 20*time.Second, `document.querySelector("input[name=key]")`)
 	p.do(chromedp.SendKeys(chromedp.CSS("input[name=key]"), "shop\n"))
 	p.awaitText("#keys", markup+`\xFF\x0A`)
+	p.awaitText("#keys tbody", "5.0 kB"+"2 d")
 	p.awaitText("#commands", "--deleted --bucket=shop --dry-run")
 	p.press("#keys a")
 	for _, text := range []string{markup + "xxx", "the first 2.0 kB of 5.0 kB", "expires in 2 d"} {
@@ -186,13 +187,15 @@ func TestConsoleData(t *testing.T) {
 	}
 	p.awaitText(`[data-kind="Consumer groups"]`, "mailers")
 
+	p.run(`location.hash = "#/data/redis-8~one/s"`)
+	p.awaitText("#keys tbody", "set"+"set"+"110 members"+"none"+"stream"+"stream"+"110 entries"+"none")
 	p.run(`location.hash = "#/data/redis-8~one/old%2B"`)
 	p.awaitText("#keys", "old+049")
 	p.press("#keys [data-op=next]:enabled")
 	p.awaitText("#keys", "old+099")
 	// Press Stop while the first page is being deleted.
 	p.run(`const send = fetch; window.fetch = (path, options) => {
-		if (path.startsWith("/drop/")) { window.fetch = send; document.querySelector("[data-op=stop]").click(); }
+		if (path.startsWith("/v1/drop/")) { window.fetch = send; document.querySelector("[data-op=stop]").click(); }
 		return send(path, options);
 	}`)
 	p.confirmDeletion("redis-8~one")
@@ -461,6 +464,8 @@ func (p *console) checkBrowserLog(home string) {
 	for _, address := range p.requests {
 		if !strings.HasPrefix(address, home) {
 			p.t.Errorf("the page requested the foreign URL %s", address)
+		} else if first, _, _ := strings.Cut(address[len(home):], "/"); first != "" && first != "console" && first != "v1" {
+			p.t.Errorf("the page requested %s, which is not under /v1", address)
 		}
 	}
 }

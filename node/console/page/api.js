@@ -23,20 +23,22 @@ export function setToken(token) {
 export class RequestError extends Error {
   constructor(status, details) {
     super(details.code === 'no_route' ? 'the node runs an older release, which lacks this feature' : details.message ?? 'the node is not responding');
+    if (details.outcome === 'unknown') this.message += '; the change may still take effect';
     this.status = status;
     this.code = details.code;
     this.outcome = details.outcome;
   }
 }
 
+/** @type {(method: string, path: string, options?: { body?: string | Uint8Array, headers?: object, timeout?: number }) => Promise<Response>} */
 export async function request(method, path, { body, headers = {}, timeout = 15000 } = {}) {
   const token = sessionStorage.getItem(tokenKey);
   if (token) headers = { ...headers, Authorization: `Bearer ${token}` };
   let response;
   try {
-    response = await fetch(path, { method, body, headers, cache: 'no-store', credentials: 'omit', signal: AbortSignal.timeout(timeout) });
+    response = await fetch(`/v1${path}`, { method, body, headers, cache: 'no-store', credentials: 'omit', signal: AbortSignal.timeout(timeout) });
   } catch {
-    throw new RequestError(0, {});
+    throw new RequestError(0, method === 'GET' ? {} : { outcome: 'unknown' });
   }
   if (response.ok || response.status === 300) return response;
   let details = {};

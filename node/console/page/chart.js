@@ -50,6 +50,7 @@ function linePath(points, x, y) {
       continue;
     }
     d += `${pen}${x(t).toFixed(1)} ${y(v).toFixed(1)}`;
+    if (pen === 'M') d += 'm-2 0h4m-2 0'; // a sample without neighbors would otherwise be invisible
     pen = 'L';
   }
   return d;

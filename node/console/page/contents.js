@@ -1,9 +1,12 @@
 // The part of the Key page that shows a key as clients read it: its values, expiry time and collections.
 import { get, request } from './api.js';
+import { buildComparison } from './compare.js';
 import { bytes, count, duration, h, plural } from './dom.js';
+import { buildAddButton, buildItemActions } from './items.js';
+import { formatJSON } from './json.js';
 import { percentEncode, printable } from './names.js';
 import { Pager, pageSize, table } from './table.js';
-import { bytesOf, preview } from './value.js';
+import { bytesOf, preview, textOf } from './value.js';
 
 const maxCell = 300; // maximum number of bytes shown in a table cell
 const maxFields = 20; // maximum number of fields shown for a stream entry
@@ -50,11 +53,12 @@ async function readGroup(key, after) {
   return { rows: [{ ...group, pending: count(pending) }], next };
 }
 
-// sections describes the tables of the page. kind is the collection that a key must have for the table to appear.
+// sections describes the tables of the page. kind is the collection that a key must have for the table to appear. In a
+// table that can be edited, item returns a row's name and its value or score.
 const sections = [
-  { kind: 'set', title: 'Set', unit: 'member', heads: ['Member'], read: readItems('set', (items) => items), cells: (member) => [cell(member)] },
-  { kind: 'hash', title: 'Hash', unit: 'field', heads: ['Field', 'Value'], read: readItems('hash', Object.entries), cells: ([name, value]) => [cell(fieldName(name)), cell(value)] },
-  { kind: 'zset', title: 'Sorted set', unit: 'member', heads: ['Member', 'Score'], read: readItems('zset', (items) => items, '&by=score'), cells: (m) => [cell(m.item), m.score] },
+  { kind: 'set', title: 'Set', unit: 'member', heads: ['Member'], read: readItems('set', (items) => items), cells: (member) => [cell(member)], item: (member) => [member] },
+  { kind: 'hash', title: 'Hash', unit: 'field', heads: ['Field', 'Value'], read: readItems('hash', Object.entries), cells: ([name, value]) => [cell(fieldName(name)), cell(value)], item: ([name, value]) => [fieldName(name), value] },
+  { kind: 'zset', title: 'Sorted set', unit: 'member', heads: ['Member', 'Score'], read: readItems('zset', (items) => items, '&by=score'), cells: (m) => [cell(m.item), m.score], item: (m) => [m.item, m.score] },
   { kind: 'list', title: 'List', heads: ['Index', 'Element'], read: readLines('list', ({ list }) => list.elements.map((e, i) => [list.index + i, e])), cells: ([i, e]) => [String(i), cell(e)] },
   { kind: 'stream', title: 'Stream', heads: ['ID', 'Fields'], read: readLines('stream', ({ stream }) => stream.entries ?? []), cells: (e) => [e.id, entryFields(e.fields)] },
   {
@@ -63,25 +67,39 @@ const sections = [
   },
 ];
 
+export const nameKind = (kind) => (kind === 'zset' ? 'sorted set' : kind);
+
+// countItems returns the size of a collection as text. No route counts a list or stream, so it reads their first part.
+export async function countItems(key, kind) {
+  const { unit, read } = sections.find((s) => s.kind === kind);
+  if (unit) return plural((await get(`/${kind}/${key.bucket}/${key.name}?count=true`)).count, unit);
+  const { rows, next } = await read(key);
+  return (next === undefined ? '' : 'at least ') + (kind === 'list' ? plural(rows.length, 'element') : plural(rows.length, 'entry', 'entries'));
+}
+
 // openCollections starts to fetch the collections of the given kinds. It keeps those that are in the list opened, so
 // that the user does not lose their place.
 export function openCollections(key, kinds, opened, redraw) {
   return sections.filter((s) => kinds.has(s.kind)).map((section) => {
     const found = opened.find((c) => c.section === section);
     if (found) return found;
-    const collection = { section };
+    const collection = { section, path: `${key.bucket}/${key.name}` };
     collection.pager = new Pager(async (after) => {
-      if (section.unit && after === undefined) collection.size = (await get(`/${section.kind}/${key.bucket}/${key.name}?count=true`)).count;
+      if (section.unit && after === undefined) collection.size = await countItems(key, section.kind);
       return section.read(key, after);
     }, redraw);
     return collection;
   });
 }
 
-export function collectionCard({ section, size, pager }) {
+export function collectionCard(collection) {
+  const { section, size, pager } = collection;
+  const showRows = (rows) => (section.item
+    ? table([...section.heads, ''], rows.map((row) => [...section.cells(row), buildItemActions(collection, section.item(row))]))
+    : table(section.heads, rows.map(section.cells)));
   return h('section', { class: 'card items', 'data-kind': section.title },
-    h('h2', {}, section.title, size !== undefined && h('small', {}, plural(size, section.unit))),
-    pager.view((rows) => table(section.heads, rows.map(section.cells)), 'There are none.'));
+    h('div', { class: 'head' }, h('h2', {}, section.title, size && h('small', {}, size)), section.item && buildAddButton(collection)),
+    pager.view(showRows, 'There are none.'));
 }
 
 // fetchValues fetches a key's values, newest first, and its expiry time. It resolves to { error } if the read fails.
@@ -96,12 +114,19 @@ export async function fetchValues(key) {
 
 const expiryText = (time) => `in ${duration((new Date(time) - Date.now()) / 1000)}, at ${new Date(time).toLocaleString()}`;
 
-function valueArticle(value, keyExpires) {
+// previewValue indents JSON if the whole value fits into the preview.
+function previewValue(data) {
+  const indented = data.length <= 2000 && formatJSON(textOf(data) ?? '');
+  return indented ? h('pre', {}, indented) : preview(data);
+}
+
+function describeValue(value, keyExpires) {
   const text = (json) => json && printable(bytesOf(json));
-  return h('article', {}, preview(value.data),
+  return [
     h('p', { class: 'muted' }, [bytes(value.data.length), text(value.content_type), text(value.content_encoding),
       value.expires && value.expires !== keyExpires && `expires ${expiryText(value.expires)}`].filter(Boolean).join(', ')),
-    value.meta && h('dl', {}, Object.entries(value.meta).map(([name, v]) => [h('dt', {}, cell(name)), h('dd', {}, cell(v))])));
+    value.meta && h('dl', {}, Object.entries(value.meta).map(([name, v]) => [h('dt', {}, cell(name)), h('dd', {}, cell(v))])),
+  ];
 }
 
 export function valuesCard(path, { values, expires, absent, error }) {
@@ -111,6 +136,7 @@ export function valuesCard(path, { values, expires, absent, error }) {
   if (values.length === 0) return h('p', { class: 'muted', id: 'contents' }, expiry);
   return h('section', { class: 'card stack', id: 'contents' },
     h('div', { class: 'head' }, h('h2', {}, values.length > 1 ? `${values.length} siblings` : 'Value'), h('span', { class: 'muted' }, expiry)),
-    h('div', { class: 'values' }, values.map((v) => valueArticle(v, expires))),
+    values.length > 1 ? buildComparison(values, values.map((v) => describeValue(v, expires)))
+      : h('div', { class: 'values' }, h('article', {}, previewValue(values[0].data), describeValue(values[0], expires))),
     values.length > 1 && h('p', {}, h('a', { href: `#/siblings/${path}` }, 'Resolve these siblings')));
 }

@@ -1,6 +1,7 @@
 // The Data page: the list of buckets at #/data, and the keys of a bucket at #/data/BUCKET or #/data/BUCKET/PREFIX.
 import { Feed, get } from './api.js';
-import { bytes, count, h, plural } from './dom.js';
+import { countItems, nameKind } from './contents.js';
+import { bytes, count, duration, h, plural } from './dom.js';
 import { deletionCards, isDeleting, startDeletion } from './drop.js';
 import { checkAddressable, decodeKeyPath, parseTyped, percentEncode, printable, shellQuote, splitPath } from './names.js';
 import { Pager, pageControls, pageSize, silentNodes, table } from './table.js';
@@ -14,8 +15,40 @@ let listing = { path: '', visit: 0, pager: null };
 
 async function fetchKeys(bucket, prefix, after) {
   checkAddressable(bucket);
-  const { keys, next } = await get(`/kv/${bucket}?limit=${2 * pageSize}&prefix=${prefix}&after=${percentEncode(bytesOf(after ?? ''))}`);
-  return { rows: keys.map(bytesOf), next };
+  const { entries = [], next } = await get(`/kv/${bucket}?include=metadata&limit=${2 * pageSize}&prefix=${prefix}&after=${percentEncode(bytesOf(after ?? ''))}`);
+  return { rows: entries.map((entry) => ({ holds: [], ...entry, key: bytesOf(entry.key) })), next };
+}
+
+// refreshListing is called after the user has changed a key, so that they do not return to an outdated page of the list.
+export function refreshListing() {
+  if (listing.pager?.offset > 0) listing.pager.refresh();
+}
+
+let isCounting = false;
+
+// countNextKey fetches the sizes of one key's collections, which a listing lacks. The redraw then calls it for the next
+// key, so only keys in view are counted, one at a time.
+async function countNextKey(bucket, entries, redraw) {
+  const entry = entries.find((e) => e.holds.length > 0 && !e.counts);
+  if (!entry || isCounting) return;
+  isCounting = true;
+  entry.counts = await Promise.all(entry.holds.map((kind) => countItems({ bucket, name: percentEncode(entry.key) }, kind).catch(() => 'unknown')));
+  isCounting = false;
+  redraw();
+}
+
+function describeKey(bucket, { key, values, holds, counts, expires }) {
+  const path = `${bucket}/${percentEncode(key)}`;
+  const types = holds.map(nameKind);
+  const sizes = [...counts ?? holds.map(() => '…')];
+  if (values.length > 0) {
+    types.unshift(values.length > 1 ? h('a', { href: `#/siblings/${path}` }, `${values.length} siblings`)
+      : ['value', values[0].content_type && h('small', { class: 'muted name' }, ` ${printable(bytesOf(values[0].content_type)).split(';')[0]}`)]);
+    sizes.unshift(bytes(values.reduce((sum, v) => sum + v.length, 0)));
+  }
+  const left = (new Date(expires) - Date.now()) / 1000;
+  return [h('a', { class: 'name', href: `#/key/${path}` }, printable(key)), types.map((type, i) => [i > 0 && ', ', type]), sizes.join(', '),
+    expires ? h('span', { title: new Date(expires).toLocaleString() }, left > 0 ? duration(left) : 'expired') : h('span', { class: 'muted' }, 'none')];
 }
 
 // hasListing reports whether the keys that were last listed still apply. A user who returns from a key keeps their place
@@ -94,7 +127,10 @@ function bucketView(state, bucket, prefix) {
     state.refresh();
   };
   const remove = () => startDeletion({ bucket, prefix, estimate: prefix ? undefined : entry?.usage.keys, redraw: state.draw, onEnd });
-  const keyLink = (key) => h('li', {}, h('a', { class: 'name', href: `#/key/${bucket}/${percentEncode(key)}` }, printable(key)));
+  const showKeys = (entries) => {
+    countNextKey(bucket, entries, state.draw);
+    return table(['Key', 'Type', 'Size', 'TTL'], entries.map((e) => describeKey(bucket, e)));
+  };
   return [
     h('div', { class: 'head' }, h('h1', { class: 'name' }, h('a', { href: '#/data' }, 'Buckets'), ' / ', decodeKeyPath(bucket)),
       entry && h('span', { class: 'muted' }, `${approximately(entry.usage)}${plural(entry.usage.keys, 'key')}, ${approximately(entry.usage)}${bytes(entry.usage.bytes)}; ${propertiesOf(entry)}`)),
@@ -102,7 +138,7 @@ function bucketView(state, bucket, prefix) {
       h('button', { class: 'danger', 'data-op': 'delete', disabled: isDeleting(bucket) || !(pager?.rows.length > 0 || (entry && !prefix)), onclick: remove }, prefix ? 'Delete keys with this prefix …' : 'Delete bucket …')),
     ...deletionCards(),
     h('section', { class: 'card', id: 'keys' }, h('h2', {}, 'Keys'),
-      pager?.view((keys) => h('ul', { class: 'names' }, keys.map(keyLink)), prefix ? 'No key begins with this prefix.' : 'This bucket has no keys.')),
+      pager?.view(showKeys, prefix ? 'No key begins with this prefix.' : 'This bucket has no keys.')),
     commandsCard(state.nodes, bucket, prefix),
   ];
 }

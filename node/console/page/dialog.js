@@ -45,3 +45,28 @@ export async function runAction(button, action) {
     button.disabled = false;
   }
 }
+
+export const buildActionButton = (props, label, action) => h('button', { ...props, onclick: (event) => runAction(event.currentTarget, action) }, label);
+
+// promptFields shows a modal form with an input for each field, and calls store with their texts. If that fails, the form
+// stays open and shows the error.
+export function promptFields(title, fields, store) {
+  const inputs = fields.map(({ value, readonly }) => h('input', { value, readonly, autofocus: !readonly, size: 40, autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false' }));
+  const problem = h('p', { class: 'hint note', role: 'alert' });
+  const button = h('button', { class: 'main' }, 'Store');
+  const submit = async (event) => {
+    event.preventDefault();
+    button.disabled = true;
+    try {
+      await store(...inputs.map((input) => input.value));
+      if (button.isConnected) dialog.close(); // otherwise the user has opened another dialog meanwhile
+    } catch (error) {
+      problem.textContent = error.message;
+    }
+    button.disabled = false;
+  };
+  dialog.replaceChildren(h('h2', { id: 'confirmation-title' }, title),
+    h('form', { onsubmit: submit }, fields.map(({ label }, i) => h('label', {}, label, inputs[i])), problem,
+      h('div', { class: 'buttons' }, h('button', { type: 'button', onclick: () => dialog.close() }, 'Cancel'), button)));
+  dialog.showModal();
+}

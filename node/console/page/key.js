@@ -1,6 +1,7 @@
 import { get, nodePath } from './api.js';
 import { collectionCard, fetchValues, openCollections, valuesCard } from './contents.js';
 import { ago, bytes, h, plural } from './dom.js';
+import { buildEditorCard, buildKeyActions } from './edit.js';
 import { joinNames } from './health.js';
 import { statusIcon } from './icons.js';
 import { checkAddressable, decodeKeyPath, parseTyped, percentEncode, splitPath } from './names.js';
@@ -129,13 +130,14 @@ function searchForm(path) {
 export function view(state) {
   const [bucket, name] = splitPath(state.route[1]);
   const path = name && `${bucket}/${name}`;
-  const head = [h('div', { class: 'head' }, h('h1', {}, 'Key'), path && h('a', { class: 'name', href: `#/data/${bucket}` }, `All keys in ${decodeKeyPath(bucket)}`)), searchForm(path)];
+  const head = [h('div', { class: 'head' }, h('h1', {}, 'Key'), path && h('a', { class: 'name', href: `#/data/${bucket}` }, `All keys in ${decodeKeyPath(bucket)}`)),
+    h('div', { class: 'head' }, searchForm(path), path && shown.path === path && buildKeyActions(state, path, shown.contents))];
   if (!path) return [...head, h('p', { class: 'muted' }, 'Shows a key’s values and collections, and which versions each replica has. Type \\xFF for a byte that is not text.')];
   if (shown.path !== path) return [...head, !state.pageError && h('p', { class: 'muted' }, 'Querying the replicas …')];
   const columns = columnsOf(shown);
   const differ = shown.explanation.collections_differ ?? [];
   const { level, text } = summary(columns, differ);
-  return [...head, valuesCard(path, shown.contents), ...shown.collections.map(collectionCard), h('section', { class: 'card' },
+  return [...head, valuesCard(path, shown.contents), buildEditorCard(state, path), ...shown.collections.map(collectionCard), h('section', { class: 'card' },
     h('h2', {}, 'Replicas'),
     h('p', { class: 'line' }, statusIcon(level), h('span', {}, text)),
     columns.some(hasData) && versionTable(columns, differ),

@@ -1,66 +1,63 @@
-import { get, request } from './api.js';
-import { confirmAction, runAction, showToast } from './dialog.js';
+import { get } from './api.js';
+import { buildComparison } from './compare.js';
+import { refreshListing } from './data.js';
+import { buildActionButton, confirmAction, showToast } from './dialog.js';
 import { ago, bytes, h, plural } from './dom.js';
-import { decodeKeyPath } from './names.js';
-import { parseParts, preview, textOf } from './value.js';
+import { Editor, isEditable } from './editor.js';
+import { checkAddressable, decodeKeyPath, splitPath } from './names.js';
+import { deriveValue, fetchVersion, replaceValues } from './versions.js';
 
 export const title = 'Siblings';
 
-// storedHeader matches the headers that are stored with a value.
-const storedHeader = /^(content-type|content-encoding|x-starling-meta-.+)$/;
-
 let keys = null;
-let current = { path: '', values: [], context: '' };
+let current = null; // the selected key's version
+let loadedVisit = 0;
+let merge = null; // the editor, and the index of the value that it started from
+
+const normalizePath = (path) => splitPath(path).join('/');
 
 export async function load(state) {
   keys = (await get('/siblings')).siblings;
-  if (state.route[1] !== current.path) await fetchValues(state.route[1]);
+  const { visit, route } = state;
+  if (visit === loadedVisit) return;
+  const [bucket, name] = splitPath(route[1]);
+  [bucket, name].forEach(checkAddressable);
+  if (name) await openKey(state, `${bucket}/${name}`);
+  loadedVisit = visit;
 }
 
-// fetchValues fetches a key's siblings, and the causal context with which a write replaces exactly these siblings.
-async function fetchValues(path) {
-  if (!path) {
-    current = { path: '', values: [], context: '' };
-    return;
-  }
-  const response = await request('GET', `/kv/${path}`, { headers: { Accept: 'multipart/mixed' } }); // JSON cannot carry metadata that is not UTF-8
-  const parts = response.status === 300 ? parseParts(new Uint8Array(await response.arrayBuffer())) : [];
-  const skew = Date.now() - (Date.parse(response.headers.get('Date')) || Date.now()); // how far the browser's clock is ahead of the node's
-  const values = parts.map(({ headers, data }) => ({
-    data,
-    modified: headers.get('Last-Modified'),
-    expires: headers.has('X-Starling-Expires') ? Date.parse(headers.get('X-Starling-Expires')) + skew : Infinity,
-    headers: Object.fromEntries([...headers].filter(([name]) => storedHeader.test(name))),
-  }));
-  current = { path, values, context: response.headers.get('X-Starling-Context') };
+async function openKey(state, path) {
+  const version = await fetchVersion(path);
+  const isUnchanged = current?.path === path && current.etag === version.etag;
+  current = version;
+  scrollTo(0, 0); // the values appear above the list of keys
+  if (!isUnchanged) startMerge(state, current.values.findIndex(isEditable));
 }
 
-// ttlQuery returns the query that makes a new value expire at the given time. Nodes accept 1 s to 10 years.
-function ttlQuery(expires) {
-  if (expires === Infinity) return '';
-  return `?ttl=${Math.min(Math.max(expires - Date.now(), 1000), 10 * 365 * 24 * 3600 * 1000)}ms`;
+// startMerge fills the editor with one sibling. Only the application knows how to combine them: a union, for example,
+// would bring removed items back.
+function startMerge(state, index) {
+  const store = (data, contentType) => replaceSiblings(state, deriveValue(current.values, data, contentType),
+    merge.editor.hasChanges() ? 'the merged value' : `value ${index + 1}, which you have not changed`);
+  merge = index < 0 ? null : { index, editor: new Editor(current.values[index], store, state.draw) };
 }
 
-// mergedValue returns a value that consists of text, with the headers that all siblings agree on, and with the latest of their expiry times.
-function mergedValue(text, values) {
-  const shared = Object.entries(values[0].headers).filter(([name, value]) => values.every((v) => v.headers[name] === value));
-  return {
-    data: new TextEncoder().encode(text),
-    headers: { 'content-type': 'text/plain', ...Object.fromEntries(shared) },
-    expires: Math.max(...values.map((v) => v.expires)),
-  };
+async function restartMerge(state, index) {
+  if (merge.editor.hasChanges() && !await confirmAction('Discard your changes?', `The merged value will start again from value ${index + 1}.`, 'Discard')) return;
+  startMerge(state, index);
+  state.draw();
+  document.querySelector('textarea').focus();
 }
 
 async function replaceSiblings(state, value, description) {
-  const { path, values, context } = current;
-  const name = decodeKeyPath(path);
-  if (!await confirmAction(`Replace ${plural(values.length, 'value')} of ${name}?`, `The key ${name} will hold only ${description}. The other values will be deleted permanently.`, 'Replace')) return;
-  const headers = { ...value.headers, 'X-Starling-Context': context };
-  const response = await request('PUT', `/kv/${path}${ttlQuery(value.expires)}`, { body: value.data, headers });
-  const left = Number(response.headers.get('X-Starling-Siblings') ?? 1);
+  const version = current;
+  const name = decodeKeyPath(version.path);
+  if (!await confirmAction(`Replace ${plural(version.values.length, 'value')} of ${name}?`, `The key ${name} will hold only ${description}. The other values will be deleted permanently.`, 'Replace')) return;
+  const left = await replaceValues(version, value);
+  refreshListing();
   if (left > 1) {
     showToast(`${name} has ${left} values, because another client wrote to it concurrently`, true);
-    await fetchValues(path);
+    await openKey(state, version.path);
   } else {
     showToast(`${name} has one value`);
     location.hash = '#/siblings';
@@ -70,35 +67,30 @@ async function replaceSiblings(state, value, description) {
 
 function mergeCard(state) {
   const { path, values } = current;
-  if (values.length === 0) return h('section', { class: 'card' }, h('h2', {}, decodeKeyPath(path)), h('p', { class: 'muted' }, 'This key has no siblings anymore.'));
-  const texts = values.map((v) => textOf(v.data));
-  const merge = (event) => {
-    event.preventDefault();
-    const text = new FormData(event.target).get('merged');
-    runAction(event.submitter, () => replaceSiblings(state, mergedValue(text, values), 'the merged value'));
-  };
-  return h('section', { class: 'card', 'data-key': path },
-    h('h2', {}, decodeKeyPath(path)),
-    h('div', { class: 'values' }, values.map((v, i) => h('article', {},
-      preview(v.data),
-      h('p', { class: 'muted' }, [bytes(v.data.length), v.headers['content-type'], ago(v.modified), v.expires !== Infinity && `expires ${new Date(v.expires).toLocaleString()}`].filter(Boolean).join(', ')),
-      h('button', { onclick: (event) => runAction(event.currentTarget, () => replaceSiblings(state, v, `value ${i + 1} of ${values.length}`)) }, 'Keep this one')))),
-    texts.every((t) => t !== null) && h('form', { class: 'merge', onsubmit: merge },
-      h('div', { 'data-keep': true }, h('label', {}, 'Or write a merged value', h('textarea', { name: 'merged', rows: 4, spellcheck: 'false' }, [...new Set(texts)].join('\n')))),
-      h('div', { class: 'buttons' }, h('button', { class: 'main' }, 'Store'))));
+  const heading = h('h2', {}, h('a', { class: 'name', href: `#/key/${path}` }, decodeKeyPath(path)));
+  if (values.length < 2) return h('section', { class: 'card' }, heading, h('p', { class: 'muted' }, 'This key has no siblings anymore.'));
+  return h('section', { class: 'card', 'data-key': path }, heading,
+    buildComparison(values, values.map((v, i) => [
+      h('strong', {}, `Value ${i + 1}`),
+      h('p', { class: 'muted' }, [bytes(v.data.length), v.headers['content-type'], v.headers['content-encoding'], ago(v.modified), v.expires !== Infinity && `expires ${new Date(v.expires).toLocaleString()}`].filter(Boolean).join(', ')),
+      h('div', {}, buildActionButton({}, 'Keep this one', () => replaceSiblings(state, v, `value ${i + 1} of ${values.length}`)),
+        isEditable(v) && buildActionButton({ 'data-op': 'start-merge' }, 'Edit this one', () => restartMerge(state, i))),
+    ])),
+    merge && h('div', { class: 'merge' }, merge.editor.view(`Merged value, starting from value ${merge.index + 1}`)));
 }
 
 export function view(state) {
+  const selected = normalizePath(state.route[1]);
   return [
     h('h1', {}, 'Keys with siblings'),
     h('p', { class: 'muted' }, 'Siblings are conflicting values from concurrent writes, where neither client had seen the other’s value. All are kept until a write replaces them.'),
-    h('div', { class: current.path && 'pair even' },
+    h('div', { class: 'stack' },
+      current?.path === selected && mergeCard(state),
       h('section', { class: 'card' }, keys === null ? h('p', { class: 'muted' }, 'Loading …')
         : keys.length === 0 ? h('p', { class: 'muted' }, 'No keys have siblings.')
           : h('ul', { class: 'keys-list' }, keys.map((k) => {
             const path = `${encodeURIComponent(k.bucket)}/${k.key}`;
-            return h('li', {}, h('a', { href: `#/siblings/${path}`, 'aria-current': path === current.path && 'true' }, decodeKeyPath(path)), h('span', { class: 'muted' }, `${k.values} values, ${ago(k.since)}`));
-          }))),
-      current.path && mergeCard(state)),
+            return h('li', {}, h('a', { href: `#/siblings/${path}`, 'aria-current': normalizePath(path) === selected && 'true' }, decodeKeyPath(path)), h('span', { class: 'muted' }, `${k.values} values, ${ago(k.since)}`));
+          })))),
   ];
 }

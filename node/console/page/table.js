@@ -36,12 +36,24 @@ export class Pager {
     this.reload();
   }
 
-  reload() {
+  reload(offset = 0) {
     Object.assign(this, { rows: [], next: undefined, more: true });
-    this.move(0);
+    return this.move(offset);
   }
 
-  async move(offset) {
+  // refresh fetches the rows again after a change, and stays as close to the current page as it can.
+  async refresh() {
+    await this.moving;
+    await this.reload(this.offset);
+    if (this.offset > 0 && this.rows.length <= this.offset) this.move(pageSize * Math.max(0, Math.ceil(this.rows.length / pageSize) - 1));
+  }
+
+  move(offset) {
+    this.moving = this.fetchPage(offset);
+    return this.moving;
+  }
+
+  async fetchPage(offset) {
     Object.assign(this, { offset, busy: true, error: null });
     queueMicrotask(this.redraw);
     try {

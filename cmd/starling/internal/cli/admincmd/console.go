@@ -122,7 +122,7 @@ func stripBrowserHeaders(r *httputil.ProxyRequest) {
 	fields := make(http.Header)
 	for name, values := range r.In.Header {
 		switch name {
-		case "Accept", "Content-Type", "Content-Encoding", "If-None-Match":
+		case "Accept", "Content-Type", "Content-Encoding", "If-Match", "If-None-Match":
 			fields[name] = values
 		default:
 			if strings.HasPrefix(name, "X-Starling-") {

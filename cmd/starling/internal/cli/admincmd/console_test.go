@@ -36,6 +36,7 @@ func TestConsoleRequiresItsKey(t *testing.T) {
 		}
 		r.Header.Set("Cookie", "of=another port")
 		r.Header.Set("Origin", server.URL)
+		r.Header.Set("If-Match", "*")
 		r.Header.Set("Authorization", "Bearer "+token)
 		response, err := browser.Do(r)
 		if err != nil {
@@ -57,7 +58,7 @@ func TestConsoleRequiresItsKey(t *testing.T) {
 	if status, body := get("/cluster", d.key); status != http.StatusOK || !strings.Contains(body, `"node":"n1"`) {
 		t.Errorf("the page: %d %s", status, body)
 	}
-	if h := last.Load(); h.Get("Authorization") != "Bearer st_ours" || h.Get("Cookie")+h.Get("Origin") != "" {
+	if h := last.Load(); h.Get("Authorization") != "Bearer st_ours" || h.Get("Cookie")+h.Get("Origin") != "" || h.Get("If-Match") != "*" {
 		t.Errorf("the node received the headers %v", h)
 	}
 

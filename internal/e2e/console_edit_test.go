@@ -1,0 +1,127 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+)
+
+// TestConsoleEditing merges, edits and deletes keys. Its steps share one node and one browser, which are slow to start.
+func TestConsoleEditing(t *testing.T) {
+	t.Parallel()
+	skipWithoutBrowser(t)
+	c := startDevCluster(t, 1)
+	p := openConsole(t, c.consoleURL())
+	checkJSONMerge(c, p)
+	checkValueEditing(c, p)
+	checkItemEditing(c, p)
+}
+
+func (c *devCluster) post(path, body string) {
+	c.t.Helper()
+	mustSend(c.t, http.MethodPost, c.plan.Node(1).Listen, path, body, http.StatusOK)
+}
+
+// expectBody checks that the response to a GET contains want.
+func (c *devCluster) expectBody(path, want string) {
+	c.t.Helper()
+	if got := mustSend(c.t, http.MethodGet, c.plan.Node(1).Listen, path, "", http.StatusOK); !strings.Contains(got, want) {
+		c.t.Errorf("GET %s: %q, want %q", path, got, want)
+	}
+}
+
+// replaceText replaces a part of an input's text, once the input has that part.
+func (p *console) replaceText(selector, from, to string) {
+	p.t.Helper()
+	p.await(selector+" holds "+from, time.Minute, fmt.Sprintf(`((e) => e?.value.includes(%[2]q) &&
+		(e.value = e.value.replace(%[2]q, %[3]q), e.dispatchEvent(new Event("input", { bubbles: true }))))(document.querySelector(%[1]q))`,
+		selector, from, to))
+}
+
+// pressToClose presses a button, and waits until its form or dialog has closed.
+func (p *console) pressToClose(selector string) {
+	p.t.Helper()
+	p.press(selector + ":enabled")
+	p.await(selector+" is gone", time.Minute, fmt.Sprintf("!document.querySelector(%q)", selector))
+}
+
+func checkJSONMerge(c *devCluster, p *console) {
+	const milk, tea = `{"id":9007199254740993,"item":"milk"}`, `{"item": "tea", "id": 9007199254740993}`
+	for _, value := range []string{milk, tea} {
+		c.post("/batch", fmt.Sprintf(`{"requests":[{"put":"carts/ann","value":%q,"content_type":"application/json"}]}`, value))
+	}
+	p.run(`location.hash = "#/data/carts"`)
+	p.press(`#keys a[href="#/siblings/carts/ann"]`)
+	p.await("only the differences are marked", time.Minute,
+		`[...document.querySelectorAll("mark")].map((m) => m.textContent).sort().join() === "milk,tea"`)
+	p.replaceText("textarea", "{", "{{")
+	p.press("[data-op=store]:enabled")
+	p.awaitText(".editor .notice", "not valid JSON")
+	p.replaceText("textarea", "{{", "{")
+	p.press("[data-op=store]:enabled")
+	p.awaitText("dialog[open]", "which you have not changed")
+	p.press("dialog .danger")
+	p.awaitText("#toast", "has one value")
+	if got := c.get(1, "carts/ann"); got != milk && got != tea {
+		c.t.Errorf("accepting the proposed merge stored %q", got)
+	}
+}
+
+func checkValueEditing(c *devCluster, p *console) {
+	const key = "notes/a%20%2B%FF"
+	c.put(1, key, `{"id":9007199254740993,"n":1.50,"text":"old"}`)
+	mustSend(c.t, http.MethodPut, c.plan.Node(1).Admin, "/buckets/notes", `{"ttl": "1h"}`, http.StatusOK)
+	p.run(`location.hash = "#/key/` + key + `"`)
+	p.press("[data-op=edit]:enabled")
+	p.replaceText("textarea", `"text": "old"`, `"text": "my, text"`)
+	p.pressToClose("[data-op=store]")
+	c.expectBody("/kv/"+key, `{"id":9007199254740993,"n":1.50,"text":"my, text"}`)
+	c.expectBody("/expire/"+key, "null") // the bucket's default TTL must not apply
+
+	p.press("[data-op=edit]:enabled")
+	p.replaceText("textarea", "my, text", "mine")
+	c.put(1, key+"?overwrite=true&ttl=72h", "theirs")
+	p.press("[data-op=store]:enabled")
+	p.awaitText(".editor .notice", "the key has changed")
+	c.expectBody("/kv/"+key, "theirs")
+	p.pressToClose("[data-op=store]")
+	p.awaitText("#contents", "mine")
+	p.awaitText("#contents", "expires in 3 d")
+
+	p.press("[data-op=ttl]:enabled")
+	p.replaceText("dialog[open] input", "", "120h")
+	p.pressToClose("dialog[open] .main")
+	p.awaitText("#contents", "expires in 5 d")
+}
+
+func checkItemEditing(c *devCluster, p *console) {
+	c.put(1, "users/7", "a value")
+	c.post("/hash/users/7", `{"set":{"base64:/w==":"Ann\n"}}`)
+	c.post("/set/users/7", `{"add":["admin"]}`)
+	c.post("/zset/users/7", `{"set":{"chess":5}}`)
+	p.run(`location.hash = "#/key/users/7"`)
+	for _, edit := range [][3]string{
+		{"[data-kind=Hash] [data-op=edit-item]", "Ann", "Zoë"},
+		{`[data-kind="Sorted set"] [data-op=edit-item]`, "5", "12.5"},
+		{"[data-kind=Set] [data-op=add-item]", "", "guest"},
+	} {
+		p.press(edit[0])
+		p.replaceText("dialog[open] input:not([readonly])", edit[1], edit[2])
+		p.pressToClose("dialog[open] .main")
+	}
+	p.awaitText("[data-kind=Set]", "guest")
+	p.press("[data-kind=Set] [data-op=remove-item]")
+	p.pressToClose("dialog[open] .danger")
+	p.awaitText("[data-kind=Set]", "1 member")
+	c.expectBody("/set/users/7", `["guest"]`)
+	c.expectBody("/hash/users/7", `{"base64:/w==":"Zoë\n"}`)
+	c.expectBody("/zset/users/7", `[{"item":"chess","score":12.5}]`)
+
+	p.press("[data-op=delete-key]")
+	p.pressToClose("dialog[open] .danger")
+	p.awaitText("#keys", "This bucket has no keys.")
+}
