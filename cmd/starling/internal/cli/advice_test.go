@@ -74,6 +74,8 @@ var (
 	// code span.
 	mention = regexp.MustCompile("(?m)(^\\s+(?:\\$ )?|`|cmd/|[ (']|^)starling ([a-z][^\n`;|&<>#()]*?)(?:[.,:] |[.:]?$|[`;|&<>#()]|  )")
 	word    = regexp.MustCompile(`(?:[^\s'"]|'[^']*'|"[^"]*")+`)
+	// synopsis matches a heading of the command reference and the usage line below it, which has placeholders.
+	synopsis = regexp.MustCompile(`(?m)^#+ starling .*\n\n    starling .*`)
 )
 
 // checkExample returns an error if the parser rejects an example command that stands on a line of its own.
@@ -98,7 +100,7 @@ func checkExample(parser *kong.Kong, words []string) error {
 
 // notCommands are words that follow "starling" in the project's texts but are not subcommands. They occur in
 // labels for key derivation, in tables of measurements, and in arguments of other programs.
-var notCommands = []string{"admin", "certificate", "command", "context", "deploy/chart", "gossip", "node", "starling", "sync"}
+var notCommands = []string{"admin", "certificate", "command", "context", "deploy/chart", "derived", "gossip", "node", "starling", "sync"}
 
 // checkMention checks a command that appears within a sentence. The end of such a command is unknown, so only
 // the names of commands and flags are checked.
@@ -144,7 +146,7 @@ func TestSuggestedCommandsParse(t *testing.T) {
 	parser, checked := quietParser(t, new(commandLine)), 0
 	for path, texts := range projectTexts(t) {
 		for _, text := range texts {
-			for _, m := range mention.FindAllStringSubmatch(text, -1) {
+			for _, m := range mention.FindAllStringSubmatch(synopsis.ReplaceAllString(text, ""), -1) {
 				words := word.FindAllString(strings.TrimRight(m[2], `."`), -1)
 				for i := range words {
 					words[i] = strings.Trim(words[i], `'"`)
