@@ -1,6 +1,7 @@
 package watch
 
 import (
+	"context"
 	"iter"
 	"maps"
 	"slices"
@@ -31,6 +32,7 @@ type sleeper struct {
 	wake    chan struct{}
 	current []kv.NodeID // the members whose logged changes the client had all received when it fell asleep
 	// These fields say where the client continues. They are set when wake is closed.
+	isAwake  bool
 	logIndex int
 	passed   Cursor
 }
@@ -135,6 +137,31 @@ func (f *feed) beginSleep(r *follower, c Cursor) <-chan struct{} {
 	return r.sleeper.wake
 }
 
+// sendHeartbeatAsleep sends a sleeping client its cursor if that is due, and reports whether it can sleep on. Waking it would
+// take the feed's lock many times, and with thousands of clients on a busy machine, the polls would queue behind them.
+func (r *follower) sendHeartbeatAsleep(ctx context.Context) bool {
+	if r.sleeper == nil || r.sync.wanted || time.Since(r.sentAt) < heartbeat {
+		return false
+	}
+	r.w.yieldToSim("follow", 0)
+	return ctx.Err() == nil && r.f.advanceSleeper(r) && r.send(nil, r.c) == nil && len(r.reported) == 0
+}
+
+// advanceSleeper moves a client's cursor past the changes that it has slept through. It returns false if the client must wake.
+func (f *feed) advanceSleeper(r *follower) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if r.sleeper.isAwake || f.needsEveryUpdate(r) {
+		return false
+	}
+	for _, id := range r.sleeper.current {
+		if m := f.members[id]; m != nil {
+			r.c = r.c.advanceNode(id, m.polledUpTo)
+		}
+	}
+	return true
+}
+
 // endSleep moves a client past the log entries that it has slept through.
 func (f *feed) endSleep(r *follower) {
 	s := r.sleeper
@@ -143,9 +170,7 @@ func (f *feed) endSleep(r *follower) {
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	select {
-	case <-s.wake:
-	default:
+	if !s.isAwake {
 		a := f.audiences.byPrefix[r.q.Prefix]
 		a.sleepers = slices.DeleteFunc(a.sleepers, func(other *sleeper) bool { return other == s })
 		f.wakeSleeper(s)
@@ -155,7 +180,7 @@ func (f *feed) endSleep(r *follower) {
 
 // wakeSleeper makes a client continue at the present end of the log. The caller must hold f.mu.
 func (f *feed) wakeSleeper(s *sleeper) {
-	s.logIndex = f.dropped + len(f.log)
+	s.isAwake, s.logIndex = true, f.dropped+len(f.log)
 	for _, id := range s.current {
 		if m := f.members[id]; m != nil {
 			s.passed = s.passed.advanceNode(id, m.logEnd)

@@ -172,10 +172,15 @@ func (r *follower) awaitChange(ctx context.Context, changed <-chan struct{}) {
 	}
 	idle := time.NewTimer(left)
 	defer idle.Stop()
-	select {
-	case <-changed:
-	case <-idle.C:
-	case <-ctx.Done():
+	for ; ; idle.Reset(heartbeat) {
+		select {
+		case <-changed:
+		case <-idle.C:
+		case <-ctx.Done():
+		}
+		if !r.sendHeartbeatAsleep(ctx) {
+			return
+		}
 	}
 }
 
