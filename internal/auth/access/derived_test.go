@@ -17,7 +17,8 @@ func (w *fixture) signWith(keys ...[]byte) { w.cfg.SigningKeys = func() [][]byte
 // deriveToken returns a token that may write a prefix of the bucket b for an hour.
 func (w *fixture) deriveToken(t *testing.T, parent, prefix string, perSecond uint32) string {
 	t.Helper()
-	text, _, err := w.sessionOf(parent).Derive(KeyGrant{Role: Write, Bucket: "b", Prefix: prefix, Until: w.now.Add(time.Hour), Rate: perSecond})
+	g := KeyGrant{Role: Write, Bucket: "b", Prefix: prefix, Until: w.now.Add(time.Hour), Rate: perSecond}
+	text, _, err := w.sessionOf(parent).Derive(g)
 	if err != nil {
 		t.Fatal(err)
 	}

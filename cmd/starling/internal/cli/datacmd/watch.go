@@ -158,7 +158,8 @@ type eventJSON struct {
 
 func newEventJSON(e client.Event) eventJSON {
 	out := eventJSON{
-		Key: jsontext.Text(e.Key.Name), Holds: e.Holds, Deleted: e.Deleted, Expired: e.Expired, Reset: e.Reset, Synced: e.Synced, Cursor: e.Cursor,
+		Key: jsontext.Text(e.Key.Name), Holds: e.Holds, Deleted: e.Deleted, Expired: e.Expired,
+		Reset: e.Reset, Synced: e.Synced, Cursor: e.Cursor,
 	}
 	for _, s := range e.Siblings {
 		out.Values = append(out.Values, jsontext.Text(s.Data))
