@@ -32,7 +32,7 @@ func (s stepScene) sendBatch(id kv.WriteID, isFirst bool, requests ...atomicbatc
 		if e, _ := errors.AsType[*kv.Error](err); e.Code == kv.CodePrecondition || e.Code == kv.CodeWriteIDReused {
 			return nil, e.Code
 		}
-		time.Sleep(100 * time.Millisecond)
+		s.pauseClient(100 * time.Millisecond)
 	}
 	s.t.Errorf("the batch keeps failing: %v", err)
 	return nil, kv.CodeTimeout
@@ -73,7 +73,7 @@ func TestAtomicBatchesLoseNoUpdate(t *testing.T) {
 						if s.incrementPair(newBatchID(1 + 100*client + i)) {
 							applied.Add(1)
 						}
-						time.Sleep(time.Duration(i/8) * time.Second)
+						s.pauseClient(time.Duration(i/8) * time.Second)
 					}
 				})
 			}

@@ -91,6 +91,9 @@ func (s stepScene) runClients(clients ...func()) {
 	})
 }
 
+// pauseClient makes the calling client wait in the scene's virtual time.
+func (stepScene) pauseClient(d time.Duration) { time.Sleep(d) }
+
 // runBeside repeats the background client's request until the foreground client has returned.
 func (s stepScene) runBeside(background func(i int), foreground func()) {
 	var done atomic.Bool

@@ -132,7 +132,7 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 		return Result{}, message.WithoutOutcome(message.BadRequest("limit=%d: use 1 to %d keys", l.Limit, message.MaxList))
 	}
 	if max(len(l.Prefix), len(l.After), len(l.Start), len(l.End)) > kv.MaxKeyBytes {
-		return Result{}, message.WithoutOutcome(message.BadRequest("prefix, start, end or after is too long: use at most %d bytes", kv.MaxKeyBytes))
+		return Result{}, message.WithoutOutcome(message.BadRequest("a prefix or bound is too long: use at most %d bytes", kv.MaxKeyBytes))
 	}
 	begun := time.Now()
 	ctx, cancel := ls.pool.WithTimeout(ctx, l.Timeout)

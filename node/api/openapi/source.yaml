@@ -1088,7 +1088,10 @@ components:
       go: node/api/data.listPage
       properties: {keys: &notNull {type: array}, entries: {type: array, items: KeyEntry, description: Present with `include`.}}
       examples: [{keys: [ann, arthur], next: arthur}]
-    KeyEntry: {go: node/api/data.listEntry, required: [key, values], properties: {expires: *time, values: &values {type: array, items: Value}}}
+    KeyEntry:
+      go: node/api/data.listEntry
+      required: [key, values]
+      properties: {expires: *time, values: &values {type: array, items: Value}}
     Value: {go: node/api/data.valueAttributes, properties: {expires: *time, data: Text}}
     Batch:
       type: object
