@@ -60,6 +60,7 @@ type exchange struct {
 	// after data loss. It then pulls every differing record without waiting for writes in flight, and sends
 	// none to the peer.
 	catchUp   bool
+	recent    bool   // the catch-up is one of [Exchanger.MergeRecent]
 	rootsOnly bool   // compare only the Merkle roots, and repair nothing
 	bucket    string // repair only keys of this bucket; empty means all buckets
 	window    Window
@@ -100,7 +101,7 @@ func (e *exchange) run(ctx context.Context) error {
 	list, err := e.compareAndRepair(ctx)
 	// Check that the peer has not restarted during the copy. The reply to a request for Merkle roots carries
 	// the peer's restart counter, so send one and ignore the roots.
-	if err == nil && e.catchUp && len(list) > 0 {
+	if err == nil && e.catchUp && len(list) > 0 && !e.recent {
 		_, err = e.requestRoots(ctx)
 	}
 	if err != nil {
@@ -276,7 +277,11 @@ func (e *exchange) diffLeaves(ctx context.Context, list []*treeDiff) ([]leafDiff
 	var diffs []leafDiff
 	children := reply.Children
 	for _, c := range list {
-		diffs = append(diffs, c.differingLeaves(children)...)
+		differing := c.differingLeaves(children)
+		if e.recent && len(differing) > 0 {
+			differing = e.dropArrived(*c, children, differing)
+		}
+		diffs = append(diffs, differing...)
 		children = children[len(c.inner):]
 	}
 	return diffs, nil
@@ -311,7 +316,7 @@ func (e *exchange) repairLeaves(ctx context.Context, diffs []leafDiff) error {
 // adds to e.listed the key ranges that must be compared key by key instead. That is necessary if only one bucket is
 // being repaired, or if the bulk transfer fails because the peer cannot read a record.
 func (e *exchange) streamLeaves(ctx context.Context, diffs []leafDiff) error {
-	if e.bucket != "" {
+	if e.bucket != "" || e.recent { // recent writes are spread thinly, and a bulk transfer takes a call for each partition
 		e.listLeaves(diffs)
 		return ctx.Err()
 	}

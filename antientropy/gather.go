@@ -9,6 +9,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -46,6 +47,36 @@ func (x *Exchanger) MergeFromAll(ctx context.Context, partitions []uint16) (miss
 		}
 	}
 	return missed, ctx.Err()
+}
+
+// MergeRecent makes one attempt to merge the given sorted partitions from a peer, and returns those that it has merged
+// completely. It is meant for replicas that differ only by recent writes, so it is not throttled and counts as no repair.
+// The caller must check that the peer has neither restarted nor lost data meanwhile.
+func (x *Exchanger) MergeRecent(ctx context.Context, peer kv.NodeID, partitions []uint16) (merged []uint16) {
+	ownership := x.ownerships.forView(x.View())
+	for shares := range slices.Chunk(pickShares(ownership.sharedWith(peer), partitions), compareBatch) {
+		e := &exchange{Exchanger: x, peer: peer, ownership: ownership, shares: shares, catchUp: true, recent: true, window: AllBits}
+		if e.run(ctx) != nil {
+			break
+		}
+		for i, result := range e.results {
+			if result <= resultRepaired {
+				merged = append(merged, shares[i].partition)
+			}
+		}
+	}
+	return merged
+}
+
+// dropArrived removes from diffs the leaves whose local hashes have come to equal the peer's, which are in children. Under
+// load, most leaves differ only by writes that were in flight, and this saves reading them on both nodes.
+func (e *exchange) dropArrived(c treeDiff, children []merkle.Summary, diffs []leafDiff) []leafDiff {
+	c.local = e.Node.Tree(c.partition, c.minN)
+	var differs [merkle.Leaves]bool
+	for _, d := range c.differingLeaves(children) {
+		differs[d.leaf] = true
+	}
+	return slices.DeleteFunc(diffs, func(d leafDiff) bool { return !differs[d.leaf] })
 }
 
 // runParallel calls fn(0) to fn(n-1) concurrently and waits for all calls to return.

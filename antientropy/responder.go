@@ -135,10 +135,12 @@ func (r *Responder) Keys(from kv.NodeID, req KeysRequest) (KeysReply, error) {
 		}
 		list[i] = keyRange{part: l.Part, minN: least}
 	}
-	room := maxExtraBytes
+	room, counted := maxExtraBytes, r.countRecords(list)
 	var failed error
 	scanRanges(r.Local, list, func(i int, held []Entry, err error) {
-		if errors.Is(err, kv.ErrDamaged) {
+		// Damage can also hide a record. The second count rules out a record that was removed during the scan.
+		isShort := err == nil && len(held) < counted[i] && len(held) < r.countRecords(list[i : i+1])[0]
+		if isShort || errors.Is(err, kv.ErrDamaged) {
 			// queue the damaged leaf for repair, but still compare its readable records
 			r.ScheduleCheck(list[i].part.Partition, list[i].part.Leaf)
 			err = nil
@@ -150,6 +152,21 @@ func (r *Responder) Keys(from kv.NodeID, req KeysRequest) (KeysReply, error) {
 		return KeysReply{}, failed
 	}
 	return reply, nil
+}
+
+// countRecords returns how many records the Merkle trees have in each range, or 0 for a range that is not a whole leaf.
+func (r *Responder) countRecords(list []keyRange) []int {
+	counts := make([]int, len(list))
+	var tree merkle.Tree
+	for i, at := range list {
+		if i == 0 || at.part.Partition != list[i-1].part.Partition {
+			tree = r.Local.Tree(at.part.Partition, at.minN)
+		}
+		if at.part.Bits == 0 {
+			counts[i] = int(tree[at.part.Leaf].Count)
+		}
+	}
+	return counts
 }
 
 // diffPart compares the local records of one key range with the digests that the requester listed. The result

@@ -238,10 +238,12 @@ func (e *exchange) yieldToClients(ctx context.Context) error {
 	return ctx.Err()
 }
 
+func (e *exchange) isThrottled() bool { return e.catchUp && !e.recent }
+
 // runThrottled calls work. If the node is catching up on missing data, it first waits until the throttle
 // allows another batch.
 func (e *exchange) runThrottled(ctx context.Context, work func() error) error {
-	if !e.catchUp {
+	if !e.isThrottled() {
 		return work()
 	}
 	return e.throttle.run(ctx, e.minSpeed(), work)
@@ -251,7 +253,7 @@ func (e *exchange) runThrottled(ctx context.Context, work func() error) error {
 // its round trips do not count as work. It pauses afterwards instead.
 func (e *exchange) callThrottled(ctx context.Context, timeout time.Duration, do func(context.Context) error) error {
 	roundTrip := e.Peers.RoundTrip(e.peer)
-	if !e.catchUp || !deadline.IsDistant(roundTrip) {
+	if !e.isThrottled() || !deadline.IsDistant(roundTrip) {
 		return e.runThrottled(ctx, func() error { return withTimeout(ctx, timeout, do) })
 	}
 	began, counter := time.Now(), new(tripCounter)
@@ -276,7 +278,7 @@ func (e *exchange) minSpeed() int {
 // batchLimit returns the number of records for the next batch. That is normally the given maximum. It is
 // throttledRecords while this node is catching up and the throttle pauses between batches.
 func (e *exchange) batchLimit(most int) int {
-	if e.catchUp && e.throttle.isResting() {
+	if e.isThrottled() && e.throttle.isResting() {
 		return throttledRecords
 	}
 	return most

@@ -182,7 +182,7 @@ func (c *Client) roundTrip(ctx context.Context, u *url.URL, req request) (respon
 	if hr.Header == nil {
 		hr.Header = http.Header{}
 	}
-	resp, err := c.token.Do(c.http.Do, hr)
+	resp, err := c.sendInSession(hr)
 	if err != nil {
 		return response{}, err
 	}

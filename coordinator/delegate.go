@@ -78,6 +78,10 @@ func (c *Coordinator) Admit(p Put) (Put, bucket.Entry, error) {
 
 // Run runs a procedure atomically at a replica of its key: see [home.Sequencer.Run].
 func (c *Coordinator) Run(ctx context.Context, p Procedure) (reply []byte, err error) {
+	if err := c.pool.AdoptSession(p.Session); err != nil {
+		return nil, err
+	}
+	defer c.pool.RaiseToClock(p.Session)
 	return c.sequencer.Run(ctx, p)
 }
 
@@ -103,16 +107,23 @@ func (c *Coordinator) ActiveEpoch(partition uint16) uint64 {
 
 // ServeForward coordinates a write for another node: see [home.Sequencer.ServeForward].
 func (c *Coordinator) ServeForward(ctx context.Context, req message.ForwardRequest) (PutResult, error) {
+	if err := c.pool.AdoptSession(req.Put.Session); err != nil {
+		return PutResult{}, err
+	}
 	return c.sequencer.ServeForward(ctx, req)
 }
 
 // TryServeForward starts a write for another node, and does not wait: see [home.Sequencer.TryServeForward].
 func (c *Coordinator) TryServeForward(ctx context.Context, req message.ForwardRequest, done func(PutResult, error)) bool {
-	return c.sequencer.TryServeForward(ctx, req, done)
+	return req.Put.Session == nil && c.sequencer.TryServeForward(ctx, req, done)
 }
 
 // ServeRun runs a procedure for another node: see [home.Sequencer.ServeRun].
 func (c *Coordinator) ServeRun(ctx context.Context, req message.RunRequest) ([]byte, error) {
+	if err := c.pool.AdoptSession(req.Procedure.Session); err != nil {
+		return nil, err
+	}
+	defer c.pool.RaiseToClock(req.Procedure.Session)
 	return c.sequencer.ServeRun(ctx, req)
 }
 

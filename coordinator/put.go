@@ -16,6 +16,7 @@ func (c *Coordinator) Put(ctx context.Context, p Put) (PutResult, error) {
 		return PutResult{}, err
 	}
 	if b.HasHomes {
+		defer c.pool.RaiseToClock(p.Session)
 		return c.sequencer.PutAtHome(ctx, p, b)
 	}
 	ctx, cancel := c.pool.WithTimeout(ctx, p.Timeout)

@@ -91,6 +91,16 @@ func (c *Clock) Hear(h HLC) {
 	raiseTo(&c.hybridOffset, h.Time().UnixNano()-own)
 }
 
+// Adopt is like [Clock.Hear], but reports whether the clock has reached h. It also accepts a timestamp up to [MaxAhead]
+// ahead of hybrid time, so that it still succeeds after the system clocks were set back.
+func (c *Clock) Adopt(h HLC) bool {
+	if c.Hear(h); h > c.physicalNow()+Instant(MaxAhead.Milliseconds()) {
+		return false
+	}
+	raiseTo(&c.last, uint64(h))
+	return true
+}
+
 func raiseTo[T int64 | uint64](at interface {
 	Load() T
 	CompareAndSwap(old, next T) bool

@@ -31,6 +31,7 @@ const (
 	CodeBadRequest      Code = "bad_request"       // the request is malformed or invalid
 	CodeBadContext      Code = "bad_context"       // the context token is malformed, forged, or for another key
 	CodeContextExpired  Code = "context_expired"   // the context token is too old; read the key again
+	CodeBadSession      Code = "bad_session"       // the session token is malformed, forged or expired
 	CodeNotFound        Code = "not_found"         // the key has no value
 	CodePrecondition    Code = "precondition"      // a condition such as If-Match or If-None-Match failed
 	CodeContextRequired Code = "context_required"  // a delete was sent without a causal context

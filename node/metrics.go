@@ -102,6 +102,9 @@ func (n *Node) collectCoordinator(emit emitter) {
 	s := n.Coordinator().Stats()
 	emit.addCounter("coordinator_hedges_total", "Hedged requests: requests sent to an additional replica because the first choice was slow.",
 		s.Hedges)
+	const sessionReads = "Reads in sessions. The path is replica if the read needed no majority, and otherwise quorum."
+	emit.addCounter("session_reads_total", sessionReads, s.SessionReplicaReads, "path", "replica")
+	emit.addCounter("session_reads_total", sessionReads, s.SessionQuorumReads, "path", "quorum")
 	emit.addCounter("coordinator_probes_total", "Requests sent to a slow node to check whether it has recovered.", s.Probes)
 	emit.addCounter("coordinator_rescues_total",
 		"Requests sent to an additional node because the first choice did not respond for a long time.", s.Rescues)

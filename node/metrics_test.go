@@ -79,7 +79,7 @@ var metricSections = []struct{ title, prefixes, notes string }{
 			"[`starling_coordinator_home_terms_total`](#request-coordination).",
 	},
 	{
-		"Request coordination", "coordinator_",
+		"Request coordination", "coordinator_ session_",
 		"The coordinator is the node that sends a request to the replicas of its key and waits for a quorum. A\n" +
 			"[home](buckets.md#linearizable-buckets-homes) is the replica that orders the writes to a linearizable key. The number of home terms\n" +
 			"should not keep growing while all nodes are up.",

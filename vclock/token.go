@@ -205,9 +205,7 @@ func (k *Keyring) open(text, bucket, key string) (Token, error) {
 	if want := k.signingKey(epoch).computeMAC(body, bucket, key); !hmac.Equal(mac, want[:]) {
 		return Token{}, ErrTokenForged
 	}
-	// Only tokens from past epochs expire. A token from a future epoch comes from a node with a fast clock,
-	// and is authentic.
-	if now := k.currentEpoch(); epoch < now && now-epoch > 1 {
+	if k.hasExpired(epoch) {
 		return Token{}, ErrTokenExpired
 	}
 	t := readToken(r)
@@ -218,6 +216,13 @@ func (k *Keyring) open(text, bucket, key string) (Token, error) {
 		return Token{}, fmt.Errorf("%w: %w", ErrTokenMalformed, err)
 	}
 	return t, nil
+}
+
+// hasExpired reports whether the tokens of an epoch have expired. A token from a future epoch comes from a node with a
+// fast clock, and is authentic.
+func (k *Keyring) hasExpired(epoch uint32) bool {
+	now := k.currentEpoch()
+	return epoch < now && now-epoch > 1
 }
 
 func (k *Keyring) currentEpoch() uint32 { return epochAt(k.now()) }

@@ -24,11 +24,11 @@ func (d *interceptor) admit(method string, key kv.Key, o *coordinator.Options) e
 	return d.injectedError(method, key)
 }
 
-// lowerQuorums sets n, r and w to 1, because there is only one replica. It leaves quorums above n unchanged, so that the
-// coordinator rejects them.
+// lowerQuorums sets n, r and w to 1, because there is only one replica. It leaves unchanged the quorums that the coordinator
+// must reject: those above n, and a session's w below a majority.
 func (d *interceptor) lowerQuorums(key kv.Key, o *coordinator.Options) {
 	of, _ := d.buckets.Table().Get(key.Bucket)
-	if n := cmp.Or(o.N, of.N, defaults.N); max(o.R.Of(n), o.W.Of(n)) <= n {
+	if n := cmp.Or(o.N, of.N, defaults.N); max(o.R.Of(n), o.W.Of(n)) <= n && (o.Session == nil || o.W.IsMajority(n)) {
 		o.N, o.R, o.W = 1, coordinator.One, coordinator.One
 		if of.HasHomes { // such a bucket allows only its own n, and a quorum shrinks with the cluster
 			o.N, o.R, o.W = n, coordinator.Quorum, coordinator.Quorum

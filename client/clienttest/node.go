@@ -16,6 +16,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/session"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
@@ -63,10 +64,10 @@ func startNode(now func() time.Time, injectedError func(method string, key kv.Ke
 	if n.store, err = storage.Open(memory.New().Open(), storage.Options{Random: rand.Uint64, Now: now}); err != nil {
 		return nil, err
 	}
-	log := zap.NewNop()
+	log, sessions := zap.NewNop(), loneSessions{member.view, n.clock}
 	own, err := replica.New(replica.Config{
 		Self: self, Store: n.store, View: member.View, PendingView: member.View, Tracker: member, ScheduleCheck: member.MarkSuspect,
-		Clock: n.clock, Log: log,
+		Clock: n.clock, Log: log, Sessions: session.NewTracker(self, sessions, n.clock), StableN: func(string) int { return 0 },
 	})
 	if err != nil {
 		return nil, err
@@ -74,7 +75,7 @@ func startNode(now func() time.Time, injectedError func(method string, key kv.Ke
 	n.peers = peer.NewClient(peer.Config{Self: self, Local: own, Merger: own, Views: member})
 	known := &buckets{now: now}
 	n.coordinator = coordinator.New(coordinator.Config{
-		Self: self, Cluster: member, Replicas: n.peers, Local: own, Defaults: defaults, Bucket: known.get,
+		Self: self, Cluster: member, Replicas: n.peers, Local: own, Defaults: defaults, Bucket: known.get, Sessions: sessions,
 		Clock: n.clock, Now: time.Now, Random: rand.Uint64, Log: log,
 	}, atomicbatch.Runner{})
 	known.coordinator = n.coordinator

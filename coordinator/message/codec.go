@@ -29,7 +29,7 @@ const (
 func (r StoreRequest) Append(dst []byte) []byte {
 	dst = appendHeader(dst, r.Fence, r.Key)
 	dst = binary.BigEndian.AppendUint64(dst, uint64(r.Target))
-	dst = append(dst, byte(r.Durability))
+	dst = appendDurability(dst, r.Durability, r.Session)
 	dst = binary.AppendUvarint(dst, r.Reap)
 	dst = wire.AppendBytes(dst, r.Record)
 	dst = binary.AppendUvarint(dst, uint64(len(r.Blobs)))
@@ -46,7 +46,7 @@ func DecodeStoreRequest(b []byte) (StoreRequest, error) {
 	var r StoreRequest
 	r.Fence, r.Key = readHeader(rd)
 	r.Target = kv.NodeID(rd.Uint64())
-	r.Durability = readDurability(rd)
+	r.Durability, r.Session = readDurability(rd)
 	r.Reap = rd.Uvarint()
 	r.Record = rd.Bytes(maxValueBytes)
 	r.Blobs = wire.ReadList(rd, 10, maxBlobs, func() kv.Blob { return kv.Blob{Dot: vclock.ReadDot(rd), Data: rd.Bytes(maxValueBytes)} })
@@ -232,12 +232,12 @@ func appendOptions(dst []byte, o Options) []byte {
 	dst = quorum.AppendCount(quorum.AppendCount(append(dst, byte(o.N)), o.R), o.W)
 	dst = wire.AppendBool(dst, o.Sloppy)
 	dst = binary.AppendUvarint(dst, uint64(o.Timeout))
-	return append(dst, byte(o.Durability), byte(o.Hedge))
+	return append(appendDurability(dst, o.Durability, o.Session), byte(o.Hedge))
 }
 
 func readOptions(rd *wire.Reader) Options {
 	o := Options{N: readN(rd), R: quorum.ReadCount(rd), W: quorum.ReadCount(rd), Sloppy: rd.Bool(), Timeout: time.Duration(rd.Uvarint())}
-	o.Durability = readDurability(rd)
+	o.Durability, o.Session = readDurability(rd)
 	o.Hedge = Hedge(rd.Byte())
 	rd.RejectIf(o.Hedge > HedgeAll || o.Timeout < 0)
 	return o
@@ -247,12 +247,6 @@ func readN(rd *wire.Reader) int {
 	n := int(rd.Byte())
 	rd.RejectIf(n < 1 || n > kv.MaxN)
 	return n
-}
-
-func readDurability(rd *wire.Reader) Durability {
-	d := Durability(rd.Byte())
-	rd.RejectIf(d > DurabilityAsync)
-	return d
 }
 
 // Flag bits in the first byte of an encoded [Condition]. A list of ETags can be present but empty, and then

@@ -10,7 +10,9 @@ import (
 // Append appends the encoding of r without KnownDigest and Epoch. [ConditionalFetch] and [FetchByHome] add
 // those.
 func (r FetchRequest) Append(dst []byte) []byte {
-	return appendItemQuery(binary.AppendUvarint(wire.AppendBool(appendHeader(dst, r.Fence, r.Key), r.Fallback), r.Reap), r.ItemQuery)
+	dst = wire.AppendBool(appendHeader(dst, r.Fence, r.Key), r.Fallback)
+	dst[len(dst)-1] |= byte(r.Session) << 1 // release 0.4 refuses a request with these bits
+	return appendItemQuery(binary.AppendUvarint(dst, r.Reap), r.ItemQuery)
 }
 
 // DecodeFetchRequest reads what [FetchRequest.Append] writes.
@@ -18,7 +20,9 @@ func DecodeFetchRequest(b []byte) (FetchRequest, error) {
 	rd := wire.NewReader(b)
 	var r FetchRequest
 	r.Fence, r.Key = readHeader(rd)
-	r.Fallback, r.Reap = rd.Bool(), rd.Uvarint()
+	flags := rd.Byte()
+	r.Fallback, r.Session, r.Reap = flags&1 != 0, SessionFetch(flags>>1), rd.Uvarint()
+	rd.RejectIf(r.Session > SessionReplica)
 	r.ItemQuery = readItemQuery(rd)
 	return r, rd.Finish("fetch request")
 }
@@ -80,6 +84,7 @@ func DecodeConditionalFetch(b []byte) (ConditionalFetch, error) {
 const (
 	replyItems = 2 // the reply includes an ItemResult
 	replySame  = 4 // the record is omitted because the requesting node already has it
+	replyProof = 8 // the reply includes a SessionProof
 )
 
 // Append appends the encoding of r.
@@ -87,6 +92,10 @@ func (r FetchReply) Append(dst []byte) []byte {
 	first := len(dst)
 	dst = wire.AppendBool(dst, r.InSync)
 	dst = binary.AppendUvarint(dst, r.Reap)
+	if r.Proof != nil {
+		dst[first] += replyProof
+		dst = r.Proof.appendTo(dst)
+	}
 	if r.Same {
 		dst[first] += replySame
 	}
@@ -110,7 +119,10 @@ func DecodeFetchReply(b []byte) (FetchReply, error) {
 	rd := wire.NewReader(b)
 	first := rd.Byte()
 	r := FetchReply{InSync: first&1 != 0, Reap: rd.Uvarint()}
-	rd.RejectIf(first > replySame+replyItems+1)
+	rd.RejectIf(first > replyProof+replySame+replyItems+1)
+	if first&replyProof != 0 {
+		r.Proof = readSessionProof(rd)
+	}
 	r.Same = first&replySame != 0
 	switch hasItems := first&replyItems != 0; {
 	case rd.Err() != nil:

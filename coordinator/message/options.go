@@ -50,6 +50,8 @@ type Options struct {
 	Sloppy  bool          // let fallback nodes count in place of unreachable replicas
 	Timeout time.Duration // time limit from the request's arrival to its reply; 0 selects the default
 	Hedge   Hedge
+	// Session, if not nil, makes a read or write of a value part of a session, and receives the new token.
+	Session *Session
 	// AnyN makes the request cover data that was written with a smaller n than the bucket's. Such data may be on a single
 	// replica, so the request needs all replicas. It has no effect in a linearizable bucket, which allows only one n. It is
 	// not encoded: the first node turns it into quorums.

@@ -205,6 +205,14 @@ func (p Put) CheckExclusive() error {
 	return nil
 }
 
+// CheckSession rejects a w that a session cannot use. The defaults must have been filled in.
+func (p Put) CheckSession() error {
+	if p.Session != nil && !p.W.IsMajority(p.N) {
+		return BadRequest("w=%v is not allowed in a session, whose writes need a majority of the n=%d replicas: use w=quorum", p.W, p.N)
+	}
+	return nil
+}
+
 func (p Put) checkTTL() error {
 	switch {
 	case p.TTL == 0:

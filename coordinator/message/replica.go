@@ -49,6 +49,7 @@ type FetchRequest struct {
 	Key   kv.Key
 	// Fallback also requests the hinted records that the node holds in place of unreachable replicas.
 	Fallback bool
+	Session  SessionFetch
 	// Reap is the number of a tombstone garbage collection that the replica must catch up with before it
 	// reads the record. Collections are numbered per partition. Zero requires none.
 	Reap uint64
@@ -73,6 +74,8 @@ type FetchReply struct {
 	Reap uint64
 	// ItemResult holds the items that the request's ItemQuery selected.
 	ItemResult *ItemResult
+	// Proof is set if the request belongs to a session.
+	Proof *SessionProof
 	// Same is set if the replica's record has the request's KnownDigest. Record is then omitted.
 	Same bool
 	// Digest is the [kv.Digest] of Record, or zero if it is not known. It is not encoded.
@@ -122,6 +125,8 @@ type StoreRequest struct {
 	Blobs      []kv.Blob
 	// Extra, if not nil, holds further records that are stored atomically with Record.
 	Extra *StoreExtra
+	// Session, if not nil, is raised to the replica's time after its commit.
+	Session *Session
 	// InCommit says that the request is made from [AssignRequest.Decide]. It may then share a call with the other
 	// writes of the same local commit, and gets the latest of their deadlines. InCommit is not encoded.
 	InCommit bool

@@ -81,6 +81,9 @@ func (c Count) Overlaps(o Count, n int) bool {
 	return c.Of(n)+o.Of(n) > n
 }
 
+// IsMajority reports whether c always requires more than half of n replicas.
+func (c Count) IsMajority(n int) bool { return !c.IsLocal() && c.Overlaps(c, n) }
+
 // ReadQuorum returns an r that sees every write acknowledged with w=c, and every write acknowledged by a majority of
 // the n replicas.
 func (c Count) ReadQuorum(n int) Count {

@@ -59,6 +59,7 @@ var layers = []layer{
 	{path: "hints", rank: 40},
 	{path: "readrepair", rank: 40},
 	{path: "antientropy", rank: 40},
+	{path: "internal/session", rank: 40},
 	{path: "internal/recovery", rank: 40},
 	{path: "internal/reap/pledge", rank: 35, pure: true},
 	{path: "internal/reap", rank: 40},

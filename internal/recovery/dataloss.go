@@ -225,6 +225,9 @@ func (tr *Tracker) resumeAfterRollback(lost Position, starts uint64) error {
 func (tr *Tracker) MarkSuspect(partition uint16, number uint8) {
 	tr.mu.Lock()
 	defer tr.mu.Unlock()
+	if _, known := tr.suspects[leaf{partition, number}]; !known {
+		tr.damages++
+	}
 	tr.suspects[leaf{partition, number}] = struct{}{}
 	tr.suspectCount.Store(int64(len(tr.suspects)))
 }
@@ -235,6 +238,25 @@ func (tr *Tracker) ClearSuspect(partition uint16, number uint8) {
 	defer tr.mu.Unlock()
 	delete(tr.suspects, leaf{partition, number})
 	tr.suspectCount.Store(int64(len(tr.suspects)))
+}
+
+// CountLosses returns a number that grows whenever this process detects lost or damaged data.
+func (tr *Tracker) CountLosses() uint64 {
+	tr.mu.RLock()
+	defer tr.mu.RUnlock()
+	return tr.lastLoss.epoch + tr.damages
+}
+
+// HasSuspect reports whether any leaf of a partition is marked as suspect.
+func (tr *Tracker) HasSuspect(partition uint16) bool {
+	tr.mu.RLock()
+	defer tr.mu.RUnlock()
+	for l := range tr.suspects {
+		if l.partition == partition {
+			return true
+		}
+	}
+	return false
 }
 
 // IsSuspect reports whether a Merkle leaf is marked as suspect of having lost records.

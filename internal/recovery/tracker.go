@@ -65,6 +65,7 @@ type Tracker struct {
 	// greeted holds the highest generation that each node has shown in a handshake. Unlike generations, it is not on disk.
 	greeted  map[kv.NodeID]Generation
 	suspects map[leaf]struct{}
+	damages  uint64 // number of times that a leaf has become suspect
 }
 
 // leaf identifies a leaf of a partition's Merkle trees.

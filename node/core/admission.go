@@ -87,6 +87,9 @@ func (a *admission) announceStart(ctx context.Context, to kv.NodeID, announcemen
 	call, cancel := a.core.WithTimeoutFor(ctx, to, admissionTimeout)
 	defer cancel()
 	known, err := a.core.client.Announce(call, to, announcement)
+	if err == nil {
+		a.core.sessions.NoteInformed(to)
+	}
 	err = a.core.handleRejection(call, to, err)
 	if err != nil || !known.Stored || a.open.Load() {
 		return known, err

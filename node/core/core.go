@@ -19,6 +19,7 @@ import (
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/internal/release"
+	"github.com/starling-kv/starling/internal/session"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/backups"
@@ -130,6 +131,8 @@ type Core struct {
 	peers          *peer.Server
 	courier        *rebalance.Syncer
 	feeder         *antientropy.Feeder
+	sessions       *session.Tracker
+	damagedScans   atomic.Uint64 // see noteIncompleteScan
 	siblings       siblingTracker
 	releases       knownReleases
 	pubsub         pubsubRelay
@@ -172,6 +175,7 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 		}
 	}
 	c.feeder = newFeeder(c)
+	c.sessions = session.NewTracker(id, sessionAdapter{c}, w.Clock)
 	o.Storage.OnChange = func(partition uint16, key kv.Key, r kv.Record) {
 		c.feeder.NoteChange(partition, key)
 		c.siblings.noteRecord(key, r, w.Now)
@@ -271,6 +275,8 @@ func (c *Core) openReplica() (err error) {
 		Self: c.id, Store: c.store, View: c.views.Current, PendingView: c.pendingLayouts.PendingView, Sync: c.opts.Sync, Tracker: c.admission,
 		ScheduleCheck: func(partition uint16, leaf uint8) { c.repairs.exchanger.ScheduleCheck(partition, leaf) },
 		Refuses:       c.pledges.refuses,
+		Sessions:      c.sessions,
+		StableN:       c.findStableN,
 		HomeBuckets:   homedBuckets{c},
 		Clock:         c.world.Clock,
 		Log:           c.world.Log.Named("replica"),
@@ -297,7 +303,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Self: c.id, Cluster: known, Replicas: c.client, Local: c.replica, Repairs: &c.repairs, Clock: c.world.Clock,
 		RequireItems: c.allowItems, RoundTrip: c.client.RoundTrip, HomePreference: c.findHomePreference, Matcher: c.client,
 		OnResume: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
-		Log: c.world.Log.Named("coordinator"),
+		Log: c.world.Log.Named("coordinator"), Sessions: sessionAdapter{c},
 	}, atomicbatch.Runner{Next: c.opts.Runner})
 	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
 	c.initRepairs()
@@ -307,7 +313,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Replica: c.replica, Coordinator: c.coordinator, Learn: c.views.Follow, Source: recordSource{c.replica, c.feeder}, Repairer: c.client,
 		Announcements: c.ledger, Relay: c.repairs.relay, AntiEntropy: c.repairs.responder, ReapRounds: c.repairs.reapMember,
 		Layouts: layoutService{c}, Buckets: newBucketAdmin(c).Told, Access: newAccessAdmin(c).Told, SuspendHomeZone: c.homeZones.suspend,
-		RevokePromises: c.pubsub.serveRevocation, OnResume: c.opts.Turn,
+		RevokePromises: c.pubsub.serveRevocation, OnResume: c.opts.Turn, Sessions: c.sessions,
 		SchedulerLag: c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
 		Clocks: c.clockSync.localClocks, Changes: c.watches, ReserveReapNumbers: c.replica.ReserveReapNumbers,
 		Releases: c.releases.currentTable, Pledges: c.pledges, RedisStatus: c.opts.RedisStatus,

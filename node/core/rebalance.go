@@ -108,7 +108,7 @@ func (l layoutService) currentStatus() rebalance.Status {
 	return rebalance.Status{
 		View: l.views.Durable().Digest(), PendingView: ahead, Start: l.ledger.Start().Number, WantsToJoin: l.wantsToJoin(),
 		Registered: l.ledger.Settled(ahead), Synced: l.admission.Registered() && merging.Synced,
-		SyncedWithPresent: l.admission.Registered() && merging.SyncedWithPresent,
+		SyncedWithPresent: l.admission.Registered() && merging.SyncedWithPresent && !l.sessions.HasLiveMarks(),
 		NeedsAbsent:       merging.NeedsAbsent || l.isRecovering(), Sightings: l.listSightings(pending),
 		Behind: uint64(merging.Behind), Partitions: uint64(merging.Partitions),
 		Unowned: l.repairs.cleaner.Unowned(), ToHandOff: l.countHeldForOthers(),

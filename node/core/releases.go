@@ -58,6 +58,7 @@ func (c *Core) ReleaseOf(id kv.NodeID) release.Number {
 // NoteRelease records the release of a peer. The transport must call it during each handshake. It does not block.
 func (c *Core) NoteRelease(h transport.Hello) {
 	c.pubsub.routes.Revoke(h.Node) // the peer may be a new process, which does not know what the last one promised
+	c.sessions.NoteHandshake(h.Node)
 	c.releases.changeTable(func(t release.Table) release.Table {
 		return t.With(h.Node, release.Entry{Release: h.Release, Generation: h.Generation, Start: h.Start, Direct: true})
 	})

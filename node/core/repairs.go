@@ -99,7 +99,7 @@ func (c *Core) initRepairs() {
 	r.responder = antientropy.NewResponder(antientropy.ResponderConfig{
 		Self: c.id, View: c.pendingLayouts.AntiEntropyView, Local: adapter, Fallback: adapter, Tracker: adapter,
 		Starts:        func() uint64 { return c.ledger.Start().Number },
-		ScheduleCheck: r.exchanger.ScheduleCheck, NeedsMerge: r.exchanger.NeedsMerge, IsSuspect: c.ledger.IsSuspect,
+		ScheduleCheck: c.noteIncompleteScan, NeedsMerge: r.exchanger.NeedsMerge, IsSuspect: c.ledger.IsSuspect,
 	})
 	r.hintLog = hints.NewLog(hints.LogConfig{
 		Store: c.store, MarkDivergent: r.exchanger.MarkDivergent, Now: c.world.Now, Log: log.Named("hints"),
@@ -167,7 +167,7 @@ func (r *repairs) run(ctx context.Context, feeder *antientropy.Feeder, running *
 	for _, fn := range []func(context.Context){
 		r.keeper.Run, r.admission.Run, r.quarantine.Run, r.hintLog.Run, r.replayer.Run, r.readRepairer.Run, r.exchanger.Run, r.reaper.Run,
 		r.rebalancer.Run, r.cleaner.Run, feeder.Run, r.rivals.Run, r.buckets.Run, r.tokens.Run, r.migration.Run,
-		r.admission.core.clockSync.Run, r.admission.core.maintainReleases, r.admission.core.pledges.Run,
+		r.admission.core.clockSync.Run, r.admission.core.maintainReleases, r.admission.core.pledges.Run, r.admission.core.runSessionRounds,
 	} {
 		delay := time.Duration(random() % uint64(maxStartDelay))
 		running.Go(func() {

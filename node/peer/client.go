@@ -257,7 +257,8 @@ func (c *Client) Store(ctx context.Context, to kv.NodeID, req message.StoreReque
 }
 
 func (c *Client) storeRemote(ctx context.Context, to kv.NodeID, req message.StoreRequest, done func(error)) {
-	receive := func(b []byte, err error) { c.finishStore(b, err, done) }
+	call := pendingStore{req.Session, done}
+	receive := func(b []byte, err error) { c.finishStore(b, err, call) }
 	if req.Epoch != 0 {
 		sendAsync(ctx, c, to, methodStoreByHome, message.StoreByHome{StoreRequest: req}, receive)
 		return
@@ -265,13 +266,20 @@ func (c *Client) storeRemote(ctx context.Context, to kv.NodeID, req message.Stor
 	sendAsync(ctx, c, to, methodStore, req, receive)
 }
 
-// finishStore passes the outcome of a store request to done.
-func (c *Client) finishStore(reply []byte, err error, done func(error)) {
-	if _, err = unwrapReply(reply, err); err != nil {
-		c.exchange.resolveError(err, done)
+// pendingStore is a store request that awaits its reply.
+type pendingStore struct {
+	session *message.Session
+	done    func(error)
+}
+
+// finishStore passes the outcome of a store request to its callback.
+func (c *Client) finishStore(reply []byte, err error, call pendingStore) {
+	if reply, err = unwrapReply(reply, err); err != nil {
+		c.exchange.resolveError(err, call.done)
 		return
 	}
-	done(nil)
+	_, err = call.session.CutToken(reply)
+	call.done(err)
 }
 
 // Value implements [message.Replicas].

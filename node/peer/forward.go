@@ -18,7 +18,7 @@ func (c *Client) Forward(ctx context.Context, to kv.NodeID, req message.ForwardR
 		c.forwardWithView(ctx, to, req, done)
 		return
 	}
-	sendAsync(ctx, c, to, methodForward, withSequence(c, req), decodeCallback(c, message.DecodePutResult, done))
+	sendAsync(ctx, c, to, methodForward, withSequence(c, req), decodeCallback(c, chooseForwardDecoder(req.Put.Session), done))
 }
 
 // forwardWithView forwards a write that carries the sender's full ring layouts, not only their digest. It is
@@ -26,7 +26,7 @@ func (c *Client) Forward(ctx context.Context, to kv.NodeID, req message.ForwardR
 func (c *Client) forwardWithView(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(message.PutResult, error)) {
 	sendViewOnce(c, to, req.Fence, func(f message.Fence, done func(message.PutResult, error)) {
 		req.Fence = f
-		sendAsync(ctx, c, to, methodForward, withSequence(c, req), decodeCallback(c, message.DecodePutResult, done))
+		sendAsync(ctx, c, to, methodForward, withSequence(c, req), decodeCallback(c, chooseForwardDecoder(req.Put.Session), done))
 	}, done)
 }
 
@@ -34,8 +34,12 @@ func (c *Client) forwardWithView(ctx context.Context, to kv.NodeID, req message.
 func (c *Client) Run(ctx context.Context, to kv.NodeID, req message.RunRequest, done func([]byte, error)) {
 	c.noteRequest()
 	sendViewOnce(c, to, req.Fence, func(f message.Fence, done func([]byte, error)) {
+		decode := func(b []byte) ([]byte, error) { return b, nil }
+		if s := req.Procedure.Session; s != nil {
+			decode = s.CutToken
+		}
 		req.Fence = f
-		sendAsync(ctx, c, to, methodRun, withSequence(c, req), decodeCallback(c, func(b []byte) ([]byte, error) { return b, nil }, done))
+		sendAsync(ctx, c, to, methodRun, withSequence(c, req), decodeCallback(c, decode, done))
 	}, done)
 }
 
@@ -114,7 +118,7 @@ func (s *Server) handleForward(ctx context.Context, req *transport.Request, body
 func (s *Server) forwardOnWorker(ctx context.Context, req *transport.Request, m message.ForwardRequest, err error) {
 	s.dispatch(req, m.Fence, err, true, func() {
 		done, err := s.Coordinator.ServeForward(ctx, m)
-		replyMessage(s, req, done, err)
+		replyMessage(s, req, forwardReply[message.PutResult]{m.Put.Session, done}, err)
 	})
 }
 
@@ -159,6 +163,6 @@ func (s *Server) handleRun(ctx context.Context, req *transport.Request, body []b
 			}
 		}
 		answer, err := s.Coordinator.ServeRun(ctx, m)
-		s.replyBytes(req, answer, err)
+		replyMessage(s, req, forwardReply[rawMessage]{m.Procedure.Session, answer}, err)
 	})
 }

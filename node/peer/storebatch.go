@@ -1,6 +1,7 @@
 package peer
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"sync/atomic"
@@ -30,7 +31,7 @@ type storeBatch struct {
 	ctx        context.Context //nolint:containedctx // of the request with the latest deadline
 	deadline   time.Time
 	body       *[]byte
-	done       []func(error)
+	done       []pendingStore
 }
 
 func isSmallStore(req *message.StoreRequest) bool {
@@ -58,7 +59,7 @@ func (c *Client) queueStore(ctx context.Context, to kv.NodeID, req *message.Stor
 	}
 	one := getBuffer()
 	*one = message.StoreByHome{StoreRequest: *req}.Append(*one)
-	*b.body, b.done = wire.AppendBytes(*b.body, *one), append(b.done, done)
+	*b.body, b.done = wire.AppendBytes(*b.body, *one), append(b.done, pendingStore{req.Session, done})
 	if putBuffer(one); len(*b.body) >= fullBatchBytes {
 		c.FlushStores()
 	}
@@ -109,6 +110,8 @@ type storeOutcomes struct {
 	req    *transport.Request
 	errs   []error
 	open   atomic.Int64
+	// session is shared by all requests that belong to a session, because each may report a later time than its own.
+	session *message.Session
 }
 
 func (s *Server) handleStoreAll(req *transport.Request) {
@@ -123,6 +126,10 @@ func (s *Server) handleStoreAll(req *transport.Request) {
 		if m, err := message.DecodeStoreByHome(element); err != nil {
 			outcomes.setResult(i, errNotApplied(err))
 		} else {
+			if m.Session != nil {
+				outcomes.session = cmp.Or(outcomes.session, new(message.Session))
+				m.Session = outcomes.session
+			}
 			s.Replica.Store(m.StoreRequest, func(err error) { outcomes.setResult(i, err) })
 		}
 	}
@@ -134,8 +141,9 @@ func (o *storeOutcomes) setResult(i int, err error) {
 		return
 	}
 	buf := getBuffer()
+	success := o.session.AppendToken(append(make([]byte, 0, 16), replyOK))
 	for _, err := range o.errs {
-		reply := []byte{replyOK}
+		reply := success
 		if err != nil {
 			reply = o.server.encodeError(o.req.From, err)
 		}

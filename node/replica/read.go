@@ -65,10 +65,10 @@ func (r *Replica) FetchNow(req message.FetchRequest) (reply message.FetchReply, 
 	return reply, errors.Is(err, storage.ErrWouldBlock) || counts && r.mayHaveLost(v, own, req, &reply), err
 }
 
-// readKey reads a key, and sets reply.InSync if the reply may count toward a quorum. It cannot tell a lost
+// readRecords reads a key, and sets reply.InSync if the reply may count toward a quorum. It cannot tell a lost
 // record from one that never existed, so the caller must check a missing record with verifyLeaf. If noWait is
-// set, readKey fails with storage.ErrWouldBlock instead of doing a slow read.
-func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, noWait bool) (reply message.FetchReply, err error) {
+// set, it fails with storage.ErrWouldBlock instead of doing a slow read.
+func (r *Replica) readRecords(v ring.View, own kv.Slot, req message.FetchRequest, noWait bool) (reply message.FetchReply, err error) {
 	// The reply says how many rounds of tombstone garbage collection its record reflects. Read that count
 	// before the record, so that the count is never too high. Check that the node is in sync both before and
 	// after the read, because a repair or a data loss may happen in between.
@@ -100,7 +100,6 @@ func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, no
 	}
 	reply.InSync = inSync && r.isInSync(v, own)
 	err = r.reportUnproven(own, &req, &reply, noWait)
-	reply.Record.Mine = kv.Mine{}
 	return reply, clientError(err)
 }
 

@@ -26,6 +26,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/session"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/ring"
@@ -41,6 +42,8 @@ type Replica struct {
 	tracker       SyncTracker
 	scheduleCheck func(partition uint16, leaf uint8)
 	refuses       func(kv.Slot) bool
+	sessions      *session.Tracker
+	stableN       func(bucket string) int
 	clock         *kv.Clock
 	log           *zap.Logger
 
@@ -107,6 +110,10 @@ type Config struct {
 	HomeBuckets HomeBuckets
 	// Refuses reports whether garbage collection relies on this node not to store a record. It must not block.
 	Refuses func(kv.Slot) bool
+	// Sessions and StableN are needed only for the requests of sessions. StableN returns the replication factor of a bucket
+	// whose replicas may serve sessions by themselves, and otherwise 0.
+	Sessions *session.Tracker
+	StableN  func(bucket string) int
 	// Clock is the node's hybrid logical clock.
 	Clock *kv.Clock
 	Log   *zap.Logger
@@ -117,7 +124,7 @@ type Config struct {
 func New(c Config) (*Replica, error) {
 	r := &Replica{
 		self: c.Self, store: c.Store, view: c.View, pendingView: c.PendingView, sync: c.Sync, tracker: c.Tracker, scheduleCheck: c.ScheduleCheck,
-		homeBuckets: c.HomeBuckets, refuses: c.Refuses, clock: c.Clock, log: c.Log,
+		homeBuckets: c.HomeBuckets, refuses: c.Refuses, clock: c.Clock, log: c.Log, sessions: c.Sessions, stableN: c.StableN,
 	}
 	if err := cmp.Or(
 		r.reapNumbers.load(c.Store, reapPrefix), r.reapReserved.load(c.Store, reservedPrefix), r.homeEpochs.load(c.Store, homePrefix),

@@ -152,6 +152,9 @@ func (r *Replica) currentSession(store uint64) uint64 { return store + r.aborted
 // are kept for hinted handoff to that node. done is called once, with nil after the merge is committed with
 // the requested durability.
 func (r *Replica) Store(req message.StoreRequest, done func(error)) {
+	if req.Session != nil {
+		done = r.acknowledgeInSession(req.Session, done)
+	}
 	s, ok := r.storeCalls.Get().(*storeCall)
 	if !ok {
 		s = &storeCall{Replica: r}

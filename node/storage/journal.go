@@ -169,7 +169,7 @@ func (c *checkpoint) needsSync() bool { return c.stage == syncEntries || c.stage
 func (s *Store) syncCheckpoint(c *checkpoint) {
 	next := c.stage + 1
 	switch {
-	case !s.unsynced:
+	case !s.unsynced.Load():
 		c.stage = next
 	case s.asyncSync.engine == nil:
 		r := round{s: s}

@@ -55,3 +55,6 @@ func (r *round) releaseAfterSync() {
 		first(err)
 	}
 }
+
+// HasUnsynced reports whether any readable change may not be on disk yet.
+func (s *Store) HasUnsynced() bool { return s.unsynced.Load() }

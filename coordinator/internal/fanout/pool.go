@@ -38,6 +38,7 @@ type Config struct {
 	Local    message.Local
 	Repairs  message.Repairs
 	Matcher  message.Matcher // if nil, every read is a full query
+	Sessions Sessions        // required only for the requests of sessions
 	Defaults Defaults
 	// Bucket returns the properties of a bucket, and must not block. Its error, a [kv.Error], refuses the request. If
 	// Bucket is nil, no bucket has properties.
@@ -220,6 +221,8 @@ var ErrClosed = errors.New("the node is shutting down")
 // Counters holds the live values of [Stats].
 type Counters struct {
 	Hedges, Probes, Rescues, Forwards, restarts, StaleReplies, quorumFailures, ManySiblings, Homes atomic.Uint64
+
+	SessionReplicaReads, SessionQuorumReads atomic.Uint64
 }
 
 // Stats counts events since the coordinator was started.
@@ -233,6 +236,8 @@ type Stats struct {
 	QuorumFailures uint64 // requests that timed out or did not reach r or w replicas
 	Siblings       uint64 // writes after which their key had at least SiblingsWarn siblings
 	Homes          uint64 // times that this node became a partition's leader, for linearizable buckets
+
+	SessionReplicaReads, SessionQuorumReads uint64 // successful reads of sessions that needed no quorum, and the others
 }
 
 // Stats returns the counts so far.
@@ -247,6 +252,9 @@ func (p *Pool) Stats() Stats {
 		QuorumFailures: p.Counters.quorumFailures.Load(),
 		Siblings:       p.Counters.ManySiblings.Load(),
 		Homes:          p.Counters.Homes.Load(),
+
+		SessionReplicaReads: p.Counters.SessionReplicaReads.Load(),
+		SessionQuorumReads:  p.Counters.SessionQuorumReads.Load(),
 	}
 }
 

@@ -137,7 +137,7 @@ func (p *Pool) ResolveOptions(key kv.Key, o message.Options) (message.Options, e
 	if o.Timeout < 0 || o.Timeout > message.MaxTimeout {
 		return o, message.BadRequest("timeout=%v: use more than 0 and at most %v", o.Timeout, message.MaxTimeout)
 	}
-	return o, nil
+	return o, p.checkSession(&o)
 }
 
 // bindZone turns local_quorum into "a quorum in this node's zone". The request then keeps its meaning if it

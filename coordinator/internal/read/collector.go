@@ -225,7 +225,7 @@ func (c *collector) sendNext() {
 func (c *collector) buildRequest(a fetchCall, f message.Fence) message.FetchRequest {
 	req := message.FetchRequest{
 		Fence: f, Key: c.Key, Fallback: c.WithHints || a.node != a.owner, Reap: c.Reap,
-		ItemQuery: c.ItemQuery.ForNode(a.node == c.rd.pool.Self), Epoch: c.Epoch,
+		ItemQuery: c.ItemQuery.ForNode(a.node == c.rd.pool.Self), Epoch: c.Epoch, Session: c.Session,
 	}
 	if c.hasOwn.Load() {
 		req.KnownDigest = req.DigestToOffer(&c.own)

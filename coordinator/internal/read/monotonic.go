@@ -29,16 +29,16 @@ func (g Get) requiredCount() quorum.Count {
 
 // writeBack sends the merged record to the replicas that returned stale ones. It waits until enough in-sync
 // replicas hold the record to satisfy need, in every active ring layout.
-func (rd *Reader) writeBack(ctx context.Context, key kv.Key, found Result, need quorum.Count) error {
+func (rd *Reader) writeBack(ctx context.Context, key kv.Key, found Result, need quorum.Count, session *message.Session) error {
 	held, lacking := found.countHolders(need)
 	calls := fanout.NewCalls[kv.NodeID, struct{}](rd.pool, len(lacking))
 	for _, id := range lacking {
-		calls.Go(id, func() (struct{}, error) { return struct{}{}, rd.sendMerged(ctx, key, found, id) })
+		calls.Go(id, func() (struct{}, error) { return struct{}{}, rd.sendMerged(ctx, key, found, id, session) })
 	}
 	if err := fanout.AwaitTally(ctx, found.Plan, calls, held, lacking); err != nil || held.Progress() == quorum.Reached {
 		return err
 	}
-	err := errors.Join(message.ErrReadAgain, tooFewHoldersError(found, held))
+	err := errors.Join(message.ErrReadAgain, tooFewHoldersError(found, held, chooseRemedy(session)))
 	for _, v := range held.Votes {
 		if _, outdated := errors.AsType[*message.StaleReapError](v.Reason); outdated {
 			err = errors.Join(err, v.Reason)
@@ -66,8 +66,8 @@ func checkEnoughReplicas(found Result, c quorum.Count) error {
 
 // sendMerged writes the merged record to one replica. That repair is useful even after the read has returned,
 // so it continues until the read's deadline.
-func (rd *Reader) sendMerged(ctx context.Context, key kv.Key, found Result, to kv.NodeID) error {
-	req := message.StoreRequest{Key: key, Reap: found.ReapNumber(), Record: kv.AppendRecord(nil, found.Merged)}
+func (rd *Reader) sendMerged(ctx context.Context, key kv.Key, found Result, to kv.NodeID, session *message.Session) error {
+	req := message.StoreRequest{Key: key, Reap: found.ReapNumber(), Record: kv.AppendRecord(nil, found.Merged), Session: session}
 	deadline, _ := ctx.Deadline()
 	ctx, cancel := context.WithDeadline(rd.pool.Lifetime, deadline) //nolint:contextcheck // the store may outlive the read
 	defer cancel()
@@ -78,15 +78,22 @@ func (rd *Reader) sendMerged(ctx context.Context, key kv.Key, found Result, to k
 }
 
 // tooFewHoldersError returns the error for a monotonic read whose result too few replicas hold.
-func tooFewHoldersError(found Result, held *quorum.Tally) error {
+func tooFewHoldersError(found Result, held *quorum.Tally, remedy string) error {
 	e := found.Plan.ShortfallError(kv.CodeStale, held)
 	e.R = held.Need()
-	e.Message = fmt.Sprintf("too few replicas have stored the value that was read: %s%s", found.Plan.DescribeTally(held), monotonicRemedy)
+	e.Message = fmt.Sprintf("too few replicas have stored the value that was read: %s%s", found.Plan.DescribeTally(held), remedy)
 	return e
 }
 
 const monotonicRemedy = "; monotonic=true needs the fewest replicas with r=quorum: use that, wait until more replicas are reachable, " +
 	"or read without monotonic=true"
+
+func chooseRemedy(session *message.Session) string {
+	if session == nil {
+		return monotonicRemedy
+	}
+	return "; the session needs a majority for this read: wait until more replicas are reachable, or read without the session"
+}
 
 // explainError extends the error of a monotonic read with the reason why the read needed so many replicas.
 func (g Get) explainError(err error) error {
@@ -95,6 +102,6 @@ func (g Get) explainError(err error) error {
 		return err
 	}
 	more := *e
-	more.Message += monotonicRemedy
+	more.Message += chooseRemedy(g.Session)
 	return &more
 }

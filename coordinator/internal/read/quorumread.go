@@ -19,6 +19,7 @@ type Request struct {
 	Need     quorum.Count // how many replicas must reply
 	Sloppy   bool         // fallback nodes may reply in place of replicas
 	Hedge    message.Hedge
+	Session  message.SessionFetch
 	Floor    vclock.Clock // wait for additional replies until the result covers this version vector
 	Reap     uint64       // number of a tombstone garbage collection that each replica must catch up with before it replies
 	AwaitAll bool         // wait for all replies, even once the quorum in Need has become impossible

@@ -122,6 +122,9 @@ func (rep *Replication) decideChanges(at message.SlotState) ([]message.RecordCha
 	if !rep.advanceStage(stageWaiting, stageDeciding) {
 		return nil, errWithdrawn
 	}
+	if err := rep.wr.pool.AdoptSession(rep.Request.Session); err != nil { // the clock may have been set back during the wait
+		return nil, err
+	}
 	if err := rep.Request.order.decide(rep, at); err != nil {
 		return nil, err
 	}

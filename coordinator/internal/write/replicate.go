@@ -269,9 +269,21 @@ func (rep *Replication) replaceSilent() {
 	}
 }
 
+// findSessionToRaise returns the session whose token must cover the write's acknowledgments, or nil. A write at a home
+// needs none, because sessions also read at the home.
+func (rep *Replication) findSessionToRaise() *message.Session {
+	if rep.Request.Session == nil || rep.Request.order.epoch(rep) != 0 {
+		return nil
+	}
+	return rep.Request.Session
+}
+
 // countSelf counts the result of the local commit toward w.
 func (rep *Replication) countSelf(err error) {
 	owner := cmp.Or(rep.Request.fallbackFor, rep.wr.pool.Self)
+	if err == nil {
+		err = rep.wr.pool.AcknowledgeLocally(rep.findSessionToRaise())
+	}
 	switch {
 	case err != nil:
 		rep.countFailure(owner, err)
@@ -347,7 +359,7 @@ func (rep *Replication) buildStoreRequest(pl quorum.Plan, to, owner kv.NodeID) m
 	first := &rep.Changes[0]
 	req := message.StoreRequest{
 		Fence: message.FenceOf(pl), Key: first.Slot.Key, Durability: rep.Request.Durability, Epoch: rep.Request.order.epoch(rep),
-		Reap: rep.reap, Record: first.Encoded, Blobs: first.Blobs,
+		Reap: rep.reap, Record: first.Encoded, Blobs: first.Blobs, Session: rep.findSessionToRaise(),
 	}
 	if len(rep.Request.Ops) > 0 {
 		rep.addOtherRecords(&req)

@@ -174,7 +174,7 @@ func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 	for n := 1; p.AnyN && n < p.N; n++ { // the read before a write ignores r, but needs a quorum for each factor
 		b.Factors |= bucket.FactorsOf(n)
 	}
-	if err := cmp.Or(p.Validate(), p.CheckExclusive()); err != nil {
+	if err := cmp.Or(p.Validate(), p.CheckExclusive(), p.CheckSession(), wr.pool.AdoptSession(p.Session)); err != nil {
 		return p, b, err
 	}
 	p, err = p.ApplyBucket(&b)

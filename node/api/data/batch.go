@@ -56,7 +56,7 @@ type batchResult struct {
 // fails independently.
 func (s *Service) serveBatch(x *httpd.Exchange) error {
 	params, err := parseKeyParams(x.Query, readParams)
-	if err = cmp.Or(err, x.RefuseKeyHeaders(schema.HeaderWriteID, schema.HeaderAttempt)); err != nil {
+	if err = cmp.Or(err, x.RefuseKeyHeaders(schema.HeaderWriteID, schema.HeaderAttempt, schema.HeaderSession)); err != nil {
 		return err
 	}
 	c := call{params: params, isV1: x.IsV1, keyring: s.Keyring(), visitor: *x.Visitor(), remoteAddr: x.RemoteAddr()}
@@ -65,6 +65,9 @@ func (s *Service) serveBatch(x *httpd.Exchange) error {
 	}
 	if c.keyring == nil {
 		return httpd.NotReady("this node has not joined a cluster yet: try another node, or see /readyz?verbose")
+	}
+	if err := c.joinSession(x); err != nil {
+		return err
 	}
 	batch, err := s.readBatch(x, &c)
 	if err != nil {

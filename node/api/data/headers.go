@@ -36,7 +36,9 @@ func metaHeader(name string) string {
 // requestHeaders are the parsed headers of a request on a key.
 type requestHeaders struct {
 	context      string
+	session      string
 	hasContext   bool
+	hasSession   bool
 	writeID      kv.WriteID
 	firstAttempt bool // the client states that this is the first attempt with this write id, not a retry
 	contentType  string
@@ -131,14 +133,16 @@ func (f *requestHeaders) parseStarlingHeader(name, value []byte) error {
 		f.context, f.hasContext = string(value), true
 	case schema.HeaderWriteID:
 		return f.setWriteID(value)
+	case schema.HeaderSession:
+		return f.setSession(value)
 	case schema.HeaderAttempt:
 		n, err := strconv.Atoi(string(value))
 		if f.firstAttempt = n == 1; err != nil || n < 1 {
 			return httpd.BadRequest(schema.HeaderAttempt + " is invalid: number the attempts with one write id 1, 2, and so on")
 		}
 	default:
-		return httpd.BadRequest(fmt.Sprintf("unknown header %s: a request may have %s, %s, %s and %s*",
-			name, schema.HeaderContext, schema.HeaderWriteID, schema.HeaderAttempt, schema.HeaderMetaPrefix))
+		return httpd.BadRequest(fmt.Sprintf("unknown header %s: a request may have %s, %s, %s, %s and %s*",
+			name, schema.HeaderContext, schema.HeaderWriteID, schema.HeaderAttempt, schema.HeaderSession, schema.HeaderMetaPrefix))
 	}
 	return nil
 }

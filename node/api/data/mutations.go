@@ -25,6 +25,8 @@ func (s *Service) newTypeCall(x *httpd.Exchange, known []parse.Param[keyParams])
 	c, err := s.newCall(x, known)
 	switch {
 	case err != nil:
+	case c.hasSession:
+		err = errOnlyValuesInSession
 	case c.hasContext:
 		err = httpd.BadRequest(schema.HeaderContext + " applies only to /kv/: remove it, because changes of data types need no context")
 	case c.ifMatch.given || c.ifNoneMatch.given:

@@ -90,6 +90,7 @@ var statuses = map[kv.Code]int{
 	kv.CodeBadRequest:      fasthttp.StatusBadRequest,
 	kv.CodeBadContext:      fasthttp.StatusBadRequest,
 	kv.CodeContextExpired:  fasthttp.StatusBadRequest,
+	kv.CodeBadSession:      fasthttp.StatusBadRequest,
 	kv.CodeNotFound:        fasthttp.StatusNotFound,
 	kv.CodePrecondition:    fasthttp.StatusPreconditionFailed,
 	kv.CodeNotNumber:       fasthttp.StatusConflict,

@@ -35,6 +35,7 @@ var errorAdvice = map[kv.Code]struct{ applied, meaning, retry string }{
 		rarely, "The request is invalid. Status 417 rejects the `Expect` header, and 505 the HTTP version.",
 		"No. The message says how to correct the request.",
 	},
+	"bad_session": {never, "`X-Starling-Session` is malformed, forged or expired.", "No. Start a session with `new`."},
 	"bad_context": {
 		never, "`X-Starling-Context` is malformed or belongs to another key, or a change feed's cursor is invalid.",
 		"No. Read the key again, or watch without the cursor.",

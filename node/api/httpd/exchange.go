@@ -52,6 +52,9 @@ type Exchange struct {
 	shared      []*sharedValue // large values that this response shares with concurrent ones; released when the exchange ends
 	AuditDetail string         // text that a handler adds to the request's line in the audit log
 
+	// SessionToken, if a handler sets it, returns the session header for the response, even for an error.
+	SessionToken func() string
+
 	code        int    // status of the response
 	contentType string // content type of the response; empty if it has no body
 	headers     []byte // other response headers, in wire format
@@ -100,6 +103,7 @@ func (x *Exchange) release() {
 	x.requestHead, x.WriteID = requestHead{}, kv.WriteID{}
 	x.bodyConsumed, x.hungUp, x.Attempted, x.isPostWrite, x.AuditDetail = false, false, false, false, ""
 	x.heldBytes, x.reserved = 0, 0
+	x.SessionToken = nil
 	exchanges.Put(x)
 }
 

@@ -165,6 +165,9 @@ func (s *Server) dispatchRequest(x *Exchange) {
 	case err != nil:
 		s.respondError(x, err)
 	}
+	if x.SessionToken != nil {
+		x.AddHeader(schema.HeaderSession, x.SessionToken())
+	}
 }
 
 // statusHangup is the status under which the metrics count a request whose client closed the connection.

@@ -56,21 +56,21 @@ paths:
       role: read
       parameters:
         - [&common [n, r, w, timeout, sync, hedge], sloppy]
-        - &conditions [X-Starling-Context, If-Match, If-None-Match]
+        - &conditions [X-Starling-Context, X-Starling-Session, If-Match, If-None-Match]
         - &exact {name: exact, schema: &bool {type: boolean}, description: Makes the read linearizable. Requires a linearizable bucket.}
         - &monotonic {name: monotonic, schema: *bool, description: Guarantees that no later read with the same `r` returns an older state.}
       responses:
         "200":
           description: The key has one value. It is returned with its stored content type, regardless of `Accept`.
-          headers: [X-Starling-Context, ETag, X-Starling-Checksum, X-Starling-Expires, Last-Modified, Content-Encoding]
+          headers: [X-Starling-Context, X-Starling-Session, ETag, X-Starling-Checksum, X-Starling-Expires, Last-Modified, Content-Encoding]
           content: &anyBytes {application/octet-stream: &bytes {schema: {type: string, format: binary}}, "*/*": *bytes}
         "300":
           description: >-
             The key has siblings. Merge them, and write the result with this response's context. The body is JSON only if
             `Accept` prefers `application/json`.
-          headers: [X-Starling-Context, ETag, X-Starling-Siblings]
+          headers: [X-Starling-Context, X-Starling-Session, ETag, X-Starling-Siblings]
           content: {application/json: {schema: Siblings}, multipart/mixed: {}}
-        "304": {description: The key matches `If-None-Match`., headers: [X-Starling-Context, ETag, X-Starling-Expires]}
+        "304": {description: The key matches `If-None-Match`., headers: [X-Starling-Context, X-Starling-Session, ETag, X-Starling-Expires]}
       errors: [404, 412, 413, 504]
     put:
       operationId: putValue
@@ -96,7 +96,7 @@ paths:
       responses: &written
         "204":
           description: At least `w` replicas have stored the change.
-          headers: [X-Starling-Context, ETag, X-Starling-Siblings, X-Starling-Acked, X-Starling-Hinted, X-Starling-Write-Id]
+          headers: [X-Starling-Context, X-Starling-Session, ETag, X-Starling-Siblings, X-Starling-Acked, X-Starling-Hinted, X-Starling-Write-Id]
       errors: [409, 411, 412, 413, 504, 507]
     delete:
       operationId: deleteValue
@@ -139,9 +139,10 @@ paths:
         Each request is authorized separately, and succeeds or fails independently unless the batch is atomic. Only an atomic
         batch takes `X-Starling-Write-Id`.
       role: any
-      parameters: [*common, sloppy, *exact, *monotonic, *writeID]
+      parameters: [*common, sloppy, *exact, *monotonic, *writeID, X-Starling-Session]
       requestBody: {required: true, json: Batch}
-      responses: {"200": {description: The results in the order of the requests., headers: [X-Starling-Write-Id], json: BatchResults}}
+      responses:
+        "200": {description: The results in request order., headers: [X-Starling-Write-Id, X-Starling-Session], json: BatchResults}
       errors: [409, 411, 412, 413, 428, 504, 507]
 
   /watch/{bucket}:
@@ -968,6 +969,12 @@ components:
       in: header
       description: A new UUIDv7. Attempts with the same ID count as one write for up to 2 minutes.
       schema: &uuid {type: string, pattern: "^[0-9a-fA-F]{8}-[0-9a-fA-F]{4}-7[0-9a-fA-F]{3}-[89abAB][0-9a-fA-F]{3}-[0-9a-fA-F]{12}$"}
+    X-Starling-Session:
+      name: X-Starling-Session
+      in: header
+      description: A session's token, or `new`. Reads in a session never go back in time, with any `r`. Writes need a majority.
+      schema: *string
+      example: new
     X-Starling-Attempt: {name: X-Starling-Attempt, in: header, schema: *positive, description: The number of this attempt.}
     If-Match:
       name: If-Match
@@ -982,6 +989,7 @@ components:
 
   headers:
     X-Starling-Context: {schema: *string, description: The causal context to send with your next request for this key.}
+    X-Starling-Session: {schema: *string, description: The session's token. Keep the one that is largest as a string.}
     ETag:
       description: >-
         Identifies the key's set of values. Send it back with its quotes. It is absent after a delete and after a write that
@@ -1003,14 +1011,14 @@ components:
 
   # The error responses, by status. Each has an Error as its body, with one of the codes in x-error-codes.
   responses:
-    "400": {x-error-codes: [bad_request, bad_context, context_expired], description: The request or its context is invalid.}
+    "400": {x-error-codes: [bad_request, bad_context, bad_session, context_expired], description: The request or its context is invalid.}
     "401": {x-error-codes: [no_access], headers: [WWW-Authenticate], description: "The access token is missing, unknown or expired."}
     "403":
       x-error-codes: [lacks_role, https_required, foreign_page]
       description: The token lacks the role, the request needs HTTPS, or a browser sent it for an untrusted page.
     "404":
       x-error-codes: [not_found, no_route]
-      headers: [X-Starling-Context]
+      headers: [X-Starling-Context, X-Starling-Session]
       description: The resource does not exist. If a key was deleted, send this response's context when you create it again.
     "405": {x-error-codes: [method_not_allowed], headers: [Allow], description: The route does not support the method.}
     "408": {x-error-codes: [too_slow], description: The request arrived too slowly.}
@@ -1018,7 +1026,7 @@ components:
       x-error-codes: [too_many_siblings, not_number, wrong_kind, write_id_expired, write_id_reused, refused, replanned]
       description: The request conflicts with the current state of the key or the cluster.
     "411": {x-error-codes: [length_required], description: The request needs `Content-Length` or chunked encoding.}
-    "412": {x-error-codes: [precondition], headers: [X-Starling-Context], description: A condition or `exclusive=true` failed.}
+    "412": {x-error-codes: [precondition], headers: [X-Starling-Context, X-Starling-Session], description: A condition or `exclusive=true` failed.}
     "413": {x-error-codes: [too_large], description: "The key, the body or the metadata exceeds a limit."}
     "417": {x-error-codes: [bad_request], description: The `Expect` header is not supported.}
     "428": {x-error-codes: [context_required], description: The request does not say which values to remove or replace.}

@@ -105,7 +105,8 @@ func requestExitCode(e *client.Error) int {
 		return ExitUnknown
 	case code == kv.CodeNotFound:
 		return ExitNotFound
-	case code == kv.CodeBadRequest, code == kv.CodeBadContext, code == kv.CodeContextRequired, code == kv.CodeTooLarge:
+	case code == kv.CodeBadRequest, code == kv.CodeBadContext, code == kv.CodeBadSession, code == kv.CodeContextRequired,
+		code == kv.CodeTooLarge:
 		return ExitUsage
 	case code == "" && e.Attempts == 0 && !errors.Is(e, context.Canceled) && !errors.Is(e, context.DeadlineExceeded):
 		return ExitUsage // the client rejected the request before sending it

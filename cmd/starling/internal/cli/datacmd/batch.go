@@ -19,7 +19,8 @@ import (
 type BatchCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
-	writeFlags `group:"request"`
+	writeFlags   `group:"request"`
+	sessionFlags `group:"request"`
 
 	File      string `arg:"" optional:"" default:"-" help:"The JSON file, or - for standard input."`
 	Atomic    bool   `help:"Apply all requests or none. The keys must form one group in a bucket with --home."`
@@ -64,10 +65,11 @@ func (c *BatchCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	defer cl.Close()
-	results, err := cl.Batch(ctx, requests, client.Batch{
+	options := client.Batch{
 		Atomic: c.Atomic || isAtomic, N: w.N, R: w.R, W: w.W, Sloppy: w.Sloppy, Monotonic: c.Monotonic, Exact: c.Exact,
 		Timeout: w.Timeout, Durability: w.Durability, WriteID: w.WriteID,
-	})
+	}
+	results, err := runInSession(cl, c.Session, func(s valueClient) ([]client.BatchResult, error) { return s.Batch(ctx, requests, options) })
 	if err != nil {
 		return err
 	}

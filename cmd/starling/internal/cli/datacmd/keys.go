@@ -74,7 +74,8 @@ func (c writeFlags) writeOptions() (client.Write, error) {
 type PutCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
-	writeFlags `group:"request"`
+	writeFlags   `group:"request"`
+	sessionFlags `group:"request"`
 
 	Key       base.KeyArg       `arg:"" help:"The key, as BUCKET/KEY."`
 	Value     base.RawText      `arg:"" optional:"" help:"The value, or - to read it from standard input."`
@@ -133,7 +134,7 @@ func (c *PutCmd) Run(ctx context.Context, env *base.Env) error {
 		v.ContentType = guessContentType(string(c.File), data)
 	}
 	key := kv.Key(c.Key)
-	done, err := cl.Put(ctx, key, v, write)
+	done, err := runInSession(cl, c.Session, func(s valueClient) (client.Written, error) { return s.Put(ctx, key, v, write) })
 	if err != nil {
 		return err
 	}
@@ -181,7 +182,8 @@ func warnAboutSiblings(w io.Writer, key kv.Key, d client.Written) {
 type GetCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
-	readFlags `group:"request"`
+	readFlags    `group:"request"`
+	sessionFlags `group:"request"`
 
 	Key base.KeyArg `arg:"" help:"The key, as BUCKET/KEY."`
 }
@@ -225,7 +227,7 @@ func (c *GetCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	defer cl.Close()
 	key := kv.Key(c.Key)
-	o, err := cl.Get(ctx, key, c.readOptions())
+	o, err := runInSession(cl, c.Session, func(s valueClient) (client.Object, error) { return s.Get(ctx, key, c.readOptions()) })
 	if err != nil {
 		return addCollectionHint(ctx, cl, key, err, func(kind string) string {
 			return "starling " + kind + " list " + base.QuoteKey(key) + " shows it"
@@ -285,7 +287,8 @@ type DeleteCmd struct {
 	base.ClusterFlags
 	base.CoverageFlags
 	base.OutputFlags
-	writeFlags `group:"request"`
+	writeFlags   `group:"request"`
+	sessionFlags `group:"request"`
 
 	Key       base.RawText `arg:"" help:"The key, as BUCKET/KEY. With --prefix, the bucket."`
 	Prefix    base.RawText `placeholder:"TEXT" help:"Delete all keys with this prefix, with their collections."`
@@ -309,6 +312,9 @@ Examples:
 
 // Run deletes the key.
 func (c *DeleteCmd) Run(ctx context.Context, env *base.Env) error {
+	if c.Session != "" && (c.Prefix != nil || c.Items) {
+		return base.Usagef("sessions cover no listings or collections: use --session without --prefix and --items")
+	}
 	if c.Prefix != nil {
 		return c.deleteByPrefix(ctx, env)
 	}
@@ -327,7 +333,7 @@ func (c *DeleteCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	defer cl.Close()
 	key := kv.Key(arg)
-	done, err := cl.Delete(ctx, key, write)
+	done, err := runInSession(cl, c.Session, func(s valueClient) (client.Written, error) { return s.Delete(ctx, key, write) })
 	if err != nil {
 		return addCollectionHint(ctx, cl, key, err, func(string) string {
 			return "starling delete --items " + base.QuoteKey(key) + " deletes the key with its collections"

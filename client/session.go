@@ -1,0 +1,99 @@
+package client
+
+import (
+	"cmp"
+	"context"
+	"net/http"
+	"sync"
+)
+
+const headerSession = "X-Starling-Session"
+
+// Session sends requests whose reads never go back in time, at any node and with any [Read.R]. A read reflects the
+// session's earlier writes and reads, and everything that the authors of those values had seen in their own sessions.
+// With R set to "1" or "local_quorum", most reads need only a nearby replica. Writes need a majority.
+//
+// A Session is safe for concurrent use, and need not be closed.
+type Session struct {
+	client *Client
+
+	mu    sync.Mutex
+	token string
+}
+
+// Session continues the session with the given token, or starts one if the token is empty. If the token is invalid or
+// has expired, requests fail with the code bad_session.
+func (c *Client) Session(token string) *Session {
+	return &Session{client: c, token: cmp.Or(token, "new")}
+}
+
+// Token returns the text with which any client of the cluster can continue the session. It fits in a cookie.
+func (s *Session) Token() string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.token
+}
+
+// Get is [Client.Get] in the session.
+func (s *Session) Get(ctx context.Context, key Key, r Read) (Object, error) {
+	return s.client.Get(s.attachTo(ctx), key, r)
+}
+
+// Head is [Client.Head] in the session.
+func (s *Session) Head(ctx context.Context, key Key, r Read) (Summary, error) {
+	return s.client.Head(s.attachTo(ctx), key, r)
+}
+
+// GetOne is [Client.GetOne] in the session.
+func (s *Session) GetOne(ctx context.Context, key Key, r Read) (Sibling, error) {
+	return s.client.GetOne(s.attachTo(ctx), key, r)
+}
+
+// GetMerged is [Client.GetMerged] in the session.
+func (s *Session) GetMerged(ctx context.Context, key Key, merge func([]Sibling) (Value, error), r Read) (Value, error) {
+	return s.client.GetMerged(s.attachTo(ctx), key, merge, r)
+}
+
+// Put is [Client.Put] in the session.
+func (s *Session) Put(ctx context.Context, key Key, v Value, w Write) (Written, error) {
+	return s.client.Put(s.attachTo(ctx), key, v, w)
+}
+
+// Delete is [Client.Delete] in the session. It does not support [Write.Items].
+func (s *Session) Delete(ctx context.Context, key Key, w Write) (Written, error) {
+	return s.client.Delete(s.attachTo(ctx), key, w)
+}
+
+// Update is [Client.Update] in the session.
+func (s *Session) Update(ctx context.Context, key Key, change func(Object) (Value, error), w Write) (Written, error) {
+	return s.client.Update(s.attachTo(ctx), key, change, w)
+}
+
+// Batch is [Client.Batch] in the session. Its requests count as concurrent.
+func (s *Session) Batch(ctx context.Context, requests []BatchRequest, b Batch) ([]BatchResult, error) {
+	return s.client.Batch(s.attachTo(ctx), requests, b)
+}
+
+// sessionKey is the context key under which a session reaches all the requests that one method of the client makes.
+type sessionKey struct{}
+
+func (s *Session) attachTo(ctx context.Context) context.Context {
+	return context.WithValue(ctx, sessionKey{}, s)
+}
+
+// sendInSession sends an HTTP request in the session of its context, if there is one.
+func (c *Client) sendInSession(req *http.Request) (*http.Response, error) {
+	s, ok := req.Context().Value(sessionKey{}).(*Session)
+	if !ok {
+		return c.token.Do(c.http.Do, req)
+	}
+	req.Header.Set(headerSession, s.Token())
+	resp, err := c.token.Do(c.http.Do, req)
+	if err != nil {
+		return nil, err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.token = max(s.token, resp.Header.Get(headerSession)) // concurrent requests may finish in any order
+	return resp, nil
+}

@@ -1,0 +1,22 @@
+// Package session lets a replica prove that it may serve a session's read without asking other replicas.
+//
+// A session token is one timestamp. It means that everything the session has seen was on a majority of its replicas by
+// that time. While sessions read with a small r, each replica runs this round with each of its peers:
+//
+//  1. It requests the peer's [Mark]: the peer's clock, and the sequence number of its latest change.
+//  2. It merges everything that the peer has.
+//  3. It sends the peer a [Report] with that sequence number and its own clock, and keeps the mark.
+//
+// A replica is caught up for a token if it forms a majority with the peers whose marks are later than the token. That
+// majority overlaps every majority that has stored something the session has seen. A record is settled if the replica
+// forms a majority with the peers that have reported merging it. One replica's reply is enough if both hold.
+//
+// Skewed clocks only cause more quorum reads. Safety needs one invariant: a node never acknowledges anything with a time
+// earlier than a mark of its own that a peer may still use. A mark therefore expires after [MarkLifetime], and until then:
+//
+//   - [Tracker.ReadClock] does not fall below the mark, even if the hybrid clock is set back.
+//   - A restarted node, which has forgotten its marks, serves no session unless all members know of the restart.
+//   - Rebalancing does not pass over an absent member, which might use a mark of a former replica.
+//
+// Marks and reports are kept in memory. They are valid only for one epoch: see [Node.Epoch].
+package session
