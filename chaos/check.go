@@ -58,7 +58,7 @@ func (t *tester) runCheckers(ctx context.Context) checkResults {
 	f.verdicts = slices.Concat([]history.Verdict{
 		onKeys.Set, onKeys.Register, onKeys.Session, onKeys.Resurrection,
 		history.CheckCounters(w.counters[:]), history.CheckHomes(w.allocations, w.contests),
-	}, onRedis, onReplicas, []history.Verdict{t.nodeVerdict})
+	}, t.sessions.listVerdicts(t.Sessions), onRedis, onReplicas, []history.Verdict{t.nodeVerdict})
 	return f
 }
 

@@ -115,13 +115,16 @@ func (t *tester) summaryFigure(f checkResults) Figure {
 
 // violationsFigure summarizes the results of all checkers in one line of the report.
 func violationsFigure(verdicts []history.Verdict) Figure {
-	broken, parts := 0, []string(nil)
+	broken, parts, sessions := 0, []string(nil), ""
 	for _, v := range verdicts {
+		if v.Unit == history.SessionReads {
+			sessions = fmt.Sprintf("; %s in %s %s; %s", english.Plural(v.Violations, "violation", ""), formatCount(v.Checked), v.Unit, v.Note)
+		}
 		if broken += v.Violations; slices.Contains([]string{"reads", "deletes", "records", "dots"}, v.Unit) {
 			parts = append(parts, formatCount(v.Checked)+" "+v.Unit)
 		}
 	}
-	return Figure{Text: fmt.Sprintf("%s in %s", english.Plural(broken, "violation", ""), strings.Join(parts, ", "))}
+	return Figure{Text: fmt.Sprintf("%s in %s", english.Plural(broken, "violation", ""), strings.Join(parts, ", ")) + sessions}
 }
 
 // computeFigures summarizes the checks of the Redis commands and of the backups.

@@ -31,6 +31,7 @@ type Options struct {
 
 	Rate      int `group:"load" default:"200" help:"HTTP operations per second. Each makes one to three requests."`
 	RedisRate int `group:"load" default:"50" help:"Redis commands per second, in addition to --rate. 0 disables Redis and backup checks."`
+	Sessions  int `group:"load" placeholder:"COUNT" help:"Check this number of sessions, and as many clients without one."`
 
 	Nodes    int `group:"local-cluster" default:"5" help:"Number of nodes in the cluster, from 3 to 15."`
 	PortBase int `group:"local-cluster" default:"18700" help:"Without root, the nodes use ports from this one up to 320 higher."`
@@ -58,8 +59,8 @@ func (o *Options) Validate() error {
 		return fmt.Errorf("--redis-rate %d: use 0 or more", o.RedisRate)
 	case o.DiskMB < minDiskMB:
 		return fmt.Errorf("--disk-mb %d: use %d or more", o.DiskMB, minDiskMB)
-	case o.Count < 0 || slices.Min(append([]time.Duration{o.Duration, o.Rest}, o.Hold...)) < 0:
-		return errors.New("--count, --duration, --hold and --rest must not be negative")
+	case min(o.Count, o.Sessions) < 0 || slices.Min(append([]time.Duration{o.Duration, o.Rest}, o.Hold...)) < 0:
+		return errors.New("--count, --sessions, --duration, --hold and --rest must not be negative")
 	}
 	return o.portPlan().Validate()
 }

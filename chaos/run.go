@@ -48,6 +48,7 @@ type tester struct {
 	local     *localCluster // nil if the run tests an existing (staging) cluster
 	httpLoad  *workload
 	redisLoad *redisWorkload // nil if the run tests an existing (staging) cluster, or if --redis-rate is 0
+	sessions  sessionWorkload
 	faults    []*faultRecord
 	usage     []resourceUsage
 	skipped   []string
@@ -110,8 +111,9 @@ func Run(ctx context.Context, o Options, s Setup) (_ *Report, err error) {
 	if err := t.open(ctx, mixes); err != nil {
 		return nil, err
 	}
-	stop := t.startLoad(ctx)
+	stop, stopSessions := t.startLoad(ctx), t.sessions.start(ctx, t)
 	err = t.injectAll(ctx, schedule.Schedule{Seed: o.Seed, Mixes: mixes, Holds: o.Hold})
+	stopSessions()
 	stop()
 	var verdicts checkResults
 	if err == nil {

@@ -34,6 +34,7 @@ const (
 	faultCount  = `(?m)^` + positive + ` faults?\b`
 	lostWrites  = `[\d,]+ of ` + positive + ` acknowledged writes lost`
 	withinGoal  = `within \d+ s, \d+ of \d+ times`
+	eachAnomaly = `without a token: (` + positive + ` [a-z ]+(, )?){3}`
 	noGoals     = `^$`
 )
 
@@ -443,4 +444,43 @@ var featureRows = []row{
 		full:     scriptedTest("TestPermanentOutage", 3),
 		headline: []string{firstClause},
 	},
+	{
+		number:   39,
+		promise:  "In 20,000 fresh seeds, sessions show none of the three anomalies of replication lag. Without tokens, each occurs.",
+		short:    sessionSeedsCommand("-sim.seeds=300"),
+		full:     sessionSeedsCommand("-sim.seeds=20000 -sim.from=$(date +%s)000000"),
+		headline: []string{firstClause},
+	},
+	{
+		number:   40,
+		promise:  "Sessions show no anomaly in 20 minutes of kills, network partitions and clock faults. Without tokens, each occurs.",
+		short:    faultCommand(40, 4, "cut,bridge --hold 8s --nodes 3") + sessionLoad,
+		full:     chaosCommand(40) + " --duration 20m --source . --faults kill,cut,one-way,bridge,clock,kill+clock,cut+clock" + sessionLoad,
+		headline: []string{faultCount, `\d+ violations? in ` + positive + ` session reads`, eachAnomaly},
+		goals:    noGoals,
+	},
+	{
+		number:   41,
+		promise:  "In three zones 80 ms apart, 1,000 sessions make 80% of their reads locally, and no request fails with one node down.",
+		short:    promiseTest("SessionsAcrossZones", 200) + " -sessions.for=15s",
+		full:     promiseTest("SessionsAcrossZones", 1000),
+		headline: []string{firstClause},
+		quiet:    true,
+	},
+	{
+		number:   42,
+		promise:  "With sessions in use, writes cost at most 10% more CPU time.",
+		short:    promiseTest("SessionWriteCost", 300) + " -sessions.for=15s -sessions.keys=10000",
+		full:     promiseTest("SessionWriteCost", 1000),
+		headline: []string{firstClause},
+		quiet:    true,
+	},
+}
+
+const sessionLoad = " --sessions 12 --rate 20 --redis-rate 0"
+
+// sessionSeedsCommand returns a command that simulates sessions with the given flags, and then the same load without tokens.
+func sessionSeedsCommand(flags string) string {
+	test := goTest("./chaos/sim", "TestSessions")
+	return test + " " + flags + " && " + test + " -sim.seeds=200 -sessions.notoken"
 }

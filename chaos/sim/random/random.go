@@ -51,6 +51,7 @@ const (
 	SaltLinear
 	SaltNarrow
 	SaltAbsent
+	SaltSessions
 )
 
 // Mix hashes its arguments to 64 bits by chaining SplitMix64 (Steele et al., 2014).
