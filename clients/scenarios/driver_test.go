@@ -23,7 +23,17 @@ type goDriver struct {
 	t         *testing.T
 	bucket    string
 	client    *client.Client
+	session   *client.Session
+	store     store // the client, or its current session
 	nextEvent func() (client.Event, error, bool)
+}
+
+type store interface {
+	Get(ctx context.Context, key client.Key, r client.Read) (client.Object, error)
+	Put(ctx context.Context, key client.Key, v client.Value, w client.Write) (client.Written, error)
+	Delete(ctx context.Context, key client.Key, w client.Write) (client.Written, error)
+	Update(ctx context.Context, key client.Key, change func(client.Object) (client.Value, error), w client.Write) (client.Written, error)
+	Batch(ctx context.Context, requests []client.BatchRequest, b client.Batch) ([]client.BatchResult, error)
 }
 
 // step holds the arguments of all operations.
@@ -77,6 +87,8 @@ func (d *goDriver) perform(ctx context.Context, s *step, key client.Key) (object
 	switch kind, _, _ := strings.Cut(s.Op, "."); kind {
 	case "connect":
 		return object{}, d.connect(s)
+	case "session":
+		return d.useSession(s), nil
 	case "derive":
 		derived, err := d.client.DeriveToken(ctx, client.Grant{Role: "write", Bucket: s.Bucket, Prefix: s.Prefix, TTL: s.toTTL()})
 		return object{"token": derived.Token, "hours": countHours(derived.Until)}, err
@@ -115,27 +127,37 @@ func (d *goDriver) connect(s *step) (err error) {
 		config.Discovery = client.DiscoveryOn
 	}
 	if d.client, err = client.New(s.Endpoints, config); err == nil {
+		d.store = d.client
 		d.t.Cleanup(d.client.Close)
 	}
 	return err
+}
+
+func (d *goDriver) useSession(s *step) object {
+	if s.Op == "session.token" {
+		return object{"session": d.session.Token(), "advanced": d.session.Token() > s.Token}
+	}
+	d.session = d.client.Session(s.Token)
+	d.store = d.session
+	return object{}
 }
 
 func (d *goDriver) useValue(ctx context.Context, s *step, key client.Key) (object, error) {
 	w := s.Options.Write
 	switch s.Op {
 	case "get":
-		o, err := d.client.Get(ctx, key, client.Read{N: w.N, R: w.R, Monotonic: s.Options.Monotonic})
+		o, err := d.store.Get(ctx, key, client.Read{N: w.N, R: w.R, Monotonic: s.Options.Monotonic})
 		if client.IsNotFound(err) {
 			err = nil
 		}
 		return describeObject(key, o), err
 	case "put":
 		w.TTL = s.toTTL()
-		return describeWritten(d.client.Put(ctx, key, s.toValue(), w))
+		return describeWritten(d.store.Put(ctx, key, s.toValue(), w))
 	case "delete":
-		return describeWritten(d.client.Delete(ctx, key, w))
+		return describeWritten(d.store.Delete(ctx, key, w))
 	case "update":
-		return describeWritten(d.client.Update(ctx, key, func(o client.Object) (_ client.Value, err error) {
+		return describeWritten(d.store.Update(ctx, key, func(o client.Object) (_ client.Value, err error) {
 			if s.Rival != "" {
 				_, err = d.client.Put(ctx, key, client.Value{Data: []byte(s.Rival)}, client.Write{Blind: true})
 				s.Rival = ""
@@ -162,7 +184,7 @@ func (d *goDriver) sendBatch(ctx context.Context, s *step) (object, error) {
 			Overwrite: r.Options.Overwrite, IfNoneMatch: r.Options.IfNoneMatch,
 		}
 	}
-	results, err := d.client.Batch(ctx, requests, client.Batch{Atomic: s.Op == "atomic"})
+	results, err := d.store.Batch(ctx, requests, client.Batch{Atomic: s.Op == "atomic"})
 	described := make([]object, len(results))
 	for i, r := range results {
 		if described[i] = describeObject(requests[i].Key, r.Object); r.Err != nil && !client.IsNotFound(r.Err) {

@@ -14,7 +14,7 @@ from ._handles import Handle, R, operation
 from ._options import BatchOptions, Duration, WriteOptions
 from ._pool import Pool
 from ._runners import AsyncRunner, Steps, SyncRunner
-from ._transport import Call, Token, Transport
+from ._transport import Call, SessionToken, Token, Transport
 from ._values import Entry
 
 Bucket = BaseBucket[SyncRunner]
@@ -42,6 +42,27 @@ class _Store(Handle[R]):
     def atomic(self, requests: Iterable[Get | Put | Delete | Check], **options: Unpack[WriteOptions]) -> Steps[Sequence[Entry]]:
         """Read one snapshot, or apply all changes or none. The keys must be in one key group of a linearizable bucket."""
         return run_atomic(self._transport, list(requests), options)
+
+
+class BaseSession(_Store[R]):
+    """Sends requests whose reads never go back in time, at any node and even with r=1.
+
+    A session supports get, put, delete, update and batches. Other requests, and writes to less than a majority, fail with
+    the code "bad_request".
+    """
+
+    def __init__(self, runner: R, transport: Transport, token: str) -> None:
+        self._token = SessionToken(token)
+        super().__init__(runner, transport.bind_session(self._token))
+
+    @property
+    def token(self) -> str:
+        """The text with which any client of the cluster can continue the session. It fits in a cookie."""
+        return self._token.text
+
+
+Session = BaseSession[SyncRunner]
+AsyncSession = BaseSession[AsyncRunner]
 
 
 class _BaseClient(_Store[R], ABC):
@@ -73,6 +94,10 @@ class _BaseClient(_Store[R], ABC):
 
     @abstractmethod
     def _create_runner(self, **settings: Any) -> R: ...
+
+    def session(self, token: str | None = None) -> BaseSession[R]:
+        """Start a session, or continue the one with this token. With an invalid or expired token, requests fail with "bad_session"."""
+        return BaseSession(self._runner, self._transport, token or "new")
 
     @operation
     def derive_token(

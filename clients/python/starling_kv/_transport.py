@@ -1,16 +1,18 @@
 """Retries and failover. Writes are as safe to retry as reads, because all attempts carry the same write ID."""
 
 import contextlib
+import copy
 import json
 import logging
 import os
 import random
 import re
+import threading
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, Self, TypeVar
 
 import httpx
 
@@ -23,6 +25,7 @@ T = TypeVar("T")
 Token = str | Callable[[], str | Awaitable[str]] | None
 
 CONTEXT = "x-starling-context"
+_SESSION = "x-starling-session"
 LONG_TIMEOUT = 60  # The time limit for deleting a collection, which may be large.
 _DEFAULT_TIMEOUT = 5  # The cluster's time limit for a request that sets none.
 _GRACE = 5  # The client waits this much longer than the cluster.
@@ -32,6 +35,18 @@ _DERIVED_TOKEN_PREFIX = "sd_"
 _HEADER_OPTIONS = {"context": CONTEXT, "if_match": "if-match", "if_none_match": "if-none-match", "write_id": "x-starling-write-id"}
 
 log = logging.getLogger("starling_kv")
+
+
+class SessionToken:
+    """The token of a session. Concurrent requests may finish in any order, so the largest token counts."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+        self._lock = threading.Lock()
+
+    def advance(self, received: str) -> None:
+        with self._lock:
+            self.text = max(self.text, received)
 
 
 @dataclass
@@ -59,6 +74,7 @@ class Call:
     """Once an attempt may have been applied, the outcome stays unknown, whatever later attempts report."""
     has_renewed_token: bool = False
     write_id: str | None = None
+    session: SessionToken | None = None
 
     def record_failure(self, error: StarlingError) -> StarlingError:
         """Record the error of one attempt, and make it describe the whole request."""
@@ -69,7 +85,7 @@ class Call:
         return error
 
     def build_request(self, endpoint: Endpoint, token: str, limit: float) -> httpx.Request:
-        headers = {"accept": "application/json", **self.headers}
+        headers = {"accept": "application/json", _SESSION: self.session.text if self.session else None, **self.headers}
         headers.update({header: self.options.get(name) for name, header in _HEADER_OPTIONS.items()})
         if token and endpoint.gets_token:
             headers["authorization"] = f"Bearer {token}"
@@ -137,9 +153,17 @@ class Transport:
         self._pool = pool
         self._tokens = _Tokens(token)
         self._discovery = discovery
+        self._session: SessionToken | None = None
+
+    def bind_session(self, session: SessionToken) -> Self:
+        """Return a transport that shares this one's endpoints and access token, and sends its requests in the session."""
+        bound = copy.copy(self)
+        bound._session = session
+        return bound
 
     def send(self, call: Call) -> Steps[Reply]:
         """Send a request until it succeeds, fails permanently, or has no attempts left."""
+        call.session = self._session
         while True:
             call.attempts += 1
             try:
@@ -249,6 +273,8 @@ class Transport:
                 error.outcome = "unknown"
             raise error from cause
         call.sent += 1
+        if call.session:
+            call.session.advance(response.headers.get(_SESSION, ""))
         return Reply(response.status_code, response.headers, body, call)
 
 

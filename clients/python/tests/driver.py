@@ -20,6 +20,7 @@ class Driver:
         self.bucket = bucket
         self.loop = asyncio.new_event_loop()
         self.client: Any = None
+        self.store: Any = None  # The client, or its current session.
         self.events: Any = None
 
     def finish(self, result: Any) -> Any:
@@ -34,10 +35,15 @@ class Driver:
     def perform(self, op: str, step: Step) -> Any:
         if op == "connect":
             settings: Step = {"discovery": False, **step}
-            self.client = (AsyncClient if self.is_async else Client)(**settings)
+            self.store = self.client = (AsyncClient if self.is_async else Client)(**settings)
             return None
-        bucket, key, options = self.client.bucket(step.get("bucket", self.bucket)), step.get("key"), convert_options(step)
+        bucket, key, options = self.store.bucket(step.get("bucket", self.bucket)), step.get("key"), convert_options(step)
         match op.split("."):
+            case ["session"]:
+                self.store = self.client.session(**step)
+                return None
+            case ["session", "token"]:
+                return {"session": self.store.token, "advanced": self.store.token > step["token"]}
             case ["derive"]:
                 return self.finish(self.client.derive_token(role="write", bucket=bucket.name, **step))
             case ["get" | "delete"]:
@@ -51,7 +57,7 @@ class Driver:
             case ["keys" | "entries"]:
                 return self.collect(getattr(bucket, op)(**options))
             case ["batch" | "atomic"]:
-                return self.finish(getattr(self.client, op)(convert_request(bucket.name, request) for request in step["requests"]))
+                return self.finish(getattr(self.store, op)(convert_request(bucket.name, request) for request in step["requests"]))
             case ["watch"]:
                 self.events = bucket.watch(**step)
                 return None
@@ -115,6 +121,8 @@ def describe(result: Any) -> Step:
             return {"siblingCount": count}
         case DerivedToken(token, expires):
             return {"token": token, **describe(expires)}
+        case {"session": _}:
+            return dict(result)
         case datetime():
             return {"hours": round((result.timestamp() - time.time()) / 3600)}
     return {"result": result}

@@ -139,6 +139,15 @@ class ClientTest(unittest.TestCase):
         events = self.connect(Response(200, json=page), Response(200, text="new")).watch(cursor="start")
         self.assertEqual([(e.siblings[0].text, e.cursor) for e in itertools.islice(events, 2)], [("new", "start"), ("new", "end")])
 
+    def test_session_keeps_the_largest_token_and_only_its_own_requests_carry_it(self) -> None:
+        replies = failure(504, "timeout", x_starling_session="s2"), failure(404, "not_found", x_starling_session="s1")
+        bucket = self.connect(Response(200), *replies, Response(200), discovery=True)
+        session = self.client.session()
+        session.bucket("b").get("k")
+        bucket.get("k")
+        self.assert_headers("x-starling-session", None, "new", "s2", None)
+        self.assertEqual(session.token, "s2")
+
 
 class AsyncClientTest(unittest.IsolatedAsyncioTestCase):
     async def test_cancellation_is_not_retried(self) -> None:

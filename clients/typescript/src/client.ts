@@ -2,7 +2,7 @@ import { type AtomicRequest, type BatchOptions, type BatchRequest, type BatchRes
 import { Bucket } from "./bucket.js";
 import { encodeText, formatDuration } from "./encoding.js";
 import type { ClientOptions, WriteOptions } from "./options.js";
-import { Transport } from "./transport.js";
+import { HttpTransport, type Transport } from "./transport.js";
 import type { Entry } from "./values.js";
 
 /** The access that a derived token grants. */
@@ -16,39 +16,66 @@ export interface TokenScope {
   rate?: number;
 }
 
-/** A client for one cluster. It does no work in the background, so it does not have to be closed. */
-export class Client {
-  readonly #transport: Transport;
-
-  /** Each endpoint is the address of a node or a proxy, as host:port or as a URL. */
-  constructor(endpoints: string | readonly string[], options: ClientOptions = {}) {
-    this.#transport = new Transport([endpoints].flat(), options);
-  }
+/** Access to the data of a cluster. */
+class Store {
+  constructor(protected readonly transport: Transport) {}
 
   bucket(name: string): Bucket {
-    return new Bucket(this.#transport, name);
+    return new Bucket(this.transport, name);
   }
 
   /** Sends up to 1000 requests together. Each succeeds or fails independently, so check the `error` of every result. */
   batch(requests: BatchRequest[], options: BatchOptions = {}): Promise<BatchResult[]> {
-    return runBatch(this.#transport, requests, options);
+    return runBatch(this.transport, requests, options);
   }
 
   /** Reads one snapshot, or applies all changes or none. The keys must be in one key group of a linearizable bucket. */
   atomic(requests: AtomicRequest[], options: WriteOptions = {}): Promise<Entry[]> {
-    return runAtomic(this.#transport, requests, options);
+    return runAtomic(this.transport, requests, options);
+  }
+}
+
+/**
+ * Sends requests whose reads never go back in time, at any node and even with `r: 1`. A session supports `get`, `put`, `delete`,
+ * `update` and batches. Other requests, and writes to less than a majority, fail with the code "bad_request".
+ */
+export class Session extends Store {
+  readonly #state: { token: string };
+
+  constructor(transport: Transport, token: string) {
+    const session = { token };
+    super({ ...transport, send: (request) => transport.send({ ...request, session }) });
+    this.#state = session;
+  }
+
+  /** The text with which any client of the cluster can continue the session. It fits in a cookie. */
+  get token(): string {
+    return this.#state.token;
+  }
+}
+
+/** A client for one cluster. It does no work in the background, so it does not have to be closed. */
+export class Client extends Store {
+  /** Each endpoint is the address of a node or a proxy, as host:port or as a URL. */
+  constructor(endpoints: string | readonly string[], options: ClientOptions = {}) {
+    super(new HttpTransport([endpoints].flat(), options));
+  }
+
+  /** Starts a session, or continues the one with this token. With an invalid or expired token, requests fail with "bad_session". */
+  session(token?: string): Session {
+    return new Session(this.transport, token || "new");
   }
 
   /** Derives a short-lived token for an end user from this client's token. */
   async deriveToken(scope: TokenScope, { signal }: { signal?: AbortSignal } = {}): Promise<{ token: string; expires: Date }> {
     const json = { ...scope, prefix: encodeText(scope.prefix), ttl: formatDuration(scope.ttl) };
-    const reply = await this.#transport.send({ method: "POST", path: "/tokens/derive", json, options: { signal } });
+    const reply = await this.transport.send({ method: "POST", path: "/tokens/derive", json, options: { signal } });
     const { token, until } = reply.json<{ token: string; until: string }>();
     return { token, expires: new Date(until) };
   }
 
   /** Returns the cluster's time in milliseconds since 1970, to within about two seconds once a node has responded. */
   now(): number {
-    return this.#transport.clock.now();
+    return this.transport.clock.now();
   }
 }

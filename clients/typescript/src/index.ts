@@ -1,6 +1,6 @@
 export type { AtomicRequest, BatchOptions, BatchRequest, BatchResult } from "./batch.js";
 export type { Bucket } from "./bucket.js";
-export { Client, type TokenScope } from "./client.js";
+export { Client, type Session, type TokenScope } from "./client.js";
 export type { Changed, Counter, Hash, ItemSet, ScoreOptions, SortedSet } from "./datatypes.js";
 export { type Outcome, StarlingError } from "./errors.js";
 export type { ChangeEvent, FeedEvent, FeedPage, Omitted, WatchEvent, WatchOptions } from "./feed.js";

@@ -13,6 +13,7 @@ const GRACE = 5000;
 export const LONG_TIMEOUT = 60_000;
 const PROBE_TIMEOUT = 3000;
 const MAX_RETRY_AFTER = 30_000;
+const SESSION = "x-starling-session";
 
 // A browser silently resends a request if a reused connection breaks. The client then cannot promise that an attempt is the
 // first, nor conclude from a failure of the cluster that nothing was written.
@@ -35,6 +36,16 @@ export interface Request {
   allowMissing?: boolean;
   /** Leaves the body of a successful response unread, in `Reply.stream`. */
   stream?: boolean;
+  /** Every attempt sends the session's current token, and every response can advance it. */
+  session?: { token: string };
+}
+
+/** Sends the requests of a client or of a session. */
+export interface Transport {
+  readonly clock: Clock;
+  readonly attempts: number;
+  readonly onRetry: (error: StarlingError) => void;
+  send(request: Request): Promise<Reply>;
 }
 
 /** A response, and the history of the request that led to it. */
@@ -85,7 +96,7 @@ class Call {
 }
 
 /** Sends requests, with retries and failover. Writes are as safe to retry as reads, because all attempts carry the same write ID. */
-export class Transport {
+export class HttpTransport implements Transport {
   readonly clock: Clock;
   readonly attempts: number;
   readonly onRetry: (error: StarlingError) => void;
@@ -204,7 +215,7 @@ export class Transport {
 
   /** Sends one HTTP request, and reads its response within the time limit. */
   async #exchange(endpoint: Endpoint, call: Call, token: string, limit: number): Promise<Reply> {
-    const { method, path, query, json, stream, write, options: { n, r, w, sync, timeout, signal } } = call.request;
+    const { method, path, query, json, stream, write, session, options: { n, r, w, sync, timeout, signal } } = call.request;
     if (signal?.aborted) throw new StarlingError("aborted", "the request was aborted");
     const url = `${endpoint.url}/v1${path}${formatQuery({ n, r, ...(write && { w, sync }), timeout: formatDuration(timeout), ...query })}`;
     const headers = buildHeaders(call, endpoint.getsToken ? token : "");
@@ -216,6 +227,9 @@ export class Transport {
       call.sent++;
       const response = await this.#fetch(url, { method, headers, body, signal: deadline.signal, redirect: "manual", cache: "no-store" });
       this.clock.observe(endpoint.url, response.headers.get("date"), began);
+      // Concurrent requests may finish in any order, so the largest token counts.
+      const received = response.headers.get(SESSION) ?? "";
+      if (session && received > session.token) session.token = received;
       reply = new Reply(response.status, response.headers, endpoint, call);
       if (stream && response.ok && response.body) reply.stream = { reader: response.body.getReader(), deadline };
       else reply.body = new Uint8Array(await response.arrayBuffer());
@@ -246,6 +260,7 @@ function buildHeaders({ request, writeId, sent }: Call, token: string): Headers 
     "content-type": request.json === undefined ? undefined : "application/json",
     "x-starling-write-id": writeId,
     "x-starling-attempt": isNumbered ? String(sent + 1) : undefined,
+    [SESSION]: request.session?.token,
     ...request.headers,
   })) {
     if (value === undefined) continue;

@@ -180,3 +180,14 @@ test("a watch does not go back in time after it has read a large value", async (
   }
   assert.deepEqual(seen, ["2 start", "2 start", "2 start", "3 id3"]);
 });
+
+test("a session keeps the largest token of all responses, and only its own requests carry it", async () => {
+  const token = (text: string) => ({ "x-starling-session": text });
+  const replies = [failure(504, "timeout", token("s2")), failure(404, "not_found", token("s1")), new Response("v")];
+  const { client, bucket, sent } = connect(() => replies.shift()!);
+  const session = client.session();
+  await session.bucket("b").get("k");
+  await bucket.get("k");
+  assert.deepEqual(sent.map((r) => r.headers.get("x-starling-session")), ["new", "s2", null]);
+  assert.equal(session.token, "s2");
+});

@@ -1,7 +1,9 @@
 // Performs the operations of clients/scenarios/scenarios.txt. The argument is the default bucket.
 import { createInterface } from "node:readline";
 import { toName } from "../src/encoding.js";
-import { type BatchRequest, type Bucket, Client, type Entry, type Sibling, StarlingError, type WatchEvent } from "../src/index.js";
+import {
+  type BatchRequest, type Bucket, Client, type Entry, type Session, type Sibling, StarlingError, type WatchEvent,
+} from "../src/index.js";
 
 type Step = Record<"op" | "bucket" | "key" | "value" | "rival" | "item" | "prefix" | "token", string> & {
   endpoints: string[];
@@ -16,17 +18,23 @@ type Step = Record<"op" | "bucket" | "key" | "value" | "rival" | "item" | "prefi
 };
 
 let client: Client;
+let session: Session | undefined;
 let events: AsyncGenerator<WatchEvent>;
 
 async function perform(op: string, step: Step): Promise<object> {
   if (op === "connect") {
     client = new Client(step.endpoints, { discovery: false, ...step });
+    session = undefined;
     return {};
   }
   const { key, options } = step;
-  const bucket = client.bucket(step.bucket ?? process.argv[2]);
+  const bucket = (session ?? client).bucket(step.bucket ?? process.argv[2]);
   const ttl = step.ttl && step.ttl * 1000;
   switch (op) {
+    case "session":
+      session = client.session(step.token);
+      return {};
+    case "session.token": return { session: session?.token, advanced: session && session.token > step.token };
     case "derive": {
       const { token, expires } = await client.deriveToken({ role: "write", bucket: bucket.name, prefix: step.prefix, ttl });
       return { token, hours: countHours(expires) };
@@ -46,7 +54,7 @@ async function perform(op: string, step: Step): Promise<object> {
     case "batch":
     case "atomic": {
       const requests = step.requests.map((r) => ({ ...r, ...r.options, bucket: bucket.name, value: { data: r.value, meta: r.meta } }));
-      return { result: (await client[op](requests as BatchRequest[])).map(describeEntry) };
+      return { result: (await (session ?? client)[op](requests as BatchRequest[])).map(describeEntry) };
     }
     case "watch":
       await events?.return(undefined);
