@@ -30,7 +30,8 @@ var costClient = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: wr
 
 func startCostMeter(t *testing.T) costMeter {
 	t.Helper()
-	return costMeter{t, startNodes(newCluster(t, 3), "--durability=async", fmt.Sprint("--partitions=", *partitions))}
+	// With the 448 MiB of other tests, 5,000 connections fill the heap, and garbage collection triples the cost of a write.
+	return costMeter{t, startNodes(newCluster(t, 3), "--memory-limit=1GiB", "--durability=async", fmt.Sprint("--partitions=", *partitions))}
 }
 
 func (m costMeter) check(err error) {
