@@ -280,7 +280,7 @@ func TestSessionDistrustsAReplicaThatLostData(t *testing.T) {
 
 func TestRebalancingOutwaitsMarks(t *testing.T) {
 	playSessionScene(t, 5, func(s *sessionScene) {
-		s.w.isolateMachines(s.c)
+		s.w.crashMachines([]*machine{s.c}) // calls to an isolated node would time out, and hide the wait
 		began := s.w.sched.Now()
 		s.requestChange(s.a, rebalance.KindLeave, s.b)
 		s.runUntil("the leaving replica is ready", func() bool {
