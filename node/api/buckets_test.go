@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/starling-kv/starling/internal/bucket"
 )
@@ -120,6 +121,17 @@ func TestDeleteInLastWriteWinsBucket(t *testing.T) {
 	for target, want := range map[string]int{"/kv/locks/job": 204, "/kv/carts/ann": 428} {
 		if a := n.do("DELETE", target, ""); a.status != want {
 			t.Errorf("%s: %+v", target, a)
+		}
+	}
+}
+
+func TestBatchRefusesToIgnoreNever(t *testing.T) {
+	var change bucket.Change
+	change.TTL = time.Minute
+	n := startServer(t, new(fakeKV), withBuckets(&fakeBuckets{table: tableWithBucket(t, "sessions", change)}))
+	for name, want := range map[string]string{"sessions": `"status":400`, "carts": `"status":204`} {
+		if a := n.do("POST", "/batch", `{"requests": [{"put": "`+name+`/ann", "value": "x", "ttl": "never"}]}`); !strings.Contains(a.body, want) {
+			t.Errorf("bucket %s: got %s, want %s", name, a.body, want)
 		}
 	}
 }

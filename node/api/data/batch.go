@@ -180,11 +180,18 @@ func (s *Service) prepareBatchRequest(c *call, r *batchRequest) error {
 	if limit := s.Server.Limits().ValueBytes; r.Value != nil && len(*r.Value) > limit {
 		return httpd.ValueTooLarge(limit)
 	}
-	err := s.authorizeBatchRequest(c, r)
-	if err == nil && hotkeys.ShouldSample() {
+	if err := s.authorizeBatchRequest(c, r); err != nil {
+		return err
+	}
+	if r.TTL != nil && r.TTL.Duration == 0 {
+		if b, _ := s.Buckets().Get(c.key.Bucket); b.TTL != 0 {
+			return httpd.BadRequest(`"ttl": "never" cannot override the bucket's default TTL: remove the expiry afterwards with POST /expire`)
+		}
+	}
+	if hotkeys.ShouldSample() {
 		s.HotKeys.Record(c.key, r.IsWrite())
 	}
-	return err
+	return nil
 }
 
 // authorizeBatchRequest checks the client's access to the call's key. A check counts as a write, because its result is
