@@ -105,7 +105,9 @@ const makePage = first => Array.from({ length: 1000 }, (_, i) => makeCommands(fi
  */
 function startApplication(connection) {
   const queue = new Queue('jobs', { connection, defaultJobOptions: { removeOnComplete: 1000 } })
-  const worker = new Worker('jobs', async job => { await sleep(20); runs[job.data.n]++ }, { connection, concurrency: 4 })
+  /** @param {{data: {n: number}}} job */
+  const runJob = async job => { await sleep(20); runs[job.data.n]++ }
+  const worker = new Worker('jobs', runJob, { connection, concurrency: 4 })
   const client = new Redis(connection)
   let producing = true
   const producer = (async () => {

@@ -1,5 +1,8 @@
 """The redis-py client of TestFailover. See scriptClient for its arguments and protocol."""
 
+# The libraries are installed only when the test runs.
+# mypy: disable-error-code="import-not-found"
+
 import os
 import sys
 from typing import Any

@@ -25,7 +25,7 @@ async function checkBull() {
   const queue = new Queue('squares', url).on('error', fail)
   queue.process(3, square)
   const jobs = await Promise.all(numbers.map(n => queue.add({ n }, { attempts: 2, delay: n === 1 ? 1000 : 0 })))
-  checkJobs(await Promise.all(jobs.map(job => job.finished())))
+  checkJobs(await Promise.all(jobs.map((/** @type {{finished(): Promise<number>}} */ job) => job.finished())))
   assert.strictEqual(await queue.getCompletedCount(), numbers.length)
 }
 
@@ -33,7 +33,7 @@ async function checkBeeQueue() {
   const Queue = require('bee-queue')
   const queue = new Queue('squares', { redis: { url }, activateDelayedJobs: true }).on('error', fail)
   const jobs = await Promise.all(numbers.map(n => queue.createJob({ n }).retries(1).delayUntil(n === 1 ? Date.now() + 1000 : 0).save()))
-  const results = jobs.map(job => new Promise(resolve => job.on('succeeded', resolve)))
+  const results = jobs.map((/** @type {NodeJS.EventEmitter} */ job) => new Promise(resolve => job.on('succeeded', resolve)))
   queue.process(3, square)
   checkJobs(await Promise.all(results))
   assert.strictEqual((await queue.checkHealth()).succeeded, numbers.length)

@@ -1,5 +1,8 @@
 """Checks one library against a Redis URL: python libraries.py NAME URL."""
 
+# The libraries are installed only when the test runs.
+# mypy: disable-error-code="import-not-found"
+
 import asyncio
 import collections
 import concurrent.futures

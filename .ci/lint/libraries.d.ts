@@ -1,0 +1,6 @@
+// The compatibility tests install these libraries only when they run, so the type checker treats them as untyped.
+declare module "bee-queue";
+declare module "bottleneck";
+declare module "bull";
+declare module "bullmq";
+declare module "ioredis";
