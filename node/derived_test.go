@@ -116,26 +116,28 @@ func (u endUser) checkBatches() {
 		`{"get": "BUCKET/%s"}`, `{"check": "BUCKET/%s", "if_match": "*"}`, `{"delete": "BUCKET/%s"}`, `{"put": "BUCKET/%s", "value": "mine"}`,
 	} {
 		own := fmt.Sprintf(form, ownKeys[0])
-		requests := own
+		requests := append(make([]string, 0, 1+len(foreignKeys)), own)
 		for _, key := range foreignKeys {
-			requests += "," + fmt.Sprintf(form, key)
+			requests = append(requests, fmt.Sprintf(form, key))
 			u.expect(403, "POST", "/batch", `{"atomic": true, "requests": [`+own+","+fmt.Sprintf(form, key)+`]}`)
 		}
 		if u.bucket != "notes" {
 			u.expect(200, "POST", "/batch", `{"atomic": true, "requests": [`+own+`]}`)
 		}
 		u.expect(403, "POST", "/batch?n=1", `{"requests": [`+own+`]}`)
-		if got := u.expect(200, "POST", "/batch", `{"requests": [`+requests+`]}`); strings.Count(got, `"status":403`) != len(foreignKeys) {
+		if got := u.expect(200, "POST", "/batch", `{"requests": [`+strings.Join(requests, ",")+`]}`); strings.Count(got, `"status":403`) != len(foreignKeys) {
 			u.t.Errorf("%s: %s", form, got)
 		}
 	}
 }
 
-// keyPage is a page of a listing or of a long poll.
 type keyPage struct {
-	Keys         []string
-	Events       []struct{ Key string }
-	Next, Cursor string
+	Keys   []string `json:"keys"`
+	Events []struct {
+		Key string `json:"key"`
+	} `json:"events"`
+	Next   string `json:"next"`
+	Cursor string `json:"cursor"`
 }
 
 func (u endUser) fetchPage(target string) (page keyPage) {

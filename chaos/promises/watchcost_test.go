@@ -161,11 +161,11 @@ func (m costMeter) catchUp(cursor string, want int) string {
 	keys := make(map[string]bool)
 	for synced := false; !synced; {
 		var page struct {
-			Cursor string
+			Cursor string `json:"cursor"`
 			Events []struct {
-				Key    string
-				Synced bool
-			}
+				Key    string `json:"key"`
+				Synced bool   `json:"synced"`
+			} `json:"events"`
 		}
 		text, err := m.send(http.MethodGet, "/watch/notes?prefix=ann/&wait=5m&synced=true&since="+cursor, "")
 		m.check(err)

@@ -117,7 +117,12 @@ func TestListingOfRangeWithNodeDown(t *testing.T) {
 		s.startFault(plan.Kill, s.owners[2], nil, time.Hour)
 		rejoin()
 		for _, l := range []coordinator.List{
-			{Limit: 7}, {Prefix: "k"}, {Start: "k\x00", End: "k072", Limit: 1}, {End: "k\x00"}, {Start: "l"}, {Prefix: "k1", End: "k0"},
+			{Limit: 7},
+			{Prefix: "k"},
+			{Start: "k\x00", End: "k072", Limit: 1},
+			{End: "k\x00"},
+			{Start: "l"},
+			{Prefix: "k1", End: "k0"},
 			{Prefix: "k1", Start: "j", End: "z", Limit: 25},
 		} {
 			want := slices.DeleteFunc(slices.Clone(names), func(name string) bool {

@@ -62,7 +62,7 @@ func TestSessions(t *testing.T) {
 
 func TestSessionSeedRepeatsItsTrace(t *testing.T) {
 	for seed := range cmp.Or(*seedsFlag, 3) {
-		if runSessions(t, seed, true).sched.TraceHash() != runSessions(t, seed, true).sched.TraceHash() {
+		if first := runSessions(t, seed, true).sched.TraceHash(); first != runSessions(t, seed, true).sched.TraceHash() {
 			t.Errorf("seed %d has two traces", seed)
 		}
 	}

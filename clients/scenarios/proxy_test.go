@@ -55,7 +55,7 @@ func (p *proxies) start(t *testing.T, node string) string {
 		case "lose", "kill":
 			forward.ServeHTTP(httptest.NewRecorder(), r)
 			if fault == "kill" {
-				p.killAfterDiscovery(t.Context())
+				p.killAfterDiscovery(t.Context()) //nolint:contextcheck // the kill must happen even if the client gives up
 			}
 			panic(http.ErrAbortHandler)
 		case "gateway":
@@ -63,7 +63,7 @@ func (p *proxies) start(t *testing.T, node string) string {
 		default:
 			w.Header().Set("Content-Type", "application/json")
 			w.WriteHeader(refusals[fault].status)
-			fmt.Fprintf(w, `{"code": %q, "message": "injected", "outcome": "not_applied"}`, refusals[fault].code)
+			_, _ = fmt.Fprintf(w, `{"code": %q, "message": "injected", "outcome": "not_applied"}`, refusals[fault].code)
 		}
 	}))
 	t.Cleanup(server.Close)

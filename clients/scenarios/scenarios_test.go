@@ -138,7 +138,7 @@ func startDriver(t *testing.T, bucket string, command []string) driver {
 	t.Cleanup(func() { _ = cmd.Wait() }) // the context kills the process
 	results := bufio.NewReader(out)
 	return func(op, arguments string) (string, error) {
-		fmt.Fprintf(in, "[%q, %s]\n", op, arguments)
+		_, _ = fmt.Fprintf(in, "[%q, %s]\n", op, arguments)
 		return results.ReadString('\n')
 	}
 }

@@ -38,7 +38,7 @@ func TestChangeCostsOnlyItsWatchers(t *testing.T) {
 			t.Errorf("a key with three watchers caused %d steps", steps.Load())
 		}
 		for i, prefix := range prefixes {
-			if got := len(clients[i].history); (got == 1) != strings.HasPrefix("123", prefix) {
+			if got := len(clients[i].history); (got == 1) != strings.HasPrefix("123", prefix) { //nolint:gocritic // 123 is the key
 				t.Errorf("the watcher of %s received %d events", prefix, got)
 			}
 		}

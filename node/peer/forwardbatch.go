@@ -16,6 +16,7 @@ import (
 // The writes of one pipeline share one call to each home. The request is a sequence number, followed by the
 // [message.ForwardRequest] of each write. The reply has the replies that the writes would have got alone. Each element
 // is preceded by its length. Different clients do not share a call, because a locked key would delay them all.
+// Only Redis commands are pipelined, so the replies carry no session tokens.
 
 // ForwardAll implements [message.Forwarder].
 func (c *Client) ForwardAll(

@@ -46,7 +46,7 @@ func TestDerivedTokenLifetime(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			w := newFixture(t)
 			w.signWith(oldKey)
-			parent := w.createToken(t, 1, Grant{Role: Write, Until: w.now.Add(c.parentLife)})
+			parent := w.createToken(t, Grant{Role: Write, Until: w.now.Add(c.parentLife)})
 			v := w.sessionOf(w.deriveToken(t, parent, "ann/", 0))
 			wantRefusal(t, v.AuthorizeKeys(Write, "b", "ann/1"), 0)
 			c.change(w, parent)
@@ -73,7 +73,7 @@ func TestAlteredDerivedTokenIsRefused(t *testing.T) {
 func TestDerivedTokenLacksTheRightsOfItsParent(t *testing.T) {
 	w := newFixture(t)
 	w.signWith(oldKey)
-	for name, parent := range map[string]string{"secret": "sa_x", "": w.createToken(t, 1, Grant{Role: Admin})} {
+	for name, parent := range map[string]string{"secret": "sa_x", "": w.createToken(t, Grant{Role: Admin})} {
 		v := w.sessionOf(w.deriveToken(t, parent, "ann/", 0))
 		wantRefusal(t, v.AuthorizeKeys(Read, "b", "ann/"), 0)
 		_, _, renewal := v.Derive(KeyGrant{Role: Read, Bucket: "b", Prefix: "ann/", Until: w.now.Add(time.Minute)})
@@ -94,7 +94,7 @@ func TestDerivedTokenLacksTheRightsOfItsParent(t *testing.T) {
 func TestDerivedRateLimits(t *testing.T) {
 	w := newFixture(t)
 	w.signWith(oldKey)
-	parent := w.createToken(t, 1, Grant{Role: Write, Rate: 5})
+	parent := w.createToken(t, Grant{Role: Write, Rate: 5})
 	countAllowed := func(prefix string, perSecond uint32) (n int) {
 		for range 10 {
 			w.now = w.now.Add(time.Millisecond) // each request has a new token

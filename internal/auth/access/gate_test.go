@@ -56,9 +56,9 @@ func newFixture(t *testing.T) *fixture {
 	return w
 }
 
-func (w *fixture) createToken(t *testing.T, i int, g Grant) string {
+func (w *fixture) createToken(t *testing.T, g Grant) string {
 	t.Helper()
-	text, hash := testToken(i)
+	text, hash := testToken(1)
 	next, err := w.table.Create(hash, NameOf(text), g, w.now)
 	if err != nil {
 		t.Fatal(err)
@@ -89,7 +89,7 @@ func TestSession(t *testing.T) {
 		t.Errorf("the admin token was refused: %v, %s", err, v.Name())
 	}
 
-	text := w.createToken(t, 1, Grant{Role: Read, Until: epoch.Add(time.Hour)})
+	text := w.createToken(t, Grant{Role: Read, Until: epoch.Add(time.Hour)})
 	v.SetToken([]byte(text))
 	if err := errors.Join(v.Authenticate(), v.Authorize(Read, "b")); err != nil || v.Name() != text[:11] {
 		t.Errorf("with a token: %v, %s", err, v.Name())
@@ -120,7 +120,7 @@ func TestSession(t *testing.T) {
 // status.
 func TestUnsyncedNode(t *testing.T) {
 	w := newFixture(t)
-	text := w.createToken(t, 1, Grant{Role: Admin})
+	text := w.createToken(t, Grant{Role: Admin})
 	for _, closed := range []bool{false, true} {
 		w.table = w.table.Set(closed, 1, w.now)
 		for _, state := range []SyncState{Unsynced, Standalone} {
@@ -151,7 +151,7 @@ func TestUnsyncedNode(t *testing.T) {
 
 func TestRate(t *testing.T) {
 	w := newFixture(t)
-	text := w.createToken(t, 1, Grant{Role: Read, Rate: 2})
+	text := w.createToken(t, Grant{Role: Read, Rate: 2})
 	a, b := w.NewSession(), w.NewSession()
 	for _, v := range []*Session{&a, &b} {
 		v.SetToken([]byte(text))
