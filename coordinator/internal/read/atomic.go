@@ -65,38 +65,48 @@ func (rd *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q 
 	}
 	atHome, err := rd.readAtHome(ctx, p, q.Key, q.ItemQuery.ForNode(true))
 	if IsDiskFull(err) {
-		if settled, ok := rd.findSettledQuorum(ctx, p, q); ok {
-			return settled, nil
-		}
-		// Reads must work on full disks. The result has every acknowledged write, and may have a failed one.
-		if found.showsWholeSteps(q.Key) || found.hasIdleLog() {
-			return found, nil
+		if usable, ok := rd.readWithoutHome(ctx, p, q, found); ok {
+			return usable, nil
 		}
 	}
 	return atHome, err
 }
 
-// findSettledQuorum reads all replicas, and looks for a quorum among them whose replies are settled. Unlike a
-// read at the home, it never needs to write.
-func (rd *Reader) findSettledQuorum(ctx context.Context, p quorum.Plan, q Request) (Result, bool) {
+// readWithoutHome reads all replicas, and looks for a quorum among them that can replace the unsettled result
+// found. Unlike a read at the home, it never needs to write.
+func (rd *Reader) readWithoutHome(ctx context.Context, p quorum.Plan, q Request, found Result) (Result, bool) {
 	q.ItemQuery = new(*q.ItemQuery.ForNode(true)) // Collect changes the query, which late calls may still use
 	all, err := rd.Collect(ctx, p, q.toAllOwners())
-	if err != nil {
-		return Result{}, false
+	isUnusable := func(r Reply) bool { return err != nil || r.Err != nil || !r.InSync || r.ItemResult == nil }
+	usable := slices.DeleteFunc(slices.Clone(all.Replies), isUnusable)
+	proven := slices.DeleteFunc(slices.Clone(usable), func(r Reply) bool { return r.ItemResult.IsUnproven(len(all.Items)) })
+	if some, ok := all.findQuorum(p, proven, (*Reply).hasSameData); ok && some.IsSettled(q.Key, rd.pool.Clock) {
+		return some, true
 	}
-	proven := slices.DeleteFunc(slices.Clone(all.Replies), func(r Reply) bool {
-		return r.Err != nil || !r.InSync || r.ItemResult == nil || r.ItemResult.IsUnproven(len(all.Items))
+	// Reads must work on full disks. These results have every acknowledged write, and may have a failed one.
+	if found.showsWholeSteps(q.Key) || found.hasIdleLog() {
+		return found, true
+	}
+	some, ok := all.findQuorum(p, usable, func(a, b *Reply) bool {
+		pair := Result{Items: all.Items, Replies: []Reply{*a, *b}}
+		return pair.hasIdleLog()
 	})
-	for _, candidate := range proven {
-		some := Result{Plan: p, Tally: p.NewTally(quorum.Quorum), Items: all.Items, collector: all.collector}
-		for _, r := range proven {
-			if r.hasSameData(&candidate) {
+	some.checkedAt = rd.pool.Clock.Now()
+	return some, ok
+}
+
+// findQuorum merges a quorum of the given replies that all agree with one of them.
+func (res *Result) findQuorum(p quorum.Plan, replies []Reply, agree func(a, b *Reply) bool) (Result, bool) {
+	for _, candidate := range replies {
+		some := Result{Plan: p, Tally: p.NewTally(quorum.Quorum), Items: res.Items, collector: res.collector}
+		for _, r := range replies {
+			if agree(&r, &candidate) {
 				some.Replies = append(some.Replies, r)
 				some.Merge(r)
 				some.Tally.Yes(r.From)
 			}
 		}
-		if some.Tally.Progress() == quorum.Reached && some.IsSettled(q.Key, rd.pool.Clock) {
+		if some.Tally.Progress() == quorum.Reached {
 			return some, true
 		}
 	}
