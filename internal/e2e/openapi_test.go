@@ -181,6 +181,9 @@ func (c *apiChecker) sendWithNodeDown() {
 func (c *apiChecker) sendAccessRequests() {
 	token := c.decodeJSON(c.send(200, "POST /tokens", `{"role": "read", "buckets": ["other"], "ttl": "1h", "rate": 100000}`).body)
 	c.send(200, "GET /tokens", "")
+	const derive = "POST /tokens/derive" // its body names the bucket that the token must allow
+	bodies := map[string]string{derive: `{"role": "write", "bucket": "carts", "prefix": "ann/", "ttl": "15m"}`}
+	c.send(200, derive, bodies[derive])
 	c.send(200, "PUT /access", `{"closed": true}`)
 	c.send(404, "DELETE /tokens/st_00000000", "")
 	for operation, line := range maps.Clone(c.requests) {
@@ -191,7 +194,7 @@ func (c *apiChecker) sendAccessRequests() {
 		if role := lookUp(c.operations[operation], "x-role"); role != "none" {
 			c.send(401, line, "", "Authorization: Bearer unknown")
 			if role != "any" {
-				c.send(403, line, "", fmt.Sprint("Authorization: Bearer ", lookUp(token, "token")))
+				c.send(403, line, bodies[operation], fmt.Sprint("Authorization: Bearer ", lookUp(token, "token")))
 			}
 		}
 	}

@@ -32,7 +32,7 @@ async function startCluster() {
   const cluster = spawn(starling, ["dev", "--nodes=3", `--port-base=${port}`, `--dir=${dir}`, "-o", "json", ...settings], {
     stdio: ["ignore", "pipe", "inherit"],
   });
-  cluster.on("error", ({ message }) => fail(`${message}: put starling in PATH, or set STARLING to the path of the binary`));
+  cluster.on("error", ({ message }) => fail(`${message}: add the binary to PATH, or set STARLING to its path`));
   cluster.on("exit", (code) => process.exit(code ?? 1));
   for (const event of ["SIGINT", "SIGTERM", "exit"]) process.on(event, () => cluster.kill());
 

@@ -44,7 +44,7 @@ func parseServe(t *testing.T, args ...string) (*node.Config, result) {
 var defaults = node.Config{
 	Name: "n1", Dir: "/data", Secrets: secret.Set{testSecretRaw},
 	Listen: "127.0.0.1:8701", Admin: "127.0.0.1:8801", Peer: "127.0.0.1:8901", Gossip: "127.0.0.1:9001",
-	Weight: 1, Expect: 1, Partitions: 1024, MaxValue: 4 << 20, SlowLogThreshold: 100 * time.Millisecond,
+	Weight: 1, Expect: 1, Partitions: 1024, MaxValue: 4 << 20, MaxConnections: 8192, SlowLogThreshold: 100 * time.Millisecond,
 	Defaults: coordinator.Defaults{N: 3, R: coordinator.Quorum, W: coordinator.Quorum, Timeout: 5 * time.Second},
 	Repairs: node.RepairOptions{
 		Exchange: 30 * time.Second, ReapEvery: time.Minute, Reap: reap.Rules{After: 48 * time.Hour}, Scrub: 24 * time.Hour,
@@ -102,6 +102,7 @@ func TestServeSettings(t *testing.T) {
 		{"redis-connections", "100", `100`},
 		{"redis-memory", "1MiB", `"1MiB"`},
 		{"max-value", "1MiB", `"1MiB"`},
+		{"max-connections", "500", `500`},
 		{"min-free", "4096", `4096`},
 		{"compression", "off", `"off"`},
 		{"record-cache", "32MiB", `"32MiB"`},
@@ -117,7 +118,7 @@ func TestServeSettings(t *testing.T) {
 		TLSCert: "/cert.pem", TLSKey: "/key.pem",
 		Web:    api.Web{AllowedHosts: []string{"db", "kv.example.com"}, Origins: []string{"https://shop.example.com"}},
 		Closed: true, JoinManual: true, Zone: "west", Weight: 3, Bootstrap: true, Expect: 5, Partitions: 64, Async: true,
-		MaxValue: 1 << 20, MinFree: 4096, NoCompression: true, SlowLogThreshold: 20 * time.Millisecond,
+		MaxValue: 1 << 20, MaxConnections: 500, MinFree: 4096, NoCompression: true, SlowLogThreshold: 20 * time.Millisecond,
 		Defaults: coordinator.Defaults{N: 5, R: coordinator.One, W: quorum.Exactly(4), Timeout: 250 * time.Millisecond},
 		Repairs:  defaults.Repairs, RecordCache: 32 << 20, HeapLimit: 992 << 20,
 		Redis: resp.Settings{
