@@ -125,7 +125,8 @@ func (u endUser) checkBatches() {
 			u.expect(200, "POST", "/batch", `{"atomic": true, "requests": [`+own+`]}`)
 		}
 		u.expect(403, "POST", "/batch?n=1", `{"requests": [`+own+`]}`)
-		if got := u.expect(200, "POST", "/batch", `{"requests": [`+strings.Join(requests, ",")+`]}`); strings.Count(got, `"status":403`) != len(foreignKeys) {
+		got := u.expect(200, "POST", "/batch", `{"requests": [`+strings.Join(requests, ",")+`]}`)
+		if strings.Count(got, `"status":403`) != len(foreignKeys) {
 			u.t.Errorf("%s: %s", form, got)
 		}
 	}
