@@ -114,7 +114,11 @@ func (r result) missedGoals() []string {
 	return slices.DeleteFunc(r.reportedLines("missed"), func(text string) bool { return !goals.MatchString(text) })
 }
 
-const failedVerdict = "**failed**: "
+const (
+	reachedVerdict = "reached"
+	missedVerdict  = "**missed**: "
+	failedVerdict  = "**failed**: "
+)
 
 func (r result) hasFailed() bool { return strings.HasPrefix(r.formatVerdict(), failedVerdict) }
 
@@ -128,14 +132,16 @@ func (r result) formatVerdict() string {
 		return "not run: " + summarizeLines(skipped)
 	case incomplete != nil:
 		return failedVerdict + incomplete.Error()
+	case len(missed) > 0 && r.partial:
+		return "**missed** in a short run: " + summarizeLines(missed)
 	case len(missed) > 0:
-		return "**missed**: " + summarizeLines(missed)
+		return missedVerdict + summarizeLines(missed)
 	case len(skipped) > 0:
 		return "held so far; left out: " + summarizeLines(skipped)
 	case r.partial:
 		return "held so far"
 	}
-	return "reached"
+	return reachedVerdict
 }
 
 // failureCauses returns the output lines that the command marked with "broken:". If there are none, it returns

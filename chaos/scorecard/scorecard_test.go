@@ -122,6 +122,24 @@ func TestRunRewritesItsOwnLine(t *testing.T) {
 	}
 }
 
+func TestShortRunKeepsAFullResult(t *testing.T) {
+	for _, c := range []struct{ earlier, size, command, want string }{
+		{"reached", "short", "true", "reached"},
+		{"reached", "short", "echo missed: slow", "reached"},
+		{"reached", "full", "echo skipped: needs root", "reached"},
+		{"**missed**: big", "short", "true", "**missed**: big"},
+		{"reached", "full", "echo missed: slow", "**missed**: slow"},
+		{"held so far", "short", "echo missed: slow", "**missed** in a short run: slow"},
+		{"**missed** in a short run: slow", "short", "true", "held so far"},
+	} {
+		r := newRunner(t, "| p | old | "+c.earlier+" | `make chaos ROW=1` |\n", row{number: 1, promise: "p", short: c.command, full: c.command})
+		r.size = c.size
+		if err := r.runRows(t.Context(), "1"); err != nil || !strings.Contains(readFile(t, r.page), "| "+c.want+" |") {
+			t.Errorf("%+v: %v\n%s", c, err, readFile(t, r.page))
+		}
+	}
+}
+
 // Rows 2 and 3 meet at a named pipe, so they finish only if they run side by side. Row 1 needs a quiet machine,
 // and succeeds only if their results are already in the table.
 func TestQuietRowsRunAlone(t *testing.T) {

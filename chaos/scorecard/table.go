@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -20,6 +19,17 @@ const (
 
 // resultCells holds the Markdown text of the table cells that a run of a row determines.
 type resultCells struct{ headline, verdict string }
+
+// isFullResult reports whether the cells come from a run at the full size in which the guarantee held.
+func (c resultCells) isFullResult() bool {
+	return c.verdict == reachedVerdict || strings.HasPrefix(c.verdict, missedVerdict)
+}
+
+// supersedes reports whether c should replace an earlier result. A full run can take hours, so only another full run
+// or a failure replaces its result.
+func (c resultCells) supersedes(earlier resultCells) bool {
+	return !earlier.isFullResult() || c.isFullResult() || strings.HasPrefix(c.verdict, failedVerdict)
+}
 
 // tableLine matches a line of the table, and captures its result, its verdict and its row number.
 var tableLine = regexp.MustCompile("(?m)^\\| .* \\| (.*) \\| (.*) \\| `make chaos ROW=(\\d+)` \\|$")
@@ -64,7 +74,11 @@ func rewriteTable(page string, all []row, results map[int]resultCells) (string, 
 		number, _ := strconv.Atoi(m[3]) // the pattern matches only digits
 		cells[number] = resultCells{m[1], m[2]}
 	}
-	maps.Copy(cells, results)
+	for number, c := range results {
+		if c.supersedes(cells[number]) {
+			cells[number] = c
+		}
+	}
 	var b strings.Builder
 	for _, r := range all {
 		c := cells[r.number]
