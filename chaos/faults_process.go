@@ -173,7 +173,9 @@ func (t *tester) watchLiveness(e *faultRecord, h *host) func(context.Context) {
 		at := slices.IndexFunc(e.members, func(m *host) bool { return !slices.Contains(e.victims, m) })
 		for at >= 0 && e.partition == nil && deadline.Sleep(ctx, time.Second/2) == nil {
 			if c, _, err := t.fetchView(ctx, e.members[at]); err == nil {
-				t.recordOutcome(starvedAlive, slices.ContainsFunc(c.Nodes, func(n schema.Node) bool { return n.Name == h.name && n.Alive && n.Member }))
+				i := slices.IndexFunc(c.Nodes, func(n schema.Node) bool { return n.Name == h.name && n.Member })
+				t.recordOutcome(starvedAlive, i >= 0 && c.Nodes[i].Alive)
+				t.recordOutcome(starvedRunning, i >= 0 && c.Nodes[i].MayBeRunning())
 			}
 		}
 	}
