@@ -75,7 +75,7 @@ function renderStatus() {
   const { state, pending, problems, error } = notes.status();
   const waiting = pending > 0 ? ", changes kept on this device" : "";
   const texts = { live: pending > 0 ? "Uploading" : "Up to date", connecting: `Connecting${waiting}`, offline: `Offline${waiting}` };
-  const shown = error || !navigator.onLine ? "offline" : state;
+  const shown = error ? "offline" : state;
   Object.assign(find("status"), { textContent: texts[shown], className: shown, title: error?.message ?? "" });
   find("problem").textContent = saveError || (problems[0]?.message ?? "");
 }
@@ -102,7 +102,7 @@ find("notebook").textContent = notebook;
 find("add").onclick = () => addNote().catch(showError);
 find("remove").onclick = () => removeNote().catch(showError);
 title.oninput = () => renameNote(title.value);
-for (const event of ["hashchange", "online", "offline"]) addEventListener(event, render);
+addEventListener("hashchange", render);
 notes.subscribe(render);
 render();
 await navigator.serviceWorker.register("/worker.js");
