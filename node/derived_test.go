@@ -8,7 +8,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/secret"
 )
@@ -33,13 +32,13 @@ func (u endUser) expect(status int, method, target, body string) string {
 // deriveUser returns a user who may write a prefix, with a token that is derived from u's.
 func (u endUser) deriveUser(at *Node, prefix string) endUser {
 	u.t.Helper()
-	c, err := client.New([]string{at.ClientURL()}, client.Config{Token: u.token})
-	if err != nil {
-		u.t.Fatal(err)
+	issuer := u
+	issuer.url = at.ClientURL()
+	body := issuer.expect(200, "POST", "/v1/tokens/derive", fmt.Sprintf(`{"role": "write", "bucket": "BUCKET", "prefix": %q}`, prefix))
+	var derived struct {
+		Token string `json:"token"`
 	}
-	defer c.Close()
-	derived, err := c.DeriveToken(u.t.Context(), client.Grant{Role: "write", Bucket: u.bucket, Prefix: prefix})
-	if err != nil {
+	if err := json.Unmarshal([]byte(body), &derived); err != nil {
 		u.t.Fatal(err)
 	}
 	u.token = derived.Token
