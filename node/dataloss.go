@@ -148,7 +148,7 @@ func (d *lossDetector) updateRecord(edit func(r *copyRecord) (changed bool)) {
 	case r.Version == 0:
 		*r, d.unsaved = copyRecord{Version: copyRecordVersion, Falls: falls}, true
 		for p := range ahead.Partitions() {
-			if d.isEstablished(n.ID(), p) && (cause == recovery.CauseUnsynced || d.hasMergedAll(p)) {
+			if d.startsIntact(p, cause) {
 				r.Intact = r.Intact.Add(p)
 			}
 		}
@@ -170,6 +170,17 @@ func (d *lossDetector) updateRecord(edit func(r *copyRecord) (changed bool)) {
 		}
 	}
 	d.unsaved = edit(r) || d.unsaved
+}
+
+// startsIntact reports whether a node without a copyRecord may assume that it has a partition's data, given the
+// cause of its last data loss.
+func (d *lossDetector) startsIntact(partition int, cause recovery.Cause) bool {
+	n := d.node
+	// A partition's only replica has nobody to catch up from, so it counts as in sync even with an empty disk.
+	if cause == recovery.CauseRollback && len(n.Views().Current().Owners(ring.Partition(partition), n.cfg.Defaults.N)) == 1 {
+		return false
+	}
+	return d.isEstablished(n.ID(), partition) && (cause == recovery.CauseUnsynced || d.hasMergedAll(partition))
 }
 
 // isEstablished reports whether a node was already a replica of the partition before the current rebalancing,

@@ -114,6 +114,28 @@ func TestCopiedDataIsNotReportedLost(t *testing.T) {
 	}
 }
 
+// With n=1, an emptied node has nothing to copy, so it can be in sync before it first examines its copies.
+func TestLossOfTheOnlyReplicaIsReported(t *testing.T) {
+	t.Parallel()
+	cfg := testConfig(t, 0, 2, nil)
+	cfg.Defaults.N = 1
+	first := startNode(t, cfg)
+	cfg = testConfig(t, 1, 2, []string{first.gossip.Address()})
+	cfg.Defaults.N = 1
+	second := startNode(t, cfg)
+	waitReady(t, first)
+	waitReady(t, second)
+	stopNodes(t, second)
+	second = takeOverEmpty(t, second, first)
+	waitReady(t, second)
+	// Forget any earlier examination, so that the test does not depend on how long the start took.
+	second.loss.updateRecord(func(r *copyRecord) bool { *r = copyRecord{}; return false })
+	if intact := getCopies(t, second).Intact.List(); len(intact) > 0 {
+		t.Fatalf("the empty node reports %v as intact", intact)
+	}
+	waitFor(t, "the loss is reported", func() bool { return len(getCopies(t, second).Lost) == 32 })
+}
+
 // With n=1, moving a partition replaces all of its replicas. That must not be reported as data loss.
 func TestRebalancingIsNotReportedAsLoss(t *testing.T) {
 	t.Parallel()
