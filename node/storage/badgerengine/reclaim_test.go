@@ -24,6 +24,7 @@ type modelDisk struct {
 	options Options
 	e       *badgerEngine
 	model   map[string]string
+	filler  byte // fills the latest value, so that consecutive values differ
 }
 
 // openModelDisk opens an empty engine. The function change, which may be nil, adjusts its options.
@@ -61,7 +62,8 @@ func (m *modelDisk) write(n, size int) {
 		b.Delete([]byte(key))
 		delete(m.model, key)
 	} else {
-		value := bytes.Repeat([]byte{byte(m.e.version)}, size)
+		m.filler++
+		value := bytes.Repeat([]byte{m.filler}, size)
 		b.Set([]byte(key), value)
 		m.model[key] = string(value)
 	}
