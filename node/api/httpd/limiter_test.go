@@ -149,12 +149,44 @@ func TestLimiterSwitchesToLIFO(t *testing.T) {
 func TestLimiterAdmitsLateWaitersWhenIdle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newWaitQueue(2)
-		c.enqueue(0, 1, 2)
+		c.enqueue(0, 1, 2, 3)
 		c.releaseAfter(2 * targetWait) // Requests have now waited longer than targetWait, so the backlogGrace period begins.
 		c.releaseAfter(2 * backlogGrace)
 		c.releaseAfter(0)
-		c.checkOrder(t, 0, 0, 2, 1)
+		c.checkOrder(t, 0, 0, 3, 1)
+		c.releaseAfter(0)
 	})
+}
+
+// A busy node that can serve all its clients must refuse none of them after a brief stall, such as a slow disk sync.
+func TestLimiterRefusesNothingAfterAStall(t *testing.T) {
+	for clients, service := range map[int]time.Duration{2 * minRequests: 2 * targetWait, 5 * minRequests: targetWait / 10} {
+		synctest.Test(t, func(t *testing.T) {
+			l := newLimiter(1024, func() time.Duration { return 2 * maxLag })
+			begun := time.Now()
+			var refused atomic.Int64
+			var crowd sync.WaitGroup
+			for range clients {
+				crowd.Go(func() {
+					for time.Since(begun) < 3*maxWait {
+						if _, ok := l.acquire(maxWait, nil); !ok {
+							refused.Add(1)
+							continue
+						}
+						if time.Since(begun) < 2*backlogGrace {
+							time.Sleep(backlogGrace)
+						}
+						time.Sleep(service)
+						l.release()
+					}
+				})
+			}
+			crowd.Wait()
+			if refused.Load() > 0 {
+				t.Errorf("%d clients: %d requests were refused", clients, refused.Load())
+			}
+		})
+	}
 }
 
 // A request that gives up waiting must not count against the concurrency limit.
