@@ -40,7 +40,7 @@ type (
 	Latencies = httpd.Latencies
 )
 
-// Options configure a [Server]. All fields are required, except TLS, Web, Limits, SchedulerLag and those
+// Options configure a [Server]. All fields are required, except TLS, Web, Limits, SchedulerLag, LongestRoundTrip and those
 // whose comment states a default.
 type Options struct {
 	KV         data.KV
@@ -103,6 +103,8 @@ type Options struct {
 	// lag exceeds one millisecond, the server admits fewer concurrent requests. The function is called often,
 	// so it must be cheap.
 	SchedulerLag func() time.Duration
+	// LongestRoundTrip returns the round-trip time to the most distant member. If it is nil, all members count as nearby.
+	LongestRoundTrip func() time.Duration
 }
 
 func (o Options) validate() error {
@@ -150,7 +152,7 @@ func New(o Options) (*Server, error) {
 	}
 	server, err := httpd.New(httpd.Config{
 		Gate: o.Gate, Audit: o.Audit, Registry: o.Registry, Log: o.Log, TLS: o.TLS, Web: o.Web, Limits: o.Limits,
-		Timeout: o.Timeout, SchedulerLag: o.SchedulerLag, SlowLog: o.SlowLog,
+		Timeout: o.Timeout, SchedulerLag: o.SchedulerLag, LongestRoundTrip: o.LongestRoundTrip, SlowLog: o.SlowLog,
 	})
 	if err != nil {
 		return nil, err

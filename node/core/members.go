@@ -91,6 +91,14 @@ func (c *Core) WithTimeoutFor(ctx context.Context, id kv.NodeID, nearby time.Dur
 // RoundTrip returns the network's round-trip time to a node, or 0 if it has not been measured.
 func (c *Core) RoundTrip(id kv.NodeID) time.Duration { return c.client.RoundTrip(id) }
 
+// LongestRoundTrip returns the round-trip time to the most distant member.
+func (c *Core) LongestRoundTrip() (longest time.Duration) {
+	for _, m := range c.views.Current().Members() {
+		longest = max(longest, c.RoundTrip(m.ID))
+	}
+	return longest
+}
+
 // NodeName returns the name of a member or a joining node. For any other node it returns the id as text.
 func (c *Core) NodeName(id kv.NodeID) string {
 	for _, v := range []ring.View{c.views.Current(), c.pendingLayouts.PendingView()} {

@@ -31,14 +31,6 @@ func (w watchAdapter) PartitionRange(name string) (first, end int) {
 	return bucket.PartitionRange(name, view.Partitions(), view.Partition)
 }
 
-// LongestRoundTrip returns the round-trip time to the most distant member.
-func (w watchAdapter) LongestRoundTrip() (longest time.Duration) {
-	for _, m := range w.views.Current().Members() {
-		longest = max(longest, w.RoundTrip(m.ID))
-	}
-	return longest
-}
-
 // Owners returns the replicas of a partition, by the bucket's replication factor.
 func (w watchAdapter) Owners(bucket string, partition uint16) []kv.NodeID {
 	properties, _ := w.lookUpBucket(bucket) // an unknown bucket has the default properties

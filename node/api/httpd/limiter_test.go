@@ -17,13 +17,13 @@ import (
 func TestLimiterBounds(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		l := newLimiter(rapid.IntRange(1, 2000).Draw(t, "most"), nil)
-		limit := rapid.IntRange(l.minLimit, l.maxLimit).Draw(t, "limit")
+		limit := rapid.IntRange(l.minLimit(), l.maxLimit).Draw(t, "limit")
 		used := rapid.IntRange(0, limit).Draw(t, "used")
 		lag := time.Duration(rapid.Int64Range(0, int64(4*maxLag)).Draw(t, "late"))
 		next := l.nextLimit(limit, used, lag)
 		switch {
-		case next < l.minLimit || next > l.maxLimit:
-			t.Fatalf("the limit %d is not between %d and %d", next, l.minLimit, l.maxLimit)
+		case next < l.minLimit() || next > l.maxLimit:
+			t.Fatalf("the limit %d is not between %d and %d", next, l.minLimit(), l.maxLimit)
 		case lag > maxLag && next > limit, lag <= maxLag && next < limit:
 			t.Fatalf("the limit went from %d to %d at a lag of %v", limit, next, lag)
 		case next > limit && used < limit/2:
@@ -68,6 +68,13 @@ func TestLimiterFollowsSchedulerLag(t *testing.T) {
 		flood(time.Second)
 		if n := l.currentLimit(); n != minRequests {
 			t.Errorf("the limit is %d on an overloaded machine, want the minimum", n)
+		}
+		for roundTrip, want := range map[time.Duration]int{time.Millisecond: minRequests, 80 * time.Millisecond: 160, time.Second: 1024} {
+			l.roundTrip = func() time.Duration { return roundTrip }
+			flood(time.Second)
+			if n := l.currentLimit(); n != want {
+				t.Errorf("the limit is %d on an overloaded machine with a member %v away, want %d", n, roundTrip, want)
+			}
 		}
 	})
 }

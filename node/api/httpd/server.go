@@ -16,7 +16,7 @@ import (
 	"github.com/starling-kv/starling/node/internal/netio/tlsport"
 )
 
-// Config configures a [Server]. TLS, Web, Limits and SchedulerLag are optional.
+// Config configures a [Server]. TLS, Web, Limits, SchedulerLag and LongestRoundTrip are optional.
 type Config struct {
 	// Gate authorizes requests. Audit logs denied requests and the changes that admins make.
 	Gate  *access.Gate
@@ -34,6 +34,8 @@ type Config struct {
 	// SchedulerLag returns how late timers currently fire on average, as a measure of CPU load. Above one
 	// millisecond, the server lowers its concurrency limit. The function is called often.
 	SchedulerLag func() time.Duration
+	// LongestRoundTrip returns the round-trip time to the most distant member. If it is nil, all members count as nearby.
+	LongestRoundTrip func() time.Duration
 }
 
 // Server serves HTTP/1.1 on a node's data port and admin port. It is safe for concurrent use.
@@ -79,6 +81,7 @@ func New(cfg Config) (*Server, error) {
 		memory:  budget{limit: int64(limits.HeldBytes)},
 		conns:   listener.New[*conn](cfg.Log),
 	}
+	s.limiter.roundTrip = cfg.LongestRoundTrip
 	s.base = s.conns.Base
 	for _, p := range []Port{DataPort, AdminPort} {
 		s.ports[p] = listener.Port{MaxConns: limits.Connections, PreAuth: cfg.TLS.NewPool(limits.Connections)}
