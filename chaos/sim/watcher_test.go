@@ -111,7 +111,7 @@ func (d director) watchUntilSynced(at *machine) (events []*watch.Event, synced b
 // Two of three replicas reply and have no keys, because one has missed a write and the other has lost its disk. A watcher
 // has not caught up until the third is back.
 func TestSyncedNeedsAReadQuorum(t *testing.T) {
-	directScene(t, 5, core.RepairOptions{}, func(t *testing.T, w *world, d director) {
+	directScene(t, 5, core.RepairOptions{Patience: time.Second}, func(t *testing.T, w *world, d director) {
 		t.Helper()
 		replicas, others := w.splitByOwnership(w.key(0))
 		w.crashMachines(replicas[2:])
@@ -123,6 +123,7 @@ func TestSyncedNeedsAReadQuorum(t *testing.T) {
 		d.loseDisk(replicas[1], plan.Wipe)
 		w.restartMachine(replicas[2])
 		w.wait(20 * time.Second)
+		d.runUntil("the emptied replica serves requests", replicas[1].process.Registered)
 		if events, synced := d.watchUntilSynced(others[0]); synced {
 			t.Errorf("the watcher has caught up without a quorum, after %d events", len(events))
 		}
