@@ -97,11 +97,20 @@ func (t *tester) skewClock(ctx context.Context, in injection) (activeFault, erro
 	if v.restart && err == nil {
 		err = t.startNode(ctx, h, nil)
 	}
-	if err == nil {
-		witness := in.members[in.VictimOrder(len(in.members))[len(in.members)-1]]
+	if witness := in.findWitness(); err == nil && witness != nil {
 		err = retry(ctx, func() error { return t.checkSkewNoticed(ctx, witness, h) })
 	}
 	return activeFault{heal: func(context.Context) error { return t.clockOf(h).Set(0) }}, err
+}
+
+// findWitness returns a member that can observe the fault's victims. It returns nil if all members are victims, or
+// if the fault includes a network partition.
+func (e *faultRecord) findWitness() *host {
+	i := slices.IndexFunc(e.members, func(m *host) bool { return !slices.Contains(e.victims, m) })
+	if i < 0 || e.partition != nil {
+		return nil
+	}
+	return e.members[i]
 }
 
 // checkSkewNoticed asks another node whether h's clock is wrong, and returns nil if so. That proves that the
@@ -170,9 +179,9 @@ func (t *tester) limitCPU(_ context.Context, in injection) (activeFault, error) 
 // a healthy member whether h is alive and a member, and records each response.
 func (t *tester) watchLiveness(e *faultRecord, h *host) func(context.Context) {
 	return func(ctx context.Context) {
-		at := slices.IndexFunc(e.members, func(m *host) bool { return !slices.Contains(e.victims, m) })
-		for at >= 0 && e.partition == nil && deadline.Sleep(ctx, time.Second/2) == nil {
-			if c, _, err := t.fetchView(ctx, e.members[at]); err == nil {
+		witness := e.findWitness()
+		for witness != nil && deadline.Sleep(ctx, time.Second/2) == nil {
+			if c, _, err := t.fetchView(ctx, witness); err == nil {
 				i := slices.IndexFunc(c.Nodes, func(n schema.Node) bool { return n.Name == h.name && n.Member })
 				t.recordOutcome(starvedAlive, i >= 0 && c.Nodes[i].Alive)
 				t.recordOutcome(starvedRunning, i >= 0 && c.Nodes[i].MayBeRunning())
