@@ -349,6 +349,12 @@ func TestNarrowRoundsAfterALeave(t *testing.T) {
 		leaving := s.replicas[2]
 		number, staying := leaving.process.Replica().ReapNumber(s.partition), without(s.w.machines, leaving)
 		s.w.startChange(plan.Fault{Kind: plan.Leave, Node: leaving.index})
+		// Members also exchange numbers periodically. Only the merges can spread a number as recent as this one to all of them.
+		s.runUntil("the new layout is active", func() bool { return len(leaving.process.Views().Current().Active()) > 1 })
+		number += 10
+		s.runStep("raise the reap number", func(ctx context.Context) error {
+			return leaving.process.Replica().RecoverReapNumber(ctx, s.partition, number)
+		})
 		s.runUntil("the replica has left", func() bool {
 			return !slices.ContainsFunc(staying, func(m *machine) bool { return isMember(m.process.Views().Current(), leaving.id) })
 		})
