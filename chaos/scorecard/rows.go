@@ -447,8 +447,8 @@ var featureRows = []row{
 	{
 		number:   39,
 		promise:  "In 20,000 fresh seeds, sessions show none of the three anomalies of replication lag. Without tokens, each occurs.",
-		short:    sessionSeedsCommand("-sim.seeds=300"),
-		full:     sessionSeedsCommand("-sim.seeds=20000 -sim.from=$(date +%s)000000"),
+		short:    sessionSeedsCommand(300, "0"),
+		full:     sessionSeedsCommand(20000, "$(date +%s)000000"),
 		headline: []string{firstClause},
 	},
 	{
@@ -479,8 +479,11 @@ var featureRows = []row{
 
 const sessionLoad = " --sessions 12 --rate 20 --redis-rate 0"
 
-// sessionSeedsCommand returns a command that simulates sessions with the given flags, and then the same load without tokens.
-func sessionSeedsCommand(flags string) string {
+// sessionSeedsCommand returns a command that simulates sessions from the seed first, and then the same load without tokens.
+// A simulation uses one core, so two processes share the seeds.
+func sessionSeedsCommand(seeds int, first string) string {
 	test := goTest("./chaos/sim", "TestSessions")
-	return test + " " + flags + " && " + test + " -sim.seeds=200 -sessions.notoken"
+	half := fmt.Sprintf("%s -sim.seeds=%d -sim.from=", test, seeds/2)
+	return fmt.Sprintf("first=%s; %s$first & %s$((first + %d)); status=$?; wait $! && test $status = 0 && %s -sim.seeds=200 -sessions.notoken",
+		first, half, half, seeds/2, test)
 }
