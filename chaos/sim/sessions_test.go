@@ -3,6 +3,7 @@ package sim
 import (
 	"cmp"
 	"context"
+	"errors"
 	"flag"
 	"fmt"
 	"math/rand/v2"
@@ -60,6 +61,13 @@ func TestSessions(t *testing.T) {
 	}
 }
 
+// In this seed, a paused replica applies a second attempt at a write after sessions have seen the first one expire.
+func TestLateAttemptDoesNotRestartATTL(t *testing.T) {
+	if verdict, _ := runSessions(t, 1798678262010058, true).checker.Summarize(); verdict.Violations > 0 {
+		t.Error(verdict.Examples)
+	}
+}
+
 func TestSessionSeedRepeatsItsTrace(t *testing.T) {
 	for seed := range cmp.Or(*seedsFlag, 3) {
 		if first := runSessions(t, seed, true).sched.TraceHash(); first != runSessions(t, seed, true).sched.TraceHash() {
@@ -85,6 +93,8 @@ type sessionKey struct {
 	context   vclock.Token
 	inDoubt   bool // a write has failed, and could still appear after a removal
 	isRemoved bool
+	// unordered lists the versions whose outcome is unknown under last write wins. They may take effect after any later write.
+	unordered []int
 }
 
 type sessionUser struct {
@@ -194,7 +204,7 @@ func (r *sessionRun) scheduleRequest(u *sessionUser) {
 		case slices.Contains(u.own, k) && !k.isRemoved && r.rng.IntN(5) == 0:
 			r.writeKey(u, m, k)
 		default:
-			r.readVersion(u, m, k.key)
+			r.readVersion(u, m, k)
 		}
 	})
 }
@@ -240,6 +250,9 @@ func (r *sessionRun) writeKey(u *sessionUser, m *machine, k *sessionKey) {
 		return err
 	}, func(err error) {
 		r.sched.Tracef("%s at %s writes version %d of %s, token %d: %t", u.name, m.name, version, name, u.token>>16, err == nil)
+		if e, ok := errors.AsType[*kv.Error](err); err != nil && r.isLastWriteWins(k.key) && (!ok || e.Outcome != kv.NotApplied) {
+			k.unordered = append(k.unordered, version)
+		}
 		if k.inDoubt = k.inDoubt || err != nil; err == nil {
 			k.context = done.Token
 			u.seen.NoteWritten(name, version)
@@ -247,13 +260,18 @@ func (r *sessionRun) writeKey(u *sessionUser, m *machine, k *sessionKey) {
 	})
 }
 
-func (r *sessionRun) readVersion(u *sessionUser, m *machine, key kv.Key) {
+func (r *sessionRun) isLastWriteWins(key kv.Key) bool {
+	return key.Bucket == plan.HomedBucket && slices.ContainsFunc(r.plan.Faults, func(f plan.Fault) bool { return f.Kind == plan.EnableHomes })
+}
+
+func (r *sessionRun) readVersion(u *sessionUser, m *machine, k *sessionKey) {
 	var got coordinator.GetResult
+	key := k.key
 	r.sendRequest(u, m, func(p *process, o coordinator.Options) (err error) {
 		got, err = p.Coordinator().Get(context.Background(), coordinator.Get{Key: key, Options: o})
 		return err
 	}, func(err error) {
-		if err != nil {
+		if err != nil || slices.Contains(k.unordered, findLatestVersion(got)) {
 			return
 		}
 		who := fmt.Sprintf("at %v, %s at %s", r.sched.Now()-r.zero, u.name, m.name)

@@ -177,6 +177,13 @@ func sessionMarkBugs() []plantedBug {
 			new:  "",
 		},
 		{
+			name: "a late attempt restarts a TTL", breaks: "an expired value stays expired",
+			pkg: "./chaos/sim", test: "TestLateAttemptDoesNotRestartATTL",
+			file: "coordinator/internal/read/visible.go",
+			old:  "other.Expires < own.Expires",
+			new:  "other.Expires < 0",
+		},
+		{
 			name: "a session uses an expired mark", breaks: readsOwnWrites,
 			pkg: "./internal/session", test: "TestInvalidMarksAreDropped",
 			file: "internal/session/evidence.go",

@@ -1,6 +1,7 @@
 package read
 
 import (
+	"slices"
 	"time"
 
 	"github.com/cespare/xxhash/v2"
@@ -15,6 +16,10 @@ import (
 // after it has expired. If r holds a counter, its total is the first value, under a synthetic dot that r does
 // not hold.
 func Visible(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Version, deleted bool) {
+	// A counter or an expiry may have been written on top of an attempt that expires later, and must stay visible.
+	if len(r.Live) > 1 && !hasCounterOrExpiry(&r) {
+		r.Live = alignExpiries(r.Live)
+	}
 	values, deleted = r.Visible(now)
 	if policy == bucket.LWW && (len(r.Live) > 1 || r.Notes != nil) {
 		values = nil
@@ -26,6 +31,24 @@ func Visible(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Vers
 		values = applyCountersAndExpiry(policy, values, r, now)
 	}
 	return values, deleted
+}
+
+// alignExpiries returns the versions with all attempts at a write expiring at the earliest of their times. A paused
+// replica can apply an attempt late, and start its TTL then. That must not bring back a value that has expired.
+func alignExpiries(live []kv.Version) []kv.Version {
+	for i := range live {
+		if live[i].Value.Expires == 0 || live[i].Value.WriteID.IsZero() {
+			continue
+		}
+		for j := range live {
+			own, other := &live[i].Value, &live[j].Value
+			if other.WriteID == own.WriteID && other.Expires != 0 && other.Expires < own.Expires {
+				live = slices.Clone(live) // the caller's record may be shared
+				live[i].Value.Expires = other.Expires
+			}
+		}
+	}
+	return live
 }
 
 // typeNumber is the content type of a counter's value.
