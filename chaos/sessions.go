@@ -2,6 +2,7 @@ package chaos
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"strconv"
@@ -19,6 +20,8 @@ const (
 	sessionTimeout = 500 * time.Millisecond // short, so that a client visits many nodes during one fault
 	// The clients write in the first third of each cycle. They use single replicas only some seconds after a change.
 	sessionCycle = 13 * time.Second
+	// maxRejections is how often in a row random nodes may reject a token before its session counts as lost.
+	maxRejections = 20
 )
 
 // sessionWorkload runs clients that read with r=1 at random nodes. Half of them use sessions. The others do the same on
@@ -33,6 +36,8 @@ type sessionClient struct {
 	token   string // empty for a client without a session
 	checker *history.Causality
 	seen    history.Observer
+
+	rejections int
 }
 
 // start starts the clients, and returns a function that stops them.
@@ -82,12 +87,22 @@ func (c *sessionClient) sendRequest(ctx context.Context) {
 	}
 	key, latest := c.keyOf(rand.IntN(c.t.Sessions)), 0
 	found, err := get(ctx, key, client.Read{R: "1", Timeout: sessionTimeout})
+	c.checkTokenAccepted(err)
 	for _, s := range found.Siblings {
 		version, _ := strconv.Atoi(string(s.Data))
 		latest = max(latest, version)
 	}
 	if err == nil || client.IsNotFound(err) {
 		c.checker.CheckRead(&c.seen, fmt.Sprintf("at %v, client %d at %s", c.t.now(), c.index, h.url), key.Name, latest)
+	}
+}
+
+// checkTokenAccepted reports a session that can no longer read. It would otherwise pass all checks.
+func (c *sessionClient) checkTokenAccepted(err error) {
+	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeBadSession {
+		c.rejections = 0
+	} else if c.rejections++; c.rejections == maxRejections {
+		c.t.addViolationf("the nodes keep rejecting the token of session %d: %v", c.index, err)
 	}
 }
 

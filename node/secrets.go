@@ -238,7 +238,8 @@ func (n *Node) tokenKeyring() *vclock.Keyring {
 	if !ok {
 		return nil
 	}
-	k := &keyring{vclock.NewKeyring((*known)[0], id[:], time.Now, (*known)[1:]...), known}
+	// With a wrong system clock, the node would issue tokens that the others reject as expired. The hybrid clock follows the cluster.
+	k := &keyring{vclock.NewKeyring((*known)[0], id[:], n.Clock().Time, (*known)[1:]...), known}
 	n.keyring.Store(k)
 	return k.Keyring
 }
