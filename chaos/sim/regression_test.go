@@ -98,6 +98,7 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 		1798543405011490: "sim: the operator destroyed the last member, while its successor was only in a proposed layout",
 		1798555579001694: "membership: only a new node knew of a withdrawn proposal, so it could never merge the members' view",
 		1798555579001737: "watch: all disks were lost, and the new sequence numbers were below the watcher's cursor",
+		1798691265004738: "sim: the final check overlooked a fallback record for a member that had just been removed",
 	} {
 		p := plan.Draw(seed, plan.Config{Watched: true})
 		p.Seed += delayOffsets[seed]

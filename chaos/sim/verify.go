@@ -173,7 +173,8 @@ func (w *world) scanAllDisks() (map[kv.Key][]storedRecord, error) {
 				return nil
 			}))
 		}
-		for _, o := range w.members() {
+		// Former members count too: a record that is held for one must still reach its current replicas.
+		for _, o := range w.machines {
 			note(store.ScanHints(o.id, func(s kv.Slot, r kv.Record) error {
 				found[s.Key] = append(found[s.Key], storedRecord{m: m, target: o.id, record: r})
 				return nil
