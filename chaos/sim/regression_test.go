@@ -77,7 +77,7 @@ func TestRegressionSeeds(t *testing.T) {
 // TestWatchedRegressionSeeds is like [TestRegressionSeeds], for seeds that were found with a watcher running.
 func TestWatchedRegressionSeeds(t *testing.T) {
 	// These plans expose their bugs only with the message delays of a later seed, which is this far from their own.
-	delayOffsets := map[uint64]uint64{1798428534003166: 1, 1798531862018414: 7}
+	delayOffsets := map[uint64]uint64{1798428534003166: 1, 1798513159001663: 1, 1798531862018414: 7}
 	for seed, why := range map[uint64]string{
 		1798416307000029: "coordinator: a retried script read its own change, which a repair had copied without the receipt",
 		1798417228001462: "sim: a rollback was detected late, so the only copy of a newer write waited in quarantine",

@@ -95,6 +95,24 @@ func TestNext(t *testing.T) {
 	}
 }
 
+// During a network partition, n4 and n5 propose a layout of their own, and the other three remove n4. Those three would
+// never adopt the proposal, so one of them must replace it.
+func TestRemovedSidesProposalIsAmended(t *testing.T) {
+	k := newState(t, "n1 n2 n3 n4 n5", "")
+	proposed, err := k.View.Succeed([]ring.Member{k.nodeNamed("n4").Member, k.nodeNamed("n5").Member})
+	if err != nil {
+		t.Fatal(err)
+	}
+	k.Prospect = ring.Prospect{Proposed: proposed, Gone: []kv.NodeID{idOf("n4")}}
+	s := allReady(k)
+	if step, _ := s.Next(); step != Amend {
+		t.Errorf("the next step is %v, want %v", step, Amend)
+	}
+	if leader := s.chooseLeader(func(id kv.NodeID) bool { return id == idOf("n1") }); leader != idOf("n1") {
+		t.Errorf("the leader is %v, want n1, which is the only live member", leader)
+	}
+}
+
 func TestApply(t *testing.T) {
 	joining := newState(t, "n1 n2 n3", "n4").afterRequest(t, newRequest(KindJoin, "n4"))
 	s := allReady(joining)

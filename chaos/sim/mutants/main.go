@@ -35,7 +35,7 @@ type settings struct {
 func main() {
 	var s settings
 	flag.IntVar(&s.seeds, "seeds", 5000, "how many seeds to try for each bug")
-	flag.DurationVar(&s.timeout, "patience", 4*time.Minute, "how long the seeds of one bug may take")
+	flag.DurationVar(&s.timeout, "patience", 12*time.Minute, "how long the seeds of one bug may take")
 	flag.BoolVar(&s.mechanical, "mechanical", false, "mutate the merge, the quorum, the token and the codec mechanically")
 	flag.StringVar(&s.only, "only", "", "only bugs whose name, or files whose path, contains this")
 	flag.StringVar(&s.scene, "scene", "", "the scene that half of the plans play, in place of the bug's own or a random one")

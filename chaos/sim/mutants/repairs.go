@@ -155,10 +155,10 @@ func repairBugs() []plantedBug {
 		},
 		{
 			name: "a reap number learned elsewhere counts as a confirmation", breaks: "only the confirmation itself may raise the number",
-			scene: "folded",
-			file:  "internal/reap/member.go",
-			old:   "		case number >= req.Number:",
-			new:   "		case number > req.Number:",
+			file: "internal/reap/member.go",
+			old:  "		case number >= req.Number:",
+			new:  "		case number > req.Number:",
+			pkg:  "./internal/reap", test: "TestRefusals",
 		},
 		{
 			name: "a wiped member's confirmation still counts", breaks: "a round fails if a member loses its disk during it",
