@@ -32,6 +32,7 @@ type cluster struct {
 	layout  atomic.Uint64                                  // result of SettledLayout
 
 	failReads atomic.Bool
+	restarted atomic.Bool   // polls find that member 1 has restarted, and has had no changes since
 	roundTrip time.Duration // how long a poll travels to a member other than 1
 }
 
@@ -131,6 +132,9 @@ func (c *cluster) Changes(ctx context.Context, member kv.NodeID, req ChangesRequ
 		news, until, changed := c.changesAfter(req.Since)
 		if c.isDown(member) {
 			return ChangesReply{}, errUnavailable
+		}
+		if member == 1 && c.restarted.Load() {
+			news, until = nil, kv.FirstMoment(1)
 		}
 		if len(news) > 0 || req.Since == 0 || ctx.Err() != nil {
 			return ChangesReply{Changes: news, Until: until, Complete: true}, nil
@@ -498,8 +502,12 @@ func TestChangeThatItsFirstReporterDropped(t *testing.T) {
 			c.write()
 			c.write("k")
 			c.layout.Store(tc.layouts[1])
+			c.restarted.Store(!tc.position.SharesStart(start))
 			go resumed.watch(ctx, w, before.advanceNode(1, tc.position), nil)
 			c.write()
+			if resumed.resets > 0 {
+				t.Errorf("%s: the client was reset, so its cursor was not used", name)
+			}
 			if got := len(resumed.history); got != tc.want {
 				t.Errorf("%s: got %d events, want %d", name, got, tc.want)
 			}
