@@ -192,9 +192,20 @@ func TestBatchIgnoresWipedReplica(t *testing.T) {
 		s.expectReply(ungroupedDB, "SET "+key+" 1", "OK")
 		s.startFault(plan.Kill, home, nil, time.Hour)
 		s.startFault(plan.Wipe, wiped, nil, time.Second)
-		if s.wait(10 * time.Second); s.countMatched(reader, coordinator.Options{}, ungroupedDB, key) > 0 {
-			s.t.Error("a wiped replica counted toward the quorum")
+		s.wait(10 * time.Second)
+		// A read gives up on a reply that takes longer than the hedge delay, so repeat it until one arrives in time.
+		for range 32 {
+			var n batchCounts
+			s.net.OnRequest = n.countRequest
+			hedges := reader.process.Coordinator().Stats().Hedges
+			if s.countMatched(reader, coordinator.Options{}, ungroupedDB, key) > 0 {
+				s.t.Fatal("a wiped replica counted toward the quorum")
+			}
+			if n.calls > 0 && reader.process.Coordinator().Stats().Hedges == hedges {
+				return
+			}
 		}
+		s.t.Error("no read received the wiped replica's reply")
 	})
 }
 
