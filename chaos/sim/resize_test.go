@@ -10,6 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
@@ -42,6 +43,18 @@ func (s *resizeScene) raiseN() {
 		_, err := s.owners[0].process.PutBucket(ctx, s.databases[s.database], change)
 		return err
 	})
+}
+
+// waitForNewReplicas gives the nodes time to withdraw their pledges after raiseN. Until then, the new replicas refuse the
+// bucket's records, which makes a faulty write fail too.
+func (s *resizeScene) waitForNewReplicas() {
+	s.t.Helper()
+	s.wait(time.Second)
+	for _, m := range s.machines {
+		if !m.hasMixedN() {
+			s.t.Fatalf("%s is not migrating to the new n", m.name)
+		}
+	}
 }
 
 func (s *resizeScene) mustRun(m *machine, do func(context.Context, *coordinator.Coordinator) error) {
@@ -98,6 +111,12 @@ func TestRequestNamesTheNewN(t *testing.T) {
 		key := s.findKey(s.database, "counter")
 		s.expectReply(s.owners[0], "20", "INCRBY", key.Name, "20")
 		s.raiseN()
+		s.waitForNewReplicas()
+		probe := coordinator.Put{Options: coordinator.Options{W: quorum.All}, Key: s.findKey(s.database, "probe"), Value: []byte("1")}
+		s.mustRun(s.owners[0], func(ctx context.Context, c *coordinator.Coordinator) error { // all five replicas must accept writes
+			_, err := c.Put(ctx, probe)
+			return err
+		})
 		s.startFault(plan.Kill, s.owners[0], nil, healTimeout)
 		s.startFault(plan.Kill, s.owners[1], nil, healTimeout)
 		err := s.callCoordinator(s.owners[2], func(ctx context.Context, c *coordinator.Coordinator) error {
@@ -187,11 +206,15 @@ func TestFormerHomeReturnsEmpty(t *testing.T) {
 		s.waitForLayout(5)
 		s.wait(25 * time.Second)
 		s.raiseN()
+		s.waitForNewReplicas()
 		emptied := 0
 		for i, key := range keys {
 			if r, _, err := homes[i].process.Replica().Inspect(key); err == nil && r.Absent() {
 				emptied++
 				s.expectReply(homes[i], "21", "INCR", key.Name)
+				if homes[i].process.Coordinator().ActiveEpoch(uint16(s.view.Partition(key.Hash()))) == 0 {
+					s.t.Errorf("%s did not serve key %s as its home", homes[i].name, key.Name)
+				}
 			}
 		}
 		if emptied == 0 {
