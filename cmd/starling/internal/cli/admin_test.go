@@ -222,7 +222,7 @@ func TestBeforeStart(t *testing.T) {
 		{"tls-cert = \"" + foreign + "\"\ntls-key = \"" + foreign + "\"", 1, "are not a valid certificate and key"},
 		{"dir = \"" + filepath.Dir(foreign) + "\"", 1, "choose an empty directory"},
 		{"min-free = \"900TB\"", 1, "FAIL  "},
-		{"memory-limit = \"900TB\"", 1, "WARN  memory-limit is more than the machine has"},
+		{"memory-limit = \"900TB\"", 1, "WARN  memory-limit is more than the "},
 	} {
 		settings := map[string]string{
 			"name": "n1", "dir": dir, "secret-file": secretFile, "listen": "127.0.0.1:0", "admin": "127.0.0.1:0",

@@ -92,18 +92,34 @@ func readHostMemory() hostMemory {
 	return hostMemory{machine, container}
 }
 
+func (h hostMemory) isContainerSmaller() bool {
+	return h.container > 0 && (h.machine == 0 || h.container < h.machine)
+}
+
 // chooseLimit returns the default memory limit for each of the nodes that share the host. They get half of a
 // container, which leaves the rest to the page cache. They get only a quarter of a machine, because other programs
 // may run there too.
 func (h hostMemory) chooseLimit(nodes int) byteSize {
 	total, share := h.machine, h.machine/4
-	if h.container > 0 && (h.machine == 0 || h.container < h.machine) {
+	if h.isContainerSmaller() {
 		total, share = h.container, h.container/2
 	}
 	if total == 0 {
 		return smallMemory
 	}
 	return byteSize(min(max(share/uint64(max(nodes, 1)), smallMemory), total/10*9, math.MaxInt/2))
+}
+
+// warnIfExceeded warns about a memory limit that the kernel would not let the node reach.
+func (h hostMemory) warnIfExceeded(log *zap.Logger, limit byteSize) {
+	host, total := "machine", h.machine
+	if h.isContainerSmaller() {
+		host, total = "container", h.container
+	}
+	if total > 0 && uint64(limit) > total {
+		log.Warn("memory-limit is more than the "+host+" has, so the kernel may kill the node: lower it",
+			zap.String("limit", humanize.IBytes(uint64(limit))), zap.String(host, humanize.IBytes(total)), doctor.Memory.Field())
+	}
 }
 
 // heapLimit returns the memory that the record cache leaves, or 0 if there is no limit.
@@ -147,10 +163,7 @@ func logResources(log *zap.Logger, m memoryBudget) {
 			zap.String("limit", humanize.IBytes(uint64(m.limit))), zap.String("record_cache", humanize.IBytes(uint64(m.cache))),
 			zap.String("needed", humanize.IBytes(uint64(minHeap+m.cache))), doctor.Memory.Field())
 	}
-	if has, err := memlimit.FromSystem(); err == nil && uint64(m.limit) > has {
-		log.Warn("memory-limit is more than the machine has, so the kernel may kill the node: lower it",
-			zap.String("limit", humanize.IBytes(uint64(m.limit))), zap.String("machine", humanize.IBytes(has)), doctor.Memory.Field())
-	}
+	readHostMemory().warnIfExceeded(log, m.limit)
 	if files < node.MinOpenFiles {
 		log.Warn("the open file limit is low, which restricts client connections and the size of the store: "+
 			"raise it with ulimit -n or systemd's LimitNOFILE", zap.Uint64("open_files", files), doctor.OpenFiles.Field())

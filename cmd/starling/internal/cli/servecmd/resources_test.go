@@ -1,6 +1,11 @@
 package servecmd
 
-import "testing"
+import (
+	"testing"
+
+	"go.uber.org/zap"
+	"go.uber.org/zap/zaptest/observer"
+)
 
 func TestMemory(t *testing.T) {
 	const mib = 1 << 20
@@ -38,6 +43,24 @@ func TestMemory(t *testing.T) {
 		got, err := c.planMemory(func(string) string { return tt.gomemlimit }, hostMemory{tt.machine, tt.container})
 		if got.limit/mib != tt.want.limit/mib || got.cache/mib != tt.want.cache/mib || (err != nil) != tt.fails {
 			t.Errorf("%s: %d and %d MiB, %v; want %d and %d", tt.name, got.limit/mib, got.cache/mib, err, tt.want.limit/mib, tt.want.cache/mib)
+		}
+	}
+}
+
+func TestWarnsOfUnreachableMemoryLimit(t *testing.T) {
+	const limit = 448 << 20
+	for host, want := range map[hostMemory]string{
+		{}:                                     "",
+		{machine: 2 * limit, container: limit}: "",
+		{machine: limit / 2}:                   "the machine has",
+		{machine: limit / 2, container: limit}: "the machine has",
+		{machine: limit, container: limit / 2}: "the container has",
+		{container: limit / 2}:                 "the container has",
+	} {
+		core, logs := observer.New(zap.WarnLevel)
+		host.warnIfExceeded(zap.New(core), limit)
+		if warned := logs.FilterMessageSnippet(want).Len() > 0; warned != (want != "") {
+			t.Errorf("%+v: logged %v, want %q", host, logs.All(), want)
 		}
 	}
 }
