@@ -115,12 +115,19 @@ func (t *tester) logPath(h *host) string { return filepath.Join(t.Report, h.name
 
 func (t *tester) clockOf(h *host) rig.Clock { return rig.Clock(filepath.Join(t.Dir, h.name+".clock")) }
 
-// startNode starts a node's process, with prefix prepended to its command line, and does not wait until it is
+// startNode starts a node's process, in the given memory control group unless that is nil, and does not wait until it is
 // ready. The workloads send it requests immediately, since a node that is not ready is expected to reject
 // them.
-func (t *tester) startNode(ctx context.Context, h *host, prefix []string, flags ...string) error {
+func (t *tester) startNode(ctx context.Context, h *host, memory *rig.Group, flags ...string) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
+	}
+	serve := t.nodeAddresses(h.index).ServeArgs(t.dataDir(h), t.local.workspace.Secret())
+	var prefix []string
+	if memory != nil {
+		// The node must derive its limit from the group, which has less memory than the fixed limit would let it use.
+		serve = slices.DeleteFunc(serve, func(arg string) bool { return arg == devcluster.FixedMemoryFlag })
+		prefix = memory.CommandPrefix()
 	}
 	if t.local.network != nil {
 		prefix = append(prefix, t.local.network.CommandPrefix(h.index)...)
@@ -129,7 +136,6 @@ func (t *tester) startNode(ctx context.Context, h *host, prefix []string, flags 
 	if t.RedisRate > 0 {
 		redis = redisFlags(h.redis)
 	}
-	serve := t.nodeAddresses(h.index).ServeArgs(t.dataDir(h), t.local.workspace.Secret())
 	args := slices.Concat(prefix, []string{t.Program}, serve, redis, t.nodeFlags(), flags)
 	for _, other := range t.currentMembers() {
 		if other != h {

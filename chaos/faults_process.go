@@ -134,7 +134,7 @@ func (t *tester) limitMemory(ctx context.Context, in injection) (activeFault, er
 		return activeFault{}, err
 	}
 	killHosts(h)
-	if err := errors.Join(group.Set("memory.limit_in_bytes", "256M"), t.startNode(ctx, h, group.CommandPrefix())); err != nil {
+	if err := errors.Join(group.Set("memory.limit_in_bytes", "256M"), t.startNode(ctx, h, &group)); err != nil {
 		return activeFault{}, errors.Join(err, group.Close())
 	}
 	if err := retry(ctx, func() error { return errors.Join(t.restartCrashed(ctx), t.checkHealthy(ctx, h)) }); err != nil {

@@ -81,6 +81,22 @@ func TestRun(t *testing.T) {
 	}
 }
 
+// A node that ignores its control group is killed only after minutes of load, so this test reads its limit from the log.
+func TestMemoryFaultLowersNodesLimit(t *testing.T) {
+	if err := rig.Memory.Check(); err != nil {
+		t.Skip(err)
+	}
+	cmd := chaosCommand(t, t.TempDir(), append(smallClusterFlags(t), "--faults=memory", "--count=1", "--hold=1s", "--redis-rate=0")...)
+	r, _ := runAndParseReport(t, cmd, 0)
+	hasLowLimit := func(node string) bool {
+		log, err := os.ReadFile(filepath.Join(r.Dir, node+".log"))
+		return err == nil && strings.Contains(string(log), `"memory":"230 MiB"`)
+	}
+	if !slices.ContainsFunc([]string{"n1", "n2", "n3"}, hasLowLimit) {
+		t.Error("no node has limited itself to nine tenths of its control group's 256 MiB")
+	}
+}
+
 // TestStaging runs starling chaos against an existing cluster, through a proxy that acknowledges some writes
 // without forwarding them. The harness must detect the lost writes, and must do only what its flags allow.
 func TestStaging(t *testing.T) {

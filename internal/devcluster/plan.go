@@ -97,12 +97,14 @@ func (n Node) OnHost(ip string) Node {
 	return n
 }
 
+// FixedMemoryFlag gives a node a small memory limit. Many nodes share this machine, and a test must not depend on its size.
+const FixedMemoryFlag = "--memory-limit=448MiB"
+
 // ServeArgs returns the arguments of starling that run n as a [Process]. The caller adds seeds and other flags.
 func (n Node) ServeArgs(dataDir, secretFile string) []string {
 	return []string{
 		"serve", "--exit-with-stdin", "--name=" + n.Name, "--dir=" + dataDir, "--secret-file=" + secretFile,
-		"--listen=" + n.Listen, "--admin=" + n.Admin, "--peer=" + n.Peer, "--gossip=" + n.Gossip,
-		"--memory-limit=448MiB", // many nodes share this machine, and a test must not depend on its size
+		"--listen=" + n.Listen, "--admin=" + n.Admin, "--peer=" + n.Peer, "--gossip=" + n.Gossip, FixedMemoryFlag,
 	}
 }
 
