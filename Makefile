@@ -62,7 +62,7 @@ cross: ## type-check the node for macOS, FreeBSD and 32-bit ARM, and the client 
 	$(GO) run ./internal/typecheck windows/amd64 ./client/...
 
 .PHONY: test
-test: ## run all tests; TRIALS=all makes five times as many random runs
+test: ## run the tests; TRIALS=all makes five times as many random runs, and adds the slowest tests
 	$(GO) test ./...
 
 .PHONY: e2e

@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"runtime/debug"
 	"strings"
 	"sync"
 	"testing"
@@ -25,7 +26,11 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	trials.SetParallel(4)
+	debug.SetGCPercent(300) // as in a real node; the default costs more CPU time
+	trials.SetParallel(8)
+	if trials.All() { // the other packages then leave less CPU time
+		trials.SetParallel(4)
+	}
 	// memberlist does not wait for its last probe, which ends by itself.
 	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"))
 }

@@ -100,6 +100,9 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 		1798555579001737: "watch: all disks were lost, and the new sequence numbers were below the watcher's cursor",
 		1798691265004738: "sim: the final check overlooked a fallback record for a member that had just been removed",
 	} {
+		if os.Getenv("TRIALS") == "" && seed%5 != 0 { // a quick run takes about every fifth seed
+			continue
+		}
 		p := plan.Draw(seed, plan.Config{Watched: true})
 		p.Seed += delayOffsets[seed]
 		if r := Execute(t, p); r.Failed() {

@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"os"
 	"regexp"
+	"runtime/debug"
 	"slices"
 	"strconv"
 	"strings"
@@ -21,6 +22,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/resp"
 	"github.com/starling-kv/starling/node/resp/lua"
@@ -31,6 +33,7 @@ var redisAddress, adminURL string
 
 // TestMain starts one real node for all tests, and checks for leaked goroutines after stopping it.
 func TestMain(m *testing.M) {
+	debug.SetGCPercent(300) // as in a real node; the default costs more CPU time
 	code, err := testOnNode(m)
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
@@ -53,6 +56,15 @@ func skipIfShort(t *testing.T) {
 	t.Helper()
 	if testing.Short() {
 		t.Skip("writes of 1,000 items are too slow for -short")
+	}
+}
+
+// skipUnlessAllTrials leaves the slowest tests to CI. They depend on the real size limits or try every case, so they have no small form.
+func skipUnlessAllTrials(t *testing.T) {
+	t.Helper()
+	skipIfShort(t)
+	if !trials.All() {
+		t.Skip("this test is slow: set TRIALS=all")
 	}
 }
 
