@@ -154,11 +154,19 @@ func connectTo(t *testing.T, address string) *conn {
 // parsed as Go string literals.
 func (c *conn) doLine(line string) string { return c.do(splitArgs(line)...) }
 
+// do sends a command and returns its reply. The tests share a node, whose disk can stall after an earlier test's large
+// writes, so do repeats a command that was refused for that reason. It cannot repeat EXEC, which has ended its transaction.
 func (c *conn) do(args ...string) string {
-	if err := c.send(args...); err != nil {
-		return err.Error()
+	for start := time.Now(); ; <-time.After(20 * time.Millisecond) {
+		if err := c.send(args...); err != nil {
+			return err.Error()
+		}
+		reply := c.read()
+		stalled := strings.HasPrefix(reply, "TRYAGAIN the node's disk is overloaded")
+		if !stalled || strings.EqualFold(args[0], "EXEC") || time.Since(start) > 10*time.Second {
+			return reply
+		}
 	}
-	return c.read()
 }
 
 func (c *conn) send(args ...string) error {
