@@ -66,7 +66,7 @@ test: ## run the tests; TRIALS=all makes five times as many random runs, and add
 	$(GO) test ./...
 
 .PHONY: e2e
-e2e: ## run all tests of both modules, including those that start processes, a browser or Helm
+e2e: ## run the tests of both modules, including those that start processes, a browser or Helm
 	$(GO) test -tags e2e -timeout=30m ./...
 	$(GO) test -C internal/e2e -count=1 -tags e2e -timeout=30m ./...
 
@@ -78,7 +78,7 @@ test-arm64: ## run the storage tests for linux/arm64 in an emulator (needs qemu-
 		$(GO) test -exec=$(QEMU) -tags e2e -vet=off -short -skip='^TestPowerCut' $(OPTIONS) ./node/storage/...
 
 .PHONY: race
-race: ## run all tests under the race detector (needs a C compiler)
+race: ## run the tests under the race detector (needs a C compiler)
 	$(GO) test -race ./...
 
 .PHONY: fuzz
