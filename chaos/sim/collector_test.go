@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"context"
 	"slices"
 	"strconv"
 	"testing"
@@ -8,6 +9,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/kv"
 )
@@ -84,6 +86,35 @@ func TestCollectorSparesEveryKind(t *testing.T) {
 			if got := r.mustCall(t, home, wholeDB, count...); !slices.Equal(got, []string{"1"}) {
 				t.Errorf("the %v has %q elements, want 1", kind, got)
 			}
+		}
+	})
+}
+
+// A replica has missed a delete, and learns a round's number before the round's request reaches it. It sends the deleted
+// value under that number, and only then receives the tombstone. If it confirmed the round, nothing would reject that message.
+func TestRoundNumberArrivesBeforeItsRound(t *testing.T) {
+	playNarrowScene(t, func(s narrowScene) {
+		reaper, peer, slow := s.replicas[0], s.replicas[1], s.replicas[2]
+		s.deleteAndCollect() // the first round reserves numbers, which would wait for the slow replica
+		s.overwriteKey(reaper, s.key, "deleted")
+		previous := peer.process.Replica().ReapNumber(s.partition)
+		resume := s.w.net.Stall(linksBetween(slow, reaper, peer)...)
+		s.runStep("delete", func(ctx context.Context) error {
+			_, err := reaper.process.Coordinator().Put(ctx, coordinator.Put{Key: s.key, Tombstone: true, Overwrite: true})
+			return err
+		})
+		s.runUntil("the peer has confirmed a round", func() bool { return peer.process.Replica().StoredReapNumber(s.partition) > previous })
+
+		tombstone := s.copyRecord(peer, 3)
+		s.runStep("learn the number", func(ctx context.Context) error { return slow.process.Replica().Raise(ctx, s.partition, tombstone.Reap) })
+		value := s.copyRecord(slow, 3)
+		if err := s.mergeCopy(slow, tombstone); err != nil {
+			s.t.Fatal(err)
+		}
+		resume()
+		s.runUntil("the tombstone is garbage-collected", s.isGone)
+		if s.mergeCopy(peer, value) == nil || !s.isGone() {
+			s.t.Error("the deleted value is back")
 		}
 	})
 }

@@ -101,11 +101,16 @@ func (s narrowScene) cutBetween(some, others []*machine) (heal func()) {
 // writeAndCopy writes a value, and returns its record as a message with n=4 would carry it.
 func (s narrowScene) writeAndCopy() kv.Parcel {
 	s.overwriteKey(s.replicas[0], s.key, "deleted")
-	r, number, err := s.replicas[0].process.Replica().Read(kv.Slot{Partition: s.partition, Key: s.key})
+	return s.copyRecord(s.replicas[0], 4)
+}
+
+// copyRecord returns a machine's record of the key, as a message with the given n would carry it.
+func (s narrowScene) copyRecord(from *machine, n uint8) kv.Parcel {
+	r, number, err := from.process.Replica().Read(kv.Slot{Partition: s.partition, Key: s.key})
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	r.NMax = 4
+	r.NMax = n
 	return kv.Parcel{Key: s.key, Reap: number, Record: kv.AppendRecord(nil, r)}
 }
 

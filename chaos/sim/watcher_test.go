@@ -134,3 +134,32 @@ func TestSyncedNeedsAReadQuorum(t *testing.T) {
 		}
 	})
 }
+
+// A cursor outlives a restart of all nodes. By the time the watcher resumes, each node has stored more changes than before
+// the restart, so a node that counted from the beginning again would take the cursor for a recent one.
+func TestWatchResumesAfterAllNodesRestart(t *testing.T) {
+	directScene(t, 3, core.RepairOptions{}, func(t *testing.T, w *world, d director) {
+		t.Helper()
+		at := w.machines[0]
+		writeKeys := func(from, count int) {
+			for k := range count {
+				d.overwriteKey(at, w.key(from+k), "value")
+			}
+		}
+		const before, after = 20, 40
+		var cursor watch.Cursor
+		d.watchBriefly(at, &cursor)
+		writeKeys(0, before)
+		d.watchBriefly(at, &cursor)
+
+		w.crashMachines(w.machines)
+		for _, m := range w.machines {
+			w.restartMachine(m)
+		}
+		d.runUntil("the nodes are back", w.allInSync)
+		writeKeys(before, after)
+		if events := d.watchBriefly(at, &cursor); events < after {
+			t.Errorf("the watcher received %d events for %d new keys", events, after)
+		}
+	})
+}

@@ -158,7 +158,7 @@ func repairBugs() []plantedBug {
 			file: "internal/reap/member.go",
 			old:  "		case number >= req.Number:",
 			new:  "		case number > req.Number:",
-			pkg:  "./internal/reap", test: "TestRefusals",
+			pkg:  "./chaos/sim", test: "TestRoundNumberArrivesBeforeItsRound",
 		},
 		{
 			name: "a wiped member's confirmation still counts", breaks: "a round fails if a member loses its disk during it",

@@ -83,6 +83,7 @@ func watchBugs() []plantedBug {
 			file: "kv/watch.go",
 			old:  "return Moment(start << (64 - startBits))",
 			new:  "return Moment(1 + start*0)",
+			pkg:  "./chaos/sim", test: "TestWatchResumesAfterAllNodesRestart",
 		},
 		{
 			name: "an event is read from any quorum", breaks: "an event includes the record of the node that reported it",
