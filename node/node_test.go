@@ -9,7 +9,6 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
-	"runtime/debug"
 	"strings"
 	"sync"
 	"testing"
@@ -26,7 +25,6 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	debug.SetGCPercent(300) // as in a real node; the default costs more CPU time
 	trials.SetParallel(8)
 	if trials.All() { // the other packages then leave less CPU time
 		trials.SetParallel(4)

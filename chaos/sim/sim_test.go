@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"runtime/debug"
 	"slices"
 	"strings"
 	"testing"
@@ -29,11 +28,6 @@ var (
 	watchFlag = flag.Bool("sim.watch", true, "add a watcher to every run; its reads trigger read repair, which hides some bugs")
 	quietFlag = flag.Bool("sim.checker", false, "stop at the first failure and print only its seed and checkers")
 )
-
-func TestMain(m *testing.M) {
-	debug.SetGCPercent(300) // as in a real node; the default costs more CPU time
-	m.Run()
-}
 
 // maxFailedSeeds ends a timed run early, because more failures than this probably have the same cause.
 const maxFailedSeeds = 20

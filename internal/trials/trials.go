@@ -5,11 +5,14 @@
 //   - A number, as in TRIALS=20, multiplies the full number of runs, to find a rare failure.
 //   - TRIALS=few makes a twentieth of the runs. It is meant for the race detector, which slows each run
 //     tenfold.
+//
+// Importing the package also makes garbage collection as infrequent as in a real node, unless GOGC is set.
 package trials
 
 import (
 	"flag"
 	"os"
+	"runtime/debug"
 	"strconv"
 	"strings"
 
@@ -31,6 +34,9 @@ func divisorFor(setting string) uint64 {
 var multiplier, _ = strconv.ParseUint(strings.Replace(os.Getenv("TRIALS"), "all", "1", 1), 10, 32)
 
 func init() { //nolint:gochecknoinits // package rapid takes its number of checks from a flag
+	if os.Getenv("GOGC") == "" {
+		debug.SetGCPercent(300)
+	}
 	if _, chosen := os.LookupEnv("RAPID_CHECKS"); multiplier == 0 && !chosen {
 		const checks = 100
 		_ = flag.Set("rapid.checks", strconv.FormatUint(checks/divisor, 10)) // cannot fail, because package rapid has registered the flag

@@ -11,7 +11,6 @@ import (
 	"net/http"
 	"os"
 	"regexp"
-	"runtime/debug"
 	"slices"
 	"strconv"
 	"strings"
@@ -33,7 +32,6 @@ var redisAddress, adminURL string
 
 // TestMain starts one real node for all tests, and checks for leaked goroutines after stopping it.
 func TestMain(m *testing.M) {
-	debug.SetGCPercent(300) // as in a real node; the default costs more CPU time
 	code, err := testOnNode(m)
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
