@@ -33,6 +33,10 @@ func compactFlushed(t *testing.T, e *badgerEngine) {
 	t.Helper()
 	commitOps(t, e, engine.Op{Key: []byte("qq"), Value: []byte("x")})
 	must(t, e.db.DropPrefix([]byte("qq")))
+	// DropPrefix starts a new write-ahead log without the event that the engine follows.
+	e.writing.Lock()
+	defer e.writing.Unlock()
+	must(t, e.wal.followRotation())
 }
 
 // The engine's lookups and scans agree with badger's at every version, in memtables and in all levels, with any amount of memory.

@@ -58,6 +58,7 @@ func TestLogState(t *testing.T) {
 		t.Fatal(err)
 	}
 	used := len(bytes.TrimRight(text, "\x00"))
+	head := text[:used+64<<10] // the rest is megabytes of zeros, which are too slow to copy for each case
 	starts := []int{}
 	for at := logHeaderLen; at < used; at += logEntrySize(text[at:]) {
 		starts = append(starts, at)
@@ -84,21 +85,21 @@ func TestLogState(t *testing.T) {
 		{"the last entry damaged", func(log []byte) { garble(log[last+6 : last+9]) }, engine.LogDamaged},
 		{"the last checksum damaged", func(log []byte) { garble(log[used-3 : used]) }, engine.LogDamaged},
 	} {
-		log := bytes.Clone(text)
+		log := bytes.Clone(head)
 		c.corrupt(log)
 		if _, got := repairLog(log); got != c.want {
 			t.Errorf("%s: log state %d, want %d", c.what, got, c.want)
 		}
 	}
 	for at := 512; at < used; at += 512 { // simulate a kill that cuts the log short at each multiple of 512 bytes
-		log := bytes.Clone(text)
+		log := bytes.Clone(head)
 		clear(log[at:])
 		if _, got := repairLog(log); got != engine.LogIntact {
 			t.Errorf("killed at byte %d: log state %d, want intact", at, got)
 		}
 	}
 	for _, at := range starts { // simulate a kill during a large memory copy, which may write an entry's first bytes last
-		log := bytes.Clone(text)
+		log := bytes.Clone(head)
 		clear(log[at+logEntrySize(text[at:])/2:])
 		clear(log[at : at/32*32+32])
 		if _, got := repairLog(log); got != engine.LogIntact {
@@ -107,7 +108,7 @@ func TestLogState(t *testing.T) {
 	}
 
 	for at := logHeaderLen; at < used; at += 97 {
-		log := bytes.Clone(text)
+		log := bytes.Clone(head)
 		copy(log[at:], "damaged by the disk")
 		if _, got := repairLog(log); got == engine.LogIntact {
 			t.Errorf("damaged at byte %d of %d: log state %d, want not intact", at, used, got)
