@@ -5,6 +5,7 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -28,6 +29,8 @@ func sampleFlag(t *testing.T, parser *kong.Kong, words []string, f *kong.Flag) s
 		values = f.EnumSlice()
 	case f.Name == "write-id":
 		values = []string{sampleWriteID}
+	case f.Name == "session": // the command creates this file
+		values = []string{filepath.Join(t.TempDir(), "session")}
 	}
 	for _, v := range values {
 		arg := "--" + f.Name + "=" + v
@@ -41,6 +44,7 @@ func sampleFlag(t *testing.T, parser *kong.Kong, words []string, f *kong.Flag) s
 
 // This test only parses the command lines, so it covers all commands.
 func TestNoFlagIsOverriddenSilently(t *testing.T) {
+	t.Parallel()
 	parser := newParser(t.Context(), new(base.Env), new(commandLine))
 	for _, command := range parser.Model.Leaves(false) {
 		words, flags := strings.Fields(command.Path()), slices.Concat(command.AllFlags(false)...)
@@ -77,6 +81,7 @@ func TestNoFlagIsOverriddenSilently(t *testing.T) {
 
 // Each flag of a command on keys must change its requests or its result.
 func TestKeyCommandsUseEveryFlag(t *testing.T) {
+	t.Parallel()
 	var mu sync.Mutex
 	var requests []string
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
