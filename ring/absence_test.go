@@ -111,6 +111,7 @@ func findMissedWrite(before, after ownerList, absent, down []kv.NodeID) int {
 
 // One node is removed while another is down, and then nodes join and leave. The two may have acknowledged a write with any n.
 func TestChangesKeepTheWritesOfAnAbsentMember(t *testing.T) {
+	t.Parallel()
 	const partitions = 32
 	for _, size := range []int{6, 9, 12, 18} {
 		for _, zones := range [][]int{{1}, {1, 1}, {1, 1, 1}} {

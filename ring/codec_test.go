@@ -64,6 +64,7 @@ func TestLayoutFormat(t *testing.T) {
 
 // A layout with 1,000 nodes and the maximum number of partitions stays within the size limit.
 func TestLayoutSize(t *testing.T) {
+	t.Parallel()
 	if testing.Short() || underRace {
 		t.Skip("SKIPPED under -short or -race: the largest layout")
 	}

@@ -17,6 +17,7 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 func TestNetworkConforms(t *testing.T) {
+	t.Parallel()
 	transporttest.Run(t, inProcess)
 }
 
@@ -50,6 +51,7 @@ func closeOnCleanup[T transport.Transport](tb testing.TB, tr T) T {
 }
 
 func TestTCPConforms(t *testing.T) {
+	t.Parallel()
 	transporttest.Run(t, func(t *testing.T) transporttest.Join {
 		t.Helper()
 		return newCluster(t).join
@@ -57,6 +59,7 @@ func TestTCPConforms(t *testing.T) {
 }
 
 func TestTCPConformsWithMixedTLS(t *testing.T) {
+	t.Parallel()
 	transporttest.Run(t, func(t *testing.T) transporttest.Join {
 		t.Helper()
 		c := newCluster(t)

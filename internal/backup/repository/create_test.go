@@ -19,6 +19,7 @@ import (
 // After a cluster's data has shrunk, a backup divides the partitions into new ranges, each with one index
 // file. If that backup is interrupted, the next one must still be complete.
 func TestInterruptedAfterNewSpans(t *testing.T) {
+	t.Parallel()
 	v := &repository.Repository{Backend: repository.Dir(t.TempDir())}
 	c := newCluster("one")
 	for i := range 70_000 {
@@ -238,6 +239,7 @@ func (c *restartingCluster) Snapshot(ctx context.Context, partitions []int) ([]b
 // A backup must finish as long as its attempts complete some partition, and must hold each partition exactly as it
 // was in one snapshot. It must give up if it makes no progress.
 func TestBackupKeepsProgressAcrossFailures(t *testing.T) {
+	t.Parallel()
 	v := &repository.Repository{Backend: repository.Dir(t.TempDir())}
 	c := &restartingCluster{cluster: newCluster("one"), keys: 50 * space, recordsPerRead: 70}
 	for range 2 { // a full backup, and an incremental one

@@ -129,6 +129,7 @@ func TestRestoreKeepsLaterChanges(t *testing.T) {
 
 // A resumed backup must skip the partitions that were finished before the interruption.
 func TestInterrupted(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	v := &repository.Repository{Backend: repository.Dir(dir)}
 	c := newCluster("one")
@@ -159,6 +160,7 @@ func TestInterrupted(t *testing.T) {
 
 // A single flipped bit in any file is detected.
 func TestFlippedBits(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	v := &repository.Repository{Backend: repository.Dir(dir)}
 	c := newFilledCluster()

@@ -17,6 +17,7 @@ import (
 // A Redis list is stored as a head record and chunk records, and a long list is restored in several batches.
 // The head must arrive first and the final batch last, or the list is unusable.
 func TestUndeleteSendsAListInOrder(t *testing.T) {
+	t.Parallel()
 	const chunks = 2*backup.BatchRecords + 10
 	dir, c := t.TempDir(), newCluster("one")
 	v := &repository.Repository{Backend: repository.Dir(dir)}

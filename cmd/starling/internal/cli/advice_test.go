@@ -143,6 +143,7 @@ func quietParser(t *testing.T, c *commandLine) *kong.Kong {
 }
 
 func TestSuggestedCommandsParse(t *testing.T) {
+	t.Parallel()
 	parser, checked := quietParser(t, new(commandLine)), 0
 	for path, texts := range projectTexts(t) {
 		for _, text := range texts {
@@ -177,6 +178,7 @@ func TestSuggestedCommandsParse(t *testing.T) {
 // Without a terminal, a command that needs confirmation suggests flags to add. The parser must accept those
 // flags.
 func TestSuggestedFlagsAreAccepted(t *testing.T) {
+	t.Parallel()
 	for _, command := range []string{
 		"cluster join n4", "cluster leave n4", "cluster set n4 --weight=2", "cluster remove n2 n3", "cluster replace n2 n6",
 		"quarantine discard --all",

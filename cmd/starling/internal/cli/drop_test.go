@@ -10,6 +10,7 @@ import (
 )
 
 func TestDropKeys(t *testing.T) {
+	t.Parallel()
 	c := startBackupCluster(t, node.RepairOptions{})
 	c.do("RPUSH", "list", "a", "b")
 	c.do("XADD", "stream", "*", "a", "b")
