@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"go.uber.org/zap"
+	"golang.org/x/time/rate"
 
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
@@ -34,13 +35,14 @@ type linkKey struct {
 
 // acceptLoop accepts connections until the transport is closed.
 func (t *TCP) acceptLoop() {
+	occasionally := rate.Sometimes{Interval: time.Minute}
 	for {
 		raw, err := t.opts.Listener.Accept()
 		switch {
 		case t.ctx.Err() != nil:
 			return
 		case err != nil:
-			t.log.Warn("cannot accept connections", zap.Error(err))
+			occasionally.Do(func() { t.log.Warn("cannot accept connections", zap.Error(err)) })
 			_ = deadline.Sleep(t.ctx, acceptPause)
 		default:
 			t.startHandshake(rawconn.Conn(raw))

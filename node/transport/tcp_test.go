@@ -14,6 +14,9 @@ import (
 	"testing"
 	"time"
 
+	"go.uber.org/zap"
+	"go.uber.org/zap/zaptest/observer"
+
 	"github.com/starling-kv/starling/node/transport"
 )
 
@@ -319,10 +322,14 @@ func (l *failingListener) Accept() (net.Conn, error) {
 
 func TestAcceptSurvivesErrors(t *testing.T) {
 	c := newCluster(t)
-	c.start(2, echoHandler, "127.0.0.1:0", func(o *transport.Options) { o.Listener = &failingListener{o.Listener, 3} })
+	core, logs := observer.New(zap.WarnLevel)
+	c.start(2, echoHandler, "127.0.0.1:0", func(o *transport.Options) { o.Listener, o.Log = &failingListener{o.Listener, 3}, zap.New(core) })
 	a := c.start(1, echoHandler, "127.0.0.1:0", nil)
 	if err := a.Reachable(timeoutContext(t, testTimeout), 2); err != nil {
 		t.Error(err)
+	}
+	if n := logs.FilterMessage("cannot accept connections").Len(); n != 1 {
+		t.Errorf("three failures in a row were logged %d times, want once", n)
 	}
 }
 

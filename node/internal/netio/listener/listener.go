@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"go.uber.org/zap"
+	"golang.org/x/time/rate"
 
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/node/internal/netio/preauth"
@@ -94,13 +95,14 @@ func (s *Conns[C]) Serve(ln net.Listener, open func(net.Conn)) error {
 // acceptWithRetry waits for a connection. It retries with backoff after temporary errors, such as a shortage
 // of file descriptors or memory.
 func (s *Conns[C]) acceptWithRetry(ln net.Listener) (net.Conn, error) {
+	occasionally := rate.Sometimes{Interval: time.Minute}
 	for pause := 5 * time.Millisecond; ; pause = min(2*pause, time.Second) {
 		c, err := ln.Accept()
 		var temporary interface{ Temporary() bool }
 		if err == nil || !errors.As(err, &temporary) || !temporary.Temporary() {
 			return c, err
 		}
-		s.log.Warn("accept failed", zap.Error(err), zap.Duration("again_in", pause))
+		occasionally.Do(func() { s.log.Warn("accept failed", zap.Error(err), zap.Duration("again_in", pause)) })
 		if deadline.Sleep(s.Base, pause) != nil {
 			return nil, err
 		}

@@ -5,11 +5,13 @@ import (
 	"errors"
 	"net"
 	"sync"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"go.uber.org/zap"
+	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/starling-kv/starling/node/internal/netio/listener"
 	"github.com/starling-kv/starling/node/internal/netio/preauth"
@@ -73,4 +75,30 @@ func TestClose(t *testing.T) {
 			}
 		})
 	}
+}
+
+// starvedListener has no free file descriptors until a given time, and is closed after that.
+type starvedListener struct {
+	net.Listener
+
+	until time.Time
+}
+
+func (l starvedListener) Accept() (net.Conn, error) {
+	if time.Now().Before(l.until) {
+		return nil, syscall.EMFILE
+	}
+	return nil, net.ErrClosed
+}
+
+func (starvedListener) Close() error { return nil }
+
+func TestLongShortageIsLoggedOnceAMinute(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		core, logs := observer.New(zap.WarnLevel)
+		err := listener.New[*busyConn](zap.New(core)).Serve(starvedListener{until: time.Now().Add(150 * time.Second)}, nil)
+		if !errors.Is(err, net.ErrClosed) || logs.Len() != 3 {
+			t.Errorf("Serve returned %v after %d warnings, want it to outlast the shortage with 3", err, logs.Len())
+		}
+	})
 }
