@@ -30,7 +30,7 @@ var (
 	// names a remedy.
 	ErrRefused = errors.New("the bucket was not changed")
 	ErrPolicy  = fmt.Errorf("%w: the policy cannot be changed from lww (last write wins) back to siblings; "+
-		"use another bucket; or, if none of its keys is needed, delete them and the bucket, and create it again", ErrRefused)
+		"use another bucket, or delete this one with keep_keys=true (--keep-keys) and create it again", ErrRefused)
 	ErrTooManyBuckets = fmt.Errorf("%w: at most %d buckets can have properties; delete one, or use a key prefix in an existing bucket",
 		ErrRefused, MaxBuckets)
 	ErrTableTooLarge = fmt.Errorf("%w: the bucket table is full, because it also keeps the names of deleted buckets; "+
