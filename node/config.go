@@ -114,8 +114,8 @@ type Config struct {
 	// Compacting, if not nil, is called when the storage engine starts a compaction. The function that it
 	// returns is called when the compaction ends.
 	Compacting func() (ended func()) `json:"-"`
-	// MinFree is the free disk space in bytes below which the node rejects writes. The default is the space
-	// that the storage engine needs to keep running, and a smaller value is raised to that.
+	// MinFree is the free disk space in bytes below which the node rejects writes. The default is 2% of the disk,
+	// between 256 MiB and 8 GiB. Any value is raised to the space that the storage engine needs to keep running.
 	MinFree uint64
 	// NoCompression stores new values uncompressed. Values that are already compressed stay readable.
 	NoCompression bool

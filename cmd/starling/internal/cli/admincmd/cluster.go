@@ -84,8 +84,8 @@ type clusterLeaveCmd struct {
 // Help returns the long description that --help prints for the command.
 func (*clusterLeaveCmd) Help() string {
 	return `Keep the nodes running until the change is complete, because the others copy data from them.
-A node that has left can never return with the same ID. To add it again, start it with an
-empty data directory.`
+A node that has left can never return with the same ID. To add it as a new node, restart it
+and run starling cluster join.`
 }
 
 // Run makes members hand over their data and leave the cluster.

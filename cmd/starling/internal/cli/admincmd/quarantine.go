@@ -338,10 +338,10 @@ type quarantineRestoreCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*quarantineRestoreCmd) Help() string {
-	return `Writes each value again as a blind write, so it replaces nothing and becomes a sibling of the
-key's current values. Its content type, metadata and expiry are kept. The record leaves the
-quarantine once a quorum of replicas has it on disk. Values that are already present, or that
-a later write replaced, are skipped, so it is safe to repeat the command.
+	return `Writes each value again as a sibling of the key's current values. In a last-write-wins bucket,
+it replaces an older value. Its content type, metadata and expiry are kept. The record leaves
+the quarantine once a quorum of replicas has it on disk. Values that are already present, or
+that a later write replaced, are skipped, so it is safe to repeat the command.
 
 A counter or a collection item can have only one value, so it is restored only if it has none
 now. Otherwise the record stays in quarantine, whether it is older or newer: set the value
@@ -455,8 +455,8 @@ type quarantineDiscardCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*quarantineDiscardCmd) Help() string {
-	return `Lists the selected records and asks for confirmation. Discarding cannot be undone, and no
-other node may have a copy.
+	return `Lists the selected records and asks for confirmation. Discarding cannot be undone, and these
+may be the only copies.
 
 Examples:
   starling quarantine discard --key carts/ann

@@ -193,8 +193,8 @@ type backupRestoreCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*backupRestoreCmd) Help() string {
-	return `A restore never replaces data that was written since the backup. Keys that were
-deleted since are listed and skipped. Add --deleted to restore them too.
+	return `A restore keeps data that was written between the backup and the restore. Keys that
+were deleted in that time are listed and skipped. Add --deleted to restore them too.
 
 Examples:
   starling backup restore /backup/shop

@@ -24,7 +24,7 @@ type BatchCmd struct {
 
 	File      string `arg:"" optional:"" default:"-" help:"The JSON file, or - for standard input."`
 	Atomic    bool   `help:"Apply all requests or none. The keys must form one group in a bucket with --home."`
-	Exact     bool   `help:"Read linearizably. The bucket must have been created with --home."`
+	Exact     bool   `help:"Read linearizably. The bucket must have the property --home."`
 	Monotonic bool   `help:"Repair replicas first, so that no later read with this quorum returns an older value."`
 }
 

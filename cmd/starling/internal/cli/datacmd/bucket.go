@@ -161,7 +161,7 @@ cluster's default, set it to 0 or to an empty string.
 
 With the policy siblings, concurrent writes are all kept. With lww, the last write wins.
 --home makes the bucket linearizable, so that counters and conditional writes are exact: one
-replica, the key's home, orders its writes. Neither lww nor --home can be undone.
+replica, the key's home, orders its writes. This command cannot undo lww or --home.
 
 Examples:
   starling bucket set sessions --ttl 30m --policy lww

@@ -32,7 +32,7 @@ type readFlags struct {
 	requestFlags
 
 	Hedge     string `placeholder:"WHEN" help:"Send extra reads to hide slow replicas: auto, off or all."`
-	Exact     bool   `help:"Read linearizably. The bucket must have been created with --home."`
+	Exact     bool   `help:"Read linearizably. The bucket must have the property --home."`
 	Monotonic bool   `help:"Repair replicas first, so that no later read with this quorum returns an older value."`
 }
 
@@ -82,7 +82,7 @@ type PutCmd struct {
 	File      base.RawText      `placeholder:"FILE" help:"Read the value from this file."`
 	Type      string            `placeholder:"TYPE" help:"Content type. Default: guessed from the file name and the content."`
 	Meta      map[string]string `placeholder:"NAME=VALUE" help:"Metadata to store with the value."`
-	Blind     bool              `help:"Do not read the key first. The value becomes a sibling of any existing value."`
+	Blind     bool              `help:"Do not read the key first. Unless the last write wins, existing values stay as siblings."`
 	Overwrite bool              `help:"Replace all current values, without reading them first."`
 	Exclusive bool              `help:"Write only if the key has no value. Only one concurrent writer succeeds."`
 	TTL       time.Duration     `name:"ttl" placeholder:"TIME" help:"Expire the value after this time: seconds, or a duration such as 36h."`
@@ -293,7 +293,7 @@ type DeleteCmd struct {
 	Key       base.RawText `arg:"" help:"The key, as BUCKET/KEY. With --prefix, the bucket."`
 	Prefix    base.RawText `placeholder:"TEXT" help:"Delete all keys with this prefix, with their collections."`
 	Yes       bool         `help:"With --prefix: do not ask for confirmation."`
-	Blind     bool         `help:"Do not read the key first. The cluster rejects this unless you add --overwrite."`
+	Blind     bool         `help:"Do not read the key first. A bucket that keeps siblings also needs --overwrite."`
 	Overwrite bool         `help:"Delete all current values, without reading them first."`
 	Items     bool         `help:"Delete the key's collections as well as all its values."`
 }

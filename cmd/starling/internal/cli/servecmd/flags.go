@@ -82,7 +82,7 @@ type resourceFlags struct {
 	RecordCache *byteSize `placeholder:"SIZE" help:"Part of the memory limit that caches records. It can be at most half; 0 turns the cache off. Default: half of the limit, but leaving at least 112MiB."`
 
 	MaxValue byteSize `default:"4MiB" help:"Maximum size of a value, up to 16MiB."`
-	MinFree  byteSize `default:"0" help:"Reject writes when less disk space than this is free. The storage engine's own minimum applies if it is higher."`
+	MinFree  byteSize `default:"0" help:"Reject writes below this much free disk space. 0 means 2% of the disk, up to 8 GiB. The engine's own minimum also applies."`
 
 	MaxConnections uint32 `default:"8192" help:"Maximum open connections on each HTTP port. Every watcher holds one."`
 
