@@ -237,7 +237,7 @@ func (e *examination) summarizeHealthy() string {
 	}
 	parts = append(parts, e.summarizeRoundTrips()...)
 	incomplete := slices.ContainsFunc(e.found, func(f Finding) bool { return f.Row == DataLost || f.Row == CatchingUp })
-	if l := e.Layout.Copies; l.Wanted > 0 && l.Fewest == l.Wanted && !incomplete {
+	if l := e.Layout.Copies; l.Wanted > 0 && l.Fewest == l.Wanted && !incomplete && e.allMembersReported() {
 		parts = append(parts, fmt.Sprintf("%d of %d copies of every partition", l.Fewest, l.Wanted))
 	}
 	if last := e.lastBackup(); last != nil {
@@ -246,6 +246,15 @@ func (e *examination) summarizeHealthy() string {
 		parts = append(parts, "no backup yet")
 	}
 	return strings.Join(parts, "; ")
+}
+
+// allMembersReported reports whether every member has sent its state. The layout's count of copies relies on gossip, which takes
+// seconds to notice that a node is down.
+func (e *examination) allMembersReported() bool {
+	return !slices.ContainsFunc(e.Nodes, func(n schema.Node) bool {
+		_, reported := e.Repairs[n.Name]
+		return n.Member && !reported
+	})
 }
 
 // ListNonLinearizable returns one line for each Redis database that is not linearizable, because its keys

@@ -218,6 +218,16 @@ func TestSummaryShowsRoundTrips(t *testing.T) {
 	}
 }
 
+// For a few seconds after a node is killed, gossip still lists it as alive, and the layout still counts its copies.
+func TestSummaryCountsNoCopiesOfASilentMember(t *testing.T) {
+	s := healthyState()
+	delete(s.Repairs, "n3")
+	s.Repairs["n1"].Machine.Unreachable = []schema.UnreachablePeer{{Node: "n3", Reason: schema.UnreachableRefused}}
+	if found := Examine(s, now); len(found) != 2 || found[0].Row != NodeDown || strings.Contains(found[1].Text, "copies") {
+		t.Errorf("%v", found)
+	}
+}
+
 // Findings that make requests fail must come first, and the summary of what is healthy last.
 func TestWorstFirst(t *testing.T) {
 	s := healthyState()
