@@ -1,6 +1,7 @@
 // @ts-check
-// A note has two parts, which handle conflicts differently. Its title is the ordinary key title/ID: after concurrent renames, the
-// user chooses among the siblings. Its text is the Yjs document text/ID, in which concurrent edits merge by themselves.
+// A note has three parts, which handle conflicts differently. Its title is the ordinary key title/ID: after concurrent renames, the
+// user chooses among the siblings. Its text is the Yjs document text/ID, in which concurrent edits merge by themselves. The empty key
+// note/ID says that the note exists. Every edit writes that key again, so that an edit wins over a concurrent removal.
 
 import { openReplica } from "@starling-kv/client/sync";
 import { StarlingProvider } from "@starling-kv/client/sync/yjs";
@@ -38,8 +39,15 @@ function openNote(id) {
   current = undefined;
   if (!id) return;
   history.replaceState(null, "", `#${id}`);
-  current = { id, provider: new StarlingProvider(notes, `text/${id}`, new Y.Doc(), { onError: showError }) };
-  bindTextarea(/** @type {HTMLTextAreaElement} */ (find("text")), current.provider.doc);
+  const provider = new StarlingProvider(notes, `text/${id}`, new Y.Doc(), { onError: showError });
+  current = { id, provider };
+  provider.doc.on("update", (_update, origin) => origin === provider || keepNote(id));
+  bindTextarea(/** @type {HTMLTextAreaElement} */ (find("text")), provider.doc);
+}
+
+/** @param {string} id */
+function keepNote(id) {
+  notes.put(`note/${id}`, "").catch(showError);
 }
 
 /**
@@ -52,7 +60,8 @@ function setChildren(id, children) {
 }
 
 function render() {
-  const all = notes.list("title/").map(({ key, siblings }) => ({ id: key.slice("title/".length), titles: siblings.map((s) => s.text()) }));
+  const ids = notes.list("note/").map(({ key }) => key.slice("note/".length));
+  const all = ids.map((id) => ({ id, titles: notes.get(`title/${id}`).siblings.map((sibling) => sibling.text()) }));
   const selected = all.find(({ id }) => `#${id}` === location.hash) ?? all.at(0);
   openNote(selected?.id);
   setChildren("list", all.map(({ id, titles }) => {
@@ -82,20 +91,22 @@ function renderStatus() {
 
 /** @param {string} text */
 function renameNote(text) {
-  notes.put(`title/${current?.id}`, text).catch(showError);
+  if (!current) return;
+  notes.put(`title/${current.id}`, text).catch(showError);
+  keepNote(current.id);
 }
 
 async function addNote() {
   // The time in the ID keeps the list in the order of creation.
-  const { key } = await notes.add(`title/${Date.now().toString(36)}`, "");
-  location.hash = key.slice("title/".length);
+  const { key } = await notes.add(`note/${Date.now().toString(36)}`, "");
+  location.hash = key.slice("note/".length);
   render();
   title.focus();
 }
 
-// The text stays stored, because the note returns if another device has renamed it meanwhile.
+// The title and the text stay stored, because the note returns if another device has edited it meanwhile.
 async function removeNote() {
-  if (confirm("Remove this note on all devices?")) await notes.delete(`title/${current?.id}`);
+  if (confirm("Remove this note on all devices?")) await notes.delete(`note/${current?.id}`);
 }
 
 find("notebook").textContent = notebook;

@@ -13,17 +13,28 @@ import { parseArgs, promisify } from "node:util";
 import { build } from "esbuild";
 
 const here = fileURLToPath(new URL(".", import.meta.url));
-const { values: flags } = parseArgs({ options: { port: { type: "string", default: "8700" }, dir: { type: "string" } } });
+const flags = parseFlags();
 const port = Number(flags.port);
 const dir = flags.dir ?? join(here, "data", flags.port);
 const starling = process.env.STARLING ?? "starling";
 const nodes = [1, 2, 3].map((i) => `http://127.0.0.1:${port + i}`);
 const origins = [`http://localhost:${port}`, `http://127.0.0.1:${port}`];
 
-/** @param {string} message */
+/**
+ * @param {string} message
+ * @returns {never}
+ */
 function fail(message) {
   console.error(message);
   process.exit(1);
+}
+
+function parseFlags() {
+  try {
+    return parseArgs({ options: { port: { type: "string", default: "8700" }, dir: { type: "string" } } }).values;
+  } catch (error) {
+    return fail(`${/** @type {Error} */ (error).message}\nusage: npm run notes -- [--port PORT] [--dir DATA-DIRECTORY]`);
+  }
 }
 
 /** Starts the cluster with authentication on, and returns the backend's own token. */

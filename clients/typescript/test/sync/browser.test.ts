@@ -97,7 +97,22 @@ test("two profiles and a second tab edit offline, reload, reconnect while a node
   await leader.close();
   await follower.click("#choices >> text=Trip to the Alps");
   await awaitTexts(other, "#list a", "Trip to the Alps", "Untitled");
+  // The rename wrote two keys, and a removal that has seen only one of them would lose to it.
+  await awaitTexts(follower, "#status", "Up to date");
+  await other.reload();
+  await awaitTexts(other, "#status", "Up to date");
   await other.click("#remove");
   await awaitTexts(follower, "#list a", "Untitled");
+
+  // An edit that the removing device has not seen brings the note back. The reload ends the open stream.
+  await phone.setOffline(true);
+  await other.reload();
+  await appendLine(other, "Still needed");
+  await follower.click("#remove");
+  await awaitTexts(follower, "#list a");
+  await awaitTexts(follower, "#status", "Up to date");
+  await phone.setOffline(false);
+  await awaitTexts(follower, "#list a", "Untitled");
+  for (const page of [follower, other]) await awaitLines(page, "Still needed");
   assert.deepEqual(errors, []);
 });
