@@ -112,9 +112,11 @@ func TestRoundNumberArrivesBeforeItsRound(t *testing.T) {
 			s.t.Fatal(err)
 		}
 		resume()
-		s.runUntil("the tombstone is garbage-collected", s.isGone)
-		if s.mergeCopy(peer, value) == nil || !s.isGone() {
-			s.t.Error("the deleted value is back")
+		// The message arrives right after the first removal, because the stalled delete can cause another round later.
+		s.runUntil("the peer has removed its tombstone", func() bool { return !s.holdsCopy(peer) })
+		if s.mergeCopy(peer, value) == nil {
+			s.t.Fatal("the deleted value is back")
 		}
+		s.runUntil("the tombstone is garbage-collected", s.isGone)
 	})
 }
