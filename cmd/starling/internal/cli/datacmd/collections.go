@@ -285,7 +285,7 @@ type SetCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*SetCmd) Help() string {
-	return `Concurrent changes are merged. If one client adds a member while another removes it, it stays.
+	return `Concurrent changes are merged. A member stays if one client adds it while another removes it.
 
 Examples:
   starling set add carts/ann milk tea
