@@ -323,7 +323,6 @@ func TestComputeIsDeterministic(t *testing.T) {
 
 // A single membership change must move barely more data than the theoretical minimum.
 func TestMovementIsNearOptimum(t *testing.T) {
-	t.Parallel()
 	if underRace {
 		t.Skip("SKIPPED under -race: the checker is slow")
 	}
@@ -385,7 +384,6 @@ func powerOfTwo(n int) int {
 
 // Fifty consecutive changes neither degrade the balance nor move much more data than necessary.
 func TestFiftyChanges(t *testing.T) {
-	t.Parallel()
 	changes := 50
 	if underRace {
 		changes = 5

@@ -238,7 +238,6 @@ func (n *exportNode) checkRedisRoundTrip(t *rapid.T) {
 }
 
 func TestExport(t *testing.T) {
-	t.Parallel()
 	n := startExportNode(t)
 	t.Run("HTTP clients read the same", func(t *testing.T) {
 		round := 0
