@@ -70,6 +70,15 @@ type process struct {
 	redis    *redisPort        // nil unless the world has Redis clients
 }
 
+// isDaysAhead reports whether the node has synchronized its clock with a median that is days ahead. That takes wrong clocks on
+// half of the members that it has reached.
+func (m *machine) isDaysAhead() bool {
+	if m.process == nil || !m.process.Clock().Runs() {
+		return false
+	}
+	return time.Until(m.process.Clock().Day()) > 24*time.Hour
+}
+
 // clock is the wall clock of one machine. The scheduler's goroutine adjusts it, and the node may read it at
 // any time.
 type clock struct {

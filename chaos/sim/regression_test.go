@@ -99,6 +99,7 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 		1798555579001694: "membership: only a new node knew of a withdrawn proposal, so it could never merge the members' view",
 		1798555579001737: "watch: all disks were lost, and the new sequence numbers were below the watcher's cursor",
 		1798691265004738: "sim: the final check overlooked a fallback record for a member that had just been removed",
+		1798706471005866: "sim: wrong clocks were the majority after a removal, so a tombstone was collected without aging",
 	} {
 		if os.Getenv("TRIALS") == "" && seed%5 != 0 { // a quick run takes about every fifth seed
 			continue

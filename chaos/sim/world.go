@@ -146,7 +146,10 @@ func (w *world) run() Report {
 	}
 	end := false
 	w.sched.Schedule(w.zero+w.plan.Length, "end of the plan", func() { end = true })
-	w.sched.Run(func() bool { return end && w.activeClients == 0 })
+	w.sched.Run(func() bool {
+		w.history.TimeLeapt = w.history.TimeLeapt || slices.ContainsFunc(w.machines, (*machine).isDaysAhead)
+		return end && w.activeClients == 0
+	})
 	w.reapedBeforeHeal = w.reapedSoFar()
 	if w.healCluster() {
 		w.checkWatcher()

@@ -104,6 +104,8 @@ type History struct {
 	// removed node exited.
 	ReunitedAt     int
 	HomesEnabledAt int // when all members knew that the bucket is linearizable, as a sequence number; 0 until then
+	// TimeLeapt means that wrong clocks have moved the cluster's time so far ahead that every tombstone can be garbage-collected.
+	TimeLeapt bool
 
 	// Quarantined holds the writes that are still in quarantine after the cluster has healed.
 	Quarantined map[NodeKey]IDSet
@@ -176,7 +178,7 @@ func (h *History) TokenBounds(key int, values IDSet, deleted bool) (must, may ID
 		must = must.Union(h.Ops[id].Must)
 		may = may.Union(h.mayReplace(h.Ops[id]))
 	})
-	if deleted || h.aging {
+	if deleted || h.aging || h.TimeLeapt {
 		h.ForEachWrite(key, func(w *Operation) {
 			if deleted && w.Kind == plan.Delete || h.MayHaveVanished(w) {
 				may = may.With(w.ID).Union(h.mayReplace(w))
@@ -201,8 +203,10 @@ func (h *History) accountsFor(w *Operation, values IDSet, deleted bool) bool {
 // expired or a delete whose tombstone has been garbage-collected.
 func (h *History) MayHaveVanished(w *Operation) bool {
 	switch {
-	case !h.aging || w.Begin == 0:
+	case w.Begin == 0:
 		return false
+	case !h.aging:
+		return h.TimeLeapt && w.Kind == plan.Delete
 	case w.Kind == plan.Delete:
 		return h.now() >= w.BeginTime+plan.IDMemory
 	}
