@@ -21,7 +21,9 @@ import (
 // counts as alive.
 type State uint8
 
-// The liveness states of a [Peer]. None of them removes a node from the ring layout.
+// The liveness states of a [Peer]. None of them removes a node from the ring layout. Only the log distinguishes Left
+// from Dead. A node that shut down gracefully can appear as Dead, because gossip may deliver memberlist's notice of its
+// departure before its own announcement.
 const (
 	Alive State = iota
 	Dead        // the node does not respond, or has not been seen since this process started
