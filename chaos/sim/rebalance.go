@@ -351,6 +351,16 @@ func (w *world) mayBeFromRemovedSide(r *check.Operation) bool {
 	return r.Begin < w.history.ReunitedAt || w.hasRemovedNodeRunning()
 }
 
+// recordLossesOfRemovedNodes tells the checker that the copies on removed nodes are lost. Such a node may keep running
+// until it hears of its removal, but reads stop counting on it at once.
+func (w *world) recordLossesOfRemovedNodes() {
+	for _, m := range w.machines {
+		if m.removalRequested && m.process != nil && m.isRemoved() {
+			w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
+		}
+	}
+}
+
 // hasRemovedNodeRunning reports whether a node is still running although another node has removed it.
 func (w *world) hasRemovedNodeRunning() bool {
 	return slices.ContainsFunc(w.machines, func(m *machine) bool { return m.process != nil && m.isRemoved() })

@@ -100,6 +100,8 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 		1798555579001737: "watch: all disks were lost, and the new sequence numbers were below the watcher's cursor",
 		1798691265004738: "sim: the final check overlooked a fallback record for a member that had just been removed",
 		1798706471005866: "sim: wrong clocks were the majority after a removal, so a tombstone was collected without aging",
+		1798718433016871: "sim: one copy of a write was wiped, and the other was on a removed node that had not exited yet",
+		1798718433018356: "sim: only the losing side of a partition knew of a removal, and the operator did not repeat it",
 	} {
 		if os.Getenv("TRIALS") == "" && seed%5 != 0 { // a quick run takes about every fifth seed
 			continue

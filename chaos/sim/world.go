@@ -217,6 +217,7 @@ func (w *world) clientDone() { w.activeClients-- }
 func (w *world) opDone(r *check.Operation) {
 	w.saveRecord(r)
 	if r.Kind == plan.Read && r.Outcome == check.OK && !w.mayBeFromRemovedSide(r) {
+		w.recordLossesOfRemovedNodes()
 		w.violations = append(w.violations, w.history.CheckRead(r)...)
 	}
 }
