@@ -376,9 +376,7 @@ func (m *machine) handleQuit(start int, why error) {
 			}
 			if gone && w.history.SplitBrain {
 				w.history.ReunitedAt = w.history.NextSeq()
-				// The nodes that removed this one may exit too, before the survivors hear of the removal. The operator
-				// must then repeat it.
-				m.writtenOff = true
+				m.writtenOff = m.writtenOff || w.hasSurvivorUnawareOf(m)
 			}
 			if !gone && !w.isExitAllowed(m, why) {
 				w.violatef("identity", "%s exited unexpectedly: %v", m.name, why)

@@ -351,6 +351,19 @@ func (w *world) mayBeFromRemovedSide(r *check.Operation) bool {
 	return r.Begin < w.history.ReunitedAt || w.hasRemovedNodeRunning()
 }
 
+// hasSurvivorUnawareOf reports whether a running node that nobody has removed does not know that m was removed. If the
+// nodes that know exit too, the operator must repeat the removal. That is never needed when two sides have removed
+// each other entirely, because one of them must survive whole.
+func (w *world) hasSurvivorUnawareOf(m *machine) bool {
+	return slices.ContainsFunc(w.machines, func(o *machine) bool {
+		if o.process == nil || o.isRemoved() {
+			return false
+		}
+		_, prospect := o.process.KnownLayouts()
+		return !prospect.IsGone(m.id)
+	})
+}
+
 // recordLossesOfRemovedNodes tells the checker that the copies on removed nodes are lost. Such a node may keep running
 // until it hears of its removal, but reads stop counting on it at once.
 func (w *world) recordLossesOfRemovedNodes() {
