@@ -15,11 +15,12 @@ const (
 	V03 Number = 3 // stands for all earlier releases too
 	V04 Number = 4 // the last release that does not state its number
 	V05 Number = 5
+	V06 Number = 6
 
 	// Current is the release of this build.
-	Current = V05
+	Current = V06
 	// Previous is the oldest release that may share a cluster with this build.
-	Previous = V04
+	Previous = V05
 )
 
 // String returns a text such as "0.5", or "" if the release is unknown.
