@@ -102,7 +102,7 @@ func (b *batch) beginMutation(r *Request) bool {
 	if b.writes == nil {
 		b.writes = b.co.sequencer.NewWriteBatch()
 	}
-	if r.write, r.isSent = b.writes.Begin(b.ctx, &p, entry.Factors); !r.isSent {
+	if r.write, r.isSent = b.writes.Begin(b.ctx, &p); !r.isSent {
 		b.co.pool.SpawnOrRun(&b.unbatched, func() { b.completeMutation(r) })
 	}
 	return true
@@ -153,15 +153,14 @@ func (f *nodeFetch) extraLatency() time.Duration {
 // must run unbatched. size is the number of requests in the batch.
 func (b *batch) addQuery(r *Request, size int) bool {
 	q := r.Query
-	factors, err := b.co.reader.PrepareQuery(b.ctx, &q)
+	err := b.co.reader.PrepareQuery(b.ctx, &q)
 	if err != nil || len(q.Ranges) > 0 || q.R.ByZone() {
 		return false
 	}
-	p, err := quorum.NewPlan(b.co.pool.Cluster.View(), q.Key, q.N)
+	p, err := q.BuildPlan(b.co.pool.Cluster.View(), q.Key)
 	if err != nil || p.CheckCount("r", q.R) != nil {
 		return false
 	}
-	p = p.WithFactors(factors)
 	here := b.co.pool.Locality(p.View)
 	owners, need := b.co.pool.ReadOrder(p, here), p.RepliesNeeded(q.R)
 	if len(p.Groups) > 1 || len(owners) < need {

@@ -21,7 +21,7 @@ func (c *Coordinator) Put(ctx context.Context, p Put) (PutResult, error) {
 	}
 	ctx, cancel := c.pool.WithTimeout(ctx, p.Timeout)
 	defer cancel()
-	done, err := c.writer.Route(ctx, p, b.Factors)
+	done, err := c.writer.Route(ctx, p)
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.NotApplied {
 		// retry through the key's leader if the bucket became linearizable during the write
 		if b, unknown := c.pool.BucketOf(p.Key); unknown == nil && b.HasHomes {

@@ -352,6 +352,9 @@ func (r RunRequest) Append(dst []byte) []byte {
 		if r.Origin != 0 {
 			dst = binary.BigEndian.AppendUint64(dst, uint64(r.Origin))
 		}
+		if factors := r.Procedure.Factors; r.Origin != 0 && factors != 0 {
+			dst = binary.BigEndian.AppendUint16(dst, uint16(factors)) // release 0.5 ignores them
+		}
 	}
 	return dst
 }
@@ -368,6 +371,9 @@ func DecodeRunRequest(b []byte) (RunRequest, error) {
 	}
 	if r.Mode != RunUnspecified && rd.Len() > 0 {
 		r.Origin = kv.NodeID(rd.Uint64())
+	}
+	if r.Origin != 0 && rd.Len() > 0 {
+		r.Procedure.Factors = bucket.Factors(rd.Uint16())
 	}
 	return r, rd.FinishExtensible("run request")
 }

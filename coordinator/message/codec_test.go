@@ -416,3 +416,11 @@ func FuzzError(f *testing.F) {
 		}
 	})
 }
+
+func TestRunCarriesFactors(t *testing.T) {
+	o := Options{N: 3, R: quorum.Quorum, W: quorum.Quorum, Factors: 20}
+	want := RunRequest{Procedure: Procedure{Options: o, Key: kv.Key{Bucket: "b", Name: "k"}}, Retry: &RetryInfo{}, Mode: RunAtHome, Origin: 7}
+	if got, err := DecodeRunRequest(want.Append(nil)); err != nil || got.Procedure.Options != o || got.Origin != want.Origin {
+		t.Errorf("decoded %+v, %v", got, err)
+	}
+}

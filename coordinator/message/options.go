@@ -5,7 +5,9 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
 )
 
 // Hedge selects when a read contacts more replicas than it needs, to reduce tail latency.
@@ -56,6 +58,9 @@ type Options struct {
 	// replica, so the request needs all replicas. It has no effect in a linearizable bucket, which allows only one n. It is
 	// not encoded: the first node turns it into quorums.
 	AnyN bool
+	// Factors holds the values of n for which the request needs a quorum besides N, while its bucket's n is changing. The
+	// coordinator sets it when it fills in N, so the reads that a request makes on its own behalf inherit both.
+	Factors bucket.Factors
 
 	// LocalOnly reads only this node's store, which must be up to date. Only the coordinator sets it, and it
 	// is not encoded.
@@ -66,6 +71,15 @@ type Options struct {
 	// Snapshot, if not nil, makes all quorum reads that share it see the same version of a key in a linearizable
 	// bucket. It is not encoded.
 	Snapshot *Snapshot
+}
+
+// BuildPlan returns the replicas and quorums of a request for key. The defaults of o must have been filled in.
+func (o Options) BuildPlan(v ring.View, key kv.Key) (quorum.Plan, error) {
+	p, err := quorum.NewPlan(v, key, o.N)
+	if err != nil {
+		return p, err
+	}
+	return p.WithFactors(o.Factors), nil
 }
 
 // MaxTimeout is the longest timeout that a request may ask for.

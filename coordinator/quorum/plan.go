@@ -27,7 +27,8 @@ type Plan struct {
 	MaxN    int
 }
 
-// NewPlan returns the plan for a key with n replicas. It fails if v has no ring layout yet.
+// NewPlan returns the plan for a key with exactly n replicas. It fails if v has no ring layout yet. A request gets its plan
+// from message.Options.BuildPlan instead, because its bucket's n may be changing.
 func NewPlan(v ring.View, key kv.Key, n int) (Plan, error) {
 	if v.Newest() == nil {
 		return Plan{}, &kv.Error{
@@ -57,6 +58,9 @@ func (p Plan) RestrictTo(id kv.NodeID) Plan {
 func (p Plan) Owns(id kv.NodeID) bool {
 	return slices.ContainsFunc(p.Groups, func(g []kv.NodeID) bool { return slices.Contains(g, id) })
 }
+
+// MayCoordinate reports whether id is one of the first N replicas. A replica for only another of the plan's factors may not.
+func (p Plan) MayCoordinate(id kv.NodeID) bool { return p.View.Owns(id, p.Partition, p.N) }
 
 // Fallbacks returns the nodes that may take the place of unreachable replicas, in the order of the key's
 // preference list in the newest ring layout.

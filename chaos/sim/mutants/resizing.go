@@ -21,8 +21,15 @@ func resizeBugs() []plantedBug {
 			name: "a request that names n skips the quorum of another n", breaks: "a linearizable bucket's n can change at any time",
 			pkg: "./chaos/sim", test: "TestRequestNamesTheNewN",
 			file: "coordinator/internal/fanout/settings.go",
-			old:  "n != 0 && (!b.HasHomes || n != b.NOrDefault(p.Defaults.N))",
-			new:  "n != 0",
+			old:  "o.N == 0 || (b.HasHomes && o.N == n)",
+			new:  "o.N == 0",
+		},
+		{
+			name: "a default n counts as the client's choice", breaks: "a bucket's n can change at any time",
+			pkg: "./chaos/sim", test: "TestInnerReadsNeedTheOldQuorum",
+			file: "coordinator/internal/fanout/settings.go",
+			old:  "o.Factors|b.Factors\n\t}",
+			new:  "o.Factors|b.Factors\n\t} else {\n\t\to.Factors = 0\n\t}",
 		},
 		{
 			name: "a home's leaves omit records of another n", breaks: "a home has every committed change",

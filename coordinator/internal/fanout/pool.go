@@ -278,13 +278,13 @@ func ReplicaDelay(ctx context.Context, roundTrip time.Duration) time.Duration {
 }
 
 // RunWithPlan calls try with the key's plan: its replicas under the current cluster view. If try fails
-// because a replica has a newer view, RunWithPlan learns that view and calls try again.
-func (p *Pool) RunWithPlan(ctx context.Context, key kv.Key, n int, try func(quorum.Plan) error) error {
+// because a replica has a newer view, RunWithPlan learns that view and calls try again. o must have its defaults filled in.
+func (p *Pool) RunWithPlan(ctx context.Context, key kv.Key, o message.Options, try func(quorum.Plan) error) error {
 	for range MaxRestarts {
 		if p.Lifetime.Err() != nil {
 			return ErrShuttingDown
 		}
-		pl, err := quorum.NewPlan(p.Cluster.View(), key, n)
+		pl, err := o.BuildPlan(p.Cluster.View(), key)
 		if err != nil {
 			return err
 		}

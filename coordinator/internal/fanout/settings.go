@@ -27,14 +27,17 @@ func (p *Pool) BucketOf(key kv.Key) (bucket.Entry, error) {
 	return p.Bucket(key.Bucket)
 }
 
-// FactorsFor returns the other values of n for which a request needs a quorum while its bucket's n is changing. n is
-// the request's own, or 0. A request that chooses its n needs none, unless it names the n of a linearizable bucket:
-// a home that skipped the old quorum would overwrite the writes that it missed.
-func (p *Pool) FactorsFor(b *bucket.Entry, n int) bucket.Factors {
-	if n != 0 && (!b.HasHomes || n != b.NOrDefault(p.Defaults.N)) {
-		return 0
+// ResolveN fills in o.N and o.Factors for a request to the bucket b. It is the one place that decides which quorums a
+// request needs while n is changing, and it is safe to repeat.
+//
+// A request that leaves n to its bucket needs a quorum for each of the bucket's factors. Otherwise, after a change from
+// 3 to 5, it could read replicas 3 to 5 and miss a write on replicas 1 and 2. A request that chooses its n needs only
+// that quorum, unless it names the n of a linearizable bucket: a home would overwrite the writes that it missed.
+func (p *Pool) ResolveN(b *bucket.Entry, o message.Options) message.Options {
+	if n := b.NOrDefault(p.Defaults.N); o.N == 0 || (b.HasHomes && o.N == n) {
+		o.N, o.Factors = n, o.Factors|b.Factors
 	}
-	return b.Factors
+	return o
 }
 
 // CheckBucket validates the properties of a bucket. strict reports whether r + w > n holds for requests that
@@ -116,10 +119,7 @@ func (p *Pool) ResolveOptions(key kv.Key, o message.Options) (message.Options, e
 	if o.Sloppy && b.ReplicasOnly {
 		return o, message.BadRequest("sloppy=true is not allowed: bucket %s has replicas_only=true: omit sloppy", key.Bucket)
 	}
-	if o.N == 0 {
-		o.N = cmp.Or(b.N, p.Defaults.N)
-	}
-	if o.N < 1 || o.N > kv.MaxN {
+	if o = p.ResolveN(&b, o); o.N < 1 || o.N > kv.MaxN {
 		return o, message.BadRequest("n=%d: use 1 to %d replicas", o.N, kv.MaxN)
 	}
 	if o.AnyN = o.AnyN && !b.HasHomes; o.AnyN {

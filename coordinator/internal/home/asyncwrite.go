@@ -38,12 +38,13 @@ func (sq *Sequencer) TryServeForward(ctx context.Context, req message.ForwardReq
 		return false
 	}
 	v := sq.pool.Cluster.View()
-	pl, err := quorum.NewPlan(v, req.Put.Key, req.Put.N)
+	req.Put.Factors |= req.Factors
+	pl, err := req.Put.BuildPlan(v, req.Put.Key)
 	if err != nil || v.Digest() != req.Fence.Digest || !sq.isFirstOwner(pl) || pl.CheckCount("w", req.Put.W) != nil {
 		return false
 	}
 	b, err := sq.pool.BucketOf(req.Put.Key)
-	if pl = pl.WithFactors(req.Factors); err != nil || !b.HasHomes || !sq.writer.AllConnected(pl) {
+	if err != nil || !b.HasHomes || !sq.writer.AllConnected(pl) {
 		return false
 	}
 	w := &asyncWrite{homeRequest: homeRequest{sq: sq, pl: pl, key: req.Put.Key.Own()}, req: req, done: done, begun: time.Now()}

@@ -404,11 +404,7 @@ func (sq *Sequencer) reachesEarlierOwner(pl quorum.Plan) bool {
 // HomeOf returns the replica that this node tries first as a key's home (the replica that orders its writes),
 // or 0 if there is none.
 func (sq *Sequencer) HomeOf(key kv.Key) kv.NodeID {
-	b, err := sq.pool.BucketOf(key)
-	if err != nil {
-		return 0
-	}
-	pl, err := quorum.NewPlan(sq.pool.Cluster.View(), key, b.NOrDefault(sq.pool.Defaults.N))
+	pl, err := sq.planForHome(sq.pool.Cluster.View(), key)
 	if err != nil {
 		return 0
 	}

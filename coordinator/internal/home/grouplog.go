@@ -290,9 +290,10 @@ func (l *groupLog) applyPending() {
 	defer cancel()
 	var r *logRound
 	var rep *write.Replication
-	err := l.sq.pool.RunWithPlan(ctx, l.key, l.last.home.pl.N, func(pl quorum.Plan) (err error) {
+	replicas := message.Options{N: l.last.home.pl.N, Factors: l.last.home.pl.Factors}
+	err := l.sq.pool.RunWithPlan(ctx, l.key, replicas, func(pl quorum.Plan) (err error) {
 		r = newLogRound(l, nil, l.pending[:n])
-		rep, err = r.submitRound(ctx, pl.WithFactors(l.last.home.pl.Factors), l.last.opts)
+		rep, err = r.submitRound(ctx, pl, l.last.opts)
 		return err
 	})
 	if err == nil {

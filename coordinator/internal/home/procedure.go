@@ -27,7 +27,6 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 	if err != nil {
 		return nil, err
 	}
-	b.Factors = sq.pool.FactorsFor(&b, p.N)
 	if p.Options, err = sq.pool.ResolveOptions(p.Key, p.Options); err != nil {
 		return nil, err
 	}
@@ -50,8 +49,8 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 	// change may have finished just as the previous attempt timed out.
 	for begun, again, large := time.Now(), true, false; again; {
 		attempt, cancel := sq.pool.WithTimeout(ctx, p.Timeout)
-		err = sq.pool.RunWithPlan(attempt, p.Key, p.N, func(pl quorum.Plan) error {
-			reply, err = c.run(attempt, pl.WithFactors(b.Factors))
+		err = sq.pool.RunWithPlan(attempt, p.Key, p.Options, func(pl quorum.Plan) error {
+			reply, err = c.run(attempt, pl)
 			return err
 		})
 		if again = err != nil && b.HasHomes && attempt.Err() != nil && time.Since(begun) < message.MaxTimeout; again {
@@ -100,21 +99,26 @@ func (sq *Sequencer) ServeRun(ctx context.Context, req message.RunRequest) ([]by
 	if v.Digest() != req.Fence.Digest {
 		return nil, &message.StaleViewError{View: v}
 	}
-	pl, err := quorum.NewPlan(v, req.Procedure.Key, req.Procedure.N)
+	b, err := sq.pool.BucketOf(req.Procedure.Key)
 	if err != nil {
 		return nil, err
 	}
-	if !pl.Owns(sq.pool.Self) {
+	// The sender may not know of a change of n yet, and release 0.5 sends no factors. The key's home or lease needs
+	// these quorums anyway.
+	if b.HasHomes || b.Factors.Has(req.Procedure.N) {
+		req.Procedure.Factors |= b.Factors
+	}
+	pl, err := req.Procedure.BuildPlan(v, req.Procedure.Key)
+	if err != nil {
+		return nil, err
+	}
+	if !pl.MayCoordinate(sq.pool.Self) {
 		return nil, message.ErrNotOwner
 	}
 	sq.pool.Clock.Hear(req.Clock)
 	ctx, cancel := sq.pool.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
 	defer cancel()
-	b, err := sq.pool.BucketOf(req.Procedure.Key)
-	if err != nil {
-		return nil, err
-	}
-	pl, to := pl.WithFactors(b.Factors), sq.pool.Self
+	to := sq.pool.Self
 	if b.HasHomes && req.Retry != nil {
 		to = sq.chooseHome(pl, req.Retry)
 	}

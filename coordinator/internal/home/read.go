@@ -50,11 +50,7 @@ func (sq *Sequencer) planForHome(v ring.View, key kv.Key) (quorum.Plan, error) {
 	if err != nil {
 		return quorum.Plan{}, err
 	}
-	pl, err := quorum.NewPlan(v, key, b.NOrDefault(sq.pool.Defaults.N))
-	if err != nil {
-		return quorum.Plan{}, err
-	}
-	return pl.WithFactors(b.Factors), nil
+	return sq.pool.ResolveN(&b, message.Options{}).BuildPlan(v, key)
 }
 
 func (sq *Sequencer) sendExact(

@@ -24,17 +24,17 @@ func (sq *Sequencer) ServeForward(ctx context.Context, req message.ForwardReques
 	if v.Digest() != req.Fence.Digest {
 		return message.PutResult{}, &message.StaleViewError{View: v}
 	}
-	pl, err := quorum.NewPlan(v, req.Put.Key, req.Put.N)
+	req.Put.Factors |= req.Factors
+	pl, err := req.Put.BuildPlan(v, req.Put.Key)
 	if err != nil {
 		return message.PutResult{}, err
 	}
-	if req.FallbackFor == 0 && !pl.Owns(sq.pool.Self) || req.FallbackFor != 0 && !pl.Owns(req.FallbackFor) {
+	if !pl.MayCoordinate(cmp.Or(req.FallbackFor, sq.pool.Self)) {
 		return message.PutResult{}, message.ErrNotOwner
 	}
 	if err := pl.CheckCount("w", req.Put.W); err != nil {
 		return message.PutResult{}, err
 	}
-	pl = pl.WithFactors(req.Factors)
 	sq.pool.Clock.Hear(req.Clock)
 	ctx, cancel := sq.pool.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
 	defer cancel()

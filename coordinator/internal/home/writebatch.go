@@ -22,7 +22,8 @@ func (sq *Sequencer) PutAtHome(ctx context.Context, p message.Put, b bucket.Entr
 	ctx, cancel := sq.pool.WithTimeout(ctx, p.Timeout)
 	defer cancel()
 	batch := sq.NewWriteBatch()
-	w, _ := batch.Begin(ctx, &p, b.Factors)
+	p.Options = sq.pool.ResolveN(&b, p.Options) // the write may have been admitted before the bucket had homes
+	w, _ := batch.Begin(ctx, &p)
 	batch.Send(ctx)
 	batch.Await(ctx)
 	return w.Finish(ctx)
@@ -55,7 +56,6 @@ func (sq *Sequencer) NewWriteBatch() *WriteBatch {
 type Write struct {
 	batch    *WriteBatch
 	clientID kv.WriteID // zero if this node has issued the ID
-	factors  bucket.Factors
 
 	// These fields describe the first attempt.
 	request message.ForwardRequest
@@ -73,17 +73,17 @@ type Write struct {
 
 // Begin starts the first attempt of a write, unless that would block. The caller must call [WriteBatch.Send], and then
 // [Write.Finish].
-func (b *WriteBatch) Begin(ctx context.Context, p *message.Put, factors bucket.Factors) (w *Write, isSent bool) {
+func (b *WriteBatch) Begin(ctx context.Context, p *message.Put) (w *Write, isSent bool) {
 	sq := b.sq
-	w = &Write{batch: b, clientID: p.WriteID, factors: factors}
+	w = &Write{batch: b, clientID: p.WriteID}
 	if w.request.Put = *p; w.clientID.IsZero() {
 		w.request.Put.WriteID = sq.ids.issueID(sq.pool.Now())
 	}
-	pl, err := quorum.NewPlan(sq.pool.Cluster.View(), p.Key, p.N)
+	pl, err := p.BuildPlan(sq.pool.Cluster.View(), p.Key)
 	if err != nil || ctx.Err() != nil {
 		return w, false
 	}
-	w.plan, w.arrival = pl.WithFactors(factors), sq.noteArrival()
+	w.plan, w.arrival = pl, sq.noteArrival()
 	owners := sq.homeOrder(w.plan)
 	if len(owners) == 0 {
 		return w, false
@@ -188,8 +188,8 @@ func (w *Write) Finish(ctx context.Context) (message.PutResult, error) {
 func (w *Write) runCall(ctx context.Context) (done message.PutResult, err error) {
 	sq, put, call, need := w.batch.sq, w.request.Put, w.newCall(), 0
 	put.WriteID = w.clientID
-	err = sq.pool.RunWithPlan(ctx, put.Key, put.N, func(pl quorum.Plan) error {
-		if pl = pl.WithFactors(w.factors); call.started {
+	err = sq.pool.RunWithPlan(ctx, put.Key, put.Options, func(pl quorum.Plan) error {
+		if call.started {
 			pl = w.plan
 		}
 		need = pl.RepliesNeeded(put.W)

@@ -146,11 +146,12 @@ func (t *leaseTxn) wasWithdrawn(err error) bool {
 // key's lease (a lock granted by a quorum), and never forwards the write to another coordinator.
 func (t *leaseTxn) storeUnderLease(ctx context.Context, b bucket.Entry, p message.Put) error {
 	p.R, p.WriteID = quorum.Quorum, t.writeID
-	return t.ex.pool.RunWithPlan(ctx, t.txn.Key, t.txn.N, func(pl quorum.Plan) error {
-		if !pl.Owns(t.ex.pool.Self) {
+	p.Factors |= b.Factors // the next holder of the lease may use any of them
+	return t.ex.pool.RunWithPlan(ctx, t.txn.Key, p.Options, func(pl quorum.Plan) error {
+		if !pl.MayCoordinate(t.ex.pool.Self) {
 			return message.ErrNotOwner
 		}
-		done, err := t.ex.writer.Coordinate(ctx, pl.WithFactors(b.Factors), message.ForwardRequest{Put: p, Fresh: true})
+		done, err := t.ex.writer.Coordinate(ctx, pl, message.ForwardRequest{Put: p, Fresh: true})
 		t.txn.Acked = len(done.Acked)
 		return err
 	})

@@ -121,7 +121,6 @@ const namesGrowth = 8
 func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 	key := kv.Key{Bucket: l.Bucket, Name: "-"} // only the bucket matters, so any name will do
 	b, err := ls.pool.BucketOf(key)
-	b.Factors = ls.pool.FactorsFor(&b, l.N)
 	if err == nil {
 		l.Options, err = ls.pool.ResolveOptions(key, l.Options)
 	}
@@ -141,7 +140,7 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 	// Tombstones take up room in the replies but not on the page, so each further request asks for more names.
 	for names := l.Limit; ; names = min(namesGrowth*names, message.MaxList) {
 		var more bool
-		err := ls.pool.RunWithPlan(ctx, key, l.N, func(p quorum.Plan) (err error) {
+		err := ls.pool.RunWithPlan(ctx, key, l.Options, func(p quorum.Plan) (err error) {
 			if err := p.CheckCount("r", l.R); err != nil {
 				return err
 			}
@@ -215,7 +214,7 @@ func (ls *Lister) listPending(ctx context.Context, p quorum.Plan, l List, b *buc
 		return message.ListReply{}, nil
 	}
 	log := kv.Key{Bucket: l.Bucket, Name: "-"}.Log()
-	found, err := ls.reader.Collect(ctx, p.WithFactors(b.Factors), read.Request{Key: log, Need: l.R})
+	found, err := ls.reader.Collect(ctx, p, read.Request{Key: log, Need: l.R})
 	if err != nil {
 		return message.ListReply{}, err
 	}
@@ -254,7 +253,7 @@ func (ls *Lister) fetchLists(
 ) ([]NodeList, *coverage, error) {
 	locality := ls.pool.Locality(p.View)
 	planAt := func(at ring.Partition) quorum.Plan {
-		return quorum.NewPartitionPlan(p.View, at, l.N).WithFactors(b.Factors)
+		return quorum.NewPartitionPlan(p.View, at, l.N).WithFactors(l.Factors)
 	}
 	first, end := bucket.PartitionRange(l.Bucket, p.View.Partitions(), p.View.Partition)
 	covered := newCoverage(first, end, planAt, l.R, func(ids []kv.NodeID) { ls.pool.Latencies.Sort(ids, locality.Class) })

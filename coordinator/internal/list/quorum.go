@@ -22,7 +22,7 @@ func (ls *Lister) FindReadQuorum(ctx context.Context, bucket string, candidates 
 	}
 	ctx, cancel := ls.pool.WithTimeout(ctx, l.Timeout)
 	defer cancel()
-	err = ls.pool.RunWithPlan(ctx, key, l.N, func(p quorum.Plan) error {
+	err = ls.pool.RunWithPlan(ctx, key, l.Options, func(p quorum.Plan) error {
 		lists, _, err := ls.fetchLists(ctx, p, l, b, "", func(id kv.NodeID) bool { return !slices.Contains(candidates, id) })
 		for i := range lists {
 			nodes = append(nodes, lists[i].From)

@@ -95,18 +95,17 @@ const (
 
 // Query reads a key's value and items from r of its n replicas. The error is a [kv.Error]. Missing data is not an error.
 func (rd *Reader) Query(ctx context.Context, q Query) (QueryResult, error) {
-	factors, err := rd.PrepareQuery(ctx, &q)
+	err := rd.PrepareQuery(ctx, &q)
 	if err != nil {
 		return QueryResult{}, message.WithoutOutcome(err)
 	}
 	ctx, cancel := rd.pool.WithTimeout(ctx, q.Timeout)
 	defer cancel()
 	var got QueryResult
-	err = rd.pool.RunWithPlan(ctx, q.Key, q.N, func(p quorum.Plan) error {
+	err = rd.pool.RunWithPlan(ctx, q.Key, q.Options, func(p quorum.Plan) error {
 		if err := p.CheckCount("r", q.R); err != nil {
 			return err
 		}
-		p = p.WithFactors(factors)
 		found, err := rd.queryOnce(ctx, p, q, MinPage)
 		if err == nil {
 			if got, err = rd.BuildQueryResult(ctx, p, q, found); q.Absence != nil && !got.HasData() {
@@ -122,15 +121,12 @@ func (rd *Reader) Query(ctx context.Context, q Query) (QueryResult, error) {
 	return got, rd.pool.CountFailure(message.WithoutOutcome(err))
 }
 
-// PrepareQuery validates a query, and fills in the defaults of its bucket and of the cluster. If the bucket's
-// n is being changed, it returns the values of n still in use. The query must reach a quorum for each of
-// them.
-func (rd *Reader) PrepareQuery(ctx context.Context, q *Query) (bucket.Factors, error) {
+// PrepareQuery validates a query, and fills in the defaults of its bucket and of the cluster.
+func (rd *Reader) PrepareQuery(ctx context.Context, q *Query) error {
 	if q.Sloppy || len(q.Items) > message.MaxOps || len(q.Ranges) > message.MaxRanges {
-		return 0, message.BadRequest("invalid item query: request at most %d items, and do not use sloppy=true", message.MaxOps)
+		return message.BadRequest("invalid item query: request at most %d items, and do not use sloppy=true", message.MaxOps)
 	}
 	b, err := rd.pool.BucketOf(q.Key)
-	b.Factors = rd.pool.FactorsFor(&b, q.N)
 	if err == nil {
 		q.Options, err = rd.pool.ResolveOptions(q.Key, q.Options)
 	}
@@ -141,7 +137,7 @@ func (rd *Reader) PrepareQuery(ctx context.Context, q *Query) (bucket.Factors, e
 		q.Counts = message.ItemKinds
 	}
 	q.Atomic = ReadsAtomically(&b, q.Options)
-	return b.Factors, err
+	return err
 }
 
 // HasData reports whether any of the requested data exists.

@@ -13,7 +13,7 @@ import (
 // SampleQuery is [Reader.SampleRead] for a query.
 func (rd *Reader) SampleQuery(ctx context.Context, q Query) {
 	asked := q.Options
-	if _, err := rd.PrepareQuery(ctx, &q); err != nil {
+	if err := rd.PrepareQuery(ctx, &q); err != nil {
 		return
 	}
 	// Leave out ranges that begin at a random item: each replica may pick a different one, so their pages
@@ -50,20 +50,11 @@ func (rd *Reader) SampleRead(key kv.Key, o message.Options, items *message.ItemQ
 // planSample returns the replicas and the resolved options for a read that is to be sampled. ok is false if
 // the read is invalid or cannot be sampled.
 func (rd *Reader) planSample(key kv.Key, asked message.Options) (p quorum.Plan, o message.Options, ok bool) {
-	b, err := rd.pool.BucketOf(key)
+	o, err := rd.pool.ResolveOptions(key, asked)
 	if err == nil {
-		o, err = rd.pool.ResolveOptions(key, asked)
+		p, err = o.BuildPlan(rd.pool.Cluster.View(), key)
 	}
-	if err == nil {
-		p, err = quorum.NewPlan(rd.pool.Cluster.View(), key, o.N)
-	}
-	if err != nil || p.CheckCount("r", o.R) != nil {
-		return p, o, false
-	}
-	if asked.N == 0 {
-		p = p.WithFactors(b.Factors)
-	}
-	return p, o, p.CanSample()
+	return p, o, err == nil && p.CheckCount("r", o.R) == nil && p.CanSample()
 }
 
 // surveyAnswers converts the replies of a sampled read for package whatif, in their order. Replicas without a

@@ -21,11 +21,10 @@ func (rd *Reader) getInSession(ctx context.Context, g Get, b *bucket.Entry) (got
 	if g.Exact || b.HasHomes {
 		got, err = rd.getAtHome(ctx, g, b)
 	} else {
-		err = rd.pool.RunWithPlan(ctx, g.Key, g.N, func(p quorum.Plan) error {
+		err = rd.pool.RunWithPlan(ctx, g.Key, g.Options, func(p quorum.Plan) error {
 			if err := p.CheckCount("r", g.R); err != nil {
 				return err
 			}
-			p = p.WithFactors(b.Factors)
 			if got, err = rd.getWithoutQuorum(ctx, p, g); errors.Is(err, errNeedsQuorum) {
 				got, err = rd.getWithPlan(ctx, p, g.asMonotonicQuorum(p))
 			} else if err == nil {

@@ -16,7 +16,7 @@ import (
 // Survey returns the records of a key's first n replicas in every active ring layout, for read repair. It
 // leaves out replicas that do not reply in time. ctx must have a deadline.
 func (rd *Reader) Survey(ctx context.Context, key kv.Key, n int) (replies []readrepair.Reply, err error) {
-	err = rd.pool.RunWithPlan(ctx, key, n, func(p quorum.Plan) error {
+	err = rd.pool.RunWithPlan(ctx, key, message.Options{N: n}, func(p quorum.Plan) error {
 		found, err := rd.Collect(ctx, p, Request{Key: key}.toAllOwners())
 		replies = replies[:0]
 		for _, r := range found.Replies {
@@ -72,7 +72,7 @@ func (rd *Reader) Explain(ctx context.Context, key kv.Key, n int, timeout time.D
 	ctx, cancel := rd.pool.WithTimeout(ctx, o.Timeout)
 	defer cancel()
 	var ex Explanation
-	err = rd.pool.RunWithPlan(ctx, key, o.N, func(p quorum.Plan) error {
+	err = rd.pool.RunWithPlan(ctx, key, message.Options{N: o.N}, func(p quorum.Plan) error {
 		ex = rd.explainPlan(ctx, p, key, n)
 		return nil
 	})

@@ -111,11 +111,11 @@ func (vr *valueReader) prepare(ctx context.Context, o message.Options) bool {
 		return false
 	}
 	vr.view, vr.policy = pool.Cluster.View(), b.Policy()
-	p, err := quorum.NewPlan(vr.view, key, vr.options.N)
+	p, err := vr.options.BuildPlan(vr.view, key)
 	if err != nil || p.CheckCount("r", vr.options.R) != nil || p.IsDown(pool.Self) {
 		return false
 	}
-	return len(p.WithFactors(pool.FactorsFor(&b, o.N)).Groups) == 1
+	return len(p.Groups) == 1
 }
 
 // readLocal adds this node's record of the i-th key to the copies, if that record alone determines the result.

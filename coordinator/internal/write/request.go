@@ -167,12 +167,11 @@ func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 		return p, b, message.BadRequest("n=%d is not allowed: bucket %s has replicas_only=true and n=%d: omit n, or raise the bucket's n",
 			p.N, p.Key.Bucket, n)
 	}
-	b.Factors = wr.pool.FactorsFor(&b, p.N)
 	if p.Options, err = wr.pool.ResolveOptions(p.Key, p.Options); err != nil {
 		return p, b, err
 	}
 	for n := 1; p.AnyN && n < p.N; n++ { // the read before a write ignores r, but needs a quorum for each factor
-		b.Factors |= bucket.FactorsOf(n)
+		p.Factors |= bucket.FactorsOf(n)
 	}
 	if err := cmp.Or(p.Validate(), p.CheckExclusive(), p.CheckSession(), wr.pool.AdoptSession(p.Session)); err != nil {
 		return p, b, err

@@ -10,20 +10,18 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
-	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
 
 // Route finds a replica of the key to coordinate a write, in a bucket that is not linearizable, and returns
 // its reply. p must be validated, and ctx must have a deadline.
-func (wr *Writer) Route(ctx context.Context, p message.Put, factors bucket.Factors) (done message.PutResult, err error) {
+func (wr *Writer) Route(ctx context.Context, p message.Put) (done message.PutResult, err error) {
 	r := &router{wr: wr, put: p, newID: p.FirstAttempt}
 	need := p.W.Number() // number of replies needed; stays 0 for a w such as "quorum" until the replicas are known
-	err = wr.pool.RunWithPlan(ctx, p.Key, p.N, func(pl quorum.Plan) error {
+	err = wr.pool.RunWithPlan(ctx, p.Key, p.Options, func(pl quorum.Plan) error {
 		if err := pl.CheckCount("w", p.W); err != nil {
 			return err
 		}
-		pl = pl.WithFactors(factors)
 		need = pl.RepliesNeeded(p.W)
 		done, err = r.run(ctx, pl)
 		return err
