@@ -44,7 +44,6 @@ import (
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/internal/netio/tlsport"
 	"github.com/starling-kv/starling/node/membership"
-	"github.com/starling-kv/starling/node/peer"
 	"github.com/starling-kv/starling/node/resp"
 	"github.com/starling-kv/starling/node/resp/roster"
 	"github.com/starling-kv/starling/node/storage/datadir"
@@ -278,9 +277,9 @@ func (n *Node) connectPeers() error {
 		t, err := transport.NewTCP(transport.Options{
 			Listener: n.listeners.peer, Handler: n.inbound.wrapHandler(h), Secrets: n.currentSecrets, Dial: n.dialPeer,
 			Local: n.localHello, Admit: n.Admit, Resolve: n.resolvePeer, Stream: n.adminStreams.enqueue, Plain: n.cfg.PlainPeers,
-			ProbeRelease: peer.ProbeRelease, NoteRelease: n.NoteRelease,
-			Rand: func() float64 { return float64(randomUint64()>>11) / (1 << 53) },
-			Log:  n.log.Named("transport"),
+			NoteRelease: n.NoteRelease,
+			Rand:        func() float64 { return float64(randomUint64()>>11) / (1 << 53) },
+			Log:         n.log.Named("transport"),
 		})
 		n.tcp = t
 		return t, err
@@ -307,7 +306,7 @@ func (n *Node) startServers() (err error) {
 	n.registerMetrics()
 	n.slowLog.SetThreshold(n.cfg.SlowLogThreshold)
 	samples, sizes := &history{hasRedis: n.listeners.redis != nil}, newUsageService(n)
-	collections := resp.Collections{Sampler: coordinator.Sampler{Coordinator: n.Coordinator()}, OldestRelease: n.OldestRelease}
+	collections := resp.Collections{Sampler: coordinator.Sampler{Coordinator: n.Coordinator()}}
 	n.api, err = api.New(api.Options{
 		KV: collections, BulkKV: collections.Sampler, Watch: watchService{n}, Clock: n.Clock(),
 		Inspector: inspector{n}, Repairs: &repairService{Node: n}, Rebalancer: changeService{n},
@@ -315,7 +314,7 @@ func (n *Node) startServers() (err error) {
 		Copy:    resp.Copier{Procedures: n.Coordinator()}.Copy,
 		Delete:  collections.Delete,
 		Compact: n.compactStore,
-		Atomic:  atomicbatch.Sender{Coordinator: n.Coordinator()}.Send, OldestRelease: n.OldestRelease,
+		Atomic:  atomicbatch.Sender{Coordinator: n.Coordinator()}.Send,
 		Queues:  resp.Copier{Procedures: n.Coordinator()},
 		Buckets: n.BucketAdmin(), Access: n.AccessAdmin(), Gate: n.gate, Audit: n.audit,
 		Defaults: n.cfg.Defaults, Reach: n.dialAdminByName,

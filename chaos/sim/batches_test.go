@@ -15,7 +15,6 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/virtual"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
@@ -148,20 +147,13 @@ func TestBatchesPassAFrozenNode(t *testing.T) {
 	})
 }
 
-func TestBatchesWaitForTheUpgrade(t *testing.T) {
+func TestPipelinesShareCalls(t *testing.T) {
 	playStepScene(t, 1, func(s stepScene) {
 		var n batchCounts
 		s.checkPipelines(1)
 		s.net.OnRequest = n.countRequest
 		if s.checkPipelines(2); n.sharedReads == 0 || n.sharedWrites == 0 || n.forwards == 0 {
 			s.t.Errorf("a pipeline shared no calls: %+v", n)
-		}
-		for i, m := range s.owners {
-			m.process.NoteRelease(transport.Hello{Node: kv.NodeID(12345 + i), Release: release.Previous})
-		}
-		n = batchCounts{}
-		if s.checkPipelines(3); n.calls > 0 {
-			s.t.Errorf("%d batches were sent beside an old node", n.calls)
 		}
 	})
 }

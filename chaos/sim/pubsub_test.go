@@ -88,18 +88,16 @@ func TestPublishReachesExactlyTheSubscribers(t *testing.T) {
 	}
 }
 
-// A node that restarts with release 0.4 revokes no promise of its earlier process, and makes no new one.
-func TestPublishSkipsNoOldNode(t *testing.T) {
+// A handshake ends the promise of a node, because its new process does not know what the earlier one promised.
+func TestHandshakeEndsAPromise(t *testing.T) {
 	playReleaseScene(t, func(t *testing.T, r *linearRun) {
 		t.Helper()
 		r.putBucket(ungroupedDB, true)
 		d, from := director{t: t, w: r.world}, r.machines[0]
 		d.expectReceivers(from, "news", 0)
-		from.process.NoteRelease(transport.Hello{Node: r.machines[1].id, Release: release.Previous})
-		for range 3 {
-			if d.expectReceivers(from, "news", 0) == 0 {
-				t.Error("the message was not sent to the old node")
-			}
+		from.process.NoteRelease(transport.Hello{Node: r.machines[1].id, Release: release.Current})
+		if d.expectReceivers(from, "news", 0) == 0 {
+			t.Error("the message was not sent to the new process")
 		}
 	})
 }

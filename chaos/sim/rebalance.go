@@ -12,7 +12,6 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/chaos/sim/virtual"
 	"github.com/starling-kv/starling/internal/rebalance"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -139,7 +138,7 @@ func isMember(v ring.View, id kv.NodeID) bool {
 
 // clusterStateAt returns the state of the cluster that the member m would collect by polling all other nodes.
 func (w *world) clusterStateAt(m *machine) rebalance.ClusterState {
-	k := rebalance.ClusterState{N: 3, CanBypass: m.process.OldestRelease() >= release.V05}
+	k := rebalance.ClusterState{N: 3}
 	k.View, k.Prospect = m.process.KnownLayouts()
 	for _, o := range w.machines {
 		if o.starts == 0 {

@@ -2,7 +2,6 @@ package sim
 
 import (
 	"context"
-	"errors"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -68,38 +67,19 @@ func TestOldNodeClosesTheGate(t *testing.T) {
 		meet(r.owners[1].id, release.Previous)
 		checkOldestRelease(t, "after a rollback", m, release.Previous)
 
-		meet(r.owners[2].id, release.V03)
+		meet(r.owners[2].id, release.V04)
 		if err := r.runRequest("read", read); err == nil || !strings.Contains(err.Error(), release.DescribeUpgradePath()) {
 			t.Errorf("with three releases, a linearizable read returned %v", err)
+		}
+		if err := r.runRequest("bucket change", func(ctx context.Context) error {
+			_, err := m.process.PutBucket(ctx, "b", bucket.Change{Properties: bucket.Properties{ReplicasOnly: true}})
+			return err
+		}); err == nil || !strings.Contains(err.Error(), release.DescribeUpgradePath()) {
+			t.Errorf("with three releases, a change of a bucket returned %v", err)
 		}
 		meet(r.owners[1].id, release.Current)
 		if err := r.runRequest("read", read); err != nil {
 			t.Errorf("with a member that all others refuse: %v", err)
 		}
-	})
-}
-
-// While a node runs the previous release, the bucket properties that it lacks can be cleared, but not set.
-func TestOldNodeHoldsBackBucketProperties(t *testing.T) {
-	playReleaseScene(t, func(t *testing.T, r *linearRun) {
-		t.Helper()
-		p := r.owners[0].process
-		put := func(properties bucket.Properties, want error) {
-			t.Helper()
-			err := r.runRequest("bucket change", func(ctx context.Context) error {
-				_, err := p.PutBucket(ctx, "b", bucket.Change{Properties: properties})
-				return err
-			})
-			if !errors.Is(err, want) {
-				t.Errorf("%+v: got %v, want %v", properties, err, want)
-			}
-		}
-		put(bucket.Properties{ReapAfter: time.Hour}, nil)
-		p.NoteRelease(transport.Hello{Node: r.owners[1].id, Release: release.Previous})
-		for _, properties := range []bucket.Properties{{ReplicasOnly: true}, {ReapAfter: time.Minute}, {HomeZone: "z1"}} {
-			put(properties, bucket.ErrOldRelease)
-		}
-		put(bucket.Properties{ReapAfter: time.Hour, TTL: time.Hour}, nil)
-		put(bucket.Properties{}, nil)
 	})
 }

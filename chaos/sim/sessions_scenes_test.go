@@ -296,6 +296,7 @@ func TestRebalancingOutwaitsMarks(t *testing.T) {
 func TestSessionsWaitForTheUpgrade(t *testing.T) {
 	playSessionScene(t, 3, func(s *sessionScene) {
 		s.a.process.NoteRelease(transport.Hello{Node: s.b.id, Release: release.Previous})
+		s.a.process.NoteRelease(transport.Hello{Node: s.c.id, Release: release.V04})
 		s.expectCode(s.tryRead(new(sessionUser), s.a, questionKey), kv.CodeNotReady)
 		s.expectCode(s.tryWrite(new(sessionUser), s.a, coordinator.Put{Key: questionKey}), kv.CodeNotReady)
 	})

@@ -25,13 +25,6 @@ const slotsVersion = 2
 // stops it from loading the table from disk, and from completing its start with the table of a peer.
 const extendedVersion = 3
 
-// AddsExtended reports whether p gives a new value to a property that release 0.4 lacks. Clearing one does not count.
-func (p Properties) AddsExtended(old Properties) bool {
-	return (p.ReplicasOnly && !old.ReplicasOnly) ||
-		(p.ReapAfter != 0 && p.ReapAfter != old.ReapAfter) ||
-		(p.HomeZone != "" && p.HomeZone != old.HomeZone)
-}
-
 // HasSlots reports whether a bucket that groups its keys like Redis hash slots ([kv.GroupSlot]) was ever
 // created.
 func (t Table) HasSlots() bool {
@@ -45,7 +38,7 @@ func (t Table) HasSlots() bool {
 
 func (t Table) version() byte {
 	for _, e := range t.entries {
-		if e.AddsExtended(Properties{}) {
+		if e.ReplicasOnly || e.ReapAfter != 0 || e.HomeZone != "" {
 			return extendedVersion
 		}
 	}

@@ -35,8 +35,6 @@ var (
 		ErrRefused, MaxBuckets)
 	ErrTableTooLarge = fmt.Errorf("%w: the bucket table is full, because it also keeps the names of deleted buckets; "+
 		"reuse the name of a deleted bucket, or use a key prefix in an existing bucket", ErrRefused)
-	ErrOldRelease = fmt.Errorf("%w: replicas_only, reap_after and home_zone need release 0.5 on every node; "+
-		"upgrade the others first, including those that are down: see starling status", ErrRefused)
 )
 
 // Table maps bucket names to their entries. It is immutable: changes return a new Table. The zero Table is

@@ -189,8 +189,6 @@ func newCluster(t *testing.T, n int) *cluster {
 
 func (c *cluster) Connected(id kv.NodeID) bool { return !c.unreachable[id] }
 
-func (c *cluster) CanBatch() bool { return true }
-
 // Reserve keeps no reservations, so that the tests can predict the numbers of rounds.
 func (c *cluster) Reserve(_ context.Context, at kv.NodeID, _ map[uint16]uint64) (map[uint16]uint64, error) {
 	c.mu.Lock()

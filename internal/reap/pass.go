@@ -141,7 +141,7 @@ func (p *pass) examineRecord(key kv.Key, r kv.Record, digest uint64) {
 			return
 		}
 	}
-	it, ok := p.proposeItem(s)
+	it, ok := p.evaluateBusy(s, p.Now())
 	p.countYoungReceipt(key, ok)
 	if !ok {
 		p.nextDue = earlierOf(p.nextDue, p.Rules.nextDue(s, p.Now()))

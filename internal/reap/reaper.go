@@ -44,8 +44,6 @@ type Peers interface {
 	ApplyAll(ctx context.Context, to kv.NodeID, requests Requests) (Replies, error)
 	// RaiseReapNumbers makes another member durably store the numbers of rounds in which it took no part.
 	RaiseReapNumbers(ctx context.Context, at kv.NodeID, numbers map[uint16]uint64) error
-	// CanBatch reports whether all members accept several requests in one message.
-	CanBatch() bool
 	// Connected reports whether there is a connection to the node. It does not block.
 	Connected(id kv.NodeID) bool
 }
@@ -68,8 +66,6 @@ type Config struct {
 	Pledges func() pledge.Table
 	// RoundTrip returns the network's round-trip time to a member. If it is nil, all members are nearby.
 	RoundTrip func(kv.NodeID) time.Duration
-	// CanTrim reports whether all members understand a [Trim]. If it is nil, busy records are not trimmed.
-	CanTrim func() bool
 	// Random returns random bits. They jitter Interval, and randomize the sequence number that identifies
 	// each garbage collection round. Random is never called concurrently.
 	Random func() uint64
@@ -292,7 +288,7 @@ func (r *Reaper) reapPartitions(ctx context.Context, partitions []uint16, rescan
 	for _, partition := range partitions {
 		p := r.scanPartition(ctx, partition, rescan)
 		passes, rounds, items = append(passes, p), rounds+min(1, len(p.pending)), items+len(p.pending)
-		if rounds == MaxRounds || items >= MaxItems || time.Since(begun) >= maxBatchDelay || !r.Peers.CanBatch() {
+		if rounds == MaxRounds || items >= MaxItems || time.Since(begun) >= maxBatchDelay {
 			break
 		}
 	}

@@ -28,14 +28,6 @@ type Trim struct {
 
 func (t Trim) isTotal() bool { return t.Retirement.At.IsZero() }
 
-// proposeItem returns what may be removed from a record now.
-func (r *Reaper) proposeItem(s subject) (Item, bool) {
-	if r.CanTrim != nil && r.CanTrim() {
-		return r.evaluateBusy(s, r.Now())
-	}
-	return r.evaluate(s, r.Now())
-}
-
 // evaluateBusy is like [Rules.evaluate], but trims a record that is too busy to be folded. A counter is too busy for as
 // long as it may have receipts.
 func (u Rules) evaluateBusy(s subject, now time.Time) (Item, bool) {

@@ -78,7 +78,7 @@ func (p *planner) bypassDownMembers(planned *ring.Layout) *ring.Layout {
 			outage.Absent = append(outage.Absent, m.ID)
 		}
 	}
-	if !p.CanBypass || len(outage.Absent) == 0 {
+	if len(outage.Absent) == 0 {
 		return planned
 	}
 	if next, ok := p.plan.View.Bypass(planned, outage); ok {

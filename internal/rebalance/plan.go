@@ -50,8 +50,6 @@ type ClusterState struct {
 	All      []Node // the members and all other known nodes
 	N        int    // default replication factor
 	MaxN     int    // highest replication factor of any stored key
-	// CanBypass is set if all nodes run a release that can finish a change without the members that are down.
-	CanBypass bool
 }
 
 // Node is the latest information about one node.

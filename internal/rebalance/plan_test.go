@@ -393,7 +393,7 @@ func TestWarnings(t *testing.T) {
 	}{
 		{
 			"a member is down", newRequest(KindJoin, "n5"),
-			func(k *ClusterState) { k.nodeNamed("n2").Status = nil }, "n2 does not respond: the change waits until it does",
+			func(k *ClusterState) { k.nodeNamed("n2").Status = nil }, "n2 does not respond: its partitions stay in place",
 		},
 		{
 			"too few nodes for some keys", newRequest(KindLeave, "n1"), func(k *ClusterState) { k.MaxN = 4 },

@@ -45,10 +45,8 @@ type AnnouncerConfig struct {
 	// the reply. It is called concurrently, but never twice at once for the same member. It must set its
 	// own deadlines, and return soon after ctx is canceled.
 	Announce func(ctx context.Context, to kv.NodeID, a Announcement) (AnnounceReply, error)
-	// Relay calls [Relay.Forward] on a member, which may be this node. It is used only while CanRelay reports that all
-	// members support it.
-	Relay    func(ctx context.Context, via kv.NodeID, own Checkpoint) (NodeIDs, error)
-	CanRelay func() bool
+	// Relay calls [Relay.Forward] on a member, which may be this node.
+	Relay func(ctx context.Context, via kv.NodeID, own Checkpoint) (NodeIDs, error)
 	// Connected reports whether there is an open connection to a member. It must not block. After a
 	// disconnect, the Announcer introduces this process to the member again, because a second process may
 	// have connected to the member under the same node ID in the meantime.

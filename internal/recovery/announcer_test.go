@@ -107,7 +107,7 @@ func (c *cluster) startOne(m *machine) {
 	relay := c.startRelay(m, l)
 	m.up.Store(l)
 	k := NewAnnouncer(AnnouncerConfig{
-		Relay: relay, CanRelay: func() bool { return true },
+		Relay:   relay,
 		Tracker: l, CheckpointInterval: checkpointInterval, Acknowledged: m.acked.Load, Log: zap.NewNop(),
 		Random: func() uint64 { return uint64(m.id) },
 		Announce: func(ctx context.Context, to kv.NodeID, a Announcement) (AnnounceReply, error) {

@@ -14,7 +14,7 @@ const minRelayedMembers = 8
 // relayTimeout returns how long a node waits for a relay before it announces a checkpoint itself.
 func relayTimeout(interval time.Duration) time.Duration { return interval / 5 }
 
-func (an *Announcer) usesRelay() bool { return len(an.ids)+1 >= minRelayedMembers && an.CanRelay() }
+func (an *Announcer) usesRelay() bool { return len(an.ids)+1 >= minRelayedMembers }
 
 // relayedPeriod returns the time between relayed checkpoints. It is so short that even the checkpoint after a failure of
 // the relay is announced within CheckpointInterval.

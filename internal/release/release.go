@@ -12,8 +12,7 @@ type Number uint16
 
 // The releases that the code tells apart.
 const (
-	V03 Number = 3 // stands for all earlier releases too
-	V04 Number = 4 // the last release that does not state its number
+	V04 Number = 4 // also stands for the earlier releases, because none of them states its number
 	V05 Number = 5
 	V06 Number = 6
 
@@ -28,8 +27,8 @@ func (n Number) String() string {
 	switch n {
 	case 0:
 		return ""
-	case V03:
-		return "0.3 or older"
+	case V04:
+		return "0.4 or older"
 	default:
 		return fmt.Sprintf("%d.%d", uint16(n>>8), uint16(n&0xff))
 	}

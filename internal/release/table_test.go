@@ -16,9 +16,9 @@ func TestFindOldest(t *testing.T) {
 		"a later release":      {Table{2: {Release: Current + 1}}, Current},
 		"an unknown member":    {nil, Previous},
 		"an old member":        {Table{2: {Release: Previous}}, Previous},
-		"a refused member":     {Table{2: {Release: V03}}, V03},
+		"a refused member":     {Table{2: {Release: V04}}, V04},
 		"an old non-member":    {Table{2: {Release: Current}, 9: {Release: Previous}}, Previous},
-		"a refused non-member": {Table{2: {Release: Current}, 9: {Release: V03}}, Previous},
+		"a refused non-member": {Table{2: {Release: Current}, 9: {Release: V04}}, Previous},
 	} {
 		if got := c.table.FindOldest([]kv.NodeID{2}); got != c.want {
 			t.Errorf("%s: got %v, want %v", name, got, c.want)

@@ -75,8 +75,6 @@ func (a *fakeAccess) Create(_ context.Context, g access.Grant) (string, access.T
 	return text, token, schema.Propagation{Known: []string{"n1"}, Unheard: []string{"n2"}}, err
 }
 
-func (a *fakeAccess) CheckDerivable() error { return a.refused }
-
 func (a *fakeAccess) Revoke(_ context.Context, name string) (schema.Propagation, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()

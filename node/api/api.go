@@ -16,7 +16,6 @@ import (
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/hotkeys"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/slowlog"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
@@ -57,8 +56,6 @@ type Options struct {
 	BulkKV data.KV
 	// Atomic runs atomic batches. By default it is nil, and they cannot be used.
 	Atomic data.AtomicSender
-	// OldestRelease returns the oldest release in the cluster. By default all nodes run the current one.
-	OldestRelease func() release.Number
 	// Usage estimates the size of buckets. By default it is nil, and requests for estimates are refused.
 	Usage admin.Usage
 	// Copy copies one key to another bucket, for the route /copy/. By default it is nil, and the route cannot
@@ -147,9 +144,6 @@ func New(o Options) (*Server, error) {
 		return nil, err
 	}
 	o.SlowLog, o.HotKeys = cmp.Or(o.SlowLog, new(slowlog.Log)), cmp.Or(o.HotKeys, new(hotkeys.Tracker))
-	if o.OldestRelease == nil {
-		o.OldestRelease = func() release.Number { return release.Current }
-	}
 	server, err := httpd.New(httpd.Config{
 		Gate: o.Gate, Audit: o.Audit, Registry: o.Registry, Log: o.Log, TLS: o.TLS, Web: o.Web, Limits: o.Limits,
 		Timeout: o.Timeout, SchedulerLag: o.SchedulerLag, LongestRoundTrip: o.LongestRoundTrip, SlowLog: o.SlowLog,
@@ -159,7 +153,7 @@ func New(o Options) (*Server, error) {
 	}
 	dataService := &data.Service{
 		Server: server, KV: o.KV, Watcher: o.Watch, Clock: o.Clock, Buckets: o.Buckets.Table, Keyring: o.Keyring, Audit: o.Audit,
-		HotKeys: o.HotKeys, Atomic: o.Atomic, OldestRelease: o.OldestRelease, Timeout: o.Timeout,
+		HotKeys: o.HotKeys, Atomic: o.Atomic, Timeout: o.Timeout,
 	}
 	adminService := &admin.Service{
 		Server: server, Inspector: o.Inspector, Repairs: o.Repairs, Rebalancer: o.Rebalancer, Backups: o.Backups, Buckets: o.Buckets,

@@ -88,10 +88,6 @@ func TestDeriveRequests(t *testing.T) {
 			t.Errorf("with %q: got %d %s, want %d", header, a.status, a.body, want)
 		}
 	}
-	table.refused = access.ErrRefused
-	if a := n.do("POST", "/tokens/derive", valid, adminHeader); a.status != 409 {
-		t.Errorf("during an upgrade: %d %s", a.status, a.body)
-	}
 }
 
 // revokingWatcher revokes a token after a watch has begun, and then delivers its events.

@@ -10,7 +10,6 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/access"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -108,17 +107,6 @@ func TestConditionsFollowRFC9110(t *testing.T) {
 	}
 	if a := n.do("GET", "/v1/kv/b/one", "", `If-Match: W/"0000000000000001"`); !strings.Contains(a.body, "weak") {
 		t.Errorf("a weak ETag: %s", a.body)
-	}
-}
-
-func TestNewFeaturesWaitForUpgrade(t *testing.T) {
-	n := startServer(t, new(fakeKV), func(o *Options) { o.OldestRelease = func() release.Number { return release.V04 } })
-	for _, a := range []response{
-		n.do("GET", "/v1/kv/b?order=desc", ""), n.do("POST", "/v1/batch", `{"atomic": true, "requests": [{"get": "b/k"}]}`),
-	} {
-		if a.status != 400 || !strings.Contains(a.body, "finish the upgrade") {
-			t.Errorf("%d %s", a.status, a.body)
-		}
 	}
 }
 

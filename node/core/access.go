@@ -3,13 +3,11 @@ package core
 import (
 	"context"
 	"encoding/binary"
-	"fmt"
 	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -49,14 +47,6 @@ func (t accessAdmin) Create(ctx context.Context, g access.Grant) (text string, t
 	}
 	token, _ = t.table.Current().Get(hash)
 	return text, token, h, nil
-}
-
-// CheckDerivable returns an error while some node would reject derived tokens.
-func (t accessAdmin) CheckDerivable() error {
-	if t.OldestRelease() < release.V05 {
-		return fmt.Errorf("derived tokens need release %v on every node: finish the upgrade", release.V05)
-	}
-	return nil
 }
 
 // Revoke invalidates the named access token on all nodes.

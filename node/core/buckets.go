@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/tablesync"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
@@ -100,8 +99,8 @@ func (b bucketAdmin) Put(ctx context.Context, name string, c bucket.Change) (unr
 
 // checkSupport refuses properties that the releases or zones of the members do not allow.
 func (b bucketAdmin) checkSupport(t bucket.Table, name string, c bucket.Change) error {
-	if old, _ := t.Get(name); c.AddsExtended(old.Properties) && b.OldestRelease() < release.V05 {
-		return bucket.ErrOldRelease
+	if err := b.checkNoSkippedRelease(); err != nil {
+		return err
 	}
 	v := b.pendingLayouts.PendingView()
 	var zones []string

@@ -296,7 +296,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 	c.client = peer.NewClient(peer.Config{
 		Self: c.id, Local: c.replica, Merger: c.replica, Views: known, Transport: c.transport, StoreBusy: c.IsBusy,
 		Member:   func(id kv.NodeID) bool { _, is := c.pendingLayouts.PendingView().Member(id); return is },
-		CanBatch: func() bool { return c.OldestRelease() >= release.V05 }, OnResume: c.opts.Turn,
+		OnResume: c.opts.Turn,
 	})
 	c.storeSender.Store(c.client)
 	c.coordinator = coordinator.New(coordinator.Config{

@@ -74,7 +74,6 @@ func (z *homeZones) suspend(partition uint16) {
 }
 
 // suspendHomeZones makes all live nodes ignore the preferred zones of the partitions for a while.
-// It needs no check of the release, because a node of 0.4 cannot run while a bucket prefers a zone.
 func (c *Core) suspendHomeZones(ctx context.Context, partitions []uint16) {
 	preferred := c.resolveHomeZones()
 	partitions = slices.DeleteFunc(slices.Clone(partitions), func(p uint16) bool { return preferred[p].Zone == "" })

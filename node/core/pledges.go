@@ -194,11 +194,7 @@ func (k *pledgeKeeper) fetchReport(ctx context.Context, from kv.NodeID, partitio
 	if err := k.newSyncer().syncWith(ctx, from); err != nil {
 		return pledge.Report{}, err
 	}
-	r, isOld, err := k.core.client.FetchPledgeReport(ctx, from, pledge.Query{Partitions: partitions})
-	if isOld { // it refuses all narrow rounds, and will void its stored pledges when it is upgraded
-		r.Stored, r.View, r.Registered = k.table.Durable().Get(k.core.id).Version, k.core.pendingLayouts.PendingView().Digest(), true
-	}
-	return r, err
+	return k.core.client.FetchPledgeReport(ctx, from, pledge.Query{Partitions: partitions})
 }
 
 // inheritFrom copies the pledges and reap numbers of a node from which this node has merged partitions. They thus survive

@@ -102,7 +102,7 @@ func (u *pledgeUpdater) updatePledge(ctx context.Context) error {
 func (u *pledgeUpdater) findWanted(v ring.View) pledge.Scope {
 	c, refused := u.core, u.keeper.state.Load().Refused
 	wanted := u.keeper.table.Current().SelectNamed("").Plus(refused.Minus(refused))
-	mayBegin := len(v.Members()) > pledge.Anchors && c.OldestRelease() >= release.V05
+	mayBegin := len(v.Members()) > pledge.Anchors
 	demands := u.keeper.listDemands()
 	for name, e := range c.Buckets().All() {
 		if _, isNamed := wanted[name]; (e.HasHomes || e.ReplicasOnly) && (isNamed || mayBegin) {
@@ -190,7 +190,7 @@ func (u *pledgeUpdater) extendPledge(ctx context.Context, v ring.View, excluded,
 		u.occupied = nil
 	}
 	added := u.keeper.table.Durable().KeepNamedByAll(wanted.Minus(excluded).Minus(u.occupied), memberIDs(v))
-	if added.IsEmpty() || u.core.OldestRelease() < release.V05 || !recovery.HasStartQuorum(v, u.core.id, u.core.discovery.Alive) {
+	if added.IsEmpty() || !recovery.HasStartQuorum(v, u.core.id, u.core.discovery.Alive) {
 		return nil
 	}
 	// The first scan keeps the node from refusing updates of the records that it holds. Only the second one proves anything.

@@ -2,16 +2,13 @@ package core
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/pubsub"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/peer"
 	"github.com/starling-kv/starling/node/resp"
@@ -66,12 +63,7 @@ func (m *pubsubRelay) sendToSubscribers(
 		ctx, cancel := m.core.WithTimeoutFor(ctx, id, broadcastTimeout)
 		defer cancel()
 		defer m.tried.LoadOrStore(id, true)
-		if m.core.OldestRelease() >= release.V05 {
-			if n, err := send(ctx, id, m.routes.BeginRenewal(id)); !errors.Is(err, message.ErrOutdated) {
-				return n, err
-			}
-		}
-		return send(ctx, id, nil)
+		return send(ctx, id, m.routes.BeginRenewal(id))
 	}) {
 		receivers += reply.Value
 	}
@@ -103,8 +95,7 @@ func (m *pubsubRelay) serveRevocation(from kv.NodeID) (known bool) {
 // introductionRetryDelay is how often a new node asks whether gossip about it has reached another node.
 const introductionRetryDelay = 50 * time.Millisecond
 
-// Introduce waits until each reachable node knows that this process is running. Only the first call sends requests. A
-// node of release 0.4 refuses the request, and continues to rely on gossip.
+// Introduce waits until each reachable node knows that this process is running. Only the first call sends requests.
 func (m *pubsubRelay) Introduce(ctx context.Context) {
 	if m.core.views.Current().Newest() == nil {
 		return // the node belongs to no cluster yet

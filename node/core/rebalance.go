@@ -11,7 +11,6 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/rebalance"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/ring"
@@ -348,7 +347,7 @@ func (c *Core) Survey(ctx context.Context) rebalance.ClusterState {
 // effect, it syncs the ring layouts with the nodes that reply.
 func (c *Core) surveyNodes(ctx context.Context, all []ring.Member) rebalance.ClusterState {
 	statuses := c.repairs.rebalancer.Poll(ctx, all)
-	known := rebalance.ClusterState{All: make([]rebalance.Node, len(all)), N: c.opts.Defaults.N, CanBypass: c.OldestRelease() >= release.V05}
+	known := rebalance.ClusterState{All: make([]rebalance.Node, len(all)), N: c.opts.Defaults.N}
 	known.View, known.Prospect = layoutService{c}.durableLayouts()
 	for i, m := range all {
 		n := &known.All[i]

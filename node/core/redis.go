@@ -10,7 +10,6 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
-	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/peer"
@@ -28,14 +27,9 @@ func (c *Core) RedisScripts() resp.Scripts { return clusterScripts{c} }
 // runs all commands on their key (the key's home).
 func (c *Core) RedisHomes() resp.Homes { return blockingRelay{c} }
 
-// ExchangeRedisStatus sends the status of this node's Redis port to another node, and returns that node's. The result is empty
-// for release 0.4, whose refusal still shows that the node is reachable.
+// ExchangeRedisStatus sends the status of this node's Redis port to another node, and returns that node's.
 func (c *Core) ExchangeRedisStatus(ctx context.Context, with kv.NodeID, status []byte) ([]byte, error) {
-	reply, err := c.client.ExchangeRedisStatus(ctx, with, status)
-	if errors.Is(err, message.ErrOutdated) {
-		return nil, nil
-	}
-	return reply, err
+	return c.client.ExchangeRedisStatus(ctx, with, status)
 }
 
 // clusterScripts shares Lua scripts among all live nodes, because a Redis client may load a script on one

@@ -23,7 +23,7 @@ import (
 // OldestRelease returns the oldest release in the cluster. It is the gate for every feature that the previous release
 // would misunderstand:
 //
-//	if c.OldestRelease() >= release.V05 { ... }
+//	if c.OldestRelease() >= release.V06 { ... }
 //
 // It never waits for the disk or the network, and takes no lock unless the cluster has changed. Members, joining nodes
 // and live non-members all count. A member that is down counts with the release that it last ran, or as
@@ -188,7 +188,7 @@ func (c *Core) fetchMissingReleases(ctx context.Context, turn int) {
 		return
 	}
 	sources := slices.DeleteFunc(slices.Clone(others), func(id kv.NodeID) bool {
-		return !c.discovery.Alive(id) || (known[id].Direct && known[id].Release < release.V05)
+		return !c.discovery.Alive(id) || (known[id].Direct && known[id].Release < release.Previous)
 	})
 	if len(sources) == 0 {
 		return
@@ -200,8 +200,9 @@ func (c *Core) fetchMissingReleases(ctx context.Context, turn int) {
 	}
 }
 
-// checkNoSkippedRelease refuses a request to a linearizable bucket while the members run three releases. This node refuses
-// the oldest, but those can form quorums with the ones in between, and their reads would miss writes acknowledged here.
+// checkNoSkippedRelease returns an error while the members run three releases. This node refuses the oldest, but those
+// can form quorums with the ones in between, under rules that this node no longer allows for. Linearizable buckets,
+// sessions and bucket properties would then lose their guarantees.
 func (c *Core) checkNoSkippedRelease() error {
 	if c.OldestRelease() >= release.Previous {
 		return nil

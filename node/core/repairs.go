@@ -16,7 +16,6 @@ import (
 	"github.com/starling-kv/starling/internal/rebalance/cleanup"
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/replica"
 	"github.com/starling-kv/starling/readrepair"
@@ -110,12 +109,11 @@ func (c *Core) initRepairs() {
 	})
 	r.readRepairer = readrepair.New(readrepair.Config{Owners: c.coordinator, Peers: c.client, Log: log.Named("readrepair")})
 	r.reapMember = reap.NewMember(c.replica, adapter, c.world.Clock.Passed)
-	peers := reapPeers{c.client, c.id, r.reapMember, c.replica, c.OldestRelease, c.replica.HomeEpoch, new(sync.Map)}
+	peers := reapPeers{c.client, c.id, r.reapMember, c.replica, c.replica.HomeEpoch, new(sync.Map)}
 	r.reaper = reap.New(reap.Config{
 		Rules: o.Reap, Self: c.id, Local: adapter, Peers: peers, Pledges: adapter.Pledges,
 		View: adapter.View, Starts: adapter.StartsDigest, LastWriteWins: adapter.isLastWriteWins, Now: c.world.Clock.Passed,
 		Random: forkRandom(c.world.Random), Log: log.Named("reap"), Interval: o.ReapEvery, RoundTrip: c.RoundTrip, Buckets: c.Buckets,
-		CanTrim: func() bool { return c.OldestRelease() >= release.V05 },
 	})
 	r.cleaner = cleanup.New(cleanup.Config{
 		Self: c.id, View: adapter.View, Local: cleanupAdapter{adapter}, Peers: cleanupAdapter{adapter},
@@ -138,7 +136,6 @@ func (c *Core) initAnnouncer() {
 		Tracker: c.ledger, Announce: c.admission.announceStart, Connected: c.client.Connected, Quit: c.world.Quit, OnRollback: c.quarantineAll,
 		RegisterTimeout: o.Patience, CheckpointInterval: interval, Acknowledged: c.replica.Acknowledged,
 		Random: c.world.Random, Log: c.world.Log.Named("standing"),
-		CanRelay: func() bool { return c.OldestRelease() >= release.V05 },
 		Relay: func(ctx context.Context, via kv.NodeID, own recovery.Checkpoint) (recovery.NodeIDs, error) {
 			if via == c.id {
 				return r.relay.Forward(ctx, own)

@@ -3,12 +3,10 @@ package core
 import (
 	"context"
 	"encoding/binary"
-	"time"
 
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -51,15 +49,7 @@ func (a sessionAdapter) MergeFrom(ctx context.Context, peer kv.NodeID, partition
 
 func (a sessionAdapter) ReadClock() (kv.HLC, error) { return a.core.sessions.ReadClock() }
 
-func (a sessionAdapter) CheckSupport() error {
-	if a.core.OldestRelease() >= release.V05 {
-		return nil
-	}
-	return &kv.Error{
-		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-		Message: "sessions need release 0.5 on all nodes: finish the upgrade, or read with r=quorum and monotonic=true without a session",
-	}
-}
+func (a sessionAdapter) CheckSupport() error { return a.core.checkNoSkippedRelease() }
 
 // findStableN returns the replication factor of a leaderless bucket. It returns 0 while that factor is changing, and for
 // a linearizable bucket.

@@ -46,7 +46,7 @@ func (*slowCommitter) Store(req message.StoreRequest, done func(error)) {
 
 func TestBatchedStoresKeepTheirOutcomes(t *testing.T) {
 	withPair(t, func(p *pair) {
-		p.server.Replica, p.client.canBatch = new(slowCommitter), func() bool { return true }
+		p.server.Replica = new(slowCommitter)
 		begun := time.Now()
 		var open sync.WaitGroup
 		for i, tt := range []struct {
@@ -96,7 +96,7 @@ func (h *slowHome) ServeForward(ctx context.Context, req message.ForwardRequest)
 func TestForwardedWritesKeepTheirOutcomes(t *testing.T) {
 	withPair(t, func(p *pair) {
 		home := new(slowHome)
-		p.server.Coordinator, p.client.canBatch = home, func() bool { return true }
+		p.server.Coordinator = home
 		ctx, cancel := context.WithTimeout(p.ctx, time.Second)
 		defer cancel()
 		all := make([]*message.ForwardRequest, 40) // these need several calls

@@ -83,10 +83,10 @@ const (
 	methodRedisStatus    transport.Method = 81
 )
 
-// methodNamesReverse is methodNames for a listing in descending order, which release 0.4 must refuse and not ignore.
+// methodNamesReverse is methodNames for a listing in descending order.
 const methodNamesReverse transport.Method = 91
 
-// These methods save calls in a large cluster. Release 0.4 lacks them.
+// These methods save calls in a large cluster.
 const (
 	methodPublishRenewing  transport.Method = 82 // like methodPublish, but the reply ends with a promise
 	methodBatchesRenewing  transport.Method = 83 // the same for methodPublishBatches
@@ -96,7 +96,7 @@ const (
 	methodRaiseReapNumbers transport.Method = 90
 )
 
-// These methods carry the keys of several requests. Release 0.4 lacks them.
+// These methods carry the keys of several requests.
 const (
 	methodMatch      transport.Method = 76
 	methodStoreAll   transport.Method = 77
@@ -143,14 +143,13 @@ type Client struct {
 	isMember     func(kv.NodeID) bool
 	running      sync.WaitGroup // tracks the goroutines that run blocking reads of the local replica
 	exchange     viewExchange
-	canBatch     func() bool
 	onResume     func(place uint64)
 	stores       []storeBatch // not sent yet; used only by the store's commit goroutine
 }
 
 var _ message.Replicas = (*Client)(nil)
 
-// Config holds the dependencies of a [Client]. All fields except StoreBusy, CanBatch and OnResume are required.
+// Config holds the dependencies of a [Client]. All fields except StoreBusy and OnResume are required.
 type Config struct {
 	Self      kv.NodeID
 	Local     Replica
@@ -162,18 +161,15 @@ type Config struct {
 	// StoreBusy reports whether this node is so busy with client requests that peers should pause between the
 	// repair requests that they send it. If it is nil, the node is never considered busy.
 	StoreBusy func() bool
-	// CanBatch reports whether all nodes know the methods that carry several requests. If it is set, the store must call
-	// [Client.FlushStores].
-	CanBatch func() bool
 	// OnResume is called between the results of a batch. The simulation pauses in it, so that the writes resume in order.
 	OnResume func(place uint64)
 }
 
-// NewClient returns a client for the node cfg.Self.
+// NewClient returns a client for the node cfg.Self. The node's store must call [Client.FlushStores] before each commit.
 func NewClient(cfg Config) *Client {
 	return &Client{
 		self: cfg.Self, local: cfg.Local, merger: cfg.Merger, views: cfg.Views, transport: cfg.Transport,
-		repairSlots: make(chan struct{}, maxRepairs), storeBusy: cfg.StoreBusy, isMember: cfg.Member, canBatch: cfg.CanBatch,
+		repairSlots: make(chan struct{}, maxRepairs), storeBusy: cfg.StoreBusy, isMember: cfg.Member,
 		onResume: cfg.OnResume,
 	}
 }
@@ -241,7 +237,7 @@ func (c *Client) fetchLocal(req message.FetchRequest, done func(message.FetchRep
 
 // Store implements [message.Replicas].
 func (c *Client) Store(ctx context.Context, to kv.NodeID, req message.StoreRequest, done func(error)) {
-	if req.InCommit && to != c.self && c.allowsBatches() && c.queueStore(ctx, to, &req, done) {
+	if req.InCommit && to != c.self && c.queueStore(ctx, to, &req, done) {
 		return
 	}
 	c.noteRequest()

@@ -24,7 +24,7 @@ func (c *Client) ForwardAll(
 ) {
 	for next := 0; next < len(all); {
 		first := next
-		if next == len(all)-1 || !c.allowsBatches() {
+		if next == len(all)-1 {
 			c.Forward(ctx, to, *all[first], func(result message.PutResult, err error) { done(first, result, err) })
 			next++
 			continue

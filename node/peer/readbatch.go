@@ -75,12 +75,7 @@ func (c *Client) ReadSettled(fence uint64, own kv.Slot) (r kv.Record, digest uin
 }
 
 // BeginMatches implements [message.Matcher].
-func (c *Client) BeginMatches() bool {
-	c.noteRequest()
-	return c.allowsBatches()
-}
-
-func (c *Client) allowsBatches() bool { return c.canBatch != nil && c.canBatch() }
+func (c *Client) BeginMatches() { c.noteRequest() }
 
 // Match implements [message.Matcher].
 func (c *Client) Match(ctx context.Context, to kv.NodeID, req *message.MatchRequest, done func(message.MatchReply, error)) {

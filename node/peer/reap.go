@@ -2,9 +2,7 @@ package peer
 
 import (
 	"context"
-	"errors"
 
-	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/reap/pledge"
 	"github.com/starling-kv/starling/internal/tablesync"
@@ -40,7 +38,7 @@ func (c *Client) ApplyAll(ctx context.Context, to kv.NodeID, requests reap.Reque
 	return c.sendRounds(ctx, to, methodApply, methodApplyAll, requests)
 }
 
-// sendRounds sends a single request by the method that release 0.4 knows too.
+// sendRounds sends a single request without the framing of a batch.
 func (c *Client) sendRounds(ctx context.Context, to kv.NodeID, one, many transport.Method, requests reap.Requests) (reap.Replies, error) {
 	if len(requests) != 1 {
 		return callDecoded(ctx, c, to, many, requests, reap.DecodeReplies)
@@ -49,25 +47,16 @@ func (c *Client) sendRounds(ctx context.Context, to kv.NodeID, one, many transpo
 	return reap.Replies{reply}, err
 }
 
-// SyncPledges exchanges the table of pledges with a node. A node of release 0.4 keeps none, so nothing is left to exchange.
+// SyncPledges exchanges the table of pledges with a node.
 func (c *Client) SyncPledges(
 	ctx context.Context, to kv.NodeID, m tablesync.Message[pledge.Table],
 ) (tablesync.Message[pledge.Table], error) {
-	reply, err := callDecoded(ctx, c, to, methodPledges, m, decodePledges)
-	if errors.Is(err, message.ErrOutdated) {
-		return tablesync.Message[pledge.Table]{Digest: m.Digest}, nil
-	}
-	return reply, err
+	return callDecoded(ctx, c, to, methodPledges, m, decodePledges)
 }
 
-// FetchPledgeReport asks a member for its reap numbers, and for the pledge of this node that it has stored. For a node of
-// release 0.4, isOld is true and the report has only the numbers.
-func (c *Client) FetchPledgeReport(ctx context.Context, from kv.NodeID, q pledge.Query) (r pledge.Report, isOld bool, err error) {
-	if r, err = callDecoded(ctx, c, from, methodPledgeReport, q, pledge.DecodeReport); !errors.Is(err, message.ErrOutdated) {
-		return r, false, err
-	}
-	numbers, err := c.ReapNumbers(ctx, from)
-	return pledge.Report{Numbers: mapNumbers(numbers)}, true, err
+// FetchPledgeReport asks a member for its reap numbers, and for the pledge of this node that it has stored.
+func (c *Client) FetchPledgeReport(ctx context.Context, from kv.NodeID, q pledge.Query) (pledge.Report, error) {
+	return callDecoded(ctx, c, from, methodPledgeReport, q, pledge.DecodeReport)
 }
 
 // RaiseReapNumbers makes a member durably store the numbers of rounds in which it took no part.

@@ -6,11 +6,10 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// The texts are spelled out here because release 0.4 sends and matches them.
+// The texts are spelled out here because the previous release sends and matches them.
 func TestRefusalsBecomeTypedErrors(t *testing.T) {
 	if unknownMethod != "is not known to this version" || transport.TooManyRequests != "too many requests" {
 		t.Error("a text that other releases match has changed")
@@ -27,10 +26,6 @@ func TestRefusalsBecomeTypedErrors(t *testing.T) {
 			if !message.NotRun(err) || errors.Is(err, kind) != errors.Is(want, kind) {
 				t.Errorf("%q became %v, want %v", text, err, want)
 			}
-		}
-		got, err := ProbeRelease(func(transport.Method) ([]byte, error) { return nil, refusal })
-		if isOld := errors.Is(want, message.ErrOutdated); (got == release.V03) != isOld || (err == nil) != isOld {
-			t.Errorf("a probe that is refused with %q: release %q, %v", text, got, err)
 		}
 	}
 }

@@ -127,12 +127,10 @@ func (c *Client) ReapNumbers(ctx context.Context, from kv.NodeID) ([]PartitionNu
 }
 
 // ReserveReapNumbers makes a node durably record that each partition's rounds of tombstone garbage collection may use
-// numbers up to its limit. It returns the highest numbers that were reserved or used before. A node of release 0.4
-// keeps no reservations, and the result is then empty.
+// numbers up to its limit. It returns the highest numbers that were reserved or used before.
 func (c *Client) ReserveReapNumbers(ctx context.Context, at kv.NodeID, limits map[uint16]uint64) (previous map[uint16]uint64, err error) {
 	reply, err := callDecoded(ctx, c, at, methodReserve, listNumbers(limits), decodeNumbers)
 	switch {
-	case errors.Is(err, message.ErrOutdated):
 	case err != nil:
 		return nil, err
 	case len(reply) != len(limits):

@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// These methods carry the rounds of package session. Release 0.4 lacks them.
+// These methods carry the rounds of package session.
 const (
 	methodSessionMark   transport.Method = 97
 	methodSessionReport transport.Method = 98

@@ -94,14 +94,10 @@ func (s *Server) ensureBucket(ctx context.Context, name string) error {
 	return err
 }
 
-// createBucket creates a database's bucket. During an upgrade it omits ReapAfter, which the older nodes lack.
+// createBucket creates a database's bucket.
 func (s *Server) createBucket(ctx context.Context, name string, c bucket.Change) error {
 	c.ReapAfter, c.UnlessRival = s.ReapAfter, s.grouped
 	_, err := s.Properties.Put(ctx, name, c)
-	if errors.Is(err, bucket.ErrOldRelease) {
-		c.ReapAfter = 0
-		_, err = s.Properties.Put(ctx, name, c)
-	}
 	return err
 }
 

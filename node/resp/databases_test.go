@@ -86,18 +86,14 @@ func TestBucketsWithoutHomes(t *testing.T) {
 	}
 }
 
-// gatedBuckets implements [Buckets] for a cluster that may have a node of release 0.4.
-type gatedBuckets struct {
-	table      bucket.Table
-	hasOldNode bool
+// memoryBuckets implements [Buckets] with a table in memory.
+type memoryBuckets struct {
+	table bucket.Table
 }
 
-func (g *gatedBuckets) Table() bucket.Table { return g.table }
+func (g *memoryBuckets) Table() bucket.Table { return g.table }
 
-func (g *gatedBuckets) Put(_ context.Context, name string, c bucket.Change) (_ []string, err error) {
-	if g.hasOldNode && c.AddsExtended(bucket.Properties{}) {
-		return nil, bucket.ErrOldRelease
-	}
+func (g *memoryBuckets) Put(_ context.Context, name string, c bucket.Change) (_ []string, err error) {
 	g.table, err = g.table.Put(name, c, 1, time.Now())
 	return nil, err
 }
@@ -107,15 +103,13 @@ func TestReapAfterOfNewDatabases(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for hasOldNode, want := range map[bool]time.Duration{false: time.Minute, true: 0} {
-		buckets := &gatedBuckets{hasOldNode: hasOldNode}
-		for _, db := range []int{0, 8} {
-			c := &client{server: New(Options{Settings: settings, Properties: buckets})}
-			c.db = db
-			err := c.ensureDatabase(t.Context())
-			if e, _ := buckets.table.Get(c.bucket); err != nil || !e.HasHomes || e.ReapAfter != want {
-				t.Errorf("database %d, old node %t: %+v, %v", db, hasOldNode, e, err)
-			}
+	buckets := new(memoryBuckets)
+	for _, db := range []int{0, 8} {
+		c := &client{server: New(Options{Settings: settings, Properties: buckets})}
+		c.db = db
+		err := c.ensureDatabase(t.Context())
+		if e, _ := buckets.table.Get(c.bucket); err != nil || !e.HasHomes || e.ReapAfter != time.Minute {
+			t.Errorf("database %d: %+v, %v", db, e, err)
 		}
 	}
 }

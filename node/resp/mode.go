@@ -11,7 +11,6 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/proto"
@@ -128,10 +127,6 @@ func (s *Server) checkMayCreate(ctx context.Context, db int) error {
 		if s.Mode == StandaloneMode || Mode(other.Mode) == StandaloneMode {
 			return proto.Errorf("database %d cannot be created: %s", db, s.Mode.DescribeMismatch(other))
 		}
-	}
-	if s.Mode == StandaloneMode && s.OldestRelease() < release.V05 {
-		return proto.Errorf("database %d cannot be created: redis-mode=standalone needs release %v on all members: "+
-			"upgrade the others, and start any that are down", db, release.V05)
 	}
 	return nil
 }

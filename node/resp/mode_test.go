@@ -4,12 +4,10 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/node/resp/roster"
 )
 
@@ -53,24 +51,6 @@ func TestDatabaseKeepsItsBucket(t *testing.T) {
 			t.Errorf("mode %q with database 8: %v", mode, err)
 		}
 	}
-}
-
-// Release 0.4 would not find redis-0~one, and would create a second bucket for the database.
-func TestStandaloneDatabaseWaitsForUpgrade(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		settings, _ := completeSettings(Settings{Mode: StandaloneMode})
-		for oldest, want := range map[release.Number]string{release.V04: "[redis-8~one]", release.V05: "[redis-0~one redis-8~one]"} {
-			buckets := new(gatedBuckets)
-			s := New(Options{
-				Settings: settings, Properties: buckets, Roster: roster.NewTracker(roster.Node{}, 1),
-				OldestRelease: func() release.Number { return oldest },
-			})
-			first, eighth := (&client{server: s}).ensureDatabase(t.Context()), (&client{server: s, db: 8}).ensureDatabase(t.Context())
-			if got := fmt.Sprint(buckets.table.Names()); got != want || (first == nil) != (oldest == release.V05) || eighth != nil {
-				t.Errorf("release %v: buckets %s, errors %v and %v", oldest, got, first, eighth)
-			}
-		}
-	})
 }
 
 func TestSlots(t *testing.T) {

@@ -16,7 +16,6 @@ import (
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/hotkeys"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/slowlog"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/internal/netio/tlsport"
@@ -133,9 +132,8 @@ type Options struct {
 	KV         Cluster
 	Clock      *kv.Clock // sets and checks the expiry of keys
 	Properties Buckets
-	// Roster and OldestRelease are required only with a mode.
-	Roster        *roster.Tracker
-	OldestRelease func() release.Number
+	// Roster is required only with a mode.
+	Roster *roster.Tracker
 	// SlowLog and HotKeys are shared with the node's HTTP server. If they are nil, the server creates its own.
 	SlowLog *slowlog.Log
 	HotKeys *hotkeys.Tracker

@@ -2,7 +2,6 @@ package resp
 
 import (
 	"bytes"
-	"slices"
 	"sync/atomic"
 
 	"github.com/starling-kv/starling/coordinator"
@@ -149,9 +148,7 @@ func (c *call) Mutate(key kv.Key, precondition coordinator.Precondition, ops ...
 func (c *call) sendMutation(key kv.Key, precondition coordinator.Precondition, ops []coordinator.Op) (_ []coordinator.OpDone, err error) {
 	mutation := coordinator.Mutation{Options: c.Options(), Key: key, Precondition: precondition, Ops: ops}
 	var result coordinator.MutationResult
-	// Do not batch a write with long item names. Only the unbatched path checks that all cluster members can
-	// store them.
-	if c.coroutine.CanBatch() && !slices.ContainsFunc(ops, func(op coordinator.Op) bool { return op.Item.HasLongName() }) {
+	if c.coroutine.CanBatch() {
 		result, err = c.coroutine.Mutate(&mutation)
 	} else {
 		result, err = c.detachStore().Mutate(c.Ctx, mutation)

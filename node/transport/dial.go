@@ -32,8 +32,7 @@ type peer struct {
 	backoff  backoff
 	linkAddr string // address to which the most recent link was dialed
 
-	plain  atomic.Bool           // the peer has TLS disabled
-	probed atomic.Pointer[Hello] // the last process whose release was found out by a probe
+	plain atomic.Bool // the peer has TLS disabled
 
 	roundTrips roundTrips
 	// connectTime is how long the latest TCP connection took to open. It stands in for the round trip until a link has measured one.
@@ -197,7 +196,7 @@ func (p *peer) dialLink(addr string) (*link, error) {
 	for i := range lanes {
 		var err error
 		id.lane = uint8(i)
-		if lanes[i], remote, err = p.dialLane(&t.handshaker, addr, id); err != nil {
+		if lanes[i], remote, err = p.dialLane(addr, id); err != nil {
 			closeAll(lanes[:i])
 			return nil, err
 		}
@@ -231,12 +230,12 @@ func closeAll(lanes []socket) {
 
 // dialLane opens one connection and runs the handshake. It uses TLS if the previous connection to the peer
 // did. If the peer's TLS setting turns out to differ, it dials again with the opposite setting.
-func (p *peer) dialLane(h *handshaker, addr string, id laneID) (socket, Hello, error) {
+func (p *peer) dialLane(addr string, id laneID) (socket, Hello, error) {
 	plain := p.plain.Load() || p.t.opts.Plain
-	s, remote, err := p.dialConn(h, addr, id, plain)
+	s, remote, err := p.dialConn(addr, id, plain)
 	if isTLSMismatch(err, plain) && !p.t.opts.Plain {
 		plain = !plain
-		s, remote, err = p.dialConn(h, addr, id, plain)
+		s, remote, err = p.dialConn(addr, id, plain)
 	}
 	if err == nil {
 		p.plain.Store(plain)
@@ -264,7 +263,7 @@ func (t *TCP) computeAcceptTimeout() time.Duration {
 	return longest
 }
 
-func (p *peer) dialConn(h *handshaker, addr string, id laneID, plain bool) (socket, Hello, error) {
+func (p *peer) dialConn(addr string, id laneID, plain bool) (socket, Hello, error) {
 	t, begun := p.t, time.Now()
 	t.count.dials.Add(1)
 	ctx, cancel := context.WithTimeout(t.ctx, deadline.AddDistance(t.opts.DialTimeout, p.estimateRoundTrip()))
@@ -283,7 +282,7 @@ func (p *peer) dialConn(h *handshaker, addr string, id laneID, plain bool) (sock
 	err = t.runHandshake(raw, p.computeHandshakeTimeout(), func() error {
 		opened, binding, err := t.clientTLS(raw, plain)
 		if s = opened; err == nil {
-			remote, err = h.dial(s, p.id, id, binding)
+			remote, err = t.handshaker.dial(s, p.id, id, binding)
 		}
 		return err
 	})

@@ -10,7 +10,6 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -37,12 +36,9 @@ type Options struct {
 	// [TCP.RecheckPeers] calls it again, without the Cluster and View fields. By default every node that
 	// knows the secret is admitted.
 	Admit func(Hello) error
-	// ProbeRelease finds out the release of a peer whose hello states none, with one call to that peer. By default
-	// such a peer is admitted unchecked.
-	ProbeRelease func(call func(Method) ([]byte, error)) (release.Number, error)
 	// NoteRelease receives the hello of each peer that Admit has accepted, with its release filled in, before the
-	// connection carries any request. That includes a peer that is then refused as too old. It must not block, and
-	// by default does nothing.
+	// connection carries any request. That includes a peer that is then refused as too old. It must not block.
+	// If it is nil, releases are not checked.
 	NoteRelease func(Hello)
 	// Rand returns uniform random numbers in [0, 1), which jitter the redial delays. It is never called
 	// concurrently.

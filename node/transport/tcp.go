@@ -384,7 +384,7 @@ func (t *TCP) DialStream(ctx context.Context, to kv.NodeID) (net.Conn, error) {
 		return nil, notRun(to, ErrUnknownPeer)
 	}
 	lane := laneID{link: newLinkID(), lane: laneStream}
-	s, _, err := p.dialLane(&t.handshaker, addr, lane) //nolint:contextcheck // options bound it
+	s, _, err := p.dialLane(addr, lane) //nolint:contextcheck // options bound it
 	if err == nil && ctx.Err() != nil {
 		s.abort()
 		err = ctx.Err()

@@ -123,12 +123,5 @@ func absenceBugs() []plantedBug {
 			old:  "o.findFirstAbsent(before) < MaxOwners",
 			new:  "o.isInUse(o.findFirstAbsent(before)+1)",
 		},
-		{
-			name: "a member is absent beside release 0.4", breaks: "all nodes can decode the layout",
-			pkg: "./internal/rebalance", test: "TestPlanBesideADownMember",
-			file: "internal/rebalance/absence.go",
-			old:  "!p.CanBypass || ",
-			new:  "",
-		},
 	}
 }

@@ -76,12 +76,6 @@ func batchBugs() []plantedBug {
 			new: "deadline.IsDistant(0)",
 		},
 		{
-			name: "a shared call goes to an old node", breaks: "an old node meets no new feature",
-			pkg: "./chaos/sim", test: "TestBatchesWaitForTheUpgrade", file: "node/peer/readbatch.go",
-			old: "c.canBatch != nil && c.canBatch()",
-			new: "c.canBatch != nil",
-		},
-		{
 			name: "a shared call has one outcome", breaks: "each write keeps its own outcome",
 			pkg: "./node/peer", test: outcomes, file: stores,
 			old: "o.errs[i] = err;",

@@ -131,7 +131,7 @@ func pledgeBugs() []plantedBug {
 			pkg: "./chaos/sim", test: "TestOldReleaseVoidsPledges",
 			file: "node/core/pledgeupdate.go",
 			old:  "c.ReleaseOf(id) == release.V04",
-			new:  "false",
+			new:  "c.ReleaseOf(id) > release.Current",
 		},
 		{
 			name: "an upgraded node keeps its stored pledges", breaks: "no round relies on a pledge that release 0.4 may have broken",

@@ -19,7 +19,7 @@ func broadcastBugs() []plantedBug {
 		},
 		{
 			name: "a promise outlives its process", breaks: "a message reaches every acknowledged subscription",
-			pkg: "./chaos/sim", test: "TestPublishSkipsNoOldNode",
+			pkg: "./chaos/sim", test: "TestHandshakeEndsAPromise",
 			file: "node/core/releases.go",
 			old:  "c.pubsub.routes.Revoke(h.Node)",
 			new:  "",

@@ -125,8 +125,8 @@ func sessionReadBugs() []plantedBug {
 			name: "a session runs beside release 0.4", breaks: "an old node meets no new feature",
 			pkg: "./chaos/sim", test: "TestSessionsWaitForTheUpgrade",
 			file: "node/core/sessions.go",
-			old:  ">= release.V05",
-			new:  ">= release.V04",
+			old:  "a.core.checkNoSkippedRelease()",
+			new:  "nil",
 		},
 	}
 }

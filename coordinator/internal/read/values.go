@@ -30,9 +30,10 @@ const MaxValueReads = 128
 //
 // The keys of one group are read in order: once one of them is left over, so are the later ones.
 func (rd *Reader) ReadValues(ctx context.Context, o message.Options, bucketName string, reads []ValueRead) {
-	if len(reads) == 0 || rd.pool.Matcher == nil || kv.IsOneGroup(bucketName) || !rd.pool.Matcher.BeginMatches() {
+	if len(reads) == 0 || rd.pool.Matcher == nil || kv.IsOneGroup(bucketName) {
 		return
 	}
+	rd.pool.Matcher.BeginMatches()
 	vr, ok := rd.valueReaders.Get().(*valueReader)
 	if !ok {
 		vr = &valueReader{rd: rd, wake: make(chan struct{}, 1)}

@@ -24,8 +24,6 @@ type Access interface {
 	Table() access.Table
 	// Create creates a token and returns its secret text, which cannot be retrieved later.
 	Create(ctx context.Context, g access.Grant) (text string, token access.Token, h schema.Propagation, err error)
-	// CheckDerivable returns an error while some node would reject derived tokens.
-	CheckDerivable() error
 	// Revoke revokes the token with the given name. The error may match [access.ErrUnknown].
 	Revoke(ctx context.Context, name string) (schema.Propagation, error)
 	// Set turns authentication on if the argument closed is true, and off otherwise.
@@ -125,9 +123,6 @@ func (s *Service) deriveToken(x *httpd.Exchange) error {
 	}
 	if err := readObject(x, &in, deriveExample); err != nil {
 		return err
-	}
-	if err := s.Access.CheckDerivable(); err != nil {
-		return refusedError(err.Error())
 	}
 	ttl := defaultDerivedTTL
 	if in.TTL != nil {

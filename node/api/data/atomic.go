@@ -27,9 +27,6 @@ func (s *Service) serveAtomicBatch(c *call, requests []batchRequest, budget *bat
 			return atomicbatch.BlameRequest(err, i)
 		}
 	}
-	if err := s.requireUpgrade("an atomic batch"); err != nil {
-		return err
-	}
 	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}

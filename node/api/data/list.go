@@ -72,8 +72,6 @@ func (s *Service) parseListing(x *httpd.Exchange) (listParams, error) {
 		return l, httpd.BadRequest(err.Error())
 	case l.End != "" && l.Start > l.End:
 		return l, httpd.BadRequest("start is above end: give the lower bound as start, even with order=desc")
-	case l.Reverse:
-		return l, s.requireUpgrade("order=desc")
 	}
 	return l, nil
 }

@@ -11,7 +11,6 @@ import (
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/hotkeys"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/vclock"
@@ -42,8 +41,6 @@ type Service struct {
 	KV      KV
 	Watcher Watcher
 	Atomic  AtomicSender
-	// OldestRelease returns the oldest release in the cluster.
-	OldestRelease func() release.Number
 	// Timeout is the default timeout of a request.
 	Timeout time.Duration
 	// Clock converts expiry times between the cluster's hybrid clock and the wall clock.
@@ -56,14 +53,6 @@ type Service struct {
 	Audit *audit.Log
 	// HotKeys receives a sample of the requests.
 	HotKeys *hotkeys.Tracker
-}
-
-// requireUpgrade refuses a feature that needs release 0.5 on all nodes.
-func (s *Service) requireUpgrade(feature string) error {
-	if s.OldestRelease() >= release.V05 {
-		return nil
-	}
-	return httpd.BadRequest(feature + " requires release 0.5 on all nodes: finish the upgrade, whose progress `starling status` shows")
 }
 
 // Routes returns the routes that the service handles, with the role that each method requires.

@@ -10,7 +10,6 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
@@ -19,14 +18,8 @@ import (
 
 // Collections is the coordinator as the HTTP API uses it. In a linearizable bucket, it turns the requests that the
 // coordinator would serve with several reads or writes into one step at the key's home.
-//
-// A home of release 0.4 refuses these steps, and the request then takes several. An upgraded home is asked even in a mixed
-// cluster, so that its keys get the stronger guarantee.
 type Collections struct {
 	coordinator.Sampler
-
-	// OldestRelease returns the oldest release in the cluster.
-	OldestRelease func() release.Number
 }
 
 // Query reads pages of a key's collections from one committed version. Entries that were read at the home have no
@@ -78,9 +71,6 @@ func (c Collections) readSnapshot(
 	}
 	p := coordinator.Procedure{Options: coordinator.Options{Timeout: o.Timeout}, Key: key}
 	rd, err := c.runAtHome(ctx, p, procItems, message.FetchRequest{Key: key, ItemQuery: &query}.Append(nil))
-	if errors.Is(err, message.ErrOutdated) {
-		return readQuorum(o)
-	}
 	if err != nil {
 		return message.WithoutOutcome(err)
 	}
@@ -99,7 +89,7 @@ func (c Collections) hasHomes(key kv.Key) bool {
 // the same step.
 func (c Collections) Clear(ctx context.Context, m coordinator.Mutation, kinds ...kv.ItemKind) (removed int, err error) {
 	if c.hasHomes(m.Key) {
-		if removed, err = c.clearAtHome(ctx, m, kinds); !errors.Is(err, message.ErrOutdated) && !command.IsTooLarge(err) {
+		if removed, err = c.clearAtHome(ctx, m, kinds); !command.IsTooLarge(err) {
 			return removed, err
 		}
 	}
@@ -111,14 +101,10 @@ func (c Collections) clearAtHome(ctx context.Context, m coordinator.Mutation, ki
 	if err == nil {
 		err = put.CheckHome(&b, c.Defaults().N)
 	}
-	p, hasID := coordinator.Procedure{Options: m.Options, Key: m.Key}, !m.WriteID.IsZero()
-	// A home of release 0.4 would store its refusal as the reply to the client's write ID. Ask without the ID first.
-	if err == nil && hasID && c.OldestRelease() < release.V05 {
-		_, err = c.runAtHome(ctx, p, procClearKinds, wire.AppendBool(nil, false))
-	}
 	if err != nil {
 		return 0, err
 	}
+	p, hasID := coordinator.Procedure{Options: m.Options, Key: m.Key}, !m.WriteID.IsZero()
 	request := wire.AppendBool(nil, hasID)
 	for _, kind := range kinds {
 		request = append(request, byte(kind))
@@ -154,7 +140,7 @@ const (
 // runAtHome sends procItems or procClearKinds, and returns a reader of the result.
 func (c Collections) runAtHome(ctx context.Context, p coordinator.Procedure, name string, request []byte) (*wire.Reader, error) {
 	p.Body = Procedure{Args: [][]byte{[]byte(name), request}}.Encode()
-	reply, err := checkSupported(c.Run(ctx, p))
+	reply, err := c.Run(ctx, p)
 	switch {
 	case err != nil:
 		return nil, err

@@ -1,11 +1,9 @@
 package executor
 
 import (
-	"bytes"
 	"encoding/binary"
 	"slices"
 
-	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/wire"
 )
 
@@ -38,22 +36,11 @@ const (
 	procWrite = "\x00write" // applies operations to a key; see runWrite
 	procClear = "\x00clear" // deletes a key; only nodes of release 0.4 send it
 
-	// A home of release 0.4 replies to the following with an error: see checkSupported.
-
 	procSnapshot   = "\x00snapshot"   // runs a command that reads any amount of data; see [ReadAtHome]
 	procReplyPart  = "\x00part"       // returns the next part of a reply to procSnapshot
 	procItems      = "\x00items"      // reads a page of a collection, or counts it; see [Collections]
 	procClearKinds = "\x00clearkinds" // removes some of a key's collections; see [Collections.Clear]
 )
-
-// checkSupported passes on the result of an internal command, but returns [message.ErrOutdated] if the home has replied
-// that its release lacks the command.
-func checkSupported(reply []byte, err error) ([]byte, error) {
-	if err == nil && bytes.HasPrefix(reply, []byte("-ERR unknown command")) {
-		return nil, message.ErrOutdated
-	}
-	return reply, err
-}
 
 // These limits apply when a [Procedure] is decoded.
 const (

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"encoding/binary"
-	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -12,7 +11,6 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
@@ -42,11 +40,7 @@ const (
 // an internal command there. The client should wait for the returned pause before its next such read.
 func ReadAtHome(args [][]byte, memoryLimit int, send func(args ...[]byte) ([]byte, error)) (reply []byte, pause time.Duration, err error) {
 	head := [][]byte{[]byte(procSnapshot), binary.AppendUvarint(nil, uint64(memoryLimit))}
-	first, err := checkSupported(send(slices.Concat(head, args)...))
-	if errors.Is(err, message.ErrOutdated) {
-		reply, err = send(args...)
-		return reply, 0, err
-	}
+	first, err := send(slices.Concat(head, args)...)
 	if err != nil {
 		return nil, 0, err
 	}

@@ -25,16 +25,3 @@ func TestReadersLeaveHalfOfTheTimeToWriters(t *testing.T) {
 		}
 	}
 }
-
-// The refusal is spelled out as a home of release 0.4 sends it.
-func TestReadAtAnOldHome(t *testing.T) {
-	reply, _, err := ReadAtHome([][]byte{[]byte("SCARD"), []byte("k")}, 1, func(args ...[]byte) ([]byte, error) {
-		if string(args[0]) == "SCARD" {
-			return []byte(":1\r\n"), nil
-		}
-		return []byte("-ERR unknown command '\x00snapshot', with args beginning with: \r\n"), nil
-	})
-	if err != nil || string(reply) != ":1\r\n" {
-		t.Errorf("%q, %v", reply, err)
-	}
-}

@@ -23,7 +23,7 @@ type compressor struct {
 	dir   *datadir.Dir
 
 	// The mutex badgerEngine.writing guards the following fields.
-	allowed   func() bool
+	enabled   bool
 	trainer   dictionary.Trainer
 	current   *dictionary.Dictionary // for new values; nil if there is none
 	paused    bool                   // whether the last trial found that compression does not pay
@@ -44,16 +44,16 @@ const (
 var _ engine.Compressor = (*badgerEngine)(nil)
 
 // EnableCompression implements [engine.Compressor].
-func (e *badgerEngine) EnableCompression(allowed func() bool) {
+func (e *badgerEngine) EnableCompression() {
 	e.writing.Lock()
 	defer e.writing.Unlock()
-	e.compressor.allowed = allowed
+	e.compressor.enabled = true
 }
 
 // compressBatch returns b, or a batch with the same operations and some values compressed.
 func (e *badgerEngine) compressBatch(b *engine.Batch) *engine.Batch {
 	c, size := &e.compressor, 0
-	if c.allowed == nil || !slices.ContainsFunc(b.Ops(), func(op engine.Op) bool { return op.Compressible }) || !c.allowed() {
+	if !c.enabled || !slices.ContainsFunc(b.Ops(), func(op engine.Op) bool { return op.Compressible }) {
 		return b
 	}
 	for _, op := range b.Ops() {

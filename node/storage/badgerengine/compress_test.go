@@ -33,8 +33,13 @@ func (m *modelDisk) expectFormat(format int) {
 }
 
 func TestCompressionWaitsUntilAllowed(t *testing.T) {
-	m, allowed := openModelDisk(t, nil), false
-	m.e.EnableCompression(func() bool { return allowed })
+	m := openModelDisk(t, nil)
+	disable := func() {
+		m.e.writing.Lock()
+		defer m.e.writing.Unlock()
+		m.e.compressor.enabled = false
+	}
+	disable()
 	measure := func(from int) float64 {
 		before, size := m.e.writtenBytes(), m.writeOrders(from, from+400, "")
 		return float64(m.e.writtenBytes()-before) / float64(size)
@@ -43,7 +48,7 @@ func TestCompressionWaitsUntilAllowed(t *testing.T) {
 		t.Error("values were compressed too early")
 	}
 	m.expectFormat(1)
-	allowed = true
+	m.e.EnableCompression()
 	measure(400)
 	if ratio := measure(800); ratio > 0.4 {
 		t.Errorf("compressed to %.2f", ratio)
@@ -51,8 +56,8 @@ func TestCompressionWaitsUntilAllowed(t *testing.T) {
 	m.expectFormat(3)
 	m.expectModel()
 
-	// This is how an operator prepares a rollback.
-	allowed = false
+	// This is how an operator turns compression off.
+	disable()
 	m.check(m.e.reclaimer.replaceDictionaries())
 	m.expectFormat(1)
 	m.expectModel()

@@ -66,7 +66,7 @@ func (d *disk) openWith(o Options) (engine.Engine, error) {
 		keeper.EnableBlobFiles()
 	}
 	if compressor, ok := e.(engine.Compressor); ok {
-		compressor.EnableCompression(func() bool { return true })
+		compressor.EnableCompression()
 	}
 	d.live = &engineWithDir{Checker: checker, dir: dir}
 	return d.live, nil
