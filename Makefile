@@ -55,14 +55,15 @@ docs: ## regenerate the references: commands, configuration, metrics, error code
 	$(GO) test ./cmd/starling/internal/cli ./node ./node/api/httpd ./node/api/openapi ./node/resp -run='Reference$$' -update
 
 .PHONY: cross
-cross: ## type-check the node for macOS, FreeBSD and 32-bit ARM, and the client packages for Windows too
+cross: ## type-check the node for macOS, FreeBSD and ARM, and the client packages for Windows too
 	$(GO) run ./internal/typecheck darwin/arm64 ./cmd/starling ./client/...
 	$(GO) run ./internal/typecheck freebsd/amd64 ./cmd/starling ./client/...
 	$(GO) run ./internal/typecheck linux/arm ./cmd/starling ./client/...
+	$(GO) run ./internal/typecheck linux/arm64 ./cmd/starling ./client/...
 	$(GO) run ./internal/typecheck windows/amd64 ./client/...
 
 .PHONY: test
-test: ## run the tests; TRIALS=all makes five times as many random runs, and adds the slowest tests
+test: ## run the tests; SLOW=1 adds the slowest tests and all regression seeds, and TRIALS=all also makes all random runs
 	$(GO) test ./...
 
 .PHONY: e2e
@@ -106,10 +107,10 @@ linearizable: ## check every data command on real processes under faults, for DU
 	$(GO) test ./chaos/replay -tags e2e -count=1 -timeout=0 -v -run='^TestLinearizable$$' -replay.for=$(DURATION) $(OPTIONS)
 
 # The previous release, for the tests of upgrades. It is built from this repository's history, which a shallow clone lacks.
-bin/starling-0.4:
-	rm -rf bin/_0.4 && mkdir -p bin/_0.4 && git archive 40677aaa | tar -x -C bin/_0.4
-	CGO_ENABLED=0 $(GO) build -C bin/_0.4 -trimpath -pgo=off -buildvcs=false -o ../starling-0.4 ./cmd/starling
-	rm -rf bin/_0.4
+bin/starling-0.5:
+	rm -rf bin/_0.5 && mkdir -p bin/_0.5 && git archive b9f13c73 | tar -x -C bin/_0.5
+	CGO_ENABLED=0 $(GO) build -C bin/_0.5 -trimpath -pgo=off -buildvcs=false -o ../starling-0.5 ./cmd/starling
+	rm -rf bin/_0.5
 
 .PHONY: bench
 bench: ## run the benchmarks that match BENCH (.), COUNT (1) times

@@ -16,7 +16,7 @@ func TestLargeLeavesAreNotListed(t *testing.T) {
 	withCluster(t, 1, 3, 8, func(c *cluster) {
 		cart := kv.Key{Bucket: "cart", Name: "ann"}
 		items := int64(10_000) // so many that sending all their digests would exceed the 64 KiB limit checked below
-		if trials.All() {
+		if trials.Slow() {
 			items = 20_000
 		}
 		for i := range items {

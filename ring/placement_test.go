@@ -388,7 +388,7 @@ func TestFiftyChanges(t *testing.T) {
 	if underRace {
 		changes = 5
 		t.Logf("SKIPPED under -race: all changes but %d", changes)
-	} else if !trials.All() {
+	} else if !trials.Slow() {
 		changes = 10
 	}
 	for _, shares := range [][]int{nil, {1, 1, 1}, {6, 5, 4, 3, 2}} {

@@ -23,8 +23,8 @@ func TestTable(t *testing.T) {
 		fmt.Fprintf(&out, "%5s %6s | %5s %5s %5s %5s %6s | %5s %5s %5s %5s | %4s | %7s %7s | %6s %6s\n",
 			"nodes", "parts", "n=1", "n=2", "n=3", "n=5", "share", "join", "leave", "x2", "x1/2", "zone", "first", "join", "lookup", "allocs")
 		for _, nodes := range tableSizes {
-			if (testing.Short() || underRace) && nodes > 30 || !trials.All() && nodes > 100 {
-				t.Logf("SKIPPED under -short or -race, or without TRIALS=all: %d nodes", nodes)
+			if (testing.Short() || underRace) && nodes > 30 || !trials.Slow() && nodes > 100 {
+				t.Logf("SKIPPED under -short or -race, or without SLOW=1: %d nodes", nodes)
 				continue
 			}
 			r := measure(t, nodes, shares)

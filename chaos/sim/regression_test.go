@@ -1,10 +1,10 @@
 package sim
 
 import (
-	"os"
 	"testing"
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/internal/trials"
 )
 
 // TestRegressionSeeds reruns the simulation with seeds that have exposed a bug. Each seed is listed with
@@ -12,7 +12,7 @@ import (
 // scenarios. A seed stops guarding against its bug if a change to the simulation makes it generate other
 // operations, faults or message delays.
 func TestRegressionSeeds(t *testing.T) {
-	isSkipped := func(i int) bool { return os.Getenv("TRIALS") == "" && i%5 != 0 } // a quick run takes every fifth seed
+	isSkipped := func(i int) bool { return !trials.Slow() && i%5 != 0 } // a quick run takes every fifth seed
 	for i, tt := range []struct {
 		seed uint64
 		why  string
@@ -103,7 +103,7 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 		1798718433016871: "sim: one copy of a write was wiped, and the other was on a removed node that had not exited yet",
 		1798718433018356: "sim: only the losing side of a partition knew of a removal, and the operator did not repeat it",
 	} {
-		if os.Getenv("TRIALS") == "" && seed%5 != 0 { // a quick run takes about every fifth seed
+		if !trials.Slow() && seed%5 != 0 { // a quick run takes about every fifth seed
 			continue
 		}
 		p := plan.Draw(seed, plan.Config{Watched: true})

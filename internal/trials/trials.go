@@ -1,10 +1,13 @@
 // Package trials scales the number of random runs in tests, according to the environment variable TRIALS:
 //
 //   - If it is unset, tests make a fifth of their runs, so that the whole suite finishes within minutes.
-//   - TRIALS=all, which CI sets, makes all runs.
+//   - TRIALS=fifth does the same, but also in the simulation, which otherwise runs only a few seeds.
+//   - TRIALS=all makes all runs.
 //   - A number, as in TRIALS=20, multiplies the full number of runs, to find a rare failure.
 //   - TRIALS=few makes a twentieth of the runs. It is meant for the race detector, which slows each run
 //     tenfold.
+//
+// The variable SLOW selects tests instead of scaling them: see [Slow].
 //
 // Importing the package also makes garbage collection as infrequent as in a real node, unless GOGC is set.
 package trials
@@ -46,6 +49,9 @@ func init() { //nolint:gochecknoinits // package rapid takes its number of check
 // All reports whether the environment variable TRIALS asks tests to make all of their random runs, and not
 // just a fraction.
 func All() bool { return multiplier > 0 }
+
+// Slow reports whether the slowest tests and all regression seeds should run. SLOW=1 asks for that, and so does [All].
+func Slow() bool { return os.Getenv("SLOW") == "1" || All() }
 
 // Of returns how many random runs a test should make, given the test's full number of runs. The environment
 // variable TRIALS scales that number up or down. The result is at least 1.

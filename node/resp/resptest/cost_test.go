@@ -135,7 +135,7 @@ func TestEveryRepeatingCommandHasAnExample(t *testing.T) {
 // TestAllocationsAreLinear checks that a command's allocations per argument are about the same for few and
 // for many arguments.
 func TestAllocationsAreLinear(t *testing.T) {
-	skipUnlessAllTrials(t)
+	skipUnlessSlow(t)
 	const small, large = 50, 800
 	tags := map[int]string{}
 	for _, n := range []int{small, large} {
@@ -192,7 +192,7 @@ func uniqueTag() string {
 // TestAmplifyingCommandsAreRefused sends small commands that would need 500 MB or more. Each must hit a limit
 // first.
 func TestAmplifyingCommandsAreRefused(t *testing.T) {
-	skipUnlessAllTrials(t)
+	skipUnlessSlow(t)
 	const fixture = "SETRANGE KEYbits 1000000 x ; XADD KEYstream 1-1 f {long} ; RPUSH KEYlist {long} ; XGROUP CREATE KEYstream g 0 ; " +
 		"XREADGROUP GROUP g c STREAMS KEYstream {>} ; MULTI <; XADD KEYmany 1-# f v> ; EXEC ; XGROUP CREATE KEYmany g 0 ; " +
 		"HSET KEYhash f {long}"
@@ -255,7 +255,7 @@ func TestRepeatedFieldsAndLargeValuesKeepTheirOrder(t *testing.T) {
 // reply includes only the streams that fit. If they share a hash tag, the read must be atomic, so it is
 // rejected.
 func TestBlockingReadOfRepeatedStreamIsBounded(t *testing.T) {
-	skipUnlessAllTrials(t)
+	skipUnlessSlow(t)
 	c, key := connect(t), uniqueTag()
 	c.do("XADD", key, "1-1", "f", strings.Repeat("x", 500_000))
 	const n = 500

@@ -57,12 +57,12 @@ func skipIfShort(t *testing.T) {
 	}
 }
 
-// skipUnlessAllTrials leaves the slowest tests to CI. They depend on the real size limits or try every case, so they have no small form.
-func skipUnlessAllTrials(t *testing.T) {
+// skipUnlessSlow leaves the slowest tests to CI. They depend on the real size limits or try every case, so they have no small form.
+func skipUnlessSlow(t *testing.T) {
 	t.Helper()
 	skipIfShort(t)
-	if !trials.All() {
-		t.Skip("this test is slow: set TRIALS=all")
+	if !trials.Slow() {
+		t.Skip("this test is slow: set SLOW=1")
 	}
 }
 

@@ -153,7 +153,7 @@ func numberedCommand(command, key string, n, times int) []string {
 func TestOneCommandChangesManyItems(t *testing.T) {
 	skipIfShort(t)
 	n, length := kv.MaxPendingWritesOld+1000, 100_000
-	if !trials.All() {
+	if !trials.Slow() {
 		n, length = n/5, length/5
 	}
 	low, high := strconv.Itoa(n/4), strconv.Itoa(n-n/16)

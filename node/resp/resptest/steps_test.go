@@ -81,7 +81,7 @@ func TestScriptReplacesLargeKey(t *testing.T) {
 }
 
 func TestLargeRangeIsRemovedInOneStep(t *testing.T) {
-	skipUnlessAllTrials(t)
+	skipUnlessSlow(t)
 	c := fillSortedSet(t, "trimmed", largeKeyMembers)
 	c.expect(t, "EXPIREAT trimmed 9000000000", "1")
 	expectOneStep(t, "trimmed", largeKeyMembers, 3, func() {
@@ -93,7 +93,7 @@ func TestLargeRangeIsRemovedInOneStep(t *testing.T) {
 
 // Neither half fits into one step. A member that leaves the range while the steps run must stay.
 func TestHalfOfLargeSortedSetIsRemovedInSteps(t *testing.T) {
-	skipUnlessAllTrials(t)
+	skipUnlessSlow(t)
 	c, moved := fillSortedSet(t, "halved", 2*largeKeyMembers), 0
 	var removed string
 	repeatBeside(connect(t), func(c *conn, _ int) {
@@ -146,7 +146,7 @@ func TestHTTPReadsOneVersion(t *testing.T) {
 
 // The reply exceeds the memory of a procedure, and the size of a message between nodes.
 func TestLargeReadBesideWriter(t *testing.T) {
-	skipUnlessAllTrials(t)
+	skipUnlessSlow(t)
 	cfg := nodeConfig(t.TempDir())
 	cfg.Redis.HeldBytes = 256 << 20
 	n, err := node.Start(t.Context(), cfg, zap.NewNop())
@@ -187,7 +187,7 @@ func TestTransactionListsKeysOfGroup(t *testing.T) {
 // A transaction combines its changes into one operation for each record. That must store what the commands would
 // store one by one. The test tries all short sequences of commands that affect a value or its expiry.
 func TestTransactionStoresSameAsSingleCommands(t *testing.T) {
-	skipUnlessAllTrials(t)
+	skipUnlessSlow(t)
 	commands := []string{
 		"SET k 1e20", "SET k 5 PXAT 1", "SET k 7 KEEPTTL", "INCRBYFLOAT k -1e20", "INCRBYFLOAT k 0.5", "DEL k", "LPOP k", "PERSIST k",
 		"EXPIREAT k 8000000000",

@@ -270,8 +270,8 @@ func TestRestoreUndoesDeletes(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			if repairs.ReapEvery != 0 && !trials.All() {
-				t.Skip("waiting for tombstone garbage collection is slow: set TRIALS=all")
+			if repairs.ReapEvery != 0 && !trials.Slow() {
+				t.Skip("waiting for tombstone garbage collection is slow: set SLOW=1")
 			}
 			c := startBackupCluster(t, repairs)
 			keys := c.fill()
@@ -279,7 +279,7 @@ func TestRestoreUndoesDeletes(t *testing.T) {
 			collected, least := repairs.ReapEvery != 0, len(keys)
 			// Test large restores only in the case without tombstone garbage collection. Batching is the same
 			// in both cases, and collecting this many tombstones is slow.
-			if !collected && trials.All() {
+			if !collected && trials.Slow() {
 				c.fillPastLimits()
 				least = plainKeys + backup.BatchRecords
 			}
