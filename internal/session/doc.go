@@ -9,7 +9,8 @@
 //
 // A replica is caught up for a token if it forms a majority with the peers whose marks are later than the token. That
 // majority overlaps every majority that has stored something the session has seen. A record is settled if the replica
-// forms a majority with the peers that have reported merging it. One replica's reply is enough if both hold.
+// forms a majority with the peers that have reported merging it. One replica's reply is enough if both hold. If the
+// record shows an expiry that has passed, the replica must be caught up for that time too, or it may lack an extension.
 //
 // Skewed clocks only cause more quorum reads. Safety needs one invariant: a node never acknowledges anything with a time
 // earlier than a mark of its own that a peer may still use. A mark therefore expires after [MarkLifetime], and until then:

@@ -55,7 +55,7 @@ func (p plantedBug) apply(root string) (map[string][]byte, error) {
 // out.
 func bugs() []plantedBug {
 	return slices.Concat(
-		absenceBugs(), sessionTokenBugs(), sessionReadBugs(), sessionMarkBugs(),
+		absenceBugs(), sessionTokenBugs(), sessionReadBugs(), sessionMarkBugs(), falseExpiryBugs(),
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
 		matchBugs(), batchBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),

@@ -27,6 +27,19 @@ func (g Get) requiredCount() quorum.Count {
 	return g.R
 }
 
+// chooseExpiryTime returns the time that decides whether the values in found have expired.
+//
+// A monotonic read uses the time at which it began, unless it has found a later write. Otherwise a replica could reply, a
+// quorum could extend the TTL, and the old expiry could pass before the reply arrives. The read would then miss a key that
+// the next read finds.
+func (g Get) chooseExpiryTime(found *Result, clock *kv.Clock) kv.HLC {
+	now := found.readTime(clock)
+	if g.begun == 0 || g.atomic || found.FromHome {
+		return now
+	}
+	return min(now, max(g.begun, found.Merged.LatestStamp()))
+}
+
 // writeBack sends the merged record to the replicas that returned stale ones. It waits until enough in-sync
 // replicas hold the record to satisfy need, in every active ring layout.
 func (rd *Reader) writeBack(ctx context.Context, key kv.Key, found Result, need quorum.Count, session *message.Session) error {

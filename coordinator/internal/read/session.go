@@ -72,7 +72,12 @@ func (rd *Reader) getWithoutQuorum(ctx context.Context, p quorum.Plan, g Get) (G
 		return GetResult{}, err
 	}
 	defer found.release()
-	isSafe := found.isCaughtUp(g.Session.After) && found.findSettledTime() != 0
+	// An expiry is a change that no replica stores. Suppose that a quorum extends a TTL while this replica is cut off. Its
+	// old record would show the key as expired, and the session's next read would find the key again. So the replica must
+	// also have every write from before the expiry.
+	found.checkedAt = rd.pool.Clock.Now()
+	needed := max(g.Session.After, findLastExpiry(found.Merged, found.checkedAt))
+	isSafe := found.isCaughtUp(needed) && found.findSettledTime() != 0
 	if !isSafe || found.Tally.Progress() != quorum.Reached || !found.Merged.Clock.Dominates(g.Floor) {
 		return GetResult{}, errNeedsQuorum
 	}
@@ -123,11 +128,17 @@ func (res *Result) raiseSession(s *message.Session, now kv.HLC) {
 // findCausalTime returns the time of the latest write or expiry that a reader of r sees at the time now. A write's
 // timestamp is at least its author's token, so the reader inherits all that the author had seen.
 func findCausalTime(r kv.Record, now kv.HLC) kv.HLC {
+	lastExpiry := findLastExpiry(r, now)
+	return max(r.LatestStamp(), lastExpiry)
+}
+
+// findLastExpiry returns the latest time up to now at which the key or one of its values has expired, or 0.
+func findLastExpiry(r kv.Record, now kv.HLC) kv.HLC {
 	lastExpiry := r.Over(now)
 	for i := range r.Live {
 		if v := &r.Live[i].Value; v.Expired(now.Time()) {
 			lastExpiry = max(lastExpiry, kv.Instant(v.Expires))
 		}
 	}
-	return max(r.LatestStamp(), lastExpiry)
+	return lastExpiry
 }
