@@ -25,10 +25,16 @@ const (
 	maxSiblings   = 1 << 16
 )
 
+// reportsUnseen is set in the encoded durability for [StoreRequest.ReportUnseen]. Release 0.5 refuses such a request.
+const reportsUnseen = 0x40
+
 // Append appends the encoding of r.
 func (r StoreRequest) Append(dst []byte) []byte {
 	dst = appendHeader(dst, r.Fence, r.Key)
 	dst = binary.BigEndian.AppendUint64(dst, uint64(r.Target))
+	if r.ReportUnseen {
+		r.Durability |= reportsUnseen
+	}
 	dst = appendDurability(dst, r.Durability, r.Session)
 	dst = binary.AppendUvarint(dst, r.Reap)
 	dst = wire.AppendBytes(dst, r.Record)
@@ -46,7 +52,8 @@ func DecodeStoreRequest(b []byte) (StoreRequest, error) {
 	var r StoreRequest
 	r.Fence, r.Key = readHeader(rd)
 	r.Target = kv.NodeID(rd.Uint64())
-	r.Durability, r.Session = readDurability(rd)
+	r.Durability, r.Session = readDurability(rd, reportsUnseen)
+	r.Durability, r.ReportUnseen = r.Durability&^reportsUnseen, r.Durability&reportsUnseen != 0
 	r.Reap = rd.Uvarint()
 	r.Record = rd.Bytes(maxValueBytes)
 	r.Blobs = wire.ReadList(rd, 10, maxBlobs, func() kv.Blob { return kv.Blob{Dot: vclock.ReadDot(rd), Data: rd.Bytes(maxValueBytes)} })
@@ -237,7 +244,7 @@ func appendOptions(dst []byte, o Options) []byte {
 
 func readOptions(rd *wire.Reader) Options {
 	o := Options{N: readN(rd), R: quorum.ReadCount(rd), W: quorum.ReadCount(rd), Sloppy: rd.Bool(), Timeout: time.Duration(rd.Uvarint())}
-	o.Durability, o.Session = readDurability(rd)
+	o.Durability, o.Session = readDurability(rd, 0)
 	o.Hedge = Hedge(rd.Byte())
 	rd.RejectIf(o.Hedge > HedgeAll || o.Timeout < 0)
 	return o

@@ -71,7 +71,7 @@ type StaleHomeError struct{ Epoch uint64 }
 // Error implements the error interface.
 func (e *StaleHomeError) Error() string { return "another node has become the home of the key" }
 
-// SiblingError is a replica's reply to a set-if-absent write when the replica also holds a concurrent
+// SiblingError is a replica's reply to a set-if-absent write or an overwrite when the replica also holds a concurrent
 // writer's value. It reports a conflict, not a failure: the replica has stored the write.
 type SiblingError struct {
 	Oldest bool // this write has the earliest timestamp; among concurrent set-if-absent writes, the first wins
@@ -183,4 +183,4 @@ func decodeClientError(rd *wire.Reader) error {
 }
 
 // Error implements the error interface.
-func (e *SiblingError) Error() string { return "the exclusive value has a concurrent sibling" }
+func (e *SiblingError) Error() string { return "the value has a concurrent sibling" }

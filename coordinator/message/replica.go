@@ -127,6 +127,8 @@ type StoreRequest struct {
 	Extra *StoreExtra
 	// Session, if not nil, is raised to the replica's time after its commit.
 	Session *Session
+	// ReportUnseen makes the replica acknowledge with a [SiblingError] if it knows versions that Record lacks, or may have lost some.
+	ReportUnseen bool
 	// InCommit says that the request is made from [AssignRequest.Decide]. It may then share a call with the other
 	// writes of the same local commit, and gets the latest of their deadlines. InCommit is not encoded.
 	InCommit bool

@@ -87,10 +87,11 @@ func appendDurability(dst []byte, d Durability, s *Session) []byte {
 	return binary.BigEndian.AppendUint64(append(dst, byte(d)|inSession), uint64(s.After))
 }
 
-func readDurability(rd *wire.Reader) (d Durability, s *Session) {
+// readDurability reads what appendDurability writes. It leaves the given flag bits in d, and rejects all others.
+func readDurability(rd *wire.Reader, flags Durability) (d Durability, s *Session) {
 	if d = Durability(rd.Byte()); d&inSession != 0 {
 		d, s = d&^inSession, &Session{After: kv.HLC(rd.Uint64())}
 	}
-	rd.RejectIf(d > DurabilityAsync)
+	rd.RejectIf(d&^flags > DurabilityAsync)
 	return d, s
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -251,7 +252,8 @@ func (s *storeCall) submitStep() error {
 }
 
 func (s *storeCall) run(tx *storage.Tx) error {
-	if _, err := s.checkFence(s.req.Fence.Digest); err != nil {
+	v, err := s.checkFence(s.req.Fence.Digest)
+	if err != nil {
 		return err
 	}
 	slot := s.parts[0].slot
@@ -266,7 +268,20 @@ func (s *storeCall) run(tx *storage.Tx) error {
 			return err
 		}
 	}
+	if s.req.ReportUnseen {
+		return s.checkUnseen(tx, v)
+	}
 	return s.checkExclusive(tx)
+}
+
+// checkUnseen records a conflict in s.conflict unless this replica can confirm that the sender of an overwrite has missed nothing.
+func (s *storeCall) checkUnseen(tx *storage.Tx, v ring.View) error {
+	p := &s.parts[0]
+	merged, err := tx.Get(p.slot)
+	if err == nil && (!p.incoming.Clock.Dominates(merged.Clock) || !s.isInSync(v, p.slot)) {
+		s.conflict = new(message.SiblingError)
+	}
+	return err
 }
 
 func (s *storeCall) finish(err error) {

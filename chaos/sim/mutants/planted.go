@@ -353,9 +353,9 @@ func replacementBugs() []plantedBug {
 		{
 			name: "a retried delete ignores the time of its id", breaks: "a late retry replaces no newer value",
 			pkg: coordinator, test: "TestLastWriteWinsDeleteWithSlowClock",
-			file: "coordinator/internal/write/assign.go",
-			old:  "isFirst := in.Fresh && ",
-			new:  "isFirst := ",
+			file: "coordinator/internal/write/overwrite.go",
+			old:  "return in.Fresh && ",
+			new:  "return ",
 		},
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/internal/workerpool"
 	"github.com/starling-kv/starling/kv"
@@ -52,6 +53,8 @@ type Config struct {
 	RequireItems func(context.Context) error
 	// RoundTrip returns the network's round-trip time to a node, and must not block. If it is nil, all nodes are nearby.
 	RoundTrip func(kv.NodeID) time.Duration
+	// OldestRelease returns the oldest release in the cluster, and must not block. If it is nil, all nodes run this one.
+	OldestRelease func() release.Number
 	// Now returns the wall-clock time, which goes into write ids.
 	Now    func() time.Time
 	Random func() uint64
@@ -96,6 +99,9 @@ func NewPool(cfg Config) *Pool {
 	}
 	if cfg.Clock == nil {
 		cfg.Clock = kv.NewClock(cfg.Now)
+	}
+	if cfg.OldestRelease == nil {
+		cfg.OldestRelease = func() release.Number { return release.Current }
 	}
 	if cfg.RoundTrip == nil {
 		cfg.RoundTrip = assumeNearby

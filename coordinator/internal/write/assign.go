@@ -9,7 +9,6 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
@@ -64,13 +63,16 @@ var errUnseen = errors.New("the context covers writes that this replica lacks")
 // the error says otherwise. now comes from the hybrid clock.
 func assignWrite(in *Request, at message.SlotState, mint func() vclock.Actor, now time.Time) (Assignment, error) {
 	base := at.Records[0]
-	if in.PreRead != nil {
-		if !base.Covers(in.PreRead.Merged) && in.PreRead.ReapNumber() < at.Reap {
+	for _, found := range [...]*read.Result{in.firstRead, in.PreRead} {
+		if found == nil {
+			continue
+		}
+		if !base.Covers(found.Merged) && found.ReapNumber() < at.Reap {
 			// Tombstones were garbage-collected after the other replicas were read, so merging their records
 			// could bring back deleted data.
 			return Assignment{}, &message.StaleReapError{Number: at.Reap}
 		}
-		base = base.Merge(in.PreRead.Merged)
+		base = base.Merge(found.Merged)
 	}
 	a, err := in.assignDot(base, at.Session, mint, now)
 	a.reap = at.Reap
@@ -79,6 +81,9 @@ func assignWrite(in *Request, at message.SlotState, mint func() vclock.Actor, no
 }
 
 func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.Actor, now time.Time) (Assignment, error) {
+	if in.leftovers != nil {
+		return in.assignRemoval(base, now)
+	}
 	if dots := base.Attempts(in.WriteID); len(dots) > 0 && !in.WriteID.IsZero() {
 		return repeatAssignment(in, base, dots[0], now)
 	}
@@ -88,7 +93,7 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 	if err := in.CheckID(base, now); err != nil {
 		return Assignment{}, err
 	}
-	if !in.Searched && !base.Clock.Dominates(in.Token.Seen) {
+	if !in.Searched && in.needsOtherReplicas(base) {
 		return Assignment{}, errUnseen
 	}
 	values, _ := read.Visible(in.policy, base, now)
@@ -100,13 +105,23 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 	if err != nil {
 		return Assignment{}, err
 	}
-	live, seen := in.dropOverwritten(live, live.Told() != 0 && live.HasUnrecordedExpiry(s.Stamp))
+	keepExpiry := live.Told() != 0 && live.HasUnrecordedExpiry(s.Stamp)
+	live, seen, err := in.dropOverwritten(in.dropFirstRead(live, keepExpiry), keepExpiry)
+	if err != nil {
+		return Assignment{}, err
+	}
 	next, dot := live.Put(s, seen, session, mint, in.forgetBefore(now))
 	next = in.replaceRetries(next)
 	if err := checkKeyLimits(in.Key, base, next, cmp.Or(in.maxSiblings, message.SiblingsMax)); err != nil {
 		return Assignment{}, err
 	}
 	return Assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, nil
+}
+
+// needsOtherReplicas reports whether the local record is not enough for the write. A strict overwrite must read a counter first,
+// because afterwards it could not tell the old increments from those that were added to its own value.
+func (in *Request) needsOtherReplicas(base kv.Record) bool {
+	return !base.Clock.Dominates(in.Token.Seen) || (in.isStrict && slices.ContainsFunc(base.Live, isTotal))
 }
 
 // replaceRetries removes from r the other copies of the writes that the client's token replaces, and keeps later
@@ -118,10 +133,6 @@ func (in *Request) replaceRetries(r kv.Record) kv.Record {
 		}
 	}
 	return r
-}
-
-func (in *Request) hasReadQuorum() bool {
-	return in.PreRead != nil && in.PreRead.Tally.Progress() == quorum.Reached
 }
 
 // namesValues reports whether the write's If-Match condition names the stored values by ETag, which shows
@@ -150,25 +161,43 @@ func (in *Request) replacesAll() bool { return in.Overwrite || in.Condition.IfAb
 // ahead lets the write replace more.
 //
 // With keepExpiry, the expiry of the whole key stays in any case.
-func (in *Request) dropOverwritten(base kv.Record, keepExpiry bool) (kv.Record, vclock.Clock) {
+func (in *Request) dropOverwritten(base kv.Record, keepExpiry bool) (kv.Record, vclock.Clock, error) {
 	seen, upTo := in.replacedRange(base)
 	overwritten := func(v kv.Version) bool { return in.isNamedByETag(v) || !v.Value.Stamp.Time().After(upTo) }
 	gone := func(v kv.Version) bool {
 		return (overwritten(v) || seen.Covers(v.Dot)) && (!keepExpiry || v.Value.Kind != kv.KindEnd)
 	}
-	splits := !in.namesValues() && base.SplitsCounter(seen, upTo)
+	splits, err := in.splitsCounter(base, seen, upTo)
 	switch {
+	case err != nil:
+		return base, nil, err
 	case !splits && !keepExpiry || !base.Clock.Dominates(seen):
 		if !upTo.IsZero() {
 			base = base.Replace(overwritten)
 		}
-		return base, seen
+		return base, seen, nil
 	case !splits:
-		return base.Replace(gone), nil
-	case in.policy == bucket.LWW && !in.Tombstone: // this write is the last, so it wins over the increments too
-		return base.Replace(func(v kv.Version) bool { return gone(v) || v.Value.Kind == kv.KindTotal }), nil
+		return base.Replace(gone), nil, nil
+	case in.winsOverIncrements():
+		return base.Replace(func(v kv.Version) bool { return gone(v) || isTotal(v) }), nil, nil
 	}
-	return base.ReplaceExceptCounter(gone), nil
+	return base.ReplaceExceptCounter(gone), nil, nil
+}
+
+// winsOverIncrements reports whether the write replaces even the increments that are newer than its ID, as the last write.
+func (in *Request) winsOverIncrements() bool { return in.policy == bucket.LWW && !in.Tombstone }
+
+// splitsCounter reports whether the write's range ends inside a sum of increments. It returns an error if a strict overwrite would
+// have to keep the older increments for that reason.
+func (in *Request) splitsCounter(base kv.Record, seen vclock.Clock, upTo time.Time) (bool, error) {
+	splits := !in.namesValues() && base.SplitsCounter(seen, upTo)
+	switch {
+	case !splits || !in.isStrict || in.winsOverIncrements():
+		return splits, nil
+	case in.isProvenFirst(base): // [Request.dropFirstRead] has subtracted the older increments
+		return false, nil
+	}
+	return true, errCounterMoved
 }
 
 // replacedRange returns a version vector and a time. The write replaces the versions that the first covers, and
@@ -186,19 +215,6 @@ func (in *Request) replacedRange(base kv.Record) (seen vclock.Clock, upTo time.T
 // isNamedByETag reports whether v is part of what the client has seen, according to its If-Match condition.
 func (in *Request) isNamedByETag(v kv.Version) bool {
 	return in.namesValues() && (v.Value.Kind == kv.KindValue || v.Value.Kind == kv.KindTotal)
-}
-
-// overwriteCutoff returns the time up to which an overwrite with a write ID replaces versions. It is normally the
-// time in the ID, but with a slow client clock, a last-write-wins delete would then skip the current value.
-//
-// A first attempt may use the start of its quorum read instead. That read would have found any retry that had
-// been acknowledged by then, so no version from before that time is newer than this write.
-func (in *Request) overwriteCutoff(base kv.Record) time.Time {
-	isFirst := in.Fresh && in.policy == bucket.LWW && in.hasReadQuorum() && in.WriteID.Compare(base.IDFloor) > 0
-	if isFirst && !in.Sloppy && !in.W.ByZone() && in.W.Overlaps(quorum.Quorum, in.MaxN) && in.preReadAt.After(in.issuedAt()) {
-		return in.preReadAt
-	}
-	return in.issuedAt()
 }
 
 // forgetBefore returns a cutoff time. A record remembers recent write ids to recognize retries, and may
@@ -339,6 +355,9 @@ func newSibling(in *Request, base kv.Record, now time.Time) kv.Sibling {
 	s := kv.ValueOf(in.Value)
 	s.N, s.Stamp, s.WriteID = uint8(in.MaxN), base.LatestStamp().Next(now), in.WriteID
 	s.ContentType, s.Meta = in.ContentType, in.Meta
+	if in.removesLeftovers() {
+		s.Stamp = in.refineStamp(s.Stamp, now)
+	}
 	if in.TTL > 0 {
 		s.Expires = now.Add(in.TTL).UnixMilli()
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -34,7 +35,11 @@ func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.Fo
 	if err != nil {
 		return message.PutResult{}, err
 	}
-	return wr.Replicate(ctx, pl, rep)
+	done, err := wr.Replicate(ctx, pl, rep)
+	if err != nil || !rep.Request.removesLeftovers() {
+		return done, err
+	}
+	return rep.removeLeftovers(ctx, done)
 }
 
 // Replicate waits until enough replicas have stored a write that was already assigned its dot (version), and
@@ -55,6 +60,7 @@ func (wr *Writer) Replicate(ctx context.Context, pl quorum.Plan, rep *Replicatio
 // first reads a quorum if the write depends on more than the local record.
 func (wr *Writer) assignIf(ctx context.Context, pl quorum.Plan, in Request) (*Replication, error) {
 	q := read.Request{Key: in.Key, Need: in.PreReadCount(), Sloppy: in.Sloppy, Floor: in.Token.Seen}
+	in.isStrict = isStrictOverwrite(&in.Put)
 	switch {
 	case len(in.Ops) > 0:
 		q.ItemQuery = in.ItemsToRead()
@@ -68,15 +74,17 @@ func (wr *Writer) assignIf(ctx context.Context, pl quorum.Plan, in Request) (*Re
 		return wr.assignAfterRead(ctx, pl, in, q)
 	case !in.Condition.IsZero():
 		return wr.assignOnCondition(ctx, pl, in, q)
-	case in.policy != bucket.LWW || !in.Overwrite:
+	case in.removesLeftovers() && wr.pool.OldestRelease() >= release.V06: // older replicas cannot report what the write has missed
 		return wr.assignOrRead(ctx, pl, in, q)
+	// At any w, a last-write-wins overwrite needs a later timestamp than the versions that only other replicas have so far.
+	case in.isStrict, in.policy == bucket.LWW && in.Overwrite:
+		return wr.assignAfterRead(ctx, pl, in, in.askAllReplicas(q))
 	}
-	// A last-write-wins overwrite needs a later timestamp than the versions that only other replicas have so far.
-	return wr.assignAfterRead(ctx, pl, in, q.BestEffort())
+	return wr.assignOrRead(ctx, pl, in, q)
 }
 
 // assignOrRead applies a put or delete to the local record. It first reads the reachable replicas only if the token
-// covers versions that this node lacks, or if the key has expired.
+// covers versions that this node lacks, if the key has expired, or if a strict overwrite finds a counter.
 func (wr *Writer) assignOrRead(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
 	rep, err := wr.assignLocally(ctx, pl, in)
 	if errors.Is(err, errExpired) {
@@ -86,7 +94,7 @@ func (wr *Writer) assignOrRead(ctx context.Context, pl quorum.Plan, in Request, 
 	} else if !errors.Is(err, errUnseen) {
 		return rep, err
 	}
-	return wr.assignAfterRead(ctx, pl, in, q.BestEffort())
+	return wr.assignAfterRead(ctx, pl, in, in.askAllReplicas(q))
 }
 
 func (wr *Writer) assignOnCondition(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
@@ -117,18 +125,16 @@ const maxReapRounds = 3
 func (wr *Writer) assignAfterRead(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
 	in.Searched = true
 	for range maxReapRounds {
-		in.preReadAt = wr.pool.Clock.Time()
-		preRead, err := wr.reader.Collect(ctx, pl.WithFactors(in.factors), q)
+		err := wr.readBeforeWrite(ctx, pl, &in, q)
 		if err == nil {
-			err = wr.checkPreconditions(ctx, &in, &q, &preRead)
+			err = wr.checkPreconditions(ctx, &in, &q, in.PreRead)
 		}
 		if err == nil {
-			err = wr.searchAllNodes(ctx, q, &preRead)
+			err = wr.searchAllNodes(ctx, q, in.PreRead)
 		}
 		if err != nil {
 			return nil, message.NotStarted(err)
 		}
-		in.PreRead = &preRead
 		rep, err := wr.assignLocally(ctx, pl, in)
 		if errors.Is(err, errExpired) {
 			if err := wr.searchForRenewal(ctx, &in, &q); err != nil {

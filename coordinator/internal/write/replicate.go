@@ -43,7 +43,7 @@ type Replication struct {
 
 	commit    localCommit
 	lifetime  lifetime
-	hasRival  atomic.Bool // a replica has reported a concurrent value that conflicts with this set-if-absent write
+	hasRival  atomic.Bool // a replica has reported a concurrent value that conflicts with this set-if-absent write or overwrite
 	rivalWins atomic.Bool // a concurrent set-if-absent write has an earlier timestamp, so this write loses
 	first     Broadcast
 	reported  reportedOwners
@@ -110,6 +110,9 @@ func (rep *Replication) Run(ctx context.Context) (message.PutResult, error) {
 		stale, ok := errors.AsType[*message.StaleViewError](err)
 		switch {
 		case err == nil:
+			if s := rep.findSessionToRaise(); s != nil { // the session's next overwrite must get a later timestamp
+				s.Raise(rep.record.LatestStamp())
+			}
 			rep.Request.order.noteQuorum(rep)
 			return rep.BuildReply(), nil
 		case !ok:
@@ -360,6 +363,7 @@ func (rep *Replication) buildStoreRequest(pl quorum.Plan, to, owner kv.NodeID) m
 	req := message.StoreRequest{
 		Fence: message.FenceOf(pl), Key: first.Slot.Key, Durability: rep.Request.Durability, Epoch: rep.Request.order.epoch(rep),
 		Reap: rep.reap, Record: first.Encoded, Blobs: first.Blobs, Session: rep.findSessionToRaise(),
+		ReportUnseen: rep.Request.asksForUnseen(),
 	}
 	if len(rep.Request.Ops) > 0 {
 		rep.addOtherRecords(&req)
@@ -480,6 +484,9 @@ func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.No
 		}
 		if records, req.Reap, err = rep.readAgain(ctx, pl, stale.Number); err != nil {
 			return err
+		}
+		if req.ReportUnseen { // the fresh copy may include versions that the write has missed, which no replica would report
+			rep.hasRival.Store(true)
 		}
 		req.Record = records[0].Encoded
 		if req.Extra != nil {

@@ -48,11 +48,14 @@ type Request struct {
 	// Searched says that this node has already asked other replicas for writes that the client has seen but
 	// the local record lacks. See errUnseen.
 	Searched bool
+	isStrict bool // the write is a strict overwrite: see overwrite.go
 	// ClockOffset is how far the hybrid clock is ahead of the wall clock. Write ids carry wall-clock times,
 	// so add it before comparing them with hybrid times.
 	ClockOffset time.Duration
 
-	preReadAt time.Time // when the read for PreRead began, in hybrid time
+	preReadAt time.Time    // when the read for PreRead began, in hybrid time
+	firstRead *read.Result // the read that preceded PreRead, or nil: see [Writer.readBeforeWrite]
+	leftovers *leftovers   // set in a round that only removes what the write has missed
 	// renewalQuorums are the replies that PreRead needs to confirm the key's expiry. It is nil unless that read has
 	// searched for a renewal: see [Writer.searchForRenewal].
 	renewalQuorums []quorum.Count
