@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/check"
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -22,6 +23,8 @@ type client struct {
 	index  int
 	ops    []plan.Op
 	tokens map[int][]clientToken // context tokens received so far, by key, oldest first
+
+	session kv.HLC // the latest session token
 }
 
 // clientToken is a context token (a signed version vector) that a client has received. The token must cover
@@ -112,7 +115,7 @@ func (a *attempt) send(m *machine) {
 		a.finish(result{err: errDown})
 		return
 	}
-	if r.Kind == plan.Delete && a.sent.text == "" {
+	if r.Kind == plan.Delete && a.sent.text == "" && r.Condition != plan.Overwrite {
 		a.finish(result{err: errNoToken})
 		return
 	}
@@ -198,8 +201,19 @@ func (a *attempt) buildRequest(token vclock.Token) func(*coordinator.Coordinator
 	if r.Kind.IsTyped() {
 		return a.buildTypedRequest()
 	}
+	a.put.FirstAttempt = r.MarksFirstAttempt && a.tries == 0
+	if r.InSession {
+		a.put.Session = &message.Session{After: a.client.session}
+	}
+	if r.Kind == plan.Expire {
+		edit := coordinator.Mutation{Key: a.put.Key, Options: a.put.Options, WriteID: a.put.WriteID, First: a.put.FirstAttempt}
+		return func(c *coordinator.Coordinator) (res result) {
+			_, res.err = c.Expire(context.Background(), edit, r.TTL)
+			return res
+		}
+	}
 	if r.Kind == plan.Read {
-		get := coordinator.Get{Key: a.put.Key, Options: r.Options(), Floor: token.Floor, FloorReap: token.Reap}
+		get := coordinator.Get{Key: a.put.Key, Options: a.put.Options, Floor: token.Floor, FloorReap: token.Reap}
 		return func(c *coordinator.Coordinator) (res result) {
 			res.read, res.err = c.Get(context.Background(), get)
 			return res
@@ -261,7 +275,12 @@ func classifyResult(o plan.Op, err error) (check.Outcome, kv.Code) {
 
 // acceptResult records and checks the reply to a successful operation.
 func (a *attempt) acceptResult(p *process, res result) {
+	if a.op.InSession {
+		a.client.session = a.put.Session.Token()
+	}
 	switch k := a.op.Kind; {
+	case k == plan.Expire:
+		return
 	case k.IsTyped():
 		a.acceptTyped(res)
 		return
@@ -275,6 +294,10 @@ func (a *attempt) acceptResult(p *process, res result) {
 func (a *attempt) acceptRead(p *process, got coordinator.GetResult) {
 	w, r := a.client.w, a.op
 	for _, v := range got.Values {
+		if w.plan.Mix != nil && r.Key == w.plan.Mix.CounterKey {
+			w.acceptCounter(r, v)
+			continue
+		}
 		id, err := plan.IDOfValue(v.Data)
 		if err != nil || id >= len(w.history.Ops) || w.history.Ops[id] == nil {
 			w.violatef("set", "#%d returned a value that was never written: %.40q", r.ID, v.Data)
@@ -285,7 +308,9 @@ func (a *attempt) acceptRead(p *process, got coordinator.GetResult) {
 		}
 		r.Result = r.Result.With(id)
 		w.checkDot(r.Key, v.Dot, v.Value, fmt.Sprintf("read #%d", r.ID))
-		w.checkExpiry(r, w.history.Ops[id], v.Value)
+		if w.plan.Mix == nil { // in a mixed plan, other requests can change the expiry
+			w.checkExpiry(r, w.history.Ops[id], v.Value)
+		}
 	}
 	r.Deleted = got.Deleted
 	must, may := w.history.TokenBounds(r.Key, r.Result, r.Deleted)

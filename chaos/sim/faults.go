@@ -36,7 +36,7 @@ func (w *world) scheduleFault(f plan.Fault) {
 func (w *world) injectFault(f plan.Fault) (heal func()) {
 	m := w.machines[f.Node]
 	switch f.Kind {
-	case plan.Kill, plan.PowerCut, plan.Blackout, plan.Wipe, plan.Rollback, plan.ReplaceDisk:
+	case plan.Kill, plan.Outage, plan.PowerCut, plan.Blackout, plan.Wipe, plan.Rollback, plan.ReplaceDisk:
 		return w.injectCrash(f, m)
 	case plan.StartReplaced:
 		return w.startReplaced(m)
@@ -70,7 +70,8 @@ func (w *world) injectFault(f plan.Fault) (heal func()) {
 		return func() { m.clock.drift.Store(0) }
 	case plan.CommitError, plan.AmbiguousCommit, plan.SyncError, plan.FullDisk, plan.SlowDisk, plan.BitRot:
 		return w.injectDiskFault(f, m)
-	case plan.Join, plan.Leave, plan.RemoveMember, plan.ReplaceMember, plan.SetWeight, plan.CancelChange, plan.PauseChange:
+	case plan.Join, plan.Leave, plan.RemoveMember, plan.ReplaceMember, plan.SetWeight, plan.CancelChange, plan.PauseChange,
+		plan.JoinGuests, plan.MoveReplicas:
 		return w.startChange(f)
 	}
 	panic("unknown fault " + f.Kind)
@@ -109,7 +110,7 @@ func (w *world) crashMachine(f plan.Fault, m *machine) {
 		f.Kind = plan.Kill
 	}
 	switch f.Kind {
-	case plan.Kill:
+	case plan.Kill, plan.Outage:
 		m.crash(loseNothing, true)
 	case plan.PowerCut, plan.Blackout:
 		m.reboots++

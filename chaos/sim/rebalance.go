@@ -38,6 +38,10 @@ func (w *world) startChange(f plan.Fault) (heal func()) {
 		o.Kind = rebalance.KindJoin
 	case plan.Leave:
 		o.Kind = rebalance.KindLeave
+	case plan.JoinGuests:
+		o.Kind, o.Nodes = rebalance.KindJoin, listNames(w.machines[w.plan.Nodes:])
+	case plan.MoveReplicas:
+		o.Kind, o.Nodes = rebalance.KindLeave, listNames(w.ownersOf(w.key(f.Key-1), w.plan.Mix.Bucket.N))
 	case plan.RemoveMember:
 		o.Kind, heal = rebalance.KindRemove, w.decommission(m, f)
 	case plan.ReplaceMember:
@@ -55,6 +59,14 @@ func (w *world) startChange(f plan.Fault) (heal func()) {
 	}
 	w.submitChange(o, f, changeAttempts)
 	return heal
+}
+
+func listNames(machines []*machine) []string {
+	names := make([]string, len(machines))
+	for i, m := range machines {
+		names[i] = m.name
+	}
+	return names
 }
 
 // isLastRemaining reports whether m is the only member that is expected to keep running. A node that is only in

@@ -93,7 +93,7 @@ func Explain(t *testing.T, r Report) string {
 		fmt.Fprintf(&b, "  %v\n", v)
 	}
 	replay := "make sim SEED"
-	if regions, narrow := r.Plan.RoundTrip > 0, r.Plan.ReplicasOnly; regions || narrow {
+	if regions, narrow := r.Plan.RoundTrip > 0, r.Plan.ReplicasOnly; r.Plan.Mix == nil && (regions || narrow) {
 		replay = fmt.Sprintf("go test ./chaos/sim -run '^TestSim$' -sim.regions=%t -sim.narrow=%t -sim.seed", regions, narrow)
 	}
 	fmt.Fprintf(&b, "replay it: %s=%d\n", replay, r.Plan.Seed)

@@ -23,6 +23,8 @@ var (
 	forFlag   = flag.Duration("sim.for", 0, "run seeds for this long, and print the progress every ten seconds")
 	opsFlag   = flag.Int("sim.ops", 0, "number of operations per run (default: drawn from the seed)")
 	sceneFlag = flag.String("sim.scene", "", "add this scene to half of all plans (default: drawn from the seed)")
+	plansFlag = flag.String("sim.plans", "both", "which of each seed's plans to run: basic, mixed or both")
+	listFlag  = flag.Bool("sim.list", false, "print the violations of each failing seed without shrinking it, and continue")
 	logFlag   = flag.Bool("sim.log", false, "with -sim.seed, print every event")
 	cleanFlag = flag.Bool("sim.clean", false, "make 100 runs in TestNoFalseAlarm")
 	watchFlag = flag.Bool("sim.watch", true, "add a watcher to every run; its reads trigger read repair, which hides some bugs")
@@ -48,16 +50,23 @@ func TestSim(t *testing.T) {
 		printProgress(&sum, started)
 	}()
 	for seed := *fromFlag; hasMoreSeeds(seed, started); seed++ {
-		r := Execute(t, drawFromFlags(seed))
-		sum.add(r)
-		if r.Failed() && *quietFlag {
-			t.Fatalf("caught by %v at seed %d, run %d", r.Checkers(), seed, sum.runs)
+		sum.runs++
+		for _, p := range drawFromFlags(t, seed) {
+			r := Execute(t, p)
+			sum.add(r)
+			switch {
+			case !r.Failed():
+			case *quietFlag:
+				t.Fatalf("caught by %v at seed %d, run %d", r.Checkers(), seed, sum.runs)
+			case *listFlag:
+				t.Fail()
+				_, _ = fmt.Fprintf(os.Stdout, "broken: seed %d violates %q: %.200v; %v\n", seed, r.Checkers(), r.Violations[0], p.Mix)
+			default:
+				failed = append(failed, Explain(t, r))
+				_, _ = fmt.Fprintf(os.Stdout, "broken: seed %d violates %v\n", seed, r.Checkers())
+			}
 		}
-		if r.Failed() {
-			failed = append(failed, Explain(t, r))
-			_, _ = fmt.Fprintf(os.Stdout, "broken: seed %d violates %v\n", seed, r.Checkers())
-		}
-		if len(failed) > 0 && *forFlag == 0 || len(failed) == maxFailedSeeds {
+		if len(failed) > 0 && *forFlag == 0 || len(failed) >= maxFailedSeeds {
 			break
 		}
 		if *forFlag > 0 && time.Since(printed) > 10*time.Second {
@@ -70,11 +79,18 @@ func TestSim(t *testing.T) {
 	}
 }
 
-func drawFromFlags(seed uint64) plan.Plan {
+func drawFromFlags(t *testing.T, seed uint64) []plan.Plan {
+	t.Helper()
+	draw := plan.Draw
 	if *narrowFlag {
-		return plan.DrawNarrow(seed, configFromFlags())
+		draw = plan.DrawNarrow
 	}
-	return plan.Draw(seed, configFromFlags())
+	basic, mixed := draw(seed, configFromFlags()), plan.DrawMixed(seed)
+	plans, ok := map[string][]plan.Plan{"basic": {basic}, "mixed": {mixed}, "both": {basic, mixed}}[*plansFlag]
+	if !ok {
+		t.Fatalf("unknown -sim.plans=%s: use basic, mixed or both", *plansFlag)
+	}
+	return plans
 }
 
 func configFromFlags() plan.Config {
@@ -105,20 +121,22 @@ func printProgress(sum *totals, started time.Time) {
 	_, _ = fmt.Fprintf(os.Stdout, "%v, %.0f seeds per second\n", sum, float64(sum.runs)/time.Since(started).Seconds())
 }
 
-// replaySeed runs one seed and prints the hash of its trace.
+// replaySeed runs one seed and prints the hash of the trace of each plan.
 func replaySeed(t *testing.T, seed uint64) {
 	t.Helper()
 	log := io.Discard
 	if *logFlag {
 		log = os.Stdout
 	}
-	r := ExecuteLogged(t, drawFromFlags(seed), log)
-	_, _ = fmt.Fprintf(os.Stdout, "seed %d trace %016x\n", seed, r.Trace)
-	if r.Failed() {
-		t.Fatalf("%s", Explain(t, r))
-	}
-	if testing.Verbose() {
-		_, _ = fmt.Fprint(os.Stdout, r)
+	for _, p := range drawFromFlags(t, seed) {
+		r := ExecuteLogged(t, p, log)
+		_, _ = fmt.Fprintf(os.Stdout, "seed %d trace %016x\n", seed, r.Trace)
+		if r.Failed() {
+			t.Fatalf("%s", Explain(t, r))
+		}
+		if testing.Verbose() {
+			_, _ = fmt.Fprint(os.Stdout, r)
+		}
 	}
 }
 
@@ -139,7 +157,6 @@ func (s *totals) add(r Report) {
 	if s.outcomes == nil {
 		s.outcomes, s.faults = make(map[check.Outcome]int), make(map[plan.FaultKind]int)
 	}
-	s.runs++
 	s.virtual += r.Virtual
 	s.events += r.Events
 	s.reaped += r.Reaped
@@ -159,7 +176,7 @@ func (s *totals) String() string {
 	ops := s.outcomes[check.OK] + s.outcomes[check.Failed] + s.outcomes[check.Unknown]
 	var kinds []string
 	count := 0
-	for _, k := range slices.Concat(plan.FaultKinds(), plan.ChangeKinds()) {
+	for _, k := range slices.Concat(plan.FaultKinds(), plan.ChangeKinds(), []plan.FaultKind{plan.Outage, plan.JoinGuests, plan.MoveReplicas}) {
 		if n := s.faults[k]; n > 0 {
 			kinds = append(kinds, fmt.Sprintf("%s %d", k, n))
 			count += n

@@ -30,6 +30,9 @@ func collectTraces(t *testing.T, seeds uint64, randomYields bool) string {
 		p := plan.Draw(seed, plan.Config{Watched: seed%2 == 0})
 		p.RandomYields = randomYields
 		_, _ = fmt.Fprintf(&lines, "seed %d trace %016x\n", seed, Execute(t, p).Trace)
+		p = plan.DrawMixed(seed)
+		p.RandomYields = randomYields
+		_, _ = fmt.Fprintf(&lines, "seed %d mixed trace %016x\n", seed, Execute(t, p).Trace)
 	}
 	return lines.String()
 }
@@ -63,7 +66,7 @@ func TestOneSeedOneTrace(t *testing.T) {
 		run.Env = append(os.Environ(), "GOMAXPROCS="+processors)
 		expectTraces(t, run, want)
 	}
-	t.Logf("figure: %d seeds gave the same trace %d times", strings.Count(want, "\n"), 2+len(others))
+	t.Logf("figure: %d seeds gave the same trace %d times", tracedSeeds(), 2+len(others))
 }
 
 // TestOneSeedOneTraceUnderRace compares the traces with those of a build that has the race detector. It runs

@@ -43,7 +43,11 @@ func (w *world) healCluster() bool {
 		m.clock.drift.Store(0)
 		w.restartMachine(m)
 	}
-	w.wait(settleTime)
+	settle := settleTime
+	if w.plan.Mix != nil {
+		settle = time.Second // a mixed plan ends with a quiet period of its own
+	}
+	w.wait(settle)
 	for _, m := range w.machines {
 		// On a slow disk, an error that was injected before the faults ended may have surfaced only during
 		// the wait above. The node then refuses writes until it is restarted.
@@ -52,7 +56,7 @@ func (w *world) healCluster() bool {
 			w.restartMachine(m)
 		}
 	}
-	w.wait(settleTime)
+	w.wait(settle)
 	if !w.finishChanges() {
 		return false
 	}
@@ -157,10 +161,12 @@ func (w *world) filterFalseSiblings() {
 
 // scanAllDisks returns the records and hints on all members' disks, by key. It reads the stores directly, and
 // so triggers no repair.
-func (w *world) scanAllDisks() (map[kv.Key][]storedRecord, error) {
+func (w *world) scanAllDisks() (map[kv.Key][]storedRecord, error) { return w.scanDisks(w.members()) }
+
+func (w *world) scanDisks(machines []*machine) (map[kv.Key][]storedRecord, error) {
 	found := make(map[kv.Key][]storedRecord)
 	var errs []error
-	for _, m := range w.members() {
+	for _, m := range machines {
 		store := m.process.Store()
 		note := func(err error) {
 			if err != nil {

@@ -17,7 +17,11 @@ import (
 // repeatedly, and each time resumes at a random node with its latest cursor. At the end it must know the
 // values of every key, although it never reads one.
 type watcher struct {
+	plan.Watcher
+
 	w                *world
+	index            int
+	isOffline        bool
 	cursor           watch.Cursor
 	values           map[string][]coordinator.Value // the values in the latest event for each key, by key name
 	connections      int
@@ -28,10 +32,21 @@ type watcher struct {
 	servedAfterSplit []*machine // the nodes that sent events after a running node was removed
 }
 
-func (w *world) startWatcher() *watcher {
-	v := &watcher{w: w, values: make(map[string][]coordinator.Value), end: func() {}}
+// callsPerWatcher separates the connection numbers of different watchers, which name their events and seed their choices.
+const callsPerWatcher = 1_000_000
+
+func (w *world) startWatcher(schedule plan.Watcher) {
+	v := &watcher{Watcher: schedule, w: w, index: len(w.watchers), values: make(map[string][]coordinator.Value), end: func() {}}
+	v.connections = v.index * callsPerWatcher
+	w.watchers = append(w.watchers, v)
+	if v.OnlineAt > 0 {
+		w.sched.Schedule(w.zero+v.OfflineAt, fmt.Sprintf("watcher %d goes offline", v.index), func() {
+			v.isOffline = true
+			v.end()
+		})
+		w.sched.Schedule(w.zero+v.OnlineAt, fmt.Sprintf("watcher %d goes online", v.index), func() { v.isOffline = false })
+	}
 	v.connect()
-	return v
 }
 
 // drawNumber returns a pseudo-random number derived from the seed, the watcher's connection count and the
@@ -43,6 +58,10 @@ func (v *watcher) drawNumber(about uint64) uint64 {
 // connect starts watching at a random node, and schedules a disconnect after a random time.
 func (v *watcher) connect() {
 	w := v.w
+	if v.isOffline {
+		v.reconnectAfter(time.Second)
+		return
+	}
 	v.connections++
 	m := w.machines[v.drawNumber(1)%uint64(len(w.machines))]
 	if _, paused := w.net.PausedUntil(m.id); paused || m.process == nil || m.writtenOff {
@@ -77,7 +96,7 @@ func (v *watcher) connect() {
 		})
 	})
 	if !v.keepConnection {
-		w.sched.Schedule(w.sched.Now()+time.Duration(v.drawNumber(4)%uint64(3*time.Second)), "cut "+name, func() {
+		w.sched.Schedule(w.sched.Now()+time.Duration(v.drawNumber(4)%uint64(v.MaxConnection)), "cut "+name, func() {
 			if !v.keepConnection {
 				finished = true
 				cancel()
@@ -116,45 +135,58 @@ func (v *watcher) applyEvents(from *machine, events []*watch.Event, c watch.Curs
 // watchTimeout is how long the watcher may take to catch up with a healed cluster.
 const watchTimeout = 2 * time.Minute
 
-// checkWatcher checks that the watcher's values match the replicas within watchTimeout.
-func (w *world) checkWatcher() {
-	if w.watcher == nil {
-		return
-	}
-	w.watcher.keepConnection = true
-	// Nothing is guaranteed for reads at a node that was removed while it kept running. A watcher that used such a node
-	// starts over, as docs/watch.md instructs.
-	if v := w.watcher; slices.ContainsFunc(v.servedAfterSplit, (*machine).isRemoved) {
-		v.end()
-		v.cursor = watch.Cursor{}
-		clear(v.values)
-	}
-	wrong := ""
-	for started := w.sched.Now(); w.sched.Now()-started < watchTimeout; w.wait(time.Second) {
-		if wrong = w.findWatcherMismatch(); wrong == "" {
-			return
+// listWatchedKeys returns the keys whose values a watcher must know at the end of the run.
+func (w *world) listWatchedKeys() (keys []int) {
+	for k := range w.plan.Keys {
+		if w.plan.Mix != nil || (!w.isTypedKey(k) && w.key(k).Bucket == plan.DefaultKey(0).Bucket && !w.history.MayHaveLostWrites(k)) {
+			keys = append(keys, k)
 		}
 	}
-	w.violatef("watch", "%s", wrong)
+	return keys
 }
 
-// findWatcherMismatch describes the first key for which the watcher's values differ from those on the disks.
-// It returns an empty string if there is none.
-func (w *world) findWatcherMismatch() string {
-	byKey, err := w.scanAllDisks()
-	w.checkDiskError(err)
-	for k := range w.plan.Keys {
-		key := w.key(k)
-		if w.isTypedKey(k) || key.Bucket != plan.DefaultKey(0).Bucket || w.history.MayHaveLostWrites(k) {
-			continue
+// checkWatchers reports a violation of the given checker for each watcher whose values of the keys do not match the
+// replicas within watchTimeout.
+func (w *world) checkWatchers(checker string, keys []int) {
+	for _, v := range w.watchers {
+		v.keepConnection, v.isOffline = true, false
+		// Nothing is guaranteed for reads at a node that was removed while it kept running. A watcher that used such a node
+		// starts over, as docs/watch.md instructs.
+		if slices.ContainsFunc(v.servedAfterSplit, (*machine).isRemoved) {
+			v.end()
+			v.cursor = watch.Cursor{}
+			clear(v.values)
 		}
+		wrong := ""
+		for started := w.sched.Now(); w.sched.Now()-started < watchTimeout; w.wait(time.Second) {
+			if wrong = v.findMismatch(keys); wrong == "" {
+				break
+			}
+		}
+		if wrong != "" {
+			w.violatef(checker, "watcher %d: %s", v.index, wrong)
+		}
+	}
+}
+
+// findMismatch describes the first of the keys for which the watcher's values differ from those on the disks.
+// It returns an empty string if there is none.
+func (v *watcher) findMismatch(keys []int) string {
+	w, received := v.w, v.values
+	byKey, err := w.scanDisks(w.runningMembers())
+	w.checkDiskError(err)
+	for _, k := range keys {
+		key := w.key(k)
 		merged := mergeAll(byKey[key], nil)
 		target, _ := merged.Visible(time.Now())
+		if w.plan.Mix != nil {
+			target, _ = coordinator.VisibleValues(w.plan.Mix.Bucket.Policy, merged, time.Now())
+		}
 		var want, got []uint64
 		for _, v := range target {
 			want = append(want, v.Value.Checksum)
 		}
-		for _, v := range w.watcher.values[key.Name] {
+		for _, v := range received[key.Name] {
 			if !v.Value.Expired(time.Now()) {
 				got = append(got, v.Value.Checksum)
 			}
@@ -163,7 +195,7 @@ func (w *world) findWatcherMismatch() string {
 		slices.Sort(got)
 		if !slices.Equal(want, got) {
 			return fmt.Sprintf("k%d has %d values %v, but the watcher received %d values %v",
-				k, len(want), w.visibleWrites(k, merged).List(), len(got), w.writersOf(k, got))
+				k, len(want), w.writersOf(k, want), len(got), w.writersOf(k, got))
 		}
 	}
 	return ""

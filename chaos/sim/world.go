@@ -28,7 +28,7 @@ type world struct {
 	view     ring.View
 	machines []*machine
 	clients  []*client
-	watcher  *watcher
+	watchers []*watcher
 	history  *check.History
 
 	databases []string // buckets that store the Redis databases; nil if the nodes do not serve Redis
@@ -98,7 +98,7 @@ func newWorld(p plan.Plan) *world {
 	}
 	for _, o := range p.Ops {
 		for len(w.clients) <= o.Client {
-			w.clients = append(w.clients, &client{w: w, index: len(w.clients), tokens: make(map[int][]clientToken)})
+			w.addClient()
 		}
 	}
 	byTime := slices.Clone(p.Ops)
@@ -108,6 +108,12 @@ func newWorld(p plan.Plan) *world {
 		c.ops = append(c.ops, o)
 	}
 	return w
+}
+
+func (w *world) addClient() *client {
+	c := &client{w: w, index: len(w.clients), tokens: make(map[int][]clientToken)}
+	w.clients = append(w.clients, c)
+	return c
 }
 
 func (w *world) key(k int) kv.Key { return w.plan.Key(k) }
@@ -128,13 +134,21 @@ func (w *world) start() {
 			w.wait(pledgeTime)
 		}
 	}
+	if w.plan.Mix != nil {
+		w.createBucket()
+	}
 	w.zero = w.sched.Now()
 	w.activeClients = len(w.clients)
 	for _, c := range w.clients {
 		c.scheduleNext()
 	}
 	if w.plan.Watched {
-		w.watcher = w.startWatcher()
+		w.startWatcher(plan.Watcher{MaxConnection: 3 * time.Second})
+	}
+	if w.plan.Mix != nil {
+		for _, schedule := range w.plan.Mix.Watchers {
+			w.startWatcher(schedule)
+		}
 	}
 }
 
@@ -151,8 +165,14 @@ func (w *world) run() Report {
 		return end && w.activeClients == 0
 	})
 	w.reapedBeforeHeal = w.reapedSoFar()
-	if w.healCluster() {
-		w.checkWatcher()
+	w.checkProgress()
+	switch {
+	case !w.healCluster():
+	case w.plan.Mix != nil:
+		w.checkWatchers("watch", w.listWatchedKeys())
+		w.checkMixedState()
+	default:
+		w.checkWatchers("watch", w.listWatchedKeys())
 		w.checkFinalState()
 		w.restoreSaved()
 		w.restoreQuarantine()

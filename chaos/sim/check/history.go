@@ -69,6 +69,7 @@ func (r *Operation) isStrict() bool { return !r.Sloppy }
 // Describe returns the operation's result as a line for a failure report.
 func (r *Operation) Describe() string {
 	parts := []string{fmt.Sprintf("#%d %s %s", r.ID, r.Kind, r.Outcome)}
+	parts = append(parts, fmt.Sprintf("(%v to %v)", r.BeginTime.Round(plan.Tick), r.EndTime.Round(plan.Tick)))
 	if r.Code != "" {
 		parts = append(parts, string(r.Code))
 	}

@@ -42,6 +42,9 @@ func Checkers(violations []Violation) (names []string) {
 //   - The result reflects every earlier acknowledged write whose quorum overlaps the read's quorum.
 func (h *History) CheckRead(r *Operation) []Violation {
 	out := h.checkValues(r.Key, r.Result, fmt.Sprintf("read #%d", r.ID))
+	if h.plan.Mix != nil {
+		return append(out, h.checkEffects(r)...)
+	}
 	out = append(out, h.checkSession(r)...)
 	return append(out, h.checkFreshness(r)...)
 }

@@ -68,6 +68,13 @@ const (
 	PauseChange   FaultKind = "hold"       // the topology change in progress is paused, and later resumed
 )
 
+// These kinds occur only in mixed plans.
+const (
+	Outage       FaultKind = "outage"        // the node is killed, and stays down until the progress of the others has been checked
+	JoinGuests   FaultKind = "join guests"   // all machines that StartGuest has started join in one change
+	MoveReplicas FaultKind = "move replicas" // all replicas that Fault.Key had at the start leave in one change
+)
+
 // ChangeKinds returns the kinds of layout change that an operator requests at random.
 func ChangeKinds() []FaultKind {
 	return []FaultKind{Join, Leave, RemoveMember, ReplaceMember, SetWeight, CancelChange, PauseChange}
@@ -79,7 +86,7 @@ type Fault struct {
 	Kind    FaultKind
 	Node    int
 	Other   int     // the second machine involved, such as the other end of a link
-	Key     int     // for BitRot and Backup, the index of the target key plus one; 0 means any key
+	Key     int     // for BitRot, Backup and MoveReplicas, the index of the target key plus one; 0 means any key
 	Size    float64 // severity of the fault, from 0 to 1
 	Seed    uint64
 }
@@ -96,7 +103,7 @@ func (f Fault) String() string {
 
 // ChangesLayout reports whether f is an operator's layout change rather than a failure.
 func (f Fault) ChangesLayout() bool {
-	return f.Kind == ForceChange || slices.Contains(ChangeKinds(), f.Kind)
+	return f.Kind == ForceChange || f.Kind == JoinGuests || f.Kind == MoveReplicas || slices.Contains(ChangeKinds(), f.Kind)
 }
 
 // Includes reports whether the machine with the given index is in the bit mask f.Seed.

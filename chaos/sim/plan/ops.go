@@ -21,6 +21,7 @@ const (
 	Read   OpKind = "read"
 	Write  OpKind = "write"
 	Delete OpKind = "delete"
+	Expire OpKind = "expire" // sets the TTL of the whole key, or removes it if Op.TTL is 0
 )
 
 // These operations work on counters and hash fields. Concurrent updates of those are merged automatically,
@@ -116,6 +117,9 @@ type Op struct {
 	Slot           int  // which hash field to use; for an increment, the amount is 4 to the power of Slot
 	AtReplaced     bool // send the request to a stale process that runs on Node's old data directory
 	BucketDefaults bool // send no n, r or w, so that the bucket's settings apply
+
+	InSession         bool // send the client's session token
+	MarksFirstAttempt bool // tell the node that the first try is not a retry
 }
 
 // String returns the operation's line in a failure report.
@@ -141,6 +145,8 @@ func (o Op) String() string {
 		{o.Condition != Always, string(o.Condition)},
 		{o.AtReplaced, "at replaced directory"},
 		{o.BucketDefaults, "bucket defaults"},
+		{o.InSession, "session"},
+		{o.MarksFirstAttempt, "marks first attempt"},
 	} {
 		if flag.on {
 			words = append(words, flag.word)

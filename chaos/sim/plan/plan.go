@@ -51,6 +51,7 @@ type Plan struct {
 	// ReplicasOnly gives the default bucket that property at the time ReplicasOnlyAt, or before the run if that is 0.
 	ReplicasOnly   bool
 	ReplicasOnlyAt time.Duration
+	Mix            *Mix // nil unless the plan comes from [DrawMixed]
 	Ops            []Op
 	Faults         []Fault
 }
@@ -195,6 +196,9 @@ func (p Plan) String() string {
 	slices.SortStableFunc(lines, func(a, b line) int { return int(a.at - b.at) })
 	var b strings.Builder
 	fmt.Fprintf(&b, "%d nodes, %d keys, %v\n", p.Nodes, p.Keys, p.Length)
+	if p.Mix != nil {
+		fmt.Fprintf(&b, "%v; round trip %v\n", p.Mix, p.RoundTrip)
+	}
 	if p.ReplicasOnly {
 		fmt.Fprintf(&b, "replicas_only from %v\n", p.ReplicasOnlyAt)
 	}

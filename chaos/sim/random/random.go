@@ -52,6 +52,7 @@ const (
 	SaltNarrow
 	SaltAbsent
 	SaltSessions
+	SaltMixed
 )
 
 // Mix hashes its arguments to 64 bits by chaining SplitMix64 (Steele et al., 2014).

@@ -1,0 +1,175 @@
+package check
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/starling-kv/starling/chaos/sim/plan"
+)
+
+// checkEffects checks a read of a mixed plan: every request that the read must reflect has had its effect. An increment
+// counts as a value of its own, which the read shows if the counter includes it.
+func (h *History) checkEffects(r *Operation) (out []Violation) {
+	h.ForEachWrite(r.Key, func(v *Operation) {
+		switch {
+		case r.Result.Has(v.ID):
+			out = slices.Concat(out, h.checkNotReplaced(r, v), h.checkNotExpired(r, v), h.checkMonotonic(r, v))
+		case v.Kind == plan.Write || v.Kind == plan.AddToCounter:
+			out = append(out, h.checkAbsence(r, v)...)
+		}
+	})
+	return out
+}
+
+// HasMajority reports whether a write was acknowledged with a strict majority as its w.
+func (r *Operation) HasMajority() bool { return r.Outcome == OK && !r.Sloppy && 2*r.W > r.N }
+
+// precedes reports whether r had succeeded before next began.
+func (r *Operation) precedes(next *Operation) bool { return r.Outcome == OK && r.End < next.Begin }
+
+// precedesInSession reports whether r is an earlier successful request of the session that next belongs to.
+func (r *Operation) precedesInSession(next *Operation) bool {
+	return r.InSession && next.InSession && r.Client == next.Client && r.precedes(next)
+}
+
+// findOp returns the first operation on a key that has begun, has not failed, and satisfies ok, or else nil.
+func (h *History) findOp(key int, ok func(*Operation) bool) *Operation {
+	for _, o := range h.Ops {
+		if o != nil && o.Key == key && o.Begin > 0 && o.Outcome != Failed && ok(o) {
+			return o
+		}
+	}
+	return nil
+}
+
+func (h *History) hasOp(key int, ok func(*Operation) bool) bool { return h.findOp(key, ok) != nil }
+
+// hasSessionSeen reports whether the session of the request o had written or read v before o.
+func (h *History) hasSessionSeen(o, v *Operation) bool {
+	return h.hasOp(v.Key, func(s *Operation) bool { return s.precedesInSession(o) && (s == v || s.Result.Has(v.ID)) })
+}
+
+// mustReflect reports whether the read r must reflect the write w, because of their quorums or their session.
+func mustReflect(r, w *Operation) bool {
+	return w.precedesInSession(r) || (w.precedes(r) && r.isStrict() && w.isStrict() && r.R+w.W > w.N)
+}
+
+// mustOverwrite reports whether o is an acknowledged overwrite or delete that must have replaced the value, increment or expiry v.
+func (h *History) mustOverwrite(o, v *Operation) bool {
+	if o.Condition != plan.Overwrite || o.Outcome != OK {
+		return false
+	}
+	return (o.HasMajority() && v.HasMajority() && v.precedes(o)) || h.hasSessionSeen(o, v)
+}
+
+// checkNotReplaced checks that no write that the read r must reflect has replaced v, which r shows.
+func (h *History) checkNotReplaced(r, v *Operation) (out []Violation) {
+	h.ForEachWrite(r.Key, func(o *Operation) {
+		switch {
+		case o == v || !mustReflect(r, o):
+		case h.mustOverwrite(o, v):
+			checker := "overwrite"
+			if o.precedesInSession(r) && h.hasSessionSeen(o, v) {
+				checker = "session overwrite"
+			}
+			out = append(out, NewViolation(checker, "read #%d shows #%d, which the acknowledged %s #%d must replace", r.ID, v.ID, o.Kind, o.ID))
+		case o.Must.Has(v.ID):
+			found := NewViolation("resurrection", "read #%d shows #%d, which the context of #%d covers", r.ID, v.ID, o.ID)
+			found.Reappeared = v
+			out = append(out, found)
+		}
+	})
+	return out
+}
+
+// checkAbsence checks that the read r may omit the value v.
+func (h *History) checkAbsence(r, v *Operation) []Violation {
+	isRequired := mustReflect(r, v) || h.hasSessionSeen(r, v)
+	if !isRequired || h.hasOp(v.Key, func(o *Operation) bool { return h.mayDisplace(o, v) }) || h.mayHaveExpired(r, v) {
+		return nil
+	}
+	checker := "freshness"
+	if !mustReflect(r, v) {
+		checker = "monotonic"
+	}
+	return []Violation{NewViolation(checker, "read #%d shows %v, without #%d, which was not replaced and has not expired",
+		r.ID, r.Result.List(), v.ID)}
+}
+
+// mayDisplace reports whether the operation o may have replaced or hidden v.
+func (h *History) mayDisplace(o, v *Operation) bool {
+	if o == v || (o.Kind != plan.Write && o.Kind != plan.Delete) || (o.precedes(v) && o.EndTime+plan.Tick < v.BeginTime) {
+		return false
+	}
+	return o.Condition == plan.Overwrite || o.Context != plan.NoContext || h.plan.Mix.IsLastWriteWins()
+}
+
+// ttlOf returns the TTL that an operation sets, or 0 for none.
+func (h *History) ttlOf(o *Operation) time.Duration {
+	if o.Kind == plan.Write || o.Kind == plan.AddToCounter {
+		return cmp.Or(o.TTL, h.plan.Mix.Bucket.TTL)
+	}
+	return o.TTL
+}
+
+// clockError is how far a node's hybrid clock may differ from the true time.
+const clockError = 10 * plan.Tick
+
+// maySetExpiry reports whether the operation e may determine when the value v expires, as the read r sees it.
+func (h *History) maySetExpiry(e, v, r *Operation) bool {
+	if e != v && e.Kind != plan.Expire && e.Kind != plan.AddToCounter {
+		return false
+	}
+	return !h.hasOp(e.Key, func(o *Operation) bool {
+		return h.mustOverwrite(o, e) && mustReflect(r, o) && (o == v || o.precedes(v))
+	})
+}
+
+// mayHaveExpired reports whether the read r may find the value v expired. An expiry does not count if a majority has
+// acknowledged another one before it was due.
+func (h *History) mayHaveExpired(r, v *Operation) bool {
+	return h.hasOp(v.Key, func(e *Operation) bool {
+		due := e.BeginTime + h.ttlOf(e) - clockError
+		if h.ttlOf(e) == 0 || due > r.EndTime || !h.maySetExpiry(e, v, r) {
+			return false
+		}
+		return !h.hasOp(v.Key, func(x *Operation) bool {
+			isInTime := x.Kind == plan.Expire && x.HasMajority() && e.HasMajority() && e.precedes(x) && x.EndTime < due
+			return isInTime && (r.InSession || mustReflect(r, x))
+		})
+	})
+}
+
+// checkNotExpired checks that the value v, which the read r shows, is within its own TTL or may have received another expiry.
+func (h *History) checkNotExpired(r, v *Operation) []Violation {
+	// An attempt that is still in flight when the write is acknowledged starts the TTL later.
+	due := v.EndTime + v.Timeout + h.ttlOf(v) + clockError
+	if v.Kind != plan.Write || v.Outcome != OK || h.ttlOf(v) == 0 || r.BeginTime < due ||
+		h.hasOp(v.Key, func(e *Operation) bool { return e != v && h.maySetExpiry(e, v, r) }) {
+		return nil
+	}
+	return []Violation{NewViolation("expiry", "read #%d shows #%d after its TTL of %v", r.ID, v.ID, h.ttlOf(v))}
+}
+
+// checkMonotonic checks that the session of the read r, which shows v, has not seen v disappear before.
+func (h *History) checkMonotonic(r, v *Operation) []Violation {
+	gone := h.findOp(r.Key, func(g *Operation) bool {
+		return g.Kind == plan.Read && g.precedesInSession(r) && !g.Result.Has(v.ID) && h.hasSessionSeen(g, v) && !h.mayReturn(v, g)
+	})
+	if gone == nil {
+		return nil
+	}
+	return []Violation{NewViolation("monotonic", "read #%d shows #%d, which its session had seen disappear in #%d", r.ID, v.ID, gone.ID)}
+}
+
+// mayReturn reports whether the value v may be visible again after the read gone has omitted it. That is so if an extension of
+// its TTL had not reached a majority yet, or if last write wins had only hidden it behind a value that may have been deleted.
+func (h *History) mayReturn(v, gone *Operation) bool {
+	return h.hasOp(v.Key, func(o *Operation) bool {
+		if o.Kind == plan.Expire {
+			return o.Begin < gone.End && (!o.HasMajority() || !o.precedes(gone))
+		}
+		return o.Kind == plan.Delete && h.plan.Mix.IsLastWriteWins() && !h.plan.Mix.Bucket.Home && len(gone.Result) > 0
+	})
+}
