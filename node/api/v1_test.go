@@ -88,7 +88,7 @@ func TestConditionsFollowRFC9110(t *testing.T) {
 		{"GET", "one", "If-Unmodified-Since: yesterday", 200, 200},
 		{"GET", "one", before + "\r\nIf-Match: *", 200, 200},
 		{"PUT", "one", before + "\r\nIf-Match: *", 204, 204},
-		{"GET", "none", `If-Match: "0000000000000001"`, 404, 404},
+		{"GET", "none", `If-Match: "0000000000000001"`, 412, 404},
 		{"GET", "none", "If-Match: *", 412, 404},
 		{"GET", "two", `If-Match: "0000000000000001"`, 412, 300},
 		{"GET", "two", "If-None-Match: *", 304, 300},

@@ -41,7 +41,7 @@ var errNoDev = &httpd.Error{
 
 // getDevStatus responds with the node processes of the development cluster.
 func (s *Service) getDevStatus(x *httpd.Exchange) error {
-	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
+	if _, err := parse.Query[struct{}](x.Query, nil); err != nil && x.IsV1 {
 		return err
 	}
 	return s.callDevCluster(x, devcluster.OpStatus, "")
@@ -49,7 +49,7 @@ func (s *Service) getDevStatus(x *httpd.Exchange) error {
 
 // controlDevNode kills, pauses, resumes or restarts a node of the development cluster, as in /dev/kill/n2.
 func (s *Service) controlDevNode(x *httpd.Exchange) error {
-	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
+	if _, err := parse.Query[struct{}](x.Query, nil); err != nil && x.IsV1 {
 		return err
 	}
 	op, name, _ := strings.Cut(string(x.Path), "/")

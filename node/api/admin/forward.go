@@ -89,11 +89,9 @@ func (s *Service) forwardRequest(x *httpd.Exchange) error {
 	return nil
 }
 
-// chooseVersion returns the prefix for a forwarded path. Release 0.4 lacks /v1, and the query is already converted, so
-// only the routes whose responses depend on the prefix keep it.
+// chooseVersion returns the prefix that a forwarded path needs to keep the request's version.
 func chooseVersion(x *httpd.Exchange, path []byte) string {
-	route, _, _ := bytes.Cut(path[1:], []byte("/"))
-	if x.IsV1 && slices.Contains([]string{"set", "hash", "zset"}, string(route)) {
+	if _, hasVersion := parse.CutVersion(path); x.IsV1 && !hasVersion {
 		return parse.V1
 	}
 	return ""

@@ -178,7 +178,7 @@ func readObject(x *httpd.Exchange, into any, example string) error {
 	if err != nil {
 		return err
 	}
-	if err := parse.JSON(body, into); err != nil {
+	if err := x.DecodeJSON(body, into); err != nil {
 		return httpd.BadRequest(fmt.Sprintf("invalid request body: %s; send JSON such as %s", parse.DescribeJSONError(err), example))
 	}
 	return nil

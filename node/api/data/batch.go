@@ -79,8 +79,11 @@ func (s *Service) serveBatch(x *httpd.Exchange) error {
 		return httpd.BadRequest(fmt.Sprintf("a batch must have 1 to %d requests, not %d: send JSON such as %s", maxBatch, n, batchExample))
 	case batch.Atomic:
 		return s.serveAtomicBatch(&c, batch.Requests, budget)
-	case !c.writeID.IsZero():
+	case !c.writeID.IsZero() && x.IsV1:
 		return httpd.BadRequest(schema.HeaderWriteID + ` applies only to an atomic batch: give each write its own "write_id"`)
+	case !c.writeID.IsZero():
+		// Some clients send an ID with every POST. If the writes shared it, two on one key would count as one.
+		c.writeID, c.firstAttempt = kv.WriteID{}, false
 	}
 	return budget.respondResults(s.runBatch(&c, batch.Requests, budget))
 }
@@ -88,16 +91,16 @@ func (s *Service) serveBatch(x *httpd.Exchange) error {
 // readBatch reads the requests of a batch. It decodes them one by one only if some are invalid.
 func (s *Service) readBatch(x *httpd.Exchange, c *call) (batch parse.Batch[batchRequest], err error) {
 	body, err := s.readJSONBody(x, c)
-	if err != nil || parse.JSON(body, &batch) == nil {
+	if err != nil || x.DecodeJSON(body, &batch) == nil {
 		return batch, err
 	}
 	var raw parse.Batch[json.RawMessage]
-	if err := decodeBody(body, &raw, batchExample); err != nil {
+	if err := decodeBody(x, body, &raw, batchExample); err != nil {
 		return batch, err
 	}
 	batch.Atomic, batch.Requests = raw.Atomic, make([]batchRequest, len(raw.Requests))
 	for i := range batch.Requests {
-		batch.Requests[i].decodeErr = parse.JSON(raw.Requests[i], &batch.Requests[i].BatchRequest)
+		batch.Requests[i].decodeErr = x.DecodeJSON(raw.Requests[i], &batch.Requests[i].BatchRequest)
 	}
 	return batch, nil
 }
@@ -210,6 +213,9 @@ func (s *Service) authorizeBatchRequest(c *call, r *batchRequest) error {
 
 // parseBatchRequest copies the fields of one request of a batch into the call.
 func (c *call) parseBatchRequest(r *batchRequest) (err error) {
+	if r.Get != "" && !c.isV1 { // the unprefixed route ignores these fields in a read
+		r.Overwrite, r.WriteID = false, ""
+	}
 	if _, c.key, err = r.ParseOperation(); err != nil {
 		return err
 	}

@@ -81,10 +81,10 @@ func (s *Service) convertToWallTime(values []coordinator.Value) {
 // checkIfMatch returns a precondition error if a read has an If-Match header that the result does not match.
 //
 // Conditions apply only to responses with status 200 (RFC 9110, section 13.2.1). The unprefixed routes also apply them to
-// siblings, and "*" to a missing key.
+// siblings and to a missing key.
 func (c *call) checkIfMatch(result coordinator.GetResult) error {
 	n := len(result.Values)
-	applies := n == 1 || (!c.isV1 && (n > 1 || c.ifMatch.any))
+	applies := n == 1 || !c.isV1
 	if !c.ifMatch.given || !applies || c.ifMatch.matchesTag(result.ETag, n > 0) {
 		return nil
 	}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/parse"
 	"github.com/starling-kv/starling/node/internal/bufpool"
 )
 
@@ -144,6 +145,14 @@ func readError(err error) error {
 		return errHangup
 	}
 	return framingError("the chunked body is malformed: " + err.Error())
+}
+
+// DecodeJSON decodes a request body, or a part of one, as strictly as the request's version requires.
+func (x *Exchange) DecodeJSON(body []byte, into any) error {
+	if x.IsV1 {
+		return parse.JSON(body, into)
+	}
+	return parse.LenientJSON(body, into)
 }
 
 // ValueTooLarge returns the error for a value above the node's limit.
