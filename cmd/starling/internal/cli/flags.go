@@ -8,15 +8,16 @@ import (
 	"github.com/alecthomas/kong"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
-	"github.com/starling-kv/starling/cmd/starling/internal/cli/servecmd"
 )
 
-// checkFlags refuses a command line with a flag that would have no effect. Only lists, maps and flags with the struct tag
-// "repeatable" may be given twice. Two other tags list names of flags.
+// checkFlags refuses a flag that would have no effect, or warns about it. Only lists, maps and flags with the struct tag
+// "repeatable" use several values. Two other tags list names of flags.
 // Unlike kong's own tags, they disregard defaults and environment variables.
 //
 //   - needs: the flag works only together with one of these. Names that the command does not have are skipped.
 //   - excludes: the flag cannot take effect together with any of these.
+//
+// The tag "lenient" turns these two refusals into warnings, for combinations that a release has accepted.
 func checkFlags(k *kong.Context, stderr io.Writer) error {
 	given := make(map[string]int)
 	for _, step := range k.Path {
@@ -30,17 +31,30 @@ func checkFlags(k *kong.Context, stderr io.Writer) error {
 			continue
 		case times == 1, f.IsSlice(), f.Tag.Has("repeatable"), f.IsMap() && f.Target.Len() >= times:
 		case f.IsMap():
-			return base.Usagef("--%s sets the same name more than once: keep one value", f.Name)
-		case k.Command() == servecmd.CommandName: // start scripts override flags this way, and an upgraded node must still start
-			base.Printf(stderr, "starling: --%s is given more than once: the last value applies\n", f.Name)
-		default:
+			base.Printf(stderr, "starling: --%s sets the same name more than once: the last value applies\n", f.Name)
+		case selectsSubjects(k.Command(), f.Name):
 			return base.Usagef("--%s is given more than once, but takes one value: run the command once for each", f.Name)
+		default: // scripts override their defaults this way
+			base.Printf(stderr, "starling: --%s is given more than once: the last value applies\n", f.Name)
 		}
 		if err := checkCombination(k, f, func(name string) bool { return given[name] > 0 }); err != nil {
-			return err
+			if !f.Tag.Has("lenient") {
+				return err
+			}
+			base.Printf(stderr, "starling: a flag is ignored, because %v\n", err)
 		}
 	}
 	return nil
+}
+
+// selectsSubjects reports whether a flag selects the keys or nodes that a command works on. A user who repeats it means
+// all its values, so using only the last would report success for a part of the work.
+func selectsSubjects(command, flag string) bool {
+	if flag == "bucket" {
+		name, _, _ := strings.Cut(command, " ")
+		return !slices.Contains([]string{"import", "verify", "bench"}, name) // these have one target
+	}
+	return slices.Contains([]string{"prefix", "key", "match", "database", "node", "partition"}, flag)
 }
 
 // checkCombination checks the tags "needs" and "excludes" of a flag that was given.

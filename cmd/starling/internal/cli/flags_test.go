@@ -67,7 +67,7 @@ func TestNoFlagIsOverriddenSilently(t *testing.T) {
 			// A command that asks nothing has honored --yes. Nodes share their settings, although only one bootstraps.
 			isDependent := strings.HasPrefix(f.Help, "With --") && f.Name != "yes" && command.Name != "serve"
 			if (isDependent || len(listTaggedFlags(flags, f, "needs")) > 0) != isReported(arg) {
-				t.Errorf("%v %s: it must be refused if and only if it needs another flag: check its tag \"needs\"", words, arg)
+				t.Errorf("%v %s: it must be reported if and only if it needs another flag: check its tag \"needs\"", words, arg)
 			}
 			for name := range strings.FieldsSeq(strings.ReplaceAll(f.Tag.Get("excludes"), ",", " ")) {
 				i := slices.IndexFunc(flags, func(other *kong.Flag) bool { return other.Name == name })
@@ -79,7 +79,27 @@ func TestNoFlagIsOverriddenSilently(t *testing.T) {
 	}
 }
 
-// Each flag of a command on keys must change its requests or its result.
+func TestHarmlessFlagsOnlyWarn(t *testing.T) {
+	t.Parallel()
+	for line, isRefused := range map[string]bool{
+		"get b/k --r=1 --r=2": false, "put b/k v --meta=a=1 --meta=a=2": false, "import . --bucket=a --bucket=b": false,
+		"status --n=2": false, "slowlog --reset --limit=1": false, "bench run --port-base=1": false,
+		"doctor --before-start --endpoint=127.0.0.1:1": false, "chaos --cluster=127.0.0.1:1 --nodes=3": false,
+		"delete b --prefix=a --prefix=b": true, "repair --bucket=a --bucket=b": true, "bench run --set=a=b": true, "doctor --config=x": true,
+	} {
+		args := strings.Fields(line)
+		k, err := newParser(t.Context(), &base.Env{Getenv: func(string) string { return "" }}, new(commandLine)).Parse(args)
+		if err != nil {
+			t.Fatal(line, err)
+		}
+		var warning strings.Builder
+		if err := checkFlags(k, &warning); (err != nil) != isRefused || (warning.Len() == 0) != isRefused {
+			t.Errorf("%s: error %v, warning %q", line, err, warning.String())
+		}
+	}
+}
+
+// Each flag of a command on keys must change its requests or its result, or cause a warning.
 func TestKeyCommandsUseEveryFlag(t *testing.T) {
 	t.Parallel()
 	var mu sync.Mutex
@@ -97,11 +117,11 @@ func TestKeyCommandsUseEveryFlag(t *testing.T) {
 	}))
 	defer server.Close()
 	observe := func(args ...string) string {
-		code := starling(t, "", append(args, "--endpoint="+server.URL)...).code
+		result := starling(t, "", append(args, "--endpoint="+server.URL)...)
 		mu.Lock()
 		defer mu.Unlock()
 		defer func() { requests = nil }()
-		return fmt.Sprint(code, requests)
+		return fmt.Sprint(result.code, requests, strings.Contains(result.err, "a flag is ignored"))
 	}
 	parser := newParser(t.Context(), new(base.Env), new(commandLine))
 	for line := range strings.SplitSeq(`put b/k v, get b/k, delete b/k, list b, expire b/k, expire b/k 1h, bucket set b, bucket delete b,

@@ -17,7 +17,7 @@ type DoctorCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
 
-	BeforeStart bool   `excludes:"endpoint" help:"Check this machine before a node's first start. Run it as the node's user."`
+	BeforeStart bool   `excludes:"endpoint" lenient:"" help:"Check this machine before a node's first start. Run it as the node's user."`
 	Config      string `needs:"before-start" type:"path" placeholder:"FILE" help:"With --before-start: the node's configuration file."`
 }
 
