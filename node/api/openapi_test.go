@@ -123,7 +123,7 @@ func checkDescribedParameters(t *testing.T, n *testServer, method, template stri
 	case slices.Contains([]string{"/counter/", "/set/", "/hash/", "/zset/", "/expire/"}, prefix):
 		described = append(described, "sloppy")
 	}
-	message := do(t, n.admin, method, pathParameter.ReplaceAllString(template, "b")+"?unknown=1", "", adminHeader).decodeError(t).Message
+	message := do(t, n.admin, method, "/v1"+pathParameter.ReplaceAllString(template, "b")+"?unknown=1", "", adminHeader).decodeError(t).Message
 	_, list, _ := strings.Cut(message, "this route accepts ")
 	accepted := strings.Split(list, ", ")
 	if list == "no parameters" {
