@@ -1,0 +1,28 @@
+// Package compat tests that programs for the previous release still work. It sends the same HTTP requests, Redis commands
+// and CLI commands to five nodes of that release and to five of this build, first healthy and then with one node down. It
+// also runs the previous CLI against this build. The results must differ exactly as testdata/differences.txt says.
+//
+// The test needs the build tag e2e, and the previous release's binary in CHAOS_LAST_RELEASE. With -v -results, it logs all results.
+//
+// # Scripts
+//
+// The other files in testdata have one step per line:
+//
+//	PUT /kv/$b/ann | If-Match: $etag | milk    an HTTP request with its headers and body
+//	admin GET /repairs                         the same on the admin port
+//	redis SET ann "two words"                  a Redis command
+//	cli get $b/ann                             a command of the CLI
+//	only(^nodes) GET /cluster                  any step, of which only the result and the matching fields are compared
+//
+// $b is a bucket name that no other run of a script uses, and $dir is a directory that initially has the file site/page.txt.
+// $context and $etag are the latest such response headers. $newid makes a write ID, which $id repeats. $large exceeds the
+// nodes' max-value. All runs share the buckets "few" and "many", and must not change them.
+//
+// # Comparison
+//
+// A step yields its result (a status, exit code or Redis reply), its headers, and its output, which is split into fields if it
+// is JSON. Error messages may change, so they are left out. Times, contexts and other random values must only be present.
+//
+// No step may depend on timing or on the placement of keys. Most buckets therefore have n=5: the node that receives the
+// requests then coordinates every write, and the node that is down is a replica of every key.
+package compat
