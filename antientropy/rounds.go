@@ -42,6 +42,9 @@ type mergeRounds struct {
 	gained   map[uint16]bool        // partitions in which this node will store more records under the proposed ring layout
 	// promoted lists, for each partition, the replicas that are merged ahead of their turn because they are near.
 	promoted map[uint16][]kv.NodeID
+	// mergedEarly lists the promoted replicas that have been merged under a proposed layout. They stay pending, and so keep
+	// their turn. Otherwise only the distant replica would be left to complete the copy, and it may be down.
+	mergedEarly map[uint16][]kv.NodeID
 	// newOwners lists, for each partition that this node already stored before the rebalancing, the nodes
 	// that are becoming its new replicas.
 	newOwners    map[uint16][]kv.NodeID
@@ -66,7 +69,7 @@ func (r *mergeRounds) updateView(now time.Time, v ring.View, ownership *ownershi
 		r.proposed, r.absent, r.incomplete = onlyProposed(v), ownership.absent, nil
 	}
 	r.began, r.pending, r.gained, r.newOwners = now, make(map[uint16][]kv.NodeID), make(map[uint16]bool), make(map[uint16][]kv.NodeID)
-	r.promoted = make(map[uint16][]kv.NodeID)
+	r.promoted, r.mergedEarly = make(map[uint16][]kv.NodeID), make(map[uint16][]kv.NodeID)
 	if len(v.Active()) == 1 {
 		r.synced = true // no rebalancing is in progress, so there is nothing to merge
 		return
@@ -103,8 +106,12 @@ func (r *mergeRounds) recordMerge(now time.Time, digest uint64, partition uint16
 		return 0, false
 	}
 	took = now.Sub(r.began)
+	if r.proposed && slices.Contains(r.promoted[partition], source) && !slices.Contains(r.mergedEarly[partition], source) {
+		r.mergedEarly[partition] = append(r.mergedEarly[partition], source)
+		return took, false
+	}
 	r.pending[partition] = slices.DeleteFunc(r.pending[partition], func(id kv.NodeID) bool { return id == source })
-	if (r.proposed && !slices.Contains(r.promoted[partition], source)) || len(r.pending[partition]) == 0 {
+	if r.proposed || len(r.pending[partition]) == 0 {
 		delete(r.pending, partition)
 	}
 	r.finishIfDone(now)
@@ -145,8 +152,9 @@ func (r *mergeRounds) pendingSources(partition uint16) []kv.NodeID {
 func (r *mergeRounds) promoteNearer(partition uint16, d distances) []kv.NodeID {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	isNew := func(id kv.NodeID) bool { return slices.Contains(r.newOwners[partition], id) }
-	nearer := slices.DeleteFunc(d.selectNearer(r.pending[partition]), isNew)
+	nearer := slices.DeleteFunc(d.selectNearer(r.pending[partition]), func(id kv.NodeID) bool {
+		return slices.Contains(r.newOwners[partition], id) || slices.Contains(r.mergedEarly[partition], id)
+	})
 	if len(nearer) > 0 {
 		r.promoted[partition] = appendMissing(r.promoted[partition], nearer)
 	}

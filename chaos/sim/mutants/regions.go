@@ -15,8 +15,8 @@ func regionBugs() []plantedBug {
 			name: "a near source replaces the first one", breaks: "a new replica has the data before its layout is adopted",
 			pkg: "./antientropy", test: "TestJoinBeginsWithTheNearestReplica",
 			file: "antientropy/rounds.go",
-			old:  "(r.proposed && !slices.Contains(r.promoted[partition], source))",
-			new:  "r.proposed",
+			old:  "r.proposed && slices.Contains(r.promoted[partition], source)",
+			new:  "false",
 		},
 		{
 			name: "sources are merged in owner order at any distance", breaks: "data that a region has does not cross a long link",
