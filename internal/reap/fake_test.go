@@ -280,3 +280,5 @@ func (c *cluster) countRecords() (n int) {
 	}
 	return n
 }
+
+func (hostTx) MarkGap(string, uint16) {}

@@ -29,6 +29,8 @@ type Tx interface {
 	ReapNumber(partition uint16) (uint64, error)
 	// Raise sets the number of the partition's latest garbage collection round to the given, higher value.
 	Raise(partition uint16, to uint64)
+	// MarkGap records, for watchers, that a round may remove a record of the bucket that this node does not hold.
+	MarkGap(bucket string, partition uint16)
 	// HasItems reports whether the node stores any copy of a collection item (such as a set member or hash
 	// field) of the key, with the given kind and name prefix.
 	HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix string) (bool, error)
@@ -136,6 +138,9 @@ func (m *Member) ConfirmAll(ctx context.Context, requests Requests) (Replies, er
 		e := examiner{Tx: tx, partition: req.Partition}
 		for i, it := range req.Items {
 			reply.Done[i] = !it.Due.After(m.now()) && e.canConfirm(it)
+			if reply.Done[i] && e.missesRemoval(it) {
+				tx.MarkGap(it.Key.Bucket, req.Partition)
+			}
 		}
 		reply.ActiveActors = e.activeActors
 		if slices.Contains(reply.Done, true) {
@@ -315,6 +320,15 @@ func (e *examiner) canConfirm(it Item) bool {
 		return false
 	}
 	return e.checkTotals(it, held)
+}
+
+// missesRemoval reports whether the item removes data that concerns watchers, and that this node does not hold as a replica.
+func (e *examiner) missesRemoval(it Item) bool {
+	if len(it.Drop) == 0 || it.Key.Kind == kv.ItemReceipt {
+		return false
+	}
+	r, err := e.Get(kv.Slot{Partition: e.partition, Key: it.Key})
+	return err != nil || r.Absent()
 }
 
 // hasPending reports whether an unapplied write blocks garbage collection of the key. In a linearizable

@@ -589,3 +589,5 @@ func (tx *modelTx) Raise(_ uint16, to uint64) {
 		tx.number = max(tx.number, to)
 	}
 }
+
+func (*modelTx) MarkGap(string, uint16) {}

@@ -77,7 +77,7 @@ func TestSleeperDoesNotSkipAGap(t *testing.T) {
 		go new(client).watch(ctx, w, c.cursor(), nil)
 		c.write()
 		f := w.feeds["b"]
-		f.restartMember(f.members[1], start+10)
+		f.restartMember(f.members[1], start+10, false)
 		if time.Sleep(2 * heartbeat); !scanned.Load() {
 			t.Error("the watcher has skipped the gap")
 		}

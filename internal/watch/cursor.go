@@ -135,7 +135,7 @@ func (c Cursor) deliveredUpTo(node kv.NodeID, partition uint16) (since kv.Moment
 	case until != 0 && (c.Next >= ends || first && c.Next > begins):
 		return until, true
 	case first:
-		return 0, false
+		return 0, c.Next > begins
 	}
 	return positionOf(c.Delivered, node), true
 }

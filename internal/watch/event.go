@@ -59,7 +59,7 @@ const (
 	readTimeout        = 5 * time.Second
 	// maxItemsPerChange limits the work for one change event of a collection, such as a set or hash. Before
 	// the event is sent, each changed item is read, so that read repair brings it to a quorum. If more items
-	// than this have changed, these reads are skipped.
+	// than this have changed, only the first is read.
 	maxItemsPerChange = 16
 	// MaxReportedItems is the number of changed items of one collection after which a scan need not report more.
 	MaxReportedItems = maxItemsPerChange + 1
@@ -105,7 +105,7 @@ func (w *Hub) readEvent(ctx context.Context, c *change) (*Event, error) {
 	items := slices.ContainsFunc(c.records, func(n kv.News) bool { return n.Key.Kind != 0 })
 	removed, err := w.readItems(ctx, c)
 	if err == nil {
-		e.Result, err = w.getRecord(ctx, own)
+		e.Result, err = w.getRecord(ctx, own, c.holders)
 	}
 	if err != nil {
 		return nil, err
@@ -124,12 +124,22 @@ func (w *Hub) readEvent(ctx context.Context, c *change) (*Event, error) {
 		return e, w.addKindsBesideValue(ctx, own, e)
 	}
 	e.ExpiredAt = expiredAt(absence, items)
-	// True if the key's tombstone has been garbage-collected since a node reported the change.
-	collected := len(own.Clock) > 0 && absence.Own.Absent()
-	if e.ExpiredAt == 0 && !removed && !collected && !showsDelete(absence) {
+	if e.ExpiredAt == 0 && !removed && !c.isCollected(absence) && !showsDelete(absence) {
 		return nil, nil //nolint:nilnil // the change is not visible to clients
 	}
 	return e, nil
+}
+
+// isCollected reports whether the tombstones of a missing key, or of its items, have been garbage-collected since a node
+// reported the change.
+func (c *change) isCollected(a *coordinator.Absence) bool {
+	hasItems := slices.ContainsFunc(a.Items, func(n coordinator.ItemCount) bool { return n.Records > 0 })
+	return slices.ContainsFunc(c.records, func(n kv.News) bool {
+		if n.Key.Kind == 0 {
+			return len(n.Clock) > 0 && a.Own.Absent()
+		}
+		return len(n.Clock) > 0 && !hasItems
+	})
 }
 
 // addKindsBesideValue sets e.Kinds if the key has a value. Neither the value's record nor [Hub.queryKey] shows the
@@ -144,20 +154,22 @@ func (w *Hub) addKindsBesideValue(ctx context.Context, own kv.News, e *Event) er
 }
 
 // readItems reads the changed elements of a collection, such as the fields of a hash, and reports whether any
-// of them has been removed. It reads nothing if too many have changed.
+// of them has been removed. If too many have changed, it reads only one, which tells a new collection from a collected one.
 //
 // The reads also trigger read repair, which brings each change to a quorum of replicas. A later query of the
 // whole collection is therefore certain to see the changes.
 func (w *Hub) readItems(ctx context.Context, c *change) (removed bool, err error) {
 	for _, n := range c.records {
-		if n.Key.Kind == 0 || c.truncated {
+		if n.Key.Kind == 0 {
 			continue
 		}
-		got, err := w.getRecord(ctx, n)
+		got, err := w.getRecord(ctx, n, c.holders)
 		if err != nil {
 			return false, err
 		}
-		removed = removed || got.Deleted
+		if removed = removed || got.Deleted; c.truncated {
+			break
+		}
 	}
 	return removed, nil
 }
@@ -214,9 +226,10 @@ func (w *Hub) readOptions(n kv.News) coordinator.Options {
 	return o
 }
 
-func (w *Hub) getRecord(ctx context.Context, n kv.News) (coordinator.GetResult, error) {
+func (w *Hub) getRecord(ctx context.Context, n kv.News, holders []kv.NodeID) (coordinator.GetResult, error) {
 	g := coordinator.Get{
 		Key: n.Key, Options: w.readOptions(n), Floor: n.Clock, Monotonic: true, NoValues: true,
+		MayHoldFloor: func(id kv.NodeID) bool { return slices.Contains(holders, id) },
 	}
 	got, err := w.reader.Get(ctx, g)
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodeStale && n.NMax > 0 {
@@ -266,6 +279,9 @@ type change struct {
 	logIndex int // index of the change in the bucket's log of recent events
 	// unread is true if the feed has logged the change without reading the key, because no client watched it.
 	unread bool
+	// holders lists the nodes that may have the change although a quorum lacks it. If they lack it too, it has been
+	// garbage-collected. The slice is shared and immutable.
+	holders []kv.NodeID
 }
 
 // add merges a node's report of a changed record into c.

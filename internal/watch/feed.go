@@ -2,7 +2,6 @@ package watch
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -41,6 +40,10 @@ type feed struct {
 	inFlight map[tick]struct{}
 	polls    uint64 // number of polls of members that have begun
 	outages  outages
+
+	departed Positions // the logStart of each former member
+	lostAt   time.Time // when a member last left with changes that the log may lack
+	skips    int       // how often the log has skipped changes that may include a collected delete
 }
 
 // tick is a reading of the logical clock that orders a feed's reads of changed keys.
@@ -76,6 +79,10 @@ type member struct {
 	// loggedUpTo is polledUpTo as of the last reply that was logged completely. Partway through a reply, polledUpTo may have
 	// passed a change whose key changed again, and therefore has its event in a later batch.
 	loggedUpTo kv.Moment
+
+	polledAt       time.Time // when polledUpTo was last set
+	gap            kv.Moment // the node's latest gap, or its floor if that is later
+	gapAtDeparture kv.Moment // the value of gap when another member last left
 }
 
 const (
@@ -112,14 +119,13 @@ func (f *feed) run() {
 			}
 			f.wakeEveryone() // a sleeper would skip the new member's progress markers
 			ctx, end := context.WithCancel(ctx)
-			m := &member{cancel: end}
+			m := &member{cancel: end, polledAt: time.Now()}
 			f.members[id] = m
 			following.Go(func() { f.followMember(ctx, id, m, late) })
 		}
 		for id, m := range f.members {
 			if !slices.Contains(now, id) {
-				m.cancel()
-				delete(f.members, id)
+				f.dropMember(id, m)
 			}
 		}
 		f.audiences.dropAbandoned(time.Now())
@@ -158,10 +164,14 @@ func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late boo
 	}
 	switch {
 	case since == 0 && !late:
-		f.restartMember(m, r.Until)
+		f.restartMember(m, r.Until, false)
 		return nil
 	case since == 0, !r.Complete:
 		return f.scanMember(ctx, id, m, since)
+	case r.Gap > since:
+		if err := f.checkGap(ctx, id, m); err != nil {
+			return f.skipIfCollected(ctx, id, m, err)
+		}
 	}
 	changes := groupByKey(r.Changes, "")
 	// If the node reported many changes, append them to the feed's log in batches, so that the clients'
@@ -190,7 +200,7 @@ func (f *feed) notePolled(m *member, until kv.Moment) {
 	if !m.reachable {
 		f.wakeEveryone() // some clients may need a scan of this member
 	}
-	m.tried, m.reachable, m.polledUpTo = true, true, until
+	m.tried, m.reachable, m.polledUpTo, m.polledAt = true, true, until, time.Now()
 }
 
 // requestChanges asks a member for its changes after a sequence number, and notes the number that it has reached. If since
@@ -214,7 +224,7 @@ func (f *feed) requestChanges(ctx context.Context, id kv.NodeID, m *member, sinc
 		return r, err
 	}
 	f.update(func() {
-		m.floor = r.Floor
+		m.floor, m.gap = r.Floor, min(max(r.Floor, r.Gap, m.gap), r.Until)
 		if poll > m.latestPoll {
 			m.latest, m.latestPoll = r.Until, poll
 		}
@@ -224,9 +234,13 @@ func (f *feed) requestChanges(ctx context.Context, id kv.NodeID, m *member, sinc
 
 // restartMember skips ahead in a node's changes: the next poll of that node starts at the sequence number
 // "now". The log of recent events will lack the skipped changes. If a client needs them, the node must search
-// its stored records.
-func (f *feed) restartMember(m *member, now kv.Moment) {
+// its stored records. If mayLackDelete is set, clients do that before they read on, because the log could otherwise
+// take them past the gaps of other members.
+func (f *feed) restartMember(m *member, now kv.Moment, mayLackDelete bool) {
 	f.update(func() {
+		if mayLackDelete {
+			f.skips++
+		}
 		f.wakeEveryone() // a sleeper must not be moved across the gap
 		f.notePolled(m, now)
 		m.logStart, m.logEnd, m.loggedUpTo = now, now, now
@@ -241,6 +255,10 @@ func (f *feed) restartMember(m *member, now kv.Moment) {
 // after a newer one.
 func (f *feed) logChanges(ctx context.Context, id kv.NodeID, changes []*change, done func()) error {
 	layout := f.w.nodes.SettledLayout()
+	holders := []kv.NodeID{id}
+	for _, c := range changes {
+		c.holders = holders
+	}
 	changes, unread := f.splitByAudience(changes)
 	if len(unread) > 0 {
 		f.update(func() { f.appendChanges(id, unread, make([]*Event, len(unread)), 0) })
@@ -303,22 +321,18 @@ func (f *feed) appendChanges(id kv.NodeID, changes []*change, events []*Event, b
 // scanMember asks a cluster member to scan its records for changes that are no longer in its in-memory list
 // of recent changes.
 func (f *feed) scanMember(ctx context.Context, id kv.NodeID, m *member, since kv.Moment) error {
-	s := &scan{Hub: f.w, bucket: f.bucket, c: Cursor{Delivered: singlePosition(id, since)}}
+	s, isComplete := f.newScan(m)
+	if s.c = s.c.advanceNode(id, since); since == 0 && isComplete {
+		s.c = Cursor{} // a new member needs nobody to vouch for it, and its predecessors may have handed over already
+	}
 	s.read = func(ctx context.Context, changes []*change) ([]*Event, error) {
 		return nil, f.logChanges(ctx, id, changes, func() {})
 	}
 	// Send nothing. The events are already in the shared log, where the clients will find them.
 	s.send = func([]*Event, Cursor) error { return ctx.Err() }
 	c, err := s.run(ctx, []kv.NodeID{id})
-	if errors.Is(err, errMustReset) {
-		r, err := f.requestChanges(ctx, id, m, 0)
-		if err == nil {
-			f.restartMember(m, r.Until)
-		}
-		return err
-	}
 	if err != nil {
-		return err
+		return f.skipIfCollected(ctx, id, m, err)
 	}
 	f.update(func() {
 		f.addCheckpoint(id, m, positionOf(c.Delivered, id))
@@ -352,6 +366,8 @@ func (f *feed) appendEntry(e logEntry) {
 		first := f.log[0]
 		if m := f.members[first.node]; m != nil {
 			m.logStart = max(m.logStart, first.at)
+		} else {
+			f.departed = f.departed.Merge(singlePosition(first.node, first.at))
 		}
 		f.size -= first.size()
 		f.log[0] = logEntry{}

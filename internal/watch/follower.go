@@ -187,7 +187,7 @@ func (r *follower) awaitChange(ctx context.Context, changed <-chan struct{}) {
 // catchUpByScan asks the given nodes to scan their records for changes that the client has missed and that
 // are not in the log of recent events.
 func (r *follower) catchUpByScan(ctx context.Context, lacking []kv.NodeID) {
-	s := &scan{Hub: r.w, bucket: r.q.Bucket, prefix: r.q.Prefix, c: r.c, read: r.f.readEvents, send: r.send}
+	s := &scan{Hub: r.w, bucket: r.q.Bucket, prefix: r.q.Prefix, c: r.c, read: r.f.readEvents, send: r.send, isSilent: r.f.isSilent}
 	var err error
 	r.c, err = s.run(ctx, lacking)
 	switch {
@@ -310,6 +310,9 @@ type logReader struct {
 	// event for such a key that was fetched earlier could carry an older value, and must not be sent. An
 	// entry is removed once all earlier fetches have finished.
 	reread map[string]tick
+	skips  int // the value of feed.skips when the client started reading
+	// frozen lists the nodes for which the log does not advance the cursor: see [feed.prepareReread].
+	frozen []kv.NodeID
 }
 
 const maxBatchEvents = 256 // maximum number of events taken from the log at a time
@@ -338,11 +341,12 @@ func (f *feed) readLog(r *follower) (events []*Event, c Cursor, lacking []kv.Nod
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	c = r.c
-	if r.logIndex < f.dropped {
-		if lacking = f.findLagging(&c, r.now, func(m *member) kv.Moment { return m.logStart }); len(lacking) > 0 {
+	if r.logIndex < f.dropped || r.skips != f.skips {
+		if lacking = f.findLagging(&c, r.now, f.findEntryPoints(c)); len(lacking) > 0 {
 			return nil, c, lacking, nil
 		}
 		r.logReader = logReader{logIndex: f.dropped, from: f.dropped, fromCursor: c, since: f.ticks, reread: make(map[string]tick)}
+		r.skips = f.skips
 	}
 	end := f.dropped + len(f.log)
 	for ; r.logIndex < end; r.logIndex++ {
@@ -374,7 +378,7 @@ func (f *feed) readLog(r *follower) (events []*Event, c Cursor, lacking []kv.Nod
 func (f *feed) readOne(r *follower, e logEntry, c *Cursor, events *[]*Event) bool {
 	switch {
 	case e.change == nil:
-		if positionOf(c.Delivered, e.node) >= e.from {
+		if positionOf(c.Delivered, e.node) >= e.from && !slices.Contains(r.frozen, e.node) {
 			*c = c.advanceNode(e.node, e.at)
 		}
 	case f.isDelivered(*c, origin{node: e.node, at: e.at}), !strings.HasPrefix(e.change.key.Name, r.q.Prefix):
@@ -385,13 +389,30 @@ func (f *feed) readOne(r *follower, e logEntry, c *Cursor, events *[]*Event) boo
 		if len(*events) > 0 {
 			return false
 		}
-		r.scheduleReread(e.change)
+		r.scheduleReread(f.prepareReread(r, e))
 	case len(r.missed) > 0:
 		return false
 	default:
 		*events = append(*events, e.event)
 	}
 	return true
+}
+
+// prepareReread returns a logged change in a form that can be read without the nodes that are down, even if it has been
+// garbage-collected since. If the feed has read the change, it has reached a quorum, and its reporter is not needed. Otherwise
+// only the reporter may have it. If that node is down, the client gets the quorum's state now, and scans the node on its return.
+func (f *feed) prepareReread(r *follower, e logEntry) *change {
+	c := *e.change
+	if m := f.members[e.node]; c.unread && m != nil {
+		if !m.silent {
+			return e.change
+		}
+		if !slices.Contains(r.frozen, e.node) {
+			r.frozen = append(r.frozen, e.node)
+		}
+	}
+	c.holders = nil
+	return &c
 }
 
 // scheduleReread adds a changed key to r.missed, so that its current state is read again for this client.
@@ -403,6 +424,7 @@ func (r *logReader) scheduleReread(c *change) {
 	}
 	// Combine the two changes in a new value, because other clients use the originals too.
 	both := &change{key: c.key, truncated: c.truncated || r.missed[i].truncated}
+	both.holders = slices.Compact(slices.Sorted(slices.Values(slices.Concat(c.holders, r.missed[i].holders))))
 	for _, n := range slices.Concat(r.missed[i].records, c.records) {
 		both.add(n)
 	}

@@ -34,6 +34,7 @@ type ChangesReply struct {
 	// Complete is false if the node no longer remembers all requested changes. The caller must then send a
 	// [ScanRequest].
 	Complete bool
+	Gap      kv.Moment // the latest of the bucket's [RemovalHistory.Gaps]; encoded only if it is not 0
 }
 
 // ScanRequest asks a node to scan its records for changes after Since, starting at the Merkle leaf Next.
@@ -72,13 +73,21 @@ func DecodeChangesRequest(b []byte) (ChangesRequest, error) {
 // Append appends the encoding of r.
 func (r ChangesReply) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(binary.AppendUvarint(dst, uint64(r.Until)), uint64(r.Floor))
-	return appendChangeList(wire.AppendBool(dst, r.Complete), r.Changes)
+	dst = appendChangeList(wire.AppendBool(dst, r.Complete), r.Changes)
+	if r.Gap != 0 {
+		dst = binary.AppendUvarint(dst, uint64(r.Gap))
+	}
+	return dst
 }
 
 // DecodeChangesReply decodes the output of [ChangesReply.Append].
 func DecodeChangesReply(b []byte) (ChangesReply, error) {
 	rd := wire.NewReader(b)
 	r := ChangesReply{Until: kv.Moment(rd.Uvarint()), Floor: kv.Moment(rd.Uvarint()), Complete: rd.Bool(), Changes: readChangeList(rd)}
+	if rd.Len() > 0 {
+		r.Gap = kv.Moment(rd.Uvarint())
+		rd.RejectIf(r.Gap == 0)
+	}
 	return r, rd.Finish("changes reply")
 }
 
@@ -102,24 +111,40 @@ func DecodeScanRequest(b []byte) (ScanRequest, error) {
 func (r ScanReply) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(binary.AppendUvarint(dst, uint64(r.Next)), uint64(r.Until))
 	dst = binary.AppendUvarint(dst, uint64(r.History.Floor))
-	dst = binary.AppendUvarint(dst, uint64(len(r.History.Reaped)))
-	for _, p := range slices.Sorted(maps.Keys(r.History.Reaped)) {
-		dst = binary.AppendUvarint(binary.BigEndian.AppendUint16(dst, p), uint64(r.History.Reaped[p]))
+	dst = appendChangeList(appendMarks(dst, r.History.Reaped), r.Changes)
+	if r.History.Gaps != nil {
+		dst = appendMarks(dst, r.History.Gaps)
 	}
-	return appendChangeList(dst, r.Changes)
+	return dst
 }
 
 // DecodeScanReply decodes the output of [ScanReply.Append].
 func DecodeScanReply(b []byte) (ScanReply, error) {
 	rd := wire.NewReader(b)
 	r := ScanReply{Next: Leaf(min(rd.Uvarint(), uint64(^Leaf(0)))), Until: kv.Moment(rd.Uvarint())}
-	r.History = RemovalHistory{Floor: kv.Moment(rd.Uvarint()), Reaped: make(map[uint16]kv.Moment)}
+	r.History = RemovalHistory{Floor: kv.Moment(rd.Uvarint()), Reaped: readMarks(rd)}
+	r.Changes = readChangeList(rd)
+	if rd.Len() > 0 {
+		r.History.Gaps = readMarks(rd)
+	}
+	return r, rd.Finish("scan reply")
+}
+
+func appendMarks(dst []byte, marks map[uint16]kv.Moment) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(marks)))
+	for _, p := range slices.Sorted(maps.Keys(marks)) {
+		dst = binary.AppendUvarint(binary.BigEndian.AppendUint16(dst, p), uint64(marks[p]))
+	}
+	return dst
+}
+
+func readMarks(rd *wire.Reader) map[uint16]kv.Moment {
+	marks := make(map[uint16]kv.Moment)
 	for range rd.Count(3, maxPartitions) {
 		p := rd.Uint16()
-		r.History.Reaped[p] = kv.Moment(rd.Uvarint())
+		marks[p] = kv.Moment(rd.Uvarint())
 	}
-	r.Changes = readChangeList(rd)
-	return r, rd.Finish("scan reply")
+	return marks
 }
 
 func appendChangeList(dst []byte, news []kv.News) []byte {

@@ -39,11 +39,11 @@ func FuzzMessages(f *testing.F) {
 	some := []kv.News{newReport("ann", 1, 10), newReport("bob", 1<<60, 20)}
 	wiretest.Fuzz(f,
 		wiretest.Message(DecodeChangesRequest, ChangesRequest{Bucket: "b", Since: 300, Wait: time.Second}),
-		wiretest.Message(DecodeChangesReply, ChangesReply{Changes: some, Until: 5, Floor: 1, Complete: true}),
+		wiretest.Message(DecodeChangesReply, ChangesReply{Changes: some, Until: 5, Floor: 1, Complete: true, Gap: 4}),
 		wiretest.Message(DecodeScanRequest, ScanRequest{Bucket: "b", Prefix: "a", Since: 3, Next: 70_000, Keys: []kv.Key{some[0].Key}}),
 		wiretest.Message(DecodeScanReply, ScanReply{
 			Changes: some, Next: 9,
-			History: RemovalHistory{Floor: 3, Reaped: map[uint16]kv.Moment{7: 4}},
+			History: RemovalHistory{Floor: 3, Reaped: map[uint16]kv.Moment{7: 4}, Gaps: map[uint16]kv.Moment{8: 5}},
 		}),
 	)
 }

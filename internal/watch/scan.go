@@ -37,7 +37,10 @@ type scan struct {
 	c              Cursor
 	read           func(context.Context, []*change) ([]*Event, error) // reads the current state of the changed keys
 	send           sendFunc
+	isSilent       func(kv.NodeID) bool // reports whether a node has failed to reply to its last poll
 }
+
+func (s *scan) endLeaf() Leaf { return Leaf(s.nodes.Partitions() * merkle.Leaves) }
 
 // run brings the client up to date by asking nodes to scan their records, and returns the client's new
 // cursor. If the cursor holds an unfinished scan, run resumes that scan. Otherwise it starts a scan on the
@@ -47,13 +50,13 @@ func (s *scan) run(ctx context.Context, lacking []kv.NodeID) (Cursor, error) {
 	if len(s.c.Until) > 0 {
 		asked = s.c.scanningNodes()
 	}
-	switch err := s.startScan(ctx, asked); {
+	switch err := s.startScan(ctx, asked, lacking); {
 	case errors.Is(err, errNoReply) && ctx.Err() == nil:
 		return s.c.abandonScan(lacking)
 	case err != nil:
 		return s.c, err
 	}
-	for end := Leaf(s.nodes.Partitions() * merkle.Leaves); s.c.Next < end; {
+	for s.c.Next < s.endLeaf() {
 		if err := s.scanNext(ctx); err != nil {
 			return s.c, err
 		}
@@ -62,7 +65,7 @@ func (s *scan) run(ctx context.Context, lacking []kv.NodeID) (Cursor, error) {
 	return s.c, s.send(nil, s.c)
 }
 
-// startScan prepares a scan for the changes that the client has missed. It asks each of the given nodes for
+// startScan prepares a scan for the changes that the client has missed. It asks each node in asked for
 // two things:
 //
 //   - The node's current sequence number. The scan will cover the node's changes up to that number.
@@ -70,12 +73,10 @@ func (s *scan) run(ctx context.Context, lacking []kv.NodeID) (Cursor, error) {
 //     missed one of those deletes.
 //
 // A node that does not reply is left out of the scan, so the cursor does not advance for that node.
-func (s *scan) startScan(ctx context.Context, lacking []kv.NodeID) error {
-	end := Leaf(s.nodes.Partitions() * merkle.Leaves)
-	replies := s.requestAll(ctx, lacking, ScanRequest{Bucket: s.bucket, Next: end, WantHistory: true})
-	histories, until := make(map[kv.NodeID]RemovalHistory), Positions(nil)
+func (s *scan) startScan(ctx context.Context, asked, lacking []kv.NodeID) error {
+	replies := s.requestHistories(ctx, asked)
+	var until Positions
 	for _, id := range slices.Sorted(maps.Keys(replies)) {
-		histories[id] = replies[id].History
 		if m := positionOf(s.c.Until, id); m != 0 {
 			until = until.Merge(singlePosition(id, m))
 		} else {
@@ -85,15 +86,8 @@ func (s *scan) startScan(ctx context.Context, lacking []kv.NodeID) error {
 	if len(until) == 0 {
 		return errNoReply
 	}
-	owners := func(p uint16) []kv.NodeID { return s.nodes.Owners(s.bucket, p) }
-	current := func(id kv.NodeID) bool { return !slices.Contains(lacking, id) }
-	first, limit := s.nodes.PartitionRange(s.bucket)
-	switch s.c.checkResume(first, limit, owners, histories, current) {
-	case mustReset:
-		return errMustReset
-	case undecided:
-		return errUnavailable
-	case canResume:
+	if err := s.checkHistories(ctx, replies, slices.Concat(asked, lacking)); err != nil {
+		return err
 	}
 	s.c.Until = until
 	return nil
@@ -102,7 +96,7 @@ func (s *scan) startScan(ctx context.Context, lacking []kv.NodeID) error {
 // scanNext sends the events for the next range of Merkle leaves.
 func (s *scan) scanNext(ctx context.Context) error {
 	asked := s.c.scanningNodes()
-	replies := s.requestAll(ctx, asked, ScanRequest{Bucket: s.bucket, Prefix: s.prefix, Next: s.c.Next})
+	replies := s.requestAll(ctx, asked, ScanRequest{Bucket: s.bucket, Prefix: s.prefix, Next: s.c.Next, WantHistory: len(s.c.Delivered) > 0})
 	if len(replies) == 0 {
 		return errNoReply
 	}
@@ -121,8 +115,15 @@ func (s *scan) scanNext(ctx context.Context) error {
 	if upto <= s.c.Next {
 		return fmt.Errorf("scan makes no progress at leaf %d", upto)
 	}
+	if s.isOvertaken(replies, upto) {
+		return errMustReset
+	}
 	news = slices.DeleteFunc(news, func(n kv.News) bool { return s.leafOf(n.Key) >= upto })
-	return s.sendPages(ctx, groupByKey(news, s.prefix), upto)
+	changes, holders := groupByKey(news, s.prefix), s.c.scanningNodes()
+	for _, c := range changes {
+		c.holders = holders
+	}
+	return s.sendPages(ctx, changes, upto)
 }
 
 func (s *scan) leafOf(key kv.Key) Leaf { return LeafOf(s.nodes.Partition(key), key) }
@@ -175,68 +176,6 @@ func (s *scan) requestAll(ctx context.Context, nodes []kv.NodeID, req ScanReques
 	}
 	wg.Wait()
 	return replies
-}
-
-// RemovalHistory tells which past changes a node can no longer report, because it has lost its disk or
-// garbage-collected the records.
-type RemovalHistory struct {
-	// Floor is the first sequence number on the node's present disk. Earlier changes were lost with a former
-	// disk.
-	Floor  kv.Moment
-	Reaped map[uint16]kv.Moment // by partition, the highest sequence number of any garbage-collected record
-}
-
-// verdict says whether a client may resume its watch from its cursor, or must start over.
-type verdict uint8
-
-const (
-	canResume verdict = iota
-	undecided         // too few nodes replied to tell whether the client can resume
-	mustReset         // the client may have missed garbage-collected deletes, and must start over
-)
-
-// checkResume decides whether a client may resume its watch from the cursor c. The client must start over if
-// it may have missed a delete whose tombstone has since been garbage-collected in the partitions [first, end).
-//
-// histories tells how far garbage collection has progressed on each node that was asked. For a node that was
-// not asked, the function current must report whether the client has received all of that node's changes.
-func (c Cursor) checkResume(
-	first, end int, owners func(uint16) []kv.NodeID, histories map[kv.NodeID]RemovalHistory, current func(kv.NodeID) bool,
-) verdict {
-	out := canResume
-	for p := first; p < end; p++ {
-		out = max(out, c.checkPartition(uint16(p), owners(uint16(p)), histories, current))
-	}
-	return out
-}
-
-func (c Cursor) checkPartition(
-	p uint16, owners []kv.NodeID, histories map[kv.NodeID]RemovalHistory, current func(kv.NodeID) bool,
-) verdict {
-	younger, sure := 0, false
-	for _, o := range owners {
-		m, asked := histories[o]
-		since, reported := c.deliveredUpTo(o, p)
-		switch {
-		case !reported:
-			return canResume // The client has received no keys from this partition yet, so no delete there can affect it.
-		case !asked:
-			sure = sure || current(o)
-		case since < m.Floor:
-			younger++
-		case since < m.Reaped[p]:
-			return mustReset
-		default:
-			sure = true
-		}
-	}
-	switch {
-	case sure:
-		return canResume
-	case 2*younger > len(owners):
-		return mustReset
-	}
-	return undecided
 }
 
 // minLeaf returns the smallest leaf in next.

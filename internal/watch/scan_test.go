@@ -14,6 +14,7 @@ func TestCheckResume(t *testing.T) {
 	const floor, now = kv.Moment(100), kv.Moment(1000)
 	kept, younger := RemovalHistory{Floor: floor}, RemovalHistory{Floor: now}
 	forgot := RemovalHistory{Floor: floor, Reaped: map[uint16]kv.Moment{0: 600}}
+	gap := RemovalHistory{Floor: floor, Gaps: map[uint16]kv.Moment{0: 600}}
 	at := func(all ...kv.Moment) (p Positions) {
 		for i, m := range all {
 			p = p.Merge(singlePosition(kv.NodeID(i+1), m))
@@ -55,7 +56,7 @@ func TestCheckResume(t *testing.T) {
 		{
 			"one node is new, and the others need no scan",
 			Cursor{Delivered: at(0, 500, 500)},
-			map[kv.NodeID]RemovalHistory{1: kept},
+			map[kv.NodeID]RemovalHistory{1: kept, 2: forgot},
 			[]kv.NodeID{2, 3},
 			canResume,
 		},
@@ -77,9 +78,14 @@ func TestCheckResume(t *testing.T) {
 			map[kv.NodeID]RemovalHistory{1: forgot, 2: forgot, 3: forgot},
 			nil, mustReset,
 		},
+		{"one replica has no gap", Cursor{Delivered: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: gap, 2: gap, 3: kept}, nil, canResume},
+		{"all that reply have gaps", Cursor{Delivered: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: gap, 2: gap}, nil, mustReset},
+		{"only another node replies", Cursor{Delivered: at(500, 500, 500, 500)}, map[kv.NodeID]RemovalHistory{4: gap}, nil, undecided},
+		{"an undisturbed first scan", Cursor{Until: at(500, 500), Next: 1}, map[kv.NodeID]RemovalHistory{1: kept, 2: kept}, nil, canResume},
+		{"a first scan without node 1", Cursor{Until: at(0, 500), Next: 1}, map[kv.NodeID]RemovalHistory{2: forgot}, nil, mustReset},
 	} {
 		owners := func(uint16) []kv.NodeID { return []kv.NodeID{1, 2, 3} }
-		got := tt.cursor.checkResume(0, 1, owners, tt.histories, func(id kv.NodeID) bool { return slices.Contains(tt.current, id) })
+		got, _ := tt.cursor.checkResume(0, 1, owners, tt.histories, func(id kv.NodeID) bool { return slices.Contains(tt.current, id) })
 		if got != tt.want {
 			t.Errorf("%s: %d, want %d", tt.name, got, tt.want)
 		}

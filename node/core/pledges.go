@@ -151,8 +151,15 @@ func (k *pledgeKeeper) selectAllPartitions() pledge.Set {
 var errStateChanged = errors.New("the node was admitted again in the meantime")
 
 // acceptRecords stops refusing the records, unless the state has changed since the withdrawal began.
-func (k *pledgeKeeper) acceptRecords(released pledge.Scope, began *pledge.State) error {
-	return k.changeState(func(s *pledge.State) error {
+func (k *pledgeKeeper) acceptRecords(ctx context.Context, released pledge.Scope, began *pledge.State) error {
+	// Rounds have left this node out, so it cannot tell watchers what they removed.
+	hadRounds := func(p uint16) bool { return k.core.replica.ReapNumber(p) > 0 }
+	for _, bucket := range slices.Sorted(maps.Keys(released)) {
+		if err := k.core.store.MarkGaps(ctx, bucket, slices.Collect(released[bucket].Filter(hadRounds).All())); err != nil {
+			return err
+		}
+	}
+	return k.changeState(func(s *pledge.State) error { //nolint:contextcheck // the store always completes a write, or fails it
 		if k.state.Load() != began {
 			return errStateChanged
 		}
@@ -220,3 +227,8 @@ func (k *pledgeKeeper) copyNumbers(ctx context.Context, from kv.NodeID, partitio
 
 // Pledges returns the members' pledges as far as this node knows them.
 func (c *Core) Pledges() pledge.Table { return c.pledges.table.Current() }
+
+// hasPledged implements [coordinator.Config.HasPledged].
+func (c *Core) hasPledged(id kv.NodeID, bucket string, p ring.Partition) bool {
+	return c.Pledges().Get(id).Excluded.Has(bucket, uint16(p))
+}

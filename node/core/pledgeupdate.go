@@ -154,7 +154,7 @@ func (u *pledgeUpdater) withdrawPledge(ctx context.Context, v ring.View) error {
 	}
 	released := pledge.FindReleased(w, reports)
 	if !released.IsEmpty() {
-		if err := u.keeper.acceptRecords(released, began); err != nil { //nolint:contextcheck // the store always completes a write, or fails it
+		if err := u.keeper.acceptRecords(ctx, released, began); err != nil {
 			return err
 		}
 		c.repairs.quarantine.Wake()

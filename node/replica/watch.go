@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"maps"
 	"runtime"
 	"slices"
 	"sync/atomic"
@@ -32,7 +33,7 @@ func (r *Replica) Changes(ctx context.Context, req watch.ChangesRequest) (reply 
 	ctx, cancel := context.WithTimeout(ctx, req.Wait)
 	defer cancel()
 	reply.Changes, reply.Until, reply.Complete, err = r.store.Changes(ctx, req.Bucket, req.Since)
-	reply.Floor = r.store.Floor()
+	reply.Floor, reply.Gap = r.store.Floor(), r.store.LatestGap(req.Bucket)
 	if errors.Is(err, storage.ErrTooManyWatches) {
 		return reply, &kv.Error{Code: kv.CodeOverloaded, Message: err.Error(), RetryAfter: time.Minute}
 	}
@@ -108,10 +109,27 @@ func (r *Replica) Scan(ctx context.Context, req watch.ScanRequest) (reply watch.
 	if err := r.enableWatch(); err != nil {
 		return reply, err
 	}
-	reply.Next, reply.Until = req.Next, r.store.Sequence()
-	if req.WantHistory {
-		reply.History.Floor, reply.History.Reaped = r.store.RemovalHistory(req.Bucket)
+	reply, err = r.scanRecords(ctx, req)
+	if err == nil && req.WantHistory { // read last, so that it covers the records that were removed during the scan
+		reply.History = r.readHistory(req.Bucket, req.Since)
 	}
+	return reply, err
+}
+
+// readHistory returns the part of a bucket's removal history that comes after since.
+func (r *Replica) readHistory(bucket string, since kv.Moment) (h watch.RemovalHistory) {
+	h.Floor, h.Reaped = r.store.RemovalHistory(bucket)
+	maps.DeleteFunc(h.Reaped, func(_ uint16, mark kv.Moment) bool { return mark <= since })
+	if h.Gaps = r.store.ListGaps(bucket, since); since == 0 {
+		for p := range r.Numbers() {
+			h.Gaps[p] = max(h.Gaps[p], h.Floor)
+		}
+	}
+	return h
+}
+
+func (r *Replica) scanRecords(ctx context.Context, req watch.ScanRequest) (reply watch.ScanReply, err error) {
+	reply.Next, reply.Until = req.Next, r.store.Sequence()
 	if news, next, ok := r.scanIndex(req); ok {
 		reply.Changes, reply.Next = news, next
 		return reply, nil

@@ -36,6 +36,8 @@ type changeTracker struct {
 
 	removedByBucket removalMarks // by [hashBucket]
 	unattributed    kv.Moment    // records with a sequence number up to this one may have been removed from any bucket
+
+	gaps [256]slotGaps // by [findGapSlot]
 }
 
 // floorAddress is where the store saves [Store.Floor], the sequence number at which it began to track
@@ -61,7 +63,7 @@ func (s *Store) loadChangeTracker() error { //nolint:unparam // has the same sig
 	if err != nil {
 		return nil //nolint:nilerr // a damaged floor is treated like a missing one
 	}
-	if t.removed, err = s.loadRemovalMarks(partitionMarks); err == nil {
+	if t.removed, err = s.loadRemovalMarks(partitionMarks); err == nil && s.loadGaps() == nil {
 		t.floor = floor
 	}
 	return nil
@@ -166,8 +168,9 @@ func (r *round) publishChanges() {
 			log.add(n)
 		}
 	}
+	t.publishGaps(r.gaps)
 	clear(r.changes)
-	r.changes, r.changedLeaves, r.lastSeq = r.changes[:0], r.changedLeaves[:0], 0
+	r.changes, r.changedLeaves, r.gaps, r.lastSeq = r.changes[:0], r.changedLeaves[:0], nil, 0
 }
 
 func (t *changeTracker) newestSlot(partition uint16, leaf uint8) *kv.Moment {
@@ -299,6 +302,10 @@ func (r *changeLog) add(n kv.News) {
 		r.changes = append(make([]kv.News, 0, maxChangeLogLen), r.changes[half:]...)
 	}
 	r.changes = append(r.changes, n)
+	r.wakeReaders()
+}
+
+func (r *changeLog) wakeReaders() {
 	if r.wake != nil {
 		close(r.wake)
 		r.wake = nil
@@ -306,7 +313,7 @@ func (r *changeLog) add(n kv.News) {
 }
 
 // Changes returns, in order, the changes in a bucket after the sequence number "since", up to the returned
-// sequence number "until". If there are none yet, it waits for one or until ctx is done. If since is zero, it
+// sequence number "until". If there are none yet, it waits for one, for a gap, or until ctx is done. If since is zero, it
 // immediately returns the current sequence number and no changes.
 //
 // The result complete is false if the in-memory log no longer holds all changes after since. The caller must
@@ -322,7 +329,7 @@ func (s *Store) Changes(
 			return nil, s.Sequence(), true, nil
 		}
 		found, until, complete, wake := s.changes.changesAfter(bucket, &since, s.opts.Now())
-		if !complete || len(found) > 0 {
+		if !complete || len(found) > 0 || s.LatestGap(bucket) > since {
 			return found, until, complete, nil
 		}
 		select {

@@ -135,14 +135,14 @@ func watchBugs() []plantedBug {
 		},
 		{
 			name: "garbage-collected deletes are ignored", breaks: "a watcher that may have missed a delete is reset",
-			file: "internal/watch/scan.go",
-			old:  "case since < m.Reaped[p]:",
+			file: "internal/watch/history.go",
+			old:  "case since < m.Reaped[p] && !isLogged(o):",
 			new:  "case since < m.Reaped[p] && false:",
 			pkg:  "./internal/watch", test: "TestCheckResume",
 		},
 		{
 			name: "a wiped node claims its whole history", breaks: "a new disk does not vouch for earlier changes",
-			file: "internal/watch/scan.go",
+			file: "internal/watch/history.go",
 			old:  "case since < m.Floor:",
 			new:  "case since < m.Floor && false:",
 			pkg:  "./internal/watch", test: "TestCheckResume",

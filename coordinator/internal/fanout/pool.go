@@ -46,6 +46,9 @@ type Config struct {
 	Bucket func(name string) (bucket.Entry, error)
 	// HomePreference returns which replicas of a partition are tried first as its home, and must not block. It may be nil.
 	HomePreference func(ring.Partition) bucket.HomePreference
+	// HasPledged reports whether a node has pledged to store none of a bucket's records in a partition. It must not block,
+	// and may be nil.
+	HasPledged func(id kv.NodeID, bucket string, p ring.Partition) bool
 	// Clock is the node's hybrid clock, which also decides when values expire. If it is nil, the pool creates one.
 	Clock *kv.Clock
 	// RequireItems returns nil if this node is ready for items (the entries of sets, hashes and sorted sets),

@@ -1,0 +1,47 @@
+package watch
+
+import (
+	"context"
+	"testing"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
+)
+
+// A tombstone still exists when a scan begins, and is gone when the scan reaches it.
+func TestCollectionDuringAScan(t *testing.T) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
+		before := c.cursor()
+		c.write("deleted")
+		c.scanned = func(_ kv.NodeID, req ScanRequest, r *ScanReply) error {
+			if r.Changes = nil; req.Next < merkle.Leaves && req.WantHistory {
+				r.History.Reaped = map[uint16]kv.Moment{0: r.Until}
+			}
+			return nil
+		}
+		var v client
+		go v.watch(ctx, w, before, nil)
+		if c.write(); v.resets != 1 {
+			t.Errorf("the watcher got %d resets, want 1", v.resets)
+		}
+	})
+}
+
+// emptyReader finds no record of any key.
+type emptyReader struct{ Reader }
+
+func (emptyReader) Get(context.Context, coordinator.Get) (coordinator.GetResult, error) {
+	return coordinator.GetResult{}, nil
+}
+
+func TestCollectedItemsAreReportedAsDeleted(t *testing.T) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
+		w.reader = emptyReader{c}
+		item := newReport("set", 5, 50)
+		item.Key = item.Key.Of(kv.ItemSet, "milk")
+		if e, err := w.readEvent(ctx, groupByKey([]kv.News{item}, "")[0]); e == nil || !e.Gone() {
+			t.Errorf("the event is %+v (%v), want a delete", e, err)
+		}
+	})
+}
