@@ -40,7 +40,7 @@ func TestUpgradeWithLargeCollections(t *testing.T) {
 			for _, n := range s.nodes {
 				c.everywhere = append(c.everywhere, dialRedis(t, n.Redis, taggedDB))
 			}
-			c.checkHash(node != old) // release 0.4 may read each page from another version
+			c.checkHash()
 			c.checkSet()
 			c.checkSortedSet()
 			c.checkList()
@@ -77,7 +77,7 @@ func (c *collectionClient) expect(want any, command string, args ...any) {
 }
 
 // checkHash reads a hash while a writer changes its first and last field together, which sends the reads to the home.
-func (c *collectionClient) checkHash(atomicReads bool) {
+func (c *collectionClient) checkHash() {
 	c.expect(manyItems, "HSET", makeArguments("%04d 0", manyItems)...)
 	first, last := "0000", fmt.Sprintf("%04d", manyItems-1)
 	ctx, stop := context.WithCancel(c.t.Context())
@@ -94,7 +94,7 @@ func (c *collectionClient) checkHash(atomicReads bool) {
 	})
 	for range 5 {
 		fields, err := c.redis.HGetAll(ctx, c.key).Result()
-		if err != nil || len(fields) != manyItems || (atomicReads && fields[first] != fields[last]) {
+		if err != nil || len(fields) != manyItems || fields[first] != fields[last] {
 			c.t.Fatalf("broken: HGETALL: %d fields, the first is %q and the last %q, error %v", len(fields), fields[first], fields[last], err)
 		}
 		c.checkPages("hash", "")

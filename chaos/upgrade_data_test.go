@@ -16,7 +16,7 @@ import (
 
 // recordedReleases maps releases to the commits in the names of their archives, which [recordRelease] wrote. A test in
 // package badgerengine checks the records in these archives individually.
-var recordedReleases = map[string]string{"0.4": "40677aa"}
+var recordedReleases = map[string]string{"0.4": "40677aa", "0.5": "b9f13c7"}
 
 // unpackRelease returns a cluster that is not running yet, and whose directory holds the archive of the given commit.
 func unpackRelease(t *testing.T, commit string, nodes int, files ...string) *clustertest.Cluster {
@@ -26,6 +26,19 @@ func unpackRelease(t *testing.T, commit string, nodes int, files ...string) *clu
 	archive := "../node/storage/badgerengine/testdata/release-" + commit + ".tar.gz"
 	mustRun(s, append([]string{"tar", "-xzf", archive, "-C", s.Dir}, files...)...)
 	return s
+}
+
+// listRecordedBuckets returns the buckets whose exports the unpacked archive holds.
+func listRecordedBuckets(s *clustertest.Cluster) (buckets []string) {
+	s.T.Helper()
+	files, err := os.ReadDir(filepath.Join(s.Dir, exportDir))
+	if err != nil {
+		s.T.Fatal(err)
+	}
+	for _, f := range files {
+		buckets = append(buckets, strings.TrimSuffix(f.Name(), ".jsonl"))
+	}
+	return buckets
 }
 
 func mustRun(s *clustertest.Cluster, command ...string) {
@@ -62,7 +75,7 @@ func TestServesDataOfReleases(t *testing.T) {
 		t.Run(release+"/export", func(t *testing.T) {
 			s := unpackRelease(t, commit, 1, exportDir)
 			node := s.StartFounders(longTimeout, "--partitions=16")[0]
-			for _, bucket := range sampleBuckets {
+			for _, bucket := range listRecordedBuckets(s) {
 				s.MustCLI(node.URL, "import", exportPath(s, bucket))
 			}
 			checkRecordedData(s, node)
@@ -101,7 +114,7 @@ func resumeRecordedCluster(s *clustertest.Cluster) *clustertest.Node {
 // checkRecordedData checks that a node serves the sample data, and exports it exactly as the recorded release did.
 func checkRecordedData(s *clustertest.Cluster, node *clustertest.Node) {
 	s.T.Helper()
-	for _, bucket := range sampleBuckets {
+	for _, bucket := range listRecordedBuckets(s) {
 		recorded, err := os.ReadFile(exportPath(s, bucket))
 		if err != nil {
 			s.T.Fatal(err)

@@ -26,8 +26,8 @@ const (
 	pendingDB, pendingBucket = 2, "redis-2~slot"
 )
 
-// sampleBuckets are the buckets that writeSampleData fills.
-var sampleBuckets = []string{"plain", taggedBucket, queueBucket}
+// sampleBuckets are the buckets whose exports a new archive holds.
+var sampleBuckets = []string{"plain", taggedBucket, queueBucket, ordersBucket}
 
 // recordRelease writes an archive with the data directories of three nodes, a backup and exports. It needs Linux and GNU tar.
 func recordRelease(t *testing.T, archive string) {
@@ -46,6 +46,8 @@ func recordRelease(t *testing.T, archive string) {
 			return len(files) > 0
 		})
 	}
+	s.MustCLI(nodes[0].URL, "bucket", "set", ordersBucket, "--reap-after=2h", "--replicas-only")
+	writeCompressedOrders(nodes, 0)
 	writeSampleData(web, nodes[0])
 	s.MustCLI(nodes[0].URL, "backup", "create", filepath.Join(s.Dir, backupDir))
 	if err := os.Mkdir(filepath.Join(s.Dir, exportDir), 0o700); err != nil {
@@ -114,7 +116,7 @@ func writeSampleData(web *rawClient, node *clustertest.Node) {
 			"SET expired gone EX 1", "SET expiring tea EXAT 4102444800",
 			"HSET hash name Ann", "HINCRBY hash logins 3", "EXPIREAT hash 4102444800",
 			"SADD set milk eggs", "SREM set eggs", "SADD long " + strings.Repeat("member", 400),
-			"ZADD zset 12.5 ann 3 cid",
+			"ZADD zset 12.5 ann 3 cid", "PFADD visitors ann bob cid",
 			"RPUSH {q}ready " + strings.Join(jobs, " "), "LMOVE {q}ready {q}active LEFT RIGHT", "MSET {q}first a {q}second b",
 			"XADD stream 1-1 job a", "XADD stream 2-1 job b", "XGROUP CREATE stream workers 0",
 			"XREADGROUP GROUP workers ann COUNT 1 STREAMS stream >",

@@ -31,7 +31,7 @@ func startPreviousRelease(t *testing.T, slots int) *mixedCluster {
 	t.Helper()
 	previous := os.Getenv("CHAOS_LAST_RELEASE")
 	if previous == "" {
-		t.Skip("CHAOS_LAST_RELEASE is not set: run make bin/starling-0.4, and set it to the absolute path of that file")
+		t.Skip("CHAOS_LAST_RELEASE is not set: run make bin/starling-0.5, and set it to the absolute path of that file")
 	}
 	s := clustertest.New(t, founders, slots)
 	s.Program, s.Redis = previous, true
@@ -141,8 +141,6 @@ func TestUpgrade(t *testing.T) {
 func TestUpgradeAndBack(t *testing.T) {
 	t.Parallel()
 	s := startPreviousRelease(t, founders)
-	// Compressed values would add a step to each rollback, which TestUpgradeWithCompression covers.
-	s.Prefix = func(int) []string { return []string{"env", "STARLING_COMPRESSION=off"} }
 	cycles, _ := roundsAndRand(t)
 	s.MustCLI(s.nodes[0].URL, "bucket", "set", "redis-1", "--policy=lww") // Redis database 1 uses this bucket if it exists
 	commands, puts := startRedisLoad(t, s.Cluster), startKeyLoad(t, s.Endpoints())
