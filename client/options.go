@@ -59,7 +59,7 @@ type Write struct {
 	// Blind sends the write without a causal context, so the value becomes a sibling of any existing values.
 	// The cluster rejects a blind delete.
 	Blind bool
-	// Overwrite replaces all values that the coordinating replica holds, without reading them first.
+	// Overwrite replaces all values without reading them first. If W is below a majority, it can miss some.
 	Overwrite bool
 	// TTL is the value's time to live, and must be at least one second. With zero, the value expires only if
 	// its bucket has a TTL. It does not apply to deletes.

@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"testing"
@@ -139,11 +140,25 @@ func TestWriteDoesNotSplitCounter(t *testing.T) {
 					}
 					w.sleep(time.Second)
 					w.mustChange(n, add(Item{}, 5))
+					if overwrite && c.want[0] == "55" {
+						_, err := n.Put(w.t.Context(), p)
+						checkCounterRefusal(t, err)
+						n.checkRead("55")
+						p.W = One // only a majority promises to replace the counter
+					}
 					n.mustPut(p)
+					w.sleep(time.Second)
 					n.checkRead(c.want...)
 				})
 			})
 		}
+	}
+}
+
+func checkCounterRefusal(t *testing.T, err error) {
+	t.Helper()
+	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeWriteIDExpired {
+		t.Errorf("a write that left the whole counter returned %v, want write_id_expired", err)
 	}
 }
 
@@ -157,7 +172,9 @@ func TestRetriedMutationDoesNotSplitCounter(t *testing.T) {
 			retry := Mutation{Key: key, Ops: []Op{op}, WriteID: w.writeID()}
 			w.sleep(time.Second)
 			w.mustChange(n, add(Item{}, 5))
-			if _, err := n.Mutate(context.Background(), retry); err != nil {
+			if _, err := n.Mutate(context.Background(), retry); op.Verb == VerbRemove {
+				checkCounterRefusal(t, err)
+			} else if err != nil {
 				t.Fatal(err)
 			}
 			n.checkRead(want)

@@ -40,6 +40,15 @@ func (c *Coordinator) clearExpiry(ctx context.Context, e Mutation, expiry int64)
 	return message.WithOutcome(err, kv.Unknown)
 }
 
+// chooseLookupCount returns the r for the reads by which e finds the data to change. If w is a majority, so is that r, or a
+// delete could miss acknowledged items and still succeed.
+func (c *Coordinator) chooseLookupCount(e Mutation) Count {
+	if o, err := c.pool.ResolveOptions(e.Key, e.Options); err == nil && o.W.IsMajority(o.N) && !o.R.Overlaps(Quorum, o.N) {
+		return Quorum
+	}
+	return e.R
+}
+
 // Expire sets the TTL of a key and all its collection items, or removes it if ttl is 0. It returns the expiry
 // time in Unix milliseconds. For an empty key it writes nothing, and fails with [kv.CodeNotFound]. The
 // operations of e are ignored.
@@ -47,6 +56,7 @@ func (c *Coordinator) Expire(ctx context.Context, e Mutation, ttl time.Duration)
 	if ttl != 0 && (ttl < MinTTL || ttl > MaxTTL) {
 		return 0, message.BadRequest("the TTL must be between %v and 10 years, not %v", MinTTL, ttl)
 	}
+	e.R = c.chooseLookupCount(e)
 	if b, err := c.pool.BucketOf(e.Key); err == nil && b.HasHomes {
 		e.Precondition = PreconditionExists // the home checks this in the step that sets the expiry
 	} else if kinds, err := c.reader.KindsOf(ctx, e.Options, e.Key); err != nil {
@@ -66,6 +76,7 @@ func (c *Coordinator) Expire(ctx context.Context, e Mutation, ttl time.Duration)
 // number of removed entries. Kind 0 is the key's value, which should come last. A failed Clear can be
 // repeated. The operations of e are ignored, and its timeout applies to each mutation.
 func (c *Coordinator) Clear(ctx context.Context, e Mutation, kinds ...kv.ItemKind) (removed int, err error) {
+	e.R = c.chooseLookupCount(e)
 	isRetry := !e.WriteID.IsZero() && !e.First
 	// One read finds which collections exist, which saves a read for each absent one. A retry reads them all, because
 	// an earlier attempt may have emptied a collection on too few replicas.

@@ -173,7 +173,12 @@ func playRetryThatKeepsData(t *testing.T, ops []coordinator.Op, want string) {
 		_, err := c.Mutate(ctx, request)
 		return err
 	}
-	s.runStep(2, send)
+	s.runStep(2, func(ctx context.Context, c *coordinator.Coordinator) error {
+		if err := send(ctx, c); (err == nil) != (want == "") {
+			t.Errorf("the retry returned %v, but must fail exactly if it leaves a counter", err)
+		}
+		return nil
+	})
 	s.runStep(3, func(ctx context.Context, c *coordinator.Coordinator) error {
 		got, err := c.Query(ctx, queryAll(s.subject))
 		if err == nil && string(got.Own.Data) != want {

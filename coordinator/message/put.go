@@ -28,7 +28,8 @@ type Put struct {
 	// Token is the causal context: it identifies the values that the client has seen, which the write
 	// replaces. The zero Token replaces nothing.
 	Token vclock.Token
-	// Overwrite replaces all values that the coordinating replica holds, regardless of Token.
+	// Overwrite replaces all values that the coordinating replica holds, regardless of Token. If W is a strict majority, it
+	// also replaces all that a majority has acknowledged.
 	Overwrite bool
 	WriteID   kv.WriteID
 	// FirstAttempt promises that this write is not a retry: no earlier attempt with this WriteID can have

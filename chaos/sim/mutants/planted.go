@@ -57,7 +57,7 @@ func bugs() []plantedBug {
 	return slices.Concat(
 		absenceBugs(), sessionTokenBugs(), sessionReadBugs(), sessionMarkBugs(), falseExpiryBugs(),
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
-		matchBugs(), batchBugs(),
+		matchBugs(), batchBugs(), overwriteBugs(), leftoverBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(),
 		broadcastBugs(), trimBugs(),

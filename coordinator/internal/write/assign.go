@@ -74,6 +74,7 @@ func assignWrite(in *Request, at message.SlotState, mint func() vclock.Actor, no
 		}
 		base = base.Merge(found.Merged)
 	}
+	in.mayBeLate = !in.Fresh && now.UnixMilli() > in.issuedAt().UnixMilli()
 	a, err := in.assignDot(base, at.Session, mint, now)
 	a.reap = at.Reap
 	a.token.Reap = read.TokenReap(in.Sloppy || in.Token.Reap == read.NeverReaped, max(at.Reap, in.Token.Reap))

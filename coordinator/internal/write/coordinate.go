@@ -36,6 +36,9 @@ func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.Fo
 		return message.PutResult{}, err
 	}
 	done, err := wr.Replicate(ctx, pl, rep)
+	if err == nil && rep.hasSparedCounter() {
+		return message.PutResult{}, errCounterMoved
+	}
 	if err != nil || !rep.Request.removesLeftovers() {
 		return done, err
 	}

@@ -86,10 +86,11 @@ func (in *Request) isProvenFirst(base kv.Record) bool {
 // A first attempt may use the start of its quorum read instead. That read would have found any retry that had
 // been acknowledged by then, so no version from before that time is newer than this write.
 //
-// Writes that remove each other's leftovers must stay in one order, which [leftovers] explains.
+// A put that removes leftovers must not replace a write that may remove another attempt at it: see [leftovers]. So it never goes
+// beyond its ID, and a retry also spares the millisecond of the ID.
 func (in *Request) overwriteCutoff(base kv.Record) time.Time {
 	switch {
-	case in.removesLeftovers() && !in.Fresh:
+	case in.removesLeftovers() && in.mayBeLate:
 		return in.issuedAt().Add(-time.Millisecond)
 	case !in.removesLeftovers() && in.isProvenFirst(base) && in.preReadAt.After(in.issuedAt()):
 		return in.preReadAt
@@ -129,7 +130,17 @@ func (in *Request) dropFirstRead(base kv.Record, keepExpiry bool) kv.Record {
 
 func isTotal(v kv.Version) bool { return v.Value.Kind == kv.KindTotal }
 
-// errCounterMoved refuses a write that would leave a whole counter in place, because it cannot separate the increments that it
+// hasSparedCounter reports whether a retried removal with a majority has only recorded its write ID, and left the key's counter.
+func (rep *Replication) hasSparedCounter() bool {
+	in := &rep.Request
+	if in.Fresh || len(in.Ops) == 0 || in.Ops[0].Verb != message.VerbRemove || in.Ops[0].Item.Kind != 0 || len(rep.Changes) == 0 {
+		return false
+	}
+	own := &rep.Changes[0]
+	return in.W.IsMajority(in.N) && own.Slot.Key == in.Key && !own.Dot.IsZero() && own.Record.SplitsCounter(nil, in.issuedAt())
+}
+
+// errCounterMoved fails a write that leaves a whole counter in place, because it cannot separate the increments that it
 // must replace from the newer ones that it must spare.
 var errCounterMoved = &kv.Error{
 	Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,

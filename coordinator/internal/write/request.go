@@ -49,6 +49,8 @@ type Request struct {
 	// the local record lacks. See errUnseen.
 	Searched bool
 	isStrict bool // the write is a strict overwrite: see overwrite.go
+	// mayBeLate says that another attempt may have been stored in an earlier millisecond than this one.
+	mayBeLate bool
 	// ClockOffset is how far the hybrid clock is ahead of the wall clock. Write ids carry wall-clock times,
 	// so add it before comparing them with hybrid times.
 	ClockOffset time.Duration

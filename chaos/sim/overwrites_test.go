@@ -1,0 +1,241 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/chaos/sim/virtual"
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/release"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/transport"
+)
+
+// overwriteScene has a key whose last replica misses writes, and then coordinates an overwrite.
+type overwriteScene struct {
+	*renewalScene
+
+	policy bucket.Policy
+	ids    uint64
+}
+
+func playOverwriteScene(t *testing.T, policy bucket.Policy, play func(*overwriteScene)) {
+	t.Helper()
+	playRenewalScene(t, bucket.Change{Policy: policy}, func(s *renewalScene) { play(&overwriteScene{renewalScene: s, policy: policy}) })
+}
+
+// missWrites keeps the writes of the first replica from the last one. The link between them stays cut, so no hint arrives.
+func (s *overwriteScene) missWrites() (heal func()) {
+	a, c := s.replicas[0].id, s.replicas[2].id
+	return s.net.Cut(virtual.Link{From: a, To: c}, virtual.Link{From: c, To: a})
+}
+
+func (s *overwriteScene) newID(ahead time.Duration) kv.WriteID {
+	s.ids++
+	return kv.NewWriteID(time.Now().Add(ahead), func() uint64 { return s.ids << 8 })
+}
+
+func (s *overwriteScene) readValues(at int) (values []string) {
+	s.t.Helper()
+	s.must(s.callCoordinator(s.replicas[at], func(ctx context.Context, c *coordinator.Coordinator) error {
+		got, err := c.Get(ctx, coordinator.Get{Key: s.subject})
+		for _, v := range got.Values {
+			values = append(values, string(v.Data))
+		}
+		return err
+	}))
+	slices.Sort(values)
+	return values
+}
+
+func (s *overwriteScene) expectValues(want ...string) {
+	s.t.Helper()
+	if got := s.readValues(0); !slices.Equal(got, want) {
+		s.t.Errorf("the key has the values %q, want %q", got, want)
+	}
+}
+
+// overwriteWith returns an overwrite, which is a delete if there is no value.
+func overwriteWith(values ...string) coordinator.Put {
+	if len(values) == 0 {
+		return coordinator.Put{Overwrite: true, Tombstone: true}
+	}
+	return coordinator.Put{Overwrite: true, Value: []byte(values[0])}
+}
+
+// forEachOverwrite plays a scene for a put and for a delete under each policy. want is what the key should hold afterwards.
+func forEachOverwrite(t *testing.T, play func(s *overwriteScene, p coordinator.Put, want []string)) {
+	t.Helper()
+	for _, policy := range []bucket.Policy{bucket.Siblings, bucket.LWW} {
+		for _, want := range [][]string{{"1000"}, nil} {
+			t.Run(fmt.Sprint(policy, want), func(t *testing.T) {
+				playOverwriteScene(t, policy, func(s *overwriteScene) { play(s, overwriteWith(want...), want) })
+			})
+		}
+	}
+}
+
+// TestOverwriteReplacesMissedWrites stalls the coordinator's only link for longer than a best-effort read waits. The replica at
+// its other end then fails, so the removal must be on the coordinator too.
+func TestOverwriteReplacesMissedWrites(t *testing.T) {
+	for name, adjust := range map[string]func(*overwriteScene, *coordinator.Put){
+		"no id":         func(*overwriteScene, *coordinator.Put) {},
+		"first attempt": func(s *overwriteScene, p *coordinator.Put) { p.WriteID, p.FirstAttempt = s.newID(0), true },
+		"retry":         func(s *overwriteScene, p *coordinator.Put) { p.WriteID = s.newID(0) },
+		"old release": func(s *overwriteScene, _ *coordinator.Put) {
+			s.replicas[2].process.NoteRelease(transport.Hello{Node: s.replicas[1].id, Release: release.Previous})
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, want []string) {
+				heal := s.missWrites()
+				s.must(s.put(0, coordinator.Put{Value: []byte("7")}))
+				expire := coordinator.Op{Verb: coordinator.VerbExpire, Ends: time.Now().Add(renewalTTL).UnixMilli()}
+				s.must(s.mutate(0, quorum.Quorum, addTo(kv.Item{}, 1), expire))
+				s.wait(2 * time.Millisecond)
+				s.sched.Schedule(s.sched.Now()+time.Second, "resume", s.net.Stall(virtual.Link{From: s.replicas[2].id, To: s.replicas[1].id}))
+				adjust(s, &p)
+				s.must(s.put(2, p))
+				heal()
+				s.isolate(1)
+				s.expectValues(want...)
+				s.wait(renewalTTL)
+				s.expectValues(want...)
+			})
+		})
+	}
+}
+
+// TestOverwriteBesideWipedReplica leaves the only copy of a value on an unreachable replica.
+func TestOverwriteBesideWipedReplica(t *testing.T) {
+	forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, _ []string) {
+		s.missWrites()
+		s.must(s.put(0, coordinator.Put{Value: []byte("old")}))
+		wiped := s.replicas[1]
+		s.injectFault(plan.Fault{Kind: plan.Wipe, Node: wiped.index})()
+		director{t: s.t, w: s.world}.runUntil("the wiped node accepts writes", func() bool {
+			return wiped.process != nil && wiped.process.Registered()
+		})
+		s.isolate(0)
+		if s.put(2, p) == nil {
+			s.t.Error("the overwrite has succeeded, although it could not see the value")
+		}
+		if s.policy == bucket.Siblings {
+			s.must(s.put(2, coordinator.Put{Value: []byte("sibling")}))
+		}
+		for _, p.Options = range []coordinator.Options{{W: quorum.One}, {W: quorum.LocalQuorum}, {Sloppy: true}} {
+			s.must(s.put(2, p))
+		}
+	})
+}
+
+func TestOverwriteWithSlowClientClock(t *testing.T) {
+	forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, want []string) {
+		s.must(s.put(0, coordinator.Put{Value: []byte("old")}))
+		p.WriteID, p.FirstAttempt = s.newID(-10*time.Second), true
+		s.must(s.put(2, p))
+		s.expectValues(want...)
+	})
+}
+
+// TestOverwriteWithSlowNodeClock gives the missed value a timestamp in the coordinator's future.
+func TestOverwriteWithSlowNodeClock(t *testing.T) {
+	for _, inSession := range []bool{false, true} {
+		forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, want []string) {
+			s.missWrites()
+			s.replicas[0].advanceClock(20 * time.Second)
+			old := coordinator.Put{Value: []byte("old")}
+			if inSession {
+				old.Session = new(message.Session)
+			}
+			if s.must(s.put(0, old)); inSession {
+				p.Session = &message.Session{After: old.Session.Token()}
+			}
+			p.WriteID, p.FirstAttempt = s.newID(0), true
+			err := s.put(2, p)
+			if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.Unknown && !inSession && !p.Tombstone {
+				p.WriteID = s.newID(time.Millisecond)
+				err = s.put(2, p)
+			}
+			s.must(err)
+			s.expectValues(want...)
+		})
+	}
+}
+
+// TestOverwriteOfBusyCounter replaces a counter of 100 while a client keeps adding 1 to it.
+func TestOverwriteOfBusyCounter(t *testing.T) {
+	forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, _ []string) {
+		s.must(s.mutate(0, quorum.All, addTo(kv.Item{}, 100)))
+		s.requests.Go(func() {
+			add := coordinator.Mutation{Key: s.subject, Ops: []coordinator.Op{addTo(kv.Item{}, 1)}}
+			for range 50 {
+				if _, err := s.replicas[0].process.Coordinator().Mutate(context.Background(), add); err != nil {
+					s.t.Error(err)
+				}
+			}
+		})
+		p.WriteID, p.FirstAttempt = s.newID(0), true
+		s.wait(20 * time.Millisecond)
+		s.must(s.put(0, p))
+		s.wait(10 * time.Second)
+		values := s.readValues(0)
+		if len(values) != 1 {
+			s.t.Fatalf("the key has the values %q, want one counter", values)
+		}
+		if n, _ := strconv.Atoi(values[0]); n%1000 > 50 || (n < 1000) != p.Tombstone {
+			s.t.Errorf("the counter is %d, want only later increments on top of the overwrite", n)
+		}
+	})
+}
+
+func TestConcurrentOverwritesLeaveValue(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		for round := range 20 {
+			for _, m := range s.machines {
+				p := overwriteWith(strconv.Itoa(round))
+				p.Key = s.subject
+				s.requests.Go(func() {
+					if _, err := m.process.Coordinator().Put(context.Background(), p); err != nil {
+						s.t.Error(err)
+					}
+				})
+				synctest.Wait()
+				s.wait(time.Duration(round) * 50 * time.Microsecond)
+			}
+			s.wait(time.Second)
+			if got := slices.Compact(s.readValues(0)); !slices.Equal(got, []string{strconv.Itoa(round)}) {
+				s.t.Fatalf("after round %d, the key has the values %q", round, got)
+			}
+		}
+	})
+}
+
+// TestClearFindsMissedItems deletes a collection with a low r, which a bucket may have as its default.
+func TestClearFindsMissedItems(t *testing.T) {
+	playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
+		s.missWrites()
+		s.must(s.mutate(0, quorum.Quorum, addTo(hashField(0), 1)))
+		s.must(s.callCoordinator(s.replicas[2], func(ctx context.Context, c *coordinator.Coordinator) error {
+			_, err := c.Clear(ctx, coordinator.Mutation{Key: s.subject, Options: coordinator.Options{R: quorum.One}}, kv.ItemHash)
+			return err
+		}))
+		s.must(s.callCoordinator(s.replicas[1], func(ctx context.Context, c *coordinator.Coordinator) error {
+			got, err := c.Query(ctx, queryAll(s.subject))
+			if err == nil && got.Items[0].Exists {
+				s.t.Error("the field has survived the delete")
+			}
+			return err
+		}))
+	})
+}
