@@ -137,10 +137,10 @@ func (s *clearer) receiptOps() []Op {
 // write id in the hidden item or, in a linearizable bucket, a reply in the key's record.
 func (s *clearer) recordCompletion(ctx context.Context) error {
 	m := s.mutation
-	if m.WriteID.IsZero() || s.isLeaderless && m.First { // a leaderless retry always spares items that are newer than its id
+	if m.WriteID.IsZero() {
 		return nil
 	}
-	m.Ops, m.First = s.receiptOps(), false // a first attempt that changes nothing would not be stored
+	m.Ops, m.First = s.receiptOps(), false // only a retry writes the hidden item
 	_, err := s.co.Put(ctx, m.ToPut())
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodeWriteIDExpired && s.mutation.First {
 		return nil // the key refuses every retry with this id, so there is nothing to record

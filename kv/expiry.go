@@ -72,14 +72,22 @@ func expirySetAt(s *Sibling) HLC { return HLC(wire.NewReader(s.Inline).Uvarint()
 //
 // An expiry removes only data that was written before the expiry time, so use a delete to remove a key
 // immediately.
-func (r Record) Expire(end int64, by Author) (Record, vclock.Dot) {
+func (r Record) Expire(end int64, by Author) (Record, vclock.Dot) { return r.putExpiry(end, nil, by) }
+
+// defaultMark is the metadata of an expiry that comes from the bucket's default TTL. Releases up to 0.5 keep it, but treat the
+// expiry like any other.
+var defaultMark = []Meta{{Name: "default"}}
+
+func (r Record) putExpiry(end int64, mark []Meta, by Author) (Record, vclock.Dot) {
 	r = r.Conclude(by.Stamp)
 	setAt := r.Told()
 	if setAt == 0 {
 		setAt = by.Stamp
 	}
 	isReplaced := func(v Version) bool { return isDelete(&v.Value) || v.Value.Kind == KindEnd && !by.Late(v) }
-	return by.putSibling(r.Replace(isReplaced), newExpirySibling(end, setAt))
+	s := newExpirySibling(end, setAt)
+	s.Meta = mark
+	return by.putSibling(r.Replace(isReplaced), s)
 }
 
 // Emptied clears the key's expiry after the last item of its collection has been removed. A new collection
@@ -122,7 +130,10 @@ func (r Record) End() int64 {
 		if s.Expires == 0 {
 			return 0
 		}
-		end, set = max(end, s.Expires), max(set, s.Stamp)
+		// A client may shorten the TTL of an older value on purpose. The bucket's default must not: its writer has missed the value.
+		if end = max(end, s.Expires); !slices.Equal(s.Meta, defaultMark) {
+			set = max(set, s.Stamp)
+		}
 	}
 	if end != 0 {
 		return r.extendedEnd(end, set)

@@ -79,6 +79,8 @@ type Author struct {
 	// Home reports whether this replica is the record's only writer, as in a linearizable bucket. If so, the
 	// result of an increment can be stored as an ordinary value.
 	Home bool
+	// KeepsID makes even the first attempt at a removal store its write id if it finds nothing to remove.
+	KeepsID bool
 
 	// Over is the time at which the key last expired, or 0 if it never has. Collection items that were
 	// written before this time count as expired.
@@ -131,9 +133,12 @@ func (by Author) applyRemove(op *Op, r, live Record) Record {
 		return by.replaceAll(op, live)
 	}
 	if by.First.IsZero() {
-		return r
+		if !by.KeepsID {
+			return r
+		}
+		live = r // discarding expired data would need a search for a renewal, which can fail
 	}
-	// A retry leaves its write id even if it removes nothing, because the first attempt may still arrive. Its tombstone
+	// The removal leaves its write id although it removes nothing, because another attempt may still arrive. Its tombstone
 	// replaces only other tombstones, so a newer counter stays, and so does an expiry that was turned off.
 	s := Sibling{Kind: KindTombstone, Checksum: Checksum(nil), N: by.N, Stamp: by.Stamp, WriteID: by.WriteID}
 	r, _ = live.Replace(func(v Version) bool { return isDelete(&v.Value) }).Put(s, nil, by.Session, by.Mint, by.Forget)
@@ -190,7 +195,11 @@ func (by Author) Limit(own Record, ops []Op) Record {
 		return own
 	}
 	if r := by.Lives(Item{}, own); r.Told() == 0 && r.End() == 0 {
-		own, _ = r.Expire(by.defaultExpiry(), by)
+		mark := defaultMark
+		if by.Home { // a home misses no value
+			mark = nil
+		}
+		own, _ = r.putExpiry(by.defaultExpiry(), mark, by)
 	}
 	return own
 }

@@ -89,7 +89,7 @@ func (r ForwardRequest) Append(dst []byte) []byte {
 	dst = wire.AppendBool(dst, r.Fresh)
 	dst = appendOptions(dst, p.Options)
 	dst = wire.AppendBool(dst, p.Tombstone)
-	dst = appendReplacement(dst, &p)
+	dst = appendWriteFlags(dst, &p, r.Retry != nil)
 	dst = append(dst, p.WriteID[:]...)
 	dst = AppendCondition(dst, p.Condition)
 	dst = appendToken(dst, p.Token)
@@ -105,31 +105,49 @@ func (r ForwardRequest) Append(dst []byte) []byte {
 	return r.Retry.appendTo(binary.BigEndian.AppendUint16(dst, uint16(r.Factors)))
 }
 
-// Flag bits that say what a forwarded write replaces besides the dots in its token. Release 0.3 knows only the first,
-// but tokens have no attempts while a member runs that release.
+// The flag bits of a forwarded write.
 const (
 	replacesAll      = 1 << iota // [Put.Overwrite]
 	replacesAttempts             // the token's attempts follow the flags
+	// These bits are set only if all members run release 0.6 or later.
+	isFirstAttempt // [Put.FirstAttempt], which a home does not need
+	hasDeadline    // [Put.Expires] follows the attempts
+	firstUnknownWriteFlag
 )
 
-func appendReplacement(dst []byte, p *Put) []byte {
+func appendWriteFlags(dst []byte, p *Put, toHome bool) []byte {
 	var flags byte
 	if p.Overwrite {
 		flags = replacesAll
 	}
-	if len(p.Token.Attempts) == 0 {
-		return append(dst, flags)
+	if p.FirstAttempt && !toHome {
+		flags |= isFirstAttempt
 	}
-	return vclock.AppendAttempts(append(dst, flags|replacesAttempts), p.Token.Attempts)
+	at := len(dst)
+	if dst = append(dst, flags); len(p.Token.Attempts) > 0 {
+		dst[at] |= replacesAttempts
+		dst = vclock.AppendAttempts(dst, p.Token.Attempts)
+	}
+	if p.Expires != 0 {
+		dst[at] |= hasDeadline
+		dst = binary.AppendVarint(dst, p.Expires)
+	}
+	return dst
 }
 
-func readReplacement(rd *wire.Reader) (overwrite bool, attempts []vclock.Attempt) {
+// readWriteFlags reads the output of appendWriteFlags into p, except for the attempts of its token.
+func readWriteFlags(rd *wire.Reader, p *Put) (attempts []vclock.Attempt) {
 	flags := rd.Byte()
-	rd.RejectIf(flags > replacesAll|replacesAttempts)
+	rd.RejectIf(flags >= firstUnknownWriteFlag)
+	p.Overwrite, p.FirstAttempt = flags&replacesAll != 0, flags&isFirstAttempt != 0
 	if flags&replacesAttempts != 0 {
 		attempts = vclock.ReadAttempts(rd)
 	}
-	return flags&replacesAll != 0, attempts
+	if flags&hasDeadline != 0 {
+		p.Expires = rd.Varint()
+		rd.RejectIf(p.Expires <= 0)
+	}
+	return attempts
 }
 
 func (t *RetryInfo) appendTo(dst []byte) []byte {
@@ -179,11 +197,11 @@ func DecodeForwardRequest(b []byte) (ForwardRequest, error) {
 	r.Fresh = rd.Bool()
 	p.Options = readOptions(rd)
 	p.Tombstone = rd.Bool()
-	overwrite, attempts := readReplacement(rd)
+	attempts := readWriteFlags(rd, p)
 	p.WriteID = rd.Array16()
 	p.Condition = ReadCondition(rd)
 	p.Token = readToken(rd)
-	p.Overwrite, p.Token.Attempts = overwrite, attempts
+	p.Token.Attempts = attempts
 	p.ContentType = rd.String(maxTextBytes)
 	p.TTL = time.Duration(rd.Uvarint())
 	p.Meta = ReadMeta(rd)
@@ -194,6 +212,7 @@ func DecodeForwardRequest(b []byte) (ForwardRequest, error) {
 		r.Retry = readRetryInfo(rd)
 	}
 	rd.RejectIf(p.Tombstone && (len(p.Value) > 0 || p.TTL != 0) || p.TTL < 0 || p.TTL > MaxTTL)
+	rd.RejectIf(p.FirstAttempt && r.Retry != nil)
 	return r, rd.Finish("forwarded write")
 }
 

@@ -44,6 +44,12 @@ func (u Rules) withDefaults() Rules {
 	return u
 }
 
+// Retention returns how long tombstones and expired data are kept at least, unless their bucket has its own setting.
+func (u Rules) Retention() (tombstones, expired time.Duration) {
+	u = u.withDefaults()
+	return u.After, u.Skew
+}
+
 // subject is a record and the context that [Rules] need to evaluate it.
 type subject struct {
 	key           kv.Key

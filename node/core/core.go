@@ -299,7 +299,9 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		OnResume: c.opts.Turn,
 	})
 	c.storeSender.Store(c.client)
+	tombstones, expired := c.opts.Repairs.Reap.Retention()
 	c.coordinator = coordinator.New(coordinator.Config{
+		KeepsTombstones: tombstones, KeepsExpired: expired,
 		Self: c.id, Cluster: known, Replicas: c.client, Local: c.replica, Repairs: &c.repairs, Clock: c.world.Clock,
 		RequireItems: c.allowItems, RoundTrip: c.client.RoundTrip, HomePreference: c.findHomePreference, Matcher: c.client,
 		OnResume: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,

@@ -244,7 +244,7 @@ func (c *call) skipAfter(previous *call) {
 type watchSet struct {
 	bucket string
 	names  [][]byte
-	states []byte // 8-byte digest of each key's state at the time of WATCH
+	states []byte // the keys' states at the time of WATCH, as their home has encoded them
 
 	index    map[string]bool // the watched key names, for fast lookup
 	reserved int             // bytes of the redis-memory budget reserved for the watched keys

@@ -318,7 +318,7 @@ func homeBugs() []plantedBug {
 			name: "replies without a change are not stored", breaks: "a retry gets the same reply, even if the command changed nothing",
 			pkg: coordinator, test: "TestLateAttemptKeepsItsReply",
 			file: "coordinator/internal/write/home.go",
-			old:  "	case changed < 0 && in.Fresh && in.AtHome.Replies == nil:",
+			old:  "	case changed < 0 && in.Fresh && in.AtHome.Replies == nil && !in.hasClientID():",
 			new:  "	case changed < 0:",
 			and:  []edit{{"coordinator/internal/home/txn.go", "t.procedures[i].isRetry", "false"}},
 		},

@@ -57,7 +57,7 @@ func bugs() []plantedBug {
 	return slices.Concat(
 		absenceBugs(), sessionTokenBugs(), sessionReadBugs(), sessionMarkBugs(), falseExpiryBugs(),
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
-		matchBugs(), batchBugs(), overwriteBugs(), leftoverBugs(),
+		matchBugs(), batchBugs(), overwriteBugs(), leftoverBugs(), decisionBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(),
 		broadcastBugs(), trimBugs(),
@@ -370,8 +370,8 @@ func retryBugs() []plantedBug {
 			name: "a retry that removes nothing leaves no id", breaks: spares,
 			pkg: "./chaos/sim", test: overtaken,
 			file: "kv/op.go",
-			old:  "	if by.First.IsZero() {\n		return r\n",
-			new:  "	if true {\n		return r\n",
+			old:  "	if by.First.IsZero() {\n		if !by.KeepsID {\n",
+			new:  "	if true {\n		if !by.KeepsID {\n",
 		},
 		{
 			name: "an overtaken removal counts as the first attempt", breaks: spares,
@@ -384,8 +384,8 @@ func retryBugs() []plantedBug {
 			name: "a retried delete of a collection leaves no receipt", breaks: spares,
 			pkg: "./chaos/sim", test: overtaken,
 			file: "coordinator/remove.go",
-			old:  "s.isLeaderless && m.First",
-			new:  "true",
+			old:  "if m.WriteID.IsZero() {",
+			new:  "if true {",
 		},
 		{
 			name: "a home ignores that a delete is complete", breaks: spares,

@@ -41,6 +41,8 @@ type Config struct {
 	Matcher  message.Matcher // if nil, every read is a full query
 	Sessions Sessions        // required only for the requests of sessions
 	Defaults Defaults
+	// KeepsTombstones and KeepsExpired are how long garbage collection spares tombstones and expired data by default.
+	KeepsTombstones, KeepsExpired time.Duration
 	// Bucket returns the properties of a bucket, and must not block. Its error, a [kv.Error], refuses the request. If
 	// Bucket is nil, no bucket has properties.
 	Bucket func(name string) (bucket.Entry, error)

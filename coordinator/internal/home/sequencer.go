@@ -90,6 +90,7 @@ type homeRequest struct {
 	// seenLog is the key's replicated log as it was before the request read the key. It is nil if the request
 	// has read nothing yet.
 	seenLog *kv.Record
+	expiry  expiryCheck
 
 	deposed  bool // a replica has refused a write because it knows a newer leader
 	large    bool // the request is a large atomic change: see [homeRequest.markLarge]
@@ -116,6 +117,11 @@ func (sq *Sequencer) runAsHome(ctx context.Context, pl quorum.Plan, key kv.Key, 
 			return sq.markBusy(err)
 		case terms == maxTerms || ctx.Err() != nil:
 			return errRivals
+		case errors.Is(err, errNoCommit):
+			if err := hr.commitLog(ctx); err != nil {
+				return err
+			}
+			terms++
 		case errors.Is(err, errTakeOver):
 			if err := sq.takeOverGroup(ctx, pl, key); err != nil {
 				return err
@@ -219,6 +225,7 @@ func (hr *homeRequest) prepareKey(ctx context.Context) error {
 		hr.sq.homes.markCaughtUp(hr.key, hr.epoch)
 	}
 	hr.caughtUp, hr.seenLog = true, &own
+	hr.noteExpiry(own)
 	return nil
 }
 
@@ -296,14 +303,16 @@ func (hr *homeRequest) confirmEpoch(ctx context.Context) error {
 	return err
 }
 
-// checkOwnLog returns errTakeOver if another leader has written the key's replicated log.
+// checkOwnLog returns errTakeOver if another leader has written the key's replicated log, or may have written one that
+// undoes an expiry.
 func (hr *homeRequest) checkOwnLog() error {
-	if log, err := hr.readLocal(hr.key.Log()); err != nil {
+	log, err := hr.readLocal(hr.key.Log())
+	if err != nil {
 		return err
 	} else if hr.isForeign(log) {
 		return errTakeOver
 	}
-	return nil
+	return hr.checkExpiryFinal(log)
 }
 
 // confirmUnchanged finishes a request that wrote nothing, and whose result is err, possibly nil. That result

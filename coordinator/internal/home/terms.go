@@ -60,6 +60,8 @@ type term struct {
 	mu      sync.Mutex
 	buckets map[string]bucketInTerm
 	logs    map[kv.Key]*groupLog
+	// committed has the hashes of log records that this term is known to have committed: see expiry.go.
+	committed map[uint64]bool
 }
 
 // nextStep returns the next sequence number of this term, for a new version of a record. It is called inside

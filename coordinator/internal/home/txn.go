@@ -29,6 +29,7 @@ type homeTxn struct {
 }
 
 func (hr *homeRequest) newTxn(o message.Options, b *bucket.Entry, procedures []*queuedProcedure) *homeTxn {
+	hr.expiry.isProcedure = true
 	t := &homeTxn{sq: hr.sq, home: hr, bucket: *b, procedures: procedures}
 	t.txn = procedure.NewTxn(hr.key, o, t, hr.sq.reader, hr.sq.pool)
 	return t
@@ -85,6 +86,7 @@ func (t *homeTxn) At(key kv.Key) (*procedure.Txn, error) {
 	if err != nil {
 		return nil, err
 	}
+	hr.noteExpiry(own)
 	if hr.CheckCaughtUp(own) != nil {
 		held, err := hr.readOwnSums(hr.sq.pool.Lifetime)
 		if err != nil {

@@ -49,6 +49,7 @@ func (sq *Sequencer) ServeForward(ctx context.Context, req message.ForwardReques
 	case !b.HasHomes:
 		done, err = sq.writer.Coordinate(ctx, pl, req)
 	case req.Retry == nil: // the sender did not know that the bucket is linearizable, so pass its write to the leader
+		req.Put.FirstAttempt = false // the sender may have tried other replicas
 		return sq.PutAtHome(ctx, req.Put, b)
 	default:
 		home := sq.chooseHome(pl, req.Retry)
@@ -216,6 +217,7 @@ var errOwnDisk = &kv.Error{
 // CheckPrecondition returns an error if the precondition of a mutation does not hold for the key with the
 // given record. It is called inside the store's serialized updates.
 func (hr *homeRequest) CheckPrecondition(in *write.Request, own kv.Record) error {
+	hr.noteExpiry(own)
 	if in.Precondition == message.PreconditionNone || in.PreRead != nil {
 		return nil
 	}

@@ -2,10 +2,7 @@ package procedure
 
 import (
 	"context"
-	"encoding/binary"
 	"time"
-
-	"github.com/cespare/xxhash/v2"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/internal/list"
@@ -173,28 +170,6 @@ func (t *Txn) Count(ctx context.Context, kind kv.ItemKind) (uint64, error) {
 	ctx, cancel := t.backend.RenewDeadline(ctx)
 	defer cancel()
 	return t.reader.Count(ctx, t.Options, t.Key, kind)
-}
-
-// State returns a hash of the key's value and collections, which differs after every change. It may also
-// change without a write, for example after a failover. The transaction must run at the key's leader.
-func (t *Txn) State(ctx context.Context) (uint64, error) {
-	got, err := t.Query(ctx, read.Query{NoValues: true, Counts: message.ItemKinds, WithRecords: true})
-	if err != nil {
-		return 0, err
-	}
-	own := got.Own.Record.WithoutAttachments()
-	own.Home = nil // Home holds the leader's version number, which can change while the data stays the same
-	b := kv.AppendRecord(binary.BigEndian.AppendUint64(nil, uint64(got.Cutoff)), own)
-	for _, s := range got.Sums {
-		if !s.Known {
-			return 0, &kv.Error{
-				Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-				Message: "the home of the key is still counting its items: try again",
-			}
-		}
-		b = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, s.Records), s.Sum)
-	}
-	return xxhash.Sum64(b), nil
 }
 
 // List returns a page of the keys of a bucket in which all keys have the same home (leader replica) and can

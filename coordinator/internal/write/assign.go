@@ -94,7 +94,7 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 	if err := in.CheckID(base, now); err != nil {
 		return Assignment{}, err
 	}
-	if !in.Searched && in.needsOtherReplicas(base) {
+	if !in.Searched && (in.needsOtherReplicas(base) || in.mayRestartTTL(now)) {
 		return Assignment{}, errUnseen
 	}
 	values, _ := read.Visible(in.policy, base, now)
@@ -360,7 +360,7 @@ func newSibling(in *Request, base kv.Record, now time.Time) kv.Sibling {
 		s.Stamp = in.refineStamp(s.Stamp, now)
 	}
 	if in.TTL > 0 {
-		s.Expires = now.Add(in.TTL).UnixMilli()
+		s.Expires = cmp.Or(in.Expires, now.Add(in.TTL).UnixMilli())
 	}
 	if in.Tombstone {
 		s.Kind, s.External, s.Inline = kv.KindTombstone, false, nil

@@ -301,7 +301,7 @@ func (in *Request) recordReply(base []kv.Record, next []mutatedRecord, done []me
 	switch {
 	case changed < 0 && !in.AtHome.Home.TryLock():
 		return ErrNeedsLock
-	case changed < 0 && in.Fresh && in.AtHome.Replies == nil:
+	case changed < 0 && in.Fresh && in.AtHome.Replies == nil && !in.hasClientID():
 		return nil
 	// Store the reply in the key's main record, next[0], in two cases: if no record has changed, or if the
 	// caller has supplied the replies, as it does for scripts. Retries look for their replies there.

@@ -10,12 +10,16 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
 // Route finds a replica of the key to coordinate a write, in a bucket that is not linearizable, and returns
 // its reply. p must be validated, and ctx must have a deadline.
 func (wr *Writer) Route(ctx context.Context, p message.Put) (done message.PutResult, err error) {
+	if p.TTL > 0 && len(p.Ops) == 0 && wr.pool.Clock.Runs() {
+		p.Expires = wr.pool.Clock.EndAfter(p.TTL)
+	}
 	r := &router{wr: wr, put: p, newID: p.FirstAttempt}
 	need := p.W.Number() // number of replies needed; stays 0 for a w such as "quorum" until the replicas are known
 	err = wr.pool.RunWithPlan(ctx, p.Key, p.Options, func(pl quorum.Plan) error {
@@ -230,6 +234,9 @@ func (r *router) startAttempt(ctx context.Context, pl quorum.Plan, to candidate)
 	req := message.ForwardRequest{Put: r.put, FallbackFor: to.fallbackFor, Fresh: r.isFirst(), Factors: pl.Factors}
 	if len(r.put.Ops) > 0 {
 		req.Clock = r.wr.pool.Clock.Now()
+	}
+	if r.wr.pool.OldestRelease() < release.V06 {
+		req.Put.Expires, req.Put.FirstAttempt = 0, false
 	}
 	if req.Fresh {
 		r.freshAt = to.node

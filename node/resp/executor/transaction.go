@@ -1,30 +1,41 @@
 package executor
 
 import (
-	"bytes"
 	"cmp"
 	"context"
-	"encoding/binary"
 
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
 )
 
-// keyStates returns an 8-byte digest of the state of each named key.
+// keyStates returns the states of the named keys. Only a home interprets them.
 func (e *execution) keyStates(ctx context.Context, names [][]byte) (all []byte, err error) {
 	for _, name := range names {
 		t, err := e.txn.At(kv.Key{Bucket: e.bucket, Name: string(name)})
 		if err != nil {
 			return nil, err
 		}
-		state, err := t.State(ctx)
-		if err != nil {
+		if all, err = t.AppendState(ctx, all); err != nil {
 			return nil, err
 		}
-		all = binary.BigEndian.AppendUint64(all, state)
 	}
 	return all, nil
+}
+
+// hasAnyChanged reports whether one of the named keys has changed since keyStates returned states.
+func (e *execution) hasAnyChanged(ctx context.Context, names [][]byte, states []byte) (bool, error) {
+	rd := wire.NewReader(states)
+	for _, name := range names {
+		t, err := e.txn.At(kv.Key{Bucket: e.bucket, Name: string(name)})
+		if err != nil {
+			return true, err
+		}
+		if changed, err := t.HasChanged(ctx, rd); changed || err != nil {
+			return true, err
+		}
+	}
+	return rd.Close() != nil, nil // a home of another release writes states of another length
 }
 
 // runTransaction runs the commands of a transaction. If changed is true, a watched key has changed and the
@@ -55,7 +66,7 @@ func (e *execution) runTransaction(ctx context.Context, args [][]byte) (reply []
 	}
 	// Compare the watched keys after running the commands rather than before, because a key may expire while
 	// they run.
-	if now, err := e.keyStates(ctx, was.Args[1:]); err != nil || !bytes.Equal(now, was.Args[0]) {
+	if changed, err := e.hasAnyChanged(ctx, was.Args[1:], was.Args[0]); changed {
 		return wire.AppendBool(nil, false), true, err
 	}
 	return reply, false, nil
