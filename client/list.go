@@ -7,6 +7,7 @@ import (
 	"iter"
 	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 	"time"
 
@@ -31,6 +32,14 @@ type List struct {
 	// highest name first. Nodes of release 0.4 refuse these options.
 	Start, End string
 	Reverse    bool
+	// AnyN, if not nil, also lists the keys that were written with a smaller N than the bucket's, and receives the nodes that
+	// were left out. If the bucket is known to hold such keys, the listing needs all replicas. Nodes of release 0.5 refuse it.
+	AnyN *Coverage
+}
+
+// Coverage says which replicas a listing has read. Concurrent listings must not share one.
+type Coverage struct {
+	Unread []string // the sorted names of the nodes that at least one page has done without
 }
 
 // List iterates over the keys of a bucket, sorted bytewise by name. It fetches pages as the loop proceeds, so
@@ -90,6 +99,7 @@ type keyPage struct {
 	Keys    []jsontext.Text `json:"keys"`
 	Entries []objectJSON    `json:"entries"`
 	Next    jsontext.Text   `json:"next"` // the next page starts after this name; empty on the last page
+	Unread  []string        `json:"unread"`
 }
 
 func (p *keyPage) buildEntry(bucket string, i int) Entry {
@@ -123,6 +133,9 @@ func (c *Client) fetchKeyPage(ctx context.Context, bucket string, l List, includ
 	if err != nil {
 		return keyPage{}, &Error{Op: req.op, Key: req.key, Attempts: 1, Err: fmt.Errorf("read the list of keys: %w", err)}
 	}
+	if l.AnyN != nil {
+		l.AnyN.Unread = slices.Compact(slices.Sorted(slices.Values(slices.Concat(l.AnyN.Unread, p.Unread))))
+	}
 	return p, nil
 }
 
@@ -144,6 +157,7 @@ func (l List) queryParams(include string) url.Values {
 	q.set("order", "desc", l.Reverse)
 	q.set("include", include, include != "")
 	q.set("siblings", "true", l.Siblings)
+	q.set("any_n", "true", l.AnyN != nil)
 	q.set("limit", strconv.Itoa(l.Page), l.Page != 0)
 	return url.Values(q)
 }

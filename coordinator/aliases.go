@@ -107,6 +107,8 @@ type (
 type (
 	// List is a request to list the keys of a bucket.
 	List = list.List
+	// Sweep decides which replicas a request on a whole bucket needs.
+	Sweep = list.Sweep
 	// ListResult is one page of the result of a [List].
 	ListResult = list.Result
 	// ListedKey is one key in a listing.

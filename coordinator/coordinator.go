@@ -45,7 +45,7 @@ func (c *Coordinator) readAtHome(ctx context.Context, pl quorum.Plan, key kv.Key
 // deleted.
 func (c *Coordinator) CheckEmpty(ctx context.Context, name string) error {
 	begun := time.Now()
-	l := List{Options: Options{AnyN: true}, Bucket: name, Limit: 1, Alternative: "skip the check with --keep-keys (keep_keys=true)"}
+	l := List{Bucket: name, Limit: 1, Sweep: &Sweep{Alternative: "skip the check with --keep-keys (keep_keys=true)"}}
 	found, err := c.List(ctx, l)
 	for err == nil && len(found.Keys) == 0 && found.Next != "" {
 		if end, ok := ctx.Deadline(); ok && time.Until(end) < time.Since(begun) { // leave the caller time for its change

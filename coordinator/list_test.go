@@ -33,7 +33,7 @@ func (n *node) serveList(req message.ListRequest) (r message.ListReply) {
 	defer n.mu.Unlock()
 	for slot, rec := range n.slots {
 		owned := n.view.Owns(n.id, ring.Partition(slot.Partition), req.N)
-		if k := slot.Key; slot.Target == 0 && k.Bucket == req.Bucket && strings.HasPrefix(k.Name, req.Prefix) && k.Name > req.After && owned {
+		if k := slot.Key; slot.Target == 0 && k.Bucket == req.Bucket && req.Covers(k.Name) && owned {
 			values, _ := rec.Visible(req.At.Time())
 			state := message.NameState{Name: k.Name, Digest: kv.Digest(k, kv.AppendRecord(nil, rec))}
 			state.Values = len(values)
@@ -105,7 +105,7 @@ func TestList(t *testing.T) {
 				{List{Limit: 2}, "a:1 b:1 ba:1 d:2 e:1"},
 				{List{Prefix: "b"}, "b:1 ba:1"},
 				{List{After: "b"}, "ba:1 d:2 e:1"},
-				{List{Start: "b", End: "d", Limit: 1}, "b:1 ba:1"}, // like release 0.4, serveList ignores the end
+				{List{Start: "b", End: "d", Limit: 1}, "b:1 ba:1"},
 				{List{Siblings: true}, "d:2"},
 				{List{Removed: true, Limit: 1}, "a:1 b:1 ba:1 c:0 d:2 e:1"},
 				{List{Options: Options{R: All}}, "a:1 b:1 ba:1 d:2 e:1"},

@@ -44,6 +44,7 @@ type Table struct {
 	digest  uint64
 
 	minReapAfter time.Duration
+	maxN         int
 }
 
 func newTable(entries map[string]Entry) Table {
@@ -52,6 +53,7 @@ func newTable(entries map[string]Entry) Table {
 		t.digest = xxhash.Sum64(t.Append(nil))
 	}
 	for _, e := range entries {
+		t.maxN = max(t.maxN, e.N)
 		if e.ReapAfter != 0 && (t.minReapAfter == 0 || e.ReapAfter < t.minReapAfter) {
 			t.minReapAfter = e.ReapAfter
 		}
@@ -61,6 +63,9 @@ func newTable(entries map[string]Entry) Table {
 
 // MinReapAfter returns the shortest ReapAfter of all buckets, or 0 if none sets it.
 func (t Table) MinReapAfter() time.Duration { return t.minReapAfter }
+
+// MaxN returns the largest n that a bucket sets, or 0 if none sets it.
+func (t Table) MaxN() int { return t.maxN }
 
 // Digest returns a hash of the table's contents.
 func (t Table) Digest() uint64 { return t.digest }

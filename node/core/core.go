@@ -134,6 +134,7 @@ type Core struct {
 	sessions       *session.Tracker
 	damagedScans   atomic.Uint64 // see noteIncompleteScan
 	siblings       siblingTracker
+	smallN         *smallNTracker
 	releases       knownReleases
 	pubsub         pubsubRelay
 	watches        *watch.Hub
@@ -179,6 +180,7 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	o.Storage.OnChange = func(partition uint16, key kv.Key, r kv.Record) {
 		c.feeder.NoteChange(partition, key)
 		c.siblings.noteRecord(key, r, w.Now)
+		c.smallN.noteRecord(partition, key, r.NMax)
 		c.pendingLogs.NoteStored(key, r)
 		if o.Waits != nil {
 			o.Waits.Stored(key, r)
@@ -191,7 +193,9 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	c.store = store
 	c.loadReleases()
 	c.stopping, c.stop = context.WithCancel(context.Background())
-	for _, step := range []func() error{c.openViews, c.openTables, c.openLedger, c.openPledges, c.openBackupState, c.openReplica} {
+	for _, step := range []func() error{
+		c.openViews, c.openTables, c.openSmallN, c.openLedger, c.openPledges, c.openBackupState, c.openReplica,
+	} {
 		if err := step(); err != nil {
 			return nil, errors.Join(err, c.Close())
 		}
@@ -277,6 +281,7 @@ func (c *Core) openReplica() (err error) {
 		Refuses:       c.pledges.refuses,
 		Sessions:      c.sessions,
 		StableN:       c.findStableN,
+		HasSmallN:     c.smallN.hasBucket,
 		HomeBuckets:   homedBuckets{c},
 		Clock:         c.world.Clock,
 		Log:           c.world.Log.Named("replica"),
@@ -305,7 +310,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Self: c.id, Cluster: known, Replicas: c.client, Local: c.replica, Repairs: &c.repairs, Clock: c.world.Clock,
 		RequireItems: c.allowItems, RoundTrip: c.client.RoundTrip, HomePreference: c.findHomePreference, Matcher: c.client,
 		OnResume: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
-		Log: c.world.Log.Named("coordinator"), Sessions: sessionAdapter{c}, HasPledged: c.hasPledged, OldestRelease: c.OldestRelease,
+		Log: c.world.Log.Named("coordinator"), Sessions: sessionAdapter{c}, SmallN: c.smallN, HasPledged: c.hasPledged, OldestRelease: c.OldestRelease,
 	}, atomicbatch.Runner{Next: c.opts.Runner})
 	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
 	c.initRepairs()
@@ -318,7 +323,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		RevokePromises: c.pubsub.serveRevocation, OnResume: c.opts.Turn, Sessions: c.sessions,
 		SchedulerLag: c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
 		Clocks: c.clockSync.localClocks, Changes: changeSource{c}, ReserveReapNumbers: c.replica.ReserveReapNumbers,
-		Releases: c.releases.currentTable, Pledges: c.pledges, RedisStatus: c.opts.RedisStatus,
+		Releases: c.releases.currentTable, Pledges: c.pledges, RedisStatus: c.opts.RedisStatus, SmallN: c.smallN.newSyncer().Told,
 	})
 	if err := c.store.ScanDamagedLeaves(c.repairs.exchanger.ScheduleCheck); err != nil {
 		return err
@@ -397,6 +402,7 @@ func (c *Core) Close() error {
 	if c.views != nil {
 		c.views.Wait()
 	}
+	c.smallN.markComplete()
 	c.recordCleanClose()
 	return errors.Join(append(errs, c.store.Close())...)
 }

@@ -22,6 +22,8 @@ const (
 	metadataReleases      = "releases"
 	metadataPledges       = "pledges"
 	metadataRefused       = "refused"
+	metadataSmallN        = "small-n"
+	metadataSmallNStart   = "small-n-start"
 	metadataScrub         = "scrub"
 	MetadataCopies        = "copies"
 	MetadataFactors       = "factors"

@@ -249,6 +249,9 @@ func (s *Server) buildHandlers() map[transport.Method]handler {
 		m[methodBuckets] = newHandler(s, s.maintenanceSlots, decodeBuckets, withRequestOnly(s.Buckets))
 		m[methodSuspendZones] = newHandler(s, nil, decodeNumbers, s.serveSuspendZones)
 	}
+	if s.SmallN != nil { // a write may be waiting, so the request does not compete with other maintenance
+		m[methodSmallN] = newHandler(s, nil, decodeSmallN, withRequestOnly(s.SmallN))
+	}
 	if s.Access != nil {
 		m[methodAccess] = newHandler(s, s.maintenanceSlots, decodeAccess, withRequestOnly(s.Access))
 	}

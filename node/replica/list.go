@@ -61,6 +61,7 @@ func (r *Replica) Names(req message.ListRequest) (reply message.ListReply, err e
 	reply.OutOfSync = slices.Concat(behind, r.stalePartitions(v, req.Bucket, req.N))
 	slices.Sort(reply.OutOfSync)
 	reply.OutOfSync = slices.Compact(reply.OutOfSync)
+	reply.HasSmallN = r.hasSmallN != nil && r.hasSmallN(req.Bucket)
 	return reply, nil
 }
 

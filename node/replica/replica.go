@@ -44,6 +44,7 @@ type Replica struct {
 	refuses       func(kv.Slot) bool
 	sessions      *session.Tracker
 	stableN       func(bucket string) int
+	hasSmallN     func(bucket string) bool
 	clock         *kv.Clock
 	log           *zap.Logger
 
@@ -114,6 +115,8 @@ type Config struct {
 	// whose replicas may serve sessions by themselves, and otherwise 0.
 	Sessions *session.Tracker
 	StableN  func(bucket string) int
+	// HasSmallN supplies [message.ListReply.HasSmallN]. It must not block, and may be nil.
+	HasSmallN func(bucket string) bool
 	// Clock is the node's hybrid logical clock.
 	Clock *kv.Clock
 	Log   *zap.Logger
@@ -125,6 +128,7 @@ func New(c Config) (*Replica, error) {
 	r := &Replica{
 		self: c.Self, store: c.Store, view: c.View, pendingView: c.PendingView, sync: c.Sync, tracker: c.Tracker, scheduleCheck: c.ScheduleCheck,
 		homeBuckets: c.HomeBuckets, refuses: c.Refuses, clock: c.Clock, log: c.Log, sessions: c.Sessions, stableN: c.StableN,
+		hasSmallN: c.HasSmallN,
 	}
 	if err := cmp.Or(
 		r.reapNumbers.load(c.Store, reapPrefix), r.reapReserved.load(c.Store, reservedPrefix), r.homeEpochs.load(c.Store, homePrefix),

@@ -60,6 +60,7 @@ func bugs() []plantedBug {
 		matchBugs(), batchBugs(), overwriteBugs(), leftoverBugs(), decisionBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(),
+		smallNBugs(),
 		broadcastBugs(), trimBugs(),
 	)
 }

@@ -40,6 +40,7 @@ type Config struct {
 	Repairs  message.Repairs
 	Matcher  message.Matcher // if nil, every read is a full query
 	Sessions Sessions        // required only for the requests of sessions
+	SmallN   SmallNAnnouncer // may be nil
 	Defaults Defaults
 	// KeepsTombstones and KeepsExpired are how long garbage collection spares tombstones and expired data by default.
 	KeepsTombstones, KeepsExpired time.Duration
@@ -67,6 +68,14 @@ type Config struct {
 	// instant. Each request calls it after a wait, with its position in the order of arrival.
 	OnResume func(place uint64)
 	Log      *zap.Logger
+}
+
+// SmallNAnnouncer informs the other nodes that this node stores keys with a smaller n than their bucket's.
+type SmallNAnnouncer interface {
+	// NeedsAnnouncement reports whether the bucket has such keys and has not been announced. It must not block.
+	NeedsAnnouncement(bucket string) bool
+	// Announce returns once all live nodes have replied, or ctx is done.
+	Announce(ctx context.Context, bucket string)
 }
 
 // Pool holds what all requests of one node share: the configuration, goroutines, timers and measurements of peers.

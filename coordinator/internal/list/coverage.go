@@ -18,6 +18,7 @@ type coverage struct {
 	nodes      []kv.NodeID         // nodes not called yet, best first
 	asked      map[kv.NodeID]bool  // maps each node that was called to whether it has replied
 	late       bool                // outstanding replies are overdue, so other nodes are called in their place
+	callsAll   bool                // every node is called, even if the quorums do not need it
 }
 
 // newCoverage returns a coverage that requires need replies for each partition in [first, end). sortNodes sorts
@@ -73,7 +74,7 @@ func (c *coverage) nextNodes() (ask []kv.NodeID) {
 		}
 	}
 	c.nodes = slices.DeleteFunc(c.nodes, func(id kv.NodeID) bool {
-		wanted := slices.ContainsFunc(c.partitions[id], func(i int) bool { return expected[i].Wants(id) })
+		wanted := c.callsAll || slices.ContainsFunc(c.partitions[id], func(i int) bool { return expected[i].Wants(id) })
 		if wanted {
 			c.countReply(expected, id)
 			c.asked[id] = false
@@ -129,6 +130,17 @@ func (c *coverage) progress() (quorum.Progress, ring.Partition) {
 		}
 	}
 	return state, 0
+}
+
+// findUnread iterates over the replicas of each partition that have failed, are out of sync, or have not replied.
+func (c *coverage) findUnread(yield func(ring.Partition, kv.NodeID) bool) {
+	for i, t := range c.tallies {
+		for _, id := range t.Owners() {
+			if v, _ := t.VoteOf(id); !v.Yes && !yield(ring.Partition(c.first+i), id) {
+				return
+			}
+		}
+	}
 }
 
 // countsFor reports whether a node's reply counts toward r for a partition.

@@ -40,7 +40,7 @@ func NewLister(pool *fanout.Pool, reader Reader) *Lister {
 
 // List is a request for the keys of a bucket, in the bytewise order of their names.
 type List struct {
-	message.Options // only N, R, AnyN and Timeout apply
+	message.Options // only N, R and Timeout apply
 
 	Bucket string
 	Prefix string // list only names with this prefix
@@ -55,8 +55,8 @@ type List struct {
 	// Removed also lists keys that have only invisible records: tombstones, expired values, and the receipts
 	// that deduplicate retries.
 	Removed bool
-	// Alternative tells the client how to do without AnyN. It ends the error if a replica is unreachable.
-	Alternative string
+	// Sweep, if not nil, makes the listing cover the keys that were written with a smaller n.
+	Sweep *Sweep
 }
 
 // selectNames returns a request for the names of l that follow the cursor, which is empty at the start.
@@ -80,14 +80,6 @@ func findPreviousName(name string) string {
 	previous := []byte(name + strings.Repeat("\xff", kv.MaxKeyBytes-len(name)))
 	previous[len(name)-1]--
 	return string(previous)
-}
-
-// trimReply removes the names that a node of release 0.4 has listed beyond the end of the request.
-func trimReply(reply message.ListReply, req message.ListRequest) message.ListReply {
-	if i := slices.IndexFunc(reply.Names, func(s message.NameState) bool { return !req.Covers(s.Name) }); i >= 0 {
-		reply.Names, reply.More = reply.Names[:i], false
-	}
-	return reply
 }
 
 // Result is one page of a bucket's keys.
@@ -132,6 +124,9 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 	}
 	if max(len(l.Prefix), len(l.After), len(l.Start), len(l.End)) > kv.MaxKeyBytes {
 		return Result{}, message.WithoutOutcome(message.BadRequest("a prefix or bound is too long: use at most %d bytes", kv.MaxKeyBytes))
+	}
+	if b.HasHomes {
+		l.Sweep = nil
 	}
 	begun := time.Now()
 	ctx, cancel := ls.pool.WithTimeout(ctx, l.Timeout)
@@ -262,24 +257,21 @@ func (ls *Lister) fetchLists(
 	req.LastWriteWins = b.Policy() == bucket.LWW
 	calls := fanout.NewCalls[kv.NodeID, message.ListReply](ls.pool, len(covered.nodes))
 	covered.excludeNodes(isExcluded)
+	covered.callsAll = l.Sweep != nil
 	var lists []NodeList
 	timer := ls.pool.AcquireTimer(fanout.RescueDelay(ctx, ls.pool.RoundTripAcross()))
 	defer ls.pool.ReleaseTimer(timer)
 	for {
 		for _, id := range covered.nextNodes() {
-			calls.Go(id, func() (message.ListReply, error) {
-				return fanout.Call(p, func(f message.Fence) (message.ListReply, error) {
-					asked := req
-					asked.Fence = f
-					return ls.pool.Replicas.Names(ctx, id, asked)
-				})
-			})
+			calls.Go(id, func() (message.ListReply, error) { return ls.fetchNames(ctx, p, id, req) })
 		}
 		switch state, at := covered.progress(); state {
 		case quorum.Reached:
-			return lists, covered, nil
+			if !l.Sweep.awaitsReplies(covered, lists, ls.pool.Cluster.Alive) {
+				return lists, covered, l.Sweep.recordListing(ctx, covered, lists, planAt)
+			}
 		case quorum.Lost:
-			return nil, nil, l.explainShortfall(ShortfallError(ctx, planAt(at), covered.tallyOf(at)))
+			return nil, nil, ShortfallError(ctx, planAt(at), covered.tallyOf(at))
 		case quorum.Pending:
 		}
 		select {
@@ -289,7 +281,7 @@ func (ls *Lister) fetchLists(
 			}
 			covered.recordReply(a.From, a.Value.OutOfSync, a.Err)
 			if a.Err == nil {
-				lists = append(lists, NodeList{trimReply(a.Value, req), a.From})
+				lists = append(lists, NodeList{a.Value, a.From})
 			}
 		case <-timer.C:
 			covered.late = true
@@ -299,13 +291,11 @@ func (ls *Lister) fetchLists(
 	}
 }
 
-// explainShortfall adds to err why a listing with AnyN needs more than a quorum.
-func (l *List) explainShortfall(err error) error {
-	if e, ok := errors.AsType[*kv.Error](err); ok && l.AnyN {
-		e.Message += "; a key that was written with a smaller n may be only on a missing replica: try again when all nodes are up, or " +
-			l.Alternative
-	}
-	return err
+func (ls *Lister) fetchNames(ctx context.Context, p quorum.Plan, from kv.NodeID, req message.ListRequest) (message.ListReply, error) {
+	return fanout.Call(p, func(f message.Fence) (message.ListReply, error) {
+		req.Fence = f
+		return ls.pool.Replicas.Names(ctx, from, req)
+	})
 }
 
 // ShortfallError returns the error for a listing in which too few replicas of a partition have replied.
@@ -332,9 +322,12 @@ func (ls *Lister) readDiffering(ctx context.Context, l List, names []MergedName,
 	reads.SetLimit(maxConcurrentReads)
 	for i := range names {
 		if m := &names[i]; !m.Agreed {
-			reads.Go(func() (err error) {
-				m.Presence, err = ls.readPresence(ctx, l.Options, kv.Key{Bucket: l.Bucket, Name: m.Name}, m.Items != 0 || homed)
-				return err
+			key, hasItems := kv.Key{Bucket: l.Bucket, Name: m.Name}, m.Items != 0 || homed
+			reads.Go(func() error {
+				return l.Sweep.Run(l.Options, func(o message.Options) (err error) {
+					m.Presence, err = ls.readPresence(ctx, o, key, hasItems)
+					return err
+				})
 			})
 		}
 	}

@@ -31,6 +31,9 @@ func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.Fo
 	if err != nil {
 		return message.PutResult{}, err
 	}
+	if pl.N < b.NOrDefault(wr.pool.Defaults.N) {
+		defer wr.announceSmallN(ctx, req.Put.Key.Bucket)
+	}
 	rep, err := wr.assignIf(ctx, pl, NewRequest(req, pl, &b))
 	if err != nil {
 		return message.PutResult{}, err

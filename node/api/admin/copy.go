@@ -38,6 +38,7 @@ type copyParams struct {
 	from, after          string
 	missing, deleteExtra bool
 	quorumOnly           bool
+	sweep                *coordinator.Sweep // shared by the source and the target
 }
 
 //nolint:dupl // the parameters of a drop merely have the same types
@@ -71,6 +72,7 @@ func (s *Service) copyKeys(x *httpd.Exchange) error {
 	defer s.Server.Leave()
 	ctx, cancel := x.WithTimeout(schema.CopyTimeout)
 	defer cancel()
+	p.sweep = newSweep(p.quorumOnly)
 	if err := s.checkTarget(ctx, p, to); err != nil {
 		return err
 	}
@@ -79,7 +81,7 @@ func (s *Service) copyKeys(x *httpd.Exchange) error {
 		return err
 	}
 	out := s.copyAll(ctx, keys, p, to)
-	out.Next = jsontext.Text(next)
+	out.Next, out.Unread = jsontext.Text(next), p.sweep.Unread()
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
@@ -99,10 +101,15 @@ func checkCopy(p copyParams, to string) error {
 }
 
 // newPageListing returns the request for the next page of keys that a copy or a drop handles.
-func newPageListing(name, after string, quorumOnly bool) coordinator.List {
-	return coordinator.List{
-		Options: coordinator.Options{AnyN: !quorumOnly}, Bucket: name, After: after, Limit: copyPageSize, Alternative: schema.QuorumOnlyAdvice,
+func newPageListing(name, after string, sweep *coordinator.Sweep) coordinator.List {
+	return coordinator.List{Bucket: name, After: after, Limit: copyPageSize, Sweep: sweep}
+}
+
+func newSweep(quorumOnly bool) *coordinator.Sweep {
+	if quorumOnly {
+		return nil
 	}
+	return &coordinator.Sweep{Alternative: schema.QuorumOnlyAdvice}
 }
 
 // checkTarget fails if a bucket has neither properties nor keys, not even deleted ones. Its name is then probably misspelled.
@@ -111,7 +118,7 @@ func (s *Service) checkTarget(ctx context.Context, p copyParams, to string) erro
 		return nil
 	}
 	if to != kv.Ungrouped(to)+kv.GroupSlot { // such a bucket refuses all requests until it is created
-		l := newPageListing(to, "", p.quorumOnly)
+		l := newPageListing(to, "", p.sweep)
 		l.Limit, l.Removed = 1, true
 		if page, err := s.List(ctx, l); err != nil || len(page.Keys) > 0 {
 			return err
@@ -132,7 +139,7 @@ type keyToCopy struct {
 
 // keysToCopy lists the next page of keys to copy or delete, and returns the cursor for the following page.
 func (s *Service) keysToCopy(ctx context.Context, p copyParams, to string) (keys []keyToCopy, next string, err error) {
-	from, err := s.List(ctx, newPageListing(p.from, p.after, p.quorumOnly))
+	from, err := s.List(ctx, newPageListing(p.from, p.after, p.sweep))
 	if err != nil {
 		return nil, "", err
 	}
@@ -142,9 +149,12 @@ func (s *Service) keysToCopy(ctx context.Context, p copyParams, to string) (keys
 	}
 	var target coordinator.ListResult
 	if e, _ := s.Buckets.Table().Get(to); p.missing || p.deleteExtra || e.Policy() != bucket.LWW { // the last may have siblings
-		if target, err = s.List(ctx, newPageListing(to, p.after, p.quorumOnly)); err != nil {
-			return nil, "", err
-		}
+		target, err = s.List(ctx, newPageListing(to, p.after, p.sweep))
+	} else if p.sweep != nil { // only to find out which replicas the writes need
+		_, err = s.List(ctx, coordinator.List{Bucket: to, Limit: 1, Removed: true, Sweep: p.sweep})
+	}
+	if err != nil {
+		return nil, "", err
 	}
 	keys, next = mergeKeyLists(from, target, p.deleteExtra)
 	return keys, next, nil
@@ -177,9 +187,9 @@ func mergeKeyLists(from, target coordinator.ListResult, deleteExtra bool) (keys 
 }
 
 // retryTransient calls change, and calls it again after a timeout, a missed quorum or overload.
-func retryTransient(ctx context.Context, change func() error) (err error) {
+func retryTransient(ctx context.Context, sweep *coordinator.Sweep, change func(coordinator.Options) error) (err error) {
 	for range copyAttempts {
-		err = change()
+		err = sweep.Run(coordinator.Options{}, change)
 		kvErr, ok := errors.AsType[*kv.Error](err)
 		transient := ok && slices.Contains([]kv.Code{kv.CodeTimeout, kv.CodeQuorumUnreached, kv.CodeOverloaded}, kvErr.Code)
 		if !transient || deadline.Sleep(ctx, copyRetryDelay) != nil {
@@ -198,8 +208,8 @@ func newFailedKey(name string, err error) schema.FailedKey {
 }
 
 // copyKey makes one key of the target bucket equal to that of the source, and reports whether that changed it.
-func (s *Service) copyKey(ctx context.Context, k keyToCopy, p copyParams, target string) (changed bool, err error) {
-	o, from, to := coordinator.Options{AnyN: !p.quorumOnly}, kv.Key{Bucket: p.from, Name: k.Name}, kv.Key{Bucket: target, Name: k.Name}
+func (s *Service) copyKey(ctx context.Context, o coordinator.Options, k keyToCopy, p copyParams, target string) (changed bool, err error) {
+	from, to := kv.Key{Bucket: p.from, Name: k.Name}, kv.Key{Bucket: target, Name: k.Name}
 	switch {
 	case k.onlyInTarget, k.Values == 0, max(k.Values, k.target.Values) == 1:
 		return s.Copy(ctx, o, from, to, p.missing)
@@ -226,8 +236,8 @@ func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, t
 			continue
 		}
 		all.Go(func() error {
-			errs[i] = retryTransient(ctx, func() (err error) {
-				changed[i], err = s.copyKey(ctx, k, p, to)
+			errs[i] = retryTransient(ctx, p.sweep, func(o coordinator.Options) (err error) {
+				changed[i], err = s.copyKey(ctx, o, k, p, to)
 				return err
 			})
 			return nil

@@ -50,7 +50,7 @@ func (s *Service) dropKeys(x *httpd.Exchange) error {
 	defer s.Server.Leave()
 	ctx, cancel := x.WithTimeout(schema.CopyTimeout)
 	defer cancel()
-	l := newPageListing(name, p.after, p.quorumOnly)
+	l := newPageListing(name, p.after, newSweep(p.quorumOnly))
 	l.Prefix = p.prefix
 	page, err := s.List(ctx, l)
 	if err != nil {
@@ -60,6 +60,7 @@ func (s *Service) dropKeys(x *httpd.Exchange) error {
 	if !p.dryRun {
 		s.dropPage(ctx, l, page.Keys, &out)
 	}
+	out.Unread = l.Sweep.Unread()
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
@@ -73,8 +74,8 @@ func (s *Service) dropPage(ctx context.Context, l coordinator.List, keys []coord
 	for i, k := range keys {
 		all.Go(func() error {
 			progressed := false
-			errs[i] = retryTransient(ctx, func() error {
-				removed, err := s.Delete(ctx, l.Options, kv.Key{Bucket: l.Bucket, Name: k.Name})
+			errs[i] = retryTransient(ctx, l.Sweep, func(o coordinator.Options) error {
+				removed, err := s.Delete(ctx, o, kv.Key{Bucket: l.Bucket, Name: k.Name})
 				progressed = progressed || removed
 				return err
 			})

@@ -64,6 +64,7 @@ func (p *entryPage) respondEntries(found coordinator.ListResult, timeout time.Du
 	if err := (&batchShare{budget: p.budget}).Reserve(p.size - p.budget.held); err != nil { // for the names
 		return err
 	}
+	page.Unread = p.params.Sweep.Unread()
 	return p.budget.respondJSON(len(entries), func(w *jsonWriter) {
 		w.writeFields("{", page)
 		w.writeArray(`,"entries":`, len(entries), func(i int) {
@@ -110,9 +111,17 @@ func (p *entryPage) readEntries(ctx context.Context, keys []coordinator.ListedKe
 	return entries
 }
 
-func (p *entryPage) readEntry(ctx context.Context, listed coordinator.ListedKey, withLarge bool) listEntry {
+func (p *entryPage) readEntry(ctx context.Context, listed coordinator.ListedKey, withLarge bool) (e listEntry) {
+	_ = p.params.Sweep.Run(p.params.Options, func(o coordinator.Options) error { // the entry holds the error
+		e = p.readEntryWith(ctx, o, listed, withLarge)
+		return e.err
+	})
+	return e
+}
+
+func (p *entryPage) readEntryWith(ctx context.Context, o coordinator.Options, listed coordinator.ListedKey, withLarge bool) listEntry {
 	s, c := p.service, call{key: kv.Key{Bucket: p.params.Bucket, Name: listed.Name}, keyring: p.keyring}
-	got, err := s.readWithin(ctx, p.budget, coordinator.Get{Options: p.params.Options, Key: c.key, NoValues: !withLarge})
+	got, err := s.readWithin(ctx, p.budget, coordinator.Get{Options: o, Key: c.key, NoValues: !withLarge})
 	e := listEntry{
 		Key: jsontext.Text(listed.Name), Expires: formatExpiry(findLastToExpire(got.Values)), ETag: formatETag(got.ETag),
 		Context: c.sealToken(got.Token), values: got.Values, err: err,
@@ -124,7 +133,7 @@ func (p *entryPage) readEntry(ctx context.Context, listed coordinator.ListedKey,
 	}
 	if err == nil && len(e.Holds) > 0 && len(e.values) == 0 { // no value shows the key's expiry
 		var state coordinator.QueryResult
-		state, e.err = s.KV.Query(ctx, coordinator.Query{Options: p.params.Options, Key: c.key, NoValues: true})
+		state, e.err = s.KV.Query(ctx, coordinator.Query{Options: o, Key: c.key, NoValues: true})
 		e.Expires = formatExpiry(kv.Sibling{Expires: s.Clock.DayOf(state.Expiry)})
 	}
 	return e

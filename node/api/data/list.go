@@ -20,8 +20,9 @@ import (
 // listPage is one page of a bucket's keys. If more keys may follow, the client passes Next as the query
 // parameter "after" to get the next page.
 type listPage struct {
-	Keys []jsontext.Text `json:"keys"`
-	Next jsontext.Text   `json:"next,omitempty"`
+	Keys   []jsontext.Text `json:"keys"`
+	Next   jsontext.Text   `json:"next,omitempty"`
+	Unread []string        `json:"unread,omitempty"` // with any_n, the nodes whose replicas were left out
 }
 
 // listParams are the parsed query parameters of a listing.
@@ -50,6 +51,13 @@ var listParameters = []parse.Param[listParams]{
 		return nil
 	}},
 	{Name: "siblings", Set: func(l *listParams, v string) (err error) { l.Siblings, err = parse.Bool(v); return err }},
+	{Name: "any_n", Set: func(l *listParams, v string) error {
+		anyN, err := parse.Bool(v)
+		if anyN {
+			l.Sweep = &coordinator.Sweep{Alternative: "leave such keys out with --r quorum (over HTTP, omit any_n)"}
+		}
+		return err
+	}},
 	{Name: "n", Set: func(l *listParams, v string) (err error) { l.N, err = parse.ReplicaCount(v); return err }},
 	{Name: "r", Set: func(l *listParams, v string) (err error) { l.R, err = quorum.ParseCount(v); return err }},
 	{Name: "timeout", Set: func(l *listParams, v string) (err error) { l.Timeout, err = parse.Timeout(v); return err }},
@@ -95,7 +103,7 @@ func (s *Service) listKeys(x *httpd.Exchange) error {
 		page := entryPage{service: s, params: l, keyring: s.Keyring(), budget: &batchBudget{x: x, server: s.Server}}
 		return page.respondEntries(found, time.Until(deadline))
 	}
-	page, size := listPage{Keys: make([]jsontext.Text, len(found.Keys)), Next: jsontext.Text(found.Next)}, 0
+	page, size := listPage{Keys: make([]jsontext.Text, len(found.Keys)), Next: jsontext.Text(found.Next), Unread: l.Sweep.Unread()}, 0
 	for i, k := range found.Keys {
 		page.Keys[i] = jsontext.Text(k.Name)
 		size += len(k.Name)

@@ -107,6 +107,7 @@ type CopyResult struct {
 	Deleted int           `json:"deleted"`
 	Failed  []FailedKey   `json:"failed"`
 	Next    jsontext.Text `json:"next,omitempty"`
+	Unread  []string      `json:"unread,omitempty"` // the nodes whose replicas were left out
 }
 
 // DropResult is the response to POST /drop/{bucket}, which deletes one page of keys. While More is true, the
@@ -117,6 +118,7 @@ type DropResult struct {
 	Failed  []FailedKey   `json:"failed"`
 	More    bool          `json:"more"`
 	Next    jsontext.Text `json:"next,omitempty"`
+	Unread  []string      `json:"unread,omitempty"` // the nodes whose replicas were left out
 }
 
 // FailedKey identifies a key that could not be copied or deleted, and gives the reason.

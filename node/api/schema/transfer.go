@@ -14,8 +14,9 @@ const MaxImportLines = 500
 // ExportPage is the response to GET /export/{bucket}. Unless Next is empty, the client passes it as the query
 // parameter "after" to get the next page.
 type ExportPage struct {
-	Lines []json.RawMessage `json:"lines"`
-	Next  string            `json:"next,omitempty"`
+	Lines  []json.RawMessage `json:"lines"`
+	Next   string            `json:"next,omitempty"`
+	Unread []string          `json:"unread,omitempty"` // the nodes whose replicas were left out
 }
 
 // ImportResult is the response to POST /import/{bucket}.
@@ -24,8 +25,8 @@ type ImportResult struct {
 	Expired int `json:"expired"` // number of keys that were skipped because they have expired
 }
 
-// The routes on a whole bucket need all replicas, unless the parameter ParamQuorumOnly is true. QuorumOnlyAdvice ends their
-// error if a replica is unreachable.
+// The routes on a whole bucket need all replicas if it holds keys with a smaller n, unless the parameter ParamQuorumOnly is
+// true. QuorumOnlyAdvice ends their error if a replica is unreachable.
 const (
 	ParamQuorumOnly  = "quorum_only"
 	QuorumOnlyAdvice = "leave such keys out with --quorum-only (" + ParamQuorumOnly + "=true)"

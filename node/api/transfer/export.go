@@ -156,8 +156,8 @@ func (s *Service) serveExport(x *httpd.Exchange) error {
 	p := &page{Service: s, memory: x, bucket: name, at: params.after, maxSize: pageBytes, out: schema.ExportPage{Lines: []json.RawMessage{}}}
 	var more bool
 	if params.key == "" {
-		p.options.AnyN = !params.quorumOnly
-		more, err = p.addKeys(ctx)
+		more, err = p.addKeys(ctx, params.quorumOnly)
+		p.out.Unread = p.sweep.Unread()
 	} else {
 		more, err = p.addOneLine(ctx, params.key, params.lineType)
 	}
@@ -185,6 +185,7 @@ type page struct {
 
 	memory  coordinator.MemoryBudget // must grant the memory for a large value before it is fetched
 	options coordinator.Options
+	sweep   *coordinator.Sweep
 	bucket  string
 	at      cursor
 	out     schema.ExportPage
@@ -202,14 +203,27 @@ func (p *page) addOneLine(ctx context.Context, key, lineType string) (more bool,
 	return len(p.at.Kinds) > 0 && p.at.At.Group == groups, err
 }
 
+// beginSweep makes the page cover data with a smaller n. If the page continues a key, a short listing first finds out which
+// replicas the rest of that key needs.
+func (p *page) beginSweep(ctx context.Context) (err error) {
+	p.sweep = &coordinator.Sweep{Alternative: schema.QuorumOnlyAdvice}
+	if len(p.at.Kinds) > 0 {
+		_, err = p.KV.List(ctx, coordinator.List{Bucket: p.bucket, Prefix: string(p.at.Key), Limit: 1, Removed: true, Sweep: p.sweep})
+	}
+	return err
+}
+
 // addKeys fills the page, and reports whether more data may follow.
-func (p *page) addKeys(ctx context.Context) (more bool, err error) {
+func (p *page) addKeys(ctx context.Context, quorumOnly bool) (more bool, err error) {
+	if !quorumOnly {
+		if err := p.beginSweep(ctx); err != nil {
+			return false, err
+		}
+	}
 	if err := p.addLines(ctx); err != nil || p.size >= p.maxSize {
 		return true, err
 	}
-	listed, err := p.KV.List(ctx, coordinator.List{
-		Options: p.options, Bucket: p.bucket, After: string(p.at.Key), Limit: pageKeys, Alternative: schema.QuorumOnlyAdvice,
-	})
+	listed, err := p.KV.List(ctx, coordinator.List{Bucket: p.bucket, After: string(p.at.Key), Limit: pageKeys, Sweep: p.sweep})
 	if err != nil {
 		return false, err
 	}
@@ -232,7 +246,13 @@ func (p *page) addKeys(ctx context.Context) (more bool, err error) {
 func (p *page) addLines(ctx context.Context) error {
 	key := kv.Key{Bucket: p.bucket, Name: string(p.at.Key)}
 	for len(p.at.Kinds) > 0 && p.size < p.maxSize {
-		line, next, err := p.readLine(ctx, key, p.at.Kinds[0], p.at.At)
+		var line exportfile.Line
+		var next exportfile.Position
+		err := p.sweep.Run(coordinator.Options{}, func(o coordinator.Options) (err error) {
+			p.options = o
+			line, next, err = p.readLine(ctx, key, p.at.Kinds[0], p.at.At)
+			return err
+		})
 		if err != nil {
 			return addSubject(fmt.Sprint(key), err)
 		}

@@ -14,14 +14,36 @@ func TestWholeBucketCommands(t *testing.T) {
 	c := startBackupCluster(t, node.RepairOptions{})
 	c.testSmallerN()
 	c.testRollback()
+	c.testNodeDown()
+}
 
+func (c *backupCluster) testNodeDown() {
+	c.runLines("bucket set thin --policy=lww", "put thin/k v --n=1", "bucket set empty --policy=lww")
+	exported := c.exportLines("carts")
 	c.check(c.nodes[2].Close())
-	for command, alternative := range map[string]string{
-		"export carts": "--quorum-only", "list carts": "--r quorum", "bucket delete copy": "--keep-keys",
-		"bucket copy carts old": "--quorum-only", "delete old --prefix=k --yes": "--quorum-only",
+	for _, command := range []string{
+		"list carts", "list carts --values", "export carts", "bucket copy carts old", "delete old --prefix=k1 --yes",
+		"bucket delete old --with-keys --yes",
 	} {
+		if r := c.try(strings.Fields(command + " --attempts=1")...); r.code != 0 || strings.Count(r.err, "note: could not read n3;") != 1 {
+			c.t.Errorf("%s while a node is down: %+v", command, r)
+		}
+	}
+	if c.runLines("bucket delete empty"); c.exportLines("carts") != exported {
+		c.t.Errorf("the export differs while a node is down:\n%s", c.exportLines("carts"))
+	}
+	for _, step := range [][2]string{
+		{"export thin", "--quorum-only"},
+		{"list thin", "--r quorum"},
+		{"bucket copy thin carts", "--quorum-only"},
+		{"bucket copy old thin", "--quorum-only"},
+		{"bucket delete thin", "--keep-keys"},
+		{"delete thin --prefix=k --yes", "--quorum-only"},
+	} {
+		c.runLines("put old/k v")
+		command, alternative := step[0], step[1]
 		if r := c.try(strings.Fields(command + " --attempts=1")...); r.code == 0 || !strings.Contains(r.err, alternative) {
-			t.Errorf("%s while a node is down: %+v", command, r)
+			c.t.Errorf("%s with a smaller n while a node is down: %+v", command, r)
 		}
 		c.runLines(command + " " + alternative)
 	}

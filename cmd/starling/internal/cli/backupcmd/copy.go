@@ -61,6 +61,8 @@ func (c *BucketCopyCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	out := copyResult{From: c.From, To: c.To}
+	var unread base.UnreadNodes
+	defer unread.PrintNote(env)
 	progress := base.NewProgress(env, "copied", "keys", -1)
 	for after, more := "", true; more && err == nil; more = after != "" {
 		page := schema.CopyResult{}
@@ -68,6 +70,7 @@ func (c *BucketCopyCmd) Run(ctx context.Context, env *base.Env) error {
 			return base.CallJSONWithin(ctx, copyPageTimeout, http.MethodPost, o.URL+c.pagePath(after), &page)
 		})
 		out.addPage(page)
+		unread.Add(page.Unread)
 		progress.Add(page.Copied + page.Same + page.Deleted + len(page.Failed))
 		after = string(page.Next)
 	}

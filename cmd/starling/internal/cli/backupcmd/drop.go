@@ -47,6 +47,8 @@ func (d Drop) Run(ctx context.Context, env *base.Env) (DropResult, error) {
 	if err != nil {
 		return out, err
 	}
+	var unread base.UnreadNodes
+	defer unread.PrintNote(env)
 	progress := base.NewProgress(env, "deleted", "keys", -1)
 	defer progress.Close()
 	err = d.requestPages(ctx, cluster, false, func(page schema.DropResult) bool {
@@ -54,11 +56,13 @@ func (d Drop) Run(ctx context.Context, env *base.Env) (DropResult, error) {
 		for _, f := range page.Failed {
 			out.Failures = append(out.Failures, base.Failure{Key: kv.Key{Bucket: d.Bucket, Name: string(f.Key)}.String(), Error: f.Error})
 		}
+		unread.Add(page.Unread)
 		progress.Add(page.Deleted)
 		return true
 	})
 	if err == nil {
 		err = d.requestPages(ctx, cluster, true, func(page schema.DropResult) bool {
+			unread.Add(page.Unread)
 			out.KeysRemain = page.Found > 0
 			return !out.KeysRemain
 		})

@@ -79,16 +79,18 @@ func (c *ListCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	defer cl.Close()
+	var covered client.Coverage
+	defer (*base.UnreadNodes)(&covered.Unread).PrintNote(env)
 	if c.IsJSON() {
 		all := ListResult{Bucket: c.Bucket, Keys: []jsontext.Text{}}
-		if err := c.forEachEntry(ctx, cl, func(e client.Entry) { c.addEntry(&all, e) }); err != nil {
+		if err := c.forEachEntry(ctx, cl, &covered, func(e client.Entry) { c.addEntry(&all, e) }); err != nil {
 			return err
 		}
 		return c.Print(env.Stdout, all, nil)
 	}
 	out := bufio.NewWriter(env.Stdout)
 	// a write error is reported later by Flush
-	err = c.forEachEntry(ctx, cl, func(e client.Entry) { _, _ = fmt.Fprintln(out, c.formatEntry(e)) })
+	err = c.forEachEntry(ctx, cl, &covered, func(e client.Entry) { _, _ = fmt.Fprintln(out, c.formatEntry(e)) })
 	return cmp.Or(err, out.Flush())
 }
 
@@ -131,31 +133,47 @@ func formatValueColumns(values []client.Sibling) string {
 	return string(columns)
 }
 
-// forEachEntry calls fn with each selected key, up to --limit keys. Without --n and --r, it asks all replicas, because a
-// key that was written with a smaller n may be on only one.
-func (c *ListCmd) forEachEntry(ctx context.Context, cl *client.Client, fn func(client.Entry)) error {
+// forEachEntry calls fn with each selected key, up to --limit keys. Without --n and --r, it includes the keys that were
+// written with a smaller n, and records the unread nodes in covered.
+func (c *ListCmd) forEachEntry(ctx context.Context, cl *client.Client, covered *client.Coverage, fn func(client.Entry)) error {
 	l := client.List{
 		Prefix: string(c.Prefix), After: string(c.After), Siblings: c.Siblings, N: c.N, R: c.R, Timeout: c.Timeout, Page: min(c.Limit, 1000),
 		Start: string(c.Start), End: string(c.End), Reverse: c.Reverse,
 	}
-	if c.N == 0 && c.R == "" && !isLinearizable(ctx, cl, c.Bucket) {
-		l.R = "all"
+	if c.N == 0 && c.R == "" {
+		l.AnyN = covered
 	}
 	n := 0
-	for entry, err := range c.listEntries(ctx, cl, l) {
-		if e, ok := errors.AsType[*kv.Error](err); ok && e.R > 0 && l.R != c.R { // too few replicas have replied
-			return fmt.Errorf("%w; a key that was written with a smaller n may be only on a missing replica: "+
-				"try again when all nodes are up, or leave such keys out with --r quorum", err)
+	listRest := func() error {
+		for entry, err := range c.listEntries(ctx, cl, l) {
+			if err != nil {
+				return err
+			}
+			fn(entry)
+			if n, l.After = n+1, entry.Key.Name; n == c.Limit {
+				break
+			}
 		}
-		if err != nil {
-			return err
-		}
-		fn(entry)
-		if n++; n == c.Limit {
-			break
-		}
+		return nil
 	}
-	return nil
+	err := listRest()
+	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeBadRequest || l.AnyN == nil {
+		return err
+	}
+	// A node of release 0.5 refuses AnyN. It does not know which buckets hold such keys, so it must read all replicas.
+	if l.AnyN = nil; isLinearizable(ctx, cl, c.Bucket) {
+		return listRest()
+	}
+	l.R = "all"
+	return explainMissingReplica(listRest())
+}
+
+func explainMissingReplica(err error) error {
+	if e, ok := errors.AsType[*kv.Error](err); ok && e.R > 0 { // too few replicas have replied
+		return fmt.Errorf("%w; a key that was written with a smaller n may be only on a missing replica: "+
+			"try again when all nodes are up, or leave such keys out with --r quorum", err)
+	}
+	return err
 }
 
 // listEntries requests no more about each key than the flags ask for.

@@ -52,6 +52,7 @@ func (c *ExportCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
+	defer nodes.unread.PrintNote(env)
 	header := exportfile.Header{Type: exportfile.TypeHeader, Format: exportfile.Format, Version: exportfile.Version, Bucket: c.Bucket}
 	var exists bool
 	if header.Properties, exists, err = nodes.inspectBucket(ctx, c.Bucket); err != nil {
@@ -72,6 +73,7 @@ func (c *ExportCmd) Run(ctx context.Context, env *base.Env) error {
 
 func (c *ExportCmd) fetchPage(ctx context.Context, nodes *cluster, after string) (page schema.ExportPage, err error) {
 	err = nodes.call(ctx, http.MethodGet, "/export/"+c.Bucket+"?after="+after+c.QuerySuffix(), nil, &page)
+	nodes.unread.Add(page.Unread)
 	return page, err
 }
 
@@ -107,6 +109,7 @@ type cluster struct {
 	current  int
 	attempts int
 	stderr   io.Writer
+	unread   base.UnreadNodes
 }
 
 const (

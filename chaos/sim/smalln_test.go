@@ -1,0 +1,215 @@
+package sim
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/rebalance"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/core"
+)
+
+// sweepScene is a cluster of five nodes with one key, in a bucket that was never created.
+type sweepScene struct {
+	director
+
+	key    kv.Key
+	holder *machine   // the key's first replica, and the only one for n=1
+	others []*machine // in the order of the key's owners
+}
+
+// smallNCheckTime outlasts the interval at which nodes check and sync their reports.
+const smallNCheckTime = 12 * time.Second
+
+func playSweepScene(t *testing.T, roundTrip time.Duration, play func(sweepScene)) {
+	t.Helper()
+	p := plan.Plan{Nodes: 5, Keys: 1, RoundTrip: roundTrip, Repairs: core.RepairOptions{OldWrites: time.Second}}
+	directPlan(t, p, func(_ *testing.T, w *world, d director) {
+		owners := w.ownersOf(w.key(0), kv.MaxN)
+		w.wait(2 * time.Second) // the nodes finish the search that follows their start
+		play(sweepScene{d, w.key(0), owners[0], owners[1:]})
+	})
+}
+
+func (s sweepScene) listBucket(at *machine, name string) (sweep *coordinator.Sweep, keys int, err error) {
+	sweep = new(coordinator.Sweep)
+	err = s.w.runCall("list "+name, func(ctx context.Context) error {
+		page, err := at.process.Coordinator().List(ctx, coordinator.List{Bucket: name, Sweep: sweep})
+		keys = len(page.Keys)
+		return err
+	})
+	return sweep, keys, err
+}
+
+func (s sweepScene) expectKeys(name string, want int, unread ...string) *coordinator.Sweep {
+	s.t.Helper()
+	sweep, keys, err := s.listBucket(s.others[0], name)
+	if err != nil || keys != want || !slices.Equal(sweep.Unread(), unread) {
+		s.t.Fatalf("listed %d keys without %v, error %v; want %d keys without %v", keys, sweep.Unread(), err, want, unread)
+	}
+	return sweep
+}
+
+func (s sweepScene) expectRefusal(at *machine) {
+	s.t.Helper()
+	if _, keys, err := s.listBucket(at, s.key.Bucket); err == nil || !strings.Contains(err.Error(), "smaller n") {
+		s.t.Fatalf("%s listed %d keys, error %v; want a refusal because of the smaller n", at.name, keys, err)
+	}
+}
+
+func (s sweepScene) crashHolder() { s.w.crashMachines([]*machine{s.holder}) }
+
+func (s sweepScene) cutOffHolder() (heal func()) {
+	return narrowScene{director: s.director}.cutBetween([]*machine{s.holder}, s.others)
+}
+
+func (s sweepScene) setN(n int) {
+	s.runStep("set n", func(ctx context.Context) error {
+		_, err := s.holder.process.PutBucket(ctx, s.key.Bucket, bucket.Change{Properties: bucket.Properties{N: n}})
+		return err
+	})
+}
+
+func TestSweepDoesWithoutOneNode(t *testing.T) {
+	for _, roundTrip := range []time.Duration{0, 300 * time.Millisecond} {
+		playSweepScene(t, roundTrip, func(s sweepScene) {
+			s.writeWithQuorum(s.holder, s.key, 3, 2)
+			begun := s.expectKeys(s.key.Bucket, 1)
+			s.cutOffHolder()
+			s.expectKeys(s.key.Bucket, 1, s.holder.name)
+			s.runStep("read a key that was listed before the partition", func(ctx context.Context) error {
+				return begun.Run(coordinator.Options{}, func(o coordinator.Options) error {
+					_, err := s.others[0].process.Coordinator().Get(ctx, coordinator.Get{Options: o, Key: s.key})
+					return err
+				})
+			})
+			if got := begun.Unread(); !slices.Equal(got, []string{s.holder.name}) {
+				t.Errorf("the read did without %v", got)
+			}
+			s.w.crashMachines(s.others[1:2])
+			if _, _, err := s.listBucket(s.others[0], s.key.Bucket); err == nil {
+				t.Error("a listing succeeded without a quorum")
+			}
+		})
+	}
+}
+
+// The only replica crashes right after its acknowledgment. The others then restart, and one loses its disk.
+func TestSmallNOutlivesItsHolder(t *testing.T) {
+	for _, roundTrip := range []time.Duration{0, 300 * time.Millisecond} {
+		playSweepScene(t, roundTrip, func(s sweepScene) {
+			s.writeWithQuorum(s.holder, s.key, 1, 1)
+			s.crashHolder()
+			s.expectRefusal(s.others[0])
+			s.expectKeys("another", 0, s.holder.name)
+			s.w.crashMachines(s.others)
+			for _, m := range s.others {
+				s.w.restartMachine(m)
+			}
+			s.w.wait(smallNCheckTime)
+			s.expectRefusal(s.others[0])
+			s.w.restartMachine(s.holder)
+			s.loseDisk(s.others[0], plan.Wipe)
+			s.w.wait(3 * smallNCheckTime)
+			s.expectKeys(s.key.Bucket, 1)
+			s.crashHolder()
+			s.expectRefusal(s.others[0])
+		})
+	}
+}
+
+// The write reaches no other node, and its holder crashes before it has stored its report. Like data of an earlier release,
+// the key is then known only to a search of the store.
+func TestSmallNIsFoundAfterAStart(t *testing.T) {
+	playSweepScene(t, 0, func(s sweepScene) {
+		heal := s.cutOffHolder()
+		s.w.wait(smallNCheckTime)
+		s.writeWithQuorum(s.holder, s.key, 1, 1)
+		s.crashHolder()
+		heal()
+		s.w.restartMachine(s.holder)
+		s.w.wait(smallNCheckTime)
+		s.crashHolder()
+		s.expectRefusal(s.others[0])
+	})
+}
+
+func TestSmallNWriteOutlastsSilentNodes(t *testing.T) {
+	playSweepScene(t, 0, func(s sweepScene) {
+		heal := s.cutOffHolder()
+		for _, limit := range []time.Duration{250 * time.Millisecond, 50 * time.Millisecond} {
+			begun := s.w.sched.Now()
+			if s.writeWithQuorum(s.holder, s.key, 1, 1); s.w.sched.Now()-begun > limit {
+				t.Errorf("the write took %v, want at most %v", s.w.sched.Now()-begun, limit)
+			}
+		}
+		heal()
+		s.w.wait(smallNCheckTime)
+		s.crashHolder()
+		s.expectRefusal(s.others[0])
+	})
+}
+
+func TestSmallNMovesWithItsKey(t *testing.T) {
+	playSweepScene(t, 0, func(s sweepScene) {
+		s.writeWithQuorum(s.others[0], s.key, 1, 1)
+		newcomer := s.w.addNode()
+		s.completeChange(s.others[0], rebalance.KindJoin, newcomer)
+		s.completeChange(s.others[0], rebalance.KindLeave, s.holder)
+		s.w.wait(smallNCheckTime)
+		s.w.crashMachines(s.others[:1])
+		s.expectRefusal(newcomer)
+	})
+}
+
+func TestSmallNEndsWithItsKeys(t *testing.T) {
+	for name, c := range map[string]struct {
+		change func(sweepScene)
+		keys   int
+	}{
+		"overwritten": {func(s sweepScene) { s.overwriteKey(s.holder, s.key, "new") }, 1},
+		"migrated":    {func(s sweepScene) { s.setN(4) }, 1},
+		"lost":        {func(s sweepScene) { s.loseDisk(s.holder, plan.Wipe) }, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			playSweepScene(t, 0, func(s sweepScene) {
+				s.writeWithQuorum(s.holder, s.key, 1, 1)
+				c.change(s)
+				s.w.wait(5 * smallNCheckTime)
+				s.crashHolder()
+				s.expectKeys(s.key.Bucket, c.keys, s.holder.name)
+			})
+		})
+	}
+}
+
+func TestSmallNStaysWhileAKeyRemains(t *testing.T) {
+	playSweepScene(t, 0, func(s sweepScene) {
+		second := kv.Key{Bucket: s.key.Bucket, Name: "x"}
+		for s.w.ownersOf(second, 1)[0] != s.holder {
+			second.Name += "x"
+		}
+		s.writeWithQuorum(s.holder, s.key, 1, 1)
+		s.writeWithQuorum(s.holder, second, 1, 1)
+		s.overwriteKey(s.holder, second, "new")
+		s.w.wait(smallNCheckTime)
+		s.crashHolder()
+		s.expectRefusal(s.others[0])
+	})
+}
+
+// While n is changing, listings gather a quorum for the old n too.
+func TestSmallNExcludesTheOldN(t *testing.T) {
+	playSweepScene(t, 0, func(s sweepScene) {
+		s.setN(5)
+		s.writeWithQuorum(s.holder, s.key, 3, 2)
+		s.crashHolder()
+		s.expectKeys(s.key.Bucket, 1, s.holder.name)
+	})
+}
