@@ -310,7 +310,8 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Self: c.id, Cluster: known, Replicas: c.client, Local: c.replica, Repairs: &c.repairs, Clock: c.world.Clock,
 		RequireItems: c.allowItems, RoundTrip: c.client.RoundTrip, HomePreference: c.findHomePreference, Matcher: c.client,
 		OnResume: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
-		Log: c.world.Log.Named("coordinator"), Sessions: sessionAdapter{c}, SmallN: c.smallN, HasPledged: c.hasPledged, OldestRelease: c.OldestRelease,
+		Log: c.world.Log.Named("coordinator"), Sessions: sessionAdapter{c}, HasPledged: c.hasPledged, OldestRelease: c.OldestRelease,
+		SmallN: c.smallN,
 	}, atomicbatch.Runner{Next: c.opts.Runner})
 	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
 	c.initRepairs()
