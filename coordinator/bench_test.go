@@ -74,6 +74,8 @@ func (b *stubCluster) MayHaveReceipts(kv.Slot) bool { return false }
 
 func (b *stubCluster) HomesLearnedAt(string) time.Time { return time.Time{} }
 
+func (b *stubCluster) IsInSync(kv.Slot) bool { return true }
+
 func (b *stubCluster) Stalled() time.Duration { return 0 }
 
 func (b *stubCluster) Item(kv.Slot) (kv.Record, bool) { return kv.Record{}, false }

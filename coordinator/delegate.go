@@ -110,6 +110,7 @@ func (c *Coordinator) ServeForward(ctx context.Context, req message.ForwardReque
 	if err := c.pool.AdoptSession(req.Put.Session); err != nil {
 		return PutResult{}, err
 	}
+	defer c.pool.RaiseToClock(req.Put.Session)
 	return c.sequencer.ServeForward(ctx, req)
 }
 

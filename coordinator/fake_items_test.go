@@ -198,3 +198,9 @@ func (n *node) replaceDisk(records map[kv.Slot]kv.Record) {
 	clear(n.slots)
 	maps.Copy(n.slots, records)
 }
+
+func (n *node) IsInSync(kv.Slot) bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return !n.fault.recovering
+}

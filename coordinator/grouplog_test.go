@@ -297,7 +297,8 @@ func TestHomeCatchesUpAfterItsOwnReplyDidNotCount(t *testing.T) {
 		owners[0].setFault(nodeFault{refused: true, suspected: true})
 		mustMutate(t, owners[1], increment)
 		w.sleep(time.Second)
-		owners[0].setFault(nodeFault{recovering: true})
+		owners[0].setFault(nodeFault{})
+		time.AfterFunc(5*time.Millisecond, func() { owners[0].setFault(nodeFault{recovering: true}) }) // after its term has begun
 		for _, n := range owners[1:] {
 			n.setFault(nodeFault{slow: 10 * time.Millisecond})
 		}

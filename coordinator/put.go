@@ -25,6 +25,7 @@ func (c *Coordinator) Put(ctx context.Context, p Put) (PutResult, error) {
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.NotApplied {
 		// retry through the key's leader if the bucket became linearizable during the write
 		if b, unknown := c.pool.BucketOf(p.Key); unknown == nil && b.HasHomes {
+			defer c.pool.RaiseToClock(p.Session)
 			return c.sequencer.PutAtHome(ctx, p, b)
 		}
 	}

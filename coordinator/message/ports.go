@@ -83,6 +83,9 @@ type Local interface {
 	// Raise durably records that a partition has reached at least the given round of tombstone garbage
 	// collection.
 	Raise(ctx context.Context, partition uint16, to uint64) error
+	// IsInSync reports whether this node counts toward quorums for a record. It does not while it starts, or catches up
+	// after data loss.
+	IsInSync(slot kv.Slot) bool
 	// Stalled returns by how much time the store's current commit or sync is overdue. It is 0 while the store
 	// is idle.
 	Stalled() time.Duration

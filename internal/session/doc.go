@@ -17,7 +17,14 @@
 //
 //   - [Tracker.ReadClock] does not fall below the mark, even if the hybrid clock is set back.
 //   - A restarted node, which has forgotten its marks, serves no session unless all members know of the restart.
-//   - Rebalancing does not pass over an absent member, which might use a mark of a former replica.
+//   - Rebalancing does not pass over an absent or removed member, which might use a mark of a former replica.
+//
+// In a linearizable bucket, a token covers only the home's clock. Three rules stop a replica that has not learned of the
+// homes from serving such a token:
+//
+//   - Before a home serves a bucket, it tells a majority of the homes, and advances its clock to theirs.
+//   - Those replicas issue no more marks to a node with other bucket properties: see [Node.Digest].
+//   - They refuse that node's quorum reads, which it then repeats at the home.
 //
 // Marks and reports are kept in memory. They are valid only for one epoch: see [Node.Epoch].
 package session

@@ -10,7 +10,7 @@ import (
 
 // MarkRequest asks a peer for its [Mark].
 type MarkRequest struct {
-	View uint64 // the digest of the sender's view
+	View uint64 // the sender's [Node.Digest]
 	// N is the largest replication factor with which sessions read at the sender, or 0 if none do. The peer must then
 	// run rounds too, because the sender needs its reports.
 	N uint8

@@ -106,7 +106,7 @@ func (t *Tracker) runRound(ctx context.Context, peers Peers, peer kv.NodeID) {
 	expires := time.Now().Add(MarkLifetime)
 	ctx, cancel := context.WithDeadline(ctx, expires)
 	defer cancel()
-	mark, err := peers.RequestMark(ctx, peer, MarkRequest{View: t.node.View().Digest(), N: uint8(ownN)})
+	mark, err := peers.RequestMark(ctx, peer, MarkRequest{View: t.node.Digest(), N: uint8(ownN)})
 	if err != nil {
 		return
 	}

@@ -20,6 +20,8 @@ const (
 // Node gives a [Tracker] access to the local node. Only the methods with a context may block.
 type Node interface {
 	View() ring.View
+	// Digest identifies the view and the buckets' properties. Two nodes run a round only if their digests are equal.
+	Digest() uint64
 	// Epoch returns a number that changes with the view and the buckets' properties, and when the node restarts or loses
 	// data. It is 0 while the node can take part in no round, as during rebalancing.
 	Epoch() uint64
@@ -46,6 +48,7 @@ type Tracker struct {
 	informed   map[kv.NodeID]bool   // the nodes that have dropped the marks of this node's earlier processes
 	floor      kv.HLC               // the latest mark that this node has issued
 	floorUntil time.Time
+	heldUntil  map[kv.NodeID]time.Time // until when each peer may use a mark of this process
 	ownDemand  demand
 	peerDemand demand
 }
@@ -54,7 +57,7 @@ type Tracker struct {
 func NewTracker(self kv.NodeID, node Node, clock *kv.Clock) *Tracker {
 	return &Tracker{
 		self: self, node: node, clock: clock, started: time.Now(), wake: make(chan struct{}, 1), evidence: newEvidence(self, 0),
-		handshakes: make(map[kv.NodeID]uint64), informed: map[kv.NodeID]bool{self: true},
+		handshakes: make(map[kv.NodeID]uint64), informed: map[kv.NodeID]bool{self: true}, heldUntil: make(map[kv.NodeID]time.Time),
 	}
 }
 
@@ -91,6 +94,13 @@ func (t *Tracker) HasLiveMarks() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.currentFloor() != 0 || t.hasForgottenMarks()
+}
+
+// MayHoldMark reports whether a peer may still use a mark of this node, or of one of its earlier processes.
+func (t *Tracker) MayHoldMark(peer kv.NodeID) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return time.Until(t.heldUntil[peer]) > 0 || (time.Since(t.started) < markMemory && !t.informed[peer])
 }
 
 // NoteHandshake drops a peer's mark, because the peer may be a new process with an earlier clock.
@@ -135,11 +145,11 @@ func (t *Tracker) FindSettledTime(partition uint16, replicas []kv.NodeID, change
 // ServeMark returns this node's mark for a peer.
 func (t *Tracker) ServeMark(ctx context.Context, from kv.NodeID, req MarkRequest) (m Mark, err error) {
 	t.noteDemand(&t.peerDemand, int(req.N))
-	if m.Epoch = t.node.Epoch(); m.Epoch == 0 || req.View != t.node.View().Digest() {
+	if m.Epoch = t.node.Epoch(); m.Epoch == 0 || req.View != t.node.Digest() {
 		return Mark{}, nil
 	}
 	m.Partitions = t.listIntactPartitions(from, kv.MaxN)
-	if m.Time = t.issueMarkTime(); m.Time == 0 {
+	if m.Time = t.issueMarkTime(from); m.Time == 0 {
 		return Mark{}, nil
 	}
 	m.Sequence, err = t.node.SyncChanges(ctx)
@@ -148,7 +158,7 @@ func (t *Tracker) ServeMark(ctx context.Context, from kv.NodeID, req MarkRequest
 
 // issueMarkTime returns the time for a new mark, or 0 if the clock has been set back below an earlier one. Repeating
 // that mark's time would keep a wrong clock's reading alive forever.
-func (t *Tracker) issueMarkTime() kv.HLC {
+func (t *Tracker) issueMarkTime(to kv.NodeID) kv.HLC {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	now := kv.Instant(t.clock.Now().Time().UnixMilli())
@@ -156,6 +166,7 @@ func (t *Tracker) issueMarkTime() kv.HLC {
 		return 0
 	}
 	t.floor, t.floorUntil = now, time.Now().Add(markMemory)
+	t.heldUntil[to] = t.floorUntil
 	return now
 }
 

@@ -28,6 +28,7 @@ type fakeNode struct {
 }
 
 func (n *fakeNode) View() ring.View                              { return n.view }
+func (n *fakeNode) Digest() uint64                               { return n.view.Digest() }
 func (n *fakeNode) Epoch() uint64                                { return n.epoch }
 func (n *fakeNode) IsIntact(uint16) bool                         { return !n.isDamaged }
 func (*fakeNode) SyncChanges(context.Context) (kv.Moment, error) { return 7, nil }

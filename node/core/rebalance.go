@@ -104,10 +104,11 @@ func (l layoutService) currentStatus() rebalance.Status {
 	pending := l.pendingLayouts.PendingView()
 	ahead := pending.Digest()
 	merging := l.repairs.exchanger.MergeStatus(ahead)
+	mayProceed := l.admission.Registered() && !l.hasMarkAtRemovedNode()
 	return rebalance.Status{
 		View: l.views.Durable().Digest(), PendingView: ahead, Start: l.ledger.Start().Number, WantsToJoin: l.wantsToJoin(),
-		Registered: l.ledger.Settled(ahead), Synced: l.admission.Registered() && merging.Synced,
-		SyncedWithPresent: l.admission.Registered() && merging.SyncedWithPresent && !l.sessions.HasLiveMarks(),
+		Registered: l.ledger.Settled(ahead), Synced: mayProceed && merging.Synced,
+		SyncedWithPresent: mayProceed && merging.SyncedWithPresent && !l.sessions.HasLiveMarks(),
 		NeedsAbsent:       merging.NeedsAbsent || l.isRecovering(), Sightings: l.listSightings(pending),
 		Behind: uint64(merging.Behind), Partitions: uint64(merging.Partitions),
 		Unowned: l.repairs.cleaner.Unowned(), ToHandOff: l.countHeldForOthers(),

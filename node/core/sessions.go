@@ -3,10 +3,12 @@ package core
 import (
 	"context"
 	"encoding/binary"
+	"slices"
 
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -15,6 +17,13 @@ import (
 type sessionAdapter struct{ core *Core }
 
 func (a sessionAdapter) View() ring.View { return a.core.views.Current() }
+
+func (a sessionAdapter) Digest() uint64 {
+	if a.core.OldestRelease() < release.V06 {
+		return a.View().Digest()
+	}
+	return a.View().Digest() ^ a.core.bucketTable.Current().Digest()
+}
 
 func (a sessionAdapter) Epoch() uint64 {
 	c := a.core
@@ -60,6 +69,24 @@ func (c *Core) findStableN(name string) int {
 		return 0
 	}
 	return n
+}
+
+// RedirectsSessions implements [replica.HomeBuckets]. A coordinator of release 0.5 would fail the read.
+func (b homedBuckets) RedirectsSessions(name string) bool {
+	return b.HasHomes(name) && b.OldestRelease() >= release.V06
+}
+
+// hasMarkAtRemovedNode reports whether a node that is being removed may still use a mark of this one. The removal must then
+// wait. Otherwise new replicas with slower clocks could acknowledge a session's write with a time before the mark, and the
+// removed node would serve that session without the write.
+func (c *Core) hasMarkAtRemovedNode() bool {
+	mayHoldMark := func(m ring.Member) bool {
+		return c.pendingLayouts.IsGone(m.ID) && !m.IsPlaceholder() && c.sessions.MayHoldMark(m.ID)
+	}
+	return slices.ContainsFunc(c.views.Durable().Roots(), func(l *ring.Layout) bool {
+		_, wasMember := l.Member(c.id) // a joining node has issued no marks
+		return wasMember && slices.ContainsFunc(l.Members(), mayHoldMark)
+	})
 }
 
 func (c *Core) runSessionRounds(ctx context.Context) { c.sessions.Run(ctx, c.client) }

@@ -23,6 +23,8 @@ type HomeBuckets interface {
 	// HasHomes reports whether a bucket is linearizable, so that each key has a home replica that orders its
 	// writes. It does not block.
 	HasHomes(bucket string) bool
+	// RedirectsSessions reports whether a session must read the bucket's keys at their homes. It does not block.
+	RedirectsSessions(bucket string) bool
 	// EnableHomes durably records that a bucket is linearizable. Only such buckets have leaders (homes). So a
 	// request from a leader triggers this call, if the bucket's new properties have not reached this node
 	// yet.
@@ -47,6 +49,9 @@ func (r *Replica) RaiseHomeEpoch(ctx context.Context, partition uint16, to uint6
 	}
 	return r.homeEpochs.raiseAndWait(ctx, partition, to)
 }
+
+// IsInSync implements [message.Local].
+func (r *Replica) IsInSync(slot kv.Slot) bool { return r.isInSync(r.view(), slot) }
 
 // Stalled implements [message.Local].
 func (r *Replica) Stalled() time.Duration { return r.store.Stalled() }

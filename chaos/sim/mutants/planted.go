@@ -55,7 +55,7 @@ func (p plantedBug) apply(root string) (map[string][]byte, error) {
 // out.
 func bugs() []plantedBug {
 	return slices.Concat(
-		absenceBugs(), sessionTokenBugs(), sessionReadBugs(), sessionMarkBugs(), falseExpiryBugs(),
+		absenceBugs(), sessionTokenBugs(), sessionReadBugs(), sessionMarkBugs(), falseExpiryBugs(), formerRoleBugs(), recoveringRoleBugs(),
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
 		matchBugs(), batchBugs(), overwriteBugs(), leftoverBugs(), decisionBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),

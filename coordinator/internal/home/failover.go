@@ -3,9 +3,11 @@ package home
 import (
 	"context"
 	"errors"
+	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -32,6 +34,22 @@ func (sq *Sequencer) hasLargeStep(ctx context.Context, id kv.NodeID) bool {
 	defer cancel()
 	progress, err := fanout.Await(func(done func(uint64, error)) { sq.pool.Replicas.Progress(ctx, id, done) })
 	return err == nil && progress&fanout.LargeStepFlag != 0
+}
+
+var errCatchingUp = &kv.Error{
+	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
+	Message: "a replica of the key has just started or is catching up after data loss, and no other could take over: try again",
+}
+
+// checkInSync must pass before this node begins a term or requests a lease. A node that is not in sync can store no step.
+// It would depose the replica that serves the key and then fail, so that each request would cost that replica a new term.
+func (sq *Sequencer) checkInSync(pl quorum.Plan, key kv.Key) error {
+	for _, k := range []kv.Key{key, key.Log()} {
+		if !sq.pool.Local.IsInSync(kv.Slot{Partition: uint16(pl.Partition), Key: k}) {
+			return errCatchingUp
+		}
+	}
+	return nil
 }
 
 // checkNoLargeStep keeps this node from taking over as the key's leader while another replica is still
@@ -89,17 +107,28 @@ func receiveFrom[T any](ctx context.Context, sq *Sequencer, id kv.NodeID, result
 // callHome runs call, which executes a forwarded request at the key's home (leader replica), and waits for
 // the reply. The home is usually this node. If it is another node, this node must watch it for failure,
 // because the original sender watches only this node.
-func callHome[T any](ctx context.Context, sq *Sequencer, home kv.NodeID, call func(done func(T, error))) (T, error) {
-	if home == sq.pool.Self {
-		return fanout.Await(call)
+//
+// If the other node is not ready, this node executes the request. The sender would take the refusal for this node's own,
+// and try a later replica, which would depose this one.
+func callHome[T any](ctx context.Context, sq *Sequencer, home kv.NodeID, call func(to kv.NodeID, done func(T, error))) (T, error) {
+	if home != sq.pool.Self {
+		calls := fanout.NewCalls[kv.NodeID, T](sq.pool, 1)
+		call(home, calls.Expect(home))
+		reply, err := receiveFrom(ctx, sq, home, calls.Results)
+		if err != nil {
+			return reply.Value, err
+		}
+		if !isNotReady(reply.Err) {
+			return reply.Value, asBusy(reply.Err)
+		}
 	}
-	calls := fanout.NewCalls[kv.NodeID, T](sq.pool, 1)
-	call(calls.Expect(home))
-	reply, err := receiveFrom(ctx, sq, home, calls.Results)
-	if err != nil {
-		return reply.Value, err
-	}
-	return reply.Value, asBusy(reply.Err)
+	return fanout.Await(func(done func(T, error)) { call(sq.pool.Self, done) })
+}
+
+// isNotReady reports whether a replica has done nothing because it cannot be a home now.
+func isNotReady(err error) bool {
+	e, isKV := errors.AsType[*kv.Error](err)
+	return isKV && e.Code == kv.CodeNotReady && e.Outcome == kv.NotApplied && !isBusyHome(err) && !errors.Is(err, message.ErrRivalHomes)
 }
 
 // asBusy returns message.ErrHomeAtCapacity in place of [message.ErrOverloaded], and any other error as it is.

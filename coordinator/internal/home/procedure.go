@@ -122,7 +122,7 @@ func (sq *Sequencer) ServeRun(ctx context.Context, req message.RunRequest) ([]by
 	if b.HasHomes && req.Retry != nil {
 		to = sq.chooseHome(pl, req.Retry)
 	}
-	reply, err := callHome(ctx, sq, to, func(done func([]byte, error)) { sq.sendProcedure(ctx, pl, to, req, done) })
+	reply, err := callHome(ctx, sq, to, func(to kv.NodeID, done func([]byte, error)) { sq.sendProcedure(ctx, pl, to, req, done) })
 	return reply, message.FinishError(err, message.Put{Options: req.Procedure.Options, Key: req.Procedure.Key}, 0)
 }
 
@@ -140,6 +140,9 @@ func (sq *Sequencer) runProcedure(ctx context.Context, pl quorum.Plan, req messa
 	}
 	if req.Mode == message.RunAtHome {
 		return nil, errNotHomedYet
+	}
+	if err := sq.checkInSync(pl, p.Key); err != nil {
+		return nil, err
 	}
 	return sq.leases.Run(ctx, req, sq.runner)
 }

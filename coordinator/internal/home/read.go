@@ -83,7 +83,7 @@ func (sq *Sequencer) ServeExact(ctx context.Context, req message.ExactRequest) (
 	ctx, cancel := sq.pool.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
 	defer cancel()
 	to := sq.chooseHome(pl, &req.Retry)
-	return callHome(ctx, sq, to, func(done func(message.FetchReply, error)) {
+	return callHome(ctx, sq, to, func(to kv.NodeID, done func(message.FetchReply, error)) {
 		sq.sendExact(ctx, pl, to, req, done)
 	})
 }

@@ -174,6 +174,9 @@ func (hr *homeRequest) joinTerm(ctx context.Context) (err error) {
 	if hr.term = hr.sq.resumeTerm(hr.pl.Partition); hr.term != nil {
 		return nil
 	}
+	if err := hr.sq.checkInSync(hr.pl, hr.key); err != nil {
+		return err
+	}
 	if err := hr.checkNoLargeStep(ctx); err != nil {
 		return err
 	}

@@ -53,7 +53,7 @@ func (sq *Sequencer) ServeForward(ctx context.Context, req message.ForwardReques
 		return sq.PutAtHome(ctx, req.Put, b)
 	default:
 		home := sq.chooseHome(pl, req.Retry)
-		done, err = callHome(ctx, sq, home, func(done func(message.PutResult, error)) { sq.sendWrite(ctx, pl, home, &req, done) })
+		done, err = callHome(ctx, sq, home, func(to kv.NodeID, done func(message.PutResult, error)) { sq.sendWrite(ctx, pl, to, &req, done) })
 	}
 	return done, message.FinishError(err, req.Put, pl.RepliesNeeded(req.Put.W))
 }

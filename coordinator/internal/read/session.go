@@ -18,9 +18,7 @@ var errNeedsQuorum = errors.New("the session needs a quorum read")
 // getInSession reads a key for a session. Package session explains the rules.
 func (rd *Reader) getInSession(ctx context.Context, g Get, b *bucket.Entry) (got GetResult, err error) {
 	clockErr, path := rd.pool.AdoptSession(g.Session), &rd.pool.Counters.SessionQuorumReads
-	if g.Exact || b.HasHomes {
-		got, err = rd.getAtHome(ctx, g, b)
-	} else {
+	if !g.Exact && !b.HasHomes {
 		err = rd.pool.RunWithPlan(ctx, g.Key, g.Options, func(p quorum.Plan) error {
 			if err := p.CheckCount("r", g.R); err != nil {
 				return err
@@ -32,6 +30,12 @@ func (rd *Reader) getInSession(ctx context.Context, g Get, b *bucket.Entry) (got
 			}
 			return err
 		})
+		_, b.HasHomes = errors.AsType[*message.StaleHomeError](err) // the replicas have learned of the homes before this node
+	}
+	if g.Exact || b.HasHomes {
+		got, err = rd.getAtHome(ctx, g, b)
+		// The home may have only just spread an old write, so the write's timestamp does not say when a majority had it.
+		rd.pool.RaiseToClock(g.Session)
 	}
 	if err != nil {
 		return GetResult{}, err

@@ -1,0 +1,125 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/chaos/sim/virtual"
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/kv"
+)
+
+// recoveryScene is a cluster in which the first replica of a Redis key has lost its disk. It cannot finish catching up,
+// because it is cut off from the third replica.
+type recoveryScene struct {
+	director
+
+	key                  kv.Key
+	first, second, third *machine
+	reconnect            func()
+	length               int // of the key's value
+}
+
+func playRecoveryScene(t *testing.T, loss plan.FaultKind, hasHomes bool, play func(*recoveryScene)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(plan.Plan{Nodes: 5, Keys: 1})
+		s := &recoveryScene{director: director{t: t, w: w}, key: kv.Key{Bucket: "redis", Name: "k"}}
+		w.databases = []string{s.key.Bucket}
+		defer w.stop()
+		w.start()
+		replicas, _ := w.splitByOwnership(s.key)
+		s.first, s.second, s.third = replicas[0], replicas[1], replicas[2]
+		s.runStep("bucket", func(ctx context.Context) error {
+			_, err := s.first.process.PutBucket(ctx, s.key.Bucket, bucket.Change{Policy: bucket.LWW, Home: hasHomes})
+			return err
+		})
+		w.wait(3 * time.Second)
+		s.first.snapshot = s.first.disk.Clone()
+		s.appendAt(s.second)
+		w.wait(10 * time.Second) // until the others know a later checkpoint of the disk
+		s.loseDisk(s.first, loss)
+		if loss == plan.Wipe { // an empty disk needs every member to start
+			s.runUntil("the first replica has registered", s.first.process.Registered)
+		}
+		s.reconnect = w.net.Cut(linksBetween(s.first, s.third)...)
+		w.wait(virtual.DetectionTime + 3*time.Second)
+		if stats := s.first.process.Tracker().Stats(); stats.OutOfSync == 0 {
+			t.Fatalf("%s: the first replica is not catching up: %+v", loss, stats)
+		}
+		play(s)
+	})
+}
+
+// expectReply sends a Redis command, which must return want within a second.
+func (s *recoveryScene) expectReply(m *machine, want string, command ...string) {
+	s.t.Helper()
+	s.runStep(command[0]+" at "+m.name, func(context.Context) error {
+		began := time.Now()
+		reply, err := m.process.redis.call(0, command)
+		if took := time.Since(began); err == nil && (reply[0] != want || took > time.Second) {
+			return fmt.Errorf("got %q after %v, want %q", reply, took, want)
+		}
+		return err
+	})
+}
+
+func (s *recoveryScene) appendAt(m *machine) {
+	s.t.Helper()
+	s.length++
+	s.expectReply(m, strconv.Itoa(s.length), "APPEND", s.key.Name, "x")
+}
+
+func (s *recoveryScene) countTerms() (terms uint64) {
+	for _, m := range s.w.machines {
+		terms += m.process.Coordinator().Stats().Homes
+	}
+	return terms
+}
+
+// The second replica stays the home until the first is in sync, whichever node receives the requests.
+func TestRecoveringHomeLeavesItsSuccessorAlone(t *testing.T) {
+	for _, loss := range []plan.FaultKind{plan.Wipe, plan.Rollback} {
+		playRecoveryScene(t, loss, true, func(s *recoveryScene) {
+			for _, m := range s.w.machines {
+				s.appendAt(m)
+				s.runStep("read and write at "+m.name, func(ctx context.Context) error {
+					got, err := m.process.Coordinator().Get(ctx, coordinator.Get{Key: s.key, Exact: true})
+					if err == nil {
+						_, err = m.process.Coordinator().Put(ctx, coordinator.Put{Key: s.key, Value: got.Values[0].Data})
+					}
+					return err
+				})
+			}
+			if terms := s.countTerms(); terms != 1 {
+				s.t.Errorf("%s: got %d terms, want one while the first replica catches up", loss, terms)
+			}
+			s.reconnect()
+			s.runUntil("all nodes are in sync", s.w.allInSync)
+			if s.appendAt(s.second); s.first.process.Coordinator().Stats().Homes == 0 {
+				s.t.Errorf("%s: the first replica has not become the home again", loss)
+			}
+		})
+	}
+}
+
+// A recovering replica cannot store a procedure's changes, so it must not make the procedure wait for a lease.
+func TestRecoveringReplicaTakesNoLease(t *testing.T) {
+	playRecoveryScene(t, plan.Wipe, false, func(s *recoveryScene) {
+		// The first replica refuses leases, as it does right after a restart. The other two would grant one.
+		taken := message.LeaseRequest{Fence: message.Fence{Digest: s.w.view.Digest()}, Key: s.key, ID: 1, Holder: 1}
+		if err := s.first.process.Replica().Lease(taken); err != nil {
+			s.t.Fatal(err)
+		}
+		for _, m := range s.w.machines {
+			s.appendAt(m)
+		}
+	})
+}
