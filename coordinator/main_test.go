@@ -7,6 +7,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"github.com/starling-kv/starling/internal/invariant"
 	"github.com/starling-kv/starling/internal/trials"
 )
 
@@ -16,6 +17,6 @@ func TestMain(m *testing.M) {
 	if err := flag.Set("rapid.checks", strconv.FormatUint(trials.Of(1000), 10)); err != nil {
 		panic(err)
 	}
-	flag.Parse()
+	invariant.EnableForTests()
 	goleak.VerifyTestMain(m)
 }

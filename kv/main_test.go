@@ -6,6 +6,7 @@ import (
 	"strconv"
 	"testing"
 
+	"github.com/starling-kv/starling/internal/invariant"
 	"github.com/starling-kv/starling/internal/trials"
 )
 
@@ -18,6 +19,6 @@ func TestMain(m *testing.M) {
 			panic(err)
 		}
 	}
-	flag.Parse()
+	invariant.EnableForTests()
 	os.Exit(m.Run())
 }

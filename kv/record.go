@@ -8,6 +8,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/starling-kv/starling/internal/invariant"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -143,7 +144,11 @@ func (r Record) Merge(o Record) Record {
 		out = r.mergeCounters(o, out)
 	}
 	out.IDs, out.IDFloor = mergeIDs(r, o)
-	return out.dropRetries(r.Live, o.Live)
+	out = out.dropRetries(r.Live, o.Live)
+	if invariant.Enabled {
+		assertMerged(out, r, o)
+	}
+	return out
 }
 
 // Covers reports whether merging o into r would change nothing.

@@ -20,6 +20,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/invariant"
 	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 )
@@ -29,6 +30,7 @@ func TestMain(m *testing.M) {
 	if trials.All() { // the other packages then leave less CPU time
 		trials.SetParallel(4)
 	}
+	invariant.EnableForTests()
 	// memberlist does not wait for its last probe, which ends by itself.
 	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"))
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/check"
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/chaos/sim/virtual"
+	"github.com/starling-kv/starling/internal/invariant"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/ring"
@@ -34,6 +35,7 @@ type world struct {
 	databases []string // buckets that store the Redis databases; nil if the nodes do not serve Redis
 
 	violations []check.Violation
+	invariants *invariant.Recorder
 
 	zero          time.Duration  // virtual time at which the plan began, once all nodes were in sync
 	activeClients int            // number of clients that still have operations to run
@@ -92,6 +94,7 @@ func ExecuteLogged(t *testing.T, p plan.Plan, log io.Writer) Report {
 func newWorld(p plan.Plan) *world {
 	g := virtual.NewScheduler()
 	w := &world{plan: p, sched: g, net: virtual.NewNetwork(g, p.Seed), history: check.NewHistory(p, g.Now), dotLog: newDotLog()}
+	w.invariants = invariant.StartRecording()
 	w.view, w.net.Distance = p.InitialView(), p.Distance
 	for i := range p.LastMachine() + 1 {
 		w.machines = append(w.machines, newMachine(w, i))
@@ -178,6 +181,7 @@ func (w *world) run() Report {
 		w.restoreQuarantine()
 		w.restoreForeignBackup()
 	}
+	w.reportInvariants()
 	w.stop()
 	return w.buildReport()
 }
@@ -213,6 +217,7 @@ func (w *world) stop() {
 	synctest.Wait()
 	w.closing.Wait()
 	w.requests.Wait()
+	w.stopInvariants()
 }
 
 // failAttempts ends all client requests in progress at a crashed process, giving each a connection-lost

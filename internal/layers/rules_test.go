@@ -14,6 +14,7 @@ type layer struct {
 
 var layers = []layer{
 	{path: "internal/wire", rank: 0, pure: true},
+	{path: "internal/invariant", rank: 0, pure: true},
 	{path: "internal/workerpool", rank: 0},
 	{path: "node/internal/bufpool", rank: 0},
 	{path: "internal/deadline", rank: 0},

@@ -12,6 +12,7 @@ import (
 	"sync"
 
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/invariant"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
@@ -249,7 +250,7 @@ func (n *numberTable) submitRaises(partitions []uint16, to map[uint16]uint64, do
 				if err != nil {
 					return err
 				}
-				tx.SetMeta(n.metaKey(p), binary.AppendUvarint(nil, max(at, to[p])))
+				tx.SetMeta(n.metaKey(p), n.encodeNumber(p, max(at, to[p])))
 				n.beginRaise(p, to[p])
 				begun = append(begun, p)
 			}
@@ -306,7 +307,7 @@ func (n *numberTable) submitRaise(partition uint16, to uint64, done func(error))
 		}
 		n.beginRaise(partition, to)
 		begun = true
-		return binary.AppendUvarint(nil, to), nil
+		return n.encodeNumber(partition, to), nil
 	}
 	return n.store.SubmitMeta(n.metaKey(partition), apply, true, func(err error) {
 		if begun {
@@ -314,6 +315,14 @@ func (n *numberTable) submitRaise(partition uint16, to uint64, done func(error))
 		}
 		done(err)
 	})
+}
+
+// encodeNumber returns the metadata value that sets a partition's number.
+func (n *numberTable) encodeNumber(partition uint16, to uint64) []byte {
+	if invariant.Enabled {
+		n.assertNotLowered(partition, to)
+	}
+	return binary.AppendUvarint(nil, to)
 }
 
 // decodeNumber decodes a number from the store's metadata. A missing value means zero.
@@ -395,7 +404,7 @@ func (s *reapTx) ReapNumber(partition uint16) (uint64, error) {
 // Raise advances a partition's tombstone garbage collection round. The new round takes effect immediately,
 // before the commit, so that all later requests see it.
 func (s *reapTx) Raise(partition uint16, to uint64) {
-	s.SetMeta(s.replica.reapNumbers.metaKey(partition), binary.AppendUvarint(nil, to))
+	s.SetMeta(s.replica.reapNumbers.metaKey(partition), s.replica.reapNumbers.encodeNumber(partition, to))
 	s.replica.reapNumbers.beginRaise(partition, to)
 	s.raised = append(s.raised, raisedNumber{partition, to})
 }

@@ -13,6 +13,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/invariant"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/engine"
@@ -21,7 +22,10 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	invariant.EnableForTests()
+	goleak.VerifyTestMain(m)
+}
 
 const self = kv.NodeID(1)
 

@@ -12,13 +12,17 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"go.uber.org/goleak"
 
+	"github.com/starling-kv/starling/internal/invariant"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/memory"
 	"github.com/starling-kv/starling/vclock"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	invariant.EnableForTests()
+	goleak.VerifyTestMain(m)
+}
 
 // options returns store options with seeded randomness and a stopped clock. Random takes a lock, because a
 // new store may use the options while a crashed one is still shutting down.

@@ -123,8 +123,8 @@ func requestBugs() []plantedBug {
 		{
 			name: "the merge drops tombstones", breaks: "deleted data stays deleted",
 			file: "kv/record.go",
-			old:  "	out.IDs, out.IDFloor = mergeIDs(r, o)\n	return out.dropRetries(r.Live, o.Live)",
-			new:  "	out.IDs, out.IDFloor = mergeIDs(r, o)\n	if len(out.Live) == 1 && out.Live[0].Value.Kind == KindTombstone {\n		return r\n	}\n	return out.dropRetries(r.Live, o.Live)",
+			old:  "	out.IDs, out.IDFloor = mergeIDs(r, o)\n	out = out.dropRetries(r.Live, o.Live)",
+			new:  "	out.IDs, out.IDFloor = mergeIDs(r, o)\n	if len(out.Live) == 1 && out.Live[0].Value.Kind == KindTombstone {\n		return r\n	}\n	out = out.dropRetries(r.Live, o.Live)",
 		},
 		{
 			name: "a quorum is one reply short", breaks: "a request waits for r or w replicas",

@@ -9,6 +9,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/invariant"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -95,6 +96,9 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 	rd.pool.HedgeBudget.Earn(c.Tally.Need())
 	c.growBuffers()
 	err := c.run()
+	if invariant.Enabled && err == nil {
+		c.assertQuorum()
+	}
 	if err == nil && q.Linger > 0 {
 		err = c.awaitRemaining()
 	}
