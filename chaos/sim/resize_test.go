@@ -134,11 +134,17 @@ func TestRequestNamesTheNewN(t *testing.T) {
 func TestHomeBeyondTheRecordsN(t *testing.T) {
 	playResizeScene(t, 3, switchedDB, func(s *resizeScene) {
 		key := s.findKey(s.database, "counter")
-		s.mustRun(s.owners[0], func(ctx context.Context, c *coordinator.Coordinator) error {
-			_, err := c.Put(ctx, coordinator.Put{Options: coordinator.Options{N: 2}, Key: key, Value: []byte("20")})
-			return err
-		})
-		s.putBucket(s.database, true)
+		old, _, err := s.owners[0].process.Replica().Inspect(s.writeWeakly(s.owners[0], "source", coordinator.Options{N: 2}))
+		if err != nil {
+			s.t.Fatal(err)
+		}
+		s.turnHomesOn(s.owners[0])
+		for _, m := range s.owners[:2] {
+			s.mustRun(m, func(ctx context.Context, _ *coordinator.Coordinator) error {
+				p := kv.Parcel{Key: key, Reap: m.process.Replica().ReapNumber(s.partition), Record: kv.AppendRecord(nil, old)}
+				return m.process.Replica().MergeParcels(ctx, s.view.Digest(), []kv.Parcel{p}, nil)[0]
+			})
+		}
 		s.expectReply(s.owners[2], "21", "INCR", key.Name)
 	})
 }

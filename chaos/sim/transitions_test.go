@@ -11,7 +11,9 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/chaos/sim/virtual"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/kv"
 )
 
 // TestInnerReadsNeedTheOldQuorum covers the reads that scripts, type checks and listings make while a leaderless bucket's n
@@ -50,4 +52,78 @@ func TestInnerReadsNeedTheOldQuorum(t *testing.T) {
 			})
 		})
 	}
+}
+
+// writeWeakly stores the number 20 under a new key, through the given replica.
+func (s *resizeScene) writeWeakly(at *machine, label string, o coordinator.Options) kv.Key {
+	key := s.findKey(s.database, label)
+	s.mustRun(at, func(ctx context.Context, c *coordinator.Coordinator) error {
+		_, err := c.Put(ctx, coordinator.Put{Options: o, Key: key, Value: []byte("20")})
+		return err
+	})
+	return key
+}
+
+// turnHomesOn changes the bucket as the HTTP API does, and returns the nodes that have yet to migrate it.
+func (s *resizeScene) turnHomesOn(at *machine) []string {
+	s.mustRun(at, func(ctx context.Context, _ *coordinator.Coordinator) error {
+		_, err := at.process.PutBucket(ctx, s.databases[s.database], bucket.Change{KeepPolicy: true, Home: true, AwaitMigration: true})
+		return err
+	})
+	e, _ := at.process.Buckets().Get(s.databases[s.database])
+	return at.process.BucketAdmin().Pending(e)
+}
+
+// TestHomesSeeWeakWrites stops the only replica that had some values, right after homes were turned on.
+func TestHomesSeeWeakWrites(t *testing.T) {
+	for name, tt := range map[string]struct {
+		coordinator.Options
+
+		keys int
+	}{
+		"n=1": {coordinator.Options{N: 1}, 510}, // more than a page of the migration
+		"w=1": {coordinator.Options{W: quorum.One}, 4},
+	} {
+		t.Run(name, func(t *testing.T) {
+			playResizeScene(t, 3, switchedDB, func(s *resizeScene) {
+				only, keys := s.owners[0], make([]kv.Key, tt.keys)
+				heal := s.startFault(plan.Isolate, only, nil, healTimeout)
+				for i := range keys {
+					keys[i] = s.writeWeakly(only, strconv.Itoa(i), tt.Options)
+				}
+				s.wait(100 * time.Millisecond)
+				heal()
+				if pending := s.turnHomesOn(only); len(pending) > 0 {
+					s.t.Fatalf("the migration has not ended on %v", pending)
+				}
+				s.startFault(plan.Kill, only, nil, healTimeout)
+				for i := 0; i < len(keys) && !s.t.Failed(); i++ {
+					s.expectReply(s.owners[1], "21", "INCR", keys[i].Name)
+				}
+				if pending := s.turnHomesOn(s.owners[1]); len(pending) > 0 {
+					s.t.Errorf("a later change of the bucket starts another migration on %v", pending)
+				}
+			})
+		})
+	}
+}
+
+// TestMigrationToHomesWithANodeDown checks that an unfinished migration refuses nothing, and ends when the node returns.
+func TestMigrationToHomesWithANodeDown(t *testing.T) {
+	playResizeScene(t, 3, switchedDB, func(s *resizeScene) {
+		only, other := s.owners[0], s.owners[1]
+		weak := s.writeWeakly(only, "weak", coordinator.Options{N: 1})
+		s.startFault(plan.Kill, only, nil, healTimeout)
+		if pending := s.turnHomesOn(other); !slices.Contains(pending, only.name) {
+			s.t.Errorf("the migration waits for %v, but not for %s", pending, only.name)
+		}
+		s.wait(25 * time.Second)
+		s.expectReply(other, "1", "INCR", s.findKey(s.database, "other").Name)
+		s.endFaults()
+		if s.waitForNewN(); len(s.violations) > 0 {
+			s.t.Fatal(s.violations)
+		}
+		s.startFault(plan.Kill, only, nil, healTimeout)
+		s.expectReply(other, "21", "INCR", weak.Name)
+	})
 }

@@ -117,7 +117,7 @@ type Entry struct {
 	// depend on their homes.
 	HasHomes bool
 
-	// When the bucket's replication factor changes, every node must migrate its values to the new factor.
+	// When the bucket's replication factor changes or it gets homes, every node must migrate its values.
 	// These fields track that migration:
 	//
 	//   - Uses holds the factors that stored values may still have, in ascending order.
@@ -149,6 +149,13 @@ func (e Entry) Policy() Policy {
 	}
 	return e.Created
 }
+
+// IsMigrating reports whether some member has yet to copy the bucket's records to the replicas of its current n.
+func (e Entry) IsMigrating() bool { return len(e.Uses) > 1 || e.IsMigratingToHomes() }
+
+// IsMigratingToHomes reports whether the only reason for a migration is that the bucket has become linearizable. The change
+// that turns homes on leaves its n in Uses until the migration ends. A single factor adds no quorum to any request.
+func (e Entry) IsMigratingToHomes() bool { return e.HasHomes && len(e.Uses) == 1 }
 
 // nextStamp returns a stamp that is later than every stamp in the entry.
 func (e Entry) nextStamp(by kv.NodeID, now time.Time) Stamp {
@@ -204,6 +211,9 @@ func (e Entry) normalizeUses() Entry {
 // withFactorChange records that the replication factor changed at the given time. The arguments before and
 // now are the old and the new factor.
 func (e Entry) withFactorChange(at kv.HLC, before, now int) Entry {
+	if e.HasHomes && before == now && len(e.Uses) == 0 && e.MigratedAt != 0 {
+		return e // the bucket's migration to homes has ended, and must not start again
+	}
 	e.Uses, e.Migrated = append(slices.Clip(e.Uses), Use{uint8(before), at}, Use{uint8(now), at}), nil
 	return e.normalizeUses()
 }

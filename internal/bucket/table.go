@@ -121,6 +121,8 @@ type Change struct {
 	DefaultN   int  // the cluster's default replication factor
 	// UnlessRival makes the change have no effect if the bucket is meant for a Redis database that already uses another one.
 	UnlessRival bool
+	// AwaitMigration makes the request wait briefly for the migration that turning homes on starts.
+	AwaitMigration bool
 }
 
 // Put creates a bucket or replaces all of its properties. The argument by is the node that makes the change.
@@ -186,7 +188,7 @@ func (t Table) Delete(name string, defaultN int, by kv.NodeID, now time.Time) (T
 // Migrating returns the sorted names of the buckets, including deleted ones, whose values may not all have
 // the current replication factor yet.
 func (t Table) Migrating() []string {
-	return slices.DeleteFunc(slices.Sorted(maps.Keys(t.entries)), func(name string) bool { return len(t.entries[name].Uses) < 2 })
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(t.entries)), func(name string) bool { return !t.entries[name].IsMigrating() })
 }
 
 // MarkMigrated records that a node has migrated its values of a bucket to the current replication factor. The

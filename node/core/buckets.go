@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/internal/tablesync"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
@@ -89,12 +90,16 @@ func (b bucketAdmin) Put(ctx context.Context, name string, c bucket.Change) (unr
 			return nil, err
 		}
 	}
-	return b.updateTable(ctx, func(t bucket.Table) (bucket.Table, error) {
+	unreached, err = b.updateTable(ctx, func(t bucket.Table) (bucket.Table, error) {
 		if err := b.checkSupport(t, name, c); err != nil {
 			return t, err
 		}
 		return t.Put(name, c, b.id, b.world.Now())
 	})
+	if err == nil && len(unreached) == 0 && c.AwaitMigration {
+		b.awaitMigrationToHomes(ctx, name)
+	}
+	return unreached, err
 }
 
 // checkSupport refuses properties that the releases or zones of the members do not allow.
@@ -131,7 +136,7 @@ func (b bucketAdmin) Delete(ctx context.Context, name string, keepKeys bool) (un
 // Pending returns the names of the members that have not finished migrating the bucket to its new replication
 // factor.
 func (b bucketAdmin) Pending(e bucket.Entry) (names []string) {
-	if len(e.Uses) < 2 {
+	if !e.IsMigrating() {
 		return nil
 	}
 	for _, m := range b.pendingLayouts.PendingView().Members() {
@@ -154,14 +159,20 @@ func (b bucketAdmin) updateTable(ctx context.Context, fn func(bucket.Table) (buc
 	if err != nil {
 		return nil, err
 	}
-	defer b.pledges.wake()
+	defer b.notifyChange()
 	return b.syncAll(ctx).failed, nil
+}
+
+// notifyChange wakes the tasks that act on changes of the bucket table.
+func (b bucketAdmin) notifyChange() {
+	b.pledges.wake()
+	notify.Set(b.migrationDue)
 }
 
 // Told merges another node's table. A change may give this node records that it has pledged to refuse.
 func (b bucketAdmin) Told(m tablesync.Message[bucket.Table]) (tablesync.Message[bucket.Table], error) {
 	if m.Table.Digest() != 0 {
-		defer b.pledges.wake()
+		defer b.notifyChange()
 	}
 	return b.tableSyncer.Told(m)
 }

@@ -123,6 +123,7 @@ type Core struct {
 	ledger         *recovery.Tracker
 	admission      *admission
 	pledges        *pledgeKeeper
+	migrationDue   chan struct{} // signaled when the bucket table may have changed
 	replica        *replica.Replica
 	coordinator    *coordinator.Coordinator
 	transport      transport.Transport
@@ -165,7 +166,7 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	if w.Clock == nil {
 		w.Clock = NewClock(w.Now)
 	}
-	c := &Core{id: id, world: w, opts: o}
+	c := &Core{id: id, world: w, opts: o, migrationDue: make(chan struct{}, 1)}
 	c.clockSync = clockSync{core: c, readings: make(map[kv.NodeID]kv.Reading)}
 	c.pubsub = pubsubRelay{core: c, introduced: make(chan struct{})}
 	o.Storage.OnSuspect = c.markSuspect

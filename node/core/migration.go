@@ -14,8 +14,10 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/ring"
 )
 
 // migration copies a bucket's records to the right replicas after the bucket's replication factor n has
@@ -25,10 +27,14 @@ import (
 // Each record stores the n with which it was written. A member first waits until all nodes know the new n and
 // all writes with the old n have finished. It then raises the n in its local records, and runs anti-entropy
 // on the bucket to copy them to every replica.
+//
+// Turning homes on runs the same migration. A home reads only a majority of the bucket's n replicas, so it could miss a
+// value that was written with w=1 or a smaller n. Its next write of that key would then discard the value.
 type migration struct {
 	bucketAdmin
 
 	announced map[string]announcement // by bucket name, the latest change of replication factor that has reached all nodes
+	attempted map[string]bucket.Stamp // by bucket name, the latest change for which a migration to homes has been tried
 }
 
 // announcement records when this node first saw that all nodes know a bucket's new replication factor.
@@ -43,18 +49,47 @@ const (
 	maxWriteDuration = coordinator.MaxTimeout + 5*time.Second
 	// migrationPageSize is the number of records that a migration reads and rewrites at a time.
 	migrationPageSize = 500
+	// migrationDelay lets changes of the bucket table that arrive together share one pass.
+	migrationDelay = 7 * time.Millisecond
+	// A request that turns homes on checks every migrationPollInterval whether the migration has ended, for up to migrationWait.
+	migrationPollInterval, migrationWait = 20 * time.Millisecond, 5 * time.Second
 )
 
-// Run periodically migrates the buckets whose replication factor has changed, until ctx is done.
+// Run migrates buckets periodically until ctx is done. A migration to homes starts as soon as the bucket table changes,
+// because no additional quorum protects its data meanwhile.
 func (m *migration) Run(ctx context.Context) {
-	for deadline.Sleep(ctx, min(syncInterval, m.drainPeriod())) == nil {
-		for _, name := range m.bucketTable.Durable().Migrating() {
+	m.attempted = make(map[string]bucket.Stamp)
+	interval := min(syncInterval, m.drainPeriod())
+	for next := time.Now().Add(interval); m.awaitWork(ctx, next) == nil; {
+		table, isPeriodic := m.bucketTable.Durable(), !time.Now().Before(next)
+		for _, name := range table.Migrating() {
+			if e, _ := table.Get(name); !isPeriodic && !e.IsMigratingToHomes() {
+				continue
+			}
 			if err := m.advanceBucket(ctx, name); err != nil && ctx.Err() == nil {
-				m.world.Log.Info("could not migrate a bucket to its new n; retrying",
+				m.world.Log.Info("could not migrate a bucket to its new n or to homes; retrying",
 					zap.String("bucket", name), zap.Error(err))
 			}
 		}
+		if isPeriodic {
+			next = time.Now().Add(interval)
+		}
 	}
+}
+
+// awaitWork returns at the time next, or shortly after a change of the bucket table.
+func (m *migration) awaitWork(ctx context.Context, next time.Time) error {
+	select {
+	case <-m.migrationDue:
+	case <-time.After(time.Until(next) - migrationDelay):
+	case <-ctx.Done():
+	}
+	err := deadline.Sleep(ctx, migrationDelay)
+	select {
+	case <-m.migrationDue:
+	default:
+	}
+	return err
 }
 
 func (m *migration) drainPeriod() time.Duration {
@@ -71,13 +106,8 @@ func (m *migration) advanceBucket(ctx context.Context, name string) error {
 	e, _ := m.bucketTable.Durable().Get(name)
 	switch {
 	case !slices.Contains(e.Migrated, m.id):
-		if !m.oldWritesDrained(ctx, name, e) {
-			return nil
-		}
-		if e.HasHomes {
-			if err := m.adoptHomeEpochs(ctx); err != nil {
-				return err
-			}
+		if ready, err := m.prepareBucket(ctx, name, e); err != nil || !ready {
+			return err
 		}
 		if err := m.migrateBucket(ctx, name, e.NOrDefault(m.opts.Defaults.N)); err != nil {
 			return err
@@ -92,6 +122,41 @@ func (m *migration) advanceBucket(ctx context.Context, name string) error {
 		m.syncAll(ctx)
 	}
 	return err
+}
+
+// prepareBucket reports whether this node may migrate its records of a bucket now.
+func (m *migration) prepareBucket(ctx context.Context, name string, e bucket.Entry) (ready bool, err error) {
+	if e.IsMigratingToHomes() {
+		// While a member is down, one attempt serves the others, and further ones would only repeat its work.
+		isDown := func(o ring.Member) bool { return o.ID != m.id && !m.discovery.Alive(o.ID) }
+		if m.attempted[name] == e.Last && slices.ContainsFunc(m.pendingLayouts.PendingView().Members(), isDown) {
+			return false, nil
+		}
+		m.attempted[name] = e.Last
+		// This replica already refuses writes without a home, so it need wait only for those in its own queue.
+		return true, m.replica.Sync(ctx)
+	}
+	if !m.oldWritesDrained(ctx, name, e) {
+		return false, nil
+	}
+	if e.HasHomes {
+		err = m.adoptHomeEpochs(ctx)
+	}
+	return true, err
+}
+
+// awaitMigrationToHomes waits briefly until all members have migrated a bucket that has got homes. A longer migration
+// continues in the background.
+func (b bucketAdmin) awaitMigrationToHomes(ctx context.Context, name string) {
+	if b.OldestRelease() < release.V06 { // such a member migrates only after its upgrade
+		return
+	}
+	for begun := time.Now(); time.Since(begun) < migrationWait; {
+		e, _ := b.bucketTable.Current().Get(name)
+		if !e.IsMigratingToHomes() || deadline.Sleep(ctx, migrationPollInterval) != nil {
+			return
+		}
+	}
 }
 
 // oldWritesDrained reports whether enough time has passed for all writes that used a bucket's old replication
@@ -136,7 +201,8 @@ func (m *migration) migrateBucket(ctx context.Context, name string, n int) error
 	view := m.views.Current()
 	first, end := bucket.PartitionRange(name, view.Partitions(), view.Partition)
 	for p := first; p < end; p++ {
-		for after, more := (kv.Key{}), true; more; {
+		// The count spares a new linearizable bucket a scan of the whole store.
+		for after, more := (kv.Key{}), m.store.CountBelow(uint16(p), uint8(n)) > 0; more; {
 			page, next, err := m.scanUnmigrated(uint16(p), after, name, n)
 			if err != nil {
 				return err
@@ -155,7 +221,7 @@ func (m *migration) migrateBucket(ctx context.Context, name string, n int) error
 	if err := m.replica.Sync(ctx); err != nil {
 		return err
 	}
-	m.world.Log.Info("migrated this node's records of a bucket to its new n", zap.String("bucket", name), zap.Int("n", n),
+	m.world.Log.Info("migrated this node's records of a bucket", zap.String("bucket", name), zap.Int("n", n),
 		zap.Int("raised", raised), zap.Duration("took", time.Since(begun)))
 	return nil
 }

@@ -57,7 +57,7 @@ func bugs() []plantedBug {
 	return slices.Concat(
 		absenceBugs(), sessionTokenBugs(), sessionReadBugs(), sessionMarkBugs(), falseExpiryBugs(), formerRoleBugs(), recoveringRoleBugs(),
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
-		matchBugs(), batchBugs(), overwriteBugs(), leftoverBugs(), decisionBugs(),
+		matchBugs(), batchBugs(), transitionBugs(), overwriteBugs(), leftoverBugs(), decisionBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(),
 		smallNBugs(),

@@ -25,13 +25,6 @@ func resizeBugs() []plantedBug {
 			new:  "o.N == 0",
 		},
 		{
-			name: "a default n counts as the client's choice", breaks: "a bucket's n can change at any time",
-			pkg: "./chaos/sim", test: "TestInnerReadsNeedTheOldQuorum",
-			file: "coordinator/internal/fanout/settings.go",
-			old:  "o.Factors|b.Factors\n\t}",
-			new:  "o.Factors|b.Factors\n\t} else {\n\t\to.Factors = 0\n\t}",
-		},
-		{
 			name: "a home's leaves omit records of another n", breaks: "a home has every committed change",
 			pkg: "./chaos/sim", test: "TestHomeBeyondTheRecordsN",
 			file: "coordinator/internal/home/catchup.go",
