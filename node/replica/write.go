@@ -9,6 +9,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/invariant"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/ring"
@@ -106,6 +107,9 @@ func (a *assignCall) run(tx *storage.Tx) error {
 			Record: m.Record, Encoded: m.Encoded, Blobs: m.Blobs, Unchanged: old.Covers(m.Record), Quiet: m.Record.SameDataAs(old),
 		}
 		a.markOrigin(m.Slot.Key, &old, &c, a.req.Epoch)
+		if invariant.Enabled {
+			a.assertWrite(m.Slot, old, c)
+		}
 		tx.Put(m.Slot, c)
 	}
 	return err
@@ -345,6 +349,9 @@ func (r *Replica) mergeInTx(tx *storage.Tx, p incomingRecord, blobs []kv.Blob, e
 	}
 	c.AfterDamage = r.tracker.IsSuspect(p.slot.Partition, p.slot.Key.Leaf())
 	r.markOrigin(p.slot.Key, &old, &c, epoch)
+	if invariant.Enabled {
+		r.assertWrite(p.slot, old, c)
+	}
 	tx.Put(p.slot, c)
 	r.lastItems.noteWrite(p.slot.Key, &c.Record)
 	of, _, ok := p.slot.Key.Received()
