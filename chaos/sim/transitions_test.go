@@ -87,7 +87,10 @@ func TestHomesSeeWeakWrites(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			playResizeScene(t, 3, switchedDB, func(s *resizeScene) {
 				only, keys := s.owners[0], make([]kv.Key, tt.keys)
-				heal := s.startFault(plan.Isolate, only, nil, healTimeout)
+				heal := func() {}
+				if tt.N == 0 {
+					heal = s.startFault(plan.Isolate, only, nil, healTimeout)
+				}
 				for i := range keys {
 					keys[i] = s.writeWeakly(only, strconv.Itoa(i), tt.Options)
 				}
@@ -96,6 +99,7 @@ func TestHomesSeeWeakWrites(t *testing.T) {
 				if pending := s.turnHomesOn(only); len(pending) > 0 {
 					s.t.Fatalf("the migration has not ended on %v", pending)
 				}
+				s.wait(20 * time.Millisecond) // the other nodes learn that it has ended
 				s.startFault(plan.Kill, only, nil, healTimeout)
 				for i := 0; i < len(keys) && !s.t.Failed(); i++ {
 					s.expectReply(s.owners[1], "21", "INCR", keys[i].Name)

@@ -107,6 +107,8 @@ func (s *Service) describeBucket(name string, e bucket.Entry) schema.Bucket {
 	}
 	if all := e.Factors.All(); len(all) > 1 {
 		out.NInUse, out.NPending = all, s.Buckets.Pending(e)
+	} else if e.IsMigratingToHomes() {
+		out.NPending = s.Buckets.Pending(e)
 	}
 	// Ignore the validation error: the properties were accepted when they were stored, possibly by a release
 	// with other rules.
@@ -141,6 +143,7 @@ func (s *Service) putBucket(x *httpd.Exchange) error {
 	}
 	ctx, cancel := x.WithTimeout(bucketTimeout)
 	defer cancel()
+	change.AwaitMigration = true
 	unconfirmed, err := s.Buckets.Put(ctx, name, change)
 	if err != nil {
 		return bucketChangeError(x, err)
