@@ -27,7 +27,7 @@ import (
 
 func TestMain(m *testing.M) {
 	trials.SetParallel(8)
-	if trials.All() { // the other packages then leave less CPU time
+	if trials.Slow() { // the other packages then leave less CPU time
 		trials.SetParallel(4)
 	}
 	invariant.EnableForTests()
