@@ -50,7 +50,9 @@ func TestUpgradeKeepsBehavior(t *testing.T) {
 	var before, after []recording
 	runConcurrently([]func(){
 		func() { t.Run("previous", func(t *testing.T) { before = recordCluster(t, previous, previous) }) },
-		func() { t.Run("current", func(t *testing.T) { after = recordCluster(t, clustertest.Binary, previous) }) },
+		func() {
+			t.Run("current", func(t *testing.T) { after = recordCluster(t, clustertest.Binary, previous) })
+		},
 	})
 	if before == nil || after == nil {
 		t.Fatal("the comparison needs the results of both clusters")
