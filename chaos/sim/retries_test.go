@@ -15,8 +15,10 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
+	"github.com/starling-kv/starling/node/transport"
 )
 
 // removal sends one attempt at a request that makes data disappear.
@@ -216,6 +218,8 @@ func playLateRetry(t *testing.T, op coordinator.Op, slow, paused int) {
 	defer s.stop()
 	replicas, forwarder := s.findReplicas()
 	s.wait(stepGap)
+	// During an upgrade, as for a Redis command, the first attempt at a removal does not store its id by itself.
+	s.machines[forwarder].process.NoteRelease(transport.Hello{Node: replicas[0], Release: release.V05})
 	s.net.Pause(replicas[slow], 500*time.Millisecond)
 	s.net.Pause(replicas[paused], stepGap)
 	request := coordinator.Mutation{Key: s.subject, Ops: []coordinator.Op{op}, WriteID: s.newWriteID(10 * time.Second), First: true}

@@ -376,7 +376,7 @@ func retryBugs() []plantedBug {
 		},
 		{
 			name: "an overtaken removal counts as the first attempt", breaks: spares,
-			pkg: "./chaos/sim", test: overtaken,
+			pkg: "./chaos/sim", test: "TestExpiryAfterItsIDIsForgotten",
 			file: "coordinator/internal/write/mutator.go",
 			old:  "m.mayBeOvertaken(held)",
 			new:  "false",

@@ -195,7 +195,7 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResu
 }
 
 // needsRecordedID reports whether the successful attempt a must be repeated before the write is acknowledged. A first
-// attempt stores no write id where it finds nothing to remove. Another attempt that is still on its way could then remove
+// attempt may store no write id where it finds nothing to remove. Another attempt that is still on its way could then remove
 // what the client writes next. A retry always stores the id, which makes all other attempts do nothing.
 func (r *router) needsRecordedID(a attempt) bool {
 	if a.From.node != r.freshAt || r.unrecorded != nil || r.openAttempts() == 0 && !r.inDoubt {
