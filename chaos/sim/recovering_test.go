@@ -123,3 +123,45 @@ func TestRecoveringReplicaTakesNoLease(t *testing.T) {
 		}
 	})
 }
+
+// A returning home compares only as many recent items of a collection as it needs to find those that it has missed.
+func TestReturningHomeComparesFewItems(t *testing.T) {
+	const roundTrip = 80 * time.Millisecond
+	directPlan(t, plan.Plan{Nodes: 3, Keys: 1, RoundTrip: roundTrip}, func(t *testing.T, w *world, d director) {
+		t.Helper()
+		key := plan.DefaultKey(0)
+		replicas, _ := w.splitByOwnership(key)
+		setFields := func(m *machine, first, count int) (done coordinator.MutationResult) {
+			ops := make([]coordinator.Op, count)
+			for i := range ops {
+				ops[i] = coordinator.Op{Verb: coordinator.VerbSet, Item: hashField(0), Value: []byte("v")}
+				ops[i].Item.Name = strconv.Itoa(first + i)
+			}
+			d.runStep("set fields", func(ctx context.Context) (err error) {
+				done, err = m.process.Coordinator().Mutate(ctx, coordinator.Mutation{Key: key, Ops: ops})
+				return err
+			})
+			return done
+		}
+		d.runStep("bucket", func(ctx context.Context) error {
+			_, err := replicas[0].process.PutBucket(ctx, key.Bucket, bucket.Change{Home: true})
+			return err
+		})
+		for first := 0; first < message.MaxItems; first += message.MaxOps {
+			setFields(replicas[0], first, message.MaxOps)
+		}
+		for i, c := range []struct{ missed, maxTrips int }{{1, 19}, {600, 25}} {
+			w.wait(10 * time.Second)
+			reconnect, first := w.net.Cut(linksBetween(replicas[0], replicas[1:]...)...), (i+1)*message.MaxItems
+			setFields(replicas[1], first, c.missed)
+			w.wait(4 * roundTrip)
+			reconnect()
+			began := w.sched.Now()
+			done := setFields(replicas[0], first, 1)
+			trips := int((w.sched.Now() - began) / roundTrip)
+			if t.Logf("%d missed fields: %d round trips", c.missed, trips); !done.Ops[0].Was || trips > c.maxTrips {
+				t.Errorf("found the oldest missed field: %t; want it within %d round trips", done.Ops[0].Was, c.maxTrips)
+			}
+		}
+	})
+}

@@ -60,6 +60,13 @@ func recoveringRoleBugs() []plantedBug {
 			new:  "true",
 		},
 		{
+			name: "a recovering node compares all recent items", breaks: keepsServing,
+			pkg: "./chaos/sim", test: "TestReturningHomeComparesFewItems",
+			file: "coordinator/internal/home/catchup.go",
+			old:  "limit := minRecentItems",
+			new:  "limit := message.MaxItems",
+		},
+		{
 			name: "a recovering node takes a lease", breaks: keepsServing,
 			pkg: "./chaos/sim", test: "TestRecoveringReplicaTakesNoLease",
 			file: "coordinator/internal/home/procedure.go",
