@@ -50,7 +50,7 @@ func sessionTokenBugs() []plantedBug {
 			pkg: "./chaos/sim", test: "TestExpiredValueStaysExpiredInASession",
 			file: "coordinator/internal/read/session.go",
 			old:  "max(r.LatestStamp(), lastExpiry)",
-			new:  "r.LatestStamp()",
+			new:  "max(r.LatestStamp(), 0*lastExpiry)",
 		},
 		{
 			name: "a session judges expiries before its token", breaks: readsMonotonically,
