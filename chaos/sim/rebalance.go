@@ -41,6 +41,9 @@ func (w *world) startChange(f plan.Fault) (heal func()) {
 	case plan.JoinGuests:
 		o.Kind, o.Nodes = rebalance.KindJoin, listNames(w.machines[w.plan.Nodes:])
 	case plan.MoveReplicas:
+		if len(w.runningMembers()) < 2*w.plan.Mix.Bucket.N {
+			return nil // the successors have not joined
+		}
 		o.Kind, o.Nodes = rebalance.KindLeave, listNames(w.ownersOf(w.key(f.Key-1), w.plan.Mix.Bucket.N))
 	case plan.RemoveMember:
 		o.Kind, heal = rebalance.KindRemove, w.decommission(m, f)

@@ -52,7 +52,7 @@ type mixGenerator struct {
 	bursts     int
 	increments int
 
-	hasSessions, hasTTLs, hasWeakQuorums, hasWriteIDs bool
+	hasSessions, hasTTLs, hasWeakQuorums, hasWriteIDs, hasMove bool
 }
 
 // DrawMixed generates a run that combines features at random: bucket properties, sessions, TTLs, watchers, latency,
@@ -68,7 +68,7 @@ func DrawMixed(seed uint64) Plan {
 	g.Repairs = core.RepairOptions{
 		Exchange: g.between(10*time.Second, 30*time.Second), SecondLook: 200 * time.Millisecond, Scrub: time.Hour,
 		ReapEvery: g.between(2*time.Second, 5*time.Second), OldWrites: time.Second, Patience: burstLength,
-		Reap: reap.Rules{After: pick(g.rng, time.Second, time.Second, time.Hour), Skew: time.Second, IDMemory: IDMemory},
+		Reap: reap.Rules{After: pick(g.rng, time.Second, 2*time.Second, 5*time.Second, time.Hour), Skew: time.Second, IDMemory: IDMemory},
 	}
 	g.drawBucket()
 	g.drawWatchers()
@@ -90,10 +90,10 @@ func (g *mixGenerator) between(least, most time.Duration) time.Duration {
 
 func (g *mixGenerator) drawBucket() {
 	b := &g.Mix.Bucket
-	b.N, b.Home, b.ReplicasOnly = min(g.Nodes, pick(g.rng, 3, 3, 3, 3, 3, 3, 1, 2, 4, 5)), g.withChance(20), g.withChance(50)
+	b.N, b.Home, b.ReplicasOnly = min(g.Nodes, pick(g.rng, 3, 3, 3, 3, 3, 3, 3, 1, 1, 2, 4, 5)), g.withChance(20), g.withChance(50)
 	b.Policy = pick(g.rng, bucket.Siblings, bucket.LWW)
 	if g.hasTTLs && g.withChance(30) {
-		b.TTL = g.drawTTL()
+		b.TTL = g.drawTTL(time.Second)
 	}
 	if g.withChance(50) {
 		b.ReapAfter = g.between(time.Second, 6*time.Second).Truncate(time.Second)
@@ -103,12 +103,12 @@ func (g *mixGenerator) drawBucket() {
 	}
 }
 
-// drawTTL returns a TTL that usually runs out during the next burst.
-func (g *mixGenerator) drawTTL() time.Duration {
+// drawTTL returns a TTL for a request at the given time. It usually runs out in the middle of the next burst.
+func (g *mixGenerator) drawTTL(at time.Duration) time.Duration {
 	if g.withChance(20) {
 		return g.between(MinTTL, burstLength).Truncate(Tick)
 	}
-	return g.between(burstPeriod-time.Second, burstPeriod+time.Second).Truncate(Tick)
+	return (burstPeriod - at%burstPeriod + g.between(burstLength/3, 2*burstLength/3)).Truncate(Tick)
 }
 
 func (g *mixGenerator) drawWatchers() {
@@ -137,10 +137,10 @@ func (g *mixGenerator) drawTopology() {
 		g.addJoin(at, 1)
 	case draw == 1:
 		g.addFault(SetWeight, at, 1, roles[1])
-	case draw < 4 && spare > 0:
-		g.addFault(Leave, at, 1, roles[1])
-	case draw < 7 && !hasOutage && n <= 3 && (spare >= n || draw == 4):
+	case !hasOutage && n <= 3 && (spare >= n || draw == 9):
 		g.drawMove(at, n-spare)
+	case draw < 5 && spare > 0:
+		g.addFault(Leave, at, 1, roles[1])
 	}
 }
 
@@ -148,8 +148,8 @@ func (g *mixGenerator) drawTopology() {
 // too, so the plan gets time for garbage collection, and a watcher that misses the move. It has few keys, because a reset
 // that one key causes would hide a missed delete of another.
 func (g *mixGenerator) drawMove(at time.Duration, missing int) {
-	if missing > 0 {
-		g.addJoin(g.between(time.Second/2, min(at, burstPeriod)), missing)
+	if g.hasMove = true; missing > 0 {
+		g.addJoin(g.between(time.Second/2, time.Second), missing)
 	}
 	g.Keys, g.Length = 1+g.rng.IntN(2), time.Duration(g.bursts)*burstPeriod+IDMemory
 	g.addFault(MoveReplicas, pick(g.rng, at, g.Length-burstLength, g.Length-time.Second), 1, 0).Key = 1
@@ -176,14 +176,14 @@ func (g *mixGenerator) drawBurst(start time.Duration) {
 	focus := Fault{At: start, For: burstLength, Node: g.rng.IntN(g.Nodes)}
 	for range pick(g.rng, 0, 1, 1, 1, 1, 2, 3) {
 		kind := pick(g.rng, Isolate, pick(g.rng, Cut, CutOneWay, Flap, Lag, MessageLoss, Duplication, Kill, PowerCut, Pause))
-		focus = *g.addFault(kind, start+g.between(0, burstLength/6), g.between(burstLength/3, burstLength), g.rng.IntN(g.Nodes))
+		focus = *g.addFault(kind, start+g.between(0, burstLength/6), g.between(burstLength/2, burstLength), g.rng.IntN(g.Nodes))
 	}
 	for key := range g.Keys {
 		g.drawWriters(start, key, focus)
 		// A reader stays with one key, and for a burst with one node. Its session token is then often old enough for one replica.
 		read := Op{Kind: Read, Client: g.Keys + 1 + key, Node: pick(g.rng, focus.Node, focus.Node, g.rng.IntN(g.Nodes)), Key: key}
 		for range 1 + g.rng.IntN(4) {
-			read.At = start + g.between(time.Second, burstLength+time.Second)
+			read.At = pick(g.rng, start+g.between(0, 2*burstLength), focus.At+focus.For-g.between(0, time.Second/2))
 			g.addOp(read)
 		}
 	}
@@ -195,19 +195,34 @@ func (g *mixGenerator) drawWriters(start time.Duration, key int, focus Fault) {
 	kinds := pick(g.rng, []OpKind{Write}, []OpKind{Write, Delete}, []OpKind{Delete})
 	switch {
 	case start == 0:
-		kinds = append(kinds, Write, Write)
+		kinds = append(kinds, Write)
+	case g.hasMove && g.withChance(50):
+		kinds = []OpKind{Delete}
 	case g.hasTTLs:
 		kinds = pick(g.rng, kinds, []OpKind{Expire}, []OpKind{Expire}, append(kinds, Expire))
 	}
-	for range 1 + g.rng.IntN(6) {
-		o := Op{Key: key, Client: key + g.rng.IntN(2), At: start + g.between(0, burstLength), Node: g.rng.IntN(g.LastMachine() + 1)}
-		if g.withChance(35) { // a node is furthest behind when its fault ends
-			o.Node, o.At = focus.Node, focus.At+focus.For+g.between(-300*time.Millisecond, 50*time.Millisecond)
-		}
-		if o.Kind = pick(g.rng, kinds...); g.withChance(25) {
-			o.Kind = Read
-		}
+	add := func(at time.Duration, node int) {
+		o := Op{Kind: pick(g.rng, kinds...), Key: key, Client: key + pick(g.rng, 0, 0, 0, 1), At: at, Node: node}
 		g.addOp(o)
+		if g.withChance(40) { // check the effect before the next write hides it
+			o.Kind, o.Node = Read, g.drawNodeAvoiding(focus.Node)
+			g.addOp(o)
+		}
+	}
+	for range 1 + g.rng.IntN(3) {
+		add(start+g.between(0, 2*burstLength/3), g.drawNodeAvoiding(focus.Node))
+	}
+	if g.withChance(60) { // a node is furthest behind when its fault ends
+		add(focus.At+focus.For+g.between(-150*time.Millisecond, 20*time.Millisecond), focus.Node)
+	}
+}
+
+// drawNodeAvoiding returns any machine, but rarely the faulty one, at which a client would spend the burst waiting.
+func (g *mixGenerator) drawNodeAvoiding(faulty int) int {
+	for {
+		if node := g.rng.IntN(g.LastMachine() + 1); node != faulty || g.withChance(20) {
+			return node
+		}
 	}
 }
 
@@ -254,9 +269,9 @@ func (g *mixGenerator) drawWriteOptions(o *Op) {
 	}
 	switch {
 	case o.Kind == Expire:
-		o.TTL = pick(g.rng, 0, time.Hour, g.drawTTL(), g.drawTTL())
+		o.TTL = pick(g.rng, 0, time.Hour, g.drawTTL(o.At), g.drawTTL(o.At))
 	case o.Kind == Write && g.hasTTLs && g.withChance(70):
-		o.TTL = g.drawTTL()
+		o.TTL = g.drawTTL(o.At)
 	}
 	isOverwrite := o.Kind == Delete || (o.Kind == Write && (g.Mix.IsLastWriteWins() || g.withChance(60)))
 	if isOverwrite && o.Context == NoContext {
