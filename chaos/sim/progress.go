@@ -20,6 +20,12 @@ func (w *world) checkProgress() {
 	}
 	outage := w.plan.Faults[i]
 	w.checkChangeProgress(w.machines[outage.Node])
+	// Gossip tells a real node that it has left, and it exits. A simulated one may not find out, and would keep its watchers.
+	for _, m := range w.machines {
+		if m.isRemoved() {
+			m.crash(loseNothing, true)
+		}
+	}
 	var keys []int
 	for k := range w.plan.Keys {
 		if !w.mayDependOnDownMember(k, w.zero+outage.At) {

@@ -176,14 +176,14 @@ func (g *mixGenerator) drawBurst(start time.Duration) {
 	focus := Fault{At: start, For: burstLength, Node: g.rng.IntN(g.Nodes)}
 	for range pick(g.rng, 0, 1, 1, 1, 1, 2, 3) {
 		kind := pick(g.rng, Isolate, pick(g.rng, Cut, CutOneWay, Flap, Lag, MessageLoss, Duplication, Kill, PowerCut, Pause))
-		focus = *g.addFault(kind, start+g.between(0, burstLength/6), g.between(burstLength/2, burstLength), g.rng.IntN(g.Nodes))
+		focus = *g.addFault(kind, start+g.between(0, burstLength/6), g.between(2*burstLength/3, burstLength), g.rng.IntN(g.Nodes))
 	}
 	for key := range g.Keys {
 		g.drawWriters(start, key, focus)
 		// A reader stays with one key, and for a burst with one node. Its session token is then often old enough for one replica.
 		read := Op{Kind: Read, Client: g.Keys + 1 + key, Node: pick(g.rng, focus.Node, focus.Node, g.rng.IntN(g.Nodes)), Key: key}
-		for range 1 + g.rng.IntN(4) {
-			read.At = pick(g.rng, start+g.between(0, 2*burstLength), focus.At+focus.For-g.between(0, time.Second/2))
+		lateInFault, afterBurst := focus.At+focus.For-g.between(0, time.Second/2), start+g.between(burstLength, 2*burstLength)
+		for _, read.At = range []time.Duration{lateInFault, afterBurst, start + g.between(0, burstPeriod/2)} {
 			g.addOp(read)
 		}
 	}
@@ -210,7 +210,7 @@ func (g *mixGenerator) drawWriters(start time.Duration, key int, focus Fault) {
 		}
 	}
 	for range 1 + g.rng.IntN(3) {
-		add(start+g.between(0, 2*burstLength/3), g.drawNodeAvoiding(focus.Node))
+		add(focus.At+g.between(0, pick(g.rng, time.Second/2, 2*time.Second)), g.drawNodeAvoiding(focus.Node))
 	}
 	if g.withChance(60) { // a node is furthest behind when its fault ends
 		add(focus.At+focus.For+g.between(-150*time.Millisecond, 20*time.Millisecond), focus.Node)
@@ -238,7 +238,7 @@ func (g *mixGenerator) addOp(o Op) {
 	}
 	o.ID, o.Context = len(g.Ops), NoContext
 	o.Timeout = (g.between(300*time.Millisecond, 2*time.Second) + 4*g.RoundTrip) | 1
-	o.InSession = g.hasSessions && o.Client%4 > 0 && o.Kind != Expire && o.Kind != AddToCounter
+	o.InSession = g.hasSessions && (o.Client > g.Keys || o.Client%4 > 0) && o.Kind != Expire && o.Kind != AddToCounter
 	if !isCounter && o.Kind != Expire && g.withChance(30) {
 		o.Context = pick(g.rng, LastContext, LastContext, OldContext)
 	}
@@ -254,7 +254,7 @@ func (g *mixGenerator) drawQuorums(o *Op) {
 	o.N, o.R, o.W = b.N, b.N/2+1, b.N/2+1
 	switch {
 	case o.InSession && o.Kind == Read:
-		o.R = pick(g.rng, 1, 1, 1, o.R)
+		o.R = pick(g.rng, 1, 1, 1, 1, 1, o.R)
 	case g.hasWeakQuorums && !o.InSession && !b.Home && g.withChance(50):
 		o.R, o.W = 1+g.rng.IntN(b.N), 1+g.rng.IntN(b.N)
 		o.Sloppy = !b.ReplicasOnly && g.withChance(30)
