@@ -16,6 +16,8 @@ type loneSessions struct {
 
 func (s loneSessions) View() ring.View { return s.view }
 
+func (s loneSessions) Digest() uint64 { return s.view.Digest() }
+
 func (s loneSessions) ReadClock() (kv.HLC, error) { return s.clock.Now(), nil }
 
 func (loneSessions) CheckSupport() error { return nil }
