@@ -112,6 +112,8 @@ func runBug(s settings, b plantedBug, from *build) (verdict, error) {
 		return verdict{}, nil
 	case bytes.Contains(out, []byte("--- FAIL: "+b.test)):
 		return verdict{checkers: "`" + b.test + "`"}, nil
+	case bytes.Contains(out, []byte("broken invariant: ")): // the panic ends the test before it is reported as failed
+		return verdict{checkers: "invariant, in `" + b.test + "`"}, nil
 	}
 	return verdict{}, fmt.Errorf("%w\n%s", err, out)
 }
