@@ -36,10 +36,12 @@ func (s *Server) replyToPublisher(req *transport.Request, reply []byte, err erro
 	s.replyBytes(req, reply, err)
 }
 
-// finishPublishReply reads the promise that ends a reply, and passes it to accept.
+// finishPublishReply reads the promise that ends a reply, if the request has asked for one, and passes it to accept.
 func finishPublishReply(rd *wire.Reader, accept func(pubsub.Filter)) error {
-	if wanted := pubsub.ReadFilter(rd); rd.Err() == nil {
-		accept(wanted)
+	if accept != nil {
+		if wanted := pubsub.ReadFilter(rd); rd.Err() == nil {
+			accept(wanted)
+		}
 	}
 	return rd.Finish("publish reply")
 }

@@ -120,9 +120,13 @@ func decodePublication(b []byte) (Publication, error) {
 }
 
 // Publish asks a node to deliver a pub/sub message, and returns the number of its clients that received the
-// message. The function accept receives the node's promise: see [pubsub.Routes.BeginRenewal].
+// message. If accept is not nil, it receives the node's promise: see [pubsub.Routes.BeginRenewal].
 func (c *Client) Publish(ctx context.Context, to kv.NodeID, p Publication, accept func(pubsub.Filter)) (receivers int, err error) {
-	b, err := c.call(ctx, to, methodPublishRenewing, p)
+	method := methodPublish
+	if accept != nil {
+		method = methodPublishRenewing
+	}
+	b, err := c.call(ctx, to, method, p)
 	if err != nil {
 		return 0, err
 	}
@@ -177,7 +181,11 @@ func decodeBatches(body []byte) (all Batches, err error) {
 
 // PublishBatches asks a node to deliver batches of pub/sub messages to its clients. See [Client.Publish] for accept.
 func (c *Client) PublishBatches(ctx context.Context, to kv.NodeID, all Batches, accept func(pubsub.Filter)) error {
-	b, err := c.call(ctx, to, methodBatchesRenewing, all)
+	method := methodPublishBatches
+	if accept != nil {
+		method = methodBatchesRenewing
+	}
+	b, err := c.call(ctx, to, method, all)
 	if err != nil {
 		return err
 	}
