@@ -139,6 +139,14 @@ func TestOverwriteBesideWipedReplica(t *testing.T) {
 	})
 }
 
+func TestOverwriteWithOwnNNeedsOnlyItsReplicas(t *testing.T) {
+	forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, _ []string) {
+		s.isolate(0)
+		p.N = 1
+		s.must(s.put(0, p))
+	})
+}
+
 func TestOverwriteWithSlowClientClock(t *testing.T) {
 	forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, want []string) {
 		s.must(s.put(0, coordinator.Put{Value: []byte("old")}))

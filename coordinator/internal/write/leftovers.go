@@ -186,7 +186,7 @@ func (rep *Replication) runRemovalRound(ctx context.Context, l leftovers) (next 
 		q.Hedge, q.Linger = message.HedgeAll, rep.stragglerDelay(ctx)
 	}
 	err = wr.pool.RunWithPlan(ctx, in.Key, in.Options, func(pl quorum.Plan) (err error) {
-		if !pl.Owns(wr.pool.Self) {
+		if !pl.MayCoordinate(wr.pool.Self) {
 			return message.ErrNotOwner
 		}
 		l.allAcked = l.allAcked && pl.View.Digest() == rep.Plan.View.Digest()

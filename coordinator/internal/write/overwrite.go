@@ -51,9 +51,22 @@ func (wr *Writer) readBeforeWrite(ctx context.Context, pl quorum.Plan, in *Reque
 	return wr.collectPreRead(ctx, pl, in, q)
 }
 
+// collectPreRead also reads the quorum of the bucket's n, if the request has chosen another. An overwrite does without that quorum
+// if it must, so that a write with n=1 needs only its one replica.
 func (wr *Writer) collectPreRead(ctx context.Context, pl quorum.Plan, in *Request, q read.Request) error {
+	wide := pl.WithFactors(in.factors)
+	if !in.isStrict || !in.Condition.IsZero() || len(wide.Groups) == len(pl.Groups) {
+		return wr.collectFrom(ctx, wide, in, q)
+	}
+	if err := wr.collectFrom(ctx, wide, in, q.BestEffort()); err != nil || in.hasReadQuorum() {
+		return err
+	}
+	return wr.collectFrom(ctx, pl, in, q)
+}
+
+func (wr *Writer) collectFrom(ctx context.Context, pl quorum.Plan, in *Request, q read.Request) error {
 	in.preReadAt = wr.pool.Clock.Time()
-	found, err := wr.reader.Collect(ctx, pl.WithFactors(in.factors), q)
+	found, err := wr.reader.Collect(ctx, pl, q)
 	in.PreRead = &found
 	if _, isShortfall := errors.AsType[*kv.Error](err); isShortfall && in.Condition.IsZero() && in.hasReadQuorum() {
 		return nil
