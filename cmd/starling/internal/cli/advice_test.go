@@ -30,7 +30,7 @@ func projectTexts(t *testing.T) map[string][]string {
 	texts := make(map[string][]string)
 	err := docstest.WalkProject("../../../..", func(path string) error {
 		kind := filepath.Ext(path)
-		if strings.HasSuffix(path, "_test.go") ||
+		if strings.HasSuffix(path, "_test.go") || strings.Contains(path, "sync/testdata/") || // stored replicas begin with "starling"
 			!slices.Contains([]string{".go", ".md", ".js", ".txt", ".yml", ".yaml", ".service"}, kind) {
 			return nil
 		}
