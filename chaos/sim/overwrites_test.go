@@ -247,3 +247,78 @@ func TestClearFindsMissedItems(t *testing.T) {
 		}))
 	})
 }
+
+func (s *overwriteScene) expectRefusedID(err error) {
+	s.t.Helper()
+	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeWriteIDExpired {
+		s.t.Errorf("the write returned %v, want write_id_expired", err)
+	}
+}
+
+func (s *overwriteScene) setExpiry() {
+	s.t.Helper()
+	s.must(s.mutate(0, quorum.Quorum, coordinator.Op{Verb: coordinator.VerbExpire, Ends: time.Now().Add(renewalTTL).UnixMilli()}))
+}
+
+// TestOverwriteWithSlowClockRemovesExpiry cannot reach all replicas, and is coordinated by one that has or has missed the expiry.
+func TestOverwriteWithSlowClockRemovesExpiry(t *testing.T) {
+	for _, at := range []int{0, 2} {
+		playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+			s.missWrites()
+			s.setExpiry()
+			p := overwriteWith("new")
+			p.WriteID, p.FirstAttempt = s.newID(-10*time.Second), true
+			s.must(s.put(at, p))
+			s.wait(2 * renewalTTL)
+			s.expectValues("new")
+		})
+	}
+}
+
+// TestOverwriteWithForgottenID sends a first attempt that may be late, because its key has had more writes than it remembers ids.
+func TestOverwriteWithForgottenID(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		for range kv.MaxIDs + 1 {
+			s.must(s.put(0, coordinator.Put{Value: []byte("newer"), Overwrite: true, WriteID: s.newID(0), FirstAttempt: true}))
+		}
+		for _, p := range []coordinator.Put{overwriteWith(), {Ops: []coordinator.Op{{Verb: coordinator.VerbRemove}}}} {
+			p.WriteID, p.FirstAttempt = s.newID(-10*time.Second), true
+			s.expectRefusedID(s.put(0, p))
+		}
+		s.must(s.put(0, coordinator.Put{Value: []byte("late"), Overwrite: true, WriteID: s.newID(-10 * time.Second), FirstAttempt: true}))
+		s.expectValues("late", "newer")
+	})
+}
+
+// TestOverwriteAfterFailover deletes a key with a slow clock, through a node that may first try a silent replica.
+func TestOverwriteAfterFailover(t *testing.T) {
+	for _, p := range []coordinator.Put{overwriteWith(), {Ops: []coordinator.Op{{Verb: coordinator.VerbRemove}}}} {
+		playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+			forwarder := s.machines[slices.IndexFunc(s.machines, func(m *machine) bool { return !slices.Contains(s.replicas, m) })]
+			for _, silent := range s.replicas {
+				s.must(s.put(0, overwriteWith("old")))
+				resume := s.net.Stall(virtual.Link{From: forwarder.id, To: silent.id})
+				p.Key, p.WriteID, p.FirstAttempt = s.subject, s.newID(-10*time.Second), true
+				s.must(s.callCoordinator(forwarder, func(ctx context.Context, c *coordinator.Coordinator) error {
+					_, err := c.Put(ctx, p)
+					return err
+				}))
+				s.expectValues()
+				resume()
+			}
+		})
+	}
+}
+
+func TestOverwriteRetriedInSessionWithSlowClock(t *testing.T) {
+	forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, want []string) {
+		old := coordinator.Put{Value: []byte("old"), Options: coordinator.Options{Session: new(message.Session)}}
+		s.must(s.put(0, old))
+		p.WriteID, p.Session = s.newID(-10*time.Second), &message.Session{After: old.Session.Token()}
+		if err := s.put(0, p); err != nil {
+			s.expectRefusedID(err)
+			return
+		}
+		s.expectValues(want...)
+	})
+}

@@ -131,14 +131,14 @@ func TestExpiryAfterItsIDIsForgotten(t *testing.T) {
 			}
 			return s.writeAgain(ctx, c)
 		})
-		s.runStep(3, func(ctx context.Context, c *coordinator.Coordinator) error {
-			if e, ok := errors.AsType[*kv.Error](send(ctx, c)); !ok || e.Code != kv.CodeWriteIDExpired {
-				return errors.New("a retry with a forgotten id was not refused with write_id_expired")
-			}
-			return nil
-		})
-		request.First = true
-		s.runStep(0, send)
+		for _, request.First = range []bool{false, true} {
+			s.runStep(3, func(ctx context.Context, c *coordinator.Coordinator) error {
+				if e, ok := errors.AsType[*kv.Error](send(ctx, c)); !ok || e.Code != kv.CodeWriteIDExpired {
+					return errors.New("an attempt with a forgotten id was not refused with write_id_expired")
+				}
+				return nil
+			})
+		}
 		s.runStep(0, s.checkSpared)
 	})
 }
@@ -175,12 +175,10 @@ func playRetryThatKeepsData(t *testing.T, ops []coordinator.Op, want string) {
 		_, err := c.Mutate(ctx, request)
 		return err
 	}
-	s.runStep(2, func(ctx context.Context, c *coordinator.Coordinator) error {
-		if err := send(ctx, c); (err == nil) != (want == "") {
-			t.Errorf("the retry returned %v, but must fail exactly if it leaves a counter", err)
-		}
-		return nil
-	})
+	if want != "" {
+		request.W = coordinator.One // a removal with a majority would be refused
+	}
+	s.runStep(2, send)
 	s.runStep(3, func(ctx context.Context, c *coordinator.Coordinator) error {
 		got, err := c.Query(ctx, queryAll(s.subject))
 		if err == nil && string(got.Own.Data) != want {

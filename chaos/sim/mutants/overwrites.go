@@ -74,8 +74,8 @@ func leftoverBugs() []plantedBug {
 			name: "a strict overwrite removes newer versions too", breaks: leavesValue,
 			pkg: "./chaos/sim", test: "TestConcurrentOverwritesLeaveValue",
 			file: "coordinator/internal/write/leftovers.go",
-			old:  "return v.Value.Stamp < limit &&",
-			new:  "return v.Dot != l.dot &&",
+			old:  "return v.Value.Stamp < limit ||",
+			new:  "return v.Dot != l.dot ||",
 		},
 		{
 			name: "a strict overwrite goes beyond its id without all replicas", breaks: leavesValue,

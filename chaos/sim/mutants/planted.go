@@ -355,8 +355,8 @@ func replacementBugs() []plantedBug {
 			name: "a retried delete ignores the time of its id", breaks: "a late retry replaces no newer value",
 			pkg: coordinator, test: "TestLastWriteWinsDeleteWithSlowClock",
 			file: "coordinator/internal/write/overwrite.go",
-			old:  "return in.Fresh && ",
-			new:  "return ",
+			old:  "isFirst := in.Fresh || ",
+			new:  "isFirst := true || ",
 		},
 	}
 }

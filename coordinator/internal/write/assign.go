@@ -94,7 +94,7 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 	if err := in.CheckID(base, now); err != nil {
 		return Assignment{}, err
 	}
-	if !in.Searched && (in.needsOtherReplicas(base) || in.mayRestartTTL(now)) {
+	if !in.Searched && in.needsOtherReplicas(base, now) {
 		return Assignment{}, errUnseen
 	}
 	values, _ := read.Visible(in.policy, base, now)
@@ -102,12 +102,7 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 		return Assignment{}, err
 	}
 	s := newSibling(in, base, now)
-	live, err := in.order.recordExpiry(in, base, s.Stamp)
-	if err != nil {
-		return Assignment{}, err
-	}
-	keepExpiry := live.Told() != 0 && live.HasUnrecordedExpiry(s.Stamp)
-	live, seen, err := in.dropOverwritten(in.dropFirstRead(live, keepExpiry), keepExpiry)
+	live, seen, err := in.dropReplaced(base, s.Stamp)
 	if err != nil {
 		return Assignment{}, err
 	}
@@ -119,10 +114,28 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 	return Assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, nil
 }
 
+// dropReplaced is [Request.dropOverwritten] for a write with the given timestamp, which also discards expired data.
+func (in *Request) dropReplaced(base kv.Record, stamp kv.HLC) (kv.Record, vclock.Clock, error) {
+	live, err := in.order.recordExpiry(in, base, stamp)
+	if err != nil {
+		return base, nil, err
+	}
+	keepExpiry := live.Told() != 0 && live.HasUnrecordedExpiry(stamp)
+	rest, seen, err := in.dropOverwritten(in.dropFirstRead(live, keepExpiry), keepExpiry)
+	if err != nil {
+		return base, nil, err
+	}
+	return rest, seen, in.checkSpared(rest, seen, keepExpiry)
+}
+
 // needsOtherReplicas reports whether the local record is not enough for the write. A strict overwrite must read a counter first,
-// because afterwards it could not tell the old increments from those that were added to its own value.
-func (in *Request) needsOtherReplicas(base kv.Record) bool {
-	return !base.Clock.Dominates(in.Token.Seen) || (in.isStrict && slices.ContainsFunc(base.Live, isTotal))
+// because afterwards it could not tell the old increments from those that were added to its own value. It must also read before it
+// may replace an expiry that is newer than its write ID.
+func (in *Request) needsOtherReplicas(base kv.Record, now time.Time) bool {
+	needsRead := func(v kv.Version) bool {
+		return isTotal(v) || (v.Value.Kind == kv.KindEnd && !in.WriteID.IsZero() && v.Value.Stamp.Time().After(in.overwriteCutoff(base)))
+	}
+	return !base.Clock.Dominates(in.Token.Seen) || in.mayRestartTTL(now) || (in.isStrict && slices.ContainsFunc(base.Live, needsRead))
 }
 
 // replaceRetries removes from r the other copies of the writes that the client's token replaces, and keeps later

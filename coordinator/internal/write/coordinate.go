@@ -39,9 +39,6 @@ func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.Fo
 		return message.PutResult{}, err
 	}
 	done, err := wr.Replicate(ctx, pl, rep)
-	if err == nil && rep.hasSparedCounter() {
-		return message.PutResult{}, errCounterMoved
-	}
 	if err != nil || !rep.Request.removesLeftovers() {
 		return done, err
 	}
@@ -89,8 +86,8 @@ func (wr *Writer) assignIf(ctx context.Context, pl quorum.Plan, in Request) (*Re
 	return wr.assignOrRead(ctx, pl, in, q)
 }
 
-// assignOrRead applies a put or delete to the local record. It first reads the reachable replicas only if the token
-// covers versions that this node lacks, if the key has expired, or if a strict overwrite finds a counter.
+// assignOrRead applies a put or delete to the local record. It first reads the reachable replicas only if the key has
+// expired, or if [Request.needsOtherReplicas] says so.
 func (wr *Writer) assignOrRead(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
 	rep, err := wr.assignLocally(ctx, pl, in)
 	if errors.Is(err, errExpired) {

@@ -78,12 +78,13 @@ func (l *leftovers) findLimits(in *Request, r kv.Record) (safe, wanted kv.HLC) {
 		return l.stamp, l.stamp
 	}
 	isSole := len(r.Attempts(in.WriteID)) <= 1
+	isFirst := isSole && l.isFirst && in.WriteID.Compare(r.IDFloor) > 0 // a busy record may have forgotten a retry
 	switch {
 	case !isSole && !r.Holds(l.dot):
 		return 0, 0
-	case isSole && l.isFirst && in.Session != nil:
+	case isFirst && in.Session != nil:
 		return min(l.stamp, max(l.issued+millisecond, in.Session.After+1)), l.stamp
-	case isSole && l.isFirst:
+	case isFirst:
 		return min(l.stamp, l.issued+millisecond), l.stamp
 	}
 	wanted = min(l.stamp, l.issued+millisecond)
@@ -116,12 +117,23 @@ func (l *leftovers) removeFrom(in *Request, r kv.Record, hasAllAttempts bool) (k
 		return r, nil
 	case r.LatestStamp() < limit: // the write that has replaced the put seems older than it
 		return r, errClocksDisagree
-	case r.SplitsCounter(nil, limit.Time()) && l.hasOlderCounter(r):
+	case r.SplitsCounter(nil, wanted.Time()) && l.hasOlderCounter(r):
 		return r, errCounterMoved
 	}
-	// An expiry that had passed does not affect the put, and removing it would bring back the key's items.
+	return l.dropOlder(r, limit, wanted), nil
+}
+
+// dropOlder returns r without the values and tombstones before limit, and without the increments and expiries before wanted. Those
+// replace no value, so they cannot be part of a cycle of removals.
+func (l *leftovers) dropOlder(r kv.Record, limit, wanted kv.HLC) kv.Record {
+	// Removing an expiry that has passed without being recorded would bring back the key's items.
 	keepExpiry := r.Told() != 0 && r.HasUnrecordedExpiry(l.stamp)
-	return r.Replace(func(v kv.Version) bool { return v.Value.Stamp < limit && (v.Value.Kind != kv.KindEnd || !keepExpiry) }), nil
+	return r.Replace(func(v kv.Version) bool {
+		if v.Value.Kind == kv.KindEnd {
+			return v.Value.Stamp < wanted && !keepExpiry
+		}
+		return v.Value.Stamp < limit || (isTotal(v) && v.Value.Stamp < wanted)
+	})
 }
 
 // hasOlderCounter reports whether r has a counter that the put has neither begun nor read.
@@ -134,7 +146,7 @@ func (l *leftovers) hasOlderCounter(r kv.Record) bool {
 
 var (
 	errClocksDisagree = &kv.Error{
-		Code: kv.CodeNotReady, Outcome: kv.Unknown, RetryAfter: time.Second,
+		Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,
 		Message: "the nodes' clocks disagreed, so an older value may remain as a sibling: overwrite the key again under a new write id",
 	}
 	errReplacedMeanwhile = &kv.Error{
@@ -144,17 +156,27 @@ var (
 )
 
 // assignRemoval returns the assignment of a round that removes leftovers.
-func (in *Request) assignRemoval(base kv.Record, now time.Time) (Assignment, error) {
+func (in *Request) assignRemoval(base kv.Record, now time.Time) (_ Assignment, err error) {
 	l := in.leftovers
+	if base.Told() != 0 {
+		if base, err = in.order.recordExpiry(in, base, l.stamp); err != nil {
+			return Assignment{}, err
+		}
+	}
 	next, err := l.removeFrom(in, base, l.allAcked && in.PreRead.Recount(quorum.All).Progress() == quorum.Reached)
 	return Assignment{record: next, dot: l.dot, token: in.tokenAfter(next, l.dot, now), repeated: true}, err
+}
+
+// mayHaveMissed reports whether the acknowledgments leave room for versions that the put has not seen. After a change of the layout,
+// this node may have counted itself for data that reached it later than the put.
+func (rep *Replication) mayHaveMissed() bool {
+	return rep.hasRival.Load() || (rep.Request.asksForUnseen() && rep.Broadcast != &rep.first)
 }
 
 // removeLeftovers completes a put that w replicas have stored, and returns its reply in place of done.
 func (rep *Replication) removeLeftovers(ctx context.Context, done message.PutResult) (message.PutResult, error) {
 	in := &rep.Request
-	// After a change of the layout, this node may have counted itself for data that reached it later than the put.
-	isDue := rep.hasRival.Load() || (in.asksForUnseen() && rep.Broadcast != &rep.first)
+	isDue := rep.mayHaveMissed()
 	if !isDue && len(rep.record.Live) == 1 {
 		return done, nil
 	}
@@ -171,10 +193,26 @@ func (rep *Replication) removeLeftovers(ctx context.Context, done message.PutRes
 			return message.PutResult{}, markIncomplete(err)
 		}
 	}
-	if len(latest.record.Live) > 1 && rep.wasClockBehind(latest.record) {
-		return message.PutResult{}, errClocksDisagree
+	return done, rep.checkRemaining(&l, latest.record)
+}
+
+// checkRemaining returns an error if the put's final record r has a version that the put should have replaced.
+func (rep *Replication) checkRemaining(l *leftovers, r kv.Record) error {
+	in := &rep.Request
+	isOverlooked := func(v kv.Version) bool {
+		if v.Value.Stamp >= l.stamp || in.isOwnVersion(v, l.dot) {
+			return false
+		}
+		endsPut := v.Value.Kind == kv.KindEnd && kv.Instant(v.Value.Expires) > l.stamp
+		return (endsPut && in.FirstAttempt && !l.hasRead) || ((endsPut || v.Value.Kind == kv.KindValue) && in.precedesSession(v))
 	}
-	return done, nil
+	switch {
+	case slices.ContainsFunc(r.Live, isOverlooked):
+		return errIDBehind
+	case len(r.Live) > 1 && rep.wasClockBehind(r):
+		return errClocksDisagree
+	}
+	return nil
 }
 
 // runRemovalRound reads the replicas, removes the leftovers, and waits until w replicas have stored the result.

@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
 )
 
 // A strict overwrite is a leaderless put or delete with Overwrite whose w is a majority, without fallback nodes. It must
@@ -87,10 +88,12 @@ func (in *Request) hasReadQuorum() bool {
 	return in.PreRead.Tally.Progress() == quorum.Reached || (in.isStrict && !slices.ContainsFunc(in.PreRead.Plan.Groups, isMostlyUnread))
 }
 
-// isProvenFirst reports whether the read before this first attempt would have found any acknowledged retry of it.
+// isProvenFirst reports whether this is the client's first attempt, and its read would have found any other acknowledged one. The
+// forwarding node may have tried another replica before.
 func (in *Request) isProvenFirst(base kv.Record) bool {
 	meetsRetries := in.isStrict || (in.policy == bucket.LWW && !in.Sloppy && !in.W.ByZone() && in.W.Overlaps(quorum.Quorum, in.MaxN))
-	return in.Fresh && meetsRetries && in.hasReadQuorum() && in.WriteID.Compare(base.IDFloor) > 0
+	isFirst := in.Fresh || (in.isStrict && in.FirstAttempt)
+	return isFirst && meetsRetries && in.hasReadQuorum() && in.WriteID.Compare(base.IDFloor) > 0
 }
 
 // overwriteCutoff returns the time up to which an overwrite with a write ID replaces versions. It is normally the
@@ -105,7 +108,7 @@ func (in *Request) overwriteCutoff(base kv.Record) time.Time {
 	switch {
 	case in.removesLeftovers() && in.mayBeLate:
 		return in.issuedAt().Add(-time.Millisecond)
-	case !in.removesLeftovers() && in.isProvenFirst(base) && in.preReadAt.After(in.issuedAt()):
+	case !in.removesLeftovers() && (in.Fresh || in.Tombstone) && in.isProvenFirst(base) && in.preReadAt.After(in.issuedAt()):
 		return in.preReadAt
 	}
 	return in.issuedAt()
@@ -143,20 +146,38 @@ func (in *Request) dropFirstRead(base kv.Record, keepExpiry bool) kv.Record {
 
 func isTotal(v kv.Version) bool { return v.Value.Kind == kv.KindTotal }
 
-// hasSparedCounter reports whether a retried removal with a majority has only recorded its write ID, and left the key's counter.
-func (rep *Replication) hasSparedCounter() bool {
-	in := &rep.Request
-	if in.Fresh || len(in.Ops) == 0 || in.Ops[0].Verb != message.VerbRemove || in.Ops[0].Item.Kind != 0 || len(rep.Changes) == 0 {
-		return false
+// checkSpared refuses a strict overwrite if its write ID makes it spare a version that it should replace. rest is the record without
+// the versions up to the cutoff, and seen covers those that the write replaces besides.
+func (in *Request) checkSpared(rest kv.Record, seen vclock.Clock, keepExpiry bool) error {
+	if !in.isStrict {
+		return nil
 	}
-	own := &rep.Changes[0]
-	return in.W.IsMajority(in.N) && own.Slot.Key == in.Key && !own.Dot.IsZero() && own.Record.SplitsCounter(nil, in.issuedAt())
+	for _, v := range rest.Live {
+		mustGo := in.replacesOnSecondRead(v) && !seen.Covers(v.Dot) && (v.Value.Kind != kv.KindEnd || !keepExpiry)
+		if mustGo && !in.isProvenFirst(rest) && (in.FirstAttempt || in.precedesSession(v)) {
+			return errIDBehind
+		}
+	}
+	return nil
 }
 
-// errCounterMoved fails a write that leaves a whole counter in place, because it cannot separate the increments that it
+// precedesSession reports whether the write's session may have seen v. A retry cannot simply replace such a version, because the
+// session may have written it after the first attempt.
+func (in *Request) precedesSession(v kv.Version) bool {
+	return in.Session != nil && v.Value.Stamp <= in.Session.After
+}
+
+// errIDBehind fails a write that cannot tell whether it is late, or its client's clock is slow.
+var errIDBehind = &kv.Error{
+	Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,
+	Message: "the key has data that is newer than the write id, which was not replaced: check the client's clock, " +
+		"and send the request again under a new write id, with X-Starling-Attempt: 1",
+}
+
+// errCounterMoved refuses a write that would leave a whole counter in place, because it cannot separate the increments that it
 // must replace from the newer ones that it must spare.
 var errCounterMoved = &kv.Error{
 	Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,
 	Message: "the counter has been incremented since this write began, so it was not replaced: " +
-		"send the request again under a new write id, with X-Starling-Attempt: 1",
+		"read the key, then write under a new id, with X-Starling-Attempt: 1",
 }

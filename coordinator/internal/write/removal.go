@@ -2,6 +2,7 @@ package write
 
 import (
 	"slices"
+	"time"
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
@@ -42,4 +43,31 @@ func (m *mutator) findClearTime(held []kv.Record) kv.HLC {
 func (m *mutator) isWrittenAfterClear(live kv.Record) bool {
 	isOlder := func(v kv.Version) bool { return v.Value.Kind != kv.KindTombstone && v.Value.Stamp <= m.clearedAt }
 	return m.clearedAt != 0 && len(live.Live) > 0 && !slices.ContainsFunc(live.Live, isOlder)
+}
+
+func (m *mutator) hasAttempt(held []kv.Record) bool {
+	return slices.ContainsFunc(held, func(r kv.Record) bool { return len(r.Attempts(m.WriteID)) > 0 })
+}
+
+// chooseCutoff returns the time after which an attempt that may be late spares data. That is the time in its write id, unless a node
+// has only passed a client's first attempt on to another replica. The read of a majority then shows that no attempt had been
+// acknowledged before it, so a slow client clock need not make the removal skip anything.
+func (m *mutator) chooseCutoff(held []kv.Record) time.Time {
+	if m.FirstAttempt && m.OnlyRemoves() && m.W.IsMajority(m.N) && !m.mayBeOvertaken(held) && m.preReadAt.After(m.issuedAt()) {
+		return m.preReadAt
+	}
+	return m.issuedAt()
+}
+
+// checkRemoved refuses a removal with a majority if its result, next, may still hold data from before the request began.
+func (m *mutator) checkRemoved(next kv.Record) error {
+	switch {
+	case m.author.First.IsZero() || !m.W.IsMajority(m.N) || !next.Shows(0):
+		return nil
+	case next.SplitsCounter(nil, m.author.First):
+		return errCounterMoved
+	case m.mayBeForgotten:
+		return errIDBehind
+	}
+	return nil
 }
