@@ -46,6 +46,13 @@ func (t *Txn) AppendState(ctx context.Context, dst []byte) ([]byte, error) {
 	return dst, err
 }
 
+// AppendDigest appends 8 bytes that stay the same while the key's contents do. A reader of a large key compares them between
+// its parts. The transaction must run at the key's home.
+func (t *Txn) AppendDigest(ctx context.Context, dst []byte) ([]byte, error) {
+	s, _, err := t.readWatchedState(ctx)
+	return binary.BigEndian.AppendUint64(dst, s.digest), err
+}
+
 // HasChanged reads a state from [Txn.AppendState], and reports whether the key has changed since. It may also return true
 // without a write, for example after a failover.
 func (t *Txn) HasChanged(ctx context.Context, rd *wire.Reader) (bool, error) {

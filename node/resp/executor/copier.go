@@ -243,13 +243,22 @@ func (e *execution) runRead(ctx context.Context, args [][]byte) (reply []byte, e
 	}
 	state := make([]byte, 8)
 	if from.Kind != 0 || next.Kind != 0 {
-		if state, err = e.keyStates(ctx, args[:1]); err != nil {
+		if state, err = e.readDigest(ctx, key); err != nil {
 			return nil, err
 		}
 	}
 	reply = append(wire.AppendBool(nil, true), state...)
 	reply = wire.AppendString(append(reply, byte(next.Kind)), next.Name)
 	return message.AppendOps(reply, ops), nil
+}
+
+// readDigest returns the 8 bytes by which a reader of several parts detects a change of the key.
+func (e *execution) readDigest(ctx context.Context, key kv.Key) ([]byte, error) {
+	t, err := e.txn.At(key)
+	if err != nil {
+		return nil, err
+	}
+	return t.AppendDigest(ctx, nil)
 }
 
 // Copying a large key takes several writes, and the destination is marked as partly copied until the last

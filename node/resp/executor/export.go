@@ -92,7 +92,7 @@ func (e *execution) exportLine(c *command.Call) ([]byte, error) {
 	}
 	// A push or pop at the front shifts all indexes, so the lines of a changing list would not fit together.
 	if in.Kind == kv.ItemList && (in.At.More || next.More) {
-		if next.State, err = e.keyStates(c.Ctx, c.Args[1:2]); err != nil {
+		if next.State, err = e.readDigest(c.Ctx, c.Key(1)); err != nil {
 			return nil, err
 		}
 		if in.At.More && !bytes.Equal(in.At.State, next.State) {
