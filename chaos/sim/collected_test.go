@@ -234,3 +234,47 @@ func TestChangeSparesDistantAbsentMember(t *testing.T) {
 		d.completeChange(w.machines[0], rebalance.KindLeave, w.machines[3])
 	})
 }
+
+// The collection follows the partition so soon that the feed's polls of the replicas have not timed out yet.
+func TestCollectedDeleteEarlyInAPartition(t *testing.T) {
+	for _, isNewFeed := range []bool{false, true} {
+		playNarrowScene(t, func(s narrowScene) {
+			at, first := s.w.addNode(), s.others[0]
+			s.runUntil("the non-member has started", at.isInSync)
+			if !isNewFeed {
+				first = at
+			}
+			late := s.writeAndMirror(first, 3)
+			s.w.net.Cut(linksBetween(at, s.replicas...)...)
+			late.followAt(at)
+			s.deleteAndCollect()
+			late.followAt(at)
+			s.retireMachines(s.replicas...)
+			late.expectDeleted(s.others[1], 1)
+		})
+	}
+}
+
+// The watcher first meets the successors' new disks while it cannot reach the replicas.
+func TestCollectedDeleteBeforeUnknownSuccessors(t *testing.T) {
+	playNarrowScene(t, func(s narrowScene) {
+		s.key.Bucket += "~one" // other partitions would cause a reset
+		owners := s.w.ownersOf(s.key, kv.MaxN)
+		s.replicas, s.others = owners[:3:3], owners[3:]
+		s.partition = uint16(s.w.view.Partition(s.key.Hash()))
+		at := s.w.addNode()
+		s.runUntil("the non-member has started", at.isInSync)
+		late := s.writeAndMirror(s.others[0], 3)
+		s.deleteAndCollect()
+		for _, m := range s.others {
+			s.loseDisk(m, plan.Wipe)
+			s.runUntil("the node has caught up", s.w.allInSync)
+		}
+		s.w.net.Cut(linksBetween(at, s.replicas...)...)
+		for range 8 {
+			late.followAt(at)
+		}
+		s.retireMachines(s.replicas...)
+		late.expectDeleted(s.others[1], 1)
+	})
+}

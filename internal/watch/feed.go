@@ -321,7 +321,7 @@ func (f *feed) appendChanges(id kv.NodeID, changes []*change, events []*Event, b
 // scanMember asks a cluster member to scan its records for changes that are no longer in its in-memory list
 // of recent changes.
 func (f *feed) scanMember(ctx context.Context, id kv.NodeID, m *member, since kv.Moment) error {
-	s, isComplete := f.newScan(m)
+	s, isComplete := f.newScan(ctx, m)
 	if s.c = s.c.advanceNode(id, since); since == 0 && isComplete {
 		s.c = Cursor{} // a new member needs nobody to vouch for it, and its predecessors may have handed over already
 	}

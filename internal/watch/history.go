@@ -24,10 +24,13 @@ type RemovalHistory struct {
 	Floor  kv.Moment
 	Reaped map[uint16]kv.Moment // by partition, the highest sequence number of any garbage-collected record
 	// Gaps holds, by partition, the sequence number up to which other nodes may have collected records that this one did not hold.
-	// If the request has no position for the node, it lists every partition that has ever had a collection. It is nil while
+	// If the request has no position on that disk, it lists every partition that has ever had a collection. It is nil while
 	// a node runs release 0.5.
 	Gaps map[uint16]kv.Moment
 }
+
+// probeTimeout limits the wait for a member to show that it is still reachable.
+const probeTimeout = time.Second
 
 // verdict says whether a client may resume its watch from its cursor, or must start over.
 type verdict uint8
@@ -99,7 +102,7 @@ func (c Cursor) checkWithoutReplicas(p uint16, histories map[kv.NodeID]RemovalHi
 	out := canResume
 	for id, m := range histories {
 		switch since, _ := c.deliveredUpTo(id, p); {
-		case since > 0 && since < max(m.Gaps[p], m.Reaped[p]):
+		case since < m.Gaps[p], since > 0 && since < m.Reaped[p]:
 			return undecided
 		case m.Floor > since:
 			out = unconfirmed
@@ -172,22 +175,38 @@ func (f *feed) isFollowed(m *member) bool {
 	return !m.tried || (m.reachable && time.Since(m.polledAt) < pollWait+f.w.addDistance(pollGrace))
 }
 
+// mayBeOutrun reports whether a delete at m could have been collected since its last reply. A poll takes a while to time out, so
+// a member that is cut off still counts as followed. Half of the retention is left as a margin for clocks.
+func (f *feed) mayBeOutrun(m *member) bool {
+	return !m.tried || time.Since(m.polledAt) > f.w.nodes.Retention(f.bucket)/2
+}
+
 // newScan returns a scan from the end of the log. isComplete reports whether the feed has followed all members since its last
-// poll of m. Each delete is then in the log long before its collection, and m's gaps need no check.
-func (f *feed) newScan(m *member) (s *scan, isComplete bool) {
+// poll of m. Each delete then reaches the log, and m's gaps need no check.
+func (f *feed) newScan(ctx context.Context, m *member) (s *scan, isComplete bool) {
+	var doubtful []kv.NodeID
 	f.mu.Lock()
-	defer f.mu.Unlock()
 	s, isComplete = &scan{Hub: f.w, bucket: f.bucket, isSilent: f.isSilent}, m.polledAt.After(f.lostAt)
 	for id, other := range f.members {
 		s.c = s.c.advanceNode(id, other.polledUpTo)
 		isComplete = isComplete && f.isFollowed(other)
+		if other != m && f.mayBeOutrun(other) {
+			doubtful = append(doubtful, id)
+		}
 	}
-	return s, isComplete
+	f.mu.Unlock()
+	if !isComplete || len(doubtful) == 0 {
+		return s, isComplete
+	}
+	slices.Sort(doubtful)
+	ctx, cancel := context.WithTimeout(ctx, f.w.addDistance(probeTimeout))
+	defer cancel()
+	return s, len(s.requestAll(ctx, doubtful, ScanRequest{Bucket: f.bucket, Next: s.endLeaf()})) == len(doubtful)
 }
 
 // checkGap returns nil if the log may continue past a member's latest gap. The feed checks that once for all its clients.
 func (f *feed) checkGap(ctx context.Context, id kv.NodeID, m *member) error {
-	s, isComplete := f.newScan(m)
+	s, isComplete := f.newScan(ctx, m)
 	if isComplete {
 		return nil
 	}
@@ -216,7 +235,7 @@ func (f *feed) dropMember(id kv.NodeID, m *member) {
 	m.cancel()
 	delete(f.members, id)
 	f.departed = f.departed.Merge(singlePosition(id, m.logStart))
-	if !f.isFollowed(m) {
+	if !f.isFollowed(m) || f.mayBeOutrun(m) {
 		f.lostAt = time.Now()
 	}
 	for _, other := range f.members {

@@ -30,6 +30,8 @@ type Nodes interface {
 	// SettledLayout identifies the ring layout. The result is 0 if a rebalancing may be in progress, and never
 	// returns to an earlier layout's value after that layout was replaced.
 	SettledLayout() uint64
+	// Retention returns how long garbage collection spares a bucket's tombstones and expired values at least.
+	Retention(bucket string) time.Duration
 
 	Changes(ctx context.Context, to kv.NodeID, req ChangesRequest) (ChangesReply, error)
 	Scan(ctx context.Context, to kv.NodeID, req ScanRequest) (ScanReply, error)

@@ -110,6 +110,8 @@ func (*cluster) Partition(kv.Key) uint16 { return 0 }
 
 func (c *cluster) SettledLayout() uint64 { return c.layout.Load() }
 
+func (c *cluster) Retention(string) time.Duration { return time.Minute }
+
 func (c *cluster) changesAfter(since kv.Moment) (news []kv.News, until kv.Moment, changed <-chan struct{}) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -48,6 +48,13 @@ func (w watchAdapter) SettledLayout() uint64 {
 	return view.Digest()
 }
 
+// Retention implements [watch.Nodes].
+func (w watchAdapter) Retention(bucket string) time.Duration {
+	properties, _ := w.lookUpBucket(bucket) // an unknown bucket has the default properties
+	tombstones, expired := w.opts.Repairs.Reap.Retention()
+	return min(cmp.Or(properties.ReapAfter, tombstones), expired)
+}
+
 // Changes asks a member for its recent changes. A request to this node bypasses the network.
 func (w watchAdapter) Changes(ctx context.Context, to kv.NodeID, req watch.ChangesRequest) (watch.ChangesReply, error) {
 	if to == w.id {

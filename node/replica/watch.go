@@ -120,7 +120,7 @@ func (r *Replica) Scan(ctx context.Context, req watch.ScanRequest) (reply watch.
 func (r *Replica) readHistory(bucket string, since kv.Moment) (h watch.RemovalHistory) {
 	h.Floor, h.Reaped = r.store.RemovalHistory(bucket)
 	maps.DeleteFunc(h.Reaped, func(_ uint16, mark kv.Moment) bool { return mark <= since })
-	if h.Gaps = r.store.ListGaps(bucket, since); since == 0 {
+	if h.Gaps = r.store.ListGaps(bucket, since); since == 0 || since < h.Floor {
 		for p := range r.Numbers() {
 			h.Gaps[p] = max(h.Gaps[p], h.Floor)
 		}

@@ -115,5 +115,19 @@ func outageBugs() []plantedBug {
 			old:  "len(n.Clock) > 0 && !hasItems",
 			new:  "false && !hasItems",
 		},
+		{
+			name: "an open poll counts as contact", breaks: "a cursor passes a gap only if a replica vouches for it",
+			pkg: "./chaos/sim", test: "TestCollectedDeleteEarlyInAPartition",
+			file: "internal/watch/history.go",
+			old:  "other != m && f.mayBeOutrun(other)",
+			new:  "false",
+		},
+		{
+			name: "a new disk hides earlier collections", breaks: "a cursor passes a gap only if a replica vouches for it",
+			pkg: "./chaos/sim", test: "TestCollectedDeleteBeforeUnknownSuccessors",
+			file: "node/replica/watch.go",
+			old:  " || since < h.Floor",
+			new:  "",
+		},
 	}
 }
