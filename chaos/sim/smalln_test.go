@@ -213,3 +213,45 @@ func TestSmallNExcludesTheOldN(t *testing.T) {
 		s.expectKeys(s.key.Bucket, 1, s.holder.name)
 	})
 }
+
+// A client still specifies the old n after the key's node has migrated its records, but before all others have.
+func TestSmallNWrittenBehindAMigration(t *testing.T) {
+	playSweepScene(t, 0, func(s sweepScene) {
+		s.setN(5)
+		var at *machine
+		s.runUntil("one node has migrated", func() bool {
+			for _, at = range s.w.machines {
+				if e, _ := at.process.Buckets().Get(s.key.Bucket); slices.Contains(e.Migrated, at.id) {
+					return true
+				}
+			}
+			return false
+		})
+		for s.w.ownersOf(s.key, 1)[0] != at {
+			s.key.Name += "x"
+		}
+		others := slices.DeleteFunc(slices.Clone(s.w.machines), func(m *machine) bool { return m == at })
+		s.writeWithQuorum(at, s.key, 3, 1)
+		s.w.crashMachines([]*machine{at})
+		s.expectRefusal(others[0])
+	})
+}
+
+func TestSmallNAwaitsTheMigrationToHomes(t *testing.T) {
+	playSweepScene(t, 0, func(s sweepScene) {
+		s.writeWithQuorum(s.holder, s.key, 1, 1)
+		s.crashHolder()
+		for _, name := range []string{s.key.Bucket, "another"} {
+			s.runStep("turn homes on", func(ctx context.Context) error {
+				_, err := s.others[0].process.PutBucket(ctx, name, bucket.Change{Home: true})
+				return err
+			})
+		}
+		s.expectRefusal(s.others[0])
+		s.expectKeys("another", 0)
+		s.w.restartMachine(s.holder)
+		s.w.wait(3 * smallNCheckTime)
+		s.crashHolder()
+		s.expectKeys(s.key.Bucket, 1)
+	})
+}

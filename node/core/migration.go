@@ -109,6 +109,8 @@ func (m *migration) advanceBucket(ctx context.Context, name string) error {
 		if ready, err := m.prepareBucket(ctx, name, e); err != nil || !ready {
 			return err
 		}
+		m.smallN.setMigrating(name)
+		defer m.smallN.setMigrating("")
 		if err := m.migrateBucket(ctx, name, e.NOrDefault(m.opts.Defaults.N)); err != nil {
 			return err
 		}

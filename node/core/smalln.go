@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
+	"slices"
 	"sync"
 	"time"
 
@@ -30,8 +31,9 @@ type smallNTracker struct {
 	// isComplete is true once holdings covers the records from before this start. While the node runs, only runChecks uses it.
 	isComplete bool
 
-	mu       sync.Mutex
-	holdings smalln.Holdings
+	mu        sync.Mutex
+	holdings  smalln.Holdings
+	migrating string // the bucket whose records this node is migrating, if any
 }
 
 type smallNMessage = tablesync.Message[smalln.Table]
@@ -82,14 +84,25 @@ func (s *smallNTracker) noteRecord(partition uint16, key kv.Key, n uint8) {
 	if int(n) >= s.findLargestN() {
 		return
 	}
-	if b, _ := s.core.Buckets().Get(key.Bucket); !smalln.IsSmall(int(n), &b, s.core.opts.Defaults.N) {
+	b, _ := s.core.Buckets().Get(key.Bucket)
+	if int(n) >= b.NOrDefault(s.core.opts.Defaults.N) {
 		return
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	isPassed := s.migrating == key.Bucket || slices.Contains(b.Migrated, s.core.id)
+	if !smalln.IsSmall(int(n), &b, s.core.opts.Defaults.N, isPassed) {
+		return
+	}
 	if s.holdings.Note(kv.Slot{Partition: partition, Key: key}, s.core.world.Now()) {
 		notify.Set(s.changed)
 	}
+}
+
+func (s *smallNTracker) setMigrating(name string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.migrating = name
 }
 
 // hasBucket reports whether any node is known to store records of the bucket with a smaller n.

@@ -35,5 +35,19 @@ func smallNBugs() []plantedBug {
 			old:  "return s.holdings.Has(name)",
 			new:  "return true",
 		},
+		{
+			name: "a write behind a migration is not reported", breaks: omitsNothing,
+			pkg: "./chaos/sim", test: "TestSmallNWrittenBehindAMigration",
+			file: "internal/bucket/smalln/table.go",
+			old:  "(isPassed && !b.HasHomes)",
+			new:  "false",
+		},
+		{
+			name: "homes hide keys with a smaller n", breaks: omitsNothing,
+			pkg: "./chaos/sim", test: "TestSmallNAwaitsTheMigrationToHomes",
+			file: "coordinator/internal/list/sweep.go",
+			old:  "s == nil || !reportsSmallN(lists)",
+			new:  "true",
+		},
 	}
 }

@@ -57,6 +57,8 @@ type List struct {
 	Removed bool
 	// Sweep, if not nil, makes the listing cover the keys that were written with a smaller n.
 	Sweep *Sweep
+
+	homesSweep *Sweep // takes the place of Sweep in a linearizable bucket
 }
 
 // selectNames returns a request for the names of l that follow the cursor, which is empty at the start.
@@ -126,7 +128,7 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 		return Result{}, message.WithoutOutcome(message.BadRequest("a prefix or bound is too long: use at most %d bytes", kv.MaxKeyBytes))
 	}
 	if b.HasHomes {
-		l.Sweep = nil
+		l.Sweep, l.homesSweep = nil, l.Sweep
 	}
 	begun := time.Now()
 	ctx, cancel := ls.pool.WithTimeout(ctx, l.Timeout)
@@ -168,6 +170,9 @@ func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.
 	fetch := l
 	fetch.Limit = count
 	lists, covered, err := ls.fetchLists(ctx, p, fetch, b, out.Next, nil)
+	if err == nil && b.IsMigrating() {
+		err = l.homesSweep.checkMigrated(lists)
+	}
 	if err != nil {
 		return false, err
 	}

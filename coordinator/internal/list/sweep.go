@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
@@ -17,7 +18,7 @@ import (
 //
 // A key that was written with a smaller n may be on a single replica, so a sweep uses all replicas while it can. If one is
 // missing and a node knows of such keys in the bucket, the sweep fails. If no node does, it goes on with the bucket's
-// quorums, and records the missing node. It has no effect in a linearizable bucket, which allows only one n.
+// quorums, and records the missing node. A linearizable bucket always uses its quorums: see [Sweep.checkMigrated].
 //
 // A nil Sweep always uses the quorums. A Sweep is safe for concurrent use.
 type Sweep struct {
@@ -72,6 +73,19 @@ func (s *Sweep) addUnread(node string) {
 
 func reportsSmallN(lists []NodeList) bool {
 	return slices.ContainsFunc(lists, func(l NodeList) bool { return l.HasSmallN })
+}
+
+// checkMigrated fails while a bucket that has become linearizable still holds keys with a smaller n. Its reads use only a
+// majority, so they can miss those keys even if all replicas respond.
+func (s *Sweep) checkMigrated(lists []NodeList) error {
+	if s == nil || !reportsSmallN(lists) {
+		return nil
+	}
+	return &kv.Error{
+		Code: kv.CodeNotReady, RetryAfter: time.Second,
+		Message: "the bucket holds keys that were written with a smaller n, and have not been migrated to homes yet: " +
+			"try again when all nodes are up and none is pending in the bucket's properties, or " + s.Alternative,
+	}
 }
 
 // awaitsReplies reports whether a listing that has its quorums should wait for further nodes. It waits for a node that is

@@ -29,12 +29,15 @@ const (
 )
 
 // IsSmall reports whether a record's replication factor is below all those for which the bucket's requests gather a quorum.
-// n is 0 for an absent record. A linearizable bucket has no such records, because it allows only one n.
-func IsSmall(n int, b *bucket.Entry, defaultN int) bool {
-	if n == 0 || n >= b.NOrDefault(defaultN) || b.HasHomes {
+// n is 0 for an absent record. A linearizable bucket has such records only until its migration ends.
+//
+// isPassed is true if the bucket's migration may already have passed the record on this node. The record then keeps its n
+// after the quorum for that n is gone, so it counts as small from the start.
+func IsSmall(n int, b *bucket.Entry, defaultN int, isPassed bool) bool {
+	if n == 0 || n >= b.NOrDefault(defaultN) || (b.HasHomes && !b.IsMigrating()) {
 		return false
 	}
-	return len(b.Uses) == 0 || n < int(b.Uses[0].N)
+	return len(b.Uses) == 0 || n < int(b.Uses[0].N) || (isPassed && !b.HasHomes)
 }
 
 // Report names the buckets in which one node stores records with a smaller n.
