@@ -217,6 +217,9 @@ func (watchNodes) Owners(string, uint16) []kv.NodeID { return []kv.NodeID{self} 
 
 func (w watchNodes) SettledLayout() uint64 { return w.view.Digest() }
 
+// Retention implements [watch.Nodes]. It does not matter with a single node.
+func (watchNodes) Retention(string) time.Duration { return time.Minute }
+
 func (w watchNodes) Changes(ctx context.Context, _ kv.NodeID, req watch.ChangesRequest) (watch.ChangesReply, error) {
 	return w.node.watches.Changes(ctx, req)
 }
