@@ -208,7 +208,15 @@ func (d keyDiff) peerIsBehind() bool {
 
 // batchOfRanges returns how many leading elements of list to send in one message. The batch holds no more
 // than `most` records, but always includes the first key range.
+//
+// Slices of one leaf fill a whole message regardless of `most`. Each batch scans the entire leaf on both nodes, so
+// smaller batches would be no shorter, and there would be more of them.
 func batchOfRanges(list []keyRange, most int) int {
+	if len(list) > 0 && most < listRecords {
+		if n := countAdjacentSlices(list); n > 1 {
+			list, most = list[:n], listRecords
+		}
+	}
 	records := 0
 	for i, p := range list {
 		if records += p.records; i > 0 && (i == min(listParts, most) || records > most) {

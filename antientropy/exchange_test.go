@@ -1,6 +1,7 @@
 package antientropy
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"testing"
@@ -68,6 +69,33 @@ func TestLargeLeavesAreReadOnce(t *testing.T) {
 		c.wait(3 * 40 * time.Second)
 		c.mustAgree("after many items differed")
 		if scans := (c.scanned.Load() - before) / items; scans > 100 {
+			t.Errorf("the leaf was read %d times", scans)
+		}
+	})
+}
+
+// A throttled catch-up uses small batches, but must not scan a large collection once for each of them.
+func TestThrottledCatchUpScansLargeLeafFewTimes(t *testing.T) {
+	withCluster(t, 1, 3, 8, func(c *cluster) {
+		cart := kv.Key{Bucket: "cart", Name: "ann"}
+		const items = listRecords + 1000
+		owners := c.ownersOf(cart, 3)
+		item := func(i int) kv.Key { return cart.Of(kv.ItemSet, fmt.Sprintf("item %06d", i)) }
+		for i := range items {
+			c.writeReplicated(item(i), 3)
+		}
+		for i := range 1000 {
+			owners[1].write(item(i), 3, nil)
+		}
+		x, before := owners[0].x, c.scanned.Load()
+		x.throttle.observeLag(time.Now(), 2*highLag)
+		ownership, peer := x.ownerships.forView(x.View()), owners[1].x.Self
+		e := &exchange{Exchanger: x, peer: peer, ownership: ownership, shares: ownership.sharedWith(peer), catchUp: true, window: AllBits}
+		if err := e.run(context.Background()); err != nil || e.stats.repaired != 1000 || !x.throttle.isResting() {
+			t.Errorf("repaired %d items, throttled: %t, error: %v", e.stats.repaired, x.throttle.isResting(), err)
+		}
+		// Each side scans once for the checksums of the slices, and once for each of two messages.
+		if scans := (c.scanned.Load() - before) / items; scans > 6 {
 			t.Errorf("the leaf was read %d times", scans)
 		}
 	})
