@@ -193,24 +193,68 @@ func TestReadAfterRestartWritesNothing(t *testing.T) {
 	})
 }
 
-// Full disks keep the home from committing a write that only it has. Reads must work, and must not show the write.
+// strandWriteOnFullDisks leaves a write on the isolated home only, and then fills the disks of the given nodes.
+func (s *readScene) strandWriteOnFullDisks(full []*machine, room float64) (reconnect func()) {
+	s.t.Helper()
+	reconnect = s.strandWrite(s.home, "SET", s.key.Name, "new")
+	for _, m := range full {
+		s.run.injectFault(plan.Fault{Kind: plan.FullDisk, Node: m.index, Size: room})
+	}
+	s.run.wait(5 * time.Second)
+	return reconnect
+}
+
+// roomForRemovals is the size of a full-disk fault with which a disk still takes removals, metadata and a new home's catch-up.
+const roomForRemovals = 0.45
+
+// Full disks keep the home from committing a write that only it has. Reads must work, and must not show the write unless the
+// next home commits it. With room for its catch-up, that depends on which replica replies to it first.
 func TestReadsOnFullDisks(t *testing.T) {
-	for _, room := range []float64{0, 0.45} { // with 0.45, the disks still take removals and metadata
+	for _, room := range []float64{0, roomForRemovals} {
 		for firstFull := range 2 {
 			playReadScene(t, func(s *readScene) {
-				reconnect := s.strandWrite(s.home, "SET", s.key.Name, "new")
-				for _, m := range s.run.owners[firstFull:] {
-					s.run.injectFault(plan.Fault{Kind: plan.FullDisk, Node: m.index, Size: room})
-				}
-				s.run.wait(5 * time.Second)
-				reconnect()
-				for _, m := range slices.Repeat(s.run.owners, 2) {
+				s.strandWriteOnFullDisks(s.run.owners[firstFull:], room)()
+				stranded, want := s.getRecord(s.home), "old"
+				for i, m := range slices.Repeat(s.run.owners, 2) {
 					begun := s.run.sched.Now()
-					if got, took := s.readValue(m), s.run.sched.Now()-begun; got != "old" || took > 300*time.Millisecond {
-						s.t.Errorf("%s read %q after %v", m.name, got, took)
+					got := s.readValue(m)
+					if i == 0 && room > 0 && s.isTakenOver(stranded) {
+						want = "new"
+					}
+					if took := s.run.sched.Now() - begun; got != want || took > 300*time.Millisecond {
+						s.t.Errorf("%s read %q after %v, want %q", m.name, got, took, want)
 					}
 				}
 			})
 		}
 	}
+}
+
+// isTakenOver reports whether a majority holds the data of the record under a later epoch.
+func (s *readScene) isTakenOver(record kv.Record) bool {
+	s.t.Helper()
+	copies := 0
+	for _, m := range s.run.owners {
+		if held := s.getRecord(m); held.HomeNumber() > record.HomeNumber() && held.SameDataAs(record) {
+			copies++
+		}
+	}
+	return copies > len(s.run.owners)/2
+}
+
+// A write that the next home finds on nearly full disks is committed, and so outlives the first home.
+func TestReadCommitsValueOnFullDisks(t *testing.T) {
+	playReadScene(t, func(s *readScene) {
+		s.strandWriteOnFullDisks(s.run.owners, roomForRemovals)()
+		stranded := s.getRecord(s.home)
+		reconnect := s.run.net.Cut(linksBetween(s.second, s.third)...) // the next home's quorum must include the first
+		if got := s.readValue(s.home); got != "new" || !s.isTakenOver(stranded) {
+			s.t.Fatalf("read %q, committed: %t; want the new value, committed", got, s.isTakenOver(stranded))
+		}
+		reconnect()
+		s.run.startFault(plan.Kill, s.home, nil, time.Hour)
+		if got := s.readValue(s.third); got != "new" {
+			s.t.Errorf("read %q without the first home", got)
+		}
+	})
 }
