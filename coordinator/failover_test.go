@@ -236,6 +236,8 @@ func TestCatchUpOutlivesItsRequests(t *testing.T) {
 		}
 		w.sleep(time.Minute)
 		owners[0].setFault(nodeFault{})
+		mustMutate(t, owners[0], set(item("0"), "")) // the first replica steps aside, but no repairs run here
+		w.sleep(20 * time.Second)
 		owners[1].setFault(nodeFault{slow: 100 * time.Millisecond})
 		owners[2].setFault(nodeFault{slow: 100 * time.Millisecond})
 		mutation := Mutation{Options: Options{Timeout: time.Second}, Key: cart, Ops: []Op{set(item("0"), "")}}

@@ -131,37 +131,72 @@ func TestReturningHomeComparesFewItems(t *testing.T) {
 		t.Helper()
 		key := plan.DefaultKey(0)
 		replicas, _ := w.splitByOwnership(key)
-		setFields := func(m *machine, first, count int) (done coordinator.MutationResult) {
-			ops := make([]coordinator.Op, count)
-			for i := range ops {
-				ops[i] = coordinator.Op{Verb: coordinator.VerbSet, Item: hashField(0), Value: []byte("v")}
-				ops[i].Item.Name = strconv.Itoa(first + i)
-			}
-			d.runStep("set fields", func(ctx context.Context) (err error) {
-				done, err = m.process.Coordinator().Mutate(ctx, coordinator.Mutation{Key: key, Ops: ops})
-				return err
-			})
-			return done
-		}
 		d.runStep("bucket", func(ctx context.Context) error {
 			_, err := replicas[0].process.PutBucket(ctx, key.Bucket, bucket.Change{Home: true})
 			return err
 		})
 		for first := 0; first < message.MaxItems; first += message.MaxOps {
-			setFields(replicas[0], first, message.MaxOps)
+			d.setNumberedFields(key, replicas[0], first, message.MaxOps)
 		}
 		for i, c := range []struct{ missed, maxTrips int }{{1, 19}, {600, 25}} {
 			w.wait(10 * time.Second)
 			reconnect, first := w.net.Cut(linksBetween(replicas[0], replicas[1:]...)...), (i+1)*message.MaxItems
-			setFields(replicas[1], first, c.missed)
+			d.setNumberedFields(key, replicas[1], first, c.missed)
 			w.wait(4 * roundTrip)
 			reconnect()
 			began := w.sched.Now()
-			done := setFields(replicas[0], first, 1)
+			done := d.setNumberedFields(key, replicas[0], first, 1)
 			trips := int((w.sched.Now() - began) / roundTrip)
 			if t.Logf("%d missed fields: %d round trips", c.missed, trips); !done.Ops[0].Was || trips > c.maxTrips {
 				t.Errorf("found the oldest missed field: %t; want it within %d round trips", done.Ops[0].Was, c.maxTrips)
 			}
+		}
+	})
+}
+
+// setNumberedFields sets count hash fields through m, whose names are the numbers from first on.
+func (d director) setNumberedFields(key kv.Key, m *machine, first, count int) (done coordinator.MutationResult) {
+	ops := make([]coordinator.Op, count)
+	for i := range ops {
+		ops[i] = coordinator.Op{Verb: coordinator.VerbSet, Item: hashField(0), Value: []byte("v")}
+		ops[i].Item.Name = strconv.Itoa(first + i)
+	}
+	d.runStep("set fields", func(ctx context.Context) (err error) {
+		done, err = m.process.Coordinator().Mutate(ctx, coordinator.Mutation{Key: key, Ops: ops})
+		return err
+	})
+	return done
+}
+
+// A returning home that has missed too many items leaves the key to its successor until it has received them.
+func TestLaggingHomeStepsAside(t *testing.T) {
+	directPlan(t, plan.Plan{Nodes: 3, Keys: 1, RoundTrip: 50 * time.Millisecond}, func(t *testing.T, w *world, d director) {
+		t.Helper()
+		key := plan.DefaultKey(0)
+		replicas, _ := w.splitByOwnership(key)
+		d.runStep("bucket", func(ctx context.Context) error {
+			_, err := replicas[0].process.PutBucket(ctx, key.Bucket, bucket.Change{Home: true})
+			return err
+		})
+		w.wait(3 * time.Second)
+		reconnect := w.net.Cut(linksBetween(replicas[0], replicas[1:]...)...)
+		for first := 0; first < message.MaxItems+2*message.MaxOps; first += message.MaxOps {
+			d.setNumberedFields(key, replicas[1], first, message.MaxOps)
+		}
+		reconnect()
+		countTerms := func() uint64 { return replicas[0].process.Coordinator().Stats().Homes }
+		before := countTerms()
+		for i := range 30 {
+			began := w.sched.Now()
+			done := d.setNumberedFields(key, replicas[i%3], i, 1)
+			if took := w.sched.Now() - began; !done.Ops[0].Was || took > 2*time.Second {
+				t.Errorf("write %d took %v, and found the missed field: %t", i, took, done.Ops[0].Was)
+			}
+			w.wait(time.Second)
+		}
+		partition := uint16(w.view.Newest().Partition(key.Hash()))
+		if terms := countTerms() - before; terms < 2 || replicas[0].process.Coordinator().ActiveEpoch(partition) == 0 {
+			t.Errorf("the first replica began %d terms; want it to step aside and become the home again", terms)
 		}
 	})
 }

@@ -67,6 +67,13 @@ func recoveringRoleBugs() []plantedBug {
 			new:  "limit := message.MaxItems",
 		},
 		{
+			name: "a recovering node copies a large collection while writes wait", breaks: keepsServing,
+			pkg: "./chaos/sim", test: "TestLaggingHomeStepsAside",
+			file: "coordinator/internal/home/lag.go",
+			old:  "if lag == 0 {",
+			new:  "if lag > 0 {",
+		},
+		{
 			name: "a recovering node takes a lease", breaks: keepsServing,
 			pkg: "./chaos/sim", test: "TestRecoveringReplicaTakesNoLease",
 			file: "coordinator/internal/home/procedure.go",

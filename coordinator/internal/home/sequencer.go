@@ -177,6 +177,9 @@ func (hr *homeRequest) joinTerm(ctx context.Context) (err error) {
 	if err := hr.sq.checkInSync(hr.pl, hr.key); err != nil {
 		return err
 	}
+	if hr.sq.homes.lagging.isAside(hr.pl.Partition) {
+		return errCatchingUp
+	}
 	if err := hr.checkNoLargeStep(ctx); err != nil {
 		return err
 	}

@@ -46,6 +46,7 @@ type homeState struct {
 	senders  senders
 	progress atomic.Uint64 // number of quorum reads and writes completed: see [Sequencer.Progress]
 	catchUps catchUps
+	lagging  laggingPartitions
 	reads    readBatches
 }
 
