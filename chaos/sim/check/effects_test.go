@@ -1,0 +1,57 @@
+package check
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/chaos/sim/plan"
+)
+
+// Each case is a sequence of successful operations, one per second, of which the last is the read to check.
+func TestCheckEffects(t *testing.T) {
+	const short = 1500 * time.Millisecond
+	write := func(kind plan.OpKind, w int, ttl time.Duration) Operation {
+		o := Operation{Op: plan.Op{Kind: kind, W: w, TTL: ttl}}
+		if kind == plan.Write || kind == plan.Delete {
+			o.Condition = plan.Overwrite
+		}
+		return o
+	}
+	read := func(r int, shown ...int) Operation {
+		return Operation{Op: plan.Op{Kind: plan.Read, R: r}, Result: NewIDSet(shown...)}
+	}
+	inSession := func(o Operation) Operation {
+		o.InSession = true
+		return o
+	}
+	put, weakPut, shortPut := write(plan.Write, 2, 0), write(plan.Write, 1, 0), write(plan.Write, 2, short)
+	remove, weakRemove, persist := write(plan.Delete, 2, 0), write(plan.Delete, 1, 0), write(plan.Expire, 2, 0)
+	sees, misses := inSession(read(1, 0)), inSession(read(1))
+	for _, tt := range []struct {
+		name, want string
+		ops        []Operation
+	}{
+		{"a deleted value is gone", "", []Operation{put, remove, read(2)}},
+		{"a deleted value stays", "overwrite", []Operation{put, remove, read(2, 0)}},
+		{"a deleted increment stays", "overwrite", []Operation{write(plan.AddToCounter, 2, 0), remove, read(2, 0)}},
+		{"a delete with w=1 misses a value", "", []Operation{put, weakRemove, read(3, 0)}},
+		{"a delete misses a value with w=1", "", []Operation{weakPut, remove, read(3, 0)}},
+		{"a session misses what it has read", "session overwrite", []Operation{weakPut, sees, inSession(remove), sees}},
+		{"a value expires", "", []Operation{shortPut, sees, misses}},
+		{"an overwritten expiry removes a value", "freshness", []Operation{put, write(plan.Expire, 2, short), put, read(2)}},
+		{"an overwritten expiry keeps a value", "expiry", []Operation{put, persist, shortPut, read(2, 2), read(2, 2)}},
+		{"an extended value expires", "monotonic", []Operation{shortPut, persist, sees, misses}},
+		{"a value returns to a session", "monotonic", []Operation{put, sees, weakRemove, misses, sees}},
+	} {
+		h := NewHistory(plan.Plan{Mix: &plan.Mix{}}, func() time.Duration { return 0 })
+		for i, o := range tt.ops {
+			o.ID, o.N, o.Context, o.Outcome, o.Begin, o.End = i, 3, plan.NoContext, OK, h.NextSeq(), h.NextSeq()
+			o.BeginTime, o.EndTime = time.Duration(i)*time.Second, time.Duration(i)*time.Second
+			h.Ops = append(h.Ops, &o)
+		}
+		if found := h.CheckRead(h.Ops[len(h.Ops)-1]); strings.Join(Checkers(found), ", ") != tt.want {
+			t.Errorf("%s: got %v, want the checkers %q", tt.name, found, tt.want)
+		}
+	}
+}
