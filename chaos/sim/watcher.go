@@ -21,6 +21,7 @@ type watcher struct {
 
 	w                *world
 	index            int
+	at               *machine // the node of the current connection, or nil
 	isOffline        bool
 	cursor           watch.Cursor
 	values           map[string][]coordinator.Value // the values in the latest event for each key, by key name
@@ -64,10 +65,13 @@ func (v *watcher) connect() {
 	}
 	v.connections++
 	m := w.machines[v.drawNumber(1)%uint64(len(w.machines))]
-	if _, paused := w.net.PausedUntil(m.id); paused || m.process == nil || m.writtenOff {
+	// Two watchers at one node would send identical requests at the same instant, which the scheduler cannot order.
+	isTaken := slices.ContainsFunc(w.watchers, func(o *watcher) bool { return o.at == m })
+	if _, paused := w.net.PausedUntil(m.id); paused || isTaken || m.process == nil || m.writtenOff {
 		v.reconnectAfter(20*time.Millisecond + time.Duration(v.drawNumber(2)%uint64(20*time.Millisecond)))
 		return
 	}
+	v.at = m
 	p, call, finished := m.process, v.connections, false
 	ctx, cancel := context.WithCancel(p.endpoint.Lifetime)
 	v.end = func() {
@@ -91,7 +95,7 @@ func (v *watcher) connect() {
 		w.sched.Post("end of "+name, func(uint64) {
 			cancel()
 			w.sched.Tracef("end of %s: %v", name, err)
-			finished = true
+			finished, v.at = true, nil
 			v.reconnectAfter(10*time.Millisecond + time.Duration(v.drawNumber(3)%uint64(40*time.Millisecond)))
 		})
 	})

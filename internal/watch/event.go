@@ -210,9 +210,17 @@ func expiredAt(a *coordinator.Absence, itemsChanged bool) int64 {
 func showsDelete(a *coordinator.Absence) bool {
 	// True if a set-if-absent write lost against a concurrent one and was rolled back.
 	withdrawn := len(a.Own.Clock) > 0 && len(a.Own.Live) == 0 && a.Cutoff == 0
-	return withdrawn ||
+	return withdrawn || hasExpiryReplacedDelete(a.Own) ||
 		slices.ContainsFunc(a.Own.Live, func(v kv.Version) bool { return v.Value.Kind == kv.KindTombstone }) ||
 		slices.ContainsFunc(a.Items, func(n coordinator.ItemCount) bool { return !n.Known || n.Records > n.Shown })
+}
+
+// hasExpiryReplacedDelete reports whether the record of a missing key holds an expiry, and has held something else before.
+// Without homes, a request finds that the key exists, a delete removes the key, and the request's expiry then replaces the
+// tombstone. A watcher that has not read the key in between would otherwise keep it.
+func hasExpiryReplacedDelete(r kv.Record) bool {
+	hasReplaced := len(r.Clock) > len(r.Live) || slices.ContainsFunc(r.Live, func(v kv.Version) bool { return v.Dot.Counter > 1 })
+	return hasReplaced && r.Home == nil && r.Told() != 0
 }
 
 // readOptions returns the options for a quorum read of a changed record. If the record was written with a

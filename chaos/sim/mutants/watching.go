@@ -10,6 +10,13 @@ func watchBugs() []plantedBug {
 			new:  "	c.Quiet = true\n	tx.Put(p.slot, c)",
 		},
 		{
+			name: "an expiry hides a concurrent delete", breaks: "a watcher is notified of every delete",
+			pkg: "./chaos/sim", test: "TestMixedRegressionSeeds",
+			file: "internal/watch/event.go",
+			old:  "return hasReplaced && r.Home == nil",
+			new:  "return false && hasReplaced && r.Home == nil",
+		},
+		{
 			name: "a repair of damage counts as a duplicate", breaks: "a watcher is notified of a change that damage hid",
 			file: "node/storage/changelog.go",
 			old:  "x.damaged || x.change.AfterDamage",
