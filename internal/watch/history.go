@@ -66,6 +66,9 @@ func (c Cursor) checkResume(
 func (c Cursor) checkPartition(
 	p uint16, owners []kv.NodeID, histories map[kv.NodeID]RemovalHistory, isLogged func(kv.NodeID) bool,
 ) verdict {
+	if c.scanSkipsCollected(p, owners, histories, isLogged) {
+		isLogged = func(kv.NodeID) bool { return false }
+	}
 	unaware, vouched := 0, false
 	for _, o := range owners {
 		m, asked := histories[o]
@@ -95,6 +98,17 @@ func (c Cursor) checkPartition(
 		return undecided
 	}
 	return c.checkWithoutReplicas(p, histories)
+}
+
+// scanSkipsCollected reports whether a scan would move the cursor past a record that a replica has collected. The log then
+// cannot supply that delete: if the scanned replica reported it first, the reports of the others count as duplicates.
+func (c Cursor) scanSkipsCollected(
+	p uint16, owners []kv.NodeID, histories map[kv.NodeID]RemovalHistory, isLogged func(kv.NodeID) bool,
+) bool {
+	return slices.ContainsFunc(owners, func(id kv.NodeID) bool {
+		since, _ := c.deliveredUpTo(id, p)
+		return !isLogged(id) && since < histories[id].Reaped[p]
+	})
 }
 
 // checkWithoutReplicas decides about a partition from the histories of other nodes, which may be its former or future replicas.

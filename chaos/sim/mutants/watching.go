@@ -17,6 +17,13 @@ func watchBugs() []plantedBug {
 			new:  "return false && hasReplaced && r.Home == nil",
 		},
 		{
+			name: "the log vouches for a delete that a scan skips", breaks: "a watcher that may have missed a delete is reset",
+			pkg: "./chaos/sim", test: "TestMixedRegressionSeeds",
+			file: "internal/watch/history.go",
+			old:  "return !isLogged(id) && since <",
+			new:  "return false && since <",
+		},
+		{
 			name: "a repair of damage counts as a duplicate", breaks: "a watcher is notified of a change that damage hid",
 			file: "node/storage/changelog.go",
 			old:  "x.damaged || x.change.AfterDamage",
