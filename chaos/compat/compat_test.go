@@ -94,7 +94,7 @@ func recordCluster(t *testing.T, program, oldCLI string) []recording {
 	shared.fillBucket("few", 20)
 	shared.fillBucket("many", 1010) // more than one page of a listing
 	recordings := make([]recording, len(suites))
-	var whileHealthy, whileDown []func()
+	whileHealthy, whileDown := make([]func(), 0, len(suites)), make([]func(), 0, len(suites))
 	for i, s := range suites {
 		cli, steps := program, readScript(t, s.script)
 		if s.usesOldCLI {

@@ -71,7 +71,7 @@ func (r *runner) prepareData() {
 
 // fillBucket writes the keys k0, k1 and so on. Its batches stay below the concurrency that even an overloaded node admits.
 func (r *runner) fillBucket(name string, keys int) {
-	var puts []string
+	puts := make([]string, 0, keys)
 	for i := range keys {
 		puts = append(puts, fmt.Sprintf(`{"put": "%s/k%d", "value": "v", "write_id": "$newid"}`, name, i))
 		if len(puts) == 20 || i == keys-1 {

@@ -147,6 +147,16 @@ func TestOverwriteWithOwnNNeedsOnlyItsReplicas(t *testing.T) {
 	})
 }
 
+func TestOverwriteOnAllReplicasReplacesSingleCopy(t *testing.T) {
+	forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, want []string) {
+		s.must(s.put(0, coordinator.Put{Value: []byte("old"), Options: coordinator.Options{N: 1}}))
+		s.net.AddLag(virtual.Link{From: s.replicas[0].id, To: s.replicas[2].id}, 100*time.Millisecond)
+		p.W = quorum.All
+		s.must(s.put(2, p))
+		s.expectValues(want...)
+	})
+}
+
 func TestOverwriteWithSlowClientClock(t *testing.T) {
 	forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, want []string) {
 		s.must(s.put(0, coordinator.Put{Value: []byte("old")}))

@@ -44,13 +44,13 @@ func (tx *Tx) MarkGap(bucket string, partition uint16) {
 // MarkGaps calls [Tx.MarkGap] for each partition. The gaps become durable with the next synced write.
 func (s *Store) MarkGaps(ctx context.Context, bucket string, partitions []uint16) error {
 	for chunk := range slices.Chunk(partitions, gapsPerStep) {
-		mark := func(tx *Tx) error {
+		step := Step{FreesSpace: true, Run: func(tx *Tx) error {
 			for _, p := range chunk {
 				tx.MarkGap(bucket, p)
 			}
 			return nil
-		}
-		if err := Wait(ctx, func(done func(error)) error { return s.SubmitStep(Step{FreesSpace: true, Run: mark, Done: done}) }); err != nil {
+		}}
+		if err := Wait(ctx, func(done func(error)) error { step.Done = done; return s.SubmitStep(step) }); err != nil {
 			return err
 		}
 	}

@@ -441,7 +441,7 @@ func retryBugs() []plantedBug {
 			name: "an expiry with a forgotten id applies to a newer value", breaks: spares,
 			pkg: "./chaos/sim", test: "TestExpiryAfterItsIDIsForgotten",
 			file: "coordinator/internal/write/mutator.go",
-			old:  "hasNewer(kv.KindValue)",
+			old:  "slices.ContainsFunc([]kv.Kind{kv.KindValue, kv.KindEnd}, hasNewer)",
 			new:  "false",
 		},
 		{

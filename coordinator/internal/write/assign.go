@@ -125,7 +125,7 @@ func (in *Request) dropReplaced(base kv.Record, stamp kv.HLC) (kv.Record, vclock
 	if err != nil {
 		return base, nil, err
 	}
-	return rest, seen, in.checkSpared(rest, seen, keepExpiry)
+	return rest, seen, in.checkSpared(rest, seen, keepExpiry, stamp.Time())
 }
 
 // needsOtherReplicas reports whether the local record is not enough for the write. A strict overwrite must read a counter first,

@@ -199,12 +199,13 @@ func (rep *Replication) removeLeftovers(ctx context.Context, done message.PutRes
 // checkRemaining returns an error if the put's final record r has a version that the put should have replaced.
 func (rep *Replication) checkRemaining(l *leftovers, r kv.Record) error {
 	in := &rep.Request
+	isLagging := !l.hasRead && in.hasLaggingID(l.stamp.Time())
 	isOverlooked := func(v kv.Version) bool {
 		if v.Value.Stamp >= l.stamp || in.isOwnVersion(v, l.dot) {
 			return false
 		}
 		endsPut := v.Value.Kind == kv.KindEnd && kv.Instant(v.Value.Expires) > l.stamp
-		return (endsPut && in.FirstAttempt && !l.hasRead) || ((endsPut || v.Value.Kind == kv.KindValue) && in.precedesSession(v))
+		return (endsPut && isLagging) || ((endsPut || v.Value.Kind == kv.KindValue) && in.precedesSession(v))
 	}
 	switch {
 	case slices.ContainsFunc(r.Live, isOverlooked):
@@ -220,7 +221,7 @@ func (rep *Replication) runRemovalRound(ctx context.Context, l leftovers) (next 
 	wr, in := rep.wr, rep.Request
 	in.leftovers, in.ReadAll, in.Factors = &l, false, rep.Plan.Factors
 	q := read.Request{Key: in.Key, Need: in.PreReadCount(), ItemQuery: in.ItemsToRead()} // the query makes the replicas report their clocks
-	if l.allAcked {
+	if q = in.widenForW(q); l.allAcked {
 		q.Hedge, q.Linger = message.HedgeAll, rep.stragglerDelay(ctx)
 	}
 	err = wr.pool.RunWithPlan(ctx, in.Key, in.Options, func(pl quorum.Plan) (err error) {

@@ -35,6 +35,15 @@ func (in *Request) askAllReplicas(q read.Request) read.Request {
 		return q.BestEffort()
 	}
 	q.Hedge = message.HedgeAll
+	return in.widenForW(q)
+}
+
+// widenForW makes the read of a strict overwrite wait for all replicas if its write must do so anyway. It then also finds the values
+// that were written with a lower w or n. [Request.hasReadQuorum] still decides whether the replies suffice.
+func (in *Request) widenForW(q read.Request) read.Request {
+	if in.Condition.IsZero() && in.W.Overlaps(quorum.One, in.N) && !in.W.ByZone() {
+		q.Need, q.AwaitAll = quorum.All, true
+	}
 	return q
 }
 
@@ -148,17 +157,26 @@ func isTotal(v kv.Version) bool { return v.Value.Kind == kv.KindTotal }
 
 // checkSpared refuses a strict overwrite if its write ID makes it spare a version that it should replace. rest is the record without
 // the versions up to the cutoff, and seen covers those that the write replaces besides.
-func (in *Request) checkSpared(rest kv.Record, seen vclock.Clock, keepExpiry bool) error {
+func (in *Request) checkSpared(rest kv.Record, seen vclock.Clock, keepExpiry bool, now time.Time) error {
 	if !in.isStrict {
 		return nil
 	}
 	for _, v := range rest.Live {
 		mustGo := in.replacesOnSecondRead(v) && !seen.Covers(v.Dot) && (v.Value.Kind != kv.KindEnd || !keepExpiry)
-		if mustGo && !in.isProvenFirst(rest) && (in.FirstAttempt || in.precedesSession(v)) {
+		if mustGo && !in.isProvenFirst(rest) && (in.hasLaggingID(now) || in.precedesSession(v)) {
 			return errIDBehind
 		}
 	}
 	return nil
+}
+
+// maxTransitTime is the age up to which a write ID suggests no slow clock.
+const maxTransitTime = 250 * time.Millisecond
+
+// hasLaggingID reports whether a first attempt has an ID so old that newer data may predate the request. With a younger ID, that data
+// counts as concurrent, or ordinary requests to a busy key would fail.
+func (in *Request) hasLaggingID(now time.Time) bool {
+	return in.FirstAttempt && !in.WriteID.IsZero() && now.Sub(in.issuedAt()) > maxTransitTime
 }
 
 // precedesSession reports whether the write's session may have seen v. A retry cannot simply replace such a version, because the

@@ -60,11 +60,12 @@ func (m *mutator) chooseCutoff(held []kv.Record) time.Time {
 }
 
 // checkRemoved refuses a removal with a majority if its result, next, may still hold data from before the request began.
-func (m *mutator) checkRemoved(next kv.Record) error {
+// An item with a concurrent increment stays as any concurrently written item does, and must not stop the removal of the others.
+func (m *mutator) checkRemoved(op *message.Op, next kv.Record) error {
 	switch {
 	case m.author.First.IsZero() || !m.W.IsMajority(m.N) || !next.Shows(0):
 		return nil
-	case next.SplitsCounter(nil, m.author.First):
+	case op.Item.Kind == 0 && next.SplitsCounter(nil, m.author.First):
 		return errCounterMoved
 	case m.mayBeForgotten:
 		return errIDBehind

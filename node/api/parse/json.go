@@ -33,8 +33,8 @@ func namesOperation(parent, name []byte) bool {
 	case `"set"`, `"meta"`: // the client chooses these names
 		return false
 	}
-	return slices.Contains([]string{`"add"`, `"remove"`, `"requests"`, `"get"`, `"put"`, `"delete"`, `"check"`,
-		`"if_match"`, `"if_none_match"`}, string(name))
+	operations := []string{`"add"`, `"remove"`, `"requests"`, `"get"`, `"put"`, `"delete"`, `"check"`, `"if_match"`, `"if_none_match"`}
+	return slices.Contains(operations, string(name))
 }
 
 func decodeJSON(b []byte, into any, mustBeUnique nameFilter) error {
