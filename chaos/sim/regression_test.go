@@ -123,6 +123,7 @@ func TestMixedRegressionSeeds(t *testing.T) {
 		115:    "watch: a watcher kept a key whose replicas had left after its delete was collected",
 		199:    "sim: a watcher stayed at a node that had left, because no gossip told the node to exit",
 		376:    "read: a replica that had missed the extension of a TTL told a session that the key had expired",
+		545:    "read: a context from between the two phases of a garbage collection stayed stale",
 		1469:   "read: a query ignored the TTL of a value that was written after an unconfirmed expiry",
 		7223:   "watch: an expiry replaced the tombstone of a concurrent delete, so the delete had no event",
 		101519: "watch: a scan passed the first report of a collected delete, and the other reports counted as duplicates",

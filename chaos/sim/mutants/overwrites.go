@@ -12,8 +12,8 @@ func overwriteBugs() []plantedBug {
 			name: "a strict overwrite goes on without its read quorum", breaks: replacesAcknowledged,
 			pkg: "./chaos/sim", test: "TestOverwriteReplacesMissedWrites",
 			file: "coordinator/internal/write/overwrite.go",
-			old:  "if !in.isStrict {",
-			new:  "if true {",
+			old:  "q.Hedge = message.HedgeAll",
+			new:  "q = q.BestEffort()",
 		},
 		{
 			name: "a strict overwrite reads first only under last write wins", breaks: replacesAcknowledged,
@@ -35,6 +35,13 @@ func overwriteBugs() []plantedBug {
 			file: "coordinator/internal/write/overwrite.go",
 			old:  "if in.firstRead == nil ||",
 			new:  "if true ||",
+		},
+		{
+			name: "a strict overwrite succeeds although its id spares data", breaks: replacesAcknowledged,
+			pkg: "./chaos/sim", test: "TestOverwriteWithForgottenID",
+			file: "coordinator/internal/write/overwrite.go",
+			old:  "if mustGo && ",
+			new:  "if false && mustGo && ",
 		},
 		{
 			name: "a strict overwrite of a collection lists it with r=1", breaks: replacesAcknowledged,

@@ -378,8 +378,8 @@ func retryBugs() []plantedBug {
 			name: "an overtaken removal counts as the first attempt", breaks: spares,
 			pkg: "./chaos/sim", test: "TestExpiryAfterItsIDIsForgotten",
 			file: "coordinator/internal/write/mutator.go",
-			old:  "m.mayBeOvertaken(held)",
-			new:  "false",
+			old:  "|| m.mayBeOvertaken(held)",
+			new:  "|| false",
 		},
 		{
 			name: "a retried delete of a collection leaves no receipt", breaks: spares,
