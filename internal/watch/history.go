@@ -32,6 +32,10 @@ type RemovalHistory struct {
 // probeTimeout limits the wait for a member to show that it is still reachable.
 const probeTimeout = time.Second
 
+func (h RemovalHistory) rulesOutGap(partition uint16) bool {
+	return h.Gaps != nil && h.Gaps[partition] == 0
+}
+
 // verdict says whether a client may resume its watch from its cursor, or must start over.
 type verdict uint8
 
@@ -77,7 +81,7 @@ func (c Cursor) checkPartition(
 		case !reported:
 			return canResume // The client has received no keys from this partition yet, so no delete there can affect it.
 		case !asked:
-		case since == 0 && m.Gaps != nil && m.Gaps[p] == 0: // nothing was ever collected in the partition
+		case since == 0 && m.rulesOutGap(p): // nothing was ever collected in the partition
 			vouched = true
 		case since < m.Floor:
 			unaware++
