@@ -10,7 +10,8 @@
 package openapi
 
 import (
-	_ "embed" // for openapi.json
+	_ "embed" // for openapi.json.gz
+	"sync"
 
 	"github.com/valyala/fasthttp"
 
@@ -19,8 +20,12 @@ import (
 	"github.com/starling-kv/starling/node/api/parse"
 )
 
-//go:embed openapi.json
-var document []byte
+// compressed is a copy of openapi.json that adds a fraction of its size to the binary.
+//
+//go:embed openapi.json.gz
+var compressed []byte
+
+var loadDocument = sync.OnceValues(func() ([]byte, error) { return fasthttp.AppendGunzipBytes(nil, compressed) })
 
 // Routes returns the route that serves the description. It needs no token, because the description is the
 // same in every cluster.
@@ -30,6 +35,10 @@ func Routes() []*httpd.Route {
 
 func serveDocument(x *httpd.Exchange) error {
 	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
+		return err
+	}
+	document, err := loadDocument()
+	if err != nil {
 		return err
 	}
 	x.RespondBytes(fasthttp.StatusOK, httpd.TypeJSON, document)

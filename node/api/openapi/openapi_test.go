@@ -13,6 +13,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/valyala/fasthttp"
 	"go.yaml.in/yaml/v3"
 )
 
@@ -29,12 +30,19 @@ func TestOpenAPIReference(t *testing.T) {
 		t.Fatal(err)
 	}
 	want := append(appendJSON(t, nil, generateDocument(t, source), 0), '\n')
-	if *update {
-		if err := os.WriteFile("openapi.json", want, 0o600); err != nil {
+	embedded, embeddedErr := loadDocument()
+	stored, storedErr := os.ReadFile("openapi.json")
+	if embeddedErr == nil && storedErr == nil && bytes.Equal(embedded, want) && bytes.Equal(stored, want) {
+		return
+	}
+	if !*update {
+		t.Fatal("openapi.json or openapi.json.gz is stale: run make docs")
+	}
+	packed := fasthttp.AppendGzipBytesLevel(nil, want, fasthttp.CompressBestCompression)
+	for name, content := range map[string][]byte{"openapi.json": want, "openapi.json.gz": packed} {
+		if err := os.WriteFile(name, content, 0o600); err != nil {
 			t.Fatal(err)
 		}
-	} else if !bytes.Equal(document, want) {
-		t.Error("openapi.json is stale: run make docs")
 	}
 }
 
