@@ -88,6 +88,20 @@ func (res *Result) ReapNumber() uint64 {
 	return lowest
 }
 
+// straddlesCollection reports whether the result may show a value beside the write that has replaced it:
+//
+//  1. One replica replies with the value.
+//  2. A write replaces the value, and garbage collection removes the value's actor from the record's clock.
+//  3. A slow replica replies with that record, which has no trace of the value. The merge keeps both.
+func (res *Result) straddlesCollection() bool {
+	if len(res.Merged.Live) < 2 || res.ReapNumber() >= res.maxReap {
+		return false
+	}
+	return slices.ContainsFunc(res.Merged.Live, func(v kv.Version) bool {
+		return !slices.ContainsFunc(res.Replies, func(r Reply) bool { return r.Err == nil && r.Reap >= res.maxReap && r.Record.Holds(v.Dot) })
+	})
+}
+
 // StaleOwners returns the replicas whose records lack part of the merged record. It omits nodes that need not
 // store the key: if the key was written with n=2 and is read with n=3, the third node is not stale.
 func (res *Result) StaleOwners() []kv.NodeID {
