@@ -28,6 +28,12 @@ var errUnsettled = errors.New("the local replica has an unapplied write of the k
 func (rd *Reader) collectOrAskHome(ctx context.Context, atomic bool, p quorum.Plan, q Request) (Result, error) {
 	q.StopIfUnsettled = atomic
 	found, err := rd.Collect(ctx, p, q)
+	for err == nil && !atomic && found.straddlesCollection() {
+		if q.Reap = found.maxReap; q.ItemQuery != nil {
+			q.ItemQuery = new(*q.ItemQuery) // Collect changes the query, which late calls may still use
+		}
+		found, err = rd.Collect(ctx, p, q)
+	}
 	if !errors.Is(err, errUnsettled) {
 		return found, err
 	}
