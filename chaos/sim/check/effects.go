@@ -170,6 +170,15 @@ func (h *History) mayReturn(v, gone *Operation) bool {
 		if o.Kind == plan.Expire {
 			return o.Begin < gone.End && (!o.HasMajority() || !o.precedes(gone))
 		}
-		return o.Kind == plan.Delete && h.plan.Mix.IsLastWriteWins() && !h.plan.Mix.Bucket.Home && len(gone.Result) > 0
+		return o.Kind == plan.Delete && h.plan.Mix.IsLastWriteWins() && !h.plan.Mix.Bucket.Home && h.mayBeHidden(v, gone)
+	})
+}
+
+// mayBeHidden reports whether the read gone may have found a concurrent value that wins over v. The winner hides v even after it
+// has expired itself.
+func (h *History) mayBeHidden(v, gone *Operation) bool {
+	return len(gone.Result) > 0 || h.hasOp(v.Key, func(w *Operation) bool {
+		isRival := w != v && w.Kind == plan.Write && !w.precedes(v) && !h.mustOverwrite(w, v)
+		return isRival && h.ttlOf(w) > 0 && w.BeginTime+h.ttlOf(w)-clockError <= gone.EndTime
 	})
 }
