@@ -496,7 +496,8 @@ func TestLargeStepKeepsItsHomeWhileOthersWait(t *testing.T) {
 				ctx, stop := context.WithCancel(context.Background())
 				var others sync.WaitGroup
 				others.Go(func() {
-					for sleepCtx(ctx, time.Second) == nil {
+					// The odd interval keeps requests from the instant at which the change ends, when a takeover is allowed.
+					for sleepCtx(ctx, 1003*time.Millisecond) == nil {
 						if c.avoids {
 							owners[c.via].Avoid(owners[0].id)
 						}

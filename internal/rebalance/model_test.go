@@ -251,7 +251,7 @@ func (d *modelNode) submit(o ChangeRequest) bool {
 	k := ClusterState{N: 3}
 	k.View, k.Prospect = d.knownLayouts()
 	for _, m := range all {
-		n := Node{Member: m}
+		n := Node{Member: m, Connected: true} // so that no plan bypasses a member: only the simulation balances after its return
 		if status, replied := said[m.ID]; replied {
 			status.Free = gigabyte
 			n.Status = &status
