@@ -94,6 +94,10 @@ func (u Rules) evaluateReceipt(it Item, r kv.Record, now time.Time) (Item, bool)
 	for _, v := range r.Live {
 		it.Drop = append(it.Drop, v.Dot)
 	}
+	// The receipt of a removal also lists its write ID. With that ID the record would stay, and so would its key's tombstone.
+	if _, id, ok := it.Key.Received(); ok && len(r.IDs) > 0 {
+		it.Forget = id.Issued().Add(time.Millisecond)
+	}
 	return it, !it.Due.IsZero() && !it.Due.After(now)
 }
 
