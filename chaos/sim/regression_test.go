@@ -118,17 +118,18 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 // TestMixedRegressionSeeds is like [TestRegressionSeeds], for mixed plans.
 func TestMixedRegressionSeeds(t *testing.T) {
 	for seed, why := range map[uint64]string{
-		31:      "read: a context that covered a collected write needed a node that garbage collection had left out",
-		36:      "write: a last-write-wins delete went on without its read quorum, and deleted nothing",
-		43:      "write: a session's delete left a value that the session had seen",
-		115:     "watch: a watcher kept a key whose replicas had left after its delete was collected",
-		199:     "sim: a watcher stayed at a node that had left, because no gossip told the node to exit",
-		376:     "read: a replica that had missed the extension of a TTL told a session that the key had expired",
-		545:     "read: a context from between the two phases of a garbage collection stayed stale",
-		1469:    "read: a query ignored the TTL of a value that was written after an unconfirmed expiry",
-		7223:    "watch: an expiry replaced the tombstone of a concurrent delete, so the delete had no event",
-		9004522: "sim: under last write wins, an expired value hid another until it was deleted with a context",
-		101519:  "watch: a scan passed the first report of a collected delete, and the other reports counted as duplicates",
+		31:       "read: a context that covered a collected write needed a node that garbage collection had left out",
+		36:       "write: a last-write-wins delete went on without its read quorum, and deleted nothing",
+		43:       "write: a session's delete left a value that the session had seen",
+		115:      "watch: a watcher kept a key whose replicas had left after its delete was collected",
+		199:      "sim: a watcher stayed at a node that had left, because no gossip told the node to exit",
+		376:      "read: a replica that had missed the extension of a TTL told a session that the key had expired",
+		545:      "read: a context from between the two phases of a garbage collection stayed stale",
+		1469:     "read: a query ignored the TTL of a value that was written after an unconfirmed expiry",
+		7223:     "watch: an expiry replaced the tombstone of a concurrent delete, so the delete had no event",
+		12002799: "sim: after a node had left, the third watcher found no node of its own",
+		9004522:  "sim: under last write wins, an expired value hid another until it was deleted with a context",
+		101519:   "watch: a scan passed the first report of a collected delete, and the other reports counted as duplicates",
 	} {
 		if r := Execute(t, plan.DrawMixed(seed)); r.Failed() {
 			t.Errorf("mixed plan of seed %d: %s\n%s", seed, why, Explain(t, r))

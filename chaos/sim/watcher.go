@@ -166,6 +166,9 @@ func (w *world) checkWatchers(checker string, keys []int) {
 			if wrong = v.findMismatch(keys); wrong == "" {
 				break
 			}
+			if v.at == nil && len(w.runningMembers()) < len(w.watchers) { // watchers do not share nodes, so one must make room
+				w.watchers[(v.index+1)%len(w.watchers)].end()
+			}
 		}
 		if wrong != "" {
 			w.violatef(checker, "watcher %d: %s", v.index, wrong)
