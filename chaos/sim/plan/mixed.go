@@ -144,9 +144,9 @@ func (g *mixGenerator) drawTopology() {
 	}
 }
 
-// drawMove replaces all replicas of a key, after the missing number of nodes has joined. What the old replicas knew must move
-// too, so the plan gets time for garbage collection, and a watcher that misses the move. It has few keys, because a reset
-// that one key causes would hide a missed delete of another.
+// drawMove replaces all replicas of a key, after the missing number of nodes has joined. The old replicas' knowledge must move too,
+// so the plan gets time for garbage collection, and a watcher that misses the move. It has few keys, because a reset that one key
+// causes would hide a missed delete of another.
 func (g *mixGenerator) drawMove(at time.Duration, missing int) {
 	if g.hasMove = true; missing > 0 {
 		g.addJoin(g.between(time.Second/2, time.Second), missing)
