@@ -71,8 +71,17 @@ func (c *Context) Deadline() (time.Time, bool) { return c.At, true }
 // that already has its own timer should avoid it.
 func (c *Context) Done() <-chan struct{} { return c.standardContext().Done() }
 
+// RecorderKey is the context key of a request's trace recorder. Every request looks it up, so [Context.Value] must find it
+// without allocating.
+type RecorderKey struct{}
+
 // Value implements [context.Context].
-func (c *Context) Value(key any) any { return c.standardContext().Value(key) }
+func (c *Context) Value(key any) any {
+	if _, ok := key.(RecorderKey); ok {
+		return c.Parent.Value(key)
+	}
+	return c.standardContext().Value(key)
+}
 
 // Err implements [context.Context]. While the context has not ended, Err avoids allocating the underlying
 // standard context.

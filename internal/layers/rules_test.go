@@ -52,6 +52,7 @@ var layers = []layer{
 	{path: "node/resp/waitqueue", rank: 30, pure: true},
 	{path: "internal/whatif", rank: 30, pure: true},
 	{path: "internal/exportfile", rank: 30, pure: true},
+	{path: "internal/trace", rank: 25},
 	{path: "internal/slowlog", rank: 30},
 	{path: "internal/hotkeys", rank: 30},
 	{path: "internal/pubsub", rank: 30},

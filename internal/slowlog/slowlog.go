@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/trace"
 )
 
 const (
@@ -55,6 +56,10 @@ type Entry struct {
 	Status     int    `json:"status,omitempty"` // status of an HTTP response
 	Client     string `json:"client,omitempty"` // the client's address
 	ClientName string `json:"client_name,omitempty"`
+
+	trace.Summary
+
+	Traceparent string `json:"traceparent,omitempty"` // the W3C header of an HTTP request
 }
 
 // Log is the slow log of one node. The zero value is an empty log with the default threshold. It is safe for

@@ -3,7 +3,11 @@ package schema
 import (
 	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/internal/slowlog"
+	"github.com/starling-kv/starling/internal/trace"
 )
+
+// Trace is the response to GET /traces/{id}.
+type Trace = trace.Timeline
 
 // SlowLog is the response to GET /slowlog.
 type SlowLog struct {

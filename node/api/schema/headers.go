@@ -17,4 +17,5 @@ const (
 	HeaderExpires    = "X-Starling-Expires"
 	HeaderDot        = "X-Starling-Dot"
 	HeaderSibling    = "X-Starling-Sibling"
+	HeaderTrace      = "X-Starling-Trace"
 )
