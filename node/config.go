@@ -64,6 +64,9 @@ type Config struct {
 	// DevLatency is a round-trip time that the node adds to its connections to the peer ports of other zones. With it,
 	// starling dev imitates regions on one machine. By default nothing is added.
 	DevLatency time.Duration
+	// DevFaults is the file in which starling dev lists the network partitions and delays that the node must imitate. By default
+	// the node cannot be given such faults.
+	DevFaults string
 
 	// PlainPeers disables TLS between nodes. It is meant for benchmarks.
 	PlainPeers bool

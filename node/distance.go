@@ -4,17 +4,43 @@ import (
 	"context"
 	"net"
 	"slices"
+	"time"
 
+	"github.com/starling-kv/starling/internal/devcluster"
 	"github.com/starling-kv/starling/node/internal/netio/delay"
 	"github.com/starling-kv/starling/node/membership"
 )
 
-// dialPeer connects to another node's peer port. With [Config.DevLatency], it delays connections to other zones.
-func (n *Node) dialPeer(ctx context.Context, network, address string) (net.Conn, error) {
-	if n.cfg.DevLatency > 0 && !n.isInOwnZone(address) {
-		return delay.Dial(ctx, network, address, n.cfg.DevLatency)
+// newPeerDialer returns a function that connects to peer ports with [Config.DevLatency] and [Config.DevFaults] applied.
+// Without them it returns nil, and the transport uses plain sockets.
+func (n *Node) newPeerDialer() func(ctx context.Context, network, address string) (net.Conn, error) {
+	if n.cfg.DevLatency == 0 && n.cfg.DevFaults == "" {
+		return nil
 	}
-	return new(net.Dialer).DialContext(ctx, network, address)
+	faults := &devcluster.FaultFile{Path: n.cfg.DevFaults}
+	return func(ctx context.Context, network, address string) (net.Conn, error) {
+		var distance time.Duration
+		if !n.isInOwnZone(address) {
+			distance = n.cfg.DevLatency
+		}
+		return delay.Dial(ctx, network, address, func() (bool, time.Duration) {
+			cut, added := faults.LookUpLink(n.cfg.Peer, address)
+			return cut, distance + added
+		})
+	}
+}
+
+// newGossipFilter returns a function that reports whether [Config.DevFaults] cuts this node off from a gossip address. It
+// returns nil if the node has no such file.
+func (n *Node) newGossipFilter() func(address string) bool {
+	if n.cfg.DevFaults == "" {
+		return nil
+	}
+	faults := &devcluster.FaultFile{Path: n.cfg.DevFaults}
+	return func(address string) bool {
+		cut, _ := faults.LookUpLink(n.cfg.Gossip, address)
+		return cut
+	}
 }
 
 // isInOwnZone reports whether the node at a peer address was started in the same zone as this one. Like the address itself,

@@ -239,7 +239,7 @@ func (n *Node) startGossip() error {
 		Zone: n.cfg.Zone, Weight: n.cfg.Weight, Seeds: n.cfg.Seeds, Secrets: n.currentSecrets(),
 		Random: randomUint64, Peers: n.PeerStore(), IsGone: n.PendingLayouts().IsGone,
 		Bootstrap: n.cfg.Bootstrap, Expect: n.cfg.Expect, Partitions: n.cfg.Partitions,
-		Log: n.log.Named("gossip"),
+		IsCut: n.newGossipFilter(), Log: n.log.Named("gossip"),
 	}, n.Views())
 	if err == nil {
 		n.onClose(n.gossip.Close)
@@ -275,7 +275,7 @@ func (n *Node) connectPeers() error {
 	n.runner.Connect(n.hub, n.RedisMessages())
 	err := n.Connect(gossipDiscovery{n.gossip}, func(h transport.Handler) (transport.Transport, error) {
 		t, err := transport.NewTCP(transport.Options{
-			Listener: n.listeners.peer, Handler: n.inbound.wrapHandler(h), Secrets: n.currentSecrets, Dial: n.dialPeer,
+			Listener: n.listeners.peer, Handler: n.inbound.wrapHandler(h), Secrets: n.currentSecrets, Dial: n.newPeerDialer(),
 			Local: n.localHello, Admit: n.Admit, Resolve: n.resolvePeer, Stream: n.adminStreams.enqueue, Plain: n.cfg.PlainPeers,
 			NoteRelease: n.NoteRelease,
 			Rand:        func() float64 { return float64(randomUint64()>>11) / (1 << 53) },

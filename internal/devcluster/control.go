@@ -19,7 +19,8 @@ import (
 // Op is an operation that a control request asks a running cluster to perform.
 type Op string
 
-// The control operations. All except [OpStatus], [OpAdd] and [OpStop] apply to one named node.
+// The control operations. [OpStatus], [OpAdd], [OpStop] and [OpHeal] take no name. [OpPartition] and [OpSlow] take names
+// that are separated by commas, and the others take one name.
 const (
 	OpStatus  Op = "status"
 	OpRestart Op = "restart" // restarts a node, or starts one that is down; waits until it is ready
@@ -30,6 +31,11 @@ const (
 	OpLeave   Op = "leave"   // announces that a node will exit by itself, so that its exit is reported as expected
 	OpForget  Op = "forget"  // stops a node and removes its files; waits until it has exited
 	OpStop    Op = "stop"    // stops the whole cluster; waits until all nodes have exited
+
+	OpWipe      Op = "wipe"      // kills a node, deletes its data and starts it again; waits until it is ready
+	OpPartition Op = "partition" // cuts the named nodes off from all others
+	OpSlow      Op = "slow"      // delays the connections of the named nodes; see [SendDelay]
+	OpHeal      Op = "heal"      // ends all partitions and delays
 )
 
 var (
@@ -45,6 +51,7 @@ const OpTimeout = time.Minute
 type request struct {
 	op    Op
 	name  string
+	delay string // for OpSlow
 	reply chan error
 	list  *[]Status
 }
@@ -62,27 +69,40 @@ func (s *supervisor) handleRequest(ctx context.Context, req request) bool {
 	case OpAdd:
 		s.addNode(ctx, req)
 		return false
-	case OpRestart, OpKill, OpPause, OpResume, OpLeave, OpForget:
+	case OpPartition, OpSlow, OpHeal:
+		req.reply <- s.changeNetwork(req)
+		return false
+	case OpWipe, OpRestart, OpKill, OpPause, OpResume, OpLeave, OpForget:
 	}
-	i := slices.IndexFunc(s.children, func(c *child) bool { return c.node.Name == req.name })
+	c, err := s.findChild(req.name)
 	switch {
-	case i < 0:
-		req.reply <- fmt.Errorf("there is no node %q: name one of %s", req.name, s.nodeNames())
+	case err != nil:
+		req.reply <- err
 	case s.starting:
 		req.reply <- errStarting
 	case req.op == OpRestart:
-		s.restartChild(ctx, s.children[i], req.reply)
+		s.restartChild(ctx, c, req.reply)
+	case req.op == OpWipe:
+		s.wipeChild(ctx, c, req.reply)
 	case req.op == OpLeave:
-		s.children[i].exitExpected = true
+		c.exitExpected = true
 		req.reply <- nil
 	case req.op == OpPause, req.op == OpResume:
-		req.reply <- s.children[i].setPaused(req.op == OpPause)
+		req.reply <- c.setPaused(req.op == OpPause)
 	case req.op == OpForget:
-		s.forgetNode(s.children[i], req.reply)
+		s.forgetNode(c, req.reply)
 	default:
-		s.killChild(s.children[i], req.reply)
+		s.killChild(c, req.reply)
 	}
 	return false
+}
+
+func (s *supervisor) findChild(name string) (*child, error) {
+	i := slices.IndexFunc(s.children, func(c *child) bool { return c.node.Name == name })
+	if i < 0 {
+		return nil, fmt.Errorf("there is no node %q: name one of %s", name, s.nodeNames())
+	}
+	return s.children[i], nil
 }
 
 func (s *supervisor) addNode(ctx context.Context, req request) {
@@ -127,6 +147,24 @@ func (s *supervisor) restartChild(ctx context.Context, c *child, d replyChan) {
 	if err := s.startChild(ctx, c); err != nil {
 		notifyAll(&c.onReady, err)
 	}
+}
+
+// wipeChild restarts c with an empty data directory.
+func (s *supervisor) wipeChild(ctx context.Context, c *child, d replyChan) {
+	isReachable := func(o *child) bool {
+		return o != c && o.state == stateReady && !o.paused && o.fault.Side == c.fault.Side
+	}
+	if !slices.ContainsFunc(s.children, isReachable) {
+		d <- fmt.Errorf("node %s was not wiped, because it needs another node to rejoin the cluster: "+
+			"start or resume one, or run starling dev heal", c.node.Name)
+		return
+	}
+	c.node.Wiped, c.wipeOnStart = true, true
+	if c.state != stateDown {
+		c.state = stateStopping
+		c.process.Signal(os.Kill)
+	}
+	s.restartChild(ctx, c, d)
 }
 
 func (s *supervisor) killChild(c *child, d replyChan) {
@@ -174,7 +212,7 @@ func (s *supervisor) childStatus(c *child) Status {
 		now = statePaused
 	}
 	return Status{
-		Name: n.Name, State: string(now), PID: c.pid(),
+		Name: n.Name, State: string(now), PID: c.pid(), Fault: c.fault,
 		Client: "http://" + n.Listen, Admin: "http://" + n.Admin, Redis: n.Redis, Log: s.Workspace.Log(n.Name),
 	}
 }
@@ -209,6 +247,7 @@ func (s *supervisor) serveControl(ctx context.Context, l net.Listener) func() {
 func (s *supervisor) serveRequest(w http.ResponseWriter, r *http.Request) {
 	list := []Status{}
 	req := request{op: Op(strings.TrimPrefix(r.URL.Path, "/")), name: r.URL.Query().Get("name"), reply: make(chan error, 1), list: &list}
+	req.delay = r.URL.Query().Get("delay")
 	err := errStopping
 	select {
 	case s.requests <- req:
@@ -262,13 +301,22 @@ func Listen(ctx context.Context, path string) (net.Listener, error) {
 // Send sends a control request to the cluster that listens at path, and waits until the operation is
 // complete. For an operation on a single node, name is the name of that node.
 func Send(ctx context.Context, path string, op Op, name string) ([]Status, error) {
+	return sendQuery(ctx, path, op, url.Values{"name": {name}})
+}
+
+// SendDelay is like [Send] for [OpSlow]. It sets the time that is added to the round trips of the named nodes.
+func SendDelay(ctx context.Context, path, name string, delay time.Duration) ([]Status, error) {
+	return sendQuery(ctx, path, OpSlow, url.Values{"name": {name}, "delay": {delay.String()}})
+}
+
+func sendQuery(ctx context.Context, path string, op Op, query url.Values) ([]Status, error) {
 	transport := &http.Transport{
 		DisableKeepAlives: true,
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 			return (&net.Dialer{Timeout: time.Second}).DialContext(ctx, "unix", path)
 		},
 	}
-	target := url.URL{Scheme: "http", Host: "dev", Path: "/" + string(op), RawQuery: url.Values{"name": {name}}.Encode()}
+	target := url.URL{Scheme: "http", Host: "dev", Path: "/" + string(op), RawQuery: query.Encode()}
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, target.String(), http.NoBody)
 	if err != nil {
 		return nil, err

@@ -36,6 +36,7 @@ type Node struct {
 	Peer   string
 	Gossip string
 	Redis  string
+	Wiped  bool // the node has lost its data through [OpWipe], so it must rejoin the cluster and never create one
 }
 
 // Validate returns an error that names the invalid command-line flag, if p is not valid.

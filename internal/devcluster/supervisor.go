@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
@@ -33,11 +34,12 @@ type Config struct {
 
 // The values of Event.Kind.
 const (
-	EventReady  = "ready"
-	EventExited = "ended"
+	EventReady   = "ready"
+	EventExited  = "ended"
+	EventNetwork = "network"
 )
 
-// Event reports that a node has become ready or has exited.
+// Event reports that a node has become ready or has exited, or that the network faults have changed.
 type Event struct {
 	Kind       string   `json:"event"`
 	Name       string   `json:"name"`
@@ -50,13 +52,16 @@ type Event struct {
 	Redis      string   `json:"redis,omitempty"`
 	Data       string   `json:"data"`
 	Log        string   `json:"log"`
-	ExitStatus string   `json:"how,omitempty"`    // for an exit: its cause, such as "signal: killed" or "exit status 1"
-	Expected   bool     `json:"asked,omitempty"`  // for an exit: whether a control request caused or announced it
-	Output     []string `json:"output,omitempty"` // for an exit: the last lines of the log
+	ExitStatus string   `json:"how,omitempty"`     // for an exit: its cause, such as "signal: killed" or "exit status 1"
+	Expected   bool     `json:"asked,omitempty"`   // for an exit: whether a control request caused or announced it
+	Output     []string `json:"output,omitempty"`  // for an exit: the last lines of the log
+	Network    string   `json:"network,omitempty"` // for a change of the network: the faults now in force
 }
 
 // Status describes the current state of a node.
 type Status struct {
+	Fault
+
 	Name   string `json:"name"`
 	State  string `json:"state"` // one of "down", "starting", "ready", "paused" and "stopping"
 	PID    int    `json:"pid,omitempty"`
@@ -107,6 +112,9 @@ func Run(ctx context.Context, cfg Config, control net.Listener) error {
 func (s *supervisor) run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+	if err := s.writeFaults(); err != nil { // a kept workspace may list the faults of its last run
+		return err
+	}
 	for _, c := range s.children {
 		if err := s.startChild(ctx, c); err != nil {
 			return err
@@ -281,6 +289,7 @@ const (
 type child struct {
 	node   Node
 	state  state
+	fault  Fault
 	starts int // number of processes started for this node so far; used to recognize late events from earlier processes
 
 	process   *Process
@@ -288,6 +297,7 @@ type child struct {
 	killTimer *time.Timer        // kills the process if a graceful stop takes too long
 
 	restartOnExit bool        // start a new process when the current one exits
+	wipeOnStart   bool        // delete the data before the next process starts
 	paused        bool        // the process is suspended with SIGSTOP
 	exitExpected  bool        // the node is leaving the cluster, and will exit by itself
 	removeOnExit  bool        // remove the node and its files when the process exits
@@ -308,6 +318,12 @@ type processEvent struct {
 
 // startChild starts a process for c, and the goroutines that report its readiness and its exit.
 func (s *supervisor) startChild(ctx context.Context, c *child) error {
+	if c.wipeOnStart {
+		if err := os.RemoveAll(s.Workspace.Data(c.node.Name)); err != nil {
+			return fmt.Errorf("wipe node %s: %w", c.node.Name, err)
+		}
+		c.wipeOnStart = false
+	}
 	cmd := exec.Command(s.Program, s.Args(c.node)...) //nolint:gosec,noctx // our own binary, which stopChild shuts down gracefully
 	cmd.Env = s.Env
 	detachFromTerminal(cmd)

@@ -16,6 +16,7 @@ import (
 //
 //	cluster.json   the Plan
 //	nodes.json     the current nodes, if any were added or removed
+//	faults.json    the network faults in force
 //	secret         the cluster secret, readable only by the file's owner
 //	n1/data        the data directory of node n1
 //	n1/log         the log of node n1, across all its restarts
@@ -56,6 +57,9 @@ func (h Workspace) Close() error {
 
 // Secret returns the path of the file with the cluster secret.
 func (h Workspace) Secret() string { return filepath.Join(h.Path, "secret") }
+
+// Faults returns the path of the [FaultFile].
+func (h Workspace) Faults() string { return filepath.Join(h.Path, "faults.json") }
 
 // Data returns the path of a node's data directory. The node creates the directory itself.
 func (h Workspace) Data(node string) string { return filepath.Join(h.Path, node, "data") }
@@ -204,11 +208,14 @@ func (h Workspace) removeNode(n Node) error {
 	return errors.Join(h.writeRoster(r), os.RemoveAll(filepath.Dir(h.Log(n.Name))))
 }
 
-func (h Workspace) writeRoster(r roster) error {
-	b, err := json.Marshal(r)
+func (h Workspace) writeRoster(r roster) error { return replaceJSON(h.rosterFile(), r) }
+
+// replaceJSON replaces a file atomically.
+func replaceJSON(path string, content any) error {
+	b, err := json.Marshal(content)
 	if err != nil {
 		return err
 	}
-	next := h.rosterFile() + ".new"
-	return errors.Join(os.WriteFile(next, append(b, '\n'), 0o600), os.Rename(next, h.rosterFile()))
+	next := path + ".new"
+	return errors.Join(os.WriteFile(next, append(b, '\n'), 0o600), os.Rename(next, path))
 }

@@ -69,6 +69,8 @@ type Config struct {
 	// Transport carries the gossip. The default is UDP and TCP sockets on Bind. Start takes ownership of it,
 	// even if Start fails.
 	Transport memberlist.NodeAwareTransport
+	// IsCut, if set, reports whether gossip to an address must be dropped. It imitates a network partition for starling dev.
+	IsCut func(address string) bool
 	// Log receives log messages. By default they are discarded.
 	Log *zap.Logger
 }

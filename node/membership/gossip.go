@@ -125,6 +125,9 @@ func (g *Gossip) startMemberlist() error {
 			return err
 		}
 	}
+	if g.cfg.IsCut != nil {
+		inner = partitionedTransport{inner, g.cfg.IsCut}
+	}
 	g.transport = newGuardedTransport(inner)
 	lc.Transport = g.transport
 	ip, port, err := inner.FinalAdvertiseAddr(lc.AdvertiseAddr, lc.AdvertisePort)

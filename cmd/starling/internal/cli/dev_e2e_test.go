@@ -150,6 +150,7 @@ func TestDev(t *testing.T) {
 		Weight: 1, Expect: 1, Partitions: 1024, Async: true, Defaults: two.Defaults, MaxValue: 4 << 20,
 		Repairs: two.Repairs, RecordCache: one.RecordCache, HeapLimit: one.HeapLimit, Redis: two.Redis,
 		DevSocket: devcluster.SocketPath(d.base), SlowLogThreshold: 100 * time.Millisecond, MaxConnections: 8192,
+		DevFaults: filepath.Join(dir, "faults.json"),
 	}
 	if redis := fmt.Sprintf("127.0.0.1:%d", d.base+52); two.Redis.Listen != redis || second.Redis != redis {
 		t.Errorf("Redis port of the second node: %+v, %+v", two.Redis, second)

@@ -27,15 +27,19 @@ import (
 type DevCmd struct {
 	PortBase int `default:"8700" placeholder:"PORT" help:"Base of the port numbers: node i gets the client port PORT+i."`
 
-	Run     devRunCmd     `cmd:"" default:"withargs" help:"Run a cluster until Ctrl-C (the default)."`
-	Status  devStatusCmd  `cmd:"" help:"List the processes of the running cluster."`
-	Restart devRestartCmd `cmd:"" help:"Restart nodes, or start nodes that have exited."`
-	Kill    devKillCmd    `cmd:"" help:"Kill nodes with SIGKILL."`
-	Pause   devPauseCmd   `cmd:"" help:"Suspend nodes: they keep their connections but do not respond."`
-	Resume  devResumeCmd  `cmd:"" help:"Resume paused nodes."`
-	Add     devAddCmd     `cmd:"" help:"Start new nodes and add them to the cluster."`
-	Remove  devRemoveCmd  `cmd:"" help:"Take nodes out of the cluster and delete their data."`
-	Stop    devStopCmd    `cmd:"" help:"Stop the running cluster."`
+	Run       devRunCmd       `cmd:"" default:"withargs" help:"Run a cluster until Ctrl-C (the default)."`
+	Status    devStatusCmd    `cmd:"" help:"List the processes and network faults of the running cluster."`
+	Restart   devRestartCmd   `cmd:"" help:"Restart nodes, or start nodes that have exited."`
+	Kill      devKillCmd      `cmd:"" help:"Kill nodes with SIGKILL."`
+	Pause     devPauseCmd     `cmd:"" help:"Suspend nodes: they keep their connections but do not respond."`
+	Resume    devResumeCmd    `cmd:"" help:"Resume paused nodes."`
+	Partition devPartitionCmd `cmd:"" help:"Cut the network between some nodes and the rest."`
+	Slow      devSlowCmd      `cmd:"" help:"Delay the network of nodes."`
+	Heal      devHealCmd      `cmd:"" help:"End all network partitions and delays."`
+	Wipe      devWipeCmd      `cmd:"" help:"Kill nodes, delete their data and start them again."`
+	Add       devAddCmd       `cmd:"" help:"Start new nodes and add them to the cluster."`
+	Remove    devRemoveCmd    `cmd:"" help:"Take nodes out of the cluster and delete their data."`
+	Stop      devStopCmd      `cmd:"" help:"Stop the running cluster."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -45,7 +49,10 @@ func (*DevCmd) Help() string {
 Examples:
   starling dev --nodes 5
   starling dev kill n2
-  starling dev restart n2`
+  starling dev restart n2
+  starling dev partition n1,n2
+  starling dev slow n3 200ms
+  starling dev heal`
 }
 
 type devRunCmd struct {
@@ -57,13 +64,14 @@ type devRunCmd struct {
 	Set   map[string]string `placeholder:"KEY=VALUE" help:"A setting of starling serve for every node, such as durability=async."`
 
 	Latency time.Duration `placeholder:"DURATION" help:"Round-trip time to add between zones, such as 80ms. At most 400ms."`
+	Load    bool          `help:"Store sample data in the bucket 'sample', and send about 20 requests per second."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*devRunCmd) Help() string {
 	return `Prints a line for each node when the cluster is ready. With -o json, it prints an object for
-each node and for every later start or exit. With --dir, running the same command again
-restarts the same cluster with its data.
+each node and for every later start, exit or network fault. With --dir, running the same command
+again restarts the same cluster with its data.
 
 Node i listens on 127.0.0.1. Its client port is 8700+i, its Redis port 8750+i, its admin port
 8800+i, its peer port 8900+i and its gossip port 9000+i. --port-base shifts all of them.
@@ -73,6 +81,7 @@ zones are delayed, but clients and gossip are not.
 
 Examples:
   starling dev --nodes 5
+  starling dev --load
   starling dev --zones 3 --latency 80ms
   starling dev --nodes 3 --zones 3 --dir ./cluster --set durability=async`
 }
@@ -114,6 +123,14 @@ func (c *devRunCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) (err er
 	events := devPrinter{
 		out: env.Stdout, json: c.IsJSON(), nodes: len(nodes), portBase: plan.PortBase, keepsData: c.Dir != "", command: commandFor(program),
 	}
+	if c.Load {
+		events.loadMayStart = make(chan struct{})
+		stop, err := startLoad(ctx, nodes, events.loadMayStart)
+		defer stop()
+		if err != nil {
+			return errors.Join(err, control.Close())
+		}
+	}
 	return devcluster.Run(ctx, devcluster.Config{
 		Nodes: nodes, Workspace: home,
 		Program: program, Args: func(n devcluster.Node) []string { return c.serveArgs(plan, home, n) }, Env: devEnvironment(os.Environ()),
@@ -145,6 +162,7 @@ func (c *devRunCmd) serveArgs(p devcluster.Plan, h devcluster.Workspace, n devcl
 		servecmd.CommandName, exitWithStdinFlag, "--rejoin-empty", "--name=" + n.Name, "--dir=" + h.Data(n.Name), "--secret-file=" + h.Secret(),
 		"--listen=" + n.Listen, "--admin=" + n.Admin, "--peer=" + n.Peer, "--gossip=" + n.Gossip,
 		"--log-format=console", "--dev-socket=" + devcluster.SocketPath(p.PortBase), "--dev-nodes=" + strconv.Itoa(grown.Nodes),
+		"--dev-faults=" + h.Faults(),
 	}
 	if n.Redis != "" { // The Redis port requires r + w > n. The cluster's default r and w may be too low, so set both to "quorum".
 		args = append(args, "--redis="+n.Redis, "--redis-r=quorum", "--redis-w=quorum")
@@ -155,10 +173,10 @@ func (c *devRunCmd) serveArgs(p devcluster.Plan, h devcluster.Workspace, n devcl
 	if c.Latency > 0 {
 		args = append(args, "--dev-latency="+c.Latency.String())
 	}
-	if n.Name == nodes[0].Name {
+	if n.Name == nodes[0].Name && !n.Wiped {
 		args = append(args, "--bootstrap", "--expect="+strconv.Itoa(p.Nodes))
 	}
-	if n.Number > p.Nodes {
+	if n.Number > p.Nodes && !n.Wiped {
 		args = append(args, "--join=manual")
 	}
 	for _, other := range nodes {
@@ -186,6 +204,8 @@ type devPrinter struct {
 	keepsData       bool   // whether the data is kept after the cluster stops
 	command         string // the command name to show in instructions to the user; see commandFor
 	ready           int    // number of ready events so far, for all nodes
+
+	loadMayStart chan struct{} // closed when the cluster is ready; nil without --load
 }
 
 // commandFor returns the command that a user should type to run this program in another terminal. It avoids
@@ -201,6 +221,11 @@ func commandFor(program string) string {
 }
 
 func (p *devPrinter) printEvent(e devcluster.Event) {
+	if e.Kind == devcluster.EventReady {
+		if p.ready++; p.ready == p.nodes && p.loadMayStart != nil {
+			close(p.loadMayStart)
+		}
+	}
 	if p.json {
 		if b, err := json.Marshal(e); err == nil {
 			base.Printf(p.out, "%s\n", b)
@@ -214,14 +239,19 @@ func (p *devPrinter) printEvent(e devcluster.Event) {
 			redis = "  redis " + e.Redis
 		}
 		base.Printf(p.out, "%-4s pid %-8d %s  admin %s%s  log %s\n", e.Name, e.PID, e.Client, e.Admin, redis, e.Log)
-		if p.ready++; p.ready == p.nodes {
+		if p.ready == p.nodes {
 			end := "stops the cluster and deletes its data, which --dir would keep"
 			if p.keepsData {
 				end = "stops the cluster; the same command starts it again with its data"
 			}
 			base.Printf(p.out, "ready: Ctrl-C %s\nin another terminal: %s put carts/ann milk%s\n", end, p.command, p.endpointFlag())
 			base.Printf(p.out, "in a browser: the console is at %s/, and at every other admin address\n", e.Admin)
+			if p.loadMayStart != nil {
+				base.Printf(p.out, "load: about %d requests per second go to the bucket %q\n", loadRate, loadBucket)
+			}
 		}
+	case devcluster.EventNetwork:
+		base.Printf(p.out, "%s\n", networkLabel+e.Network)
 	case devcluster.EventExited:
 		p.printExit(e)
 	}
@@ -274,12 +304,11 @@ func (c *devStatusCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) erro
 			}
 			p.AddRow(s.Name, s.State, pid, s.Client, s.Admin, cmp.Or(s.Redis, "-"), s.Log)
 		}
+		p.Linef("%s", formatNetwork(list))
 	})
 }
 
-type devRestartCmd struct {
-	Names []string `arg:"" name:"name" help:"The nodes, such as n2 n3."`
-}
+type devRestartCmd struct{ nodeArgs }
 
 // Run restarts the nodes and waits until they are ready. It restarts them concurrently, because one node may
 // need the others to become ready.
@@ -287,18 +316,14 @@ func (c *devRestartCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) err
 	return dev.controlConcurrently(ctx, env, devcluster.OpRestart, c.Names, "is ready")
 }
 
-type devKillCmd struct {
-	Names []string `arg:"" name:"name" help:"The nodes, such as n2 n3."`
-}
+type devKillCmd struct{ nodeArgs }
 
 // Run kills the nodes and waits until they have exited.
 func (c *devKillCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
 	return dev.controlConcurrently(ctx, env, devcluster.OpKill, c.Names, "is killed")
 }
 
-type devPauseCmd struct {
-	Names []string `arg:"" name:"name" help:"The nodes, such as n2 n3."`
-}
+type devPauseCmd struct{ nodeArgs }
 
 // Help returns the long description that --help prints for the command.
 func (*devPauseCmd) Help() string {
@@ -311,9 +336,7 @@ func (c *devPauseCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error
 	return dev.controlConcurrently(ctx, env, devcluster.OpPause, c.Names, "is paused")
 }
 
-type devResumeCmd struct {
-	Names []string `arg:"" name:"name" help:"The nodes, such as n2 n3."`
-}
+type devResumeCmd struct{ nodeArgs }
 
 // Run resumes the paused nodes.
 func (c *devResumeCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
@@ -395,9 +418,7 @@ func (c *devAddCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
 	return nil
 }
 
-type devRemoveCmd struct {
-	Names []string `arg:"" name:"name" help:"The nodes, such as n2 n3."`
-}
+type devRemoveCmd struct{ nodeArgs }
 
 // Run takes nodes out of the cluster and stops them. A running node hands over its data first. A node that is
 // down is removed without a handover.

@@ -43,6 +43,7 @@ type ServeCmd struct {
 	ExitWithStdin bool `hidden:"" help:"Exit when standard input is closed."`
 
 	DevSocket string `hidden:"" help:"Control socket of starling dev, through which the console stops and starts nodes."`
+	DevFaults string `hidden:"" help:"File in which starling dev lists network partitions and delays."`
 
 	DevLatency time.Duration `hidden:"" help:"Round-trip time to add between zones, for starling dev."`
 	DevNodes   int           `hidden:"" help:"Number of nodes that share the default memory limit, for starling dev."`
@@ -233,7 +234,8 @@ func (c *ServeCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node
 		Name: c.Name, Dir: c.Dir, Web: web,
 		Listen: c.Listen, Admin: c.Admin, Peer: c.Peer, Gossip: c.Gossip,
 		AdvertiseHost: c.AdvertiseHost, AdvertisePorts: c.AdvertisePorts, Seeds: c.Seeds, Secrets: secrets, SecretFile: c.SecretFile,
-		TLSCert: c.TLSCert, TLSKey: c.TLSKey, PlainPeers: c.PlainPeers, DevSocket: c.DevSocket, DevLatency: c.DevLatency,
+		TLSCert: c.TLSCert, TLSKey: c.TLSKey, PlainPeers: c.PlainPeers,
+		DevSocket: c.DevSocket, DevLatency: c.DevLatency, DevFaults: c.DevFaults,
 		Closed: c.Access == accessClosed, RejoinEmpty: c.RejoinEmpty, JoinManual: c.Join == joinManual,
 		Zone: c.Zone, Weight: c.Weight,
 		Bootstrap: c.Bootstrap, Expect: c.Expect, Partitions: c.Partitions,
