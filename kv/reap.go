@@ -73,6 +73,9 @@ func (r Record) foldClock(totals []vclock.Actor) vclock.Clock {
 			needed = append(needed, d.Actor)
 		}
 	}
+	if len(r.IDs) > 0 { // the latest retry may be as recent as they are
+		needed = append(needed, clientRetries, nodeRetries)
+	}
 	slices.Sort(needed)
 	clock := make(vclock.Clock, 0, len(needed))
 	for _, d := range r.Clock {

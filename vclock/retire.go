@@ -26,8 +26,22 @@ const (
 	releasedBit = 1 << 47
 )
 
-// IsMarker reports whether d stores a [Retirement] instead of identifying a write.
+// IsMarker reports whether d stores a time, such as that of a [Retirement], instead of identifying a write.
 func (d Dot) IsMarker() bool { return d.Counter>>tagShift == markerTag }
+
+func encodeMarker(at time.Time) uint64 {
+	return markerTag<<tagShift | uint64(min(max(0, at.UnixMilli()), releasedBit-1))
+}
+
+// WithMarker returns c with a time stored under an actor that writes nothing. A later time takes precedence.
+func (c Clock) WithMarker(a Actor, at time.Time) Clock {
+	return c.With(Dot{Actor: a, Counter: encodeMarker(at)})
+}
+
+// MarkerTime returns the time in the actor's marker, or the Unix epoch if there is none.
+func (c Clock) MarkerTime(a Actor) time.Time {
+	return time.UnixMilli(int64(c.Counter(a) & (releasedBit - 1)))
+}
 
 // markerOf returns the actor of an entry's marker. It depends on the counter, so a marker never applies to a later write.
 func markerOf(entry Dot) Actor {
@@ -37,7 +51,7 @@ func markerOf(entry Dot) Actor {
 
 // Retire returns c with a marker for one of its entries. A release, and then a later time, take precedence.
 func (c Clock) Retire(entry Dot, r Retirement) Clock {
-	counter := markerTag<<tagShift | uint64(min(max(0, r.At.UnixMilli()), releasedBit-1))
+	counter := encodeMarker(r.At)
 	if r.Released {
 		counter |= releasedBit
 	}
@@ -51,7 +65,8 @@ func (c Clock) RetirementOf(entry Dot) (Retirement, bool) {
 	return Retirement{At: at, Released: marker.Counter&releasedBit != 0}, marker.IsMarker()
 }
 
-// WithoutRetired returns c without its retired entries and their markers. If drop is not nil, it selects the entries.
+// WithoutRetired returns c without its retired entries and without markers. If drop is not nil, it selects the entries, and only their
+// markers are removed.
 func (c Clock) WithoutRetired(drop func(Dot, Retirement) bool) Clock {
 	if !slices.ContainsFunc(c, Dot.IsMarker) {
 		return c
@@ -60,6 +75,8 @@ func (c Clock) WithoutRetired(drop func(Dot, Retirement) bool) Clock {
 	for _, entry := range c {
 		if r, ok := c.RetirementOf(entry); ok && (drop == nil || drop(entry, r)) {
 			gone = append(gone, entry.Actor, markerOf(entry))
+		} else if drop == nil && entry.IsMarker() {
+			gone = append(gone, entry.Actor)
 		}
 	}
 	if len(gone) == 0 {

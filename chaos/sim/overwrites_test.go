@@ -285,18 +285,15 @@ func TestOverwriteWithSlowClockRemovesExpiry(t *testing.T) {
 	}
 }
 
-// TestOverwriteWithForgottenID sends a first attempt that may be late, because its key has had more writes than it remembers ids.
-func TestOverwriteWithForgottenID(t *testing.T) {
+// TestOverwriteReportsSparedValue cannot reach all replicas, so its slow clock keeps it from removing the old value.
+func TestOverwriteReportsSparedValue(t *testing.T) {
 	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
-		for range kv.MaxIDs + 1 {
-			s.must(s.put(0, coordinator.Put{Value: []byte("newer"), Overwrite: true, WriteID: s.newID(0), FirstAttempt: true}))
-		}
-		for _, p := range []coordinator.Put{overwriteWith(), {Ops: []coordinator.Op{{Verb: coordinator.VerbRemove}}}} {
-			p.WriteID, p.FirstAttempt = s.newID(-10*time.Second), true
-			s.expectRefusedID(s.put(0, p))
-		}
-		s.must(s.put(0, coordinator.Put{Value: []byte("late"), Overwrite: true, WriteID: s.newID(-10 * time.Second), FirstAttempt: true}))
-		s.expectValues("late", "newer")
+		s.isolate(2)
+		s.must(s.put(0, overwriteWith("old")))
+		p := overwriteWith("new")
+		p.WriteID, p.FirstAttempt = s.newID(-10*time.Second), true
+		s.expectRefusedID(s.put(0, p))
+		s.expectValues("new", "old")
 	})
 }
 

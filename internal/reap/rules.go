@@ -311,7 +311,7 @@ func (l lifetime) planFold(p kv.Reaping, now time.Time) (kv.Reaping, time.Time) 
 		}
 	}
 	whole.Fold = true
-	if countEntries(l.Clock)-len(l.Reaped(whole).Clock) < l.FoldEntries {
+	if countEntries(l.Clock)-countEntries(l.Reaped(whole).Clock) < l.FoldEntries {
 		return p, time.Time{}
 	}
 	return whole, refused

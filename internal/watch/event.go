@@ -11,6 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
 )
 
 // Event carries the current state of a key that has changed.
@@ -219,7 +220,7 @@ func showsDelete(a *coordinator.Absence) bool {
 // Without homes, a request finds that the key exists, a delete removes the key, and the request's expiry then replaces the
 // tombstone. A watcher that has not read the key in between would otherwise keep it.
 func hasExpiryReplacedDelete(r kv.Record) bool {
-	hasReplaced := len(r.Clock) > len(r.Live) || slices.ContainsFunc(r.Live, func(v kv.Version) bool { return v.Dot.Counter > 1 })
+	hasReplaced := slices.ContainsFunc(r.Clock, func(d vclock.Dot) bool { return !d.IsMarker() && (d.Counter > 1 || !r.Holds(d)) })
 	return hasReplaced && r.Home == nil && r.Told() != 0
 }
 

@@ -93,3 +93,31 @@ func leftoverBugs() []plantedBug {
 		},
 	}
 }
+
+// markerBugs lists bugs in how a record remembers the time of its latest retry.
+func markerBugs() []plantedBug {
+	const once, test = "a retried write is applied once", "TestForgottenRetryIsNotRepeated"
+	return []plantedBug{
+		{
+			name: "a retry marker is missing after a put", breaks: once,
+			pkg: "./chaos/sim", test: test,
+			file: "coordinator/internal/write/assign.go",
+			old:  "in.markRetry(in.replaceRetries(next))",
+			new:  "in.replaceRetries(next)",
+		},
+		{
+			name: "a retry marker is missing after a mutation", breaks: once,
+			pkg: "./chaos/sim", test: test,
+			file: "coordinator/internal/write/mutator.go",
+			old:  "n.record = m.markRetry(n.record)",
+			new:  "continue",
+		},
+		{
+			name: "a retry marker on the other replicas is not read", breaks: once,
+			pkg: "./chaos/sim", test: test,
+			file: "coordinator/internal/write/assign.go",
+			old:  " in.isLongDelayed(now) ||",
+			new:  "",
+		},
+	}
+}

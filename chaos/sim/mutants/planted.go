@@ -57,7 +57,7 @@ func bugs() []plantedBug {
 	return slices.Concat(
 		absenceBugs(), sessionTokenBugs(), sessionReadBugs(), sessionMarkBugs(), falseExpiryBugs(), formerRoleBugs(), recoveringRoleBugs(),
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
-		matchBugs(), batchBugs(), transitionBugs(), overwriteBugs(), leftoverBugs(), decisionBugs(),
+		matchBugs(), batchBugs(), transitionBugs(), overwriteBugs(), leftoverBugs(), markerBugs(), decisionBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(),
 		smallNBugs(),
@@ -376,7 +376,7 @@ func retryBugs() []plantedBug {
 		},
 		{
 			name: "an overtaken removal counts as the first attempt", breaks: spares,
-			pkg: "./chaos/sim", test: "TestExpiryAfterItsIDIsForgotten",
+			pkg: "./chaos/sim", test: "TestOverwriteWithForgottenID",
 			file: "coordinator/internal/write/mutator.go",
 			old:  "|| m.mayBeOvertaken(held)",
 			new:  "|| false",
@@ -441,7 +441,7 @@ func retryBugs() []plantedBug {
 			name: "an expiry with a forgotten id applies to a newer value", breaks: spares,
 			pkg: "./chaos/sim", test: "TestExpiryAfterItsIDIsForgotten",
 			file: "coordinator/internal/write/mutator.go",
-			old:  "slices.ContainsFunc([]kv.Kind{kv.KindValue, kv.KindEnd}, hasNewer)",
+			old:  "r.MayHaveForgottenRetry(m.WriteID)",
 			new:  "false",
 		},
 		{

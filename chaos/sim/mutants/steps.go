@@ -37,8 +37,8 @@ func stepBugs() []plantedBug {
 			name: "a batch of writes erases the trace of a retry", breaks: "a delayed first attempt is not applied after its retry",
 			pkg: "./coordinator", test: "TestFirstAttemptAfterForgottenRetry",
 			file: "coordinator/internal/write/assign.go",
-			old:  "(!in.Fresh || base.MayHaveRetry(id))",
-			new:  "!in.Fresh",
+			old:  " base.MayHaveForgottenRetry(id),",
+			new:  "",
 		},
 		{
 			name: "a command's empty list keeps its chunks", breaks: "a key ends with its last element",

@@ -107,7 +107,7 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 		return Assignment{}, err
 	}
 	next, dot := live.Put(s, seen, session, mint, in.forgetBefore(now))
-	next = in.replaceRetries(next)
+	next = in.markRetry(in.replaceRetries(next))
 	if err := checkKeyLimits(in.Key, base, next, cmp.Or(in.maxSiblings, message.SiblingsMax)); err != nil {
 		return Assignment{}, err
 	}
@@ -135,7 +135,14 @@ func (in *Request) needsOtherReplicas(base kv.Record, now time.Time) bool {
 	needsRead := func(v kv.Version) bool {
 		return isTotal(v) || (v.Value.Kind == kv.KindEnd && !in.WriteID.IsZero() && v.Value.Stamp.Time().After(in.overwriteCutoff(base)))
 	}
-	return !base.Clock.Dominates(in.Token.Seen) || in.mayRestartTTL(now) || (in.isStrict && slices.ContainsFunc(base.Live, needsRead))
+	return !base.Clock.Dominates(in.Token.Seen) || in.mayRestartTTL(now) || in.isLongDelayed(now) ||
+		(in.isStrict && slices.ContainsFunc(base.Live, needsRead))
+}
+
+// isLongDelayed reports whether a write with a majority is old enough to have been retried, replaced and forgotten while this node was
+// paused. Only the other replicas can tell, and they would take it for a new value.
+func (in *Request) isLongDelayed(now time.Time) bool {
+	return !in.WriteID.IsZero() && now.Sub(in.issuedAt()) > time.Second && !in.Sloppy && in.W.IsMajority(in.N)
 }
 
 // replaceRetries removes from r the other copies of the writes that the client's token replaces, and keeps later
@@ -305,16 +312,38 @@ func (in *Request) CheckID(base kv.Record, now time.Time) error {
 			Message: fmt.Sprintf("the write id was issued %v in the future: correct the client's clock, then write under a new id",
 				(-age).Round(time.Second)),
 		}
-	case id.Compare(base.IDFloor) <= 0 && (!in.Fresh || base.MayHaveRetry(id)), base.DroppedAnswer(id):
-		// Report an unknown outcome, which stops the sender from trying another node. A node that never saw
-		// the earlier attempt would apply the write again.
-		return &kv.Error{
-			Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,
-			Message: fmt.Sprintf("more than %d writes with newer ids have reached the key, so a retry cannot be distinguished "+
-				"from a new write: read the key to see whether an earlier attempt was applied, then write under a new id", kv.MaxIDs),
-		}
+	case id.Compare(base.IDFloor) <= 0 && !in.Fresh, base.MayHaveForgottenRetry(id), base.DroppedAnswer(id):
+		return forgottenIDError()
 	}
 	return nil
+}
+
+// forgottenIDError reports an unknown outcome, which stops the sender from trying another node. A node that never saw the other
+// attempt would apply the write again.
+func forgottenIDError() error {
+	return &kv.Error{
+		Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,
+		Message: fmt.Sprintf("more than %d writes with newer ids have reached the key, so a retry cannot be distinguished "+
+			"from a new write: read the key to see whether an earlier attempt was applied, then write under a new id", kv.MaxIDs),
+	}
+}
+
+// mayHaveUnmarkedRetry reports whether r may have forgotten a retry of this write that an older release has coordinated.
+func (in *Request) mayHaveUnmarkedRetry(r kv.Record) bool {
+	return in.hasOldMembers && in.WriteID.Compare(r.IDFloor) <= 0
+}
+
+// remembersRetries reports whether r still has the write's id if a retry has ever stored it.
+func (in *Request) remembersRetries(r kv.Record) bool {
+	return !in.WriteID.IsZero() && !in.mayHaveUnmarkedRetry(r) && !r.MayHaveForgottenRetry(in.WriteID)
+}
+
+// markRetry returns r, which this attempt has written, with a marker if the first attempt may still arrive.
+func (in *Request) markRetry(r kv.Record) kv.Record {
+	if in.Fresh || !in.order.mayArriveLate(in.WriteID) {
+		return r
+	}
+	return r.WithLeaderlessRetry(in.WriteID)
 }
 
 // checkKeyLimits refuses a write that takes a key beyond the limits on siblings or size. A write that

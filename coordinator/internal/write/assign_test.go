@@ -49,6 +49,7 @@ func (d *testReplica) assign(in Request, at time.Time) (Assignment, error) {
 	in.Key = key
 	state := message.SlotState{Records: []kv.Record{d.record}, Session: 1, Reap: d.reap, InSync: true}
 	in.order = leaderless{}
+	in.Searched = in.Searched || in.isLongDelayed(at) // as if the other replicas had nothing to add
 	a, err := assignWrite(&in, state, d.mint, at)
 	if errors.Is(err, errExpired) { // continue as if a quorum had confirmed the expiry, and had no items
 		in.PreRead, in.renewalQuorums = &read.Result{Tally: new(quorum.Tally)}, []quorum.Count{}

@@ -64,6 +64,7 @@ func (wr *Writer) Replicate(ctx context.Context, pl quorum.Plan, rep *Replicatio
 func (wr *Writer) assignIf(ctx context.Context, pl quorum.Plan, in Request) (*Replication, error) {
 	q := read.Request{Key: in.Key, Need: in.PreReadCount(), Sloppy: in.Sloppy, Floor: in.Token.Seen}
 	in.isStrict = isStrictOverwrite(&in.Put)
+	in.hasOldMembers = (in.isStrict || !in.WriteID.IsZero()) && wr.pool.OldestRelease() < release.V06
 	switch {
 	case len(in.Ops) > 0:
 		q.ItemQuery = in.ItemsToRead()
@@ -77,7 +78,7 @@ func (wr *Writer) assignIf(ctx context.Context, pl quorum.Plan, in Request) (*Re
 		return wr.assignAfterRead(ctx, pl, in, q)
 	case !in.Condition.IsZero():
 		return wr.assignOnCondition(ctx, pl, in, q)
-	case in.removesLeftovers() && wr.pool.OldestRelease() >= release.V06: // older replicas cannot report what the write has missed
+	case in.removesLeftovers() && !in.hasOldMembers: // older replicas cannot report what the write has missed
 		return wr.assignOrRead(ctx, pl, in, q)
 	// At any w, a last-write-wins overwrite needs a later timestamp than the versions that only other replicas have so far.
 	case in.isStrict, in.policy == bucket.LWW && in.Overwrite:

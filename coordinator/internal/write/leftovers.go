@@ -78,7 +78,7 @@ func (l *leftovers) findLimits(in *Request, r kv.Record) (safe, wanted kv.HLC) {
 		return l.stamp, l.stamp
 	}
 	isSole := len(r.Attempts(in.WriteID)) <= 1
-	isFirst := isSole && l.isFirst && in.WriteID.Compare(r.IDFloor) > 0 // a busy record may have forgotten a retry
+	isFirst := isSole && l.isFirst && in.remembersRetries(r)
 	switch {
 	case !isSole && !r.Holds(l.dot):
 		return 0, 0
@@ -199,13 +199,14 @@ func (rep *Replication) removeLeftovers(ctx context.Context, done message.PutRes
 // checkRemaining returns an error if the put's final record r has a version that the put should have replaced.
 func (rep *Replication) checkRemaining(l *leftovers, r kv.Record) error {
 	in := &rep.Request
-	isLagging := !l.hasRead && in.hasLaggingID(l.stamp.Time())
+	isLagging := in.hasLaggingID(l.stamp.Time())
 	isOverlooked := func(v kv.Version) bool {
 		if v.Value.Stamp >= l.stamp || in.isOwnVersion(v, l.dot) {
 			return false
 		}
 		endsPut := v.Value.Kind == kv.KindEnd && kv.Instant(v.Value.Expires) > l.stamp
-		return (endsPut && isLagging) || ((endsPut || v.Value.Kind == kv.KindValue) && in.precedesSession(v))
+		isValue := v.Value.Kind == kv.KindValue && !v.Value.Expired(l.stamp.Time())
+		return (isLagging && (isValue || (endsPut && !l.hasRead))) || ((endsPut || isValue) && in.precedesSession(v))
 	}
 	switch {
 	case slices.ContainsFunc(r.Live, isOverlooked):

@@ -102,7 +102,7 @@ func (in *Request) hasReadQuorum() bool {
 func (in *Request) isProvenFirst(base kv.Record) bool {
 	meetsRetries := in.isStrict || (in.policy == bucket.LWW && !in.Sloppy && !in.W.ByZone() && in.W.Overlaps(quorum.Quorum, in.MaxN))
 	isFirst := in.Fresh || (in.isStrict && in.FirstAttempt)
-	return isFirst && meetsRetries && in.hasReadQuorum() && in.WriteID.Compare(base.IDFloor) > 0
+	return isFirst && meetsRetries && in.hasReadQuorum() && in.remembersRetries(base)
 }
 
 // overwriteCutoff returns the time up to which an overwrite with a write ID replaces versions. It is normally the

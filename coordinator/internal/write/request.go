@@ -51,6 +51,8 @@ type Request struct {
 	isStrict bool // the write is a strict overwrite: see overwrite.go
 	// mayBeLate says that another attempt may have been stored in an earlier millisecond than this one.
 	mayBeLate bool
+	// hasOldMembers says that some nodes may run a release whose retries leave no marker: see [kv.Record.WithLeaderlessRetry].
+	hasOldMembers bool
 	// ClockOffset is how far the hybrid clock is ahead of the wall clock. Write ids carry wall-clock times,
 	// so add it before comparing them with hybrid times.
 	ClockOffset time.Duration

@@ -229,7 +229,7 @@ func (r *router) tryNext(ctx context.Context, pl quorum.Plan) {
 // startAttempt sends the write to a candidate. The result arrives in r.calls.
 func (r *router) startAttempt(ctx context.Context, pl quorum.Plan, to candidate) {
 	if to.node != r.wr.pool.Self && r.put.WriteID.IsZero() {
-		r.put.WriteID, r.newID = kv.NewWriteID(r.wr.pool.Now(), r.wr.pool.Random), true
+		r.put.WriteID, r.newID = kv.NewForwardingID(r.wr.pool.Now(), r.wr.pool.Random), true
 	}
 	req := message.ForwardRequest{Put: r.put, FallbackFor: to.fallbackFor, Fresh: r.isFirst(), Factors: pl.Factors}
 	if len(r.put.Ops) > 0 {

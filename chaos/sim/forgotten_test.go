@@ -1,0 +1,77 @@
+package sim
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/release"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/transport"
+)
+
+// The scenes in this file send first attempts to a key that has had more writes than it remembers ids.
+
+func (s *overwriteScene) forgetIDs() {
+	s.t.Helper()
+	for range kv.MaxIDs + 1 {
+		s.wait(time.Millisecond)
+		s.must(s.put(0, coordinator.Put{Value: []byte("newer"), Overwrite: true, WriteID: s.newID(0), FirstAttempt: true}))
+	}
+}
+
+func listRemovals() []coordinator.Put {
+	return []coordinator.Put{overwriteWith(), {Ops: []coordinator.Op{{Verb: coordinator.VerbRemove}}}}
+}
+
+// TestForgottenRetryIsNotRepeated delivers the first attempt to a replica that has seen all writes, and to one that has seen none.
+func TestForgottenRetryIsNotRepeated(t *testing.T) {
+	set := coordinator.Put{Ops: []coordinator.Op{{Verb: coordinator.VerbSet, Value: []byte("7")}}}
+	for _, policy := range []bucket.Policy{bucket.Siblings, bucket.LWW} {
+		for i, p := range append(listRemovals(), overwriteWith("7"), coordinator.Put{Value: []byte("7")}, set) {
+			t.Run(fmt.Sprint(policy, i), func(t *testing.T) {
+				playOverwriteScene(t, policy, func(s *overwriteScene) {
+					heal := s.isolate(2)
+					p.WriteID = s.newID(0)
+					s.must(s.put(0, p))
+					s.forgetIDs()
+					s.wait(time.Second)
+					s.missWrites()
+					heal()
+					p.FirstAttempt = true
+					s.expectRefusedID(s.put(2, p))
+					s.expectRefusedID(s.put(0, p))
+					s.expectValues("newer")
+				})
+			})
+		}
+	}
+}
+
+// TestSlowClockOverwritesBusyKey has only a retry that is older than the write, so the write cannot be late.
+func TestSlowClockOverwritesBusyKey(t *testing.T) {
+	play := func(s *overwriteScene, p coordinator.Put, want []string) {
+		s.must(s.put(0, coordinator.Put{Value: []byte("retried"), WriteID: s.newID(-time.Minute)}))
+		s.forgetIDs()
+		p.WriteID, p.FirstAttempt = s.newID(-10*time.Second), true
+		s.must(s.put(0, p))
+		s.expectValues(want...)
+	}
+	forEachOverwrite(t, play)
+	playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) { play(s, listRemovals()[1], nil) })
+}
+
+// TestOverwriteWithForgottenID has a member of the previous release, which would not have recorded a retry.
+func TestOverwriteWithForgottenID(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		s.forgetIDs()
+		s.replicas[0].process.NoteRelease(transport.Hello{Node: s.replicas[1].id, Release: release.Previous})
+		for _, p := range listRemovals() {
+			p.WriteID, p.FirstAttempt = s.newID(-10*time.Second), true
+			s.expectRefusedID(s.put(0, p))
+		}
+		s.expectValues("newer")
+	})
+}
