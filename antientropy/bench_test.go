@@ -164,8 +164,8 @@ func (n *benchNode) Pull(_ context.Context, from kv.NodeID, keys []kv.Key, _ boo
 	return slices.Repeat([]bool{true}, len(keys)), nil
 }
 
-func (n *benchNode) PullLeaves(context.Context, kv.NodeID, uint16, []uint8) (int, int, error) {
-	return 0, 0, nil
+func (n *benchNode) PullLeaves(context.Context, kv.NodeID, uint16, []uint8) (Pulled, error) {
+	return Pulled{}, nil
 }
 
 func (n *benchNode) RequestRepair(ctx context.Context, to, from kv.NodeID, keys []kv.Key, _ bool) ([]bool, int, time.Duration, error) {

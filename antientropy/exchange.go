@@ -61,6 +61,7 @@ type exchange struct {
 	// none to the peer.
 	catchUp   bool
 	recent    bool   // the catch-up is one of [Exchanger.MergeRecent]
+	manual    bool   // an operator started the exchange
 	rootsOnly bool   // compare only the Merkle roots, and repair nothing
 	bucket    string // repair only keys of this bucket; empty means all buckets
 	window    Window
@@ -85,6 +86,9 @@ type exchangeStats struct {
 	differ, repaired uint64 // numbers of keys that differed and that were repaired
 	records, bytes   uint64 // amount of data fetched in bulk (whole Merkle leaves), without a key-by-key comparison
 	comparedBytes    uint64 // size of the comparison requests and replies
+	bulkRepaired     uint64 // keys that this node lacked and fetched in bulk, except for rebalancing
+	hashes           uint64 // number of hashes compared, at all levels from roots to records
+	sent, received   uint64 // numbers of keys transferred to and from the peer, in bulk or one by one
 }
 
 // run compares the partitions with the peer and repairs the differences. e.results is valid even if run
@@ -153,6 +157,7 @@ func (e *exchange) compareRoots(ctx context.Context) ([]*treeDiff, error) {
 	if err != nil {
 		return nil, err
 	}
+	e.stats.hashes += uint64(len(e.shares) + len(reply.Differ)*merkle.Fanout)
 	for i := range e.results {
 		e.results[i] = resultEqual
 	}
@@ -274,6 +279,7 @@ func (e *exchange) diffLeaves(ctx context.Context, list []*treeDiff) ([]leafDiff
 	if err != nil {
 		return nil, err
 	}
+	e.stats.hashes += uint64(requested * merkle.Fanout)
 	var diffs []leafDiff
 	children := reply.Children
 	for _, c := range list {
@@ -337,12 +343,18 @@ func (e *exchange) streamBatch(ctx context.Context, diffs []leafDiff) {
 	var failed error
 	e.pulls.startPull(ctx, e.Peers.RoundTrip(e.peer), func() {
 		failed = e.retryWhileBusy(ctx, e.transferTimeout(e.peer), func(ctx context.Context) error {
-			records, bytes, err := e.Mover.PullLeaves(ctx, e.peer, partition, leaves)
-			got.records += uint64(records)
-			got.bytes += uint64(bytes)
+			pulled, err := e.Mover.PullLeaves(ctx, e.peer, partition, leaves)
+			got.records += uint64(pulled.Records)
+			got.bytes += uint64(pulled.Bytes)
+			got.received += uint64(pulled.Added)
 			return err
 		})
 	}, func() {
+		if !e.isRebalancing(partition) {
+			got.bulkRepaired = got.received
+		}
+		e.stats.bulkRepaired += got.bulkRepaired
+		e.stats.received += got.received
 		e.stats.records += got.records
 		e.stats.bytes += got.bytes
 		e.collector.addStreamed(got, e.catchUp)
@@ -352,6 +364,11 @@ func (e *exchange) streamBatch(ctx context.Context, diffs []leafDiff) {
 		}
 		e.noteResult(partition, resultRepaired)
 	})
+}
+
+// isRebalancing reports whether the exchange copies the partition for a new layout, rather than to repair it.
+func (e *exchange) isRebalancing(partition uint16) bool {
+	return e.catchUp && e.rounds.needsMerge(e.ownership.digest, partition, e.peer)
 }
 
 // listLeaves queues Merkle leaves to be compared key by key.
@@ -450,6 +467,7 @@ func (e *exchange) differingRanges(ctx context.Context, s leafDiff) ([]keyRange,
 	if len(reply.Sums) != len(own) {
 		return nil, fmt.Errorf("%w: got %d sums for %d slices", errBadMessage, len(reply.Sums), len(own))
 	}
+	e.stats.hashes += uint64(len(own))
 	var out []keyRange
 	for i := range own {
 		if own[i] != reply.Sums[i] {
@@ -590,6 +608,7 @@ func (e *exchange) diffKeysBatch(ctx context.Context, list []keyRange) ([]keyDif
 	}
 	var found []keyDiff
 	for i, c := range reply {
+		e.stats.hashes += uint64(len(parts[i].Digests))
 		found = append(found, newKeyDiffs(list[i], own[i], c)...)
 		if c.Truncated {
 			e.noteResult(list[i].part.Partition, resultUnfinished)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/notify"
+	"github.com/starling-kv/starling/internal/repairlog"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -55,6 +56,8 @@ type Config struct {
 	// Random returns 64 random bits. [New] calls it once.
 	Random func() uint64
 	Log    *zap.Logger
+	// RepairLog receives the exchanges. It may be nil.
+	RepairLog *repairlog.Log
 
 	// Interval is the time between two exchanges with the same peer, with 25% jitter. The default is 30 s.
 	Interval time.Duration
@@ -348,6 +351,7 @@ func (x *Exchanger) runExchange(ctx context.Context, e *exchange) error {
 	began, pending := x.Now(), x.pendingMerges(e)
 	err := e.run(ctx)
 	x.collector.addExchange(e, began)
+	e.addToRepairLog(x.Now().Sub(began))
 	if copyErr := x.copyHomeEpochs(ctx, e); copyErr != nil {
 		return errors.Join(err, copyErr)
 	}

@@ -335,7 +335,7 @@ func (n *node) Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, fallback
 }
 
 // PullLeaves implements [Mover].
-func (n *node) PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8) (int, int, error) {
+func (n *node) PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8) (Pulled, error) {
 	var keys []kv.Key
 	var records []kv.Record
 	var damage error
@@ -353,9 +353,13 @@ func (n *node) PullLeaves(ctx context.Context, from kv.NodeID, partition uint16,
 		return nil
 	})
 	if err != nil {
-		return 0, 0, err
+		return Pulled{}, err
 	}
+	pulled := Pulled{Records: len(keys), Bytes: 100 * len(keys)}
 	for i, k := range keys {
+		if r := n.get(k); r.Absent() {
+			pulled.Added++
+		}
 		n.merge(k, records[i])
 	}
 	if n.RoundTrip(from) > 0 {
@@ -364,7 +368,7 @@ func (n *node) PullLeaves(ctx context.Context, from kv.NodeID, partition uint16,
 	n.mu.Lock()
 	n.streamed += len(keys)
 	n.mu.Unlock()
-	return len(keys), 100 * len(keys), damage
+	return pulled, damage
 }
 
 // RequestRepair implements [Mover].

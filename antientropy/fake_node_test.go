@@ -12,6 +12,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/repairlog"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/ring"
@@ -64,7 +65,7 @@ func newNode(c *cluster, id kv.NodeID, view ring.View) *node {
 	n.resetStore()
 	n.x = New(Config{
 		Self: id, View: n.View, Node: n, Suspects: n, Peers: peers{n}, Mover: n,
-		Now: time.Now, Random: n.random.Uint64, Log: zap.NewNop(), ScrubPeriod: time.Hour,
+		Now: time.Now, Random: n.random.Uint64, Log: zap.NewNop(), ScrubPeriod: time.Hour, RepairLog: repairlog.New(id, kv.NodeID.String),
 	})
 	n.Responder = NewResponder(ResponderConfig{
 		Self: id, View: n.View, Local: n, Fallback: n, Tracker: n, Starts: n.Starts, ScheduleCheck: n.x.ScheduleCheck, NeedsMerge: n.x.NeedsMerge,

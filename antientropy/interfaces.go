@@ -126,7 +126,7 @@ type Mover interface {
 	Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, fallback bool) (held []bool, err error)
 	// PullLeaves fetches and merges the records in the given Merkle leaves, limited to those that this node
 	// should store. If it succeeds, all of them are durable here.
-	PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8) (records, bytes int, err error)
+	PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8) (Pulled, error)
 	// RequestRepair asks one node (to) to pull keys from another (from). The results are:
 	//
 	//   - held: for each key, whether the pulling node now has the record durably.
@@ -135,6 +135,14 @@ type Mover interface {
 	RequestRepair(
 		ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool,
 	) (held []bool, room int, pause time.Duration, err error)
+}
+
+// Pulled counts the data that [Mover.PullLeaves] has merged.
+type Pulled struct {
+	Records, Bytes int
+	// Added counts the keys that this node still lacked when it merged them. The others had arrived since the Merkle
+	// trees were compared, as a write in flight or from another peer, so the pull did not repair them.
+	Added int
 }
 
 // FallbackStore reads the records that this node stores as a fallback node, on behalf of replicas that were

@@ -146,7 +146,7 @@ func (r *manualRepair) runRound(ctx context.Context, list []peerShares, w Window
 }
 
 func (r *manualRepair) exchangeWith(ctx context.Context, peer kv.NodeID, shares []sharedPartition, w Window) {
-	e := &exchange{Exchanger: r.Exchanger, peer: peer, ownership: r.ownership, shares: shares, bucket: r.bucket, window: w}
+	e := &exchange{Exchanger: r.Exchanger, peer: peer, ownership: r.ownership, shares: shares, bucket: r.bucket, window: w, manual: true}
 	err := r.runExchange(ctx, e)
 	// A manual repair makes two passes. The first uses shortened hashes, so it can miss a difference.
 	// Remember each partition whose roots differed, so that the second pass compares it with full hashes.
@@ -167,8 +167,8 @@ func (r *manualRepair) exchangeWith(ctx context.Context, peer kv.NodeID, shares 
 		r.recordFailure(peer, unfinished, err)
 	}
 	r.status.Done += len(shares) - unfinished
-	r.status.Differ += e.stats.differ
-	r.status.Repaired += e.stats.repaired
+	r.status.Differ += e.stats.differ + e.stats.bulkRepaired
+	r.status.Repaired += e.stats.repaired + e.stats.bulkRepaired
 	r.status.Streamed += e.stats.records
 	r.progress(r.status)
 }

@@ -1,9 +1,11 @@
 package antientropy
 
 import (
+	"slices"
 	"sync"
 	"time"
 
+	"github.com/starling-kv/starling/internal/repairlog"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -13,7 +15,7 @@ type Stats struct {
 	Clean     uint64 // completed comparisons that found no difference
 	Postponed uint64 // comparisons that were aborted and will be retried
 	// KeysDiffer counts the keys that differed, excluding writes in flight. KeysRepaired counts how many of
-	// those keys were made equal on both nodes.
+	// those keys were made equal on both nodes. Both include the missing keys that were pulled in bulk, except for rebalancing.
 	KeysDiffer, KeysRepaired uint64
 	// StreamedRecords and StreamedBytes count the data that was pulled in bulk, as whole Merkle leaves.
 	StreamedRecords, StreamedBytes uint64
@@ -147,10 +149,32 @@ func (x *Exchanger) Stats() Stats {
 func (c *statsCollector) addStreamed(got exchangeStats, catchUp bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	c.stats.KeysDiffer += got.bulkRepaired
+	c.stats.KeysRepaired += got.bulkRepaired
 	c.stats.StreamedRecords += got.records
 	c.stats.StreamedBytes += got.bytes
 	if catchUp {
 		c.stats.CatchUp.Records += got.records
 		c.stats.CatchUp.Bytes += got.bytes
 	}
+}
+
+// addToRepairLog records a finished or failed exchange, if it transferred keys or proved that the replicas are equal.
+func (e *exchange) addToRepairLog(took time.Duration) {
+	isIdle := !e.catchUp && !slices.ContainsFunc(e.results, func(r syncResult) bool { return r != resultEqual })
+	if e.stats.sent+e.stats.received == 0 && !isIdle {
+		return
+	}
+	entry := repairlog.Entry{
+		Kind: repairlog.AntiEntropy, Partitions: len(e.shares), Hashes: e.stats.hashes, Sent: e.stats.sent, Received: e.stats.received,
+	}
+	switch {
+	case e.manual:
+		entry.Reason = repairlog.Manual
+	case slices.ContainsFunc(e.shares, func(s sharedPartition) bool { return e.isRebalancing(s.partition) }):
+		entry.Reason = repairlog.Rebalancing
+	case e.catchUp:
+		entry.Reason = repairlog.CatchUp
+	}
+	e.RepairLog.Add(entry, took, e.peer)
 }

@@ -29,31 +29,26 @@ var errBusy = errors.New("the peer is busy")
 // peer to pull the local ones.
 func (e *exchange) repairBothWays(ctx context.Context, list []keyDiff) error {
 	e.stats.differ += uint64(len(list))
+	defer e.recordResults(list) // the keys that were repaired before an error count too
 	if err := e.pullRecords(ctx, list, func(d keyDiff) bool { return d.remoteDigest != 0 && !d.peerIsBehind() }); err != nil {
 		return err
 	}
 	if err := e.refreshLocal(list); err != nil {
 		return err
 	}
-	if err := e.pushRecords(ctx, list); err != nil {
-		return err
-	}
-	e.recordResults(list)
-	return nil
+	return e.pushRecords(ctx, list)
 }
 
 // repairLocal pulls the peer's records of the differing keys. It pushes nothing.
 func (e *exchange) repairLocal(ctx context.Context, list []keyDiff) error {
 	list = slices.DeleteFunc(list, func(d keyDiff) bool { return d.remoteDigest == 0 })
 	e.stats.differ += uint64(len(list))
-	if err := e.pullRecords(ctx, list, func(keyDiff) bool { return true }); err != nil {
-		return err
-	}
+	err := e.pullRecords(ctx, list, func(keyDiff) bool { return true })
 	for i := range list {
 		list[i].pushed = true // a node that is catching up never sends records, so skip the push by marking it as done
 	}
 	e.recordResults(list)
-	return nil
+	return err
 }
 
 // recordResults counts the keys that are now equal on both nodes, and updates the results of their
@@ -84,6 +79,11 @@ func (e *exchange) pullRecords(ctx context.Context, list []keyDiff, want func(ke
 		}
 	}
 	e.pulls.awaitAll()
+	for _, d := range list {
+		if d.pulled && want(d) {
+			e.stats.received++
+		}
+	}
 	return failed
 }
 
@@ -169,6 +169,9 @@ func (e *exchange) pushRecords(ctx context.Context, list []keyDiff) error {
 		}
 		for i, ok := range held[:min(len(held), len(group))] {
 			group[i].pushed = ok
+			if ok {
+				e.stats.sent++
+			}
 		}
 		if room > 0 {
 			size, busyReplies, wanted = min(room, pullKeys), 0, wanted[len(group):]

@@ -10,6 +10,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/repairlog"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -177,7 +178,9 @@ func (p *pass) deliverBatch(ctx context.Context, batch []entry) (wait time.Durat
 		}
 	}
 	for _, a := range requests {
+		began := time.Now()
 		held, pause, err := p.requestRepair(ctx, a, batch)
+		p.logDelivery(a.to, held, time.Since(began))
 		if a.to == p.target {
 			if err != nil {
 				return 0, err
@@ -191,6 +194,22 @@ func (p *pass) deliverBatch(ctx context.Context, batch []entry) (wait time.Durat
 		}
 	}
 	return wait, p.applyReplies(batch, lacking, misrouted, wait > 0)
+}
+
+// logDelivery adds the keys that a replica has confirmed to the repair log.
+func (p *pass) logDelivery(to kv.NodeID, held []bool, took time.Duration) {
+	e := repairlog.Entry{Kind: repairlog.Hints}
+	if p.fallback {
+		e.Reason = repairlog.Fallback
+	}
+	for _, ok := range held {
+		if ok {
+			e.Sent++
+		}
+	}
+	if e.Sent > 0 {
+		p.cfg.RepairLog.Add(e, took, to)
+	}
 }
 
 // hasFallbackRecords reports whether this node may be storing records on behalf of any other replica.

@@ -12,6 +12,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/repairlog"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -24,7 +25,7 @@ const (
 	workers              = 8 // maximum number of replicas that receive hints concurrently
 )
 
-// ReplayConfig configures a [Replayer]. All fields are required.
+// ReplayConfig configures a [Replayer]. All fields except RepairLog are required.
 type ReplayConfig struct {
 	Self      kv.NodeID
 	Hints     *Log // the hint log; its Run method must be running too
@@ -35,6 +36,7 @@ type ReplayConfig struct {
 	Now       func() time.Time
 	Random    func() uint64 // source of retry jitter; called by only one goroutine
 	Log       *zap.Logger
+	RepairLog *repairlog.Log // receives the deliveries
 }
 
 // Replayer performs the handoff. It delivers hints, and records stored on behalf of unreachable replicas, to

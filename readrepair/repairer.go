@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -11,7 +12,9 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/internal/notify"
+	"github.com/starling-kv/starling/internal/repairlog"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -41,11 +44,12 @@ type Peers interface {
 		held []bool, room int, pause time.Duration, err error)
 }
 
-// Config configures a [Repairer]. All fields are required.
+// Config configures a [Repairer]. All fields except RepairLog are required.
 type Config struct {
-	Owners Owners
-	Peers  Peers
-	Log    *zap.Logger
+	Owners    Owners
+	Peers     Peers
+	Log       *zap.Logger
+	RepairLog *repairlog.Log // receives the successful repairs
 }
 
 // Repairer repairs keys in the background, shortly after they are passed to [Repairer.Enqueue]. Only one
@@ -205,6 +209,7 @@ func (r *Repairer) repairKey(ctx context.Context, key kv.Key, n int) {
 	}
 	for _, p := range planRepairs(replies) {
 		r.behind.Add(1)
+		began := time.Now()
 		if err := r.repairReplica(ctx, key, p); err != nil {
 			r.failed.Add(1)
 			r.cfg.Log.Debug("failed to repair a stale replica",
@@ -212,6 +217,10 @@ func (r *Repairer) repairKey(ctx context.Context, key kv.Key, n int) {
 			continue
 		}
 		r.repaired.Add(1)
+		// The clones keep the log from holding on to the request that the key was cut from.
+		r.cfg.RepairLog.Add(repairlog.Entry{
+			Kind: repairlog.ReadRepair, Sent: 1, Bucket: strings.Clone(key.Bucket), Key: jsontext.Text(strings.Clone(key.Name)),
+		}, time.Since(began), p.Target, p.Sources...)
 	}
 }
 

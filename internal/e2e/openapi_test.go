@@ -137,6 +137,7 @@ func (c *apiChecker) sendAdminRequests() {
 	c.send(200, "PUT /backup/made", `{"time": "2026-12-20T03:00:00Z", "whole": true}`)
 	c.send(202, "POST /repair?partition="+c.findOwnPartition(), "")
 	for target := range strings.FieldsSeq(`/set/carts/set /livez /readyz?verbose /ok-to-stop /cluster /secrets /metrics /openapi.json /
+		/repair-log /repair-log?kind=hints&self=true
 		/console/app.js /nodes /nodes?self=true /history /history?self=true /slowlog /hotkeys /log-level /siblings /whatif /whatif/carts
 		/samples /usage /debug/pprof/goroutine /explain/carts/ann /explain/carts/set /replica/carts/ann?values=true /replica?partition=0-255
 		/replica?partition=0-255&brief=true /repairs /compact /quarantine /dev /node/n2/repairs /change?order=leave&nodes=n5`) {

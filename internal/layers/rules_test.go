@@ -56,6 +56,7 @@ var layers = []layer{
 	{path: "internal/slowlog", rank: 30},
 	{path: "internal/hotkeys", rank: 30},
 	{path: "internal/pubsub", rank: 30},
+	{path: "internal/repairlog", rank: 30},
 
 	{path: "internal/auth/audit", rank: 40},
 	{path: "hints", rank: 40},

@@ -131,7 +131,8 @@ var requiredRoles = map[string][2]string{
 	"/": {"none", ""}, "/console/": {"none", ""}, "/openapi.json": {"none", ""},
 	"/whatif/": {"read/", ""}, "/whatif": {"metrics", ""}, "/samples": {"admin", ""}, "/usage": {"admin", ""},
 	"/slowlog": {"any", ""}, "/slowlog/reset": {"", "admin"}, "/slowlog/threshold": {"", "admin"}, "/hotkeys": {"any", ""},
-	"/log-level": {"any", "admin"},
+	"/repair-log": {"any", ""},
+	"/log-level":  {"any", "admin"},
 }
 
 // allowedCallers maps each role in requiredRoles to the kinds of callers that must be allowed in. A trailing

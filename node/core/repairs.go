@@ -16,6 +16,7 @@ import (
 	"github.com/starling-kv/starling/internal/rebalance/cleanup"
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
+	"github.com/starling-kv/starling/internal/repairlog"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/replica"
 	"github.com/starling-kv/starling/readrepair"
@@ -55,6 +56,7 @@ type repairs struct {
 	relay        *recovery.Relay
 	quarantine   *quarantine.Quarantine
 	admission    *admission
+	repairLog    *repairlog.Log
 	hintLog      *hints.Log
 	replayer     *hints.Replayer
 	readRepairer *readrepair.Repairer
@@ -88,11 +90,12 @@ func (c *Core) initRepairs() {
 		LastWriteWins: adapter.isLastWriteWins, Name: c.NodeName, Now: c.world.Clock.Day, Random: c.world.Random, Log: log.Named("quarantine"),
 	})
 	c.initAnnouncer()
+	r.repairLog = repairlog.New(c.id, c.NodeName)
 	r.exchanger = antientropy.New(antientropy.Config{
 		Self: c.id, View: c.pendingLayouts.AntiEntropyView, Node: adapter, Suspects: suspectLeaves{c},
 		Peers: c.client, Mover: c.client,
 		StoreBusy: c.IsBusy, Replaying: c.isReplayingHints, SchedulerLag: c.schedulerLag, Now: time.Now, Random: c.world.Random,
-		Log:      log.Named("antientropy"),
+		Log: log.Named("antientropy"), RepairLog: r.repairLog,
 		Interval: o.Exchange, RecheckDelay: o.SecondLook, ScrubPeriod: o.Scrub,
 	})
 	r.responder = antientropy.NewResponder(antientropy.ResponderConfig{
@@ -105,9 +108,9 @@ func (c *Core) initRepairs() {
 	})
 	r.replayer = hints.NewReplayer(hints.ReplayConfig{
 		Self: c.id, Hints: r.hintLog, Store: c.store, Fallback: c.store, Peers: c.client, Ownership: hintPlacement{c.pendingLayouts},
-		Now: c.world.Now, Random: forkRandom(c.world.Random), Log: log.Named("hints"),
+		Now: c.world.Now, Random: forkRandom(c.world.Random), Log: log.Named("hints"), RepairLog: r.repairLog,
 	})
-	r.readRepairer = readrepair.New(readrepair.Config{Owners: c.coordinator, Peers: c.client, Log: log.Named("readrepair")})
+	r.readRepairer = readrepair.New(readrepair.Config{Owners: c.coordinator, Peers: c.client, Log: log.Named("readrepair"), RepairLog: r.repairLog})
 	r.reapMember = reap.NewMember(c.replica, adapter, c.world.Clock.Passed)
 	peers := reapPeers{c.client, c.id, r.reapMember, c.replica, c.replica.HomeEpoch, new(sync.Map)}
 	r.reaper = reap.New(reap.Config{
@@ -250,6 +253,11 @@ func (c *Core) RepairStats() RepairStats {
 		Hints: r.replayer.Stats(), ReadRepair: r.readRepairer.Stats(), AntiEntropy: r.exchanger.Stats(), Reap: c.ReapStats(),
 		Cleanup: r.cleaner.Stats(), FedKeys: c.feeder.KeysSent(), Quarantined: r.quarantine.Len(),
 	}
+}
+
+// RecentRepairs returns the entries of the node's repair log. It must be called after Connect.
+func (c *Core) RecentRepairs() (repairs, idle []repairlog.Entry) {
+	return c.repairs.repairLog.Entries()
 }
 
 // OnMerged registers fn to be called each time this node has merged whole partitions from another node. The

@@ -225,7 +225,11 @@ func TestPullWholePartition(t *testing.T) {
 		m.putValue(full, k, i+1, size, 0)
 		bytesIn += size
 	}
-	records, bytes, err := empty.client.PullLeaves(m.ctx, 1, 0, allLeaves())
+	pulled, err := empty.client.PullLeaves(m.ctx, 1, 0, allLeaves())
+	records, bytes := pulled.Records, pulled.Bytes
+	if again, _ := empty.client.PullLeaves(m.ctx, 1, 0, allLeaves()); pulled.Added != records || again.Records != records || again.Added != 0 {
+		t.Errorf("pulled %+v and then %+v: only the first pull should add keys", pulled, again)
+	}
 	if err != nil || records != len(keys) || bytes < bytesIn || bytes > bytesIn*3/2 {
 		t.Errorf("%d records, %d bytes of %d, %v", records, bytes, bytesIn, err)
 	}
@@ -261,7 +265,7 @@ func TestPullRaisesSourceReapNumber(t *testing.T) {
 			var held []bool
 			var err error
 			if leaves {
-				_, _, err = puller.client.PullLeaves(m.ctx, 1, 0, allLeaves())
+				_, err = puller.client.PullLeaves(m.ctx, 1, 0, allLeaves())
 			} else if held, err = puller.client.Pull(m.ctx, 1, keys, false); slices.Contains(held, unregistered) {
 				t.Errorf("unregistered %v: held %v", unregistered, held)
 			}
@@ -329,7 +333,7 @@ func TestPullRepairsCorruptRecord(t *testing.T) {
 	if held, err := puller.client.Pull(m.ctx, 1, []kv.Key{key}, false); err != nil || held[0] {
 		t.Errorf("held %v, %v", held, err)
 	}
-	if _, _, err := puller.client.PullLeaves(m.ctx, 1, 0, []uint8{key.Leaf()}); err == nil {
+	if _, err := puller.client.PullLeaves(m.ctx, 1, 0, []uint8{key.Leaf()}); err == nil {
 		t.Error("pulling a leaf with a corrupt record succeeded")
 	}
 }

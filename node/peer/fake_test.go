@@ -152,10 +152,10 @@ func (s *fakeStore) sortedKeys() []kv.Key {
 	return keys
 }
 
-func (s *fakeStore) MergeParcels(ctx context.Context, fence uint64, parcels []kv.Parcel,
+func (s *fakeStore) MergeAndCount(ctx context.Context, fence uint64, parcels []kv.Parcel,
 	values func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error),
-) []error {
-	errs := make([]error, len(parcels))
+) (errs []error, added int) {
+	errs = make([]error, len(parcels))
 	for i, p := range parcels {
 		if string(p.Record) == "external" {
 			value, err := values(ctx, p.Key, kv.Version{Dot: vclock.Dot{Actor: 1, Counter: 1}})
@@ -175,11 +175,14 @@ func (s *fakeStore) MergeParcels(ctx context.Context, fence uint64, parcels []kv
 		case p.Reap < s.reap:
 			errs[i] = &message.StaleReapError{Number: s.reap}
 		default:
+			if s.records[p.Key] == "" {
+				added++
+			}
 			s.records[p.Key] = string(p.Record)
 			s.merged++
 		}
 	}
-	return errs
+	return errs, added
 }
 
 func (s *fakeStore) RepairValue(_ context.Context, key kv.Key, _ kv.Version, data []byte) error {

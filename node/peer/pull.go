@@ -17,11 +17,11 @@ import (
 
 // Merger merges pulled records into this node's store.
 type Merger interface {
-	// MergeParcels merges records that another node has sent. The fence is the digest of the sender's ring
+	// MergeAndCount merges records that another node has sent. The fence is the digest of the sender's ring
 	// layouts; the merge is refused if this node's layouts differ. The result has one error, or nil, per
-	// record.
-	MergeParcels(ctx context.Context, fence uint64, parcels []kv.Parcel,
-		values func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error)) []error
+	// record, and counts the keys of which this node had no record before.
+	MergeAndCount(ctx context.Context, fence uint64, parcels []kv.Parcel,
+		values func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error)) (errs []error, added int)
 	// Sync returns once all merged records are on disk.
 	Sync(ctx context.Context) error
 	// Parcels returns one page of this node's encoded records for the given keys. See [Source.Parcels].
@@ -103,6 +103,7 @@ type pull struct {
 	// missed. The next request passes them on, so that the remote node can catch up.
 	numbers []PartitionNumber
 	bytes   atomic.Int64 // total size of the records and values received
+	added   int          // merged keys of which this node had no record
 	merged  bool         // a record has been merged, so the store needs a sync
 }
 
@@ -187,7 +188,7 @@ func (p *pull) fetchPage(ctx context.Context, req PullRequest) (reply PullReply,
 // tombstone garbage collection. mergeParcels then adds the current round number to p.numbers, which the next
 // request passes to the sender.
 func (p *pull) mergeParcels(ctx context.Context, digest uint64, parcels []kv.Parcel) []error {
-	errs := p.merger.MergeParcels(ctx, digest, parcels, func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error) {
+	errs, added := p.merger.MergeAndCount(ctx, digest, parcels, func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error) {
 		req := message.ValueRequest{
 			Fence: message.Fence{Digest: digest}, Key: key, Fallback: p.fallback,
 			Dot: v.Dot, Length: v.Value.Length, Checksum: v.Value.Checksum,
@@ -198,6 +199,7 @@ func (p *pull) mergeParcels(ctx context.Context, digest uint64, parcels []kv.Par
 		p.bytes.Add(int64(len(data)))
 		return data, err
 	})
+	p.added += added
 	for i, err := range errs {
 		p.bytes.Add(int64(len(parcels[i].Record)))
 		if stale, ok := errors.AsType[*message.StaleReapError](err); ok {
@@ -251,19 +253,19 @@ func fatalError(err error) error {
 //
 // PullLeaves returns the number of records and bytes received, including large values. If it succeeds, all
 // the records are on disk. A busy node causes the same error as in [Client.Pull].
-func (c *Client) PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8) (records, bytes int, err error) {
+func (c *Client) PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8) (antientropy.Pulled, error) {
 	if from == c.self {
-		return 0, 0, errSelfPull
+		return antientropy.Pulled{}, errSelfPull
 	}
 	p := &leafPull{pull: pull{Client: c, from: from}, pages: make(chan page, 1)}
 	pages, cancel := context.WithCancel(ctx)
 	p.startFetch(pages, PullRequest{Partition: partition, Leaves: leaves})
-	err = p.run(pages)
+	err := p.run(pages)
 	cancel()
 	for ; p.inFlight > 0; p.inFlight-- {
 		<-p.pages
 	}
-	return p.records, int(p.bytes.Load()), p.syncMerged(ctx, nil, err)
+	return antientropy.Pulled{Records: p.records, Added: p.added, Bytes: int(p.bytes.Load())}, p.syncMerged(ctx, nil, err)
 }
 
 // leafPull holds the state of one call to PullLeaves.

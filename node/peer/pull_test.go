@@ -225,14 +225,15 @@ func TestPullLeaves(t *testing.T) {
 				remote.records[k] = "value"
 			}
 			remote.records[keys[5]] = "external"
-			records, bytes, err := c.clients[0].PullLeaves(c.ctx, nodeID(1), 0, leaves)
+			pulled, err := c.clients[0].PullLeaves(c.ctx, nodeID(1), 0, leaves)
+			records, bytes := pulled.Records, pulled.Bytes
 			if err != nil || records != 1000 || len(local.records) != 1000 {
 				t.Errorf("pages of %d: %d records pulled, %d stored, error %v", pageLen, records, len(local.records), err)
 			}
 			if bytes < 5000 || bytes > 5020 || local.merged != 0 {
 				t.Errorf("pages of %d: %d bytes, %d not synced", pageLen, bytes, local.merged)
 			}
-			if _, _, err := c.clients[0].PullLeaves(c.ctx, nodeID(0), 0, leaves); !errors.Is(err, errSelfPull) {
+			if _, err := c.clients[0].PullLeaves(c.ctx, nodeID(0), 0, leaves); !errors.Is(err, errSelfPull) {
 				t.Errorf("from itself: %v", err)
 			}
 		})
@@ -270,7 +271,8 @@ func TestPullLeavesThatFails(t *testing.T) {
 				remote.records[k] = "v"
 			}
 			tt.plan(c)
-			records, _, err := c.clients[0].PullLeaves(c.ctx, nodeID(1), 0, leaves)
+			pulled, err := c.clients[0].PullLeaves(c.ctx, nodeID(1), 0, leaves)
+			records := pulled.Records
 			if (err == nil) != tt.ok || tt.local >= 0 && len(local.records) != tt.local || tt.ok && records != tt.local {
 				t.Errorf("%s: %d records pulled, %d stored, error %v", tt.name, records, len(local.records), err)
 			}

@@ -20,16 +20,17 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// The default and the maximum number of entries in the responses to /slowlog and /hotkeys.
+// The default and the maximum number of entries in the responses to /slowlog, /hotkeys and /repair-log.
 const (
 	defaultTopLimit = 20
 	maxTopLimit     = 1000
 )
 
-// topParams are the query parameters of /slowlog and /hotkeys.
+// topParams are the query parameters of /slowlog, /hotkeys and /repair-log.
 type topParams struct {
 	self  bool
 	limit int
+	kind  string // only for /repair-log
 }
 
 var knownTopParams = []parse.Param[topParams]{

@@ -8,6 +8,7 @@ import (
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
+	"github.com/starling-kv/starling/internal/repairlog"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/parse"
@@ -19,6 +20,8 @@ import (
 type Repairs interface {
 	// Repairs returns the state of all repair mechanisms on this node.
 	Repairs() schema.RepairState
+	// RecentRepairs returns the entries of this node's repair log.
+	RecentRepairs() (repairs, idle []repairlog.Entry)
 	// Repair starts anti-entropy for the given scope in the background. If it cannot start, it returns a
 	// [kv.Error] with the reason.
 	Repair(s RepairScope) error

@@ -130,7 +130,8 @@ func (s *Service) adminPortRoutes() []*httpd.Route {
 		httpd.NewRoute("/usage", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.getNodeUsage),
 		// Any role may call this route, because the handler omits the buckets that the client may not read.
 		httpd.NewRoute("/siblings", httpd.AdminPort, httpd.ScopeDeferred).Get(access.Any, s.listSiblingKeys),
-		// Any role may read /slowlog and /hotkeys, because the handlers omit the buckets that the client may not read.
+		// Any role may read /repair-log, /slowlog and /hotkeys, because the handlers omit the buckets that the client may not read.
+		httpd.NewRoute("/repair-log", httpd.AdminPort, httpd.ScopeCluster).Get(access.Any, s.getRepairLog),
 		httpd.NewRoute("/slowlog", httpd.AdminPort, httpd.ScopeCluster).Get(access.Any, s.getSlowLog),
 		httpd.NewRoute("/slowlog/reset", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.resetSlowLog),
 		httpd.NewRoute("/slowlog/threshold", httpd.AdminPort, httpd.ScopeCluster).Put(access.Admin, s.setSlowLogThreshold),

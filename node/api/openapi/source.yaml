@@ -602,6 +602,20 @@ paths:
       parameters: *top
       responses: {"200": {description: The busiest keys., json: HotKeys}}
 
+  /repair-log:
+    x-admin-port: true
+    get:
+      operationId: getRepairLog
+      tags: [monitoring]
+      summary: List recent hint deliveries, read repairs and anti-entropy exchanges
+      description: The response omits the read repairs in buckets that the client may not read.
+      role: any
+      parameters:
+        - self
+        - {name: limit, schema: *pageSize, description: The most entries in each list. The default is 20.}
+        - {name: kind, schema: {type: string, enum: [hints, read-repair, anti-entropy]}, description: Returns only entries of this kind.}
+      responses: {"200": {description: The recent repairs., json: RepairLog}}
+
   /log-level:
     x-admin-port: true
     get:

@@ -2,6 +2,7 @@ package schema
 
 import (
 	"github.com/starling-kv/starling/internal/hotkeys"
+	"github.com/starling-kv/starling/internal/repairlog"
 	"github.com/starling-kv/starling/internal/slowlog"
 	"github.com/starling-kv/starling/internal/trace"
 )
@@ -26,6 +27,14 @@ type SlowLogThreshold struct {
 type HotKeys struct {
 	Keys   []hotkeys.Key     `json:"keys"`             // busiest first
 	Nodes  []string          `json:"nodes"`            // nodes whose samples went into the estimate
+	Silent map[string]string `json:"silent,omitempty"` // for each node that did not contribute, the reason, by node name
+}
+
+// RepairLog is the response to GET /repair-log.
+type RepairLog struct {
+	Entries []repairlog.Entry `json:"entries"` // repairs that transferred keys, newest first
+	// Idle has each node's latest anti-entropy exchange with each peer that found no difference, newest first.
+	Idle   []repairlog.Entry `json:"idle"`
 	Silent map[string]string `json:"silent,omitempty"` // for each node that did not contribute, the reason, by node name
 }
 

@@ -66,6 +66,7 @@ type commandLine struct {
 	Console    admincmd.ConsoleCmd    `cmd:"" group:"admin" help:"Open the web console."`
 	Cluster    admincmd.ClusterCmd    `cmd:"" group:"admin" help:"Add, remove or replace nodes."`
 	Repair     admincmd.RepairCmd     `cmd:"" group:"admin" help:"Compare and repair replicas now."`
+	RepairLog  admincmd.RepairLogCmd  `cmd:"" group:"admin" name:"repair-log" help:"List recent repairs of replicas."`
 	Compact    admincmd.CompactCmd    `cmd:"" group:"admin" help:"Free the disk space of deleted data now."`
 	Quarantine admincmd.QuarantineCmd `cmd:"" group:"admin" help:"Review records from a rolled-back disk."`
 	Backup     backupcmd.BackupCmd    `cmd:"" group:"admin" help:"Create, restore and manage backups."`

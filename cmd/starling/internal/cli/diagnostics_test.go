@@ -17,7 +17,7 @@ import (
 	"github.com/starling-kv/starling/node"
 )
 
-// The commands slowlog, hotkeys and log-level cover all nodes through any one, and name a node that is down.
+// The commands slowlog, hotkeys, repair-log and log-level cover all nodes through any one, and name a node that is down.
 func TestDiagnosticCommands(t *testing.T) {
 	t.Parallel()
 	plan := devcluster.Plan{Nodes: 2, PortBase: clustertest.FreePortBase(t, 2)}
@@ -72,6 +72,11 @@ func TestDiagnosticCommands(t *testing.T) {
 	expect("hotkeys --limit 1", 0, `KEY\n[\d.]+ +0 +\d+ +carts/%1Bhot\n$`)
 	expect("hotkeys --node n1", 0, "No recent samples")
 
+	expect("repair-log --kind hints", 0, "No recent repairs")
+	expect("repair-log --kind all", base.ExitUsage, "use one of hints")
+	expect("repair --node n2", 0, "done")
+	expect("repair-log --idle --node n2", 0, `n2 +anti-entropy .* compared \d+ hash(es)? with n1`)
+
 	expect("log-level debug --node n2", 0, `LEVEL\nn2 +debug\n$`)
 	expect("log-level", 0, `n1 +info\nn2 +debug`)
 	expect("log-level loud", base.ExitUsage, "use debug, info, warn or error")
@@ -85,5 +90,6 @@ func TestDiagnosticCommands(t *testing.T) {
 	}
 	expect("slowlog", 0, "Requests at n2 are not included")
 	expect("hotkeys", 0, "Requests at n2 are not included")
+	expect("repair-log", 0, "Repairs by n2 are not included")
 	expect("log-level warn", base.ExitFailure, `n1 +warn\nn2 +\(failed\)`)
 }

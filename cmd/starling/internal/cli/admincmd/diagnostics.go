@@ -20,10 +20,11 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/internal/slowlog"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// diagnosticFlags are the flags that slowlog, hotkeys and log-level share.
+// diagnosticFlags are the flags that slowlog, hotkeys, repair-log and log-level share.
 type diagnosticFlags struct {
 	base.ClusterFlags
 	base.OutputFlags
@@ -68,7 +69,7 @@ func (c *SlowLogCmd) Run(ctx context.Context, env *base.Env) error {
 			func(t schema.SlowLogThreshold) string { return t.Threshold })
 	}
 	var got schema.SlowLog
-	if err := c.fetchReport(ctx, "/slowlog", c.Limit, &got); err != nil {
+	if err := c.fetchReport(ctx, "/slowlog?limit="+strconv.Itoa(c.Limit), &got); err != nil {
 		return err
 	}
 	return c.Print(env.Stdout, got, func(p *base.Page) {
@@ -81,7 +82,7 @@ func (c *SlowLogCmd) Run(ctx context.Context, env *base.Env) error {
 			p.AddRow(e.At.UTC().Format(time.DateTime), e.Node, formatLatency(float64(e.Microseconds)/1e6),
 				strings.TrimSpace(e.Client+" "+base.Printable(e.ClientName)), formatRequest(e))
 		}
-		printSilentNodes(p, got.Silent)
+		printSilentNodes(p, "Requests at", got.Silent)
 	})
 }
 
@@ -124,7 +125,7 @@ Examples:
 // Run prints the busiest keys.
 func (c *HotKeysCmd) Run(ctx context.Context, env *base.Env) error {
 	var got schema.HotKeys
-	if err := c.fetchReport(ctx, "/hotkeys", c.Limit, &got); err != nil {
+	if err := c.fetchReport(ctx, "/hotkeys?limit="+strconv.Itoa(c.Limit), &got); err != nil {
 		return err
 	}
 	return c.Print(env.Stdout, got, func(p *base.Page) {
@@ -137,7 +138,7 @@ func (c *HotKeysCmd) Run(ctx context.Context, env *base.Env) error {
 			p.AddRow(formatTwoDigits(k.Reads), formatTwoDigits(k.Writes), humanize.Comma(int64(k.Samples)),
 				base.Printable(k.Bucket)+"/"+base.Printable(string(k.Key)))
 		}
-		printSilentNodes(p, got.Silent)
+		printSilentNodes(p, "Requests at", got.Silent)
 	})
 }
 
@@ -187,8 +188,8 @@ func (f diagnosticFlags) findNodes(ctx context.Context) ([]base.AdminEndpoint, e
 	return nodes, base.CheckAnyReachable(nodes)
 }
 
-// fetchReport gets a report on the whole cluster, or on the node that --node names.
-func (f diagnosticFlags) fetchReport(ctx context.Context, path string, limit int, into any) error {
+// fetchReport gets a report on the whole cluster, or on the node that --node names. The path must have a query.
+func (f diagnosticFlags) fetchReport(ctx context.Context, path string, into any) error {
 	cluster, err := f.FetchCluster(ctx)
 	if err != nil {
 		return err
@@ -197,18 +198,20 @@ func (f diagnosticFlags) fetchReport(ctx context.Context, path string, limit int
 	if first.Err != nil {
 		return first.Err
 	}
-	path += "?limit=" + strconv.Itoa(limit)
 	if f.Node != "" {
 		err = base.GetJSON(ctx, first.URL+"/node/"+url.PathEscape(f.Node)+path+"&self=true", into)
 	} else {
 		err = base.GetJSON(ctx, first.URL+path, into)
 	}
+	if reported, ok := errors.AsType[*kv.Error](err); ok && reported.Code == schema.CodeNoRoute {
+		return errors.New("the node runs a release without this report: upgrade it, or choose another with --endpoint or --node")
+	}
 	return base.StripErrorCode(err)
 }
 
-func printSilentNodes(p *base.Page, silent map[string]string) {
+func printSilentNodes(p *base.Page, subject string, silent map[string]string) {
 	for _, name := range slices.SortedFunc(maps.Keys(silent), base.CompareNames) {
-		p.Linef("Requests at %s are not included: %s", name, silent[name])
+		p.Linef("%s %s are not included: %s", subject, name, silent[name])
 	}
 }
 

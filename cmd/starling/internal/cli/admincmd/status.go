@@ -45,8 +45,8 @@ func (*StatusCmd) Help() string {
   REPLICA        other partitions that the node stores
   SYNC           whether the node has its data, and so counts for reads
   PENDING HINTS  writes that other nodes missed and have yet to receive
-  DIVERGED       keys found to differ between replicas since the node started
-  HEALED         keys repaired since the node started
+  DIVERGED       keys that the node's anti-entropy has found to differ since the node started
+  HEALED         those that it has repaired; starling repair-log also has hints and read repairs
   CLEAN SINCE    time since all its partitions were last found equal to their replicas
 
 Below the table are the round trips between zones, and a warning if homes keep changing.

@@ -108,7 +108,7 @@ func printWhatIf(p *base.Page, got *schema.WhatIf) {
 	for _, b := range got.Busiest {
 		p.AddRow(base.Printable(b.Bucket), humanize.Comma(int64(b.Reads)), humanize.Comma(int64(b.Writes)))
 	}
-	printSilentNodes(p, got.Silent)
+	printSilentNodes(p, "Requests at", got.Silent)
 }
 
 // optionsForCurrentN returns the r and w options for the replication factor that most sampled requests used.
