@@ -12,6 +12,7 @@ import (
 	"go.uber.org/goleak"
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/repairlog"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -47,7 +48,7 @@ func withRepairer(t *testing.T, fn func(w *world)) {
 		for id := kv.NodeID(1); id < 6; id++ {
 			w.holds[id] = make(map[kv.Key]kv.Record)
 		}
-		w.Repairer = New(Config{Owners: w, Peers: w, Log: zap.NewNop()})
+		w.Repairer = New(Config{Owners: w, Peers: w, Log: zap.NewNop(), RepairLog: repairlog.New(1, kv.NodeID.String)})
 		ctx, cancel := context.WithCancel(t.Context())
 		ended := make(chan struct{})
 		go func() {
@@ -161,6 +162,9 @@ func TestRepair(t *testing.T) {
 		w.Enqueue(key(1), 3) // all replicas are up to date now, so this must repair nothing
 		time.Sleep(2 * recheckDelay)
 		w.expect(t, Stats{Surveys: 2, Behind: 3, Repaired: 3})
+		if got, _ := w.cfg.RepairLog.Entries(); len(got) != 3 || got[0].Key != "k1" || len(got[0].Sources) == 0 {
+			t.Errorf("the repair log has %+v, want an entry for each stale replica", got)
+		}
 	})
 }
 

@@ -131,7 +131,7 @@ var requiredRoles = map[string][2]string{
 	"/": {"none", ""}, "/console/": {"none", ""}, "/openapi.json": {"none", ""},
 	"/whatif/": {"read/", ""}, "/whatif": {"metrics", ""}, "/samples": {"admin", ""}, "/usage": {"admin", ""},
 	"/slowlog": {"any", ""}, "/slowlog/reset": {"", "admin"}, "/slowlog/threshold": {"", "admin"}, "/hotkeys": {"any", ""},
-	"/repair-log": {"any", ""},
+	"/repair-log": {"any", ""}, "/dev/heal": {"", "admin"}, "/dev/slow/": {"", "admin"},
 	"/log-level":  {"any", "admin"},
 }
 

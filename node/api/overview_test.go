@@ -78,6 +78,8 @@ func TestDevControl(t *testing.T) {
 	n := startServer(t, new(fakeKV), withDev(t))
 	for target, want := range map[string]string{
 		"/dev/kill/n2": `"state":"kill"`, "/dev/pause/n2": `"state":"pause"`, "/dev/kill/n1": "n1 is down already",
+		"/dev/partition/n1,n2": `"state":"partition"`, "/dev/heal": `"state":"heal"`, "/dev/wipe/n2": `"state":"wipe"`,
+		"/dev/slow/n2?delay=1s": `"state":"slow"`, "/dev/slow/n2?delay=200": "such as 200ms", "/dev/slow/n2": "invalid delay",
 		"/dev/stop": "kill, pause, resume or restart", "/dev/forget/n2": "kill, pause, resume or restart",
 	} {
 		if a := do(t, n.admin, "POST", target, ""); !strings.Contains(a.body, want) {

@@ -23,7 +23,7 @@ var adminOnly = []string{
 	"/repairs", "/repair", "/change", "/node/", "/debug/pprof/", "/backup/look", "/backup/records", "/backup/made", "/secrets", "/copy/",
 	"/backup/release", "/drop/", "/compact", "/slowlog", "/slowlog/reset", "/slowlog/threshold", "/hotkeys", "/log-level",
 	"/nodes", "/history", "/siblings", "/dev", "/dev/", "/", "/console/", "/whatif", "/whatif/", "/samples", "/usage",
-	"/acknowledge-loss", "/confirm-start", "/repair-log",
+	"/acknowledge-loss", "/confirm-start", "/repair-log", "/dev/heal", "/dev/slow/",
 }
 
 // TestEveryRouteOnEveryPort checks that each route accepts only its own methods, and that the data port does
@@ -98,6 +98,8 @@ func validTarget(path, method string) string {
 		return "/drop/b?all=true&dry_run=true"
 	case path == "/dev/":
 		return "/dev/kill/n2"
+	case path == "/dev/slow/":
+		return "/dev/slow/n2?delay=1s"
 	case path == "/tokens/":
 		return "/tokens/" + access.NameOf(tokenText(0))
 	case path == "/quarantine/restore/", path == "/quarantine/discard/":

@@ -3,7 +3,9 @@ package admin
 import (
 	"context"
 	"fmt"
+	"net/url"
 	"strings"
+	"time"
 
 	"github.com/valyala/fasthttp"
 
@@ -44,32 +46,66 @@ func (s *Service) getDevStatus(x *httpd.Exchange) error {
 	if _, err := parse.Query[struct{}](x.Query, nil); err != nil && x.IsV1 {
 		return err
 	}
-	return s.callDevCluster(x, devcluster.OpStatus, "")
+	return s.callDevCluster(x, devcluster.OpStatus, "", 0)
 }
 
-// controlDevNode kills, pauses, resumes or restarts a node of the development cluster, as in /dev/kill/n2.
+// controlDevNode causes or ends a fault in the development cluster, as in /dev/kill/n2 or /dev/partition/n1,n2.
 func (s *Service) controlDevNode(x *httpd.Exchange) error {
 	if _, err := parse.Query[struct{}](x.Query, nil); err != nil && x.IsV1 {
 		return err
 	}
 	op, name, _ := strings.Cut(string(x.Path), "/")
 	switch o := devcluster.Op(op); o {
-	case devcluster.OpKill, devcluster.OpPause, devcluster.OpResume, devcluster.OpRestart:
-		return s.callDevCluster(x, o, name)
+	case devcluster.OpKill, devcluster.OpPause, devcluster.OpResume, devcluster.OpRestart, devcluster.OpWipe, devcluster.OpPartition:
+		return s.callDevCluster(x, o, name, 0)
 	// The development cluster's control socket has more operations, but they are not offered over HTTP,
 	// because only the user who started the cluster may use them.
 	default:
-		return httpd.BadRequest(fmt.Sprintf("unknown operation in %q: use /dev/{operation}/{name} with kill, pause, resume or restart", x.Path))
+		return httpd.BadRequest(fmt.Sprintf("unknown operation in %q: use /dev/heal, or /dev/{operation}/{name} with "+
+			"partition, slow, wipe, kill, pause, resume or restart", x.Path))
 	}
 }
 
-func (s *Service) callDevCluster(x *httpd.Exchange, op devcluster.Op, name string) error {
+// healDevNetwork ends all network partitions and delays in the development cluster.
+func (s *Service) healDevNetwork(x *httpd.Exchange) error {
+	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
+		return err
+	}
+	return s.callDevCluster(x, devcluster.OpHeal, "", 0)
+}
+
+var knownDelayParams = []parse.Param[string]{{Name: "delay", Set: func(p *string, v string) error { *p = v; return nil }}}
+
+// slowDevNodes delays the connections of some nodes of the development cluster, as in /dev/slow/n3?delay=200ms.
+func (s *Service) slowDevNodes(x *httpd.Exchange) error {
+	text, err := parse.Query(x.Query, knownDelayParams)
+	if err != nil {
+		return err
+	}
+	delay, err := time.ParseDuration(text)
+	if err != nil {
+		return httpd.BadRequest(fmt.Sprintf("invalid delay %.40q: use a duration such as 200ms, or 0 to end the delay", text))
+	}
+	return s.callDevCluster(x, devcluster.OpSlow, string(x.Path), delay)
+}
+
+// callDevCluster sends an operation to "starling dev". Only [devcluster.OpSlow] uses the delay.
+func (s *Service) callDevCluster(x *httpd.Exchange, op devcluster.Op, name string, delay time.Duration) error {
 	if s.DevSocket == "" {
 		return errNoDev
 	}
+	if decoded, err := url.PathUnescape(name); err == nil { // many clients encode the commas in a list of names
+		name = decoded
+	}
 	ctx, cancel := x.WithTimeout(devcluster.OpTimeout)
 	defer cancel()
-	list, err := devcluster.Send(ctx, s.DevSocket, op, name)
+	var list []devcluster.Status
+	var err error
+	if op == devcluster.OpSlow {
+		list, err = devcluster.SendDelay(ctx, s.DevSocket, name, delay)
+	} else {
+		list, err = devcluster.Send(ctx, s.DevSocket, op, name)
+	}
 	if err != nil && ctx.Err() == nil {
 		return refusedError(err.Error())
 	}

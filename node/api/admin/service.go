@@ -138,6 +138,8 @@ func (s *Service) adminPortRoutes() []*httpd.Route {
 		httpd.NewRoute("/hotkeys", httpd.AdminPort, httpd.ScopeCluster).Get(access.Any, s.getHotKeys),
 		httpd.NewRoute("/log-level", httpd.AdminPort, httpd.ScopeCluster).Get(access.Any, s.getLogLevel).Put(access.Admin, s.setLogLevel),
 		httpd.NewRoute("/dev", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.getDevStatus),
+		httpd.NewRoute("/dev/heal", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.healDevNetwork),
+		httpd.NewRoute("/dev/slow/", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.slowDevNodes),
 		httpd.NewRoute("/dev/", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.controlDevNode),
 		// The console's files contain no cluster data. The page fetches that from the routes above, with its user's token.
 		httpd.NewRoute("/", httpd.AdminPort, httpd.ScopeCluster).Get(access.None, s.serveConsole),

@@ -926,9 +926,25 @@ paths:
   /dev/{operation}/{node}:
     x-admin-port: true
     parameters:
-      - {name: operation, in: path, schema: {type: string, enum: [kill, pause, resume, restart]}, description: What to do to the process.}
+      - name: operation
+        in: path
+        schema: {type: string, enum: [kill, pause, resume, restart, wipe, partition]}
+        description: What to do to the node. `partition` also accepts several names, separated by commas.
       - node
-    post: {<<: *dev, operationId: controlDevNode, summary: Stop or start a node of a development cluster}
+    post: {<<: *dev, operationId: controlDevNode, summary: "Stop, start, wipe or cut off a node of a development cluster"}
+
+  /dev/slow/{node}:
+    x-admin-port: true
+    parameters: [node]
+    post:
+      <<: *dev
+      operationId: slowDevNode
+      summary: Delay the connections of a node of a development cluster
+      parameters: [{name: delay, required: true, schema: *string, example: 200ms, description: "A duration, or `0` to end the delay."}]
+
+  /dev/heal:
+    x-admin-port: true
+    post: {<<: *dev, operationId: healDevNetwork, summary: End all network partitions and delays in a development cluster}
 
 components:
   securitySchemes:
