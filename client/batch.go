@@ -14,6 +14,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
+const batchPath = "/v1/batch"
+
 // BatchOp is the operation of a [BatchRequest].
 type BatchOp string
 
@@ -103,7 +105,7 @@ func (c *Client) newBatchRequest(requests []BatchRequest, b Batch) (req request,
 	req = c.newWriteRequest("batch", http.MethodPost, Key{}, Write{
 		N: b.N, R: b.R, W: b.W, Sloppy: b.Sloppy, Timeout: b.Timeout, Durability: b.Durability, WriteID: b.WriteID,
 	})
-	req.path, req.sendAttempt = "/v1/batch", b.WriteID.IsZero()
+	req.path, req.sendAttempt = batchPath, b.WriteID.IsZero()
 	query(req.query).set("monotonic", "true", b.Monotonic)
 	query(req.query).set("exact", "true", b.Exact)
 	req.header.Set("Content-Type", typeJSON)

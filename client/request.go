@@ -129,7 +129,7 @@ func (c *Client) explainHeadFailure(ctx context.Context, e *endpoint, req reques
 
 // tryEndpoint sends req to e once, and updates the health of e from the result.
 func (c *Client) tryEndpoint(ctx context.Context, e *endpoint, req request) (response, error) {
-	res, err := c.sendWithTimeout(ctx, e, req)
+	res, err := c.sendWithTrace(ctx, e, req)
 	if err != nil {
 		if ctx.Err() == nil && c.pool.markFailed(e, c.cfg.Now()) {
 			c.onEndpointDown()

@@ -117,7 +117,7 @@ var layers = []layer{
 	{path: "node/core", rank: 138},
 	{path: "node", rank: 140},
 	{path: "client", rank: 140, only: []string{
-		"kv", "internal/auth/secret", "internal/jsontext", "internal/auth/bearer",
+		"kv", "internal/auth/secret", "internal/jsontext", "internal/auth/bearer", "internal/trace",
 		"client/clienttest",
 	}},
 	{path: "client/clienttest", rank: 140},

@@ -2,6 +2,7 @@ package admincmd
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -47,7 +48,7 @@ func (*SlowLogCmd) Help() string {
 	return `Lists the most recent slow HTTP requests and Redis commands of all nodes, newest first. Each node
 keeps its last 128 in memory, with their keys but without values. A request is slow from 100 ms,
 unless the node's slowlog-threshold says otherwise. Time that a command such as BLPOP spends
-waiting for data does not count.
+waiting for data does not count. WAITED FOR names the replica or stage that took longest.
 
 Examples:
   starling slowlog
@@ -76,10 +77,11 @@ func (c *SlowLogCmd) Run(ctx context.Context, env *base.Env) error {
 		if len(got.Entries) == 0 {
 			p.Linef("No slow requests. The threshold is %s.", strings.Join(slices.Compact(slices.Sorted(maps.Values(got.Thresholds))), " or "))
 		} else {
-			p.AddRow("TIME (UTC)", "NODE", "TOOK", "CLIENT", "REQUEST")
+			p.AddRow("TIME (UTC)", "NODE", "TOOK", "WAITED FOR", "QUORUM", "CLIENT", "REQUEST")
 		}
 		for _, e := range got.Entries {
 			p.AddRow(e.At.UTC().Format(time.DateTime), e.Node, formatLatency(float64(e.Microseconds)/1e6),
+				cmp.Or(e.WaitedFor.String(), "-"), cmp.Or(e.Quorum.String(), "-"),
 				strings.TrimSpace(e.Client+" "+base.Printable(e.ClientName)), formatRequest(e))
 		}
 		printSilentNodes(p, "Requests at", got.Silent)
@@ -100,6 +102,9 @@ func formatRequest(e slowlog.Entry) string {
 	}
 	if e.Status != 0 {
 		words = append(words, fmt.Sprintf("(status %d)", e.Status))
+	}
+	if e.Traceparent != "" {
+		words = append(words, "traceparent "+e.Traceparent)
 	}
 	return strings.Join(words, " ")
 }

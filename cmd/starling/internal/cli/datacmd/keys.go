@@ -76,6 +76,7 @@ type PutCmd struct {
 	base.OutputFlags
 	writeFlags   `group:"request"`
 	sessionFlags `group:"request"`
+	traceFlags   `group:"request"`
 
 	Key       base.KeyArg       `arg:"" help:"The key, as BUCKET/KEY."`
 	Value     base.RawText      `arg:"" optional:"" help:"The value, or - to read it from standard input."`
@@ -111,6 +112,8 @@ type WriteResult struct {
 	Siblings int    `json:"siblings"`
 	Context  string `json:"context"`
 	ETag     string `json:"etag,omitempty"`
+
+	Traces []AttemptTrace `json:"traces,omitempty"`
 }
 
 // Run stores the value.
@@ -134,12 +137,14 @@ func (c *PutCmd) Run(ctx context.Context, env *base.Env) error {
 		v.ContentType = guessContentType(string(c.File), data)
 	}
 	key := kv.Key(c.Key)
-	done, err := runInSession(cl, c.Session, func(s valueClient) (client.Written, error) { return s.Put(ctx, key, v, write) })
+	traced, collector := c.startTracing(ctx, cl)
+	done, err := runInSession(cl, c.Session, func(s valueClient) (client.Written, error) { return s.Put(traced, key, v, write) })
+	traces := collector.reportTraces(ctx, env, c.OutputFlags, err)
 	if err != nil {
 		return err
 	}
 	warnAboutSiblings(env.Stderr, key, done)
-	return c.Print(env.Stdout, newWriteResult(key, len(data), done), func(p *base.Page) {
+	return c.Print(env.Stdout, newWriteResult(key, len(data), done, traces), func(p *base.Page) {
 		p.Linef("stored %s, %s", key, humanize.IBytes(uint64(len(data))))
 	})
 }
@@ -165,10 +170,10 @@ func guessContentType(name string, data []byte) string {
 	return http.DetectContentType(data)
 }
 
-func newWriteResult(key kv.Key, size int, d client.Written) WriteResult {
+func newWriteResult(key kv.Key, size int, d client.Written, traces []AttemptTrace) WriteResult {
 	return WriteResult{
 		Bucket: key.Bucket, Key: client.Escape(key.Name), Bytes: size,
-		WriteID: d.WriteID.String(), Siblings: d.Siblings, Context: d.Context, ETag: d.ETag,
+		WriteID: d.WriteID.String(), Siblings: d.Siblings, Context: d.Context, ETag: d.ETag, Traces: traces,
 	}
 }
 
@@ -184,6 +189,7 @@ type GetCmd struct {
 	base.OutputFlags
 	readFlags    `group:"request"`
 	sessionFlags `group:"request"`
+	traceFlags   `group:"request"`
 
 	Key base.KeyArg `arg:"" help:"The key, as BUCKET/KEY."`
 }
@@ -196,6 +202,7 @@ all of them in full.
 
 Examples:
   starling get carts/ann
+  starling get carts/ann --r all --trace
   starling get pictures/cat --r 2 > cat.png`
 }
 
@@ -206,6 +213,8 @@ type GetResult struct {
 	Context string      `json:"context"`
 	ETag    string      `json:"etag,omitempty"`
 	Values  []valueJSON `json:"values"`
+
+	Traces []AttemptTrace `json:"traces,omitempty"`
 }
 
 type valueJSON struct {
@@ -227,13 +236,15 @@ func (c *GetCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	defer cl.Close()
 	key := kv.Key(c.Key)
-	o, err := runInSession(cl, c.Session, func(s valueClient) (client.Object, error) { return s.Get(ctx, key, c.readOptions()) })
+	traced, collector := c.startTracing(ctx, cl)
+	o, err := runInSession(cl, c.Session, func(s valueClient) (client.Object, error) { return s.Get(traced, key, c.readOptions()) })
+	traces := collector.reportTraces(ctx, env, c.OutputFlags, err)
 	if err != nil {
 		return addCollectionHint(ctx, cl, key, err, func(kind string) string {
 			return "starling " + kind + " list " + base.QuoteKey(key) + " shows it"
 		})
 	}
-	if err := c.printObject(env, key, o); err != nil {
+	if err := c.printObject(env, key, o, traces); err != nil {
 		return err
 	}
 	if len(o.Siblings) > 1 {
@@ -244,10 +255,12 @@ func (c *GetCmd) Run(ctx context.Context, env *base.Env) error {
 	return nil
 }
 
-func (c *GetCmd) printObject(env *base.Env, key kv.Key, o client.Object) error {
+func (c *GetCmd) printObject(env *base.Env, key kv.Key, o client.Object, traces []AttemptTrace) error {
 	switch {
 	case c.IsJSON():
-		return c.Print(env.Stdout, newGetResult(key, o), nil)
+		result := newGetResult(key, o)
+		result.Traces = traces
+		return c.Print(env.Stdout, result, nil)
 	case len(o.Siblings) > 1:
 		return base.PrintPage(env.Stderr, func(p *base.Page) { printSiblings(p, o.Siblings) })
 	}
@@ -289,6 +302,7 @@ type DeleteCmd struct {
 	base.OutputFlags
 	writeFlags   `group:"request"`
 	sessionFlags `group:"request"`
+	traceFlags   `group:"request"`
 
 	Key       base.RawText `arg:"" help:"The key, as BUCKET/KEY. With --prefix, the bucket."`
 	Prefix    base.RawText `placeholder:"TEXT" help:"Delete all keys with this prefix, with their collections."`
@@ -333,7 +347,9 @@ func (c *DeleteCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	defer cl.Close()
 	key := kv.Key(arg)
-	done, err := runInSession(cl, c.Session, func(s valueClient) (client.Written, error) { return s.Delete(ctx, key, write) })
+	traced, collector := c.startTracing(ctx, cl)
+	done, err := runInSession(cl, c.Session, func(s valueClient) (client.Written, error) { return s.Delete(traced, key, write) })
+	traces := collector.reportTraces(ctx, env, c.OutputFlags, err)
 	if err != nil {
 		return addCollectionHint(ctx, cl, key, err, func(string) string {
 			return "starling delete --items " + base.QuoteKey(key) + " deletes the key with its collections"
@@ -342,7 +358,7 @@ func (c *DeleteCmd) Run(ctx context.Context, env *base.Env) error {
 	if done.Siblings > 0 {
 		base.Printf(env.Stderr, "%s still has a value, because of a concurrent write: starling get %s shows it\n", key, base.QuoteKey(key))
 	}
-	return c.Print(env.Stdout, newWriteResult(key, 0, done), func(p *base.Page) { p.Linef("deleted %s", key) })
+	return c.Print(env.Stdout, newWriteResult(key, 0, done, traces), func(p *base.Page) { p.Linef("deleted %s", key) })
 }
 
 // ExpireCmd implements starling expire.
