@@ -2,7 +2,6 @@ package trace
 
 import (
 	"fmt"
-	"regexp"
 	"time"
 
 	"github.com/starling-kv/starling/kv"
@@ -118,18 +117,4 @@ func (ws *waits) chooseCause() (cause Wait, via kv.NodeID) {
 		return ws.enclosing, 0
 	}
 	return ws.inner, ws.enclosing.Node
-}
-
-var (
-	traceparentFormat  = regexp.MustCompile(`^([0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2})(-|$)`)
-	traceparentInvalid = regexp.MustCompile(`^ff|-0{32}-|-0{16}-|^00.{54}`)
-)
-
-// CleanTraceparent returns the four fields of a W3C traceparent header, or "" if the header is invalid.
-func CleanTraceparent(header []byte) string {
-	match := traceparentFormat.FindSubmatch(header)
-	if match == nil || traceparentInvalid.Match(header) {
-		return ""
-	}
-	return string(match[1])
 }
