@@ -80,6 +80,7 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 	delayOffsets := map[uint64]uint64{1798428534003166: 1, 1798513159001663: 1, 1798531862018414: 7}
 	for seed, why := range map[uint64]string{
 		9002874:          "read: replies from before and after a garbage collection showed a value beside its replacement",
+		12001905:         "sim: a query showed both attempts at an increment while the node with the first receipt was down",
 		1798416307000029: "coordinator: a retried script read its own change, which a repair had copied without the receipt",
 		1798417228001462: "sim: a rollback was detected late, so the only copy of a newer write waited in quarantine",
 		1798420650000099: "sim: the only node that knew of a replaced data directory was wiped",

@@ -2,15 +2,18 @@ package sim
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strconv"
 
 	"github.com/starling-kv/starling/chaos/sim/check"
 	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/chaos/sim/random"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node/storage"
 )
 
 func (a *attempt) buildTypedRequest() func(*coordinator.Coordinator) result {
@@ -170,7 +173,8 @@ func (w *world) checkQueryResult(r *check.Operation, got coordinator.QueryResult
 }
 
 // sumDuplicates returns how much the retries of increments have added to a counter, according to the receipts on all
-// running nodes. A replica cancels a duplicate only once it has the receipts of both attempts.
+// disks. A replica cancels a duplicate only once it has the receipts of both attempts. A repair can copy the counter
+// without its receipt, so the only copy of that may be on a node that is down.
 func (w *world) sumDuplicates(counter kv.Key) (sum uint64) {
 	receipts := make(map[kv.Key]kv.Record)
 	collect := func(key kv.Key, r kv.Record, _ uint64) error {
@@ -180,9 +184,9 @@ func (w *world) sumDuplicates(counter kv.Key) (sum uint64) {
 		return nil
 	}
 	for _, m := range w.machines {
-		if m.process != nil { // an unreadable receipt excuses nothing
-			_ = m.process.Store().ScanLeaves(uint16(w.view.Partition(counter.Hash())), 0, merkle.Leaves-1, kv.Key{}, collect)
-		}
+		_ = m.inspectStore(func(s *storage.Store) error { // an unreadable receipt excuses nothing
+			return s.ScanLeaves(uint16(w.view.Partition(counter.Hash())), 0, merkle.Leaves-1, kv.Key{}, collect)
+		})
 	}
 	for _, r := range receipts {
 		if attempts := r.Increments(); len(attempts) > 1 {
@@ -190,6 +194,18 @@ func (w *world) sumDuplicates(counter kv.Key) (sum uint64) {
 		}
 	}
 	return sum
+}
+
+// inspectStore calls read with the machine's store. If the node is down, it opens a copy of the disk.
+func (m *machine) inspectStore(read func(*storage.Store) error) error {
+	if m.process != nil {
+		return read(m.process.Store())
+	}
+	s, err := storage.Open(m.disk.Clone().Open(), storage.Options{Random: random.NewStream(m.disk.Seed).Next, Now: m.clock.now})
+	if err != nil {
+		return err
+	}
+	return errors.Join(read(s), s.Close())
 }
 
 // typedKeys reports for each key of the plan whether it holds counters, hash fields or lists, rather than
