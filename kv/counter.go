@@ -372,16 +372,16 @@ func (r Record) Counter(since HLC) (n Number, on vclock.Dot, ok bool) {
 }
 
 // primaryValue returns the value whose TTL applies to the whole key. Normally that is the latest value. For a
-// counter in a bucket that keeps siblings, it is the counter's initial value.
-func (r Record) primaryValue() (v Version, ok bool) {
+// counter in a bucket that keeps siblings, it is the counter's initial value. Siblings from before since are ignored.
+func (r Record) primaryValue(since HLC) (v Version, ok bool) {
 	if r.hasRoot() {
-		if at, counts := r.findBaseValue(0); at >= 0 {
+		if at, counts := r.findBaseValue(since); at >= 0 {
 			return r.Live[at], true
 		} else if counts {
 			return v, false
 		}
 	}
-	return r.Latest(0)
+	return r.Latest(since)
 }
 
 // Crowded reports whether r holds both a counter and a conflicting value. For example, one client has

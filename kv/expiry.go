@@ -22,7 +22,7 @@ import (
 // TTL then decides:
 //
 //   - Normally, the value is gone if its TTL had run out when the key expired.
-//   - If a client has set an expiry on the whole key, the value is gone if its TTL had run out when the
+//   - If a client has set an expiry on the whole key, the value is also gone if its TTL had run out when the
 //     client did so. The key's expiry overrides any TTL that was still running.
 func (r Record) isGone(s *Sibling, since HLC) bool {
 	if r.Notes != nil {
@@ -31,10 +31,7 @@ func (r Record) isGone(s *Sibling, since HLC) bool {
 	if s.Stamp < since || s.Kind != KindValue || s.Expires == 0 {
 		return s.Stamp < since
 	}
-	if setAt := r.Told(); setAt != 0 {
-		since = setAt
-	}
-	return since >= Instant(s.Expires)
+	return max(since, r.Told()) >= Instant(s.Expires)
 }
 
 // Told returns when the key was first given an expiry, or 0 if it has none. For example, if a client sends
@@ -116,10 +113,26 @@ func (r Record) Removes() bool {
 
 func isExpiryOrDelete(v Version) bool { return v.Value.Kind == KindEnd || isDelete(&v.Value) }
 
-// End returns the time at which the key expires, in Unix milliseconds, or 0 for never. If several expiries
-// were set concurrently, the latest time wins, and "never" wins over all. If none was set, the key expires
-// with its visible value.
+// End returns the time at which the key expires, in Unix milliseconds, or 0 for never. That is its explicit expiry (see
+// [Record.ExplicitEnd]). If none was set, the key expires with its visible value.
+//
+// A put that cannot confirm that an explicit expiry has passed leaves it in the record. If that put has a TTL, the key
+// expires twice, and End returns the second time.
 func (r Record) End() int64 {
+	_, last := r.findExpiries()
+	return last
+}
+
+// ExplicitEnd returns the expiry that was set on the whole key, in Unix milliseconds, or 0 for none or never. If several
+// were set concurrently, the latest time wins, and "never" wins over all. Unlike the TTL of a value, an explicit expiry
+// removes all older siblings.
+func (r Record) ExplicitEnd() int64 {
+	explicit, _ := r.findExpiries()
+	return explicit
+}
+
+// findExpiries decides when the key expires. It returns the results of [Record.ExplicitEnd] and [Record.End].
+func (r Record) findExpiries() (explicit, last int64) {
 	var end int64
 	var set HLC
 	for i := range r.Live {
@@ -128,7 +141,7 @@ func (r Record) End() int64 {
 			continue
 		}
 		if s.Expires == 0 {
-			return 0
+			return 0, 0
 		}
 		// A client may shorten the TTL of an older value on purpose. The bucket's default must not: its writer has missed the value.
 		if end = max(end, s.Expires); !slices.Equal(s.Meta, defaultMark) {
@@ -136,12 +149,12 @@ func (r Record) End() int64 {
 		}
 	}
 	if end != 0 {
-		return r.extendedEnd(end, set)
+		end = r.extendedEnd(end, set)
 	}
-	if v, ok := r.primaryValue(); ok {
-		return v.Value.Expires
+	if v, ok := r.primaryValue(Instant(end)); ok {
+		return end, max(end, v.Value.Expires)
 	}
-	return 0
+	return end, end
 }
 
 // extendedEnd postpones a key's expiry if the expiry would cut short the TTL of a concurrently written value.
@@ -170,7 +183,7 @@ func (r Record) Overridden(now time.Time) bool {
 	if r.Told() == 0 {
 		return false
 	}
-	end := r.End()
+	end := r.ExplicitEnd()
 	return end == 0 || end > now.UnixMilli()
 }
 
@@ -180,11 +193,19 @@ func (r Record) Overridden(now time.Time) bool {
 //
 // r must not be the record of a collection item.
 func (r Record) Over(now HLC) HLC {
-	var since HLC
-	if r.Notes != nil {
-		since = r.Notes.Cut
+	explicit, last := r.findExpiries()
+	return max(r.Notes.advanceCut(explicit, now), r.Notes.advanceCut(last, now))
+}
+
+// ExplicitOver is like [Record.Over], but ignores the TTL of the key's value, which that value's siblings outlive.
+func (r Record) ExplicitOver(now HLC) HLC { return r.Notes.advanceCut(r.ExplicitEnd(), now) }
+
+// advanceCut returns n.Cut, or the expiry time end if that is later and has passed by now.
+func (n *Notes) advanceCut(end int64, now HLC) (since HLC) {
+	if n != nil {
+		since = n.Cut
 	}
-	if end := r.End(); end != 0 && Instant(end) <= now {
+	if Instant(end) <= now {
 		since = max(since, Instant(end))
 	}
 	return since
@@ -202,7 +223,7 @@ func (r Record) HasUnrecordedExpiry(now HLC) bool {
 
 // cutoffAt returns what a reader needs to tell which siblings of r have expired:
 //
-//   - since is the time at which the whole key last expired (see [Record.Over]). Any sibling with an earlier
+//   - since is the time at which the whole key last expired (see [Record.ExplicitOver]). Any sibling with an earlier
 //     timestamp has expired.
 //   - overridden is true if an expiry on the whole key replaces the values' own TTLs. If it is false, the
 //     caller must also check each value's TTL.
@@ -211,7 +232,7 @@ func (r Record) cutoffAt(now time.Time) (since HLC, overridden bool) {
 		return 0, false
 	}
 	if r.Told() != 0 {
-		return r.Over(Instant(now.UnixMilli())), r.Overridden(now)
+		return r.ExplicitOver(Instant(now.UnixMilli())), r.Overridden(now)
 	}
 	if r.Notes != nil {
 		since = r.Notes.Cut
@@ -222,8 +243,18 @@ func (r Record) cutoffAt(now time.Time) (since HLC, overridden bool) {
 // Conclude cleans up r if the key has expired by the time now. It removes the expired siblings and stores the
 // time of the expiry, so that no later write can revive them. Call it before every write to a key's record.
 // For the record of a collection item, use [Record.Before].
-func (r Record) Conclude(now HLC) Record {
-	since := r.Over(now)
+func (r Record) Conclude(now HLC) Record { return r.cutAt(r.Over(now)) }
+
+// ConcludeExplicit is like [Record.Conclude], but only for an explicit expiry. It keeps the values that were written after
+// that expiry, even if their TTLs have run out.
+func (r Record) ConcludeExplicit(now HLC) Record {
+	if r.Told() == 0 {
+		return r
+	}
+	return r.cutAt(r.ExplicitOver(now))
+}
+
+func (r Record) cutAt(since HLC) Record {
 	if since == 0 {
 		return r
 	}

@@ -152,8 +152,9 @@ func (by Author) Lives(at Item, r Record) Record {
 		return r.Before(by.Over)
 	}
 	// Siblings have their own TTLs. While one of them is visible, the key has not expired as a whole.
-	if by.Siblings && r.HasUnrecordedExpiry(by.Stamp) && r.Told() == 0 {
-		if visible, _ := r.Visible(by.Stamp.Time()); len(visible) > 0 {
+	if by.Siblings && r.HasUnrecordedExpiry(by.Stamp) {
+		r = r.ConcludeExplicit(by.Stamp)
+		if visible, _ := r.Visible(by.Stamp.Time()); len(visible) > 0 && r.HasUnrecordedExpiry(by.Stamp) {
 			since := r.Over(by.Stamp)
 			r = r.Replace(func(v Version) bool {
 				isVisible := slices.ContainsFunc(visible, func(w Version) bool { return v.Dot == w.Dot || sameWrite(v, w) })

@@ -182,7 +182,11 @@ func (u Rules) lifetimeOf(s subject, now time.Time) lifetime {
 	if s.key.Kind == 0 {
 		own, l.expirySetAt, l.isOwnRecord = s.record, s.record.Told(), true
 	}
-	if s.key.Kind != 0 || l.expirySetAt != 0 || s.lastWriteWins {
+	if l.expirySetAt != 0 { // values that were written after this expiry are collected by their own TTLs once it is gone
+		l.cutoff, l.keyExpiry = own.ExplicitOver(toHLC(now.Add(u.Skew))), own.ExplicitEnd()
+		return l
+	}
+	if s.key.Kind != 0 || s.lastWriteWins {
 		l.cutoff, l.keyExpiry = own.Over(toHLC(now.Add(u.Skew))), own.End()
 		return l
 	}

@@ -519,3 +519,21 @@ func TestExpiredCounterStaysExpired(t *testing.T) {
 		}
 	}
 }
+
+// Two values were written after an expiry that no write has confirmed. Only the later one has a TTL.
+func TestSiblingOutlivesUnconfirmedExpiry(t *testing.T) {
+	by := kv.Author{N: 3, Stamp: toHLC(ago(4 * time.Hour)), Mint: func() vclock.Actor { return 1 }}
+	r, _ := kv.Record{}.Expire(ago(3*time.Hour).UnixMilli(), by)
+	for i, expires := range []int64{0, ago(time.Hour).UnixMilli()} {
+		s := kv.ValueOf([]byte("v"))
+		s.Stamp, s.Expires = toHLC(ago(2*time.Hour))+kv.HLC(i), expires
+		r, _ = r.Put(s, nil, 0, by.Mint, time.Time{})
+	}
+	for range 2 {
+		it, _ := Rules{}.withDefaults().evaluate(subject{key: ownKey, record: r}, noon)
+		r = r.Reaped(it.Reaping)
+	}
+	if values, _ := r.Visible(noon); len(values) != 1 || len(r.Live) != 1 {
+		t.Errorf("got %+v, want only the value without a TTL", r)
+	}
+}

@@ -234,7 +234,7 @@ func nextExpiry(r kv.Record, from int64) int64 {
 			next = min(next, at)
 		}
 	}
-	consider(r.End())
+	consider(r.ExplicitEnd())
 	for i := range r.Live { // each sibling has a TTL of its own
 		if s := &r.Live[i].Value; s.Kind == kv.KindValue {
 			consider(s.Expires)

@@ -19,3 +19,37 @@ func falseExpiryBugs() []plantedBug {
 		},
 	}
 }
+
+// unconfirmedExpiryBugs lists faults with values that were written after an expiry that no write has confirmed.
+func unconfirmedExpiryBugs() []plantedBug {
+	return []plantedBug{
+		{
+			name: "a query overlooks a TTL after an unconfirmed expiry", breaks: "expired data stays expired",
+			pkg: "./chaos/sim", test: "TestMixedRegressionSeeds",
+			file: "kv/expiry.go",
+			old:  "return end, max(end, v.Value.Expires)",
+			new:  "if end != 0 {\nreturn end, end\n}\nreturn 0, v.Value.Expires",
+		},
+		{
+			name: "a query overlooks an unconfirmed expiry before a TTL", breaks: "expired data stays expired",
+			pkg: "./chaos/sim", test: "TestTTLAfterUnconfirmedExpiry",
+			file: "kv/expiry.go",
+			old:  "advanceCut(explicit, now)",
+			new:  "advanceCut(0*explicit, now)",
+		},
+		{
+			name: "a put overlooks a sibling after an unconfirmed expiry", breaks: "concurrent writes are both kept",
+			pkg: "./chaos/sim", test: "TestUnconfirmedExpirySparesSiblings",
+			file: "coordinator/internal/write/expiry.go",
+			old:  "return base.ConcludeExplicit(stamp), nil",
+			new:  "return base.Conclude(stamp), nil",
+		},
+		{
+			name: "a mutation overlooks a sibling after an unconfirmed expiry", breaks: "concurrent writes are both kept",
+			pkg: "./chaos/sim", test: "TestUnconfirmedExpirySparesSiblings",
+			file: "coordinator/internal/write/expiry.go",
+			old:  "if !own.HasUnrecordedExpiry(m.author.Stamp) ||",
+			new:  "if held[0].Told() != 0 ||",
+		},
+	}
+}

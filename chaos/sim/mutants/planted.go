@@ -59,7 +59,7 @@ func bugs() []plantedBug {
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
 		matchBugs(), batchBugs(), transitionBugs(), overwriteBugs(), leftoverBugs(), markerBugs(), decisionBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
-		pledgeBugs(),
+		pledgeBugs(), unconfirmedExpiryBugs(), collectionRaceBugs(),
 		smallNBugs(),
 		broadcastBugs(), trimBugs(),
 	)

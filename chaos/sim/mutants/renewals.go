@@ -42,7 +42,7 @@ func renewalBugs() []plantedBug {
 			name: "a value's TTL hides its renewal by a newer value", breaks: "concurrent writes are both kept",
 			pkg: "./chaos/sim", test: "TestMutationMissesNewerValue",
 			file: "coordinator/internal/write/expiry.go",
-			old:  "if held[0].Told() != 0 || m.PreRead.MayHaveItems() {",
+			old:  "if !own.HasUnrecordedExpiry(m.author.Stamp) || m.PreRead.MayHaveItems() {",
 			new:  "if true {",
 		},
 		{

@@ -1,7 +1,6 @@
 package read
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -322,24 +321,9 @@ func (pr *presenter) presentOwn() (QueryResult, error) {
 	if expiry := own.End(); expiry != 0 && kv.Instant(expiry) > pr.cutoff {
 		got.Expiry = expiry
 	}
-	if own.Told() != 0 && pr.hasOnlyExpiredValues() {
-		return got, nil
-	}
 	var err error
 	got.Own, err = pr.presentRecord(pr.query.Key, "", pr.found)
 	return got, err
-}
-
-// hasOnlyExpiredValues reports whether values were written after the key's expiry, and their own TTLs have run out too. A put
-// that cannot confirm an expiry leaves it in the record, and the cutoff then stays at that older time.
-func (pr *presenter) hasOnlyExpiredValues() bool {
-	own := &pr.found.Merged
-	if _, hasValue := own.Latest(pr.cutoff); !hasValue || own.End() == 0 || kv.Instant(own.End()) > pr.cutoff {
-		return false
-	}
-	now := cmp.Or(pr.query.At, pr.found.readTime(pr.rd.pool.Clock))
-	values, _ := Visible(bucket.Siblings, *own, now.Time())
-	return len(values) == 0
 }
 
 func (pr *presenter) presentItems(names []message.Item) ([]Entry, error) {

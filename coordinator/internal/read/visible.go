@@ -70,7 +70,7 @@ func hasCounterOrExpiry(r *kv.Record) bool {
 func applyCountersAndExpiry(policy bucket.Policy, values []kv.Version, r kv.Record, now time.Time) []kv.Version {
 	if r.Overridden(now) {
 		for i := range values {
-			values[i].Value.Expires = r.End()
+			values[i].Value.Expires = r.ExplicitEnd()
 		}
 	}
 	n, on, ok := counterValue(policy, r, r.Over(kv.Instant(now.UnixMilli())))

@@ -73,14 +73,16 @@ func (leaderless) recordExpiry(in *Request, base kv.Record, stamp kv.HLC) (kv.Re
 	if !base.HasUnrecordedExpiry(stamp) {
 		return base, nil
 	}
-	hidesNothing := base.Told() != 0 || (in.policy == bucket.LWW && (in.Overwrite || !in.Tombstone))
+	hidesNothing := in.policy == bucket.LWW && (in.Overwrite || !in.Tombstone)
 	switch {
 	case in.W.IsLocal() || in.Sloppy: // the write should not wait for other zones, and any fallback node may hold a renewal
 		return base, nil
 	case in.renewalQuorums == nil:
 		return base, errExpired
-	case in.checkExpiryConfirmed() != nil, !hidesNothing && !in.PreRead.MayHaveItems():
+	case in.checkExpiryConfirmed() != nil:
 		return base, nil //nolint:nilerr // a put succeeds without recording the expiry
+	case !hidesNothing && !in.PreRead.MayHaveItems():
+		return base.ConcludeExplicit(stamp), nil
 	}
 	return kv.Author{Stamp: stamp, Siblings: in.policy == bucket.Siblings}.Lives(kv.Item{}, base), nil
 }
@@ -95,17 +97,18 @@ func (m *mutator) applyUnlessRenewed(held []kv.Record) ([]mutatedRecord, []messa
 	if m.renewalQuorums == nil {
 		return nil, nil, errExpired
 	}
-	if held[0].Told() != 0 || m.PreRead.MayHaveItems() {
+	own := held[0].ConcludeExplicit(m.author.Stamp)
+	if !own.HasUnrecordedExpiry(m.author.Stamp) || m.PreRead.MayHaveItems() {
 		return next, done, m.checkExpiryConfirmed()
 	}
-	// Only the TTL of a value has run out. Removing the versions that were read is enough, and spares a newer value that
-	// only an unreachable replica or a fallback node has.
-	if err := m.checkExpiryConfirmed(); err != nil && !m.replacesValue() {
+	// The TTL of a value has run out. Removing the versions that were read is enough, and spares a newer value that
+	// only an unreachable replica or a fallback node has. An explicit expiry before that value must always be confirmed.
+	if err := m.checkExpiryConfirmed(); err != nil && (held[0].Told() != 0 || !m.replacesValue()) {
 		return nil, nil, err
 	}
-	live := m.author.Lives(kv.Item{}, held[0])
+	live := m.author.Lives(kv.Item{}, own)
 	held = slices.Clone(held)
-	held[0] = held[0].Replace(func(v kv.Version) bool { return !live.Holds(v.Dot) })
+	held[0] = own.Replace(func(v kv.Version) bool { return !live.Holds(v.Dot) })
 	return m.applyAttempt(held)
 }
 

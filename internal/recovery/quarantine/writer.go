@@ -129,15 +129,16 @@ func (w Writer) Write(
 }
 
 // applyKeyExpiry copies the expiry time of the whole key to each value, and returns the modified copy of the
-// record. If no expiry was set for the whole key, the record is returned unchanged.
+// record. If no expiry was set for the whole key, the record is returned unchanged. A value that was written after
+// the expiry keeps its own TTL.
 func applyKeyExpiry(old kv.Record) kv.Record {
 	if old.Told() == 0 {
 		return old
 	}
-	end := old.End()
+	end := old.ExplicitEnd()
 	old.Live = slices.Clone(old.Live)
 	for i := range old.Live {
-		if v := &old.Live[i].Value; v.Kind == kv.KindValue {
+		if v := &old.Live[i].Value; v.Kind == kv.KindValue && (end == 0 || v.Stamp < kv.Instant(end)) {
 			v.Expires = end
 		}
 	}
