@@ -12,6 +12,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -171,6 +172,7 @@ func (b *batch) addQuery(r *Request, size int) bool {
 			b.co.reader.Probe(p, q.Key, suspect)
 		}
 	}
+	fanout.NoteReadPlan(trace.From(b.ctx), &p, q.Key, q.R)
 	r.Query.Atomic = q.Atomic
 	r.Query.Counts, r.plan, r.need, r.replies = q.Counts, p, need, r.replyBuffer[:0]
 	query := q.BuildItemQuery()
@@ -226,6 +228,7 @@ func (b *batch) awaitFetches(calls *fanout.Calls[*nodeFetch, message.FetchReplie
 		select {
 		case a := <-calls.Results:
 			calls.Open--
+			b.co.pool.EndWait(b.ctx, a.From.to, begun)
 			b.handleReplies(a, time.Since(begun))
 		case <-timer.C:
 			if waited || b.tryHedge() {
@@ -239,6 +242,7 @@ func (b *batch) awaitFetches(calls *fanout.Calls[*nodeFetch, message.FetchReplie
 		if f.finished {
 			continue
 		}
+		b.co.pool.EndWait(b.ctx, f.to, begun)
 		b.co.pool.Latencies.Observe(f.to, time.Since(begun)-f.extraLatency(), false)
 		for _, r := range f.queries {
 			r.Query.Hedge = HedgeAll
@@ -304,7 +308,7 @@ func (b *batch) completeQuery(r *Request) bool {
 	}
 	r.Err = message.WithoutOutcome(r.Err)
 	if differ {
-		b.co.reader.RequestRepairs(found, r.Query.Key)
+		b.co.reader.RequestRepairs(b.ctx, found, r.Query.Key)
 	}
 	return true
 }

@@ -474,7 +474,7 @@ func (n *node) ReportMissed(target kv.NodeID, partition uint16, key kv.Key) {
 	n.addReport(fmt.Sprintf("n%d missed %v of %d", target, key, partition))
 }
 
-func (n *node) ReportStale(key kv.Key, width int) {
+func (n *node) ReportStale(_ context.Context, key kv.Key, width int) {
 	n.addReport(fmt.Sprintf("%v differs of %d", key, width))
 }
 

@@ -321,7 +321,7 @@ func (n *Node) startServers() (err error) {
 		Keyring: n.tokenKeyring, Registry: n.registry, Log: n.log.Named("api"), Web: n.cfg.Web, TLS: n.tlsPort,
 		Limits:  api.Limits{ValueBytes: n.cfg.MaxValue, Connections: n.cfg.MaxConnections},
 		Timeout: n.cfg.Defaults.Timeout, SchedulerLag: n.lag.averageLag, LongestRoundTrip: n.LongestRoundTrip,
-		SlowLog: &n.slowLog, HotKeys: &n.hotKeys, LogLevel: n.cfg.LogLevel,
+		SlowLog: &n.slowLog, HotKeys: &n.hotKeys, LogLevel: n.cfg.LogLevel, Tracer: n.Tracer(),
 	})
 	if err != nil {
 		return err

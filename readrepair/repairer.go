@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/internal/repairlog"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -76,6 +77,8 @@ type keyState struct {
 	n      int // largest replication factor passed to Enqueue since the key was queued
 	queued bool
 	busy   bool
+
+	observers observers // of the queued repair
 }
 
 // Stats holds the counters of a [Repairer]. All except Waiting are totals since the node started.
@@ -104,13 +107,13 @@ func (r *Repairer) Stats() Stats {
 }
 
 // Enqueue schedules a repair of the first n replicas of key, after a read found that they hold different
-// versions. It does not block.
-func (r *Repairer) Enqueue(key kv.Key, n int) {
+// versions. The repair appears in the traces of the given recorders. Enqueue does not block.
+func (r *Repairer) Enqueue(key kv.Key, n int, recorders ...*trace.Recorder) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	s := r.keys[key]
 	if s != nil && s.queued {
-		s.n = max(s.n, n)
+		s.n, s.observers = max(s.n, n), s.observers.addRecorders(recorders)
 		return
 	}
 	if len(r.queue) >= queueLen {
@@ -121,7 +124,7 @@ func (r *Repairer) Enqueue(key kv.Key, n int) {
 		s = new(keyState)
 		r.keys[key] = s
 	}
-	s.n, s.queued = n, true
+	s.n, s.queued, s.observers = n, true, s.observers.addRecorders(recorders)
 	r.queue = append(r.queue, queuedKey{key: key, due: time.Now().Add(recheckDelay)})
 	if len(r.queue) == 1 {
 		r.wakeUp()
@@ -189,6 +192,14 @@ func (r *Repairer) nextDue(now time.Time) (key kv.Key, n int, wait time.Duration
 	return kv.Key{}, 0, idleWait
 }
 
+// takeObservers removes and returns the observers of a key whose repair begins.
+func (r *Repairer) takeObservers(key kv.Key) (taken observers) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	taken, r.keys[key].observers = r.keys[key].observers, nil
+	return taken
+}
+
 func (r *Repairer) finishKey(key kv.Key) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -201,16 +212,25 @@ func (r *Repairer) finishKey(key kv.Key) {
 
 // repairKey reads a key from its replicas, and asks each stale replica to pull it.
 func (r *Repairer) repairKey(ctx context.Context, key kv.Key, n int) {
+	traces := r.takeObservers(key)
+	defer traces.release()
+	endSurvey := traces.beginEvent("", "compare all replicas")
 	replies, err := r.surveyReplicas(ctx, key, n)
-	if err != nil {
+	if endSurvey(err); err != nil {
 		r.failed.Add(1)
 		r.cfg.Log.Debug("read repair failed to read the replicas of a key", zap.Stringer("key", key), zap.Error(err))
 		return
 	}
-	for _, p := range planRepairs(replies) {
+	repairs := planRepairs(replies)
+	if len(repairs) == 0 {
+		traces.beginEvent("", "not needed, because the replicas that replied now agree")(nil)
+	}
+	for _, p := range repairs {
 		r.behind.Add(1)
 		began := time.Now()
-		if err := r.repairReplica(ctx, key, p); err != nil {
+		endRepair := traces.beginRepair(p)
+		err := r.repairReplica(ctx, key, p)
+		if endRepair(err); err != nil {
 			r.failed.Add(1)
 			r.cfg.Log.Debug("failed to repair a stale replica",
 				zap.Stringer("key", key), zap.Stringer("node", p.Target), zap.Error(err))

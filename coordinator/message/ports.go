@@ -144,8 +144,8 @@ type Repairs interface {
 	// after this node's own commit of that write has finished.
 	ReportMissed(target kv.NodeID, partition uint16, key kv.Key)
 	// ReportStale reports that the replicas of a key with replication factor n returned different data to a
-	// read.
-	ReportStale(key kv.Key, n int)
+	// read. The repair appears in the trace that ctx carries, if any, but does not end with ctx.
+	ReportStale(ctx context.Context, key kv.Key, n int)
 }
 
 // Cluster gives the coordinator the placement of keys and the liveness of nodes.

@@ -132,6 +132,8 @@ type StoreRequest struct {
 	// InCommit says that the request is made from [AssignRequest.Decide]. It may then share a call with the other
 	// writes of the same local commit, and gets the latest of their deadlines. InCommit is not encoded.
 	InCommit bool
+	// OnApply, if not nil, is called when the request leaves the store's queue. It is not encoded.
+	OnApply func()
 }
 
 // EncodedRecord is a further record of a [StoreRequest], which the replica stores atomically with the first.

@@ -76,6 +76,8 @@ func (c *apiChecker) sendValueRequests() {
 	c.send(428, "DELETE /kv/carts/ann", "")
 	c.send(204, "PUT /kv/carts/%FF?w=all", strings.Repeat("large", 2000))
 	c.send(204, "PUT /kv/carts/bob?w=all", "tea")
+	c.send(200, "GET /traces/"+c.send(204, "PUT /kv/carts/traced?trace=true", "tea").header.Get("X-Starling-Trace"), "")
+	c.send(200, "GET /traces/"+c.send(404, "GET /kv/carts/none?trace=true", "").header.Get("X-Starling-Trace"), "")
 	c.send(200, "GET /kv/carts", "")
 	c.send(200, "GET /kv/carts?limit=1", "")
 	c.send(200, "POST /batch", `{"requests": [{"get": "carts/ann"}, {"get": "carts/bob"}, {"get": "carts/cid"}, {"delete": "carts/dan"},

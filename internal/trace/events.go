@@ -83,12 +83,20 @@ func (r *Recorder) Mark(e Event) {
 	r.update(func(l *eventLog) {
 		if p := e.Placement; p != nil {
 			p.Bucket, p.Key = shortenText(p.Bucket), jsontext.Text(shortenText(string(p.Key)))
-			if slices.ContainsFunc(l.timeline.Events, func(old Event) bool { return old.Placement.isEqual(p) }) {
+			if l.timeline.isPart() || slices.ContainsFunc(l.timeline.Events, func(old Event) bool { return old.Placement.isEqual(p) }) {
 				return // a request looks its key up for each of its reads and writes
 			}
 		}
 		l.addEvent(e, time.Now())
 	})
+}
+
+// MarkPeer adds an instant about a node, whose name replaces the %s in format. The caller need not check [Recorder.IsTracing].
+func (r *Recorder) MarkPeer(kind Kind, peer kv.NodeID, format string) {
+	if r.IsTracing() {
+		name := r.NameOf(peer)
+		r.Mark(Event{Kind: kind, Peer: name, Text: fmt.Sprintf(format, name)})
+	}
 }
 
 func (p *Placement) isEqual(other *Placement) bool {
@@ -115,7 +123,12 @@ type Span struct {
 }
 
 // Begin adds an event that lasts until [Span.End].
-func (r *Recorder) Begin(e Event) Span { return r.beginAt(e, time.Now()) }
+func (r *Recorder) Begin(e Event) Span {
+	if !r.IsTracing() {
+		return Span{}
+	}
+	return r.beginAt(e, time.Now())
+}
 
 func (r *Recorder) beginAt(e Event, at time.Time) (s Span) {
 	e.Pending = true
@@ -174,7 +187,7 @@ func (r *Recorder) Finish(status int, errorCode string) {
 	r.update(func(l *eventLog) {
 		t, now := &l.timeline, time.Now()
 		t.Microseconds, t.Status, t.Error, t.Summary = now.Sub(t.Start).Microseconds(), status, errorCode, summary
-		if t.Protocol != "" { // a part's response is the end of the caller's event
+		if !t.isPart() { // a part's response is the end of the caller's event
 			l.addEvent(Event{Kind: KindResponse, Text: "respond to the client", Error: errorCode}, now)
 		}
 		l.holds--
@@ -200,7 +213,7 @@ func (r *Recorder) Timeline() *Timeline {
 		e := &t.Events[i]
 		e.Late = e.Pending || e.StartMicroseconds+e.Microseconds > t.Microseconds+1 // End may have rounded up
 	}
-	if t.Start = t.Start.UTC(); t.Protocol != "" {
+	if t.Start = t.Start.UTC(); !t.isPart() {
 		t.Nodes = r.log.tracer.describeNodes(t.Events)
 	}
 	return &t

@@ -74,12 +74,19 @@ func (r *Recorder) NoteQuorum(q Quorum) {
 	r.mu.Unlock()
 }
 
-// EndWait notes a wait that has just ended. A node of zero stands for this one.
+// minWait is the shortest wait that [Recorder.EndWait] notes.
+const minWait = 100 * time.Microsecond
+
+// EndWait notes a wait that has just ended, unless it was too short to matter. A node of zero stands for this one.
 func (r *Recorder) EndWait(stage Stage, node kv.NodeID, begun time.Time) {
 	if r == nil {
 		return
 	}
-	r.NoteWait(Wait{stage, node, time.Since(begun)}, begun)
+	took := time.Since(begun)
+	if took < minWait {
+		return
+	}
+	r.NoteWait(Wait{stage, node, took}, begun)
 	if r.IsTracing() && stages[stage].text != "" {
 		r.beginAt(Event{Kind: KindWait, Text: stages[stage].text}, begun).End(nil)
 	}

@@ -75,18 +75,20 @@ const (
 	StageUpload     Stage = 6 // the body of the request
 	StageForward    Stage = 7 // the replica that coordinates a forwarded write
 	StageHome       Stage = 8 // the replica that runs a procedure, or orders a key's writes
+	StageLease      Stage = 9 // the lease under which a procedure runs in a bucket without homes
 )
 
 // stages has the name of each stage. If a stage has a text, its waits are also events. The others have events of their own.
 var stages = map[Stage]struct{ name, text string }{
 	StageReplica:    {name: "replica"},
 	StageDisk:       {name: "disk"},
-	StageAdmission:  {"admission", "wait for admission: the node is at its limit of concurrent requests"},
+	StageAdmission:  {"admission", "wait for admission under the limit on concurrent requests"},
 	StageKey:        {"key_queue", "wait for other requests on the key"},
-	StageConnection: {"connection", "wait for connections to the replicas"},
+	StageConnection: {"connection", "connect to the replicas"},
 	StageUpload:     {"upload", "receive the request's body"},
 	StageForward:    {name: "forward"},
 	StageHome:       {name: "home"},
+	StageLease:      {"lease", "acquire the key's lease"},
 }
 
 // Wait is one wait of a request.

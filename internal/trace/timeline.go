@@ -109,3 +109,6 @@ func (t *Timeline) IsVisible(canRead func(bucket string) bool) bool {
 	}
 	return t.Bucket == "" || canRead(t.Bucket)
 }
+
+// isPart reports whether t is one node's part of another node's trace.
+func (t *Timeline) isPart() bool { return t.Protocol == "" }

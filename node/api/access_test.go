@@ -126,13 +126,13 @@ var requiredRoles = map[string][2]string{
 	"/debug/pprof/": {"admin", ""}, "/secrets": {"admin", ""}, "/backup/look": {"admin", ""}, "/backup/records": {"admin", "admin"},
 	"/backup/made": {"", "admin"}, "/backup/release": {"", "admin"},
 	"/copy/": {"", "write/"}, "/drop/": {"", "write/"}, "/compact": {"admin", "admin"}, "/watch/": {"read/", ""},
-	"/export/": {"read/", ""}, "/import/": {"", "write/"},
+	"/traces/": {"any", ""}, "/export/": {"read/", ""}, "/import/": {"", "write/"},
 	"/nodes": {"any", ""}, "/history": {"metrics", ""}, "/siblings": {"any", ""}, "/dev": {"admin", ""}, "/dev/": {"", "admin"},
 	"/": {"none", ""}, "/console/": {"none", ""}, "/openapi.json": {"none", ""},
 	"/whatif/": {"read/", ""}, "/whatif": {"metrics", ""}, "/samples": {"admin", ""}, "/usage": {"admin", ""},
 	"/slowlog": {"any", ""}, "/slowlog/reset": {"", "admin"}, "/slowlog/threshold": {"", "admin"}, "/hotkeys": {"any", ""},
 	"/repair-log": {"any", ""}, "/dev/heal": {"", "admin"}, "/dev/slow/": {"", "admin"},
-	"/log-level":  {"any", "admin"},
+	"/log-level": {"any", "admin"},
 }
 
 // allowedCallers maps each role in requiredRoles to the kinds of callers that must be allowed in. A trailing

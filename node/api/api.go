@@ -17,6 +17,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/internal/slowlog"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/data"
@@ -85,9 +86,10 @@ type Options struct {
 	Log      *zap.Logger
 	// LogLevel is the level that /log-level reads and changes. By default it is nil, and the route cannot be used.
 	LogLevel *zap.AtomicLevel
-	// SlowLog and HotKeys are shared with the node's Redis server. By default the server creates its own.
+	// SlowLog, HotKeys and Tracer are shared with the node's Redis server. By default the server creates its own.
 	SlowLog *slowlog.Log
 	HotKeys *hotkeys.Tracker
+	Tracer  *trace.Tracer
 	// TLS serves the clients that start with a TLS handshake, on the same ports as plain HTTP. By default it
 	// is nil, and TLS connections are refused.
 	TLS    *tlsport.Port
@@ -144,16 +146,17 @@ func New(o Options) (*Server, error) {
 		return nil, err
 	}
 	o.SlowLog, o.HotKeys = cmp.Or(o.SlowLog, new(slowlog.Log)), cmp.Or(o.HotKeys, new(hotkeys.Tracker))
+	o.Tracer = cmp.Or(o.Tracer, new(trace.Tracer))
 	server, err := httpd.New(httpd.Config{
 		Gate: o.Gate, Audit: o.Audit, Registry: o.Registry, Log: o.Log, TLS: o.TLS, Web: o.Web, Limits: o.Limits,
-		Timeout: o.Timeout, SchedulerLag: o.SchedulerLag, LongestRoundTrip: o.LongestRoundTrip, SlowLog: o.SlowLog,
+		Timeout: o.Timeout, SchedulerLag: o.SchedulerLag, LongestRoundTrip: o.LongestRoundTrip, SlowLog: o.SlowLog, Tracer: o.Tracer,
 	})
 	if err != nil {
 		return nil, err
 	}
 	dataService := &data.Service{
 		Server: server, KV: o.KV, Watcher: o.Watch, Clock: o.Clock, Buckets: o.Buckets.Table, Keyring: o.Keyring, Audit: o.Audit,
-		HotKeys: o.HotKeys, Atomic: o.Atomic, Timeout: o.Timeout,
+		HotKeys: o.HotKeys, Atomic: o.Atomic, Timeout: o.Timeout, Tracer: o.Tracer,
 	}
 	adminService := &admin.Service{
 		Server: server, Inspector: o.Inspector, Repairs: o.Repairs, Rebalancer: o.Rebalancer, Backups: o.Backups, Buckets: o.Buckets,

@@ -54,7 +54,11 @@ func TestEveryRouteOnEveryPort(t *testing.T) {
 
 func checkRoute(t *testing.T, n *testServer, r *httpd.Route, p httpd.Port, method string) {
 	t.Helper()
-	a := do(t, n.addr(p), method, validTarget(r.Path, method), validBody(r.Path, method), adminHeader)
+	target := validTarget(r.Path, method)
+	if r.Path == "/traces/" {
+		target += do(t, n.addr(p), "GET", "/kv/b/k?trace=true", "", adminHeader).Header.Get(schema.HeaderTrace)
+	}
+	a := do(t, n.addr(p), method, target, validBody(r.Path, method), adminHeader)
 	allow := make([]string, len(r.Methods))
 	for i, m := range r.Methods {
 		allow[i] = m.Name

@@ -20,6 +20,7 @@ import (
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/session"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/backups"
@@ -95,6 +96,8 @@ type Options struct {
 	Waits Waits
 	// RedisStatus serves [Core.ExchangeRedisStatus]. It must not block, and may be nil.
 	RedisStatus func(from kv.NodeID, status []byte) ([]byte, error)
+	// Tracer records this node's parts of traces, and Connect attaches it to the cluster. It may be nil only on all nodes.
+	Tracer *trace.Tracer
 }
 
 // Waits tracks blocked Redis clients, and is notified of stored records so that it can wake them.
@@ -302,8 +305,11 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 	c.client = peer.NewClient(peer.Config{
 		Self: c.id, Local: c.replica, Merger: c.replica, Views: known, Transport: c.transport, StoreBusy: c.IsBusy,
 		Member:   func(id kv.NodeID) bool { _, is := c.pendingLayouts.PendingView().Member(id); return is },
-		OnResume: c.opts.Turn,
+		OnResume: c.opts.Turn, OldestRelease: c.OldestRelease,
 	})
+	if t := c.opts.Tracer; t != nil {
+		t.Self, t.Cluster = c.id, traceAdapter{c}
+	}
 	c.storeSender.Store(c.client)
 	tombstones, expired := c.opts.Repairs.Reap.Retention()
 	c.coordinator = coordinator.New(coordinator.Config{
@@ -323,6 +329,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Announcements: c.ledger, Relay: c.repairs.relay, AntiEntropy: c.repairs.responder, ReapRounds: c.repairs.reapMember,
 		Layouts: layoutService{c}, Buckets: newBucketAdmin(c).Told, Access: newAccessAdmin(c).Told, SuspendHomeZone: c.homeZones.suspend,
 		RevokePromises: c.pubsub.serveRevocation, OnResume: c.opts.Turn, Sessions: c.sessions,
+		Tracer: c.opts.Tracer, OldestRelease: c.OldestRelease,
 		SchedulerLag: c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
 		Clocks: c.clockSync.localClocks, Changes: changeSource{c}, ReserveReapNumbers: c.replica.ReserveReapNumbers,
 		Releases: c.releases.currentTable, Pledges: c.pledges, RedisStatus: c.opts.RedisStatus, SmallN: c.smallN.newSyncer().Told,

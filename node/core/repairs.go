@@ -17,6 +17,7 @@ import (
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/internal/repairlog"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/replica"
 	"github.com/starling-kv/starling/readrepair"
@@ -184,7 +185,9 @@ func (r *repairs) ReportMissed(target kv.NodeID, partition uint16, key kv.Key) {
 }
 
 // ReportStale queues a key for read repair. It implements [message.Repairs].
-func (r *repairs) ReportStale(key kv.Key, n int) { r.readRepairer.Enqueue(key, n) }
+func (r *repairs) ReportStale(ctx context.Context, key kv.Key, n int) {
+	r.readRepairer.Enqueue(key, n, trace.From(ctx))
+}
 
 // ReapStats returns the counters of tombstone garbage collection since the node started. It must be called
 // after Connect.

@@ -21,6 +21,8 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/release"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 )
@@ -108,6 +110,8 @@ const (
 	replyOK    = 0
 	replyError = 1
 	replyStale = 2 // rejected because the replica knows different ring layouts; their digest follows
+
+	replyWaited = 3 // the longest wait of a forwarded request follows, and then its reply
 )
 
 var errEmptyReply = errors.New("the peer sent an empty reply")
@@ -145,6 +149,8 @@ type Client struct {
 	exchange     viewExchange
 	onResume     func(place uint64)
 	stores       []storeBatch // not sent yet; used only by the store's commit goroutine
+
+	oldestRelease func() release.Number
 }
 
 var _ message.Replicas = (*Client)(nil)
@@ -163,6 +169,8 @@ type Config struct {
 	StoreBusy func() bool
 	// OnResume is called between the results of a batch. The simulation pauses in it, so that the writes resume in order.
 	OnResume func(place uint64)
+	// OldestRelease returns the oldest release in the cluster. Only traced requests need it.
+	OldestRelease func() release.Number
 }
 
 // NewClient returns a client for the node cfg.Self. The node's store must call [Client.FlushStores] before each commit.
@@ -170,7 +178,7 @@ func NewClient(cfg Config) *Client {
 	return &Client{
 		self: cfg.Self, local: cfg.Local, merger: cfg.Merger, views: cfg.Views, transport: cfg.Transport,
 		repairSlots: make(chan struct{}, maxRepairs), storeBusy: cfg.StoreBusy, isMember: cfg.Member,
-		onResume: cfg.OnResume,
+		onResume: cfg.OnResume, oldestRelease: cfg.OldestRelease,
 	}
 }
 
@@ -198,7 +206,7 @@ func (c *Client) Fetch(
 ) {
 	c.noteRequest()
 	if to == c.self {
-		c.fetchLocal(req, done)
+		c.fetchLocal(req, traceLocalRead(ctx, c, methodFetch, done))
 		return
 	}
 	if len(req.Fence.Full) > 0 {
@@ -242,7 +250,7 @@ func (c *Client) Store(ctx context.Context, to kv.NodeID, req message.StoreReque
 	}
 	c.noteRequest()
 	if to == c.self {
-		c.local.Store(req, done)
+		storeTraced(c.local, trace.From(ctx), &req, done)
 		return
 	}
 	if len(req.Fence.Full) > 0 {
@@ -281,7 +289,10 @@ func (c *Client) finishStore(reply []byte, err error, call pendingStore) {
 // Value implements [message.Replicas].
 func (c *Client) Value(ctx context.Context, to kv.NodeID, req message.ValueRequest) ([]byte, error) {
 	if to == c.self {
-		return c.local.Value(req)
+		span := c.beginCall(trace.From(ctx), to, methodValue)
+		value, err := c.local.Value(req)
+		span.End(err)
+		return value, err
 	}
 	return sendViewOnceSync(c, to, req.Fence, func(f message.Fence) ([]byte, error) {
 		req.Fence = f
@@ -293,7 +304,10 @@ func (c *Client) Value(ctx context.Context, to kv.NodeID, req message.ValueReque
 func (c *Client) Names(ctx context.Context, to kv.NodeID, req message.ListRequest) (message.ListReply, error) {
 	c.noteRequest()
 	if to == c.self {
-		return c.local.Names(req)
+		span := c.beginCall(trace.From(ctx), to, methodNames)
+		names, err := c.local.Names(req)
+		span.End(err)
+		return names, err
 	}
 	return sendViewOnceSync(c, to, req.Fence, func(f message.Fence) (message.ListReply, error) {
 		req.Fence = f
@@ -344,7 +358,7 @@ const typicalRequestBytes = 128
 // call sends one request, waits for the reply and returns it without its status byte.
 func (c *Client) call(ctx context.Context, to kv.NodeID, m transport.Method, msg encodable) ([]byte, error) {
 	// The request's buffer is in use until the reply arrives, which is too long for a pooled one.
-	b, err := c.transport.Call(ctx, to, m, msg.Append(make([]byte, 0, typicalRequestBytes)))
+	b, err := c.callRaw(ctx, to, m, msg.Append(make([]byte, 0, typicalRequestBytes)))
 	if b, err = unwrapReply(b, err); err != nil {
 		return nil, c.exchange.resolveErrorSync(err)
 	}
@@ -357,7 +371,7 @@ func sendAsync[M encodable](
 ) {
 	buf := getBuffer()
 	*buf = msg.Append(*buf)
-	c.transport.Go(ctx, to, m, *buf, done)
+	c.sendRaw(ctx, to, m, *buf, done)
 	putBuffer(buf)
 }
 

@@ -18,7 +18,7 @@ func (c *Client) Forward(ctx context.Context, to kv.NodeID, req message.ForwardR
 		c.forwardWithView(ctx, to, req, done)
 		return
 	}
-	sendAsync(ctx, c, to, methodForward, withSequence(c, req), decodeCallback(c, chooseForwardDecoder(req.Put.Session), done))
+	sendAsync(ctx, c, to, methodForward, withSequence(c, req), forwardCallback(ctx, c, chooseForwardDecoder(req.Put.Session), done))
 }
 
 // forwardWithView forwards a write that carries the sender's full ring layouts, not only their digest. It is
@@ -26,7 +26,7 @@ func (c *Client) Forward(ctx context.Context, to kv.NodeID, req message.ForwardR
 func (c *Client) forwardWithView(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(message.PutResult, error)) {
 	sendViewOnce(c, to, req.Fence, func(f message.Fence, done func(message.PutResult, error)) {
 		req.Fence = f
-		sendAsync(ctx, c, to, methodForward, withSequence(c, req), decodeCallback(c, chooseForwardDecoder(req.Put.Session), done))
+		sendAsync(ctx, c, to, methodForward, withSequence(c, req), forwardCallback(ctx, c, chooseForwardDecoder(req.Put.Session), done))
 	}, done)
 }
 
@@ -39,7 +39,7 @@ func (c *Client) Run(ctx context.Context, to kv.NodeID, req message.RunRequest, 
 			decode = s.CutToken
 		}
 		req.Fence = f
-		sendAsync(ctx, c, to, methodRun, withSequence(c, req), decodeCallback(c, decode, done))
+		sendAsync(ctx, c, to, methodRun, withSequence(c, req), forwardCallback(ctx, c, decode, done))
 	}, done)
 }
 
@@ -61,7 +61,7 @@ func (s *Server) handleDeposit(req *transport.Request) {
 func (c *Client) Exact(ctx context.Context, to kv.NodeID, req message.ExactRequest, done func(message.FetchReply, error)) {
 	sendViewOnce(c, to, req.Fence, func(f message.Fence, done func(message.FetchReply, error)) {
 		req.Fence = f
-		sendAsync(ctx, c, to, methodExact, req, decodeCallback(c, message.DecodeFetchReply, done))
+		sendAsync(ctx, c, to, methodExact, req, forwardCallback(ctx, c, message.DecodeFetchReply, done))
 	}, done)
 }
 
@@ -80,16 +80,18 @@ func decodeProgress(b []byte) (uint64, error) {
 // decodeCallback returns a transport callback that unwraps and decodes a reply, and passes the result to
 // done.
 func decodeCallback[R any](c *Client, decode func([]byte) (R, error), done func(R, error)) func([]byte, error) {
-	return func(b []byte, err error) {
-		if b, err = unwrapReply(b, err); err != nil {
-			c.exchange.resolveError(err, func(err error) {
-				var none R
-				done(none, err)
-			})
-			return
-		}
-		done(decode(b))
+	return func(b []byte, err error) { deliverReply(c, b, err, decode, done) }
+}
+
+func deliverReply[R any](c *Client, b []byte, err error, decode func([]byte) (R, error), done func(R, error)) {
+	if b, err = unwrapReply(b, err); err != nil {
+		c.exchange.resolveError(err, func(err error) {
+			var none R
+			done(none, err)
+		})
+		return
 	}
+	done(decode(b))
 }
 
 // sequencedMessage is a message with a sequence number, which lets the receiver detect duplicate deliveries.

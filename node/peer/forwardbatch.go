@@ -8,6 +8,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
@@ -29,14 +30,14 @@ func (c *Client) ForwardAll(
 			next++
 			continue
 		}
-		body, one := getBuffer(), getBuffer()
+		body, one, rec := getBuffer(), getBuffer(), trace.From(ctx)
 		*body = binary.AppendUvarint(*body, c.lastSequence.Add(1))
 		for ; next < len(all) && next-first < maxKeys && len(*body) < fullBatchBytes; next++ {
 			*one = all[next].Append((*one)[:0])
 			*body = wire.AppendBytes(*body, *one)
 		}
 		c.sendBatch(ctx, to, methodForwardAll, *body, next-first, func(i int, reply []byte, err error) {
-			decodeCallback(c, message.DecodePutResult, func(result message.PutResult, err error) { done(first+i, result, err) })(reply, err)
+			deliverReply(c, cutWait(rec, reply), err, message.DecodePutResult, func(got message.PutResult, err error) { done(first+i, got, err) })
 		})
 		putBuffer(one)
 		putBuffer(body)
@@ -123,11 +124,13 @@ func (o *forwardOutcomes) sendReply() {
 	o.replies = nil
 	o.mu.Unlock()
 	buf := getBuffer()
+	report := o.server.appendWait(make([]byte, 0, 32), o.req) // precedes only the first reply
 	for _, reply := range replies {
 		if reply == nil {
 			reply = o.server.encodeError(o.from, errStillRunning)
 		}
-		*buf = wire.AppendBytes(*buf, reply)
+		*buf = append(append(binary.AppendUvarint(*buf, uint64(len(report)+len(reply))), report...), reply...)
+		report = nil
 	}
 	o.req.Reply(*buf)
 	putBuffer(buf)

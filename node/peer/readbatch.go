@@ -17,12 +17,13 @@ func (c *Client) FetchAll(ctx context.Context, to kv.NodeID, reqs message.FetchR
 		sendAsync(ctx, c, to, methodFetchAll, reqs, decodeCallback(c, message.DecodeFetchReplies, done))
 		return
 	}
+	deliver := traceLocalRead(ctx, c, methodFetchAll, done)
 	all, blocked, err := fetchAllNow(c.local, reqs)
 	if len(blocked) == 0 {
-		done(all, err)
+		deliver(all, err)
 		return
 	}
-	c.running.Go(func() { done(all, fetchBlocked(c.local, reqs, blocked, all)) })
+	c.running.Go(func() { deliver(all, fetchBlocked(c.local, reqs, blocked, all)) })
 }
 
 func (s *Server) handleFetchAll(req *transport.Request) {

@@ -82,7 +82,7 @@ func (c *Client) sendBatch(
 	ctx context.Context, to kv.NodeID, m transport.Method, body []byte, count int, done func(i int, reply []byte, err error),
 ) {
 	c.noteRequest()
-	c.transport.Go(ctx, to, m, body, func(reply []byte, err error) {
+	c.sendRaw(ctx, to, m, body, func(reply []byte, err error) {
 		rd := wire.NewReader(reply)
 		for i := range count {
 			if i > 0 && err == nil && c.onResume != nil {

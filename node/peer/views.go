@@ -205,7 +205,10 @@ func (s *repliedViews) forget(id kv.NodeID) {
 
 // replyError replies to req with err.
 func (s *Server) replyError(req *transport.Request, err error) {
-	req.Reply(s.encodeError(req.From, err))
+	buf := getBuffer()
+	*buf = append(s.appendWait(*buf, req), s.encodeError(req.From, err)...)
+	req.Reply(*buf)
+	putBuffer(buf)
 }
 
 // encodeError returns the reply for an error. An error about a ring layout mismatch normally includes this node's

@@ -256,6 +256,9 @@ func (s *storeCall) submitStep() error {
 }
 
 func (s *storeCall) run(tx *storage.Tx) error {
+	if s.req.OnApply != nil {
+		s.req.OnApply()
+	}
 	v, err := s.checkFence(s.req.Fence.Digest)
 	if err != nil {
 		return err

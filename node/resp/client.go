@@ -1,6 +1,7 @@
 package resp
 
 import (
+	"context"
 	"errors"
 	"net"
 	"os"
@@ -10,6 +11,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/node/internal/netio/preauth"
 	"github.com/starling-kv/starling/node/resp/proto"
 )
@@ -35,6 +37,9 @@ type client struct {
 	replyStart int       // position in the reply buffer at which the reply to the current command starts
 	lastRead   time.Time // when input last arrived
 	began      time.Time // when the current command started, moved forward by the time that it has spent waiting for data
+
+	recorder trace.Recorder  // shared by the commands without a trace
+	ctx      context.Context //nolint:containedctx // carries the recorder, and ends with the server
 
 	overdraft atomic.Int64 // bytes of unsent replies that exceeded the memory limit; see reserveReply
 
@@ -84,6 +89,7 @@ const (
 
 func newClient(s *Server, conn net.Conn) *client {
 	c := &client{server: s, raw: conn, conn: conn, id: s.ids.Add(1), connectedAt: time.Now(), buf: make([]byte, 0, minBufferSize)}
+	c.ctx = trace.With(s.base, &c.recorder)
 	c.lastActive.Store(c.connectedAt.Unix())
 	c.parser.StartCommand()
 	c.reset()

@@ -21,7 +21,9 @@ func (c *client) runCommand(args [][]byte) {
 	cmd := new(call)
 	cmd.init(c, args)
 	cmd.Reply = &c.reply
+	c.recorder.Reset(c.began)
 	cmd.runAndReply()
+	cmd.finishTrace(cmd.err)
 	if cmd.kind == monitor.Untimed {
 		return
 	}
@@ -30,7 +32,7 @@ func (c *client) runCommand(args [][]byte) {
 	took, isSlow := c.observeLatency(&counts)
 	cmd.counter.ObserveReply(args, c.reply.Buf[min(c.replyStart, len(c.reply.Buf)):], took)
 	if isSlow {
-		c.logSlow(monitor.NewSlowEntry(c.server.table, args, queued), bucket, took)
+		c.logSlow(cmd.Ctx, monitor.NewSlowEntry(c.server.table, args, queued), bucket, took)
 	}
 }
 
@@ -95,6 +97,7 @@ func (c *call) routeCommand(cmd *command.Spec) error {
 		if err := c.acceptCommand(cmd, c.client.bucket); err != nil {
 			return err
 		}
+		c.sampleCommand()
 	}
 	if cmd.Flags&(command.Reads|command.Writes) == 0 {
 		return cmd.Run(&c.Call)
@@ -136,7 +139,7 @@ func (c *call) withAdmission(do func() error) error {
 	if c.admitted { // the whole batch was admitted together, and its bucket exists
 		return do()
 	}
-	if err := c.server.awaitAdmission(); err != nil {
+	if err := c.server.awaitAdmission(c.Ctx); err != nil {
 		return err
 	}
 	defer func() {

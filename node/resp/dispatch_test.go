@@ -14,6 +14,7 @@ import (
 // newTestCall returns a call of the given client with an empty reply.
 func newTestCall(client *client, args ...[]byte) *call {
 	c := new(call)
+	client.ctx = client.server.base
 	c.init(client, args)
 	c.Reply = new(proto.Reply)
 	return c

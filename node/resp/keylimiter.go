@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/keytable"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -92,6 +93,7 @@ func (c *call) awaitPermit(permits chan struct{}) error {
 		c.server.Leave()
 		c.leftAdmission = true
 	}
+	defer trace.From(c.Ctx).EndWait(trace.StageKey, 0, time.Now())
 	timer := time.NewTimer(keyQueueTimeout)
 	defer timer.Stop()
 	select {
@@ -104,7 +106,7 @@ func (c *call) awaitPermit(permits chan struct{}) error {
 	if c.admitted {
 		return nil
 	}
-	err := c.server.awaitAdmission()
+	err := c.server.awaitAdmission(c.Ctx)
 	if c.leftAdmission = err != nil; err != nil {
 		<-permits
 	}

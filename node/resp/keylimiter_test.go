@@ -29,7 +29,7 @@ func TestBusyKeyDoesNotHoldAdmissions(t *testing.T) {
 		run := func(key string, entered bool, send func() error) error {
 			c := newTestCall(&client{server: s})
 			c.admitted = entered
-			_ = s.awaitAdmission()
+			_ = s.awaitAdmission(c.Ctx)
 			err := c.withKeyPermit(kv.Key{Bucket: "b", Name: key}, send)
 			if !c.leftAdmission {
 				s.Leave()

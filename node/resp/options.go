@@ -17,6 +17,7 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/internal/slowlog"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/internal/netio/tlsport"
 	"github.com/starling-kv/starling/node/resp/command"
@@ -134,9 +135,10 @@ type Options struct {
 	Properties Buckets
 	// Roster is required only with a mode.
 	Roster *roster.Tracker
-	// SlowLog and HotKeys are shared with the node's HTTP server. If they are nil, the server creates its own.
+	// SlowLog, HotKeys and Tracer are shared with the node's HTTP server. If they are nil, the server creates its own.
 	SlowLog *slowlog.Log
 	HotKeys *hotkeys.Tracker
+	Tracer  *trace.Tracer
 	// Enter waits until the node can admit another request, and returns an error if it stays overloaded.
 	// Leave must be called when an admitted request ends.
 	Enter func() error

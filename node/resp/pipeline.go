@@ -126,6 +126,8 @@ func (c *client) runPipelined(batch []parsedCommand) {
 	for i, a := range batch {
 		calls[i].init(c, a.args)
 	}
+	c.recorder.Reset(c.began)
+	c.samplePipeline(calls)
 	c.admitTogether(calls, func() {
 		p.tryGets()
 		c.runLanes(calls)
@@ -160,7 +162,7 @@ func (c *client) admitTogether(calls []call, run func()) {
 	}
 	var err error
 	if enters {
-		if err = c.server.awaitAdmission(); err == nil {
+		if err = c.server.awaitAdmission(calls[0].Ctx); err == nil {
 			defer c.server.Leave()
 		}
 	}
@@ -183,7 +185,7 @@ func (c *client) runLanes(calls []call) {
 		calls[i].Reply, replies[i].RESP3 = &replies[i], c.reply.RESP3
 	}
 	lanes := c.assignLanes(calls)
-	c.server.coroutines.Run(len(lanes), func(on *coroutine.Coroutine, i int) { lanes[i].runCommands(on) })
+	c.server.coroutines.Run(calls[0].Ctx, len(lanes), func(on *coroutine.Coroutine, i int) { lanes[i].runCommands(on) })
 }
 
 // lane is a sequence of commands that run in order.

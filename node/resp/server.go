@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/internal/slowlog"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/internal/workerpool"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/internal/netio/listener"
@@ -56,6 +57,7 @@ type Server struct {
 // New returns a server that has no listeners yet. The caller must call [Server.Close].
 func New(o Options) *Server {
 	o.SlowLog, o.HotKeys = cmp.Or(o.SlowLog, new(slowlog.Log)), cmp.Or(o.HotKeys, new(hotkeys.Tracker))
+	o.Tracer = cmp.Or(o.Tracer, new(trace.Tracer))
 	s := &Server{
 		Options: o, table: newCommandTable(o.Mode), started: time.Now(), creating: make(chan struct{}, 1),
 		options: coordinator.Options{N: o.N, R: o.R, W: o.W, Durability: o.Durability},
@@ -69,7 +71,7 @@ func New(o Options) *Server {
 		Table: s.table, Clock: o.Clock, Log: o.Log, MaxValue: o.MaxValue,
 		Cursors: o.KV, EnsureBucket: s.ensureBucket,
 	}
-	s.coroutines = coroutine.Pool{Go: s.workers.Do, Batch: func(requests []*coordinator.Request) { s.KV.Batch(s.base, requests) }}
+	s.coroutines = coroutine.Pool{Go: s.workers.Do, Batch: func(ctx context.Context, all []*coordinator.Request) { s.KV.Batch(ctx, all) }}
 	s.notifier = keyspace.Notifier{
 		Ctx: s.base, Watcher: o.Watcher, Clock: o.Clock, Databases: len(o.Buckets),
 		Deliver: o.Hub.deliverMatching, HasSubscribers: o.Hub.hasKeyspaceSubscribers,
@@ -166,9 +168,10 @@ const admissionTimeout = time.Minute
 
 // awaitAdmission waits until the node admits another request. After a success the caller must call
 // [Options.Leave].
-func (s *Server) awaitAdmission() (err error) {
+func (s *Server) awaitAdmission(ctx context.Context) (err error) {
 	for start := time.Now(); ; {
 		if err = s.Enter(); err == nil || time.Since(start) > admissionTimeout || s.base.Err() != nil {
+			trace.From(ctx).EndWait(trace.StageAdmission, 0, start)
 			return err
 		}
 	}

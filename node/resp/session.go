@@ -50,7 +50,7 @@ type call struct {
 // init prepares c to run a command of the given client. The caller must set the reply.
 func (c *call) init(client *client, args [][]byte) {
 	s := client.server
-	*c = call{Call: command.Call{Session: c, Env: &s.env, Ctx: s.base, Args: args}, server: s, client: client, store: s.KV}
+	*c = call{Call: command.Call{Session: c, Env: &s.env, Ctx: client.ctx, Args: args}, server: s, client: client, store: s.KV}
 }
 
 // copyFrom makes c a copy of other.
@@ -128,7 +128,7 @@ func (c *call) Parallel(n int, do func(one *command.Call, i int) error) (err err
 	for from := 0; from < n && err == nil; from += maxConcurrent {
 		errs := make([]error, min(n-from, maxConcurrent))
 		progress := make([]bool, len(errs))
-		c.server.coroutines.Run(len(errs), func(on *coroutine.Coroutine, i int) {
+		c.server.coroutines.Run(c.Ctx, len(errs), func(on *coroutine.Coroutine, i int) {
 			var one call
 			one.copyFrom(c)
 			one.coroutine = on

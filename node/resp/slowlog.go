@@ -1,10 +1,12 @@
 package resp
 
 import (
+	"context"
 	"time"
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/slowlog"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/monitor"
 )
@@ -22,13 +24,18 @@ func (c *client) observeLatency(commands *monitor.Counts) (took time.Duration, i
 func (c *client) observePipeline(calls []call) {
 	var counts monitor.Counts
 	var last *call
+	var failure error
 	for i := range calls {
 		one := &calls[i]
 		counts[one.kind]++
+		if one.err != nil {
+			failure = one.err
+		}
 		if one.kind != monitor.Untimed && (last == nil || one.finished > last.finished) {
 			last = one
 		}
 	}
+	calls[0].finishTrace(failure)
 	took, isSlow := c.observeLatency(&counts)
 	share := took / time.Duration(len(calls)) // the times in INFO add up to the time that clients have waited
 	for i := range calls {
@@ -42,16 +49,17 @@ func (c *client) observePipeline(calls []call) {
 	if isSlow && last != nil {
 		e := monitor.NewSlowEntry(c.server.table, last.Args, nil)
 		e.Pipelined = len(calls)
-		c.logSlow(e, c.bucket, took)
+		c.logSlow(last.Ctx, e, c.bucket, took)
 	}
 }
 
 // resumeTiming excludes a wait from the current command's latency. The argument is the latency before the wait.
 func (c *client) resumeTiming(spent time.Duration) { c.began = time.Now().Add(-spent) }
 
-// logSlow adds the client's identity to an entry, and records it in the slow log.
-func (c *client) logSlow(e slowlog.Entry, bucket string, took time.Duration) {
+// logSlow adds the client's identity and the summary of ctx's recorder to an entry, and records it in the slow log.
+func (c *client) logSlow(ctx context.Context, e slowlog.Entry, bucket string, took time.Duration) {
 	e.Bucket, e.Client, e.ClientName = bucket, c.raw.RemoteAddr().String(), c.info.Load().name
+	e.Summary = c.server.Tracer.Summarize(trace.From(ctx))
 	c.server.SlowLog.Add(e, took)
 }
 

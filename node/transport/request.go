@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/trace"
 )
 
 // Request is an incoming call. Its methods Reply and Refuse may be called from any goroutine at any time.
@@ -21,13 +22,50 @@ type Request struct {
 	size      int // original length of Body
 	responder responder
 	answered  atomic.Bool
-	ctx       deadline.Context
+	ctx       requestContext
+}
+
+// requestContext lets a handler add a recorder to its context without allocating.
+type requestContext struct {
+	deadline.Context
+
+	recorder *trace.Recorder
+}
+
+// Value implements [context.Context].
+func (c *requestContext) Value(key any) any {
+	if _, ok := key.(deadline.RecorderKey); ok {
+		return c.recorder
+	}
+	return c.Context.Value(key)
+}
+
+// SetRecorder adds rec to the handler's context. The handler must not have passed the request or its context on yet.
+func (r *Request) SetRecorder(rec *trace.Recorder) { r.ctx.recorder = rec }
+
+// Recorder returns the argument of [Request.SetRecorder], or nil.
+func (r *Request) Recorder() *trace.Recorder { return r.ctx.recorder }
+
+// PrefixReply makes [Request.Reply] call prefix, and send its result before the body. The handler must not have passed the
+// request on yet.
+func (r *Request) PrefixReply(prefix func() []byte) {
+	r.responder = prefixResponder{r.responder, prefix}
+}
+
+type prefixResponder struct {
+	responder
+
+	prefix func() []byte
+}
+
+func (p prefixResponder) reply(req *Request, body []byte) {
+	p.responder.reply(req, append(p.prefix(), body...))
 }
 
 func newRequest(parent context.Context, until time.Time, from Peer, m Method, body []byte) *Request {
 	return &Request{
 		From: from, Method: m, Body: body, size: len(body),
-		ctx: deadline.Context{Parent: parent, At: until},
+		ctx: requestContext{Context: deadline.Context{Parent: parent, At: until}},
 	}
 }
 

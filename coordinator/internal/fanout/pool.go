@@ -384,7 +384,7 @@ type noRepairs struct{}
 
 func (noRepairs) ReportMissed(kv.NodeID, uint16, kv.Key) {}
 
-func (noRepairs) ReportStale(kv.Key, int) {}
+func (noRepairs) ReportStale(context.Context, kv.Key, int) {}
 
 // The errors of a request that waits in the queue for its key's lock.
 var (

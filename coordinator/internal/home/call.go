@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -120,6 +121,7 @@ func (c *homeCall[T]) run(ctx context.Context, pl quorum.Plan) (none T, err erro
 	timer := c.sq.pool.AcquireTimer(delay - waited)
 	defer c.sq.pool.ReleaseTimer(timer)
 	defer c.stopWatching(false)
+	defer c.noteWaits(trace.From(ctx))
 	for c.isWaiting() || c.tryAnother(ctx, pl, timer, delay) || c.openAttempts() > 0 {
 		select {
 		case a := <-c.calls.Results:
@@ -335,6 +337,9 @@ func (c *homeCall[T]) tryNext(ctx context.Context, pl quorum.Plan) {
 		NoRedirect: len(c.attempts) > c.first || c.sq.pool.AvoidsAnyOwner(pl), EndedBefore: c.sq.ids.oldestOpen(),
 	}
 	c.latest, c.attempts = len(c.attempts), append(c.attempts, attemptState[T]{owner: to, begun: time.Now()})
+	if c.homed {
+		markHome(trace.From(ctx), to)
+	}
 	c.sendAttempt(ctx, pl, to, retry)
 }
 

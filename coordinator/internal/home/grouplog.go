@@ -12,6 +12,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/write"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -54,6 +55,9 @@ type logStep struct {
 	// decide computes the step's new records from the current ones. The store calls it serially with other
 	// updates. It is called again later if its result is too large for the batch that is being built.
 	decide func(message.SlotState) ([]message.RecordChange, error)
+
+	recorder *trace.Recorder
+	begun    time.Time
 
 	mu       sync.Mutex // guards accepted and dropped; held while the decide callback runs
 	accepted bool       // the changes were added to the replicated log
@@ -122,6 +126,8 @@ func scaleTimeout(timeout time.Duration, stepBytes int) time.Duration {
 // of that key in this node's store.
 func (hr *homeRequest) commitStep(ctx context.Context, s *logStep) error {
 	s.home, s.done = hr, make(chan struct{})
+	s.recorder, s.begun = trace.From(ctx), time.Now()
+	defer s.recorder.Begin(trace.Event{Kind: trace.KindWait, Text: "commit through the key's log"}).End(nil)
 	if !hr.enqueueStep(s) {
 		return message.MarkNotRun(fanout.ErrClosed)
 	}
@@ -242,7 +248,7 @@ func (l *groupLog) hasQueuedSteps() bool {
 // earlier rounds have committed.
 func (l *groupLog) commitSteps(steps []*logStep) {
 	timeout := scaleTimeout(max(l.sq.pool.Defaults.Timeout, steps[0].opts.Timeout), steps[0].size)
-	ctx, cancel := l.sq.pool.WithTimeout(l.sq.pool.Lifetime, timeout)
+	ctx, cancel := l.sq.pool.WithTimeout(l.chooseContext(steps), timeout)
 	defer cancel()
 	r := newLogRound(l, steps, l.pending)
 	l.commits++
@@ -256,6 +262,7 @@ func (l *groupLog) commitSteps(steps []*logStep) {
 	l.requeueSteps(r.deferred)
 	l.committed = append(l.committed, r.accepted...)
 	if err := r.awaitQuorum(ctx, rep); err != nil {
+		l.shareWait(rep)
 		l.failCommitted(err)
 		return
 	}
@@ -286,7 +293,8 @@ func (l *groupLog) applyPending() {
 			break
 		}
 	}
-	ctx, cancel := l.sq.pool.WithTimeout(l.sq.pool.Lifetime, scaleTimeout(max(l.sq.pool.Defaults.Timeout, l.last.opts.Timeout), l.last.size))
+	timeout := scaleTimeout(max(l.sq.pool.Defaults.Timeout, l.last.opts.Timeout), l.last.size)
+	ctx, cancel := l.sq.pool.WithTimeout(l.chooseContext(l.committed), timeout)
 	defer cancel()
 	var r *logRound
 	var rep *write.Replication
@@ -329,6 +337,7 @@ func (l *groupLog) finishRound(rep *write.Replication, n int) {
 		// before they are removed from the replicated log.
 		err = homeRequestOf(rep).awaitLocalCommit(rep, l.last.size)
 	}
+	l.shareWait(rep)
 	if l.replyToSteps(n); err != nil {
 		l.failCommitted(err)
 	}

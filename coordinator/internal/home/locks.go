@@ -2,11 +2,13 @@ package home
 
 import (
 	"context"
+	"time"
 
 	"golang.org/x/sync/semaphore"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/internal/keytable"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -39,6 +41,7 @@ func (hr *homeRequest) lock(ctx context.Context) (heldLocks, error) {
 		if l.Value.TryAcquire(weight) { // try first, because Acquire makes ctx allocate its timer
 			return true
 		}
+		defer trace.From(ctx).EndWait(trace.StageKey, 0, time.Now())
 		defer hr.noteResume() // waiters may all wake together; this hook lets simulation tests fix their order
 		return l.Value.Acquire(ctx, weight) == nil
 	})

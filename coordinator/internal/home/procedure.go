@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -50,6 +51,7 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 	for begun, again, large := time.Now(), true, false; again; {
 		attempt, cancel := sq.pool.WithTimeout(ctx, p.Timeout)
 		err = sq.pool.RunWithPlan(attempt, p.Key, p.Options, func(pl quorum.Plan) error {
+			fanout.NoteWritePlan(trace.From(ctx), &pl, p.Key, pl.QuorumAtLeast(p.W))
 			reply, err = c.run(attempt, pl)
 			return err
 		})
@@ -201,6 +203,20 @@ func (qs *procedureQueues) joinQueue(q *queuedProcedure) (first bool, err error)
 	return !busy, nil
 }
 
+// awaitTurn waits until q has its reply or must run the next batch. It returns false if q has left the queue because ctx ended.
+func (qs *procedureQueues) awaitTurn(ctx context.Context, q *queuedProcedure) bool {
+	defer trace.From(ctx).EndWait(trace.StageKey, 0, time.Now())
+	select {
+	case <-q.next:
+	case <-ctx.Done():
+		if qs.leaveQueue(q) {
+			return false
+		}
+		<-q.next // a batch is already running this request, so wait for it; the batch has its own deadline
+	}
+	return true
+}
+
 // leaveQueue removes a procedure from its queue, and reports whether it was still there.
 func (qs *procedureQueues) leaveQueue(q *queuedProcedure) bool {
 	qs.mu.Lock()
@@ -257,18 +273,11 @@ func (sq *Sequencer) queueProcedure(ctx context.Context, pl quorum.Plan, req mes
 	if err != nil {
 		return nil, sq.markBusy(err)
 	}
-	if !first {
-		select {
-		case <-q.next:
-		case <-ctx.Done():
-			if sq.homes.procedures.leaveQueue(q) {
-				return nil, fanout.ErrQueueTimeout
-			}
-			<-q.next // a batch is already running this request, so wait for it; the batch has its own deadline
-		}
+	if !first && !sq.homes.procedures.awaitTurn(ctx, q) {
+		return nil, fanout.ErrQueueTimeout
 	}
 	if !q.done {
-		sq.runBatch(pl, q, b) //nolint:contextcheck // the batch must go on if the first procedure's sender gives up
+		sq.runBatch(ctx, pl, q, b)
 	}
 	if q.finish != nil {
 		q.finish(ctx)
@@ -277,9 +286,9 @@ func (sq *Sequencer) queueProcedure(ctx context.Context, pl quorum.Plan, req mes
 }
 
 // runBatch runs a procedure (a script or command) and those that have queued up behind it. The batch has its
-// own timeout.
-func (sq *Sequencer) runBatch(pl quorum.Plan, first *queuedProcedure, b bucket.Entry) {
-	ctx, cancel := sq.pool.WithTimeout(sq.pool.Lifetime, sq.pool.Defaults.Timeout)
+// own timeout, because it must go on if the first procedure's sender gives up.
+func (sq *Sequencer) runBatch(ctx context.Context, pl quorum.Plan, first *queuedProcedure, b bucket.Entry) {
+	ctx, cancel := sq.pool.WithFreshTimeout(ctx, sq.pool.Defaults.Timeout)
 	defer cancel()
 	all := []*queuedProcedure{first}
 	run := func(hr *homeRequest) error {

@@ -5,12 +5,14 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/internal/list"
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -23,6 +25,7 @@ func (sq *Sequencer) ReadAtHome(ctx context.Context, pl quorum.Plan, key kv.Key,
 	if err != nil {
 		return read.Result{}, err
 	}
+	fanout.NoteReadPlan(trace.From(ctx), &pl, key, quorum.Quorum)
 	c := &homeCall[read.Reply]{sq: sq, delay: fanout.HomeDelay, homed: true, isRead: true}
 	defer c.releaseID()
 	c.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, _ kv.WriteID, retry message.RetryInfo, done func(read.Reply, error)) {
@@ -183,9 +186,7 @@ func (sq *Sequencer) readAsHome(ctx context.Context, pl quorum.Plan, key kv.Key,
 		return b.resultAt(index)
 	}
 	arrival := sq.homes.arrivals.Add(1)
-	select {
-	case <-b.done:
-	case <-ctx.Done():
+	if !awaitBatch(ctx, b.done) {
 		return message.FetchReply{}, sq.markBusy(fanout.ErrQueueTimeout)
 	}
 	if sq.pool.OnResume != nil {
@@ -195,6 +196,17 @@ func (sq *Sequencer) readAsHome(ctx context.Context, pl quorum.Plan, key kv.Key,
 		return sq.readAsHome(ctx, pl, key, query)
 	}
 	return b.resultAt(index)
+}
+
+// awaitBatch waits for a batch that another read runs. It returns false if ctx ends first.
+func awaitBatch(ctx context.Context, done <-chan struct{}) bool {
+	defer trace.From(ctx).EndWait(trace.StageKey, 0, time.Now())
+	select {
+	case <-done:
+		return true
+	case <-ctx.Done():
+		return false
+	}
 }
 
 func (b *readBatch) resultAt(index int) (message.FetchReply, error) {
@@ -209,9 +221,7 @@ func (b *readBatch) resultAt(index int) (message.FetchReply, error) {
 func (sq *Sequencer) runReadBatch(ctx context.Context, pl quorum.Plan, b *readBatch) error {
 	unlocked := &homeRequest{sq: sq, pl: pl, key: b.id.key.Own(), arrival: sq.homes.arrivals.Add(1)}
 	if b.after != nil {
-		select {
-		case <-b.after:
-		case <-ctx.Done():
+		if !awaitBatch(ctx, b.after) {
 			return sq.markBusy(fanout.ErrQueueTimeout)
 		}
 		unlocked.noteResume()

@@ -19,6 +19,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/keytable"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -94,6 +95,9 @@ func (h *homeState) currentTerm(ctx context.Context, sq *Sequencer, pl quorum.Pl
 	if h.justDeposed(p, knownEpoch, sq.pool.LongestRoundTrip(pl)) && sq.reachesEarlierOwner(pl) {
 		return nil, errRivals
 	}
+	span := trace.From(ctx).Begin(trace.Event{Kind: trace.KindWait, Text: "become the home: store a new epoch"})
+	defer span.End(nil)
+	defer trace.From(ctx).EndWait(trace.StageDisk, 0, time.Now())
 	taken := h.flights.DoChan(fmt.Sprint(p), func() (any, error) { return h.beginTerm(sq.pool.Lifetime, sq, p) })
 	got, err := receiveFrom(ctx, sq, sq.pool.Self, taken)
 	if errors.Is(err, errUnresponsive) {

@@ -47,7 +47,7 @@ func (t *homeTxn) RenewDeadline(ctx context.Context) (context.Context, context.C
 	if !t.home.rootRequest().large {
 		return ctx, func() {}
 	}
-	return t.sq.pool.WithTimeout(t.sq.pool.Lifetime, t.sq.pool.Defaults.Timeout)
+	return t.sq.pool.WithFreshTimeout(ctx, t.sq.pool.Defaults.Timeout)
 }
 
 // NoteLongScan implements [procedure.Backend].

@@ -189,6 +189,7 @@ func (hr *homeRequest) awaitLocalCommit(rep *write.Replication, stepBytes int) e
 	if ended, err := rep.CommitResult(); ended && err == nil {
 		return nil
 	}
+	defer rep.NoteDiskWait()
 	limit := fanout.HomeDiskTimeout
 	// Wait longer during a large atomic change of any key, because it slows the whole store.
 	if stepBytes > largeStepBytes || hr.sq.pool.LargeSteps.Load() > 0 {

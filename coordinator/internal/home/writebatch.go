@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -36,6 +37,7 @@ type WriteBatch struct {
 	begun time.Time
 	open  atomic.Int32  // the attempts without a reply, plus 1 until Await is called
 	done  chan struct{} // closed by the last reply
+	last  *Write        // the write whose reply has closed done
 	calls []homeWrites
 }
 
@@ -84,6 +86,8 @@ func (b *WriteBatch) Begin(ctx context.Context, p *message.Put) (w *Write, isSen
 		return w, false
 	}
 	w.plan, w.arrival = pl, sq.noteArrival()
+	rec := trace.From(ctx)
+	fanout.NoteWritePlan(rec, &w.plan, p.Key, p.W)
 	owners := sq.homeOrder(w.plan)
 	if len(owners) == 0 {
 		return w, false
@@ -99,6 +103,7 @@ func (b *WriteBatch) Begin(ctx context.Context, p *message.Put) (w *Write, isSen
 		b.open.Add(-1)
 		return w, false
 	}
+	markHome(rec, owners[0])
 	w.owners = owners
 	return w, true
 }
@@ -146,6 +151,7 @@ func (w *Write) handleReply(result message.PutResult, err error) {
 		deliver(result, err)
 	}
 	if w.batch.open.Add(-1) == 0 {
+		w.batch.last = w
 		close(w.batch.done)
 	}
 }
@@ -159,6 +165,7 @@ func (b *WriteBatch) Await(ctx context.Context) {
 	defer b.sq.pool.ReleaseTimer(timer)
 	select {
 	case <-b.done:
+		trace.From(ctx).EndWait(trace.StageHome, b.last.owners[0], b.begun)
 	case <-timer.C:
 	}
 }

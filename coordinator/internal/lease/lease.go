@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/keytable"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -129,7 +130,9 @@ func (qs *keyQueues) leaveQueue(q *queue, key kv.Key) (unused *Lease) {
 
 // WithLease runs fn while this node holds the lease of a key. The context of fn ends before the lease does.
 func (m *Manager) WithLease(ctx context.Context, key kv.Key, fn func(context.Context, *Lease) error) error {
+	rec, begun := trace.From(ctx), time.Now()
 	q, l, err := m.queues.lockKey(ctx, key)
+	rec.EndWait(trace.StageKey, 0, begun)
 	if err != nil {
 		if l != nil {
 			m.releaseLease(l)
@@ -142,7 +145,9 @@ func (m *Manager) WithLease(ctx context.Context, key kv.Key, fn func(context.Con
 		}
 	}()
 	if l == nil || !l.ValidUnder(m.pool.Cluster.View()) {
-		if l, err = m.acquireLease(ctx, key); err != nil {
+		begun = time.Now()
+		l, err = m.acquireLease(ctx, key)
+		if rec.EndWait(trace.StageLease, 0, begun); err != nil {
 			return err
 		}
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -130,6 +131,7 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 	if b.HasHomes {
 		l.Sweep, l.homesSweep = nil, l.Sweep
 	}
+	trace.From(ctx).NoteQuorum(trace.Quorum{N: l.N, R: l.R.String()})
 	begun := time.Now()
 	ctx, cancel := ls.pool.WithTimeout(ctx, l.Timeout)
 	defer cancel()
@@ -266,8 +268,10 @@ func (ls *Lister) fetchLists(
 	var lists []NodeList
 	timer := ls.pool.AcquireTimer(fanout.RescueDelay(ctx, ls.pool.RoundTripAcross()))
 	defer ls.pool.ReleaseTimer(timer)
+	silent, begun := make([]kv.NodeID, 0, 2*kv.MaxN), time.Now()
 	for {
 		for _, id := range covered.nextNodes() {
+			silent = append(silent, id)
 			calls.Go(id, func() (message.ListReply, error) { return ls.fetchNames(ctx, p, id, req) })
 		}
 		switch state, at := covered.progress(); state {
@@ -281,6 +285,8 @@ func (ls *Lister) fetchLists(
 		}
 		select {
 		case a := <-calls.Results:
+			ls.noteWait(ctx, silent, begun)
+			silent = slices.DeleteFunc(silent, func(id kv.NodeID) bool { return id == a.From })
 			if stale := message.NewerView(p, a.Err); stale != nil {
 				return nil, nil, stale
 			}
@@ -291,8 +297,16 @@ func (ls *Lister) fetchLists(
 		case <-timer.C:
 			covered.late = true
 		case <-ctx.Done():
+			ls.noteWait(ctx, silent, begun)
 			covered.handleDeadline()
 		}
+	}
+}
+
+// noteWait attributes the time since begun to the first of the nodes that had not replied.
+func (ls *Lister) noteWait(ctx context.Context, silent []kv.NodeID, begun time.Time) {
+	if len(silent) > 0 {
+		ls.pool.EndWait(ctx, silent[0], begun)
 	}
 }
 

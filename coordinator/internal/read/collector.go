@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/invariant"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -26,6 +27,9 @@ type collector struct {
 	inbox  chan Reply
 	own    message.FetchReply // this node's reply
 	hasOwn atomic.Bool        // set after c.own is written; c.own is read-only from then on
+
+	recorder *trace.Recorder
+	callCtx  context.Context //nolint:containedctx // for the calls; differs from ctx only if the read is traced
 
 	begun       []time.Time // the time at which each call was sent
 	replyBuffer []Reply     // backing array for the list of replies; kept so that the next read need not allocate one
@@ -95,6 +99,7 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 	}
 	rd.pool.HedgeBudget.Earn(c.Tally.Need())
 	c.growBuffers()
+	c.beginRecording()
 	err := c.run()
 	if invariant.Enabled && err == nil {
 		c.assertQuorum()
@@ -103,6 +108,7 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 		err = c.awaitRemaining()
 	}
 	c.observeUnanswered()
+	c.endRecording(err)
 	if q.ItemQuery != nil {
 		rd.ObserveClocks(c.Replies)
 	}
@@ -148,6 +154,7 @@ func (c *collector) run() error {
 			} else {
 				c.hedgeNow()
 			}
+			c.markHedges()
 			timer.Reset(timers.advance(now, c.mayHedge()))
 			ctxDone = c.ctx.Done()
 		case <-ctxDone:
@@ -215,14 +222,17 @@ func (c *collector) sendPending() {
 func (c *collector) sendNext() {
 	a, begun := c.calls[len(c.begun)], time.Now()
 	c.begun = append(c.begun, begun)
-	c.rd.pool.Replicas.Fetch(c.ctx, a.node, c.buildRequest(a, message.FenceOf(c.Plan)), func(got message.FetchReply, err error) {
+	if a.node != a.owner {
+		fanout.MarkFallback(c.recorder, a.node, a.owner)
+	}
+	c.rd.pool.Replicas.Fetch(c.callCtx, a.node, c.buildRequest(a, message.FenceOf(c.Plan)), func(got message.FetchReply, err error) {
 		full, again := message.FullFence(c.Plan, err)
 		if !again {
 			c.deliverReply(a, begun, got, err)
 			return
 		}
 		deliver := func(got message.FetchReply, err error) { c.deliverReply(a, begun, got, err) }
-		c.rd.pool.Replicas.Fetch(c.ctx, a.node, c.buildRequest(a, full), deliver)
+		c.rd.pool.Replicas.Fetch(c.callCtx, a.node, c.buildRequest(a, full), deliver)
 	})
 }
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/message"
@@ -72,6 +73,7 @@ func (rd *Reader) fetchExternal(ctx context.Context, key kv.Key, found Result, v
 
 // FetchValueFrom fetches the bytes of v from one source, and verifies their checksum.
 func (rd *Reader) FetchValueFrom(ctx context.Context, p quorum.Plan, key kv.Key, v kv.Version, from Source) ([]byte, error) {
+	defer rd.pool.EndWait(ctx, from.ID, time.Now())
 	data, err := fanout.Call(p, func(f message.Fence) ([]byte, error) {
 		return rd.pool.Replicas.Value(ctx, from.ID, message.ValueRequest{
 			Fence: f, Key: key, Fallback: from.fallback,

@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -48,6 +50,8 @@ func (rd *Reader) writeBack(ctx context.Context, key kv.Key, found Result, need 
 	for _, id := range lacking {
 		calls.Go(id, func() (struct{}, error) { return struct{}{}, rd.sendMerged(ctx, key, found, id, session) })
 	}
+	begun := time.Now()
+	defer func() { rd.pool.EndWait(ctx, fanout.FindLastAwaited(held), begun) }()
 	if err := fanout.AwaitTally(ctx, found.Plan, calls, held, lacking); err != nil || held.Progress() == quorum.Reached {
 		return err
 	}
@@ -82,7 +86,7 @@ func checkEnoughReplicas(found Result, c quorum.Count) error {
 func (rd *Reader) sendMerged(ctx context.Context, key kv.Key, found Result, to kv.NodeID, session *message.Session) error {
 	req := message.StoreRequest{Key: key, Reap: found.ReapNumber(), Record: kv.AppendRecord(nil, found.Merged), Session: session}
 	deadline, _ := ctx.Deadline()
-	ctx, cancel := context.WithDeadline(rd.pool.Lifetime, deadline) //nolint:contextcheck // the store may outlive the read
+	ctx, cancel := context.WithDeadline(rd.pool.LifetimeFor(trace.From(ctx)), deadline) //nolint:contextcheck // the store may outlive the read
 	defer cancel()
 	return rd.pool.StoreRecord(ctx, found.Plan, to, req, func(d vclock.Dot) ([]byte, error) {
 		b, err := rd.FetchBlob(ctx, key, &found, d)

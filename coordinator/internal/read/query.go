@@ -189,7 +189,7 @@ func (rd *Reader) queryOnce(ctx context.Context, p quorum.Plan, query Query, min
 	if err != nil {
 		return found, err
 	}
-	rd.RequestRepairs(found, query.Key)
+	rd.RequestRepairs(ctx, found, query.Key)
 	return rd.settleRead(ctx, query.Atomic, p, q, found)
 }
 
@@ -213,14 +213,14 @@ func (rd *Reader) ObserveClocks(replies []Reply) {
 }
 
 // RequestRepairs requests read repair for the key and the named items on which replicas differ.
-func (rd *Reader) RequestRepairs(found Result, key kv.Key) {
-	if len(found.StaleOwners()) > 0 {
-		rd.pool.Repairs.ReportStale(key, found.Plan.N)
+func (rd *Reader) RequestRepairs(ctx context.Context, found Result, key kv.Key) {
+	if markStale(ctx, &found) {
+		rd.pool.Repairs.ReportStale(ctx, key, found.Plan.N)
 	}
 	for i := range found.Items {
 		of := found.RecordAt(i + 1)
-		if len(of.StaleOwners()) > 0 {
-			rd.pool.Repairs.ReportStale(found.Items[i].Of(key), found.Plan.N)
+		if markStale(ctx, &of) {
+			rd.pool.Repairs.ReportStale(ctx, found.Items[i].Of(key), found.Plan.N)
 		}
 	}
 }
@@ -398,8 +398,8 @@ func (pr *presenter) isListed(item *Entry, found *Result) bool {
 
 // repairIfStale requests read repair for an item if some replica lacks part of its merged record.
 func (pr *presenter) repairIfStale(item kv.Key, found *Result) {
-	if len(found.StaleOwners()) > 0 {
-		pr.rd.pool.Repairs.ReportStale(item, pr.found.Plan.N)
+	if markStale(pr.ctx, found) {
+		pr.rd.pool.Repairs.ReportStale(pr.ctx, item, pr.found.Plan.N)
 	}
 }
 

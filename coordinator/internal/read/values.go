@@ -3,11 +3,13 @@ package read
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -30,6 +32,10 @@ const MaxValueReads = 128
 //
 // The keys of one group are read in order: once one of them is left over, so are the later ones.
 func (rd *Reader) ReadValues(ctx context.Context, o message.Options, bucketName string, reads []ValueRead) {
+	rec := trace.From(ctx)
+	if rec.IsTracing() { // a trace cannot follow a call that other reads share
+		return
+	}
 	if len(reads) == 0 || rd.pool.Matcher == nil || kv.IsOneGroup(bucketName) {
 		return
 	}
@@ -49,6 +55,8 @@ func (rd *Reader) ReadValues(ctx context.Context, o message.Options, bucketName 
 	if len(vr.copies) == 0 {
 		return
 	}
+	vr.recorder = rec
+	rec.NoteQuorum(trace.Quorum{N: vr.options.N, R: vr.options.R.String()})
 	vr.confirmCopies() //nolint:contextcheck // batches and probes do not belong to one request
 	vr.setResults()
 }
@@ -61,6 +69,8 @@ type valueReader struct {
 	options message.Options
 	policy  bucket.Policy
 	view    ring.View
+
+	recorder *trace.Recorder
 
 	copies []localCopy
 	peers  []kv.NodeID // the other replicas of the copies, best first
@@ -219,12 +229,13 @@ func (vr *valueReader) awaitNews() {
 		state := m.batch.state.Load()
 		return state == matchEnded || (state == matchHedged && !m.isHedged)
 	}
-	for {
+	for begun := time.Now(); ; {
 		at := slices.IndexFunc(vr.open, hasNews)
 		if at < 0 {
 			<-vr.wake
 			continue
 		}
+		vr.recorder.EndWait(trace.StageReplica, vr.open[at].batch.target.node, begun)
 		if resume := vr.rd.pool.OnResume; resume != nil { // a batch wakes all its reads at the same instant
 			resume(uint64(vr.open[at].index))
 		}

@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/release"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -244,10 +245,14 @@ func (wr *Writer) awaitConnections(ctx context.Context, pl quorum.Plan, w quorum
 			calls.Go(id, func() (struct{}, error) { return struct{}{}, wr.pool.Replicas.Reachable(ctx, id) })
 		}
 	}
-	if err := fanout.AwaitTally(ctx, pl, calls, t, owners); err != nil || t.Progress() == quorum.Reached {
+	rec, begun := trace.From(ctx), time.Now()
+	err := fanout.AwaitTally(ctx, pl, calls, t, owners)
+	if rec.EndWait(trace.StageConnection, fanout.FindLastAwaited(t), begun); err != nil || t.Progress() == quorum.Reached {
 		return err
 	}
-	return unreachableError(pl, w, t, message.ShortfallCode(ctx))
+	err = unreachableError(pl, w, t, message.ShortfallCode(ctx))
+	fanout.MarkQuorum(rec, "write", &pl, t, err)
+	return err
 }
 
 func unreachableError(pl quorum.Plan, w quorum.Count, t *quorum.Tally, code kv.Code) error {

@@ -75,7 +75,7 @@ func (rep *Replication) awaitBusyStore() error {
 // PrepareAsync sets up rep for a step that no goroutine waits for. The caller starts it with [Replication.Enqueue].
 // notify is called, on any goroutine, when a replica fails or when it is time to check whether the write has its quorum.
 func (wr *Writer) PrepareAsync(ctx context.Context, pl quorum.Plan, in Request, rep *Replication, notify func()) {
-	*rep = Replication{wr: wr, Context: ctx, Request: in}
+	*rep = Replication{wr: wr, Context: ctx, Request: in, timing: startTiming(ctx)}
 	rep.first.inbox.notify = notify
 	rep.prepareBroadcast(pl)
 }

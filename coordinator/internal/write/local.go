@@ -84,7 +84,7 @@ func (rep *Replication) Enqueue(pl quorum.Plan) error {
 }
 
 func (rep *Replication) enqueueSlots(pl quorum.Plan, size int, onlyRemoves bool) error {
-	return rep.wr.pool.Local.Assign(message.AssignRequest{
+	return rep.assignRecorded(message.AssignRequest{
 		Epoch: rep.Request.order.epoch(rep), Slots: rep.Slots, Fence: pl.View.Digest(), Durability: rep.Request.Durability,
 		Size: size, Removes: onlyRemoves, Decide: rep.decideChanges, Done: rep.commit.end,
 	})
@@ -212,7 +212,13 @@ func (rep *Replication) awaitDot() error {
 }
 
 // tryWithdraw cancels the write if the store has not begun it, and reports whether it did.
-func (rep *Replication) tryWithdraw() bool { return rep.advanceStage(stageWaiting, stageWithdrawn) }
+func (rep *Replication) tryWithdraw() bool {
+	withdrawn := rep.advanceStage(stageWaiting, stageWithdrawn)
+	if withdrawn {
+		rep.NoteDiskWait()
+	}
+	return withdrawn
+}
 
 // hasDot reports whether the write has been given its dot (version). It returns an error if the write ended
 // without one. If the write is still pending, hasDot arranges for the waiting goroutine to be woken when the

@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -38,7 +39,7 @@ type Replication struct {
 	wakeOnStage bool          // the request's goroutine must be woken when the field stage changes
 	Waited      time.Duration // time already spent waiting for the local store; deducted from the wait for the replicas
 
-	inCommit bool // the sends are being made by the store's commit goroutine
+	inCommit bool // the sends are being made by the store's commit goroutine, and may be batched
 	Logged   bool // the write went through its key's replicated log, and is complete
 
 	commit    localCommit
@@ -47,10 +48,11 @@ type Replication struct {
 	rivalWins atomic.Bool // a concurrent set-if-absent write has an earlier timestamp, so this write loses
 	first     Broadcast
 	reported  reportedOwners
+	timing    timing
 }
 
 func (wr *Writer) newReplication(ctx context.Context, in *Request, blobs []kv.Blob) *Replication {
-	return &Replication{wr: wr, Context: ctx, Request: *in, blobs: blobs}
+	return &Replication{wr: wr, Context: ctx, Request: *in, blobs: blobs, timing: startTiming(ctx)}
 }
 
 // Broadcast sends a write to its replicas under one cluster view, and counts the results.
@@ -91,9 +93,11 @@ func (r *reportedOwners) add(owner kv.NodeID) bool {
 // startSends starts sending the changed records to the replicas. It runs on the store's commit goroutine.
 func (rep *Replication) startSends() {
 	deadline, _ := rep.Context.Deadline()
-	rep.lifetime.begin(rep.wr.pool.Lifetime, deadline) // the remaining replicas need the write even after the client has its reply
+	// The remaining replicas need the write even after the client has its reply.
+	rep.lifetime.begin(rep.wr.pool.LifetimeFor(rep.timing.recorder), deadline)
+	rep.timing.queued = time.Since(rep.timing.begun)
 	rep.inbox.stopwatch.noteSent(rep.Plan, rep.Request.fallbackFor)
-	rep.inCommit = true
+	rep.inCommit = !rep.timing.recorder.IsTracing() // a trace cannot follow a call that other writes share
 	rep.sendAll()
 	rep.inCommit = false
 }
@@ -107,6 +111,7 @@ func (rep *Replication) Run(ctx context.Context) (message.PutResult, error) {
 		if err == nil && len(rep.exclusive) > 0 {
 			err = rep.awaitExclusive(ctx)
 		}
+		rep.noteOutcome(err)
 		stale, ok := errors.AsType[*message.StaleViewError](err)
 		switch {
 		case err == nil:
@@ -299,6 +304,7 @@ func (rep *Replication) countSelf(err error) {
 
 func (rep *Replication) countResult(r sendResult) error {
 	rep.open--
+	rep.noteCounted(r)
 	if r.to == 0 {
 		rep.countSelf(r.err)
 		return nil
@@ -332,6 +338,7 @@ func (rep *Replication) sendToFallback(owner kv.NodeID) {
 		return
 	}
 	if id := rep.Plan.NextFallback(rep.Request.W, owner, &rep.fallbacks); id != 0 {
+		fanout.MarkFallback(rep.timing.recorder, id, owner)
 		rep.sendTo(id, owner)
 	}
 }
@@ -344,6 +351,7 @@ func (rep *Replication) sendTo(to, owner kv.NodeID) {
 		return
 	}
 	rep.lifetime.retain()
+	rep.timing.recorder.Hold()
 	req := rep.buildStoreRequest(broadcast.Plan, to, owner)
 	req.InCommit = rep.inCommit
 	rep.wr.pool.Replicas.Store(rep.lifetime.ctx, to, req, func(err error) {
@@ -378,13 +386,18 @@ func (rep *Replication) buildStoreRequest(pl quorum.Plan, to, owner kv.NodeID) m
 // or delays shutdown.
 func (rep *Replication) endSend() {
 	rep.lifetime.release()
+	rep.timing.recorder.Release()
 	rep.wr.pool.EndWork()
 }
 
 // reportMissed reports in the background that the given replica lacks the write, for hinted handoff.
 func (rep *Replication) reportMissed(owner kv.NodeID) {
 	pl := rep.Plan
-	rep.wr.pool.Spawn(func() { rep.reportAfterCommit(pl, owner) })
+	rep.timing.recorder.Hold()
+	rep.wr.pool.Spawn(func() {
+		defer rep.timing.recorder.Release()
+		rep.reportAfterCommit(pl, owner)
+	})
 }
 
 // reportAllMissed reports, for hinted handoff, every replica that has not acknowledged the write, even one
@@ -407,6 +420,7 @@ func (rep *Replication) reportAfterCommit(pl quorum.Plan, owner kv.NodeID) {
 	if !rep.reported.add(owner) {
 		return
 	}
+	rep.timing.recorder.MarkPeer(trace.KindHint, owner, "keep a hint for %s, which has not acknowledged the write")
 	for i := range rep.Changes {
 		rep.wr.pool.Repairs.ReportMissed(owner, uint16(pl.Partition), rep.Changes[i].Slot.Key)
 	}
@@ -427,6 +441,7 @@ func (rep *Replication) shortfallError(code kv.Code, why string) error {
 // result may depend on other writes in that same commit.
 func (rep *Replication) RunMutation(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
 	if len(rep.Changes) == 0 {
+		rep.NoteDiskWait()
 		if _, err := rep.commit.result(); err != nil {
 			return message.PutResult{}, message.NotAssigned(err)
 		}

@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/release"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -27,6 +28,7 @@ func (wr *Writer) Route(ctx context.Context, p message.Put) (done message.PutRes
 			return err
 		}
 		need = pl.RepliesNeeded(p.W)
+		fanout.NoteWritePlan(trace.From(ctx), &pl, p.Key, p.W)
 		done, err = r.run(ctx, pl)
 		return err
 	})
@@ -165,12 +167,14 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResu
 	delay := fanout.RescueDelay(ctx, r.wr.pool.LongestRoundTrip(pl))
 	timer := r.wr.pool.AcquireTimer(delay)
 	defer r.wr.pool.ReleaseTimer(timer)
+	awaited, begun := r.tried, time.Now() // the candidate whose silence makes the write try the others
 	// The loop does not watch ctx: when ctx ends, each attempt ends too, and reports whether it may have been
 	// applied.
 	for r.tryNext(ctx, pl); r.openAttempts() > 0; {
 		select {
 		case a := <-r.calls.Results:
 			r.calls.Open--
+			trace.From(ctx).EndWait(trace.StageForward, r.candidates[awaited].node, begun)
 			if a.Err == nil && r.needsRecordedID(a) {
 				r.unrecorded, r.inDoubt = new(a.Value), true
 				r.startAttempt(ctx, pl, a.From)
@@ -183,6 +187,7 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResu
 				r.awaitWithdrawals(err, delay)
 				return message.PutResult{}, err
 			}
+			awaited, begun = min(awaited+1, len(r.candidates)-1), time.Now()
 			r.tryNext(ctx, pl)
 		case <-timer.C:
 			if len(r.calls.Results) == 0 && !r.put.WriteID.IsZero() {
@@ -213,6 +218,9 @@ func (r *router) needsRecordedID(a attempt) bool {
 // time.
 func (r *router) rescueLate(ctx context.Context, pl quorum.Plan) {
 	before := r.tried
+	if before < len(r.candidates) {
+		trace.From(ctx).MarkPeer(trace.KindHedge, r.candidates[before].node, "hedge: the reply is late, so ask %s to coordinate too")
+	}
 	r.tryNext(ctx, pl)
 	r.wr.pool.Counters.Rescues.Add(uint64(r.tried - before))
 }
@@ -237,6 +245,9 @@ func (r *router) startAttempt(ctx context.Context, pl quorum.Plan, to candidate)
 	}
 	if r.wr.pool.OldestRelease() < release.V06 {
 		req.Put.Expires, req.Put.FirstAttempt = 0, false
+	}
+	if to.fallbackFor != 0 {
+		fanout.MarkFallback(trace.From(ctx), to.node, to.fallbackFor)
 	}
 	if req.Fresh {
 		r.freshAt = to.node

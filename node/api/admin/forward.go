@@ -24,7 +24,10 @@ import (
 const forwardTimeout = 10 * time.Minute
 
 // forwardedHeaders are the request headers that the other node receives.
-var forwardedHeaders = []string{fasthttp.HeaderAuthorization, fasthttp.HeaderContentType, schema.HeaderWriteID, schema.HeaderAttempt}
+var forwardedHeaders = []string{
+	fasthttp.HeaderAuthorization, fasthttp.HeaderContentType, schema.HeaderWriteID, schema.HeaderAttempt,
+	httpd.HeaderTraceparent, httpd.HeaderTracestate,
+}
 
 // forwardRequest proxies a request to another node. For example, /node/n2/repairs returns the response of
 // node n2 to /repairs.
@@ -76,6 +79,9 @@ func (s *Service) forwardRequest(x *httpd.Exchange) error {
 	if err != nil {
 		cancel()
 		return unreachableError(string(name), err)
+	}
+	if id := response.Header.Get(schema.HeaderTrace); id != "" {
+		x.AddHeader(schema.HeaderTrace, id)
 	}
 	contentType := response.Header.Get(fasthttp.HeaderContentType)
 	x.RespondStream(response.StatusCode, contentType, int(response.ContentLength), func(w io.Writer) error {

@@ -32,7 +32,7 @@ func (s *Service) serveAtomicBatch(c *call, requests []batchRequest, budget *bat
 	}
 	defer s.Server.Leave()
 	batch.Options, x.Attempted = c.params.Options, requests[0].Get == ""
-	found, err := s.Atomic(s.Server.BaseContext(), batch)
+	found, err := s.Atomic(c.ctx, batch)
 	if e, ok := errors.AsType[*kv.Error](err); ok && len(e.Requests) > 0 {
 		return calls[e.Requests[0]].ifMatch.explainWeakTag(err)
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/hotkeys"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/parse"
@@ -59,7 +60,7 @@ func (s *Service) serveBatch(x *httpd.Exchange) error {
 	if err = cmp.Or(err, x.RefuseKeyHeaders(schema.HeaderWriteID, schema.HeaderAttempt, schema.HeaderSession)); err != nil {
 		return err
 	}
-	c := call{params: params, isV1: x.IsV1, keyring: s.Keyring(), visitor: *x.Visitor(), remoteAddr: x.RemoteAddr()}
+	c := call{ctx: x.Context(), params: params, isV1: x.IsV1, keyring: s.Keyring(), visitor: *x.Visitor(), remoteAddr: x.RemoteAddr()}
 	if c.requestHeaders, err = parseHeaders(&x.Header, true); err != nil {
 		return err
 	}
@@ -123,7 +124,10 @@ func (s *Service) runBatch(c *call, requests []batchRequest, budget *batchBudget
 		running.Go(func() {
 			for i := int(taken.Add(1)) - 1; i < len(requests); i = int(taken.Add(1)) - 1 {
 				a, first := &admissions[i/batchConcurrency], i-i%batchConcurrency
-				a.once.Do(func() { a.timeout, a.err = s.Server.Enter(c.params.Timeout) })
+				a.once.Do(func() {
+					defer trace.From(c.ctx).EndWait(trace.StageAdmission, 0, time.Now())
+					a.timeout, a.err = s.Server.Enter(c.params.Timeout)
+				})
 				results[i] = s.runBatchRequest(*c, &requests[i], a, budget)
 				if int(a.ended.Add(1)) == min(batchConcurrency, len(requests)-first) && a.err == nil {
 					s.Server.Leave()
@@ -142,7 +146,7 @@ func (s *Service) runBatchRequest(c call, r *batchRequest, admission *batchAdmis
 	}
 	switch c.params.Timeout = admission.timeout; {
 	case r.Get != "":
-		result, err := s.readWithin(s.Server.BaseContext(), budget, c.newGet())
+		result, err := s.readWithin(c.ctx, budget, c.newGet())
 		if err != nil {
 			return batchResult{err: err, read: true}
 		}

@@ -61,6 +61,7 @@ var listParameters = []parse.Param[listParams]{
 	{Name: "n", Set: func(l *listParams, v string) (err error) { l.N, err = parse.ReplicaCount(v); return err }},
 	{Name: "r", Set: func(l *listParams, v string) (err error) { l.R, err = quorum.ParseCount(v); return err }},
 	{Name: "timeout", Set: func(l *listParams, v string) (err error) { l.Timeout, err = parse.Timeout(v); return err }},
+	httpd.TraceParam[listParams](),
 }
 
 // isBucketPath reports whether a path under /kv/ names only a bucket and no key.
@@ -95,7 +96,7 @@ func (s *Service) listKeys(x *httpd.Exchange) error {
 	}
 	defer s.Server.Leave()
 	deadline := time.Now().Add(cmp.Or(l.Timeout, s.Timeout))
-	found, err := s.KV.List(s.Server.BaseContext(), l.List)
+	found, err := s.KV.List(x.Context(), l.List)
 	if err != nil {
 		return err
 	}

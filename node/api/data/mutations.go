@@ -53,7 +53,7 @@ func (s *Service) applyOps(x *httpd.Exchange, c *call, ops []coordinator.Op, exa
 	}
 	defer s.Server.Leave()
 	x.Attempted = true
-	done, err := s.KV.Mutate(s.Server.BaseContext(), c.newMutation(ops))
+	done, err := s.KV.Mutate(c.ctx, c.newMutation(ops))
 	if err == nil {
 		c.addWriteHeaders(x, done.Acked, nil)
 	}
@@ -283,7 +283,7 @@ func (s *Service) setExpiry(x *httpd.Exchange) error {
 	}
 	defer s.Server.Leave()
 	x.Attempted = true
-	expiry, err := s.KV.Expire(s.Server.BaseContext(), c.newMutation(nil), body.TTL.Duration)
+	expiry, err := s.KV.Expire(c.ctx, c.newMutation(nil), body.TTL.Duration)
 	if err != nil {
 		return err
 	}

@@ -152,7 +152,7 @@ func (s *Service) putExclusive(x *httpd.Exchange, c *call, value []byte) error {
 		op.Ends = s.Clock.EndAfter(c.params.ttl)
 	}
 	x.Attempted = true
-	done, err := s.KV.Mutate(s.Server.BaseContext(), c.newMutation([]coordinator.Op{op}))
+	done, err := s.KV.Mutate(c.ctx, c.newMutation([]coordinator.Op{op}))
 	if err != nil {
 		return err
 	}

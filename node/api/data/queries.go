@@ -142,7 +142,7 @@ func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coor
 		return coordinator.QueryResult{}, err
 	}
 	defer s.Server.Leave()
-	result, err := s.KV.Query(s.Server.BaseContext(), l)
+	result, err := s.KV.Query(c.ctx, l)
 	// Stored item names are truncated to kv.MaxItemBytes, so take the rest of each long name from the
 	// client's request.
 	for i := range result.Items {
@@ -359,7 +359,7 @@ func (s *Service) getByScore(x *httpd.Exchange, c *call) error {
 		return err
 	}
 	defer s.Server.Leave()
-	found, more, err := s.KV.ByScore(s.Server.BaseContext(), q)
+	found, more, err := s.KV.ByScore(c.ctx, q)
 	if err != nil {
 		return err
 	}
@@ -400,7 +400,7 @@ func (s *Service) getExpiry(x *httpd.Exchange) error {
 		return err
 	}
 	defer s.Server.Leave()
-	result, err := s.KV.Query(s.Server.BaseContext(), l)
+	result, err := s.KV.Query(c.ctx, l)
 	if err != nil {
 		return err
 	}
@@ -430,7 +430,7 @@ func (s *Service) countItems(x *httpd.Exchange, c *call, kind kv.ItemKind) error
 		return err
 	}
 	defer s.Server.Leave()
-	n, err := s.KV.Count(s.Server.BaseContext(), c.params.Options, c.key, kind)
+	n, err := s.KV.Count(c.ctx, c.params.Options, c.key, kind)
 	if err != nil {
 		return err
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/hotkeys"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/vclock"
@@ -53,6 +54,8 @@ type Service struct {
 	Audit *audit.Log
 	// HotKeys receives a sample of the requests.
 	HotKeys *hotkeys.Tracker
+	// Tracer finds the traces that clients have requested.
+	Tracer *trace.Tracer
 }
 
 // Routes returns the routes that the service handles, with the role that each method requires.
@@ -84,5 +87,7 @@ func (s *Service) Routes() []*httpd.Route {
 			Get(access.Read, s.getExpiry).
 			Post(access.Write, s.setExpiry),
 		httpd.NewRoute(httpd.WatchPath, httpd.AllPorts, httpd.ScopeKeys).Handle(fasthttp.MethodGet, access.Read, s.serveWatch),
+		// The handler checks access to the buckets that the trace names.
+		httpd.NewRoute("/traces/", httpd.AllPorts, httpd.ScopeCluster).Get(access.Any, s.getTrace),
 	}
 }

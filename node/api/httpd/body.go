@@ -8,6 +8,7 @@ import (
 	"os"
 	"time"
 
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/parse"
 	"github.com/starling-kv/starling/node/internal/bufpool"
@@ -22,6 +23,9 @@ func (x *Exchange) ReadBody(limit int) ([]byte, error) {
 	}
 	if err := x.sendContinue(); err != nil {
 		return nil, err
+	}
+	if !x.IsBodyBuffered() {
+		defer x.recording.recorder.EndWait(trace.StageUpload, 0, time.Now())
 	}
 	if length == ChunkedLength {
 		return x.readChunks(limit)

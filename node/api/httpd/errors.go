@@ -116,6 +116,7 @@ var statuses = map[kv.Code]int{
 func (s *Server) respondError(x *Exchange, err error) {
 	status, e := s.DescribeError(x, err)
 	x.resetResponse()
+	x.recording.errorCode = e.Code
 	if x.respondRetryStream(status, &e) {
 		return
 	}

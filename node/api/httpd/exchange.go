@@ -30,6 +30,7 @@ type Exchange struct {
 	Header      fasthttp.RequestHeader
 	requestHead requestHead
 	Began       time.Time
+	recording   recording
 
 	IsV1  bool   // the request path begins with /v1/
 	Route string // path of the route that matched
@@ -81,7 +82,7 @@ var exchanges = sync.Pool{New: func() any {
 
 func (s *Server) newExchange(c *conn) *Exchange {
 	x, _ := exchanges.Get().(*Exchange)
-	x.server, x.conn, x.Began = s, c, time.Now()
+	x.server, x.conn, x.Began, x.recording = s, c, time.Now(), c.recording
 	return x
 }
 
@@ -98,7 +99,7 @@ func (x *Exchange) release() {
 	}
 	x.Header.Reset()
 	x.resetResponse()
-	x.server, x.conn = nil, nil
+	x.server, x.conn, x.recording = nil, nil, recording{}
 	x.IsV1, x.Route, x.Path, x.Query = false, "", nil, nil
 	x.requestHead, x.WriteID = requestHead{}, kv.WriteID{}
 	x.bodyConsumed, x.hungUp, x.Attempted, x.isPostWrite, x.AuditDetail = false, false, false, false, ""
@@ -134,7 +135,7 @@ func (x *Exchange) writeOutcome() kv.Outcome {
 
 // WithTimeout returns a context that ends after the timeout, or when the server closes.
 func (x *Exchange) WithTimeout(timeout time.Duration) (context.Context, context.CancelFunc) {
-	return context.WithTimeout(x.server.base, timeout)
+	return context.WithTimeout(x.Context(), timeout)
 }
 
 // skipBody discards an unread body if all of it has arrived. It reports whether the next byte on the

@@ -14,7 +14,6 @@ import (
 
 	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/internal/slowlog"
-	"github.com/starling-kv/starling/node/api/parse"
 )
 
 // metrics holds the server's Prometheus metrics.
@@ -189,13 +188,13 @@ func (s *Server) logSlow(route string, x *Exchange, took time.Duration) {
 	if !slices.Contains(keyRoutes, route) || x.status() == fasthttp.StatusUnauthorized || x.status() == fasthttp.StatusForbidden {
 		return
 	}
+	req := x.describeRequest()
 	e := slowlog.Entry{
-		Protocol: slowlog.HTTP, Command: methodLabel(x.Method()) + " " + route, Status: x.status(), Client: x.RemoteAddr().String(),
+		Protocol: req.Protocol, Command: req.Command, Bucket: req.Bucket, Status: x.status(), Client: x.RemoteAddr().String(),
+		Summary: s.tracer.Summarize(x.recording.recorder), Traceparent: req.Traceparent,
 	}
-	if key, err := parse.Key(x.Path); err == nil {
-		e.Bucket, e.Keys = key.Bucket, []jsontext.Text{jsontext.Text(key.Name)}
-	} else if key, err := parse.Key(slices.Concat(x.Path, []byte("/-"))); err == nil { // a list names only its bucket
-		e.Bucket = key.Bucket
+	if req.Key != "" {
+		e.Keys = []jsontext.Text{req.Key}
 	}
 	s.slowLog.Add(e, took)
 }

@@ -138,6 +138,7 @@ const noRoute = "none"
 func (s *Server) dispatchRequest(x *Exchange) {
 	label := noRoute
 	s.metrics.inFlight.Inc()
+	x.recording.recorder.Reset(x.Began)
 	defer func() {
 		if p := recover(); p != nil {
 			s.respondError(x, fmt.Errorf("panic: %v\n%s", p, debug.Stack()))
@@ -147,6 +148,7 @@ func (s *Server) dispatchRequest(x *Exchange) {
 			s.addCORSHeaders(x)
 			x.addSandboxHeaders(label)
 		}
+		x.finishTrace()
 		s.metrics.inFlight.Dec()
 		took := time.Since(x.Began)
 		s.metrics.observeResponse(label, methodLabel(x.Method()), x, took)
@@ -204,6 +206,9 @@ func (r *Route) serveMethod(s *Server, x *Exchange) error {
 			continue
 		}
 		if err := r.checkRequest(s, x, v); err != nil {
+			return err
+		}
+		if err := s.startTrace(x); err != nil {
 			return err
 		}
 		err := v.handler(x)

@@ -1,6 +1,7 @@
 package httpd
 
 import (
+	"cmp"
 	"context"
 	"net"
 	"sync/atomic"
@@ -12,11 +13,12 @@ import (
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/slowlog"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/node/internal/netio/listener"
 	"github.com/starling-kv/starling/node/internal/netio/tlsport"
 )
 
-// Config configures a [Server]. TLS, Web, Limits, SchedulerLag and LongestRoundTrip are optional.
+// Config configures a [Server]. Tracer, TLS, Web, Limits, SchedulerLag and LongestRoundTrip are optional.
 type Config struct {
 	// Gate authorizes requests. Audit logs denied requests and the changes that admins make.
 	Gate  *access.Gate
@@ -25,6 +27,7 @@ type Config struct {
 	Registry prometheus.Registerer
 	Log      *zap.Logger
 	SlowLog  *slowlog.Log
+	Tracer   *trace.Tracer
 	// TLS serves the clients that start with a TLS handshake, on the same ports as plain HTTP. If nil, they are refused.
 	TLS    *tlsport.Port
 	Web    Web
@@ -46,6 +49,7 @@ type Server struct {
 	metrics *metrics
 	log     *zap.Logger
 	slowLog *slowlog.Log
+	tracer  *trace.Tracer
 	web     Web
 	limits  Limits
 	timeout time.Duration // default timeout of requests on keys
@@ -76,7 +80,7 @@ func New(cfg Config) (*Server, error) {
 	}
 	s := &Server{
 		gate: cfg.Gate, audit: cfg.Audit, metrics: m, log: cfg.Log, web: cfg.Web, limits: limits, timeout: cfg.Timeout, tls: cfg.TLS,
-		slowLog: cfg.SlowLog,
+		slowLog: cfg.SlowLog, tracer: cmp.Or(cfg.Tracer, new(trace.Tracer)),
 		limiter: newLimiter(limits.Requests, cfg.SchedulerLag),
 		memory:  budget{limit: int64(limits.HeldBytes)},
 		conns:   listener.New[*conn](cfg.Log),

@@ -134,12 +134,22 @@ func (g *generator) expandOperation(op object, adminPort bool) {
 		responses[fmt.Sprint(status)] = referTo("responses", nameStatus(as[int](status)))
 	}
 	for status, r := range as[object](op["responses"]) {
-		responses[status] = g.expandMessage(as[object](r))
+		responses[status] = g.expandMessage(addTraceHeader(op, as[object](r)))
 	}
 	op["responses"], op["x-role"] = responses, op["role"]
 	delete(op, "role")
 	delete(op, "errors")
 	delete(op, "head")
+}
+
+// addTraceHeader returns a response with the header X-Starling-Trace, if its operation has the parameter "trace".
+func addTraceHeader(op, response object) object {
+	isTrace := func(p any) bool { return as[object](p)["$ref"] == referTo("parameters", "trace")["$ref"] }
+	if slices.ContainsFunc(as[[]any](op["parameters"]), isTrace) {
+		response = maps.Clone(response)
+		response["headers"] = slices.Concat(as[[]any](response["headers"]), []any{"X-Starling-Trace"})
+	}
+	return response
 }
 
 // deriveHead returns the HEAD operation that corresponds to a GET operation.
@@ -169,7 +179,7 @@ func (g *generator) expandErrors() object {
 		for _, code := range as[[]any](r["x-error-codes"]) {
 			codes = append(codes, as[string](code))
 		}
-		r["headers"] = append(as[[]any](r["headers"]), "X-Starling-Write-Id")
+		r["headers"] = append(as[[]any](r["headers"]), "X-Starling-Write-Id", "X-Starling-Trace")
 		r["json"], r["description"] = "Error", fmt.Sprintf("%s Error codes: `%s`.", r["description"], strings.Join(codes, "`, `"))
 		number, _ := strconv.Atoi(status)
 		responses[nameStatus(number)], listed = g.expandMessage(r), append(listed, codes...)

@@ -55,7 +55,7 @@ paths:
       summary: Read a value or its siblings
       role: read
       parameters:
-        - [&common [n, r, w, timeout, sync, hedge], sloppy]
+        - [&common [n, r, w, timeout, sync, hedge, trace], sloppy]
         - &conditions [X-Starling-Context, X-Starling-Session, If-Match, If-None-Match]
         - &exact {name: exact, schema: &bool {type: boolean}, description: Makes the read linearizable. Requires a linearizable bucket.}
         - &monotonic {name: monotonic, schema: *bool, description: Guarantees that no later read with the same `r` returns an older state.}
@@ -121,7 +121,7 @@ paths:
       description: The listing is complete only when a page has no `next`. Earlier pages may be empty.
       role: read
       parameters:
-        - [prefix, after, limit, n, r, timeout]
+        - [prefix, after, limit, n, r, timeout, trace]
         - {name: siblings, schema: *bool, description: Lists only keys with siblings.}
         - name: any_n
           schema: *bool
@@ -172,6 +172,20 @@ paths:
           description: With `wait`, one page of events. Otherwise server-sent events, whose `id` is a cursor and whose `data` is an Event.
           content: {application/json: {schema: EventPage}, text/event-stream: &text {schema: *string}}
       errors: [504]
+
+  /traces/{id}:
+    parameters:
+      - {name: id, in: path, schema: *string, example: 5f0c6e1d9a3b7c42e8d1a6b09c374f25, description: The `X-Starling-Trace` of a response.}
+    get:
+      operationId: getTrace
+      tags: [monitoring]
+      summary: Get the timeline of a traced request
+      description: Any node returns the trace, if the client may read all buckets in it. Each node keeps its last 256 traces in memory.
+      role: any
+      parameters:
+        - {name: wait, schema: *string, example: 2s, description: "How long to wait for the trace to complete, up to `60s`. The default is `10s`."}
+      responses: {"200": {description: The timeline., json: Trace}}
+      errors: [404, 502]
 
   /counter/{bucket}/{key}:
     parameters: *key
@@ -973,6 +987,7 @@ components:
       name: hedge
       description: When a read contacts more than `r` replicas. `auto` does if one is slow, `off` only after an error, and `all` always.
       schema: {type: string, enum: [auto, "off", all]}
+    trace: {name: trace, schema: *bool, description: Records a timeline of the request. A derived token cannot request one.}
     overwrite: {name: overwrite, schema: *bool, description: Replaces or removes all values without a context.}
     prefix: {name: prefix, schema: *string, description: Selects only the keys with this prefix.}
     after: {name: after, schema: *string, description: The `next` of the previous page. Decode it first if it is a `base64` object.}
@@ -1036,6 +1051,7 @@ components:
     X-Starling-Acked: {schema: *string, example: "n1, n3", description: The replicas that had stored the write.}
     X-Starling-Hinted: {schema: *string, example: n4 for n2, description: The nodes that stored the write in place of a replica.}
     X-Starling-Write-Id: {schema: *uuid, description: The write ID of the request.}
+    X-Starling-Trace: {schema: *string, description: "With `trace=true`, the ID of the trace."}
     Last-Modified: {schema: *string, description: The time of the write.}
     Content-Encoding: {schema: *string, description: The encoding that was stored with the value.}
     Retry-After: {schema: *positive, description: The seconds to wait before a retry.}
@@ -1088,6 +1104,7 @@ components:
     ErrorCode: {go: kv.Code, description: The kind of an error. Later releases may add codes.}
     Outcome: {go: kv.Outcome}
     Failure: {go: kv.Failure}
+    Trace: {go: internal/trace.Timeline}
     Text:
       go: internal/jsontext.Text
       description: Arbitrary bytes. Responses use a string if they are valid UTF-8, and base64 otherwise. Requests may use either form.

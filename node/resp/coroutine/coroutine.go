@@ -7,6 +7,7 @@
 package coroutine
 
 import (
+	"context"
 	"iter"
 	"sync"
 
@@ -91,7 +92,7 @@ const maxIdle = 2048
 // use.
 type Pool struct {
 	// Batch sends the requests to the cluster and fills in their results.
-	Batch func(requests []*coordinator.Request)
+	Batch func(ctx context.Context, requests []*coordinator.Request)
 	// Go calls a function on another goroutine.
 	Go func(func())
 
@@ -135,7 +136,7 @@ func (p *Pool) Close() {
 }
 
 // Run calls work for each i below n, each on its own coroutine, and waits for all calls to return.
-func (p *Pool) Run(n int, work func(co *Coroutine, i int)) {
+func (p *Pool) Run(ctx context.Context, n int, work func(co *Coroutine, i int)) {
 	var detached sync.WaitGroup
 	waiting, requests := make([]*Coroutine, 0, n), make([]*coordinator.Request, 0, n)
 	run := func(co *Coroutine) {
@@ -159,7 +160,7 @@ func (p *Pool) Run(n int, work func(co *Coroutine, i int)) {
 		run(co)
 	}
 	if len(requests) > 0 {
-		p.Batch(requests)
+		p.Batch(ctx, requests)
 	}
 	for _, co := range waiting {
 		co.state = stateResumed

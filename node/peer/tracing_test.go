@@ -1,0 +1,62 @@
+package peer
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/release"
+	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/transport"
+)
+
+// loopback passes calls to a server, and remembers the last method and reply.
+type loopback struct {
+	transport.Transport
+
+	server *Server
+	method transport.Method
+	reply  []byte
+}
+
+func (*loopback) RoundTrip(kv.NodeID) time.Duration { return 0 }
+
+func (l *loopback) Go(ctx context.Context, _ kv.NodeID, m transport.Method, body []byte, done func([]byte, error)) {
+	transport.NewRequest(ctx, time.Now().Add(time.Minute), transport.Peer{}, m, body, func(reply []byte, err error) {
+		l.method, l.reply = m, reply
+		done(reply, err)
+	}).Serve(l.server)
+}
+
+// waitingCoordinator claims that each write has waited for node 3.
+type waitingCoordinator struct{ Coordinator }
+
+func (waitingCoordinator) TryServeForward(ctx context.Context, _ message.ForwardRequest, done func(message.PutResult, error)) bool {
+	trace.From(ctx).NoteWait(trace.Wait{Stage: trace.StageReplica, Node: 3, Took: time.Second}, time.Now())
+	done(message.PutResult{}, nil)
+	return true
+}
+
+// Release 0.5 understands neither the envelope of a traced call nor the report of a wait.
+func TestTracingNeedsNewRelease(t *testing.T) {
+	for _, oldest := range []release.Number{release.V05, release.V06} {
+		tracer, findOldest := new(trace.Tracer), func() release.Number { return oldest }
+		link := &loopback{server: NewServer(Handlers{Coordinator: waitingCoordinator{}, Tracer: tracer, OldestRelease: findOldest})}
+		defer link.server.Wait()
+		c := NewClient(Config{Self: 1, Transport: link, OldestRelease: findOldest})
+		for _, rec := range []*trace.Recorder{new(trace.Recorder), tracer.Start(trace.Request{}, time.Time{}, nil)} {
+			req := &message.ForwardRequest{Put: message.Put{Options: message.Options{N: 3}, Key: kv.Key{Bucket: "b", Name: "k"}}}
+			c.ForwardAll(trace.With(t.Context(), rec), 2, []*message.ForwardRequest{req, req}, func(_ int, _ message.PutResult, err error) {
+				if err != nil {
+					t.Error(err)
+				}
+			})
+			isNew := oldest == release.V06
+			if (link.method == methodTraced) != (isNew && rec.IsTracing()) || (rec.LongestWait().Node == 3) != isNew {
+				t.Errorf("release %v, traced %t: got method %d and the reply %q", oldest, rec.IsTracing(), link.method, link.reply)
+			}
+		}
+	}
+}
