@@ -116,7 +116,7 @@ func checkTracedRoutes(t *testing.T, nodes []*Node) {
 		"PUT /kv/b/k?w=2": "hidden", "GET /kv/b/k?r=2": "", "DELETE /kv/b/k?overwrite=true": "", "GET /kv/b?include=values": "",
 		"POST /counter/b/c?w=2": `{"add": 1}`, "POST /set/b/s?w=2": `{"add": ["hidden"]}`, "GET /hash/b/h?field=hidden": "",
 		"GET /zset/b/z?count=true": "", "DELETE /set/b/s?w=2": "", "GET /expire/b/k?r=2": "", "GET /kv/h/x?exact=true": "",
-		"POST /batch?w=2": `{"atomic": true, "requests": [{"put": "h/a", "value": "hidden"}]}`,
+		"POST /batch?w=2": `{"atomic": true, "requests": [{"put": "h/a", "value": "hidden", "overwrite": true}]}`,
 	} {
 		got := traceRequest(t, nodes[0], nodes[1], line, body)
 		if got.Quorum.N != 3 || !slices.ContainsFunc(got.Events, func(e trace.Event) bool { return e.PeerMicroseconds > 0 }) {
