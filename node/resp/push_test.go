@@ -27,7 +27,7 @@ func TestSlowSubscribersAreDropped(t *testing.T) {
 				Gate: access.NewGate(access.Config{Table: open, Now: time.Now}),
 			},
 			conns: listener.New[*client](zap.NewNop()), port: listener.Port{MaxConns: 100, PreAuth: preauth.New(100, new(preauth.KnownSources))},
-			workers: workerpool.New(),
+			workers: workerpool.New(), base: t.Context(),
 		}
 		listen := func(channel string) (c *client, far net.Conn) {
 			near, far := net.Pipe()

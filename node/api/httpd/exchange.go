@@ -82,7 +82,7 @@ var exchanges = sync.Pool{New: func() any {
 
 func (s *Server) newExchange(c *conn) *Exchange {
 	x, _ := exchanges.Get().(*Exchange)
-	x.server, x.conn, x.Began, x.recording = s, c, time.Now(), c.recording
+	x.server, x.conn, x.Began = s, c, time.Now()
 	return x
 }
 

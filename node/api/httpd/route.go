@@ -138,6 +138,7 @@ const noRoute = "none"
 func (s *Server) dispatchRequest(x *Exchange) {
 	label := noRoute
 	s.metrics.inFlight.Inc()
+	x.recording = x.conn.recording
 	x.recording.recorder.Reset(x.Began)
 	defer func() {
 		if p := recover(); p != nil {
