@@ -366,9 +366,10 @@ func (e *exchange) streamBatch(ctx context.Context, diffs []leafDiff) {
 	})
 }
 
-// isRebalancing reports whether the exchange copies the partition for a new layout, rather than to repair it.
+// isRebalancing reports whether the exchange copies the partition for a new layout, rather than to repair it. A node that
+// has lost its whole disk is replaced through a new layout too, but restoring its replicas is a repair.
 func (e *exchange) isRebalancing(partition uint16) bool {
-	return e.catchUp && e.rounds.needsMerge(e.ownership.digest, partition, e.peer)
+	return e.catchUp && !e.ownership.restoring && e.rounds.needsMerge(e.ownership.digest, partition, e.peer)
 }
 
 // listLeaves queues Merkle leaves to be compared key by key.

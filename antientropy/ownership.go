@@ -64,6 +64,8 @@ type ownershipMap struct {
 	owned  []ownedPartition // sorted by partition
 	peers  []peerShares     // sorted by node ID
 	absent []kv.NodeID      // see listAbsent
+	// restoring is set while a layout still lists a removed node as a replica of one of these partitions.
+	restoring bool
 }
 
 // peerShares lists the partitions that this node shares with one peer.
@@ -80,6 +82,7 @@ func newOwnershipMap(v ring.View, self kv.NodeID) *ownershipMap {
 			continue
 		}
 		t.owned = append(t.owned, ownedPartition{uint16(p), owners})
+		t.restoring = t.restoring || hasLostReplica(v, ring.Partition(p), owners)
 		for _, id := range owners {
 			if least, ok := minSharedNInView(v, ring.Partition(p), self, id); ok {
 				t.addShare(id, sharedPartition{uint16(p), least})
@@ -87,6 +90,12 @@ func newOwnershipMap(v ring.View, self kv.NodeID) *ownershipMap {
 		}
 	}
 	return t
+}
+
+// hasLostReplica reports whether an active layout lists a replica of p that is not among the remaining owners.
+func hasLostReplica(v ring.View, p ring.Partition, remaining []kv.NodeID) bool {
+	isLost := func(id kv.NodeID) bool { return !slices.Contains(remaining, id) }
+	return slices.ContainsFunc(v.Active(), func(l *ring.Layout) bool { return slices.ContainsFunc(l.Owners(p), isLost) })
 }
 
 func (t *ownershipMap) addShare(id kv.NodeID, s sharedPartition) {

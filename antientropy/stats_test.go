@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/repairlog"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
 )
 
 // sumRepairs returns how many keys the nodes count as repaired, and how many their logs show for the given reason.
@@ -71,4 +73,25 @@ func TestWriteThatOvertakesABulkPullIsNotCounted(t *testing.T) {
 			t.Errorf("got %+v and the error %v", s, err)
 		}
 	})
+}
+
+func TestRebalancingIsCountedOnlyIfItRestoresReplicas(t *testing.T) {
+	for reason, tc := range map[string]struct {
+		gone []kv.NodeID
+		want uint64
+	}{repairlog.Rebalancing: {nil, 0}, repairlog.CatchUp: {[]kv.NodeID{2}, 50}} {
+		withCluster(t, 1, 3, 4, func(c *cluster) {
+			before := viewOf(c.t, layoutOf(c.t, 1, nil, 4, 2))
+			for i := range 50 {
+				c.nodes[1].merge(keyAt(i), c.nodes[0].write(keyAt(i), 3, nil))
+			}
+			for _, n := range c.nodes {
+				n.setView(before.Ahead(ring.Prospect{Proposed: nextLayout(c.t, before, 3), Gone: tc.gone}))
+			}
+			time.Sleep(10 * time.Second)
+			if counted, logged := c.sumRepairs(reason); counted != tc.want || logged != 50 {
+				t.Errorf("%s: of 50 keys, %d were counted and %d logged", reason, counted, logged)
+			}
+		})
+	}
 }
