@@ -49,6 +49,8 @@ type Config struct {
 	// Replaying reports whether hinted handoff from or to this node is running. Anti-entropy then waits,
 	// instead of searching for writes that the hints will deliver anyway. It must not block, and may be nil.
 	Replaying func() bool
+	// Suspended reports whether routine exchanges must not start. Catching up and manual repairs are not affected. It may be nil.
+	Suspended func() bool
 	// SchedulerLag returns how late timers fire on this node, which shows how busy its CPUs are. It returns 0
 	// if the node has no clients, and must not block. If it is nil, the lag is taken to be 0.
 	SchedulerLag func() time.Duration
@@ -231,6 +233,7 @@ func (x *Exchanger) planTasks(s *schedule) []task {
 		return nil
 	}
 	s.updateDistances(x.Peers.RoundTrip)
+	s.suspended = x.Suspended != nil && x.Suspended()
 	behind := 0
 	tasks := s.nextTasks(now, x.Peers.Connected, func(h ownedPartition) []kv.NodeID {
 		unmerged, _ := x.Node.PendingSources(h.partition, h.owners)

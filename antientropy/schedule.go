@@ -15,6 +15,7 @@ type schedule struct {
 	interval, shortInterval time.Duration
 	parallel                int
 	seed                    uint64
+	suspended               bool // see [Config.Suspended]
 
 	ownership  *ownershipMap
 	peers      []*peerPlan // in the same order as ownership.peers
@@ -176,7 +177,7 @@ func (s *schedule) nextTasks(now time.Time, connected func(kv.NodeID) bool, sour
 		return tasks
 	}
 	for _, p := range byUrgency {
-		if s.running >= s.parallel {
+		if s.suspended || s.running >= s.parallel {
 			break
 		}
 		if !p.connected || p.regular.running || !p.regular.isReady(now) {

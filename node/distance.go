@@ -11,13 +11,17 @@ import (
 	"github.com/starling-kv/starling/node/membership"
 )
 
+func (n *Node) openDevFaults() *devcluster.FaultFile {
+	return &devcluster.FaultFile{Path: n.cfg.DevFaults}
+}
+
 // newPeerDialer returns a function that connects to peer ports with [Config.DevLatency] and [Config.DevFaults] applied.
 // Without them it returns nil, and the transport uses plain sockets.
 func (n *Node) newPeerDialer() func(ctx context.Context, network, address string) (net.Conn, error) {
 	if n.cfg.DevLatency == 0 && n.cfg.DevFaults == "" {
 		return nil
 	}
-	faults := &devcluster.FaultFile{Path: n.cfg.DevFaults}
+	faults := n.openDevFaults()
 	return func(ctx context.Context, network, address string) (net.Conn, error) {
 		var distance time.Duration
 		if !n.isInOwnZone(address) {
@@ -36,7 +40,7 @@ func (n *Node) newGossipFilter() func(address string) bool {
 	if n.cfg.DevFaults == "" {
 		return nil
 	}
-	faults := &devcluster.FaultFile{Path: n.cfg.DevFaults}
+	faults := n.openDevFaults()
 	return func(address string) bool {
 		cut, _ := faults.LookUpLink(n.cfg.Gossip, address)
 		return cut

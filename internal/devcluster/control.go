@@ -36,6 +36,9 @@ const (
 	OpPartition Op = "partition" // cuts the named nodes off from all others
 	OpSlow      Op = "slow"      // delays the connections of the named nodes; see [SendDelay]
 	OpHeal      Op = "heal"      // ends all partitions and delays
+
+	OpAntiEntropyOff Op = "anti-entropy-off" // keeps all nodes from starting periodic exchanges; takes no name
+	OpAntiEntropyOn  Op = "anti-entropy-on"  // undoes OpAntiEntropyOff
 )
 
 var (
@@ -72,8 +75,18 @@ func (s *supervisor) handleRequest(ctx context.Context, req request) bool {
 	case OpPartition, OpSlow, OpHeal:
 		req.reply <- s.changeNetwork(req)
 		return false
-	case OpWipe, OpRestart, OpKill, OpPause, OpResume, OpLeave, OpForget:
+	case OpAntiEntropyOff, OpAntiEntropyOn:
+		s.antiEntropyOff = req.op == OpAntiEntropyOff
+		req.reply <- s.writeFaults()
+		return false
+	default:
+		s.handleNodeRequest(ctx, req)
+		return false
 	}
+}
+
+// handleNodeRequest performs or starts an operation on one named node.
+func (s *supervisor) handleNodeRequest(ctx context.Context, req request) {
 	c, err := s.findChild(req.name)
 	switch {
 	case err != nil:
@@ -91,10 +104,11 @@ func (s *supervisor) handleRequest(ctx context.Context, req request) bool {
 		req.reply <- c.setPaused(req.op == OpPause)
 	case req.op == OpForget:
 		s.forgetNode(c, req.reply)
-	default:
+	case req.op == OpKill:
 		s.killChild(c, req.reply)
+	default:
+		req.reply <- fmt.Errorf("unknown operation %q: start starling dev from the same binary as this command", req.op)
 	}
-	return false
 }
 
 func (s *supervisor) findChild(name string) (*child, error) {
@@ -138,7 +152,12 @@ func (s *supervisor) removeChild(c *child) error {
 }
 
 func (s *supervisor) restartChild(ctx context.Context, c *child, d replyChan) {
-	c.onReady = append(c.onReady, d)
+	if s.isInMinority(c) { // waiting for readiness would only time out
+		d <- fmt.Errorf("node %s is starting, but its side of the network partition has no majority: "+
+			"it will be ready after starling dev heal", c.node.Name)
+	} else {
+		c.onReady = append(c.onReady, d)
+	}
 	if c.state != stateDown {
 		c.restartOnExit = true
 		s.stopChild(c)
@@ -212,7 +231,7 @@ func (s *supervisor) childStatus(c *child) Status {
 		now = statePaused
 	}
 	return Status{
-		Name: n.Name, State: string(now), PID: c.pid(), Fault: c.fault,
+		Name: n.Name, State: string(now), PID: c.pid(), Fault: c.fault, AntiEntropyOff: s.antiEntropyOff,
 		Client: "http://" + n.Listen, Admin: "http://" + n.Admin, Redis: n.Redis, Log: s.Workspace.Log(n.Name),
 	}
 }

@@ -12,7 +12,7 @@ import (
 )
 
 // MaxDelay is the longest round trip that [OpSlow] adds. Far above it, the nodes could not connect.
-const MaxDelay = time.Second
+const MaxDelay = 500 * time.Millisecond
 
 // faultsMaxAge is how long a node may use the fault file before it reads the file again. The supervisor waits this long
 // after a change, so the change is in force on every node when its command returns, even on a node that is paused.
@@ -31,32 +31,49 @@ func (f Fault) Delay() time.Duration {
 	return time.Duration(f.DelayMS * float64(time.Millisecond)).Round(time.Microsecond)
 }
 
-// FaultFile is a node's view of the file in which the supervisor lists the faults by peer and gossip address. The file is the
-// only way to give a node a fault, and it outlasts the node's restarts. A FaultFile is safe for concurrent use.
+// FaultFile is a node's view of the file in which the supervisor lists the faults. The file is the only way to give a node a
+// fault, and it outlasts the node's restarts. A FaultFile is safe for concurrent use.
 type FaultFile struct {
-	Path string
+	Path string // if empty, there are no faults
 
-	mu        sync.Mutex
-	readAt    time.Time
-	byAddress map[string]Fault
+	mu     sync.Mutex
+	readAt time.Time
+	known  faultTable
+}
+
+// faultTable is the content of the fault file.
+type faultTable struct {
+	ByAddress      map[string]Fault `json:"by_address"` // has each node's peer address and its gossip address
+	AntiEntropyOff bool             `json:"anti_entropy_off"`
 }
 
 // LookUpLink reports whether the link between two addresses is cut, and the time to add to its round trips.
 func (f *FaultFile) LookUpLink(from, to string) (cut bool, delay time.Duration) {
+	faults := f.readTable().ByAddress
+	a, b := faults[from], faults[to]
+	return a.Side != b.Side, max(a.Delay(), b.Delay())
+}
+
+// IsAntiEntropyOff reports whether [OpAntiEntropyOff] is in force.
+func (f *FaultFile) IsAntiEntropyOff() bool { return f.readTable().AntiEntropyOff }
+
+func (f *FaultFile) readTable() faultTable {
+	if f.Path == "" {
+		return faultTable{}
+	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if now := time.Now(); now.Sub(f.readAt) >= faultsMaxAge {
 		f.readAt = now
-		var current map[string]Fault
+		var current faultTable
 		if b, err := os.ReadFile(f.Path); err == nil && json.Unmarshal(b, &current) == nil { // otherwise the known faults stay
-			f.byAddress = current
+			f.known = current
 		}
 	}
-	a, b := f.byAddress[from], f.byAddress[to]
-	return a.Side != b.Side, max(a.Delay(), b.Delay())
+	return f.known
 }
 
-// changeNetwork performs [OpPartition], [OpSlow] or [OpHeal], and returns once all nodes act on the change.
+// changeNetwork performs [OpPartition], [OpSlow] or [OpHeal].
 func (s *supervisor) changeNetwork(req request) error {
 	if s.starting {
 		return errStarting
@@ -82,7 +99,6 @@ func (s *supervisor) changeNetwork(req request) error {
 	if err := s.writeFaults(); err != nil {
 		return err
 	}
-	time.Sleep(faultsMaxAge)
 	*req.list = s.listStatuses()
 	s.Report(Event{Kind: EventNetwork, Network: DescribeNetwork(*req.list)})
 	return nil
@@ -111,12 +127,26 @@ func (s *supervisor) planFault(req request, named []*child) (func(*Fault), error
 	}
 }
 
+// writeFaults replaces the fault file, and returns once all nodes act on its content.
 func (s *supervisor) writeFaults() error {
 	byAddress := make(map[string]Fault)
 	for _, c := range s.children {
 		byAddress[c.node.Peer], byAddress[c.node.Gossip] = c.fault, c.fault
 	}
-	return replaceJSON(s.Workspace.Faults(), byAddress)
+	err := replaceJSON(s.Workspace.Faults(), faultTable{byAddress, s.antiEntropyOff})
+	time.Sleep(faultsMaxAge)
+	return err
+}
+
+// isInMinority reports whether a network partition leaves c with at most half of the nodes.
+func (s *supervisor) isInMinority(c *child) bool {
+	together := 0
+	for _, other := range s.children {
+		if other.fault.Side == c.fault.Side {
+			together++
+		}
+	}
+	return 2*together <= len(s.children)
 }
 
 // DescribeNetwork summarizes the network faults of a cluster in one line, such as "partitioned into n1,n2 | n3".

@@ -69,6 +69,8 @@ type Status struct {
 	Admin  string `json:"admin"`
 	Redis  string `json:"redis,omitempty"`
 	Log    string `json:"log"`
+
+	AntiEntropyOff bool `json:"anti_entropy_off,omitempty"`
 }
 
 // Workspace returns the directory in which the node's cluster keeps its files.
@@ -87,6 +89,8 @@ type supervisor struct {
 	helpers   sync.WaitGroup
 	http      *http.Client
 	onStopped []replyChan // notified when all nodes have exited
+
+	antiEntropyOff bool
 }
 
 // Run starts the nodes of cfg and supervises them until ctx is canceled or an [OpStop] request arrives on

@@ -77,6 +77,8 @@ type Options struct {
 	FormerID kv.NodeID
 	// JoinManual prevents a node that is not a member from joining the cluster automatically.
 	JoinManual bool
+	// IsAntiEntropyOff, if set, reports whether starling dev has turned periodic anti-entropy off.
+	IsAntiEntropyOff func() bool
 	// RequireAuth turns authentication on for the cluster. It has no effect once an operator has explicitly
 	// turned authentication on or off.
 	RequireAuth bool

@@ -97,7 +97,7 @@ func (c *Core) initRepairs() {
 		Peers: c.client, Mover: c.client,
 		StoreBusy: c.IsBusy, Replaying: c.isReplayingHints, SchedulerLag: c.schedulerLag, Now: time.Now, Random: c.world.Random,
 		Log: log.Named("antientropy"), RepairLog: r.repairLog,
-		Interval: o.Exchange, RecheckDelay: o.SecondLook, ScrubPeriod: o.Scrub,
+		Interval: o.Exchange, RecheckDelay: o.SecondLook, ScrubPeriod: o.Scrub, Suspended: c.opts.IsAntiEntropyOff,
 	})
 	r.responder = antientropy.NewResponder(antientropy.ResponderConfig{
 		Self: c.id, View: c.pendingLayouts.AntiEntropyView, Local: adapter, Fallback: adapter, Tracker: adapter,
