@@ -104,6 +104,7 @@ func TestTraces(t *testing.T) {
 		t.Fatal(res.body)
 	}
 	t.Run("routes", func(t *testing.T) { checkTracedRoutes(t, nodes) })
+	t.Run("forward", func(t *testing.T) { checkForwardTrace(t, findReplicas(t, nodes, "b/forwarded")) })
 	t.Run("home", func(t *testing.T) { checkHomeTrace(t, findReplicas(t, nodes, "h/k")) })
 	t.Run("redis", func(t *testing.T) { checkRedisWaits(t, nodes) })
 	t.Run("read repair", func(t *testing.T) { checkRepairTrace(t, findReplicas(t, nodes, "b/stale")) })
@@ -136,6 +137,18 @@ func checkTracedRoutes(t *testing.T, nodes []*Node) {
 		res := doRequest(t, http.MethodGet, nodes[2].AdminURL()+"/v1"+target, nil, nil)
 		if got := fmt.Sprint(res.status, res.header.Get(schema.HeaderTrace) != ""); got != want {
 			t.Errorf("%s: got the status and trace %s, want %s", target, got, want)
+		}
+	}
+}
+
+// checkForwardTrace expects the commits of all replicas, although the coordinating one replies after the first.
+func checkForwardTrace(t *testing.T, ordered []*Node) {
+	t.Helper()
+	got := traceRequest(t, ordered[3], ordered[0], "PUT /kv/b/forwarded?w=1", "hidden")
+	findEvent(t, got, trace.KindForward, ordered[3], nil)
+	for _, replica := range ordered[:3] {
+		if e := findEvent(t, got, trace.KindSync, replica, nil); e.Parent == 0 || e.Pending {
+			t.Errorf("got the commit %+v", e)
 		}
 	}
 }
