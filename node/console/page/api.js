@@ -21,10 +21,11 @@ export function setToken(token) {
 
 // RequestError reports a failed request. status is the HTTP status, or 0 if the node did not respond.
 export class RequestError extends Error {
-  constructor(status, details) {
+  constructor(status, details, headers) {
     super(details.code === 'no_route' ? 'the node runs an older release, which lacks this feature' : details.message ?? 'the node is not responding');
     if (details.outcome === 'unknown') this.message += '; the change may still take effect';
     this.status = status;
+    this.headers = headers;
     this.code = details.code;
     this.outcome = details.outcome;
   }
@@ -45,7 +46,7 @@ export async function request(method, path, { body, headers = {}, timeout = 1500
   try {
     details = await response.json();
   } catch { /* a proxy may send an error body that is not JSON */ }
-  throw new RequestError(response.status, { message: `status ${response.status}`, ...details });
+  throw new RequestError(response.status, { message: `status ${response.status}`, ...details }, response.headers);
 }
 
 export const get = async (path, options) => (await request('GET', path, options)).json();

@@ -1,5 +1,6 @@
 import { get, hasToken, setToken } from './api.js';
 import { h, morphChildren } from './dom.js';
+import { buildFaultNotice, fetchProcesses } from './faults.js';
 import { clusterHealth } from './health.js';
 import { statusIcon } from './icons.js';
 import * as cluster from './cluster.js';
@@ -15,7 +16,7 @@ const pollInterval = 2000; // milliseconds between polls
 const [top, main, foot] = ['top', 'main', 'foot'].map((id) => document.getElementById(id));
 
 // visit counts the user's navigations, so that a page can tell when it has been opened again.
-const state = { nodes: null, failed: null, route: [], visit: 0, others: [], draw, refresh };
+const state = { nodes: null, processes: [], failed: null, route: [], visit: 0, others: [], draw, refresh };
 
 const currentPage = () => pages[state.route[0]] ?? cluster;
 
@@ -46,7 +47,7 @@ function header(page) {
 function content(page) {
   if (state.failed?.status === 401 || state.failed?.status === 403) return [loginForm()];
   if (!state.nodes) return state.failed ? [unreachableNotice()] : [h('p', { class: 'muted' }, 'Loading …')];
-  return [state.failed && unreachableNotice(), state.pageError && h('p', { class: 'notice bad' }, state.pageError), ...page.view(state)].flat().filter(Boolean);
+  return [state.nodes.dev && buildFaultNotice(state), state.failed && unreachableNotice(), state.pageError && h('p', { class: 'notice bad' }, state.pageError), ...page.view(state)].flat().filter(Boolean);
 }
 
 // unreachableNotice reports that the node serving this page is not responding, and links to the console on other nodes.
@@ -97,6 +98,7 @@ async function poll() {
     state.nodes = await get('/nodes');
     state.failed = null;
     state.others = otherConsoles(state.nodes);
+    state.processes = state.nodes.dev ? await fetchProcesses() : [];
   } catch (error) {
     state.failed = error;
   }

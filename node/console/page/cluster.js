@@ -1,6 +1,7 @@
-import { get, post } from './api.js';
+import { post } from './api.js';
 import { runAction, showToast } from './dialog.js';
 import { bytes, count, h, latency, plural, duration, svg } from './dom.js';
+import { buildFaultCard } from './faults.js';
 import { compareNames, nodeStatus, replicaCounts, findingsOf, clusterHealth } from './health.js';
 import { resourcesCard } from './resources.js';
 import { ring } from './ring.js';
@@ -8,14 +9,10 @@ import { statusIcon } from './icons.js';
 import { table } from './table.js';
 
 let selected = '';
-let processes = new Map(); // the node processes under "starling dev", by node name
 
 export const title = 'Cluster';
 
-export async function load(state) {
-  // Only admins may control the processes. Other users see the page without those buttons.
-  processes = state.nodes.dev ? new Map((await get('/dev').catch(() => [])).map((p) => [p.name, p])) : new Map();
-}
+const findProcess = (state, node) => state.processes.find((p) => p.name === node.name);
 
 function toggleSelected(name, redraw) {
   selected = selected === name ? '' : name;
@@ -73,7 +70,7 @@ function devAction(node, op, done, state) {
 }
 
 function actions(node, state) {
-  const process = processes.get(node.name);
+  const process = findProcess(state, node);
   if (!process) return null;
   const button = (op, word, done, name) => h('button', { class: name, onclick: devAction(node, op, done, state), 'aria-label': `${word} ${node.name}`, 'data-op': op }, word);
   if (process.state === 'down') return button('restart', 'Start', 'is ready');
@@ -92,7 +89,7 @@ function pendingHints(nodes, name) {
 function nodeRow(node, state) {
   const { level, word } = nodeStatus(node);
   const hints = pendingHints(state.nodes, node.name);
-  const paused = processes.get(node.name)?.state === 'paused';
+  const paused = findProcess(state, node)?.state === 'paused';
   const cell = (label, ...content) => h('td', { 'data-label': label }, content);
   return h('tr', { class: node.name === selected && 'chosen', 'data-node': node.name, 'data-level': level },
     h('th', { scope: 'row' }, statusIcon(level), node.name, node.name === state.nodes.node && h('small', { title: 'This node serves the page' }, 'this node')),
@@ -125,6 +122,7 @@ export function view(state) {
       h('section', { class: 'card center' }, ring(nodes, { selected, onSelect: (name) => toggleSelected(name, state.draw) }),
         h('p', { class: 'muted' }, 'Each arc is a node. Its length shows the node’s share of the partitions.')),
       h('div', { class: 'stack' }, findingsCard(nodes), replicaCard(nodes), rebalanceCard(nodes.change), roundTripCard(nodes))),
+    buildFaultCard(state),
     nodeTable(state),
     resourcesCard(state),
   ];

@@ -6,6 +6,7 @@ import { joinNames, respondingMembers } from './health.js';
 import { percentEncode, printable } from './names.js';
 import { silentNodes, table } from './table.js';
 import { bytesOf } from './value.js';
+import { describeQuorum, describeWait } from './waterfall.js';
 
 const levels = ['debug', 'info', 'warn', 'error'];
 const timeout = 3000; // milliseconds; a node that hangs must not hold up the page
@@ -30,7 +31,7 @@ function keyText(bucket, key) {
   return `${bucket}/${text.length > maxName ? `${text.slice(0, maxName)} …` : text}`;
 }
 
-const keyLink = (bucket, key) => h('a', { class: 'name', href: `#/key/${bucket}/${percentEncode(bytesOf(key))}` }, keyText(bucket, key));
+export const keyLink = (bucket, key) => h('a', { class: 'name', href: `#/key/${bucket}/${percentEncode(bytesOf(key))}` }, keyText(bucket, key));
 
 function hotKeysCard() {
   return h('section', { class: 'card wide', id: 'hotkeys' }, h('h2', {}, 'Hot keys', h('small', {}, 'estimated from samples of the last minute')),
@@ -45,9 +46,11 @@ function slowRow(entry) {
   const [key, ...others] = entry.keys ?? [];
   return [
     clock(Date.parse(entry.at) / 1000), latency(entry.microseconds / 1e6), entry.node,
-    [entry.command, entry.status && ` (${entry.status})`, entry.pipelined && ` (pipeline of ${count(entry.pipelined)})`],
+    [entry.command, entry.status && ` (${entry.status})`, entry.pipelined && ` (pipeline of ${count(entry.pipelined)})`, ' ', h('small', {}, describeQuorum(entry))],
     key === undefined ? entry.bucket ?? '–' : [keyLink(entry.bucket, key), others.length > 0 && ` and ${others.length} more`],
-    h('span', { class: 'name' }, [entry.client, entry.client_name && printable(bytesOf(entry.client_name))].filter(Boolean).join(' ') || '–'),
+    describeWait(entry) || '–',
+    h('span', { class: 'name' }, [entry.client, entry.client_name && printable(bytesOf(entry.client_name))].filter(Boolean).join(' ') || '–',
+      entry.traceparent && h('small', { title: `traceparent ${entry.traceparent}` }, `trace ${entry.traceparent.split('-')[1]}`)),
   ];
 }
 
@@ -55,7 +58,7 @@ function slowLogCard() {
   const thresholds = [...new Set(Object.values(slowLog.value?.thresholds ?? {}))];
   return h('section', { class: 'card wide', id: 'slowlog' }, h('h2', {}, 'Slow log', thresholds.length > 0 && h('small', {}, `the latest requests that took longer than ${thresholds.join(' or ')}`)),
     slowLog.view(({ entries, silent }) => [
-      entries?.length > 0 ? table(['Time', 'Duration', 'Node', 'Request', 'Key', 'Client'], entries.map(slowRow))
+      entries?.length > 0 ? table(['Time', 'Duration', 'Node', 'Request', 'Key', 'Waited longest for', 'Client'], entries.map(slowRow))
         : h('p', { class: 'muted' }, 'No slow requests were recorded in the buckets that you may read.'),
       silentNodes(silent, 'is not included'),
     ]));

@@ -13,11 +13,16 @@ import { deriveValue, fetchVersion, replaceValues } from './versions.js';
 /** @type {{ path: string, editor: Editor } | null} */
 let editing = null;
 
+/** @param {import('./versions.js').Version} version */
+export function checkEditable({ values }) {
+  if (values.length > 1) throw new Error('The key has siblings. Resolve them instead.');
+  if (!values.every(isEditable)) throw new Error(`Only uncompressed text of up to ${bytes(maxEditableBytes)} can be edited here. Use starling get and starling put.`);
+}
+
 /** @type {(state: State, path: string) => Promise<void>} */
 async function startEditing(state, path) {
   const opened = await fetchVersion(path);
-  if (opened.values.length > 1) throw new Error('The key now has siblings. Resolve them instead.');
-  if (!opened.values.every(isEditable)) throw new Error(`Only uncompressed text of up to ${bytes(maxEditableBytes)} can be edited here. Use starling get and starling put.`);
+  checkEditable(opened);
   let { etag } = opened;
   /** @type {(data: Uint8Array, contentType: string) => Promise<void>} */
   const store = async (data, contentType) => {

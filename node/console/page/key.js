@@ -5,6 +5,8 @@ import { buildEditorCard, buildKeyActions } from './edit.js';
 import { joinNames } from './health.js';
 import { statusIcon } from './icons.js';
 import { checkAddressable, decodeKeyPath, parseTyped, percentEncode, splitPath } from './names.js';
+import { drawKeyRing } from './ring.js';
+import { buildTraceCard } from './trace.js';
 import { decodeBase64, preview } from './value.js';
 
 export const title = 'Key';
@@ -55,7 +57,7 @@ function columnsOf({ explanation, records }) {
   return explanation.preference.filter((p) => p.owner || hasData(p)).map((p) => {
     const record = records.get(p.node)?.record ?? records.get(p.node)?.hints[0];
     return {
-      ...p, clock: new Map(record?.clock.map((dot) => [dot.actor, dot.counter])), known: records.has(p.node),
+      ...p, clock: new Map(record?.clock.map((dot) => [dot.actor, dot.counter])), known: records.has(p.node), actor: record?.mine?.actor,
       dots: new Map(record ? record.siblings.map((s) => [dotOf(s.dot), s]) : p.siblings?.map((s) => [s.dot, s])),
     };
   });
@@ -84,6 +86,13 @@ function collectionRows(columns, differ) {
   })));
 }
 
+// labelActor names an entry of the version vector. A replica remembers only its latest actor for a key, so the entries
+// that it wrote before a restart may have no node name.
+function labelActor(actor, columns) {
+  const node = columns.find((c) => c.actor === actor)?.node;
+  return [h('span', { class: 'muted' }, 'version vector entry '), h('code', { title: `Actor ${actor}` }, node ?? actor.slice(0, 6))];
+}
+
 function versionTable(columns, differ) {
   const dots = new Map(columns.flatMap((c) => [...c.dots]));
   const actors = [...new Set(columns.flatMap((c) => [...c.clock.keys()]))].sort();
@@ -95,7 +104,7 @@ function versionTable(columns, differ) {
         h('th', { scope: 'row' }, siblingLabel(s), h('small', {}, [s.kind === 'value' && bytes(s.length), s.content_type, s.modified && ago(s.modified)].filter(Boolean).join(', '))),
         columns.map((c) => versionCell(c, dot)))),
       collectionRows(columns, differ),
-      actors.map((actor) => h('tr', { class: 'clock' }, h('th', { scope: 'row' }, h('span', { class: 'muted' }, 'vector clock entry '), h('code', { title: actor }, actor.slice(0, 6))),
+      actors.map((actor) => h('tr', { class: 'clock' }, h('th', { scope: 'row' }, labelActor(actor, columns)),
         columns.map((c) => {
           const counter = c.clock.get(actor) ?? 0;
           return h('td', { class: c.known && counter < newest(actor) && 'behind' }, c.known ? counter : '?');
@@ -137,9 +146,17 @@ export function view(state) {
   const columns = columnsOf(shown);
   const differ = shown.explanation.collections_differ ?? [];
   const { level, text } = summary(columns, differ);
-  return [...head, valuesCard(path, shown.contents), buildEditorCard(state, path), ...shown.collections.map(collectionCard), h('section', { class: 'card' },
-    h('h2', {}, 'Replicas'),
-    h('p', { class: 'line' }, statusIcon(level), h('span', {}, text)),
-    columns.some(hasData) && versionTable(columns, differ),
-    h('p', { class: 'muted' }, `Partition ${shown.explanation.partition}, replication factor ${shown.explanation.n}.`))];
+  return [
+    ...head, valuesCard(path, shown.contents), buildEditorCard(state, path), ...shown.collections.map(collectionCard),
+    h('div', { class: 'pair' },
+      h('section', { class: 'card center' }, state.nodes.copies && drawKeyRing(state.nodes, shown.explanation.partition, columns),
+        h('p', { class: 'muted note' }, `The key hashes to partition ${shown.explanation.partition} (the dot). Its replicas are numbered in order of preference.`,
+          columns.some((c) => !c.owner) && ' Dashed lines lead to fallback nodes.')),
+      h('section', { class: 'card' },
+        h('h2', {}, 'Replicas'),
+        h('p', { class: 'line' }, statusIcon(level), h('span', {}, text)),
+        columns.some(hasData) && versionTable(columns, differ),
+        h('p', { class: 'muted' }, `Partition ${shown.explanation.partition}, replication factor ${shown.explanation.n}.`))),
+    buildTraceCard(state, path, shown.explanation.n),
+  ];
 }

@@ -7,6 +7,7 @@ import { compareNames, joinNames, respondingMembers } from './health.js';
 import { statusIcon } from './icons.js';
 import { aggregate, historyFeed } from './history.js';
 import { decodeKeyPath } from './names.js';
+import { buildRepairLogCard, loadRepairLog } from './repairlog.js';
 import { table } from './table.js';
 
 export const title = 'Repairs';
@@ -23,6 +24,7 @@ export async function load(state) {
   const [pages] = await Promise.all([
     now === fingerprint ? null : Promise.all(affected.map(async (n) => [n.name, await get(nodePath(n.name, `/quarantine?limit=${shownRecords}`))])),
     historyFeed.update(),
+    loadRepairLog(),
   ]);
   if (pages) [quarantined, fingerprint] = [new Map(pages), now];
 }
@@ -113,5 +115,5 @@ function quarantineCard(state) {
 }
 
 export function view(state) {
-  return [h('h1', {}, 'Repairs'), rebalanceCard(state.nodes.change), hintsSection(state, chartWidth(1)), antiEntropyCard(state), quarantineCard(state)];
+  return [h('h1', {}, 'Repairs'), rebalanceCard(state.nodes.change), buildRepairLogCard(state), hintsSection(state, chartWidth(1)), antiEntropyCard(state), quarantineCard(state)];
 }

@@ -19,7 +19,7 @@ const truncate = (name, maxLength) => (name.length > maxLength ? `${name.slice(0
 function label(turn, r, text, name) {
   const [x, y] = pointAt(turn, r);
   const side = Math.cos(2 * Math.PI * (turn - 0.25));
-  const anchor = name === 'zone' || Math.abs(side) < 0.3 ? 'middle' : side > 0 ? 'start' : 'end';
+  const anchor = name !== 'name' || Math.abs(side) < 0.3 ? 'middle' : side > 0 ? 'start' : 'end';
   return svg('text', { x, y, 'text-anchor': anchor, 'dominant-baseline': 'middle', class: name }, text);
 }
 
@@ -39,9 +39,11 @@ function layoutArcs(members) {
   });
 }
 
+const sortMembers = (state) => membersOf(state).sort((a, b) => (a.zone ?? '').localeCompare(b.zone ?? '') || compareNames(a, b));
+
 // ring draws one arc for each member, with a length proportional to the member's share of the partitions.
 export function ring(state, { selected, onSelect }) {
-  const members = membersOf(state).sort((a, b) => (a.zone ?? '').localeCompare(b.zone ?? '') || compareNames(a, b));
+  const members = sortMembers(state);
   const parts = layoutArcs(members);
   const zones = new Map();
   for (const p of parts) if (p.node.zone) zones.set(p.node.zone, { from: zones.get(p.node.zone)?.from ?? p.from, to: p.to });
@@ -60,4 +62,27 @@ export function ring(state, { selected, onSelect }) {
     ]),
     svg('text', { x: width / 2, y: height / 2 - 4, 'text-anchor': 'middle', class: 'figure' }, up === members.length ? `${up}` : `${up} of ${members.length}`),
     svg('text', { x: width / 2, y: height / 2 + 18, 'text-anchor': 'middle', class: 'unit' }, up === 1 ? 'node up' : 'nodes up'));
+}
+
+// drawKeyRing draws the same arcs as ring, and inside them the circle of partitions with a key's position. Lines lead from
+// there to the key's replicas, which are numbered in order of preference, and to the fallback nodes that hold its data.
+export function drawKeyRing(state, partition, holders) {
+  const partitions = state.copies.reduce((a, b) => a + b, 0);
+  const [turn, inner] = [(partition + 0.5) / partitions, 62];
+  const [x, y] = pointAt(turn, inner);
+  const description = `The key is in partition ${partition}, whose replicas are ${holders.filter((p) => p.owner).map((p) => p.node).join(', ')}`;
+  return svg('svg', { viewBox: `0 0 ${width} ${height}`, class: 'ring key-ring', role: 'img', 'aria-label': description },
+    svg('circle', { cx: width / 2, cy: height / 2, r: inner, class: 'zone-line' }),
+    layoutArcs(sortMembers(state)).map(({ node, from, to }) => {
+      const rank = holders.findIndex((p) => p.node === node.name);
+      const role = rank < 0 ? 'other' : holders[rank].owner ? 'replica' : 'fallback';
+      const [middle, { level, word }] = [(from + to) / 2, nodeStatus(node)];
+      return svg('g', { class: role, 'data-node': node.name },
+        svg('title', {}, `${node.name}: ${word}${node.zone ? `, zone ${node.zone}` : ''}`),
+        svg('path', { d: arc(from, to, radius), 'stroke-width': thickness, class: `arc ${level}` }),
+        rank >= 0 && svg('path', { d: `M${x},${y}L${pointAt(middle, radius - thickness / 2)}`, class: 'link' }),
+        role === 'replica' && label(middle, radius, rank + 1, 'rank'),
+        (rank >= 0 || (to - from) * 2 * Math.PI * radius > 14) && label(middle, radius + thickness / 2 + 12, truncate(node.name, 8), 'name'));
+    }),
+    svg('circle', { cx: x, cy: y, r: 7, class: 'position' }));
 }

@@ -19,10 +19,10 @@ const storedHeader = /^(content-type|content-encoding|x-starling-meta-.+)$/;
  * @param {string} path a percent-encoded "bucket/key"
  * @returns {Promise<Version>}
  */
-export async function fetchVersion(path) {
+export async function fetchVersion(path, query = '') {
   let response;
   try {
-    response = await request('GET', `/kv/${path}`, { headers: { Accept: 'multipart/mixed' } }); // JSON cannot carry metadata that is not UTF-8
+    response = await request('GET', `/kv/${path}${query}`, { headers: { Accept: 'multipart/mixed' } }); // JSON cannot carry metadata that is not UTF-8
   } catch (error) {
     if (error instanceof RequestError && error.code === 'not_found') return { path, values: [], context: '', etag: '' };
     throw error;
@@ -78,10 +78,11 @@ async function restoreExpiry(path, expires) {
  * @param {Version} version
  * @param {Value} value
  * @param {Record<string, string>} conditions
+ * @param {typeof request} send sends the write
  */
-export async function replaceValues({ path, values, context }, value, conditions = {}) {
+export async function replaceValues({ path, values, context }, value, conditions = {}, send = request) {
   const headers = { ...value.headers, ...conditions, ...(context && { 'X-Starling-Context': context }) };
-  const response = await request('PUT', `/kv/${path}${value.expires === Infinity ? '' : `?ttl=${formatTTL(value.expires)}`}`, { body: value.data, headers });
+  const response = await send('PUT', `/kv/${path}${value.expires === Infinity ? '' : `?ttl=${formatTTL(value.expires)}`}`, { body: value.data, headers });
   const count = Number(response.headers.get('X-Starling-Siblings') ?? 1);
   if (count === 1 && values.length > 0) {
     await restoreExpiry(path, value.expires).catch((error) => {
