@@ -15,6 +15,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/core"
@@ -125,6 +126,8 @@ type Config struct {
 
 	// SlowLogThreshold is the latency from which a request is recorded in the slow log. The default is 100 ms.
 	SlowLogThreshold time.Duration
+	// TraceExporter receives the traces of the requests that it samples. By default none are exported.
+	TraceExporter trace.CountingExporter `json:"-"`
 	// LogLevel is the level of the logger that is passed to [Start]. Operators can change it through the admin
 	// port. By default they cannot.
 	LogLevel *zap.AtomicLevel `json:"-"`

@@ -12,6 +12,7 @@ import (
 
 	"github.com/starling-kv/starling/hints"
 	"github.com/starling-kv/starling/internal/recovery"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -44,6 +45,7 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 		c.ClockOffset().Seconds())
 	c.collectAccess(emit)
 	c.collectCoordinator(emit)
+	c.collectTraceExport(emit)
 	c.collectWhatIf(emit)
 	c.collectStore(emit)
 	c.collectTransport(emit)
@@ -122,6 +124,18 @@ func (n *Node) collectCoordinator(emit emitter) {
 			emit.addGauge("coordinator_peer_p98_seconds", "This node's estimate of the 98th percentile of a peer's read latency.",
 				p98.Seconds(), "peer", m.Name)
 		}
+	}
+}
+
+func (n *Node) collectTraceExport(emit emitter) {
+	var s trace.ExportStats
+	if e := n.cfg.TraceExporter; e != nil {
+		s = e.Stats()
+	}
+	emit.addCounter("traces_exported_total", "Traces that the OpenTelemetry collector has accepted.", s.Sent)
+	for reason, count := range map[string]uint64{"send_failed": s.Failed, "queue_full": s.QueueFull, "rate_limit": s.RateLimited} {
+		emit.addCounter("traces_dropped_total", "Sampled requests that were not exported. The reason is send_failed, queue_full or rate_limit.",
+			count, "reason", reason)
 	}
 }
 

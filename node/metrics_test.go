@@ -84,6 +84,7 @@ var metricSections = []struct{ title, prefixes, notes string }{
 			"[home](buckets.md#linearizable-buckets-homes) is the replica that orders the writes to a linearizable key. The number of home terms\n" +
 			"should not keep growing while all nodes are up.",
 	},
+	{"Trace export", "traces_", "These stay at 0 unless the node [exports traces](tracing.md#export-to-opentelemetry)."},
 	{"Storage", "store_", ""},
 	{
 		"Disk corruption", "scrub_ store_corrupt_ store_lost_ store_mended_ antientropy_doubted_",

@@ -20,3 +20,10 @@ func TestImportsNeitherBadgerNorMemberlist(t *testing.T) {
 		}
 	}
 }
+
+func TestImportsNoOpenTelemetry(t *testing.T) {
+	out, err := exec.CommandContext(t.Context(), "go", "list", "-deps", ".").Output()
+	if err != nil || strings.Contains(string(out), "go.opentelemetry.io/") {
+		t.Errorf("client and clienttest must not depend on OpenTelemetry: %v\n%s", err, out)
+	}
+}

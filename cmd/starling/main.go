@@ -2,6 +2,24 @@
 // Run "starling --help" for a list of commands. Package cmd/starling/internal/cli implements them.
 package main
 
-import "github.com/starling-kv/starling/cmd/starling/internal/cli"
+import (
+	"context"
 
-func main() { cli.Main() }
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli"
+	"github.com/starling-kv/starling/cmd/starling/internal/traceexport"
+	"github.com/starling-kv/starling/node"
+)
+
+func main() { cli.Main(startExport) }
+
+// startExport is here so that no other package, or its tests, has to link OpenTelemetry's exporters.
+func startExport(ctx context.Context, cfg *node.Config, rate int, log *zap.Logger) (stop func()) {
+	e := traceexport.Start(ctx, traceexport.Options{Node: cfg.Name, Zone: cfg.Zone, Version: node.Version(), Rate: rate}, log.Named("otel"))
+	if e == nil {
+		return func() {}
+	}
+	cfg.TraceExporter = e
+	return e.Close
+}

@@ -103,11 +103,11 @@ Exit codes:
 }
 
 // Main runs the command in os.Args and exits the process.
-func Main() {
+func Main(startExport base.StartExportFunc) {
 	os.Exit(run(base.SignalContext(), &base.Env{
 		Stdin: os.Stdin, Stdout: os.Stdout, Stderr: os.Stderr,
 		IsTerminal: term.IsTerminal(int(os.Stderr.Fd())),
-		Now:        time.Now, Getenv: os.Getenv,
+		Now:        time.Now, Getenv: os.Getenv, StartExport: startExport,
 		StartNode: func(ctx context.Context, cfg node.Config, log *zap.Logger) (base.RunningNode, error) {
 			return node.Start(ctx, cfg, log)
 		},

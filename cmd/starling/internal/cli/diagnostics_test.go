@@ -59,7 +59,7 @@ func TestDiagnosticCommands(t *testing.T) {
 	expect("slowlog", 0, "No slow requests. The threshold is 1h0m0s")
 	expect("slowlog --threshold 1ns", 0, `n1 +1ns\nn2 +1ns`)
 	send("PUT", "/kv/carts/%1B%FF", "milk")
-	expect("slowlog", 0, `n2 .* http PUT /kv/ carts/%1B%FF \(status 204\)`)
+	expect("slowlog", 0, `n2 .* \w+ n[12] \(.*s\) +n=\d w=.* http PUT /kv/ carts/%1B%FF \(status 204\)`)
 	expect("slowlog --node n1", 0, "No slow requests")
 	expect("slowlog --reset", 0, `n2 +emptied`)
 	expect("slowlog -o json", 0, `"entries":\[\]`)

@@ -325,7 +325,7 @@ func TestMain(m *testing.M) {
 		os.Exit(run(context.Background(), w, os.Args[1:]))
 	}
 	if os.Getenv(roleVar) == "real" {
-		Main()
+		Main(nil)
 	}
 	trials.SetParallel(4)
 	// A memberlist probe in progress can outlive the shutdown by up to a second.

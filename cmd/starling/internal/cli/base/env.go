@@ -25,7 +25,12 @@ type Env struct {
 	Now            func() time.Time
 	Getenv         func(string) string
 	StartNode      func(context.Context, node.Config, *zap.Logger) (RunningNode, error)
+	StartExport    StartExportFunc // may be nil
 }
+
+// StartExportFunc sets cfg.TraceExporter if the environment names an OpenTelemetry collector. The rate is in traces per
+// second. The caller calls stop once the node has closed.
+type StartExportFunc func(ctx context.Context, cfg *node.Config, rate int, log *zap.Logger) (stop func())
 
 // RunningNode is the part of a started node that the serve command uses.
 type RunningNode interface {

@@ -117,4 +117,6 @@ type loggingFlags struct {
 	LogFormat string `enum:"json,console" default:"json" help:"Log format: json or console."`
 
 	SlowlogThreshold time.Duration `default:"100ms" help:"Record requests that take at least this long in the slow log."`
+
+	TraceExportRate int `default:"100" help:"Most traces per second for OpenTelemetry. Those with a traceparent count separately."`
 }

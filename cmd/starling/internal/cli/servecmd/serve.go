@@ -125,6 +125,15 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 	defer release()
 	ctx, stopDelay := delayShutdown(ctx, c.ShutdownDelay, log)
 	defer stopDelay()
+	if env.StartExport != nil {
+		stopExport := env.StartExport(ctx, &cfg, c.TraceExportRate, log)
+		defer stopExport()
+	}
+	return runNode(ctx, env, cfg, log)
+}
+
+// runNode starts the node, and starts it again if it has to rejoin the cluster with an empty disk.
+func runNode(ctx context.Context, env *base.Env, cfg node.Config, log *zap.Logger) error {
 	for {
 		n, err := env.StartNode(ctx, cfg, log)
 		if err != nil {
@@ -273,6 +282,8 @@ func (c *ServeCmd) checkRanges() error {
 		return base.Usagef("--scrub-every %v is too short: use at least 1s", c.ScrubEvery)
 	case c.RedisN < 0 || c.RedisN > kv.MaxN:
 		return base.Usagef("--redis-n %d is out of range: use 1 to %d replicas", c.RedisN, kv.MaxN)
+	case c.TraceExportRate < 1:
+		return base.Usagef("--trace-export-rate must be at least 1: to export nothing, set OTEL_TRACES_EXPORTER=none")
 	case c.RedisConnections < 0:
 		return base.Usagef("--redis-connections cannot be negative: give a limit such as 10000")
 	}

@@ -1,0 +1,100 @@
+package traceexport
+
+import (
+	"context"
+	"net/http"
+	"strings"
+	"time"
+
+	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/codes"
+	oteltrace "go.opentelemetry.io/otel/trace"
+
+	"github.com/starling-kv/starling/internal/trace"
+)
+
+// emitSpans converts a timeline to a server span under the span of ctx. An event with a duration becomes a span below it, and
+// an instant becomes a span event.
+func emitSpans(ctx context.Context, tracer oteltrace.Tracer, t *trace.Timeline) {
+	at := func(micros int64) oteltrace.SpanEventOption {
+		return oteltrace.WithTimestamp(t.Start.Add(time.Duration(micros) * time.Microsecond))
+	}
+	_, root := tracer.Start(ctx, cleanText(t.Command), at(0), oteltrace.WithSpanKind(oteltrace.SpanKindServer),
+		oteltrace.WithAttributes(describeRequest(t)...))
+	defer root.End(at(t.Microseconds))
+	// By OpenTelemetry's conventions, a status such as 404 is not a failure of the server.
+	if t.Status >= http.StatusInternalServerError || (t.Status == 0 && t.Error != "") {
+		root.SetStatus(codes.Error, cleanText(t.Error))
+	}
+	spans := make(map[int]oteltrace.Span, len(t.Events))
+	for _, e := range t.Events {
+		parent, found := spans[e.Parent]
+		if !found {
+			parent = root
+		}
+		name, details := cleanText(strings.TrimSpace(string(e.Kind)+" "+e.Peer)), oteltrace.WithAttributes(describeEvent(e)...)
+		if e.Microseconds == 0 {
+			parent.AddEvent(name, at(e.StartMicroseconds), details)
+			continue
+		}
+		_, span := tracer.Start(oteltrace.ContextWithSpan(ctx, parent), name, at(e.StartMicroseconds), details)
+		defer span.End(at(e.StartMicroseconds + e.Microseconds)) // an ended span would ignore the instants that follow
+		// A read that a hedge has overtaken ends with an error, but must not mark the caller's trace as failed.
+		if e.Error != "" && (!e.Late || e.Kind != trace.KindRead) {
+			span.SetStatus(codes.Error, cleanText(e.Error))
+		}
+		spans[e.ID] = span
+	}
+}
+
+func describeRequest(t *trace.Timeline) (a attributes) {
+	a.addText("db.system.name", "starling")
+	a.addText("db.namespace", t.Bucket)
+	a.addText("db.operation.name", t.Command)
+	a.addText("network.protocol.name", t.Protocol)
+	a.addNumber("http.response.status_code", int64(t.Status))
+	a.addText("starling.key", string(t.Key))
+	a.addText("starling.node", t.Node)
+	a.addText("starling.error", t.Error)
+	a.addText("starling.quorum", t.Quorum.String())
+	a.addText("starling.waited_for.stage", t.WaitedFor.Stage)
+	a.addText("starling.waited_for.node", t.WaitedFor.Node)
+	a.addText("starling.waited_for.via", t.WaitedFor.Via)
+	a.addNumber("starling.waited_for.microseconds", t.WaitedFor.Microseconds)
+	a.addNumber("starling.dropped_events", int64(t.Dropped))
+	return a
+}
+
+func describeEvent(e trace.Event) (a attributes) {
+	a.addText("starling.node", e.Node)
+	a.addText("starling.peer", e.Peer)
+	a.addText("starling.text", e.Text)
+	a.addText("starling.error", e.Error)
+	a.addNumber("starling.peer_microseconds", e.PeerMicroseconds)
+	a.addNumber("starling.round_trip_microseconds", e.RoundTripMicroseconds)
+	if e.Late {
+		a = append(a, attribute.Bool("starling.late", true))
+	}
+	if p := e.Placement; p != nil {
+		a = append(a, attribute.Int("starling.partition", p.Partition), attribute.StringSlice("starling.replicas", p.Replicas))
+	}
+	return a
+}
+
+// attributes is a list whose methods leave out zero values.
+type attributes []attribute.KeyValue
+
+func (a *attributes) addText(name, text string) {
+	if text != "" {
+		*a = append(*a, attribute.String(name, cleanText(text)))
+	}
+}
+
+func (a *attributes) addNumber(name string, n int64) {
+	if n != 0 {
+		*a = append(*a, attribute.Int64(name, n))
+	}
+}
+
+// cleanText replaces invalid UTF-8. Protocol Buffers refuse it, so one binary key would fail a whole batch of spans.
+func cleanText(text string) string { return strings.ToValidUTF8(text, "\uFFFD") }
