@@ -17,6 +17,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/session"
+	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
@@ -91,6 +92,7 @@ func (n *node) serve(d *interceptor, now func() time.Time, log *zap.Logger) (err
 		KV: d, Watch: n, Clock: kv.NewClock(now), // report expiry times by the test cluster's clock, which Advance moves
 		Atomic: d.sendAtomic, Buckets: d.buckets, Inspector: inspector{}, Defaults: defaults, Timeout: defaults.Timeout,
 		Keyring: func() *vclock.Keyring { return keyring }, Registry: prometheus.NewRegistry(), Log: log, Audit: audit.New(log),
+		Tracer: &trace.Tracer{Self: self, Cluster: loneTraces{}},
 		Gate: access.NewGate(access.Config{
 			Table: func() (access.Table, access.SyncState) { return access.Table{}, access.Synced },
 			Admin: func(string) bool { return false }, Now: time.Now,
@@ -234,4 +236,15 @@ func (*node) CanWatch(context.Context) error { return nil }
 // Watch implements [data.Watcher].
 func (n *node) Watch(ctx context.Context, q watch.Query, from watch.Cursor, take func([]*watch.Event, watch.Cursor) error) error {
 	return n.watches.Follow(ctx, q, from, take)
+}
+
+// loneTraces implements [trace.Cluster] for the only member.
+type loneTraces struct{}
+
+func (loneTraces) Members() []trace.Member { return []trace.Member{{ID: self, Name: "n1"}} }
+
+func (loneTraces) RoundTrip(kv.NodeID) time.Duration { return 0 }
+
+func (loneTraces) FetchTrace(context.Context, kv.NodeID, string, time.Duration) (*trace.Timeline, error) {
+	return nil, trace.ErrNotFound
 }

@@ -63,9 +63,11 @@ func (c *Client) beginCall(rec *trace.Recorder, to kv.NodeID, m transport.Method
 		return trace.Span{}
 	}
 	e := tracedMethods[m]
-	e.Peer, e.RoundTripMicroseconds = rec.NameOf(to), c.RoundTrip(to).Microseconds()
+	e.Peer = rec.NameOf(to)
 	if e.Text += e.Peer; to == c.self {
 		e.Text += " (local)"
+	} else {
+		e.RoundTripMicroseconds = c.RoundTrip(to).Microseconds()
 	}
 	return rec.Begin(e)
 }
