@@ -21,7 +21,7 @@ func TestTraceFlag(t *testing.T) {
 		out, stderr string
 	}{
 		{"put carts/ann milk", 0, "stored carts/ann, 4 B\n", `(?s)^HEAD carts/ann .*PUT carts/ann .*partition.*\nWaited [^\n]+\n$`},
-		{"get carts/ann", 0, "milk", `^GET carts/ann .*: ok in .*\nSTART`},
+		{"get carts/ann", 0, "milk", `^GET carts/ann at n1 .*: ok in .*\nSTART`},
 		{"delete carts/ann", 0, "deleted carts/ann\n", `\nDELETE carts/ann .*\nSTART`},
 		{"get carts/ann", base.ExitNotFound, "", `(?s): not_found in .*\nWaited .*\nstarling: `},
 		{"delete carts --prefix a --yes", base.ExitUsage, "", "cannot be combined"},
