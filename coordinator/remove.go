@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/write"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 )
@@ -129,8 +130,7 @@ func (s *clearer) receiptOps() []Op {
 	if s.mutation.WriteID.IsZero() {
 		return nil
 	}
-	at := s.mutation.Key.Of(kv.ItemReceipt, "clear").Receipt(s.mutation.WriteID)
-	return []Op{{Verb: VerbRemove, Item: Item{Kind: at.Kind, Name: at.Item}}}
+	return []Op{{Verb: VerbRemove, Item: write.NameClearReceipt(s.mutation.Key, s.mutation.WriteID)}}
 }
 
 // recordCompletion tells other attempts at the request to spare the items that are added from now on. It leaves the

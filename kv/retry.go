@@ -60,10 +60,15 @@ func (r Record) WithLeaderlessRetry(id WriteID) Record {
 	return r
 }
 
+// MayHaveLeaderlessRetry reports whether a retry of the request with the given id may have written r without a home.
+func (r Record) MayHaveLeaderlessRetry(id WriteID) bool {
+	return !id.Issued().After(r.Clock.MarkerTime(chooseRetryMarker(id)))
+}
+
 // MayHaveForgottenRetry reports whether a retry of the request with the given id may have written r, although r no longer has the id.
 func (r Record) MayHaveForgottenRetry(id WriteID) bool {
 	if id.IsZero() || id.Compare(r.IDFloor) > 0 {
 		return false
 	}
-	return r.DroppedAnswer(markRetry(id)) || !id.Issued().After(r.Clock.MarkerTime(chooseRetryMarker(id)))
+	return r.DroppedAnswer(markRetry(id)) || r.MayHaveLeaderlessRetry(id)
 }

@@ -1,14 +1,17 @@
 package sim
 
 import (
+	"context"
 	"fmt"
 	"testing"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/executor"
 	"github.com/starling-kv/starling/node/transport"
 )
 
@@ -38,9 +41,12 @@ func TestForgottenRetryIsNotRepeated(t *testing.T) {
 					s.must(s.put(0, p))
 					s.forgetIDs()
 					s.wait(time.Second)
+					p.FirstAttempt = true
+					if s.put(2, p) == nil {
+						t.Error("the isolated replica has acknowledged the write")
+					}
 					s.missWrites()
 					heal()
-					p.FirstAttempt = true
 					s.expectRefusedID(s.put(2, p))
 					s.expectRefusedID(s.put(0, p))
 					s.expectValues("newer")
@@ -48,6 +54,42 @@ func TestForgottenRetryIsNotRepeated(t *testing.T) {
 			})
 		}
 	}
+}
+
+// TestFirstAttemptAfterHomesAreTurnedOn has its retry applied while the bucket is leaderless.
+func TestFirstAttemptAfterHomesAreTurnedOn(t *testing.T) {
+	field := hashField(0)
+	for _, ops := range [][]coordinator.Op{{addTo(field, 1)}, {{Verb: coordinator.VerbRemove, Item: field}}, nil} {
+		playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
+			m := coordinator.Mutation{Key: s.subject, Ops: ops, WriteID: s.newID(0)}
+			send := func(ctx context.Context, c *coordinator.Coordinator) (err error) {
+				if ops == nil {
+					_, err = executor.Collections{Sampler: coordinator.Sampler{Coordinator: c}}.Clear(ctx, m, field.Kind)
+				} else {
+					_, err = c.Mutate(ctx, m)
+				}
+				return err
+			}
+			s.must(s.callCoordinator(s.replicas[0], send))
+			s.must(s.mutate(0, quorum.Quorum, coordinator.Op{Verb: coordinator.VerbSet, Item: field, Value: []byte("5")}))
+			s.must(s.callCoordinator(s.replicas[0], func(ctx context.Context, _ *coordinator.Coordinator) error {
+				_, err := s.replicas[0].process.PutBucket(ctx, s.subject.Bucket, bucket.Change{KeepPolicy: true, Home: true})
+				return err
+			}))
+			m.First = true
+			s.expectRefusedID(s.callCoordinator(s.replicas[0], send))
+			s.expectCounter(field, "5")
+		})
+	}
+}
+
+func TestSlowClockIncrementsBesideRetries(t *testing.T) {
+	playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
+		s.forgetIDs()
+		s.must(s.put(0, coordinator.Put{Value: []byte("5"), Overwrite: true, WriteID: s.newID(0)}))
+		s.must(s.put(0, coordinator.Put{Ops: []coordinator.Op{addTo(kv.Item{}, 1)}, WriteID: s.newID(-time.Minute), FirstAttempt: true}))
+		s.expectValues("6")
+	})
 }
 
 // TestSlowClockOverwritesBusyKey has only a retry that is older than the write, so the write cannot be late.

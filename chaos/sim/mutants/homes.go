@@ -163,8 +163,8 @@ func groupLogBugs() []plantedBug {
 			name: "a home ignores attempts without a home", breaks: "an increment counts once while homes are turned on",
 			pkg: coordinator, test: "TestRetryAcrossTurningHomesOn",
 			file: "coordinator/internal/write/home.go",
-			old:  "	if in.Fresh || in.AtHome.ReplyID.IsZero() {",
-			new:  "	if in.Fresh || true {",
+			old:  "(in.Fresh && !slices.ContainsFunc(records, isOvertaken))",
+			new:  "isOvertaken != nil",
 		},
 	}
 }

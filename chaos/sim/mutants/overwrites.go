@@ -113,6 +113,13 @@ func markerBugs() []plantedBug {
 			new:  "continue",
 		},
 		{
+			name: "a home repeats a leaderless deletion of collections", breaks: once,
+			pkg: "./chaos/sim", test: "TestFirstAttemptAfterHomesAreTurnedOn",
+			file: "coordinator/internal/home/switch.go",
+			old:  "hr.key == log ||",
+			new:  "hr.key != log ||",
+		},
+		{
 			name: "a retry marker on the other replicas is not read", breaks: once,
 			pkg: "./chaos/sim", test: test,
 			file: "coordinator/internal/write/assign.go",

@@ -1,6 +1,7 @@
 package home
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -383,7 +384,7 @@ func (hr *homeRequest) selectNew(ctx context.Context, all []*queuedProcedure) ([
 			continue
 		}
 		if q.done = hr.findStoredReply(q, own); !q.done {
-			q.err = hr.checkNoRunUnderLease(ctx, q)
+			q.err = cmp.Or(hr.checkNoRunUnderLease(ctx, q), hr.checkNoLeaderlessClear(ctx, q))
 			if q.done = errors.Is(q.err, write.ErrAttemptedWithoutHome); !q.done && q.err != nil {
 				return nil, q.err
 			}

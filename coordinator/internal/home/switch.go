@@ -164,6 +164,18 @@ func (hr *homeRequest) checkNoRunUnderLease(ctx context.Context, q *queuedProced
 	return hr.checkNoReceipts(ctx, []message.Item{lease.ReceiptOf(hr.key, q.ID)}, q.mode != message.RunAtHome)
 }
 
+// checkNoLeaderlessClear is like [homeRequest.checkNoRunUnderLease] for a client's deletion of collections, which is a procedure only
+// at a home. Repeating it would remove the items that were added since.
+func (hr *homeRequest) checkNoLeaderlessClear(ctx context.Context, q *queuedProcedure) error {
+	if q.ID.IsZero() || q.ID.SameMaker(q.since) { // the id is a node's own
+		return nil
+	}
+	if log, _ := hr.key.Group(); hr.key == log || !hr.isNearSwitch(q.ID) { // an atomic batch is addressed to its group's log
+		return nil
+	}
+	return hr.checkNoReceipts(ctx, []message.Item{write.NameClearReceipt(hr.key, q.ID)}, false)
+}
+
 // checkNoReceipts reads the given receipts (records that mark a request as applied) from a quorum, and
 // returns [write.ErrAttemptedWithoutHome] if one exists. With askAll it reads every replica, and also returns
 // that error if a replica does not reply.

@@ -165,12 +165,32 @@ func (wr *Writer) checkPreconditions(ctx context.Context, in *Request, q *read.R
 	switch {
 	case in.ReadAll && preRead.Tally.Progress() != quorum.Reached:
 		return errIncompleteRead
+	case isCutOff(preRead) && in.isLongDelayed(wr.pool.Now().Add(in.ClockOffset)):
+		return &kv.Error{
+			Code: message.ShortfallCode(ctx), Outcome: kv.NotApplied, RetryAfter: time.Second,
+			Message: "too few replicas have replied: " + preRead.Plan.DescribeTally(preRead.Tally),
+		}
 	case in.Precondition != message.PreconditionNone:
 		return wr.checkKinds(ctx, in, q, preRead)
 	case in.ReadSet != nil:
 		return in.ReadSet.CheckKinds(ctx, in.InitialSums, preRead.ItemSums())
 	}
 	return nil
+}
+
+// isCutOff reports whether a best-effort read has heard from too few replicas for a write with a majority to succeed. Such a write would
+// still be stored here, and spread later. Replicas that are catching up count, because they accept writes.
+func isCutOff(found *read.Result) bool {
+	if found.Tally.Progress() == quorum.Reached {
+		return false
+	}
+	replied := 0
+	for _, r := range found.Replies {
+		if r.Err == nil {
+			replied++
+		}
+	}
+	return 2*replied < found.Plan.N
 }
 
 var errIncompleteRead = errors.New("not all replicas replied")

@@ -371,7 +371,8 @@ var ErrReceipts = errors.New("the increment may have been applied without a home
 // checkAttemptWithoutHome returns an error if the records show that an earlier attempt may have been applied
 // before the bucket was made linearizable.
 func (in *Request) checkAttemptWithoutHome(records []kv.Record) error {
-	if in.Fresh || in.AtHome.ReplyID.IsZero() {
+	isOvertaken := func(r kv.Record) bool { return r.MayHaveLeaderlessRetry(in.AtHome.ReplyID) }
+	if in.AtHome.ReplyID.IsZero() || (in.Fresh && !slices.ContainsFunc(records, isOvertaken)) {
 		return nil
 	}
 	if slices.ContainsFunc(records, func(r kv.Record) bool { return len(r.Attempts(in.AtHome.ReplyID)) > 0 }) {

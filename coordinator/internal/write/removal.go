@@ -23,6 +23,12 @@ func (in *Request) hasClientID() bool {
 	return !in.AtHome.ReplyID.IsZero() && !in.AtHome.ReplyID.SameMaker(in.AtHome.Since)
 }
 
+// NameClearReceipt returns the hidden item in which a leaderless deletion of collections stores its write id.
+func NameClearReceipt(key kv.Key, id kv.WriteID) message.Item {
+	at := key.Of(kv.ItemReceipt, "clear").Receipt(id)
+	return message.Item{Kind: at.Kind, Name: at.Item}
+}
+
 // isClearBatch reports whether the mutation is one batch of a request with a write id that deletes whole collections. Such a
 // request stores its id once, in the hidden item that the last operation of each batch names.
 func (in *Request) isClearBatch() bool {
