@@ -27,7 +27,7 @@ type inbox struct {
 
 	mu        sync.Mutex
 	results   []sendResult // results not yet taken by the reader, in order of arrival
-	successes int          // number of successes, including those that the reader has taken
+	successes int32        // number of successes, including those that the reader has taken
 	failed    bool         // a send has failed; from then on, every result wakes the reader
 	buffer    [4]sendResult
 }
@@ -54,7 +54,7 @@ func (b *inbox) addResult(r sendResult) {
 		b.successes++
 	}
 	b.failed = b.failed || r.err != nil
-	matters := b.failed || b.successes >= b.enough
+	matters := b.failed || int(b.successes) >= b.enough
 	b.mu.Unlock()
 	if !matters {
 		return

@@ -34,10 +34,11 @@ type Replication struct {
 	slotBuffer   [1]kv.Slot
 	changeBuffer [1]message.RecordChange // storage for Changes, which saves an allocation for a plain put or delete
 
+	Waited time.Duration // time already spent waiting for the local store; deducted from the wait for the replicas
+
 	mu          sync.Mutex
 	stage       stage
-	wakeOnStage bool          // the request's goroutine must be woken when the field stage changes
-	Waited      time.Duration // time already spent waiting for the local store; deducted from the wait for the replicas
+	wakeOnStage bool // the request's goroutine must be woken when the field stage changes
 
 	inCommit bool // the sends are being made by the store's commit goroutine, and may be batched
 	Logged   bool // the write went through its key's replicated log, and is complete

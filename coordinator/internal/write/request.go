@@ -71,8 +71,8 @@ type Request struct {
 	AtHome HomeFields // zero for a leaderless write
 
 	// policy, maxSiblings and factors are properties of the bucket.
-	policy      bucket.Policy
 	maxSiblings int // the limit on siblings; 0 if the bucket sets none
+	policy      bucket.Policy
 	factors     bucket.Factors
 }
 
