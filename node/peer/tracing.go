@@ -171,12 +171,23 @@ func (t *tracedCall) finish(reply []byte, err error) ([]byte, error) {
 	}
 	outcome := err
 	if failed, ok := errors.AsType[*transport.CallError](err); ok {
-		outcome = failed.Err // the event names the node
+		outcome = explainCallError(failed)
 	} else if t.method != methodForwardAll { // each write of a batch has its own outcome
 		_, outcome = unwrapReply(cutWait(nil, reply), err)
 	}
 	t.span.End(ignoreSibling(outcome))
 	return reply, err
+}
+
+var errNotConnected = errors.New("not sent: no connection to the node")
+
+// explainCallError returns the error for an event, which already names the node. A dial that has timed out, perhaps long before
+// the call, must not look like a missing reply.
+func explainCallError(failed *transport.CallError) error {
+	if !failed.MayHaveRun && errors.Is(failed.Err, context.DeadlineExceeded) {
+		return errNotConnected
+	}
+	return failed.Err
 }
 
 // fetchRest replaces an unfinished part once it is complete. That call outlives the request, and ends with the transport.

@@ -60,3 +60,12 @@ func TestTracingNeedsNewRelease(t *testing.T) {
 		}
 	}
 }
+
+func TestTraceTellsFailedDialFromSilence(t *testing.T) {
+	for wasSent, want := range map[bool]string{false: errNotConnected.Error(), true: "no reply before the deadline"} {
+		failed := &transport.CallError{MayHaveRun: wasSent, Err: context.DeadlineExceeded}
+		if got := trace.DescribeError(explainCallError(failed)); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
