@@ -382,3 +382,16 @@ func TestScrubVisitsEveryLeafOnceAPeriod(t *testing.T) {
 		t.Errorf("a node that owns nothing checks %v", list)
 	}
 }
+
+func TestSuspendedScheduleOnlyCatchesUp(t *testing.T) {
+	p := newScheduleHarness(t)
+	p.runUntilIdle()
+	p.suspended = true
+	p.markDivergent(2, []uint16{1})
+	p.expectPeers(p.after(time.Minute), "while suspended")
+	p.sources[1] = []kv.NodeID{3}
+	p.expectPeers(p.after(0), "after data loss", 3)
+	clear(p.sources)
+	p.suspended = false
+	p.expectPeers(p.after(0), "afterwards", 2, 3)
+}

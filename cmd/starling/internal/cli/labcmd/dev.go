@@ -27,19 +27,20 @@ import (
 type DevCmd struct {
 	PortBase int `default:"8700" placeholder:"PORT" help:"Base of the port numbers: node i gets the client port PORT+i."`
 
-	Run       devRunCmd       `cmd:"" default:"withargs" help:"Run a cluster until Ctrl-C (the default)."`
-	Status    devStatusCmd    `cmd:"" help:"List the processes and network faults of the running cluster."`
-	Restart   devRestartCmd   `cmd:"" help:"Restart nodes, or start nodes that have exited."`
-	Kill      devKillCmd      `cmd:"" help:"Kill nodes with SIGKILL."`
-	Pause     devPauseCmd     `cmd:"" help:"Suspend nodes: they keep their connections but do not respond."`
-	Resume    devResumeCmd    `cmd:"" help:"Resume paused nodes."`
-	Partition devPartitionCmd `cmd:"" help:"Cut the network between some nodes and the rest."`
-	Slow      devSlowCmd      `cmd:"" help:"Delay the network of nodes."`
-	Heal      devHealCmd      `cmd:"" help:"End all network partitions and delays."`
-	Wipe      devWipeCmd      `cmd:"" help:"Kill nodes, delete their data and start them again."`
-	Add       devAddCmd       `cmd:"" help:"Start new nodes and add them to the cluster."`
-	Remove    devRemoveCmd    `cmd:"" help:"Take nodes out of the cluster and delete their data."`
-	Stop      devStopCmd      `cmd:"" help:"Stop the running cluster."`
+	Run         devRunCmd         `cmd:"" default:"withargs" help:"Run a cluster until Ctrl-C (the default)."`
+	Status      devStatusCmd      `cmd:"" help:"List the processes and network faults of the running cluster."`
+	Restart     devRestartCmd     `cmd:"" help:"Restart nodes, or start nodes that have exited."`
+	Kill        devKillCmd        `cmd:"" help:"Kill nodes with SIGKILL."`
+	Pause       devPauseCmd       `cmd:"" help:"Suspend nodes: they keep their connections but do not respond."`
+	Resume      devResumeCmd      `cmd:"" help:"Resume paused nodes."`
+	Partition   devPartitionCmd   `cmd:"" help:"Cut the network between some nodes and the rest."`
+	Slow        devSlowCmd        `cmd:"" help:"Delay the network of nodes."`
+	Heal        devHealCmd        `cmd:"" help:"End all network partitions and delays."`
+	Wipe        devWipeCmd        `cmd:"" help:"Kill nodes, delete their data and start them again."`
+	AntiEntropy devAntiEntropyCmd `cmd:"" help:"Turn periodic anti-entropy off or on."`
+	Add         devAddCmd         `cmd:"" help:"Start new nodes and add them to the cluster."`
+	Remove      devRemoveCmd      `cmd:"" help:"Take nodes out of the cluster and delete their data."`
+	Stop        devStopCmd        `cmd:"" help:"Stop the running cluster."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -93,8 +94,13 @@ const exitWithStdinFlag = "--exit-with-stdin"
 const devStopTimeout = 10 * time.Second
 
 // Run runs the cluster until ctx is done.
-func (c *devRunCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) (err error) {
-	plan := devcluster.Plan{Nodes: c.Nodes, Zones: c.Zones, PortBase: dev.PortBase}
+func (c *devRunCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
+	return c.runCluster(ctx, env.Stdout, dev.PortBase, make(chan struct{}))
+}
+
+// runCluster runs the cluster until ctx is done. It closes ready once it has printed that all nodes are ready.
+func (c *devRunCmd) runCluster(ctx context.Context, out io.Writer, portBase int, ready chan struct{}) (err error) {
+	plan := devcluster.Plan{Nodes: c.Nodes, Zones: c.Zones, PortBase: portBase}
 	if err := cmp.Or(plan.Validate(), c.checkLatency()); err != nil {
 		return base.Usagef("%w", err)
 	}
@@ -121,11 +127,11 @@ func (c *devRunCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) (err er
 	ctx, release := base.IgnoreServerSignals(ctx, func() {})
 	defer release()
 	events := devPrinter{
-		out: env.Stdout, json: c.IsJSON(), nodes: len(nodes), portBase: plan.PortBase, keepsData: c.Dir != "", command: commandFor(program),
+		out: out, json: c.IsJSON(), nodes: len(nodes), portBase: plan.PortBase, keepsData: c.Dir != "", command: commandFor(program),
+		hasLoad: c.Load, allReady: ready,
 	}
 	if c.Load {
-		events.loadMayStart = make(chan struct{})
-		stop, err := startLoad(ctx, nodes, events.loadMayStart)
+		stop, err := startLoad(ctx, nodes, ready)
 		defer stop()
 		if err != nil {
 			return errors.Join(err, control.Close())
@@ -204,8 +210,9 @@ type devPrinter struct {
 	keepsData       bool   // whether the data is kept after the cluster stops
 	command         string // the command name to show in instructions to the user; see commandFor
 	ready           int    // number of ready events so far, for all nodes
+	hasLoad         bool
 
-	loadMayStart chan struct{} // closed when the cluster is ready; nil without --load
+	allReady chan<- struct{} // closed after the ready events of all initial nodes have been printed
 }
 
 // commandFor returns the command that a user should type to run this program in another terminal. It avoids
@@ -222,8 +229,8 @@ func commandFor(program string) string {
 
 func (p *devPrinter) printEvent(e devcluster.Event) {
 	if e.Kind == devcluster.EventReady {
-		if p.ready++; p.ready == p.nodes && p.loadMayStart != nil {
-			close(p.loadMayStart)
+		if p.ready++; p.ready == p.nodes {
+			defer close(p.allReady)
 		}
 	}
 	if p.json {
@@ -246,7 +253,7 @@ func (p *devPrinter) printEvent(e devcluster.Event) {
 			}
 			base.Printf(p.out, "ready: Ctrl-C %s\nin another terminal: %s put carts/ann milk%s\n", end, p.command, p.endpointFlag())
 			base.Printf(p.out, "in a browser: the console is at %s/, and at every other admin address\n", e.Admin)
-			if p.loadMayStart != nil {
+			if p.hasLoad {
 				base.Printf(p.out, "load: about %d requests per second go to the bucket %q\n", loadRate, loadBucket)
 			}
 		}
@@ -305,6 +312,9 @@ func (c *devStatusCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) erro
 			p.AddRow(s.Name, s.State, pid, s.Client, s.Admin, cmp.Or(s.Redis, "-"), s.Log)
 		}
 		p.Linef("%s", formatNetwork(list))
+		if len(list) > 0 && list[0].AntiEntropyOff {
+			p.Linef("anti-entropy is off")
+		}
 	})
 }
 

@@ -20,7 +20,7 @@ func TestDevPrinter(t *testing.T) {
 	killed.ExitStatus, asked.ExitStatus, asked.Expected = "signal: killed", "signal: terminated", true
 	failed.ExitStatus, failed.Output = "exit status 1", []string{"one", "two"}
 	var out strings.Builder
-	p := devPrinter{out: &out, nodes: 2, portBase: 9700, command: "./starling"}
+	p := devPrinter{out: &out, nodes: 2, portBase: 9700, command: "./starling", allReady: make(chan struct{})}
 	for _, e := range []devcluster.Event{
 		event(devcluster.EventReady, 1), event(devcluster.EventReady, 2), killed, event(devcluster.EventReady, 1), failed, asked,
 	} {
@@ -40,5 +40,18 @@ n1   pid 4711     exited: signal: terminated
 `
 	if out.String() != want {
 		t.Errorf("got\n%s\nwant\n%s", &out, want)
+	}
+}
+
+func TestListsOfNodes(t *testing.T) {
+	for _, typed := range []string{"n1,n2", "n1 n2", "n1, n2", "n1 , n2,", "N1;N2", "n1,n2,n1", "n1,\u00a0n2\r"} {
+		if args := strings.Split(typed, " "); fmt.Sprint(splitNames(args...)) != "[n1 n2]" || looksLikeSeveralGroups(args) {
+			t.Errorf("%q is not read as the group of n1 and n2", typed)
+		}
+	}
+	for _, typed := range []string{"n1,n2 n3", "n1 n2,n3", "n1,n2;n3,n4", "n1,n2 | n3"} {
+		if !looksLikeSeveralGroups(strings.Split(typed, " ")) {
+			t.Errorf("%q is read as one group", typed)
+		}
 	}
 }

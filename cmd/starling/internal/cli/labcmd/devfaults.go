@@ -71,7 +71,7 @@ func looksLikeSeveralGroups(args []string) bool {
 
 type devSlowCmd struct {
 	Names string        `arg:"" name:"name" help:"The nodes, such as n3 or n2,n3."`
-	Delay time.Duration `arg:"" help:"Time to add to each round trip, such as 200ms. At most 1s; 0 ends the delay."`
+	Delay time.Duration `arg:"" help:"Time to add to each round trip, such as 200ms. At most 500ms; 0 ends the delay."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -109,6 +109,27 @@ const networkLabel = "network: "
 
 func formatNetwork(list []devcluster.Status) string {
 	return networkLabel + devcluster.DescribeNetwork(list)
+}
+
+type devAntiEntropyCmd struct {
+	State string `arg:"" enum:"on,off" help:"on or off."`
+}
+
+// Help returns the long description that --help prints for the command.
+func (*devAntiEntropyCmd) Help() string {
+	return `Anti-entropy repairs a returning replica within seconds. Turn it off to see a stale replica, and
+to watch hinted handoff or read repair fix it. starling repair and the catch-up after data loss
+still work. starling dev heal does not change this setting.`
+}
+
+// Run turns periodic anti-entropy on or off.
+func (c *devAntiEntropyCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
+	op := devcluster.OpAntiEntropyOff
+	if c.State == "on" {
+		op = devcluster.OpAntiEntropyOn
+	}
+	_, err := dev.sendControl(ctx, op, "")
+	return dev.printIfOK(env, err, "anti-entropy is "+c.State)
 }
 
 type devWipeCmd struct{ nodeArgs }
