@@ -94,20 +94,22 @@ func readCommands(t *testing.T, page string) []pageCommand {
 	t.Helper()
 	text := readRepositoryFile(t, page)
 	commands := parseCommands(text)
-	if len(commands) == 0 || strings.Count(text, "```") != 2*strings.Count(text, "```go\n") {
-		t.Fatalf("%s must have commands, indented by four spaces: fenced blocks are not run, and may hold only Go code", page)
+	if len(commands) == 0 || strings.Count(text, "```") != 2*(strings.Count(text, "```go\n")+strings.Count(text, "```text\n")) {
+		t.Fatalf("%s must have commands, indented by four spaces: fenced blocks are not run, and may hold only Go code or a diagram", page)
 	}
 	return commands
 }
 
 func parseCommands(page string) []pageCommand {
 	var commands []pageCommand
-	afterPrompt := false
+	afterPrompt, fenced := false, false
 	for i, line := range strings.Split(page, "\n") {
 		code, indented := strings.CutPrefix(line, "    ")
 		text, prompted := strings.CutPrefix(code, "$ ")
 		switch {
-		case !indented:
+		case strings.HasPrefix(line, "```"):
+			fenced = !fenced
+		case fenced || !indented:
 			afterPrompt = false
 		case afterPrompt && !prompted:
 			commands[len(commands)-1].output += code + "\n"
@@ -181,7 +183,8 @@ func (term *terminal) check(c pageCommand) error {
 	if m := serverCommand.FindStringSubmatch(c.text); m != nil {
 		return term.startServer(script, m[1] == "dev")
 	}
-	if c.text == "starling doctor" { // the page tells the reader to wait until the cluster has noticed the failure
+	// The page tells the reader to wait until doctor has noticed the failure. A trace can have extra steps on a busy machine.
+	if c.text == "starling doctor" || strings.HasSuffix(c.text, "--trace") {
 		clustertest.Poll(func() bool { err = term.compareOutput(script, c); return err == nil })
 		return err
 	}
@@ -225,6 +228,8 @@ var (
 	siblingRow = regexp.MustCompile(`(?m)^\d+  \d{4}-\d\d-\d\dT[\d:]{8}Z`)
 	// machineReport matches the parts of doctor's report that depend on the machine, such as a warning about a slow disk.
 	machineReport = regexp.MustCompile(`(?mi)^(ok|warn) +\S.*\n|(, [a-z]+(-[a-z]+)*)+\n\z`)
+	// traceDetail matches the parts of a trace that depend on timing and placement, which leaves the wording of its steps.
+	traceDetail = regexp.MustCompile(`(?m)^[ \d.]+\|.{17}|\bn\d(, n\d)*|[\d.]+ ms| \((stalled|distant|\S+ spent).*|longest for .*`)
 )
 
 // normalizeOutput removes the details that differ between runs.
@@ -232,8 +237,12 @@ func normalizeOutput(output string) string {
 	if strings.Contains(output, "see docs/runbook.md") {
 		output = machineReport.ReplaceAllString(output, "")
 	}
+	isTrace := strings.Contains(output, "START ms")
+	if isTrace {
+		output = traceDetail.ReplaceAllString(output, "")
+	}
 	lines := strings.Split(strings.TrimSpace(siblingRow.ReplaceAllString(output, "SIBLING")), "\n")
-	if siblingRow.MatchString(output) {
+	if isTrace || siblingRow.MatchString(output) {
 		slices.Sort(lines)
 	}
 	return strings.Join(lines, "\n")
