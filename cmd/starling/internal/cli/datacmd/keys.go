@@ -305,7 +305,7 @@ type DeleteCmd struct {
 	traceFlags   `group:"request"`
 
 	Key       base.RawText `arg:"" help:"The key, as BUCKET/KEY. With --prefix, the bucket."`
-	Prefix    base.RawText `placeholder:"TEXT" help:"Delete all keys with this prefix, with their collections."`
+	Prefix    base.RawText `excludes:"trace" placeholder:"TEXT" help:"Delete all keys with this prefix, with their collections."`
 	Yes       bool         `help:"With --prefix: do not ask for confirmation."`
 	Blind     bool         `help:"Do not read the key first. A bucket that keeps siblings also needs --overwrite."`
 	Overwrite bool         `help:"Delete all current values, without reading them first."`

@@ -15,7 +15,7 @@ const traceWait = 10 * time.Second
 
 // traceFlags is the option of the commands that can trace their requests.
 type traceFlags struct {
-	Trace bool `excludes:"prefix" help:"Print a timeline of the request on standard error, or add it to the JSON output."`
+	Trace bool `help:"Print a timeline of the request on standard error, or add it to the JSON output."`
 }
 
 // AttemptTrace is one element of "traces" in the JSON output.
