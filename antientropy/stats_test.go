@@ -31,7 +31,7 @@ func TestRepairedKeysAreCounted(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withCluster(t, 1, 2, 4, func(c *cluster) {
 				c.load(tc.shared, 2)
-				time.Sleep(5 * time.Second)
+				c.wait(5 * time.Second)
 				for i := range 100 {
 					c.nodes[0].write(keyAt(50+i), 2, nil)
 				}
@@ -39,7 +39,7 @@ func TestRepairedKeysAreCounted(t *testing.T) {
 				if err := c.nodes[tc.repairer].x.Repair(c.t.Context(), Selection{}, func(p Progress) { last = p }); err != nil {
 					c.t.Fatal(err)
 				}
-				time.Sleep(time.Minute)
+				c.wait(time.Minute)
 				if counted, logged := c.sumRepairs(repairlog.Manual); counted != 100 || logged != 100 || last.Differ != 100 || last.Repaired != 100 {
 					t.Errorf("of 100 keys, %d were counted and %d logged, and the progress is %+v", counted, logged, last)
 				}
@@ -54,9 +54,9 @@ func TestRepairedKeysAreCounted(t *testing.T) {
 func TestCatchUpIsCounted(t *testing.T) {
 	withCluster(t, 1, 3, 16, func(c *cluster) {
 		c.load(200, 3)
-		time.Sleep(5 * time.Second)
+		c.wait(5 * time.Second)
 		c.nodes[0].wipeDisk()
-		time.Sleep(10 * time.Second)
+		c.wait(10 * time.Second)
 		if counted, logged := c.sumRepairs(repairlog.CatchUp); counted != 200 || logged != 200 {
 			t.Errorf("of 200 keys, %d were counted and %d logged", counted, logged)
 		}
@@ -65,7 +65,7 @@ func TestCatchUpIsCounted(t *testing.T) {
 
 func TestWriteThatOvertakesABulkPullIsNotCounted(t *testing.T) {
 	withCluster(t, 1, 2, 4, func(c *cluster) {
-		time.Sleep(5 * time.Second)
+		c.wait(5 * time.Second)
 		r := c.nodes[0].write(keyAt(0), 2, nil)
 		c.hook("stream", func() { c.nodes[1].merge(keyAt(0), r) })
 		err := c.nodes[1].x.Repair(c.t.Context(), Selection{}, func(Progress) {})
@@ -88,7 +88,7 @@ func TestRebalancingIsCountedOnlyIfItRestoresReplicas(t *testing.T) {
 			for _, n := range c.nodes {
 				n.setView(before.Ahead(ring.Prospect{Proposed: nextLayout(c.t, before, 3), Gone: tc.gone}))
 			}
-			time.Sleep(10 * time.Second)
+			c.wait(10 * time.Second)
 			if counted, logged := c.sumRepairs(reason); counted != tc.want || logged != 50 {
 				t.Errorf("%s: of 50 keys, %d were counted and %d logged", reason, counted, logged)
 			}

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/chromedp/chromedp"
+
+	"github.com/starling-kv/starling/internal/devcluster"
 )
 
 // TestConsoleFaults causes each fault with the console's buttons, and finds its effects in traces, the slow log and the
@@ -20,6 +22,7 @@ func TestConsoleFaults(t *testing.T) {
 	p := openConsole(t, c.consoleURL())
 	checkSlowReplica(c, p)
 	checkNetworkPartition(p)
+	checkReadRepair(c, p)
 	checkWipedNode(p)
 }
 
@@ -94,6 +97,25 @@ func checkNetworkPartition(p *console) {
 	p.awaitText("#repair-log", "n3 is not included")
 	p.healNetwork()
 	p.awaitText("#repair-log tbody", "Hint delivery"+"n1 → n3")
+}
+
+// checkReadRepair lets n3 miss a write that neither hints nor anti-entropy can deliver.
+func checkReadRepair(c *devCluster, p *console) {
+	control := func(op devcluster.Op, node string) {
+		if _, err := devcluster.Send(c.t.Context(), devcluster.SocketPath(c.plan.PortBase), op, node); err != nil {
+			c.t.Fatal(err)
+		}
+	}
+	control(devcluster.OpAntiEntropyOff, "")
+	p.awaitText("#faults-in-force", "Anti-entropy is off")
+	control(devcluster.OpKill, "n3")
+	c.put(2, "carts/bob", "milk")
+	control(devcluster.OpKill, "n2") // n2 has the hint
+	control(devcluster.OpRestart, "n3")
+	c.get(3, "carts/bob")
+	p.awaitText("#repair-log tbody", "Read repair"+"n1 → n3, carts/bob")
+	control(devcluster.OpRestart, "n2")
+	control(devcluster.OpAntiEntropyOn, "")
 }
 
 func checkWipedNode(p *console) {

@@ -171,7 +171,9 @@ func (c *apiChecker) findOwnPartition() string {
 // sendWithNodeDown stops a node during a rebalancing, which fills the fields that a healthy cluster omits.
 func (c *apiChecker) sendWithNodeDown() {
 	c.send(200, "POST /dev/slow/n5?delay=1ms", "")
+	c.send(409, "POST /dev/slow/n9?delay=1ms", "")
 	c.send(200, "POST /dev/heal", "")
+	c.send(400, "POST /dev/heal?node=n5", "")
 	c.send(200, "POST /change?order=leave&nodes=n4", "")
 	c.send(200, "POST /dev/kill/n5", "")
 	c.send(502, "GET /node/n5/repairs", "")

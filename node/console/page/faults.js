@@ -7,7 +7,7 @@ import { joinNames } from './health.js';
 
 /**
  * A Process is a node under "starling dev". Two nodes can reach each other only if they are on the same side.
- * @typedef {{ name: string, state: string, side?: number, delay_ms?: number }} Process
+ * @typedef {{ name: string, state: string, side?: number, delay_ms?: number, anti_entropy_off?: boolean }} Process
  * @typedef {{ nodes: { node: string }, processes: Process[], draw: () => void, refresh: () => Promise<void> }} State
  */
 
@@ -55,6 +55,7 @@ const buildHealButton = (state) => buildActionButton({ 'data-op': 'heal', disabl
 /** @param {State} state */
 export function buildFaultNotice(state) {
   const faults = describeFaults(state.processes);
+  if (state.processes.some((p) => p.anti_entropy_off)) faults.push('Anti-entropy is off until you run “starling dev anti-entropy on”.');
   return h('section', { class: 'notice warn head', id: 'faults-in-force', hidden: faults.length === 0 },
     h('span', {}, h('strong', {}, 'Faults in force. '), faults.join(' '), h('span', { class: 'muted' }, ` This page shows what ${state.nodes.node} sees.`)),
     buildHealButton(state));
