@@ -337,7 +337,8 @@ func (c *apiChecker) findOperation(line string) string {
 	if strings.Contains(line, " /node/") { // the parameter {path} may contain slashes
 		line = strings.Join(strings.Split(line, "/")[:4], "/")
 	}
-	for operation := range c.operations {
+	// A literal segment takes precedence over a parameter, and sorts before the parameter's brace.
+	for _, operation := range slices.Sorted(maps.Keys(c.operations)) {
 		if matches, _ := path.Match(templateParameter.ReplaceAllString(operation, "*"), line); matches {
 			return operation
 		}

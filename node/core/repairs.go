@@ -111,7 +111,9 @@ func (c *Core) initRepairs() {
 		Self: c.id, Hints: r.hintLog, Store: c.store, Fallback: c.store, Peers: c.client, Ownership: hintPlacement{c.pendingLayouts},
 		Now: c.world.Now, Random: forkRandom(c.world.Random), Log: log.Named("hints"), RepairLog: r.repairLog,
 	})
-	r.readRepairer = readrepair.New(readrepair.Config{Owners: c.coordinator, Peers: c.client, Log: log.Named("readrepair"), RepairLog: r.repairLog})
+	r.readRepairer = readrepair.New(readrepair.Config{
+		Owners: c.coordinator, Peers: c.client, Log: log.Named("readrepair"), RepairLog: r.repairLog,
+	})
 	r.reapMember = reap.NewMember(c.replica, adapter, c.world.Clock.Passed)
 	peers := reapPeers{c.client, c.id, r.reapMember, c.replica, c.replica.HomeEpoch, new(sync.Map)}
 	r.reaper = reap.New(reap.Config{
