@@ -246,6 +246,8 @@ func explainCall(call *Event) string {
 	switch rest := took - work - distance; {
 	case took < minExplainedCall:
 		return ""
+	case work >= max(distance, rest) && call.Kind == KindForward: // the peer may itself have waited for another node
+		return fmt.Sprintf(" (%v in the steps below)", roundDuration(work))
 	case work >= max(distance, rest):
 		return fmt.Sprintf(" (%v spent on %s)", roundDuration(work), call.Peer)
 	case distance >= rest:

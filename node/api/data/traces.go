@@ -30,7 +30,7 @@ var traceParams = []parse.Param[*time.Duration]{{Name: "wait", Set: func(into **
 // errNoTrace does not say whether a trace exists that the client may not see.
 var errNoTrace = &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf(
 	"no such trace: a node keeps its last %d traces until it restarts, and shows them only to tokens that may read their buckets; "+
-		"repeat the request with trace=true", trace.MaxTraces)}
+		"repeat the request with trace=true, and use the ID from its X-Starling-Trace header", trace.MaxTraces)}
 
 // getTrace handles GET /traces/{id}, for the traces of all nodes.
 func (s *Service) getTrace(x *httpd.Exchange) error {

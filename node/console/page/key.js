@@ -57,7 +57,8 @@ function columnsOf({ explanation, records }) {
   return explanation.preference.filter((p) => p.owner || hasData(p)).map((p) => {
     const record = records.get(p.node)?.record ?? records.get(p.node)?.hints[0];
     return {
-      ...p, clock: new Map(record?.clock.map((dot) => [dot.actor, dot.counter])), known: records.has(p.node), actor: record?.mine?.actor,
+      ...p, clock: new Map(record?.clock.filter(isWrite).map((dot) => [dot.actor, dot.counter])),
+      known: records.has(p.node), actor: record?.mine?.actor,
       dots: new Map(record ? record.siblings.map((s) => [dotOf(s.dot), s]) : p.siblings?.map((s) => [s.dot, s])),
     };
   });
@@ -84,6 +85,11 @@ function collectionRows(columns, differ) {
     const held = c.collections?.find((collection) => collection.kind === kind);
     return h('td', {}, statusIcon(differ.includes(kind) ? 'warn' : 'ok'), ' ', held?.expired ? 'expired' : plural(held?.records ?? 0, 'record'));
   })));
+}
+
+// isWrite is false for the markers in a version vector, whose very large counters hold times.
+function isWrite(dot) {
+  return dot.counter <= Number.MAX_SAFE_INTEGER;
 }
 
 // labelActor names an entry of the version vector. A replica remembers only its latest actor for a key, so the entries

@@ -80,12 +80,20 @@ func (c *SlowLogCmd) Run(ctx context.Context, env *base.Env) error {
 			p.AddRow("TIME (UTC)", "NODE", "TOOK", "WAITED FOR", "QUORUM", "CLIENT", "REQUEST")
 		}
 		for _, e := range got.Entries {
-			p.AddRow(e.At.UTC().Format(time.DateTime), e.Node, formatLatency(float64(e.Microseconds)/1e6),
+			p.AddRow(e.At.UTC().Format(time.DateTime), e.Node, formatSlowTime(e.Microseconds),
 				cmp.Or(e.WaitedFor.String(), "-"), cmp.Or(e.Quorum.String(), "-"),
 				strings.TrimSpace(e.Client+" "+base.Printable(e.ClientName)), formatRequest(e))
 		}
 		printSilentNodes(p, "Requests at", got.Silent)
 	})
+}
+
+// formatSlowTime keeps whole milliseconds, so that a request never looks shorter than its longest wait.
+func formatSlowTime(microseconds int64) string {
+	if microseconds < 100_000 {
+		return formatLatency(float64(microseconds) / 1e6)
+	}
+	return fmt.Sprintf("%.0f ms", float64(microseconds)/1e3)
 }
 
 // formatRequest describes the request of a slow log entry in one line.
