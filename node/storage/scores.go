@@ -68,11 +68,7 @@ func (s *Store) CountScores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) 
 // reads each member's record and skips the entries whose score is out of date.
 func (s *Store) scanScoreIndex(own kv.Slot, q *kv.Scores, since kv.HLC, verify bool, fn func(keys.Address) error) error {
 	from, to := keys.ScoresRange(own, q)
-	scan := s.engine.Scan
-	if q.Reverse {
-		scan = s.engine.ScanBack
-	}
-	return scan(from, to, func(key, envelope []byte) error {
+	deleted, err := s.scanCounting(from, to, q.Reverse, func(key, envelope []byte) error {
 		at, payload, err := s.decodeEntry(key, envelope)
 		// The payload is nil if the entry was removed after the scan began.
 		if err != nil || len(payload) != stampBytes || kv.HLC(binary.BigEndian.Uint64(payload)) < since {
@@ -86,6 +82,24 @@ func (s *Store) scanScoreIndex(own kv.Slot, q *kv.Scores, since kv.HLC, verify b
 		}
 		return fn(at)
 	})
+	// Each change of a score leaves a deleted entry. A live index spares later reads from passing them.
+	if deleted >= manyRemoved {
+		if items, err := s.ItemsOf(own, kv.ItemZSet); err == nil && uint64(deleted) >= items.Records/16 {
+			s.readLiveIndex(own, kv.ItemZSet, since, func(*liveindex.Index) {})
+		}
+	}
+	return err
+}
+
+// scanCounting is the method of [engine.CountingScanner], for any engine.
+func (s *Store) scanCounting(from, to []byte, back bool, fn func(key, value []byte) error) (deleted int, err error) {
+	if e, ok := s.engine.(engine.CountingScanner); ok {
+		return e.ScanCounting(from, to, back, fn)
+	}
+	if back {
+		return 0, s.engine.ScanBack(from, to, fn)
+	}
+	return 0, s.engine.Scan(from, to, fn)
 }
 
 // scoresFromIndex implements [Store.Scores] with the score index on disk.

@@ -40,6 +40,8 @@ type Stats struct {
 	Free      uint64        // free disk space at the last measurement, or 0 if there was none
 
 	Sync time.Duration // median duration of the recent syncs, or 0 before the first
+
+	EntriesRead uint64 // see [engine.ReadCounter]; it excludes CacheHits
 }
 
 type counters struct {
@@ -62,6 +64,9 @@ func (s *Store) Stats() Stats {
 	}
 	if c, ok := s.engine.(engine.Checker); ok {
 		st.Disk = c.Damage()
+	}
+	if c, ok := s.engine.(engine.ReadCounter); ok {
+		st.EntriesRead = c.EntriesRead()
 	}
 	st.QueueLen, _ = s.queue.depth()
 	switch {

@@ -12,7 +12,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/node/storage/datadir"
@@ -247,11 +246,13 @@ func (r *reclaimer) findRetiredValues(from []byte) (found []engine.Op, next []by
 	}
 	defer r.readers.endRead(version)
 	defer recoverFaults(&err)()
-	it := r.db.NewTransactionAt(version, false).NewIterator(badger.IteratorOptions{})
-	defer closeIterator(it)
-	it.Seek(from)
+	it := rangeIterator{db: r.db, version: version, keys: scanRange{from: from}}
+	defer it.close()
+	if err := it.open(); err != nil {
+		return nil, nil, err
+	}
 	for size := 0; ; {
-		key, stored, err := readAndAdvance(it, scanRange{})
+		key, stored, err := it.readNext()
 		if err != nil || key == nil || size >= rewriteBytes {
 			return found, key, err
 		}

@@ -115,6 +115,7 @@ var errNoCatalog = errors.New("the list of tables is outdated")
 // searchKey makes one attempt to read a key.
 func (e *badgerEngine) searchKey(l lookup) (value []byte, err error) {
 	defer recoverFaults(&err)()
+	e.entriesRead.Add(1)
 	l.readAhead = !e.readAhead.isOff.Load()
 	hash := y.Hash(l.key)
 	tables, err := e.searchRecent(&l, hash)

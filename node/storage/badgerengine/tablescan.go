@@ -38,6 +38,7 @@ func (e *badgerEngine) scanCatalog(version uint64, r *scanRange, fn func(key, va
 
 func (e *badgerEngine) scanTableSet(tables *tableSet, version uint64, r *scanRange, fn func(key, value []byte) error) (bool, error) {
 	m := merger{version: version, keys: engine.Range{From: r.from, To: r.to}}
+	defer e.addScanCost(r, &m.cost)
 	defer m.close()
 	if m.open(e, tables) != nil {
 		return false, nil
@@ -64,6 +65,7 @@ func (e *badgerEngine) scanTableSet(tables *tableSet, version uint64, r *scanRan
 type cursor struct {
 	entry
 	advance func(*entry) (found bool, err error)
+	skipTo  func(key []byte) // lets advance omit entries below key, which must be above the current one
 }
 
 func compareCursors(a, b *cursor) int {
@@ -77,6 +79,7 @@ type merger struct {
 	recent  *badger.Iterator
 	cursors []*cursor // sorted; a new cursor has no key, and so comes first
 	last    []byte    // the last key that was returned or found to be deleted
+	cost    scanCost
 }
 
 func (m *merger) open(e *badgerEngine, set *tableSet) (err error) {
@@ -86,7 +89,7 @@ func (m *merger) open(e *badgerEngine, set *tableSet) (err error) {
 		return errNoCatalog
 	}
 	m.recent.Seek(m.keys.From)
-	m.cursors = append(m.cursors, &cursor{advance: m.advanceRecent})
+	m.cursors = append(m.cursors, &cursor{advance: m.advanceRecent, skipTo: m.recent.Seek})
 	for i := range set.levels[0] {
 		m.addRun(set.levels[0][i : i+1])
 	}
@@ -107,7 +110,7 @@ func sharedPrefixLen(a, b []byte) (n int) {
 func (m *merger) addRun(tables []*openTable) {
 	run := &tableRun{keys: m.keys, later: tables[findTable(tables, m.keys.From):], window: minWindowBytes}
 	if found, err := run.readWindow(false); found || err != nil {
-		m.cursors = append(m.cursors, &cursor{advance: run.advance})
+		m.cursors = append(m.cursors, &cursor{advance: run.advance, skipTo: run.skipTo})
 	}
 }
 
@@ -125,7 +128,7 @@ func (m *merger) advanceRecent(to *entry) (found bool, err error) {
 // next returns copies of the next key and its stored value. The key is nil at the end of the range, and after an error.
 func (m *merger) next() (key, value []byte, err error) {
 	defer recoverFaults(&err)()
-	for len(m.cursors) > 0 && err == nil {
+	for passed := 0; len(m.cursors) > 0 && err == nil; {
 		c := m.cursors[0]
 		switch {
 		case c.key == nil || bytes.Compare(c.key, m.keys.From) < 0:
@@ -135,7 +138,14 @@ func (m *merger) next() (key, value []byte, err error) {
 			if m.last = append(m.last[:0], c.key...); c.exists {
 				return bytes.Clone(c.key), bytes.Clone(c.value), nil
 			}
+			m.cost.deleted++
+			passed = 0
+		case c.version <= m.version: // an old version of the last key
+			if passed++; passed%maxVersionSteps == 0 {
+				c.skipTo(keys.Successor(m.last))
+			}
 		}
+		m.cost.entries++
 		err = m.advanceFirst()
 	}
 	return nil, nil, err
@@ -190,6 +200,20 @@ func (r *tableRun) advance(to *entry) (found bool, err error) {
 	*to = r.block.entryAt(r.nextEntry, to.key)
 	r.nextEntry++
 	return true, nil
+}
+
+// skipTo skips the blocks of the current table that hold only keys below the given one.
+func (r *tableRun) skipTo(key []byte) {
+	rest := r.table.index.offsetsIn(engine.Range{From: key, To: r.keys.To})
+	if rest[0] < r.buffered[0] { // the key may be in the current block
+		return
+	}
+	r.nextEntry = r.block.len()
+	if at, isBuffered := slices.BinarySearch(r.buffered, rest[0]); isBuffered {
+		r.buffered = r.buffered[at:]
+	} else {
+		r.unread, r.buffered, r.window = rest, nil, minWindowBytes
+	}
 }
 
 // readWindow reads the next blocks into the buffer, and reports whether there were any. It can be repeated after an error.

@@ -13,9 +13,21 @@ import (
 // memEngine implements [engine.Engine] on a [Disk]. It stands for one process, and stops working when the
 // disk crashes or is opened again.
 type memEngine struct {
-	disk       *Disk
-	generation int
-	closed     atomic.Bool
+	disk        *Disk
+	generation  int
+	closed      atomic.Bool
+	entriesRead atomic.Uint64
+}
+
+// EntriesRead implements [engine.ReadCounter].
+func (e *memEngine) EntriesRead() uint64 { return e.entriesRead.Load() }
+
+// countEntries wraps the callback of a scan.
+func (e *memEngine) countEntries(fn func(key, value []byte) error) func(key, value []byte) error {
+	return func(key, value []byte) error {
+		e.entriesRead.Add(1)
+		return fn(key, value)
+	}
 }
 
 func (e *memEngine) Get(key []byte) ([]byte, error) {
@@ -27,6 +39,7 @@ func (e *memEngine) Get(key []byte) ([]byte, error) {
 	if err := e.disk.checkAlive(e.generation); err != nil {
 		return nil, err
 	}
+	e.entriesRead.Add(1)
 	value, ok := e.disk.current.get(key)
 	if !ok {
 		return nil, engine.ErrNotFound
@@ -39,7 +52,7 @@ func (e *memEngine) Scan(from, to []byte, fn func(key, value []byte) error) erro
 	if err != nil {
 		return err
 	}
-	return t.scan(from, to, fn)
+	return t.scan(from, to, e.countEntries(fn))
 }
 
 func (e *memEngine) ScanBack(from, to []byte, fn func(key, value []byte) error) error {
@@ -47,7 +60,7 @@ func (e *memEngine) ScanBack(from, to []byte, fn func(key, value []byte) error) 
 	if err != nil {
 		return err
 	}
-	return t.scanBack(from, to, fn)
+	return t.scanBack(from, to, e.countEntries(fn))
 }
 
 func (e *memEngine) freezeTable() (table, error) {
@@ -87,6 +100,7 @@ func (s *snapshot) Get(key []byte) ([]byte, error) {
 	if err := s.checkOpen(); err != nil {
 		return nil, err
 	}
+	s.engine.entriesRead.Add(1)
 	value, ok := s.table.get(key)
 	if !ok {
 		return nil, engine.ErrNotFound
@@ -98,7 +112,7 @@ func (s *snapshot) Scan(from, to []byte, fn func(key, value []byte) error) error
 	if err := s.checkOpen(); err != nil {
 		return err
 	}
-	return s.table.scan(from, to, fn)
+	return s.table.scan(from, to, s.engine.countEntries(fn))
 }
 
 func (s *snapshot) Release() { s.released.Store(true) }
