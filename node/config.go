@@ -113,7 +113,7 @@ type Config struct {
 	// It must be at least 32 MiB, or 0 for no cache.
 	RecordCache int
 	// HeapLimit is how many bytes of the Go heap the node may use. The node does not enforce it, but sizes the
-	// storage engine's buffers by it. Zero selects the smallest buffers.
+	// store's buffers, filters and indexes by it. Zero selects the smallest buffers.
 	HeapLimit int64
 	// Compacting, if not nil, is called when the storage engine starts a compaction. The function that it
 	// returns is called when the compaction ends.

@@ -183,6 +183,7 @@ func (n *Node) collectStore(emit emitter) {
 	emit.addCounter("store_cache_warmed_total", "Records loaded into the cache in the background after startup.", s.CacheWarm)
 	emit.addCounter("store_cache_misses_total", "Record reads that missed the cache.", s.CacheMiss)
 	emit.addGauge("store_queue_updates", "Updates waiting for the disk.", float64(s.QueueLen))
+	emit.addGauge("store_filter_bytes", "Memory used by the Bloom filters of stored keys.", float64(s.FilterBytes))
 	emit.addGauge("store_free_bytes", "Free space on the disk.", float64(s.Free))
 	emit.addGauge("store_least_free_bytes", "Free disk space below which writes are rejected.", float64(n.Options().Storage.LowWater))
 	if s.Sync > 0 {

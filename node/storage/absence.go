@@ -3,6 +3,7 @@ package storage
 import (
 	"errors"
 	"maps"
+	"slices"
 
 	"github.com/cespare/xxhash/v2"
 
@@ -13,13 +14,17 @@ import (
 )
 
 // appendHashes appends the hashes that represent a record in a Bloom filter. The first is the hash of the
-// record's storage key. A collection item gets a second hash, which stands for the collection as a whole.
+// record's storage key. A collection item gets a second hash, which stands for the collection as a whole. Consecutive
+// items of a collection share that hash.
 func appendHashes(hashes []uint64, at keys.Address) []uint64 {
-	hashes = append(hashes, xxhash.Sum64(at.Bytes()))
-	if at.Slot.Key.Kind != 0 {
-		hashes = append(hashes, xxhash.Sum64(keys.ItemsAddress(at.Slot).Bytes()))
+	if at.Slot.Key.Kind == 0 {
+		return append(hashes, xxhash.Sum64(at.Bytes()))
 	}
-	return hashes
+	collection := xxhash.Sum64(keys.ItemsAddress(at.Slot).Bytes())
+	if last := len(hashes) - 1; last >= 0 && hashes[last] == collection {
+		hashes = hashes[:last]
+	}
+	return append(hashes, xxhash.Sum64(at.Bytes()), collection)
 }
 
 // newKey identifies a new record that must be added to the Bloom filter of its Merkle leaf. If unknown is
@@ -37,6 +42,7 @@ func (ts *trees) addKeys(added []newKey) {
 	for _, k := range added {
 		ts.noteScannedKey(k)
 		filters := ts.filtersOf(k.partition)
+		filters.added++
 		if k.unknown {
 			filters.ResetLeaf(k.leaf, keyfilter.MatchAll)
 			continue
@@ -46,12 +52,19 @@ func (ts *trees) addKeys(added []newKey) {
 	}
 }
 
-func (ts *trees) filtersOf(partition uint16) *keyfilter.Filters {
+// partitionFilters holds the Bloom filters of one partition.
+type partitionFilters struct {
+	*keyfilter.Filters
+
+	added int // keys added since the [filterBuilder] last examined the filters
+}
+
+func (ts *trees) filtersOf(partition uint16) *partitionFilters {
 	filters := ts.filters[partition]
 	if filters == nil {
-		filters = keyfilter.NewFilters(ts.fresh)
+		filters = &partitionFilters{Filters: keyfilter.NewFilters(int(partition) < ts.emptyBelow, &ts.filterBudget)}
 		if ts.filters == nil {
-			ts.filters = make(map[uint16]*keyfilter.Filters)
+			ts.filters = make(map[uint16]*partitionFilters)
 		}
 		ts.filters[partition] = filters
 	}
@@ -78,13 +91,16 @@ func (ts *trees) leafCount(partition uint16, leaf uint8) int {
 }
 
 // setLeafKeys rebuilds the Bloom filter of a Merkle leaf from the hashes of its keys. The argument "was" is
-// the leaf's state at the time the keys were read. If the leaf has changed since, setLeafKeys does nothing.
-func (ts *trees) setLeafKeys(partition uint16, leaf uint8, was leafSet, hashes []uint64) {
+// the leaf's state at the time the keys were read. If the leaf has changed since, setLeafKeys does nothing and
+// returns false.
+func (ts *trees) setLeafKeys(partition uint16, leaf uint8, was leafSet, hashes []uint64) bool {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
-	if maps.Equal(was, ts.getLeafLocked(partition, leaf)) {
-		ts.filtersOf(partition).ReplaceLeaf(leaf, hashes)
+	if !maps.Equal(was, ts.getLeafLocked(partition, leaf)) {
+		return false
 	}
+	ts.filtersOf(partition).ReplaceLeaf(leaf, hashes)
+	return true
 }
 
 // mayHold reports whether, according to its Bloom filter, a Merkle leaf may ever have contained the storage
@@ -135,7 +151,15 @@ func (ts *trees) filterExcludes(partition uint16, leaf uint8, hash uint64) bool 
 	if filters := ts.filters[partition]; filters != nil {
 		return !filters.Has(leaf, hash)
 	}
-	return ts.fresh
+	return int(partition) < ts.emptyBelow
+}
+
+// mayHaveItems reports whether a local item's collection may be stored, or be in the batch. It does not read the disk.
+func (r *round) mayHaveItems(item kv.Slot) bool {
+	key := keys.ItemsAddress(item).Bytes()
+	hash := xxhash.Sum64(key)
+	return !r.s.trees.isAbsent(item.Partition, keys.LeafOf(key), hash) ||
+		slices.ContainsFunc(r.newKeys, func(k newKey) bool { return k.unknown || k.hash == hash })
 }
 
 // MayHold reports whether a read that has just found no record in slot may have missed one that the disk has lost. If so,

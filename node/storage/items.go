@@ -385,7 +385,7 @@ func (tx *Tx) FindItem(partition uint16, prefix kv.Key, end string, match func(k
 		return s.Partition == partition && isItemInRange(s.Key, prefix, end) && (match == nil || match(s))
 	}
 	for i := range tx.slots {
-		if x := &tx.slots[i]; !x.currentRecord().Absent() && matches(x.slot) {
+		if x := &tx.slots[i]; x.slot.Key.Kind == prefix.Kind && !x.currentRecord().Absent() && matches(x.slot) {
 			return true, nil
 		}
 	}
@@ -393,7 +393,7 @@ func (tx *Tx) FindItem(partition uint16, prefix kv.Key, end string, match func(k
 		return false, nil // the store has never held an item
 	}
 	for _, target := range append([]kv.NodeID{0, kv.Quarantine}, tx.HintTargets()...) {
-		mayHave, err := tx.mayHaveHints(target, partition)
+		mayHave, err := tx.mayHaveCollection(kv.Slot{Target: target, Partition: partition, Key: prefix})
 		if err != nil {
 			return false, err
 		}
@@ -416,13 +416,17 @@ func isItemInRange(k, prefix kv.Key, end string) bool {
 	return k.Own() == prefix.Own() && k.Kind == prefix.Kind && strings.HasPrefix(k.Item, prefix.Item) && (end == "" || k.Item < end)
 }
 
-// mayHaveHints reports whether the store may hold hinted handoff records for the node "target" in a
-// partition. Usually it holds none, so checking once per partition saves a lookup for each key. It always
-// returns true for target 0, which stands for this node's own records.
-func (tx *Tx) mayHaveHints(target kv.NodeID, partition uint16) (bool, error) {
-	if target == 0 {
-		return true, nil
+// mayHaveCollection reports whether an item's collection is worth a scan.
+func (tx *Tx) mayHaveCollection(item kv.Slot) (bool, error) {
+	if item.Target == 0 {
+		return tx.round.mayHaveItems(item), nil
 	}
+	return tx.mayHaveHints(item.Target, item.Partition)
+}
+
+// mayHaveHints reports whether the store may hold hinted handoff records for the node "target" in a
+// partition. Usually it holds none, so checking once per partition saves a lookup for each key.
+func (tx *Tx) mayHaveHints(target kv.NodeID, partition uint16) (bool, error) {
 	hints := kv.Slot{Target: target, Partition: partition}
 	if found, known := tx.hasHints[hints]; known {
 		return found, nil

@@ -132,7 +132,10 @@ func (s *Store) CheckLeaf(partition uint16, leaf uint8) error {
 
 func (s *Store) checkLeaf(partition uint16, leaf uint8) error {
 	r := leafScan{want: s.trees.getLeaf(partition, leaf)}
-	r.got, r.damage, r.err = s.readLeaf(partition, leaf, func(at keys.Address) { r.hashes = appendHashes(r.hashes, at) })
+	r.got, r.damage, r.err = s.readLeaf(partition, leaf, func(at keys.Address) error {
+		r.hashes = appendHashes(r.hashes, at)
+		return nil
+	})
 	if err := r.verify(partition, leaf); err != nil {
 		return err
 	}
@@ -141,26 +144,25 @@ func (s *Store) checkLeaf(partition uint16, leaf uint8) error {
 }
 
 // readLeaf recomputes one leaf of each of a partition's Merkle trees from the readable records on disk, and
-// calls visit for each record.
-func (s *Store) readLeaf(partition uint16, leaf uint8, visit func(keys.Address)) (leafSet, scanDamage, error) {
+// calls visit for each record. An error of visit ends the scan.
+func (s *Store) readLeaf(partition uint16, leaf uint8, visit func(keys.Address) error) (leafSet, scanDamage, error) {
 	from, to := keys.LeafRange(partition, leaf)
 	sets, d, err := s.readLeaves(from, to, visit)
 	return sets[leaf], d, err
 }
 
-func ignoreAddress(keys.Address) {}
+func ignoreAddress(keys.Address) error { return nil }
 
 // readLeaves is like readLeaf for all leaves in a key range, which must lie within one partition.
-func (s *Store) readLeaves(from, to []byte, visit func(keys.Address)) (map[uint8]leafSet, scanDamage, error) {
+func (s *Store) readLeaves(from, to []byte, visit func(keys.Address) error) (map[uint8]leafSet, scanDamage, error) {
 	sets := make(map[uint8]leafSet)
 	d, err := scanReadable(s, from, to, decodeDigested, func(at keys.Address, r digestedRecord) error {
-		visit(at)
 		leaf, nmax := at.Slot.Key.Leaf(), r.record.NMax
 		if sets[leaf] == nil {
 			sets[leaf] = make(leafSet)
 		}
 		sets[leaf][nmax] = sets[leaf][nmax].Apply(merkle.Delta{Sum: r.digest(at.Slot.Key), Count: 1})
-		return nil
+		return visit(at)
 	})
 	return sets, d, err
 }
@@ -294,9 +296,10 @@ func (s *Store) checkLeafConcurrently(partition uint16, leaf uint8) error {
 		go func() {
 			defer close(ended)
 			defer begin()
-			r.got, r.damage, r.err = s.readLeaf(partition, leaf, func(at keys.Address) {
+			r.got, r.damage, r.err = s.readLeaf(partition, leaf, func(at keys.Address) error {
 				begin()
 				r.hashes = appendHashes(r.hashes, at)
+				return s.filters.checkStopped() // Close must not wait for millions of records
 			})
 		}()
 		<-begun

@@ -41,6 +41,8 @@ type Stats struct {
 
 	Sync time.Duration // median duration of the recent syncs, or 0 before the first
 
+	FilterBytes int // memory that counts against the budget of the Bloom filters
+
 	EntriesRead uint64 // see [engine.ReadCounter]; it excludes CacheHits
 }
 
@@ -68,6 +70,9 @@ func (s *Store) Stats() Stats {
 	if c, ok := s.engine.(engine.ReadCounter); ok {
 		st.EntriesRead = c.EntriesRead()
 	}
+	s.trees.mu.RLock()
+	st.FilterBytes = s.trees.filterBudget.Used
+	s.trees.mu.RUnlock()
 	st.QueueLen, _ = s.queue.depth()
 	switch {
 	case s.counts.failed.Load():

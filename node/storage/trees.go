@@ -18,11 +18,13 @@ type trees struct {
 	mu         sync.RWMutex
 	partitions [][]tree                  // for each partition, its trees sorted by replication factor
 	summaries  []atomic.Pointer[summary] // cached result of [Store.Summary] by partition; nil after a change
-	fresh      bool                      // the store is new: it was opened for the first time, and had no records
-	filters    map[uint16]*keyfilter.Filters
+	emptyBelow int                       // a partition with a lower number has no records unless it has filters
+	filters    map[uint16]*partitionFilters
 	scans      map[leafID][]newKey // for each Merkle leaf that is being scanned, the keys added since the scan began
 	pending    pendingKeys
 	losses     map[leafID]bool // leaves that were found to have lost records since the store was opened
+
+	filterBudget keyfilter.Budget
 }
 
 // tree is one Merkle tree. The leaves are behind a pointer to keep the struct small, so that finding a tree

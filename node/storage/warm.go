@@ -104,8 +104,8 @@ func intactPayload(key, envelope []byte) (payload []byte, ok bool) {
 	return payload, err == nil
 }
 
-// backgroundJob is the common part of the cache warmer and the indexer: a goroutine that works in small steps
-// and yields to requests.
+// backgroundJob is the common part of the cache warmer, the indexer and the filter builder: a goroutine that works in
+// small steps and yields to requests.
 type backgroundJob struct {
 	s       *Store
 	stopped chan struct{} // closed when the store is closed
@@ -118,12 +118,33 @@ func (b *backgroundJob) stop() {
 	b.running.Wait()
 }
 
+// isNodeBusy reports whether updates are waiting or the machine is overloaded.
+func (b *backgroundJob) isNodeBusy() bool {
+	waiting, _ := b.s.queue.depth()
+	return waiting > 0 || (b.s.opts.Overloaded != nil && b.s.opts.Overloaded())
+}
+
 // pauseBetweenSteps sleeps to leave the machine to other work. It returns false if the job has been stopped.
 func (b *backgroundJob) pauseBetweenSteps() bool {
 	pause := stepPause
-	if waiting, _ := b.s.queue.depth(); waiting > 0 || b.s.opts.Overloaded != nil && b.s.opts.Overloaded() {
+	if b.isNodeBusy() {
 		pause = busyStepPause
 	}
+	return b.sleepFor(pause)
+}
+
+// checkStopped returns [ErrClosed] once the job has been stopped.
+func (b *backgroundJob) checkStopped() error {
+	select {
+	case <-b.stopped:
+		return ErrClosed
+	default:
+		return nil
+	}
+}
+
+// sleepFor returns true after the pause, or false as soon as the job is stopped.
+func (b *backgroundJob) sleepFor(pause time.Duration) bool {
 	timer := time.NewTimer(pause)
 	defer timer.Stop()
 	select {

@@ -2,15 +2,30 @@
 //
 // The store uses the filters to tell a key that never existed from a key whose record the disk may have lost,
 // without reading the disk. A filter has no false negatives. Filters live only in memory, so after a restart
-// a leaf's filter matches every key until the store has verified the leaf and rebuilt the filter.
+// a leaf's filter matches every key until the store has verified the leaf and rebuilt the filter. So does the
+// filter of a leaf that does not fit into the [Budget].
 package keyfilter
 
-import "github.com/starling-kv/starling/merkle"
+import (
+	"math/bits"
+
+	"github.com/starling-kv/starling/merkle"
+)
+
+// Budget limits the memory that the filters of all partitions take in addition to their fixed size. It is not safe for
+// concurrent use.
+type Budget struct {
+	Limit, Used int // in bytes
+}
+
+const wordBytes = 8
 
 // Filters holds a Bloom filter for each Merkle leaf of one partition. It is not safe for concurrent use.
 type Filters struct {
 	first [merkle.Leaves]uint64 // each leaf's initial Bloom filter, a single 64-bit word
 	more  *[merkle.Leaves]chain // further Bloom filters; nil until a leaf outgrows its first one
+
+	budget *Budget
 }
 
 // A chain holds the Bloom filters that were added as a leaf grew, each sized for the leaf's record count at the time.
@@ -31,8 +46,13 @@ func (k *Filters) chainOf(leaf uint8) chain {
 	return k.more[leaf]
 }
 
-// addFilter appends an empty filter for n keys to a leaf's chain, and returns that filter.
+// addFilter appends an empty filter for n keys to a leaf's chain, and returns that filter. It returns nil if the
+// budget has no room.
 func (k *Filters) addFilter(leaf uint8, n int) bloomFilter {
+	if k.budget.Used+bytesFor(n) > k.budget.Limit {
+		return nil
+	}
+	k.budget.Used += bytesFor(n)
 	if k.more == nil {
 		k.more = new([merkle.Leaves]chain)
 	}
@@ -47,6 +67,7 @@ func (k *Filters) addFilter(leaf uint8, n int) bloomFilter {
 // key, and [MatchAll] matches every key.
 func (k *Filters) ResetLeaf(leaf uint8, first uint64) {
 	if k.more != nil {
+		k.budget.Used -= wordBytes * len(k.more[leaf])
 		k.more[leaf] = nil
 	}
 	k.first[leaf] = first
@@ -74,7 +95,10 @@ func (k *Filters) Add(leaf uint8, hash uint64, records int) {
 		capacity += last.capacity()
 	}
 	if records > capacity && k.first[leaf] != MatchAll {
-		last = k.addFilter(leaf, records)
+		if last = k.addFilter(leaf, records); last == nil {
+			k.ResetLeaf(leaf, MatchAll)
+			return
+		}
 	}
 	last.addHash(hash)
 }
@@ -87,10 +111,27 @@ func (k *Filters) ReplaceLeaf(leaf uint8, hashes []uint64) {
 	}
 }
 
-// NewFilters returns the filters for one partition. If the store is fresh, that is, known to be empty, they
+// NeedsRebuild reports whether a leaf's filters match many absent keys, and the budget has room for new ones. Removed keys
+// stay in a filter, so it also fills up in a leaf that does not grow.
+func (k *Filters) NeedsRebuild(leaf uint8, records int) bool {
+	rest := k.chainOf(leaf)
+	// Each record may add a hash for its collection. Without room for those, the leaf would be scanned in vain again and again.
+	if k.budget.Used-wordBytes*len(rest)+bytesFor(2*records) > k.budget.Limit {
+		return false
+	}
+	for len(rest) > 0 {
+		var f bloomFilter
+		if f, rest = rest.cut(); f.isOverfull() {
+			return true
+		}
+	}
+	return bits.OnesCount64(k.first[leaf]) > firstFilterKeys*numProbes
+}
+
+// NewFilters returns the filters for one partition. If the partition is fresh, that is, known to be empty, they
 // match no key. Otherwise they match every key until [Filters.ReplaceLeaf] is called.
-func NewFilters(fresh bool) *Filters {
-	k := &Filters{}
+func NewFilters(fresh bool, budget *Budget) *Filters {
+	k := &Filters{budget: budget}
 	for leaf := range k.first {
 		if !fresh {
 			k.first[leaf] = MatchAll
@@ -123,6 +164,17 @@ func (f bloomFilter) capacity() int {
 	return 64 * len(f) / bitsPerKeyLarge
 }
 
+// isOverfull estimates whether more than 9/16 of the bits are set, so that over 1% of absent keys match. A filter within
+// its capacity has at most half of them set.
+func (f bloomFilter) isOverfull() bool {
+	const sampleWords, maxBitsPerWord = 16, 36
+	sample, set := f[:min(len(f), sampleWords)], 0
+	for _, word := range sample {
+		set += bits.OnesCount64(word)
+	}
+	return set > maxBitsPerWord*len(sample)
+}
+
 func (f bloomFilter) addHash(hash uint64) {
 	step := hash>>32 | 1
 	for range numProbes {
@@ -142,11 +194,14 @@ func (f bloomFilter) mayContain(hash uint64) bool {
 	return true
 }
 
+// bytesFor returns the memory that a filter for n keys adds to a chain.
+func bytesFor(n int) int { return wordBytes * (1 + wordsFor(n)) }
+
 // wordsFor returns the length of a filter for n keys.
 func wordsFor(n int) int {
-	bits := bitsPerKey
+	perKey := bitsPerKey
 	if n > LargeLeaf {
-		bits = bitsPerKeyLarge
+		perKey = bitsPerKeyLarge
 	}
-	return (n*bits + 63) / 64
+	return (n*perKey + 63) / 64
 }

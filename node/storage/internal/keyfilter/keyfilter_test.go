@@ -8,7 +8,7 @@ import (
 // A leaf's filters must match every added key and few others, however often they have grown.
 func TestGrowingLeaf(t *testing.T) {
 	const leaf, keys = 255, 10 * LargeLeaf
-	random, filters := rand.New(rand.NewPCG(1, 2)), NewFilters(true)
+	random, filters := rand.New(rand.NewPCG(1, 2)), NewFilters(true, &Budget{Limit: 1 << 20})
 	hashes := make([]uint64, keys)
 	for i := range hashes {
 		hashes[i] = random.Uint64()

@@ -25,8 +25,8 @@ import (
 )
 
 const (
-	// maxBytes limits the total memory of all live indexes.
-	maxBytes = 64 << 20
+	// minBudget is the memory that the live indexes may take however low [Registry.MaxBytes] is.
+	minBudget = 64 << 20
 	// idleTimeout is how long an index must go unread before it may be evicted. If indexes in use could be
 	// evicted and did not all fit in memory, they would keep evicting each other and be rebuilt over and
 	// over.
@@ -149,6 +149,9 @@ func (x *Index) Places(q *kv.Scores) (places []kv.Place, more bool) {
 // Registry holds a store's in-memory indexes, at most one [Index] per collection, and keeps them up to date
 // as writes are committed. The zero value is ready to use, and safe for concurrent use.
 type Registry struct {
+	// MaxBytes limits the total memory of all indexes. It must not change after the first use.
+	MaxBytes int
+
 	inUse atomic.Bool // whether byPrefix has any entries
 
 	mu       sync.Mutex
@@ -185,13 +188,15 @@ func (l *Registry) Read(own kv.Slot, kind kv.ItemKind, since kv.HLC, fn func(*In
 	return true
 }
 
+func (l *Registry) getBudget() int { return max(l.MaxBytes, minBudget) }
+
 // accountGrowth adds grown bytes to the size of x. If the indexes exceed the memory limit even after the idle
 // ones are evicted, it empties x and returns false. l.mu must be held.
 func (l *Registry) accountGrowth(x *Index, grown int) bool {
-	if x.bytes, l.bytes = x.bytes+grown, l.bytes+grown; l.bytes > maxBytes {
+	if x.bytes, l.bytes = x.bytes+grown, l.bytes+grown; l.bytes > l.getBudget() {
 		l.dropIdle(x)
 	}
-	if l.bytes <= maxBytes {
+	if l.bytes <= l.getBudget() {
 		return true
 	}
 	l.bytes -= x.bytes - indexOverhead
@@ -304,10 +309,10 @@ func (l *Registry) mayBuild(x *Index) bool {
 	if old := l.byPrefix[x.prefix]; old != nil {
 		return old.state == stateReady && old.since != x.since || old.isIdle()
 	}
-	if l.bytes+indexOverhead > maxBytes {
+	if l.bytes+indexOverhead > l.getBudget() {
 		l.dropIdle(nil)
 	}
-	return l.bytes+indexOverhead <= maxBytes
+	return l.bytes+indexOverhead <= l.getBudget()
 }
 
 // registerBuild registers a new, empty index, and reports whether the caller should go on to build it. During
