@@ -1,0 +1,87 @@
+package httpd
+
+import (
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+// serviceTime lets a limiter at its lowest limit serve 6,400 requests a second.
+const serviceTime = 5 * time.Millisecond
+
+func newLaggingLimiter() *limiter {
+	return newLimiter(1024, func() time.Duration { return 2 * maxLag })
+}
+
+func serveRequest(l *limiter) (waited time.Duration, ok bool) {
+	if waited, ok = l.acquire(maxWait, nil); ok {
+		time.Sleep(serviceTime)
+		l.release()
+	}
+	return waited, ok
+}
+
+func TestBurstLeavesNoSlotIdle(t *testing.T) {
+	for name, c := range map[string]struct {
+		burst, steady int
+		steadyFor     time.Duration
+		retries       bool // as the Redis port does
+		limit         time.Duration
+	}{
+		"alone":                 {burst: 5000, limit: 850 * time.Millisecond},
+		"beside steady clients": {burst: 4000, steady: 6, steadyFor: maxWait / 2, limit: 850 * time.Millisecond},
+		"after an overload":     {burst: 4000, steady: 64, steadyFor: 150 * time.Millisecond, limit: 850 * time.Millisecond},
+		"longer than maxWait":   {burst: 7500, retries: true, limit: 1300 * time.Millisecond},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			l, begun := newLaggingLimiter(), time.Now()
+			var burst, steady sync.WaitGroup
+			var refused atomic.Int64
+			for range c.burst {
+				burst.Go(func() {
+					for _, ok := serveRequest(l); !ok; _, ok = serveRequest(l) {
+						refused.Add(1)
+					}
+				})
+			}
+			time.Sleep(300 * time.Millisecond) // the queue has become last in, first out
+			for range c.steady {
+				steady.Go(func() {
+					for end := time.Now().Add(c.steadyFor); time.Now().Before(end); {
+						serveRequest(l)
+					}
+				})
+			}
+			if burst.Wait(); time.Since(begun) > c.limit || (refused.Load() > 0 && !c.retries) {
+				t.Errorf("%s: the burst took %v, with %d refusals", name, time.Since(begun), refused.Load())
+			}
+			steady.Wait()
+		})
+	}
+}
+
+// Each client sends its next request shortly after a response, so slots are often free while only old requests wait.
+func TestLastingOverloadKeepsAdmittedRequestsFast(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l, begun := newLaggingLimiter(), time.Now()
+		var served, slow atomic.Int64
+		var crowd sync.WaitGroup
+		for i := range 2000 {
+			crowd.Go(func() {
+				for ; time.Since(begun) < 4*time.Second; time.Sleep(time.Duration(i) * time.Microsecond) {
+					waited, ok := serveRequest(l)
+					if at := time.Since(begun); ok && at > time.Second && at < 4*time.Second {
+						if served.Add(1); waited > targetWait {
+							slow.Add(1)
+						}
+					}
+				}
+			})
+		}
+		if crowd.Wait(); served.Load() < 17000 || slow.Load() > served.Load()/200 {
+			t.Errorf("%d requests were served in three seconds, %d of them late", served.Load(), slow.Load())
+		}
+	})
+}
