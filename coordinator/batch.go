@@ -54,7 +54,8 @@ func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 	for _, r := range all {
 		timeout = max(timeout, cmp.Or(r.Query.Timeout, r.Mutation.Timeout, c.pool.Defaults.Timeout))
 	}
-	ctx, cancel := c.pool.WithTimeout(ctx, min(timeout, MaxTimeout))
+	timeout = min(timeout, MaxTimeout)
+	ctx, cancel := c.pool.WithTimeout(ctx, timeout)
 	defer cancel()
 	b := &batch{co: c, ctx: ctx}
 	for _, r := range all {
@@ -66,7 +67,7 @@ func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 		b.writes.Send(ctx)
 	}
 	if len(b.fetches) > 0 {
-		b.fetchAll()
+		b.fetchAll(timeout)
 	}
 	for _, r := range all {
 		if r.need > 0 && !b.completeQuery(r) {
@@ -139,15 +140,7 @@ type nodeFetch struct {
 	to       kv.NodeID
 	queries  []*Request
 	requests message.FetchRequests
-	finished bool
-}
-
-// latencyPerKey is about how long a node takes to read each additional key of a batch. This time is left out
-// of the node's latency estimate, so that large batches do not make the node look slow.
-const latencyPerKey = 20 * time.Microsecond
-
-func (f *nodeFetch) extraLatency() time.Duration {
-	return time.Duration(len(f.queries)-1) * latencyPerKey
+	pending  read.PendingFetch
 }
 
 // addQuery adds a query to the batched read requests for its key's replicas. It returns false if the query
@@ -190,21 +183,23 @@ func (b *batch) addQuery(r *Request, size int) bool {
 	return true
 }
 
-// fetchAll sends the fetches, and collects their replies until one is overdue.
-func (b *batch) fetchAll() {
-	calls, hedgeDelay := fanout.NewCalls[*nodeFetch, message.FetchReplies](b.co.pool, len(b.fetches)), fanout.HedgeFloor
-	if at := slices.IndexFunc(b.fetches, func(f *nodeFetch) bool { return f.to == b.co.pool.Self }); at >= 0 {
-		b.co.pool.Replicas.FetchAll(b.ctx, b.co.pool.Self, b.fetches[at].requests, calls.Expect(b.fetches[at]))
+// fetchAll sends the fetches, and collects the replies that are not late.
+func (b *batch) fetchAll(timeout time.Duration) {
+	self := b.co.pool.Self
+	for _, f := range b.fetches {
+		b.co.pool.HedgeBudget.Earn(len(f.queries))
+	}
+	if at := slices.IndexFunc(b.fetches, func(f *nodeFetch) bool { return f.to == self }); at >= 0 {
 		// Handle the local reply first if it is ready. The remote requests can then carry digests of the
 		// local records, and a replica with an identical record need not send it.
-		if len(calls.Results) > 0 {
-			calls.Open--
-			b.handleReplies(<-calls.Results, 0)
+		f := b.fetches[at]
+		if f.pending = b.co.reader.BeginFetch(b.ctx, self, timeout, f.requests); f.pending.HasEnded() {
+			b.awaitReplies(f)
+			b.fetches = slices.Delete(b.fetches, at, at+1)
 		}
 	}
-	begun := time.Now()
 	for _, f := range b.fetches {
-		if b.co.pool.HedgeBudget.Earn(len(f.queries)); f.to == b.co.pool.Self {
+		if f.to == self {
 			continue
 		}
 		for i, r := range f.queries {
@@ -212,66 +207,23 @@ func (b *batch) fetchAll() {
 				f.requests[i].KnownDigest = f.requests[i].DigestToOffer(&r.replies[0].FetchReply)
 			}
 		}
-		hedgeDelay = max(hedgeDelay, b.co.pool.Latencies.HedgeDelay(f.to)+f.extraLatency())
-		b.co.pool.Replicas.FetchAll(b.ctx, f.to, f.requests, calls.Expect(f))
-	}
-	b.awaitFetches(calls, begun, hedgeDelay)
-}
-
-// awaitFetches collects the replies to the batched reads. If a node is late, awaitFetches stops waiting for
-// it, and the affected queries are retried outside the batch, on all replicas. The wait is longer if the rate
-// limit on such extra (hedged) reads has been reached.
-func (b *batch) awaitFetches(calls *fanout.Calls[*nodeFetch, message.FetchReplies], begun time.Time, hedgeDelay time.Duration) {
-	timer := b.co.pool.AcquireTimer(hedgeDelay)
-	defer b.co.pool.ReleaseTimer(timer)
-	for waited := false; calls.Open > 0; {
-		select {
-		case a := <-calls.Results:
-			calls.Open--
-			b.co.pool.EndWait(b.ctx, a.From.to, begun)
-			b.handleReplies(a, time.Since(begun))
-		case <-timer.C:
-			if waited || b.tryHedge() {
-				calls.Open = 0
-			}
-			waited = true
-			timer.Reset(fanout.ReplicaDelay(b.ctx, b.co.pool.RoundTripAcross()))
-		}
+		f.pending = b.co.reader.BeginFetch(b.ctx, f.to, timeout, f.requests)
 	}
 	for _, f := range b.fetches {
-		if f.finished {
-			continue
-		}
-		b.co.pool.EndWait(b.ctx, f.to, begun)
-		b.co.pool.Latencies.Observe(f.to, time.Since(begun)-f.extraLatency(), false)
+		b.awaitReplies(f)
+	}
+}
+
+// awaitReplies adds a node's replies to their queries. If the node is late, they are retried outside the batch, on all replicas.
+func (b *batch) awaitReplies(f *nodeFetch) {
+	replies, isLate := f.pending.Await(b.ctx)
+	if isLate {
 		for _, r := range f.queries {
 			r.Query.Hedge = HedgeAll
 		}
 	}
-}
-
-func (b *batch) tryHedge() bool {
-	open := 0
-	for _, f := range b.fetches {
-		if !f.finished {
-			open += len(f.queries)
-		}
-	}
-	if !b.co.pool.HedgeBudget.Spend(min(open, fanout.BudgetBurst)) {
-		return false
-	}
-	b.co.pool.Counters.Hedges.Add(uint64(open))
-	return true
-}
-
-func (b *batch) handleReplies(a fanout.Outcome[*nodeFetch, message.FetchReplies], took time.Duration) {
-	f := a.From
-	if f.finished = true; a.Err != nil || len(a.Value) != len(f.queries) {
-		return
-	}
-	b.co.pool.Latencies.Observe(f.to, max(0, took-f.extraLatency()), true)
-	for i, r := range f.queries {
-		got := &a.Value[i]
+	for i := range replies {
+		r, got := f.queries[i], &replies[i]
 		if got.Same && len(r.replies) > 0 {
 			got.Record = r.replies[0].Record
 		}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -84,6 +85,40 @@ func TestBatchSharesFetches(t *testing.T) {
 		}
 		if asked := w.countMessages("fetch") - before; asked >= keys {
 			t.Errorf("%d keys took %d fetches", keys, asked)
+		}
+	})
+}
+
+// Concurrent batches share calls up to their size limit, and each gets the replies to its own keys.
+func TestConcurrentBatchesShareFetches(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		const batches, keys = 40, 8
+		for i := range batches + keys {
+			mutateAll(w.nodes[0], Mutation{Key: numberedKey(i), Ops: []Op{set(Item{}, fmt.Sprint(i))}})
+		}
+		w.sleep(time.Second)
+		for _, n := range w.nodes[1:] {
+			n.setFault(nodeFault{slow: 100 * time.Microsecond})
+		}
+		before := w.countMessages("fetch")
+		var running sync.WaitGroup
+		for first := range batches {
+			running.Go(func() {
+				queries := make([]Query, keys)
+				for i := range queries {
+					queries[i].Key = numberedKey(first + i)
+				}
+				got, errs := queryAll(w.nodes[0], queries...)
+				for i := range got {
+					if errs[i] != nil || string(got[i].Own.Data) != fmt.Sprint(first+i) {
+						t.Errorf("key %d: %+v, %v", first+i, got[i].Own, errs[i])
+					}
+				}
+			})
+		}
+		running.Wait()
+		if remote := w.countMessages("fetch") - before - batches; remote < 3 || remote > batches/3 {
+			t.Errorf("%d batches made %d calls to other nodes", batches, remote)
 		}
 	})
 }

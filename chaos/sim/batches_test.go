@@ -83,7 +83,7 @@ func TestBatchesAreLinearizable(t *testing.T) {
 			r.net.OnRequest = n.countRequest
 			r.start()
 			for range 10 {
-				r.addObject(registerObject, ungroupedDB)
+				r.addObject(registerObject, []int{ungroupedDB, wholeDB}[seed/4%2])
 			}
 			for _, m := range r.machines { // writes gather while a commit is in progress
 				m.disk.CommitTime.Store(int64(r.between(time.Millisecond, 2*time.Millisecond)))
@@ -111,7 +111,7 @@ func TestBatchesAreLinearizable(t *testing.T) {
 	}
 }
 
-var batchSeeds = flag.Int("batches.seeds", 4, "the number of runs of TestBatchesAreLinearizable")
+var batchSeeds = flag.Int("batches.seeds", 8, "the number of runs of TestBatchesAreLinearizable")
 
 // checkPipelines increments 16 counters and reads them, and returns how long the reads took.
 func (s stepScene) checkPipelines(want int) (took time.Duration) {

@@ -14,7 +14,26 @@ func (r *Replica) ReadSettled(fence uint64, own kv.Slot) (rec kv.Record, digest 
 	if err != nil {
 		return rec, 0, false
 	}
+	if kv.IsOneGroup(own.Key.Bucket) && own.Key == own.Key.Log() {
+		return r.readSettledLog(&v, own)
+	}
 	digest, ok = r.readSettled(&v, own, 0, &rec)
+	return rec, digest, ok
+}
+
+// readSettledLog is ReadSettled for a log record, which every read of its group needs. It shares the decoded record with
+// [Replica.readLog].
+func (r *Replica) readSettledLog(v *ring.View, own kv.Slot) (rec kv.Record, digest uint64, ok bool) {
+	var known logSnapshot
+	if last := r.busyLog.Load(); last != nil {
+		known = *last
+	}
+	if digest, ok = r.readSettled(v, own, known.digest, &rec); digest == known.digest {
+		return known.record, digest, ok
+	}
+	if digest != 0 && kv.SizeHint(rec) <= pageBytes {
+		r.busyLog.Store(&logSnapshot{rec, digest})
+	}
 	return rec, digest, ok
 }
 

@@ -5,13 +5,11 @@ func matchBugs() []plantedBug {
 	return []plantedBug{
 		{
 			name: "a shared call takes a read after it has left", breaks: "a read shows every acknowledged write",
-			pkg: "./chaos/sim", test: "TestBatchThatHasLeftTakesNoRead", file: "coordinator/internal/read/matchqueue.go",
-			old: "\tif q.waiting == nil {\n\t\tq.waiting = rd.newMatchBatch(target)\n",
-			new: "\tsent := matchTarget{node: target.node}\n\tif b = qs.busy[sent].waiting; b != nil && b.state.Load() != matchEnded {\n" +
-				"\t\tb.waiters = append(b.waiters, wake)\n\t\tqs.mu.Unlock()\n" +
-				"\t\treturn b, 0\n\t}\n" +
-				"\tif q.waiting == nil {\n\t\tq.waiting = rd.newMatchBatch(target)\n" +
-				"\t\tqs.advanceQueue(sent, matchQueue{inFlight: maxMatchesInFlight, waiting: q.waiting}, false)\n",
+			pkg: "./chaos/sim", test: "TestBatchThatHasLeftTakesNoRead", file: "coordinator/internal/read/peerqueue.go",
+			old: "\tvar full *sharedCall\n",
+			new: "\tfor _, c := range qs.byPeer[0] {\n\t\tif c.target == target && c.state.Load() != callEnded {\n" +
+				"\t\t\tc.waiters = append(c.waiters, wake)\n\t\t\tqs.mu.Unlock()\n\t\t\treturn c, 0\n\t\t}\n\t}\n\tvar full *sharedCall\n",
+			and: []edit{{"coordinator/internal/read/peerqueue.go", "\taddKeys(c)\n", "\taddKeys(c)\n\tqs.byPeer[0] = append(qs.byPeer[0], c)\n"}},
 		},
 		{
 			name: "a shared call confirms any digest", breaks: "a read shows every acknowledged write",
@@ -59,14 +57,39 @@ func matchBugs() []plantedBug {
 	}
 }
 
+// logProofBugs lists bugs of reads that compare digests in a bucket that is one group.
+func logProofBugs() []plantedBug {
+	const values, fresh = "coordinator/internal/read/values.go", "a read shows every acknowledged write"
+	return []plantedBug{
+		{
+			name: "a standalone GET overlooks a pending write", breaks: fresh,
+			pkg: "./chaos/sim", test: "TestStandaloneGetSeesUnappliedWrite", file: values,
+			old: "return !vr.log.record.HasPendingFor(key)",
+			new: "return true",
+		},
+		{
+			name: "a standalone GET ignores the other log records", breaks: fresh,
+			pkg: "./chaos/sim", test: "TestStandaloneGetSeesUnappliedWrite", file: values,
+			old: "m.logAfter == 0 ||",
+			new: "m.logAfter >= 0 ||",
+		},
+		{
+			name: "a standalone GET ignores garbage collection", breaks: fresh,
+			pkg: "./chaos/sim", test: "TestStandaloneGetNoticesCollection", file: "coordinator/internal/read/logproof.go",
+			old: "reap != vr.log.reap",
+			new: "reap < vr.log.reap",
+		},
+	}
+}
+
 // batchBugs lists bugs in the sending of calls that several keys share.
 func batchBugs() []plantedBug {
 	const outcomes, stores = "TestBatchedStoresKeepTheirOutcomes", "node/peer/storebatch.go"
 	return []plantedBug{
 		{
 			name: "a shared call is never hedged", breaks: "a frozen replica does not delay reads",
-			pkg: "./chaos/sim", test: "TestBatchesPassAFrozenNode", file: "coordinator/internal/read/matchqueue.go",
-			old: "b.state.Store(matchHedged)",
+			pkg: "./chaos/sim", test: "TestBatchesPassAFrozenNode", file: "coordinator/internal/read/peerqueue.go",
+			old: "c.state.Store(callHedged)",
 			new: "",
 		},
 		{

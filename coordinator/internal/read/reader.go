@@ -15,7 +15,7 @@ type Reader struct {
 	pool *fanout.Pool
 
 	readAtHome   HomeReader
-	matches      matchQueues
+	queues       peerQueues
 	valueReaders sync.Pool
 	collectors   sync.Pool // idle *collector values, for reuse by later reads
 }

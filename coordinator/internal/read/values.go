@@ -36,7 +36,7 @@ func (rd *Reader) ReadValues(ctx context.Context, o message.Options, bucketName 
 	if rec.IsTracing() { // a trace cannot follow a call that other reads share
 		return
 	}
-	if len(reads) == 0 || rd.pool.Matcher == nil || kv.IsOneGroup(bucketName) {
+	if len(reads) == 0 || rd.pool.Matcher == nil {
 		return
 	}
 	rd.pool.Matcher.BeginMatches()
@@ -46,19 +46,15 @@ func (rd *Reader) ReadValues(ctx context.Context, o message.Options, bucketName 
 	}
 	defer vr.release()
 	vr.bucket, vr.reads = bucketName, reads[:min(len(reads), MaxValueReads)]
-	if !vr.prepare(ctx, o) {
-		return
-	}
-	for i := range vr.reads {
-		vr.readLocal(i)
-	}
-	if len(vr.copies) == 0 {
+	if !vr.prepare(ctx, o) || !vr.readCopies() {
 		return
 	}
 	vr.recorder = rec
 	rec.NoteQuorum(trace.Quorum{N: vr.options.N, R: vr.options.R.String()})
 	vr.confirmCopies() //nolint:contextcheck // batches and probes do not belong to one request
-	vr.setResults()
+	if !vr.mayHaveMissedLog() {
+		vr.setResults()
+	}
 }
 
 // valueReader holds the state of one call of [Reader.ReadValues].
@@ -69,6 +65,7 @@ type valueReader struct {
 	options message.Options
 	policy  bucket.Policy
 	view    ring.View
+	log     logProof
 
 	recorder *trace.Recorder
 
@@ -97,14 +94,17 @@ type localCopy struct {
 // openMatch is the place of a key in a batch whose reply has not been counted yet.
 type openMatch struct {
 	own      *localCopy
-	batch    *matchBatch
+	batch    *sharedCall
 	index    int
 	isHedged bool // another replica has been asked as well
+
+	logBefore, logAfter int // the places of the log record in the batch; both 0 without a [logProof]
 }
 
 func (vr *valueReader) release() {
 	clear(vr.copies)
 	clear(vr.open)
+	vr.log = logProof{}
 	vr.reads, vr.copies, vr.peers, vr.asked, vr.open = nil, vr.copies[:0], vr.peers[:0], vr.asked[:0], vr.open[:0]
 	vr.rd.valueReaders.Put(vr)
 }
@@ -129,12 +129,33 @@ func (vr *valueReader) prepare(ctx context.Context, o message.Options) bool {
 	return len(p.Groups) == 1
 }
 
+// readCopies reads this node's records, and reports whether there are any to confirm.
+func (vr *valueReader) readCopies() bool {
+	if !vr.readLog() {
+		return false
+	}
+	for i := range vr.reads {
+		if vr.readLocal(i); vr.log.isNeeded() && len(vr.copies) <= i { // the group's later keys are left over too
+			break
+		}
+	}
+	return len(vr.copies) > 0 && !vr.hasLogChanged()
+}
+
+// mayMatch reports whether equal copies of a key, together with vr.log, can prove that it has no later committed write.
+func (vr *valueReader) mayMatch(key kv.Key) bool {
+	if vr.log.isNeeded() {
+		return !vr.log.record.HasPendingFor(key)
+	}
+	return key == key.Log()
+}
+
 // readLocal adds this node's record of the i-th key to the copies, if that record alone determines the result.
 func (vr *valueReader) readLocal(i int) {
 	pool, key := vr.rd.pool, vr.keyOf(&vr.reads[i])
 	partition := vr.view.Partition(key.Hash())
 	owners := vr.view.Owners(partition, vr.options.N)
-	if key != key.Log() || key.Name == "" || len(key.Name) > kv.MaxKeyBytes || !slices.Contains(owners, pool.Self) {
+	if !vr.mayMatch(key) || key.Name == "" || len(key.Name) > kv.MaxKeyBytes || !slices.Contains(owners, pool.Self) {
 		return
 	}
 	record, digest, ok := pool.Matcher.ReadSettled(vr.view.Digest(), kv.Slot{Partition: uint16(partition), Key: key})
@@ -183,15 +204,25 @@ func (vr *valueReader) askPeers() {
 				vr.open = append(vr.open, openMatch{own: own})
 			}
 		}
-		if len(vr.keys) == 0 {
-			continue
+		if len(vr.keys) > 0 {
+			vr.sendKeys(id, vr.open[before:])
 		}
-		batch, first := vr.rd.enqueueMatches(matchTarget{node: id, fence: vr.view.Digest(), bucket: vr.bucket}, vr.keys, vr.wake)
-		for i := range vr.keys {
-			vr.open[before+i].batch, vr.open[before+i].index = batch, first+i
-		}
-		vr.asked = append(vr.asked, id)
 	}
+}
+
+// sendKeys queues vr.keys for a peer, and notes their places in matches.
+func (vr *valueReader) sendKeys(to kv.NodeID, matches []openMatch) {
+	var offset int
+	vr.keys, offset = vr.log.encloseKeys(vr.keys)
+	target := callTarget{node: to, timeout: vr.rd.pool.Defaults.Timeout, fence: vr.view.Digest(), bucket: vr.bucket}
+	batch, first := vr.rd.enqueueMatches(target, vr.keys, vr.wake)
+	for i := range matches {
+		m := &matches[i]
+		if m.batch, m.index = batch, first+offset+i; vr.log.isNeeded() {
+			m.logBefore, m.logAfter = first, first+len(vr.keys)-1
+		}
+	}
+	vr.asked = append(vr.asked, to)
 }
 
 // noteSkipped credits the hedge budget, and gives the peers that were not asked their chance to be preferred again.
@@ -227,7 +258,7 @@ func (vr *valueReader) awaitPeers() {
 func (vr *valueReader) awaitNews() {
 	hasNews := func(m openMatch) bool {
 		state := m.batch.state.Load()
-		return state == matchEnded || (state == matchHedged && !m.isHedged)
+		return state == callEnded || (state == callHedged && !m.isHedged)
 	}
 	for begun := time.Now(); ; {
 		at := slices.IndexFunc(vr.open, hasNews)
@@ -248,13 +279,13 @@ func (vr *valueReader) awaitNews() {
 func (m *openMatch) countResult() (needsOther bool) {
 	b := m.batch
 	switch b.state.Load() {
-	case matchPending:
+	case callPending:
 		return false
-	case matchEnded:
-		if m.batch = nil; b.same == nil {
+	case callEnded:
+		if m.batch = nil; b.reply.same == nil {
 			break
 		}
-		if b.same[m.index] {
+		if same := b.reply.same; same[m.index] && (m.logAfter == 0 || (same[m.logBefore] && same[m.logAfter])) {
 			m.own.missing--
 		} else {
 			m.own.differs = true
@@ -280,7 +311,7 @@ func (vr *valueReader) setResults() {
 	for i := range vr.reads {
 		if r := &vr.reads[i]; !r.Done {
 			leftOver = append(leftOver, vr.keyOf(r).Log().Name)
-		} else if slices.Contains(leftOver, r.Name) {
+		} else if len(leftOver) > 0 && slices.Contains(leftOver, vr.keyOf(r).Log().Name) {
 			r.Done = false
 		}
 	}
