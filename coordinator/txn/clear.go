@@ -10,15 +10,18 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// This file removes whole collections. A small one gets a tombstone for each item. A large one would not fit into one
-// commit that way, so the key's home cuts the key instead: see [kv.Author.Cut].
+// This file removes whole collections. A small one gets a tombstone for each item. A large one would block its key
+// group for seconds that way, so the key's home cuts the key instead: see [kv.Author.Cut].
 
 const (
 	// itemRecordBytes is about how much of a commit a tombstone takes, apart from its key and name.
 	itemRecordBytes = 96
-	// maxTombstoneBytes is how much of a commit the tombstones of whole collections may take. The limit is high,
-	// because the replicas cannot count a cut key's new items from their summaries while old ones remain.
+	// maxTombstoneBytes is how much of a commit the tombstones of whole collections may take.
 	maxTombstoneBytes = coordinator.ObjectBytes * 3 / 4
+	// quickTombstoneBytes replaces that limit where a cut can do the same job. It allows about 1,300 items.
+	quickTombstoneBytes = 128 << 10
+	// minCutItems is the size below which a key's tombstones cost less than a cut and its sweep.
+	minCutItems = 16
 	// maxLoadedBytes limits the values that are read in order to remove the items of one collection.
 	maxLoadedBytes = 256 << 20
 )
@@ -45,6 +48,11 @@ func (buf *WriteBuffer) Clear(ctx context.Context, m coordinator.Mutation, kinds
 	if err := buf.open(ctx, m.Key); err != nil {
 		return 0, err
 	}
+	if isBetter, err := buf.prefersCut(ctx, kinds); err != nil {
+		return 0, err
+	} else if isBetter {
+		return buf.clearByCut(ctx, kinds)
+	}
 	items, size, err := buf.loadCollections(ctx, kinds, maxTombstoneBytes-*buf.tombstoneBytes)
 	if errors.Is(err, errTooLargeToClear) && buf.mayCut {
 		return buf.clearByCut(ctx, kinds)
@@ -54,6 +62,26 @@ func (buf *WriteBuffer) Clear(ctx context.Context, m coordinator.Mutation, kinds
 	}
 	*buf.tombstoneBytes += size
 	return buf.clearByTombstones(ctx, kinds, items)
+}
+
+// prefersCut reports whether a cut would remove the data of the given kinds faster than tombstones, and with the same
+// result. That requires that the key has no other data, which a cut would write again under new versions.
+func (buf *WriteBuffer) prefersCut(ctx context.Context, kinds []kv.ItemKind) (bool, error) {
+	if keepsOwn := !slices.Contains(kinds, 0) && (buf.hasValue() || buf.isExemptFromTTL()); keepsOwn || !buf.mayCut {
+		return false, nil
+	}
+	var removed uint64
+	for _, kind := range itemKinds {
+		if c := &buf.kinds[kind]; !c.existed && c.visible == 0 {
+			continue
+		}
+		n, err := buf.Count(ctx, coordinator.Options{}, buf.key, kind)
+		if err != nil || (n > 0 && !slices.Contains(kinds, kind)) {
+			return false, err
+		}
+		removed += n
+	}
+	return removed >= minCutItems && *buf.tombstoneBytes+estimateTombstones(buf.key, int(removed)) > quickTombstoneBytes, nil
 }
 
 // clearByTombstones removes the given items, which are all those of the given kinds, and the value if kinds names it.

@@ -85,7 +85,10 @@ func (r *Replica) readRecords(v ring.View, own kv.Slot, req message.FetchRequest
 		return message.FetchReply{}, clientError(err)
 	}
 	if req.ItemQuery != nil {
-		if reply.ItemResult, err = r.queryItems(v, req.Key, reply.Same || reply.Record.Shows(0), req.ItemQuery, noWait); err != nil {
+		if reply.ItemResult, err = r.queryItems(v, req.Key, reply.Same || reply.Record.Shows(0), req.ItemQuery, noWait); err == nil {
+			err = r.excludeHiddenItems(own, req.ItemQuery, &reply, noWait)
+		}
+		if err != nil {
 			return message.FetchReply{}, clientError(err)
 		}
 	}

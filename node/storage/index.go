@@ -153,6 +153,9 @@ func (s *Store) removeStaleIndexEntry(own kv.Slot) {
 // addIndexChange adds the index updates that are needed when the record in slot changes.
 func (p *writePlan) addIndexChange(slot kv.Slot, old, next entryState) {
 	was, is := !old.record.Absent(), !next.record.Absent()
+	if slot.Key.Kind == 0 {
+		p.addCut(slot, &old.record, &next.record)
+	}
 	switch {
 	case slot.Key.Kind != 0:
 		p.items = appendItems(p.items, slot, itemsOf(old), itemsOf(next))

@@ -82,6 +82,8 @@ func (s *Store) KindsOf(own kv.Slot, kinds []kv.ItemKind) (found []kv.ItemKind, 
 type itemsChange struct {
 	slot  kv.Slot // partition and key of the collection, without an item name
 	delta kv.Items
+	// cut, if not 0, takes the place of delta. It says that the key in slot now hides its older items, of any kind.
+	cut kv.HLC
 }
 
 // appendItems records in dst how a collection's item counts change when one item is written. old and next are
@@ -93,7 +95,7 @@ func appendItems(dst []itemsChange, slot kv.Slot, old, next kv.Items) []itemsCha
 		dst[last].delta = dst[last].delta.Plus(by)
 		return dst
 	}
-	return append(dst, itemsChange{slot, by})
+	return append(dst, itemsChange{slot: slot, delta: by})
 }
 
 // itemCount holds the item counts and digest of one collection, including the changes in the batch that is
@@ -125,6 +127,10 @@ func itemsSize(changes []itemsChange) (n int) {
 func (r *round) countItems(changes []itemsChange) {
 	r.itemsSize += itemsSize(changes)
 	for _, c := range changes {
+		if c.cut != 0 {
+			r.s.seedLiveIndexes(c.slot, c.cut)
+			continue
+		}
 		x := r.itemCountFor(c.slot)
 		if x.Items, x.changed = x.Plus(c.delta), true; int64(x.Records) < 0 || int64(x.Shown) < 0 {
 			r.s.index.invalidate() // a negative count means that the stored count was wrong
@@ -271,7 +277,7 @@ func (s *Store) LiveItems(own kv.Slot, kind kv.ItemKind, first string, limit int
 // omits removed items and those last written before since. Otherwise it falls back to [Store.AnyItem].
 func (s *Store) AnyLiveItem(own kv.Slot, kind kv.ItemKind, random uint32, since kv.HLC) (name string, err error) {
 	choose := func(x *liveindex.Index) { name = x.PickName(random) }
-	if items, err := s.ItemsOf(own, kind); err == nil && items.Records > longWalk && s.readLiveIndex(own, kind, since, choose) {
+	if items, err := s.ItemsOf(own, kind); err == nil && items.Records > manyRemoved && s.readLiveIndex(own, kind, since, choose) {
 		return name, nil
 	}
 	return s.AnyItem(own, kind, random)

@@ -1,7 +1,9 @@
 package home
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"slices"
 
 	"go.uber.org/zap"
@@ -77,19 +79,33 @@ func (t *homeTxn) startSweeps(ops []message.Op, changes []write.Change) {
 	}
 	hr := &homeRequest{sq: t.sq, pl: t.home.pl, term: t.home.term, epoch: t.home.epoch}
 	b, cut := t.bucket, t.txn.Options.At
+	for _, key := range keys {
+		hr.sq.homes.swept.Store(key, cut)
+	}
+	finish := func() {
+		for _, key := range keys {
+			hr.sq.homes.swept.CompareAndDelete(key, cut)
+		}
+		hr.sq.homes.sweeps.Add(-1)
+	}
 	sweep := func() {
-		defer hr.sq.homes.sweeps.Add(-1)
+		defer finish()
 		for _, hr.key = range keys {
-			if err := hr.sweepKey(hr.sq.pool.Lifetime, &b, cut); err != nil {
+			if err := hr.sweepKey(hr.sq.pool.Lifetime, &b, cut); err != nil && !errors.Is(err, errSweepStopped) {
 				hr.sq.pool.Log.Info("left the items of a deleted key to garbage collection", zap.String("bucket", hr.key.Bucket), zap.Error(err))
 				return
 			}
 		}
 	}
 	if hr.sq.homes.sweeps.Add(1) > maxSweeps || !hr.sq.pool.Spawn(sweep) {
-		hr.sq.homes.sweeps.Add(-1)
+		finish()
 	}
 }
+
+var errSweepStopped = errors.New("the key is watched, or has been cut again")
+
+// StopSweep implements [procedure.Backend].
+func (t *homeTxn) StopSweep() { t.sq.homes.swept.Delete(t.txn.Key) }
 
 // sweepKey replaces the key's items that were written before the cut with tombstones.
 func (hr *homeRequest) sweepKey(ctx context.Context, b *bucket.Entry, cut kv.HLC) error {
@@ -102,7 +118,7 @@ func (hr *homeRequest) sweepKey(ctx context.Context, b *bucket.Entry, cut kv.HLC
 				}
 			}
 			for batch := range slices.Chunk(ops, sweepBatchSize) {
-				if err := hr.sweepItems(ctx, b, batch); err != nil {
+				if err := hr.sweepItems(ctx, b, cut, batch); err != nil {
 					return err
 				}
 			}
@@ -116,15 +132,21 @@ func (hr *homeRequest) sweepKey(ctx context.Context, b *bucket.Entry, cut kv.HLC
 }
 
 // sweepItems runs one step of a sweep, unless another node has become the key's home.
-func (hr *homeRequest) sweepItems(ctx context.Context, b *bucket.Entry, ops []message.Op) error {
+func (hr *homeRequest) sweepItems(ctx context.Context, b *bucket.Entry, cut kv.HLC, ops []message.Op) error {
 	if hr.sq.homes.findTerm(hr.pl.Partition, hr.epoch) == nil {
 		return errDeposed
 	}
 	ctx, cancel := hr.sq.pool.WithTimeout(ctx, hr.sq.pool.Defaults.Timeout)
 	defer cancel()
 	put := message.Put{Options: message.Options{N: hr.pl.N, W: quorum.Quorum}, Key: hr.key, Ops: ops}
-	return hr.sq.runAsHome(ctx, hr.pl, hr.key, true, func(step *homeRequest) error {
+	var stopped error // not returned to runAsHome, which would end the term
+	err := hr.sq.runAsHome(ctx, hr.pl, hr.key, true, func(step *homeRequest) error {
+		if latest, _ := hr.sq.homes.swept.Load(hr.key); latest != cut {
+			stopped = errSweepStopped
+			return nil
+		}
 		_, err := step.applyWrite(ctx, requestAtHome(message.ForwardRequest{Put: put, Fresh: true, Retry: &message.RetryInfo{}}, step, b))
 		return err
 	})
+	return cmp.Or(err, stopped)
 }

@@ -43,6 +43,7 @@ type homeState struct {
 	procedures procedureQueues
 	arrivals   atomic.Uint64 // numbers requests in their order of arrival
 	sweeps     atomic.Int32  // number of goroutines that free the items of deleted keys
+	swept      sync.Map      // maps each key that those goroutines may still change to the time of its cut
 
 	senders  senders
 	progress atomic.Uint64 // number of quorum reads and writes completed: see [Sequencer.Progress]

@@ -209,6 +209,9 @@ func (t *leaseTxn) RenewDeadline(ctx context.Context) (context.Context, context.
 // NoteLongScan does nothing, because a lease cannot be extended.
 func (t *leaseTxn) NoteLongScan() {}
 
+// StopSweep implements [procedure.Backend]. Only a home sweeps.
+func (t *leaseTxn) StopSweep() {}
+
 // ReadLocalItems always declines, because only a quorum is sure to have the latest items.
 func (t *leaseTxn) ReadLocalItems([]message.Item) ([]kv.Record, bool) { return nil, false }
 

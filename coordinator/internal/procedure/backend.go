@@ -45,6 +45,8 @@ type backendReads interface {
 }
 
 type backendWrites interface {
+	// StopSweep leaves the items that a cut has hidden to garbage collection, so that the key's digest stays the same.
+	StopSweep()
 	Mutate(ctx context.Context, ops []message.Op, readSet message.ReadSet) error
 	MutateAll(ctx context.Context, changes []write.Change) error
 	Confirm(ctx context.Context, readSet message.ReadSet) error

@@ -75,6 +75,7 @@ func hasItems(counts []read.KindCount) bool {
 }
 
 func (t *Txn) readWatchedState(ctx context.Context) (s watchedState, got read.QueryResult, err error) {
+	t.backend.StopSweep()
 	if got, err = t.Query(ctx, read.Query{NoValues: true, Counts: message.ItemKinds, WithRecords: true}); err != nil {
 		return s, got, err
 	}

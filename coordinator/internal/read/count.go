@@ -37,13 +37,19 @@ const (
 // Count returns the size of a key's collection of the given kind, such as its number of hash fields. The
 // error is a [kv.Error].
 func (rd *Reader) Count(ctx context.Context, o message.Options, key kv.Key, kind kv.ItemKind) (n uint64, err error) {
+	q := Query{Options: o, Key: key, Counts: []kv.ItemKind{kind}, NoValues: true}
 	for try, tries := 0, countTries; try < tries; try++ {
-		got, err := rd.Query(ctx, Query{Options: o, Key: key, Counts: []kv.ItemKind{kind}})
+		got, err := rd.Query(ctx, q)
 		if err != nil {
 			return 0, err
 		}
 		if got.Counts[0].Known {
 			return got.Counts[0].visible, nil
+		}
+		// If the replicas hold the same items, a cut or an expiry hides some of them. They can count the others in a
+		// live index, which they build when they are asked for a random item.
+		if q.Ranges = nil; len(got.Sums) > 0 && got.Sums[0].Known {
+			q.Ranges = []message.Range{{Kind: kind, RandomStart: 1, Limit: 1}}
 		}
 		if got.Counts[0].visible > message.MaxRange {
 			tries = countTriesMany
@@ -55,7 +61,7 @@ func (rd *Reader) Count(ctx context.Context, o message.Options, key kv.Key, kind
 			return 0, message.WithoutOutcome(err)
 		}
 	}
-	q := Query{Options: o, Key: key, Ranges: []message.Range{{Kind: kind, Limit: message.MaxRange}}, NoValues: true}
+	q.Counts, q.Ranges = nil, []message.Range{{Kind: kind, Limit: message.MaxRange}}
 	for {
 		got, err := rd.Query(ctx, q)
 		if err != nil {

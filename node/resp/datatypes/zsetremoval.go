@@ -30,7 +30,28 @@ func selectRemoved(c *command.Call) ([]coordinator.ScoredMember, rangeKind, erro
 	return found, s.by, err
 }
 
+// removesAllMembers reports whether the command's range is unbounded at both ends.
+func removesAllMembers(c *command.Call) bool {
+	switch rangeRemovals[command.Lower(c.Args[0])] {
+	case byRank:
+		return c.Text(2) == "0" && c.Text(3) == "-1"
+	case byScore:
+		return c.IsOption(2, "-INF") && (c.IsOption(3, "+INF") || c.IsOption(3, "INF"))
+	case byName:
+		return c.Text(2) == "-" && c.Text(3) == "+"
+	}
+	return false
+}
+
 func handleZRemRange(c *command.Call) error {
+	if c.InProcedure && removesAllMembers(c) {
+		removed, err := c.Clear(c.Key(1), kv.ItemZSet)
+		if err == nil && removed == 0 {
+			err = checkType(c, c.Key(1), kv.ItemZSet)
+		}
+		c.WriteInt(int64(removed))
+		return err
+	}
 	found, _, err := selectRemoved(c)
 	if err != nil {
 		return err

@@ -42,6 +42,7 @@ type Index struct {
 	prefix string // common prefix of the items' storage keys
 	kind   kv.ItemKind
 	since  kv.HLC
+	seeded time.Time // when [Registry.Seed] created the index; zero if a scan did
 
 	// The mutex of the [Registry] guards the following fields.
 	state      indexState
@@ -121,6 +122,9 @@ func (x *Index) Names(first string, limit int) (names []string) {
 	}
 	return names
 }
+
+// Len returns the number of items.
+func (x *Index) Len() int { return x.byName.len() }
 
 // PickName returns the name of the item that a random number selects, or "" if the index is empty.
 func (x *Index) PickName(random uint32) string {
@@ -307,7 +311,7 @@ func (l *Registry) applyOrDefer(x *Index, c itemChange) {
 // recently, or it is fully built but for a different expiry time (since). l.mu must be held.
 func (l *Registry) mayBuild(x *Index) bool {
 	if old := l.byPrefix[x.prefix]; old != nil {
-		return old.state == stateReady && old.since != x.since || old.isIdle()
+		return old.yieldsTo(x.since) || old.isIdle()
 	}
 	if l.bytes+indexOverhead > l.getBudget() {
 		l.dropIdle(nil)
