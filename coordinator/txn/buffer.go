@@ -120,6 +120,8 @@ type collection struct {
 	// part that was cut off. Only listed and written items have an entry, because a caller that reads an item
 	// by name already knows the full name.
 	tails map[string]string
+	// buffered caches the result of [collection.listBuffered]. It is nil after a change.
+	buffered []string
 
 	// These counters summarize the items that were read or changed so far. They are kept up to date, so that
 	// a command in a long transaction need not iterate over all items.
@@ -140,6 +142,7 @@ func (i *item) adjustCounts(by int) {
 	if c == nil {
 		return
 	}
+	c.buffered = nil
 	switch existed, exists := i.existed(), i.exists(); {
 	case exists && existed:
 		c.visible += by

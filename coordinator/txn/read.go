@@ -53,6 +53,9 @@ func (buf *WriteBuffer) readRange(ctx context.Context, r coordinator.Range) (out
 		out.Next = nextStart(page)
 		return out, err
 	}
+	if r.RandomStart != 0 {
+		return buf.pickItem(ctx, c, r)
+	}
 	for more := true; more; more = r.From != "" {
 		names, next, err := buf.loadRangePage(ctx, c, r)
 		if err != nil {
@@ -65,9 +68,60 @@ func (buf *WriteBuffer) readRange(ctx context.Context, r coordinator.Range) (out
 			}
 			out.Items = append(out.Items, c.known[name].toEntry(name))
 		}
-		r.From, r.RandomStart = next, 0
+		r.From = next
 	}
 	return out, nil
+}
+
+// pickItem serves a range with a random start. It chooses evenly among the stored and the added items, and returns an
+// empty page if a buffered write has removed the chosen one. Taking the next item instead would favor some.
+func (buf *WriteBuffer) pickItem(ctx context.Context, c *collection, r coordinator.Range) (out coordinator.EntryPage, err error) {
+	buf.dependOnAbsence(c)
+	if names := c.listBuffered(); len(names) > 0 {
+		var stored uint64
+		if !c.complete {
+			if stored, err = buf.readCount(ctx, c.kind); err != nil {
+				return out, err
+			}
+		}
+		at := r.StartIndex(len(names) + int(stored))
+		if at < len(names) {
+			return coordinator.EntryPage{Items: []coordinator.Entry{c.known[names[at]].toEntry(names[at])}}, nil
+		}
+		r.RandomStart = uint32(at)
+	}
+	if c.complete {
+		return out, nil
+	}
+	page, err := buf.readPage(ctx, r)
+	for n, name := range page.Names {
+		picked := &item{current: page.Records[n]}
+		if c.isChanged(name) {
+			picked = c.known[name]
+		}
+		if picked.exists() {
+			out.Items = append(out.Items, picked.toEntry(name))
+		}
+	}
+	return out, err
+}
+
+// listBuffered returns the names of the added items, or of all visible ones if the buffer has the whole collection.
+func (c *collection) listBuffered() []string {
+	count := c.added
+	if c.complete {
+		count = c.visible
+	}
+	if len(c.buffered) == count {
+		return c.buffered
+	}
+	c.buffered = make([]string, 0, count)
+	for name, i := range c.known {
+		if i.exists() && (c.complete || !i.existed()) {
+			c.buffered = append(c.buffered, name)
+		}
+	}
+	return c.buffered
 }
 
 // loadRangePage loads the first page of a range into the buffer. It returns the sorted names of the visible
@@ -82,9 +136,6 @@ func (buf *WriteBuffer) loadRangePage(ctx context.Context, c *collection, r coor
 		for n, name := range page.Names {
 			buf.addStored(kv.Item{Kind: r.Kind, Name: name}, page.Records[n], true)
 		}
-		if r.RandomStart != 0 && len(page.Names) > 0 { // the page starts at a random position in the range
-			r.From = page.Names[0]
-		}
 		if rest = nextStart(page); rest != "" {
 			r.To = rest
 		}
@@ -95,9 +146,6 @@ func (buf *WriteBuffer) loadRangePage(ctx context.Context, c *collection, r coor
 		}
 	}
 	slices.Sort(names)
-	if c.complete {
-		names = names[r.StartIndex(len(names)):]
-	}
 	return names, rest, nil
 }
 

@@ -36,6 +36,7 @@ type Query struct {
 	WithRecords bool          // also return the record of each entry
 	withTails   bool          // also fetch each item's NameTail (the rest of a long name), up to maxPageBytes in total
 	Atomic      bool          // the query must not see part of a multi-record change: see [ReadsAtomically]
+	atHome      bool          // read at the key's home instead of a quorum
 }
 
 // Absence describes the records of a key that has no visible data. It lets the caller distinguish a deleted
@@ -57,6 +58,8 @@ type QueryResult struct {
 	// IsExemptFromTTL says that a client has turned the bucket's default TTL off for this key. Only a procedure's
 	// write buffer sets it.
 	IsExemptFromTTL bool
+	// OmittedBytes is the length of the key's value if [Query.NoValues] has kept it out of Own.
+	OmittedBytes uint32
 
 	Counts    []KindCount       // sizes of the collections that the query counts, in the order of the request
 	Sums      []message.ItemSum // a checksum of each collection in Counts
@@ -180,6 +183,9 @@ func (rd *Reader) BuildQueryResult(ctx context.Context, p quorum.Plan, q Query, 
 // than the range's limit, and at least minRecords, because some may be tombstones.
 func (rd *Reader) queryOnce(ctx context.Context, p quorum.Plan, query Query, minRecords int) (Result, error) {
 	q := query.buildRequest(minRecords)
+	if query.atHome {
+		return rd.readAtHome(ctx, p, q.Key, q.ItemQuery)
+	}
 	offered := rd.offerDigests(p, q.Key, q.ItemQuery.Ranges)
 	found, err := rd.collectOrAskHome(ctx, query.Atomic, p, q)
 	if err == nil && offered && !found.fillMatchingPages(rd.pool.Self) {
@@ -196,7 +202,9 @@ func (rd *Reader) queryOnce(ctx context.Context, p quorum.Plan, query Query, min
 func (q *Query) buildRequest(minRecords int) Request {
 	ranges := slices.Clone(q.Ranges)
 	for i := range ranges {
-		ranges[i].Limit = max(minRecords, min(ranges[i].Limit, message.MaxRange)+1)
+		if ranges[i].Limit = min(ranges[i].Limit, message.MaxRange) + 1; ranges[i].RandomStart == 0 { // replicas pick a live item
+			ranges[i].Limit = max(minRecords, ranges[i].Limit)
+		}
 	}
 	u := q.BuildItemQuery()
 	u.Ranges = ranges
@@ -323,6 +331,10 @@ func (pr *presenter) presentOwn() (QueryResult, error) {
 	}
 	var err error
 	got.Own, err = pr.presentRecord(pr.query.Key, "", pr.found)
+	if pr.query.NoValues && got.Own.Exists && len(got.Own.Data) == 0 {
+		latest, _ := own.Latest(pr.cutoff)
+		got.OmittedBytes = uint32(latest.Value.Length)
+	}
 	return got, err
 }
 

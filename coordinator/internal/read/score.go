@@ -125,7 +125,7 @@ func (rd *Reader) pageByScore(ctx context.Context, q ScoreQuery) (found []Scored
 func (rd *Reader) skipMembers(ctx context.Context, q ScoreQuery) (*kv.Place, error) {
 	asked := q.Scores
 	asked.Skip, asked.Limit = q.Skip-1, 1
-	got, err := rd.Query(ctx, Query{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
+	got, err := rd.queryPositions(ctx, q, &asked)
 	if err != nil {
 		return nil, err
 	}
@@ -157,7 +157,7 @@ func (rd *Reader) skipMembers(ctx context.Context, q ScoreQuery) (*kv.Place, err
 func (rd *Reader) CountScores(ctx context.Context, q ScoreQuery) (n uint64, err error) {
 	asked := q.Scores
 	asked.Limit = 0
-	got, err := rd.Query(ctx, Query{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
+	got, err := rd.queryPositions(ctx, q, &asked)
 	if err != nil || got.hasExactPositions() {
 		return got.positions.within, err
 	}
@@ -169,6 +169,27 @@ func (rd *Reader) CountScores(ctx context.Context, q ScoreQuery) (n uint64, err 
 		last := found[len(found)-1].Place()
 		q.After = &last
 	}
+}
+
+// queryPositions reads a count or an offset from the score indexes. If only one replica replies, as with n=1, no other
+// confirms its index. queryPositions then reads again at the key's home or on this node, which verify their index.
+func (rd *Reader) queryPositions(ctx context.Context, q ScoreQuery, asked *kv.Scores) (QueryResult, error) {
+	query := Query{Options: q.Options, Key: q.Key, scores: asked, Counts: []kv.ItemKind{kv.ItemZSet}}
+	got, err := rd.Query(ctx, query)
+	switch {
+	case err != nil || got.positions.atHome || got.positions.soleReplica == 0:
+		return got, err
+	case rd.IsLinearizableRead(q.Key, q.Options):
+		query.atHome = true
+	case got.positions.soleReplica == rd.pool.Self:
+		query.LocalOnly = true
+	default:
+		return got, nil
+	}
+	if verified, err := rd.Query(ctx, query); !IsDiskFull(err) {
+		return verified, err
+	}
+	return got, nil
 }
 
 // lookUpMembers returns the named members that exist, with their current scores.
@@ -204,6 +225,8 @@ type scorePositions struct {
 	// leader gave it. Any other single replica may be wrong after a crash.
 	agreed bool
 	atHome bool // the reply is from the key's leader, which has verified its score index against the stored set
+
+	soleReplica kv.NodeID // the node that has replied, if it is the only one
 }
 
 // hasExactPositions reports whether the replicas' score indexes are reliable for this sorted set. If so,
@@ -259,7 +282,9 @@ func (res *Result) mergePositions(q *kv.Scores, atHome bool) (all scorePositions
 	}
 	slices.Sort(all.names)
 	all.names = slices.Compact(all.names)
-	all.atHome = atHome
+	if all.atHome = atHome; len(res.Replies) == 1 {
+		all.soleReplica = res.Replies[0].From
+	}
 	all.noteAgreement(q, results)
 	return all
 }

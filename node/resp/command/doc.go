@@ -24,8 +24,8 @@
 //	},
 //
 //	func handleStrLen(c *command.Call) error {
-//		got, err := c.Read(coordinator.Query{Key: c.Key(1)}, 0)
-//		c.WriteInt(int64(len(got.Own.Data)))
+//		got, err := c.Read(coordinator.Query{Key: c.Key(1), NoValues: true}, 0)
+//		c.WriteInt(int64(len(got.Own.Data)) + int64(got.OmittedBytes))
 //		return err
 //	}
 //

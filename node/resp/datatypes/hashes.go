@@ -56,7 +56,6 @@ var HashCommands = []command.Spec{
 	{
 		Name: "hrandfield", Syntax: "key [count [WITHVALUES]]", Arity: -2, Flags: command.Reads, Keys: command.OneKey, Run: handleHRandField,
 		Summary: "Returns fields chosen at random.",
-		Differs: noteLinearTime,
 	},
 	{
 		Name: "hscan", Syntax: "key cursor [MATCH pattern] [COUNT count]", Arity: -3, Flags: command.Reads | command.Iterates,

@@ -1,7 +1,6 @@
 package datatypes
 
 import (
-	"math"
 	"math/rand/v2"
 	"slices"
 	"strconv"
@@ -19,7 +18,6 @@ import (
 // Differences from Redis, for the table in docs/redis-reference.md.
 const (
 	noteSorted       = "Items are sorted by name."
-	noteLinearTime   = "The time grows with the number of items."
 	noteIntegerRange = "Integers range from -2^59 to 2^59."
 	noteFloats       = "Numbers are 64-bit floats: 1.1 plus 2.2 is 3.3000000000000003."
 )
@@ -190,13 +188,8 @@ const maxSampleSize = 1 << 20
 // sampleItems returns random items of the command's key: up to n distinct ones, or -n that may repeat if n is
 // negative. It takes a small sample of a large collection without listing the collection.
 func sampleItems(c *command.Call, kind kv.ItemKind, n int64, noValues bool) ([]*coordinator.Entry, error) {
-	if n > -maxRemoteSample && n <= maxRemoteSample {
-		size, err := c.Count(c.Key(1), kind)
-		if err != nil {
-			return nil, err
-		}
-		if size > 10*maxRemoteSample {
-			items, err := sampleAtReplicas(c, kind, n)
+	if n >= -maxSampleSize {
+		if items, ok, err := sampleAtReplicas(c, kind, n); ok || err != nil {
 			return pointersTo(items), err
 		}
 	}
@@ -231,43 +224,6 @@ func writeSampleNames(c *command.Call, items []*coordinator.Entry) {
 		c.WriteText(item.Name)
 	}
 }
-
-// maxRemoteSample is the largest number of random items that the replicas are asked to choose. For a larger
-// sample, this node lists the whole collection and chooses from that.
-const maxRemoteSample = 100
-
-// sampleAtReplicas has the replicas choose random items of a large collection, and then reads those items. It
-// returns fewer than requested if the collection shrinks meanwhile.
-func sampleAtReplicas(c *command.Call, kind kv.ItemKind, n int64) (items []coordinator.Entry, err error) {
-	want, met := int(max(n, -n)), map[string]bool{}
-	for tries := 0; len(items) < want && tries < maxRemoteSample; tries++ {
-		ranges := make([]coordinator.Range, min(want-len(items), samplesPerRequest))
-		for i := range ranges {
-			ranges[i] = coordinator.Range{Kind: kind, RandomStart: 1 + rand.Uint32N(math.MaxUint32), Limit: 1}
-		}
-		got, err := c.Read(coordinator.Query{Key: c.Key(1), Ranges: ranges, NoValues: true}, kind)
-		if err != nil {
-			return nil, err
-		}
-		var names [][]byte
-		for _, page := range got.Pages {
-			for _, item := range withClientNames(page.Items) {
-				if n < 0 || !met[item.Name] {
-					names, met[item.Name] = append(names, []byte(item.Name)), true
-				}
-			}
-		}
-		found, err := readItems(c, c.Key(1), kind, names...)
-		if err != nil {
-			return nil, err
-		}
-		items = append(items, slices.DeleteFunc(found, func(i coordinator.Entry) bool { return !i.Exists })...)
-	}
-	return items, nil
-}
-
-// samplesPerRequest is the number of random items that one request asks for.
-const samplesPerRequest = 8
 
 // sampleSlice returns up to count distinct random elements. If count is negative, it returns -count elements
 // that may repeat. It may reorder the slice.

@@ -35,11 +35,11 @@ var MultiKeyCommands = []command.Spec{
 	},
 	{
 		Name: "sdiffstore", Syntax: "destination key [key ...]", Arity: -3, Flags: storeFlags, Keys: command.AllKeys,
-		Run: setStoreHandler(subtractSets), Summary: "Stores the members of the first set that are in no other.",
+		Run: setStoreHandler(subtractSets, findFirst), Summary: "Stores the members of the first set that are in no other.",
 	},
 	{
 		Name: "sinterstore", Syntax: "destination key [key ...]", Arity: -3, Flags: storeFlags, Keys: command.AllKeys,
-		Run: setStoreHandler(intersectSets), Summary: "Stores the members that are in all sets.",
+		Run: setStoreHandler(intersectSets, findSmallest), Summary: "Stores the members that are in all sets.",
 	},
 	{
 		Name: "smove", Syntax: "source destination member", Arity: 4, Flags: command.Writes | command.RunsAtHome | command.Fast,
@@ -47,7 +47,7 @@ var MultiKeyCommands = []command.Spec{
 	},
 	{
 		Name: "sunionstore", Syntax: "destination key [key ...]", Arity: -3, Flags: storeFlags, Keys: command.AllKeys,
-		Run: setStoreHandler(uniteSets), Summary: "Stores the members that are in any set.",
+		Run: setStoreHandler(uniteSets, nil), Summary: "Stores the members that are in any set.",
 	},
 	{
 		Name: "zdiffstore", Syntax: "destination numkeys key [key ...]", Arity: -4, Flags: storeFlags, Keys: command.DestAndCountedKeys,
@@ -174,9 +174,9 @@ func handleSMove(c *command.Call) error {
 }
 
 // setStoreHandler returns the handler of SDIFFSTORE, SINTERSTORE or SUNIONSTORE.
-func setStoreHandler(combine func([][]string) []string) func(*command.Call) error {
+func setStoreHandler(combine func([][]string) []string, findBase baseFinder) func(*command.Call) error {
 	return func(c *command.Call) error {
-		sets, err := readSets(c, c.Args[2:])
+		sets, err := readSets(c, c.Args[2:], findBase)
 		if err != nil {
 			return err
 		}

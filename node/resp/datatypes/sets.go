@@ -10,8 +10,6 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-const noteReadsAllMembers = "The command reads all members."
-
 // SetCommands are the commands on sets.
 var SetCommands = []command.Spec{
 	{
@@ -24,17 +22,18 @@ var SetCommands = []command.Spec{
 		Summary: "Returns the number of members.",
 	},
 	{
-		Name: "sdiff", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads, Keys: command.AllKeys, Run: setCombineHandler(subtractSets),
+		Name: "sdiff", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads, Keys: command.AllKeys,
+		Run:     setCombineHandler(subtractSets, findFirst),
 		Summary: "Returns the members of the first set that are in none of the others.",
-		Differs: noteReadsAllMembers,
 	},
 	{
-		Name: "sinter", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads, Keys: command.AllKeys, Run: setCombineHandler(intersectSets),
-		Summary: "Returns the members that are in all sets.", Differs: noteReadsAllMembers,
+		Name: "sinter", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads, Keys: command.AllKeys,
+		Run:     setCombineHandler(intersectSets, findSmallest),
+		Summary: "Returns the members that are in all sets.",
 	},
 	{
 		Name: "sintercard", Syntax: "numkeys key [key ...] [LIMIT limit]", Arity: -3, Flags: command.Reads, Keys: command.CountedKeys,
-		Run: handleSInterCard, Summary: "Returns how many members are in all sets.", Differs: noteReadsAllMembers,
+		Run: handleSInterCard, Summary: "Returns how many members are in all sets.",
 	},
 	{
 		Name: "sismember", Syntax: "key member", Arity: 3, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: handleSIsMember,
@@ -50,11 +49,11 @@ var SetCommands = []command.Spec{
 	},
 	{
 		Name: "spop", Syntax: "key [count]", Arity: -2, Flags: command.Writes | command.RunsAtHome, Keys: command.OneKey, Run: handleSPop,
-		Summary: "Removes members chosen at random, and returns them.", Differs: noteLinearTime,
+		Summary: "Removes members chosen at random, and returns them.",
 	},
 	{
 		Name: "srandmember", Syntax: "key [count]", Arity: -2, Flags: command.Reads, Keys: command.OneKey, Run: handleSRandMember,
-		Summary: "Returns members chosen at random.", Differs: noteLinearTime,
+		Summary: "Returns members chosen at random.",
 	},
 	{
 		Name: "srem", Syntax: "key member [member ...]", Arity: -3, Flags: command.Writes | command.Fast, Keys: command.OneKey,
@@ -66,8 +65,9 @@ var SetCommands = []command.Spec{
 		Keys: command.OneKey, Run: handleSScan, Summary: "Iterates over the members of a set.",
 	},
 	{
-		Name: "sunion", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads, Keys: command.AllKeys, Run: setCombineHandler(uniteSets),
-		Summary: "Returns the members that are in any set.", Differs: noteReadsAllMembers,
+		Name: "sunion", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads, Keys: command.AllKeys,
+		Run:     setCombineHandler(uniteSets, nil),
+		Summary: "Returns the members that are in any set.",
 	},
 }
 
@@ -167,25 +167,16 @@ func handleSPop(c *command.Call) error {
 	return nil
 }
 
-// readSets returns the members of each named set, in bytewise order.
-func readSets(c *command.Call, names [][]byte) ([][]string, error) {
-	sets := make([][]string, len(names))
-	for i, name := range names {
-		all, err := listItems(c, kv.Key{Bucket: c.Bucket(), Name: string(name)}, coordinator.Range{Kind: kv.ItemSet}, true)
-		if err != nil {
-			return nil, err
-		}
-		for _, m := range all {
-			sets[i] = append(sets[i], m.Name)
-		}
-	}
-	return sets, nil
+// readSets returns the members of each named set that can affect the result, in bytewise order.
+func readSets(c *command.Call, names [][]byte, findBase baseFinder) ([][]string, error) {
+	operands, err := readOperands(c, names, kv.ItemSet, findBase)
+	return listMemberNames(operands), err
 }
 
 // setCombineHandler returns the handler of SDIFF, SINTER or SUNION.
-func setCombineHandler(combine func([][]string) []string) func(*command.Call) error {
+func setCombineHandler(combine func([][]string) []string, findBase baseFinder) func(*command.Call) error {
 	return func(c *command.Call) error {
-		sets, err := readSets(c, c.Args[1:])
+		sets, err := readSets(c, c.Args[1:], findBase)
 		if err != nil {
 			return err
 		}
@@ -239,7 +230,10 @@ func parseCountedKeys(c *command.Call, i int) (names [][]byte, rest int, err err
 	return c.Args[i+1 : rest], rest, nil
 }
 
-func handleSInterCard(c *command.Call) error {
+func handleSInterCard(c *command.Call) error { return writeCommonCount(c, kv.ItemSet) }
+
+// writeCommonCount implements SINTERCARD and ZINTERCARD.
+func writeCommonCount(c *command.Call, kind kv.ItemKind) error {
 	names, rest, err := parseCountedKeys(c, 1)
 	if err != nil {
 		return err
@@ -248,12 +242,9 @@ func handleSInterCard(c *command.Call) error {
 	if err != nil {
 		return err
 	}
-	sets, err := readSets(c, names)
-	if err != nil {
-		return err
-	}
-	c.WriteInt(min(int64(len(intersectSets(sets))), limit))
-	return nil
+	n, err := countCommon(c, names, kind, limit)
+	c.WriteInt(min(n, limit))
+	return err
 }
 
 // parseCardLimit parses the optional "LIMIT limit" of SINTERCARD or ZINTERCARD at argument i. Without a limit

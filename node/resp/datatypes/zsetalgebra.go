@@ -2,13 +2,11 @@ package datatypes
 
 import (
 	"cmp"
-	"errors"
 	"maps"
 	"math"
 	"slices"
 	"strings"
 
-	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/proto"
@@ -71,44 +69,39 @@ func parseCombineKeys(c *command.Call, a *combineArgs) (rest int, err error) {
 
 var aggregates = map[string]func(a, b float64) float64{"sum": sumScores, "min": math.Min, "max": math.Max}
 
-// readScores returns the members of a sorted set or a set, with their scores.
-func readScores(c *command.Call, name []byte) (map[string]float64, error) {
-	key := kv.Key{Bucket: c.Bucket(), Name: string(name)}
-	members, err := listItems(c, key, coordinator.Range{Kind: kv.ItemZSet}, false)
-	score := scoreOf
-	if errors.Is(err, proto.ErrWrongType) {
-		members, err = listItems(c, key, coordinator.Range{Kind: kv.ItemSet}, true)
-		score = func(coordinator.Entry) float64 { return 1 }
+// readWeightedSets reads the members of the source sets that can affect the result, and multiplies their scores by the
+// weight of their set.
+func readWeightedSets(c *command.Call, a *combineArgs, findBase baseFinder) ([]map[string]float64, error) {
+	operands, err := readOperands(c, a.keys, kv.ItemZSet, findBase)
+	if err != nil {
+		return nil, err
 	}
-	scores := make(map[string]float64, len(members))
-	for _, m := range members {
-		scores[m.Name] = score(m)
-	}
-	return scores, err
-}
-
-// readWeightedSets reads all source sets and multiplies the scores of each by its weight.
-func readWeightedSets(c *command.Call, a *combineArgs) ([]map[string]float64, error) {
-	sets := make([]map[string]float64, len(a.keys))
-	for i, name := range a.keys {
-		var err error
-		if sets[i], err = readScores(c, name); err != nil {
-			return nil, err
-		}
-		for m := range sets[i] {
-			if a.weights != nil {
-				sets[i][m] = zeroIfNaN(sets[i][m] * a.weights[i])
+	sets := make([]map[string]float64, len(operands))
+	for i, o := range operands {
+		sets[i] = make(map[string]float64, len(o.members))
+		for _, m := range o.members {
+			score := 1.0
+			if o.kind == kv.ItemZSet {
+				score = scoreOf(m)
 			}
+			if a.weights != nil {
+				score = zeroIfNaN(score * a.weights[i])
+			}
+			sets[i][m.Name] = score
 		}
 	}
 	return sets, nil
 }
 
-func handleZUnion(c *command.Call) error { return combineSortedSets(c, true, uniteScores) }
+func handleZUnion(c *command.Call) error { return combineSortedSets(c, true, uniteScores, nil) }
 
-func handleZInter(c *command.Call) error { return combineSortedSets(c, true, intersectScores) }
+func handleZInter(c *command.Call) error {
+	return combineSortedSets(c, true, intersectScores, findSmallest)
+}
 
-func handleZDiff(c *command.Call) error { return combineSortedSets(c, false, subtractScores) }
+func handleZDiff(c *command.Call) error {
+	return combineSortedSets(c, false, subtractScores, findFirst)
+}
 
 // scoreMerger merges the sorted set other into result, which it may change. Its cost depends only on the size
 // of the set that is merged in.
@@ -141,19 +134,14 @@ func subtractScores(result, other map[string]float64, _ func(a, b float64) float
 	return result
 }
 
-func hasMember(set map[string]float64, member string) bool {
-	_, exists := set[member]
-	return exists
-}
-
 // combineSortedSets merges each further source set into the first. It replies with the result, or stores it
 // if the command has a destination.
-func combineSortedSets(c *command.Call, scores bool, merge scoreMerger) error {
+func combineSortedSets(c *command.Call, scores bool, merge scoreMerger, findBase baseFinder) error {
 	a, err := parseCombineArgs(c, scores)
 	if err != nil {
 		return err
 	}
-	sets, err := readWeightedSets(c, &a)
+	sets, err := readWeightedSets(c, &a, findBase)
 	if err != nil {
 		return err
 	}
@@ -177,28 +165,7 @@ func combineSortedSets(c *command.Call, scores bool, merge scoreMerger) error {
 	return nil
 }
 
-func handleZInterCard(c *command.Call) error {
-	names, rest, err := parseCountedKeys(c, 1)
-	if err != nil {
-		return err
-	}
-	limit, err := parseCardLimit(c, rest)
-	if err != nil {
-		return err
-	}
-	sets, err := readWeightedSets(c, &combineArgs{keys: names})
-	if err != nil {
-		return err
-	}
-	n := int64(0)
-	for m := range sets[0] {
-		if !slices.ContainsFunc(sets[1:], func(other map[string]float64) bool { return !hasMember(other, m) }) {
-			n++
-		}
-	}
-	c.WriteInt(min(n, limit))
-	return nil
-}
+func handleZInterCard(c *command.Call) error { return writeCommonCount(c, kv.ItemZSet) }
 
 // sumScores adds two scores. As in Redis, the sum of opposite infinities is 0.
 func sumScores(a, b float64) float64 { return zeroIfNaN(a + b) }

@@ -33,7 +33,7 @@ var SortedSetCommands = []command.Spec{
 	},
 	{
 		Name: "zdiff", Syntax: "numkeys key [key ...] [WITHSCORES]", Arity: -3, Flags: command.Reads, Keys: command.CountedKeys, Run: handleZDiff,
-		Summary: "Returns the members of the first sorted set that are in none of the others.", Differs: noteReadsAllMembers,
+		Summary: "Returns the members of the first sorted set that are in none of the others.",
 	},
 	{
 		Name: "zincrby", Syntax: "key increment member", Arity: 4, Flags: command.Writes | command.Fast, Keys: command.OneKey, Run: handleZIncrBy,
@@ -41,11 +41,11 @@ var SortedSetCommands = []command.Spec{
 	},
 	{
 		Name: "zinter", Syntax: combinedSyntax, Arity: -3, Flags: command.Reads, Keys: command.CountedKeys, Run: handleZInter,
-		Summary: "Returns the members that are in all sorted sets.", Differs: noteReadsAllMembers,
+		Summary: "Returns the members that are in all sorted sets.",
 	},
 	{
 		Name: "zintercard", Syntax: "numkeys key [key ...] [LIMIT limit]", Arity: -3, Flags: command.Reads, Keys: command.CountedKeys,
-		Run: handleZInterCard, Summary: "Returns how many members are in all sorted sets.", Differs: noteReadsAllMembers,
+		Run: handleZInterCard, Summary: "Returns how many members are in all sorted sets.",
 	},
 	{
 		Name: "zlexcount", Syntax: "key min max", Arity: 4, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: zcountHandler(byName),
@@ -65,7 +65,7 @@ var SortedSetCommands = []command.Spec{
 	},
 	{
 		Name: "zrandmember", Syntax: "key [count [WITHSCORES]]", Arity: -2, Flags: command.Reads, Keys: command.OneKey, Run: handleZRandMember,
-		Summary: "Returns members chosen at random.", Differs: noteLinearTime,
+		Summary: "Returns members chosen at random.",
 	},
 	{
 		Name: "zrange", Syntax: "key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]", Arity: -4, Flags: command.Reads,
@@ -132,7 +132,7 @@ var SortedSetCommands = []command.Spec{
 	},
 	{
 		Name: "zunion", Syntax: combinedSyntax, Arity: -3, Flags: command.Reads, Keys: command.CountedKeys, Run: handleZUnion,
-		Summary: "Returns the members that are in any sorted set.", Differs: noteReadsAllMembers,
+		Summary: "Returns the members that are in any sorted set.",
 	},
 }
 
