@@ -85,6 +85,11 @@ func (c *Coordinator) Run(ctx context.Context, p Procedure) (reply []byte, err e
 	return c.sequencer.Run(ctx, p)
 }
 
+// CountKeys counts the keys of a bucket at their common home: see [home.Sequencer.CountKeys].
+func (c *Coordinator) CountKeys(ctx context.Context, o Options, bucket string) (n uint64, ok bool, err error) {
+	return c.sequencer.CountKeys(ctx, o, bucket)
+}
+
 // ProceduresPerKey limits the procedures in flight on one key: see [home.Sequencer.ProceduresPerKey].
 func (c *Coordinator) ProceduresPerKey() int {
 	return c.sequencer.ProceduresPerKey()

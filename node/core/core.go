@@ -320,7 +320,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		RequireItems: c.allowItems, RoundTrip: c.client.RoundTrip, HomePreference: c.findHomePreference, Matcher: c.client,
 		OnResume: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
 		Log: c.world.Log.Named("coordinator"), Sessions: sessionAdapter{c}, HasPledged: c.hasPledged, OldestRelease: c.OldestRelease,
-		SmallN: c.smallN,
+		SmallN: c.smallN, CountLocalKeys: c.replica.CountKeys,
 	}, atomicbatch.Runner{Next: c.opts.Runner})
 	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
 	c.initRepairs()

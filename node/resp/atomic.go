@@ -225,6 +225,13 @@ func (c *call) runOnDatabase(cmd *command.Spec) error {
 	if cmd.Flags&command.Writes != 0 {
 		return c.runHere(cmd, separateRequests) // see emptyBucket
 	}
+	if cmd.Name == "dbsize" {
+		c.coroutine.Detach()
+		if n, ok, err := c.server.KV.CountKeys(c.Ctx, c.Options(), c.client.bucket); ok || err != nil {
+			c.WriteInt(int64(n))
+			return err
+		}
+	}
 	var pattern []byte
 	if len(c.Args) > 1 {
 		pattern = c.Args[1]

@@ -175,6 +175,7 @@ func transferTimeout(n int) time.Duration {
 type Cluster interface {
 	command.Store
 	command.CursorStore
+	CountKeys(ctx context.Context, o coordinator.Options, bucket string) (n uint64, ok bool, err error)
 	IsLinearizableRead(key kv.Key, o coordinator.Options) bool
 	ReadValues(ctx context.Context, o coordinator.Options, bucket string, reads []coordinator.ValueRead)
 	Batch(ctx context.Context, all []*coordinator.Request)

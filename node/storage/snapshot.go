@@ -15,6 +15,8 @@ import (
 type Snapshot struct {
 	store  *Store
 	engine engine.Snapshot
+	// indexErr is set if the key index was incomplete when the snapshot was taken.
+	indexErr error
 }
 
 // Snapshot returns a snapshot, together with the Merkle trees of the given partitions at the same point in
@@ -26,6 +28,7 @@ func (s *Store) Snapshot(partitions []uint16) (*Snapshot, []merkle.Tree, error) 
 		for i, p := range partitions {
 			trees[i] = s.Tree(p, 0)
 		}
+		snapshot.indexErr = s.index.readyError()
 		snapshot.engine, failed = s.engine.Snapshot()
 		return false, nil
 	}})

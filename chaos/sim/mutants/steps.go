@@ -34,6 +34,20 @@ func stepBugs() []plantedBug {
 			and:  []edit{{"coordinator/internal/home/remove.go", "r.Shows(0) && !r.Shows(cut) {", "r.Shows(0) {"}},
 		},
 		{
+			name: "a sweep goes on under WATCH", breaks: "freeing storage aborts no transaction",
+			pkg: sim, test: "TestSweepAbortsNoTransaction",
+			file: "coordinator/internal/home/remove.go",
+			old:  "t.sq.homes.swept.Delete(t.txn.Key)",
+			new:  "_ = t",
+		},
+		{
+			name: "a new home counts only the keys that it has", breaks: "DBSIZE sees every acknowledged write",
+			pkg: sim, test: "TestKeyCountIncludesWritesThatHomeMissed",
+			file: "coordinator/internal/home/keycount.go",
+			old:  "!state.hasAllKeys() {",
+			new:  "!state.hasAllKeys() && false {",
+		},
+		{
 			name: "a batch of writes erases the trace of a retry", breaks: "a delayed first attempt is not applied after its retry",
 			pkg: "./coordinator", test: "TestFirstAttemptAfterForgottenRetry",
 			file: "coordinator/internal/write/assign.go",

@@ -61,6 +61,9 @@ type Config struct {
 	RoundTrip func(kv.NodeID) time.Duration
 	// OldestRelease returns the oldest release in the cluster, and must not block. If it is nil, all nodes run this one.
 	OldestRelease func() release.Number
+	// CountLocalKeys counts up to req.Limit keys in a snapshot of this node's store, and calls onSnapshot once it has taken
+	// that. next is the last counted name if more keys follow. It may be nil.
+	CountLocalKeys func(ctx context.Context, req message.ListRequest, onSnapshot func() error) (n int, next string, err error)
 	// Now returns the wall-clock time, which goes into write ids.
 	Now    func() time.Time
 	Random func() uint64

@@ -138,6 +138,9 @@ func (sq *Sequencer) runProcedure(ctx context.Context, pl quorum.Plan, req messa
 	if err != nil {
 		return nil, err
 	}
+	if b.HasHomes && isKeyCount(p.Body) {
+		return sq.countAsHome(ctx, pl, p.Key, string(p.Body[1:]), b.Policy())
+	}
 	if b.HasHomes {
 		return sq.queueProcedure(ctx, pl, req, b)
 	}

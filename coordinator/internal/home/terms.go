@@ -76,6 +76,9 @@ func (t *term) nextStep() uint64 { return t.steps.Add(1) }
 type bucketInTerm struct {
 	equal leafSet // Merkle leaves on which this node matched a quorum; its copies of their keys are up to date
 	since time.Time
+	// The home has caught up with the keys up to the name comparedUpTo, or with all keys: see keycount.go.
+	comparedUpTo string
+	comparedAll  bool
 }
 
 func (t *term) bucketState(name string) (b bucketInTerm, known bool) {
