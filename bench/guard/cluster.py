@@ -51,9 +51,12 @@ class Cluster:
         self.binary, self.log, self.pids, self.stopped = binary, folder + ".log", [], False
         self.admins = [f"http://127.0.0.1:{base + 101 + i}" for i in range(3)]
         settings = [w for s in settings for w in ("--set", s)]
-        command = [binary, "dev", "--nodes", "3", "--port-base", str(base), "--dir", folder, *settings]
-        self.dev = subprocess.Popen(command, stdout=open(self.log, "w"), stderr=subprocess.STDOUT, start_new_session=True)
+        self.command = [binary, "dev", "--nodes", "3", "--port-base", str(base), "--dir", folder, *settings]
+        self.start_nodes()
         self.load = subprocess.Popen([generator], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, start_new_session=True)
+
+    def start_nodes(self):
+        self.dev = subprocess.Popen(self.command, stdout=open(self.log, "w"), stderr=subprocess.STDOUT, start_new_session=True)
 
     def wait_until_ready(self):
         until = time.time() + 60
@@ -95,6 +98,9 @@ class Cluster:
     def stop(self):
         self.load.kill()
         self.load.wait()
+        self.stop_nodes()
+
+    def stop_nodes(self):
         self.set_paused(False)
         self.dev.send_signal(signal.SIGINT)
         try:
