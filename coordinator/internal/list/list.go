@@ -108,7 +108,7 @@ const (
 	readAhead          = 100
 )
 
-// namesGrowth is the factor by which a listing enlarges its requests while its page is not full.
+// namesGrowth is the largest factor by which a listing enlarges its requests while its page is not full.
 const namesGrowth = 8
 
 // List returns a page of the keys of a bucket. It merges the names from r replicas of each partition, and reads the
@@ -136,9 +136,9 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 	ctx, cancel := ls.pool.WithTimeout(ctx, l.Timeout)
 	defer cancel()
 	out := Result{Next: l.After}
-	// Tombstones take up room in the replies but not on the page, so each further request asks for more names.
-	for names := l.Limit; ; names = min(namesGrowth*names, message.MaxList) {
+	for names := l.Limit; ; {
 		var more bool
+		before := len(out.Keys)
 		err := ls.pool.RunWithPlan(ctx, key, l.Options, func(p quorum.Plan) (err error) {
 			if err := p.CheckCount("r", l.R); err != nil {
 				return err
@@ -156,7 +156,15 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 		case len(out.Keys) == l.Limit || time.Since(begun) > l.Timeout/4:
 			return out, nil
 		}
+		names = chooseNextCount(names, len(out.Keys)-before, l.Limit-len(out.Keys))
 	}
+}
+
+// chooseNextCount returns how many names to request for the missing keys of a page, after a request for asked names has
+// found too few. Tombstones take up room in the replies but not on the page. The count allows for several times the share of
+// tombstones that the last request met, so it is small after a few of them, and grows quickly in a long run.
+func chooseNextCount(asked, found, missing int) int {
+	return min(max(namesGrowth*asked*missing/max(found, missing), missing), message.MaxList)
 }
 
 // listPage appends the keys after out.Next to out, and advances out.Next. more reports whether further keys
