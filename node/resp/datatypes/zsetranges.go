@@ -298,13 +298,18 @@ func selectByName(c *command.Call, key kv.Key, s selection) ([]coordinator.Score
 		return nil, checkType(c, key, kv.ItemZSet)
 	}
 	s.names.Kind = kv.ItemZSet
-	if s.limit > 0 && !s.reverse {
+	if s.limit > 0 {
+		if s.reverse {
+			return selectLastByName(c, key, s)
+		}
 		s.names.Limit = int(min(s.offset+s.limit, math.MaxInt32))
 	}
 	items, err := listByName(c, key, s.names)
-	if err != nil {
-		return nil, err
-	}
+	return s.applyOrderAndLimit(items), err
+}
+
+// applyOrderAndLimit selects from the items of a lexicographic range, which are in ascending order.
+func (s *selection) applyOrderAndLimit(items []coordinator.Entry) []coordinator.ScoredMember {
 	if s.reverse {
 		slices.Reverse(items)
 	}
@@ -316,7 +321,7 @@ func selectByName(c *command.Call, key kv.Key, s selection) ([]coordinator.Score
 	for i, m := range items {
 		found[i].Name = m.Name
 	}
-	return found, nil
+	return found
 }
 
 // zrangeHandler returns the handler of a variant of ZRANGE. The argument form holds the options that the
@@ -360,8 +365,8 @@ func zcountHandler(by rangeKind) func(*command.Call) error {
 		if by == byScore {
 			return writeScoreCount(c, s.scores)
 		}
-		found, err := selectMembers(c, c.Key(1), s)
-		c.WriteInt(int64(len(found)))
+		n, err := countByName(c, c.Key(1), s)
+		c.WriteInt(int64(n))
 		return err
 	}
 }

@@ -9,10 +9,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-const (
-	combinedSyntax    = "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]"
-	noteLinearInCount = "The time grows with the count."
-)
+const combinedSyntax = "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]"
 
 // SortedSetCommands are the commands on sorted sets, apart from [SortedSetPopCommands].
 var SortedSetCommands = []command.Spec{
@@ -49,7 +46,7 @@ var SortedSetCommands = []command.Spec{
 	},
 	{
 		Name: "zlexcount", Syntax: "key min max", Arity: 4, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: zcountHandler(byName),
-		Summary: "Counts the members with names in a range.", Differs: noteLinearInCount,
+		Summary: "Counts the members with names in a range.",
 	},
 	{
 		Name: "zmscore", Syntax: "key member [member ...]", Arity: -3, Flags: command.Reads | command.Fast, Keys: command.OneKey,
