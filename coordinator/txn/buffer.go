@@ -20,7 +20,7 @@ import (
 )
 
 // Source reads and writes the stored records of one key. [coordinator.Txn] implements it. The records that it
-// returns include large values, even though those are stored separately.
+// returns include large values, even though those are stored separately, except as [coordinator.KeyState.LoadValue] says.
 type Source interface {
 	Open(ctx context.Context) (coordinator.KeyState, error)
 	Items(ctx context.Context, items []kv.Item) ([]kv.Record, error)
@@ -46,6 +46,9 @@ type WriteBuffer struct {
 	own      item
 	expiryOp kv.Op                         // the pending change of the key's expiry; its Verb is 0 if there is none
 	kinds    [kv.ItemStream + 1]collection // the key's collections by kind; index 0 (the value) is unused
+
+	loadValue   func(context.Context) ([]byte, error) // see [coordinator.KeyState.LoadValue]
+	storedValue []byte                                // the result of loadValue, once a command has needed it
 
 	// expiryChanged records that the key's expiry was changed at least once. Redis WATCH must notice that
 	// even if a later write restores the old expiry. It is set only in linearizable buckets.
@@ -195,6 +198,7 @@ func (buf *WriteBuffer) open(ctx context.Context, key kv.Key) error {
 		got.Now = buf.clock.Stamp()
 	}
 	buf.mayCut, buf.siblings = got.MayCut, got.Siblings
+	buf.loadValue = got.LoadValue
 	buf.author = kv.Author{
 		Stamp: got.Now, Session: math.MaxUint64, Mint: func() vclock.Actor { return 1 }, TTL: got.TTL, Home: got.AtHome,
 	}

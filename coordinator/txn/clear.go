@@ -204,7 +204,10 @@ func (buf *WriteBuffer) copyOtherKinds(ctx context.Context, kinds []kv.ItemKind)
 		if buf.hasStoredSiblings() { // a new dot would make the contexts that clients hold miss the value
 			return nil, errTooLargeToClear
 		}
-		e := buf.own.toEntry("")
+		e, _, err := buf.readValue(ctx, false)
+		if err != nil {
+			return nil, err
+		}
 		ops = append(ops, kv.Op{Verb: kv.VerbSet, Value: e.Data, ContentType: e.ContentType, Meta: e.Meta})
 	}
 	if len(ops) > 0 {

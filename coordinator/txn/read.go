@@ -18,7 +18,10 @@ func (buf *WriteBuffer) Query(ctx context.Context, q coordinator.Query) (got coo
 	if err = buf.loadItems(ctx, q.Items); err != nil {
 		return got, err
 	}
-	got.Own, got.Expiry, got.IsExemptFromTTL = buf.own.toEntry(""), buf.own.current.End(), buf.isExemptFromTTL()
+	if got.Own, got.OmittedBytes, err = buf.readValue(ctx, q.NoValues); err != nil {
+		return got, err
+	}
+	got.Expiry, got.IsExemptFromTTL = buf.own.current.End(), buf.isExemptFromTTL()
 	buf.usedOpenState = buf.usedOpenState || len(q.Items)+len(q.Ranges) == 0
 	for _, at := range q.Items {
 		i, err := buf.loadItem(ctx, at)
@@ -39,6 +42,28 @@ func (buf *WriteBuffer) Query(ctx context.Context, q coordinator.Query) (got coo
 		got.Kinds = slices.DeleteFunc(got.Kinds, func(kind kv.ItemKind) bool { return kind == 0 })
 	}
 	return got, err
+}
+
+// readValue returns the key's value. With mayOmit, it returns the length of a large stored value instead of loading it.
+func (buf *WriteBuffer) readValue(ctx context.Context, mayOmit bool) (e coordinator.Entry, omitted uint32, err error) {
+	e = buf.own.toEntry("")
+	if buf.loadValue == nil || !e.Exists || len(e.Data) > 0 {
+		return e, 0, nil
+	}
+	switch latest, _ := buf.own.current.Latest(0); {
+	case !latest.Value.External: // an empty value has replaced the stored one
+		return e, 0, nil
+	case mayOmit:
+		return e, uint32(latest.Value.Length), nil
+	case buf.storedValue == nil:
+		value, err := buf.loadValue(ctx)
+		if err != nil {
+			return e, 0, err
+		}
+		buf.storedValue = value
+	}
+	e.Data = buf.storedValue
+	return e, 0, nil
 }
 
 // readRange returns a page of a range of items, merged from the stored records and the buffered writes.

@@ -55,7 +55,8 @@ func (t *homeTxn) NoteLongScan() { t.home.markLarge() }
 
 // ReadState implements [procedure.Backend].
 func (t *homeTxn) ReadState(ctx context.Context, policy bucket.Policy) (o procedure.KeyState, counts []read.KindCount, err error) {
-	got, err := t.sq.reader.Query(ctx, read.Query{Options: t.txn.Options, Key: t.txn.Key, Counts: message.ItemKinds, WithRecords: true})
+	q := read.Query{Options: t.txn.Options, Key: t.txn.Key, Counts: message.ItemKinds, WithRecords: true, NoValues: true}
+	got, err := t.sq.reader.Query(ctx, q)
 	if err != nil {
 		return o, nil, err
 	}
@@ -70,7 +71,21 @@ func (t *homeTxn) ReadState(ctx context.Context, policy bucket.Policy) (o proced
 		values, _ := read.Visible(bucket.Siblings, o.Own, o.Now.Time())
 		o.Siblings = len(values)
 	}
+	if got.OmittedBytes > 0 {
+		stamp := got.Own.Stamp
+		o.LoadValue = func(ctx context.Context) ([]byte, error) { return t.loadValue(ctx, stamp) }
+	}
 	return o, got.Counts, nil
+}
+
+// loadValue reads the large value that ReadState has left out. No client can have written the key since, but a repair
+// may have replaced the value, and the procedure must then start again.
+func (t *homeTxn) loadValue(ctx context.Context, stamp kv.HLC) ([]byte, error) {
+	got, err := t.txn.Query(ctx, read.Query{})
+	if err == nil && got.Own.Stamp != stamp {
+		err = message.ErrChanged
+	}
+	return got.Own.Data, err
 }
 
 // ReadLocalItems implements [procedure.Backend].

@@ -61,6 +61,8 @@ type KeyState struct {
 	MayCut bool
 	// Siblings is the number of the key's visible values if its bucket keeps concurrent ones, and otherwise 0.
 	Siblings int
+	// LoadValue is set if Own lacks the bytes of a large value, and reads them. Commands such as EXPIRE never need them.
+	LoadValue func(context.Context) ([]byte, error)
 }
 
 // AtHome reports whether the transaction runs at its key's home (the leader replica in a linearizable
@@ -82,8 +84,8 @@ func (t *Txn) At(key kv.Key) (*Txn, error) {
 	return t.backend.At(key)
 }
 
-// Open reads the key and returns its state. Large values are loaded too, so the caller need not fetch them.
-// The same holds for all records that a [Txn] returns.
+// Open reads the key and returns its state. The records that a [Txn] returns include their large values, except as
+// [KeyState.LoadValue] says.
 func (t *Txn) Open(ctx context.Context) (o KeyState, err error) {
 	ctx, cancel := t.backend.RenewDeadline(ctx)
 	defer cancel()

@@ -51,13 +51,7 @@ func handleMemoryUsage(c *command.Call) error {
 		return err
 	}
 	size, exists := int64(recordOverhead+len(key.Name)), got.Own.Exists
-	if exists {
-		value, err := c.Query(coordinator.Query{Key: key})
-		if err != nil {
-			return err
-		}
-		size += int64(len(value.Own.Data))
-	}
+	size += int64(len(got.Own.Data)) + int64(got.OmittedBytes)
 	for i, p := range got.Pages {
 		if len(p.Items) == 0 {
 			continue
@@ -92,8 +86,8 @@ func handleObjectEncoding(c *command.Call) error {
 		c.WriteNull()
 		return nil
 	case "string":
-		got, err := c.Read(coordinator.Query{Key: c.Key(2)}, 0)
-		c.WriteText(stringEncoding(got.Own.Data))
+		got, err := c.Read(coordinator.Query{Key: c.Key(2), NoValues: true}, 0)
+		c.WriteText(stringEncoding(got.Own.Data, got.OmittedBytes > 0))
 		return err
 	case "list":
 		c.WriteText("quicklist")
@@ -118,12 +112,12 @@ func handleObjectRefCount(c *command.Call) error {
 // maxEmbeddedLength is the length up to which Redis reports a string's encoding as "embstr".
 const maxEmbeddedLength = 44
 
-func stringEncoding(value []byte) string {
+func stringEncoding(value []byte, isOmitted bool) string {
 	n, err := strconv.ParseInt(string(value), 10, 64)
 	switch {
 	case err == nil && strconv.FormatInt(n, 10) == string(value):
 		return "int"
-	case len(value) <= maxEmbeddedLength:
+	case len(value) <= maxEmbeddedLength && !isOmitted:
 		return "embstr"
 	}
 	return "raw"
