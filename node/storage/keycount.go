@@ -63,6 +63,9 @@ func (s *Snapshot) ShowsItems(entry kv.Slot, since kv.HLC) (bool, error) {
 	if n, known := summary.Count(since); known || err != nil {
 		return n > 0, err
 	}
+	if n, ok := s.store.CountLive(kv.Slot{Partition: entry.Partition, Key: entry.Key.Own()}, entry.Key.Kind, summary, since); ok {
+		return n > 0, nil // the collection has not changed since the snapshot
+	}
 	from, to := keys.ItemsRange(entry.Partition, entry.Key.Own(), entry.Key.Kind, "")
 	err = s.engine.Scan(from, to, func(key, envelope []byte) error {
 		at, err := keys.ParseAddress(key)
