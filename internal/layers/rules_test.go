@@ -124,6 +124,7 @@ var layers = []layer{
 
 	{path: "cmd", rank: 160},
 	{path: "bench", rank: 150},
+	{path: "node/growthtest", rank: 160},
 	{path: "node/resp/resptest", rank: 150},
 	{path: "chaos", rank: 150},
 	{path: "clients", rank: 150},

@@ -48,6 +48,11 @@ func newCommandTable(m Mode) *command.Table {
 // Commands returns the command table, so that checkers can verify that they cover all of it.
 func Commands() []command.Family { return commandFamilies() }
 
+// ModeCommands returns the commands that exist in only one mode, which [Commands] leaves out.
+func ModeCommands() []command.Family {
+	return []command.Family{modeFamilies[StandaloneMode], modeFamilies[ClusterMode]}
+}
+
 // NewRunner returns the executor for the commands and scripts that are forwarded to this node to run
 // atomically. It keeps compiled scripts in the given cache.
 func NewRunner(scripts *lua.Cache, lines *executor.WaitQueues, clock *kv.Clock, log *zap.Logger) *executor.Runner {

@@ -20,7 +20,7 @@ func TestCommandReference(t *testing.T) {
 }
 
 func listAllFamilies() []command.Family {
-	return append(commandFamilies(), modeFamilies[StandaloneMode], modeFamilies[ClusterMode])
+	return append(commandFamilies(), ModeCommands()...)
 }
 
 func commandsTable() string {
