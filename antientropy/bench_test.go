@@ -11,6 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/merkle/segment"
 	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -146,6 +147,19 @@ func (n *benchNode) Slices(_ context.Context, to kv.NodeID, req SlicesRequest) (
 	return callDirectly(n.id, req, DecodeSlicesRequest, n.others[to].responder.Slices, DecodeSlicesReply)
 }
 
+// noSegments only supplies the limits, because the benchmark has no large leaves.
+var noSegments = segment.NewIndex(nil, segment.Limits{})
+
+func (*benchNode) Segments() *segment.Index { return noSegments }
+
+func (*benchNode) ScanSpan(segment.LeafID, segment.Span, func(kv.Key, kv.Record, uint64) error) error {
+	return errBadMessage
+}
+
+func (*benchNode) Split(context.Context, kv.NodeID, SplitRequest) (SplitReply, error) {
+	return SplitReply{}, errBadMessage
+}
+
 func (*benchNode) RoundTrip(kv.NodeID) time.Duration { return 0 }
 
 func (*benchNode) SchedulerLag(context.Context, kv.NodeID) (time.Duration, error) { return 0, nil }
@@ -164,7 +178,7 @@ func (n *benchNode) Pull(_ context.Context, from kv.NodeID, keys []kv.Key, _ boo
 	return slices.Repeat([]bool{true}, len(keys)), nil
 }
 
-func (n *benchNode) PullLeaves(context.Context, kv.NodeID, uint16, []uint8) (Pulled, error) {
+func (n *benchNode) PullLeaves(context.Context, kv.NodeID, uint16, []uint8, kv.Key) (Pulled, error) {
 	return Pulled{}, nil
 }
 

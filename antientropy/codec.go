@@ -8,6 +8,7 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/merkle/segment"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -24,7 +25,12 @@ const (
 	maxDigests     = 1 << 16 // maximum record digests listed for one Merkle leaf, or one slice of a leaf
 	maxBits        = 24      // the keys of a large Merkle leaf are split into at most 2^24 slices
 	maxClockActors = 16      // maximum entries (actors) in a vector clock that is sent with a key
+	maxPieces      = 1 << 8  // maximum pieces of one span
+	maxPosition    = 1 << 13 // maximum bytes in a position, which holds a bucket, a name and an item name
 )
+
+// spanMark takes the place of Bits in the encoding of a [Part] that has a span.
+const spanMark = 0xff
 
 // Append appends the encoding of r to dst. Each partition number is stored as a varint of its distance from
 // the previous one, which usually fits in one byte. The root hash follows, unless the partition is empty.
@@ -264,7 +270,7 @@ func (r SlicesRequest) Append(dst []byte) []byte {
 func DecodeSlicesRequest(b []byte) (SlicesRequest, error) {
 	rd := wire.NewReader(b)
 	r := SlicesRequest{Fence: readFence(rd), Part: readPart(rd)}
-	rd.RejectIf(r.Part.Bits > maxSummedBits || r.Part.Index != 0)
+	rd.RejectIf(r.Part.Bits > maxSummedBits || r.Part.Index != 0 || !r.Part.Span.IsWhole())
 	return r, rd.Finish("slices request")
 }
 
@@ -280,6 +286,54 @@ func DecodeSlicesReply(b []byte) (SlicesReply, error) {
 	r.Refusal, r.Starts = readReplyHeader(rd)
 	r.Sums = wire.ReadUint64s[uint64](rd, 1<<maxSummedBits)
 	return r, rd.Finish("slices reply")
+}
+
+// Append appends the encoding of r to dst.
+func (r SplitRequest) Append(dst []byte) []byte {
+	return wire.AppendList(appendFence(dst, r.Fence), r.Parts, appendPart)
+}
+
+// DecodeSplitRequest decodes the output of [SplitRequest.Append].
+func DecodeSplitRequest(b []byte) (SplitRequest, error) {
+	rd := wire.NewReader(b)
+	r := SplitRequest{Fence: readFence(rd)}
+	r.Parts = wire.ReadList(rd, 5, maxParts, func() Part {
+		p := readPart(rd)
+		rd.RejectIf(p.Bits != 0)
+		return p
+	})
+	return r, rd.Finish("split request")
+}
+
+// Append appends the encoding of r to dst.
+func (r SplitReply) Append(dst []byte) []byte {
+	return wire.AppendList(appendReplyHeader(dst, r.Refusal, r.Starts), r.Pieces, func(dst []byte, pieces []segment.Piece) []byte {
+		return wire.AppendList(dst, pieces, appendPiece)
+	})
+}
+
+// DecodeSplitReply decodes the output of [SplitReply.Append].
+func DecodeSplitReply(b []byte) (SplitReply, error) {
+	rd := wire.NewReader(b)
+	var r SplitReply
+	r.Refusal, r.Starts = readReplyHeader(rd)
+	r.Pieces = wire.ReadList(rd, 1, maxParts, func() []segment.Piece {
+		return wire.ReadList(rd, 12, maxPieces, func() segment.Piece { return readPiece(rd) })
+	})
+	return r, rd.Finish("split reply")
+}
+
+func appendPiece(dst []byte, p segment.Piece) []byte {
+	dst = binary.BigEndian.AppendUint64(wire.AppendString(dst, p.To), p.Sum.Sum)
+	dst = binary.AppendUvarint(dst, uint64(p.Sum.Count))
+	return binary.AppendUvarint(binary.AppendUvarint(dst, uint64(p.Records)), uint64(p.Segments))
+}
+
+func readPiece(rd *wire.Reader) segment.Piece {
+	to, sum := rd.String(maxPosition), rd.Uint64()
+	count, records, segments := rd.Uvarint(), rd.Uvarint(), rd.Uvarint()
+	rd.RejectIf(count > math.MaxUint32 || max(records, segments) > math.MaxInt32)
+	return segment.Piece{To: to, Sum: merkle.Leaf{Sum: sum, Count: uint32(count)}, Records: int(records), Segments: int(segments)}
 }
 
 // fallbackOverhead is the minimum encoded size of a [FallbackRecord], not counting its key. It covers the ID
@@ -377,12 +431,20 @@ func readReplyHeader(rd *wire.Reader) (Refusal, uint64) {
 }
 
 func appendPart(dst []byte, p Part) []byte {
-	dst = append(binary.BigEndian.AppendUint16(dst, p.Partition), p.Leaf, p.Bits)
-	return binary.AppendUvarint(dst, uint64(p.Index))
+	dst = append(binary.BigEndian.AppendUint16(dst, p.Partition), p.Leaf)
+	if !p.Span.IsWhole() {
+		return wire.AppendString(wire.AppendString(append(dst, spanMark), p.Span.From), p.Span.To)
+	}
+	return binary.AppendUvarint(append(dst, p.Bits), uint64(p.Index))
 }
 
 func readPart(rd *wire.Reader) Part {
 	p := Part{Partition: rd.Uint16(), Leaf: rd.Byte(), Bits: rd.Byte()}
+	if p.Bits == spanMark {
+		p.Bits, p.Span = 0, segment.Span{From: rd.String(maxPosition), To: rd.String(maxPosition)}
+		rd.RejectIf(p.Span.IsWhole() || !p.Span.Contains(p.Span.From))
+		return p
+	}
 	index := rd.Uvarint()
 	rd.RejectIf(p.Bits > maxBits || index >= 1<<p.Bits)
 	p.Index = uint32(index)

@@ -16,6 +16,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/merkle/segment"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -32,6 +33,8 @@ var decoders = map[string]func([]byte) (message, error){
 	"keys-request":     func(b []byte) (message, error) { return asMessage(DecodeKeysRequest(b)) },
 	"slices-request":   func(b []byte) (message, error) { return asMessage(DecodeSlicesRequest(b)) },
 	"slices-reply":     func(b []byte) (message, error) { return asMessage(DecodeSlicesReply(b)) },
+	"split-request":    func(b []byte) (message, error) { return asMessage(DecodeSplitRequest(b)) },
+	"split-reply":      func(b []byte) (message, error) { return asMessage(DecodeSplitReply(b)) },
 	"kept-request":     func(b []byte) (message, error) { return asMessage(DecodeFallbackRequest(b)) },
 	"kept-reply":       func(b []byte) (message, error) { return asMessage(DecodeFallbackReply(b)) },
 	"keys-reply":       func(b []byte) (message, error) { return asMessage(DecodeKeysReply(b)) },
@@ -71,6 +74,12 @@ var samples = map[string]message{
 		},
 	},
 	"slices-request": SlicesRequest{Fence: Fence{View: 1, HashVersion: 1}, Part: Part{Partition: 1, Leaf: 201, Bits: 10}},
+	"split-request": SplitRequest{
+		Fence: Fence{View: 1, HashVersion: 1}, Parts: []Part{{Partition: 1, Leaf: 2}, {Leaf: 3, Span: segment.Span{From: "a", To: "b"}}},
+	},
+	"split-reply": SplitReply{Starts: 2, Pieces: [][]segment.Piece{
+		{{To: "a", Sum: merkle.Leaf{Sum: 1 << 63, Count: 200}, Records: 300, Segments: 2}, {Segments: 1}},
+	}},
 	"kept-request": FallbackRequest{
 		Partitions: []uint16{3, 1000}, After: kv.Slot{Target: 5, Partition: 3, Key: kv.Key{Bucket: "b", Name: "k"}},
 	},
@@ -146,6 +155,7 @@ func TestInvalidMessagesAreRejected(t *testing.T) {
 		"slice out of range": {"keys-request", KeysRequest{
 			Parts: []Listing{{Part: Part{Bits: 1, Index: 2}}},
 		}},
+		"a reversed span":  {"split-request", SplitRequest{Parts: []Part{{Span: segment.Span{From: "b", To: "a"}}}}},
 		"too many slices":  {"keys-request", KeysRequest{Parts: []Listing{{Part: Part{Bits: maxBits + 1}}}}},
 		"unsorted indexes": {"keys-reply", KeysReply{Parts: []PartDiff{{Unknown: []uint32{2, 1}}}}},
 		"an invalid key": {"keys-reply", KeysReply{

@@ -19,6 +19,8 @@ type leafDiff struct {
 	leaf        uint8
 	localCount  int // number of local records in the leaf when the Merkle trees were compared
 	remoteCount int // estimated number of the peer's records in the leaf
+	// remoteSurplus is how many more records the peer has in the whole partition.
+	remoteSurplus int
 }
 
 // partRecords is the preferred number of record digests to send to a peer for one range of keys. It is a
@@ -64,7 +66,7 @@ func (c *treeDiff) nonEmptyLeaves() []leafDiff {
 	var diffs []leafDiff
 	for leaf := range merkle.Leaves {
 		if c.remote[leaf/merkle.Fanout] != 0 {
-			diffs = append(diffs, leafDiff{sharedPartition: c.sharedPartition, leaf: uint8(leaf), remoteCount: c.recordsPerLeaf()})
+			diffs = append(diffs, leafDiff{c.sharedPartition, uint8(leaf), 0, c.recordsPerLeaf(), int(c.count)})
 		}
 	}
 	return diffs
@@ -77,10 +79,11 @@ func (c *treeDiff) recordsPerLeaf() int { return int((c.count + merkle.Leaves - 
 // for each inner node in c.inner.
 func (c *treeDiff) differingLeaves(children []merkle.Summary) []leafDiff {
 	var out []leafDiff
+	surplus := int(c.count) - int(c.local.Count())
 	for n, i := range c.inner {
 		for _, at := range c.window.applyMask(c.local.Children(i)).Diff(children[n]) {
 			leaf := i*merkle.Fanout + at
-			out = append(out, leafDiff{c.sharedPartition, leaf, int(c.local[leaf].Count), c.recordsPerLeaf()})
+			out = append(out, leafDiff{c.sharedPartition, leaf, int(c.local[leaf].Count), c.recordsPerLeaf(), surplus})
 		}
 	}
 	return out
@@ -149,8 +152,8 @@ type keyDiff struct {
 	pushed bool // the local record has been merged into the peer's, or does not need to be sent
 }
 
-// keyRange is a set of keys that is compared with a peer key by key: a Merkle leaf, or one slice of a large
-// leaf.
+// keyRange is a set of keys that is compared with a peer key by key: a Merkle leaf, or one span or slice of a
+// large leaf.
 type keyRange struct {
 	part    Part
 	minN    uint8 // only records with at least this replication factor are compared, because both nodes store those
@@ -241,11 +244,11 @@ func (d keyDiff) withLocalRecord(r kv.Record, digest uint64) keyDiff {
 const lookupCost = 16
 
 // batchForLookup chooses between point lookups and a scan for rereading records. It considers the keys at the
-// start of list that are in the same Merkle leaf. It returns their number if looking them up costs no more
-// than scanning the leaf, and otherwise 0.
+// start of list that are in the same Merkle leaf and span. It returns their number if looking them up costs no more
+// than that scan, and otherwise 0.
 func batchForLookup(list []keyDiff) int {
 	at, n := list[0].at, 1
-	for n < len(list) && list[n].at.part.Partition == at.part.Partition && list[n].at.part.Leaf == at.part.Leaf {
+	for n < len(list) && list[n].at.part.leafID() == at.part.leafID() && list[n].at.part.Span == at.part.Span {
 		n++
 	}
 	if n*lookupCost > at.records<<at.part.Bits {
@@ -310,14 +313,16 @@ func probeListings(list []keyDiff) []Listing {
 }
 
 // batchOfKeyDiffs returns how many differing keys from the start of list to check again with one message.
-// Keys of the same key range stay in one batch. The result is at least 1.
+// Keys of the same key range stay in one batch. The peer reads each range again, so their sizes count too,
+// except for slices, which share one scan. The result is at least 1.
 func batchOfKeyDiffs(list []keyDiff) int {
-	places := 1
+	places, records := 1, list[0].at.records
 	for i := 1; i < len(list); i++ {
 		if list[i].at == list[i-1].at {
 			continue
 		}
-		if places++; places > listParts || i > listRecords {
+		records += list[i].at.records
+		if places++; places > listParts || i > listRecords || (records > listRecords && list[i].at.part.Bits == 0) {
 			return i
 		}
 	}

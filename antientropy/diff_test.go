@@ -10,6 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/merkle/segment"
 )
 
 // leafOfKeys is a fake [Local] store that maps keys to record digests. It treats all keys as part of the same
@@ -26,6 +27,12 @@ func (l leafOfKeys) ScanOutlines(_ uint16, _, _ uint8, fn func(kv.Key, kv.Record
 			return err
 		}
 	}
+	return nil
+}
+
+func (leafOfKeys) Segments() *segment.Index { return nil }
+
+func (leafOfKeys) ScanSpan(segment.LeafID, segment.Span, func(kv.Key, kv.Record, uint64) error) error {
 	return nil
 }
 
@@ -155,7 +162,7 @@ func TestLargeLeavesAreSliced(t *testing.T) {
 			t.Errorf("%d records are listed in %d parts", records, len(list))
 		}
 		for i, p := range list {
-			if p.part != (Part{5, 9, slicing, uint32(i)}) || p.minN != 2 || p.records > partRecords {
+			if p.part != (Part{Partition: 5, Leaf: 9, Bits: slicing, Index: uint32(i)}) || p.minN != 2 || p.records > partRecords {
 				t.Errorf("part %d of %d records: %+v", i, records, p)
 			}
 		}

@@ -77,8 +77,9 @@ type exchange struct {
 	stats         exchangeStats
 	scratch       []byte
 
-	pulls  pipeline
-	listed []keyRange // the key ranges that repairListed will compare key by key
+	pulls   pipeline
+	listed  []keyRange // the key ranges that repairListed will compare key by key
+	unsplit []keyRange // the spans of large leaves that repairListed will divide first
 }
 
 // exchangeStats holds the counters of one exchange.
@@ -123,6 +124,7 @@ func (e *exchange) run(ctx context.Context) error {
 func (e *exchange) compareAndRepair(ctx context.Context) ([]*treeDiff, error) {
 	for e.hintDeadline = time.Now().Add(e.Interval); ; {
 		e.partialResults, e.differed = make([]syncResult, len(e.shares)), nil
+		e.listed, e.unsplit = nil, nil
 		list, err := e.compareRoots(ctx)
 		if err == nil {
 			err = e.repairPartitions(ctx, list)
@@ -304,6 +306,9 @@ func (e *exchange) repairLeaves(ctx context.Context, diffs []leafDiff) error {
 				empty = append(empty, s)
 				continue
 			}
+			if e.queueIfLarge(s) {
+				continue
+			}
 			more, err := e.differingRanges(ctx, s)
 			if err != nil {
 				return err
@@ -342,13 +347,7 @@ func (e *exchange) streamBatch(ctx context.Context, diffs []leafDiff) {
 	var got exchangeStats
 	var failed error
 	e.pulls.startPull(ctx, e.Peers.RoundTrip(e.peer), func() {
-		failed = e.retryWhileBusy(ctx, e.transferTimeout(e.peer), func(ctx context.Context) error {
-			pulled, err := e.Mover.PullLeaves(ctx, e.peer, partition, leaves)
-			got.records += uint64(pulled.Records)
-			got.bytes += uint64(pulled.Bytes)
-			got.received += uint64(pulled.Added)
-			return err
-		})
+		got, failed = e.pullLeaves(ctx, partition, leaves)
 	}, func() {
 		if !e.isRebalancing(partition) {
 			got.bulkRepaired = got.received
@@ -375,17 +374,30 @@ func (e *exchange) isRebalancing(partition uint16) bool {
 // listLeaves queues Merkle leaves to be compared key by key.
 func (e *exchange) listLeaves(diffs []leafDiff) {
 	for _, s := range diffs {
-		e.listed = append(e.listed, s.splitIntoRanges()...)
+		if !e.queueIfLarge(s) {
+			e.listed = append(e.listed, s.splitIntoRanges()...)
+		}
 	}
 }
 
-// repairListed repairs the key ranges in e.listed. It first waits for the bulk transfers, because one that fails adds its ranges.
+// repairListed repairs the key ranges in e.listed and e.unsplit. It first waits for the bulk transfers, because one that fails
+// adds its ranges. It alternates between dividing and repairing, so that an exchange that fails later has still made progress.
 func (e *exchange) repairListed(ctx context.Context) error {
 	e.pulls.awaitAll()
-	list := e.listed
-	e.listed = nil
-	slices.SortStableFunc(list, func(a, b keyRange) int { return cmp.Compare(a.part.Partition, b.part.Partition) })
-	return e.repairRanges(ctx, list)
+	for len(e.listed)+len(e.unsplit) > 0 {
+		for len(e.unsplit) > 0 && len(e.listed) < listParts {
+			if err := e.splitQueued(ctx); err != nil {
+				return err
+			}
+		}
+		list := e.listed
+		e.listed = nil
+		slices.SortStableFunc(list, func(a, b keyRange) int { return cmp.Compare(a.part.Partition, b.part.Partition) })
+		if err := e.repairRanges(ctx, list); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // noteResult records v as a partition's result in this exchange so far, unless a worse result is already
@@ -423,7 +435,8 @@ func (e *exchange) newFence() Fence {
 
 // Sending every record digest of a Merkle leaf is wasteful if the leaf holds a large collection and only a
 // few records differ. Both nodes therefore split the leaf into slices and compare one checksum per slice.
-// They send individual digests only for the slices that differ.
+// They send individual digests only for the slices that differ. Every such message scans the whole leaf, so slices
+// are used only while a member runs release 0.5. Otherwise see split.go.
 
 const (
 	// A Merkle leaf with at least this many records is split into slices, whose checksums are compared first.
@@ -558,6 +571,11 @@ func (e *exchange) requestKeys(ctx context.Context, probeOnly bool, parts []List
 	if err == nil && len(reply.Parts) != len(parts) {
 		err = fmt.Errorf("%w: got %d parts, requested %d", errBadMessage, len(reply.Parts), len(parts))
 	}
+	for i := 0; err == nil && i < len(parts); i++ {
+		if reply.Parts[i].Truncated {
+			e.noteResult(parts[i].Part.Partition, resultUnfinished)
+		}
+	}
 	return reply.Parts, err
 }
 
@@ -580,7 +598,11 @@ func (e *exchange) diffKeys(ctx context.Context, list []keyRange, enough int) (f
 		if err := e.checkHints(); err != nil {
 			return nil, nil, err
 		}
-		n := batchOfRanges(list, e.batchLimit(listRecords))
+		limit := e.batchLimit(listRecords)
+		if !list[0].part.Span.IsWhole() && e.isDistant(e.peer) {
+			limit = listRecords // a small batch would take a round trip for every two or three segments
+		}
+		n := batchOfRanges(list, limit)
 		some, err := e.diffKeysBatch(ctx, list[:n])
 		if err != nil {
 			return nil, nil, err
@@ -611,9 +633,6 @@ func (e *exchange) diffKeysBatch(ctx context.Context, list []keyRange) ([]keyDif
 	for i, c := range reply {
 		e.stats.hashes += uint64(len(parts[i].Digests))
 		found = append(found, newKeyDiffs(list[i], own[i], c)...)
-		if c.Truncated {
-			e.noteResult(list[i].part.Partition, resultUnfinished)
-		}
 	}
 	return found, nil
 }
@@ -625,6 +644,10 @@ func (e *exchange) localEntries(list []keyRange) (own [][]Entry, failed error) {
 	scanRanges(e.Node, list, func(i int, held []Entry, err error) {
 		if errors.Is(err, kv.ErrDamaged) {
 			e.ScheduleCheck(list[i].part.Partition, list[i].part.Leaf)
+			err = nil
+		}
+		if errors.Is(err, errPageFull) {
+			e.noteResult(list[i].part.Partition, resultUnfinished)
 			err = nil
 		}
 		failed = cmp.Or(failed, err)

@@ -27,20 +27,20 @@ func TestLargeLeavesAreNotListed(t *testing.T) {
 		c.mustAgree("at first")
 		owners := c.ownersOf(cart, 3)
 		before := owners[0].x.Stats().ComparedBytes + owners[1].x.Stats().ComparedBytes + owners[2].x.Stats().ComparedBytes
-		asked, scanned := c.count("slices"), c.scanned.Load()
+		asked, scanned := c.count("split"), c.scanned.Load()
 		owners[1].write(cart.Of(kv.ItemSet, "item 7"), 3, nil)
 		c.wait(3 * 40 * time.Second)
 		c.mustAgree("after one item differed")
 		after := owners[0].x.Stats().ComparedBytes + owners[1].x.Stats().ComparedBytes + owners[2].x.Stats().ComparedBytes
-		if c.count("slices") == asked {
-			t.Error("no node requested the slice sums of the leaf")
+		if c.count("split") == asked {
+			t.Error("no node requested the pieces of the leaf")
 		}
 		if bytes := after - before; bytes > 64<<10 {
 			t.Errorf("%d bytes of messages to find one item of %d", bytes, items)
 		}
 		// Limit how often the large collection is read from the store. The changed replica is compared with
-		// two others. Allow five full reads for each comparison, plus one spare.
-		if scans := (c.scanned.Load() - scanned) / items; scans > 11 {
+		// two others. Each of the three reads it once.
+		if scans := (c.scanned.Load() - scanned) / items; scans > 3 {
 			t.Errorf("the leaf was read %d times", scans)
 		}
 	})
@@ -74,7 +74,7 @@ func TestLargeLeavesAreReadOnce(t *testing.T) {
 	})
 }
 
-// A throttled catch-up uses small batches, but must not scan a large collection once for each of them.
+// A throttled catch-up uses small batches, but must not scan a large collection once for each of them, even with release 0.5.
 func TestThrottledCatchUpScansLargeLeafFewTimes(t *testing.T) {
 	withCluster(t, 1, 3, 8, func(c *cluster) {
 		cart := kv.Key{Bucket: "cart", Name: "ann"}
@@ -88,6 +88,7 @@ func TestThrottledCatchUpScansLargeLeafFewTimes(t *testing.T) {
 			owners[1].write(item(i), 3, nil)
 		}
 		x, before := owners[0].x, c.scanned.Load()
+		x.CanSplit = func() bool { return false }
 		x.throttle.observeLag(time.Now(), 2*highLag)
 		ownership, peer := x.ownerships.forView(x.View()), owners[1].x.Self
 		e := &exchange{Exchanger: x, peer: peer, ownership: ownership, shares: ownership.sharedWith(peer), catchUp: true, window: AllBits}

@@ -51,6 +51,8 @@ type Config struct {
 	Replaying func() bool
 	// Suspended reports whether routine exchanges must not start. Catching up and manual repairs are not affected. It may be nil.
 	Suspended func() bool
+	// CanSplit reports whether all members understand a [SplitRequest]. It must not block. If it is nil, they do.
+	CanSplit func() bool
 	// SchedulerLag returns how late timers fire on this node, which shows how busy its CPUs are. It returns 0
 	// if the node has no clients, and must not block. If it is nil, the lag is taken to be 0.
 	SchedulerLag func() time.Duration
@@ -96,6 +98,9 @@ func (c Config) withDefaults() Config {
 	}
 	if c.Replaying == nil {
 		c.Replaying = never
+	}
+	if c.CanSplit == nil {
+		c.CanSplit = func() bool { return true }
 	}
 	if c.SchedulerLag == nil {
 		c.SchedulerLag = func() time.Duration { return 0 }

@@ -294,6 +294,10 @@ func (n peers) Keys(ctx context.Context, to kv.NodeID, req KeysRequest) (KeysRep
 	return roundTrip(ctx, n.node, to, "keys", req, DecodeKeysRequest, (*Responder).Keys, DecodeKeysReply)
 }
 
+func (n peers) Split(ctx context.Context, to kv.NodeID, req SplitRequest) (SplitReply, error) {
+	return roundTrip(ctx, n.node, to, "split", req, DecodeSplitRequest, (*Responder).Split, DecodeSplitReply)
+}
+
 func (n peers) Slices(ctx context.Context, to kv.NodeID, req SlicesRequest) (SlicesReply, error) {
 	return roundTrip(ctx, n.node, to, "slices", req, DecodeSlicesRequest, (*Responder).Slices, DecodeSlicesReply)
 }
@@ -334,8 +338,11 @@ func (n *node) Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, fallback
 	return held, nil
 }
 
+// streamPage is the number of records after which the fake PullLeaves stops.
+const streamPage = 1000
+
 // PullLeaves implements [Mover].
-func (n *node) PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8) (Pulled, error) {
+func (n *node) PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8, after kv.Key) (Pulled, error) {
 	var keys []kv.Key
 	var records []kv.Record
 	var damage error
@@ -343,7 +350,7 @@ func (n *node) PullLeaves(ctx context.Context, from kv.NodeID, partition uint16,
 	err := n.call(ctx, from, "stream", append(binary.BigEndian.AppendUint16(nil, partition), leaves...), func(other *node) error {
 		for _, leaf := range leaves {
 			err := other.ScanOutlines(partition, leaf, leaf, func(k kv.Key, r kv.Record, _ uint64) error {
-				if owns(view, k, r.NMax, n.id) {
+				if owns(view, k, r.NMax, n.id) && len(keys) < streamPage && (leaf != leaves[0] || k.Compare(after) > 0) {
 					keys, records = append(keys, k), append(records, r)
 				}
 				return nil
@@ -356,6 +363,9 @@ func (n *node) PullLeaves(ctx context.Context, from kv.NodeID, partition uint16,
 		return Pulled{}, err
 	}
 	pulled := Pulled{Records: len(keys), Bytes: 100 * len(keys)}
+	if len(keys) == streamPage {
+		pulled.Next = keys[streamPage-1]
+	}
 	for i, k := range keys {
 		if r := n.get(k); r.Absent() {
 			pulled.Added++

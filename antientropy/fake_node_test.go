@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"sort"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -15,6 +16,7 @@ import (
 	"github.com/starling-kv/starling/internal/repairlog"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/merkle/segment"
 	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -27,6 +29,9 @@ type node struct {
 	id     kv.NodeID
 	x      *Exchanger
 	random *rand.Rand // used only by the test goroutine
+
+	segments *segment.Index
+	commitMu sync.Mutex // orders the writes; locked before mu
 
 	streamedFar atomic.Int64 // records that this node has fetched in bulk from another region
 
@@ -62,6 +67,7 @@ func newNode(c *cluster, id kv.NodeID, view ring.View) *node {
 	n.suspects = make(map[leafID]bool)
 	n.sources = make(map[uint16][]kv.NodeID)
 	n.capacity = func() (int, time.Duration) { return 64, 0 }
+	n.segments = segment.NewIndex(n, segment.Limits{})
 	n.resetStore()
 	n.x = New(Config{
 		Self: id, View: n.View, Node: n, Suspects: n, Peers: peers{n}, Mover: n,
@@ -109,9 +115,19 @@ func (n *node) resetStore() {
 	n.session++
 }
 
-// set replaces a record and updates the Merkle trees. The caller must hold n.mu.
+// set replaces a record and updates the Merkle trees. The caller must hold n.commitMu and n.mu. The segment index reads
+// the trees, so set releases n.mu while it calls the index.
 func (n *node) set(k kv.Key, r kv.Record) {
 	before, held := n.records[k]
+	change := segment.Change{
+		Leaf: segment.LeafID{Partition: n.partition(k), Leaf: k.Leaf()}, Position: []byte(positionOf(k)),
+		New: segment.State{Digest: digestOf(k, r), NMax: r.NMax},
+	}
+	if held && !n.damaged[k] {
+		change.Old = segment.State{Digest: n.digests[k], NMax: before.NMax}
+	}
+	n.runUnlocked(func() { n.segments.BeginCommit([]segment.Change{change}) })
+	defer n.runUnlocked(n.segments.EndCommit)
 	if held && !n.damaged[k] {
 		n.tree(k, before.NMax).Apply(merkle.Removed(merkle.ID{}, k.Leaf(), n.digests[k]))
 	}
@@ -123,6 +139,12 @@ func (n *node) set(k kv.Key, r kv.Record) {
 	delete(n.damaged, k)
 	n.records[k], n.digests[k] = r, digestOf(k, r)
 	n.tree(k, r.NMax).Apply(merkle.Added(merkle.ID{}, k.Leaf(), n.digests[k]))
+}
+
+func (n *node) runUnlocked(fn func()) {
+	n.mu.Unlock()
+	defer n.mu.Lock()
+	fn()
 }
 
 func (n *node) tree(k kv.Key, nmax uint8) *merkle.Tree {
@@ -137,6 +159,8 @@ func digestOf(k kv.Key, r kv.Record) uint64 { return kv.Digest(k, kv.AppendRecor
 
 // write stores a new value on this node only, and returns the resulting record.
 func (n *node) write(k kv.Key, nmax uint8, seen vclock.Clock) kv.Record {
+	n.commitMu.Lock()
+	defer n.commitMu.Unlock()
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if !owns(n.view, k, nmax, n.id) {
@@ -150,6 +174,8 @@ func (n *node) write(k kv.Key, nmax uint8, seen vclock.Clock) kv.Record {
 
 // merge merges a record from another node. It fails the test if this node does not own the record.
 func (n *node) merge(k kv.Key, r kv.Record) {
+	n.commitMu.Lock()
+	defer n.commitMu.Unlock()
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if !owns(n.view, k, r.NMax, n.id) {
@@ -234,6 +260,47 @@ func (n *node) ScanOutlines(partition uint16, first, last uint8, fn func(kv.Key,
 		}
 	}
 	return damage
+}
+
+// positionOf orders the keys of the tests like [kv.Key.Compare].
+func positionOf(k kv.Key) string {
+	return k.Bucket + "\x00" + k.Name + "\x00" + string(rune(k.Kind)) + k.Item
+}
+
+// ScanSpan implements [Local].
+func (n *node) ScanSpan(id segment.LeafID, span segment.Span, fn func(kv.Key, kv.Record, uint64) error) (damage error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	keys := n.leaves[leafID{id.Partition, id.Leaf}]
+	keys = keys[sort.Search(len(keys), func(i int) bool { return positionOf(keys[i]) >= span.From }):]
+	for _, k := range keys[:sort.Search(len(keys), func(i int) bool { return !span.Contains(positionOf(keys[i])) })] {
+		if n.c.scanned.Add(1); n.damaged[k] {
+			damage = kv.ErrDamaged
+		} else if err := fn(k, n.records[k], n.digests[k]); err != nil {
+			return errors.Join(err, damage)
+		}
+	}
+	return damage
+}
+
+// Segments implements [Local].
+func (n *node) Segments() *segment.Index { return n.segments }
+
+// SumLeaf implements [segment.Source].
+func (n *node) SumLeaf(id segment.LeafID) merkle.Leaf { return n.Tree(id.Partition, 0)[id.Leaf] }
+
+// ScanStates implements [segment.Source].
+func (n *node) ScanStates(id segment.LeafID, span segment.Span, fn func([]byte, segment.State, int) bool) error {
+	err := n.ScanSpan(id, span, func(k kv.Key, r kv.Record, digest uint64) error {
+		if !fn([]byte(positionOf(k)), segment.State{Digest: digest, NMax: r.NMax}, k.Size()) {
+			return errPageFull
+		}
+		return nil
+	})
+	if errors.Is(err, kv.ErrDamaged) {
+		return err
+	}
+	return nil
 }
 
 // Lookup implements [Local].
@@ -355,6 +422,9 @@ func (n *node) CheckFiles(time.Duration, func(uint16, uint8)) error { return nil
 
 // RebuildLeaf implements [LeafChecker].
 func (n *node) RebuildLeaf(partition uint16, leaf uint8, done func(error)) error {
+	n.commitMu.Lock()
+	defer n.commitMu.Unlock()
+	defer n.segments.Reset()
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for tree, t := range n.trees { // the iteration order does not matter
@@ -510,6 +580,9 @@ func (n *node) currentCapacity() (keys int, pause time.Duration) {
 // wipeDisk simulates a restart with an empty disk. The node must then merge all of its partitions from the
 // other replicas.
 func (n *node) wipeDisk() {
+	n.commitMu.Lock()
+	defer n.commitMu.Unlock()
+	defer n.segments.Reset()
 	n.snapshotSources()
 	// Other nodes can no longer copy anything from n, so the test must not expect them to recover n's
 	// records.

@@ -6,6 +6,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/merkle/segment"
 )
 
 // Local reads this node's own replica data. Records that the node holds for other nodes in a sloppy quorum
@@ -22,6 +23,10 @@ type Local interface {
 	// Only the fields NMax and Clock of r need to be set. If fn returns an error, the scan stops and returns
 	// an error that matches it. If damaged records were skipped, the error matches [kv.ErrDamaged].
 	ScanOutlines(partition uint16, first, last uint8, fn func(key kv.Key, r kv.Record, digest uint64) error) error
+	// ScanSpan is like ScanOutlines for a part of one leaf.
+	ScanSpan(id segment.LeafID, span segment.Span, fn func(key kv.Key, r kv.Record, digest uint64) error) error
+	// Segments returns the index that subdivides large leaves.
+	Segments() *segment.Index
 	// Lookup returns the record of a key and its digest. For a key that does not exist, it returns an empty
 	// record. If the record is unreadable, the error matches [kv.ErrDamaged].
 	Lookup(partition uint16, key kv.Key) (r kv.Record, digest uint64, err error)
@@ -104,6 +109,7 @@ type Peers interface {
 	Compare(ctx context.Context, to kv.NodeID, req CompareRequest) (CompareReply, error)
 	Children(ctx context.Context, to kv.NodeID, req ChildrenRequest) (ChildrenReply, error)
 	Keys(ctx context.Context, to kv.NodeID, req KeysRequest) (KeysReply, error)
+	Split(ctx context.Context, to kv.NodeID, req SplitRequest) (SplitReply, error)
 	Slices(ctx context.Context, to kv.NodeID, req SlicesRequest) (SlicesReply, error)
 	// ListFallback requests a page of the records that the node holds on behalf of other replicas. It returns
 	// an error if the node does not support the request.
@@ -125,8 +131,9 @@ type Mover interface {
 	// held reports, per key, whether this node now durably has everything that the other node has.
 	Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, fallback bool) (held []bool, err error)
 	// PullLeaves fetches and merges the records in the given Merkle leaves, limited to those that this node
-	// should store. If it succeeds, all of them are durable here.
-	PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8) (Pulled, error)
+	// should store. It starts behind the key after, which is zero or in the first leaf, and stops after a few
+	// megabytes. If it succeeds, all records up to [Pulled.Next] are durable here.
+	PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8, after kv.Key) (Pulled, error)
 	// RequestRepair asks one node (to) to pull keys from another (from). The results are:
 	//
 	//   - held: for each key, whether the pulling node now has the record durably.
@@ -143,6 +150,8 @@ type Pulled struct {
 	// Added counts the keys that this node still lacked when it merged them. The others had arrived since the Merkle
 	// trees were compared, as a write in flight or from another peer, so the pull did not repair them.
 	Added int
+	// Next is the key behind which the next call must continue, or zero if the leaves are complete.
+	Next kv.Key
 }
 
 // FallbackStore reads the records that this node stores as a fallback node, on behalf of replicas that were

@@ -5,6 +5,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/merkle/segment"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -139,13 +140,19 @@ type ChildrenReply struct {
 }
 
 // Part identifies a Merkle leaf, or one slice of a leaf that has too many keys for one message. The leaf is
-// split into 2^Bits slices by key hash, and Index selects one of them.
+// split into 2^Bits slices by key hash, and Index selects one of them. If Bits is 0, Span may select a range
+// of the leaf instead, which can be read without the rest. Release 0.5 rejects a Span.
 type Part struct {
 	Partition uint16
 	Leaf      uint8
 	Bits      uint8
 	Index     uint32
+	Span      segment.Span
 }
+
+func (p Part) leafID() segment.LeafID { return segment.LeafID{Partition: p.Partition, Leaf: p.Leaf} }
+
+func (p Part) isWholeLeaf() bool { return p.Bits == 0 && p.Span.IsWhole() }
 
 // containsKey reports whether k falls into the slice of a Merkle leaf that p identifies. The key must be in
 // that leaf.
@@ -188,7 +195,7 @@ type PartDiff struct {
 	// Extra holds the responder's records whose digests the requester did not list. It is empty if the
 	// request had ProbeOnly set.
 	Extra []Entry
-	// Truncated is set if Extra is incomplete because the reply was full.
+	// Truncated is set if Extra is incomplete because the reply was full, or if the responder did not read the whole span.
 	Truncated bool
 }
 
@@ -204,8 +211,22 @@ type Entry struct {
 // errBadMessage is wrapped by the errors for messages that a correct node of this version never sends.
 var errBadMessage = errors.New("invalid anti-entropy message")
 
+// SplitRequest asks a peer to divide spans of large Merkle leaves into pieces, and to return their sums.
+type SplitRequest struct {
+	Fence Fence
+	Parts []Part // Bits must be zero
+}
+
+// SplitReply is the reply to a [SplitRequest]. The responder limits its work, so it may answer only the first parts, and their
+// pieces may end before the span does.
+type SplitReply struct {
+	Refusal Refusal
+	Starts  uint64
+	Pieces  [][]segment.Piece // for each part, in request order
+}
+
 // SlicesRequest asks a peer to split the keys of a large Merkle leaf into slices, and to return the XOR of
-// the record digests in each.
+// the record digests in each. It takes the place of [SplitRequest] while a member runs release 0.5.
 type SlicesRequest struct {
 	Fence Fence
 	Part  Part // the Merkle leaf, and how many slices to split it into; Index must be zero

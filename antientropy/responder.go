@@ -9,6 +9,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/merkle/segment"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -129,24 +130,27 @@ func (r *Responder) Keys(from kv.NodeID, req KeysRequest) (KeysReply, error) {
 			// Search all local records, not only those that the sender should also store. The sender may be a
 			// former replica, which should no longer store any. It is checking that this node has its records
 			// before it deletes them.
-			least = 0
+			least, l.Part = 0, r.widenIfSmall(l.Part)
 		} else if !ok {
 			return KeysReply{}, notShared(from, l.Part.Partition)
 		}
 		list[i] = keyRange{part: l.Part, minN: least}
 	}
-	room, counted := maxExtraBytes, r.countRecords(list)
+	room, counted := maxExtraBytes, r.countRecords(list, req.ProbeOnly)
 	var failed error
 	scanRanges(r.Local, list, func(i int, held []Entry, err error) {
 		// Damage can also hide a record. The second count rules out a record that was removed during the scan.
-		isShort := err == nil && len(held) < counted[i] && len(held) < r.countRecords(list[i : i+1])[0]
+		isShort := err == nil && len(held) < counted[i] && len(held) < r.countRecords(list[i:i+1], req.ProbeOnly)[0]
 		if isShort || errors.Is(err, kv.ErrDamaged) {
 			// queue the damaged leaf for repair, but still compare its readable records
 			r.ScheduleCheck(list[i].part.Partition, list[i].part.Leaf)
 			err = nil
 		}
-		failed = cmp.Or(failed, err)
-		reply.Parts = append(reply.Parts, diffPart(req.Parts[i], held, &room, req.ProbeOnly))
+		diff := diffPart(req.Parts[i], held, &room, req.ProbeOnly)
+		if errors.Is(err, errPageFull) {
+			diff.Truncated, err = true, nil
+		}
+		failed, reply.Parts = cmp.Or(failed, err), append(reply.Parts, diff)
 	})
 	if failed != nil {
 		return KeysReply{}, failed
@@ -154,16 +158,32 @@ func (r *Responder) Keys(from kv.NodeID, req KeysRequest) (KeysReply, error) {
 	return reply, nil
 }
 
-// countRecords returns how many records the Merkle trees have in each range, or 0 for a range that is not a whole leaf.
-func (r *Responder) countRecords(list []keyRange) []int {
+// widenIfSmall replaces a span with its whole leaf if that has few records, because whole leaves can share a scan.
+func (r *Responder) widenIfSmall(p Part) Part {
+	if !p.Span.IsWhole() && int(r.Local.Tree(p.Partition, 0)[p.Leaf].Count) < r.Local.Segments().Limits().Records {
+		p.Span = segment.Span{}
+	}
+	return p
+}
+
+// countRecords returns how many records each range should have at least, according to the Merkle trees and the segments. It
+// returns 0 for a slice, and for the span of a probe, whose leaf may never have been divided.
+func (r *Responder) countRecords(list []keyRange, probeOnly bool) []int {
 	counts := make([]int, len(list))
 	var tree merkle.Tree
 	for i, at := range list {
 		if i == 0 || at.part.Partition != list[i-1].part.Partition {
 			tree = r.Local.Tree(at.part.Partition, at.minN)
 		}
-		if at.part.Bits == 0 {
+		switch {
+		case at.part.isWholeLeaf():
 			counts[i] = int(tree[at.part.Leaf].Count)
+		case at.part.Bits == 0 && !probeOnly:
+			pieces, err := r.Local.Segments().Split(at.part.leafID(), at.part.Span, at.minN, new(int))
+			if errors.Is(err, kv.ErrDamaged) {
+				r.ScheduleCheck(at.part.Partition, at.part.Leaf)
+			}
+			counts[i] = int(segment.Join(pieces).Sum.Count)
 		}
 	}
 	return counts

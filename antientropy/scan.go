@@ -15,6 +15,9 @@ const (
 	maxScanGap = 16
 	// maxScanRecords limits the number of records that one scan over several Merkle leaves reads.
 	maxScanRecords = 4096
+	// maxSpanRecords limits the records that one message reads in spans. They normally hold far fewer, but may have grown
+	// since they were chosen.
+	maxSpanRecords = 4 * listRecords
 	// yieldEvery is the number of records read, or trees compared, between calls to runtime.Gosched. Yielding
 	// keeps client latency low. A request needs the scheduler about ten times, and a scan that never yields
 	// could hold it up every time.
@@ -23,9 +26,16 @@ const (
 
 // scanRanges reads the keys and digests of the local records, and calls fn once for each element of list, in
 // order. If err is not nil, the entries passed in that call are incomplete. Key ranges that are close
-// together are read by a single scan.
+// together are read by a single scan. Spans beyond maxSpanRecords get errPageFull.
 func scanRanges(local Local, list []keyRange, fn func(i int, held []Entry, err error)) {
+	room := maxSpanRecords
 	for i := 0; i < len(list); {
+		if !list[i].part.Span.IsWhole() {
+			held, err := scanSpan(local, list[i], &room)
+			fn(i, held, err)
+			i++
+			continue
+		}
 		n := 1
 		if i+1 < len(list) && list[i+1].part.Partition == list[i].part.Partition {
 			n = countAdjacent(list[i:], local.Tree(list[i].part.Partition, 0))
@@ -43,6 +53,23 @@ func scanRanges(local Local, list []keyRange, fn func(i int, held []Entry, err e
 		}
 		i += n
 	}
+}
+
+// scanSpan reads the local entries of a span, and subtracts the records that it reads from *room.
+func scanSpan(local Local, at keyRange, room *int) (held []Entry, err error) {
+	err = local.ScanSpan(at.part.leafID(), at.part.Span, func(key kv.Key, r kv.Record, digest uint64) error {
+		if *room--; *room < 0 {
+			return errPageFull
+		}
+		if *room%yieldEvery == 0 {
+			runtime.Gosched()
+		}
+		if r.NMax >= at.minN {
+			held = append(held, Entry{key, digest, r.Clock})
+		}
+		return nil
+	})
+	return held, err
 }
 
 // scanAdjacent reads the local entries of each key range with a single scan. Multiple ranges must be in
@@ -83,7 +110,7 @@ func countAdjacent(list []keyRange, tree merkle.Tree) int {
 	n, all := 1, int(tree[list[0].part.Leaf].Count)
 	for ; n < len(list); n++ {
 		before, next := list[n-1], list[n]
-		if next.part.Partition != before.part.Partition || next.part.Leaf <= before.part.Leaf || next.part.Bits+before.part.Bits > 0 {
+		if next.part.Partition != before.part.Partition || next.part.Leaf <= before.part.Leaf || !next.part.isWholeLeaf() {
 			break
 		}
 		between := 0

@@ -99,6 +99,32 @@ func (e *exchange) pullGroup(ctx context.Context, group []*keyDiff) error {
 	})
 }
 
+// lagSampleRecords is the size of a bulk transfer after which the throttle gets a new sample. One exchange can copy a large
+// partition for minutes, and clients come and go meanwhile.
+const lagSampleRecords = 1 << 13
+
+// pullLeaves pulls all records of some leaves in bulk. Each call has its own timeout, and its own turn in the throttle.
+func (e *exchange) pullLeaves(ctx context.Context, partition uint16, leaves []uint8) (got exchangeStats, err error) {
+	var pulled Pulled
+	for {
+		after := pulled.Next
+		err = e.retryWhileBusy(ctx, e.transferTimeout(e.peer), func(ctx context.Context) (err error) {
+			pulled, err = e.Mover.PullLeaves(ctx, e.peer, partition, leaves, after)
+			got.records += uint64(pulled.Records)
+			got.bytes += uint64(pulled.Bytes)
+			got.received += uint64(pulled.Added)
+			return err
+		})
+		if err == nil && e.isThrottled() && pulled.Records >= lagSampleRecords {
+			e.sampleLag(ctx, e.peer)
+		}
+		if err != nil || pulled.Next == (kv.Key{}) {
+			return got, err
+		}
+		leaves = leaves[slices.Index(leaves, pulled.Next.Leaf()):]
+	}
+}
+
 // refreshLocal rereads the local record of each key in list. If its digest equals the peer's, the key does
 // not need to be pushed.
 func (e *exchange) refreshLocal(list []keyDiff) error {

@@ -132,6 +132,7 @@ func (m *machine) start() error {
 	options := core.Options{
 		Storage: storage.Options{
 			Free: m.disk.Free, LowWater: lowWater, BeforeRound: pause, AfterDone: pause, Cache: m.disk.NewCache(m.starts),
+			Segments: m.w.plan.Segments,
 		},
 		// As docs/zones.md advises, the timeout lets a request outlast a failover between regions.
 		Defaults: coordinator.Defaults{N: 3, Timeout: deadline.AddDistance(5*time.Second, m.w.plan.RoundTrip)}, Sync: true,

@@ -86,6 +86,7 @@ func drawFromFlags(t *testing.T, seed uint64) []plan.Plan {
 		draw = plan.DrawNarrow
 	}
 	basic, mixed := draw(seed, configFromFlags()), plan.DrawMixed(seed)
+	basic.Segments, mixed.Segments = plan.DrawSegments(seed), plan.DrawSegments(seed)
 	plans, ok := map[string][]plan.Plan{"basic": {basic}, "mixed": {mixed}, "both": {basic, mixed}}[*plansFlag]
 	if !ok {
 		t.Fatalf("unknown -sim.plans=%s: use basic, mixed or both", *plansFlag)

@@ -53,6 +53,7 @@ var layers = []layer{
 	{path: "internal/whatif", rank: 30, pure: true},
 	{path: "internal/exportfile", rank: 30, pure: true},
 	{path: "internal/trace", rank: 25},
+	{path: "merkle/segment", rank: 25},
 	{path: "internal/slowlog", rank: 30},
 	{path: "internal/hotkeys", rank: 30},
 	{path: "internal/pubsub", rank: 30},

@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/internal/rebalance/cleanup"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/merkle/segment"
 	"github.com/starling-kv/starling/node/storage"
 )
 
@@ -46,6 +47,11 @@ func (s cleanupAdapter) Connected(id kv.NodeID) bool { return s.client.Connected
 // each record.
 func (s cleanupAdapter) Holds(ctx context.Context, to kv.NodeID, view uint64, records []cleanup.Record) ([]bool, error) {
 	parts, positions := groupByLeaf(records)
+	if s.canSplitLeaves() { // otherwise the node reads the whole leaf for each batch
+		for i := range parts {
+			parts[i].Part.Span = findSpan(records, positions[i])
+		}
+	}
 	reply, err := s.client.Keys(ctx, to, antientropy.KeysRequest{
 		Fence: antientropy.Fence{View: view, HashVersion: merkle.HashVersion}, ProbeOnly: true, Parts: parts,
 	})
@@ -64,6 +70,15 @@ func (s cleanupAdapter) Holds(ctx context.Context, to kv.NodeID, view uint64, re
 		}
 	}
 	return held, nil
+}
+
+// findSpan returns the smallest span that contains the records with the given indexes, which are in one leaf.
+func findSpan(records []cleanup.Record, indexes []int) segment.Span {
+	all := make([]string, len(indexes))
+	for i, at := range indexes {
+		all[i] = storage.PositionOf(records[at].Key)
+	}
+	return segment.Span{From: slices.Min(all), To: slices.Max(all) + "\x00"}
 }
 
 // groupByLeaf groups the digests of the records by Merkle tree leaf. positions[i][j] is the index in records

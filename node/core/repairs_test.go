@@ -225,9 +225,10 @@ func TestPullWholePartition(t *testing.T) {
 		m.putValue(full, k, i+1, size, 0)
 		bytesIn += size
 	}
-	pulled, err := empty.client.PullLeaves(m.ctx, 1, 0, allLeaves())
+	pulled, err := empty.client.PullLeaves(m.ctx, 1, 0, allLeaves(), kv.Key{})
 	records, bytes := pulled.Records, pulled.Bytes
-	if again, _ := empty.client.PullLeaves(m.ctx, 1, 0, allLeaves()); pulled.Added != records || again.Records != records || again.Added != 0 {
+	again, _ := empty.client.PullLeaves(m.ctx, 1, 0, allLeaves(), kv.Key{})
+	if pulled.Added != records || again.Records != records || again.Added != 0 {
 		t.Errorf("pulled %+v and then %+v: only the first pull should add keys", pulled, again)
 	}
 	if err != nil || records != len(keys) || bytes < bytesIn || bytes > bytesIn*3/2 {
@@ -265,7 +266,7 @@ func TestPullRaisesSourceReapNumber(t *testing.T) {
 			var held []bool
 			var err error
 			if leaves {
-				_, err = puller.client.PullLeaves(m.ctx, 1, 0, allLeaves())
+				_, err = puller.client.PullLeaves(m.ctx, 1, 0, allLeaves(), kv.Key{})
 			} else if held, err = puller.client.Pull(m.ctx, 1, keys, false); slices.Contains(held, unregistered) {
 				t.Errorf("unregistered %v: held %v", unregistered, held)
 			}
@@ -333,7 +334,7 @@ func TestPullRepairsCorruptRecord(t *testing.T) {
 	if held, err := puller.client.Pull(m.ctx, 1, []kv.Key{key}, false); err != nil || held[0] {
 		t.Errorf("held %v, %v", held, err)
 	}
-	if _, err := puller.client.PullLeaves(m.ctx, 1, 0, []uint8{key.Leaf()}); err == nil {
+	if _, err := puller.client.PullLeaves(m.ctx, 1, 0, []uint8{key.Leaf()}, kv.Key{}); err == nil {
 		t.Error("pulling a leaf with a corrupt record succeeded")
 	}
 }
@@ -476,5 +477,22 @@ func TestReapingRaisesEpochs(t *testing.T) {
 	_, _ = peers.ConfirmAll(m.ctx, 2, reap.Requests{{Starts: 2}})
 	if epoch := member.HomeEpoch(0); epoch != 8 {
 		t.Errorf("after a restart, the member knows epoch %d, want 8", epoch)
+	}
+}
+
+func TestLargeLeafIsPulledInSeveralCalls(t *testing.T) {
+	m := newTestCluster(t, 3)
+	full, empty, hash := m.nodes[0], m.nodes[1], kv.Key{Bucket: "b", Name: "large"}
+	const fields = 2000
+	for i, k := range numberedKeys(fields) {
+		m.putValue(full, hash.Of(kv.ItemHash, k.Name), i+1, 3000, 0)
+	}
+	first, err := empty.client.PullLeaves(m.ctx, 1, 0, []uint8{hash.Leaf()}, kv.Key{})
+	if err != nil || first.Records == fields {
+		t.Fatalf("the first call pulled %+v: %v", first, err)
+	}
+	rest, err := empty.client.PullLeaves(m.ctx, 1, 0, []uint8{hash.Leaf()}, first.Next)
+	if err != nil || rest.Next != (kv.Key{}) || first.Records+rest.Records != fields || full.store.Tree(0, 0) != empty.store.Tree(0, 0) {
+		t.Errorf("pulled %+v and then %+v: %v", first, rest, err)
 	}
 }

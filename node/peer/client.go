@@ -83,6 +83,7 @@ const (
 	methodApplyAll       transport.Method = 75
 	methodSuspendZones   transport.Method = 80
 	methodRedisStatus    transport.Method = 81
+	methodSplit          transport.Method = 123
 )
 
 // methodNamesReverse is methodNames for a listing in descending order.

@@ -45,7 +45,9 @@ const (
 	pullRounds  = 3 // attempts per key, in case the key changes during the pull
 	maxPullKeys = 1 << 10
 	maxRepairs  = 4
-	viewRounds  = 3 // number of attempts at a request, in case the peer rejects it because it knows different ring layouts
+	// maxLeafBytes is the amount of data after which PullLeaves requests no more pages, so that a leaf of any size fits the timeouts.
+	maxLeafBytes = 2 << 20
+	viewRounds   = 3 // number of attempts at a request, in case the peer rejects it because it knows different ring layouts
 	// busyPause is the retry delay that a briefly overloaded node asks for.
 	busyPause = 100 * time.Millisecond
 	// fullPause is the retry delay that a node asks for when it cannot accept records for a while, for
@@ -249,23 +251,25 @@ func fatalError(err error) error {
 
 // PullLeaves copies the records in some Merkle tree leaves from another node, and merges them into the local
 // store. It copies only keys that this node owns, and fetches the next page while merging the current one.
-// The leaves must be in ascending order.
+// The leaves must be in ascending order. It starts behind the key after, and may stop early: see [antientropy.Mover].
 //
 // PullLeaves returns the number of records and bytes received, including large values. If it succeeds, all
 // the records are on disk. A busy node causes the same error as in [Client.Pull].
-func (c *Client) PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8) (antientropy.Pulled, error) {
+func (c *Client) PullLeaves(
+	ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8, after kv.Key,
+) (antientropy.Pulled, error) {
 	if from == c.self {
 		return antientropy.Pulled{}, errSelfPull
 	}
 	p := &leafPull{pull: pull{Client: c, from: from}, pages: make(chan page, 1)}
 	pages, cancel := context.WithCancel(ctx)
-	p.startFetch(pages, PullRequest{Partition: partition, Leaves: leaves})
+	p.startFetch(pages, PullRequest{Partition: partition, Leaves: leaves, After: after})
 	err := p.run(pages)
 	cancel()
 	for ; p.inFlight > 0; p.inFlight-- {
 		<-p.pages
 	}
-	return antientropy.Pulled{Records: p.records, Added: p.added, Bytes: int(p.bytes.Load())}, p.syncMerged(ctx, nil, err)
+	return antientropy.Pulled{Records: p.records, Added: p.added, Bytes: int(p.bytes.Load()), Next: p.next}, p.syncMerged(ctx, nil, err)
 }
 
 // leafPull holds the state of one call to PullLeaves.
@@ -275,6 +279,7 @@ type leafPull struct {
 	pages    chan page // fetched pages; buffered, so that the fetching goroutine never blocks on sending
 	inFlight int
 	records  int
+	next     kv.Key // the last key of the last page, if more pages follow
 }
 
 // page is the result of one pull request: a reply or an error.
@@ -309,7 +314,11 @@ func (p *leafPull) run(ctx context.Context) error {
 				return fmt.Errorf("node %v: %w", p.from, err)
 			}
 			next.Reap = slices.Clone(p.numbers)
-			p.startFetch(ctx, next)
+			if p.bytes.Load() < maxLeafBytes {
+				p.startFetch(ctx, next)
+			} else {
+				p.next = next.After
+			}
 		}
 		damaged = damaged || got.reply.Damaged
 		if err := p.mergePage(ctx, got); err != nil {

@@ -225,7 +225,7 @@ func TestPullLeaves(t *testing.T) {
 				remote.records[k] = "value"
 			}
 			remote.records[keys[5]] = "external"
-			pulled, err := c.clients[0].PullLeaves(c.ctx, nodeID(1), 0, leaves)
+			pulled, err := c.clients[0].PullLeaves(c.ctx, nodeID(1), 0, leaves, kv.Key{})
 			records, bytes := pulled.Records, pulled.Bytes
 			if err != nil || records != 1000 || len(local.records) != 1000 {
 				t.Errorf("pages of %d: %d records pulled, %d stored, error %v", pageLen, records, len(local.records), err)
@@ -233,7 +233,7 @@ func TestPullLeaves(t *testing.T) {
 			if bytes < 5000 || bytes > 5020 || local.merged != 0 {
 				t.Errorf("pages of %d: %d bytes, %d not synced", pageLen, bytes, local.merged)
 			}
-			if _, err := c.clients[0].PullLeaves(c.ctx, nodeID(0), 0, leaves); !errors.Is(err, errSelfPull) {
+			if _, err := c.clients[0].PullLeaves(c.ctx, nodeID(0), 0, leaves, kv.Key{}); !errors.Is(err, errSelfPull) {
 				t.Errorf("from itself: %v", err)
 			}
 		})
@@ -271,7 +271,7 @@ func TestPullLeavesThatFails(t *testing.T) {
 				remote.records[k] = "v"
 			}
 			tt.plan(c)
-			pulled, err := c.clients[0].PullLeaves(c.ctx, nodeID(1), 0, leaves)
+			pulled, err := c.clients[0].PullLeaves(c.ctx, nodeID(1), 0, leaves, kv.Key{})
 			records := pulled.Records
 			if (err == nil) != tt.ok || tt.local >= 0 && len(local.records) != tt.local || tt.ok && records != tt.local {
 				t.Errorf("%s: %d records pulled, %d stored, error %v", tt.name, records, len(local.records), err)

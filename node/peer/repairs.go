@@ -67,6 +67,7 @@ type AntiEntropy interface {
 	Compare(from kv.NodeID, req antientropy.CompareRequest) (antientropy.CompareReply, error)
 	Children(from kv.NodeID, req antientropy.ChildrenRequest) (antientropy.ChildrenReply, error)
 	Keys(from kv.NodeID, req antientropy.KeysRequest) (antientropy.KeysReply, error)
+	Split(from kv.NodeID, req antientropy.SplitRequest) (antientropy.SplitReply, error)
 	Slices(from kv.NodeID, req antientropy.SlicesRequest) (antientropy.SlicesReply, error)
 	ListFallback(from kv.NodeID, req antientropy.FallbackRequest) (antientropy.FallbackReply, error)
 }
@@ -165,6 +166,11 @@ func (c *Client) Children(ctx context.Context, to kv.NodeID, req antientropy.Chi
 	return callDecoded(ctx, c, to, methodChildren, req, antientropy.DecodeChildrenReply)
 }
 
+// Split asks a node for the sums of the pieces of large Merkle tree leaves.
+func (c *Client) Split(ctx context.Context, to kv.NodeID, req antientropy.SplitRequest) (antientropy.SplitReply, error) {
+	return callDecoded(ctx, c, to, methodSplit, req, antientropy.DecodeSplitReply)
+}
+
 // Slices asks a node for the hashes of the slices (subranges) of one Merkle tree leaf.
 func (c *Client) Slices(ctx context.Context, to kv.NodeID, req antientropy.SlicesRequest) (antientropy.SlicesReply, error) {
 	return callDecoded(ctx, c, to, methodSlices, req, antientropy.DecodeSlicesReply)
@@ -215,6 +221,7 @@ func (s *Server) buildHandlers() map[transport.Method]handler {
 	if x := s.AntiEntropy; x != nil {
 		m[methodCompare] = newHandler(s, s.maintenanceSlots, antientropy.DecodeCompareRequest, withoutContext(x.Compare))
 		m[methodChildren] = newHandler(s, s.maintenanceSlots, antientropy.DecodeChildrenRequest, withoutContext(x.Children))
+		m[methodSplit] = newHandler(s, s.maintenanceSlots, antientropy.DecodeSplitRequest, withoutContext(x.Split))
 		m[methodSlices] = newHandler(s, s.maintenanceSlots, antientropy.DecodeSlicesRequest, withoutContext(x.Slices))
 		m[methodKeys] = newHandler(s, s.maintenanceSlots, antientropy.DecodeKeysRequest, withoutContext(x.Keys))
 		m[methodFallback] = newHandler(s, s.maintenanceSlots, antientropy.DecodeFallbackRequest, withoutContext(x.ListFallback))

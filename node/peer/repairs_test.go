@@ -37,6 +37,10 @@ func (*stub) ListFallback(kv.NodeID, antientropy.FallbackRequest) (antientropy.F
 	return antientropy.FallbackReply{}, nil
 }
 
+func (*stub) Split(kv.NodeID, antientropy.SplitRequest) (antientropy.SplitReply, error) {
+	return antientropy.SplitReply{}, nil
+}
+
 func (*stub) Slices(kv.NodeID, antientropy.SlicesRequest) (antientropy.SlicesReply, error) {
 	return antientropy.SlicesReply{}, nil
 }

@@ -53,6 +53,7 @@ func (s *Store) emptyCache() error {
 		r.written.reset()
 		s.cache.Reset()
 		s.live.Reset()
+		s.segments.Reset()
 		return false, r.err
 	}})
 }

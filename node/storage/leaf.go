@@ -199,6 +199,7 @@ func (r *round) rebuildLeaf(partition uint16, leaf uint8) error {
 		r.written.reset()
 		r.s.cache.Reset()
 		r.s.live.Reset()
+		r.s.segments.Reset()
 	}
 	if err := r.reindexLeaves(leafID{partition, leaf}, leafID{partition, leaf}); err != nil || !lost {
 		return err

@@ -61,7 +61,7 @@ func bugs() []plantedBug {
 		matchBugs(), batchBugs(), transitionBugs(), overwriteBugs(), leftoverBugs(), markerBugs(), decisionBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(), unconfirmedExpiryBugs(), collectionRaceBugs(),
-		smallNBugs(),
+		smallNBugs(), segmentBugs(),
 		broadcastBugs(), trimBugs(),
 	)
 }

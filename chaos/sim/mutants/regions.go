@@ -29,8 +29,8 @@ func regionBugs() []plantedBug {
 			name: "a merge ignores the pulls in flight", breaks: "a finished merge has all of the source's records",
 			pkg: "./antientropy", test: "TestFailedPullInFlightIsRepeated",
 			file: "antientropy/exchange.go",
-			old:  "\te.pulls.awaitAll()\n\tlist :=",
-			new:  "\tlist :=",
+			old:  "\te.pulls.awaitAll()\n\tfor len(e.listed)",
+			new:  "\tfor len(e.listed)",
 		},
 		{
 			name: "a distant home counts as silent", breaks: "a healthy home stays, at any distance",

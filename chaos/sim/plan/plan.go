@@ -19,6 +19,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/random"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/merkle/segment"
 	"github.com/starling-kv/starling/node/core"
 )
 
@@ -36,6 +37,8 @@ type Plan struct {
 	RoundTrip time.Duration
 	// Repairs configures the nodes' anti-entropy, scrubbing and tombstone garbage collection.
 	Repairs core.RepairOptions
+	// Segments sets how the nodes subdivide large Merkle leaves: see [DrawSegments].
+	Segments segment.Limits
 	// Aging is true if values expire and tombstones are garbage-collected during the run. An aging plan is
 	// long, and has no random clock faults, because clocks determine when data disappears.
 	Aging bool
@@ -292,4 +295,13 @@ func (p Plan) ExpiryTolerance() time.Duration {
 		return time.Second
 	}
 	return Tick
+}
+
+// DrawSegments returns tiny limits for one seed in three, and the defaults for the others. A plan has so few records that no
+// Merkle leaf would be subdivided otherwise.
+func DrawSegments(seed uint64) segment.Limits {
+	if seed%3 != 0 {
+		return segment.Limits{}
+	}
+	return segment.Limits{LargeLeaf: 1, Fanout: 2, Records: 1 + int(seed%2), Work: []int{2, 100}[seed/2%2], Bytes: []int{500, 0}[seed/4%2]}
 }
