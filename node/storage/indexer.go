@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"slices"
 	"sync/atomic"
 
 	"github.com/starling-kv/starling/internal/wire"
@@ -306,29 +307,37 @@ type indexEntry struct {
 func (s *Store) computeIndex(first, last leafID) (found indexContents, err error) {
 	from, to := leavesRange(keys.SpaceRecord, first, last)
 	_, err = scanReadable(s, from, to, decodeDigested, func(at keys.Address, d digestedRecord) error {
-		if at.Slot.Key.Kind == 0 {
-			found.entries = append(found.entries, indexEntry{at.Slot, indexOp(at.Slot)})
-			return nil
-		}
-		if score, ok := d.record.Score(); ok && at.Slot.Key.Kind == kv.ItemZSet {
-			last, _ := d.record.LastShown()
-			found.entries = append(found.entries, indexEntry{at.Slot, scoreOp(at.Slot, score, last)})
-		}
-		slot := keys.ItemsAddress(at.Slot).Slot
-		if n := len(found.items); n == 0 || found.items[n-1].slot != slot { // the items of one collection are adjacent
-			found.items = append(found.items, itemCount{slot: slot})
-		}
-		x := &found.items[len(found.items)-1]
-		x.Items = x.Plus(itemsOf(entryState{record: d.record, digest: d.digest(at.Slot.Key)}))
+		found.addRecord(at.Slot, d.record, d.digest(at.Slot.Key))
 		return nil
 	})
 	return found, err
+}
+
+// addRecord adds what the index should hold for one record. Records must be added in storage order.
+func (c *indexContents) addRecord(at kv.Slot, r kv.Record, digest uint64) {
+	if at.Key.Kind == 0 {
+		c.entries = append(c.entries, indexEntry{at, indexOp(at)})
+		return
+	}
+	if score, ok := r.Score(); ok && at.Key.Kind == kv.ItemZSet {
+		last, _ := r.LastShown()
+		c.entries = append(c.entries, indexEntry{at, scoreOp(at, score, last)})
+	}
+	slot := keys.ItemsAddress(at).Slot
+	if n := len(c.items); n == 0 || c.items[n-1].slot != slot { // the items of one collection are adjacent
+		c.items = append(c.items, itemCount{slot: slot})
+	}
+	x := &c.items[len(c.items)-1]
+	x.Items = x.Plus(kv.ItemsOf(r, digest))
 }
 
 // CheckIndex verifies that the key index has entries for all records in a Merkle leaf, and reindexes the leaf
 // if it does not. The commit goroutine must not call it.
 func (s *Store) CheckIndex(partition uint16, leaf uint8) error {
 	id := leafID{partition, leaf}
+	if s.trees.leafCount(partition, leaf) >= s.segments.Limits().LargeLeaf && s.isIndexedInSnapshot(id) {
+		return nil
+	}
 	want, err := s.computeIndex(id, id)
 	if err != nil || s.index.readyError() != nil {
 		return err
@@ -351,12 +360,42 @@ func (s *Store) CheckIndex(partition uint16, leaf uint8) error {
 	return err
 }
 
+// isIndexedInSnapshot reports whether the key index matches the records of a leaf at one point in time. A large leaf often
+// changes while it is read. Without a snapshot that would look like damage, and reindexing it stops all writes for seconds.
+func (s *Store) isIndexedInSnapshot(id leafID) bool {
+	view, err := s.engine.Snapshot()
+	if err != nil {
+		return false
+	}
+	defer view.Release()
+	var want indexContents
+	err = (&Snapshot{s, view}).ScanLeaves(id.partition, id.leaf, id.leaf, func(key kv.Key, r kv.Record, digest uint64) (err error) {
+		want.entries = want.entries[:0]
+		if want.addRecord(kv.Slot{Partition: id.partition, Key: key}, r, digest); len(want.entries) > 0 {
+			_, err = readEntry(view, want.entries[0].op.Key)
+		}
+		return err
+	})
+	return err == nil && !slices.ContainsFunc(want.items, func(x itemCount) bool {
+		_, nameErr := readEntry(view, keys.IndexAddress(x.slot).Bytes())
+		payload, countErr := readEntry(view, keys.ItemsAddress(x.slot).Bytes())
+		found, err := decodeItems(payload)
+		return errors.Join(nameErr, countErr, err) != nil || found.Sum != x.Sum
+	})
+}
+
+// readEntry returns the payload of a small entry.
+func readEntry(from engine.Getter, key []byte) ([]byte, error) {
+	envelope, err := from.Get(key)
+	if err != nil {
+		return nil, err
+	}
+	return keys.Unseal(key, envelope)
+}
+
 // verifyEntry returns nil if an undamaged entry exists under key.
 func (s *Store) verifyEntry(key []byte) error {
-	envelope, err := s.engine.Get(key)
-	if err == nil {
-		_, err = keys.Unseal(key, envelope)
-	}
+	_, err := readEntry(s.engine, key)
 	return err
 }
 
