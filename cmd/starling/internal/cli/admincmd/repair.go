@@ -81,7 +81,7 @@ func (c *RepairCmd) Run(ctx context.Context, env *base.Env) error {
 		failed = base.PartialFailure(failed)
 	}
 	if failed == nil && slices.ContainsFunc(outcomes, func(r repairResult) bool { return r.Error != "" }) {
-		return errors.New("some replicas could not be compared: find the nodes that are down with starling status, then repair again")
+		return errors.New("some replicas could not be compared: each node's result gives the cause; repair again to continue")
 	}
 	return failed
 }
