@@ -334,6 +334,7 @@ func (s repairSample) collectRecovery(emit emitter) {
 		float64(s.Quarantined))
 	emit.addCounter("reap_rounds_total", "Rounds of tombstone garbage collection started by this node.", s.Reap.Rounds)
 	emit.addCounter("reap_confirmed_total", "Records that all required members have confirmed for garbage collection.", s.Reap.Confirmed)
+	emit.addCounter("reap_scanned_total", "Records that this node has read in search of garbage.", s.Reap.Scanned)
 	emit.addCounter("reap_reaped_total", "Records from which this node has removed tombstones or expired values.", s.Reap.Reaped)
 	emit.addCounter("reap_refused_total", "Garbage collection batches postponed because a member refused or was down.", s.Reap.Refused)
 	emit.addGauge("reap_waiting_seconds", "Age of the oldest tombstone that is overdue for garbage collection; 0 if there is none.",

@@ -1,12 +1,12 @@
 package reap
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"maps"
 	"slices"
+	"sort"
 	"strings"
 	"sync"
 	"testing"
@@ -45,6 +45,7 @@ type host struct {
 	scans       int
 	onScan      func() // if set, called for each scanned record
 	scanErr     error
+	reapers     []*Reaper // notified of each change
 }
 
 func (h *host) View() ring.View { return h.view }
@@ -72,22 +73,18 @@ func (h *host) Step(_ context.Context, _ bool, fn func(Tx) error) error {
 
 func (h *host) ReapNumber(partition uint16) uint64 { return h.number[partition] }
 
-func (h *host) Root(partition uint16) (sum uint64) {
-	for slot, r := range h.records { // the sum is the same in any iteration order
-		if slot.Target == 0 && slot.Partition == partition {
-			sum += digestOf(slot.Key, r)
-		}
-	}
-	return sum
-}
-
 // Scan implements [Local]. If the test has set a scan error, Scan returns it after the last record.
 func (h *host) Scan(partition uint16, after kv.Key, fn func(kv.Key, kv.Record, uint64) error) error {
 	h.scans++
-	for _, slot := range slices.SortedFunc(maps.Keys(h.records), func(a, b kv.Slot) int { return compareStored(a.Key, b.Key) }) {
-		if slot.Target != 0 || slot.Partition != partition || after != (kv.Key{}) && compareStored(slot.Key, after) <= 0 {
-			continue
+	var found []position
+	for slot := range h.records {
+		if at := positionOf(slot.Key); slot.Target == 0 && slot.Partition == partition && (after == kv.Key{} || positionOf(after).isBefore(at)) {
+			found = append(found, at)
 		}
+	}
+	sort.Slice(found, func(i, j int) bool { return found[i].isBefore(found[j]) })
+	for _, at := range found {
+		slot := kv.Slot{Partition: partition, Key: at.key}
 		if h.onScan != nil {
 			h.onScan()
 		}
@@ -102,11 +99,6 @@ func (h *host) Get(partition uint16, key kv.Key) (kv.Record, error) {
 	return hostTx{h}.Get(kv.Slot{Partition: partition, Key: key})
 }
 
-// compareStored orders keys in the same way as the real store.
-func compareStored(a, b kv.Key) int {
-	return cmp.Or(cmp.Compare(a.Leaf(), b.Leaf()), cmp.Compare(a.Kind, b.Kind), a.Compare(b))
-}
-
 type hostTx struct{ *host }
 
 var errDamaged = errors.New("damaged")
@@ -119,9 +111,15 @@ func (tx hostTx) Get(slot kv.Slot) (kv.Record, error) {
 }
 
 func (tx hostTx) Put(slot kv.Slot, r kv.Record) {
+	old := tx.records[slot]
 	tx.records[slot] = r
 	if r.Absent() {
 		delete(tx.records, slot)
+	}
+	for _, reaper := range tx.reapers {
+		if slot.Target == 0 {
+			reaper.NoteCommit(slot.Partition, slot.Key, &old, &r)
+		}
 	}
 }
 
@@ -245,11 +243,13 @@ func (c *cluster) call(
 // that replica's host.
 func (c *cluster) newReaper(partition uint16) (*Reaper, *host) {
 	h := c.hosts[c.hosts[0].view.Active()[0].Owners(ring.Partition(partition))[0]-1]
-	return New(Config{
+	r := New(Config{
 		Self: h.id, Local: h, Peers: c, View: h.View, Starts: h.StartsDigest, Now: func() time.Time { return c.now },
 		Pledges: h.Pledges,
 		Random:  func() uint64 { return 0 }, Log: zap.NewNop(), RoundTrip: func(kv.NodeID) time.Duration { return c.roundTrip },
-	}), h
+	})
+	h.reapers = append(h.reapers, r)
+	return r, h
 }
 
 // keysOf returns n keys that belong to the partition.
@@ -268,7 +268,7 @@ func keysOf(v ring.View, partition uint16, n int) []kv.Key {
 func (c *cluster) putAll(partition uint16, r kv.Record, keys ...kv.Key) {
 	for _, h := range c.hosts {
 		for _, key := range keys {
-			h.records[kv.Slot{Partition: partition, Key: key}] = r
+			hostTx{h}.Put(kv.Slot{Partition: partition, Key: key}, r)
 		}
 	}
 }

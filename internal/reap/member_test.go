@@ -422,12 +422,12 @@ func TestReapReceiptsOfABusyCounter(t *testing.T) {
 		}
 	}
 	receipts(key, 300, time.Hour)
-	receipts(key, 10*batchLen, time.Minute)
+	receipts(key, 10*MaxItems, time.Minute)
 	receipts(key.Of(kv.ItemHash, "logins"), 10, time.Hour)
 	looked := 0
 	h.onScan = func() { looked++ }
 	mustReap(t, r, Result{Rounds: 2, Confirmed: 310, Reaped: 310})
-	if looked > 2*batchLen {
+	if looked > 2*MaxItems {
 		t.Errorf("%d records were scanned", looked)
 	}
 }

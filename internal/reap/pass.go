@@ -13,12 +13,13 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// pass holds the state of one garbage collection scan over all records of a partition.
+// pass holds the state of one garbage collection scan over the due records of a partition.
 type pass struct {
 	*Reaper
 	Result
 
 	partition uint16
+	schedule  *schedule
 	pending   []candidate
 	leaf      leafCandidates
 	own       kv.Record // the main record of ownKey, cached because each element of that key's collections needs its expiry
@@ -28,13 +29,15 @@ type pass struct {
 	// records, the scan skips the rest.
 	young     int
 	youngOf   kv.Key
-	foundDue  bool          // the scan found a record that is ready for garbage collection
-	nextDue   time.Time     // earliest time at which another record may become ready for collection
+	nextDue   time.Time     // earliest time at which another record of the span may become ready for collection
 	sleepDebt time.Duration // how long the scan still has to sleep to obey the rate limit
 	err       error         // most recent error
 	left      []uint64      // digests of the first [MaxItems] records that were due but not collected
 	// failedWitnesses holds the members that are sent no further numbers, because each attempt could take a whole timeout.
 	failedWitnesses []kv.NodeID
+
+	counted          Result // the part of the result that [Stats] include
+	uncountedRecords int    // scanned records that they do not include yet
 }
 
 // candidate is a record that is ready for garbage collection, with the time of its oldest tombstone, if it
@@ -81,63 +84,107 @@ func (l *leafCandidates) add(c *candidate) {
 	l.list, l.byKey[c.Key] = append(l.list, c), c
 }
 
+// needsSpan reports whether a span may hold records on which a buffered one depends.
+func (l *leafCandidates) needsSpan(b bounds) bool {
+	if b.endsBefore(position{l.number, kv.Key{Kind: 1}}) {
+		return false
+	}
+	return slices.ContainsFunc(l.list, func(c *candidate) bool {
+		for kind := range kv.ItemKinds() {
+			if !c.blocked && (kind == kv.ItemReceipt || c.removesKeyState()) && b.mayHoldItems(position{l.number, c.Key}.beforeItems(kind)) {
+				return true
+			}
+		}
+		return false
+	})
+}
+
 // scanRecords queues the partition's garbage. It collects full rounds immediately, and leaves the rest in p.pending.
 func (p *pass) scanRecords(ctx context.Context) {
-	after := kv.Key{}
-	for more := true; more; {
-		if ctx.Err() != nil {
-			p.pending, p.err = nil, ctx.Err()
+	for i, now := 0, p.Now(); ctx.Err() == nil; {
+		b, due, ok := p.schedule.getSpan(i)
+		if !ok || b.after.leaf > p.leaf.number {
+			p.finishLeaf()
+		}
+		if !ok {
 			return
 		}
-		var seen int
-		after, seen, more = p.scanBatch(after)
+		if due.After(now) && !p.leaf.needsSpan(b) {
+			i = p.schedule.leaveSpan(i)
+			continue
+		}
+		seen := p.scanSpan(i, b)
+		i = p.schedule.leaveSpan(i)
 		for len(p.pending) >= MaxItems {
 			p.runBatch(ctx, []*pass{p})
 		}
+		p.addStats(p)
 		p.throttle(ctx, seen)
+		now = p.Now()
 	}
-	p.finishLeaf()
+	p.pending, p.err = nil, ctx.Err()
+	p.schedules.drop(p.partition) // it no longer covers the queued records
 }
 
-// scanBatch examines the next batch of records after a key. It returns the last key, the number of records,
-// and whether more follow.
-func (p *pass) scanBatch(after kv.Key) (last kv.Key, seen int, more bool) {
-	last = after
-	err := p.Local.Scan(p.partition, after, func(key kv.Key, r kv.Record, digest uint64) error {
-		if seen == batchLen {
-			return errBatchFull
+// These errors stop the scan of a span.
+var (
+	errSpanEnd  = errors.New("the span has ended")
+	errSpanFull = errors.New("the span must be split")
+)
+
+// scanSpan examines the records of span i, or as many as one span should have. It returns their number.
+// Garbage collection and rate limiting happen between the calls.
+func (p *pass) scanSpan(i int, b bounds) (seen int) {
+	p.schedule.beginScan(i, p.Now())
+	p.ownKey, p.young, p.nextDue = kv.Key{}, 0, time.Time{} // the new due time must not rest on an earlier read
+	last, limit := b.after, p.schedule.getSpanLimit()
+	err := p.Local.Scan(p.partition, b.after.key, func(key kv.Key, r kv.Record, digest uint64) error {
+		at := positionOf(key)
+		switch {
+		case b.endsBefore(at):
+			return errSpanEnd
+		case seen == limit:
+			return errSpanFull
 		}
-		last = key
+		last = at
 		seen++
-		p.examineRecord(key, r, digest)
+		p.examineRecord(at, r, digest)
 		if p.young == maxYoungReceipts {
-			last, p.young = lastReceipt(key), 0
-			return errBatchFull
+			last.key = lastReceipt(key)
+			return errSpanFull
 		}
 		return nil
 	})
-	if more = errors.Is(err, errBatchFull); err != nil && !more {
-		p.err = fmt.Errorf("scan: %w", err)
+	switch {
+	case errors.Is(err, errSpanFull):
+		if last != b.last && !b.endsBefore(last) {
+			p.schedule.splitSpan(i, last)
+		}
+	case err != nil && !errors.Is(err, errSpanEnd):
+		p.err, p.nextDue = fmt.Errorf("scan: %w", err), immediately()
 	}
-	return last, seen, more
+	p.uncountedRecords += seen
+	p.schedule.endScan(i, seen, p.nextDue)
+	return seen
 }
 
 // examineRecord makes a record a candidate if any part of it is due for garbage collection.
-func (p *pass) examineRecord(key kv.Key, r kv.Record, digest uint64) {
-	if key.Leaf() != p.leaf.number {
+func (p *pass) examineRecord(at position, r kv.Record, digest uint64) {
+	key := at.key
+	if at.leaf != p.leaf.number {
 		p.finishLeaf()
-		p.leaf.number = key.Leaf()
+		p.leaf.number = at.leaf
 	}
 	if key.Kind != 0 {
 		p.leaf.noteItem(key)
+	} else {
+		p.schedule.noteExpiry(at.leaf, &r)
 	}
-	s := subject{key: key, record: r, lastWriteWins: p.LastWriteWins != nil && p.LastWriteWins(key.Bucket)}
-	properties, _ := p.Buckets().Get(key.Bucket)
-	s.reapAfter = properties.ReapAfter
+	s := p.newSubject(key, r)
 	if key.Kind != 0 && key.Kind != kv.ItemReceipt {
 		var err error
 		if s.own, err = p.getOwnRecord(key); err != nil {
-			p.err = fmt.Errorf("read the key's own record for %v: %w", key, err)
+			p.err, p.nextDue = fmt.Errorf("read the key's own record for %v: %w", key, err), immediately()
 			return
 		}
 	}
@@ -160,7 +207,6 @@ func (p *pass) examineRecord(key kv.Key, r kv.Record, digest uint64) {
 		}
 		return
 	}
-	p.foundDue = true
 	p.pending = append(p.pending, c)
 }
 
@@ -211,7 +257,6 @@ func (p *pass) getOwnRecord(item kv.Key) (kv.Record, error) {
 func (p *pass) finishLeaf() {
 	for _, c := range p.leaf.list {
 		if !c.blocked {
-			p.foundDue = true
 			p.pending = append(p.pending, *c)
 		}
 	}
@@ -247,6 +292,13 @@ func (p *pass) finishJob(j *job, v ring.View) {
 		if j.err != nil || !slices.ContainsFunc(j.round.Items, func(it Item) bool { return it.Key == c.Key }) {
 			p.noteLeftBehind(c)
 			p.noteAvoidableWait(c.Key.Bucket, v)
+		} else {
+			p.credit = min(p.credit+minSpanRecords, maxCredit)
+		}
+		if r, err := p.Local.Get(p.partition, c.Key); err != nil || !r.Absent() { // it may need another round
+			p.schedule.markDue(positionOf(c.Key), immediately())
+		} else {
+			p.schedule.noteRemoval(positionOf(c.Key))
 		}
 	}
 }
@@ -289,9 +341,15 @@ func (p *pass) markMissing(id kv.NodeID) {
 	}
 }
 
-// throttle sleeps as needed to examine at most Rate records per second.
+// maxCredit limits how many records are examined at full speed after the garbage has run out.
+const maxCredit = 1 << 16
+
+// throttle sleeps as needed to examine at most Rate records per second. Each collected record exempts a span's worth of
+// records from that limit, so that the scan keeps up with any rate of garbage.
 func (p *pass) throttle(ctx context.Context, seen int) {
-	p.sleepDebt += time.Duration(seen) * time.Second / time.Duration(p.Rate)
+	exempt := min(seen, p.credit)
+	p.credit -= exempt
+	p.sleepDebt += time.Duration(seen-exempt) * time.Second / time.Duration(p.Rate)
 	if p.sleepDebt >= minSleep {
 		_ = deadline.Sleep(ctx, p.sleepDebt)
 		p.sleepDebt = 0

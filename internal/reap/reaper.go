@@ -3,7 +3,6 @@ package reap
 import (
 	"cmp"
 	"context"
-	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -21,14 +20,12 @@ import (
 type Local interface {
 	// ReapNumber returns the number of the partition's latest known round of tombstone garbage collection.
 	ReapNumber(partition uint16) uint64
-	// Root returns a hash that changes whenever a record of the partition changes.
-	Root(partition uint16) uint64
 	// Scan calls fn for each record of a partition, and passes the record's digest too. It skips hints and
 	// quarantined records. It starts after the given key, or at the beginning if the key is zero, and stops
 	// when fn returns an error.
 	//
-	// The order is stable. Within a Merkle leaf, top-level keys come first, then collection items, then the
-	// records that deduplicate increments ([kv.ItemReceipt]).
+	// The order is that of the storage keys: by Merkle leaf, kind, bucket, name and item. So within a leaf,
+	// top-level keys precede their collection items.
 	Scan(partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error
 	// Get returns this node's record of a key, or an absent record if there is none. It ignores hints and
 	// quarantined records.
@@ -74,12 +71,10 @@ type Config struct {
 	// Interval is the time between the starts of two cycles over all partitions, before jitter. Default 1
 	// min.
 	Interval time.Duration
-	// Rescan is the delay between scans of a partition that is being written to but had no garbage in its
-	// last scan. The delay saves work, because new writes rarely become garbage soon. It ends early if a
-	// record that the last scan saw becomes old enough to remove. The default is a sixteenth of
-	// [Rules.After], but at most 10 min.
+	// Rescan is the delay before a changed record is scanned, if the record alone does not tell when it becomes
+	// garbage. The default is a sixteenth of [Rules.After], but at most 10 min.
 	Rescan time.Duration
-	// Rate is the maximum number of records examined per second. Default 5,000.
+	// Rate is the maximum number of records examined per second while they yield no garbage. Default 5,000.
 	Rate int
 	// Timeout limits each request to a nearby member. Default 5 s.
 	Timeout time.Duration
@@ -110,6 +105,8 @@ func (r Result) isBlocked() bool { return r.Stuck || len(r.Missing) > 0 || !r.Ol
 type Stats struct {
 	// Rounds, Narrow, Confirmed, Reaped and Refused are the sums of the [Result] fields since the process started.
 	Rounds, Narrow, Confirmed, Reaped, Refused uint64
+	// Scanned is the number of records that were read in search of garbage.
+	Scanned uint64
 
 	// Oldest is the timestamp of the oldest tombstone that was due for removal but remained. Missing lists
 	// the members that kept garbage collection from finishing. Both describe the last complete sweep of this
@@ -133,33 +130,16 @@ type Reaper struct {
 	mu    sync.Mutex
 	stats Stats
 
+	schedules scheduleSet
+
 	passLock chan struct{} // semaphore held by the running pass
 	// The following fields are guarded by passLock.
-	scanned  map[uint16]cleanScan
+	credit   int                  // records that may be examined without a pause
 	numbers  map[uint16]uint64    // by partition, the highest garbage collection round that any member has reported
 	vetoes   map[uint16]kv.NodeID // by partition, the member that made the last round fail
 	reserved map[uint16]reservation
 	// leftBehind holds, by partition, the digests of some due records that the last pass did not collect.
 	leftBehind map[uint16][]uint64
-}
-
-// cleanScan records a scan of a partition that found nothing to garbage-collect.
-type cleanScan struct {
-	at   time.Time
-	root uint64
-	next time.Time // earliest time at which a scanned record may become collectable; zero if never
-
-	buckets uint64 // digest of the bucket properties, on which next depends
-}
-
-// canSkip reports whether the partition need not be scanned yet, because a scan would find little or no
-// garbage.
-func (s cleanScan) canSkip(now time.Time, root uint64, rescan time.Duration, buckets bucket.Table) bool {
-	if s.buckets != buckets.Digest() || (!s.next.IsZero() && !now.Before(s.next)) {
-		return false
-	}
-	rescan = min(rescan, cmp.Or(buckets.MinReapAfter(), rescan)) // find each new tombstone by the time that it is due
-	return s.root == root || now.Sub(s.at).Abs() < rescan        // the clock may have stepped back
 }
 
 // minSleep is the shortest wait that is worth a timer.
@@ -187,8 +167,9 @@ func New(cfg Config) *Reaper {
 		cfg.RoundTrip = func(kv.NodeID) time.Duration { return 0 }
 	}
 	return &Reaper{
-		Config: cfg, passLock: make(chan struct{}, 1), scanned: make(map[uint16]cleanScan), numbers: make(map[uint16]uint64),
+		Config: cfg, passLock: make(chan struct{}, 1), numbers: make(map[uint16]uint64),
 		vetoes: make(map[uint16]kv.NodeID), leftBehind: make(map[uint16][]uint64), reserved: make(map[uint16]reservation),
+		schedules: scheduleSet{byPartition: make(map[uint16]*schedule)},
 	}
 }
 
@@ -228,10 +209,12 @@ func (r *Reaper) runCycle(ctx context.Context) {
 	for p := range v.Partitions() {
 		if owners := v.Owners(ring.Partition(p), 1); len(owners) > 0 && owners[0] == r.Self {
 			own = append(own, uint16(p))
+		} else {
+			r.schedules.drop(uint16(p))
 		}
 	}
 	for len(own) > 0 {
-		passes := r.reapPartitions(ctx, own, r.Rescan)
+		passes := r.reapPartitions(ctx, own)
 		if ctx.Err() != nil {
 			return
 		}
@@ -265,7 +248,7 @@ func (r *Reaper) runCycle(ctx context.Context) {
 // Reap garbage-collects a partition immediately, even if this node is not its first replica. It continues
 // after errors, and returns the last one.
 func (r *Reaper) Reap(ctx context.Context, partition uint16) (Result, error) {
-	passes := r.reapPartitions(ctx, []uint16{partition}, 0)
+	passes := r.reapPartitions(ctx, []uint16{partition})
 	if len(passes) == 0 {
 		return Result{}, ctx.Err()
 	}
@@ -277,7 +260,7 @@ const maxBatchDelay = time.Second
 
 // reapPartitions garbage-collects as many of the partitions as fill one batch of rounds, starting with the first. It returns
 // one pass for each of those, and none only if ctx is done.
-func (r *Reaper) reapPartitions(ctx context.Context, partitions []uint16, rescan time.Duration) (passes []*pass) {
+func (r *Reaper) reapPartitions(ctx context.Context, partitions []uint16) (passes []*pass) {
 	select {
 	case r.passLock <- struct{}{}:
 		defer func() { <-r.passLock }()
@@ -286,7 +269,7 @@ func (r *Reaper) reapPartitions(ctx context.Context, partitions []uint16, rescan
 	}
 	begun, rounds, items := time.Now(), 0, 0
 	for _, partition := range partitions {
-		p := r.scanPartition(ctx, partition, rescan)
+		p := r.scanPartition(ctx, partition)
 		passes, rounds, items = append(passes, p), rounds+min(1, len(p.pending)), items+len(p.pending)
 		if rounds == MaxRounds || items >= MaxItems || time.Since(begun) >= maxBatchDelay {
 			break
@@ -297,41 +280,30 @@ func (r *Reaper) reapPartitions(ctx context.Context, partitions []uint16, rescan
 	}
 	for _, p := range passes {
 		r.leftBehind[p.partition] = p.left
-		r.addStats(p.Result)
+		r.addStats(p)
 	}
 	return passes
 }
 
-// scanPartition begins a pass. It skips the scan if the last one shows that there is little or no garbage.
-func (r *Reaper) scanPartition(ctx context.Context, partition uint16, rescan time.Duration) *pass {
-	p := &pass{Reaper: r, partition: partition}
-	last, known := r.scanned[partition]
-	root, now, buckets := r.Local.Root(partition), r.Now(), r.Buckets()
-	if known && last.canSkip(now, root, rescan, buckets) {
-		return p
-	}
-	delete(r.scanned, partition)
-	if p.scanRecords(ctx); p.err == nil && !p.foundDue {
-		r.scanned[partition] = cleanScan{at: now, root: root, next: p.nextDue, buckets: buckets.Digest()}
-	}
+// scanPartition begins a pass, and scans the spans that are due.
+func (r *Reaper) scanPartition(ctx context.Context, partition uint16) *pass {
+	p := &pass{Reaper: r, partition: partition, schedule: r.schedules.beginPass(partition, r.Buckets().Digest(), r.Now(), r.Skew)}
+	p.scanRecords(ctx)
 	return p
 }
 
-func (r *Reaper) addStats(res Result) {
+// addStats adds the progress of a pass since the last call, because one pass can take many minutes.
+func (r *Reaper) addStats(p *pass) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.stats.Rounds += uint64(res.Rounds)
-	r.stats.Narrow += uint64(res.Narrow)
-	r.stats.Confirmed += uint64(res.Confirmed)
-	r.stats.Reaped += uint64(res.Reaped)
-	r.stats.Refused += uint64(res.Refused)
+	r.stats.Rounds += uint64(p.Rounds - p.counted.Rounds)
+	r.stats.Narrow += uint64(p.Narrow - p.counted.Narrow)
+	r.stats.Confirmed += uint64(p.Confirmed - p.counted.Confirmed)
+	r.stats.Reaped += uint64(p.Reaped - p.counted.Reaped)
+	r.stats.Refused += uint64(p.Refused - p.counted.Refused)
+	r.stats.Scanned += uint64(p.uncountedRecords)
+	p.counted, p.uncountedRecords = p.Result, 0
 }
-
-// batchLen is the number of records examined per call of Local.Scan. Garbage collection and rate limiting
-// happen between the calls.
-const batchLen = 256
-
-var errBatchFull = errors.New("the batch is full")
 
 // earlierOf returns the earlier of two times, ignoring a zero time.
 func earlierOf(a, b time.Time) time.Time {

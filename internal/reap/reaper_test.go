@@ -50,7 +50,7 @@ func TestReap(t *testing.T) {
 		}
 	}
 	mustReap(t, r, Result{})
-	if want := (Stats{Rounds: 1, Confirmed: 3, Reaped: 3}); !reflect.DeepEqual(r.Stats(), want) {
+	if want := (Stats{Rounds: 1, Confirmed: 3, Reaped: 3, Scanned: 7}); !reflect.DeepEqual(r.Stats(), want) {
 		t.Errorf("%+v", r.Stats())
 	}
 }
@@ -306,7 +306,7 @@ func TestApplyLost(t *testing.T) {
 		t.Errorf("%d left", c.countRecords())
 	}
 	c.before = func(kv.NodeID, string) error { return nil }
-	h.records[kv.Slot{Partition: 1, Key: key}] = deleted
+	c.putAll(1, deleted, key)
 	mustReap(t, r, Result{Rounds: 1, Confirmed: 1, Reaped: 1})
 	if c.countRecords() != 0 {
 		t.Errorf("%d left", c.countRecords())
@@ -338,7 +338,7 @@ func TestReapDespiteDamage(t *testing.T) {
 	}
 }
 
-// A partition must be scanned again only when a record has changed or has become old enough to collect.
+// A partition must be scanned again only when a record has become old enough to collect.
 func TestRescanOnlyWhenNeeded(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.newReaper(1)
@@ -356,11 +356,11 @@ func TestRescanOnlyWhenNeeded(t *testing.T) {
 	looks(true)
 	looks(false)
 	c.putAll(1, older, keys[0])
-	looks(true)
-	c.now = c.now.Add(1000 * time.Hour)
+	looks(false)
+	c.now = c.now.Add(100 * time.Hour)
 	looks(false)
 	c.putAll(1, recordOf(siblingSpec{deletes: true, written: c.now}), keys[1])
-	looks(true)
+	looks(false)
 	c.now = c.now.Add(24*time.Hour - time.Millisecond)
 	looks(false)
 	c.now = c.now.Add(time.Millisecond)
@@ -396,7 +396,6 @@ func TestReapAfterOfABucket(t *testing.T) {
 	expectAfter(50*time.Hour, 3)
 	setReapAfter(key.Bucket, time.Minute)
 	expectAfter(0, 0)
-	expectAfter(0, 0) // this scan finds no garbage, which postpones the next one
 	c.putAll(1, recordOf(siblingSpec{deletes: true, written: c.now}), key)
 	expectAfter(time.Minute-time.Second, 3)
 	expectAfter(time.Second, 0)
@@ -488,7 +487,7 @@ func TestRunLeavesWrittenPartitionsAlone(t *testing.T) {
 			cancel()
 			looks = append(looks, h.scans-before)
 		}
-		if want := []int{partitions, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1}; !slices.Equal(looks, want) {
+		if want := []int{partitions, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0}; !slices.Equal(looks, want) {
 			t.Errorf("partitions scanned in each minute: %v, want %v", looks, want)
 		}
 	})
@@ -508,7 +507,7 @@ func TestThrottle(t *testing.T) {
 		if took := time.Since(begun); took != 5*time.Second {
 			t.Errorf("took %v", took)
 		}
-		delete(h.records, kv.Slot{Partition: 1, Key: keysOf(h.view, 1, 1)[0]})
+		c.now = c.now.Add(maxScanAge)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		if _, err := r.Reap(ctx, 1); !errors.Is(err, context.DeadlineExceeded) {

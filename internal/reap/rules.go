@@ -74,6 +74,9 @@ func (u Rules) evaluate(s subject, now time.Time) (it Item, ok bool) {
 	p, at, due, removable := l.planRemoval()
 	if ok = removable && !at.After(now); ok {
 		it.Reaping, it.Due = p, due
+		for i := range l.Live {
+			it.Drop = append(it.Drop, l.Live[i].Dot)
+		}
 	} else {
 		it.Drop, it.Due = l.expiredSiblings(now)
 		if fold, until := l.planFold(it.Reaping, now); fold.Fold || len(fold.Totals) > 0 {
@@ -239,7 +242,7 @@ func (l lifetime) agesOutAt(s *kv.Sibling) time.Time {
 // planRemoval works out how and when the whole record can be garbage-collected. One node proposes a removal,
 // and every member must confirm it. The results are:
 //
-//   - p: the instruction that removes the record.
+//   - p: the instruction that removes the record, once the caller has listed all siblings in Drop.
 //   - at: when this node may propose the removal. By then every sibling is an old tombstone or has expired,
 //     and no retry of its write is accepted.
 //   - due: when a member may confirm the removal, by that member's own clock. This time covers only the
@@ -259,7 +262,6 @@ func (l lifetime) planRemoval() (p kv.Reaping, at, due time.Time, ok bool) {
 		if l.isOwnRecord && s.Kind != kv.KindTombstone && !first.Equal(l.valueExpiresAt(s)) {
 			p.Cut = max(l.cutoff, l.LatestStamp()+1)
 		}
-		p.Drop = append(p.Drop, l.Live[i].Dot)
 	}
 	newest := l.IDFloor
 	if len(l.IDs) > 0 {
@@ -327,6 +329,9 @@ func (l lifetime) planFold(p kv.Reaping, now time.Time) (kv.Reaping, time.Time) 
 // With n replicas, up to n subtotals may still be in use. So foldableTotals returns nil until the counter has
 // at least n + FoldTotals subtotals.
 func (l lifetime) foldableTotals() []vclock.Actor {
+	if len(l.Live) < int(l.NMax)+l.FoldTotals {
+		return nil
+	}
 	var actors []vclock.Actor
 	for _, v := range l.Live {
 		if v.Value.Kind == kv.KindTotal && v.Value.Stamp >= l.cutoff {

@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
@@ -134,6 +135,7 @@ type Core struct {
 	transport      transport.Transport
 	client         *peer.Client
 	storeSender    atomic.Pointer[peer.Client] // the same client, for the commit goroutine, which starts before Connect
+	commitReaper   atomic.Pointer[reap.Reaper] // likewise the garbage collector
 	peers          *peer.Server
 	courier        *rebalance.Syncer
 	feeder         *antientropy.Feeder
@@ -192,6 +194,7 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 			o.Waits.Stored(key, r)
 		}
 	}
+	o.Storage.OnCommit = c.noteCommit
 	store, err := storage.Open(w.Engine, o.Storage)
 	if err != nil {
 		return nil, err
@@ -207,6 +210,13 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 		}
 	}
 	return c, nil
+}
+
+// noteCommit passes a change to the garbage collector. Its first scan finds the changes from before it existed.
+func (c *Core) noteCommit(partition uint16, key kv.Key, old, next *kv.Record) {
+	if reaper := c.commitReaper.Load(); reaper != nil {
+		reaper.NoteCommit(partition, key, old, next)
+	}
 }
 
 func (c *Core) openViews() (err error) {

@@ -121,6 +121,7 @@ func (c *Core) initRepairs() {
 		View: adapter.View, Starts: adapter.StartsDigest, LastWriteWins: adapter.isLastWriteWins, Now: c.world.Clock.Passed,
 		Random: forkRandom(c.world.Random), Log: log.Named("reap"), Interval: o.ReapEvery, RoundTrip: c.RoundTrip, Buckets: c.Buckets,
 	})
+	c.commitReaper.Store(r.reaper)
 	r.cleaner = cleanup.New(cleanup.Config{
 		Self: c.id, View: adapter.View, Local: cleanupAdapter{adapter}, Peers: cleanupAdapter{adapter},
 		StoreBusy: c.IsBusy, SchedulerLag: c.schedulerLag, Log: log.Named("handover"),

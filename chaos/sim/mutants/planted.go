@@ -60,7 +60,7 @@ func bugs() []plantedBug {
 		logProofBugs(),
 		matchBugs(), batchBugs(), transitionBugs(), overwriteBugs(), leftoverBugs(), markerBugs(), decisionBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
-		pledgeBugs(), unconfirmedExpiryBugs(), collectionRaceBugs(),
+		pledgeBugs(), unconfirmedExpiryBugs(), collectionRaceBugs(), scheduleBugs(),
 		smallNBugs(), segmentBugs(),
 		broadcastBugs(), trimBugs(),
 	)

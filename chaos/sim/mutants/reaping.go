@@ -19,3 +19,37 @@ func collectionRaceBugs() []plantedBug {
 		},
 	}
 }
+
+// scheduleBugs lists faults that make garbage collection overlook garbage.
+func scheduleBugs() []plantedBug {
+	return []plantedBug{
+		{
+			name: "commits do not schedule garbage collection", breaks: "all garbage is collected",
+			pkg: "./chaos/sim", test: "TestAllGarbageIsFound",
+			file: "node/storage/reports.go",
+			old:  "x.slot.Target == 0 &&",
+			new:  "x.slot.Target != 0 &&",
+		},
+		{
+			name: "a key's expiry does not schedule its items", breaks: "all garbage is collected",
+			pkg: "./internal/reap", test: "TestItemArrivesAfterItsKeyWasCut",
+			file: "internal/reap/changes.go",
+			old:  "cut > old.Over(0)",
+			new:  "cut < old.Over(0)",
+		},
+		{
+			name: "the last item does not schedule its key", breaks: "all garbage is collected",
+			pkg: "./chaos/sim", test: "TestAllGarbageIsFound",
+			file: "internal/reap/changes.go",
+			old:  "if key.Kind != 0 {",
+			new:  "if false {",
+		},
+		{
+			name: "garbage is forgotten after a failed round", breaks: "all garbage is collected",
+			pkg: "./chaos/sim", test: "TestAllGarbageIsFound",
+			file: "internal/reap/pass.go",
+			old:  "err != nil || !r.Absent()",
+			new:  "err != nil && !r.Absent()",
+		},
+	}
+}

@@ -1,0 +1,29 @@
+package storage
+
+import (
+	"slices"
+
+	"github.com/starling-kv/starling/kv"
+)
+
+// commitReport holds the arguments of [Options.OnCommit] until the change is committed.
+type commitReport struct {
+	slot      kv.Slot
+	old, next kv.Record
+}
+
+// queueReport remembers a change that has been added to the batch.
+func (r *round) queueReport(x *stagedSlot) {
+	if x.slot.Target == 0 && r.s.opts.OnCommit != nil {
+		r.reports = append(r.reports, commitReport{x.slot, x.old.record, x.next.record})
+	}
+}
+
+// reportCommitted calls [Options.OnCommit] for the changes that the engine has just applied.
+func (r *round) reportCommitted() {
+	for i := range r.reports {
+		c := &r.reports[i]
+		r.s.opts.OnCommit(c.slot.Partition, c.slot.Key, &c.old, &c.next)
+	}
+	r.reports = slices.Delete(r.reports, 0, len(r.reports))
+}
