@@ -131,15 +131,35 @@ func (u Rules) nextDue(s subject, now time.Time) (first time.Time) {
 	if _, at, _, removable := l.planRemoval(); removable {
 		first = at
 	}
+	if first.IsZero() || !l.expiresAsAWhole(now) {
+		first = earlierOf(first, l.findFirstExpiry())
+	}
+	if countEntries(l.Clock) >= u.FoldEntries || len(l.foldableTotals()) > 0 {
+		first = earlierOf(first, l.LatestStamp().Time().Add(u.FoldQuiet))
+	}
+	return first
+}
+
+// expiresAsAWhole reports whether all siblings have expired, or the only value of a key will. Then nothing is dropped
+// before the whole record is, which may have to wait for its write IDs.
+func (l lifetime) expiresAsAWhole(now time.Time) bool {
+	isOnlyValue := l.isOwnRecord && len(l.Live) == 1
+	for i := range l.Live {
+		if end := l.expiresAt(&l.Live[i].Value); end.IsZero() || (end.After(now) && !isOnlyValue) {
+			return false
+		}
+	}
+	return true
+}
+
+// findFirstExpiry returns when the first sibling has expired on every member's clock, or zero if none expires.
+func (l lifetime) findFirstExpiry() (first time.Time) {
 	for i := range l.Live {
 		v := &l.Live[i].Value
 		first = earlierOf(first, l.expiresAt(v))
 		if l.keyExpiry != 0 && v.Stamp < kv.Instant(l.keyExpiry) {
-			first = earlierOf(first, time.UnixMilli(l.keyExpiry).Add(u.Skew))
+			first = earlierOf(first, time.UnixMilli(l.keyExpiry).Add(l.Skew))
 		}
-	}
-	if countEntries(l.Clock) >= u.FoldEntries || len(l.foldableTotals()) > 0 {
-		first = earlierOf(first, l.LatestStamp().Time().Add(u.FoldQuiet))
 	}
 	return first
 }
