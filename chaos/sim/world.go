@@ -208,6 +208,8 @@ func (w *world) wait(d time.Duration) {
 // stop crashes all processes, and waits for their goroutines and for all requests to finish.
 func (w *world) stop() {
 	w.stopped = true
+	// A test's own reads of a store take virtual time, in which a node may have posted a call. A crash ends only admitted calls.
+	w.sched.Run(func() bool { return true })
 	for _, m := range w.machines {
 		m.crash(loseNothing, true)
 		if m.replaced != nil {
