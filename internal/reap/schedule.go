@@ -36,6 +36,9 @@ type position struct {
 
 func positionOf(key kv.Key) position { return position{key.Leaf(), key} }
 
+// IsScannedBefore defines the order that [Local.Scan] must follow.
+func IsScannedBefore(a, b kv.Key) bool { return positionOf(a).isBefore(positionOf(b)) }
+
 // beforeItems returns the position at which one of the collections of the position's key begins.
 func (a position) beforeItems(kind kv.ItemKind) position { return position{a.leaf, a.key.Of(kind, "")} }
 

@@ -1,39 +1,15 @@
 package reap
 
 import (
-	"bytes"
 	"fmt"
-	"math/rand/v2"
 	"strconv"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/storage/keys"
 	"github.com/starling-kv/starling/vclock"
 )
-
-func TestPositionsFollowTheStore(t *testing.T) {
-	random := rand.New(rand.NewPCG(1, 2))
-	drawName := func() string { return []string{"a", "b", "aa", "ab", "a\x00", "\xff"}[random.IntN(6)] }
-	draw := func() (position, []byte) {
-		at := position{uint8(random.IntN(2)), kv.Key{Bucket: drawName(), Name: drawName()}}
-		if kind := kv.ItemKind(random.IntN(3)); kind != 0 {
-			at.key = at.key.Of(kind, drawName())
-		}
-		stored := keys.SlotAddress(kv.Slot{Key: at.key}).Bytes()
-		stored[3] = at.leaf // few of these keys would otherwise share a leaf
-		return at, stored
-	}
-	for range 20_000 {
-		a, storedA := draw()
-		b, storedB := draw()
-		if want := bytes.Compare(storedA, storedB) < 0; a.isBefore(b) != want || !(position{}).isBefore(a) {
-			t.Fatalf("the store puts %+v before %+v: %t", a, b, want)
-		}
-	}
-}
 
 // largePartition is a scanned partition of one host. It has many plain keys, and a set that fills several spans.
 type largePartition struct {
