@@ -369,7 +369,8 @@ func (s *Store) isIndexedInSnapshot(id leafID) bool {
 	}
 	defer view.Release()
 	var want indexContents
-	err = (&Snapshot{s, view}).ScanLeaves(id.partition, id.leaf, id.leaf, func(key kv.Key, r kv.Record, digest uint64) (err error) {
+	snapshot := Snapshot{store: s, engine: view}
+	err = snapshot.ScanLeaves(id.partition, id.leaf, id.leaf, func(key kv.Key, r kv.Record, digest uint64) (err error) {
 		want.entries = want.entries[:0]
 		if want.addRecord(kv.Slot{Partition: id.partition, Key: key}, r, digest); len(want.entries) > 0 {
 			_, err = readEntry(view, want.entries[0].op.Key)
