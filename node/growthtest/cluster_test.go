@@ -214,9 +214,10 @@ func (c *cluster) countWork() int {
 	return total
 }
 
-// fullEngine lists the abilities of the engine that a store uses for requests.
+// fullEngine lists the abilities of the engine that a store uses for requests. meteredEngine hides any other from the store.
 type fullEngine interface {
 	engine.Checker
+	engine.CountingScanner
 	engine.NonBlocking
 	engine.ReadCounter
 	engine.Sizer

@@ -209,14 +209,15 @@ func (c *cluster) fillAndExpire(n int) {
 	c.pass(5 * time.Second)
 }
 
-// update changes the first and last items of each key, in the given number of commits. It also passes items through each
-// collection, as through a queue.
+// update changes each key in the given number of commits. It overwrites the first and last items of some collections, and
+// passes items through others as through a queue. No collection of items gets both, because many removals make reads use the in-memory
+// index, which would hide what old versions cost a scan.
 func (c *cluster) update(times int) {
 	for i := range times {
 		request := fmt.Sprintf("MULTI ; INCR @number ; SET @word v%[1]d ; SET ~00000 v%[1]d ; "+
-			"HSET @hash m00000 %[1]d m00001 %[1]d m00002 %[1]d m00149 %[1]d a%[1]d 1 ; HDEL @hash a%[2]d ; "+
+			"HSET @hash m00000 %[1]d m00001 %[1]d m00002 %[1]d m00149 %[1]d ; "+
 			"SADD @set a%[1]d ; SREM @set a%[2]d ; "+
-			"ZADD @zset 0.%03[1]d m00000 %[3]d m00149 %[3]d m00148 -1 a%[1]d ; ZREM @zset a%[2]d", i+1, i, 1000-i)
+			"ZADD @zset 0.%03[1]d m00000 %[3]d m00149 %[3]d m00148 ; ZADD @names 0 a%[1]d ; ZREM @names a%[2]d", i+1, i, 1000-i)
 		if !c.leaderless {
 			request += " ; LPUSH @list <e% e% e% e%> ; LPOP @list 80 ; LSET @list 100 v# ; XCLAIM @stream g c 0 1-1 100-1"
 		}

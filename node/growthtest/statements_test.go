@@ -209,6 +209,7 @@ var redisStatements = []statement{
 	{
 		cost: perItem, note: "M includes the members that `LIMIT` skips.",
 		examples: []example{
+			"ZRANGEBYSCORE @names -inf 5 LIMIT 0 1",
 			"ZRANGEBYSCORE @zset -inf 5", "ZRANGEBYSCORE @zset $MID +inf LIMIT 0 10", "ZREVRANGEBYSCORE @zset +inf -inf LIMIT 0 10",
 			"ZRANGEBYLEX @zset - + LIMIT 0 10", "ZADD @zset -9 n# => ZREMRANGEBYSCORE @zset -inf -9",
 			"ZADD @zset 50 z# => ZREMRANGEBYLEX @zset [z +",
