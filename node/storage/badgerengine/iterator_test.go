@@ -3,12 +3,17 @@ package badgerengine
 import (
 	"fmt"
 	"maps"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"strconv"
 	"testing"
+	"time"
 
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/vclock"
 )
 
 // scanKinds are the three implementations of a scan.
@@ -96,4 +101,32 @@ func TestScansSkipHistory(t *testing.T) {
 	e, err = openEngine(dir, Options{MemTableSize: minMemTable})
 	must(t, err)
 	checkScans("a table", updates/2)
+}
+
+// Each change of a score leaves a deleted key in the score index. Only the first read may have to pass them.
+func TestScoresSkipHistory(t *testing.T) {
+	const updates = 300
+	d := newDisk(t)
+	d.Open(t)
+	s, err := storage.Open(d.lastEngine(t), testOptions())
+	must(t, err)
+	defer closeStore(t, s)
+	own := testSlot(1)
+	for score := range updates {
+		u := storage.Update{Slot: kv.Slot{Partition: own.Partition, Key: own.Key.Of(kv.ItemZSet, "ann")}}
+		u.Apply = func(old kv.Record, session uint64) (storage.Change, error) {
+			text := []byte(strconv.Itoa(score))
+			value := kv.Sibling{Kind: kv.KindValue, N: 1, Length: uint64(len(text)), Inline: text}
+			next, _ := old.Put(value, old.Clock, session, func() vclock.Actor { return 1 }, time.Time{})
+			return storage.Change{Record: next}, nil
+		}
+		must(t, storage.Wait(t.Context(), func(done func(error)) error { u.Done = done; return s.Submit(u) }))
+	}
+	for _, isFirst := range []bool{true, false} {
+		before := s.Stats().EntriesRead
+		got, _, err := s.Scores(own, kv.Scores{From: math.Inf(-1), To: math.Inf(1), Limit: 10}, 0, false)
+		if n := s.Stats().EntriesRead - before; err != nil || len(got) != 1 || got[0].Score != updates-1 || (n >= updates) != isFirst {
+			t.Errorf("got %v (%v) from %d entries; first read: %v", got, err, n, isFirst)
+		}
+	}
 }
