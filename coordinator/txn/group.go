@@ -14,22 +14,41 @@ import (
 // change together atomically. It has one [WriteBuffer] for each key. It is not safe for concurrent use.
 type Group struct {
 	txn     *coordinator.Txn
-	buffers map[kv.Key]*WriteBuffer
-	order   []*WriteBuffer // the buffers in the order of their first use
+	buffers map[kv.Key]*groupBuffer
+	order   []*groupBuffer // the buffers in the order of their first use
 
 	tombstoneBytes int // shared by the buffers
+
+	// Pending is called after each command of a batch, so it recounts only the buffers that were used since its last call.
+	ops, size int
+	uncounted []*groupBuffer
+}
+
+// groupBuffer is the buffer of one key, with its share of the group's totals.
+type groupBuffer struct {
+	WriteBuffer
+
+	countedOps, countedSize int
+	isUncounted             bool
+}
+
+func (g *Group) markUncounted(buf *groupBuffer) {
+	if !buf.isUncounted {
+		buf.isUncounted, g.uncounted = true, append(g.uncounted, buf)
+	}
 }
 
 // NewGroup returns a Group without buffered writes. t must be a transaction on the special key that stands
 // for the whole key group.
-func NewGroup(t *coordinator.Txn) *Group { return &Group{txn: t, buffers: map[kv.Key]*WriteBuffer{}} }
+func NewGroup(t *coordinator.Txn) *Group { return &Group{txn: t, buffers: map[kv.Key]*groupBuffer{}} }
 
 // bufferFor returns the write buffer of a key, and creates it on first use. It fails if the key is not among
 // the keys that g can change atomically.
 func (g *Group) bufferFor(key kv.Key) (*WriteBuffer, error) {
 	buf := g.buffers[key]
 	if buf != nil {
-		return buf, nil
+		g.markUncounted(buf)
+		return &buf.WriteBuffer, nil
 	}
 	if group, ok := key.Group(); !ok || group != g.txn.Key {
 		return nil, errOtherGroup(key)
@@ -38,9 +57,10 @@ func (g *Group) bufferFor(key kv.Key) (*WriteBuffer, error) {
 	if err != nil {
 		return nil, err
 	}
-	buf = &WriteBuffer{source: t, key: key, clock: t.Clock, tombstoneBytes: &g.tombstoneBytes}
+	buf = &groupBuffer{WriteBuffer: WriteBuffer{source: t, key: key, clock: t.Clock, tombstoneBytes: &g.tombstoneBytes}}
 	g.buffers[key], g.order = buf, append(g.order, buf)
-	return buf, nil
+	g.markUncounted(buf)
+	return &buf.WriteBuffer, nil
 }
 
 // Commit stores the buffered writes of all keys atomically.
@@ -77,16 +97,19 @@ func (g *Group) Savepoint() (changed bool) {
 func (g *Group) Rollback() {
 	for _, buf := range g.order {
 		buf.Rollback()
+		g.markUncounted(buf)
 	}
 }
 
 // Pending returns the sum of [WriteBuffer.Pending] over all keys.
 func (g *Group) Pending() (ops, size int) {
-	for _, buf := range g.order {
+	for _, buf := range g.uncounted {
 		n, bytes := buf.Pending()
-		ops, size = ops+n, size+bytes
+		g.ops, g.size = g.ops+n-buf.countedOps, g.size+bytes-buf.countedSize
+		buf.countedOps, buf.countedSize, buf.isUncounted = n, bytes, false
 	}
-	return ops, size
+	g.uncounted = g.uncounted[:0]
+	return g.ops, g.size
 }
 
 // Query calls [WriteBuffer.Query] on the buffer of the request's key.
