@@ -104,6 +104,14 @@ func (c *Client) sendCommand(ctx context.Context, keys Keys, cmd command) *opera
 	return o
 }
 
+// sendPipeline sends commands on one group together. Each is an operation of its own, and they must take effect in order.
+func (c *Client) sendPipeline(ctx context.Context, keys Keys, commands []command) []*operation {
+	o := &operation{commands: commands}
+	replies := c.exchange(ctx, keys, o, listArgs(commands)...)
+	o.replies = replies
+	return splitTransaction(o)
+}
+
 func listArgs(commands []command) (args [][]string) {
 	for _, c := range commands {
 		args = append(args, c.args)

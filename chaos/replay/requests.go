@@ -105,6 +105,7 @@ func (h *History) SendRandom(ctx context.Context, c *Client) {
 		return
 	}
 	single, nested := g.expand(t, key), g.pickNested()
+	gets := g.pickGets(h.Keys.Scope)
 	h.mu.Unlock()
 	switch {
 	case h.Keys.Scope == SeveralGroups && dice < 70:
@@ -117,11 +118,24 @@ func (h *History) SendRandom(ctx context.Context, c *Client) {
 		h.record(c.sendWatched(ctx, h.Keys, key, nested)...)
 	case dice < 25:
 		h.record(c.sendDiscarded(ctx, h.Keys, nested))
+	case len(gets) > 0:
+		h.record(c.sendPipeline(ctx, h.Keys, gets)...)
 	case t.isIterator():
 		h.record(c.iterate(ctx, h.Keys, single)...)
 	default:
 		h.record(c.sendCommand(ctx, h.Keys, single))
 	}
+}
+
+// pickGets sometimes returns GETs for a pipeline, which has a read path of its own. The keys must be strings in one group.
+func (g *generator) pickGets(scope Scope) (gets []command) {
+	if scope == SeveralGroups || g.family.audit != "GET $key" || g.rng.IntN(4) > 0 {
+		return nil
+	}
+	for range 3 {
+		gets = append(gets, g.expandAll(g.family.audit, true, g.pickKey())...)
+	}
+	return gets
 }
 
 // sendRoute sends an HTTP request, and reports whether it got a response.
