@@ -9,7 +9,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/chaos/sim/virtual"
 	"github.com/starling-kv/starling/coordinator"
 )
@@ -59,23 +58,42 @@ func TestStandaloneGetsEqualQueries(t *testing.T) {
 func TestStandaloneGetSeesUnappliedWrite(t *testing.T) {
 	for _, missesLog := range []bool{false, true} {
 		playStepScene(t, 1, func(s stepScene) {
-			home, reader := s.owners[0], s.owners[2]
 			s.expectReply(wholeDB, "MSET a old b old", "OK")
-			if s.wait(time.Second); missesLog {
-				s.startFault(plan.Cut, home, reader, time.Hour)
-			} else { // the commit waits for the slower follower
-				s.net.AddLag(virtual.Link{From: s.owners[1].id, To: home.id}, 20*time.Millisecond)
-				s.net.AddLag(virtual.Link{From: reader.id, To: home.id}, 20*time.Millisecond)
-			}
-			s.expectReply(wholeDB, "SET b new", "OK")
-			s.startFault(plan.Kill, home, nil, time.Hour)
-			s.runClients(func() {
-				if got := s.send(2, wholeDB, "GET a", "GET b"); got[0] != "old" || got[1] != "new" {
-					s.t.Errorf("read %q after the write was acknowledged", got)
+			s.wait(time.Second)
+			s.commitWithoutApply("SET b new", missesLog)
+			matched := 0
+			for range 16 { // a read may give up on a slow reply
+				reads := []coordinator.ValueRead{{Name: "a"}, {Name: "b"}}
+				s.runClients(func() {
+					s.owners[2].process.Coordinator().ReadValues(s.t.Context(), coordinator.Options{}, s.databases[wholeDB], reads)
+				})
+				if reads[1].Done && string(reads[1].Data) != "new" {
+					s.t.Fatalf("read %q after the write was acknowledged", reads[1].Data)
 				}
-			})
+				if reads[0].Done {
+					matched++
+				}
+			}
+			if !missesLog && matched == 0 {
+				s.t.Error("no read was served for the key without a pending write")
+			}
 		})
 	}
+}
+
+// commitWithoutApply runs a write at the home, whose messages stall from the commit on. If lastMisses is set, the last
+// replica does not get the log record either.
+func (s stepScene) commitWithoutApply(command string, lastMisses bool) {
+	link := func(from, to int) virtual.Link { return virtual.Link{From: s.owners[from].id, To: s.owners[to].id} }
+	if lastMisses {
+		s.net.Stall(link(0, 2))
+	}
+	resumeAcks := s.net.Stall(link(1, 0), link(2, 0))
+	s.scheduleAfter(50*time.Millisecond, "commit", func() {
+		s.net.Stall(link(0, 1), link(0, 2))
+		resumeAcks()
+	})
+	s.expectReply(wholeDB, command, "OK")
 }
 
 // A writer increments two keys together, so no read of a pipeline may return less than an earlier one, or an acknowledged write.
@@ -100,7 +118,7 @@ func TestStandalonePipelinesAreLinearizable(t *testing.T) {
 			for i := 1; i <= 20; i++ {
 				s.send(0, wholeDB, fmt.Sprintf("MSET a %d b %[1]d", i))
 				readPipeline(i%3, i)
-				time.Sleep(time.Duration(2*i) * time.Millisecond)
+				s.pauseClient(time.Duration(2*i) * time.Millisecond)
 			}
 		})
 		if n.sharedReads < 10 {
@@ -121,7 +139,7 @@ func TestStandaloneGetNoticesCollection(t *testing.T) {
 			s.runClients(func() {
 				reader.process.Coordinator().ReadValues(s.t.Context(), coordinator.Options{}, s.databases[wholeDB], reads)
 			}, func() {
-				time.Sleep(time.Millisecond)
+				s.pauseClient(time.Millisecond)
 				if err := reader.process.Replica().Raise(s.t.Context(), s.partition, round); err != nil {
 					s.t.Error(err)
 				}
