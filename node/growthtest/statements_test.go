@@ -232,10 +232,10 @@ var redisStatements = []statement{
 	},
 	{cost: constant, traits: indexed, examples: []example{"ZRANK @zset m$MID", "ZREVRANK @zset m$MID", "ZCOUNT @zset 5 +inf"}},
 	{
-		cost: perItem, note: "O(N) if the members' scores differ.",
+		cost: perItem, note: "O(N) with unequal scores, or without homes.",
 		examples: []example{"ZREVRANGEBYLEX @names + - LIMIT 0 10", "ZREVRANGEBYLEX @names (m$MID [m LIMIT 5 10"},
 	},
-	{cost: constant, traits: indexed, note: "O(N) if the members' scores differ.", examples: []example{"ZLEXCOUNT @names [m00005 +"}},
+	{cost: constant, traits: indexed, note: "O(N) with unequal scores, or without homes.", examples: []example{"ZLEXCOUNT @names [m00005 +"}},
 	{cost: perItem, traits: indexed, examples: []example{"ZRANDMEMBER @zset", "ZRANDMEMBER @zset 5 WITHSCORES"}},
 	{cost: wholeKey, examples: []example{"ZUNION 2 @zset @zthree"}},
 	{cost: wholeKey, traits: bulk, examples: []example{"ZUNIONSTORE @new# 2 @zset @zthree"}},

@@ -16,6 +16,8 @@ type Session interface {
 
 	// Bucket returns the bucket that holds the selected database.
 	Bucket() string
+	// HasHomes reports whether that bucket is linearizable.
+	HasHomes() bool
 	// Reserve accounts for n bytes of memory until the reply is sent. It returns an error if that exceeds the limit.
 	Reserve(n int) error
 	// Parallel runs a function n times, with i from 0 to n-1, and returns the first error. The runs are

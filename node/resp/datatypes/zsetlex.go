@@ -10,7 +10,8 @@ import (
 )
 
 // A listing by name can neither count nor run backwards, but the score index can do both. If all members have the same
-// score, as Redis requires for lexicographic ranges, the two orders are the same.
+// score, as Redis requires for lexicographic ranges, the two orders are the same. That takes several reads, which see one version
+// only in a linearizable bucket.
 
 // shortNameRange is the number of members below which listing a range is cheaper than the reads of the score index.
 const shortNameRange = 64
@@ -19,7 +20,7 @@ const shortNameRange = 64
 // it returns all members in the range.
 func listOrFindScore(c *command.Call, key kv.Key, r coordinator.Range) (items []coordinator.Entry, score *float64, err error) {
 	r.Kind = kv.ItemZSet
-	if !isLongName(r.From) && !isLongName(r.To) { // the index has only the shortened form of a long name
+	if c.HasHomes() && !isLongName(r.From) && !isLongName(r.To) { // the index has only the shortened form of a long name
 		probe := r
 		probe.Limit = shortNameRange
 		if items, err = listItems(c, key, probe, false); err != nil || len(items) < shortNameRange {
@@ -71,7 +72,7 @@ func countByName(c *command.Call, key kv.Key, s selection) (uint64, error) {
 		return n, err
 	}
 	before, err := c.CountScores(key, selectNamesBelow(*score, s.names.From))
-	return n - min(n, before), err // in a bucket that is not linearizable, members may be added between the two counts
+	return n - before, err
 }
 
 // selectLastByName returns the members of a descending lexicographic range that has a limit.
