@@ -103,7 +103,7 @@ func (r SplitReply) dividesParts(parts []Part) bool {
 		if len(pieces) == 0 || (len(pieces) == 1 && pieces[0].Segments > 1) {
 			return false
 		}
-		rest := parts[i].Span
+		rest := parts[i].Span //nolint:gosec // the lengths are compared above
 		for n, p := range pieces {
 			if !rest.CanEndAt(p.To) || (p.To == rest.To && n < len(pieces)-1) {
 				return false

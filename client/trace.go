@@ -77,7 +77,8 @@ func (c *Client) sendWithTrace(ctx context.Context, e *endpoint, req request) (r
 		return c.sendWithTimeout(ctx, e, req)
 	}
 	traced, began := req, c.cfg.Now()
-	traced.query = url.Values{"trace": {"true"}}
+	traced.query = url.Values{}
+	traced.query.Set("trace", "true")
 	maps.Copy(traced.query, req.query)
 	res, err := c.sendWithTimeout(ctx, e, traced)
 	if res.status == http.StatusBadRequest && res.header.Get(headerTrace) == "" {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strconv"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -94,7 +95,7 @@ func TestConcurrentBatchesShareFetches(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		const batches, keys = 40, 8
 		for i := range batches + keys {
-			mutateAll(w.nodes[0], Mutation{Key: numberedKey(i), Ops: []Op{set(Item{}, fmt.Sprint(i))}})
+			mutateAll(w.nodes[0], Mutation{Key: numberedKey(i), Ops: []Op{set(Item{}, strconv.Itoa(i))}})
 		}
 		w.sleep(time.Second)
 		for _, n := range w.nodes[1:] {
@@ -110,7 +111,7 @@ func TestConcurrentBatchesShareFetches(t *testing.T) {
 				}
 				got, errs := queryAll(w.nodes[0], queries...)
 				for i := range got {
-					if errs[i] != nil || string(got[i].Own.Data) != fmt.Sprint(first+i) {
+					if errs[i] != nil || string(got[i].Own.Data) != strconv.Itoa(first+i) {
 						t.Errorf("key %d: %+v, %v", first+i, got[i].Own, errs[i])
 					}
 				}

@@ -62,12 +62,12 @@ type Entry struct {
 	Sources []string      `json:"sources,omitempty"` // the replicas from which a read repair copied the key
 }
 
-func (e Entry) startTime() time.Time {
+func (e *Entry) startTime() time.Time {
 	return e.At.Add(-time.Duration(e.Microseconds) * time.Microsecond)
 }
 
 // isContinuedBy reports whether next, which has the same kind, is another batch of the same repair.
-func (e Entry) isContinuedBy(next Entry) bool {
+func (e *Entry) isContinuedBy(next Entry) bool {
 	return e.Kind != ReadRepair && e.Peer == next.Peer && e.Reason == next.Reason && next.startTime().Sub(e.At) <= maxBatchGap
 }
 

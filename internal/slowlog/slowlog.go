@@ -38,6 +38,8 @@ const (
 
 // Entry describes one slow request.
 type Entry struct {
+	trace.Summary
+
 	ID           int64     `json:"id"`             // counts the node's slow requests, from 0 at each start
 	Node         string    `json:"node,omitempty"` // set when the logs of several nodes are merged
 	At           time.Time `json:"at"`             // when the request finished
@@ -56,8 +58,6 @@ type Entry struct {
 	Status     int    `json:"status,omitempty"` // status of an HTTP response
 	Client     string `json:"client,omitempty"` // the client's address
 	ClientName string `json:"client_name,omitempty"`
-
-	trace.Summary
 
 	Traceparent string `json:"traceparent,omitempty"` // the W3C header of an HTTP request
 }

@@ -9,6 +9,7 @@ import (
 // Timeline is the trace of one request.
 type Timeline struct {
 	Request
+	Summary
 
 	ID           string    `json:"id"`
 	Node         string    `json:"node"` // the node that received the request
@@ -16,7 +17,6 @@ type Timeline struct {
 	Microseconds int64     `json:"microseconds"`     // time until the response was ready; events may end later
 	Status       int       `json:"status,omitempty"` // status of an HTTP response
 	Error        string    `json:"error,omitempty"`  // error code of the response, such as "timeout" or "not_found"
-	Summary
 
 	// Complete is false while work that the request has started is still in progress.
 	Complete bool    `json:"complete"`

@@ -29,7 +29,7 @@ func TestUntracedRequestAllocatesNothing(t *testing.T) {
 	parent, ctx, begun := With(t.Context(), new(Recorder)), new(deadline.Context), time.Now().Add(-time.Second)
 	if n := testing.AllocsPerRun(10, func() {
 		*ctx = deadline.Context{Parent: parent}
-		r := From(From(ctx).Context())
+		r := From(From(ctx).Context()) //nolint:contextcheck // the test measures this conversion
 		r.Reset(begun)
 		r.NoteQuorum(Quorum{N: 3})
 		r.EndWait(StageKey, 0, begun)

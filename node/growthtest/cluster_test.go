@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"path/filepath"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -106,8 +107,8 @@ func (c *cluster) start() {
 }
 
 func (c *cluster) stop() {
-	for i := len(c.closers) - 1; i >= 0; i-- {
-		c.check(c.closers[i]())
+	for _, closePart := range slices.Backward(c.closers) {
+		c.check(closePart())
 	}
 	c.serving.Wait()
 	c.cores, c.closers = nil, nil

@@ -219,7 +219,7 @@ func (c *cluster) update(times int) {
 			"SADD @set a%[1]d ; SREM @set a%[2]d ; "+
 			"ZADD @zset 0.%03[1]d m00000 %[3]d m00149 %[3]d m00148 ; ZADD @names 0 a%[1]d ; ZREM @names a%[2]d", i+1, i, 1000-i)
 		if !c.leaderless {
-			request += " ; LPUSH @list <e% e% e% e%> ; LPOP @list 80 ; LSET @list 100 v# ; XCLAIM @stream g c 0 1-1 100-1"
+			request += " ; LPUSH @list <e% f% g% h%> ; LPOP @list 80 ; LSET @list 100 v# ; XCLAIM @stream g c 0 1-1 100-1"
 		}
 		c.runs++
 		c.send(request + " ; EXEC")

@@ -86,7 +86,7 @@ func (s statement) listNames() (names []string) {
 
 func formatTables(subject string, statements []statement) string {
 	var out strings.Builder
-	var rows [][]string
+	rows := make([][]string, 0, len(statements))
 	for i, st := range statements {
 		if st.heading != "" {
 			out.WriteString("### " + st.heading + "\n\n")

@@ -27,7 +27,7 @@ func (l *loopback) Go(ctx context.Context, _ kv.NodeID, m transport.Method, body
 	transport.NewRequest(ctx, time.Now().Add(time.Minute), transport.Peer{}, m, body, func(reply []byte, err error) {
 		l.method, l.reply = m, reply
 		done(reply, err)
-	}).Serve(l.server)
+	}).Serve(l.server) //nolint:contextcheck // the request carries the context
 }
 
 // waitingCoordinator claims that each write has waited for node 3.

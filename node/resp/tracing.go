@@ -38,7 +38,7 @@ func (c *client) samplePipeline(calls []call) {
 	req := trace.Request{Protocol: slowlog.Redis, Command: "PIPELINE", Bucket: c.bucket}
 	ctx := trace.With(c.server.base, c.server.Tracer.Start(req, c.began, export))
 	for i := range calls {
-		calls[i].Ctx = ctx
+		calls[i].Ctx = ctx //nolint:fatcontext // all calls get the same context
 	}
 }
 

@@ -103,7 +103,7 @@ func (p *Pool) WithFreshTimeout(ctx context.Context, timeout time.Duration) (con
 	if rec := trace.From(ctx); rec != nil {
 		parent = rec.Context()
 	}
-	return p.WithTimeout(parent, timeout) //nolint:contextcheck // the request must not cancel the work
+	return p.WithTimeout(parent, timeout)
 }
 
 // FindLastAwaited is [FindAwaited] for a tally in which each replica has voted only once.

@@ -97,6 +97,8 @@ type PendingFetch struct {
 }
 
 // BeginFetch sends fetches to a node, and takes ownership of reqs. timeout is that of the queries.
+//
+//nolint:contextcheck,fatcontext // a call may serve several requests, so it has a context of its own
 func (rd *Reader) BeginFetch(ctx context.Context, to kv.NodeID, timeout time.Duration, reqs message.FetchRequests) PendingFetch {
 	f := PendingFetch{count: len(reqs), wake: make(chan struct{}, 1), begun: time.Now()}
 	target, rec := callTarget{node: to, timeout: timeout}, trace.From(ctx)

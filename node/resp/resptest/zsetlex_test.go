@@ -21,11 +21,10 @@ func TestLongLexicographicRanges(t *testing.T) {
 	for _, name := range names {
 		fmt.Fprintf(&add, " inf %q", name)
 	}
-	var reads []step
-	for _, r := range [][2]string{
-		{"-", "+"}, {"(", "+"}, {"[", "(m150"}, {"(m010", "[m150"}, {"[m010", "(m101"}, {"[m0105", "(z"}, {"[m010", "[m020"},
-		{"-", "[" + long + "b"},
-	} {
+	ranges := [][2]string{{"-", "+"}, {"(", "+"}, {"[", "(m150"}, {"(m010", "[m150"}, {"[m010", "(m101"}, {"[m0105", "(z"}}
+	ranges = slices.Concat(ranges, [][2]string{{"[m010", "[m020"}, {"-", "[" + long + "b"}})
+	reads := make([]step, 0, 5*len(ranges))
+	for _, r := range ranges {
 		var want []string
 		for _, name := range slices.Backward(names) {
 			if isWithin(name, r[0], 1) && isWithin(name, r[1], -1) {

@@ -68,7 +68,7 @@ func sendSampleRequest(ctx context.Context, c *client.Client) (err error) {
 	case percent < 90:
 		err = storeOrder(ctx, c, order)
 	default:
-		_, err = c.Counter(client.Key{Bucket: loadBucket, Name: "visits"}).Add(ctx, 1, client.Write{})
+		_, err = c.Counter(client.Key{Bucket: loadBucket, Name: "visits"}).Add(ctx, 1, client.Write{}) //nolint:promlinter // not a metric
 	}
 	return err
 }

@@ -174,7 +174,7 @@ func (c tourCluster) via(node, format string, args ...any) string {
 	command := fmt.Sprintf(format, args...)
 	for _, n := range c.plan.AllNodes() {
 		if n.Name == node {
-			command += " --endpoint " + n.Listen
+			return command + " --endpoint " + n.Listen
 		}
 	}
 	return command

@@ -146,7 +146,7 @@ func runNode(ctx context.Context, env *base.Env, cfg node.Config, log *zap.Logge
 		if errors.Is(err, node.ErrHolderAlive) {
 			log.Info("waiting until the name of this node is free", zap.Error(err))
 			if err = deadline.Sleep(ctx, rejoinPause); err != nil {
-				return nil // the command was stopped while waiting to retry, so there is no running node to close
+				return nil //nolint:nilerr // the command was stopped while waiting to retry, so there is no running node to close
 			}
 		}
 		if err != nil {
