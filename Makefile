@@ -14,6 +14,8 @@ PGO ?= cmd/starling/release.pgo
 GORELEASER ?= $(GO) run github.com/goreleaser/goreleaser/v2@v2.11.2
 
 GO_LDFLAGS := -s -w -buildid=
+# The trace exporter's gRPC library would otherwise link debugging pages that no port serves.
+GO_TAGS := grpcnotrace
 GOLANGCI := $(GO) run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
 
 .DEFAULT_GOAL := help
@@ -24,11 +26,12 @@ help: ## list these targets
 
 .PHONY: build
 build: ## build bin/starling: static, optimized, and reproducible; PGO=off compiles faster
-	CGO_ENABLED=0 $(GO) build -pgo=$(PGO) -trimpath -ldflags='$(GO_LDFLAGS)' -o bin/starling ./cmd/starling
+	CGO_ENABLED=0 $(GO) build -pgo=$(PGO) -trimpath -tags=$(GO_TAGS) -ldflags='$(GO_LDFLAGS)' -o bin/starling ./cmd/starling
 
 .PHONY: release
 release: ## build archives, Debian and client packages in bin/release; PLATFORMS=linux/amd64 builds fewer (needs git, pip and npm)
-	GO='$(GO)' GO_LDFLAGS='$(GO_LDFLAGS)' PGO='$(PGO)' PLATFORMS='$(PLATFORMS)' GORELEASER='$(GORELEASER)' deploy/package/release.sh
+	GO='$(GO)' GO_LDFLAGS='$(GO_LDFLAGS)' GO_TAGS='$(GO_TAGS)' PGO='$(PGO)' PLATFORMS='$(PLATFORMS)' GORELEASER='$(GORELEASER)' \
+		deploy/package/release.sh
 
 # The profile is not named default.pgo, because then go run and the tests would use it too, and recompile every dependency.
 .PHONY: pgo

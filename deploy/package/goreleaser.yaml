@@ -14,6 +14,7 @@ builds:
     env: [CGO_ENABLED=0]
     flags: ["-pgo={{ .Env.PGO }}", -trimpath]
     ldflags: ["{{ .Env.GO_LDFLAGS }}"]
+    tags: ["{{ .Env.GO_TAGS }}"]
     mod_timestamp: "{{ .CommitTimestamp }}"
 
 archives:

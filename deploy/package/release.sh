@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the release archives, the Debian packages, the client packages and their checksums in bin/release. It publishes nothing.
-# Run it with `make release`, which sets GO, GO_LDFLAGS, PGO, PLATFORMS and GORELEASER.
+# Run it with `make release`, which sets GO, GO_LDFLAGS, GO_TAGS, PGO, PLATFORMS and GORELEASER.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 umask 022
@@ -19,7 +19,7 @@ mkdir -p bin/stage/completions
 trap 'rm -rf bin/stage' EXIT
 
 # The version and the completions come from a binary for this machine, so the file names agree with `starling version`.
-CGO_ENABLED=0 "$GO" build -pgo="$PGO" -trimpath -ldflags="$GO_LDFLAGS" -o bin/stage/starling ./cmd/starling
+CGO_ENABLED=0 "$GO" build -pgo="$PGO" -trimpath -tags="$GO_TAGS" -ldflags="$GO_LDFLAGS" -o bin/stage/starling ./cmd/starling
 VERSION=$(bin/stage/starling version | sed -E 's/^starling ([^,]+),.*/\1/')
 
 # Commit hashes have no order. For dpkg, RELEASE+HASH therefore becomes a prerelease that begins with the commit's time.
