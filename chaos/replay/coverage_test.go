@@ -24,6 +24,7 @@ var exemptCommands = map[string]string{
 // exemptRoutes gives the reason why a route has no generator.
 var exemptRoutes = map[string]string{
 	"GET /watch/":   "the change feed is asynchronous, and chaos/watch_test.go checks it",
+	"GET /traces/":  "a trace holds no data",
 	"GET /export/":  "an export is not a snapshot",
 	"POST /import/": "an import is not atomic",
 }

@@ -19,7 +19,7 @@ var smallConstants = map[string]map[string]string{
 	"coordinator":               {"clearBatchSize": "2"},
 	"coordinator/internal/home": {"roundBytes": "6 << 10", "applyBytes": "16 << 10", "sweepBatchSize": "2"},
 	"coordinator/internal/read": {"MinPage": "2"},
-	"coordinator/txn":           {"maxTombstoneBytes": "1500"},
+	"coordinator/txn":           {"maxTombstoneBytes": "1500", "quickTombstoneBytes": "800", "minCutItems": "4"},
 	"coordinator/message": {
 		"MaxRange": "4", "MaxList": "4", "MaxOps": "8",
 		"MaxItems": "4000", // only limits decoding, so it must not shrink with MaxOps
@@ -27,11 +27,11 @@ var smallConstants = map[string]map[string]string{
 		// quarter of their real length, because retries depend on their ratios.
 		"MaxTimeout": "15 * time.Second", "WriteIDWindow": "30 * time.Second",
 	},
-	"internal/reap":       {"maxHeld": "1", "batchLen": "16", "u.IDMemory": "time.Minute", "u.Skew": "15 * time.Second"},
+	"internal/reap":       {"maxHeld": "1", "minSpanRecords": "16", "u.IDMemory": "time.Minute", "u.Skew": "15 * time.Second"},
 	"node/core":           {"migrationPageSize": "50"},
 	"node/replica":        {"maxInlineItems": "2", "removedInFirstPage": "2", "listBatch": "2"},
 	"node/resp/chunklist": {"chunkElements": "4", "MaxRemovedChunks": "2", "maxReadAhead": "2"},
-	"node/resp/datatypes": {"minScanCount": "2", "maxRemoteSample": "1"},
+	"node/resp/datatypes": {"minScanCount": "2", "maxListedForSample": "4", "pickCost": "2", "maxSmallOperand": "2", "shortNameRange": "2"},
 	"node/resp/executor":  {"maxBatchOps": "16", "replyPartBytes": "256"},
 	"node/storage":        {"manyRemoved": "4", "longWalk": "6", "MaxSmallCollection": "4"},
 }
