@@ -38,6 +38,7 @@ type Want struct {
 	Partition int
 	Leaves    []uint8
 	Snapshot  uint64 // snapshot ID from [Summary]; 0 reads the current records
+	After     kv.Key // if set, the record of the first leaf behind which to continue
 }
 
 // Update builds the new backup index for a range of partitions from the previous backup's index. The field
@@ -63,7 +64,7 @@ func NewUpdate(old Index, space Space, summaries []Summary) *Update {
 		tree := TreeOf(entries)
 		leaves := tree.Diff(&l.Tree)
 		if len(leaves) > 0 {
-			u.Wants = append(u.Wants, Want{l.Partition, leaves, l.Snapshot})
+			u.Wants = append(u.Wants, Want{Partition: l.Partition, Leaves: leaves, Snapshot: l.Snapshot})
 		}
 		for _, e := range entries {
 			if _, read := slices.BinarySearch(leaves, e.Key.Leaf()); read {

@@ -118,6 +118,7 @@ func (b *Service) Read(ctx context.Context, want backup.Want, fn func(record []b
 		if err != nil {
 			return err
 		}
+		want.After = kv.Key{}
 	}
 	return nil
 }
@@ -142,7 +143,7 @@ type recordVisitor = func(key kv.Key, r kv.Record, digest uint64, values [][]byt
 // scanCurrent reads the records of some Merkle tree leaves from the live store instead of a snapshot. It
 // exists for the backup command of release 0.3, which requests no snapshots.
 func (b *Service) scanCurrent(ctx context.Context, want backup.Want, first, last uint8, visit recordVisitor) error {
-	return b.cfg.Store.ScanLeaves(uint16(want.Partition), first, last, kv.Key{}, func(key kv.Key, r kv.Record, digest uint64) error {
+	return b.cfg.Store.ScanLeaves(uint16(want.Partition), first, last, want.After, func(key kv.Key, r kv.Record, digest uint64) error {
 		values, err := b.readValues(ctx, key, r)
 		if errors.Is(err, errOverwritten) {
 			r, values, err = b.readCurrent(ctx, key)

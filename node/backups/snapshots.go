@@ -194,7 +194,7 @@ func changedByOtherHome(
 		return errors.Join(err, ctx.Err())
 	}
 	for first, last := range leafRuns(leaves) {
-		if err := after.ScanLeaves(partition, first, last, check); errors.Is(err, errChanged) {
+		if err := after.ScanLeaves(partition, first, last, kv.Key{}, check); errors.Is(err, errChanged) {
 			return true, nil
 		} else if err != nil {
 			return false, err
@@ -209,7 +209,7 @@ func (b *Service) scanSnapshot(ctx context.Context, want backup.Want, first, las
 	if !ok {
 		return errNoSnapshot
 	}
-	return snapshot.ScanLeaves(uint16(want.Partition), first, last, func(key kv.Key, r kv.Record, digest uint64) (err error) {
+	return snapshot.ScanLeaves(uint16(want.Partition), first, last, want.After, func(key kv.Key, r kv.Record, digest uint64) (err error) {
 		values := make([][]byte, len(r.Live))
 		for i := 0; i < len(values) && err == nil; i++ {
 			values[i], err = snapshot.Value(kv.Slot{Partition: uint16(want.Partition), Key: key}, r.Live[i])

@@ -370,7 +370,7 @@ func (s *Store) isIndexedInSnapshot(id leafID) bool {
 	defer view.Release()
 	var want indexContents
 	snapshot := Snapshot{store: s, engine: view}
-	err = snapshot.ScanLeaves(id.partition, id.leaf, id.leaf, func(key kv.Key, r kv.Record, digest uint64) (err error) {
+	err = snapshot.ScanLeaves(id.partition, id.leaf, id.leaf, kv.Key{}, func(key kv.Key, r kv.Record, digest uint64) (err error) {
 		want.entries = want.entries[:0]
 		if want.addRecord(kv.Slot{Partition: id.partition, Key: key}, r, digest); len(want.entries) > 0 {
 			_, err = readEntry(view, want.entries[0].op.Key)

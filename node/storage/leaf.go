@@ -61,16 +61,25 @@ func (s *Store) ScanOutlines(partition uint16, first, last uint8, fn digestVisit
 
 type digestVisitor = func(key kv.Key, r kv.Record, digest uint64) error
 
+// findLeavesRange returns the storage keys of the leaves [first, last]. If after is set, they begin behind its record.
+func findLeavesRange(partition uint16, first, last uint8, after kv.Key) (from, to []byte, err error) {
+	from, _ = keys.LeafRange(partition, first)
+	_, to = keys.LeafRange(partition, last)
+	if after != (kv.Key{}) {
+		if err := keys.CheckKey(after); err != nil {
+			return nil, nil, err
+		}
+		from = append(keys.SlotAddress(kv.Slot{Partition: partition, Key: after}).Bytes(), 0)
+	}
+	return from, to, nil
+}
+
 func (s *Store) scanLeaves(
 	partition uint16, first, last uint8, after kv.Key, decode func([]byte) (digestedRecord, error), fn digestVisitor,
 ) error {
-	from, _ := keys.LeafRange(partition, first)
-	_, to := keys.LeafRange(partition, last)
-	if after != (kv.Key{}) {
-		if err := keys.CheckKey(after); err != nil {
-			return err
-		}
-		from = append(keys.SlotAddress(kv.Slot{Partition: partition, Key: after}).Bytes(), 0)
+	from, to, err := findLeavesRange(partition, first, last, after)
+	if err != nil {
+		return err
 	}
 	d, err := scanReadable(s, from, to, decode, func(at keys.Address, r digestedRecord) error {
 		return fn(at.Slot.Key, r.record, r.digest(at.Slot.Key))

@@ -44,12 +44,14 @@ func (s *Store) Snapshot(partitions []uint16) (*Snapshot, []merkle.Tree, error) 
 // Release frees the snapshot. Reads that begin later return [ErrClosed].
 func (s *Snapshot) Release() { s.engine.Release() }
 
-// ScanLeaves calls fn with every record of the Merkle leaves [first, last], and with its digest. It stops
+// ScanLeaves is [Store.ScanLeaves] in the snapshot. It stops
 // with [ErrCorrupt] at a damaged record. If fn returns an error, the scan stops and returns it.
-func (s *Snapshot) ScanLeaves(partition uint16, first, last uint8, fn digestVisitor) error {
-	from, _ := keys.LeafRange(partition, first)
-	_, to := keys.LeafRange(partition, last)
-	err := s.engine.Scan(from, to, func(key, envelope []byte) error {
+func (s *Snapshot) ScanLeaves(partition uint16, first, last uint8, after kv.Key, fn digestVisitor) error {
+	from, to, err := findLeavesRange(partition, first, last, after)
+	if err != nil {
+		return err
+	}
+	err = s.engine.Scan(from, to, func(key, envelope []byte) error {
 		at, err := keys.ParseAddress(key)
 		if err != nil {
 			return s.store.wrapReadError(at, fmt.Errorf("%w: %w", ErrCorrupt, err))

@@ -119,6 +119,7 @@ func newRestoreKey(key kv.Key, err error) schema.RestoreKey {
 type wantParams struct {
 	wants    []backup.Want
 	snapshot bool
+	after    kv.Key
 }
 
 var knownWantParams = []parse.Param[wantParams]{
@@ -127,6 +128,10 @@ var knownWantParams = []parse.Param[wantParams]{
 
 var knownTreeParams = append([]parse.Param[wantParams]{
 	{Name: "snapshot", Set: func(p *wantParams, v string) (err error) { p.snapshot, err = parse.Bool(v); return err }},
+}, knownWantParams...)
+
+var knownRecordParams = append([]parse.Param[wantParams]{
+	{Name: "after", Set: func(p *wantParams, v string) (err error) { p.after, err = schema.ParseAfter(v); return err }},
 }, knownWantParams...)
 
 func (s *Service) parseWantParams(x *httpd.Exchange, known []parse.Param[wantParams]) (wantParams, error) {
@@ -202,9 +207,13 @@ const typeRecords = "application/octet-stream"
 // getBackupRecords streams the records of the requested partitions. Each record is preceded by a line that
 // identifies it.
 func (s *Service) getBackupRecords(x *httpd.Exchange) error {
-	params, err := s.parseWantParams(x, knownWantParams)
+	params, err := s.parseWantParams(x, knownRecordParams)
 	if err != nil {
 		return err
+	}
+	first := &params.wants[0]
+	if first.After = params.after; first.After != (kv.Key{}) && (len(first.Leaves) == 0 || first.Leaves[0] != first.After.Leaf()) {
+		return httpd.BadRequest("the key in the parameter after must belong to the first requested leaf")
 	}
 	x.RespondStream(fasthttp.StatusOK, typeRecords, httpd.ChunkedLength, func(w io.Writer) error {
 		for _, want := range params.wants {

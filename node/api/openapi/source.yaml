@@ -865,7 +865,7 @@ paths:
       tags: [backup]
       summary: Stream the records of partitions
       role: admin
-      parameters: [partitions]
+      parameters: [partitions, {name: after, schema: {type: string}, description: Continues behind this encoded key of the first leaf.}]
       responses: {"200": {description: The records in the format of a backup's pack files., content: {application/octet-stream: *bytes}}}
     put:
       operationId: restoreRecords

@@ -2,13 +2,16 @@ package schema
 
 import (
 	"bytes"
+	"encoding/base64"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"strconv"
 	"strings"
 	"time"
 
 	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 )
@@ -137,4 +140,20 @@ func FormatWants(wants []backup.Want) string {
 		}
 	}
 	return strings.Join(parts, ",")
+}
+
+// FormatAfter returns the parameter after of GET /backup/records, which continues behind the record with the given key.
+func FormatAfter(key kv.Key) string {
+	return base64.RawURLEncoding.EncodeToString(kv.AppendKey(nil, key))
+}
+
+// ParseAfter parses the output of [FormatAfter].
+func ParseAfter(text string) (kv.Key, error) {
+	encoded, err := base64.RawURLEncoding.DecodeString(text)
+	rd := wire.NewReader(encoded)
+	key := kv.ReadKey(rd)
+	if err != nil || rd.Close() != nil {
+		return kv.Key{}, errors.New("not an encoded key: omit it to read from the start")
+	}
+	return key, nil
 }

@@ -29,6 +29,7 @@ import (
 	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/resp"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -389,6 +390,40 @@ func (c *backupCluster) readRecords(s *backupcmd.Cluster, looks []backup.Summary
 		return err
 	})
 	return records, err
+}
+
+// A backup reads a large collection in many requests, which must not begin at its first item again.
+func TestBackupContinuesWithinLeaf(t *testing.T) {
+	t.Parallel()
+	c := startBackupCluster(t, node.RepairOptions{})
+	c.check(c.redis[1].SAdd(t.Context(), "set", "a", "b", "c").Err())
+	s := c.source()
+	looks, release, err := s.Snapshot(t.Context(), []int{0, 1})
+	c.check(err)
+	defer release()
+	records, err := c.readRecords(s, looks)
+	c.check(err)
+	key := records[slices.IndexFunc(records, func(r backup.Record) bool { return r.Key.Item == "b" })].Key
+	look := looks[slices.IndexFunc(looks, func(l backup.Summary) bool { return l.Partition == s.PartitionOf(key) })]
+	wants := schema.FormatWants([]backup.Want{{Partition: look.Partition, Leaves: []uint8{key.Leaf()}, Snapshot: look.Snapshot}})
+	var items []string
+	for _, n := range c.nodes { // only one node has the snapshot
+		body, err := base.Open(t.Context(), http.MethodGet,
+			n.AdminURL()+"/backup/records?"+url.Values{"partition": {wants}, "after": {schema.FormatAfter(key)}}.Encode())
+		if err != nil {
+			continue
+		}
+		sent := backup.NewReader(body)
+		for r, err := sent.NextSent(); err == nil; r, err = sent.NextSent() {
+			if r.Key.Kind == key.Kind {
+				items = append(items, r.Key.Item)
+			}
+		}
+		_ = body.Close()
+	}
+	if !slices.Equal(items, []string{"c"}) {
+		t.Errorf("behind b, the node sent %q", items)
+	}
 }
 
 // A backup must not see writes made after its snapshot. The test writes so much data that the backup needs

@@ -432,11 +432,23 @@ func newRecordCursor(s *Cluster, wants []backup.Want) *recordCursor {
 	return &recordCursor{Cluster: s, wants: slices.Clone(wants)}
 }
 
+// openRest requests the remaining records. A large collection is one leaf, so the request continues behind the last record. A node of
+// release 0.5 refuses that, and sends the whole leaf again. The idle timeout is long, because a node pauses for its clients.
+func (r *recordCursor) openRest(ctx context.Context, o base.AdminEndpoint) (io.ReadCloser, error) {
+	target := o.URL + "/backup/records" + wantsQuery(r.wants)
+	if after := r.wants[0].After; after != (kv.Key{}) {
+		body, err := base.OpenStreamWithin(ctx, backupRequestTimeout, target+"&after="+schema.FormatAfter(after))
+		if _, isRefused := errors.AsType[*kv.Error](err); !isRefused {
+			return body, err
+		}
+	}
+	return base.OpenStreamWithin(ctx, backupRequestTimeout, target)
+}
+
 // readChunk reads about ReadChunkBytes of records and then closes the response. If the response breaks, it returns
 // the complete records together with the error.
 func (r *recordCursor) readChunk(ctx context.Context, o base.AdminEndpoint) (out []backup.Record, err error) {
-	// Use a long idle timeout, because a node pauses its backup traffic while it serves clients.
-	body, err := base.OpenStreamWithin(ctx, backupRequestTimeout, o.URL+"/backup/records"+wantsQuery(r.wants))
+	body, err := r.openRest(ctx, o)
 	if err != nil {
 		return nil, err
 	}
@@ -475,7 +487,7 @@ func (r *recordCursor) advanceTo(key kv.Key) (known bool, err error) {
 			if known = r.delivered[key]; r.delivered == nil {
 				r.delivered = make(map[kv.Key]bool)
 			}
-			r.delivered[key] = true
+			r.delivered[key], w.After = true, key
 			return known, nil
 		}
 		if w.Partition == partition && len(w.Leaves) > 0 {
