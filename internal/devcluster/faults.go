@@ -16,7 +16,8 @@ const MaxDelay = 500 * time.Millisecond
 
 // faultsMaxAge is how long a node may use the fault file before it reads the file again. The supervisor waits this long
 // after a change, so the change is in force on every node when its command returns, even on a node that is paused.
-const faultsMaxAge = 50 * time.Millisecond
+// Benchmarks run on development clusters too, and each read wakes the Go runtime's monitor thread, so reads must be rare.
+const faultsMaxAge = 250 * time.Millisecond
 
 // Fault describes the network faults of one node. The zero value means none.
 type Fault struct {
