@@ -42,7 +42,7 @@ func (c *client) samplePipeline(calls []call) {
 	}
 }
 
-// finishTrace ends the command's trace, if it has one. Of an error, it keeps only the prefix, such as TIMEOUT.
+// finishTrace ends the command's trace, if it has one. It keeps only an error's prefix, such as TIMEOUT.
 func (c *call) finishTrace(err error) {
 	if c.Ctx == c.client.ctx {
 		return
