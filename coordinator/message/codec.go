@@ -25,8 +25,11 @@ const (
 	maxSiblings   = 1 << 16
 )
 
-// reportsUnseen is set in the encoded durability for [StoreRequest.ReportUnseen]. Release 0.5 refuses such a request.
-const reportsUnseen = 0x40
+// These bits are set in the encoded durability of a [StoreRequest]. Release 0.5 refuses a request that has one.
+const (
+	reportsUnseen = 0x40 // [StoreRequest.ReportUnseen]
+	drains        = 0x20 // [StoreRequest.Drains]
+)
 
 // Append appends the encoding of r.
 func (r StoreRequest) Append(dst []byte) []byte {
@@ -34,6 +37,9 @@ func (r StoreRequest) Append(dst []byte) []byte {
 	dst = binary.BigEndian.AppendUint64(dst, uint64(r.Target))
 	if r.ReportUnseen {
 		r.Durability |= reportsUnseen
+	}
+	if r.Drains {
+		r.Durability |= drains
 	}
 	dst = appendDurability(dst, r.Durability, r.Session)
 	dst = binary.AppendUvarint(dst, r.Reap)
@@ -52,7 +58,8 @@ func DecodeStoreRequest(b []byte) (StoreRequest, error) {
 	var r StoreRequest
 	r.Fence, r.Key = readHeader(rd)
 	r.Target = kv.NodeID(rd.Uint64())
-	r.Durability, r.Session = readDurability(rd, reportsUnseen)
+	r.Durability, r.Session = readDurability(rd, reportsUnseen|drains)
+	r.Durability, r.Drains = r.Durability&^drains, r.Durability&drains != 0
 	r.Durability, r.ReportUnseen = r.Durability&^reportsUnseen, r.Durability&reportsUnseen != 0
 	r.Reap = rd.Uvarint()
 	r.Record = rd.Bytes(maxValueBytes)
@@ -150,18 +157,34 @@ func readWriteFlags(rd *wire.Reader, p *Put) (attempts []vclock.Attempt) {
 	return attempts
 }
 
+// The flag bits of a [RetryInfo].
+const (
+	noRedirect = 1 << iota
+	needsSpace
+	firstUnknownRetryFlag
+)
+
 func (t *RetryInfo) appendTo(dst []byte) []byte {
 	if t == nil {
 		return dst
 	}
-	return append(wire.AppendBool(wire.AppendBool(dst, t.MayHaveRun), t.NoRedirect), t.EndedBefore[:]...)
+	var flags byte
+	if t.NoRedirect {
+		flags |= noRedirect
+	}
+	if t.NeedsSpace {
+		flags |= needsSpace
+	}
+	return append(append(wire.AppendBool(dst, t.MayHaveRun), flags), t.EndedBefore[:]...)
 }
 
 func readRetryInfo(rd *wire.Reader) *RetryInfo {
 	if rd.Err() != nil || rd.Len() == 0 {
 		return nil
 	}
-	return &RetryInfo{MayHaveRun: rd.Bool(), NoRedirect: rd.Bool(), EndedBefore: rd.Array16()}
+	mayHaveRun, flags := rd.Bool(), rd.Byte()
+	rd.RejectIf(flags >= firstUnknownRetryFlag)
+	return &RetryInfo{MayHaveRun: mayHaveRun, NoRedirect: flags&noRedirect != 0, NeedsSpace: flags&needsSpace != 0, EndedBefore: rd.Array16()}
 }
 
 // noOps is a placeholder for the mutation fields of a forwarded write that is not a mutation. It encodes a

@@ -61,6 +61,12 @@ func IsRefusal(err error) bool {
 	return isKV && e.Outcome == kv.NotApplied && !blamesNode(e.Code)
 }
 
+// LacksSpace reports whether err says that a write was not applied because of a full disk or a bucket's quota.
+func LacksSpace(err error) bool {
+	e, isKV := errors.AsType[*kv.Error](err)
+	return isKV && e.Outcome == kv.NotApplied && (e.Code == kv.CodeDiskFull || e.Code == kv.CodeOverQuota)
+}
+
 // WithOutcome returns a copy of err whose outcome (whether the write was applied) is o. It returns err itself
 // if err is not a [kv.Error].
 func WithOutcome(err error, o kv.Outcome) error {

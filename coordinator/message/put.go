@@ -19,9 +19,12 @@ type Put struct {
 	// NoDefaultTTL exempts the write from the bucket's default TTL. The node that receives the client's request
 	// applies that default, so this field is not sent over the network.
 	NoDefaultTTL bool
-	Value        []byte
-	ContentType  string
-	Meta         []kv.Meta // sorted by name
+	// Drains lets the write go on without space although it sets values, as a pop does when it rewrites a part of a list.
+	// Only the coordinating replica sets it, and it is not encoded.
+	Drains      bool
+	Value       []byte
+	ContentType string
+	Meta        []kv.Meta // sorted by name
 	// TTL is the value's time to live, from [MinTTL] to [MaxTTL] with millisecond precision, or zero for no
 	// expiry. Unless Expires is set, it starts when the coordinating replica assigns the write's dot.
 	TTL time.Duration

@@ -129,6 +129,8 @@ type StoreRequest struct {
 	Session *Session
 	// ReportUnseen makes the replica acknowledge with a [SiblingError] if it knows versions that Record lacks, or may have lost some.
 	ReportUnseen bool
+	// Drains lets the replica use its disk's reserve, even if the records do not look like a removal.
+	Drains bool
 	// InCommit says that the request is made from [AssignRequest.Decide]. It may then share a call with the other
 	// writes of the same local commit, and gets the latest of their deadlines. InCommit is not encoded.
 	InCommit bool
@@ -186,6 +188,7 @@ type ForwardRequest struct {
 type RetryInfo struct {
 	MayHaveRun bool // another replica may have executed the request
 	NoRedirect bool // the receiver must not forward to replicas earlier in the preference list; the sender tried them
+	NeedsSpace bool // another replica has refused the request because of a full disk; release 0.5 cannot decode this
 	// EndedBefore is a write id such that all of the sender's requests with earlier ids have finished.
 	EndedBefore kv.WriteID
 }

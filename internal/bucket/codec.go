@@ -112,12 +112,16 @@ func (e Entry) appendChange(dst []byte, version byte) []byte {
 	for _, v := range []uint64{uint64(e.TTL), uint64(e.MaxValue), uint64(e.MaxSiblings)} {
 		dst = binary.AppendUvarint(dst, v)
 	}
-	if e.HasHomes || e.unknownFields != "" || version == extendedVersion {
+	hasTail := e.Quota != 0 || e.unknownFields != ""
+	if e.HasHomes || hasTail || version == extendedVersion {
 		dst = wire.AppendBool(dst, e.HasHomes)
 	}
 	if version == extendedVersion {
 		dst = binary.AppendUvarint(wire.AppendBool(dst, e.ReplicasOnly), uint64(e.ReapAfter))
 		dst = wire.AppendString(dst, e.HomeZone)
+	}
+	if hasTail { // release 0.5 preserves the quota as an unknown field, so it loads the table and computes the same digest
+		dst = binary.AppendUvarint(dst, e.Quota)
 	}
 	return append(dst, e.unknownFields...)
 }
@@ -138,6 +142,9 @@ func readEntry(b []byte, version byte) (Entry, error) {
 	}
 	if version == extendedVersion {
 		e.ReplicasOnly, e.ReapAfter, e.HomeZone = rd.Bool(), time.Duration(rd.Uvarint()), rd.String(maxEntryBytes)
+	}
+	if rd.Err() == nil && rd.Len() > 0 {
+		e.Quota = rd.Uvarint()
 	}
 	rd.RejectIf(e.N > kv.MaxN || e.TTL < 0 || e.MaxValue < 0 || e.MaxSiblings < 0 || e.ReapAfter < 0)
 	e.unknownFields = string(rd.Rest())

@@ -54,6 +54,8 @@ type Properties struct {
 	ReapAfter    time.Duration // age at which tombstones are garbage-collected
 	HomeZone     string        // zone whose replicas are tried first as homes: see [Table.ResolveHomeZones]
 
+	Quota uint64 // bytes of names and values at which the bucket stops growing; 0 for no limit
+
 	// unknownFields preserves the encoded fields that a later release has added.
 	unknownFields string
 }

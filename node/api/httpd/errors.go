@@ -105,6 +105,7 @@ var statuses = map[kv.Code]int{
 	kv.CodeNotReady:        fasthttp.StatusServiceUnavailable,
 	kv.CodeTimeout:         fasthttp.StatusGatewayTimeout,
 	kv.CodeStale:           fasthttp.StatusGatewayTimeout,
+	kv.CodeOverQuota:       fasthttp.StatusInsufficientStorage,
 	kv.CodeDiskFull:        fasthttp.StatusInsufficientStorage,
 	kv.CodeNoAccess:        fasthttp.StatusUnauthorized,
 	kv.CodeLacksRole:       fasthttp.StatusForbidden,

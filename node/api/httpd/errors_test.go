@@ -97,6 +97,10 @@ var errorAdvice = map[kv.Code]struct{ applied, meaning, retry string }{
 		readOnly, "The replicas that responded are behind the read's `X-Starling-Context`, " +
 			"or too few replicas hold the result of a read with `monotonic=true`.", "Yes.",
 	},
+	"over_quota": {
+		possibly, "The bucket has reached its [quota](buckets.md#quotas). Reads and removals still succeed.",
+		"Only after data has been deleted, or the quota raised.",
+	},
 	"disk_full": {
 		possibly, "There is no disk space for writes. [Deletes still succeed](sizing.md#sizing).", "Only after space has been freed.",
 	},

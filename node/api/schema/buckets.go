@@ -23,6 +23,7 @@ type Bucket struct {
 	HomeZone     string         `json:"home_zone,omitempty"`
 	ReplicasOnly bool           `json:"replicas_only,omitempty"`
 	ReapAfter    NumberOrString `json:"reap_after,omitempty"`
+	Quota        NumberOrString `json:"quota,omitempty"` // in bytes; a request may also give a size such as "10GB"
 
 	// The remaining fields are read-only. The server ignores them in a request.
 
@@ -63,6 +64,15 @@ type Usage struct {
 
 	Expiring uint64 `json:"expiring,omitempty"`          // keys that have an expiry
 	TotalTTL uint64 `json:"total_ttl_seconds,omitempty"` // sum of the times that these keys have left
+}
+
+// QuotaState is a node's latest estimate of the size of a bucket that has a quota.
+type QuotaState struct {
+	Bucket string `json:"bucket"`
+	Quota  uint64 `json:"quota_bytes"`
+	Used   uint64 `json:"used_bytes"`
+	// Suspended says why the node may not be enforcing the quota. It is empty otherwise.
+	Suspended string `json:"suspended,omitempty"`
 }
 
 // NodeUsage is the response to /usage: the usage of the buckets in the partitions that one node has measured.

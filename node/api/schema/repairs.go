@@ -105,6 +105,8 @@ type Machine struct {
 	DiskMinimum uint64 `json:"disk_least_bytes"`
 	// Resources is absent on nodes of release 0.3.
 	Resources *Resources `json:"resources,omitempty"`
+	// Quotas lists the buckets that have a quota.
+	Quotas []QuotaState `json:"quotas,omitempty"`
 	// Sync is how long recent writes typically took to sync to disk, or 0 before the first such write.
 	Sync float64 `json:"sync_seconds"`
 	// ClockAhead is how far the node's clock is ahead of most members' clocks.
