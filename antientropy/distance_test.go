@@ -122,6 +122,9 @@ func TestJoinBeginsWithTheNearestReplica(t *testing.T) {
 			n := c.node(4)
 			n.x.Wake()
 			c.awaitCondition(func() bool { return n.x.MergeStatus(proposed.Digest()).Synced })
+			if fetched := n.x.MergeStatus(proposed.Digest()).Fetched; fetched < uint64(written) {
+				t.Errorf("%d of %d records count as progress", fetched, written)
+			}
 			if crossed := n.streamedFar.Load(); n.recordCount() != written || (crossed == 0) != nearHasData {
 				t.Errorf("near replica has data: %t; copied %d of %d records, %d from afar", nearHasData, n.recordCount(), written, crossed)
 			}

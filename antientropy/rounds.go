@@ -211,6 +211,8 @@ type MergeStatus struct {
 	// Behind is the number of partitions with pending merges. Partitions is the number of partitions that
 	// this node owns.
 	Behind, Partitions int
+	// Fetched counts the records that this process has fetched for rebalancing. It also grows within one large partition.
+	Fetched uint64
 }
 
 // MergeStatus returns this node's rebalancing progress for the ring layouts that digest identifies. If the
@@ -219,7 +221,7 @@ func (x *Exchanger) MergeStatus(digest uint64) MergeStatus {
 	r := &x.rounds
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	c := MergeStatus{Synced: r.synced, Behind: len(r.pending), Partitions: r.owned}
+	c := MergeStatus{Synced: r.synced, Behind: len(r.pending), Partitions: r.owned, Fetched: x.collector.rebalanced.Load()}
 	switch {
 	case r.digest != digest:
 		c.Synced, c.Behind = false, c.Partitions

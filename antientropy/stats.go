@@ -3,6 +3,7 @@ package antientropy
 import (
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/starling-kv/starling/internal/repairlog"
@@ -52,6 +53,8 @@ type ScrubStats struct {
 
 // statsCollector accumulates [Stats]. It is safe for concurrent use.
 type statsCollector struct {
+	rebalanced atomic.Uint64 // see [MergeStatus.Fetched]
+
 	mu    sync.Mutex
 	stats Stats
 	clean map[peerPartition]time.Time
@@ -156,6 +159,13 @@ func (c *statsCollector) addStreamed(got exchangeStats, catchUp bool) {
 	if catchUp {
 		c.stats.CatchUp.Records += got.records
 		c.stats.CatchUp.Bytes += got.bytes
+	}
+}
+
+// countFetched counts records as progress if rebalancing waits for them. Ordinary repairs must not hide a stalled change.
+func (e *exchange) countFetched(partition uint16, records int) {
+	if e.catchUp && e.rounds.needsMerge(e.ownership.digest, partition, e.peer) {
+		e.collector.rebalanced.Add(uint64(records))
 	}
 }
 

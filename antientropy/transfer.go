@@ -94,6 +94,9 @@ func (e *exchange) pullGroup(ctx context.Context, group []*keyDiff) error {
 		held, err := e.Mover.Pull(ctx, e.peer, keys, false)
 		for i, ok := range held[:min(len(held), len(group))] {
 			group[i].pulled = ok
+			if ok {
+				e.countFetched(group[i].at.part.Partition, 1)
+			}
 		}
 		return err
 	})
@@ -113,6 +116,7 @@ func (e *exchange) pullLeaves(ctx context.Context, partition uint16, leaves []ui
 			got.records += uint64(pulled.Records)
 			got.bytes += uint64(pulled.Bytes)
 			got.received += uint64(pulled.Added)
+			e.countFetched(partition, pulled.Added)
 			return err
 		})
 		if err == nil && e.isThrottled() && pulled.Records >= lagSampleRecords {

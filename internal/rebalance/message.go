@@ -83,6 +83,8 @@ type Status struct {
 	Progress Progress
 	// Sightings has an entry for each absent member.
 	Sightings []Sighting
+	// Fetched counts the records that the node has fetched for topology changes since its start. It is 0 before release 0.6.
+	Fetched uint64
 }
 
 // encodingVersion is the first byte of each message. Later versions append their fields at the end, where
@@ -176,21 +178,24 @@ func readHashes(r *wire.Reader) []ring.Hash {
 }
 
 // Append appends the encoding of s to dst: the version, the flags, View and PendingView (8 bytes each), the
-// other numbers as varints in field order, the length-prefixed progress, and the sightings if there are any.
+// other numbers as varints in field order, the length-prefixed progress, the sightings if there are any, and Fetched unless it is 0.
 func (s Status) Append(dst []byte) []byte {
-	flags := packFlags(s.Registered, s.Synced, s.WantsToJoin, s.SyncedWithPresent, s.NeedsAbsent, len(s.Sightings) > 0)
+	flags := packFlags(s.Registered, s.Synced, s.WantsToJoin, s.SyncedWithPresent, s.NeedsAbsent, len(s.Sightings) > 0, s.Fetched > 0)
 	dst = append(dst, encodingVersion, flags)
 	dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, s.View), s.PendingView)
 	for _, n := range []uint64{s.Start, s.Behind, s.Partitions, s.Unowned, s.ToHandOff, s.Bytes, s.Free, s.MaxN} {
 		dst = binary.AppendUvarint(dst, n)
 	}
 	dst = wire.AppendBytes(dst, s.Progress.append(nil))
-	if len(s.Sightings) == 0 {
-		return dst
+	if len(s.Sightings) > 0 {
+		dst = wire.AppendList(dst, s.Sightings, func(dst []byte, o Sighting) []byte {
+			return wire.AppendBytes(binary.AppendUvarint(binary.BigEndian.AppendUint64(dst, uint64(o.Node)), o.Start), o.Evidence)
+		})
 	}
-	return wire.AppendList(dst, s.Sightings, func(dst []byte, o Sighting) []byte {
-		return wire.AppendBytes(binary.AppendUvarint(binary.BigEndian.AppendUint64(dst, uint64(o.Node)), o.Start), o.Evidence)
-	})
+	if s.Fetched > 0 {
+		dst = binary.AppendUvarint(dst, s.Fetched)
+	}
+	return dst
 }
 
 // DecodeStatus reads what [Status.Append] writes.
@@ -209,6 +214,9 @@ func DecodeStatus(b []byte) (Status, error) {
 		s.Sightings = wire.ReadList(r, 10, ring.MaxMembers, func() Sighting {
 			return Sighting{Node: kv.NodeID(r.Uint64()), Start: r.Uvarint(), Evidence: slices.Clone(r.Bytes(maxPartLen))}
 		})
+	}
+	if flags&64 != 0 {
+		s.Fetched = r.Uvarint()
 	}
 	r.RejectIf(version < encodingVersion)
 	err := r.Err()

@@ -22,6 +22,8 @@ type Progress struct {
 	// partition replicas to bring up to date, and Remaining is how many of them are not done. Bytes estimates
 	// how much data has yet to be copied.
 	Remaining, Replicas, Bytes uint64
+	// Fetched is the sum of [Status.Fetched] over the members that are behind. It shows progress within a large partition.
+	Fetched uint64
 	// Age is how long the change has been running, and Stalled how long it has made no progress.
 	Age, Stalled time.Duration
 }
@@ -48,7 +50,7 @@ func (p Progress) withTimesFrom(earlier Progress) Progress {
 	}
 	p.Age = max(p.Age, earlier.Age)
 	same := func(a, b Blocker) bool { return a.Node == b.Node && a.Reason == b.Reason }
-	if earlier.Remaining == p.Remaining && slices.EqualFunc(earlier.Blockers, p.Blockers, same) {
+	if earlier.Remaining == p.Remaining && earlier.Fetched == p.Fetched && slices.EqualFunc(earlier.Blockers, p.Blockers, same) {
 		p.Stalled = max(p.Stalled, earlier.Stalled)
 	}
 	for i := range p.Blockers {
@@ -68,6 +70,9 @@ func (s Situation) computeProgress(blockers []Blocker, n int) Progress {
 	for _, status := range s.Statuses {
 		p.Remaining += status.Behind
 		p.Replicas += status.Partitions
+		if status.Behind > 0 {
+			p.Fetched += status.Fetched
+		}
 	}
 	if s.Prospect.Proposed != nil {
 		p.Bytes = s.bytesToCopy(s.View.Newest(), pending.Newest(), n)
@@ -111,7 +116,7 @@ func replicaSize(replicas map[kv.NodeID]int, holds func(kv.NodeID) (uint64, bool
 
 // append appends the encoding of p to dst, or nothing if no change is in progress. The format is the layout
 // hash; the counts and durations (in milliseconds) as varints; and the number of blockers, each with an
-// 8-byte ID, a reason byte and a duration.
+// 8-byte ID, a reason byte and a duration. Fetched follows unless it is 0.
 func (p Progress) append(dst []byte) []byte {
 	if p.Target == (ring.Hash{}) {
 		return dst
@@ -123,6 +128,9 @@ func (p Progress) append(dst []byte) []byte {
 	for _, w := range p.Blockers {
 		dst = append(binary.BigEndian.AppendUint64(dst, uint64(w.Node)), byte(w.Reason))
 		dst = binary.AppendUvarint(dst, toMillis(w.For))
+	}
+	if p.Fetched > 0 {
+		dst = binary.AppendUvarint(dst, p.Fetched)
 	}
 	return dst
 }
@@ -147,6 +155,9 @@ func decodeProgress(b []byte) (Progress, error) {
 		if int(w.Reason) < len(reasonTexts) {
 			p.Blockers = append(p.Blockers, w)
 		}
+	}
+	if r.Len() > 0 {
+		p.Fetched = r.Uvarint()
 	}
 	return p, r.Err()
 }

@@ -40,8 +40,13 @@ func TestProgress(t *testing.T) {
 	if now = s.computeProgress(blockers, 3); now.Age != time.Hour || now.Stalled != 0 {
 		t.Errorf("after progress was made: %+v", now)
 	}
+	fourth.Behind, fourth.Fetched = fourth.Behind+1, 1000
+	s.Statuses[4] = fourth
+	if now = s.computeProgress(blockers, 3); now.Stalled != 0 {
+		t.Errorf("after a part of a partition was copied: %+v", now)
+	}
 
-	want := Status{View: 1, PendingView: 2, Start: 3, Synced: true, Free: 4, MaxN: 5, Progress: now}
+	want := Status{View: 1, PendingView: 2, Start: 3, Synced: true, Free: 4, MaxN: 5, Progress: now, Fetched: 6}
 	got, err := DecodeStatus(want.Append(nil))
 	if err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("%v: read\n%+v, wrote\n%+v", err, got, want)

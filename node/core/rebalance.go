@@ -110,7 +110,7 @@ func (l layoutService) currentStatus() rebalance.Status {
 		Registered: l.ledger.Settled(ahead), Synced: mayProceed && merging.Synced,
 		SyncedWithPresent: mayProceed && merging.SyncedWithPresent && !l.sessions.HasLiveMarks(),
 		NeedsAbsent:       merging.NeedsAbsent || l.isRecovering(), Sightings: l.listSightings(pending),
-		Behind: uint64(merging.Behind), Partitions: uint64(merging.Partitions),
+		Behind: uint64(merging.Behind), Partitions: uint64(merging.Partitions), Fetched: merging.Fetched,
 		Unowned: l.repairs.cleaner.Unowned(), ToHandOff: l.countHeldForOthers(),
 	}
 }
