@@ -155,6 +155,16 @@ func TestRepairWithANodeDown(t *testing.T) {
 	}
 }
 
+// The nodes that are up have responded, even if none of them could finish without the one that is down.
+func TestIncompleteRepairIsAFailure(t *testing.T) {
+	f := newFakeCluster(t, 3)
+	f.repairError = "4 partitions not compared with n3"
+	f.nodes[2].Close()
+	if r := starling(t, "", "repair"); r.code != base.ExitFailure {
+		t.Errorf("%+v", r)
+	}
+}
+
 func TestRepairRefuses(t *testing.T) {
 	f := newFakeCluster(t, 2)
 	for _, c := range []struct {

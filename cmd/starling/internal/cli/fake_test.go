@@ -41,6 +41,8 @@ import (
 // fakeCluster is a set of HTTP servers named n1, n2 and so on. They serve keys from one shared in-memory
 // node, and return canned responses on the admin routes.
 type fakeCluster struct {
+	repairError string // the error with which every repair ends
+
 	t     *testing.T
 	nodes []*httptest.Server
 	keys  *clienttest.Cluster
@@ -385,6 +387,7 @@ func (f *fakeCluster) serveRepair(w http.ResponseWriter, r *http.Request, name s
 		w.WriteHeader(http.StatusAccepted)
 	} else {
 		run.Done, run.Keys, run.Healed, run.Bytes, run.Ended = 4, 2, 2, 900, true
+		run.Error = f.repairError
 	}
 	clean := 12.5
 	f.writeJSON(w, schema.RepairState{

@@ -63,9 +63,11 @@ func (c *RepairCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	var outcomes []repairResult
 	var failed error
+	anyResponded := false
 	isSelected := func(n schema.Node) bool { return n.Member && (c.Node == "" || c.Node == n.Name) }
 	for _, o := range base.FindAdminEndpoints(ctx, cluster, isSelected) {
 		run, err := c.repairNode(ctx, env, o)
+		anyResponded = anyResponded || base.ExitCode(err) != base.ExitNoResponse
 		if err != nil {
 			run.Error = err.Error()
 		}
@@ -77,7 +79,7 @@ func (c *RepairCmd) Run(ctx context.Context, env *base.Env) error {
 	if err := c.Print(env.Stdout, outcomes, func(p *base.Page) { printRepairResults(p, outcomes) }); err != nil {
 		return err
 	}
-	if slices.ContainsFunc(outcomes, func(r repairResult) bool { return r.Error == "" }) {
+	if anyResponded && len(outcomes) > 1 {
 		failed = base.PartialFailure(failed)
 	}
 	if failed == nil && slices.ContainsFunc(outcomes, func(r repairResult) bool { return r.Error != "" }) {
