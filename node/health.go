@@ -25,7 +25,7 @@ func (i inspector) Checks() []schema.Check {
 	members := i.countMembers(i.gossip.Alive)
 	// The order of these two calls matters. A starting node detects a rolled-back disk before the members
 	// admit it. So if IsAdmitted returns true, the statistics read afterward include any rollback.
-	admitted, ledger := i.IsAdmitted(), i.Tracker().Stats()
+	admitted, ledger := i.IsAdmitted() && i.agreement.compared.Load(), i.Tracker().Stats()
 	unsynced := i.explainUnsynced(ledger, members)
 	certificate, good := i.certificate.State()
 	secrets := i.Secrets()

@@ -234,6 +234,8 @@ func (n *Node) describeMachine() *schema.Machine {
 		ClockAhead: n.ClockOffset().Seconds(), CertificateFile: n.cfg.TLSCert, Unreachable: n.outbound.listUnreachable(),
 		GossipBlocked: n.gossip.PeersWithoutUDP(), NameConflicts: n.gossip.NameConflicts(nameConflictWindow), RoundTrips: n.reportRoundTrips(),
 	}
+	m.DiskResume = n.Options().Storage.HighWater
+	m.Pauses, m.Paused = n.pauses.sumRecent()
 	files, err := fdlimit.Get()
 	if err != nil {
 		files = math.MaxInt32 // treat the limit as unlimited; the error was already logged at startup

@@ -41,6 +41,7 @@ import (
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/internal/netio/tlsport"
 	"github.com/starling-kv/starling/node/membership"
@@ -81,6 +82,8 @@ type Node struct {
 	tlsPort     *tlsport.Port // TLS for the client, admin and Redis ports
 	secrets     secretState
 	lag         lagMeter
+	pauses      pauseMeter
+	agreement   *agreementTracker
 	inbound     *inboundProber
 	outbound    *outboundProber
 	loss        lossDetector
@@ -98,6 +101,8 @@ type Node struct {
 	keyring          atomic.Pointer[keyring]
 	wasEmpty         bool // whether the store had no records when the node was closed
 	sharesName       bool // whether this node will replace a member of the same name
+
+	ignoredSettings atomic.Pointer[[]schema.IgnoredSetting]
 
 	listeners listeners
 	closers   []func() error // functions that Close calls, in reverse order
@@ -134,8 +139,8 @@ func Start(ctx context.Context, cfg Config, log *zap.Logger) (*Node, error) {
 	n.secrets.ordered.Store(&cfg.Secrets)
 	n.running, n.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	for _, step := range []func() error{
-		n.initTLS, n.resolveHosts, n.openListeners, n.openStore, n.checkReplicationFactors, n.openLossDetector, n.loadSecretUse,
-		n.checkRedisMode, n.startGossip, n.connectPeers, n.startServers,
+		n.initTLS, n.resolveHosts, n.openListeners, n.openCheckedStore, n.storeCheckedSettings, n.openLossDetector, n.loadSecretUse,
+		n.startGossip, n.connectPeers, n.startServers,
 	} {
 		if err := step(); err != nil {
 			return nil, errors.Join(err, n.Close())
@@ -275,7 +280,8 @@ func (n *Node) connectPeers() error {
 	n.runner.Connect(n.hub, n.RedisMessages())
 	err := n.Connect(gossipDiscovery{n.gossip}, func(h transport.Handler) (transport.Transport, error) {
 		t, err := transport.NewTCP(transport.Options{
-			Listener: n.listeners.peer, Handler: n.inbound.wrapHandler(h), Secrets: n.currentSecrets, Dial: n.newPeerDialer(),
+			Listener: n.listeners.peer, Handler: n.agreement.wrapHandler(n.inbound.wrapHandler(h)),
+			Secrets: n.currentSecrets, Dial: n.newPeerDialer(),
 			Local: n.localHello, Admit: n.Admit, Resolve: n.resolvePeer, Stream: n.adminStreams.enqueue, Plain: n.cfg.PlainPeers,
 			NoteRelease: n.NoteRelease,
 			Rand:        func() float64 { return float64(randomUint64()>>11) / (1 << 53) },
@@ -287,6 +293,9 @@ func (n *Node) connectPeers() error {
 	if err == nil {
 		n.serving.Go(n.inbound.run)
 		n.serving.Go(n.outbound.run)
+		n.serving.Go(n.agreement.run)
+		n.serving.Go(n.watchFixedSettings)
+		n.serving.Go(func() { n.pauses.run(n.running) })
 		n.serving.Go(n.loss.run)
 		n.serving.Go(n.disconnectDeparted)
 	}

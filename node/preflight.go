@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
+	"slices"
 	"strings"
 	"syscall"
 
@@ -19,8 +21,8 @@ import (
 )
 
 // Preflight checks whether a node could start with the given configuration. It tests the certificate, the
-// ports, the disk and the seeds. It creates no files, and does not appear in the other nodes' membership
-// lists.
+// ports, the disk and the seeds. It creates no data directory, and does not appear in the other nodes' membership
+// lists. If the node has been in a cluster, Preflight opens and closes its store, as a refused start does.
 func Preflight(ctx context.Context, cfg Config, log *zap.Logger) []doctor.Finding {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
@@ -38,7 +40,7 @@ func Preflight(ctx context.Context, cfg Config, log *zap.Logger) []doctor.Findin
 		}
 	}
 	if len(found) == 0 {
-		found = append(n.checkDiskSpace(), n.checkSeeds()...)
+		found = slices.Concat(n.checkDiskSpace(), n.checkSeeds(), n.checkStoredData())
 	}
 	if err := n.Close(); err != nil {
 		found = append(found, cannotStart(err))
@@ -48,6 +50,25 @@ func Preflight(ctx context.Context, cfg Config, log *zap.Logger) []doctor.Findin
 
 func cannotStart(err error) doctor.Finding {
 	return doctor.Finding{Level: doctor.Fail, Row: doctor.NoStart, Text: "the node cannot start: " + err.Error()}
+}
+
+// checkStoredData checks that an existing store opens, and that the settings fit its data.
+func (n *Node) checkStoredData() []doctor.Finding {
+	if _, inCluster, _ := datadir.ReadOwner(n.cfg.Dir); !inCluster { // datadir.Check has reported any error
+		return nil
+	}
+	if !datadir.IsOwnedBy(n.cfg.Dir, os.Geteuid()) { // the node could not read the files that the store creates
+		return []doctor.Finding{{
+			Level: doctor.Warn, Row: doctor.NoStart, Remedy: "run this command as the node's user",
+			Text: "the data in " + n.cfg.Dir + " was not checked, because it belongs to another user",
+		}}
+	}
+	n.cfg.Closed, n.cfg.NoCompression = false, true // the store would keep these settings
+	n.log = zap.NewNop()                            // checkDiskSpace has already logged the warnings about settings
+	if err := n.openCheckedStore(); err != nil {
+		return []doctor.Finding{cannotStart(err)}
+	}
+	return nil
 }
 
 // checkDiskSpace checks whether the disk of the data directory has enough free space.

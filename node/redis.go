@@ -20,7 +20,7 @@ func (n *Node) serveRedis(sizes usageService) {
 	n.redis = resp.New(resp.Options{
 		Settings: n.cfg.Redis, Gate: n.gate, Audit: n.audit, TLS: n.tlsPort, Hub: n.hub, Messages: n.RedisMessages(),
 		Waits: n.waits, Watcher: watchService{n}, Clock: n.Clock(), KV: coordinator.Sampler{Coordinator: n.Coordinator()},
-		Procedures: n.Coordinator(), Scripts: n.RedisScripts(), Roster: n.roster,
+		Procedures: n.Coordinator(), Scripts: n.RedisScripts(), Roster: n.roster, CheckAgreement: n.agreement.checkDatabase,
 		Properties: n.BucketAdmin(), Enter: n.api.Enter, Leave: n.api.Leave, SlowLog: &n.slowLog, HotKeys: &n.hotKeys,
 		MaxValue: n.cfg.MaxValue, Version: Version(), Node: n.cfg.Name, Log: n.log.Named("redis"),
 		CountKeys: sizes.countKeys, ResidentMemory: measureMemory, Tracer: n.Tracer(),

@@ -40,7 +40,7 @@ func (n *Node) checkRedisMode() error {
 	if _, err := n.cfg.Redis.CheckDatabases(n.Buckets()); err != nil {
 		return configError("%w", err)
 	}
-	return n.UpdateMetadata(core.MetadataRedisMode, func([]byte) ([]byte, error) { return []byte(mode), nil })
+	return nil
 }
 
 // explainModeConflict returns how redis-mode contradicts another node or a database, or "" if it does not.
@@ -96,7 +96,7 @@ func (c *rosterCluster) IsHealthy() bool {
 		}
 	}
 	db, err := n.cfg.Redis.CheckDatabases(n.Buckets())
-	return (err == nil || db > 0) && len(inspector{n}.failedChecks()) == 0
+	return (err == nil || db > 0) && n.agreement.checkDatabase(0) == nil && len(inspector{n}.failedChecks()) == 0
 }
 
 // HasMajority applies the rule of the health check "members".

@@ -43,6 +43,7 @@ func (m *repairService) Repairs() schema.RepairState {
 		WithoutHomes: m.cfg.Redis.BucketsWithoutHomes(m.Buckets()), Copies: m.loss.reportCopies(), DefaultN: m.cfg.Defaults.N,
 		UnstableHomes: m.Coordinator().ListUnstableHomes(),
 	}
+	out.Settings = m.reportSettings()
 	var err error
 	if out.Backup, err = m.LastBackup(); err != nil {
 		m.log.Warn("could not load the time of the last backup", zap.Error(err))

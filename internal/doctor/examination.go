@@ -56,7 +56,7 @@ func Examine(s State, now time.Time) []Finding {
 			e.checkNode(n)
 		}
 	}
-	e.checkDefaultN()
+	e.checkConfiguration()
 	e.checkPacketLoss()
 	e.checkRoundTrips()
 	e.checkHomes()
@@ -149,6 +149,7 @@ func (e *examination) checkNode(n schema.Node) {
 	e.checkStore(n, report)
 	if report.Machine != nil { // nil if the node runs an older release
 		e.checkMachine(n.Name, *report.Machine)
+		e.checkPauses(n.Name, *report.Machine)
 	}
 	if off := fromSeconds(n.ClockOffset).Round(time.Second); off != 0 {
 		e.addf(Warn, Clocks, "correct it, and enable NTP", "the clock of %s is %s", n.Name, formatOffset(off))
@@ -156,26 +157,6 @@ func (e *examination) checkNode(n schema.Node) {
 	e.checkSyncState(n, report, reached)
 	e.checkStartConfirmed(n, report)
 	e.checkBacklogs(n.Name, report)
-}
-
-// checkDefaultN reports nodes that disagree about the default replication factor. A read through one of them
-// may miss a write through another.
-func (e *examination) checkDefaultN() {
-	nodes := make(map[int][]string)
-	for _, name := range slices.Sorted(maps.Keys(e.Repairs)) {
-		if n := e.Repairs[name].DefaultN; n != 0 {
-			nodes[n] = append(nodes[n], name)
-		}
-	}
-	if len(nodes) < 2 {
-		return
-	}
-	var settings []string
-	for _, n := range slices.Sorted(maps.Keys(nodes)) {
-		settings = append(settings, fmt.Sprintf("%d on %s", n, strings.Join(nodes[n], ", ")))
-	}
-	e.addf(Warn, OtherDefaultN, "give all nodes the same default-n", "reads may miss writes, because default-n is %s",
-		strings.Join(settings, " and "))
 }
 
 // checkRebalancing reports a topology change that is making no progress.

@@ -102,6 +102,10 @@ const (
 	NotReached       Row = "not-reached"
 	OtherSecret      Row = "other-secret"
 	OtherDefaultN    Row = "other-default-n"
+	SettingsDiffer   Row = "settings-differ"
+	SettingIgnored   Row = "setting-ignored"
+	ZoneMissing      Row = "zone-missing"
+	MixedReleases    Row = "mixed-releases"
 	OpenFiles        Row = "open-files"
 	Memory           Row = "memory"
 	SlowRequests     Row = "slow-requests"
@@ -121,6 +125,7 @@ const (
 // Rows lists all rows in the order of the runbook.
 var Rows = []Row{
 	DataLost, RequestsRefused, RequestsFail, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, NodeLate, DiskLost,
-	NotReached, OtherSecret, OtherDefaultN, OpenFiles, Memory, SlowRequests, RedisConnections, HomeChanges, DiskSlow, CatchingUp, Quarantine,
+	NotReached, OtherSecret, OtherDefaultN, SettingsDiffer, SettingIgnored, ZoneMissing, MixedReleases,
+	OpenFiles, Memory, SlowRequests, RedisConnections, HomeChanges, DiskSlow, CatchingUp, Quarantine,
 	Clocks, Hints, ReplicasDiffer, DeletesWait, Backup, Siblings,
 }

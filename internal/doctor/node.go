@@ -24,9 +24,9 @@ func (e *examination) checkStore(n schema.Node, report schema.RepairState) {
 	switch n.Store {
 	case "full":
 		text := n.Name + " refuses writes: its disk is full"
-		if m := report.Machine; m != nil {
+		if m := report.Machine; m != nil && m.DiskFree < max(m.DiskMinimum, m.DiskResume) {
 			text = fmt.Sprintf("%s refuses writes: %s are free on its disk, and it needs %s",
-				n.Name, humanize.Bytes(m.DiskFree), humanize.Bytes(m.DiskMinimum))
+				n.Name, humanize.Bytes(m.DiskFree), humanize.Bytes(max(m.DiskMinimum, m.DiskResume)))
 		}
 		e.addf(Fail, DiskFull, MoreSpace, "%s", text)
 	case "failed":
@@ -52,7 +52,7 @@ func (e *examination) checkMachine(name string, m schema.Machine) {
 		e.addf(Warn, OpenFiles, moreFiles, "%s may open %s files, and needs %s",
 			name, humanize.Comma(int64(m.OpenFiles)), humanize.Comma(int64(m.FilesNeeded)))
 	}
-	if m.DiskFree >= m.DiskMinimum && m.DiskFree < LowSpaceFactor*m.DiskMinimum {
+	if n, _ := e.findNode(name); n.Store != "full" && m.DiskFree >= m.DiskMinimum && m.DiskFree < LowSpaceFactor*m.DiskMinimum {
 		e.addf(Warn, DiskFull, MoreSpace, "the disk of %s is nearly full: %s are free, and below %s it refuses writes",
 			name, humanize.Bytes(m.DiskFree), humanize.Bytes(m.DiskMinimum))
 	}

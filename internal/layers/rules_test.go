@@ -66,6 +66,7 @@ var layers = []layer{
 	{path: "internal/session", rank: 40},
 	{path: "internal/recovery", rank: 40},
 	{path: "internal/bucket/smalln", rank: 35, pure: true},
+	{path: "internal/setting", rank: 35, pure: true},
 	{path: "internal/reap/pledge", rank: 35, pure: true},
 	{path: "internal/reap", rank: 40},
 	{path: "internal/rebalance", rank: 40},

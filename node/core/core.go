@@ -97,6 +97,8 @@ type Options struct {
 	// Waits tracks the Redis clients that are blocked in commands such as BLPOP. It is nil if the node has no
 	// such clients.
 	Waits Waits
+	// CheckDefaultN returns an error while requests must not use Defaults.N. It must not block, and may be nil.
+	CheckDefaultN func() error
 	// RedisStatus serves [Core.ExchangeRedisStatus]. It must not block, and may be nil.
 	RedisStatus func(from kv.NodeID, status []byte) ([]byte, error)
 	// Tracer records this node's parts of traces, and Connect attaches it to the cluster. It may be nil only on all nodes.
@@ -330,7 +332,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		RequireItems: c.allowItems, RoundTrip: c.client.RoundTrip, HomePreference: c.findHomePreference, Matcher: c.client,
 		OnResume: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
 		Log: c.world.Log.Named("coordinator"), Sessions: sessionAdapter{c}, HasPledged: c.hasPledged, OldestRelease: c.OldestRelease,
-		SmallN: c.smallN, CountLocalKeys: c.replica.CountKeys,
+		SmallN: c.smallN, CountLocalKeys: c.replica.CountKeys, CheckDefaultN: c.opts.CheckDefaultN,
 	}, atomicbatch.Runner{Next: c.opts.Runner})
 	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
 	c.initRepairs()

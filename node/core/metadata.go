@@ -28,6 +28,7 @@ const (
 	MetadataCopies        = "copies"
 	MetadataFactors       = "factors"
 	MetadataRedisMode     = "redis-mode"
+	MetadataApplied       = "applied-settings"
 )
 
 // metadataStore keeps metadata in the node's store, where updates are serialized with record writes. It

@@ -40,12 +40,31 @@ func (s Settings) DatabaseBuckets(t bucket.Table) []string {
 	return names
 }
 
+// ListNamedBuckets returns the buckets that the operator has named, or nil if the databases use the default buckets.
+func (s Settings) ListNamedBuckets() []string {
+	if s.grouped {
+		return nil
+	}
+	return s.Buckets
+}
+
+// checkDatabase returns an error if this node must not use a database, because its settings differ from those of the others.
+func (s *Server) checkDatabase(db int) error {
+	if s.CheckAgreement == nil {
+		return nil
+	}
+	return s.CheckAgreement(db)
+}
+
 // ensureDatabase creates the bucket of the client's database if it is missing. Without the bucket's settings,
 // commands would not resolve conflicts by last write wins. After a temporary failure it returns the error
 // instead of creating a simpler bucket, because linearizability and atomic multi-key changes are chosen at
 // creation.
 func (c *client) ensureDatabase(ctx context.Context) error {
 	s := c.server
+	if err := s.checkDatabase(c.db); err != nil {
+		return err
+	}
 	if exists, err := s.checkBucket(c.bucket); exists {
 		return err
 	}
@@ -174,6 +193,11 @@ func handleFlushDB(c *command.Call) error {
 }
 
 func handleFlushAll(c *call) error {
+	for db := range c.server.Buckets {
+		if err := c.server.checkDatabase(db); err != nil {
+			return err
+		}
+	}
 	return c.flushBuckets(c.server.DatabaseBuckets(c.server.Properties.Table())...)
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/hotkeys"
+	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/internal/slowlog"
 	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
@@ -56,7 +57,7 @@ type Settings struct {
 }
 
 // defaultDatabases is the number of databases if the operator names no buckets.
-const defaultDatabases = 16
+const defaultDatabases = setting.DefaultDatabases
 
 // WithDefaults fills in missing settings, using the cluster's defaults where needed, and validates the
 // result.
@@ -133,6 +134,8 @@ type Options struct {
 	KV         Cluster
 	Clock      *kv.Clock // sets and checks the expiry of keys
 	Properties Buckets
+	// CheckAgreement returns an error while other nodes may keep a database elsewhere. It must not block, and may be nil.
+	CheckAgreement func(db int) error
 	// Roster is required only with a mode.
 	Roster *roster.Tracker
 	// SlowLog, HotKeys and Tracer are shared with the node's HTTP server. If they are nil, the server creates its own.

@@ -73,7 +73,7 @@ func (c *client) canPipeline() bool {
 
 // concurrentPrefix returns how many of the next n commands can run concurrently.
 func (c *client) concurrentPrefix(n int, argsAt func(i int) [][]byte) int {
-	if n < 2 {
+	if n < 2 || c.server.checkDatabase(c.db) != nil {
 		return 0
 	}
 	// If the database's bucket is missing, the first command must run alone. It creates the bucket and may

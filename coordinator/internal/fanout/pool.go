@@ -57,6 +57,8 @@ type Config struct {
 	// RequireItems returns nil if this node is ready for items (the entries of sets, hashes and sorted sets),
 	// and otherwise an error that names the remedy.
 	RequireItems func(context.Context) error
+	// CheckDefaultN returns an error while other nodes contradict Defaults.N. It must not block, and may be nil.
+	CheckDefaultN func() error
 	// RoundTrip returns the network's round-trip time to a node, and must not block. If it is nil, all nodes are nearby.
 	RoundTrip func(kv.NodeID) time.Duration
 	// OldestRelease returns the oldest release in the cluster, and must not block. If it is nil, all nodes run this one.

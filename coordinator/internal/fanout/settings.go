@@ -116,8 +116,8 @@ func (p *Pool) ResolveOptions(key kv.Key, o message.Options) (message.Options, e
 	if err != nil {
 		return o, err
 	}
-	if o.Sloppy && b.ReplicasOnly {
-		return o, message.BadRequest("sloppy=true is not allowed: bucket %s has replicas_only=true: omit sloppy", key.Bucket)
+	if err := p.checkPlacement(key.Bucket, &b, &o); err != nil {
+		return o, err
 	}
 	if o = p.ResolveN(&b, o); o.N < 1 || o.N > kv.MaxN {
 		return o, message.BadRequest("n=%d: use 1 to %d replicas", o.N, kv.MaxN)
@@ -138,6 +138,17 @@ func (p *Pool) ResolveOptions(key kv.Key, o message.Options) (message.Options, e
 		return o, message.BadRequest("timeout=%v: use more than 0 and at most %v", o.Timeout, message.MaxTimeout)
 	}
 	return o, p.checkSession(&o)
+}
+
+// checkPlacement refuses a request that would use other nodes than the rest of the cluster expects for its bucket.
+func (p *Pool) checkPlacement(name string, b *bucket.Entry, o *message.Options) error {
+	if o.Sloppy && b.ReplicasOnly {
+		return message.BadRequest("sloppy=true is not allowed: bucket %s has replicas_only=true: omit sloppy", name)
+	}
+	if o.N == 0 && b.N == 0 && p.CheckDefaultN != nil {
+		return p.CheckDefaultN()
+	}
+	return nil
 }
 
 // bindZone turns local_quorum into "a quorum in this node's zone". The request then keeps its meaning if it

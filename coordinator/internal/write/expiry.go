@@ -31,7 +31,7 @@ func (in *Request) mayRestartTTL(now time.Time) bool {
 
 // searchForRenewal makes q, the read that precedes the write, ask all replicas, and count the key's items.
 func (wr *Writer) searchForRenewal(ctx context.Context, in *Request, q *read.Request) error {
-	defaults, err := wr.pool.ResolveOptions(in.Key, message.Options{})
+	defaults, err := wr.pool.ResolveOptions(in.Key, message.Options{N: in.N})
 	if err != nil {
 		return err
 	}

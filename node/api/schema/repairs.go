@@ -40,6 +40,8 @@ type RepairState struct {
 	WithoutHomes map[string]string `json:"databases_without_homes,omitempty"`
 	// DefaultN is the node's default replication factor. It is absent on nodes of release 0.3.
 	DefaultN int `json:"default_n,omitempty"`
+	// Settings is absent before release 0.6.
+	Settings Settings `json:"settings,omitzero"`
 	// UnstableHomes lists the partitions that the node took over from another home (leader) at least four times in the last
 	// five minutes.
 	UnstableHomes []int `json:"unstable_homes,omitempty"`
@@ -103,6 +105,11 @@ type Machine struct {
 	// DiskFree is the free disk space. Below DiskMinimum, the node refuses writes.
 	DiskFree    uint64 `json:"disk_free_bytes"`
 	DiskMinimum uint64 `json:"disk_least_bytes"`
+	// DiskResume is the free space at which a full node accepts writes again. It is absent before release 0.6.
+	DiskResume uint64 `json:"disk_resume_bytes,omitempty"`
+	// Pauses counts how often the process did not run for 100 ms or more in the last five minutes. Paused is the total time.
+	Pauses int     `json:"pauses,omitempty"`
+	Paused float64 `json:"paused_seconds,omitempty"`
 	// Resources is absent on nodes of release 0.3.
 	Resources *Resources `json:"resources,omitempty"`
 	// Quotas lists the buckets that have a quota.

@@ -21,3 +21,6 @@ func DiskUsed(string) uint64 { return 0 }
 func checkAccess(string) error { return errNeedsUnix }
 
 func tryLock(*os.File) error { return errNeedsUnix }
+
+// IsOwnedBy reports false, because this system has no numeric user IDs.
+func IsOwnedBy(string, int) bool { return false }

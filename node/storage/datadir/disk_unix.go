@@ -51,3 +51,10 @@ func tryLock(f *os.File) error {
 	}
 	return err
 }
+
+// IsOwnedBy reports whether the files of a data directory belong to a user. It looks at the marker, because the directory
+// itself may be a mount point that belongs to root.
+func IsOwnedBy(path string, uid int) bool {
+	var stat unix.Stat_t
+	return unix.Stat(filepath.Join(path, markerName), &stat) == nil && int(stat.Uid) == uid
+}

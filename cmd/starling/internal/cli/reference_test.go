@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/servecmd"
 	"github.com/starling-kv/starling/internal/docstest"
+	"github.com/starling-kv/starling/internal/setting"
 )
 
 // parseModel returns the tree of all commands. The pages are built from it and not from the output of --help, which
@@ -59,13 +60,14 @@ func TestConfigurationReference(t *testing.T) {
 			if f.IsBool() {
 				value = cmp.Or(value, docstest.Code("false"))
 			}
-			rows = append(rows, []string{key, docstest.Code("--"+f.Name) + "<br>" + docstest.Code(f.Envs...), value, meaning})
+			scope := string(setting.Find(f.Name).Scope)
+			rows = append(rows, []string{key, docstest.Code("--"+f.Name) + "<br>" + docstest.Code(f.Envs...), value, scope, meaning})
 		}
 		if group.Key == "" {
 			t.Errorf("serve --%s belongs to no group", group.members[0].Name)
 		}
 		fmt.Fprintf(&page, "## %s\n\n%s%s", group.heading(), formatHelp(group.Description),
-			docstest.Table([]string{"File key", "Flag and variable", "Default", "Meaning"}, rows))
+			docstest.Table([]string{"File key", "Flag and variable", "Default", "Scope", "Meaning"}, rows))
 	}
 	docstest.Check(t, "../../../../docs/configuration.md", page.String(), *update)
 }

@@ -52,20 +52,20 @@ func BindVariables(k *kong.Kong) error {
 }
 
 // openConfig reads a TOML file whose keys are flag names, and returns it as a source of flag values.
-func openConfig(path string, flags []*kong.Flag) (kong.Resolver, error) {
+func openConfig(path string, flags []*kong.Flag) (fileResolver, error) {
 	text, err := os.ReadFile(path)
 	if err != nil {
-		return nil, fmt.Errorf("--%s: %w", configFlag, err)
+		return fileResolver{}, fmt.Errorf("--%s: %w", configFlag, err)
 	}
 	if bytes.IndexByte(text, 0) >= 0 {
-		return nil, fmt.Errorf("%s is not UTF-8 text, and may be UTF-16: save it as UTF-8", path)
+		return fileResolver{}, fmt.Errorf("%s is not UTF-8 text, and may be UTF-16: save it as UTF-8", path)
 	}
 	if !bytes.Contains(text, []byte("\n")) {
 		text = bytes.ReplaceAll(text, []byte("\r"), []byte("\n")) // some editors end lines with a bare carriage return
 	}
 	values, err := readKeys(text, flags)
 	if err != nil {
-		return nil, fmt.Errorf("%s: %s%s", path, escapeUnprintable(err.Error()), describeInvisibleCharacter(text))
+		return fileResolver{}, fmt.Errorf("%s: %s%s", path, escapeUnprintable(err.Error()), describeInvisibleCharacter(text))
 	}
 	return fileResolver{path, values}, nil
 }
@@ -148,10 +148,8 @@ func (fileResolver) Validate(*kong.Application) error { return nil }
 // Resolve returns the file's value for a flag in command-line syntax. It returns nil if the file has none or
 // an environment variable overrides it.
 func (r fileResolver) Resolve(_ *kong.Context, _ *kong.Path, flag *kong.Flag) (any, error) {
-	for _, name := range flag.Envs {
-		if _, ok := os.LookupEnv(name); ok {
-			return nil, nil //nolint:nilnil // nil tells kong that the file has no value
-		}
+	if hasVariable(flag) {
+		return nil, nil //nolint:nilnil // nil tells kong that the file has no value
 	}
 	value, given := r.values[flag.Name]
 	if !given {

@@ -3,7 +3,7 @@ package servecmd
 import "time"
 
 // The types in this file hold the settings of a node. Each type is one section of serve --help and of docs/configuration.md.
-// A help text ends in "Default: ..." if the default is not a constant.
+// A help text ends in "Default: ..." if the default is not a constant. Each setting declares its scope in internal/setting.
 
 type nodeFlags struct {
 	Config string `name:"config" type:"path" placeholder:"FILE" help:"TOML file with any of the other settings."`

@@ -50,6 +50,7 @@ type ServeCmd struct {
 
 	hasIdentity      bool // whether the user gave a name, a directory, seeds or a secret
 	unknownVariables []unknownVariable
+	file             loadedFile
 }
 
 // The non-default values of --durability, --join and --access.
@@ -76,7 +77,7 @@ Examples:
 }
 
 // BeforeResolve is a kong hook that adds the configuration file, if there is one, as a source of flag values.
-func (*ServeCmd) BeforeResolve(k *kong.Context) error {
+func (c *ServeCmd) BeforeResolve(k *kong.Context) error {
 	for _, f := range k.Flags() {
 		if f.Name != configFlag {
 			continue
@@ -87,6 +88,7 @@ func (*ServeCmd) BeforeResolve(k *kong.Context) error {
 				return err
 			}
 			k.AddResolver(r)
+			c.file = newLoadedFile(r, k)
 		}
 	}
 	return nil
@@ -103,6 +105,7 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 	for _, s := range c.unknownVariables {
 		log.Warn(s.String())
 	}
+	c.file.warnOfOverrides(log)
 	memory, err := c.planMemory(env.Getenv, readHostMemory())
 	if err != nil {
 		return err
@@ -121,6 +124,7 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 	ctx, release := base.IgnoreServerSignals(ctx, func() {
 		log.Info("ignoring SIGHUP: the secret, certificate and key files are reloaded whenever they change, " +
 			"and other settings need a restart")
+		c.file.warnOfEdits(log, c.Name)
 	})
 	defer release()
 	ctx, stopDelay := delayShutdown(ctx, c.ShutdownDelay, log)

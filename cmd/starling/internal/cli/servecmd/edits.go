@@ -1,0 +1,73 @@
+package servecmd
+
+import (
+	"os"
+	"reflect"
+	"slices"
+
+	"github.com/alecthomas/kong"
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/internal/setting"
+)
+
+// loadedFile is the configuration file as the node read it at its start. It is zero if there is no file.
+type loadedFile struct {
+	fileResolver
+
+	flags      []*kong.Flag
+	overridden map[string]bool // the settings that a flag or a variable gives
+}
+
+// newLoadedFile must be called before kong adds the file's values to k.
+func newLoadedFile(r fileResolver, k *kong.Context) loadedFile {
+	file := loadedFile{fileResolver: r, flags: k.Selected().Flags, overridden: make(map[string]bool)}
+	for _, f := range file.flags {
+		file.overridden[f.Name] = hasVariable(f) || slices.ContainsFunc(k.Path, func(p *kong.Path) bool { return p.Flag == f })
+	}
+	return file
+}
+
+// hasVariable reports whether the environment sets a flag.
+func hasVariable(f *kong.Flag) bool {
+	return slices.ContainsFunc(f.Envs, func(name string) bool { _, ok := os.LookupEnv(name); return ok })
+}
+
+const overriddenRemedy = "a flag or an environment variable overrides it"
+
+// warnOfOverrides logs each key of the file that has no effect.
+func (f loadedFile) warnOfOverrides(log *zap.Logger) {
+	for _, d := range setting.All {
+		if _, given := f.values[d.Name]; given && f.overridden[d.Name] {
+			log.Warn("ignoring "+d.Name+" in the configuration file: "+overriddenRemedy, doctor.SettingIgnored.Field())
+		}
+	}
+}
+
+// warnOfEdits reads the file again, and logs each setting that has changed since the start, with the way to apply it.
+func (f loadedFile) warnOfEdits(log *zap.Logger, node string) {
+	if f.path == "" {
+		return
+	}
+	edited, err := openConfig(f.path, f.flags)
+	if err != nil {
+		log.Warn("the configuration file is invalid: correct it before the next start", zap.Error(err), doctor.NoStart.Field())
+		return
+	}
+	for _, d := range setting.All {
+		if reflect.DeepEqual(f.values[d.Name], edited.values[d.Name]) {
+			continue
+		}
+		remedy := "restart the node to apply it"
+		switch {
+		case f.overridden[d.Name]:
+			remedy = overriddenRemedy
+		case d.Scope == setting.Shared:
+			remedy = "make the same edit on all nodes, and restart them one at a time"
+		case d.Scope == setting.Fixed:
+			remedy = "a restart does not apply it either: " + d.SuggestRemedy(node, "VALUE")
+		}
+		log.Warn("ignoring the edit of "+d.Name+": "+remedy, doctor.SettingIgnored.Field())
+	}
+}

@@ -1,0 +1,102 @@
+package doctor
+
+import (
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/starling-kv/starling/internal/setting"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// checkConfiguration reports nodes whose settings, zones or releases do not fit together.
+func (e *examination) checkConfiguration() {
+	e.checkSharedSettings()
+	for _, name := range slices.Sorted(maps.Keys(e.Repairs)) {
+		report := e.Repairs[name].Settings
+		for _, reason := range report.Refusals {
+			e.addf(Fail, SettingsDiffer, "give all nodes the same settings", "%s refuses some requests (%s)", name, reason)
+		}
+		for _, s := range report.Ignored {
+			e.addf(Warn, SettingIgnored, setting.Find(s.Name).SuggestRemedy(name, s.Configured),
+				"%s ignores its setting %s, which is %s in its configuration, but %s in the cluster",
+				name, s.Name, setting.FormatValue(s.Configured), setting.FormatValue(s.Actual))
+		}
+	}
+	e.checkZones()
+	e.checkUpgrade()
+}
+
+// checkSharedSettings reports each shared setting on which nodes disagree, unless the setting that supplies its default
+// differs too.
+func (e *examination) checkSharedSettings() {
+	for _, d := range setting.All {
+		nodes := e.groupBySetting(d.Name)
+		if d.Scope != setting.Shared || len(nodes) < 2 || len(e.groupBySetting(d.DefaultsTo)) > 1 {
+			continue
+		}
+		row := Row("other-" + d.Name) // a setting may have a row of its own
+		if !slices.Contains(Rows, row) {
+			row = SettingsDiffer
+		}
+		e.addf(Warn, row, "give all nodes the same "+d.Name, "%s, because %s is %s", d.Risk, d.Name, describeGroups(nodes))
+	}
+}
+
+// groupBySetting returns the names of the nodes that report a setting, by its value.
+func (e *examination) groupBySetting(name string) map[string][]string {
+	nodes := make(map[string][]string)
+	for _, node := range slices.Sorted(maps.Keys(e.Repairs)) {
+		if value, ok := readSharedSettings(e.Repairs[node])[name]; ok {
+			nodes[value] = append(nodes[value], node)
+		}
+	}
+	return nodes
+}
+
+// readSharedSettings returns a node's shared settings. Releases before 0.6 report only default-n.
+func readSharedSettings(report schema.RepairState) setting.Values {
+	if report.Settings.Shared == nil && report.DefaultN != 0 {
+		return setting.Values{"default-n": strconv.Itoa(report.DefaultN)}
+	}
+	return report.Settings.Shared
+}
+
+// describeGroups returns a text such as "1 on n2 and 3 on n1, n3".
+func describeGroups(nodes map[string][]string) string {
+	parts := make([]string, 0, len(nodes))
+	for _, value := range slices.Sorted(maps.Keys(nodes)) {
+		parts = append(parts, setting.FormatValue(value)+" on "+strings.Join(nodes[value], ", "))
+	}
+	return strings.Join(parts, " and ")
+}
+
+// checkZones reports members without a zone in a cluster that uses zones. They count as a zone of their own, so they share
+// keys with the other nodes of their real zone.
+func (e *examination) checkZones() {
+	storesData := func(n schema.Node) bool { return n.Member && !n.Gone && n.Weight > 0 }
+	if !slices.ContainsFunc(e.Nodes, func(n schema.Node) bool { return storesData(n) && n.Zone != "" }) {
+		return
+	}
+	for _, n := range e.Nodes {
+		if storesData(n) && n.Zone == "" {
+			e.addf(Warn, ZoneMissing, "starling cluster set "+n.Name+" --zone=NAME",
+				"%s has no zone although other members do, so one zone may hold most replicas of a key", n.Name)
+		}
+	}
+}
+
+// checkUpgrade reports nodes of different releases. A member that is down counts too, because it holds back new features.
+func (e *examination) checkUpgrade() {
+	nodes := make(map[string][]string)
+	for _, n := range e.Nodes {
+		if n.Release != "" && !n.Gone {
+			nodes[n.Release] = append(nodes[n.Release], n.Name)
+		}
+	}
+	if len(nodes) > 1 {
+		e.addf(Warn, MixedReleases, "run the same release on all nodes",
+			"an upgrade is unfinished, so new features are off (the release is %s)", describeGroups(nodes))
+	}
+}

@@ -1,0 +1,100 @@
+// Package setting declares the scope of every setting of a node, and decides what follows if nodes disagree about a setting
+// or an edit has no effect. The configuration reference, the doctor and the node's warnings all derive from [All].
+package setting
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+)
+
+// Scope says where a setting's value applies.
+type Scope string
+
+// The scopes, as the configuration reference shows them.
+const (
+	Local  Scope = "local"  // nodes may differ
+	Shared Scope = "shared" // all nodes must agree, except during a rolling change
+	Fixed  Scope = "fixed"  // used only when the cluster is created or the node joins it
+)
+
+// Declaration describes one setting.
+type Declaration struct {
+	Name  string
+	Scope Scope
+	// Risk says what can go wrong while nodes disagree about a shared setting.
+	Risk string
+	// DefaultsTo names the setting from which a shared setting takes its default.
+	DefaultsTo string
+	// Command changes a fixed setting in a running cluster, if that is possible. It may contain NODE and VALUE.
+	Command string
+}
+
+const (
+	missedWrites = "reads may miss writes"
+	lostWrites   = "a power failure may lose the writes through some nodes"
+)
+
+// All lists every setting of starling serve.
+var All = append([]Declaration{
+	{Name: "default-n", Scope: Shared, Risk: missedWrites},
+	{Name: "default-r", Scope: Shared, Risk: missedWrites},
+	{Name: "default-w", Scope: Shared, Risk: missedWrites},
+	{Name: "durability", Scope: Shared, Risk: lostWrites},
+	{Name: "max-value", Scope: Shared, Risk: "only some nodes accept large values"},
+	{Name: "reap-after", Scope: Shared, Risk: "change feed clients may have to start over early"},
+	{Name: "redis-mode", Scope: Shared, Risk: "Redis clients cannot fail over to every node"},
+	{Name: "redis-buckets", Scope: Shared, Risk: "Redis clients may not find their keys on every node"},
+	{Name: "redis-sentinel-name", Scope: Shared, Risk: "Sentinel clients cannot use every node"},
+	{Name: "redis-n", Scope: Shared, Risk: missedWrites, DefaultsTo: "default-n"},
+	{Name: "redis-r", Scope: Shared, Risk: missedWrites, DefaultsTo: "default-r"},
+	{Name: "redis-w", Scope: Shared, Risk: missedWrites, DefaultsTo: "default-w"},
+	{Name: "redis-durability", Scope: Shared, Risk: lostWrites, DefaultsTo: "durability"},
+
+	{Name: "name", Scope: Fixed},
+	{Name: "bootstrap", Scope: Fixed},
+	{Name: "expect", Scope: Fixed},
+	{Name: "partitions", Scope: Fixed},
+	{Name: "zone", Scope: Fixed, Command: "starling cluster set NODE --zone=VALUE"},
+	{Name: "weight", Scope: Fixed, Command: "starling cluster set NODE --weight=VALUE"},
+	{Name: "access", Scope: Fixed, Command: "starling access open or starling access close"},
+}, declareLocal(
+	"config", "dir", "shutdown-delay",
+	"listen", "admin", "peer", "gossip", "advertise-host", "advertise-ports",
+	"seeds", "join", "rejoin-empty",
+	"secret-file", "tls-cert", "tls-key", "allowed-hosts", "cors-origins",
+	"timeout", "redis", "redis-connections", "redis-memory",
+	"memory-limit", "record-cache", "min-free", "max-connections", "compression",
+	"exchange-every", "scrub-every", "reap-every",
+	"log-level", "log-format", "slowlog-threshold", "trace-export-rate",
+)...)
+
+func declareLocal(names ...string) []Declaration {
+	all := make([]Declaration, len(names))
+	for i, name := range names {
+		all[i] = Declaration{Name: name, Scope: Local}
+	}
+	return all
+}
+
+// Find returns the declaration of a setting. Its scope is empty if the name is unknown.
+func Find(name string) Declaration {
+	if i := slices.IndexFunc(All, func(d Declaration) bool { return d.Name == name }); i >= 0 {
+		return All[i]
+	}
+	return Declaration{Name: name}
+}
+
+// SuggestRemedy tells the operator what to do about an edit that gave a fixed setting of a node a new value.
+func (d Declaration) SuggestRemedy(node, value string) string {
+	if d.Command == "" {
+		return "restore the setting, which cannot change in an existing cluster"
+	}
+	return "restore the setting, or run " + strings.NewReplacer("NODE", node, "VALUE", value).Replace(d.Command)
+}
+
+// Values holds settings by name. A setting that does not apply is absent, as are the Redis settings without a Redis port.
+type Values map[string]string
+
+// FormatValue returns a value as messages show it.
+func FormatValue(value string) string { return cmp.Or(value, "unset") }

@@ -1,0 +1,189 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"go.uber.org/zap"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/internal/release"
+	"github.com/starling-kv/starling/internal/setting"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/membership"
+	"github.com/starling-kv/starling/node/transport"
+	"github.com/starling-kv/starling/ring"
+)
+
+// methodSettings is the transport method with which two nodes exchange their shared settings, as JSON objects.
+const methodSettings transport.Method = 131
+
+const (
+	settingsInterval      = time.Second
+	settingsStartInterval = 25 * time.Millisecond // applies until the first comparison, for which readiness waits
+	settingsTimeout       = time.Second
+)
+
+// agreementTracker compares the node's shared settings with those of the members, and refuses the requests that a
+// disagreement makes unsafe. Settings change only with a restart, so two processes need only one exchange.
+type agreementTracker struct {
+	node *Node
+	own  setting.Values
+
+	compared atomic.Bool // whether the starting node has asked enough members
+	refusals atomic.Pointer[setting.Refusals]
+
+	mu    sync.Mutex
+	peers map[kv.NodeID]peerSettings // includes members that are down, so that a restart does not shift the majority
+}
+
+type peerSettings struct {
+	values setting.Values // nil if the peer's release does not send them
+	start  uint64         // the peer's number of starts when this node asked it, or 0 if the peer sent them unasked
+}
+
+func newAgreementTracker(n *Node) *agreementTracker {
+	a := &agreementTracker{node: n, own: n.cfg.listSharedSettings(), peers: make(map[kv.NodeID]peerSettings)}
+	a.refusals.Store(new(setting.Refusals))
+	return a
+}
+
+// run keeps the refusals current until the node closes. They also depend on the members and the buckets.
+func (a *agreementTracker) run() {
+	n := a.node
+	var logged []string
+	for wait := time.Duration(0); deadline.Sleep(n.running, wait) == nil; {
+		isAdmitted := n.IsAdmitted() // if so, the exchange below finds connections to enough members
+		wait = settingsStartInterval
+		if n.Views().Current().Newest() == nil {
+			continue
+		}
+		a.exchangeWithMembers()
+		if knowsMajority := a.updateRefusals(); knowsMajority || isAdmitted || a.compared.Load() {
+			a.compared.Store(true)
+			wait = settingsInterval
+		}
+		reasons := a.refusals.Load().List()
+		if len(reasons) > 0 && !slices.Equal(reasons, logged) {
+			n.log.Error("refusing some requests: give all nodes the same settings", zap.Strings("why", reasons), doctor.SettingsDiffer.Field())
+		}
+		logged = reasons
+	}
+}
+
+// exchangeWithMembers exchanges settings with each reachable member that has started since it was last asked.
+func (a *agreementTracker) exchangeWithMembers() {
+	n := a.node
+	view := n.PendingLayouts().PendingView()
+	var calls errgroup.Group
+	calls.SetLimit(maxConcurrentDials)
+	for _, p := range n.gossip.Peers() {
+		a.mu.Lock()
+		known, ok := a.peers[p.ID]
+		a.mu.Unlock()
+		isCurrent, isReachable := ok && known.start == p.Start, p.State == membership.Alive || n.tcp.Connected(p.ID)
+		if _, isMember := view.Member(p.ID); isMember && !isCurrent && p.ID != n.ID() && isReachable {
+			calls.Go(func() error { return a.exchangeWith(p) })
+		}
+	}
+	_ = calls.Wait() // the next round repeats a failed exchange
+}
+
+func (a *agreementTracker) exchangeWith(p membership.Peer) error {
+	n := a.node
+	ctx, cancel := n.WithTimeoutFor(n.running, p.ID, settingsTimeout)
+	defer cancel()
+	if err := n.tcp.Reachable(ctx, p.ID); err != nil { // the handshake reveals the peer's release
+		return err
+	}
+	var values setting.Values
+	if n.ReleaseOf(p.ID) >= release.V06 { // not OldestRelease: the upgraded nodes of a mixed cluster compare their settings too
+		reply, err := n.tcp.Call(ctx, p.ID, methodSettings, encodeSettings(a.own))
+		if err != nil {
+			return err
+		}
+		if err := json.Unmarshal(reply, &values); err != nil {
+			return err
+		}
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.peers[p.ID] = peerSettings{values, p.Start}
+	return nil
+}
+
+// wrapHandler returns a transport handler that serves methodSettings, and passes all other requests to next.
+func (a *agreementTracker) wrapHandler(next transport.Handler) transport.Handler {
+	return transport.HandlerFunc(func(ctx context.Context, req *transport.Request) {
+		if req.Method != methodSettings {
+			next.Handle(ctx, req)
+			return
+		}
+		var values setting.Values
+		if err := json.Unmarshal(req.Body, &values); err != nil {
+			req.Refuse(err.Error())
+			return
+		}
+		a.mu.Lock()
+		a.peers[req.From.ID] = peerSettings{values, a.peers[req.From.ID].start}
+		a.mu.Unlock()
+		a.updateRefusals() // a node that has just lost its majority must stop serving before the sender begins
+		req.Reply(encodeSettings(a.own))
+	})
+}
+
+// updateRefusals decides which requests to refuse, and reports whether most members have replied.
+func (a *agreementTracker) updateRefusals() (knowsMajority bool) {
+	n := a.node
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	view := n.PendingLayouts().PendingView()
+	a.peers[n.ID()] = peerSettings{values: a.own}
+	maps.DeleteFunc(a.peers, func(id kv.NodeID, _ peerSettings) bool { _, isMember := view.Member(id); return !isMember })
+	var voters []setting.Member
+	for _, m := range slices.SortedFunc(slices.Values(view.Members()), func(x, y ring.Member) int { return cmp.Compare(x.ID, y.ID) }) {
+		if !m.IsPlaceholder() && !n.PendingLayouts().IsGone(m.ID) {
+			voters = append(voters, setting.Member{Name: m.Name, Values: a.peers[m.ID].values})
+		}
+	}
+	refusals := setting.DecideRefusals(a.own, voters, n.Buckets())
+	a.refusals.Store(&refusals)
+	return 2*len(a.peers) > len(voters)
+}
+
+var errNotCompared = &kv.Error{
+	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
+	Message: "this node is starting, and has not reached enough members yet: try again, or see /readyz?verbose",
+}
+
+// checkDatabase returns an error unless the node may use the data of a Redis database.
+func (a *agreementTracker) checkDatabase(db int) error {
+	if !a.compared.Load() {
+		return errNotCompared
+	}
+	return newDisagreementError(a.refusals.Load().Databases[db])
+}
+
+// checkDefaultN returns an error unless a request may take its replication factor from the node's default.
+func (a *agreementTracker) checkDefaultN() error {
+	return newDisagreementError(a.refusals.Load().DefaultN)
+}
+
+// newDisagreementError returns nil if the reason is empty.
+func newDisagreementError(reason string) error {
+	if reason == "" {
+		return nil
+	}
+	return &kv.Error{
+		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
+		Message: reason + ": use another node until all have the same settings, and see starling doctor",
+	}
+}

@@ -1,0 +1,57 @@
+package node
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/doctor"
+)
+
+const (
+	pauseSampleInterval = 200 * time.Millisecond
+	minPause            = 100 * time.Millisecond // a timer that fires this late reveals a pause
+)
+
+// pauseMeter records when the process did not run, for example because it was suspended or swapped out. Such a node replies
+// normally between its pauses, so neither gossip nor a health check notices them. The lagMeter cannot either, because it
+// sleeps on an idle node.
+type pauseMeter struct {
+	mu     sync.Mutex
+	recent []processPause // within doctor.PauseWindow
+}
+
+type processPause struct {
+	end    time.Time
+	length time.Duration
+}
+
+// run takes samples until ctx is done.
+func (m *pauseMeter) run(ctx context.Context) {
+	for last := time.Now(); deadline.Sleep(ctx, pauseSampleInterval) == nil; {
+		now := time.Now()
+		m.addSample(now, now.Sub(last)-pauseSampleInterval)
+		last = now
+	}
+}
+
+func (m *pauseMeter) addSample(now time.Time, late time.Duration) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.recent = slices.DeleteFunc(m.recent, func(p processPause) bool { return now.Sub(p.end) > doctor.PauseWindow })
+	if late >= minPause {
+		m.recent = append(m.recent, processPause{now, late})
+	}
+}
+
+// sumRecent returns the number of recent pauses and a lower bound of their total length.
+func (m *pauseMeter) sumRecent() (count int, seconds float64) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, p := range m.recent {
+		seconds += p.length.Seconds()
+	}
+	return len(m.recent), seconds
+}
