@@ -19,6 +19,12 @@ type Grant struct {
 	Prefix string
 	TTL    time.Duration // at most an hour; the default is 15 minutes
 	Rate   uint32        // requests per second at each node; the parent's limit applies too
+
+	// The following limits need release 0.6. Older nodes refuse a token that has any of them.
+
+	MaxValue    uint32 // size of the largest value that may be written, in bytes
+	ByteRate    uint32 // bytes per second at each node, for requests and responses together; at least 1024
+	NoOverrides bool   // refuse requests that choose their own quorums, durability or TTL
 }
 
 // DerivedToken is a short-lived access token for one end user.
@@ -33,6 +39,16 @@ func (c *Client) DeriveToken(ctx context.Context, g Grant) (token DerivedToken, 
 	fields := map[string]any{"role": g.Role, "bucket": g.Bucket, "prefix": jsontext.Text(g.Prefix), "rate": g.Rate}
 	if g.TTL != 0 {
 		fields["ttl"] = g.TTL.String()
+	}
+	// Release 0.5 refuses these fields, so send only those that are set.
+	if g.MaxValue != 0 {
+		fields["max_value"] = g.MaxValue
+	}
+	if g.ByteRate != 0 {
+		fields["byte_rate"] = g.ByteRate
+	}
+	if g.NoOverrides {
+		fields["no_overrides"] = g.NoOverrides
 	}
 	req := request{
 		op: "derive token", method: http.MethodPost, key: kv.Key{Bucket: g.Bucket}, path: "/tokens/derive", header: http.Header{},

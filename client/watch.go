@@ -149,6 +149,7 @@ type eventJSON struct {
 type valueJSON struct {
 	Data        *jsontext.Text    `json:"data"`
 	ContentType string            `json:"content_type"`
+	Encoding    string            `json:"content_encoding"`
 	Meta        map[string]string `json:"meta"`
 	Expires     time.Time         `json:"expires"`
 }
@@ -234,8 +235,12 @@ func (p changesJSON) toEvent(bucket, before string, i int) Event {
 	}
 	e.Context = in.Context
 	for _, v := range in.Values {
+		if encoding, ok := v.Meta["Content-Encoding"]; ok { // from release 0.5, or the unprefixed route
+			v.Encoding = encoding
+			delete(v.Meta, "Content-Encoding")
+		}
 		e.Siblings = append(e.Siblings, Sibling{
-			Value: Value{Data: []byte(*v.Data), ContentType: v.ContentType, Meta: v.Meta}, Expires: v.Expires,
+			Value: Value{Data: []byte(*v.Data), ContentType: v.ContentType, Meta: v.Meta}, Expires: v.Expires, ContentEncoding: v.Encoding,
 		})
 	}
 	return e

@@ -126,6 +126,14 @@ groups:
             {{ if lt $value 0.0 }}has expired{{ else }}expires in {{ humanizeDuration $value }}{{ end }}"
           runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#certificate
 
+      - alert: StarlingTokenExpires
+        expr: max by (job) (starling_access_tokens_expiring) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "access tokens in use that expire within two weeks: {{ $value }}"
+          runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#token-expires
+
       - alert: StarlingClockOff
         expr: abs(starling_clock_off_seconds) > 1
         for: 10m

@@ -307,6 +307,25 @@ tests:
             exp_annotations:
               summary: 'n1: the certificate has expired'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#certificate
+  - name: StarlingTokenExpires, token-expires
+    interval: 1m
+    input_series:
+      - {series: 'starling_access_tokens_expiring{job="kv", instance="n1"}', values: '2+0x60'}
+      - {series: 'starling_access_tokens_expiring{job="kv", instance="n2"}', values: '2+0x60'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: StarlingTokenExpires
+        exp_alerts:
+          - exp_labels: {job: kv, severity: warning}
+            exp_annotations:
+              summary: 'access tokens in use that expire within two weeks: 2'
+              runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#token-expires
+  - name: StarlingTokenExpires, silent
+    interval: 1m
+    input_series:
+      - {series: 'starling_access_tokens_expiring{job="kv", instance="n1"}', values: '0+0x60'}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: StarlingTokenExpires, exp_alerts: []}
   - name: StarlingClockOff, clocks
     interval: 1m
     input_series:

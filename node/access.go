@@ -25,6 +25,7 @@ func (n *Node) initAccessGate() {
 	})
 	n.audit = audit.New(cmp.Or(n.cfg.AuditLog, n.log))
 	n.serving.Go(n.awaitAccessSync)
+	n.trackTokenUses()
 }
 
 // credentials caches the admin tokens and signing keys that derive from one set of cluster secrets.

@@ -97,6 +97,8 @@ func (n *Node) collectAccess(emit emitter) {
 	}
 	emit.addFlag("access_closed", "1 if authentication is on, so that clients need access tokens.", known.AuthRequired())
 	emit.addGauge("access_tokens", "Number of valid access tokens.", float64(len(tokens)))
+	emit.addGauge("access_tokens_expiring", "Access tokens in use that expire within two weeks, or have just expired.",
+		float64(len(known.ListExpiring(time.Now()))))
 	emit.addGauge("access_next_end_timestamp_seconds", "When the next access token expires, or +Inf if none does.", next)
 }
 

@@ -33,7 +33,7 @@ func (m *repairService) Repairs() schema.RepairState {
 	st, repairs := m.Tracker().Stats(), m.RepairStats()
 	ex := repairs.AntiEntropy
 	out := schema.RepairState{
-		Node: m.cfg.Name,
+		Node: m.cfg.Name, ExpiringTokens: m.listExpiringTokens(),
 		Sync: schema.SyncState{
 			Registered: m.Registered(), Partitions: st.Partitions, CatchingUp: st.OutOfSync, CatchingUpPartitions: m.Tracker().OutOfSyncPartitions(),
 			Suspect: st.SuspectLeaves, Pulled: ex.CatchUp.Records,

@@ -44,6 +44,9 @@ type step struct {
 	Discovery        bool
 	Attempts         int
 	Amount, TTL      int64
+	MaxValue         uint32 `json:"max_value"`
+	ByteRate         uint32 `json:"byte_rate"`
+	NoOverrides      bool   `json:"no_overrides"`
 	Meta, Fields     map[string]string
 	Scores           map[string]float64
 	Requests         []step
@@ -90,7 +93,10 @@ func (d *goDriver) perform(ctx context.Context, s *step, key client.Key) (object
 	case "session":
 		return d.useSession(s), nil
 	case "derive":
-		derived, err := d.client.DeriveToken(ctx, client.Grant{Role: "write", Bucket: s.Bucket, Prefix: s.Prefix, TTL: s.toTTL()})
+		derived, err := d.client.DeriveToken(ctx, client.Grant{
+			Role: "write", Bucket: s.Bucket, Prefix: s.Prefix, TTL: s.toTTL(),
+			MaxValue: s.MaxValue, ByteRate: s.ByteRate, NoOverrides: s.NoOverrides,
+		})
 		return object{"token": derived.Token, "hours": countHours(derived.Until)}, err
 	case "keys":
 		return collectItems(d.client.List(ctx, s.Bucket, list), func(k client.Key) any { return fromBinary(k.Name) })

@@ -63,6 +63,7 @@ func Examine(s State, now time.Time) []Finding {
 	e.checkRebalancing()
 	e.checkReplacement()
 	e.checkBackup()
+	e.checkTokens()
 	e.suggestReplicasOnly()
 	Sort(e.found)
 	return append(e.found, Finding{Level: OK, Text: e.summarizeHealthy()})

@@ -119,6 +119,7 @@ const (
 	ReplicasDiffer   Row = "replicas-differ"
 	DeletesWait      Row = "deletes-wait"
 	Backup           Row = "backup"
+	TokenExpires     Row = "token-expires"
 	Siblings         Row = "siblings"
 )
 
@@ -127,5 +128,5 @@ var Rows = []Row{
 	DataLost, RequestsRefused, RequestsFail, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, NodeLate, DiskLost,
 	NotReached, OtherSecret, OtherDefaultN, SettingsDiffer, SettingIgnored, ZoneMissing, MixedReleases,
 	OpenFiles, Memory, SlowRequests, RedisConnections, HomeChanges, DiskSlow, CatchingUp, Quarantine,
-	Clocks, Hints, ReplicasDiffer, DeletesWait, Backup, Siblings,
+	Clocks, Hints, ReplicasDiffer, DeletesWait, Backup, TokenExpires, Siblings,
 }

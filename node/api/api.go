@@ -155,7 +155,8 @@ func New(o Options) (*Server, error) {
 		return nil, err
 	}
 	dataService := &data.Service{
-		Server: server, KV: o.KV, Watcher: o.Watch, Clock: o.Clock, Buckets: o.Buckets.Table, Keyring: o.Keyring, Audit: o.Audit,
+		Defaults: o.Defaults,
+		Server:   server, KV: o.KV, Watcher: o.Watch, Clock: o.Clock, Buckets: o.Buckets.Table, Keyring: o.Keyring, Audit: o.Audit,
 		HotKeys: o.HotKeys, Atomic: o.Atomic, Timeout: o.Timeout, Tracer: o.Tracer,
 	}
 	adminService := &admin.Service{

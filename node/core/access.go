@@ -23,6 +23,9 @@ func newAccessAdmin(c *Core) accessAdmin {
 // AccessTable returns the node's current table of access tokens.
 func (c *Core) AccessTable() access.Table { return c.accessTable.Current() }
 
+// MergeAccessTable merges t into the node's table of access tokens, and returns once the result is durable.
+func (c *Core) MergeAccessTable(t access.Table) error { return c.accessTable.Learn(t) }
+
 // AccessAdmin returns the operations that manage access tokens. It must be called after Connect.
 func (c *Core) AccessAdmin() admin.Access { return newAccessAdmin(c) }
 

@@ -101,10 +101,16 @@ class _BaseClient(_Store[R], ABC):
 
     @operation
     def derive_token(
-        self, *, role: Literal["read", "write"], bucket: str, prefix: str, ttl: Duration | None = None, rate: int | None = None
+        self, *, role: Literal["read", "write"], bucket: str, prefix: str, ttl: Duration | None = None, rate: int | None = None,
+        max_value: int | None = None, byte_rate: int | None = None, no_overrides: bool = False,
     ) -> Steps[DerivedToken]:
-        """Derive a token for an end user from this client's token. It lasts at most an hour. The rate is in requests per second."""
+        """Derive a token for an end user from this client's token. It lasts at most an hour. The rate is in requests per second.
+
+        max_value limits the size of a written value, and byte_rate the bytes per second. no_overrides refuses requests that choose
+        their own quorums, durability or TTL. Nodes before release 0.6 refuse these three.
+        """
         body = {"role": role, "bucket": bucket, "prefix": encode_text(prefix), "ttl": format_duration(ttl), "rate": rate}
+        body |= {"max_value": max_value or None, "byte_rate": byte_rate or None, "no_overrides": no_overrides or None}
         result = yield from self._transport.fetch_json(Call("POST", "tokens/derive", {}, body))
         return DerivedToken(result["token"], datetime.fromisoformat(result["until"]))
 

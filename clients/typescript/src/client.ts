@@ -14,6 +14,12 @@ export interface TokenScope {
   ttl?: number;
   /** The maximum number of requests per second. */
   rate?: number;
+  /** The size of the largest value that may be written, in bytes. Nodes before release 0.6 refuse this and the following limits. */
+  maxValue?: number;
+  /** The maximum number of bytes per second, for requests and responses together. At least 1024. */
+  byteRate?: number;
+  /** Refuses requests that choose their own quorums, durability or TTL. */
+  noOverrides?: boolean;
 }
 
 /** Access to the data of a cluster. */
@@ -68,7 +74,9 @@ export class Client extends Store {
 
   /** Derives a short-lived token for an end user from this client's token. */
   async deriveToken(scope: TokenScope, { signal }: { signal?: AbortSignal } = {}): Promise<{ token: string; expires: Date }> {
-    const json = { ...scope, prefix: encodeText(scope.prefix), ttl: formatDuration(scope.ttl) };
+    const { maxValue, byteRate, noOverrides, ...rest } = scope;
+    const limits = { max_value: maxValue, byte_rate: byteRate, no_overrides: noOverrides || undefined };
+    const json = { ...limits, ...rest, prefix: encodeText(scope.prefix), ttl: formatDuration(scope.ttl) };
     const reply = await this.transport.send({ method: "POST", path: "/tokens/derive", json, options: { signal } });
     const { token, until } = reply.json<{ token: string; until: string }>();
     return { token, expires: new Date(until) };

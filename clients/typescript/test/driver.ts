@@ -36,7 +36,8 @@ async function perform(op: string, step: Step): Promise<object> {
       return {};
     case "session.token": return { session: session?.token, advanced: session && session.token > step.token };
     case "derive": {
-      const { token, expires } = await client.deriveToken({ role: "write", bucket: bucket.name, prefix: step.prefix, ttl });
+      const limits = { maxValue: step.max_value, byteRate: step.byte_rate, noOverrides: step.no_overrides };
+      const { token, expires } = await client.deriveToken({ role: "write", bucket: bucket.name, prefix: step.prefix, ttl, ...limits });
       return { token, hours: countHours(expires) };
     }
     case "get": return describeEntry(await bucket.get(key, options));

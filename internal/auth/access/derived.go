@@ -8,6 +8,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -20,12 +21,15 @@ import (
 const MaxDerivedLife = time.Hour
 
 const (
-	derivedPrefix  = "sd_"
-	derivedVersion = 1 // the first byte of the signed text
+	derivedPrefix = "sd_"
+	// The first byte of the signed text. A token with [Limits] has a version of its own, so that release 0.5 refuses it.
+	derivedVersion, limitedVersion = 1, 2
 )
 
 // KeyGrant describes what a derived token allows: one role, for the keys with one prefix in one bucket.
 type KeyGrant struct {
+	Limits
+
 	Role   Role
 	Bucket string
 	Prefix string
@@ -47,6 +51,8 @@ func (g KeyGrant) Validate(now time.Time) error {
 		return errors.New("a derived token must expire within an hour: use a ttl such as 15m")
 	case g.Rate > MaxRate:
 		return errRateTooHigh
+	case g.ByteRate != 0 && g.ByteRate < MinByteRate:
+		return fmt.Errorf("the byte rate is too low: use at least %d bytes a second, or omit it for no limit", MinByteRate)
 	}
 	return kv.Key{Bucket: g.Bucket, Name: g.Prefix}.Validate()
 }
@@ -79,13 +85,17 @@ func (d derivedToken) signWith(key []byte) string {
 	b := wire.AppendBytes([]byte{derivedVersion, byte(d.Role)}, d.parent[:])
 	b = wire.AppendString(wire.AppendString(b, d.Bucket), d.Prefix)
 	b = binary.AppendUvarint(appendTime(b, d.Until), uint64(d.Rate))
+	if d.Limits != (Limits{}) {
+		b[0] = limitedVersion
+		b = wire.AppendBool(binary.AppendUvarint(binary.AppendUvarint(b, uint64(d.MaxValue)), uint64(d.ByteRate)), d.NoOverrides)
+	}
 	return derivedPrefix + base64.RawURLEncoding.EncodeToString(append(b, computeSignature(key, b)...))
 }
 
 // verifyDerived decodes the text of a derived token. ok is false unless one of the keys has signed it.
 func verifyDerived(text []byte, keys [][]byte) (d derivedToken, ok bool) {
 	b, err := base64.RawURLEncoding.Strict().AppendDecode(nil, text[len(derivedPrefix):])
-	if err != nil || len(b) <= sha256.Size || b[0] != derivedVersion {
+	if err != nil || len(b) <= sha256.Size || (b[0] != derivedVersion && b[0] != limitedVersion) {
 		return d, false
 	}
 	content, signature := b[:len(b)-sha256.Size], b[len(b)-sha256.Size:]
@@ -97,6 +107,10 @@ func verifyDerived(text []byte, keys [][]byte) (d derivedToken, ok bool) {
 	copy(d.parent[:], rd.Bytes(len(d.parent)))
 	d.Bucket, d.Prefix = rd.String(kv.MaxBucketBytes), rd.String(kv.MaxKeyBytes)
 	d.Until, d.Rate = readTime(rd), uint32(min(rd.Uvarint(), MaxRate))
+	if b[0] == limitedVersion {
+		d.MaxValue, d.ByteRate = uint32(min(rd.Uvarint(), math.MaxUint32)), uint32(min(rd.Uvarint(), math.MaxUint32))
+		d.NoOverrides = rd.Bool()
+	}
 	return d, rd.Close() == nil
 }
 
@@ -192,11 +206,17 @@ func (v *Session) identifyDerived() (derivedToken, error) {
 		v.hash = d.parent
 		ok = v.loadToken(t)
 	}
+	now := v.gate.cfg.Now()
 	switch {
 	case !ok:
 		return d, &RefusedError{Reason: UnknownToken, Derived: new(KeyGrant)}
-	case !v.gate.cfg.Now().Before(d.Until):
+	case !now.Before(d.Until):
 		return d, &RefusedError{Reason: Expired, Derived: new(d.KeyGrant)}
+	case d.parent != (Hash{}):
+		v.noteUse(now)
+	}
+	if v.derived == nil && (d.Rate != 0 || d.Limits != (Limits{})) {
+		v.derived = new(d)
 	}
 	return d, nil
 }
@@ -222,6 +242,8 @@ func (g KeyGrant) explainRefusal(why Reason) string {
 	case Forbidden:
 		return fmt.Sprintf("the derived token has the role %v only for keys with the prefix %q in bucket %s: "+
 			"use those keys, on the HTTP routes /kv/, /batch and /watch/, without the parameter n", g.Role, g.Prefix, g.Bucket)
+	case ByteRateLimited:
+		return fmt.Sprintf("rate limit exceeded: the derived token allows %d bytes a second per node", g.ByteRate)
 	case RateLimited:
 		return fmt.Sprintf("rate limit exceeded: the derived token allows %d requests a second per node", g.Rate)
 	}

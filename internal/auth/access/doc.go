@@ -5,7 +5,7 @@
 // access token, or the admin token that is derived from the cluster secret. The mode and the access tokens
 // are stored in a [Table]. Tables merge, so two nodes that have exchanged their tables hold the same one. A
 // table stores only the hashes of tokens. A revocation always wins a merge, and of two changes of the mode
-// the later one wins.
+// the later one wins. The table also records the hour of each token's last use ([Gate.CollectUses]).
 //
 // # Checking a request
 //
@@ -24,5 +24,5 @@
 //
 // The holder of a token can derive short-lived tokens for end users, each limited to one key prefix ([KeyGrant]). They are
 // signed instead of stored, and are valid only while their parent is. The checks above refuse them, so a route accepts them
-// only if it names its keys to [Session.AuthorizeKeys].
+// only if it names its keys to [Session.AuthorizeKeys]. Such a route must also enforce [Session.Limits].
 package access

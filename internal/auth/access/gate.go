@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"sync"
 	"time"
-
-	"golang.org/x/time/rate"
 )
 
 // Gate authenticates and authorizes the clients on all ports of a node. It is safe for concurrent use.
@@ -15,9 +13,10 @@ type Gate struct {
 	cfg Config
 
 	mu    sync.Mutex
-	rates map[Hash]*rate.Limiter // limiters of the rate-limited tokens that clients have used
+	rates map[Hash]*limiter  // limiters of the rate-limited tokens that clients have used
+	uses  map[Hash]time.Time // times of last use that the table may lack
 
-	derivedRates derivedRates
+	derivedRates, byteRates derivedRates
 }
 
 // Config holds the dependencies of a [Gate]. All fields are required, except SigningKeys.
@@ -50,7 +49,11 @@ func NewGate(c Config) *Gate {
 	if c.SigningKeys == nil {
 		c.SigningKeys = func() [][]byte { return nil }
 	}
-	return &Gate{cfg: c, rates: make(map[Hash]*rate.Limiter), derivedRates: derivedRates{limiters: make(map[derivedToken]*rate.Limiter)}}
+	return &Gate{
+		cfg: c, rates: make(map[Hash]*limiter), uses: make(map[Hash]time.Time),
+		derivedRates: derivedRates{limiters: make(map[derivedToken]*limiter)},
+		byteRates:    derivedRates{limiters: make(map[derivedToken]*limiter)},
+	}
 }
 
 // AuthRequired reports whether authentication is on, as far as this node knows.
@@ -70,7 +73,7 @@ func (g *Gate) AllowsAll(needs Role) bool {
 func (g *Gate) NewSession() Session { return Session{gate: g} }
 
 // limiter returns this node's rate limiter for a token, and creates it if necessary.
-func (g *Gate) limiter(hash Hash, t Table, perSecond uint32) *rate.Limiter {
+func (g *Gate) limiter(hash Hash, t Table, perSecond uint32) *limiter {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if l := g.rates[hash]; l != nil {
@@ -81,7 +84,7 @@ func (g *Gate) limiter(hash Hash, t Table, perSecond uint32) *rate.Limiter {
 			delete(g.rates, old)
 		}
 	}
-	l := rate.NewLimiter(rate.Limit(perSecond), int(perSecond))
+	l := newLimiter(perSecond, g.cfg.Now())
 	g.rates[hash] = l
 	return l
 }
@@ -101,7 +104,8 @@ type Session struct {
 	token   Token
 	found   bool
 	digest  uint64
-	limiter *rate.Limiter
+	limiter *limiter
+	derived *derivedToken // the verified content of a derived token that has a rate or limits; never modified
 }
 
 // SetToken sets the token for later requests. An empty token clears it.
@@ -209,10 +213,12 @@ func (v *Session) identify() (admin bool, err error) {
 	if !v.hashed {
 		v.hash, v.hashed = HashOf(v.presented), true
 	}
-	switch {
-	case !v.loadToken(t):
+	if !v.loadToken(t) {
 		return false, &RefusedError{Reason: UnknownToken}
-	case v.token.isExpired(v.gate.cfg.Now(), 0):
+	}
+	now := v.gate.cfg.Now()
+	v.noteUse(now)
+	if v.token.isExpired(now, 0) {
 		return false, &RefusedError{Reason: Expired, Token: v.token}
 	}
 	return false, nil
@@ -232,14 +238,19 @@ func (v *Session) checkRate() error {
 	if v.token.Rate == 0 {
 		return nil
 	}
+	if wait := v.loadLimiter().admit(1, v.gate.cfg.Now()); wait > 0 {
+		return &RefusedError{Reason: RateLimited, Token: v.token, RetryAfter: wait}
+	}
+	return nil
+}
+
+// loadLimiter returns the limiter of v.token, which must have a rate.
+func (v *Session) loadLimiter() *limiter {
 	if v.limiter == nil {
 		t, _ := v.gate.cfg.Table()
 		v.limiter = v.gate.limiter(v.hash, t, v.token.Rate)
 	}
-	if wait := takeAllowance(v.limiter, v.gate.cfg.Now()); wait > 0 {
-		return &RefusedError{Reason: RateLimited, Token: v.token, RetryAfter: wait}
-	}
-	return nil
+	return v.limiter
 }
 
 // Reason is the reason why a request was refused.
@@ -250,9 +261,10 @@ const (
 	NoToken      Reason = iota + 1 // the client presented no token
 	UnknownToken                   // the token does not exist or was revoked
 	Expired
-	Forbidden   // the token does not allow the request
-	RateLimited // the token's rate limit was exceeded
-	NotSynced   // the node has just started and has not synchronized its token table
+	Forbidden       // the token does not allow the request
+	RateLimited     // the token's rate limit was exceeded
+	NotSynced       // the node has just started and has not synchronized its token table
+	ByteRateLimited // a derived token's limit on bytes per second was exceeded
 )
 
 // RefusedError explains why a request was refused, and what the client can do about it.
@@ -282,6 +294,7 @@ func (r *RefusedError) Error() string {
 		return fmt.Sprintf("this needs the role %v for %s, but the access token %s... has %v", r.Needs, r.scope(), r.Token.Name, r.Token.Grant)
 	case RateLimited:
 		return fmt.Sprintf("rate limit exceeded: the access token %s... allows %d requests a second per node", r.Token.Name, r.Token.Rate)
+	case ByteRateLimited: // applies only to derived tokens
 	case NotSynced:
 		return "this node has just started and has not synchronized its access tokens yet: use another node, or retry shortly"
 	}

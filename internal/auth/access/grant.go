@@ -1,11 +1,13 @@
 package access
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
 	"strings"
 	"time"
+	"unicode"
 
 	"github.com/starling-kv/starling/kv"
 )
@@ -49,8 +51,9 @@ func (r Role) String() string {
 
 // Limits on grants.
 const (
-	MaxPatterns = 64
-	MaxRate     = 1_000_000
+	MaxPatterns   = 64
+	MaxLabelBytes = 64
+	MaxRate       = 1_000_000
 	// MaxLife is the longest lifetime of a token that expires.
 	MaxLife = 100 * 365 * 24 * time.Hour
 )
@@ -68,11 +71,14 @@ type Grant struct {
 	Until time.Time
 	// Rate is the number of requests per second that each node accepts with this token. Zero means no limit.
 	Rate uint32
+	// Label is a name for people, such as "checkout". Several tokens may have the same one.
+	Label string
 }
 
 // Normalize validates the grant and returns it in the form in which it is stored.
 func (g Grant) Normalize(now time.Time) (Grant, error) {
-	if _, err := ParseRole(g.Role.String()); err != nil {
+	_, badRole := ParseRole(g.Role.String())
+	if err := cmp.Or(badRole, checkLabel(g.Label)); err != nil {
 		return g, err
 	}
 	g.Buckets = slices.Compact(slices.Sorted(slices.Values(g.Buckets)))
@@ -99,6 +105,13 @@ func (g Grant) Normalize(now time.Time) (Grant, error) {
 	}
 	g.Until = g.Until.Truncate(time.Millisecond) // the stored form has only millisecond precision
 	return g, nil
+}
+
+func checkLabel(label string) error {
+	if len(label) > MaxLabelBytes || strings.ContainsFunc(label, func(r rune) bool { return !unicode.IsPrint(r) }) {
+		return fmt.Errorf("invalid label: use at most %d bytes of printable text", MaxLabelBytes)
+	}
+	return nil
 }
 
 // Allows reports whether the grant includes the needed role in bucket. An empty bucket means all buckets.

@@ -268,6 +268,11 @@ func (t Token) appendEncoding(dst []byte) []byte {
 	dst = wire.AppendBool(wire.AppendString(dst, t.Name), t.Revoked)
 	dst = binary.AppendUvarint(appendTime(appendTime(append(dst, byte(t.Role)), t.Created), t.Until), uint64(t.Rate))
 	dst = wire.AppendList(dst, t.Buckets, wire.AppendString)
+	if t.Label == "" && t.LastUsed.IsZero() && t.unknownFields == "" {
+		return dst // as release 0.5 encodes it, so that the digests agree
+	}
+	// The time has a fixed width, so that encodings sort by it. See [Token.merge].
+	dst = binary.BigEndian.AppendUint64(wire.AppendString(dst, t.Label), uint64(max(0, t.LastUsed.Unix())))
 	return append(dst, t.unknownFields...)
 }
 
@@ -276,7 +281,14 @@ func readToken(b []byte) (Token, error) {
 	t := Token{Name: rd.String(nameLength), Revoked: rd.Bool()}
 	t.Role, t.Created, t.Until, t.Rate = Role(rd.Byte()), readTime(rd), readTime(rd), uint32(min(rd.Uvarint(), MaxRate))
 	t.Buckets = wire.ReadList(rd, 1, MaxPatterns, func() string { return rd.String(kv.MaxBucketBytes + 1) })
-	t.unknownFields = string(rd.Rest())
+	if rest := rd.Rest(); len(rest) > 0 && rd.Err() == nil {
+		rd = wire.NewReader(rest)
+		t.Label = rd.String(MaxLabelBytes)
+		if seconds := rd.Uint64(); seconds != 0 {
+			t.LastUsed = time.Unix(int64(min(seconds, 1<<40)), 0)
+		}
+		t.unknownFields = string(rd.Rest())
+	}
 	return t, rd.Err()
 }
 

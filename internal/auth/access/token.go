@@ -42,6 +42,9 @@ type Token struct {
 	Name    string // public prefix of the token's text
 	Created time.Time
 	Revoked bool // cannot be undone; a revoked token keeps only its name and expiry
+	// LastUsed is the start of the last hour in which a client presented the token, or one derived from it. It is zero if
+	// no use is known.
+	LastUsed time.Time
 
 	unknownFields string // encoded fields added by a later release, preserved unchanged
 }
@@ -51,8 +54,8 @@ func (t Token) isExpired(now time.Time, since time.Duration) bool {
 	return !t.Until.IsZero() && !now.Before(t.Until.Add(since))
 }
 
-// merge chooses between two entries for the same token. A revoked entry wins. Any other difference is
-// corruption, for which any deterministic rule will do.
+// merge chooses between two entries for the same token. A revoked entry wins. Otherwise the greater encoding
+// wins, which is the one with the later use. Release 0.5 applies the same rule, although it does not know that field.
 func (t Token) merge(o Token) Token {
 	if t.Revoked == o.Revoked && string(o.appendEncoding(nil)) > string(t.appendEncoding(nil)) || !t.Revoked && o.Revoked {
 		return o

@@ -5,13 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/valyala/fasthttp"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/jsontext"
@@ -63,7 +63,10 @@ func (s *Service) copyKeys(x *httpd.Exchange) error {
 	if err := checkCopy(p, to); err != nil {
 		return err
 	}
-	if err := httpd.AccessError(x.Visitor().Authorize(access.Read, p.from)); err != nil {
+	if err := httpd.AccessError(x.Visitor().CheckReadable(p.from, "")); err != nil {
+		return err
+	}
+	if err := x.AwaitSpareRate(); err != nil {
 		return err
 	}
 	if _, err := s.Server.Enter(0); err != nil {
@@ -79,6 +82,10 @@ func (s *Service) copyKeys(x *httpd.Exchange) error {
 	keys, next, err := s.keysToCopy(ctx, p, to)
 	if err != nil {
 		return err
+	}
+	if n := x.LimitPage(len(keys)); n < len(keys) {
+		slices.SortFunc(keys, func(a, b keyToCopy) int { return strings.Compare(a.Name, b.Name) })
+		keys, next = keys[:n], keys[n-1].Name
 	}
 	out := s.copyAll(ctx, keys, p, to)
 	out.Next, out.Unread = jsontext.Text(next), p.sweep.Unread()

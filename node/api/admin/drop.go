@@ -44,6 +44,9 @@ func (s *Service) dropKeys(x *httpd.Exchange) error {
 	if p.all == (p.prefix != "") {
 		return httpd.BadRequest("give either a prefix that is not empty, or all=true to delete every key of the bucket")
 	}
+	if err := x.AwaitSpareRate(); err != nil {
+		return err
+	}
 	if _, err := s.Server.Enter(0); err != nil {
 		return err
 	}
@@ -55,6 +58,11 @@ func (s *Service) dropKeys(x *httpd.Exchange) error {
 	page, err := s.List(ctx, l)
 	if err != nil {
 		return err
+	}
+	if !p.dryRun {
+		if n := x.LimitPage(len(page.Keys)); n < len(page.Keys) {
+			page.Keys, page.Next = page.Keys[:n], page.Keys[n-1].Name
+		}
 	}
 	out := schema.DropResult{Found: len(page.Keys), Failed: []schema.FailedKey{}, More: page.Next != "", Next: jsontext.Text(page.Next)}
 	if !p.dryRun {

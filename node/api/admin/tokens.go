@@ -46,7 +46,12 @@ const (
 const defaultTokenTTL = 90 * 24 * time.Hour
 
 func newAccessToken(t access.Token) schema.AccessToken {
-	out := schema.AccessToken{Name: t.Name, Role: t.Role.String(), Buckets: t.Buckets, Rate: t.Rate, Made: new(t.Created.UTC())}
+	out := schema.AccessToken{
+		Name: t.Name, Role: t.Role.String(), Buckets: t.Buckets, Rate: t.Rate, Made: new(t.Created.UTC()), Label: t.Label,
+	}
+	if !t.LastUsed.IsZero() {
+		out.LastUsed = new(t.LastUsed.UTC())
+	}
 	if !t.Until.IsZero() {
 		out.Until = new(t.Until.UTC())
 	}
@@ -75,6 +80,7 @@ func (s *Service) createToken(x *httpd.Exchange) error {
 		Buckets []string       `json:"buckets"`
 		TTL     *parse.JSONTTL `json:"ttl"`
 		Rate    uint32         `json:"rate"`
+		Label   string         `json:"label"`
 	}
 	if err := readObject(x, &in, tokenExample); err != nil {
 		return err
@@ -83,7 +89,7 @@ func (s *Service) createToken(x *httpd.Exchange) error {
 	if err != nil {
 		return httpd.BadRequest(err.Error())
 	}
-	g := access.Grant{Role: role, Buckets: in.Buckets, Rate: in.Rate}
+	g := access.Grant{Role: role, Buckets: in.Buckets, Rate: in.Rate, Label: in.Label}
 	switch now := time.Now(); {
 	case in.TTL == nil:
 		g.Until = now.Add(defaultTokenTTL)
@@ -115,6 +121,8 @@ const defaultDerivedTTL = 15 * time.Minute
 // deriveToken responds with a token for one key prefix, whose parent is the client's token.
 func (s *Service) deriveToken(x *httpd.Exchange) error {
 	var in struct {
+		schema.TokenLimits
+
 		Role   string         `json:"role"`
 		Bucket string         `json:"bucket"`
 		Prefix jsontext.Text  `json:"prefix"`
@@ -131,12 +139,13 @@ func (s *Service) deriveToken(x *httpd.Exchange) error {
 	role, _ := access.ParseRole(in.Role) // Derive refuses an unknown role, and names the ones that it accepts
 	text, until, err := x.Visitor().Derive(access.KeyGrant{
 		Role: role, Bucket: in.Bucket, Prefix: string(in.Prefix), Until: time.Now().Add(ttl), Rate: in.Rate,
+		Limits: access.Limits(in.TokenLimits),
 	})
 	if err != nil {
 		return x.AuditRefusal(err)
 	}
 	x.RespondJSON(fasthttp.StatusOK, schema.DerivedToken{
-		Token: text, Role: in.Role, Bucket: in.Bucket, Prefix: in.Prefix, Until: until.UTC(), Rate: in.Rate,
+		Token: text, Role: in.Role, Bucket: in.Bucket, Prefix: in.Prefix, Until: until.UTC(), Rate: in.Rate, TokenLimits: in.TokenLimits,
 	})
 	return nil
 }

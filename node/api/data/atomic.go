@@ -27,6 +27,7 @@ func (s *Service) serveAtomicBatch(c *call, requests []batchRequest, budget *bat
 			return atomicbatch.BlameRequest(err, i)
 		}
 	}
+	s.keepStricterQuorums(c.visitor.Limits(), calls[0].key.Bucket, &c.params.Options)
 	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}

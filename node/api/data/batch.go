@@ -190,6 +190,7 @@ func (s *Service) prepareBatchRequest(c *call, r *batchRequest) error {
 	if err := s.authorizeBatchRequest(c, r); err != nil {
 		return err
 	}
+	s.keepStricterQuorums(c.visitor.Limits(), c.key.Bucket, &c.params.Options)
 	if r.TTL != nil && r.TTL.Duration == 0 {
 		if b, _ := s.Buckets().Get(c.key.Bucket); b.TTL != 0 {
 			return httpd.BadRequest(`"ttl": "never" cannot override the bucket's default TTL: remove the expiry afterwards with POST /expire`)
@@ -208,7 +209,7 @@ func (s *Service) authorizeBatchRequest(c *call, r *batchRequest) error {
 	if r.Get != "" {
 		role = access.Read
 	}
-	err := c.visitor.AuthorizeKeys(role, c.key.Bucket, c.key.Name)
+	err := cmp.Or(c.visitor.AuthorizeKeys(role, c.key.Bucket, c.key.Name), r.checkLimits(c.visitor.Limits()))
 	if err != nil {
 		s.Audit.Refused(c.visitor.Name(), c.remoteAddr, fmt.Sprintf("a request on %v in POST /batch", c.key), err)
 	}

@@ -134,7 +134,7 @@ func (p *entryPage) readEntryWith(ctx context.Context, o coordinator.Options, li
 	if err == nil && len(e.Holds) > 0 && len(e.values) == 0 { // no value shows the key's expiry
 		var state coordinator.QueryResult
 		state, e.err = s.KV.Query(ctx, coordinator.Query{Options: o, Key: c.key, NoValues: true})
-		e.Expires = formatExpiry(kv.Sibling{Expires: s.Clock.DayOf(state.Expiry)})
+		e.Expires = formatExpiry(kv.Sibling{Expires: WallExpiry(s.Clock, state.Expiry)})
 	}
 	return e
 }

@@ -3,7 +3,7 @@ package data
 import (
 	"cmp"
 	"net/http"
-	"strings"
+	"slices"
 	"time"
 
 	"github.com/valyala/fasthttp"
@@ -42,22 +42,35 @@ func (s *Service) getKey(x *httpd.Exchange) error {
 	if err := x.Reserve(valueBytes(result)); err != nil {
 		return err
 	}
-	hasSiblings := len(result.Values) > 1
-	multipart := hasSiblings && !prefersJSON(c.accept)
-	if hasSiblings {
+	if len(result.Values) == 0 {
+		return c.notFoundError(result)
+	}
+	s.respondRead(x, &c, result, len(result.Values) > 1)
+	if x.DiscardOversizedHead() {
+		s.respondRead(x, &c, result, true) // this form has the metadata in the body
+	}
+	return nil
+}
+
+// respondRead responds to a read of a key that has values.
+func (s *Service) respondRead(x *httpd.Exchange, c *call, result coordinator.GetResult, asSiblings bool) {
+	multipart := asSiblings && !prefersJSON(c.accept)
+	if asSiblings {
 		x.AddHeader(fasthttp.HeaderVary, fasthttp.HeaderAccept)
 	}
+	// Some browsers display the parts of a multipart response.
+	if slices.ContainsFunc(result.Values, func(v coordinator.Value) bool { return !httpd.IsInertType(contentType(v.Value)) }) {
+		x.SandboxValue()
+	}
 	switch {
-	case len(result.Values) == 0:
-		return c.notFoundError(result)
 	case c.isNotModified(result, multipart):
 		x.SetStatus(fasthttp.StatusNotModified)
 		// An expiry can change while the ETag stays. A cache keeps the headers that a 304 omits, so send even an empty one.
 		x.AddHeader(schema.HeaderExpires, formatExpiry(findLastToExpire(result.Values)))
-	case hasSiblings:
+	case asSiblings:
 		respondSiblings(x, result.Values, multipart)
 	default:
-		respondValue(x, result.Values[0])
+		respondValue(x, result.Values[0], &s.encodings)
 	}
 	c.addContext(x, result.Token)
 	if multipart {
@@ -65,7 +78,6 @@ func (s *Service) getKey(x *httpd.Exchange) error {
 	} else {
 		addETag(x, result.ETag)
 	}
-	return nil
 }
 
 // convertToWallTime converts the write and expiry times of the values from the cluster's hybrid clock to the
@@ -73,10 +85,17 @@ func (s *Service) getKey(x *httpd.Exchange) error {
 func (s *Service) convertToWallTime(values []coordinator.Value) {
 	for i := range values {
 		v := &values[i].Value
-		v.Expires = s.Clock.DayOf(v.Expires)
+		v.Expires = WallExpiry(s.Clock, v.Expires)
 		v.Stamp = kv.Instant(s.Clock.DayOf(v.Stamp.Time().UnixMilli()))
 	}
 }
+
+// LatestExpiry is the end of the year 9999 in Unix milliseconds. RFC 3339 cannot express a later time.
+const LatestExpiry = 253_402_300_799_999
+
+// WallExpiry converts a stored expiry to the wall clock, for a response. It is capped, because encoding a later time as JSON
+// fails, and would take the other keys of a watch or an export with it.
+func WallExpiry(clock *kv.Clock, expiry int64) int64 { return min(clock.DayOf(expiry), LatestExpiry) }
 
 // checkIfMatch returns a precondition error if a read has an If-Match header that the result does not match.
 //
@@ -144,7 +163,7 @@ func valueBytes(result coordinator.GetResult) (n int) {
 // timeMillis is the RFC 3339 time format with milliseconds.
 const timeMillis = "2006-01-02T15:04:05.000Z07:00"
 
-func respondValue(x *httpd.Exchange, v coordinator.Value) {
+func respondValue(x *httpd.Exchange, v coordinator.Value, encodings *encodingChecker) {
 	s := v.Value
 	if x.IsHead() {
 		x.RespondStream(fasthttp.StatusOK, contentType(s), int(s.Length), nil)
@@ -158,7 +177,12 @@ func respondValue(x *httpd.Exchange, v coordinator.Value) {
 		x.AddHeaderBytes(schema.HeaderExpires, time.UnixMilli(s.Expires).UTC().AppendFormat(buf[:0], timeMillis))
 	}
 	for _, m := range s.Meta {
-		x.AddHeader(metaHeader(m.Name), m.Value)
+		value := httpd.CleanHeaderValue(m.Value)
+		if m.Name == metaEncoding && encodings.breaksReader(x, value, v.Data) {
+			x.AddHeader(fasthttp.HeaderVary, fasthttp.HeaderAcceptEncoding)
+			continue
+		}
+		x.AddHeader(metaHeader(m.Name), value)
 	}
 }
 
@@ -172,10 +196,10 @@ func appendModified(dst []byte, s kv.Sibling, now time.Time) []byte {
 	return fasthttp.AppendHTTPDate(dst, at)
 }
 
-// contentType returns a value's Content-Type header. A node of release 0.3 can store a content type with line
-// breaks, which would let the writer add headers to other clients' responses.
+// contentType returns a value's Content-Type header. Batches and imports can store control characters in it, which
+// clients reject. Release 0.3 even stored line breaks, which would let the writer add headers to other clients' responses.
 func contentType(s kv.Sibling) string {
-	if s.ContentType == "" || strings.IndexByte(s.ContentType, '\n') >= 0 || strings.IndexByte(s.ContentType, '\r') >= 0 {
+	if s.ContentType == "" || httpd.CleanHeaderValue(s.ContentType) != s.ContentType {
 		return typeOctetStream
 	}
 	return s.ContentType

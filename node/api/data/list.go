@@ -75,6 +75,7 @@ func (s *Service) parseListing(x *httpd.Exchange) (listParams, error) {
 	if l.Bucket, err = parse.Unescape(string(x.Path)); err != nil {
 		return l, err
 	}
+	s.keepStricterQuorums(x.Visitor().Limits(), l.Bucket, &l.Options)
 	// The key's name is a placeholder: only the bucket name is being validated.
 	switch err := (kv.Key{Bucket: l.Bucket, Name: "-"}).Validate(); {
 	case err != nil:
@@ -91,6 +92,11 @@ func (s *Service) listKeys(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
+	if l.withEntries {
+		if err := x.AwaitSpareRate(); err != nil {
+			return err
+		}
+	}
 	if l.Timeout, err = x.Enter(l.Timeout); err != nil {
 		return err
 	}
@@ -101,6 +107,9 @@ func (s *Service) listKeys(x *httpd.Exchange) error {
 		return err
 	}
 	if l.withEntries {
+		if n := x.LimitPage(len(found.Keys)); n < len(found.Keys) {
+			found.Keys, found.Next = found.Keys[:n], found.Keys[n-1].Name
+		}
 		page := entryPage{service: s, params: l, keyring: s.Keyring(), budget: &batchBudget{x: x, server: s.Server}}
 		return page.respondEntries(found, time.Until(deadline))
 	}

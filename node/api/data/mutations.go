@@ -288,7 +288,7 @@ func (s *Service) setExpiry(x *httpd.Exchange) error {
 		return err
 	}
 	c.addWriteHeaders(x, nil, nil)
-	return respondItems(x, expiresJSON(s.Clock.DayOf(expiry)))
+	return respondItems(x, expiresJSON(WallExpiry(s.Clock, expiry)))
 }
 
 // expiresJSON returns the response body for an expiry time, given in wall-clock Unix milliseconds. Zero means

@@ -22,7 +22,7 @@ func (s *Service) putKey(x *httpd.Exchange) error {
 	if err := c.checkExclusive(); err != nil {
 		return err
 	}
-	value, err := s.readWriteBody(x, &c, s.Server.Limits().ValueBytes)
+	value, err := s.readValueBody(x, &c)
 	if err != nil {
 		return err
 	}

@@ -151,7 +151,7 @@ func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coor
 		}
 	}
 	if err == nil && result.Expiry != 0 {
-		x.AddHeader(schema.HeaderExpires, time.UnixMilli(s.Clock.DayOf(result.Expiry)).UTC().Format(timeMillis))
+		x.AddHeader(schema.HeaderExpires, time.UnixMilli(WallExpiry(s.Clock, result.Expiry)).UTC().Format(timeMillis))
 	}
 	return result, err
 }
@@ -407,7 +407,7 @@ func (s *Service) getExpiry(x *httpd.Exchange) error {
 	if !result.Own.Exists && !slices.ContainsFunc(result.Pages, func(p coordinator.EntryPage) bool { return len(p.Items) > 0 }) {
 		return &kv.Error{Code: kv.CodeNotFound, Message: "the key does not exist"}
 	}
-	return respondItems(x, expiresJSON(s.Clock.DayOf(result.Expiry)))
+	return respondItems(x, expiresJSON(WallExpiry(s.Clock, result.Expiry)))
 }
 
 // countParam is the query parameter that asks for the number of items instead of the items.

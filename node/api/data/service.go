@@ -44,6 +44,8 @@ type Service struct {
 	Atomic  AtomicSender
 	// Timeout is the default timeout of a request.
 	Timeout time.Duration
+	// Defaults are the cluster's settings for buckets that do not override them.
+	Defaults coordinator.Defaults
 	// Clock converts expiry times between the cluster's hybrid clock and the wall clock.
 	Clock *kv.Clock
 	// Buckets returns this node's current table of bucket properties.
@@ -56,6 +58,8 @@ type Service struct {
 	HotKeys *hotkeys.Tracker
 	// Tracer finds the traces that clients have requested.
 	Tracer *trace.Tracer
+
+	encodings encodingChecker
 }
 
 // Routes returns the routes that the service handles, with the role that each method requires.

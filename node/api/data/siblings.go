@@ -89,7 +89,7 @@ func partHeader(boundary string, v coordinator.Value, now time.Time) []byte {
 		b = fmt.Appendf(b, "%s: %s\r\n", schema.HeaderExpires, formatExpiry(s))
 	}
 	for _, m := range s.Meta {
-		b = fmt.Appendf(b, "%s: %s\r\n", metaHeader(m.Name), m.Value)
+		b = fmt.Appendf(b, "%s: %s\r\n", metaHeader(m.Name), httpd.CleanHeaderValue(m.Value))
 	}
 	return append(b, partEnd...)
 }

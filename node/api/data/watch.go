@@ -159,6 +159,9 @@ func (v *watchSession) followEvents(
 	ctx context.Context, from watch.Cursor, expired bool, report func([]uint16) error, deliver func([]*watch.Event, watch.Cursor) error,
 ) error {
 	send := func(events []*watch.Event, c watch.Cursor) error {
+		if err := v.exchange.AwaitByteRate(ctx); err != nil {
+			return err
+		}
 		if err := v.checkAccess(); err != nil {
 			return err
 		}
@@ -294,6 +297,7 @@ type valueJSON struct {
 	Data        *jsontext.Text    `json:"data,omitempty"`
 	Length      uint64            `json:"length,omitempty"` // set instead of Data for a value that is too large to include
 	ContentType string            `json:"content_type,omitempty"`
+	Encoding    string            `json:"content_encoding,omitempty"`
 	Meta        map[string]string `json:"meta,omitempty"`
 	Expires     *time.Time        `json:"expires,omitempty"`
 }
@@ -307,13 +311,16 @@ func (v *watchSession) formatEvent(e *watch.Event) eventJSON {
 	out.Context = c.sealToken(e.Result.Token)
 	for _, sibling := range e.Result.Values {
 		value := valueJSON{ContentType: sibling.Value.ContentType, Meta: kvjson.MetaMap(sibling.Value.Meta)}
+		if value.Encoding = value.Meta[metaEncoding]; v.exchange.IsV1 { // clients of the unprefixed route look for it in the metadata
+			delete(value.Meta, metaEncoding)
+		}
 		if sibling.Value.External {
 			value.Length = sibling.Value.Length
 		} else {
 			value.Data = new(jsontext.Text(sibling.Data))
 		}
 		if at := sibling.Value.Expires; at != 0 {
-			value.Expires = new(time.UnixMilli(v.service.Clock.DayOf(at)).UTC())
+			value.Expires = new(time.UnixMilli(WallExpiry(v.service.Clock, at)).UTC())
 		}
 		out.Values = append(out.Values, value)
 	}

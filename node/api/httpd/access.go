@@ -51,7 +51,10 @@ func (s *Server) checkAccess(x *Exchange, role access.Role, scope Scope) error {
 	}
 	x.identifyClient()
 	if x.conn.visitor.HasDerivedToken() && (scope == ScopeKeys || scope == ScopeDeferredKeys) {
-		return x.checkDerivedToken(role, scope)
+		if err := x.checkDerivedToken(role, scope); err != nil {
+			return err
+		}
+		return x.applyTokenLimits()
 	}
 	return x.checkToken(role, scope)
 }
@@ -151,7 +154,7 @@ func AccessError(err error) error {
 	case access.UnknownToken, access.Expired:
 	case access.Forbidden:
 		e.Code = kv.CodeLacksRole
-	case access.RateLimited:
+	case access.RateLimited, access.ByteRateLimited:
 		e.Code = kv.CodeOverRate
 	case access.NotSynced:
 		e.Code = kv.CodeNotReady

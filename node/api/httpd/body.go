@@ -21,6 +21,9 @@ func (x *Exchange) ReadBody(limit int) ([]byte, error) {
 	if length > int64(limit) {
 		return nil, ValueTooLarge(limit)
 	}
+	if err := x.admitBody(int(max(0, length))); err != nil {
+		return nil, err
+	}
 	if err := x.sendContinue(); err != nil {
 		return nil, err
 	}
@@ -77,6 +80,7 @@ func (x *Exchange) readChunks(limit int) ([]byte, error) {
 		return nil, err
 	}
 	if len(b) > limit {
+		x.conn.countBytes(len(b))
 		return nil, ValueTooLarge(limit)
 	}
 	var end [2]byte
@@ -87,7 +91,7 @@ func (x *Exchange) readChunks(limit int) ([]byte, error) {
 		return nil, framingError("trailers are not supported: send all headers before the body")
 	}
 	x.bodyConsumed = true
-	return b, nil
+	return b, x.admitBody(len(b))
 }
 
 // readLimited reads from r until EOF or until it has maxBytes bytes. The argument first is the initial size

@@ -95,6 +95,9 @@ func isFromBrowser(h *fasthttp.RequestHeader) bool {
 		h.Peek(fasthttp.HeaderAcceptLanguage) != nil && len(h.Peek(headerFetchMode)) == 0
 }
 
+// MaybeBrowser reports whether the request has a header that is typical of browsers, and of fetch in Node.js.
+func (x *Exchange) MaybeBrowser() bool { return x.requestHead.maybeBrowser }
+
 func isLoopback(c net.Conn) bool {
 	addr, ok := c.LocalAddr().(*net.TCPAddr)
 	return ok && addr.IP.IsLoopback()

@@ -1291,6 +1291,7 @@ components:
         buckets: {type: array, items: *string, description: Bucket names or prefixes that end in `*`. The default is all buckets.}
         ttl: TTL
         rate: {type: integer, minimum: 0, maximum: 1000000, description: The most requests per second at each node. 0 means no limit.}
+        label: {type: string, maxLength: 64, description: A name for people.}
       examples: [{role: write, buckets: [carts], ttl: 720h, rate: 100}]
     DeriveRequest:
       type: object
@@ -1303,6 +1304,9 @@ components:
         prefix: Text
         ttl: TTL
         rate: {type: integer, minimum: 0, maximum: 1000000, description: The most requests per second at each node.}
+        max_value: {type: integer, minimum: 0, maximum: 4294967295, description: The most bytes in a written value.}
+        byte_rate: {type: integer, minimum: 0, maximum: 4294967295, description: The most bytes per second at each node. 0 or at least 1024.}
+        no_overrides: {type: boolean, description: "Refuses requests that set `sloppy`, `sync`, `ttl`, or an `r` or `w` but `quorum`."}
       examples: [{role: write, bucket: notes, prefix: ann/, ttl: 15m}]
     DerivedToken: {go: node/api/schema.DerivedToken}
     TokenList: {type: object, required: [tokens], properties: {tokens: {type: array, items: AccessToken}}}

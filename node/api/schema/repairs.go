@@ -35,6 +35,8 @@ type RepairState struct {
 	Copies *CopyState `json:"copies,omitempty"`
 	// Backup is the last backup of the cluster that was reported to the node, or null if none was.
 	Backup *BackupInfo `json:"backup"`
+	// ExpiringTokens lists up to 20 access tokens in use that expire within two weeks, earliest first.
+	ExpiringTokens []ExpiringToken `json:"expiring_tokens,omitempty"`
 	// WithoutHomes lists the Redis databases that are not linearizable, because no single replica (a home)
 	// orders each key's writes. Each map value says why homes cannot be turned on, or is empty if they can.
 	WithoutHomes map[string]string `json:"databases_without_homes,omitempty"`

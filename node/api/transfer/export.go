@@ -147,6 +147,9 @@ func (s *Service) serveExport(x *httpd.Exchange) error {
 	if (params.key == "") != (params.lineType == "") {
 		return httpd.BadRequest("give both key and type to export a part of one key, or neither to export the bucket")
 	}
+	if err := x.AwaitSpareRate(); err != nil {
+		return err
+	}
 	if _, err := s.Server.Enter(0); err != nil {
 		return err
 	}
@@ -156,7 +159,7 @@ func (s *Service) serveExport(x *httpd.Exchange) error {
 	p := &page{Service: s, memory: x, bucket: name, at: params.after, maxSize: pageBytes, out: schema.ExportPage{Lines: []json.RawMessage{}}}
 	var more bool
 	if params.key == "" {
-		more, err = p.addKeys(ctx, params.quorumOnly)
+		more, err = p.addKeys(ctx, x.Visitor(), params.quorumOnly)
 		p.out.Unread = p.sweep.Unread()
 	} else {
 		more, err = p.addOneLine(ctx, params.key, params.lineType)
@@ -214,7 +217,7 @@ func (p *page) beginSweep(ctx context.Context) (err error) {
 }
 
 // addKeys fills the page, and reports whether more data may follow.
-func (p *page) addKeys(ctx context.Context, quorumOnly bool) (more bool, err error) {
+func (p *page) addKeys(ctx context.Context, visitor *access.Session, quorumOnly bool) (more bool, err error) {
 	if !quorumOnly {
 		if err := p.beginSweep(ctx); err != nil {
 			return false, err
@@ -227,19 +230,28 @@ func (p *page) addKeys(ctx context.Context, quorumOnly bool) (more bool, err err
 	if err != nil {
 		return false, err
 	}
-	for _, k := range listed.Keys {
-		p.at = cursor{Key: []byte(k.Name)}
-		for _, kind := range exportOrder {
-			if kind == 0 && k.Values > 0 || kind != 0 && k.Has(kind) {
-				p.at.Kinds = append(p.at.Kinds, kind)
-			}
+	for i, k := range listed.Keys {
+		if i > 0 && visitor.TakeSpare(1) == 0 { // the request itself has counted for the first key
+			return true, nil
 		}
+		p.at = newKeyCursor(k)
 		if err := p.addLines(ctx); err != nil || p.size >= p.maxSize {
 			return true, err
 		}
 	}
 	p.at = cursor{Key: []byte(listed.Next)}
 	return listed.Next != "", nil
+}
+
+// newKeyCursor returns the position before the first line of a key.
+func newKeyCursor(k coordinator.ListedKey) cursor {
+	at := cursor{Key: []byte(k.Name)}
+	for _, kind := range exportOrder {
+		if (kind == 0 && k.Values > 0) || (kind != 0 && k.Has(kind)) {
+			at.Kinds = append(at.Kinds, kind)
+		}
+	}
+	return at
 }
 
 // addLines adds lines of the current key until the key ends or the page is full.
@@ -295,7 +307,7 @@ func (p *page) readLine(
 		line, err = convertItems(kind, got.Pages[0].Items)
 		next = exportfile.Position{More: got.Pages[0].Next != "", Name: []byte(got.Pages[0].Next)}
 	}
-	line.Expires = exportfile.TimeOf(p.Clock.DayOf(got.Expiry))
+	line.Expires = exportfile.TimeOf(data.WallExpiry(p.Clock, got.Expiry))
 	return line, next, err
 }
 
@@ -330,7 +342,7 @@ func (p *page) readValues(ctx context.Context, key kv.Key) (line exportfile.Line
 	for _, v := range got.Values {
 		out := exportfile.Value{
 			Data: new(exportfile.Data(v.Data)), ContentType: jsontext.Text(v.Value.ContentType), Meta: map[string]jsontext.Text{},
-			Expires: exportfile.TimeOf(p.Clock.DayOf(v.Value.Expires)),
+			Expires: exportfile.TimeOf(data.WallExpiry(p.Clock, v.Value.Expires)),
 		}
 		for _, m := range v.Value.Meta {
 			if m.Name == fasthttp.HeaderContentEncoding {

@@ -19,6 +19,7 @@ import (
 	"github.com/starling-kv/starling/internal/exportfile"
 	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/data"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/parse"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -69,12 +70,20 @@ func (s *Service) serveImport(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
+	count := countLines(body)
+	if count > schema.MaxImportLines {
+		return httpd.TooLarge(fmt.Sprintf("the body has more than %d lines: send several requests", schema.MaxImportLines))
+	}
+	// The time limit includes the wait, because a client that has lost the response retries once that limit has passed.
+	ctx, cancel := x.WithTimeout(schema.TransferTimeout)
+	defer cancel()
+	if err := x.AwaitKeys(count, schema.TransferTimeout/2); err != nil {
+		return err
+	}
 	if _, err := s.Server.Enter(0); err != nil {
 		return err
 	}
 	defer s.Server.Leave()
-	ctx, cancel := x.WithTimeout(schema.TransferTimeout)
-	defer cancel()
 	im := &importer{Service: s, name: name}
 	im.bucket, _ = s.Buckets().Get(name)
 	byKey, err := im.parseLines(body, max(1, first))
@@ -95,14 +104,21 @@ func (s *Service) serveImport(x *httpd.Exchange) error {
 	return nil
 }
 
+// countLines returns the number of lines that are not blank.
+func countLines(body []byte) (count int) {
+	for text := range bytes.Lines(body) {
+		if len(bytes.TrimSpace(text)) > 0 {
+			count++
+		}
+	}
+	return count
+}
+
 // parseLines validates the lines of a request, and groups them by key.
 func (im *importer) parseLines(body []byte, number int) (map[jsontext.Text][]numberedLine, error) {
-	byKey, count := map[jsontext.Text][]numberedLine{}, 0
+	byKey := map[jsontext.Text][]numberedLine{}
 	for text := range bytes.Lines(body) {
 		if text = bytes.TrimSpace(text); len(text) > 0 {
-			if count++; count > schema.MaxImportLines {
-				return nil, httpd.TooLarge(fmt.Sprintf("the body has more than %d lines: send several requests", schema.MaxImportLines))
-			}
 			line, err := exportfile.ParseLine(text)
 			if err == nil {
 				err = im.checkFits(line)
@@ -196,7 +212,9 @@ func (im *importer) importKey(ctx context.Context, lines []numberedLine) error {
 }
 
 // convertExpiry converts a time in a file to an expiry on the cluster's clock. The zero time becomes 0.
-func (im *importer) convertExpiry(t time.Time) int64 { return im.Clock.EndAt(exportfile.MillisOf(t)) }
+func (im *importer) convertExpiry(t time.Time) int64 {
+	return min(im.Clock.EndAt(exportfile.MillisOf(t)), data.LatestExpiry)
+}
 
 func (im *importer) hasPassed(t time.Time) bool {
 	return !t.IsZero() && im.convertExpiry(t) <= im.Clock.EndAfter(0)

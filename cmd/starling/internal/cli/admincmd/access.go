@@ -136,6 +136,13 @@ func formatExpiry(t schema.AccessToken) string {
 	return t.Until.UTC().Format(time.DateOnly)
 }
 
+func formatLastUse(t schema.AccessToken) string {
+	if t.LastUsed == nil {
+		return "-"
+	}
+	return t.LastUsed.UTC().Format("2006-01-02T15:04Z")
+}
+
 // describeToken returns a token's role, buckets and expiry as a phrase. A metrics token has no buckets.
 func describeToken(t schema.AccessToken) string {
 	scope := t.Role + " " + formatBuckets(t)
@@ -156,6 +163,7 @@ type tokenCreateCmd struct {
 	Bucket []string `placeholder:"NAME" help:"Limit the token to these buckets; a name may end in *. Default: all."`
 	TTL    string   `name:"ttl" placeholder:"TIME" help:"Lifetime, such as 720h, or never. Default: 90 days."`
 	Rate   uint32   `placeholder:"COUNT" help:"Maximum requests per second on each node. Default: unlimited."`
+	Label  string   `placeholder:"NAME" help:"A name for the token, shown by token list and doctor."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -180,6 +188,9 @@ func (c *tokenCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	if c.TTL != "" {
 		body["ttl"] = c.TTL
+	}
+	if c.Label != "" {
+		body["label"] = c.Label
 	}
 	if c.Rate > 0 {
 		body["rate"] = c.Rate
@@ -212,6 +223,10 @@ type tokenDeriveCmd struct {
 	Prefix base.RawText `required:"true" placeholder:"TEXT" help:"Limit the token to the keys with this prefix."`
 	TTL    string       `name:"ttl" default:"15m" placeholder:"TIME" help:"Lifetime, at most 1h."`
 	Rate   uint32       `placeholder:"COUNT" help:"Maximum requests per second on each node."`
+
+	MaxValue    uint32 `placeholder:"BYTES" help:"Maximum size of a value that the token may write."`
+	ByteRate    uint32 `placeholder:"BYTES" help:"Maximum bytes per second on each node, sent and received."`
+	NoOverrides bool   `help:"Forbid overriding the bucket's quorums, durability and TTL."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -225,6 +240,16 @@ Examples:
 // Run derives a token.
 func (c *tokenDeriveCmd) Run(ctx context.Context, env *base.Env) error {
 	body := map[string]any{"role": c.Role, "bucket": c.Bucket, "prefix": jsontext.Text(c.Prefix), "ttl": c.TTL, "rate": c.Rate}
+	// Release 0.5 refuses these fields, so send only those that are set.
+	if c.MaxValue != 0 {
+		body["max_value"] = c.MaxValue
+	}
+	if c.ByteRate != 0 {
+		body["byte_rate"] = c.ByteRate
+	}
+	if c.NoOverrides {
+		body["no_overrides"] = c.NoOverrides
+	}
 	var out schema.DerivedToken
 	if err := sendAccessRequest(ctx, c.ClusterFlags, http.MethodPost, "/tokens/derive", body, &out); err != nil {
 		return err
@@ -262,10 +287,11 @@ func (c *tokenListCmd) Run(ctx context.Context, env *base.Env) error {
 			p.Linef("there are no access tokens: create one with starling token create")
 			return
 		}
-		p.AddRow("TOKEN", "ROLE", "BUCKETS", "RATE", "EXPIRES", "CREATED")
+		p.AddRow("TOKEN", "ROLE", "BUCKETS", "RATE", "EXPIRES", "CREATED", "LAST USED", "LABEL")
 		for _, t := range out.Tokens {
 			rate := cmp.Or(strings.TrimPrefix(strconv.FormatUint(uint64(t.Rate), 10), "0"), "-")
-			p.AddRow(t.Name+"...", t.Role, formatBuckets(t), rate, formatExpiry(t), t.Made.UTC().Format(time.DateOnly))
+			p.AddRow(t.Name+"...", t.Role, formatBuckets(t), rate, formatExpiry(t), t.Made.UTC().Format(time.DateOnly),
+				formatLastUse(t), cmp.Or(t.Label, "-"))
 		}
 	})
 }

@@ -342,7 +342,7 @@ func (s *Cluster) Deletes() map[string]uint64 {
 // can handle, and uses the replicas of partition 0.
 func (s *Cluster) callAnyOwner(ctx context.Context, fn func(ctx context.Context, o base.AdminEndpoint) error) error {
 	call := func(ctx context.Context, o base.AdminEndpoint, _ []backup.Want) error {
-		return fn(ctx, o)
+		return base.SendWithinRate(ctx, func() error { return fn(ctx, o) })
 	}
 	return callOwnersWithRetry(ctx, s.router, []backup.Want{{}}, partitionOf, 1, call)
 }

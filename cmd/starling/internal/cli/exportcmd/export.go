@@ -120,7 +120,7 @@ const (
 
 // retriedCodes are the errors that another attempt or another node may avoid.
 var retriedCodes = []kv.Code{
-	kv.CodeNotReady, kv.CodeOverloaded, kv.CodeTimeout, kv.CodeQuorumUnreached, kv.CodeOverRate, schema.CodeNoRoute,
+	kv.CodeNotReady, kv.CodeOverloaded, kv.CodeTimeout, kv.CodeQuorumUnreached, schema.CodeNoRoute,
 }
 
 func connect(ctx context.Context, env *base.Env, flags base.ClusterFlags) (*cluster, error) {
@@ -138,7 +138,7 @@ func codeOf(err error) kv.Code {
 // call sends a request that is safe to repeat, and decodes the JSON response.
 func (c *cluster) call(ctx context.Context, method, path string, body []byte, into any) error {
 	for attempt := 1; ; attempt++ {
-		err := c.send(ctx, method, c.urls[c.current]+path, body, into)
+		err := base.SendWithinRate(ctx, func() error { return c.send(ctx, method, c.urls[c.current]+path, body, into) })
 		code := codeOf(err)
 		switch {
 		case code == schema.CodeNoRoute && attempt >= min(len(c.urls), c.attempts):

@@ -1,0 +1,46 @@
+package access
+
+import "time"
+
+// MinByteRate is the lowest limit on bytes per second. The headers of one request and its response take about this much.
+const MinByteRate = 1024
+
+// Limits are the optional restrictions of a derived token. A zero field restricts nothing.
+type Limits struct {
+	MaxValue    uint32 // the size of the largest value that may be written, in bytes
+	ByteRate    uint32 // bytes per second at each node, for requests and responses together
+	NoOverrides bool   // requests may not choose their own quorums, durability or TTL
+}
+
+// Limits returns the limits of the derived token that the session has verified. Other tokens have none.
+func (v *Session) Limits() Limits {
+	if v.derived == nil || v.gate.AllowsAll(Any) {
+		return Limits{}
+	}
+	return v.derived.Limits
+}
+
+// AdmitBytes counts n bytes toward the token's byte rate, or returns a [*RefusedError] if earlier traffic has used up the
+// allowance. It accepts any n, so that a value larger than one second's allowance can be transferred.
+func (v *Session) AdmitBytes(n int) error {
+	perSecond := v.Limits().ByteRate
+	if perSecond == 0 {
+		return nil
+	}
+	now := v.gate.cfg.Now()
+	if wait := v.gate.byteRates.findLimiter(*v.derived, perSecond, now).admit(n, now); wait > 0 {
+		return &RefusedError{Reason: ByteRateLimited, Derived: new(v.derived.KeyGrant), RetryAfter: wait}
+	}
+	return nil
+}
+
+// CountBytes counts n bytes that cannot be refused, such as those of a response. It returns the time until the token may
+// transfer more.
+func (v *Session) CountBytes(n int) time.Duration {
+	perSecond := v.Limits().ByteRate
+	if perSecond == 0 {
+		return 0
+	}
+	now := v.gate.cfg.Now()
+	return v.gate.byteRates.findLimiter(*v.derived, perSecond, now).charge(n, now)
+}

@@ -1,0 +1,97 @@
+package api
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/valyala/fasthttp"
+
+	"github.com/starling-kv/starling/kv"
+)
+
+func serveValue(t *testing.T, data, contentType string, meta ...kv.Meta) *testServer {
+	t.Helper()
+	return startServer(t, fixedReadKV(readResult(newValue(1, data, withMeta(meta...), func(s *kv.Sibling) { s.ContentType = contentType }))))
+}
+
+func TestFalseEncodingIsOmitted(t *testing.T) {
+	text := []byte(strings.Repeat("plain text ", 500))
+	gzipped := fasthttp.AppendGzipBytes(nil, text)
+	for encoding, encoded := range map[string][]byte{
+		"gzip": gzipped, "X-Gzip": gzipped, "deflate": fasthttp.AppendDeflateBytes(nil, text), "Deflate": gzipped[10 : len(gzipped)-8],
+		"br": fasthttp.AppendBrotliBytes(nil, text), "zstd": fasthttp.AppendZstdBytes(nil, text),
+		"gzip, br": fasthttp.AppendBrotliBytes(nil, gzipped), "unknown, gzip": gzipped,
+	} {
+		for data, want := range map[string]string{string(encoded): encoding, string(encoded[:len(encoded)-3]): "", string(text): ""} {
+			n := serveValue(t, data, "", kv.Meta{Name: "Content-Encoding", Value: encoding})
+			for header, want := range map[string]string{"Accept-Encoding: gzip": want, "Origin: null": want, "Accept: */*": encoding} {
+				if a := n.do("GET", "/v1/kv/b/k", "", header); a.body != data || a.Header.Get("Content-Encoding") != want {
+					t.Errorf("%d bytes as %s, with %s: got %v, want the encoding %q", len(data), encoding, header, a.Header, want)
+				}
+			}
+		}
+	}
+}
+
+func TestControlCharactersStayOutOfHeaders(t *testing.T) {
+	meta := kv.Meta{Name: "a", Value: "1\x012\x7f\xe9"}
+	a := serveValue(t, "v", "a/\x1bb", meta).do("GET", "/kv/b/k", "")
+	if a.Header.Get("Content-Type") != "application/octet-stream" || a.Header.Get("X-Starling-Meta-A") != "1 2 \xe9" {
+		t.Errorf("got %q", a.Header)
+	}
+	n := startServer(t, fixedReadKV(readResult(newValue(1, "v", withMeta(meta)), newValue(2, "w"))))
+	if a := n.do("GET", "/kv/b/k", ""); !strings.Contains(a.body, "1 2 \xe9") {
+		t.Errorf("got %q", a.body)
+	}
+}
+
+func TestLargeMetadataMovesToTheBodyForProxies(t *testing.T) {
+	for size, want := range map[int]int{3400: 200, 3900: 300} {
+		caption := strings.Repeat("x", size)
+		n := serveValue(t, "v", "", kv.Meta{Name: "caption", Value: caption})
+		w := dial(t, n.data)
+		w.send("GET /v1/kv/b/k HTTP/1.0\r\n\r\n")
+		a := w.readResponse("GET")
+		_ = w.Close()
+		if inHeader := a.Header.Get("X-Starling-Meta-Caption") == caption; a.status != want || inHeader == strings.Contains(a.body, caption) {
+			t.Errorf("%d bytes: got status %d, want %d with the metadata in one place", size, a.status, want)
+		}
+		if a := n.do("GET", "/v1/kv/b/k", ""); a.status != 200 {
+			t.Errorf("%d bytes over HTTP/1.1: got status %d", size, a.status)
+		}
+	}
+}
+
+func TestStoredPagesAreSandboxed(t *testing.T) {
+	for want, types := range map[string][]string{
+		"sandbox": {"text/html", "TEXT/HTML; charset=utf-8", "image/svg+xml", "text/xml", "text/plain;a=b, text/html", "*/*", "unknown"},
+		"":        {"", "text/plain; charset=utf-8", "application/pdf"},
+	} {
+		for _, contentType := range types {
+			if a := serveValue(t, "<script>", contentType).do("GET", "/kv/b/k", ""); a.Header.Get("Content-Security-Policy") != want {
+				t.Errorf("%q: got %v, want the policy %q", contentType, a.Header, want)
+			}
+		}
+	}
+}
+
+func TestEventsHaveTheEncoding(t *testing.T) {
+	e := valueEvent("ann", "milk")
+	e.Result.Values[0].Value.Meta = []kv.Meta{{Name: "Content-Encoding", Value: "br"}}
+	n := startServer(t, new(fakeKV), func(o *Options) { o.Watch = fixedEvents{e} })
+	for _, version := range apiVersions {
+		a := n.do("GET", version+"/watch/b?wait=1m", "")
+		if !strings.Contains(a.body, `"content_encoding":"br"`) || strings.Contains(a.body, `"meta"`) != (version == "") {
+			t.Errorf("version %q: %s", version, a.body)
+		}
+	}
+}
+
+func TestDistantExpiryBreaksNoWatch(t *testing.T) {
+	e := valueEvent("ann", "milk")
+	e.Result.Values[0].Value.Expires = 1 << 48
+	n := startServer(t, new(fakeKV), func(o *Options) { o.Watch = fixedEvents{e} })
+	if a := n.do("GET", "/watch/b?wait=1m", ""); !strings.Contains(a.body, `"expires":"9999-12-31T23:59:59.999Z"`) {
+		t.Errorf("got %d %s", a.status, a.body)
+	}
+}
