@@ -232,6 +232,7 @@ func (n *Node) describeMachine() *schema.Machine {
 		FilesNeeded: max(MinOpenFiles, 2*uint64(n.Store().Tables())),
 		DiskFree:    store.Free, DiskMinimum: n.Options().Storage.LowWater, Sync: store.Sync.Seconds(), Resources: n.measureResources(),
 		ClockAhead: n.ClockOffset().Seconds(), CertificateFile: n.cfg.TLSCert, Unreachable: n.outbound.listUnreachable(),
+		OtherCluster:  n.gossip.OtherCluster(),
 		GossipBlocked: n.gossip.PeersWithoutUDP(), NameConflicts: n.gossip.NameConflicts(nameConflictWindow), RoundTrips: n.reportRoundTrips(),
 	}
 	m.DiskResume = n.Options().Storage.HighWater

@@ -117,7 +117,7 @@ type Node struct {
 }
 
 // Start opens the data directory, joins the cluster and starts serving. If it fails, it releases everything
-// that it has opened.
+// that it has opened. At a new address, it first waits until the node has checked that it is not a copy, or ctx ends.
 //
 // The storage engine hooks into badger, which has two consequences for the calling program:
 //
@@ -140,10 +140,10 @@ func Start(ctx context.Context, cfg Config, log *zap.Logger) (*Node, error) {
 	n.running, n.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	for _, step := range []func() error{
 		n.initTLS, n.resolveHosts, n.openListeners, n.openCheckedStore, n.storeCheckedSettings, n.openLossDetector, n.loadSecretUse,
-		n.startGossip, n.connectPeers, n.startServers,
+		n.startGossip, func() error { return n.awaitCopyCheck(ctx) }, n.connectPeers, n.startServers,
 	} {
 		if err := step(); err != nil {
-			return nil, errors.Join(err, n.Close())
+			return nil, errors.Join(n.markIfCopy(err), n.Close())
 		}
 	}
 	log.Info("node started", zap.Stringer("id", n.ID()), zap.Uint64("start", n.Store().Starts()),
@@ -168,7 +168,7 @@ func (n *Node) Wait() error {
 	case err := <-n.failed:
 		return err
 	case err := <-n.gossip.Fatal():
-		return err
+		return n.markIfCopy(err)
 	case <-n.running.Done():
 		return nil
 	}
@@ -242,7 +242,7 @@ func (n *Node) startGossip() error {
 		Bind: n.cfg.Gossip, Advertise: n.advertisedGossip(),
 		PeerAddress: n.peerAddress(), ClientURL: n.ClientURL(),
 		Zone: n.cfg.Zone, Weight: n.cfg.Weight, Seeds: n.cfg.Seeds, Secrets: n.currentSecrets(),
-		Random: randomUint64, Peers: n.PeerStore(), IsGone: n.PendingLayouts().IsGone,
+		Random: randomUint64, Peers: n.PeerStore(), IsGone: n.PendingLayouts().IsGone, KnownCopy: n.isMarkedAsCopy(),
 		Bootstrap: n.cfg.Bootstrap, Expect: n.cfg.Expect, Partitions: n.cfg.Partitions,
 		IsCut: n.newGossipFilter(), Log: n.log.Named("gossip"),
 	}, n.Views())

@@ -139,4 +139,8 @@ type noPeers struct{}
 
 func (noPeers) LoadPeers() ([]byte, error) { return nil, nil }
 
+func (noPeers) LoadLocation() ([]byte, error) { return nil, nil }
+
+func (noPeers) SaveLocation([]byte) error { return nil }
+
 func (noPeers) SavePeers([]byte) error { return nil }

@@ -368,7 +368,7 @@ func (l *outboundProber) lastError(id kv.NodeID) error {
 func (l *outboundProber) listUnreachable() (all []schema.UnreachablePeer) {
 	for _, m := range l.dialTargets() {
 		if err := l.lastError(m.ID); err != nil {
-			address, _ := l.gossip.Resolve(m.ID) // cannot fail: gossip has an address for every member
+			address, _ := l.gossip.Resolve(m.ID) // gossip has an address for every member, even if it must not be dialed
 			all = append(all, schema.UnreachablePeer{
 				Node: m.Name, Address: address, Reason: unreachableReason(err), Inbound: l.tcp.HasInbound(m.ID),
 			})

@@ -142,7 +142,7 @@ func startAndAwaitExit(t *testing.T, cfg Config) error {
 func TestDuplicateDirectoriesAreRejected(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {
-		t.Skip("it takes 10 s to be sure that the other process runs")
+		t.Skip("a node on an outdated directory waits 15 s for its original")
 	}
 	nodes := startCluster(t, 3)
 	seeds := []string{nodes[0].gossip.Address(), nodes[1].gossip.Address()}
@@ -150,9 +150,7 @@ func TestDuplicateDirectoriesAreRejected(t *testing.T) {
 	if err := os.CopyFS(copied.Dir, os.DirFS(nodes[2].cfg.Dir)); err != nil {
 		t.Fatal(err)
 	}
-	if err := startAndAwaitExit(t, copied); !errors.Is(err, recovery.ErrOtherProcess) || !strings.Contains(err.Error(), "is a copy") {
-		t.Errorf("a copied directory: %v", err)
-	}
+	requireRefusedAsCopy(t, copied)
 	if !nodes[2].IsAdmitted() || !nodes[0].gossip.Alive(nodes[2].ID()) {
 		t.Error("the original node was displaced by its copy")
 	}

@@ -45,6 +45,7 @@ func Examine(s State, now time.Time) []Finding {
 	}
 	e := &examination{State: s, now: now}
 	e.checkSecrets()
+	e.checkCopies()
 	e.checkDataLoss()
 	e.checkQuorums()
 	for _, n := range s.Nodes {

@@ -128,6 +128,11 @@ func TestExamine(t *testing.T) {
 			unreached(s, 0, schema.UnreachablePeer{Node: "n2", Reason: schema.UnreachableSecret})
 			unreached(s, 0, schema.UnreachablePeer{Node: "n3", Reason: schema.UnreachableSecret})
 		},
+		"FAIL  n1 has found a second cluster with the same node ids at 192.0.2.1:9001, and does not contact it: " +
+			"give the copies a new cluster secret; or, if this cluster has moved, stop the nodes on its old disks, " +
+			"and restart the missing members with new seeds": func(s *State) {
+			s.Repairs["n1"].Machine.OtherCluster = "192.0.2.1:9001"
+		},
 		"FAIL  n3 is down: it came back without its data, and was rejected: " +
 			"mount its disk and start it; or, if the disk is lost, start it with --rejoin-empty": func(s *State) {
 			killNode(s, 2)

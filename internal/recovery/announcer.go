@@ -416,7 +416,8 @@ func (an *Announcer) handleResult(a announceResult) {
 // rivalTimeout, this process exits, unless a quorum of members has accepted it.
 //
 // At most one of the two processes can have a quorum. Any two quorums share a member, and a member accepts
-// only one process per node ID.
+// only one process per node ID. That does not hold if the members were copied too, so package membership
+// keeps copies from contacting the originals.
 func (an *Announcer) trackRival(m *member, a announceResult) {
 	switch {
 	case !errors.Is(a.err, ErrOtherProcess):

@@ -13,6 +13,7 @@ import (
 const (
 	metadataView          = "view"
 	metadataPeers         = "peers"
+	metadataLocation      = "location"
 	metadataPendingLayout = "prospect"
 	metadataBuckets       = "buckets"
 	metadataAccess        = "access"
@@ -50,6 +51,14 @@ func (f metadataStore) LoadPeers() ([]byte, error) { return f.store.GetMeta(meta
 // SavePeers stores the list of other nodes.
 func (f metadataStore) SavePeers(b []byte) error {
 	return f.updateEntry(metadataPeers, func([]byte) ([]byte, error) { return b, nil })
+}
+
+// LoadLocation returns the stored record of this node's own address.
+func (f metadataStore) LoadLocation() ([]byte, error) { return f.store.GetMeta(metadataLocation) }
+
+// SaveLocation stores the record of this node's own address.
+func (f metadataStore) SaveLocation(b []byte) error {
+	return f.updateEntry(metadataLocation, func([]byte) ([]byte, error) { return b, nil })
 }
 
 func (f metadataStore) updateEntry(name string, fn func(old []byte) ([]byte, error)) error {

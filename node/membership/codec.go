@@ -41,6 +41,7 @@ type metadata struct {
 	zone        string
 	bootstraps  bool // the node is configured to create a cluster, and does not belong to one yet
 	leaving     bool // the node is shutting down gracefully
+	held        bool // the node is checking that it is not a copy; no other node admits it
 }
 
 const (
@@ -48,7 +49,8 @@ const (
 
 	flagBootstraps = 1 << 0
 	flagLeaving    = 1 << 1
-	knownFlags     = flagBootstraps | flagLeaving
+	flagHeld       = 1 << 2 // releases up to 0.5 refuse it as unknown, which has the intended effect
+	knownFlags     = flagBootstraps | flagLeaving | flagHeld
 )
 
 var (
@@ -63,6 +65,9 @@ func (m metadata) encode() []byte {
 	}
 	if m.leaving {
 		flags |= flagLeaving
+	}
+	if m.held {
+		flags |= flagHeld
 	}
 	dst := []byte{metadataEncoding, flags}
 	dst = binary.BigEndian.AppendUint64(dst, uint64(m.id))
@@ -83,6 +88,7 @@ func decodeMetadata(b []byte) (metadata, error) {
 	m := metadata{
 		bootstraps:  flags&flagBootstraps != 0,
 		leaving:     flags&flagLeaving != 0,
+		held:        flags&flagHeld != 0,
 		id:          kv.NodeID(r.Uint64()),
 		start:       r.Uint64(),
 		cluster:     r.Array16(),

@@ -46,6 +46,8 @@ type Config struct {
 	Random func() uint64
 	// Peers stores the addresses of the other nodes across restarts.
 	Peers PeerStore
+	// KnownCopy means that an earlier start has ended with [ErrCopy]. This one then does too, even if the original is down.
+	KnownCopy bool
 
 	// IsGone reports whether a node id has been permanently removed from the cluster, which frees that node's
 	// name. It must not block. By default, no id is gone.
@@ -80,6 +82,9 @@ type Config struct {
 type PeerStore interface {
 	LoadPeers() ([]byte, error) // returns nil if nothing has been saved
 	SavePeers(b []byte) error
+	// LoadLocation and SaveLocation do the same for the record of the node's own address.
+	LoadLocation() ([]byte, error)
+	SaveLocation(b []byte) error
 }
 
 // ConfigError reports an invalid [Config]. Its message says how to correct it.

@@ -13,8 +13,10 @@ import (
 
 type noPeers struct{}
 
-func (noPeers) LoadPeers() ([]byte, error) { return nil, nil }
-func (noPeers) SavePeers([]byte) error     { return nil }
+func (noPeers) LoadPeers() ([]byte, error)    { return nil, nil }
+func (noPeers) LoadLocation() ([]byte, error) { return nil, nil }
+func (noPeers) SaveLocation([]byte) error     { return nil }
+func (noPeers) SavePeers([]byte) error        { return nil }
 
 func validConfig() Config {
 	return Config{

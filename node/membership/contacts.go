@@ -46,6 +46,11 @@ const (
 )
 
 func (g *Gossip) runContacts() {
+	select {
+	case <-g.move.released:
+	case <-g.ctx.Done():
+		return
+	}
 	c := &contactLoop{
 		Gossip:   g,
 		schedule: newContactSchedule(g.cfg.Random),
@@ -148,6 +153,9 @@ func explainIsolation(address string, err error) string {
 func (g *Gossip) exchangeState(address string) error {
 	g.stats.contacts.Add(1)
 	found, err := g.lookupAddress(address)
+	if err == nil {
+		found, err = g.move.filterContacts(found)
+	}
 	if err == nil {
 		_, err = g.list.Join(found)
 	}

@@ -51,6 +51,9 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 		d.recordRefusal(r)
 		return r
 	}
+	if n.Name != d.cfg.gossipName() && (m.held || d.move.held.Load()) {
+		return errHeld
+	}
 	if n.Name == d.cfg.gossipName() && m.id != d.cfg.ID && n.Address() == d.address {
 		// This announcement is from an earlier node that had our name and address. Accept it, so that
 		// memberlist refutes it with a higher incarnation number. Otherwise the other nodes would consider
@@ -91,6 +94,9 @@ func (d delegate) NotifyMerge(nodes []*memberlist.Node) error {
 		if err != nil {
 			continue // skip a node with malformed metadata; NotifyAlive rejects it later
 		}
+		if m.held {
+			return errHeld // the contact must count as failed, so that it is repeated
+		}
 		if r := d.currentIdentity().checkCluster(n.Name, m.cluster, d.table.snapshot()); r != nil {
 			d.recordRefusal(r)
 			return r
@@ -117,6 +123,7 @@ func (d delegate) recordPeer(n *memberlist.Node) {
 		d.pings.recordAck(n.Name)
 	}
 	d.table.putPeer(p)
+	d.move.markSeen(p.ID)
 	notify.Set(d.contactsChanged)
 	notify.Set(d.peersChanged)
 }
@@ -144,6 +151,9 @@ type encodedView struct {
 // layouts only if the receiver may need them: during a join, or while some live node announces different
 // layouts.
 func (d delegate) LocalState(join bool) []byte {
+	if d.move.held.Load() {
+		return nil
+	}
 	view, live := d.views.Durable(), d.table.snapshot().livePeers()
 	// A removed node may not have been declared dead yet. If it were listed, a new node with its name would stop,
 	// because an empty disk has no record of the removal.
@@ -177,6 +187,9 @@ func (d delegate) encodeView(view ring.View) []byte {
 // MergeRemoteState handles the data that another node sent in a memberlist state exchange. It checks for
 // conflicts over this node's name or id, and queues any new ring layouts to be stored.
 func (d delegate) MergeRemoteState(b []byte, _ bool) {
+	if d.move.held.Load() {
+		return
+	}
 	s, err := decodeState(b)
 	if err != nil {
 		d.recordRefusal(newRefusal(BadMetadata, "", "%v", err))

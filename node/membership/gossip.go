@@ -49,6 +49,7 @@ type Gossip struct {
 	stats     counters
 	callbacks callbackRegistry
 	pings     pingTracker
+	move      moveGuard
 
 	metadataChanged, contactsChanged, peersChanged chan struct{}
 
@@ -80,6 +81,7 @@ func Start(cfg Config, views *Views) (*Gossip, error) {
 	g.running.Go(g.learnViews)
 	g.running.Go(g.runContacts)
 	g.running.Go(g.runPeerSaver)
+	g.running.Go(g.move.run)
 	if cfg.Bootstrap {
 		g.running.Go(g.runBootstrap)
 	}
@@ -106,6 +108,7 @@ func newGossip(cfg Config, views *Views) (*Gossip, error) {
 	}
 	g.inbox.changed = make(chan struct{}, 1)
 	g.table = newPeerTable(g.loadPeers())
+	g.move = moveGuard{gossip: g, released: make(chan struct{}), peerSeen: make(chan struct{}, 1), responded: make(chan struct{}, 1)}
 	g.ctx, g.cancel = context.WithCancel(context.Background())
 	return g, nil
 }
@@ -121,6 +124,9 @@ func (g *Gossip) startMemberlist() error {
 	lc.Delegate, lc.Events, lc.Alive, lc.Merge, lc.Ping = d, d, d, d, &g.pings
 	inner := g.cfg.Transport
 	if inner == nil {
+		if err := g.checkAdvertisedAddress(); err != nil {
+			return err
+		}
 		if inner, err = g.cfg.openSockets(lc); err != nil {
 			return err
 		}
@@ -135,6 +141,7 @@ func (g *Gossip) startMemberlist() error {
 		return errors.Join(fmt.Errorf("gossip cannot determine an address to advertise: set one explicitly: %w", err), g.transport.Shutdown())
 	}
 	g.address = net.JoinHostPort(ip.String(), strconv.Itoa(port))
+	g.move.loadLocation()
 	if g.list, err = memberlist.Create(lc); err != nil {
 		return errors.Join(fmt.Errorf("start gossip: %w", err), g.transport.Shutdown())
 	}
@@ -154,9 +161,17 @@ func (g *Gossip) Alive(id kv.NodeID) bool {
 
 // Peers returns every node seen so far, including this one, sorted by name. A node that first gossiped under
 // the alias name.id, while it replaced a member of the same name, is listed only once.
+//
+// A node that has not been seen since this node moved has no client URL, because it could lead clients to another cluster.
 func (g *Gossip) Peers() []Peer {
 	r := g.table.snapshot()
-	return slices.DeleteFunc(slices.Clone(r.peers), func(p Peer) bool {
+	peers := slices.Clone(r.peers)
+	for i := range peers {
+		if g.move.isUnseen(peers[i].ID) {
+			peers[i].ClientURL = ""
+		}
+	}
+	return slices.DeleteFunc(peers, func(p Peer) bool {
 		now, _ := r.findByID(p.ID)
 		return p.alias && !now.alias
 	})
@@ -164,13 +179,14 @@ func (g *Gossip) Peers() []Peer {
 
 // Resolve returns the address (host:port) of a node's peer transport. It uses the node's latest announcement
 // or, if gossip has never seen the node, the newest layout that contains it. It returns false if the node is
-// unknown.
+// unknown, or must not be dialed because it has not been seen since this node moved.
 func (g *Gossip) Resolve(id kv.NodeID) (address string, ok bool) {
+	allowed := !g.move.held.Load() && !g.move.isUnseen(id) // read first, because a node is marked as seen after its address is updated
 	if p, ok := g.table.snapshot().findByID(id); ok {
-		return p.PeerAddress, true
+		return p.PeerAddress, allowed
 	}
 	m, ok := g.views.Current().Member(id)
-	return m.Address, ok
+	return m.Address, ok && allowed
 }
 
 // Ready reports whether this node can serve requests, and gives the reason if it cannot. The node must have
@@ -204,7 +220,7 @@ func (g *Gossip) Alone() bool { return g.isAlone() }
 func (g *Gossip) isAlone() bool { return len(g.table.snapshot().livePeers()) == 1 }
 
 // Fatal returns a channel that receives one error if this node must stop. The error is an [*IdentityError],
-// or the error passed to [Gossip.Yield].
+// [ErrCopy], or the error passed to [Gossip.Yield].
 func (g *Gossip) Fatal() <-chan error { return g.fatal }
 
 // reportFatal marks this node as not ready, and sends err to the Fatal channel. Only the first call has an
@@ -239,7 +255,7 @@ func (g *Gossip) currentMetadata() metadata {
 	cluster, bound := g.views.Cluster()
 	m.cluster = cluster
 	m.bootstraps = g.cfg.Bootstrap && !bound
-	m.leaving = g.leaving.Load()
+	m.leaving, m.held = g.leaving.Load(), g.move.held.Load()
 	return m
 }
 

@@ -60,6 +60,7 @@ type Peer struct {
 	ViewDigest  uint64         // digest of the ring layouts that the node has stored: see [ring.View.Digest]
 
 	bootstraps bool
+	held       bool
 	alias      bool // whether the node gossips as name.id, because it is replacing a member of the same name
 }
 
@@ -79,6 +80,7 @@ func newPeer(gossipName, address string, m metadata) Peer {
 		Cluster:     m.cluster,
 		ViewDigest:  m.digest,
 		bootstraps:  m.bootstraps,
+		held:        m.held,
 	}
 	if m.leaving {
 		p.State = Left

@@ -131,6 +131,8 @@ type Machine struct {
 	// NameConflicts lists the node names that a different data directory recently tried to claim. Either the
 	// node's disk was emptied, or a second node was given the same name.
 	NameConflicts []string `json:"usurped,omitempty"`
+	// OtherCluster is the gossip address of a node in a second cluster that runs on copies of the same disks.
+	OtherCluster string `json:"other_cluster,omitempty"`
 	// RoundTrips gives the network's round-trip time to the nearest connected member of each other zone, by zone.
 	RoundTrips map[string]float64 `json:"round_trip_seconds,omitempty"`
 }

@@ -17,11 +17,12 @@ type Disk struct {
 	// error. Set it only while the disk is not in use.
 	Sync func() error
 
-	mu      sync.Mutex
-	view    []byte
-	cluster ring.ClusterID
-	peers   []byte
-	fault   Fault
+	mu       sync.Mutex
+	view     []byte
+	cluster  ring.ClusterID
+	peers    []byte
+	location []byte
+	fault    Fault
 }
 
 // Fault selects the step at which a [Disk] fails.
@@ -107,6 +108,28 @@ func (d *Disk) LoadPeers() ([]byte, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return slices.Clone(d.peers), nil
+}
+
+// LoadLocation returns the stored location.
+func (d *Disk) LoadLocation() ([]byte, error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return slices.Clone(d.location), nil
+}
+
+// SaveLocation stores the location.
+func (d *Disk) SaveLocation(b []byte) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.location = slices.Clone(b)
+	return nil
+}
+
+// Snapshot returns a new disk with the same contents.
+func (d *Disk) Snapshot() *Disk {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return &Disk{view: d.view, cluster: d.cluster, peers: d.peers, location: d.location}
 }
 
 // SavePeers stores the peers.

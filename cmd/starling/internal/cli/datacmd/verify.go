@@ -67,7 +67,7 @@ func (c *VerifyCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	nodes := slices.DeleteFunc(cluster.Nodes, func(n schema.Node) bool { return !n.Member || n.ClientAddr == "" })
+	nodes := slices.DeleteFunc(cluster.Nodes, func(n schema.Node) bool { return !n.Member || (n.Alive && n.ClientAddr == "") })
 	slices.SortFunc(nodes, func(a, b schema.Node) int { return base.CompareNames(a.Name, b.Name) })
 	results := make([]verifyResult, len(nodes))
 	for i, n := range nodes {

@@ -140,6 +140,9 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 func runNode(ctx context.Context, env *base.Env, cfg node.Config, log *zap.Logger) error {
 	for {
 		n, err := env.StartNode(ctx, cfg, log)
+		if errors.Is(err, context.Canceled) && ctx.Err() != nil {
+			return nil // the command was stopped while the node was checking that it is not a copy
+		}
 		if err != nil {
 			return err
 		}
