@@ -1,10 +1,9 @@
 package api
 
 import (
+	"encoding/base64"
 	"strings"
 	"testing"
-
-	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/kv"
 )
@@ -16,11 +15,21 @@ func serveValue(t *testing.T, data, contentType string, meta ...kv.Meta) *testSe
 
 func TestFalseEncodingIsOmitted(t *testing.T) {
 	text := []byte(strings.Repeat("plain text ", 500))
-	gzipped := fasthttp.AppendGzipBytes(nil, text)
+	decode := func(s string) []byte {
+		b, err := base64.StdEncoding.DecodeString(s)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return b
+	}
+	// The samples in base64 come from the zlib module of Node.js.
+	gzipped := decode("H4sIAAAAAAAAA+3GoQ0AIAwAsFf2GmKChCwTE5zPE8hWtc/aFZN3olVVVVVVVVVVVVX1Tx/wvH7ZfBUAAA==")
 	for encoding, encoded := range map[string][]byte{
-		"gzip": gzipped, "X-Gzip": gzipped, "deflate": fasthttp.AppendDeflateBytes(nil, text), "Deflate": gzipped[10 : len(gzipped)-8],
-		"br": fasthttp.AppendBrotliBytes(nil, text), "zstd": fasthttp.AppendZstdBytes(nil, text),
-		"gzip, br": fasthttp.AppendBrotliBytes(nil, gzipped), "unknown, gzip": gzipped,
+		"gzip": gzipped, "X-Gzip": gzipped, "unknown, gzip": gzipped, "Deflate": gzipped[10 : len(gzipped)-8],
+		"deflate":  decode("eJztxqENACAMALBX9hpigoQsExOczxPIVrXP2hWTd6JVVVVVVVVVVVVV9U8fUV4BTQ=="),
+		"br":       decode("G3sV+KVByujw1CCvVQDYqF5pAMgD"),
+		"gzip, br": decode("Cx6AH4sIAAAAAAAAA+3GoQ0AIAwAsFf2GmKChCwTE5zPE8hWtc/aFZN3olVVVVVVVVVVVVX1Tx/wvH7ZfBUAAAM="),
+		"zstd":     []byte("\x28\xb5\x2f\xfd\x20\x04\x21\x00\x00milk"), // one uncompressed block
 	} {
 		for data, want := range map[string]string{string(encoded): encoding, string(encoded[:len(encoded)-3]): "", string(text): ""} {
 			n := serveValue(t, data, "", kv.Meta{Name: "Content-Encoding", Value: encoding})
