@@ -59,6 +59,7 @@ func bugs() []plantedBug {
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
 		logProofBugs(),
 		matchBugs(), batchBugs(), transitionBugs(), overwriteBugs(), leftoverBugs(), markerBugs(), decisionBugs(),
+		earlyIDBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(), unconfirmedExpiryBugs(), collectionRaceBugs(), scheduleBugs(),
 		smallNBugs(), segmentBugs(),

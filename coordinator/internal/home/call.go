@@ -251,7 +251,7 @@ func (c *homeCall[T]) recordOutcome(pl quorum.Plan, a fanout.Outcome[int, T]) {
 	kvErr, isKV := errors.AsType[*kv.Error](a.Err)
 	busy := c.homed && isBusyHome(a.Err)
 	switch {
-	case a.Err == nil, message.IsRefusal(a.Err) && !busy:
+	case a.Err == nil, message.IsRefusal(a.Err) && !busy, isKV && isEarlyRefusal(kvErr):
 		t.state = attemptReplied
 	case message.ConsequenceOf(a.Err) == message.Harmless, message.IsRefusal(a.Err):
 		t.state, c.lastErr = attemptNotRun, pl.WithNodeName(t.owner, a.Err)

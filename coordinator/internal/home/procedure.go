@@ -64,7 +64,10 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 		cancel()
 	}
 	reply = sq.ids.resolveReply(c.id, reply)
-	return reply, sq.pool.CountFailure(message.FinishError(c.markInDoubt(err), message.Put{Options: p.Options, Key: p.Key}, 0))
+	if err = message.FinishError(c.markInDoubt(err), message.Put{Options: p.Options, Key: p.Key}, 0); err != nil {
+		return sq.rerunIfEarly(ctx, p, sq.pool.CountFailure(err))
+	}
+	return reply, nil
 }
 
 // ProceduresPerKey returns how many scripts or commands this node should have in flight on one key.
@@ -392,7 +395,11 @@ func (hr *homeRequest) selectNew(ctx context.Context, all []*queuedProcedure) ([
 				return nil, q.err
 			}
 		}
-		if !q.done {
+		if q.done {
+			continue
+		}
+		q.err = hr.checkEarlyID(q, own, fresh)
+		if q.done = q.err != nil; !q.done {
 			fresh = append(fresh, q)
 		}
 	}
