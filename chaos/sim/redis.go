@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/fairshare"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/resp"
@@ -59,7 +60,8 @@ func (p *redisPort) serve(core *core.Core, databases []string, defaults coordina
 	p.server = resp.New(resp.Options{
 		Settings: settings, Gate: noAuthentication, Audit: audit.New(zap.NewNop()), Hub: p.hub, Waits: p.waits, Clock: p.clock,
 		KV: coordinator.Sampler{Coordinator: core.Coordinator()}, Procedures: core.Coordinator(), Scripts: localScripts{cache: p.scripts},
-		Properties: coreBuckets{core}, Enter: func() error { return nil }, Leave: func() {}, MaxValue: 1 << 20, Log: zap.NewNop(),
+		Properties: coreBuckets{core}, Enter: func(fairshare.User) error { return nil }, Leave: func(fairshare.User) {},
+		MaxValue: 1 << 20, Log: zap.NewNop(),
 		Messages: core.RedisMessages(),
 	})
 	p.serving.Go(func() { _ = p.server.Serve(p.listener) }) // the listener fails only when it is closed

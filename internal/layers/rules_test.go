@@ -22,6 +22,7 @@ var layers = []layer{
 	{path: "internal/devcluster", rank: 0},
 	{path: "node/internal/netio/preauth", rank: 0},
 	{path: "node/internal/netio/rawconn", rank: 0},
+	{path: "internal/fairshare", rank: 0},
 	{path: "internal/fdlimit", rank: 0},
 	{path: "internal/notify", rank: 0},
 	{path: "internal/keytable", rank: 0},

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/fairshare"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -20,6 +21,11 @@ type feed struct {
 	// dropped to zero. Both are guarded by w.mu.
 	clients   int
 	idleSince time.Time
+
+	place fairshare.Share // under maxFeeds
+	// evicted ends when the feed has yielded to the feed of a smaller user.
+	evicted context.Context
+	evict   context.CancelFunc
 
 	mu      sync.Mutex
 	log     []logEntry
@@ -96,10 +102,11 @@ const (
 )
 
 func newFeed(w *Hub, bucket string) *feed {
+	evicted, evict := context.WithCancel(context.Background())
 	return &feed{
 		w: w, bucket: bucket, members: make(map[kv.NodeID]*member), changed: make(chan struct{}), digests: newDigestCache(),
 		inFlight: make(map[tick]struct{}), outages: outages{failedUntil: make(map[uint16]time.Time)},
-		audiences: audiences{byPrefix: make(map[string]*audience)},
+		audiences: audiences{byPrefix: make(map[string]*audience)}, evicted: evicted, evict: evict,
 	}
 }
 

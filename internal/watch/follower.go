@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/fairshare"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -17,6 +18,8 @@ import (
 type Query struct {
 	Bucket string
 	Prefix string // only keys whose names start with Prefix
+	// User is the client, for sharing the limit on watched buckets.
+	User fairshare.User
 	// Now skips the initial events for keys that already exist, so that only later changes are sent. It
 	// applies only if the watch starts from the zero cursor.
 	Now bool
@@ -40,7 +43,7 @@ const (
 // caught up, and periodically as a heartbeat. Follow returns the error of send or ctx, or an error if this
 // node cannot watch the bucket.
 func (w *Hub) Follow(ctx context.Context, q Query, c Cursor, send func(events []*Event, c Cursor) error) error {
-	f, err := w.acquireFeed(q.Bucket)
+	f, err := w.acquireFeed(q.Bucket, q.User)
 	if err != nil {
 		return err
 	}
@@ -49,7 +52,8 @@ func (w *Hub) Follow(ctx context.Context, q Query, c Cursor, send func(events []
 	defer f.leaveAudience(q.Prefix)
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	defer context.AfterFunc(w.base, func() { cancel(errShuttingDown) })() //nolint:contextcheck // it also ends with the node
+	defer context.AfterFunc(w.base, func() { cancel(errShuttingDown) })()    //nolint:contextcheck // it also ends with the node
+	defer context.AfterFunc(f.evicted, func() { cancel(errTooManyFeeds) })() //nolint:contextcheck // and with the feed
 	if err := f.awaitReady(ctx); err != nil {
 		return context.Cause(ctx)
 	}

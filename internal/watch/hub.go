@@ -10,6 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/fairshare"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -68,8 +69,9 @@ type Hub struct {
 	logs   *PendingLogs
 	yield  func(place uint64)
 
-	mu    sync.Mutex
-	feeds map[string]*feed
+	mu     sync.Mutex
+	feeds  map[string]*feed
+	places fairshare.Pool // one for each running feed
 	// requested holds, by bucket, the time at which a node last called [Hub.Changes]. This node reports a
 	// bucket's expiring keys only as long as such calls keep coming.
 	requested map[string]time.Time
@@ -142,7 +144,7 @@ var (
 
 // acquireFeed returns the feed that collects a bucket's changes for all clients on this node, and starts it
 // if necessary. The caller must call releaseFeed.
-func (w *Hub) acquireFeed(bucket string) (*feed, error) {
+func (w *Hub) acquireFeed(bucket string, user fairshare.User) (*feed, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.base.Err() != nil {
@@ -150,12 +152,20 @@ func (w *Hub) acquireFeed(bucket string) (*feed, error) {
 	}
 	f := w.feeds[bucket]
 	if f == nil {
-		if len(w.feeds) >= maxFeeds {
+		f = newFeed(w, bucket)
+		f.place.SetUser(user)
+		if !w.places.Acquire(&f.place, 1, maxFeeds) {
 			return nil, errTooManyFeeds
 		}
-		f = newFeed(w, bucket)
+		w.places.Join(&f.place, func() { // runs inside a later call of Acquire above, and so with w.mu held
+			delete(w.feeds, bucket)
+			f.evict()
+		})
 		w.feeds[bucket] = f
 		w.running.Go(f.run)
+	}
+	if f.place.User() != user { // evicting the feed would also hit a user who may be small
+		f.place.SetUser(fairshare.Everyone)
 	}
 	f.clients++
 	return f, nil
@@ -169,15 +179,18 @@ func (w *Hub) releaseFeed(f *feed) {
 	}
 }
 
-// removeIfIdle unregisters a bucket's change feed if it has had no clients for the duration feedLinger, and
-// reports whether it did.
+// removeIfIdle unregisters a bucket's change feed if it has had no clients for the duration feedLinger, or was
+// evicted. It reports whether it did.
 func (w *Hub) removeIfIdle(f *feed) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if f.clients > 0 || time.Since(f.idleSince) < feedLinger {
-		return false
+	if f.evicted.Err() == nil {
+		if f.clients > 0 || time.Since(f.idleSince) < feedLinger {
+			return false
+		}
+		delete(w.feeds, f.bucket)
 	}
-	delete(w.feeds, f.bucket)
+	w.places.Leave(&f.place)
 	return true
 }
 

@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
+	"github.com/starling-kv/starling/internal/fairshare"
 	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/internal/slowlog"
 	"github.com/starling-kv/starling/internal/trace"
@@ -195,13 +196,13 @@ func (s *Server) Close(ctx context.Context) error { return s.server.Close(ctx) }
 
 // Enter admits a request that arrived by another protocol, such as Redis, under the same concurrency limit as HTTP
 // requests. It may wait. If it returns nil, the caller must call [Server.Leave] when the request is done.
-func (s *Server) Enter() error {
-	_, err := s.server.Enter(0)
+func (s *Server) Enter(user fairshare.User) error {
+	_, err := s.server.Enter(user, 0)
 	return err
 }
 
 // Leave ends a request that [Server.Enter] has admitted.
-func (s *Server) Leave() { s.server.Leave() }
+func (s *Server) Leave(user fairshare.User) { s.server.Leave(user) }
 
 // ClientConnections returns the number of open connections on the data port.
 func (s *Server) ClientConnections() int { return s.server.CountConnections(httpd.DataPort) }

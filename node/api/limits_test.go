@@ -261,7 +261,7 @@ func TestSilentConnectionsAreEvicted(t *testing.T) {
 func connectToFullServer(t *testing.T) (*Server, *rawClient) {
 	t.Helper()
 	s := newServer(t, newBlocking(), withLimits(httpd.Limits{Requests: 1}))
-	if err := s.Enter(); err != nil {
+	if err := s.Enter(1); err != nil {
 		t.Fatal(err)
 	}
 	near, far := net.Pipe()
@@ -291,7 +291,7 @@ func TestAdmissionWaitCountsAgainstTimeout(t *testing.T) {
 	for query, timeout := range map[string]time.Duration{"": time.Minute, "?timeout=500ms": 500 * time.Millisecond} {
 		synctest.Test(t, func(t *testing.T) {
 			s, w := connectToFullServer(t)
-			time.AfterFunc(300*time.Millisecond, s.Leave)
+			time.AfterFunc(300*time.Millisecond, func() { s.Leave(1) })
 			if took := w.timeGet(query, http.StatusGatewayTimeout); took != timeout {
 				t.Errorf("the request timed out after %v, want %v", took, timeout)
 			}

@@ -337,6 +337,7 @@ func TestConnectionsAreBounded(t *testing.T) {
 		w.readResponse("GET")
 	}
 	third := n.dial()
+	third.send(formatRequest("GET", "/kv/b/k"))
 	a := third.readResponse("GET")
 	if e := a.decodeError(t); a.status != 503 || e.Code != kv.CodeOverloaded || a.Header.Get("Retry-After") != "1" {
 		t.Errorf("%d %+v", a.status, e)
@@ -353,7 +354,7 @@ func TestConnectionsAreBounded(t *testing.T) {
 	n.waitFor("a free connection slot", func() bool {
 		w := n.dial()
 		defer w.Close()
-		_, err := w.Write([]byte(formatRequest("GET", "/livez")))
+		_, err := w.Write([]byte(formatRequest("GET", "/kv/b/k")))
 		a, errRead := w.tryReadResponse("GET")
 		return err == nil && errRead == nil && a.status == 200
 	})

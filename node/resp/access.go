@@ -43,8 +43,7 @@ func (c *client) checkAccess() error {
 		c.loading = refusal
 	}
 	if c.authenticated && !c.leftPreAuth {
-		c.leftPreAuth = true
-		c.guest.MarkAuthenticated()
+		return c.admitConnection()
 	}
 	return nil
 }
@@ -87,6 +86,10 @@ func (c *client) authenticateWith(token []byte) error {
 		c.server.Audit.Refused(c.visitor.Name(), c.raw.RemoteAddr(), "redis AUTH", err)
 		c.visitor = before
 		return proto.Error("WRONGPASS " + err.Error())
+	}
+	if err := c.admitConnection(); err != nil {
+		c.visitor = before
+		return err
 	}
 	if c.subscriptionCount() > 0 {
 		c.server.Hub.updateVisitor(c)

@@ -111,7 +111,7 @@ func (c *call) discardReply(start int) {
 	if c.attempt != nil {
 		reserved := c.attempt.reserved.Swap(0)
 		c.client.reserved.Add(-reserved)
-		c.server.releaseMemory(int(reserved))
+		c.server.memory.Release(&c.client.memory, int(reserved))
 	}
 }
 

@@ -60,6 +60,8 @@ func (c *call) runBlocking(cmd *command.Spec) error {
 // blockOnKeys queues the client at each key's home (the replica that orders its writes), and waits until the
 // client gets data or the deadline passes.
 func (c *call) blockOnKeys(cmd *command.Spec, all []keyCommand, deadline time.Time) error {
+	c.client.countBlockedKeys(len(all))
+	defer c.server.blockedKeys.Release(&c.client.blockedKeys, len(all))
 	wait := c.server.Waits.beginWait(c.client, cmd.Blocking.Kind, all)
 	err := c.waitUntilServed(wait, deadline)
 	if errors.Is(err, errWaitTimeout) && cmd.Blocking.Kind != kv.ItemStream && !c.server.Waits.isUnblocked(wait) {

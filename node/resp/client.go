@@ -11,6 +11,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/fairshare"
 	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/node/internal/netio/preauth"
 	"github.com/starling-kv/starling/node/resp/proto"
@@ -26,6 +27,9 @@ type client struct {
 	guest        *preauth.Entry
 	id           int64
 	connectedAt  time.Time
+
+	address                    fairshare.User  // the user while the client has no token
+	place, memory, blockedKeys fairshare.Share // see joinPools
 
 	buf       []byte // input that has not been processed yet; the buffer grows on demand
 	parser    proto.Parser
@@ -89,6 +93,7 @@ const (
 
 func newClient(s *Server, conn net.Conn) *client {
 	c := &client{server: s, raw: conn, conn: conn, id: s.ids.Add(1), connectedAt: time.Now(), buf: make([]byte, 0, minBufferSize)}
+	c.address = fairshare.IdentifyAddress(conn.RemoteAddr())
 	c.ctx = trace.With(s.base, &c.recorder)
 	c.lastActive.Store(c.connectedAt.Unix())
 	c.parser.StartCommand()
@@ -158,13 +163,13 @@ func (c *client) releaseResources() {
 	c.endTransaction()
 	c.stopWatching()
 	c.unsubscribeAll()
-	c.server.releaseMemory(cap(c.buf) - minBufferSize)
+	c.server.memory.Release(&c.memory, cap(c.buf)-minBufferSize)
 	c.releaseReplyMemory()
 }
 
 // reserveMemory reserves n bytes of the redis-memory budget until the client's replies are sent.
 func (c *client) reserveMemory(n int) error {
-	err := c.server.reserveMemory(n)
+	err := c.server.reserveMemory(&c.memory, n)
 	if err == nil {
 		c.reserved.Add(int64(n))
 	}
@@ -192,7 +197,7 @@ func (c *client) checkOverdraft() error {
 }
 
 func (c *client) releaseReplyMemory() {
-	c.server.releaseMemory(int(c.reserved.Swap(0)))
+	c.server.memory.Release(&c.memory, int(c.reserved.Swap(0)))
 	c.overdraft.Store(0)
 }
 
@@ -290,31 +295,28 @@ func (c *client) growBuffer() error {
 	if len(c.buf) < cap(c.buf) {
 		return nil
 	}
-	limit := c.server.HeldBytes
-	if !c.authenticated { // unauthenticated clients may use only half of the memory
-		limit /= 2
+	if c.authenticated {
+		if err := c.server.reserveMemory(&c.memory, cap(c.buf)); err != nil {
+			return err
+		}
+	} else if !c.server.memory.AcquireIfFree(&c.memory, cap(c.buf), c.server.HeldBytes/2) { // the other half is for authenticated clients
+		return proto.ErrOutOfMemory
 	}
-	return c.doubleBuffer(limit)
+	c.doubleBuffer()
+	return nil
 }
 
 // growForPipeline doubles an input buffer that several commands have filled, because more are probably
 // waiting in the socket. Only commands that are read together can share a commit. The larger buffer is
 // optional, so it is allocated only while most of the memory is free.
 func (c *client) growForPipeline() {
-	if c.authenticated && cap(c.buf) < maxReadAhead {
-		_ = c.doubleBuffer(c.server.HeldBytes / 4)
+	if c.authenticated && cap(c.buf) < maxReadAhead && c.server.memory.AcquireIfFree(&c.memory, cap(c.buf), c.server.HeldBytes/4) {
+		c.doubleBuffer()
 	}
 }
 
-// doubleBuffer doubles the input buffer, unless the server's reserved memory would then exceed limit.
-func (c *client) doubleBuffer(limit int) error {
-	more := cap(c.buf)
-	if err := c.server.reserveWithin(more, limit); err != nil {
-		return err
-	}
-	c.buf = append(make([]byte, 0, 2*more), c.buf...)
-	return nil
-}
+// doubleBuffer doubles the input buffer. The caller must have reserved the memory.
+func (c *client) doubleBuffer() { c.buf = append(make([]byte, 0, 2*cap(c.buf)), c.buf...) }
 
 // readInput appends the next bytes from the connection to the buffer.
 func (c *client) readInput() error {
@@ -353,7 +355,7 @@ const bufferIdleTime = 100 * time.Millisecond
 // retainedBufferSize returns the size up to which buffers are kept for the next commands. A smaller input buffer
 // would split every pipeline into parts that run one after the other.
 func (c *client) retainedBufferSize() int {
-	if c.authenticated && c.server.reserved.Load() <= int64(c.server.HeldBytes/4) {
+	if c.authenticated && c.server.memory.Used() <= c.server.HeldBytes/4 {
 		return maxReadAhead
 	}
 	return minBufferSize
@@ -362,7 +364,7 @@ func (c *client) retainedBufferSize() int {
 // shrinkBuffers releases the empty buffers that are larger than limit.
 func (c *client) shrinkBuffers(limit int) {
 	if cap(c.buf) > limit && c.parser.Consumed() == len(c.buf) {
-		c.server.releaseMemory(cap(c.buf) - minBufferSize)
+		c.server.memory.Release(&c.memory, cap(c.buf)-minBufferSize)
 		c.buf = make([]byte, 0, minBufferSize)
 		c.parser.Shift(c.parser.Pos)
 		c.argBuffer, c.batch, c.parser.Spans = nil, nil, nil

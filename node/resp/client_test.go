@@ -46,13 +46,13 @@ func TestPipelineArrivesInFewBatches(t *testing.T) {
 		if batches := countBatches(t, s, valueBytes); batches > 10 {
 			t.Errorf("100 commands of %d bytes arrived in %d batches, want at most 10", valueBytes, batches)
 		}
-		if held := s.reserved.Load(); held != 0 {
+		if held := s.memory.Used(); held != 0 {
 			t.Errorf("%d bytes are still reserved after the pipeline", held)
 		}
 	}
 
 	// When memory is short, the pipeline must still run, without a larger buffer.
-	s.reserved.Add(int64(s.HeldBytes / 2))
+	s.memory.Add(&s.messages, s.HeldBytes/2)
 	if batches := countBatches(t, s, 700); batches < 50 {
 		t.Errorf("the commands arrived in %d batches although memory was short, want at least 50", batches)
 	}
@@ -84,7 +84,7 @@ func TestBuffersStayUntilIdle(t *testing.T) {
 			t.Errorf("two pipelines arrived in %d and %d parts, want 2 and 1", first, second)
 		}
 		time.Sleep(2 * bufferIdleTime)
-		if held := s.reserved.Load(); held != 0 || sendPipeline() != 2 {
+		if held := s.memory.Used(); held != 0 || sendPipeline() != 2 {
 			t.Errorf("an idle connection held %d bytes, or did not receive the next pipeline", held)
 		}
 	})

@@ -139,12 +139,12 @@ func (c *call) withAdmission(do func() error) error {
 	if c.admitted { // the whole batch was admitted together, and its bucket exists
 		return do()
 	}
-	if err := c.server.awaitAdmission(c.Ctx); err != nil {
+	if err := c.server.awaitAdmission(c.Ctx, c.client.user()); err != nil {
 		return err
 	}
 	defer func() {
 		if !c.leftAdmission {
-			c.server.Leave()
+			c.server.Leave(c.client.user())
 		}
 	}()
 	if err := c.client.ensureDatabase(c.Ctx); err != nil {

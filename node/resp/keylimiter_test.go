@@ -9,6 +9,7 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/starling-kv/starling/internal/fairshare"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/executor"
 )
@@ -23,16 +24,17 @@ func (limitedProcedures) ProceduresPerKey() int { return 16 }
 func TestBusyKeyDoesNotHoldAdmissions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var counted atomic.Int32
-		s := &Server{Options: Options{Enter: func() error { counted.Add(1); return nil }, Leave: func() { counted.Add(-1) }}, base: t.Context()}
+		s := &Server{base: t.Context()}
+		s.Enter, s.Leave = func(fairshare.User) error { counted.Add(1); return nil }, func(fairshare.User) { counted.Add(-1) }
 		s.Procedures = limitedProcedures{}
 		end := make(chan struct{})
 		run := func(key string, entered bool, send func() error) error {
 			c := newTestCall(&client{server: s})
 			c.admitted = entered
-			_ = s.awaitAdmission(c.Ctx)
+			_ = s.awaitAdmission(c.Ctx, 0)
 			err := c.withKeyPermit(kv.Key{Bucket: "b", Name: key}, send)
 			if !c.leftAdmission {
-				s.Leave()
+				s.Leave(0)
 			}
 			return err
 		}
@@ -71,7 +73,7 @@ func TestBusyKeyLimitsAdmittedCommands(t *testing.T) {
 		ctx, stop := context.WithCancel(t.Context())
 		var all sync.WaitGroup
 		var refused atomic.Int32
-		for i := range 2 * maxAdmittedPerKey {
+		for i := range s.Procedures.ProceduresPerKey() + 2*maxAdmittedPerKey {
 			all.Go(func() {
 				c := newTestCall(&client{server: s}, strconv.AppendInt(nil, int64(i), 10))
 				c.Ctx, c.admitted = ctx, true

@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/fairshare"
 	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/internal/slowlog"
@@ -144,8 +145,8 @@ type Options struct {
 	Tracer  *trace.Tracer
 	// Enter waits until the node can admit another request, and returns an error if it stays overloaded.
 	// Leave must be called when an admitted request ends.
-	Enter func() error
-	Leave func()
+	Enter func(fairshare.User) error
+	Leave func(fairshare.User)
 	// CountKeys estimates the keys of all buckets, and ResidentMemory returns the process's memory in bytes. Only INFO uses them.
 	CountKeys      func(context.Context) (map[string]monitor.KeyCount, error)
 	ResidentMemory func() uint64

@@ -162,8 +162,8 @@ func (c *client) admitTogether(calls []call, run func()) {
 	}
 	var err error
 	if enters {
-		if err = c.server.awaitAdmission(calls[0].Ctx); err == nil {
-			defer c.server.Leave()
+		if err = c.server.awaitAdmission(calls[0].Ctx, c.user()); err == nil {
+			defer c.server.Leave(c.user())
 		}
 	}
 	for i := range calls {

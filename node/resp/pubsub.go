@@ -81,7 +81,7 @@ func subscribeHandler(patterns bool) func(*call) error {
 					c.client.subscriptions[kind] = map[string]struct{}{}
 				}
 				if _, again := c.client.subscriptions[kind][name]; again {
-					c.server.releaseSubscription(kind, name)
+					c.client.releaseSubscription(kind, name)
 				}
 				c.client.subscriptions[kind][name] = struct{}{}
 				c.server.Hub.setSubscribed(c.client, kind, name, true)
@@ -112,19 +112,19 @@ func (c *call) reserveSubscriptions(patterns bool) error {
 	if size == 0 {
 		return nil
 	}
-	return c.server.reserveMemory(size)
+	return c.server.reserveMemory(&c.client.memory, size)
 }
 
 // releaseSubscription frees the memory of one subscription, and stops asking other nodes for its messages.
-func (s *Server) releaseSubscription(kind int, name string) {
-	s.releaseMemory(subscriptionBytes(name))
-	s.Hub.announced.Remove(name, kind == subscriptionKind(true))
+func (c *client) releaseSubscription(kind int, name string) {
+	c.server.memory.Release(&c.memory, subscriptionBytes(name))
+	c.server.Hub.announced.Remove(name, kind == subscriptionKind(true))
 }
 
 // removeSubscription ends one subscription, if the client has it.
 func (c *client) removeSubscription(kind int, name string) {
 	if _, has := c.subscriptions[kind][name]; has {
-		c.server.releaseSubscription(kind, name)
+		c.releaseSubscription(kind, name)
 	}
 	delete(c.subscriptions[kind], name)
 	c.server.Hub.setSubscribed(c, kind, name, false)

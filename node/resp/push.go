@@ -23,7 +23,7 @@ const messageOverhead = 64
 
 // newSharedMessage returns a message with one reference, or nil if there is no memory for it.
 func (s *Server) newSharedMessage(b []byte) *sharedMessage {
-	if s.reserveMemory(len(b)+messageOverhead) != nil {
+	if s.reserveMemory(&s.messages, len(b)+messageOverhead) != nil {
 		return nil
 	}
 	l := &sharedMessage{server: s, b: b}
@@ -33,7 +33,7 @@ func (s *Server) newSharedMessage(b []byte) *sharedMessage {
 
 func (l *sharedMessage) release() {
 	if l.refs.Add(-1) == 0 {
-		l.server.releaseMemory(len(l.b) + messageOverhead)
+		l.server.memory.Release(&l.server.messages, len(l.b)+messageOverhead)
 	}
 }
 
@@ -145,7 +145,7 @@ func (s *Server) dropSlowestSubscriber(n int) bool {
 			slowest, largest = c, size
 		}
 	}
-	if slowest == nil || s.reserved.Load()+int64(n)-all > int64(s.HeldBytes) {
+	if slowest == nil || int64(s.memory.Used()+n)-all > int64(s.HeldBytes) {
 		return false
 	}
 	slowest.pushes.mu.Lock()

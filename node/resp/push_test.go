@@ -78,14 +78,14 @@ func TestSlowSubscribersAreDropped(t *testing.T) {
 		if countDropped() != 1 {
 			t.Errorf("%d subscribers were disconnected, want 1", countDropped())
 		}
-		if err := s.reserveMemory(2 << 20); err != nil || countDropped() < 2 || countDropped() == len(slow) {
+		if err := s.reserveMemory(&good.memory, 2<<20); err != nil || countDropped() < 2 || countDropped() == len(slow) {
 			t.Errorf("reserving memory that slow subscribers hold: error %v, %d subscribers disconnected", err, countDropped())
 		}
 		before := countDropped()
-		if err := s.reserveMemory(4 << 20); err == nil || countDropped() != before {
+		if err := s.reserveMemory(&good.memory, 4<<20); err == nil || countDropped() != before {
 			t.Errorf("reserving more than can be freed: error %v, %d subscribers disconnected; want an error and none", err, countDropped()-before)
 		}
-		s.releaseMemory(2 << 20)
+		s.memory.Release(&good.memory, 2<<20)
 		if n := publish("good", 50); n != 50 || isCut(good) {
 			t.Errorf("the fast subscriber got %d of 50 messages", n)
 		}
@@ -96,7 +96,7 @@ func TestSlowSubscribersAreDropped(t *testing.T) {
 		if n := <-got; n < int64(50*len(message)) {
 			t.Errorf("the fast subscriber got only %d bytes", n)
 		}
-		if n := s.reserved.Load(); n != 0 {
+		if n := s.memory.Used(); n != 0 {
 			t.Errorf("%d bytes are still reserved at the end", n)
 		}
 	})

@@ -12,6 +12,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/fairshare"
 	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/internal/slowlog"
 	"github.com/starling-kv/starling/internal/trace"
@@ -38,7 +39,6 @@ type Server struct {
 	options    coordinator.Options // default quorum options of all requests
 	table      *command.Table
 	env        command.Env
-	reserved   atomic.Int64 // bytes of memory in use, limited by Settings.HeldBytes
 	ids        atomic.Int64 // last client ID that was assigned
 	commands   atomic.Int64 // number of commands processed
 	failures   [len(FailureCodes)]atomic.Uint64
@@ -47,6 +47,11 @@ type Server struct {
 	keyLimiter keyLimiter
 	coroutines coroutine.Pool
 	notifier   keyspace.Notifier
+
+	memory      fairshare.Pool  // bytes in use, limited by Settings.HeldBytes
+	messages    fairshare.Share // the memory of pub/sub messages, which their receivers share
+	blockedKeys fairshare.Pool  // keys for which blocked clients wait
+	userLimiter keyLimiter      // the commands of each user that wait for a permit of keyLimiter
 
 	base    context.Context //nolint:containedctx // the parent of all commands
 	conns   *listener.Conns[*client]
@@ -65,6 +70,7 @@ func New(o Options) *Server {
 		workers: workerpool.New(),
 	}
 	s.base = s.conns.Base
+	s.memory.Protected = max(2*o.MaxValue, o.HeldBytes/8) // input buffers grow by doubling
 	s.commandStats = monitor.NewCommandStats(s.table)
 	s.keyCounter = monitor.KeyCounter{Go: s.workers.Do, Estimate: func() (map[string]monitor.KeyCount, error) { return o.CountKeys(s.base) }}
 	s.env = command.Env{
@@ -88,17 +94,19 @@ func (s *Server) Serve(ln net.Listener) error { return s.conns.Serve(ln, s.accep
 func (s *Server) acceptClient(conn net.Conn) {
 	c := newClient(s, conn)
 	if c.guest = s.conns.Add(c, conn, &s.port, false); c.guest != nil {
+		c.joinPools()
 		go c.serve()
 		return
 	}
 	s.Stats.Rejected.Add(1)
 	_ = conn.SetDeadline(time.Now().Add(10 * time.Millisecond))
-	_, _ = conn.Write([]byte("-ERR max number of clients reached\r\n"))
+	_, _ = conn.Write([]byte("-" + errTooManyClients + "\r\n"))
 	_ = conn.Close()
 }
 
 // removeClient unregisters a client whose connection has ended.
 func (s *Server) removeClient(c *client) {
+	c.leavePools()
 	c.guest.Leave()
 	s.conns.Remove(c)
 }
@@ -120,26 +128,16 @@ func (s *Server) Close(ctx context.Context) error {
 	return err
 }
 
-// reserveMemory reserves n bytes of the redis-memory budget, which releaseMemory gives back. If necessary, it
-// disconnects slow subscribers to free memory.
-func (s *Server) reserveMemory(n int) error {
-	err := s.reserveWithin(n, s.HeldBytes)
-	for err != nil && s.dropSlowestSubscriber(n) {
-		err = s.reserveWithin(n, s.HeldBytes)
-	}
-	return err
-}
-
-// reserveWithin reserves n bytes unless the total would exceed limit.
-func (s *Server) reserveWithin(n, limit int) error {
-	if s.reserved.Add(int64(n)) > int64(limit) {
-		s.releaseMemory(n)
-		return proto.ErrOutOfMemory
+// reserveMemory adds n bytes of the redis-memory budget to a share. If necessary, it disconnects clients of a larger user, or else
+// slow subscribers.
+func (s *Server) reserveMemory(share *fairshare.Share, n int) error {
+	for !s.memory.Acquire(share, n, s.HeldBytes) {
+		if s.memory.Used()+n <= s.HeldBytes || !s.dropSlowestSubscriber(n) {
+			return proto.ErrOutOfMemory
+		}
 	}
 	return nil
 }
-
-func (s *Server) releaseMemory(n int) { s.reserved.Add(-int64(n)) }
 
 // checkBucket reports whether a bucket exists, and returns an error if it cannot serve as a Redis database.
 func (s *Server) checkBucket(name string) (exists bool, err error) {
@@ -168,9 +166,9 @@ const admissionTimeout = time.Minute
 
 // awaitAdmission waits until the node admits another request. After a success the caller must call
 // [Options.Leave].
-func (s *Server) awaitAdmission(ctx context.Context) (err error) {
+func (s *Server) awaitAdmission(ctx context.Context, user fairshare.User) (err error) {
 	for start := time.Now(); ; {
-		if err = s.Enter(); err == nil || time.Since(start) > admissionTimeout || s.base.Err() != nil {
+		if err = s.Enter(user); err == nil || time.Since(start) > admissionTimeout || s.base.Err() != nil {
 			trace.From(ctx).EndWait(trace.StageAdmission, 0, start)
 			return err
 		}

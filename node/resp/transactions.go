@@ -65,7 +65,7 @@ func (c *call) queueCommand() error {
 	for _, a := range c.Args {
 		size += len(a) + 24
 	}
-	if err := c.server.reserveMemory(size); err != nil {
+	if err := c.server.reserveMemory(&c.client.memory, size); err != nil {
 		t.aborted = true
 		return err
 	}
@@ -84,7 +84,7 @@ func (c *call) queueCommand() error {
 func (c *client) endTransaction() *transaction {
 	t := c.transaction
 	if t != nil {
-		c.server.releaseMemory(t.size)
+		c.server.memory.Release(&c.memory, t.size)
 		t.watched, c.transaction = c.stopWatching(), nil
 	}
 	return t
@@ -268,7 +268,7 @@ func (w *watchSet) addKeys(names [][]byte, states []byte) {
 func (c *client) stopWatching() *watchSet {
 	w := c.watched
 	if w != nil {
-		c.server.releaseMemory(w.reserved)
+		c.server.memory.Release(&c.memory, w.reserved)
 		c.watched = nil
 	}
 	return w
@@ -318,12 +318,12 @@ func (c *call) watchKeys(names [][]byte) error {
 		return err
 	}
 	size := 2*command.TotalLength(names) + watchOverhead*len(names)
-	if err := c.server.reserveMemory(size); err != nil {
+	if err := c.server.reserveMemory(&c.client.memory, size); err != nil {
 		return err
 	}
 	states, err := c.RunAtHome(homeKey, append([][]byte{[]byte(executor.ProcWatch)}, names...)...)
 	if err != nil {
-		c.server.releaseMemory(size)
+		c.server.memory.Release(&c.client.memory, size)
 		return err
 	}
 	w.addKeys(names, states)

@@ -218,6 +218,7 @@ func (v *Session) identifyDerived() (derivedToken, error) {
 	if v.derived == nil && (d.Rate != 0 || d.Limits != (Limits{})) {
 		v.derived = new(d)
 	}
+	v.endUser = d.identifyEndUser()
 	return d, nil
 }
 

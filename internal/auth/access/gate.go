@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"sync"
 	"time"
+
+	"github.com/starling-kv/starling/internal/fairshare"
 )
 
 // Gate authenticates and authorizes the clients on all ports of a node. It is safe for concurrent use.
@@ -96,6 +98,7 @@ type Session struct {
 	// The token that the client presented. Copies of the session share the slice, so it is replaced and never
 	// modified.
 	presented []byte
+	endUser   fairshare.User // set once a derived token has been verified
 
 	hash   Hash
 	hashed bool

@@ -47,10 +47,10 @@ func (s *Service) dropKeys(x *httpd.Exchange) error {
 	if err := x.AwaitSpareRate(); err != nil {
 		return err
 	}
-	if _, err := s.Server.Enter(0); err != nil {
+	if _, err := s.Server.Enter(x.User(), 0); err != nil {
 		return err
 	}
-	defer s.Server.Leave()
+	defer x.Leave()
 	ctx, cancel := x.WithTimeout(schema.CopyTimeout)
 	defer cancel()
 	l := newPageListing(name, p.after, newSweep(p.quorumOnly))

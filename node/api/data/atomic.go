@@ -31,7 +31,7 @@ func (s *Service) serveAtomicBatch(c *call, requests []batchRequest, budget *bat
 	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}
-	defer s.Server.Leave()
+	defer x.Leave()
 	batch.Options, x.Attempted = c.params.Options, requests[0].Get == ""
 	found, err := s.Atomic(c.ctx, batch)
 	if e, ok := errors.AsType[*kv.Error](err); ok && len(e.Requests) > 0 {

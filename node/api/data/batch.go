@@ -126,11 +126,11 @@ func (s *Service) runBatch(c *call, requests []batchRequest, budget *batchBudget
 				a, first := &admissions[i/batchConcurrency], i-i%batchConcurrency
 				a.once.Do(func() {
 					defer trace.From(c.ctx).EndWait(trace.StageAdmission, 0, time.Now())
-					a.timeout, a.err = s.Server.Enter(c.params.Timeout)
+					a.timeout, a.err = s.Server.Enter(budget.x.User(), c.params.Timeout)
 				})
 				results[i] = s.runBatchRequest(*c, &requests[i], a, budget)
 				if int(a.ended.Add(1)) == min(batchConcurrency, len(requests)-first) && a.err == nil {
-					s.Server.Leave()
+					budget.x.Leave()
 				}
 			}
 		})

@@ -30,7 +30,7 @@ func (s *Service) getKey(x *httpd.Exchange) error {
 	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}
-	defer s.Server.Leave()
+	defer x.Leave()
 	result, err := s.readValues(x, &c)
 	if err != nil {
 		return err

@@ -100,7 +100,7 @@ func (s *Service) listKeys(x *httpd.Exchange) error {
 	if l.Timeout, err = x.Enter(l.Timeout); err != nil {
 		return err
 	}
-	defer s.Server.Leave()
+	defer x.Leave()
 	deadline := time.Now().Add(cmp.Or(l.Timeout, s.Timeout))
 	found, err := s.KV.List(x.Context(), l.List)
 	if err != nil {

@@ -51,7 +51,7 @@ func (s *Service) applyOps(x *httpd.Exchange, c *call, ops []coordinator.Op, exa
 	if err := c.awaitAdmission(x); err != nil {
 		return coordinator.MutationResult{}, err
 	}
-	defer s.Server.Leave()
+	defer x.Leave()
 	x.Attempted = true
 	done, err := s.KV.Mutate(c.ctx, c.newMutation(ops))
 	if err == nil {
@@ -249,7 +249,7 @@ func (s *Service) clearKey(x *httpd.Exchange, c *call, kinds ...kv.ItemKind) (re
 	if err := c.awaitAdmission(x); err != nil {
 		return 0, err
 	}
-	defer s.Server.Leave()
+	defer x.Leave()
 	ctx, cancel := x.WithTimeout(cmp.Or(c.params.Timeout, coordinator.MaxTimeout))
 	defer cancel()
 	c.params.Timeout = 0
@@ -281,7 +281,7 @@ func (s *Service) setExpiry(x *httpd.Exchange) error {
 	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}
-	defer s.Server.Leave()
+	defer x.Leave()
 	x.Attempted = true
 	expiry, err := s.KV.Expire(c.ctx, c.newMutation(nil), body.TTL.Duration)
 	if err != nil {

@@ -29,7 +29,7 @@ func (s *Service) putKey(x *httpd.Exchange) error {
 	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}
-	defer s.Server.Leave()
+	defer x.Leave()
 	if c.params.exclusive {
 		return s.putExclusive(x, &c, value)
 	}
@@ -53,7 +53,7 @@ func (s *Service) readWriteBody(x *httpd.Exchange, c *call, limit int) ([]byte, 
 		if err := c.awaitAdmission(x); err != nil {
 			return nil, err
 		}
-		s.Server.Leave()
+		x.Leave()
 	}
 	body, err := x.ReadBody(limit)
 	if err == nil {
@@ -92,7 +92,7 @@ func (s *Service) deleteKey(x *httpd.Exchange) error {
 	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}
-	defer s.Server.Leave()
+	defer x.Leave()
 	done, err := s.writeValue(x, &c, coordinator.Put{Tombstone: true})
 	if err != nil {
 		return err

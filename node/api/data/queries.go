@@ -141,7 +141,7 @@ func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coor
 	if err := c.awaitAdmission(x); err != nil {
 		return coordinator.QueryResult{}, err
 	}
-	defer s.Server.Leave()
+	defer x.Leave()
 	result, err := s.KV.Query(c.ctx, l)
 	// Stored item names are truncated to kv.MaxItemBytes, so take the rest of each long name from the
 	// client's request.
@@ -358,7 +358,7 @@ func (s *Service) getByScore(x *httpd.Exchange, c *call) error {
 	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}
-	defer s.Server.Leave()
+	defer x.Leave()
 	found, more, err := s.KV.ByScore(c.ctx, q)
 	if err != nil {
 		return err
@@ -399,7 +399,7 @@ func (s *Service) getExpiry(x *httpd.Exchange) error {
 	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}
-	defer s.Server.Leave()
+	defer x.Leave()
 	result, err := s.KV.Query(c.ctx, l)
 	if err != nil {
 		return err
@@ -429,7 +429,7 @@ func (s *Service) countItems(x *httpd.Exchange, c *call, kind kv.ItemKind) error
 	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}
-	defer s.Server.Leave()
+	defer x.Leave()
 	n, err := s.KV.Count(c.ctx, c.params.Options, c.key, kind)
 	if err != nil {
 		return err

@@ -178,6 +178,9 @@ func (v *watchSession) followEvents(
 			return err
 		}
 	}
+	ctx, cancel := v.exchange.WithEviction(ctx)
+	defer cancel()
+	v.User = v.exchange.User()
 	return v.service.Watcher.Watch(ctx, v.Query, from, send)
 }
 

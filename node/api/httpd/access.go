@@ -25,11 +25,10 @@ func (s *Server) authorizeRequest(x *Exchange, role access.Role, scope Scope) er
 	if err := s.checkAccess(x, role, scope); err != nil {
 		return x.AuditRefusal(err)
 	}
-	if role != access.None && !x.conn.authorized {
-		x.conn.authorized = true
-		x.conn.preauth.MarkAuthenticated()
+	if role == access.None {
+		return nil
 	}
-	return nil
+	return x.admitConnection()
 }
 
 // AuditRefusal writes a refused request to the audit log, and returns the error that the client receives.

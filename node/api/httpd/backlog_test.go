@@ -16,9 +16,9 @@ func newLaggingLimiter() *limiter {
 }
 
 func serveRequest(l *limiter) (waited time.Duration, ok bool) {
-	if waited, ok = l.acquire(maxWait, nil); ok {
+	if waited, ok = l.acquire(1, maxWait, nil); ok {
 		time.Sleep(serviceTime)
-		l.release()
+		l.release(1)
 	}
 	return waited, ok
 }

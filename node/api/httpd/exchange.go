@@ -89,7 +89,9 @@ func (s *Server) newExchange(c *conn) *Exchange {
 // release returns the exchange's memory to the budget, and the exchange to its pool. An exchange with large
 // buffers is not pooled, so that later requests do not keep that memory in use.
 func (x *Exchange) release() {
-	x.server.memory.release(int64(max(0, x.heldBytes-unbudgetedBytes)))
+	if x.heldBytes > unbudgetedBytes {
+		x.server.memory.Release(&x.conn.memory, x.heldBytes-unbudgetedBytes)
+	}
 	for _, v := range x.shared {
 		x.server.shared.release(v)
 	}

@@ -43,11 +43,11 @@ func TestLimiterFollowsSchedulerLag(t *testing.T) {
 		flood := func(d time.Duration) {
 			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(adjustInterval) {
 				for l.inFlight() > l.currentLimit() {
-					l.release()
+					l.release(1)
 				}
 				l.adjustLimit(time.Now())
 				for l.inFlight() < l.currentLimit() {
-					l.admitOrEnqueue()
+					l.admitOrEnqueue(1)
 				}
 			}
 		}
@@ -91,7 +91,7 @@ type waitQueue struct {
 func newWaitQueue(places int) *waitQueue {
 	c := &waitQueue{limiter: newLimiter(places, nil)}
 	for range places {
-		c.admitOrEnqueue()
+		c.admitOrEnqueue(1)
 	}
 	return c
 }
@@ -100,7 +100,7 @@ func newWaitQueue(places int) *waitQueue {
 func (c *waitQueue) enqueue(visitors ...int) {
 	for _, i := range visitors {
 		go func() {
-			if _, ok := c.acquire(maxWait, nil); ok {
+			if _, ok := c.acquire(1, maxWait, nil); ok {
 				c.order = append(c.order, i)
 			} else {
 				c.refused.Add(1)
@@ -114,7 +114,7 @@ func (c *waitQueue) enqueue(visitors ...int) {
 // another.
 func (c *waitQueue) releaseAfter(after time.Duration) {
 	time.Sleep(after)
-	c.release()
+	c.release(1)
 	synctest.Wait()
 }
 
@@ -176,7 +176,7 @@ func TestLimiterRefusesNothingAfterAStall(t *testing.T) {
 			for range clients {
 				crowd.Go(func() {
 					for time.Since(begun) < 3*maxWait {
-						if _, ok := l.acquire(maxWait, nil); !ok {
+						if _, ok := l.acquire(1, maxWait, nil); !ok {
 							refused.Add(1)
 							continue
 						}
@@ -184,7 +184,7 @@ func TestLimiterRefusesNothingAfterAStall(t *testing.T) {
 							time.Sleep(backlogGrace)
 						}
 						time.Sleep(service)
-						l.release()
+						l.release(1)
 					}
 				})
 			}
@@ -200,16 +200,16 @@ func TestLimiterRefusesNothingAfterAStall(t *testing.T) {
 func TestLimiterCanceledWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newLimiter(1, nil)
-		l.admitOrEnqueue()
+		l.admitOrEnqueue(1)
 		done := make(chan struct{})
-		if waited, ok := l.acquire(5*time.Millisecond, done); ok || waited != 5*time.Millisecond {
+		if waited, ok := l.acquire(1, 5*time.Millisecond, done); ok || waited != 5*time.Millisecond {
 			t.Errorf("admitted: %v, after %v", ok, waited)
 		}
 		close(done)
-		if waited, ok := l.acquire(maxWait, done); ok || waited != 0 {
+		if waited, ok := l.acquire(1, maxWait, done); ok || waited != 0 {
 			t.Errorf("admitted: %v, after %v", ok, waited)
 		}
-		if l.release(); l.inFlight() != 0 {
+		if l.release(1); l.inFlight() != 0 {
 			t.Errorf("%d requests are in flight", l.inFlight())
 		}
 	})
@@ -224,7 +224,7 @@ func TestLimiterConcurrentUse(t *testing.T) {
 	for range 32 {
 		crowd.Go(func() {
 			for range 200 {
-				if _, ok := l.acquire(time.Microsecond, nil); !ok {
+				if _, ok := l.acquire(1, time.Microsecond, nil); !ok {
 					refused.Add(1)
 					continue
 				}
@@ -233,7 +233,7 @@ func TestLimiterConcurrentUse(t *testing.T) {
 				}
 				runtime.Gosched()
 				inside.Add(-1)
-				l.release()
+				l.release(1)
 				done.Add(1)
 			}
 		})

@@ -20,7 +20,12 @@ func (l Limits) isShortOfFiles(nc net.Conn, p Port) bool {
 	return openFiles(nc) >= l.Files
 }
 
-// Limits bound the memory, connections and time that clients can use. A zero field selects its default.
+// usesLastFiles reports whether nc has one of the last descriptors below [Limits.Files]. Such a connection must replace another, so
+// that new clients can still be accepted to present their tokens.
+func (l Limits) usesLastFiles(nc net.Conn) bool { return openFiles(nc) >= l.Files-l.Files/32 }
+
+// Limits bound the memory, connections and time that clients can use. A zero field selects its default. At the limits on requests,
+// memory and connections, the largest user yields to the others, who may exceed the limit until it has done so.
 type Limits struct {
 	// ValueBytes is the size of the largest value. Default 4 MiB.
 	ValueBytes int

@@ -3,7 +3,6 @@ package httpd
 import (
 	"context"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
@@ -11,28 +10,18 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// A budget limits how many bytes of memory are in use at the same time. A reservation that does not fit is
-// refused immediately, because waiting requests would also occupy memory. A reservation larger than the whole
-// limit is accepted while nothing else is reserved, because it could otherwise never succeed.
-type budget struct {
-	limit int64
-	used  atomic.Int64
-}
-
-// acquire reserves n bytes if they fit, and reports whether they did.
-func (b *budget) acquire(n int64) bool { return b.acquireWithin(n, b.limit) }
-
-// acquireWithin is like acquire, but applies the given limit, which may be lower than the budget's own.
-func (b *budget) acquireWithin(n, limit int64) bool {
-	if used := b.used.Add(n); used > limit && used != n {
-		b.used.Add(-n)
-		return false
+// acquireMemory reserves n bytes of [Limits.HeldBytes], and reports whether it did. It never waits, because waiting requests would
+// also occupy memory.
+func (c *conn) acquireMemory(n int) bool {
+	pool, limit := &c.server.memory, c.server.limits.HeldBytes
+	switch {
+	case !c.authorized: // the other half stays available to authorized clients
+		return pool.AcquireIfFree(&c.memory, n, limit/2)
+	case n > limit: // this could never succeed otherwise, so accept it while nothing else is reserved
+		return pool.AcquireIfFree(&c.memory, n, n)
 	}
-	return true
+	return pool.Acquire(&c.memory, n, limit)
 }
-
-// release returns n bytes to the budget.
-func (b *budget) release(n int64) { b.used.Add(-n) }
 
 // unbudgetedBytes is how much memory each request may use without counting against the server's memory
 // budget. Small requests thus succeed even while large ones exhaust the budget. The connection limit bounds
@@ -42,8 +31,8 @@ const unbudgetedBytes = 8 << 10
 // reserveMore reserves n more bytes of memory until the exchange ends. It fails if the budget is exhausted.
 func (x *Exchange) reserveMore(n int) error {
 	more := max(0, x.heldBytes+n-unbudgetedBytes) - max(0, x.heldBytes-unbudgetedBytes)
-	if more > 0 && !x.server.memory.acquire(int64(more)) {
-		x.server.metrics.countRefusal("bytes")
+	if more > 0 && !x.conn.acquireMemory(more) {
+		x.server.metrics.countRefusal(limitBytes)
 		return Overloaded("the node has no memory left for request and response bodies")
 	}
 	x.heldBytes += n

@@ -13,14 +13,10 @@ import (
 // Unauthenticated connections may use only half of the memory budget, so that the other half stays available
 // to authenticated clients.
 func TestBudgetLowerLimit(t *testing.T) {
-	b := budget{limit: 100}
-	for !b.acquireWithin(10, b.limit/2) || b.used.Load() < 50 {
-		if b.used.Load() > 50 {
-			t.Fatal("more than half of the budget is in use")
-		}
-	}
-	if b.acquireWithin(10, b.limit/2) || !b.acquire(50) || b.acquire(1) {
-		t.Errorf("%d of %d are used", b.used.Load(), b.limit)
+	s := &Server{limits: Limits{HeldBytes: 100}}
+	guest, client := &conn{server: s}, &conn{server: s, authorized: true}
+	if !guest.acquireMemory(50) || guest.acquireMemory(1) || !client.acquireMemory(50) || client.acquireMemory(1) {
+		t.Errorf("%d of 100 bytes are used", s.memory.Used())
 	}
 }
 

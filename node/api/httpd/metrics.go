@@ -25,6 +25,7 @@ type metrics struct {
 	inFlight    prometheus.Gauge
 	connections prometheus.Gauge
 	refused     *prometheus.CounterVec // refused requests and connections, by the limit that was reached
+	evicted     *prometheus.CounterVec // connections that yielded to a smaller user, by the same label
 
 	handshakesFailed prometheus.Counter
 
@@ -73,16 +74,21 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 		refused: prometheus.NewCounterVec(prometheus.CounterOpts(
 			opts("refused_total", "Requests and connections refused because the node was at its limit of requests, bytes, connections or files.")),
 			[]string{"limit"}),
+		evicted: prometheus.NewCounterVec(prometheus.CounterOpts(
+			opts("evicted_total", "Connections of the largest user that were closed because another user needed bytes or connections.")),
+			[]string{"limit"}),
 		handshakesFailed: prometheus.NewCounter(prometheus.CounterOpts(
 			opts("tls_handshakes_failed_total", "Connections on which the TLS handshake failed."))),
 	}
 	// These series start at zero, because Prometheus does not count the first sample of a series as an increase.
-	for _, limit := range []string{"requests", "bytes", "connections", "files"} {
+	for _, limit := range []string{limitRequests, limitBytes, limitConnections, limitFiles} {
 		m.refused.WithLabelValues(limit)
 	}
+	m.evicted.WithLabelValues(limitBytes)
+	m.evicted.WithLabelValues(limitConnections)
 	m.byLabels.Store(&map[responseLabels]responseCounters{})
 	for _, c := range []prometheus.Collector{
-		m.requests, m.seconds, m.received, m.sent, m.inFlight, m.connections, m.refused,
+		m.requests, m.seconds, m.received, m.sent, m.inFlight, m.connections, m.refused, m.evicted,
 		m.handshakesFailed,
 	} {
 		if err := reg.Register(c); err != nil {
@@ -124,8 +130,15 @@ func (m *metrics) countersFor(k responseLabels) responseCounters {
 	return c
 }
 
-// countRefusal counts a request or connection that was refused because of a resource limit. The argument
-// names the limit: "requests", "bytes", "connections" or "files".
+// The values of the label "limit".
+const (
+	limitRequests    = "requests"
+	limitBytes       = "bytes"
+	limitConnections = "connections"
+	limitFiles       = "files"
+)
+
+// countRefusal counts a request or connection that was refused because of a resource limit.
 func (m *metrics) countRefusal(limit string) { m.refused.WithLabelValues(limit).Inc() }
 
 // methodLabel returns the metric label for an HTTP method. All unknown methods share one label, so that

@@ -12,6 +12,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
+	"github.com/starling-kv/starling/internal/fairshare"
 	"github.com/starling-kv/starling/internal/slowlog"
 	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/node/internal/netio/listener"
@@ -55,8 +56,8 @@ type Server struct {
 	timeout time.Duration // default timeout of requests on keys
 	tls     *tlsport.Port // nil if the node serves no HTTPS
 
-	limiter        *limiter // limits the concurrent requests on keys
-	memory         budget   // memory budget for bodies and request headers
+	limiter        *limiter       // limits the concurrent requests on keys
+	memory         fairshare.Pool // memory budget for bodies and request headers
 	shared         sharedValues
 	internalErrors atomic.Uint64 // counts internal errors, to give each a serial number in the log
 
@@ -82,7 +83,7 @@ func New(cfg Config) (*Server, error) {
 		gate: cfg.Gate, audit: cfg.Audit, metrics: m, log: cfg.Log, web: cfg.Web, limits: limits, timeout: cfg.Timeout, tls: cfg.TLS,
 		slowLog: cfg.SlowLog, tracer: cmp.Or(cfg.Tracer, new(trace.Tracer)),
 		limiter: newLimiter(limits.Requests, cfg.SchedulerLag),
-		memory:  budget{limit: int64(limits.HeldBytes)},
+		memory:  fairshare.Pool{Protected: max(limits.ValueBytes, limits.HeldBytes/8)},
 		conns:   listener.New[*conn](cfg.Log),
 	}
 	s.limiter.roundTrip = cfg.LongestRoundTrip
@@ -106,25 +107,27 @@ func (s *Server) Serve(ln net.Listener, p Port, forwarded bool) error {
 // arguments p and forwarded are as for [Server.Serve].
 func (s *Server) ServeConn(nc net.Conn, p Port, forwarded bool) {
 	c, shortOfFiles := newConn(s, nc, p), s.limits.isShortOfFiles(nc, p)
-	c.forwarded = forwarded
+	c.forwarded, c.address = forwarded, fairshare.IdentifyAddress(nc.RemoteAddr())
 	c.preauth = s.conns.Add(c, nc, &s.ports[p], shortOfFiles)
 	switch {
 	case c.preauth != nil:
 		s.metrics.connections.Inc()
+		c.joinPools()
 		go c.serve()
 	case s.conns.Closing():
 		_ = nc.Close()
 	case shortOfFiles:
-		s.metrics.countRefusal("files")
+		s.metrics.countRefusal(limitFiles)
 		c.rejectOverloaded()
 	default:
-		s.metrics.countRefusal("connections")
+		s.metrics.countRefusal(limitConnections)
 		c.rejectOverloaded()
 	}
 }
 
 // removeConn removes a closed connection from the server's accounting.
 func (s *Server) removeConn(c *conn) {
+	c.leavePools()
 	c.preauth.Leave()
 	s.metrics.connections.Dec()
 	s.conns.Remove(c)
@@ -153,7 +156,7 @@ type Usage struct {
 
 // Usage returns the resources that are in use. All figures return to zero when the last connection has closed.
 func (s *Server) Usage() Usage {
-	return Usage{Connections: len(s.conns.All()), Requests: s.limiter.inFlight(), HeldBytes: s.memory.used.Load()}
+	return Usage{Connections: len(s.conns.All()), Requests: s.limiter.inFlight(), HeldBytes: int64(s.memory.Used())}
 }
 
 // CountConnections returns the number of open connections on a port.

@@ -150,10 +150,10 @@ func (s *Service) serveExport(x *httpd.Exchange) error {
 	if err := x.AwaitSpareRate(); err != nil {
 		return err
 	}
-	if _, err := s.Server.Enter(0); err != nil {
+	if _, err := s.Server.Enter(x.User(), 0); err != nil {
 		return err
 	}
-	defer s.Server.Leave()
+	defer x.Leave()
 	ctx, cancel := x.WithTimeout(schema.TransferTimeout)
 	defer cancel()
 	p := &page{Service: s, memory: x, bucket: name, at: params.after, maxSize: pageBytes, out: schema.ExportPage{Lines: []json.RawMessage{}}}

@@ -80,10 +80,10 @@ func (s *Service) serveImport(x *httpd.Exchange) error {
 	if err := x.AwaitKeys(count, schema.TransferTimeout/2); err != nil {
 		return err
 	}
-	if _, err := s.Server.Enter(0); err != nil {
+	if _, err := s.Server.Enter(x.User(), 0); err != nil {
 		return err
 	}
-	defer s.Server.Leave()
+	defer x.Leave()
 	im := &importer{Service: s, name: name}
 	im.bucket, _ = s.Buckets().Get(name)
 	byKey, err := im.parseLines(body, max(1, first))

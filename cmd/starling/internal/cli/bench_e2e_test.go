@@ -116,6 +116,14 @@ func TestBenchOverload(t *testing.T) {
 	}
 }
 
+func TestBenchNeighbors(t *testing.T) {
+	var got lab.NeighborsReport
+	benchTrial(t, &got, "neighbors", "--flood-connections=100", "--watches=450", "--set=max-connections=400")
+	if got.Watches.Throughput == 0 || got.Flood.Counts.Failed()+got.SlowReads.Counts.Failed()+got.Watches.Counts.Failed() != 0 {
+		t.Errorf("%+v", got)
+	}
+}
+
 func TestBenchReturn(t *testing.T) {
 	var got lab.ReturnReport
 	benchTrial(t, &got, "return", "--missed=200", "--meanwhile=1s")

@@ -17,6 +17,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/fairshare"
 	"github.com/starling-kv/starling/node/internal/netio/preauth"
 	"github.com/starling-kv/starling/node/internal/netio/rawconn"
 )
@@ -33,10 +34,16 @@ type Conn interface {
 // Port limits the number of connections of one kind.
 type Port struct {
 	MaxConns int
-	PreAuth  *preauth.Pool // the unauthenticated connections, which are evicted when the port is full
+	// Places counts the authenticated connections. The server acquires a place, up to MaxConns, once it knows a connection's user.
+	Places  fairshare.Pool
+	PreAuth *preauth.Pool // the unauthenticated connections, which are evicted when the port is full
 
 	open int // number of open connections; guarded by Conns.mu
 }
+
+// countSpareConns returns how many connections the port accepts beyond its limit. A new client must be able to present its token
+// while another user holds every place.
+func (p *Port) countSpareConns() int { return p.MaxConns/8 + 1 }
 
 // Conns tracks the listeners and connections of one server. It is safe for concurrent use.
 type Conns[C Conn] struct {
@@ -116,7 +123,7 @@ func (s *Conns[C]) acceptWithRetry(ln net.Listener) (net.Conn, error) {
 func (s *Conns[C]) Add(c C, nc net.Conn, p *Port, lowOnFiles bool) *preauth.Entry {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.closing.Load() || (lowOnFiles || p.open >= p.MaxConns) && !p.PreAuth.EvictOne() {
+	if s.closing.Load() || (lowOnFiles || p.open >= p.MaxConns+p.countSpareConns()) && !p.PreAuth.EvictOne() {
 		return nil
 	}
 	s.conns[c] = p

@@ -40,7 +40,7 @@ func TestClose(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			conns := listener.New[*busyConn](zap.NewNop())
-			port := &listener.Port{MaxConns: 1, PreAuth: preauth.New(1, new(preauth.KnownSources))}
+			port := &listener.Port{PreAuth: preauth.New(1, new(preauth.KnownSources))} // has room only for one spare connection
 			near, far := net.Pipe()
 			defer far.Close()
 			aborted := make(chan struct{})

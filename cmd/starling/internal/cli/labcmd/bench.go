@@ -43,6 +43,8 @@ type BenchCmd struct {
 	Types    labCmd[lab.Types, *lab.Types]       `cmd:"" help:"Compare counters, sets and hashes with plain values."`
 	Whatif   labCmd[lab.WhatIf, *lab.WhatIf]     `cmd:"" help:"Compare the estimate of starling whatif with real stale reads."`
 
+	Neighbors labCmd[lab.Neighbors, *lab.Neighbors] `cmd:"" help:"Measure one token's requests beside a token that takes all it can."`
+
 	Skeleton benchSkeletonCmd `cmd:"" hidden:"" help:"Run one node of the quorum skeleton."`
 	Echo     benchEchoCmd     `cmd:"" hidden:"" help:"Run the echo server."`
 }
