@@ -57,7 +57,7 @@ func bugs() []plantedBug {
 	return slices.Concat(
 		absenceBugs(), sessionTokenBugs(), sessionReadBugs(), sessionMarkBugs(), falseExpiryBugs(), formerRoleBugs(), recoveringRoleBugs(),
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
-		logProofBugs(),
+		logProofBugs(), copyBugs(),
 		matchBugs(), batchBugs(), transitionBugs(), overwriteBugs(), leftoverBugs(), markerBugs(), decisionBugs(),
 		earlyIDBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
