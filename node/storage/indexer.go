@@ -184,7 +184,8 @@ func (x *indexer) start() {
 }
 
 // submitStep runs one step of building the key index in the commit goroutine, and waits for it.
-func (x *indexer) submitStep() error {
+func (x *indexer) submitStep() (err error) {
+	defer func() { x.s.opts.OnIndexStep(err) }()
 	if err := x.s.space.Admit(watermark.ForRecords); err != nil {
 		return err
 	}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/dgraph-io/badger/v4/table"
 
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/fdlimit"
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/internal/fileio"
@@ -169,6 +170,7 @@ func (c *catalog) shrinkIndexes(tables map[uint64]*openTable) (memory int) {
 		memory += tables[id].index.memoryBytes()
 	}
 	if c.detail.noLastFilters {
+		_ = background.TableIndexes.Report(c.inspector.log, errors.New("reads and writes are slower"))
 		c.inspector.log.Warn("the indexes of the stored data do not fit into memory, so reads and writes are slower: raise memory-limit")
 	}
 	return memory

@@ -9,6 +9,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/internal/dictionary"
@@ -105,7 +106,7 @@ func (e *badgerEngine) chooseDictionary() {
 		return
 	}
 	d, err := e.addDictionary(decision.Better)
-	if err != nil {
+	if background.Dictionary.Report(e.inspector.log, err) != nil {
 		e.inspector.log.Warn("could not store a new compression dictionary; trying again later", zap.Error(err))
 		return
 	}

@@ -37,6 +37,9 @@ func prepareDir(dir string, o Options, in *inspector) error {
 	if err := checkFreeSpace(dir, o); err != nil {
 		return err
 	}
+	if err := in.checkLogSurvived(); err != nil {
+		return err
+	}
 	if err := errors.Join(removeEmptyLogs(dir), removeUnusedFiles(dir), in.repairLogs(), in.saveLogState()); err != nil {
 		return err
 	}

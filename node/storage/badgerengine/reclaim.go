@@ -14,6 +14,7 @@ import (
 	"github.com/dgraph-io/badger/v4/table"
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/storage/engine"
 )
@@ -131,6 +132,7 @@ func (r *reclaimer) finishCompaction(err error) {
 		err = nil
 	}
 	r.state.Running, r.state.After, r.state.Err = false, r.Size(), err
+	_ = background.FullCompaction.Report(r.inspector.log, err)
 	r.inspector.log.Info("a full compaction has ended",
 		zap.Uint64("before", r.state.Before), zap.Uint64("after", r.state.After), zap.Bool("skipped", r.state.Skipped), zap.Error(err))
 }

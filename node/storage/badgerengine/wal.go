@@ -12,6 +12,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 
 	"go.uber.org/zap"
 	"golang.org/x/sys/unix"
@@ -53,6 +54,8 @@ type walSyncer struct {
 	end, initialized int64
 	entries          int64 // number of entries in the newest log
 
+	identity atomic.Pointer[logIdentity] // of the newest log; any goroutine may read it
+
 	syncer  *fileio.Syncer
 	syncing sync.WaitGroup // tracks the pending sync returned by beginSync
 	syncErr error          // first error of a sync from beginSync; read only after syncing.Wait
@@ -80,7 +83,9 @@ func newWALSyncer(dir string, size int64) (*walSyncer, error) {
 		return nil, errors.Join(err, l.newest.Close())
 	}
 	l.syncer = fileio.NewSyncer()
-	l.prepareNewest()
+	if err := l.prepareNewest(); err != nil {
+		return nil, errors.Join(err, l.close())
+	}
 	return l, nil
 }
 
@@ -119,17 +124,21 @@ func (l *walSyncer) followRotation() error {
 	}
 	l.older = append(l.older, l.newest)
 	l.number, l.newest, l.dirDirty = l.number+1, f, true
-	l.prepareNewest()
-	return l.closeDeleted()
+	return errors.Join(l.prepareNewest(), l.closeDeleted())
 }
 
 // prepareNewest reserves the disk space of the newest write-ahead log, and turns off the kernel's read-ahead
 // for the file. With read-ahead, Linux caches the file in large chunks (folios), and a sync writes a whole
 // chunk if one byte has changed. Each sync would then write about half a megabyte instead of one page.
-func (l *walSyncer) prepareNewest() {
+func (l *walSyncer) prepareNewest() error {
 	l.end, l.initialized, l.entries = 0, 0, 0
 	fileio.Preallocate(l.newest, l.fullSize)
 	fileio.SetReadAhead(l.dir, false, func(name string) bool { return strings.HasSuffix(name, logSuffix) })
+	info, err := l.newest.Stat()
+	if err == nil {
+		l.identity.Store(&logIdentity{l.number, info})
+	}
+	return err
 }
 
 // closeDeleted closes the older logs that badger has deleted. Their contents are already durable in tables.
@@ -297,7 +306,11 @@ func (in *inspector) saveLogState() error {
 	if in.logState == engine.LogIntact {
 		return nil
 	}
-	return datadir.ReplaceFile(path, []byte{'0' + byte(in.logState)})
+	return writeLogState(in.dir, in.logState)
+}
+
+func writeLogState(dir string, state engine.LogState) error {
+	return datadir.ReplaceFile(filepath.Join(dir, damagedName), []byte{'0' + byte(state)})
 }
 
 // repairLog corrects single-bit errors in the entries of a write-ahead log, in place. It returns the number

@@ -24,6 +24,9 @@ var (
 	// tell what the key holds.
 	ErrCorrupt error = DamageError("stored data is damaged")
 
+	// ErrFileLost means that a file was removed, truncated or replaced while the engine depended on it.
+	ErrFileLost = errors.New("a data file was lost")
+
 	// ErrFormat means that the data was written in a format that this version does not support.
 	ErrFormat = errors.New("stored data has an unknown format")
 

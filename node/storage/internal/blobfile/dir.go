@@ -52,19 +52,22 @@ type Dir struct {
 	path     string
 	log      *zap.Logger
 	repaired atomic.Uint64
+	rotation datadir.Rotation // used only by CheckPresence
 
 	active *os.File // the file that receives new blobs, or nil if there is none yet
 	end    uint32   // offset in that file for the next blob
 	buffer []byte   // reused by Append
 
-	mu       sync.Mutex
-	activeID uint64 // written only by Prepare
-	files    map[uint64]fileState
+	mu         sync.Mutex
+	activeID   uint64 // written only by Prepare
+	activeInfo fs.FileInfo
+	files      map[uint64]fileState
 }
 
 // fileState is what a Dir remembers about one file.
 type fileState struct {
 	bytes      int64     // disk space in use, which excludes holes
+	length     int64     // end of the last blob
 	lastWalked time.Time // time of the last scan for garbage; zero if a scan is due, as after a restart
 }
 
@@ -85,9 +88,9 @@ func Open(path string, log *zap.Logger) (*Dir, error) {
 		if err != nil {
 			return nil, err
 		}
-		d.files[id] = fileState{bytes: usedBytes(info)}
+		d.files[id] = fileState{bytes: usedBytes(info), length: info.Size()}
 	}
-	return d, nil
+	return d, d.checkLostList()
 }
 
 // usedBytes returns the disk space that a file occupies.
@@ -130,17 +133,22 @@ func (d *Dir) Prepare() error {
 	if err != nil {
 		return markDiskFull(err)
 	}
+	info, err := f.Stat()
+	if err != nil {
+		return errors.Join(err, f.Close())
+	}
 	_ = d.Close() // closes only the previous file, which is already synced, so an error loses no data
 	d.active, d.end = f, 0
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.activeID, d.files[id] = id, fileState{lastWalked: time.Now()}
+	d.activeID, d.activeInfo, d.files[id] = id, info, fileState{lastWalked: time.Now()}
 	return nil
 }
 
 // createFile creates an empty file and makes its name durable.
 func (d *Dir) createFile(id uint64) (*os.File, error) {
-	if err := os.MkdirAll(d.path, 0o700); err != nil {
+	// MkdirAll would recreate a data directory that was removed or unmounted.
+	if err := os.Mkdir(d.path, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
 		return nil, err
 	}
 	f, err := os.OpenFile(d.filePath(id), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
@@ -191,6 +199,10 @@ func (d *Dir) Append(ops []engine.Op) ([]Extent, error) {
 		}
 		d.buffer, extents[i] = appendBlob(d.buffer, d.activeID, d.end+uint32(len(d.buffer)), op.Key, op.Value)
 	}
+	// Writing behind the end of a truncated file would restore its length, and so hide the loss from CheckPresence.
+	if size, err := d.active.Seek(0, io.SeekEnd); err == nil && size < int64(d.end) {
+		return nil, fmt.Errorf("%w: %s was truncated", engine.ErrFileLost, d.active.Name())
+	}
 	if _, err := d.active.WriteAt(d.buffer, int64(d.end)); err != nil {
 		// Remove the part that was written. Its headers would describe extents that overlap later blobs.
 		if cutErr := d.active.Truncate(int64(d.end)); cutErr != nil {
@@ -202,7 +214,7 @@ func (d *Dir) Append(ops []engine.Op) ([]Extent, error) {
 		return nil, err
 	}
 	d.end += uint32(len(d.buffer))
-	d.updateState(d.activeID, func(f *fileState) { f.bytes += int64(len(d.buffer)) })
+	d.updateState(d.activeID, func(f *fileState) { f.bytes, f.length = f.bytes+int64(len(d.buffer)), int64(d.end) })
 	return extents, nil
 }
 
@@ -294,7 +306,7 @@ func (d *Dir) freeInFile(id uint64, extents []Extent) error {
 	d.mu.Unlock()
 	f, err := os.OpenFile(d.filePath(id), os.O_RDWR, 0)
 	if errors.Is(err, fs.ErrNotExist) {
-		d.forgetFile(id)
+		d.updateState(id, func(f *fileState) { f.bytes = 0 }) // CheckPresence reports the file, unless it was freed
 		return nil
 	}
 	if err != nil {
@@ -352,7 +364,7 @@ func (d *Dir) TakeWalkedBefore(oldest time.Time) (id uint64, ok bool) {
 		}
 	}
 	if ok {
-		d.files[id] = fileState{bytes: d.files[id].bytes, lastWalked: now}
+		d.files[id] = fileState{bytes: d.files[id].bytes, length: d.files[id].length, lastWalked: now}
 	}
 	return id, ok
 }
@@ -366,7 +378,7 @@ func (d *Dir) TakeWalkedBefore(oldest time.Time) (id uint64, ok bool) {
 func (d *Dir) Walk(id uint64, fn func(key []byte, x Extent) error) error {
 	f, err := os.Open(d.filePath(id))
 	if errors.Is(err, fs.ErrNotExist) {
-		d.forgetFile(id)
+		d.updateState(id, func(f *fileState) { f.bytes = 0 }) // CheckPresence reports the file, unless it was freed
 		return nil
 	}
 	if err != nil {

@@ -1,0 +1,189 @@
+package badgerengine
+
+import (
+	"cmp"
+	"encoding/binary"
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/dgraph-io/badger/v4"
+	"github.com/dgraph-io/badger/v4/pb"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/starling-kv/starling/node/storage/datadir"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/internal/bitflip"
+)
+
+func mustSucceed(t *testing.T, errs ...error) {
+	t.Helper()
+	if err := errors.Join(errs...); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func commitBlobAndKey(e engine.Engine) error {
+	var b engine.Batch
+	b.Add(engine.Op{Key: []byte("blob"), Value: testValue(0), Large: true}, engine.Op{Key: []byte("key"), Value: testValue(1)})
+	return e.Commit(&b, true)
+}
+
+// openWithAllFiles returns a running engine that has a table, a blob file and a write in its log.
+func openWithAllFiles(t *testing.T) (*disk, *badgerEngine) {
+	t.Helper()
+	d := newDisk(t)
+	d.blobs = true
+	commitLargeValue(t, d.Open(t), 1, false)
+	mustSucceed(t, d.live.Close())
+	mustSucceed(t, commitBlobAndKey(d.Open(t)))
+	return d, d.lastEngine(t)
+}
+
+func (d *disk) findFile(t *testing.T, pattern string) string {
+	t.Helper()
+	paths, err := filepath.Glob(filepath.Join(d.path, pattern))
+	if len(paths) == 0 {
+		t.Fatalf("no file matches %s: %v", pattern, err)
+	}
+	return paths[0]
+}
+
+func truncateByHalf(path string) error {
+	info, err := os.Stat(path)
+	if err != nil {
+		return err
+	}
+	return os.Truncate(path, info.Size()/2)
+}
+
+func renameAway(path string) error { return os.Rename(path, path+".old") }
+
+func replaceWithCopy(path string) error {
+	if text, err := os.ReadFile(path); err == nil {
+		return cmp.Or(os.Remove(path), os.WriteFile(path, text, 0o600))
+	}
+	return cmp.Or(renameAway(path), os.CopyFS(path, os.DirFS(path+".old")))
+}
+
+func TestLostFilesStopWrites(t *testing.T) {
+	files := []string{"engine/*.mem", "engine/*.sst", "engine/MANIFEST", "engine/blobs/*.blob"}
+	for _, c := range []struct {
+		name     string
+		apply    func(string) error
+		patterns []string
+	}{
+		{"remove", os.RemoveAll, append([]string{"", "STARLING", "engine/blobs"}, files...)},
+		{"truncate", truncateByHalf, append([]string{"STARLING"}, files...)},
+		{"replace", replaceWithCopy, append([]string{""}, files...)},
+		{"rename", renameAway, []string{"", "engine"}},
+	} {
+		for _, pattern := range c.patterns {
+			t.Run(c.name+" "+pattern, func(t *testing.T) {
+				d, e := openWithAllFiles(t)
+				mustSucceed(t, e.CheckPresence(), c.apply(d.findFile(t, pattern)))
+				if err := e.CheckPresence(); !errors.Is(err, engine.ErrFileLost) {
+					t.Errorf("check: %v", err)
+				}
+				if commitBlobAndKey(e) == nil || d.live.Close() == nil {
+					t.Fatal("a commit or Close succeeded after the loss")
+				}
+				checkRestartKnowsLoss(t, d)
+				// A failed engine leaves badger open. Closing it flushes the memtable, which needs the folder.
+				mustSucceed(t, os.MkdirAll(e.path, 0o700))
+				<-e.compactors.done
+				_ = e.db.Close()
+			})
+		}
+	}
+}
+
+// checkRestartKnowsLoss checks that a copy of the directory, if there still is one, is refused or reports lost writes.
+func checkRestartKnowsLoss(t *testing.T, d *disk) {
+	t.Helper()
+	next := newDisk(t)
+	if err := os.CopyFS(next.path, os.DirFS(d.path)); errors.Is(err, os.ErrNotExist) {
+		return
+	}
+	if _, err := next.openWith(smallOptions); err != nil {
+		t.Log(err)
+		return
+	}
+	e := next.lastEngine(t)
+	if _, err := e.Get([]byte("blob")); e.LogState() != engine.LogDamaged || errors.Is(err, engine.ErrCorrupt) {
+		t.Errorf("after a restart, the log has state %d, and reading the large value returns %v", e.LogState(), err)
+	}
+	mustSucceed(t, next.live.Close())
+}
+
+func TestLogLostAroundCrash(t *testing.T) {
+	for _, c := range []struct {
+		apply func(string) error
+		want  engine.LogState
+	}{{os.Remove, engine.LogDamaged}, {truncateByHalf, engine.LogDamaged}, {replaceWithCopy, engine.LogIntact}} {
+		d, _ := openWithAllFiles(t)
+		d.Kill(t)
+		mustSucceed(t, c.apply(d.findFile(t, "engine/*.mem")))
+		d.Open(t)
+		if got := d.lastEngine(t).LogState(); got != c.want {
+			t.Errorf("the log has state %d, want %d", got, c.want)
+		}
+		mustSucceed(t, d.live.Close())
+	}
+}
+
+func TestOwnDeletionsAreNoLoss(t *testing.T) {
+	d, _ := openWithAllFiles(t)
+	doomed := []string{d.findFile(t, "engine/*.sst"), d.findFile(t, "engine/blobs/*.blob")}
+	mustSucceed(t, d.live.Close())
+	d.Open(t)
+	doomed = append(doomed, d.findFile(t, "engine/*.mem"))
+	e := d.lastEngine(t)
+	var done atomic.Bool
+	var checker sync.WaitGroup
+	checker.Go(func() {
+		for tick := time.Tick(100 * time.Microsecond); !done.Load(); <-tick {
+			if err := e.CheckPresence(); err != nil {
+				t.Error(err)
+				return
+			}
+		}
+	})
+	for i := range 100 {
+		commitLargeValue(t, e, i%5, false)
+	}
+	mustSucceed(t, commitBlobAndKey(e), e.Patrol(time.Hour))
+	e.StartCompaction(true)
+	eventually(t, "the compaction ends", func() bool { return !e.Compaction().Running })
+	done.Store(true)
+	checker.Wait()
+	for _, path := range doomed {
+		if _, err := os.Stat(path); err == nil {
+			t.Errorf("the engine did not delete %s", path)
+		}
+	}
+	mustSucceed(t, e.Compaction().Err, d.live.Close())
+}
+
+// Badger rewrites its manifest after 10,000 deletions, which is too slow to provoke. So the test writes both files.
+func TestManifestRewriteIsNoLoss(t *testing.T) {
+	d := newDisk(t)
+	mustSucceed(t, d.Open(t).Close())
+	path := d.enginePath(badger.ManifestFilename)
+	short, err := os.ReadFile(path)
+	var changes pb.ManifestChangeSet
+	for id := range uint64(10000) {
+		changes.Changes = append(changes.Changes, &pb.ManifestChange{Id: id}, &pb.ManifestChange{Id: id, Op: pb.ManifestChange_DELETE})
+	}
+	entry, marshalErr := proto.Marshal(&changes)
+	header := binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint32(nil, uint32(len(entry))), bitflip.Checksum(entry))
+	e := &badgerEngine{path: filepath.Dir(path)}
+	defer e.presence.closeManifest()
+	mustSucceed(t, err, marshalErr, datadir.ReplaceFile(path, slices.Concat(short, header, entry)), e.followManifest())
+	mustSucceed(t, datadir.ReplaceFile(path, short), e.followManifest(), e.followManifest())
+}
