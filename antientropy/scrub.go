@@ -9,6 +9,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
@@ -85,7 +86,7 @@ func (x *Exchanger) runScrub(ctx context.Context) {
 	walk := resumeScrub(x.Now(), x.ScrubPeriod, x.Node.ScrubProgress())
 	saved := x.Now()
 	for ctx.Err() == nil {
-		if err := x.Node.CheckFiles(x.ScrubPeriod, x.ScheduleCheck); err != nil {
+		if err := x.Node.CheckFiles(x.ScrubPeriod, x.ScheduleCheck); background.FileScrub.Report(x.Log, err) != nil {
 			x.Log.Error("storage files are damaged or unreadable: check the disk", zap.Error(err))
 		}
 		for _, id := range x.scrubber.takeDueChecks(x.Now()) {
@@ -155,6 +156,7 @@ func (x *Exchanger) checkLeaf(ctx context.Context, id leafID) {
 	}
 	where := []zap.Field{zap.Uint16("partition", id.partition), zap.Uint8("leaf", id.leaf), zap.Error(err)}
 	if !errors.Is(err, kv.ErrDamaged) {
+		_ = background.RecordScrub.Report(x.Log, err)
 		x.Log.Warn("failed to check a Merkle leaf", where...)
 		return
 	}
@@ -195,13 +197,15 @@ func (x *Exchanger) checkValues(ctx context.Context, id leafID) {
 	var lost []lostValue
 	checked, err := x.Node.CheckValues(id.partition, id.leaf, func(k kv.Key, v kv.Version) { lost = append(lost, lostValue{k, v}) })
 	where := []zap.Field{zap.Uint16("partition", id.partition), zap.Uint8("leaf", id.leaf)}
-	if err != nil {
+	if background.RecordScrub.Report(x.Log, err) != nil {
 		x.Log.Warn("failed to check the large values of a Merkle leaf", append(where, zap.Error(err))...)
 	}
 	repaired := 0
+	var fetchErr error
 	for _, v := range lost {
 		about := append(slices.Clone(where), zap.Stringer("key", v.key), zap.Stringer("dot", v.version.Dot))
 		if err := x.fetchValue(ctx, id.partition, v); err != nil {
+			fetchErr = err
 			x.Log.Error("a value is damaged or missing, and no other replica could supply it; will retry: check the disk",
 				append(about, zap.Error(err))...)
 			continue
@@ -209,6 +213,7 @@ func (x *Exchanger) checkValues(ctx context.Context, id leafID) {
 		repaired++
 		x.Log.Warn("a damaged or missing value was fetched from another replica: check the disk", about...)
 	}
+	_ = background.ValueRepair.ReportFor(x.Log, id, fetchErr)
 	x.collector.addScrubbedValues(checked, len(lost), repaired)
 	if repaired < len(lost) && ctx.Err() == nil {
 		x.ScheduleCheck(id.partition, id.leaf)

@@ -12,6 +12,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
 )
@@ -205,7 +206,7 @@ func (l *Log) flush() {
 		if batch, more = l.takeBatch(); len(batch) == 0 {
 			return
 		}
-		if err := l.submitAndWait(batch, nil); err != nil {
+		if err := l.submitAndWait(batch, nil); background.Hints.Report(l.cfg.Log, err) != nil {
 			l.requeueBatch(batch, err)
 			return
 		}

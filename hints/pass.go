@@ -9,6 +9,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/repairlog"
 	"github.com/starling-kv/starling/kv"
@@ -128,7 +129,7 @@ func (p *pass) readPage(ctx context.Context) error {
 		return nil
 	}
 	p.lastPage, p.damaged = true, err != nil
-	if err != nil && ctx.Err() == nil {
+	if ctx.Err() == nil && background.Hints.ReportFor(p.cfg.Log, p.target, err) != nil {
 		p.cfg.Log.Warn("some hints or fallback records for a node are unreadable", zap.Stringer("node", p.target), zap.Error(err))
 	}
 	return ctx.Err()

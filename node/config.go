@@ -15,6 +15,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/logqueue"
 	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
@@ -134,6 +135,8 @@ type Config struct {
 	// AuditLog receives the audit log. Its level should not rise with LogLevel, or an admin could hide their
 	// actions. The default is the logger that is passed to [Start].
 	AuditLog *zap.Logger `json:"-"`
+	// LogQueue is the queue that the loggers write to, if there is one. The node reports its state.
+	LogQueue *logqueue.Queue `json:"-"`
 
 	advertiseIP     netip.Addr        // the resolved address of AdvertiseHost
 	advertisedPorts map[string]string // AdvertisePorts as a map from local to external port

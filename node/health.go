@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"time"
@@ -36,7 +37,7 @@ func (i inspector) Checks() []schema.Check {
 		{Name: "standing", OK: admitted, Detail: describeAdmission(admitted, ledger)},
 		{
 			Name: "storage", OK: stats.State == storage.StateOK,
-			Detail: fmt.Sprintf("%v, %d bytes free", stats.State, stats.Free),
+			Detail: cmp.Or(i.files.describeLoss(), fmt.Sprintf("%v, %d bytes free", stats.State, stats.Free)),
 		},
 		members.toCheck(i.cfg.Defaults),
 		{Name: "reached", OK: unreached == "", Detail: unreached},

@@ -9,6 +9,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/doctor"
 	"github.com/starling-kv/starling/node/certificate"
@@ -63,6 +64,9 @@ func (n *Node) watchCertificate() {
 			n.log.Info("the TLS certificate is valid again", zap.String("certificate", state))
 		}
 		wasGood = good
+		if files, ok := n.certificate.(*certificate.Files); ok {
+			_ = background.Certificate.Report(n.log, files.ReloadError())
+		}
 	}
 }
 

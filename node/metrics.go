@@ -48,6 +48,7 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	c.collectTraceExport(emit)
 	c.collectWhatIf(emit)
 	c.collectStore(emit)
+	c.collectBackground(emit)
 	c.collectTransport(emit)
 	c.collectMembers(emit)
 	c.collectTimestamps(emit)

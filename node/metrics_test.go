@@ -85,6 +85,7 @@ var metricSections = []struct{ title, prefixes, notes string }{
 			"should not keep growing while all nodes are up.",
 	},
 	{"Trace export", "traces_", "These stay at 0 unless the node [exports traces](tracing.md#export-to-opentelemetry)."},
+	{"Background jobs and the log", "background_ log_", "See [Process supervision and logs](operating.md#process-supervision-and-logs)."},
 	{"Storage", "store_", ""},
 	{
 		"Disk corruption", "scrub_ store_corrupt_ store_lost_ store_mended_ antientropy_doubted_",

@@ -9,7 +9,7 @@
 //   - A starting node uses its stored access table only after it has synced with the members, or has waited
 //     for them in vain.
 //   - A node switches to a new cluster secret only after all other nodes accept it.
-//   - Health checks, reachability probes and the detection of data loss only inform operators and load
+//   - Health checks, reachability probes and the detection of lost partitions only inform operators and load
 //     balancers. Requests never depend on them.
 package node
 
@@ -34,6 +34,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/atomicbatch"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/internal/notify"
@@ -87,6 +88,8 @@ type Node struct {
 	inbound     *inboundProber
 	outbound    *outboundProber
 	loss        lossDetector
+	files       fileGuard
+	jobs        *background.Monitor
 	gate        *access.Gate
 	credentials atomic.Pointer[credentials]
 	// accessSynced is true once enough members have synced their access tokens with this node since it
@@ -135,6 +138,7 @@ func Start(ctx context.Context, cfg Config, log *zap.Logger) (*Node, error) {
 		return nil, err
 	}
 	n := &Node{cfg: cfg, log: log, registry: prometheus.NewRegistry(), ready: make(chan struct{}), failed: make(chan error, 4)}
+	n.log, n.jobs = background.Attach(log)
 	n.secrets.listed = cfg.Secrets
 	n.secrets.ordered.Store(&cfg.Secrets)
 	n.running, n.cancel = context.WithCancel(context.WithoutCancel(ctx))
@@ -347,6 +351,7 @@ func (n *Node) startServers() (err error) {
 	n.serving.Go(func() { n.reportListenerError("operators", n.api.ServeForwarded(n.adminStreams)) })
 	n.serving.Go(inspector{n}.awaitReady)
 	n.serving.Go(n.watchCertificate)
+	n.serving.Go(n.watchLogQueue)
 	n.serving.Go(n.watchSecrets)
 	if n.sharesName && !n.Options().JoinManual {
 		n.serving.Go((&replacer{changeService: changeService{n}}).run)

@@ -7,6 +7,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/core"
@@ -95,6 +96,7 @@ func (c *rosterCluster) IsHealthy() bool {
 			n.log.Warn("redis-mode contradicts another node or a database", zap.String("why", conflict))
 		}
 	}
+	background.RedisMode.ReportProblem(n.log, c.loggedConflict)
 	db, err := n.cfg.Redis.CheckDatabases(n.Buckets())
 	return (err == nil || db > 0) && n.agreement.checkDatabase(0) == nil && len(inspector{n}.failedChecks()) == 0
 }

@@ -12,6 +12,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/antientropy"
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
@@ -30,6 +31,7 @@ type repairService struct {
 // Repairs returns the node's recovery, hint, anti-entropy and garbage collection state, as served at
 // /repairs.
 func (m *repairService) Repairs() schema.RepairState {
+	m.files.awaitCheck()
 	st, repairs := m.Tracker().Stats(), m.RepairStats()
 	ex := repairs.AntiEntropy
 	out := schema.RepairState{
@@ -45,9 +47,10 @@ func (m *repairService) Repairs() schema.RepairState {
 	}
 	out.Settings = m.reportSettings()
 	var err error
-	if out.Backup, err = m.LastBackup(); err != nil {
+	if out.Backup, err = m.LastBackup(); background.Metadata.Report(m.log, err) != nil {
 		m.log.Warn("could not load the time of the last backup", zap.Error(err))
 	}
+	out.LostFile, out.FailingJobs = m.files.describeLoss(), m.listFailingJobs()
 	if st.OutOfSync > 0 {
 		out.Sync.Cause = st.Cause.String()
 	}

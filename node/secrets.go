@@ -14,6 +14,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -77,10 +78,11 @@ func (n *Node) watchSecrets() {
 		if waited := file.PendingFor(); waited > fileReadTimeout {
 			read.problem = fmt.Sprintf("reading %s has been blocked for %v: %s", n.cfg.SecretFile, waited.Truncate(time.Second), staysInUse)
 		}
+		background.Secrets.ReportProblem(n.log, read.problem)
 		if n.secrets.setProblem(read.problem) {
 			n.log.Warn("the secret file needs attention", zap.String("problem", read.problem))
 		}
-		if err := n.rotateSecrets(read.listed); err != nil {
+		if err := n.rotateSecrets(read.listed); background.Secrets.ReportFor(n.log, "rotation", err) != nil {
 			n.log.Error("could not apply the secrets from the secret file", zap.Error(err))
 		}
 		if !n.gossip.Alone() {

@@ -49,6 +49,7 @@ var (
 	Accept         = &Job{"accept", "accept connections", "raise its limits on open files and memory", whileRetried}
 	Secrets        = &Job{"secrets", "reload the cluster secret", "correct its secret file", untilSuccess}
 	Certificate    = &Job{"certificate", "renew its TLS certificate", "correct its certificate and key files", untilSuccess}
+	RedisMode      = &Job{"redis_mode", "apply its redis-mode", "correct the setting, and restart the node", timing{grace: time.Minute}}
 	LogOutput      = &Job{"log_output", "write its log", "check the program or disk that receives its standard error", untilSuccess}
 	TraceExport    = &Job{"trace_export", "export traces", "check the collector and the OTEL_ variables", untilSuccess}
 	Layouts        = &Job{"layouts", "apply a layout from another node", "check its log and starling cluster", whileRetried}
@@ -63,4 +64,5 @@ var (
 var Jobs = []*Job{
 	FilePresence, FileScrub, RecordScrub, ValueRepair, Compaction, FullCompaction, BlobFiles, Dictionary, TableIndexes, KeyIndex, Metadata,
 	Hints, Quarantine, Accept, Secrets, Certificate, LogOutput, TraceExport, Layouts, Rebalancing, Cleanup, Reaping, Migration, TableSync,
+	RedisMode,
 }

@@ -8,6 +8,7 @@
 package background
 
 import (
+	"errors"
 	"sync"
 	"time"
 
@@ -18,7 +19,7 @@ import (
 // maxSubjects limits the failing subjects that are remembered for one job.
 const maxSubjects = 64
 
-// A Monitor holds the failures of one node. The zero value is ready, and it is safe for concurrent use.
+// A Monitor holds the failures of one node. It is safe for concurrent use.
 type Monitor struct {
 	mu      sync.Mutex
 	failing map[*Job]map[any]Failure // by job and subject
@@ -42,9 +43,14 @@ func (f Failure) isLasting(now time.Time) bool {
 	return now.Sub(f.First) >= f.Job.timing.grace
 }
 
-// Attach returns a logger through which reports reach m. So do the loggers that Named and With derive from it.
-func (m *Monitor) Attach(log *zap.Logger) *zap.Logger {
-	return log.WithOptions(zap.WrapCore(func(c zapcore.Core) zapcore.Core { return monitoredCore{c, m} }))
+// Attach returns a logger that has a monitor, and that monitor. It keeps the one that log already has, if any. Named and With
+// pass the monitor on.
+func Attach(log *zap.Logger) (*zap.Logger, *Monitor) {
+	if c, ok := log.Core().(monitoredCore); ok {
+		return log, c.monitor
+	}
+	m := &Monitor{failing: make(map[*Job]map[any]Failure)}
+	return log.WithOptions(zap.WrapCore(func(c zapcore.Core) zapcore.Core { return monitoredCore{c, m} })), m
 }
 
 type monitoredCore struct {
@@ -73,15 +79,21 @@ func (j *Job) ReportFor(log *zap.Logger, subject any, err error) error {
 	return err
 }
 
+// ReportProblem is like [Job.Report] for a result in words. An empty problem means success.
+func (j *Job) ReportProblem(log *zap.Logger, problem string) {
+	var err error
+	if problem != "" {
+		err = errors.New(problem)
+	}
+	_ = j.Report(log, err)
+}
+
 func (m *Monitor) recordResult(j *Job, subject any, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if err == nil {
 		delete(m.failing[j], subject)
 		return
-	}
-	if m.failing == nil {
-		m.failing = make(map[*Job]map[any]Failure)
 	}
 	if m.failing[j] == nil {
 		m.failing[j] = make(map[any]Failure)

@@ -11,8 +11,8 @@ import (
 
 func TestOnlyLastingFailuresAreFound(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var m Monitor
-		log := m.Attach(zap.NewNop()).Named("part").With(zap.Int("field", 1))
+		log, m := Attach(zap.NewNop())
+		log = log.Named("part").With(zap.Int("field", 1))
 		for _, step := range []struct {
 			what    string
 			job     *Job

@@ -148,7 +148,11 @@ func (e *examination) checkNode(n schema.Node) {
 		}
 		return
 	}
+	if e.checkLostFiles(n.Name, report) {
+		return
+	}
 	e.checkStore(n, report)
+	e.checkBackgroundJobs(n, report)
 	if report.Machine != nil { // nil if the node runs an older release
 		e.checkMachine(n.Name, *report.Machine)
 		e.checkPauses(n.Name, *report.Machine)
@@ -219,7 +223,7 @@ func (e *examination) summarizeHealthy() string {
 		parts = append(parts, "syncs "+formatMillis(slowest))
 	}
 	parts = append(parts, e.summarizeRoundTrips()...)
-	incomplete := slices.ContainsFunc(e.found, func(f Finding) bool { return f.Row == DataLost || f.Row == CatchingUp })
+	incomplete := slices.ContainsFunc(e.found, func(f Finding) bool { return f.Row == DataLost || f.Row == FilesLost || f.Row == CatchingUp })
 	if l := e.Layout.Copies; l.Wanted > 0 && l.Fewest == l.Wanted && !incomplete && e.allMembersReported() {
 		parts = append(parts, fmt.Sprintf("%d of %d copies of every partition", l.Fewest, l.Wanted))
 	}

@@ -89,6 +89,7 @@ func (r Row) Field() zap.Field { return zap.String(RowField, string(r)) }
 // in the table's order, most severe first.
 const (
 	DataLost         Row = "data-lost"
+	FilesLost        Row = "files-lost"
 	RequestsRefused  Row = "requests-refused"
 	RequestsFail     Row = "requests-fail"
 	StartUnconfirmed Row = "start-unconfirmed"
@@ -118,6 +119,7 @@ const (
 	Hints            Row = "hints"
 	ReplicasDiffer   Row = "replicas-differ"
 	DeletesWait      Row = "deletes-wait"
+	JobFails         Row = "job-fails"
 	Backup           Row = "backup"
 	TokenExpires     Row = "token-expires"
 	Siblings         Row = "siblings"
@@ -125,8 +127,9 @@ const (
 
 // Rows lists all rows in the order of the runbook.
 var Rows = []Row{
-	DataLost, RequestsRefused, RequestsFail, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, NodeLate, DiskLost,
+	DataLost, FilesLost,
+	RequestsRefused, RequestsFail, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, NodeLate, DiskLost,
 	NotReached, OtherSecret, OtherDefaultN, SettingsDiffer, SettingIgnored, ZoneMissing, MixedReleases,
 	OpenFiles, Memory, SlowRequests, RedisConnections, HomeChanges, DiskSlow, CatchingUp, Quarantine,
-	Clocks, Hints, ReplicasDiffer, DeletesWait, Backup, TokenExpires, Siblings,
+	Clocks, Hints, ReplicasDiffer, DeletesWait, JobFails, Backup, TokenExpires, Siblings,
 }

@@ -99,6 +99,8 @@ func (c *stopCheck) checkReplica(n schema.Node) {
 		c.addf(schema.StopReplicaDown, n.Name, "%s does not respond (%s)", n.Name, c.Unresponsive[n.Name])
 	case standing.Partitions == 0: // The member was restarted with an empty disk, and gossip still reports the old member as alive.
 		c.addf(schema.StopReplicaDown, n.Name, "%s is down, and a new node without its data responds in its place", n.Name)
+	case state.LostFile != "":
+		c.addf(schema.StopReplicaNotReady, n.Name, "%s has lost data (%s)", n.Name, state.LostFile)
 	case len(n.Problems) > 0:
 		c.addf(schema.StopReplicaNotReady, n.Name, "%s is not ready (%s)", n.Name, n.Problems[0])
 	case !standing.Registered:

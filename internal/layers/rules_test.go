@@ -23,6 +23,8 @@ var layers = []layer{
 	{path: "node/internal/netio/preauth", rank: 0},
 	{path: "node/internal/netio/rawconn", rank: 0},
 	{path: "internal/fairshare", rank: 0},
+	{path: "internal/background", rank: 0},
+	{path: "internal/logqueue", rank: 0},
 	{path: "internal/fdlimit", rank: 0},
 	{path: "internal/notify", rank: 0},
 	{path: "internal/keytable", rank: 0},

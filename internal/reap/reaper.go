@@ -9,6 +9,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/reap/pledge"
@@ -229,6 +230,7 @@ func (r *Reaper) runCycle(ctx context.Context) {
 			all.Stuck = all.Stuck || p.Stuck
 		}
 	}
+	_ = background.Reaping.Report(r.Log, lastErr)
 	if n := len(failed); n > 0 { // log one line, because a single unreachable node makes hundreds of partitions fail
 		r.Log.Warn("tombstone garbage collection failed; will retry",
 			zap.Int("failed_partitions", n), zap.Int("partition", failed[n-1]), zap.Error(lastErr))

@@ -10,6 +10,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
@@ -242,7 +243,7 @@ func (s *Rebalancer) advanceChange(ctx context.Context, situation Situation, pen
 	if step == Wait {
 		return pollInterval(len(blockers), progress.Stalled)
 	}
-	if err := s.takeStep(ctx, step, situation); err != nil {
+	if err := s.takeStep(ctx, step, situation); background.Rebalancing.Report(s.Log, err) != nil {
 		s.Log.Warn("rebalancing step failed; retrying", zap.Stringer("step", step), zap.Error(err))
 		return selfCheckInterval
 	}
@@ -387,7 +388,7 @@ func (s *Rebalancer) admitNewcomers(ctx context.Context, pending ring.View) time
 	if left := joinDelay - time.Since(s.candidatesSince); left > 0 {
 		return min(left, time.Second)
 	}
-	if err := s.Layouts.Admit(ctx, newcomers); err != nil {
+	if err := s.Layouts.Admit(ctx, newcomers); background.Rebalancing.Report(s.Log, err) != nil {
 		s.Log.Warn("failed to add new nodes", zap.Int("newcomers", len(ids)), zap.Error(err))
 		s.candidatesSince = time.Now()
 	}
@@ -405,7 +406,7 @@ func (s *Rebalancer) balanceAfterReturn(ctx context.Context, l *ring.Layout) tim
 		s.balanceAt = time.Now().Add(joinDelay)
 	case !time.Now().Before(s.balanceAt):
 		s.balanceAt = time.Time{}
-		if err := s.Layouts.Balance(ctx); err != nil {
+		if err := s.Layouts.Balance(ctx); background.Rebalancing.Report(s.Log, err) != nil {
 			s.Log.Warn("could not balance the partitions of a member that has returned; retrying", zap.Error(err))
 		}
 	}

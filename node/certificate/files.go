@@ -101,11 +101,16 @@ func (f *Files) State() (status string, good bool) {
 	if f.now().After(end) {
 		status = "expired on " + end.UTC().Format(time.RFC3339)
 	}
-	if waited := f.content.PendingFor(); waited > hungAfter {
-		c.err = fmt.Errorf("reading %s or %s has been hanging for %v", f.certificate, f.key, waited.Truncate(time.Second))
-	}
-	if c.err != nil {
-		return fmt.Sprintf("%v: the previous certificate stays in use, %s", c.err, status), false
+	if err := f.ReloadError(); err != nil {
+		return fmt.Sprintf("%v: the previous certificate stays in use, %s", err, status), false
 	}
 	return status, end.Sub(f.now()) > expiresSoon
+}
+
+// ReloadError returns why the files cannot be reloaded, or nil if they can.
+func (f *Files) ReloadError() error {
+	if waited := f.content.PendingFor(); waited > hungAfter {
+		return fmt.Errorf("reading %s or %s has been hanging for %v", f.certificate, f.key, waited.Truncate(time.Second))
+	}
+	return f.content.Last().err
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/atomicbatch"
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/doctor"
 	"github.com/starling-kv/starling/internal/reap"
@@ -178,6 +179,7 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	c := &Core{id: id, world: w, opts: o, migrationDue: make(chan struct{}, 1)}
 	c.clockSync = clockSync{core: c, readings: make(map[kv.NodeID]kv.Reading)}
 	c.pubsub = pubsubRelay{core: c, introduced: make(chan struct{})}
+	o.Storage.OnIndexStep = func(err error) { _ = background.KeyIndex.Report(w.Log, err) }
 	o.Storage.OnSuspect = c.markSuspect
 	o.Storage.AllowsLarge = func() bool { return c.OldestRelease() >= release.V04 }
 	o.Storage.BeforeCommit = func() {

@@ -5,6 +5,9 @@ import (
 	"fmt"
 	"strings"
 
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/storage"
 )
@@ -35,7 +38,10 @@ const (
 // metadataStore keeps metadata in the node's store, where updates are serialized with record writes. It
 // implements [membership.Journal] for the ring layouts, and [membership.PeerStore] for the list of other
 // nodes.
-type metadataStore struct{ store *storage.Store }
+type metadataStore struct {
+	store *storage.Store
+	log   *zap.Logger
+}
 
 // Load returns the stored view, the encoded set of ring layouts that the node knows.
 func (f metadataStore) Load() ([]byte, error) { return f.store.GetMeta(metadataView) }
@@ -62,9 +68,18 @@ func (f metadataStore) SaveLocation(b []byte) error {
 }
 
 func (f metadataStore) updateEntry(name string, fn func(old []byte) ([]byte, error)) error {
+	refused := false // fn may refuse a change, which is no failure of the store
+	apply := func(old []byte) ([]byte, error) {
+		next, err := fn(old)
+		refused = err != nil
+		return next, err
+	}
 	// No timeout is needed: the store always completes or fails an update, and fails it promptly once it is
 	// closed.
-	err := storage.Wait(context.Background(), func(done func(error)) error { return f.store.SubmitMeta(name, fn, true, done) })
+	err := storage.Wait(context.Background(), func(done func(error)) error { return f.store.SubmitMeta(name, apply, true, done) })
+	if !refused {
+		_ = background.Metadata.ReportFor(f.log, name, err)
+	}
 	if err != nil {
 		return fmt.Errorf("store the node's %s: %w", name, err)
 	}
@@ -140,4 +155,4 @@ func (c *Core) UpdateMetadata(name string, fn func(old []byte) ([]byte, error)) 
 // PeerStore returns the storage in which gossip remembers other nodes across restarts.
 func (c *Core) PeerStore() membership.PeerStore { return c.metadata() }
 
-func (c *Core) metadata() metadataStore { return metadataStore{store: c.store} }
+func (c *Core) metadata() metadataStore { return metadataStore{store: c.store, log: c.world.Log} }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/release"
@@ -66,7 +67,7 @@ func (m *migration) Run(ctx context.Context) {
 			if e, _ := table.Get(name); !isPeriodic && !e.IsMigratingToHomes() {
 				continue
 			}
-			if err := m.advanceBucket(ctx, name); err != nil && ctx.Err() == nil {
+			if err := m.advanceBucket(ctx, name); background.Migration.ReportFor(m.world.Log, name, err) != nil && ctx.Err() == nil {
 				m.world.Log.Info("could not migrate a bucket to its new n or to homes; retrying",
 					zap.String("bucket", name), zap.Error(err))
 			}

@@ -9,6 +9,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/reap/pledge"
 	"github.com/starling-kv/starling/internal/recovery"
@@ -55,7 +56,7 @@ func (k *pledgeKeeper) Run(ctx context.Context) {
 		default:
 		}
 		pause := livenessPollInterval
-		if err := u.updatePledge(ctx); err != nil {
+		if err := u.updatePledge(ctx); background.Reaping.ReportFor(k.core.world.Log, "pledge", err) != nil {
 			k.core.world.Log.Debug("could not update this node's pledge for garbage collection; retrying", zap.Error(err))
 			failures++
 			pause = retry.Delay(failures)

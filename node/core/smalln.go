@@ -11,6 +11,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/bucket/smalln"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/notify"
@@ -175,7 +176,7 @@ func (s *smallNTracker) runReports(ctx context.Context) {
 // runChecks finds the records from before this start, and then withdraws the buckets whose records are gone, until ctx is done.
 func (s *smallNTracker) runChecks(ctx context.Context) {
 	for ctx.Err() == nil {
-		if err := s.checkHoldings(ctx); err != nil {
+		if err := s.checkHoldings(ctx); background.RecordScrub.ReportFor(s.core.world.Log, "smaller n", err) != nil {
 			s.core.world.Log.Debug("could not search for records with a smaller n; retrying", zap.Error(err))
 		}
 		notify.Set(s.changed)

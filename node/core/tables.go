@@ -8,6 +8,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/tablesync"
 	"github.com/starling-kv/starling/kv"
@@ -104,7 +105,7 @@ func (s tableSyncer[T]) Run(ctx context.Context) {
 			s.world.Log.Debug("could not remove expired entries from a table", zap.String("of", s.name), zap.Error(err))
 		}
 		callCtx, cancel := s.WithTimeoutFor(ctx, m.ID, syncTimeout)
-		if err := s.syncWith(callCtx, m.ID); err != nil {
+		if err := s.syncWith(callCtx, m.ID); background.TableSync.ReportFor(s.world.Log, s.name+" with "+m.Name, err) != nil {
 			s.world.Log.Debug("could not sync a table", zap.String("of", s.name), zap.String("with", m.Name), zap.Error(err))
 		}
 		cancel()

@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/memberlist"
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/ring"
 )
@@ -249,7 +250,7 @@ func (d delegate) newerView(s gossipState) (view, merged ring.View) {
 		d.recordRefusal(newRefusal(Gone, s.sender.name, "%v", ErrForeign))
 		return ring.View{}, ring.View{}
 	}
-	if merged, err = d.views.Current().Merge(view); err != nil {
+	if merged, err = d.views.Current().Merge(view); background.Layouts.ReportFor(d.log, s.sender.name, err) != nil {
 		d.log.Error("could not apply a layout from another node", zap.String("from", s.sender.name), zap.Error(err))
 		return ring.View{}, ring.View{}
 	}
@@ -297,7 +298,7 @@ func (g *Gossip) learnViews() {
 		if g.failure.Load() != nil {
 			continue
 		}
-		if err := g.views.Learn(g.inbox.takeView()); err != nil && !errors.Is(err, ring.ErrOverruled) {
+		if err := g.views.Learn(g.inbox.takeView()); !errors.Is(err, ring.ErrOverruled) && background.Layouts.Report(g.log, err) != nil {
 			g.log.Error("could not apply a layout from another node", zap.Error(err))
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/time/rate"
 
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/internal/netio/preauth"
@@ -41,7 +42,7 @@ func (t *TCP) acceptLoop() {
 		switch {
 		case t.ctx.Err() != nil:
 			return
-		case err != nil:
+		case background.Accept.Report(t.log, err) != nil:
 			occasionally.Do(func() { t.log.Warn("cannot accept connections", zap.Error(err)) })
 			_ = deadline.Sleep(t.ctx, acceptPause)
 		default:

@@ -11,6 +11,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
@@ -185,7 +186,7 @@ func (h *Cleaner) fillBatch(p uint16, least uint8, after kv.Key, batch *[]Record
 		}
 		return nil
 	})
-	if more = errors.Is(err, errFull); err != nil && !more {
+	if more = errors.Is(err, errFull); !more && background.Cleanup.ReportFor(h.Log, p, err) != nil {
 		h.Log.Warn("failed to scan for unowned records", zap.Uint16("partition", p), zap.Error(err))
 	}
 	return last, more
@@ -203,7 +204,8 @@ func (h *Cleaner) cleanBatch(ctx context.Context, v ring.View, batch []Record) {
 	passed := votes.confirmedRecords(batch)
 	dropped, err := h.removeRecords(ctx, v, passed)
 	h.dropped.Add(uint64(dropped))
-	if err := errors.Join(append(errs, err)...); ctx.Err() == nil && (err != nil || len(passed) < len(batch)) {
+	err = background.Cleanup.Report(h.Log, errors.Join(append(errs, err)...))
+	if ctx.Err() == nil && (err != nil || len(passed) < len(batch)) {
 		h.failed.Add(1)
 		h.Log.Debug("keeping unowned records until their replicas have them", zap.Int("records", len(batch)-dropped), zap.Error(err))
 	}

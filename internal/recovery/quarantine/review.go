@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/kv"
@@ -62,7 +63,7 @@ func (q *Quarantine) Run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		if err := q.releaseAll(ctx, known); err != nil && ctx.Err() == nil {
+		if err := q.releaseAll(ctx, known); background.Quarantine.Report(q.Log, err) != nil && ctx.Err() == nil {
 			q.Log.Warn("failed to read the quarantine", zap.Error(err))
 		}
 		asked, err := q.checkWithOwners(ctx, known)

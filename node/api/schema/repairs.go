@@ -33,6 +33,10 @@ type RepairState struct {
 	// Copies says which of the node's partitions have kept their data, and which have lost it. It is absent
 	// on nodes of release 0.3.
 	Copies *CopyState `json:"copies,omitempty"`
+	// LostFile describes a data file that was removed, truncated or replaced while the node ran. The node then refuses writes.
+	LostFile string `json:"lost_file,omitempty"`
+	// FailingJobs lists the background work that keeps failing.
+	FailingJobs []FailingJob `json:"failing_jobs,omitempty"`
 	// Backup is the last backup of the cluster that was reported to the node, or null if none was.
 	Backup *BackupInfo `json:"backup"`
 	// ExpiringTokens lists up to 20 access tokens in use that expire within two weeks, earliest first.
@@ -60,6 +64,15 @@ type SyncState struct {
 	Suspect              int    `json:"doubted"` // number of key ranges that contain damaged records
 	// number of records that the node has fetched since startup to catch up after data loss
 	Pulled uint64 `json:"pulled"`
+}
+
+// FailingJob is background work that keeps failing.
+type FailingJob struct {
+	Name    string  `json:"name"`
+	Action  string  `json:"action"` // the work in words, such as "store or read hints"
+	Remedy  string  `json:"remedy"`
+	Error   string  `json:"error"`   // error of the last attempt
+	Seconds float64 `json:"seconds"` // time since the first failed attempt
 }
 
 // HintState describes the hints that wait for delivery to one node.

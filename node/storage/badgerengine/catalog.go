@@ -170,7 +170,7 @@ func (c *catalog) shrinkIndexes(tables map[uint64]*openTable) (memory int) {
 		memory += tables[id].index.memoryBytes()
 	}
 	if c.detail.noLastFilters {
-		_ = background.TableIndexes.Report(c.inspector.log, errors.New("reads and writes are slower"))
+		background.TableIndexes.ReportProblem(c.inspector.log, "reads and writes are slower")
 		c.inspector.log.Warn("the indexes of the stored data do not fit into memory, so reads and writes are slower: raise memory-limit")
 	}
 	return memory

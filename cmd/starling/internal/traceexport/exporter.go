@@ -13,6 +13,7 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/time/rate"
 
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/trace"
 )
 
@@ -67,6 +68,7 @@ func Start(ctx context.Context, o Options, log *zap.Logger) *Exporter {
 		out, err = newSender(context.WithoutCancel(ctx), s, log)
 	}
 	if err != nil {
+		_ = background.TraceExport.Report(log, err)
 		log.Warn("traces are not exported", zap.Error(err))
 		return nil
 	}

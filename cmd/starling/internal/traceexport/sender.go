@@ -14,6 +14,8 @@ import (
 	oteltrace "go.opentelemetry.io/otel/trace"
 	"go.uber.org/zap"
 	"golang.org/x/time/rate"
+
+	"github.com/starling-kv/starling/internal/background"
 )
 
 // sender wraps the OTLP exporter, to count its results and to interrupt it. It implements [sdktrace.SpanExporter].
@@ -59,7 +61,7 @@ func (s *sender) ExportSpans(ctx context.Context, spans []sdktrace.ReadOnlySpan)
 	if err == nil {
 		err = s.otlp.ExportSpans(ctx, spans)
 	}
-	if err != nil {
+	if background.TraceExport.Report(s.log, err) != nil {
 		counter = &s.failed
 		s.warnings.Do(func() {
 			s.log.Warn("dropping traces: check the collector, OTEL_EXPORTER_OTLP_ENDPOINT and OTEL_EXPORTER_OTLP_PROTOCOL", zap.Error(err))

@@ -16,6 +16,7 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/time/rate"
 
+	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/fairshare"
 	"github.com/starling-kv/starling/node/internal/netio/preauth"
@@ -105,6 +106,7 @@ func (s *Conns[C]) acceptWithRetry(ln net.Listener) (net.Conn, error) {
 	occasionally := rate.Sometimes{Interval: time.Minute}
 	for pause := 5 * time.Millisecond; ; pause = min(2*pause, time.Second) {
 		c, err := ln.Accept()
+		_ = background.Accept.ReportFor(s.log, s, err)
 		var temporary interface{ Temporary() bool }
 		if err == nil || !errors.As(err, &temporary) || !temporary.Temporary() {
 			return c, err

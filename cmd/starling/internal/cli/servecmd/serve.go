@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"runtime"
 	"strings"
 	"sync"
@@ -14,7 +13,6 @@ import (
 	"github.com/coreos/go-systemd/v22/daemon"
 	"github.com/dustin/go-humanize"
 	"go.uber.org/zap"
-	"go.uber.org/zap/zapcore"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/coordinator"
@@ -100,7 +98,8 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return base.Usagef("--log-level: %w", err)
 	}
-	log, auditLog := newLoggers(env.Stderr, level, c.LogFormat)
+	log, auditLog, queue := newLoggers(env.Stderr, level, c.LogFormat)
+	defer redirectStderr(env, queue)()
 	log.Info("starling", zap.String("version", node.Version()), zap.String("go", runtime.Version()))
 	for _, s := range c.unknownVariables {
 		log.Warn(s.String())
@@ -114,7 +113,7 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	cfg.RecordCache, cfg.LogLevel, cfg.AuditLog = int(memory.cache), &level, auditLog
+	cfg.RecordCache, cfg.LogLevel, cfg.AuditLog, cfg.LogQueue = int(memory.cache), &level, auditLog, queue
 	cfg.HeapLimit, cfg.Compacting = int64(memory.heapLimit()), manageThreads(env.Getenv)
 	memory.applyToRuntime(env.Getenv)
 	logResources(log, memory)
@@ -127,6 +126,7 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 		c.file.warnOfEdits(log, c.Name)
 	})
 	defer release()
+	defer queue.Flush(exitFlushTimeout) // while SIGPIPE is still ignored
 	ctx, stopDelay := delayShutdown(ctx, c.ShutdownDelay, log)
 	defer stopDelay()
 	if env.StartExport != nil {
@@ -343,22 +343,6 @@ func (s *byteSize) UnmarshalText(b []byte) error {
 	}
 	*s = byteSize(n)
 	return nil
-}
-
-// newLoggers returns the node's logger, which follows changes of the level, and the logger for its audit log. The
-// audit log also keeps everything that the initial level allows, so that an admin cannot silence it at run time.
-func newLoggers(out io.Writer, level zap.AtomicLevel, format string) (log, auditLog *zap.Logger) {
-	cfg := zap.NewProductionEncoderConfig()
-	cfg.EncodeTime = zapcore.RFC3339NanoTimeEncoder
-	cfg.EncodeDuration = zapcore.StringDurationEncoder
-	encoder := zapcore.NewJSONEncoder(cfg)
-	if format == "console" {
-		cfg.EncodeLevel = zapcore.CapitalLevelEncoder
-		encoder = zapcore.NewConsoleEncoder(cfg)
-	}
-	sink, initial := zapcore.Lock(zapcore.AddSync(out)), level.Level()
-	audited := zap.LevelEnablerFunc(func(l zapcore.Level) bool { return initial.Enabled(l) || level.Enabled(l) })
-	return zap.New(zapcore.NewCore(encoder, sink, level)), zap.New(zapcore.NewCore(encoder, sink, audited))
 }
 
 // delayShutdown returns a context that is canceled the given delay after ctx is. The caller must call stop
