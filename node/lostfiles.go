@@ -28,6 +28,7 @@ type fileGuard struct {
 
 func (n *Node) startFileGuard() {
 	n.files.requests = make(chan chan struct{})
+	n.onClose(func() error { n.checkFiles(); return nil }) // so that the next start knows of a loss since the last check
 	n.serving.Go(func() {
 		tick := time.NewTicker(fileCheckInterval)
 		defer tick.Stop()
