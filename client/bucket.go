@@ -43,6 +43,9 @@ type Properties struct {
 	ReplicasOnly bool
 	// ReapAfter is how long tombstones are kept. A watcher that is disconnected for longer may have to start over.
 	ReapAfter time.Duration
+	// Quota is the approximate size in bytes at which the bucket stops growing, or 0 for no limit. Writes that add data then fail
+	// with [kv.CodeOverQuota].
+	Quota uint64
 }
 
 // Bucket describes a bucket whose properties were set explicitly, instead of using the cluster's defaults.
@@ -86,7 +89,7 @@ func (c *Client) Bucket(ctx context.Context, name string) (Bucket, error) {
 func (c *Client) PutBucket(ctx context.Context, name string, p Properties) (Bucket, error) {
 	in := bucketJSON{
 		Policy: p.Policy, N: p.N, R: numberJSON(p.R), W: numberJSON(p.W), MaxValue: p.MaxValue, MaxSiblings: p.MaxSiblings, Home: p.Home,
-		HomeZone: p.HomeZone, ReplicasOnly: p.ReplicasOnly,
+		HomeZone: p.HomeZone, ReplicasOnly: p.ReplicasOnly, Quota: p.Quota,
 	}
 	if p.ReapAfter != 0 {
 		in.ReapAfter = p.ReapAfter.String()
@@ -167,6 +170,7 @@ type bucketJSON struct {
 	HomeZone     string `json:"home_zone,omitempty"`
 	ReplicasOnly bool   `json:"replicas_only,omitempty"`
 	ReapAfter    string `json:"reap_after,omitempty"`
+	Quota        uint64 `json:"quota,omitempty"`
 }
 
 // numberJSON is a quorum size, which JSON may hold as a number or as a word such as "quorum".
@@ -194,7 +198,7 @@ func (b bucketJSON) toBucket() Bucket {
 	return Bucket{
 		Properties: Properties{
 			Policy: b.Policy, N: b.N, R: string(b.R), W: string(b.W), TTL: ttl, MaxValue: b.MaxValue, MaxSiblings: b.MaxSiblings, Home: b.Home,
-			HomeZone: b.HomeZone, ReplicasOnly: b.ReplicasOnly, ReapAfter: reapAfter,
+			HomeZone: b.HomeZone, ReplicasOnly: b.ReplicasOnly, ReapAfter: reapAfter, Quota: b.Quota,
 		},
 		Name: b.Bucket, Strict: b.Strict, NInUse: b.NInUse, NPending: b.NPending, Modified: b.Modified, Unheard: b.Unheard,
 	}

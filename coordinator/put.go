@@ -60,3 +60,7 @@ func (c *Coordinator) applyMutation(ctx context.Context, e Mutation, internal ..
 func toMutationResult(d PutResult) MutationResult {
 	return MutationResult{Ops: d.Ops, Acked: d.Acked, WriteID: d.WriteID, Token: d.Token, ETag: d.ETag, Expiry: d.Expiry, Kinds: d.Kinds}
 }
+
+// CheckQuota returns an error if a bucket has reached its quota. Every write checks that itself. A caller needs CheckQuota only
+// before it removes data that its next write is to replace.
+func (c *Coordinator) CheckQuota(bucket string) error { return c.pool.Space.CheckQuota(bucket, 1) }

@@ -231,6 +231,7 @@ func (n *Node) describeMachine() *schema.Machine {
 		// compactions.
 		FilesNeeded: max(MinOpenFiles, 2*uint64(n.Store().Tables())),
 		DiskFree:    store.Free, DiskMinimum: n.Options().Storage.LowWater, Sync: store.Sync.Seconds(), Resources: n.measureResources(),
+		Quotas:     n.listQuotas(),
 		ClockAhead: n.ClockOffset().Seconds(), CertificateFile: n.cfg.TLSCert, Unreachable: n.outbound.listUnreachable(),
 		OtherCluster:  n.gossip.OtherCluster(),
 		GossipBlocked: n.gossip.PeersWithoutUDP(), NameConflicts: n.gossip.NameConflicts(nameConflictWindow), RoundTrips: n.reportRoundTrips(),

@@ -49,6 +49,7 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	c.collectWhatIf(emit)
 	c.collectStore(emit)
 	c.collectBackground(emit)
+	c.collectQuotas(emit)
 	c.collectTransport(emit)
 	c.collectMembers(emit)
 	c.collectTimestamps(emit)

@@ -37,6 +37,7 @@ func TestMetricReference(t *testing.T) {
 	if err := nodes[0].Backups().RecordBackup(schema.BackupInfo{Time: time.Now()}); err != nil {
 		t.Fatal(err)
 	}
+	setQuota(t, nodes[0], "b", `{"quota": "1GB"}`)
 	for range whatif.SampleInterval { // enough requests that at least one read and one write are sampled, along with peer latency
 		doRequest(t, http.MethodGet, nodes[0].ClientURL()+"/kv/b/k", nil, nil)
 		doRequest(t, http.MethodDelete, nodes[0].ClientURL()+"/kv/b/k?overwrite=true&sync=false", nil, nil)
@@ -87,6 +88,7 @@ var metricSections = []struct{ title, prefixes, notes string }{
 	{"Trace export", "traces_", "These stay at 0 unless the node [exports traces](tracing.md#export-to-opentelemetry)."},
 	{"Background jobs and the log", "background_ log_", "See [Process supervision and logs](operating.md#process-supervision-and-logs)."},
 	{"Storage", "store_", ""},
+	{"Quotas", "bucket_", "These metrics exist only for buckets that have a [quota](buckets.md#quotas)."},
 	{
 		"Disk corruption", "scrub_ store_corrupt_ store_lost_ store_mended_ antientropy_doubted_",
 		"Scrubbing verifies stored data in the background. If any metric here reports damaged or lost data, check the disk.",

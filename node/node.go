@@ -106,6 +106,7 @@ type Node struct {
 	sharesName       bool // whether this node will replace a member of the same name
 
 	ignoredSettings atomic.Pointer[[]schema.IgnoredSetting]
+	quotaFailure    atomic.Pointer[string] // why the buckets that have a quota have not been measured for long, or nil
 
 	listeners listeners
 	closers   []func() error // functions that Close calls, in reverse order
@@ -326,6 +327,7 @@ func (n *Node) startServers() (err error) {
 		Backups: n.Backups(), Overview: consoleService{n, samples}, Usage: sizes, DevSocket: n.cfg.DevSocket,
 		Copy:    resp.Copier{Procedures: n.Coordinator()}.Copy,
 		Delete:  collections.Delete,
+		Quota:   n.Coordinator().CheckQuota,
 		Compact: n.compactStore,
 		Atomic:  atomicbatch.Sender{Coordinator: n.Coordinator()}.Send,
 		Queues:  resp.Copier{Procedures: n.Coordinator()},
@@ -349,6 +351,7 @@ func (n *Node) startServers() (err error) {
 	n.serving.Go(func() { n.reportListenerError("client", n.api.Serve(n.listeners.client)) })
 	n.serving.Go(func() { n.reportListenerError("admin", n.api.ServeAdmin(n.listeners.admin)) })
 	n.serving.Go(func() { n.reportListenerError("operators", n.api.ServeForwarded(n.adminStreams)) })
+	n.serving.Go(sizes.trackQuotas)
 	n.serving.Go(inspector{n}.awaitReady)
 	n.serving.Go(n.watchCertificate)
 	n.serving.Go(n.watchLogQueue)

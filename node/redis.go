@@ -23,7 +23,8 @@ func (n *Node) serveRedis(sizes usageService) {
 		Procedures: n.Coordinator(), Scripts: n.RedisScripts(), Roster: n.roster, CheckAgreement: n.agreement.checkDatabase,
 		Properties: n.BucketAdmin(), Enter: n.api.Enter, Leave: n.api.Leave, SlowLog: &n.slowLog, HotKeys: &n.hotKeys,
 		MaxValue: n.cfg.MaxValue, Version: Version(), Node: n.cfg.Name, Log: n.log.Named("redis"),
-		CountKeys: sizes.countKeys, ResidentMemory: measureMemory, Tracer: n.Tracer(),
+		CheckQuota: n.Coordinator().CheckQuota,
+		CountKeys:  sizes.countKeys, ResidentMemory: measureMemory, Tracer: n.Tracer(),
 	})
 	registerRedisMetrics(n.registry, n.redis)
 	n.onClose(func() error {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/core"
@@ -30,14 +31,15 @@ const measureTimeout = 8 * time.Second
 type usageService struct {
 	*Node
 
-	meter *usage.Meter
+	meter, quotaMeter *usage.Meter
 }
 
 func newUsageService(n *Node) usageService {
-	return usageService{n, usage.NewMeter(n.Store(), n.Clock(), func(name string) bool {
+	isLWW := func(name string) bool {
 		e, ok := n.Buckets().Get(name)
 		return ok && e.Policy() == bucket.LWW
-	})}
+	}
+	return usageService{n, usage.NewMeter(n.Store(), n.Clock(), isLWW), usage.NewMeter(n.Store(), n.Clock(), isLWW)}
 }
 
 // dataLayout returns the oldest layout in use. During a rebalancing, only its owners have all the data.
@@ -49,8 +51,8 @@ func (u usageService) dataLayout() (*ring.Layout, error) {
 	return roots[0], nil
 }
 
-// MeasureNode measures this node's share of the partitions, if they are divided among the given nodes.
-func (u usageService) MeasureNode(ctx context.Context, nodes []kv.NodeID) (schema.NodeUsage, error) {
+// MeasureNode measures this node's share of the partitions, if they are divided among q.Nodes.
+func (u usageService) MeasureNode(ctx context.Context, q admin.UsageQuery) (schema.NodeUsage, error) {
 	layout, err := u.dataLayout()
 	if err != nil {
 		return schema.NodeUsage{}, err
@@ -59,28 +61,47 @@ func (u usageService) MeasureNode(ctx context.Context, nodes []kv.NodeID) (schem
 		return schema.NodeUsage{}, httpd.NotReady("it is catching up, and may lack keys")
 	}
 	out := schema.NodeUsage{Layout: layout.Hash().String()}
-	if slices.Contains(nodes, u.ID()) {
-		out.Buckets, err = u.meter.Measure(ctx, u.running.Done(), usage.AssignPartitions(layout, nodes, u.ID()))
+	if !slices.Contains(q.Nodes, u.ID()) {
+		return out, nil
+	}
+	if assigned := usage.AssignPartitions(layout, q.Nodes, u.ID()); q.OnlyQuotas {
+		out.Buckets, err = u.quotaMeter.MeasureQuotas(ctx, u.running.Done(), assigned, u.Buckets())
+	} else {
+		out.Buckets, err = u.meter.Measure(ctx, u.running.Done(), assigned)
 	}
 	return out, err
 }
 
 // MeasureCluster returns the usage of each bucket, and why some members did not contribute to it.
 func (u usageService) MeasureCluster(ctx context.Context) (buckets map[string]schema.Usage, silent map[string]string, err error) {
+	m, err := u.measureMembers(ctx, false)
+	return m.buckets, m.silent, err
+}
+
+// measurement is the sum of the members' reports.
+type measurement struct {
+	buckets map[string]schema.Usage
+	silent  map[string]string
+	hasGaps bool // some partitions were assigned to a member that then failed, or to none
+}
+
+func (u usageService) measureMembers(ctx context.Context, onlyQuotas bool) (measurement, error) {
 	layout, err := u.dataLayout()
 	if err != nil {
-		return nil, nil, err
+		return measurement{}, err
 	}
 	// First find the members that are able to measure, so that they can take over the partitions of the others.
-	silent = make(map[string]string)
-	able := slices.Sorted(maps.Keys(u.gatherUsage(ctx, layout, nil, statusTimeout, silent)))
-	reports, table := u.gatherUsage(ctx, layout, able, measureTimeout, silent), u.Buckets()
-	return usage.Sum(layout, able, reports, func(name string) int {
-		if e, ok := table.Get(name); ok && !e.Deleted && e.N != 0 {
-			return e.N
-		}
-		return u.cfg.Defaults.N
-	}), silent, nil
+	silent, q := make(map[string]string), admin.UsageQuery{OnlyQuotas: onlyQuotas}
+	q.Nodes = slices.Sorted(maps.Keys(u.gatherUsage(ctx, layout, q, statusTimeout, silent)))
+	reports := u.gatherUsage(ctx, layout, q, measureTimeout, silent)
+	return measurement{
+		buckets: usage.Sum(layout, q.Nodes, reports, u.countReplicas), silent: silent, hasGaps: len(reports) < max(len(q.Nodes), 1),
+	}, nil
+}
+
+func (u usageService) countReplicas(name string) int {
+	e, _ := u.Buckets().Get(name)
+	return e.NOrDefault(u.cfg.Defaults.N)
 }
 
 // countKeys returns the figures of each bucket that the Redis command INFO shows.
@@ -96,11 +117,15 @@ func (u usageService) countKeys(ctx context.Context) (map[string]monitor.KeyCoun
 // gatherUsage calls MeasureNode on the members of a layout concurrently, and returns their reports. It skips
 // the members in silent, and adds those that fail.
 func (u usageService) gatherUsage(
-	ctx context.Context, layout *ring.Layout, nodes []kv.NodeID, timeout time.Duration, silent map[string]string,
+	ctx context.Context, layout *ring.Layout, q admin.UsageQuery, timeout time.Duration, silent map[string]string,
 ) map[kv.NodeID]schema.NodeUsage {
-	ids := make([]string, len(nodes))
-	for i, id := range nodes {
+	ids := make([]string, len(q.Nodes))
+	for i, id := range q.Nodes {
 		ids[i] = id.String()
+	}
+	target := "/usage?nodes=" + strings.Join(ids, ",")
+	if q.OnlyQuotas {
+		target += "&quotas=true"
 	}
 	isWanted := func(id kv.NodeID) bool {
 		m, member := layout.Member(id)
@@ -110,13 +135,13 @@ func (u usageService) gatherUsage(
 	go func() {
 		others <- core.CallOthers(ctx, u.Core, timeout, func(ctx context.Context, id kv.NodeID) (report schema.NodeUsage, err error) {
 			if isWanted(id) {
-				err = u.callAdminAPI(ctx, id, http.MethodGet, "/usage?nodes="+strings.Join(ids, ","), &report)
+				err = u.callAdminAPI(ctx, id, http.MethodGet, target, &report)
 			}
 			return report, err
 		})
 	}()
 	own := core.Reply[schema.NodeUsage]{From: ring.Member{ID: u.ID(), Name: u.cfg.Name}}
-	own.Value, own.Err = u.MeasureNode(ctx, nodes)
+	own.Value, own.Err = u.MeasureNode(ctx, q)
 	reports := make(map[kv.NodeID]schema.NodeUsage)
 	for _, reply := range append(<-others, own) {
 		switch {

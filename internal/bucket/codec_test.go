@@ -59,6 +59,20 @@ func TestUnknownFieldsArePreserved(t *testing.T) {
 	}
 }
 
+// A quota only extends an entry of release 0.5, which preserves such bytes in every version of the table.
+func TestQuotaExtendsEntry(t *testing.T) {
+	for _, version := range []byte{tableVersion, extendedVersion} {
+		e, _ := exampleTable().Get("carts")
+		e.HasHomes = true
+		old := e.append(nil, version)
+		e.Quota = 300
+		encoded := e.append(nil, version)
+		if got, err := readEntry(encoded, version); err != nil || got.Quota != 300 || string(encoded) != string(old)+"\xac\x02" {
+			t.Errorf("version %d: %x decodes to %+v, %v", version, encoded, got, err)
+		}
+	}
+}
+
 func TestDecodeRefusesDamage(t *testing.T) {
 	whole := exampleTable().Append(nil)
 	for name, b := range map[string][]byte{

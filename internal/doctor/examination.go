@@ -66,6 +66,7 @@ func Examine(s State, now time.Time) []Finding {
 	e.checkBackup()
 	e.checkTokens()
 	e.suggestReplicasOnly()
+	e.checkQuotas()
 	Sort(e.found)
 	return append(e.found, Finding{Level: OK, Text: e.summarizeHealthy()})
 }

@@ -123,6 +123,7 @@ const (
 	Backup           Row = "backup"
 	TokenExpires     Row = "token-expires"
 	Siblings         Row = "siblings"
+	Quota            Row = "quota"
 )
 
 // Rows lists all rows in the order of the runbook.
@@ -131,5 +132,5 @@ var Rows = []Row{
 	RequestsRefused, RequestsFail, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, NodeLate, DiskLost,
 	NotReached, OtherSecret, OtherDefaultN, SettingsDiffer, SettingIgnored, ZoneMissing, MixedReleases,
 	OpenFiles, Memory, SlowRequests, RedisConnections, HomeChanges, DiskSlow, CatchingUp, Quarantine,
-	Clocks, Hints, ReplicasDiffer, DeletesWait, JobFails, Backup, TokenExpires, Siblings,
+	Clocks, Hints, ReplicasDiffer, DeletesWait, JobFails, Backup, TokenExpires, Siblings, Quota,
 }

@@ -56,6 +56,8 @@ type Options struct {
 	Overview   admin.Overview
 	// BulkKV serves exports and imports, which work page by page. By default it is KV.
 	BulkKV data.KV
+	// Quota returns an error if a bucket has reached its quota. It may be nil.
+	Quota func(bucket string) error
 	// Atomic runs atomic batches. By default it is nil, and they cannot be used.
 	Atomic data.AtomicSender
 	// Usage estimates the size of buckets. By default it is nil, and requests for estimates are refused.
@@ -168,7 +170,7 @@ func New(o Options) (*Server, error) {
 		SlowLog: o.SlowLog, HotKeys: o.HotKeys, LogLevel: o.LogLevel,
 	}
 	transferService := &transfer.Service{
-		Server: server, KV: cmp.Or(o.BulkKV, o.KV), Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table,
+		Server: server, KV: cmp.Or(o.BulkKV, o.KV), Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table, CheckQuota: o.Quota,
 	}
 	adminService.CopySiblings = transferService.CopySiblings
 	routes := slices.Concat(dataService.Routes(), transferService.Routes(), adminService.Routes(), openapi.Routes())

@@ -15,7 +15,6 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/whatif"
-	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -49,7 +48,7 @@ func (o *fakeOverview) WhatIf(p whatif.Period) whatif.Buckets { return o.ledger.
 // fakeUsage implements the part of [admin.Usage] that other nodes call, for a node without keys.
 type fakeUsage struct{ admin.Usage }
 
-func (fakeUsage) MeasureNode(context.Context, []kv.NodeID) (schema.NodeUsage, error) {
+func (fakeUsage) MeasureNode(context.Context, admin.UsageQuery) (schema.NodeUsage, error) {
 	return schema.NodeUsage{}, nil
 }
 

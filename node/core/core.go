@@ -127,6 +127,7 @@ type Core struct {
 	pendingLayouts *membership.PendingLayouts
 	bucketTable    *membership.SharedTable[bucket.Table]
 	homeZones      homeZones
+	quotaUsage     quotaUsage
 	accessTable    *membership.SharedTable[access.Table]
 	tablesUnknown  atomic.Bool // whether the node has never received the bucket and access tables
 	ledger         *recovery.Tracker
@@ -205,6 +206,7 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	}
 	c.store = store
 	c.loadReleases()
+	c.loadQuotaUsage()
 	c.stopping, c.stop = context.WithCancel(context.Background())
 	for _, step := range []func() error{
 		c.openViews, c.openTables, c.openSmallN, c.openLedger, c.openPledges, c.openBackupState, c.openReplica,
@@ -335,6 +337,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		OnResume: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
 		Log: c.world.Log.Named("coordinator"), Sessions: sessionAdapter{c}, HasPledged: c.hasPledged, OldestRelease: c.OldestRelease,
 		SmallN: c.smallN, CountLocalKeys: c.replica.CountKeys, CheckDefaultN: c.opts.CheckDefaultN,
+		Space: spaceChecker{c},
 	}, atomicbatch.Runner{Next: c.opts.Runner})
 	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
 	c.initRepairs()

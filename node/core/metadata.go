@@ -28,6 +28,7 @@ const (
 	metadataRefused       = "refused"
 	metadataSmallN        = "small-n"
 	metadataSmallNStart   = "small-n-start"
+	metadataQuotaUsage    = "quota-usage"
 	metadataScrub         = "scrub"
 	MetadataCopies        = "copies"
 	MetadataFactors       = "factors"

@@ -236,24 +236,29 @@ func (s *storeCall) buildStep() (step storage.Step, err error) {
 			size, removes = size+len(more.Record), removes && rec.Removes()
 		}
 	}
+	removes = removes || s.req.Drains
 	return storage.Step{Sync: sync, Size: size, FreesSpace: removes, Reads: &s.parts[0].slot, Run: s.runFunc, Done: s.finishFunc}, nil
 }
 
-// submitStep queues the step. A full disk admits a takeover like a removal if it only gives the stored data a new
-// version, because reads may depend on it.
+// submitStep queues the step. A full disk admits a request like a removal if it leaves the stored data as it is.
+// That is a retry, or a takeover on which reads may depend.
 func (s *storeCall) submitStep() error {
 	step := s.step
 	err := s.store.SubmitStep(step)
-	if !errors.Is(err, storage.ErrDiskFull) || len(s.parts) > 1 {
-		return err
-	}
-	log := &s.parts[0]
-	if old, getErr := s.getRecord(log.slot); getErr != nil || len(log.incoming.Pending()) > 0 || !log.incoming.SameDataAs(old) {
+	if !errors.Is(err, storage.ErrDiskFull) || slices.ContainsFunc(s.parts, s.changesData) {
 		return err
 	}
 	step.FreesSpace = true
 	return s.store.SubmitStep(step)
 }
+
+func (s *storeCall) changesData(p incomingRecord) bool {
+	old, err := s.getRecord(p.slot)
+	return err != nil || len(p.incoming.Pending()) > 0 || !p.incoming.SameDataAs(old)
+}
+
+// CheckDisk returns the client's error for a write that needs space, if the disk has only its reserve left.
+func (r *Replica) CheckDisk() error { return clientError(r.store.CheckSpace()) }
 
 func (s *storeCall) run(tx *storage.Tx) error {
 	if s.req.OnApply != nil {

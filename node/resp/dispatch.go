@@ -66,6 +66,10 @@ func (c *call) runOrQueue() error {
 	case err != nil:
 		return err
 	case inTransaction && cmd.Flags&command.NoMulti == 0:
+		if err := c.checkQueuedQuota(cmd); err != nil {
+			c.client.transaction.aborted = true
+			return err
+		}
 		return c.queueCommand()
 	}
 	return c.routeCommand(cmd)

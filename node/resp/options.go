@@ -123,6 +123,9 @@ type Buckets interface {
 type Options struct {
 	Settings // must be the result of [Settings.WithDefaults]
 
+	// CheckQuota returns an error if a bucket has reached its quota. It must not block, and may be nil.
+	CheckQuota func(bucket string) error
+
 	Gate       *access.Gate
 	Audit      *audit.Log
 	TLS        *tlsport.Port

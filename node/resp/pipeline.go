@@ -342,7 +342,7 @@ func commandsFailedBy(err error, commands int) int {
 		return 0
 	case !ours || e.Outcome != kv.NotApplied:
 		return commands
-	case command.IsTooLarge(err) || e.Code == kv.CodeOverloaded || coordinator.IsDiskFull(err):
+	case command.IsTooLarge(err) || e.Code == kv.CodeOverloaded || e.Code == kv.CodeOverQuota || coordinator.IsDiskFull(err):
 		return 0
 	}
 	return 1

@@ -45,6 +45,7 @@ type transaction struct {
 	commands [][][]byte
 	size     int  // bytes of the redis-memory budget reserved for the commands
 	aborted  bool // a command was rejected while being queued, so EXEC must fail
+	selects  bool // a SELECT is queued, so later commands may use another database
 
 	watched *watchSet // the client's watched keys, moved here when it leaves MULTI mode; nil if none
 }
@@ -77,6 +78,16 @@ func (c *call) queueCommand() error {
 	t.commands = append(t.commands, args)
 	c.WriteStatus("QUEUED")
 	return nil
+}
+
+// checkQueuedQuota refuses to queue a command that the database's quota would refuse. A transaction on several key groups could
+// otherwise delete a key, and then fail to write its replacement.
+func (c *call) checkQueuedQuota(cmd *command.Spec) error {
+	t := c.client.transaction
+	if t.selects = t.selects || cmd.Name == "select"; t.selects || c.server.CheckQuota == nil || !cmd.NeedsSpace() {
+		return nil
+	}
+	return c.server.CheckQuota(c.client.bucket)
 }
 
 // endTransaction closes the open transaction and returns it, or returns nil if there is none. Closing a

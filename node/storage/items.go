@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math"
 	"strings"
 
 	"github.com/cespare/xxhash/v2"
@@ -201,6 +202,15 @@ func (r *round) writeItemCounts() {
 func (s *Store) ScanItems(own kv.Slot, kind kv.ItemKind, first string, fn func(item string, r kv.Record) error) error {
 	from, to := keys.ItemsRange(own.Partition, own.Key, kind, first)
 	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot.Key.Item, r) })
+}
+
+// ScanItemCounts calls fn with the key and the item counts of each collection in a partition. It skips damaged entries.
+func (s *Store) ScanItemCounts(partition uint16, fn func(own kv.Key, items kv.Items) error) error {
+	from, _ := keys.LeafRange(partition, 0)
+	_, to := keys.LeafRange(partition, math.MaxUint8)
+	from[0], to[0] = byte(keys.SpaceItems), byte(keys.SpaceItems) // the counts have the same keys as the records, in another space
+	_, err := scanReadable(s, from, to, decodeItems, func(at keys.Address, i kv.Items) error { return fn(at.Slot.Key.Own(), i) })
+	return err
 }
 
 // AnyItem uses the given random number to pick an item of a collection, and returns its name, or "" if the

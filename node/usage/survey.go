@@ -69,7 +69,9 @@ func (s *sample) add(slot kv.Slot, weight float64) {
 type survey struct {
 	*Meter
 
-	assigned []bool // the partitions to measure
+	assigned []bool     // the partitions to measure
+	only     []string   // the buckets to measure; nil for all
+	largest  []largeKey // nil until findLargestKeys has run
 	now      kv.HLC
 	stop     <-chan struct{}
 }
@@ -119,7 +121,7 @@ func (s *survey) measureBatch(buckets []string, sharing int, result map[string]s
 		if other := large[name]; other != nil && other.names > found.names {
 			found = other
 		}
-		u, err := s.measureSample(found, s.isLWW(name), s.limits.items.divide(sampled))
+		u, err := s.measureSample(name, found, s.limits.items.divide(sampled))
 		if err != nil {
 			return nil, err
 		}
@@ -134,6 +136,9 @@ func (s *survey) measureBatch(buckets []string, sharing int, result map[string]s
 // listBuckets returns the buckets in the key index, and how many of them exceed the smallest sample. Only
 // those share the budgets, so that thousands of tiny buckets do not make the estimate of a large one worse.
 func (s *survey) listBuckets() (names []string, sharing int, err error) {
+	if s.only != nil {
+		return s.only, len(s.only), nil
+	}
 	from, end := keys.SpaceIndex.Range()
 	for {
 		entries := 0
@@ -235,8 +240,15 @@ func (s *survey) scanLeaves(partition uint16, last uint8, fn func(keys.Address) 
 }
 
 // measureSample reads the keys of a sample, and extrapolates to the keys from which it was drawn.
-func (s *survey) measureSample(found *sample, lww bool, maxItems int) (schema.Usage, error) {
-	total := schema.Usage{Exact: found.complete && found.mask == 0}
+func (s *survey) measureSample(bucket string, found *sample, maxItems int) (total schema.Usage, err error) {
+	total.Exact = found.complete && found.mask == 0
+	lww := s.isLWW(bucket)
+	var largest map[kv.Slot]uint64
+	if !total.Exact {
+		if largest, err = s.measureLargestKeys(bucket, maxItems); err != nil {
+			return total, err
+		}
+	}
 	for slot := range found.slots {
 		u, err := s.measureKey(slot, lww, maxItems)
 		if errors.Is(err, storage.ErrCorrupt) { // one damaged key must not hide all buckets
@@ -245,9 +257,16 @@ func (s *survey) measureSample(found *sample, lww bool, maxItems int) (schema.Us
 		if err := errors.Join(err, s.checkStopped()); err != nil {
 			return total, err
 		}
+		if _, isCounted := largest[slot]; isCounted {
+			u.Bytes = 0
+		}
 		total = addUsage(total, u)
 	}
-	return scaleUsage(total, found.names/float64(max(len(found.slots), 1))), nil
+	total = scaleUsage(total, found.names/float64(max(len(found.slots), 1)))
+	for _, bytes := range largest {
+		total.Bytes += bytes
+	}
+	return total, nil
 }
 
 // measureKey returns the usage of one key, which is zero if the key is deleted or has expired.
@@ -308,8 +327,29 @@ func (s *survey) measureCollection(slot kv.Slot, kind kv.ItemKind, since kv.HLC,
 	if !errors.Is(err, errEnough) {
 		return schema.Usage{Keys: uint64(min(live, 1)), Bytes: size, Exact: true}, err
 	}
+	if live < maxItems { // the scan is stuck in removed items, as at the front of a queue
+		if names, ok := s.store.LiveItems(slot, kind, "", maxItems, since); ok {
+			return s.measureItems(slot, kind, names, items.Shown, len(names) < maxItems)
+		}
+	}
 	if !known {
 		count = items.Records * uint64(live) / uint64(scanned)
 	}
 	return schema.Usage{Keys: 1, Bytes: size * count / uint64(max(live, 1))}, nil
+}
+
+// measureItems extrapolates the size of a collection with count items from the named ones, unless those are all.
+func (s *survey) measureItems(own kv.Slot, kind kv.ItemKind, names []string, count uint64, areAll bool) (schema.Usage, error) {
+	u := schema.Usage{Keys: uint64(min(len(names), 1)), Exact: areAll}
+	for _, name := range names {
+		r, err := s.store.GetUncached(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kind, name)})
+		if err != nil {
+			return u, err
+		}
+		u.Bytes += uint64(len(name)) + r.Bytes()
+	}
+	if !areAll {
+		u.Bytes = u.Bytes * count / uint64(len(names))
+	}
+	return u, nil
 }

@@ -1,8 +1,8 @@
 // Package usage estimates how many keys and bytes each bucket holds.
 //
 // Every partition is assigned to one of its replicas, so that each key counts once. Each node measures its
-// partitions with a [Meter], and [Sum] adds up the nodes' reports. Nodes do this only on request, so writes
-// and idle nodes pay nothing.
+// partitions with a [Meter], and [Sum] adds up the nodes' reports. Nodes do this only on request, and
+// periodically for the buckets that have a quota. Writes pay nothing.
 //
 // A node measures a bucket in two steps. It first counts the key names: in the key index or, if the bucket
 // has too many, in a fraction of the Merkle leaves. It then reads a random sample of these keys, to learn how
@@ -11,6 +11,7 @@ package usage
 
 import (
 	"context"
+	"maps"
 	"math"
 	"slices"
 	"time"
@@ -101,6 +102,8 @@ const (
 	// therefore always up to date, and polling a large one takes little processor time.
 	reuseFactor = 50
 	maxReuse    = 10 * time.Second
+	// maxQuotaReuse replaces maxReuse for the measurements by which quotas are enforced.
+	maxQuotaReuse = 4 * time.Second
 )
 
 // Meter measures the buckets in one node's store, and caches the result. It is safe for concurrent use.
@@ -112,6 +115,7 @@ type Meter struct {
 
 	turn       chan struct{} // a lock for the fields below, for which a caller can stop waiting
 	partitions []bool
+	only       []string
 	result     map[string]schema.Usage
 	expiry     time.Time
 }
@@ -133,6 +137,20 @@ func (m *Meter) ListBuckets() ([]string, error) {
 // ctx limits only the wait for another caller's measurement. A measurement that has begun continues until
 // stop is closed, so that a retry finds its result even if the disk is too slow for one request.
 func (m *Meter) Measure(ctx context.Context, stop <-chan struct{}, partitions []bool) (map[string]schema.Usage, error) {
+	return m.measureCached(ctx, &survey{Meter: m, assigned: partitions, stop: stop}, maxReuse)
+}
+
+// MeasureQuotas is like [Meter.Measure], but measures only the buckets that have a quota in t. A meter caches one result, so
+// each of the two methods should have a meter of its own.
+func (m *Meter) MeasureQuotas(
+	ctx context.Context, stop <-chan struct{}, partitions []bool, t bucket.Table,
+) (map[string]schema.Usage, error) {
+	only := slices.AppendSeq([]string{}, maps.Keys(ListQuotas(t)))
+	slices.Sort(only)
+	return m.measureCached(ctx, &survey{Meter: m, assigned: partitions, only: only, stop: stop}, maxQuotaReuse)
+}
+
+func (m *Meter) measureCached(ctx context.Context, s *survey, maxAge time.Duration) (map[string]schema.Usage, error) {
 	select {
 	case m.turn <- struct{}{}:
 		defer func() { <-m.turn }()
@@ -140,13 +158,14 @@ func (m *Meter) Measure(ctx context.Context, stop <-chan struct{}, partitions []
 		return nil, context.Cause(ctx)
 	}
 	begun := time.Now()
-	if begun.Before(m.expiry) && slices.Equal(partitions, m.partitions) {
+	if begun.Before(m.expiry) && slices.Equal(s.assigned, m.partitions) && slices.Equal(s.only, m.only) {
 		return m.result, nil
 	}
-	result, err := (&survey{Meter: m, assigned: partitions, now: m.clock.Now(), stop: stop}).measureBuckets()
+	s.now = m.clock.Now()
+	result, err := s.measureBuckets()
 	if err != nil {
 		return nil, err
 	}
-	m.partitions, m.result, m.expiry = partitions, result, time.Now().Add(min(reuseFactor*time.Since(begun), maxReuse))
+	m.partitions, m.only, m.result, m.expiry = s.assigned, s.only, result, time.Now().Add(min(reuseFactor*time.Since(begun), maxAge))
 	return result, nil
 }

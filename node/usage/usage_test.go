@@ -168,3 +168,38 @@ func TestSum(t *testing.T) {
 		t.Errorf("a single key group with one replica up: %+v, want %+v", got, want)
 	}
 }
+
+// A long queue counts once among many small keys, even if its front consists of removed items.
+func TestMeasureQueueAmongKeys(t *testing.T) {
+	live := make(map[kv.Key]bool)
+	for i := range 2000 {
+		name := fmt.Sprintf("%05d", i)
+		live[kv.Key{Bucket: "b", Name: name}] = true
+		live[kv.Key{Bucket: "b", Name: "queue", Kind: kv.ItemHash, Item: name}] = i >= 500
+	}
+	m := fillMeter(t, live)
+	m.limits.keys, m.limits.items = budget{least: 100, most: 100}, budget{least: 8, most: 8}
+	got, err := m.Measure(t.Context(), nil, slices.Repeat([]bool{true}, testPartitions))
+	if want := 15.0 * (2000 + 1500); err != nil || math.Abs(float64(got["b"].Bytes)/want-1) > 0.05 {
+		t.Errorf("%+v, %v, want about %v bytes", got, err, want)
+	}
+}
+
+func TestChoosePause(t *testing.T) {
+	const quota = 30 << 30
+	for _, c := range []struct {
+		used           uint64
+		members        int
+		previous, want time.Duration
+	}{
+		{0, 3, 0, MinPause},
+		{0, 3, time.Second, 2 * time.Second},
+		{0, 3, time.Minute, 40 * time.Second},
+		{quota + 1, 3, time.Minute, MinPause},
+		{quota, 100, time.Minute, 3 * time.Second},
+	} {
+		if got := ChoosePause(map[string]uint64{"b": quota}, map[string]uint64{"b": c.used}, c.members, c.previous); got != c.want {
+			t.Errorf("%+v: %v", c, got)
+		}
+	}
+}

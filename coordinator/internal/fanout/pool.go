@@ -41,6 +41,7 @@ type Config struct {
 	Matcher  message.Matcher // if nil, every read is a full query
 	Sessions Sessions        // required only for the requests of sessions
 	SmallN   SmallNAnnouncer // may be nil
+	Space    Space           // if nil, only the store refuses writes for lack of space
 	Defaults Defaults
 	// KeepsTombstones and KeepsExpired are how long garbage collection spares tombstones and expired data by default.
 	KeepsTombstones, KeepsExpired time.Duration
@@ -98,6 +99,8 @@ type Pool struct {
 	// leader of their keys.
 	LargeSteps atomic.Int32
 
+	fullPeers fullPeers
+
 	monitors monitors
 	avoided  sync.Map // maps the id of a node that failed as a key's leader to the time of the failure
 	workers  *workerpool.Pool
@@ -115,6 +118,9 @@ func NewPool(cfg Config) *Pool {
 	base, stop := context.WithCancel(context.Background())
 	if cfg.Repairs == nil {
 		cfg.Repairs = noRepairs{}
+	}
+	if cfg.Space == nil {
+		cfg.Space = unlimitedSpace{}
 	}
 	if cfg.Clock == nil {
 		cfg.Clock = kv.NewClock(cfg.Now)

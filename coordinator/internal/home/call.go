@@ -277,6 +277,7 @@ func (c *homeCall[T]) handleResult(pl quorum.Plan, a fanout.Outcome[int, T]) {
 	if c.isRead && read.IsDiskFull(a.Err) {
 		c.fullDiskErr, c.rounds, c.inDoubt = a.Err, maxRounds, false
 	}
+	c.stopIfFull(pl, a.Err)
 	if a.From == c.latest {
 		c.stopWatching(a.Err == nil)
 		if c.homed && isBusyHome(a.Err) {
@@ -335,6 +336,7 @@ func (c *homeCall[T]) tryNext(ctx context.Context, pl quorum.Plan) {
 	retry := message.RetryInfo{
 		MayHaveRun: clientRetry || c.inDoubt || c.openAttempts() > 0,
 		NoRedirect: len(c.attempts) > c.first || c.sq.pool.AvoidsAnyOwner(pl), EndedBefore: c.sq.ids.oldestOpen(),
+		NeedsSpace: c.needsSpace(),
 	}
 	c.latest, c.attempts = len(c.attempts), append(c.attempts, attemptState[T]{owner: to, begun: time.Now()})
 	if c.homed {

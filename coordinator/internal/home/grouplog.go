@@ -40,18 +40,19 @@ type groupLog struct {
 	committed []*logStep        // steps that are committed, but whose requests still wait for them to be applied
 	last      *logStep          // latest committed change; its options, such as w, are reused to apply and trim the log
 	untrimmed bool              // the replicated log still lists writes that a quorum has applied
+	hasGrown  bool              // one of the latest committed changes needs space
 	applyNext bool              // apply the committed writes to the data records before committing any queued change
 	commits   int               // number of rounds that have committed changes
 }
 
 // logStep is one atomic change that waits to be committed by a [groupLog].
 type logStep struct {
-	home        *homeRequest
-	opts        message.Options
-	keys        []kv.Key // keys of the records that the decide callback receives
-	size        int      // estimated size of the change, in bytes
-	onlyRemoves bool     // the change only removes data, so it is allowed on a full disk
-	isTakeover  bool     // a new leader is repeating its predecessor's change, so the usual checks are skipped
+	home       *homeRequest
+	opts       message.Options
+	keys       []kv.Key // keys of the records that the decide callback receives
+	size       int      // estimated size of the change, in bytes
+	needsSpace bool     // a full disk refuses the change; set by decide
+	isTakeover bool     // a new leader is repeating its predecessor's change, so the usual checks are skipped
 	// decide computes the step's new records from the current ones. The store calls it serially with other
 	// updates. It is called again later if its result is too large for the batch that is being built.
 	decide func(message.SlotState) ([]message.RecordChange, error)
@@ -270,6 +271,7 @@ func (l *groupLog) commitSteps(steps []*logStep) {
 		st.acks, l.last = rep.Broadcast, st
 	}
 	l.untrimmed = l.untrimmed && len(r.accepted) == 0 || len(r.applies) > 0 || len(r.added) > 0
+	l.hasGrown = anyNeedsSpace(r.accepted)
 	l.pending, l.applyNext = r.added, len(r.deferred) > 0
 	if len(l.pending) == 0 {
 		l.window.setOpen(false)

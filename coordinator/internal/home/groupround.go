@@ -27,6 +27,8 @@ type logRound struct {
 	// overwrites the same record anyway. Set it only if no client is waiting for the committed writes to be
 	// applied.
 	skipsSuperseded bool
+	// followsGrowth says that the round applies or trims changes that need space.
+	followsGrowth bool
 
 	keys  []kv.Key       // keys of the records to read; the replicated log's key is first, if that record is needed
 	index map[kv.Key]int // maps each key to its position in keys
@@ -48,6 +50,7 @@ func newLogRound(l *groupLog, steps []*logStep, applies []kv.PendingWrite) *logR
 		keys += len(s.keys)
 	}
 	r := &logRound{log: l, steps: steps, applies: applies, keys: make([]kv.Key, 0, keys), index: make(map[kv.Key]int, keys)}
+	r.followsGrowth = l.hasGrown && (len(applies) > 0 || len(steps) == 0)
 	// Skip the replicated log if the round only copies committed writes to their data records. A large change
 	// needs many such rounds, and rereading its long list of writes each time would take quadratic time.
 	if len(steps) > 0 || len(applies) == 0 {
@@ -94,13 +97,13 @@ func (r *logRound) refuseOpenSteps(err error) {
 	}
 }
 
-// EstimateSize returns about how many bytes the round stores, and whether it only removes data.
-func (r *logRound) EstimateSize() (size int, onlyRemoves bool) {
-	size, onlyRemoves = 2*storedBytes(r.applies), true
+// EstimateSize returns about how many bytes the round stores.
+func (r *logRound) EstimateSize() int {
+	size := 2 * storedBytes(r.applies)
 	for _, s := range r.steps {
-		size, onlyRemoves = size+s.size, onlyRemoves && s.onlyRemoves
+		size += s.size
 	}
-	return size, onlyRemoves
+	return size
 }
 
 // Decide computes the records to write, from the stored records in at. The local store runs no other update

@@ -271,6 +271,9 @@ func (qs *procedureQueues) handOver(key kv.Key, unfinished []*queuedProcedure) {
 
 // queueProcedure runs a script or command on this node, the key's leader, after those that arrived before it.
 func (sq *Sequencer) queueProcedure(ctx context.Context, pl quorum.Plan, req message.RunRequest, b bucket.Entry) (reply []byte, err error) {
+	if err := sq.checkFailover(&pl, req.Retry); err != nil {
+		return nil, err
+	}
 	q := &queuedProcedure{Procedure: req.Procedure, mode: req.Mode, origin: req.Origin, next: make(chan struct{})}
 	if req.Retry != nil {
 		q.since, q.isRetry = req.Retry.EndedBefore, req.Retry.MayHaveRun
@@ -331,6 +334,9 @@ func (sq *Sequencer) runBatch(ctx context.Context, pl quorum.Plan, first *queued
 
 // blamesRequest reports whether a step was refused because of what it tried to write.
 func blamesRequest(err error) bool {
+	if message.LacksSpace(err) { // the other requests may only remove data
+		return true
+	}
 	e, isKV := errors.AsType[*kv.Error](err)
 	return isKV && message.IsRefusal(e) && e.Code != kv.CodeTimeout
 }

@@ -84,7 +84,7 @@ func (hr *homeRequest) takeOver(ctx context.Context, log kv.Record) error { //no
 		}
 	}
 	err = hr.commitStep(ctx, &logStep{
-		opts: message.Options{W: quorum.Quorum}, keys: keys, size: size, onlyRemoves: true, isTakeover: true,
+		opts: message.Options{W: quorum.Quorum}, keys: keys, size: size, isTakeover: true,
 		decide: func(at message.SlotState) ([]message.RecordChange, error) {
 			if kv.CompareVersions(at.Records[0], log) != 0 {
 				return nil, errDeposed // a repair has replaced the replicated log, so start again

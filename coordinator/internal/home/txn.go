@@ -220,6 +220,7 @@ func (t *homeTxn) validateOps(key kv.Key, ops []message.Op) error {
 // script gets its earlier reply and does not run again.
 func (t *homeTxn) storeAtHome(ctx context.Context, p message.Put, changes []write.Change) error {
 	p.Options, p.Key = t.txn.Options, t.txn.Key
+	p.Drains = t.txn.Drains
 	p, err := p.ApplyBucket(&t.bucket)
 	if err != nil {
 		return err

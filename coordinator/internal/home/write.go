@@ -82,6 +82,9 @@ func (sq *Sequencer) writeAsHome(ctx context.Context, pl quorum.Plan, req *messa
 	if err != nil {
 		return done, err
 	}
+	if err := sq.checkFailover(&pl, req.Retry); err != nil {
+		return done, err
+	}
 	if err := sq.writer.CheckReachable(ctx, pl, req.Put); err != nil {
 		return done, err
 	}
@@ -123,7 +126,7 @@ func (hr *homeRequest) applyWrite(ctx context.Context, in write.Request) (done m
 // It returns when the write is complete.
 func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error {
 	size := rep.SetSlots(pl)
-	st := &logStep{opts: rep.Request.Options, size: size, onlyRemoves: rep.Request.OnlyRemoves()}
+	st := &logStep{opts: rep.Request.Options, size: size}
 	st.keys = make([]kv.Key, len(rep.Slots))
 	for i := range rep.Slots {
 		st.keys[i] = rep.Slots[i].Key
@@ -131,6 +134,7 @@ func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error
 	st.decide = func(at message.SlotState) ([]message.RecordChange, error) {
 		rep.Assignment = write.Assignment{}
 		err := rep.MakeStep(at)
+		st.needsSpace = rep.Request.NeedsSpace()
 		return rep.Changes, err
 	}
 	if err := hr.commitStep(rep.Context, st); err != nil {

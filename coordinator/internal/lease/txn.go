@@ -146,6 +146,7 @@ func (t *leaseTxn) wasWithdrawn(err error) bool {
 // key's lease (a lock granted by a quorum), and never forwards the write to another coordinator.
 func (t *leaseTxn) storeUnderLease(ctx context.Context, b bucket.Entry, p message.Put) error {
 	p.R, p.WriteID = quorum.Quorum, t.writeID
+	p.Drains = t.txn.Drains
 	p.Factors |= b.Factors // the next holder of the lease may use any of them
 	return t.ex.pool.RunWithPlan(ctx, t.txn.Key, p.Options, func(pl quorum.Plan) error {
 		if !pl.MayCoordinate(t.ex.pool.Self) {

@@ -26,6 +26,8 @@ type Txn struct {
 	// Effects holds each script's side effect outside the store, in the order of Replies, or nil for a script
 	// without one. Effects are carried out only if [Txn.AtHome] is true.
 	Effects []Effect
+	// Drains lets the changes be stored without space: see [message.Put]. Set it before [Txn.Mutate].
+	Drains bool
 
 	Clock  *kv.Clock     // the node's hybrid clock
 	Random func() uint64 // the node's source of randomness
@@ -73,6 +75,11 @@ func (t *Txn) AtHome() bool { return t.backend.AtHome() }
 // The script's reply must then be stored even if it changes nothing. Otherwise the delayed attempt would run
 // the script a second time, on different data.
 func (t *Txn) IsRetry(i int) bool { return t.backend.IsRetry(i) }
+
+// CheckQuota returns an error if the key's bucket has reached the given multiple of its quota.
+func (t *Txn) CheckQuota(multiple uint64) error {
+	return t.pool.Space.CheckQuota(t.Key.Bucket, multiple)
+}
 
 // At returns a transaction for another key in the same group as t.Key, so that both keys change atomically.
 // Its reads may use a local copy that is not yet known to be current. Such a copy is checked against a quorum

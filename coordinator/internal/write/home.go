@@ -33,6 +33,8 @@ type Home interface {
 	// CheckPrecondition returns an error if the precondition of a write does not hold for the key with the
 	// given record.
 	CheckPrecondition(in *Request, own kv.Record) error
+	// CheckDisks returns an error if full disks keep the key from growing.
+	CheckDisks() error
 	// HoldsLock reports whether the request has locked the key exclusively.
 	HoldsLock() bool
 	// TryLock tries to lock the key exclusively, without waiting. It reports whether this request now holds
@@ -71,8 +73,10 @@ type Round interface {
 	// HasSteps reports whether this write adds new changes to the replicated log. If not, it only copies
 	// committed changes into the data records, or trims the replicated log.
 	HasSteps() bool
-	// EstimateSize returns about how many bytes this write stores, and whether it only removes data.
-	EstimateSize() (size int, onlyRemoves bool)
+	// EstimateSize returns about how many bytes this write stores.
+	EstimateSize() int
+	// NeedsSpace reports whether a replica with a full disk must refuse the records that Decide has returned.
+	NeedsSpace() bool
 	// Decide computes the records to write, from the stored records in at. The local store runs no other
 	// update during the call.
 	Decide(s *Replication, at message.SlotState) ([]message.RecordChange, error)
@@ -249,6 +253,7 @@ func (rep *Replication) repeatReply(at message.SlotState, base []kv.Record) (aga
 			next[i].record = base[i]
 		}
 		next[found] = mutatedRecord{record: rep.Request.StampVersion(r, r), repeated: true}
+		rep.Request.Drains = true // only the version changes
 		rep.Assignment = Assignment{reap: at.Reap, record: next[0].record}
 		if rep.Changes, err = rep.listChanges(at.Records, base, next); err == nil {
 			rep.ops, rep.expiry, err = decodeReply(kept)

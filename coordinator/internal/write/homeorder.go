@@ -142,6 +142,7 @@ func (rep *Replication) makeWriteAtHome(at message.SlotState) error {
 	if err != nil {
 		return err
 	}
+	in.Drains = in.Drains || made.repeated // only the version changes
 	made.record = in.StampVersion(made.record, at.Records[0])
 	return rep.setWrite(at, &made)
 }
@@ -163,6 +164,9 @@ func (rep *Replication) makeMutationAtHome(at message.SlotState) error {
 		return message.ErrChanged
 	}
 	next, done, err := m.applyAll(base)
+	if err == nil {
+		err = rep.checkSpace(false)
+	}
 	if err != nil {
 		return err
 	}
@@ -257,8 +261,7 @@ func (homeRound) submit(rep *Replication, pl quorum.Plan) (*Replication, error) 
 		rep.beginBroadcast(&rep.first, pl)
 	}
 	rep.fillSlots(pl, round.RecordKeys()[1:])
-	size, onlyRemoves := round.EstimateSize()
-	if err := rep.enqueueSlots(pl, size, onlyRemoves); err != nil {
+	if err := rep.enqueueSlots(pl, round.EstimateSize(), true); err != nil { // each step checks for space by itself
 		return nil, message.NotAssigned(err)
 	}
 	return rep, rep.AwaitDotAtHome(rep.wr.pool.Lifetime.Done()) // no client can cancel a round, so watch for shutdown

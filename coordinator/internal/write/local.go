@@ -80,13 +80,14 @@ func (rep *Replication) prepareBroadcast(pl quorum.Plan) {
 
 // Enqueue puts the write into the local store's queue. The store then calls [Replication.decideChanges].
 func (rep *Replication) Enqueue(pl quorum.Plan) error {
-	return rep.enqueueSlots(pl, rep.SetSlots(pl), rep.Request.OnlyRemoves())
+	// A full store must let a retry look for its earlier attempt. If there is none, checkSpace refuses it.
+	return rep.enqueueSlots(pl, rep.SetSlots(pl), !rep.Request.NeedsSpace() || !rep.Request.Fresh)
 }
 
-func (rep *Replication) enqueueSlots(pl quorum.Plan, size int, onlyRemoves bool) error {
+func (rep *Replication) enqueueSlots(pl quorum.Plan, size int, usesReserve bool) error {
 	return rep.assignRecorded(message.AssignRequest{
 		Epoch: rep.Request.order.epoch(rep), Slots: rep.Slots, Fence: pl.View.Digest(), Durability: rep.Request.Durability,
-		Size: size, Removes: onlyRemoves, Decide: rep.decideChanges, Done: rep.commit.end,
+		Size: size, Removes: usesReserve, Decide: rep.decideChanges, Done: rep.commit.end,
 	})
 }
 
@@ -159,6 +160,9 @@ func (rep *Replication) makeWrite(at message.SlotState) error {
 
 // setWrite makes the new record of a put or delete the write's only change.
 func (rep *Replication) setWrite(at message.SlotState, made *Assignment) error {
+	if err := rep.checkSpace(made.repeated); err != nil {
+		return err
+	}
 	blobs, err := made.neededBlobs(at.Records[0], rep.blobs)
 	if err != nil {
 		return err

@@ -373,6 +373,7 @@ func (rep *Replication) buildStoreRequest(pl quorum.Plan, to, owner kv.NodeID) m
 		Fence: message.FenceOf(pl), Key: first.Slot.Key, Durability: rep.Request.Durability, Epoch: rep.Request.order.epoch(rep),
 		Reap: rep.reap, Record: first.Encoded, Blobs: first.Blobs, Session: rep.findSessionToRaise(),
 		ReportUnseen: rep.Request.asksForUnseen(),
+		Drains:       rep.mayUseReserves(),
 	}
 	if len(rep.Request.Ops) > 0 {
 		rep.addOtherRecords(&req)
@@ -476,6 +477,9 @@ func (rep *Replication) addOtherRecords(req *message.StoreRequest) {
 func (rep *Replication) retrySend(broadcast *Broadcast, to, owner kv.NodeID, err error) {
 	defer rep.endSend()
 	err = rep.retryStore(rep.lifetime.ctx, broadcast.Plan, to, rep.buildStoreRequest(broadcast.Plan, to, owner), err)
+	if message.LacksSpace(err) {
+		rep.wr.pool.NoteFullDisk(to)
+	}
 	err = rep.noteRival(err)
 	broadcast.inbox.addResult(sendResult{to: to, owner: owner, err: err})
 	// A replica that knows a newer cluster view needs no hint, because the write is sent to all replicas

@@ -88,6 +88,8 @@ type router struct {
 	sameCode   bool      // all refusals so far have the same error code; unreachable candidates are ignored
 	inDoubt    bool      // an attempt may have been applied, or may be yet
 
+	spaceRefusals int // how many candidates have refused the write for lack of space
+
 	freshAt    kv.NodeID          // the node that was told that it makes the first attempt, if any
 	unrecorded *message.PutResult // the result of a first attempt that needs a retry to record its write id
 }
@@ -125,6 +127,7 @@ func (r *router) shouldRetry(ctx context.Context, err error, pause time.Duration
 // tryAll tries each candidate once.
 func (r *router) tryAll(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
 	r.tried, r.refused, r.first, r.sameCode = 0, nil, nil, true
+	r.spaceRefusals = 0
 	if self := r.wr.pool.Self; pl.Owns(self) && !pl.IsDown(self) { // this node is the first candidate
 		done, err := r.coordinateHere(ctx, pl)
 		if err == nil {
@@ -196,6 +199,7 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResu
 			timer.Reset(delay)
 		}
 	}
+	r.inDoubt = r.inDoubt || r.mayHideAttempt(pl)
 	return message.PutResult{}, r.exhaustedError(ctx, pl)
 }
 
@@ -279,7 +283,10 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 	if errors.Is(a.Err, message.ErrUnconfirmedExpiry) { // trying the silent replicas would only turn the refusal into an unknown outcome
 		return a.Err
 	}
-	switch message.ConsequenceOf(a.Err) {
+	if message.LacksSpace(a.Err) {
+		r.spaceRefusals++
+	}
+	switch r.classifyFailure(a.Err) {
 	case message.Final:
 		return a.Err
 	case message.InDoubt:

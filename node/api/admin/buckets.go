@@ -5,9 +5,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strconv"
 	"strings"
 	"time"
 
+	"github.com/dustin/go-humanize"
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/internal/bucket"
@@ -102,6 +104,9 @@ func (s *Service) describeBucket(name string, e bucket.Entry) schema.Bucket {
 	if e.ReapAfter != 0 {
 		out.ReapAfter = shortDuration(e.ReapAfter)
 	}
+	if e.Quota != 0 {
+		out.Quota = schema.NumberOrString(strconv.FormatUint(e.Quota, 10))
+	}
 	if e.HasHomes {
 		out.Home = &e.HasHomes
 	}
@@ -163,7 +168,7 @@ func (s *Service) parseProperties(x *httpd.Exchange, name string, body []byte) (
 	var in schema.Bucket
 	if err := x.DecodeJSON(body, &in); len(bytes.TrimSpace(body)) > 0 && err != nil {
 		return c, httpd.BadRequest(fmt.Sprintf("invalid bucket properties: %v: send a JSON object with any of policy, n, r, w, ttl, max_value, "+
-			`max_siblings, home, home_zone, replicas_only and reap_after, such as {"n": 5, "ttl": "36h"}`, parse.DescribeJSONError(err)))
+			`max_siblings, quota, home, home_zone, replicas_only and reap_after, such as {"n": 5, "ttl": "36h"}`, parse.DescribeJSONError(err)))
 	}
 	if in.Bucket != "" && in.Bucket != name {
 		return c, httpd.BadRequest(fmt.Sprintf("the body names bucket %s but the path names %s: use the same name in both", in.Bucket, name))
@@ -182,10 +187,7 @@ func (s *Service) parseProperties(x *httpd.Exchange, name string, body []byte) (
 			return c, httpd.BadRequest("home=false: homes cannot be turned off once a bucket has them: use another bucket")
 		}
 	}
-	if c.TTL, err = parseDurationProperty("ttl", in.TTL); err != nil {
-		return c, err
-	}
-	if c.ReapAfter, err = parseDurationProperty("reap_after", in.ReapAfter); err != nil {
+	if err := parseAmounts(&in, &c.Properties); err != nil {
 		return c, err
 	}
 	if c.MaxValue > s.Server.Limits().ValueBytes {
@@ -194,6 +196,23 @@ func (s *Service) parseProperties(x *httpd.Exchange, name string, body []byte) (
 	}
 	_, err = s.Defaults.CheckBucket(c.Properties)
 	return c, err
+}
+
+// maxQuota keeps a quota exact in clients that decode JSON numbers as floats.
+const maxQuota = 1 << 53
+
+// parseAmounts parses the properties that may have a unit.
+func parseAmounts(in *schema.Bucket, p *bucket.Properties) (err error) {
+	if p.TTL, err = parseDurationProperty("ttl", in.TTL); err != nil {
+		return err
+	}
+	if p.ReapAfter, err = parseDurationProperty("reap_after", in.ReapAfter); err != nil || in.Quota == "" {
+		return err
+	}
+	if p.Quota, err = humanize.ParseBytes(string(in.Quota)); err != nil || p.Quota > maxQuota {
+		return httpd.BadRequest(fmt.Sprintf("quota: %q: use bytes, or a size such as 500MiB or 10GB, up to 8PiB", in.Quota))
+	}
+	return nil
 }
 
 // parseDurationProperty parses a number of seconds or a duration. It returns 0 if the property was omitted.

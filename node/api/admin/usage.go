@@ -20,9 +20,15 @@ type Usage interface {
 	// MeasureCluster returns the usage of each bucket that holds keys. The map silent says, by node name, why
 	// a member did not contribute.
 	MeasureCluster(ctx context.Context) (buckets map[string]schema.Usage, silent map[string]string, err error)
-	// MeasureNode measures this node's share of the partitions, if they are divided among the given nodes.
+	// MeasureNode measures this node's share of the partitions, if they are divided among q.Nodes.
 	// Without nodes, it only checks that this node is able to measure.
-	MeasureNode(ctx context.Context, nodes []kv.NodeID) (schema.NodeUsage, error)
+	MeasureNode(ctx context.Context, q UsageQuery) (schema.NodeUsage, error)
+}
+
+// UsageQuery selects the data that a node measures.
+type UsageQuery struct {
+	Nodes      []kv.NodeID
+	OnlyQuotas bool // measure only the buckets that have a quota
 }
 
 var errNoUsage = httpd.BadRequest("this server cannot count keys: use GET /buckets without parameters")
@@ -58,14 +64,15 @@ func (s *Service) addUsage(x *httpd.Exchange, list *schema.BucketList) error {
 	return nil
 }
 
-var knownUsageParams = []parse.Param[[]kv.NodeID]{
-	{Name: paramNodes, Set: func(nodes *[]kv.NodeID, v string) error {
+var knownUsageParams = []parse.Param[UsageQuery]{
+	{Name: "quotas", Set: func(q *UsageQuery, v string) (err error) { q.OnlyQuotas, err = parse.Bool(v); return err }},
+	{Name: paramNodes, Set: func(q *UsageQuery, v string) error {
 		for text := range strings.FieldsFuncSeq(v, func(r rune) bool { return r == ',' }) {
 			id, err := kv.ParseNodeID(text)
 			if err != nil {
 				return err
 			}
-			*nodes = append(*nodes, id)
+			q.Nodes = append(q.Nodes, id)
 		}
 		return nil
 	}},
@@ -74,7 +81,7 @@ var knownUsageParams = []parse.Param[[]kv.NodeID]{
 // getNodeUsage responds with this node's share of the usage of all buckets. The node that serves
 // /buckets?usage=true collects these shares and sums them.
 func (s *Service) getNodeUsage(x *httpd.Exchange) error {
-	nodes, err := parse.Query(x.Query, knownUsageParams)
+	q, err := parse.Query(x.Query, knownUsageParams)
 	if err != nil {
 		return err
 	}
@@ -83,7 +90,7 @@ func (s *Service) getNodeUsage(x *httpd.Exchange) error {
 	}
 	ctx, cancel := x.WithTimeout(inspectTimeout)
 	defer cancel()
-	out, err := s.Usage.MeasureNode(ctx, nodes)
+	out, err := s.Usage.MeasureNode(ctx, q)
 	if err == nil {
 		x.RespondJSON(fasthttp.StatusOK, out)
 	}

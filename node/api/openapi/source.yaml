@@ -693,7 +693,9 @@ paths:
       summary: Measure this node's share of the buckets
       description: The node that serves `/buckets?usage=true` collects these from all nodes.
       role: admin
-      parameters: [{name: nodes, schema: *string, description: The IDs of the nodes that share the work. Separate them with commas.}]
+      parameters:
+        - {name: nodes, schema: *string, description: The IDs of the nodes that share the work. Separate them with commas.}
+        - {name: quotas, schema: {type: boolean}, description: Measure only the buckets that have a quota.}
       responses: {"200": {description: This node's share., json: NodeUsage}}
       errors: [504]
 
@@ -1089,7 +1091,7 @@ components:
       description: Too few replicas responded, or the node cannot serve the request now. Retry, preferably at another node.
     "504": {x-error-codes: [timeout, stale], description: "The request timed out, or the replicas are behind its context."}
     "505": {x-error-codes: [bad_request], description: The HTTP version is not supported.}
-    "507": {x-error-codes: [disk_full], description: There is no disk space for writes.}
+    "507": {x-error-codes: [disk_full, over_quota], description: A disk is full or the bucket has reached its quota.}
 
   schemas:
     Error:
@@ -1260,6 +1262,7 @@ components:
         home: {description: Makes the bucket linearizable. Cannot be undone.}
         home_zone: {description: The zone in which a linearizable bucket prefers to have its homes.}
         replicas_only: {description: "Refuses `sloppy` and a larger `n`, so that garbage collection needs only replicas."}
+        quota: {description: "The size at which the bucket stops growing, in bytes or with a unit such as `10GB`."}
         reap_after: {description: "How long tombstones are kept, in seconds or as a duration such as `10m`."}
       examples: [{n: 3, w: quorum, ttl: 36h}, {home: true}]
     BucketDeletion:

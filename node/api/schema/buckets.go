@@ -98,7 +98,7 @@ func (n *NumberOrString) UnmarshalJSON(b []byte) error {
 
 // MarshalJSON implements [json.Marshaler].
 func (n NumberOrString) MarshalJSON() ([]byte, error) {
-	if _, err := strconv.Atoi(string(n)); err == nil {
+	if _, err := strconv.ParseInt(string(n), 10, 64); err == nil {
 		return []byte(n), nil
 	}
 	return json.Marshal(string(n))

@@ -41,6 +41,8 @@ type Service struct {
 	Queues  Queues
 	Clock   *kv.Clock
 	Buckets func() bucket.Table
+	// CheckQuota returns an error if a bucket has reached its quota. It may be nil.
+	CheckQuota func(bucket string) error
 }
 
 // Routes returns the routes that the service handles, with the role that each method requires.

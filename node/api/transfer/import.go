@@ -230,6 +230,11 @@ func (im *importer) importLine(ctx context.Context, key kv.Key, l *exportfile.Li
 		return nil
 	}
 	if l.Part == 0 {
+		if im.CheckQuota != nil { // the quota would allow the removal below, and then refuse the replacement
+			if err := im.CheckQuota(im.name); err != nil {
+				return err
+			}
+		}
 		im.keys.Add(1)
 		// A new value replaces the old one atomically, so readers never find the key missing.
 		if err := im.clearKey(ctx, key, !isValue); err != nil {

@@ -67,6 +67,11 @@ export async function load(state) {
 
 const approximately = (usage) => (usage.exact ? '' : '~');
 
+function sizeOf({ usage, quota }) {
+  const size = approximately(usage) + bytes(usage.bytes);
+  return quota ? `${size} of ${bytes(quota)} (${Math.floor(100 * usage.bytes / quota)}%)` : size;
+}
+
 function propertiesOf(b) {
   if (b.defaults) return 'defaults';
   return [b.policy === 'lww' ? 'last write wins' : b.policy, b.home && 'linearizable', b.replicas_only && 'replicas only',
@@ -79,7 +84,7 @@ function bucketsCard(state) {
     return [
       all.length === 0 ? h('p', { class: 'muted' }, 'There are no buckets that you may read. A bucket appears when its first key is written.') : [
         table(['Bucket', 'Keys', 'Size', 'Properties'], all.slice(bucketOffset, bucketOffset + pageSize).map((b) => [
-          h('a', { class: 'name', href: `#/data/${b.bucket}` }, b.bucket), approximately(b.usage) + count(b.usage.keys), approximately(b.usage) + bytes(b.usage.bytes), propertiesOf(b),
+          h('a', { class: 'name', href: `#/data/${b.bucket}` }, b.bucket), approximately(b.usage) + count(b.usage.keys), sizeOf(b), propertiesOf(b),
         ])),
         all.length > pageSize && pageControls({ offset: bucketOffset, known: all.length, move: (offset) => { bucketOffset = offset; state.draw(); } }),
         h('p', { class: 'muted note' }, 'A ~ marks an estimate from a sample. The size counts names and values once, so it differs from the space on disk.'),

@@ -69,6 +69,9 @@ func (c *Call) writeCommandInfo(cmd *Spec, name string) {
 			is = append(is, f.name)
 		}
 	}
+	if cmd.NeedsSpace() {
+		is = slices.Insert(is, slices.Index(is, "write")+1, "denyoom")
+	}
 	if cmd.Blocking != nil {
 		is = append(is, "blocking")
 	}

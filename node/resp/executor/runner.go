@@ -71,6 +71,7 @@ func (r *Runner) Run(ctx context.Context, t *coordinator.Txn, bodies [][]byte) (
 			break
 		}
 	}
+	t.Drains = !e.needsSpace
 	err := e.buffer.Commit(ctx)
 	replies := make([][]byte, len(e.results))
 	for i, d := range e.results {
@@ -188,6 +189,11 @@ type execution struct {
 	isLargeRead bool     // the current command holds the token of largeRead
 	memoryLimit int      // raises the memory limit of the current command: see [ReadAtHome]
 
+	needsSpace bool // a procedure of the batch may have added data
+	// isScriptExempt lets the current script add data without space. As in Redis, it may do so once it has begun with a removal,
+	// so that a worker can take a job and record that it has.
+	isScriptExempt bool
+
 	inTransaction bool
 	abort         error // why the current script or transaction must fail as a whole, even if it ignores errors
 	keptBytes     int   // total size of the replies that must be kept for retries
@@ -219,11 +225,13 @@ func (e *execution) runProcedure(ctx context.Context, p Procedure) (reply []byte
 	case procItems, procClearKinds:
 		return e.runCollectionRequest(ctx, p)
 	case procExport, procImport:
+		e.needsSpace = e.needsSpace || string(p.Args[0]) == procImport
 		return e.runTransfer(ctx, p)
 	case procRead:
 		reply, err = e.runRead(ctx, p.Args[1:])
 		return reply, err != nil, err
 	case procWrite:
+		e.needsSpace = true
 		reply, err = e.runWrite(ctx, p.Args[1:])
 		return reply, err != nil, err
 	}
@@ -244,6 +252,9 @@ func (e *execution) newCall(ctx context.Context, p Procedure) *command.Call {
 func (e *execution) runCommand(ctx context.Context, p Procedure) (reply []byte, failed bool, err error) {
 	c := e.newCall(ctx, p)
 	cmd, err := c.Lookup()
+	if err == nil {
+		err = e.admitCommand(cmd)
+	}
 	if err == nil {
 		err = c.Guard(func() error { return cmd.Run(c) })
 	}
@@ -278,7 +289,7 @@ func isClusterError(err error) bool {
 		return true
 	}
 	if e, ours := errors.AsType[*kv.Error](err); ours {
-		return !slices.Contains(RequestErrorCodes, e.Code)
+		return e.Code != kv.CodeOverQuota && !slices.Contains(RequestErrorCodes, e.Code)
 	}
 	// A listing reads other replicas, which may know a newer home or layout.
 	_, isStaleView := errors.AsType[*message.StaleViewError](err)

@@ -74,7 +74,9 @@ func (e *execution) runScript(c *command.Call, eval EvalRequest) error {
 	for _, a := range eval.args {
 		in.Args = append(in.Args, string(a))
 	}
+	e.isScriptExempt = declaresAllowOOM(eval.Script.Source)
 	reply, err := eval.Script.Run(c.Ctx, in)
+	e.isScriptExempt = false
 	// A limit promises that the script has written nothing, and a transaction cannot undo a single command.
 	_, isLimit := errors.AsType[*lua.LimitError](err)
 	if (isLimit || errors.Is(err, lua.ErrMemory)) && host.mayHaveWritten && e.inTransaction {
@@ -123,6 +125,7 @@ func (c *scriptHost) Call(args [][]byte, resp3 bool) ([]byte, error) {
 		return refuse("%s command is not allowed with BLOCK option from scripts", args[0])
 	}
 	c.mayHaveWritten = c.mayHaveWritten || cmd.Flags&command.Writes != 0
+	c.exec.isScriptExempt = c.exec.isScriptExempt || (cmd.Flags&command.Writes != 0 && !cmd.NeedsSpace())
 	reply, _, err := c.exec.runCommand(c.call.Ctx, Procedure{RESP3: resp3, Args: args})
 	return reply, err
 }

@@ -64,7 +64,7 @@ func ErrorPrefix(e *kv.Error) string {
 		return "NOREPLICAS"
 	case kv.CodeTimeout, kv.CodeStale:
 		return "TIMEOUT"
-	case kv.CodeDiskFull:
+	case kv.CodeDiskFull, kv.CodeOverQuota:
 		return "OOM"
 	case kv.CodeNotReady:
 		return "LOADING"

@@ -9,6 +9,7 @@ package watermark
 import (
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/starling-kv/starling/node/storage/engine"
@@ -105,6 +106,8 @@ func NewGuard(cfg Config) *Guard {
 type Guard struct {
 	cfg Config
 
+	wasFull atomic.Bool // a copy of gauge.full
+
 	mu         sync.Mutex
 	gauge      gauge
 	measuredAt time.Time
@@ -132,6 +135,14 @@ func (g *Guard) Admit(purpose Purpose) error {
 		return fmt.Errorf("%w: %d bytes are free, but writes require %d", engine.ErrDiskFull, g.gauge.free, g.gauge.requiredFree(purpose))
 	}
 	return nil
+}
+
+// CheckFull is like Admit for an ordinary write, but costs nearly nothing if the last measurement has found space.
+func (g *Guard) CheckFull() error {
+	if !g.wasFull.Load() {
+		return nil
+	}
+	return g.Admit(ForRecords)
 }
 
 // AddWritten records that n bytes were committed, and measures the free space if that is due.
@@ -173,6 +184,7 @@ func (g *Guard) Refresh() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.gauge = g.gauge.withFree(free)
+	g.wasFull.Store(g.gauge.full)
 }
 
 // Status returns the free space and whether the disk counts as full. It takes a new measurement if one is

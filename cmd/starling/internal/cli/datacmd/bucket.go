@@ -3,6 +3,7 @@ package datacmd
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"strconv"
 	"strings"
 	"time"
@@ -44,12 +45,13 @@ type BucketResult struct {
 	HomeZone     string `json:"home_zone,omitempty"`
 	ReplicasOnly bool   `json:"replicas_only,omitempty"`
 	ReapAfter    string `json:"reap_after,omitempty"`
+	Quota        uint64 `json:"quota,omitempty"`
 }
 
 func newBucketResult(b client.Bucket) BucketResult {
 	return BucketResult{
 		Bucket: b.Name, Policy: b.Policy, N: b.N, R: b.R, W: b.W, TTL: formatDuration(b.TTL), MaxValue: b.MaxValue, MaxSiblings: b.MaxSiblings,
-		Home: b.Home, HomeZone: b.HomeZone, ReplicasOnly: b.ReplicasOnly, ReapAfter: formatDuration(b.ReapAfter),
+		Home: b.Home, HomeZone: b.HomeZone, ReplicasOnly: b.ReplicasOnly, ReapAfter: formatDuration(b.ReapAfter), Quota: b.Quota,
 		Strict: b.Strict, NInUse: b.NInUse, NPending: b.NPending, Modified: b.Modified, Unheard: b.Unheard,
 	}
 }
@@ -119,6 +121,9 @@ func printBucket(p *base.Page, b client.Bucket) {
 	if b.ReapAfter != 0 {
 		p.Linef("reap after: tombstones are kept for %s", formatDuration(b.ReapAfter))
 	}
+	if b.Quota != 0 {
+		p.Linef("quota: %s", humanize.IBytes(b.Quota))
+	}
 	if !b.Strict {
 		p.Linef("reads may miss recent writes, because r + w is not greater than n")
 	}
@@ -155,6 +160,20 @@ type bucketSetCmd struct {
 	HomeZone     *string        `placeholder:"ZONE" help:"Zone in which a linearizable bucket prefers to have its homes."`
 	ReplicasOnly *bool          `negatable:"" help:"Refuse sloppy requests and a larger n, so that garbage collection needs only replicas."`
 	ReapAfter    *time.Duration `placeholder:"TIME" help:"Keep the bucket's tombstones for this long."`
+	Quota        *quotaSize     `placeholder:"SIZE" help:"Refuse writes that add data once the bucket has about this size, such as 10GB."`
+}
+
+// quotaSize is the value of --quota, in bytes.
+type quotaSize uint64
+
+// UnmarshalText reads a number with or without a unit. Empty text means no quota.
+func (s *quotaSize) UnmarshalText(b []byte) error {
+	n, err := humanize.ParseBytes(cmp.Or(string(b), "0"))
+	if err != nil {
+		return fmt.Errorf("invalid size %q: use a form such as 500MiB or 10GB, or 0 for no quota", b)
+	}
+	*s = quotaSize(n)
+	return nil
 }
 
 // Help returns the long description that --help prints for the command.
@@ -171,6 +190,7 @@ Examples:
   starling bucket set ledger --n 5 --w 4
   starling bucket set orders --home
   starling bucket set orders --home-zone east --reap-after 10m
+  starling bucket set uploads --quota 10GB
   starling bucket set ledger --w ''`
 }
 
@@ -196,6 +216,7 @@ func (c *bucketSetCmd) Run(ctx context.Context, env *base.Env) error {
 	setIfGiven(&p.HomeZone, c.HomeZone)
 	setIfGiven(&p.ReapAfter, c.ReapAfter)
 	setIfGiven(&p.ReplicasOnly, c.ReplicasOnly)
+	setIfGiven(&p.Quota, (*uint64)(c.Quota))
 	p.Home = p.Home || c.Home
 	b, err := cl.PutBucket(ctx, c.Name, p)
 	if err != nil {

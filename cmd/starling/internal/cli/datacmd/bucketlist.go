@@ -2,9 +2,11 @@ package datacmd
 
 import (
 	"context"
+	"fmt"
 	"maps"
 	"net/http"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -91,11 +93,23 @@ func (c *bucketListCmd) fetchProperties(ctx context.Context) ([]listedBucket, er
 }
 
 func newListedBucket(b schema.ListedBucket) listedBucket {
+	quota, _ := strconv.ParseUint(string(b.Quota), 10, 64) // an empty string means no quota
 	return listedBucket{Defaults: b.Defaults, Usage: b.Usage, BucketResult: BucketResult{
 		Bucket: b.Bucket.Bucket, Policy: b.Policy, N: b.N, R: string(b.R), W: string(b.W), TTL: string(b.TTL), MaxValue: b.MaxValue,
 		MaxSiblings: b.MaxSiblings, Home: b.Home != nil && *b.Home, Strict: b.Strict, NInUse: b.NInUse, NPending: b.NPending,
-		Modified: b.Modified, HomeZone: b.HomeZone, ReplicasOnly: b.ReplicasOnly, ReapAfter: string(b.ReapAfter),
+		Modified: b.Modified, HomeZone: b.HomeZone, ReplicasOnly: b.ReplicasOnly, ReapAfter: string(b.ReapAfter), Quota: quota,
 	}}
+}
+
+// describeQuota returns the text that follows the size of a bucket with a quota.
+func (b listedBucket) describeQuota() string {
+	switch {
+	case b.Quota == 0:
+		return ""
+	case b.Usage == nil:
+		return " of " + humanize.IBytes(b.Quota)
+	}
+	return fmt.Sprintf(" of %s (%d%%)", humanize.IBytes(b.Quota), 100*b.Usage.Bytes/b.Quota)
 }
 
 func printBucketList(p *base.Page, all []listedBucket) {
@@ -108,6 +122,6 @@ func printBucketList(p *base.Page, all []listedBucket) {
 				keys, size = "~"+keys, "~"+size
 			}
 		}
-		p.AddRow(append([]any{b.Bucket, keys, size}, b.propertyCells()...)...)
+		p.AddRow(append([]any{b.Bucket, keys, size + b.describeQuota()}, b.propertyCells()...)...)
 	}
 }

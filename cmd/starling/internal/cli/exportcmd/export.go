@@ -184,7 +184,7 @@ func fetchJSON(ctx context.Context, method, target string, body []byte, into any
 
 // writableProperties are the fields of [schema.Bucket] that are settings.
 var writableProperties = []string{
-	"policy", "n", "r", "w", "ttl", "max_value", "max_siblings", "home", "home_zone", "replicas_only", "reap_after",
+	"policy", "n", "r", "w", "ttl", "max_value", "max_siblings", "home", "home_zone", "replicas_only", "reap_after", "quota",
 }
 
 // mustBeCreated reports whether a bucket refuses all requests until it has properties.

@@ -1,0 +1,100 @@
+package core
+
+import (
+	"encoding/json"
+	"fmt"
+	"maps"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/release"
+	"github.com/starling-kv/starling/kv"
+)
+
+// quotaUsage holds the estimated sizes of the buckets that have a quota.
+type quotaUsage struct {
+	bytes atomic.Pointer[map[string]uint64] // by bucket; the map is never modified
+	// storedFull names the buckets that had reached their quotas when the sizes were last stored.
+	storedFull []string
+}
+
+// QuotaUsage returns the latest sizes of the buckets that have a quota. The caller must not modify the map.
+func (c *Core) QuotaUsage() map[string]uint64 { return *c.quotaUsage.bytes.Load() }
+
+// SetQuotaUsage replaces the sizes by which this node enforces quotas. It stores them whenever a bucket has crossed its quota,
+// so that a restart does not lift the quota until the next measurement. Calls must not overlap.
+func (c *Core) SetQuotaUsage(sizes map[string]uint64) error {
+	c.quotaUsage.bytes.Store(&sizes)
+	full := c.listFullBuckets()
+	if slices.Equal(full, c.quotaUsage.storedFull) {
+		return nil
+	}
+	stored := make(map[string]uint64, len(full))
+	for _, name := range full {
+		stored[name] = sizes[name]
+	}
+	err := c.UpdateMetadata(metadataQuotaUsage, func([]byte) ([]byte, error) { return json.Marshal(stored) })
+	if err == nil {
+		c.quotaUsage.storedFull = full
+	}
+	return err
+}
+
+func (c *Core) listFullBuckets() []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(c.QuotaUsage())), func(name string) bool { return !c.hasReachedQuota(name, 1) })
+}
+
+// loadQuotaUsage reads the stored sizes. Unreadable ones do not stop the node, which soon measures them again.
+func (c *Core) loadQuotaUsage() {
+	var sizes map[string]uint64
+	stored, err := c.store.GetMeta(metadataQuotaUsage)
+	if err == nil && len(stored) > 0 {
+		err = json.Unmarshal(stored, &sizes)
+	}
+	if err != nil {
+		c.world.Log.Warn("could not read which buckets have reached their quotas; measuring them again", zap.Error(err))
+	}
+	c.quotaUsage.bytes.Store(&sizes)
+	c.quotaUsage.storedFull = slices.Sorted(maps.Keys(sizes))
+}
+
+func (c *Core) hasReachedQuota(name string, multiple uint64) bool {
+	used := c.QuotaUsage()[name]
+	if used == 0 {
+		return false
+	}
+	e, _ := c.Buckets().Get(name)
+	return e.Quota != 0 && used/multiple >= e.Quota
+}
+
+// SupportsQuotas reports whether all nodes enforce quotas, and understand the error of a write that exceeds one.
+func (c *Core) SupportsQuotas() bool { return c.OldestRelease() >= release.V06 }
+
+// checkQuotaSupport refuses a new quota that would have no effect.
+func (c *Core) checkQuotaSupport(t bucket.Table, name string, quota uint64) error {
+	if e, _ := t.Get(name); quota == 0 || quota == e.Quota || c.SupportsQuotas() {
+		return nil
+	}
+	return fmt.Errorf("%w: quotas need release %v on all nodes; finish the upgrade first", bucket.ErrRefused, release.V06)
+}
+
+// spaceChecker tells the coordinator whether data may grow.
+type spaceChecker struct{ core *Core }
+
+// CheckDisk returns an error if this node's free disk space is below its reserve.
+func (s spaceChecker) CheckDisk() error { return s.core.replica.CheckDisk() }
+
+// CheckQuota returns an error if a bucket has reached the given multiple of its quota.
+func (s spaceChecker) CheckQuota(name string, multiple uint64) error {
+	if !s.core.hasReachedQuota(name, multiple) || !s.core.SupportsQuotas() {
+		return nil
+	}
+	return &kv.Error{
+		Code: kv.CodeOverQuota, Outcome: kv.NotApplied, RetryAfter: time.Second,
+		Message: "bucket " + name + " has reached its quota: delete data, or raise the quota with starling bucket set " + name + " --quota SIZE",
+	}
+}

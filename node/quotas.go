@@ -1,0 +1,91 @@
+package node
+
+import (
+	"errors"
+	"maps"
+	"slices"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node/usage"
+)
+
+// quotaPatience is the age of the last good measurement at which the node reports why the later ones have failed.
+const quotaPatience = 2 * usage.MaxPause
+
+// trackQuotas keeps measuring the buckets that have a quota, until the node stops. Writes consult only the latest result.
+func (u usageService) trackQuotas() {
+	var (
+		table uint64
+		pause time.Duration
+		due   time.Time
+	)
+	for succeeded := time.Now(); deadline.Sleep(u.running, usage.MinPause) == nil; {
+		t := u.Buckets()
+		if t.Digest() != table {
+			table, pause = t.Digest(), 0
+		} else if time.Now().Before(due) {
+			continue
+		}
+		quotas := usage.ListQuotas(t)
+		if err := u.measureQuotas(quotas); err != nil {
+			u.log.Debug("could not measure the buckets that have a quota; retrying", zap.Error(err))
+			if pause = 0; time.Since(succeeded) > quotaPatience {
+				u.quotaFailure.Store(new(err.Error()))
+			}
+		} else {
+			succeeded = time.Now()
+			u.quotaFailure.Store(nil)
+		}
+		pause = usage.ChoosePause(quotas, u.QuotaUsage(), len(u.Views().Current().Members()), pause)
+		due = time.Now().Add(pause)
+	}
+}
+
+var errUsageGaps = errors.New("too few members could count their keys")
+
+// measureQuotas updates the sizes by which this node enforces quotas. Data that no member could count is not taken as deleted.
+func (u usageService) measureQuotas(quotas map[string]uint64) error {
+	if len(quotas) == 0 {
+		return u.SetQuotaUsage(nil)
+	}
+	m, err := u.measureMembers(u.running, true)
+	if err != nil {
+		return err
+	}
+	sizes := make(map[string]uint64, len(quotas))
+	for name := range quotas {
+		found, isFound := m.buckets[name]
+		if sizes[name] = found.Bytes; m.hasGaps || (!isFound && len(m.silent) >= u.countReplicas(name)) {
+			sizes[name], err = max(found.Bytes, u.QuotaUsage()[name]), errUsageGaps
+		}
+	}
+	return errors.Join(err, u.SetQuotaUsage(sizes))
+}
+
+// listQuotas returns the state of each bucket that has a quota, sorted by name.
+func (n *Node) listQuotas() []schema.QuotaState {
+	suspended := ""
+	if why := n.quotaFailure.Load(); !n.SupportsQuotas() {
+		suspended = "a node runs a release without quotas"
+	} else if why != nil {
+		suspended = *why
+	}
+	quotas := usage.ListQuotas(n.Buckets())
+	all := make([]schema.QuotaState, 0, len(quotas))
+	for _, name := range slices.Sorted(maps.Keys(quotas)) {
+		all = append(all, schema.QuotaState{Bucket: name, Quota: quotas[name], Used: n.QuotaUsage()[name], Suspended: suspended})
+	}
+	return all
+}
+
+func (c collector) collectQuotas(emit emitter) {
+	for _, q := range c.listQuotas() {
+		emit.addGauge("bucket_quota_bytes", "The bucket's quota.", float64(q.Quota), "bucket", q.Bucket)
+		emit.addGauge("bucket_used_bytes", "Estimated size of the bucket in the whole cluster, by which this node enforces the quota.",
+			float64(q.Used), "bucket", q.Bucket)
+	}
+}

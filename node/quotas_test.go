@@ -1,0 +1,124 @@
+package node
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp"
+)
+
+// setQuota replaces a bucket's properties, which succeeds once the node knows the releases of all members.
+func setQuota(t *testing.T, n *Node, name, properties string) {
+	t.Helper()
+	waitFor(t, "quotas are supported", n.SupportsQuotas)
+	expectStatus(t, n, "PUT /buckets/"+name+" "+properties, nil, http.StatusOK)
+}
+
+// expectStatus sends a line such as "PUT /kv/b/k body", and returns the response's body. A status of 200 stands for any success.
+func expectStatus(t *testing.T, n *Node, line string, header map[string]string, want int) string {
+	t.Helper()
+	parts := strings.SplitN(line+" ", " ", 3)
+	res := doRequest(t, parts[0], n.ClientURL()+parts[1], header, strings.NewReader(strings.TrimSpace(parts[2])))
+	if res.status != want && (want != http.StatusOK || res.status != http.StatusNoContent) {
+		t.Errorf("%.100s: %d %s, want %d", line, res.status, res.body, want)
+	}
+	return res.body
+}
+
+func awaitQuota(t *testing.T, nodes []*Node, name string, isReached bool) {
+	t.Helper()
+	for _, n := range nodes {
+		waitFor(t, fmt.Sprintf("the quota of %s is reached: %v", name, isReached), func() bool {
+			return (n.Coordinator().CheckQuota(name) != nil) == isReached
+		})
+	}
+}
+
+func newWriteIDHeader() map[string]string {
+	return map[string]string{"X-Starling-Write-Id": kv.NewWriteID(time.Now(), rand.Uint64).String()}
+}
+
+func TestQuotaOverHTTP(t *testing.T) {
+	t.Parallel()
+	nodes := startCluster(t, 3)
+	n, large := nodes[0], strings.Repeat("x", 10_000)
+	expectStatus(t, n, `PUT /buckets/b {"quota": -1}`, nil, http.StatusBadRequest)
+	for name, home := range map[string]bool{"plain": false, "homed": true} {
+		setQuota(t, n, name, fmt.Sprintf(`{"quota": "15kB", "policy": "lww", "home": %v}`, home))
+		id := newWriteIDHeader()
+		writes := []string{"PUT /kv/B/k v", `POST /counter/B/c {"add":1}`, `POST /set/B/s {"add":["a","b"]}`}
+		sendAll := func(header map[string]string, want int, lines ...string) {
+			for i, line := range lines {
+				expectStatus(t, nodes[i%3], strings.Replace(line, "/B", "/"+name, 1), header, want)
+			}
+		}
+		sendAll(id, http.StatusOK, writes...)
+		sendAll(nil, http.StatusOK, "PUT /kv/B/a "+large, "PUT /kv/B/a "+large, "PUT /kv/B/a "+large, "PUT /kv/B/b "+large)
+		awaitQuota(t, nodes, name, true)
+		sendAll(id, http.StatusOK, writes...)
+		sendAll(nil, http.StatusInsufficientStorage, writes...)
+		sendAll(newWriteIDHeader(), http.StatusInsufficientStorage, writes...)
+		sendAll(nil, http.StatusOK, "GET /kv/B/k", "PUT /kv/other/k v", "DELETE /kv/B/k", "DELETE /counter/B/c",
+			`POST /set/B/s {"remove":["a"]}`, "DELETE /set/B/s", `POST /expire/B/b {"ttl":"1s"}`)
+		awaitQuota(t, nodes, name, false) // the key that was written three times counts once
+		sendAll(nil, http.StatusOK, "PUT /kv/B/b "+large)
+	}
+	awaitQuota(t, nodes, "plain", true)
+	scrapeUntil(t, n, `starling_bucket_used_bytes{bucket="plain"} 20002`)
+	expectOutcome := func(header map[string]string, want kv.Outcome) {
+		t.Helper()
+		got := expectStatus(t, n, "PUT /kv/plain/k v", header, http.StatusInsufficientStorage)
+		if !strings.Contains(got, `"code":"over_quota"`) || !strings.Contains(got, `"outcome":"`+string(want)) {
+			t.Errorf("%s, want the outcome %s", got, want)
+		}
+	}
+	expectOutcome(newWriteIDHeader(), kv.NotApplied)
+	stopNodes(t, nodes[2])
+	expectOutcome(nil, kv.NotApplied)
+	expectOutcome(newWriteIDHeader(), kv.Unknown) // the stopped node may hold an earlier attempt
+	expectStatus(t, n, "DELETE /kv/plain/b", nil, http.StatusOK)
+	awaitQuota(t, nodes[:2], "plain", false)
+	if startNode(t, restartConfig(nodes[2], n)).Coordinator().CheckQuota("plain") == nil {
+		t.Error("a restart has lifted the quota before any measurement")
+	}
+}
+
+func TestQuotaOfRedisDatabase(t *testing.T) {
+	t.Parallel()
+	nodes, name := startModes(t, resp.StandaloneMode), "redis-0~one"
+	n, large := nodes[0], strings.Repeat("x", 10_000)
+	expect := func(commands, want string) {
+		t.Helper()
+		if got := sendCommands(t, n, commands); !strings.HasPrefix(got, want) {
+			t.Errorf("%.100s: %.200s, want %s", commands, got, want)
+		}
+	}
+	awaitReply(t, n, "SET large "+large, "OK")
+	expect("RPUSH jobs a b c d e f", "6")
+	setQuota(t, n, name, `{"quota": 9000}`)
+	awaitQuota(t, nodes, name, true)
+	const takeJob = "EVAL return(redis.call('set','job',redis.call('lpop','jobs'))) 0"
+	for _, step := range [][2]string{
+		{"SET k v", "OOM bucket redis-0~one has reached its quota"},
+		{"RPUSH jobs g", "OOM"},
+		{"RPUSH jobs g; LPOP jobs; RPUSH jobs g; LPOP jobs", "b"},
+		{"MULTI; DEL jobs; RPUSH jobs g; EXEC", "EXECABORT"},
+		{"MULTI; LPOP jobs; LLEN jobs; EXEC", "[c 3]"},
+		{"EVAL redis.call('set','k','v') 0", "OOM"},
+		{"MULTI; DEL jobs; EVAL redis.call('set','k','v') 0; EXEC", "OOM"},
+		{takeJob, "OK"},
+		{"SELECT 1; SET k v", "OK"},
+	} {
+		expect(step[0], step[1])
+	}
+	setQuota(t, n, name, `{"quota": 4000}`)
+	expect(takeJob, "OOM")
+	expect("LLEN jobs", "2")
+	expect("FLUSHDB", "OK")
+	awaitReply(t, n, "SET k v", "OK")
+}
