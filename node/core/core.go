@@ -304,6 +304,7 @@ func (c *Core) openReplica() (err error) {
 		Sessions:      c.sessions,
 		StableN:       c.findStableN,
 		HasSmallN:     c.smallN.hasBucket,
+		OldestRelease: c.OldestRelease,
 		HomeBuckets:   homedBuckets{c},
 		Clock:         c.world.Clock,
 		Log:           c.world.Log.Named("replica"),

@@ -4,11 +4,18 @@ package main
 func spaceBugs() []plantedBug {
 	return []plantedBug{
 		{
-			name: "a replica judges a pop by its records", breaks: "queues drain on full disks",
+			name: "a replica ignores that a pop drains", breaks: "queues drain on full disks",
 			pkg: "./chaos/sim", test: "TestQueueDrainsOnFullDisks",
 			file: "node/replica/write.go",
-			old:  "\tremoves = removes || s.req.Drains\n",
-			new:  "",
+			old:  "s.req.Drains || (removes && !s.homeDeclaresDrains())",
+			new:  "removes && !s.homeDeclaresDrains()",
+		},
+		{
+			name: "a replica takes a logged push for a removal", breaks: "producers leave the reserve to consumers",
+			pkg: "./chaos/sim", test: "TestQueueDrainsOnFullDisks",
+			file: "node/replica/write.go",
+			old:  "(removes && !s.homeDeclaresDrains())",
+			new:  "removes",
 		},
 		{
 			name: "a home forgets that its replicas are full", breaks: "producers leave the reserve to consumers",
