@@ -75,3 +75,29 @@ func TestSlightlyFastClockOnlyWaits(t *testing.T) {
 		s.runClients(clients...)
 	})
 }
+
+// Every replica would refuse an ID outside the window, so the request must not make them take over in turn.
+func TestIDOutsideWindowKeepsHome(t *testing.T) {
+	playStepScene(t, 1, func(s stepScene) {
+		s.expectReply(wholeDB, "SET ann 0", "OK")
+		partition := uint16(s.view.Partition(s.newBatchRequest(atomicbatch.Put, "ann").Key.Hash()))
+		listEpochs := func() (epochs [3]uint64) {
+			for i := range epochs {
+				epochs[i] = s.owners[i].process.Coordinator().ActiveEpoch(partition)
+			}
+			return epochs
+		}
+		before := listEpochs()
+		for _, lead := range []time.Duration{-time.Hour, -121 * time.Second, 125 * time.Second} {
+			s.runClients(func() {
+				err := s.putUnnumbered(newEarlyID(1, lead), "ann", 1)
+				if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeWriteIDExpired {
+					t.Errorf("an ID that is off by %v: %v", lead, err)
+				}
+			})
+		}
+		if after := listEpochs(); after != before || before == [3]uint64{} {
+			t.Errorf("the epochs were %v, and are %v", before, after)
+		}
+	})
+}

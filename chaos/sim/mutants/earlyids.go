@@ -15,8 +15,15 @@ func earlyIDBugs() []plantedBug {
 			name: "an early write id deposes the home", breaks: "a fast clock locks no other user out",
 			pkg: sim, test: "TestFastClockLeavesRoomInKeyGroup",
 			file: "coordinator/internal/home/call.go",
-			old:  ", isKV && isEarlyRefusal(kvErr):",
-			new:  ":",
+			old:  "isEarlyRefusal(e) || ",
+			new:  "",
+		},
+		{
+			name: "an expired write id deposes the home", breaks: "one client cannot depose a home",
+			pkg: sim, test: "TestIDOutsideWindowKeepsHome",
+			file: "coordinator/internal/home/call.go",
+			old:  "age.Abs() > message.WriteIDWindow/2",
+			new:  "age.Abs() < 0",
 		},
 	}
 }

@@ -251,7 +251,7 @@ func (c *homeCall[T]) recordOutcome(pl quorum.Plan, a fanout.Outcome[int, T]) {
 	kvErr, isKV := errors.AsType[*kv.Error](a.Err)
 	busy := c.homed && isBusyHome(a.Err)
 	switch {
-	case a.Err == nil, message.IsRefusal(a.Err) && !busy, isKV && isEarlyRefusal(kvErr):
+	case a.Err == nil, message.IsRefusal(a.Err) && !busy, isKV && c.blamesWriteID(kvErr):
 		t.state = attemptReplied
 	case message.ConsequenceOf(a.Err) == message.Harmless, message.IsRefusal(a.Err):
 		t.state, c.lastErr = attemptNotRun, pl.WithNodeName(t.owner, a.Err)
@@ -265,6 +265,19 @@ func (c *homeCall[T]) recordOutcome(pl quorum.Plan, a fanout.Outcome[int, T]) {
 	default:
 		t.state, c.inDoubt, c.lastErr = attemptInDoubt, true, pl.WithNodeName(t.owner, a.Err)
 	}
+}
+
+// blamesWriteID reports whether every home would refuse the request's ID as e does. Trying the next replica would then only
+// depose the home, and so fail the requests of other users.
+//
+// If the ID is well inside the window by this node's clock, the home's clock is at fault, and the request does fail over.
+func (c *homeCall[T]) blamesWriteID(e *kv.Error) bool {
+	if !c.homed || e.Code != kv.CodeWriteIDExpired {
+		return false
+	}
+	clock := c.sq.pool.Clock
+	age := clock.Time().Sub(c.id.Issued().Add(clock.Ahead()))
+	return isEarlyRefusal(e) || age.Abs() > message.WriteIDWindow/2
 }
 
 // handleResult records the result of an attempt. If the key's leader is only busy, or was deposed by another

@@ -48,8 +48,7 @@ func (hr *homeRequest) checkEarlyID(q *queuedProcedure, log kv.Record, accepted 
 	}
 }
 
-// isEarlyRefusal reports whether e comes from [homeRequest.checkEarlyID]. The sender must not try the next replica then, which would
-// depose the home and so fail the requests of other users.
+// isEarlyRefusal reports whether e comes from [homeRequest.checkEarlyID].
 func isEarlyRefusal(e *kv.Error) bool { return e.Code == kv.CodeWriteIDExpired && e.RetryAfter > 0 }
 
 func countIDsAfter(t time.Time, log kv.Record, accepted []*queuedProcedure) (count int) {
