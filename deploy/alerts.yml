@@ -111,14 +111,19 @@ groups:
           starling_store_free_bytes < 2 * starling_store_least_free_bytes
           or predict_linear(starling_store_free_bytes[6h], 86400) < starling_store_least_free_bytes
           and starling_store_free_bytes offset 3h > 0
-          or max by (job, bucket) (starling_bucket_used_bytes / starling_bucket_quota_bytes) >= 0.9
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "{{ if $labels.bucket }}bucket {{ $labels.bucket }} holds {{ humanizePercentage $value }} of its quota\
-            {{ else }}{{ $labels.instance }} will reject writes within a day, because its disk is filling up{{ end }}"
-          runbook_url: "https://github.com/starling-kv/starling/blob/main/docs/runbook.md#\
-            {{ if $labels.bucket }}quota{{ else }}disk-full{{ end }}"
+          summary: "{{ $labels.instance }} will reject writes within a day, because its disk is filling up"
+          runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#disk-full
+
+      - alert: StarlingQuotaFills
+        expr: max by (job, bucket) (starling_bucket_used_bytes / starling_bucket_quota_bytes) >= 0.9
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "bucket {{ $labels.bucket }} holds {{ humanizePercentage $value }} of its quota"
+          runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#quota
 
       - alert: StarlingCertificateEnds
         expr: starling_certificate_end_timestamp_seconds - time() < 7 * 86400

@@ -250,21 +250,6 @@ tests:
             exp_annotations:
               summary: 'n1 will reject writes within a day, because its disk is filling up'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#disk-full
-  - name: StarlingDiskFills, quota
-    interval: 1m
-    input_series:
-      - {series: 'starling_bucket_used_bytes{job="kv", instance="n1", bucket="uploads"}', values: '950+0x60'}
-      - {series: 'starling_bucket_quota_bytes{job="kv", instance="n1", bucket="uploads"}', values: '1000+0x60'}
-      - {series: 'starling_bucket_used_bytes{job="kv", instance="n1", bucket="carts"}', values: '800+0x60'}
-      - {series: 'starling_bucket_quota_bytes{job="kv", instance="n1", bucket="carts"}', values: '1000+0x60'}
-    alert_rule_test:
-      - eval_time: 40m
-        alertname: StarlingDiskFills
-        exp_alerts:
-          - exp_labels: {job: kv, bucket: uploads, severity: warning}
-            exp_annotations:
-              summary: 'bucket uploads holds 95% of its quota'
-              runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#quota
   - name: StarlingDiskFills, silent
     interval: 1m
     input_series:
@@ -292,6 +277,23 @@ tests:
       - {series: 'starling_store_least_free_bytes{job="kv", instance="n1"}', values: '500+0x300'}
     alert_rule_test:
       - {eval_time: 4h, alertname: StarlingDiskFills, exp_alerts: []}
+  - name: StarlingQuotaFills, quota
+    interval: 1m
+    input_series:
+      - {series: 'starling_bucket_used_bytes{job="kv", instance="n1", bucket="uploads"}', values: '950+0x60'}
+      - {series: 'starling_bucket_quota_bytes{job="kv", instance="n1", bucket="uploads"}', values: '1000+0x60'}
+      - {series: 'starling_bucket_used_bytes{job="kv", instance="n1", bucket="carts"}', values: '800+0x60'}
+      - {series: 'starling_bucket_quota_bytes{job="kv", instance="n1", bucket="carts"}', values: '1000+0x60'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: StarlingQuotaFills, exp_alerts: []}
+      - {eval_time: 40m, alertname: StarlingDiskFills, exp_alerts: []}
+      - eval_time: 20m
+        alertname: StarlingQuotaFills
+        exp_alerts:
+          - exp_labels: {job: kv, bucket: uploads, severity: warning}
+            exp_annotations:
+              summary: 'bucket uploads holds 95% of its quota'
+              runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#quota
   - name: StarlingCertificateEnds, certificate
     interval: 1m
     input_series:
