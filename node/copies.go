@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
@@ -47,9 +48,15 @@ func (n *Node) markIfCopy(err error) error {
 }
 
 // awaitCopyCheck delays the rest of the startup until gossip has checked that a node at a new address is not a copy.
-// The node thus serves no clients or peers meanwhile, and the wait does not use up the time that members get to respond.
+// The node thus serves only health checks meanwhile, and the wait does not use up the time that members get to respond.
 func (n *Node) awaitCopyCheck(ctx context.Context) error {
+	waiting, stop := context.WithCancel(ctx)
+	var probes sync.WaitGroup
+	probes.Go(func() { n.serveStartupProbes(waiting, n.listeners.client) })
+	probes.Go(func() { n.serveStartupProbes(waiting, n.listeners.admin) })
 	err := n.gossip.AwaitCopyCheck(ctx)
+	stop()
+	probes.Wait()
 	n.started = time.Now()
 	return err
 }

@@ -9,8 +9,10 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"go.uber.org/zap"
+	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/node/membership"
@@ -92,4 +94,48 @@ func TestCopyStaysRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	startNode(t, cfg)
+}
+
+// A node whose new seeds lead to no member waits. Its supervisor must see that it is alive, and its operator why it waits.
+func TestWaitingNodeRespondsToProbes(t *testing.T) {
+	t.Parallel()
+	nodes := startCluster(t, 2)
+	if err := nodes[1].Close(); err != nil {
+		t.Fatal(err)
+	}
+	cfg := copyConfig(t, nodes, 1, nodes[1].listeners.peer.Addr().String())
+	cfg.Listen, cfg.Admin = nodes[1].listeners.client.Addr().String(), nodes[1].listeners.admin.Addr().String()
+	core, logs := observer.New(zap.WarnLevel)
+	started := make(chan *Node, 1)
+	go func() {
+		n, _ := Start(t.Context(), cfg, zap.New(core))
+		started <- n
+	}()
+	for logs.FilterMessageSnippet("waits in case it is a copy").Len() == 0 {
+		select {
+		case <-started:
+			t.Fatal("the node did not wait")
+		case <-time.After(20 * time.Millisecond):
+		}
+	}
+	check := func(path string, status int, text string) {
+		for _, address := range []string{cfg.Listen, cfg.Admin} {
+			if res := doRequest(t, http.MethodGet, "http://"+address+path, nil, nil); res.status != status || !strings.Contains(res.body, text) {
+				t.Errorf("%s: %d %s, want %d and %q", path, res.status, res.body, status, text)
+			}
+		}
+	}
+	check("/livez", http.StatusOK, "ok")
+	check("/readyz?synced", http.StatusServiceUnavailable, "add a running member to its seeds")
+	check("/cluster", http.StatusServiceUnavailable, `"code":"not_ready"`)
+
+	closeErr := nodes[0].Close() // the wait ends once no member runs at its previous address
+	n := <-started
+	if n == nil {
+		t.Fatal("the node did not start")
+	}
+	check("/livez?verbose", http.StatusBadRequest, "accepts no parameters") // only the API checks parameters
+	if err := errors.Join(closeErr, n.Close()); err != nil {
+		t.Error(err)
+	}
 }

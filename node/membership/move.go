@@ -46,6 +46,7 @@ type moveGuard struct {
 	// unseen is the set of the ids of the nodes that have not been seen since the move. This node sends them only probes.
 	unseen       sync.Map
 	otherCluster atomic.Pointer[string]
+	waitReason   atomic.Pointer[string]
 	peerSeen     chan struct{}
 	responded    chan struct{} // signals that a node runs at the address of an unseen one
 
@@ -53,7 +54,6 @@ type moveGuard struct {
 	last         location
 	saved        string
 	waitingSince time.Time
-	waitReason   string
 }
 
 // AwaitCopyCheck returns once this node may contact the others, which is immediately unless its address has changed.
@@ -70,6 +70,15 @@ func (g *Gossip) AwaitCopyCheck(ctx context.Context) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+}
+
+// DescribeCopyCheck says why [Gossip.AwaitCopyCheck] has not returned. The text has no names or addresses, so anyone may see it.
+func (g *Gossip) DescribeCopyCheck() string {
+	const text = "this node is checking that it is not a copy"
+	if why := g.move.waitReason.Load(); why != nil {
+		return text + ": " + *why
+	}
+	return text
 }
 
 // OtherCluster returns the gossip address at which this node has found a second cluster that runs on copies of the same
@@ -261,8 +270,7 @@ func (m *moveGuard) shouldWait(s survey) bool {
 		m.waitingSince = time.Time{}
 		return false
 	}
-	if why != m.waitReason {
-		m.waitReason = why
+	if previous := m.waitReason.Swap(&why); previous == nil || *previous != why {
 		m.gossip.log.Warn("this node has a new address, and waits in case it is a copy", zap.String("why", why))
 	}
 	return true

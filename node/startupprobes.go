@@ -1,0 +1,93 @@
+package node
+
+import (
+	"bufio"
+	"context"
+	"encoding/json"
+	"io"
+	"net"
+	"net/http"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/kv"
+)
+
+const (
+	// startupProbeDelay lets requests stay in the listener's backlog during a short wait, so that the API serves them.
+	startupProbeDelay   = 500 * time.Millisecond
+	startupProbeTimeout = 2 * time.Second
+	startupAcceptPause  = 50 * time.Millisecond
+	maxStartupConns     = 64
+	maxStartupHeadBytes = 64 << 10
+)
+
+// serveStartupProbes responds to health checks while the node waits in the check for copies, so that a supervisor does not
+// kill it. The API cannot do that, because it needs the connections to peers. When ctx ends, ln stays open for the API.
+func (n *Node) serveStartupProbes(ctx context.Context, ln net.Listener) {
+	tcp, ok := ln.(*net.TCPListener)
+	if !ok || deadline.Sleep(ctx, startupProbeDelay) != nil {
+		return
+	}
+	var workers sync.WaitGroup
+	workers.Go(func() {
+		<-ctx.Done()
+		_ = tcp.SetDeadline(time.Now()) // interrupts Accept
+	})
+	for conns := n.tlsPort.NewPool(maxStartupConns); ctx.Err() == nil; {
+		c, err := tcp.Accept()
+		if err != nil {
+			_ = deadline.Sleep(ctx, startupAcceptPause)
+			continue
+		}
+		entry := conns.Add(c)
+		workers.Go(func() {
+			defer entry.Leave()
+			_ = n.serveStartupProbe(c) // a failure concerns only this client
+			_ = c.Close()
+		})
+	}
+	workers.Wait()
+	_ = tcp.SetDeadline(time.Time{})
+}
+
+// serveStartupProbe responds to one request, over TLS if the client uses it.
+func (n *Node) serveStartupProbe(c net.Conn) error {
+	if err := c.SetDeadline(time.Now().Add(startupProbeTimeout)); err != nil {
+		return err
+	}
+	in := bufio.NewReader(c)
+	c, err := n.tlsPort.Open(c, in, startupProbeTimeout)
+	if err != nil {
+		return err
+	}
+	req, err := http.ReadRequest(bufio.NewReader(io.LimitReader(in, maxStartupHeadBytes)))
+	if err != nil {
+		return err
+	}
+	return writeStartupResponse(c, req, n.gossip.DescribeCopyCheck())
+}
+
+func writeStartupResponse(w io.Writer, req *http.Request, reason string) error {
+	res := http.Response{
+		StatusCode: http.StatusServiceUnavailable, ProtoMajor: 1, ProtoMinor: 1, Request: req, Close: true,
+		Header: http.Header{"Content-Type": {"text/plain; charset=utf-8"}},
+	}
+	var body string
+	switch req.URL.Path {
+	case "/livez":
+		res.StatusCode, body = http.StatusOK, "ok\n"
+	case "/readyz":
+		body = "[-] copy: " + reason + "\nnot ready\n"
+	default:
+		text, err := json.Marshal(kv.Error{Code: kv.CodeNotReady, Outcome: kv.NotApplied, Message: reason})
+		if err != nil {
+			return err
+		}
+		res.Header, body = http.Header{"Content-Type": {"application/json"}, "Retry-After": {"1"}}, string(text)
+	}
+	res.Body, res.ContentLength = io.NopCloser(strings.NewReader(body)), int64(len(body))
+	return res.Write(w)
+}
