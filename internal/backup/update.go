@@ -31,6 +31,9 @@ type Summary struct {
 	// NoQuorum means that the replica could not fetch the partition from a quorum of replicas. The snapshot
 	// may then lack acknowledged writes, even in a linearizable bucket.
 	NoQuorum bool
+	// Home, if set, names the replica from which to request the snapshot instead. It is the home in a preferred zone, and stores
+	// all records of the partition.
+	Home string
 }
 
 // Want names the Merkle leaves of a partition whose records a backup must read.
