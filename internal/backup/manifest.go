@@ -43,6 +43,8 @@ type Manifest struct {
 	New     uint64 `json:"new"`   // size of the files that this backup wrote itself; included in Bytes
 	// Unreachable maps each replica that could not be reached to the number of partitions affected.
 	Unreachable map[string]int `json:"away,omitempty"`
+	// Access is the encoded table of access tokens, if it was requested. It holds only the hashes of the tokens.
+	Access []byte `json:"access,omitempty"`
 }
 
 // Part summarizes one partition in a manifest.
@@ -52,6 +54,7 @@ type Part struct {
 	Root    merkle.Node `json:"root,omitempty"` // root of the Merkle tree of its records
 	Records uint64      `json:"records,omitempty"`
 	Items   uint64      `json:"items,omitempty"` // number of collection items: records minus keys
+	Gap     Gap         `json:"gap,omitempty"`
 }
 
 // Span is a range of consecutive partitions that share one index.

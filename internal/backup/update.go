@@ -31,6 +31,8 @@ type Summary struct {
 	// NoQuorum means that the replica could not fetch the partition from a quorum of replicas. The snapshot
 	// may then lack acknowledged writes, even in a linearizable bucket.
 	NoQuorum bool
+	// Lost means that the partition has lost data on all its replicas. The backup command sets it.
+	Lost bool
 	// Home, if set, names the replica from which to request the snapshot instead. It is the home in a preferred zone, and stores
 	// all records of the partition.
 	Home string
@@ -116,5 +118,5 @@ func PartOf(l Summary, entries []Entry) Part {
 	for _, e := range entries {
 		keys[e.Key.Own()] = struct{}{}
 	}
-	return Part{Reap: l.Reap, Root: tree.Root(), Records: tree.Count(), Items: uint64(len(entries) - len(keys))}
+	return Part{Reap: l.Reap, Root: tree.Root(), Records: tree.Count(), Items: uint64(len(entries) - len(keys)), Gap: l.Gap()}
 }

@@ -352,7 +352,7 @@ func (b *creation) finishSpan(i int, s backup.Span, summaries []backup.Summary, 
 	b.Spans[i], b.New = s, b.New+written
 	for _, l := range summaries {
 		if entries == nil {
-			b.Parts[l.Partition].Reap = l.Reap
+			b.Parts[l.Partition].Reap, b.Parts[l.Partition].Gap = l.Reap, l.Gap()
 		} else {
 			b.Parts[l.Partition] = backup.PartOf(l, entries[l.Partition])
 		}

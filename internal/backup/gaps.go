@@ -1,0 +1,46 @@
+package backup
+
+// Gap says why a backup may lack data of a partition. It is empty if the partition is complete.
+type Gap string
+
+// The values of [Gap].
+const (
+	// GapLost means that all replicas had lost their disks, and that no operator had acknowledged the loss.
+	GapLost Gap = "lost"
+	// GapUnread means that too few replicas were read to find every write that a majority had stored.
+	GapUnread Gap = "unread"
+	// GapInconsistent means that the backup may hold only part of an atomic change.
+	GapInconsistent Gap = "inconsistent"
+)
+
+// Gap returns the most serious reason why the summarized copy may lack data.
+func (l *Summary) Gap() Gap {
+	switch {
+	case l.Lost:
+		return GapLost
+	case l.NoQuorum:
+		return GapUnread
+	case l.Unsettled:
+		return GapInconsistent
+	}
+	return ""
+}
+
+// SetGap is the inverse of [Summary.Gap], for a source that reads another backup.
+func (l *Summary) SetGap(g Gap) {
+	l.Lost, l.NoQuorum, l.Unsettled = g == GapLost, g == GapUnread, g == GapInconsistent
+}
+
+// Gaps lists the incomplete partitions of a backup by reason, in ascending order.
+type Gaps map[Gap][]int
+
+// Gaps returns the partitions in which the backup may lack data.
+func (m *Manifest) Gaps() Gaps {
+	gaps := make(Gaps)
+	for p, part := range m.Parts {
+		if part.Gap != "" {
+			gaps[part.Gap] = append(gaps[part.Gap], p)
+		}
+	}
+	return gaps
+}
