@@ -84,14 +84,19 @@ func (e *badgerEngine) stopAfterLoss(cause error) {
 
 // A logIdentity describes the write-ahead log that receives commits.
 type logIdentity struct {
-	number int
-	info   fs.FileInfo
+	number   int
+	info     fs.FileInfo
+	version  atomic.Uint64 // of the last complete commit in this log, or 0
+	verifier logVerifier   // guarded by presenceChecker.mu
 }
 
 // checkNewestLog ignores older logs, because badger is already writing their contents from memory to tables.
 func (e *badgerEngine) checkNewestLog() error {
 	log := e.wal.identity.Load()
 	_, err := datadir.StatRequired(e.wal.logPath(log.number), log.info.Size(), log.info)
+	if err == nil {
+		err = log.verifier.verifyFile(e.wal.logPath(log.number), log.info.Size(), log.version.Load())
+	}
 	if err == nil {
 		return nil
 	}

@@ -71,6 +71,36 @@ func replaceWithCopy(path string) error {
 	return cmp.Or(renameAway(path), os.CopyFS(path, os.DirFS(path+".old")))
 }
 
+func overwriteStart(path string, text []byte) error {
+	f, err := os.OpenFile(path, os.O_WRONLY, 0)
+	if err != nil {
+		return err
+	}
+	_, err = f.Write(text)
+	return errors.Join(err, f.Close())
+}
+
+func TestLogOverwrittenByEarlierCopy(t *testing.T) {
+	for _, wasChecked := range []bool{false, true} { // whether a check has seen the commit that the copy lacks
+		d, e := openWithAllFiles(t)
+		path := d.findFile(t, "engine/*.mem")
+		earlier, err := os.ReadFile(path)
+		mustSucceed(t, err)
+		earlier[logHeaderLen+8] ^= 1 // a current copy loses nothing, even with a flipped bit
+		mustSucceed(t, overwriteStart(path, earlier), e.Commit(new(engine.Batch), true), e.CheckPresence(), commitBlobAndKey(e))
+		if wasChecked {
+			mustSucceed(t, e.CheckPresence())
+		}
+		mustSucceed(t, overwriteStart(path, earlier), commitBlobAndKey(e))
+		if err := e.CheckPresence(); !errors.Is(err, engine.ErrFileLost) || commitBlobAndKey(e) == nil || d.live.Close() == nil {
+			t.Fatalf("the engine continues after the check has returned %v", err)
+		}
+		checkRestartKnowsLoss(t, d)
+		<-e.compactors.done
+		_ = e.db.Close()
+	}
+}
+
 func TestLostFilesStopWrites(t *testing.T) {
 	files := []string{"engine/*.mem", "engine/*.sst", "engine/MANIFEST", "engine/blobs/*.blob"}
 	for _, c := range []struct {
@@ -81,6 +111,7 @@ func TestLostFilesStopWrites(t *testing.T) {
 		{"remove", os.RemoveAll, append([]string{"", "STARLING", "engine/blobs"}, files...)},
 		{"truncate", truncateByHalf, append([]string{"STARLING"}, files...)},
 		{"replace", replaceWithCopy, append([]string{""}, files...)},
+		{"overwrite", func(path string) error { return overwriteStart(path, make([]byte, 64)) }, []string{"engine/*.mem"}},
 		{"rename", renameAway, []string{"", "engine"}},
 	} {
 		for _, pattern := range c.patterns {

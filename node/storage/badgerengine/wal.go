@@ -136,7 +136,7 @@ func (l *walSyncer) prepareNewest() error {
 	fileio.SetReadAhead(l.dir, false, func(name string) bool { return strings.HasSuffix(name, logSuffix) })
 	info, err := l.newest.Stat()
 	if err == nil {
-		l.identity.Store(&logIdentity{l.number, info})
+		l.identity.Store(&logIdentity{number: l.number, info: info})
 	}
 	return err
 }

@@ -38,8 +38,8 @@ var (
 
 // Dir is an open data directory, locked against other processes. It is safe for concurrent use.
 type Dir struct {
-	path string
-	lock *os.File
+	path  string
+	locks []*os.File
 
 	updating sync.Mutex // held while the marker file is rewritten
 
@@ -119,16 +119,16 @@ func openDir(path, name string, random func() uint64) (*Dir, error) {
 	if err := os.MkdirAll(path, 0o700); err != nil {
 		return nil, err
 	}
-	lock, err := lockDir(path)
+	locks, err := lockDir(path)
 	if err != nil {
 		return nil, err
 	}
-	d := &Dir{path: path, lock: lock}
+	d := &Dir{path: path, locks: locks}
 	if err = d.loadIdentity(name, random); err == nil {
 		err = syncMarker(path)
 	}
 	if err != nil {
-		return nil, errors.Join(err, lock.Close())
+		return nil, errors.Join(err, d.Close())
 	}
 	return d, nil
 }
@@ -204,9 +204,9 @@ func randomNodeID(random func() uint64) (id kv.NodeID) {
 	return id
 }
 
-// lockDir locks a directory and returns the open lock file. The kernel releases the lock when the process
+// lockDir locks a directory and returns the open files that hold the locks. The kernel releases them when the process
 // exits, even after kill -9. The pid in the file serves only to inform operators.
-func lockDir(path string) (*os.File, error) {
+func lockDir(path string) ([]*os.File, error) {
 	name := filepath.Join(path, lockName)
 	f, err := os.OpenFile(name, os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
@@ -218,13 +218,28 @@ func lockDir(path string) (*os.File, error) {
 		err = fmt.Errorf("%w: %s is locked by process %s: stop it, or choose another directory",
 			ErrInUse, path, strings.TrimSpace(string(holder)))
 	}
+	var folder *os.File
 	if err == nil {
-		err = writePID(f)
+		folder, err = lockFolder(path)
 	}
 	if err != nil {
 		return nil, errors.Join(err, f.Close())
 	}
-	return f, nil
+	if err := writePID(f); err != nil {
+		return nil, errors.Join(err, folder.Close(), f.Close())
+	}
+	return []*os.File{folder, f}, nil
+}
+
+// lockFolder locks the directory itself, because an operator may take the lock file for stale and delete it. A file system
+// that cannot lock directories is left with only the lock file.
+func lockFolder(path string) (*os.File, error) {
+	f, err := os.Open(path)
+	if err == nil && errors.Is(tryLock(f), ErrInUse) {
+		err = fmt.Errorf("%w: %s is locked by another process: stop it, or choose another directory", ErrInUse, path)
+		return nil, errors.Join(err, f.Close())
+	}
+	return f, err
 }
 
 func writePID(f *os.File) error {
@@ -369,8 +384,11 @@ func (d *Dir) Free() (uint64, error) {
 
 // Close unlocks the directory. It may be called more than once.
 func (d *Dir) Close() error {
-	if err := d.lock.Close(); err != nil && !errors.Is(err, os.ErrClosed) {
-		return fmt.Errorf("data directory: %w", err)
+	var errs []error
+	for _, lock := range d.locks {
+		if err := lock.Close(); err != nil && !errors.Is(err, os.ErrClosed) {
+			errs = append(errs, fmt.Errorf("data directory: %w", err))
+		}
 	}
-	return nil
+	return errors.Join(errs...)
 }

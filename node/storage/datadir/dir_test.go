@@ -327,3 +327,15 @@ func TestDirRenew(t *testing.T) {
 		t.Errorf("identity %+v, want %+v", d.Identity(), want)
 	}
 }
+
+func TestDirStaysLockedWithoutLockFile(t *testing.T) {
+	path := t.TempDir()
+	d := mustOpenDir(t, path, fixed(1))
+	if err := os.Remove(filepath.Join(path, "LOCK")); err != nil {
+		t.Fatal(err)
+	}
+	_, err := datadir.Open(path, "anna", fixed(1))
+	wantRefusal(t, err, datadir.ErrInUse, "stop it")
+	mustClose(t, d)
+	mustOpenDir(t, path, fixed(1))
+}

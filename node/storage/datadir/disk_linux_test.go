@@ -21,3 +21,11 @@ func TestBlockSize(t *testing.T) {
 		}
 	}
 }
+
+func TestIsInMemory(t *testing.T) {
+	for path, want := range map[string]bool{"/dev/shm": true, "/proc": false} {
+		if got := IsInMemory(path); got != want {
+			t.Errorf("%s: got %v", path, got)
+		}
+	}
+}

@@ -24,3 +24,6 @@ func tryLock(*os.File) error { return errNeedsUnix }
 
 // IsOwnedBy reports false, because this system has no numeric user IDs.
 func IsOwnedBy(string, int) bool { return false }
+
+// IsInMemory reports false, because the type of a file system is examined only on Linux.
+func IsInMemory(string) bool { return false }
