@@ -59,12 +59,14 @@ type exchange struct {
 	// catchUp is set if this node must fetch everything that the peer has in the partitions, for example
 	// after data loss. It then pulls every differing record without waiting for writes in flight, and sends
 	// none to the peer.
-	catchUp   bool
-	recent    bool   // the catch-up is one of [Exchanger.MergeRecent]
-	manual    bool   // an operator started the exchange
-	rootsOnly bool   // compare only the Merkle roots, and repair nothing
-	bucket    string // repair only keys of this bucket; empty means all buckets
-	window    Window
+	catchUp     bool
+	recent      bool   // the catch-up is one of [Exchanger.MergeRecent]
+	forBackup   bool   // the catch-up is one of [Exchanger.MergeFromAll]
+	isFarBehind bool   // this node lacks more than the writes in flight; changed only while no pull runs
+	manual      bool   // an operator started the exchange
+	rootsOnly   bool   // compare only the Merkle roots, and repair nothing
+	bucket      string // repair only keys of this bucket; empty means all buckets
+	window      Window
 
 	hintDeadline   time.Time    // the exchange waits for hinted handoff to finish only until this time
 	differed       []uint16     // partitions whose Merkle roots differed from the peer's, in ascending order
@@ -227,6 +229,7 @@ func (e *exchange) requestRoots(ctx context.Context) (CompareReply, error) {
 // fetches in bulk without comparing keys.
 func (e *exchange) repairPartitions(ctx context.Context, list []*treeDiff) error {
 	defer e.pulls.awaitAll() // an error can leave pulls in flight
+	e.isFarBehind = countSurplus(list) > maxInFlight
 	var partly []*treeDiff
 	for _, c := range list {
 		if c.local.Count() > 0 {
@@ -249,6 +252,7 @@ func (e *exchange) repairPartitions(ctx context.Context, list []*treeDiff) error
 		if err != nil {
 			return err
 		}
+		e.isFarBehind = e.isFarBehind || len(diffs) > maxInFlight
 		if err := e.repairLeaves(ctx, diffs); err != nil {
 			return err
 		}
@@ -289,7 +293,7 @@ func (e *exchange) diffLeaves(ctx context.Context, list []*treeDiff) ([]leafDiff
 		if e.recent && len(differing) > 0 {
 			differing = e.dropArrived(*c, children, differing)
 		}
-		diffs = append(diffs, differing...)
+		diffs = append(diffs, e.dropCovered(c, children, differing)...)
 		children = children[len(c.inner):]
 	}
 	return diffs, nil
@@ -327,7 +331,7 @@ func (e *exchange) repairLeaves(ctx context.Context, diffs []leafDiff) error {
 // adds to e.listed the key ranges that must be compared key by key instead. That is necessary if only one bucket is
 // being repaired, or if the bulk transfer fails because the peer cannot read a record.
 func (e *exchange) streamLeaves(ctx context.Context, diffs []leafDiff) error {
-	if e.bucket != "" || e.recent { // recent writes are spread thinly, and a bulk transfer takes a call for each partition
+	if e.bucket != "" || e.lacksOnlyRecent() { // recent writes are spread thinly, and a bulk transfer takes a call for each partition
 		e.listLeaves(diffs)
 		return ctx.Err()
 	}

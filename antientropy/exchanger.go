@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/internal/repairlog"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -53,6 +54,9 @@ type Config struct {
 	Suspended func() bool
 	// CanSplit reports whether all members understand a [SplitRequest]. It must not block. If it is nil, they do.
 	CanSplit func() bool
+	// FindCovered reports in which leaves a replica with the given hashes is known to have nothing that this node lacks. The hashes
+	// cover the records whose replication factor is at least minN. Only [Exchanger.MergeFromAll] uses it. It may be nil.
+	FindCovered func(partition uint16, minN uint8, hashes map[uint8]merkle.Node) [merkle.Leaves]bool
 	// SchedulerLag returns how late timers fire on this node, which shows how busy its CPUs are. It returns 0
 	// if the node has no clients, and must not block. If it is nil, the lag is taken to be 0.
 	SchedulerLag func() time.Duration
@@ -310,7 +314,7 @@ func (x *Exchanger) runStripe(ctx context.Context, o outcome, size, first, strid
 	for next := size; len(left) > 0; {
 		e := &exchange{
 			Exchanger: x, peer: o.peer, ownership: o.ownership, shares: left[:min(next, len(left))],
-			catchUp: o.catchUp, rootsOnly: o.catchUp && !o.knownToDiffer, window: o.window,
+			catchUp: o.catchUp, rootsOnly: o.catchUp && !o.knownToDiffer, window: o.window, forBackup: o.forBackup,
 		}
 		// Tell the throttle how busy both nodes are before copying a batch. Several goroutines run runStripe,
 		// but only the first asks the peer: simultaneous identical requests would make simulations

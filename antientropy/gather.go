@@ -19,6 +19,8 @@ const (
 	mergeAttempts = 3
 	// mergeTimeout limits how long mergeFromPeer retries a failing replica.
 	mergeTimeout = 30 * time.Second
+	// maxInFlight is the most missing records or differing leaves that a backup's merge attributes to writes in flight.
+	maxInFlight = 2048
 )
 
 // MergeFromAll merges the given partitions from all other replicas, and from all fallback nodes that hold
@@ -79,6 +81,31 @@ func (e *exchange) dropArrived(c treeDiff, children []merkle.Summary, diffs []le
 	return slices.DeleteFunc(diffs, func(d leafDiff) bool { return !differs[d.leaf] })
 }
 
+// dropCovered removes from a backup's diffs the leaves in which the peer is merely behind. A busy leaf differs at almost any moment,
+// so every snapshot would otherwise read it on both nodes.
+func (e *exchange) dropCovered(c *treeDiff, children []merkle.Summary, diffs []leafDiff) []leafDiff {
+	if !e.forBackup || e.FindCovered == nil || len(diffs) == 0 {
+		return diffs
+	}
+	hashes := make(map[uint8]merkle.Node, len(diffs))
+	for _, d := range diffs {
+		hashes[d.leaf] = children[slices.Index(c.inner, d.leaf/merkle.Fanout)][d.leaf%merkle.Fanout]
+	}
+	covered := e.FindCovered(c.partition, c.minN, hashes)
+	return slices.DeleteFunc(diffs, func(d leafDiff) bool { return covered[d.leaf] })
+}
+
+// lacksOnlyRecent reports whether a catch-up has so little to copy that it needs neither the throttle nor bulk transfers.
+func (e *exchange) lacksOnlyRecent() bool { return e.recent || (e.forBackup && !e.isFarBehind) }
+
+// countSurplus returns how many of the peer's records this node lacks at least.
+func countSurplus(list []*treeDiff) (records uint64) {
+	for _, c := range list {
+		records += c.count - min(c.count, c.local.Count())
+	}
+	return records
+}
+
 // runParallel calls fn(0) to fn(n-1) concurrently and waits for all calls to return.
 func runParallel(n int, fn func(i int)) {
 	var running sync.WaitGroup
@@ -98,7 +125,7 @@ func (x *Exchanger) mergeFromPeer(ctx context.Context, peer kv.NodeID, partition
 		if len(shares) == 0 || !x.Peers.Connected(peer) {
 			return partitionsOf(shares)
 		}
-		o := newOutcome(task{peer: peer, ownership: ownership, shares: shares, catchUp: true, knownToDiffer: true, window: AllBits})
+		o := newOutcome(task{peer: peer, ownership: ownership, shares: shares, catchUp: true, knownToDiffer: true, forBackup: true, window: AllBits})
 		err := x.runStripe(ctx, o, compareBatch, 0, 1)
 		if partitions = o.partitionsWith(resultSkipped, resultUnfinished); len(partitions) == 0 {
 			return nil

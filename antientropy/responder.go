@@ -16,7 +16,7 @@ import (
 // maxExtraBytes limits the total size of the entries in one [KeysReply].
 const maxExtraBytes = 4 << 20
 
-// ResponderConfig configures a [Responder]. All fields are required and must be safe for concurrent use.
+// ResponderConfig configures a [Responder]. All fields except OnBackup are required, and all must be safe for concurrent use.
 type ResponderConfig struct {
 	Self     kv.NodeID
 	View     func() ring.View
@@ -33,6 +33,9 @@ type ResponderConfig struct {
 	ScheduleCheck func(partition uint16, leaf uint8)
 	// IsSuspect reports whether a Merkle leaf may be missing records.
 	IsSuspect func(partition uint16, leaf uint8) bool
+	// OnBackup is called whenever another member begins [Exchanger.MergeFromAll], so that this node can prepare to take over the
+	// backup. It must not block.
+	OnBackup func()
 }
 
 // Responder serves the anti-entropy requests of other nodes. It changes no data, waits only for the local
@@ -243,6 +246,9 @@ var errPageFull = errors.New("the page is full")
 
 // ListFallback returns one page of the records that this node stores as a fallback for other replicas.
 func (r *Responder) ListFallback(_ kv.NodeID, req FallbackRequest) (FallbackReply, error) {
+	if r.OnBackup != nil { // only MergeFromAll sends this request, and it sends it to all members
+		r.OnBackup()
+	}
 	return listFallback(r.Fallback, req)
 }
 

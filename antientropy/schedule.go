@@ -429,6 +429,7 @@ type task struct {
 	shares        []sharedPartition
 	catchUp       bool           // only pull records from the peer, and send it none; see exchange.catchUp
 	knownToDiffer bool           // the Merkle roots of all the task's partitions are known to differ from the peer's
+	forBackup     bool           // the task is part of [Exchanger.MergeFromAll]
 	isRecheck     bool           // the task verifies an earlier repair
 	window        Window         // which bits of the Merkle hashes to compare
 	suspects      []*suspectLeaf // Merkle leaves that have lost records, which this task repairs from the peer

@@ -271,7 +271,7 @@ func (e *exchange) yieldToClients(ctx context.Context) error {
 	return ctx.Err()
 }
 
-func (e *exchange) isThrottled() bool { return e.catchUp && !e.recent }
+func (e *exchange) isThrottled() bool { return e.catchUp && !e.lacksOnlyRecent() }
 
 // runThrottled calls work. If the node is catching up on missing data, it first waits until the throttle
 // allows another batch.

@@ -151,6 +151,7 @@ func (c *apiChecker) sendAdminRequests() {
 	partition := "?partition=" + c.findOwnPartition()
 	c.send(200, "GET /backup/look"+partition+"&snapshot=true", "")
 	c.send(200, "GET /backup/records"+partition, "")
+	c.send(200, "PUT /backup/changes", "\x00")
 	c.send(200, "POST /backup/release"+partition, "")
 	c.send(200, "PUT /backup/records", `{"over": true}`)
 	c.send(200, "PUT /node/n2/backup/records", `{"over": true}`)

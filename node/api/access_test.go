@@ -124,7 +124,7 @@ var requiredRoles = map[string][2]string{
 	"/quarantine": {"admin", ""}, "/quarantine/restore/": {"", "admin/"}, "/quarantine/discard/": {"", "admin/"},
 	"/repairs": {"any", ""}, "/repair": {"", "admin"}, "/change": {"admin", "admin"}, "/node/": {"any", "admin"},
 	"/debug/pprof/": {"admin", ""}, "/secrets": {"admin", ""}, "/backup/look": {"admin", ""}, "/backup/records": {"admin", "admin"},
-	"/backup/made": {"", "admin"}, "/backup/release": {"", "admin"},
+	"/backup/made": {"", "admin"}, "/backup/release": {"", "admin"}, "/backup/changes": {"", "admin"},
 	"/copy/": {"", "write/"}, "/drop/": {"", "write/"}, "/compact": {"admin", "admin"}, "/watch/": {"read/", ""},
 	"/traces/": {"any", ""}, "/export/": {"read/", ""}, "/import/": {"", "write/"},
 	"/nodes": {"any", ""}, "/history": {"metrics", ""}, "/siblings": {"any", ""}, "/dev": {"admin", ""}, "/dev/": {"", "admin"},

@@ -460,6 +460,14 @@ func (*fakeBackups) Summarize(context.Context, []uint16) ([]backup.Summary, erro
 
 func (*fakeBackups) Snapshot(context.Context, []uint16) ([]backup.Summary, error) { return nil, nil }
 
+func (*fakeBackups) SnapshotOrRedirect(context.Context, []uint16) ([]backup.Summary, error) {
+	return nil, nil
+}
+
+func (*fakeBackups) ReadChanges(context.Context, []backup.ChangeWant) (backup.ChangePage, error) {
+	return backup.ChangePage{}, nil
+}
+
 func (*fakeBackups) Release(uint64) {}
 
 func (*fakeBackups) Deletes() map[string]uint64 { return nil }

@@ -21,7 +21,7 @@ var methods = []string{"GET", "HEAD", "PUT", "DELETE", "POST", "PATCH", "OPTIONS
 var adminOnly = []string{
 	"/metrics", "/replica", "/replica/", "/explain/", "/quarantine", "/quarantine/restore/", "/quarantine/discard/",
 	"/repairs", "/repair", "/change", "/node/", "/debug/pprof/", "/backup/look", "/backup/records", "/backup/made", "/secrets", "/copy/",
-	"/backup/release", "/drop/", "/compact", "/slowlog", "/slowlog/reset", "/slowlog/threshold", "/hotkeys", "/log-level",
+	"/backup/changes", "/backup/release", "/drop/", "/compact", "/slowlog", "/slowlog/reset", "/slowlog/threshold", "/hotkeys", "/log-level",
 	"/nodes", "/history", "/siblings", "/dev", "/dev/", "/", "/console/", "/whatif", "/whatif/", "/samples", "/usage",
 	"/acknowledge-loss", "/confirm-start", "/repair-log", "/dev/heal", "/dev/slow/",
 }
@@ -127,6 +127,8 @@ func validBody(path, method string) string {
 	switch {
 	case method == "PUT" && (path == "/backup/records" || path == "/node/"):
 		return "{}"
+	case method == "PUT" && path == "/backup/changes":
+		return "\x00"
 	case method == "PUT" && path == "/log-level":
 		return `{"level": "debug"}`
 	case method == "PUT" && path == "/slowlog/threshold":

@@ -109,7 +109,7 @@ func (b *Service) Read(ctx context.Context, want backup.Want, fn func(record []b
 				return err
 			}
 			sent = backup.AppendSent(sent[:0], key, digest, record)
-			if err := work.pauseIfDue(ctx); err != nil {
+			if err := work.pauseIfDue(ctx, len(sent)); err != nil {
 				return err
 			}
 			defer work.resumeWork()
@@ -212,6 +212,10 @@ const (
 	// high because the working time understates the load: the backup's receiver takes several times as long
 	// for a record as this node takes to read it.
 	maxPauseFactor = 32
+	// maxRecordWork and maxByteWork limit the working time that is counted for a record. On a saturated machine, most of the measured
+	// time is spent waiting for a processor, and pausing for a multiple of that would stall the backup. With these limits, a node
+	// pauses for at most a second per 20,000 records, plus a second per 30 MB.
+	maxRecordWork, maxByteWork = 1500 * time.Nanosecond, time.Nanosecond
 	// maxPause limits the pause after a long stretch of work, because the backup command considers a node
 	// dead if it is silent for minutes.
 	maxPause       = 10 * time.Second
@@ -261,17 +265,20 @@ type pacedStream struct {
 	lag    func() time.Duration
 	began  time.Time
 	worked time.Duration
+	// maxWork is the most working time that counts for the records since the last pause.
+	maxWork time.Duration
 }
 
 // pauseIfDue adds the time since resumeWork to the stream's working time. It sleeps if the stream has worked
 // for at least workQuantum since its last pause.
-func (s *pacedStream) pauseIfDue(ctx context.Context) error {
+func (s *pacedStream) pauseIfDue(ctx context.Context, recordBytes int) error {
 	now := time.Now()
+	s.maxWork += maxRecordWork + time.Duration(recordBytes)*maxByteWork
 	if s.worked += now.Sub(s.began); s.worked < workQuantum {
 		return ctx.Err()
 	}
-	pause := s.pacer.nextPause(now, s.worked, s.lag())
-	s.worked = 0
+	pause := s.pacer.nextPause(now, min(s.worked, s.maxWork), s.lag())
+	s.worked, s.maxWork = 0, 0
 	return deadline.Sleep(ctx, pause)
 }
 

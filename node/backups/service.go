@@ -1,5 +1,5 @@
 // Package backups is a node's side of backup and restore. It reads the node's records for the backup command
-// (backup.go, snapshots.go), merges the records of a backup (restore.go), and writes deleted data again (undelete.go).
+// (backup.go, snapshots.go, changes.go), merges the records of a backup (restore.go), and writes deleted data again (undelete.go).
 // Package internal/backup defines the format.
 //
 // Invariants:
@@ -46,6 +46,8 @@ type Config struct {
 	NodeName func(kv.NodeID) string
 	// RequireItems returns an error if the node cannot store collection items yet.
 	RequireItems func(context.Context) error
+	// PreferredHome returns the replica that is tried first as a partition's home, or 0 if the partition prefers no zone.
+	PreferredHome func(partition uint16) kv.NodeID
 	// SuspendHomeZones moves the homes of partitions from a preferred zone to their first reachable replicas for a while.
 	SuspendHomeZones func(ctx context.Context, partitions []uint16)
 	// SchedulerLag returns how late timers fire, or 0 if the node has no clients.

@@ -33,8 +33,8 @@ import (
 // break the second condition. If a snapshot is inconsistent, the backup command discards it and retries until
 // the fault is over.
 //
-// A bucket's home zone can make another replica the leader. The backup cannot read from that one, which lacks the
-// records that were written with a lower n. So if a snapshot is inconsistent, the leadership briefly moves here.
+// A bucket's home zone can make another replica the leader. That one lacks any records that were written with a lower n. If there
+// are none, the first replica redirects the backup to it. Otherwise, if a snapshot is inconsistent, the leadership briefly moves here.
 
 const (
 	// snapshotAttempts is the number of times that a backup tries to take a consistent snapshot. If none is
@@ -60,12 +60,23 @@ var (
 // Snapshot takes snapshots of the partitions for a backup, and retries those that are not consistent. It
 // returns the Merkle tree and the snapshot id of each partition.
 func (b *Service) Snapshot(ctx context.Context, partitions []uint16) ([]backup.Summary, error) {
+	return b.takeSettledSnapshots(ctx, partitions, false)
+}
+
+// SnapshotOrRedirect is like [Service.Snapshot], but sets [backup.Summary.Home] for the partitions that the caller should read at
+// their home in a preferred zone. Repeated backups then leave that home in place.
+func (b *Service) SnapshotOrRedirect(ctx context.Context, partitions []uint16) ([]backup.Summary, error) {
+	return b.takeSettledSnapshots(ctx, partitions, true)
+}
+
+func (b *Service) takeSettledSnapshots(ctx context.Context, partitions []uint16, mayRedirect bool) ([]backup.Summary, error) {
+	b.cfg.Store.KeepRecentChanges()
 	settled := make(map[uint16]backup.Summary)
 	for attempt, unsettled := 1, partitions; len(unsettled) > 0; attempt++ {
 		if attempt > 1 {
 			b.cfg.SuspendHomeZones(ctx, unsettled)
 		}
-		snapshot, looks, err := b.takeSnapshot(ctx, unsettled)
+		snapshot, looks, err := b.takeSnapshot(ctx, unsettled, mayRedirect)
 		var id uint64
 		if err == nil {
 			id, err = b.snapshots.add(snapshot)
@@ -78,7 +89,7 @@ func (b *Service) Snapshot(ctx context.Context, partitions []uint16) ([]backup.S
 		}
 		unsettled = nil
 		for _, l := range looks {
-			if l.Snapshot = id; l.Unsettled && !l.NoQuorum && attempt < snapshotAttempts {
+			if l.Snapshot = id; isWorthRetrying(&l) && attempt < snapshotAttempts {
 				unsettled = append(unsettled, uint16(l.Partition))
 			} else {
 				settled[uint16(l.Partition)] = l
@@ -95,12 +106,33 @@ func (b *Service) Snapshot(ctx context.Context, partitions []uint16) ([]backup.S
 	return out, nil
 }
 
+func isWorthRetrying(s *backup.Summary) bool { return s.Unsettled && !s.NoQuorum && s.Home == "" }
+
+// findRedirect returns the name of a partition's preferred home, if that is another replica and can serve the backup. This node must
+// have just merged the partition from all nodes except the missed ones, so that it knows of all records with a low n.
+//
+// It redirects even if the partition is idle. Replicas apply writes in different orders, so a backup that alternated between them
+// would often have to read whole leaves.
+func (b *Service) findRedirect(partition uint16, missed []string) string {
+	home := b.cfg.PreferredHome(partition)
+	if home == 0 || home == b.cfg.Self || slices.Contains(missed, b.cfg.NodeName(home)) {
+		return ""
+	}
+	for _, layout := range b.cfg.View().Active() {
+		rank := slices.Index(layout.Owners(ring.Partition(partition)), home)
+		if rank < 0 || b.cfg.Store.CountBelow(partition, uint8(rank+1)) > 0 {
+			return ""
+		}
+	}
+	return b.cfg.NodeName(home)
+}
+
 // Release frees a snapshot that a backup has finished reading.
 func (b *Service) Release(snapshot uint64) { b.snapshots.release(snapshot) }
 
 // takeSnapshot brings partitions up to date from their other replicas, and takes a snapshot of the store. It
 // sets Unsettled for the partitions in which the snapshot may hold only part of an atomic change.
-func (b *Service) takeSnapshot(ctx context.Context, partitions []uint16) (*storage.Snapshot, []backup.Summary, error) {
+func (b *Service) takeSnapshot(ctx context.Context, partitions []uint16, mayRedirect bool) (*storage.Snapshot, []backup.Summary, error) {
 	epochs := make([]uint64, len(partitions))
 	for i, p := range partitions {
 		epochs[i] = b.cfg.Coordinator.ActiveEpoch(p)
@@ -128,7 +160,12 @@ func (b *Service) takeSnapshot(ctx context.Context, partitions []uint16) (*stora
 		if b.cfg.Replica.HomeEpoch(p) == 0 { // only linearizable writes span several keys, and epoch 0 means that the partition never had one
 			continue
 		}
-		if looks[i].Unsettled, err = changedByOtherHome(ctx, before, after, p, oldTrees[i].Diff(&trees[i]), epochs[i]); err != nil {
+		if home := b.findRedirect(p, looks[i].Unreachable); mayRedirect && home != "" {
+			looks[i].Unsettled, looks[i].Home = true, home
+			continue
+		}
+		changed := backup.NewChangeWant(&oldTrees[i], &looks[i])
+		if looks[i].Unsettled, err = changedByOtherHome(ctx, before, after, changed, epochs[i]); err != nil {
 			after.Release()
 			return nil, nil, err
 		}
@@ -177,10 +214,8 @@ func (b *Service) mergedQuorum(partition uint16, replicaCounts []int, missed []s
 // changedByOtherHome reports whether another node, as the leader of linearizable keys, changed a record in
 // the given Merkle tree leaves between two snapshots. Each such record carries the term number of the leader
 // that wrote it. Any number other than epoch means another leader.
-func changedByOtherHome(
-	ctx context.Context, before, after *storage.Snapshot, partition uint16, leaves []uint8, epoch uint64,
-) (bool, error) {
-	errChanged := errors.New("changed")
+func changedByOtherHome(ctx context.Context, before, after *storage.Snapshot, changed backup.ChangeWant, epoch uint64) (bool, error) {
+	partition, errChanged := uint16(changed.Partition), errors.New("changed")
 	check := func(key kv.Key, r kv.Record, digest uint64) error {
 		if r.Home == nil || r.HomeNumber() == epoch {
 			return ctx.Err()
@@ -193,26 +228,47 @@ func changedByOtherHome(
 		}
 		return errors.Join(err, ctx.Err())
 	}
-	for first, last := range leafRuns(leaves) {
-		if err := after.ScanLeaves(partition, first, last, kv.Key{}, check); errors.Is(err, errChanged) {
-			return true, nil
-		} else if err != nil {
-			return false, err
+	// Leaves are scanned only if the list of recent changes has overflowed during the merge, or the disk is damaged.
+	unknown, err := after.ScanChanges(partition, changed.Leaves, changed.Diffs, kv.Key{}, check)
+	for first, last := range leafRuns(unknown) {
+		if err == nil {
+			err = after.ScanLeaves(partition, first, last, kv.Key{}, check)
 		}
 	}
-	return false, nil
+	if errors.Is(err, errChanged) {
+		return true, nil
+	}
+	return false, err
 }
 
 // scanSnapshot reads a range of Merkle tree leaves from the snapshot with the id want.Snapshot.
 func (b *Service) scanSnapshot(ctx context.Context, want backup.Want, first, last uint8, visit recordVisitor) error {
-	snapshot, ok := b.snapshots.acquire(want.Snapshot)
-	if !ok {
-		return errNoSnapshot
+	snapshot, err := b.useSnapshot(want.Snapshot)
+	if err != nil {
+		return err
 	}
-	return snapshot.ScanLeaves(uint16(want.Partition), first, last, want.After, func(key kv.Key, r kv.Record, digest uint64) (err error) {
+	partition := uint16(want.Partition)
+	return snapshot.ScanLeaves(partition, first, last, want.After, b.withValues(ctx, snapshot, partition, visit))
+}
+
+// useSnapshot returns an open snapshot. It keeps both the snapshot and the list of later changes from expiring.
+func (b *Service) useSnapshot(id uint64) (*storage.Snapshot, error) {
+	snapshot, ok := b.snapshots.acquire(id)
+	if !ok {
+		return nil, errNoSnapshot
+	}
+	b.cfg.Store.KeepRecentChanges()
+	return snapshot, nil
+}
+
+// withValues returns a function that reads the values of a snapshot's record, and passes them to visit.
+func (b *Service) withValues(
+	ctx context.Context, snapshot *storage.Snapshot, partition uint16, visit recordVisitor,
+) func(kv.Key, kv.Record, uint64) error {
+	return func(key kv.Key, r kv.Record, digest uint64) (err error) {
 		values := make([][]byte, len(r.Live))
 		for i := 0; i < len(values) && err == nil; i++ {
-			values[i], err = snapshot.Value(kv.Slot{Partition: uint16(want.Partition), Key: key}, r.Live[i])
+			values[i], err = snapshot.Value(kv.Slot{Partition: partition, Key: key}, r.Live[i])
 		}
 		if err != nil { // the local disk has lost a value, but another replica may have it
 			if values, err = b.readValues(ctx, key, r); err != nil {
@@ -220,7 +276,7 @@ func (b *Service) scanSnapshot(ctx context.Context, want backup.Want, first, las
 			}
 		}
 		return visit(key, r, digest, values)
-	})
+	}
 }
 
 // snapshotTable holds the snapshots that backups are reading, by id. The zero value is empty, and safe for

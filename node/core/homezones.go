@@ -9,6 +9,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
@@ -38,6 +39,19 @@ func (c *Core) findHomePreference(p ring.Partition) bucket.HomePreference {
 		return bucket.HomePreference{}
 	}
 	return preferred
+}
+
+// findPreferredHome returns the replica that is tried first as a partition's home, or 0 if the partition prefers no zone.
+func (c *Core) findPreferredHome(partition uint16) kv.NodeID {
+	preferred := c.findHomePreference(ring.Partition(partition))
+	if preferred.Zone == "" {
+		return 0
+	}
+	homes := quorum.Plan{View: c.views.Current(), Partition: ring.Partition(partition), N: preferred.N}.OrderHomes(preferred)
+	if len(homes) == 0 {
+		return 0
+	}
+	return homes[0]
 }
 
 // hashHomePreferences returns a number that changes whenever a result of [Core.findHomePreference] does.
@@ -73,10 +87,13 @@ func (z *homeZones) suspend(partition uint16) {
 	z.suspended.Store(ring.Partition(partition), time.Now().Add(homeZoneSuspension))
 }
 
-// suspendHomeZones makes all live nodes ignore the preferred zones of the partitions for a while.
+// suspendHomeZones makes all live nodes ignore the preferred zones of the partitions for a while, so that this node becomes their
+// home. It skips the partitions that already prefer this node.
 func (c *Core) suspendHomeZones(ctx context.Context, partitions []uint16) {
 	preferred := c.resolveHomeZones()
-	partitions = slices.DeleteFunc(slices.Clone(partitions), func(p uint16) bool { return preferred[p].Zone == "" })
+	partitions = slices.DeleteFunc(slices.Clone(partitions), func(p uint16) bool {
+		return preferred[p].Zone == "" || c.findPreferredHome(p) == c.id
+	})
 	if len(partitions) == 0 {
 		return
 	}

@@ -94,7 +94,7 @@ func (c *Core) initRepairs() {
 	r.repairLog = repairlog.New(c.id, c.NodeName)
 	r.exchanger = antientropy.New(antientropy.Config{
 		Self: c.id, View: c.pendingLayouts.AntiEntropyView, Node: adapter, Suspects: suspectLeaves{c},
-		Peers: c.client, Mover: c.client, CanSplit: c.canSplitLeaves,
+		Peers: c.client, Mover: c.client, CanSplit: c.canSplitLeaves, FindCovered: c.store.FindCoveredLeaves,
 		StoreBusy: c.IsBusy, Replaying: c.isReplayingHints, SchedulerLag: c.schedulerLag, Now: time.Now, Random: c.world.Random,
 		Log: log.Named("antientropy"), RepairLog: r.repairLog,
 		Interval: o.Exchange, RecheckDelay: o.SecondLook, ScrubPeriod: o.Scrub, Suspended: c.opts.IsAntiEntropyOff,
@@ -103,6 +103,7 @@ func (c *Core) initRepairs() {
 		Self: c.id, View: c.pendingLayouts.AntiEntropyView, Local: adapter, Fallback: adapter, Tracker: adapter,
 		Starts:        func() uint64 { return c.ledger.Start().Number },
 		ScheduleCheck: c.noteIncompleteScan, NeedsMerge: r.exchanger.NeedsMerge, IsSuspect: c.ledger.IsSuspect,
+		OnBackup: c.store.KeepRecentChanges,
 	})
 	r.hintLog = hints.NewLog(hints.LogConfig{
 		Store: c.store, MarkDivergent: r.exchanger.MarkDivergent, Now: c.world.Now, Log: log.Named("hints"),

@@ -209,6 +209,7 @@ func (r *round) rebuildLeaf(partition uint16, leaf uint8) error {
 		r.s.cache.Reset()
 		r.s.live.Reset()
 		r.s.segments.Reset()
+		r.s.recent.forgetAll()
 	}
 	if err := r.reindexLeaves(leafID{partition, leaf}, leafID{partition, leaf}); err != nil || !lost {
 		return err

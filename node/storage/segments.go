@@ -39,7 +39,7 @@ func spanRange(id segment.LeafID, span segment.Span) (from, to []byte) {
 	return append(prefix, span.From...), to
 }
 
-// noteSegmentChange adds a local record that the batch writes to the changes for the segment index.
+// noteSegmentChange adds a local record that the batch writes to the changes for the segment index and the list of recent changes.
 func (r *round) noteSegmentChange(x *stagedSlot) {
 	if x.slot.Target == 0 {
 		r.segmentChanges = append(r.segmentChanges, segment.Change{

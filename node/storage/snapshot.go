@@ -7,6 +7,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/internal/recent"
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
@@ -17,6 +18,8 @@ type Snapshot struct {
 	engine engine.Snapshot
 	// indexErr is set if the key index was incomplete when the snapshot was taken.
 	indexErr error
+	// newest locates each partition's last change before the snapshot, in the list of recent changes.
+	newest map[uint16]recent.Offset
 }
 
 // Snapshot returns a snapshot, together with the Merkle trees of the given partitions at the same point in
@@ -28,6 +31,7 @@ func (s *Store) Snapshot(partitions []uint16) (*Snapshot, []merkle.Tree, error) 
 		for i, p := range partitions {
 			trees[i] = s.Tree(p, 0)
 		}
+		snapshot.newest = s.recent.findNewest(partitions)
 		snapshot.indexErr = s.index.readyError()
 		snapshot.engine, failed = s.engine.Snapshot()
 		return false, nil
@@ -69,15 +73,21 @@ func (s *Snapshot) ScanLeaves(partition uint16, first, last uint8, after kv.Key,
 // Digest returns the digest of the record in slot, or 0 if there is none.
 func (s *Snapshot) Digest(slot kv.Slot) (uint64, error) {
 	at := keys.SlotAddress(slot)
-	envelope, err := s.engine.Get(at.Bytes())
+	_, digest, err := s.readRecord(at, at.Bytes())
+	return digest, err
+}
+
+// readRecord returns a record and its digest, which are zero if there is none. key must be at.Bytes().
+func (s *Snapshot) readRecord(at keys.Address, key []byte) (kv.Record, uint64, error) {
+	envelope, err := s.engine.Get(key)
 	if errors.Is(err, ErrNotFound) {
-		return 0, nil
+		return kv.Record{}, 0, nil
 	}
 	if err != nil {
-		return 0, s.store.wrapReadError(at, err)
+		return kv.Record{}, 0, s.store.wrapReadError(at, err)
 	}
-	r, err := s.decodeRecord(at, at.Bytes(), envelope)
-	return r.digest(slot.Key), err
+	r, err := s.decodeRecord(at, key, envelope)
+	return r.record, r.digest(at.Slot.Key), err
 }
 
 func (s *Snapshot) decodeRecord(at keys.Address, key, envelope []byte) (r digestedRecord, err error) {

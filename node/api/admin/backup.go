@@ -29,6 +29,10 @@ type Backups interface {
 	// Snapshot is like Summarize, but also pins the current records for later calls of Read. Each result
 	// contains the id of the snapshot.
 	Snapshot(ctx context.Context, partitions []uint16) ([]backup.Summary, error)
+	// SnapshotOrRedirect is like Snapshot, but may name a partition's home as the node to request the snapshot from.
+	SnapshotOrRedirect(ctx context.Context, partitions []uint16) ([]backup.Summary, error)
+	// ReadChanges returns the first page of the records in which snapshots differ from earlier states.
+	ReadChanges(ctx context.Context, wants []backup.ChangeWant) (backup.ChangePage, error)
 	// Release frees the snapshot with the given id in all partitions that it covers. It ignores an unknown
 	// id.
 	Release(snapshot uint64)
@@ -119,6 +123,7 @@ func newRestoreKey(key kv.Key, err error) schema.RestoreKey {
 type wantParams struct {
 	wants    []backup.Want
 	snapshot bool
+	redirect bool
 	after    kv.Key
 }
 
@@ -127,6 +132,7 @@ var knownWantParams = []parse.Param[wantParams]{
 }
 
 var knownTreeParams = append([]parse.Param[wantParams]{
+	{Name: "redirect", Set: func(p *wantParams, v string) (err error) { p.redirect, err = parse.Bool(v); return err }},
 	{Name: "snapshot", Set: func(p *wantParams, v string) (err error) { p.snapshot, err = parse.Bool(v); return err }},
 }, knownWantParams...)
 
@@ -169,7 +175,9 @@ func (s *Service) getBackupTrees(x *httpd.Exchange) error {
 	defer cancel()
 	out := schema.BackupTrees{Node: s.Inspector.Cluster().Node, HashVersion: merkle.HashVersion, Deletes: s.Backups.Deletes()}
 	summarize := s.Backups.Summarize
-	if params.snapshot {
+	if params.snapshot && params.redirect {
+		summarize = s.Backups.SnapshotOrRedirect
+	} else if params.snapshot {
 		summarize = s.Backups.Snapshot
 	}
 	summaries, err := summarize(ctx, partitions)
@@ -180,7 +188,7 @@ func (s *Service) getBackupTrees(x *httpd.Exchange) error {
 		out.Partitions = append(out.Partitions, schema.PartitionTree{
 			Partition: l.Partition, Reap: l.Reap, Tree: merkle.AppendTree(nil, &l.Tree),
 			Unreachable: l.Unreachable, EarlierOwners: append([]string{}, l.Preceding...),
-			Snapshot: l.Snapshot, Unsettled: l.Unsettled, NoQuorum: l.NoQuorum,
+			Snapshot: l.Snapshot, Unsettled: l.Unsettled, NoQuorum: l.NoQuorum, Home: l.Home,
 		})
 	}
 	x.RespondJSON(fasthttp.StatusOK, out)

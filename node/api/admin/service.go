@@ -112,6 +112,7 @@ func (s *Service) adminPortRoutes() []*httpd.Route {
 		httpd.NewRoute("/backup/records", httpd.AdminPort, httpd.ScopeCluster).
 			Get(access.Admin, s.getBackupRecords).
 			Put(access.Admin, s.restoreRecords),
+		httpd.NewRoute("/backup/changes", httpd.AdminPort, httpd.ScopeCluster).Put(access.Admin, s.readBackupChanges),
 		httpd.NewRoute("/backup/made", httpd.AdminPort, httpd.ScopeCluster).Put(access.Admin, s.recordBackup),
 		httpd.NewRoute("/change", httpd.AdminPort, httpd.ScopeCluster).
 			Get(access.Admin, s.planChange).

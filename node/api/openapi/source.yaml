@@ -856,7 +856,10 @@ paths:
       tags: [backup]
       summary: Bring partitions up to date and read their Merkle trees
       role: admin
-      parameters: [partitions, {name: snapshot, schema: *bool, description: Also pins the current records in a snapshot.}]
+      parameters:
+        - partitions
+        - {name: snapshot, schema: *bool, description: Also pins the current records in a snapshot.}
+        - {name: redirect, schema: *bool, description: Lets the node name a home in a preferred zone to take the snapshot instead.}
       responses: {"200": {description: The trees., json: BackupTrees}}
       errors: [504]
 
@@ -882,6 +885,23 @@ paths:
         content: {application/octet-stream: *bytes}
       responses: {"200": {description: The results., json: RestoreResult}}
       errors: [413]
+
+  /backup/changes:
+    x-admin-port: true
+    put:
+      operationId: readBackupChanges
+      tags: [backup]
+      summary: Read one page of the records in which snapshots differ from earlier ones
+      role: admin
+      requestBody:
+        description: The snapshots and the differences of their Merkle leaves, as `starling backup follow` encodes them.
+        required: true
+        content: {application/octet-stream: *bytes}
+      responses:
+        "200":
+          description: The request for the next page, the leaves that must be read whole, and the changed records.
+          content: {application/octet-stream: *bytes}
+      errors: [413, 504]
 
   /backup/release:
     x-admin-port: true

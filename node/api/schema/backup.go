@@ -37,6 +37,8 @@ type PartitionTree struct {
 	Snapshot  uint64 `json:"snapshot,omitempty,string"`
 	Unsettled bool   `json:"unsettled,omitempty"`
 	NoQuorum  bool   `json:"no_quorum,omitempty"`
+	// Home names the replica from which to request the snapshot instead. It is set only if the request has redirect=true.
+	Home string `json:"home,omitempty"`
 }
 
 // RestoreHeader is the first line of the body of PUT /backup/records. It describes the state of the cluster
