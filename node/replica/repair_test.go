@@ -193,9 +193,13 @@ func TestLeavesForAnOwner(t *testing.T) {
 		t.Fatal(owners, err)
 	}
 	for _, id := range r.view.Active()[0].Owners(r.view.Active()[0].Partition(first.Hash())) {
+		before := r.store.Stats().EntriesRead
 		got, _, _, err := r.LeafParcels(r.view.Digest(), id, r.slot(first).Partition, allLeaves(), kv.Key{})
 		if err != nil || (len(got) == 1) != (id == self) {
 			t.Errorf("node %v gets %v, %v", id, got, err)
+		}
+		if read := r.store.Stats().EntriesRead - before; read != uint64(len(got)) {
+			t.Errorf("%d entries were read to send %d records to node %v", read, len(got), id)
 		}
 	}
 }
