@@ -2,6 +2,7 @@ package backups
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -32,4 +33,22 @@ func TestPacer(t *testing.T) {
 	if got := p.nextPause(now, time.Minute, 1); got != maxPause {
 		t.Errorf("pause after a minute of work = %v, want maxPause", got)
 	}
+}
+
+// On a saturated machine, a stream often waits for a processor. Its pauses must not multiply those waits.
+func TestPacedStreamProgressesOnSaturatedMachine(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := pacedStream{pacer: new(pacer), lag: func() time.Duration { return 2 * highLag }}
+		began := time.Now()
+		for range 10_000 {
+			s.resumeWork()
+			time.Sleep(100 * time.Microsecond)
+			if err := s.pauseIfDue(t.Context(), 500); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if paused := time.Since(began) - time.Second; paused < time.Second/2 || paused > time.Second {
+			t.Errorf("the stream paused for %v, want 0.5 to 1 s", paused)
+		}
+	})
 }

@@ -1,0 +1,51 @@
+package main
+
+// restorePointBugs lists bugs in the nodes' part of a continuous backup.
+func restorePointBugs() []plantedBug {
+	const exact, complete = "a pass yields exactly its snapshot", "a restore point has every acknowledged write"
+	const sim, points, search = "./chaos/sim", "TestRestorePoints", "node/storage/internal/recent/search.go"
+	return []plantedBug{
+		{
+			name: "a restore point accepts changes without a matching hash", breaks: exact,
+			pkg: sim, test: points + "UnderFaults", file: search,
+			old: "if rest != 0 {",
+			new: "if rest != 0 && false {",
+		},
+		{
+			name: "a restore point omits removals", breaks: exact,
+			pkg: sim, test: points + "UnderFaults", file: search,
+			old: "return c.Old == c.New",
+			new: "return c.New.Digest == 0",
+		},
+		{
+			name: "a restore point skips a leaf without a matching hash", breaks: complete,
+			pkg: sim, test: points + "FetchMissedWrite", file: search,
+			old: "!isRemoval && tree[leaf].Node() == hashes[leaf]",
+			new: "!isRemoval",
+		},
+		{
+			name: "a restore point skips a leaf despite a removal", breaks: complete,
+			pkg: sim, test: points + "FetchRemovedRecord", file: search,
+			old: "after.Count < before.Count",
+			new: "false",
+		},
+		{
+			name: "a restore point skips a leaf despite damage", breaks: complete,
+			pkg: "./node/storage", test: "TestRecentChangesAfterDamage", file: "node/storage/leaf.go",
+			old: "r.s.recent.forgetAll()",
+			new: "",
+		},
+		{
+			name: "a restore point is read at a home that lacks records", breaks: complete,
+			pkg: sim, test: points + "KeepHomeZone", file: "node/backups/snapshots.go",
+			old: "rank < 0 || b.cfg.Store.CountBelow(partition, uint8(rank+1)) > 0",
+			new: "rank < 0",
+		},
+		{
+			name: "a restore point ignores the listed writes of another home", breaks: "a backup shows each group as it was at one moment",
+			pkg: sim, test: points + "KeepHomeZone", file: "node/backups/snapshots.go",
+			old: "changed.Diffs, kv.Key{}, check)",
+			new: "changed.Diffs, kv.Key{}, func(kv.Key, kv.Record, uint64) error { return nil })",
+		},
+	}
+}
