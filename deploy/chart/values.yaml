@@ -63,6 +63,8 @@ backup:
   caSecretName: ""
   # To encrypt the backups: a Secret that holds a private age key under the key "key".
   keySecretName: ""
+  # Include the hashes of the access tokens, so that applications can keep their tokens in a new cluster.
+  withTokens: false
   # After a new backup has been verified, delete all but this many backups. 0 keeps all of them.
   keep: 0
   # Stop a run after this time, so that it cannot block later runs forever.

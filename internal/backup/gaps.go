@@ -44,3 +44,14 @@ func (m *Manifest) Gaps() Gaps {
 	}
 	return gaps
 }
+
+// IsComplete reports whether the backup is known to have no gaps. Releases before 0.6 recorded only the unreachable nodes.
+func (m *Manifest) IsComplete() bool {
+	return len(m.Gaps()) == 0 && (m.Assessed || len(m.Unreachable) == 0)
+}
+
+// MayLackRecords reports whether a record that is absent from the backup of a partition may never have been deleted.
+func (m *Manifest) MayLackRecords(partition int) bool {
+	gap := m.Parts[partition].Gap
+	return gap == GapLost || gap == GapUnread || (!m.Assessed && len(m.Unreachable) > 1)
+}

@@ -36,6 +36,8 @@ type Entry struct {
 	Key    kv.Key
 	Digest uint64
 	Pack   int // position in Index.Packs
+	// Outline is nil if it is unknown, as in an index from a release before 0.6.
+	Outline *Outline
 }
 
 // Space is the number of partitions of a cluster, a power of two.
@@ -49,6 +51,8 @@ func (s Space) Partition(k kv.Key) int {
 // indexHeader is the first line of an index.
 type indexHeader struct {
 	Packs []Pack `json:"packs"`
+	// Outlines are not part of the lines that they describe, because earlier releases refuse a line with more fields.
+	Outlines []byte `json:"outlines,omitempty"`
 }
 
 // Encode returns the index as text that can be read without Starling. The first line is JSON and lists the
@@ -56,7 +60,7 @@ type indexHeader struct {
 // and key and, for a collection item, its kind and name.
 func (x Index) Encode() ([]byte, error) {
 	var out bytes.Buffer
-	head, err := json.Marshal(indexHeader{x.Packs})
+	head, err := json.Marshal(indexHeader{x.Packs, encodeOutlines(x.Entries)})
 	if err != nil {
 		return nil, err
 	}
@@ -108,7 +112,7 @@ func ReadIndex(text io.Reader, fileSize int) (Index, error) {
 	if err := lines.Err(); err != nil {
 		return x, indexError(err, fileSize)
 	}
-	return x, nil
+	return x, decodeOutlines(head.Outlines, x.Entries)
 }
 
 func indexError(err error, fileSize int) error {

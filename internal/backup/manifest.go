@@ -36,13 +36,15 @@ type Manifest struct {
 	// each bucket had been deleted.
 	Buckets []json.RawMessage `json:"buckets,omitempty"`
 	Deletes map[string]uint64 `json:"deletes,omitempty"`
-	// Keys and Records count the keys and their records. Each item of a collection is a record of its own.
+	// Keys counts the keys that clients saw at Time. Records counts all records, including collection items and tombstones.
 	Keys    uint64 `json:"keys"`
 	Records uint64 `json:"records"`
 	Bytes   uint64 `json:"bytes"` // total size of the backup's files, including those shared with earlier backups
 	New     uint64 `json:"new"`   // size of the files that this backup wrote itself; included in Bytes
 	// Unreachable maps each replica that could not be reached to the number of partitions affected.
 	Unreachable map[string]int `json:"away,omitempty"`
+	// Assessed is false in backups from releases before 0.6, which record no gaps and count deleted keys in Keys.
+	Assessed bool `json:"assessed,omitempty"`
 	// Access is the encoded table of access tokens, if it was requested. It holds only the hashes of the tokens.
 	Access []byte `json:"access,omitempty"`
 }
@@ -63,6 +65,9 @@ type Span struct {
 	Last  int    `json:"last"`
 	Index string `json:"index,omitempty"` // file name of the index; empty if the span has no records
 	Bytes uint64 `json:"bytes,omitempty"` // total size of the span's index file and record files
+	// Keys counts the visible keys. The first of them expires at KeysUntil, in Unix milliseconds.
+	Keys      uint64 `json:"keys,omitempty"`
+	KeysUntil int64  `json:"keys_until,omitempty"`
 }
 
 // NoteKey raises the format version of the backup if the key has a long member or field name, which the older
@@ -76,7 +81,11 @@ func (m *Manifest) NoteKey(key kv.Key) {
 // Encode sets the version fields of the manifest and returns it as JSON.
 func (m *Manifest) Encode() ([]byte, error) {
 	m.Format, m.Hashes = max(m.Format, formatVersion), merkle.HashVersion
-	return json.Marshal(m)
+	text, err := json.Marshal(m)
+	if len(text) > MaxManifestBytes {
+		return nil, fmt.Errorf("the manifest exceeds the limit of %d MiB: back up without the access tokens", MaxManifestBytes>>20)
+	}
+	return text, err
 }
 
 // DecodeManifest parses and validates the output of [Manifest.Encode].

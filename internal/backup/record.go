@@ -24,6 +24,9 @@ type Record struct {
 	Blobs     []kv.Blob // large values, which are stored outside the record
 	Digest    uint64    // computed by [kv.Digest]
 	Raw       []byte    // the record's bytes in the backup file; valid until the next record is read
+	// Outdated means that the record must not be merged, because a newer backup shows that it was replaced or deleted.
+	// The records of one restore request must agree in this field.
+	Outdated bool
 }
 
 // AppendRecord appends a record in the format of backup files: a line of JSON, the bytes of its values in

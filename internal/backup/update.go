@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"bytes"
 	"maps"
 	"slices"
 
@@ -52,14 +53,15 @@ type Want struct {
 type Update struct {
 	Wants []Want
 
-	index Index
-	known map[kv.Key]Entry // the last backup's index entries for the Merkle leaves being read
+	index  Index
+	known  map[kv.Key]Entry // the last backup's index entries for the Merkle leaves being read
+	parser *Reader
 }
 
 // NewUpdate starts to build a new backup index for a range of partitions. old is the previous backup's index
 // for that range, and may be empty. summaries describes the current contents of those partitions.
 func NewUpdate(old Index, space Space, summaries []Summary) *Update {
-	u := &Update{index: Index{Packs: slices.Clone(old.Packs)}, known: make(map[kv.Key]Entry)}
+	u := &Update{index: Index{Packs: slices.Clone(old.Packs)}, known: make(map[kv.Key]Entry), parser: NewReader(nil)}
 	if len(summaries) == 0 {
 		return u
 	}
@@ -99,8 +101,20 @@ func (u *Update) AddRecord(r Record) (write bool) {
 		u.index.Entries = append(u.index.Entries, e)
 		return false
 	}
-	u.index.Entries = append(u.index.Entries, Entry{Key: r.Key, Digest: r.Digest, Pack: len(u.index.Packs)})
+	u.index.Entries = append(u.index.Entries, Entry{Key: r.Key, Digest: r.Digest, Pack: len(u.index.Packs), Outline: u.outlineRecord(r)})
 	return true
+}
+
+// outlineRecord returns the outline of a record that a source may have left unparsed, or nil if it is malformed.
+func (u *Update) outlineRecord(r Record) *Outline {
+	if r.Record.Absent() {
+		u.parser.in.Reset(bytes.NewReader(r.Raw))
+		var err error
+		if r, err = u.parser.Next(); err != nil {
+			return nil
+		}
+	}
+	return NewOutline(r.Key, r.Record)
 }
 
 // AddPack adds a pack file to the index. The file must hold the records written since the previous call.

@@ -198,7 +198,10 @@ func (e *examination) checkBackup() {
 	if age > most {
 		e.addf(Warn, Backup, "run starling backup create, and find out why it did not run", "the last backup is %s old", FormatDuration(age))
 	}
-	if !last.Complete {
+	if last.Lost+last.Unread+last.Inconsistent > 0 {
+		e.addf(Warn, Backup, "run starling backup create when the cluster is healthy; starling backup list shows the last complete one",
+			"the last backup is incomplete (partitions: %d lost, %d unread, %d inconsistent)", last.Lost, last.Unread, last.Inconsistent)
+	} else if !last.Complete {
 		e.addf(Warn, Backup, "run starling backup create when all members are up", "the last backup may be incomplete because a member was down")
 	}
 }

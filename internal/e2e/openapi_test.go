@@ -189,6 +189,7 @@ func (c *apiChecker) sendWithNodeDown() {
 func (c *apiChecker) sendAccessRequests() {
 	token := c.decodeJSON(c.send(200, "POST /tokens", `{"role": "read", "buckets": ["other"], "ttl": "1h", "rate": 100000}`).body)
 	c.send(200, "GET /tokens", "")
+	c.send(200, "PUT /backup/access", string(c.send(200, "GET /backup/access", "").body))
 	const derive = "POST /tokens/derive" // its body names the bucket that the token must allow
 	bodies := map[string]string{derive: `{"role": "write", "bucket": "carts", "prefix": "ann/", "ttl": "15m"}`}
 	c.send(200, derive, bodies[derive])

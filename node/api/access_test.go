@@ -75,6 +75,10 @@ func (a *fakeAccess) Create(_ context.Context, g access.Grant) (string, access.T
 	return text, token, schema.Propagation{Known: []string{"n1"}, Unheard: []string{"n2"}}, err
 }
 
+func (*fakeAccess) Restore(context.Context, access.Table) (schema.Propagation, error) {
+	return schema.Propagation{Known: []string{"n1"}}, nil
+}
+
 func (a *fakeAccess) Revoke(_ context.Context, name string) (schema.Propagation, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -132,7 +136,7 @@ var requiredRoles = map[string][2]string{
 	"/whatif/": {"read/", ""}, "/whatif": {"metrics", ""}, "/samples": {"admin", ""}, "/usage": {"admin", ""},
 	"/slowlog": {"any", ""}, "/slowlog/reset": {"", "admin"}, "/slowlog/threshold": {"", "admin"}, "/hotkeys": {"any", ""},
 	"/repair-log": {"any", ""}, "/dev/heal": {"", "admin"}, "/dev/slow/": {"", "admin"},
-	"/log-level": {"any", "admin"},
+	"/log-level": {"any", "admin"}, "/backup/access": {"admin", "admin"},
 }
 
 // allowedCallers maps each role in requiredRoles to the kinds of callers that must be allowed in. A trailing

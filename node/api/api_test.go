@@ -476,6 +476,10 @@ func (*fakeBackups) Read(context.Context, backup.Want, func([]byte) error) error
 
 func (*fakeBackups) ReportRestore(bool) error { return nil }
 
+func (*fakeBackups) RecordRestored(schema.RestoredBackup) error { return nil }
+
+func (*fakeBackups) ListRestored() ([]schema.RestoredBackup, error) { return nil, nil }
+
 func (*fakeBackups) IsRestoring() bool { return false }
 
 func (b *fakeBackups) RecordBackup(made schema.BackupInfo) error {

@@ -23,7 +23,7 @@ var adminOnly = []string{
 	"/repairs", "/repair", "/change", "/node/", "/debug/pprof/", "/backup/look", "/backup/records", "/backup/made", "/secrets", "/copy/",
 	"/backup/changes", "/backup/release", "/drop/", "/compact", "/slowlog", "/slowlog/reset", "/slowlog/threshold", "/hotkeys", "/log-level",
 	"/nodes", "/history", "/siblings", "/dev", "/dev/", "/", "/console/", "/whatif", "/whatif/", "/samples", "/usage",
-	"/acknowledge-loss", "/confirm-start", "/repair-log", "/dev/heal", "/dev/slow/",
+	"/acknowledge-loss", "/confirm-start", "/repair-log", "/dev/heal", "/dev/slow/", "/backup/access",
 }
 
 // TestEveryRouteOnEveryPort checks that each route accepts only its own methods, and that the data port does
@@ -125,7 +125,7 @@ func validTarget(path, method string) string {
 // validBody returns a request body with which the route succeeds.
 func validBody(path, method string) string {
 	switch {
-	case method == "PUT" && (path == "/backup/records" || path == "/node/"):
+	case method == "PUT" && (path == "/backup/records" || path == "/node/" || path == "/backup/access"):
 		return "{}"
 	case method == "PUT" && path == "/backup/changes":
 		return "\x00"

@@ -70,6 +70,14 @@ func (b *Service) RecordBackup(made schema.BackupInfo) error { return b.cfg.Stat
 // ReportRestore records that a restore is active, or that it is over. See [State.ReportRestore].
 func (b *Service) ReportRestore(over bool) error { return b.cfg.State.ReportRestore(over) }
 
+// RecordRestored remembers that a backup is being restored. See [State.RecordRestored].
+func (b *Service) RecordRestored(source schema.RestoredBackup) error {
+	return b.cfg.State.RecordRestored(source)
+}
+
+// ListRestored returns the backups that were recently restored into the cluster.
+func (b *Service) ListRestored() ([]schema.RestoredBackup, error) { return b.cfg.State.ListRestored() }
+
 // IsRestoring reports whether a restore has suspended tombstone garbage collection.
 func (b *Service) IsRestoring() bool { return b.cfg.State.IsRestoring() }
 

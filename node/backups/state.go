@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"encoding/json"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -121,6 +122,52 @@ func (s *State) ReportRestore(over bool) error {
 		s.log.Info("a backup is being restored: garbage collection of tombstones and expired values is suspended",
 			zap.Duration("at_most", restoreTimeout))
 	}
-	encoded := binary.AppendUvarint(nil, uint64(lastActive))
-	return s.restoreEntry.Update(func([]byte) ([]byte, error) { return encoded, nil })
+	return s.restoreEntry.Update(func(old []byte) ([]byte, error) {
+		_, sources := splitRestoreEntry(old)
+		return append(binary.AppendUvarint(nil, uint64(lastActive)), sources...), nil
+	})
+}
+
+// splitRestoreEntry separates the time of the last activity from the JSON list of restored backups that follows it.
+// Release 0.5 reads only the time.
+func splitRestoreEntry(stored []byte) (lastActive uint64, sources []byte) {
+	lastActive, n := binary.Uvarint(stored)
+	return lastActive, stored[max(n, 0):]
+}
+
+func decodeRestored(stored []byte) (list []schema.RestoredBackup, err error) {
+	if _, sources := splitRestoreEntry(stored); len(sources) > 0 {
+		err = json.Unmarshal(sources, &list)
+	}
+	return list, err
+}
+
+// maxRestored is the number of restores that a node remembers.
+const maxRestored = 64
+
+// ListRestored returns the backups that were recently restored into the cluster.
+func (s *State) ListRestored() ([]schema.RestoredBackup, error) {
+	stored, err := s.restoreEntry.Load()
+	if err != nil {
+		return nil, err
+	}
+	return decodeRestored(stored)
+}
+
+// RecordRestored remembers that a backup is being restored. If the list is full, it first forgets restores of single keys
+// and prefixes.
+func (s *State) RecordRestored(source schema.RestoredBackup) error {
+	return s.restoreEntry.Update(func(old []byte) ([]byte, error) {
+		list, err := decodeRestored(old)
+		if err != nil || slices.Contains(list, source) {
+			return old, err
+		}
+		if len(list) >= maxRestored {
+			i := max(0, slices.IndexFunc(list, func(r schema.RestoredBackup) bool { return r.Prefix != "" || r.Key != "" }))
+			list = slices.Delete(list, i, i+1)
+		}
+		lastActive, _ := splitRestoreEntry(old)
+		sources, err := json.Marshal(append(list, source))
+		return append(binary.AppendUvarint(nil, lastActive), sources...), err
+	})
 }

@@ -57,6 +57,11 @@ func (t accessAdmin) Revoke(ctx context.Context, name string) (schema.Propagatio
 	return t.updateTable(ctx, func(now access.Table) (access.Table, error) { return now.Revoke(name, t.world.Now()) })
 }
 
+// Restore adds the tokens of a table from a backup on all nodes.
+func (t accessAdmin) Restore(ctx context.Context, saved access.Table) (schema.Propagation, error) {
+	return t.updateTable(ctx, func(now access.Table) (access.Table, error) { return now.Restore(saved, t.world.Now()) })
+}
+
 // Set turns authentication on (closed is true) or off for the whole cluster.
 func (t accessAdmin) Set(ctx context.Context, closed bool) (schema.Propagation, error) {
 	return t.updateTable(ctx, func(now access.Table) (access.Table, error) { return now.Set(closed, t.id, t.world.Now()), nil })

@@ -76,5 +76,5 @@ func (r *Replica) showsEntry(s *storage.Snapshot, entry kv.Slot, own *kv.Record,
 	case own.Absent() && !r.verifyLeaf(entry):
 		return false, errMayLackKeys
 	}
-	return countValues(own, req, own.Over(req.At)) > 0, nil
+	return HasValue(own, req.At, req.LastWriteWins), nil
 }

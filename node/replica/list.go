@@ -12,6 +12,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/visible"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/storage"
@@ -112,7 +113,7 @@ func (r *Replica) describeKey(l *storage.ListEntry, req *message.ListRequest) (s
 		return s, true
 	}
 	since := l.Record.Over(req.At)
-	s.Values = countValues(&l.Record, req, since)
+	s.Values = visible.CountValues(&l.Record, req.At, since, req.LastWriteWins)
 	for _, c := range l.Items {
 		var b [17]byte
 		b[0] = byte(c.Kind)
@@ -132,21 +133,5 @@ func (r *Replica) describeKey(l *storage.ListEntry, req *message.ListRequest) (s
 // HasValue reports whether a client sees a value in r at the given time. The argument lww says whether the
 // bucket's policy is last write wins.
 func HasValue(r *kv.Record, at kv.HLC, lww bool) bool {
-	return countValues(r, &message.ListRequest{At: at, LastWriteWins: lww}, r.Over(at)) > 0
-}
-
-// countValues returns the number of values that a client sees in r. The argument since is the time when the
-// key last expired. Older versions do not count.
-func countValues(r *kv.Record, req *message.ListRequest, since kv.HLC) (n int) {
-	if !req.LastWriteWins {
-		values, _ := r.Visible(req.At.Time())
-		n = len(values)
-		if _, on, counts := r.Counter(since); counts {
-			n = 1 + len(r.Beside(values, on))
-		}
-	}
-	if n == 0 && (req.LastWriteWins || !r.Plain()) && r.Shows(since) {
-		n = 1 // for example, a counter that has only increments still shows one value
-	}
-	return n
+	return visible.CountValues(r, at, r.Over(at), lww) > 0
 }

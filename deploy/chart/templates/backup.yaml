@@ -16,6 +16,10 @@
 {{- fail "backup.credentialsSecretName and backup.caSecretName apply only to S3: remove them, or set backup.repository to s3://BUCKET/PREFIX" }}
 {{- end }}
 {{- $create := list "backup" "create" $backup.repository (printf "--endpoint=%s:8701" $name) "--secret-file=/run/starling/secret" }}
+{{- $create = append $create "--require-complete" }}
+{{- if $backup.withTokens }}
+{{- $create = append $create "--with-tokens" }}
+{{- end }}
 {{- $steps := list $create (list "backup" "verify" $backup.repository) }}
 {{- if $backup.keep }}
 {{- $steps = append $steps (list "backup" "prune" $backup.repository (printf "--keep=%d" (int $backup.keep))) }}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -128,6 +129,15 @@ func (b *creation) prepare(ctx context.Context) error {
 	if resumes || len(b.Spans) == len(before) {
 		b.Spans = slices.Clone(before)
 		copy(b.Parts, b.base.Parts) // copy the partition summaries too, because the earlier backup's indexes may be reused
+		if b.Time.Before(b.base.Time) || !maps.Equal(b.FindLWWBuckets(), b.base.FindLWWBuckets()) {
+			for i := range b.Spans {
+				b.Spans[i].KeysUntil = 0 // the same records may show other keys
+			}
+		}
+	}
+	b.Assessed = true
+	for p := range b.Parts {
+		b.Parts[p].Gap = backup.GapUnread // a checkpoint can be restored too
 	}
 	return nil
 }
@@ -268,7 +278,7 @@ func (r *spanReader) readSnapshots(ctx context.Context, partitions []int) error 
 	switch {
 	case r.update != nil:
 		r.update.Resume(r.Space, r.summaries)
-	case !slices.ContainsFunc(summaries, func(l backup.Summary) bool { return !r.Parts[l.Partition].Matches(l) }):
+	case r.span.IsCounted(r.Time) && !slices.ContainsFunc(summaries, func(l backup.Summary) bool { return !r.Parts[l.Partition].Matches(l) }):
 		return nil
 	default:
 		old, err := r.baseIndex(ctx, r.span)
@@ -307,6 +317,7 @@ func (b *creation) updateSpan(ctx context.Context, i int) error {
 	}
 	x := r.update.Index()
 	s.Index, s.Bytes = "", x.Bytes()
+	s.Keys, s.KeysUntil = b.TakeCensus(x.Entries).Count()
 	if len(x.Entries) > 0 {
 		text, err := x.Encode()
 		if err != nil {
@@ -341,7 +352,7 @@ func (b *creation) baseIndex(ctx context.Context, s backup.Span) (x backup.Index
 		}
 		x = x.Join(part)
 	}
-	return x, nil
+	return x, b.fillOutlines(ctx, x, Selection{})
 }
 
 // finishSpan records in the manifest that span i, a range of partitions, has been backed up. entries[p] holds
@@ -381,10 +392,10 @@ func (b *creation) saveCheckpoint(ctx context.Context) error {
 func (b *creation) commit(ctx context.Context) (*backup.Manifest, error) {
 	b.Keys, b.Records, b.Bytes = 0, 0, 0
 	for _, p := range b.Parts {
-		b.Records, b.Keys = b.Records+p.Records, b.Keys+p.Records-p.Items
+		b.Records += p.Records
 	}
 	for _, s := range b.Spans {
-		b.Bytes += s.Bytes
+		b.Bytes, b.Keys = b.Bytes+s.Bytes, b.Keys+s.Keys
 	}
 	all, err := b.listManifests(ctx)
 	if err != nil {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/internal/backup"
@@ -14,6 +15,8 @@ type PruneResult struct {
 	Backups []string `json:"backups"`
 	Files   int      `json:"files"`
 	Bytes   uint64   `json:"bytes"`
+	// Spared lists the backups that were kept only because all later ones may lack data.
+	Spared []string `json:"spared,omitempty"`
 }
 
 // orphanAge is the age at which a file that no backup refers to is removed. A younger file may belong to a
@@ -21,13 +24,15 @@ type PruneResult struct {
 const orphanAge = 24 * time.Hour
 
 // Prune removes all backups except the most recent ones, whose number is keep. It also removes the files that
-// only the removed backups needed.
+// only the removed backups needed. It never removes the newest complete backup.
 func (v *Repository) Prune(ctx context.Context, keep int, now time.Time) (out PruneResult, err error) {
 	all, err := v.List(ctx)
 	if err != nil {
 		return out, err
 	}
 	remove := max(0, len(all)-keep)
+	out.Spared = spareComplete(all, remove)
+	remove -= len(out.Spared)
 	needed, old := make(map[string]bool), make(map[string]bool)
 	for _, s := range all[:remove] {
 		// If a backup that is being removed is unreadable, its record files cannot be identified and stay for
@@ -63,6 +68,24 @@ func (v *Repository) Prune(ctx context.Context, keep int, now time.Time) (out Pr
 		out.Files, out.Bytes = out.Files+1, out.Bytes+uint64(f.Size)
 	}
 	return out, nil
+}
+
+// spareComplete finds the backups in all[:remove] that must stay, moves them to the end of that range, and returns their IDs.
+// These are the newest complete backup, and the newest one that also read every replica. Only the latter is sure to have
+// the writes that were made with n=1 or w=1.
+func spareComplete(all []ListEntry, remove int) (ids []string) {
+	complete := FindLast(all, (*backup.Manifest).IsComplete)
+	allRead := FindLast(all, func(m *backup.Manifest) bool { return m.IsComplete() && len(m.Unreachable) == 0 })
+	var removed, spared []ListEntry
+	for i, s := range all[:remove] {
+		if i == complete || i == allRead {
+			spared, ids = append(spared, s), append(ids, s.ID)
+		} else {
+			removed = append(removed, s)
+		}
+	}
+	copy(all, slices.Concat(removed, spared))
+	return ids
 }
 
 // markNeeded adds the files that must survive pruning to the set needed: those of the kept backups, and those

@@ -186,6 +186,16 @@ func (v *Repository) List(ctx context.Context) ([]ListEntry, error) {
 	return out, nil
 }
 
+// FindLast returns the position of the newest readable backup for which match returns true, or -1.
+func FindLast(all []ListEntry, match func(*backup.Manifest) bool) int {
+	for i, s := range slices.Backward(all) {
+		if s.Err == nil && match(s.Manifest) {
+			return i
+		}
+	}
+	return -1
+}
+
 func idOf(file string) string {
 	base := path.Base(file)
 	return base[:max(0, strings.LastIndexByte(base, '_'))]

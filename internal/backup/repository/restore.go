@@ -36,6 +36,8 @@ type RestoreResult struct {
 	// Deleted lists the records that the cluster lacks, but that were skipped because they may have been
 	// deleted since the backup.
 	Deleted []kv.Key `json:"-"`
+	// Older lists the keys that hold data of this backup although a newer backup was restored before.
+	Older []kv.Key `json:"-"`
 	// Failed lists the records that could not be restored, with the reason.
 	Failed []Failure `json:"-"`
 }
@@ -52,6 +54,7 @@ func (r *RestoreResult) add(o RestoreResult) {
 	r.Expired += o.Expired
 	r.Changed = append(r.Changed, o.Changed...)
 	r.Deleted = append(r.Deleted, o.Deleted...)
+	r.Older = append(r.Older, o.Older...)
 	r.Failed = append(r.Failed, o.Failed...)
 }
 
@@ -72,6 +75,10 @@ type RestoreOptions struct {
 	TargetBucket string
 	// Deleted also restores data that was deleted since the backup.
 	Deleted bool
+	// Newer lists the newer backups that the cluster has received. Unless Deleted is set, the restore only fills their gaps.
+	Newer []NewerRestore
+	// OnlyLost limits the restore to those gaps even if Deleted is set.
+	OnlyLost bool
 	// Now is the time against which the expiry of collections is checked.
 	Now time.Time
 	// Done reports progress with the number of partitions just finished. It may be called concurrently.
@@ -104,6 +111,7 @@ func (v *Repository) Restore(ctx context.Context, m RestoreOptions) (RestoreResu
 	for _, p := range parts {
 		total.add(p)
 	}
+	total.Older = removeDuplicates(total.Older)
 	return total, err
 }
 
@@ -120,6 +128,9 @@ func (v *Repository) restoreSpan(ctx context.Context, m RestoreOptions, s backup
 	}
 	wanted, present, err := m.findMissing(ctx, s, x)
 	if err != nil {
+		return out, err
+	}
+	if m.Target, err = v.guardTarget(ctx, m, s, x); err != nil {
 		return out, err
 	}
 	out.Present = present

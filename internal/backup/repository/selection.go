@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -90,29 +91,74 @@ func (s Selection) touches(space backup.Space, span backup.Span) bool {
 	return span.First <= p && p <= span.Last
 }
 
-// Contains reports whether a backup may have data in the selection. It also returns true if a damaged file
+// Contains reports whether a backup has a visible key in the selection. It also returns true if a damaged file
 // leaves that open, so that the restore reports the damage.
 func (v *Repository) Contains(ctx context.Context, m *backup.Manifest, s Selection) (bool, error) {
 	for _, span := range m.Spans {
 		if !s.touches(m.Space(), span) {
 			continue
 		}
-		x, err := v.loadIndex(ctx, span)
-		if err != nil {
-			if IsLost(err) {
-				return true, nil
-			}
-			return false, err
-		}
-		if slices.ContainsFunc(x.Entries, func(e backup.Entry) bool { return s.contains(e.Key) }) {
+		found, err := v.searchSpan(ctx, m, span, s)
+		if found || IsLost(err) {
 			return true, nil
 		}
-		logs, lost, err := v.readGroupLogs(ctx, x, x.ByPack(s.needsLog), s)
-		if err != nil || len(logs)+len(lost) > 0 {
-			return err == nil, err
+		if err != nil {
+			return false, err
 		}
 	}
 	return false, nil
+}
+
+func (v *Repository) searchSpan(ctx context.Context, m *backup.Manifest, span backup.Span, s Selection) (bool, error) {
+	x, err := v.loadIndex(ctx, span)
+	if err == nil {
+		err = v.fillOutlines(ctx, x, s)
+	}
+	if err != nil {
+		return false, err
+	}
+	census := m.TakeCensus(x.Entries)
+	if slices.ContainsFunc(x.Entries, func(e backup.Entry) bool { return s.contains(e.Key) && census.Has(e.Key) }) {
+		return true, nil
+	}
+	logs, lost, err := v.readGroupLogs(ctx, x, x.ByPack(s.needsLog), s)
+	return len(lost) > 0 || slices.ContainsFunc(slices.Collect(maps.Keys(logs)), census.Has), err
+}
+
+// fillOutlines reads the selected records whose outlines an earlier release has not stored, and sets them in x.Entries.
+// Those of lost records stay unknown.
+func (v *Repository) fillOutlines(ctx context.Context, x backup.Index, s Selection) error {
+	unknown := make(map[kv.Key]*backup.Entry)
+	for i, e := range x.Entries {
+		if e.Outline == nil && (s.contains(e.Key) || s.needsLog(e.Key)) {
+			unknown[e.Key] = &x.Entries[i]
+		}
+	}
+	for i, wanted := range x.ByPack(func(k kv.Key) bool { return unknown[k] != nil }) {
+		_, err := v.readWanted(ctx, x.Packs[i], wanted, func(r backup.Record) error {
+			unknown[r.Key].Outline = backup.NewOutline(r.Key, r.Record)
+			return nil
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// FindGaps returns the incomplete partitions of a backup that can hold selected records.
+func (s Selection) FindGaps(m *backup.Manifest) backup.Gaps {
+	gaps := m.Gaps()
+	for gap, partitions := range gaps {
+		gaps[gap] = slices.DeleteFunc(partitions, func(p int) bool { return !s.touches(m.Space(), backup.Span{First: p, Last: p}) })
+	}
+	maps.DeleteFunc(gaps, func(_ backup.Gap, partitions []int) bool { return len(partitions) == 0 })
+	return gaps
+}
+
+// Overlaps reports whether a key can be in both selections.
+func (s Selection) Overlaps(o Selection) bool {
+	return s.contains(kv.Key{Bucket: o.Bucket, Name: o.Prefix + o.Name}) || o.contains(kv.Key{Bucket: s.Bucket, Name: s.Prefix + s.Name})
 }
 
 // readGroupLogs reads the wanted log records, which are grouped by pack file. It returns, for each selected

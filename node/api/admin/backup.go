@@ -46,6 +46,9 @@ type Backups interface {
 	ReportRestore(over bool) error
 	// IsRestoring reports whether a restore is in progress, or was interrupted less than a day ago.
 	IsRestoring() bool
+	// RecordRestored remembers that a backup is being restored, and ListRestored returns the recent ones.
+	RecordRestored(source schema.RestoredBackup) error
+	ListRestored() ([]schema.RestoredBackup, error)
 	// RecordBackup remembers that a backup has been completed.
 	RecordBackup(info schema.BackupInfo) error
 	// Restore merges records from a backup as if they were delayed replication messages, and returns the
@@ -277,7 +280,7 @@ func (s *Service) restoreRecords(x *httpd.Exchange) error {
 	wasRestoring := s.Backups.IsRestoring()
 	// Tombstone garbage collection must pause before any record is merged.
 	if !mode.DryRun {
-		if err := s.Backups.ReportRestore(head.Finished); err != nil {
+		if err := s.noteRestore(head); err != nil {
 			return err
 		}
 	}
@@ -287,8 +290,28 @@ func (s *Service) restoreRecords(x *httpd.Exchange) error {
 	outcomes := s.Backups.Restore(ctx, records, mode)
 	out := summarizeOutcomes(records, outcomes)
 	out.WasRestoring = wasRestoring
+	if mode.DryRun && len(records) == 0 {
+		if out.Sources, err = s.Backups.ListRestored(); err != nil {
+			return err
+		}
+	}
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
+}
+
+// maxSourceBytes limits the names in a [schema.RestoredBackup], which the node stores. It allows for a percent-encoded key.
+const maxSourceBytes = 4 * kv.MaxKeyBytes
+
+func (s *Service) noteRestore(head schema.RestoreHeader) error {
+	if r := head.Source; r != nil {
+		if len(r.Cluster)+len(r.ID)+len(r.Bucket)+len(r.Prefix)+len(r.Key) > maxSourceBytes {
+			return httpd.BadRequest(fmt.Sprintf("the names in the field source are too long: send at most %d bytes", maxSourceBytes))
+		}
+		if err := s.Backups.RecordRestored(*r); err != nil {
+			return err
+		}
+	}
+	return s.Backups.ReportRestore(head.Finished)
 }
 
 func summarizeOutcomes(records []BackupRecord, outcomes []RestoreOutcome) schema.RestoreResult {

@@ -114,6 +114,9 @@ func (s *Service) adminPortRoutes() []*httpd.Route {
 			Put(access.Admin, s.restoreRecords),
 		httpd.NewRoute("/backup/changes", httpd.AdminPort, httpd.ScopeCluster).Put(access.Admin, s.readBackupChanges),
 		httpd.NewRoute("/backup/made", httpd.AdminPort, httpd.ScopeCluster).Put(access.Admin, s.recordBackup),
+		httpd.NewRoute("/backup/access", httpd.AdminPort, httpd.ScopeAuthenticated).
+			Get(access.Admin, s.getAccessBackup).
+			Put(access.Admin, s.restoreAccess),
 		httpd.NewRoute("/change", httpd.AdminPort, httpd.ScopeCluster).
 			Get(access.Admin, s.planChange).
 			Post(access.Admin, s.applyChange),

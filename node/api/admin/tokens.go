@@ -26,6 +26,8 @@ type Access interface {
 	Create(ctx context.Context, g access.Grant) (text string, token access.Token, h schema.Propagation, err error)
 	// Revoke revokes the token with the given name. The error may match [access.ErrUnknown].
 	Revoke(ctx context.Context, name string) (schema.Propagation, error)
+	// Restore adds the tokens of a table from a backup: see [access.Table.Restore].
+	Restore(ctx context.Context, saved access.Table) (schema.Propagation, error)
 	// Set turns authentication on if the argument closed is true, and off otherwise.
 	Set(ctx context.Context, closed bool) (schema.Propagation, error)
 }
@@ -191,6 +193,43 @@ func (s *Service) setAccess(x *httpd.Exchange) error {
 	}
 	x.AuditDetail = fmt.Sprintf(" closed=%t", *in.Closed)
 	x.RespondJSON(fasthttp.StatusOK, schema.AccessState{Propagation: h, Closed: in.Closed})
+	return nil
+}
+
+// getAccessBackup responds with this node's table of access tokens, for a backup.
+func (s *Service) getAccessBackup(x *httpd.Exchange) error {
+	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
+		return err
+	}
+	x.RespondJSON(fasthttp.StatusOK, schema.AccessBackup{Table: s.Access.Table().Append(nil)})
+	return nil
+}
+
+// restoreAccess adds the access tokens of a backup to the cluster.
+func (s *Service) restoreAccess(x *httpd.Exchange) error {
+	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
+		return err
+	}
+	body, err := x.ReadBody(s.Server.Limits().HeldBytes)
+	if err != nil {
+		return err
+	}
+	var in schema.AccessBackup
+	var saved access.Table
+	if err = x.DecodeJSON(body, &in); err == nil {
+		saved, err = access.Decode(in.Table)
+	}
+	if err != nil {
+		return httpd.BadRequest("invalid request body: send a response of GET /backup/access: " + err.Error())
+	}
+	ctx, cancel := x.WithTimeout(accessTimeout)
+	defer cancel()
+	h, err := s.Access.Restore(ctx, saved)
+	if err != nil {
+		return accessChangeError(x, err)
+	}
+	x.AuditDetail = fmt.Sprintf(" tokens=%d", len(saved.Tokens(time.Now())))
+	x.RespondJSON(fasthttp.StatusOK, h)
 	return nil
 }
 

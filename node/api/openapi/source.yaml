@@ -924,6 +924,26 @@ paths:
       responses: {"200": {description: The report is stored., json: BackupInfo}}
       errors: [413]
 
+  /backup/access:
+    x-admin-port: true
+    get:
+      operationId: getAccessBackup
+      tags: [backup]
+      summary: Read the hashes and grants of the access tokens
+      role: admin
+      security: *alwaysToken
+      responses: {"200": {description: The table of this node., json: AccessBackup}}
+    put:
+      operationId: restoreAccess
+      tags: [backup]
+      summary: Restore access tokens from a backup
+      description: Revoked tokens stay revoked, and authentication stays on or off.
+      role: admin
+      security: *alwaysToken
+      requestBody: {required: true, json: AccessBackup}
+      responses: {"200": {description: The nodes that have the tokens., json: Propagation}}
+      errors: [409, 413, 504]
+
   /openapi.json:
     get:
       operationId: getOpenAPI

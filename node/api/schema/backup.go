@@ -55,6 +55,25 @@ type RestoreHeader struct {
 	Deleted bool `json:"deleted,omitempty"`
 	// Finished marks the end of the restore. No records follow.
 	Finished bool `json:"over,omitempty"`
+	// Source, in the request that begins a restore, names the backup for the node to remember.
+	Source *RestoredBackup `json:"source,omitempty"`
+}
+
+// RestoredBackup describes a backup that was restored into a cluster. A later restore of an older backup uses it to leave
+// out the data that was deleted between the two.
+type RestoredBackup struct {
+	Cluster string    `json:"cluster_id"` // the cluster that was backed up
+	ID      string    `json:"id"`
+	Time    time.Time `json:"time"` // when the backup began
+	// Bucket, Prefix and Key are set if only a part was restored. Prefix and Key are percent-encoded.
+	Bucket string `json:"bucket,omitempty"`
+	Prefix string `json:"prefix,omitempty"`
+	Key    string `json:"key,omitempty"`
+}
+
+// AccessBackup is the body of /backup/access.
+type AccessBackup struct {
+	Table []byte `json:"table"` // the encoded table of access tokens, which holds only their hashes
 }
 
 // RestoreResult is the response to PUT /backup/records. It reports which records of the backup were restored,
@@ -71,6 +90,8 @@ type RestoreResult struct {
 	Changed []RestoreKey `json:"changed"`
 	// WasRestoring is true if a restore had already suspended garbage collection before this request.
 	WasRestoring bool `json:"was_restoring,omitempty"`
+	// Sources lists the backups that were restored before. It is set only for a dry run without records.
+	Sources []RestoredBackup `json:"sources,omitempty"`
 }
 
 // RestoreKey identifies a record that was not restored, with the error if there was one.
@@ -88,6 +109,11 @@ type RestoreKey struct {
 type BackupInfo struct {
 	Time     time.Time `json:"time"`  // when the backup started
 	Complete bool      `json:"whole"` // all replicas were reachable during the backup
+	// These fields count the incomplete partitions: those whose data the cluster had lost, those of which too few replicas
+	// were read, and those that may hold part of an atomic change.
+	Lost         int `json:"lost_partitions,omitempty"`
+	Unread       int `json:"unread_partitions,omitempty"`
+	Inconsistent int `json:"inconsistent_partitions,omitempty"`
 	// Previous is when the preceding backup started, or null if the node knows of none.
 	Previous *time.Time `json:"before,omitempty"`
 }

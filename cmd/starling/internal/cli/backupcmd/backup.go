@@ -10,14 +10,16 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -81,7 +83,9 @@ type backupCreateCmd struct {
 	base.OutputFlags
 	repositoryFlags
 
-	Full bool `help:"Write all data again, for example after the repository was damaged."`
+	Full            bool `help:"Write all data again, for example after the repository was damaged."`
+	RequireComplete bool `help:"Exit with code 1 if the backup has unread, inconsistent or lost partitions."`
+	WithTokens      bool `help:"Include the hashes and grants of the access tokens. Needs the cluster secret or an admin token."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -117,6 +121,13 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	if creation.Buckets, err = source.fetchBuckets(ctx); err != nil {
 		return err
 	}
+	if c.WithTokens {
+		table, _, err := source.fetchAccess(ctx)
+		if err != nil {
+			return err
+		}
+		creation.Access = table.Append(nil)
+	}
 	progress := base.NewProgress(env, "backed up", "partitions", int(creation.Space))
 	creation.Done, creation.Full = progress.Add, c.Full
 	m, err := v.Create(ctx, source, creation)
@@ -130,15 +141,28 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	warnAboutUnreachable(env.Stderr, m)
-	source.warnAboutUnsettled(env.Stderr)
-	if source.broadcastJSON(ctx, "/backup/made", schema.BackupInfo{Time: m.Time, Complete: len(m.Unreachable) == 0}) == 0 {
+	if !source.reportBackup(ctx, m) {
 		base.Printf(env.Stderr, "warning: no node recorded this backup, so starling doctor and alerts still use the previous one\n")
 	}
-	return c.Print(env.Stdout, summarizeBackup(m), func(p *base.Page) {
+	return c.printResult(ctx, env, v, m)
+}
+
+// printResult describes a new backup, and says what it lacks.
+func (c *backupCreateCmd) printResult(ctx context.Context, env *base.Env, v *repository.Repository, m *backup.Manifest) error {
+	warnAboutUnreachable(env.Stderr, m)
+	warnAboutGaps(env.Stderr, m.Gaps())
+	err := c.Print(env.Stdout, summarizeBackup(m), func(p *base.Page) {
 		keys := english.Plural(int(m.Keys), "key", "")
 		p.Linef("%s  %s, %s new of %s, %s", m.ID, keys, humanize.IBytes(m.New), humanize.IBytes(m.Bytes), describeCoverage(m))
 	})
+	incomplete := checkComplete(ctx, v, m, repository.Selection{})
+	if c.RequireComplete {
+		return cmp.Or(err, incomplete)
+	}
+	if incomplete != nil {
+		base.Printf(env.Stderr, "warning: %v\n", incomplete)
+	}
+	return err
 }
 
 // warnAboutUnreachable prints a warning if some members could not be read during the backup. The exit code
@@ -159,17 +183,25 @@ type backupSummary struct {
 	Bytes uint64         `json:"bytes"`
 	Away  map[string]int `json:"away,omitempty"`
 	Error string         `json:"error,omitempty"`
+
+	Complete  bool        `json:"complete"`
+	Gaps      backup.Gaps `json:"incomplete_partitions,omitempty"`
+	HasTokens bool        `json:"has_tokens,omitempty"`
 }
 
 func summarizeBackup(m *backup.Manifest) backupSummary {
 	return backupSummary{
 		ID: m.ID, Time: m.Time.UTC().Format("2006-01-02T15:04:05Z"), Keys: m.Keys, New: m.New, Bytes: m.Bytes, Away: m.Unreachable,
+		Complete: m.IsComplete(), Gaps: m.Gaps(), HasTokens: len(m.Access) > 0,
 	}
 }
 
 // describeCoverage returns a phrase that says whether the backup read all replicas, and names the nodes that
 // it missed.
 func describeCoverage(m *backup.Manifest) string {
+	if !m.IsComplete() {
+		return describeCompleteness(m)
+	}
 	if len(m.Unreachable) == 0 {
 		return "all replicas read"
 	}
@@ -189,6 +221,9 @@ type backupRestoreCmd struct {
 
 	Deleted bool `help:"Also restore the data that was deleted since the backup."`
 	DryRun  bool `help:"Report what the restore would do, and write nothing."`
+
+	OnlyLost   bool `help:"Restore only the data that was lost from a newer backup, which was restored before."`
+	WithTokens bool `help:"Also restore the access tokens, except revoked ones. Needs the cluster secret or an admin token."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -215,6 +250,9 @@ type RestoreResult struct {
 	Deleted []string       `json:"maybe_deleted,omitempty"`
 	Changed []string       `json:"changed,omitempty"`
 	Failed  []base.Failure `json:"failures,omitempty"`
+	Older   []string       `json:"older_values,omitempty"`
+	Tokens  []string       `json:"restored_tokens,omitempty"`
+	Gaps    backup.Gaps    `json:"incomplete_partitions,omitempty"`
 }
 
 // Run restores a backup.
@@ -227,7 +265,7 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	options := repository.RestoreOptions{Manifest: m, Now: env.Now()}
+	options := repository.RestoreOptions{Manifest: m, Now: env.Now(), OnlyLost: c.OnlyLost}
 	if options.Only, err = c.resolveSelection(ctx, v, m); err != nil {
 		return err
 	}
@@ -245,7 +283,28 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 	if err := c.Print(env.Stdout, out, func(p *base.Page) { printRestoreResult(p, out, options) }); err != nil {
 		return err
 	}
-	return explainFailures(out.RestoreResult)
+	return explainShortfall(ctx, v, options, out.RestoreResult)
+}
+
+// prepareTarget creates the missing buckets and restores the access tokens.
+func (c *backupRestoreCmd) prepareTarget(
+	ctx context.Context, env *base.Env, v *repository.Repository, target *Cluster, options repository.RestoreOptions,
+) (created, tokens []string, err error) {
+	if len(options.Unreachable) > 0 {
+		base.Printf(env.Stderr, "warning: the backup lacks any data that only %s had\n", unreachableNames(options.Manifest))
+	}
+	var saved access.Table
+	if c.WithTokens {
+		if saved, err = loadTokens(ctx, v, options.Manifest); err != nil {
+			return nil, nil, err
+		}
+	} else if len(options.Access) > 0 && options.Cluster != target.clusterID() {
+		base.Printf(env.Stderr, "note: the backup has access tokens: add --with-tokens to restore them\n")
+	}
+	if created, err = target.restoreBuckets(ctx, options.Only.Bucket, env.Stderr); err == nil && c.WithTokens {
+		tokens, err = target.restoreTokens(ctx, env, saved)
+	}
+	return created, tokens, err
 }
 
 // restore connects to the cluster, creates the missing buckets and restores the records.
@@ -262,14 +321,17 @@ func (c *backupRestoreCmd) restore(
 	if err != nil {
 		return out, err
 	}
-	created, err := target.restoreBuckets(ctx, options.Only.Bucket, env.Stderr)
+	if options.Newer, err = target.findNewerRestores(ctx, v, options, env.Stderr); err != nil {
+		return out, err
+	}
+	created, tokens, err := c.prepareTarget(ctx, env, v, target, options)
 	if err != nil {
 		return out, err
 	}
 	verb := "checked"
 	if !c.DryRun {
 		verb = "restored"
-		target.announceRestore(ctx, schema.RestoreHeader{})
+		target.announceRestore(ctx, schema.RestoreHeader{Source: describeRestore(options)})
 	}
 	progress := base.NewProgress(env, verb, "partitions", len(options.Parts))
 	options.Target, options.Into, options.Done = target, creation.Space, progress.Add
@@ -278,8 +340,9 @@ func (c *backupRestoreCmd) restore(
 	if err != nil {
 		return out, err
 	}
+	gaps := options.Only.FindGaps(options.Manifest)
 	switch {
-	case c.DryRun, len(got.Failed) > 0: // after a failure, garbage collection stays suspended for the operator's next restore
+	case c.DryRun, len(got.Failed) > 0, len(gaps) > 0: // after a failure, garbage collection stays suspended for the operator's next restore
 	case suspended && options.Only.Bucket != "":
 		base.Printf(env.Stderr, "note: an earlier restore has not finished, so garbage collection stays paused for a day, "+
 			"or until a whole backup is restored\n")
@@ -287,9 +350,20 @@ func (c *backupRestoreCmd) restore(
 		target.announceRestore(ctx, schema.RestoreHeader{Finished: true})
 	}
 	return RestoreResult{
-		RestoreResult: got, ID: options.ID, DryRun: c.DryRun, Created: created,
+		RestoreResult: got, ID: options.ID, DryRun: c.DryRun, Created: created, Tokens: tokens, Gaps: gaps, Older: recordNames(got.Older),
 		Deleted: recordNames(got.Deleted), Changed: recordNames(got.Changed), Failed: convertFailures(got.Failed),
 	}, nil
+}
+
+// explainShortfall returns an error that names the remedy if a restore lacks records or partitions.
+func explainShortfall(ctx context.Context, v *repository.Repository, o repository.RestoreOptions, got repository.RestoreResult) error {
+	incomplete := checkComplete(ctx, v, o.Manifest, o.Only)
+	err := errors.Join(explainFailures(got), incomplete)
+	needsOlder := incomplete != nil || slices.ContainsFunc(got.Failed, func(f repository.Failure) bool { return repository.IsLost(f.Err) })
+	if needsOlder && o.Deleted && o.TargetBucket == "" {
+		return fmt.Errorf("%w; add --only-lost when you restore an older backup with --deleted", err)
+	}
+	return err
 }
 
 // explainFailures returns an error that names the remedy if some records were not restored.
@@ -298,6 +372,9 @@ func explainFailures(got repository.RestoreResult) error {
 		return nil
 	}
 	remedy := "run the same command again once the cluster is healthy"
+	if slices.ContainsFunc(got.Failed, func(f repository.Failure) bool { return errors.Is(f.Err, repository.ErrMixedList) }) {
+		remedy = "delete these lists and streams, and run the same command with --deleted --only-lost"
+	}
 	if slices.ContainsFunc(got.Failed, func(f repository.Failure) bool { return repository.IsLost(f.Err) }) {
 		remedy = "an older backup may have them: find it with starling backup list, and restore it with --at"
 	}
@@ -342,6 +419,12 @@ func printRestoreResult(p *base.Page, r RestoreResult, options repository.Restor
 	}
 	if n := listSkippedKeys(p, "maybe deleted", r.RestoreResult.Deleted); n > 0 {
 		p.Linef("skipped the deleted data of %s: to restore it, run the same command with --deleted", english.Plural(n, "key", ""))
+	}
+	for _, key := range r.Older {
+		p.Linef("older value: %s", key)
+	}
+	if len(r.Tokens) > 0 {
+		p.Linef("%s%s", restored, english.Plural(len(r.Tokens), "access token", ""))
 	}
 	base.PrintFailures(p, r.Failed)
 }
@@ -398,13 +481,14 @@ func (c *backupListCmd) Run(ctx context.Context, env *base.Env) error {
 		}
 	}
 	return c.Print(env.Stdout, out, func(p *base.Page) {
-		p.AddRow("BACKUP", "KEYS", "NEW", "TOTAL", "NODES MISSED")
+		p.AddRow("BACKUP", "KEYS", "NEW", "TOTAL", "NODES MISSED", "STATE")
 		for i, s := range all {
 			if s.Err != nil {
 				p.AddRow(s.ID, "cannot be read: "+out[i].Error)
 				continue
 			}
-			p.AddRow(s.ID, humanize.Comma(int64(s.Keys)), humanize.IBytes(s.New), humanize.IBytes(s.Bytes), len(s.Unreachable))
+			p.AddRow(s.ID, humanize.Comma(int64(s.Keys)), humanize.IBytes(s.New), humanize.IBytes(s.Bytes), len(s.Unreachable),
+				describeCompleteness(s.Manifest))
 		}
 	})
 }
@@ -441,10 +525,18 @@ func (c *backupVerifyCmd) Run(ctx context.Context, env *base.Env) error {
 		ID     string         `json:"id"`
 		Keys   uint64         `json:"keys"`
 		Failed []base.Failure `json:"failures,omitempty"`
-	}{m.ID, m.Keys, convertFailures(lost)}
+
+		Complete bool        `json:"complete"`
+		Gaps     backup.Gaps `json:"incomplete_partitions,omitempty"`
+	}{m.ID, m.Keys, convertFailures(lost), m.IsComplete(), m.Gaps()}
 	err = c.Print(env.Stdout, out, func(p *base.Page) {
 		if len(lost) == 0 {
 			p.Linef("%s  %s, no damage found", m.ID, english.Plural(int(m.Keys), "key", ""))
+		}
+		if err := checkComplete(ctx, v, m, repository.Selection{}); err != nil {
+			p.Linef("%v", err)
+		} else if !m.IsComplete() {
+			p.Linef("the backup may be incomplete, because it could not read %s", unreachableNames(m))
 		}
 		base.PrintFailures(p, out.Failed)
 	})
@@ -458,7 +550,7 @@ type backupPruneCmd struct {
 	base.OutputFlags
 	repositoryFlags
 
-	Keep int `required:"true" placeholder:"COUNT" help:"Number of most recent backups to keep."`
+	Keep int `required:"true" placeholder:"COUNT" help:"Number of most recent backups to keep. The newest complete one is always kept."`
 }
 
 // Run removes old backups.
@@ -477,6 +569,9 @@ func (c *backupPruneCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.Print(env.Stdout, gone, func(p *base.Page) {
 		backups, files := english.Plural(len(gone.Backups), "backup", ""), english.Plural(gone.Files, "file", "")
 		p.Linef("removed %s and %s, %s", backups, files, humanize.IBytes(gone.Bytes))
+		for _, id := range gone.Spared {
+			p.Linef("kept %s, because all later backups may lack data", id)
+		}
 	})
 }
 
@@ -490,8 +585,8 @@ type backupGetCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*backupGetCmd) Help() string {
-	return `Prints the key's value. If the key has siblings, a counter or a collection, or with -o json,
-it prints all of the key's records in the backup's own format instead.`
+	return `Prints the key's value. If the key has siblings or a collection, or with -o json, it prints all
+of the key's records in the backup's own format instead. A counter prints as its total.`
 }
 
 // Run prints a key as it is stored in a backup.
@@ -508,11 +603,20 @@ func (c *backupGetCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	if len(records) == 0 {
+	incomplete := checkComplete(ctx, v, m, repository.Selection{Bucket: c.Key.Bucket, Name: c.Key.Name})
+	if incomplete != nil {
+		base.Printf(env.Stderr, "warning: %v\n", incomplete)
+	}
+	return c.printKey(env, m, records)
+}
+
+func (c *backupGetCmd) printKey(env *base.Env, m *backup.Manifest, records []backup.Record) error {
+	values, hasItems := findVisible(m, records)
+	if len(records) == 0 || (len(values) == 0 && !hasItems && !c.IsJSON()) {
 		return base.WithExitCode(base.ExitNotFound, fmt.Errorf("backup %s does not contain %v", m.ID, kv.Key(c.Key)))
 	}
-	if value, ok := onlyValue(records, env.Now()); ok && !c.IsJSON() {
-		_, err := env.Stdout.Write(value)
+	if len(values) == 1 && !hasItems && !c.IsJSON() {
+		_, err := env.Stdout.Write(values[0])
 		return err
 	}
 	for _, r := range records {
@@ -523,22 +627,26 @@ func (c *backupGetCmd) Run(ctx context.Context, env *base.Env) error {
 	return nil
 }
 
-// onlyValue returns the key's value if the records hold exactly one value and nothing else.
-func onlyValue(records []backup.Record, now time.Time) ([]byte, bool) {
-	if len(records) != 1 {
-		return nil, false
+// findVisible returns the values that a read of a key would have returned at the time of the backup, and whether the key
+// had collection items. The key's own record, if any, must come first.
+func findVisible(m *backup.Manifest, records []backup.Record) (values [][]byte, hasItems bool) {
+	var own backup.Record
+	if len(records) > 0 && records[0].Key.Kind == 0 {
+		own = records[0]
 	}
-	values, _ := records[0].Record.Visible(now)
-	if len(values) != 1 {
-		return nil, false
+	policy := bucket.Siblings
+	if m.FindLWWBuckets()[own.Key.Bucket] {
+		policy = bucket.LWW
 	}
-	if !values[0].Value.External {
-		return values[0].Value.Inline, true
-	}
-	for _, b := range records[0].Blobs {
-		if b.Dot == values[0].Dot {
-			return b.Data, true
+	versions, _ := coordinator.VisibleValues(policy, own.Record, m.Time)
+	for _, v := range versions {
+		data := v.Value.Inline
+		if i := slices.IndexFunc(own.Blobs, func(b kv.Blob) bool { return b.Dot == v.Dot }); i >= 0 {
+			data = own.Blobs[i].Data
 		}
+		values = append(values, data)
 	}
-	return nil, false
+	since, collections := own.Record.Over(kv.Instant(m.Time.UnixMilli())), kv.CollectionKinds()
+	isVisibleItem := func(r backup.Record) bool { return slices.Contains(collections, r.Key.Kind) && r.Record.Shows(since) }
+	return values, slices.ContainsFunc(records, isVisibleItem)
 }

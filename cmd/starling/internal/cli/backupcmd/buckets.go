@@ -110,7 +110,10 @@ func (s *Cluster) findMissingBuckets(ctx context.Context, selected string) (miss
 	if selected == "" { // a bucket that its Redis database did not use in the backup need not be used here either
 		maps.DeleteFunc(used, func(name string, _ schema.Bucket) bool { return saved.isShadowed(name) })
 	}
-	return missing, checkRedisBuckets(used, present)
+	if err := checkRedisBuckets(used, present); err != nil {
+		return nil, err
+	}
+	return missing, s.checkRedisSettings(ctx, used)
 }
 
 // planTargetBucket returns the properties with which to create the bucket of --into. It returns none if that

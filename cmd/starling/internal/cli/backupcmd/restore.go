@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"net/http"
 	"net/url"
 	"slices"
@@ -46,6 +47,7 @@ func (s *Cluster) probeMembers(ctx context.Context) (suspended bool, err error) 
 			var got schema.RestoreResult
 			err := putJSON(ctx, o.URL+"/backup/records?dry_run=true", []byte("{}"), &got)
 			found.CompareAndSwap(false, got.WasRestoring)
+			s.noteRestored(got.Sources)
 			if refusal, ok := errors.AsType[*kv.Error](err); ok && refusal.Code == kv.CodeBadRequest {
 				return fmt.Errorf("%s runs release 0.3 or older, which is too old for this command: upgrade all nodes to 0.4 first", o.Name)
 			}
@@ -233,6 +235,9 @@ func (s *Cluster) encodeRestore(batches []backup.KeyBatch) ([]byte, error) {
 		partition := b.Records[0].Partition
 		if then := s.manifest.ReapNumber(s.clusterID(), partition); then > 0 {
 			head.Reap[partition] = then
+		}
+		if b.Records[0].Outdated {
+			head.Reap[partition] = math.MaxInt64 // no node is in this round, so each assumes that tombstones were collected since
 		}
 	}
 	body, err := json.Marshal(head)

@@ -69,6 +69,9 @@ func (f selectionFlags) resolveSelection(ctx context.Context, v *repository.Repo
 	}
 	found, err := v.Contains(ctx, m, s)
 	if err == nil && !found {
+		err = checkComplete(ctx, v, m, s)
+	}
+	if err == nil && !found {
 		err = base.WithExitCode(base.ExitNotFound, fmt.Errorf("backup %s has no matching keys in bucket %q: "+
 			"check the names, or choose another backup with --at", m.ID, s.Bucket))
 	}

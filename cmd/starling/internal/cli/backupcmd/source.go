@@ -17,8 +17,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/dustin/go-humanize/english"
-
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
@@ -44,8 +42,7 @@ type Cluster struct {
 	bucketDeletes map[string]uint64
 	mergedBy      map[int]string // for each partition, the node that merged the other replicas' data for this backup
 
-	// unsettled contains the partitions whose latest snapshot may hold only part of an atomic change.
-	unsettled map[int]bool
+	restored []schema.RestoredBackup // the backups that were restored into the cluster before
 
 	failedReads map[partitionReplica]int // counts the failed requests for records, by the first partition that they asked for
 }
@@ -83,7 +80,7 @@ func Connect(ctx context.Context, r base.ClusterFlags, env *base.Env) (*Cluster,
 
 func newCluster(r *router) *Cluster {
 	return &Cluster{
-		router: r, bucketDeletes: make(map[string]uint64), mergedBy: make(map[int]string), unsettled: make(map[int]bool),
+		router: r, bucketDeletes: make(map[string]uint64), mergedBy: make(map[int]string),
 		failedReads: make(map[partitionReplica]int),
 	}
 }
@@ -132,16 +129,12 @@ func (s *Cluster) Snapshot(ctx context.Context, partitions []int) ([]backup.Summ
 		return got, err
 	}
 	looks, err := s.queryPartitions(ctx, partitions, fetch)
+	if err == nil {
+		err = s.markGaps(ctx, looks)
+	}
 	if err != nil {
 		release()
 		return nil, nil, err
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for i := range looks {
-		if delete(s.unsettled, looks[i].Partition); looks[i].Unsettled {
-			s.unsettled[looks[i].Partition] = true
-		}
 	}
 	return looks, release, nil
 }
@@ -202,16 +195,6 @@ func fetchSnapshot(ctx context.Context, o base.AdminEndpoint, wants []backup.Wan
 		got.Partitions[i].Unsettled = true
 	}
 	return got, err
-}
-
-// warnAboutUnsettled prints a warning if the backup may hold only part of an atomic change.
-func (s *Cluster) warnAboutUnsettled(to io.Writer) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if n := len(s.unsettled); n > 0 {
-		base.Printf(to, "warning: %s had no consistent snapshot, so linearizable buckets may hold part of an atomic change: "+
-			"run the same command again once all members are reachable\n", english.Plural(n, "partition", ""))
-	}
 }
 
 // queryPartitions fetches the Merkle trees of the partitions, each from its first reachable replica.
@@ -292,6 +275,7 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 		s.mergedBy[p.Partition] = o.Name
 		out[i] = backup.Summary{
 			Partition: p.Partition, Reap: p.Reap, Tree: tree, Unreachable: p.Unreachable, Snapshot: p.Snapshot, Unsettled: p.Unsettled,
+			NoQuorum: p.NoQuorum,
 		}
 	}
 	return out, nil

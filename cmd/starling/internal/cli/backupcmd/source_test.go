@@ -424,7 +424,7 @@ func TestBackupRetriesUnsettledSnapshot(t *testing.T) {
 			}
 			release()
 			var warning strings.Builder
-			s.warnAboutUnsettled(&warning)
+			warnAboutGaps(&warning, backup.Gaps{looks[0].Gap(): {0}})
 			if (looks[0].Snapshot == 2) != c.retried || (warning.Len() == 0) != c.retried || released.Load() != taken.Load() {
 				t.Errorf("snapshot %d is read, %d of %d are released, and the warning is %q",
 					looks[0].Snapshot, released.Load(), taken.Load(), warning.String())
