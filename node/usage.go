@@ -39,7 +39,11 @@ func newUsageService(n *Node) usageService {
 		e, ok := n.Buckets().Get(name)
 		return ok && e.Policy() == bucket.LWW
 	}
-	return usageService{n, usage.NewMeter(n.Store(), n.Clock(), isLWW), usage.NewMeter(n.Store(), n.Clock(), isLWW)}
+	hasQuota := func(name string) bool {
+		e, ok := n.Buckets().Get(name)
+		return ok && e.Quota != 0
+	}
+	return usageService{n, usage.NewMeter(n.Store(), n.Clock(), isLWW, hasQuota), usage.NewMeter(n.Store(), n.Clock(), isLWW, hasQuota)}
 }
 
 // dataLayout returns the oldest layout in use. During a rebalancing, only its owners have all the data.

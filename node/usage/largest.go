@@ -61,14 +61,16 @@ func (s *survey) measureLargestKeys(bucket string, maxItems int) (map[kv.Slot]ui
 	}
 	sizes := make(map[kv.Slot]uint64)
 	for _, k := range s.largest {
-		if k.slot.Key.Bucket != bucket {
-			continue
+		if k.slot.Key.Bucket == bucket {
+			sizes[k.slot] = 0
 		}
-		u, err := s.measureKey(k.slot, s.isLWW(bucket), maxItems)
+	}
+	for slot := range sizes { // in random order, so that the keys take turns at the budget for extra items
+		u, err := s.measureKey(slot, s.isLWW(bucket), maxItems)
 		if err != nil && !errors.Is(err, storage.ErrCorrupt) {
 			return nil, err
 		}
-		sizes[k.slot] = u.Bytes
+		sizes[slot] = u.Bytes
 	}
 	return sizes, nil
 }

@@ -24,6 +24,7 @@ type limits struct {
 	names       budget // index entries to scan, for each bucket
 	keys        budget // keys to read, for each bucket
 	items       budget // items to read, for each collection
+	extraItems  int    // further items to read, for all collections that exceed items
 	leafRecords int    // records to scan in the Merkle leaves, for all buckets that exceed names
 }
 
@@ -31,6 +32,7 @@ var defaultLimits = limits{
 	names:       budget{total: 1_000_000, least: 1000, most: 250_000},
 	keys:        budget{total: 50_000, least: 100, most: 5000},
 	items:       budget{total: 200_000, least: 16, most: 1000},
+	extraItems:  200_000,
 	leafRecords: 50_000,
 }
 
@@ -74,6 +76,9 @@ type survey struct {
 	largest  []largeKey // nil until findLargestKeys has run
 	now      kv.HLC
 	stop     <-chan struct{}
+
+	extraRead int                    // the used part of limits.extraItems
+	visited   map[collectionID]tally // replaces Meter.tallies after the measurement
 }
 
 func (s *survey) checkStopped() error {
@@ -280,7 +285,9 @@ func (s *survey) measureKey(slot kv.Slot, lww bool, maxItems int) (schema.Usage,
 		u.Keys = 1
 		values, _ := record.Visible(s.now.Time())
 		for _, v := range values {
-			u.Bytes += v.Value.Length
+			if u.Bytes += v.Value.Length; s.hasQuota(slot.Key.Bucket) {
+				u.Bytes += measureAttributes(&v.Value)
+			}
 		}
 	}
 	kinds, err := s.store.KindsOf(slot, message.ItemKinds)
@@ -301,55 +308,11 @@ func (s *survey) measureKey(slot kv.Slot, lww bool, maxItems int) (schema.Usage,
 	return u, nil
 }
 
-// removedPerItem is how many removed items a scan may pass for each item that it is allowed to read.
-const removedPerItem = 4
-
-// measureCollection extrapolates the size of a collection from its first maxItems items. Items that were
-// written before since have expired.
-func (s *survey) measureCollection(slot kv.Slot, kind kv.ItemKind, since kv.HLC, maxItems int) (schema.Usage, error) {
-	items, err := s.store.ItemsOf(slot, kind)
-	count, known := items.Count(since)
-	if err != nil || known && count == 0 {
-		return schema.Usage{Exact: true}, err
+// measureAttributes returns the size of a value's content type and metadata, which may far exceed that of its data.
+func measureAttributes(v *kv.Sibling) uint64 {
+	size := len(v.ContentType)
+	for _, m := range v.Meta {
+		size += len(m.Name) + len(m.Value)
 	}
-	var scanned, live int
-	var size uint64
-	err = s.store.ScanItems(slot, kind, "", func(name string, r kv.Record) error {
-		if live == maxItems || scanned-live == removedPerItem*maxItems {
-			return errEnough
-		}
-		if scanned++; r.Shows(since) {
-			live++
-			size += uint64(len(name)) + r.Bytes()
-		}
-		return nil
-	})
-	if !errors.Is(err, errEnough) {
-		return schema.Usage{Keys: uint64(min(live, 1)), Bytes: size, Exact: true}, err
-	}
-	if live < maxItems { // the scan is stuck in removed items, as at the front of a queue
-		if names, ok := s.store.LiveItems(slot, kind, "", maxItems, since); ok {
-			return s.measureItems(slot, kind, names, items.Shown, len(names) < maxItems)
-		}
-	}
-	if !known {
-		count = items.Records * uint64(live) / uint64(scanned)
-	}
-	return schema.Usage{Keys: 1, Bytes: size * count / uint64(max(live, 1))}, nil
-}
-
-// measureItems extrapolates the size of a collection with count items from the named ones, unless those are all.
-func (s *survey) measureItems(own kv.Slot, kind kv.ItemKind, names []string, count uint64, areAll bool) (schema.Usage, error) {
-	u := schema.Usage{Keys: uint64(min(len(names), 1)), Exact: areAll}
-	for _, name := range names {
-		r, err := s.store.GetUncached(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kind, name)})
-		if err != nil {
-			return u, err
-		}
-		u.Bytes += uint64(len(name)) + r.Bytes()
-	}
-	if !areAll {
-		u.Bytes = u.Bytes * count / uint64(len(names))
-	}
-	return u, nil
+	return uint64(size)
 }

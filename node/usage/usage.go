@@ -108,21 +108,24 @@ const (
 
 // Meter measures the buckets in one node's store, and caches the result. It is safe for concurrent use.
 type Meter struct {
-	store  *storage.Store
-	clock  *kv.Clock
-	isLWW  func(bucket string) bool
-	limits limits
+	store    *storage.Store
+	clock    *kv.Clock
+	isLWW    func(bucket string) bool
+	hasQuota func(bucket string) bool
+	limits   limits
 
 	turn       chan struct{} // a lock for the fields below, for which a caller can stop waiting
 	partitions []bool
 	only       []string
 	result     map[string]schema.Usage
 	expiry     time.Time
+	tallies    map[collectionID]tally
 }
 
-// NewMeter returns a meter for a store. isLWW reports whether a bucket's policy is last write wins.
-func NewMeter(store *storage.Store, clock *kv.Clock, isLWW func(bucket string) bool) *Meter {
-	return &Meter{store: store, clock: clock, isLWW: isLWW, limits: defaultLimits, turn: make(chan struct{}, 1)}
+// NewMeter returns a meter for a store. isLWW reports whether a bucket's policy is last write wins. If hasQuota
+// is true for a bucket, its size includes the attributes of its values.
+func NewMeter(store *storage.Store, clock *kv.Clock, isLWW, hasQuota func(bucket string) bool) *Meter {
+	return &Meter{store: store, clock: clock, isLWW: isLWW, hasQuota: hasQuota, limits: defaultLimits, turn: make(chan struct{}, 1)}
 }
 
 // ListBuckets returns the sorted names of the buckets that have records in the store, including tombstones.
@@ -161,11 +164,15 @@ func (m *Meter) measureCached(ctx context.Context, s *survey, maxAge time.Durati
 	if begun.Before(m.expiry) && slices.Equal(s.assigned, m.partitions) && slices.Equal(s.only, m.only) {
 		return m.result, nil
 	}
-	s.now = m.clock.Now()
+	if begun.Sub(m.expiry) > maxTallyAge {
+		m.tallies = nil
+	}
+	s.now, s.visited = m.clock.Now(), make(map[collectionID]tally)
 	result, err := s.measureBuckets()
 	if err != nil {
 		return nil, err
 	}
+	m.tallies = s.visited
 	m.partitions, m.only, m.result, m.expiry = s.assigned, s.only, result, time.Now().Add(min(reuseFactor*time.Since(begun), maxAge))
 	return result, nil
 }

@@ -31,13 +31,20 @@ func fillMeter(t *testing.T, live map[kv.Key]bool) *Meter {
 	if err := store.RaiseSchema(kv.SchemaItems); err != nil {
 		t.Fatal(err)
 	}
-	clock := kv.NewClock(time.Now)
+	m := NewMeter(store, kv.NewClock(time.Now), func(string) bool { return false }, func(name string) bool { return name == "limited" })
+	storeKeys(t, m, live, kv.ValueOf([]byte("0123456789")))
+	return m
+}
+
+func storeKeys(t *testing.T, m *Meter, live map[kv.Key]bool, content kv.Sibling) {
+	t.Helper()
+	store, clock := m.store, m.clock
 	for batch := range slices.Chunk(slices.Collect(maps.Keys(live)), 256) {
 		var stored sync.WaitGroup
 		for _, key := range batch {
 			value := kv.Sibling{Kind: kv.KindTombstone}
 			if live[key] {
-				value = kv.ValueOf([]byte("0123456789"))
+				value = content
 			}
 			value.N, value.Stamp = 3, clock.Now()
 			dot := vclock.Dot{Actor: 1, Counter: 1}
@@ -60,7 +67,48 @@ func fillMeter(t *testing.T, live map[kv.Key]bool) *Meter {
 		}
 		stored.Wait()
 	}
-	return NewMeter(store, clock, func(string) bool { return false })
+}
+
+func measureAgain(t *testing.T, m *Meter) map[string]schema.Usage {
+	t.Helper()
+	m.expiry = time.Now()
+	got, err := m.Measure(t.Context(), nil, slices.Repeat([]bool{true}, testPartitions))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return got
+}
+
+// The size is right whether the large items sort first or last, also if a pass takes several measurements.
+func TestMeasureSkewedCollection(t *testing.T) {
+	for extraItems, rounds := range map[int]int{1000: 1, 100: 4} {
+		m := fillMeter(t, nil)
+		m.limits.items, m.limits.extraItems = budget{least: 8, most: 8}, extraItems
+		for _, sizes := range [][2]int{{1, 500}, {300, 1}} {
+			for half, size := range sizes {
+				fields := make(map[kv.Key]bool)
+				for i := range 100 {
+					fields[kv.Key{Bucket: "b", Name: "h", Kind: kv.ItemHash, Item: fmt.Sprintf("%d%02d", half, i)}] = true
+				}
+				storeKeys(t, m, fields, kv.ValueOf(make([]byte, size)))
+			}
+			want := schema.Usage{Keys: 1, Bytes: uint64(601 + 100*(sizes[0]+sizes[1])), Exact: true}
+			for round := 1; round <= rounds+1; round++ {
+				if got := measureAgain(t, m)["b"]; (got == want) != (round >= rounds) {
+					t.Errorf("sizes %v, round %d: got %+v, want %+v from round %d on", sizes, round, got, want, rounds)
+				}
+			}
+		}
+	}
+}
+
+func TestAttributesCountTowardQuotas(t *testing.T) {
+	m, value := fillMeter(t, nil), kv.ValueOf([]byte("v"))
+	value.ContentType, value.Meta = "a/b", []kv.Meta{{Name: "n", Value: "1234"}}
+	storeKeys(t, m, map[kv.Key]bool{{Bucket: "limited", Name: "k"}: true, {Bucket: "free", Name: "k"}: true}, value)
+	if got := measureAgain(t, m); got["limited"].Bytes != 10 || got["free"].Bytes != 2 {
+		t.Errorf("got %+v", got)
+	}
 }
 
 // Buckets that exceed each limit are estimated, and the small buckets beside them remain exact.
