@@ -45,7 +45,7 @@ type survey struct {
 	last       location
 	live       []Peer        // the nodes that gossip considers alive, including this one
 	remembered []probeResult // the addresses from before the move
-	hasSeeds   bool          // whether seeds are configured, even if their names do not resolve
+	seedNames  []string      // the seeds as configured, even if their names do not resolve
 	seeds      []probeResult
 	suspects   []probeResult // the addresses that listSuspects has returned
 }
@@ -63,11 +63,20 @@ func listEntries(probes ...[]probeResult) (entries []Peer) {
 	return entries
 }
 
+// hasNewSeeds reports whether the seeds may have changed with the move. An unchanged name counts only if it leads to another
+// node, because the DNS of a staging network may resolve it to other copies.
+func (s survey) hasNewSeeds() bool {
+	if slices.ContainsFunc(s.seedNames, func(name string) bool { return slices.Contains(s.last.Seeds, name) }) {
+		return slices.ContainsFunc(s.seeds, func(r probeResult) bool { return r.err == nil && r.node.ID != s.last.ID })
+	}
+	return len(s.seedNames) > 0
+}
+
 // hasOwnSeeds reports whether a cluster is running at the remembered addresses, but this node was given new seeds that
 // do not lead to it.
 func (s survey) hasOwnSeeds() bool {
 	entries := listEntries(s.remembered)
-	return s.hasSeeds && len(entries) > 0 && !slices.ContainsFunc(s.seeds, func(seed probeResult) bool {
+	return s.hasNewSeeds() && len(entries) > 0 && !slices.ContainsFunc(s.seeds, func(seed probeResult) bool {
 		return slices.Contains(s.last.Seeds, seed.address) ||
 			slices.ContainsFunc(s.remembered, func(r probeResult) bool { return r.address == seed.address }) ||
 			slices.ContainsFunc(entries, func(p Peer) bool { return p.Address == seed.address || p.Address == seed.node.Address })

@@ -287,7 +287,7 @@ func (m *moveGuard) takeSurvey(remembered []string) survey {
 	}
 	results := m.probeAll(slices.Concat(remembered, seeds))
 	s := survey{
-		last: m.last, live: g.table.snapshot().livePeers(), hasSeeds: len(g.cfg.Seeds) > 0,
+		last: m.last, live: g.table.snapshot().livePeers(), seedNames: g.cfg.Seeds,
 		remembered: results[:len(remembered)], seeds: results[len(remembered):],
 	}
 	s.suspects = m.probeAll(s.listSuspects())
