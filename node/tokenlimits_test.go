@@ -55,6 +55,12 @@ func TestDerivedTokenLimits(t *testing.T) {
 	u := backend.deriveLimited(`"max_value": 4, "no_overrides": true`)
 	u.expect(204, "PUT", "/kv/b/a1?w=quorum", "1234")
 	u.expect(413, "PUT", "/kv/b/a1", "12345")
+	for name, size := range map[string]int{"X-Starling-Meta-A": 3, "Content-Type": 200} {
+		header := map[string]string{"Authorization": "Bearer " + u.token, name: strings.Repeat("x", size)}
+		if got := doRequest(t, "PUT", u.url+"/kv/b/a1", header, strings.NewReader("v")); got.status != 413 {
+			t.Errorf("%s: got %d %s", name, got.status, got.body)
+		}
+	}
 	chunked := io.MultiReader(strings.NewReader("12345"))
 	if got := doRequest(t, "PUT", u.url+"/kv/b/a1", map[string]string{"Authorization": "Bearer " + u.token}, chunked); got.status != 413 {
 		t.Errorf("a chunked value: got %d %s", got.status, got.body)
@@ -63,7 +69,7 @@ func TestDerivedTokenLimits(t *testing.T) {
 		u.expect(403, "PUT", "/kv/b/a1?"+query, "v")
 		u.expect(403, "POST", "/batch?"+query, `{"requests": [{"get": "b/a"}]}`)
 	}
-	for fields, status := range map[string]int{`"12345"`: 413, `"v", "ttl": "1h"`: 403} {
+	for fields, status := range map[string]int{`"12345"`: 413, `"v", "ttl": "1h"`: 403, `"v", "meta": {"a": "123"}`: 413} {
 		requests := `"requests": [{"put": "b/a1", "value": ` + fields + `}]}`
 		u.expect(status, "POST", "/batch", `{"atomic": true, `+requests)
 		if got := u.expect(200, "POST", "/batch", "{"+requests); !strings.Contains(got, fmt.Sprintf(`"status":%d`, status)) {

@@ -26,7 +26,8 @@ func (e *examination) checkTokens() {
 			e.addf(Warn, TokenExpires, remedy+", then run starling token revoke "+name, "%s is in use and expires in %s",
 				subject, FormatDuration(left))
 		} else {
-			e.addf(Warn, TokenExpires, remedy, "%s expired %s ago while in use", subject, FormatDuration(-left))
+			e.addf(Warn, TokenExpires, remedy+", then run starling token revoke "+name, "%s expired %s ago while in use",
+				subject, FormatDuration(-left))
 		}
 	}
 }

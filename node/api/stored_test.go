@@ -2,6 +2,7 @@ package api
 
 import (
 	"encoding/base64"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -25,7 +26,7 @@ func TestFalseEncodingIsOmitted(t *testing.T) {
 	// The samples in base64 come from the zlib module of Node.js.
 	gzipped := decode("H4sIAAAAAAAAA+3GoQ0AIAwAsFf2GmKChCwTE5zPE8hWtc/aFZN3olVVVVVVVVVVVVX1Tx/wvH7ZfBUAAA==")
 	for encoding, encoded := range map[string][]byte{
-		"gzip": gzipped, "X-Gzip": gzipped, "unknown, gzip": gzipped, "Deflate": gzipped[10 : len(gzipped)-8],
+		"gzip": gzipped, "X-Gzip": gzipped, "Deflate": gzipped[10 : len(gzipped)-8],
 		"deflate":  decode("eJztxqENACAMALBX9hpigoQsExOczxPIVrXP2hWTd6JVVVVVVVVVVVVV9U8fUV4BTQ=="),
 		"br":       decode("G3sV+KVByujw1CCvVQDYqF5pAMgD"),
 		"gzip, br": decode("Cx6AH4sIAAAAAAAAA+3GoQ0AIAwAsFf2GmKChCwTE5zPE8hWtc/aFZN3olVVVVVVVVVVVVX1Tx/wvH7ZfBUAAAM="),
@@ -37,6 +38,33 @@ func TestFalseEncodingIsOmitted(t *testing.T) {
 				if a := n.do("GET", "/v1/kv/b/k", "", header); a.body != data || a.Header.Get("Content-Encoding") != want {
 					t.Errorf("%d bytes as %s, with %s: got %v, want the encoding %q", len(data), encoding, header, a.Header, want)
 				}
+			}
+		}
+	}
+}
+
+func TestMixedEncodingLists(t *testing.T) {
+	const zstd = "\x28\xb5\x2f\xfd\x20\x04\x21\x00\x00milk"
+	for list, want := range map[string]string{
+		"zstd, foo": "", "foo, zstd": "", "own, zstd": "own, zstd", "own, gzip": "", "foo, bar": "foo, bar", "identity, zstd,": "zstd",
+	} {
+		a := serveValue(t, zstd, "", kv.Meta{Name: "Content-Encoding", Value: list}).do("GET", "/kv/b/k", "", "Accept-Encoding: zstd, own;q=1")
+		if got := a.Header.Get("Content-Encoding"); got != want {
+			t.Errorf("%q: got %q, want %q", list, got, want)
+		}
+	}
+}
+
+func TestPythonGetsFewerThan100Headers(t *testing.T) {
+	for count, want := range map[int]int{80: 200, 92: 300} {
+		meta := make([]kv.Meta, count)
+		for i := range meta {
+			meta[i] = kv.Meta{Name: strconv.Itoa(i), Value: "v"}
+		}
+		n := serveValue(t, "v", "", meta...)
+		for header, want := range map[string]int{"Accept-Encoding: gzip": want, "User-Agent: Python-urllib": want, "User-Agent: curl": 200} {
+			if a := n.do("GET", "/v1/kv/b/k", "", header); a.status != want {
+				t.Errorf("%d fields with %s: got status %d, want %d", count, header, a.status, want)
 			}
 		}
 	}

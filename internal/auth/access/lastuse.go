@@ -15,14 +15,21 @@ const (
 	inUsePeriod = 8 * 24 * time.Hour
 	// expiryWarning is how long before its expiry a token in use is reported.
 	expiryWarning = 14 * 24 * time.Hour
+	// shortLifetime is the lifetime up to which a token is meant to expire while in use, as that of a single job.
+	shortLifetime = 24 * time.Hour
 )
 
 // noteUse records a use of v.token. A session takes the gate's lock for this about once an hour.
 func (v *Session) noteUse(now time.Time) {
-	if now.Unix() < v.token.LastUsed.Unix()+int64(useResolution/time.Second) {
+	const resolution = int64(useResolution / time.Second)
+	at := now.Unix() / resolution * resolution
+	if v.token.isExpired(now, 0) { // rounding must not make a refused request look like one before the expiry
+		at = max(at, v.token.Until.Unix()+1)
+	}
+	if at <= v.token.LastUsed.Unix() {
 		return
 	}
-	v.token.LastUsed = now.Truncate(useResolution)
+	v.token.LastUsed = time.Unix(at, 0)
 	v.gate.mu.Lock()
 	defer v.gate.mu.Unlock()
 	v.gate.uses[v.hash] = v.token.LastUsed
@@ -46,15 +53,19 @@ func (g *Gate) CollectUses() Table {
 	return newTable(Mode{}, used)
 }
 
-// ListExpiring returns the tokens in use that expire within two weeks, earliest first. An expired token stays in the list
-// only while clients keep sending it, because it cannot be revoked to end the warning.
+// needsReplacement reports whether clients are using a token that expires soon, or have recently sent it after its expiry.
+func (t Token) needsReplacement(now time.Time) bool {
+	idle, lifetime := now.Sub(t.LastUsed), t.Until.Sub(t.Created).Round(time.Minute)
+	if t.isExpired(now, 0) {
+		return t.LastUsed.After(t.Until) && idle < 2*useResolution
+	}
+	return lifetime > shortLifetime && t.isExpired(now, -min(expiryWarning, lifetime/2)) && idle < min(inUsePeriod, lifetime/2)
+}
+
+// ListExpiring returns the tokens in use that expire soon or have expired, earliest first.
 func (t Table) ListExpiring(now time.Time) (expiring []Token) {
 	for _, k := range t.tokens {
-		period := inUsePeriod
-		if k.isExpired(now, 0) {
-			period = 2 * useResolution
-		}
-		if !k.Revoked && k.isExpired(now, -expiryWarning) && now.Sub(k.LastUsed) < period {
+		if !k.Revoked && k.needsReplacement(now) {
 			expiring = append(expiring, k)
 		}
 	}

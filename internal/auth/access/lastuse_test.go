@@ -29,6 +29,28 @@ func TestLastUseAndExpiryWarning(t *testing.T) {
 	}
 }
 
+func TestExpiryWarningFollowsLifetime(t *testing.T) {
+	for lifetime, warnsEarly := range map[time.Duration]bool{8 * time.Second: false, 24 * time.Hour: false, 7 * 24 * time.Hour: true} {
+		w := newFixture(t)
+		text := w.createToken(t, Grant{Role: Write, Until: w.now.Add(lifetime)})
+		v := w.sessionOf(text)
+		for _, step := range []struct {
+			at          time.Duration
+			uses, warns bool
+		}{{0, true, false}, {lifetime - time.Second, true, warnsEarly}, {lifetime, false, false}, {lifetime, true, true}} {
+			if w.now = epoch.Add(step.at); step.uses {
+				_ = v.Authenticate()
+			}
+			if w.table = w.table.Merge(w.CollectUses()); (len(w.table.ListExpiring(w.now)) == 1) != step.warns {
+				t.Errorf("lifetime %v: want %+v", lifetime, step)
+			}
+		}
+		if revoked, err := w.table.Revoke(NameOf(text), w.now); err != nil || len(revoked.Merge(w.table).ListExpiring(w.now)) > 0 {
+			t.Errorf("revoking the expired token does not end the warning: %v", err)
+		}
+	}
+}
+
 func TestDerivedTokenCountsAsUseOfItsParent(t *testing.T) {
 	w := newFixture(t)
 	w.signWith(oldKey)

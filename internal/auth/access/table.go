@@ -179,7 +179,7 @@ func (t Table) Create(hash Hash, name string, g Grant, now time.Time) (Table, er
 func (t Table) Revoke(name string, now time.Time) (Table, error) {
 	found := false
 	for hash, token := range t.tokens {
-		if token.Name == name && !token.Revoked && !token.isExpired(now, 0) {
+		if token.Name == name && !token.Revoked && !token.isExpired(now, expiredRetention) {
 			t, found = t.withToken(hash, Token{Grant: Grant{Until: token.Until}, Name: name, Revoked: true}), true
 		}
 	}

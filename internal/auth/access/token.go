@@ -43,7 +43,7 @@ type Token struct {
 	Created time.Time
 	Revoked bool // cannot be undone; a revoked token keeps only its name and expiry
 	// LastUsed is the start of the last hour in which a client presented the token, or one derived from it. It is zero if
-	// no use is known.
+	// no use is known. A use after the expiry is rounded down only to the second after the expiry.
 	LastUsed time.Time
 
 	unknownFields string // encoded fields added by a later release, preserved unchanged

@@ -35,12 +35,45 @@ type encodingChecker struct {
 // encodingSeed is random, so that a writer cannot give a value the cached result of another.
 var encodingSeed = maphash.MakeSeed()
 
-// breaksReader reports whether the client would try to decode data, and fail.
-func (c *encodingChecker) breaksReader(x *httpd.Exchange, encoding string, data []byte) bool {
+// chooseEncoding returns the Content-Encoding to send with data, or "" if the client would try to decode it, and fail.
+func (c *encodingChecker) chooseEncoding(x *httpd.Exchange, encoding string, data []byte) string {
 	accepted := x.Header.Peek(fasthttp.HeaderAcceptEncoding)
 	if x.IsHead() || ((len(accepted) == 0 || string(accepted) == "identity") && !x.MaybeBrowser()) {
-		return false
+		return encoding
 	}
+	if strings.Contains(encoding, ",") {
+		encoding = cleanCodingList(encoding, strings.ToLower(string(accepted)))
+	}
+	if c.isFalseEncoding(encoding, data) {
+		return ""
+	}
+	return encoding
+}
+
+// cleanCodingList protects clients such as urllib3, which take every unknown entry in a list for deflate once they know one
+// entry. It drops the entries without effect, and returns "" if the client would understand only part of the rest.
+func cleanCodingList(list, accepted string) string {
+	offers := strings.FieldsFunc(accepted, func(r rune) bool { return strings.ContainsRune(",; \t", r) })
+	var kept []string
+	var hasKnown, hasUnknown bool
+	for entry := range strings.SplitSeq(list, ",") {
+		switch coding := strings.ToLower(strings.TrimSpace(entry)); coding {
+		case "identity", "":
+			continue
+		case "gzip", "x-gzip", "br", "deflate", "zstd":
+			hasKnown = true
+		default:
+			hasUnknown = hasUnknown || !slices.Contains(offers, coding)
+		}
+		kept = append(kept, entry)
+	}
+	if hasKnown && hasUnknown {
+		return ""
+	}
+	return strings.TrimSpace(strings.Join(kept, ","))
+}
+
+func (c *encodingChecker) isFalseEncoding(encoding string, data []byte) bool {
 	hash := maphash.Comparable(encodingSeed, [2]uint64{maphash.String(encodingSeed, encoding), maphash.Bytes(encodingSeed, data)})
 	cached, result := &c.results[hash%uint64(len(c.results))], hash&^1
 	if known := cached.Load(); known&^1 == result {

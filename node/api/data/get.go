@@ -178,9 +178,11 @@ func respondValue(x *httpd.Exchange, v coordinator.Value, encodings *encodingChe
 	}
 	for _, m := range s.Meta {
 		value := httpd.CleanHeaderValue(m.Value)
-		if m.Name == metaEncoding && encodings.breaksReader(x, value, v.Data) {
-			x.AddHeader(fasthttp.HeaderVary, fasthttp.HeaderAcceptEncoding)
-			continue
+		if m.Name == metaEncoding {
+			if value = encodings.chooseEncoding(x, value, v.Data); value == "" {
+				x.AddHeader(fasthttp.HeaderVary, fasthttp.HeaderAcceptEncoding)
+				continue
+			}
 		}
 		x.AddHeader(metaHeader(m.Name), value)
 	}

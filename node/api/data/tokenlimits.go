@@ -33,26 +33,37 @@ func exceedsMajority(property string, byDefault quorum.Count, n int) bool {
 	return count == quorum.All || count == quorum.EachQuorum || count.Of(n) > quorum.Quorum.Of(n)
 }
 
+// measureAttributes returns how many bytes a write's attributes add toward a token's max_value. An ordinary content type is
+// free, because many clients send one unasked.
+func (c *call) measureAttributes() int64 {
+	const freeTypeBytes = 128
+	size := max(len(c.contentType)-freeTypeBytes, 0)
+	for _, m := range c.meta {
+		size += len(m.Name) + len(m.Value)
+	}
+	return int64(size)
+}
+
 // readValueBody reads the value of a PUT, within the size limits of the node and of the client's token.
 func (s *Service) readValueBody(x *httpd.Exchange, c *call) ([]byte, error) {
-	limits := x.Visitor().Limits()
-	if err := httpd.CheckValueSize(limits, x.ContentLength()); err != nil {
+	limits, attributes := x.Visitor().Limits(), c.measureAttributes()
+	if err := httpd.CheckValueSize(limits, x.ContentLength()+attributes); err != nil {
 		return nil, err
 	}
 	value, err := s.readWriteBody(x, c, s.Server.Limits().ValueBytes)
 	if err != nil {
 		return nil, err
 	}
-	return value, httpd.CheckValueSize(limits, int64(len(value))) // a chunked body announces no length
+	return value, httpd.CheckValueSize(limits, int64(len(value))+attributes) // a chunked body announces no length
 }
 
 // checkLimits returns an error if the request exceeds the limits of a derived token.
-func (r *batchRequest) checkLimits(limits access.Limits) error {
+func (r *batchRequest) checkLimits(limits access.Limits, attributeBytes int64) error {
 	switch {
 	case r.TTL != nil && limits.NoOverrides:
 		return httpd.OverrideForbidden("ttl")
 	case r.Value != nil:
-		return httpd.CheckValueSize(limits, int64(len(*r.Value)))
+		return httpd.CheckValueSize(limits, int64(len(*r.Value))+attributeBytes)
 	}
 	return nil
 }

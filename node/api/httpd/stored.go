@@ -1,6 +1,7 @@
 package httpd
 
 import (
+	"bytes"
 	"strings"
 
 	"github.com/valyala/fasthttp"
@@ -45,9 +46,30 @@ func CleanHeaderValue(value string) string {
 	return string(cleaned)
 }
 
-// DiscardOversizedHead discards the response and returns true if its headers would overflow an unconfigured nginx, which
-// then avoids the node for all of its clients. The only sign of such a proxy is that it uses HTTP/1.0.
+// DiscardOversizedHead discards the response and returns true if the client is known to reject its headers. Other clients
+// keep the usual response, on which their programs may rely.
 func (x *Exchange) DiscardOversizedHead() bool {
+	if !x.overflowsProxy() && !x.overflowsPython() {
+		return false
+	}
+	x.resetResponse()
+	return true
+}
+
+// overflowsPython reports whether the client is based on Python's http.client, and the response nears its limit of 100 headers.
+func (x *Exchange) overflowsPython() bool {
+	const maxLines = 92 // the server adds some more after the handler
+	if bytes.Count(x.headers, []byte{'\n'}) <= maxLines {
+		return false
+	}
+	agent := strings.ToLower(string(x.Header.Peek(fasthttp.HeaderUserAgent)))
+	isBare := agent == "" && len(x.Header.Peek(fasthttp.HeaderAcceptEncoding)) > 0
+	return isBare || strings.HasPrefix(agent, "python-urllib") || strings.HasPrefix(agent, "python-requests")
+}
+
+// overflowsProxy reports whether the response's headers would overflow an unconfigured nginx, which
+// then avoids the node for all of its clients. The only sign of such a proxy is that it uses HTTP/1.0.
+func (x *Exchange) overflowsProxy() bool {
 	const (
 		proxyBuffer = 4096
 		// Upper bounds for the headers that the server adds after the handler.
@@ -64,9 +86,5 @@ func (x *Exchange) DiscardOversizedHead() bool {
 	if x.SessionToken != nil {
 		size += sessionBytes + len(x.SessionToken())
 	}
-	if size <= proxyBuffer {
-		return false
-	}
-	x.resetResponse()
-	return true
+	return size > proxyBuffer
 }

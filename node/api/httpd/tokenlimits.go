@@ -48,7 +48,7 @@ func OverrideForbidden(name string) error {
 // CheckValueSize returns an error if a token with the given limits may not write a value of this size.
 func CheckValueSize(limits access.Limits, size int64) error {
 	if limits.MaxValue != 0 && size > int64(limits.MaxValue) {
-		return TooLarge(fmt.Sprintf("the derived token allows values of at most %d bytes: write a smaller value", limits.MaxValue))
+		return TooLarge(fmt.Sprintf("the derived token allows values of at most %d bytes with metadata: write a smaller value", limits.MaxValue))
 	}
 	return nil
 }
