@@ -36,7 +36,7 @@ func (i inspector) Checks() []schema.Check {
 		{Name: "layout", OK: joined, Detail: why},
 		{Name: "standing", OK: admitted, Detail: describeAdmission(admitted, ledger)},
 		{
-			Name: "storage", OK: stats.State == storage.StateOK,
+			Name: "storage", OK: stats.State == storage.StateOK, OnlyFull: stats.State == storage.StateFull,
 			Detail: cmp.Or(i.files.describeLoss(), fmt.Sprintf("%v, %d bytes free", stats.State, stats.Free)),
 		},
 		members.toCheck(i.cfg.Defaults),

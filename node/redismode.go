@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"net"
+	"slices"
 	"strconv"
 
 	"go.uber.org/zap"
@@ -13,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/resp"
 	"github.com/starling-kv/starling/node/resp/roster"
+	"github.com/starling-kv/starling/node/storage"
 )
 
 // describeRedisPort returns the mode and the address that Sentinel and cluster clients are given for this node.
@@ -88,7 +90,8 @@ func (c *rosterCluster) ExchangeStatus(ctx context.Context, with kv.NodeID, stat
 	return c.node.ExchangeRedisStatus(ctx, with, status)
 }
 
-// IsHealthy reports whether the node passes its health checks and can serve database 0. It also logs each new conflict.
+// IsHealthy reports whether the node passes its health checks, apart from disk space, and can serve database 0.
+// It also logs each new conflict.
 func (c *rosterCluster) IsHealthy() bool {
 	n := c.node
 	if conflict := n.explainModeConflict(); conflict != c.loggedConflict {
@@ -98,8 +101,12 @@ func (c *rosterCluster) IsHealthy() bool {
 	}
 	background.RedisMode.ReportProblem(n.log, c.loggedConflict)
 	db, err := n.cfg.Redis.CheckDatabases(n.Buckets())
-	return (err == nil || db > 0) && n.agreement.checkDatabase(0) == nil && len(inspector{n}.failedChecks()) == 0
+	return (err == nil || db > 0) && n.agreement.checkDatabase(0) == nil &&
+		!slices.ContainsFunc(inspector{n}.Checks(), func(c schema.Check) bool { return !c.OK && !c.OnlyFull })
 }
+
+// IsFull reports whether the node's disk is below its reserve.
+func (c *rosterCluster) IsFull() bool { return c.node.Store().Stats().State == storage.StateFull }
 
 // HasMajority applies the rule of the health check "members".
 func (c *rosterCluster) HasMajority(isReachable func(kv.NodeID) bool) bool {

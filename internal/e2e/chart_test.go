@@ -141,6 +141,9 @@ func TestChart(t *testing.T) {
 		t.Errorf("%d nodes, volumes %+v, budget %+v", *spec.Replicas, spec.PersistentVolumeClaimRetentionPolicy, o.budget.Spec)
 	}
 	node := spec.Template.Spec.Containers[0]
+	if h := node.ReadinessProbe.HTTPGet.HTTPHeaders; len(h) != 1 || h[0].Name != "Prefer" || h[0].Value != "allow-full" {
+		t.Errorf("the readiness probe has the headers %v, so full disks would empty the Service", h)
+	}
 	if probe := node.ReadinessProbe.HTTPGet; probe.Path != "/readyz?synced" || probe.Port.StrVal != node.Ports[0].Name {
 		t.Errorf("unexpected readiness probe %+v", probe)
 	}

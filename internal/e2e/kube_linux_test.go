@@ -328,6 +328,9 @@ func (p *pod) isReady() bool {
 	if err != nil {
 		return false
 	}
+	for _, h := range probe.HTTPGet.HTTPHeaders {
+		req.Header.Set(h.Name, h.Value)
+	}
 	res, err := (&http.Transport{DisableKeepAlives: true}).RoundTrip(req)
 	if err != nil {
 		return false

@@ -254,6 +254,16 @@ func TestReadyz(t *testing.T) {
 	}
 }
 
+func TestReadyzAllowsOnlyFullDisksOnRequest(t *testing.T) {
+	for onlyFull, want := range map[bool]int{true: 200, false: 503} {
+		n := startServer(t, new(fakeKV), withInspector(&fakeInspector{checks: []schema.Check{{Name: "storage", OnlyFull: onlyFull}}}))
+		strict, lenient := n.do("GET", "/readyz?synced", ""), n.do("GET", "/readyz?synced", "", "Prefer: allow-full")
+		if strict.status != 503 || lenient.status != want {
+			t.Errorf("full=%v: got %d, and %d with the header", onlyFull, strict.status, lenient.status)
+		}
+	}
+}
+
 func TestMetrics(t *testing.T) {
 	n := startServer(t, new(fakeKV))
 	n.do("PUT", "/kv/b/k", "milk")

@@ -95,9 +95,10 @@ spec:
                 command: [/bin/starling, cluster, ok-to-stop, --self, "--endpoint=127.0.0.1:{{ $port.listen }}", --wait={{ $wait }}s]
           # A pod is ready when its node can serve requests and has its own data. So a pod with an empty volume holds back
           # rolling updates and evictions until it has copied its data, and the failure of one pod leaves the others ready.
+          # A pod with a full disk stays ready, so that clients can still read and remove data.
           # There is no liveness probe: a node that cannot continue exits by itself, and a slow one must not be killed.
           readinessProbe:
-            httpGet: {path: "/readyz?synced", port: client}
+            httpGet: {path: "/readyz?synced", port: client, httpHeaders: [{name: Prefer, value: allow-full}]}
             periodSeconds: 5
             timeoutSeconds: 3
           resources: {{- toYaml .Values.resources | nindent 12 }}

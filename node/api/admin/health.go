@@ -41,6 +41,10 @@ func parseSwitch(v string) (bool, error) {
 	return parse.Bool(v)
 }
 
+// preferAllowFull is the Prefer header of a probe that a node with a full disk should pass. Earlier releases refuse unknown
+// parameters, so with a parameter, a pod that was rolled back would never become ready.
+const preferAllowFull = "allow-full"
+
 // serveReadyz responds with 200 if the node should be sent requests, and otherwise with 503. It lists the
 // failed checks if the client is authorized to see them. With ?synced, a 200 also requires the node to be up
 // to date in the partitions that it replicates.
@@ -54,6 +58,9 @@ func (s *Service) serveReadyz(x *httpd.Exchange) error {
 	for _, c := range s.Inspector.Checks() {
 		if params.synced && c.Name == schema.CheckSynced && c.Warning {
 			c.OK = false
+		}
+		if c.OnlyFull && string(x.Header.Peek("Prefer")) == preferAllowFull {
+			c.OK, c.Warning = true, true
 		}
 		ready = ready && c.OK
 		if showDetails && (params.verbose || !c.OK || c.Warning) {

@@ -119,6 +119,8 @@ type Check struct {
 	Detail string
 	// Warning marks a check that passes, but whose detail message /readyz must still show.
 	Warning bool
+	// OnlyFull marks a check that fails only for lack of disk space. The node still serves reads and removals.
+	OnlyFull bool
 }
 
 // CheckSynced names the readiness check that warns while the node is still fetching its share of the data.

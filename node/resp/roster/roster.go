@@ -51,6 +51,7 @@ type status struct {
 	// droppedRank is the rank that the receiver had when the sender last lost contact with it. The receiver must take a new
 	// rank, because clients may have been given a list without it.
 	droppedRank uint64
+	isFull      bool // absent in release 0.5, whose full nodes are never ready
 }
 
 func (s status) encode() []byte {
@@ -58,7 +59,7 @@ func (s status) encode() []byte {
 	for _, n := range []uint64{uint64(s.node.Port), s.start, s.version, s.rank, uint64(s.primary), s.droppedRank} {
 		b = binary.AppendUvarint(b, n)
 	}
-	return b
+	return wire.AppendBool(b, s.isFull)
 }
 
 // decodeStatus ignores trailing bytes, so that a later release can append fields.
@@ -69,5 +70,6 @@ func decodeStatus(from kv.NodeID, b []byte) (status, error) {
 		node:  Node{ID: from, Name: rd.String(maxText), Mode: rd.String(maxText), Host: rd.String(maxText), Port: int(rd.Uvarint())},
 		start: rd.Uvarint(), version: rd.Uvarint(), rank: rd.Uvarint(), primary: kv.NodeID(rd.Uvarint()), droppedRank: rd.Uvarint(),
 	}
+	s.isFull = rd.Len() > 0 && rd.Bool()
 	return s, rd.Err()
 }

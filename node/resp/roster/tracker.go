@@ -35,6 +35,8 @@ type Cluster interface {
 	ExchangeStatus(ctx context.Context, with kv.NodeID, status []byte) ([]byte, error)
 	// IsHealthy reports whether this node could serve Redis clients.
 	IsHealthy() bool
+	// IsFull reports whether this node lacks disk space.
+	IsFull() bool
 	// HasMajority reports whether this node and the reachable ones suffice to serve clients.
 	HasMajority(isReachable func(kv.NodeID) bool) bool
 }
@@ -115,10 +117,10 @@ func (t *Tracker) Run(ctx context.Context, c Cluster, observe func(*Roster)) {
 	var calls sync.WaitGroup
 	defer calls.Wait()
 	for ; ctx.Err() == nil; _ = deadline.Sleep(ctx, tickInterval) {
-		peers, isHealthy := c.ListPeers(), c.IsHealthy()
+		peers, isHealthy, isFull := c.ListPeers(), c.IsHealthy(), c.IsFull()
 		t.mu.Lock()
 		t.advancePeers(peers)
-		t.updateReadiness(isHealthy, c.HasMajority(func(id kv.NodeID) bool {
+		t.updateReadiness(isHealthy, isFull, c.HasMajority(func(id kv.NodeID) bool {
 			p := t.peers[id]
 			return p != nil && p.hasReplied && p.isReachable()
 		}))
@@ -201,10 +203,25 @@ func (t *Tracker) advancePeers(peers []Peer) {
 	t.peers = next
 }
 
-func (t *Tracker) updateReadiness(isHealthy, hasMajority bool) {
+func (t *Tracker) hasReadyPeerWithSpace() bool {
+	for _, p := range t.peers {
+		if s := p.status; p.isReachable() && s.node.Mode == t.own.node.Mode && s.rank != 0 && !s.isFull {
+			return true
+		}
+	}
+	return false
+}
+
+// updateReadiness takes or gives up a rank. A full node is ready only if no node with space is, so that consumers can still
+// find the cluster and drain it.
+func (t *Tracker) updateReadiness(isHealthy, isFull, hasMajority bool) {
+	if t.own.isFull != isFull {
+		t.own.isFull = isFull
+		t.own.version++
+	}
 	t.hadMajority = t.hadMajority || hasMajority
 	t.isolated = t.hadMajority && !hasMajority
-	switch isReady := isHealthy && hasMajority; {
+	switch isReady := isHealthy && hasMajority && (!isFull || !t.hasReadyPeerWithSpace()); {
 	case !isReady && t.own.rank != 0:
 		t.setRank(0)
 	case isReady && t.own.rank == 0:

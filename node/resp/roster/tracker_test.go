@@ -18,6 +18,7 @@ type testNetwork struct {
 	trackers sync.Map // by node ID
 	cutLinks sync.Map // by the sum of the two node IDs
 	unwell   sync.Map // the IDs of the nodes that fail their health checks
+	full     sync.Map // the IDs of the nodes that lack disk space
 	paused   sync.Map // by node ID: the time for which its next tick hangs
 }
 
@@ -48,6 +49,11 @@ func (n testNode) ExchangeStatus(ctx context.Context, with kv.NodeID, status []b
 func (n testNode) IsHealthy() bool {
 	_, isUnwell := n.network.unwell.Load(n.id)
 	return !isUnwell
+}
+
+func (n testNode) IsFull() bool {
+	_, isFull := n.network.full.Load(n.id)
+	return isFull
 }
 
 func (testNode) HasMajority(isReachable func(kv.NodeID) bool) bool {
@@ -145,6 +151,18 @@ func TestUnhealthyNodeNamesOthers(t *testing.T) {
 	})
 }
 
+func TestFullNodesAreTheLastResort(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := startNetwork(t, "m", "m", "m")
+		for i, want := range []string{"23/2", "3/3", "312/3"} {
+			w.full.Store(kv.NodeID(i+1), true)
+			w.expectAfter(2*time.Second, want, want, want)
+		}
+		w.full.Delete(kv.NodeID(2))
+		w.expectAfter(2*time.Second, "2/2", "2/2", "2/2")
+	})
+}
+
 func TestOtherModesAndReleasesAreNotListed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := startNetwork(t, "m", "other")
@@ -160,7 +178,11 @@ func TestOtherModesAndReleasesAreNotListed(t *testing.T) {
 func TestStatusEncoding(t *testing.T) {
 	const encoded = "\x02n1\x01m\x01h\x01\x02\x03\x04\x05\x06"
 	want := status{node: Node{ID: 9, Name: "n1", Mode: "m", Host: "h", Port: 1}, start: 2, version: 3, rank: 4, primary: 5, droppedRank: 6}
-	if got, err := decodeStatus(9, []byte(encoded+"a later field")); got != want || err != nil || string(want.encode()) != encoded {
+	if got, err := decodeStatus(9, []byte(encoded)); got != want || err != nil {
+		t.Errorf("the status of release 0.5 decodes to %+v, %v", got, err)
+	}
+	want.isFull = true
+	if got, err := decodeStatus(9, []byte(encoded+"\x01a later field")); got != want || err != nil || string(want.encode()) != encoded+"\x01" {
 		t.Errorf("decoded %+v, %v; encoded %q", got, err, want.encode())
 	}
 	for n := range len(encoded) {
