@@ -19,6 +19,7 @@ import (
 	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/resp"
@@ -137,6 +138,8 @@ type Config struct {
 	AuditLog *zap.Logger `json:"-"`
 	// LogQueue is the queue that the loggers write to, if there is one. The node reports its state.
 	LogQueue *logqueue.Queue `json:"-"`
+	// MemoryLimit describes the limit of the process. The node only reports it.
+	MemoryLimit schema.MemoryLimit `json:"-"`
 
 	advertiseIP     netip.Addr        // the resolved address of AdvertiseHost
 	advertisedPorts map[string]string // AdvertisePorts as a map from local to external port

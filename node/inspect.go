@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/membership"
+	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -237,6 +238,7 @@ func (n *Node) describeMachine() *schema.Machine {
 		GossipBlocked: n.gossip.PeersWithoutUDP(), NameConflicts: n.gossip.NameConflicts(nameConflictWindow), RoundTrips: n.reportRoundTrips(),
 	}
 	m.DiskResume = n.Options().Storage.HighWater
+	m.DiskInMemory, m.MemoryLimit = datadir.IsInMemory(n.cfg.Dir), n.cfg.MemoryLimit
 	m.Pauses, m.Paused = n.pauses.sumRecent()
 	files, err := fdlimit.Get()
 	if err != nil {

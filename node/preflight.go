@@ -42,6 +42,9 @@ func Preflight(ctx context.Context, cfg Config, log *zap.Logger) []doctor.Findin
 	if len(found) == 0 {
 		found = slices.Concat(n.checkDiskSpace(), n.checkSeeds(), n.checkStoredData())
 	}
+	if datadir.IsInMemory(datadir.NearestExisting(cfg.Dir)) {
+		found = append(found, doctor.DescribeVolatileDisk(cfg.Name))
+	}
 	if err := n.Close(); err != nil {
 		found = append(found, cannotStart(err))
 	}

@@ -113,6 +113,7 @@ const (
 	RedisConnections Row = "redis-connections"
 	HomeChanges      Row = "home-changes"
 	DiskSlow         Row = "disk-slow"
+	DiskVolatile     Row = "disk-volatile"
 	CatchingUp       Row = "catching-up"
 	Quarantine       Row = "quarantine"
 	Clocks           Row = "clocks"
@@ -131,6 +132,6 @@ var Rows = []Row{
 	DataLost, FilesLost,
 	RequestsRefused, RequestsFail, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, NodeLate, DiskLost,
 	NotReached, OtherSecret, OtherDefaultN, SettingsDiffer, SettingIgnored, ZoneMissing, MixedReleases,
-	OpenFiles, Memory, SlowRequests, RedisConnections, HomeChanges, DiskSlow, CatchingUp, Quarantine,
+	OpenFiles, Memory, SlowRequests, RedisConnections, HomeChanges, DiskSlow, DiskVolatile, CatchingUp, Quarantine,
 	Clocks, Hints, ReplicasDiffer, DeletesWait, JobFails, Backup, TokenExpires, Siblings, Quota,
 }

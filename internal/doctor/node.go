@@ -46,8 +46,32 @@ const (
 	MoreSpace = "free some space, or enlarge the disk"
 )
 
-// checkMachine checks a node's open file limit, free space, fsync latency and certificate.
+// DescribeVolatileDisk returns the finding for a node whose data directory is on tmpfs or ramfs.
+func DescribeVolatileDisk(name string) Finding {
+	return Finding{
+		Level: Warn, Row: DiskVolatile, Remedy: "move it to a disk while the node is stopped",
+		Text: "the data directory of " + name + " is in memory (tmpfs or ramfs), so a reboot erases it",
+	}
+}
+
+func (e *examination) checkMemoryLimit(name string, m schema.MemoryLimit) {
+	switch {
+	case m.Bytes > 0 && m.Bytes < m.Needed:
+		e.addf(Warn, Memory, "raise memory-limit to at least "+humanize.IBytes(m.Needed),
+			"the memory limit of %s is too low (%s), so garbage collection uses much CPU", name, humanize.IBytes(m.Bytes))
+	case m.Available > 0 && m.Bytes > m.Available:
+		e.addf(Warn, Memory, "lower memory-limit to well below "+humanize.IBytes(m.Available),
+			"the memory limit of %s is too high (%s), so the kernel may kill the node", name, humanize.IBytes(m.Bytes))
+	}
+}
+
+// checkMachine checks a node's memory and open file limits, file system, free space, fsync latency and certificate.
 func (e *examination) checkMachine(name string, m schema.Machine) {
+	e.checkMemoryLimit(name, m.MemoryLimit)
+	if m.DiskInMemory {
+		f := DescribeVolatileDisk(name)
+		e.addf(f.Level, f.Row, f.Remedy, "%s", f.Text)
+	}
 	if m.OpenFiles < m.FilesNeeded {
 		e.addf(Warn, OpenFiles, moreFiles, "%s may open %s files, and needs %s",
 			name, humanize.Comma(int64(m.OpenFiles)), humanize.Comma(int64(m.FilesNeeded)))

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"unicode"
 
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -25,6 +26,7 @@ func (e *examination) checkConfiguration() {
 		}
 	}
 	e.checkZones()
+	e.checkZoneSpelling()
 	e.checkUpgrade()
 }
 
@@ -75,7 +77,6 @@ func describeGroups(nodes map[string][]string) string {
 // checkZones reports members without a zone in a cluster that uses zones. They count as a zone of their own, so they share
 // keys with the other nodes of their real zone.
 func (e *examination) checkZones() {
-	storesData := func(n schema.Node) bool { return n.Member && !n.Gone && n.Weight > 0 }
 	if !slices.ContainsFunc(e.Nodes, func(n schema.Node) bool { return storesData(n) && n.Zone != "" }) {
 		return
 	}
@@ -85,6 +86,40 @@ func (e *examination) checkZones() {
 				"%s has no zone although other members do, so one zone may hold most replicas of a key", n.Name)
 		}
 	}
+}
+
+func storesData(n schema.Node) bool { return n.Member && !n.Gone && n.Weight > 0 }
+
+// checkZoneSpelling reports zone names that probably mean the same zone.
+func (e *examination) checkZoneSpelling() {
+	zones := make(map[string]map[string][]string) // node names by normalized zone and by its spelling
+	for _, n := range e.Nodes {
+		if zone := normalizeZone(n.Zone); storesData(n) {
+			if zones[zone] == nil {
+				zones[zone] = make(map[string][]string)
+			}
+			zones[zone][n.Zone] = append(zones[zone][n.Zone], n.Name)
+		}
+	}
+	for _, zone := range slices.Sorted(maps.Keys(zones)) {
+		if len(zones[zone]) > 1 {
+			e.addf(Warn, ZoneMissing, "choose one spelling with starling cluster set NODE --zone=NAME",
+				"similar names count as different zones, so one zone may hold most replicas of a key (%s)", describeGroups(zones[zone]))
+		}
+	}
+}
+
+// normalizeZone removes case, spaces and punctuation. It keeps numbers apart, because rack-1-11 is not rack-11-1.
+func normalizeZone(name string) string {
+	var out []rune
+	for _, field := range strings.FieldsFunc(strings.ToLower(name), func(r rune) bool { return !unicode.In(r, unicode.L, unicode.N) }) {
+		word := []rune(field)
+		if len(out) > 0 && unicode.IsDigit(out[len(out)-1]) && unicode.IsDigit(word[0]) {
+			out = append(out, '-')
+		}
+		out = append(out, word...)
+	}
+	return string(out)
 }
 
 // checkUpgrade reports nodes of different releases. A member that is down counts too, because it holds back new features.

@@ -38,6 +38,16 @@ func TestEachMistakeHasOneFinding(t *testing.T) {
 		},
 		"zone-missing: n2 has no zone": func(s *State) { s.Nodes[0].Zone, s.Nodes[0].Weight, s.Nodes[1].Weight = "east", 1, 1 },
 		"is 0.5 on n2 and 0.6 on n1":   func(s *State) { s.Nodes[0].Release, s.Nodes[1].Release = "0.6", "0.5" },
+		"(East_A on n2 and east-a on n1)": func(s *State) {
+			s.Nodes[0].Zone, s.Nodes[1].Zone, s.Nodes[0].Weight, s.Nodes[1].Weight = "east-a", "East_A", 1, 1
+		},
+		"disk-volatile: the data directory of n2": func(s *State) { s.Repairs["n2"].Machine.DiskInMemory = true },
+		"memory: the memory limit of n2 is too low": func(s *State) {
+			s.Repairs["n2"].Machine.MemoryLimit = schema.MemoryLimit{Bytes: 4, Needed: 5}
+		},
+		"memory: the memory limit of n2 is too high": func(s *State) {
+			s.Repairs["n2"].Machine.MemoryLimit = schema.MemoryLimit{Bytes: 4, Available: 3}
+		},
 		"node-late: n2 has paused 4 times": func(s *State) {
 			once, often := s.Repairs["n1"].Machine, s.Repairs["n2"].Machine
 			once.Pauses, once.Paused, often.Pauses, often.Paused = 1, 30, 4, 3
@@ -51,6 +61,14 @@ func TestEachMistakeHasOneFinding(t *testing.T) {
 		makeMistake(&s)
 		if found := Examine(s, now); len(found) != 2 || !strings.Contains(string(found[0].Row)+": "+found[0].Text, want) {
 			t.Errorf("got %v, want only %q", found, want)
+		}
+	}
+}
+
+func TestNormalizeZone(t *testing.T) {
+	for name, want := range map[string]string{" US_East-1a": "useast1a", "rack 1.11": "rack1-11", "rack-11-1": "rack11-1"} {
+		if got := normalizeZone(name); got != want {
+			t.Errorf("%q: got %q, want %q", name, got, want)
 		}
 	}
 }

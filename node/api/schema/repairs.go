@@ -122,6 +122,10 @@ type Machine struct {
 	DiskMinimum uint64 `json:"disk_least_bytes"`
 	// DiskResume is the free space at which a full node accepts writes again. It is absent before release 0.6.
 	DiskResume uint64 `json:"disk_resume_bytes,omitempty"`
+	// DiskInMemory means that the data directory is on a file system that a reboot erases.
+	DiskInMemory bool `json:"disk_in_memory,omitempty"`
+	// MemoryLimit is absent before release 0.6.
+	MemoryLimit MemoryLimit `json:"memory_limit,omitzero"`
 	// Pauses counts how often the process did not run for 100 ms or more in the last five minutes. Paused is the total time.
 	Pauses int     `json:"pauses,omitempty"`
 	Paused float64 `json:"paused_seconds,omitempty"`
@@ -230,4 +234,11 @@ type Compaction struct {
 	Before  uint64 `json:"bytes_before"`
 	After   uint64 `json:"bytes_after"` // 0 while the compaction runs
 	Error   string `json:"error,omitempty"`
+}
+
+// MemoryLimit is a node's soft memory limit, with the range in which it should lie.
+type MemoryLimit struct {
+	Bytes     uint64 `json:"bytes"`           // 0 means no limit
+	Needed    uint64 `json:"needed_bytes"`    // with a lower limit, the garbage collector runs constantly
+	Available uint64 `json:"available_bytes"` // memory of the machine or container at startup, or 0 if it is unknown
 }

@@ -148,7 +148,7 @@ func TestDev(t *testing.T) {
 		Peer: fmt.Sprintf("127.0.0.1:%d", d.base+202), Gossip: fmt.Sprintf("127.0.0.1:%d", d.base+302),
 		Seeds: []string{one.Gossip}, Secrets: one.Secrets, SecretFile: one.SecretFile, RejoinEmpty: true, Zone: "z2",
 		Weight: 1, Expect: 1, Partitions: 1024, Async: true, Defaults: two.Defaults, MaxValue: 4 << 20,
-		Repairs: two.Repairs, RecordCache: one.RecordCache, HeapLimit: one.HeapLimit, Redis: two.Redis,
+		Repairs: two.Repairs, RecordCache: one.RecordCache, HeapLimit: one.HeapLimit, MemoryLimit: one.MemoryLimit, Redis: two.Redis,
 		DevSocket: devcluster.SocketPath(d.base), SlowLogThreshold: 100 * time.Millisecond, MaxConnections: 8192,
 		DevFaults: filepath.Join(dir, "faults.json"),
 	}

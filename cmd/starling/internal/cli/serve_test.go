@@ -57,7 +57,7 @@ func TestServeDefaults(t *testing.T) {
 	if got == nil || got.RecordCache == 0 || got.HeapLimit == 0 {
 		t.Fatalf("got %+v, %+v", got, r)
 	}
-	got.RecordCache, got.HeapLimit = 0, 0 // they depend on the machine
+	got.RecordCache, got.HeapLimit, got.MemoryLimit = 0, 0, defaults.MemoryLimit // they depend on the machine
 	if !reflect.DeepEqual(*got, defaults) {
 		t.Errorf("got %+v, %+v", got, r)
 	}
@@ -130,6 +130,9 @@ func TestServeSettings(t *testing.T) {
 	check := func(t *testing.T, args ...string) {
 		t.Helper()
 		got, r := parseServe(t, args...)
+		if got != nil {
+			want.MemoryLimit.Bytes, want.MemoryLimit.Needed, want.MemoryLimit.Available = 1<<30, 144<<20, got.MemoryLimit.Available
+		}
 		if got == nil || !reflect.DeepEqual(*got, want) {
 			t.Errorf("got  %+v, %+v\nwant %+v", got, r, want)
 		}

@@ -115,6 +115,7 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	cfg.RecordCache, cfg.LogLevel, cfg.AuditLog, cfg.LogQueue = int(memory.cache), &level, auditLog, queue
 	cfg.HeapLimit, cfg.Compacting = int64(memory.heapLimit()), manageThreads(env.Getenv)
+	cfg.MemoryLimit = memory.describeLimit(readHostMemory())
 	memory.applyToRuntime(env.Getenv)
 	logResources(log, memory)
 	if c.ExitWithStdin {
