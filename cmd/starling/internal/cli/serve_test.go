@@ -34,7 +34,7 @@ func parseServe(t *testing.T, args ...string) (*node.Config, result) {
 	t.Helper()
 	var got *node.Config
 	w := &base.Env{StartNode: func(_ context.Context, cfg node.Config, _ *zap.Logger) (base.RunningNode, error) {
-		cfg.Compacting, cfg.LogLevel, cfg.AuditLog = nil, nil, nil // these are not settings, and cannot be compared
+		cfg.Compacting, cfg.LogLevel, cfg.AuditLog, cfg.LogQueue = nil, nil, nil, nil // these are not settings, and cannot be compared
 		got = &cfg
 		return nil, errors.New("parsed")
 	}}
