@@ -536,6 +536,7 @@ paths:
       parameters:
         - {name: verbose, allowEmptyValue: true, schema: *bool, description: Also lists the checks that pass.}
         - {name: synced, allowEmptyValue: true, schema: *bool, description: Also requires the node to have fetched its share of the data.}
+        - {name: Prefer, in: header, schema: *string, example: allow-full, description: "`allow-full` lets a full node pass."}
       responses:
         "200": {description: The node is ready., content: *plain}
         "503": {description: The node is not ready., content: {text/plain: *text, application/json: {schema: Error}}}
