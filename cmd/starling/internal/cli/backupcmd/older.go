@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -58,7 +59,20 @@ func (s *Cluster) findNewerRestores(
 		base.Printf(warnings, "warning: the older backup %s was restored here before, so data that was deleted between the two "+
 			"backups may remain: --rewind removes it\n", olderID)
 	}
+	s.warnAboutOldNodes(ctx, v, o, warnings)
 	return newer, explainOlderRestore(warnings, o, newerID)
+}
+
+// warnAboutOldNodes warns if a newer backup may have been restored into nodes that cannot remember it.
+func (s *Cluster) warnAboutOldNodes(ctx context.Context, v *repository.Repository, o repository.RestoreOptions, to io.Writer) {
+	remembers := func(m base.AdminEndpoint) bool { return m.Self.Release != "" && m.Self.Release != release.V05.String() }
+	if o.TargetBucket != "" || o.Cluster == s.clusterID() || slices.ContainsFunc(s.reachableMembers(), remembers) {
+		return
+	}
+	if latest, err := v.Choose(ctx, ""); err == nil && latest.Time.After(o.Time) {
+		base.Printf(to, "warning: these nodes are older than release 0.6, so if a newer backup was restored here, "+
+			"data that was deleted between the two backups returns\n")
+	}
 }
 
 // explainOlderRestore says what it means for a restore that the given newer backup, if any, was restored before.
