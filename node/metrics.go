@@ -234,6 +234,10 @@ func (n *Node) collectTimestamps(emit emitter) {
 	}
 	if last, err := n.LastBackup(); err == nil && last != nil {
 		emit.addGauge("backup_timestamp_seconds", "Start time of the last backup that was reported to this node.", float64(last.Time.Unix()))
+		if last.Point != nil {
+			emit.addGauge("backup_point_timestamp_seconds", "Time of the oldest partition in the last restore point of backup follow.",
+				float64(last.Point.Unix()))
+		}
 		emit.addFlag("backup_whole", "1 if all replicas were reachable during the last backup, and 0 if a member was down.", last.Complete)
 		for reason, count := range map[string]int{"lost": last.Lost, "unread": last.Unread, "inconsistent": last.Inconsistent} {
 			emit.addGauge("backup_incomplete_partitions", "Partitions of the last backup that are lost, unread or inconsistent.",

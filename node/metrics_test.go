@@ -34,7 +34,7 @@ var update = flag.Bool("update", false, "regenerate the metric reference in docs
 func TestMetricReference(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
-	if err := nodes[0].Backups().RecordBackup(schema.BackupInfo{Time: time.Now()}); err != nil {
+	if err := nodes[0].Backups().RecordBackup(schema.BackupInfo{Time: time.Now(), Point: new(time.Now())}); err != nil {
 		t.Fatal(err)
 	}
 	setQuota(t, nodes[0], "b", `{"quota": "1GB"}`)

@@ -6,4 +6,7 @@
 // which are compressed with zstd. An index lists the pack of every record in a span (a range of partitions),
 // and a manifest lists the indexes of one backup. Packs and indexes are named by their SHA-256 and never
 // change, so an incremental backup can refer to all files that are still current.
+//
+// A follower stores the differences between consecutive snapshots as a chain of segments, which begins with a
+// backup. A backup and some of its segments form a restore point, which a fold turns into an ordinary backup.
 package backup

@@ -28,6 +28,10 @@ type Manifest struct {
 	Time    time.Time `json:"time"` // when the backup began
 	Cluster string    `json:"cluster_id"`
 	Release string    `json:"release"`
+	// Ended is a time after which no write in the backup was sent. It is zero in backups of release 0.5 and earlier.
+	Ended time.Time `json:"ended,omitzero"`
+	// Chain is the backup's position among the segments of the follower that stored it, if one did.
+	Chain *Link `json:"chain,omitempty"`
 	// Hashes is the [merkle.HashVersion] of the Merkle trees.
 	Hashes int    `json:"hash_version"`
 	Parts  []Part `json:"partitions"`

@@ -73,6 +73,22 @@ func (r *Reader) NextSent() (Record, error) {
 	return Record{Key: e.Key, Digest: e.Digest, Raw: r.raw.Bytes()}, nil
 }
 
+// VisitSent calls fn with each remaining record, as [Reader.NextSent] returns it.
+func (r *Reader) VisitSent(fn func(Record) error) error {
+	for {
+		record, err := r.NextSent()
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		if err == nil {
+			err = fn(record)
+		}
+		if err != nil {
+			return err
+		}
+	}
+}
+
 // Reader reads a sequence of records.
 type Reader struct {
 	in  *bufio.Reader

@@ -35,8 +35,13 @@ func startObjectStore(t *testing.T) {
 	t.Helper()
 	server := httptest.NewServer(newObjectStore(t))
 	t.Cleanup(server.Close)
+	useObjectStore(t, server.URL)
+}
+
+func useObjectStore(t *testing.T, url string) {
+	t.Helper()
 	for name, value := range map[string]string{
-		"AWS_ENDPOINT_URL": server.URL, "AWS_ENDPOINT_URL_S3": "", "AWS_REGION": "us-east-1",
+		"AWS_ENDPOINT_URL": url, "AWS_ENDPOINT_URL_S3": "", "AWS_REGION": "us-east-1",
 		"AWS_ACCESS_KEY_ID": "ann", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_SESSION_TOKEN": "",
 		"AWS_EC2_METADATA_DISABLED": "true", "HTTP_PROXY": "", "http_proxy": "",
 	} {
@@ -91,7 +96,7 @@ func TestObjectStore(t *testing.T) {
 		}
 	}
 
-	if got, err := repo.Prune(t.Context(), 1, time.Now()); err != nil || len(got.Backups) != 1 || got.Files == 0 {
+	if got, err := repo.Prune(t.Context(), repository.Retention{Keep: 1}, time.Now()); err != nil || len(got.Backups) != 1 || got.Files == 0 {
 		t.Errorf("prune: %+v, error %v; want one backup and its files removed", got, err)
 	}
 	if all, err := repo.List(t.Context()); err != nil || len(all) != 1 || all[0].ID != latest.ID {

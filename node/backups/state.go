@@ -1,6 +1,7 @@
 package backups
 
 import (
+	"cmp"
 	"encoding/binary"
 	"encoding/json"
 	"fmt"
@@ -47,6 +48,9 @@ func (s *State) RecordBackup(made schema.BackupInfo) error {
 	if now := s.now(); made.Time.After(now) {
 		made.Time = now.UTC()
 	}
+	if made.Point != nil {
+		made.Point = &made.Time
+	}
 	return s.backupEntry.Update(func(old []byte) ([]byte, error) {
 		last, err := decodeLastBackup(old)
 		if err != nil {
@@ -56,7 +60,7 @@ func (s *State) RecordBackup(made schema.BackupInfo) error {
 			return old, nil
 		}
 		if last != nil {
-			made.Previous = &last.Time
+			made.Previous, made.Point = &last.Time, cmp.Or(made.Point, last.Point) // a nightly backup must not hide a stopped follower
 		}
 		return json.Marshal(made)
 	})

@@ -2,6 +2,7 @@ package repository
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -44,6 +45,10 @@ type CreateOptions struct {
 	Full bool
 	// Done reports progress with the number of partitions just finished. It may be called concurrently.
 	Done func(partitions int)
+
+	// fold is set if the source is a restore point. A fold chooses the base itself, and leaves the checkpoint to the backups of the
+	// cluster, one of which may be running.
+	fold *fold
 }
 
 const (
@@ -123,6 +128,9 @@ func (b *creation) prepare(ctx context.Context) error {
 	}
 	b.Parts = make([]backup.Part, b.Space)
 	b.Spans, b.New, b.Unreachable = backup.DivideSpans(b.Space, records, before), 0, make(map[string]int)
+	if b.fold != nil {
+		b.Spans, b.Unreachable = slices.Clone(b.fold.manifest.Spans), b.fold.manifest.Unreachable
+	}
 	// Keep the earlier backup's partition ranges (spans) if the new backup needs the same number of them.
 	// Always keep them when resuming. The number of spans is computed from the record count, and an
 	// interrupted backup has not saved that count.
@@ -144,6 +152,10 @@ func (b *creation) prepare(ctx context.Context) error {
 
 // chooseBase finds the backup on which this one builds, and reports whether it resumes an interrupted backup.
 func (b *creation) chooseBase(ctx context.Context) (resumes bool, err error) {
+	if b.fold != nil {
+		b.base, b.parentID = b.fold.point.base, b.fold.point.base.ID
+		return false, nil
+	}
 	last, err := b.latestIntact(ctx)
 	if err != nil && !errors.Is(err, ErrNoBackup) {
 		return false, fmt.Errorf("read the last backup: %w", err)
@@ -281,11 +293,11 @@ func (r *spanReader) readSnapshots(ctx context.Context, partitions []int) error 
 	case r.span.IsCounted(r.Time) && !slices.ContainsFunc(summaries, func(l backup.Summary) bool { return !r.Parts[l.Partition].Matches(l) }):
 		return nil
 	default:
-		old, err := r.baseIndex(ctx, r.span)
+		old, err := r.loadIndexes(ctx, r.base, r.span)
 		if err != nil {
 			return err
 		}
-		r.update = backup.NewUpdate(old.WithoutStalePacks(), r.Space, r.summaries)
+		r.update = backup.NewUpdate(r.fold.selectReusable(old), r.Space, r.summaries)
 	}
 	err = r.source.Read(ctx, r.update.Wants, func(record backup.Record) error {
 		if !r.update.AddRecord(record) {
@@ -333,17 +345,17 @@ func (b *creation) updateSpan(ctx context.Context, i int) error {
 	return nil
 }
 
-// baseIndex returns the last backup's index for the partitions in s. It skips damaged index files, so that
+// loadIndexes returns the index of the backup m for the partitions in s. It skips damaged index files, so that
 // their records are written again.
-func (b *creation) baseIndex(ctx context.Context, s backup.Span) (x backup.Index, err error) {
-	if b.base == nil {
+func (v *Repository) loadIndexes(ctx context.Context, m *backup.Manifest, s backup.Span) (x backup.Index, err error) {
+	if m == nil {
 		return x, nil
 	}
-	for _, old := range b.base.Spans {
+	for _, old := range m.Spans {
 		if old.Last < s.First || old.First > s.Last {
 			continue
 		}
-		part, err := b.loadIndex(ctx, old)
+		part, err := v.loadIndex(ctx, old)
 		if errors.Is(err, backup.ErrDamaged) || errors.Is(err, ErrNoFile) {
 			continue
 		}
@@ -352,7 +364,7 @@ func (b *creation) baseIndex(ctx context.Context, s backup.Span) (x backup.Index
 		}
 		x = x.Join(part)
 	}
-	return x, b.fillOutlines(ctx, x, Selection{})
+	return x, v.fillOutlines(ctx, x, Selection{})
 }
 
 // finishSpan records in the manifest that span i, a range of partitions, has been backed up. entries[p] holds
@@ -375,6 +387,9 @@ func (b *creation) finishSpan(i int, s backup.Span, summaries []backup.Summary, 
 
 // saveCheckpoint stores the partial manifest, so that an interrupted backup can resume.
 func (b *creation) saveCheckpoint(ctx context.Context) error {
+	if b.fold != nil {
+		return nil
+	}
 	b.mu.Lock()
 	text, err := b.Encode()
 	b.mu.Unlock()
@@ -386,6 +401,13 @@ func (b *creation) saveCheckpoint(ctx context.Context) error {
 		return err
 	}
 	return b.Put(ctx, b.checkpointName(), sealed)
+}
+
+func (b *creation) removeCheckpoint(ctx context.Context) error {
+	if b.fold != nil {
+		return nil
+	}
+	return b.Remove(ctx, b.checkpointName())
 }
 
 // commit writes the manifest, which makes the backup visible.
@@ -402,9 +424,9 @@ func (b *creation) commit(ctx context.Context) (*backup.Manifest, error) {
 		return nil, err
 	}
 	if b.parentID != "" && !slices.ContainsFunc(all, func(f File) bool { return idOf(f.Name) == b.parentID }) {
-		return nil, errors.Join(errPruned, b.Remove(ctx, b.checkpointName()))
+		return nil, errors.Join(errPruned, b.removeCheckpoint(ctx))
 	}
-	b.ID = nextID(all, b.Time)
+	b.ID, b.Ended = nextID(all, b.Time), cmp.Or(b.Ended, time.Now().UTC())
 	text, err := b.Encode()
 	if err != nil {
 		return nil, err
@@ -414,7 +436,7 @@ func (b *creation) commit(ctx context.Context) (*backup.Manifest, error) {
 	}
 	// Ignore the error, because the credentials may not allow deletes. A leftover checkpoint is harmless: the
 	// next backup ignores it unless it is newer than this backup.
-	_ = b.Remove(ctx, b.checkpointName())
+	_ = b.removeCheckpoint(ctx)
 	return &b.Manifest, nil
 }
 

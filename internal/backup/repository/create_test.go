@@ -62,7 +62,7 @@ func TestBackupIDOrder(t *testing.T) {
 	if m, err := v.Choose(t.Context(), ""); err != nil || m.Records != 11 {
 		t.Errorf("%+v, %v", m, err)
 	}
-	if _, err := v.Prune(t.Context(), 1, time.Now()); err != nil {
+	if _, err := v.Prune(t.Context(), repository.Retention{Keep: 1}, time.Now()); err != nil {
 		t.Fatal(err)
 	}
 	if all, err := v.List(t.Context()); err != nil || len(all) != 1 || all[0].ID != "2026-12-20T0300-11" {
@@ -154,7 +154,7 @@ func TestPrunedMeanwhile(t *testing.T) {
 				c.put(key(i), "again")
 			}
 			c.create(t, v)
-			if _, err := v.Prune(t.Context(), 1, time.Now()); err != nil {
+			if _, err := v.Prune(t.Context(), repository.Retention{Keep: 1}, time.Now()); err != nil {
 				t.Error(err)
 			}
 		})

@@ -23,28 +23,43 @@ type PruneResult struct {
 // backup in progress.
 const orphanAge = 24 * time.Hour
 
-// Prune removes all backups except the most recent ones, whose number is keep. It also removes the files that
-// only the removed backups needed. It never removes the newest complete backup.
-func (v *Repository) Prune(ctx context.Context, keep int, now time.Time) (out PruneResult, err error) {
-	all, err := v.List(ctx)
+// Prune removes the backups and restore points that r does not retain, and the files that only they needed. It never removes
+// the newest complete backup, the latest restore point, or the backup on which a running follower builds.
+func (v *Repository) Prune(ctx context.Context, r Retention, now time.Time) (PruneResult, error) {
+	packs, err := v.listFiles(ctx, changeDir) // before the backups, for the reason that LoadHistory gives
 	if err != nil {
-		return out, err
+		return PruneResult{}, err
 	}
-	remove := max(0, len(all)-keep)
-	out.Spared = spareComplete(all, remove)
-	remove -= len(out.Spared)
+	h, err := v.LoadHistory(ctx)
+	if err != nil {
+		return PruneResult{}, err
+	}
+	kept := h.selectKept(r, now)
+	retained := slices.DeleteFunc(slices.Clone(h.Backups), func(b ListEntry) bool { return !kept[b.File] })
+	out, err := v.pruneBackups(ctx, h.Backups, kept, now)
+	if err == nil {
+		err = v.removeFiles(ctx, h.selectExpired(retained, packs, r, now), &out)
+	}
+	return out, err
+}
+
+// pruneBackups removes the backups whose manifest files are not in the set keep.
+func (v *Repository) pruneBackups(ctx context.Context, all []ListEntry, keep map[string]bool, now time.Time) (out PruneResult, err error) {
+	out.Spared = spareComplete(all, keep)
+	removed := slices.DeleteFunc(slices.Clone(all), func(b ListEntry) bool { return keep[b.File] })
+	kept := slices.DeleteFunc(slices.Clone(all), func(b ListEntry) bool { return !keep[b.File] })
 	needed, old := make(map[string]bool), make(map[string]bool)
-	for _, s := range all[:remove] {
+	for _, s := range removed {
 		// If a backup that is being removed is unreadable, its record files cannot be identified and stay for
 		// now. A later prune removes them as unreferenced files.
 		if err := v.markFiles(ctx, s.Manifest, old); errors.Is(err, errUnavailable) {
 			return out, err
 		}
 	}
-	if err := v.markNeeded(ctx, all[remove:], needed); err != nil {
+	if err := v.markNeeded(ctx, kept, needed); err != nil {
 		return out, err
 	}
-	for _, s := range all[:remove] { // remove manifests first, so that no listed backup ever lacks a file
+	for _, s := range removed { // remove manifests first, so that no listed backup ever lacks a file
 		if err := v.Remove(ctx, s.File); err != nil {
 			return out, err
 		}
@@ -70,21 +85,17 @@ func (v *Repository) Prune(ctx context.Context, keep int, now time.Time) (out Pr
 	return out, nil
 }
 
-// spareComplete finds the backups in all[:remove] that must stay, moves them to the end of that range, and returns their IDs.
+// spareComplete adds the further backups that must stay to keep, and returns their IDs.
 // These are the newest complete backup, and the newest one that also read every replica. Only the latter is sure to have
 // the writes that were made with n=1 or w=1.
-func spareComplete(all []ListEntry, remove int) (ids []string) {
+func spareComplete(all []ListEntry, keep map[string]bool) (ids []string) {
 	complete := FindLast(all, (*backup.Manifest).IsComplete)
 	allRead := FindLast(all, func(m *backup.Manifest) bool { return m.IsComplete() && len(m.Unreachable) == 0 })
-	var removed, spared []ListEntry
-	for i, s := range all[:remove] {
-		if i == complete || i == allRead {
-			spared, ids = append(spared, s), append(ids, s.ID)
-		} else {
-			removed = append(removed, s)
+	for i, s := range all {
+		if !keep[s.File] && (i == complete || i == allRead) {
+			keep[s.File], ids = true, append(ids, s.ID)
 		}
 	}
-	copy(all, slices.Concat(removed, spared))
 	return ids
 }
 

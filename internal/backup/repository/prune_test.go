@@ -36,7 +36,7 @@ func TestForeignFiles(t *testing.T) {
 		foreign = append(foreign, path)
 	}
 	for _, keep := range []int{7, 3, 1} {
-		if got, err := v.Prune(t.Context(), keep, time.Now()); err != nil || len(got.Backups) != max(0, 3-keep) {
+		if got, err := v.Prune(t.Context(), repository.Retention{Keep: keep}, time.Now()); err != nil || len(got.Backups) != max(0, 3-keep) {
 			t.Errorf("keep %d: %+v, %v", keep, got, err)
 		}
 	}
@@ -74,7 +74,7 @@ func TestAppendOnlyCredentials(t *testing.T) {
 	if _, err := backend.Get(t.Context(), "unfinished.zst"); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := prunes.Prune(t.Context(), 1, time.Now()); err != nil || len(got.Backups) != 2 {
+	if got, err := prunes.Prune(t.Context(), repository.Retention{Keep: 1}, time.Now()); err != nil || len(got.Backups) != 2 {
 		t.Errorf("%+v, %v", got, err)
 	}
 	if _, err := backend.Get(t.Context(), "unfinished.zst"); !errors.Is(err, repository.ErrNoFile) {

@@ -15,6 +15,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/klauspost/compress/zstd"
@@ -51,13 +52,17 @@ func IsUsageError(err error) bool {
 // storeFile encrypts data if there is a key, stores it under its SHA-256, and returns the file's name and
 // size.
 func (v *Repository) storeFile(ctx context.Context, dir, prefix string, data []byte) (name string, size uint64, err error) {
-	data, suffix, err := v.Key.encrypt(data)
-	if err != nil {
+	if name, data, err = v.sealFile(dir, prefix, data); err != nil {
 		return "", 0, err
 	}
-	sum := sha256.Sum256(data)
-	name = dir + prefix + hex.EncodeToString(sum[:]) + compressedSuffix + suffix
 	return name, uint64(len(data)), v.Put(ctx, name, data)
+}
+
+// sealFile returns the name and the contents that storeFile writes.
+func (v *Repository) sealFile(dir, prefix string, data []byte) (name string, sealed []byte, err error) {
+	sealed, suffix, err := v.Key.encrypt(data)
+	sum := sha256.Sum256(sealed)
+	return dir + prefix + hex.EncodeToString(sum[:]) + compressedSuffix + suffix, sealed, err
 }
 
 // loadFile returns the contents of a file written by storeFile. The error wraps [backup.ErrDamaged] if the
@@ -96,13 +101,31 @@ func (v *Repository) listFiles(ctx context.Context, dir string) ([]File, error) 
 	return slices.DeleteFunc(all, func(f File) bool { return !storedName.MatchString(strings.TrimPrefix(f.Name, dir)) }), err
 }
 
+// sharedEncoder compresses one file at a time. An encoder takes megabytes, and a follower writes many small files.
+var sharedEncoder struct {
+	sync.Mutex
+
+	stream *zstd.Encoder
+}
+
 func compress(data []byte) []byte {
-	w, err := zstd.NewWriter(nil, zstd.WithEncoderConcurrency(1))
-	if err != nil {
-		panic(err) // only invalid options cause an error
+	sharedEncoder.Lock()
+	defer sharedEncoder.Unlock()
+	var err error
+	if sharedEncoder.stream == nil {
+		if sharedEncoder.stream, err = zstd.NewWriter(nil, zstd.WithEncoderConcurrency(1), zstd.WithLowerEncoderMem(true)); err != nil {
+			panic(err) // only invalid options cause an error
+		}
 	}
-	defer w.Close() //nolint:errcheck // EncodeAll does not use the stream
-	return w.EncodeAll(data, nil)
+	var out bytes.Buffer
+	sharedEncoder.stream.ResetContentSize(&out, int64(len(data)))
+	if _, err = sharedEncoder.stream.Write(data); err == nil {
+		err = sharedEncoder.stream.Close()
+	}
+	if err != nil {
+		panic(err) // a write to memory cannot fail
+	}
+	return out.Bytes()
 }
 
 // maxWindow limits the buffer that a file can make the decompressor allocate. Backups are
@@ -163,6 +186,8 @@ type ListEntry struct {
 	ID   string
 	File string
 	Err  error
+
+	stored time.Time
 }
 
 // List returns all backups, the oldest first.
@@ -173,7 +198,7 @@ func (v *Repository) List(ctx context.Context) ([]ListEntry, error) {
 	}
 	var out []ListEntry
 	for _, f := range files {
-		s := ListEntry{ID: idOf(f.Name), File: f.Name}
+		s := ListEntry{ID: idOf(f.Name), File: f.Name, stored: f.Time}
 		s.Manifest, s.Err = v.loadManifest(ctx, f.Name)
 		if ctx.Err() != nil {
 			return nil, ctx.Err()

@@ -259,7 +259,7 @@ func TestPrune(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	got, err := v.Prune(t.Context(), 2, time.Now())
+	got, err := v.Prune(t.Context(), repository.Retention{Keep: 2}, time.Now())
 	after, _ := v.Backend.List(t.Context(), "")
 	if err != nil || len(got.Backups) != 3 || got.Files == 0 || len(before)-len(after) != got.Files+3 {
 		t.Errorf("%+v, %v: %d files, then %d", got, err, len(before), len(after))
@@ -273,7 +273,7 @@ func TestPrune(t *testing.T) {
 			t.Errorf("%s: %v, %v", s.ID, lost, err)
 		}
 	}
-	if got, err := v.Prune(t.Context(), 2, time.Now()); err != nil || len(got.Backups)+got.Files > 0 {
+	if got, err := v.Prune(t.Context(), repository.Retention{Keep: 2}, time.Now()); err != nil || len(got.Backups)+got.Files > 0 {
 		t.Errorf("pruned again: %+v, %v", got, err)
 	}
 }

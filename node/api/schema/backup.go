@@ -114,6 +114,8 @@ type BackupInfo struct {
 	Lost         int `json:"lost_partitions,omitempty"`
 	Unread       int `json:"unread_partitions,omitempty"`
 	Inconsistent int `json:"inconsistent_partitions,omitempty"`
+	// Point is the time of the oldest partition in the last restore point that a follower has reported.
+	Point *time.Time `json:"point,omitempty"`
 	// Previous is when the preceding backup started, or null if the node knows of none.
 	Previous *time.Time `json:"before,omitempty"`
 }

@@ -27,11 +27,12 @@ import (
 // BackupCmd implements starling backup.
 type BackupCmd struct {
 	Create  backupCreateCmd  `cmd:"" help:"Back up the cluster, writing only the changes since the last backup."`
+	Follow  backupFollowCmd  `cmd:"" help:"Store a restore point every few seconds."`
 	Restore backupRestoreCmd `cmd:"" help:"Restore the data that the cluster is missing."`
-	List    backupListCmd    `cmd:"" help:"List the backups in a repository."`
+	List    backupListCmd    `cmd:"" help:"List the backups and restorable periods in a repository."`
 	Verify  backupVerifyCmd  `cmd:"" help:"Check a backup for damage."`
 	Get     backupGetCmd     `cmd:"" help:"Print one key from a backup."`
-	Prune   backupPruneCmd   `cmd:"" help:"Delete old backups."`
+	Prune   backupPruneCmd   `cmd:"" help:"Delete old backups and restore points."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -73,11 +74,6 @@ func (c repositoryFlags) openRepository(env *base.Env) (*repository.Repository, 
 	return v, nil
 }
 
-// backupIDFlag selects one backup in a repository.
-type backupIDFlag struct {
-	At string `placeholder:"ID" help:"ID of the backup, as shown by backup list. Default: the latest."`
-}
-
 type backupCreateCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
@@ -107,44 +103,49 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	source, creation, err := Connect(ctx, c.ClusterFlags, env)
+	m, err := c.createBackup(ctx, env, v, nil)
 	if err != nil {
 		return err
+	}
+	return c.printResult(ctx, env, v, m)
+}
+
+// createBackup backs up the cluster, and notifies the nodes. chain is nil unless a follower's segments will build on the backup.
+func (c *backupCreateCmd) createBackup(
+	ctx context.Context, env *base.Env, v *repository.Repository, chain *backup.Link,
+) (*backup.Manifest, error) {
+	source, creation, err := Connect(ctx, c.ClusterFlags, env)
+	if err != nil {
+		return nil, err
 	}
 	// Record how many times each bucket has been deleted; Summarize fetches these counts as a side effect. A
 	// restore compares them with the current counts to find buckets that were deleted since. Fetch them
 	// before any data, so that a delete during the backup is detected too.
 	if _, err := source.Summarize(ctx, []int{0}); err != nil {
-		return err
+		return nil, err
 	}
-	creation.Deletes = source.Deletes()
-	if creation.Buckets, err = source.fetchBuckets(ctx); err != nil {
-		return err
+	catalog, err := source.fetchCatalog(ctx, c.WithTokens)
+	if err != nil {
+		return nil, err
 	}
-	if c.WithTokens {
-		table, _, err := source.fetchAccess(ctx)
-		if err != nil {
-			return err
-		}
-		creation.Access = table.Append(nil)
-	}
+	creation.Buckets, creation.Deletes, creation.Access, creation.Chain = catalog.Buckets, catalog.Deletes, catalog.Access, chain
 	progress := base.NewProgress(env, "backed up", "partitions", int(creation.Space))
 	creation.Done, creation.Full = progress.Add, c.Full
 	m, err := v.Create(ctx, source, creation)
 	progress.Close()
 	if ctx.Err() != nil && c.Full {
-		return errors.New("interrupted: run the command again without --full to resume")
+		return nil, errors.New("interrupted: run the command again without --full to resume")
 	}
 	if ctx.Err() != nil {
-		return errors.New("interrupted: run the same command again to resume")
+		return nil, errors.New("interrupted: run the same command again to resume")
 	}
 	if err != nil {
-		return err
+		return nil, err
 	}
-	if !source.reportBackup(ctx, m) {
+	if !source.reportBackup(ctx, schema.BackupInfo{Time: m.Time, Complete: len(m.Unreachable) == 0}, m.Gaps()) {
 		base.Printf(env.Stderr, "warning: no node recorded this backup, so starling doctor and alerts still use the previous one\n")
 	}
-	return c.printResult(ctx, env, v, m)
+	return m, nil
 }
 
 // printResult describes a new backup, and says what it lacks.
@@ -187,6 +188,8 @@ type backupSummary struct {
 	Complete  bool        `json:"complete"`
 	Gaps      backup.Gaps `json:"incomplete_partitions,omitempty"`
 	HasTokens bool        `json:"has_tokens,omitempty"`
+	// Periods lists the restorable periods whose first restore point builds on this backup.
+	Periods []repository.Period `json:"restorable,omitempty"`
 }
 
 func summarizeBackup(m *backup.Manifest) backupSummary {
@@ -261,7 +264,8 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	m, err := v.Choose(ctx, c.At)
+	defer v.ClosePoints()
+	m, err := c.openBackup(ctx, env, v)
 	if err != nil {
 		return err
 	}
@@ -465,19 +469,18 @@ func (c *backupListCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	all, err := v.List(ctx)
-	if err != nil {
+	history, err := v.LoadHistory(ctx)
+	if err := cmp.Or(err, history.CheckKey()); err != nil {
 		return err
 	}
+	all, periods := history.Backups, history.ListPeriods()
 	out := make([]backupSummary, len(all))
 	for i, s := range all {
-		if repository.IsUsageError(s.Err) {
-			return s.Err
-		}
 		if s.Err != nil {
 			out[i] = backupSummary{ID: s.ID, Error: s.Err.Error()}
 		} else {
 			out[i] = summarizeBackup(s.Manifest)
+			out[i].Periods = slices.DeleteFunc(slices.Clone(periods), func(p repository.Period) bool { return p.Backup != s.ID })
 		}
 	}
 	return c.Print(env.Stdout, out, func(p *base.Page) {
@@ -490,6 +493,7 @@ func (c *backupListCmd) Run(ctx context.Context, env *base.Env) error {
 			p.AddRow(s.ID, humanize.Comma(int64(s.Keys)), humanize.IBytes(s.New), humanize.IBytes(s.Bytes), len(s.Unreachable),
 				describeCompleteness(s.Manifest))
 		}
+		printPeriods(p, periods)
 	})
 }
 
@@ -511,7 +515,8 @@ func (c *backupVerifyCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	m, err := v.Choose(ctx, c.At)
+	defer v.ClosePoints()
+	m, err := c.openBackup(ctx, env, v)
 	if err != nil {
 		return err
 	}
@@ -549,20 +554,20 @@ func (c *backupVerifyCmd) Run(ctx context.Context, env *base.Env) error {
 type backupPruneCmd struct {
 	base.OutputFlags
 	repositoryFlags
-
-	Keep int `required:"true" placeholder:"COUNT" help:"Number of most recent backups to keep. The newest complete one is always kept."`
+	retentionFlags
 }
 
 // Run removes old backups.
 func (c *backupPruneCmd) Run(ctx context.Context, env *base.Env) error {
-	if c.Keep < 1 {
-		return base.Usagef("--keep %d: use 1 or more", c.Keep)
+	retention, err := c.parseRetention()
+	if err != nil {
+		return err
 	}
 	v, err := c.openRepository(env)
 	if err != nil {
 		return err
 	}
-	gone, err := v.Prune(ctx, c.Keep, env.Now())
+	gone, err := v.Prune(ctx, retention, env.Now())
 	if err != nil {
 		return err
 	}
@@ -595,7 +600,8 @@ func (c *backupGetCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	m, err := v.Choose(ctx, c.At)
+	defer v.ClosePoints()
+	m, err := c.openBackup(ctx, env, v)
 	if err != nil {
 		return err
 	}

@@ -112,14 +112,13 @@ func assessPartition(l *backup.Summary, owners []string, factors []int, reports 
 	l.NoQuorum = l.NoQuorum || !mayBeIntact
 }
 
-// reportBackup tells the nodes about a finished backup, and reports whether any has recorded it.
-func (s *Cluster) reportBackup(ctx context.Context, m *backup.Manifest) bool {
-	basic := schema.BackupInfo{Time: m.Time, Complete: len(m.Unreachable) == 0}
-	full, gaps := basic, m.Gaps()
+// reportBackup tells the nodes about a finished backup or restore point, and reports whether any has recorded it.
+func (s *Cluster) reportBackup(ctx context.Context, full schema.BackupInfo, gaps backup.Gaps) bool {
+	basic := schema.BackupInfo{Time: full.Time, Complete: full.Complete}
 	full.Lost, full.Unread, full.Inconsistent = len(gaps[backup.GapLost]), len(gaps[backup.GapUnread]), len(gaps[backup.GapInconsistent])
 	recorded := s.broadcastJSON(ctx, "/backup/made", full)
 	if full != basic && recorded < len(s.reachableMembers()) { // release 0.5 refuses the counts, and other nodes ignore a repetition
-		basic.Complete = false
+		basic.Complete = basic.Complete && len(gaps) == 0
 		recorded += s.broadcastJSON(ctx, "/backup/made", basic)
 	}
 	return recorded > 0

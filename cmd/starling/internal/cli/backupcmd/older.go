@@ -91,7 +91,7 @@ func explainOlderRestore(to io.Writer, o repository.RestoreOptions, newerID stri
 
 // findRestored returns the manifest of a restored backup, or nil if the repository has lost or pruned it.
 func findRestored(ctx context.Context, v *repository.Repository, r schema.RestoredBackup) (*backup.Manifest, error) {
-	m, err := v.Choose(ctx, r.ID)
+	m, err := reopenBackup(ctx, v, r.ID)
 	if errors.Is(err, repository.ErrNoBackup) || repository.IsLost(err) || (err == nil && !m.Time.Equal(r.Time)) {
 		return nil, nil //nolint:nilnil // see the function's comment
 	}

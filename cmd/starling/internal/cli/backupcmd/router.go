@@ -37,6 +37,8 @@ type router struct {
 	// unwritable holds the members that have failed a backup request because their disks take no writes, as they
 	// described themselves at the time. They cannot fetch the writes that they have missed, so other replicas are preferred.
 	unwritable map[string]schema.Node
+	// homes names the node that keeps a partition's latest snapshot, if that is not its first replica.
+	homes map[int]string
 }
 
 const (
@@ -142,10 +144,13 @@ func (s *router) PartitionOf(key kv.Key) int {
 }
 
 // firstReachableOwner returns the admin endpoint of the first node in a partition's preference list that
-// is usable.
+// is usable, unless that node has redirected the latest snapshot.
 func (s *router) firstReachableOwner(partition int) (base.AdminEndpoint, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if home := s.homes[partition]; home != "" && s.isUsableLocked(partition, home) {
+		return s.members[home], nil
+	}
 	for _, name := range s.cluster.Layout.Partitions[partition] {
 		if s.isUsableLocked(partition, name) {
 			return s.members[name], nil
@@ -153,6 +158,31 @@ func (s *router) firstReachableOwner(partition int) (base.AdminEndpoint, error) 
 	}
 	err := fmt.Errorf("no replica of partition %d responds: see starling status", partition)
 	return base.AdminEndpoint{}, base.WithExitCode(base.ExitNoResponse, err)
+}
+
+func (s *router) setHome(partition int, name string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.homes == nil {
+		s.homes = make(map[int]string)
+	}
+	s.homes[partition] = name
+}
+
+// forgetHomes sends the next requests to the first replicas again. Only they know whether a home has all records of a partition.
+func (s *router) forgetHomes(partitions []int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, p := range partitions {
+		delete(s.homes, p)
+	}
+}
+
+func (s *router) findMember(name string) (o base.AdminEndpoint, reachable bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	o, member := s.members[name]
+	return o, member && s.unreachable[name].IsZero()
 }
 
 // isUsable reports whether the named member may get the requests for a partition. It must respond. If its disk takes no

@@ -102,30 +102,20 @@ func (s *Cluster) Summarize(ctx context.Context, partitions []int) ([]backup.Sum
 // Snapshot is like Summarize, but the replicas also keep a snapshot of each partition for Read. The returned
 // function releases the snapshots.
 func (s *Cluster) Snapshot(ctx context.Context, partitions []int) ([]backup.Summary, func(), error) {
-	var taken sync.Map // set of URLs that release the snapshots taken so far
-	release := func() {
-		for target := range taken.Range {
-			releaseSnapshots(ctx, fmt.Sprint(target))
-		}
-	}
+	var taken heldSnapshots
+	release := func() { taken.releaseAll(ctx) }
 	fetch := func(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.BackupTrees, error) {
+		var held heldSnapshots
 		lastResort := s.isUnwritable(o.Name)
-		got, err := fetchSnapshot(ctx, o, wants, lastResort)
-		var held []backup.Want
-		for _, p := range got.Partitions {
-			if p.Snapshot != 0 && !slices.ContainsFunc(held, func(w backup.Want) bool { return w.Snapshot == p.Snapshot }) {
-				held = append(held, backup.Want{Partition: p.Partition, Snapshot: p.Snapshot})
-			}
-		}
-		if len(held) == 0 {
+		got, err := s.fetchFromHomes(ctx, o, wants, &held)
+		if len(held.targets) == 0 {
 			return got, err
 		}
-		target := o.URL + "/backup/release" + wantsQuery(held)
 		if err := s.checkSettled(got.Partitions); err != nil && !lastResort {
-			releaseSnapshots(ctx, target)
+			held.releaseAll(ctx)
 			return got, err
 		}
-		taken.Store(target, true)
+		taken.addTargets(held.targets...)
 		return got, err
 	}
 	looks, err := s.queryPartitions(ctx, partitions, fetch)
@@ -178,15 +168,28 @@ func wantsQuery(wants []backup.Want) string {
 	return "?partition=" + url.QueryEscape(schema.FormatWants(wants))
 }
 
-func fetchTrees(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (got schema.BackupTrees, err error) {
-	err = base.CallJSONWithin(ctx, backupRequestTimeout, http.MethodGet, o.URL+"/backup/look"+wantsQuery(wants), &got)
+// wantWhole selects all leaves of the partitions.
+func wantWhole(partitions []int) []backup.Want {
+	wants := make([]backup.Want, len(partitions))
+	for i := range wants {
+		wants[i] = backup.Want{Partition: partitions[i], Leaves: make([]uint8, merkle.Leaves)}
+	}
+	return wants
+}
+
+func fetchTrees(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.BackupTrees, error) {
+	return requestTrees(ctx, o, wants, "")
+}
+
+func requestTrees(ctx context.Context, o base.AdminEndpoint, wants []backup.Want, params string) (got schema.BackupTrees, err error) {
+	err = base.CallJSONWithin(ctx, backupRequestTimeout, http.MethodGet, o.URL+"/backup/look"+wantsQuery(wants)+params, &got)
 	return got, err
 }
 
 // fetchSnapshot requests Merkle trees together with a snapshot. A node that cannot take one because its disk is
 // unwritable is read without a snapshot.
 func fetchSnapshot(ctx context.Context, o base.AdminEndpoint, wants []backup.Want, unwritable bool) (got schema.BackupTrees, err error) {
-	err = base.CallJSONWithin(ctx, backupRequestTimeout, http.MethodGet, o.URL+"/backup/look"+wantsQuery(wants)+"&snapshot=true", &got)
+	got, err = requestTrees(ctx, o, wants, "&snapshot=true")
 	if _, refused := errors.AsType[*kv.Error](err); !refused || !unwritable {
 		return got, err
 	}
@@ -202,10 +205,8 @@ func (s *Cluster) queryPartitions(ctx context.Context, partitions []int, fetch t
 	if err := s.recheckFailedMembers(ctx, partitions); err != nil {
 		return nil, err
 	}
-	wants := make([]backup.Want, len(partitions))
-	for i := range wants {
-		wants[i] = backup.Want{Partition: partitions[i], Leaves: make([]uint8, merkle.Leaves)}
-	}
+	s.forgetHomes(partitions)
+	wants := wantWhole(partitions)
 	out := make([]backup.Summary, len(wants))
 	call := func(ctx context.Context, o base.AdminEndpoint, batch []backup.Want) error {
 		looks, err := s.queryOwner(ctx, o, batch, fetch)
@@ -272,11 +273,14 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 				p.Unreachable = append(p.Unreachable, name)
 			}
 		}
-		s.mergedBy[p.Partition] = o.Name
+		s.mergedBy[p.Partition] = cmp.Or(p.Home, o.Name)
 		out[i] = backup.Summary{
 			Partition: p.Partition, Reap: p.Reap, Tree: tree, Unreachable: p.Unreachable, Snapshot: p.Snapshot, Unsettled: p.Unsettled,
 			NoQuorum: p.NoQuorum,
 		}
+	}
+	for _, p := range got.Partitions {
+		s.setHome(p.Partition, p.Home)
 	}
 	return out, nil
 }
@@ -408,9 +412,13 @@ func (s *Cluster) readFrom(ctx context.Context, o base.AdminEndpoint, wants []ba
 type recordCursor struct {
 	*Cluster
 
-	wants     []backup.Want
-	delivered map[kv.Key]bool // records already read from the Merkle leaf that is being read
+	wants []backup.Want
+	// repeating is true while a node sends the first leaf again, up to the record wants[0].After.
+	repeating bool
 }
+
+// errCursorLost can occur only without a snapshot.
+var errCursorLost = fmt.Errorf("%w, and the record behind which to continue has been removed", errUnsettled)
 
 func newRecordCursor(s *Cluster, wants []backup.Want) *recordCursor {
 	return &recordCursor{Cluster: s, wants: slices.Clone(wants)}
@@ -425,6 +433,7 @@ func (r *recordCursor) openRest(ctx context.Context, o base.AdminEndpoint) (io.R
 		if _, isRefused := errors.AsType[*kv.Error](err); !isRefused {
 			return body, err
 		}
+		r.repeating = true
 	}
 	return base.OpenStreamWithin(ctx, backupRequestTimeout, target)
 }
@@ -441,6 +450,8 @@ func (r *recordCursor) readChunk(ctx context.Context, o base.AdminEndpoint) (out
 	for size := 0; size < ReadChunkBytes; {
 		record, err := records.NextSent()
 		switch {
+		case errors.Is(err, io.EOF) && r.repeating:
+			return out, errCursorLost
 		case errors.Is(err, io.EOF):
 			r.wants = nil
 			return out, nil
@@ -465,18 +476,22 @@ func (r *recordCursor) readChunk(ctx context.Context, o base.AdminEndpoint) (out
 // duplicate. Replicas send Merkle leaves in order, so all leaves before the one that contains key are
 // complete. advanceTo removes those leaves from r.wants.
 func (r *recordCursor) advanceTo(key kv.Key) (known bool, err error) {
-	for partition := r.PartitionOf(key); len(r.wants) > 0; r.delivered = nil {
+	for partition := r.PartitionOf(key); len(r.wants) > 0; {
 		w := &r.wants[0]
-		if w.Partition == partition && len(w.Leaves) > 0 && w.Leaves[0] == key.Leaf() {
-			if known = r.delivered[key]; r.delivered == nil {
-				r.delivered = make(map[kv.Key]bool)
-			}
-			r.delivered[key], w.After = true, key
-			return known, nil
-		}
-		if w.Partition == partition && len(w.Leaves) > 0 {
+		inPartition := w.Partition == partition && len(w.Leaves) > 0
+		inLeaf := inPartition && w.Leaves[0] == key.Leaf()
+		switch {
+		case inLeaf && (r.repeating || key == w.After):
+			r.repeating = key != w.After
+			return true, nil
+		case inLeaf:
+			w.After = key
+			return false, nil
+		case r.repeating:
+			return false, errCursorLost
+		case inPartition:
 			w.Leaves = w.Leaves[1:]
-		} else {
+		default:
 			r.wants = r.wants[1:]
 		}
 	}

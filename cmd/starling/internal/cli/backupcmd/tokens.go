@@ -49,12 +49,19 @@ func loadTokens(ctx context.Context, v *repository.Repository, m *backup.Manifes
 	if err != nil {
 		return table, err
 	}
-	all, err := v.List(ctx)
-	if i := repository.FindLast(all, func(m *backup.Manifest) bool { return len(m.Access) > 0 }); i >= 0 {
-		newest, err := access.Decode(all[i].Access)
-		return table.Merge(newest.Revocations()), err
+	history, err := v.LoadHistory(ctx)
+	if err != nil {
+		return table, err
 	}
-	return table, err
+	saved, err := v.FindLatestAccess(ctx, history)
+	if i := repository.FindLast(history.Backups, func(m *backup.Manifest) bool { return len(m.Access) > 0 }); i >= 0 && saved == nil {
+		saved = history.Backups[i].Access
+	}
+	if err != nil || saved == nil {
+		return table, err
+	}
+	newest, err := access.Decode(saved)
+	return table.Merge(newest.Revocations()), err
 }
 
 // restoreTokens adds the backup's access tokens to the cluster, and returns the names of those that become valid.

@@ -41,6 +41,7 @@ type BenchCmd struct {
 	Growth   labCmd[lab.Growth, *lab.Growth]     `cmd:"" help:"Measure CPU time per request as keys or nodes are added."`
 	TLS      labCmd[lab.TLS, *lab.TLS]           `cmd:"" name:"tls" help:"Measure the cost of TLS."`
 	Types    labCmd[lab.Types, *lab.Types]       `cmd:"" help:"Compare counters, sets and hashes with plain values."`
+	Follow   labCmd[lab.Follow, *lab.Follow]     `cmd:"" help:"Measure the age and the cost of the restore points of backup follow."`
 	Whatif   labCmd[lab.WhatIf, *lab.WhatIf]     `cmd:"" help:"Compare the estimate of starling whatif with real stale reads."`
 
 	Neighbors labCmd[lab.Neighbors, *lab.Neighbors] `cmd:"" help:"Measure one token's requests beside a token that takes all it can."`

@@ -1,0 +1,128 @@
+package backupcmd
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/dustin/go-humanize"
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// The range of --every. With longer intervals, the times between two restore points would count as gaps.
+const minEvery, maxEvery = 100 * time.Millisecond, repository.MaxPointAge / 2
+
+type backupFollowCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+	repositoryFlags
+
+	Every      time.Duration `default:"5s" help:"Time between two restore points, from 100ms to 30s."`
+	WithTokens bool          `help:"Include the hashes and grants of the access tokens. Needs the cluster secret or an admin token."`
+}
+
+// Help returns the long description that --help prints for the command.
+func (*backupFollowCmd) Help() string {
+	return `Takes a backup, and then stores only the changed records until it is stopped. Restore any
+time since with backup restore --at. The command outlasts failures of nodes and of the
+repository. On SIGTERM or Ctrl-C, it stores a last restore point. It prints a line for one
+point a minute, or with -o json for every point.
+
+Examples:
+  starling backup follow /backup/shop
+  starling backup follow s3://backups/shop --key-file shop.key`
+}
+
+// Run stores restore points until the process is asked to stop.
+func (c *backupFollowCmd) Run(ctx context.Context, env *base.Env) error {
+	if c.Every < minEvery || c.Every > maxEvery {
+		return base.Usagef("--every %v: use %v to %v, or schedule starling backup create", c.Every, minEvery, maxEvery)
+	}
+	v, err := c.openRepository(env)
+	if err != nil {
+		return err
+	}
+	cluster, _, err := Connect(ctx, c.ClusterFlags, env)
+	if err != nil {
+		return err
+	}
+	log := &followLog{flags: c.OutputFlags, env: env, stopping: ctx}
+	points := make(chan repository.PointReport, 1)
+	var reporter sync.WaitGroup
+	reporter.Go(func() { cluster.reportPoints(ctx, points) })
+	defer reporter.Wait()
+	defer close(points)
+	err = v.Follow(ctx, repository.FollowOptions{
+		Source: changeSource{Cluster: cluster, withTokens: c.WithTokens}, Cluster: cluster.clusterID(), Every: c.Every,
+		CreateBackup: func(ctx context.Context, chain *backup.Link, full bool) (*backup.Manifest, error) {
+			create := backupCreateCmd{ClusterFlags: c.ClusterFlags, Full: full, WithTokens: c.WithTokens}
+			return create.createBackup(ctx, env, v, chain)
+		},
+		OnBackup: log.printBackup, OnError: log.printError,
+		OnPoint: func(p repository.PointReport) {
+			log.printPoint(p)
+			select {
+			case points <- p:
+			default: // a slow node must not delay the passes
+			}
+		},
+	})
+	if errors.Is(err, context.Canceled) {
+		return errors.New("interrupted: run the same command again to resume")
+	}
+	return err
+}
+
+// reportPoints notifies the members of each restore point. While points are incomplete, it also looks for members that have
+// returned or joined, which no failed request would reveal.
+func (s *Cluster) reportPoints(ctx context.Context, points <-chan repository.PointReport) {
+	for p := range points {
+		info := schema.BackupInfo{Time: p.Oldest, Complete: len(p.Unreachable) == 0, Point: &p.Oldest}
+		s.reportBackup(context.WithoutCancel(ctx), info, p.Gaps)
+		if seen, failed := s.failureState(); failed || !info.Complete || p.Lagging > 0 {
+			_ = s.refreshCluster(ctx, seen) // the passes report a lasting failure
+		}
+	}
+}
+
+// followLog prints the events of a follower, which may occur concurrently.
+type followLog struct {
+	flags    base.OutputFlags
+	env      *base.Env
+	stopping context.Context
+
+	mu        sync.Mutex
+	lastPoint time.Time // time of the last point that was printed; zero after an error
+}
+
+func (l *followLog) printPoint(r repository.PointReport) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if !l.flags.IsJSON() && r.Time.Sub(l.lastPoint) < time.Minute && l.stopping.Err() == nil {
+		return
+	}
+	l.lastPoint = r.Time
+	_ = l.flags.Print(l.env.Stdout, r, func(p *base.Page) { // restore points matter more than their log
+		p.Linef("%s  restore point: %s, %s, every write before %s", formatRestorable(r.Time),
+			english.Plural(r.Records, "record", ""), humanize.IBytes(r.Bytes), r.Oldest.UTC().Format(time.RFC3339))
+	})
+}
+
+func (l *followLog) printBackup(m *backup.Manifest) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	base.Printf(l.env.Stderr, "stored backup %s: %s, %s\n", m.ID, english.Plural(int(m.Keys), "key", ""), describeCoverage(m))
+}
+
+func (l *followLog) printError(err error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.lastPoint = time.Time{}
+	base.Printf(l.env.Stderr, "warning: %v\n", err)
+}

@@ -1,0 +1,126 @@
+package backupcmd
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
+)
+
+// latestPoint is the value of --at that selects the most recent restore point.
+const latestPoint = "latest"
+
+// backupIDFlag selects one backup or restore point in a repository.
+type backupIDFlag struct {
+	At         string `placeholder:"ID|TIME" help:"A backup's ID, a time with a zone, or latest for the last restore point. Default: the latest backup."` //nolint:lll // a struct tag cannot be split
+	AllowOlder bool   `help:"Accept a restore point that is more than a minute older than the time in --at."`
+}
+
+// openBackup returns the selected backup. The caller must call v.ClosePoints.
+func (f backupIDFlag) openBackup(ctx context.Context, env *base.Env, v *repository.Repository) (m *backup.Manifest, err error) {
+	if f.At == latestPoint || strings.Contains(f.At, ":") { // an ID has no colon
+		return f.openPoint(ctx, env, v)
+	}
+	if m, err = v.Choose(ctx, f.At); err == nil && f.At == "" {
+		if newer, _ := v.HasPointAfter(ctx, m); newer { // the backup is usable even if the segments cannot be listed
+			base.Printf(env.Stderr, "note: using backup %s, but there are later restore points: select the last with --at %s\n", m.ID, latestPoint)
+		}
+	}
+	return m, err
+}
+
+func (f backupIDFlag) openPoint(ctx context.Context, env *base.Env, v *repository.Repository) (m *backup.Manifest, err error) {
+	at := repository.EndOfTime
+	if f.At != latestPoint {
+		if at, err = time.Parse(time.RFC3339, f.At); err != nil {
+			return nil, base.Usagef("--at %s: write the time with seconds and a zone, such as 2026-12-31T14:05:00Z or "+
+				"2026-12-31T15:05:00+01:00", f.At)
+		}
+	}
+	history, err := v.LoadHistory(ctx)
+	if err == nil {
+		err = history.CheckKey()
+	}
+	if err != nil {
+		return nil, err
+	}
+	p, found := history.FindPoint(at)
+	if !found {
+		return nil, fmt.Errorf("%w or restore point for --at %s in %v: see starling backup list", repository.ErrNoBackup, f.At, v)
+	}
+	base.Printf(env.Stderr, "restore point %s has every write before %s\n", formatRestorable(p.Ended), p.Oldest.UTC().Format(time.RFC3339))
+	if err := history.CheckPoint(p, at); err != nil && !f.AllowOlder {
+		return nil, fmt.Errorf("%w: choose another time from starling backup list, or add --allow-older", err)
+	}
+	if m, err = v.OpenPoint(ctx, p); repository.IsLost(err) {
+		err = fmt.Errorf("%w: choose an earlier time, or a backup from starling backup list", err)
+	}
+	return m, err
+}
+
+// reopenBackup returns the backup or restore point with the given ID. The caller must call v.ClosePoints.
+func reopenBackup(ctx context.Context, v *repository.Repository, id string) (*backup.Manifest, error) {
+	at, err := time.Parse(time.RFC3339, id)
+	if err != nil {
+		return v.Choose(ctx, id)
+	}
+	history, err := v.LoadHistory(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if p, found := history.FindPoint(at); found && p.Ended.Equal(at) {
+		return v.OpenPoint(ctx, p)
+	}
+	return nil, repository.ErrNoBackup
+}
+
+// formatRestorable rounds the end of a restore point up to a second, so that --at with the result does not select an earlier one.
+func formatRestorable(ended time.Time) string {
+	return ended.Add(time.Second - 1).UTC().Format(time.RFC3339)
+}
+
+func printPeriods(p *base.Page, periods []repository.Period) {
+	for i, period := range periods {
+		if i == 0 {
+			p.Linef("")
+		} else {
+			p.Linef("gap of %v", period.From.Sub(periods[i-1].To).Round(time.Second))
+		}
+		p.Linef("restorable from %s to %s", formatRestorable(period.From), formatRestorable(period.To))
+	}
+}
+
+// retentionFlags say what backup prune keeps.
+type retentionFlags struct {
+	Keep   *int    `placeholder:"COUNT" help:"Number of backups to keep, or to keep before --window. The newest complete one stays."`
+	Window *string `placeholder:"DURATION" help:"Keep every restore point and backup of this period, such as 7d or 36h."`
+}
+
+func (f retentionFlags) parseRetention() (r repository.Retention, err error) {
+	if f.Keep == nil && f.Window == nil {
+		return r, base.Usagef("missing flags: add --keep=COUNT, --window=DURATION or both")
+	}
+	if f.Keep != nil {
+		if r.Keep = *f.Keep; r.Keep < 1 {
+			return r, base.Usagef("--keep %d: use 1 or more", r.Keep)
+		}
+	}
+	if f.Window == nil {
+		return r, nil
+	}
+	// Other flags read a bare number as seconds. Here, --window 7 would delete a week of restore points.
+	r.Window, _ = time.ParseDuration(*f.Window)
+	if number, inDays := strings.CutSuffix(*f.Window, "d"); inDays {
+		days, _ := strconv.ParseUint(number, 10, 16)
+		r.Window = time.Duration(days) * 24 * time.Hour
+	}
+	if r.Window <= 0 {
+		return r, base.Usagef("--window %s: write a positive number with a unit, such as 7d or 36h", *f.Window)
+	}
+	return r, nil
+}

@@ -1,0 +1,258 @@
+package repository
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"sort"
+	"time"
+
+	"github.com/starling-kv/starling/internal/backup"
+)
+
+// MaxPointAge is how much older than a time a restore point may be, and still stand for that time.
+const MaxPointAge = time.Minute
+
+// Point is a state that can be restored: a backup, and some of the segments that follow it. It has every write that was
+// acknowledged before Oldest, and none that was sent after Ended.
+type Point struct {
+	Oldest, Ended time.Time
+
+	base     *backup.Manifest
+	segments []segmentFile
+}
+
+// History is a listing of a repository's restore points. Its methods do no I/O.
+type History struct {
+	Backups []ListEntry // oldest first
+
+	chains map[string][]segmentFile
+}
+
+// LoadHistory lists the backups and the segments.
+func (v *Repository) LoadHistory(ctx context.Context) (h History, err error) {
+	// A follower stores a backup before its segments. In the other order, a new chain could seem to have lost its backup.
+	if h.chains, err = v.listSegments(ctx, ""); err != nil {
+		return h, err
+	}
+	h.Backups, err = v.List(ctx)
+	return h, err
+}
+
+// CheckKey returns an error if a backup cannot be read without another key.
+func (h History) CheckKey() error {
+	for _, b := range h.Backups {
+		if IsUsageError(b.Err) {
+			return b.Err
+		}
+	}
+	return nil
+}
+
+// findSuccessors returns the segments that follow a backup, up to the first missing one.
+func (h History) findSuccessors(m *backup.Manifest) []segmentFile {
+	if m.Chain == nil {
+		return nil
+	}
+	all := h.chains[m.Chain.Chain]
+	all = all[sort.Search(len(all), func(i int) bool { return all[i].Number > m.Chain.Number }):]
+	for i := range all {
+		if all[i].Number != m.Chain.Number+uint64(i)+1 {
+			return all[:i]
+		}
+	}
+	return all
+}
+
+func newPoint(b ListEntry, segments []segmentFile) Point {
+	p := Point{Oldest: b.Time, Ended: cmp.Or(b.Ended, b.stored), base: b.Manifest, segments: segments}
+	if n := len(segments); n > 0 {
+		p.Oldest, p.Ended = segments[n-1].oldest, segments[n-1].ended
+	}
+	return p
+}
+
+// EndOfTime makes [History.FindPoint] return the latest restore point.
+var EndOfTime = time.Date(9999, 1, 1, 0, 0, 0, 0, time.UTC)
+
+// FindPoint returns the most recent restore point that had ended by the given time.
+func (h History) FindPoint(at time.Time) (best Point, found bool) {
+	for _, b := range h.Backups {
+		if b.Err != nil {
+			continue
+		}
+		segments := h.findSuccessors(b.Manifest)
+		p := newPoint(b, segments[:countEnded(segments, at)])
+		if !p.Ended.After(at) && cmp.Or(p.compareTimes(best), cmp.Compare(len(best.segments), len(p.segments))) >= 0 {
+			best, found = p, true
+		}
+	}
+	return best, found
+}
+
+// compareTimes orders points by how recent their data is. The name of a segment has only milliseconds.
+func (p Point) compareTimes(o Point) int {
+	return cmp.Or(cmp.Compare(p.Oldest.UnixMilli(), o.Oldest.UnixMilli()), p.Ended.Compare(o.Ended))
+}
+
+func countEnded(segments []segmentFile, at time.Time) int {
+	return sort.Search(len(segments), func(i int) bool { return segments[i].ended.After(at) })
+}
+
+// CheckPoint returns an error if p, which FindPoint returned for the given time, is too old to stand for that time, or if a better
+// point has lost one of its files.
+func (h History) CheckPoint(p Point, at time.Time) error {
+	for _, segments := range h.chains {
+		if n := countEnded(segments, at); n > 0 && p.compareTimes(Point{Oldest: segments[n-1].oldest, Ended: segments[n-1].ended}) < 0 {
+			return fmt.Errorf("%w: a segment or backup that precedes %s is missing", backup.ErrDamaged, segments[n-1].File)
+		}
+	}
+	if at.Equal(EndOfTime) {
+		at = p.Ended
+	}
+	if age := at.Sub(p.Oldest); age > MaxPointAge {
+		return fmt.Errorf("the restore point may lack the writes of the last %v before %s", age.Round(time.Second), at.Format(time.RFC3339))
+	}
+	return nil
+}
+
+// Period is a range in which every time can be restored.
+type Period struct {
+	From time.Time `json:"from"`
+	To   time.Time `json:"to"`
+	// Backup is the ID of the backup on which the period's first restore point builds.
+	Backup string `json:"-"`
+}
+
+// ListPeriods returns the periods that followers have covered, in order.
+func (h History) ListPeriods() (periods []Period) {
+	var coveredUntil time.Time
+	for _, p := range h.listChainPoints() {
+		expires := p.Oldest.Add(MaxPointAge)
+		if p.Ended.After(expires) {
+			continue
+		}
+		if p.Ended.After(coveredUntil) {
+			periods = append(periods, Period{From: p.Ended, Backup: p.base.ID})
+		}
+		periods[len(periods)-1].To = p.Ended
+		if expires.After(coveredUntil) {
+			coveredUntil = expires
+		}
+	}
+	return periods
+}
+
+// listChainPoints returns the restore point of each usable segment, ordered by their ends.
+func (h History) listChainPoints() (points []Point) {
+	listed := make(map[string]uint64) // by chain, the number of the last segment in points
+	for _, b := range h.Backups {
+		if b.Err != nil {
+			continue
+		}
+		segments := h.findSuccessors(b.Manifest)
+		for i, s := range segments {
+			if s.Number > listed[s.Chain] {
+				points, listed[s.Chain] = append(points, newPoint(b, segments[:i+1])), s.Number
+			}
+		}
+	}
+	slices.SortStableFunc(points, func(a, b Point) int { return a.Ended.Compare(b.Ended) })
+	return points
+}
+
+// HasPointAfter reports whether a follower has stored more recent data than the backup m has.
+func (v *Repository) HasPointAfter(ctx context.Context, m *backup.Manifest) (bool, error) {
+	chains, err := v.listSegments(ctx, "")
+	for _, segments := range chains {
+		if segments[len(segments)-1].oldest.After(m.Time) {
+			return true, nil
+		}
+	}
+	return false, err
+}
+
+// FindLatestAccess returns the access table of the latest restore point, which may have revocations that no backup has. It skips
+// lost segments, and returns nil if no table is found.
+func (v *Repository) FindLatestAccess(ctx context.Context, h History) ([]byte, error) {
+	p, found := h.FindPoint(EndOfTime)
+	if !found {
+		return nil, nil
+	}
+	table := p.base.Access
+	for file, err := range v.loadSegments(ctx, p.segments) {
+		if err == nil {
+			err = expandSegment(file.data, p.base.Space(), func(s *backup.Segment, _ *backup.Reader) error {
+				if s.Catalog != nil && s.Catalog.Access != nil {
+					table = s.Catalog.Access
+				}
+				return nil
+			})
+		}
+		if err != nil && !IsLost(err) {
+			return nil, err
+		}
+	}
+	return table, nil
+}
+
+// OpenPoint returns a restore point as a backup, which v can read until ClosePoints is called. It only reads the repository, and
+// keeps the new files in a temporary directory. Neither method may run concurrently with others of v.
+func (v *Repository) OpenPoint(ctx context.Context, p Point) (*backup.Manifest, error) {
+	if len(p.segments) == 0 {
+		return p.base, nil
+	}
+	dir, err := os.MkdirTemp("", "starling-point-")
+	if err != nil {
+		return nil, explainTemporary(err)
+	}
+	files := overlay{v.Backend, Dir(dir)}
+	scratch := &Repository{Backend: scratchOverlay{files}, Key: v.Key}
+	m, err := scratch.foldPoint(ctx, p, nil)
+	if err != nil {
+		return nil, errors.Join(err, os.RemoveAll(dir))
+	}
+	v.Backend, m.ID = files, p.Ended.Format(time.RFC3339Nano)
+	return m, nil
+}
+
+// ClosePoints removes the temporary files of all restore points that were opened.
+func (v *Repository) ClosePoints() {
+	for files, open := v.Backend.(overlay); open; files, open = v.Backend.(overlay) {
+		v.Backend = files.Backend
+		_ = os.RemoveAll(string(files.temporary)) // the command's result does not depend on it
+	}
+}
+
+// overlay is a [Backend] that can also read the files of a temporary directory.
+type overlay struct {
+	Backend
+
+	temporary Dir
+}
+
+// Get implements [Backend].
+func (o overlay) Get(ctx context.Context, name string) ([]byte, error) {
+	data, err := o.temporary.Get(ctx, name)
+	if errors.Is(err, ErrNoFile) {
+		return o.Backend.Get(ctx, name)
+	}
+	return data, err
+}
+
+// scratchOverlay is an overlay that writes to its temporary directory.
+type scratchOverlay struct{ overlay }
+
+// Put implements [Backend].
+func (o scratchOverlay) Put(ctx context.Context, name string, data []byte) error {
+	if err := o.temporary.Put(ctx, name, data); err != nil {
+		return explainTemporary(err)
+	}
+	return nil
+}
+
+// RemovePartial implements [Backend]. The directory is new, and the repository may be read-only.
+func (scratchOverlay) RemovePartial(time.Time) error { return nil }

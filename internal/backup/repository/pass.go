@@ -1,0 +1,235 @@
+package repository
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/semaphore"
+
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/merkle"
+)
+
+// lateAfter is how long a pass waits for its partitions. Those that take longer go into a later segment.
+const lateAfter = 8 * time.Second
+
+// follower writes one chain.
+//
+// A pass hands every idle partition to a capture, which runs in its own goroutine and returns one delta for it. The partition is
+// busy until that delta has failed or is part of a segment. So each delta builds on the partition's state in the previous segment,
+// and a capture can read that state without a lock.
+type follower struct {
+	FollowOptions
+
+	repo  *Repository
+	chain string
+	parts []followedPart
+	tasks sync.WaitGroup
+	done  chan *delta // has room for all partitions
+
+	changeReaders, leafReaders  *semaphore.Weighted
+	inlineBytes                 *semaphore.Weighted // room for records in the next segment
+	storedBytes, storedSegments atomic.Uint64
+
+	// Only the goroutine that runs the passes uses the remaining fields.
+	catalog     *backup.CatalogTracker
+	link        backup.Link
+	clock       time.Time
+	ready       []*delta
+	unstored    *sealedSegment
+	storedUntil time.Time // the oldest partition's time in the last stored segment
+}
+
+// followedPart is the state of a partition in the latest segment.
+type followedPart struct {
+	tree        merkle.Tree
+	reap        uint64
+	gap         backup.Gap
+	unreachable []string
+	began       time.Time
+	busy        bool
+}
+
+type sealedSegment struct {
+	name   string
+	data   []byte
+	report PointReport
+}
+
+func newFollower(v *Repository, o FollowOptions, base *backup.Manifest) *follower {
+	return &follower{
+		FollowOptions: o, repo: v, chain: base.Chain.Chain, link: *base.Chain, clock: base.Ended, catalog: backup.NewCatalogTracker(base),
+		parts: make([]followedPart, base.Space()), done: make(chan *delta, base.Space()), inlineBytes: semaphore.NewWeighted(maxInlineBytes),
+		changeReaders: semaphore.NewWeighted(maxChangeReaders), leafReaders: semaphore.NewWeighted(maxLeafReaders),
+	}
+}
+
+func (f *follower) loadTrees(ctx context.Context, base *backup.Manifest) error {
+	unreachable := slices.Collect(maps.Keys(base.Unreachable)) // a manifest does not say which partitions are affected
+	for p, part := range base.Parts {
+		f.parts[p] = followedPart{reap: part.Reap, gap: part.Gap, began: base.Time, unreachable: unreachable}
+	}
+	for _, s := range base.Spans {
+		x, err := f.repo.loadIndex(ctx, s)
+		if err != nil {
+			return err
+		}
+		for _, e := range x.Entries {
+			f.parts[base.Space().Partition(e.Key)].tree.Apply(merkle.Added(merkle.ID{}, e.Key.Leaf(), e.Digest))
+		}
+	}
+	return nil
+}
+
+// readClock returns the time, which never runs backward within a chain.
+func (f *follower) readClock() time.Time {
+	if now := time.Now().UTC(); now.After(f.clock) {
+		f.clock = now
+	}
+	return f.clock
+}
+
+// runPass stores a segment with the partitions that advance in time. While the repository is failing, it reads nothing new.
+func (f *follower) runPass(ctx context.Context) error {
+	if err := f.storeSegment(ctx); err != nil {
+		return err
+	}
+	began := f.readClock()
+	failure := f.collectDeltas(ctx, f.startCaptures(ctx, began))
+	if len(f.ready) == 0 {
+		return cmp.Or(failure, errors.New("no partition was read in time: see starling status"))
+	}
+	catalog, err := f.Source.FetchCatalog(ctx)
+	if err != nil {
+		return err
+	}
+	if err := f.sealSegment(began, catalog); err != nil {
+		return err
+	}
+	return cmp.Or(f.storeSegment(ctx), failure)
+}
+
+// startCaptures starts to read the idle partitions, and returns the set of partitions for which the pass should wait.
+func (f *follower) startCaptures(ctx context.Context, began time.Time) map[int]bool {
+	var idle []int
+	for p := range f.parts {
+		if !f.parts[p].busy {
+			idle, f.parts[p].busy = append(idle, p), true
+		}
+	}
+	for _, batch := range f.Source.GroupPartitions(idle) {
+		f.tasks.Go(func() { f.captureBatch(ctx, batch, began) })
+	}
+	if len(idle)+len(f.ready) == 0 {
+		idle = partitionRange(0, len(f.parts)-1)
+	}
+	awaited := make(map[int]bool, len(idle))
+	for _, p := range idle {
+		awaited[p] = true
+	}
+	return awaited
+}
+
+// collectDeltas adds the successful deltas to f.ready, and returns the first failure.
+func (f *follower) collectDeltas(ctx context.Context, awaited map[int]bool) (failure error) {
+	ctx, cancel := context.WithTimeout(ctx, lateAfter)
+	defer cancel()
+	for len(awaited)+len(f.done) > 0 {
+		select {
+		case <-ctx.Done():
+			return failure
+		case d := <-f.done:
+			if delete(awaited, d.Partition); d.err == nil {
+				f.ready = append(f.ready, d)
+				continue
+			}
+			if f.parts[d.Partition].busy = false; failure == nil {
+				failure = fmt.Errorf("partition %d keeps its earlier state: %w", d.Partition, d.err)
+			}
+		}
+	}
+	return failure
+}
+
+// sealSegment turns f.ready into the next segment file. A write that seems to fail may have succeeded, so every attempt must store
+// these same bytes. Otherwise the chain could have two segments with one number.
+func (f *follower) sealSegment(began time.Time, catalog backup.Catalog) error {
+	s := &backup.Segment{Previous: f.link, Began: began, Ended: f.readClock().Add(time.Millisecond - 1).Truncate(time.Millisecond)}
+	records, report := f.applyDeltas(s)
+	report.Gaps = f.describePartitions(s)
+	s.Catalog = f.catalog.Advance(catalog, s)
+	sealed := new(sealedSegment)
+	line, err := s.Encode()
+	if err == nil {
+		sealed.name, sealed.data, err = f.repo.sealFile(segmentDir, formatSegmentPrefix(s), compress(append(line, records...)))
+	}
+	f.link.Number++ // after an error too, so that a reader finds the segment missing
+	if err != nil {
+		return err
+	}
+	report.Time, report.Oldest, report.Lagging, report.Unreachable = s.Ended, s.Oldest(), len(s.Lagging), s.Unreachable
+	report.Bytes += uint64(len(sealed.data))
+	sealed.report, f.link.File, f.unstored = report, sealed.name, sealed
+	return nil
+}
+
+// applyDeltas advances the partitions of f.ready, lists their changes in s, and returns the records that are not in packs.
+func (f *follower) applyDeltas(s *backup.Segment) (records []byte, report PointReport) {
+	slices.SortFunc(f.ready, func(a, b *delta) int { return cmp.Compare(a.Partition, b.Partition) })
+	for _, d := range f.ready {
+		part, l := &f.parts[d.Partition], d.summary
+		if part.tree != l.Tree || part.reap != l.Reap || part.gap != "" {
+			d.Root, d.Reap = l.Tree.Root(), l.Reap
+			s.Changes, records = append(s.Changes, d.PartChange), append(records, d.buffer...)
+		}
+		*part = followedPart{tree: l.Tree, reap: l.Reap, unreachable: l.Unreachable, began: d.began}
+		report.Records += d.records
+		report.WholeLeaves += len(d.Replaced)
+		report.Bytes += d.packBytes
+		f.inlineBytes.Release(int64(len(d.buffer)))
+		d.buffer = nil // the capture may live on for a slow partition
+	}
+	f.ready = nil
+	return records, report
+}
+
+// describePartitions sets the fields of s that summarize all partitions, and returns the gaps that remain from the chain's backup.
+func (f *follower) describePartitions(s *backup.Segment) backup.Gaps {
+	s.Lagging, s.Unreachable = make(map[int]time.Time), make(map[string]int)
+	gaps := make(backup.Gaps)
+	for p := range f.parts {
+		part := &f.parts[p]
+		if s.Records += part.tree.Count(); part.began.Before(s.Began) {
+			s.Lagging[p] = part.began
+		}
+		for _, name := range part.unreachable {
+			s.Unreachable[name]++
+		}
+		if part.gap != "" {
+			gaps[part.gap] = append(gaps[part.gap], p)
+		}
+	}
+	return gaps
+}
+
+func (f *follower) storeSegment(ctx context.Context) error {
+	s := f.unstored
+	if s == nil {
+		return nil
+	}
+	if err := f.repo.Put(ctx, s.name, s.data); err != nil {
+		return fmt.Errorf("store a restore point: %w", err)
+	}
+	f.unstored, f.storedUntil = nil, s.report.Oldest
+	f.storedBytes.Add(s.report.Bytes)
+	f.storedSegments.Store(f.link.Number)
+	f.OnPoint(s.report)
+	return nil
+}
