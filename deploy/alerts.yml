@@ -162,6 +162,15 @@ groups:
             {{ else if gt $value 1e9 }}no backup has been taken yet{{ else }}the last backup is {{ humanizeDuration $value }} old{{ end }}"
           runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#backup
 
+      # The nodes remember the last restore point forever. The upper limit ends the alert for a follower that was retired.
+      - alert: StarlingRestorePointOld
+        expr: time() - max by (job) (starling_backup_point_timestamp_seconds) > 180 < 2 * 86400
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the last restore point is {{ humanizeDuration $value }} old"
+          runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#restore-point
+
       - alert: StarlingManySiblings
         expr: sum by (job) (increase(starling_coordinator_many_siblings_total[15m])) > 0
         for: 15m

@@ -397,6 +397,21 @@ tests:
             exp_annotations:
               summary: 'kv: the last backup may be incomplete, because a node was down'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#backup
+  - name: StarlingRestorePointOld, the follower stops after ten minutes
+    interval: 1m
+    input_series:
+      - {series: 'starling_backup_point_timestamp_seconds{job="kv", instance="n1"}', values: '0+60x10 600+0x3000'}
+      - {series: 'starling_backup_point_timestamp_seconds{job="kv", instance="n2"}', values: '0+0x3000'}
+    alert_rule_test:
+      - {eval_time: 12m, alertname: StarlingRestorePointOld, exp_alerts: []}
+      - eval_time: 20m
+        alertname: StarlingRestorePointOld
+        exp_alerts:
+          - exp_labels: {job: kv, severity: warning}
+            exp_annotations:
+              summary: 'kv: the last restore point is 10m 0s old'
+              runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#restore-point
+      - {eval_time: 49h, alertname: StarlingRestorePointOld, exp_alerts: []}
   - name: StarlingManySiblings, siblings
     interval: 1m
     input_series:

@@ -24,9 +24,12 @@ run_e2e() {
 }
 
 unit() {
-	sed "s|^ExecStart=[^ ]*|ExecStart=$(command -v true)|" deploy/starling.service >"$work/starling.service"
-	systemd-analyze verify "$work/starling.service"
-	systemd-analyze security --offline=yes --no-pager --threshold=20 "$work/starling.service" | tail -n 1
+	local name
+	for name in starling.service starling-follow.service; do
+		sed "s|^ExecStart=[^ ]*|ExecStart=$(command -v true)|" "deploy/$name" >"$work/$name"
+		systemd-analyze verify "$work/$name"
+		systemd-analyze security --offline=yes --no-pager --threshold=20 "$work/$name" | tail -n 1
+	done
 
 	# Booting must not wait for a node that waits for other machines.
 	mkdir "$work/multi-user.target.wants"

@@ -67,6 +67,10 @@ backup:
   withTokens: false
   # After a new backup has been verified, delete all but this many backups. 0 keeps all of them.
   keep: 0
+  # Also run a follower, which stores a restore point every five seconds.
+  follow: false
+  # With follow, keep every restore point of this period. keep then counts the older backups, and 0 still deletes nothing.
+  window: 7d
   # Stop a run after this time, so that it cannot block later runs forever.
   deadlineSeconds: 21600
   resources: {}

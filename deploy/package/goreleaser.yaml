@@ -25,6 +25,7 @@ archives:
       - src: LICENSE
         info: &text {owner: root, group: root, mode: 0644, mtime: "{{ .CommitDate }}"}
       - {src: deploy/starling.service, strip_parent: true, info: *text}
+      - {src: deploy/starling-follow.service, strip_parent: true, info: *text}
       - {src: deploy/starling.conf, strip_parent: true, info: *text}
       - {src: bin/stage/THIRD-PARTY-LICENSES, strip_parent: true, info: *text}
       - {src: bin/stage/completions, dst: completions, info: *text}
@@ -44,6 +45,7 @@ nfpms:
     mtime: "{{ .CommitDate }}"
     contents:
       - {src: bin/stage/debian.service, dst: /usr/lib/systemd/system/starling.service, file_info: *text}
+      - {src: bin/stage/debian-follow.service, dst: /usr/lib/systemd/system/starling-follow.service, file_info: *text}
       - {src: deploy/starling.conf, dst: /usr/lib/sysusers.d/starling.conf, file_info: *text}
       - {src: bin/stage/completions/starling.bash, dst: /usr/share/bash-completion/completions/starling, file_info: *text}
       - {src: bin/stage/completions/_starling, dst: /usr/share/zsh/vendor-completions/_starling, file_info: *text}

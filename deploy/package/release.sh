@@ -38,7 +38,10 @@ bin/stage/starling completion fish >bin/stage/completions/starling.fish
 	echo "eval \"\$_comps[starling]\""
 } >bin/stage/completions/_starling
 
-sed 's|^ExecStart=/usr/local/bin/|ExecStart=/usr/bin/|; /^# Install this file/d' deploy/starling.service >bin/stage/debian.service
+for unit in '' -follow; do
+	sed 's|^ExecStart=/usr/local/bin/|ExecStart=/usr/bin/|; /^# Install this file/d' \
+		"deploy/starling$unit.service" >"bin/stage/debian$unit.service"
+done
 
 # The example configuration is the one in the manual, and the manual page is the program's help, so neither can fall behind.
 awk '/```toml/ { inside = 1; next } inside && /```/ { exit } inside { sub(/^ +/, ""); print }' docs/operating.md >bin/stage/node.toml

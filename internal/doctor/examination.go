@@ -35,6 +35,8 @@ const (
 	maxStall = time.Minute
 	// freshBackup is the age up to which the doctor never warns that the last backup is too old.
 	freshBackup = 48 * time.Hour
+	// freshPoint is the same for a restore point. One that is older than freshBackup is taken to be from a retired follower.
+	freshPoint = 3 * time.Minute
 )
 
 // Examine returns the cluster's problems, most severe first, followed by one finding that summarizes what is
@@ -197,6 +199,9 @@ func (e *examination) checkBackup() {
 	}
 	if age > most {
 		e.addf(Warn, Backup, "run starling backup create, and find out why it did not run", "the last backup is %s old", FormatDuration(age))
+	}
+	if p := last.Point; p != nil && e.now.Sub(*p) > freshPoint && e.now.Sub(*p) < freshBackup {
+		e.addf(Warn, RestorePoint, "see the log of starling backup follow", "the last restore point is %s old", FormatDuration(e.now.Sub(*p)))
 	}
 	if last.Lost+last.Unread+last.Inconsistent > 0 {
 		e.addf(Warn, Backup, "run starling backup create when the cluster is healthy; starling backup list shows the last complete one",

@@ -171,6 +171,11 @@ func TestExamine(t *testing.T) {
 		"WARN  n2 has 2 records in quarantine, waiting for an operator's decision: starling quarantine": func(s *State) {
 			change(s, "n2", func(r *schema.RepairState) { r.Quarantined = 2 })
 		},
+		"WARN  the last restore point is 3 h old: see the log of starling backup follow": func(s *State) {
+			change(s, "n2", func(r *schema.RepairState) {
+				r.Backup = &schema.BackupInfo{Time: now, Complete: true, Point: new(now.Add(-3 * time.Hour))}
+			})
+		},
 		"WARN  the last backup is 3 days old: run starling backup create, and find out why it did not run": func(s *State) {
 			for name := range s.Repairs {
 				change(s, name, func(r *schema.RepairState) {

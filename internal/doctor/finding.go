@@ -122,6 +122,7 @@ const (
 	DeletesWait      Row = "deletes-wait"
 	JobFails         Row = "job-fails"
 	Backup           Row = "backup"
+	RestorePoint     Row = "restore-point"
 	TokenExpires     Row = "token-expires"
 	Siblings         Row = "siblings"
 	Quota            Row = "quota"
@@ -133,5 +134,5 @@ var Rows = []Row{
 	RequestsRefused, RequestsFail, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, NodeLate, DiskLost,
 	NotReached, OtherSecret, OtherDefaultN, SettingsDiffer, SettingIgnored, ZoneMissing, MixedReleases,
 	OpenFiles, Memory, SlowRequests, RedisConnections, HomeChanges, DiskSlow, DiskVolatile, CatchingUp, Quarantine,
-	Clocks, Hints, ReplicasDiffer, DeletesWait, JobFails, Backup, TokenExpires, Siblings, Quota,
+	Clocks, Hints, ReplicasDiffer, DeletesWait, JobFails, Backup, RestorePoint, TokenExpires, Siblings, Quota,
 }

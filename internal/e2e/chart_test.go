@@ -26,8 +26,9 @@ type objects struct {
 	settings core.ConfigMap
 	services []core.Service
 	hooks    []batch.Job
-	backup   *batch.CronJob  // nil if backups are off
-	monitor  *serviceMonitor // nil if the ServiceMonitor is off
+	backup   *batch.CronJob   // nil if backups are off
+	follower *apps.Deployment // nil without backup.follow
+	monitor  *serviceMonitor  // nil if the ServiceMonitor is off
 }
 
 // serviceMonitor holds the fields of the Prometheus Operator's ServiceMonitor that the chart uses.
@@ -111,6 +112,8 @@ func render(t *testing.T, args ...string) (o objects) {
 			into = &o.budget
 		case "ConfigMap":
 			into = &o.settings
+		case "Deployment":
+			into = &o.follower
 		case "CronJob":
 			into = &o.backup
 		case "ServiceMonitor":
@@ -314,6 +317,21 @@ func TestChartRendersWithoutNewerValues(t *testing.T) {
 		withMonitor+",serviceMonitor.labels=null")
 	if want := render(t, backupToVolume, withMonitor); !reflect.DeepEqual(got, want) {
 		t.Errorf("the defaults in the templates differ from values.yaml:\n%+v\nwant\n%+v", got.backup, want.backup)
+	}
+}
+
+func TestChartRunsFollower(t *testing.T) {
+	o := render(t, backupToS3+",backup.keep=3,backup.follow=true,backup.withTokens=true,backup.window=null")
+	pod, prune := o.follower.Spec.Template, o.backup.Spec.JobTemplate.Spec.Template.Spec.Containers[0]
+	const want = "backup follow s3://backups/shop --endpoint=shop-starling:8701 --secret-file=/run/starling/secret --with-tokens"
+	if got := strings.Join(pod.Spec.Containers[0].Args, " "); got != want || !slices.Contains(prune.Args, "--window=7d") {
+		t.Errorf("the follower runs %q, and the job %q", got, prune.Args)
+	}
+	if !selects(o.follower.Spec.Selector.MatchLabels, pod.Labels) || selects(o.nodes.Spec.Selector.MatchLabels, pod.Labels) {
+		t.Errorf("the follower's labels %v must match only its own selector", pod.Labels)
+	}
+	if render(t, backupToS3).follower != nil {
+		t.Error("a follower runs without backup.follow")
 	}
 }
 

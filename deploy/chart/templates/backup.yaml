@@ -1,3 +1,6 @@
+{{- if and (.Values.backup).follow (not .Values.backup.enabled) }}
+{{- fail "backup.follow uses the repository of the scheduled backups: set backup.enabled=true" }}
+{{- end }}
 {{- if (.Values.backup).enabled }}
 {{- $name := include "starling.name" . }}
 {{- $backup := .Values.backup }}
@@ -22,7 +25,11 @@
 {{- end }}
 {{- $steps := list $create (list "backup" "verify" $backup.repository) }}
 {{- if $backup.keep }}
-{{- $steps = append $steps (list "backup" "prune" $backup.repository (printf "--keep=%d" (int $backup.keep))) }}
+{{- $prune := list "backup" "prune" $backup.repository (printf "--keep=%d" (int $backup.keep)) }}
+{{- if $backup.follow }}
+{{- $prune = append $prune (printf "--window=%s" ($backup.window | default "7d")) }}
+{{- end }}
+{{- $steps = append $steps $prune }}
 {{- end }}
 apiVersion: batch/v1
 kind: CronJob
@@ -50,14 +57,7 @@ spec:
             app.kubernetes.io/instance: {{ .Release.Name | quote }}
         spec:
           restartPolicy: Never
-          enableServiceLinks: false
-          {{- with $backup.serviceAccountName }}
-          serviceAccountName: {{ quote . }}
-          {{- end }}
-          # The job does not use the Kubernetes API. The token for an IAM role is mounted separately.
-          automountServiceAccountToken: false
-          {{- with include "starling.scheduling" . | trim }}{{ nindent 10 . }}{{ end }}
-          securityContext: {{- include "starling.podSecurity" . | nindent 12 }}
+          {{- include "starling.backupPod" . | nindent 10 }}
           # The image has no shell. Init containers ensure that a step starts only after the previous one has succeeded.
           initContainers:
             {{- range initial $steps }}
@@ -65,21 +65,63 @@ spec:
             {{- end }}
           containers:
             {{- include "starling.backupContainer" (list . (last $steps)) | nindent 12 }}
-          volumes:
-            - name: secret
-              secret: {secretName: {{ quote .Values.secretName }}, defaultMode: 0440}
-            {{- with $backup.claimName }}
-            - name: repository
-              persistentVolumeClaim: {claimName: {{ quote . }}}
-            {{- end }}
-            {{- with $backup.caSecretName }}
-            - name: ca
-              secret: {secretName: {{ quote . }}, items: [{key: ca.crt, path: ca.crt}]}
-            {{- end }}
-            {{- with $backup.keySecretName }}
-            - name: key
-              secret: {secretName: {{ quote . }}, defaultMode: 0440}
-            {{- end }}
+{{- if $backup.follow }}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}-follow
+  labels: {{- include "starling.labels" . | nindent 4 }}
+spec:
+  replicas: 1
+  # A new pod on another machine could not mount a volume that the old pod still uses.
+  strategy: {type: Recreate}
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: starling-follow
+      app.kubernetes.io/instance: {{ .Release.Name | quote }}
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: starling-follow
+        app.kubernetes.io/instance: {{ .Release.Name | quote }}
+    spec:
+      {{- include "starling.backupPod" . | nindent 6 }}
+      containers:
+        {{- $follow := concat (list "backup" "follow") (without (slice $create 2) "--require-complete") }}
+        {{- include "starling.backupContainer" (list . $follow) | nindent 8 }}
+{{- end }}
+{{- end }}
+
+{{- /* The parts of a pod spec that the backup job and the follower share. */}}
+{{- define "starling.backupPod" -}}
+{{- $backup := .Values.backup -}}
+enableServiceLinks: false
+{{- with $backup.serviceAccountName }}
+serviceAccountName: {{ quote . }}
+{{- end }}
+# The pod does not use the Kubernetes API. The token for an IAM role is mounted separately.
+automountServiceAccountToken: false
+{{- with include "starling.scheduling" . | trim }}{{ nindent 0 . }}{{ end }}
+securityContext: {{- include "starling.podSecurity" . | nindent 2 }}
+volumes:
+  - name: secret
+    secret: {secretName: {{ quote .Values.secretName }}, defaultMode: 0440}
+  {{- with $backup.claimName }}
+  - name: repository
+    persistentVolumeClaim: {claimName: {{ quote . }}}
+  {{- end }}
+  {{- with $backup.caSecretName }}
+  - name: ca
+    secret: {secretName: {{ quote . }}, items: [{key: ca.crt, path: ca.crt}]}
+  {{- end }}
+  {{- with $backup.keySecretName }}
+  - name: key
+    secret: {secretName: {{ quote . }}, defaultMode: 0440}
+  {{- end }}
+  {{- if $backup.follow }}
+  - {name: temporary, emptyDir: {}}
+  {{- end }}
 {{- end }}
 
 {{- /* A container with access to the backup repository. The argument is a list: the root context, and the command's arguments. */}}
@@ -109,6 +151,9 @@ spec:
   securityContext: {{- include "starling.security" $root | nindent 4 }}
   volumeMounts:
     - {name: secret, mountPath: /run/starling, readOnly: true}
+    {{- if $backup.follow }}
+    - {name: temporary, mountPath: /tmp}
+    {{- end }}
     {{- if $backup.claimName }}
     - {name: repository, mountPath: /backup}
     {{- end }}

@@ -1,0 +1,44 @@
+package backupcmd
+
+import (
+	"net/http"
+	"net/http/httptest"
+	"strconv"
+	"testing"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/kv"
+)
+
+// A node of release 0.5 cannot continue within a leaf, and sends it again from the start.
+func TestHeavyLeafOfOldNodeIsReadOnce(t *testing.T) {
+	const items = 20
+	key, value := kv.Key{Bucket: "b", Name: "large", Kind: kv.CollectionKinds()[0]}, make([]byte, ReadChunkBytes/8)
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Query().Has("after") {
+			http.Error(w, `{"code":"bad_request","message":"unknown parameter"}`, http.StatusBadRequest)
+			return
+		}
+		for i := range items {
+			item := key
+			item.Item = strconv.Itoa(i)
+			_, _ = w.Write(backup.AppendSent(nil, item, 1, value))
+		}
+	}))
+	defer server.Close()
+	count, s := 0, newTestCluster([]string{"n1"}, server.URL, "n1")
+	wants := []backup.Want{{Leaves: []uint8{key.Leaf()}}}
+	err := s.readFrom(t.Context(), base.AdminEndpoint{URL: server.URL}, wants, func(records []backup.Record) error {
+		for _, r := range records {
+			if r.Key.Item != strconv.Itoa(count) {
+				t.Fatalf("got item %s, want %d", r.Key.Item, count)
+			}
+			count++
+		}
+		return nil
+	})
+	if err != nil || count != items {
+		t.Errorf("read %d of %d items: %v", count, items, err)
+	}
+}
