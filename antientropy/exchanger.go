@@ -362,8 +362,10 @@ func (x *Exchanger) sampleLag(ctx context.Context, source kv.NodeID) {
 func (x *Exchanger) runExchange(ctx context.Context, e *exchange) error {
 	began, pending := x.Now(), x.pendingMerges(e)
 	err := e.run(ctx)
-	x.collector.addExchange(e, began)
-	e.addToRepairLog(x.Now().Sub(began))
+	if !e.lacksOnlyRecent() { // a continuous backup would fill the log, and report writes in flight as repairs
+		x.collector.addExchange(e, began)
+		e.addToRepairLog(x.Now().Sub(began))
+	}
 	if copyErr := x.copyHomeEpochs(ctx, e); copyErr != nil {
 		return errors.Join(err, copyErr)
 	}

@@ -45,6 +45,24 @@ func TestMergeFromAllIncludesFallbackRecords(t *testing.T) {
 	})
 }
 
+func TestMergeFromAllCountsOnlyLargeDifferencesAsRepairs(t *testing.T) {
+	for _, missing := range []int{10, maxInFlight + 1} {
+		withCluster(t, 1, 2, 2, func(c *cluster) {
+			source, reader := c.nodes[0], c.nodes[1]
+			for i := range missing {
+				source.write(keyAt(i), 2, nil)
+			}
+			missed, err := reader.x.MergeFromAll(c.t.Context(), []uint16{0, 1})
+			if err != nil || len(missed) > 0 || reader.recordCount() != missing {
+				t.Errorf("merged %d of %d records: missed %v, %v", reader.recordCount(), missing, missed, err)
+			}
+			if repaired := reader.x.Stats().KeysRepaired; (repaired > 0) != (missing > maxInFlight) {
+				t.Errorf("%d of %d records count as repaired", repaired, missing)
+			}
+		})
+	}
+}
+
 func TestMergeFromAllReportsUnreachableNodes(t *testing.T) {
 	withCluster(t, 1, 5, 8, func(c *cluster) {
 		k := keyAt(1)

@@ -49,6 +49,9 @@ func (b *Service) appendChanges(ctx context.Context, page *backup.ChangePage, wa
 				return err
 			}
 		}
+		if cap(page.Records)-len(page.Records) < 2*len(record) { // append grows a large slice by only a quarter, and so copies it often
+			page.Records = slices.Grow(page.Records, len(page.Records))
+		}
 		if page.Records, last = backup.AppendSent(page.Records, key, digest, record), key; len(page.Records) >= changePageBytes {
 			return errPageFull
 		}

@@ -124,7 +124,7 @@ func (s *Snapshot) readChanged(partition uint16, leaf uint8, changes []segment.C
 		if err != nil {
 			return false, err
 		}
-		r, digest, err := s.readRecord(at, key)
+		r, digest, err := s.readVersion(at, key, c.New.Digest)
 		if errors.Is(err, ErrCorrupt) || (err == nil && digest != c.New.Digest) {
 			s.store.reportSuspect(partition, leaf, false)
 			return false, nil
@@ -137,4 +137,14 @@ func (s *Snapshot) readChanged(partition uint16, leaf uint8, changes []segment.C
 		}
 	}
 	return true, nil
+}
+
+// readVersion is like readRecord, but uses the record cache if that holds the version with the expected digest, as it usually does
+// for a recent write.
+func (s *Snapshot) readVersion(at keys.Address, key []byte, expected uint64) (kv.Record, uint64, error) {
+	if payload, _ := s.store.cache.Get(nil, key); len(payload) > 0 && kv.Digest(at.Slot.Key, kv.Canonical(payload)) == expected {
+		r, err := decodeRecord(payload)
+		return r, expected, err
+	}
+	return s.readRecord(at, key)
 }

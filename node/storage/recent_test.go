@@ -50,7 +50,12 @@ func (p *pinnedState) scanSince(t *testing.T, earlier *pinnedState) (changed map
 	for i, leaf := range leaves {
 		diffs[i] = earlier.tree[leaf].Sum ^ p.tree[leaf].Sum
 	}
-	collect := func(k kv.Key, _ kv.Record, d uint64) error { changed[k] = d; return nil }
+	collect := func(k kv.Key, r kv.Record, d uint64) error {
+		if changed[k] = d; d != 0 && d != kv.Digest(k, kv.AppendRecord(nil, r)) {
+			t.Errorf("the record of %v does not have its digest", k)
+		}
+		return nil
+	}
 	unknown, err := p.snapshot.ScanChanges(3, leaves, diffs, kv.Key{}, collect)
 	if err != nil {
 		t.Fatal(err)
@@ -63,7 +68,9 @@ func (p *pinnedState) isCoveredBy(s *storage.Store, leaf uint8) bool {
 }
 
 func TestRecentChangesEqualDifferenceOfScans(t *testing.T) {
-	s, mint, random := open(t, memory.New(), options(1)), minter(), rand.New(rand.NewPCG(1, 2))
+	o := options(1)
+	o.Cache = new(memory.Cache) // it holds later versions than most of the snapshots
+	s, mint, random := open(t, memory.New(), o), minter(), rand.New(rand.NewPCG(1, 2))
 	s.KeepRecentChanges()
 	states := make([]*pinnedState, 8)
 	for i := range states {

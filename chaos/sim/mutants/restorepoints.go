@@ -36,6 +36,12 @@ func restorePointBugs() []plantedBug {
 			new: "",
 		},
 		{
+			name: "a restore point compares leaves in which a peer is behind", breaks: "the cost of a pass follows the changes",
+			pkg: sim, test: points + "SkipOutdatedLeaf", file: search,
+			old: "!isRemoval && tree[leaf].Node() == hashes[leaf]",
+			new: "false",
+		},
+		{
 			name: "a restore point is read at a home that lacks records", breaks: complete,
 			pkg: sim, test: points + "KeepHomeZone", file: "node/backups/snapshots.go",
 			old: "rank < 0 || b.cfg.Store.CountBelow(partition, uint8(rank+1)) > 0",

@@ -61,6 +61,14 @@ type slowEngine struct {
 	disk *Disk
 }
 
+// EntriesRead implements [engine.ReadCounter].
+func (e *slowEngine) EntriesRead() uint64 {
+	if counter, ok := e.Engine.(engine.ReadCounter); ok {
+		return counter.EntriesRead()
+	}
+	return 0
+}
+
 // minReadTime is the minimum duration of a disk read. If reads took no time, the Go scheduler would decide
 // whether a node gets its local result before or after it sends requests to other nodes. The duration also
 // varies by key, so that goroutines that start together do not wake up together.
