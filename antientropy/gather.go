@@ -125,7 +125,9 @@ func (x *Exchanger) mergeFromPeer(ctx context.Context, peer kv.NodeID, partition
 		if len(shares) == 0 || !x.Peers.Connected(peer) {
 			return partitionsOf(shares)
 		}
-		o := newOutcome(task{peer: peer, ownership: ownership, shares: shares, catchUp: true, knownToDiffer: true, forBackup: true, window: AllBits})
+		o := newOutcome(task{
+			peer: peer, ownership: ownership, shares: shares, catchUp: true, knownToDiffer: true, forBackup: true, window: AllBits,
+		})
 		err := x.runStripe(ctx, o, compareBatch, 0, 1)
 		if partitions = o.partitionsWith(resultSkipped, resultUnfinished); len(partitions) == 0 {
 			return nil

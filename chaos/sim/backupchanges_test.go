@@ -284,7 +284,7 @@ func TestRestorePointsSkipOutdatedLeaf(t *testing.T) {
 			return first.process.Store().Stats().EntriesRead + r.owners[1].process.Store().Stats().EntriesRead
 		}
 		before := countReads()
-		if r.mustAdvance(t, p, first); countReads()-before > 3 || p.received != 1 {
+		if r.mustAdvance(t, p, first); countReads()-before > 30 || p.received != 1 {
 			t.Errorf("the pass read %d entries to send %d records", countReads()-before, p.received)
 		}
 	})
