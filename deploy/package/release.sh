@@ -38,10 +38,9 @@ bin/stage/starling completion fish >bin/stage/completions/starling.fish
 	echo "eval \"\$_comps[starling]\""
 } >bin/stage/completions/_starling
 
-for unit in '' -follow; do
-	sed 's|^ExecStart=/usr/local/bin/|ExecStart=/usr/bin/|; /^# Install this file/d' \
-		"deploy/starling$unit.service" >"bin/stage/debian$unit.service"
-done
+adapt_unit() { sed 's|^ExecStart=/usr/local/bin/|ExecStart=/usr/bin/|; /^# Install this file/d' "$1"; }
+adapt_unit deploy/starling.service >bin/stage/debian.service
+adapt_unit deploy/starling-follow.service >bin/stage/debian-follow.service
 
 # The example configuration is the one in the manual, and the manual page is the program's help, so neither can fall behind.
 awk '/```toml/ { inside = 1; next } inside && /```/ { exit } inside { sub(/^ +/, ""); print }' docs/operating.md >bin/stage/node.toml
