@@ -62,5 +62,5 @@ func toMutationResult(d PutResult) MutationResult {
 }
 
 // CheckQuota returns an error if a bucket has reached its quota. Every write checks that itself. A caller needs CheckQuota only
-// before it removes data that its next write is to replace.
+// to refuse a request before it writes.
 func (c *Coordinator) CheckQuota(bucket string) error { return c.pool.Space.CheckQuota(bucket, 1) }

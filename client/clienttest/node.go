@@ -13,6 +13,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/atomicbatch"
+	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
@@ -90,6 +91,7 @@ func (n *node) serve(d *interceptor, now func() time.Time, log *zap.Logger) (err
 	keyring := vclock.NewKeyring([]byte("clienttest"), nil, time.Now)
 	n.api, err = api.New(api.Options{
 		KV: d, Watch: n, Clock: kv.NewClock(now), // report expiry times by the test cluster's clock, which Advance moves
+		Keys:   wholekey.Writer{Store: keyStore{d.coordinator, d}},
 		Atomic: d.sendAtomic, Buckets: d.buckets, Inspector: inspector{}, Defaults: defaults, Timeout: defaults.Timeout,
 		Keyring: func() *vclock.Keyring { return keyring }, Registry: prometheus.NewRegistry(), Log: log, Audit: audit.New(log),
 		Tracer: &trace.Tracer{Self: self, Cluster: loneTraces{}},

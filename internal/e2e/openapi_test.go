@@ -135,6 +135,7 @@ func (c *apiChecker) sendBucketRequests() {
 
 func (c *apiChecker) sendAdminRequests() {
 	c.send(200, "PUT /slowlog/threshold", `{"threshold": "1ns"}`)
+	c.send(200, "PUT /backup/rewind", "")
 	c.send(200, "PUT /log-level", `{"level": "info"}`)
 	c.send(200, "PUT /backup/made", `{"time": "2026-12-20T03:00:00Z", "whole": true}`)
 	c.send(202, "POST /repair?partition="+c.findOwnPartition(), "")

@@ -94,6 +94,8 @@ var layers = []layer{
 	{path: "internal/recovery/quarantine", rank: 120},
 	{path: "coordinator/txn", rank: 120},
 	{path: "coordinator/atomicbatch", rank: 120},
+	{path: "coordinator/wholekey", rank: 120},
+	{path: "internal/backup/rewind", rank: 135},
 	{path: "internal/watch", rank: 120},
 
 	{path: "node/resp/costtest", rank: 0},

@@ -13,6 +13,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/fairshare"
@@ -54,10 +55,10 @@ type Options struct {
 	Buckets    admin.Buckets
 	Access     admin.Access
 	Overview   admin.Overview
-	// BulkKV serves exports and imports, which work page by page. By default it is KV.
+	// BulkKV serves exports, which work page by page. By default it is KV.
 	BulkKV data.KV
-	// Quota returns an error if a bucket has reached its quota. It may be nil.
-	Quota func(bucket string) error
+	// Keys writes whole keys for the routes /import/ and /backup/rewind. By default, they cannot be used.
+	Keys wholekey.Writer
 	// Atomic runs atomic batches. By default it is nil, and they cannot be used.
 	Atomic data.AtomicSender
 	// Usage estimates the size of buckets. By default it is nil, and requests for estimates are refused.
@@ -149,6 +150,7 @@ func New(o Options) (*Server, error) {
 		return nil, err
 	}
 	o.SlowLog, o.HotKeys = cmp.Or(o.SlowLog, new(slowlog.Log)), cmp.Or(o.HotKeys, new(hotkeys.Tracker))
+	o.Keys.Clock = cmp.Or(o.Keys.Clock, o.Clock)
 	o.Tracer = cmp.Or(o.Tracer, new(trace.Tracer))
 	server, err := httpd.New(httpd.Config{
 		Gate: o.Gate, Audit: o.Audit, Registry: o.Registry, Log: o.Log, TLS: o.TLS, Web: o.Web, Limits: o.Limits,
@@ -165,14 +167,13 @@ func New(o Options) (*Server, error) {
 	adminService := &admin.Service{
 		Server: server, Inspector: o.Inspector, Repairs: o.Repairs, Rebalancer: o.Rebalancer, Backups: o.Backups, Buckets: o.Buckets,
 		Access: o.Access, Overview: o.Overview, List: o.KV.List, Copy: o.Copy, Reach: o.Reach, DevSocket: o.DevSocket,
-		Delete: o.Delete, Compact: o.Compact,
+		Delete: o.Delete, Compact: o.Compact, Keys: o.Keys,
 		Usage: o.Usage, Defaults: o.Defaults, Metrics: promhttp.HandlerFor(o.Registry, promhttp.HandlerOpts{}),
 		SlowLog: o.SlowLog, HotKeys: o.HotKeys, LogLevel: o.LogLevel,
 	}
 	transferService := &transfer.Service{
-		Server: server, KV: cmp.Or(o.BulkKV, o.KV), Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table, CheckQuota: o.Quota,
+		Server: server, KV: cmp.Or(o.BulkKV, o.KV), Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table, Keys: o.Keys,
 	}
-	adminService.CopySiblings = transferService.CopySiblings
 	routes := slices.Concat(dataService.Routes(), transferService.Routes(), adminService.Routes(), openapi.Routes())
 	s := &Server{server: server, routes: routes}
 	server.SetRoutes(s.routes)

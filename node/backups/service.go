@@ -15,6 +15,7 @@ import (
 
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/hints"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/recovery"
@@ -35,6 +36,7 @@ type Config struct {
 	Store       *storage.Store
 	Replica     *replica.Replica
 	Coordinator *coordinator.Coordinator
+	Keys        wholekey.Writer
 	Peers       *peer.Client
 	Exchanger   *antientropy.Exchanger // brings partitions up to date before they are read
 	Hints       *hints.Log             // notes the replicas that missed a restored record

@@ -11,11 +11,11 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
-	"github.com/starling-kv/starling/node/resp"
 	"github.com/starling-kv/starling/node/resp/chunklist"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/vclock"
@@ -132,7 +132,7 @@ func (b *Service) classifyRecord(l *admin.BackupRecord) (admin.RestoreStatus, er
 	}
 	// An earlier restore may have copied only part of this list or stream. Its records refer to one another,
 	// so all of them are needed. Report every record as deleted, which makes this restore copy the rest.
-	if value, ok := own.Latest(since); ok && value.Value.ContentType == resp.UnfinishedCopy {
+	if value, ok := own.Latest(since); ok && value.Value.ContentType == wholekey.UnfinishedCopy {
 		return admin.RestoreDeleted, nil
 	}
 	head, err := b.readLocal(l.Key.Of(l.Key.Kind, chunklist.HeadName))
@@ -170,7 +170,7 @@ func (b *Service) undeleteRecords(ctx context.Context, records []admin.BackupRec
 			to++
 		}
 		u := &keyUndelete{
-			coordinator: b.cfg.Coordinator, buckets: b.cfg.Buckets, clock: b.cfg.Clock,
+			coordinator: b.cfg.Coordinator, keys: b.cfg.Keys, buckets: b.cfg.Buckets, clock: b.cfg.Clock,
 			key: records[from].Key.Own(), records: records[from:to], fates: fates[from:to], dryRun: dryRun,
 		}
 		workers.Go(func() error {
@@ -189,6 +189,7 @@ func (b *Service) undeleteRecords(ctx context.Context, records []admin.BackupRec
 // keyUndelete restores one batch of deleted records that all belong to the same key.
 type keyUndelete struct {
 	coordinator *coordinator.Coordinator
+	keys        wholekey.Writer
 	buckets     func() bucket.Table
 	clock       *kv.Clock
 
@@ -257,7 +258,8 @@ func (u *keyUndelete) restoreChain(ctx context.Context) error {
 	if len(positions) == 0 {
 		return nil
 	}
-	fill := resp.Fill{Expires: u.batch.Expires, NeverExpires: u.isExempt(), Begun: u.batch.ListBegun, Unfinished: u.batch.ListUnfinished}
+	fill := wholekey.Part{IsBegun: u.batch.ListBegun, IsUnfinished: u.batch.ListUnfinished}
+	fill.ItemExpiry = u.batch.Expires
 	for _, i := range positions {
 		fill.Items = append(fill.Items, itemOp(&u.records[i]))
 	}
@@ -272,9 +274,9 @@ func (u *keyUndelete) restoreChain(ctx context.Context) error {
 
 // fill writes a list or stream to a key that is empty or partly restored, and reports whether the key was in
 // such a state. A dry run only checks the state.
-func (u *keyUndelete) fill(ctx context.Context, f resp.Fill) (bool, error) {
+func (u *keyUndelete) fill(ctx context.Context, f wholekey.Part) (bool, error) {
 	if !u.dryRun {
-		return resp.Copier{Procedures: u.coordinator}.Fill(ctx, u.key, f)
+		return u.keys.Fill(ctx, u.newTarget(), f)
 	}
 	options := coordinator.Options{R: coordinator.Quorum}
 	kinds, err := u.coordinator.KindsOf(ctx, options, u.key)
@@ -282,15 +284,7 @@ func (u *keyUndelete) fill(ctx context.Context, f resp.Fill) (bool, error) {
 		return err == nil, err
 	}
 	got, err := u.coordinator.Query(ctx, coordinator.Query{Options: options, Key: u.key, NoValues: true})
-	return err == nil && got.Own.ContentType == resp.UnfinishedCopy, err
-}
-
-// mutate applies m, unless this is a dry run.
-func (u *keyUndelete) mutate(ctx context.Context, m coordinator.Mutation) (err error) {
-	if !u.dryRun {
-		_, err = u.coordinator.Mutate(ctx, m)
-	}
-	return err
+	return err == nil && got.Own.ContentType == wholekey.UnfinishedCopy, err
 }
 
 // restoreKind restores the items of one kind of collection, or the key's own value if kind is 0.
@@ -352,60 +346,31 @@ func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.BackupRecord) (
 	if u.dryRun {
 		return admin.RestoreMerged, nil
 	}
-	if policy == bucket.LWW {
-		return u.restoreOnlyValue(ctx, l, missing[0])
-	}
-	// Each write gets a new timestamp, so write the oldest sibling first. The latest value then stays the latest.
-	slices.SortStableFunc(missing, func(a, b kv.Version) int { return cmp.Compare(a.Value.Stamp, b.Value.Stamp) })
-	for _, v := range missing {
-		put := coordinator.Put{Options: u.options, Key: u.key, Value: valueBytes(l, v), ContentType: v.Value.ContentType, Meta: v.Value.Meta}
-		put.NoDefaultTTL = u.isExempt()
-		// The TTL applies to the whole key, so restore it only if the key has no collection items that would
-		// expire too.
-		if v.Value.Expires != 0 && !u.holdsItems() {
-			put.TTL = min(max(time.UnixMilli(v.Value.Expires).Sub(now), coordinator.MinTTL), coordinator.MaxTTL)
-		}
-		if _, err := u.coordinator.Put(ctx, put); err != nil {
-			return admin.RestoreFailed, err
-		}
-	}
-	return admin.RestoreMerged, nil
-}
-
-// restoreOnlyValue restores a value in a last-write-wins bucket, unless a client writes the key first.
-func (u *keyUndelete) restoreOnlyValue(ctx context.Context, l *admin.BackupRecord, v kv.Version) (admin.RestoreStatus, error) {
-	op := coordinator.Op{
-		Verb: coordinator.VerbSet, Exclusive: true,
-		Value: valueBytes(l, v), ContentType: v.Value.ContentType, Meta: v.Value.Meta, Ends: v.Value.Expires,
-	}
-	premise := coordinator.PreconditionNoItems
-	if u.holdsItems() { // a key has one expiry for its value and its collection items, so keep the current one
-		got, err := u.coordinator.Query(ctx, coordinator.Query{Options: u.options, Key: u.key, NoValues: true})
-		if err != nil {
-			return admin.RestoreFailed, err
-		}
-		op.Ends, premise = got.Expiry, coordinator.PreconditionNone
-	}
-	m := coordinator.Mutation{Options: u.options, Key: u.key, Ops: []coordinator.Op{op}, Precondition: premise, NoDefaultTTL: u.isExempt()}
-	// Later updates keep the exemption only if it is stored. A very large value must be a mutation's only operation,
-	// and so must an exclusive write without a home, which may be withdrawn.
-	if b, _ := u.coordinator.BucketOf(u.key); b.HasHomes && u.isExempt() && op.Ends == 0 && op.Size() <= coordinator.MaxMutationBytes {
-		m.Ops = append(m.Ops, coordinator.Op{Verb: coordinator.VerbExpire})
-	}
-	_, err := u.coordinator.Mutate(ctx, m)
-	if wasRefused(err, kv.CodePrecondition) {
+	if err = u.writeValues(ctx, l, policy, missing); wholekey.WasRefused(err, kv.CodePrecondition) {
 		return admin.RestoreSuperseded, nil
 	}
 	return admin.RestoreMerged, err
 }
 
-// isExempt reports whether the key was exempt from the default TTL of the bucket to which it returns.
-func (u *keyUndelete) isExempt() bool { return u.batch.NeverExpires && !u.records[0].Moved }
+func (u *keyUndelete) writeValues(ctx context.Context, l *admin.BackupRecord, policy bucket.Policy, missing []kv.Version) error {
+	// Each write gets a new timestamp, so write the oldest sibling first. The latest value then stays the latest.
+	slices.SortStableFunc(missing, func(a, b kv.Version) int { return cmp.Compare(a.Value.Stamp, b.Value.Stamp) })
+	values := make([]kv.Op, len(missing))
+	for i, v := range missing {
+		values[i] = kv.Op{Verb: kv.VerbSet, Value: valueBytes(l, v), ContentType: v.Value.ContentType, Meta: v.Value.Meta}
+		if !u.holdsItems() { // the key's items would expire too
+			values[i].Ends = v.Value.Expires
+		}
+	}
+	if policy == bucket.LWW {
+		return u.keys.CreateValue(ctx, u.newTarget(), values[0], u.kinds)
+	}
+	return u.keys.AddSiblings(ctx, u.newTarget(), values)
+}
 
-// restoresExpiry reports whether the key is absent, and had an expiry or was exempt from one. A key that exists keeps
-// its current expiry.
-func (u *keyUndelete) restoresExpiry() bool {
-	return len(u.kinds) == 0 && (u.batch.Expires != 0 || u.isExempt())
+// newTarget returns the destination of the key's writes. In its own bucket, a key keeps its lack of an expiry.
+func (u *keyUndelete) newTarget() wholekey.Target {
+	return wholekey.Target{Options: u.options, Key: u.key, NoDefaultTTL: u.batch.NeverExpires || !u.records[0].Moved}
 }
 
 func (u *keyUndelete) holdsItems() bool {
@@ -433,23 +398,19 @@ func (u *keyUndelete) restoreItems(ctx context.Context, positions []int) error {
 		if err != nil || len(missing) == 0 {
 			return err
 		}
-		edit := coordinator.Mutation{Options: u.options, Key: u.key, Ops: ops}
-		if len(u.kinds) == 0 || slices.Contains(u.kinds, kind) {
-			edit.Precondition = coordinator.PreconditionKind
+		if !u.dryRun {
+			err = u.keys.CreateItems(ctx, u.newTarget(), wholekey.Contents{Items: ops, ItemExpiry: u.batch.Expires}, u.kinds)
 		}
-		if u.restoresExpiry() {
-			edit.Ops = append(edit.Ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: u.batch.Expires})
-		}
-		switch err = u.mutate(ctx, edit); {
+		switch {
 		case err == nil:
 			if u.setFate(admin.RestoreMerged, missing...); !slices.Contains(u.kinds, kind) {
 				u.kinds = append(u.kinds, kind)
 			}
 			return nil
-		case wasRefused(err, kv.CodeWrongKind):
+		case wholekey.WasRefused(err, kv.CodeWrongKind):
 			u.setFate(admin.RestoreSuperseded, missing...)
 			return nil
-		case !wasRefused(err, kv.CodePrecondition):
+		case !wholekey.WasRefused(err, kv.CodePrecondition):
 			return err
 		}
 	}
@@ -471,7 +432,6 @@ func (u *keyUndelete) findMissingItems(ctx context.Context, positions []int) (mi
 	for n, i := range positions {
 		switch op := itemOp(&u.records[i]); {
 		case !got.Items[n].Exists:
-			op.Exclusive = true
 			missing, ops = append(missing, i), append(ops, op)
 		case bytes.Equal(got.Items[n].Data, op.Value):
 			u.setFate(admin.RestorePresent, i)
@@ -502,10 +462,4 @@ func valueBytes(l *admin.BackupRecord, v kv.Version) []byte {
 		return l.Blobs[i].Data
 	}
 	return v.Value.Inline
-}
-
-// wasRefused reports whether a write failed with the given code and changed nothing.
-func wasRefused(err error, code kv.Code) bool {
-	e, ok := errors.AsType[*kv.Error](err)
-	return ok && e.Code == code && e.Outcome == kv.NotApplied
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/atomicbatch"
+	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/bucket"
@@ -339,7 +340,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Log: c.world.Log.Named("coordinator"), Sessions: sessionAdapter{c}, HasPledged: c.hasPledged, OldestRelease: c.OldestRelease,
 		SmallN: c.smallN, CountLocalKeys: c.replica.CountKeys, CheckDefaultN: c.opts.CheckDefaultN,
 		Space: spaceChecker{c},
-	}, atomicbatch.Runner{Next: c.opts.Runner})
+	}, wholekey.Runner{Next: atomicbatch.Runner{Next: c.opts.Runner}})
 	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
 	c.initRepairs()
 	c.initBackups()

@@ -168,7 +168,7 @@ func (c *cluster) serveClients(n *core.Core, hub *resp.Hub, waits *resp.Waits) {
 	})
 	keyring := vclock.NewKeyring(make([]byte, 32), []byte("cluster"), time.Now)
 	httpServer, err := api.New(api.Options{
-		KV: resp.Collections{Sampler: sampler}, BulkKV: sampler, Watch: n, Clock: n.Clock(),
+		KV: resp.Collections{Sampler: sampler}, BulkKV: sampler, Keys: n.KeyWriter(), Watch: n, Clock: n.Clock(),
 		Atomic: atomicbatch.Sender{Coordinator: n.Coordinator()}.Send, Queues: resp.Copier{Procedures: n.Coordinator()},
 		Buckets: n.BucketAdmin(), Access: n.AccessAdmin(), Backups: n.Backups(), Gate: gate, Audit: audit.New(log), Log: log,
 		Defaults: defaults, Timeout: defaults.Timeout, Keyring: func() *vclock.Keyring { return keyring }, Registry: prometheus.NewRegistry(),

@@ -68,13 +68,8 @@ type (
 	Procedures = executor.Procedures
 	// Batch holds the pub/sub messages of one script or transaction.
 	Batch = executor.Batch
-	// Copier copies keys between buckets.
+	// Copier sends the procedures that copies, restores, exports and imports need.
 	Copier = executor.Copier
 	// Collections reads and deletes collections atomically, for the HTTP API.
 	Collections = executor.Collections
-	// Fill holds the collection items that [Copier.Fill] writes to a key.
-	Fill = executor.Fill
 )
-
-// UnfinishedCopy is the content type of the value that marks a key as only partly copied.
-const UnfinishedCopy = executor.UnfinishedCopy

@@ -115,20 +115,35 @@ func (t *homeTxn) At(key kv.Key) (*procedure.Txn, error) {
 // verifyKeys checks the keys in t.unverified against a quorum, concurrently. If the script has read a stale
 // copy of one, verifyKeys returns an error so that the script runs again.
 func (t *homeTxn) verifyKeys(ctx context.Context) error {
-	var all sync.WaitGroup
-	more, errs := make([]bool, len(t.unverified)), make([]error, len(t.unverified))
-	for i, k := range t.unverified {
-		t.sq.pool.SpawnOrRun(&all, func() { more[i], errs[i] = k.isStale(ctx) })
-	}
-	all.Wait()
+	keys, isStale := t.unverified, false
 	t.unverified = nil
-	if i := slices.IndexFunc(errs, func(err error) bool { return err != nil }); i >= 0 {
-		return errs[i]
+	for len(keys) > 0 { // a stale key does not end the loop, or the script would run again for each batch
+		n := min(len(keys), maxVerifiedKeys)
+		stale, err := t.hasStaleKey(ctx, keys[:n])
+		if err != nil {
+			return err
+		}
+		keys, isStale = keys[n:], isStale || stale
 	}
-	if slices.Contains(more, true) {
+	if isStale {
 		return errDeposed
 	}
 	return nil
+}
+
+// maxVerifiedKeys limits the concurrent reads of verifyKeys, so that a step of many keys does not overload the replicas.
+const maxVerifiedKeys = 1024
+
+func (t *homeTxn) hasStaleKey(ctx context.Context, keys []unverifiedKey) (bool, error) {
+	ctx, cancel := t.RenewDeadline(ctx)
+	defer cancel()
+	var all sync.WaitGroup
+	more, errs := make([]bool, len(keys)), make([]error, len(keys))
+	for i, k := range keys {
+		t.sq.pool.SpawnOrRun(&all, func() { more[i], errs[i] = k.isStale(ctx) })
+	}
+	all.Wait()
+	return slices.Contains(more, true), cmp.Or(errs...)
 }
 
 // List implements [procedure.Backend].
@@ -205,6 +220,8 @@ func (t *homeTxn) MutateAll(ctx context.Context, changes []write.Change) error {
 	if err := t.verifyKeys(ctx); err != nil {
 		return err
 	}
+	ctx, cancel := t.RenewDeadline(ctx)
+	defer cancel()
 	return t.storeAtHome(ctx, message.Put{Ops: all}, changes)
 }
 

@@ -76,6 +76,9 @@ func (t *Txn) AtHome() bool { return t.backend.AtHome() }
 // the script a second time, on different data.
 func (t *Txn) IsRetry(i int) bool { return t.backend.IsRetry(i) }
 
+// MarkLarge gives each further call on the transaction its own timeout, and keeps other nodes from replacing the busy home.
+func (t *Txn) MarkLarge() { t.backend.NoteLongScan() }
+
 // CheckQuota returns an error if the key's bucket has reached the given multiple of its quota.
 func (t *Txn) CheckQuota(multiple uint64) error {
 	return t.pool.Space.CheckQuota(t.Key.Bucket, multiple)

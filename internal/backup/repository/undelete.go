@@ -2,6 +2,7 @@ package repository
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"maps"
 	"slices"
@@ -19,6 +20,7 @@ type undeleter struct {
 	mergeOnly bool
 	only      Selection
 	into      string // see [RestoreOptions.TargetBucket]
+	hadTTL    bool   // the selected bucket had a default TTL
 	now       kv.HLC
 
 	unread  map[kv.Key]int             // by key, the number of records that are still to be read
@@ -34,8 +36,19 @@ type undeleter struct {
 func newUndeleter(m RestoreOptions) *undeleter {
 	return &undeleter{
 		target: m.Target, mergeOnly: !m.Deleted, only: m.Only, into: m.TargetBucket, now: kv.Instant(m.Now.UnixMilli()),
+		hadTTL: m.TargetBucket != "" && hasDefaultTTL(m.Buckets, m.Only.Bucket),
 		unread: make(map[kv.Key]int), partial: make(map[kv.Key][]backup.Record), logs: make(map[kv.Key]backup.Record),
 	}
+}
+
+func hasDefaultTTL(buckets []json.RawMessage, name string) bool {
+	return slices.ContainsFunc(buckets, func(document json.RawMessage) bool {
+		var b struct {
+			Bucket string `json:"bucket"`
+			TTL    any    `json:"ttl"`
+		}
+		return json.Unmarshal(document, &b) == nil && b.Bucket == name && b.TTL != nil
+	})
 }
 
 // undeletePacks restores the selected records of each pack file key by key. If m.Deleted is set, it includes
@@ -210,6 +223,9 @@ func (u *undeleter) restoreKey(ctx context.Context, records []backup.Record) err
 	batches, expired := backup.SplitKey(records, u.now)
 	u.out.Expired += uint64(expired)
 	for i, b := range batches {
+		if u.into != "" { // a key that its own bucket's default TTL has spared is exempt from the target's too
+			b.NeverExpires = u.hadTTL && b.Expires == 0
+		}
 		if u.records+b.Count > backup.BatchRecords || u.bytes+b.Bytes() > backup.BatchBytes {
 			if err := u.flush(ctx); err != nil {
 				return err

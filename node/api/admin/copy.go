@@ -12,7 +12,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"
@@ -139,9 +138,8 @@ func (s *Service) checkTarget(ctx context.Context, p copyParams, to string) erro
 type keyToCopy struct {
 	coordinator.ListedKey
 
-	target       coordinator.Presence // the key's data in the target bucket, if that was listed
-	onlyInTarget bool                 // the key is not in the source bucket
-	inTarget     bool                 // the key has already been copied to the target bucket
+	onlyInTarget bool // the key is not in the source bucket
+	inTarget     bool // the key has already been copied to the target bucket
 }
 
 // keysToCopy lists the next page of keys to copy or delete, and returns the cursor for the following page.
@@ -155,7 +153,7 @@ func (s *Service) keysToCopy(ctx context.Context, p copyParams, to string) (keys
 			"source bucket %s does not exist and has no keys: run starling bucket list to see the buckets", p.from)}
 	}
 	var target coordinator.ListResult
-	if e, _ := s.Buckets.Table().Get(to); p.missing || p.deleteExtra || e.Policy() != bucket.LWW { // the last may have siblings
+	if p.missing || p.deleteExtra {
 		target, err = s.List(ctx, newPageListing(to, p.after, p.sweep))
 	} else if p.sweep != nil { // only to find out which replicas the writes need
 		_, err = s.List(ctx, coordinator.List{Bucket: to, Limit: 1, Removed: true, Sweep: p.sweep})
@@ -182,7 +180,7 @@ func mergeKeyLists(from, target coordinator.ListResult, deleteExtra bool) (keys 
 		other, ok := inTarget[k.Name]
 		// While a large collection is being copied, the target key also holds a placeholder value that marks
 		// it as incomplete. So a key with both a value and items does not count as already copied.
-		keys = append(keys, keyToCopy{ListedKey: k, target: other.Presence, inTarget: ok && (other.Values == 0 || other.Items == 0)})
+		keys = append(keys, keyToCopy{ListedKey: k, inTarget: ok && (other.Values == 0 || other.Items == 0)})
 		delete(inTarget, k.Name)
 	}
 	for _, k := range target.Keys {
@@ -214,26 +212,6 @@ func newFailedKey(name string, err error) schema.FailedKey {
 	return schema.FailedKey{Key: jsontext.Text(name), Error: reason}
 }
 
-// copyKey makes one key of the target bucket equal to that of the source, and reports whether that changed it.
-func (s *Service) copyKey(ctx context.Context, o coordinator.Options, k keyToCopy, p copyParams, target string) (changed bool, err error) {
-	from, to := kv.Key{Bucket: p.from, Name: k.Name}, kv.Key{Bucket: target, Name: k.Name}
-	switch {
-	case k.onlyInTarget, k.Values == 0, max(k.Values, k.target.Values) == 1:
-		return s.Copy(ctx, o, from, to, p.missing)
-	case p.missing: // siblings take several writes, which could replace a value that a client writes meanwhile
-		return false, errors.New("the key has siblings: write a value that replaces them, or copy without --missing")
-	}
-	// The values come first, so that a target that cannot hold them stays unchanged.
-	if changed, err = s.CopySiblings(ctx, o, from, to); err != nil || k.Items|k.target.Items == 0 {
-		return changed, err
-	}
-	if copied, err := s.Copy(ctx, o, from, to, false); err != nil || !copied {
-		return changed, err
-	}
-	_, err = s.CopySiblings(ctx, o, from, to) // the copy of a large collection has replaced the values
-	return true, err
-}
-
 func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, to string) schema.CopyResult {
 	changed, errs := make([]bool, len(keys)), make([]error, len(keys))
 	var all errgroup.Group
@@ -244,7 +222,7 @@ func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, t
 		}
 		all.Go(func() error {
 			errs[i] = retryTransient(ctx, p.sweep, func(o coordinator.Options) (err error) {
-				changed[i], err = s.copyKey(ctx, o, k, p, to)
+				changed[i], err = s.Copy(ctx, o, kv.Key{Bucket: p.from, Name: k.Name}, kv.Key{Bucket: to, Name: k.Name}, p.missing)
 				return err
 			})
 			return nil

@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/internal/slowlog"
@@ -37,8 +38,8 @@ type Service struct {
 	// which copies one bucket into another.
 	List func(context.Context, coordinator.List) (coordinator.ListResult, error)
 	Copy Copier
-	// CopySiblings replaces all values of a key with those of another, whereas Copy sees only the latest value.
-	CopySiblings func(ctx context.Context, o coordinator.Options, from, to kv.Key) (changed bool, err error)
+	// Keys serves the route /backup/rewind.
+	Keys wholekey.Writer
 	// Delete deletes one key, for the route /drop/.
 	Delete Deleter
 	// Compact serves the route /compact.
@@ -117,6 +118,7 @@ func (s *Service) adminPortRoutes() []*httpd.Route {
 		httpd.NewRoute("/backup/access", httpd.AdminPort, httpd.ScopeAuthenticated).
 			Get(access.Admin, s.getAccessBackup).
 			Put(access.Admin, s.restoreAccess),
+		httpd.NewRoute("/backup/rewind", httpd.AdminPort, httpd.ScopeCluster).Put(access.Admin, s.rewindKeys),
 		httpd.NewRoute("/change", httpd.AdminPort, httpd.ScopeCluster).
 			Get(access.Admin, s.planChange).
 			Post(access.Admin, s.applyChange),

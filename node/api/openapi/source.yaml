@@ -945,6 +945,20 @@ paths:
       responses: {"200": {description: The nodes that have the tokens., json: Propagation}}
       errors: [409, 413, 504]
 
+  /backup/rewind:
+    x-admin-port: true
+    put:
+      operationId: rewindKeys
+      tags: [backup]
+      summary: Replace the contents of keys for a rewind
+      role: admin
+      parameters: [{name: writers_stopped, schema: {type: boolean}, description: Also applies the steps that cannot be atomic.}]
+      requestBody:
+        description: Up to 256 steps in an internal encoding. Each changes keys of one group.
+        content: {application/octet-stream: *bytes}
+      responses: {"200": {description: The results., json: RewindResult}}
+      errors: [413]
+
   /openapi.json:
     get:
       operationId: getOpenAPI

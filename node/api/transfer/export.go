@@ -17,6 +17,7 @@ import (
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/exportfile"
@@ -32,6 +33,7 @@ import (
 type Queues interface {
 	ExportQueue(ctx context.Context, key kv.Key, kind kv.ItemKind, at exportfile.Position) (exportfile.Line, exportfile.Position, error)
 	ImportQueue(ctx context.Context, key kv.Key, line *exportfile.Line) error
+	BuildQueue(ctx context.Context, key kv.Key, clock *kv.Clock, lines []*exportfile.Line) ([]kv.Op, error)
 }
 
 // Service handles exports and imports. All fields are required and must not change once it serves requests.
@@ -41,8 +43,7 @@ type Service struct {
 	Queues  Queues
 	Clock   *kv.Clock
 	Buckets func() bucket.Table
-	// CheckQuota returns an error if a bucket has reached its quota. It may be nil.
-	CheckQuota func(bucket string) error
+	Keys    wholekey.Writer
 }
 
 // Routes returns the routes that the service handles, with the role that each method requires.
@@ -337,16 +338,12 @@ func convertItems(kind kv.ItemKind, items []coordinator.Entry) (exportfile.Line,
 
 func (p *page) readValues(ctx context.Context, key kv.Key) (line exportfile.Line, err error) {
 	got, err := p.KV.Get(ctx, coordinator.Get{Options: p.options, Key: key, Memory: p.memory})
-	// An import writes the siblings in order, so the newest, which Redis clients see, must come last. A
-	// counter is returned first with the newest timestamp, and the reversal makes it last among equals.
-	slices.Reverse(got.Values)
-	slices.SortStableFunc(got.Values, func(a, b coordinator.Value) int { return cmp.Compare(a.Value.Stamp, b.Value.Stamp) })
-	for _, v := range got.Values {
+	for _, v := range wholekey.ConvertValues(got.Values) {
 		out := exportfile.Value{
-			Data: new(exportfile.Data(v.Data)), ContentType: jsontext.Text(v.Value.ContentType), Meta: map[string]jsontext.Text{},
-			Expires: exportfile.TimeOf(data.WallExpiry(p.Clock, v.Value.Expires)),
+			Data: new(exportfile.Data(v.Value)), ContentType: jsontext.Text(v.ContentType), Meta: map[string]jsontext.Text{},
+			Expires: exportfile.TimeOf(data.WallExpiry(p.Clock, v.Ends)),
 		}
-		for _, m := range v.Value.Meta {
+		for _, m := range v.Meta {
 			if m.Name == fasthttp.HeaderContentEncoding {
 				out.ContentEncoding = jsontext.Text(m.Value)
 			} else {

@@ -14,7 +14,7 @@ import (
 	"github.com/valyala/fasthttp"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/exportfile"
 	"github.com/starling-kv/starling/internal/jsontext"
@@ -47,7 +47,6 @@ type numberedLine struct {
 type importer struct {
 	*Service
 
-	options       coordinator.Options
 	name          string
 	bucket        bucket.Entry
 	keys, expired atomic.Int64
@@ -133,7 +132,7 @@ func (im *importer) parseLines(body []byte, number int) (map[jsontext.Text][]num
 	return byKey, nil
 }
 
-// checkFits returns an error if the bucket cannot hold the line. It runs before the key's old data is removed.
+// checkFits returns an error if the bucket cannot hold the line.
 func (im *importer) checkFits(l *exportfile.Line) error {
 	largestValue := measureLine(l)
 	switch limit := cmp.Or(im.bucket.MaxValue, im.Server.Limits().ValueBytes); {
@@ -173,40 +172,30 @@ func measureLine(l *exportfile.Line) (largestValue int) {
 }
 
 func (im *importer) checkSiblings(values []exportfile.Value) error {
-	size := 0
-	for _, v := range values {
-		size += len(*v.Data)
-	}
-	exceedsMaxTTL := func(v exportfile.Value) bool {
-		return im.convertExpiry(v.Expires) > im.Clock.EndAfter(coordinator.MaxTTL)
-	}
-	switch most := cmp.Or(im.bucket.MaxSiblings, coordinator.SiblingsMax); {
-	case im.bucket.Policy() == bucket.LWW:
-		return fmt.Errorf("the key has siblings, but bucket %s has policy=lww: choose another bucket, or keep one value", im.name)
-	case len(values) > most:
-		return fmt.Errorf("the key has more than the %d siblings that bucket %s allows: raise max_siblings, or remove some", most, im.name)
-	case size > coordinator.ObjectBytes:
-		return fmt.Errorf("the key's siblings exceed %d MiB in total: remove some", coordinator.ObjectBytes>>20)
-	case !haveSameExpiry(values) && slices.ContainsFunc(values[1:], exceedsMaxTTL):
-		return errors.New(`a sibling expires in more than 10 years: shorten its "expires", or give all siblings the same one`)
-	}
-	return nil
+	return wholekey.Contents{Values: im.convertValues(values)}.CheckFits(im.name, &im.bucket, im.Clock.EndAfter(0))
 }
 
-func haveSameExpiry(values []exportfile.Value) bool {
-	return !slices.ContainsFunc(values, func(v exportfile.Value) bool { return !v.Expires.Equal(values[0].Expires) })
-}
-
-func (im *importer) importKey(ctx context.Context, lines []numberedLine) error {
+// importKey writes the lines of one key. Part 0 and the parts that follow it replace the key together.
+func (im *importer) importKey(ctx context.Context, lines []numberedLine) (err error) {
 	key := kv.Key{Bucket: im.name, Name: string(lines[0].Key)}
-	for _, l := range lines {
-		if err := im.importLine(ctx, key, l.Line); err != nil {
-			err = addSubject(fmt.Sprintf("line %d: %v", l.number, key), err)
+	for len(lines) > 0 {
+		n := 1
+		if lines[0].Part == 0 {
+			for n < len(lines) && lines[n].Part > 0 {
+				n++
+			}
+			err = im.replaceKey(ctx, key, lines[:n])
+		} else {
+			err = im.extendKey(ctx, key, lines[0].Line)
+		}
+		if err != nil {
+			err = addSubject(fmt.Sprintf("line %d: %v", lines[0].number, key), err)
 			if e, ok := errors.AsType[*kv.Error](err); ok { // addSubject has made a copy
 				e.Outcome = kv.Unknown // this write may not have been applied, but others of the request may have been
 			}
 			return err
 		}
+		lines = lines[n:]
 	}
 	return nil
 }
@@ -220,93 +209,68 @@ func (im *importer) hasPassed(t time.Time) bool {
 	return !t.IsZero() && im.convertExpiry(t) <= im.Clock.EndAfter(0)
 }
 
-func (im *importer) importLine(ctx context.Context, key kv.Key, l *exportfile.Line) error {
+// addLine adds the unexpired data of a line to c, except for a list or stream. It reports whether the line has any.
+func (im *importer) addLine(c *wholekey.Contents, l *exportfile.Line) bool {
 	l.Values = slices.DeleteFunc(l.Values, func(v exportfile.Value) bool { return im.hasPassed(v.Expires) })
-	isValue := l.Type == exportfile.TypeValue
-	if isValue && len(l.Values) == 0 || im.hasPassed(l.Expires) {
-		if l.Part == 0 {
-			im.expired.Add(1)
-		}
-		return nil
-	}
-	if l.Part == 0 {
-		if im.CheckQuota != nil { // the quota would allow the removal below, and then refuse the replacement
-			if err := im.CheckQuota(im.name); err != nil {
-				return err
-			}
-		}
-		im.keys.Add(1)
-		// A new value replaces the old one atomically, so readers never find the key missing.
-		if err := im.clearKey(ctx, key, !isValue); err != nil {
-			return err
+	switch {
+	case len(l.Values) > 0:
+		c.Values = im.convertValues(l.Values)
+	case l.Type == exportfile.TypeValue || im.hasPassed(l.Expires):
+		return false
+	default:
+		ops, _ := l.ItemOps() // ParseLine has checked the items
+		c.Items, c.ItemExpiry = append(c.Items, ops...), cmp.Or(im.convertExpiry(l.Expires), c.ItemExpiry)
+		if n := len(c.Values); n > 0 && c.Values[n-1].Ends == 0 { // the items expire with the newest value
+			c.Values[n-1].Ends = c.ItemExpiry
 		}
 	}
-	if isValue {
-		return im.writeValues(ctx, key, l.Values)
-	}
-	err := im.writeCollection(ctx, key, l)
-	if im.hasPassed(l.Expires) { // items that were written after the expiry would stay forever
-		return im.clearKey(ctx, key, true)
-	}
-	return err
+	return true
 }
 
-// clearKey removes a key's collections and, if withValue is set, its values.
-func (im *importer) clearKey(ctx context.Context, key kv.Key, withValue bool) error {
-	kinds := kv.CollectionKinds()
-	if withValue {
-		kinds = append(kinds, 0)
+func (im *importer) replaceKey(ctx context.Context, key kv.Key, lines []numberedLine) error {
+	var c wholekey.Contents
+	var queue []*exportfile.Line
+	for _, l := range lines {
+		if im.addLine(&c, l.Line) && l.IsQueue() {
+			queue = append(queue, l.Line)
+		}
 	}
-	_, err := im.KV.Clear(ctx, coordinator.Mutation{Key: key}, kinds...)
-	return err
-}
-
-// applyOps changes a key atomically. The file alone determines expiries, so the bucket's default TTL does not apply.
-func (im *importer) applyOps(ctx context.Context, key kv.Key, ops ...coordinator.Op) error {
-	_, err := im.KV.Mutate(ctx, coordinator.Mutation{Options: im.options, Key: key, Ops: ops, NoDefaultTTL: true})
-	return err
-}
-
-// writeValues replaces all of a key's values with the first of the given ones, and adds the rest as siblings.
-// Repeating it therefore duplicates nothing.
-func (im *importer) writeValues(ctx context.Context, key kv.Key, values []exportfile.Value) error {
-	for i, v := range values {
-		op := coordinator.Op{
-			Verb: coordinator.VerbSet, Value: []byte(*v.Data), ContentType: string(v.ContentType), Meta: convertMeta(v),
-			Ends: im.convertExpiry(v.Expires),
-		}
-		var err error
-		if i == 0 {
-			err = im.applyOps(ctx, key, op)
-		} else {
-			err = im.addSibling(ctx, key, op)
-		}
+	if len(queue) > 0 {
+		items, err := im.Queues.BuildQueue(ctx, key, im.Clock, queue)
 		if err != nil {
 			return err
 		}
+		c.Items = append(c.Items, items...)
+	} else if !c.Exists() {
+		im.expired.Add(1)
+		return nil
 	}
-	// Two cases need an expiry on the whole key. It keeps a later write from applying the bucket's default TTL to
-	// a key that never expires. And it is exact, whereas each added sibling has received only a duration.
-	expires := values[0].Expires
-	if haveSameExpiry(values) && (expires.IsZero() && im.bucket.TTL != 0 || !expires.IsZero() && len(values) > 1) {
-		return im.expireKey(ctx, key, expires)
-	}
-	return nil
+	im.keys.Add(1)
+	return im.Keys.Replace(ctx, key, c)
 }
 
-func (im *importer) addSibling(ctx context.Context, key kv.Key, op coordinator.Op) error {
-	p := coordinator.Put{Options: im.options, Key: key, Value: op.Value, ContentType: op.ContentType, Meta: op.Meta, NoDefaultTTL: true}
-	if op.Ends != 0 {
-		millis := min(op.Ends-im.Clock.EndAfter(0), coordinator.MaxTTL.Milliseconds())
-		p.TTL = max(coordinator.MinTTL, time.Duration(millis)*time.Millisecond)
+// extendKey writes a line of a key whose first part was in an earlier request.
+func (im *importer) extendKey(ctx context.Context, key kv.Key, l *exportfile.Line) error {
+	var c wholekey.Contents
+	if !im.addLine(&c, l) {
+		return nil
 	}
-	_, err := im.KV.Put(ctx, p)
-	return err
+	if l.IsQueue() {
+		// If the list has just expired, the line does not continue it. That is not a failure.
+		if err := im.Queues.ImportQueue(ctx, key, l); err != nil && !im.hasPassed(l.Expires) {
+			return err
+		}
+	}
+	return im.Keys.Extend(ctx, key, c)
 }
 
-// expireKey sets the expiry of a key, which overrides the TTLs of its values. The zero time means never.
-func (im *importer) expireKey(ctx context.Context, key kv.Key, t time.Time) error {
-	return im.applyOps(ctx, key, coordinator.Op{Verb: coordinator.VerbExpire, Ends: im.convertExpiry(t)})
+func (im *importer) convertValues(values []exportfile.Value) (ops []kv.Op) {
+	for _, v := range values {
+		ops = append(ops, kv.Op{
+			Verb: kv.VerbSet, Value: []byte(*v.Data), ContentType: string(v.ContentType), Meta: convertMeta(v), Ends: im.convertExpiry(v.Expires),
+		})
+	}
+	return ops
 }
 
 func convertMeta(v exportfile.Value) (meta []kv.Meta) {
@@ -318,37 +282,4 @@ func convertMeta(v exportfile.Value) (meta []kv.Meta) {
 	}
 	slices.SortFunc(meta, kv.CompareMeta)
 	return meta
-}
-
-// writeCollection adds the items of a line to a key, and sets the key's expiry.
-func (im *importer) writeCollection(ctx context.Context, key kv.Key, l *exportfile.Line) (err error) {
-	if l.IsQueue() {
-		err = im.Queues.ImportQueue(ctx, key, l)
-	} else {
-		err = im.writeItems(ctx, key, l)
-	}
-	if err != nil || l.Expires.IsZero() && im.bucket.TTL == 0 {
-		return err
-	}
-	// If an earlier line has written values, they determine the key's expiry. Setting it again would override
-	// the TTLs of the individual siblings.
-	if l.Part > 0 {
-		got, err := im.KV.Query(ctx, coordinator.Query{Key: key, NoValues: true})
-		if err != nil || got.Own.Exists && (got.Expiry != 0 || l.Expires.IsZero()) {
-			return err
-		}
-	}
-	return im.expireKey(ctx, key, l.Expires)
-}
-
-func (im *importer) writeItems(ctx context.Context, key kv.Key, l *exportfile.Line) error {
-	ops, err := l.ItemOps()
-	for err == nil && len(ops) > 0 {
-		n, size := 1, ops[0].Size()
-		for ; n < min(len(ops), coordinator.MaxOps) && size+ops[n].Size() <= coordinator.MaxMutationBytes; n++ {
-			size += ops[n].Size()
-		}
-		ops, err = ops[n:], im.applyOps(ctx, key, ops[:n:n]...)
-	}
-	return err
 }

@@ -11,14 +11,15 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/wholekey"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/exportfile"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/data"
 	"github.com/starling-kv/starling/node/api/httpd"
 )
 
-// An import must refuse these lines while it parses them. A later failure would come after it has removed the
-// target's key.
+// An import must refuse these lines while it parses them. A later failure would leave the request partly written.
 func TestImportRefusesBeforeWriting(t *testing.T) {
 	server, err := httpd.New(httpd.Config{Registry: prometheus.NewRegistry(), Log: zap.NewNop(), Limits: httpd.Limits{ValueBytes: 4}})
 	if err != nil {
@@ -45,11 +46,15 @@ func TestImportRefusesBeforeWriting(t *testing.T) {
 	}
 }
 
-// failingNode removes a key's collections, and then refuses to write its value.
-type failingNode struct{ data.KV }
+// failingNode has no keys, and refuses all writes.
+type failingNode struct{ wholekey.Store }
 
-func (failingNode) Clear(context.Context, coordinator.Mutation, ...kv.ItemKind) (int, error) {
-	return 1, nil
+func (failingNode) BucketOf(kv.Key) (bucket.Entry, error) { return bucket.Entry{}, nil }
+
+func (failingNode) Defaults() coordinator.Defaults { return coordinator.Defaults{} }
+
+func (failingNode) KindsOf(context.Context, coordinator.Options, kv.Key) ([]kv.ItemKind, error) {
+	return nil, nil
 }
 
 func (failingNode) Mutate(context.Context, coordinator.Mutation) (coordinator.MutationResult, error) {
@@ -61,7 +66,8 @@ func TestPartialImportHasUnknownOutcome(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	im := &importer{Service: &Service{KV: failingNode{}, Clock: kv.NewClock(time.Now)}, name: "b"}
+	clock := kv.NewClock(time.Now)
+	im := &importer{Service: &Service{Keys: wholekey.Writer{Store: failingNode{}, Clock: clock}, Clock: clock}, name: "b"}
 	err = im.importKey(t.Context(), []numberedLine{{line, 1}})
 	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown {
 		t.Errorf("the import failed with %v, want the outcome unknown", err)

@@ -1,7 +1,6 @@
 package executor
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"fmt"
@@ -9,10 +8,9 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/resp/command"
-	"github.com/starling-kv/starling/node/resp/queues"
 )
 
 // Procedures runs commands, scripts and transactions atomically at their key's home, the replica that orders
@@ -24,150 +22,31 @@ type Procedures interface {
 	ProceduresPerKey() int
 }
 
-// Copier copies keys from one bucket to another. It reads and writes each key at its home, the replica that
-// orders the key's writes.
+// Copier sends the procedures that copies, restores, exports and imports need. It implements [wholekey.Procedures].
 type Copier struct {
 	Procedures
 
-	options coordinator.Options // set only during Copy
+	options coordinator.Options // those of the current call
 }
 
-// Copy makes the destination key equal to the source key, and reports whether it changed anything. If missing
-// is true, Copy leaves an existing destination unchanged. The source is read at a single point in time, and
-// the destination changes atomically if the difference fits into one write.
-func (c Copier) Copy(ctx context.Context, o coordinator.Options, from, to kv.Key, missing bool) (changed bool, err error) {
+// FillKey implements [wholekey.Procedures].
+func (c Copier) FillKey(ctx context.Context, o coordinator.Options, key kv.Key, ops []kv.Op, isFirst bool) (bool, error) {
 	c.options = o
-	wanted, err := c.readConsistent(ctx, from)
-	if err != nil {
-		return false, err
+	when := writeNext
+	if isFirst {
+		when = writeFirst
 	}
-	has := emptyContents()
-	if !missing {
-		has, err = c.readConsistent(ctx, to)
-	}
-	if err != nil || wanted.equal(has) {
-		return false, err
-	}
-	ops := wanted.diffOps(has)
-	for when := writeFirst; ; when = writeNext {
-		n := min(command.OpsPerStep(ops), coordinator.MaxOps-1) // leave room for one more op: the expiry or the partial-copy marker
-		some := slices.Clip(ops[:n])
-		ops = ops[n:]
-		if len(ops) > 0 {
-			some = append(some, coordinator.Op{Verb: coordinator.VerbSet, ContentType: unfinishedType})
-			// This is the last write of the copy, so set the key's expiry instead of the partial-copy marker.
-			// A value above MaxMutationBytes must be the only operation of its write. For such a value, omit
-			// the operation if there is no expiry to set.
-		} else if wanted.exists() && (wanted.expiry != 0 || len(wanted.value.Value) <= coordinator.MaxMutationBytes) {
-			some = append(some, coordinator.Op{Verb: coordinator.VerbExpire, Ends: wanted.expiry})
-		}
-		if !missing {
-			when = writeAlways
-		}
-		reply, err := c.runProcedure(ctx, to, procWrite, []byte(when), message.AppendOps(nil, some))
-		if wrote := err == nil && reply[0] == 1; !wrote || len(ops) == 0 {
-			return wrote, err
-		}
-	}
-}
-
-// UnfinishedCopy is the content type of the value that marks a key as only partly copied.
-const UnfinishedCopy = unfinishedType
-
-// Fill holds the collection items that [Copier.Fill] writes. The head (metadata) record of a list or a stream
-// must come first.
-type Fill struct {
-	Items   []coordinator.Op
-	Expires int64 // expiry of the key in Unix milliseconds; 0 means never
-	// NeverExpires exempts the key from its bucket's default TTL.
-	NeverExpires bool
-	// Begun means that an earlier call wrote items of the key. Unfinished means that a later call will write
-	// more.
-	Begun, Unfinished bool
-}
-
-// Fill writes items to a key that is empty, or that an earlier call left unfinished. It reports
-// false if the key holds something else, which it leaves unchanged.
-func (c Copier) Fill(ctx context.Context, key kv.Key, f Fill) (wrote bool, err error) {
-	when := writeFirst
-	if f.Begun {
-		when = writeNext
-	}
-	for ops := f.Items; len(ops) > 0; when = writeNext {
-		n := min(command.OpsPerStep(ops), coordinator.MaxOps-2) // leave room for two more ops: the partial-copy marker and the expiry
-		some := slices.Clip(ops[:n])
-		if ops = ops[n:]; len(ops) > 0 || f.Unfinished {
-			some = append(some, coordinator.Op{Verb: coordinator.VerbSet, ContentType: unfinishedType})
-		} else {
-			some = append(some, coordinator.Op{Verb: coordinator.VerbRemove})
-			if f.Expires != 0 || f.NeverExpires {
-				some = append(some, coordinator.Op{Verb: coordinator.VerbExpire, Ends: f.Expires})
-			}
-		}
-		reply, err := c.runProcedure(ctx, key, procWrite, []byte(when), message.AppendOps(nil, some))
-		if err != nil || reply[0] != 1 {
-			return false, err
-		}
-	}
-	return true, nil
-}
-
-// contents is all data of one key, in the form of operations that recreate it.
-type contents struct {
-	items  []coordinator.Op
-	value  coordinator.Op // a VerbSet with the key's value, or a VerbRemove if the key has no value
-	expiry int64
-}
-
-func emptyContents() contents { return contents{value: coordinator.Op{Verb: coordinator.VerbRemove}} }
-
-func (k *contents) exists() bool { return len(k.items) > 0 || k.value.Verb == coordinator.VerbSet }
-
-func (k *contents) equal(o contents) bool {
-	return slices.EqualFunc(k.items, o.items, equalOps) && equalOps(k.value, o.value) && k.expiry == o.expiry
-}
-
-func equalOps(a, b coordinator.Op) bool {
-	return a.Verb == b.Verb && a.Item == b.Item && bytes.Equal(a.Value, b.Value) &&
-		a.ContentType == b.ContentType && slices.Equal(a.Meta, b.Meta)
-}
-
-// diffOps returns the operations that change the given contents into k, except for the expiry. The head
-// (metadata) records of lists and streams come first, so that clients can append before the copy is complete.
-// The value comes last.
-func (k *contents) diffOps(has contents) (ops []coordinator.Op) {
-	left := make(map[coordinator.Item]coordinator.Op, len(has.items))
-	for _, op := range has.items {
-		left[op.Item] = op
-	}
-	for _, op := range k.items {
-		if was, exists := left[op.Item]; !exists || !equalOps(was, op) {
-			ops = append(ops, op)
-		}
-		delete(left, op.Item)
-	}
-	for item := range left {
-		ops = append(ops, coordinator.Op{Verb: coordinator.VerbRemove, Item: item})
-	}
-	isHead := func(op coordinator.Op) int {
-		if kv.IsChunked(op.Item.Kind) && op.Item.Name == queues.HeadName {
-			return 0
-		}
-		return 1
-	}
-	slices.SortStableFunc(ops, func(a, b coordinator.Op) int { return cmp.Compare(isHead(a), isHead(b)) })
-	if several := min(command.OpsPerStep(ops), coordinator.MaxOps-1) < len(ops); several || !equalOps(k.value, has.value) {
-		ops = append(ops, k.value)
-	}
-	return ops
+	reply, err := c.runProcedure(ctx, key, procWrite, []byte(when), message.AppendOps(nil, ops))
+	return err == nil && reply[0] == 1, err
 }
 
 // maxReadAttempts limits how often the read of a large key restarts because the key changed between two
 // pages.
 const maxReadAttempts = 10
 
-// readConsistent reads the contents of a key as of a single point in time.
-func (c Copier) readConsistent(ctx context.Context, key kv.Key) (k contents, err error) {
+// ReadKey implements [wholekey.Procedures].
+func (c Copier) ReadKey(ctx context.Context, o coordinator.Options, key kv.Key) (k wholekey.Contents, err error) {
+	c.options = o
 	for range maxReadAttempts {
 		k, same, err := c.readOnce(ctx, key)
 		if err != nil || same {
@@ -179,8 +58,7 @@ func (c Copier) readConsistent(ctx context.Context, key kv.Key) (k contents, err
 }
 
 // readOnce reads the contents of a key in parts, and reports whether the key stayed the same meanwhile.
-func (c Copier) readOnce(ctx context.Context, key kv.Key) (k contents, same bool, err error) {
-	k = emptyContents()
+func (c Copier) readOnce(ctx context.Context, key kv.Key) (k wholekey.Contents, same bool, err error) {
 	var state uint64
 	for from := (coordinator.Item{}); ; {
 		reply, err := c.runProcedure(ctx, key, procRead, []byte{byte(from.Kind)}, []byte(from.Name))
@@ -198,12 +76,14 @@ func (c Copier) readOnce(ctx context.Context, key kv.Key) (k contents, same bool
 		}
 		for _, op := range ops {
 			switch {
+			case op.Verb == coordinator.VerbExpire && len(k.Values) > 0:
+				k.Values[0].Ends = op.Ends
 			case op.Verb == coordinator.VerbExpire:
-				k.expiry = op.Ends
+				k.ItemExpiry = op.Ends
 			case op.Item.Kind == 0:
-				k.value = op
+				k.Values = []kv.Op{op}
 			default:
-				k.items = append(k.items, op)
+				k.Items = append(k.Items, op)
 			}
 		}
 		if next.Kind == 0 {
@@ -264,7 +144,7 @@ func (e *execution) readDigest(ctx context.Context, key kv.Key) ([]byte, error) 
 // Copying a large key takes several writes, and the destination is marked as partly copied until the last
 // one. These modes say when such a write applies:
 //
-//   - writeAlways: unconditionally.
+//   - writeAlways: unconditionally. Only release 0.5 sends it.
 //   - writeFirst: if the destination is missing or has the mark.
 //   - writeNext: only if the destination has the mark.
 const (
@@ -272,9 +152,6 @@ const (
 	writeFirst  = "first"
 	writeNext   = "next"
 )
-
-// unfinishedType is the content type of the value that marks a key as only partly copied.
-const unfinishedType = "application/x-starling-unfinished-copy"
 
 // runWrite performs one write of a key copy. Its arguments are the key, the write mode and the encoded
 // operations. The reply says whether anything was written. Only the mode writeAlways may overwrite data that
@@ -296,7 +173,7 @@ func (e *execution) runWrite(ctx context.Context, args [][]byte) (reply []byte, 
 // has written. It drops the operations on collection items that already exist.
 //
 // It drops all operations unless the key is in one of two states. Either the key holds the marker that a copy
-// leaves between its writes ([UnfinishedCopy]), or the key does not exist and this is the copy's first write.
+// leaves between its writes ([wholekey.UnfinishedCopy]), or the key does not exist and this is the copy's first write.
 func (e *execution) missingItemOps(ctx context.Context, key kv.Key, ops []coordinator.Op, first bool) ([]coordinator.Op, error) {
 	kinds, err := e.buffer.KindsOf(ctx, coordinator.Options{}, key)
 	if err != nil {
@@ -310,7 +187,7 @@ func (e *execution) missingItemOps(ctx context.Context, key kv.Key, ops []coordi
 	if err != nil {
 		return nil, err
 	}
-	isUnfinished := got.Own.Exists && got.Own.ContentType == unfinishedType
+	isUnfinished := got.Own.Exists && got.Own.ContentType == wholekey.UnfinishedCopy
 	if !isUnfinished && (len(kinds) > 0 || !first) {
 		return nil, nil
 	}

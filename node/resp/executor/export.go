@@ -5,8 +5,11 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"math"
 	"strings"
 
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/txn"
 	"github.com/starling-kv/starling/internal/exportfile"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
@@ -41,6 +44,29 @@ func (c Copier) ExportQueue(
 // ImportQueue adds one line to a list or stream atomically. It is safe to repeat.
 func (c Copier) ImportQueue(ctx context.Context, key kv.Key, line *exportfile.Line) error {
 	return c.runJSON(ctx, key, procImport, line, &struct{}{})
+}
+
+// BuildQueue returns the items of the list or stream that the lines describe. It imports them into a write buffer that is
+// never committed, so it stores nothing.
+func (Copier) BuildQueue(ctx context.Context, key kv.Key, clock *kv.Clock, lines []*exportfile.Line) ([]kv.Op, error) {
+	e := &execution{
+		Runner: &Runner{env: &command.Env{MaxValue: MaxValueBytes, Clock: clock}},
+		now:    clock.Now(), bucket: key.Bucket, buffer: txn.New(missingKey{}, key, clock),
+	}
+	for _, line := range lines {
+		if err := queues.Import(e.newCall(ctx, Procedure{}), key, line); err != nil {
+			return nil, &kv.Error{Code: kv.CodePrecondition, Message: strings.TrimPrefix(err.Error(), "ERR ")}
+		}
+	}
+	ops, _, err := e.newCall(ctx, Procedure{}).ReadContents(key, kv.Item{}, math.MaxInt)
+	return ops, err
+}
+
+// missingKey is a [txn.Source] without data. A write buffer calls only Open on such a source until it commits.
+type missingKey struct{ txn.Source }
+
+func (missingKey) Open(context.Context) (coordinator.KeyState, error) {
+	return coordinator.KeyState{AtHome: true}, nil
 }
 
 func (c Copier) runJSON(ctx context.Context, key kv.Key, name string, in, out any) error {

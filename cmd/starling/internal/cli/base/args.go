@@ -97,14 +97,14 @@ func (k *KeyArg) Parse(text string) error {
 func QuoteKey(key kv.Key) string {
 	text := key.Bucket + "/" + key.Name
 	if strings.HasPrefix(text, "-") {
-		return "-- " + shellQuote(text)
+		return "-- " + ShellQuote(text)
 	}
-	return shellQuote(text)
+	return ShellQuote(text)
 }
 
-// shellQuote quotes a word for a shell, if necessary. Unprintable characters are escaped in the
+// ShellQuote quotes a word for a shell, if necessary. Unprintable characters are escaped in the
 // $'...' form of bash, zsh and POSIX 2024, so that they do not reach the terminal.
-func shellQuote(word string) string {
+func ShellQuote(word string) string {
 	const safe = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_-./:@+,"
 	switch {
 	case word != "" && strings.Trim(word, safe) == "":

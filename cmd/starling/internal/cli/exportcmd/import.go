@@ -20,8 +20,22 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// batchBytes is the size limit of an import request, unless it has only one line.
-const batchBytes = 256 << 10
+// A request takes no further key once it has batchBytes or batchLines. It takes the remaining lines of its last key up to
+// wholeKeyBytes and wholeKeyLines, because a key that spans requests lacks its later parts in between.
+const (
+	batchBytes    = 256 << 10
+	batchLines    = schema.MaxImportLines - wholeKeyLines
+	wholeKeyBytes = 4 << 20
+	wholeKeyLines = 50 // a node must write their items within one timeout
+)
+
+// hasRoom reports whether a request with the given numbers of bytes and lines can take the next line.
+func hasRoom(size, lines int, next sourceLine) bool {
+	if next.part > 0 {
+		return size+len(next.text) < wholeKeyBytes && lines < schema.MaxImportLines && next.part%wholeKeyLines != 0
+	}
+	return size+len(next.text) < batchBytes && lines < batchLines
+}
 
 // Import holds the options for importing a file.
 type Import struct {
@@ -174,7 +188,7 @@ func sendBatches(from *source, sendBatch func(body []byte) error) error {
 		if err != nil && !done {
 			return base.Usagef("%w", err)
 		}
-		if body != nil && (done || len(body)+len(line.text) >= batchBytes || len(numbers) == schema.MaxImportLines) {
+		if body != nil && (done || !hasRoom(len(body), len(numbers), line)) {
 			if err := sendBatch(body); err != nil {
 				return renumberError(err, numbers)
 			}

@@ -14,6 +14,7 @@ import (
 type sourceLine struct {
 	text   []byte // without a newline; valid until the next line is read
 	number int    // the line of the input that it comes from
+	part   int    // see [exportfile.Line.Part]
 }
 
 // source reads an export, or converts a file of rows into the lines of one. Exactly one of export and rows is set.
@@ -54,8 +55,11 @@ func (s *source) checkLine() (beginsKey bool, err error) {
 // readLine returns the next line, or [io.EOF] at the end of a complete input.
 func (s *source) readLine() (sourceLine, error) {
 	if s.export != nil {
-		_, text, err := s.export.Next()
-		return sourceLine{text: text, number: s.export.Number}, err
+		line, text, err := s.export.Next()
+		if err != nil {
+			return sourceLine{}, err
+		}
+		return sourceLine{text: text, number: s.export.Number, part: line.Part}, nil
 	}
 	row, err := s.rows.Next()
 	if err != nil {

@@ -1,0 +1,81 @@
+package wholekey
+
+import (
+	"encoding/binary"
+
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/kv"
+)
+
+// stepTag is the first byte of an encoded step. It distinguishes the step from other procedures.
+const stepTag = 0xb7
+
+// Limits for decoding a step.
+const (
+	minChangeBytes = 8
+	maxStepKeys    = MaxStepBytes / recordBytes
+)
+
+func isStep(body []byte) bool { return len(body) > 0 && body[0] == stepTag }
+
+// AppendStep appends the encoding of changes to the keys of one group, which must be sorted by key.
+func AppendStep(dst []byte, step []Change) []byte {
+	return wire.AppendList(append(dst, stepTag), step, func(dst []byte, c Change) []byte {
+		dst = wire.AppendBool(append(kv.AppendKey(dst, c.Key), c.MinN, c.MaxN), c.IsPatch)
+		dst = wire.AppendBytes(wire.AppendBytes(dst, message.AppendOps(nil, c.To.Values)), message.AppendOps(nil, c.To.Items))
+		if dst = wire.AppendBool(binary.AppendVarint(dst, c.To.ItemExpiry), c.Guard != nil); c.Guard == nil {
+			return dst
+		}
+		dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, c.Guard.Before), c.Guard.After)
+		return binary.AppendVarint(dst, c.Guard.Expiry)
+	})
+}
+
+// ReadStep decodes the output of [AppendStep], and validates it.
+func ReadStep(rd *wire.Reader) []Change {
+	rd.Version(stepTag)
+	step := wire.ReadList(rd, minChangeBytes, maxStepKeys, func() Change {
+		c := Change{Key: kv.ReadKey(rd), MinN: rd.Byte(), MaxN: rd.Byte(), IsPatch: rd.Bool()}
+		c.To.Values = readOps(rd, func(op *kv.Op) bool { return op.Item == kv.Item{} && op.Verb == kv.VerbSet })
+		c.To.Items = readOps(rd, func(op *kv.Op) bool {
+			return op.Item.Kind != 0 && (op.Verb == kv.VerbSet || (c.IsPatch && op.Verb == kv.VerbRemove))
+		})
+		if c.To.ItemExpiry = rd.Varint(); rd.Bool() {
+			c.Guard = &Guard{Before: rd.Uint64(), After: rd.Uint64(), Expiry: rd.Varint()}
+		}
+		rd.RejectIf(c.Key != c.Key.Own())
+		return c
+	})
+	rd.RejectIf(len(step) == 0)
+	for i := 1; i < len(step); i++ {
+		rd.RejectIf(step[i].Key.Log() != step[0].Key.Log() || step[i].Key.Name <= step[i-1].Key.Name)
+	}
+	return step
+}
+
+func readOps(rd *wire.Reader, isValid func(*kv.Op) bool) []kv.Op {
+	ops, err := message.DecodeOps(rd.Bytes(rd.Len()))
+	rd.RejectIf(err != nil)
+	for i := range ops {
+		rd.RejectIf(!isValid(&ops[i]))
+	}
+	return ops
+}
+
+// Outcome is the result of a step.
+type Outcome struct {
+	Changed bool
+	// Unexpected names a key whose guard has refused the step.
+	Unexpected string
+}
+
+func (o Outcome) encode() []byte {
+	return wire.AppendString(wire.AppendBool(nil, o.Changed), o.Unexpected)
+}
+
+func decodeOutcome(reply []byte) (Outcome, error) {
+	rd := wire.NewReader(reply)
+	o := Outcome{Changed: rd.Bool(), Unexpected: rd.String(kv.MaxKeyBytes)}
+	return o, rd.Finish("reply to a write of whole keys")
+}

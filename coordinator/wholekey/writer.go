@@ -1,0 +1,264 @@
+package wholekey
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/kv"
+)
+
+const (
+	// MaxStepBytes limits the changes of one atomic step, as measured by [PlanChange].
+	MaxStepBytes = coordinator.ObjectBytes
+	// bulkStepBytes is the limit for copies and imports. They write many keys concurrently, and each blocks its group.
+	bulkStepBytes = 2 << 20
+)
+
+// Store is the part of [coordinator.Coordinator] that a [Writer] uses.
+type Store interface {
+	reader
+
+	KindsOf(ctx context.Context, o coordinator.Options, key kv.Key) ([]kv.ItemKind, error)
+	Put(ctx context.Context, p coordinator.Put) (coordinator.PutResult, error)
+	Mutate(ctx context.Context, m coordinator.Mutation) (coordinator.MutationResult, error)
+	Run(ctx context.Context, p coordinator.Procedure) ([]byte, error)
+	BucketOf(key kv.Key) (bucket.Entry, error)
+	Defaults() coordinator.Defaults
+}
+
+// Writer replaces the contents of keys, or fills gaps in them. It is safe for concurrent use.
+type Writer struct {
+	Store Store
+	Clock *kv.Clock
+	// Procedures serves [Writer.Copy] and [Writer.Fill].
+	Procedures Procedures
+	// IsUpgraded reports whether every node has a [Runner], which release 0.5 lacks. Nil means that none has.
+	IsUpgraded func() bool
+}
+
+// HasAtomicSteps reports whether the homes of linearizable buckets can apply a step atomically.
+func (w Writer) HasAtomicSteps() bool { return w.IsUpgraded != nil && w.IsUpgraded() }
+
+// Now returns the time by which expiries are judged, in Unix milliseconds.
+func (w Writer) Now() int64 { return w.Clock.EndAfter(0) }
+
+// writeMode holds the differences between the callers of [Writer.writeStep].
+type writeMode struct {
+	atomicBytes  int  // a larger step is written in parts
+	mustBeAtomic bool // fail instead of writing in parts
+	rewrites     bool // see [comparison.rewrites]
+	marksParts   bool // see [UnfinishedCopy]
+}
+
+// Replace gives a key the contents, atomically if they are small and have no siblings.
+func (w Writer) Replace(ctx context.Context, key kv.Key, to Contents) error {
+	_, err := w.writeStep(ctx, coordinator.Options{}, []Change{{Key: key, To: to}}, writeMode{atomicBytes: bulkStepBytes, rewrites: true})
+	return err
+}
+
+// Apply makes changes to the keys of one group, and syncs them to the disks of a quorum. The step is atomic if the bucket is
+// linearizable, the step fits into [MaxStepBytes], and no key has siblings. Otherwise Apply fails, unless allowParts is set.
+func (w Writer) Apply(ctx context.Context, step []Change, allowParts bool) (Outcome, error) {
+	o := coordinator.Options{W: coordinator.Quorum, Durability: coordinator.DurabilitySync, Timeout: coordinator.MaxTimeout}
+	return w.writeStep(ctx, o, step, writeMode{atomicBytes: MaxStepBytes, mustBeAtomic: !allowParts})
+}
+
+var errNotAtomic = message.BadRequest("the keys cannot be changed atomically: stop their writers, and add --writers-stopped")
+
+func (w Writer) writeStep(ctx context.Context, o coordinator.Options, step []Change, mode writeMode) (Outcome, error) {
+	b, err := w.Store.BucketOf(step[0].Key)
+	for i := 0; i < len(step) && err == nil; i++ {
+		err = step[i].To.CheckFits(step[i].Key.Bucket, &b, w.Now())
+	}
+	if err != nil {
+		return Outcome{}, err
+	}
+	if b.HasHomes && w.HasAtomicSteps() && fitsOneCommit(step, mode.atomicBytes) {
+		reply, err := w.Store.Run(ctx, coordinator.Procedure{Options: o, Key: step[0].Key.Log(), Body: AppendStep(nil, step)})
+		if err == nil {
+			return decodeOutcome(reply)
+		}
+		if !WasRefused(err, kv.CodeTooLarge) {
+			return Outcome{}, err
+		}
+	}
+	if mode.mustBeAtomic {
+		return Outcome{}, errNotAtomic
+	}
+	return w.writeKeys(ctx, o, &b, step, mode)
+}
+
+func fitsOneCommit(step []Change, room int) bool {
+	for i := range step {
+		if room -= step[i].estimateBytes(); room < 0 || len(step[i].To.Values) > 1 {
+			return false
+		}
+	}
+	return true
+}
+
+// WasRefused reports whether a write failed with the given code and changed nothing.
+func WasRefused(err error, code kv.Code) bool {
+	e, ok := errors.AsType[*kv.Error](err)
+	return ok && e.Code == code && e.Outcome == kv.NotApplied
+}
+
+// writeKeys applies a step with ordinary reads and writes, so it can miss or replace a concurrent write.
+func (w Writer) writeKeys(
+	ctx context.Context, o coordinator.Options, b *bucket.Entry, step []Change, mode writeMode,
+) (out Outcome, err error) {
+	for _, change := range step {
+		change.dropExpired(w.Now())
+		diff := &comparison{
+			Change: &change, reader: w.Store, options: w.chooseOptions(o, b, &change), hasTTL: b.TTL != 0, rewrites: mode.rewrites && !b.HasHomes,
+		}
+		kinds, err := w.Store.KindsOf(ctx, diff.options, change.Key)
+		if err == nil {
+			err = diff.readKey(ctx, kinds)
+		}
+		if err != nil {
+			return out, err
+		}
+		if diff.isUnexpected(w.Now()) {
+			return Outcome{Changed: out.Changed, Unexpected: change.Key.Name}, nil
+		}
+		changed, err := w.writeDifference(ctx, diff, mode.marksParts)
+		if err == nil && len(change.To.Items) > 0 {
+			err = w.removeIfExpired(ctx, change.Key, change.To)
+		}
+		if out.Changed = out.Changed || changed; err != nil {
+			return out, err
+		}
+	}
+	return out, nil
+}
+
+// chooseOptions returns options that reach the key's data, whatever replication factor it was written with.
+func (w Writer) chooseOptions(o coordinator.Options, b *bucket.Entry, c *Change) coordinator.Options {
+	n := b.NOrDefault(w.Store.Defaults().N)
+	if int(c.MaxN) > n && !b.HasHomes && !b.ReplicasOnly {
+		n, o.N = int(c.MaxN), int(c.MaxN)
+	}
+	o.R, o.AnyN = coordinator.Quorum, o.AnyN || (c.MinN != 0 && int(c.MinN) < n)
+	return o
+}
+
+func (w Writer) writeDifference(ctx context.Context, diff *comparison, marksParts bool) (changed bool, err error) {
+	items, own := diff.listOps()
+	var first []kv.Op
+	setsValue := addsData(own)
+	switch {
+	case setsValue && !addsData(items): // the value must exist before the last item goes
+		first, own = own, nil
+	case countFitting(items) == len(items):
+	case marksParts:
+		first, diff.present.Values = []kv.Op{unfinishedMark}, []kv.Op{unfinishedMark}
+		own, setsValue = diff.listOwnOps(true), len(diff.To.Values) > 0
+	// The old expiry must not remove items between two parts, and an interrupted write must not leave items without the new one.
+	case diff.present.expiry() != diff.To.expiry() && diff.To.Exists():
+		first = []kv.Op{expireAt(diff.To.expiry())}
+	}
+	ops := slices.Concat(first, items, own)
+	if err := w.writeOps(ctx, diff.options, diff.Key, ops); err != nil || !setsValue {
+		return len(ops) > 0, err
+	}
+	return true, w.addOtherSiblings(ctx, diff.options, diff.Key, diff.To.Values, diff.hasTTL)
+}
+
+// removeIfExpired removes the items of a key whose contents have expired while they were written. An expiry removes only
+// older items, so the later ones would stay forever.
+func (w Writer) removeIfExpired(ctx context.Context, key kv.Key, written Contents) error {
+	if !hasPassed(written.expiry(), w.Now()) {
+		return nil
+	}
+	return w.Replace(ctx, key, Contents{Values: written.Values})
+}
+
+// countFitting returns how many of the leading operations fit into one mutation.
+func countFitting(ops []kv.Op) int {
+	size := 0
+	for i := range ops {
+		if size += ops[i].Size(); i == coordinator.MaxOps || (i > 0 && size > coordinator.MaxMutationBytes) {
+			return i
+		}
+	}
+	return len(ops)
+}
+
+// writeOps applies operations in as few mutations as possible.
+func (w Writer) writeOps(ctx context.Context, o coordinator.Options, key kv.Key, ops []kv.Op) error {
+	for len(ops) > 0 {
+		n := countFitting(ops)
+		if _, err := w.Store.Mutate(ctx, coordinator.Mutation{Options: o, Key: key, Ops: ops[:n:n], NoDefaultTTL: true}); err != nil {
+			return err
+		}
+		ops = ops[n:]
+	}
+	return nil
+}
+
+// addOtherSiblings completes the values of a key, after the first of them has replaced the old ones.
+func (w Writer) addOtherSiblings(ctx context.Context, o coordinator.Options, key kv.Key, values []kv.Op, hasTTL bool) error {
+	if len(values) < 2 {
+		return nil
+	}
+	if err := w.AddSiblings(ctx, Target{Options: o, Key: key, NoDefaultTTL: true}, values[1:]); err != nil {
+		return err
+	}
+	if expiry := values[0].Ends; haveSameExpiry(values) && (expiry != 0 || hasTTL) { // this is exact, unlike the TTL of a put
+		return w.writeOps(ctx, o, key, []kv.Op{expireAt(expiry)})
+	}
+	return nil
+}
+
+// AddSiblings adds values to those that a key has. A put takes only a duration, so their expiries can shift slightly.
+func (w Writer) AddSiblings(ctx context.Context, t Target, values []kv.Op) error {
+	for _, v := range values {
+		p := coordinator.Put{
+			Options: t.Options, Key: t.Key, Value: v.Value, ContentType: v.ContentType, Meta: v.Meta, NoDefaultTTL: t.NoDefaultTTL,
+		}
+		if v.Ends != 0 {
+			p.TTL = max(coordinator.MinTTL, time.Duration(min(v.Ends-w.Now(), coordinator.MaxTTL.Milliseconds()))*time.Millisecond)
+		}
+		if _, err := w.Store.Put(ctx, p); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Extend continues [Writer.Replace] for contents that arrive in parts. It adds the part's items to the key. If the part has
+// values, they replace those of the key.
+func (w Writer) Extend(ctx context.Context, key kv.Key, part Contents) error {
+	b, err := w.Store.BucketOf(key)
+	if err != nil {
+		return err
+	}
+	diff := &comparison{
+		Change: &Change{Key: key, To: part, IsPatch: true}, hasTTL: b.TTL != 0, items: newItemDiff(part.Items), rewrites: len(part.Values) > 0,
+	}
+	if len(part.Values) > 0 {
+		_, err := w.writeDifference(ctx, diff, false)
+		return err
+	}
+	ops := part.Items
+	if diff.needsExpiry(0) {
+		got, err := w.Store.Query(ctx, coordinator.Query{Key: key, NoValues: true})
+		if err != nil {
+			return err
+		}
+		// Values from an earlier part determine the key's expiry. Setting it again would override their own TTLs.
+		if !got.Own.Exists || (got.Expiry == 0 && part.ItemExpiry != 0) {
+			ops = append(slices.Clip(ops), expireAt(part.ItemExpiry))
+		}
+	}
+	if err := w.writeOps(ctx, coordinator.Options{}, key, ops); err != nil {
+		return err
+	}
+	return w.removeIfExpired(ctx, key, part)
+}

@@ -1,0 +1,26 @@
+package schema
+
+import (
+	"time"
+
+	"github.com/starling-kv/starling/internal/jsontext"
+)
+
+// Limits of one request to /backup/rewind.
+const (
+	RewindTimeout  = 2 * time.Minute
+	MaxRewindSteps = 256
+)
+
+// RewindResult is the response to PUT /backup/rewind.
+type RewindResult struct {
+	Atomic bool         `json:"atomic"` // all nodes run a release that can apply a step atomically
+	Now    int64        `json:"now"`    // the time by which the node judges expiries, in Unix milliseconds
+	Steps  []RewindStep `json:"steps"`  // in the order of the request
+}
+
+// RewindStep is the outcome of a change to the keys of one group. It is empty after a success.
+type RewindStep struct {
+	Changed jsontext.Text `json:"changed,omitempty"` // a key that a client has changed since the undo point
+	Error   string        `json:"error,omitempty"`
+}
