@@ -28,7 +28,7 @@ import (
 type BackupCmd struct {
 	Create  backupCreateCmd  `cmd:"" help:"Back up the cluster, writing only the changes since the last backup."`
 	Follow  backupFollowCmd  `cmd:"" help:"Store a restore point every few seconds."`
-	Restore backupRestoreCmd `cmd:"" help:"Restore the data that the cluster is missing."`
+	Restore backupRestoreCmd `cmd:"" help:"Restore the data that the cluster is missing, or rewind keys."`
 	List    backupListCmd    `cmd:"" help:"List the backups and restorable periods in a repository."`
 	Verify  backupVerifyCmd  `cmd:"" help:"Check a backup for damage."`
 	Get     backupGetCmd     `cmd:"" help:"Print one key from a backup."`
@@ -221,6 +221,7 @@ type backupRestoreCmd struct {
 	repositoryFlags
 	backupIDFlag
 	selectionFlags
+	rewindFlags
 
 	Deleted bool `help:"Also restore the data that was deleted since the backup."`
 	DryRun  bool `help:"Report what the restore would do, and write nothing."`
@@ -234,10 +235,13 @@ func (*backupRestoreCmd) Help() string {
 	return `A restore keeps data that was written between the backup and the restore. Keys that
 were deleted in that time are listed and skipped. Add --deleted to restore them too.
 
+To undo a mistake, use --rewind. It also undoes later writes to the selected keys, and prints
+the command that brings them back.
+
 Examples:
   starling backup restore /backup/shop
   starling backup restore /backup/shop --deleted
-  starling backup restore /backup/shop --deleted --database 0
+  starling backup restore /backup/shop --rewind --at 2026-12-20T0300 --database 0
   starling backup restore /backup/shop --deleted --bucket carts --key ann
   starling backup restore /backup/shop --bucket carts --into carts-old --dry-run
   starling backup restore /backup/shop --at 2026-12-20T0300`
@@ -260,6 +264,9 @@ type RestoreResult struct {
 
 // Run restores a backup.
 func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
+	if err := c.checkRewindFlags(); err != nil {
+		return err
+	}
 	v, err := c.openRepository(env)
 	if err != nil {
 		return err
@@ -269,6 +276,14 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
+	if c.Rewind {
+		return c.runRewind(ctx, env, v, m)
+	}
+	return c.runRestore(ctx, env, v, m)
+}
+
+// runRestore restores the data of the backup m that the cluster lacks.
+func (c *backupRestoreCmd) runRestore(ctx context.Context, env *base.Env, v *repository.Repository, m *backup.Manifest) (err error) {
 	options := repository.RestoreOptions{Manifest: m, Now: env.Now(), OnlyLost: c.OnlyLost}
 	if options.Only, err = c.resolveSelection(ctx, v, m); err != nil {
 		return err
