@@ -23,7 +23,7 @@ var adminOnly = []string{
 	"/repairs", "/repair", "/change", "/node/", "/debug/pprof/", "/backup/look", "/backup/records", "/backup/made", "/secrets", "/copy/",
 	"/backup/changes", "/backup/release", "/drop/", "/compact", "/slowlog", "/slowlog/reset", "/slowlog/threshold", "/hotkeys", "/log-level",
 	"/nodes", "/history", "/siblings", "/dev", "/dev/", "/", "/console/", "/whatif", "/whatif/", "/samples", "/usage",
-	"/acknowledge-loss", "/confirm-start", "/repair-log", "/dev/heal", "/dev/slow/", "/backup/access",
+	"/acknowledge-loss", "/confirm-start", "/repair-log", "/dev/heal", "/dev/slow/", "/backup/access", "/backup/rewind",
 }
 
 // TestEveryRouteOnEveryPort checks that each route accepts only its own methods, and that the data port does

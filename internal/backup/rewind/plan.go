@@ -27,7 +27,7 @@ type Options struct {
 	Only            repository.Selection
 	// PastPolicy and Policy are the bucket's conflict policy in the backup and in the cluster.
 	PastPolicy, Policy bucket.Policy
-	// IsAtomic says that the cluster can change a key group of the bucket in one step.
+	// IsAtomic says that the cluster can change a key group of the bucket atomically.
 	IsAtomic bool
 	// Force also replaces keys that have changed since the undo point.
 	Force bool
