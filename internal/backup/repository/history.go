@@ -113,10 +113,30 @@ func (h History) CheckPoint(p Point, at time.Time) error {
 	if at.Equal(EndOfTime) {
 		at = p.Ended
 	}
+	if later, found := h.findSegmentAfterLoss(p); found && at.After(p.Ended) {
+		return fmt.Errorf("%w: a segment that precedes %s is missing", backup.ErrDamaged, later.File)
+	}
 	if age := at.Sub(p.Oldest); age > MaxPointAge {
 		return fmt.Errorf("the restore point may lack the writes of the last %v before %s", age.Round(time.Second), at.Format(time.RFC3339))
 	}
 	return nil
+}
+
+// findSegmentAfterLoss returns the next segment in the chain of p, if the one that directly follows p is lost. The lost segment's time
+// is unknown, so it may be the better point for any time after p. Segments that a later backup has replaced are pruned, and not lost.
+func (h History) findSegmentAfterLoss(p Point) (later segmentFile, found bool) {
+	link := p.base.Chain
+	if link == nil {
+		return later, false
+	}
+	all, next := h.chains[link.Chain], link.Number+uint64(len(p.segments))+1
+	i := sort.Search(len(all), func(i int) bool { return all[i].Number >= next })
+	if i == len(all) || all[i].Number == next {
+		return later, false
+	}
+	return all[i], len(p.segments) > 0 || !slices.ContainsFunc(h.Backups, func(b ListEntry) bool {
+		return b.Err == nil && b.Chain != nil && b.Chain.Chain == link.Chain && b.Chain.Number+1 == all[i].Number
+	})
 }
 
 // Period is a range in which every time can be restored.

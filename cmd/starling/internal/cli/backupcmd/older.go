@@ -57,7 +57,7 @@ func (s *Cluster) findNewerRestores(
 	}
 	if olderID != "" {
 		base.Printf(warnings, "warning: the older backup %s was restored here before, so data that was deleted between the two "+
-			"backups may remain: --rewind removes it\n", olderID)
+			"backups may remain: to avoid that, start with an empty cluster, and restore the newer backup first\n", olderID)
 	}
 	s.warnAboutOldNodes(ctx, v, o, warnings)
 	return newer, explainOlderRestore(warnings, o, newerID)

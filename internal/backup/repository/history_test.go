@@ -1,0 +1,26 @@
+package repository_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/internal/backup/repository"
+)
+
+// If the segment for the requested time is lost, the one before it must not silently take its place.
+func TestLostSegmentIsNotSkipped(t *testing.T) {
+	runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) {
+		earlier := f.awaitPoint()
+		f.awaitPoint()
+		f.writeKeys(0, 5, "only in the lost segment")
+		lost, segments := f.awaitPoint(), f.listFiles("segments/")
+		f.awaitPoint()
+		if err := f.repo.Remove(t.Context(), segments[len(segments)-1].Name); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := f.restoreTo(lost.at); !repository.IsLost(err) {
+			t.Errorf("got %v, want a report of the loss", err)
+		}
+		f.checkMoments(earlier)
+	})
+}
