@@ -63,7 +63,7 @@ func bugs() []plantedBug {
 		spaceBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(), unconfirmedExpiryBugs(), collectionRaceBugs(), scheduleBugs(),
-		smallNBugs(), segmentBugs(), restorePointBugs(),
+		smallNBugs(), segmentBugs(), restorePointBugs(), undoBugs(),
 		broadcastBugs(), trimBugs(),
 	)
 }

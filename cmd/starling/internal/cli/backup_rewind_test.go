@@ -131,11 +131,12 @@ func TestRewindUnderWriters(t *testing.T) {
 	at := c.createRewindPoint()
 	c.do("flushdb")
 	repeatDuring(func() { db.RPush(ctx, "jobs", "new") }, func() {
-		c.await("a write follows the undo point", func() bool {
+		var r result
+		for attempt := 0; r.code == 0 && attempt < 20; attempt++ { // until a write follows the undo point
 			db.FlushDB(ctx)
-			r := c.tryRewind(at, "--database=8")
-			return r.code == 1 && strings.Contains(r.err, "--force")
-		})
+			r = c.tryRewind(at, "--database=8")
+		}
+		expectOutcome(t, r, 1, "--force")
 		if db.Exists(ctx, "user:ann").Val() != 0 {
 			t.Error("a part of the skipped group was rewound")
 		}

@@ -34,7 +34,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// backupCluster is three real nodes in this process, with their clients and a backup repository.
+// backupCluster is real nodes in this process, usually three, with their clients and a backup repository.
 type backupCluster struct {
 	t       *testing.T
 	configs []node.Config
@@ -48,13 +48,18 @@ type backupCluster struct {
 
 func startBackupCluster(t *testing.T, repairs node.RepairOptions) *backupCluster {
 	t.Helper()
-	c := &backupCluster{t: t, nodes: make([]*node.Node, 3), repository: t.TempDir()}
-	plan := devcluster.Plan{Nodes: 3, PortBase: clustertest.FreePortBase(t, 3)}
+	return startBackupNodes(t, 3, repairs)
+}
+
+func startBackupNodes(t *testing.T, count int, repairs node.RepairOptions) *backupCluster {
+	t.Helper()
+	c := &backupCluster{t: t, nodes: make([]*node.Node, count), repository: t.TempDir()}
+	plan := devcluster.Plan{Nodes: count, PortBase: clustertest.FreePortBase(t, count)}
 	for i, n := range plan.AllNodes() {
 		c.configs = append(c.configs, node.Config{
 			Name: n.Name, Dir: t.TempDir(), Listen: n.Listen, Admin: n.Admin, Peer: n.Peer, Gossip: n.Gossip,
 			Seeds: []string{plan.Node(1).Gossip}, Secrets: secret.Set{bytes.Repeat([]byte{7}, 32)},
-			Bootstrap: i == 0, Expect: 3, Partitions: 2, MinFree: 1 << 20, Repairs: repairs, Redis: resp.Settings{Listen: n.Redis},
+			Bootstrap: i == 0, Expect: count, Partitions: 2, MinFree: 1 << 20, Repairs: repairs, Redis: resp.Settings{Listen: n.Redis},
 		})
 		c.configs[i].Defaults.Timeout = 30 * time.Second
 		c.start(i)
