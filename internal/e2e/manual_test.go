@@ -129,12 +129,19 @@ type terminal struct {
 	env    []string
 	plan   devcluster.Plan
 	server *devcluster.Process // the command that the reader leaves running in the first terminal, or nil
+
+	normalize func(output string) string
 }
 
 func newTerminal(t *testing.T) *terminal {
 	t.Helper()
 	const nodes = 5
-	term := &terminal{t: t, dir: t.TempDir(), plan: devcluster.Plan{Nodes: nodes, PortBase: clustertest.FreePortBase(t, nodes)}}
+	return newTerminalFor(t, devcluster.Plan{Nodes: nodes, PortBase: clustertest.FreePortBase(t, nodes)})
+}
+
+func newTerminalFor(t *testing.T, plan devcluster.Plan) *terminal {
+	t.Helper()
+	term := &terminal{t: t, dir: t.TempDir(), plan: plan, normalize: normalizeOutput}
 	binary, err := filepath.Abs(clustertest.Binary)
 	if err := errors.Join(err,
 		os.Symlink(binary, filepath.Join(term.dir, "starling")),
@@ -214,7 +221,7 @@ func (term *terminal) compareOutput(script string, c pageCommand) error {
 		`+script)
 	cmd.Dir, cmd.Env, cmd.WaitDelay = term.dir, term.env, clustertest.Timeout
 	out, err := cmd.CombinedOutput()
-	if c.prompted && normalizeOutput(string(out)) != normalizeOutput(c.output) {
+	if c.prompted && term.normalize(string(out)) != term.normalize(c.output) {
 		return fmt.Errorf("the command printed:\n%s\nbut the page shows:\n%s", out, c.output)
 	}
 	if showsError := strings.Contains("\n"+c.output, "\nstarling: "); showsError != (err != nil) {
