@@ -14,5 +14,5 @@ cp ../LICENSE "$stage/typescript"
 
 "${PYTHON:-python3}" -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$out" "$stage/python"
 cd "$stage/typescript"
-npm ci --loglevel=error
+npm ci --ignore-scripts --loglevel=error
 npm pack --loglevel=error --pack-destination "$out"

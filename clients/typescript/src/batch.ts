@@ -62,15 +62,18 @@ export async function runBatch(transport: Transport, requests: BatchRequest[], o
   const { sloppy, monotonic, exact, signal } = options;
   let pending = slots;
   let attempts = 0;
+  let sessionToken: string | undefined;
   while (pending.length > 0) {
     try {
       const reply = await transport.send({
-        method: "POST", path: "/batch", options, query: { sloppy, monotonic, exact },
+        method: "POST", path: "/batch", options, query: { sloppy, monotonic, exact }, sessionToken,
         write: pending.some((slot) => slot.request.op !== "get") ? "body" : undefined, json: { requests: pending },
         hasNewIds: attempts === 0 && requests.every((request) => request.op === "get" || !request.writeId),
       });
       const results = parseResults(reply, pending.map((slot) => slot.request));
       attempts += reply.call.attempts;
+      sessionToken = reply.call.sessionToken;
+      if (results.some(({ error }) => error?.status === 403)) transport.discardToken(reply.call.token);
       pending.forEach((slot, i) => slot.record(results[i], reply.call.inDoubt, attempts));
     } catch (cause) {
       if (attempts === 0 || !(cause instanceof StarlingError)) throw cause;

@@ -7,6 +7,7 @@ import {
   type RequestOptions, type UpdateOptions, type WriteOptions,
 } from "./options.js";
 import { fetchPages } from "./paging.js";
+import { type BucketInfo, type BucketJSON, encodeProperties, parseBucket, type Properties } from "./properties.js";
 import { backoffDelay, sleep } from "./time.js";
 import { LONG_TIMEOUT, type Reply, type Request, type Transport } from "./transport.js";
 import {
@@ -33,6 +34,17 @@ export class Bucket {
   async get(key: string, options: GetOptions = {}): Promise<Entry> {
     const reply = await this.#read(key, options);
     return { key, siblings: parseSiblings(reply), ...parseVersion(reply) };
+  }
+
+  /** Reads a key's only value. It fails with the code "not_found" if there is none, and with "siblings" if there are several. */
+  async getOne(key: string, options: GetOptions = {}): Promise<Sibling> {
+    const reply = await this.#read(key, options);
+    const siblings = parseSiblings(reply);
+    if (siblings.length === 1) return siblings[0];
+    const [code, message] = siblings.length === 0
+      ? ["not_found", "the key has no value"]
+      : ["siblings", `concurrent writes left ${siblings.length} values: use get to read all, or update to merge them`];
+    throw reply.call.recordFailure(new StarlingError(code, message, { status: reply.status }));
   }
 
   /**
@@ -119,6 +131,25 @@ export class Bucket {
     return this.#requestExpiry(key, { method: "GET", options });
   }
 
+  /** Returns the bucket's properties and their state, or undefined if it uses the cluster's defaults. */
+  async info({ signal }: { signal?: AbortSignal } = {}): Promise<BucketInfo | undefined> {
+    const reply = await this.#requestProperties({ method: "GET", options: { signal }, allowMissing: true });
+    return reply.status === 404 ? undefined : parseBucket(reply.json("bucket"));
+  }
+
+  /** Replaces all properties. Those that are left out return to their defaults, except for `policy` and `home`. */
+  async setProperties(properties: Properties, { signal }: { signal?: AbortSignal } = {}): Promise<BucketInfo> {
+    const reply = await this.#requestProperties({ method: "PUT", options: { signal }, json: encodeProperties(properties) });
+    return parseBucket(reply.json("bucket"));
+  }
+
+  /** Deletes the properties, if any. It fails if the bucket has keys, unless `keepKeys` is set. */
+  async deleteProperties({ keepKeys, signal }: { keepKeys?: boolean; signal?: AbortSignal } = {}): Promise<void> {
+    const query = { keep_keys: keepKeys };
+    const reply = await this.#requestProperties({ method: "DELETE", options: { signal }, query, allowMissing: true });
+    if (reply.status !== 404) reply.json("bucket");
+  }
+
   counter(key: string): Counter {
     return new Counter(this.#transport, formatPath("counter", this.name, key));
   }
@@ -136,12 +167,15 @@ export class Bucket {
   }
 
   /** With `ifNoneMatch` set to "*", the response has no body. Unlike with HEAD, errors still have theirs. */
-  #read(key: string, options: GetOptions, ifNoneMatch?: "*"): Promise<Reply> {
+  async #read(key: string, options: GetOptions, ifNoneMatch?: "*"): Promise<Reply> {
     const { sloppy, monotonic, exact, context } = options;
-    return this.#transport.send({
+    const reply = await this.#transport.send({
       method: "GET", path: formatPath("kv", this.name, key), options, allowMissing: true,
       query: { sloppy, monotonic, exact }, headers: { [CONTEXT]: context || undefined, "if-none-match": ifNoneMatch },
     });
+    const isFromNode = reply.status === 404 || reply.headers.has(CONTEXT) || reply.headers.has("x-starling-checksum");
+    if (!isFromNode) throw reply.reject("lacks Starling's headers");
+    return reply;
   }
 
   async #readBeforeWrite(key: string, { n, r, w, sloppy, timeout, signal }: UpdateOptions, ifNoneMatch?: "*"): Promise<Reply> {
@@ -172,8 +206,13 @@ export class Bucket {
     return fetchPages(this.#transport, { path: formatPath("kv", this.name), options, query });
   }
 
+  /** A change of properties is idempotent, so it needs no write ID. */
+  #requestProperties(request: Omit<Request, "path">): Promise<Reply> {
+    return this.#transport.send({ ...request, path: formatPath("buckets", this.name) });
+  }
+
   async #requestExpiry(key: string, request: Omit<Request, "path">): Promise<Date | undefined> {
     const reply = await this.#transport.send({ ...request, path: formatPath("expire", this.name, key) });
-    return parseTime(reply.json<{ expires: string | null }>().expires);
+    return parseTime(reply.json<{ expires: string | null }>("expires").expires);
   }
 }

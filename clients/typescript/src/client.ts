@@ -2,6 +2,7 @@ import { type AtomicRequest, type BatchOptions, type BatchRequest, type BatchRes
 import { Bucket } from "./bucket.js";
 import { encodeText, formatDuration } from "./encoding.js";
 import type { ClientOptions, WriteOptions } from "./options.js";
+import { type BucketInfo, type BucketJSON, parseBucket } from "./properties.js";
 import { HttpTransport, type Transport } from "./transport.js";
 import type { Entry } from "./values.js";
 
@@ -62,7 +63,7 @@ export class Session extends Store {
 
 /** A client for one cluster. It does no work in the background, so it does not have to be closed. */
 export class Client extends Store {
-  /** Each endpoint is the address of a node or a proxy, as host:port or as a URL. */
+  /** Each endpoint is the address of a node or a proxy, as host:port or as a URL. In a browser, a path such as "/db" works too. */
   constructor(endpoints: string | readonly string[], options: ClientOptions = {}) {
     super(new HttpTransport([endpoints].flat(), options));
   }
@@ -72,13 +73,19 @@ export class Client extends Store {
     return new Session(this.transport, token || "new");
   }
 
+  /** Lists the buckets that have properties, by name. */
+  async buckets({ signal }: { signal?: AbortSignal } = {}): Promise<BucketInfo[]> {
+    const reply = await this.transport.send({ method: "GET", path: "/buckets", options: { signal } });
+    return reply.json<{ buckets: BucketJSON[] }>("buckets").buckets.map(parseBucket);
+  }
+
   /** Derives a short-lived token for an end user from this client's token. */
   async deriveToken(scope: TokenScope, { signal }: { signal?: AbortSignal } = {}): Promise<{ token: string; expires: Date }> {
     const { maxValue, byteRate, noOverrides, ...rest } = scope;
     const limits = { max_value: maxValue, byte_rate: byteRate, no_overrides: noOverrides || undefined };
     const json = { ...limits, ...rest, prefix: encodeText(scope.prefix), ttl: formatDuration(scope.ttl) };
     const reply = await this.transport.send({ method: "POST", path: "/tokens/derive", json, options: { signal } });
-    const { token, until } = reply.json<{ token: string; until: string }>();
+    const { token, until } = reply.json<{ token: string; until: string }>("token");
     return { token, expires: new Date(until) };
   }
 

@@ -33,15 +33,15 @@ class DataType {
   /** Deletes the counter or the whole collection, and returns the number of items that it had. */
   async delete(options: WriteOptions = {}): Promise<number> {
     options = { ...options, timeout: options.timeout ?? LONG_TIMEOUT };
-    return (await this.transport.send({ method: "DELETE", path: this.path, write: "header", options })).json<Changed>().removed;
+    return (await this.transport.send({ method: "DELETE", path: this.path, write: "header", options })).json<Changed>("removed").removed;
   }
 
   protected async read<T>(query: Query, options: RequestOptions = {}): Promise<T> {
-    return (await this.transport.send({ method: "GET", path: this.path, query, options })).json();
+    return (await this.transport.send({ method: "GET", path: this.path, query, options })).json("value", "count", "items");
   }
 
   protected async write<T>(json: object, options: WriteOptions = {}): Promise<T> {
-    return (await this.transport.send({ method: "POST", path: this.path, write: "header", json, options })).json();
+    return (await this.transport.send({ method: "POST", path: this.path, write: "header", json, options })).json("value", "added");
   }
 }
 

@@ -75,6 +75,8 @@ export function formatPath(route: string, ...names: string[]): string {
     // fetch removes these segments even if they are percent-encoded, so the request would reach another route.
     if (name === "." || name === "..") throw badRequest(`the name "${name}" cannot be part of a URL: use it in a batch`);
   }
+  // A proxy may decode the slash, and the rest of the name would become part of the key.
+  if (names[0].includes("/")) throw badRequest(`the bucket name "${names[0]}" has a slash: move that part into the key`);
   return `/${route}/${names.map(escapeName).join("/")}`;
 }
 
@@ -87,6 +89,13 @@ export function formatQuery(query: Query = {}): string {
 
 export function formatDuration(milliseconds?: number): string | undefined {
   return milliseconds === undefined ? undefined : `${Math.ceil(milliseconds)}ms`;
+}
+
+const UNITS: Record<string, number> = { h: 3_600_000, m: 60_000, s: 1000, ms: 1 };
+
+/** Converts a duration such as "1h30m0s" to milliseconds. */
+export function parseDuration(text: string): number {
+  return Math.round([...text.matchAll(/([\d.]+)(ms|[hms])/g)].reduce((sum, [, count, unit]) => sum + Number(count) * UNITS[unit], 0));
 }
 
 export function parseTime(text?: string | null): Date | undefined {

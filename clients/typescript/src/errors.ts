@@ -4,7 +4,7 @@ export type Outcome = "not_applied" | "unknown";
 /** A request that has failed after all its attempts. */
 export class StarlingError extends Error {
   override name = "StarlingError";
-  /** The server's error code, or one of "unreachable", "aborted", "token_unavailable", "bad_response" and "bad_request". */
+  /** The server's error code, or one of "unreachable", "aborted", "token_unavailable", "bad_response", "bad_request" and "siblings". */
   readonly code: string;
   /** The HTTP status of the last attempt, if it got a response. */
   status?: number;
@@ -56,6 +56,10 @@ export function readErrorBody(status: number, text: string): ErrorJSON {
 /** Converts a failure of fetch. Only Node reveals that no connection was made, and hence that nothing was sent. */
 export function convertNetworkError(url: string, error: unknown): StarlingError {
   const cause = (error as { cause?: { code?: string; syscall?: string; message?: string } } | undefined)?.cause;
+  if (/^(Z_|ERR__ERROR_|ZSTD_)/.test(cause?.code ?? "")) {
+    const message = `${url}: the data does not match its Content-Encoding: read the key in a batch`;
+    return new StarlingError("bad_response", message, { outcome: "unknown", cause: error });
+  }
   const unsent = ["connect", "getaddrinfo"].includes(cause?.syscall ?? "") ||
     ["ECONNREFUSED", "UND_ERR_CONNECT_TIMEOUT"].includes(cause?.code ?? "");
   return new StarlingError("unreachable", `${url}: ${cause?.message || cause?.code || error}`, {

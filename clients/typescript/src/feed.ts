@@ -1,6 +1,8 @@
+import { runBatch } from "./batch.js";
 import type { Bucket } from "./bucket.js";
 import { decodeName, formatPath, type Text } from "./encoding.js";
 import { convertNetworkError, StarlingError } from "./errors.js";
+import type { GetOptions } from "./options.js";
 import { backoffDelay, sleep } from "./time.js";
 import type { Reply, Transport } from "./transport.js";
 import { type Entry, parseAttributes, parseSibling, type Sibling, type ValueJSON } from "./values.js";
@@ -21,7 +23,7 @@ export interface WatchOptions {
 }
 
 /** Describes a value that is too large for an event. */
-export type Omitted = Pick<Sibling, "contentType" | "meta" | "expires"> & { length: number };
+export type Omitted = Pick<Sibling, "contentType" | "contentEncoding" | "meta" | "expires"> & { length: number };
 
 /** The current state of a key. */
 export interface ChangeEvent extends Entry {
@@ -161,11 +163,24 @@ async function readEventKey(transport: Transport, bucket: Bucket, { key, context
   let monotonic = true;
   for (let failures = 1; !signal?.aborted; failures++) {
     try {
-      return await bucket.get(key, { context, signal, ...(monotonic && { r: "quorum", monotonic }) });
+      return await readAnyKey(transport, bucket, key, { context, signal, ...(monotonic && { r: "quorum", monotonic }) });
     } catch (error) {
       // The key may have been written with too few replicas for a monotonic read.
       if (monotonic && error instanceof StarlingError && error.code === "stale") monotonic = false;
       else await awaitRetry(transport, error, failures, options);
     }
   }
+}
+
+/** Reads a key, in a batch if its name does not survive in a URL, or its attributes make the response unreadable. */
+async function readAnyKey(transport: Transport, bucket: Bucket, key: string, options: GetOptions): Promise<Entry> {
+  try {
+    return await bucket.get(key, options);
+  } catch (error) {
+    if (!(error instanceof StarlingError) || !["bad_request", "bad_response", "unreachable"].includes(error.code)) throw error;
+  }
+  const request = { op: "get" as const, bucket: bucket.name, key, context: options.context };
+  const [{ siblings, context, etag, error }] = await runBatch(transport, [request], options);
+  if (error) throw error;
+  return { key, siblings, context, etag };
 }

@@ -7,4 +7,5 @@ export type { ChangeEvent, FeedEvent, FeedPage, Omitted, WatchEvent, WatchOption
 export type {
   ClientOptions, DeleteOptions, GetOptions, ListOptions, PutOptions, Quorum, RequestOptions, UpdateOptions, WriteOptions,
 } from "./options.js";
+export type { BucketInfo, Properties } from "./properties.js";
 export { type Entry, json, Sibling, type Value, type Written } from "./values.js";

@@ -58,8 +58,13 @@ export interface Conditions {
   ifNoneMatch?: string;
 }
 
-/** Rejects the ETag of a missing key or a lost lock, which is undefined. */
+/** Rejects conditions that would be ignored: a misspelled one, and the ETag of a missing key or a lost lock, which is undefined. */
 export function checkConditions(conditions: Conditions): void {
+  for (const name of Object.keys(conditions)) {
+    if (/^(if|exclusiv|write.?id)/i.test(name) && !["ifMatch", "ifNoneMatch", "exclusive", "writeId"].includes(name)) {
+      throw badRequest(`unknown option "${name}": use ifMatch, ifNoneMatch, exclusive or writeId`);
+    }
+  }
   if ("ifMatch" in conditions && !conditions.ifMatch) {
     throw badRequest('ifMatch has no ETag, so the write would be unconditional: use ifNoneMatch: "*" for a missing key');
   }

@@ -6,7 +6,7 @@ export async function* fetchPages<Page>(transport: Transport, request: Omit<Requ
   let after = request.query?.after;
   for (;;) {
     const reply = await transport.send({ ...request, method: "GET", query: { ...request.query, after } });
-    const page = reply.json<Page & { next?: Text }>();
+    const page = reply.json<Page & { next?: Text }>("keys", "items");
     const next = decodeName(page.next ?? "");
     if (next && next === after) throw reply.reject("repeats the previous page");
     yield page as Page;

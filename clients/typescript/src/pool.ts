@@ -13,6 +13,8 @@ export class Endpoint {
   /** The node has asked, with Retry-After, for no requests until this time. */
   busyUntil = 0;
   lastResponse = -Infinity;
+  /** Until this time, paths are trusted to reach the node unchanged. */
+  keepsPathsUntil = 0;
   /** Over plain HTTP to another machine, the token is withheld until the endpoint asks for it. */
   getsToken: boolean;
 
@@ -114,6 +116,7 @@ export class Pool {
 }
 
 function parseEndpoint(address: string): string {
+  if (address.startsWith("/") && URL.canParse(address, globalThis.location?.href)) address = new URL(address, location.href).href;
   const text = /^[^/]+:\d+$/.test(address) ? `http://${address}` : address;
   if (!/^https?:\/\/[^?#@]+$/.test(text) || !URL.canParse(text)) {
     throw badRequest(`endpoint "${address}": write it as host:port, or as an HTTP or HTTPS URL without a query or user name`);

@@ -32,6 +32,10 @@ export class Deadline {
     this.#timer = setTimeout(() => this.#controller.abort(new Error(`no response within ${milliseconds} ms`)), milliseconds);
   }
 
+  abort(reason: unknown): void {
+    this.#controller.abort(reason);
+  }
+
   pause(): void {
     clearTimeout(this.#timer);
   }
@@ -77,8 +81,8 @@ export class Clock {
     const lowest = remote - time;
     const highest = remote + DATE_RESOLUTION - sent;
     let offset = this.#samples.get(url)?.offset ?? 0;
-    if (lowest < TOLERATED_SKEW && highest > -TOLERATED_SKEW) offset = 0;
-    else if (offset < lowest || offset > highest) offset = highest;
+    // A slow request agrees with almost any clock, so only a contradiction changes the estimate.
+    if (offset < lowest || offset > highest) offset = lowest < TOLERATED_SKEW && highest > -TOLERATED_SKEW ? 0 : highest;
     this.#samples.set(url, { offset, time, uptime: performance.now() });
   }
 

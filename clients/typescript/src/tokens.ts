@@ -27,6 +27,7 @@ export class Tokens {
     try {
       this.#pending ??= Promise.resolve(source());
       const token = await Promise.race([this.#pending, deadline.ended.then(() => Promise.reject(deadline.signal.reason))]);
+      if (/[^!-~]/.test(token.trim())) throw new Error("its result is not a token, but perhaps an error page");
       return (this.#current = token.trim());
     } catch (cause) {
       throw new StarlingError("token_unavailable", `the token function failed: ${cause}`, { retryable: true, cause });

@@ -1,7 +1,8 @@
 import { formatDuration, formatQuery, type Query, toBytes } from "./encoding.js";
 import { badRequest, convertNetworkError, parseError, readErrorBody, StarlingError } from "./errors.js";
-import type { ClientOptions, WriteOptions } from "./options.js";
+import { checkConditions, type ClientOptions, type Conditions, type WriteOptions } from "./options.js";
 import { type Endpoint, Pool, type Roster } from "./pool.js";
+import { detectSizeLimit, isFragilePath, PATH_PROBES } from "./proxies.js";
 import { backoffDelay, Clock, Deadline, sleep } from "./time.js";
 import { isDerived, Tokens } from "./tokens.js";
 import { CONTEXT } from "./values.js";
@@ -13,6 +14,11 @@ const GRACE = 5000;
 export const LONG_TIMEOUT = 60_000;
 const PROBE_TIMEOUT = 3000;
 const MAX_RETRY_AFTER = 30_000;
+const PATH_CHECK_INTERVAL = 60_000;
+/** A body above this size gets extra time: as much as it needs at the nodes' minimum rate, but at most the lifetime of a write ID. */
+const LARGE_BODY = 32 * 1024;
+const MIN_BYTES_PER_MILLISECOND = 8;
+const MAX_UPLOAD_TIME = 120_000;
 const SESSION = "x-starling-session";
 
 // A browser silently resends a request if a reused connection breaks. The client then cannot promise that an attempt is the
@@ -23,7 +29,7 @@ const inBrowser = "document" in globalThis || "importScripts" in globalThis;
 export interface Request {
   method: "GET" | "PUT" | "POST" | "DELETE";
   path: string;
-  options: WriteOptions;
+  options: WriteOptions & Conditions;
   query?: Query;
   headers?: Record<string, string | undefined>;
   body?: Uint8Array;
@@ -36,8 +42,10 @@ export interface Request {
   allowMissing?: boolean;
   /** Leaves the body of a successful response unread, in `Reply.stream`. */
   stream?: boolean;
-  /** Every attempt sends the session's current token, and every response can advance it. */
+  /** Every response can advance the session's token. */
   session?: { token: string };
+  /** The session token of an earlier request with the same write IDs. */
+  sessionToken?: string;
 }
 
 /** Sends the requests of a client or of a session. */
@@ -45,6 +53,8 @@ export interface Transport {
   readonly clock: Clock;
   readonly attempts: number;
   readonly onRetry: (error: StarlingError) => void;
+  /** Makes the next request call the token function, if this token is still the current one. */
+  readonly discardToken: (token: string) => void;
   send(request: Request): Promise<Reply>;
 }
 
@@ -56,12 +66,16 @@ export class Reply {
 
   constructor(readonly status: number, readonly headers: Headers, readonly endpoint: Endpoint, readonly call: Call) {}
 
-  json<T>(): T {
+  /** Parses the body. If fields are given, it must have one of them, which a proxy's own JSON would lack. */
+  json<T>(...fields: string[]): T {
+    let parsed: T;
     try {
-      return JSON.parse(new TextDecoder().decode(this.body));
+      parsed = JSON.parse(new TextDecoder().decode(this.body));
     } catch {
       throw this.reject("is not JSON");
     }
+    if (fields.length > 0 && !fields.some((name) => name in Object(parsed))) throw this.reject("lacks the expected fields");
+    return parsed;
   }
 
   /** Returns the error for a response that reports success, but cannot have come from a node. */
@@ -81,9 +95,23 @@ class Call {
   inDoubt = false;
   hasRenewedToken = false;
   writeId?: string;
+  /** The access token of the latest attempt. */
+  token = "";
+  /** All attempts of a write send this token. A newer one may cover data that is newer than the write ID, and fail the retry. */
+  readonly sessionToken?: string;
 
   constructor(readonly request: Request) {
     this.writeId = request.write ? request.options.writeId : undefined;
+    this.sessionToken = request.write && (request.sessionToken ?? request.session?.token);
+  }
+
+  /** Drops a generated write ID that the cluster has refused, if it is certain that no attempt was applied. */
+  dropRefusedId({ code }: StarlingError): boolean {
+    const { write, options } = this.request;
+    if (code !== "write_id_expired" || this.inDoubt || inBrowser || write !== "header" || options.writeId) return false;
+    this.writeId = undefined;
+    this.sent = 0;
+    return true;
   }
 
   /** Records the error of one attempt, and makes it describe the whole request. */
@@ -100,6 +128,7 @@ export class HttpTransport implements Transport {
   readonly clock: Clock;
   readonly attempts: number;
   readonly onRetry: (error: StarlingError) => void;
+  readonly discardToken = (token: string): void => void this.#tokens.discard(token);
   readonly #fetch: NonNullable<ClientOptions["fetch"]>;
   readonly #pool: Pool;
   readonly #tokens: Tokens;
@@ -119,6 +148,7 @@ export class HttpTransport implements Transport {
 
   /** Sends a request until it succeeds, fails permanently, has no attempts left, or is aborted. */
   async send(request: Request): Promise<Reply> {
+    if (request.write) checkWriteOptions(request);
     const call = new Call(request);
     const { signal } = request.options;
     while (!signal?.aborted) {
@@ -129,7 +159,7 @@ export class HttpTransport implements Transport {
         if (!(error instanceof StarlingError)) throw error;
         call.recordFailure(error);
         if (signal?.aborted) break;
-        if (!error.retryable || call.attempts >= this.attempts) throw error;
+        if (!(error.retryable || call.dropRefusedId(error)) || call.attempts >= this.attempts) throw error;
         this.onRetry(error);
         await sleep(backoffDelay(call.attempts), signal);
       }
@@ -142,9 +172,11 @@ export class HttpTransport implements Transport {
     let token = await this.#tokens.get(options.signal);
     const endpoint = await this.#chooseEndpoint(call, token);
     await sleep(endpoint.busyUntil - performance.now(), options.signal);
-    if (write && !this.clock.isCalibrated()) await this.#calibrateClock(endpoint, options.signal);
+    if (write && !this.clock.isCalibrated()) await this.#sendPublic(endpoint, "/livez", options.signal);
+    if (isFragilePath(call.request.path)) await this.#checkPaths(endpoint, options.signal);
     if (write === "header") call.writeId ??= this.clock.createWriteId();
     for (;;) {
+      call.token = token;
       const sentToken = endpoint.getsToken;
       const reply = await this.#exchange(endpoint, call, token, (options.timeout ?? DEFAULT_TIMEOUT) + GRACE);
       const error = findError(reply);
@@ -160,20 +192,35 @@ export class HttpTransport implements Transport {
         call.hasRenewedToken = true;
         token = await this.#tokens.get(options.signal);
       } else {
+        // The token may be another user's, or text that a proxy refuses in a header.
+        if ([401, 403, 431].includes(reply.status) || (reply.status === 400 && error.code === "bad_response")) this.#tokens.discard(token);
         throw error;
       }
       call.sent--;
     }
   }
 
-  /** Learns the cluster's time from a request that needs no token. Any response will do. */
-  async #calibrateClock(endpoint: Endpoint, signal?: AbortSignal): Promise<void> {
+  /** Sends an auxiliary request that needs no token. Like any response, its response calibrates the clock. */
+  async #sendPublic(endpoint: Endpoint, path: string, signal?: AbortSignal): Promise<Reply> {
     try {
-      await this.#exchange(endpoint, new Call({ method: "GET", path: "/livez", options: { signal } }), "", DEFAULT_TIMEOUT + GRACE);
+      return await this.#exchange(endpoint, new Call({ method: "GET", path, options: { signal } }), "", DEFAULT_TIMEOUT + GRACE);
     } catch (error) {
       if (error instanceof StarlingError) error.outcome = "not_applied";
       throw error;
     }
+  }
+
+  /** Throws unless paths reach the node unchanged. */
+  async #checkPaths(endpoint: Endpoint, signal?: AbortSignal): Promise<void> {
+    if (performance.now() < endpoint.keepsPathsUntil) return;
+    for (const path of PATH_PROBES) {
+      const error = findError(await this.#sendPublic(endpoint, path, signal));
+      if (error?.retryable) throw error;
+      if (error?.code !== "no_route") {
+        throw badRequest(`a proxy at ${endpoint.url} may change this key's name: make it forward paths unchanged, or use a batch`);
+      }
+    }
+    endpoint.keepsPathsUntil = performance.now() + PATH_CHECK_INTERVAL;
   }
 
   async #chooseEndpoint(call: Call, token: string): Promise<Endpoint> {
@@ -213,35 +260,97 @@ export class HttpTransport implements Transport {
     return new StarlingError("unreachable", `${endpoint.url} does not lead to node ${endpoint.node}`);
   }
 
-  /** Sends one HTTP request, and reads its response within the time limit. */
+  /** Sends one HTTP request, and reads its response. The time limit starts again whenever a part of the response arrives. */
   async #exchange(endpoint: Endpoint, call: Call, token: string, limit: number): Promise<Reply> {
     const { method, path, query, json, stream, write, session, options: { n, r, w, sync, timeout, signal } } = call.request;
     if (signal?.aborted) throw new StarlingError("aborted", "the request was aborted");
     const url = `${endpoint.url}/v1${path}${formatQuery({ n, r, ...(write && { w, sync }), timeout: formatDuration(timeout), ...query })}`;
     const headers = buildHeaders(call, endpoint.getsToken ? token : "");
-    const body = (json === undefined ? call.request.body : toBytes(JSON.stringify(json))) as BodyInit | undefined;
+    const body = (json === undefined ? call.request.body : toBytes(JSON.stringify(json))) as Uint8Array<ArrayBuffer> | undefined;
     const deadline = new Deadline(limit, signal);
     const began = this.clock.local();
     let reply: Reply | undefined;
     try {
       call.sent++;
-      const response = await this.#fetch(url, { method, headers, body, signal: deadline.signal, redirect: "manual", cache: "no-store" });
+      const pending = this.#fetch(url, { method, headers, body, signal: deadline.signal, redirect: "manual", cache: "no-store" });
+      const size = body?.length ?? 0;
+      const response = await (size > LARGE_BODY ? this.#awaitUpload(pending, { endpoint, call, size, deadline, limit }) : pending);
       this.clock.observe(endpoint.url, response.headers.get("date"), began);
       // Concurrent requests may finish in any order, so the largest token counts.
       const received = response.headers.get(SESSION) ?? "";
       if (session && received > session.token) session.token = received;
       reply = new Reply(response.status, response.headers, endpoint, call);
       if (stream && response.ok && response.body) reply.stream = { reader: response.body.getReader(), deadline };
-      else reply.body = new Uint8Array(await response.arrayBuffer());
+      else reply.body = await readBody(response, () => deadline.restart(limit));
       return reply;
     } catch (cause) {
-      if (!signal?.aborted) endpoint.markFailed();
-      const error = convertNetworkError(endpoint.url, cause);
+      const error = cause instanceof StarlingError && cause.status === 413 ? cause : convertNetworkError(endpoint.url, cause);
+      if (!signal?.aborted && error.code === "unreachable") endpoint.markFailed();
       if (error.outcome === "not_applied") call.sent--;
       throw error;
     } finally {
       if (!reply?.stream) deadline.close();
     }
+  }
+
+  /**
+   * Waits for the response to a large request. fetch does not report the progress of an upload, so the first attempt continues
+   * while the endpoint responds to other requests. Retries skip that test, because the upload itself may hold those requests up.
+   */
+  async #awaitUpload(pending: Promise<Response>, { endpoint, call, size, deadline, limit }: Upload): Promise<Response> {
+    const { signal } = deadline;
+    const finished = new AbortController();
+    const checkEndpoint = () => this.#sendPublic(endpoint, "/livez", finished.signal).catch((error) => {
+      if (!finished.signal.aborted) deadline.abort(error);
+    });
+    const timer = call.attempts === 1 ? setInterval(checkEndpoint, limit / 2) : undefined;
+    deadline.restart(limit + Math.min(MAX_UPLOAD_TIME, Math.ceil(size / MIN_BYTES_PER_MILLISECOND)));
+    try {
+      return await pending;
+    } catch (cause) {
+      const send = (init: RequestInit) => this.#fetch(`${endpoint.url}/v1/livez`, { ...init, signal });
+      if (!inBrowser || call.attempts < this.attempts || !(await detectSizeLimit(send, size))) throw cause;
+      const message = `a proxy at ${endpoint.url} refuses a body of ${size} bytes: raise its limit, such as client_max_body_size`;
+      throw new StarlingError("too_large", message, { status: 413, outcome: "unknown", cause });
+    } finally {
+      clearInterval(timer);
+      finished.abort();
+    }
+  }
+}
+
+/** An attempt with a large body. `limit` is the time that it would get with a small one. */
+interface Upload {
+  endpoint: Endpoint;
+  call: Call;
+  size: number;
+  deadline: Deadline;
+  limit: number;
+}
+
+async function readBody(response: Response, onProgress: () => void): Promise<Uint8Array<ArrayBuffer>> {
+  onProgress();
+  // Some replacements for fetch have no web streams.
+  const reader = response.body?.getReader?.();
+  if (!reader) return new Uint8Array(await response.arrayBuffer());
+  const chunks: Uint8Array[] = [];
+  for (let part = await reader.read(); !part.done; part = await reader.read()) {
+    chunks.push(part.value);
+    onProgress();
+  }
+  const body = new Uint8Array(chunks.reduce((size, chunk) => size + chunk.length, 0));
+  let offset = 0;
+  for (const chunk of chunks) {
+    body.set(chunk, offset);
+    offset += chunk.length;
+  }
+  return body;
+}
+
+function checkWriteOptions({ options, headers }: Request): void {
+  checkConditions(options);
+  if (options.ifMatch !== headers?.["if-match"] || options.ifNoneMatch !== headers?.["if-none-match"]) {
+    throw badRequest("this operation takes no condition: give it to a put, a delete or a request in a batch");
   }
 }
 
@@ -250,7 +359,7 @@ function findError({ status, body, call }: Reply): StarlingError | undefined {
   return parseError(status, readErrorBody(status, new TextDecoder().decode(body)), call.request.write !== undefined);
 }
 
-function buildHeaders({ request, writeId, sent }: Call, token: string): Headers {
+function buildHeaders({ request, writeId, sent, sessionToken }: Call, token: string): Headers {
   // The caller's own ID may have been sent before, so its attempts cannot be numbered.
   const isNumbered = (writeId ? !request.options.writeId : request.write && request.hasNewIds) && !inBrowser;
   const headers = new Headers();
@@ -260,7 +369,7 @@ function buildHeaders({ request, writeId, sent }: Call, token: string): Headers 
     "content-type": request.json === undefined ? undefined : "application/json",
     "x-starling-write-id": writeId,
     "x-starling-attempt": isNumbered ? String(sent + 1) : undefined,
-    [SESSION]: request.session?.token,
+    [SESSION]: sessionToken ?? request.session?.token,
     ...request.headers,
   })) {
     if (value === undefined) continue;

@@ -85,8 +85,10 @@ export function formatValueHeaders(value: FullValue): Record<string, string | un
 }
 
 export function parseAttributes(value: ValueJSON) {
+  // Events from release 0.5 have the encoding among the metadata.
+  const { "Content-Encoding": encoding, ...meta } = value.meta ?? {};
   return {
-    contentType: value.content_type, contentEncoding: value.content_encoding, meta: value.meta ?? {},
+    contentType: value.content_type, contentEncoding: value.content_encoding ?? (encoding as string | undefined), meta,
     modified: parseTime(value.modified), expires: parseTime(value.expires),
   };
 }
@@ -98,7 +100,7 @@ export function parseSibling(value: ValueJSON): Sibling {
 /** Returns the values in the response to a read of one key. */
 export function parseSiblings(reply: Reply): Sibling[] {
   if (reply.status === 300) {
-    const { siblings } = reply.json<{ siblings: (ValueJSON & { value?: string })[] }>();
+    const { siblings } = reply.json<{ siblings: (ValueJSON & { value?: string })[] }>("siblings");
     return siblings.map((s) => parseSibling({ ...s, data: { base64: s.value ?? "" } }));
   }
   if (reply.status !== 200) return [];
@@ -112,5 +114,6 @@ export function parseSiblings(reply: Reply): Sibling[] {
 }
 
 export function parseVersion({ headers }: Reply): Pick<Entry, "context" | "etag"> {
-  return { context: headers.get(CONTEXT) ?? undefined, etag: headers.get("etag") ?? undefined };
+  // A proxy that compresses a response marks its ETag as weak, and a weak ETag never satisfies If-Match.
+  return { context: headers.get(CONTEXT) ?? undefined, etag: headers.get("etag")?.replace(/^W\//, "") };
 }

@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Client, type ClientOptions, type StarlingError } from "../src/index.js";
+import { detectSizeLimit } from "../src/proxies.js";
 
 type Sent = { url: URL; headers: Headers; body: string; signal: AbortSignal };
 
@@ -17,6 +18,7 @@ function connect(respond: (request: Sent) => Response | Promise<Response>, optio
 }
 
 const failure = (status: number, code: string, headers = {}) => Response.json({ code, message: code }, { status, headers });
+const found = (body: BodyInit = "v") => new Response(body, { headers: { "x-starling-context": "c" } });
 const written = () => new Response(null, { status: 204 });
 const hang = ({ signal }: Sent) => new Promise<Response>((_, reject) => signal.addEventListener("abort", () => reject(signal.reason)));
 const message = (id: string, event: object) => `id: ${id}\ndata: ${JSON.stringify(event)}\n\n`;
@@ -45,7 +47,7 @@ test("only the attempts with a generated ID are numbered", async () => {
 test("concurrent requests share one new token, and a second rejection is final", async () => {
   let calls = 0;
   let valid = "Bearer t2";
-  const respond = ({ headers }: Sent) => (headers.get("authorization") === valid ? new Response("v") : failure(401, "no_access"));
+  const respond = ({ headers }: Sent) => (headers.get("authorization") === valid ? found() : failure(401, "no_access"));
   const { bucket } = connect(respond, { token: async () => `t${++calls}`, attempts: 1 });
   await Promise.all([bucket.get("a"), bucket.get("b"), bucket.get("c")]);
   assert.equal(calls, 2);
@@ -60,7 +62,7 @@ test("a failing token function sends nothing", async () => {
 });
 
 test("plain HTTP to another machine carries the token only on demand", async () => {
-  const replies = [new Response("v"), failure(401, "no_access"), new Response("v")];
+  const replies = [found(), failure(401, "no_access"), found()];
   const { bucket, sent } = connect(() => replies.shift()!, { token: "t" }, "http://db.invalid/proxy/");
   await bucket.get("k");
   await bucket.get("k");
@@ -72,7 +74,7 @@ test("a discovered address is used only if it leads to the expected node", async
   for (const [cluster, node, isUsed] of [["c", "n2", true], ["other", "n2", false], ["c", "n9", false]] as const) {
     const nodes = [{ name: "n2", client_addr: "localhost:2", member: true }];
     const { bucket, sent } = connect(({ url }) => {
-      if (url.pathname !== "/v1/cluster") return url.port === "1" ? failure(503, "not_ready") : new Response("v");
+      if (url.pathname !== "/v1/cluster") return url.port === "1" ? failure(503, "not_ready") : found();
       return Response.json(url.port === "1" ? { cluster_id: "c", node: "n1", nodes } : { cluster_id: cluster, node, nodes });
     }, { discovery: true, attempts: 2 });
     await (isUsed ? bucket.get("k") : assert.rejects(bucket.get("k"), { code: "not_ready" }));
@@ -81,7 +83,7 @@ test("a discovered address is used only if it leads to the expected node", async
 });
 
 test("a derived token turns discovery off", async () => {
-  const { bucket, sent } = connect(() => new Response("v"), { discovery: true, token: () => "sd_x" });
+  const { bucket, sent } = connect(() => found(), { discovery: true, token: () => "sd_x" });
   await bucket.get("k");
   assert.deepEqual(sent.map((r) => r.url.pathname), ["/v1/kv/b/k"]);
 });
@@ -123,6 +125,9 @@ test("invalid input is rejected before anything is sent", async () => {
     () => bucket.put("k", "v", { ifMatch: undefined }),
     () => client.batch([{ op: "put", bucket: "b", key: "k", value: "v", ifMatch: undefined }]),
     () => bucket.counter("k").add(NaN),
+    () => bucket.put("k", "v", { if_match: "e" } as never),
+    () => bucket.counter("k").add(1, { ifMatch: "e" } as never),
+    () => client.bucket("a/b").get("k"),
   ]) await assert.rejects(request, { code: "bad_request" });
   assert.deepEqual(sent, []);
   for (const endpoint of ["", "db", "db:port", "a:1,b:2", "redis://db:1"]) assert.throws(() => new Client(endpoint), /host:port/);
@@ -183,11 +188,82 @@ test("a watch does not go back in time after it has read a large value", async (
 
 test("a session keeps the largest token of all responses, and only its own requests carry it", async () => {
   const token = (text: string) => ({ "x-starling-session": text });
-  const replies = [failure(504, "timeout", token("s2")), failure(404, "not_found", token("s1")), new Response("v")];
+  const replies = [failure(504, "timeout", token("s2")), failure(404, "not_found", token("s1")), found()];
   const { client, bucket, sent } = connect(() => replies.shift()!);
   const session = client.session();
   await session.bucket("b").get("k");
   await bucket.get("k");
   assert.deepEqual(sent.map((r) => r.headers.get("x-starling-session")), ["new", "s2", null]);
   assert.equal(session.token, "s2");
+});
+
+test("all attempts of a write send the same session token", async () => {
+  const headers = { "x-starling-session": "s3" };
+  const replies = [
+    failure(504, "timeout", { "x-starling-session": "s2" }),
+    Response.json({ answers: [{ status: 503, error: { code: "overloaded", message: "" } }] }, { headers }),
+    Response.json({ answers: [{ status: 204 }] }),
+  ];
+  const { client, sent } = connect(() => replies.shift()!);
+  const session = client.session("s1");
+  await session.batch([{ op: "put", bucket: "b", key: "k", value: "v" }]);
+  assert.deepEqual([...sent.map((r) => r.headers.get("x-starling-session")), session.token], ["s1", "s1", "s1", "s3"]);
+});
+
+test("neither an error page nor a token without access is kept", async () => {
+  const tokens = ["<html>\n</html>", "bob", "cid", "ann"];
+  const replies = [failure(403, "lacks_role"), Response.json({ answers: [{ status: 403, error: { code: "lacks_role" } }] }), found()];
+  const { client, bucket, sent } = connect(() => replies.shift()!, { token: () => tokens.shift()! });
+  await assert.rejects(bucket.get("k"), { code: "lacks_role" });
+  await client.session().batch([{ op: "get", bucket: "b", key: "k" }]);
+  await bucket.get("k");
+  assert.deepEqual(sent.map((r) => r.headers.get("authorization")), ["Bearer bob", "Bearer cid", "Bearer ann"]);
+});
+
+test("a refused write ID is replaced only if no attempt may have been applied", async () => {
+  const replies = [failure(409, "write_id_expired"), failure(504, "timeout"), failure(409, "write_id_expired")];
+  const { bucket, sent } = connect(() => replies.shift()!);
+  await assert.rejects(bucket.counter("k").add(1), { code: "write_id_expired", outcome: "unknown" });
+  const ids = sent.map((r) => r.headers.get("x-starling-write-id"));
+  assert.deepEqual(ids.map((id) => ids.indexOf(id)), [0, 1, 1]);
+});
+
+test("slow transfers outlast the time limit, but a stalled download does not", async (t) => {
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  const pass = (milliseconds: number, signal: AbortSignal) => (t.mock.timers.tick(milliseconds), signal.throwIfAborted());
+  const download = (pauses: number[]) => connect(({ signal }) => found(new ReadableStream({
+    pull(stream) {
+      pass(pauses.shift()!, signal);
+      stream.enqueue(Uint8Array.of(120));
+      if (pauses.length === 0) stream.close();
+    },
+  }, { highWaterMark: 0 })), { attempts: 1 }).bucket.getOne("k");
+  assert.equal((await download([9000, 9000, 9000])).text(), "xxx");
+  await assert.rejects(download([9000, 11_000]), { code: "unreachable" });
+  const { bucket } = connect(({ signal }) => Promise.resolve().then(() => pass(40_000, signal)).then(written), { attempts: 1 });
+  await bucket.put("k", new Uint8Array(1_500_000), { blind: true });
+});
+
+test("a watch reads a value with a false encoding in a batch", async () => {
+  const meta = { "Content-Encoding": "gzip" };
+  const { bucket } = connect(({ url }) => {
+    if (url.pathname.includes("watch")) return new Response(message("1", { key: "k", values: [{ length: 5000, meta }] }));
+    if (url.pathname.includes("batch")) return Response.json({ answers: [{ status: 200, values: [{ data: "v", meta }] }] });
+    throw new TypeError("terminated", { cause: { code: "Z_DATA_ERROR" } });
+  });
+  const events = bucket.watch();
+  const [sibling] = (await events.next()).value.siblings;
+  await events.return(undefined);
+  assert.deepEqual([sibling.text(), sibling.contentEncoding, sibling.meta], ["v", "gzip", {}]);
+});
+
+test("a proxy's hidden limit on bodies is distinguished from an outage", async () => {
+  const detect = (responds: (isSmall: boolean, isOpaque: boolean) => boolean) => detectSizeLimit(async ({ body, mode }) => {
+    if (!responds((body as Uint8Array).length < 100, mode === "no-cors")) throw new TypeError("Failed to fetch");
+    return written();
+  }, 100);
+  assert.equal(await detect((isSmall, isOpaque) => isSmall || isOpaque), true);
+  assert.equal(await detect(() => true), false);
+  assert.equal(await detect((isSmall) => isSmall), false);
+  assert.equal(await detect((_, isOpaque) => isOpaque), false);
 });

@@ -5,11 +5,16 @@ import {
   type BatchRequest, type Bucket, Client, type Entry, type Session, type Sibling, StarlingError, type WatchEvent,
 } from "../src/index.js";
 
-type Step = Record<"op" | "bucket" | "key" | "value" | "rival" | "item" | "prefix" | "token", string> & {
+type Step = Record<"op" | "bucket" | "key" | "value" | "rival" | "item" | "prefix" | "token" | "type", string> & {
   endpoints: string[];
   items: string[];
   amount: number;
   ttl?: number;
+  max_value?: number;
+  byte_rate?: number;
+  no_overrides?: boolean;
+  home?: boolean;
+  skew?: number;
   meta?: Record<string, string>;
   fields: Record<string, string>;
   scores: Record<string, number>;
@@ -23,7 +28,7 @@ let events: AsyncGenerator<WatchEvent>;
 
 async function perform(op: string, step: Step): Promise<object> {
   if (op === "connect") {
-    client = new Client(step.endpoints, { discovery: false, ...step });
+    client = new Client(step.endpoints, { discovery: false, now: () => Date.now() + 1000 * (step.skew ?? 0), ...step });
     session = undefined;
     return {};
   }
@@ -41,7 +46,15 @@ async function perform(op: string, step: Step): Promise<object> {
       return { token, hours: countHours(expires) };
     }
     case "get": return describeEntry(await bucket.get(key, options));
-    case "put": return bucket.put(key, { data: step.value, meta: step.meta }, { ...options, ttl });
+    case "one": return describeEntry({ key, siblings: [await bucket.getOne(key)] });
+    case "bucket.set": return bucket.setProperties({ ttl, home: step.home, maxValue: step.max_value });
+    case "bucket.get": {
+      const found = (await bucket.info())?.properties;
+      return { result: found && { ttl: (found.ttl ?? 0) / 1000, home: found.home ?? false, max_value: found.maxValue ?? 0 } };
+    }
+    case "bucket.listed": return { result: (await client.buckets()).some(({ name }) => name === bucket.name) };
+    case "bucket.delete": return { result: await bucket.deleteProperties() };
+    case "put": return bucket.put(key, { data: step.value, meta: step.meta, contentType: step.type }, { ...options, ttl });
     case "delete": return bucket.delete(key, options);
     case "update":
       return bucket.update(key, async (siblings) => {
