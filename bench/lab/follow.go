@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -48,7 +49,9 @@ const followNearAge, followDistantAge, followRatio = 10.0, 15.0, 0.85
 const (
 	followValueSize = 200
 	fieldsPerWrite  = 100
-	hashShare       = 0.2
+	// followWarmUp precedes each saturated round, so that every measured pass has a whole interval of writes to store.
+	followWarmUp = 4 * time.Second
+	hashShare    = 0.2
 	// followConnections sustains the default rate at the default latency.
 	followConnections = 200
 )
@@ -202,14 +205,18 @@ func summarizeAges(points []storedPoint, end time.Time) (out PointAges) {
 	return out
 }
 
-// measureSaturation pauses the follower while the other cluster is measured, so all its work falls into its own cluster's rounds.
+// measureSaturation pauses the follower while the other cluster is measured. The pause begins right after a restore point,
+// because a pass that it interrupted would miss its deadline.
 func (t *followTrial) measureSaturation(ctx context.Context) error {
 	r, first := &t.report, len(t.follower.listPoints())
+	warmUp := func(c *bench.Config) { c.WarmUp = followWarmUp }
 	round := inSequence(
-		t.follower.signalStep(syscall.SIGSTOP),
-		func(ctx context.Context) error { return r.Without.addRound(ctx, t.control, "without a follower", nil) },
+		t.follower.awaitPoint, t.follower.signalStep(syscall.SIGSTOP),
+		func(ctx context.Context) error {
+			return r.Without.addRound(ctx, t.control, "without a follower", warmUp)
+		},
 		t.follower.signalStep(syscall.SIGCONT),
-		func(ctx context.Context) error { return r.With.addRound(ctx, t.followed, "with a follower", nil) },
+		func(ctx context.Context) error { return r.With.addRound(ctx, t.followed, "with a follower", warmUp) },
 	)
 	if err := inSequence(slices.Repeat([]step{round}, t.Rounds)...)(ctx); err != nil {
 		return err
@@ -248,12 +255,19 @@ func (t *followTrial) buildTable() (all Table) {
 	addAges("near", r.Near, r.Near.P99 < followNearAge)
 	addAges(t.Latency.String()+" apart", r.Distant, r.Distant.P99 < followDistantAge && r.Distant.HomeChanges == 0)
 	all.addLinef("changes of home between distant zones: %g", r.Distant.HomeChanges)
-	all.addLinef("saturated writes per second: %s with a follower, which stored %s records, and %s without; ratio %s, %s",
-		formatCount(r.With.Throughput), formatCount(r.Records), formatCount(r.Without.Throughput), formatFloat(r.Ratio),
-		goalStatus(r.Ratio >= followRatio))
+	for i, with := range r.With.Rounds {
+		without := r.Without.Rounds[i].Throughput
+		all.addLinef("saturated round %d: %s writes per second with a follower, and %s without; ratio %s",
+			i+1, formatCount(with.Throughput), formatCount(without), formatWriteRatio(bench.Ratio(with.Throughput, without)))
+	}
+	all.addLinef("median of the rounds' ratios: %s, goal %s; the follower stored %s records",
+		formatWriteRatio(r.Ratio), goalStatus(r.Ratio >= followRatio), formatCount(r.Records))
 	all.addLinef("follower's peak memory: %s with the first backup, and %s in a restart with a fold, which took %s s",
 		humanize.IBytes(uint64(r.Peak)), humanize.IBytes(uint64(r.FoldPeak)), formatFloat(r.Fold))
-	all.addLinef("goals: p99 under %g s, or %g s and no change of home between distant zones; a ratio of %g",
+	all.addLinef("goals: p99 under %g s, or %g s and no change of home between distant zones; a median ratio of at least %g",
 		followNearAge, followDistantAge, followRatio)
 	return all
 }
+
+// formatWriteRatio rounds down, so that a ratio that misses the goal never prints as the goal.
+func formatWriteRatio(ratio float64) string { return fmt.Sprintf("%.3f", math.Floor(ratio*1000)/1000) }
