@@ -76,8 +76,10 @@ func (i inspector) describeLayout(l *ring.Layout, nodes map[kv.NodeID]*schema.No
 		Version: l.Version(), Hash: l.Hash().String(), Partitions: make([][]string, l.Partitions()), Copies: i.countReachableReplicas(l),
 	}
 	for p := range out.Partitions {
-		for at, id := range l.Owners(ring.Partition(p)) {
-			out.Partitions[p] = append(out.Partitions[p], names[id])
+		owners := l.Owners(ring.Partition(p))
+		out.Partitions[p] = make([]string, len(owners))
+		for at, id := range owners {
+			out.Partitions[p][at] = names[id]
 			if at < i.cfg.Defaults.N {
 				nodes[id].Partitions++
 			}

@@ -71,7 +71,7 @@ func (b *Service) SnapshotOrRedirect(ctx context.Context, partitions []uint16) (
 
 func (b *Service) takeSettledSnapshots(ctx context.Context, partitions []uint16, mayRedirect bool) ([]backup.Summary, error) {
 	b.cfg.Store.KeepRecentChanges()
-	settled := make(map[uint16]backup.Summary)
+	settled := make(map[uint16]*backup.Summary)
 	for attempt, unsettled := 1, partitions; len(unsettled) > 0; attempt++ {
 		if attempt > 1 {
 			b.cfg.SuspendHomeZones(ctx, unsettled)
@@ -88,8 +88,9 @@ func (b *Service) takeSettledSnapshots(ctx context.Context, partitions []uint16,
 			return nil, err
 		}
 		unsettled = nil
-		for _, l := range looks {
-			if l.Snapshot = id; isWorthRetrying(&l) && attempt < snapshotAttempts {
+		for i := range looks {
+			l := &looks[i]
+			if l.Snapshot = id; isWorthRetrying(l) && attempt < snapshotAttempts {
 				unsettled = append(unsettled, uint16(l.Partition))
 			} else {
 				settled[uint16(l.Partition)] = l
@@ -101,7 +102,7 @@ func (b *Service) takeSettledSnapshots(ctx context.Context, partitions []uint16,
 	}
 	out := make([]backup.Summary, len(partitions))
 	for i, p := range partitions {
-		out[i] = settled[p]
+		out[i] = *settled[p]
 	}
 	return out, nil
 }

@@ -128,6 +128,7 @@ type wantParams struct {
 	snapshot bool
 	redirect bool
 	after    kv.Key
+	node     string // this node's name, kept because describing the cluster is expensive
 }
 
 var knownWantParams = []parse.Param[wantParams]{
@@ -148,7 +149,9 @@ func (s *Service) parseWantParams(x *httpd.Exchange, known []parse.Param[wantPar
 	if err != nil {
 		return p, err
 	}
-	layout := s.Inspector.Cluster().Layout
+	cluster := s.Inspector.Cluster()
+	layout := cluster.Layout
+	p.node = cluster.Node
 	if layout == nil {
 		return p, httpd.NotReady("this node has no layout yet: wait until it has joined a cluster, or try another node")
 	}
@@ -176,7 +179,7 @@ func (s *Service) getBackupTrees(x *httpd.Exchange) error {
 	}
 	ctx, cancel := x.WithTimeout(summarizeTimeout)
 	defer cancel()
-	out := schema.BackupTrees{Node: s.Inspector.Cluster().Node, HashVersion: merkle.HashVersion, Deletes: s.Backups.Deletes()}
+	out := schema.BackupTrees{Node: params.node, HashVersion: merkle.HashVersion, Deletes: s.Backups.Deletes()}
 	summarize := s.Backups.Summarize
 	if params.snapshot && params.redirect {
 		summarize = s.Backups.SnapshotOrRedirect
@@ -187,9 +190,12 @@ func (s *Service) getBackupTrees(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	for _, l := range summaries {
+	var tree []byte
+	for i := range summaries {
+		l := &summaries[i]
+		tree = merkle.AppendTree(tree[:0], &l.Tree)
 		out.Partitions = append(out.Partitions, schema.PartitionTree{
-			Partition: l.Partition, Reap: l.Reap, Tree: merkle.AppendTree(nil, &l.Tree),
+			Partition: l.Partition, Reap: l.Reap, Tree: bytes.Clone(tree),
 			Unreachable: l.Unreachable, EarlierOwners: append([]string{}, l.Preceding...),
 			Snapshot: l.Snapshot, Unsettled: l.Unsettled, NoQuorum: l.NoQuorum, Home: l.Home,
 		})
