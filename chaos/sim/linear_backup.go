@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/chaos/sim/random"
 	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/api/admin"
 )
 
@@ -84,12 +85,7 @@ func (r *linearRun) takeBackup(m *machine) error {
 		if looks[0].Unsettled {
 			return errUnsettled
 		}
-		for _, want := range backup.NewUpdate(backup.Index{}, plan.Partitions, looks).Wants {
-			if err := source.Read(ctx, want, store); err != nil {
-				return err
-			}
-		}
-		return nil
+		return source.Read(ctx, backup.NewChangeWant(new(merkle.Tree), &looks[0]).Want, store)
 	})
 	if err == nil {
 		b.end = r.sched.Now()

@@ -35,11 +35,27 @@ func (c cluster) summaries(space backup.Space) []backup.Summary {
 	return out
 }
 
-// backUp runs a backup, and returns the new index and the number of records written.
+func spillToMemory(block []byte) backup.LoadBlock {
+	kept := bytes.Clone(block)
+	return func() ([]byte, error) { return kept, nil }
+}
+
+// backUp runs a backup, and returns the new index and the number of records written beyond those in stale packs.
 func (c cluster) backUp(t *rapid.T, old backup.Index, space backup.Space) (x backup.Index, written int) {
-	u := backup.NewUpdate(old, space, c.summaries(space))
+	versions := backup.NewVersions(space, backup.Span{Last: int(space) - 1}, spillToMemory)
+	encoded := encodeIndex(old)
+	if err := versions.AddIndex(bytes.NewReader(encoded), len(encoded)); err != nil {
+		t.Fatal(err)
+	}
+	stale := versions.FindStalePacks()
+	versions.DropPacks(stale)
+	u := backup.NewUpdate(versions)
+	wants, err := u.FindWants(c.summaries(space))
+	if err != nil {
+		t.Fatal(err)
+	}
 	var read []kv.Key
-	for _, w := range u.Wants {
+	for _, w := range wants {
 		for key := range c {
 			if space.Partition(key) == w.Partition && slices.Contains(w.Leaves, key.Leaf()) {
 				read = append(read, key)
@@ -55,14 +71,17 @@ func (c cluster) backUp(t *rapid.T, old backup.Index, space backup.Space) (x bac
 	if written > 0 {
 		u.AddPack(backup.Pack{Name: fmt.Sprint(len(old.Packs), written), Records: written})
 	}
-	x = u.Index()
-	text, err := x.Encode()
-	if err != nil {
+	var text bytes.Buffer
+	if _, _, err := u.Finish(new(backup.Manifest), &text); err != nil {
 		t.Fatal(err)
 	}
-	again, err := decodeIndex(text)
-	if err != nil || !reflect.DeepEqual(again, x) && len(x.Entries) > 0 {
-		t.Fatalf("%v\n%s\nread as %+v", err, text, again)
+	if x, err = decodeIndex(text.Bytes()); err != nil || !bytes.Equal(encodeIndex(x), text.Bytes()) {
+		t.Fatalf("%v\n%s\nread as %+v", err, &text, x)
+	}
+	for _, e := range old.Entries {
+		if stale[e.Pack] {
+			written--
+		}
 	}
 	return x, written
 }
@@ -86,11 +105,9 @@ func TestIndexFollowsCluster(t *testing.T) {
 					delete(c, key)
 				}
 			}
-			renewed := x.WithoutStalePacks()
-			stale := len(x.Entries) - len(renewed.Entries)
-			next, written := c.backUp(t, renewed, space)
-			if written > len(changed)+stale {
-				t.Fatalf("%d records written, %d changed, %d in worn packs", written, len(changed), stale)
+			next, written := c.backUp(t, x, space)
+			if written > len(changed) {
+				t.Fatalf("%d records written, %d changed", written, len(changed))
 			}
 			got := cluster{}
 			for _, e := range next.Entries {
@@ -204,6 +221,12 @@ func TestDamagedTextIsRefused(t *testing.T) {
 	}
 }
 
+func encodeIndex(x backup.Index) []byte {
+	var text bytes.Buffer
+	_ = backup.WriteIndex(&text, x.Packs, slices.Values(x.Entries)) // a write to memory cannot fail
+	return text.Bytes()
+}
+
 func decodeIndex(text []byte) (backup.Index, error) {
 	return backup.ReadIndex(bytes.NewReader(text), len(text))
 }
@@ -226,7 +249,7 @@ func FuzzFiles(f *testing.F) {
 	manifest := &backup.Manifest{Parts: make([]backup.Part, 2), Spans: []backup.Span{{First: 0, Last: 1, Index: "i"}}}
 	pack := must(backup.AppendRecord(nil, key, 1, record, [][]byte{value}))
 	wiretest.Fuzz(f,
-		wiretest.Of(decodeIndex, func(x backup.Index) []byte { return must(x.Encode()) }, index),
+		wiretest.Of(decodeIndex, encodeIndex, index),
 		wiretest.Decoder(backup.DecodeManifest, must(manifest.Encode())),
 		wiretest.Decoder(func(b []byte) (backup.Record, error) {
 			return backup.NewReader(bytes.NewReader(b)).NextSent()

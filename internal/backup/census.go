@@ -3,6 +3,8 @@ package backup
 import (
 	"cmp"
 	"encoding/json"
+	"iter"
+	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/internal/bucket"
@@ -40,12 +42,40 @@ func (m *Manifest) FindLWWBuckets() map[string]bool {
 
 // TakeCensus evaluates index entries of the backup. They must include all records of their keys, and their log records.
 func (m *Manifest) TakeCensus(entries []Entry) Census {
+	return m.evaluateEntries(slices.Values(entries), func(Census, kv.Key) {})
+}
+
+// countKeys returns the number of visible keys, and the time in Unix milliseconds at which the first of them expires. The entries
+// must be sorted, so that it can forget each key when the next one begins.
+func (m *Manifest) countKeys(entries iter.Seq[Entry]) (keys uint64, validUntil int64) {
+	validUntil = never
+	count := func(c Census, key keyID) {
+		if end := c.keys[key].findEnd(); end > c.now {
+			keys, validUntil = keys+1, min(validUntil, end)
+		}
+		delete(c.keys, key)
+	}
+	var current kv.Key
+	rest := m.evaluateEntries(entries, func(c Census, record kv.Key) {
+		if record.Own() != current {
+			count(c, identifyKey(current))
+			current = record.Own()
+		}
+	})
+	for key := range rest.keys { // the last key, and those that only pending writes create
+		count(rest, key)
+	}
+	return keys, validUntil
+}
+
+func (m *Manifest) evaluateEntries(entries iter.Seq[Entry], beforeRecord func(Census, kv.Key)) Census {
 	c, lww := Census{now: m.Time.UnixMilli(), keys: make(map[keyID]keyState)}, m.FindLWWBuckets()
 	unapplied := findUnapplied(entries)
 	for _, w := range unapplied {
 		c.addRecord(w.write.key, w.write.record == w.write.key, &w.write.facts, lww[w.log.Key.Bucket])
 	}
-	for _, e := range entries {
+	for e := range entries {
+		beforeRecord(c, e.Key)
 		if e.Outline == nil {
 			c.keys[identifyKey(e.Key.Own())] = keyState{unknown: true}
 		} else if _, replaced := unapplied[identifyKey(e.Key)]; !replaced {
@@ -56,19 +86,22 @@ func (m *Manifest) TakeCensus(entries []Entry) Census {
 }
 
 type loggedWrite struct {
-	log   *Entry
+	log   Entry
 	write *pendingOutline
 }
 
 // findUnapplied returns, by record, the pending writes that [ApplyPending] would apply.
-func findUnapplied(entries []Entry) map[keyID]loggedWrite {
+func findUnapplied(entries iter.Seq[Entry]) map[keyID]loggedWrite {
 	writes, uncommitted := make(map[keyID]loggedWrite), make(map[keyID]bool)
-	for i, e := range entries {
+	for e := range entries {
 		for n := 0; e.Outline != nil && n < len(e.Outline.pending); n++ {
-			writes[e.Outline.pending[n].record] = loggedWrite{&entries[i], &e.Outline.pending[n]}
+			writes[e.Outline.pending[n].record] = loggedWrite{e, &e.Outline.pending[n]}
 		}
 	}
-	for _, e := range entries {
+	if len(writes) == 0 {
+		return nil
+	}
+	for e := range entries {
 		switch w, ok := writes[identifyKey(e.Key)]; {
 		case !ok || e.Outline == nil:
 		case e.Outline.facts.epoch > w.log.Outline.facts.epoch:
@@ -118,17 +151,6 @@ func (s keyState) findEnd() int64 {
 
 // Has reports whether the key to which a record belongs was visible.
 func (c Census) Has(record kv.Key) bool { return c.keys[identifyKey(record.Own())].findEnd() > c.now }
-
-// Count returns the number of visible keys, and the time in Unix milliseconds at which the first of them expires.
-func (c Census) Count() (keys uint64, validUntil int64) {
-	validUntil = never
-	for _, state := range c.keys {
-		if end := state.findEnd(); end > c.now {
-			keys, validUntil = keys+1, min(validUntil, end)
-		}
-	}
-	return keys, validUntil
-}
 
 // IsCounted reports whether s.Keys is still right at the given time, provided that no record has changed.
 func (s Span) IsCounted(now time.Time) bool { return s.Index == "" || s.KeysUntil > now.UnixMilli() }

@@ -4,16 +4,19 @@ import (
 	"bufio"
 	"bytes"
 	"cmp"
+	"encoding/binary"
+	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
+	"iter"
 	"math/bits"
 	"net/url"
-	"slices"
 	"strconv"
 	"strings"
 
+	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 )
@@ -55,25 +58,31 @@ type indexHeader struct {
 	Outlines []byte `json:"outlines,omitempty"`
 }
 
-// Encode returns the index as text that can be read without Starling. The first line is JSON and lists the
+// WriteIndex writes an index as text that can be read without Starling. The first line is JSON and lists the
 // pack files. Each further line describes a record: its digest, the zero-based number of its pack, its bucket
 // and key and, for a collection item, its kind and name.
-func (x Index) Encode() ([]byte, error) {
-	var out bytes.Buffer
-	head, err := json.Marshal(indexHeader{x.Packs, encodeOutlines(x.Entries)})
-	if err != nil {
-		return nil, err
+func WriteIndex(w io.Writer, packs []Pack, entries iter.Seq[Entry]) error {
+	head, outlines := indexHeader{packs, []byte{outlineVersion}}, outlineCodec{}
+	for e := range entries {
+		head.Outlines = outlines.appendOutline(head.Outlines, e.Outline)
 	}
-	out.Write(head)
-	out.WriteByte('\n')
-	for _, e := range x.Entries {
-		out.Write(appendEntry(out.AvailableBuffer(), e))
+	if err := json.NewEncoder(w).Encode(head); err != nil {
+		return err
 	}
-	return out.Bytes(), nil
+	var line []byte
+	for e := range entries {
+		line = appendEntry(line[:0], e)
+		if _, err := w.Write(line); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func appendEntry(dst []byte, e Entry) []byte {
-	dst = fmt.Appendf(dst, "%016x ", e.Digest)
+	var digest [8]byte
+	binary.BigEndian.PutUint64(digest[:], e.Digest)
+	dst = append(hex.AppendEncode(dst, digest[:]), ' ')
 	dst = append(strconv.AppendInt(dst, int64(e.Pack), 10), ' ')
 	dst = append(append(append(dst, e.Key.Bucket...), '/'), kv.EscapeName(e.Key.Name)...)
 	if e.Key.Kind != 0 {
@@ -82,37 +91,59 @@ func appendEntry(dst []byte, e Entry) []byte {
 	return append(dst, '\n')
 }
 
-// ReadIndex parses the output of [Index.Encode]. fileSize is the size of the compressed file, and ReadIndex
-// allocates at most a fixed multiple of it.
-func ReadIndex(text io.Reader, fileSize int) (Index, error) {
-	var x Index
+// ReadIndex returns a whole index in memory; see [ScanIndex].
+func ReadIndex(text io.Reader, fileSize int) (x Index, err error) {
+	err = ScanIndex(text, fileSize, func(p Pack) { x.Packs = append(x.Packs, p) }, func(e Entry) { x.Entries = append(x.Entries, e) })
+	if err != nil {
+		return Index{}, err
+	}
+	return x, nil
+}
+
+// ScanIndex parses the output of [WriteIndex], and passes on first its packs and then its entries. fileSize is the size of the
+// compressed file, and ScanIndex allocates at most a fixed multiple of it.
+func ScanIndex(text io.Reader, fileSize int, onPack func(Pack), onEntry func(Entry)) error {
 	lines := bufio.NewScanner(text)
 	lines.Buffer(nil, maxEntryLine+packListExpansion*fileSize)
 	if !lines.Scan() {
-		return x, indexError(cmp.Or(lines.Err(), errors.New("an empty index")), fileSize)
+		return indexError(cmp.Or(lines.Err(), errors.New("an empty index")), fileSize)
 	}
 	var head indexHeader
 	if err := json.Unmarshal(lines.Bytes(), &head); err != nil {
-		return x, wrapDamaged(err)
+		return wrapDamaged(err)
 	}
-	x.Packs = head.Packs
-	for lines.Scan() {
-		if len(x.Entries) >= fileSize/minBytesPerEntry || len(lines.Bytes()) > maxEntryLine {
-			return x, indexError(bufio.ErrTooLong, fileSize)
+	for _, p := range head.Packs {
+		onPack(p)
+	}
+	return head.scanEntries(lines, fileSize, onEntry)
+}
+
+func (h indexHeader) scanEntries(lines *bufio.Scanner, fileSize int, onEntry func(Entry)) error {
+	encoded, hasOutlines := bytes.CutPrefix(h.Outlines, []byte{outlineVersion}) // they stay unknown if another release wrote the index
+	rd, outlines := wire.NewReader(encoded), outlineCodec{}
+	for count := 0; lines.Scan(); count++ {
+		if count >= fileSize/minBytesPerEntry || len(lines.Bytes()) > maxEntryLine {
+			return indexError(bufio.ErrTooLong, fileSize)
 		}
 		e, err := parseEntry(lines.Text())
-		if err == nil && e.Pack >= len(x.Packs) {
+		if err == nil && e.Pack >= len(h.Packs) {
 			err = fmt.Errorf("pack %d is not listed", e.Pack)
 		}
 		if err != nil {
-			return x, wrapDamaged(fmt.Errorf("index line %.100q: %w", lines.Text(), err))
+			return wrapDamaged(fmt.Errorf("index line %.100q: %w", lines.Text(), err))
 		}
-		x.Entries = append(x.Entries, e)
+		if hasOutlines {
+			e.Outline = outlines.readOutline(rd)
+		}
+		onEntry(e)
 	}
 	if err := lines.Err(); err != nil {
-		return x, indexError(err, fileSize)
+		return indexError(err, fileSize)
 	}
-	return x, decodeOutlines(head.Outlines, x.Entries)
+	if err := rd.Close(); hasOutlines && err != nil {
+		return wrapDamaged(err)
+	}
+	return nil
 }
 
 func indexError(err error, fileSize int) error {
@@ -182,85 +213,4 @@ func TreeOf(entries []Entry) (t merkle.Tree) {
 		t.Apply(merkle.Added(merkle.ID{}, e.Key.Leaf(), e.Digest))
 	}
 	return t
-}
-
-// Compact returns x without the pack files that no entry refers to. It also sorts the entries by key, which
-// makes the index compress best.
-func (x Index) Compact() Index {
-	used := x.entriesPerPack()
-	position := make([]int, len(x.Packs))
-	out := Index{Entries: slices.Clone(x.Entries)}
-	for i, p := range x.Packs {
-		if used[i] > 0 {
-			position[i] = len(out.Packs)
-			out.Packs = append(out.Packs, p)
-		}
-	}
-	for i := range out.Entries {
-		out.Entries[i].Pack = position[out.Entries[i].Pack]
-	}
-	slices.SortFunc(out.Entries, func(a, b Entry) int { return a.Key.Compare(b.Key) })
-	return out
-}
-
-// Bytes returns the total size of the index's pack files.
-func (x Index) Bytes() (n uint64) {
-	for _, p := range x.Packs {
-		n += p.Bytes
-	}
-	return n
-}
-
-// Join returns an index with the packs and entries of both x and o.
-func (x Index) Join(o Index) Index {
-	out := Index{Packs: slices.Concat(x.Packs, o.Packs), Entries: slices.Clone(x.Entries)}
-	for _, e := range o.Entries {
-		e.Pack += len(x.Packs)
-		out.Entries = append(out.Entries, e)
-	}
-	return out
-}
-
-// entriesPerPack counts the entries that refer to each pack.
-func (x Index) entriesPerPack() []int {
-	n := make([]int, len(x.Packs))
-	for _, e := range x.Entries {
-		n[e.Pack]++
-	}
-	return n
-}
-
-// Thresholds for merging packs, the files that hold records. Many small packs make a restore slow.
-const (
-	manyPacks     = 16 // if an index has more pack files than this, the smallest are merged
-	packsPerMerge = 2  // number of small pack files that are merged during each backup
-)
-
-// WithoutStalePacks compacts a backup over time. It returns a copy of x that omits the records of some pack
-// files, so that the next backup writes those records to a new pack. It selects:
-//
-//   - every pack in which most records are outdated;
-//   - the smallest of the other packs, if there are more than manyPacks of them.
-func (x Index) WithoutStalePacks() Index {
-	used := x.entriesPerPack()
-	stale := make([]bool, len(x.Packs))
-	order := make([]int, 0, len(x.Packs)) // indexes of the packs in which at least half of the records are current
-	for i, p := range x.Packs {
-		if stale[i] = 2*used[i] < p.Records; !stale[i] {
-			order = append(order, i)
-		}
-	}
-	if len(order) > manyPacks {
-		slices.SortStableFunc(order, func(a, b int) int { return cmp.Compare(used[a], used[b]) })
-		for _, i := range order[:packsPerMerge] {
-			stale[i] = true
-		}
-	}
-	out := Index{Packs: x.Packs}
-	for _, e := range x.Entries {
-		if !stale[e.Pack] {
-			out.Entries = append(out.Entries, e)
-		}
-	}
-	return out
 }

@@ -137,45 +137,34 @@ func (c *columns) readFacts(rd *wire.Reader) facts {
 	}
 }
 
-func encodeOutlines(entries []Entry) []byte {
-	var last columns
-	dst := []byte{outlineVersion}
-	for _, e := range entries {
-		if e.Outline == nil {
-			dst = append(dst, 0)
-			continue
-		}
-		dst = last.appendFacts(binary.AppendUvarint(dst, uint64(1+len(e.Outline.pending))), e.Outline.facts)
-		for _, p := range e.Outline.pending {
-			dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, uint64(p.record)), uint64(p.key))
-			dst = last.appendFacts(dst, p.facts)
-		}
+// outlineCodec encodes or decodes one sequence of outlines.
+type outlineCodec struct {
+	last   columns
+	shared *Outline // the last decoded outline, which equal successors share
+}
+
+func (c *outlineCodec) appendOutline(dst []byte, o *Outline) []byte {
+	if o == nil {
+		return append(dst, 0)
+	}
+	dst = c.last.appendFacts(binary.AppendUvarint(dst, uint64(1+len(o.pending))), o.facts)
+	for _, p := range o.pending {
+		dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, uint64(p.record)), uint64(p.key))
+		dst = c.last.appendFacts(dst, p.facts)
 	}
 	return dst
 }
 
-// decodeOutlines sets the outlines of the entries. They stay unknown if another release wrote the index.
-func decodeOutlines(encoded []byte, entries []Entry) error {
-	if len(encoded) == 0 || encoded[0] != outlineVersion {
+func (c *outlineCodec) readOutline(rd *wire.Reader) *Outline {
+	count := rd.Uvarint()
+	if count == 0 {
 		return nil
 	}
-	var last columns
-	rd, shared := wire.NewReader(encoded[1:]), new(Outline)
-	for i := range entries {
-		count := rd.Uvarint()
-		if count == 0 {
-			continue
-		}
-		if f := last.readFacts(rd); f != shared.facts || count > 1 || len(shared.pending) > 0 {
-			shared = &Outline{facts: f}
-		}
-		for ; count > 1 && rd.Err() == nil; count-- {
-			shared.pending = append(shared.pending, pendingOutline{keyID(rd.Uint64()), keyID(rd.Uint64()), last.readFacts(rd)})
-		}
-		entries[i].Outline = shared
+	if f := c.last.readFacts(rd); c.shared == nil || f != c.shared.facts || count > 1 || len(c.shared.pending) > 0 {
+		c.shared = &Outline{facts: f}
 	}
-	if err := rd.Close(); err != nil {
-		return wrapDamaged(err)
+	for ; count > 1 && rd.Err() == nil; count-- {
+		c.shared.pending = append(c.shared.pending, pendingOutline{keyID(rd.Uint64()), keyID(rd.Uint64()), c.last.readFacts(rd)})
 	}
-	return nil
+	return c.shared
 }

@@ -35,11 +35,11 @@ type Record struct {
 func AppendRecord(dst []byte, key kv.Key, partition int, r kv.Record, values [][]byte) ([]byte, error) {
 	j := kvjson.New(key, partition, r).Complete(r)
 	addAttachments(j, r, values)
-	line, err := json.Marshal(j)
-	if err != nil {
+	line := bytes.NewBuffer(dst)
+	if err := json.NewEncoder(line).Encode(j); err != nil {
 		return dst, err
 	}
-	dst = append(append(dst, line...), '\n')
+	dst = line.Bytes()
 	for i := range r.Live {
 		if r.Live[i].Value.Kind.HasClientData() {
 			dst = append(dst, values[i]...)

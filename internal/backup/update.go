@@ -2,7 +2,9 @@ package backup
 
 import (
 	"bytes"
-	"maps"
+	"cmp"
+	"fmt"
+	"io"
 	"slices"
 
 	"github.com/starling-kv/starling/kv"
@@ -47,61 +49,67 @@ type Want struct {
 	After     kv.Key // if set, the record of the first leaf behind which to continue
 }
 
-// Update builds the new backup index for a range of partitions from the previous backup's index. The field
-// Wants lists the Merkle leaves that have changed since then. The caller reads the records of those leaves
-// from the cluster, and passes each one to [Update.AddRecord].
+// Update builds the new index of a span from the previous backup's entries. [Update.FindWants] lists the Merkle leaves that have
+// changed since then. The caller reads the records of those leaves from the cluster, and passes each one to [Update.AddRecord].
 type Update struct {
-	Wants []Want
-
-	index  Index
-	known  map[kv.Key]Entry // the last backup's index entries for the Merkle leaves being read
+	versions *Versions
+	// replaced holds, by partition and leaf, the position of the last entry that does not count, because the leaf was read again.
+	replaced map[int]*[merkle.Leaves]uint64
+	// stored holds, by partition, the sorted digests of the records that are in packs already. A digest covers the key too.
+	stored map[int][]uint64
 	parser *Reader
 }
 
-// NewUpdate starts to build a new backup index for a range of partitions. old is the previous backup's index
-// for that range, and may be empty. summaries describes the current contents of those partitions.
-func NewUpdate(old Index, space Space, summaries []Summary) *Update {
-	u := &Update{index: Index{Packs: slices.Clone(old.Packs)}, known: make(map[kv.Key]Entry), parser: NewReader(nil)}
-	if len(summaries) == 0 {
-		return u
-	}
-	parts := old.ByPartition(space, summaries[0].Partition, summaries[len(summaries)-1].Partition)
-	for _, l := range summaries {
-		entries := parts[l.Partition]
-		tree := TreeOf(entries)
-		leaves := tree.Diff(&l.Tree)
-		if len(leaves) > 0 {
-			u.Wants = append(u.Wants, Want{Partition: l.Partition, Leaves: leaves, Snapshot: l.Snapshot})
-		}
-		for _, e := range entries {
-			if _, read := slices.BinarySearch(leaves, e.Key.Leaf()); read {
-				u.known[e.Key] = e
-			} else {
-				u.index.Entries = append(u.index.Entries, e)
-			}
-		}
-	}
-	return u
+// NewUpdate starts to build an index. It takes ownership of old, which may be empty.
+func NewUpdate(old *Versions) *Update {
+	return &Update{versions: old, replaced: make(map[int]*[merkle.Leaves]uint64), parser: NewReader(nil)}
 }
 
-// Resume continues an update whose reading has failed, and keeps the records that were already added. Afterwards,
-// u.Wants lists the leaves in which they differ from summaries, which must cover the same partitions as before.
-// AddPack must have been called for every record that was written.
-func (u *Update) Resume(space Space, summaries []Summary) {
-	next := NewUpdate(u.index, space, summaries)
-	maps.Copy(u.known, next.known)
-	u.Wants, u.index = next.Wants, next.index
+func (u *Update) isCurrent(partition int, key kv.Key, position uint64) bool {
+	leaves := u.replaced[partition]
+	return leaves == nil || position > leaves[key.Leaf()]
 }
 
-// AddRecord adds r to the new index. r must belong to a Merkle leaf that u.Wants lists. AddRecord returns
+// FindWants returns the leaves in which the index differs from summaries, and empties them. summaries must describe all partitions
+// of the span, in order. If reading fails, call it again with newer summaries, after AddPack for every record that was written.
+func (u *Update) FindWants(summaries []Summary) (wants []Want, err error) {
+	v, trees := u.versions, make([]merkle.Tree, len(summaries))
+	u.stored = make(map[int][]uint64)
+	err = v.VisitLatest(func(e Entry, position uint64) error {
+		p := v.space.Partition(e.Key)
+		if u.stored[p] == nil {
+			u.stored[p] = make([]uint64, 0, min(summaries[p-v.span.First].Tree.Count(), v.LastPosition()))
+		}
+		if u.stored[p] = append(u.stored[p], e.Digest); u.isCurrent(p, e.Key, position) {
+			trees[p-v.span.First].Apply(merkle.Added(merkle.ID{}, e.Key.Leaf(), e.Digest))
+		}
+		return nil
+	})
+	for i := range summaries {
+		p, leaves := summaries[i].Partition, trees[i].Diff(&summaries[i].Tree)
+		if len(leaves) == 0 {
+			continue
+		}
+		wants = append(wants, Want{Partition: p, Leaves: leaves, Snapshot: summaries[i].Snapshot})
+		slices.Sort(u.stored[p])
+		u.replaced[p] = cmp.Or(u.replaced[p], new([merkle.Leaves]uint64))
+		for _, leaf := range leaves {
+			u.replaced[p][leaf] = v.LastPosition()
+		}
+	}
+	return wants, err
+}
+
+// AddRecord adds r to the new index. r must belong to a Merkle leaf that FindWants has listed. AddRecord returns
 // true if the previous backup lacks this version of the record. The caller must then write r to the pack file
 // that it next passes to [Update.AddPack].
 func (u *Update) AddRecord(r Record) (write bool) {
-	if e, ok := u.known[r.Key]; ok && e.Digest == r.Digest {
-		u.index.Entries = append(u.index.Entries, e)
+	v := u.versions
+	if _, found := slices.BinarySearch(u.stored[v.space.Partition(r.Key)], r.Digest); found {
+		v.AddVersion(r.Key, r.Digest)
 		return false
 	}
-	u.index.Entries = append(u.index.Entries, Entry{Key: r.Key, Digest: r.Digest, Pack: len(u.index.Packs), Outline: u.outlineRecord(r)})
+	v.addEntry(Entry{Key: r.Key, Digest: r.Digest, Pack: len(v.packs), Outline: u.outlineRecord(r)})
 	return true
 }
 
@@ -118,19 +126,65 @@ func (u *Update) outlineRecord(r Record) *Outline {
 }
 
 // AddPack adds a pack file to the index. The file must hold the records written since the previous call.
-func (u *Update) AddPack(p Pack) { u.index.Packs = append(u.index.Packs, p) }
+func (u *Update) AddPack(p Pack) { u.versions.AddPack(p) }
 
-// Index returns the updated index. AddPack must have been called for every pack file that was written.
-func (u *Update) Index() Index { return u.index.Compact() }
+// Finish writes the new index to w. It returns the span, without the index file's name and size, and the roots and counts of its
+// partitions. m decides which keys are visible. AddPack must have been called for every pack file that was written.
+func (u *Update) Finish(m *Manifest, w io.Writer) (Span, []Part, error) {
+	v := u.versions
+	u.stored = nil
+	span, final, isUsed := Span{First: v.span.First, Last: v.span.Last}, sorter{spill: v.entries.spill}, make([]bool, len(v.packs))
+	parts, err := u.summarizeEntries(func(e Entry) {
+		isUsed[e.Pack] = true
+		final.addEntry(e)
+	})
+	if err != nil {
+		return span, nil, err
+	}
+	var packs []Pack
+	numbers := make([]int, len(v.packs))
+	for i, p := range v.packs {
+		if numbers[i] = len(packs); isUsed[i] {
+			packs, span.Bytes = append(packs, p.Pack), span.Bytes+p.Bytes
+		}
+	}
+	entries := func(yield func(Entry) bool) {
+		final.yieldSorted(func(e numberedEntry) bool {
+			e.Pack = numbers[e.Pack]
+			return yield(e.Entry)
+		})
+	}
+	span.Keys, span.KeysUntil = m.countKeys(entries)
+	err = WriteIndex(w, packs, entries)
+	return span, parts, cmp.Or(final.err, err)
+}
+
+// summarizeEntries calls fn with the entries of the new index in order, and returns the roots and counts of the partitions.
+func (u *Update) summarizeEntries(fn func(Entry)) ([]Part, error) {
+	v := u.versions
+	parts := make([]Part, v.span.Last-v.span.First+1)
+	trees, previous := make([]merkle.Tree, len(parts)), kv.Key{}
+	err := v.VisitLatest(func(e Entry, position uint64) error {
+		p := v.space.Partition(e.Key)
+		if !u.isCurrent(p, e.Key, position) {
+			return nil
+		}
+		if e.Pack < 0 {
+			return wrapDamaged(fmt.Errorf("%v has the digest of another record: run starling backup create --full", e.Key))
+		}
+		if e.Key.Own() == previous {
+			parts[p-v.span.First].Items++
+		}
+		previous = e.Key.Own()
+		trees[p-v.span.First].Apply(merkle.Added(merkle.ID{}, e.Key.Leaf(), e.Digest))
+		fn(e)
+		return nil
+	})
+	for i := range parts {
+		parts[i].Root, parts[i].Records = trees[i].Root(), trees[i].Count()
+	}
+	return parts, err
+}
 
 // Matches reports whether the partition that l summarizes is unchanged since the backup that recorded p.
 func (p Part) Matches(l Summary) bool { return p.Root == l.Tree.Root() && p.Records == l.Tree.Count() }
-
-// PartOf returns the manifest's entry for a partition with the given summary and records.
-func PartOf(l Summary, entries []Entry) Part {
-	tree, keys := TreeOf(entries), make(map[kv.Key]struct{}, len(entries))
-	for _, e := range entries {
-		keys[e.Key.Own()] = struct{}{}
-	}
-	return Part{Reap: l.Reap, Root: tree.Root(), Records: tree.Count(), Items: uint64(len(entries) - len(keys)), Gap: l.Gap()}
-}

@@ -119,9 +119,7 @@ volumes:
   - name: key
     secret: {secretName: {{ quote . }}, defaultMode: 0440}
   {{- end }}
-  {{- if $backup.follow }}
   - {name: temporary, emptyDir: {}}
-  {{- end }}
 {{- end }}
 
 {{- /* A container with access to the backup repository. The argument is a list: the root context, and the command's arguments. */}}
@@ -151,9 +149,7 @@ volumes:
   securityContext: {{- include "starling.security" $root | nindent 4 }}
   volumeMounts:
     - {name: secret, mountPath: /run/starling, readOnly: true}
-    {{- if $backup.follow }}
     - {name: temporary, mountPath: /tmp}
-    {{- end }}
     {{- if $backup.claimName }}
     - {name: repository, mountPath: /backup}
     {{- end }}

@@ -37,7 +37,7 @@ type delta struct {
 
 	summary   *backup.Summary
 	began     time.Time
-	buffer    []byte // the records that are not in a pack
+	buffer    [][]byte // the records that are not in a pack
 	records   int
 	packBytes uint64
 	err       error // if set, the partition does not advance
@@ -49,6 +49,7 @@ type capture struct {
 	began    time.Time
 	open     map[int]*delta // the deltas that have not been delivered
 	buffered int
+	scratch  []byte
 }
 
 // captureBatch sends exactly one delta for each of the partitions to f.done.
@@ -166,7 +167,7 @@ func (c *capture) readLeaves(ctx context.Context, deltas []*delta) error {
 	}
 	for _, d := range deltas {
 		if slices.ContainsFunc(d.Replaced, func(leaf uint8) bool { return trees[d.Partition][leaf] != d.summary.Tree[leaf] }) {
-			c.buffered -= len(d.buffer)
+			c.buffered -= countBytes(d.buffer)
 			d.buffer, d.err = nil, errors.New("its records do not match the node's Merkle tree: see starling doctor")
 		}
 	}
@@ -178,9 +179,9 @@ func (c *capture) addRecord(ctx context.Context, r backup.Record) error {
 	if d == nil {
 		return fmt.Errorf("the node sent %v, which was not requested", r.Key)
 	}
-	before := len(d.buffer)
-	d.buffer, d.records = backup.AppendSent(d.buffer, r.Key, r.Digest, r.Raw), d.records+1
-	if c.buffered += len(d.buffer) - before; c.buffered < changePackBytes {
+	c.scratch = backup.AppendSent(c.scratch[:0], r.Key, r.Digest, r.Raw)
+	d.buffer, d.records = append(d.buffer, slices.Clone(c.scratch)), d.records+1
+	if c.buffered += len(c.scratch); c.buffered < changePackBytes {
 		return nil
 	}
 	return c.storePack(ctx)
@@ -189,11 +190,11 @@ func (c *capture) addRecord(ctx context.Context, r backup.Record) error {
 // storePack moves all buffered records into a pack.
 func (c *capture) storePack(ctx context.Context) error {
 	deltas := slices.DeleteFunc(c.listOpen(), func(d *delta) bool { return len(d.buffer) == 0 })
-	records := make([]byte, 0, c.buffered)
+	var records [][]byte
 	for _, d := range deltas {
 		records, d.buffer = append(records, d.buffer...), nil
 	}
-	name, size, err := c.f.repo.storeFile(ctx, changeDir, formatChangePrefix(c.f.chain, c.began), compress(records))
+	name, size, err := c.f.repo.storeFile(ctx, changeDir, formatChangePrefix(c.f.chain, c.began), compress(records...))
 	for _, d := range deltas {
 		d.Packs, d.packBytes = append(d.Packs, name), d.packBytes+size/uint64(len(deltas))
 	}
@@ -205,7 +206,7 @@ func (c *capture) storePack(ctx context.Context) error {
 func (c *capture) deliverDeltas(ctx context.Context, deltas []*delta) error {
 	size := 0
 	for _, d := range deltas {
-		size += len(d.buffer)
+		size += countBytes(d.buffer)
 	}
 	if c.f.inlineBytes.TryAcquire(int64(size)) {
 		c.buffered -= size

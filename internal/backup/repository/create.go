@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"maps"
 	"slices"
 	"sync"
@@ -53,6 +54,7 @@ type CreateOptions struct {
 
 const (
 	packBytes       = 8 << 20 // approximate size of a file of records before compression
+	packWindow      = 2 << 20 // as in the zstd command; an encoder takes twice this much memory
 	spanConcurrency = 2
 	spanTries       = 10 // maximum number of consecutive attempts at a range of partitions that finish none of them
 	// checkpointInterval is how often the progress of a backup is saved.
@@ -244,6 +246,7 @@ type spanReader struct {
 	packer // its update is nil until a change is found
 
 	span      backup.Span
+	spill     spillFile
 	summaries []backup.Summary // the latest summary of each partition in the span
 }
 
@@ -266,11 +269,15 @@ func (r *spanReader) readChanges(ctx context.Context) error {
 		if err := r.flush(ctx); err != nil {
 			return err
 		}
-		if r.update.Resume(r.Space, r.summaries); len(r.update.Wants) < len(pending) {
+		wants, err := r.update.FindWants(r.summaries)
+		if err != nil {
+			return err
+		}
+		if len(wants) < len(pending) {
 			try = 0
 		}
 		pending = nil
-		for _, w := range r.update.Wants {
+		for _, w := range wants {
 			pending = append(pending, w.Partition)
 		}
 	}
@@ -289,17 +296,18 @@ func (r *spanReader) readSnapshots(ctx context.Context, partitions []int) error 
 	}
 	switch {
 	case r.update != nil:
-		r.update.Resume(r.Space, r.summaries)
 	case r.span.IsCounted(r.Time) && !slices.ContainsFunc(summaries, func(l backup.Summary) bool { return !r.Parts[l.Partition].Matches(l) }):
 		return nil
 	default:
-		old, err := r.loadIndexes(ctx, r.base, r.span)
-		if err != nil {
+		if err := r.startUpdate(ctx); err != nil {
 			return err
 		}
-		r.update = backup.NewUpdate(r.fold.selectReusable(old), r.Space, r.summaries)
 	}
-	err = r.source.Read(ctx, r.update.Wants, func(record backup.Record) error {
+	wants, err := r.update.FindWants(r.summaries)
+	if err != nil {
+		return err
+	}
+	err = r.source.Read(ctx, wants, func(record backup.Record) error {
 		if !r.update.AddRecord(record) {
 			return nil
 		}
@@ -314,12 +322,33 @@ func (r *spanReader) readSnapshots(ctx context.Context, partitions []int) error 
 	return r.flush(ctx)
 }
 
+// startUpdate loads the entries of the last backup that the new one can reuse.
+func (r *spanReader) startUpdate(ctx context.Context) error {
+	old := backup.NewVersions(r.Space, r.span, r.spill.storeBlock)
+	if err := r.loadIndexes(ctx, r.base, r.span, old); err != nil {
+		return err
+	}
+	old.DropPacks(r.fold.findStalePacks(old))
+	for _, name := range old.ListUnoutlinedPacks() {
+		err := r.readPack(ctx, name, func(record backup.Record) error {
+			old.AddOutline(record)
+			return nil
+		})
+		if err != nil && !IsLost(err) { // the outlines of lost records stay unknown
+			return err
+		}
+	}
+	r.update = backup.NewUpdate(old)
+	return nil
+}
+
 // updateSpan reads the records in span i (a range of partitions) that changed since the last backup, and
 // stores them with a new index.
 func (b *creation) updateSpan(ctx context.Context, i int) error {
 	s := b.Spans[i]
 	r := spanReader{packer: packer{creation: b}, span: s}
 	defer r.close()
+	defer r.spill.close()
 	if err := r.readChanges(ctx); err != nil {
 		return err
 	}
@@ -327,58 +356,60 @@ func (b *creation) updateSpan(ctx context.Context, i int) error {
 		b.finishSpan(i, s, r.summaries, nil, 0)
 		return nil
 	}
-	x := r.update.Index()
-	s.Index, s.Bytes = "", x.Bytes()
-	s.Keys, s.KeysUntil = b.TakeCensus(x.Entries).Count()
-	if len(x.Entries) > 0 {
-		text, err := x.Encode()
-		if err != nil {
-			return err
-		}
-		name, size, err := b.storeFile(ctx, indexDir, "", compress(text))
-		if err != nil {
-			return err
-		}
-		s.Index, s.Bytes, r.written = name, s.Bytes+size, r.written+size
+	s, parts, err := r.storeIndex(ctx)
+	if err == nil {
+		b.finishSpan(i, s, r.summaries, parts, r.written)
 	}
-	b.finishSpan(i, s, r.summaries, x.ByPartition(b.Space, s.First, s.Last), r.written)
-	return nil
+	return err
 }
 
-// loadIndexes returns the index of the backup m for the partitions in s. It skips damaged index files, so that
+// storeIndex stores the span's new index, unless it is empty. It returns the manifest's entries for the span and its partitions.
+func (r *spanReader) storeIndex(ctx context.Context) (s backup.Span, parts []backup.Part, err error) {
+	out := spillBuffer{spill: &r.spill}
+	if err := r.startFile(&out); err != nil {
+		return s, nil, err
+	}
+	s, parts, err = r.update.Finish(&r.Manifest, r.zstd)
+	if err != nil || !slices.ContainsFunc(parts, func(p backup.Part) bool { return p.Records > 0 }) {
+		return s, parts, err
+	}
+	if err := r.zstd.Close(); err != nil {
+		return s, nil, err
+	}
+	data, err := out.readAll()
+	if err != nil {
+		return s, nil, err
+	}
+	name, size, err := r.storeFile(ctx, indexDir, "", data)
+	s.Index, s.Bytes, r.written = name, s.Bytes+size, r.written+size
+	return s, parts, err
+}
+
+// loadIndexes adds the indexes of the backup m that cover the partitions in s. It skips damaged index files, so that
 // their records are written again.
-func (v *Repository) loadIndexes(ctx context.Context, m *backup.Manifest, s backup.Span) (x backup.Index, err error) {
+func (v *Repository) loadIndexes(ctx context.Context, m *backup.Manifest, s backup.Span, into *backup.Versions) error {
 	if m == nil {
-		return x, nil
+		return nil
 	}
 	for _, old := range m.Spans {
 		if old.Last < s.First || old.First > s.Last {
 			continue
 		}
-		part, err := v.loadIndex(ctx, old)
-		if errors.Is(err, backup.ErrDamaged) || errors.Is(err, ErrNoFile) {
-			continue
+		if err := v.expandIndex(ctx, old, into.AddIndex); err != nil && !IsLost(err) {
+			return err
 		}
-		if err != nil {
-			return x, err
-		}
-		x = x.Join(part)
 	}
-	return x, v.fillOutlines(ctx, x, Selection{})
+	return nil
 }
 
-// finishSpan records in the manifest that span i, a range of partitions, has been backed up. entries[p] holds
-// the index entries of partition p. If the span is unchanged, entries is nil.
-func (b *creation) finishSpan(i int, s backup.Span, summaries []backup.Summary, entries map[int][]backup.Entry, written uint64) {
+// finishSpan records in the manifest that span i, a range of partitions, has been backed up. If the span is unchanged, parts is nil.
+func (b *creation) finishSpan(i int, s backup.Span, summaries []backup.Summary, parts []backup.Part, written uint64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.Spans[i], b.New = s, b.New+written
+	copy(b.Parts[s.First:], parts)
 	for _, l := range summaries {
-		if entries == nil {
-			b.Parts[l.Partition].Reap, b.Parts[l.Partition].Gap = l.Reap, l.Gap()
-		} else {
-			b.Parts[l.Partition] = backup.PartOf(l, entries[l.Partition])
-		}
+		b.Parts[l.Partition].Reap, b.Parts[l.Partition].Gap = l.Reap, l.Gap()
 		for _, name := range l.Unreachable {
 			b.Unreachable[name]++
 		}
@@ -452,14 +483,21 @@ type packer struct {
 	written uint64
 }
 
-func (p *packer) addRecord(ctx context.Context, r backup.Record) (err error) {
+// startFile directs the output of p.zstd to w.
+func (p *packer) startFile(w io.Writer) (err error) {
 	if p.zstd == nil {
-		p.zstd, err = zstd.NewWriter(&p.out, zstd.WithEncoderConcurrency(1))
-	} else if p.records == 0 {
-		p.zstd.Reset(&p.out)
+		p.zstd, err = zstd.NewWriter(w, zstd.WithEncoderConcurrency(1), zstd.WithWindowSize(packWindow))
+	} else {
+		p.zstd.Reset(w)
 	}
-	if err != nil {
-		return err
+	return err
+}
+
+func (p *packer) addRecord(ctx context.Context, r backup.Record) error {
+	if p.records == 0 {
+		if err := p.startFile(&p.out); err != nil {
+			return err
+		}
 	}
 	if _, err := p.zstd.Write(r.Raw); err != nil {
 		return err

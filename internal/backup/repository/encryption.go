@@ -61,6 +61,7 @@ func (k *Key) encrypt(data []byte) (sealed []byte, suffix string, err error) {
 	if err != nil {
 		return nil, "", fmt.Errorf("%w: %w", ErrMixedKeys, err)
 	}
+	out.Grow(len(data) + len(data)>>10 + bytes.MinRead) // age adds 16 bytes per 64 KiB, and doubling a large index costs memory
 	if _, err := w.Write(data); err != nil {
 		return nil, "", err
 	}

@@ -1,6 +1,7 @@
 package repository
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -15,8 +16,7 @@ import (
 // fold turns a restore point into an ordinary backup, by serving as the [Source] of [Repository.Create].
 //
 // It first reads all segments once, and splits their records by span into a spool. For each span, it then applies those records
-// to the base's index, and checks the result against the Merkle roots that the nodes reported. It keeps keys in memory only for
-// the spans in progress, as Create does.
+// to the base's index, and checks the result against the Merkle roots that the nodes reported.
 type fold struct {
 	repo  *Repository
 	point Point
@@ -30,8 +30,8 @@ type fold struct {
 }
 
 type foldedSpan struct {
-	base    backup.Index
-	changed map[kv.Key]uint64 // the last digest of each key in the spool, or 0 after a removal
+	versions *backup.Versions // the entries of the base, and then one for each record in the spool
+	inBase   uint64           // the number of the former
 }
 
 // foldPoint stores a restore point as a backup, which has the position link in a chain. If link is nil, the backup is temporary.
@@ -133,10 +133,14 @@ func (f *fold) isReplaced(key kv.Key, position uint64) bool {
 	return leaves != nil && position < leaves[key.Leaf()]
 }
 
-// isInherited reports whether the base's record of a key is part of the restore point.
-func (f *fold) isInherited(span foldedSpan, key kv.Key) bool {
-	_, changed := span.changed[key]
-	return !changed && !f.isReplaced(key, 0)
+// visitRecords calls fn with the entry and the position of each record that is part of the restore point.
+func (f *fold) visitRecords(span foldedSpan, fn func(e backup.Entry, position uint64) error) error {
+	return span.versions.VisitLatest(func(e backup.Entry, position uint64) error {
+		if position -= min(position, span.inBase); e.Digest == 0 || f.isReplaced(e.Key, position) {
+			return nil
+		}
+		return fn(e, position)
+	})
 }
 
 // Summarize implements [Source] for the partitions of one span.
@@ -150,70 +154,64 @@ func (f *fold) Summarize(ctx context.Context, partitions []int) ([]backup.Summar
 
 // Snapshot implements [Source] for the partitions of one span.
 func (f *fold) Snapshot(ctx context.Context, partitions []int) (summaries []backup.Summary, release func(), err error) {
-	i := f.findSpan(partitions[0])
-	span, err := f.loadSpan(ctx, i)
+	i, spill := f.findSpan(partitions[0]), new(spillFile)
+	release = func() {
+		f.open[i] = foldedSpan{}
+		spill.close()
+	}
+	if f.open[i], err = f.loadSpan(ctx, i, spill); err == nil {
+		summaries, err = f.summarizeSpan(f.open[i], partitions)
+	}
 	if err != nil {
+		release()
 		return nil, nil, err
 	}
-	summaries = make([]backup.Summary, len(partitions))
-	add := func(key kv.Key, digest uint64) {
-		if at := f.manifest.Space().Partition(key) - partitions[0]; digest != 0 && at >= 0 && at < len(summaries) {
-			summaries[at].Tree.Apply(merkle.Added(merkle.ID{}, key.Leaf(), digest))
-		}
-	}
-	for _, e := range span.base.Entries {
-		if f.isInherited(span, e.Key) {
-			add(e.Key, e.Digest)
-		}
-	}
-	for key, digest := range span.changed {
-		add(key, digest)
+	return summaries, release, nil
+}
+
+func (f *fold) summarizeSpan(span foldedSpan, partitions []int) ([]backup.Summary, error) {
+	summaries := make([]backup.Summary, len(partitions))
+	err := f.visitRecords(span, func(e backup.Entry, _ uint64) error {
+		summaries[f.manifest.Space().Partition(e.Key)-partitions[0]].Tree.Apply(merkle.Added(merkle.ID{}, e.Key.Leaf(), e.Digest))
+		return nil
+	})
+	if err != nil {
+		return nil, err
 	}
 	for at, p := range partitions {
 		l, part := &summaries[at], f.manifest.Parts[p]
 		if l.Tree.Root() != part.Root {
-			return nil, nil, fmt.Errorf("%w: backup %s and its segments lack records of partition %d", backup.ErrDamaged, f.point.base.ID, p)
+			return nil, fmt.Errorf("%w: backup %s and its segments lack records of partition %d", backup.ErrDamaged, f.point.base.ID, p)
 		}
 		l.Partition, l.Reap = p, part.Reap
 		l.SetGap(part.Gap)
 	}
-	f.open[i] = span
-	return summaries, func() { f.open[i] = foldedSpan{} }, nil
+	return summaries, nil
 }
 
-func (f *fold) loadSpan(ctx context.Context, i int) (span foldedSpan, err error) {
-	if span.base, err = f.repo.loadIndexes(ctx, f.point.base, f.manifest.Spans[i]); err != nil {
+func (f *fold) loadSpan(ctx context.Context, i int, spill *spillFile) (span foldedSpan, err error) {
+	span.versions = backup.NewVersions(f.manifest.Space(), f.manifest.Spans[i], spill.storeBlock)
+	if err := f.repo.loadIndexes(ctx, f.point.base, f.manifest.Spans[i], span.versions); err != nil {
 		return span, err
 	}
-	inBase := make(map[kv.Key]bool, len(span.base.Entries))
-	for _, e := range span.base.Entries {
-		inBase[e.Key] = true
-	}
-	span.changed = make(map[kv.Key]uint64)
-	var position uint64
-	err = f.spool.readQueue(ctx, i, func(r backup.Record) error {
-		switch position++; {
-		case f.isReplaced(r.Key, position):
-		case r.Digest == 0 && !inBase[r.Key]: // a job queue creates and removes far more keys in a day than it ever holds
-			delete(span.changed, r.Key)
-		default:
-			span.changed[r.Key] = r.Digest
-		}
+	span.inBase = span.versions.LastPosition()
+	return span, f.spool.readQueue(ctx, i, func(r backup.Record) error {
+		span.versions.AddVersion(r.Key, r.Digest)
 		return nil
 	})
-	return span, err
 }
 
-// selectReusable returns the entries of the base's index whose packs a new backup keeps using. f is nil for a backup of a
-// cluster. Only a temporary backup keeps the stale packs.
-func (f *fold) selectReusable(x backup.Index) backup.Index {
+// findStalePacks returns the packs of the base that a new backup stops using. f is nil for a backup of a cluster. Only a temporary
+// backup keeps them all.
+func (f *fold) findStalePacks(base *backup.Versions) map[int]bool {
 	if f != nil && f.manifest.Chain == nil {
-		return x
+		return nil
 	}
-	return x.WithoutStalePacks()
+	return base.FindStalePacks()
 }
 
-// Read implements [Source] for leaves of one span.
+// Read implements [Source] for leaves of one span. It omits the bytes of the records that stay in their packs, so that a fold does
+// not download the whole backup.
 func (f *fold) Read(ctx context.Context, wants []backup.Want, fn func(backup.Record) error) error {
 	if len(wants) == 0 {
 		return nil
@@ -222,44 +220,56 @@ func (f *fold) Read(ctx context.Context, wants []backup.Want, fn func(backup.Rec
 	for _, w := range wants {
 		leaves[w.Partition] = w.Leaves
 	}
-	isWanted := func(key kv.Key) bool {
-		_, found := slices.BinarySearch(leaves[f.manifest.Space().Partition(key)], key.Leaf())
-		return found
-	}
-	span := f.open[i]
-	if err := f.readBase(ctx, span.base, func(key kv.Key) bool { return isWanted(key) && f.isInherited(span, key) }, fn); err != nil {
+	base := f.open[i].versions
+	stale, inPacks := f.findStalePacks(base), make(map[int][]uint64)
+	inSpool := make([]byte, f.spool.queues[i].records/8+1) // one bit for each position
+	err := f.visitRecords(f.open[i], func(e backup.Entry, position uint64) error {
+		switch _, isWanted := slices.BinarySearch(leaves[f.manifest.Space().Partition(e.Key)], e.Key.Leaf()); {
+		case !isWanted:
+		case position > 0:
+			inSpool[position/8] |= 1 << (position % 8)
+		case stale[e.Pack]:
+			inPacks[e.Pack] = append(inPacks[e.Pack], e.Digest)
+		default:
+			return fn(backup.Record{Key: e.Key, Digest: e.Digest})
+		}
+		return nil
+	})
+	if err != nil {
 		return err
 	}
+	for pack, digests := range inPacks {
+		if err := f.readDigests(ctx, base.PackName(pack), digests, fn); err != nil {
+			return err
+		}
+	}
+	var position uint64
 	return f.spool.readQueue(ctx, i, func(r backup.Record) error {
-		if r.Digest == 0 || span.changed[r.Key] != r.Digest || !isWanted(r.Key) {
+		if position++; inSpool[position/8]&(1<<(position%8)) == 0 {
 			return nil
 		}
-		delete(span.changed, r.Key) // several segments can hold the same version
 		return fn(r)
 	})
 }
 
-// readBase calls fn with the wanted records of the base. It omits the bytes of those that stay in their packs, so that a fold does
-// not download the whole backup.
-func (f *fold) readBase(ctx context.Context, x backup.Index, isWanted func(kv.Key) bool, fn func(backup.Record) error) error {
-	reused := make([]bool, len(x.Packs))
-	for _, e := range f.selectReusable(x).Entries {
-		if reused[e.Pack] = true; !isWanted(e.Key) {
-			continue
-		}
-		if err := fn(backup.Record{Key: e.Key, Digest: e.Digest}); err != nil {
-			return err
-		}
+// readDigests calls fn with the records of a pack that have the given digests. It ignores damage to the other records.
+func (f *fold) readDigests(ctx context.Context, pack string, digests []uint64, fn func(backup.Record) error) error {
+	missing := make(map[uint64]bool, len(digests))
+	for _, digest := range digests {
+		missing[digest] = true
 	}
-	x.Entries = slices.DeleteFunc(x.Entries, func(e backup.Entry) bool { return reused[e.Pack] })
-	for i, wanted := range x.ByPack(isWanted) {
-		lost, err := f.repo.readWanted(ctx, x.Packs[i], wanted, fn)
-		if err != nil {
-			return err
+	err := f.repo.readPack(ctx, pack, func(r backup.Record) error {
+		if !missing[r.Digest] {
+			return nil
 		}
-		if len(lost) > 0 {
-			return lost[0].Err
-		}
+		delete(missing, r.Digest)
+		return fn(r)
+	})
+	if len(missing) > 0 {
+		return cmp.Or(err, fmt.Errorf("%w: %s lacks records that its index lists", backup.ErrDamaged, pack))
 	}
-	return nil
+	if IsLost(err) {
+		return nil
+	}
+	return err
 }

@@ -77,12 +77,11 @@ func (f *follower) loadTrees(ctx context.Context, base *backup.Manifest) error {
 		f.parts[p] = followedPart{reap: part.Reap, gap: part.Gap, began: base.Time, unreachable: unreachable}
 	}
 	for _, s := range base.Spans {
-		x, err := f.repo.loadIndex(ctx, s)
+		err := f.repo.scanIndex(ctx, s, func(backup.Pack) {}, func(e backup.Entry) {
+			f.parts[base.Space().Partition(e.Key)].tree.Apply(merkle.Added(merkle.ID{}, e.Key.Leaf(), e.Digest))
+		})
 		if err != nil {
 			return err
-		}
-		for _, e := range x.Entries {
-			f.parts[base.Space().Partition(e.Key)].tree.Apply(merkle.Added(merkle.ID{}, e.Key.Leaf(), e.Digest))
 		}
 	}
 	return nil
@@ -168,7 +167,7 @@ func (f *follower) sealSegment(began time.Time, catalog backup.Catalog) error {
 	sealed := new(sealedSegment)
 	line, err := s.Encode()
 	if err == nil {
-		sealed.name, sealed.data, err = f.repo.sealFile(segmentDir, formatSegmentPrefix(s), compress(append(line, records...)))
+		sealed.name, sealed.data, err = f.repo.sealFile(segmentDir, formatSegmentPrefix(s), compress(slices.Insert(records, 0, line)...))
 	}
 	f.link.Number++ // after an error too, so that a reader finds the segment missing
 	if err != nil {
@@ -181,7 +180,7 @@ func (f *follower) sealSegment(began time.Time, catalog backup.Catalog) error {
 }
 
 // applyDeltas advances the partitions of f.ready, lists their changes in s, and returns the records that are not in packs.
-func (f *follower) applyDeltas(s *backup.Segment) (records []byte, report PointReport) {
+func (f *follower) applyDeltas(s *backup.Segment) (records [][]byte, report PointReport) {
 	slices.SortFunc(f.ready, func(a, b *delta) int { return cmp.Compare(a.Partition, b.Partition) })
 	for _, d := range f.ready {
 		part, l := &f.parts[d.Partition], d.summary
@@ -193,7 +192,7 @@ func (f *follower) applyDeltas(s *backup.Segment) (records []byte, report PointR
 		report.Records += d.records
 		report.WholeLeaves += len(d.Replaced)
 		report.Bytes += d.packBytes
-		f.inlineBytes.Release(int64(len(d.buffer)))
+		f.inlineBytes.Release(int64(countBytes(d.buffer)))
 		d.buffer = nil // the capture may live on for a slow partition
 	}
 	f.ready = nil

@@ -129,14 +129,10 @@ func (v *Repository) markFiles(ctx context.Context, m *backup.Manifest, needed m
 		if s.Index == "" || needed[s.Index] {
 			continue
 		}
-		x, err := v.loadIndex(ctx, s)
-		if err != nil {
+		if err := v.scanIndex(ctx, s, func(p backup.Pack) { needed[p.Name] = true }, func(backup.Entry) {}); err != nil {
 			return err
 		}
 		needed[s.Index] = true
-		for _, p := range x.Packs {
-			needed[p.Name] = true
-		}
 	}
 	return nil
 }

@@ -101,35 +101,52 @@ func (v *Repository) listFiles(ctx context.Context, dir string) ([]File, error) 
 	return slices.DeleteFunc(all, func(f File) bool { return !storedName.MatchString(strings.TrimPrefix(f.Name, dir)) }), err
 }
 
-// sharedEncoder compresses one file at a time. An encoder takes megabytes, and a follower writes many small files.
-var sharedEncoder struct {
+// sharedEncoders compresses one file at a time. An encoder takes megabytes, and a follower writes many small files.
+var sharedEncoders struct {
 	sync.Mutex
 
-	stream *zstd.Encoder
+	byLevel [zstd.SpeedDefault + 1]*zstd.Encoder
 }
 
-func compress(data []byte) []byte {
-	sharedEncoder.Lock()
-	defer sharedEncoder.Unlock()
+// fastCompressionBytes is the size from which compress prefers speed. Such files come from a follower under a heavy load.
+const fastCompressionBytes = 1 << 20
+
+// compress compresses the concatenation of the parts.
+func compress(parts ...[]byte) []byte {
+	size, level := countBytes(parts), zstd.SpeedDefault
+	if size >= fastCompressionBytes {
+		level = zstd.SpeedFastest
+	}
+	sharedEncoders.Lock()
+	defer sharedEncoders.Unlock()
 	var err error
-	if sharedEncoder.stream == nil {
-		if sharedEncoder.stream, err = zstd.NewWriter(nil, zstd.WithEncoderConcurrency(1), zstd.WithLowerEncoderMem(true)); err != nil {
+	if sharedEncoders.byLevel[level] == nil {
+		sharedEncoders.byLevel[level], err = zstd.NewWriter(nil,
+			zstd.WithEncoderConcurrency(1), zstd.WithEncoderLevel(level), zstd.WithWindowSize(fastCompressionBytes))
+		if err != nil {
 			panic(err) // only invalid options cause an error
 		}
 	}
-	var out bytes.Buffer
-	sharedEncoder.stream.ResetContentSize(&out, int64(len(data)))
-	if _, err = sharedEncoder.stream.Write(data); err == nil {
-		err = sharedEncoder.stream.Close()
+	out, stream := bytes.NewBuffer(make([]byte, 0, size/2)), sharedEncoders.byLevel[level]
+	stream.ResetContentSize(out, int64(size))
+	for i := 0; i < len(parts) && err == nil; i++ {
+		_, err = stream.Write(parts[i])
 	}
-	if err != nil {
+	if err = cmp.Or(err, stream.Close()); err != nil {
 		panic(err) // a write to memory cannot fail
 	}
 	return out.Bytes()
 }
 
+func countBytes(parts [][]byte) (size int) {
+	for _, part := range parts {
+		size += len(part)
+	}
+	return size
+}
+
 // maxWindow limits the buffer that a file can make the decompressor allocate. Backups are
-// compressed with a window of 8 MiB.
+// compressed with a window of up to 8 MiB.
 const maxWindow = 32 << 20
 
 // decompress returns a reader for the output of compress. The caller must close it.
@@ -159,24 +176,37 @@ func expandManifest(name string, data []byte) (*backup.Manifest, error) {
 }
 
 // loadIndex reads the index file for the range of partitions s.
-func (v *Repository) loadIndex(ctx context.Context, s backup.Span) (backup.Index, error) {
+func (v *Repository) loadIndex(ctx context.Context, s backup.Span) (x backup.Index, err error) {
+	err = v.expandIndex(ctx, s, func(text io.Reader, fileSize int) (err error) {
+		x, err = backup.ReadIndex(text, fileSize)
+		return err
+	})
+	return x, err
+}
+
+// scanIndex is like loadIndex, but keeps only the compressed file in memory.
+func (v *Repository) scanIndex(ctx context.Context, s backup.Span, onPack func(backup.Pack), onEntry func(backup.Entry)) error {
+	return v.expandIndex(ctx, s, func(text io.Reader, fileSize int) error { return backup.ScanIndex(text, fileSize, onPack, onEntry) })
+}
+
+// expandIndex calls parse with the text of a span's index file, if it has one.
+func (v *Repository) expandIndex(ctx context.Context, s backup.Span, parse func(text io.Reader, fileSize int) error) error {
 	if s.Index == "" {
-		return backup.Index{}, nil
+		return nil
 	}
 	data, err := v.loadFile(ctx, s.Index)
 	if err != nil {
-		return backup.Index{}, err
+		return err
 	}
 	text, err := decompress(data)
 	if err != nil {
-		return backup.Index{}, err
+		return err
 	}
 	defer text.Close() //nolint:errcheck // it reads from memory
-	x, err := backup.ReadIndex(text, len(data))
-	if err != nil {
-		return backup.Index{}, fmt.Errorf("%s: %w", s.Index, err)
+	if err := parse(text, len(data)); err != nil {
+		return fmt.Errorf("%s: %w", s.Index, err)
 	}
-	return x, nil
+	return nil
 }
 
 // ListEntry is a backup as returned by List. If Err is set, its manifest could not be read.

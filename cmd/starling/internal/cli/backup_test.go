@@ -389,7 +389,9 @@ func (c *backupCluster) source() *backupcmd.Cluster {
 
 // readRecords reads all records in the partitions whose Merkle trees are given.
 func (c *backupCluster) readRecords(s *backupcmd.Cluster, looks []backup.Summary) (records []backup.Record, err error) {
-	err = s.Read(c.t.Context(), backup.NewUpdate(backup.Index{}, 2, looks).Wants, func(sent backup.Record) error {
+	wants, err := backup.NewUpdate(backup.NewVersions(2, backup.Span{Last: 1}, nil)).FindWants(looks)
+	c.check(err)
+	err = s.Read(c.t.Context(), wants, func(sent backup.Record) error {
 		r, err := backup.NewReader(bytes.NewReader(sent.Raw)).Next()
 		records = append(records, r)
 		return err
