@@ -43,6 +43,12 @@ func (n *exportNode) testRows(t *testing.T) {
 		t.Errorf("the bucket holds %.500s", got)
 	}
 
+	n.mustRun(t, "a\t1\t\"5 \x80\"\nb\t2", "import", "-", "--bucket=prices", "--key-field=k", "--value-field=v",
+		"--encoding=Windows-1252", "--quoting=none", "--columns=k,v", "--row-names", "--allow-short-rows")
+	if got := n.mustRun(t, "", "export", "prices"); !strings.Contains(got, `"data":"\"5 €\""`) || !strings.Contains(got, `"key":"2"`) {
+		t.Errorf("the bucket holds %s", got)
+	}
+
 	n.mustRun(t, "", "bucket", "set", "visits", "--ttl=48h")
 	n.mustRun(t, `[{"k":1,"v":"old"},{"k":1,"v":"new"}]`,
 		"import", "-", "--bucket=visits", "--key-field=k", "--value-field=v", "--allow-duplicates")
@@ -66,6 +72,8 @@ func (n *exportNode) testInvalidRows(t *testing.T) {
 		{"small.csv --key-field=id", `nothing was imported: line 3: the key "1" already appears on line 2`},
 		{"small.csv --key-field=id --allow-duplicates", "nothing was imported: line 1002:"},
 		{"small.json --key-field=id", `line 4: a value has 2015 bytes, but the limit is 1024 (key "2")`},
+		{"small.csv --key-field=id --quoting=single", "use csv, backslash or none"},
+		{"small.csv --key-field=id --encoding=koi8-r", "use utf-8 or windows-1252"},
 		{". --key-field=id", "not a file"},
 	} {
 		args := strings.Fields("import " + c[0])

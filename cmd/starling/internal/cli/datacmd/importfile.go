@@ -21,10 +21,17 @@ type rowImportFlags struct {
 	Separator       string       `placeholder:"CHAR" help:"CSV separator. Default: detect a comma, semicolon, tab or vertical bar."`
 	HeaderLine      int          `placeholder:"N" help:"Line with the CSV column names. Default: the first that names the key field."`
 	AllowDuplicates bool         `help:"If several rows have the same key, keep the last instead of failing."`
+
+	Encoding       string   `placeholder:"NAME" help:"utf-8 or windows-1252. Default: UTF-8, or UTF-16 with a byte order mark."`
+	Quoting        string   `placeholder:"STYLE" help:"CSV quoting: csv, backslash, or none if quotes are ordinary text. Default: detect."`
+	Columns        []string `placeholder:"NAME" help:"Column names for CSV without a header. With --header-line, they replace that line."`
+	RowNames       bool     `help:"The CSV header omits the first column, as with write.table in R."`
+	AllowShortRows bool     `help:"Fill any short CSV row with empty cells, even if it looks like a footer or is cut off."`
 }
 
 func (f rowImportFlags) isGiven() bool {
-	return len(f.KeyField) > 0 || len(f.KeyPrefix) > 0 || f.ValueField != "" || f.Separator != "" || f.HeaderLine != 0 || f.AllowDuplicates
+	return len(f.KeyField) > 0 || len(f.KeyPrefix) > 0 || f.ValueField != "" || f.Separator != "" || f.HeaderLine != 0 || f.AllowDuplicates ||
+		f.Encoding != "" || f.Quoting != "" || len(f.Columns) > 0 || f.RowNames || f.AllowShortRows
 }
 
 func (f rowImportFlags) buildOptions(path string) (*rowfile.Options, error) {
@@ -36,7 +43,20 @@ func (f rowImportFlags) buildOptions(path string) (*rowfile.Options, error) {
 	}
 	o := &rowfile.Options{
 		FileName: path, KeyFields: f.KeyField, KeyPrefix: string(f.KeyPrefix), ValueField: f.ValueField, HeaderLine: f.HeaderLine,
-		AllowDuplicates: f.AllowDuplicates,
+		AllowDuplicates: f.AllowDuplicates, Quoting: rowfile.Quoting(f.Quoting), Columns: f.Columns, HasRowNames: f.RowNames,
+		AllowShortRows: f.AllowShortRows,
+	}
+	switch o.Quoting {
+	case rowfile.QuotingDetect, rowfile.QuotingCSV, rowfile.QuotingBackslash, rowfile.QuotingNone:
+	default:
+		return nil, base.Usagef("--quoting %q: use csv, backslash or none", f.Quoting)
+	}
+	switch strings.ToLower(f.Encoding) {
+	case "", "utf-8", "utf8":
+	case "windows-1252", "cp1252":
+		o.IsWindows1252 = true
+	default:
+		return nil, base.Usagef("--encoding %q: use utf-8 or windows-1252, which also reads Latin-1, or convert the file with iconv", f.Encoding)
 	}
 	switch {
 	case f.Separator == "tab", f.Separator == `\t`:

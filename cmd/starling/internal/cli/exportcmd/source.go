@@ -27,7 +27,7 @@ type source struct {
 
 // openSource starts to read an export if options is nil, and otherwise a file of rows.
 func openSource(in io.Reader, options *rowfile.Options) (*source, error) {
-	text, err := rowfile.OpenText(in)
+	text, err := rowfile.OpenText(in, options != nil && options.IsWindows1252)
 	if err != nil {
 		return nil, err
 	}

@@ -2,10 +2,9 @@ package rowfile
 
 import (
 	"bufio"
-	"encoding/csv"
+	"cmp"
 	"errors"
 	"fmt"
-	"io"
 	"regexp"
 	"slices"
 	"strings"
@@ -20,10 +19,15 @@ type csvParser struct {
 	keyColumns  []int
 	valueColumn int // -1 for the whole row
 
-	in        *csv.Reader
-	limit     *io.LimitedReader // renewed for each row, so that an unclosed quote cannot fill the memory
-	line      int               // the line on which the latest record begins
-	totalLine int               // the line of the latest row if it looks like a spreadsheet's totals, and otherwise 0
+	allowShortRows bool
+
+	in      scanner
+	quoting quotingCheck
+
+	hasIndex  bool // an unnamed column at the left has data
+	shortRows int  // the number of rows that lack their last cells
+	shortLine int  // the line of the first one
+	totalLine int  // the line of the latest row if it looks like a spreadsheet's totals, and otherwise 0
 }
 
 var totalLabel = regexp.MustCompile(`(?i)^\s*((grand )?totals?|sum):?\s*$`)
@@ -34,7 +38,7 @@ func newCSVParser(in *bufio.Reader, head []byte, o Options) (*csvParser, error) 
 	if err != nil {
 		return nil, err
 	}
-	p := &csvParser{header: h, valueColumn: -1, limit: &io.LimitedReader{R: in}}
+	p := &csvParser{header: h, valueColumn: -1, allowShortRows: o.AllowShortRows}
 	for _, name := range o.KeyFields {
 		column := h.findColumn(name)
 		if column < 0 {
@@ -48,54 +52,54 @@ func newCSVParser(in *bufio.Reader, head []byte, o Options) (*csvParser, error) 
 		}
 	}
 	_, _ = in.Discard(h.offset) // cannot fail, because these bytes are buffered
-	p.in = newCSVReader(p.limit, h.separator, h.isPadded)
-	if _, err = p.readCells(); err == nil && h.offset+int(p.in.InputOffset()) > len(head) {
-		err = fmt.Errorf("line %d: the header does not end within the first %d KiB: remove some columns", h.line, headBytes>>10)
+	p.in = scanner{in: in, separator: h.separator, quoting: o.Quoting, maxCells: len(h.names), lines: max(0, h.line-1)}
+	p.quoting = quotingCheck{header: h, mayBePlain: p.in.mayBePlain()}
+	if h.line == 0 {
+		return p, nil
 	}
-	return p, err
+	if _, err := p.readRecord(); err != nil {
+		return nil, fmt.Errorf("line %d: %w", h.line, err)
+	}
+	if h.offset+len(p.in.text) > len(head) {
+		return nil, fmt.Errorf("line %d: the header does not end within the first %d KiB: remove some columns", h.line, headBytes>>10)
+	}
+	return p, nil
 }
 
 func hasText(cell string) bool { return strings.TrimSpace(cell) != "" }
 
-// readCells returns the next record that is not empty.
-func (p *csvParser) readCells() ([]string, error) {
+// readRecord returns the header, or the next record that is not empty.
+func (p *csvParser) readRecord() (record, error) {
 	for {
-		p.limit.N = 2 * maxRowBytes // quotes are doubled in the file
-		cells, err := p.in.Read()
-		syntax, isSyntax := errors.AsType[*csv.ParseError](err)
-		if isSyntax {
-			p.line = p.header.line - 1 + syntax.StartLine
-		} else if len(cells) > 0 {
-			line, _ := p.in.FieldPos(0)
-			p.line = p.header.line - 1 + line
-		}
-		switch {
-		case p.limit.N == 0:
-			return nil, errRowTooLarge
-		case isSyntax:
-			return nil, fmt.Errorf(`column %d has a missing or misplaced quote: enclose the whole cell in quotes, and write "" for each quote in it`,
-				len(cells)+1)
-		case err != nil || slices.ContainsFunc(cells, hasText):
-			return cells, err
+		switch r, err := p.in.readRecord(); {
+		case err != nil:
+			return r, err
+		case r.line != p.header.line && !r.hasExtraText && !slices.ContainsFunc(r.cells, hasText):
+		case p.in.quoting == QuotingDetect:
+			return r, p.quoting.addRecord(r)
+		default:
+			return r, nil
 		}
 	}
 }
 
 func (p *csvParser) readRow() (row Row, keyParts []string, err error) {
-	cells, err := p.readCells()
+	r, err := p.readRecord()
+	if row.Line = r.line; err != nil {
+		return row, nil, err
+	}
+	cells := slices.Grow(r.cells, len(p.header.names)-len(r.cells))[:len(p.header.names)]
+	clear(cells[len(r.cells):])
 	if p.header.isPadded {
 		for i := range cells {
 			cells[i] = strings.TrimSpace(cells[i])
 		}
 	}
-	if err == nil {
-		err = p.checkCells(cells)
-	}
-	if row.Line = p.line; err != nil {
+	if err := cmp.Or(p.checkLength(r), p.checkCells(cells)); err != nil {
 		return row, nil, err
 	}
 	if p.totalLine = 0; totalLabel.MatchString(cells[0]) {
-		p.totalLine = p.line
+		p.totalLine = r.line
 	}
 	for _, column := range p.keyColumns {
 		keyParts = append(keyParts, strings.TrimSpace(cells[column]))
@@ -103,53 +107,104 @@ func (p *csvParser) readRow() (row Row, keyParts []string, err error) {
 	if p.valueColumn >= 0 {
 		row.Value, row.ContentType = cells[p.valueColumn], contentTypeText
 	} else {
-		row.Value, row.ContentType = encodeObject(p.header.names, cells), contentTypeJSON
+		row.ContentType = contentTypeJSON
+		row.Value, err = p.encodeObject(cells)
 	}
-	return row, keyParts, nil
+	return row, keyParts, err
 }
 
-// checkCells checks that each named column has a cell, and that no other column has data.
+// checkLength compares the number of cells with the header. Some programs omit empty cells at the end of a row, so it
+// accepts and counts a short row, unless another cause is likely.
+func (p *csvParser) checkLength(r record) error {
+	const orAllow = ", or add --allow-short-rows if its other cells are empty"
+	var remedy string
+	switch {
+	case r.hasExtraText:
+		remedy = fmt.Sprintf("correct or remove the row, and quote cells that contain %q; "+
+			"or choose another header with --header-line, or add --row-names if the header omits the first column", p.header.separator)
+	case p.allowShortRows || !p.header.isShort(r):
+		return nil
+	case r.count == 1:
+		remedy = "remove it if it is a comment or a footer" + orAllow
+	case !r.isTerminated:
+		remedy = "check whether the file is truncated" + orAllow
+	default:
+		p.shortRows, p.shortLine = p.shortRows+1, cmp.Or(p.shortLine, r.line)
+		return nil
+	}
+	origin := p.header.describeOrigin()
+	if p.header.line > 0 {
+		origin = "the header on " + origin
+	}
+	return fmt.Errorf("%s has %d columns, but this row has %d: %s", origin, len(p.header.names), r.count, remedy)
+}
+
+// checkCells checks that the cells are text, and that each one with data has a name.
 func (p *csvParser) checkCells(cells []string) error {
 	names := p.header.names
-	shared := min(len(names), len(cells))
-	if slices.ContainsFunc(names[shared:], hasText) || slices.ContainsFunc(cells[shared:], hasText) {
-		return fmt.Errorf("the header on line %d has %d columns, but this row has %d: correct or remove the row, and quote cells that contain %q",
-			p.header.line, len(names), len(cells), p.header.separator)
-	}
 	repeatsHeader := p.header.width > 1
-	for i, cell := range cells[:shared] {
+	for i, cell := range cells {
 		switch {
 		case !utf8.ValidString(cell):
 			return errNotUTF8
-		case names[i] == "" && hasText(cell):
-			return fmt.Errorf("column %d has data but no name: name it on line %d, or choose another header with --header-line", i+1, p.header.line)
+		case names[i] == "" && i >= len(p.header.indexNames) && hasText(cell):
+			return fmt.Errorf("column %d has data but no name: name it in %s, choose another header with --header-line, "+
+				"or replace the header with --header-line and --columns", i+1, p.header.describeOrigin())
 		}
 		repeatsHeader = repeatsHeader && strings.TrimPrefix(cell, byteOrderMark) == names[i]
 	}
 	if repeatsHeader {
-		return errors.New("the row repeats the header: remove it, or import one file at a time")
+		return errors.New("the row repeats the header: remove it, import one file at a time, or begin here with --header-line")
 	}
 	return nil
 }
 
-// encodeObject returns the named cells as a JSON object, in the order of the columns.
-func encodeObject(names, cells []string) string {
-	var out strings.Builder
-	delimiter := byte('{')
-	for i, name := range names {
-		if name != "" {
-			out.WriteByte(delimiter)
-			_ = jsontext.Write(&out, []byte(name)) // writing to a Builder cannot fail
-			out.WriteByte(':')
-			_ = jsontext.Write(&out, []byte(cells[i]))
-			delimiter = ','
-		}
+// valueWriter fails beyond maxRowBytes, because escaping can make a row six times as large.
+type valueWriter struct{ text strings.Builder }
+
+func (w *valueWriter) Write(b []byte) (int, error) {
+	if w.text.Len()+len(b) > maxRowBytes {
+		return 0, errRowTooLarge
 	}
-	out.WriteByte('}')
-	return out.String()
+	w.text.Grow(len(b)) // doubles the buffer, which leaves less garbage
+	return w.text.Write(b)
 }
 
-func (p *csvParser) listNotes() (notes []string) {
+// WriteString saves an allocation for each escape sequence.
+func (w *valueWriter) WriteString(s string) (int, error) { return w.Write([]byte(s)) }
+
+// encodeObject returns the named cells and the row's labels as a JSON object, in the order of the columns.
+func (p *csvParser) encodeObject(cells []string) (string, error) {
+	var out valueWriter
+	delimiter := byte('{')
+	for i, name := range p.header.names {
+		if i < len(p.header.indexNames) && hasText(cells[i]) {
+			name, p.hasIndex = p.header.indexNames[i], true
+		}
+		if name == "" {
+			continue
+		}
+		out.text.WriteByte(delimiter)
+		err := jsontext.Write(&out, []byte(name))
+		out.text.WriteByte(':')
+		if err := cmp.Or(err, jsontext.Write(&out, []byte(cells[i]))); err != nil {
+			return "", err
+		}
+		delimiter = ','
+	}
+	out.text.WriteByte('}')
+	return out.text.String(), nil
+}
+
+func (p *csvParser) listNotes() []string {
+	notes := p.quoting.listNotes()
+	if p.hasIndex {
+		notes = append(notes, "the unnamed cells at the start of each row were stored as "+quoteNames(p.header.indexNames))
+	}
+	if p.shortRows > 0 {
+		notes = append(notes, fmt.Sprintf("rows with too few cells were filled with empty ones (%d in all, first on line %d): "+
+			"check that they are data, and add --allow-short-rows to omit this note", p.shortRows, p.shortLine))
+	}
 	if p.header.line > 1 {
 		notes = append(notes, fmt.Sprintf("the header is on line %d, and the lines above it were skipped", p.header.line))
 	}

@@ -8,8 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
-	"slices"
 	"strings"
 	"unicode/utf8"
 
@@ -26,9 +24,6 @@ type jsonParser struct {
 	count   int    // the number of objects so far
 	text    []byte // the latest object
 }
-
-// object holds the fields of a JSON object.
-type object map[string]json.RawMessage
 
 func (p *jsonParser) readRow() (row Row, keyParts []string, err error) {
 	err = p.skipToObject()
@@ -75,7 +70,7 @@ func (p *jsonParser) skipToObject() error {
 // readObject reads into p.text until the braces are balanced.
 func (p *jsonParser) readObject() error {
 	p.text = p.text[:0]
-	depth, inString, isEscaped := 0, false, false
+	var n nesting
 	for len(p.text) < maxRowBytes {
 		c, err := p.in.ReadByte()
 		if errors.Is(err, io.EOF) {
@@ -85,19 +80,7 @@ func (p *jsonParser) readObject() error {
 			return err
 		}
 		p.text = append(p.text, c)
-		switch {
-		case isEscaped:
-			isEscaped = false
-		case c == '"':
-			inString = !inString
-		case inString:
-			isEscaped = c == '\\'
-		case c == '{':
-			depth++
-		case c == '}':
-			depth--
-		}
-		if depth == 0 {
+		if n.addByte(c); n.braces == 0 {
 			return nil
 		}
 	}
@@ -106,7 +89,9 @@ func (p *jsonParser) readObject() error {
 
 func (p *jsonParser) decodeObject() (fields object, err error) {
 	readErr := p.readObject()
-	err = json.Unmarshal(p.text, &fields)
+	if fields = p.text; !json.Valid(p.text) {
+		err = json.Unmarshal(p.text, &struct{}{})
+	}
 	// A syntax error before the end of the text is also the reason why readObject found no closing brace.
 	if e, ok := errors.AsType[*json.SyntaxError](err); ok && (readErr == nil || int(e.Offset) < len(p.text)) {
 		line := p.line + bytes.Count(p.text[:max(0, e.Offset-1)], []byte("\n"))
@@ -118,27 +103,10 @@ func (p *jsonParser) decodeObject() (fields object, err error) {
 		return nil, err
 	case !utf8.Valid(p.text):
 		return nil, errNotUTF8
-	case p.count == 1 && string(fields["format"]) == `"`+exportfile.Format+`"`:
+	case p.count == 1 && string(fields.lookUpField("format")) == `"`+exportfile.Format+`"`:
 		return nil, errors.New("the input comes from starling export, and names its own keys: remove --key-field")
 	}
 	return fields, nil
-}
-
-// findField returns a field's JSON. A name such as user.id also finds a field of a nested object.
-func (o object) findField(name string) (json.RawMessage, error) {
-	if raw, ok := o[name]; ok {
-		return raw, nil
-	}
-	var nested object
-	if outer, inner, ok := strings.Cut(name, "."); ok && json.Unmarshal(o[outer], &nested) == nil {
-		return nested.findField(inner)
-	}
-	names := slices.Sorted(maps.Keys(o))
-	remedy := "add it, or choose another field"
-	if i := slices.IndexFunc(names, func(other string) bool { return o[other][0] == '[' && bytes.Contains(o[other], []byte("{")) }); i >= 0 {
-		remedy += fmt.Sprintf("; if the rows are in %.60q, extract them with jq -c '.%.60[1]q[]'", names[i])
-	}
-	return nil, fmt.Errorf("the field %q is not among [%s]: %s", name, quoteNames(names), remedy)
 }
 
 func (o object) extractKey(names []string) ([]string, error) {
@@ -152,7 +120,7 @@ func (o object) extractKey(names []string) ([]string, error) {
 		case len(bytes.Trim(raw, "-0123456789")) == 0: // other numbers have several spellings, such as 1.0 and 1e0
 			parts[i] = string(raw)
 		default:
-			err = fmt.Errorf("the key field %q is %#.60q: make it a string or an integer, or choose another field", name, []byte(raw))
+			err = fmt.Errorf("the key field %q is %#.60q: make it a string or an integer, or choose another field", name, raw)
 		}
 		if err != nil {
 			return nil, err

@@ -1,7 +1,7 @@
 // Package rowfile turns the rows of CSV, JSON Lines and JSON arrays into keys and values for starling import.
 //
 // It holds one row in memory at a time. It never reinterprets a value: CSV cells stay strings, and JSON numbers
-// keep their digits. Ambiguous input causes an error that names the line and the remedy.
+// keep their digits. Ambiguous input causes an error or a note that names the line and the remedy.
 package rowfile
 
 import (
@@ -19,14 +19,17 @@ import (
 const (
 	// maxRowBytes is the largest value that a node can be configured to accept.
 	maxRowBytes = 16 << 20
+	// maxQuotedNames limits the names of fields in an error message.
+	maxQuotedNames = 20
 
 	contentTypeJSON = "application/json"
 	contentTypeText = "text/plain; charset=utf-8"
 )
 
 var (
-	errRowTooLarge = fmt.Errorf("the row is larger than %d MiB: split it, or add the closing quote if one is missing", maxRowBytes>>20)
-	errNotUTF8     = errors.New("the text is not UTF-8: save the file as UTF-8, or convert it, as in iconv -f WINDOWS-1252 -t UTF-8")
+	errRowTooLarge = fmt.Errorf("the row is larger than %d MiB: split it, add the closing quote if one is missing, "+
+		"or use --quoting none if quotes are ordinary text", maxRowBytes>>20)
+	errNotUTF8 = errors.New("the text is not UTF-8: add --encoding windows-1252 if that is its encoding, or save the file as UTF-8")
 )
 
 // Options says how to read rows, and how to derive keys and values from them.
@@ -35,9 +38,16 @@ type Options struct {
 	KeyFields       []string // the fields that form the key, joined by colons
 	KeyPrefix       string
 	ValueField      string // the field to store; empty for the whole row
-	Separator       rune   // of CSV; 0 to detect it
-	HeaderLine      int    // of CSV; 0 to detect it
 	AllowDuplicates bool
+	IsWindows1252   bool // the argument for [OpenText]
+
+	// The remaining options apply only to CSV.
+	Separator      rune     // 0 to detect it
+	HeaderLine     int      // 0 to detect it
+	Columns        []string // replaces the names on HeaderLine; if that is 0, the file has no header
+	Quoting        Quoting
+	HasRowNames    bool // each row begins with a cell that the header omits
+	AllowShortRows bool // accept even those short rows that look like a footer or a truncation
 }
 
 // Row is a key and its value.
@@ -79,7 +89,7 @@ func NewReader(text io.Reader, o Options) (*Reader, error) {
 		return nil, err
 	}
 	r := &Reader{options: o, seen: map[keyHash]uint32{}}
-	switch mustBeCSV := o.Separator != 0 || o.HeaderLine != 0; {
+	switch mustBeCSV := o.Separator != 0 || o.HeaderLine != 0 || len(o.Columns) > 0; {
 	case len(bytes.TrimSpace(head)) == 0:
 		err = errors.New("the input is empty: check the program that wrote it")
 	case !mustBeCSV && (jsonStart.Match(head) || jsonFileName.MatchString(o.FileName)):
@@ -121,6 +131,9 @@ func (r *Reader) checkRow(row Row, keyParts []string) error {
 	if len(row.Value) > maxRowBytes {
 		return errRowTooLarge
 	}
+	if r.options.IsWindows1252 && (strings.Contains(row.Value, "\ufffd") || strings.Contains(row.Key, "\ufffd")) {
+		return errors.New("the row has a byte that Windows-1252 does not define: convert the file to UTF-8, and remove --encoding")
+	}
 	if err := (kv.Key{Bucket: "any", Name: row.Key}).Validate(); err != nil || r.options.AllowDuplicates {
 		return err
 	}
@@ -136,12 +149,11 @@ func (r *Reader) checkRow(row Row, keyParts []string) error {
 
 // quoteNames formats the names of fields for an error message.
 func quoteNames(names []string) string {
-	const most = 20
 	var quoted []string
-	for _, name := range names[:min(len(names), most)] {
+	for _, name := range names[:min(len(names), maxQuotedNames)] {
 		quoted = append(quoted, fmt.Sprintf("%.60q", name))
 	}
-	if len(names) > most {
+	if len(names) > maxQuotedNames {
 		quoted = append(quoted, "...")
 	}
 	return strings.Join(quoted, ", ")

@@ -16,7 +16,7 @@ func readAll(file string, o Options) (rows string, notes []string, err error) {
 	if o.KeyFields == nil {
 		o.KeyFields = []string{"id"}
 	}
-	text, err := OpenText(strings.NewReader(file))
+	text, err := OpenText(strings.NewReader(file), o.IsWindows1252)
 	if err != nil {
 		return "", nil, err
 	}
@@ -107,7 +107,7 @@ func TestErrorsNameLineAndCause(t *testing.T) {
 		{"id,v,v\n1,2,3", `line 1: two columns are named "v"`},
 		{"Title\n\nid,v\n1,\"a\nb\"\n2", "line 6: the header on line 3 has 2 columns, but this row has 1"},
 		{"id,v\n1,2,5", "line 2: the header on line 1 has 2 columns, but this row has 3"},
-		{",id\n0,1", "line 2: column 1 has data but no name"},
+		{"id,\n0,1", "line 2: column 2 has data but no name"},
 		{"id,v\n1,\"a\n2,b\n", "line 2: column 2 has a missing or misplaced quote"},
 		{"id,v\n1,\"" + strings.Repeat("a", 2*maxRowBytes+headBytes), "line 2: the row is larger than 16 MiB"},
 		{"id,v\n1,Zo\xeb", "line 2: the text is not UTF-8"},

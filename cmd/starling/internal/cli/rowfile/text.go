@@ -3,11 +3,14 @@ package rowfile
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"compress/gzip"
 	"errors"
 	"fmt"
 	"io"
+	"unicode/utf8"
 
+	"golang.org/x/text/encoding/charmap"
 	"golang.org/x/text/encoding/unicode"
 )
 
@@ -30,9 +33,9 @@ var otherFormats = []struct{ signature, description string }{
 	{"BZh91AY", "compressed with bzip2: pipe the output of bzcat into starling import -"},
 }
 
-// OpenText returns the text in a file. It decompresses gzip, converts UTF-16 to UTF-8 and the line endings of
-// classic Mac OS to line feeds, and removes a byte order mark.
-func OpenText(file io.Reader) (*bufio.Reader, error) {
+// OpenText returns the text in a file. It decompresses gzip, converts UTF-16 or Windows-1252 to UTF-8 and the line
+// endings of classic Mac OS to line feeds, and removes a byte order mark.
+func OpenText(file io.Reader, isWindows1252 bool) (*bufio.Reader, error) {
 	in, head, err := peekHead(file)
 	if err == nil && bytes.HasPrefix(head, []byte("\x1f\x8b")) {
 		var unzipped *gzip.Reader
@@ -41,11 +44,8 @@ func OpenText(file io.Reader) (*bufio.Reader, error) {
 		}
 		in, head, err = peekHead(gzipReader{unzipped})
 	}
-	if err == nil && (bytes.HasPrefix(head, []byte("\xff\xfe")) || bytes.HasPrefix(head, []byte("\xfe\xff"))) {
-		in, head, err = peekHead(unicode.UTF16(unicode.LittleEndian, unicode.ExpectBOM).NewDecoder().Reader(in))
-	}
 	if err == nil {
-		err = checkIsText(head)
+		in, head, err = convertToUTF8(in, head, isWindows1252)
 	}
 	if err != nil {
 		return nil, err
@@ -58,6 +58,24 @@ func OpenText(file io.Reader) (*bufio.Reader, error) {
 		in, _, err = peekHead(crReader{in})
 	}
 	return in, err
+}
+
+// convertToUTF8 decodes in, which begins with head, and returns the result like peekHead.
+func convertToUTF8(in *bufio.Reader, head []byte, isWindows1252 bool) (_ *bufio.Reader, _ []byte, err error) {
+	isUTF16 := bytes.HasPrefix(head, []byte("\xff\xfe")) || bytes.HasPrefix(head, []byte("\xfe\xff"))
+	if isUTF16 {
+		in, head, err = peekHead(unicode.UTF16(unicode.LittleEndian, unicode.ExpectBOM).NewDecoder().Reader(in))
+	}
+	if err = cmp.Or(err, checkIsText(head)); err != nil || !isWindows1252 {
+		return in, head, err
+	}
+	if len(head) == headBytes { // the last character may be incomplete
+		head = bytes.TrimRight(head, string(utf8.RuneError))
+	}
+	if isUTF16 || (utf8.Valid(head) && utf8.RuneCount(head) < len(head)) {
+		return nil, nil, errors.New("the input is UTF-8 or UTF-16, and not Windows-1252: remove --encoding")
+	}
+	return peekHead(charmap.Windows1252.NewDecoder().Reader(in))
 }
 
 // peekHead buffers r, and returns the beginning of its data without consuming it.

@@ -1,0 +1,158 @@
+package rowfile
+
+import (
+	"bufio"
+	"encoding/csv"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strings"
+	"testing"
+)
+
+const films = "id\tv\tyear\n1\t\"Cut\t1940\n2\tb\t1941\n3\t12\"\t1942\n"
+
+func TestFilesOfCommonPrograms(t *testing.T) {
+	onlyV := Options{ValueField: "v"}
+	for _, c := range []struct {
+		file       string
+		options    Options
+		want, note string
+	}{
+		{",id\n0,1\n", Options{}, `1={"column1":"0","id":"1"}`, "column1"},
+		{",id\n,1\n", Options{}, `1={"id":"1"}`, ""},
+		{",,id,column1\na,b,1,c\n", Options{}, `1={"column1_":"a","column2":"b","id":"1","column1":"c"}`, "column2"},
+		{"\"\";\"v\"\n\"Fiat\";1,5\n", Options{KeyFields: []string{"column1"}, ValueField: "v"}, "Fiat=1,5", ""},
+		{"u\tv\nFiat\t1\t2\n", Options{KeyFields: []string{"column1"}, ValueField: "v", HasRowNames: true}, "Fiat=2", ""},
+		{"id\tv\n1\t27\"\n2\t\"A\" b\n3\t{\"a\": \"\"}\n", onlyV, "1=27\"\n2=\"A\" b\n3={\"a\": \"\"}", ""},
+		{"id\t5\"\n1\ta\n", Options{}, `1={"id":"1","5\"":"a"}`, ""},
+		{"5\" disks, by, id\nid,v\n1,a\n", onlyV, "1=a", "header is on line 2"},
+		{"id\tv\n1\t\"a\"\n", onlyV, "1=a", "line 2: add --quoting none"},
+		{"id\tv\n1\t\"a\t\"\"\"\n", onlyV, "1=a\t\"", ""},
+		{films, onlyV, "1=Cut\t1940\n2\tb\t1941\n3\t12", "line 2 begins a quoted cell"},
+		{films, Options{ValueField: "v", Quoting: QuotingNone}, "1=\"Cut\n2=b\n3=12\"", ""},
+		{films, Options{ValueField: "year", Quoting: QuotingCSV}, "1=1942", ""},
+		{"id,\"a\r\nb\"\r\n1,\"c,\r\nd\"\r\n", Options{}, `1={"id":"1","a\nb":"c,\r\nd"}`, ""},
+		{"id,u,v\n1,a,b\n2,c\n", onlyV, "1=b\n2=", "1 in all, first on line 3"},
+		{`{"v":{"id":[1,{}]}, "id":1, "w":[",",":"], "\u0069d" : 2 }`, onlyV, `2={"id":[1,{}]}`, ""},
+	} {
+		got, notes, err := readAll(c.file, c.options)
+		if err != nil || got != c.want+"\n" || (c.note == "") != (notes == nil) || !strings.Contains(fmt.Sprint(notes), c.note) {
+			t.Errorf("%q: %q, %q, %v, want %q, %q", c.file, got, notes, err, c.want, c.note)
+		}
+	}
+}
+
+func TestErrorsNameTheFlagThatSettlesThem(t *testing.T) {
+	for _, c := range []struct {
+		file    string
+		line    int
+		flag    string
+		options Options
+		want    string
+	}{
+		{"id\tv\n1\t\"a\"\n2\t5\"\n", 3, "--quoting none", Options{Quoting: QuotingNone}, "1=\"a\"\n2=5\""},
+		{"id\tv\n1\t5\"\n2\t\"a\"\n", 3, "--quoting csv", Options{Quoting: QuotingCSV}, "1=5\"\n2=a"},
+		{"id\tv\n1\t\"a\n2\tb\n", 2, "--quoting none", Options{Quoting: QuotingNone}, "1=\"a\n2=b"},
+		{"id\tu\tv\n1\t\"\t\"\n", 2, "--quoting none", Options{Quoting: QuotingNone}, `1="`},
+		{"id,v\n1, \"a,b\"\n", 2, "--quoting csv", Options{Quoting: QuotingCSV}, "1=a,b"},
+		{"id\tv\n1\t" + `"a \"b\""`, 2, "--quoting backslash", Options{Quoting: QuotingBackslash}, `1=a "b"`},
+		{"\"id\"\t\"v\"\n\"1\"\t7\t\"a\"\n", 2, "--row-names", Options{HasRowNames: true}, "7=a"},
+		{"1\ta\n2\tb\n", 1, "--columns", Options{Columns: []string{"id", "v"}}, "1=a\n2=b"},
+		{"id,v,v\n1,a,b\n", 1, "--columns", Options{Columns: []string{"id", "u", "v"}, HeaderLine: 1}, "1=b"},
+		{"id,v\n1\n", 2, "--allow-short-rows", Options{AllowShortRows: true}, "1="},
+		{"id,v,w\n1,a", 2, "--allow-short-rows", Options{AllowShortRows: true}, "1=a"},
+		{"id;v\n\xeb;\x80\n", 2, "--encoding windows-1252", Options{IsWindows1252: true}, "ë=€"},
+	} {
+		_, _, err := readAll(c.file, Options{})
+		if err == nil || !strings.HasPrefix(err.Error(), fmt.Sprintf("line %d: ", c.line)) || !strings.Contains(err.Error(), c.flag) {
+			t.Errorf("%q: %v, want line %d and %s", c.file, err, c.line, c.flag)
+		}
+		c.options.ValueField = "v"
+		if got, _, err := readAll(c.file, c.options); err != nil || got != c.want+"\n" {
+			t.Errorf("%q with %s: %q, %v, want %q", c.file, c.flag, got, err, c.want)
+		}
+	}
+}
+
+func TestWrongEncodingIsRefused(t *testing.T) {
+	for _, file := range []string{"id\nZoë", byteOrderMark + "id\n1", "id\n\x81", "id,v\n1," + strings.Repeat("ë", headBytes)} {
+		if _, _, err := readAll(file, Options{IsWindows1252: true}); err == nil || !strings.Contains(err.Error(), "remove --encoding") {
+			t.Errorf("%.20q: %v", file, err)
+		}
+	}
+}
+
+func TestScannerAgreesWithStandardLibrary(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 2))
+	for i := range 20_000 {
+		separator := []rune(",\t§")[i%3]
+		parts := []string{string(separator), string(separator) + `"`, `"`, `""`, "a", " ", "\n", "\r", `\`}
+		text := []byte("a")
+		for range random.IntN(10) {
+			text = append(text, parts[random.IntN(len(parts))]...)
+		}
+		standard := csv.NewReader(strings.NewReader(string(text)))
+		standard.Comma = separator
+		want, invalid := standard.Read()
+		s := scanner{in: bufio.NewReaderSize(strings.NewReader(string(text)), 16), separator: separator, maxCells: 20}
+		got, err := s.readRecord()
+		isValid := err == nil && !got.hasLiteralQuote && !got.hasSpaceBefore && !got.hasSpaceAfter
+		isEqual := slices.EqualFunc(got.cells, want, func(a, b string) bool { return strings.ReplaceAll(a, "\r\n", "\n") == b })
+		if isValid != (invalid == nil) || (isValid && !isEqual) {
+			t.Fatalf("%q: %+v, %v, want %q, %v", text, got, err, want, invalid)
+		}
+	}
+}
+
+func TestCSVSpectrum(t *testing.T) {
+	paths, _ := filepath.Glob("testdata/csv-spectrum/*.csv")
+	if len(paths) != 12 {
+		t.Fatalf("found %d files", len(paths))
+	}
+	for _, path := range paths {
+		file, _ := os.ReadFile(path)
+		expected, _ := os.ReadFile(strings.TrimSuffix(path, "csv") + "json")
+		var got, want []map[string]string
+		if err := json.Unmarshal(expected, &want); err != nil {
+			t.Fatal(path, err)
+		}
+		field, _, _ := strings.Cut(string(file), ",")
+		r, err := NewReader(strings.NewReader(string(file)), Options{KeyFields: []string{field}})
+		for err == nil {
+			var row Row
+			if row, err = r.Next(); err == nil {
+				got = append(got, nil)
+				err = json.Unmarshal([]byte(row.Value), &got[len(got)-1])
+			}
+		}
+		if !slices.EqualFunc(got, want, maps.Equal) {
+			t.Errorf("%s: %q, %v, want %q", path, got, err, want)
+		}
+	}
+}
+
+func TestMemoryDoesNotDependOnTheNumberOfCells(t *testing.T) {
+	var fields strings.Builder
+	for i := range 200_000 {
+		fmt.Fprintf(&fields, `"%x":0,`, i)
+	}
+	for _, file := range []string{"id,v\n1" + strings.Repeat(",", 2<<20) + "x\n", "\n{" + fields.String() + `"v":0}`} {
+		r, err := NewReader(strings.NewReader(file), Options{KeyFields: []string{"id"}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		_, err = r.Next()
+		runtime.ReadMemStats(&after)
+		if used := int(after.TotalAlloc - before.TotalAlloc); err == nil || !strings.HasPrefix(err.Error(), "line 2:") || used > 8*len(file) {
+			t.Errorf("%.20q: %v, after allocating %d bytes for %d", file, err, used, len(file))
+		}
+	}
+}
