@@ -23,6 +23,8 @@ var (
 	errMissing = errors.New("the key is missing in the target, probably because it was created during the import: run the import again")
 	errChanged = errors.New("the copy differs: if the key changed during the import, use --follow, or stop the writers and " +
 		"run the import again with --replace; otherwise, Starling cannot store it exactly")
+	errDefaultTTL = errors.New("only the copy has an expiry: if the target's bucket has a default TTL, remove it until the import " +
+		"has finished; then run the import again with --replace")
 	errExtra = errors.New("only the target has this key, perhaps because it was deleted in the source: use --delete-extra or --keep-extra")
 )
 
@@ -131,6 +133,14 @@ func (k *key) isEqual() bool {
 		target.expiry = source.expiry // the source's expiry was computed from a TTL
 	}
 	return source == target && k.source.err == nil && k.target.err == nil
+}
+
+// checkAddedExpiry returns an error if the key expires only in the target.
+func (k *key) checkAddedExpiry() error {
+	if k.source.expiry == 0 && k.target.expiry > 0 {
+		return errDefaultTTL
+	}
+	return nil
 }
 
 // isExpiring reports whether one server may already have removed a key with this expiry while the other has not.
@@ -311,7 +321,7 @@ func (im *importer) verifyBatch(ctx context.Context, keys []*key) error {
 			im.result.Verified++
 			im.result.addNote(k.source.note, k.name)
 		case !isExpiring(k.source.expiry):
-			im.result.addDifference(k.name, cmp.Or(k.source.err, k.target.err, k.source.lost, reason))
+			im.result.addDifference(k.name, cmp.Or(k.source.err, k.target.err, k.source.lost, k.checkAddedExpiry(), reason))
 		}
 	}
 	return nil

@@ -13,4 +13,6 @@
 //
 // An import that follows the source also subscribes to the names of changed keys (feed.go), and compares and copies
 // those keys again (follow.go). It copies state and never replays commands, so every step is safe to repeat.
+//
+// Every import ends with a check that no replica has replaced the source (failover.go).
 package redisimport

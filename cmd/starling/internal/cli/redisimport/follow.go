@@ -68,6 +68,9 @@ func (f *follower) run(ctx context.Context) error {
 	if err := im.retry(ctx, func() error { return im.removeUnfinished(ctx) }); err != nil {
 		return err
 	}
+	for _, note := range im.result.Notes { // the result appears only after the cutover, which is too late to plan for them
+		f.printLinef("note: %s", note)
+	}
 	im.ownsTarget, im.Replace = true, true
 	err := im.scanKeys(ctx, im.source.primaries, "copying", im.inParallel(im.inBatches(f.copyBatch)))
 	im.result.Failed, im.result.Failures = 0, nil // the comparison tries these keys again
@@ -212,6 +215,10 @@ func (f *follower) runRound(ctx context.Context) error {
 	if !state.hasSameLayout(f.state) {
 		return transientError{errLayoutChanged}
 	}
+	if hasNewElement(state.missingReplicas, f.state.missingReplicas) {
+		f.printLinef("the source has lost contact with replicas (%s): check that it is still the primary before you cut over",
+			strings.Join(state.missingReplicas, ", "))
+	}
 	for name := range changed {
 		f.pending[name] = 0
 	}
@@ -255,15 +262,34 @@ func (f *follower) cutOver(ctx context.Context) error {
 		if err := f.catchUp(ctx); err != nil {
 			return err
 		}
+		isQuiet := func() bool {
+			return f.changes == before && f.appliedTo.Sub(quietSince) >= quietTime && len(f.doubtful) == 0
+		}
+		if isQuiet() {
+			if err := f.runFinalChecks(ctx); err != nil || isQuiet() {
+				return err
+			}
+		}
 		if f.changes > before {
 			quietSince = f.appliedTo
-		} else if f.appliedTo.Sub(quietSince) >= quietTime && len(f.doubtful) == 0 {
-			return f.checkSample(ctx)
 		}
 		if err := deadline.Sleep(ctx, roundPause-time.Since(f.appliedTo)); err != nil {
 			return err
 		}
 	}
+}
+
+// runFinalChecks checks both servers. That can take seconds, so a last round finds any change in the meantime.
+func (f *follower) runFinalChecks(ctx context.Context) error {
+	if err := f.checkSample(ctx); err != nil {
+		return err
+	}
+	state, err := f.im.ruleOutFailover(ctx, f.inspectSource)
+	if err != nil {
+		return err
+	}
+	f.im.result.addSourceNotes(state)
+	return f.catchUp(ctx)
 }
 
 // checkSample compares some small keys that should be equal. It detects a target that was flushed or replaced.
@@ -405,7 +431,7 @@ func (f *follower) recordOutcome(k *key, a action) {
 		f.pending[k.name] = writes + 1
 		f.changes, f.lastChange = f.changes+1, k.name
 	case actionFail:
-		failure = cmp.Or(k.source.err, k.target.err, errUnstorable)
+		failure = cmp.Or(k.source.err, k.target.err, k.checkAddedExpiry(), errUnstorable)
 	}
 	if delete(f.failures, k.name); failure != nil {
 		f.failures[k.name] = failure

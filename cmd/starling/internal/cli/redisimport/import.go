@@ -104,6 +104,15 @@ func (r *Result) addNote(note, name string) {
 	}
 }
 
+// addSourceNotes lists those notes on the source that are not yet listed.
+func (r *Result) addSourceNotes(state sourceState) {
+	for _, note := range state.listNotes() {
+		if !slices.Contains(r.Notes, note) {
+			r.Notes = append(r.Notes, note)
+		}
+	}
+}
+
 func formatName(name string) string {
 	if len(name) > maxNameBytes {
 		name = name[:maxNameBytes] + "..."
@@ -154,7 +163,7 @@ func Run(ctx context.Context, env *base.Env, cfg Config) (*Result, error) {
 	if err != nil {
 		return nil, markNoResponse(err)
 	}
-	im.result.Notes = state.listNotes()
+	im.result.addSourceNotes(state)
 	if err := im.inspectTarget(ctx); err != nil {
 		return nil, markNoResponse(err)
 	}
@@ -250,33 +259,47 @@ func (im *importer) copyAndVerify(ctx context.Context, initial sourceState) erro
 	if err := im.retry(ctx, func() error { return im.removeUnfinished(ctx) }); err != nil {
 		return err
 	}
-	if err := im.confirmSource(ctx, initial); err != nil {
+	copied, err := im.confirmSource(ctx, initial)
+	if err != nil {
 		return err
 	}
 	if err := im.scanKeys(ctx, im.source.primaries, "verifying", im.inParallel(im.inBatches(im.verifyBatch))); err != nil {
 		return err
 	}
-	return im.scanKeys(ctx, []*server{im.target}, "checking for deletions", func(ctx context.Context, names []string) error {
+	err = im.scanKeys(ctx, []*server{im.target}, "checking for deletions", func(ctx context.Context, names []string) error {
 		extra, err := im.findMissingInSource(ctx, names)
 		if err != nil {
 			return err
 		}
-		if err := im.confirmSource(ctx, initial); err != nil { // a source that has restarted empty must not empty the target
+		if _, err := im.confirmSource(ctx, initial); err != nil { // a source that has restarted empty must not empty the target
 			return err
 		}
 		return im.handleExtraKeys(ctx, extra)
 	})
+	if err != nil {
+		return err
+	}
+	final, err := im.ruleOutFailover(ctx, func(ctx context.Context) (sourceState, error) { return im.confirmSource(ctx, initial) })
+	if err != nil {
+		return err
+	}
+	im.result.addSourceNotes(final)
+	if hasNewElement(final.writeCounts, copied.writeCounts) { // not an error, because the counts cover all databases
+		im.result.Notes = append(im.result.Notes, "the source accepted writes during the verification, which the copy may lack "+
+			"if they were in this database: use --follow, or stop the writers and repeat the import with --replace and --delete-extra")
+	}
+	return nil
 }
 
 // confirmSource returns an error if the source has changed in a way that can make a scan miss keys.
-func (im *importer) confirmSource(ctx context.Context, initial sourceState) error {
-	return im.retry(ctx, func() error {
-		state, err := im.source.inspect(ctx)
-		if err == nil && !state.hasSameLayout(initial) {
+func (im *importer) confirmSource(ctx context.Context, initial sourceState) (state sourceState, err error) {
+	err = im.retry(ctx, func() (err error) {
+		if state, err = im.source.inspect(ctx); err == nil && !state.hasSameLayout(initial) {
 			return errLayoutChanged
 		}
 		return err
 	})
+	return state, err
 }
 
 // removeUnfinished deletes the partial copies that an earlier run left of keys that the source no longer has.

@@ -236,18 +236,21 @@ func TestImport(t *testing.T) {
 	t.Run("changes and losses are reported", func(t *testing.T) {
 		source, target := openPair(t)
 		source.run("SET changed 1", "SET deleted 1", "XADD x 1-0 a b", "XADD x 2-0 a b", "XGROUP CREATE x g 0",
-			"XREADGROUP GROUP g ann STREAMS x >", "XDEL x 1-0")
+			"XREADGROUP GROUP g ann STREAMS x >", "XDEL x 1-0", "SET lasting 1")
 		var scans atomic.Int32
 		r, err := runImport(t, Config{Target: target.address, Source: startProxy(t, source.address, func(sent string) bool {
 			if strings.Contains(sent, "\nSCAN") && scans.Add(1) == 2 {
 				source.run("SET changed 2", "DEL deleted", "SET created 1")
+				target.run("EXPIRE lasting 9999")
 			}
 			return true
 		})})
-		if err == nil || r.Different != 4 || target.run("XPENDING x g") != "[1 2-0 2-0 [[ann 1]]]" {
-			t.Fatalf("got %+v, %v; want four different keys", r, err)
+		if err == nil || r.Different != 5 || target.run("XPENDING x g") != "[1 2-0 2-0 [[ann 1]]]" {
+			t.Fatalf("got %+v, %v; want five different keys", r, err)
 		}
-		want := map[string]string{"changed": "changed during", "deleted": "deleted in the source", "created": "missing", "x": "XACK"}
+		want := map[string]string{
+			"changed": "changed during", "deleted": "deleted in the source", "created": "missing", "x": "XACK", "lasting": "default TTL",
+		}
 		for _, f := range r.Failures {
 			if !strings.Contains(f.Error, want[f.Key]) {
 				t.Errorf("%s: got %q, want %q", f.Key, f.Error, want[f.Key])

@@ -12,6 +12,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/starling-kv/starling/node/resp"
 )
@@ -31,14 +32,15 @@ type source struct {
 	reached     bool    // the seed has replied before
 	connections int
 	primaries   []*server
-	slots       []*server // the primary of each hash slot; nil for a single server
+	slots       []*server      // the primary of each hash slot; nil for a single server
+	replicas    replicaHistory // empty for a cluster, whose failovers change the slots
 
 	mu      sync.Mutex
 	servers map[Address]*server // all servers that were ever used
 }
 
 func newSource(a Address, connections int) *source {
-	s := &source{connections: connections, servers: make(map[Address]*server)}
+	s := &source{connections: connections, replicas: make(replicaHistory), servers: make(map[Address]*server)}
 	s.seed = s.openServer(a)
 	s.primaries = []*server{s.seed}
 	return s
@@ -93,6 +95,12 @@ type sourceState struct {
 	runIDs    map[string]string // by address; a server gets a new ID when it restarts
 	slots     []*server
 
+	replicationID   string   // of a single server; its replicas have the same one
+	missingReplicas []string // see replicaHistory
+	formerIDs       []string // a server gets a former replication ID when it or its primary is promoted
+	writeCounts     []string // each server's address and its number of writes since its last snapshot, unless that is 0
+	evictionPolicy  string   // empty if no server evicts keys
+
 	// These are the statistics of the commands that change data without notifying a feed.
 	swapStats, groupStats string
 	hasStats              bool
@@ -102,7 +110,13 @@ var errLayoutChanged = errors.New("the source has restarted, failed over, moved 
 
 // hasSameLayout reports whether the same processes still hold the same parts of the database.
 func (s *sourceState) hasSameLayout(earlier sourceState) bool {
-	return maps.Equal(s.runIDs, earlier.runIDs) && slices.Equal(s.slots, earlier.slots) && s.swapStats == earlier.swapStats
+	return maps.Equal(s.runIDs, earlier.runIDs) && slices.Equal(s.slots, earlier.slots) && s.swapStats == earlier.swapStats &&
+		s.replicaOf == earlier.replicaOf && !hasNewElement(s.formerIDs, earlier.formerIDs)
+}
+
+// hasNewElement ignores the elements that have disappeared, because an idle server resets some fields of INFO by itself.
+func hasNewElement(current, earlier []string) bool {
+	return slices.ContainsFunc(current, func(element string) bool { return !slices.Contains(earlier, element) })
 }
 
 // checkFollowable returns an error if following the source could lose acknowledged writes.
@@ -118,7 +132,7 @@ func (s *sourceState) checkFollowable(earlier sourceState) error {
 	return nil
 }
 
-// listNotes describes the data that the import leaves behind.
+// listNotes describes the data that the import leaves behind, and the behavior that the target lacks.
 func (s *sourceState) listNotes() (notes []string) {
 	for _, number := range slices.Compact(slices.Sorted(slices.Values(s.databases))) {
 		if number != s.database {
@@ -127,6 +141,13 @@ func (s *sourceState) listNotes() (notes []string) {
 	}
 	if s.replicaOf != "" {
 		notes = append(notes, "the source is a replica, so the copy lacks any writes that it had not yet received from "+s.replicaOf)
+	}
+	for _, address := range s.missingReplicas {
+		notes = append(notes, "the source has lost contact with its replica "+address+": check that the application has not written there")
+	}
+	if s.evictionPolicy != "" {
+		notes = append(notes, "the source has maxmemory-policy "+s.evictionPolicy+", but Starling never evicts keys: give them TTLs, or after "+
+			"the import, give the database's bucket a default TTL or a quota with starling bucket set BUCKET --ttl TIME --quota SIZE")
 	}
 	return notes
 }
@@ -150,9 +171,24 @@ func (s *sourceState) addServer(a Address, info map[string]string) error {
 		}
 	}
 	s.runIDs[a.String()] = info["run_id"]
-	s.swapStats += info["cmdstat_swapdb"]
+	if policy := info["maxmemory_policy"]; policy != "noeviction" && info["maxmemory"] != "0" {
+		s.evictionPolicy = policy
+	}
 	s.legacy = s.legacy || (info["redis_version"] < "7" && strings.Index(info["redis_version"], ".") == 1)
 	s.expiringFields = s.expiringFields || expiringFields.MatchString(info["db"+strconv.Itoa(a.Database)])
+	s.addActivity(a, info)
+	return nil
+}
+
+// addActivity adds the fields of a server's INFO reply that reveal changes between two inspections.
+func (s *sourceState) addActivity(a Address, info map[string]string) {
+	if id := info["master_replid2"]; strings.Trim(id, "0") != "" {
+		s.formerIDs = append(s.formerIDs, id)
+	}
+	if count := info["rdb_changes_since_last_save"]; count != "0" {
+		s.writeCounts = append(s.writeCounts, a.String()+" "+count)
+	}
+	s.swapStats += info["cmdstat_swapdb"]
 	s.hasStats = info["cmdstat_info"] != ""
 	for _, field := range slices.Sorted(maps.Keys(info)) {
 		if database := databaseField.FindStringSubmatch(field); database != nil {
@@ -162,7 +198,6 @@ func (s *sourceState) addServer(a Address, info map[string]string) error {
 			s.groupStats += info[field]
 		}
 	}
-	return nil
 }
 
 // inspect finds the servers that hold the database, and checks that all of it can be read.
@@ -175,6 +210,8 @@ func (s *source) inspect(ctx context.Context) (sourceState, error) {
 		}
 		s.reached = true
 		if info["cluster_enabled"] != "1" {
+			s.replicas.addInfo(info, time.Now())
+			state.missingReplicas, state.replicationID = s.replicas.listMissing(), info["master_replid"]
 			err = state.addServer(s.seed.address, info)
 			s.features = state.features
 			return state, err
