@@ -165,6 +165,10 @@ func handleConfigSet(c *call) error {
 		if name == "notify-keyspace-events" { // keyspace notifications are always on
 			continue
 		}
+		if strings.HasPrefix(name, "maxmemory") && name != "maxmemory-clients" {
+			return proto.Errorf("CONFIG SET failed (possibly related to argument '%.128s') - Starling never evicts keys: "+
+				"give them TTLs, or give the database's bucket a default TTL or a quota with starling bucket set --ttl or --quota", name)
+		}
 		if !strings.Contains(name, "-max-") || strings.HasPrefix(name, "proto-") {
 			return proto.Errorf("CONFIG SET failed (possibly related to argument '%.128s') - "+
 				"configure the node with the flags of starling serve", name)

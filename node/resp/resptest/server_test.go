@@ -13,8 +13,13 @@ func TestServer(t *testing.T) {
 		},
 		{"CONFIG SET hash-max-listpack-entries 1", "OK", ""},
 		{
-			"CONFIG SET maxmemory 1",
-			"ERR CONFIG SET failed (possibly related to argument 'maxmemory') - configure the node with the flags of starling serve", "",
+			"CONFIG SET maxmemory-policy allkeys-lru",
+			"ERR CONFIG SET failed (possibly related to argument 'maxmemory-policy') - Starling never evicts keys: " +
+				"give them TTLs, or give the database's bucket a default TTL or a quota with starling bucket set --ttl or --quota", "",
+		},
+		{
+			"CONFIG SET maxclients 1",
+			"ERR CONFIG SET failed (possibly related to argument 'maxclients') - configure the node with the flags of starling serve", "",
 		},
 		{"CONFIG RESETSTAT", "OK", ""},
 		{"FUNCTION FLUSH", "OK", ""},
