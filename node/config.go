@@ -225,7 +225,7 @@ func (c Config) withAddresses() (Config, error) {
 	case err != nil && strings.ContainsAny(c.AdvertiseHost, ":/ "):
 		return c, configError("invalid advertised host %q: use a host without a port, such as n1.example.org or 192.0.2.1", c.AdvertiseHost)
 	}
-	c.advertisedPorts, err = parsePortMappings(c.AdvertisePorts, c.Listen, c.Peer, c.Gossip, c.Redis.Listen)
+	c.advertisedPorts, err = parsePortMappings(c.AdvertisePorts, c.Listen, c.Peer, c.Gossip, c.Redis.Listen, c.Redis.SentinelListen)
 	return c, err
 }
 

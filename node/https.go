@@ -73,8 +73,12 @@ func (n *Node) watchCertificate() {
 // certificateNames returns the host names and addresses for which the node issues its own certificate.
 func (n *Node) certificateNames() certificate.Names {
 	hosts := []string{n.cfg.AdvertiseHost}
-	for _, address := range []string{n.cfg.Listen, n.cfg.Admin} {
-		host, _, _ := net.SplitHostPort(address) // cannot fail: the address was validated with the configuration
+	for _, address := range []string{n.cfg.Listen, n.cfg.Admin, n.cfg.Redis.Listen, n.cfg.Redis.SentinelListen} {
+		if host, _, err := net.SplitHostPort(address); err == nil { // the address of an unused port is empty
+			hosts = append(hosts, host)
+		}
+	}
+	if host := n.cfg.Redis.AdvertiseHost; host != "" {
 		hosts = append(hosts, host)
 	}
 	for _, name := range n.cfg.Web.AllowedHosts {

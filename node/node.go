@@ -161,7 +161,8 @@ func (n *Node) ID() kv.NodeID { return n.Core.ID() }
 
 // ClientURL returns the advertised URL of the node's client port.
 func (n *Node) ClientURL() string {
-	return "http://" + n.cfg.advertisedAddress(n.cfg.AdvertiseHost, n.listeners.client.Addr().String())
+	bound := n.listeners.client.Addr()
+	return "http://" + n.cfg.advertisedAddress(n.cfg.chooseClientHost(n.cfg.Listen, bound), bound.String())
 }
 
 // AdminURL returns the URL of the node's admin port.
@@ -199,7 +200,7 @@ func (n *Node) Close() error {
 // onClose registers a function for Close to call. Close calls the functions in reverse order of registration.
 func (n *Node) onClose(fn func() error) { n.closers = append(n.closers, fn) }
 
-type listeners struct{ client, admin, peer, redis net.Listener }
+type listeners struct{ client, admin, peer, redis, sentinel net.Listener }
 
 // openListeners binds the TCP ports. It runs before the store is opened, so that a port in use is reported
 // early.
@@ -212,6 +213,7 @@ func (n *Node) openListeners() error {
 		{"admin", n.cfg.Admin, &n.listeners.admin},
 		{"peer", n.cfg.Peer, &n.listeners.peer},
 		{"redis", n.cfg.Redis.Listen, &n.listeners.redis},
+		{"redis-sentinel", n.cfg.Redis.SentinelListen, &n.listeners.sentinel},
 	} {
 		if l.address == "" {
 			continue

@@ -2,6 +2,8 @@ package node
 
 import (
 	"context"
+	"net"
+	"strconv"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -33,6 +35,9 @@ func (n *Node) serveRedis(sizes usageService) {
 		return n.redis.Close(ctx)
 	})
 	n.serving.Go(func() { n.reportListenerError("redis", n.redis.Serve(n.listeners.redis)) })
+	if ln := n.listeners.sentinel; ln != nil {
+		n.serving.Go(func() { n.reportListenerError("redis-sentinel", n.redis.ServeSentinel(ln)) })
+	}
 	if n.cfg.Redis.Mode != resp.NoMode {
 		n.serving.Go(func() { n.redis.TrackNodes(n.running, &rosterCluster{node: n}) })
 	}
@@ -104,5 +109,6 @@ func (n *Node) RedisAddress() string {
 	if n.listeners.redis == nil {
 		return ""
 	}
-	return n.cfg.advertisedAddress(n.cfg.AdvertiseHost, n.listeners.redis.Addr().String())
+	host, port := n.cfg.chooseRedisAddress(n.cfg.Redis.Listen, n.listeners.redis.Addr())
+	return net.JoinHostPort(host, strconv.Itoa(port))
 }

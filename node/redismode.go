@@ -2,9 +2,7 @@ package node
 
 import (
 	"context"
-	"net"
 	"slices"
-	"strconv"
 
 	"go.uber.org/zap"
 
@@ -20,15 +18,13 @@ import (
 // describeRedisPort returns the mode and the address that Sentinel and cluster clients are given for this node.
 func (n *Node) describeRedisPort(id kv.NodeID) roster.Node {
 	self := roster.Node{ID: id, Name: n.cfg.Name}
-	host, port, err := net.SplitHostPort(n.RedisAddress())
-	if err != nil { // the node has no Redis port
-		return self
+	if ln := n.listeners.redis; ln != nil {
+		self.Mode = string(n.cfg.Redis.Mode)
+		self.Host, self.Port = n.cfg.chooseRedisAddress(n.cfg.Redis.Listen, ln.Addr())
 	}
-	if bound, ok := n.listeners.redis.Addr().(*net.TCPAddr); ok && bound.IP.IsLoopback() {
-		host = bound.IP.String() // the port may not be open at the advertised host
+	if ln := n.listeners.sentinel; ln != nil {
+		self.SentinelHost, self.SentinelPort = n.cfg.chooseRedisAddress(n.cfg.Redis.SentinelListen, ln.Addr())
 	}
-	self.Mode, self.Host = string(n.cfg.Redis.Mode), host
-	self.Port, _ = strconv.Atoi(port) // cannot fail: the port comes from the listener or from a validated mapping
 	return self
 }
 

@@ -16,11 +16,21 @@ import (
 // startModes starts a cluster with one node for each given mode.
 func startModes(t *testing.T, modes ...resp.Mode) []*Node {
 	t.Helper()
-	nodes := make([]*Node, len(modes))
-	seeds := make([]string, 0, len(modes))
+	ports := make([]resp.Settings, len(modes))
 	for i, mode := range modes {
-		cfg := testConfig(t, i, len(modes), seeds)
-		cfg.Redis = resp.Settings{Listen: "127.0.0.1:0", Mode: mode}
+		ports[i] = resp.Settings{Listen: "127.0.0.1:0", Mode: mode}
+	}
+	return startRedisPorts(t, ports...)
+}
+
+// startRedisPorts starts a cluster with one node for each given Redis port.
+func startRedisPorts(t *testing.T, ports ...resp.Settings) []*Node {
+	t.Helper()
+	nodes := make([]*Node, len(ports))
+	seeds := make([]string, 0, len(ports))
+	for i, port := range ports {
+		cfg := testConfig(t, i, len(ports), seeds)
+		cfg.Redis = port
 		nodes[i] = startNode(t, cfg)
 		seeds = append(seeds, nodes[i].gossip.Address())
 	}
@@ -120,7 +130,8 @@ func TestClusterMode(t *testing.T) {
 		awaitReply(t, nodes[0], step[0], step[1])
 	}
 	for commands, want := range map[string][]string{
-		"DBSIZE": {"0", "2"}, "KEYS {a}*": {"[]", "[{a}b]"}, "SCAN 0": {"[0 []]", "[0 [a {a}b]]"}, "CLIENT NO-CLUSTER ON; DBSIZE": {"2", "2"},
+		"DBSIZE": {"0", "2"}, "KEYS {a}*": {"[{a}b]", "[{a}b]"}, "SCAN 0": {"[0 []]", "[0 [a {a}b]]"},
+		"SCAN 0 MATCH {a}*": {"[0 [{a}b]]", "[0 [{a}b]]"}, "CLIENT NO-CLUSTER ON; DBSIZE": {"2", "2"},
 	} {
 		waitFor(t, fmt.Sprint(commands, " returns ", want), func() bool {
 			got := []string{sendCommands(t, nodes[0], commands), sendCommands(t, nodes[1], commands)}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/netip"
 	"strconv"
 )
 
@@ -86,6 +87,16 @@ func (p Plan) Node(number int) Node {
 		n.Zone = fmt.Sprintf("z%d", (number-1)%p.Zones+1)
 	}
 	return n
+}
+
+// SentinelAddress returns the address for the node's optional Sentinel port, in the unused half of the range of admin ports.
+// It is empty if the node has no Redis port.
+func (n Node) SentinelAddress() string {
+	redis, err := netip.ParseAddrPort(n.Redis)
+	if err != nil {
+		return ""
+	}
+	return netip.AddrPortFrom(redis.Addr(), redis.Port()+100).String()
 }
 
 // OnHost returns n with its client, admin, peer and gossip ports on another IP address. The Redis port stays on

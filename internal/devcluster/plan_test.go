@@ -36,7 +36,7 @@ func checkPortsDistinct(t *testing.T, p Plan) {
 	t.Helper()
 	seen := map[string]string{}
 	for _, n := range p.AllNodes() {
-		for _, a := range []string{n.Listen, n.Admin, n.Peer, n.Gossip, n.Redis} {
+		for _, a := range []string{n.Listen, n.Admin, n.Peer, n.Gossip, n.Redis, n.SentinelAddress()} {
 			if a == "" && p.Nodes > 49 {
 				continue
 			}

@@ -221,7 +221,7 @@ var forAnyToken = []string{
 	"time", "unwatch", "wait", "xgroup|help", "xinfo|help", "client|no-cluster", "asking", "readonly", "readwrite",
 	"cluster|info", "cluster|keyslot", "cluster|myid", "cluster|nodes", "cluster|shards", "cluster|slots", "cluster|help",
 	"sentinel|get-master-addr-by-name", "sentinel|master", "sentinel|masters", "sentinel|myid", "sentinel|replicas",
-	"sentinel|sentinels", "sentinel|slaves", "sentinel|help",
+	"sentinel|sentinels", "sentinel|slaves", "sentinel|ckquorum", "sentinel|help",
 }
 
 // Each command requires the role that matches its flags, in the bucket of the connection.

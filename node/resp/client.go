@@ -27,6 +27,7 @@ type client struct {
 	guest        *preauth.Entry
 	id           int64
 	connectedAt  time.Time
+	rosterEpoch  uint64 // in cluster mode, the roster's epoch when the client connected; 0 if no node was ready
 
 	address                    fairshare.User  // the user while the client has no token
 	place, memory, blockedKeys fairshare.Share // see joinPools

@@ -38,18 +38,18 @@ const servesAllSummary = "Has no effect, because every node serves every key."
 // SlotCount is the number of hash slots in a Redis Cluster.
 const SlotCount = 16384
 
-// findHashTag returns the text between the first braces in name, and the position at which it ends. The tag may be empty.
-func findHashTag(name []byte) (tag []byte, end int) {
-	before, rest, _ := bytes.Cut(name, []byte("{"))
+// findHashTag returns the text between the first braces in name. The tag may be empty.
+func findHashTag(name []byte) []byte {
+	_, rest, _ := bytes.Cut(name, []byte("{"))
 	if tag, _, closed := bytes.Cut(rest, []byte("}")); closed {
-		return tag, len(before) + 1 + len(tag)
+		return tag
 	}
-	return nil, 0
+	return nil
 }
 
 // ComputeSlot returns a key's hash slot, which Redis Cluster defines by CRC-16/XMODEM.
 func ComputeSlot(name []byte) int {
-	if tag, _ := findHashTag(name); len(tag) > 0 {
+	if tag := findHashTag(name); len(tag) > 0 {
 		name = tag
 	}
 	var crc uint16
@@ -201,15 +201,20 @@ func isKeyListing(cmd *command.Spec) bool {
 // node returns all keys, and the others none. If each node returned the keys of its slots, each would have to read the whole
 // database, and a client that has not noticed a node's return would miss keys.
 func (c *call) runClusterListing(cmd *command.Spec) error {
-	if cmd.Name == "scan" && c.Text(1) != "0" { // a scan ends at the node where it began
+	continuesScan := cmd.Name == "scan" && c.Text(1) != "0" // a scan ends at the node where it began
+	if continuesScan || hasLiteralTag(c.findPattern(cmd)) {
 		return c.runHere(cmd, separateRequests)
 	}
 	r := c.server.Roster.AwaitSettled(c.Ctx, agreementWait)
 	switch {
 	case !r.Settled:
 		return proto.Error("TRYAGAIN the nodes do not agree yet on which of them lists the keys")
-	case findListingNode(r, c.findPattern(cmd)).ID == r.Self.ID:
+	case r.Primary.ID == r.Self.ID:
 		return c.runHere(cmd, separateRequests)
+	case c.client.rosterEpoch != 0 && c.client.rosterEpoch < r.PrimaryEpoch:
+		// The primary became ready after the client connected, so the client may not know it, and would get only empty replies.
+		c.client.closing = true
+		return c.server.unavailableError("a newer node lists the keys: refresh the list of nodes, and try again")
 	}
 	return c.runHere(cmd, listsNothing)
 }
@@ -227,18 +232,12 @@ func (c *call) findPattern(cmd *command.Spec) (pattern []byte) {
 	return pattern
 }
 
-// findListingNode returns the node that lists the keys matching a pattern. That is the primary, unless the pattern selects one
-// slot: some clients send such a pattern only to that slot's node.
-func findListingNode(r *roster.Roster, pattern []byte) roster.Node {
-	if tag, end := findHashTag(pattern); len(tag) > 0 && !bytes.ContainsAny(pattern[:end], `*?[\`) {
-		slot := ComputeSlot(pattern)
-		for i, n := range r.Ready {
-			if _, last := findSlotRange(r, i); slot <= last {
-				return n
-			}
-		}
-	}
-	return r.Primary
+// hasLiteralTag reports whether a pattern contains a hash tag without wildcards. Jedis and redis-py send such a pattern only to
+// the node that had the tag's slot when they last refreshed their list, which can be any node. Every node therefore answers it.
+// MOVED would fail the clients that send the pattern to all nodes, and a node cannot tell the two kinds apart.
+func hasLiteralTag(pattern []byte) bool {
+	tag := findHashTag(pattern)
+	return len(tag) > 0 && !bytes.ContainsAny(tag, `*?[\`)
 }
 
 // isCountedElsewhere reports whether another node counts the keys for INFO, because cluster clients add up all nodes' counts.

@@ -161,7 +161,11 @@ func (c *call) writeServerInfo() {
 	if c.RESP3 {
 		version = 3
 	}
-	c.WriteMap(7)
+	if c.server.isSentinelPort {
+		c.WriteMap(6)
+	} else {
+		c.WriteMap(7)
+	}
 	c.WriteText("server")
 	c.WriteText("redis")
 	c.WriteText("version")
@@ -171,9 +175,11 @@ func (c *call) writeServerInfo() {
 	c.WriteText("id")
 	c.WriteInt(c.client.id)
 	c.WriteText("mode")
-	c.WriteText(c.server.Mode.redisName())
-	c.WriteText("role")
-	c.WriteText("master")
+	c.WriteText(c.server.describeMode())
+	if !c.server.isSentinelPort {
+		c.WriteText("role")
+		c.WriteText("master")
+	}
 	c.WriteText("modules")
 	c.WriteArray(0)
 }

@@ -67,6 +67,11 @@ func (h *Hub) Deliver(bucket string, channel, message []byte) (receivers int) {
 // deliverMatching is like [Hub.Deliver], but ignores pattern subscriptions that do not begin with
 // patternPrefix.
 func (h *Hub) deliverMatching(bucket string, channel, message []byte, patternPrefix string) (receivers int) {
+	return h.deliverFiltered(bucket, channel, message, func(pattern string) bool { return strings.HasPrefix(pattern, patternPrefix) })
+}
+
+// deliverFiltered is like [Hub.Deliver], but ignores the pattern subscriptions that accepts rejects.
+func (h *Hub) deliverFiltered(bucket string, channel, message []byte, accepts func(pattern string) bool) (receivers int) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	m := &delivery{bucket: bucket, channel: channel, message: message, encoded: map[messageFormat]*sharedMessage{}}
@@ -75,7 +80,7 @@ func (h *Hub) deliverMatching(bucket string, channel, message []byte, patternPre
 		receivers += m.sendTo(c, messageFormat{})
 	}
 	for pattern, listeners := range h.subscribers[1] {
-		if !strings.HasPrefix(pattern, patternPrefix) || !proto.Match([]byte(pattern), channel) {
+		if !accepts(pattern) || !proto.Match([]byte(pattern), channel) {
 			continue
 		}
 		for c := range listeners {
@@ -228,7 +233,11 @@ func (h *Hub) hasKeyspaceSubscribers(db int) bool {
 // client that has lost the permission to subscribe. That check cannot wait for the client's next command,
 // because a subscriber may never send one. The caller must hold Hub.mu.
 func (c *client) mayReceive(bucket string) bool {
-	if (c.isLocal || c.checkRemoteAccess() == nil) && c.hubVisitor.CanRead(c.subscriptionBucket) {
+	switch {
+	case !c.isLocal && c.checkRemoteAccess() != nil:
+	case c.server.isSentinelPort && c.hubVisitor.Authenticate() == nil:
+		return true
+	case c.hubVisitor.CanRead(c.subscriptionBucket):
 		return c.hubVisitor.CanRead(bucket)
 	}
 	_ = c.raw.Close()

@@ -178,11 +178,13 @@ func handleConfigSet(c *call) error {
 	return nil
 }
 
+type infoSection struct {
+	name string
+	text func() string
+}
+
 func handleInfo(c *call) error {
-	sections := []struct {
-		name string
-		text func() string
-	}{
+	sections := []infoSection{
 		{"Server", c.infoServer},
 		{"Clients", func() string {
 			return fmt.Sprintf("connected_clients:%d\nmaxclients:%d\nblocked_clients:%d\n",
@@ -197,6 +199,9 @@ func handleInfo(c *call) error {
 		{"Replication", func() string { return "role:master\nconnected_slaves:0\n" }},
 		{"Cluster", c.infoCluster},
 		{"Keyspace", c.infoKeys},
+	}
+	if c.server.isSentinelPort {
+		sections = c.selectSentinelSections(sections)
 	}
 	var out strings.Builder
 	for _, s := range sections {
@@ -218,7 +223,7 @@ func (c *call) infoServer() string {
 	return fmt.Sprintf("redis_version:%s\nredis_mode:%s\nos:%s %s\narch_bits:64\nstarling_version:%s\n"+
 		"starling_node:%s\nstarling_redis_mode:%s\nprocess_id:%d\n"+
 		"uptime_in_seconds:%d\nuptime_in_days:%d\n",
-		redisVersion, c.server.Mode.redisName(), runtime.GOOS, runtime.GOARCH, c.server.Version, c.server.Node,
+		redisVersion, c.server.describeMode(), runtime.GOOS, runtime.GOARCH, c.server.Version, c.server.Node,
 		cmp.Or(c.server.Mode, "none"), os.Getpid(), up, up/86400)
 }
 

@@ -39,8 +39,13 @@ func (m Mode) bucketSuffix() string {
 	}
 }
 
-// redisName returns the mode that INFO and HELLO report.
-func (m Mode) redisName() string { return string(cmp.Or(m, StandaloneMode)) }
+// describeMode returns the mode that INFO and HELLO report.
+func (s *Server) describeMode() string {
+	if s.isSentinelPort {
+		return sentinelRole
+	}
+	return string(cmp.Or(s.Mode, StandaloneMode))
+}
 
 // checkMode rejects an unknown mode, and other settings that contradict the mode.
 func (s Settings) checkMode() error {
@@ -176,23 +181,31 @@ func formatNodeID(n roster.Node) string { return fmt.Sprintf("%016x%024d", uint6
 // TrackNodes keeps the roster current until ctx is done, and moves clients away from nodes that cannot serve them. A server
 // with a mode needs one such call.
 func (s *Server) TrackNodes(ctx context.Context, cluster roster.Cluster) {
-	var primary roster.Node
+	ports := []*Server{s}
+	if s.sentinel != nil {
+		ports = append(ports, s.sentinel)
+	}
 	wasIsolated := false
 	s.Roster.Run(ctx, cluster, func(r *roster.Roster) {
 		if r.Isolated && !wasIsolated { // blocked clients and subscribers would otherwise wait here forever
 			s.Log.Warn("disconnecting Redis clients, because this node cannot reach a majority", zap.Int("clients", s.OpenConnections()))
-			for _, c := range s.conns.All() {
-				c.Abort()
+			for _, port := range ports {
+				port.disconnectClients()
 			}
 		}
 		wasIsolated = r.Isolated
-		if r.Settled && r.Primary != primary {
-			if s.Mode == StandaloneMode && primary.ID != 0 {
-				s.announceMaster(primary, r.Primary)
+		if r.Settled && s.Mode == StandaloneMode {
+			for _, port := range ports {
+				port.publishSentinelEvents(r)
 			}
-			primary = r.Primary
 		}
 	})
+}
+
+func (s *Server) disconnectClients() {
+	for _, c := range s.conns.All() {
+		c.Abort()
+	}
 }
 
 // requiresAtomicity reports whether a transaction that cannot be atomic is refused, instead of running command by command.

@@ -8,7 +8,6 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/node/resp/roster"
 )
 
 func completeSettings(s Settings) (Settings, error) {
@@ -25,6 +24,10 @@ func TestSettingsThatContradictTheMode(t *testing.T) {
 		"needs linearizable":        {Mode: StandaloneMode, R: coordinator.All, W: coordinator.One},
 		"has no effect":             {SentinelName: "jobs"},
 		"without spaces":            {Mode: StandaloneMode, SentinelName: "my jobs"},
+		"remove redis-sentinel":     {Mode: ClusterMode, SentinelListen: ":26379"},
+		"a host and a port":         {Mode: StandaloneMode, SentinelListen: "26379"},
+		"without a port":            {AdvertiseHost: "db:6379"},
+		"clients can reach":         {AdvertiseHost: "[::]"},
 		"<nil>":                     {Mode: StandaloneMode, SentinelName: "jobs", N: 5},
 	} {
 		if _, err := completeSettings(s); !strings.Contains(fmt.Sprint(err), want) {
@@ -59,10 +62,9 @@ func TestSlots(t *testing.T) {
 			t.Errorf("%s has slot %d, want %d", name, got, want)
 		}
 	}
-	r := &roster.Roster{Ready: []roster.Node{{Name: "low"}, {Name: "high"}}, Primary: roster.Node{Name: "primary"}}
-	for pattern, want := range map[string]string{"": "primary", "{b}*": "low", "x{a}*": "high", "*{a}": "primary", "{a*}": "primary"} {
-		if got := findListingNode(r, []byte(pattern)).Name; got != want {
-			t.Errorf("%q is listed by %s, want %s", pattern, got, want)
+	for pattern, want := range map[string]bool{"": false, "{b}*": true, "x{a}*": true, "*{a}": true, "{a*}": false, "{}*": false} {
+		if got := hasLiteralTag([]byte(pattern)); got != want {
+			t.Errorf("hasLiteralTag(%q) = %v", pattern, got)
 		}
 	}
 }

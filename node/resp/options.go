@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net"
 	"slices"
+	"strings"
 	"time"
 
 	"go.uber.org/zap"
@@ -37,6 +38,10 @@ type Settings struct {
 	Mode Mode
 	// SentinelName is the master's name for Sentinel clients. The default is mymaster.
 	SentinelName string
+	// SentinelListen is the address of the Sentinel port. If it is empty, only the Redis port serves Sentinel clients.
+	SentinelListen string
+	// AdvertiseHost overrides the host that Sentinel and cluster clients are given for this node.
+	AdvertiseHost string
 	// Buckets names the bucket of each database, starting with database 0. By default, database N uses the
 	// bucket redis-N if that exists. Otherwise the name gets a suffix such as "~slot" or "~one", which tells
 	// the cluster to place related keys together so that they can change atomically.
@@ -88,7 +93,25 @@ func (s Settings) WithDefaults(defaults coordinator.Defaults) (Settings, error) 
 	if _, _, err := net.SplitHostPort(s.Listen); err != nil {
 		return s, fmt.Errorf("redis address %q: give a host and a port, such as 127.0.0.1:6379", s.Listen)
 	}
-	return s, cmp.Or(s.checkQuorums(), s.checkMode())
+	s.AdvertiseHost = strings.Trim(s.AdvertiseHost, "[]")
+	return s, cmp.Or(s.checkQuorums(), s.checkMode(), s.checkDiscovery())
+}
+
+// checkDiscovery validates the addresses by which Sentinel and cluster clients find the node.
+func (s Settings) checkDiscovery() error {
+	const maxHostLength = 253
+	ip := net.ParseIP(s.AdvertiseHost)
+	if ip.IsUnspecified() || (ip == nil && strings.ContainsAny(s.AdvertiseHost, ":/, \t\r\n")) || len(s.AdvertiseHost) > maxHostLength {
+		return fmt.Errorf("invalid redis-advertise-host %q: use a host that clients can reach, without a port", s.AdvertiseHost)
+	}
+	switch _, _, err := net.SplitHostPort(s.SentinelListen); {
+	case s.SentinelListen == "":
+	case err != nil:
+		return fmt.Errorf("redis-sentinel address %q: give a host and a port, such as 127.0.0.1:26379", s.SentinelListen)
+	case s.Mode != StandaloneMode:
+		return errors.New("redis-sentinel needs redis-mode=standalone: set that mode, or remove redis-sentinel")
+	}
+	return nil
 }
 
 // checkQuorums rejects values of n, r and w with which a read could miss an earlier write.

@@ -22,6 +22,7 @@ var sentinelCommands = []command.Spec{{
 	Name: "sentinel", Arity: -2, Summary: "Directs clients to a ready node.",
 	Differs: "Only queries are supported. There are no replicas.",
 	Subcommands: []command.Spec{
+		{Name: "ckquorum", Syntax: "name", Arity: 3, Run: forMaster(writeQuorum), Summary: "Checks that a failover is possible."},
 		{
 			Name: "get-master-addr-by-name", Syntax: "name", Arity: 3, Run: withReadyNodes(handleSentinelAddress),
 			Summary: "Returns the address of a ready node.",
@@ -62,36 +63,58 @@ func handleSentinelMasters(c *call, r *roster.Roster) error {
 	return nil
 }
 
+func computeQuorum(r *roster.Roster) int { return len(r.Ready)/2 + 1 }
+
+func writeQuorum(c *call, r *roster.Roster) {
+	c.WriteStatus(fmt.Sprintf("OK %d usable Sentinels. Quorum and failover authorization can be reached", len(r.Ready)))
+}
+
+func formatMaxSilence() string { return strconv.FormatInt(roster.MaxSilence.Milliseconds(), 10) }
+
 func writeMaster(c *call, r *roster.Roster) {
-	c.writeInstance(r.Primary, c.server.SentinelName, "master", "role-reported", "master", "num-slaves", "0",
-		"num-other-sentinels", strconv.Itoa(len(listOtherSentinels(r))), "quorum", strconv.Itoa(len(r.Ready)/2+1))
+	c.writeInstance(r.Primary, c.server.SentinelName, "master", "info-refresh", "0", "role-reported", "master", "role-reported-time", "0",
+		"config-epoch", strconv.FormatUint(r.PrimaryEpoch, 10), "num-slaves", "0",
+		"num-other-sentinels", strconv.Itoa(len(c.server.listOtherSentinels(r))), "quorum", strconv.Itoa(computeQuorum(r)),
+		"failover-timeout", formatMaxSilence(), "parallel-syncs", "1")
 }
 
 func writeNoReplicas(c *call, _ *roster.Roster) { c.WriteArray(0) }
 
 func writeSentinels(c *call, r *roster.Roster) {
-	others := listOtherSentinels(r)
+	others := c.server.listOtherSentinels(r)
 	c.WriteArray(len(others))
 	for _, n := range others {
-		c.writeInstance(n, n.Name, "sentinel")
+		name := n.Name
+		if c.server.isSentinelPort {
+			name = formatNodeID(n)
+		}
+		c.writeInstance(n, name, sentinelRole, "last-hello-message", "0", "voted-leader", "?", "voted-leader-epoch", "0")
 	}
 }
 
-func listOtherSentinels(r *roster.Roster) []roster.Node {
-	return slices.DeleteFunc(slices.Clone(r.Ready), func(n roster.Node) bool { return n.ID == r.Self.ID })
+// listOtherSentinels returns the other ready nodes that have this kind of port. Host and Port are the address of that port.
+func (s *Server) listOtherSentinels(r *roster.Roster) (others []roster.Node) {
+	for _, n := range r.Ready {
+		if s.isSentinelPort {
+			n.Host, n.Port = n.SentinelHost, n.SentinelPort
+		}
+		if n.ID != r.Self.ID && n.Port != 0 {
+			others = append(others, n)
+		}
+	}
+	return others
 }
 
-// writeInstance describes a node as Sentinel does. The extra fields alternate between names and values.
+// writeInstance describes a node as Sentinel does. The extra fields alternate between names and values. The statistics of the
+// link are constants, for clients that require these fields.
 func (c *call) writeInstance(n roster.Node, name, flags string, extra ...string) {
-	fields := append([]string{"name", name, "ip", n.Host, "port", strconv.Itoa(n.Port), "runid", formatNodeID(n), "flags", flags}, extra...)
+	fields := slices.Concat([]string{
+		"name", name, "ip", n.Host, "port", strconv.Itoa(n.Port), "runid", formatNodeID(n), "flags", flags,
+		"link-pending-commands", "0", "link-refcount", "1", "last-ping-sent", "0", "last-ok-ping-reply", "0", "last-ping-reply", "0",
+		"down-after-milliseconds", formatMaxSilence(),
+	}, extra)
 	c.WriteMap(len(fields) / 2)
 	for _, f := range fields {
 		c.WriteText(f)
 	}
-}
-
-// announceMaster notifies this node's Sentinel clients of a failover. An application's pattern, such as *, does not match.
-func (s *Server) announceMaster(from, to roster.Node) {
-	message := fmt.Appendf(nil, "%s %s %d %s %d", s.SentinelName, from.Host, from.Port, to.Host, to.Port)
-	s.Hub.deliverMatching(s.bucketOf(s.Properties.Table(), 0), []byte("+switch-master"), message, "+")
 }

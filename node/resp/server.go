@@ -33,6 +33,10 @@ type Server struct {
 	// Stats holds the latencies and errors of the commands.
 	Stats monitor.Stats
 
+	sentinel       *Server         // serves the Sentinel port; nil if there is none
+	isSentinelPort bool            // this server is the sentinel of another
+	history        sentinelHistory // used only by TrackNodes
+
 	commandStats monitor.CommandStats
 	keyCounter   monitor.KeyCounter
 
@@ -61,10 +65,18 @@ type Server struct {
 
 // New returns a server that has no listeners yet. The caller must call [Server.Close].
 func New(o Options) *Server {
+	s := newServer(o, newCommandTable(o.Mode))
+	if o.SentinelListen != "" {
+		s.sentinel = newSentinelServer(o)
+	}
+	return s
+}
+
+func newServer(o Options, table *command.Table) *Server {
 	o.SlowLog, o.HotKeys = cmp.Or(o.SlowLog, new(slowlog.Log)), cmp.Or(o.HotKeys, new(hotkeys.Tracker))
 	o.Tracer = cmp.Or(o.Tracer, new(trace.Tracer))
 	s := &Server{
-		Options: o, table: newCommandTable(o.Mode), started: time.Now(), creating: make(chan struct{}, 1),
+		Options: o, table: table, started: time.Now(), creating: make(chan struct{}, 1),
 		options: coordinator.Options{N: o.N, R: o.R, W: o.W, Durability: o.Durability},
 		conns:   listener.New[*client](o.Log), port: listener.Port{MaxConns: o.Connections, PreAuth: o.TLS.NewPool(o.Connections)},
 		workers: workerpool.New(),
@@ -93,6 +105,9 @@ func (s *Server) Serve(ln net.Listener) error { return s.conns.Serve(ln, s.accep
 // acceptClient starts serving a connection, or refuses it if there are too many.
 func (s *Server) acceptClient(conn net.Conn) {
 	c := newClient(s, conn)
+	if s.Mode == ClusterMode {
+		c.rosterEpoch = s.Roster.Current().Epoch
+	}
 	if c.guest = s.conns.Add(c, conn, &s.port, false); c.guest != nil {
 		c.joinPools()
 		go c.serve()
@@ -124,6 +139,9 @@ func (s *Server) Close(ctx context.Context) error {
 	if ended { // all clients have ended, so no new work can be submitted
 		s.workers.Close()
 		s.coroutines.Close()
+	}
+	if s.sentinel != nil {
+		return cmp.Or(err, s.sentinel.Close(ctx))
 	}
 	return err
 }

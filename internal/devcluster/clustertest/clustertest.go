@@ -63,6 +63,8 @@ type Cluster struct {
 	Seeds   int    // how many nodes, starting with node 0, are gossip seeds; initially all
 	Redis   bool   // whether the nodes serve Redis clients
 
+	Sentinel bool // whether the nodes have a Sentinel port, which needs Redis and standalone mode
+
 	Host   func(slot int) string   // returns the IP address of the node with that index; nil means 127.0.0.1
 	Prefix func(slot int) []string // returns a command, such as nsenter, to run the node under; may be nil
 
@@ -189,6 +191,9 @@ func (n *Node) Start(flags ...string) {
 	args = slices.Concat(args, []string{c.Program}, n.ServeArgs(n.DataDir(), c.secretFile()))
 	if c.Redis {
 		args = append(args, "--redis="+n.Redis)
+	}
+	if c.Sentinel {
+		args = append(args, "--redis-sentinel="+n.SentinelAddress())
 	}
 	if n.Slot == 0 {
 		args = append(args, "--bootstrap", "--expect="+strconv.Itoa(c.founders))

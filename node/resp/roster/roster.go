@@ -24,6 +24,9 @@ type Node struct {
 	Mode string // the setting redis-mode
 	Host string
 	Port int // 0 if the node has no Redis port
+
+	SentinelHost string
+	SentinelPort int // 0 if the node has no Sentinel port, as in release 0.5
 }
 
 // Roster is an immutable snapshot of what one node knows about the Redis ports of the cluster.
@@ -33,6 +36,8 @@ type Roster struct {
 	Primary    Node   // zero if no node is ready
 	Epoch      uint64 // the highest rank of a ready node; it grows when a node becomes ready
 	Mismatched []Node // the reachable nodes whose Redis port has another mode, or none
+	// PrimaryEpoch is the rank of the primary, which is the Epoch at which it became ready.
+	PrimaryEpoch uint64
 	// Settled means that all reachable nodes know this node's status, and that all ready nodes name the same primary.
 	Settled bool
 	// Isolated means that this node has lost contact with the majority. It is false while the node starts.
@@ -59,7 +64,8 @@ func (s status) encode() []byte {
 	for _, n := range []uint64{uint64(s.node.Port), s.start, s.version, s.rank, uint64(s.primary), s.droppedRank} {
 		b = binary.AppendUvarint(b, n)
 	}
-	return wire.AppendBool(b, s.isFull)
+	b = wire.AppendString(wire.AppendBool(b, s.isFull), s.node.SentinelHost)
+	return binary.AppendUvarint(b, uint64(s.node.SentinelPort))
 }
 
 // decodeStatus ignores trailing bytes, so that a later release can append fields.
@@ -71,5 +77,8 @@ func decodeStatus(from kv.NodeID, b []byte) (status, error) {
 		start: rd.Uvarint(), version: rd.Uvarint(), rank: rd.Uvarint(), primary: kv.NodeID(rd.Uvarint()), droppedRank: rd.Uvarint(),
 	}
 	s.isFull = rd.Len() > 0 && rd.Bool()
+	if rd.Len() > 0 {
+		s.node.SentinelHost, s.node.SentinelPort = rd.String(maxText), int(rd.Uvarint())
+	}
 	return s, rd.Err()
 }

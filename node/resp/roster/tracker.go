@@ -16,9 +16,9 @@ import (
 const (
 	tickInterval     = 200 * time.Millisecond
 	exchangeInterval = 800 * time.Millisecond
-	// maxSilence is how long a node nearby may stay silent before it counts as unreachable. It leaves clients time for their
+	// MaxSilence is how long a node nearby may stay silent before it counts as unreachable. It leaves clients time for their
 	// own timeouts within a failover of ten seconds.
-	maxSilence = 3 * time.Second
+	MaxSilence = 3 * time.Second
 )
 
 // Peer is another node of the cluster.
@@ -67,7 +67,7 @@ type peerState struct {
 }
 
 func (p *peerState) isReachable() bool {
-	return p.Alive && p.silence <= deadline.AddDistance(maxSilence, p.RoundTrip)
+	return p.Alive && p.silence <= deadline.AddDistance(MaxSilence, p.RoundTrip)
 }
 
 // NewTracker returns the tracker of a node. The argument start must differ between the node's processes.
@@ -139,7 +139,7 @@ func (t *Tracker) Run(ctx context.Context, c Cluster, observe func(*Roster)) {
 }
 
 func (t *Tracker) exchangeWith(ctx context.Context, c Cluster, peer Peer, own status) {
-	ctx, cancel := context.WithTimeout(ctx, deadline.AddDistance(maxSilence, peer.RoundTrip))
+	ctx, cancel := context.WithTimeout(ctx, deadline.AddDistance(MaxSilence, peer.RoundTrip))
 	defer cancel()
 	var s status
 	reply, err := c.ExchangeStatus(ctx, peer.ID, own.encode())
@@ -249,7 +249,7 @@ func (t *Tracker) publishRoster() {
 		r.Ready, r.Epoch = append(r.Ready, s.node), max(r.Epoch, s.rank)
 	}
 	if len(ready) > 0 {
-		r.Primary = r.Ready[0]
+		r.Primary, r.PrimaryEpoch = r.Ready[0], ready[0].rank
 	}
 	if t.own.primary != r.Primary.ID {
 		t.own.primary = r.Primary.ID

@@ -181,8 +181,10 @@ func TestStatusEncoding(t *testing.T) {
 	if got, err := decodeStatus(9, []byte(encoded)); got != want || err != nil {
 		t.Errorf("the status of release 0.5 decodes to %+v, %v", got, err)
 	}
-	want.isFull = true
-	if got, err := decodeStatus(9, []byte(encoded+"\x01a later field")); got != want || err != nil || string(want.encode()) != encoded+"\x01" {
+	want.isFull, want.node.SentinelHost, want.node.SentinelPort = true, "s", 7
+	const added = "\x01\x01s\x07"
+	got, err := decodeStatus(9, []byte(encoded+added+"a later field"))
+	if got != want || err != nil || string(want.encode()) != encoded+added {
 		t.Errorf("decoded %+v, %v; encoded %q", got, err, want.encode())
 	}
 	for n := range len(encoded) {

@@ -1,0 +1,61 @@
+package resp
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/roster"
+)
+
+// pairedNode is the [roster.Cluster] of a node with one peer.
+type pairedNode struct {
+	tracker   *roster.Tracker
+	peer      *pairedNode
+	isHealthy atomic.Bool
+}
+
+func (n *pairedNode) ListPeers() []roster.Peer {
+	return []roster.Peer{{ID: n.peer.tracker.Current().Self.ID, Alive: true}}
+}
+func (n *pairedNode) IsHealthy() bool                     { return n.isHealthy.Load() }
+func (*pairedNode) IsFull() bool                          { return false }
+func (*pairedNode) HasMajority(func(kv.NodeID) bool) bool { return true }
+
+func (n *pairedNode) ExchangeStatus(_ context.Context, _ kv.NodeID, status []byte) ([]byte, error) {
+	return n.peer.tracker.Serve(n.tracker.Current().Self.ID, status)
+}
+
+func TestListingFailsIfClientMayNotKnowPrimary(t *testing.T) {
+	s := newTestServer(t, new(fakeAccess))
+	var nodes [2]pairedNode
+	var before *roster.Roster
+	synctest.Test(t, func(t *testing.T) {
+		for i := range nodes {
+			nodes[i].tracker, nodes[i].peer = roster.NewTracker(roster.Node{ID: kv.NodeID(i + 1), Port: 1}, 1), &nodes[1-i]
+		}
+		for i := range nodes {
+			go nodes[i].tracker.Run(t.Context(), &nodes[i], func(*roster.Roster) {})
+		}
+		for healthy := range nodes {
+			before = nodes[0].tracker.Current()
+			nodes[healthy].isHealthy.Store(true)
+			nodes[1-healthy].isHealthy.Store(false)
+			time.Sleep(5 * time.Second)
+		}
+	})
+	s.Mode, s.Roster = ClusterMode, nodes[0].tracker
+	conn, _ := net.Pipe()
+	var c call
+	c.init(newClient(s, conn), [][]byte{[]byte("keys"), []byte("*")})
+	c.client.rosterEpoch = before.Epoch
+	if err := c.runClusterListing(s.table.Find(c.Args)); !strings.HasPrefix(fmt.Sprint(err), "CLUSTERDOWN") || !c.client.closing {
+		t.Errorf("KEYS returned %v, closing: %v", err, c.client.closing)
+	}
+}
