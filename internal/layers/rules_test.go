@@ -18,6 +18,7 @@ var layers = []layer{
 	{path: "internal/workerpool", rank: 0},
 	{path: "node/internal/bufpool", rank: 0},
 	{path: "internal/deadline", rank: 0},
+	{path: "internal/bytesize", rank: 0},
 	{path: "internal/jsontext", rank: 0, pure: true},
 	{path: "internal/devcluster", rank: 0},
 	{path: "node/internal/netio/preauth", rank: 0},

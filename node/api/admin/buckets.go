@@ -9,10 +9,10 @@ import (
 	"strings"
 	"time"
 
-	"github.com/dustin/go-humanize"
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/bytesize"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/parse"
@@ -209,7 +209,7 @@ func parseAmounts(in *schema.Bucket, p *bucket.Properties) (err error) {
 	if p.ReapAfter, err = parseDurationProperty("reap_after", in.ReapAfter); err != nil || in.Quota == "" {
 		return err
 	}
-	if p.Quota, err = humanize.ParseBytes(string(in.Quota)); err != nil || p.Quota > maxQuota {
+	if p.Quota, err = bytesize.Parse(string(in.Quota)); err != nil || p.Quota > maxQuota {
 		return httpd.BadRequest(fmt.Sprintf("quota: %q: use bytes, or a size such as 500MiB or 10GB, up to 8PiB", in.Quota))
 	}
 	return nil

@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/backupcmd"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/bytesize"
 )
 
 // BucketCmd implements starling bucket.
@@ -168,9 +169,9 @@ type quotaSize uint64
 
 // UnmarshalText reads a number with or without a unit. Empty text means no quota.
 func (s *quotaSize) UnmarshalText(b []byte) error {
-	n, err := humanize.ParseBytes(cmp.Or(string(b), "0"))
+	n, err := bytesize.Parse(cmp.Or(string(b), "0"))
 	if err != nil {
-		return fmt.Errorf("invalid size %q: use a form such as 500MiB or 10GB, or 0 for no quota", b)
+		return fmt.Errorf("invalid size %q: use a form such as 500MiB or 1.5GB, or 0 for no quota", b)
 	}
 	*s = quotaSize(n)
 	return nil

@@ -11,12 +11,12 @@ import (
 
 	"github.com/alecthomas/kong"
 	"github.com/coreos/go-systemd/v22/daemon"
-	"github.com/dustin/go-humanize"
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/bytesize"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/kv"
@@ -338,7 +338,7 @@ type byteSize uint64
 
 // UnmarshalText reads a number with or without a unit.
 func (s *byteSize) UnmarshalText(b []byte) error {
-	n, err := humanize.ParseBytes(string(b))
+	n, err := bytesize.Parse(string(b))
 	if err != nil {
 		return fmt.Errorf("invalid size %q: use a form such as 1048576, 512KiB or 4MiB", b)
 	}
