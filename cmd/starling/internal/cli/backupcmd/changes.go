@@ -147,7 +147,11 @@ func fetchChangePage(ctx context.Context, o base.AdminEndpoint, wants []backup.C
 func (s changeSource) FetchCatalog(ctx context.Context) (backup.Catalog, error) {
 	ctx, cancel := limitRequest(ctx)
 	defer cancel()
-	return s.fetchCatalog(ctx, s.withTokens)
+	catalog, err := s.fetchCatalog(ctx, s.withTokens)
+	if err == nil {
+		err = s.callAnyOwner(ctx, s.checkIdentity)
+	}
+	return catalog, err
 }
 
 func (s *Cluster) fetchCatalog(ctx context.Context, withTokens bool) (c backup.Catalog, err error) {

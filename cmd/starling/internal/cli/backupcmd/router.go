@@ -57,6 +57,8 @@ var errLayoutChanged = errors.New("the layout has changed")
 // errUnwritable means that a member's disk has just been found to take no writes, so a retry may use another replica.
 var errUnwritable = errors.New("its disk takes no writes: see starling doctor")
 
+var errReplaced = errors.New("the endpoints now belong to a different cluster: check them, and give a new cluster its own repository")
+
 func newRouter(ctx context.Context, r base.ClusterFlags) (*router, error) {
 	s := &router{refreshing: make(chan struct{}, 1), rediscover: func(ctx context.Context, known schema.Cluster) (schema.Cluster, error) {
 		return rediscoverCluster(ctx, r, known)
@@ -124,10 +126,24 @@ func (s *router) refreshCluster(ctx context.Context, seen int) error {
 		return ctx.Err() // keep the old cluster state; the next retry fetches it again
 	}
 	if c.ID != known.ID || len(c.Layout.Partitions) != len(known.Layout.Partitions) {
-		return errors.New("the endpoints now belong to a different cluster")
+		return errReplaced
 	}
 	s.setCluster(c, base.FindAdminEndpoints(ctx, c, base.IsMember))
 	return ctx.Err()
+}
+
+// checkIdentity returns an error unless the member still belongs to the cluster. Call it after reading from the member, because a
+// new cluster with the same addresses and secret can replace the old one without any request failing.
+func (s *router) checkIdentity(ctx context.Context, o base.AdminEndpoint) error {
+	if s.clusterID() == "" {
+		return nil
+	}
+	var state schema.Cluster
+	err := base.SendWithinRate(ctx, func() error { return base.GetJSON(ctx, o.URL+"/cluster", &state) })
+	if err == nil && state.ID != s.clusterID() {
+		return errReplaced
+	}
+	return err
 }
 
 func (s *router) clusterID() string {

@@ -241,6 +241,9 @@ func (s *Cluster) recheckFailedMembers(ctx context.Context, partitions []int) er
 // Merkle trees.
 func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []backup.Want, fetch treeFetcher) ([]backup.Summary, error) {
 	got, err := s.fetchAndCheckDisk(ctx, o, batch, fetch)
+	if err == nil {
+		err = s.checkIdentity(ctx, o)
+	}
 	if err != nil {
 		return nil, err
 	}
