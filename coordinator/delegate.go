@@ -90,6 +90,16 @@ func (c *Coordinator) CountKeys(ctx context.Context, o Options, bucket string) (
 	return c.sequencer.CountKeys(ctx, o, bucket)
 }
 
+// StartJournal makes the homes of a bucket list the written keys that have the prefix, for [Txn.ReadJournal].
+func (c *Coordinator) StartJournal(ctx context.Context, id uint32, bucket, prefix string) {
+	c.sequencer.StartJournal(ctx, id, bucket, prefix)
+}
+
+// StopJournal frees this node's part of a journal.
+func (c *Coordinator) StopJournal(id uint32) {
+	c.sequencer.StopJournal(id)
+}
+
 // ProceduresPerKey limits the procedures in flight on one key: see [home.Sequencer.ProceduresPerKey].
 func (c *Coordinator) ProceduresPerKey() int {
 	return c.sequencer.ProceduresPerKey()

@@ -26,6 +26,8 @@ type Guard struct {
 	// Before and After are the key's digests. Finding After means that an earlier attempt has made the change.
 	Before, After uint64
 	Expiry        int64 // when the expected contents expire
+	// IsForced makes the change even if the key has other contents. The outcome then names the key.
+	IsForced bool
 }
 
 const (
@@ -64,16 +66,13 @@ func prefersCut(removed int, to Contents) bool {
 }
 
 // PlanChange returns the change that turns one contents into another, and how much of an atomic step it takes.
-func PlanChange(key kv.Key, from, to Contents, isGuarded bool) (c Change, stepBytes int) {
-	c = Change{Key: key, To: to}
-	if isGuarded {
-		c.Guard = &Guard{Before: from.Digest(), After: to.Digest(), Expiry: from.expiry()}
-	}
+func PlanChange(key kv.Key, from, to Contents, isForced bool) (c Change, stepBytes int) {
+	c = Change{Key: key, To: to, Guard: &Guard{Before: from.Digest(), After: to.Digest(), Expiry: from.expiry(), IsForced: isForced}}
 	d := compareItems(from, to)
 	switch size := c.estimateBytes(); {
 	case prefersCut(len(d.removals), to):
 		return c, size
-	case !isGuarded, len(d.same) == 0, from.expiry() != 0 && size < minPatchBytes:
+	case isForced, len(d.same) == 0, from.expiry() != 0 && size < minPatchBytes:
 		return c, size + estimateBytes(key, d.removals...)
 	}
 	c.To.Items, c.IsPatch = d.listOps(), true
@@ -82,8 +81,8 @@ func PlanChange(key kv.Key, from, to Contents, isGuarded bool) (c Change, stepBy
 
 // SplitChange is like [PlanChange], but returns changes with about maxBytes of items each. They must be applied in order.
 // Only the first is guarded.
-func SplitChange(key kv.Key, from, to Contents, isGuarded bool, maxBytes int) (parts []Change) {
-	whole, _ := PlanChange(key, from, to, isGuarded)
+func SplitChange(key kv.Key, from, to Contents, isForced bool, maxBytes int) (parts []Change) {
+	whole, _ := PlanChange(key, from, to, isForced)
 	ops := compareItems(from, to).listOps()
 	if max(estimateBytes(key, ops...), estimateBytes(key, whole.To.Items...)) <= maxBytes {
 		return []Change{whole}

@@ -92,6 +92,19 @@ func (c *comparison) isUnexpected(now int64) bool {
 	return digest != c.Guard.Before && digest != c.Guard.After && !hasExpired
 }
 
+// checkGuard reports whether the change may be made. If a client has changed the key, it names the key in out.
+func (c *comparison) checkGuard(now int64, out *Outcome) bool {
+	switch {
+	case !c.isUnexpected(now):
+	case c.Guard.IsForced:
+		out.Discarded = append(out.Discarded, c.Key.Name)
+	default:
+		out.Unexpected = c.Key.Name
+		return false
+	}
+	return true
+}
+
 // listOps returns the operations on the key's items, and those on its first value and its expiry.
 func (c *comparison) listOps() (items, own []kv.Op) {
 	if c.cuts() {

@@ -18,7 +18,8 @@ func (w Writer) Copy(ctx context.Context, o coordinator.Options, from, to kv.Key
 		return false, err
 	case !missing:
 		o.W = coordinator.Quorum
-		out, err := w.writeStep(ctx, o, []Change{{Key: to, To: wanted}}, writeMode{atomicBytes: bulkStepBytes, marksParts: true})
+		step := Step{Changes: []Change{{Key: to, To: wanted}}}
+		out, err := w.writeStep(ctx, o, step, writeMode{atomicBytes: bulkStepBytes, marksParts: true})
 		return out.Changed, err
 	case len(wanted.Values) > 1: // siblings take several writes, which could replace a value that a client writes meanwhile
 		return false, errors.New("the key has siblings: write a value that replaces them, or copy without --missing")

@@ -65,31 +65,47 @@ type commit struct {
 	txn     *coordinator.Txn
 	changes []coordinator.Change
 	bytes   int
+	// hasJournal keeps other steps out of the commit, because the journal does not list its writes.
+	hasJournal bool
 }
 
-func (c *commit) hasRoomFor(step []Change) bool {
+func (c *commit) hasRoomFor(step Step) bool {
+	if c.hasJournal || step.Journal != 0 {
+		return false
+	}
 	isChanged := func(next Change) bool {
 		return slices.ContainsFunc(c.changes, func(earlier coordinator.Change) bool { return earlier.Key == next.Key })
 	}
-	return len(c.changes)+len(step) <= maxSharedKeys && !slices.ContainsFunc(step, isChanged)
+	return len(c.changes)+len(step.Changes) <= maxSharedKeys && !slices.ContainsFunc(step.Changes, isChanged)
 }
 
 // addStep adds all changes of a step to the commit, or none if a guard refuses one.
-func (c *commit) addStep(ctx context.Context, step []Change) (Outcome, error) {
-	if len(step) > maxSharedKeys || step[0].Guard != nil { // a guard reads its whole key, which may have any size
+func (c *commit) addStep(ctx context.Context, step Step) (out Outcome, err error) {
+	changes := step.Changes
+	if c.hasJournal = step.Journal != 0; c.hasJournal {
+		written, ok := c.txn.ReadJournal(step.Journal)
+		if !ok {
+			return Outcome{LacksJournal: true}, nil
+		}
+		if changes, out.Unexpected = step.coverWrites(written); out.Unexpected != "" {
+			return out, nil
+		}
+	}
+	if len(changes) > maxSharedKeys || changes[0].Guard != nil { // a guard reads its whole key, which may have any size
 		c.txn.MarkLarge()
 	}
 	before := len(c.changes)
-	for i := range step {
-		if isExpected, err := c.addChange(ctx, &step[i]); err != nil || !isExpected {
+	for i := range changes {
+		if isAllowed, err := c.addChange(ctx, &changes[i], &out); err != nil || !isAllowed {
 			c.changes = c.changes[:before]
-			return Outcome{Unexpected: step[i].Key.Name}, err
+			return Outcome{Unexpected: out.Unexpected}, err
 		}
 	}
-	return Outcome{Changed: len(c.changes) > before}, nil
+	out.Changed = len(c.changes) > before
+	return out, nil
 }
 
-func (c *commit) addChange(ctx context.Context, change *Change) (isExpected bool, err error) {
+func (c *commit) addChange(ctx context.Context, change *Change, out *Outcome) (isAllowed bool, err error) {
 	t, err := c.txn.At(change.Key)
 	if err != nil {
 		return false, err
@@ -101,7 +117,7 @@ func (c *commit) addChange(ctx context.Context, change *Change) (isExpected bool
 	now := state.Now.Time().UnixMilli()
 	change.dropExpired(now)
 	diff := comparison{Change: change, reader: t, hasTTL: state.TTL != 0, mayCut: state.MayCut}
-	if err := diff.readKey(ctx, state.Kinds); err != nil || diff.isUnexpected(now) {
+	if err := diff.readKey(ctx, state.Kinds); err != nil || !diff.checkGuard(now, out) {
 		return false, err
 	}
 	var cut []kv.Op

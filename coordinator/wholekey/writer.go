@@ -29,6 +29,8 @@ type Store interface {
 	Run(ctx context.Context, p coordinator.Procedure) ([]byte, error)
 	BucketOf(key kv.Key) (bucket.Entry, error)
 	Defaults() coordinator.Defaults
+	StartJournal(ctx context.Context, id uint32, bucket, prefix string)
+	StopJournal(id uint32)
 }
 
 // Writer replaces the contents of keys, or fills gaps in them. It is safe for concurrent use.
@@ -57,29 +59,31 @@ type writeMode struct {
 
 // Replace gives a key the contents, atomically if they are small and have no siblings.
 func (w Writer) Replace(ctx context.Context, key kv.Key, to Contents) error {
-	_, err := w.writeStep(ctx, coordinator.Options{}, []Change{{Key: key, To: to}}, writeMode{atomicBytes: bulkStepBytes, rewrites: true})
+	step := Step{Changes: []Change{{Key: key, To: to}}}
+	_, err := w.writeStep(ctx, coordinator.Options{}, step, writeMode{atomicBytes: bulkStepBytes, rewrites: true})
 	return err
 }
 
 // Apply makes changes to the keys of one group, and syncs them to the disks of a quorum. The step is atomic if the bucket is
 // linearizable, the step fits into [MaxStepBytes], and no key has siblings. Otherwise Apply fails, unless allowParts is set.
-func (w Writer) Apply(ctx context.Context, step []Change, allowParts bool) (Outcome, error) {
+func (w Writer) Apply(ctx context.Context, step Step, allowParts bool) (Outcome, error) {
 	o := coordinator.Options{W: coordinator.Quorum, Durability: coordinator.DurabilitySync, Timeout: coordinator.MaxTimeout}
 	return w.writeStep(ctx, o, step, writeMode{atomicBytes: MaxStepBytes, mustBeAtomic: !allowParts})
 }
 
 var errNotAtomic = message.BadRequest("the keys cannot be changed atomically: stop their writers, and add --writers-stopped")
 
-func (w Writer) writeStep(ctx context.Context, o coordinator.Options, step []Change, mode writeMode) (Outcome, error) {
-	b, err := w.Store.BucketOf(step[0].Key)
-	for i := 0; i < len(step) && err == nil; i++ {
-		err = step[i].To.CheckFits(step[i].Key.Bucket, &b, w.Now())
+func (w Writer) writeStep(ctx context.Context, o coordinator.Options, step Step, mode writeMode) (Outcome, error) {
+	changes := step.Changes
+	b, err := w.Store.BucketOf(changes[0].Key)
+	for i := 0; i < len(changes) && err == nil; i++ {
+		err = changes[i].To.CheckFits(changes[i].Key.Bucket, &b, w.Now())
 	}
 	if err != nil {
 		return Outcome{}, err
 	}
-	if b.HasHomes && w.HasAtomicSteps() && fitsOneCommit(step, mode.atomicBytes) {
-		reply, err := w.Store.Run(ctx, coordinator.Procedure{Options: o, Key: step[0].Key.Log(), Body: AppendStep(nil, step)})
+	if b.HasHomes && w.HasAtomicSteps() && fitsOneCommit(changes, mode.atomicBytes) {
+		reply, err := w.Store.Run(ctx, coordinator.Procedure{Options: o, Key: changes[0].Key.Log(), Body: AppendStep(nil, step)})
 		if err == nil {
 			return decodeOutcome(reply)
 		}
@@ -90,7 +94,7 @@ func (w Writer) writeStep(ctx context.Context, o coordinator.Options, step []Cha
 	if mode.mustBeAtomic {
 		return Outcome{}, errNotAtomic
 	}
-	return w.writeKeys(ctx, o, &b, step, mode)
+	return w.writeKeys(ctx, o, &b, changes, mode)
 }
 
 func fitsOneCommit(step []Change, room int) bool {
@@ -124,8 +128,8 @@ func (w Writer) writeKeys(
 		if err != nil {
 			return out, err
 		}
-		if diff.isUnexpected(w.Now()) {
-			return Outcome{Changed: out.Changed, Unexpected: change.Key.Name}, nil
+		if !diff.checkGuard(w.Now(), &out) {
+			return out, nil
 		}
 		changed, err := w.writeDifference(ctx, diff, mode.marksParts)
 		if err == nil && len(change.To.Items) > 0 {

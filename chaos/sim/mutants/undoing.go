@@ -25,8 +25,14 @@ func undoBugs() []plantedBug {
 		{
 			name: "starling backup restore --rewind ignores a changed group", breaks: "a rewind replaces only data that its undo point has",
 			pkg: cli, test: "TestRewindUnderWriters", file: "coordinator/wholekey/runner.go",
-			old: "err != nil || diff.isUnexpected(now)",
+			old: "err != nil || !diff.checkGuard(now, out)",
 			new: "err != nil",
+		},
+		{
+			name: "starling backup restore --rewind misses keys written after its undo point", breaks: equal,
+			pkg: cli, test: "TestRewindCoversLateWrites", file: "coordinator/wholekey/runner.go",
+			old: "step.coverWrites(written)",
+			new: "step.coverWrites(written[:0])",
 		},
 		{
 			name: "starling backup prune drops the last complete backup", breaks: "the newest complete backup stays",

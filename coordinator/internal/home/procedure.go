@@ -144,6 +144,9 @@ func (sq *Sequencer) runProcedure(ctx context.Context, pl quorum.Plan, req messa
 	if b.HasHomes && isKeyCount(p.Body) {
 		return sq.countAsHome(ctx, pl, p.Key, string(p.Body[1:]), b.Policy())
 	}
+	if b.HasHomes && isJournalStart(p.Body) {
+		return nil, sq.startJournalAsHome(ctx, pl, req)
+	}
 	if b.HasHomes {
 		return sq.queueProcedure(ctx, pl, req, b)
 	}

@@ -95,6 +95,8 @@ type homeRequest struct {
 	deposed  bool // a replica has refused a write because it knows a newer leader
 	large    bool // the request is a large atomic change: see [homeRequest.markLarge]
 	readsAll bool // read all replicas instead of a quorum; set while searching for increments that were applied twice
+	// journal is the ID of the journal that the request has read, and in which its own writes need no room.
+	journal uint32
 
 	ownBytes int // size of the key's main record; scales the timeouts of calls that copy the key
 	// A script that uses several keys gets one homeRequest for each extra key. In those, parent points to the

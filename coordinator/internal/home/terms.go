@@ -50,6 +50,7 @@ type homeState struct {
 	catchUps catchUps
 	lagging  laggingPartitions
 	reads    readBatches
+	journals journalTable
 }
 
 // term is one period in which this node is the leader of a partition, and so orders its writes.

@@ -30,6 +30,7 @@ type homeTxn struct {
 
 func (hr *homeRequest) newTxn(o message.Options, b *bucket.Entry, procedures []*queuedProcedure) *homeTxn {
 	hr.expiry.isProcedure = true
+	hr.journal = 0
 	t := &homeTxn{sq: hr.sq, home: hr, bucket: *b, procedures: procedures}
 	t.txn = procedure.NewTxn(hr.key, o, t, hr.sq.reader, hr.sq.pool)
 	return t

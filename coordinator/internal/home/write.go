@@ -152,6 +152,7 @@ func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error
 // awaitOutcome waits until a quorum has stored a write that the local store has accepted. If the write
 // changed nothing, it has a quorum confirm that this node is still the key's leader.
 func (hr *homeRequest) awaitOutcome(ctx context.Context, rep *write.Replication) (done message.PutResult, err error) {
+	defer hr.noteWrite(rep)
 	if rep.Logged && len(rep.Changes) > 0 {
 		return rep.BuildReply(), nil
 	}

@@ -221,6 +221,9 @@ func (t *leaseTxn) List(context.Context, list.List) (list.Result, error) {
 	return list.Result{}, procedure.ErrCannotList
 }
 
+// ReadJournal always declines, because only a home sees all writes.
+func (t *leaseTxn) ReadJournal(uint32) ([]string, bool) { return nil, false }
+
 // At fails, because a lease covers only one key.
 func (t *leaseTxn) At(key kv.Key) (*procedure.Txn, error) { return nil, severalKeysError(key) }
 

@@ -42,6 +42,7 @@ type backendReads interface {
 	// NoteLongScan records that the procedure reads more than one page, and so may take long.
 	NoteLongScan()
 	List(ctx context.Context, l list.List) (list.Result, error)
+	ReadJournal(id uint32) (names []string, ok bool)
 }
 
 type backendWrites interface {

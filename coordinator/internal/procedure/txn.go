@@ -191,6 +191,10 @@ func (t *Txn) List(ctx context.Context, l list.List) (list.Result, error) {
 	return t.backend.List(ctx, l)
 }
 
+// ReadJournal returns the keys of the group t.Key that were written since the journal began. ok is false if the home cannot
+// know them all. The journal will not list the writes of this transaction.
+func (t *Txn) ReadJournal(id uint32) (names []string, ok bool) { return t.backend.ReadJournal(id) }
+
 // Mutate changes the key atomically. If the key no longer matches readSet, the data that the script has read,
 // the error matches [message.ErrChanged]. Mutate may be called only once.
 func (t *Txn) Mutate(ctx context.Context, ops []message.Op, readSet message.ReadSet) error {

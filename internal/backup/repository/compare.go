@@ -18,12 +18,15 @@ type KeyDifference struct {
 	Key          kv.Key
 	Older, Newer []backup.Record
 	Damage       error // if set, some of the records are lost
+	IsUnchanged  bool  // the key is visited only because of [CompareOptions.WholeGroups]
 }
 
 // CompareOptions describes a comparison of two backups of one cluster.
 type CompareOptions struct {
 	Older, Newer *backup.Manifest
 	Only         Selection
+	// WholeGroups also visits the other selected keys of each group that differs.
+	WholeGroups bool
 	// Visit is called for each selected key whose records differ. The keys of a group are consecutive and sorted.
 	Visit func(KeyDifference) error
 	// Done reports progress with the number of partitions just finished.
@@ -84,7 +87,7 @@ func (c *comparer) compareSpan(ctx context.Context, s backup.Span) error {
 	}
 	byGroup := func(a, b kv.Key) int { return cmp.Or(a.Log().Compare(b.Log()), a.Compare(b)) }
 	for _, key := range slices.SortedFunc(maps.Keys(keys), byGroup) {
-		if err := cmp.Or(ctx.Err(), c.visitKey(key)); err != nil {
+		if err := cmp.Or(ctx.Err(), c.visitKey(key, keys[key])); err != nil {
 			return err
 		}
 	}
@@ -118,6 +121,7 @@ func (c *comparer) loadIndexes(ctx context.Context, s backup.Span) (map[int]bool
 }
 
 // findDifferingKeys returns the selected keys whose records differ, with the log records that can affect the selection.
+// Keys that only complete their group have the value false.
 func (c *comparer) findDifferingKeys(partitions map[int]bool) map[kv.Key]bool {
 	digests, only, space := make(map[kv.Key]uint64), c.options.Only, c.options.Older.Space()
 	for _, side := range c.sides {
@@ -135,12 +139,17 @@ func (c *comparer) findDifferingKeys(partitions map[int]bool) map[kv.Key]bool {
 			keys[key], keys[key.Log()] = true, true
 		}
 	}
+	for key := range digests {
+		if c.options.WholeGroups && !keys[key] && keys[key.Log()] {
+			keys[key] = false
+		}
+	}
 	return keys
 }
 
-func (c *comparer) visitKey(key kv.Key) (err error) {
+func (c *comparer) visitKey(key kv.Key, mayDiffer bool) (err error) {
 	// A lost log record counts even if it is not selected, because it may list writes to selected keys.
-	d := KeyDifference{Key: key, Damage: cmp.Or(c.sides[0].damage[key], c.sides[1].damage[key])}
+	d := KeyDifference{Key: key, Damage: cmp.Or(c.sides[0].damage[key], c.sides[1].damage[key]), IsUnchanged: !mayDiffer}
 	if d.Damage == nil && !c.options.Only.contains(key) {
 		return nil
 	}
@@ -195,7 +204,8 @@ func (b *comparedBackup) loadIndex(ctx context.Context, partition int) error {
 // spoolKeys copies the records of those keys that it has not copied yet. It adds the targets of their pending writes to keys.
 func (b *comparedBackup) spoolKeys(ctx context.Context, keys map[kv.Key]bool, only Selection) error {
 	isWanted := func(k kv.Key) bool {
-		return keys[k.Own()] && b.offsets[k.Own()] == nil && k.Kind != kv.ItemReceipt && (k.Kind == 0 || only.contains(k))
+		_, isListed := keys[k.Own()]
+		return isListed && b.offsets[k.Own()] == nil && k.Kind != kv.ItemReceipt && (k.Kind == 0 || only.contains(k))
 	}
 	for i, wanted := range b.index.ByPack(isWanted) {
 		lost, err := b.repository.readWanted(ctx, b.index.Packs[i], wanted, func(r backup.Record) error {

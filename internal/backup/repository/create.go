@@ -46,6 +46,8 @@ type CreateOptions struct {
 	Full bool
 	// Done reports progress with the number of partitions just finished. It may be called concurrently.
 	Done func(partitions int)
+	// Confirm, if not nil, receives the finished backup before it has an ID. After an error, the backup is not listed.
+	Confirm func(*backup.Manifest) error
 
 	// fold is set if the source is a restore point. A fold chooses the base itself, and leaves the checkpoint to the backups of the
 	// cluster, one of which may be running.
@@ -107,6 +109,11 @@ func (v *Repository) Create(ctx context.Context, source Source, c CreateOptions)
 			err = errors.Join(ctx.Err(), noted)
 		}
 		return nil, err
+	}
+	if c.Confirm != nil {
+		if err := c.Confirm(&b.Manifest); err != nil {
+			return nil, err
+		}
 	}
 	return b.commit(ctx)
 }
@@ -418,7 +425,7 @@ func (b *creation) finishSpan(i int, s backup.Span, summaries []backup.Summary, 
 
 // saveCheckpoint stores the partial manifest, so that an interrupted backup can resume.
 func (b *creation) saveCheckpoint(ctx context.Context) error {
-	if b.fold != nil {
+	if b.fold != nil || b.IsUndoPoint {
 		return nil
 	}
 	b.mu.Lock()
@@ -435,7 +442,7 @@ func (b *creation) saveCheckpoint(ctx context.Context) error {
 }
 
 func (b *creation) removeCheckpoint(ctx context.Context) error {
-	if b.fold != nil {
+	if b.fold != nil || b.IsUndoPoint {
 		return nil
 	}
 	return b.Remove(ctx, b.checkpointName())

@@ -81,7 +81,7 @@ var EndOfTime = time.Date(9999, 1, 1, 0, 0, 0, 0, time.UTC)
 // FindPoint returns the most recent restore point that had ended by the given time.
 func (h History) FindPoint(at time.Time) (best Point, found bool) {
 	for _, b := range h.Backups {
-		if b.Err != nil {
+		if b.Err != nil || b.IsUndoPoint {
 			continue
 		}
 		segments := h.findSuccessors(b.Manifest)
@@ -195,28 +195,47 @@ func (v *Repository) HasPointAfter(ctx context.Context, m *backup.Manifest) (boo
 	return false, err
 }
 
-// FindLatestAccess returns the access table of the latest restore point, which may have revocations that no backup has. It skips
-// lost segments, and returns nil if no table is found.
-func (v *Repository) FindLatestAccess(ctx context.Context, h History) ([]byte, error) {
-	p, found := h.FindPoint(EndOfTime)
-	if !found {
-		return nil, nil
+// VisitAccessTables calls visit with the access table of every backup, and with those in the segments after each chain's last
+// backup. Any of them may be the only one with a revocation. It skips lost files.
+func (v *Repository) VisitAccessTables(ctx context.Context, space backup.Space, visit func(table []byte)) error {
+	h, err := v.LoadHistory(ctx)
+	if err != nil {
+		return err
 	}
-	table := p.base.Access
-	for file, err := range v.loadSegments(ctx, p.segments) {
+	for _, b := range h.Backups {
+		if b.Err == nil && len(b.Access) > 0 {
+			visit(b.Access)
+		}
+	}
+	visitSegment := func(s *backup.Segment, _ *backup.Reader) error {
+		if s.Catalog != nil && len(s.Catalog.Access) > 0 {
+			visit(s.Catalog.Access)
+		}
+		return nil
+	}
+	for file, err := range v.loadSegments(ctx, h.listUnfolded()) {
 		if err == nil {
-			err = expandSegment(file.data, p.base.Space(), func(s *backup.Segment, _ *backup.Reader) error {
-				if s.Catalog != nil && s.Catalog.Access != nil {
-					table = s.Catalog.Access
-				}
-				return nil
-			})
+			err = expandSegment(file.data, space, visitSegment)
 		}
 		if err != nil && !IsLost(err) {
-			return nil, err
+			return err
 		}
 	}
-	return table, nil
+	return nil
+}
+
+// listUnfolded returns the segments that no backup of their chain includes, even those after a missing one.
+func (h History) listUnfolded() (unfolded []segmentFile) {
+	folded := make(map[string]uint64)
+	for _, b := range h.Backups {
+		if b.Err == nil && b.Chain != nil {
+			folded[b.Chain.Chain] = max(folded[b.Chain.Chain], b.Chain.Number)
+		}
+	}
+	for _, segments := range h.chains {
+		unfolded = append(unfolded, segments...)
+	}
+	return slices.DeleteFunc(unfolded, func(s segmentFile) bool { return s.Number <= folded[s.Chain] })
 }
 
 // OpenPoint returns a restore point as a backup, which v can read until ClosePoints is called. It only reads the repository, and

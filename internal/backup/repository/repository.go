@@ -241,10 +241,10 @@ func (v *Repository) List(ctx context.Context) ([]ListEntry, error) {
 	return out, nil
 }
 
-// FindLast returns the position of the newest readable backup for which match returns true, or -1.
+// FindLast returns the position of the newest readable backup for which match returns true, or -1. It skips undo points.
 func FindLast(all []ListEntry, match func(*backup.Manifest) bool) int {
 	for i, s := range slices.Backward(all) {
-		if s.Err == nil && match(s.Manifest) {
+		if s.Err == nil && !s.IsUndoPoint && match(s.Manifest) {
 			return i
 		}
 	}
@@ -316,7 +316,7 @@ func (v *Repository) loadManifest(ctx context.Context, name string) (*backup.Man
 // Unfinished is the ID that selects an interrupted backup, as a last resort when no complete one exists.
 const Unfinished = unfinished
 
-// Choose returns the backup with the given ID, or the latest one if id is empty.
+// Choose returns the backup with the given ID, or if id is empty, the latest one that is not an undo point.
 func (v *Repository) Choose(ctx context.Context, id string) (*backup.Manifest, error) {
 	if id == Unfinished {
 		m, err := v.loadCheckpoint(ctx)
@@ -331,11 +331,14 @@ func (v *Repository) Choose(ctx context.Context, id string) (*backup.Manifest, e
 		return nil, err
 	}
 	for _, f := range slices.Backward(all) {
-		if id == "" || idOf(f.Name) == id {
-			m, err := v.loadManifest(ctx, f.Name)
-			if IsLost(err) {
-				err = fmt.Errorf("%s: %w: choose another backup with --at: see starling backup list", idOf(f.Name), err)
-			}
+		if id != "" && idOf(f.Name) != id {
+			continue
+		}
+		m, err := v.loadManifest(ctx, f.Name)
+		if IsLost(err) {
+			err = fmt.Errorf("%s: %w: choose another backup with --at: see starling backup list", idOf(f.Name), err)
+		}
+		if err != nil || id != "" || !m.IsUndoPoint {
 			return m, err
 		}
 	}

@@ -15,7 +15,7 @@ import (
 type Retention struct {
 	// Window is how far back every restore point is kept.
 	Window time.Duration
-	// Keep is the number of backups to keep from before the window, or in total if there is no window.
+	// Keep is the number of backups to keep from before the window, or in total if there is no window. Undo points do not count.
 	Keep int
 }
 
@@ -23,6 +23,8 @@ const (
 	// activeChainAge is how long after its last segment a chain may still have a follower.
 	activeChainAge    = 10 * time.Minute
 	removeConcurrency = 16
+	// minUndoAge is how long an undo point stays, however many backups follow it.
+	minUndoAge = 24 * time.Hour
 )
 
 // selectKept returns the set of manifest files that r retains.
@@ -33,7 +35,8 @@ func (h History) selectKept(r Retention, now time.Time) map[string]bool {
 	}
 	first, _ := h.FindPoint(start)
 	needsBase := h.selectNeededChains(start, now)
-	for i, b := range slices.Backward(h.Backups) {
+	regular := slices.DeleteFunc(slices.Clone(h.Backups), func(b ListEntry) bool { return b.Err == nil && b.IsUndoPoint })
+	for i, b := range slices.Backward(regular) {
 		b.Manifest = cmp.Or(b.Manifest, new(backup.Manifest)) // for an unreadable backup, only the time of its file is known
 		if newPoint(b, nil).Ended.After(start) {
 			kept[b.File] = true
@@ -43,12 +46,24 @@ func (h History) selectKept(r Retention, now time.Time) map[string]bool {
 		if b.Chain != nil && needsBase[b.Chain.Chain] {
 			isBase, needsBase[b.Chain.Chain] = true, false
 		}
-		kept[b.File] = isBase || r.Keep > 0 || i == len(h.Backups)-1 // with a wrong key, no backup is readable, and none is a base
+		kept[b.File] = isBase || r.Keep > 0 || i == len(regular)-1 // with a wrong key, no backup is readable, and none is a base
 		if !isBase || r.Window == 0 {
 			r.Keep--
 		}
 	}
+	h.keepUndoPoints(kept, now)
 	return kept
+}
+
+// keepUndoPoints adds the undo points to kept that are recent, or newer than a kept backup.
+func (h History) keepUndoPoints(kept map[string]bool, now time.Time) {
+	followsKept := false
+	for _, b := range h.Backups {
+		if b.Err == nil && b.IsUndoPoint {
+			kept[b.File] = followsKept || now.Sub(b.Ended) < minUndoAge
+		}
+		followsKept = followsKept || kept[b.File]
+	}
 }
 
 // selectNeededChains returns the chains that reach into the window from start, or that may still grow.

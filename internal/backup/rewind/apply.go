@@ -78,13 +78,16 @@ func (a *applier) addStep(ctx context.Context, entry []byte) error {
 			return err
 		}
 	}
-	if s.continuesGroup && a.last != (schema.RewindStep{}) {
+	if s.continuesGroup && (a.last.Error != "" || a.last.Changed != "") {
 		a.countKeys(s.counts)
 		return nil
 	}
 	a.queue, a.body, a.bytes = append(a.queue, s), append(a.body, changes...), a.bytes+s.bytes
 	return nil
 }
+
+const lostJournalReason = "the group's home has changed, or clients have written too many keys during the rewind: " +
+	"if this persists, stop the clients, and add --writers-stopped"
 
 func (a *applier) flush(ctx context.Context) error {
 	if len(a.queue) == 0 {
@@ -98,7 +101,13 @@ func (a *applier) flush(ctx context.Context) error {
 		return fmt.Errorf("the node reported %d outcomes for %d steps", len(outcomes), len(a.queue))
 	}
 	for i, s := range a.queue {
-		if a.last = outcomes[i]; a.last.Error != "" {
+		if a.last = outcomes[i]; a.last.LacksJournal {
+			a.out.LacksJournal, a.last.Error = true, lostJournalReason
+		}
+		for _, name := range a.last.Discarded {
+			a.out.Discarded = append(a.out.Discarded, kv.Key{Bucket: s.key.Bucket, Name: string(name)})
+		}
+		if a.last.Error != "" {
 			a.out.addFailure(s.key, errors.New(a.last.Error))
 		} else if a.last.Changed != "" && len(a.out.Changed) < maxExamples {
 			a.out.Changed = append(a.out.Changed, kv.Key{Bucket: s.key.Bucket, Name: string(a.last.Changed)})
@@ -117,7 +126,7 @@ func (a *applier) countKeys(keys Counts) {
 	case a.last.Changed != "":
 		a.out.Skipped += keys.Total()
 	default:
-		a.out.add(keys)
+		a.out.Add(keys)
 	}
 	a.done(keys.Total())
 }

@@ -59,14 +59,19 @@ func findBytes(r *backup.Record, v kv.Version) []byte {
 	return v.Value.Inline
 }
 
-// findFactors returns the smallest replication factor of the key's present records, and the largest that it has had.
-func findFactors(d *repository.KeyDifference) (minN, maxN uint8) {
-	for i := range d.Older {
-		maxN = max(maxN, d.Older[i].Record.NMax)
+// findFactors returns the smallest and the largest replication factor that a change of the key must cover.
+//
+// The undo point merges all reachable replicas, so it can have a version that only one of them holds, whatever the merged
+// record's factor is. A quorum could miss that version, and leave it as a sibling. So all replicas are used if all are up.
+func findFactors(d *repository.KeyDifference, undoPoint *backup.Manifest) (minN, maxN uint8) {
+	if len(undoPoint.Unreachable) == 0 {
+		minN = 1
 	}
-	for i := range d.Newer {
-		n := d.Newer[i].Record.NMax
-		minN, maxN = min(cmp.Or(minN, n), n), max(maxN, n)
+	for _, records := range [][]backup.Record{d.Older, d.Newer} {
+		for i := range records {
+			n := records[i].Record.NMax
+			minN, maxN = min(cmp.Or(minN, n), cmp.Or(n, minN)), max(maxN, n)
+		}
 	}
 	return minN, maxN
 }

@@ -4,8 +4,9 @@
 // Invariants:
 //   - The plan is complete before the first write, so a refused rewind changes nothing.
 //   - No key is deleted because a backup is incomplete or damaged.
-//   - Unless the writers are stopped, the changes to a key group are one atomic step.
-//   - Unless the rewind is forced, it replaces only data that the undo point has.
+//   - Unless the writers are stopped, the changes to a key group are one atomic step, after which all of its selected keys
+//     equal the backup.
+//   - Unless the rewind is forced, it replaces only data that the undo point has. Otherwise it names the keys that lose writes.
 package rewind
 
 import (
@@ -31,10 +32,15 @@ type Options struct {
 	IsAtomic bool
 	// Force also replaces keys that have changed since the undo point.
 	Force bool
-	Now   time.Time // the cluster's time, by which expiries are judged
+	// Journal is [wholekey.Step.Journal]. It must have begun before the undo point.
+	Journal uint32
+	Now     time.Time // the cluster's time, by which expiries are judged
 	// Done reports progress with the number of partitions just compared.
 	Done func(partitions int)
 }
+
+// needsReserve reports whether a step must be able to undo writes to the keys that equal the backup at the undo point.
+func (o *Options) needsReserve() bool { return o.Force && o.Journal != 0 }
 
 // Counts holds numbers of keys.
 type Counts struct {
@@ -46,7 +52,8 @@ type Counts struct {
 // Total returns the number of keys that change.
 func (c *Counts) Total() int { return c.Overwritten + c.Recreated + c.Deleted }
 
-func (c *Counts) add(o Counts) {
+// Add adds o to c.
+func (c *Counts) Add(o Counts) {
 	c.Overwritten, c.Recreated, c.Deleted = c.Overwritten+o.Overwritten, c.Recreated+o.Recreated, c.Deleted+o.Deleted
 }
 
@@ -65,6 +72,10 @@ type Result struct {
 	// Failed counts the other keys that were not rewound. Failures names one key of their groups.
 	Failed   int                  `json:"failed"`
 	Failures []repository.Failure `json:"-"`
+	// LacksJournal says that some groups have failed for a reason that a new journal and undo point can remove.
+	LacksJournal bool `json:"-"`
+	// Discarded names all keys in which a forced rewind has replaced writes that the undo point lacks.
+	Discarded []kv.Key `json:"-"`
 	// Incomplete lists the partitions that were left unchanged, because a backup may lack some of their keys.
 	Incomplete []int `json:"incomplete_partitions,omitempty"`
 }
@@ -98,6 +109,10 @@ type groupPlan struct {
 	waiting []plannedChange // the changes that are in no step yet
 	bytes   int             // their size
 	isSplit bool
+
+	reserve      []wholekey.Change // see [wholekey.Step.Reserve]
+	reserveBytes int
+	lacksReserve bool // some key of the backup is neither planned nor in the reserve
 }
 
 type plannedChange struct {
@@ -120,7 +135,9 @@ func NewPlan(ctx context.Context, v *repository.Repository, o Options) (*Plan, e
 		return nil, err
 	}
 	p := &Plan{options: o, steps: steps}
-	found, err := v.Compare(ctx, repository.CompareOptions{Older: o.Past, Newer: o.UndoPoint, Only: o.Only, Visit: p.addKey, Done: o.Done})
+	found, err := v.Compare(ctx, repository.CompareOptions{
+		Older: o.Past, Newer: o.UndoPoint, Only: o.Only, WholeGroups: o.needsReserve(), Visit: p.addKey, Done: o.Done,
+	})
 	if err == nil {
 		err = p.finishGroup()
 	}
@@ -145,23 +162,51 @@ func (p *Plan) addKey(d repository.KeyDifference) error {
 		}
 		p.group = groupPlan{key: d.Key.Log(), start: p.steps.Size(), isSplit: !p.options.IsAtomic}
 	}
+	if d.Damage != nil && d.IsUnchanged {
+		p.group.lacksReserve = true
+		return nil
+	}
 	if d.Damage != nil {
 		p.failKey(d.Key, fmt.Errorf("%w: choose another backup with --at", d.Damage))
 		return nil
 	}
 	o := &p.options
 	from, to := readContents(d.Newer, o.Policy, o.Now), readContents(d.Older, o.PastPolicy, o.Now)
-	if !to.Exists() && readContents(d.Older, o.PastPolicy, o.Past.Time).Exists() {
+	if !d.IsUnchanged && !to.Exists() && readContents(d.Older, o.PastPolicy, o.Past.Time).Exists() {
 		p.Expected.Expired++
 	}
 	switch {
 	case from.Digest() == to.Digest():
+		p.reserveKey(d.Key, to)
 		return nil
 	case mayHaveMissed(o.Past, &d):
 		p.failKey(d.Key, errMayBeMissed)
 		return nil
 	}
 	return p.addChange(&d, from, to)
+}
+
+// reserveKey keeps the contents of a key that needs no change, in case a client writes it before the group's step.
+func (p *Plan) reserveKey(key kv.Key, past wholekey.Contents) {
+	if !p.options.needsReserve() || !past.Exists() {
+		return
+	}
+	g := &p.group
+	change, size := wholekey.PlanChange(key, past, past, true)
+	if len(past.Values) > 1 || g.reserveBytes+size > wholekey.MaxStepBytes {
+		g.lacksReserve = true
+		return
+	}
+	g.reserve, g.reserveBytes = append(g.reserve, change), g.reserveBytes+size
+}
+
+// buildStep returns the step for changes of the given size, with the group's reserve if that fits.
+func (p *Plan) buildStep(changes []wholekey.Change, size int) wholekey.Step {
+	g, s := &p.group, wholekey.Step{Changes: changes, Journal: p.options.Journal}
+	if p.options.needsReserve() && !g.isSplit && size+g.reserveBytes <= wholekey.MaxStepBytes {
+		s.Reserve, s.RemovesOthers = g.reserve, !g.lacksReserve
+	}
+	return s
 }
 
 func (p *Plan) failKey(key kv.Key, err error) {
@@ -181,7 +226,7 @@ func classifyChange(from, to wholekey.Contents) Counts {
 
 func (p *Plan) addChange(d *repository.KeyDifference, from, to wholekey.Contents) error {
 	g := &p.group
-	whole, size := wholekey.PlanChange(d.Key, from, to, !p.options.Force)
+	whole, size := wholekey.PlanChange(d.Key, from, to, p.options.Force)
 	switch {
 	case g.isSplit:
 	case len(to.Values) > 1:
@@ -191,19 +236,19 @@ func (p *Plan) addChange(d *repository.KeyDifference, from, to wholekey.Contents
 	}
 	parts := []wholekey.Change{whole}
 	if !p.options.IsAtomic || size > wholekey.MaxStepBytes || len(to.Values) > 1 {
-		parts = wholekey.SplitChange(d.Key, from, to, !p.options.Force, partBytes)
+		parts = wholekey.SplitChange(d.Key, from, to, p.options.Force, partBytes)
 		if size = max(size, partBytes/partKeysSlow); len(parts) > 1 || len(to.Values) > 1 {
 			size = partBytes // each needs a step of its own
 		}
 	}
-	minN, maxN := findFactors(d)
+	minN, maxN := findFactors(d, p.options.UndoPoint)
 	for _, part := range parts {
 		part.MinN, part.MaxN = minN, maxN
 		g.waiting, g.bytes = append(g.waiting, plannedChange{Change: part, bytes: size}), g.bytes+size
 	}
 	counts := classifyChange(from, to)
 	g.waiting[len(g.waiting)-1].counts = counts
-	g.counts.add(counts)
+	g.counts.Add(counts)
 	return p.storeSteps(false)
 }
 
@@ -219,11 +264,11 @@ func (p *Plan) storeSteps(isFinished bool) error {
 				break
 			}
 			changes, s.bytes = append(changes, c.Change), s.bytes+c.bytes
-			s.counts.add(c.counts)
+			s.counts.Add(c.counts)
 		}
 		clear(g.waiting[:len(changes)])
 		g.waiting, g.bytes = g.waiting[len(changes):], g.bytes-s.bytes
-		if err := p.steps.Append(wholekey.AppendStep(s.encodeHeader(), changes)); err != nil {
+		if err := p.steps.Append(wholekey.AppendStep(s.encodeHeader(), p.buildStep(changes, s.bytes))); err != nil {
 			return err
 		}
 	}
@@ -238,6 +283,6 @@ func (p *Plan) finishGroup() error {
 		p.Expected.Failed += g.failed + g.counts.Total()
 		return nil
 	}
-	p.Expected.add(g.counts)
+	p.Expected.Add(g.counts)
 	return p.storeSteps(true)
 }

@@ -25,6 +25,8 @@ type partition struct {
 	now     time.Time
 	records map[string]backup.Record
 	summary backup.Summary
+
+	isForced bool
 }
 
 func newPartition(t *testing.T) *partition {
@@ -82,7 +84,7 @@ func (p *partition) backUp() *backup.Manifest {
 
 func (p *partition) planRewind(past *backup.Manifest) *Plan {
 	o := Options{Past: past, UndoPoint: p.backUp(), Only: repository.Selection{Bucket: testBucket}, IsAtomic: true, Done: func(int) {}}
-	o.Now = p.now
+	o.Now, o.Force, o.Journal = p.now, p.isForced, 1
 	plan, err := NewPlan(p.t.Context(), &repository.Repository{Backend: p.dir}, o)
 	p.check(err)
 	p.t.Cleanup(plan.Close)
@@ -139,10 +141,28 @@ func TestLargeGroupStopsAtAChangedKey(t *testing.T) {
 		if applied > 0 {
 			return []schema.RewindStep{{Changed: "k"}}, nil
 		}
-		applied = len(wholekey.ReadStep(wire.NewReader(body)))
+		applied = len(wholekey.ReadStep(wire.NewReader(body)).Changes)
 		return []schema.RewindStep{{}}, nil
 	}, func(int) {})
 	if p.check(err); plan.NotAtomic == "" || got.Recreated != applied || got.Skipped != keys-applied || len(got.Changed) != 1 {
 		t.Errorf("%q, %+v", plan.NotAtomic, got)
+	}
+}
+
+func TestStepRemovesOthersOnlyIfItHasTheWholeGroup(t *testing.T) {
+	for keys, isWhole := range map[int]bool{2: true, 17: false} {
+		p := newPartition(t)
+		p.isForced = true
+		for i := range keys {
+			p.set(fmt.Sprint(i), make([]byte, wholekey.MaxStepBytes/16), 0)
+		}
+		past := p.backUp()
+		p.set("new", nil, 0)
+		entry, _, err := p.planRewind(past).steps.ReadEntry(0)
+		p.check(err)
+		_, body := decodeStep(entry)
+		if s := wholekey.ReadStep(wire.NewReader(body)); s.RemovesOthers != isWhole || (len(s.Reserve) == keys) != isWhole {
+			t.Errorf("%d keys: %d in the reserve, removes others: %t", keys, len(s.Reserve), s.RemovesOthers)
+		}
 	}
 }

@@ -2,7 +2,10 @@ package admin
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"strconv"
+	"strings"
 
 	"github.com/valyala/fasthttp"
 	"golang.org/x/sync/errgroup"
@@ -17,13 +20,31 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-var knownRewindParams = []parse.Param[bool]{
-	{Name: "writers_stopped", Set: func(stopped *bool, v string) (err error) { *stopped, err = parse.Bool(v); return err }},
+type rewindParams struct {
+	writersStopped            bool
+	startJournal, stopJournal uint32
+	bucket, prefix            string // the keys that a new journal covers
+}
+
+var knownRewindParams = []parse.Param[rewindParams]{
+	{Name: "writers_stopped", Set: func(p *rewindParams, v string) (err error) { p.writersStopped, err = parse.Bool(v); return err }},
+	{Name: "start_journal", Set: func(p *rewindParams, v string) error { return parseJournalID(v, &p.startJournal) }},
+	{Name: "stop_journal", Set: func(p *rewindParams, v string) error { return parseJournalID(v, &p.stopJournal) }},
+	{Name: "bucket", Set: func(p *rewindParams, v string) error { p.bucket = strings.Clone(v); return nil }},
+	{Name: "prefix", Set: func(p *rewindParams, v string) error { p.prefix = strings.Clone(v); return nil }},
+}
+
+func parseJournalID(text string, id *uint32) error {
+	n, err := strconv.ParseUint(text, 10, 32)
+	if *id = uint32(n); err != nil || n == 0 {
+		return errors.New("use a positive number of up to 32 bits")
+	}
+	return nil
 }
 
 // rewindKeys applies the steps in the request body concurrently, and responds with their outcomes.
 func (s *Service) rewindKeys(x *httpd.Exchange) error {
-	writersStopped, err := parse.Query(x.Query, knownRewindParams)
+	p, err := parse.Query(x.Query, knownRewindParams)
 	if err != nil {
 		return err
 	}
@@ -31,7 +52,7 @@ func (s *Service) rewindKeys(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	var steps [][]wholekey.Change
+	var steps []wholekey.Step
 	for rd := wire.NewReader(body); rd.Len() > 0; {
 		if steps = append(steps, wholekey.ReadStep(rd)); rd.Err() != nil || len(steps) > schema.MaxRewindSteps {
 			return httpd.BadRequest(fmt.Sprintf("the body must hold up to %d encoded steps: use starling backup restore --rewind",
@@ -40,12 +61,18 @@ func (s *Service) rewindKeys(x *httpd.Exchange) error {
 	}
 	ctx, cancel := x.WithTimeout(schema.RewindTimeout)
 	defer cancel()
+	if p.startJournal != 0 {
+		s.Keys.Store.StartJournal(ctx, p.startJournal, p.bucket, p.prefix)
+	}
+	if p.stopJournal != 0 {
+		s.Keys.Store.StopJournal(p.stopJournal)
+	}
 	out := schema.RewindResult{Atomic: s.Keys.HasAtomicSteps(), Now: s.Keys.Now(), Steps: make([]schema.RewindStep, len(steps))}
 	var all errgroup.Group
 	all.SetLimit(copyConcurrency)
 	for i, step := range steps {
 		all.Go(func() error {
-			out.Steps[i] = s.applyStep(ctx, step, writersStopped)
+			out.Steps[i] = s.applyStep(ctx, step, p.writersStopped)
 			return nil
 		})
 	}
@@ -55,15 +82,20 @@ func (s *Service) rewindKeys(x *httpd.Exchange) error {
 }
 
 // applyStep applies one step. It retries while nodes are busy, or have not yet learned of a recreated bucket.
-func (s *Service) applyStep(ctx context.Context, step []wholekey.Change, writersStopped bool) schema.RewindStep {
+func (s *Service) applyStep(ctx context.Context, step wholekey.Step, writersStopped bool) (out schema.RewindStep) {
 	for attempt := 1; ; attempt++ {
 		outcome, err := s.Keys.Apply(ctx, step, writersStopped)
+		for _, name := range outcome.Discarded { // a step that is not atomic can fail after some of its writes
+			out.Discarded = append(out.Discarded, jsontext.Text(name))
+		}
 		if err == nil {
-			return schema.RewindStep{Changed: jsontext.Text(outcome.Unexpected)}
+			out.Changed, out.LacksJournal = jsontext.Text(outcome.Unexpected), outcome.LacksJournal
+			return out
 		}
 		isTransient := wholekey.WasRefused(err, kv.CodeOverloaded) || wholekey.WasRefused(err, kv.CodeNotReady)
 		if !isTransient || attempt == copyAttempts || deadline.Sleep(ctx, copyRetryDelay<<attempt) != nil {
-			return schema.RewindStep{Error: newFailedKey("", err).Error}
+			out.Error = newFailedKey("", err).Error
+			return out
 		}
 	}
 }

@@ -952,7 +952,12 @@ paths:
       tags: [backup]
       summary: Replace the contents of keys for a rewind
       role: admin
-      parameters: [{name: writers_stopped, schema: {type: boolean}, description: Also applies the steps that cannot be atomic.}]
+      parameters:
+        - {name: writers_stopped, schema: {type: boolean}, description: Also applies the steps that cannot be atomic.}
+        - {name: start_journal, schema: {type: integer}, description: Makes the homes list the keys that clients write. Steps name this ID.}
+        - {name: stop_journal, schema: {type: integer}, description: Frees this node's part of the journal with this ID.}
+        - {name: bucket, schema: {type: string}, description: The bucket of a new journal.}
+        - {name: prefix, schema: {type: string}, description: Limits a new journal to the keys with this prefix.}
       requestBody:
         description: Up to 256 steps in an internal encoding. Each changes keys of one group.
         content: {application/octet-stream: *bytes}

@@ -19,8 +19,12 @@ type RewindResult struct {
 	Steps  []RewindStep `json:"steps"`  // in the order of the request
 }
 
-// RewindStep is the outcome of a change to the keys of one group. It is empty after a success.
+// RewindStep is the outcome of a change to the keys of one group.
 type RewindStep struct {
 	Changed jsontext.Text `json:"changed,omitempty"` // a key that a client has changed since the undo point
 	Error   string        `json:"error,omitempty"`
+	// LacksJournal means that the step was refused, because the group's home does not know which keys clients have written.
+	LacksJournal bool `json:"lacks_journal,omitempty"`
+	// Discarded names the keys in which a forced step has replaced writes that the undo point lacks.
+	Discarded []jsontext.Text `json:"discarded,omitempty"`
 }

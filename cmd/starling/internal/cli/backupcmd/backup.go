@@ -188,6 +188,7 @@ type backupSummary struct {
 	Complete  bool        `json:"complete"`
 	Gaps      backup.Gaps `json:"incomplete_partitions,omitempty"`
 	HasTokens bool        `json:"has_tokens,omitempty"`
+	UndoPoint bool        `json:"undo_point,omitempty"`
 	// Periods lists the restorable periods whose first restore point builds on this backup.
 	Periods []repository.Period `json:"restorable,omitempty"`
 }
@@ -195,7 +196,7 @@ type backupSummary struct {
 func summarizeBackup(m *backup.Manifest) backupSummary {
 	return backupSummary{
 		ID: m.ID, Time: m.Time.UTC().Format("2006-01-02T15:04:05Z"), Keys: m.Keys, New: m.New, Bytes: m.Bytes, Away: m.Unreachable,
-		Complete: m.IsComplete(), Gaps: m.Gaps(), HasTokens: len(m.Access) > 0,
+		Complete: m.IsComplete(), Gaps: m.Gaps(), HasTokens: len(m.Access) > 0, UndoPoint: m.IsUndoPoint,
 	}
 }
 
@@ -506,10 +507,21 @@ func (c *backupListCmd) Run(ctx context.Context, env *base.Env) error {
 				continue
 			}
 			p.AddRow(s.ID, humanize.Comma(int64(s.Keys)), humanize.IBytes(s.New), humanize.IBytes(s.Bytes), len(s.Unreachable),
-				describeCompleteness(s.Manifest))
+				describeState(s.Manifest))
 		}
 		printPeriods(p, periods)
 	})
+}
+
+// describeState never calls an undo point complete, because operators look for that word when they choose a backup.
+func describeState(m *backup.Manifest) string {
+	switch {
+	case !m.IsUndoPoint:
+		return describeCompleteness(m)
+	case m.IsComplete():
+		return "undo point"
+	}
+	return "undo point, " + describeCompleteness(m)
 }
 
 type backupVerifyCmd struct {

@@ -5,8 +5,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"math/rand/v2"
+	"net/url"
 	"slices"
+	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
@@ -23,7 +28,7 @@ import (
 type rewindFlags struct {
 	Rewind         bool `help:"Make the selected keys equal to the backup: overwrite, recreate and delete keys. Needs --at."`
 	WritersStopped bool `help:"With --rewind: confirm that no client writes the keys, so the changes need not be atomic."`
-	Force          bool `help:"With --rewind: also replace keys that clients change while it runs. Those writes are lost."`
+	Force          bool `help:"With --rewind: also undo the writes that clients make while it runs, and list their keys."`
 }
 
 func (c *backupRestoreCmd) checkRewindFlags() error {
@@ -36,7 +41,7 @@ func (c *backupRestoreCmd) checkRewindFlags() error {
 		return base.Usagef("--rewind cannot be combined with --into, --only-lost or --with-tokens: run a separate restore for those")
 	case c.Bucket == nil && c.Database == nil:
 		return base.Usagef("--rewind applies to the keys of one bucket: add --bucket or --database")
-	// The latest backup may be from after the mistake. In a repeated rewind, it would be the first run's undo point.
+	// The latest backup may be from after the mistake.
 	case c.At == "" || c.At == latestPoint || c.At == repository.Unfinished:
 		return base.Usagef("--rewind needs a finished backup or a time from before the mistake: see starling backup list, and add --at")
 	}
@@ -52,7 +57,14 @@ type rewinder struct {
 	options    rewind.Options
 	out        RewindResult
 	node       string // the member that served the last request
+
+	isLinearizable bool // the bucket exists and has homes
 }
+
+// maxRewindAttempts limits how often a rewind starts again because a home has changed.
+const maxRewindAttempts = 3
+
+var errNothingToWrite = errors.New("the rewind needs no undo point")
 
 // runRewind makes the selected keys equal to the backup past.
 func (c *backupRestoreCmd) runRewind(ctx context.Context, env *base.Env, v *repository.Repository, past *backup.Manifest) error {
@@ -68,22 +80,26 @@ func (c *backupRestoreCmd) runRewind(ctx context.Context, env *base.Env, v *repo
 		defer release()
 		r.repository = preview
 	}
-	err := r.takeUndoPoint(ctx)
-	if err == nil {
-		err = r.rewindKeys(ctx)
+	err := r.runAttempt(ctx)
+	for attempt := 1; err == nil && r.out.LacksJournal && attempt < maxRewindAttempts; attempt++ {
+		base.Printf(env.Stderr, "note: starting again, because a key group's home has changed or has lost track of the clients' writes\n")
+		err = r.runAttempt(ctx)
 	}
-	if ctx.Err() != nil {
-		return errors.New("interrupted: run the same command again to resume")
+	if r.out.DiscardedKeys = slices.Compact(recordNames(r.out.Discarded)); ctx.Err() != nil {
+		err = errors.New("interrupted: run the same command again to resume")
 	}
 	if err != nil {
+		for _, key := range r.out.DiscardedKeys {
+			base.Printf(env.Stderr, discardedFormat+"\n", key)
+		}
 		return err
 	}
 	r.out.ChangedKeys, r.out.FailedKeys = recordNames(r.out.Changed), convertFailures(r.out.Failures)
-	return cmp.Or(c.Print(env.Stdout, r.out, r.out.print), r.out.explainShortfall())
+	return cmp.Or(c.Print(env.Stdout, r.out, r.out.print), r.out.explainShortfall(c.Force, r.isLinearizable))
 }
 
-// takeUndoPoint checks that the cluster can be rewound, and backs it up.
-func (r *rewinder) takeUndoPoint(ctx context.Context) error {
+// runAttempt checks that the cluster can be rewound, backs it up, and writes the differences.
+func (r *rewinder) runAttempt(ctx context.Context) error {
 	cluster, creation, err := Connect(ctx, r.flags.ClusterFlags, r.env)
 	if err != nil {
 		return err
@@ -101,13 +117,70 @@ func (r *rewinder) takeUndoPoint(ctx context.Context) error {
 	if err := r.selectBucket(ctx, parseBuckets(creation.Buckets)); err != nil {
 		return err
 	}
-	progress := base.NewProgress(r.env, "backed up", "partitions", int(creation.Space))
-	defer progress.Close()
-	creation.Done = progress.Add
-	if r.options.UndoPoint, err = r.repository.Create(ctx, cluster, creation); err != nil {
-		return fmt.Errorf("nothing was rewound, because the backup for the undo point failed: %w", err)
+	defer r.stopJournal(ctx)
+	if err := r.startJournal(ctx); err != nil {
+		return err
 	}
-	return nil
+	return r.rewindKeys(ctx, creation)
+}
+
+// startJournal makes the homes list the selected keys that clients write. A single key needs only its guard.
+func (r *rewinder) startJournal(ctx context.Context) error {
+	o := &r.options
+	if o.Journal = 0; r.flags.DryRun || r.flags.WritersStopped || !r.isLinearizable || !kv.Grouped(o.Only.Bucket) || o.Only.Name != "" {
+		return nil
+	}
+	o.Journal = rand.Uint32() | 1
+	query := fmt.Sprintf("start_journal=%d&bucket=%s&prefix=%s", o.Journal, escapeParam(o.Only.Bucket), escapeParam(o.Only.Prefix))
+	_, err := r.sendRequest(ctx, query, nil)
+	return err
+}
+
+func escapeParam(value string) string { return strings.ReplaceAll(url.QueryEscape(value), "+", "%20") }
+
+func (r *rewinder) stopJournal(ctx context.Context) {
+	if r.options.Journal == 0 {
+		return
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseTimeout)
+	defer cancel()
+	var requests sync.WaitGroup
+	for _, o := range r.cluster.reachableMembers() {
+		target := fmt.Sprintf("%s/backup/rewind?stop_journal=%d", o.URL, r.options.Journal)
+		requests.Go(func() { _ = putJSON(ctx, target, nil, &schema.RewindResult{}) }) // a journal also expires by itself
+	}
+	requests.Wait()
+}
+
+// rewindKeys takes the undo point, and applies the plan. The repository lists the undo point only if there is something to write.
+func (r *rewinder) rewindKeys(ctx context.Context, creation repository.CreateOptions) error {
+	var plan *rewind.Plan
+	var refusal error
+	progress := base.NewProgress(r.env, "backed up", "partitions", int(creation.Space))
+	closeProgress := sync.OnceFunc(progress.Close)
+	creation.IsUndoPoint, creation.Done = true, progress.Add
+	creation.Confirm = func(undoPoint *backup.Manifest) error {
+		closeProgress()
+		if plan, refusal = r.makePlan(ctx, undoPoint); refusal == nil {
+			refusal = r.acceptPlan(ctx, plan)
+		}
+		return refusal
+	}
+	undoPoint, err := r.repository.Create(ctx, r.cluster, creation)
+	if closeProgress(); plan != nil {
+		defer plan.Close()
+	}
+	switch {
+	case errors.Is(refusal, errNothingToWrite):
+		r.out.addAttempt(plan.Expected)
+		return nil
+	case refusal != nil:
+		return refusal
+	case err != nil:
+		return fmt.Errorf("the rewind has stopped, because the backup for the undo point failed: %w", err)
+	}
+	r.announceUndoPoint(undoPoint.ID)
+	return r.applyPlan(ctx, plan)
 }
 
 // selectBucket resolves the selection, and finds out whether its bucket can change atomically.
@@ -129,8 +202,8 @@ func (r *rewinder) selectBucket(ctx context.Context, present bucketProperties) (
 	if o.PastPolicy = parsePolicy(b); present.has(b.Bucket) {
 		b = present.get(b.Bucket)
 	}
-	o.Policy = parsePolicy(b)
-	state, err := r.sendRequest(ctx, nil)
+	o.Policy, r.isLinearizable = parsePolicy(b), present.has(b.Bucket) && b.Home != nil && *b.Home
+	state, err := r.sendRequest(ctx, "", nil)
 	switch {
 	case err != nil:
 		return err
@@ -158,20 +231,21 @@ func (r *rewinder) requireStoppedWriters(reason string) error {
 	return base.Usagef("%s, so the rewind cannot be atomic: stop the clients that write these keys, and add --writers-stopped", reason)
 }
 
-func (r *rewinder) rewindKeys(ctx context.Context) error {
-	state, err := r.sendRequest(ctx, nil)
+func (r *rewinder) makePlan(ctx context.Context, undoPoint *backup.Manifest) (*rewind.Plan, error) {
+	state, err := r.sendRequest(ctx, "", nil)
 	if err != nil {
-		return err
+		return nil, err
 	}
+	r.out.Unreachable = slices.SortedFunc(maps.Keys(undoPoint.Unreachable), base.CompareNames)
 	progress := base.NewProgress(r.env, "compared", "partitions", len(r.options.Past.Parts))
-	r.options.Now, r.options.Done = time.UnixMilli(state.Now), progress.Add
-	plan, err := rewind.NewPlan(ctx, r.repository, r.options)
-	progress.Close()
-	if err != nil {
-		return err
-	}
-	defer plan.Close()
-	if !plan.HasKeys {
+	defer progress.Close()
+	r.options.UndoPoint, r.options.Now, r.options.Done = undoPoint, time.UnixMilli(state.Now), progress.Add
+	return rewind.NewPlan(ctx, r.repository, r.options)
+}
+
+// acceptPlan returns nil if the plan is to be applied. It recreates a deleted bucket.
+func (r *rewinder) acceptPlan(ctx context.Context, plan *rewind.Plan) error {
+	if !plan.HasKeys && (r.isLinearizable || len(r.out.Unreachable) == 0) {
 		return base.WithExitCode(base.ExitNotFound,
 			fmt.Errorf("neither the backup nor the cluster has matching keys in bucket %q: check the names", r.options.Only.Bucket))
 	}
@@ -179,39 +253,46 @@ func (r *rewinder) rewindKeys(ctx context.Context) error {
 		return err
 	}
 	r.cluster.SetRestoreSource(r.options.Past, true)
-	r.cluster.dryRun, r.out.Result = r.flags.DryRun, plan.Expected
-	r.out.Created, err = r.cluster.restoreBuckets(ctx, r.options.Only.Bucket, r.env.Stderr)
-	if err != nil || r.flags.DryRun || plan.Expected.Total() == 0 {
-		return err
+	r.cluster.dryRun = r.flags.DryRun
+	created, err := r.cluster.restoreBuckets(ctx, r.options.Only.Bucket, r.env.Stderr)
+	if r.out.Created = append(r.out.Created, created...); err == nil && (r.flags.DryRun || plan.Expected.Total() == 0) {
+		return errNothingToWrite
 	}
-	return r.applyPlan(ctx, plan)
+	return err
 }
 
-func (r *rewinder) applyPlan(ctx context.Context, plan *rewind.Plan) (err error) {
-	r.out.UndoPoint, r.out.Undo = r.options.UndoPoint.ID, r.formatUndo()
-	if !r.flags.IsJSON() { // print it before the first write, because the command may be killed
-		base.Printf(r.env.Stdout, "to undo this rewind: %s\n", r.out.Undo)
-	} else {
-		base.Printf(r.env.Stderr, "the undo point is backup %s\n", r.out.UndoPoint)
+// announceUndoPoint must precede the first write, because the command may be killed.
+func (r *rewinder) announceUndoPoint(id string) {
+	if r.out.UndoPoint != "" {
+		base.Printf(r.env.Stderr, "note: backup %s has the writes that clients made since the first undo point\n", id)
+		return
 	}
+	if r.out.UndoPoint, r.out.Undo = id, r.formatUndo(id); r.flags.IsJSON() {
+		base.Printf(r.env.Stderr, "the undo point is backup %s\n", id)
+	} else {
+		base.Printf(r.env.Stdout, "to undo this rewind: %s\n", r.out.Undo)
+	}
+}
+
+func (r *rewinder) applyPlan(ctx context.Context, plan *rewind.Plan) error {
 	progress := base.NewProgress(r.env, "rewound", "keys", plan.Expected.Total())
 	defer progress.Close()
-	r.out.Result, err = plan.Apply(ctx, func(ctx context.Context, body []byte) ([]schema.RewindStep, error) {
-		got, err := r.sendRequest(ctx, body)
+	result, err := plan.Apply(ctx, func(ctx context.Context, body []byte) ([]schema.RewindStep, error) {
+		got, err := r.sendRequest(ctx, "writers_stopped="+strconv.FormatBool(r.flags.WritersStopped), body)
 		return got.Steps, err
 	}, progress.Add)
-	if err != nil {
+	if r.out.addAttempt(result); err != nil {
 		return fmt.Errorf("%w; run the same command again to resume", err)
 	}
 	return nil
 }
 
 // formatUndo returns the command that rewinds the same keys to the undo point.
-func (r *rewinder) formatUndo() string {
+func (r *rewinder) formatUndo(undoPoint string) string {
 	c, only := r.flags, r.options.Only
 	words := []string{"starling backup restore", base.ShellQuote(c.Place), "--rewind"}
 	flags := [][2]string{
-		{"at", r.options.UndoPoint.ID}, {"bucket", only.Bucket}, {"prefix", only.Prefix}, {"key", only.Name},
+		{"at", undoPoint}, {"bucket", only.Bucket}, {"prefix", only.Prefix}, {"key", only.Name},
 	}
 	for _, endpoint := range c.Endpoint {
 		flags = append(flags, [2]string{"endpoint", string(endpoint)})
@@ -235,10 +316,10 @@ func (r *rewinder) formatUndo() string {
 }
 
 // sendRequest sends steps to any member that can apply them, and retries until retryWindow has passed.
-func (r *rewinder) sendRequest(ctx context.Context, body []byte) (schema.RewindResult, error) {
+func (r *rewinder) sendRequest(ctx context.Context, query string, body []byte) (schema.RewindResult, error) {
 	for began, delay := time.Now(), minBackoff; ; delay = min(2*delay, maxBackoff) {
 		seen, _ := r.cluster.failureState()
-		got, err := r.tryMembers(ctx, body)
+		got, err := r.tryMembers(ctx, query, body)
 		if err == nil || !isRetryable(err) || time.Since(began) > retryWindow {
 			return got, err
 		}
@@ -248,7 +329,7 @@ func (r *rewinder) sendRequest(ctx context.Context, body []byte) (schema.RewindR
 	}
 }
 
-func (r *rewinder) tryMembers(ctx context.Context, body []byte) (got schema.RewindResult, failure error) {
+func (r *rewinder) tryMembers(ctx context.Context, query string, body []byte) (got schema.RewindResult, failure error) {
 	members := r.cluster.reachableMembers()
 	if len(members) == 0 {
 		return got, base.WithExitCode(base.ExitNoResponse, errors.New("no member responds: see starling status"))
@@ -258,10 +339,13 @@ func (r *rewinder) tryMembers(ctx context.Context, body []byte) (got schema.Rewi
 	}
 	for _, o := range members {
 		attempt, cancel := context.WithTimeoutCause(ctx, backupRequestTimeout, base.TimeoutError(backupRequestTimeout))
-		err := putJSON(attempt, fmt.Sprintf("%s/backup/rewind?writers_stopped=%t", o.URL, r.flags.WritersStopped), body, &got)
+		err := putJSON(attempt, o.URL+"/backup/rewind?"+query, body, &got)
 		cancel()
 		if refusal, ok := errors.AsType[*kv.Error](err); ok && refusal.Code == schema.CodeNoRoute {
 			continue
+		}
+		if err != nil && body != nil && r.flags.Force {
+			base.Printf(r.env.Stderr, "warning: a request to %s has failed, so the list of keys with discarded writes may be incomplete\n", o.Name)
 		}
 		if r.node = o.Name; err == nil || !isRetryable(err) {
 			return got, err

@@ -3,6 +3,7 @@ package backupcmd
 import (
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
@@ -23,6 +24,18 @@ type RewindResult struct {
 	Created     []string       `json:"created_buckets,omitempty"`
 	ChangedKeys []string       `json:"changed,omitempty"`
 	FailedKeys  []base.Failure `json:"failures,omitempty"`
+
+	DiscardedKeys []string `json:"discarded,omitempty"`
+	Unreachable   []string `json:"unreachable,omitempty"` // the nodes that the undo point could not read
+}
+
+const discardedFormat = "discarded a write made during the rewind: %s"
+
+// addAttempt adds the changes of an attempt to those of the earlier ones. Only the last attempt's failures remain.
+func (r *RewindResult) addAttempt(next rewind.Result) {
+	next.Add(r.Counts)
+	next.Discarded = append(next.Discarded, r.Discarded...)
+	r.Result = next
 }
 
 func (r *RewindResult) print(p *base.Page) {
@@ -38,16 +51,30 @@ func (r *RewindResult) print(p *base.Page) {
 	if r.DryRun && r.NotAtomic != "" {
 		p.Linef("the rewind needs --writers-stopped, because %s", r.NotAtomic)
 	}
+	if len(r.Unreachable) > 0 {
+		p.Linef("unreachable: %s", strings.Join(r.Unreachable, ", "))
+	}
+	for _, key := range r.DiscardedKeys { // all of them, because no later command can list them
+		p.Linef(discardedFormat, key)
+	}
 	listSkippedKeys(p, "changed during the rewind", r.Changed)
 	base.PrintFailures(p, r.FailedKeys)
 }
 
 // explainShortfall returns an error that names the remedies if some selected keys may still differ from the backup.
-func (r *RewindResult) explainShortfall() error {
+func (r *RewindResult) explainShortfall(isForced, isLinearizable bool) error {
 	var all []error
 	if r.Skipped > 0 {
+		alternative := "add --force to discard their writes"
+		if isForced {
+			alternative = "select fewer keys, because --force covers only 16 MiB of undamaged keys without siblings in a group"
+		}
 		all = append(all, fmt.Errorf("skipped %s in groups that clients are changing: stop those clients and run the same command again, "+
-			"or add --force to discard their writes", english.Plural(r.Skipped, "key", "")))
+			"or %s", english.Plural(r.Skipped, "key", ""), alternative))
+	}
+	if len(r.Unreachable) > 0 && !isLinearizable {
+		all = append(all, fmt.Errorf("cannot rewind data that is only on %s, such as writes with n=1 or w=1: "+
+			"run the same command again once all members are up", strings.Join(r.Unreachable, ", ")))
 	}
 	if r.Failed > 0 {
 		all = append(all, fmt.Errorf("could not rewind %s: correct the listed failures, and run the command again",

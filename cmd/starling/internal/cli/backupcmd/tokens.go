@@ -40,7 +40,7 @@ func (s *Cluster) fetchAccess(ctx context.Context) (table access.Table, from bas
 	return table, from, nil
 }
 
-// loadTokens returns the access table of a backup, with the revocations that the newest saved table adds to it.
+// loadTokens returns the access table of a backup, with the revocations of all other saved tables.
 func loadTokens(ctx context.Context, v *repository.Repository, m *backup.Manifest) (access.Table, error) {
 	if len(m.Access) == 0 {
 		return access.Table{}, base.Usagef("backup %s has no access tokens: choose one that was made with --with-tokens, or leave it out", m.ID)
@@ -49,19 +49,12 @@ func loadTokens(ctx context.Context, v *repository.Repository, m *backup.Manifes
 	if err != nil {
 		return table, err
 	}
-	history, err := v.LoadHistory(ctx)
-	if err != nil {
-		return table, err
-	}
-	saved, err := v.FindLatestAccess(ctx, history)
-	if i := repository.FindLast(history.Backups, func(m *backup.Manifest) bool { return len(m.Access) > 0 }); i >= 0 && saved == nil {
-		saved = history.Backups[i].Access
-	}
-	if err != nil || saved == nil {
-		return table, err
-	}
-	newest, err := access.Decode(saved)
-	return table.Merge(newest.Revocations()), err
+	var undecodable error
+	err = v.VisitAccessTables(ctx, m.Space(), func(saved []byte) {
+		other, err := access.Decode(saved)
+		table, undecodable = table.Merge(other.Revocations()), cmp.Or(undecodable, err)
+	})
+	return table, cmp.Or(err, undecodable)
 }
 
 // restoreTokens adds the backup's access tokens to the cluster, and returns the names of those that become valid.
