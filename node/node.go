@@ -284,7 +284,7 @@ func (n *Node) connectPeers() error {
 	n.adminTransport = n.newAdminTransport()
 	n.onClose(func() error { n.adminTransport.CloseIdleConnections(); return nil })
 	n.waits.Connect(n.RedisHomes())
-	n.runner.Connect(n.hub, n.RedisMessages())
+	n.runner.Connect(n.hub, n.RedisMessages(), n.OldestRelease)
 	err := n.Connect(gossipDiscovery{n.gossip}, func(h transport.Handler) (transport.Transport, error) {
 		t, err := transport.NewTCP(transport.Options{
 			Listener: n.listeners.peer, Handler: n.agreement.wrapHandler(n.inbound.wrapHandler(h)),

@@ -25,8 +25,8 @@ func (n *Node) serveRedis(sizes usageService) {
 		Procedures: n.Coordinator(), Scripts: n.RedisScripts(), Roster: n.roster, CheckAgreement: n.agreement.checkDatabase,
 		Properties: n.BucketAdmin(), Enter: n.api.Enter, Leave: n.api.Leave, SlowLog: &n.slowLog, HotKeys: &n.hotKeys,
 		MaxValue: n.cfg.MaxValue, Version: Version(), Node: n.cfg.Name, Log: n.log.Named("redis"),
-		CheckQuota: n.Coordinator().CheckQuota,
-		CountKeys:  sizes.countKeys, ResidentMemory: measureMemory, Tracer: n.Tracer(),
+		CheckQuota: n.Coordinator().CheckQuota, FollowKeys: n.FollowKeys, OldestRelease: n.OldestRelease,
+		CountKeys: sizes.countKeys, ResidentMemory: measureMemory, Tracer: n.Tracer(),
 	})
 	registerRedisMetrics(n.registry, n.redis)
 	n.onClose(func() error {

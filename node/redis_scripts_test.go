@@ -138,7 +138,7 @@ func (lostBatches) PublishBatches(context.Context, []resp.Batch) {}
 func TestMessagesOfRetriedScript(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
-	nodes[1].runner.Connect(resp.NewHub(), lostBatches{})
+	nodes[1].runner.Connect(resp.NewHub(), lostBatches{}, nil)
 	nodes[0].redis.Procedures = duplicatingPrograms{nodes[0].Coordinator()}
 	runRedis(t, nodes[2], "SET first 1")
 	in := subscribeAt(t, nodes[2], "news")

@@ -46,6 +46,7 @@ func TestSentinelPortRepliesLikeRealSentinel(t *testing.T) {
 		waitFor(t, "the Sentinel lists "+address, func() bool { return strings.Contains(send("SENTINEL sentinels mymaster"), address) })
 	}
 	recorded.Replies["SENTINEL replicas mymaster"] = "[]" // every node is a master
+	recorded.Replies["CLIENT TRACKING ON OPTIN"] = "OK"   // rueidis cannot connect otherwise
 	numbers := regexp.MustCompile(`[0-9a-f]{40}|\d+`)
 	for command, want := range recorded.Replies { // an error may end with a remedy
 		if got := send(command); !strings.HasPrefix(numbers.ReplaceAllString(got, "N"), numbers.ReplaceAllString(fmt.Sprint(want), "N")) {

@@ -134,7 +134,7 @@ func matchReply(c command, got, want linear.Reply, when interval, expiries map[i
 		return got.Kind == want.Kind && slices.Equal(joinGroups(got, 1, 1), joinGroups(want, 1, 1))
 	case "HGETALL":
 		return got.Kind == want.Kind && slices.Equal(joinGroups(got, 2, 2), joinGroups(want, 2, 2))
-	case "OBJECT", "MEMORY": // these describe the storage, so they agree only on whether the key exists
+	case "OBJECT", "MEMORY", "DUMP": // these describe the storage, so they agree only on whether the key exists
 		return got.Kind == want.Kind
 	case "XINFO":
 		return equalReplies(dropFields(got, incomparableFields), dropFields(want, incomparableFields))

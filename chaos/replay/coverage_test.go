@@ -17,7 +17,7 @@ import (
 var exemptCommands = map[string]string{
 	"they only affect the connection":      "AUTH CLIENT ECHO HELLO PING QUIT RESET SELECT",
 	"they describe or configure the node":  "ACL COMMAND CONFIG FUNCTION INFO MODULE ROLE SLOWLOG TIME WAIT",
-	"messages are not stored":              "PSUBSCRIBE PUBLISH PUBSUB PUNSUBSCRIBE SUBSCRIBE UNSUBSCRIBE",
+	"messages are not stored":              "PSUBSCRIBE PUBLISH PUBSUB PUNSUBSCRIBE SPUBLISH SSUBSCRIBE SUBSCRIBE SUNSUBSCRIBE UNSUBSCRIBE",
 	"it manages a cache, and uses no keys": "SCRIPT",
 }
 

@@ -142,6 +142,8 @@ func (g *generator) expandWord(c *command, word, key string) (args, model []stri
 		var sent, replayed int64
 		c.ttl, sent, replayed = g.newTTL(word)
 		return []string{strconv.FormatInt(sent, 10)}, []string{strconv.FormatInt(replayed, 10)}
+	case "$payload":
+		return []string{starlingPayload}, []string{redisPayload}
 	case "$key":
 		args = []string{key}
 	case "$other", "$any":

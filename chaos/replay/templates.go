@@ -29,7 +29,7 @@ var families = []family{
 		name: "counter", fill: "INCRBY $key $unique", audit: "GET $key", drain: "GETDEL $key",
 		reads: `GET $key; MGET $key $other`,
 		writes: `INCR $key; DECR $key; INCRBY $key $unique; DECRBY $key $count; INCRBYFLOAT $key 0.5|2; SET $key $unique |NX|KEEPTTL;
-			EVAL $limiter 1 $key $millis`,
+			EVAL $limiter 1 $key $millis; RESTORE $key 0 $payload |REPLACE`,
 	},
 	{
 		// PFCOUNT always gets two keys. With one, Redis would cache the count in the value, which is a write.
@@ -47,7 +47,8 @@ var families = []family{
 	{
 		name: "set", fill: "SADD $key $members", audit: "SMEMBERS $key; SCARD $key", drain: "SREM $key $all",
 		reads: `SMEMBERS $key; SCARD $key; SISMEMBER $key $member; SMISMEMBER $key $members; SRANDMEMBER $key |1|$count|-3;
-			SDIFF $key $other; SINTER $key $other; SUNION $key $other; SINTERCARD 2 $key $other |LIMIT,3; SSCAN $key 0 COUNT 2`,
+			SDIFF $key $other; SINTER $key $other; SUNION $key $other; SINTERCARD 2 $key $other |LIMIT,3; SSCAN $key 0 COUNT 2;
+			SORT_RO $key ALPHA |DESC |LIMIT,1,$count`,
 		writes: `SADD $key $member|$members; SREM $key $member; SREM $key $members; SPOP $key |2; SMOVE $key $other $member;
 			SDIFFSTORE $any $key $other; SINTERSTORE $any $key $other; SUNIONSTORE $any $key $other`,
 	},
@@ -78,7 +79,7 @@ var families = []family{
 			RPOP $key |$count; LSET $key 0|-1|$count $value; LINSERT $key BEFORE|AFTER $member $value; LREM $key 0|1|-2 $member;
 			LTRIM $key $range; LMOVE $key $other LEFT|RIGHT RIGHT|LEFT; RPOPLPUSH $key $other; LMPOP 2 $key $other LEFT|RIGHT |COUNT,$count;
 			BLPOP $key |$other 0.05; BRPOP $key |$other 0.05; BLMOVE $key $other LEFT|RIGHT RIGHT|LEFT 0.05; BRPOPLPUSH $key $other 0.05;
-			BLMPOP 0.05 1 $key LEFT|RIGHT |COUNT,30`,
+			BLMPOP 0.05 1 $key LEFT|RIGHT |COUNT,30; SORT $key ALPHA|BY,nosort |DESC STORE $any`,
 	},
 	{
 		name: "stream", fill: strings.Repeat("XADD $key $newid f $value;", 14), audit: "XRANGE $key - +; XINFO STREAM $key",
@@ -106,7 +107,7 @@ var families = []family{
 var anyType = family{
 	audit: "PEXPIRETIME $key",
 	reads: `EXISTS $key |$other; TOUCH $key |$other; TYPE $key; TTL $key; PTTL $key; EXPIRETIME $key; PEXPIRETIME $key;
-		OBJECT ENCODING $key; OBJECT REFCOUNT $key; MEMORY USAGE $key`,
+		OBJECT ENCODING $key; OBJECT REFCOUNT $key; MEMORY USAGE $key; DUMP $key`,
 	writes: `DEL $key; DEL $key $other; UNLINK $key |$other; EXPIRE $key $seconds |NX|XX; EXPIRE $key $long GT|LT; PEXPIRE $key $millis;
 		PEXPIRE $key 0; EXPIREAT $key $atseconds; PEXPIREAT $key $atmillis; PERSIST $key; RENAME $key $other; RENAMENX $key $other;
 		COPY $key $other |REPLACE`,
@@ -129,6 +130,12 @@ var scripts = map[string]string{
 	"$newgroup": `redis.pcall('xgroup', 'create', KEYS[1], 'g', 0, 'mkstream') ` +
 		`for _, c in ipairs{'ann', 'bob'} do redis.pcall('xgroup', 'createconsumer', KEYS[1], 'g', c) end`,
 }
+
+// The results of DUMP for the string "10".
+const (
+	starlingPayload = "STARLING\x01\x00\x00\x0210\xab\xa6\xac\x93"
+	redisPayload    = "\x00\xc0\n\n\x00n\x9fWE\x0e\xaec\xbb"
+)
 
 // template describes a set of similar commands.
 type template struct {

@@ -90,11 +90,16 @@ func (f *feed) listWithoutMajority() (list []uint16) {
 	if !slices.ContainsFunc(slices.Collect(maps.Values(f.members)), isSilent) {
 		return nil
 	}
-	first, end := f.w.nodes.PartitionRange(f.bucket)
+	return f.w.listSilentPartitions(f.bucket, func(id kv.NodeID) bool { return isSilent(f.members[id]) })
+}
+
+// listSilentPartitions returns a bucket's partitions in which isSilent holds for at least half of the replicas.
+func (w *Hub) listSilentPartitions(bucket string, isSilent func(kv.NodeID) bool) (list []uint16) {
+	first, end := w.nodes.PartitionRange(bucket)
 	for p := first; p < end; p++ {
-		owners, silent := f.w.nodes.Owners(f.bucket, uint16(p)), 0
+		owners, silent := w.nodes.Owners(bucket, uint16(p)), 0
 		for _, id := range owners {
-			if isSilent(f.members[id]) {
+			if isSilent(id) {
 				silent++
 			}
 		}

@@ -110,3 +110,8 @@ func (c *Core) Watch(ctx context.Context, q watch.Query, from watch.Cursor, deli
 	}
 	return c.watches.Follow(ctx, q, from, deliver)
 }
+
+// FollowKeys reports the names of a bucket's changed keys. See [watch.Hub.FollowKeys].
+func (c *Core) FollowKeys(ctx context.Context, bucket string, observer watch.KeyObserver) {
+	c.watches.FollowKeys(ctx, bucket, observer)
+}

@@ -152,7 +152,7 @@ func (c *cluster) startNode(id kv.NodeID, network *transporttest.Network) {
 		}
 	}
 	waits.Connect(n.RedisHomes())
-	runner.Connect(hub, n.RedisMessages())
+	runner.Connect(hub, n.RedisMessages(), n.OldestRelease)
 	c.check(n.Connect(allAlive{}, func(h transport.Handler) (transport.Transport, error) { return network.Join(id, h), nil }))
 	if id == 1 {
 		c.serveClients(n, hub, waits)

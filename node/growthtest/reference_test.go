@@ -18,8 +18,8 @@ var update = flag.Bool("update", false, "regenerate the tables in docs/complexit
 
 // withoutData lists the commands and routes that use no keys, and so have nothing to measure.
 var withoutData = append(strings.Fields(`ACL ASKING AUTH CLIENT CLUSTER COMMAND CONFIG DISCARD ECHO FUNCTION HELLO INFO MODULE MULTI PING
-	PSUBSCRIBE PUBLISH PUBSUB PUNSUBSCRIBE QUIT READONLY READWRITE RESET ROLE SCRIPT SELECT SENTINEL SLOWLOG SUBSCRIBE TIME UNSUBSCRIBE
-	UNWATCH WAIT`), "GET /traces")
+	PSUBSCRIBE PUBLISH PUBSUB PUNSUBSCRIBE QUIT READONLY READWRITE RESET ROLE SCRIPT SELECT SENTINEL SLOWLOG SPUBLISH SSUBSCRIBE
+	SUBSCRIBE SUNSUBSCRIBE TIME UNSUBSCRIBE UNWATCH WAIT`), "GET /traces")
 
 // TestComplexityReference checks that every command and data route has a statement, and that the manual shows them.
 func TestComplexityReference(t *testing.T) {

@@ -149,6 +149,15 @@ var redisStatements = []statement{
 		cost: wholeKey, traits: bulk, note: "O(S) for a string. The key's name is part of every stored item, so renaming copies them.",
 		examples: []example{"COPY @list @new#", "COPY @set @old# => RENAME @old# @new#", "COPY @list @old# => RENAMENX @old# @new#"},
 	},
+	{cost: wholeKey, traits: bulk, note: "O(S) for a string.", examples: []example{"DUMP @hash"}},
+	{
+		cost: perItem, note: "M is the number of items in the payload.",
+		examples: []example{"RESTORE @new# 0 STARLING\x01\x00\x00\x03609YYr7"},
+	},
+	{
+		cost: wholeKey, traits: bulk, note: "Even with `LIMIT`. Sorting in memory adds O(N log N), and each pattern one read for each element.",
+		examples: []example{"SORT @set ALPHA STORE @new#", "SORT_RO @set ALPHA"},
+	},
 	{
 		heading: "Strings", cost: constant, note: "For each key, plus the size of the values that are sent or returned.",
 		examples: []example{

@@ -91,7 +91,7 @@ func (c *client) authenticateWith(token []byte) error {
 		c.visitor = before
 		return err
 	}
-	if c.subscriptionCount() > 0 {
+	if c.subscriptionCount() > 0 || c.tracking != nil {
 		c.server.Hub.updateVisitor(c)
 	}
 	c.setAuthenticated(true)

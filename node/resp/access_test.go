@@ -213,6 +213,7 @@ func TestLoadingEndsDuringCommand(t *testing.T) {
 // nothing for other clients. The list deliberately repeats the command table, so that each new command needs
 // a conscious decision.
 var forAnyToken = []string{
+	"client|caching", "client|getredir", "client|tracking", "client|trackinginfo", // each invalidation checks the token
 	"acl|cat", "acl|whoami", "acl|help", "client|getname", "client|id", "client|help", "client|info", "client|no-evict", "client|no-touch",
 	"client|reply", "client|setinfo", "client|setname", "command", "command|count", "command|docs", "command|getkeys", "command|info",
 	"command|list", "command|help", "config|get", "config|resetstat", "config|set", "config|help", "discard", "echo", "exec",

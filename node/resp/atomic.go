@@ -29,10 +29,16 @@ func (c *call) runDataCommand(cmd *command.Spec) error {
 		return c.runHere(cmd, separateRequests)
 	case cmd.Flags&command.ScansKeys != 0:
 		return c.runOnDatabase(cmd)
+	case cmd.Keys.Sorts:
+		return c.runOnGroup(cmd)
 	case cmd.Keys == command.OneKey:
 		return c.runOnKey(cmd, c.Args[1])
 	}
-	names := c.keyNames(cmd)
+	return c.runOnKeys(cmd, c.keyNames(cmd))
+}
+
+// runOnKeys runs a command that names any number of keys.
+func (c *call) runOnKeys(cmd *command.Spec, names [][]byte) error {
 	switch len(names) {
 	case 0:
 		return c.runHere(cmd, separateRequests)
@@ -49,6 +55,15 @@ func (c *call) runDataCommand(cmd *command.Spec) error {
 		return c.readGroup(cmd, homeKey, len(names))
 	}
 	return c.runHere(cmd, separateRequests)
+}
+
+// runOnGroup runs a command that may use any key in the group of the keys that it names.
+func (c *call) runOnGroup(cmd *command.Spec) error {
+	homeKey, err := c.groupHomeKey(c.keyNames(cmd))
+	if err != nil {
+		return err
+	}
+	return c.ForwardToHome(homeKey)
 }
 
 var errCommandTooLarge = &kv.Error{

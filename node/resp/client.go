@@ -51,7 +51,8 @@ type client struct {
 	transaction   *transaction // nil outside of MULTI
 	watched       *watchSet    // nil if no key is watched
 	replyMode     replyMode
-	subscriptions [2]map[string]struct{} // subscribed channels (index 0) and patterns (index 1)
+	subscriptions [subscriptionKinds]map[string]struct{}
+	tracking      *clientTracking // nil unless CLIENT TRACKING is on
 	pushes        pushQueue
 	waiter        *waiter // current or recently timed-out blocking command, or nil; guarded by Waits.mu
 
@@ -107,6 +108,7 @@ func (c *client) reset() {
 	c.info.Store(new(clientInfo))
 	c.endTransaction()
 	c.stopWatching()
+	c.stopTracking()
 	c.unsubscribeAll()
 	c.replyMode, c.noCluster = replyOn, false
 	c.setProtocol(false)
@@ -143,8 +145,7 @@ func (c *client) serve() {
 	defer c.releaseResources()
 	for c.receiveCommands() {
 		c.runBatch()
-		// The last command has just ended at c.began, which saves reading the clock again.
-		if c.flushAt(c.began) != nil || c.closing || c.protocolBroken {
+		if c.finishBatch() != nil || c.closing || c.protocolBroken {
 			return
 		}
 		c.shrinkBuffers(c.retainedBufferSize())
@@ -160,9 +161,12 @@ func (c *client) Abort() { _ = c.raw.Close() }
 
 // releaseResources closes the connection and releases its transaction, subscriptions and memory.
 func (c *client) releaseResources() {
-	_ = c.raw.Close()
+	c.pushes.mu.Lock()
+	c.dropSubscriber() // clients that redirect their invalidations to this one must notice that it has closed
+	c.pushes.mu.Unlock()
 	c.endTransaction()
 	c.stopWatching()
+	c.stopTracking()
 	c.unsubscribeAll()
 	c.server.memory.Release(&c.memory, cap(c.buf)-minBufferSize)
 	c.releaseReplyMemory()
@@ -380,6 +384,9 @@ func (c *client) shrinkBuffers(limit int) {
 func (c *client) flush() error {
 	spent := time.Since(c.began)
 	defer c.resumeTiming(spent)
+	if c.tracking != nil {
+		defer c.tracking.session.NoteReplied(false)
+	}
 	return c.flushAt(time.Now())
 }
 

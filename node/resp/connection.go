@@ -15,11 +15,19 @@ var connectionCommands = []command.Spec{
 		Differs: "The password is an access token. The user name is ignored.",
 	},
 	{
-		Name: "client", Arity: -2, Summary: "Manages client connections.",
+		Name: "client", Arity: -2, Summary: "Manages client connections.", Differs: "For TRACKING, see [below](#client-side-caching).",
 		Subcommands: []command.Spec{
+			{
+				Name: "caching", Syntax: "YES | NO", Arity: 3, Flags: command.NoScript,
+				Run: onConnection(handleClientCaching), Summary: "Decides whether the keys of the next command are tracked.",
+			},
 			{
 				Name: "getname", Arity: 2, Flags: command.NoScript, Run: onConnection(handleClientGetName),
 				Summary: "Returns the name of the connection.",
+			},
+			{
+				Name: "getredir", Arity: 2, Flags: command.NoScript,
+				Run: onConnection(handleClientGetRedir), Summary: "Returns the ID of the connection that receives the invalidations.",
 			},
 			{Name: "id", Arity: 2, Flags: command.NoScript, Run: onConnection(handleClientID), Summary: "Returns the ID of the connection."},
 			command.HelpSubcommand(),
@@ -56,6 +64,15 @@ var connectionCommands = []command.Spec{
 			{
 				Name: "setname", Syntax: "name", Arity: 3, Flags: command.NoScript, Run: onConnection(handleClientSetName),
 				Summary: "Sets the name of the connection.",
+			},
+			{
+				Name: "tracking", Syntax: "ON | OFF [REDIRECT client-id] [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] [OPTOUT]",
+				Arity: -3, Flags: command.NoScript,
+				Run: onConnection(handleClientTracking), Summary: "Turns invalidations for a client-side cache on or off.",
+			},
+			{
+				Name: "trackinginfo", Arity: 2, Flags: command.NoScript,
+				Run: onConnection(handleClientTrackingInfo), Summary: "Returns the options of CLIENT TRACKING.",
 			},
 			{
 				Name: "unblock", Syntax: "client-id [TIMEOUT | ERROR]", Arity: -3, Flags: command.NoScript | command.Admin,

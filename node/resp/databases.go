@@ -74,7 +74,7 @@ func (c *client) ensureDatabase(ctx context.Context) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	c.bucket = s.bucketOf(s.Properties.Table(), c.db)
+	c.refreshBucket()
 	if exists, err := s.checkBucket(c.bucket); exists {
 		return err
 	}
@@ -88,9 +88,19 @@ func (c *client) ensureDatabase(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	c.bucket = s.bucketOf(s.Properties.Table(), c.db) // another node may have given the database a different bucket
+	c.refreshBucket() // another node may have given the database a different bucket
 	_, err = s.checkBucket(c.bucket)
 	return err
+}
+
+// refreshBucket looks up the bucket of the client's database again. If it has changed, the current command's keys are tracked in
+// the wrong bucket, so a client with a cache is disconnected after the reply.
+func (c *client) refreshBucket() {
+	name := c.server.bucketOf(c.server.Properties.Table(), c.db)
+	if name != c.bucket && c.tracking != nil {
+		c.closing = true
+	}
+	c.bucket = name
 }
 
 // ensureBucket creates a bucket unless it exists. The bucket is linearizable if the settings allow that. A

@@ -92,7 +92,9 @@ func (c *call) resolveCommand() (*command.Spec, error) {
 
 // subscriberCommands are the only commands allowed on a RESP2 connection that has subscriptions. The client
 // could not distinguish other replies from messages.
-var subscriberCommands = []string{"subscribe", "unsubscribe", "psubscribe", "punsubscribe", "ping", "quit", "reset"}
+var subscriberCommands = []string{
+	"subscribe", "unsubscribe", "psubscribe", "punsubscribe", "ssubscribe", "sunsubscribe", "ping", "quit", "reset",
+}
 
 // routeCommand authorizes the command, and then either runs its handler on this node or forwards it to its
 // keys' home, the replica that orders their writes.
@@ -128,6 +130,12 @@ func (c *call) acceptCommand(cmd *command.Spec, bucket string) error {
 	}
 	if err := c.checkModeAllows(cmd); err != nil {
 		return err
+	}
+	if err := c.Env.CheckRelease(cmd); err != nil {
+		return err
+	}
+	if c.client.tracking != nil {
+		c.trackCommand(cmd, bucket)
 	}
 	c.kind = monitor.KindOf(cmd)
 	if hotkeys.ShouldSample() {

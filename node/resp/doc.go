@@ -11,6 +11,7 @@
 //   - executor runs commands at the home of their key.
 //   - coroutine combines the requests of pipelined commands into one batch.
 //   - keyspace turns changes of keys into keyspace notifications.
+//   - tracking invalidates the keys that clients have cached.
 //   - roster tracks the ready nodes, for Sentinel and cluster clients (mode.go).
 //
 // # Terms

@@ -1,6 +1,7 @@
 package resp
 
 import (
+	"bytes"
 	"context"
 	"encoding/binary"
 	"maps"
@@ -38,7 +39,7 @@ type Messages interface {
 // concurrent use.
 type Hub struct {
 	mu          sync.Mutex
-	subscribers [2]map[string]map[*client]struct{} // subscribers by channel (index 0) and by pattern (index 1)
+	subscribers [subscriptionKinds]map[string]map[*client]struct{} // subscribers by kind and name
 
 	announced pubsub.Subscriptions // also counts the subscriptions that are about to be acknowledged
 	delivered recentIDs            // IDs of recently delivered message batches, to drop duplicates
@@ -48,12 +49,12 @@ type Hub struct {
 func (h *Hub) countChannels() (channels, patterns int) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return len(h.subscribers[0]), len(h.subscribers[1])
+	return len(h.subscribers[channelKind]), len(h.subscribers[patternKind])
 }
 
 // NewHub returns a hub without subscribers.
 func NewHub() *Hub {
-	return &Hub{subscribers: [2]map[string]map[*client]struct{}{{}, {}}}
+	return &Hub{subscribers: [subscriptionKinds]map[string]map[*client]struct{}{{}, {}, {}}}
 }
 
 // Promise tells a node which channels may have subscribers here. See [pubsub.Subscriptions.Promise].
@@ -76,10 +77,17 @@ func (h *Hub) deliverFiltered(bucket string, channel, message []byte, accepts fu
 	defer h.mu.Unlock()
 	m := &delivery{bucket: bucket, channel: channel, message: message, encoded: map[messageFormat]*sharedMessage{}}
 	defer m.releaseAll()
-	for c := range h.subscribers[0][string(channel)] {
+	if name, isShard := bytes.CutPrefix(channel, []byte(shardMarker)); isShard {
+		m.channel = name
+		for c := range h.subscribers[shardKind][string(name)] {
+			receivers += m.sendTo(c, messageFormat{isShard: true})
+		}
+		return receivers
+	}
+	for c := range h.subscribers[channelKind][string(channel)] {
 		receivers += m.sendTo(c, messageFormat{})
 	}
-	for pattern, listeners := range h.subscribers[1] {
+	for pattern, listeners := range h.subscribers[patternKind] {
 		if !accepts(pattern) || !proto.Match([]byte(pattern), channel) {
 			continue
 		}
@@ -159,11 +167,15 @@ func (m *delivery) sendTo(c *client, f messageFormat) int {
 
 func (m *delivery) encode(f messageFormat) []byte {
 	r := proto.Reply{RESP3: f.resp3}
-	if f.matched {
+	switch {
+	case f.matched:
 		r.WritePush(4)
 		r.WriteText("pmessage")
 		r.WriteText(f.pattern)
-	} else {
+	case f.isShard:
+		r.WritePush(3)
+		r.WriteText("smessage")
+	default:
 		r.WritePush(3)
 		r.WriteText("message")
 	}
@@ -183,11 +195,12 @@ func (m *delivery) releaseAll() {
 // messageFormat holds the properties of a subscription that affect how a message is encoded.
 type messageFormat struct {
 	resp3   bool
+	isShard bool
 	matched bool // the message matched a pattern subscription (PSUBSCRIBE)
 	pattern string
 }
 
-// setSubscribed adds or removes a client's subscription to a channel (kind 0) or a pattern (kind 1).
+// setSubscribed adds or removes a client's subscription of the given kind.
 func (h *Hub) setSubscribed(c *client, kind int, name string, subscribed bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -219,9 +232,9 @@ func (h *Hub) updateVisitor(c *client) {
 func (h *Hub) hasKeyspaceSubscribers(db int) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	for kind, names := range h.subscribers {
+	for kind, names := range h.subscribers[:shardKind] {
 		for name := range names {
-			if keyspace.Matches(name, kind == 1, db) {
+			if keyspace.Matches(name, kind == patternKind, db) {
 				return true
 			}
 		}
@@ -273,30 +286,40 @@ func (h *Hub) countSubscribers(args [][]byte) subscriberCounts {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	found := subscriberCounts{}
-	switch command.Lower(args[0]) {
+	channels := h.subscribers[channelKind]
+	subcommand, isShard := strings.CutPrefix(command.Lower(args[0]), "shard")
+	if isShard {
+		channels = h.subscribers[shardKind]
+	}
+	switch subcommand {
 	case "numsub":
 		counted := map[string]bool{}
 		for _, name := range args[1:] {
-			if clients := h.subscribers[0][string(name)]; len(clients) > 0 && !counted[string(name)] {
+			if clients := channels[string(name)]; len(clients) > 0 && !counted[string(name)] {
 				counted[string(name)] = true
 				found.addClients(string(name), clients)
 			}
 		}
 	case "numpat":
-		for pattern, clients := range h.subscribers[1] {
+		for pattern, clients := range h.subscribers[patternKind] {
 			found.addClients(pattern, clients)
 		}
 	case "channels":
-		if len(args) > 1 && proto.CheckPattern(args[1]) != nil { // the pattern comes from another node
-			break
-		}
-		for name, clients := range h.subscribers[0] {
-			if len(args) == 1 || proto.Match(args[1], []byte(name)) {
-				found.addClients(name, clients)
-			}
-		}
+		found.addMatching(channels, args[1:])
 	}
 	return found
+}
+
+// addMatching counts the subscribers of the channels that match the optional pattern.
+func (a subscriberCounts) addMatching(channels map[string]map[*client]struct{}, pattern [][]byte) {
+	if len(pattern) > 0 && proto.CheckPattern(pattern[0]) != nil { // the pattern comes from another node
+		return
+	}
+	for name, clients := range channels {
+		if len(pattern) == 0 || proto.Match(pattern[0], []byte(name)) {
+			a.addClients(name, clients)
+		}
+	}
 }
 
 // addClients counts the given clients as subscribers of name.

@@ -18,9 +18,11 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/fairshare"
 	"github.com/starling-kv/starling/internal/hotkeys"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/internal/slowlog"
 	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/internal/netio/tlsport"
 	"github.com/starling-kv/starling/node/resp/command"
@@ -161,6 +163,10 @@ type Options struct {
 	KV         Cluster
 	Clock      *kv.Clock // sets and checks the expiry of keys
 	Properties Buckets
+	// FollowKeys is [watch.Hub.FollowKeys]. Only CLIENT TRACKING uses it.
+	FollowKeys func(ctx context.Context, bucket string, observer watch.KeyObserver)
+	// OldestRelease returns the oldest release in the cluster. It may be nil.
+	OldestRelease func() release.Number
 	// CheckAgreement returns an error while other nodes may keep a database elsewhere. It must not block, and may be nil.
 	CheckAgreement func(db int) error
 	// Roster is required only with a mode.

@@ -28,7 +28,7 @@ const maxConcurrent = 128
 func (c *client) runBatch() {
 	for batch := c.batch; len(batch) > 0 && c.flushIfFull(); {
 		n := 0
-		if c.canPipeline() {
+		if c.canPipeline() && !c.hasCachingException() {
 			n = c.concurrentPrefix(len(batch), func(i int) [][]byte { return batch[i].args })
 		}
 		if n < 2 {
@@ -59,6 +59,7 @@ func (c *client) runSingle(a parsedCommand) {
 	} else {
 		c.runCommand(a.args)
 	}
+	c.endCachingException(a.args)
 	start := min(c.replyStart, len(c.reply.Buf))
 	c.server.Stats.CountError(c.reply.Buf[start:])
 	if a.err == nil && !c.shouldReply() {

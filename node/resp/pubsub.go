@@ -4,6 +4,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/executor"
 	"github.com/starling-kv/starling/node/resp/proto"
@@ -12,7 +13,7 @@ import (
 var pubSubCommands = []command.Spec{
 	{
 		Name: "psubscribe", Syntax: "pattern [pattern ...]", Arity: -2, Flags: command.PubSub | command.NoScript,
-		Run: onConnection(subscribeHandler(true)), Summary: "Subscribes to all channels that match the patterns.",
+		Run: onConnection(subscribeHandler(patternKind)), Summary: "Subscribes to all channels that match the patterns.",
 	},
 	{
 		Name: "publish", Syntax: "channel message", Arity: 3, Flags: command.PubSub | command.Fast | command.NeedsWrite, Run: handlePublish,
@@ -35,44 +36,83 @@ var pubSubCommands = []command.Spec{
 				Name: "numsub", Syntax: "[channel [channel ...]]", Arity: -2, Flags: command.PubSub, Run: onConnection(handlePubSubNumSub),
 				Summary: "Counts the subscribers of channels.",
 			},
+			{
+				Name: "shardchannels", Syntax: "[pattern]", Arity: -2, Flags: command.PubSub, Run: onConnection(handlePubSubChannels),
+				Summary: "Lists the shard channels that have subscribers.",
+			},
+			{
+				Name: "shardnumsub", Syntax: "[channel [channel ...]]", Arity: -2, Flags: command.PubSub, Run: onConnection(handlePubSubNumSub),
+				Summary: "Counts the subscribers of shard channels.",
+			},
 		},
 	},
 	{
 		Name: "punsubscribe", Syntax: "[pattern [pattern ...]]", Arity: -1, Flags: command.PubSub | command.NoScript,
-		Run: onConnection(unsubscribeHandler(true)), Summary: "Unsubscribes from patterns.",
+		Run: onConnection(unsubscribeHandler(patternKind)), Summary: "Unsubscribes from patterns.",
+	},
+	{
+		Name: "spublish", Syntax: "channel message", Arity: 3, Flags: command.PubSub | command.Fast | command.NeedsWrite, Since: release.V06,
+		Run: handleSPublish, Summary: "Sends a message to the subscribers of a shard channel.",
+		Differs: "Every node serves every shard channel. Messages are delivered like those of PUBLISH.",
+	},
+	{
+		Name: "ssubscribe", Syntax: "channel [channel ...]", Arity: -2, Flags: command.PubSub | command.NoScript, Since: release.V06,
+		Run: onConnection(subscribeHandler(shardKind)), Summary: "Subscribes to shard channels.",
 	},
 	{
 		Name: "subscribe", Syntax: "channel [channel ...]", Arity: -2, Flags: command.PubSub | command.NoScript,
-		Run: onConnection(subscribeHandler(false)), Summary: "Subscribes to channels.",
+		Run: onConnection(subscribeHandler(channelKind)), Summary: "Subscribes to channels.",
+	},
+	{
+		Name: "sunsubscribe", Syntax: "[channel [channel ...]]", Arity: -1, Flags: command.PubSub | command.NoScript,
+		Run: onConnection(unsubscribeHandler(shardKind)), Summary: "Unsubscribes from shard channels.",
 	},
 	{
 		Name: "unsubscribe", Syntax: "[channel [channel ...]]", Arity: -1, Flags: command.PubSub | command.NoScript,
-		Run: onConnection(unsubscribeHandler(false)), Summary: "Unsubscribes from channels.",
+		Run: onConnection(unsubscribeHandler(channelKind)), Summary: "Unsubscribes from channels.",
 	},
 }
 
-func subscriptionKind(patterns bool) int {
-	if patterns {
-		return 1
+// The kinds of subscriptions.
+const (
+	channelKind = iota
+	patternKind
+	shardKind
+	subscriptionKinds
+)
+
+// shardMarker precedes the name of a shard channel on its way to the subscribers' nodes. Its messages thus travel like all
+// others, but reach neither patterns nor the ordinary channel of the same name. It is part of the protocol between nodes.
+const shardMarker = "\x00\xffstarling-shard\x00"
+
+// listRoutedNames returns the names under which other nodes send the messages for subscriptions.
+func listRoutedNames(kind int, names [][]byte) [][]byte {
+	if kind != shardKind {
+		return names
 	}
-	return 0
+	marked := make([][]byte, len(names))
+	for i, name := range names {
+		marked[i] = append([]byte(shardMarker), name...)
+	}
+	return marked
 }
 
 // maxChannels limits the number of channels and patterns to which one client subscribes.
 const maxChannels = 10_000
 
-func subscribeHandler(patterns bool) func(*call) error {
-	kind, verb := subscriptionKind(patterns), []string{"subscribe", "psubscribe"}[subscriptionKind(patterns)]
+func subscribeHandler(kind int) func(*call) error {
+	patterns, verb := kind == patternKind, []string{"subscribe", "psubscribe", "ssubscribe"}[kind]
 	return func(c *call) error {
-		if len(c.client.subscriptions[0])+len(c.client.subscriptions[1])+len(c.Args) > maxChannels {
+		if int(c.client.subscriptionCount())+len(c.Args) > maxChannels {
 			return proto.Errorf("a connection can subscribe to at most %d channels: use PSUBSCRIBE", maxChannels)
 		}
 		if err := c.reserveSubscriptions(patterns); err != nil {
 			return err
 		}
+		routed := listRoutedNames(kind, c.Args[1:])
 		c.server.Messages.Introduce(c.Ctx)
-		c.server.Hub.announced.Add(c.Ctx, c.Args[1:], patterns, c.server.Messages.Revoke)
-		c.server.notifier.Subscribe(c.Ctx, c.Args[1:], patterns)
+		c.server.Hub.announced.Add(c.Ctx, routed, patterns, c.server.Messages.Revoke)
+		c.server.notifier.Subscribe(c.Ctx, routed, patterns)
 		// Send the subscription's confirmation before any message on the new channels.
 		return c.client.flushBeforePushes(func() {
 			for i := 1; i < len(c.Args); i++ {
@@ -85,7 +125,7 @@ func subscribeHandler(patterns bool) func(*call) error {
 				}
 				c.client.subscriptions[kind][name] = struct{}{}
 				c.server.Hub.setSubscribed(c.client, kind, name, true)
-				c.writeSubscriptionReply(verb, name)
+				c.writeSubscriptionReply(kind, verb, name)
 			}
 		})
 	}
@@ -118,7 +158,10 @@ func (c *call) reserveSubscriptions(patterns bool) error {
 // releaseSubscription frees the memory of one subscription, and stops asking other nodes for its messages.
 func (c *client) releaseSubscription(kind int, name string) {
 	c.server.memory.Release(&c.memory, subscriptionBytes(name))
-	c.server.Hub.announced.Remove(name, kind == subscriptionKind(true))
+	if kind == shardKind {
+		name = shardMarker + name
+	}
+	c.server.Hub.announced.Remove(name, kind == patternKind)
 }
 
 // removeSubscription ends one subscription, if the client has it.
@@ -137,8 +180,8 @@ func (c *client) isDropped() bool {
 	return c.pushes.closed
 }
 
-func unsubscribeHandler(patterns bool) func(*call) error {
-	kind, verb := subscriptionKind(patterns), []string{"unsubscribe", "punsubscribe"}[subscriptionKind(patterns)]
+func unsubscribeHandler(kind int) func(*call) error {
+	verb := []string{"unsubscribe", "punsubscribe", "sunsubscribe"}[kind]
 	return func(c *call) error {
 		var names []string
 		for i := 1; i < len(c.Args); i++ {
@@ -149,28 +192,36 @@ func unsubscribeHandler(patterns bool) func(*call) error {
 		}
 		for _, name := range names {
 			c.client.removeSubscription(kind, name)
-			c.writeSubscriptionReply(verb, name)
+			c.writeSubscriptionReply(kind, verb, name)
 		}
 		if len(names) == 0 {
 			c.WritePush(3)
 			c.WriteText(verb)
 			c.WriteNull()
-			c.WriteInt(c.client.subscriptionCount())
+			c.WriteInt(c.client.countForReply(kind))
 		}
 		return nil
 	}
 }
 
-func (c *call) writeSubscriptionReply(verb, name string) {
+func (c *call) writeSubscriptionReply(kind int, verb, name string) {
 	c.WritePush(3)
 	c.WriteText(verb)
 	c.WriteText(name)
-	c.WriteInt(c.client.subscriptionCount())
+	c.WriteInt(c.client.countForReply(kind))
 }
 
 // subscriptionCount returns the number of channels and patterns to which the client is subscribed.
 func (c *client) subscriptionCount() int64 {
-	return int64(len(c.subscriptions[0]) + len(c.subscriptions[1]))
+	return c.countForReply(channelKind) + c.countForReply(shardKind)
+}
+
+// countForReply returns the number of subscriptions that a confirmation reports. Shard channels are counted separately.
+func (c *client) countForReply(kind int) int64 {
+	if kind == shardKind {
+		return int64(len(c.subscriptions[shardKind]))
+	}
+	return int64(len(c.subscriptions[channelKind]) + len(c.subscriptions[patternKind]))
 }
 
 // unsubscribeAll ends all of the client's subscriptions.
@@ -185,6 +236,11 @@ func (c *client) unsubscribeAll() {
 
 func handlePublish(c *command.Call) error {
 	c.WriteInt(c.Publish([][]byte{c.CopyArg(1), c.CopyArg(2)}))
+	return nil
+}
+
+func handleSPublish(c *command.Call) error {
+	c.WriteInt(c.Publish(append(listRoutedNames(shardKind, c.Args[1:2]), c.CopyArg(2))))
 	return nil
 }
 

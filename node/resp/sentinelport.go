@@ -40,6 +40,9 @@ func newSentinelTable() *command.Table {
 		cmd.Flags &^= command.PubSub // the events belong to no database, so any valid token may subscribe
 		if cmd.Name == "client" {
 			cmd.Subcommands = selectCommands(cmd.Subcommands, "getname", "help", "id", "info", "kill", "list", "reply", "setinfo", "setname")
+			cmd.Subcommands = append(cmd.Subcommands, command.Spec{ // rueidis sends it on every connection
+				Name: "tracking", Syntax: "ON | OFF [option ...]", Arity: -3, Run: replyOK, Summary: "Has no effect, because this port has no keys.",
+			})
 		}
 	}
 	return command.NewTable([]command.Family{{Name: sentinelRole, Commands: slices.Concat(commands, sentinelCommands, []command.Spec{

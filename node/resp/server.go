@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"hash/crc32"
 	"net"
 	"slices"
 	"strings"
@@ -24,6 +25,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/keyspace"
 	"github.com/starling-kv/starling/node/resp/monitor"
 	"github.com/starling-kv/starling/node/resp/proto"
+	"github.com/starling-kv/starling/node/resp/tracking"
 )
 
 // Server serves the Redis clients of one node. It is safe for concurrent use.
@@ -51,6 +53,8 @@ type Server struct {
 	keyLimiter keyLimiter
 	coroutines coroutine.Pool
 	notifier   keyspace.Notifier
+
+	trackedKeys tracking.Table
 
 	memory      fairshare.Pool  // bytes in use, limited by Settings.HeldBytes
 	messages    fairshare.Share // the memory of pub/sub messages, which their receivers share
@@ -87,9 +91,13 @@ func newServer(o Options, table *command.Table) *Server {
 	s.keyCounter = monitor.KeyCounter{Go: s.workers.Do, Estimate: func() (map[string]monitor.KeyCount, error) { return o.CountKeys(s.base) }}
 	s.env = command.Env{
 		Table: s.table, Clock: o.Clock, Log: o.Log, MaxValue: o.MaxValue,
-		Cursors: o.KV, EnsureBucket: s.ensureBucket,
+		Cursors: o.KV, EnsureBucket: s.ensureBucket, OldestRelease: o.OldestRelease,
 	}
 	s.coroutines = coroutine.Pool{Go: s.workers.Do, Batch: func(ctx context.Context, all []*coordinator.Request) { s.KV.Batch(ctx, all) }}
+	s.trackedKeys = tracking.Table{Ctx: s.base, Follow: o.FollowKeys, MaxBytes: o.HeldBytes / 2}
+	// Nodes number their clients from different points. Behind a load balancer, CLIENT TRACKING could otherwise take the ID of
+	// another node's client for a local one, and redirect invalidations to the wrong connection.
+	s.ids.Store(int64(crc32.ChecksumIEEE([]byte(o.Node)) >> 2))
 	s.notifier = keyspace.Notifier{
 		Ctx: s.base, Watcher: o.Watcher, Clock: o.Clock, Databases: len(o.Buckets),
 		Deliver: o.Hub.deliverMatching, HasSubscribers: o.Hub.hasKeyspaceSubscribers,
@@ -137,6 +145,7 @@ func (s *Server) Close(ctx context.Context) error {
 	ended, err := s.conns.Close(ctx)
 	s.notifier.Wait()
 	if ended { // all clients have ended, so no new work can be submitted
+		s.trackedKeys.Wait()
 		s.workers.Close()
 		s.coroutines.Close()
 	}

@@ -168,7 +168,7 @@ func (c *call) transactionHomeKey(t *transaction) (kv.Key, error) {
 		default:
 			return kv.Key{}, errCrossGroup
 		}
-		names, runs = append(names, concerned...), runs || strings.HasPrefix(cmd.Name, executor.NameEval)
+		names, runs = append(names, concerned...), runs || mayUseUnnamedKeys(cmd)
 	}
 	if scans {
 		// If the listing fails, the transaction most likely fails too. It must not lose its atomicity instead.
@@ -183,6 +183,10 @@ func (c *call) transactionHomeKey(t *transaction) (kv.Key, error) {
 		return c.groupHomeKey(names)
 	}
 	return c.client.commonHomeKey(names)
+}
+
+func mayUseUnnamedKeys(cmd *command.Spec) bool {
+	return cmd.Keys.Sorts || strings.HasPrefix(cmd.Name, executor.NameEval)
 }
 
 // usesWholeGroup reports whether a command names no keys, but can only use those of the selected database, which is one

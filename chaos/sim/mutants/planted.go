@@ -61,6 +61,7 @@ func bugs() []plantedBug {
 		matchBugs(), batchBugs(), transitionBugs(), overwriteBugs(), leftoverBugs(), markerBugs(), decisionBugs(),
 		earlyIDBugs(),
 		spaceBugs(),
+		trackingBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(), unconfirmedExpiryBugs(), collectionRaceBugs(), scheduleBugs(),
 		smallNBugs(), segmentBugs(), restorePointBugs(), undoBugs(),

@@ -6,6 +6,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/proto"
 )
@@ -22,6 +23,16 @@ type Env struct {
 	// EnsureBucket creates a bucket unless it exists. It must not be called from a procedure (a command that
 	// runs atomically at one replica).
 	EnsureBucket func(ctx context.Context, name string) error
+	// OldestRelease returns the oldest release in the cluster. If it is nil, all commands are available.
+	OldestRelease func() release.Number
+}
+
+// CheckRelease refuses a command that some member does not know, because any member may become the home or have subscribers.
+func (e *Env) CheckRelease(cmd *Spec) error {
+	if cmd.Since == 0 || e.OldestRelease == nil || e.OldestRelease() >= cmd.Since {
+		return nil
+	}
+	return proto.Errorf("unknown command '%s': it needs release %v on all nodes, so finish the upgrade first", cmd.Name, cmd.Since)
 }
 
 // CursorStore reads and writes the ordinary values in which the positions of scans are kept.

@@ -75,7 +75,7 @@ func (c *Call) writeCommandInfo(cmd *Spec, name string) {
 	if cmd.Blocking != nil {
 		is = append(is, "blocking")
 	}
-	if cmd.Keys.CountAt > 0 || cmd.Keys.Streams {
+	if cmd.Keys.CountAt > 0 || cmd.Keys.Streams || cmd.Keys.Sorts {
 		is = append(is, "movablekeys")
 	}
 	c.writeStatusSet(is)

@@ -75,7 +75,6 @@ func (c *Call) unknownCommandError() error {
 // suggests. Subcommands have the form "client|pause".
 var Unsupported = []struct{ Names, Advice string }{
 	{"move", "each database is a separate bucket: read the key from one and write it to the other"},
-	{"sort sort_ro", "read the members and sort them in the client"},
 	{"lcs", "read both values and compare them in the client"},
 	{
 		"hexpire hexpireat hexpiretime hpexpire hpexpireat hpexpiretime httl hpttl hpersist hsetex hgetex hgetdel",
@@ -86,17 +85,12 @@ var Unsupported = []struct{ Names, Advice string }{
 		"compute geohashes in the client and store them in a sorted set",
 	},
 	{"fcall fcall_ro function|load function|delete function|restore function|dump function|stats function|kill", "use EVAL"},
-	{"ssubscribe sunsubscribe spublish pubsub|shardchannels pubsub|shardnumsub", "use SUBSCRIBE and PUBLISH: messages reach all nodes"},
-	{"dump restore migrate", "use starling import to copy from Redis, starling export to copy out, or starling backup"},
+	{"migrate", "use starling import to copy from Redis, starling export to copy out, or starling backup"},
 	{"save bgsave bgrewriteaof lastsave", "acknowledged writes are already on disk: use starling backup to make a copy"},
 	{"replicaof slaveof failover psync sync", "there are no primaries or replicas to configure: see starling cluster"},
 	{
 		"acl|list acl|users acl|getuser acl|setuser acl|deluser acl|genpass acl|dryrun acl|log acl|load acl|save",
 		"access is controlled by tokens: see starling token",
-	},
-	{
-		"client|tracking client|trackinginfo client|caching client|getredir",
-		"clients are not notified of changes: cache values for a short time only",
 	},
 	{"client|pause client|unpause", "clients cannot be paused: restrict writes with starling access"},
 	{"command|getkeysandflags", "use COMMAND GETKEYS"},

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strconv"
 
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -20,6 +21,8 @@ type Spec struct {
 	// Differs describes how the command differs from Redis, as a sentence for docs/redis-reference.md.
 	Differs string
 	Run     func(*Call) error
+	// Since is the release that all nodes must run for the command to work, or 0.
+	Since release.Number
 	// Blocking describes how the command blocks. It is nil for commands that never block.
 	Blocking *Blocking
 	// Subcommands lists commands with a two-word name, such as CLIENT ID. Their arity counts both words.
@@ -71,6 +74,7 @@ var flagNames = []struct {
 type KeySpec struct {
 	First, Last, Step, CountAt int
 	Streams                    bool // the keys are the first half of the arguments after the option STREAMS
+	Sorts                      bool // the option STORE names one more key, and patterns may name others of the same group
 }
 
 // These KeySpecs describe the usual positions of keys among a command's arguments.
@@ -82,12 +86,16 @@ var (
 	StreamKeys  = KeySpec{Streams: true}
 	CountedKeys = KeySpec{CountAt: 1}
 	TwoKeys     = KeySpec{First: 1, Last: 2, Step: 1}
+	SortKeys    = KeySpec{First: 1, Last: 1, Step: 1, Sorts: true}
 	// DestAndCountedKeys describes "destination numkeys key...".
 	DestAndCountedKeys = KeySpec{First: 1, Last: 1, Step: 1, CountAt: 2}
 )
 
 // Positions returns the positions of the keys in args.
 func (k KeySpec) Positions(args [][]byte) (at []int) {
+	if k.Sorts {
+		return findSortKeys(args)
+	}
 	last := k.Last
 	if last < 0 {
 		last += len(args)
@@ -108,6 +116,21 @@ func (k KeySpec) Positions(args [][]byte) (at []int) {
 	}
 	for i := k.First; k.First > 0 && i <= last && i < len(args); i += k.Step {
 		at = append(at, i)
+	}
+	return at
+}
+
+// findSortKeys returns the positions of the source of SORT and of its destination, if it has one.
+func findSortKeys(args [][]byte) []int {
+	at := []int{1}
+	for i := 2; i+1 < len(args); i++ {
+		switch Lower(args[i]) {
+		case "by", "get":
+			i++
+		case "store":
+			i++
+			at = append(at[:1], i)
+		}
 	}
 	return at
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/txn"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/lua"
@@ -48,7 +49,8 @@ func New(commands *command.Table, scripts *lua.Cache, lines *WaitQueues, clock *
 // Connect gives the runner access to the pub/sub subscribers on this node (hub) and on other nodes. The
 // runner then publishes scripts' messages itself, in the order in which the scripts ran. An unconnected
 // runner returns the messages for the client's node to publish. Connect must be called before [Runner.Run].
-func (r *Runner) Connect(hub LocalSubscribers, others RemoteSubscribers) {
+func (r *Runner) Connect(hub LocalSubscribers, others RemoteSubscribers, oldestRelease func() release.Number) {
+	r.env.OldestRelease = oldestRelease
 	r.outbox = &outbox{local: hub, remote: others, sending: make(chan struct{}, 1)}
 }
 
@@ -252,6 +254,9 @@ func (e *execution) newCall(ctx context.Context, p Procedure) *command.Call {
 func (e *execution) runCommand(ctx context.Context, p Procedure) (reply []byte, failed bool, err error) {
 	c := e.newCall(ctx, p)
 	cmd, err := c.Lookup()
+	if err == nil {
+		err = e.env.CheckRelease(cmd)
+	}
 	if err == nil {
 		err = e.admitCommand(cmd)
 	}

@@ -151,4 +151,4 @@ func (c *scriptHost) rejectionReason(cmd *command.Spec) string {
 }
 
 // keylessScriptCommands are the only commands without keys that scripts may call.
-var keylessScriptCommands = []string{"ping", "echo", "time", "publish"}
+var keylessScriptCommands = []string{"ping", "echo", "time", "publish", "spublish"}

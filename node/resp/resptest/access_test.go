@@ -57,6 +57,8 @@ func TestAccess(t *testing.T) {
 	check(c, "RESET", "RESET")
 	check(c, "GET a", "NOAUTH ")
 
+	checkTrackingAccess(t, n.RedisAddress(), n.ClientURL(), admin)
+
 	reader := makeToken(t, n.ClientURL(), admin, `{"role": "read", "buckets": ["redis-0"]}`)
 	check(c, "AUTH "+reader, "OK")
 	check(c, "GET a", `"1"`)

@@ -24,10 +24,10 @@ func TestTransactions(t *testing.T) {
 		{"NOTHING", "ERR unknown command 'NOTHING', with args beginning with: ", ""},
 		{"EXEC", "EXECABORT Transaction discarded because of previous errors.", ""},
 		{"MULTI", "OK", ""},
-		{"SORT KEY", "QUEUED", ""},
+		{"LCS KEY KEY", "QUEUED", ""},
 		{"GET KEY", "QUEUED", ""},
 		{
-			"EXEC", "[ERR unknown command 'sort': read the members and sort them in the client " +
+			"EXEC", "[ERR unknown command 'lcs': read both values and compare them in the client " +
 				`"2"]`, "",
 		},
 		{"MULTI", "OK", ""},
@@ -41,12 +41,12 @@ func TestTransactions(t *testing.T) {
 		{"INCR KEY", "QUEUED", ""},
 		{"PING", "QUEUED", ""}, // PING uses no key, but its reply must keep its place in the result of EXEC
 		{"HGET KEY x", "QUEUED", ""},
-		{"SORT KEY", "QUEUED", ""},
+		{"LCS KEY KEY", "QUEUED", ""},
 		{`EVAL "return redis.call('incr', ARGV[1])" 1 KEY "KEY"`, "QUEUED", ""},
 		{"GET KEY", "QUEUED", ""},
 		{
 			"EXEC", "[3 PONG WRONGTYPE Operation against a key holding the wrong kind of value " +
-				`ERR unknown command 'sort': read the members and sort them in the client 4 "4"]`, "",
+				`ERR unknown command 'lcs': read both values and compare them in the client 4 "4"]`, "",
 		},
 	})
 }

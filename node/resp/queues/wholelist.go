@@ -1,0 +1,49 @@
+package queues
+
+import (
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/chunklist"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+// elementOverhead is the approximate memory that a command needs for each element of a whole list, apart from its bytes.
+const elementOverhead = 64
+
+// CheckHomes returns an error if the database cannot hold lists and streams.
+func CheckHomes(c *command.Call) error {
+	if c.HasHomes() {
+		return nil
+	}
+	return proto.Errorf("lists and streams need keys with homes: an admin can enable them with starling bucket set %s --home", c.Bucket())
+}
+
+// ReadList returns all elements of a list.
+func ReadList(c *command.Call, key kv.Key) ([][]byte, error) {
+	l, err := openChunkList(c, key, kv.ItemList)
+	if err != nil {
+		return nil, err
+	}
+	if err := c.Reserve(elementOverhead * l.Len()); err != nil {
+		return nil, err
+	}
+	return l.Range(0, l.Len())
+}
+
+// ReplaceWithList deletes a key, and then stores the elements under it, if there are any.
+func ReplaceWithList(c *command.Call, key kv.Key, elements [][]byte) error {
+	if err := CheckHomes(c); err != nil && len(elements) > 0 {
+		return err
+	}
+	if _, err := c.DeleteKey(key); err != nil || len(elements) == 0 {
+		return err
+	}
+	l, err := openChunkList(c, key, kv.ItemList)
+	if err != nil {
+		return err
+	}
+	if err := l.Push(chunklist.Back, elements...); err != nil {
+		return err
+	}
+	return l.saveChunks()
+}
