@@ -63,7 +63,7 @@ var All = append([]Declaration{
 	"listen", "admin", "peer", "gossip", "advertise-host", "advertise-ports",
 	"seeds", "join", "rejoin-empty",
 	"secret-file", "tls-cert", "tls-key", "allowed-hosts", "cors-origins",
-	"timeout", "redis", "redis-connections", "redis-memory",
+	"timeout", "redis", "redis-advertise-host", "redis-sentinel", "redis-connections", "redis-memory",
 	"memory-limit", "record-cache", "min-free", "max-connections", "compression",
 	"exchange-every", "scrub-every", "reap-every",
 	"log-level", "log-format", "slowlog-threshold", "trace-export-rate",

@@ -15,6 +15,9 @@ spec:
     {{- with .Values.settings.redis }}
     - {name: redis, port: 6379, targetPort: {{ splitList ":" . | last }}}
     {{- end }}
+    {{- with get .Values.settings "redis-sentinel" }}
+    - {name: sentinel, port: 26379, targetPort: {{ splitList ":" . | last }}}
+    {{- end }}
 ---
 # The headless Service for the nodes. It includes unready pods, because nodes must find each other to become ready.
 apiVersion: v1

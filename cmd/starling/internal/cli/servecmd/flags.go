@@ -71,7 +71,9 @@ type redisFlags struct {
 	RedisDurability  string   `enum:",sync,async" default:"" help:"Durability for Redis clients: sync or async. Default: --durability."`
 	RedisConnections int      `default:"10000" help:"Maximum number of Redis connections to this node."`
 
-	RedisSentinelName string `placeholder:"NAME" help:"Master name for Sentinel clients, in standalone mode. Default: mymaster."`
+	RedisAdvertiseHost string `placeholder:"HOST" help:"Host at which Sentinel and cluster clients reach this node. Default: automatic."`
+	RedisSentinel      string `placeholder:"HOST:PORT" help:"Address of a separate Sentinel port, in standalone mode. Default: off."`
+	RedisSentinelName  string `placeholder:"NAME" help:"Master name for Sentinel clients, in standalone mode. Default: mymaster."`
 
 	RedisMemory byteSize `default:"64MiB" help:"Memory limit for commands, replies and pub/sub messages. It does not limit stored data."`
 }

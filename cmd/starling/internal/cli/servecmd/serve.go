@@ -302,7 +302,7 @@ func (c *ServeCmd) checkRanges() error {
 func (c *ServeCmd) redisSettings() (resp.Settings, error) {
 	s := resp.Settings{
 		Listen: c.Redis, Buckets: c.RedisBuckets, N: c.RedisN, Connections: c.RedisConnections, HeldBytes: int(c.RedisMemory),
-		Mode: resp.Mode(c.RedisMode), SentinelName: c.RedisSentinelName,
+		Mode: resp.Mode(c.RedisMode), SentinelName: c.RedisSentinelName, SentinelListen: c.RedisSentinel, AdvertiseHost: c.RedisAdvertiseHost,
 	}
 	if c.ReapAfter == nil {
 		s.ReapAfter = defaultRedisReapAfter
@@ -326,6 +326,9 @@ func (c *ServeCmd) redisSettings() (resp.Settings, error) {
 			return s, base.Usagef("--%s: %w", f.name, err)
 		}
 		*f.into = count
+	}
+	if c.Redis == "" && c.RedisSentinel != "" {
+		return s, base.Usagef("--redis-sentinel needs a Redis port: set --redis too")
 	}
 	if c.Redis == "" {
 		return resp.Settings{}, nil
