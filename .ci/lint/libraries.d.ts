@@ -1,4 +1,5 @@
 // The compatibility tests install these libraries only when they run, so the type checker treats them as untyped.
+declare module "@redis/client";
 declare module "bee-queue";
 declare module "bottleneck";
 declare module "bull";

@@ -35,11 +35,15 @@ type scriptClient struct {
 	out *bufio.Reader
 }
 
-func startScript(ctx context.Context, t *testing.T, d *deployment, interpreter, file string) client {
+func startScript(ctx context.Context, t *testing.T, d *deployment, interpreter string, args ...string) client {
 	t.Helper()
-	cmd := exec.CommandContext(ctx, interpreter, file, d.mode, d.token, d.caFile)
+	cmd := exec.CommandContext(ctx, interpreter, append(args, d.mode, d.token, d.caFile)...)
 	for _, n := range d.nodes {
-		cmd.Args = append(cmd.Args, extractPort(n.Redis))
+		seed := n.Redis
+		if d.hasSentinelPorts {
+			seed = n.SentinelAddress()
+		}
+		cmd.Args = append(cmd.Args, extractPort(seed))
 	}
 	cmd.Stderr = t.Output()
 	in, inErr := cmd.StdinPipe()

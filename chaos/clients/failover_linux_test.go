@@ -68,6 +68,7 @@ func rerunIsolated(t *testing.T) {
 type deployment struct {
 	mode, token, caFile string
 	nodes               []*clustertest.Node
+	hasSentinelPorts    bool
 }
 
 func extractPort(address string) string { return address[strings.LastIndexByte(address, ':')+1:] }
@@ -75,11 +76,17 @@ func extractPort(address string) string { return address[strings.LastIndexByte(a
 func startDeployment(t *testing.T, mode, access string) *deployment {
 	t.Helper()
 	c := clustertest.New(t, 3, 3)
-	c.Redis = true
 	c.Prefix = func(slot int) []string { // the firewall recognizes a node's packets by its group ID
 		return []string{"setpriv", "--clear-groups", "--regid=" + extractPort(c.Slot(slot).Redis)}
 	}
+	return startRedisNodes(t, c, mode, access)
+}
+
+func startRedisNodes(t *testing.T, c *clustertest.Cluster, mode, access string) *deployment {
+	t.Helper()
+	c.Redis = true
 	d := &deployment{mode: mode, nodes: c.StartFounders("--redis-mode="+mode, "--access="+access, "--partitions=64")}
+	d.hasSentinelPorts = c.Sentinel
 	if access == "closed" {
 		secret := "--secret-file=" + filepath.Join(c.Dir, "secret")
 		out := mustRun(t, clustertest.Binary, "token", "create", "--role=write", secret, "--endpoint="+d.nodes[0].URL)
@@ -171,7 +178,7 @@ func checkFault(t *testing.T, both []*deployment, fault string) {
 	var running sync.WaitGroup
 	defer running.Wait()
 	for _, l := range loads {
-		running.Go(func() { l.measurePause(ctx) })
+		running.Go(func() { l.measurePause(ctx, maxPause) })
 	}
 	repairs := []func(){injectFault(t, both[0].nodes[0], fault), injectFault(t, both[1].nodes[0], fault)}
 	_ = deadline.Sleep(ctx, faultDuration)
@@ -183,10 +190,7 @@ func checkFault(t *testing.T, both []*deployment, fault string) {
 		d.movePrimaryFirst(t)
 	}
 	for _, l := range loads { // some clients have not noticed the node's return, and must still find each key once
-		l.awaitRound(ctx)
-		if n, err := l.client.countKeys(ctx, l.formatKey("*")); err != nil || n != int64(len(hashTags)) {
-			t.Errorf("%s: a scan found %d of %d keys: %v", l.name, n, len(hashTags), err)
-		}
+		l.checkScan(ctx)
 	}
 }
 
@@ -222,8 +226,15 @@ func (l *load) awaitRound(ctx context.Context) {
 	}
 }
 
+func (l *load) checkScan(ctx context.Context) {
+	l.awaitRound(ctx)
+	if n, err := l.client.countKeys(ctx, l.formatKey("*")); err != nil || n != int64(len(hashTags)) {
+		l.t.Errorf("%s: a scan found %d of %d keys: %v", l.name, n, len(hashTags), err)
+	}
+}
+
 // measurePause checks the longest time without a successful round while the fault lasts.
-func (l *load) measurePause(ctx context.Context) {
+func (l *load) measurePause(ctx context.Context, limit time.Duration) {
 	var pause time.Duration
 	var failures []string
 	start := time.Now()
@@ -236,7 +247,7 @@ func (l *load) measurePause(ctx context.Context) {
 		}
 	}
 	l.t.Logf("%-20s paused for %4.1f s, with %d errors", l.name, pause.Seconds(), len(failures))
-	if pause > maxPause {
-		l.t.Errorf("%s paused for more than %v:\n%s", l.name, maxPause, strings.Join(failures, "\n"))
+	if pause > limit {
+		l.t.Errorf("%s paused for more than %v:\n%s", l.name, limit, strings.Join(failures, "\n"))
 	}
 }
