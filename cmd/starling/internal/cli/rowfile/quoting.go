@@ -23,8 +23,8 @@ const quotingRemedy = "add --quoting none if quotes are ordinary text, or --quot
 
 // quotingCheck finds the records whose meaning depends on --quoting, if that flag is missing.
 //
-// A file that is valid by RFC 4180 is always read by its rules, because any such file may come from a CSV writer.
-// A doubt about it causes a note. In all other files, a doubt is an error.
+// A file that is valid by RFC 4180 may come from a CSV writer, so a doubt about it causes only a note, unless a wrong guess
+// would drop rows of plain TSV. In all other files, a doubt is an error.
 type quotingCheck struct {
 	header     header
 	mayBePlain bool // see [scanner.mayBePlain]
@@ -63,6 +63,8 @@ func (q *quotingCheck) addQuotedRecord(r record) error {
 	}
 	hasSeparator := func(cell string) bool { return strings.ContainsRune(cell, q.header.separator) }
 	switch {
+	case q.mayBePlain && q.mergedLine > 0 && q.quotedLine != q.header.line && !q.hasEscapes:
+		return errors.New("a quoted cell has several lines that look like rows: " + quotingRemedy)
 	case (r.hasSpaceBefore || r.hasSpaceAfter) && !q.header.isPadded:
 		return errors.New("a cell has spaces outside its quotes: " + quotingRemedy)
 	case q.mayBePlain && r.line != q.header.line && q.header.isShort(r) && slices.ContainsFunc(r.cells, hasSeparator):
