@@ -43,6 +43,8 @@ var repeatingCommands = []string{
 	"SCRIPT EXISTS <{sha}>", "WATCH <KEYnone#>", "<; WATCH KEYnone#>",
 	"MULTI <; GET KEYnone#> ; EXEC", "MULTI <; HGET KEYhash none#> ; EXEC",
 	"SUBSCRIBE <c#>", "UNSUBSCRIBE <c#>", "PSUBSCRIBE <c#*>", "PUNSUBSCRIBE <c#*>", "PUBSUB NUMSUB <c#>",
+	"SSUBSCRIBE <c#>", "SUNSUBSCRIBE <c#>", "PUBSUB SHARDNUMSUB <c#>", "CLIENT TRACKING OFF <PREFIX p#:>",
+	"SORT KEYset ALPHA LIMIT 0 1 <GET KEYnone#*>", "SORT_RO KEYset ALPHA LIMIT 0 1 <GET KEYnone#*>",
 	"CLIENT LIST ID <#>", "COMMAND DOCS <get>", "COMMAND INFO <get>", "COMMAND GETKEYS MGET <k#>",
 	"CONFIG GET <*a#*>", "CONFIG SET <hash-max-listpack-value #>", "INFO <clients>",
 }
