@@ -81,9 +81,11 @@ function render() {
 }
 
 function renderStatus() {
-  const { state, pending, problems, error } = notes.status();
-  const waiting = pending > 0 ? ", changes kept on this device" : "";
-  const texts = { live: pending > 0 ? "Uploading" : "Up to date", connecting: `Connecting${waiting}`, offline: `Offline${waiting}` };
+  const { state, pending, unsaved, downloads, problems, error } = notes.status();
+  const waiting = unsaved ? ", saving" : pending > 0 ? ", changes kept on this device" : "";
+  const settled = problems.length > 0 ? "Not fully synchronized" : "Up to date";
+  const live = pending > 0 ? "Uploading" : downloads > 0 ? "Downloading" : settled;
+  const texts = { live, connecting: `Connecting${waiting}`, offline: `Offline${waiting}` };
   const shown = error ? "offline" : state;
   Object.assign(find("status"), { textContent: texts[shown], className: shown, title: error?.message ?? "" });
   find("problem").textContent = saveError || (problems[0]?.message ?? "");
@@ -114,6 +116,9 @@ find("add").onclick = () => addNote().catch(showError);
 find("remove").onclick = () => removeNote().catch(showError);
 title.oninput = () => renameNote(title.value);
 addEventListener("hashchange", render);
+addEventListener("beforeunload", (event) => {
+  if (notes.status().unsaved) event.preventDefault();
+});
 notes.subscribe(render);
 render();
 await navigator.serviceWorker.register("/worker.js");

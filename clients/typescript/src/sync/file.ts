@@ -43,6 +43,11 @@ function createStore(path: string, header: string, data: Snapshot, unlock: () =>
       applyChanges(data, changes);
     },
     runAsLeader: (_signal, task) => task(),
+    async erase() {
+      data.rows.clear();
+      for (const name of [`${path}.new`, path]) await rm(name, { force: true });
+      await syncDirectory(path);
+    },
     close: unlock,
   };
 }
@@ -118,12 +123,14 @@ async function rewriteLog(path: string, header: string, data: Snapshot): Promise
   const text = `${header}\n${encodeLine(data)}`;
   await writeDurably(`${path}.new`, "w", text);
   await rename(`${path}.new`, path);
-  // Windows cannot sync a directory.
-  if (process.platform !== "win32") {
-    const directory = await open(dirname(path));
-    await directory.sync().finally(() => directory.close());
-  }
+  await syncDirectory(path);
   return text.length;
+}
+
+async function syncDirectory(file: string): Promise<void> {
+  if (process.platform === "win32") return; // Windows cannot sync a directory.
+  const directory = await open(dirname(file));
+  await directory.sync().finally(() => directory.close());
 }
 
 async function writeDurably(path: string, flags: "a" | "w", text: string): Promise<void> {

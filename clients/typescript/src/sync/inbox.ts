@@ -1,5 +1,6 @@
 // The rules for data from the server, as functions from one row to the next. None of them changes the outbox.
 
+import { replaceRemote } from "./retention.js";
 import { compareBytes, type Row, type Summary, type Version } from "./row.js";
 
 function isSameUpload(summary: Summary, version: Version): boolean {
@@ -18,6 +19,7 @@ function confirmsValues(event: Summary[], stored: Version[]): boolean {
 
 /** Applies an event of the change feed. If the event may be outdated or lacks data, the key is marked for download instead. */
 export function applyEvent(row: Row, event: Summary[], context: string | undefined): Row {
+  row = { ...row, unreadable: undefined };
   if (event.length === 0 && row.remote.length === 0) return { ...row, download: undefined };
   if (row.aheadOfFeed && !confirmsValues(event, row.remote)) return { ...row, download: event };
 
@@ -29,10 +31,11 @@ export function applyEvent(row: Row, event: Summary[], context: string | undefin
     if (!data) return { ...row, download: event };
     remote.push({ ...summary, data });
   }
-  return { ...row, remote, context, aheadOfFeed: false, download: undefined };
+  return { ...replaceRemote(row, remote), context, aheadOfFeed: false, download: undefined };
 }
 
 /** Stores the result of a direct read, which must have begun after the key's latest event was applied. */
 export function applyRead(row: Row, remote: Version[], context: string | undefined): Row {
-  return { ...row, remote, context, aheadOfFeed: !confirmsValues(row.download ?? [], remote), download: undefined };
+  const aheadOfFeed = !confirmsValues(row.download ?? [], remote);
+  return { ...replaceRemote(row, remote), context, aheadOfFeed, download: undefined, unreadable: undefined };
 }

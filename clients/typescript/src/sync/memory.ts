@@ -9,6 +9,7 @@ export function memoryStore(): StoreOpener {
       load: async (keys) => selectRows(data, keys),
       update: async (keys, change) => applyChanges(data, change(selectRows(data, keys))),
       runAsLeader: (_signal, task) => task(),
+      erase: async () => data.rows.clear(),
       close: async () => {},
     };
   };

@@ -26,6 +26,7 @@ const maxSent = 8;
 /** Adds an edit whose base is all that the user was shown. It takes the place of the pending edits that the user has seen. */
 export function addEdit(row: Row, edit: Edit): Row {
   if (row.edits.some((other) => other.id === edit.id)) return row;
+  if (!edit.value) row = { ...row, retained: undefined, removed: undefined };
   const replaced = row.edits.filter((other) => !other.value || includesValue(edit.base, other.value));
   const replacedValues = replaced.flatMap((other) => other.value ?? []);
   const newlySeen = edit.base.filter((value) => !includesValue(replacedValues, value));
@@ -129,7 +130,7 @@ export function discardProblems(row: Row): Row {
 export function findProblem(row: Row): Problem | undefined {
   const rejection = row.edits.find((edit) => edit.problem)?.problem;
   if (rejection || !row.deleteDropped || row.remote.length === 0) return rejection;
-  return { code: "delete_conflict", message: "the key was not deleted, because another device changed it: review it and delete it again" };
+  return { code: "delete_conflict", message: "the key was not deleted, because it has a value that was not seen: read it and delete again" };
 }
 
 /**

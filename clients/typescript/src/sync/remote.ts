@@ -1,6 +1,8 @@
 // The server as the synchronizer sees it. Requests travel in batches, because a browser sends a CORS preflight for each new URL.
 
 import { type Client, type FeedEvent, type Sibling, StarlingError } from "../index.js";
+import { sleep } from "../time.js";
+import { reserveStream } from "./locks.js";
 import type { Problem, Summary, Version } from "./row.js";
 
 /** The name of the metadata entry that holds Version.label. */
@@ -8,8 +10,7 @@ export const labelName = "edit";
 
 // JSON can make data six times as large, and the server accepts 3 MiB.
 const maxBatchBytes = 400_000;
-const minTimeout = 5000;
-const maxTimeout = 60_000;
+const pollInterval = 2000;
 
 export interface RequestError extends Problem {
   status?: number;
@@ -59,6 +60,11 @@ export function isRejection({ status, code }: RequestError): boolean {
   return status === 403 || status === 413 || ["bad_request", "too_large", "too_many_siblings", "wrong_kind"].includes(code);
 }
 
+/** Reports whether a read failed because of its key, and not because the cluster is busy or unreachable. */
+export function isUnreadable({ status, code }: RequestError): boolean {
+  return code === "stale" || (status !== undefined && ![401, 403, 408, 429, 502, 503, 504].includes(status));
+}
+
 /** Converts an error to plain data, which can be sent to other tabs. Every error that does not come from storage has a code. */
 export function describeError(error: unknown): Problem {
   const { code, message } = Object(error);
@@ -66,14 +72,14 @@ export function describeError(error: unknown): Problem {
 }
 
 export function createRemote(client: Client, bucket: string, prefix: string): Remote {
-  async function readBatch(keys: string[], timeout: number, signal: AbortSignal): Promise<ReadResult[]> {
+  async function readBatch(keys: string[], signal: AbortSignal): Promise<ReadResult[]> {
     const requests = keys.map((key) => ({ op: "get" as const, bucket, key: prefix + key }));
-    const results = await client.batch(requests, { r: "quorum", monotonic: true, timeout, signal });
+    const results = await client.batch(requests, { r: "quorum", monotonic: true, signal });
     return results.map(({ siblings, context, error }) => ({ values: siblings.map(decodeValue), context, error }));
   }
 
-  async function writeBatch(writes: Write[], timeout: number, signal: AbortSignal): Promise<WriteResult[]> {
-    const options = { w: "quorum" as const, timeout, signal };
+  async function writeBatch(writes: Write[], signal: AbortSignal): Promise<WriteResult[]> {
+    const options = { w: "quorum" as const, signal };
     const first = writes[0];
     if (first.value && estimateSize(first) > maxBatchBytes) {
       const { context, ttl } = first;
@@ -86,34 +92,38 @@ export function createRemote(client: Client, bucket: string, prefix: string): Re
     return client.batch(requests, options);
   }
 
-  const timeRead = createAdaptiveTimeout();
-  const timeWrite = createAdaptiveTimeout();
   return {
     async read(keys, signal) {
-      const results = await isolateRejections(keys, (part) => timeRead((timeout) => readBatch(part, timeout, signal)));
+      const results = await isolateRejections(keys, (part) => readBatch(part, signal));
       return new Map(keys.map((key, i) => [key, { values: [], ...results[i] }]));
     },
     async *write(writes, signal) {
       for (const batch of splitWrites(writes)) {
-        const results = await isolateRejections(batch, (part) => timeWrite((timeout) => writeBatch(part, timeout, signal)));
+        const results = await isolateRejections(batch, (part) => writeBatch(part, signal));
         yield new Map(batch.map(({ key }, i) => [key, results[i]]));
       }
     },
     async *watch(cursor, signal) {
-      for await (const chunk of client.bucket(bucket).feed({ prefix, cursor, reconnect: false, signal })) {
-        yield decodePage(chunk.events, chunk.cursor, prefix);
+      let synced = false;
+      while (!signal.aborted) {
+        // Without a reserved stream, the replica polls: it disconnects whenever it has caught up.
+        const release = await reserveStream();
+        try {
+          for await (const chunk of client.bucket(bucket).feed({ prefix, cursor, reconnect: false, signal })) {
+            const page = decodePage(chunk.events, chunk.cursor, prefix);
+            synced &&= !page.reset;
+            yield { ...page, synced: page.synced && !synced };
+            synced ||= page.synced;
+            cursor = page.cursor;
+            if (page.synced && !release) break;
+          }
+        } finally {
+          release?.();
+        }
+        await sleep(pollInterval, signal);
       }
     },
     now: () => client.now(),
-  };
-}
-
-// Gives each request twice as much time as the previous one took, so that large values get through a slow connection eventually.
-function createAdaptiveTimeout() {
-  let timeout = minTimeout;
-  return <T>(send: (timeout: number) => Promise<T>): Promise<T> => {
-    const began = performance.now();
-    return send(timeout).finally(() => (timeout = Math.min(Math.max(2 * Math.round(performance.now() - began), minTimeout), maxTimeout)));
   };
 }
 
@@ -123,7 +133,8 @@ async function isolateRejections<T, R>(items: T[], send: (items: T[]) => Promise
     return await send(items);
   } catch (error) {
     if (!(error instanceof StarlingError) || !isRejection(error)) throw error;
-    if (items.length === 1) return [{ error }];
+    // A proxy's response has no error code.
+    if (items.length === 1) return [{ error: error.status === 413 ? Object.assign(error, { code: "too_large" }) : error }];
     const half = items.length >> 1;
     return [...(await isolateRejections(items.slice(0, half), send)), ...(await isolateRejections(items.slice(half), send))];
   }
@@ -152,9 +163,10 @@ function encodeValue({ data, contentType, meta, label }: Version) {
   return { data, contentType, meta: { ...meta, [labelName]: label! } };
 }
 
-function decodeSummary(value: Pick<Sibling, "contentType" | "meta" | "expires">): Summary {
+function decodeSummary(value: Pick<Sibling, "contentType" | "contentEncoding" | "meta" | "expires"> & { length?: number }): Summary {
   const { [labelName]: label, ...meta } = value.meta;
-  return { label, meta, contentType: value.contentType, expires: value.expires?.getTime() };
+  const { contentType, contentEncoding, length } = value;
+  return { label, meta, contentType, contentEncoding, length, expires: value.expires?.getTime() };
 }
 
 function decodeValue(sibling: Sibling): Version {

@@ -1,6 +1,8 @@
 import type { Sibling, Value } from "../index.js";
 import { addEdit, discardProblems, findNextEdit, findProblem, type Resolver, retryEdits, viewRow, withdrawEdits } from "./outbox.js";
+import { type Provider, providerHost, type ProviderHost } from "./provider.js";
 import type { Remote } from "./remote.js";
+import { findRemoved, releaseValues, retainValues } from "./retention.js";
 import { type Edit, type Problem, type Version } from "./row.js";
 import type { Connection, Message, Store } from "./store.js";
 import { Synchronizer } from "./synchronizer.js";
@@ -27,11 +29,13 @@ export interface EditOptions {
 }
 
 export interface Status extends Connection {
-  /** The number of keys whose edits wait to be uploaded. */
+  /** The number of keys whose edits wait to be uploaded, plus the Yjs documents with changes that have no key yet. */
   pending: number;
+  /** True while an edit is only in memory, so that closing the page would lose it. */
+  unsaved: boolean;
   /** The number of keys whose new values wait to be downloaded. */
   downloads: number;
-  /** The rejected edits and dropped deletes. */
+  /** The rejected edits, dropped deletes and unreadable keys. */
   problems: (Problem & { key: string })[];
   /** True if this is the tab that synchronizes. */
   leader: boolean;
@@ -60,14 +64,20 @@ interface Config {
 const sources = Symbol("sources");
 type SourcedEntry = LocalEntry & { [sources]?: () => Version[] };
 
+const maxSeenMissing = 10_000;
+
 /** A Replica is a local copy of the keys below one prefix. Reads and edits never wait for the network. Create it with openReplica. */
 export class Replica {
+  readonly [providerHost]: ProviderHost;
+  readonly #providers = new Set<Provider>();
   readonly #config: Config;
   readonly #table: Table;
   readonly #closing = new AbortController();
   readonly #listeners = new Set<(keys: string[]) => void>();
   // For each key, the values that the application last received, which its next edit replaces.
   readonly #seen = new Map<string, Version[]>();
+  // The latest keys that the application has seen without a value.
+  readonly #seenMissing = new Set<string>();
   // The edits whose transactions are still running, with their keys. Reads include them, so that rapid edits follow each other.
   readonly #unsaved = new Map<Edit, string>();
   #connection: Connection = { state: "connecting" };
@@ -77,6 +87,7 @@ export class Replica {
   private constructor(config: Config) {
     this.#config = config;
     this.#table = new Table(config.store, (keys) => this.#notify(keys));
+    this[providerHost] = this.#createProviderHost();
   }
 
   /** Loads the stored data and starts to synchronize. Applications call openReplica instead. */
@@ -90,7 +101,8 @@ export class Replica {
       throw error;
     }
     config.store.tabs?.post({ type: "opened" });
-    replica.#stopped = config.store.runAsLeader(replica.#closing.signal, () => replica.#synchronize()).catch(config.onError);
+    config.store.attach?.(replica.#table.rows, () => void replica.#forget(false).catch(config.onError));
+    replica.#stopped = config.store.runAsLeader(replica.#closing.signal, (term) => replica.#lead(term)).catch(config.onError);
     return replica;
   }
 
@@ -101,7 +113,8 @@ export class Replica {
     }
     const view = viewRow(row, this.#createResolver(key), this.#config.remote.now());
     this.#markSeen(key, view.sources);
-    const entry: SourcedEntry = { key, siblings: view.shown.map(toSibling), pending: row.edits.length > 0, problem: findProblem(row) };
+    const problem = findProblem(row) ?? row.unreadable;
+    const entry: SourcedEntry = { key, siblings: view.shown.map(toSibling), pending: row.edits.length > 0, problem };
     entry[sources] = () => view.sources;
     return entry;
   }
@@ -130,8 +143,9 @@ export class Replica {
     return this.put(key, change(replaces.siblings), { replaces, ttl });
   }
 
-  /** Deletes the values that the application has seen. */
+  /** Deletes the values that the application has seen. If it has not read the key, this deletes the values that the device has. */
   async delete(key: string, { replaces }: Pick<EditOptions, "replaces"> = {}): Promise<void> {
+    if (!this.#seen.has(key) && !this.#seenMissing.has(key)) replaces ??= this.get(key);
     await this.#saveEdit(key, undefined, { replaces });
   }
 
@@ -147,21 +161,33 @@ export class Replica {
     let downloads = 0;
     for (const key of this.#table.unsettled) {
       const row = this.#table.get(key);
-      const problem = findProblem(row);
+      const problem = findProblem(row) ?? row.unreadable;
       if (problem) problems.push({ key, ...problem });
       if (findNextEdit(row)) pending.add(key);
-      if (row.download) downloads++;
+      if (row.download && !row.unreadable) downloads++;
     }
-    return { ...this.#connection, pending: pending.size, downloads, problems, leader: this.#synchronizer !== undefined };
+    const documents = [...this.#providers].filter((provider) => provider.hasUnsaved() || provider.needsRepair());
+    const unsaved = this.#unsaved.size > 0 || documents.some((provider) => provider.hasUnsaved());
+    const leader = this.#synchronizer !== undefined;
+    return { ...this.#connection, pending: pending.size + documents.length, unsaved, downloads, problems, leader };
   }
 
-  /** Waits until the server has the edits of all keys that have been edited so far, or of one key. It can throw an EditError. */
+  /** Waits until the server has all edits so far, including those of open Yjs documents, or one key's. It can throw an EditError. */
   async flush({ key, signal }: { key?: string; signal?: AbortSignal } = {}): Promise<void> {
-    const keys = key === undefined ? [...this.#table.unsettled, ...this.#unsaved.values()] : [key];
-    const unsaved = [...this.#unsaved.keys()];
-    const isSettled = () => !unsaved.some((edit) => this.#unsaved.has(edit)) && !keys.some((name) => findNextEdit(this.#table.get(name)));
-    await this.#waitUntil(isSettled, signal);
-    const problems = this.status().problems.filter((problem) => keys.includes(problem.key));
+    const providers = key === undefined ? [...this.#providers] : [];
+    let keys: string[];
+    do {
+      for (const provider of providers) await provider.save().then(provider.repair);
+      keys = key === undefined ? [...new Set([...this.#table.unsettled, ...this.#unsaved.values()])] : [key];
+      const unsaved = [...this.#unsaved.keys()];
+      const isSettled = () => !unsaved.some((edit) => this.#unsaved.has(edit)) && !keys.some((name) => findNextEdit(this.#table.get(name)));
+      const hasUploads = !isSettled();
+      await this.#waitUntil(isSettled, signal);
+      // Only the change feed shows whether the server still has the updates that the uploaded ones depend on.
+      const canSkipFeed = () => (!hasUploads && this.#connection.state === "offline") || this.#listEditProblems(keys).length > 0;
+      if (providers.length > 0) await this.#waitUntil(() => this.#knowsRemovals() || canSkipFeed(), signal);
+    } while (providers.some((provider) => provider.needsRepair()));
+    const problems = this.#listEditProblems(keys);
     if (problems.length > 0) throw new EditError(problems);
   }
 
@@ -178,6 +204,16 @@ export class Replica {
     else if (!this.#closing.signal.aborted) this.#config.store.tabs?.post({ type: "retry" });
   }
 
+  /** Compares all keys with the server again. Call it after a rollback that the change feed cannot detect. Pending edits stay. */
+  async resync(): Promise<void> {
+    this.#closing.signal.throwIfAborted();
+    await this.#table.updateFeed({ cursor: undefined, leader: undefined });
+    if (this.#closing.signal.aborted) return;
+    this.#synchronizer?.stop();
+    this.#config.store.tabs?.post({ type: "resync" });
+    this.#setConnection({ state: "connecting" });
+  }
+
   /** Clears a key's problem. A rejected edit is lost, and the key shows the server's values again. */
   async discard(key: string): Promise<void> {
     this.#closing.signal.throwIfAborted();
@@ -192,16 +228,76 @@ export class Replica {
 
   /** Stops synchronizing and closes the store. Edits that have not been uploaded stay stored. */
   async close(): Promise<void> {
+    const unsaved = [...this.#providers].filter((provider) => provider.hasUnsaved());
+    try {
+      if (unsaved.length > 0 && !this.#closing.signal.aborted) await Promise.all(unsaved.map((provider) => provider.save()));
+    } finally {
+      await this.#stop(false);
+    }
+  }
+
+  /** Closes the replica in all tabs, and erases it from the device. Edits that have not been uploaded are lost, so call flush first. */
+  async signOut(): Promise<void> {
+    this.#closing.signal.throwIfAborted();
+    if (!this.#config.store.erase) throw new TypeError("the store cannot be erased: give it an erase method");
+    await this.#forget(true);
+  }
+
+  async #forget(eraseStore: boolean): Promise<void> {
+    for (const provider of this.#providers) provider.detach();
+    await this.#stop(eraseStore);
+    this.#seen.clear();
+    this.#seenMissing.clear();
+    this.#table.clear();
+    this.#setConnection({ state: "offline", error: { code: "signed_out", message: "the replica was erased: sign in and open a new one" } });
+  }
+
+  async #stop(eraseStore: boolean): Promise<void> {
     if (!this.#closing.signal.aborted) {
       this.#closing.abort(new Error("the replica is closed: open a new one"));
-      this.#stopped = this.#stopped?.then(() => this.#table.close());
-      this.#setConnection({ state: "offline" });
+      this.#stopped = this.#stopped?.then(() => this.#table.close(eraseStore));
+      this.#connection = { state: "offline" };
+      this.#notify([]);
     }
     await this.#stopped;
   }
 
-  async #saveEdit(key: string, value: Version | undefined, options: EditOptions & { unique?: boolean }): Promise<LocalEntry> {
-    const { replaces, ttl, unique } = options;
+  #listEditProblems(keys: string[]): Status["problems"] {
+    return keys.flatMap((key) => {
+      const problem = findProblem(this.#table.get(key));
+      return problem ? { key, ...problem } : [];
+    });
+  }
+
+  // Reports whether the device knows which of its retained values the server has removed.
+  #knowsRemovals(): boolean {
+    const rows = [...this.#table.unsettled].map((key) => this.#table.get(key));
+    return this.#connection.state === "live" && !rows.some((row) => row.retained && row.download && !row.unreadable);
+  }
+
+  #createProviderHost(): ProviderHost {
+    const { timer, remote } = this.#config;
+    const table = this.#table;
+    const update: Table["update"] = async (keys, change) => {
+      if (keys.length > 0 && !this.#closing.signal.aborted) await table.update(keys, change);
+    };
+    return {
+      providers: this.#providers,
+      timer,
+      notifyStatus: () => this.#notify([]),
+      add: (prefix, data) => this.#saveEdit(prefix + crypto.randomUUID(), toVersion(data), { unique: true, retained: true }),
+      retain(entries: SourcedEntry[]) {
+        const values = new Map(entries.filter(({ key }) => !table.get(key).retained).map((entry) => [entry.key, entry[sources]!()]));
+        return update([...values.keys()], (row, key) => retainValues(row, values.get(key)!));
+      },
+      listKeys: () => [...table.rows.keys(), ...this.#unsaved.values()],
+      getRemoved: (key) => findRemoved(table.get(key), remote.now()),
+      release: (removed) => update([...removed.keys()], (row, key) => releaseValues(row, removed.get(key)!, remote.now())),
+    };
+  }
+
+  async #saveEdit(key: string, value: Version | undefined, options: EditOptions & { unique?: true; retained?: true }): Promise<LocalEntry> {
+    const { replaces, ttl, unique, retained } = options;
     this.#closing.signal.throwIfAborted();
     if (typeof key !== "string") throw new TypeError(`invalid key ${key}: use a string`);
     if (ttl !== undefined && !(ttl >= 1000 && ttl < Infinity)) throw new RangeError(`invalid ttl ${ttl}: use at least 1000 milliseconds`);
@@ -214,7 +310,7 @@ export class Replica {
     this.#unsaved.set(edit, key);
     this.#markSeen(key, written);
     try {
-      await this.#table.update([key], (row) => addEdit(row, edit));
+      await this.#table.update([key], (row) => addEdit(retained ? { ...row, retained } : row, edit));
       this.#synchronizer?.notifyWork();
     } catch (error) {
       this.#markSeen(key, base);
@@ -228,17 +324,28 @@ export class Replica {
   }
 
   #markSeen(key: string, values: Version[]): void {
-    if (values.length > 0) this.#seen.set(key, values);
-    else this.#seen.delete(key);
+    this.#seenMissing.delete(key);
+    if (values.length > 0) {
+      this.#seen.set(key, values);
+      return;
+    }
+    this.#seen.delete(key);
+    this.#seenMissing.add(key);
+    if (this.#seenMissing.size > maxSeenMissing) this.#seenMissing.delete(this.#seenMissing.values().next().value!);
   }
 
   #createResolver(key: string): Resolver {
     return createResolver(key, this.#config.merge, this.#config.onError);
   }
 
-  async #synchronize(): Promise<void> {
+  async #lead(signal = this.#closing.signal): Promise<void> {
+    globalThis.addEventListener?.("online", () => this.#synchronizer?.retryNow(), { signal });
+    while (!signal.aborted) await this.#synchronize(signal);
+    if (!this.#closing.signal.aborted) this.#config.store.tabs?.post({ type: "opened" });
+  }
+
+  async #synchronize(signal: AbortSignal): Promise<void> {
     const { store, remote, timer } = this.#config;
-    const { signal } = this.#closing;
     this.#synchronizer = new Synchronizer({
       table: this.#table,
       remote,
@@ -250,7 +357,6 @@ export class Replica {
         this.#setConnection(connection);
       },
     });
-    globalThis.addEventListener?.("online", () => this.#synchronizer?.retryNow(), { signal });
     await this.#synchronizer.run();
     this.#synchronizer = undefined;
   }
@@ -270,12 +376,16 @@ export class Replica {
       case "opened":
         this.#synchronizer?.publishState();
         break;
+      case "resync":
+        this.#synchronizer?.stop();
+        break;
       case "retry":
         this.#synchronizer?.retryNow();
     }
   }
 
   #setConnection(connection: Connection): void {
+    if (JSON.stringify(connection) === JSON.stringify(this.#connection)) return;
     this.#connection = connection;
     this.#notify([]);
   }

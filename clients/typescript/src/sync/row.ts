@@ -9,15 +9,17 @@ export interface Version {
   label?: string;
   data: Uint8Array;
   contentType?: string;
+  /** Set if another client has marked the data as compressed. */
+  contentEncoding?: string;
   meta: Record<string, string>;
   /** The expiry time, in milliseconds since 1970. */
   expires?: number;
 }
 
 /** A Summary is a value as the change feed reports it, which is without data above 4 KiB. */
-export type Summary = Omit<Version, "data"> & { data?: Uint8Array };
+export type Summary = Omit<Version, "data"> & { data?: Uint8Array; length?: number };
 
-/** A Problem says why an edit was not applied. The code is one of the server's error codes, or "delete_conflict". */
+/** A Problem says why an edit or download failed. The code is one of the server's error codes, or "delete_conflict". */
 export interface Problem {
   code: string;
   message: string;
@@ -57,6 +59,12 @@ export interface Row {
   reportedIn?: number;
   /** True if a delete was dropped because of a conflict, until the key is edited again. */
   deleteDropped?: boolean;
+  /** Why the pending download fails, if the cause is specific to this key. */
+  unreadable?: Problem;
+  /** True if values that disappear from the server move to `removed`. */
+  retained?: boolean;
+  /** Values that the server has lost or deleted. Reads do not show them. */
+  removed?: Version[];
 }
 
 /** FeedState is the device's position in the change feed. */
@@ -66,13 +74,15 @@ export interface FeedState {
   resets: number;
   /** True from a reset until the feed has reported all existing keys. */
   listing: boolean;
+  /** The random ID of the only synchronizer that may change the store. */
+  leader?: string;
 }
 
 export const emptyRow: Row = { remote: [], edits: [] };
 
 /** Reports whether a row holds no information, so that the store can remove it. */
 export function isEmptyRow(row: Row): boolean {
-  return row.remote.length === 0 && row.edits.length === 0 && !row.aheadOfFeed && !row.download;
+  return row.remote.length === 0 && row.edits.length === 0 && !row.aheadOfFeed && !row.download && !row.removed;
 }
 
 export function compareBytes(a: Uint8Array, b: Uint8Array): number {

@@ -19,6 +19,7 @@ export type Message =
   | { type: "changed"; keys: string[] }
   | { type: "connection"; connection: Connection }
   | { type: "opened" }
+  | { type: "resync" }
   | { type: "retry" };
 
 /** A Store is one tab's or process's access to the device's data. */
@@ -27,8 +28,12 @@ export interface Store {
   load(keys?: string[]): Promise<Snapshot>;
   /** Reads the keys and writes what change returns, in one durable transaction. Writing an empty row removes it. */
   update(keys: string[], change: (stored: Snapshot) => Snapshot): Promise<void>;
-  /** Runs task once no other tab runs one. It returns without running task if signal aborts first. */
-  runAsLeader(signal: AbortSignal, task: () => Promise<void>): Promise<void>;
+  /** Runs task whenever this tab becomes the leader, until signal aborts. A term aborts with signal, or if another tab takes over. */
+  runAsLeader(signal: AbortSignal, task: (term?: AbortSignal) => Promise<void>): Promise<void>;
+  /** Registers the tab's rows, which refill the store if the browser drops it, and a callback for when another tab erases it. */
+  attach?(rows: ReadonlyMap<string, Row>, onErased: () => void): void;
+  /** Removes all data. Only close may follow. */
+  erase?(): Promise<void>;
   /** The channel to the other tabs, if the store can be shared. */
   tabs?: { post(message: Message): void; listen(listener: (message: Message) => void): void };
   close(): Promise<void>;

@@ -10,18 +10,29 @@ import {
   retryEdits,
   type Upload,
 } from "./outbox.js";
-import { describeError, type FeedPage, isRejection, type ReadResult, type Remote, type RequestError } from "./remote.js";
-import type { Problem, Row } from "./row.js";
+import { describeError, type FeedPage, isRejection, isUnreadable, type ReadResult, type Remote, type RequestError } from "./remote.js";
+import type { FeedState, Problem, Row } from "./row.js";
 import type { Connection } from "./store.js";
 import type { Table } from "./table.js";
 import { Mutex, type Timer, Wakeup } from "./tasks.js";
 
 const maxKeysPerRound = 100;
+// A round ends with the key that reaches this size, so that it occupies neither a node's memory nor a slow connection for long.
+const maxBytesPerRound = 512 * 1024;
 const maxRetryDelay = 10_000;
 
 function computeRetryDelay(failures: number): number {
   return Math.min(100 * 2 ** failures, maxRetryDelay) * (0.5 + Math.random() / 2);
 }
+
+// Estimates the bytes that a round transfers for a key. Release 0.5 stored no lengths with its pending downloads.
+function estimateBytes(row: Row): number {
+  const sizes = row.download?.map(({ data, length }) => data?.length ?? length ?? maxBytesPerRound) ?? row.remote.map((v) => v.data.length);
+  return sizes.reduce((sum, size) => sum + size, findNextEdit(row)?.value?.data.length ?? 0);
+}
+
+// The keys to retry after a delay. A key has no error here if its row reports the problem.
+type Failures = Map<string, RequestError | undefined>;
 
 interface Config {
   table: Table;
@@ -44,6 +55,10 @@ export class Synchronizer {
   readonly #reconnect: Wakeup;
   // The keys that were read or written directly since the current request for the change feed began.
   readonly #accessed = new Set<string>();
+  readonly #id = crypto.randomUUID();
+  readonly #stopping = new AbortController();
+  // For each key, how many of its rounds in a row have failed as a whole.
+  readonly #failedRounds = new Map<string, number>();
   #state: Connection["state"] = "connecting";
   #feedError?: Problem;
   #roundError?: Problem;
@@ -51,21 +66,22 @@ export class Synchronizer {
   #backingOff = false;
 
   constructor(config: Config) {
-    this.#config = config;
+    this.#config = { ...config, signal: this.#stopping.signal };
     this.#work = new Wakeup(config.timer);
     this.#reconnect = new Wakeup(config.timer);
-    config.signal.addEventListener("abort", () => this.retryNow());
+    config.signal.addEventListener("abort", () => this.stop(), { signal: this.#stopping.signal });
   }
 
-  /** Synchronizes until the signal aborts. */
+  /** Synchronizes until the signal aborts, stop is called, or the store names another leader. */
   async run(): Promise<void> {
     const { table, signal } = this.#config;
     this.publishState();
     for (let failures = 0; !signal.aborted; failures++) {
       try {
+        await table.updateFeed({ leader: this.#id });
         await table.reload();
         // The token or the server's limits may have changed since these edits were rejected.
-        await table.update([...table.unsettled], retryEdits);
+        await this.#update([...table.unsettled], retryEdits);
         break;
       } catch (error) {
         this.#setFeedState("offline", describeError(error));
@@ -73,6 +89,11 @@ export class Synchronizer {
       }
     }
     await Promise.all([this.#followFeed(), this.#runRounds()]);
+  }
+
+  stop(): void {
+    this.#stopping.abort();
+    this.retryNow();
   }
 
   /** Announces new edits or downloads. While whole requests fail, they wait for the next retry. */
@@ -88,6 +109,23 @@ export class Synchronizer {
 
   publishState(): void {
     if (!this.#config.signal.aborted) this.#config.onConnection({ state: this.#state, error: this.#feedError ?? this.#roundError });
+  }
+
+  // A tab can be suspended with a response in hand, while another tab takes over and stores newer data. If the first tab then
+  // stored its response, the feed would not repeat the newer data. So each transaction checks who the leader is.
+  #update(keys: string[], change: (row: Row, key: string) => Row, feed?: FeedState): Promise<void> {
+    return this.#config.table.update(keys, change, ({ leader }) => {
+      if (leader === this.#id) return feed && { ...feed, leader };
+      this.stop();
+      throw new Error("another tab synchronizes the replica");
+    });
+  }
+
+  // A new connection may have a new token, for example because the right user has signed in again.
+  async #retryForbiddenEdits(): Promise<void> {
+    const { table } = this.#config;
+    const keys = [...table.unsettled].filter((key) => table.get(key).edits.some((edit) => edit.problem?.code === "lacks_role"));
+    if (keys.length > 0) await this.#update(keys, retryEdits);
   }
 
   #setFeedState(state: Connection["state"], error?: Problem): void {
@@ -108,6 +146,7 @@ export class Synchronizer {
           await this.#mutex.run(() => this.#storePage({ ...page, reset: page.reset || startsOver }));
           startsOver = cursorRejected = false;
           if (page.synced) {
+            await this.#retryForbiddenEdits();
             failures = 0;
             this.#setFeedState("live");
             this.#work.notify();
@@ -146,57 +185,83 @@ export class Synchronizer {
       else if (isMissing(row)) row = applyEvent(row, [], undefined);
       return isPassed(row, key) ? { ...row, aheadOfFeed: false } : row;
     };
-    await table.update([...keys], change, { cursor: page.cursor, resets, listing: listing && !page.synced });
+    await this.#update([...keys], change, { cursor: page.cursor, resets, listing: listing && !page.synced });
   }
 
   async #runRounds(): Promise<void> {
-    const { table, signal } = this.#config;
+    const { signal } = this.#config;
     let failures = 0;
     while (!signal.aborted) {
-      const keys = [...table.unsettled].filter((key) => table.get(key).download || findNextEdit(table.get(key)));
-      const error = await this.#syncKeys(keys);
+      const failed: Failures = new Map();
+      const keys = this.#listWork(failed);
+      const isIdle = keys.length === 0;
+      const error = await this.#syncKeys(keys, failed);
       if (error || this.#roundError) {
         this.#roundError = error;
         this.publishState();
       }
-      failures = error ? failures + 1 : 0;
-      if (error) await this.#work.wait(computeRetryDelay(failures));
-      else if (keys.length === 0) await this.#work.wait();
+      failures = error || failed.size > 0 ? failures + 1 : 0;
+      if (failures > 0) await this.#work.wait(computeRetryDelay(failures));
+      else if (isIdle) await this.#work.wait();
       this.#backingOff = false;
     }
   }
 
-  // Tries each key once, so that a failing key does not block the others. It returns an error if any key must be retried.
-  async #syncKeys(keys: string[]): Promise<Problem | undefined> {
-    const errors: RequestError[] = [];
-    try {
-      while (keys.length > 0 && !this.#config.signal.aborted) {
-        await this.#mutex.run(() => this.#runRound(keys.splice(0, this.#roundSize), errors));
-        this.#roundSize = Math.min(this.#roundSize * 2, maxKeysPerRound);
-      }
-    } catch (error) {
-      // On a slow connection, a large round might time out on every attempt.
-      this.#roundSize = Math.ceil(this.#roundSize / 2);
-      this.#backingOff = true;
-      return describeError(error);
-    }
-    return errors[0] && describeError(errors[0]);
+  // Returns the keys to upload or download. Large keys, and keys that may have made a round fail, come last.
+  #listWork(failed: Failures): string[] {
+    const { table } = this.#config;
+    return [...table.unsettled]
+      .filter((key) => !failed.has(key) && (table.get(key).download || findNextEdit(table.get(key))))
+      .map((key) => ({ key, failures: this.#failedRounds.get(key) ?? 0, bytes: estimateBytes(table.get(key)) }))
+      .sort((a, b) => a.failures - b.failures || a.bytes - b.bytes)
+      .map(({ key }) => key);
   }
 
-  async #runRound(keys: string[], errors: RequestError[]): Promise<void> {
+  // Tries each key once, so that a failing key does not block the others. It returns the error to show in the status.
+  async #syncKeys(keys: string[], failed: Failures): Promise<Problem | undefined> {
+    const { table, signal } = this.#config;
+    while (keys.length > 0 && !signal.aborted) {
+      const round: string[] = [];
+      let bytes = 0;
+      try {
+        await this.#mutex.run(() => {
+          while (keys.length > 0 && round.length < this.#roundSize && bytes < maxBytesPerRound) {
+            bytes += estimateBytes(table.get(keys[0]));
+            round.push(keys.shift()!);
+          }
+          return this.#runRound(round, failed);
+        });
+      } catch (error) {
+        // Smaller rounds separate a key that breaks its response from the others.
+        for (const key of round) this.#failedRounds.set(key, (this.#failedRounds.get(key) ?? 0) + 1);
+        this.#roundSize = Math.ceil(round.length / 2);
+        this.#backingOff = true;
+        return describeError(error);
+      }
+      for (const key of round) this.#failedRounds.delete(key);
+      this.#roundSize = Math.min(this.#roundSize * 2, maxKeysPerRound);
+      // New edits must not wait for all remaining large values.
+      if (bytes >= maxBytesPerRound) keys = this.#listWork(failed);
+    }
+    const error = [...failed.values()].find(Boolean);
+    return error && describeError(error);
+  }
+
+  async #runRound(keys: string[], failed: Failures): Promise<void> {
     const { table, remote, signal, createResolver } = this.#config;
     for (const key of keys) this.#accessed.add(key);
     const toRead = keys.filter((key) => table.get(key).download || table.get(key).edits.some(needsRead));
     const reads = toRead.length > 0 ? await remote.read(toRead, signal) : new Map<string, ReadResult>();
 
     const uploads = new Map<string, Upload>();
-    await table.update(keys, (row, key) => {
+    await this.#update(keys, (row, key) => {
       const read = reads.get(key);
       const edit = findNextEdit(row);
       if (read?.error) {
         if (edit && isRejection(read.error)) return rejectEdit(row, edit.id, read.error);
-        errors.push(read.error);
-        return row;
+        const unreadable = !edit && row.download && isUnreadable(read.error);
+        failed.set(key, unreadable ? undefined : read.error);
+        return unreadable && !row.unreadable ? { ...row, unreadable: describeError(read.error) } : row;
       }
       if (read) row = applyRead(row, read.values, read.context);
       if (!edit || (!read && needsRead(edit))) return row;
@@ -204,22 +269,22 @@ export class Synchronizer {
       if (prepared.upload) uploads.set(key, prepared.upload);
       return prepared.row;
     });
-    if (uploads.size > 0) await this.#sendUploads(uploads, reads, errors);
+    if (uploads.size > 0) await this.#sendUploads(uploads, reads, failed);
   }
 
-  async #sendUploads(uploads: Map<string, Upload>, reads: Map<string, ReadResult>, errors: RequestError[]): Promise<void> {
-    const { table, remote, signal } = this.#config;
+  async #sendUploads(uploads: Map<string, Upload>, reads: Map<string, ReadResult>, failed: Failures): Promise<void> {
+    const { remote, signal } = this.#config;
     const writes = [...uploads].map(([key, { edit, replaces }]) => {
       return { key, value: edit.value, ttl: edit.ttl, context: replaces ? reads.get(key)?.context : undefined };
     });
     for await (const results of remote.write(writes, signal)) {
-      await table.update([...results.keys()], (row, key) => {
+      await this.#update([...results.keys()], (row, key) => {
         const upload = uploads.get(key)!;
         const { error, context } = results.get(key)!;
         if (!error) return acknowledgeUpload(row, upload, context, remote.now());
         if (error.outcome === "not_applied") row = cancelUpload(row, upload);
         if (isRejection(error)) return rejectEdit(row, upload.edit.id, error);
-        errors.push(error);
+        failed.set(key, error);
         return row;
       });
     }

@@ -2,12 +2,14 @@ import { emptyRow, type FeedState, isEmptyRow, type Row } from "./row.js";
 import type { Store } from "./store.js";
 import { Mutex } from "./tasks.js";
 
+const initialFeed: FeedState = { resets: 0, listing: false };
+
 /** A Table is a tab's copy of the store in memory. Reads use the copy, while changes always start from the stored rows. */
 export class Table {
   readonly rows = new Map<string, Row>();
   /** The keys that have an edit, a pending download or a problem. */
   readonly unsettled = new Set<string>();
-  feed: FeedState = { resets: 0, listing: false };
+  feed = initialFeed;
 
   readonly #store: Store;
   readonly #onChange: (keys: string[]) => void;
@@ -31,12 +33,18 @@ export class Table {
     });
   }
 
-  /** Changes the given rows, and optionally the position in the change feed, in one transaction. */
-  update(keys: string[], change: (row: Row, key: string) => Row, feed?: FeedState): Promise<void> {
+  /**
+   * Changes the given rows, and optionally the position in the change feed, in one transaction. changeFeed runs first, and can
+   * throw to cancel the transaction.
+   */
+  update(keys: string[], change: (row: Row, key: string) => Row, changeFeed?: (feed: FeedState) => FeedState | undefined): Promise<void> {
     return this.#mutex.run(async () => {
-      if (keys.length === 0 && !feed) return;
+      if (keys.length === 0 && !changeFeed) return;
+      let feed: FeedState | undefined;
       const rows = new Map<string, Row>();
       await this.#store.update(keys, (stored) => {
+        rows.clear(); // The store may repeat a transaction.
+        feed = changeFeed?.(stored.feed ?? initialFeed);
         for (const key of keys) {
           const before = stored.rows.get(key) ?? emptyRow;
           const after = change(before, key);
@@ -50,9 +58,24 @@ export class Table {
     });
   }
 
-  /** Closes the store after the transactions that are already queued. */
-  close(): Promise<void> {
-    return this.#mutex.run(() => this.#store.close());
+  updateFeed(fields: Partial<FeedState>): Promise<void> {
+    return this.update([], (row) => row, (feed) => ({ ...feed, ...fields }));
+  }
+
+  /** Closes the store after the transactions that are already queued, and optionally erases it. */
+  close(erase: boolean): Promise<void> {
+    return this.#mutex.run(async () => {
+      try {
+        if (erase) await this.#store.erase?.();
+      } finally {
+        await this.#store.close();
+      }
+    });
+  }
+
+  /** Empties the copy in memory. */
+  clear(): void {
+    this.#copyRows(new Map([...this.rows.keys()].map((key) => [key, emptyRow])), initialFeed);
   }
 
   #copyRows(rows: Map<string, Row>, feed: FeedState | undefined): void {

@@ -21,8 +21,8 @@ export interface Conflict {
 /** A Merge returns the merged value, null to delete the key, or undefined to keep all values. It must be idempotent. */
 export type Merge = (conflict: Conflict) => Value | null | undefined;
 
-export function toSibling({ data, contentType, meta, expires }: Version): Sibling {
-  return new Sibling(data.slice(), { contentType, meta: { ...meta }, expires: expires ? new Date(expires) : undefined });
+export function toSibling({ data, contentType, contentEncoding, meta, expires }: Version): Sibling {
+  return new Sibling(data.slice(), { contentType, contentEncoding, meta: { ...meta }, expires: expires ? new Date(expires) : undefined });
 }
 
 export function toVersion(value: Value): Version {

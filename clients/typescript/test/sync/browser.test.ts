@@ -4,8 +4,15 @@ import assert from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { delimiter, join } from "node:path";
 import { test } from "node:test";
+import { fileURLToPath } from "node:url";
+import { build } from "esbuild";
 import { type BrowserContext, chromium, type Page } from "playwright-core";
+import type { Replica } from "../../src/sync/index.js";
 import { eventually, startExample } from "./support.js";
+
+// The globals of the test page.
+declare const replica: Replica;
+declare function openNotebook(name: string): Promise<Replica>;
 
 function findChromium(): string {
   const candidates = String(process.env.PATH).split(delimiter).map((dir) => join(dir, "chromium"));
@@ -115,4 +122,65 @@ test("two profiles and a second tab edit offline, reload, reconnect while a node
   await awaitTexts(follower, "#list a", "Untitled");
   for (const page of [follower, other]) await awaitLines(page, "Still needed");
   assert.deepEqual(errors, []);
+});
+
+test("sync recovers from the browser's limits and failures", { timeout: 300_000 }, async (t) => {
+  const example = await startExample();
+  t.after(() => example.stop());
+  const browser = await chromium.launch({ executablePath: findChromium(), args: ["--disable-gpu", "--disable-quic"] });
+  t.after(() => browser.close());
+  const contents = `import { openReplica } from "../../src/sync/index.js";
+    globalThis.openNotebook = async (name) => {
+      const token = async () => (await fetch("/token/" + name)).text();
+      globalThis.replica = await openReplica({ url: "${example.nodes[0]}", bucket: "notes", prefix: name + "/", token });
+      return replica.waitUntilLive().then(() => replica);
+    };`;
+  const bundle = await build({ stdin: { contents, resolveDir: fileURLToPath(new URL(".", import.meta.url)) }, bundle: true, write: false });
+  async function openTab(profile: BrowserContext): Promise<Page> {
+    const page = await profile.newPage();
+    await page.goto(`${example.origin}/worker.js`); // Any document of the origin will do.
+    await page.evaluate(bundle.outputFiles[0].text);
+    await page.evaluate(async () => void (await openNotebook("ann")));
+    return page;
+  }
+  const upload = (page: Page, key: string) => page.evaluate((name) => replica.put(name, "v").then(() => replica.flush()), key);
+  const awaitKey = (page: Page, key: string) => page.waitForFunction((name) => replica.get(name).siblings.length, key, { polling: 100 });
+  const laptop = await browser.newContext();
+  const [first, second, phone] = [await openTab(laptop), await openTab(laptop), await openTab(await browser.newContext())];
+  const tools = await laptop.newCDPSession(first);
+
+  await t.test("a seventh replica at one address uploads and downloads", async () => {
+    await phone.evaluate(async () => {
+      await replica.close();
+      for (const name of [..."123456", "ann"]) await openNotebook(name);
+    });
+    await Promise.all([upload(phone, "up"), upload(first, "down"), awaitKey(phone, "down")]);
+  });
+
+  await t.test("a tab takes over from a suspended leader, which then follows it", async () => {
+    await tools.send("Debugger.enable");
+    // A tab that is suspended within a transaction would block the store.
+    const suspended = first.evaluate("replica.retry().then(() => { debugger })");
+    await new Promise((resolve) => tools.once("Debugger.paused", resolve));
+    await upload(second, "active");
+    await Promise.all([tools.send("Debugger.resume"), suspended]);
+    await upload(first, "resumed");
+    assert.deepEqual(await Promise.all([first, second].map((page) => page.evaluate(() => replica.status().leader))), [false, true]);
+  });
+
+  await t.test("a pending edit survives the loss of the database", async () => {
+    await laptop.setOffline(true);
+    await first.evaluate(async () => void (await replica.put("pending", "v")));
+    await awaitKey(second, "pending");
+    await tools.send("Storage.clearDataForOrigin", { origin: example.origin, storageTypes: "indexeddb" });
+    await laptop.setOffline(false);
+    await Promise.all([upload(first, "later"), awaitKey(phone, "pending")]);
+  });
+
+  await t.test("signing out erases the replica in all tabs", async () => {
+    await first.evaluate(() => replica.signOut());
+    await second.waitForFunction(() => replica.status().error?.code === "signed_out", undefined, { polling: 100 });
+    await assert.rejects(upload(second, "late"), /closed/);
+    assert.deepEqual(await second.evaluate(async () => [replica.list(), await indexedDB.databases()]), [[], []]);
+  });
 });

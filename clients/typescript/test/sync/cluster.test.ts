@@ -1,19 +1,49 @@
 // Offline sync against three real nodes, with derived tokens. Set SYNC_HISTORIES to run more histories.
 
 import assert from "node:assert/strict";
+import { readdir } from "node:fs/promises";
 import { join } from "node:path";
 import { after, before, describe, test, type TestContext } from "node:test";
 import { Client } from "../../src/index.js";
 import { fileStore } from "../../src/sync/file.js";
 import { EditError, memoryStore, openReplica, type ReplicaOptions } from "../../src/sync/index.js";
-import { createRemote } from "../../src/sync/remote.js";
-import { History } from "./history.js";
+import { createRemote, type Remote } from "../../src/sync/remote.js";
+import { unreachable } from "./fakes.js";
+import { History, type Operator } from "./history.js";
 import { eventually, type Example, mergeWords, readTexts, startExample } from "./support.js";
 
 let example: Example;
 
-function createClient(user: string): Client {
-  return new Client(example.nodes, { token: () => example.fetchToken(user) });
+function createClient(user: string, cluster = example): Client {
+  return new Client(cluster.nodes, { token: () => cluster.fetchToken(user) });
+}
+
+// Returns a user's view of the cluster, and an operator whose restore moves that user to the spare cluster.
+function createOperator(user: string, spare: Example): { server: Remote; operator: Operator } {
+  const prefix = `${user}/`;
+  const original = createRemote(createClient(user), "notes", prefix);
+  const moved = new AbortController();
+  const server: Remote = {
+    ...original,
+    async *watch(cursor, signal) {
+      yield* original.watch(cursor, AbortSignal.any([signal, moved.signal]));
+      throw unreachable;
+    },
+  };
+  const repository = join(example.dir, user);
+  const restore = ["backup", "restore", repository, "--bucket=notes", `--prefix=${prefix}`];
+  async function backUp() {
+    const { id } = JSON.parse((await example.runCommand("backup", "create", repository, "-o", "json")).stdout);
+    return {
+      rewind: () => example.runCommand(...restore, `--at=${id}`, "--rewind", "--writers-stopped", "--force"),
+      async restore() {
+        await spare.runCommand(...restore, `--at=${id}`);
+        Object.assign(server, createRemote(createClient(user, spare), "notes", prefix));
+        moved.abort();
+      },
+    };
+  }
+  return { server, operator: { backUp, forbidden: createRemote(createClient("other"), "notes", prefix) } };
 }
 
 async function openNotes(t: TestContext, user: string, options: Partial<ReplicaOptions> = {}) {
@@ -60,6 +90,28 @@ describe("offline sync on a cluster", { timeout: 600_000 }, () => {
     assert.deepEqual([readTexts(replica, "meta"), replica.status().problems.length], [[], 1]);
   });
 
+  test("rule 10: edits continue after a login page and another user's token, and signing out erases the file", async (t) => {
+    let user = "";
+    const folder = join(example.dir, "device");
+    const token = () => (user ? example.fetchToken(user) : "<html>\n<h1>Sign in</h1>");
+    const replica = await openNotes(t, "login", { token, store: fileStore(join(folder, "replica")) });
+    await replica.put("k", "mine");
+    await eventually(() => assert.equal(replica.status().error?.code, "token_unavailable"));
+    user = "other";
+    await assert.rejects(replica.flush(), EditError);
+    user = "login";
+    await eventually(() => assert.equal(replica.get("k").pending, false));
+    await replica.signOut();
+    assert.deepEqual([replica.list(), await readdir(folder)], [[], []]);
+  });
+
+  test("a value with a wrong content encoding arrives as it is stored", async (t) => {
+    await createClient("gzip").bucket("notes").put("gzip/k", { data: "x".repeat(5000), contentEncoding: "gzip" });
+    const replica = await openNotes(t, "gzip");
+    await replica.waitUntilLive();
+    assert.deepEqual(replica.get("k").siblings.map(({ data, contentEncoding }) => [data.length, contentEncoding]), [[5000, "gzip"]]);
+  });
+
   test("any key and value arrives unchanged, although the writer's clock is wrong", async (t) => {
     const writer = await openNotes(t, "values", { now: () => Date.now() + 86_400_000 });
     const keys = ["", "..", "__proto__", "a b+c%20/?#", "größe 🐦"];
@@ -103,6 +155,21 @@ describe("offline sync on a cluster", { timeout: 600_000 }, () => {
     assert.ok(rejections > 0);
     assert.deepEqual(replica.list().map(({ key }) => key), ["large", "list"]);
     assert.deepEqual((await notes.get("reset/list")).siblings.map((sibling) => sibling.text()), ["eggs milk tea"]);
+  });
+
+  test("seeded histories with rewinds, restores and rejected edits lose no edit of a document", async (t) => {
+    const spare = await startExample();
+    t.after(() => spare.stop());
+    const counts: Record<string, number> = {};
+    for (let first = 1; first <= Number(process.env.SYNC_HISTORIES ?? 3); first += 3) {
+      const histories = [first, first + 1, first + 2].map(async (seed) => {
+        const { server, operator } = createOperator(`rollback${seed}`, spare);
+        return new History(seed, server, counts, operator).run().then(() => [], (error) => `seed ${seed}: ${error.message}`);
+      });
+      assert.deepEqual((await Promise.all(histories)).flat(), []);
+    }
+    for (const name of ["rewinds", "restores", "rejections", "document edits"]) assert.ok(counts[name] > 0, name);
+    t.diagnostic(JSON.stringify(counts));
   });
 
   test("seeded histories lose no edit, half of them with a dead node", async (t) => {

@@ -13,6 +13,7 @@ export const unreachable = { code: "unreachable", message: "the network is down"
 export class FakeServer implements Remote {
   time = 0;
   writeCount = 0;
+  #restoredAt = 0;
   readonly #keys = new Map<string, { changed: number; siblings: { number: number; value: Version }[] }>();
   readonly #watchers: (() => void)[] = [];
 
@@ -35,6 +36,26 @@ export class FakeServer implements Remote {
     return { context: kept.length > 0 ? "0" : String(number) };
   }
 
+  /** Takes a backup. A rewind to it makes ordinary writes, while a restore replaces the cluster and invalidates its cursors. */
+  async backUp() {
+    const saved = new Map(this.#keys);
+    return {
+      rewind: async () => {
+        for (const key of new Set([...this.#keys.keys(), ...saved.keys()])) {
+          if (this.#keys.get(key) === saved.get(key)) continue;
+          this.apply({ key, context: this.get(key).context });
+          for (const { value } of saved.get(key)?.siblings ?? []) this.apply({ key, value });
+        }
+      },
+      restore: async () => {
+        this.#keys.clear();
+        saved.forEach((record, key) => this.#keys.set(key, record));
+        this.#restoredAt = ++this.writeCount;
+        this.#wakeWatchers();
+      },
+    };
+  }
+
   async read(keys: string[]) {
     return new Map(keys.map((key) => [key, this.get(key)]));
   }
@@ -49,13 +70,15 @@ export class FakeServer implements Remote {
     if (Number.isNaN(from)) throw { code: "bad_context", message: "invalid cursor" };
     signal.addEventListener("abort", this.#wakeWatchers);
     for (let position = from, synced = false; !signal.aborted; ) {
+      if (start < this.#restoredAt) throw { code: "bad_context", message: "the cursor is from another cluster" };
       const [next] = [...this.#keys].filter(([, record]) => record.changed > position).sort((a, b) => a[1].changed - b[1].changed);
       const changes: FeedPage["changes"] = new Map();
       if (next) {
         position = next[1].changed;
         const { values, context } = this.get(next[0]);
         if (values.length === 0 && position <= start) continue;
-        const summaries = values.map((value) => (value.data.length > this.maxEventBytes ? { ...value, data: undefined } : value));
+        const summarize = (value: Version) => ({ ...value, data: undefined, length: value.data.length });
+        const summaries = values.map((value) => (value.data.length > this.maxEventBytes ? summarize(value) : value));
         changes.set(next[0], { context, values: summaries });
       } else if (synced) {
         await new Promise<void>((resolve) => this.#watchers.push(resolve));

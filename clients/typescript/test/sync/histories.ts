@@ -7,6 +7,8 @@ const [first = 1, last = first] = process.argv.slice(2).map(Number);
 const counts: Record<string, number> = {};
 let failure: string | undefined;
 for (let seed = first; seed <= last && !failure; seed++) {
-  await new History(seed, new FakeServer(20), counts).run().catch((error) => (failure = `seed ${seed}: ${error.message}`));
+  const server = new FakeServer(20);
+  const history = new History(seed, server, counts, seed % 10 === 0 ? server : undefined);
+  await history.run().catch((error) => (failure = `seed ${seed}: ${error.message}`));
 }
 console.log(JSON.stringify({ counts, failure }, undefined, 2));

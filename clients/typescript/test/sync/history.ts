@@ -3,12 +3,18 @@
 //
 // A value is a set of words, and each edit adds a new word to those that its user saw. A word may therefore disappear only if a
 // user saw it and deleted the key. Each tab also has a private key, which must always show exactly that tab's last edit.
+//
+// With an Operator, the server is also rewound and restored, and the tabs edit a Yjs document instead of their private keys. A
+// rollback may undo earlier edits of ordinary keys, but the document must keep every saved edit.
 
 import assert from "node:assert/strict";
 import { setImmediate, setTimeout } from "node:timers/promises";
+import * as Y from "yjs";
 import type { FeedPage, Remote, WriteResult } from "../../src/sync/remote.js";
 import { type LocalEntry, Replica } from "../../src/sync/replica.js";
+import { startTimer } from "../../src/sync/tasks.js";
 import type { Merge } from "../../src/sync/values.js";
+import { StarlingProvider } from "../../src/sync/yjs.js";
 import { FakeProfile, FakeServer, unreachable } from "./fakes.js";
 
 const sharedKeys = ["a", "b", "large"];
@@ -21,7 +27,15 @@ function parseWords(values: { data: Uint8Array }[]): string[] {
   return values.length > 1 ? [...new Set(words)].sort() : words;
 }
 
+/** An Operator rolls the server back. */
+export interface Operator {
+  backUp(): Promise<{ rewind(): Promise<unknown>; restore(): Promise<unknown> }>;
+  /** The server as seen with another user's token. Without it, rejections are simulated. */
+  forbidden?: Remote;
+}
+
 interface Tab {
+  provider?: StarlingProvider;
   profile: FakeProfile;
   privateKey: string;
   replica: Replica;
@@ -44,12 +58,17 @@ export class History {
   readonly #errors: unknown[] = [];
   // The delayed operations. Each step resumes some of them, and a slow one is less likely to be chosen.
   readonly #paused = new Set<{ resume(): void; chance: number }>();
+  readonly #operator?: Operator;
+  // For each word of the document, whether it must be present or absent. A word whose edit may have failed has no entry.
+  readonly #documentWords = new Map<string, boolean>();
+  #backup?: Awaited<ReturnType<Operator["backUp"]>>;
   #lateWrites = 0;
   #state: number;
   #faulty = true;
 
   /** The history adds to counts how often each kind of event happened. */
-  constructor(seed: number, server: Remote, counts: Record<string, number>) {
+  constructor(seed: number, server: Remote, counts: Record<string, number>, operator?: Operator) {
+    this.#operator = operator;
     this.#server = server;
     this.#counts = counts;
     this.#merges = seed % 3 !== 0;
@@ -62,13 +81,17 @@ export class History {
       this.#tabs.push({ profile, privateKey: `private${i}`, busy: false, privateWords: [], saved: [], ...(await this.#openTab(profile)) });
     }
     try {
-      for (let step = 0; step < stepCount; step++) {
+      for (let step = 0; step < stepCount * (this.#operator ? 2 : 1); step++) {
+        if (this.#operator && step > 0 && step % 110 === 0) await this.#operate(this.#operator, step);
         if (this.#happens(0.3)) this.#startAction(this.#pick(this.#tabs), `w${step}`);
         await this.#advance();
         if (step % 2 === 0) this.#checkOwnEdits(this.#pick(this.#tabs));
       }
       this.#faulty = false;
+      while (this.#tabs.some((tab) => tab.busy)) await this.#advance();
+      if (this.#operator) this.#tabs.forEach((tab) => this.#openDocument(tab).save().catch((error) => this.#errors.push(error)));
       await this.#awaitConvergence();
+      if (this.#operator) await this.#checkDocument();
       this.#tabs.forEach((tab) => this.#checkOwnEdits(tab));
       assert.deepEqual(this.#errors, []);
     } finally {
@@ -78,6 +101,56 @@ export class History {
       void Promise.all(this.#tabs.map((tab) => tab.replica.close())).then(() => (closed = true));
       while (!closed) await this.#advance();
     }
+  }
+
+  // Takes a backup at the first call, rewinds to it at the second, and restores it at the third.
+  async #operate(operator: Operator, step: number): Promise<void> {
+    if (!this.#backup) {
+      this.#backup = await operator.backUp();
+      return;
+    }
+    const action = step < 300 ? "rewind" : "restore";
+    await this.#backup[action]();
+    this.#count(`${action}s`);
+    for (let earlier = 0; earlier < step; earlier++) this.#deleted.add(`w${earlier}`);
+  }
+
+  #openDocument(tab: Tab): StarlingProvider {
+    if (tab.provider) return tab.provider;
+    const doc = Object.assign(new Y.Doc(), { clientID: Math.floor(this.#random() * 2 ** 32) });
+    const onError = (error: unknown) => error === storageError || /^EditError|is closed/.test(String(error)) || this.#errors.push(error);
+    return (tab.provider = new StarlingProvider(tab.replica, "essay", doc, { compactAt: 6, onError }));
+  }
+
+  async #editDocument(tab: Tab, word: string): Promise<void> {
+    const provider = this.#openDocument(tab);
+    const words = provider.doc.getArray<string>();
+    const index = Math.floor(this.#random() * words.length);
+    const deletes = this.#happens(0.2) && this.#documentWords.get(words.get(index));
+    if (deletes) {
+      word = words.get(index);
+      this.#documentWords.delete(word);
+      words.delete(index);
+    } else {
+      words.insert(index, [word]);
+    }
+    await provider.save();
+    this.#documentWords.set(word, !deletes);
+    this.#count("document edits");
+    if (this.#happens(0.2)) {
+      void provider.destroy().catch(() => {});
+      tab.provider = undefined;
+    }
+  }
+
+  // Checks the document as a new device gets it.
+  async #checkDocument(): Promise<void> {
+    const store = new FakeProfile().openStore();
+    const replica = await Replica.open({ store, remote: this.#server, timer: startTimer, onError: assert.ifError });
+    await replica.waitUntilLive();
+    const words = new StarlingProvider(replica, "essay", new Y.Doc()).doc.getArray().toArray();
+    await replica.close();
+    for (const [word, present] of this.#documentWords) assert.equal(words.includes(word), present, `the document's edit ${word} is lost`);
   }
 
   // An xorshift generator.
@@ -154,14 +227,17 @@ export class History {
     };
     // A crash does not recall a request that is on its way, so these requests are never aborted.
     const { signal } = new AbortController();
-    const send = async (writes: Parameters<Remote["write"]>[0]) => {
+    const send = async (writes: Parameters<Remote["write"]>[0], server = this.#server) => {
       let all = new Map<string, WriteResult>();
-      for await (const results of this.#server.write(writes, signal)) all = new Map([...all, ...results]);
+      for await (const results of server.write(writes, signal)) all = new Map([...all, ...results]);
       return all;
     };
     const write: typeof send = async (writes) => {
       await travel("lost requests", 0.05);
-      if (this.#injects("rejections", 0.02)) return new Map(writes.map(({ key }) => [key, { error: rejection }]));
+      if (this.#injects("rejections", this.#operator ? 0.1 : 0.02)) {
+        const forbidden = this.#operator?.forbidden;
+        return forbidden ? send(writes, forbidden) : new Map(writes.map(({ key }) => [key, { error: rejection }]));
+      }
       if (this.#injects("late requests", 0.03)) {
         this.#lateWrites++;
         // A late write becomes a sibling of the device's later writes, which the check of the private keys would not accept.
@@ -228,9 +304,11 @@ export class History {
     if (this.#injects("disconnections", 0.05)) this.#offline.add(tab.profile);
     if (this.#injects("crashes", 0.04)) {
       tab.crash();
-      await tab.replica.close();
-      Object.assign(tab, await this.#openTab(tab.profile), { form: undefined });
-    } else if (this.#happens(0.35)) {
+      await tab.replica.close().catch((error) => assert.equal(error, storageError));
+      Object.assign(tab, await this.#openTab(tab.profile), { form: undefined, provider: undefined });
+    } else if (this.#operator && this.#happens(0.6)) {
+      await this.#editDocument(tab, word);
+    } else if (!this.#operator && this.#happens(0.35)) {
       const words = this.#happens(0.35) ? [] : [word];
       const { key } = tab.replica.get(tab.privateKey);
       await (words.length > 0 ? tab.replica.put(key, this.#formatWords(key, words)) : tab.replica.delete(key));
@@ -274,6 +352,8 @@ export class History {
       }
       if (busy || status.state !== "live" || status.pending + status.downloads + this.#lateWrites > 0) return JSON.stringify(status);
     }
+    const documents = new Set(this.#tabs.map(({ provider }) => provider?.doc.getArray().toArray().join()));
+    if (documents.size > 1) return `the document is ${[...documents].join(" | ")} in the tabs`;
     const keys = [...sharedKeys, ...this.#tabs.map((tab) => tab.privateKey)];
     for (const [key, { values, error }] of await this.#server.read(keys, new AbortController().signal)) {
       if (error) return error.message;

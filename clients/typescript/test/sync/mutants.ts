@@ -2,7 +2,7 @@
 // history that notices. After npm test, run: node build/test/sync/mutants.js [HISTORIES]
 
 import assert from "node:assert/strict";
-import { cp, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { cp, mkdtemp, readFile, rm, symlink, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { run } from "./support.js";
@@ -19,7 +19,7 @@ const mutants = [
   ["6: events are always trusted", "inbox", "row.aheadOfFeed && ", "false && "],
   ["6: a delete event restores trust", "inbox", "event.length > 0 &&", ""],
   ["6: events do not wait for a round", "synchronizer", "#mutex = new Mutex()", "#mutex = { run: (task) => task() }"],
-  ["7: cursors are saved first", "synchronizer", "const keys = new Set(", "await table.update([], null, { ...page, resets, listing });$&"],
+  ["7: cursors are saved first", "synchronizer", "const keys = new Set(", "await this.#update([], null, { ...page, resets, listing });$&"],
   ["7: omitted values are not downloaded", "inbox", "if (!data)", "$& return row; $&"],
   ["8: a reset clears the outbox", "synchronizer", "applyEvent(row, [], undefined)", "{ ...$&, edits: [] }"],
   ["8: a reset removes no keys", "synchronizer", "row.reportedIn !== resets", "false"],
@@ -28,6 +28,10 @@ const mutants = [
   ["9: every tab synchronizes", "replica", "config.store.runAsLeader", "((_, task) => task())"],
   ["9: other tabs are not notified", "replica", "reload(message.keys)", "reload([])"],
   ["10: a rejected edit is dropped", "synchronizer", "rejectEdit(row, upload.edit.id, error)", "{ ...row, edits: [] }"],
+  ["11: removed updates are forgotten", "retention", "row.retained ? retainValues", "false ? retainValues"],
+  ["11: a repair uploads nothing", "yjs", "this.#addUpdates(missing)", "0"],
+  ["11: a repair ignores deletions", "updates", "subtractRanges(contents.deleted, stored.deleted)", "[]"],
+  ["12: a rejected update is discarded", "yjs", "findMissing(updates, uploaded)", "undefined"],
 ];
 
 const count = process.argv[2] ?? "1000";
@@ -35,6 +39,7 @@ const copy = await mkdtemp(join(tmpdir(), "starling-mutants-"));
 try {
   await cp(new URL("../..", import.meta.url), copy, { recursive: true });
   await writeFile(join(copy, "package.json"), '{"type": "module"}');
+  await symlink(new URL("../../../node_modules", import.meta.url), join(copy, "node_modules"));
   for (const [name, file, original, replacement] of mutants) {
     const path = join(copy, `src/sync/${file}.js`);
     const source = await readFile(path, "utf8");

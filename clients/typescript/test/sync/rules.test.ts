@@ -199,6 +199,84 @@ for (const status of [403, 413, 503]) {
   });
 }
 
+test("a delete without a read removes the device's values, unless the key was shown as missing", async () => {
+  const server = new FakeServer();
+  const device = await openDevice(server);
+  device.get("shown");
+  for (const key of ["shown", "unread"]) overwrite(server, key, "value");
+  await settle();
+  for (const key of ["shown", "unread"]) await device.delete(key);
+  await assert.rejects(device.flush(), EditError);
+  assert.deepEqual([readServer(server, "shown"), readServer(server, "unread")], [["value"], []]);
+});
+
+test("rule 9: a leader that has been replaced cannot store its response", async () => {
+  const server = new FakeServer(0);
+  overwrite(server, "k", "old");
+  const responses: (() => void)[] = [];
+  const { profile } = await openDevice(server, {
+    read: (keys) => server.read(keys).then((results) => new Promise((resolve) => responses.push(() => resolve(results)))),
+  });
+  profile.data.feed = { ...profile.data.feed!, leader: "another tab" };
+  responses[0]();
+  await settle();
+  assert.deepEqual(profile.data.rows.get("k")?.remote, []);
+});
+
+test("rule 13: large values are downloaded one at a time, and a new edit overtakes them", async () => {
+  const server = new FakeServer();
+  const rounds: string[][] = [];
+  let online = false;
+  for (let i = 0; i < 6; i++) overwrite(server, `photo${i}`, "x".repeat(600_000));
+  const device = await openDevice(server, {
+    async read(keys) {
+      if (!online) throw unreachable;
+      if (rounds.push(keys) === 2) await device.put("note", "urgent");
+      return server.read(keys);
+    },
+  });
+  online = true;
+  await device.reconnect();
+  assert.deepEqual([rounds.map((keys) => keys.length), rounds[2][0]], [[1, 1, 2, 1, 1, 1], "note"]);
+});
+
+for (const breaksResponse of [false, true]) {
+  test(`rule 13: a value that ${breaksResponse ? "breaks its response" : "cannot be read"} does not block other keys`, async () => {
+    const server = new FakeServer(0);
+    for (const key of ["bad", "good"]) overwrite(server, key, "value");
+    let damaged = true;
+    const device = await openDevice(server, {
+      async read(keys) {
+        const results = await server.read(keys);
+        if (!damaged || !keys.includes("bad")) return results;
+        if (breaksResponse) throw unreachable;
+        return results.set("bad", { values: [], error: { status: 500, code: "internal", message: "damaged" } });
+      },
+    });
+    await device.put("edit", "a longer value");
+    for (let i = 0; i < 4; i++) await device.reconnect();
+    await device.flush();
+    assert.deepEqual(readTexts(device, "good"), ["value"]);
+    if (!breaksResponse) {
+      await device.waitUntilLive();
+      assert.deepEqual([device.status().error, device.get("bad").problem?.code], [undefined, "internal"]);
+    }
+    damaged = false;
+    await device.reconnect();
+    assert.deepEqual([readTexts(device, "bad"), device.status().problems], [["value"], []]);
+  });
+}
+
+test("resync in any tab finds a loss that the change feed has not reported", async () => {
+  const server = new FakeServer();
+  const { profile } = await openDevice(server);
+  profile.data.rows.set("lost", { remote: [{ data: new Uint8Array(1), meta: {} }], edits: [], reportedIn: 1 });
+  const tab = await openDevice(server, { profile });
+  await tab.resync();
+  await tab.waitUntilLive();
+  assert.deepEqual(tab.list(), []);
+});
+
 test("deleted keys leave the store after the next connection", async () => {
   const server = new FakeServer();
   overwrite(server, "k", "old");

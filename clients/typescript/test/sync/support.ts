@@ -48,6 +48,10 @@ export async function startExample() {
       nodes: [1, 2, 3].map((i) => `http://127.0.0.1:${port + i}`),
       fetchToken: async (notebook: string) => (await fetch(`${origin}/token/${notebook}`)).text(),
       killNode: (number: number) => run(process.env.STARLING ?? "starling", ["dev", `--port-base=${port}`, "kill", `n${number}`]),
+      runCommand(...args: string[]) {
+        const connection = [`--endpoint=127.0.0.1:${port + 2}`, `--secret-file=${dir}/cluster/secret`];
+        return run(process.env.STARLING ?? "starling", [...args, ...connection]);
+      },
       async stop() {
         server.kill();
         await exited;

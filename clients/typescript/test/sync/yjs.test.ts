@@ -1,7 +1,8 @@
 import assert from "node:assert/strict";
+import { createRequire } from "node:module";
 import { test } from "node:test";
 import * as Y from "yjs";
-import { StarlingProvider } from "../../src/sync/yjs.js";
+import { listDocumentsToRepair, StarlingProvider } from "../../src/sync/yjs.js";
 import { openDevice, overwrite, readServer, settle } from "./device.js";
 import { FakeServer, unreachable } from "./fakes.js";
 
@@ -37,7 +38,9 @@ test("concurrent compactions, lost responses and offline edits lose no update", 
   for (let i = 0; i < 20; i++) await Promise.all([ann.type("a"), bob.type("b"), cid.type("c"), bob.device.reconnect()]);
   assert.equal(cid.device.status().pending, 5, "four merged keys, and the one whose upload was tried");
   await cid.device.reconnect();
-  while (bob.device.status().pending > 0) await bob.device.reconnect();
+  let flushed = false;
+  void bob.device.flush().then(() => (flushed = true));
+  while (!flushed) await bob.device.reconnect();
   await ann.type("!");
 
   const late = await openEditor(server);
@@ -91,6 +94,104 @@ test("a document's earlier contents are saved once, and a failed save is repeate
   await ann.provider.destroy();
   await openEditor(server, {}, doc);
   assert.deepEqual([(await openEditor(server)).read(), server.writeCount, ann.errors.length], ["ab", 2, 1]);
+});
+
+for (const rollback of ["rewind", "restore"] as const) {
+  test(`rule 11: another device's updates return after a ${rollback} while the document was closed`, async () => {
+    const server = new FakeServer();
+    const [ann, bob] = [await openEditor(server), await openEditor(server)];
+    await ann.type("ab");
+    const backup = await server.backUp();
+    await ann.type("c");
+    ann.provider.doc.getText().delete(0, 1);
+    await settle();
+    await Promise.all([ann.device.close(), bob.provider.destroy()]);
+    await backup[rollback]();
+    await bob.device.reconnect();
+    assert.deepEqual(listDocumentsToRepair(bob.device), ["essay"]);
+    await bob.device.close();
+
+    const reopened = await openEditor(server, { profile: bob.device.profile });
+    assert.deepEqual([reopened.read(), reopened.device.status().pending], ["bc", 1]);
+    await reopened.device.flush();
+    assert.deepEqual([(await openEditor(server)).read(), listDocumentsToRepair(reopened.device)], ["bc", []]);
+  });
+}
+
+test("rule 11: a compaction causes no upload on other devices", async () => {
+  const server = new FakeServer();
+  const [ann, reader] = [await openEditor(server), await openEditor(server)];
+  await ann.type("abcdefg");
+  const { writeCount } = server;
+  await reader.device.flush();
+  assert.deepEqual([server.writeCount, listDocumentsToRepair(reader.device)], [writeCount, []]);
+});
+
+test("rule 11: keys that this device deletes return only if it edits the document again", async () => {
+  const server = new FakeServer();
+  const ann = await openEditor(server);
+  await ann.type("ab");
+  for (const { key } of ann.device.list()) await ann.device.delete(key);
+  await ann.device.flush();
+  assert.equal((await openEditor(server)).read(), "");
+  await ann.type("c");
+  assert.equal((await openEditor(server)).read(), "abc");
+});
+
+function openLimitedEditor(server: FakeServer, limit: number, onRejection = () => {}) {
+  const reject = () => (onRejection(), { error: { status: 413, code: "too_large", message: "too large" } });
+  return openEditor(server, {
+    async *write(writes) {
+      yield new Map(writes.map((write) => [write.key, (write.value?.data.length ?? 0) > limit ? reject() : server.apply(write)]));
+    },
+  });
+}
+
+test("rule 12: batches, backlogs and compactions stay small", async () => {
+  const server = new FakeServer();
+  let rejections = 0;
+  const ann = await openLimitedEditor(server, 300_000, () => rejections++);
+  ann.device.disconnect();
+  for (let i = 0; i < 5; i++) ann.provider.doc.getArray("pictures").push([new Uint8Array(200_000)]);
+  ann.provider.doc.getText().insert(0, "long ".repeat(100_000));
+  await ann.type("abcdefg");
+  await ann.device.reconnect();
+  await ann.type("hijklmn");
+  const late = await openEditor(server);
+  assert.deepEqual([late.read() === ann.read(), late.provider.doc.getArray("pictures").length, rejections], [true, 5, 0]);
+});
+
+test("rule 12: a rejected update is split, and an element that cannot be split is reported until it is deleted", async () => {
+  const server = new FakeServer();
+  const ann = await openLimitedEditor(server, 1000);
+  ann.provider.doc.getText().insert(0, "x🐦🐦".repeat(701));
+  await ann.device.flush();
+  assert.equal((await openEditor(server)).read(), ann.read());
+  ann.provider.doc.getMap("files").set("photo", new Uint8Array(2000));
+  await ann.type("!");
+  await assert.rejects(ann.device.flush(), /too large/);
+  ann.provider.doc.getMap("files").delete("photo");
+  await ann.device.flush();
+  assert.equal((await openEditor(server)).read(), ann.read());
+});
+
+for (const method of ["flush", "close"] as const) {
+  test(`${method} includes the changes that wait for the next batch`, async () => {
+    const server = new FakeServer();
+    const { provider, device } = await openEditor(server);
+    for (const letter of "ba") provider.doc.getText().insert(0, letter);
+    assert.equal(device.status().unsaved, true);
+    await device[method]();
+    assert.equal(device.status().unsaved, false);
+    if (method === "flush") assert.equal(server.writeCount, 2);
+    assert.equal((await openEditor(server, { profile: device.profile })).read(), "ab");
+  });
+}
+
+test("a document from a second copy of Yjs is refused", async (t) => {
+  t.mock.method(console, "error", () => {});
+  const { Doc } = createRequire(import.meta.url)("yjs");
+  await assert.rejects(openEditor(new FakeServer(), {}, new Doc()), /import instead of require/);
 });
 
 test("other data below the document's name is not compacted", async () => {

@@ -1,0 +1,32 @@
+// The interface between a replica and the providers of its documents. It is not part of the package's API.
+
+import type { LocalEntry } from "./replica.js";
+import type { Version } from "./row.js";
+import type { Timer } from "./tasks.js";
+
+/** A Provider has changes outside the outbox, which the replica's flush, status and close must include. */
+export interface Provider {
+  hasUnsaved(): boolean;
+  /** Reports whether the server may lack updates that are not in the outbox. */
+  needsRepair(): boolean;
+  save(): Promise<void>;
+  repair(): Promise<void>;
+  /** Disconnects the document without saving it. */
+  detach(): void;
+}
+
+/** A ProviderHost is a replica as its providers see it. See retention.ts for retained and removed values. */
+export interface ProviderHost {
+  providers: Set<Provider>;
+  timer: Timer;
+  notifyStatus(): void;
+  /** Like Replica.add, but the key is retained. */
+  add(prefix: string, data: Uint8Array): Promise<LocalEntry>;
+  retain(entries: LocalEntry[]): Promise<void>;
+  listKeys(): string[];
+  getRemoved(key: string): Version[];
+  release(removed: Map<string, Version[]>): Promise<void>;
+}
+
+/** The property of a replica that holds its ProviderHost. */
+export const providerHost = Symbol("providerHost");
