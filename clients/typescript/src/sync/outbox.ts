@@ -130,7 +130,7 @@ export function discardProblems(row: Row): Row {
 export function findProblem(row: Row): Problem | undefined {
   const rejection = row.edits.find((edit) => edit.problem)?.problem;
   if (rejection || !row.deleteDropped || row.remote.length === 0) return rejection;
-  return { code: "delete_conflict", message: "the key was not deleted, because it has a value that was not seen: read it and delete again" };
+  return { code: "delete_conflict", message: "the key was not deleted, because it has an unseen value: read it and delete it again" };
 }
 
 /**
