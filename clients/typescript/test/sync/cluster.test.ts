@@ -158,7 +158,7 @@ describe("offline sync on a cluster", { timeout: 600_000 }, () => {
   });
 
   test("seeded histories with rewinds, restores and rejected edits lose no edit of a document", async (t) => {
-    const spare = await startExample();
+    const spare = await startExample(25);
     t.after(() => spare.stop());
     const counts: Record<string, number> = {};
     for (let first = 1; first <= Number(process.env.SYNC_HISTORIES ?? 3); first += 3) {

@@ -32,11 +32,11 @@ export async function eventually(check: () => unknown): Promise<void> {
 
 export type Example = Awaited<ReturnType<typeof startExample>>;
 
-/** Starts the notes example, whose three nodes require tokens, on the first free ports from PORT_BASE. */
-export async function startExample() {
+/** Starts the notes example, whose three nodes require tokens, on the first free ports from PORT_BASE + offset. */
+export async function startExample(offset = 0) {
   const script = fileURLToPath(new URL("../../../examples/notes/server.js", import.meta.url));
   const base = Number(process.env.PORT_BASE ?? 24000);
-  for (let port = base; port < base + 50; port += 5) {
+  for (let port = base + offset; port < base + 50; port += 5) {
     const dir = await mkdtemp(join(tmpdir(), "starling-notes-"));
     const server = spawn(process.execPath, [script, `--port=${port}`, `--dir=${dir}/cluster`], { stdio: ["ignore", "pipe", "inherit"] });
     const exited = once(server, "exit").then(() => rm(dir, { recursive: true }));
