@@ -4,11 +4,12 @@ from dataclasses import KW_ONLY, dataclass
 from types import EllipsisType
 from typing import Any, ClassVar
 
+from ._clock import Clock
 from ._encoding import check_conditions, drop_none, encode_text, format_duration, format_path
 from ._errors import StarlingError, parse_error
 from ._options import BatchOptions, Duration, WriteOptions
 from ._runners import Steps
-from ._transport import Call, Reply, Transport, back_off, create_write_id
+from ._transport import Call, Reply, Transport, back_off
 from ._values import Entry, Storable, expand_value, parse_entry
 
 
@@ -88,13 +89,13 @@ class _Slot:
 
     result: Result
 
-    def __init__(self, request: _Request) -> None:
+    def __init__(self, request: _Request, clock: Clock) -> None:
         self.request = request
         self.fields = request._encode()
         self.is_write = isinstance(request, _Change)
         self._in_doubt = False
         if self.is_write:
-            self.fields.setdefault("write_id", create_write_id())
+            self.fields.setdefault("write_id", clock.create_write_id())
 
     def record(self, result: Result, in_doubt: bool, attempts: int) -> None:
         """Record a result. in_doubt says that a failed attempt of the whole round may have been applied."""
@@ -107,14 +108,15 @@ class _Slot:
 
 def run_batch(transport: Transport, requests: Sequence[_Request], options: BatchOptions) -> Steps[list[Result]]:
     """Send a batch, and then send again those of its requests that may succeed on a retry."""
-    pending = slots = [_Slot(request) for request in requests]
-    attempts = 0
+    pending = slots = [_Slot(request, transport.clock) for request in requests]
+    attempts, session_token = 0, None
     while pending and attempts < transport.attempts:
         if attempts:
             yield back_off(attempts)
         body = {"requests": [slot.fields for slot in pending]}
         call = Call("POST", "batch", options, body, write="body" if any(slot.is_write for slot in pending) else None)
         call.has_new_ids = not attempts and not any(isinstance(r, _Change) and r.write_id for r in requests)
+        call.session_token = session_token
         try:
             results = _parse_results((yield from transport.send(call)), [slot.request for slot in pending])
         except StarlingError as error:
@@ -122,9 +124,11 @@ def run_batch(transport: Transport, requests: Sequence[_Request], options: Batch
                 raise
             # Raising would hide the results of the requests that have succeeded.
             results = [Result(slot.request.key, [], error=copy.copy(error)) for slot in pending]
-        attempts += call.attempts
+        attempts, session_token = attempts + call.attempts, call.session_token
         for slot, result in zip(pending, results, strict=True):
             slot.record(result, call.in_doubt, attempts)
+            if result.error:
+                transport.learn_from_error(call, result.error)
         pending = [slot for slot in pending if slot.result.error and slot.result.error.retryable]
     return [slot.result for slot in slots]
 

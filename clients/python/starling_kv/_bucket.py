@@ -8,6 +8,7 @@ from ._errors import StarlingError
 from ._feed import Watcher
 from ._handles import Handle, R, iteration, operation
 from ._options import DeleteOptions, Duration, GetOptions, ListOptions, PutOptions, RequestOptions, UpdateOptions, WriteOptions
+from ._properties import BucketInfo, Properties, encode_properties, parse_bucket
 from ._runners import Items, Resolve, Steps
 from ._transport import CONTEXT, LONG_TIMEOUT, Call, Reply, Transport, back_off
 from ._values import Entry, Event, Sibling, Storable, Value, Written, expand_value, format_value_headers, parse_entry, parse_read
@@ -26,6 +27,16 @@ class BaseBucket(Handle[R]):
     def get(self, key: str, **options: Unpack[GetOptions]) -> Steps[Entry]:
         """Read a key. The entry has no siblings if the key has no value, and several after concurrent writes."""
         return parse_read(key, (yield from self._read(key, options)))
+
+    @operation
+    def get_one(self, key: str, **options: Unpack[GetOptions]) -> Steps[Sibling]:
+        """Read a key's only value. This fails with the code "not_found" if there is none, and with "siblings" if there are several."""
+        reply = yield from self._read(key, options)
+        siblings = parse_read(key, reply).siblings
+        if len(siblings) == 1:
+            return siblings[0]
+        message = f"concurrent writes left {len(siblings)} values: use get to read all, or update to merge them"
+        raise reply.call.record_failure(reply.find_error() or StarlingError("siblings", message, reply.status))
 
     @operation
     def put(self, key: str, value: Storable, **options: Unpack[PutOptions]) -> Steps[Written]:
@@ -105,6 +116,24 @@ class BaseBucket(Handle[R]):
         """Return a key's expiry time, if it has one. This fails with the code "not_found" if the key does not exist."""
         return parse_time((yield from self._transport.fetch_json(Call("GET", format_path("expire", self.name, key), options)))["expires"])
 
+    @operation
+    def info(self) -> Steps[BucketInfo | None]:
+        """Return the bucket's properties and their state, or None if it uses the cluster's defaults."""
+        reply = yield from self._transport.send(Call("GET", format_path("buckets", self.name), {}, allow_missing=True))
+        return None if reply.status == 404 else parse_bucket(reply.json())
+
+    @operation
+    def set_properties(self, **properties: Unpack[Properties]) -> Steps[BucketInfo]:
+        """Replace all properties. Those that are left out return to their defaults, except for policy and home."""
+        call = Call("PUT", format_path("buckets", self.name), {}, encode_properties(properties))
+        return parse_bucket((yield from self._transport.fetch_json(call)))
+
+    @operation
+    def delete_properties(self, *, keep_keys: bool = False) -> Steps[None]:
+        """Delete the properties, if any. This fails if the bucket has keys, unless keep_keys is set."""
+        call = Call("DELETE", format_path("buckets", self.name), {"keep_keys": keep_keys or None}, allow_missing=True)
+        yield from self._transport.fetch_json(call)
+
     def counter(self, key: str) -> Counter[R]:
         return Counter(self._runner, self._transport, format_path("counter", self.name, key))
 
@@ -118,7 +147,7 @@ class BaseBucket(Handle[R]):
         return SortedSet(self._runner, self._transport, format_path("zset", self.name, key))
 
     def _read(self, key: str, options: Mapping[str, Any]) -> Steps[Reply]:
-        return self._transport.send(Call("GET", format_path("kv", self.name, key), options, allow_missing=True))
+        return self._transport.fetch_key(self.name, key, options)
 
     def _read_before_write(self, key: str, options: Mapping[str, Any], if_none_match: str | None = None) -> Steps[Reply]:
         """With if_none_match="*", the response has no body. Unlike with HEAD, errors still have theirs."""
@@ -141,4 +170,4 @@ class BaseBucket(Handle[R]):
         if reply.status != 204:  # A misconfigured proxy may respond with 200 to everything.
             raise reply.reject(f"has status {reply.status} instead of 204")
         count = int(reply.headers.get("x-starling-siblings", 1 if value else 0))
-        return Written(reply.headers.get(CONTEXT), reply.headers.get("etag"), count, call.write_id)
+        return Written(reply.headers.get(CONTEXT), reply.etag, count, call.write_id)

@@ -3,16 +3,18 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Literal, Self, Unpack
+from typing import Literal, Self, Unpack
 
 import httpx
 
 from ._batch import Check, Delete, Get, Put, Result, run_atomic, run_batch
 from ._bucket import BaseBucket
+from ._connections import Connections, CustomTransport, LoopConnections
 from ._encoding import encode_text, format_duration
 from ._handles import Handle, R, operation
 from ._options import BatchOptions, Duration, WriteOptions
 from ._pool import Pool
+from ._properties import BucketInfo, parse_bucket
 from ._runners import AsyncRunner, Steps, SyncRunner
 from ._transport import Call, SessionToken, Token, Transport
 from ._values import Entry
@@ -68,7 +70,7 @@ AsyncSession = BaseSession[AsyncRunner]
 class _BaseClient(_Store[R], ABC):
     def __init__(
         self, endpoints: str | Sequence[str], *, token: Token = None, attempts: int = 8, discovery: bool | None = None,
-        tls: ssl.SSLContext | None = None, transport: httpx.BaseTransport | httpx.AsyncBaseTransport | None = None,
+        tls: ssl.SSLContext | None = None, transport: CustomTransport = None,
     ) -> None:
         """Create a client. It connects when it sends its first request.
 
@@ -79,7 +81,8 @@ class _BaseClient(_Store[R], ABC):
             discovery: Whether to use the cluster's other nodes while the given ones are down. By default this is off with a
                 custom transport, and with HTTPS unless tls is set, because the nodes are then usually behind a proxy.
             tls: Holds the cluster's CA certificate. All endpoints must then be https:// URLs.
-            transport: Replaces the transport of httpx. It must not retry requests itself.
+            transport: Replaces the transport of httpx. It must not retry requests itself. If the client is used across forks or
+                event loops, pass a function that creates a transport.
         """
         addresses = [endpoints] if isinstance(endpoints, str) else endpoints
         pool = Pool(addresses)
@@ -87,17 +90,19 @@ class _BaseClient(_Store[R], ABC):
             raise ValueError("tls would be ignored: begin every endpoint with https://, and pass no transport")
         if discovery is None:
             discovery = transport is None and (tls is not None or not pool.is_secure)
-        # Watches hold their connections, so a limit on connections would let them starve other requests.
-        limits = httpx.Limits(max_connections=None, max_keepalive_connections=64)
-        runner = self._create_runner(verify=tls or True, transport=transport, limits=limits)
-        super().__init__(runner, Transport(pool, token, attempts, discovery))
+        super().__init__(self._create_runner(tls, transport), Transport(pool, token, attempts, discovery))
 
     @abstractmethod
-    def _create_runner(self, **settings: Any) -> R: ...
+    def _create_runner(self, tls: ssl.SSLContext | None, transport: CustomTransport) -> R: ...
 
     def session(self, token: str | None = None) -> BaseSession[R]:
         """Start a session, or continue the one with this token. With an invalid or expired token, requests fail with "bad_session"."""
         return BaseSession(self._runner, self._transport, token or "new")
+
+    @operation
+    def buckets(self) -> Steps[list[BucketInfo]]:
+        """List the buckets that have properties, by name."""
+        return list(map(parse_bucket, (yield from self._transport.fetch_json(Call("GET", "buckets", {})))["buckets"]))
 
     @operation
     def derive_token(
@@ -116,13 +121,15 @@ class _BaseClient(_Store[R], ABC):
 
 
 class Client(_BaseClient[SyncRunner]):
-    """A client for one cluster. Threads may share it."""
+    """A client for one cluster. Threads and forked processes may share it."""
 
-    def _create_runner(self, **settings: Any) -> SyncRunner:
-        return SyncRunner(httpx.Client(**settings))
+    def _create_runner(self, tls: ssl.SSLContext | None, transport: CustomTransport) -> SyncRunner:
+        return SyncRunner(Connections(httpx.Client, tls, transport))
 
     def close(self) -> None:
-        self._runner.http.close()
+        self._runner.connections.refuse_requests()
+        for http in self._runner.connections.detach(None):
+            http.close()
 
     def __enter__(self) -> Self:
         return self
@@ -132,13 +139,13 @@ class Client(_BaseClient[SyncRunner]):
 
 
 class AsyncClient(_BaseClient[AsyncRunner]):
-    """A client for one cluster, for asyncio. A write that is cancelled may still be applied."""
+    """A client for one cluster, for asyncio. Event loops may share it. A write that is cancelled may still be applied."""
 
-    def _create_runner(self, **settings: Any) -> AsyncRunner:
-        return AsyncRunner(httpx.AsyncClient(**settings))
+    def _create_runner(self, tls: ssl.SSLContext | None, transport: CustomTransport) -> AsyncRunner:
+        return AsyncRunner(LoopConnections(tls, transport))
 
     async def aclose(self) -> None:
-        await self._runner.http.aclose()
+        await self._runner.connections.aclose()
 
     async def __aenter__(self) -> Self:
         return self

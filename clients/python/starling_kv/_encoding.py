@@ -2,10 +2,11 @@
 
 import base64
 import math
+import re
 from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import Any
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from ._options import Duration
 
@@ -62,6 +63,11 @@ def format_path(*names: str) -> str:
     return "/".join(quote(to_bytes(name), safe="").replace(".", "%2E") for name in names)
 
 
+def is_fragile_path(path: str) -> bool:
+    """Report whether a proxy that decodes and normalizes the path would turn it into that of another key or bucket."""
+    return bool(re.search(r"//|/\.\.?(/|\Z)", unquote(path)) or re.match(r"[^/]+/[^/]*%2F", path))
+
+
 def format_query(query: Mapping[str, Any]) -> str:
     pairs = []
     for name, value in drop_none(query).items():
@@ -89,6 +95,12 @@ def to_seconds(duration: Duration) -> float:
 
 def format_duration(duration: Duration | None) -> str | None:
     return None if duration is None else f"{math.ceil(to_seconds(duration) * 1000)}ms"
+
+
+def parse_duration(text: str) -> float:
+    """Convert a duration such as "1h30m0s" to seconds."""
+    units = {"h": 3600, "m": 60, "s": 1, "ms": 0.001}
+    return sum(float(count) * units[unit] for count, unit in re.findall(r"([\d.]+)(ms|[hms])", text))
 
 
 def parse_time(text: str | None) -> datetime | None:

@@ -9,7 +9,7 @@ class StarlingError(Exception):
     """A request that has failed after all its attempts."""
 
     code: str
-    """The server's error code, or one of "unreachable", "token_unavailable" and "bad_response"."""
+    """The server's error code, or one of "unreachable", "token_unavailable", "bad_response" and "siblings"."""
     message: str
     status: int | None = None
     """The HTTP status of the last attempt, if it got a response."""

@@ -1,8 +1,10 @@
 from dataclasses import dataclass
 from typing import Any
 
+from ._batch import Get, run_batch
 from ._encoding import decode_name, format_path
 from ._errors import StarlingError
+from ._options import BatchOptions
 from ._runners import Emit, Items, Steps
 from ._transport import Call, Transport, back_off, log
 from ._values import Entry, Event, parse_entry, parse_read
@@ -70,12 +72,22 @@ class Watcher:
         )
 
     def _read(self, key: str, context: str | None, monotonic: bool = True) -> Steps[Entry]:
-        options = {"context": context, "r": "quorum" if monotonic else None, "monotonic": monotonic}
-        call = Call("GET", format_path("kv", self.bucket, key), options, allow_missing=True)
         try:
-            return parse_read(key, (yield from self.transport.send(call)))
+            return (yield from self._read_any_key(key, context, {"r": "quorum", "monotonic": True} if monotonic else {}))
         except StarlingError as error:
             if error.code != "stale" or not monotonic:
                 raise
         # The key may have been written with too few replicas for a monotonic read.
         return (yield from self._read(key, context, monotonic=False))
+
+    def _read_any_key(self, key: str, context: str | None, options: BatchOptions) -> Steps[Entry]:
+        """Read a key, in a batch if its name does not survive in a URL, or its attributes make the response unreadable."""
+        try:
+            return parse_read(key, (yield from self.transport.fetch_key(self.bucket, key, {**options, "context": context})))
+        except StarlingError as error:
+            if error.code not in ("bad_request", "bad_response", "unreachable"):
+                raise
+        [result] = yield from run_batch(self.transport, [Get(self.bucket, key, context=context)], options)
+        if result.error:
+            raise result.error
+        return Entry(key, result.siblings, result.context, result.etag)

@@ -2,17 +2,22 @@ import contextlib
 import math
 import random
 import re
-import threading
 import time
 from collections.abc import Sequence
 from typing import Any
 
 import httpx
 
+from ._process import ProcessLock
+
 _MAX_PENALTY = 30
 _ROSTER_INTERVAL = 60
 # A discovered address that was unused for this long is verified again, because another server may have taken it over.
 _IDENTITY_LIFETIME = 2
+
+
+def is_loopback(url: httpx.URL) -> bool:
+    return bool(re.fullmatch(r"127(\.\d+){3}|::1|(.*\.)?localhost", url.host))
 
 
 class Endpoint:
@@ -25,9 +30,10 @@ class Endpoint:
         self.suspect_until = 0.0  # After a failure, other endpoints are preferred until this time.
         self.busy_until = 0.0  # The node has asked, with Retry-After, for no requests until this time.
         self.last_response = -math.inf
+        self.keeps_paths_until = 0.0  # Until this time, paths are trusted to reach the node unchanged.
         # Over plain HTTP to another machine, the token is withheld until the endpoint asks for it.
         url = httpx.URL(self.url)
-        self.gets_token = url.scheme == "https" or bool(re.fullmatch(r"127(\.\d+){3}|::1|(.*\.)?localhost", url.host))
+        self.gets_token = url.scheme == "https" or is_loopback(url)
 
     def is_suspect(self) -> bool:
         return self.suspect_until > time.monotonic()
@@ -57,14 +63,13 @@ class Pool:
         self._spares: list[Endpoint] = []
         self._cluster: str | None = None
         self._roster_due = 0.0
-        self._lock = threading.Lock()
+        self._lock = ProcessLock()
 
     def pick(self, tried: list[Endpoint]) -> Endpoint:
         """Return a given endpoint. Prefer healthy ones, then those that the request has tried least, and otherwise take turns."""
         with self._lock:
             best = min(self._given, key=lambda e: (e.is_avoided(), tried.count(e)))
-            self._given.remove(best)
-            self._given.append(best)
+            self._given = [*(e for e in self._given if e is not best), best]  # A fork must not find the list half changed.
             return best
 
     def list_spares(self) -> list[Endpoint]:

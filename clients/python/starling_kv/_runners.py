@@ -13,6 +13,8 @@ from typing import Any, Generic, TypeVar, cast
 
 import httpx
 
+from ._connections import Connections, LoopConnections
+
 T = TypeVar("T")
 
 
@@ -69,8 +71,8 @@ class _Stepper(Generic[T]):
 
 
 class SyncRunner:
-    def __init__(self, http: httpx.Client) -> None:
-        self.http = http
+    def __init__(self, connections: Connections[httpx.Client]) -> None:
+        self.connections = connections
 
     def run(self, steps: Steps[T]) -> T:
         [result] = self.iterate(_emit_result(steps))
@@ -90,7 +92,7 @@ class SyncRunner:
     def _perform(self, effect: Effect) -> object:
         match effect:
             case Send(request):
-                response = self.http.send(request, stream=True)
+                response = self.connections.get(request.url).send(request, stream=True)
                 try:
                     return response, b"".join(cast(httpx.SyncByteStream, response.stream))
                 finally:
@@ -105,8 +107,8 @@ class SyncRunner:
 
 
 class AsyncRunner:
-    def __init__(self, http: httpx.AsyncClient) -> None:
-        self.http = http
+    def __init__(self, connections: LoopConnections) -> None:
+        self.connections = connections
 
     async def run(self, steps: Steps[T]) -> T:
         [result] = [item async for item in self.iterate(_emit_result(steps))]
@@ -126,7 +128,7 @@ class AsyncRunner:
     async def _perform(self, effect: Effect) -> object:
         match effect:
             case Send(request):
-                response = await self.http.send(request, stream=True)
+                response = await (await self.connections.get(request.url)).send(request, stream=True)
                 try:
                     return response, b"".join([chunk async for chunk in cast(httpx.AsyncByteStream, response.stream)])
                 finally:

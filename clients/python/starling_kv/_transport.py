@@ -4,21 +4,20 @@ import contextlib
 import copy
 import json
 import logging
-import os
 import random
 import re
-import threading
 import time
-import uuid
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, Self, TypeVar
 
 import httpx
 
-from ._encoding import decode_name, drop_none, format_query, to_bytes, to_seconds
+from ._clock import Clock, Offset, measure_offset, read_local_time
+from ._encoding import decode_name, drop_none, format_path, format_query, is_fragile_path, to_bytes, to_seconds
 from ._errors import StarlingError, parse_error
 from ._pool import Endpoint, Pool
+from ._process import ProcessLock
 from ._runners import Emit, Items, Resolve, Send, Sleep, Steps
 
 T = TypeVar("T")
@@ -31,6 +30,12 @@ _DEFAULT_TIMEOUT = 5  # The cluster's time limit for a request that sets none.
 _GRACE = 5  # The client waits this much longer than the cluster.
 _CONNECT_TIMEOUT = 3
 _MAX_RETRY_AFTER = 30
+_MIN_UPLOAD_RATE = 8192  # In bytes per second, as on the nodes.
+_MAX_UPLOAD_TIME = 120  # The lifetime of a write ID.
+_CHUNK_SIZE = 32 * 1024
+# These paths lead to no route, unless a proxy resolves dot segments or merges slashes, as nginx does if its proxy_pass has a path.
+_PATH_PROBES = "x%2F..%2Flivez", "%2Flivez"
+_PATH_CHECK_INTERVAL = 60
 _DERIVED_TOKEN_PREFIX = "sd_"
 _HEADER_OPTIONS = {"context": CONTEXT, "if_match": "if-match", "if_none_match": "if-none-match", "write_id": "x-starling-write-id"}
 
@@ -42,7 +47,7 @@ class SessionToken:
 
     def __init__(self, text: str) -> None:
         self.text = text
-        self._lock = threading.Lock()
+        self._lock = ProcessLock()
 
     def advance(self, received: str) -> None:
         with self._lock:
@@ -75,6 +80,19 @@ class Call:
     has_renewed_token: bool = False
     write_id: str | None = None
     session: SessionToken | None = None
+    session_token: str | None = None
+    """All attempts of a write send this token. A newer one may cover data that is newer than the write ID, and fail the retry."""
+    token: str = field(default="", repr=False)
+    """The access token of the latest attempt."""
+    clock_offset: Offset | None = None
+    """According to the latest response."""
+
+    def drop_refused_id(self, error: StarlingError) -> bool:
+        """Drop a generated write ID that the cluster has refused, if it is certain that no attempt was applied."""
+        if error.code != "write_id_expired" or self.in_doubt or self.write != "header" or not self.has_new_ids:
+            return False
+        self.write_id, self.sent = None, 0
+        return True
 
     def record_failure(self, error: StarlingError) -> StarlingError:
         """Record the error of one attempt, and make it describe the whole request."""
@@ -85,7 +103,8 @@ class Call:
         return error
 
     def build_request(self, endpoint: Endpoint, token: str, limit: float) -> httpx.Request:
-        headers = {"accept": "application/json", _SESSION: self.session.text if self.session else None, **self.headers}
+        session_token = (self.session_token or self.session.text) if self.session else None
+        headers = {"accept": "application/json", _SESSION: session_token, **self.headers}
         headers.update({header: self.options.get(name) for name, header in _HEADER_OPTIONS.items()})
         if token and endpoint.gets_token:
             headers["authorization"] = f"Bearer {token}"
@@ -97,11 +116,24 @@ class Call:
         if isinstance(body, dict):
             body, headers["content-type"] = json.dumps(drop_none(body), ensure_ascii=False, allow_nan=False).encode(), "application/json"
         query = format_query({name: value for name, value in self.options.items() if name not in _HEADER_OPTIONS})
-        return httpx.Request(
+        if body and self.attempts > 1:  # The first attempt may have timed out while its body was leaving the network's buffers.
+            limit += min(_MAX_UPLOAD_TIME, len(body) // _MIN_UPLOAD_RATE)
+        request = httpx.Request(
             self.method, f"{endpoint.url}/v1/{self.path}{query}", content=body,
             headers=[_encode_header(name, text) for name, text in drop_none(headers).items()],
             extensions={"timeout": httpx.Timeout(limit, connect=_CONNECT_TIMEOUT).as_dict()},
         )
+        request.stream = _ChunkedBody(body or b"")
+        return request
+
+
+class _ChunkedBody(httpx.ByteStream):
+    """Makes the time limit follow the progress of an upload. With asyncio, httpx applies it to each chunk as a whole."""
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        for body in self:
+            for start in range(0, len(body), _CHUNK_SIZE):
+                yield body[start : start + _CHUNK_SIZE]
 
 
 def _encode_header(name: str, text: str) -> tuple[bytes, bytes]:
@@ -117,6 +149,11 @@ class Reply:
     headers: httpx.Headers
     body: bytes
     call: Call
+
+    @property
+    def etag(self) -> str | None:
+        """A proxy that compresses a response marks its ETag as weak, and a weak ETag never satisfies If-Match."""
+        return self.headers.get("etag", "").removeprefix("W/") or None
 
     def find_json(self) -> dict[str, Any]:
         """Return the JSON object in the body, or an empty one. The response may come from a proxy instead of a node."""
@@ -150,6 +187,7 @@ class Transport:
         if attempts < 1:
             raise ValueError("attempts must be at least 1")
         self.attempts = attempts
+        self.clock = Clock()
         self._pool = pool
         self._tokens = _Tokens(token)
         self._discovery = discovery
@@ -164,16 +202,32 @@ class Transport:
     def send(self, call: Call) -> Steps[Reply]:
         """Send a request until it succeeds, fails permanently, or has no attempts left."""
         call.session = self._session
+        if call.session and call.write:
+            call.session_token = call.session_token or call.session.text
         while True:
             call.attempts += 1
             try:
                 return (yield from self._attempt(call))
             except StarlingError as error:
                 call.record_failure(error)
-                if not error.retryable or call.attempts >= self.attempts:
+                self.learn_from_error(call, error)
+                if not (error.retryable or call.drop_refused_id(error)) or call.attempts >= self.attempts:
                     raise
                 log.info("retrying after %s", error)
             yield back_off(call.attempts)
+
+    def learn_from_error(self, call: Call, error: StarlingError) -> None:
+        """Keep later requests from failing for the same reason: a fast clock, or a token that belongs to another user."""
+        if error.code == "write_id_expired" and error.write_id and call.has_new_ids:
+            self.clock.note_refusal(error.write_id, error.outcome, call.clock_offset)
+        elif error.status in (403, 431) or (error.status, error.code) == (400, "bad_response"):
+            self._tokens.discard(call.token)
+
+    def fetch_key(self, bucket: str, key: str, options: Mapping[str, Any]) -> Steps[Reply]:
+        reply = yield from self.send(Call("GET", format_path("kv", bucket, key), options, allow_missing=True))
+        if reply.status != 404 and CONTEXT not in reply.headers and "x-starling-checksum" not in reply.headers:
+            raise reply.reject("lacks Starling's headers")
+        return reply
 
     def fetch_json(self, call: Call) -> Steps[dict[str, Any]]:
         return (yield from self.send(call)).json()
@@ -202,8 +256,10 @@ class Transport:
         endpoint = yield from self._choose_endpoint(call, token)
         if (delay := endpoint.busy_until - time.monotonic()) > 0:
             yield Sleep(delay)
+        if is_fragile_path(call.path) and endpoint.keeps_paths_until < time.monotonic():
+            yield from self._check_paths(endpoint)
         if call.write == "header" and not call.write_id:
-            call.write_id = call.options.get("write_id") or create_write_id()
+            call.write_id = call.options.get("write_id") or self.clock.create_write_id()
             call.has_new_ids = not call.options.get("write_id")
         limit = to_seconds(call.options.get("wait") or call.options.get("timeout") or _DEFAULT_TIMEOUT) + _GRACE
         while True:
@@ -228,6 +284,21 @@ class Transport:
             else:
                 raise error
             call.sent -= 1
+
+    def _check_paths(self, endpoint: Endpoint) -> Steps[None]:
+        """Raise an error unless paths reach the node unchanged."""
+        for path in _PATH_PROBES:
+            try:
+                error = (yield from self._exchange(endpoint, Call("GET", path, {}), "", _DEFAULT_TIMEOUT + _GRACE)).find_error()
+            except StarlingError as failure:
+                failure.outcome = "not_applied"
+                raise
+            if error and error.retryable:
+                raise error
+            if not error or error.code != "no_route":
+                message = f"a proxy at {endpoint.url} may change this key's name: make it forward paths unchanged, or use a batch"
+                raise StarlingError("bad_request", message)
+        endpoint.keeps_paths_until = time.monotonic() + _PATH_CHECK_INTERVAL
 
     def _choose_endpoint(self, call: Call, token: str) -> Steps[Endpoint]:
         discover = self._discovery and not token.startswith(_DERIVED_TOKEN_PREFIX)
@@ -263,6 +334,7 @@ class Transport:
 
     def _exchange(self, endpoint: Endpoint, call: Call, token: str, limit: float) -> Steps[Reply]:
         """Send one HTTP request, and read its response."""
+        call.token, began = token, read_local_time()
         try:
             response, body = yield Send(call.build_request(endpoint, token, limit))
         except httpx.TransportError as cause:
@@ -273,6 +345,8 @@ class Transport:
                 error.outcome = "unknown"
             raise error from cause
         call.sent += 1
+        call.clock_offset = measure_offset(response.headers.get("date", ""), began)
+        self.clock.refine(call.clock_offset)
         if call.session:
             call.session.advance(response.headers.get(_SESSION, ""))
         return Reply(response.status_code, response.headers, body, call)
@@ -295,6 +369,8 @@ class _Tokens:
             fresh: str = (yield Resolve(self._source())).strip()
         except Exception as cause:
             raise StarlingError("token_unavailable", f"the token function failed: {cause!r}", retryable=True) from cause
+        if re.search(r"[^!-~]", fresh):
+            raise StarlingError("token_unavailable", "the token function returned no token, but perhaps an error page", retryable=True)
         self._current = fresh
         return fresh
 
@@ -308,11 +384,3 @@ class _Tokens:
 def back_off(failures: int) -> Sleep:
     """Return the delay after a number of failures. It doubles from 50 ms to 2 s, and jitter shortens it by up to half."""
     return Sleep(min(2, 0.025 * 2 ** min(failures, 10)) * random.uniform(0.5, 1))
-
-
-def create_write_id() -> str:
-    """Return a UUIDv7."""
-    raw = bytearray((time.time_ns() // 1_000_000).to_bytes(6) + os.urandom(10))
-    raw[6] = raw[6] & 0x0F | 0x70
-    raw[8] = raw[8] & 0x3F | 0x80
-    return str(uuid.UUID(bytes=bytes(raw)))

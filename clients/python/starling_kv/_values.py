@@ -94,8 +94,10 @@ def format_value_headers(value: Value) -> dict[str, str | None]:
 
 
 def parse_sibling(value: dict[str, Any]) -> Sibling:
+    meta = dict(value.get("meta", {}))
+    encoding = meta.pop("Content-Encoding", None)  # Events from release 0.5 have it among the metadata.
     return Sibling(
-        decode_bytes(value["data"]), value.get("content_type"), value.get("meta", {}), value.get("content_encoding"),
+        decode_bytes(value["data"]), value.get("content_type"), meta, value.get("content_encoding", encoding),
         parse_time(value.get("modified")), parse_time(value.get("expires")),
     )
 
@@ -116,4 +118,4 @@ def parse_read(key: str, reply: Reply) -> Entry:
         modified = parsedate_to_datetime(fields["last-modified"]) if "last-modified" in fields else None
         expires = parse_time(fields.get("x-starling-expires"))
         siblings = [Sibling(reply.body, fields.get("content-type"), meta, fields.get("content-encoding"), modified, expires)]
-    return Entry(key, siblings, headers.get(CONTEXT), headers.get("etag"))
+    return Entry(key, siblings, headers.get(CONTEXT), reply.etag)

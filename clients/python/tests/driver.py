@@ -34,6 +34,8 @@ class Driver:
 
     def perform(self, op: str, step: Step) -> Any:
         if op == "connect":
+            skew = step.pop("skew", 0)
+            time.time_ns = lambda: int((time.time() + skew) * 1e9)
             settings: Step = {"discovery": False, **step}
             self.store = self.client = (AsyncClient if self.is_async else Client)(**settings)
             return None
@@ -48,6 +50,17 @@ class Driver:
                 return self.finish(self.client.derive_token(role="write", bucket=bucket.name, **step))
             case ["get" | "delete"]:
                 return self.finish(getattr(bucket, op)(key, **options))
+            case ["one"]:
+                return Entry(step["key"], [self.finish(bucket.get_one(key))])
+            case ["bucket", "set"]:
+                return self.finish(bucket.set_properties(**{name: step[name] for name in step.keys() - {"bucket"}})).name
+            case ["bucket", "get"]:
+                info = self.finish(bucket.info())
+                return info and {"ttl": 0, "home": False, "max_value": 0, **info.properties}
+            case ["bucket", "listed"]:
+                return any(info.name == bucket.name for info in self.finish(self.client.buckets()))
+            case ["bucket", "delete"]:
+                return self.finish(bucket.delete_properties())
             case ["put"]:
                 return self.finish(bucket.put(key, convert_value(step), ttl=step.get("ttl"), **options))
             case ["update"]:
@@ -92,7 +105,7 @@ def convert_options(step: Step) -> Step:
 
 
 def convert_value(step: Step) -> Value:
-    return Value(step["value"], meta=step.get("meta", {}))
+    return Value(step["value"], step.get("type"), meta=step.get("meta", {}))
 
 
 def convert_request(bucket: str, step: Step) -> object:

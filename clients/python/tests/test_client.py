@@ -6,8 +6,10 @@ import itertools
 import json
 import pickle
 import ssl
+import time
 import unittest
 from collections.abc import Callable
+from email.utils import formatdate
 from typing import Any, assert_type
 from unittest import mock
 
@@ -18,6 +20,10 @@ from starling_kv import AsyncBucket, AsyncClient, Bucket, Client, Entry, Put, St
 
 def failure(status: int, code: str, **headers: str) -> Response:
     return Response(status, json={"code": code, "message": code}, headers={k.replace("_", "-"): v for k, v in headers.items()})
+
+
+def found(content: bytes = b"", headers: dict[str, str] | None = None) -> Response:
+    return Response(200, content=content, headers={"x-starling-context": "c", **(headers or {})})
 
 
 class ClientTest(unittest.TestCase):
@@ -51,7 +57,7 @@ class ClientTest(unittest.TestCase):
 
     def test_rejected_token_is_renewed_once(self) -> None:
         rejected = failure(401, "no_access")
-        bucket = self.connect(rejected, Response(200), rejected, rejected, token=iter("abc").__next__, attempts=1)
+        bucket = self.connect(rejected, found(), rejected, rejected, token=iter("abc").__next__, attempts=1)
         bucket.get("k")
         self.assert_fails(lambda: bucket.get("k"), "no_access")
         self.assert_headers("authorization", "Bearer a", "Bearer b", "Bearer b", "Bearer c")
@@ -61,11 +67,11 @@ class ClientTest(unittest.TestCase):
         self.assert_fails(lambda: bucket.counter("k").add(1), "token_unavailable", "unknown")
 
     def test_plain_http_to_another_machine_carries_the_token_only_on_demand(self) -> None:
-        bucket = self.connect(Response(200), failure(401, "no_access"), Response(200), endpoint="http://db.invalid/proxy/", token="t")
-        bucket.get("..")
+        bucket = self.connect(found(), failure(401, "no_access"), found(), endpoint="http://db.invalid/proxy/", token="t")
+        bucket.get("...")
         bucket.get("k")
         self.assert_headers("authorization", None, None, "Bearer t")
-        self.assertEqual(self.sent[0].url.raw_path, b"/proxy/v1/kv/b/%2E%2E")
+        self.assertEqual(self.sent[0].url.raw_path, b"/proxy/v1/kv/b/%2E%2E%2E")
 
     def test_discovered_address_must_lead_to_the_expected_node(self) -> None:
         def roster(cluster: str, node: str) -> Response:
@@ -73,16 +79,16 @@ class ClientTest(unittest.TestCase):
             return Response(200, json={"cluster_id": cluster, "node": node, "nodes": nodes})
 
         for cluster, node, port in ("c", "n2", 2), ("other", "n2", 1), ("c", "n9", 1):
-            replies = roster("c", "n1"), failure(503, "not_ready"), roster(cluster, node), Response(200), Response(200)
+            replies = roster("c", "n1"), failure(503, "not_ready"), roster(cluster, node), found(), found()
             self.connect(*replies, discovery=True).get("k")
             self.assertEqual(self.sent[-1].url, f"http://localhost:{port}/v1/kv/b/k")
 
     def test_derived_token_turns_discovery_off(self) -> None:
-        self.connect(Response(200), discovery=True, token="sd_x").get("k")
+        self.connect(found(), discovery=True, token="sd_x").get("k")
         self.assertEqual([request.url.path for request in self.sent], ["/v1/kv/b/k"])
 
     def test_retry_after_delays_the_next_attempt(self) -> None:
-        self.connect(failure(429, "over_rate", retry_after="3600"), Response(200)).get("k")
+        self.connect(failure(429, "over_rate", retry_after="3600"), found()).get("k")
         self.assertAlmostEqual(self.sleep.call_args.args[0], 30, delta=15)
 
     def test_proxy_page_is_neither_a_missing_key_nor_a_successful_write(self) -> None:
@@ -93,7 +99,7 @@ class ClientTest(unittest.TestCase):
 
     def test_value_is_returned_as_stored(self) -> None:
         data = gzip.compress(b"v")
-        [sibling] = self.connect(Response(200, content=data, headers={"content-encoding": "gzip"})).get("k").siblings
+        [sibling] = self.connect(found(data, {"content-encoding": "gzip"})).get("k").siblings
         self.assertEqual((sibling.data, sibling.content_encoding), (data, "gzip"))
 
     def test_invalid_input_is_rejected_before_anything_is_sent(self) -> None:
@@ -136,17 +142,39 @@ class ClientTest(unittest.TestCase):
 
     def test_watch_does_not_go_back_in_time_after_a_large_value(self) -> None:
         page = {"events": [{"key": "k", "values": [{"length": 5000}]}, {"key": "k", "values": [{"data": "old"}]}], "cursor": "end"}
-        events = self.connect(Response(200, json=page), Response(200, text="new")).watch(cursor="start")
+        events = self.connect(Response(200, json=page), found(b"new")).watch(cursor="start")
         self.assertEqual([(e.siblings[0].text, e.cursor) for e in itertools.islice(events, 2)], [("new", "start"), ("new", "end")])
 
     def test_session_keeps_the_largest_token_and_only_its_own_requests_carry_it(self) -> None:
         replies = failure(504, "timeout", x_starling_session="s2"), failure(404, "not_found", x_starling_session="s1")
-        bucket = self.connect(Response(200), *replies, Response(200), discovery=True)
+        bucket = self.connect(found(), *replies, found(), discovery=True)
         session = self.client.session()
         session.bucket("b").get("k")
         bucket.get("k")
         self.assert_headers("x-starling-session", None, "new", "s2", None)
         self.assertEqual(session.token, "s2")
+
+    def test_all_attempts_of_a_write_send_the_same_session_token(self) -> None:
+        refused = {"answers": [{"status": 503, "error": {"code": "overloaded", "message": ""}}]}
+        replies = Response(200, json=refused), Response(200, json={"answers": [{"status": 204}]})
+        self.connect(failure(504, "timeout", x_starling_session="s2"), *replies)
+        self.client.session("s1").batch([Put("b", "k", "v")])
+        self.assert_headers("x-starling-session", "s1", "s1", "s1")
+
+    def test_neither_an_error_page_nor_a_token_without_access_is_kept(self) -> None:
+        bucket = self.connect(failure(403, "lacks_role"), found(), token=["ann", "bob", "<html>\n</html>"].pop)
+        self.assert_fails(lambda: bucket.get("k"), "lacks_role")
+        bucket.get("k")
+        self.assert_headers("authorization", "Bearer bob", "Bearer ann")
+
+    def test_early_write_id_is_replaced_only_if_no_attempt_may_have_been_applied(self) -> None:
+        refused = failure(409, "write_id_expired", date=formatdate(time.time() - 100, usegmt=True))
+        bucket = self.connect(refused, httpx.ReadError(""), refused)
+        self.assert_fails(lambda: bucket.counter("k").add(1), "write_id_expired", "unknown")
+        self.assert_headers("x-starling-attempt", "1", "1", "2")
+        first, second, third = (int(r.headers["x-starling-write-id"].replace("-", "")[:12], 16) for r in self.sent)
+        self.assertAlmostEqual(first - second, 100_000, delta=10_000)
+        self.assertEqual(second, third)
 
 
 class AsyncClientTest(unittest.IsolatedAsyncioTestCase):
@@ -154,7 +182,7 @@ class AsyncClientTest(unittest.IsolatedAsyncioTestCase):
         async def respond(request: httpx.Request) -> Response:
             tokens.append(request.headers["authorization"])
             task.cancel()
-            return await asyncio.sleep(1, Response(200))
+            return await asyncio.sleep(1, found())
 
         tokens: list[str] = []
         async with AsyncClient("localhost:1", token=mock.AsyncMock(return_value="t"), transport=httpx.MockTransport(respond)) as client:
