@@ -87,7 +87,7 @@ func (c *Client) Batch(ctx context.Context, requests []BatchRequest, b Batch) ([
 		Answers []batchResultJSON `json:"answers"`
 	}
 	if json.Unmarshal(res.body, &body) != nil || len(body.Answers) != len(requests) {
-		failed := &Error{Op: req.op, Attempts: 1, WriteID: req.writeID, Err: fmt.Errorf("unexpected response: %s", res.errorText())}
+		failed := &Error{Op: req.op, Attempts: 1, WriteID: res.writeID, Err: fmt.Errorf("unexpected response: %s", res.errorText())}
 		if req.isWrite() {
 			failed.Outcome = kv.Unknown
 		}
@@ -96,6 +96,9 @@ func (c *Client) Batch(ctx context.Context, requests []BatchRequest, b Batch) ([
 	results := make([]BatchResult, len(requests))
 	for i := range results {
 		results[i] = body.Answers[i].toResult(&requests[i], res.inDoubt)
+		if req.sendAttempt { // all IDs were generated
+			c.clock.noteFailure(req.writeID, body.Answers[i].Error, res)
+		}
 	}
 	return results, nil
 }

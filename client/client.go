@@ -83,11 +83,14 @@ type Client struct {
 	scheme    string // URL scheme for discovered endpoints
 	discovery discoveryState
 	token     *bearer.Token
+	clock     writeClock
 }
 
 // New returns a client for the cluster that the endpoints belong to. Each endpoint is the address of a node,
 // in the form host:port, http://host:port or https://host:port. Host names are resolved again for every new
-// connection. Call [Client.Close] to release the client's connections and stop discovery.
+// connection. The URL of a proxy may have a path, as in https://example.com/db.
+//
+// Call [Client.Close] to release the client's connections and stop discovery.
 func New(endpoints []string, c Config) (*Client, error) {
 	if len(endpoints) == 0 {
 		return nil, errors.New("no endpoints given: name at least one node, as host:port")
@@ -131,7 +134,7 @@ func New(endpoints []string, c Config) (*Client, error) {
 
 // parseEndpoint parses an endpoint. If Roots is set, the scheme defaults to https, and http is an error.
 func (c Config) parseEndpoint(s string) (*url.URL, error) {
-	base, err := ParseEndpoint(s)
+	base, err := parsePrefixedEndpoint(s)
 	switch {
 	case err != nil || c.Roots == nil || base.Scheme == schemeSecure:
 		return base, err

@@ -76,7 +76,7 @@ func TestAddressChangeAndDNSFailure(t *testing.T) {
 		if err != nil {
 			t.Skip(err) // skip the test on a system that has only one loopback address
 		}
-		s := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte(says)) }))
+		s := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { writeValue(w, says) }))
 		_ = s.Listener.Close()
 		s.Listener = l
 		s.Start()
@@ -179,6 +179,7 @@ func TestReusedAddress(t *testing.T) {
 				w.Header().Set("Content-Type", typeJSON)
 				if r.URL.Path != rosterPath {
 					requests.Add(1)
+					writeValue(w, "")
 					return
 				}
 				if tt.once {

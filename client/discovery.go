@@ -215,7 +215,7 @@ func (c *Client) findSubstitutes(ctx context.Context, candidates <-chan node) {
 func (c *Client) fetchRoster(ctx context.Context, e *endpoint) (response, error) {
 	ctx, cancel := context.WithTimeout(e.withExpectedNode(ctx), rosterTimeout)
 	defer cancel()
-	u := &url.URL{Scheme: e.base.Scheme, Host: e.base.Host, Path: rosterPath}
+	u := &url.URL{Scheme: e.base.Scheme, Host: e.base.Host, Path: e.base.Path + rosterPath}
 	return c.roundTrip(ctx, u, request{method: http.MethodGet, header: rosterHeader()})
 }
 

@@ -85,9 +85,12 @@ func kvError(err error) *kv.Error {
 // opDial is the Op of a [net.OpError] for a connection that could not be established.
 const opDial = "dial"
 
-// isDialError reports whether err means that no connection was established, so that the request was never
-// sent.
+// isDialError reports whether err means that no usable connection was established, so that the request was
+// never sent.
 func isDialError(err error) bool {
+	if _, ok := errors.AsType[unsentError](err); ok {
+		return true
+	}
 	op, ok := errors.AsType[*net.OpError](err)
 	return ok && op.Op == opDial
 }
@@ -97,7 +100,7 @@ func isDialError(err error) bool {
 func attemptOutcome(status int, err error) kv.Outcome {
 	e := kvError(err)
 	switch {
-	case e == nil && isDialError(err):
+	case isDialError(err):
 		return kv.NotApplied
 	case e == nil:
 		return kv.Unknown

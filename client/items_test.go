@@ -22,7 +22,7 @@ func TestAttemptsAreCounted(t *testing.T) {
 			w.WriteHeader(http.StatusServiceUnavailable)
 			return
 		}
-		_, _ = w.Write([]byte(`{"value": 5}`))
+		writeValue(w, `{"value": 5}`)
 	}))
 	defer server.Close()
 	c := newTestClient(t, Config{}, server.URL)
@@ -41,7 +41,8 @@ func TestAttemptsAreCounted(t *testing.T) {
 
 // Update starts again only after the outcome not_applied. While a replica is down, only a first attempt can get it.
 func TestConditionalWriteIsFirstAttemptAfterFailedDial(t *testing.T) {
-	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.WriteHeader(http.StatusNoContent)
 		if got := r.Header.Get(headerAttempt); got != "1" {
 			t.Errorf("the attempt header is %q, want 1", got)
 		}

@@ -6,6 +6,7 @@ import (
 	"net/url"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -26,6 +27,8 @@ type endpoint struct {
 	failures int       // number of consecutive failures
 	suspect  time.Time // after a failure, other endpoints are preferred until this time
 	busy     time.Time // the node has asked, with Retry-After, for no requests until this time
+
+	keepsPathsUntil atomic.Int64 // until this time in Unix nanoseconds, paths are trusted to reach the node unchanged
 }
 
 // pool chooses the endpoint for each attempt. It is safe for concurrent use.

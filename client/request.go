@@ -38,12 +38,15 @@ type request struct {
 	key         kv.Key
 	kind        string // data type in the URL path, such as "set"; empty for the key's value
 	path        string // URL path of a request that does not address a key
+	rawPath     string // the encoded form of path, if it is not the default one
 	query       url.Values
 	header      http.Header
 	body        []byte
 	timeout     time.Duration // time limit for one attempt
 	writeID     kv.WriteID    // identifies a write across its retries; zero if the request is a read
 	sendAttempt bool          // whether to send the attempt number in a header
+	hasOwnID    bool          // whether the client has generated writeID
+	timer       *time.Timer   // ends the current attempt
 }
 
 func (r request) validate() error {
@@ -60,7 +63,10 @@ func (r request) targetURL(base *url.URL) *url.URL {
 		return keyURL(base, cmp.Or(r.kind, "kv"), r.key, query)
 	}
 	u := *base
-	u.Path, u.RawQuery = r.path, query
+	u.Path, u.RawQuery = base.Path+r.path, query
+	if r.rawPath != "" {
+		u.RawPath = base.EscapedPath() + r.rawPath
+	}
 	return &u
 }
 
@@ -74,6 +80,8 @@ type attemptLog struct {
 	outcome  kv.Outcome
 	last     error
 	endpoint string // the endpoint of the last attempt
+
+	needsNewID bool // see [Client.dropRefusedID]
 }
 
 // do sends req until an attempt succeeds, an error is not retryable, the attempts are used up, or ctx is
@@ -83,27 +91,41 @@ func (c *Client) do(ctx context.Context, req request) (response, error) {
 	if err := req.validate(); err != nil {
 		return response{}, run.toError(req, err)
 	}
+	req.pinSessionToken(ctx)
 	for {
 		e, wait := c.pool.pick(c.cfg.Now(), run.tried)
 		if err := c.sleep(ctx, max(wait, c.backoffDelay(run))); err != nil {
 			return response{}, run.toError(req, run.abortError(err))
 		}
-		if req.sendAttempt {
-			req.header.Set(headerAttempt, strconv.Itoa(run.sent+1))
-		}
+		c.prepareAttempt(&req, &run)
 		res, err := c.tryEndpoint(ctx, e, req)
 		if err == nil {
-			res.inDoubt = run.outcome == kv.Unknown
+			res.inDoubt, res.writeID = run.outcome == kv.Unknown, req.writeID
 			return res, nil
 		}
 		run.recordFailure(req, e, res.status, err)
-		if ctx.Err() != nil || run.attempts >= c.cfg.Attempts || !isRetryable(req.isWrite(), res.status, err) {
+		mayRetry := c.dropRefusedID(req, &run, res) || isRetryable(req.isWrite(), res.status, err)
+		if ctx.Err() != nil || run.attempts >= c.cfg.Attempts || !mayRetry {
 			if res, err = c.explainHeadFailure(ctx, e, req, err); err != nil {
 				return response{}, run.toError(req, err)
 			}
 			return res, nil
 		}
 		c.cfg.OnRetry(err)
+	}
+}
+
+// prepareAttempt sets the parts of a request that depend on its earlier attempts.
+func (c *Client) prepareAttempt(req *request, run *attemptLog) {
+	if run.needsNewID {
+		req.writeID, run.sent = c.newWriteID(), 0
+		req.header.Set(headerWriteID, req.writeID.String())
+	}
+	if req.sendAttempt {
+		req.header.Set(headerAttempt, strconv.Itoa(run.sent+1))
+	}
+	if run.attempts == 1 {
+		req.timeout += req.estimateUploadTime()
 	}
 }
 
@@ -129,16 +151,19 @@ func (c *Client) explainHeadFailure(ctx context.Context, e *endpoint, req reques
 
 // tryEndpoint sends req to e once, and updates the health of e from the result.
 func (c *Client) tryEndpoint(ctx context.Context, e *endpoint, req request) (response, error) {
-	res, err := c.sendWithTrace(ctx, e, req)
+	sent := c.cfg.Now()
+	res, err := c.sendIfPathIsKept(ctx, e, req)
 	if err != nil {
 		if ctx.Err() == nil && c.pool.markFailed(e, c.cfg.Now()) {
 			c.onEndpointDown()
 		}
-		return response{}, fmt.Errorf("%s: %w", e.base.Host, err)
+		return response{status: res.status}, fmt.Errorf("%s: %w", e.base.Host, err)
 	}
-	failure := res.toError()
+	res.sent, res.received = sent, c.cfg.Now()
+	c.clock.refineCorrection(res)
+	failure := cmp.Or(res.refusal, res.checkOrigin(req), res.toError())
 	if failure == nil {
-		c.pool.markResponded(e, c.cfg.Now(), 0)
+		c.pool.markResponded(e, res.received, 0)
 		return res, nil
 	}
 	retryAfter := min(failure.RetryAfter, maxRetryAfter)
@@ -153,11 +178,13 @@ func (c *Client) tryEndpoint(ctx context.Context, e *endpoint, req request) (res
 	return res, failure
 }
 
-// sendWithTimeout sends req to e and reads the whole response, within the time limit for one attempt.
+// sendWithTimeout sends req to e and reads the whole response. It fails if there is no progress within the time limit.
 func (c *Client) sendWithTimeout(ctx context.Context, e *endpoint, req request) (response, error) {
-	timeoutErr := fmt.Errorf("no response within %s: %w", req.timeout, context.DeadlineExceeded)
-	limited, cancel := context.WithTimeoutCause(e.withExpectedNode(ctx), req.timeout, timeoutErr)
-	defer cancel()
+	limited, cancel := context.WithCancelCause(e.withExpectedNode(ctx))
+	defer cancel(nil)
+	limit := req.timeout
+	req.timer = time.AfterFunc(limit, func() { cancel(fmt.Errorf("no response within %s: %w", limit, context.DeadlineExceeded)) })
+	defer req.timer.Stop()
 	res, err := c.roundTrip(limited, req.targetURL(e.base), req)
 	if wrapped, ok := errors.AsType[*url.Error](err); ok { // unwrap the url.Error, because its text repeats the method and the URL
 		err = wrapped.Err
@@ -178,7 +205,7 @@ func (c *Client) roundTrip(ctx context.Context, u *url.URL, req request) (respon
 	if err != nil {
 		return response{}, err
 	}
-	hr.URL, hr.Header = u, req.header.Clone()
+	hr.URL, hr.Header, hr.Body = u, req.header.Clone(), req.trackProgress(hr.Body, hr.ContentLength)
 	if hr.Header == nil {
 		hr.Header = http.Header{}
 	}
@@ -187,7 +214,7 @@ func (c *Client) roundTrip(ctx context.Context, u *url.URL, req request) (respon
 		return response{}, err
 	}
 	defer resp.Body.Close() //nolint:errcheck // the body is fully read or abandoned
-	body, err := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes+1))
+	body, err := io.ReadAll(io.LimitReader(req.trackProgress(resp.Body, resp.ContentLength), maxResponseBytes+1))
 	if err == nil && len(body) > maxResponseBytes {
 		err = fmt.Errorf("the response is longer than %d bytes", maxResponseBytes)
 	}
@@ -303,8 +330,8 @@ func notToken(r rune) bool {
 func keyURL(base *url.URL, kind string, key kv.Key, query string) *url.URL {
 	prefix := "/" + kind + "/" + key.Bucket + "/"
 	u := *base
-	u.Path = prefix + key.Name
-	u.RawPath = prefix + Escape(key.Name)
+	u.Path = base.Path + prefix + key.Name
+	u.RawPath = base.EscapedPath() + prefix + Escape(key.Name)
 	u.RawQuery = query
 	return &u
 }

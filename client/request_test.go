@@ -73,7 +73,10 @@ func (tr *transport) RoundTrip(r *http.Request) (*http.Response, error) {
 	if name, value, ok := strings.Cut(s.header, ": "); ok {
 		resp.Header.Set(name, value)
 	}
-	if strings.HasPrefix(s.body, "{") {
+	if s.status == http.StatusOK && resp.Header.Get(headerContext) == "" {
+		resp.Header.Set(headerContext, "") // a node's response has this header
+	}
+	if strings.HasPrefix(s.body, "{") || s.status == http.StatusNotFound {
 		resp.Header.Set("Content-Type", "application/json")
 	}
 	return resp, nil
@@ -92,6 +95,12 @@ func newScriptedClient(t *testing.T, steps ...step) (*Client, *transport) {
 	t.Helper()
 	tr := &transport{steps: steps}
 	return newTestClient(t, Config{Transport: tr, Random: func() uint64 { return 0 }}, "http://a", "http://b", "http://c"), tr
+}
+
+// writeValue responds like a node.
+func writeValue(w http.ResponseWriter, value string) {
+	w.Header().Set(headerContext, "c")
+	_, _ = io.WriteString(w, value)
 }
 
 func quorumErrorJSON(outcome kv.Outcome) string {
@@ -363,7 +372,15 @@ func TestEscapeIsFaithful(t *testing.T) {
 // The server receives exactly the path that Escape produced.
 func TestTargetOnTheWire(t *testing.T) {
 	var got string
-	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { got = r.RequestURI }))
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if got = r.RequestURI; strings.HasPrefix(got, "/kv/") {
+			writeValue(w, "")
+			return
+		}
+		w.Header().Set("Content-Type", typeJSON)
+		w.WriteHeader(http.StatusNotFound)
+		_, _ = io.WriteString(w, `{"code":"no_route"}`)
+	}))
 	defer server.Close()
 	c := newTestClient(t, Config{}, server.URL)
 	names := []string{
@@ -398,7 +415,7 @@ func TestEndpoints(t *testing.T) {
 	}
 	for _, bad := range []string{
 		"", "localhost", "127.0.0.1", ":8701", "a:b", "a:1/kv",
-		"ftp://a", "http://", "http://:8701", "http://a/kv", "http://a?n=1", "http://u@a", "http://a:b",
+		"ftp://a", "http://", "http://:8701", "http://a/db?n=1", "http://a?n=1", "http://u@a", "http://a:b",
 	} {
 		if _, err := New([]string{bad}, Config{}); err == nil || !strings.Contains(err.Error(), "host:port") {
 			t.Errorf("endpoint %q: error %v, want one that says how to write it", bad, err)
@@ -464,7 +481,7 @@ func TestRealFailures(t *testing.T) {
 	var served atomic.Int32
 	good := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		served.Add(1)
-		_, _ = w.Write([]byte("whole"))
+		writeValue(w, "whole")
 	}))
 	defer good.Close()
 

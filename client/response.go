@@ -34,6 +34,10 @@ type response struct {
 	body   []byte
 	// inDoubt says that an earlier attempt at the request may have been applied.
 	inDoubt bool
+	writeID kv.WriteID // the ID of the successful attempt
+	refusal *kv.Error  // set if the client itself has refused to send the request
+
+	sent, received time.Time
 }
 
 // toError returns the error that the response reports, or nil if it reports success.
@@ -97,7 +101,7 @@ func codeOf(status int) kv.Code {
 
 // parseObject parses the response to a GET.
 func (a response) parseObject() (Object, error) {
-	o := Object{Context: a.header.Get(headerContext), ETag: a.header.Get("ETag")}
+	o := Object{Context: a.header.Get(headerContext), ETag: a.strongETag()}
 	if a.status != http.StatusMultipleChoices {
 		o.Siblings = []Sibling{{
 			Value:    Value{Data: a.body, ContentType: a.header.Get("Content-Type"), Meta: a.parseMeta()},
@@ -161,7 +165,7 @@ func (s *siblingJSON) toSibling(data []byte) Sibling {
 
 // parseSummary parses the response to a HEAD.
 func (a response) parseSummary() Summary {
-	s := Summary{Siblings: a.siblingCount(1), Context: a.header.Get(headerContext), ETag: a.header.Get("ETag")}
+	s := Summary{Siblings: a.siblingCount(1), Context: a.header.Get(headerContext), ETag: a.strongETag()}
 	if a.status != http.StatusMultipleChoices {
 		s.Length, s.ContentType, s.Meta = a.length, a.header.Get("Content-Type"), a.parseMeta()
 		s.Checksum, s.Modified, s.Expires = a.header.Get(headerChecksum), a.modifiedTime(), a.expiryTime()
@@ -175,7 +179,7 @@ func (a response) parseWritten(req request) Written {
 	if req.method == http.MethodDelete {
 		fallback = 0
 	}
-	return Written{Context: a.header.Get(headerContext), Siblings: a.siblingCount(fallback), WriteID: req.writeID, ETag: a.header.Get("ETag")}
+	return Written{Context: a.header.Get(headerContext), Siblings: a.siblingCount(fallback), WriteID: a.writeID, ETag: a.strongETag()}
 }
 
 // siblingCount returns the number of siblings from the response's header, or fallback if the header is

@@ -81,13 +81,21 @@ func (s *Session) attachTo(ctx context.Context) context.Context {
 	return context.WithValue(ctx, sessionKey{}, s)
 }
 
+// pinSessionToken makes all attempts of a write send the same token. A newer one may cover data that is newer than the write ID,
+// and fail the retry.
+func (r request) pinSessionToken(ctx context.Context) {
+	if s, ok := ctx.Value(sessionKey{}).(*Session); ok && r.isWrite() {
+		r.header.Set(headerSession, s.Token())
+	}
+}
+
 // sendInSession sends an HTTP request in the session of its context, if there is one.
 func (c *Client) sendInSession(req *http.Request) (*http.Response, error) {
 	s, ok := req.Context().Value(sessionKey{}).(*Session)
 	if !ok {
 		return c.token.Do(c.http.Do, req)
 	}
-	req.Header.Set(headerSession, s.Token())
+	req.Header.Set(headerSession, cmp.Or(req.Header.Get(headerSession), s.Token()))
 	resp, err := c.token.Do(c.http.Do, req)
 	if err != nil {
 		return nil, err

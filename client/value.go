@@ -252,7 +252,7 @@ func (c *Client) withContext(ctx context.Context, op string, key kv.Key, w Write
 func (c *Client) newWriteRequest(op, method string, key kv.Key, w Write) request {
 	generated := w.WriteID.IsZero()
 	if generated {
-		w.WriteID = kv.NewWriteID(c.cfg.Now(), c.cfg.Random)
+		w.WriteID = c.newWriteID()
 	}
 	if w.Items && w.Timeout == 0 {
 		w.Timeout = longTimeout
@@ -266,7 +266,7 @@ func (c *Client) newWriteRequest(op, method string, key kv.Key, w Write) request
 	isConditional := w.Exclusive || w.IfMatch != "" || w.IfNoneMatch != ""
 	return request{
 		op: op, method: method, key: key, query: w.queryParams(), header: header,
-		timeout: attemptTimeout(w.Timeout), writeID: w.WriteID, sendAttempt: generated && (isConditional || w.Items),
+		timeout: attemptTimeout(w.Timeout), writeID: w.WriteID, hasOwnID: generated, sendAttempt: generated && (isConditional || w.Items),
 	}
 }
 

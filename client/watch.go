@@ -209,11 +209,27 @@ func (c *Client) fetchLargeValues(ctx context.Context, bucket string, events []e
 // getMonotonic reads a key with [Read.Monotonic], so that no later watch event shows an older value. It falls
 // back to an ordinary read if the key was written with too few replicas for a monotonic read.
 func (c *Client) getMonotonic(ctx context.Context, key Key, seen string) (Object, error) {
-	o, err := c.Get(ctx, key, Read{Context: seen, R: "quorum", Monotonic: true})
+	o, err := c.getAnyKey(ctx, key, Read{Context: seen, R: "quorum", Monotonic: true})
 	if e := kvError(err); e != nil && e.Code == kv.CodeStale {
-		return c.Get(ctx, key, Read{Context: seen})
+		return c.getAnyKey(ctx, key, Read{Context: seen})
 	}
 	return o, err
+}
+
+// getAnyKey reads a key, in a batch if its name does not survive in a URL, or its attributes make the response unreadable.
+func (c *Client) getAnyKey(ctx context.Context, key Key, r Read) (Object, error) {
+	o, err := c.Get(ctx, key, r)
+	if err == nil || !slices.Contains([]kv.Code{"", kv.CodeBadRequest, kv.CodeInternal}, CodeOf(err)) {
+		return o, err
+	}
+	results, batchErr := c.Batch(ctx, []BatchRequest{{Op: BatchGet, Key: key, Context: r.Context}}, Batch{R: r.R, Monotonic: r.Monotonic})
+	switch {
+	case CodeOf(batchErr) == codeNoRoute:
+		return o, err
+	case batchErr != nil:
+		return o, batchErr
+	}
+	return results[0].Object, results[0].Err
 }
 
 // toEvent converts the i-th event of the page. Only the last event gets this page's cursor. Earlier events

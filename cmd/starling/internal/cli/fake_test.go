@@ -83,6 +83,10 @@ func (f *fakeCluster) serve(name string, w http.ResponseWriter, r *http.Request)
 		return
 	}
 	path, _, _ := strings.Cut(r.RequestURI, "?")
+	if strings.HasSuffix(path, "%2Flivez") { // the client tests whether a proxy changes paths
+		f.keys.ServeHTTP(w, r)
+		return
+	}
 	of, isKey := strings.CutPrefix(path, "/kv")
 	switch status := f.recordRequest(name, of, r); {
 	case status != 0:
