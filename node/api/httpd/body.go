@@ -114,7 +114,8 @@ func (x *Exchange) readLimited(r io.Reader, first, maxBytes int) ([]byte, error)
 			bufpool.Put(outgrown)
 		}
 		if x.conn.in.Buffered() < cap(b)-len(b) {
-			if err := x.conn.SetReadDeadline(began.Add(x.server.limits.TransferTime(len(b)))); err != nil {
+			now := time.Now()
+			if err := x.conn.SetReadDeadline(now.Add(x.server.limits.findReadTimeout(len(b), now.Sub(began)))); err != nil {
 				return nil, errHangup
 			}
 		}

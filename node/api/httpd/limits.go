@@ -52,7 +52,7 @@ type Limits struct {
 	// Default 10 s.
 	Grace time.Duration
 	// MinRate is the lowest rate, in bytes per second, at which a client must send and receive bodies.
-	// Default 64 KiB/s.
+	// Default 8 KiB/s.
 	MinRate int
 }
 
@@ -65,7 +65,7 @@ func (l Limits) withDefaults() (Limits, error) {
 	l.IdleTimeout = cmp.Or(l.IdleTimeout, 2*time.Minute)
 	l.HeadTimeout = cmp.Or(l.HeadTimeout, 10*time.Second)
 	l.Grace = cmp.Or(l.Grace, 10*time.Second)
-	l.MinRate = cmp.Or(l.MinRate, 64<<10)
+	l.MinRate = cmp.Or(l.MinRate, 8<<10)
 	if min(l.ValueBytes, l.Requests, l.HeldBytes, l.Connections, l.Files, l.MinRate) < 0 || min(l.IdleTimeout, l.HeadTimeout, l.Grace) < 0 {
 		return l, errors.New("api: a limit is negative: use zero for its default")
 	}
@@ -73,6 +73,14 @@ func (l Limits) withDefaults() (Limits, error) {
 		return l, fmt.Errorf("api: HeldBytes is %d, too small for the largest requests: set it to %d or more", l.HeldBytes, least)
 	}
 	return l, nil
+}
+
+// maxCreditBytes limits how long a transfer may stall, to the time that is allowed for this many bytes.
+const maxCreditBytes = 512 << 10
+
+// findReadTimeout returns how long to wait for more of a body, of which n bytes have arrived in the elapsed time.
+func (l Limits) findReadTimeout(n int, elapsed time.Duration) time.Duration {
+	return min(l.TransferTime(n)-elapsed, l.TransferTime(maxCreditBytes))
 }
 
 // TransferTime returns how long a client may take to send or receive n bytes of a body.
