@@ -18,6 +18,7 @@ import (
 // keyMirror is a watcher that tracks whether a scene's key exists. It is connected only during a call of followAt.
 type keyMirror struct {
 	scene  narrowScene
+	prefix string
 	cursor watch.Cursor
 	hasKey bool
 	resets int
@@ -39,7 +40,8 @@ func (m *keyMirror) followAt(at *machine) {
 	m.scene.runStep("watch at "+at.name, func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 		defer cancel()
-		_ = at.process.Watch(ctx, watch.Query{Bucket: m.scene.key.Bucket}, m.cursor, func(batch []*watch.Event, c watch.Cursor) error {
+		q := watch.Query{Bucket: m.scene.key.Bucket, Prefix: m.prefix}
+		_ = at.process.Watch(ctx, q, m.cursor, func(batch []*watch.Event, c watch.Cursor) error {
 			for _, e := range batch {
 				if e.Reset {
 					m.resets++
@@ -65,6 +67,21 @@ func (s narrowScene) retireMachines(leaving ...*machine) {
 	s.completeChange(s.others[0], rebalance.KindLeave, leaving...)
 	s.w.wait(2 * time.Second)
 	s.w.crashMachines(leaving)
+}
+
+func TestCollectedDeleteResetsOnlyItsPrefix(t *testing.T) {
+	playNarrowScene(t, func(s narrowScene) {
+		s.key.Name = "users/ann/note"
+		ann, bob := s.writeAndMirror(s.others[0], 3), &keyMirror{scene: s, prefix: "users/bob/"}
+		bob.followAt(s.others[0])
+		s.deleteAndCollect()
+		bob.expectDeleted(s.others[1], 0)
+		for _, prefix := range []string{"users/ann/", "users/a", s.key.Name} {
+			late := *ann
+			late.prefix = prefix
+			late.expectDeleted(s.others[1], 1)
+		}
+	})
 }
 
 // All nodes that have collected a delete leave. Only the watcher that has missed the delete must start over.

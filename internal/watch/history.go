@@ -22,7 +22,7 @@ type RemovalHistory struct {
 	// Floor is the first sequence number on the node's present disk. Earlier changes were lost with a former
 	// disk.
 	Floor  kv.Moment
-	Reaped map[uint16]kv.Moment // by partition, the highest sequence number of any garbage-collected record
+	Reaped map[uint16]kv.Moment // by partition, a bound on the sequence numbers of the garbage-collected records with the prefix
 	// Gaps holds, by partition, the sequence number up to which other nodes may have collected records that this one did not hold.
 	// If the request has no position on that disk, it lists every partition that has ever had a collection. It is nil while
 	// a node runs release 0.5.
@@ -131,7 +131,7 @@ func (c Cursor) checkWithoutReplicas(p uint16, histories map[kv.NodeID]RemovalHi
 
 // requestHistories asks nodes for their histories and current sequence numbers, without a scan.
 func (s *scan) requestHistories(ctx context.Context, nodes []kv.NodeID) map[kv.NodeID]ScanReply {
-	return s.requestAll(ctx, nodes, ScanRequest{Bucket: s.bucket, Next: s.endLeaf(), WantHistory: true})
+	return s.requestAll(ctx, nodes, ScanRequest{Bucket: s.bucket, Prefix: s.prefix, Next: s.endLeaf(), WantHistory: true})
 }
 
 func extractHistories(replies map[kv.NodeID]ScanReply) map[kv.NodeID]RemovalHistory {

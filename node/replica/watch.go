@@ -111,14 +111,14 @@ func (r *Replica) Scan(ctx context.Context, req watch.ScanRequest) (reply watch.
 	}
 	reply, err = r.scanRecords(ctx, req)
 	if err == nil && req.WantHistory { // read last, so that it covers the records that were removed during the scan
-		reply.History = r.readHistory(req.Bucket, req.Since)
+		reply.History = r.readHistory(req.Bucket, req.Prefix, req.Since)
 	}
 	return reply, err
 }
 
-// readHistory returns the part of a bucket's removal history that comes after since.
-func (r *Replica) readHistory(bucket string, since kv.Moment) (h watch.RemovalHistory) {
-	h.Floor, h.Reaped = r.store.RemovalHistory(bucket)
+// readHistory returns the part of a prefix's removal history that comes after since.
+func (r *Replica) readHistory(bucket, prefix string, since kv.Moment) (h watch.RemovalHistory) {
+	h.Floor, h.Reaped = r.store.RemovalHistory(bucket, prefix)
 	maps.DeleteFunc(h.Reaped, func(_ uint16, mark kv.Moment) bool { return mark <= since })
 	if h.Gaps = r.store.ListGaps(bucket, since); since == 0 || since < h.Floor {
 		for p := range r.Numbers() {

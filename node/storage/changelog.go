@@ -34,8 +34,7 @@ type changeTracker struct {
 	logs    map[string]*changeLog // recent changes of each watched bucket
 	hasLogs atomic.Bool           // whether any bucket has been watched since Open
 
-	removedByBucket removalMarks // by [hashBucket]
-	unattributed    kv.Moment    // records with a sequence number up to this one may have been removed from any bucket
+	removedByDepth [maxMarkDepth + 1]hashedMarks // see [hashPrefixes]
 
 	gaps [256]slotGaps // by [findGapSlot]
 }
@@ -122,7 +121,7 @@ func (r *round) assignSeq(x *stagedSlot) {
 	case !x.change.Record.Absent():
 		*now = x.seq
 	case !x.old.record.Absent():
-		r.recordRemoval(x.slot.Partition, x.slot.Key.Bucket, was)
+		r.recordRemoval(x.slot.Partition, x.slot.Key, was)
 	}
 }
 

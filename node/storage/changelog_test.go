@@ -64,22 +64,27 @@ func TestSequenceNumbers(t *testing.T) {
 }
 
 // After a record is removed, RemovalHistory must report the sequence number of that record's last change,
-// even after a restart. Other buckets are affected only after a run of release 0.4, which keeps no marks by bucket.
+// even after a restart. Other buckets and prefixes are affected only after a run of a release that keeps no marks for them.
 func TestRemovalHistory(t *testing.T) {
 	disk := memory.New()
 	s := open(t, disk, options(1))
 	if err := s.EnableWatch(); err != nil {
 		t.Fatal(err)
 	}
-	mustSubmit(t, s, slot("a"), true, func(kv.Record, uint64) (storage.Change, error) {
+	at := slot("app/users:ann/notes/1")
+	mustSubmit(t, s, at, true, func(kv.Record, uint64) (storage.Change, error) {
 		return storage.Change{Record: mustRecord("v")}, nil
 	})
-	changed := s.Sequence()
-	mustSubmit(t, s, slot("a"), true, func(kv.Record, uint64) (storage.Change, error) { return storage.Change{}, nil })
+	changed, bucket := s.Sequence(), at.Key.Bucket
+	mustSubmit(t, s, at, true, func(kv.Record, uint64) (storage.Change, error) { return storage.Change{}, nil })
 	for start, unrelated := range []kv.Moment{0, 0, 0, changed, changed} {
-		for bucket, want := range map[string]kv.Moment{slot("a").Key.Bucket: changed, "unrelated": unrelated} {
-			if floor, removed := s.RemovalHistory(bucket); removed[3] != want || floor == 0 || floor > changed {
-				t.Errorf("start %d, bucket %s: floor %d, removed %v, want %d in partition 3", start, bucket, floor, removed, want)
+		wanted := map[[2]string]kv.Moment{{"unrelated", ""}: unrelated, {bucket, "bob/x"}: unrelated, {bucket, "app/users:bob/"}: unrelated}
+		for end := range len(at.Key.Name) + 1 {
+			wanted[[2]string{bucket, at.Key.Name[:end]}] = changed
+		}
+		for watched, want := range wanted {
+			if floor, removed := s.RemovalHistory(watched[0], watched[1]); removed[3] != want || floor == 0 || floor > changed {
+				t.Errorf("start %d, %q: floor %d, removed %v, want %d in partition 3", start, watched, floor, removed, want)
 			}
 		}
 		starts := s.Starts()

@@ -83,7 +83,7 @@ func (s *Store) countStart() error {
 		return err
 	}
 	b.Add(mark)
-	b.Add(s.loadBucketMarks())
+	b.Add(s.loadHashedMarks()...)
 	return s.engine.Commit(&b, true)
 }
 

@@ -204,6 +204,13 @@ func watchBugs() []plantedBug {
 			pkg:  "./chaos/sim", test: "TestSyncedNeedsAReadQuorum",
 		},
 		{
+			name: "a removal marks only its bucket", breaks: "a watcher that may have missed a delete is reset",
+			file: "node/storage/removals.go",
+			old:  "hashPrefixes(key.Bucket, key.Name)",
+			new:  `hashPrefixes(key.Bucket, "")`,
+			pkg:  "./node/storage", test: "TestRemovalHistory",
+		},
+		{
 			name: "marks by bucket survive a rollback", breaks: "a watcher that may have missed a delete is reset",
 			file: "node/storage/removals.go",
 			old:  "starts+1 == s.Starts()",
