@@ -3,7 +3,8 @@
 # The linters run in `make check`. STARLING names the server's binary; by default it is bin/starling, from `make build`.
 set -euo pipefail
 cd "$(dirname "$0")"
-export STARLING=${STARLING:-$PWD/../bin/starling} PYTHONDONTWRITEBYTECODE=1
+export STARLING=${STARLING:-$PWD/../bin/starling} PYTHONDONTWRITEBYTECODE=1 PATH=$PATH:/usr/sbin
+command -v nginx >/dev/null || { echo "nginx is missing: install it" >&2; exit 1; }
 [ -x "$STARLING" ] || { echo "$STARLING is missing: run make build" >&2; exit 1; }
 
 installed=$(mktemp -d)
@@ -11,10 +12,20 @@ trap 'rm -rf "$installed"' EXIT
 python3 -m venv "$installed/venv"
 python=$installed/venv/bin/python
 PYTHON=$python ./build.sh "$installed"
-"$python" -m pip install --quiet --disable-pip-version-check --no-compile -c ../.ci/lint/requirements.txt mypy "$installed"/*.whl
+"$python" -m pip install --quiet --disable-pip-version-check --no-compile -c ../.ci/lint/requirements.txt mypy gunicorn==23.0.0 \
+	"$installed"/*.whl
 npm install --prefix "$installed" --loglevel=error --no-audit --no-fund "$installed"/*.tgz
 
 (cd python && "$python" -m mypy --cache-dir=/dev/null)
 "$python" -m unittest discover -s python/tests
-(cd typescript && npm ci --loglevel=error && cp -R "$installed/node_modules/@starling-kv/client/dist" . && npm test)
+(cd typescript && npm ci --ignore-scripts --loglevel=error && cp -R "$installed/node_modules/@starling-kv/client/dist" . && npm test)
+
+# The npm package also installs from a folder in which nothing has been built, and CommonJS projects find its types.
+mkdir "$installed/folder" "$installed/app"
+cp -R typescript/{src,package.json,tsconfig*.json} "$installed/folder"
+npm install --prefix "$installed/app" --install-links --loglevel=error --no-audit --no-fund "$installed/folder"
+printf 'export * as %s from "@starling-kv/client%s";\n' client "" sync /sync file /sync/file >"$installed/app/main.ts"
+typescript/node_modules/.bin/tsc --strict --skipLibCheck --module commonjs --target es2022 "$installed/app/main.ts"
+(cd "$installed/app" && node --input-type=module -e 'import "@starling-kv/client"')
+
 STARLING_CLIENTS=$installed CHAOS_BINARY=$STARLING go test -tags clients -count=1 -vet=off ./scenarios

@@ -10,6 +10,7 @@ import (
 	"iter"
 	"maps"
 	"math"
+	"net/http"
 	"slices"
 	"strings"
 	"testing"
@@ -38,10 +39,11 @@ type store interface {
 
 // step holds the arguments of all operations.
 type step struct {
-	Op, Bucket, Key, Value, Rival, Item, Prefix, Cursor, Token string
+	Op, Bucket, Key, Value, Rival, Item, Prefix, Cursor, Token, Type string
 
 	Endpoints, Items []string
-	Discovery        bool
+	Discovery, Home  bool
+	Skew             int64
 	Attempts         int
 	Amount, TTL      int64
 	MaxValue         uint32 `json:"max_value"`
@@ -66,7 +68,7 @@ var (
 )
 
 func (s *step) toValue() client.Value {
-	return client.Value{Data: []byte(toBinary(s.Value)), Meta: s.Meta}
+	return client.Value{Data: []byte(toBinary(s.Value)), Meta: s.Meta, ContentType: s.Type}
 }
 
 func (s *step) toTTL() time.Duration { return time.Duration(s.TTL) * time.Second }
@@ -117,6 +119,8 @@ func (d *goDriver) perform(ctx context.Context, s *step, key client.Key) (object
 			result["type"] = "synced"
 		}
 		return result, err
+	case "bucket":
+		return d.useProperties(ctx, s)
 	case "set":
 		return useSet(ctx, s, d.client.Set(key))
 	case "hash":
@@ -129,6 +133,10 @@ func (d *goDriver) perform(ctx context.Context, s *step, key client.Key) (object
 
 func (d *goDriver) connect(s *step) (err error) {
 	config := client.Config{Attempts: s.Attempts, Token: s.Token, Discovery: client.DiscoveryOff}
+	config.Now = func() time.Time { return time.Now().Add(time.Duration(s.Skew) * time.Second) }
+	if strings.HasSuffix(d.bucket, "-nginx") { // like a browser, this transport uses HTTP/2 and accepts compression
+		config.Transport = &http.Transport{ForceAttemptHTTP2: true}
+	}
 	if s.Discovery {
 		config.Discovery = client.DiscoveryOn
 	}
@@ -157,6 +165,9 @@ func (d *goDriver) useValue(ctx context.Context, s *step, key client.Key) (objec
 			err = nil
 		}
 		return describeObject(key, o), err
+	case "one":
+		one, err := d.client.GetOne(ctx, key, client.Read{})
+		return describeObject(key, client.Object{Siblings: []client.Sibling{one}}), err
 	case "put":
 		w.TTL = s.toTTL()
 		return describeWritten(d.store.Put(ctx, key, s.toValue(), w))
@@ -177,6 +188,25 @@ func (d *goDriver) useValue(ctx context.Context, s *step, key client.Key) (objec
 		return wrapResult(d.client.Counter(key).Add(ctx, s.Amount, w))
 	case "counter.get":
 		return wrapResult(d.client.Counter(key).Get(ctx, client.Read{}))
+	}
+	return nil, errors.ErrUnsupported
+}
+
+func (d *goDriver) useProperties(ctx context.Context, s *step) (object, error) {
+	switch s.Op {
+	case "bucket.set":
+		return wrapResult(d.client.PutBucket(ctx, s.Bucket, client.Properties{TTL: s.toTTL(), Home: s.Home, MaxValue: int(s.MaxValue)}))
+	case "bucket.get":
+		b, err := d.client.Bucket(ctx, s.Bucket)
+		if client.IsNotFound(err) {
+			return object{}, nil
+		}
+		return wrapResult(object{"ttl": b.TTL.Seconds(), "home": b.Home, "max_value": b.MaxValue}, err)
+	case "bucket.listed":
+		all, err := d.client.Buckets(ctx)
+		return wrapResult(slices.ContainsFunc(all, func(b client.Bucket) bool { return b.Name == s.Bucket }), err)
+	case "bucket.delete":
+		return wrapResult(d.client.DeleteBucket(ctx, s.Bucket, false))
 	}
 	return nil, errors.ErrUnsupported
 }
@@ -300,6 +330,9 @@ func describeWritten(w client.Written, err error) (object, error) {
 
 func describeError(err error) object {
 	result := object{"error": cmp.Or(client.CodeOf(err), "unreachable"), "message": err.Error()}
+	if errors.Is(err, client.ErrSiblings) {
+		result["error"] = "siblings"
+	}
 	if e, ok := errors.AsType[*client.Error](err); ok {
 		result["attempts"], result["writeId"] = e.Attempts, e.WriteID.String()
 		if e.Outcome != "" {

@@ -42,16 +42,27 @@ func TestClients(t *testing.T) {
 	t.Run("cart/python", func(t *testing.T) { checkCart(t, nodes[0].Listen, "python", python, "cart.py") })
 	t.Run("cart/typescript", func(t *testing.T) { checkCart(t, nodes[0].Listen, "typescript", "node", "cart.mjs") })
 	mustSend(t, http.MethodPut, nodes[0].Listen, "/v1/buckets/group~one", `{"home": true}`)
-	token := requireTokens(t, cluster, nodes[0].Listen)
+	t.Run("gunicorn", func(t *testing.T) { checkGunicorn(t, nodes[0].Listen) })
+	token, admin := createToken(t, cluster, nodes[0].Listen, "write"), createToken(t, cluster, nodes[0].Listen, "admin")
+	cluster.MustCLI(nodes[0].Listen, "access", "close", "--secret-file="+filepath.Join(cluster.Dir, "secret"))
+
+	tlsFolder := writeCertificate(t)
+	shipped := strings.ReplaceAll(readFile(t, "../../deploy/nginx.conf"), "/etc/nginx/tls", tlsFolder)
+	t.Setenv("SSL_CERT_FILE", tlsFolder+"/cert.pem")
+	t.Setenv("NODE_EXTRA_CA_CERTS", tlsFolder+"/cert.pem")
+	careless := "http://" + startNginx(t, carelessNginx, nodes[1].Listen)
 
 	// The clients run concurrently, because they all have to see the same node die.
 	var running, beforeKill sync.WaitGroup
 	kill := sync.OnceFunc(func() { beforeKill.Wait(); nodes[0].Kill() })
 	commands := map[string][]string{
-		"go":           nil,
-		"python":       {python, "../python/tests/driver.py", "sync"},
-		"python-async": {python, "../python/tests/driver.py", "async"},
-		"typescript":   {"node", "../typescript/build/test/driver.js"},
+		"go":               nil,
+		"go-nginx":         nil,
+		"python":           {python, "../python/tests/driver.py", "sync"},
+		"python-async":     {python, "../python/tests/driver.py", "async"},
+		"python-nginx":     {python, "../python/tests/driver.py", "sync"},
+		"typescript":       {"node", "../typescript/build/test/driver.js"},
+		"typescript-nginx": {"node", "../typescript/build/test/driver.js"},
 	}
 	beforeKill.Add(len(commands))
 	for name, command := range commands {
@@ -60,11 +71,16 @@ func TestClients(t *testing.T) {
 			defer arrive() // a client that fails early must not block the others
 			t.Run(name, func(t *testing.T) {
 				r := runner{
-					variables: map[string]string{"me": name, "parent": token, "large": strings.Repeat("large", 1000)},
-					proxies:   &proxies{faults: make(chan string, 8), discovered: make(chan struct{}), kill: func() { arrive(); kill() }},
+					variables: map[string]string{
+						"me": name, "parent": token, "admin": admin, "careless": careless, "large": strings.Repeat("large", 1000),
+					},
+					proxies: &proxies{faults: make(chan string, 8), discovered: make(chan struct{}), kill: func() { arrive(); kill() }},
 				}
 				for i, n := range nodes {
 					r.variables[n.Name], r.variables["proxy"+strconv.Itoa(i+1)] = n.Listen, r.proxies.start(t, n.Listen)
+				}
+				if strings.HasSuffix(name, "-nginx") {
+					r.insertNginx(t, shipped)
 				}
 				r.driver = startDriver(t, name, command)
 				r.runSteps(t)
@@ -72,6 +88,15 @@ func TestClients(t *testing.T) {
 		})
 	}
 	running.Wait()
+}
+
+// insertNginx puts nginx in front of the nodes that survive. A write to the dead node must still be refused a connection, and
+// discovery needs an endpoint that dies with it.
+func (r *runner) insertNginx(t *testing.T, config string) {
+	t.Helper()
+	for _, name := range []string{"n2", "n3", "proxy2", "proxy3"} {
+		r.variables[name] = "https://" + startNginx(t, config, r.variables[name]) + "/db"
+	}
 }
 
 // checkCart runs the first program in a package's README, on a cart that has siblings.
@@ -100,15 +125,14 @@ func checkCart(t *testing.T, node, folder, interpreter, file string) {
 	}
 }
 
-// requireTokens turns authentication on, and returns a token for all buckets.
-func requireTokens(t *testing.T, cluster *clustertest.Cluster, node string) string {
+// createToken returns a token for all buckets.
+func createToken(t *testing.T, cluster *clustertest.Cluster, node, role string) string {
 	t.Helper()
 	secret := "--secret-file=" + filepath.Join(cluster.Dir, "secret")
-	out, err := cluster.CLI(node, "token", "create", "--role=write", secret)
+	out, err := cluster.CLI(node, "token", "create", "--role="+role, secret)
 	if err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
-	cluster.MustCLI(node, "access", "close", secret)
 	return regexp.MustCompile(`st_\S+`).FindString(out)
 }
 
@@ -156,11 +180,24 @@ func (r *runner) runSteps(t *testing.T) {
 	for _, scenario := range strings.Split(strings.ReplaceAll(readFile(t, "scenarios.txt"), "\n ", " "), "\n== ")[1:] {
 		lines := strings.Split(strings.TrimSpace(scenario), "\n")
 		for _, step := range lines[1:] {
-			if err := r.runStep(os.Expand(step, func(name string) string { return r.variables[name] })); err != nil {
+			if err := r.repeatStep(os.Expand(step, func(name string) string { return r.variables[name] })); err != nil {
 				t.Fatalf("%s:\n%s\n%.2000v", lines[0], step, err)
 			}
 		}
 	}
+}
+
+// repeatStep runs a step once, or as often as the number before it says.
+func (r *runner) repeatStep(step string) error {
+	first, rest, _ := strings.Cut(step, " ")
+	count, err := strconv.Atoi(first)
+	if err != nil {
+		return r.runStep(step)
+	}
+	for ; count > 0 && err == nil; count-- {
+		err = r.runStep(rest)
+	}
+	return err
 }
 
 func (r *runner) runStep(step string) error {
@@ -220,7 +257,10 @@ func matchResult(got, want any) bool {
 		for name := range want {
 			ok = ok && matchResult(fields[name], want[name])
 		}
-		return ok && fields["error"] == want["error"]
+		return ok && matchResult(fields["error"], want["error"])
+	case string:
+		text, ok := got.(string)
+		return ok && slices.Contains(strings.Split(want, "|"), text)
 	case []any:
 		items, ok := got.([]any)
 		return ok && slices.EqualFunc(items, want, matchResult)
