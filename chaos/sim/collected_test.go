@@ -91,6 +91,7 @@ func TestCollectedDeleteOutlivesItsReplicas(t *testing.T) {
 		informed, servedFromLog := *late, *late
 		s.deleteAndCollect()
 		informed.expectDeleted(s.others[0], 0)
+		informed.followAt(s.others[0]) // the cursor of an event may precede the gaps, and the heartbeat comes too late for this scene
 		s.retireMachines(s.replicas...)
 		servedFromLog.expectDeleted(s.others[0], 0)
 		s.w.crashMachines(s.others) // the gaps must be on disk
