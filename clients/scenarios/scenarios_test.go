@@ -203,8 +203,12 @@ func (r *runner) repeatStep(step string) error {
 func (r *runner) runStep(step string) error {
 	request, expected, hasResult := strings.Cut(step, " => ")
 	op, arguments, _ := strings.Cut(request, " ")
-	if op == "faults" {
+	switch op {
+	case "faults":
 		return r.queueFaults(arguments)
+	case "awaitKill": // a client that is far ahead of the others times out, and fails over while the node is still alive
+		r.proxies.kill()
+		return nil
 	}
 	want := object{}
 	if err := decodeJSON(expected, &want); hasResult && err != nil {
