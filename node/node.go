@@ -14,6 +14,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/binary"
@@ -138,8 +139,8 @@ func Start(ctx context.Context, cfg Config, log *zap.Logger) (*Node, error) {
 	if err != nil {
 		return nil, err
 	}
-	n := &Node{cfg: cfg, log: log, registry: prometheus.NewRegistry(), ready: make(chan struct{}), failed: make(chan error, 4)}
-	n.log, n.jobs = background.Attach(log)
+	n := &Node{cfg: cfg, registry: prometheus.NewRegistry(), ready: make(chan struct{}), failed: make(chan error, 4)}
+	n.log, n.jobs = background.Attach(cmp.Or(log, zap.NewNop()))
 	n.secrets.listed = cfg.Secrets
 	n.secrets.ordered.Store(&cfg.Secrets)
 	n.running, n.cancel = context.WithCancel(context.WithoutCancel(ctx))
@@ -151,7 +152,7 @@ func Start(ctx context.Context, cfg Config, log *zap.Logger) (*Node, error) {
 			return nil, errors.Join(n.markIfCopy(err), n.Close())
 		}
 	}
-	log.Info("node started", zap.Stringer("id", n.ID()), zap.Uint64("start", n.Store().Starts()),
+	n.log.Info("node started", zap.Stringer("id", n.ID()), zap.Uint64("start", n.Store().Starts()),
 		zap.String("client", n.ClientURL()), zap.String("admin", n.AdminURL()))
 	return n, nil
 }
