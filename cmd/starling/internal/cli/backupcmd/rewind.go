@@ -27,14 +27,12 @@ import (
 // rewindFlags turn a restore into a rewind.
 type rewindFlags struct {
 	Rewind         bool `help:"Make the selected keys equal to the backup: overwrite, recreate and delete keys. Needs --at."`
-	WritersStopped bool `help:"With --rewind: confirm that no client writes the keys, so the changes need not be atomic."`
-	Force          bool `help:"With --rewind: also undo the writes that clients make while it runs, and list their keys."`
+	WritersStopped bool `needs:"rewind" help:"With --rewind: confirm that no client writes the keys, so the changes need not be atomic."`
+	Force          bool `needs:"rewind" help:"With --rewind: also undo the writes that clients make while it runs, and list their keys."`
 }
 
 func (c *backupRestoreCmd) checkRewindFlags() error {
 	switch {
-	case !c.Rewind && (c.WritersStopped || c.Force):
-		return base.Usagef("--writers-stopped and --force apply only to a rewind: add --rewind")
 	case !c.Rewind:
 		return nil
 	case c.Into != nil, c.OnlyLost, c.WithTokens:
