@@ -22,6 +22,15 @@ function isSmall(entry: LocalEntry): boolean {
   return countBytes(listUpdates([entry])) < maxUpdateBytes / 4;
 }
 
+// Yjs sets aside updates whose predecessors are missing, and retries them only when one of those is applied. If two merged updates
+// each have a predecessor of the other, both would wait forever.
+function applyWaitingUpdates(doc: Y.Doc): void {
+  const waiting = doc.store.pendingStructs;
+  if (!waiting) return;
+  doc.store.pendingStructs = null;
+  Y.applyUpdateV2(doc, waiting.update);
+}
+
 /** Returns the names of the documents whose updates the server may have lost. Opening such a document uploads what is missing. */
 export function listDocumentsToRepair(replica: Replica): string[] {
   const host = replica[providerHost];
@@ -174,7 +183,11 @@ export class StarlingProvider {
     // A key with a further slash belongs to another document.
     const own = keys.filter((key) => key.startsWith(this.#prefix) && !key.includes("/", this.#prefix.length));
     if (own.length > 0) {
-      Y.transact(this.doc, () => own.forEach((key) => this.#applyEntry(this.#replica.get(key))), this, false);
+      const applyAll = () => {
+        for (const key of own) this.#applyEntry(this.#replica.get(key));
+        applyWaitingUpdates(this.doc);
+      };
+      Y.transact(this.doc, applyAll, this, false);
       this.#host.retain(own.flatMap((key) => this.#applied.get(key) ?? [])).catch(this.#onError);
     }
     this.#scheduleRepair();
@@ -210,6 +223,7 @@ export class StarlingProvider {
   #buildDocument(updates: Uint8Array[]): Y.Doc {
     const doc = new Y.Doc({ gc: this.doc.gc });
     doc.transact(() => updates.forEach((update) => Y.applyUpdate(doc, update)));
+    applyWaitingUpdates(doc);
     return doc;
   }
 
