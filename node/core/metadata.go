@@ -69,7 +69,7 @@ func (f metadataStore) SaveLocation(b []byte) error {
 }
 
 func (f metadataStore) updateEntry(name string, fn func(old []byte) ([]byte, error)) error {
-	refused := false // fn may refuse a change, which is no failure of the store
+	refused := false // fn may refuse a change, which is not a failure of the store
 	apply := func(old []byte) ([]byte, error) {
 		next, err := fn(old)
 		refused = err != nil
