@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -20,7 +21,7 @@ func TestQuotaStopsFlood(t *testing.T) {
 	nodes := s.StartFounders()
 	w := &rawClient{t: t, nodes: s.Endpoints(), http: &http.Client{Timeout: 10 * time.Second}}
 	clustertest.Await(t, "the quota is set", func() bool {
-		_, err := s.CLI(w.nodes[0], "bucket", "set", "flood", "--quota", fmt.Sprint(floodQuota))
+		_, err := s.CLI(w.nodes[0], "bucket", "set", "flood", "--quota", strconv.Itoa(floodQuota))
 		return err == nil
 	})
 	w.floodBucket()

@@ -21,6 +21,8 @@ const commandsWithSpace = `MSET a 1 b 2 c 3 d 4 e 5; HSET h f 1 g 2; SADD s x y 
 ZADD z 1 a 2 b 3 c 4 d 5 e 6 f 7 g 8 h 9 i 10 j 11 k; XADD x 1 f v; XADD x 2 f v; XADD x 3 f v; XGROUP CREATE x g 0`
 
 // commandsWithoutSpace has every command that writes. Those that Redis refuses come first.
+//
+//nolint:dupword // commands repeat their arguments
 const commandsWithoutSpace = `APPEND a 1; BITFIELD a SET u8 0 1; BITOP OR n a; SETBIT a 0 1; COPY a n; DECR a; DECRBY a 1; GETSET a 2
 INCR a; INCRBY a 1; INCRBYFLOAT a 1; MSET n 1; MSETNX n 1; PSETEX n 9000 1; SET n 1; SETEX n 9 1; SETNX n 1; SETRANGE a 0 2
 HINCRBY h f 1; HINCRBYFLOAT h f 1; HMSET h n 1; HSET h n 1; HSETNX h n 1; PFADD n 1; PFMERGE n
@@ -77,6 +79,8 @@ func startRealRedis(t *testing.T) *redis.Client {
 }
 
 // Above a quota and on full disks, commands get the replies of a Redis above maxmemory, and HTTP requests can remove data.
+//
+//nolint:contextcheck // the helpers use the test's context
 func TestWithoutSpaceLikeRedis(t *testing.T) {
 	theirs, s, ctx := startRealRedis(t), clustertest.New(t, founders, founders), t.Context()
 	s.Redis = true

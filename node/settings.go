@@ -109,6 +109,6 @@ func (n *Node) reportSettings() schema.Settings {
 }
 
 func encodeSettings(values setting.Values) []byte {
-	encoded, _ := json.Marshal(values) // a map of strings can always be encoded
+	encoded, _ := json.Marshal(values) //nolint:errchkjson // a map of strings can always be encoded
 	return encoded
 }

@@ -17,6 +17,8 @@ import (
 )
 
 // rueidis sees a write through another node within a second, and within 15 seconds if its own node has just failed.
+//
+//nolint:tparallel // other tests would lengthen the measured pauses
 func TestRueidisCache(t *testing.T) {
 	driver := filepath.Join(t.TempDir(), "driver")
 	mustRun(t, "go", "build", "-C", "testdata/rueidis", "-o", driver)

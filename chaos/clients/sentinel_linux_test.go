@@ -50,7 +50,7 @@ func TestSentinelClients(t *testing.T) {
 			c.Sentinel = port == "sentinel-port"
 			d := startRedisNodes(t, c, "standalone", access)
 			d.movePrimaryFirst(t)
-			loads := []*load{{t: t, name: "node-redis", client: startScript(ctx, t, d, "node", "noderedis.js")}}
+			loads := []*load{{t: t, name: "node-redis", client: startScript(ctx, t, d, "node", "noderedis.js")}} //nolint:prealloc // only three
 			for _, name := range []string{"lettuce", "jedis"} {
 				java := startScript(ctx, t, d, "java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Dlibrary="+name, "Failover")
 				loads = append(loads, &load{t: t, name: name, client: java})
@@ -62,6 +62,7 @@ func TestSentinelClients(t *testing.T) {
 	}
 }
 
+//nolint:contextcheck // the helpers use the test's context
 func checkMasterFault(ctx context.Context, t *testing.T, d *deployment, loads []*load, fault string) {
 	t.Helper()
 	d.movePrimaryFirst(t)

@@ -55,7 +55,7 @@ func TestFastClockLeavesRoomInKeyGroup(t *testing.T) {
 				t.Errorf("another user's batch, or a retry: %v", err)
 			}
 		})
-		s.expectReply(wholeDB, "MGET ann bob", "later later")
+		s.expectReply(wholeDB, "MGET ann bob", "later later") //nolint:dupword // one value for each key
 	})
 }
 

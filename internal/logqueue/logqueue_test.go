@@ -23,7 +23,7 @@ func TestStalledReader(t *testing.T) {
 			for range 4 + extra {
 				_, _ = io.WriteString(q.Writer(Class(class)), text)
 			}
-			want += strings.Repeat(text, 4)
+			want += strings.Repeat(text, 4) //nolint:perfsprint // the loop runs twice
 		}
 		q.Flush(stallTime)
 		_, _ = io.WriteString(q.FlushingWriter(time.Hour), "exiting\n")

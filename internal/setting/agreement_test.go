@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 )
 
+//nolint:dupword // each word is the setting of one node
 func TestRefusedDatabases(t *testing.T) {
 	table, err := bucket.Table{}.Put("plain", bucket.Change{Policy: bucket.LWW}, 1, time.Now())
 	if err != nil {

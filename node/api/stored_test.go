@@ -113,7 +113,7 @@ func TestStoredPagesAreSandboxed(t *testing.T) {
 }
 
 func TestEventsHaveTheEncoding(t *testing.T) {
-	e := valueEvent("ann", "milk")
+	e := valueEvent()
 	e.Result.Values[0].Value.Meta = []kv.Meta{{Name: "Content-Encoding", Value: "br"}}
 	n := startServer(t, new(fakeKV), func(o *Options) { o.Watch = fixedEvents{e} })
 	for _, version := range apiVersions {
@@ -125,7 +125,7 @@ func TestEventsHaveTheEncoding(t *testing.T) {
 }
 
 func TestDistantExpiryBreaksNoWatch(t *testing.T) {
-	e := valueEvent("ann", "milk")
+	e := valueEvent()
 	e.Result.Values[0].Value.Expires = 1 << 48
 	n := startServer(t, new(fakeKV), func(o *Options) { o.Watch = fixedEvents{e} })
 	if a := n.do("GET", "/watch/b?wait=1m", ""); !strings.Contains(a.body, `"expires":"9999-12-31T23:59:59.999Z"`) {

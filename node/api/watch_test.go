@@ -38,12 +38,13 @@ func (w fixedEvents) Watch(ctx context.Context, q watch.Query, from watch.Cursor
 	return ctx.Err()
 }
 
-func valueEvent(key, data string) *watch.Event {
+func valueEvent() *watch.Event {
+	const key, data = "ann", "milk"
 	value := coordinator.Value{Version: kv.Version{Dot: vclock.Dot{Actor: 1, Counter: 1}, Value: kv.ValueOf([]byte(data))}, Data: []byte(data)}
 	return &watch.Event{Key: key, Result: coordinator.GetResult{Values: []coordinator.Value{value}}}
 }
 
-var someEvents = fixedEvents{valueEvent("ann", "milk"), {Key: "bob"}, {Key: "abe", Kinds: []kv.ItemKind{kv.ItemSet}}}
+var someEvents = fixedEvents{valueEvent(), {Key: "bob"}, {Key: "abe", Kinds: []kv.ItemKind{kv.ItemSet}}}
 
 func getWatch(t *testing.T, s *testServer, query, last string) *http.Response {
 	t.Helper()
@@ -176,7 +177,7 @@ func (resetBucket) Watch(_ context.Context, q watch.Query, from watch.Cursor, ta
 	case q.Now:
 		return take(nil, now)
 	}
-	return take([]*watch.Event{valueEvent("ann", "milk")}, now)
+	return take([]*watch.Event{valueEvent()}, now)
 }
 
 func TestAllKeysFollowAResetDespiteFromNow(t *testing.T) {

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"testing"
 	"time"
 
@@ -87,7 +88,7 @@ func requireCopyError(t *testing.T, copies ...*node) {
 
 func TestCopiesOfRunningNodesStop(t *testing.T) {
 	for count := 1; count <= 3; count++ {
-		t.Run(fmt.Sprint(count), func(t *testing.T) {
+		t.Run(strconv.Itoa(count), func(t *testing.T) {
 			inWorld(t, func(w *world) {
 				originals := w.startOriginals()
 				copies := copyAll(originals[:count]...)
@@ -140,7 +141,7 @@ func TestCopiesWhileAnOriginalIsDown(t *testing.T) {
 // network opens, and through restarts on both sides.
 func TestCopiesBehindAPartition(t *testing.T) {
 	for count := 1; count <= 3; count++ {
-		t.Run(fmt.Sprint(count), func(t *testing.T) {
+		t.Run(strconv.Itoa(count), func(t *testing.T) {
 			inWorld(t, func(w *world) {
 				originals := w.startOriginals()
 				copies := copyAll(originals[:count]...)

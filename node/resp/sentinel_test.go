@@ -96,8 +96,12 @@ func TestSentinelPortNeedsTLSAndAnyToken(t *testing.T) {
 	}
 	c := tls.Client(connect(), &tls.Config{InsecureSkipVerify: true})
 	for _, step := range [][2]string{
-		{"SENTINEL MASTERS", "-NOAUTH"}, {"PSUBSCRIBE *", "-NOAUTH"}, {"AUTH wrong", "-WRONGPASS"}, {"AUTH " + token, "+OK"},
-		{"CLIENT LIST", "-NOPERM"}, {"PSUBSCRIBE *", "*3"},
+		{"SENTINEL MASTERS", "-NOAUTH"},
+		{"PSUBSCRIBE *", "-NOAUTH"},
+		{"AUTH wrong", "-WRONGPASS"},
+		{"AUTH " + token, "+OK"},
+		{"CLIENT LIST", "-NOPERM"},
+		{"PSUBSCRIBE *", "*3"},
 	} {
 		if got := roundTrip(t, c, step[0]); !strings.HasPrefix(got, step[1]) {
 			t.Fatalf("%s = %s, want %s", step[0], got, step[1])

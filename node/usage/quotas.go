@@ -18,8 +18,10 @@ func ListQuotas(t bucket.Table) map[string]uint64 {
 }
 
 const (
-	// MinPause and MaxPause bound the time between two measurements of the buckets that have a quota.
-	MinPause, MaxPause = 500 * time.Millisecond, time.Minute
+	// MinPause is the shortest time between two measurements of the buckets that have a quota.
+	MinPause = 500 * time.Millisecond
+	// MaxPause is the longest such time.
+	MaxPause = time.Minute
 	// Every node asks all members, so a large cluster pauses for pausePerMember each, up to maxClusterPause.
 	pausePerMember, maxClusterPause = 100 * time.Millisecond, 3 * time.Second
 	// maxGrowth is a generous estimate of the bytes per second by which a bucket can grow, for each member.

@@ -16,8 +16,12 @@ func TestLastUseAndExpiryWarning(t *testing.T) {
 		at          time.Duration
 		uses, warns bool
 	}{
-		{15 * day, true, false}, {16 * day, false, true}, {24 * day, false, false}, {29 * day, true, true},
-		{30 * day, false, false}, {30*day + time.Hour, true, true},
+		{15 * day, true, false},
+		{16 * day, false, true},
+		{24 * day, false, false},
+		{29 * day, true, true},
+		{30 * day, false, false},
+		{30*day + time.Hour, true, true},
 	} {
 		if w.now = epoch.Add(step.at); step.uses {
 			_ = v.Authenticate()

@@ -4,9 +4,9 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -241,9 +241,9 @@ func (f *followed) listFiles(dir string) []repository.File {
 }
 
 func TestFollowRestoresEveryPoint(t *testing.T) {
-	runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) {
+	runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
 		lists := f.store.lists.Load()
-		var moments []moment
+		moments := make([]moment, 0, 5)
 		for _, change := range []func(){
 			func() { f.writeKeys(20, 150, "listed") },
 			func() { f.writeKeys(90, 110, "") },
@@ -286,7 +286,7 @@ func TestFollowRestoresEveryPoint(t *testing.T) {
 }
 
 func TestPartitionsAdvanceIndependently(t *testing.T) {
-	runFollowed(t, 10*time.Second, func(t *testing.T, f *followed) {
+	runFollowed(t, 10*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
 		f.withLock(func() { f.catalog.Buckets = []json.RawMessage{[]byte(`{"bucket":"b"}`)} })
 		before := f.awaitPoint()
 		f.withLock(func() {
@@ -322,7 +322,7 @@ func TestFollowRepeatsUnacknowledgedSegment(t *testing.T) {
 	runFollowed(t, 5*time.Second, func(_ *testing.T, f *followed) {
 		for i := range 4 {
 			f.store.losesAcks.Store(i < 3)
-			f.writeKeys(i, i+5, fmt.Sprint(i))
+			f.writeKeys(i, i+5, strconv.Itoa(i))
 			f.awaitPoint()
 		}
 		f.checkMoments(f.awaitPoint())
@@ -336,7 +336,7 @@ func TestFollowReplacesBrokenChain(t *testing.T) {
 		"unlisted change": func(f *followed) error { f.withLock(func() { f.put(key(0), "unlisted") }); return nil },
 	} {
 		t.Run(name, func(t *testing.T) {
-			runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) {
+			runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
 				if err := errors.Join(damage(f), f.stop()); err != nil {
 					t.Fatal(err)
 				}
@@ -351,7 +351,7 @@ func TestFollowReplacesBrokenChain(t *testing.T) {
 }
 
 func TestFollowNoticesRemovedBackup(t *testing.T) {
-	runFollowed(t, 30*time.Second, func(t *testing.T, f *followed) {
+	runFollowed(t, 30*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
 		if err := f.repo.Remove(t.Context(), f.listFiles("backups/")[0].Name); err != nil {
 			t.Fatal(err)
 		}
@@ -361,12 +361,12 @@ func TestFollowNoticesRemovedBackup(t *testing.T) {
 }
 
 func TestFoldAndPruneWhileFollowing(t *testing.T) {
-	runFollowed(t, 30*time.Second, func(t *testing.T, f *followed) {
+	runFollowed(t, 30*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
 		f.store.isSlowed.Store(true)
-		var moments []moment
+		moments := make([]moment, 0, 2)
 		for i := range 2 {
 			f.writeKeys(0, 1, strings.Repeat("x", 3<<20))
-			f.writeKeys(1, 70, fmt.Sprint(i))
+			f.writeKeys(1, 70, strconv.Itoa(i))
 			moments = append(moments, f.awaitPoint())
 			time.Sleep(66 * time.Minute)
 		}

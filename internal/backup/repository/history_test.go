@@ -9,7 +9,7 @@ import (
 
 // If the segment for the requested time is lost, the one before it must not silently take its place.
 func TestLostSegmentIsNotSkipped(t *testing.T) {
-	runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) {
+	runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
 		earlier := f.awaitPoint()
 		f.awaitPoint()
 		f.writeKeys(0, 5, "only in the lost segment")

@@ -45,6 +45,7 @@ func (f *ScratchFile) Truncate(offset int64) { f.size = offset }
 
 // Append adds an entry.
 func (f *ScratchFile) Append(entry []byte) error {
+	//nolint:gosec // this cipher draws a random nonce, and takes none
 	sealed := f.cipher.Seal(binary.BigEndian.AppendUint32(nil, uint32(len(entry)+f.cipher.Overhead())), nil, entry, nil)
 	if _, err := f.file.WriteAt(sealed, f.size); err != nil {
 		return explainTemporary(err)

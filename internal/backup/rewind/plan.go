@@ -168,7 +168,7 @@ func (p *Plan) addKey(d repository.KeyDifference) error {
 	}
 	if d.Damage != nil {
 		p.failKey(d.Key, fmt.Errorf("%w: choose another backup with --at", d.Damage))
-		return nil
+		return nil //nolint:nilerr // the result lists the key, and other groups can still be rewound
 	}
 	o := &p.options
 	from, to := readContents(d.Newer, o.Policy, o.Now), readContents(d.Older, o.PastPolicy, o.Now)

@@ -2,8 +2,8 @@ package rewind
 
 import (
 	"context"
-	"fmt"
 	"os"
+	"strconv"
 	"testing"
 	"time"
 
@@ -132,7 +132,7 @@ func TestLargeGroupStopsAtAChangedKey(t *testing.T) {
 	const keys = 20
 	p := newPartition(t)
 	for i := range keys {
-		p.set(fmt.Sprint(i), make([]byte, wholekey.MaxStepBytes/(keys-2)), 0)
+		p.set(strconv.Itoa(i), make([]byte, wholekey.MaxStepBytes/(keys-2)), 0)
 	}
 	past := p.backUp()
 	clear(p.records)
@@ -154,7 +154,7 @@ func TestStepRemovesOthersOnlyIfItHasTheWholeGroup(t *testing.T) {
 		p := newPartition(t)
 		p.isForced = true
 		for i := range keys {
-			p.set(fmt.Sprint(i), make([]byte, wholekey.MaxStepBytes/16), 0)
+			p.set(strconv.Itoa(i), make([]byte, wholekey.MaxStepBytes/16), 0)
 		}
 		past := p.backUp()
 		p.set("new", nil, 0)

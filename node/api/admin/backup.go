@@ -22,6 +22,8 @@ import (
 
 // Backups reads this node's partitions for a backup, and restores records from a backup. Its methods may be
 // called concurrently.
+//
+//nolint:interfacebloat // one service answers all backup routes
 type Backups interface {
 	// Summarize brings partitions that this node owns up to date from their other replicas, and then returns
 	// the hash tree of each.

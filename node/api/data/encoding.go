@@ -35,10 +35,12 @@ type encodingChecker struct {
 // encodingSeed is random, so that a writer cannot give a value the cached result of another.
 var encodingSeed = maphash.MakeSeed()
 
+const identityEncoding = "identity"
+
 // chooseEncoding returns the Content-Encoding to send with data, or "" if the client would try to decode it, and fail.
 func (c *encodingChecker) chooseEncoding(x *httpd.Exchange, encoding string, data []byte) string {
 	accepted := x.Header.Peek(fasthttp.HeaderAcceptEncoding)
-	if x.IsHead() || ((len(accepted) == 0 || string(accepted) == "identity") && !x.MaybeBrowser()) {
+	if x.IsHead() || ((len(accepted) == 0 || string(accepted) == identityEncoding) && !x.MaybeBrowser()) {
 		return encoding
 	}
 	if strings.Contains(encoding, ",") {
@@ -58,7 +60,7 @@ func cleanCodingList(list, accepted string) string {
 	var hasKnown, hasUnknown bool
 	for entry := range strings.SplitSeq(list, ",") {
 		switch coding := strings.ToLower(strings.TrimSpace(entry)); coding {
-		case "identity", "":
+		case identityEncoding, "":
 			continue
 		case "gzip", "x-gzip", "br", "deflate", "zstd":
 			hasKnown = true
@@ -109,7 +111,7 @@ func matchesEncoding(encoding string, data []byte) bool {
 
 func decodeContent(out io.Writer, coding string, data []byte) (err error) {
 	switch coding {
-	case "identity", "":
+	case identityEncoding, "":
 		_, err = out.Write(data)
 	case "gzip", "x-gzip":
 		_, err = fasthttp.WriteGunzip(out, data)

@@ -162,7 +162,7 @@ func (f *requestHeaders) setWriteID(value []byte) error {
 // checkMeta adds the content encoding to the metadata, sorts the metadata, and checks it for duplicates and
 // total size.
 func (f *requestHeaders) checkMeta() error {
-	if f.encoding != "" && !strings.EqualFold(f.encoding, "identity") {
+	if f.encoding != "" && !strings.EqualFold(f.encoding, identityEncoding) {
 		f.meta = append(f.meta, kv.Meta{Name: metaEncoding, Value: f.encoding})
 	}
 	slices.SortFunc(f.meta, kv.CompareMeta)

@@ -106,7 +106,7 @@ func accessErrorPrefix(r *access.RefusedError) string {
 		return "NOPERM"
 	case access.NotSynced:
 		return "LOADING"
-	case access.RateLimited:
+	case access.RateLimited, access.ByteRateLimited:
 		return "ERR"
 	case access.NoToken, access.UnknownToken, access.Expired:
 	}

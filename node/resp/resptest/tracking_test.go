@@ -8,11 +8,11 @@ import (
 	"time"
 )
 
-func connectTracking(t *testing.T, options string) *conn {
+func connectTracking(t *testing.T) *conn {
 	t.Helper()
 	c := connect(t)
 	c.doLine("HELLO 3")
-	c.expect(t, "CLIENT TRACKING ON "+options, "OK")
+	c.expect(t, "CLIENT TRACKING ON", "OK")
 	return c
 }
 
@@ -57,7 +57,7 @@ func TestEveryChangeInvalidates(t *testing.T) {
 			{"SET KEY 1", `EVAL "redis.call('incr', KEYS[1]) redis.call('incr', KEYS[2])" 2 {KEY}2 KEY`},
 			{repeatArgs("SADD KEY", 1500, "%d"), "DEL KEY"},
 		} {
-			c, key := connectTracking(t, ""), t.Name()+strconv.Itoa(i)
+			c, key := connectTracking(t), t.Name()+strconv.Itoa(i)
 			c.doLine("SELECT " + db)
 			writer.doLine(strings.ReplaceAll(change[0], "KEY ", key+" "))
 			c.cacheKey(t, key)
@@ -68,7 +68,7 @@ func TestEveryChangeInvalidates(t *testing.T) {
 }
 
 func TestHTTPWriteInvalidates(t *testing.T) {
-	c := connectTracking(t, "")
+	c := connectTracking(t)
 	c.cacheKey(t, t.Name())
 	httpRequest(t, http.MethodPut, "/kv/redis-0~slot/"+t.Name(), "", "milk")
 	c.expectInvalidation(t, "PUT", t.Name())
@@ -76,7 +76,7 @@ func TestHTTPWriteInvalidates(t *testing.T) {
 
 // A write that changes nothing shows that the invalidation does not wait for a replica's report.
 func TestOwnWriteInvalidatesWithItsReply(t *testing.T) {
-	c := connectTracking(t, "")
+	c := connectTracking(t)
 	c.cacheKey(t, t.Name())
 	c.expect(t, "SET "+t.Name()+" 1 XX", "nil")
 	c.expectInvalidation(t, "SET", t.Name())
@@ -84,7 +84,7 @@ func TestOwnWriteInvalidatesWithItsReply(t *testing.T) {
 
 // The write that wakes a blocked read is usually reported before the read has replied.
 func TestInvalidationIsRepeatedAfterTheReply(t *testing.T) {
-	c, writer, key := connectTracking(t, ""), connect(t), t.Name()
+	c, writer, key := connectTracking(t), connect(t), t.Name()
 	c.startBlocking(t, "XREAD BLOCK 0 STREAMS "+key+" 5-0")
 	writer.doLine("XADD " + key + " 1-0 a b")
 	c.expectInvalidation(t, "an earlier entry", key)
@@ -139,7 +139,7 @@ func checkTrackingAccess(t *testing.T, address, url, admin string) {
 }
 
 func TestExpiryInvalidates(t *testing.T) {
-	c, writer := connectTracking(t, ""), connect(t)
+	c, writer := connectTracking(t), connect(t)
 	writer.do("SADD", t.Name(), "a")
 	writer.do("PEXPIRE", t.Name(), "1500")
 	c.cacheKey(t, t.Name())

@@ -41,7 +41,7 @@ func TestInvalidationFollowsTheReply(t *testing.T) {
 		}
 		for step := range strings.FieldsSeq(history) {
 			step = strings.TrimRight(step, "K*")
-			got += " " + step
+			got += " " + step //nolint:perfsprint // a history has few steps
 			actions[step]()
 		}
 		if got[1:] != history {

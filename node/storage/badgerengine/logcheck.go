@@ -34,7 +34,7 @@ func (v *logVerifier) verifyFile(path string, size int64, version uint64) error 
 	if err != nil {
 		return err
 	}
-	defer f.Close()
+	defer func() { _ = f.Close() }()
 	// The mapping is private, so that correcting a flipped bit does not change the file.
 	log, err := unix.Mmap(int(f.Fd()), 0, int(size), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE)
 	if err != nil {

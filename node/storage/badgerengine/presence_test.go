@@ -170,7 +170,7 @@ func TestLogLostAroundCrash(t *testing.T) {
 
 func TestOwnDeletionsAreNoLoss(t *testing.T) {
 	d, _ := openWithAllFiles(t)
-	doomed := []string{d.findFile(t, "engine/*.sst"), d.findFile(t, "engine/blobs/*.blob")}
+	doomed := []string{d.findFile(t, "engine/*.sst"), d.findFile(t, "engine/blobs/*.blob")} //nolint:prealloc // only three
 	mustSucceed(t, d.live.Close())
 	d.Open(t)
 	doomed = append(doomed, d.findFile(t, "engine/*.mem"))

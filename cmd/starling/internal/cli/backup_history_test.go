@@ -9,6 +9,7 @@ import (
 	"os"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -33,6 +34,8 @@ const httpBuckets = 3
 
 // In these writes, @ precedes a key's name, # is a random digit, and LONG is too long to be stored inline. Each succeeds if they
 // run in order.
+//
+//nolint:dupword // commands repeat their arguments
 var (
 	httpWrites = []string{
 		"put @value v#", "delete @value", "put @value #LONG", "put @value v# --ttl=#h --type=text/x-# --meta=by=#",
@@ -116,7 +119,7 @@ func (h *history) sendWrite(b int, write string) error {
 	words := strings.Fields(placeholder.ReplaceAllStringFunc(write, func(match string) string {
 		switch match {
 		case "#":
-			return fmt.Sprint(1 + h.random.IntN(4))
+			return strconv.Itoa(1 + h.random.IntN(4))
 		case "LONG":
 			return strings.Repeat("x", 5000)
 		}

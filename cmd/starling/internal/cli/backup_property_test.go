@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -24,7 +25,7 @@ import (
 func TestRestoreRandomHistories(t *testing.T) {
 	t.Parallel()
 	for seed := range trials.Of(5) {
-		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+		t.Run(strconv.FormatUint(seed, 10), func(t *testing.T) {
 			t.Parallel()
 			h := drawHistory(t, seed)
 			checks := []func(pastPoint, keySelection){h.checkRewind, h.checkNewCluster, h.checkRewind, h.checkUndelete, h.checkOtherBucket}

@@ -42,8 +42,8 @@ func (c *backupCluster) expectExport(when, bucket, want string) {
 	}
 }
 
-func appendNumbers(command []any, from, to int) []any {
-	for i := from; i < to; i++ {
+func appendNumbers(command []any, count int) []any {
+	for i := range count {
 		command = append(command, i)
 	}
 	return command
@@ -68,7 +68,7 @@ func TestRewindEveryType(t *testing.T) {
 	t.Parallel()
 	c := startBackupCluster(t, node.RepairOptions{})
 	c.fill()
-	c.do(appendNumbers([]any{"sadd", "{g}large", strings.Repeat("long name", 1000)}, 0, 1100)...)
+	c.do(appendNumbers([]any{"sadd", "{g}large", strings.Repeat("long name", 1000)}, 1100)...)
 	c.do("sadd", "{g}grows", "a")
 	c.do("mset", "g", "a log record", "{g}other", "v")
 	buckets, past := []string{"plain", "latest", "homed", "redis-0~slot", "redis-8~one"}, map[string]string{}
@@ -94,7 +94,7 @@ func TestRewindEveryType(t *testing.T) {
 	c.do("xtrim", "stream", "maxlen", 2)
 	c.do("del", "g", "{g}other")
 	c.do("srem", "{g}large", 5, strings.Repeat("long name", 1000))
-	c.do(appendNumbers([]any{"sadd", "{g}grows"}, 0, 1100)...)
+	c.do(appendNumbers([]any{"sadd", "{g}grows"}, 1100)...)
 	for i, name := range buckets {
 		flags, spoiled := []string{at, "--bucket=" + name}, c.run("export", name)
 		backups, _ := filepath.Glob(c.repository + "/*/*")
@@ -122,11 +122,12 @@ func TestRewindEveryType(t *testing.T) {
 	c.expectExport("after the bucket was deleted", "homed", past["homed"])
 }
 
+//nolint:contextcheck // the helpers use the test's context
 func TestRewindUnderWriters(t *testing.T) {
 	t.Parallel()
 	c := startBackupCluster(t, node.RepairOptions{})
 	ctx, db := t.Context(), c.redis[1]
-	c.do(appendNumbers([]any{"rpush", "jobs"}, 0, 1000)...)
+	c.do(appendNumbers([]any{"rpush", "jobs"}, 1000)...)
 	c.do("set", "user:ann", "v")
 	at := c.createRewindPoint()
 	c.do("flushdb")
@@ -166,7 +167,7 @@ func TestImportNeverEmptiesAKey(t *testing.T) {
 	t.Parallel()
 	c := startBackupCluster(t, node.RepairOptions{})
 	ctx, db, file := t.Context(), c.redis[0], filepath.Join(t.TempDir(), "export.jsonl")
-	db.Do(ctx, appendNumbers([]any{"sadd", "set"}, 0, 1100)...)
+	db.Do(ctx, appendNumbers([]any{"sadd", "set"}, 1100)...)
 	db.RPush(ctx, "list", "a", "b")
 	c.check(os.WriteFile(file, []byte(c.run("export", "redis-0~slot")), 0o600))
 	repeatDuring(func() {

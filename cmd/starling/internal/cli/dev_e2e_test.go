@@ -155,7 +155,7 @@ func TestDev(t *testing.T) {
 	if redis := fmt.Sprintf("127.0.0.1:%d", d.base+52); two.Redis.Listen != redis || second.Redis != redis {
 		t.Errorf("Redis port of the second node: %+v, %+v", two.Redis, second)
 	}
-	if !reflect.DeepEqual(two, want) || len(two.Secrets) != 1 || two.Defaults.N != 3 {
+	if !reflect.DeepEqual(two, want) || len(two.Secrets) != 1 || two.Defaults.N != 3 { //nolint:govet // both hold no errors
 		t.Errorf("second node: got  %+v\nwant %+v", two, want)
 	}
 	if !one.Bootstrap || one.Expect != 2 || two.Bootstrap {

@@ -58,7 +58,7 @@ func TestServeDefaults(t *testing.T) {
 		t.Fatalf("got %+v, %+v", got, r)
 	}
 	got.RecordCache, got.HeapLimit, got.MemoryLimit = 0, 0, defaults.MemoryLimit // they depend on the machine
-	if !reflect.DeepEqual(*got, defaults) {
+	if !reflect.DeepEqual(*got, defaults) {                                      //nolint:govet // both hold no errors
 		t.Errorf("got %+v, %+v", got, r)
 	}
 }
@@ -133,7 +133,7 @@ func TestServeSettings(t *testing.T) {
 		if got != nil {
 			want.MemoryLimit.Bytes, want.MemoryLimit.Needed, want.MemoryLimit.Available = 1<<30, 144<<20, got.MemoryLimit.Available
 		}
-		if got == nil || !reflect.DeepEqual(*got, want) {
+		if got == nil || !reflect.DeepEqual(*got, want) { //nolint:govet // both hold no errors
 			t.Errorf("got  %+v, %+v\nwant %+v", got, r, want)
 		}
 	}

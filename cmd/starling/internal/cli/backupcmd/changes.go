@@ -69,7 +69,7 @@ func (s changeSource) TrySnapshot(ctx context.Context, partitions []int) (summar
 		some, err := s.queryOwner(ctx, o, batch, fetch)
 		mu.Lock()
 		defer mu.Unlock()
-		summaries = append(some, summaries...) //nolint:gocritic // in this order, the usual single response is not copied
+		summaries = append(some, summaries...) // in this order, the usual single response is not copied
 		return err
 	}
 	left := wantWhole(partitions)

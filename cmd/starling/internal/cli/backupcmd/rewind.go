@@ -93,7 +93,7 @@ func (c *backupRestoreCmd) runRewind(ctx context.Context, env *base.Env, v *repo
 		return err
 	}
 	r.out.ChangedKeys, r.out.FailedKeys = recordNames(r.out.Changed), convertFailures(r.out.Failures)
-	return cmp.Or(c.Print(env.Stdout, r.out, r.out.print), r.out.explainShortfall(c.Force, r.isLinearizable))
+	return cmp.Or(c.Print(env.Stdout, r.out, r.out.printSummary), r.out.explainShortfall(c.Force, r.isLinearizable))
 }
 
 // runAttempt checks that the cluster can be rewound, backs it up, and writes the differences.

@@ -38,7 +38,7 @@ func (r *RewindResult) addAttempt(next rewind.Result) {
 	r.Result = next
 }
 
-func (r *RewindResult) print(p *base.Page) {
+func (r *RewindResult) printSummary(p *base.Page) {
 	format, created := "overwrote %s, recreated %s, deleted %s; expired since the backup: %s", "created"
 	if r.DryRun {
 		format, created = "dry run: would overwrite %s, recreate %s, delete %s; expired since the backup: %s", "would create"

@@ -142,7 +142,7 @@ func runNode(ctx context.Context, env *base.Env, cfg node.Config, log *zap.Logge
 	for {
 		n, err := env.StartNode(ctx, cfg, log)
 		if errors.Is(err, context.Canceled) && ctx.Err() != nil {
-			return nil // the command was stopped while the node was checking that it is not a copy
+			return nil //nolint:nilerr // the command was stopped while the node was checking that it is not a copy
 		}
 		if err != nil {
 			return err
