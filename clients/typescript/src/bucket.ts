@@ -7,7 +7,7 @@ import {
   type RequestOptions, type UpdateOptions, type WriteOptions,
 } from "./options.js";
 import { fetchPages } from "./paging.js";
-import { type BucketInfo, type BucketJSON, encodeProperties, parseBucket, type Properties } from "./properties.js";
+import { type BucketInfo, encodeProperties, parseBucket, type Properties } from "./properties.js";
 import { backoffDelay, sleep } from "./time.js";
 import { LONG_TIMEOUT, type Reply, type Request, type Transport } from "./transport.js";
 import {
