@@ -9,6 +9,10 @@ export interface Provider {
   hasUnsaved(): boolean;
   /** Reports whether the server may lack updates that are not in the outbox. */
   needsRepair(): boolean;
+  /** Returns a number that grows with each completed repair. */
+  countRepairs(): number;
+  /** Reports whether the key's rejected update may be discarded. If not, the application receives the reason. */
+  approveDiscard(key: string): boolean;
   save(): Promise<void>;
   repair(): Promise<void>;
   /** Disconnects the document without saving it. */
@@ -23,6 +27,9 @@ export interface ProviderHost {
   /** Like Replica.add, but the key is retained. */
   add(prefix: string, data: Uint8Array): Promise<LocalEntry>;
   retain(entries: LocalEntry[]): Promise<void>;
+  /** These are like the replica's methods, but keep no copy, because other keys have the contents. */
+  discard(key: string): Promise<void>;
+  withdraw(keys: string[]): Promise<void>;
   listKeys(): string[];
   getRemoved(key: string): Version[];
   release(removed: Map<string, Version[]>): Promise<void>;

@@ -2,7 +2,7 @@ import type { Sibling, Value } from "../index.js";
 import { addEdit, discardProblems, findNextEdit, findProblem, type Resolver, retryEdits, viewRow, withdrawEdits } from "./outbox.js";
 import { type Provider, providerHost, type ProviderHost } from "./provider.js";
 import type { Remote } from "./remote.js";
-import { findRemoved, releaseValues, retainValues } from "./retention.js";
+import { findRemoved, releaseValues, retainDiscarded, retainValues } from "./retention.js";
 import { type Edit, type Problem, type Version } from "./row.js";
 import type { Connection, Message, Store } from "./store.js";
 import { Synchronizer } from "./synchronizer.js";
@@ -80,6 +80,9 @@ export class Replica {
   readonly #seenMissing = new Set<string>();
   // The edits whose transactions are still running, with their keys. Reads include them, so that rapid edits follow each other.
   readonly #unsaved = new Map<Edit, string>();
+  // A random ID for each call of flush that waits for the change feed to catch up.
+  readonly #catchUps = new Set<string>();
+  #leaderCanCatchUp = true;
   #connection: Connection = { state: "connecting" };
   #synchronizer?: Synchronizer;
   #stopped?: Promise<void>;
@@ -175,18 +178,23 @@ export class Replica {
   /** Waits until the server has all edits so far, including those of open Yjs documents, or one key's. It can throw an EditError. */
   async flush({ key, signal }: { key?: string; signal?: AbortSignal } = {}): Promise<void> {
     const providers = key === undefined ? [...this.#providers] : [];
+    const countRepairs = () => providers.reduce((sum, provider) => sum + provider.countRepairs(), 0);
     let keys: string[];
+    let repairs: number;
     do {
       for (const provider of providers) await provider.save().then(provider.repair);
+      repairs = countRepairs();
       keys = key === undefined ? [...new Set([...this.#table.unsettled, ...this.#unsaved.values()])] : [key];
       const unsaved = [...this.#unsaved.keys()];
       const isSettled = () => !unsaved.some((edit) => this.#unsaved.has(edit)) && !keys.some((name) => findNextEdit(this.#table.get(name)));
       const hasUploads = !isSettled();
       await this.#waitUntil(isSettled, signal);
       // Only the change feed shows whether the server still has the updates that the uploaded ones depend on.
-      const canSkipFeed = () => (!hasUploads && this.#connection.state === "offline") || this.#listEditProblems(keys).length > 0;
-      if (providers.length > 0) await this.#waitUntil(() => this.#knowsRemovals() || canSkipFeed(), signal);
-    } while (providers.some((provider) => provider.needsRepair()));
+      const canSkipFeed = () => (!hasUploads && this.#isOfflineAndConfirmed()) || this.#listEditProblems(keys).length > 0;
+      const hasDocuments = key === undefined && [...this.#table.rows.values()].some((row) => row.retained);
+      if (hasDocuments && !canSkipFeed()) await this.#awaitRemovals(canSkipFeed, signal);
+      // A repair that ran in the background meanwhile may have added keys.
+    } while (countRepairs() !== repairs || providers.some((provider) => provider.needsRepair()));
     const problems = this.#listEditProblems(keys);
     if (problems.length > 0) throw new EditError(problems);
   }
@@ -214,16 +222,20 @@ export class Replica {
     this.#setConnection({ state: "connecting" });
   }
 
-  /** Clears a key's problem. A rejected edit is lost, and the key shows the server's values again. */
+  /**
+   * Clears a key's problem. A rejected edit is lost, and the key shows the server's values again. A Yjs update that later edits
+   * depend on stays, and its provider's onError receives the remedy.
+   */
   async discard(key: string): Promise<void> {
     this.#closing.signal.throwIfAborted();
-    await this.#table.update([key], discardProblems);
+    if (![...this.#providers].every((provider) => provider.approveDiscard(key))) return;
+    await this.#table.update([key], (row) => retainDiscarded(row, discardProblems));
   }
 
   /** Undoes the pending edits of the given keys, except for those that may already have reached the server. */
   async withdraw(keys: string[]): Promise<void> {
     this.#closing.signal.throwIfAborted();
-    await this.#table.update(keys, withdrawEdits);
+    await this.#table.update(keys, (row) => retainDiscarded(row, withdrawEdits));
   }
 
   /** Stops synchronizing and closes the store. Edits that have not been uploaded stay stored. */
@@ -269,7 +281,38 @@ export class Replica {
     });
   }
 
-  // Reports whether the device knows which of its retained values the server has removed.
+  // Reports whether the change feed is down, but had reported all uploaded Yjs updates before it failed.
+  #isOfflineAndConfirmed(): boolean {
+    if (this.#connection.state !== "offline") return false;
+    return ![...this.#table.rows.values()].some((row) => row.retained && row.remote.length > 0 && (row.aheadOfFeed || row.download));
+  }
+
+  // Waits until the device knows which of its retained values the server had removed before this call.
+  async #awaitRemovals(canSkip: () => boolean, signal?: AbortSignal): Promise<void> {
+    const id = crypto.randomUUID();
+    const hasCaughtUp = () => !this.#catchUps.has(id) || !this.#leaderCanCatchUp;
+    this.#catchUps.add(id);
+    try {
+      this.#requestCatchUps();
+      await this.#waitUntil(() => (hasCaughtUp() && this.#knowsRemovals()) || canSkip(), signal);
+    } finally {
+      this.#catchUps.delete(id);
+    }
+  }
+
+  #requestCatchUps(): void {
+    const ids = [...this.#catchUps];
+    if (ids.length === 0 || this.#closing.signal.aborted) return;
+    if (this.#synchronizer) this.#synchronizer.catchUp(ids);
+    else this.#config.store.tabs?.post({ type: "catchUp", ids });
+  }
+
+  #finishCatchUps(ids: string[]): void {
+    for (const id of ids) this.#catchUps.delete(id);
+    this.#notify([]);
+  }
+
+  // Reports whether the feed is live, and its events for retained keys have been applied.
   #knowsRemovals(): boolean {
     const rows = [...this.#table.unsettled].map((key) => this.#table.get(key));
     return this.#connection.state === "live" && !rows.some((row) => row.retained && row.download && !row.unreadable);
@@ -290,6 +333,8 @@ export class Replica {
         const values = new Map(entries.filter(({ key }) => !table.get(key).retained).map((entry) => [entry.key, entry[sources]!()]));
         return update([...values.keys()], (row, key) => retainValues(row, values.get(key)!));
       },
+      discard: (key) => update([key], discardProblems),
+      withdraw: (keys) => update(keys, withdrawEdits),
       listKeys: () => [...table.rows.keys(), ...this.#unsaved.values()],
       getRemoved: (key) => findRemoved(table.get(key), remote.now()),
       release: (removed) => update([...removed.keys()], (row, key) => releaseValues(row, removed.get(key)!, remote.now())),
@@ -353,10 +398,16 @@ export class Replica {
       signal,
       createResolver: (key) => this.#createResolver(key),
       onConnection: (connection) => {
-        store.tabs?.post({ type: "connection", connection });
+        store.tabs?.post({ type: "connection", connection, canCatchUp: true });
         this.#setConnection(connection);
       },
+      onCaughtUp: (ids) => {
+        store.tabs?.post({ type: "caughtUp", ids });
+        this.#finishCatchUps(ids);
+      },
     });
+    this.#leaderCanCatchUp = true;
+    this.#requestCatchUps();
     await this.#synchronizer.run();
     this.#synchronizer = undefined;
   }
@@ -370,8 +421,18 @@ export class Replica {
       case "connection":
         // The state must not say "live" before the changes from earlier messages have been loaded.
         this.#table.reload([]).then(() => {
-          if (!this.#synchronizer && !this.#closing.signal.aborted) this.#setConnection(message.connection);
+          if (this.#synchronizer || this.#closing.signal.aborted) return;
+          this.#leaderCanCatchUp = message.canCatchUp ?? false;
+          this.#setConnection(message.connection);
+          // The sender may be a new leader, which has not received the requests.
+          if (message.connection.state === "connecting") this.#requestCatchUps();
         }, this.#config.onError);
+        break;
+      case "catchUp":
+        this.#synchronizer?.catchUp(message.ids);
+        break;
+      case "caughtUp":
+        this.#table.reload([]).then(() => this.#finishCatchUps(message.ids), this.#config.onError);
         break;
       case "opened":
         this.#synchronizer?.publishState();

@@ -16,6 +16,14 @@ export function retainValues(row: Row, values: Version[]): Row {
   return { ...row, retained: true, removed: gone.length > 0 ? [...(row.removed ?? []), ...gone] : row.removed };
 }
 
+/** Removes edits with drop. A retained row keeps their values, until a provider has checked that nothing depends on them. */
+export function retainDiscarded(row: Row, drop: (row: Row) => Row): Row {
+  const next = drop(row);
+  if (!row.retained) return next;
+  const values = row.edits.filter((edit) => edit.unique && !next.edits.includes(edit)).flatMap((edit) => edit.value ?? []);
+  return retainValues(next, values.map((value) => ({ ...value, discarded: true })));
+}
+
 /** Returns the retained values that the server has removed, or that have expired. */
 export function findRemoved(row: Row, now: number): Version[] {
   return row.retained ? [...(row.removed ?? []), ...row.remote.filter(({ expires = Infinity }) => expires <= now)] : [];

@@ -14,6 +14,8 @@ export interface Version {
   meta: Record<string, string>;
   /** The expiry time, in milliseconds since 1970. */
   expires?: number;
+  /** True for a value in Row.removed whose edit the application has discarded or withdrawn. */
+  discarded?: boolean;
 }
 
 /** A Summary is a value as the change feed reports it, which is without data above 4 KiB. */
@@ -63,7 +65,7 @@ export interface Row {
   unreadable?: Problem;
   /** True if values that disappear from the server move to `removed`. */
   retained?: boolean;
-  /** Values that the server has lost or deleted. Reads do not show them. */
+  /** Values that the server has lost or deleted, or that were discarded. Reads do not show them. */
   removed?: Version[];
 }
 

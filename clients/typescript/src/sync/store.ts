@@ -17,7 +17,10 @@ export interface Connection {
 /** A Message goes from one tab to all others that use the same store. */
 export type Message =
   | { type: "changed"; keys: string[] }
-  | { type: "connection"; connection: Connection }
+  // A leader of release 0.5 ignores "catchUp", and does not set canCatchUp.
+  | { type: "connection"; connection: Connection; canCatchUp?: boolean }
+  | { type: "catchUp"; ids: string[] }
+  | { type: "caughtUp"; ids: string[] }
   | { type: "opened" }
   | { type: "resync" }
   | { type: "retry" };

@@ -41,6 +41,7 @@ interface Config {
   signal: AbortSignal;
   createResolver(key: string): Resolver;
   onConnection(connection: Connection): void;
+  onCaughtUp(ids: string[]): void;
 }
 
 /**
@@ -59,6 +60,10 @@ export class Synchronizer {
   readonly #stopping = new AbortController();
   // For each key, how many of its rounds in a row have failed as a whole.
   readonly #failedRounds = new Map<string, number>();
+  // The IDs that catchUp has received, and that onCaughtUp has not.
+  readonly #catchUps = new Set<string>();
+  #feedRequest = new AbortController();
+  #requestSynced = false;
   #state: Connection["state"] = "connecting";
   #feedError?: Problem;
   #roundError?: Problem;
@@ -93,6 +98,7 @@ export class Synchronizer {
 
   stop(): void {
     this.#stopping.abort();
+    this.#feedRequest.abort();
     this.retryNow();
   }
 
@@ -105,6 +111,17 @@ export class Synchronizer {
   retryNow(): void {
     this.#work.notify();
     this.#reconnect.notify();
+  }
+
+  /** Passes the IDs to onCaughtUp once a feed request that begins after this call has caught up. An open stream may be lagging. */
+  catchUp(ids: string[]): void {
+    for (const id of ids) this.#catchUps.add(id);
+    this.#renewFeedIfNeeded();
+  }
+
+  // A request that is still catching up continues, because frequent calls would otherwise keep every request from finishing.
+  #renewFeedIfNeeded(): void {
+    if (this.#catchUps.size > 0 && this.#requestSynced) this.#feedRequest.abort();
   }
 
   publishState(): void {
@@ -138,11 +155,15 @@ export class Synchronizer {
     const { table, remote, signal } = this.#config;
     let cursorRejected = false;
     for (let failures = 0; !signal.aborted; failures++) {
+      this.#feedRequest = new AbortController();
+      this.#requestSynced = false;
+      const request = this.#feedRequest.signal;
+      const catchUps = [...this.#catchUps];
       try {
         await this.#mutex.run(async () => this.#accessed.clear());
         const cursor = cursorRejected ? undefined : table.feed.cursor;
         let startsOver = cursor === undefined;
-        for await (const page of remote.watch(cursor, signal)) {
+        for await (const page of remote.watch(cursor, request)) {
           await this.#mutex.run(() => this.#storePage({ ...page, reset: page.reset || startsOver }));
           startsOver = cursorRejected = false;
           if (page.synced) {
@@ -150,20 +171,29 @@ export class Synchronizer {
             failures = 0;
             this.#setFeedState("live");
             this.#work.notify();
+            this.#finishCatchUps(catchUps.splice(0));
           } else if (page.reset || this.#state === "offline") {
             this.#setFeedState("connecting");
           }
           this.notifyWork();
         }
       } catch (error) {
+        if (request.aborted) continue;
         const problem = describeError(error);
         cursorRejected ||= problem.code === "bad_context";
         // A healthy stream also ends, whenever its token expires.
         if (this.#state === "live") this.#setFeedState("connecting");
         else this.#setFeedState("offline", problem);
       }
-      if (!signal.aborted) await this.#reconnect.wait(computeRetryDelay(failures));
+      if (!request.aborted) await this.#reconnect.wait(computeRetryDelay(failures));
     }
+  }
+
+  #finishCatchUps(ids: string[]): void {
+    for (const id of ids) this.#catchUps.delete(id);
+    if (ids.length > 0 && !this.#config.signal.aborted) this.#config.onCaughtUp(ids);
+    this.#requestSynced = true;
+    this.#renewFeedIfNeeded();
   }
 
   // Stores events together with their cursor. After a reset, the old data stays until the feed has reported all existing keys.

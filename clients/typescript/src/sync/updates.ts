@@ -84,6 +84,16 @@ export function findMissing(updates: Uint8Array[], stored: Contents): Contents |
   return inserted.length + deleted.length > 0 ? { inserted, deleted } : undefined;
 }
 
+/** Reports whether one of the updates has an insertion that cannot be applied without the missing contents. */
+export function dependsOn(updates: Uint8Array[], missing: Contents): boolean {
+  // Yjs applies each client's insertions in order, so a gap also blocks all later ones.
+  const isBlocked = (id: unknown) => {
+    return id instanceof Y.ID && missing.inserted.some(({ client, start }) => client === id.client && start <= id.clock);
+  };
+  const listIDs = (struct: Struct) => [struct.id, ...(struct instanceof Y.Item ? [struct.origin, struct.rightOrigin, struct.parent] : [])];
+  return updates.some((update) => decodeUpdate(update).structs.flatMap(listIDs).some(isBlocked));
+}
+
 function sliceStruct(struct: Struct, { client, start, end }: Range): Struct {
   const id = Y.createID(client, start);
   if (!(struct instanceof Y.Item)) return new Y.GC(id, end - start);

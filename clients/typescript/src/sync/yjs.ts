@@ -3,7 +3,7 @@ import { type Provider, providerHost, type ProviderHost } from "./provider.js";
 import { EditError, type LocalEntry, type Replica } from "./replica.js";
 import { compareBytes, type Version } from "./row.js";
 import { Mutex } from "./tasks.js";
-import { describeUpdates, extractUpdates, findMissing, maxUpdateBytes, packUpdates } from "./updates.js";
+import { dependsOn, describeUpdates, extractUpdates, findMissing, maxUpdateBytes, packUpdates } from "./updates.js";
 
 // The deletes of a compaction can arrive before its new key. A repair waits this long, so that it seldom uploads a needless copy.
 const repairDelay = 1000;
@@ -64,9 +64,9 @@ export class StarlingProvider {
   readonly #unsaved: Uint8Array[] = [];
   // The keys that this provider has added, and that were still pending at its latest save.
   #backlog: LocalEntry[] = [];
-  // The updates that the server has removed, and that no repair has checked yet.
+  // The updates that the server has removed or the application has discarded, and that no repair has checked yet.
   readonly #removed = new Map<string, Version[]>();
-  // The updates whose keys this device has deleted or discarded. They are needed only if the document is edited again.
+  // The updates whose keys this device has deleted or discarded. The document's next edit saves them again.
   readonly #dropped = new Map<string, LocalEntry>();
   readonly #repairs = new Mutex();
   // How many events have called for a repair, and how many of them a repair has covered.
@@ -128,6 +128,8 @@ export class StarlingProvider {
   readonly #hooks: Provider = {
     hasUnsaved: () => this.#unsaved.length > 0,
     needsRepair: () => this.#repairsDone < this.#repairsRequested && !this.#closing.signal.aborted,
+    countRepairs: () => this.#repairsDone,
+    approveDiscard: (key) => this.#approveDiscard(key),
     save: () => this.save(),
     repair: () => this.#repairs.run(() => this.#repair()),
     detach: () => {
@@ -176,7 +178,7 @@ export class StarlingProvider {
     if (this.#backlog.length < this.#compactAt) return;
     const entries = this.#backlog.splice(0);
     await this.#addUpdates(packUpdates(listUpdates(entries)));
-    await this.#replica.withdraw(entries.map(({ key }) => key));
+    await this.#host.withdraw(entries.map(({ key }) => key));
   }
 
   #applyKeys(keys: string[]): void {
@@ -201,10 +203,10 @@ export class StarlingProvider {
     if (siblings.length > 0 && siblings.map(apply).every(Boolean)) this.#applied.set(key, entry);
     else this.#applied.delete(key);
 
-    const removed = this.#host.getRemoved(key).filter(apply);
+    const removed = this.#host.getRemoved(key).filter((value) => value.discarded || apply(value));
     if (removed.length > 0) this.#removed.set(key, removed);
     else this.#removed.delete(key);
-    if (previous && siblings.length === 0 && removed.length === 0) this.#dropped.set(key, previous);
+    if (previous && siblings.length === 0 && removed.every((value) => value.discarded)) this.#dropped.set(key, previous);
     if (removed.length > 0 || (problem && !previous?.problem)) this.#repairsRequested++;
   }
 
@@ -239,6 +241,25 @@ export class StarlingProvider {
     return missing ? extractUpdates(this.#encodeState([...stored, ...updates]), missing) : [];
   }
 
+  // Reports whether the stored or unsaved updates would be unreadable without the given ones.
+  #isNeeded(updates: Uint8Array[], stored: Uint8Array[]): boolean {
+    if (updates.length === 0) return false;
+    const others = [...stored, ...this.#unsaved];
+    const missing = findMissing(updates, describeUpdates(others));
+    return missing !== undefined && dependsOn(others, missing);
+  }
+
+  #approveDiscard(key: string): boolean {
+    const entry = this.#applied.get(key);
+    if (!entry?.pending || !entry.problem) return true;
+    // Other rejected updates do not count, so that the application can discard all of them in any order.
+    const accepted = [...this.#applied.values()].filter(({ pending, problem }) => !pending || !problem);
+    if (!this.#isNeeded(listUpdates([entry]), listUpdates(accepted))) return true;
+    const remedy = entry.problem.code === "too_large" ? "delete the large element from the document" : "fix its problem and call retry";
+    this.#onError(new Error(`${key} was not discarded, because later edits depend on it: ${remedy}`));
+    return false;
+  }
+
   #isRepairDue(): boolean {
     if (!this.#hooks.needsRepair()) return false;
     const { state, downloads } = this.#replica.status();
@@ -259,7 +280,11 @@ export class StarlingProvider {
     if (!this.#hooks.needsRepair()) return;
     const requested = this.#repairsRequested;
     const removed = new Map(this.#removed);
-    const missing = this.#extractMissing([...removed.values()].flat().map(({ data }) => data));
+    const values = [...removed.values()].flat();
+    const lost = values.filter((value) => !value.discarded).map(({ data }) => data);
+    const discarded = values.filter((value) => value.discarded).map(({ data }) => data);
+    if (this.#isNeeded(discarded, [...listUpdates(this.#applied.values()), ...lost])) lost.push(...discarded);
+    const missing = this.#extractMissing(lost);
     await this.#host.retain([...this.#applied.values()]);
     await this.#addUpdates(missing);
     await this.#host.release(removed);
@@ -287,7 +312,7 @@ export class StarlingProvider {
         if (parts.some(({ length }) => length >= size)) continue;
         await this.#addUpdates(parts);
       }
-      await this.#replica.discard(entry.key);
+      await this.#host.discard(entry.key);
     }
   }
 

@@ -175,6 +175,83 @@ test("rule 12: a rejected update is split, and an element that cannot be split i
   assert.equal((await openEditor(server)).read(), ann.read());
 });
 
+test("rule 11: discard keeps an update that later edits depend on, even in a closed document", async () => {
+  const server = new FakeServer();
+  const { device, provider, type, errors } = await openLimitedEditor(server, 1000);
+  provider.doc.getMap("files").set("photo", new Uint8Array(2000));
+  await type("ab");
+  await device.discard(device.status().problems[0].key);
+  assert.match(String(errors), /delete the large element/);
+  await assert.rejects(device.flush(), /too large/);
+
+  await provider.destroy();
+  await device.discard(device.status().problems[0].key);
+  assert.deepEqual(listDocumentsToRepair(device), ["essay"]);
+  const { doc } = new StarlingProvider(device, "essay", new Y.Doc());
+  await assert.rejects(device.flush(), /too large/);
+  doc.getMap("files").delete("photo");
+  await device.flush();
+  assert.equal((await openEditor(server)).read(), "ab");
+});
+
+test("rule 11: the latest update can be discarded, and returns only with another edit", async () => {
+  const { device, provider, type } = await openLimitedEditor(new FakeServer(), 1000);
+  await type("a");
+  provider.doc.getMap("files").set("photo", new Uint8Array(2000));
+  await settle();
+  await device.discard(device.status().problems[0].key);
+  await device.flush();
+  assert.deepEqual([device.list().length, listDocumentsToRepair(device)], [1, []]);
+  await type("b");
+  await assert.rejects(device.flush(), /too large/);
+});
+
+test("rule 11: a withdrawn update returns if a later one depends on it", async () => {
+  const server = new FakeServer();
+  const { device, type } = await openEditor(server);
+  device.disconnect();
+  await type("ab");
+  const keys = device.list().map(({ key }) => key);
+  await type("c");
+  await device.withdraw(keys);
+  await device.reconnect();
+  await device.flush();
+  assert.equal((await openEditor(server)).read(), "abc");
+});
+
+for (const caller of ["the leader", "another tab", "a tab that takes over", "a tab that has closed the document"]) {
+  test(`rule 14: flush in ${caller} finds a loss that a stalled stream has not reported`, async () => {
+    const server = new FakeServer();
+    const leader = await openEditor(server, {
+      async *watch(cursor, signal) {
+        let stalled = false;
+        for await (const page of server.watch(cursor, signal)) {
+          if (!stalled) yield page;
+          stalled ||= page.synced;
+        }
+      },
+    });
+    const { device, provider, type } = caller === "the leader" ? leader : await openEditor(server, { profile: leader.device.profile });
+    await type("a");
+    overwrite(server, device.list()[0].key);
+    await type("b");
+    if (caller.includes("closed")) await provider.destroy();
+    await Promise.all([device.flush(), caller.includes("takes over") && leader.device.close()]);
+    if (caller.includes("closed")) assert.deepEqual(listDocumentsToRepair(device), ["essay"]);
+    else assert.equal((await openEditor(server)).read(), "ab");
+  });
+}
+
+test("rule 14: flush waits for a failed feed that has not reported an earlier upload", async () => {
+  const { device, type } = await openEditor(new FakeServer(), {
+    watch() {
+      throw unreachable;
+    },
+  });
+  await type("a");
+  await Promise.all([assert.rejects(device.flush(), /closed/), settle().then(() => device.close())]);
+});
+
 for (const method of ["flush", "close"] as const) {
   test(`${method} includes the changes that wait for the next batch`, async () => {
     const server = new FakeServer();
