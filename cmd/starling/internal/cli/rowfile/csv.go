@@ -24,6 +24,7 @@ type csvParser struct {
 	in      scanner
 	quoting quotingCheck
 
+	hasRows   bool // a row has been read
 	hasIndex  bool // an unnamed column at the left has data
 	shortRows int  // the number of rows that lack their last cells
 	shortLine int  // the line of the first one
@@ -98,6 +99,7 @@ func (p *csvParser) readRow() (row Row, keyParts []string, err error) {
 	if err := cmp.Or(p.checkLength(r), p.checkCells(cells)); err != nil {
 		return row, nil, err
 	}
+	p.hasRows = true
 	if p.totalLine = 0; totalLabel.MatchString(cells[0]) {
 		p.totalLine = r.line
 	}
@@ -118,8 +120,10 @@ func (p *csvParser) readRow() (row Row, keyParts []string, err error) {
 func (p *csvParser) checkLength(r record) error {
 	const orAllow = ", or add --allow-short-rows if its other cells are empty"
 	var remedy string
+	// R writes one more cell in every row than in the header. Quotes distinguish an empty last cell from a trailing separator.
+	mayHaveRowName := !p.hasRows && r.count == len(p.header.names)+1 && r.endsWithQuote
 	switch {
-	case r.hasExtraText:
+	case r.hasExtraText || mayHaveRowName:
 		remedy = fmt.Sprintf("correct or remove the row, and quote cells that contain %q; "+
 			"or choose another header with --header-line, or add --row-names if the header omits the first column", p.header.separator)
 	case p.allowShortRows || !p.header.isShort(r):

@@ -28,7 +28,7 @@ const quotingRemedy = "add --quoting none if quotes are ordinary text, or --quot
 type quotingCheck struct {
 	header     header
 	mayBePlain bool // see [scanner.mayBePlain]
-	hasEscapes bool
+	hasEscapes bool // a cell that does not resemble rows has a doubled quote, which suggests a CSV writer
 
 	// Each of these is the first line of its kind, or 0.
 	quotedLine, literalLine int
@@ -55,11 +55,9 @@ func (q *quotingCheck) addRecord(r record) error {
 }
 
 func (q *quotingCheck) addQuotedRecord(r record) error {
-	q.quotedLine, q.hasEscapes = cmp.Or(q.quotedLine, r.line), q.hasEscapes || r.hasEscapedQuote
+	q.quotedLine = cmp.Or(q.quotedLine, r.line)
 	for column, cell := range r.cells {
-		if q.mergedLine == 0 && q.resemblesRows(cell, column) {
-			q.mergedLine = r.line
-		}
+		q.addCell(r, cell, column)
 	}
 	hasSeparator := func(cell string) bool { return strings.ContainsRune(cell, q.header.separator) }
 	switch {
@@ -73,9 +71,21 @@ func (q *quotingCheck) addQuotedRecord(r record) error {
 	return nil
 }
 
-// resemblesRows reports whether a cell has several lines, which would all be complete rows if quotes were ordinary text.
+func (q *quotingCheck) addCell(r record, cell string, column int) {
+	if q.resemblesRows(cell, column) {
+		q.mergedLine = cmp.Or(q.mergedLine, r.line)
+	} else if r.hasEscapedQuote && strings.Contains(cell, `"`) {
+		q.hasEscapes = true
+	}
+}
+
+// resemblesRows reports whether a cell has several lines, which would be rows if quotes were ordinary text. Tabs and the like
+// are rare in text, so one suffices. Commas and semicolons must make every line a complete row.
 func (q *quotingCheck) resemblesRows(cell string, column int) bool {
 	separator, before := string(q.header.separator), column
+	if q.mayBePlain && separator != " " && strings.Contains(cell, "\n") && strings.Contains(cell, separator) {
+		return true
+	}
 	for lines := 1; ; lines++ {
 		line, rest, found := strings.Cut(cell, "\n")
 		if !found {

@@ -23,6 +23,7 @@ type record struct {
 	isTerminated bool     // the record ends with a line break
 
 	hasQuotedCell   bool
+	endsWithQuote   bool
 	hasEscapedQuote bool // inside a quoted cell
 	hasLiteralQuote bool // inside a cell that is not quoted
 	hasSpaceBefore  bool // spaces before an opening quote were skipped
@@ -57,6 +58,7 @@ func (s *scanner) readRecord() (record, error) {
 			s.record.hasExtraText = true
 		}
 	}
+	s.record.endsWithQuote = err == nil && bytes.HasSuffix(s.text[:s.end], []byte(`"`))
 	return s.record, err
 }
 
