@@ -130,8 +130,8 @@ func TestClusterMode(t *testing.T) {
 		awaitReply(t, nodes[0], step[0], step[1])
 	}
 	for commands, want := range map[string][]string{
-		"DBSIZE": {"0", "2"}, "KEYS {a}*": {"[{a}b]", "[{a}b]"}, "SCAN 0": {"[0 []]", "[0 [a {a}b]]"},
-		"SCAN 0 MATCH {a}*": {"[0 [{a}b]]", "[0 [{a}b]]"}, "CLIENT NO-CLUSTER ON; DBSIZE": {"2", "2"},
+		"DBSIZE": {"0", "2"}, "KEYS {a}*": {"[]", "[{a}b]"}, "SCAN 0": {"[0 []]", "[0 [a {a}b]]"},
+		"SCAN 0 MATCH {a}*": {"[0 []]", "[0 [{a}b]]"}, "CLIENT NO-CLUSTER ON; DBSIZE": {"2", "2"},
 	} {
 		waitFor(t, fmt.Sprint(commands, " returns ", want), func() bool {
 			got := []string{sendCommands(t, nodes[0], commands), sendCommands(t, nodes[1], commands)}

@@ -3,6 +3,7 @@ package resp
 import (
 	"bytes"
 	"fmt"
+	"net"
 	"slices"
 	"strings"
 
@@ -23,9 +24,9 @@ var clusterCommands = []command.Spec{
 			{Name: "info", Arity: 2, Run: onConnection(handleClusterInfo), Summary: "Describes the state of the cluster."},
 			{Name: "keyslot", Syntax: "name", Arity: 3, Run: handleClusterKeySlot, Summary: "Returns the hash slot of a key."},
 			{Name: "myid", Arity: 2, Run: onConnection(handleMyID), Summary: "Returns the ID of this node."},
-			{Name: "nodes", Arity: 2, Run: withReadyNodes(handleClusterNodes), Summary: "Lists the ready nodes and their slots, as text."},
-			{Name: "shards", Arity: 2, Run: withReadyNodes(handleClusterShards), Summary: "Lists the ready nodes and their slots."},
-			{Name: "slots", Arity: 2, Run: withReadyNodes(handleClusterSlots), Summary: "Lists the ranges of slots and their nodes."},
+			{Name: "nodes", Arity: 2, Run: withRecordedList(handleClusterNodes), Summary: "Lists the ready nodes and their slots, as text."},
+			{Name: "shards", Arity: 2, Run: withRecordedList(handleClusterShards), Summary: "Lists the ready nodes and their slots."},
+			{Name: "slots", Arity: 2, Run: withRecordedList(handleClusterSlots), Summary: "Lists the ranges of slots and their nodes."},
 			command.HelpSubcommand(),
 		},
 	},
@@ -36,7 +37,7 @@ var clusterCommands = []command.Spec{
 const servesAllSummary = "Has no effect, because every node serves every key."
 
 // SlotCount is the number of hash slots in a Redis Cluster.
-const SlotCount = 16384
+const SlotCount = roster.SlotCount
 
 // findHashTag returns the text between the first braces in name. The tag may be empty.
 func findHashTag(name []byte) []byte {
@@ -62,9 +63,26 @@ func ComputeSlot(name []byte) int {
 	return int(crc % SlotCount)
 }
 
-// findSlotRange returns the first and last slot of r.Ready[i].
-func findSlotRange(r *roster.Roster, i int) (first, last int) {
-	return i * SlotCount / len(r.Ready), (i+1)*SlotCount/len(r.Ready) - 1
+// withRecordedList adapts a handler that gives the client a list of nodes. The other nodes learn of the list before the client
+// can use it, because their replies to listings depend on it.
+func withRecordedList(handler func(*call, *roster.Roster) error) func(*command.Call) error {
+	return onConnection(func(c *call) error {
+		c.server.Roster.AwaitFormed(c.Ctx, discoveryWait)
+		r, err := c.awaitReadyNodes()
+		if err != nil {
+			return err
+		}
+		c.server.Roster.RecordList(r, c.client.formatIP())
+		if r.Settled { // otherwise the client has already waited for discoveryWait
+			c.server.Roster.AwaitSettled(c.Ctx, discoveryWait)
+		}
+		return handler(c, r)
+	})
+}
+
+func (c *client) formatIP() string {
+	ip, _, _ := net.SplitHostPort(c.raw.RemoteAddr().String()) // cannot fail for TCP
+	return ip
 }
 
 func handleClusterKeySlot(c *command.Call) error {
@@ -99,7 +117,7 @@ func handleClusterNodes(c *call, r *roster.Roster) error {
 		fmt.Fprintf(&out, "%s %s:%d@0 %s - 0 0 %d connected%s\n", formatNodeID(n), n.Host, n.Port, flags, r.Epoch, slots)
 	}
 	for i, n := range r.Ready {
-		first, last := findSlotRange(r, i)
+		first, last := r.FindSlotRange(i)
 		writeLine(n, fmt.Sprintf(" %d-%d", first, last))
 	}
 	if !slices.Contains(r.Ready, r.Self) { // clients expect a line with "myself"
@@ -147,7 +165,7 @@ func handleClusterShards(c *call, r *roster.Roster) error {
 }
 
 func (c *call) writeSlotRange(r *roster.Roster, i int) {
-	first, last := findSlotRange(r, i)
+	first, last := r.FindSlotRange(i)
 	c.WriteInt(int64(first))
 	c.WriteInt(int64(last))
 }
@@ -201,20 +219,27 @@ func isKeyListing(cmd *command.Spec) bool {
 // node returns all keys, and the others none. If each node returned the keys of its slots, each would have to read the whole
 // database, and a client that has not noticed a node's return would miss keys.
 func (c *call) runClusterListing(cmd *command.Spec) error {
-	continuesScan := cmd.Name == "scan" && c.Text(1) != "0" // a scan ends at the node where it began
-	if continuesScan || hasLiteralTag(c.findPattern(cmd)) {
+	if cmd.Name == "scan" && c.Text(1) != "0" { // a scan ends at the node where it began
 		return c.runHere(cmd, separateRequests)
 	}
 	r := c.server.Roster.AwaitSettled(c.Ctx, agreementWait)
-	switch {
-	case !r.Settled:
+	if !r.Settled {
 		return proto.Error("TRYAGAIN the nodes do not agree yet on which of them lists the keys")
-	case r.Primary.ID == r.Self.ID:
+	}
+	listing := roster.Listing{ClientIP: c.client.formatIP(), ConnectEpoch: c.client.rosterEpoch}
+	// Jedis sends *{tag}* to the tag's node. But redis-py sends KEYS only to the primary, and release 0.5 expects the primary to reply.
+	if pattern := c.findPattern(cmd); hasLiteralTag(pattern, cmd.Name == "scan" && !r.HasOldNode) {
+		listing.HasSlot, listing.Slot = true, ComputeSlot(pattern)
+	}
+	switch r.ChooseReply(listing) {
+	case roster.ListAll:
 		return c.runHere(cmd, separateRequests)
-	case c.client.rosterEpoch != 0 && c.client.rosterEpoch < r.PrimaryEpoch:
-		// The primary became ready after the client connected, so the client may not know it, and would get only empty replies.
+	case roster.RequestRefresh:
+		c.server.Roster.RecordWarning(listing.ClientIP)
+		c.server.Roster.AwaitSettled(c.Ctx, discoveryWait) // the client may refresh at any node
 		c.client.closing = true
 		return c.server.unavailableError("a newer node lists the keys: refresh the list of nodes, and try again")
+	case roster.ListNothing:
 	}
 	return c.runHere(cmd, listsNothing)
 }
@@ -232,12 +257,12 @@ func (c *call) findPattern(cmd *command.Spec) (pattern []byte) {
 	return pattern
 }
 
-// hasLiteralTag reports whether a pattern contains a hash tag without wildcards. Jedis and redis-py send such a pattern only to
-// the node that had the tag's slot when they last refreshed their list, which can be any node. Every node therefore answers it.
-// MOVED would fail the clients that send the pattern to all nodes, and a node cannot tell the two kinds apart.
-func hasLiteralTag(pattern []byte) bool {
+// hasLiteralTag reports whether a pattern contains a hash tag without wildcards.
+func hasLiteralTag(pattern []byte, allowWildcardsBefore bool) bool {
+	const wildcards = `*?[\`
+	before, _, _ := bytes.Cut(pattern, []byte("{"))
 	tag := findHashTag(pattern)
-	return len(tag) > 0 && !bytes.ContainsAny(tag, `*?[\`)
+	return len(tag) > 0 && !bytes.ContainsAny(tag, wildcards) && (allowWildcardsBefore || !bytes.ContainsAny(before, wildcards))
 }
 
 // isCountedElsewhere reports whether another node counts the keys for INFO, because cluster clients add up all nodes' counts.

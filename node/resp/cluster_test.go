@@ -38,17 +38,20 @@ func TestListingFailsIfClientMayNotKnowPrimary(t *testing.T) {
 	var before *roster.Roster
 	synctest.Test(t, func(t *testing.T) {
 		for i := range nodes {
-			nodes[i].tracker, nodes[i].peer = roster.NewTracker(roster.Node{ID: kv.NodeID(i + 1), Port: 1}, 1), &nodes[1-i]
+			nodes[i].tracker, nodes[i].peer = roster.NewTracker(roster.Node{ID: kv.NodeID(i + 1), Port: i + 1}, 1), &nodes[1-i]
 		}
 		for i := range nodes {
 			go nodes[i].tracker.Run(t.Context(), &nodes[i], func(*roster.Roster) {})
 		}
 		for healthy := range nodes {
 			before = nodes[0].tracker.Current()
+			nodes[0].tracker.RecordList(before, "")
 			nodes[healthy].isHealthy.Store(true)
 			nodes[1-healthy].isHealthy.Store(false)
 			time.Sleep(5 * time.Second)
 		}
+		nodes[0].tracker.RecordWarning("") // the roster can change only in virtual time
+		time.Sleep(time.Second)
 	})
 	s.Mode, s.Roster = ClusterMode, nodes[0].tracker
 	conn, _ := net.Pipe()

@@ -164,15 +164,23 @@ func (s *Server) unavailableError(reason string) error {
 // withReadyNodes adapts a handler that reports the ready nodes. The roster that it receives has at least one.
 func withReadyNodes(handler func(*call, *roster.Roster) error) func(*command.Call) error {
 	return onConnection(func(c *call) error {
-		switch r := c.server.Roster.AwaitSettled(c.Ctx, discoveryWait); {
-		case r.Isolated:
-			return c.server.unavailableError(reasonIsolated)
-		case len(r.Ready) == 0:
-			return c.server.unavailableError("no node is ready yet: try again, or see /readyz?verbose")
-		default:
-			return handler(c, r)
+		r, err := c.awaitReadyNodes()
+		if err != nil {
+			return err
 		}
+		return handler(c, r)
 	})
+}
+
+func (c *call) awaitReadyNodes() (*roster.Roster, error) {
+	switch r := c.server.Roster.AwaitSettled(c.Ctx, discoveryWait); {
+	case r.Isolated:
+		return nil, c.server.unavailableError(reasonIsolated)
+	case len(r.Ready) == 0:
+		return nil, c.server.unavailableError("no node is ready yet: try again, or see /readyz?verbose")
+	default:
+		return r, nil
+	}
 }
 
 // formatNodeID returns a node's ID in the 40 hexadecimal digits that Redis uses.

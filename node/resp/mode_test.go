@@ -63,7 +63,7 @@ func TestSlots(t *testing.T) {
 		}
 	}
 	for pattern, want := range map[string]bool{"": false, "{b}*": true, "x{a}*": true, "*{a}": true, "{a*}": false, "{}*": false} {
-		if got := hasLiteralTag([]byte(pattern)); got != want {
+		if got := hasLiteralTag([]byte(pattern), true); got != want || hasLiteralTag([]byte("*"+pattern), false) {
 			t.Errorf("hasLiteralTag(%q) = %v", pattern, got)
 		}
 	}

@@ -42,8 +42,12 @@ type Roster struct {
 	Settled bool
 	// Isolated means that this node has lost contact with the majority. It is false while the node starts.
 	Isolated bool
+	// HasOldNode means that a ready node runs release 0.5, which does not report the lists that it gives to clients.
+	HasOldNode bool
 
-	replaced chan struct{} // closed when a newer snapshot exists
+	history   listHistory
+	isForming bool          // no client has a list yet, and some node is not ready
+	replaced  chan struct{} // closed when a newer snapshot exists
 }
 
 // status is the message that nodes exchange, in both the request and the reply.
@@ -57,7 +61,12 @@ type status struct {
 	// rank, because clients may have been given a list without it.
 	droppedRank uint64
 	isFull      bool // absent in release 0.5, whose full nodes are never ready
+
+	history *listHistory // nil in release 0.5
 }
+
+// maxText limits each string in a status.
+const maxText = 1024
 
 func (s status) encode() []byte {
 	b := wire.AppendString(wire.AppendString(wire.AppendString(nil, s.node.Name), s.node.Mode), s.node.Host)
@@ -65,12 +74,15 @@ func (s status) encode() []byte {
 		b = binary.AppendUvarint(b, n)
 	}
 	b = wire.AppendString(wire.AppendBool(b, s.isFull), s.node.SentinelHost)
-	return binary.AppendUvarint(b, uint64(s.node.SentinelPort))
+	b = binary.AppendUvarint(b, uint64(s.node.SentinelPort))
+	if s.history != nil {
+		b = s.history.appendTo(b)
+	}
+	return b
 }
 
 // decodeStatus ignores trailing bytes, so that a later release can append fields.
 func decodeStatus(from kv.NodeID, b []byte) (status, error) {
-	const maxText = 1024
 	rd := wire.NewReader(b)
 	s := status{
 		node:  Node{ID: from, Name: rd.String(maxText), Mode: rd.String(maxText), Host: rd.String(maxText), Port: int(rd.Uvarint())},
@@ -79,6 +91,9 @@ func decodeStatus(from kv.NodeID, b []byte) (status, error) {
 	s.isFull = rd.Len() > 0 && rd.Bool()
 	if rd.Len() > 0 {
 		s.node.SentinelHost, s.node.SentinelPort = rd.String(maxText), int(rd.Uvarint())
+	}
+	if rd.Len() > 0 {
+		s.history = readHistory(rd)
 	}
 	return s, rd.Err()
 }

@@ -47,6 +47,7 @@ type Tracker struct {
 
 	mu          sync.Mutex
 	own         status
+	history     listHistory
 	peers       map[kv.NodeID]*peerState
 	highestRank uint64
 	isolated    bool
@@ -82,11 +83,21 @@ func (t *Tracker) Current() *Roster { return t.current.Load() }
 
 // AwaitSettled returns the roster as soon as it is settled or the node is isolated, and at the latest after the timeout.
 func (t *Tracker) AwaitSettled(ctx context.Context, timeout time.Duration) *Roster {
+	return t.awaitRoster(ctx, timeout, func(r *Roster) bool { return r.Settled })
+}
+
+// AwaitFormed delays a cluster's first list of nodes while some nodes are not ready, at most for the timeout. A list without
+// them would be outdated immediately, and cause duplicates in listings.
+func (t *Tracker) AwaitFormed(ctx context.Context, timeout time.Duration) {
+	t.awaitRoster(ctx, timeout, func(r *Roster) bool { return !r.isForming })
+}
+
+func (t *Tracker) awaitRoster(ctx context.Context, timeout time.Duration, isDone func(*Roster) bool) *Roster {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	for {
 		r := t.Current()
-		if r.Settled || r.Isolated || ctx.Err() != nil {
+		if isDone(r) || r.Isolated || ctx.Err() != nil {
 			return r
 		}
 		select {
@@ -106,7 +117,7 @@ func (t *Tracker) Serve(from kv.NodeID, request []byte) ([]byte, error) {
 	defer t.mu.Unlock()
 	p := t.peers[from]
 	if p == nil {
-		return t.own.encode(), nil
+		return t.statusFor(new(peerState)).encode(), nil
 	}
 	t.recordStatus(p, s)
 	return t.statusFor(p).encode(), nil
@@ -159,14 +170,21 @@ func (t *Tracker) exchangeWith(ctx context.Context, c Cluster, peer Peer, own st
 // The remaining methods require t.mu.
 
 func (t *Tracker) statusFor(p *peerState) status {
-	s := t.own
-	s.droppedRank = p.droppedRank
+	s, history := t.own, t.history
+	s.droppedRank, s.history = p.droppedRank, &history
 	return s
 }
 
 func (t *Tracker) recordStatus(p *peerState, s status) {
 	if s.start != p.status.start || s.version >= p.status.version { // a reply can be overtaken by the peer's next request
 		p.status = s
+	}
+	if s.history != nil {
+		added := *s.history
+		if s.primary != t.own.primary {
+			added.clients = nil
+		}
+		t.history = t.history.mergeWith(added)
 	}
 	p.silence, p.hasReplied = 0, true
 	t.highestRank = max(t.highestRank, s.rank, s.droppedRank)
@@ -252,11 +270,21 @@ func (t *Tracker) publishRoster() {
 		r.Primary, r.PrimaryEpoch = r.Ready[0], ready[0].rank
 	}
 	if t.own.primary != r.Primary.ID {
-		t.own.primary = r.Primary.ID
+		t.own.primary, t.history.clients = r.Primary.ID, nil
 		t.own.version++
 	}
 	r.Settled = len(ready) > 0 && t.isAgreed()
+	t.attachHistory(r, ready)
 	close(t.current.Swap(r).replaced)
+}
+
+// attachHistory completes a new roster. It assumes that a node of release 0.5 gives every settled list to some client.
+func (t *Tracker) attachHistory(r *Roster, ready []status) {
+	r.HasOldNode = slices.ContainsFunc(ready, func(s status) bool { return s.history == nil && s.node.ID != r.Self.ID })
+	if r.HasOldNode && r.Settled {
+		t.history = t.history.mergeWith(summarizeList(r))
+	}
+	r.history, r.isForming = t.history, len(t.history.nodes) == 0 && len(ready) <= len(t.peers)
 }
 
 // isAgreed reports whether all reachable peers know this node's status, and the ready ones name the same primary.

@@ -2,6 +2,7 @@ package roster
 
 import (
 	"context"
+	"reflect"
 	"slices"
 	"strconv"
 	"sync"
@@ -68,7 +69,7 @@ func startNetwork(t *testing.T, modes ...string) *testNetwork {
 	t.Cleanup(running.Wait)
 	for i, mode := range modes {
 		id := kv.NodeID(i + 1)
-		tracker := NewTracker(Node{ID: id, Name: strconv.Itoa(i + 1), Mode: mode, Host: "host", Port: 6379}, 1)
+		tracker := NewTracker(Node{ID: id, Name: strconv.Itoa(i + 1), Mode: mode, Host: "host", Port: 6379 + i}, 1)
 		w.trackers.Store(id, tracker)
 		running.Go(func() { tracker.Run(t.Context(), testNode{w, id}, func(*Roster) {}) })
 		time.Sleep(time.Second + time.Millisecond)
@@ -182,9 +183,10 @@ func TestStatusEncoding(t *testing.T) {
 		t.Errorf("the status of release 0.5 decodes to %+v, %v", got, err)
 	}
 	want.isFull, want.node.SentinelHost, want.node.SentinelPort = true, "s", 7
-	const added = "\x01\x01s\x07"
+	const added = "\x01\x01s\x07\x01\x01a\x02\x03\x01\x01\x01c\x02"
+	want.history = &listHistory{nodes: map[string]nodeHistory{"a": {2, 3, true}}, clients: map[string]clientState{"c": clientRefreshed}}
 	got, err := decodeStatus(9, []byte(encoded+added+"a later field"))
-	if got != want || err != nil || string(want.encode()) != encoded+added {
+	if !reflect.DeepEqual(got, want) || err != nil || string(want.encode()) != encoded+added {
 		t.Errorf("decoded %+v, %v; encoded %q", got, err, want.encode())
 	}
 	for n := range len(encoded) {

@@ -1,0 +1,144 @@
+package roster
+
+import (
+	"encoding/binary"
+	"maps"
+	"net"
+	"strconv"
+
+	"github.com/starling-kv/starling/internal/wire"
+)
+
+// SlotCount is the number of hash slots in a Redis Cluster.
+const SlotCount = 16384
+
+// maxHistoryEntries limits the nodes and the clients of a [listHistory], which is part of every status message.
+const maxHistoryEntries = 512
+
+// FindSlotRange returns the first and last slot of r.Ready[i].
+func (r *Roster) FindSlotRange(i int) (first, last int) {
+	return i * SlotCount / len(r.Ready), (i+1)*SlotCount/len(r.Ready) - 1
+}
+
+// listHistory summarizes all lists of nodes that cluster clients were given, because a client may keep its list indefinitely.
+// Nodes merge each other's histories, so it lasts as long as any node runs. It is immutable.
+type listHistory struct {
+	nodes   map[string]nodeHistory // by Redis address, which is all that a client uses
+	clients map[string]clientState // by IP address; cleared when the primary changes
+}
+
+type nodeHistory struct {
+	first, last int // enclose all slots that the node had in any list
+	isInAll     bool
+}
+
+// clientState says whether the clients at an address know the primary. It only increases.
+type clientState byte
+
+const (
+	clientUnknown   clientState = iota
+	clientWarned                // it received an error that asks for a refresh
+	clientRefreshed             // it fetched a list after that error
+)
+
+func (n Node) formatAddress() string { return net.JoinHostPort(n.Host, strconv.Itoa(n.Port)) }
+
+// summarizeList returns the history that consists of only r's list.
+func summarizeList(r *Roster) listHistory {
+	h := listHistory{nodes: make(map[string]nodeHistory, len(r.Ready))}
+	for i, n := range r.Ready {
+		first, last := r.FindSlotRange(i)
+		h.nodes[n.formatAddress()] = nodeHistory{first: first, last: last, isInAll: true}
+	}
+	return h
+}
+
+// mayHaveAssigned reports whether some list may have assigned the slot to n.
+func (h listHistory) mayHaveAssigned(slot int, n Node) bool {
+	if known, ok := h.nodes[n.formatAddress()]; ok {
+		return known.first <= slot && slot <= known.last
+	}
+	return len(h.nodes) >= maxHistoryEntries
+}
+
+func (h listHistory) mergeWith(other listHistory) listHistory {
+	clients := make(map[string]clientState, len(h.clients))
+	maps.Copy(clients, h.clients)
+	for address, state := range other.clients {
+		if clients[address] != clientUnknown || len(clients) < maxHistoryEntries {
+			clients[address] = max(clients[address], state)
+		}
+	}
+	return listHistory{nodes: mergeNodes(h.nodes, other.nodes), clients: clients}
+}
+
+func mergeNodes(a, b map[string]nodeHistory) map[string]nodeHistory {
+	if len(b) == 0 {
+		return a
+	}
+	merged := make(map[string]nodeHistory, len(a))
+	for address, n := range a {
+		merged[address] = nodeHistory{first: n.first, last: n.last}
+	}
+	for address, n := range b {
+		if old, ok := a[address]; ok {
+			merged[address] = nodeHistory{first: min(old.first, n.first), last: max(old.last, n.last), isInAll: old.isInAll && n.isInAll}
+		} else if len(merged) < maxHistoryEntries {
+			merged[address] = nodeHistory{first: n.first, last: n.last, isInAll: n.isInAll && len(a) == 0}
+		}
+	}
+	return merged
+}
+
+func (h listHistory) appendTo(b []byte) []byte {
+	b = binary.AppendUvarint(b, uint64(len(h.nodes)))
+	for address, n := range h.nodes {
+		b = binary.AppendUvarint(wire.AppendString(b, address), uint64(n.first))
+		b = wire.AppendBool(binary.AppendUvarint(b, uint64(n.last)), n.isInAll)
+	}
+	b = binary.AppendUvarint(b, uint64(len(h.clients)))
+	for address, state := range h.clients {
+		b = append(wire.AppendString(b, address), byte(state))
+	}
+	return b
+}
+
+func readHistory(rd *wire.Reader) *listHistory {
+	h := &listHistory{nodes: map[string]nodeHistory{}, clients: map[string]clientState{}}
+	for range rd.Count(1, maxHistoryEntries) {
+		address := rd.String(maxText)
+		h.nodes[address] = nodeHistory{first: int(rd.Uvarint()), last: int(rd.Uvarint()), isInAll: rd.Bool()}
+	}
+	for range rd.Count(1, maxHistoryEntries) {
+		address := rd.String(maxText)
+		h.clients[address] = clientState(rd.Byte())
+	}
+	return h
+}
+
+// RecordList notes that a client receives r's list of nodes. The other nodes know this once the roster is settled.
+func (t *Tracker) RecordList(r *Roster, clientIP string) {
+	added := summarizeList(r)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if r.Primary.ID == t.own.primary && t.history.clients[clientIP] == clientWarned {
+		added.clients = map[string]clientState{clientIP: clientRefreshed}
+	}
+	t.announceHistory(added)
+}
+
+// RecordWarning notes that a client receives the error for [RequestRefresh]. The other nodes know this once the roster is settled.
+func (t *Tracker) RecordWarning(clientIP string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.announceHistory(listHistory{clients: map[string]clientState{clientIP: clientWarned}})
+}
+
+// announceHistory requires t.mu.
+func (t *Tracker) announceHistory(added listHistory) {
+	if h := t.history.mergeWith(added); !maps.Equal(h.nodes, t.history.nodes) || !maps.Equal(h.clients, t.history.clients) {
+		t.history = h
+		t.own.version++
+		t.publishRoster()
+	}
+}

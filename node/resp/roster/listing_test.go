@@ -1,0 +1,103 @@
+package roster
+
+import (
+	"strconv"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/starling-kv/starling/kv"
+)
+
+func makeRoster(names string) *Roster {
+	r := &Roster{PrimaryEpoch: 5}
+	for _, name := range names {
+		r.Ready = append(r.Ready, Node{ID: kv.NodeID(name), Host: string(name)})
+	}
+	r.Primary = r.Ready[0]
+	return r
+}
+
+func TestChooseReply(t *testing.T) {
+	tagged := Listing{HasSlot: true, Slot: SlotCount - 1}
+	for _, c := range []struct {
+		issued  string
+		listing Listing
+		want    string // for the ready nodes a, b and c: All, Refresh or nothing
+	}{
+		{"", Listing{}, "A--"},
+		{"abc", Listing{ConnectEpoch: 1}, "A--"},
+		{"abc", tagged, "--A"},
+		{"ab abc", tagged, "-AA"},
+		{"cab ab abc", Listing{}, "A--"},
+		{"bc abc", Listing{}, "AR-"},
+		{"abc bc", Listing{}, "AR-"},
+		{"bc", Listing{ClientIP: "warned"}, "AA-"},
+		{"bc", Listing{ClientIP: "refreshed", ConnectEpoch: 5}, "A--"},
+		{"bc", Listing{ClientIP: "refreshed", ConnectEpoch: 4}, "AR-"},
+	} {
+		r := makeRoster("abc")
+		r.history.clients = map[string]clientState{"warned": clientWarned, "refreshed": clientRefreshed}
+		for list := range strings.FieldsSeq(c.issued) {
+			r.history = r.history.mergeWith(summarizeList(makeRoster(list)))
+		}
+		var got []byte
+		for _, r.Self = range r.Ready {
+			got = append(got, "-AR"[r.ChooseReply(c.listing)])
+		}
+		if string(got) != c.want {
+			t.Errorf("%+v: %s", c, got)
+		}
+	}
+}
+
+func TestFullHistoryListsAllKeys(t *testing.T) {
+	many := listHistory{nodes: map[string]nodeHistory{}, clients: map[string]clientState{}}
+	for i := range maxHistoryEntries + 1 {
+		many.nodes[strconv.Itoa(i)], many.clients[strconv.Itoa(i)] = nodeHistory{}, clientWarned
+	}
+	r := makeRoster("ab")
+	r.Self, r.history = r.Ready[1], r.history.mergeWith(many)
+	if _, err := decodeStatus(1, status{history: &r.history}.encode()); err != nil || r.ChooseReply(Listing{}) != ListAll {
+		t.Error(r.ChooseReply(Listing{}), err)
+	}
+}
+
+func TestOnlyFirstListWaitsForMissingNodes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		tracker := startNetwork(t, "m", "m").findTracker(1)
+		for _, want := range []time.Duration{time.Second, 0} {
+			start := time.Now()
+			if tracker.AwaitFormed(t.Context(), time.Second); time.Since(start) != want {
+				t.Errorf("waited %v, want %v", time.Since(start), want)
+			}
+			tracker.RecordList(tracker.Current(), "ip")
+		}
+	})
+}
+
+func TestNodesShareListsAndRefreshes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := startNetwork(t, "m", "m", "m")
+		seed, other := w.findTracker(2), w.findTracker(3)
+		expectReply := func(want ListingReply) {
+			t.Helper()
+			seed.AwaitSettled(t.Context(), time.Second)
+			if got := other.AwaitSettled(t.Context(), time.Second).ChooseReply(Listing{ClientIP: "ip"}); got != want {
+				t.Errorf("reply %d, want %d", got, want)
+			}
+		}
+		expectReply(ListNothing)
+		seed.RecordList(&Roster{Ready: []Node{other.Current().Self}}, "ip")
+		seed.RecordList(seed.Current(), "ip")
+		expectReply(RequestRefresh)
+		other.RecordWarning("ip")
+		expectReply(ListAll)
+		seed.RecordList(seed.Current(), "ip")
+		expectReply(ListNothing)
+		w.unwell.Store(kv.NodeID(1), true)
+		w.expectAfter(time.Second, "23/2")
+		expectReply(RequestRefresh)
+	})
+}
