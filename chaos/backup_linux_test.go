@@ -108,7 +108,9 @@ func backUpAndRestore(c *clustertest.Cluster, keys int) (out string, values map[
 	}
 	target := clustertest.New(c.T, 1, 1).StartFounders("--partitions=16")[0]
 	defer target.Kill()
-	c.MustCLI(target.URL, "backup", "restore", repository)
+	if text, err := c.CLI(target.URL, "backup", "restore", repository); (err != nil) != strings.Contains(out, inconsistentWarning) {
+		c.T.Fatalf("a restore must fail if and only if the backup is incomplete: %v: %s\nbackup create: %s", err, text, out)
+	}
 	values = make(map[string]int)
 	for i := range keys {
 		if status, value := clustertest.Send(http.MethodGet, target.Listen, fmt.Sprintf("/kv/b/%d", i), ""); status == http.StatusOK {

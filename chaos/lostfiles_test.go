@@ -38,11 +38,11 @@ func TestLostFiles(t *testing.T) {
 		t.Fatal(err)
 	}
 	clustertest.Await(t, "n3 is not ready", func() bool {
-		status, _ := clustertest.Send(http.MethodGet, n3.URL, "/readyz", "")
+		status, _ := clustertest.Send(http.MethodGet, n3.Listen, "/readyz", "")
 		return status == http.StatusServiceUnavailable
 	})
 	for _, n := range nodes {
-		if status, _ := clustertest.Send(http.MethodPut, n.URL, "/kv/carts/eve", "tea"); status < http.StatusInternalServerError {
+		if status, _ := clustertest.Send(http.MethodPut, n.Listen, "/kv/carts/eve", "tea"); status < http.StatusInternalServerError {
 			t.Errorf("a write through %s got status %d", n.Name, status)
 		}
 	}
@@ -56,7 +56,7 @@ func TestLostFiles(t *testing.T) {
 	c.MustCLI(n1.URL, "cluster", "ok-to-stop", n1.Name, "--wait=60s")
 	n1.Kill()
 	for key, want := range map[string]string{"ann": "milk", "bob": "eggs"} {
-		if status, got := clustertest.Send(http.MethodGet, n2.URL, "/kv/carts/"+key, ""); got != want {
+		if status, got := clustertest.Send(http.MethodGet, n2.Listen, "/kv/carts/"+key, ""); got != want {
 			t.Errorf("%s without the intact node: %d %s", key, status, got)
 		}
 	}
