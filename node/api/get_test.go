@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/http"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -17,7 +18,11 @@ import (
 )
 
 func fixedReadKV(g coordinator.GetResult) *fakeKV {
-	return &fakeKV{get: func(context.Context, coordinator.Get) (coordinator.GetResult, error) { return g, nil }}
+	return &fakeKV{get: func(context.Context, coordinator.Get) (coordinator.GetResult, error) {
+		own := g
+		own.Values = slices.Clone(g.Values) // handlers convert the times in place
+		return own, nil
+	}}
 }
 
 func TestGetTranslates(t *testing.T) {
