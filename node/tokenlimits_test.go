@@ -130,8 +130,8 @@ func TestLastUseSurvivesRestartAndSpreads(t *testing.T) {
 	}
 	stopped.Seeds = []string{nodes[0].gossip.Address()}
 	waitReady(t, startNode(t, stopped))
-	waitFor(t, "the other node reports the token", func() bool {
-		got := (&repairService{Node: nodes[0]}).Repairs().ExpiringTokens
-		return len(got) == 1 && got[0].Label == "shop"
+	waitFor(t, "the other node knows the last use", func() bool {
+		got := nodes[0].AccessTable().Tokens(time.Now())
+		return len(got) == 1 && got[0].Label == "shop" && !got[0].LastUsed.IsZero()
 	})
 }
