@@ -42,7 +42,7 @@ func TestChooseReply(t *testing.T) {
 		for list := range strings.FieldsSeq(c.issued) {
 			r.history = r.history.mergeWith(summarizeList(makeRoster(list)))
 		}
-		var got []byte
+		got := make([]byte, 0, len(r.Ready))
 		for _, r.Self = range r.Ready {
 			got = append(got, "-AR"[r.ChooseReply(c.listing)])
 		}
