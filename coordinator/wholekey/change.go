@@ -26,7 +26,7 @@ type Guard struct {
 	// Before and After are the key's digests. Finding After means that an earlier attempt has made the change.
 	Before, After uint64
 	Expiry        int64 // when the expected contents expire
-	// IsForced makes the change even if the key has other contents. The outcome then names the key.
+	// IsForced makes the change even if the key has other contents, unless it is a patch. The outcome then names the key.
 	IsForced bool
 }
 

@@ -96,7 +96,7 @@ func (c *comparison) isUnexpected(now int64) bool {
 func (c *comparison) checkGuard(now int64, out *Outcome) bool {
 	switch {
 	case !c.isUnexpected(now):
-	case c.Guard.IsForced:
+	case c.Guard.IsForced && !c.IsPatch: // a patch is right only for the contents that it was computed from
 		out.Discarded = append(out.Discarded, c.Key.Name)
 	default:
 		out.Unexpected = c.Key.Name
