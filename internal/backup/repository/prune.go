@@ -108,8 +108,10 @@ func (v *Repository) markNeeded(ctx context.Context, kept []ListEntry, needed ma
 		}
 	}
 	interrupted, err := v.loadCheckpoint(ctx)
+	// Folds and undo points can be stored while an older backup is still running, so they do not prove that it has ended.
+	last := FindLast(kept, func(m *backup.Manifest) bool { return m.Chain == nil })
 	switch {
-	case err == nil && len(kept) > 0 && !interrupted.Time.After(kept[len(kept)-1].Time):
+	case err == nil && last >= 0 && !interrupted.Time.After(kept[last].Time):
 		return v.Remove(ctx, v.checkpointName()) // the checkpoint is left over from a finished backup that could not delete it
 	case err == nil:
 		err = v.markFiles(ctx, interrupted, needed)

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
 )
 
@@ -79,6 +80,28 @@ func TestAppendOnlyCredentials(t *testing.T) {
 	}
 	if _, err := backend.Get(t.Context(), "unfinished.zst"); !errors.Is(err, repository.ErrNoFile) {
 		t.Errorf("the checkpoint of an interrupted backup was not removed: %v", err)
+	}
+}
+
+func TestPruneKeepsCheckpointBesideFollower(t *testing.T) {
+	backend, c := repository.Dir(t.TempDir()), newFilledCluster()
+	v := &repository.Repository{Backend: appendOnlyBackend{backend}}
+	c.fail, c.allowed = errors.New("the cluster went away"), 1
+	if _, err := v.Create(t.Context(), c, c.creation()); err == nil {
+		t.Fatal("nothing was interrupted")
+	}
+	c.fail = nil
+	fold := c.creation()
+	fold.Chain = &backup.Link{Chain: "FOLLOWER"}
+	if _, err := v.Create(t.Context(), c, fold); err != nil {
+		t.Fatal(err)
+	}
+	v.Backend = backend
+	if _, err := v.Prune(t.Context(), repository.Retention{Keep: 1}, time.Now()); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := backend.Get(t.Context(), "unfinished.zst"); err != nil {
+		t.Errorf("the checkpoint of a backup that may still be running: %v", err)
 	}
 }
 
