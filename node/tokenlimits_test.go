@@ -8,8 +8,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/redis/go-redis/v9"
+
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node/resp"
 )
 
 // newBackend turns authentication on, and returns a user of the bucket b who has a new token.
@@ -134,4 +137,17 @@ func TestLastUseSurvivesRestartAndSpreads(t *testing.T) {
 		got := nodes[0].AccessTable().Tokens(time.Now())
 		return len(got) == 1 && got[0].Label == "shop" && !got[0].LastUsed.IsZero()
 	})
+}
+
+func TestTransactionChangesItsToken(t *testing.T) {
+	t.Parallel()
+	n, grant := startModes(t, resp.StandaloneMode)[0], access.Grant{Role: access.Write}
+	db := redis.NewClient(&redis.Options{Addr: n.RedisAddress(), Password: newBackend(t, n, grant).token, ReadTimeout: time.Minute})
+	defer db.Close()
+	tx := db.TxPipeline()
+	count := tx.Incr(t.Context(), "k")
+	tx.Auth(t.Context(), newBackend(t, n, grant).token)
+	if _, err := tx.Exec(t.Context()); err != nil || count.Val() != 1 {
+		t.Errorf("the transaction counted to %d: %v", count.Val(), err)
+	}
 }

@@ -231,6 +231,7 @@ func handleQuit(c *call) error {
 
 func handleReset(c *call) error {
 	c.client.reset()
+	c.client.setUser(c.client.address)
 	c.WriteStatus("RESET")
 	return nil
 }

@@ -151,12 +151,13 @@ func (c *call) withAdmission(do func() error) error {
 	if c.admitted { // the whole batch was admitted together, and its bucket exists
 		return do()
 	}
-	if err := c.server.awaitAdmission(c.Ctx, c.client.user()); err != nil {
+	c.slotUser = c.client.user()
+	if err := c.server.awaitAdmission(c.Ctx, c.slotUser); err != nil {
 		return err
 	}
 	defer func() {
 		if !c.leftAdmission {
-			c.server.Leave(c.client.user())
+			c.server.Leave(c.slotUser)
 		}
 	}()
 	if err := c.client.ensureDatabase(c.Ctx); err != nil {

@@ -102,7 +102,7 @@ func (c *call) awaitPermit(key kv.Key, permits chan struct{}) error {
 	}
 	defer limiter.leaveQueue(id, own, c.admitted)
 	if !c.admitted {
-		c.server.Leave(c.client.user())
+		c.server.Leave(c.slotUser)
 		c.leftAdmission = true
 	}
 	defer trace.From(c.Ctx).EndWait(trace.StageKey, 0, time.Now())
@@ -116,7 +116,7 @@ func (c *call) awaitPermit(key kv.Key, permits chan struct{}) error {
 	if err != nil || c.admitted {
 		return err
 	}
-	err = c.server.awaitAdmission(c.Ctx, c.client.user())
+	err = c.server.awaitAdmission(c.Ctx, c.slotUser)
 	if c.leftAdmission = err != nil; err != nil {
 		<-permits
 	}

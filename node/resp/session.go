@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/fairshare"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/coroutine"
@@ -28,6 +29,8 @@ type call struct {
 
 	counter *monitor.CommandCounter // set once the command is authorized
 
+	// slotUser holds the command's slot in the node's request limit. AUTH in a transaction can change the client's user meanwhile.
+	slotUser fairshare.User
 	// admitted means that the command is already authorized, and counts against the node's request limit as
 	// part of a batch.
 	admitted      bool
