@@ -93,14 +93,20 @@ func (a response) isForeign(req request) bool {
 		return false
 	case a.status == http.StatusNotFound:
 		return !a.isJSON() || (len(a.body) > 0 && !hasAnyField(a.body, "code"))
-	case a.status < http.StatusOK, a.status >= http.StatusMultipleChoices, req.path != "":
+	case a.status < http.StatusOK, a.status >= http.StatusMultipleChoices:
 		return false
+	case req.path != "":
+		return isManagementPath(req.path) && !hasAnyField(a.body, "bucket", "buckets", "token")
 	case req.query.Has("item"), req.query.Has("field"): // a node may respond with the raw item
 		return strings.HasPrefix(a.header.Get("Content-Type"), "text/html")
 	case req.kind != "":
 		return !hasAnyField(a.body, "value", "items", "count", "removed", "added", "expires")
 	}
 	return !req.isWrite() || a.status != http.StatusNoContent
+}
+
+func isManagementPath(path string) bool {
+	return strings.HasPrefix(path, "/buckets") || path == "/tokens/derive"
 }
 
 // hasAnyField reports whether body looks like a JSON object with one of the fields, without the cost of parsing it.

@@ -524,3 +524,15 @@ func FuzzResponse(f *testing.F) {
 		}
 	})
 }
+
+func TestProxyPageConfirmsNoManagementRequest(t *testing.T) {
+	page := step{status: 200, body: `{"status":"ok"}`}
+	c, _ := newScriptedClient(t, page, page)
+	_, deleteErr := c.DeleteBucket(t.Context(), "b", false)
+	_, deriveErr := c.DeriveToken(t.Context(), Grant{Role: "read", Bucket: "b", Prefix: "ann/"})
+	for _, err := range []error{deleteErr, deriveErr} {
+		if err == nil || !strings.Contains(err.Error(), "leads to Starling") {
+			t.Errorf("got %v", err)
+		}
+	}
+}

@@ -132,7 +132,9 @@ class BaseBucket(Handle[R]):
     def delete_properties(self, *, keep_keys: bool = False) -> Steps[None]:
         """Delete the properties, if any. This fails if the bucket has keys, unless keep_keys is set."""
         call = Call("DELETE", format_path("buckets", self.name), {"keep_keys": keep_keys or None}, allow_missing=True)
-        yield from self._transport.fetch_json(call)
+        reply = yield from self._transport.send(call)
+        if ("code" if reply.status == 404 else "deleted") not in reply.json():
+            raise reply.reject("does not confirm the deletion")
 
     def counter(self, key: str) -> Counter[R]:
         return Counter(self._runner, self._transport, format_path("counter", self.name, key))

@@ -85,7 +85,7 @@ class Call:
     token: str = field(default="", repr=False)
     """The access token of the latest attempt."""
     clock_offset: Offset | None = None
-    """According to the latest response."""
+    """The offset of the node's clock, measured from the latest response."""
 
     def drop_refused_id(self, error: StarlingError) -> bool:
         """Drop a generated write ID that the cluster has refused, if it is certain that no attempt was applied."""

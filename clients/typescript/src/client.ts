@@ -82,7 +82,7 @@ export class Client extends Store {
   /** Derives a short-lived token for an end user from this client's token. */
   async deriveToken(scope: TokenScope, { signal }: { signal?: AbortSignal } = {}): Promise<{ token: string; expires: Date }> {
     const { maxValue, byteRate, noOverrides, ...rest } = scope;
-    const limits = { max_value: maxValue, byte_rate: byteRate, no_overrides: noOverrides || undefined };
+    const limits = { max_value: maxValue || undefined, byte_rate: byteRate || undefined, no_overrides: noOverrides || undefined };
     const json = { ...limits, ...rest, prefix: encodeText(scope.prefix), ttl: formatDuration(scope.ttl) };
     const reply = await this.transport.send({ method: "POST", path: "/tokens/derive", json, options: { signal } });
     const { token, until } = reply.json<{ token: string; until: string }>("token");
