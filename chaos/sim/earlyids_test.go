@@ -34,7 +34,7 @@ func TestFastClockLeavesRoomInKeyGroup(t *testing.T) {
 		for c := range clients {
 			clients[c] = func() {
 				for i := c; i < len(ids); i += len(clients) {
-					ids[i] = newEarlyID(1+i, 100*time.Second)
+					ids[i] = newEarlyID(1+i, 45*time.Second)
 					e, failed := errors.AsType[*kv.Error](s.putUnnumbered(ids[i], "ann", i))
 					if !failed {
 						applied.Add(1)
