@@ -98,7 +98,7 @@ func (e *exchange) dropCovered(c *treeDiff, children []merkle.Summary, diffs []l
 // lacksOnlyRecent reports whether a catch-up has so little to copy that it needs neither the throttle nor bulk transfers.
 func (e *exchange) lacksOnlyRecent() bool { return e.recent || (e.forBackup && !e.isFarBehind) }
 
-// countSurplus returns how many of the peer's records this node lacks at least.
+// countSurplus returns a lower bound on the number of the peer's records that this node lacks.
 func countSurplus(list []*treeDiff) (records uint64) {
 	for _, c := range list {
 		records += c.count - min(c.count, c.local.Count())

@@ -38,7 +38,7 @@ type agreementTracker struct {
 	node *Node
 	own  setting.Values
 
-	compared atomic.Bool // whether the starting node has asked enough members
+	compared atomic.Bool // whether the starting node has queried enough members
 	refusals atomic.Pointer[setting.Refusals]
 
 	mu    sync.Mutex
@@ -47,7 +47,7 @@ type agreementTracker struct {
 
 type peerSettings struct {
 	values setting.Values // nil if the peer's release does not send them
-	start  uint64         // the peer's number of starts when this node asked it, or 0 if the peer sent them unasked
+	start  uint64         // the peer's number of starts when this node queried it, or 0 if the peer sent them unsolicited
 }
 
 func newAgreementTracker(n *Node) *agreementTracker {
@@ -79,7 +79,7 @@ func (a *agreementTracker) run() {
 	}
 }
 
-// exchangeWithMembers exchanges settings with each reachable member that has started since it was last asked.
+// exchangeWithMembers exchanges settings with each reachable member that has started since it was last queried.
 func (a *agreementTracker) exchangeWithMembers() {
 	n := a.node
 	view := n.PendingLayouts().PendingView()

@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/node/usage"
 )
 
-// quotaPatience is the age of the last good measurement at which the node reports why the later ones have failed.
-const quotaPatience = 2 * usage.MaxPause
+// quotaFailureDelay is the age of the last good measurement at which the node reports why the later ones have failed.
+const quotaFailureDelay = 2 * usage.MaxPause
 
 // trackQuotas keeps measuring the buckets that have a quota, until the node stops. Writes consult only the latest result.
 func (u usageService) trackQuotas() {
@@ -33,7 +33,7 @@ func (u usageService) trackQuotas() {
 		quotas := usage.ListQuotas(t)
 		if err := u.measureQuotas(quotas); err != nil {
 			u.log.Debug("could not measure the buckets that have a quota; retrying", zap.Error(err))
-			if pause = 0; time.Since(succeeded) > quotaPatience {
+			if pause = 0; time.Since(succeeded) > quotaFailureDelay {
 				u.quotaFailure.Store(new(err.Error()))
 			}
 		} else {

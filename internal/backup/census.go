@@ -50,7 +50,7 @@ func (m *Manifest) TakeCensus(entries []Entry) Census {
 func (m *Manifest) countKeys(entries iter.Seq[Entry]) (keys uint64, validUntil int64) {
 	validUntil = never
 	count := func(c Census, key keyID) {
-		if end := c.keys[key].findEnd(); end > c.now {
+		if end := c.keys[key].findExpiry(); end > c.now {
 			keys, validUntil = keys+1, min(validUntil, end)
 		}
 		delete(c.keys, key)
@@ -128,29 +128,31 @@ func (c Census) addRecord(key keyID, isOwn bool, f *facts, lww bool) {
 	c.keys[key] = state
 }
 
-// findEnd returns when the key's value and items have all expired, or 0 if it has neither.
-func (s keyState) findEnd() int64 {
+// findExpiry returns when the key's value and items have all expired, or 0 if it has neither.
+func (s keyState) findExpiry() int64 {
 	if s.unknown {
 		return never
 	}
 	own := cmp.Or(s.own, new(facts))
-	valueEnd, itemsEnd := own.siblingsUntil, int64(never)
+	valueExpiry, itemsExpiry := own.siblingsUntil, int64(never)
 	if s.lww {
-		valueEnd = own.lwwUntil
+		valueExpiry = own.lwwUntil
 	}
 	if s.items <= own.stamp {
-		return valueEnd
+		return valueExpiry
 	}
 	for _, end := range []int64{own.explicitEnd, own.end} {
 		if s.items <= kv.Instant(end) {
-			itemsEnd = min(itemsEnd, end)
+			itemsExpiry = min(itemsExpiry, end)
 		}
 	}
-	return max(valueEnd, itemsEnd)
+	return max(valueExpiry, itemsExpiry)
 }
 
 // Has reports whether the key to which a record belongs was visible.
-func (c Census) Has(record kv.Key) bool { return c.keys[identifyKey(record.Own())].findEnd() > c.now }
+func (c Census) Has(record kv.Key) bool {
+	return c.keys[identifyKey(record.Own())].findExpiry() > c.now
+}
 
 // IsCounted reports whether s.Keys is still right at the given time, provided that no record has changed.
 func (s Span) IsCounted(now time.Time) bool { return s.Index == "" || s.KeysUntil > now.UnixMilli() }

@@ -22,7 +22,7 @@ const (
 	MinPause = 500 * time.Millisecond
 	// MaxPause is the longest such time.
 	MaxPause = time.Minute
-	// Every node asks all members, so a large cluster pauses for pausePerMember each, up to maxClusterPause.
+	// Every node queries all members, so a large cluster pauses for pausePerMember each, up to maxClusterPause.
 	pausePerMember, maxClusterPause = 100 * time.Millisecond, 3 * time.Second
 	// maxGrowth is a generous estimate of the bytes per second by which a bucket can grow, for each member.
 	maxGrowth = 256 << 20

@@ -30,7 +30,7 @@ type backupFollowCmd struct {
 // Help returns the long description that --help prints for the command.
 func (*backupFollowCmd) Help() string {
 	return `Takes a backup, and then stores only the changed records until it is stopped. Restore any
-time since with backup restore --at. The command outlasts failures of nodes and of the
+time since with backup restore --at. Once running, it outlasts failures of nodes and of the
 repository. On SIGTERM or Ctrl-C, it stores a last restore point. It prints a line for one
 point a minute, or with -o json for every point.
 

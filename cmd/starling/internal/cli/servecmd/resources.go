@@ -111,7 +111,7 @@ func (h hostMemory) chooseLimit(nodes int) byteSize {
 	return byteSize(min(max(share/uint64(max(nodes, 1)), smallMemory), total/10*9, math.MaxInt/2))
 }
 
-func (h hostMemory) findSmaller() (name string, bytes uint64) {
+func (h hostMemory) findSmallerLimit() (name string, bytes uint64) {
 	if h.isContainerSmaller() {
 		return "container", h.container
 	}
@@ -120,13 +120,13 @@ func (h hostMemory) findSmaller() (name string, bytes uint64) {
 
 // describeLimit returns the figures by which starling doctor checks the limit.
 func (m memoryBudget) describeLimit(host hostMemory) schema.MemoryLimit {
-	_, available := host.findSmaller()
+	_, available := host.findSmallerLimit()
 	return schema.MemoryLimit{Bytes: uint64(m.limit), Needed: uint64(minHeap + m.cache), Available: available}
 }
 
 // warnIfExceeded warns about a memory limit that the kernel would not let the node reach.
 func (h hostMemory) warnIfExceeded(log *zap.Logger, limit byteSize) {
-	host, total := h.findSmaller()
+	host, total := h.findSmallerLimit()
 	if total > 0 && uint64(limit) > total {
 		log.Warn("memory-limit is more than the "+host+" has, so the kernel may kill the node: lower it",
 			zap.String("limit", humanize.IBytes(uint64(limit))), zap.String(host, humanize.IBytes(total)), doctor.Memory.Field())
