@@ -395,7 +395,8 @@ func (r *spanReader) storeIndex(ctx context.Context) (s backup.Span, parts []bac
 // loadIndexes adds the indexes of the backup m that cover the partitions in s. It skips damaged index files, so that
 // their records are written again.
 func (v *Repository) loadIndexes(ctx context.Context, m *backup.Manifest, s backup.Span, into *backup.Versions) error {
-	if m == nil {
+	// When the span of one large partition is divided, its empty parts must not each parse the whole index.
+	if m == nil || !slices.ContainsFunc(m.Parts[s.First:s.Last+1], func(p backup.Part) bool { return p.Records > 0 }) {
 		return nil
 	}
 	for _, old := range m.Spans {
