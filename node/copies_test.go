@@ -3,6 +3,7 @@ package node
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"net"
 	"net/http"
 	"os"
@@ -60,6 +61,9 @@ func TestStagingCopy(t *testing.T) {
 	put(originals[0], "production")
 	first, second := copyConfig(t, originals, 0), copyConfig(t, originals, 1)
 	requireRefusedAsCopy(t, first)
+	if found := fmt.Sprint(Preflight(t.Context(), first, originals[0].log)); !strings.Contains(found, copyMarkerName) {
+		t.Errorf("the check before a start missed the marker: %s", found)
+	}
 
 	first.Secrets = secret.Set{bytes.Repeat([]byte{8}, 32)}
 	staging := startNode(t, first)

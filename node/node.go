@@ -89,6 +89,7 @@ type Node struct {
 	inbound     *inboundProber
 	outbound    *outboundProber
 	loss        lossDetector
+	isPreflight bool // the node only checks whether it could start
 	files       fileGuard
 	jobs        *background.Monitor
 	gate        *access.Gate

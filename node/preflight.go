@@ -18,6 +18,7 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/badgerengine"
 	"github.com/starling-kv/starling/node/storage/datadir"
+	"github.com/starling-kv/starling/node/transport"
 )
 
 // Preflight checks whether a node could start with the given configuration. It tests the certificate, the
@@ -28,7 +29,7 @@ func Preflight(ctx context.Context, cfg Config, log *zap.Logger) []doctor.Findin
 	if err != nil {
 		return []doctor.Finding{cannotStart(err)}
 	}
-	n := &Node{cfg: cfg, log: log, registry: prometheus.NewRegistry()}
+	n := &Node{cfg: cfg, log: log, registry: prometheus.NewRegistry(), isPreflight: true}
 	n.secrets.listed = cfg.Secrets
 	n.secrets.ordered.Store(&cfg.Secrets)
 	n.running, n.cancel = context.WithCancel(ctx)
@@ -66,9 +67,13 @@ func (n *Node) checkStoredData() []doctor.Finding {
 			Text: "the data in " + n.cfg.Dir + " was not checked, because it belongs to another user",
 		}}
 	}
+	if n.isMarkedAsCopy() {
+		return []doctor.Finding{cannotStart(fmt.Errorf("%w: see %s", membership.ErrCopy, n.copyMarkerPath()))}
+	}
 	n.cfg.Closed, n.cfg.NoCompression = false, true // the store would keep these settings
 	n.log = zap.NewNop()                            // checkDiskSpace has already logged the warnings about settings
-	if err := n.openCheckedStore(); err != nil {
+	// A removed node can start, as a new one. Only the real start may change its identity.
+	if err := n.openCheckedStore(); err != nil && !errors.Is(err, transport.ErrGone) {
 		return []doctor.Finding{cannotStart(err)}
 	}
 	return nil
