@@ -526,7 +526,7 @@ func FuzzResponse(f *testing.F) {
 }
 
 func TestProxyPageConfirmsNoManagementRequest(t *testing.T) {
-	page := step{status: 200, body: `{"status":"ok"}`}
+	page := step{status: 202, body: `{"status":"ok"}`} // with 200, the transport would add a node's header
 	c, _ := newScriptedClient(t, page, page)
 	_, deleteErr := c.DeleteBucket(t.Context(), "b", false)
 	_, deriveErr := c.DeriveToken(t.Context(), Grant{Role: "read", Bucket: "b", Prefix: "ann/"})

@@ -177,6 +177,8 @@ export class Replica {
 
   /** Waits until the server has all edits so far, including those of open Yjs documents, or one key's. It can throw an EditError. */
   async flush({ key, signal }: { key?: string; signal?: AbortSignal } = {}): Promise<void> {
+    // Signing out in another tab has erased the edits, so an empty outbox does not mean that they were uploaded.
+    if (this.#connection.error?.code === "signed_out") this.#closing.signal.throwIfAborted();
     const providers = key === undefined ? [...this.#providers] : [];
     const countRepairs = () => providers.reduce((sum, provider) => sum + provider.countRepairs(), 0);
     let keys: string[];
