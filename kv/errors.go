@@ -47,6 +47,7 @@ const (
 	CodeOverloaded      Code = "overloaded"        // a queue is full; try again later
 	CodeDiskFull        Code = "disk_full"         // there is not enough disk space
 	CodeOverQuota       Code = "over_quota"        // the bucket has reached its quota
+	CodeLinkedBucket    Code = "linked_bucket"     // the feature is unavailable in a bucket that is linked to another cluster
 	CodeNotReady        Code = "not_ready"         // the node is not serving requests, for example before it has joined a cluster
 	CodeNoAccess        Code = "no_access"         // the request has no valid access token
 	CodeLacksRole       Code = "lacks_role"        // the access token does not permit the request

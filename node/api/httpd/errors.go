@@ -106,6 +106,7 @@ var statuses = map[kv.Code]int{
 	kv.CodeTimeout:         fasthttp.StatusGatewayTimeout,
 	kv.CodeStale:           fasthttp.StatusGatewayTimeout,
 	kv.CodeOverQuota:       fasthttp.StatusInsufficientStorage,
+	kv.CodeLinkedBucket:    fasthttp.StatusConflict,
 	kv.CodeDiskFull:        fasthttp.StatusInsufficientStorage,
 	kv.CodeNoAccess:        fasthttp.StatusUnauthorized,
 	kv.CodeLacksRole:       fasthttp.StatusForbidden,
