@@ -17,6 +17,7 @@ import (
 	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/internal/recovery"
@@ -62,7 +63,11 @@ type World struct {
 	// node's id, or because the node was removed from the cluster. It may be called several times, and must
 	// not block.
 	Quit func(why error)
-	Log  *zap.Logger
+	// Links carries calls to other clusters. LinkAddresses returns the base URLs at which those reach this cluster's members,
+	// and must not block. Both may be nil if no bucket is ever linked.
+	Links         link.Transport
+	LinkAddresses func() []string
+	Log           *zap.Logger
 }
 
 // Options holds the settings of a [Core]. If the field Repairs is zero, the repairs use their default

@@ -1,0 +1,43 @@
+package link
+
+import "time"
+
+// Obstacle names what keeps a node from sending. Programs match these names.
+type Obstacle string
+
+// The obstacles. Only ObstacleRolledBack and ObstaclePeerRolledBack last after their cause has gone.
+const (
+	ObstacleStarting       Obstacle = "starting"         // the node has not stored its first heartbeat yet
+	ObstacleUnreachable    Obstacle = "unreachable"      // no node of the peer replies
+	ObstacleRefused        Obstacle = "refused"          // the peer does not accept the token, or does not know the link
+	ObstacleClock          Obstacle = "clock"            // the clusters' clocks differ by more than a minute
+	ObstacleRolledBack     Obstacle = "rolled_back"      // this cluster was rolled back or cloned
+	ObstaclePeerRolledBack Obstacle = "peer_rolled_back" // the peer was rolled back or cloned
+	ObstacleLocal          Obstacle = "local"            // this cluster cannot read some records from a majority, or store its positions
+	ObstaclePeer           Obstacle = "peer"             // the peer cannot store some records on a majority
+)
+
+// Status describes one node's part in one link.
+type Status struct {
+	Bucket string
+	Peer   string // the peer's name
+	Link   uint64 // the link's ID
+
+	// Lag is the age of the node's oldest position: the peer has every change that this node stored earlier.
+	Lag time.Duration
+	// Behind counts the partitions that must be scanned, out of Partitions. It shows the progress of a first copy, or of
+	// catching up after an outage.
+	Behind, Partitions int
+	// Obstacle is empty while the node can send everything. Reason describes it, and names the remedy.
+	Obstacle Obstacle
+	Reason   string
+
+	Counts
+}
+
+// Counts holds the totals since the node started or the link was added.
+type Counts struct {
+	Heartbeats, Offers, Merges uint64 // requests sent
+	Offered, Sent              uint64 // records that this node has offered, and transferred
+	Received                   uint64 // records that this node has received from the peer and stored on a majority
+}

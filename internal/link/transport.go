@@ -1,0 +1,30 @@
+package link
+
+import "context"
+
+// Method is the last segment of the path /v1/link/{bucket}/{method}.
+type Method string
+
+// The requests of a sender.
+const (
+	MethodHeartbeat Method = "heartbeat"
+	MethodOffer     Method = "offer"
+	MethodMerge     Method = "merge"
+)
+
+// Call is one request to one node of a peer.
+type Call struct {
+	Address string // base URL of the node's client port
+	CA      string // PEM certificates that the node's certificate must chain to; empty for the system's
+	Token   string
+	Bucket  string
+	Method  Method
+	Body    []byte
+}
+
+// Transport carries calls to other clusters. A process uses HTTP, and a simulation its own network.
+type Transport interface {
+	// Send returns the body of the reply. A refusal by the node is a [*kv.Error]. Send must return when ctx is done, and must
+	// not modify the call's body.
+	Send(ctx context.Context, call Call) ([]byte, error)
+}
