@@ -18,10 +18,11 @@ import (
 // of the node.
 func (n *Node) initAccessGate() {
 	n.gate = access.NewGate(access.Config{
-		Table:       n.currentAccess,
-		Admin:       func(token string) bool { return n.currentCredentials().admins.Has(token) },
-		SigningKeys: func() [][]byte { return n.currentCredentials().signingKeys },
-		Now:         time.Now,
+		Table:          n.currentAccess,
+		Admin:          func(token string) bool { return n.currentCredentials().admins.Has(token) },
+		SigningKeys:    func() [][]byte { return n.currentCredentials().signingKeys },
+		Now:            time.Now,
+		CheckLinkToken: n.CheckLinkToken,
 	})
 	n.audit = audit.New(cmp.Or(n.cfg.AuditLog, n.log))
 	n.serving.Go(n.awaitAccessSync)

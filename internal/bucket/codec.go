@@ -25,6 +25,10 @@ const slotsVersion = 2
 // stops it from loading the table from disk, and from completing its start with the table of a peer.
 const extendedVersion = 3
 
+// linkedVersion replaces extendedVersion while any bucket has a link. Release 0.5 would ignore the link's restrictions, and
+// the unknown version stops it in the same way.
+const linkedVersion = 4
+
 // HasSlots reports whether a bucket that groups its keys like Redis hash slots ([kv.GroupSlot]) was ever
 // created.
 func (t Table) HasSlots() bool {
@@ -37,6 +41,11 @@ func (t Table) HasSlots() bool {
 }
 
 func (t Table) version() byte {
+	for _, e := range t.entries {
+		if e.IsLinked() {
+			return linkedVersion
+		}
+	}
 	for _, e := range t.entries {
 		if e.ReplicasOnly || e.ReapAfter != 0 || e.HomeZone != "" {
 			return extendedVersion
@@ -75,14 +84,14 @@ func Decode(b []byte) (Table, error) {
 	}
 	rd := wire.NewReader(b)
 	v := rd.Byte()
-	if v < tableVersion || v > extendedVersion {
+	if v < tableVersion || v > linkedVersion {
 		return Table{}, fmt.Errorf("decode bucket table: version %d is from a later release: upgrade this node", v)
 	}
 	entries := make(map[string]Entry)
 	last := ""
 	for range rd.Count(minEntryLen, maxEntries) {
 		name := rd.String(kv.MaxBucketBytes)
-		e, err := readEntry(rd.Bytes(maxEntryBytes), v)
+		e, err := readEntry(rd.Bytes(len(b)), v)
 		rd.RejectIf(err != nil || name <= last)
 		entries[name], last = e, name
 	}
@@ -112,16 +121,20 @@ func (e Entry) appendChange(dst []byte, version byte) []byte {
 	for _, v := range []uint64{uint64(e.TTL), uint64(e.MaxValue), uint64(e.MaxSiblings)} {
 		dst = binary.AppendUvarint(dst, v)
 	}
-	hasTail := e.Quota != 0 || e.unknownFields != ""
-	if e.HasHomes || hasTail || version == extendedVersion {
+	hasLinks := e.links != nil || e.unknownFields != ""
+	hasTail := e.Quota != 0 || hasLinks
+	if e.HasHomes || hasTail || version >= extendedVersion {
 		dst = wire.AppendBool(dst, e.HasHomes)
 	}
-	if version == extendedVersion {
+	if version >= extendedVersion {
 		dst = binary.AppendUvarint(wire.AppendBool(dst, e.ReplicasOnly), uint64(e.ReapAfter))
 		dst = wire.AppendString(dst, e.HomeZone)
 	}
 	if hasTail { // release 0.5 preserves the quota as an unknown field, so it loads the table and computes the same digest
 		dst = binary.AppendUvarint(dst, e.Quota)
+	}
+	if hasLinks {
+		dst = e.links.append(dst)
 	}
 	return append(dst, e.unknownFields...)
 }
@@ -140,12 +153,13 @@ func readEntry(b []byte, version byte) (Entry, error) {
 	if rd.Err() == nil && rd.Len() > 0 {
 		e.HasHomes = rd.Bool()
 	}
-	if version == extendedVersion {
+	if version >= extendedVersion {
 		e.ReplicasOnly, e.ReapAfter, e.HomeZone = rd.Bool(), time.Duration(rd.Uvarint()), rd.String(maxEntryBytes)
 	}
 	if rd.Err() == nil && rd.Len() > 0 {
 		e.Quota = rd.Uvarint()
 	}
+	e.links = readLinks(rd)
 	rd.RejectIf(e.N > kv.MaxN || e.TTL < 0 || e.MaxValue < 0 || e.MaxSiblings < 0 || e.ReapAfter < 0)
 	e.unknownFields = string(rd.Rest())
 	return e, rd.Err()

@@ -15,4 +15,6 @@
 //   - If two nodes set different replication factors, values may have been written with either. The table
 //     keeps both in [Factors] until all nodes have migrated their values to one factor. Deleting a bucket
 //     does not delete its keys, so a new generation inherits the Factors.
+//
+// A bucket's links to other clusters merge apart from all that: see [Link]. The ID of a removed link stays as a tombstone.
 package bucket

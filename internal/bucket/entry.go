@@ -132,6 +132,8 @@ type Entry struct {
 	// Migrated lists the nodes that have moved their values to the current replication factor since the
 	// bucket's last change, sorted by ID.
 	Migrated []kv.NodeID
+
+	links *linkSet // nil if the bucket has never had a link
 }
 
 // Use records that a bucket's values may have been written with the replication factor N. Last is the time of
@@ -173,6 +175,7 @@ func (e Entry) merge(o Entry) Entry {
 		out = e.mergeSameGeneration(o)
 	}
 	out.HasHomes = e.HasHomes || o.HasHomes
+	out.links = e.links.merge(o.links)
 	out.MigratedAt, out.Uses, out.Migrated = max(e.MigratedAt, o.MigratedAt), slices.Concat(e.Uses, o.Uses), nil
 	out = out.normalizeUses()
 	for _, from := range []Entry{e, o} {
@@ -238,5 +241,6 @@ func (e Entry) compareChange(o Entry) int {
 	if c := e.Last.Compare(o.Last); c != 0 {
 		return c
 	}
+	e.links, o.links = nil, nil // they are not part of a change
 	return cmp.Compare(string(e.appendChange(nil, extendedVersion)), string(o.appendChange(nil, extendedVersion)))
 }

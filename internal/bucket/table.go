@@ -45,6 +45,7 @@ type Table struct {
 
 	minReapAfter time.Duration
 	maxN         int
+	linked       *[]string // nil without links; a pointer, because every request copies the Table
 }
 
 func newTable(entries map[string]Entry) Table {
@@ -52,11 +53,18 @@ func newTable(entries map[string]Entry) Table {
 	if len(entries) > 0 {
 		t.digest = xxhash.Sum64(t.Append(nil))
 	}
-	for _, e := range entries {
+	var linked []string
+	for name, e := range entries {
+		if e.IsLinked() {
+			linked = append(linked, name)
+		}
 		t.maxN = max(t.maxN, e.N)
 		if e.ReapAfter != 0 && (t.minReapAfter == 0 || e.ReapAfter < t.minReapAfter) {
 			t.minReapAfter = e.ReapAfter
 		}
+	}
+	if slices.Sort(linked); len(linked) > 0 {
+		t.linked = &linked
 	}
 	return t
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/atomicbatch"
 	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/doctor"
@@ -90,7 +91,9 @@ type Options struct {
 	// RequireAuth turns authentication on for the cluster. It has no effect once an operator has explicitly
 	// turned authentication on or off.
 	RequireAuth bool
-	Repairs     RepairOptions
+	// Secrets returns the cluster secrets, which encrypt the tokens of links. If it is nil, a fixed secret is used.
+	Secrets func() secret.Set
+	Repairs RepairOptions
 	// Runner executes procedures: Redis commands and scripts that run atomically at one replica. If it is
 	// nil, the node executes none.
 	Runner coordinator.Runner

@@ -21,7 +21,7 @@ type Gate struct {
 	derivedRates, byteRates derivedRates
 }
 
-// Config holds the dependencies of a [Gate]. All fields are required, except SigningKeys.
+// Config holds the dependencies of a [Gate]. All fields are required, except SigningKeys and CheckLinkToken.
 type Config struct {
 	// Table returns the current token table, and whether it is in sync with the other nodes.
 	Table func() (Table, SyncState)
@@ -30,6 +30,8 @@ type Config struct {
 	Now   func() time.Time
 	// SigningKeys returns the keys that verify derived tokens. The first one also signs them. By default there are none.
 	SigningKeys func() [][]byte
+	// CheckLinkToken returns nil if a token belongs to a link of the bucket. By default no token does.
+	CheckLinkToken func(bucket, token string) error
 }
 
 // SyncState says whether a node has synchronized its token table with the cluster since it started.
@@ -68,7 +70,7 @@ func (g *Gate) AuthRequired() bool {
 // authentication is off, and the node is sure that its copy of that setting is current.
 func (g *Gate) AllowsAll(needs Role) bool {
 	t, state := g.cfg.Table()
-	return !t.AuthRequired() && (state == Synced || state == Standalone && (needs == Any || needs == Metrics))
+	return needs != Link && !t.AuthRequired() && (state == Synced || state == Standalone && (needs == Any || needs == Metrics))
 }
 
 // NewSession returns the session of a new connection, which has presented no token yet.
@@ -135,7 +137,7 @@ func (v *Session) Name() string {
 		return "nobody"
 	case v.HasDerivedToken():
 		return v.describeDerived()
-	case IsName(NameOf(text)):
+	case IsName(NameOf(text)), v.LinkID() != 0:
 		return NameOf(text)
 	case v.gate.cfg.Admin(text):
 		return nameSecret
@@ -148,6 +150,9 @@ func (v *Session) Name() string {
 func (v *Session) Authorize(needs Role, bucket string) error {
 	if v.gate.AllowsAll(needs) {
 		return nil
+	}
+	if needs == Link {
+		return v.authorizeLink(bucket)
 	}
 	err := v.RequireToken(needs, bucket)
 	if err != nil && v.gate.AllowsAll(needs) { // the node has just learned that authentication is off

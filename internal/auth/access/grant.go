@@ -22,6 +22,8 @@ const (
 	Write   Role = 2 // read and write keys
 	Admin   Role = 3 // administer the cluster; in a grant for certain buckets, only change their properties
 	Metrics Role = 4 // read the metrics of nodes, and nothing else
+	// Link lets another cluster replicate one bucket. Only the token of a link has it, and it is needed even if authentication is off.
+	Link Role = 5
 
 	// None and Any are requirements that cannot be granted. None marks a request that needs no token, and Any
 	// a request that every valid token allows.
@@ -45,6 +47,9 @@ func ParseRole(s string) (Role, error) {
 func (r Role) String() string {
 	if name, known := roleNames[r]; known {
 		return name
+	}
+	if r == Link {
+		return "link"
 	}
 	return fmt.Sprintf("role %d", uint8(r))
 }
@@ -119,6 +124,7 @@ func (g Grant) Allows(needs Role, bucket string) bool {
 	switch needs {
 	case None, Any:
 		return true
+	case Link: // no grant includes it
 	case Metrics:
 		return g.Role == Metrics || g.Role == Admin && len(g.Buckets) == 0
 	case Read, Write, Admin:

@@ -24,7 +24,7 @@ const (
 
 // tokenPattern matches a full token and captures its public name. A user may pass a token where only its name
 // is expected.
-var tokenPattern = regexp.MustCompile(`(s[at]_[[:xdigit:]]{8})[[:xdigit:]]+|(sd_)[\w-]{64,}`)
+var tokenPattern = regexp.MustCompile(`(s[atl]_[[:xdigit:]]{8})[[:xdigit:]]+|(sd_)[\w-]{64,}`)
 
 // maxActionBytes limits the length of a logged action, because the client controls that text.
 const maxActionBytes = 1 << 10
