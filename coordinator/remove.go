@@ -9,6 +9,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/internal/write"
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -58,7 +59,11 @@ func (c *Coordinator) Expire(ctx context.Context, e Mutation, ttl time.Duration)
 		return 0, message.BadRequest("the TTL must be between %v and 10 years, not %v", MinTTL, ttl)
 	}
 	e.R = c.chooseLookupCount(e)
-	if b, err := c.pool.BucketOf(e.Key); err == nil && b.HasHomes {
+	b, unusable := c.pool.BucketOf(e.Key)
+	if err := b.LinkMode().CheckFeatures(e.Key.Bucket, bucket.KeyExpiry); err != nil {
+		return 0, err
+	}
+	if unusable == nil && b.HasHomes {
 		e.Precondition = PreconditionExists // the home checks this in the step that sets the expiry
 	} else if kinds, err := c.reader.KindsOf(ctx, e.Options, e.Key); err != nil {
 		return 0, message.WithOutcome(err, kv.NotApplied)

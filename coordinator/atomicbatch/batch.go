@@ -16,6 +16,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -114,7 +115,7 @@ func (r *Request) checkPlace(first *Request, earlier map[kv.Key]bool) error {
 // checkBucket applies the rules of the key's bucket, as for a single request.
 func (r *Request) checkBucket(c *coordinator.Coordinator, o coordinator.Options) error {
 	put, b, err := c.Admit(coordinator.Put{Options: o, Key: r.Key, Value: r.Value, ContentType: r.ContentType, Meta: r.Meta, TTL: r.TTL})
-	if err != nil {
+	if err := cmp.Or(b.LinkMode().CheckFeatures(r.Key.Bucket, bucket.AtomicBatches), err); err != nil {
 		return err
 	}
 	if !b.HasHomes {

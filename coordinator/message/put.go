@@ -130,7 +130,7 @@ const (
 )
 
 // ApplyBucket returns p with the TTL and the conflict policy of its bucket. It refuses a value above the bucket's
-// limit.
+// limit, and data that its links do not allow.
 func (p Put) ApplyBucket(b *bucket.Entry) (Put, error) {
 	size := len(p.Value)
 	for i := range p.Ops {
@@ -151,7 +151,15 @@ func (p Put) ApplyBucket(b *bucket.Entry) (Put, error) {
 	if b.Policy() == bucket.LWW && !hasContext && p.Condition.IsZero() {
 		p.Overwrite = true
 	}
+	if b.IsLinked() {
+		return p, p.CheckLinks(b.LinkMode())
+	}
 	return p, nil
+}
+
+// CheckLinks refuses a write whose data the bucket's links cannot replicate.
+func (p *Put) CheckLinks(mode bucket.LinkMode) error {
+	return mode.CheckFeatures(p.Key.Bucket, bucket.FindFeatures(p.Ops)|bucket.ValueTTL.If(p.TTL != 0))
 }
 
 // PreReadCount returns the r for a read that the write depends on. That is normally a majority. If w is a

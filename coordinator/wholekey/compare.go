@@ -18,10 +18,11 @@ type reader interface {
 type comparison struct {
 	*Change
 
-	reader  reader
-	options coordinator.Options
-	hasTTL  bool // the bucket has a default TTL
-	mayCut  bool // see [coordinator.KeyState.MayCut]
+	reader   reader
+	options  coordinator.Options
+	hasTTL   bool // the bucket has a default TTL
+	isLinked bool // the bucket allows no expiry of whole keys, so only their values carry one
+	mayCut   bool // see [coordinator.KeyState.MayCut]
 	// rewrites also writes the data that the key seems to have. Without a home, a failed write may have left that data on a
 	// single replica.
 	rewrites bool
@@ -141,6 +142,9 @@ func (c *comparison) listOwnOps(replacesValues bool) (ops []kv.Op) {
 // needsExpiry reports whether a key with the given expiry needs an explicit one. An explicit "never" keeps this write and
 // later ones from applying the bucket's default TTL.
 func (c *comparison) needsExpiry(expiry int64) bool {
+	if c.isLinked {
+		return false
+	}
 	return expiry != c.To.expiry() || (expiry == 0 && c.hasTTL)
 }
 

@@ -97,9 +97,17 @@ func haveSameExpiry(values []kv.Op) bool {
 	return !slices.ContainsFunc(values, func(v kv.Op) bool { return v.Ends != values[0].Ends })
 }
 
+// FindFeatures returns the features that a bucket needs to hold the contents.
+func (c Contents) FindFeatures() bucket.Features {
+	return bucket.FindFeatures(c.Values) | bucket.FindFeatures(c.Items) | bucket.KeyExpiry.If(len(c.Items) > 0 && c.expiry() != 0)
+}
+
 // CheckFits returns an error if the named bucket cannot hold the contents. A write of several steps would otherwise fail
 // halfway. now is in Unix milliseconds.
 func (c Contents) CheckFits(name string, b *bucket.Entry, now int64) error {
+	if err := b.LinkMode().CheckFeatures(name, c.FindFeatures()); err != nil {
+		return err
+	}
 	if !b.HasHomes && slices.ContainsFunc(c.Items, func(op kv.Op) bool { return kv.IsChunked(op.Item.Kind) }) {
 		return message.BadRequest("lists and streams need a bucket with homes: run starling bucket set %s --home", name)
 	}

@@ -26,8 +26,25 @@ func (w Writer) Copy(ctx context.Context, o coordinator.Options, from, to kv.Key
 	case !wanted.Exists():
 		return false, nil
 	}
-	wanted.Items = newItemDiff(wanted.Items).listOps()
-	return w.Fill(ctx, Target{Options: o, Key: to, NoDefaultTTL: true}, Part{Contents: wanted})
+	return w.createKey(ctx, Target{Options: o, Key: to, NoDefaultTTL: true}, wanted)
+}
+
+// createKey gives a missing key contents with at most one value, and reports whether the key was missing.
+func (w Writer) createKey(ctx context.Context, t Target, c Contents) (bool, error) {
+	b, _ := w.Store.BucketOf(t.Key) // the write reports an unusable bucket
+	if err := b.LinkMode().CheckFeatures(t.Key.Bucket, c.FindFeatures()); err != nil {
+		return false, err
+	}
+	if b.LinkMode() == bucket.LinkedWithTTLs { // Fill avoids the default TTL only through an expiry of the whole key
+		t.Options.W = coordinator.Quorum
+		err := w.CreateValue(ctx, t, c.Values[0], nil)
+		if WasRefused(err, kv.CodePrecondition) {
+			return false, nil
+		}
+		return err == nil, err
+	}
+	c.Items = newItemDiff(c.Items).listOps()
+	return w.Fill(ctx, t, Part{Contents: c})
 }
 
 func (w Writer) readSource(ctx context.Context, o coordinator.Options, key kv.Key) (Contents, error) {

@@ -78,7 +78,7 @@ func (w Writer) Fill(ctx context.Context, t Target, p Part) (wrote bool, err err
 	return true, w.writeOps(ctx, t.Options, t.Key, afterward)
 }
 
-// CreateValue writes a value in a last-write-wins bucket. It fails with [kv.CodePrecondition] if the key has one. kinds lists
+// CreateValue writes a key's only value. It fails with [kv.CodePrecondition] if the key has one. kinds lists
 // the data that the key was seen to hold.
 func (w Writer) CreateValue(ctx context.Context, t Target, value kv.Op, kinds []kv.ItemKind) error {
 	m := coordinator.Mutation{Options: t.Options, Key: t.Key, Precondition: coordinator.PreconditionNoItems, NoDefaultTTL: t.NoDefaultTTL}

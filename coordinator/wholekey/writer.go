@@ -120,6 +120,7 @@ func (w Writer) writeKeys(
 		change.dropExpired(w.Now())
 		diff := &comparison{
 			Change: &change, reader: w.Store, options: w.chooseOptions(o, b, &change), hasTTL: b.TTL != 0, rewrites: mode.rewrites && !b.HasHomes,
+			isLinked: b.IsLinked(),
 		}
 		kinds, err := w.Store.KindsOf(ctx, diff.options, change.Key)
 		if err == nil {
@@ -145,7 +146,7 @@ func (w Writer) writeKeys(
 // chooseOptions returns options that reach the key's data, whatever replication factor it was written with.
 func (w Writer) chooseOptions(o coordinator.Options, b *bucket.Entry, c *Change) coordinator.Options {
 	n := b.NOrDefault(w.Store.Defaults().N)
-	if int(c.MaxN) > n && !b.HasHomes && !b.ReplicasOnly {
+	if int(c.MaxN) > n && !b.HasFixedN() {
 		n, o.N = int(c.MaxN), int(c.MaxN)
 	}
 	o.R, o.AnyN = coordinator.Quorum, o.AnyN || (c.MinN != 0 && int(c.MinN) < n)
@@ -171,7 +172,7 @@ func (w Writer) writeDifference(ctx context.Context, diff *comparison, marksPart
 	if err := w.writeOps(ctx, diff.options, diff.Key, ops); err != nil || !setsValue {
 		return len(ops) > 0, err
 	}
-	return true, w.addOtherSiblings(ctx, diff.options, diff.Key, diff.To.Values, diff.hasTTL)
+	return true, w.addOtherSiblings(ctx, diff)
 }
 
 // removeIfExpired removes the items of a key whose contents have expired while they were written. An expiry removes only
@@ -207,14 +208,15 @@ func (w Writer) writeOps(ctx context.Context, o coordinator.Options, key kv.Key,
 }
 
 // addOtherSiblings completes the values of a key, after the first of them has replaced the old ones.
-func (w Writer) addOtherSiblings(ctx context.Context, o coordinator.Options, key kv.Key, values []kv.Op, hasTTL bool) error {
+func (w Writer) addOtherSiblings(ctx context.Context, diff *comparison) error {
+	o, key, values := diff.options, diff.Key, diff.To.Values
 	if len(values) < 2 {
 		return nil
 	}
 	if err := w.AddSiblings(ctx, Target{Options: o, Key: key, NoDefaultTTL: true}, values[1:]); err != nil {
 		return err
 	}
-	if expiry := values[0].Ends; haveSameExpiry(values) && (expiry != 0 || hasTTL) { // this is exact, unlike the TTL of a put
+	if expiry := values[0].Ends; haveSameExpiry(values) && diff.needsExpiry(0) { // this is exact, unlike the TTL of a put
 		return w.writeOps(ctx, o, key, []kv.Op{expireAt(expiry)})
 	}
 	return nil
@@ -240,11 +242,15 @@ func (w Writer) AddSiblings(ctx context.Context, t Target, values []kv.Op) error
 // values, they replace those of the key.
 func (w Writer) Extend(ctx context.Context, key kv.Key, part Contents) error {
 	b, err := w.Store.BucketOf(key)
+	if err == nil {
+		err = b.LinkMode().CheckFeatures(key.Bucket, part.FindFeatures())
+	}
 	if err != nil {
 		return err
 	}
 	diff := &comparison{
 		Change: &Change{Key: key, To: part, IsPatch: true}, hasTTL: b.TTL != 0, items: newItemDiff(part.Items), rewrites: len(part.Values) > 0,
+		isLinked: b.IsLinked(),
 	}
 	if len(part.Values) > 0 {
 		_, err := w.writeDifference(ctx, diff, false)

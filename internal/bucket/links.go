@@ -131,6 +131,14 @@ func (e Entry) LinksDigest() uint64 {
 	return max(1, xxhash.Sum64(b))
 }
 
+// LinksDigest combines [Entry.LinksDigest] over all buckets. It is 0 if none has a link.
+func (t Table) LinksDigest() (sum uint64) {
+	for _, name := range t.Linked() {
+		sum += t.entries[name].LinksDigest()
+	}
+	return sum
+}
+
 // Linked returns the sorted names of the buckets that have links. The caller must not modify them.
 func (t Table) Linked() []string {
 	if t.linked == nil {

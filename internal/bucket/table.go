@@ -1,6 +1,7 @@
 package bucket
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"iter"
@@ -143,7 +144,7 @@ func (t Table) Put(name string, c Change, by kv.NodeID, now time.Time) (Table, e
 	if err := t.checkLimits(name, known, fresh); err != nil {
 		return t, err
 	}
-	if err := t.checkRedisName(name); err != nil {
+	if err := cmp.Or(t.checkRedisName(name), t.CheckFeatures(name, c.findFeatures(e))); err != nil {
 		return t, err
 	}
 	at := e.nextStamp(by, now)
@@ -183,6 +184,9 @@ func (p Properties) NOrDefault(defaultN int) int {
 // Delete removes a bucket's properties, but not its keys. Clients can still write to the bucket, and those
 // writes use the replication factor defaultN.
 func (t Table) Delete(name string, defaultN int, by kv.NodeID, now time.Time) (Table, error) {
+	if err := t.CheckFeatures(name, Deletion); err != nil {
+		return t, err
+	}
 	e, known := t.Get(name)
 	if !known || e.Deleted {
 		return t, ErrUnknown

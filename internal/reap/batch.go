@@ -76,7 +76,7 @@ const maxNumberStep = 1 << 16
 func (r *Reaper) beginRound(j *job, known roster) {
 	partition := j.pass.partition
 	req := Request{
-		View: known.view.Digest(), Starts: known.digestRound(j.participants, r.Starts), Partition: partition,
+		View: digestTopology(known.view.Digest(), j.pass.linksDigest), Starts: known.digestRound(j.participants, r.Starts), Partition: partition,
 		Number: max(r.Local.ReapNumber(partition), r.numbers[partition]) + 1 + r.randomBelow(maxNumberStep),
 	}
 	for _, c := range j.candidates {

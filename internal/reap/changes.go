@@ -64,6 +64,7 @@ func (r *Reaper) newSubject(key kv.Key, record kv.Record) subject {
 	properties, _ := r.Buckets().Get(key.Bucket)
 	return subject{
 		key: key, record: record, reapAfter: properties.ReapAfter, lastWriteWins: r.LastWriteWins != nil && r.LastWriteWins(key.Bucket),
+		isLinked: properties.IsLinked(),
 	}
 }
 

@@ -35,6 +35,7 @@ type host struct {
 	outOfSync   bool
 	restoring   bool
 	starts      uint64
+	links       uint64
 	pledges     pledge.Table
 	session     uint64
 	onRaise     func() // if set, called after a partition's garbage collection round number is raised
@@ -51,6 +52,8 @@ type host struct {
 func (h *host) View() ring.View { return h.view }
 
 func (h *host) InSync(uint16) bool { return !h.outOfSync }
+
+func (h *host) LinksDigest() uint64 { return h.links }
 
 func (h *host) Restoring() bool { return h.restoring }
 

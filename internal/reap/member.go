@@ -78,6 +78,8 @@ type Node interface {
 	// ends. Otherwise the restore could not tell whether a missing record was lost, or was deleted and then
 	// garbage-collected; see [ClassifyOld].
 	Restoring() bool
+	// LinksDigest returns a hash of the links of all buckets, or 0 if there are none.
+	LinksDigest() uint64
 }
 
 // Member is one node's side of tombstone garbage collection: it handles the requests that a [Reaper] sends.
@@ -229,7 +231,7 @@ func (m *Member) runStep(ctx context.Context, requests Requests, sync bool, fn f
 			}
 			view := m.node.View()
 			switch {
-			case view.Digest() != req.View:
+			case digestTopology(view.Digest(), m.node.LinksDigest()) != req.View:
 				replies[i] = Reply{Refusal: RefusedView, Number: number}
 			case !inPartition(view, req):
 				return errWrongPartition

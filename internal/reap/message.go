@@ -87,7 +87,7 @@ func (it Item) withoutTotals(active []vclock.Actor) (left Item, ok bool) {
 // phase, the member confirms the items and stores Number as the partition's latest round. In the second, it
 // removes the items that all members confirmed.
 type Request struct {
-	View      uint64 // digest of the ring layouts that the sender knows
+	View      uint64 // digest of the ring layouts that the sender knows, and of the links that its scan assumed
 	Starts    uint64 // digest of the participants' restart counts when the round began; see [roster.digestRound]
 	Partition uint16
 	Number    uint64 // number of this garbage collection round
@@ -100,7 +100,7 @@ type Refusal uint8
 
 // The reasons for a refusal. Zero means that the member did not refuse.
 const (
-	// RefusedView means that the member and the sender know different ring layouts.
+	// RefusedView means that the member and the sender know different ring layouts or links.
 	RefusedView Refusal = 1 + iota
 	// RefusedOutOfSync means that the member may be missing data, so it cannot vouch that no old copy of a
 	// record will reappear. Either the member is still catching up after its disk was lost or rolled back, or
@@ -122,7 +122,7 @@ func (f Refusal) String() string {
 	case 0:
 		return "none"
 	case RefusedView:
-		return "the member knows different layouts"
+		return "the member knows different layouts or links"
 	case RefusedOutOfSync:
 		return "the member has not caught up"
 	case RefusedNumber:

@@ -522,6 +522,8 @@ func (n *modelNode) InSync(uint16) bool { return true }
 
 func (n *modelNode) Restoring() bool { return false }
 
+func (n *modelNode) LinksDigest() uint64 { return 0 }
+
 // StartsDigest is constant, because restarts matter only after a lost disk, which the model does not simulate.
 func (n *modelNode) StartsDigest([]kv.NodeID) uint64 { return 0 }
 

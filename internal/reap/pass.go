@@ -36,6 +36,9 @@ type pass struct {
 	// failedWitnesses holds the members that are sent no further numbers, because each attempt could take a whole timeout.
 	failedWitnesses []kv.NodeID
 
+	linksDigest uint64 // digest of the links when the scan began
+	holds       []hold // the positions for which the span's garbage waits
+
 	counted          Result // the part of the result that [Stats] include
 	uncountedRecords int    // scanned records that they do not include yet
 }
@@ -109,7 +112,7 @@ func (p *pass) scanRecords(ctx context.Context) {
 		if !ok {
 			return
 		}
-		if due.After(now) && !p.leaf.needsSpan(b) {
+		if due.After(now) && !p.leaf.needsSpan(b) && !slices.ContainsFunc(p.schedule.getHolds(i), p.isReleased) {
 			i = p.schedule.leaveSpan(i)
 			continue
 		}
@@ -136,7 +139,7 @@ var (
 // Garbage collection and rate limiting happen between the calls.
 func (p *pass) scanSpan(i int, b bounds) (seen int) {
 	p.schedule.beginScan(i, p.Now())
-	p.ownKey, p.young, p.nextDue = kv.Key{}, 0, time.Time{} // the new due time must not rest on an earlier read
+	p.ownKey, p.young, p.nextDue, p.holds = kv.Key{}, 0, time.Time{}, nil // the new due time must not rest on an earlier read
 	last, limit := b.after, p.schedule.getSpanLimit()
 	err := p.Local.Scan(p.partition, b.after.key, func(key kv.Key, r kv.Record, digest uint64) error {
 		at := positionOf(key)
@@ -164,7 +167,7 @@ func (p *pass) scanSpan(i int, b bounds) (seen int) {
 		p.err, p.nextDue = fmt.Errorf("scan: %w", err), immediately()
 	}
 	p.uncountedRecords += seen
-	p.schedule.endScan(i, seen, p.nextDue)
+	p.schedule.endScan(i, seen, p.nextDue, p.holds)
 	return seen
 }
 
@@ -194,7 +197,13 @@ func (p *pass) examineRecord(at position, r kv.Record, digest uint64) {
 		p.nextDue = earlierOf(p.nextDue, p.Rules.nextDue(s, p.Now()))
 		return
 	}
-	it.Digest = digest
+	if it.Digest = digest; !p.holdRecord(s) {
+		p.addCandidate(it, r)
+	}
+}
+
+// addCandidate queues the garbage of the record r, or buffers it if other records may depend on it.
+func (p *pass) addCandidate(it Item, r kv.Record) {
 	c := candidate{Item: it}
 	for _, v := range r.Live {
 		if v.Value.Kind == kv.KindTombstone && slices.Contains(it.Drop, v.Dot) {

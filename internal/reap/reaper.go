@@ -60,6 +60,8 @@ type Config struct {
 	LastWriteWins func(bucket string) bool
 	// Buckets returns the properties of the buckets, whose ReapAfter overrides [Rules.After]. It may be nil.
 	Buckets func() bucket.Table
+	// Links may be nil if no bucket is linked.
+	Links Links
 	// Pledges returns the pledges on which rounds may rely. If it is nil, every round asks all members.
 	Pledges func() pledge.Table
 	// RoundTrip returns the network's round-trip time to a member. If it is nil, all members are nearby.
@@ -289,7 +291,9 @@ func (r *Reaper) reapPartitions(ctx context.Context, partitions []uint16) (passe
 
 // scanPartition begins a pass, and scans the spans that are due.
 func (r *Reaper) scanPartition(ctx context.Context, partition uint16) *pass {
-	p := &pass{Reaper: r, partition: partition, schedule: r.schedules.beginPass(partition, r.Buckets().Digest(), r.Now(), r.Skew)}
+	buckets := r.Buckets()
+	p := &pass{Reaper: r, partition: partition, linksDigest: buckets.LinksDigest()}
+	p.schedule = r.schedules.beginPass(partition, buckets.Digest(), r.Now(), r.Skew)
 	p.scanRecords(ctx)
 	return p
 }

@@ -56,6 +56,7 @@ type subject struct {
 	record        kv.Record
 	own           kv.Record // the record of the parent key, if record is a collection item
 	lastWriteWins bool      // the bucket uses last write wins
+	isLinked      bool      // the bucket is linked to another cluster
 
 	reapAfter time.Duration // the bucket's replacement for [Rules.After], or 0
 }
@@ -134,7 +135,7 @@ func (u Rules) nextDue(s subject, now time.Time) (first time.Time) {
 	if first.IsZero() || !l.expiresAsAWhole(now) {
 		first = earlierOf(first, l.findFirstExpiry())
 	}
-	if countEntries(l.Clock) >= u.FoldEntries || len(l.foldableTotals()) > 0 {
+	if countEntries(l.Clock)-countTotals(l.Record) >= u.FoldEntries || len(l.foldableTotals()) > 0 {
 		first = earlierOf(first, l.LatestStamp().Time().Add(u.FoldQuiet))
 	}
 	return first
@@ -197,11 +198,13 @@ type lifetime struct {
 	// counterExpiry is when a counter's initial value expires by its own TTL, in Unix milliseconds, or 0. The
 	// increments expire with it, and would become visible again if only that value were removed.
 	counterExpiry int64
+	// isLinked is set if other clusters have copies of the record, which take no part in a round.
+	isLinked bool
 }
 
 func (u Rules) lifetimeOf(s subject, now time.Time) lifetime {
 	u.After = cmp.Or(s.reapAfter, u.After)
-	l, own := lifetime{Rules: u, Record: s.record}, s.own
+	l, own := lifetime{Rules: u, Record: s.record, isLinked: s.isLinked}, s.own
 	if s.key.Kind == 0 {
 		own, l.expirySetAt, l.isOwnRecord = s.record, s.record.Told(), true
 	}
@@ -279,7 +282,7 @@ func (l lifetime) planRemoval() (p kv.Reaping, at, due time.Time, ok bool) {
 		if at = laterOf(at, first); first.Equal(end) {
 			due = laterOf(due, end)
 		}
-		if l.isOwnRecord && s.Kind != kv.KindTombstone && !first.Equal(l.valueExpiresAt(s)) {
+		if l.mayCut() && s.Kind != kv.KindTombstone && !first.Equal(l.valueExpiresAt(s)) {
 			p.Cut = max(l.cutoff, l.LatestStamp()+1)
 		}
 	}
@@ -294,6 +297,10 @@ func (l lifetime) planRemoval() (p kv.Reaping, at, due time.Time, ok bool) {
 	}
 	return p, at, due, true
 }
+
+// mayCut reports whether a round may make the key's expiry final. In a linked bucket, that would hide a value that another
+// cluster has written before the expiry, and has yet to send.
+func (l lifetime) mayCut() bool { return l.isOwnRecord && !l.isLinked }
 
 // expiredSiblings returns the dots of the expired siblings, so that they can be dropped while the rest of the
 // record stays. It returns nil if all siblings have expired, because [lifetime.planRemoval] handles that
@@ -349,6 +356,9 @@ func (l lifetime) planFold(p kv.Reaping, now time.Time) (kv.Reaping, time.Time) 
 // With n replicas, up to n subtotals may still be in use. So foldableTotals returns nil until the counter has
 // at least n + FoldTotals subtotals.
 func (l lifetime) foldableTotals() []vclock.Actor {
+	if l.isLinked { // another cluster may still add to a total, which would then count twice
+		return nil
+	}
 	if len(l.Live) < int(l.NMax)+l.FoldTotals {
 		return nil
 	}

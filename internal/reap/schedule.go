@@ -78,6 +78,7 @@ type span struct {
 	after   position
 	due     time.Time // when the span must be scanned next
 	records int       // how many records its last scan found, less those collected since
+	holds   []hold    // the span is also due once one of these is released; only the running pass uses them
 }
 
 func (s *span) size() int64 { return int64(spanOverhead + s.after.key.Size()) }
@@ -187,6 +188,13 @@ func (s *schedule) getSpan(i int) (b bounds, due time.Time, ok bool) {
 	return b, s.spans[i].due, true
 }
 
+// getHolds returns the positions of links for which span i waits.
+func (s *schedule) getHolds(i int) []hold {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.spans[i].holds
+}
+
 // beginScan resets the time of span i, whose records are about to be read.
 func (s *schedule) beginScan(i int, now time.Time) {
 	s.mu.Lock()
@@ -204,11 +212,11 @@ func (s *schedule) splitSpan(i int, last position) {
 }
 
 // endScan stores what a scan has found in span i.
-func (s *schedule) endScan(i, records int, due time.Time) {
+func (s *schedule) endScan(i, records int, due time.Time, holds []hold) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	x := s.spans[i]
-	x.due, x.records = earlierOf(x.due, due), records
+	x.due, x.records, x.holds = earlierOf(x.due, due), records, holds
 }
 
 // noteRemoval records that a scanned record has been collected.
@@ -228,6 +236,7 @@ func (s *schedule) leaveSpan(i int) int {
 	}
 	previous := s.spans[i-1]
 	previous.due, previous.records = earlierOf(previous.due, x.due), previous.records+x.records
+	previous.holds = addHolds(previous.holds, x.holds...)
 	s.spans = slices.Delete(s.spans, i, i+1)
 	s.totalBytes.Add(-x.size())
 	return i

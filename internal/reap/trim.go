@@ -32,6 +32,9 @@ func (t Trim) isTotal() bool { return t.Retirement.At.IsZero() }
 // long as it may have receipts.
 func (u Rules) evaluateBusy(s subject, now time.Time) (Item, bool) {
 	whole, ok := u.evaluate(s, now)
+	if s.isLinked { // a trim needs the agreement of every copy, including those in other clusters
+		return whole, ok
+	}
 	if len(whole.Drop) > 0 || len(s.record.Clock) <= int(s.record.NMax) || s.key.Kind == kv.ItemReceipt {
 		return whole, ok
 	}
@@ -217,6 +220,16 @@ func trimItem(tx Tx, partition uint16, it Item) (done bool) {
 func countEntries(c vclock.Clock) (n int) {
 	for _, d := range c {
 		if !d.IsMarker() {
+			n++
+		}
+	}
+	return n
+}
+
+// countTotals returns the number of a counter's totals, each of which keeps a clock entry in use.
+func countTotals(r kv.Record) (n int) {
+	for i := range r.Live {
+		if r.Live[i].Value.Kind == kv.KindTotal {
 			n++
 		}
 	}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/kv"
@@ -89,6 +90,9 @@ func (b *Service) decideFate(l admin.BackupRecord, reapNumber uint64) admin.Rest
 		// that result if tombstones were garbage-collected since the backup. Simulate such a collection by
 		// making the backup's count of collections differ from the current one.
 		reapNumber = current + 1
+	}
+	if b.cfg.Buckets().CheckFeatures(l.Key.Bucket, bucket.MergingRestore) != nil {
+		reapNumber = current + 1 // another cluster may have collected the record's tombstone
 	}
 	present, err := b.readLocal(l.Key)
 	if err != nil {

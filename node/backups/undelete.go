@@ -220,6 +220,9 @@ func (u *keyUndelete) run(ctx context.Context) (err error) {
 		}
 		u.batch = &backup.KeyBatch{Kinds: 1 << u.records[0].Key.Kind}
 	}
+	if err := u.checkLinks(); err != nil {
+		return err
+	}
 	// A bucket with key groups cannot be read until it exists, and a dry run does not create it.
 	if e, known := u.buckets().Get(u.key.Bucket); u.dryRun && kv.Grouped(u.key.Bucket) && (!known || e.Deleted) {
 		u.setFate(admin.RestoreMerged, u.deletedPositions(func(kv.Key) bool { return true })...)
@@ -234,6 +237,21 @@ func (u *keyUndelete) run(ctx context.Context) (err error) {
 		}
 	}
 	return nil
+}
+
+// checkLinks refuses the whole batch, even in a dry run, if the bucket's links do not allow some of its deleted data.
+func (u *keyUndelete) checkLinks() error {
+	var used bucket.Features
+	for _, i := range u.deletedPositions(func(kv.Key) bool { return true }) {
+		l := &u.records[i]
+		if l.Key.Kind != 0 {
+			used |= bucket.DataTypes | bucket.KeyExpiry.If(u.batch.Expires != 0)
+			continue
+		}
+		values, _ := coordinator.VisibleValues(policyOf(u.buckets(), u.key.Bucket), l.Record, u.clock.Time())
+		used |= bucket.ValueTTL.If(slices.ContainsFunc(values, func(v kv.Version) bool { return v.Value.Expires != 0 }))
+	}
+	return u.buckets().CheckFeatures(u.key.Bucket, used)
 }
 
 // deletedPositions returns the indexes of the deleted records whose keys satisfy match.
@@ -318,11 +336,11 @@ func (u *keyUndelete) restoreKind(ctx context.Context, kind kv.ItemKind) (err er
 }
 
 // writeOptions returns the options for writing a backup record again: a quorum write that is synced to disk.
-// The write uses the bucket's replication factor, or the record's own if that is higher. A linearizable
-// bucket, or one with replicas_only, always uses its own factor.
+// The write uses the bucket's replication factor, or the record's own if that is higher. A linearizable or
+// linked bucket, or one with replicas_only, always uses its own factor.
 func (u *keyUndelete) writeOptions(old kv.Record) coordinator.Options {
 	o := coordinator.Options{N: int(old.NMax), R: coordinator.Quorum, W: coordinator.Quorum, Durability: coordinator.DurabilitySync}
-	if e, err := u.coordinator.BucketOf(u.key); err == nil && (e.HasHomes || e.ReplicasOnly || e.N >= o.N) {
+	if e, err := u.coordinator.BucketOf(u.key); err == nil && (e.HasFixedN() || e.N >= o.N) {
 		o.N = 0
 	}
 	return o

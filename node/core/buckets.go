@@ -47,6 +47,8 @@ func (c *Core) lookUpBucket(name string) (bucket.Entry, error) {
 	return e, nil
 }
 
+func (c *Core) findLinkMode(name string) bucket.LinkMode { return c.Buckets().FindLinkMode(name) }
+
 // allowItems returns nil if this node may use counters, collections and expiry times. A request to a node whose clock
 // is not synchronized may have computed a wrong expiry time.
 func (c *Core) allowItems(context.Context) error {
@@ -124,6 +126,9 @@ func (b bucketAdmin) checkSupport(t bucket.Table, name string, c bucket.Change) 
 // Delete removes a bucket from the table. Unless keepKeys is true, the bucket must exist and be empty.
 func (b bucketAdmin) Delete(ctx context.Context, name string, keepKeys bool) (unreached []string, err error) {
 	if !keepKeys {
+		if err := b.Buckets().CheckFeatures(name, bucket.Deletion); err != nil { // before the advice to delete the keys
+			return nil, err
+		}
 		if e, known := b.bucketTable.Current().Get(name); !known || e.Deleted {
 			return nil, bucket.ErrUnknown
 		}

@@ -118,7 +118,7 @@ func (c *Core) initRepairs() {
 	r.reapMember = reap.NewMember(c.replica, adapter, c.world.Clock.Passed)
 	peers := reapPeers{c.client, c.id, r.reapMember, c.replica, c.replica.HomeEpoch, new(sync.Map)}
 	r.reaper = reap.New(reap.Config{
-		Rules: o.Reap, Self: c.id, Local: adapter, Peers: peers, Pledges: adapter.Pledges,
+		Rules: o.Reap, Self: c.id, Local: adapter, Peers: peers, Pledges: adapter.Pledges, Links: adapter,
 		View: adapter.View, Starts: adapter.StartsDigest, LastWriteWins: adapter.isLastWriteWins, Now: c.world.Clock.Passed,
 		Random: forkRandom(c.world.Random), Log: log.Named("reap"), Interval: o.ReapEvery, RoundTrip: c.RoundTrip, Buckets: c.Buckets,
 	})

@@ -148,7 +148,7 @@ func (c *client) lacksHomes() bool {
 func (s Settings) BucketsWithoutHomes(t bucket.Table) map[string]string {
 	all := make(map[string]string)
 	for _, name := range s.DatabaseBuckets(t) {
-		if e, exists := t.Get(name); exists && !e.Deleted && !e.HasHomes {
+		if e, exists := t.Get(name); exists && !e.Deleted && !e.HasHomes && !e.IsLinked() {
 			all[name] = s.obstacleToHomes(name, e.Properties)
 		}
 	}
@@ -203,12 +203,14 @@ func handleFlushDB(c *command.Call) error {
 }
 
 func handleFlushAll(c *call) error {
-	for db := range c.server.Buckets {
-		if err := c.server.checkDatabase(db); err != nil {
+	table := c.server.Properties.Table()
+	names := c.server.DatabaseBuckets(table)
+	for db, name := range names {
+		if err := cmp.Or(c.server.checkDatabase(db), table.CheckFeatures(name, bucket.RedisPort)); err != nil {
 			return err
 		}
 	}
-	return c.flushBuckets(c.server.DatabaseBuckets(c.server.Properties.Table())...)
+	return c.flushBuckets(names...)
 }
 
 func checkFlushArgs(c *command.Call) error {

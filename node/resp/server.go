@@ -169,6 +169,9 @@ func (s *Server) reserveMemory(share *fairshare.Share, n int) error {
 // checkBucket reports whether a bucket exists, and returns an error if it cannot serve as a Redis database.
 func (s *Server) checkBucket(name string) (exists bool, err error) {
 	e, exists := s.Properties.Table().Get(name)
+	if e.IsLinked() {
+		return true, e.LinkMode().CheckFeatures(name, bucket.RedisPort)
+	}
 	if !exists || e.Deleted {
 		return false, nil
 	}

@@ -60,6 +60,8 @@ type Config struct {
 	RequireItems func(context.Context) error
 	// CheckDefaultN returns an error while other nodes contradict Defaults.N. It must not block, and may be nil.
 	CheckDefaultN func() error
+	// FindLinkMode returns the mode of a bucket's links. It must not block, and may be nil.
+	FindLinkMode func(name string) bucket.LinkMode
 	// RoundTrip returns the network's round-trip time to a node, and must not block. If it is nil, all nodes are nearby.
 	RoundTrip func(kv.NodeID) time.Duration
 	// OldestRelease returns the oldest release in the cluster, and must not block. If it is nil, all nodes run this one.

@@ -75,6 +75,8 @@ func (leaderless) recordExpiry(in *Request, base kv.Record, stamp kv.HLC) (kv.Re
 	}
 	hidesNothing := in.policy == bucket.LWW && (in.Overwrite || !in.Tombstone)
 	switch {
+	case in.isLinked: // another cluster may hold a renewal
+		return base, nil
 	case in.W.IsLocal() || in.Sloppy: // the write should not wait for other zones, and any fallback node may hold a renewal
 		return base, nil
 	case in.renewalQuorums == nil:
@@ -91,7 +93,7 @@ func (leaderless) recordExpiry(in *Request, base kv.Record, stamp kv.HLC) (kv.Re
 // a put, a mutation cannot leave that open: an increment must either add to the old number or start from zero.
 func (m *mutator) applyUnlessRenewed(held []kv.Record) ([]mutatedRecord, []message.OpDone, error) {
 	next, done, err := m.applyAttempt(held)
-	if err != nil || m.lost != nil || !m.discardsExpired(held, next) {
+	if err != nil || m.lost != nil || m.isLinked || !m.discardsExpired(held, next) {
 		return next, done, err
 	}
 	if m.renewalQuorums == nil {

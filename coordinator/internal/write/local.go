@@ -139,6 +139,9 @@ func (rep *Replication) decideChanges(at message.SlotState) ([]message.RecordCha
 }
 
 func (leaderless) decide(rep *Replication, at message.SlotState) error {
+	if err := rep.checkLinks(); err != nil {
+		return err
+	}
 	rep.Request.ClockOffset = rep.wr.pool.Clock.Ahead()
 	if len(rep.Request.Ops) > 0 {
 		return rep.makeMutation(at)

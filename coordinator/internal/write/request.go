@@ -53,6 +53,7 @@ type Request struct {
 	mayBeLate bool
 	// hasOldMembers says that some nodes may run a release whose retries leave no marker: see [kv.Record.WithLeaderlessRetry].
 	hasOldMembers bool
+	isLinked      bool // the bucket is linked to another cluster: see links.go
 	// ClockOffset is how far the hybrid clock is ahead of the wall clock. Write ids carry wall-clock times,
 	// so add it before comparing them with hybrid times.
 	ClockOffset time.Duration
@@ -169,6 +170,11 @@ func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 	b, err := wr.pool.BucketOf(p.Key)
 	if err != nil {
 		return p, b, err
+	}
+	if p.N != 0 && p.N != b.NOrDefault(wr.pool.Defaults.N) {
+		if err := b.LinkMode().CheckFeatures(p.Key.Bucket, bucket.OwnN); err != nil {
+			return p, b, err
+		}
 	}
 	if n := b.NOrDefault(wr.pool.Defaults.N); b.ReplicasOnly && p.N > n && !b.Factors.Has(p.N) {
 		return p, b, message.BadRequest("n=%d is not allowed: bucket %s has replicas_only=true and n=%d: omit n, or raise the bucket's n",

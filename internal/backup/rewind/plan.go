@@ -28,6 +28,8 @@ type Options struct {
 	Only            repository.Selection
 	// PastPolicy and Policy are the bucket's conflict policy in the backup and in the cluster.
 	PastPolicy, Policy bucket.Policy
+	// LinkMode is that of the bucket in the cluster.
+	LinkMode bucket.LinkMode
 	// IsAtomic says that the cluster can change a key group of the bucket atomically.
 	IsAtomic bool
 	// Force also replaces keys that have changed since the undo point.
@@ -182,6 +184,9 @@ func (p *Plan) addKey(d repository.KeyDifference) error {
 	case mayHaveMissed(o.Past, &d):
 		p.failKey(d.Key, errMayBeMissed)
 		return nil
+	}
+	if err := o.LinkMode.CheckFeatures(d.Key.Bucket, to.FindFeatures()); err != nil {
+		return fmt.Errorf("%v cannot be rewound: %w", d.Key, err)
 	}
 	return p.addChange(&d, from, to)
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/kv/kvjson"
 	"github.com/starling-kv/starling/merkle"
@@ -285,6 +286,10 @@ func (s *Service) restoreRecords(x *httpd.Exchange) error {
 	if err != nil {
 		return httpd.BadRequest("the body must be a header line followed by backup records: " + err.Error())
 	}
+	mode.Deleted = head.Deleted || len(head.Undelete) > 0
+	if err := checkRestoreLinks(s.Buckets.Table(), records, mode); err != nil {
+		return err
+	}
 	wasRestoring := s.Backups.IsRestoring()
 	// Tombstone garbage collection must pause before any record is merged.
 	if !mode.DryRun {
@@ -294,7 +299,6 @@ func (s *Service) restoreRecords(x *httpd.Exchange) error {
 	}
 	ctx, cancel := x.WithTimeout(restoreTimeout)
 	defer cancel()
-	mode.Deleted = head.Deleted || len(head.Undelete) > 0
 	outcomes := s.Backups.Restore(ctx, records, mode)
 	out := summarizeOutcomes(records, outcomes)
 	out.WasRestoring = wasRestoring
@@ -304,6 +308,19 @@ func (s *Service) restoreRecords(x *httpd.Exchange) error {
 		}
 	}
 	x.RespondJSON(fasthttp.StatusOK, out)
+	return nil
+}
+
+// checkRestoreLinks refuses a request that could only merge the records of a linked bucket.
+func checkRestoreLinks(t bucket.Table, records []BackupRecord, mode RestoreMode) error {
+	if mode.Deleted || mode.Into != "" {
+		return nil
+	}
+	for i := range records {
+		if err := t.CheckFeatures(records[i].Key.Bucket, bucket.MergingRestore); err != nil {
+			return err
+		}
+	}
 	return nil
 }
 

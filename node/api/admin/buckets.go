@@ -55,7 +55,12 @@ func (s *Service) listBuckets(x *httpd.Exchange) error {
 		return err
 	}
 	table := s.Buckets.Table()
-	out := schema.BucketList{Buckets: []schema.ListedBucket{}}
+	out := schema.BucketList{Buckets: []schema.ListedBucket{}, Linked: map[string]string{}}
+	for _, name := range table.Linked() {
+		if x.Visitor().CanRead(name) {
+			out.Linked[name] = string(table.FindLinkMode(name))
+		}
+	}
 	for _, name := range table.Names() {
 		if e, _ := table.Get(name); x.Visitor().CanRead(name) {
 			out.Buckets = append(out.Buckets, schema.ListedBucket{Bucket: s.describeBucket(name, e)})

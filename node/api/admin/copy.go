@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"
@@ -79,6 +80,9 @@ func (s *Service) copyKeys(x *httpd.Exchange) error {
 		return err
 	}
 	keys, next, err := s.keysToCopy(ctx, p, to)
+	if err == nil && p.after == "" {
+		err = s.checkTargetLinks(keys, p.from, to)
+	}
 	if err != nil {
 		return err
 	}
@@ -132,6 +136,15 @@ func (s *Service) checkTarget(ctx context.Context, p copyParams, to string) erro
 	}
 	return &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf("target bucket %s does not exist and has no keys: "+
 		"create it with starling bucket set %s --policy siblings (for Redis clients: --policy lww --home)", to, to)}
+}
+
+// checkTargetLinks refuses a copy if its first page shows that the target's links do not allow the source's data. On later pages,
+// only the affected keys fail.
+func (s *Service) checkTargetLinks(keys []keyToCopy, from, to string) error {
+	table := s.Buckets.Table()
+	source, _ := table.Get(from)
+	hasItems := slices.ContainsFunc(keys, func(k keyToCopy) bool { return k.Items != 0 })
+	return table.CheckFeatures(to, bucket.DataTypes.If(hasItems)|bucket.ValueTTL.If(source.TTL != 0))
 }
 
 // keyToCopy is a key that exists in the source bucket, the target bucket, or both.

@@ -147,6 +147,9 @@ func (c *call) addWriteHeaders(x *httpd.Exchange, acked, hinted []string) {
 // putExclusive handles a PUT with the query parameter exclusive=true. Such a write succeeds only if the key
 // has no value yet.
 func (s *Service) putExclusive(x *httpd.Exchange, c *call, value []byte) error {
+	if err := s.Buckets().CheckFeatures(c.key.Bucket, bucket.Locks); err != nil {
+		return err
+	}
 	op := coordinator.Op{Verb: coordinator.VerbSet, Value: value, ContentType: c.contentType, Meta: c.meta, Exclusive: true}
 	if c.params.ttl != 0 {
 		op.Ends = s.Clock.EndAfter(c.params.ttl)

@@ -59,6 +59,9 @@ var errorAdvice = map[kv.Code]struct{ applied, meaning, retry string }{
 		rarely, "A counter operation or an increment found a value that is not a number, or the result is out of range.", "No.",
 	},
 	"wrong_kind": {rarely, "The key holds a different data type than the request expects.", "No. Delete the key, or use another one."},
+	"linked_bucket": {
+		rarely, "The bucket is linked to another cluster, and does not support the feature.", "No. The message names an alternative.",
+	},
 	"write_id_expired": {
 		possibly, "The write ID is too old or in the future, or a retry in a newly linearizable bucket cannot be checked.",
 		"No. Read the key, and use a new ID if you write again.",

@@ -1134,7 +1134,7 @@ components:
     "405": {x-error-codes: [method_not_allowed], headers: [Allow], description: The route does not support the method.}
     "408": {x-error-codes: [too_slow], description: The request arrived too slowly.}
     "409":
-      x-error-codes: [too_many_siblings, not_number, wrong_kind, write_id_expired, write_id_reused, refused, replanned]
+      x-error-codes: [too_many_siblings, not_number, wrong_kind, linked_bucket, write_id_expired, write_id_reused, refused, replanned]
       description: The request conflicts with the current state of the key or the cluster.
     "411": {x-error-codes: [length_required], description: The request needs `Content-Length` or chunked encoding.}
     "412": {x-error-codes: [precondition], headers: [X-Starling-Context, X-Starling-Session], description: A condition or `exclusive=true` failed.}

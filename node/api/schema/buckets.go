@@ -44,6 +44,8 @@ type Bucket struct {
 // BucketList is the response to /buckets.
 type BucketList struct {
 	Buckets []ListedBucket `json:"buckets"`
+	// Linked names the buckets that are linked to other clusters, with the feature that each allows: "ttl", "types" or "neither".
+	Linked map[string]string `json:"linked,omitempty"`
 	// Silent says, by node name, why a member did not count its keys. Other replicas count them in its place.
 	Silent map[string]string `json:"silent,omitempty"`
 }

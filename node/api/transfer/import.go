@@ -120,6 +120,9 @@ func (im *importer) parseLines(body []byte, number int) (map[jsontext.Text][]num
 		if text = bytes.TrimSpace(text); len(text) > 0 {
 			line, err := exportfile.ParseLine(text)
 			if err == nil {
+				if err := im.checkLinks(line); err != nil {
+					return nil, addSubject(fmt.Sprintf("line %d", number), err)
+				}
 				err = im.checkFits(line)
 			}
 			if err != nil {
@@ -130,6 +133,15 @@ func (im *importer) parseLines(body []byte, number int) (map[jsontext.Text][]num
 		number++
 	}
 	return byKey, nil
+}
+
+// checkLinks returns an error if the bucket's links do not allow the unexpired data of the line.
+func (im *importer) checkLinks(l *exportfile.Line) error {
+	var c wholekey.Contents
+	if !im.bucket.IsLinked() || !im.addLine(&c, l) {
+		return nil
+	}
+	return im.bucket.LinkMode().CheckFeatures(im.name, c.FindFeatures()|bucket.Homes.If(l.IsQueue()))
 }
 
 // checkFits returns an error if the bucket cannot hold the line.

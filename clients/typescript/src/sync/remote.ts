@@ -57,7 +57,7 @@ export interface Remote {
 
 /** Reports whether another attempt would fail too, even with a new context and write ID. */
 export function isRejection({ status, code }: RequestError): boolean {
-  return status === 403 || status === 413 || ["bad_request", "too_large", "too_many_siblings", "wrong_kind"].includes(code);
+  return status === 403 || status === 413 || ["bad_request", "linked_bucket", "too_large", "too_many_siblings", "wrong_kind"].includes(code);
 }
 
 /** Reports whether a read failed because of its key, and not because the cluster is busy or unreachable. */

@@ -49,6 +49,9 @@ func (p bucketProperties) get(name string) schema.Bucket {
 // restoreBuckets creates the buckets that the restore needs, and returns their names. A dry run only returns
 // the names. The argument selected is the bucket to restore, or empty for all buckets.
 func (s *Cluster) restoreBuckets(ctx context.Context, selected string, notes io.Writer) (created []string, err error) {
+	if err := s.checkLinks(ctx, selected); err != nil {
+		return nil, err
+	}
 	missing, err := s.findMissingBuckets(ctx, selected)
 	if err != nil {
 		return nil, err

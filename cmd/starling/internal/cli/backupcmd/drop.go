@@ -44,6 +44,9 @@ func (d Drop) Run(ctx context.Context, env *base.Env) (DropResult, error) {
 		return out, err
 	}
 	cluster, _, err := Connect(ctx, d.ClusterFlags, env)
+	if err == nil && d.Prefix == "" {
+		err = cluster.checkDeletable(ctx, d.Bucket)
+	}
 	if err != nil {
 		return out, err
 	}

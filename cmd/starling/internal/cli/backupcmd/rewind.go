@@ -234,6 +234,11 @@ func (r *rewinder) makePlan(ctx context.Context, undoPoint *backup.Manifest) (*r
 	if err != nil {
 		return nil, err
 	}
+	modes, err := r.cluster.fetchLinkModes(ctx)
+	if err != nil {
+		return nil, err
+	}
+	r.options.LinkMode = modes[r.options.Only.Bucket]
 	r.out.Unreachable = slices.SortedFunc(maps.Keys(undoPoint.Unreachable), base.CompareNames)
 	progress := base.NewProgress(r.env, "compared", "partitions", len(r.options.Past.Parts))
 	defer progress.Close()
