@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"
 )
@@ -180,6 +181,17 @@ func ParseLine(b []byte) (*Line, error) {
 	}
 	_, err := l.ItemOps()
 	return l, err
+}
+
+// FindFeatures returns the features that a bucket needs to hold the line's data, apart from the data that has expired by now.
+func (l *Line) FindFeatures(now time.Time) (used bucket.Features) {
+	for i := range l.Values {
+		used |= bucket.ValueTTL.If(l.Values[i].Expires.After(now))
+	}
+	if l.Type != TypeValue && (l.Expires.IsZero() || l.Expires.After(now)) {
+		used |= bucket.DataTypes.If(!l.IsQueue()) | bucket.Homes.If(l.IsQueue()) | bucket.KeyExpiry.If(!l.Expires.IsZero())
+	}
+	return used
 }
 
 // IsQueue reports whether the line is part of a list or a stream.

@@ -56,7 +56,7 @@ var layers = []layer{
 	{path: "internal/auth/access", rank: 30, pure: true},
 	{path: "node/resp/waitqueue", rank: 30, pure: true},
 	{path: "internal/whatif", rank: 30, pure: true},
-	{path: "internal/exportfile", rank: 30, pure: true},
+	{path: "internal/exportfile", rank: 35, pure: true},
 	{path: "internal/trace", rank: 25},
 	{path: "merkle/segment", rank: 25},
 	{path: "internal/slowlog", rank: 30},

@@ -137,11 +137,10 @@ func (im *importer) parseLines(body []byte, number int) (map[jsontext.Text][]num
 
 // checkLinks returns an error if the bucket's links do not allow the unexpired data of the line.
 func (im *importer) checkLinks(l *exportfile.Line) error {
-	var c wholekey.Contents
-	if !im.bucket.IsLinked() || !im.addLine(&c, l) {
+	if !im.bucket.IsLinked() {
 		return nil
 	}
-	return im.bucket.LinkMode().CheckFeatures(im.name, c.FindFeatures()|bucket.Homes.If(l.IsQueue()))
+	return im.bucket.LinkMode().CheckFeatures(im.name, l.FindFeatures(im.Clock.Day()))
 }
 
 // checkFits returns an error if the bucket cannot hold the line.

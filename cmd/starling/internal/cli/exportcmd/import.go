@@ -16,6 +16,7 @@ import (
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/rowfile"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -61,16 +62,16 @@ type importResult struct {
 // Run imports the file. A regular file is checked completely before anything is written.
 func (c Import) Run(ctx context.Context, env *base.Env) error {
 	if c.Path == "-" {
-		return c.importFrom(ctx, env, env.Stdin, -1)
+		return c.importFrom(ctx, env, env.Stdin, -1, 0)
 	}
 	file, err := os.Open(c.Path)
 	if err != nil {
 		return base.Usagef("%w", err)
 	}
 	defer file.Close() //nolint:errcheck // the file is only read
-	keys := -1
+	keys, used := -1, bucket.Features(0)
 	if info, err := file.Stat(); err == nil && info.Mode().IsRegular() {
-		if keys, err = c.checkFile(ctx, env, io.NewSectionReader(file, 0, info.Size())); err != nil {
+		if keys, used, err = c.checkFile(ctx, env, io.NewSectionReader(file, 0, info.Size())); err != nil {
 			return base.Usagef("nothing was imported: %w", err)
 		}
 		if c.Rows != nil { // searching for duplicates again would only cost memory
@@ -78,18 +79,18 @@ func (c Import) Run(ctx context.Context, env *base.Env) error {
 			c.Rows.AllowDuplicates = true
 		}
 	}
-	return c.importFrom(ctx, env, file, keys)
+	return c.importFrom(ctx, env, file, keys, used)
 }
 
-// checkFile reads the whole input, and returns the number of its keys.
-func (c Import) checkFile(ctx context.Context, env *base.Env, in io.Reader) (keys int, err error) {
+// checkFile reads the whole input, and returns the number of its keys and the features that they use.
+func (c Import) checkFile(ctx context.Context, env *base.Env, in io.Reader) (keys int, used bucket.Features, err error) {
 	progress := base.NewProgress(env, "checked", "keys", -1)
 	defer progress.Close()
 	from, err := openSource(in, c.Rows)
 	for err == nil {
 		var beginsKey bool
 		if beginsKey, err = from.checkLine(); errors.Is(err, io.EOF) {
-			return keys, nil
+			return keys, from.features, nil
 		}
 		if beginsKey {
 			keys++
@@ -97,11 +98,11 @@ func (c Import) checkFile(ctx context.Context, env *base.Env, in io.Reader) (key
 		}
 		err = cmp.Or(ctx.Err(), err)
 	}
-	return 0, err
+	return 0, 0, err
 }
 
 // importFrom imports the input, which has the given number of keys, or -1 if that is unknown.
-func (c Import) importFrom(ctx context.Context, env *base.Env, in io.Reader, keys int) error {
+func (c Import) importFrom(ctx context.Context, env *base.Env, in io.Reader, keys int, used bucket.Features) error {
 	from, err := openSource(in, c.Rows)
 	if err != nil {
 		return base.Usagef("nothing was imported: %w", err)
@@ -111,6 +112,9 @@ func (c Import) importFrom(ctx context.Context, env *base.Env, in io.Reader, key
 		return base.Usagef("%w: choose the target with --bucket", err)
 	}
 	nodes, err := connect(ctx, env, c.ClusterFlags)
+	if err == nil {
+		err = nodes.checkLinks(ctx, out.Bucket, used)
+	}
 	if err != nil {
 		return err
 	}
@@ -148,6 +152,18 @@ func (c Import) importFrom(ctx context.Context, env *base.Env, in io.Reader, key
 			p.Linef("note: %s", note)
 		}
 	})
+}
+
+// checkLinks refuses an import that a linked bucket would refuse halfway.
+func (c *cluster) checkLinks(ctx context.Context, name string, used bucket.Features) error {
+	if used == 0 {
+		return nil
+	}
+	var list schema.BucketList
+	if err := c.call(ctx, http.MethodGet, "/buckets", nil, &list); err != nil {
+		return err
+	}
+	return bucket.LinkMode(list.Linked[name]).CheckFeatures(name, used)
 }
 
 // fetchDefaultTTL returns a bucket's default TTL, or 0. Nodes do not apply it to imported lines, because an

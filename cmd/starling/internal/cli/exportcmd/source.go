@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/rowfile"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/exportfile"
 	"github.com/starling-kv/starling/internal/jsontext"
 )
@@ -23,6 +24,8 @@ type source struct {
 	rows   *rowfile.Reader
 	header exportfile.Header // empty for rows
 	ttl    time.Duration     // the TTL of each row; 0 for none
+
+	features bucket.Features // used by the lines that have been checked
 }
 
 // openSource starts to read an export if options is nil, and otherwise a file of rows.
@@ -46,7 +49,11 @@ func openSource(in io.Reader, options *rowfile.Options) (*source, error) {
 func (s *source) checkLine() (beginsKey bool, err error) {
 	if s.export != nil {
 		line, _, err := s.export.Next()
-		return err == nil && line.Part == 0, err
+		if err != nil {
+			return false, err
+		}
+		s.features |= line.FindFeatures(time.Now())
+		return line.Part == 0, nil
 	}
 	_, err = s.rows.Next()
 	return err == nil, err
