@@ -37,7 +37,7 @@ type Link struct {
 	IsJoiner    bool     // this cluster has joined the peer's bucket, and not the reverse
 
 	State LinkState
-	// Resyncs counts the requests to send everything again. Positions and heartbeats of a lower count are void.
+	// Resyncs counts the requests to send everything again. Positions of a lower count are void.
 	Resyncs uint64
 	Contact Contact
 }

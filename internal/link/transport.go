@@ -12,6 +12,12 @@ const (
 	MethodMerge     Method = "merge"
 )
 
+// The requests of package setup. They have routes of their own, at /v1/link-{method}/{bucket}.
+const (
+	MethodSetup  Method = "setup"
+	MethodNotice Method = "notice"
+)
+
 // Call is one request to one node of a peer.
 type Call struct {
 	Address string // base URL of the node's client port

@@ -109,8 +109,9 @@ func withAccess(a *fakeAccess) func(*Options) {
 			Table: func() (access.Table, access.SyncState) {
 				return a.Table(), map[bool]access.SyncState{false: access.Synced}[a.unsynced]
 			},
-			Admin: func(token string) bool { return "Authorization: Bearer "+token == adminHeader },
-			Now:   time.Now, SigningKeys: func() [][]byte { return [][]byte{[]byte("key")} },
+			Admin:          func(token string) bool { return "Authorization: Bearer "+token == adminHeader },
+			CheckLinkToken: func(string, string) error { return nil },
+			Now:            time.Now, SigningKeys: func() [][]byte { return [][]byte{[]byte("key")} },
 		})
 	}
 }
@@ -122,6 +123,8 @@ var requiredRoles = map[string][2]string{
 	"/kv/": {"read/", "write/"}, "/batch": {"", "any"}, "/buckets": {"any", ""}, "/buckets/": {"read/", "admin/"},
 	"/counter/": {"read/", "write/"}, "/set/": {"read/", "write/"}, "/hash/": {"read/", "write/"}, "/zset/": {"read/", "write/"},
 	"/expire/": {"read/", "write/"}, "/livez": {"none", ""}, "/readyz": {"none", ""}, "/cluster": {"any", ""},
+	"/links": {"metrics", ""}, "/links/": {"", "admin"}, "/link-remove/": {"", "admin"}, "/link-resync/": {"", "admin"},
+	"/link-setup/": {"", "admin"}, "/link-notice/": {"", "link/"},
 	"/ok-to-stop": {"none", ""}, "/acknowledge-loss": {"", "admin"}, "/confirm-start": {"", "admin"},
 	"/access": {"", "admin"}, "/tokens": {"admin", "admin"}, "/tokens/": {"", "admin"}, "/tokens/derive": {"", "read/"},
 	"/metrics": {"metrics", ""}, "/replica": {"admin", ""}, "/replica/": {"admin/", ""}, "/explain/": {"read/", ""},
@@ -190,7 +193,7 @@ func TestAccess(t *testing.T) {
 				for caller, field := range fields {
 					sent++
 					table.requireTokens() // an earlier request may have turned authentication off
-					may := caller == "secret" || slices.Contains(strings.Fields(allowedCallers[need]), caller)
+					may := (caller == "secret" && need != "link/") || slices.Contains(strings.Fields(allowedCallers[need]), caller)
 					a := do(t, n.addr(p), v.Name, validTarget(r.Path, v.Name), validBody(r.Path, v.Name), field)
 					want := map[bool]int{true: 401, false: 403}[caller == "nobody"]
 					if got := a.status; may != (got != 401 && got != 403) || !may && got != want || got >= 500 {

@@ -70,6 +70,8 @@ type Options struct {
 	Delete admin.Deleter
 	// Compact serves the route /compact. By default it is nil, and the route cannot be used.
 	Compact admin.Compacter
+	// LinkSetup administers links. By default it is nil, and its routes do not exist.
+	LinkSetup admin.Links
 	// Queues reads and writes lists and streams for the routes /export/ and /import/. By default it is nil, and
 	// these routes cannot be used on lists and streams.
 	Queues transfer.Queues
@@ -167,7 +169,7 @@ func New(o Options) (*Server, error) {
 	adminService := &admin.Service{
 		Server: server, Inspector: o.Inspector, Repairs: o.Repairs, Rebalancer: o.Rebalancer, Backups: o.Backups, Buckets: o.Buckets,
 		Access: o.Access, Overview: o.Overview, List: o.KV.List, Copy: o.Copy, Reach: o.Reach, DevSocket: o.DevSocket,
-		Delete: o.Delete, Compact: o.Compact, Keys: o.Keys,
+		Delete: o.Delete, Compact: o.Compact, Keys: o.Keys, Links: o.LinkSetup, Audit: o.Audit,
 		Usage: o.Usage, Defaults: o.Defaults, Metrics: promhttp.HandlerFor(o.Registry, promhttp.HandlerOpts{}),
 		SlowLog: o.SlowLog, HotKeys: o.HotKeys, LogLevel: o.LogLevel,
 	}

@@ -174,7 +174,7 @@ func newServer(tb testing.TB, store data.KV, change ...func(*Options)) *Server {
 		KV: store, Watch: fixedEvents(nil), Clock: kv.NewClock(time.Now), Inspector: &fakeInspector{}, Repairs: &fakeRepairs{},
 		Rebalancer: &fakeRebalancer{}, Backups: &fakeBackups{},
 		Usage: fakeUsage{}, Overview: &fakeOverview{},
-		Compact: func(_, _ bool) schema.Compaction { return schema.Compaction{} },
+		Compact: func(_, _ bool) schema.Compaction { return schema.Compaction{} }, LinkSetup: fakeLinkSetup{},
 		Copy:    func(_ context.Context, _ coordinator.Options, _, _ kv.Key, _ bool) (bool, error) { return true, nil },
 		Buckets: &fakeBuckets{table: tableWithBucket(tb, "b", bucket.Change{})}, Defaults: coordinator.Defaults{N: 3},
 		Audit: audit.New(zap.NewNop()), LogLevel: new(zap.NewAtomicLevel()),

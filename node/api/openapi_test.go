@@ -85,7 +85,8 @@ func checkDescribedRole(t *testing.T, method, template, role string) {
 	if method == "GET" || method == "HEAD" || prefix == httpd.ForwardPath {
 		want = requiredRoles[prefix][0]
 	}
-	if strings.Contains(template, "{bucket}") || template == "/tokens/derive" { // that route has the bucket in its body
+	changesLinks := strings.HasPrefix(template, "/link") && role == "admin"                        // that needs an admin of the whole cluster
+	if (strings.Contains(template, "{bucket}") && !changesLinks) || template == "/tokens/derive" { // that route has the bucket in its body
 		role += "/"
 	}
 	if role != want {
@@ -123,7 +124,8 @@ func checkDescribedParameters(t *testing.T, n *testServer, method, template stri
 	case slices.Contains([]string{"/counter/", "/set/", "/hash/", "/zset/", "/expire/"}, prefix):
 		described = append(described, "sloppy")
 	}
-	message := do(t, n.admin, method, "/v1"+pathParameter.ReplaceAllString(template, "b")+"?unknown=1", "", adminHeader).decodeError(t).Message
+	target := "/v1" + pathParameter.ReplaceAllString(template, "b") + "?unknown=1"
+	message := do(t, n.admin, method, target, "", chooseTokenHeader(prefix)).decodeError(t).Message
 	_, list, _ := strings.Cut(message, "this route accepts ")
 	accepted := strings.Split(list, ", ")
 	if list == "no parameters" {

@@ -58,7 +58,7 @@ func checkRoute(t *testing.T, n *testServer, r *httpd.Route, p httpd.Port, metho
 	if r.Path == "/traces/" {
 		target += do(t, n.addr(p), "GET", "/kv/b/k?trace=true", "", adminHeader).Header.Get(schema.HeaderTrace)
 	}
-	a := do(t, n.addr(p), method, target, validBody(r.Path, method), adminHeader)
+	a := do(t, n.addr(p), method, target, validBody(r.Path, method), chooseTokenHeader(r.Path))
 	allow := make([]string, len(r.Methods))
 	for i, m := range r.Methods {
 		allow[i] = m.Name
@@ -85,6 +85,8 @@ func validTarget(path, method string) string {
 	switch {
 	case path == "/kv/" && method == "DELETE":
 		return "/kv/b/k?overwrite=true"
+	case path == "/links/", strings.HasPrefix(path, "/link-"):
+		return path + "b"
 	case path == "/watch/":
 		return "/watch/b?wait=1ms"
 	case path == "/buckets/" && method == "PUT":
@@ -129,6 +131,8 @@ func validBody(path, method string) string {
 		return "{}"
 	case method == "PUT" && path == "/backup/changes":
 		return "\x00"
+	case method == "PUT" && path == "/links/":
+		return `{"from": ["https://east.example"], "peer_token": "t"}`
 	case method == "PUT" && path == "/log-level":
 		return `{"level": "debug"}`
 	case method == "PUT" && path == "/slowlog/threshold":

@@ -19,6 +19,7 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/doctor"
 	"github.com/starling-kv/starling/internal/link"
+	"github.com/starling-kv/starling/internal/link/setup"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/internal/recovery"
@@ -135,6 +136,7 @@ type Core struct {
 	views          *membership.Views
 	pendingLayouts *membership.PendingLayouts
 	bucketTable    *membership.SharedTable[bucket.Table]
+	linkSetup      *setup.Manager
 	homeZones      homeZones
 	quotaUsage     quotaUsage
 	accessTable    *membership.SharedTable[access.Table]
@@ -197,6 +199,7 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 			client.FlushStores()
 		}
 	}
+	c.linkSetup = newLinkSetup(c)
 	c.feeder = newFeeder(c)
 	c.sessions = session.NewTracker(id, sessionAdapter{c}, w.Clock)
 	o.Storage.OnChange = func(partition uint16, key kv.Key, r kv.Record) {
@@ -204,6 +207,7 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 		c.siblings.noteRecord(key, r, w.Now)
 		c.smallN.noteRecord(partition, key, r.NMax)
 		c.pendingLogs.NoteStored(key, r)
+		c.linkSetup.NoteRecord(key, &r)
 		if o.Waits != nil {
 			o.Waits.Stored(key, r)
 		}
@@ -358,7 +362,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Announcements: c.ledger, Relay: c.repairs.relay, AntiEntropy: c.repairs.responder, ReapRounds: c.repairs.reapMember,
 		Layouts: layoutService{c}, Buckets: newBucketAdmin(c).Told, Access: newAccessAdmin(c).Told, SuspendHomeZone: c.homeZones.suspend,
 		RevokePromises: c.pubsub.serveRevocation, OnResume: c.opts.Turn, Sessions: c.sessions,
-		Tracer: c.opts.Tracer, OldestRelease: c.OldestRelease,
+		Tracer: c.opts.Tracer, OldestRelease: c.OldestRelease, LinkSetup: c.linkSetup.ServeNode,
 		SchedulerLag: c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
 		Clocks: c.clockSync.localClocks, Changes: changeSource{c}, ReserveReapNumbers: c.replica.ReserveReapNumbers,
 		Releases: c.releases.currentTable, Pledges: c.pledges, RedisStatus: c.opts.RedisStatus, SmallN: c.smallN.newSyncer().Told,

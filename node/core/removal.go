@@ -67,7 +67,7 @@ func (c *Core) Admit(h transport.Hello) error {
 		return errReplaced
 	}
 	c.ledger.NoteGeneration(h.Node, recovery.Generation(h.Generation))
-	return nil
+	return c.checkLinkSupport(h.Release)
 }
 
 var errReplaced = errors.New("its data directory was replaced: another directory took over with --rejoin-empty and now holds its data")

@@ -174,6 +174,7 @@ func (r *repairs) run(ctx context.Context, feeder *antientropy.Feeder, running *
 		r.rebalancer.Run, r.cleaner.Run, feeder.Run, r.rivals.Run, r.buckets.Run, r.tokens.Run, r.migration.Run,
 		r.admission.core.clockSync.Run, r.admission.core.maintainReleases, r.admission.core.pledges.Run, r.admission.core.runSessionRounds,
 		r.admission.core.smallN.runReports, r.admission.core.smallN.runChecks, r.admission.core.smallN.newSyncer().Run,
+		r.admission.core.linkSetup.Run,
 	} {
 		delay := time.Duration(random() % uint64(maxStartDelay))
 		running.Go(func() {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"slices"
 
 	"github.com/valyala/fasthttp"
 	"go.uber.org/zap"
@@ -13,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/hotkeys"
 	"github.com/starling-kv/starling/internal/slowlog"
 	"github.com/starling-kv/starling/kv"
@@ -44,6 +46,9 @@ type Service struct {
 	Delete Deleter
 	// Compact serves the route /compact.
 	Compact Compacter
+	// Links is nil if the server has no routes for links. Audit logs the result of adding one.
+	Links Links
+	Audit *audit.Log
 	// Reach opens a connection to the admin API of another node. It is nil if there are no other nodes.
 	Reach func(ctx context.Context, node string) (net.Conn, error)
 	// DevSocket is the control socket of "starling dev". It is empty if that command did not start the node.
@@ -62,7 +67,7 @@ type Service struct {
 
 // Routes returns the routes that the service handles, with the role that each method requires.
 func (s *Service) Routes() []*httpd.Route {
-	return append(s.sharedRoutes(), s.adminPortRoutes()...)
+	return slices.Concat(s.sharedRoutes(), s.linkRoutes(), s.adminPortRoutes())
 }
 
 // sharedRoutes returns the routes that are served on the data port as well as on the admin port.

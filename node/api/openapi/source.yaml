@@ -396,6 +396,77 @@ paths:
       responses: {"200": {description: The result for this page., json: DropResult}}
       errors: [413, 504]
 
+  /links:
+    get:
+      operationId: listLinks
+      tags: [buckets]
+      summary: Read the status of the links to other clusters
+      role: metrics
+      parameters: [{name: peers, schema: *bool, description: Also asks each peer how far it has sent its changes.}]
+      responses: {"200": {description: The links., json: LinkList}}
+
+  /links/{bucket}:
+    parameters: [bucket]
+    put:
+      operationId: addLink
+      tags: [buckets]
+      summary: Join a bucket of another cluster, or update the link
+      role: admin
+      security: [{token: [admin]}]
+      requestBody: {required: true, json: AddLinkRequest}
+      responses:
+        "200":
+          description: Lines of progress. The link was added only if the last line has `done`.
+          content: {application/x-ndjson: {schema: *string, x-line-schema: AddLinkProgress}}
+      errors: [413]
+
+  /link-remove/{bucket}:
+    parameters: [bucket]
+    post:
+      operationId: removeLink
+      tags: [buckets]
+      summary: Remove a link
+      role: admin
+      parameters:
+        - {name: peer, schema: *string, description: "The peer's name or the link's ID, if the bucket has several links."}
+        - {name: local, schema: *bool, description: Does not contact the peer.}
+      responses: {"200": {description: The link is removed., json: LinkChange}}
+      errors: [404, 413]
+
+  /link-resync/{bucket}:
+    parameters: [bucket]
+    post:
+      operationId: resyncLinks
+      tags: [buckets]
+      summary: Compare a bucket with its peers again
+      role: admin
+      responses: {"200": {description: The comparison has started., json: LinkChange}}
+      errors: [404, 409, 413]
+
+  /link-setup/{bucket}:
+    parameters: [bucket]
+    post:
+      operationId: performLinkStep
+      tags: [buckets]
+      summary: Perform a step for a cluster that is adding a link
+      role: admin
+      security: [{token: [admin]}]
+      requestBody: {required: true, description: An internal message., json: {type: object}}
+      responses: {"200": {description: An internal message., json: {type: object}}}
+      errors: [409, 413]
+
+  /link-notice/{bucket}:
+    parameters: [bucket]
+    post:
+      operationId: sendLinkNotice
+      tags: [buckets]
+      summary: Receive a peer's probe, status request, resync or removal
+      role: link
+      security: [{token: [link]}]
+      requestBody: {required: true, description: An internal message., json: {type: object}}
+      responses: {"200": {description: An internal message., json: {type: object}}}
+      errors: [409, 413]
+
   /access:
     put:
       operationId: setAccess
@@ -1402,4 +1473,8 @@ components:
       additionalProperties: false
       examples: [{time: "2026-12-20T03:00:00Z", whole: true}]
     RestoreHeader: {go: node/api/schema.RestoreHeader, required: []}
+    AddLinkRequest: {go: internal/link/setup.AddLinkRequest}
+    AddLinkProgress: {go: internal/link/setup.AddLinkProgress}
+    LinkChange: {go: internal/link/setup.LinkChange}
+    LinkList: {go: internal/link/setup.LinkList}
     DevNode: {go: internal/devcluster.Status}

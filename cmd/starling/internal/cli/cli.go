@@ -35,6 +35,7 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/datacmd"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/exportcmd"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/labcmd"
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/linkcmd"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/servecmd"
 	"github.com/starling-kv/starling/node"
 )
@@ -66,6 +67,7 @@ type commandLine struct {
 	Doctor     admincmd.DoctorCmd     `cmd:"" group:"admin" help:"Diagnose problems and suggest remedies."`
 	Console    admincmd.ConsoleCmd    `cmd:"" group:"admin" help:"Open the web console."`
 	Cluster    admincmd.ClusterCmd    `cmd:"" group:"admin" help:"Add, remove or replace nodes."`
+	Link       linkcmd.LinkCmd        `cmd:"" group:"admin" help:"Replicate buckets between clusters."`
 	Repair     admincmd.RepairCmd     `cmd:"" group:"admin" help:"Compare and repair replicas now."`
 	RepairLog  admincmd.RepairLogCmd  `cmd:"" group:"admin" name:"repair-log" help:"List recent repairs of replicas."`
 	Compact    admincmd.CompactCmd    `cmd:"" group:"admin" help:"Free the disk space of deleted data now."`

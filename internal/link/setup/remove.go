@@ -1,0 +1,84 @@
+package setup
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/kv"
+)
+
+// LinkChange is the result of removing or resyncing links.
+type LinkChange struct {
+	// Peers names the other clusters of the changed links.
+	Peers []string `json:"peers"`
+	// Unreached names the nodes of this cluster that will receive the change later.
+	Unreached []string `json:"unreached,omitempty"`
+	// PeerError says why the peer has not confirmed a removal.
+	PeerError string `json:"peer_error,omitempty"`
+}
+
+// Remove removes a link, which peer selects by name or ID. peer may be empty if the bucket has only one link. Unless isLocal is
+// set, Remove asks the peer to remove its end too.
+func (m *Manager) Remove(ctx context.Context, name, peer string, isLocal bool) (LinkChange, error) {
+	m.cfg.Cluster.SyncTable(ctx)
+	matches := slices.DeleteFunc(slices.Clone(m.getEntry(name).Links()), func(l bucket.Link) bool {
+		return peer != "" && peer != l.Peer && peer != l.ID.String()
+	})
+	switch {
+	case len(matches) == 0:
+		return LinkChange{}, &kv.Error{Code: kv.CodeNotFound, Message: "bucket " + name + " has no such link: see starling link status"}
+	case len(matches) > 1:
+		return LinkChange{}, newBadRequest("bucket %s has several links: give a peer or link ID from starling link status", name)
+	}
+	l := matches[0]
+	unreached, err := m.removeLink(ctx, name, l, false)
+	change := LinkChange{Peers: []string{l.Peer}, Unreached: unreached}
+	if err != nil || isLocal {
+		return change, err
+	}
+	if err := m.announceRemoval(ctx, name, l); err != nil {
+		change.PeerError = DescribeError(err)
+	}
+	return change, nil
+}
+
+func (m *Manager) announceRemoval(ctx context.Context, name string, l bucket.Link) error {
+	_, err := m.sendNotice(ctx, name, l, notice{Removed: true}, noticeTimeout)
+	if e, isReply := errors.AsType[*kv.Error](err); isReply && e.Code == kv.CodeNoAccess {
+		return newRefusal("it does not accept the link's token, so it may have removed the link already")
+	}
+	return err
+}
+
+func (m *Manager) removeLink(ctx context.Context, name string, l bucket.Link, byPeer bool) (unreached []string, err error) {
+	l.State = bucket.LinkRemoving
+	u := bucket.Unlinking{At: m.getEntry(name).LastUnlinking().At.Next(m.cfg.Now()), Peer: l.Peer, ByPeer: byPeer}
+	err = m.cfg.Cluster.ChangeTable(func(t bucket.Table) (bucket.Table, error) { return t.MergeLink(name, l).NoteUnlinking(name, u), nil })
+	if err != nil {
+		return nil, err
+	}
+	m.cfg.Log.Info("removing a link", zap.String("bucket", name), zap.String("peer", l.Peer), zap.Bool("by_peer", byPeer))
+	return m.finishRemovals(ctx, name)
+}
+
+// finishRemovals drops the links of a bucket that all nodes know to be removed. A node that has missed a removal still
+// exchanges records with the peer, so the others must keep the restrictions until then.
+func (m *Manager) finishRemovals(ctx context.Context, name string) (unreached []string, err error) {
+	for _, l := range m.getEntry(name).Links() {
+		if l.State != bucket.LinkRemoving {
+			continue
+		}
+		if unreached := m.cfg.Cluster.SyncTable(ctx); len(unreached) > 0 {
+			return unreached, nil
+		}
+		if err := m.cfg.Cluster.ChangeTable(func(t bucket.Table) (bucket.Table, error) { return t.DropLink(name, l.ID), nil }); err != nil {
+			return nil, err
+		}
+		unreached = m.cfg.Cluster.SyncTable(ctx)
+	}
+	return unreached, nil
+}

@@ -1,0 +1,114 @@
+package core
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/link"
+	"github.com/starling-kv/starling/internal/link/setup"
+	"github.com/starling-kv/starling/internal/release"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/ring"
+)
+
+// LinkSetup returns the manager that adds and removes links. It may be used after Connect.
+func (c *Core) LinkSetup() *setup.Manager { return c.linkSetup }
+
+func newLinkSetup(c *Core) *setup.Manager {
+	a := setupAdapter{c}
+	return setup.NewManager(setup.Config{
+		Cluster: a, Store: a, Transport: c.world.Links, Endpoint: a.describeEndpoint, Secrets: c.currentSecrets,
+		DefaultN: c.opts.Defaults.N, Now: c.world.Now, Random: c.world.Random, Log: c.world.Log.Named("link"),
+	})
+}
+
+// checkLinkSupport refuses a node that would ignore the restrictions of linked buckets.
+func (c *Core) checkLinkSupport(r release.Number) error {
+	if r == release.V05 && len(c.Buckets().Linked()) > 0 { // the transport refuses still older releases
+		return fmt.Errorf("the cluster has links, which need release %v: upgrade the node", release.V06)
+	}
+	return nil
+}
+
+// setupAdapter implements [setup.Cluster] and [setup.Store].
+type setupAdapter struct{ core *Core }
+
+func (a setupAdapter) describeEndpoint() setup.Endpoint {
+	ca, _ := a.core.currentSecrets().PEM() // without a CA, the probes fail and name the remedy
+	return setup.Endpoint{Addresses: a.core.world.LinkAddresses(), CA: string(ca)}
+}
+
+func (a setupAdapter) View() ring.View { return a.core.views.Current() }
+
+func (a setupAdapter) Table() bucket.Table { return a.core.bucketTable.Durable() }
+
+func (a setupAdapter) LinkStatus() []link.Status { return a.core.LinkStatus() }
+
+func (a setupAdapter) ChangeTable(change func(bucket.Table) (bucket.Table, error)) error {
+	defer newBucketAdmin(a.core).notifyChange()
+	return a.core.bucketTable.Change(change)
+}
+
+func (a setupAdapter) SyncTable(ctx context.Context) []string {
+	return newBucketAdmin(a.core).syncAll(ctx).failed
+}
+
+func (a setupAdapter) CallAll(ctx context.Context, timeout time.Duration, request []byte) (replies []setup.NodeReply) {
+	c := a.core
+	for _, r := range callMembers(append(c.otherNodes(), ring.Member{ID: c.id, Name: c.NodeName(c.id)}), func(id kv.NodeID) ([]byte, error) {
+		switch {
+		case id == c.id:
+			return c.linkSetup.ServeNode(ctx, request)
+		case !c.discovery.Alive(id):
+			return nil, errNodeDown
+		}
+		ctx, cancel := c.WithTimeoutFor(ctx, id, timeout)
+		defer cancel()
+		return c.client.CallLinkSetup(ctx, id, request)
+	}) {
+		replies = append(replies, setup.NodeReply{Node: r.From.Name, Body: r.Value, Err: r.Err})
+	}
+	slices.SortStableFunc(replies, func(a, b setup.NodeReply) int { return cmp.Compare(a.Node, b.Node) })
+	return replies
+}
+
+func (a setupAdapter) CheckReady() error {
+	switch c := a.core; {
+	case c.world.Links == nil:
+		return errors.New("the node has no transport to other clusters")
+	case !c.IsAdmitted() || a.View().Newest() == nil:
+		return errors.New("the node is starting: repeat the command when it is ready")
+	case c.OldestRelease() < release.V06:
+		return fmt.Errorf("links need release %v: upgrade every node", release.V06)
+	case c.backupState.IsRestoring():
+		return errors.New("a backup is being restored: repeat the command afterward")
+	}
+	return nil
+}
+
+func (a setupAdapter) Sync(ctx context.Context) error { return a.core.replica.Sync(ctx) }
+
+func (a setupAdapter) ListTargets() ([]kv.NodeID, error) {
+	targets, err := a.core.store.HintTargets()
+	return append(targets, 0, kv.Quarantine), err
+}
+
+func (a setupAdapter) ScanAfter(slot kv.Slot, visit func(kv.Key, kv.Record) error) (err error) {
+	ignoreDigest := func(key kv.Key, r kv.Record, _ uint64) error { return visit(key, r) }
+	if slot.Target == 0 {
+		err = a.core.store.ScanLeaves(slot.Partition, 0, merkle.Leaves-1, slot.Key, ignoreDigest)
+	} else {
+		err = a.core.store.ScanFallback(slot.Target, slot.Partition, slot.Key, ignoreDigest)
+	}
+	if errors.Is(err, storage.ErrCorrupt) { // it may be joined with the visitor's error, which must not hide it
+		return errors.New("some of its records are damaged: run starling repair, and repeat the command")
+	}
+	return err
+}
