@@ -54,6 +54,7 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	c.collectMembers(emit)
 	c.collectTimestamps(emit)
 	c.collectRepairs(emit)
+	collectLinks(emit, c.LinkStatus())
 	collectRebalancing(emit, c.Rebalancing())
 }
 

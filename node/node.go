@@ -336,7 +336,7 @@ func (n *Node) startServers() (err error) {
 		Atomic:  atomicbatch.Sender{Coordinator: n.Coordinator()}.Send,
 		Queues:  resp.Copier{Procedures: n.Coordinator()},
 		Buckets: n.BucketAdmin(), Access: n.AccessAdmin(), Gate: n.gate, Audit: n.audit,
-		Defaults: n.cfg.Defaults, Reach: n.dialAdminByName, LinkSetup: n.LinkSetup(),
+		Defaults: n.cfg.Defaults, Reach: n.dialAdminByName, LinkSetup: n.LinkSetup(), ServeLink: n.ServeLink,
 		Keyring: n.tokenKeyring, Registry: n.registry, Log: n.log.Named("api"), Web: n.cfg.Web, TLS: n.tlsPort,
 		Limits:  api.Limits{ValueBytes: n.cfg.MaxValue, Connections: n.cfg.MaxConnections},
 		Timeout: n.cfg.Defaults.Timeout, SchedulerLag: n.lag.averageLag, LongestRoundTrip: n.LongestRoundTrip,

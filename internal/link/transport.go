@@ -21,7 +21,7 @@ const (
 // Call is one request to one node of a peer.
 type Call struct {
 	Address string // base URL of the node's client port
-	CA      string // PEM certificates that the node's certificate must chain to; empty for the system's
+	CA      string // PEM certificates that verify the node, besides those of the system
 	Token   string
 	Bucket  string
 	Method  Method

@@ -24,6 +24,7 @@ import (
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/data"
 	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/links"
 	"github.com/starling-kv/starling/node/api/openapi"
 	"github.com/starling-kv/starling/node/api/transfer"
 	"github.com/starling-kv/starling/node/internal/netio/tlsport"
@@ -75,6 +76,8 @@ type Options struct {
 	// Queues reads and writes lists and streams for the routes /export/ and /import/. By default it is nil, and
 	// these routes cannot be used on lists and streams.
 	Queues transfer.Queues
+	// ServeLink serves the route /link/. By default it is nil, and the route cannot be used.
+	ServeLink links.Receiver
 	// DevSocket is the control socket of "starling dev". By default, the routes under /dev respond with 404.
 	DevSocket string
 	// Gate authorizes requests. Audit logs denied requests and the changes that admins make.
@@ -176,7 +179,7 @@ func New(o Options) (*Server, error) {
 	transferService := &transfer.Service{
 		Server: server, KV: cmp.Or(o.BulkKV, o.KV), Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table, Keys: o.Keys,
 	}
-	routes := slices.Concat(dataService.Routes(), transferService.Routes(), adminService.Routes(), openapi.Routes())
+	routes := slices.Concat(dataService.Routes(), transferService.Routes(), adminService.Routes(), o.ServeLink.Routes(), openapi.Routes())
 	s := &Server{server: server, routes: routes}
 	server.SetRoutes(s.routes)
 	return s, nil

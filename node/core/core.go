@@ -137,6 +137,8 @@ type Core struct {
 	pendingLayouts *membership.PendingLayouts
 	bucketTable    *membership.SharedTable[bucket.Table]
 	linkSetup      *setup.Manager
+	links          *link.Service
+	linksDue       chan struct{} // signaled when the bucket table has changed
 	homeZones      homeZones
 	quotaUsage     quotaUsage
 	accessTable    *membership.SharedTable[access.Table]
@@ -188,7 +190,7 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	if w.Clock == nil {
 		w.Clock = NewClock(w.Now)
 	}
-	c := &Core{id: id, world: w, opts: o, migrationDue: make(chan struct{}, 1)}
+	c := &Core{id: id, world: w, opts: o, migrationDue: make(chan struct{}, 1), linksDue: make(chan struct{}, 1)}
 	c.clockSync = clockSync{core: c, readings: make(map[kv.NodeID]kv.Reading)}
 	c.pubsub = pubsubRelay{core: c, introduced: make(chan struct{})}
 	o.Storage.OnIndexStep = func(err error) { _ = background.KeyIndex.Report(w.Log, err) }
@@ -266,7 +268,8 @@ func (c *Core) openViews() (err error) {
 func (c *Core) openTables() (err error) {
 	c.tablesUnknown.Store(c.views.Current().Newest() == nil)
 	all := func(t bucket.Table) bucket.Table { return t }
-	c.bucketTable, err = membership.OpenSharedTable("the bucket properties", metadataEntry{c.metadata(), metadataBuckets}, bucket.Decode, all)
+	buckets := notifyingJournal{metadataEntry{c.metadata(), metadataBuckets}, c.linksDue}
+	c.bucketTable, err = membership.OpenSharedTable("the bucket properties", buckets, bucket.Decode, all)
 	if err != nil {
 		return err
 	}
@@ -354,6 +357,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Space: spaceChecker{c},
 	}, wholekey.Runner{Next: atomicbatch.Runner{Next: c.opts.Runner}})
 	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
+	c.initLinks()
 	c.initRepairs()
 	c.initBackups()
 	c.watchLayouts()
@@ -362,7 +366,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Announcements: c.ledger, Relay: c.repairs.relay, AntiEntropy: c.repairs.responder, ReapRounds: c.repairs.reapMember,
 		Layouts: layoutService{c}, Buckets: newBucketAdmin(c).Told, Access: newAccessAdmin(c).Told, SuspendHomeZone: c.homeZones.suspend,
 		RevokePromises: c.pubsub.serveRevocation, OnResume: c.opts.Turn, Sessions: c.sessions,
-		Tracer: c.opts.Tracer, OldestRelease: c.OldestRelease, LinkSetup: c.linkSetup.ServeNode,
+		Tracer: c.opts.Tracer, OldestRelease: c.OldestRelease, LinkSetup: c.linkSetup.ServeNode, LinkTraffic: c.links,
 		SchedulerLag: c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
 		Clocks: c.clockSync.localClocks, Changes: changeSource{c}, ReserveReapNumbers: c.replica.ReserveReapNumbers,
 		Releases: c.releases.currentTable, Pledges: c.pledges, RedisStatus: c.opts.RedisStatus, SmallN: c.smallN.newSyncer().Told,
@@ -371,6 +375,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		return err
 	}
 	early.server.Store(c.peers)
+	c.running.Go(func() { c.links.Run(c.stopping) })
 	c.repairs.run(c.stopping, c.feeder, &c.running, forkRandom(c.world.Random))
 	return nil
 }

@@ -1,13 +1,49 @@
 package core
 
 import (
+	"context"
+
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/link"
+	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
 )
 
-// LinkStatus describes this node's part in each link, sorted by bucket.
-func (c *Core) LinkStatus() []link.Status { return nil }
+// initLinks creates the sender and receiver of links. The peer client must already exist.
+func (c *Core) initLinks() {
+	c.links = link.NewService(link.Config{
+		Self: c.id, Store: linkStore{c.store, c}, Replica: c.replica, Members: c.client, Transport: c.world.Links, Clock: c.world.Clock,
+		Log: c.world.Log.Named("link"), DefaultN: c.opts.Defaults.N, Buckets: c.Buckets, View: c.views.Current,
+		ListMembers: func() []kv.NodeID { return memberIDs(c.pendingLayouts.ActiveView()) },
+		IsAlive:     c.discovery.Alive, IsBusy: c.IsBusy, UnsealToken: c.UnsealLinkToken, Addresses: c.world.LinkAddresses,
+		IsReady: func() bool { return c.Registered() && c.world.Clock.Runs() && c.views.Current().Newest() != nil },
+		Changed: c.linksDue, StoreHint: c.repairs.ReportMissed, Random: forkRandom(func() uint64 { return c.ledger.Start().Nonce }),
+	})
+}
+
+// ServeLink serves a call from another cluster. id is the link of the caller's token, which [Core.CheckLinkToken] has accepted.
+func (c *Core) ServeLink(ctx context.Context, id bucket.LinkID, name string, method link.Method, body []byte) ([]byte, error) {
+	return c.links.Serve(ctx, id, name, method, body)
+}
+
+// LinkStatus describes this node's part in each active link, sorted by bucket. It must be called after Connect.
+func (c *Core) LinkStatus() []link.Status { return c.links.Status() }
 
 // ReleasedPosition returns the sequence number up to which garbage collection may remove this node's records of a linked
 // bucket. It is the minimum over the bucket's links, and 0 until each of them has released a position. It does not block.
-func (c *Core) ReleasedPosition(string, uint16) kv.Moment { return 0 }
+func (c *Core) ReleasedPosition(name string, partition uint16) kv.Moment {
+	return c.links.ReleasedPosition(name, partition)
+}
+
+// notifyingJournal signals each update of a table, whichever way it has arrived.
+type notifyingJournal struct {
+	metadataEntry
+
+	updated chan struct{}
+}
+
+// Update implements [membership.Journal].
+func (j notifyingJournal) Update(fn func(old []byte) ([]byte, error)) error {
+	defer notify.Set(j.updated)
+	return j.metadataEntry.Update(fn)
+}

@@ -1,0 +1,156 @@
+package link
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/url"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/starling-kv/starling/kv"
+)
+
+const (
+	// A call may take this long, and another second for each minBytesPerSecond of its body.
+	heartbeatTimeout, batchTimeout = 5 * time.Second, 15 * time.Second
+	minBytesPerSecond              = 32 << 10
+	// A call goes to the next address too once it has taken minHedgeDelay more than twice the usual time, and another second
+	// for each hedgeBytesPerSecond.
+	minHedgeDelay       = 250 * time.Millisecond
+	hedgeBytesPerSecond = 512 << 10
+)
+
+// listAddresses returns the configured addresses, and then the other ones that the peer has reported. Those use HTTPS unless
+// the operator has configured only plain HTTP.
+func listAddresses(configured, learned []string) []string {
+	all, scheme := slices.Clone(configured), "http://"
+	if slices.ContainsFunc(configured, func(a string) bool { return !strings.HasPrefix(a, scheme) }) {
+		scheme = "https://"
+	}
+	for _, address := range learned {
+		if u, err := url.Parse(address); err == nil && u.Host != "" {
+			address = scheme + u.Host
+		}
+		if !slices.Contains(all, address) {
+			all = append(all, address)
+		}
+	}
+	return all
+}
+
+// planCall returns the addresses in the order in which to try them, and how long such a call usually takes.
+func (l *sender) planCall(m Method, configured []string) ([]string, time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	all := listAddresses(configured, l.learned)
+	first := slices.Index(all, l.preferred)
+	if first < 0 { // spread the nodes of this cluster over those of the peer
+		first = max(0, slices.Index(l.cfg.ListMembers(), l.cfg.Self)) % max(1, len(configured))
+	}
+	return slices.Concat(all[first:], all[:first]), max(l.callTimes[m], l.callTimes[MethodHeartbeat])
+}
+
+func updateAverage(average, sample time.Duration) time.Duration {
+	return (3*cmp.Or(average, sample) + sample) / 4
+}
+
+// callPeer sends a request to any node of the peer.
+func (l *sender) callPeer(ctx context.Context, m Method, req *Request) (Reply, error) {
+	link, _ := l.readEntry().FindLink(l.link.ID)
+	addresses, usual := l.planCall(m, link.Contact.Addresses)
+	if !l.serves(link) || len(addresses) == 0 || l.cfg.Transport == nil {
+		return Reply{}, &obstacleError{ObstacleUnreachable, "the link has no address: repeat starling link add"}
+	}
+	token, err := l.cfg.UnsealToken(link)
+	if err != nil {
+		return Reply{}, &obstacleError{ObstacleRefused, err.Error()}
+	}
+	req.Link, req.To = link.ID, link.PeerCluster
+	call := Call{CA: link.Contact.CA, Token: token, Bucket: l.bucket, Method: m, Body: req.Encode(m)}
+	size, timeout, clockWait := time.Duration(len(call.Body)), batchTimeout, time.Duration(0)
+	if m == MethodHeartbeat {
+		timeout = heartbeatTimeout
+	}
+	if m == MethodMerge {
+		clockWait, _ = l.readDelays()
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout+clockWait+size*time.Second/minBytesPerSecond) //nolint:durationcheck // size is a count
+	defer cancel()
+	hedgeDelay := minHedgeDelay + 2*usual + clockWait + size*time.Second/hedgeBytesPerSecond //nolint:durationcheck // likewise
+	got, tried := sendHedged(ctx, l.cfg.Transport, call, addresses, hedgeDelay)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if got.err != nil || got.reply.Failure != "" { // another node of the peer may reach more replicas
+		l.preferred = addresses[tried%len(addresses)]
+	} else {
+		l.preferred, l.callTimes[m] = got.address, updateAverage(l.callTimes[m], got.took)
+	}
+	return got.reply, got.describeError()
+}
+
+type callResult struct {
+	address string
+	reply   Reply
+	took    time.Duration
+	err     error
+}
+
+func (r callResult) describeError() error {
+	refusal, isRefusal := errors.AsType[*kv.Error](r.err)
+	switch {
+	case r.err == nil:
+		return nil
+	case !isRefusal:
+		return &obstacleError{ObstacleUnreachable, fmt.Sprintf("no node of the peer replies (%s: %v): check the network", r.address, r.err)}
+	case slices.Contains([]kv.Code{kv.CodeNotReady, kv.CodeOverloaded, kv.CodeTimeout, kv.CodeInternal}, refusal.Code):
+		return &obstacleError{ObstaclePeer, r.address + ": " + refusal.Message}
+	}
+	return &obstacleError{ObstacleRefused, r.address + ": " + refusal.Message}
+}
+
+// sendHedged tries the next address whenever one fails or is slow, and returns the first reply. All requests are idempotent.
+// Among errors it prefers a refusal, which says more than a broken connection.
+func sendHedged(ctx context.Context, t Transport, call Call, addresses []string, delay time.Duration) (best callResult, tried int) {
+	var running sync.WaitGroup
+	defer running.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	results := make(chan callResult, len(addresses))
+	for failed := 0; ; {
+		var hedge <-chan time.Time
+		if tried == 0 || (tried < len(addresses) && ctx.Err() == nil) {
+			next := call
+			next.Address, hedge = addresses[tried], time.After(delay)
+			tried++
+			running.Go(func() { results <- sendCall(ctx, t, next) })
+		} else if failed == tried {
+			break
+		}
+		select {
+		case got := <-results:
+			if got.err == nil {
+				return got, tried
+			}
+			if _, isRefusal := errors.AsType[*kv.Error](best.err); !isRefusal {
+				best = got
+			}
+			failed++
+		case <-hedge:
+		}
+	}
+	return best, tried
+}
+
+func sendCall(ctx context.Context, t Transport, call Call) callResult {
+	began := time.Now()
+	body, err := t.Send(ctx, call)
+	got := callResult{address: call.Address, took: time.Since(began), err: err}
+	if err == nil {
+		got.reply, got.err = DecodeReply(body)
+	}
+	return got
+}
