@@ -22,6 +22,7 @@ func TestLinkRefusesAdmittedWrites(t *testing.T) {
 		put  Put
 	}{
 		"a TTL":        {bucket.LinkedWithTypes, Put{Key: key, TTL: time.Hour}},
+		"its own n":    {bucket.LinkedWithTTLs, Put{Key: key, Options: Options{N: 1}}},
 		"an increment": {bucket.LinkedWithTTLs, Put{Key: key, Ops: []Op{add(Item{}, 1)}}},
 		"an expiry":    {bucket.LinkedWithTTLs, Put{Key: key, Ops: []Op{{Verb: VerbExpire}}}},
 	} {

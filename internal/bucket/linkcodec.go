@@ -9,7 +9,7 @@ import (
 
 // append encodes the set, which may be nil.
 //
-// Release 0.5 sees only sets without live links, and treats them as unknown properties. Of two entries with the same last
+// Release 0.5 sees only sets without live links, and treats them as unknown properties. If two entries have the same last
 // change, it keeps the greater encoding. A merge of such sets therefore never lowers the encoding, or the tables of the two
 // releases would not converge.
 func (s *linkSet) append(dst []byte) []byte {

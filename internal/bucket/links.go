@@ -42,7 +42,7 @@ type Link struct {
 	Contact Contact
 }
 
-// Contact holds the addresses and credentials of a link. Of two versions, the one with the higher counters wins.
+// Contact holds the addresses and credentials of a link. In a merge, the version with the higher counters wins.
 type Contact struct {
 	Revision uint64 // counts the changes by operators
 	Reseals  uint64 // counts how often SealedToken was encrypted for a new cluster secret

@@ -37,6 +37,7 @@ func TestOpenAPI(t *testing.T) {
 	c.sendTypeRequests()
 	c.sendBucketRequests()
 	c.sendAdminRequests()
+	c.sendLinkSetupRequests()
 	c.sendAccessRequests()
 	c.sendWithNodeDown()
 

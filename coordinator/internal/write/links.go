@@ -24,6 +24,10 @@ func (rep *Replication) checkLinks() error {
 	if !in.isLinked || in.leftovers != nil || in.lost != nil { // those rounds clean up after a write that is stored already
 		return nil
 	}
+	b, err := rep.wr.pool.BucketOf(in.Key)
+	if n := b.NOrDefault(rep.wr.pool.Defaults.N); err == nil && in.N < n && !b.Factors.Has(in.N) && !in.Factors.Has(n) {
+		return mode.CheckFeatures(in.Key.Bucket, bucket.OwnN) // no change of the bucket's n explains the difference
+	}
 	return in.CheckLinks(mode)
 }
 

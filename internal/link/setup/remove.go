@@ -22,7 +22,7 @@ type LinkChange struct {
 }
 
 // Remove removes a link, which peer selects by name or ID. peer may be empty if the bucket has only one link. Unless isLocal is
-// set, Remove asks the peer to remove its end too.
+// set, Remove asks the peer to remove the link too.
 func (m *Manager) Remove(ctx context.Context, name, peer string, isLocal bool) (LinkChange, error) {
 	m.cfg.Cluster.SyncTable(ctx)
 	matches := slices.DeleteFunc(slices.Clone(m.getEntry(name).Links()), func(l bucket.Link) bool {
