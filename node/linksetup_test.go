@@ -35,8 +35,9 @@ func TestLinkSetup(t *testing.T) {
 			t.Fatalf("got %v, want %q", err, want)
 		}
 	}
-	if east.Admit(transport.Hello{Node: 1, Release: release.V05}) == nil {
-		t.Error("a cluster with links admits release 0.5")
+	err := east.Admit(transport.Hello{Node: 1, Release: release.V05})
+	if err == nil || transport.Refusal(err).Reason != transport.ReasonVersion {
+		t.Errorf("a node of release 0.5 gets: %v", err)
 	}
 	e, _ := west.Buckets().Get("carts")
 	token, _ := west.UnsealLinkToken(e.Links()[0])

@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -32,7 +33,7 @@ func newLinkSetup(c *Core) *setup.Manager {
 // checkLinkSupport refuses a node that would ignore the restrictions of linked buckets.
 func (c *Core) checkLinkSupport(r release.Number) error {
 	if r == release.V05 && len(c.Buckets().Linked()) > 0 { // the transport refuses still older releases
-		return fmt.Errorf("the cluster has links, which need release %v: upgrade the node", release.V06)
+		return fmt.Errorf("the cluster has links, which need release %v: %w", release.V06, transport.ErrOldRelease)
 	}
 	return nil
 }

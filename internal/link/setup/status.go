@@ -156,8 +156,10 @@ func (s *LinkStatus) addNode(name string, n LinkNodeStatus) {
 	sum := &s.Outgoing
 	sum.LagSeconds = max(sum.LagSeconds, n.LagSeconds)
 	sum.Behind, sum.Partitions, sum.Sent = sum.Behind+n.Behind, sum.Partitions+n.Partitions, sum.Sent+n.Sent
-	if isMinor := sum.Obstacle == "" || sum.Obstacle == ObstacleNodeDown || sum.Obstacle == string(link.ObstacleStarting); isMinor {
-		sum.Obstacle = cmp.Or(n.Obstacle, sum.Obstacle)
+	// Every other obstacle has the index -1, and so takes precedence.
+	minor := []string{string(link.ObstacleStarting), ObstacleNodeDown, ""}
+	if slices.Index(minor, n.Obstacle) < slices.Index(minor, sum.Obstacle) {
+		sum.Obstacle = n.Obstacle
 	}
 }
 
