@@ -18,7 +18,7 @@ type statusCmd struct{ commonFlags }
 // Help returns the long description that --help prints for the command.
 func (*statusCmd) Help() string {
 	return `Shows both directions of each link. The lag is the age of the oldest change that may be unsent.
-SENT counts records since the nodes started. The JSON output has the figures of each node.
+SENT counts records since a start or resync. The JSON output has the figures of each node.
 
 Examples:
   starling link status
