@@ -19,6 +19,7 @@ import (
 
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/hints"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/docstest"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/whatif"
@@ -38,6 +39,9 @@ func TestMetricReference(t *testing.T) {
 		t.Fatal(err)
 	}
 	setQuota(t, nodes[0], "b", `{"quota": "1GB"}`)
+	if _, err := nodes[0].StoreLink(t.Context(), "linked", bucket.Link{ID: 1, Peer: "west", State: bucket.LinkActive}, "", ""); err != nil {
+		t.Fatal(err)
+	}
 	for range whatif.SampleInterval { // enough requests that at least one read and one write are sampled, along with peer latency
 		doRequest(t, http.MethodGet, nodes[0].ClientURL()+"/kv/b/k", nil, nil)
 		doRequest(t, http.MethodDelete, nodes[0].ClientURL()+"/kv/b/k?overwrite=true&sync=false", nil, nil)
@@ -88,6 +92,7 @@ var metricSections = []struct{ title, prefixes, notes string }{
 	{"Trace export", "traces_", "These stay at 0 unless the node [exports traces](tracing.md#export-to-opentelemetry)."},
 	{"Background jobs and the log", "background_ log_", "See [Process supervision and logs](operating.md#process-supervision-and-logs)."},
 	{"Storage", "store_", ""},
+	{"Links", "link_", "These metrics exist only for buckets that are [linked](links.md) to another cluster."},
 	{"Quotas", "bucket_", "These metrics exist only for buckets that have a [quota](buckets.md#quotas)."},
 	{
 		"Disk corruption", "scrub_ store_corrupt_ store_lost_ store_mended_ antientropy_doubted_",

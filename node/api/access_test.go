@@ -124,7 +124,7 @@ var requiredRoles = map[string][2]string{
 	"/counter/": {"read/", "write/"}, "/set/": {"read/", "write/"}, "/hash/": {"read/", "write/"}, "/zset/": {"read/", "write/"},
 	"/expire/": {"read/", "write/"}, "/livez": {"none", ""}, "/readyz": {"none", ""}, "/cluster": {"any", ""},
 	"/links": {"metrics", ""}, "/links/": {"", "admin"}, "/link-remove/": {"", "admin"}, "/link-resync/": {"", "admin"},
-	"/link-setup/": {"", "admin"}, "/link-notice/": {"", "link/"},
+	"/link-setup/": {"", "admin"}, "/link-notice/": {"", "link/"}, "/link/": {"", "link/"},
 	"/ok-to-stop": {"none", ""}, "/acknowledge-loss": {"", "admin"}, "/confirm-start": {"", "admin"},
 	"/access": {"", "admin"}, "/tokens": {"admin", "admin"}, "/tokens/": {"", "admin"}, "/tokens/derive": {"", "read/"},
 	"/metrics": {"metrics", ""}, "/replica": {"admin", ""}, "/replica/": {"admin/", ""}, "/explain/": {"read/", ""},

@@ -175,8 +175,9 @@ func newServer(tb testing.TB, store data.KV, change ...func(*Options)) *Server {
 		Rebalancer: &fakeRebalancer{}, Backups: &fakeBackups{},
 		Usage: fakeUsage{}, Overview: &fakeOverview{},
 		Compact: func(_, _ bool) schema.Compaction { return schema.Compaction{} }, LinkSetup: fakeLinkSetup{},
-		Copy:    func(_ context.Context, _ coordinator.Options, _, _ kv.Key, _ bool) (bool, error) { return true, nil },
-		Buckets: &fakeBuckets{table: tableWithBucket(tb, "b", bucket.Change{})}, Defaults: coordinator.Defaults{N: 3},
+		ServeLink: acceptLinkCall,
+		Copy:      func(_ context.Context, _ coordinator.Options, _, _ kv.Key, _ bool) (bool, error) { return true, nil },
+		Buckets:   &fakeBuckets{table: tableWithBucket(tb, "b", bucket.Change{})}, Defaults: coordinator.Defaults{N: 3},
 		Audit: audit.New(zap.NewNop()), LogLevel: new(zap.NewAtomicLevel()),
 		Keyring: func() *vclock.Keyring { return keyring }, Registry: prometheus.NewRegistry(), Log: zap.NewNop(), Timeout: time.Minute,
 	}

@@ -87,6 +87,8 @@ func validTarget(path, method string) string {
 		return "/kv/b/k?overwrite=true"
 	case path == "/links/", strings.HasPrefix(path, "/link-"):
 		return path + "b"
+	case path == "/link/":
+		return "/link/b/offer"
 	case path == "/watch/":
 		return "/watch/b?wait=1ms"
 	case path == "/buckets/" && method == "PUT":

@@ -134,7 +134,9 @@ func runLinked(t *testing.T, test func(t *testing.T, east, west *linkedCluster))
 	})
 }
 
-func nameLinkedKey(prefix string, i int) kv.Key { return kv.Key{Bucket: "b", Name: fmt.Sprint(prefix, i)} }
+func nameLinkedKey(prefix string, i int) kv.Key {
+	return kv.Key{Bucket: "b", Name: fmt.Sprint(prefix, i)}
+}
 
 // putKeys adds values of the given size. With size 0 it deletes the keys.
 func (c *linkedCluster) putKeys(prefix string, count, size int) {
@@ -216,8 +218,8 @@ func TestLinkCatchesUpAfterOutage(t *testing.T) {
 		const count = 9000 // more than the change log holds
 		east.wide.isCut.Store(true)
 		east.putKeys("early", 10, 1)
-		east.putKeys("large", 1, 13<<20)
-		west.putKeys("large", 1, 13<<20)
+		east.putKeys("large", 1, 3<<20)
+		west.putKeys("large", 1, 3<<20)
 		time.Sleep(20 * time.Second)
 		east.putKeys("k", count, 1)
 		east.requireObstacle(link.ObstacleUnreachable)

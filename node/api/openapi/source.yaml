@@ -455,6 +455,20 @@ paths:
       responses: {"200": {description: An internal message., json: {type: object}}}
       errors: [409, 413]
 
+  /link/{bucket}/{method}:
+    parameters:
+      - bucket
+      - {name: method, in: path, schema: {type: string, enum: [heartbeat, offer, merge]}, example: offer, description: The kind of message.}
+    post:
+      operationId: sendLinkMessage
+      tags: [buckets]
+      summary: Receive a peer's heartbeat, digests or records
+      role: link
+      security: [{token: [link]}]
+      requestBody: {required: true, description: An internal message., content: {application/octet-stream: *bytes}}
+      responses: {"200": {description: An internal message., content: {application/octet-stream: *bytes}}}
+      errors: [413]
+
   /link-notice/{bucket}:
     parameters: [bucket]
     post:
