@@ -5,8 +5,11 @@ package e2e
 import (
 	"crypto/sha256"
 	"encoding/base64"
+	"encoding/hex"
 	"fmt"
 	"strings"
+
+	"github.com/starling-kv/starling/internal/link"
 )
 
 func (c *apiChecker) sendLinkSetupRequests() {
@@ -27,5 +30,11 @@ func (c *apiChecker) sendLinkSetupRequests() {
 			`{"step": %q, "id": 1, "cluster": %q, "peer_cluster": %q, "peer": {"addresses": ["http://%s"]}, "outgoing": %q, "incoming": %q}`,
 			step, lookUp(own, "cluster"), strings.Repeat("1", 32), peer.address, token, base64.StdEncoding.EncodeToString(hash[:])))
 	}
+	heartbeat := link.Request{Link: 1}
+	if _, err := hex.Decode(heartbeat.To[:], fmt.Append(nil, lookUp(own, "cluster"))); err != nil {
+		c.t.Fatal(err)
+	}
+	c.send(400, "POST /link/linked/merge", "malformed", "Authorization: Bearer "+token)
+	c.send(200, "POST /link/linked/heartbeat", string(heartbeat.Encode(link.MethodHeartbeat)), "Authorization: Bearer "+token)
 	c.send(200, "POST /link-notice/linked", `{"removed": true}`, "Authorization: Bearer "+token)
 }

@@ -97,6 +97,7 @@ var layers = []layer{
 	{path: "coordinator/atomicbatch", rank: 120},
 	{path: "coordinator/wholekey", rank: 120},
 	{path: "internal/link", rank: 120},
+	{path: "internal/link/linkhttp", rank: 127},
 	{path: "internal/link/setup", rank: 127},
 	{path: "internal/backup/rewind", rank: 135},
 	{path: "internal/watch", rank: 120},

@@ -26,13 +26,14 @@ func (r Receiver) Routes() []*httpd.Route {
 func (r Receiver) serveCall(x *httpd.Exchange) error {
 	escaped, method, _ := strings.Cut(string(x.Path), "/")
 	name, err := parse.Unescape(escaped)
+	if err == nil {
+		_, err = parse.Query(x.Query, []parse.Param[struct{}]{})
+	}
 	switch {
 	case err != nil:
 		return err
 	case r == nil:
 		return httpd.NotReady("this server does not support links")
-	case len(x.Query) > 0:
-		return httpd.BadRequest("this route takes no parameters")
 	case x.ContentLength() > link.MaxRequestBytes:
 		return httpd.TooLarge(fmt.Sprintf("the body is larger than %d MiB: send several requests", link.MaxRequestBytes>>20))
 	}
