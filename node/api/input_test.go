@@ -17,9 +17,10 @@ func TestNoRouteDropsInput(t *testing.T) {
 	n := startServer(t, store, withDev(t), func(o *Options) {
 		o.Reach = func(context.Context, string) (net.Conn, error) { return nil, net.ErrClosed }
 	})
+	var token string // for the route that is being checked
 	// observe returns the response's status, and describes what the store has received and which write ID was confirmed.
 	observe := func(method, target, body string, headers ...string) (status int, effect string) {
-		a := do(t, n.admin, method, "/v1"+target, body, append(headers, adminHeader)...)
+		a := do(t, n.admin, method, "/v1"+target, body, append(headers, token)...)
 		store.mu.Lock()
 		defer store.mu.Unlock()
 		seen := fmt.Appendf(nil, "%+v %s", store.puts, a.Header.Get("X-Starling-Write-Id"))
@@ -30,6 +31,7 @@ func TestNoRouteDropsInput(t *testing.T) {
 		return a.status, string(seen)
 	}
 	check := func(path, method, target string) {
+		token = chooseTokenHeader(path)
 		body := validBody(path, method)
 		status, plain := observe(method, target, body)
 		if status == 400 {
@@ -129,6 +131,8 @@ func listInvalidBodies(path, method string) []string {
 	case method == "PUT" && path == "/buckets/":
 		valid = `{"n": 3}`
 	case method == "PUT" && (path == "/kv/" || valid == "{}"): // a value, or a restore, whose header later releases may extend
+		return nil
+	case path == "/link/", path == "/link-setup/", path == "/link-notice/": // the handlers pass these messages on unparsed
 		return nil
 	case valid == "":
 		return []string{`{"unknown": 1}`}
