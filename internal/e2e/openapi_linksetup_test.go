@@ -8,8 +8,6 @@ import (
 	"encoding/hex"
 	"fmt"
 	"strings"
-
-	"github.com/starling-kv/starling/internal/link"
 )
 
 func (c *apiChecker) sendLinkSetupRequests() {
@@ -30,11 +28,12 @@ func (c *apiChecker) sendLinkSetupRequests() {
 			`{"step": %q, "id": 1, "cluster": %q, "peer_cluster": %q, "peer": {"addresses": ["http://%s"]}, "outgoing": %q, "incoming": %q}`,
 			step, lookUp(own, "cluster"), strings.Repeat("1", 32), peer.address, token, base64.StdEncoding.EncodeToString(hash[:])))
 	}
-	heartbeat := link.Request{Link: 1}
-	if _, err := hex.Decode(heartbeat.To[:], fmt.Append(nil, lookUp(own, "cluster"))); err != nil {
+	// The format's version, the link, the cluster, and a heartbeat of three zeros.
+	heartbeat, err := hex.DecodeString(fmt.Sprintf("01%016x%s000000", 1, lookUp(own, "cluster")))
+	if err != nil {
 		c.t.Fatal(err)
 	}
 	c.send(400, "POST /link/linked/merge", "malformed", "Authorization: Bearer "+token)
-	c.send(200, "POST /link/linked/heartbeat", string(heartbeat.Encode(link.MethodHeartbeat)), "Authorization: Bearer "+token)
+	c.send(200, "POST /link/linked/heartbeat", string(heartbeat), "Authorization: Bearer "+token)
 	c.send(200, "POST /link-notice/linked", `{"removed": true}`, "Authorization: Bearer "+token)
 }
