@@ -15,6 +15,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/logqueue"
 	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
@@ -81,6 +82,10 @@ type Config struct {
 	// JoinManual makes a new node wait until an operator adds it to the cluster. By default it joins as soon
 	// as all members are up.
 	JoinManual bool
+
+	// Standby makes a node with a new data directory follow this repository, and serve no clients. After its promotion, [Node.Wait]
+	// returns, and [Node.Rejoin] requests a restart. By default the node is not a standby.
+	Standby *repository.Repository `json:"-"`
 
 	// Zone names the node's failure domain, such as a rack or an availability zone. By default the node has
 	// none.

@@ -145,6 +145,9 @@ func (i inspector) failedChecks() (all []string) {
 // Pending returns the reasons why the node cannot serve requests yet or lacks its own data. The result is
 // empty exactly when /readyz?synced responds with 200.
 func (n *Node) Pending() (reasons []string) {
+	if n.isStandby() {
+		return n.standby.Pending()
+	}
 	for _, check := range (inspector{n}).Checks() {
 		if !check.OK || check.Name == schema.CheckSynced && check.Warning {
 			reasons = append(reasons, check.Name+": "+check.Detail)

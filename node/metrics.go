@@ -39,6 +39,11 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	})
 	emit.addGauge("build_info", "Always 1. The labels give the Starling and Go versions.", 1,
 		"version", Version(), "goversion", runtime.Version())
+	c.collectStandby(emit)
+	c.collectStore(emit)
+	if c.isStandby() {
+		return
+	}
 	emit.addCounter("replica_reused_dots_total",
 		"Times that two different writes had the same version ID (dot). A value above 0 means that a disk was copied.", c.Replica().ReusedDots())
 	emit.addGauge("clock_off_seconds", "How far this machine's system clock is ahead of the cluster's median clock.",
@@ -47,7 +52,6 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	c.collectCoordinator(emit)
 	c.collectTraceExport(emit)
 	c.collectWhatIf(emit)
-	c.collectStore(emit)
 	c.collectBackground(emit)
 	c.collectQuotas(emit)
 	c.collectTransport(emit)

@@ -49,6 +49,7 @@ import (
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/resp"
 	"github.com/starling-kv/starling/node/resp/roster"
+	"github.com/starling-kv/starling/node/standby"
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/transport"
@@ -68,6 +69,7 @@ type Node struct {
 
 	dir         *datadir.Dir
 	compacter   engine.Compacter
+	standby     *standby.Standby
 	gossip      *membership.Gossip
 	tcp         *transport.TCP
 	peerAddr    string // the advertised address of the peer transport
@@ -147,7 +149,7 @@ func Start(ctx context.Context, cfg Config, log *zap.Logger) (*Node, error) {
 	n.running, n.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	for _, step := range []func() error{
 		n.initTLS, n.resolveHosts, n.openListeners, n.openCheckedStore, n.storeCheckedSettings, n.openLossDetector, n.loadSecretUse,
-		n.startGossip, func() error { return n.awaitCopyCheck(ctx) }, n.connectPeers, n.startServers,
+		n.adoptPartitions, n.startGossip, func() error { return n.awaitCopyCheck(ctx) }, n.startServices,
 	} {
 		if err := step(); err != nil {
 			return nil, errors.Join(n.markIfCopy(err), n.Close())
@@ -156,6 +158,16 @@ func Start(ctx context.Context, cfg Config, log *zap.Logger) (*Node, error) {
 	n.log.Info("node started", zap.Stringer("id", n.ID()), zap.Uint64("start", n.Store().Starts()),
 		zap.String("client", n.ClientURL()), zap.String("admin", n.AdminURL()))
 	return n, nil
+}
+
+func (n *Node) startServices() error {
+	if n.isStandby() {
+		return n.startStandby()
+	}
+	if err := n.connectPeers(); err != nil {
+		return err
+	}
+	return n.startServers()
 }
 
 // ID returns the node's id, which is stored in its data directory.
@@ -280,7 +292,6 @@ func (n *Node) peerAddress() string {
 // connectPeers creates the TCP transport between nodes, attaches it to the node's data path (n.Core), and
 // starts the background checks of the other nodes.
 func (n *Node) connectPeers() error {
-	n.peerAddr = n.peerAddress()
 	n.inbound, n.outbound = newInboundProber(n), &outboundProber{Node: n}
 	n.adminStreams = newStreamListener(n.listeners.peer.Addr())
 	n.adminTransport = n.newAdminTransport()
@@ -288,16 +299,8 @@ func (n *Node) connectPeers() error {
 	n.waits.Connect(n.RedisHomes())
 	n.runner.Connect(n.hub, n.RedisMessages(), n.OldestRelease)
 	err := n.Connect(gossipDiscovery{n.gossip}, func(h transport.Handler) (transport.Transport, error) {
-		t, err := transport.NewTCP(transport.Options{
-			Listener: n.listeners.peer, Handler: n.agreement.wrapHandler(n.inbound.wrapHandler(h)),
-			Secrets: n.currentSecrets, Dial: n.newPeerDialer(),
-			Local: n.localHello, Admit: n.Admit, Resolve: n.resolvePeer, Stream: n.adminStreams.enqueue, Plain: n.cfg.PlainPeers,
-			NoteRelease: n.NoteRelease,
-			Rand:        func() float64 { return float64(randomUint64()>>11) / (1 << 53) },
-			Log:         n.log.Named("transport"),
-		})
-		n.tcp = t
-		return t, err
+		err := n.openTransport(n.agreement.wrapHandler(n.inbound.wrapHandler(h)), n.adminStreams.enqueue)
+		return n.tcp, err
 	})
 	if err == nil {
 		n.serving.Go(n.inbound.run)
@@ -308,6 +311,21 @@ func (n *Node) connectPeers() error {
 		n.serving.Go(n.loss.run)
 		n.serving.Go(n.disconnectDeparted)
 	}
+	return err
+}
+
+// openTransport starts to serve the peer port. A standby has neither of the two handlers.
+func (n *Node) openTransport(h transport.Handler, stream func(net.Conn) bool) (err error) {
+	n.peerAddr = n.peerAddress()
+	n.tcp, err = transport.NewTCP(transport.Options{
+		Listener: n.listeners.peer, Handler: n.standby.WrapHandler(h),
+		Secrets: n.currentSecrets, Dial: n.newPeerDialer(),
+		Local: n.localHello, Admit: n.Admit, Resolve: n.resolvePeer, Stream: stream, Plain: n.cfg.PlainPeers,
+		NoteRelease: n.NoteRelease,
+		Rand:        func() float64 { return float64(randomUint64()>>11) / (1 << 53) },
+		Log:         n.log.Named("transport"),
+	})
+	n.standby.Connect(n.tcp, n.gossip.Alive)
 	return err
 }
 
@@ -337,7 +355,8 @@ func (n *Node) startServers() (err error) {
 		Queues:  resp.Copier{Procedures: n.Coordinator()},
 		Buckets: n.BucketAdmin(), Access: n.AccessAdmin(), Gate: n.gate, Audit: n.audit,
 		Defaults: n.cfg.Defaults, Reach: n.dialAdminByName, LinkSetup: n.LinkSetup(), ServeLink: n.ServeLink,
-		Keyring: n.tokenKeyring, Registry: n.registry, Log: n.log.Named("api"), Web: n.cfg.Web, TLS: n.tlsPort,
+		StandbyRoutes: n.standby.Routes(),
+		Keyring:       n.tokenKeyring, Registry: n.registry, Log: n.log.Named("api"), Web: n.cfg.Web, TLS: n.tlsPort,
 		Limits:  api.Limits{ValueBytes: n.cfg.MaxValue, Connections: n.cfg.MaxConnections},
 		Timeout: n.cfg.Defaults.Timeout, SchedulerLag: n.lag.averageLag, LongestRoundTrip: n.LongestRoundTrip,
 		SlowLog: &n.slowLog, HotKeys: &n.hotKeys, LogLevel: n.cfg.LogLevel, Tracer: n.Tracer(),

@@ -62,12 +62,14 @@ func (e *takeOverError) Error() string {
 //   - Otherwise the node takes over the member's id. The cluster then knows that the member's data is lost,
 //     and reads do not count the node until it has caught up from the other replicas.
 //
-// If the name belongs to a live node that is not a member, the error matches [ErrHolderAlive]. Any other
-// error is returned unchanged.
+// If the name belongs to a live node that is not a member, the error matches [ErrHolderAlive]. A standby that was
+// promoted must start again too, so Rejoin returns nil. Any other error is returned unchanged.
 func (n *Node) Rejoin(failed error) error {
 	takeOver, mustTakeOver := errors.AsType[*takeOverError](failed)
 	conflict, ok := errors.AsType[*membership.IdentityError](failed)
 	switch {
+	case errors.Is(failed, errPromoted):
+		return n.closeErr
 	case !mustTakeOver && (!n.cfg.RejoinEmpty || !ok || conflict.ID == conflict.HeldBy):
 		return failed
 	case !n.wasEmpty:

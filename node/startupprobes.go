@@ -27,8 +27,15 @@ const (
 // serveStartupProbes responds to health checks while the node waits in the check for copies, so that a supervisor does not
 // kill it. The API cannot do that, because it needs the connections to peers. When ctx ends, ln stays open for the API.
 func (n *Node) serveStartupProbes(ctx context.Context, ln net.Listener) {
+	if deadline.Sleep(ctx, startupProbeDelay) == nil {
+		n.serveBriefly(ctx, ln, n.serveStartupProbe)
+	}
+}
+
+// serveBriefly gives each connection to serve for a short time, until ctx ends. It does nothing if ln is nil.
+func (n *Node) serveBriefly(ctx context.Context, ln net.Listener, serve func(net.Conn, *bufio.Reader) error) {
 	tcp, ok := ln.(*net.TCPListener)
-	if !ok || deadline.Sleep(ctx, startupProbeDelay) != nil {
+	if !ok {
 		return
 	}
 	var workers sync.WaitGroup
@@ -45,7 +52,7 @@ func (n *Node) serveStartupProbes(ctx context.Context, ln net.Listener) {
 		entry := conns.Add(c)
 		workers.Go(func() {
 			defer entry.Leave()
-			_ = n.serveStartupProbe(c) // a failure concerns only this client
+			_ = n.openBriefConn(c, serve) // a failure concerns only this client
 			_ = c.Close()
 		})
 	}
@@ -53,8 +60,8 @@ func (n *Node) serveStartupProbes(ctx context.Context, ln net.Listener) {
 	_ = tcp.SetDeadline(time.Time{})
 }
 
-// serveStartupProbe responds to one request, over TLS if the client uses it.
-func (n *Node) serveStartupProbe(c net.Conn) error {
+// openBriefConn calls serve with the connection, over TLS if the client uses it.
+func (n *Node) openBriefConn(c net.Conn, serve func(net.Conn, *bufio.Reader) error) error {
 	if err := c.SetDeadline(time.Now().Add(startupProbeTimeout)); err != nil {
 		return err
 	}
@@ -63,6 +70,11 @@ func (n *Node) serveStartupProbe(c net.Conn) error {
 	if err != nil {
 		return err
 	}
+	return serve(c, in)
+}
+
+// serveStartupProbe responds to one request.
+func (n *Node) serveStartupProbe(c net.Conn, in *bufio.Reader) error {
 	req, err := http.ReadRequest(bufio.NewReader(io.LimitReader(in, maxStartupHeadBytes)))
 	if err != nil {
 		return err

@@ -152,6 +152,9 @@ func (m *machine) start() error {
 		return fmt.Errorf("%w, then %w", err, c.Close())
 	}
 	err = c.Connect(m, func(h transport.Handler) (transport.Transport, error) {
+		if m.w.wrapHandler != nil {
+			h = m.w.wrapHandler(c, h)
+		}
 		p.endpoint = m.w.net.Join(m.id, m.name, c.Store().Starts(), h)
 		p.endpoint.Core.Store(c)
 		return p.endpoint, nil

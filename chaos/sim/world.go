@@ -15,6 +15,8 @@ import (
 	"github.com/starling-kv/starling/internal/invariant"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
+	"github.com/starling-kv/starling/node/core"
+	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -33,6 +35,9 @@ type world struct {
 	history  *check.History
 
 	databases []string // buckets that store the Redis databases; nil if the nodes do not serve Redis
+
+	// wrapHandler, if set, adds the peer methods that a node serves outside its core.
+	wrapHandler func(*core.Core, transport.Handler) transport.Handler
 
 	violations []check.Violation
 	invariants *invariant.Recorder

@@ -13,6 +13,15 @@ type Catalog struct {
 	Buckets []json.RawMessage `json:"buckets,omitempty"`
 	Deletes map[string]uint64 `json:"deletes,omitempty"`
 	Access  []byte            `json:"access,omitempty"`
+	IsOpen  bool              `json:"open,omitempty"`
+}
+
+// Catalog returns the backup's catalog.
+func (m *Manifest) Catalog() Catalog { return Catalog{m.Buckets, m.Deletes, m.Access, m.IsOpen} }
+
+// SetCatalog replaces the backup's catalog.
+func (m *Manifest) SetCatalog(c Catalog) {
+	m.Buckets, m.Deletes, m.Access, m.IsOpen = c.Buckets, c.Deletes, c.Access, c.IsOpen
 }
 
 // CatalogTracker decides which catalog each restore point of a chain gets.
@@ -34,7 +43,7 @@ type trackedBucket struct {
 
 // NewCatalogTracker returns the tracker for a chain that begins with the backup m.
 func NewCatalogTracker(m *Manifest) *CatalogTracker {
-	t := &CatalogTracker{buckets: make(map[string]trackedBucket), stored: Catalog{m.Buckets, m.Deletes, m.Access}}
+	t := &CatalogTracker{buckets: make(map[string]trackedBucket), stored: m.Catalog()}
 	t.noteCatalog(t.stored, m.Time)
 	return t
 }
@@ -43,7 +52,7 @@ func NewCatalogTracker(m *Manifest) *CatalogTracker {
 // fetched after the point's snapshots, so that it describes every new bucket.
 func (t *CatalogTracker) Advance(current Catalog, point *Segment) *Catalog {
 	t.noteCatalog(current, point.Ended)
-	next, oldest := Catalog{Deletes: make(map[string]uint64), Access: current.Access}, point.Oldest()
+	next, oldest := Catalog{Deletes: make(map[string]uint64), Access: current.Access, IsOpen: current.IsOpen}, point.Oldest()
 	maps.Copy(next.Deletes, t.stored.Deletes)
 	for _, name := range slices.Sorted(maps.Keys(t.buckets)) {
 		b := t.buckets[name]
@@ -55,7 +64,7 @@ func (t *CatalogTracker) Advance(current Catalog, point *Segment) *Catalog {
 		}
 	}
 	sameBuckets := slices.EqualFunc(next.Buckets, t.stored.Buckets, func(a, b json.RawMessage) bool { return bytes.Equal(a, b) })
-	if sameBuckets && maps.Equal(next.Deletes, t.stored.Deletes) && bytes.Equal(next.Access, t.stored.Access) {
+	if sameBuckets && maps.Equal(next.Deletes, t.stored.Deletes) && bytes.Equal(next.Access, t.stored.Access) && next.IsOpen == t.stored.IsOpen {
 		return nil
 	}
 	t.stored = next

@@ -51,6 +51,8 @@ type Manifest struct {
 	Assessed bool `json:"assessed,omitempty"`
 	// Access is the encoded table of access tokens, if it was requested. It holds only the hashes of the tokens.
 	Access []byte `json:"access,omitempty"`
+	// IsOpen means that authentication was off. Releases before 0.6 never set it.
+	IsOpen bool `json:"open,omitempty"`
 	// IsUndoPoint marks the backup that a rewind takes before it writes. It holds a mistake, so only its ID selects it.
 	IsUndoPoint bool `json:"undo_point,omitempty"`
 }

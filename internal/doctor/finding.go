@@ -123,6 +123,7 @@ const (
 	JobFails         Row = "job-fails"
 	Backup           Row = "backup"
 	RestorePoint     Row = "restore-point"
+	Standby          Row = "standby"
 	TokenExpires     Row = "token-expires"
 	Siblings         Row = "siblings"
 	Quota            Row = "quota"
@@ -134,5 +135,5 @@ var Rows = []Row{
 	RequestsRefused, RequestsFail, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, NodeLate, DiskLost,
 	NotReached, OtherSecret, OtherDefaultN, SettingsDiffer, SettingIgnored, ZoneMissing, MixedReleases,
 	OpenFiles, Memory, SlowRequests, RedisConnections, HomeChanges, DiskSlow, DiskVolatile, CatchingUp, Quarantine,
-	Clocks, Hints, ReplicasDiffer, DeletesWait, JobFails, Backup, RestorePoint, TokenExpires, Siblings, Quota,
+	Clocks, Hints, ReplicasDiffer, DeletesWait, JobFails, Backup, RestorePoint, Standby, TokenExpires, Siblings, Quota,
 }

@@ -128,6 +128,7 @@ var layers = []layer{
 	{path: "node/backups", rank: 135},
 	{path: "node/usage", rank: 135},
 	{path: "node/core", rank: 138},
+	{path: "node/standby", rank: 139},
 	{path: "node", rank: 140},
 	{path: "client", rank: 140, only: []string{
 		"kv", "internal/auth/secret", "internal/jsontext", "internal/auth/bearer", "internal/trace",

@@ -61,7 +61,7 @@ var All = append([]Declaration{
 }, declareLocal(
 	"config", "dir", "shutdown-delay",
 	"listen", "admin", "peer", "gossip", "advertise-host", "advertise-ports",
-	"seeds", "join", "rejoin-empty",
+	"seeds", "join", "rejoin-empty", "standby", "standby-key-file", "standby-addressing-style",
 	"secret-file", "tls-cert", "tls-key", "allowed-hosts", "cors-origins",
 	"timeout", "redis", "redis-advertise-host", "redis-sentinel", "redis-connections", "redis-memory",
 	"memory-limit", "record-cache", "min-free", "max-connections", "compression",

@@ -78,6 +78,8 @@ type Options struct {
 	Queues transfer.Queues
 	// ServeLink serves the route /link/. By default it is nil, and the route cannot be used.
 	ServeLink links.Receiver
+	// StandbyRoutes are the routes that a promoted standby keeps. By default there are none.
+	StandbyRoutes []*httpd.Route
 	// DevSocket is the control socket of "starling dev". By default, the routes under /dev respond with 404.
 	DevSocket string
 	// Gate authorizes requests. Audit logs denied requests and the changes that admins make.
@@ -180,7 +182,7 @@ func New(o Options) (*Server, error) {
 		Server: server, KV: cmp.Or(o.BulkKV, o.KV), Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table, Keys: o.Keys,
 	}
 	routes := slices.Concat(dataService.Routes(), transferService.Routes(), adminService.Routes(), o.ServeLink.Routes(), openapi.Routes())
-	s := &Server{server: server, routes: routes}
+	s := &Server{server: server, routes: append(routes, o.StandbyRoutes...)}
 	server.SetRoutes(s.routes)
 	return s, nil
 }

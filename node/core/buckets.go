@@ -78,6 +78,9 @@ func (b homedBuckets) EnableHomes(name string) error {
 // Buckets returns the node's current table of buckets and their properties.
 func (c *Core) Buckets() bucket.Table { return c.bucketTable.Current() }
 
+// MergeBucketTable merges t into the node's bucket table, and returns once the result is durable.
+func (c *Core) MergeBucketTable(t bucket.Table) error { return c.bucketTable.Learn(t) }
+
 // PutBucket creates a bucket or changes its properties. It returns the names of the nodes that have not
 // received the change.
 func (c *Core) PutBucket(ctx context.Context, name string, change bucket.Change) (unreached []string, err error) {

@@ -85,6 +85,8 @@ type Options struct {
 	// records are moved to quarantine, where they are not served. FormerID is zero if there was no such node,
 	// or if the records have been moved.
 	FormerID kv.NodeID
+	// Standby means that the core will not be connected, and that package standby writes to its store.
+	Standby bool
 	// JoinManual prevents a node that is not a member from joining the cluster automatically.
 	JoinManual bool
 	// IsAntiEntropyOff, if set, reports whether starling dev has turned periodic anti-entropy off.
@@ -215,6 +217,9 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 		}
 	}
 	o.Storage.OnCommit = c.noteCommit
+	if o.Standby { // these callbacks queue work for tasks that only Connect starts
+		o.Storage.OnChange, o.Storage.OnSuspect = nil, nil
+	}
 	store, err := storage.Open(w.Engine, o.Storage)
 	if err != nil {
 		return nil, err
@@ -289,7 +294,7 @@ func (c *Core) openLedger() (err error) {
 		Self: c.id, Metadata: recoveryMetadata{c.metadata()}, Start: recovery.Start{Number: c.store.Starts(), Nonce: c.world.Random()},
 		OSBoot: c.world.OSBoot, View: c.pendingLayouts.ActiveView, PendingView: c.pendingLayouts.PendingView, Now: c.world.Now,
 	})
-	if err == nil && c.opts.Emptied {
+	if err == nil && c.opts.Emptied && !c.opts.Standby { // a standby has acknowledged nothing, and reloads its data
 		err = c.ledger.ReplaceDirectory()
 	}
 	if err == nil && c.opts.FormerID != 0 {

@@ -55,7 +55,7 @@ func (c *Core) openSmallN() error {
 	// A start that left no mark has crashed, or has run an earlier release. It may have stored records without reporting them.
 	mark, err := c.store.GetMeta(metadataSmallNStart)
 	isComplete := bytes.Equal(mark, binary.AppendUvarint(nil, c.store.Starts()-1))
-	c.smallN = &smallNTracker{core: c, table: table, changed: make(chan struct{}, 1), isComplete: isComplete}
+	c.smallN = &smallNTracker{core: c, table: table, changed: make(chan struct{}, 1), isComplete: isComplete && !c.opts.Standby}
 	c.smallN.holdings.Adopt(table.Durable()[c.id])
 	return err
 }

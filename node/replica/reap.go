@@ -202,6 +202,11 @@ func (r *Replica) RecoverReapNumber(ctx context.Context, partition uint16, to ui
 	return r.reapNumbers.raiseAndWait(ctx, partition, to)
 }
 
+// RecoverReapNumbers is like [Replica.RecoverReapNumber] for many partitions.
+func (r *Replica) RecoverReapNumbers(ctx context.Context, numbers map[uint16]uint64) error {
+	return r.reapNumbers.raiseAll(ctx, numbers)
+}
+
 // ReserveReapNumbers durably records that each partition's rounds of tombstone garbage collection may use numbers up to
 // its limit. It returns the highest numbers that were reserved or used before. A reservation rejects no records.
 func (r *Replica) ReserveReapNumbers(ctx context.Context, limits map[uint16]uint64) (previous map[uint16]uint64, err error) {

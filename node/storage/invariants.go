@@ -21,7 +21,7 @@ func assertChange(key kv.Key, old kv.Record, c Change) {
 	if len(c.Encoded) > 0 && !bytes.Equal(c.Encoded, encoded) {
 		invariant.Failf("%v: the supplied encoding is not that of the new record", key)
 	}
-	if kv.CompareVersions(next, old) < 0 {
+	if kv.CompareVersions(next, old) < 0 && !c.MayBeOlder {
 		invariant.Failf("%v: an earlier version of epoch %#x replaces version %#x.%d", key, next.HomeNumber(), old.Home.Number, old.Home.Step)
 	}
 }

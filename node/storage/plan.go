@@ -28,6 +28,8 @@ type Change struct {
 	Quiet bool
 	// AfterDamage marks a change that may bring back a record which disk damage had made unreadable.
 	AfterDamage bool
+	// MayBeOlder lets an earlier version of a linearizable record replace a later one, as it may on a standby.
+	MayBeOlder bool
 	// Unchanged says that the stored record is already correct, so nothing is written. Record and Blobs are
 	// ignored.
 	Unchanged bool

@@ -39,8 +39,9 @@ func (v *Repository) foldPoint(ctx context.Context, p Point, link *backup.Link) 
 	base := p.base
 	f := &fold{repo: v, point: p, replaced: make(map[int]*[merkle.Leaves]uint64), manifest: backup.Manifest{
 		Time: p.Oldest, Ended: p.Ended, Chain: link, Cluster: base.Cluster, Release: base.Release, Parts: slices.Clone(base.Parts),
-		Buckets: base.Buckets, Deletes: base.Deletes, Access: base.Access, Unreachable: base.Unreachable, Records: base.Records,
+		Unreachable: base.Unreachable, Records: base.Records,
 	}}
+	f.manifest.SetCatalog(base.Catalog())
 	err := f.divideSpans(ctx)
 	if err != nil {
 		return nil, err
@@ -82,13 +83,20 @@ func (s segmentFile) explainError(err error) error {
 	return fmt.Errorf("read the restore point of %s: %w", s.ended.Format(time.RFC3339Nano), err)
 }
 
+func (s segmentFile) checkPredecessor(content *backup.Segment, previous backup.Link) error {
+	if content.Previous != previous || idOf(s.File)+"_" != formatSegmentPrefix(content) {
+		return fmt.Errorf("%w: %s does not continue its chain", backup.ErrDamaged, s.File)
+	}
+	return nil
+}
+
 func (f *fold) splitSegments(ctx context.Context) error {
 	previous := f.point.base.Chain
 	for file, err := range f.repo.loadSegments(ctx, f.point.segments) {
 		if err == nil {
 			err = expandSegment(file.data, f.manifest.Space(), func(s *backup.Segment, records *backup.Reader) error {
-				if s.Previous != *previous || idOf(file.File)+"_" != formatSegmentPrefix(s) {
-					return fmt.Errorf("%w: %s does not continue its chain", backup.ErrDamaged, file.File)
+				if err := file.checkPredecessor(s, *previous); err != nil {
+					return err
 				}
 				return f.splitSegment(ctx, s, records)
 			})
@@ -104,7 +112,7 @@ func (f *fold) splitSegments(ctx context.Context) error {
 func (f *fold) splitSegment(ctx context.Context, s *backup.Segment, records *backup.Reader) error {
 	m := &f.manifest
 	if c := s.Catalog; c != nil {
-		m.Buckets, m.Deletes, m.Access = c.Buckets, c.Deletes, c.Access
+		m.SetCatalog(*c)
 	}
 	for _, c := range s.Changes {
 		m.Parts[c.Partition] = backup.Part{Root: c.Root, Reap: c.Reap}
@@ -239,7 +247,7 @@ func (f *fold) Read(ctx context.Context, wants []backup.Want, fn func(backup.Rec
 		return err
 	}
 	for pack, digests := range inPacks {
-		if err := f.readDigests(ctx, base.PackName(pack), digests, fn); err != nil {
+		if err := f.repo.readDigests(ctx, base.PackName(pack), digests, fn); err != nil {
 			return err
 		}
 	}
@@ -253,12 +261,12 @@ func (f *fold) Read(ctx context.Context, wants []backup.Want, fn func(backup.Rec
 }
 
 // readDigests calls fn with the records of a pack that have the given digests. It ignores damage to the other records.
-func (f *fold) readDigests(ctx context.Context, pack string, digests []uint64, fn func(backup.Record) error) error {
+func (v *Repository) readDigests(ctx context.Context, pack string, digests []uint64, fn func(backup.Record) error) error {
 	missing := make(map[uint64]bool, len(digests))
 	for _, digest := range digests {
 		missing[digest] = true
 	}
-	err := f.repo.readPack(ctx, pack, func(r backup.Record) error {
+	err := v.readPack(ctx, pack, func(r backup.Record) error {
 		if !missing[r.Digest] {
 			return nil
 		}

@@ -178,6 +178,24 @@ func (s *Service) parseProperties(x *httpd.Exchange, name string, body []byte) (
 	if in.Bucket != "" && in.Bucket != name {
 		return c, httpd.BadRequest(fmt.Sprintf("the body names bucket %s but the path names %s: use the same name in both", in.Bucket, name))
 	}
+	if c, err = ParseBucketChange(&in); err != nil {
+		return c, err
+	}
+	if in.Home != nil && !c.Home {
+		if e, _ := s.Buckets.Table().Get(name); e.HasHomes {
+			return c, httpd.BadRequest("home=false: homes cannot be turned off once a bucket has them: use another bucket")
+		}
+	}
+	if c.MaxValue > s.Server.Limits().ValueBytes {
+		return c, httpd.BadRequest(fmt.Sprintf("max_value=%d exceeds the nodes' limit of %d bytes: raise --max-value on the nodes first",
+			c.MaxValue, s.Server.Limits().ValueBytes))
+	}
+	_, err = s.Defaults.CheckBucket(c.Properties)
+	return c, err
+}
+
+// ParseBucketChange returns the change that gives a bucket the described properties. It does not check them against any node's limits.
+func ParseBucketChange(in *schema.Bucket) (c bucket.Change, err error) {
 	c.Properties = bucket.Properties{
 		N: in.N, R: string(in.R), W: string(in.W), MaxValue: in.MaxValue, MaxSiblings: in.MaxSiblings,
 		HomeZone: in.HomeZone, ReplicasOnly: in.ReplicasOnly,
@@ -187,19 +205,8 @@ func (s *Service) parseProperties(x *httpd.Exchange, name string, body []byte) (
 			return c, httpd.BadRequest(err.Error())
 		}
 	}
-	if c.Home = in.Home != nil && *in.Home; in.Home != nil && !c.Home {
-		if e, _ := s.Buckets.Table().Get(name); e.HasHomes {
-			return c, httpd.BadRequest("home=false: homes cannot be turned off once a bucket has them: use another bucket")
-		}
-	}
-	if err := parseAmounts(&in, &c.Properties); err != nil {
-		return c, err
-	}
-	if c.MaxValue > s.Server.Limits().ValueBytes {
-		return c, httpd.BadRequest(fmt.Sprintf("max_value=%d exceeds the nodes' limit of %d bytes: raise --max-value on the nodes first",
-			c.MaxValue, s.Server.Limits().ValueBytes))
-	}
-	_, err = s.Defaults.CheckBucket(c.Properties)
+	c.Home = in.Home != nil && *in.Home
+	err = parseAmounts(in, &c.Properties)
 	return c, err
 }
 

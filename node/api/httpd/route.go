@@ -195,6 +195,10 @@ func (s *Server) routeRequest(x *Exchange) (*Route, error) {
 			return r, r.serveMethod(s, x)
 		}
 	}
+	if s.refusal != "" {
+		x.isPostWrite = string(x.Method()) == fasthttp.MethodPost
+		return nil, NotReady(s.refusal)
+	}
 	return nil, &Error{
 		Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute,
 		Message: NoRouteMessage + ": keys are under /v1/kv/{bucket}/{key}, data types under /v1/counter/, /v1/set/, /v1/hash/ and /v1/zset/",

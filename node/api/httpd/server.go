@@ -45,6 +45,7 @@ type Config struct {
 // Server serves HTTP/1.1 on a node's data port and admin port. It is safe for concurrent use.
 type Server struct {
 	routes  []*Route
+	refusal string // see [Server.RefuseOtherPaths]
 	gate    *access.Gate
 	audit   *audit.Log
 	metrics *metrics
@@ -96,6 +97,9 @@ func New(cfg Config) (*Server, error) {
 
 // SetRoutes sets the route table, which is searched in order. It must be called before the first connection is served.
 func (s *Server) SetRoutes(routes []*Route) { s.routes = routes }
+
+// RefuseOtherPaths makes the server respond to paths without a route as not ready. It must precede the first connection too.
+func (s *Server) RefuseOtherPaths(message string) { s.refusal = message }
 
 // Serve accepts connections on ln for port p. It returns nil when the server is closed, or the listener's error, and
 // closes ln in either case. If forwarded is true, the connections come from other nodes and count as encrypted.

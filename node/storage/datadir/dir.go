@@ -58,6 +58,7 @@ type Identity struct {
 	// Renewed is set if the node has a new id but still holds data from its old id, which it must not serve.
 	// [Dir.Renew] sets it, and [Dir.ClearPending] resets it.
 	Renewed bool
+	Standby bool // set by [Dir.MarkStandby]
 }
 
 // Open opens the data directory of the node called name, and locks it until Close is called or the process
@@ -259,7 +260,9 @@ func (d *Dir) IsNew() bool { return !d.currentMarker().Engine.Initialised }
 // Identity returns the identity of the node that the directory belongs to.
 func (d *Dir) Identity() Identity {
 	m := d.currentMarker()
-	return Identity{Node: m.NodeID, Name: m.Node, Cluster: m.Cluster, Emptied: m.Emptied, Former: m.Former, Renewed: m.Renewed}
+	return Identity{
+		Node: m.NodeID, Name: m.Node, Cluster: m.Cluster, Emptied: m.Emptied, Former: m.Former, Renewed: m.Renewed, Standby: m.Standby,
+	}
 }
 
 func (d *Dir) currentMarker() marker {
@@ -347,6 +350,14 @@ func (d *Dir) MarkEngineOpened(kind string) error {
 func (d *Dir) MarkCompressed(compressed bool) error {
 	return d.updateMarker(func(m *marker) error {
 		m.Compressed = compressed
+		return nil
+	})
+}
+
+// MarkStandby durably records whether the directory belongs to a standby that has not been promoted.
+func (d *Dir) MarkStandby(standby bool) error {
+	return d.updateMarker(func(m *marker) error {
+		m.Standby = standby
 		return nil
 	})
 }

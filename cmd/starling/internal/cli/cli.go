@@ -73,6 +73,7 @@ type commandLine struct {
 	Compact    admincmd.CompactCmd    `cmd:"" group:"admin" help:"Free the disk space of deleted data now."`
 	Quarantine admincmd.QuarantineCmd `cmd:"" group:"admin" help:"Review records from a rolled-back disk."`
 	Backup     backupcmd.BackupCmd    `cmd:"" group:"admin" help:"Create, restore and manage backups."`
+	Standby    admincmd.StandbyCmd    `cmd:"" group:"admin" help:"Watch or promote a standby cluster."`
 	Slowlog    admincmd.SlowLogCmd    `cmd:"" group:"admin" help:"List recent slow requests."`
 	Hotkeys    admincmd.HotKeysCmd    `cmd:"" group:"admin" help:"List the busiest keys."`
 	LogLevel   admincmd.LogLevelCmd   `cmd:"" group:"admin" name:"log-level" help:"Show or change the log level of running nodes."`

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"maps"
-	"os"
 	"slices"
 	"strings"
 
@@ -54,24 +53,9 @@ type repositoryFlags struct {
 }
 
 func (c repositoryFlags) openRepository(env *base.Env) (*repository.Repository, error) {
-	v := &repository.Repository{}
-	if c.KeyFile != "" {
-		file, err := os.ReadFile(c.KeyFile)
-		if err != nil {
-			return nil, base.Usagef("--key-file: %w", err)
-		}
-		if v.Key, err = repository.ParseKey(file); err != nil {
-			return nil, base.Usagef("--key-file %s: %w", c.KeyFile, err)
-		}
-	}
-	var err error
-	v.Backend, err = repository.Open(c.Place, repository.Options{
+	return base.OpenRepository(c.Place, "--key-file", c.KeyFile, repository.Options{
 		Getenv: env.Getenv, Addressing: c.AddressingStyle, OnWait: base.NewWaitReporter(env),
 	})
-	if err != nil {
-		return nil, base.Usagef("%w", err)
-	}
-	return v, nil
 }
 
 type backupCreateCmd struct {
@@ -128,7 +112,8 @@ func (c *backupCreateCmd) createBackup(
 	if err != nil {
 		return nil, err
 	}
-	creation.Buckets, creation.Deletes, creation.Access, creation.Chain = catalog.Buckets, catalog.Deletes, catalog.Access, chain
+	creation.SetCatalog(catalog)
+	creation.Chain = chain
 	progress := base.NewProgress(env, "backed up", "partitions", int(creation.Space))
 	creation.Done, creation.Full = progress.Add, c.Full
 	m, err := v.Create(ctx, source, creation)

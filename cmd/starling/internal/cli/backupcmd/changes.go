@@ -147,19 +147,26 @@ func fetchChangePage(ctx context.Context, o base.AdminEndpoint, wants []backup.C
 func (s changeSource) FetchCatalog(ctx context.Context) (backup.Catalog, error) {
 	ctx, cancel := limitRequest(ctx)
 	defer cancel()
-	catalog, err := s.fetchCatalog(ctx, s.withTokens)
-	if err == nil {
-		err = s.callAnyOwner(ctx, s.checkIdentity)
-	}
-	return catalog, err
+	return s.fetchCatalog(ctx, s.withTokens)
 }
 
+// fetchCatalog checks the cluster's ID last, so that the check covers all earlier responses.
 func (s *Cluster) fetchCatalog(ctx context.Context, withTokens bool) (c backup.Catalog, err error) {
 	c.Deletes = s.Deletes()
-	if c.Buckets, err = s.fetchBuckets(ctx); err != nil || !withTokens {
+	if c.Buckets, err = s.fetchBuckets(ctx); err != nil {
 		return c, err
 	}
-	table, _, err := s.fetchAccess(ctx)
-	c.Access = table.Append(nil)
+	if withTokens {
+		table, _, err := s.fetchAccess(ctx)
+		if err != nil {
+			return c, err
+		}
+		c.Access = table.Append(nil)
+	}
+	err = s.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
+		state, err := s.fetchCheckedState(ctx, o)
+		c.IsOpen = state.Access == "open"
+		return err
+	})
 	return c, err
 }

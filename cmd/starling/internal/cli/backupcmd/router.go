@@ -138,12 +138,16 @@ func (s *router) checkIdentity(ctx context.Context, o base.AdminEndpoint) error 
 	if s.clusterID() == "" {
 		return nil
 	}
-	var state schema.Cluster
-	err := base.SendWithinRate(ctx, func() error { return base.GetJSON(ctx, o.URL+"/cluster", &state) })
-	if err == nil && state.ID != s.clusterID() {
-		return errReplaced
-	}
+	_, err := s.fetchCheckedState(ctx, o)
 	return err
+}
+
+func (s *router) fetchCheckedState(ctx context.Context, o base.AdminEndpoint) (state schema.Cluster, err error) {
+	err = base.SendWithinRate(ctx, func() error { return base.GetJSON(ctx, o.URL+"/cluster", &state) })
+	if err == nil && state.ID != s.clusterID() {
+		err = errReplaced
+	}
+	return state, err
 }
 
 func (s *router) clusterID() string {

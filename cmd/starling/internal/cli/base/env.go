@@ -40,10 +40,10 @@ type RunningNode interface {
 	// Wait blocks until the node stops, and returns the error that stopped it.
 	Wait() error
 	Close() error
-	// Rejoin decides whether to restart a node that stopped with the given error. It handles one case: the
+	// Rejoin decides whether to restart a node that stopped with the given error. Suppose that the
 	// node has an empty disk, and the cluster already has a member with the node's name. Rejoin returns nil
-	// if the caller should start the node again, to replace that member. Otherwise it returns the error to
-	// report.
+	// if the caller should start the node again, to replace that member. It does the same for a standby that was
+	// promoted. Otherwise it returns the error to report.
 	Rejoin(failed error) error
 }
 

@@ -37,6 +37,11 @@ type membershipFlags struct {
 	Join string `enum:"auto,manual" default:"auto" help:"When to join: auto (once all members are up) or manual (on starling cluster join)."`
 
 	RejoinEmpty bool `help:"If the data directory is empty, replace the member that has this node's name, once that member is down."`
+
+	Standby        string `placeholder:"REPO" help:"Run as a standby that follows this backup repository: a directory, or s3://BUCKET/PREFIX."`
+	StandbyKeyFile string `type:"path" placeholder:"FILE" help:"Private age key of the standby's repository, if that is encrypted."`
+
+	StandbyAddressingStyle string `enum:"auto,path,virtual" default:"auto" help:"How a standby addresses S3: auto, path or virtual."`
 }
 
 type protectionFlags struct {

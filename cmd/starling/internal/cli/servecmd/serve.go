@@ -16,6 +16,7 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/bytesize"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/reap"
@@ -137,7 +138,7 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 	return runNode(ctx, env, cfg, log)
 }
 
-// runNode starts the node, and starts it again if it has to rejoin the cluster with an empty disk.
+// runNode starts the node, and starts it again if it has to rejoin the cluster with an empty disk, or was promoted.
 func runNode(ctx context.Context, env *base.Env, cfg node.Config, log *zap.Logger) error {
 	for {
 		n, err := env.StartNode(ctx, cfg, log)
@@ -247,8 +248,9 @@ func (c *ServeCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node
 	if err := web.Validate(); err != nil {
 		return node.Config{}, base.Usagef("%w", err)
 	}
+	standby, err := c.openStandby(getenv)
 	return node.Config{
-		Name: c.Name, Dir: c.Dir, Web: web,
+		Name: c.Name, Dir: c.Dir, Web: web, Standby: standby,
 		Listen: c.Listen, Admin: c.Admin, Peer: c.Peer, Gossip: c.Gossip,
 		AdvertiseHost: c.AdvertiseHost, AdvertisePorts: c.AdvertisePorts, Seeds: c.Seeds, Secrets: secrets, SecretFile: c.SecretFile,
 		TLSCert: c.TLSCert, TLSKey: c.TLSKey, PlainPeers: c.PlainPeers,
@@ -264,7 +266,15 @@ func (c *ServeCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node
 		Repairs: node.RepairOptions{
 			Exchange: c.ExchangeEvery, ReapEvery: c.ReapEvery, Reap: reap.Rules{After: c.resolveReapAfter()}, Scrub: c.ScrubEvery,
 		},
-	}, nil
+	}, err
+}
+
+func (c *ServeCmd) openStandby(getenv func(string) string) (v *repository.Repository, err error) {
+	if c.Standby != "" {
+		options := repository.Options{Getenv: getenv, Addressing: c.StandbyAddressingStyle, OnWait: func(string) {}}
+		v, err = base.OpenRepository(c.Standby, "--standby-key-file", c.StandbyKeyFile, options)
+	}
+	return v, err
 }
 
 // checkRanges rejects numbers and durations that can never work, even for a feature that is turned off.

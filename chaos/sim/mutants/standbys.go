@@ -1,0 +1,21 @@
+package main
+
+// standbyBugs lists bugs in following a backup and in promotion.
+func standbyBugs() []plantedBug {
+	plant := func(name, file, old, replacement string) plantedBug {
+		return plantedBug{
+			name: "a standby " + name, breaks: "a promoted standby equals one restore point, and loses no later write",
+			pkg: "./chaos/sim", test: "TestStandbyHistories", file: "node/standby/" + file, old: old, new: replacement,
+		}
+	}
+	return []plantedBug{
+		plant("lets repair copy the records of another point", "promote.go", "= part.Reap + 1", "= part.Reap"),
+		plant("collects garbage by itself", "mirror.go", "m.onWrite()", "if !r.Record.Shows(0) { r.Record = kv.Record{} }"),
+		plant("loads an inconsistent point", "follow.go", "len(route.Tip.Gaps) > len(m.at.Gaps)", "false"),
+		plant("merges records", "writer.go", "if err == nil && (", "if !r.Record.Absent() { r.Record = old.Merge(r.Record) }; if err == nil && ("),
+		plant("keeps removed records", "writer.go", "(!old.Absent() || !r.Record.Absent())", "(!old.Absent() && false || !r.Record.Absent())"),
+		plant("promotes each node's own point", "standby.go", "s.finishPromotion(ctx, before.vote.Point)", "s.finishPromotion(ctx, cmp.Or(before.point, before.vote.Point))"),
+		plant("starts without finishing its point", "promote.go", "err = s.loader.reachPoint(ctx, p.Position)", "err = nil"),
+		plant("does not raise its epochs", "mirror.go", "uint16(partition), r.Record.HomeNumber())", "uint16(partition), 0)"),
+	}
+}

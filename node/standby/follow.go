@@ -1,0 +1,181 @@
+package standby
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/merkle"
+)
+
+const (
+	// searchInterval is how long a chain must be idle before the other chains and backups are examined, and how often that repeats.
+	searchInterval = 10 * time.Second
+	// minLead exceeds the longest time between two restore points, so that a standby does not alternate between two running followers.
+	minLead = repository.MaxPointAge/2 + 5*time.Second
+)
+
+// loader chooses the steps that take a mirror to a restore point.
+//
+// Its methods take two contexts. "reading" limits the access to the repository, and may end at any time without harm. Only the end
+// of ctx interrupts a step that has been downloaded.
+type loader struct {
+	mirror *mirror
+	tail   *repository.Tail
+	// onStep is called before the store changes, and after each step that has succeeded.
+	onStep func(step *repository.Step, isDone bool)
+
+	searched   time.Time
+	searchErr  error
+	mismatches map[string]int // by segment file
+}
+
+// followLatest advances to the latest consistent restore point. Unless isThorough is set, it may notice another chain late.
+func (l *loader) followLatest(ctx, reading context.Context, isThorough bool) error {
+	m, before := l.mirror, l.mirror.at.Link
+	err := l.applySegments(ctx, reading, nil)
+	if err != nil && !repository.IsLost(err) {
+		return err
+	}
+	if m.at.Link != before {
+		l.searched, l.searchErr = time.Now(), nil
+	}
+	if !isThorough && m.isExact && time.Since(l.searched) < searchInterval {
+		return cmp.Or(err, l.searchErr)
+	}
+	route, problem := l.tail.FindLatest(reading, m.at.Cluster)
+	switch {
+	case route == nil, m.isExact && !isWorthLoading(m.at, route, isThorough):
+	case m.isExact && len(route.Tip.Gaps) > len(m.at.Gaps):
+		problem = errors.New("the latest restore point has lost or inconsistent partitions: run starling doctor on the primary")
+	default:
+		err, problem = nil, cmp.Or(l.applyRoute(ctx, reading, route, nil), problem)
+	}
+	l.searched, l.searchErr = time.Now(), problem
+	return cmp.Or(err, problem)
+}
+
+// isWorthLoading reports whether a node should leave a position, after which it has found no usable segment, for a route.
+func isWorthLoading(at repository.Position, r *repository.Route, isThorough bool) bool {
+	if r.Base.LeadsTo(at) || r.Tip.Compare(at) <= 0 {
+		return false
+	}
+	isSuccessor := r.Base.Link.Chain != "" && r.Base.Compare(at) >= 0
+	return isThorough || isSuccessor || at.Link.Chain == "" || r.Tip.Ended.Sub(at.Ended) > minLead
+}
+
+// reachPoint goes forward or backward to the given restore point.
+func (l *loader) reachPoint(ctx context.Context, to repository.Position) error {
+	m := l.mirror
+	if m.at.LeadsTo(to) {
+		if err := l.applySegments(ctx, ctx, &to); m.holds(to) || (err != nil && !repository.IsLost(err)) {
+			return err
+		}
+	}
+	route, err := l.tail.FindRoute(ctx, to)
+	if err != nil {
+		return err
+	}
+	if isStuck := m.isExact && m.at.LeadsTo(to) && route.Base.LeadsTo(m.at); !isStuck {
+		err = l.applyRoute(ctx, ctx, route, &to)
+	}
+	if err == nil && !m.holds(to) {
+		err = fmt.Errorf("%w: a segment of the restore point of %s", repository.ErrNoFile, to.Ended.Format(time.RFC3339))
+	}
+	return err
+}
+
+func (l *loader) applySegments(ctx, reading context.Context, until *repository.Position) error {
+	return l.tail.ReadSegments(reading, l.mirror.at, until, func(step *repository.Step) error {
+		// The first mismatch may be the fault of this disk. After the second, the node stays at the point before the segment.
+		if l.mismatches[step.Link.File] >= 2 {
+			return errMismatch
+		}
+		release, err := step.Download()
+		defer release()
+		if err = cmp.Or(err, reading.Err()); err == nil {
+			err = l.applyStep(ctx, step, slices.Clone(l.mirror.parts))
+		}
+		if errors.Is(err, errMismatch) {
+			l.mismatches[step.Link.File]++
+		}
+		return err
+	})
+}
+
+func (l *loader) applyStep(ctx context.Context, step *repository.Step, parts []mirroredPart) error {
+	l.onStep(step, false)
+	err := l.mirror.applyStep(ctx, step, parts)
+	if err == nil {
+		l.onStep(step, true)
+	}
+	return err
+}
+
+func (l *loader) applyRoute(ctx, reading context.Context, route *repository.Route, until *repository.Position) error {
+	if have := l.mirror.view.Partitions(); int(route.Base.Partitions) != have {
+		return fmt.Errorf("the primary has %d partitions and this standby has %d: start over with empty data directories and --partitions %[1]d",
+			route.Base.Partitions, have)
+	}
+	if err := l.applyBase(ctx, reading, route); err != nil {
+		return err
+	}
+	damaged, err := l.listDamagedLeaves()
+	for _, id := range damaged {
+		err = cmp.Or(err, l.mirror.core.Store().TrustLeaf(id.partition, id.leaf), l.mirror.core.Replica().Sync(ctx))
+	}
+	return cmp.Or(err, l.applySegments(ctx, reading, until))
+}
+
+func (l *loader) applyBase(ctx, reading context.Context, route *repository.Route) error {
+	m, parts := l.mirror, make([]mirroredPart, route.Base.Partitions)
+	step, err := l.tail.ReadBase(reading, route, func(p int, root merkle.Node) *merkle.Tree {
+		tree := m.readTree(p)
+		if p < len(m.parts) && m.parts[p].Root == root && m.parts[p].Local == tree.Root() {
+			parts[p] = m.parts[p]
+			return nil
+		}
+		return tree
+	})
+	if err != nil {
+		return err
+	}
+	if m.isExact { // otherwise there is no point to protect, and the step may be as large as all data
+		release, err := step.Download()
+		defer release()
+		if err != nil {
+			return err
+		}
+	}
+	if err := m.forgetPosition(ctx); err != nil {
+		return err
+	}
+	return l.applyStep(ctx, step, parts)
+}
+
+func (l *loader) listDamagedLeaves() (damaged []leafID, err error) {
+	err = l.mirror.core.Store().ScanDamagedLeaves(func(partition uint16, leaf uint8) { damaged = append(damaged, leafID{partition, leaf}) })
+	return damaged, err
+}
+
+// checkDamage makes the next step reload the leaves that have lost records.
+func (l *loader) checkDamage(ctx context.Context) error {
+	damaged, err := l.listDamagedLeaves()
+	if len(damaged) == 0 {
+		return err
+	}
+	m := l.mirror
+	for _, id := range damaged {
+		if err := rebuildLeaf(ctx, m.core.Store(), id); err != nil {
+			return err
+		}
+		if int(id.partition) < len(m.parts) { // its local root may date from after the damage
+			m.parts[id.partition] = mirroredPart{}
+		}
+	}
+	return m.forgetPosition(ctx)
+}

@@ -1,0 +1,181 @@
+package standby
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node/core"
+	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/ring"
+)
+
+// Names of the metadata entries, which hold JSON. They are part of the disk format.
+const (
+	metadataPosition   = "standby/position"
+	metadataPartitions = "standby/partitions"
+	metadataCatalog    = "standby/catalog"
+	metadataVote       = "standby/vote"
+)
+
+// mirror applies steps to the store, and knows which restore point the store holds. Only one goroutine uses it.
+type mirror struct {
+	core *core.Core
+	view ring.View
+
+	// at is the last point that was stored completely. Its Link is zero if the segments after it cannot be applied.
+	at      repository.Position
+	parts   []mirroredPart
+	catalog backup.Catalog
+	// isExact is false while the records may differ from that point.
+	isExact bool
+	onWrite func()
+}
+
+type mirroredPart struct {
+	Root  merkle.Node `json:"root,omitempty"`  // in the repository
+	Local merkle.Node `json:"local,omitempty"` // in this store
+	Reap  uint64      `json:"reap,omitempty"`
+	// IsSubset means that the partition has had records of which this node is not a replica, so the roots may differ.
+	IsSubset bool `json:"subset,omitempty"`
+}
+
+func loadJSON(store *storage.Store, name string, into any) error {
+	text, err := store.GetMeta(name)
+	if err == nil && len(text) > 0 {
+		err = json.Unmarshal(text, into)
+	}
+	if err != nil {
+		return fmt.Errorf("read the node's %s: %w", name, err)
+	}
+	return nil
+}
+
+// storeJSON replaces metadata entries atomically. It also makes all earlier writes durable.
+func storeJSON(ctx context.Context, store *storage.Store, entries map[string]any) error {
+	run := func(tx *storage.Tx) error {
+		for _, name := range slices.Sorted(maps.Keys(entries)) {
+			text, err := json.Marshal(entries[name])
+			if err != nil {
+				return err
+			}
+			tx.SetMeta(name, text)
+		}
+		return nil
+	}
+	return storage.Wait(ctx, func(done func(error)) error {
+		return store.SubmitStep(storage.Step{Sync: true, FreesSpace: true, Run: run, Done: done})
+	})
+}
+
+func (m *mirror) loadState() error {
+	store := m.core.Store()
+	err := errors.Join(loadJSON(store, metadataPosition, &m.at), loadJSON(store, metadataPartitions, &m.parts),
+		loadJSON(store, metadataCatalog, &m.catalog))
+	m.isExact = m.hasPosition() && m.matchesStore(m.parts)
+	return err
+}
+
+func (m *mirror) hasPosition() bool { return m.at.Link != backup.Link{} }
+
+func (m *mirror) holds(p repository.Position) bool { return m.isExact && m.at.Link == p.Link }
+
+func (m *mirror) readTree(partition int) *merkle.Tree {
+	return new(m.core.Store().Tree(uint16(partition), 0))
+}
+
+func (m *mirror) matchesStore(parts []mirroredPart) bool {
+	for p := range parts {
+		if m.readTree(p).Root() != parts[p].Local {
+			return false
+		}
+	}
+	return true
+}
+
+// forgetPosition makes the next step start from a backup.
+func (m *mirror) forgetPosition(ctx context.Context) error {
+	m.at.Link, m.isExact = backup.Link{}, false
+	return storeJSON(ctx, m.core.Store(), map[string]any{metadataPosition: m.at})
+}
+
+var errMismatch = fmt.Errorf("%w: its records do not match their Merkle roots", backup.ErrDamaged)
+
+// applyStep takes the store to the step's restore point. It takes ownership of parts, the state of the partitions before the step.
+func (m *mirror) applyStep(ctx context.Context, step *repository.Step, parts []mirroredPart) error {
+	wasExact, w := m.isExact, newWriter(m.core.Store())
+	m.isExact = false
+	if err := cmp.Or(m.writeRecords(ctx, w, step, parts), w.flush()); err != nil {
+		return err
+	}
+	matches := true
+	for _, c := range step.Changes {
+		part := &parts[c.Partition]
+		part.Root, part.Reap, part.Local = c.Root, c.Reap, m.readTree(c.Partition).Root()
+		part.IsSubset = part.IsSubset && part.Local != part.Root
+		matches = matches && (part.IsSubset || part.Local == part.Root)
+	}
+	if !matches || (!wasExact && !m.matchesStore(parts)) {
+		return cmp.Or(m.forgetPosition(ctx), errMismatch)
+	}
+	entries := map[string]any{metadataPosition: step.Position}
+	if len(step.Changes) > 0 {
+		entries[metadataPartitions] = parts
+	}
+	if step.Catalog != nil {
+		entries[metadataCatalog] = step.Catalog
+	}
+	if err := storeJSON(ctx, m.core.Store(), entries); err != nil {
+		return err
+	}
+	m.at, m.parts, m.catalog, m.isExact = step.Position, parts, *cmp.Or(step.Catalog, &m.catalog), true
+	return nil
+}
+
+func (m *mirror) writeRecords(ctx context.Context, w *writer, step *repository.Step, parts []mirroredPart) error {
+	for _, c := range step.Changes {
+		for _, leaf := range c.Replaced {
+			if err := w.emptyLeaf(ctx, c.Partition, leaf); err != nil {
+				return err
+			}
+		}
+	}
+	return step.VisitRecords(func(r backup.Record) error {
+		m.onWrite()
+		p := step.Partitions.Partition(r.Key)
+		if err := m.adoptEpoch(ctx, p, &r); err != nil {
+			return err
+		}
+		if !r.Record.Absent() && !m.view.Owns(m.core.ID(), ring.Partition(p), int(r.Record.NMax)) {
+			// An earlier record of the key may have had a larger n, and must be removed.
+			parts[p].IsSubset, r.Record, r.Blobs = true, kv.Record{}, nil
+		}
+		if r.Record.Absent() && m.core.Store().LeafEmpty(uint16(p), r.Key.Leaf()) {
+			return nil
+		}
+		return w.replaceRecord(ctx, p, r)
+	})
+}
+
+// adoptEpoch makes the first home after a promotion take a higher epoch than the record has. Otherwise that home's writes would lose
+// against the record in every merge.
+func (m *mirror) adoptEpoch(ctx context.Context, partition int, r *backup.Record) error {
+	if r.Record.Home == nil {
+		return nil
+	}
+	// A bucket that was deleted without its keys keeps its homes, but is in no catalog.
+	if e, _ := m.core.Buckets().Get(r.Key.Bucket); !e.HasHomes {
+		if err := m.core.MergeBucketTable(m.core.Buckets().EnableHomes(r.Key.Bucket)); err != nil {
+			return err
+		}
+	}
+	return m.core.Replica().RaiseHomeEpoch(ctx, uint16(partition), r.Record.HomeNumber())
+}

@@ -1,0 +1,208 @@
+package standby
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/notify"
+)
+
+const (
+	// PromoteTimeout limits [Standby.Promote].
+	PromoteTimeout = 2 * time.Minute
+	// refreshTimeout is how long a promotion waits for the latest restore point.
+	refreshTimeout = 15 * time.Second
+	refreshPoll    = 20 * time.Millisecond
+	// A follower counts as stopped when its next point is overdue, within these limits.
+	minSilence, maxSilence = 3 * time.Second, 45 * time.Second
+	// maxClockError is how far the follower's clock may be behind. An older point needs no wait for silence.
+	maxClockError = time.Minute
+	maxRounds     = 5
+	maxRoundPause = 300 * time.Millisecond
+	// giveUpAfter is how long a node tries to load the decided point before it turns to the other replicas.
+	giveUpAfter = 10 * time.Second
+)
+
+// ErrUnknown means that a promotion was interrupted after some nodes may have accepted it.
+var ErrUnknown = errors.New("too few nodes confirmed the promotion, which may still complete: see starling standby status, and try again")
+
+// Promote makes the members agree on a restore point, and returns it. Each node then finishes the promotion by itself. Repeated and
+// concurrent calls return the same point. isForced overrides the signs that the point lacks writes.
+func (s *Standby) Promote(ctx context.Context, isForced bool) (*Point, error) {
+	ctx, cancel := context.WithTimeout(ctx, PromoteTimeout)
+	defer cancel()
+	p, err := s.tryPromote(ctx, isForced)
+	if v := s.readState().vote; v.IsDecided {
+		return v.Point, nil
+	}
+	return p, err
+}
+
+func (s *Standby) tryPromote(ctx context.Context, isForced bool) (*Point, error) {
+	all := s.callMembers(ctx, request{})
+	if p := all.findDecision(); p != nil {
+		return p, nil
+	}
+	if err := cmp.Or(s.checkLayout(), all.checkMembers()); err != nil {
+		return nil, err
+	}
+	if err := s.awaitLastPoint(ctx, isForced); err != nil {
+		return nil, err
+	}
+	own := s.buildReport().Status
+	if own.Point == nil {
+		return nil, errors.New("this node has no restore point yet: see starling standby status")
+	}
+	all = s.callMembers(ctx, request{})
+	if p := all.findDecision(); p != nil {
+		return p, nil
+	}
+	p, err := all.choosePoint(s.cfg.Core.Views().Current(), s.defaultN(), own, isForced)
+	if err != nil {
+		return nil, err
+	}
+	return s.agreeOnPoint(ctx, p)
+}
+
+// awaitLastPoint loads the latest restore point, and then checks that no further one appears.
+func (s *Standby) awaitLastPoint(ctx context.Context, isForced bool) error {
+	first, err := s.refreshPoint(ctx)
+	if isForced || first.point == nil {
+		return nil
+	}
+	silence := min(max(first.interval*3/2, minSilence), maxSilence)
+	if err == nil && first.point.Link.Chain != "" && time.Since(first.point.Ended) < silence+maxClockError {
+		_ = deadline.Sleep(ctx, silence-time.Since(first.advanced)) // refreshPoint checks ctx
+		var second state
+		if second, err = s.refreshPoint(ctx); err == nil && !second.advanced.Equal(first.advanced) {
+			return errors.New("the primary is still running, because restore points keep arriving: " +
+				"stop its clients and then starling backup follow, or add --force to lose its later writes")
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("a later restore point may exist (%w): try again, or add --force to use the point of %s",
+			err, first.point.Ended.Format(time.RFC3339))
+	}
+	return nil
+}
+
+// refreshPoint waits for a search of the repository that begins after the call.
+func (s *Standby) refreshPoint(ctx context.Context) (state, error) {
+	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
+	defer cancel()
+	wanted := s.searchesWanted.Add(1)
+	notify.Set(s.wake)
+	for {
+		st := s.readState()
+		if st.searchesDone >= wanted || st.vote.Point != nil {
+			return st, st.problem
+		}
+		if deadline.Sleep(ctx, refreshPoll) != nil {
+			return st, errors.New("the node is still reading the repository")
+		}
+	}
+}
+
+// agreeOnPoint proposes p, unless an earlier attempt binds it to another point. If p is nil, it only completes or withdraws that attempt.
+func (s *Standby) agreeOnPoint(ctx context.Context, p *Point) (*Point, error) {
+	failure, round := errNoMajority, uint64(0)
+	for range maxRounds {
+		var b ballot
+		err := s.storeVote(ctx, func(v vote) vote { // stored first, so that no ballot is used twice
+			b = ballot{Round: max(round, v.Promised.Round) + 1, Node: s.cfg.Core.ID()}
+			v.Promised = b
+			return v
+		})
+		if err != nil {
+			return nil, errors.Join(failure, err)
+		}
+		all := s.callMembers(ctx, request{Kind: kindPrepare, Ballot: b})
+		if decided := all.findDecision(); decided != nil {
+			return decided, nil
+		}
+		if all.hasMajority(func(r report) bool { return r.Vote.Promised == b }) {
+			proposal := cmp.Or(all.findBindingPoint(b), p)
+			failure, all = ErrUnknown, s.callMembers(ctx, request{Kind: kindAccept, Ballot: b, Point: proposal})
+			if all.hasMajority(func(r report) bool { return r.Vote.Accepted == b }) {
+				s.callMembers(ctx, request{Kind: kindDecide, Point: proposal})
+				return proposal, nil
+			}
+		}
+		for _, r := range all {
+			round = max(round, r.Vote.Promised.Round)
+		}
+		if deadline.Sleep(ctx, time.Duration(s.cfg.Random()%uint64(maxRoundPause))) != nil {
+			break
+		}
+	}
+	return nil, failure
+}
+
+// finishPromotion prepares the store for a normal start.
+func (s *Standby) finishPromotion(ctx context.Context, p *Point) error {
+	c, err := s.cfg.Core, s.checkLayout()
+	canLoad := err == nil
+	if s.loader.mirror.holds(p.Position) {
+		err = nil
+	} else if canLoad {
+		err = s.loader.reachPoint(ctx, p.Position)
+	}
+	hasData := err == nil
+	if hasData {
+		err = s.installCatalog(ctx)
+	} else if !canLoad || s.mayGiveUp() {
+		err = s.abandonRecords(err)
+	}
+	if err == nil && p.AuthRequired {
+		err = c.MergeAccessTable(access.Table{}.SetByDefault())
+	}
+	if err != nil {
+		return err
+	}
+	return s.storeVote(ctx, func(v vote) vote {
+		v.Repository, v.HasData = s.cfg.Repository.String(), hasData
+		return v
+	})
+}
+
+// mayGiveUp reports whether a node that cannot load the decided point should copy it from the other replicas.
+func (s *Standby) mayGiveUp() bool {
+	s.failingSince = cmp.Or(s.failingSince, time.Now())
+	return time.Since(s.failingSince) >= giveUpAfter &&
+		s.readState().members.coversPartitions(s.loader.mirror.view, s.defaultN(), func(r report) bool { return r.Vote.HasData })
+}
+
+// abandonRecords treats the disk as rolled back. Its records are of another point, so repair would bring deleted data back from them.
+func (s *Standby) abandonRecords(why error) error {
+	c := s.cfg.Core
+	_, isMember := c.Views().Current().Member(c.ID())
+	if isEmpty, err := c.Store().Empty(); err != nil || (isEmpty && !isMember) {
+		return err
+	}
+	s.cfg.Log.Warn("cannot load the promoted restore point: moving this node's records to quarantine, and copying from the other replicas",
+		zap.Error(why))
+	return c.Tracker().AdoptDirectory()
+}
+
+func (s *Standby) installCatalog(ctx context.Context) error {
+	c, m := s.cfg.Core, s.loader.mirror
+	buckets, badBuckets := buildBucketTable(m.catalog, s.defaultN())
+	tokens, badTokens := buildAccessTable(m.catalog, time.Now())
+	if err := cmp.Or(badBuckets, badTokens); err != nil {
+		return err
+	}
+	// The standby has removed records without tombstones, so the promotion counts as a round of garbage collection. At number 0, the
+	// records of an older backup, or of a late node's quarantine, would seem lost rather than deleted, and be merged back.
+	numbers := make(map[uint16]uint64)
+	for p, part := range m.parts {
+		numbers[uint16(p)] = part.Reap + 1
+	}
+	return cmp.Or(c.Replica().RecoverReapNumbers(ctx, numbers), c.MergeBucketTable(buckets), c.MergeAccessTable(tokens))
+}

@@ -1,0 +1,178 @@
+package standby
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
+)
+
+// This file holds the decisions of a promotion, which does one round of Paxos on a restore point. It does no I/O.
+
+// ballot numbers an attempt to promote.
+type ballot struct {
+	Round uint64    `json:"round"`
+	Node  kv.NodeID `json:"node,omitzero"`
+}
+
+func (b ballot) compare(o ballot) int {
+	return cmp.Or(cmp.Compare(b.Round, o.Round), cmp.Compare(b.Node, o.Node))
+}
+
+// vote is a node's durable part in a promotion.
+type vote struct {
+	Promised ballot `json:"promised,omitzero"`
+	Accepted ballot `json:"accepted,omitzero"`
+	Point    *Point `json:"point,omitempty"`
+	// IsDecided means that a majority has accepted Point.
+	IsDecided bool `json:"decided,omitempty"`
+	// Repository is set once the node has ended its time as a standby. HasData says whether it then held Point.
+	Repository string `json:"repository,omitempty"`
+	HasData    bool   `json:"has_data,omitempty"`
+}
+
+func (v vote) isFinished() bool { return v.Repository != "" }
+
+// The kinds of requests. Any other kind only asks for a report.
+const (
+	kindPrepare = "prepare"
+	kindAccept  = "accept"
+	kindDecide  = "decide"
+)
+
+type request struct {
+	Kind   string `json:"kind,omitempty"`
+	Ballot ballot `json:"ballot,omitzero"`
+	Point  *Point `json:"point,omitempty"`
+}
+
+// report is the reply to every request.
+type report struct {
+	Status NodeStatus `json:"status"`
+	Vote   vote       `json:"vote"`
+	// IsBusy means that the node is leaving the point in its status.
+	IsBusy bool `json:"busy,omitempty"`
+
+	id kv.NodeID
+}
+
+func (r request) applyTo(v vote) vote {
+	switch {
+	case v.IsDecided:
+	case r.Kind == kindDecide && r.Point != nil:
+		v.Point, v.IsDecided = r.Point, true
+	case r.Ballot.compare(v.Promised) < 0:
+	case r.Kind == kindPrepare:
+		v.Promised = r.Ballot
+	case r.Kind == kindAccept:
+		v.Promised, v.Accepted, v.Point = r.Ballot, r.Ballot, r.Point
+	}
+	return v
+}
+
+// reports has one entry for each member, also for those that have not replied.
+type reports []report
+
+func (all reports) count(matches func(report) bool) (n int) {
+	for _, r := range all {
+		if matches(r) {
+			n++
+		}
+	}
+	return n
+}
+
+func (all reports) hasMajority(matches func(report) bool) bool {
+	return 2*all.count(matches) > len(all)
+}
+
+func (all reports) findDecision() *Point {
+	if i := slices.IndexFunc(all, func(r report) bool { return r.Vote.IsDecided }); i >= 0 {
+		return all[i].Vote.Point
+	}
+	return nil
+}
+
+// findBindingPoint returns the point that an earlier attempt may have decided, given the replies to the preparation of b. It ignores
+// a point that cannot have had a majority, so that an attempt that failed long ago does not select old data.
+func (all reports) findBindingPoint(b ballot) *Point {
+	if !all.hasMajority(func(r report) bool { return r.Vote.Promised != b || r.Vote.Point != nil }) {
+		return nil
+	}
+	var latest vote
+	for _, r := range all {
+		if r.Vote.Promised == b && r.Vote.Accepted.compare(latest.Accepted) > 0 {
+			latest = r.Vote
+		}
+	}
+	return latest.Point
+}
+
+// coversPartitions reports whether a matching node is among the first n replicas of every partition.
+func (all reports) coversPartitions(v ring.View, n int, matches func(report) bool) bool {
+	matching := make(map[kv.NodeID]bool)
+	for _, r := range all {
+		matching[r.id] = matches(r)
+	}
+	for p := range v.Partitions() {
+		if !slices.ContainsFunc(v.Owners(ring.Partition(p), n), func(id kv.NodeID) bool { return matching[id] }) {
+			return false
+		}
+	}
+	return true
+}
+
+// isUndecided reports whether no promotion can have been decided, whatever the unreachable members have accepted.
+func (all reports) isUndecided() bool {
+	isFree := func(r report) bool { return r.Status.State == StateFollowing || r.Status.State == StateLoading }
+	return !all.hasMajority(func(r report) bool { return !isFree(r) })
+}
+
+var errNoMajority = errors.New("a promotion needs a majority of the standby's nodes: start them, and see starling standby status")
+
+func (all reports) checkMembers() error {
+	for _, r := range all {
+		if r.Status.State == StateOrdinary {
+			return fmt.Errorf("%s %s", r.Status.Name, ordinaryProblem)
+		}
+	}
+	if !all.hasMajority(func(r report) bool { return r.Status.State != StateUnreachable }) {
+		return errNoMajority
+	}
+	return nil
+}
+
+// choosePoint returns the latest point that some node has verified, and that enough nodes hold or can load. A point that is only
+// listed in the repository may be damaged, and a decision cannot be taken back.
+func (all reports) choosePoint(v ring.View, n int, own NodeStatus, isForced bool) (best *Point, err error) {
+	for _, candidate := range all {
+		p := candidate.Status.Point
+		switch {
+		case p == nil:
+		case p.Cluster != own.Point.Cluster && !isForced:
+			return nil, fmt.Errorf("%s and %s follow different clusters: correct --standby, or add --force to use the data of %[1]s",
+				own.Name, candidate.Status.Name)
+		case p.Cluster != own.Point.Cluster, best != nil && p.Compare(best.Position) <= 0:
+		case all.coversPartitions(v, n, func(r report) bool { return r.canReach(p, own.Problem == "") }):
+			best = p
+		}
+	}
+	switch {
+	case best == nil:
+		return nil, errors.New("some partitions are on no node that has a restore point: see starling standby status")
+	case len(best.Gaps) > 0 && !isForced:
+		return nil, fmt.Errorf("the restore point is incomplete in %d of its partitions: add --force to accept it", len(best.Gaps))
+	}
+	return best, nil
+}
+
+func (r report) canReach(p *Point, isRepositoryUsable bool) bool {
+	held := r.Status.Point
+	if held == nil || held.Cluster != p.Cluster {
+		return false
+	}
+	return (held.Link == p.Link && !r.IsBusy) || (isRepositoryUsable && r.Status.Problem == "")
+}
