@@ -171,6 +171,14 @@ groups:
           summary: "{{ $labels.job }}: the last restore point is {{ humanizeDuration $value }} old"
           runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#restore-point
 
+      - alert: StarlingStandbyLag
+        expr: max by (job) (starling_standby_lag_seconds) > 180
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the standby is {{ humanizeDuration $value }} behind its primary"
+          runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#standby
+
       - alert: StarlingManySiblings
         expr: sum by (job) (increase(starling_coordinator_many_siblings_total[15m])) > 0
         for: 15m

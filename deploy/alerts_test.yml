@@ -412,6 +412,20 @@ tests:
               summary: 'kv: the last restore point is 10m 0s old'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#restore-point
       - {eval_time: 49h, alertname: StarlingRestorePointOld, exp_alerts: []}
+  - name: StarlingStandbyLag, one node stops advancing
+    interval: 1m
+    input_series:
+      - {series: 'starling_standby_lag_seconds{job="kv", instance="n1"}', values: '0+60x20'}
+      - {series: 'starling_standby_lag_seconds{job="kv", instance="n2"}', values: '5+0x20'}
+    alert_rule_test:
+      - {eval_time: 3m, alertname: StarlingStandbyLag, exp_alerts: []}
+      - eval_time: 10m
+        alertname: StarlingStandbyLag
+        exp_alerts:
+          - exp_labels: {job: kv, severity: warning}
+            exp_annotations:
+              summary: 'kv: the standby is 10m 0s behind its primary'
+              runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#standby
   - name: StarlingManySiblings, siblings
     interval: 1m
     input_series:

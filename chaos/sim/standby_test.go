@@ -219,6 +219,32 @@ type standbyRun struct {
 	counts   map[string]int
 }
 
+func newStandbyRun(t *testing.T, seed uint64, counts map[string]int) *standbyRun {
+	t.Helper()
+	r := &standbyRun{
+		linearRun: newLinearRun(seed, LinearConfig{}, 3+int(seed%3)), t: t, counts: counts,
+		standbys: make(map[*machine]*standby.Standby), promoted: make(map[*machine]bool),
+		primary: &replayedPrimary{
+			Dir: "memory", stored: make(map[int64]recordedState), files: make(map[string][]byte),
+		},
+	}
+	r.logEventf("seed %d", seed)
+	for _, name := range r.databases[:wideDB] {
+		r.primary.catalog.Buckets = append(r.primary.catalog.Buckets, json.RawMessage(`{"bucket":"`+name+`","policy":"lww","home":true}`))
+	}
+	r.wrapHandler = func(c *core.Core, h transport.Handler) transport.Handler { return r.openStandby(c).WrapHandler(h) }
+	r.primary.partition = int(r.partition)
+	return r
+}
+
+func (r *standbyRun) stopAll() {
+	r.sched.Run(func() bool { return true })
+	for _, m := range r.machines {
+		r.crashNode(m)
+	}
+	r.stop()
+}
+
 func (r *standbyRun) check(err error) {
 	if r.t.Helper(); err != nil {
 		r.t.Errorf("%v\n%s", err, r.formatTimeline(nil, nil))
@@ -393,10 +419,10 @@ func (r *standbyRun) playHistory(seed uint64, states []recordedState) {
 	for try := 0; try < 20 && r.decided == nil; try++ {
 		for range 3 {
 			m := pickOne(r.rng, r.machines...)
-			if r.startPromotion(m, isRunning || isTorn || isLost); r.oneIn(2) {
+			if r.startPromotion(m, isRunning || isTorn || isLost); try < 5 && r.oneIn(2) {
 				r.scheduleCrash(m)
 			}
-			if r.oneIn(2) {
+			if try < 5 && r.oneIn(2) {
 				r.startFault(plan.CutOneWay, m, r.pickOther(m), r.between(time.Second, 5*time.Second))
 			}
 			r.showState(pickOne(r.rng, states...), pickOne(r.rng, time.Microsecond, time.Second))
@@ -447,25 +473,8 @@ func TestStandbyHistories(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			primary := newLinearRun(seed, LinearConfig{}, 3)
 			states := primary.recordStates(t)
-			r := &standbyRun{
-				linearRun: newLinearRun(seed, LinearConfig{}, 3+int(seed%3)), t: t, counts: counts,
-				standbys: make(map[*machine]*standby.Standby), promoted: make(map[*machine]bool),
-				primary: &replayedPrimary{
-					Dir: "memory", partition: int(primary.partition), stored: make(map[int64]recordedState), files: make(map[string][]byte),
-				},
-			}
-			r.logEventf("seed %d", seed)
-			for _, name := range r.databases[:wideDB] {
-				r.primary.catalog.Buckets = append(r.primary.catalog.Buckets, json.RawMessage(`{"bucket":"`+name+`","policy":"lww","home":true}`))
-			}
-			r.wrapHandler = func(c *core.Core, h transport.Handler) transport.Handler { return r.openStandby(c).WrapHandler(h) }
-			defer func() {
-				r.sched.Run(func() bool { return true })
-				for _, m := range r.machines {
-					r.crashNode(m)
-				}
-				r.stop()
-			}()
+			r := newStandbyRun(t, seed, counts)
+			defer r.stopAll()
 			if r.playHistory(seed, states); !t.Failed() {
 				r.auditPromoted(primary)
 			}

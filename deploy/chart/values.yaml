@@ -76,6 +76,15 @@ backup:
   deadlineSeconds: 21600
   resources: {}
 
+# With a repository, a new release runs as a standby of the cluster that is backed up there. The values are like those under backup.
+standby:
+  repository: ""
+  claimName: ""
+  credentialsSecretName: ""
+  serviceAccountName: ""
+  caSecretName: ""
+  keySecretName: ""
+
 # A ServiceMonitor for the Prometheus Operator.
 serviceMonitor:
   enabled: false

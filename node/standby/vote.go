@@ -160,13 +160,20 @@ func (all reports) choosePoint(v ring.View, n int, own NodeStatus, isForced bool
 			best = p
 		}
 	}
+	return best, checkChoice(best, own.Point, isForced)
+}
+
+func checkChoice(best, own *Point, isForced bool) error {
 	switch {
 	case best == nil:
-		return nil, errors.New("some partitions are on no node that has a restore point: see starling standby status")
-	case len(best.Gaps) > 0 && !isForced:
-		return nil, fmt.Errorf("the restore point is incomplete in %d of its partitions: add --force to accept it", len(best.Gaps))
+		return errors.New("some partitions are on no node that has a restore point: see starling standby status")
+	case isForced:
+	case best.Compare(own.Position) < 0:
+		return errors.New("some partitions cannot reach the latest restore point: see starling standby status, or add --force for an earlier one")
+	case len(best.Gaps) > 0:
+		return fmt.Errorf("the restore point is incomplete in %d of its partitions: add --force to accept it", len(best.Gaps))
 	}
-	return best, nil
+	return nil
 }
 
 func (r report) canReach(p *Point, isRepositoryUsable bool) bool {

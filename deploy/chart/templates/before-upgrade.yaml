@@ -15,6 +15,9 @@ could never pass.
 {{- $hooks = append $hooks (dict "name" "ok-to-stop" "events" "pre-upgrade" "args" (list "ok-to-stop" "--wait=10s")) }}
 {{- end }}
 
+{{- /* A standby has no quorums to protect, and refuses both commands. */}}
+{{- if (.Values.standby).repository }}{{ $hooks = list }}{{ end }}
+
 {{- range $weight, $hook := $hooks }}
 ---
 apiVersion: batch/v1

@@ -2,6 +2,13 @@
 {{- $settings := include "starling.settings" . | fromJson }}
 {{- $port := dict }}
 {{- range list "listen" "admin" "peer" "gossip" }}{{ $_ := set $port . (get $settings . | splitList ":" | last) }}{{ end }}
+{{- $standby := dict }}
+{{- if (.Values.standby).repository }}{{ $standby = .Values.standby }}{{ end }}
+{{- if hasKey $settings "standby" }}
+{{- fail "settings.standby would leave the pods unready: use standby.repository" }}
+{{- else if and $standby (not (or $standby.claimName $standby.credentialsSecretName $standby.serviceAccountName)) }}
+{{- fail "a standby needs access to its repository: set standby.claimName, standby.credentialsSecretName or standby.serviceAccountName" }}
+{{- end }}
 {{- $wait := .Values.okToStopWaitSeconds | default 600 | int }}
 {{- if .Values.requireZone }}
 {{- if hasKey $settings "zone" }}
@@ -37,6 +44,9 @@ spec:
         {{- end }}
     spec:
       enableServiceLinks: false
+      {{- with $standby.serviceAccountName }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: {{ add $wait 60 }}
       {{- with include "starling.scheduling" . | trim }}{{ nindent 6 . }}{{ end }}
@@ -81,6 +91,19 @@ spec:
             # The default endpoint for commands that are run with kubectl exec.
             - {name: STARLING_ENDPOINT, value: "127.0.0.1:{{ $port.listen }}"}
             {{- end }}
+            {{- with $standby.repository }}
+            - {name: STARLING_STANDBY, value: {{ quote . }}}
+            - {name: AWS_EC2_METADATA_DISABLED, value: "true"}
+            {{- end }}
+            {{- if $standby.caSecretName }}
+            - {name: AWS_CA_BUNDLE, value: /run/standby-ca/ca.crt}
+            {{- end }}
+            {{- if $standby.keySecretName }}
+            - {name: STARLING_STANDBY_KEY_FILE, value: /run/standby-key/key}
+            {{- end }}
+          {{- with $standby.credentialsSecretName }}
+          envFrom: [{secretRef: {name: {{ quote . }}}}]
+          {{- end }}
           ports:
             - {name: client, containerPort: {{ $port.listen }}}
             - {name: admin, containerPort: {{ $port.admin }}}
@@ -98,7 +121,7 @@ spec:
           # A pod with a full disk stays ready, so that clients can still read and remove data.
           # There is no liveness probe: a node that cannot continue exits by itself, and a slow one must not be killed.
           readinessProbe:
-            httpGet: {path: "/readyz?synced", port: client, httpHeaders: [{name: Prefer, value: allow-full}]}
+            httpGet: {path: "/readyz?synced", port: client, httpHeaders: [{name: Prefer, value: allow-full}{{ if $standby }}, {name: Allow-Standby, value: "true"}{{ end }}]}
             periodSeconds: 5
             timeoutSeconds: 3
           resources: {{- toYaml .Values.resources | nindent 12 }}
@@ -115,6 +138,18 @@ spec:
             # so the node cannot start without a zone, even where the label is not copied to the pod.
             - {name: require-zone, mountPath: /run/require-zone, subPathExpr: $(STARLING_ZONE), readOnly: true}
             {{- end }}
+            {{- if $standby }}
+            - {name: temporary, mountPath: /tmp}
+            {{- end }}
+            {{- if $standby.claimName }}
+            - {name: repository, mountPath: /backup, readOnly: true}
+            {{- end }}
+            {{- if $standby.caSecretName }}
+            - {name: standby-ca, mountPath: /run/standby-ca, readOnly: true}
+            {{- end }}
+            {{- if $standby.keySecretName }}
+            - {name: standby-key, mountPath: /run/standby-key, readOnly: true}
+            {{- end }}
       volumes:
         - name: settings
           configMap: {name: {{ $name }}}
@@ -127,6 +162,18 @@ spec:
         {{- if .Values.requireZone }}
         - name: require-zone
           emptyDir: {}
+        {{- end }}
+        {{- if $standby }}
+        - {name: temporary, emptyDir: {}}
+        {{- end }}
+        {{- with $standby.claimName }}
+        - {name: repository, persistentVolumeClaim: {claimName: {{ quote . }}, readOnly: true}}
+        {{- end }}
+        {{- with $standby.caSecretName }}
+        - {name: standby-ca, secret: {secretName: {{ quote . }}, items: [{key: ca.crt, path: ca.crt}]}}
+        {{- end }}
+        {{- with $standby.keySecretName }}
+        - {name: standby-key, secret: {secretName: {{ quote . }}, defaultMode: 0440}}
         {{- end }}
   volumeClaimTemplates:
     - metadata:
