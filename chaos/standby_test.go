@@ -174,7 +174,7 @@ func TestStandbyPlannedSwitch(t *testing.T) {
 	west.awaitCaughtUp(4)
 	west.checkRefusals()
 
-	rewind := "backup restore " + there + withKey + " --rewind --yes --bucket undo --at " + time.Now().Format(time.RFC3339Nano)
+	rewind := "backup restore " + there + withKey + " --rewind --writers-stopped --bucket undo --at " + time.Now().Format(time.RFC3339Nano)
 	for _, value := range []string{"first", "second"} {
 		clustertest.Send(http.MethodPut, east.nodes[0].Listen, "/kv/plain/siblings", value)
 	}

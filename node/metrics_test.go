@@ -74,7 +74,7 @@ func TestMetricReference(t *testing.T) {
 // metricSections are the sections of the metric reference. A metric belongs to the section with the longest prefix of its name.
 var metricSections = []struct{ title, prefixes, notes string }{
 	{
-		"Cluster health", "build_ member_ copies_ partitions_ data_lost_ clock_ backup_",
+		"Cluster health", "build_ member_ copies_ partitions_ data_lost_ clock_ backup_ standby_",
 		"See also [When every replica is lost](recovery.md#when-every-replica-is-lost).",
 	},
 	{"HTTP requests", "http_", "The label `code` is the HTTP status, and `route` is the start of the path, such as `/kv/`."},

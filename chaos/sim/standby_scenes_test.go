@@ -91,6 +91,19 @@ func TestStandbyOutlastsBrokenChain(t *testing.T) {
 	}
 }
 
+// The new chain begins before the standby's point, and ends soon after it.
+func TestStandbyFindsShortChain(t *testing.T) {
+	playStandbyScene(t, func(r *standbyRun, m *machine, stopFollower func()) {
+		stopFollower()
+		r.check(r.primary.Remove(r.t.Context(), "segments/"))
+		stop := r.primary.startFollower()
+		r.wait(time.Millisecond)
+		r.addKeys("second", 1)
+		stop()
+		r.expectState(m, r.primary.state, "")
+	})
+}
+
 func TestStandbyKeepsPointDespiteBadBackup(t *testing.T) {
 	for cluster, problem := range map[string]string{"primary": "no such file", "another": "of cluster another"} {
 		playStandbyScene(t, func(r *standbyRun, m *machine, stopFollower func()) {

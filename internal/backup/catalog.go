@@ -64,7 +64,8 @@ func (t *CatalogTracker) Advance(current Catalog, point *Segment) *Catalog {
 		}
 	}
 	sameBuckets := slices.EqualFunc(next.Buckets, t.stored.Buckets, func(a, b json.RawMessage) bool { return bytes.Equal(a, b) })
-	if sameBuckets && maps.Equal(next.Deletes, t.stored.Deletes) && bytes.Equal(next.Access, t.stored.Access) && next.IsOpen == t.stored.IsOpen {
+	sameAccess := bytes.Equal(next.Access, t.stored.Access) && next.IsOpen == t.stored.IsOpen
+	if sameBuckets && maps.Equal(next.Deletes, t.stored.Deletes) && sameAccess {
 		return nil
 	}
 	t.stored = next

@@ -55,14 +55,14 @@ func (c *Core) openSmallN() error {
 	// A start that left no mark has crashed, or has run an earlier release. It may have stored records without reporting them.
 	mark, err := c.store.GetMeta(metadataSmallNStart)
 	isComplete := bytes.Equal(mark, binary.AppendUvarint(nil, c.store.Starts()-1))
-	c.smallN = &smallNTracker{core: c, table: table, changed: make(chan struct{}, 1), isComplete: isComplete && !c.opts.Standby}
+	c.smallN = &smallNTracker{core: c, table: table, changed: make(chan struct{}, 1), isComplete: isComplete}
 	c.smallN.holdings.Adopt(table.Durable()[c.id])
 	return err
 }
 
 // markComplete spares the next start the search of the store. The node must have stopped storing records.
 func (s *smallNTracker) markComplete() {
-	if s == nil || !s.isComplete || len(s.listCandidates()) == 0 {
+	if s == nil || s.core.opts.Standby || !s.isComplete || len(s.listCandidates()) == 0 {
 		return
 	}
 	err := s.table.Learn(s.buildOwnTable())

@@ -15,8 +15,8 @@ import (
 const (
 	// searchInterval is how long a chain must be idle before the other chains and backups are examined, and how often that repeats.
 	searchInterval = 10 * time.Second
-	// minLead exceeds the longest time between two restore points, so that a standby does not alternate between two running followers.
-	minLead = repository.MaxPointAge/2 + 5*time.Second
+	// maxIdle exceeds the longest time between two restore points, so that a standby does not alternate between two running followers.
+	maxIdle = repository.MaxPointAge/2 + 5*time.Second
 )
 
 // loader chooses the steps that take a mirror to a restore point.
@@ -29,6 +29,7 @@ type loader struct {
 	// onStep is called before the store changes, and after each step that has succeeded.
 	onStep func(step *repository.Step, isDone bool)
 
+	advanced   time.Time
 	searched   time.Time
 	searchErr  error
 	mismatches map[string]int // by segment file
@@ -49,7 +50,7 @@ func (l *loader) followLatest(ctx, reading context.Context, isThorough bool) err
 	}
 	route, problem := l.tail.FindLatest(reading, m.at.Cluster)
 	switch {
-	case route == nil, m.isExact && !isWorthLoading(m.at, route, isThorough):
+	case route == nil, m.isExact && !isWorthLoading(m.at, route, isThorough || time.Since(l.advanced) > maxIdle):
 	case m.isExact && len(route.Tip.Gaps) > len(m.at.Gaps):
 		problem = errors.New("the latest restore point has lost or inconsistent partitions: run starling doctor on the primary")
 	default:
@@ -60,12 +61,12 @@ func (l *loader) followLatest(ctx, reading context.Context, isThorough bool) err
 }
 
 // isWorthLoading reports whether a node should leave a position, after which it has found no usable segment, for a route.
-func isWorthLoading(at repository.Position, r *repository.Route, isThorough bool) bool {
+func isWorthLoading(at repository.Position, r *repository.Route, hasChainEnded bool) bool {
 	if r.Base.LeadsTo(at) || r.Tip.Compare(at) <= 0 {
 		return false
 	}
 	isSuccessor := r.Base.Link.Chain != "" && r.Base.Compare(at) >= 0
-	return isThorough || isSuccessor || at.Link.Chain == "" || r.Tip.Ended.Sub(at.Ended) > minLead
+	return hasChainEnded || isSuccessor || at.Link.Chain == ""
 }
 
 // reachPoint goes forward or backward to the given restore point.
@@ -111,6 +112,7 @@ func (l *loader) applyStep(ctx context.Context, step *repository.Step, parts []m
 	l.onStep(step, false)
 	err := l.mirror.applyStep(ctx, step, parts)
 	if err == nil {
+		l.advanced = time.Now()
 		l.onStep(step, true)
 	}
 	return err

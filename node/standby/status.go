@@ -50,6 +50,7 @@ type NodeStatus struct {
 // Status is the response to GET /standby.
 type Status struct {
 	Repository string       `json:"repository"`
+	IsStandby  bool         `json:"standby"`            // false once the responding node has restarted as a member
 	Promoted   *Point       `json:"promoted,omitempty"` // the point on which the nodes have decided
 	Nodes      []NodeStatus `json:"nodes"`
 }
@@ -90,7 +91,7 @@ func (s *Standby) Status(ctx context.Context) Status {
 	}
 	out := Status{Repository: s.PromotedFrom(), Promoted: all.findDecision()}
 	if s.loader != nil {
-		out.Repository = s.cfg.Repository.String()
+		out.Repository, out.IsStandby = s.cfg.Repository.String(), true
 	}
 	for _, r := range all {
 		out.Nodes = append(out.Nodes, r.Status)

@@ -169,7 +169,7 @@ func checkChoice(best, own *Point, isForced bool) error {
 		return errors.New("some partitions are on no node that has a restore point: see starling standby status")
 	case isForced:
 	case best.Compare(own.Position) < 0:
-		return errors.New("some partitions cannot reach the latest restore point: see starling standby status, or add --force for an earlier one")
+		return errors.New("some partitions cannot reach the latest restore point: see starling doctor, or add --force for an earlier one")
 	case len(best.Gaps) > 0:
 		return fmt.Errorf("the restore point is incomplete in %d of its partitions: add --force to accept it", len(best.Gaps))
 	}

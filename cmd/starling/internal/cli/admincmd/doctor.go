@@ -2,7 +2,6 @@ package admincmd
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -10,7 +9,6 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/servecmd"
 	"github.com/starling-kv/starling/internal/doctor"
-	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -42,10 +40,8 @@ func (c *DoctorCmd) Run(ctx context.Context, env *base.Env, parse servecmd.Parse
 		return c.printFindings(env, servecmd.Rehearse(ctx, env, parse, c.Config))
 	}
 	cluster, err := c.FetchCluster(ctx)
-	if refusal, ok := errors.AsType[*kv.Error](err); ok && refusal.Code == kv.CodeNotReady {
-		if status, _, err := fetchStandby(ctx, c.ClusterFlags); err == nil {
-			return c.printFindings(env, status.Examine())
-		}
+	if status, isStandby := detectStandby(ctx, c.ClusterFlags, err); isStandby {
+		return c.printFindings(env, status.Examine())
 	}
 	if err != nil {
 		return err

@@ -107,6 +107,9 @@ func isTransient(err error) bool {
 // not call /ok-to-stop, so that the command also works when the nodes run a release without that route.
 func (c *clusterOKToStopCmd) fetchVerdict(ctx context.Context) (schema.StopVerdict, error) {
 	cluster, err := c.FetchCluster(ctx)
+	if s, isStandby := detectStandby(ctx, c.ClusterFlags, err); isStandby && (s.Promoted == nil || c.Self) { // no quorum needs it
+		return schema.StopVerdict{Node: c.Node, OK: true, Reasons: []schema.StopReason{}}, nil
+	}
 	if err != nil {
 		return schema.StopVerdict{}, err
 	}

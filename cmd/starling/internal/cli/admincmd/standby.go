@@ -50,6 +50,15 @@ func fetchStandby(ctx context.Context, flags base.ClusterFlags) (status standby.
 	return status, "", failed
 }
 
+// detectStandby reports whether a request has failed because the endpoint is a standby.
+func detectStandby(ctx context.Context, flags base.ClusterFlags, failure error) (status standby.Status, isStandby bool) {
+	if refusal, ok := errors.AsType[*kv.Error](failure); !ok || refusal.Code != kv.CodeNotReady {
+		return status, false
+	}
+	status, _, err := fetchStandby(ctx, flags)
+	return status, err == nil && status.IsStandby
+}
+
 func printStandby(p *base.Page, status standby.Status) {
 	if point := status.Promoted; point != nil {
 		p.Linef("promoted from %s, with every write before %s", status.Repository, point.Oldest.UTC().Format(time.RFC3339))
