@@ -51,7 +51,7 @@ func startBackupCluster(t *testing.T, repairs node.RepairOptions) *backupCluster
 	return startBackupNodes(t, 3, repairs)
 }
 
-func startBackupNodes(t *testing.T, count int, repairs node.RepairOptions) *backupCluster {
+func startBackupNodes(t *testing.T, count int, repairs node.RepairOptions, changes ...func(*node.Config)) *backupCluster {
 	t.Helper()
 	c := &backupCluster{t: t, nodes: make([]*node.Node, count), repository: t.TempDir()}
 	plan := devcluster.Plan{Nodes: count, PortBase: clustertest.FreePortBase(t, count)}
@@ -62,6 +62,9 @@ func startBackupNodes(t *testing.T, count int, repairs node.RepairOptions) *back
 			Bootstrap: i == 0, Expect: count, Partitions: 2, MinFree: 1 << 20, Repairs: repairs, Redis: resp.Settings{Listen: n.Redis},
 		})
 		c.configs[i].Defaults.Timeout = 30 * time.Second
+		for _, change := range changes {
+			change(&c.configs[i])
+		}
 		c.start(i)
 	}
 	for _, n := range c.nodes {
