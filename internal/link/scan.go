@@ -29,7 +29,9 @@ func (l *sender) scanBacklog(ctx context.Context) {
 			continue
 		}
 		first, others := l.listDue()
-		l.scanPartitions(ctx, first)
+		if !l.scanPartitions(ctx, first) { // other nodes are sending the rest, and rely on this one for these
+			continue
+		}
 		if _, headStart := l.readDelays(); len(others) > 0 && deadline.Sleep(ctx, heartbeatInterval+headStart) == nil {
 			l.scanPartitions(ctx, others) // rule every-node
 		}
@@ -81,9 +83,10 @@ type partitionScan struct {
 	failure    error
 }
 
-func (l *sender) scanPartitions(ctx context.Context, partitions []int) {
+// scanPartitions returns false if it has stopped early, because the link is interrupted.
+func (l *sender) scanPartitions(ctx context.Context, partitions []int) bool {
 	if len(partitions) == 0 {
-		return
+		return true
 	}
 	scans := make([]partitionScan, len(partitions))
 	l.mu.Lock()
@@ -98,13 +101,14 @@ func (l *sender) scanPartitions(ctx context.Context, partitions []int) {
 		p := &scans[i]
 		err := scanner(uint16(p.partition), p.since, func(page []Offer) error { return s.addPage(ctx, p, page) })
 		if cmp.Or(ctx.Err(), l.checkHeartbeat()) != nil {
-			return
+			return false
 		}
 		l.mu.Lock()
 		s.finishPart(p, err)
 		l.mu.Unlock()
 	}
 	s.startBatch(ctx)
+	return true
 }
 
 func (s *scan) addPage(ctx context.Context, p *partitionScan, page []Offer) error {

@@ -96,6 +96,7 @@ type Service struct {
 
 // NewService returns a service that sends nothing until Run is called.
 func NewService(cfg Config) *Service {
+	cfg.Replica = limitMerges(cfg.Replica)
 	s := &Service{cfg: cfg}
 	s.senders.Store(new([]*sender))
 	return s

@@ -112,12 +112,17 @@ func (m *Manager) Status(ctx context.Context, withPeers bool) LinkList {
 	var asking errgroup.Group
 	asking.SetLimit(bucket.MaxLinks)
 	for i, l := range links {
-		if s := &list.Links[i]; withPeers && l.State == bucket.LinkActive {
+		if s := &list.Links[i]; withPeers && l.State == bucket.LinkActive && slices.ContainsFunc(s.Nodes, mayReachPeer) {
 			asking.Go(func() error { s.Incoming = m.fetchPeerProgress(ctx, s.Bucket, l); return nil })
 		}
 	}
 	_ = asking.Wait() // the goroutines always return nil
 	return list
+}
+
+// mayReachPeer spares an operator the wait for a peer that the heartbeats have already found unreachable.
+func mayReachPeer(n LinkNodeStatus) bool {
+	return n.Obstacle != string(link.ObstacleUnreachable) && n.Obstacle != ObstacleNodeDown
 }
 
 func describeLink(name string, l bucket.Link) LinkStatus {
