@@ -33,9 +33,11 @@ import (
 type wideNetwork struct {
 	nodes sync.Map // *Core by address
 	isCut atomic.Bool
+	calls atomic.Int64 // about links, between and within the clusters
 }
 
 func (w *wideNetwork) Send(ctx context.Context, call link.Call) ([]byte, error) {
+	w.calls.Add(1)
 	_ = deadline.Sleep(ctx, 40*time.Millisecond)
 	found, _ := w.nodes.Load(call.Address)
 	c, isUp := found.(*Core)
@@ -45,6 +47,16 @@ func (w *wideNetwork) Send(ctx context.Context, call link.Call) ([]byte, error) 
 	}
 	reply, err := c.ServeLink(ctx, 1, call.Bucket, call.Method, call.Body)
 	return reply, errors.Join(err, deadline.Sleep(ctx, 40*time.Millisecond))
+}
+
+func (w *wideNetwork) countCalls(h transport.Handler) transport.HandlerFunc {
+	const firstLinkMethod, lastLinkMethod = 165, 170
+	return func(ctx context.Context, req *transport.Request) {
+		if req.Method >= firstLinkMethod && req.Method <= lastLinkMethod {
+			w.calls.Add(1)
+		}
+		h.Handle(ctx, req)
+	}
 }
 
 type linkedCluster struct {
@@ -103,7 +115,9 @@ func (c *linkedCluster) startNode(i int, disk *memory.Disk) {
 			n.NoteRelease(transport.Hello{Node: m.ID, Release: release.Current, Start: 1})
 		}
 	}
-	c.check(n.Connect(c, func(h transport.Handler) (transport.Transport, error) { return c.network.Join(id, h), nil }))
+	c.check(n.Connect(c, func(h transport.Handler) (transport.Transport, error) {
+		return c.network.Join(id, c.wide.countCalls(h)), nil
+	}))
 	c.cores[i], c.disks[i] = n, disk
 	c.wide.nodes.Store(c.addresses[i], n)
 }
@@ -175,6 +189,24 @@ func (c *linkedCluster) requireObstacle(want link.Obstacle) (sum link.Counts) {
 		sum.Offers, sum.Sent = sum.Offers+s.Offers, sum.Sent+s.Sent
 	}
 	return sum
+}
+
+func TestNoLinkMessagesWithoutLinks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := startLinkedCluster(t, new(wideNetwork), 3, 8)
+		time.Sleep(3 * time.Second)
+		c.putKeys("k", 10, 1)
+		c.putKeys("k", 10, 0)
+		c.cores[0].LinkSetup().Status(t.Context(), true)
+		time.Sleep(2 * time.Minute)
+		without := c.wide.calls.Load()
+		_, err := c.cores[0].StoreLink(t.Context(), "b", bucket.Link{ID: 1, Peer: "peer", State: bucket.LinkActive}, "token", "token")
+		c.check(err)
+		time.Sleep(3 * time.Second)
+		if with := c.wide.calls.Load(); without != 0 || with == 0 {
+			t.Errorf("%d calls without a link, and %d with one", without, with)
+		}
+	})
 }
 
 func TestLinkSendsEachRecordOnce(t *testing.T) {
