@@ -28,6 +28,7 @@ func chooseLater(a, b position) position {
 type positions struct {
 	log        position // every earlier change in the log is acknowledged, or has put its partition behind
 	partitions []partitionState
+	scannedAt  time.Time // when the scan of a partition last succeeded
 }
 
 type partitionState struct {
@@ -58,6 +59,15 @@ func (p *positions) markBehind(partition int) {
 func (p *positions) finishScan(partition int, began position, misses uint64) {
 	s := &p.partitions[partition]
 	*s = partitionState{own: began, isBehind: s.misses != misses, misses: s.misses}
+}
+
+// findFailure returns what blocks a partition. Its last failure does not count while the retry only waits behind scans that
+// succeed. Otherwise a short outage would make the link look blocked for the rest of a long copy.
+func (p *positions) findFailure(s *partitionState) error {
+	if p.scannedAt.After(s.retryAt) {
+		return nil
+	}
+	return s.failure
 }
 
 func (p *positions) listSequences() []kv.Moment {

@@ -151,6 +151,7 @@ func (s *scan) finishPart(p *partitionScan, err error) {
 	case p.unfinished > 0:
 	case p.failure == nil:
 		s.positions.finishScan(p.partition, s.began, p.misses) // rule position-first
+		s.positions.scannedAt = time.Now()
 	default:
 		state.failures++
 		state.failure, state.retryAt = p.failure, time.Now().Add(scanBackoff.Delay(state.failures))

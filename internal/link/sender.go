@@ -176,7 +176,7 @@ func (l *sender) readStatus() Status {
 	err = cmp.Or(l.beatFailure, err, l.saveFailure)
 	for i := range l.positions.partitions {
 		if p := &l.positions.partitions[i]; p.isBehind {
-			status.Behind, err = status.Behind+1, cmp.Or(err, p.failure)
+			status.Behind, err = status.Behind+1, cmp.Or(err, l.positions.findFailure(p))
 		}
 	}
 	if err != nil {

@@ -1,0 +1,27 @@
+package link
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+func TestPastOutageDoesNotBlockLongScan(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &scan{sender: &sender{cfg: &Config{IsReady: func() bool { return true }}, lastBeat: time.Now()}}
+		s.positions.partitions = []partitionState{{isBehind: true}, {isBehind: true}, {isBehind: true}}
+		outage := &obstacleError{ObstacleUnreachable, "no node of the peer replies"}
+		finishPartition := func(partition int, err error, want Obstacle) {
+			t.Helper()
+			s.finishPart(&partitionScan{partition: partition, unfinished: 1}, err)
+			if got := s.readStatus().Obstacle; got != want {
+				t.Errorf("the obstacle is %q, want %q", got, want)
+			}
+		}
+		finishPartition(0, outage, ObstacleUnreachable)
+		finishPartition(1, nil, ObstacleUnreachable)
+		time.Sleep(2 * time.Second)
+		finishPartition(2, nil, "")
+		finishPartition(0, outage, ObstacleUnreachable)
+	})
+}
