@@ -142,6 +142,9 @@ func (m *machine) start() error {
 	if m.w.databases != nil {
 		redis = newRedisPort(m.id, &world, &options)
 	}
+	if m.w.configure != nil {
+		m.w.configure(m, &world, &options)
+	}
 	c, err := core.Open(m.id, world, options)
 	if err != nil {
 		return err

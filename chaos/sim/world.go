@@ -38,6 +38,8 @@ type world struct {
 
 	// wrapHandler, if set, adds the peer methods that a node serves outside its core.
 	wrapHandler func(*core.Core, transport.Handler) transport.Handler
+	// configure, if set, changes the settings with which a node starts.
+	configure func(*machine, *core.World, *core.Options)
 
 	violations []check.Violation
 	invariants *invariant.Recorder
@@ -96,8 +98,10 @@ func ExecuteLogged(t *testing.T, p plan.Plan, log io.Writer) Report {
 	return report
 }
 
-func newWorld(p plan.Plan) *world {
-	g := virtual.NewScheduler()
+func newWorld(p plan.Plan) *world { return newWorldOn(virtual.NewScheduler(), p) }
+
+// newWorldOn returns a cluster that may share its scheduler with others.
+func newWorldOn(g *virtual.Scheduler, p plan.Plan) *world {
 	w := &world{plan: p, sched: g, net: virtual.NewNetwork(g, p.Seed), history: check.NewHistory(p, g.Now), dotLog: newDotLog()}
 	w.invariants = invariant.StartRecording()
 	w.view, w.net.Distance = p.InitialView(), p.Distance

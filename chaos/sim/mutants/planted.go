@@ -64,7 +64,7 @@ func bugs() []plantedBug {
 		trackingBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(), unconfirmedExpiryBugs(), collectionRaceBugs(), scheduleBugs(),
-		smallNBugs(), segmentBugs(), restorePointBugs(), standbyBugs(), undoBugs(),
+		smallNBugs(), segmentBugs(), restorePointBugs(), standbyBugs(), linkBugs(), undoBugs(),
 		broadcastBugs(), trimBugs(),
 	)
 }

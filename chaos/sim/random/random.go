@@ -53,6 +53,7 @@ const (
 	SaltAbsent
 	SaltSessions
 	SaltMixed
+	SaltLinks
 )
 
 // Mix hashes its arguments to 64 bits by chaining SplitMix64 (Steele et al., 2014).

@@ -43,6 +43,10 @@ type Network struct {
 	OnSend func(from kv.NodeID)
 	// OnRequest, if set, lets a test inspect each request as it is sent.
 	OnRequest func(m transport.Method, body []byte)
+	// Drops, if set, selects requests that are lost.
+	Drops func(l Link, m transport.Method) bool
+	// Name precedes the names of the calls, which must differ between networks that share a scheduler.
+	Name string
 }
 
 // linkFaults holds the active faults that drop, duplicate or delay messages.

@@ -165,7 +165,7 @@ func (x *call) traceName(deadline time.Duration) string {
 	if !x.connectOnly {
 		what = "call " + strconv.Itoa(int(x.method)) + " " + strconv.FormatUint(random.HashString(string(x.body)), 36)
 	}
-	return x.from.self.Name + ">" + x.to.String() + " " + what + " by " + strconv.FormatInt(int64(deadline), 10)
+	return x.net.Name + x.from.self.Name + ">" + x.to.String() + " " + what + " by " + strconv.FormatInt(int64(deadline), 10)
 }
 
 // Connected implements [transport.Transport].
@@ -201,7 +201,7 @@ func (x *call) sendRequest(id uint64) {
 	if x.net.OnRequest != nil {
 		x.net.OnRequest(x.method, x.body)
 	}
-	if x.net.isLost(id) {
+	if x.net.isLost(id) || x.net.Drops != nil && x.net.Drops(Link{From: x.from.id, To: x.to}, x.method) {
 		return
 	}
 	x.net.sched.Schedule(x.net.DepartureTime(x.from.id, id)+x.net.drawDelay(x.from.id, x.to, id), x.name, func() { x.deliverRequest(true) })
