@@ -170,6 +170,9 @@ type heartbeatReply struct {
 func (l *sender) sendHeartbeat(ctx context.Context) (got heartbeatReply, err error) {
 	h := Heartbeat{Number: l.confirmed + 1, Node: l.cfg.Self}
 	known, _, err := l.shareNumbers(ctx, numbers{issued: h.Number}, Heartbeat{}, 0)
+	if err == nil && l.confirmed == 0 { // a new node must not wait for a heartbeat of the others, which may leave before their next one
+		_, err = l.raiseNumbers(ctx, known)
+	}
 	if err != nil {
 		return got, err
 	}
