@@ -308,7 +308,9 @@ func (m *linkMessage) serve(ctx context.Context, p *process) ([]byte, error) {
 
 // buildAdd returns the command "link add", which the operator interrupts after the given time.
 func (r *linkRun) buildAdd(joiner, source *linkedCluster, limit time.Duration) func(context.Context, *process) error {
-	request := setup.AddLinkRequest{From: source.listAddresses(), PeerToken: "admin", Name: joiner.name, PeerName: source.name, Types: r.types}
+	request := setup.AddLinkRequest{
+		From: source.listAddresses(), PeerToken: "admin", Name: joiner.name, PeerName: source.name, Types: r.types,
+	}
 	return func(ctx context.Context, p *process) error {
 		ctx, cancel := context.WithTimeout(ctx, limit)
 		defer cancel()
