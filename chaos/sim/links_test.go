@@ -145,7 +145,7 @@ func (h *randomLinks) scheduleFaults(c *linkedCluster) {
 	switch x := rng.IntN(8); {
 	case x < 3 && c.n == 3:
 		f := draw(plan.Wipe, plan.Wipe, plan.Rollback, plan.Rollback, plan.ReplaceMember)
-		if f.Other, f.Seed, c.losesDisk = nodes, 0, true; f.Kind == plan.Rollback { // the others must hear of a later checkpoint first
+		if f.Other, f.Seed, c.losesDisk = nodes, 0, true; f.Kind == plan.Rollback { // the others must receive a later checkpoint first
 			f.At, f.Size = h.length*9/10, f.Size/4
 			earliest = f.At
 			h.scheduleAfter(f.At-f.RollbackAge()+time.Millisecond, "write after the snapshot", func() { h.startRandomOp(c, linkedValue) })
