@@ -179,6 +179,14 @@ groups:
           summary: "{{ $labels.job }}: the standby is {{ humanizeDuration $value }} behind its primary"
           runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#standby
 
+      - alert: StarlingLinkLag
+        expr: max by (job, bucket, peer) (starling_link_lag_seconds) > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the link of {{ $labels.bucket }} to {{ $labels.peer }} lags by {{ humanizeDuration $value }}"
+          runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#link
+
       - alert: StarlingManySiblings
         expr: sum by (job) (increase(starling_coordinator_many_siblings_total[15m])) > 0
         for: 15m

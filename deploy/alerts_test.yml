@@ -426,6 +426,22 @@ tests:
             exp_annotations:
               summary: 'kv: the standby is 10m 0s behind its primary'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#standby
+  - name: StarlingLinkLag, one node stops sending while another link has a short outage
+    interval: 1m
+    input_series:
+      - {series: 'starling_link_lag_seconds{job="kv", instance="n1", bucket="carts", peer="east"}', values: '0+60x15 1+0x5'}
+      - {series: 'starling_link_lag_seconds{job="kv", instance="n2", bucket="carts", peer="east"}', values: '1+0x20'}
+      - {series: 'starling_link_lag_seconds{job="kv", instance="n1", bucket="carts", peer="north"}', values: '1+0x7 60+60x3 1+0x8'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: StarlingLinkLag, exp_alerts: []}
+      - eval_time: 10m
+        alertname: StarlingLinkLag
+        exp_alerts:
+          - exp_labels: {job: kv, bucket: carts, peer: east, severity: warning}
+            exp_annotations:
+              summary: 'kv: the link of carts to east lags by 10m 0s'
+              runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#link
+      - {eval_time: 18m, alertname: StarlingLinkLag, exp_alerts: []}
   - name: StarlingManySiblings, siblings
     interval: 1m
     input_series:

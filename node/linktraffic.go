@@ -1,11 +1,13 @@
 package node
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/internal/link/linkhttp"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // newLinkTransport returns the transport to other clusters, which is closed with the node.
@@ -25,6 +27,24 @@ func (n *Node) listLinkAddresses() (addresses []string) {
 	}
 	slices.Sort(addresses)
 	return addresses
+}
+
+// publicReasons replaces the reasons that can name a key, because any token may read a node's report.
+var publicReasons = map[link.Obstacle]string{
+	link.ObstacleLocal: "this cluster cannot read some records, or store heartbeats: start all members, and see starling link status",
+	link.ObstaclePeer:  "the peer cannot store some records: run starling doctor in the peer, and see starling link status",
+}
+
+// reportLinks describes this node's links for starling doctor and the console, which fetch every node's report anyway.
+func (n *Node) reportLinks() (all []schema.LinkState) {
+	for _, l := range n.LinkSetup().LocalStatus() {
+		own := l.Nodes[0]
+		all = append(all, schema.LinkState{
+			Bucket: l.Bucket, Peer: l.Peer, State: l.State, Lag: own.LagSeconds, Behind: own.Behind, Partitions: own.Partitions,
+			Obstacle: own.Obstacle, Reason: cmp.Or(l.Reason, publicReasons[link.Obstacle(own.Obstacle)], own.Reason),
+		})
+	}
+	return all
 }
 
 func collectLinks(emit emitter, links []link.Status) {

@@ -252,7 +252,7 @@ func TestAlertsLinkToTheRunbook(t *testing.T) {
 			t.Errorf("the runbook has no row %s", link[1])
 		}
 	}
-	if alerts := strings.Count(readDeployFile(t, "alerts.yml"), "- alert:"); alerts == 0 || alerts > 18 || len(linked) < alerts {
+	if alerts := strings.Count(readDeployFile(t, "alerts.yml"), "- alert:"); alerts == 0 || alerts > 19 || len(linked) < alerts {
 		t.Errorf("%d alerts, %d rows", alerts, len(linked))
 	}
 }

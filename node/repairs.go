@@ -43,7 +43,7 @@ func (m *repairService) Repairs() schema.RepairState {
 		Hints: m.hintStates(), Found: ex.KeysDiffer, Healed: ex.KeysRepaired, Reads: repairs.ReadRepair.Repaired,
 		Quarantined: repairs.Quarantined, Reap: m.reapState(), Machine: m.describeMachine(),
 		WithoutHomes: m.cfg.Redis.BucketsWithoutHomes(m.Buckets()), Copies: m.loss.reportCopies(), DefaultN: m.cfg.Defaults.N,
-		UnstableHomes: m.Coordinator().ListUnstableHomes(),
+		UnstableHomes: m.Coordinator().ListUnstableHomes(), Links: m.reportLinks(),
 	}
 	out.Settings = m.reportSettings()
 	var err error

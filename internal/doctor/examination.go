@@ -69,6 +69,7 @@ func Examine(s State, now time.Time) []Finding {
 	e.checkTokens()
 	e.suggestReplicasOnly()
 	e.checkQuotas()
+	e.checkLinks()
 	Sort(e.found)
 	return append(e.found, Finding{Level: OK, Text: e.summarizeHealthy()})
 }
@@ -232,6 +233,7 @@ func (e *examination) summarizeHealthy() string {
 		parts = append(parts, "syncs "+formatMillis(slowest))
 	}
 	parts = append(parts, e.summarizeRoundTrips()...)
+	parts = append(parts, e.summarizeLinks()...)
 	incomplete := slices.ContainsFunc(e.found, func(f Finding) bool { return f.Row == DataLost || f.Row == FilesLost || f.Row == CatchingUp })
 	if l := e.Layout.Copies; l.Wanted > 0 && l.Fewest == l.Wanted && !incomplete && e.allMembersReported() {
 		parts = append(parts, fmt.Sprintf("%d of %d copies of every partition", l.Fewest, l.Wanted))

@@ -124,6 +124,7 @@ const (
 	Backup           Row = "backup"
 	RestorePoint     Row = "restore-point"
 	Standby          Row = "standby"
+	Link             Row = "link"
 	TokenExpires     Row = "token-expires"
 	Siblings         Row = "siblings"
 	Quota            Row = "quota"
@@ -135,5 +136,5 @@ var Rows = []Row{
 	RequestsRefused, RequestsFail, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, NodeLate, DiskLost,
 	NotReached, OtherSecret, OtherDefaultN, SettingsDiffer, SettingIgnored, ZoneMissing, MixedReleases,
 	OpenFiles, Memory, SlowRequests, RedisConnections, HomeChanges, DiskSlow, DiskVolatile, CatchingUp, Quarantine,
-	Clocks, Hints, ReplicasDiffer, DeletesWait, JobFails, Backup, RestorePoint, Standby, TokenExpires, Siblings, Quota,
+	Clocks, Hints, ReplicasDiffer, DeletesWait, JobFails, Backup, RestorePoint, Standby, Link, TokenExpires, Siblings, Quota,
 }

@@ -3,6 +3,7 @@ package link
 import (
 	"cmp"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"net/url"
@@ -101,9 +102,13 @@ type callResult struct {
 
 func (r callResult) describeError() error {
 	refusal, isRefusal := errors.AsType[*kv.Error](r.err)
+	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](r.err)
 	switch {
 	case r.err == nil:
 		return nil
+	case isUntrusted:
+		return &obstacleError{ObstacleUnreachable, fmt.Sprintf("the peer's certificate is not trusted (%s: %v): "+
+			"repeat starling link add with its current --peer-ca", r.address, r.err)}
 	case !isRefusal:
 		return &obstacleError{ObstacleUnreachable, fmt.Sprintf("no node of the peer replies (%s: %v): check the network", r.address, r.err)}
 	case slices.Contains([]kv.Code{kv.CodeNotReady, kv.CodeOverloaded, kv.CodeTimeout, kv.CodeInternal}, refusal.Code):

@@ -51,6 +51,25 @@ type RepairState struct {
 	// UnstableHomes lists the partitions that the node took over from another home (leader) at least four times in the last
 	// five minutes.
 	UnstableHomes []int `json:"unstable_homes,omitempty"`
+	// Links describes the node's part in each link to another cluster.
+	Links []LinkState `json:"links,omitempty"`
+}
+
+// LinkState says how far one node has sent the changes of a bucket to another cluster, the peer.
+type LinkState struct {
+	Bucket string `json:"bucket"`
+	Peer   string `json:"peer"`
+	// State is adding, active or removing.
+	State string `json:"state"`
+	// Lag is the age of the oldest change that may be unsent.
+	Lag float64 `json:"lag_seconds"`
+	// Behind counts the partitions that a first copy, or catching up, must still scan.
+	Behind     int `json:"behind"`
+	Partitions int `json:"partitions"`
+	// Obstacle names what blocks an active link, if anything does.
+	Obstacle string `json:"obstacle,omitempty"`
+	// Reason explains the obstacle, or a state other than active.
+	Reason string `json:"reason,omitempty"`
 }
 
 // SyncState says whether a node's replies count toward read quorums.

@@ -3,6 +3,7 @@ import { runAction, showToast } from './dialog.js';
 import { bytes, count, h, latency, plural, duration, svg } from './dom.js';
 import { buildFaultCard } from './faults.js';
 import { compareNames, nodeStatus, replicaCounts, findingsOf, clusterHealth } from './health.js';
+import { buildLinkCard } from './links.js';
 import { resourcesCard } from './resources.js';
 import { ring } from './ring.js';
 import { statusIcon } from './icons.js';
@@ -48,10 +49,9 @@ function roundTripCard(nodes) {
     table(['Zones', 'Round trip'], nodes.round_trips.map((r) => [`${r.from || '(no zone)'} and ${r.to}`, latency(r.seconds)])));
 }
 
-// formatRemedy formats the starling command at the end of a remedy as code.
+// formatRemedy formats the starling commands in a remedy as code. A command ends where the sentence continues.
 function formatRemedy(text) {
-  const at = text.search(/starling [a-z]/);
-  return at < 0 ? text : [text.slice(0, at), h('code', {}, text.slice(at))];
+  return text.split(/(starling [a-z].*?)(?=[,;:] | (?:has|in|shows|when|with) |$)/).map((part, i) => (i % 2 ? h('code', {}, part) : part));
 }
 
 function findingsCard(nodes) {
@@ -121,7 +121,7 @@ export function view(state) {
     h('div', { class: 'pair' },
       h('section', { class: 'card center' }, ring(nodes, { selected, onSelect: (name) => toggleSelected(name, state.draw) }),
         h('p', { class: 'muted' }, 'Each arc is a node. Its length shows the node’s share of the partitions.')),
-      h('div', { class: 'stack' }, findingsCard(nodes), replicaCard(nodes), rebalanceCard(nodes.change), roundTripCard(nodes))),
+      h('div', { class: 'stack' }, findingsCard(nodes), replicaCard(nodes), rebalanceCard(nodes.change), roundTripCard(nodes), buildLinkCard(nodes))),
     buildFaultCard(state),
     nodeTable(state),
     resourcesCard(state),
