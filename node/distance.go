@@ -15,8 +15,8 @@ func (n *Node) openDevFaults() *devcluster.FaultFile {
 	return &devcluster.FaultFile{Path: n.cfg.DevFaults}
 }
 
-// newPeerDialer returns a function that connects to peer ports with [Config.DevLatency] and [Config.DevFaults] applied.
-// Without them it returns nil, and the transport uses plain sockets.
+// newPeerDialer returns a function that connects to peer ports and linked clusters with [Config.DevLatency] and [Config.DevFaults]
+// applied. Without them it returns nil, and the transport uses plain sockets.
 func (n *Node) newPeerDialer() func(ctx context.Context, network, address string) (net.Conn, error) {
 	if n.cfg.DevLatency == 0 && n.cfg.DevFaults == "" {
 		return nil

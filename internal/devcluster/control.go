@@ -19,8 +19,8 @@ import (
 // Op is an operation that a control request asks a running cluster to perform.
 type Op string
 
-// The control operations. [OpStatus], [OpAdd], [OpStop] and [OpHeal] take no name. [OpPartition] and [OpSlow] take names
-// that are separated by commas, and the others take one name.
+// The control operations. [OpStatus], [OpStop] and [OpHeal] take no name. [OpPartition] and [OpSlow] take names
+// that are separated by commas, [OpAdd] may name a cluster, and the others take one name.
 const (
 	OpStatus  Op = "status"
 	OpRestart Op = "restart" // restarts a node, or starts one that is down; waits until it is ready
@@ -119,18 +119,29 @@ func (s *supervisor) findChild(name string) (*child, error) {
 	return s.children[i], nil
 }
 
+func (s *supervisor) listChildren(cluster string) []*child {
+	return slices.DeleteFunc(slices.Clone(s.children), func(c *child) bool { return c.node.Cluster != cluster })
+}
+
 func (s *supervisor) addNode(ctx context.Context, req request) {
 	if s.starting {
 		req.reply <- errStarting
 		return
 	}
-	n, err := s.Workspace.addNode(func(n Node) error { return CheckPorts(ctx, []Node{n}) })
+	n, err := s.Workspace.addNode(req.name, func(n Node) error { return CheckPorts(ctx, []Node{n}) })
 	if err != nil {
 		req.reply <- err
 		return
 	}
-	c := &child{node: n, state: stateDown}
+	c := &child{node: n, state: stateDown, fault: Fault{Side: s.findCommonSide(n.Cluster)}}
 	s.children = append(s.children, c)
+	slices.SortFunc(s.children, func(a, b *child) int { return a.node.Number - b.node.Number })
+	if c.fault.Side != 0 {
+		if err := s.writeFaults(); err != nil {
+			req.reply <- err
+			return
+		}
+	}
 	*req.list = []Status{s.childStatus(c)}
 	s.restartChild(ctx, c, req.reply)
 }
@@ -173,7 +184,7 @@ func (s *supervisor) wipeChild(ctx context.Context, c *child, d replyChan) {
 	isReachable := func(o *child) bool {
 		return o != c && o.state == stateReady && !o.paused && o.fault.Side == c.fault.Side
 	}
-	if !slices.ContainsFunc(s.children, isReachable) {
+	if !slices.ContainsFunc(s.listChildren(c.node.Cluster), isReachable) {
 		d <- fmt.Errorf("node %s was not wiped, because it needs another node to rejoin the cluster: "+
 			"start or resume one, or run starling dev heal", c.node.Name)
 		return
@@ -231,7 +242,7 @@ func (s *supervisor) childStatus(c *child) Status {
 		now = statePaused
 	}
 	return Status{
-		Name: n.Name, State: string(now), PID: c.pid(), Fault: c.fault, AntiEntropyOff: s.antiEntropyOff,
+		Name: n.Name, Cluster: n.Cluster, State: string(now), PID: c.pid(), Fault: c.fault, AntiEntropyOff: s.antiEntropyOff,
 		Client: "http://" + n.Listen, Admin: "http://" + n.Admin, Redis: n.Redis, Log: s.Workspace.Log(n.Name),
 	}
 }

@@ -44,7 +44,7 @@ type FaultFile struct {
 
 // faultTable is the content of the fault file.
 type faultTable struct {
-	ByAddress      map[string]Fault `json:"by_address"` // has each node's peer address and its gossip address
+	ByAddress      map[string]Fault `json:"by_address"` // has each node's peer, gossip and client address
 	AntiEntropyOff bool             `json:"anti_entropy_off"`
 }
 
@@ -133,21 +133,33 @@ func (s *supervisor) writeFaults() error {
 	byAddress := make(map[string]Fault)
 	for _, c := range s.children {
 		byAddress[c.node.Peer], byAddress[c.node.Gossip] = c.fault, c.fault
+		byAddress[c.node.Listen] = c.fault // links between clusters use the client ports
 	}
 	err := replaceJSON(s.Workspace.Faults(), faultTable{byAddress, s.antiEntropyOff})
 	time.Sleep(faultsMaxAge)
 	return err
 }
 
-// isInMinority reports whether a network partition leaves c with at most half of the nodes.
+// isInMinority reports whether a network partition leaves c with at most half of its cluster's nodes.
 func (s *supervisor) isInMinority(c *child) bool {
-	together := 0
-	for _, other := range s.children {
+	together, all := 0, s.listChildren(c.node.Cluster)
+	for _, other := range all {
 		if other.fault.Side == c.fault.Side {
 			together++
 		}
 	}
-	return 2*together <= len(s.children)
+	return 2*together <= len(all)
+}
+
+// findCommonSide returns the side of a network partition that holds a whole cluster, or 0 if the cluster is split.
+func (s *supervisor) findCommonSide(cluster string) (side int) {
+	for i, c := range s.listChildren(cluster) {
+		if i > 0 && c.fault.Side != side {
+			return 0
+		}
+		side = c.fault.Side
+	}
+	return side
 }
 
 // DescribeNetwork summarizes the network faults of a cluster in one line, such as "partitioned into n1,n2 | n3".

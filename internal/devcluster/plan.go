@@ -17,6 +17,16 @@ const MaxNodes = 99
 // 8701, 8801, 8901, 9001 and 8751.
 const DefaultPortBase = 8700
 
+// The names of the clusters in a plan with two. The cluster of any other plan has no name.
+const (
+	East = "east"
+	West = "west"
+)
+
+// westOffset is added to the node numbers of [West]. It leaves [East] room to grow, and keeps West off the ports that commands
+// try by default.
+const westOffset = 20
+
 // Plan describes the size and the ports of a cluster. Node i has the client port PortBase+i, the admin port
 // PortBase+100+i, the peer port PortBase+200+i and the gossip port PortBase+300+i, all on 127.0.0.1. In
 // clusters of up to 49 nodes it also has the Redis port PortBase+50+i, which lies in the unused half of the
@@ -25,6 +35,8 @@ type Plan struct {
 	Nodes    int `json:"nodes"`
 	Zones    int `json:"zones"` // number of zones, assigned to the nodes round-robin; 0 means no zones
 	PortBase int `json:"port_base"`
+	// HasTwoClusters gives [East] and [West] that many nodes and zones each.
+	HasTwoClusters bool `json:"two_clusters,omitempty"`
 }
 
 // Node holds the name, zone and addresses of one node in a [Plan].
@@ -38,18 +50,23 @@ type Node struct {
 	Gossip string
 	Redis  string
 	Wiped  bool // the node has lost its data through [OpWipe], so it must rejoin the cluster and never create one
+
+	Cluster string // [East], [West] or empty
 }
 
 // Validate returns an error that names the invalid command-line flag, if p is not valid.
 func (p Plan) Validate() error {
+	last := p.findOffset(West) + p.Nodes
 	switch {
+	case p.HasTwoClusters && (p.Nodes < 1 || p.Nodes > westOffset):
+		return fmt.Errorf("--nodes %d: use 1 to %d with --clusters 2", p.Nodes, westOffset)
 	case p.Nodes < 1 || p.Nodes > MaxNodes:
 		return fmt.Errorf("--nodes %d: use 1 to %d", p.Nodes, MaxNodes)
 	case p.Zones < 0 || p.Zones > p.Nodes:
 		return fmt.Errorf("--zones %d: use 0 to %d, the number of nodes", p.Zones, p.Nodes)
-	case p.PortBase < 1 || p.PortBase+300+p.Nodes > 65535:
+	case p.PortBase < 1 || p.PortBase+300+last > 65535:
 		return fmt.Errorf("--port-base %d: use 1 to %d, because %d nodes need ports more than 300 above the base",
-			p.PortBase, 65535-300-p.Nodes, p.Nodes)
+			p.PortBase, 65535-300-last, p.Nodes)
 	}
 	return nil
 }
@@ -60,14 +77,34 @@ func (p Plan) String() string {
 	if p.Zones > 0 {
 		s += fmt.Sprintf(" --zones %d", p.Zones)
 	}
+	if p.HasTwoClusters {
+		s += " --clusters 2"
+	}
 	return s
+}
+
+func (p Plan) findOffset(cluster string) int {
+	if p.HasTwoClusters && cluster == West {
+		return westOffset
+	}
+	return 0
 }
 
 // AllNodes returns the nodes of p, starting with n1.
 func (p Plan) AllNodes() []Node {
-	nodes := make([]Node, p.Nodes)
+	nodes := p.ListCluster(Node{})
+	if p.HasTwoClusters {
+		nodes = append(nodes, p.ListCluster(Node{Cluster: West})...)
+	}
+	return nodes
+}
+
+// ListCluster returns the initial nodes of n's cluster, followed by those that were added up to n.
+func (p Plan) ListCluster(n Node) []Node {
+	offset := p.findOffset(n.Cluster)
+	nodes := make([]Node, max(p.Nodes, n.Number-offset))
 	for i := range nodes {
-		nodes[i] = p.Node(i + 1)
+		nodes[i] = p.Node(offset + i + 1)
 	}
 	return nodes
 }
@@ -83,8 +120,14 @@ func (p Plan) Node(number int) Node {
 	if max(number, p.Nodes) < 50 {
 		n.Redis = at(50)
 	}
+	switch {
+	case p.HasTwoClusters && number > westOffset:
+		n.Cluster = West
+	case p.HasTwoClusters:
+		n.Cluster = East
+	}
 	if p.Zones > 0 {
-		n.Zone = fmt.Sprintf("z%d", (number-1)%p.Zones+1)
+		n.Zone = fmt.Sprintf("z%d", (number-p.findOffset(n.Cluster)-1)%p.Zones+1)
 	}
 	return n
 }

@@ -180,3 +180,16 @@ func TestTemporaryWorkspaceIsRemoved(t *testing.T) {
 		t.Errorf("the temporary workspace still exists: %v", err)
 	}
 }
+
+func TestTwoClustersGrowSeparately(t *testing.T) {
+	h, err := OpenWorkspace(t.TempDir(), Plan{Nodes: westOffset - 1, Zones: 3, PortBase: 8700, HasTwoClusters: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, test := range []struct{ cluster, want string }{{West, "west/n40/z2"}, {"", "east/n20/z2"}, {East, "//"}, {West, "//"}} {
+		n, err := h.addNode(test.cluster, func(Node) error { return nil })
+		if got := n.Cluster + "/" + n.Name + "/" + n.Zone; got != test.want || (err != nil) != (n == Node{}) {
+			t.Errorf("adding to %q: got %s, %v; want %s", test.cluster, got, err, test.want)
+		}
+	}
+}

@@ -27,6 +27,8 @@ type Config struct {
 	Env     []string
 	// Report is called for each event, on the goroutine that called Run.
 	Report func(Event)
+	// Prepare, if set, is called when all initial nodes are ready, before they are reported. An error stops the cluster.
+	Prepare func(context.Context) error
 	// ReadyTimeout limits the initial startup of the cluster. StopTimeout is how long a node may take to shut
 	// down before it is killed.
 	ReadyTimeout, StopTimeout time.Duration
@@ -43,6 +45,7 @@ const (
 type Event struct {
 	Kind       string   `json:"event"`
 	Name       string   `json:"name"`
+	Cluster    string   `json:"cluster,omitempty"`
 	Zone       string   `json:"zone,omitempty"`
 	PID        int      `json:"pid"`
 	Client     string   `json:"client"`
@@ -71,6 +74,8 @@ type Status struct {
 	Log    string `json:"log"`
 
 	AntiEntropyOff bool `json:"anti_entropy_off,omitempty"`
+	// Cluster is "east" or "west" if two clusters are running.
+	Cluster string `json:"cluster,omitempty"`
 }
 
 // Workspace returns the directory in which the node's cluster keeps its files.
@@ -153,15 +158,14 @@ func (s *supervisor) handleEvent(ctx context.Context, n processEvent) error {
 	case n.start != n.child.starts:
 		return nil
 	case n.exitStatus == "":
-		s.handleReady(n.child)
-		return nil
+		return s.handleReady(ctx, n.child)
 	}
 	return s.handleExit(ctx, n.child, n.exitStatus)
 }
 
-func (s *supervisor) handleReady(c *child) {
+func (s *supervisor) handleReady(ctx context.Context, c *child) error {
 	if c.state != stateStarting {
-		return
+		return nil
 	}
 	c.state = stateReady
 	notifyAll(&c.onReady, nil)
@@ -169,11 +173,28 @@ func (s *supervisor) handleReady(c *child) {
 	case !s.starting:
 		s.Report(s.newEvent(EventReady, c))
 	case !slices.ContainsFunc(s.children, func(c *child) bool { return c.state != stateReady }):
-		s.starting = false
-		for _, c := range s.children {
-			s.Report(s.newEvent(EventReady, c))
-		}
+		return s.finishStart(ctx)
 	}
+	return nil
+}
+
+func (s *supervisor) finishStart(ctx context.Context) (err error) {
+	if s.Prepare != nil {
+		err = s.Prepare(ctx)
+	}
+	select {
+	case <-ctx.Done(): // an interruption is not a failure
+		return nil
+	default:
+	}
+	if err != nil {
+		return err
+	}
+	s.starting = false
+	for _, c := range s.children {
+		s.Report(s.newEvent(EventReady, c))
+	}
+	return nil
 }
 
 func (s *supervisor) handleExit(ctx context.Context, c *child, exitStatus string) error {
@@ -269,7 +290,7 @@ func (s *supervisor) isReady(ctx context.Context, url string) bool {
 func (s *supervisor) newEvent(kind string, c *child) Event {
 	n := c.node
 	return Event{
-		Kind: kind, Name: n.Name, Zone: n.Zone, PID: c.pid(),
+		Kind: kind, Name: n.Name, Cluster: n.Cluster, Zone: n.Zone, PID: c.pid(),
 		Client: "http://" + n.Listen, Admin: "http://" + n.Admin, Peer: n.Peer, Gossip: n.Gossip, Redis: n.Redis,
 		Data: s.Workspace.Data(n.Name), Log: s.Workspace.Log(n.Name),
 	}

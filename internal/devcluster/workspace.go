@@ -20,6 +20,12 @@ import (
 //	secret         the cluster secret, readable only by the file's owner
 //	n1/data        the data directory of node n1
 //	n1/log         the log of node n1, across all its restarts
+//
+// With two clusters, "secret" is that of [East], and there are more files:
+//
+//	west.secret    the secret of West
+//	east.token     an admin token of East, for starling link add
+//	carts.linked   marks a bucket that starling dev has linked
 type Workspace struct {
 	Path      string
 	temporary bool
@@ -58,6 +64,20 @@ func (h Workspace) Close() error {
 // Secret returns the path of the file with the cluster secret.
 func (h Workspace) Secret() string { return filepath.Join(h.Path, "secret") }
 
+// SecretOf is like [Workspace.Secret] for the named cluster.
+func (h Workspace) SecretOf(cluster string) string {
+	if cluster == West {
+		return filepath.Join(h.Path, "west.secret")
+	}
+	return h.Secret()
+}
+
+// EastToken returns the path of the file with an admin token of [East].
+func (h Workspace) EastToken() string { return filepath.Join(h.Path, "east.token") }
+
+// LinkMarker returns the path of the file that marks a bucket as linked.
+func (h Workspace) LinkMarker(bucket string) string { return filepath.Join(h.Path, bucket+".linked") }
+
 // Faults returns the path of the [FaultFile].
 func (h Workspace) Faults() string { return filepath.Join(h.Path, "faults.json") }
 
@@ -87,7 +107,10 @@ func (h Workspace) createFiles(p Plan) error {
 			return err
 		}
 	}
-	return h.ensureSecret()
+	if p.HasTwoClusters {
+		return errors.Join(ensureSecret(h.SecretOf(East)), ensureSecret(h.SecretOf(West)))
+	}
+	return ensureSecret(h.Secret())
 }
 
 func (h Workspace) readPlan() (Plan, error) {
@@ -120,8 +143,8 @@ func (h Workspace) claimDir(p Plan) error {
 	return os.WriteFile(h.planFile(), append(b, '\n'), 0o600)
 }
 
-func (h Workspace) ensureSecret() error {
-	f, err := os.OpenFile(h.Secret(), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+func ensureSecret(path string) error {
+	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if errors.Is(err, fs.ErrExist) {
 		return nil
 	}
@@ -138,6 +161,8 @@ func (h Workspace) ensureSecret() error {
 type roster struct {
 	Nodes []int `json:"nodes"` // numbers of the current nodes, in ascending order
 	Last  int   `json:"last"`  // highest number ever assigned; numbers are never reused
+	// AddedWest counts the nodes that were ever added to [West]. Last leaves that cluster out.
+	AddedWest int `json:"added_west,omitempty"`
 }
 
 func (h Workspace) rosterFile() string { return filepath.Join(h.Path, "nodes.json") }
@@ -161,8 +186,8 @@ func (h Workspace) readRoster() (Plan, roster, error) {
 	b, err := os.ReadFile(h.rosterFile())
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		for i := range p.Nodes {
-			r.Nodes = append(r.Nodes, i+1)
+		for _, n := range p.AllNodes() {
+			r.Nodes = append(r.Nodes, n.Number)
 		}
 		return p, r, nil
 	case err == nil:
@@ -176,25 +201,34 @@ func (h Workspace) readRoster() (Plan, roster, error) {
 
 // addNode assigns the next unused number to a new node, and saves it in nodes.json. If check returns an error
 // for the node, nothing is saved.
-func (h Workspace) addNode(check func(Node) error) (Node, error) {
+func (h Workspace) addNode(cluster string, check func(Node) error) (Node, error) {
 	p, r, err := h.readRoster()
 	if err != nil {
 		return Node{}, err
 	}
-	r.Last++
 	grown := p
-	grown.Nodes = r.Last
+	switch {
+	case cluster != "" && !p.HasTwoClusters:
+		return Node{}, errors.New("only one cluster is running: leave out --cluster")
+	case cluster == West:
+		r.AddedWest++
+		grown.Nodes += r.AddedWest
+	default:
+		r.Last++
+		grown.Nodes = r.Last
+	}
 	if err := grown.Validate(); err != nil {
 		return Node{}, fmt.Errorf("cannot add another node: %w", err)
 	}
-	n := p.Node(r.Last)
+	n := p.Node(p.findOffset(cluster) + grown.Nodes)
 	if err := check(n); err != nil {
 		return Node{}, err
 	}
 	if err := os.MkdirAll(filepath.Dir(h.Log(n.Name)), 0o750); err != nil {
 		return Node{}, err
 	}
-	r.Nodes = append(r.Nodes, r.Last)
+	r.Nodes = append(r.Nodes, n.Number)
+	slices.Sort(r.Nodes)
 	return n, h.writeRoster(r)
 }
 

@@ -36,6 +36,7 @@ func TestTour(t *testing.T) {
 			if left, err := os.ReadDir(scratch); err != nil || len(left) > 0 {
 				t.Errorf("the tour left %v behind: %v", left, err)
 			}
+			term.plan.HasTwoClusters = true
 			if err := devcluster.CheckPorts(t.Context(), term.plan.AllNodes()); err != nil {
 				t.Errorf("a node is still running: %v", err)
 			}
@@ -55,6 +56,33 @@ func TestDevFaults(t *testing.T) {
 		{"! starling get carts/ann --r 3 --timeout 1s --attempts 1", "starling dev status | grep -F 'n1,n2 | n3'"},
 		{"starling dev heal", "starling get carts/ann --r 3"},
 		{"starling dev wipe n1", "starling status --key carts/ann | grep -E 'n1 +replica +up to date +value'"},
+	} {
+		err := term.check(pageCommand{text: step.command})
+		if err != nil || !clustertest.Poll(func() bool { err = term.check(pageCommand{text: step.until}); return err == nil }) {
+			t.Fatalf("%s, and then %s: %v", step.command, step.until, err)
+		}
+	}
+}
+
+// TestDevClusters covers what the tour does not do with two clusters, and the doctor's findings about their link.
+func TestDevClusters(t *testing.T) {
+	requirePrograms(t, "bash", "timeout")
+	const (
+		start = "starling dev --clusters 2 --nodes 3 --latency 20ms --load --dir 'kept data' --set partitions=16"
+		west  = " --endpoint 127.0.0.1:8721"
+	)
+	term := newTerminal(t)
+	for _, step := range []struct{ command, until string }{
+		{start, "starling list sample" + west + " | wc -l | grep -w 201"},
+		{`eval "$(grep 'link add notes' server.log)"`, "starling doctor | grep '3 links with a lag'"},
+		{"starling dev partition && starling put notes/ann milk", "starling dev status | grep -F 'n1,n2,n3 | n21,n22,n23'"},
+		{"starling dev add --cluster west", "starling doctor | grep 'notes to west lags .* blocked on n1, n2, n3: no node of the peer'"},
+		{"! starling get notes/ann" + west, "true"},
+		{"starling dev heal", "starling get notes/ann --endpoint 127.0.0.1:8724"},
+		{"! starling dev remove n1 n24 && starling dev kill n3 && starling link remove carts", "starling doctor | grep 'carts .* inactive'"},
+		{"starling dev kill west && starling put notes/bob tea && rm server.log", "starling dev status | grep -cw down | grep 5"},
+		{start, "starling get notes/bob" + west},
+		{"! starling link status | grep 'carts .*outgoing'", "starling dev status | grep 'west is n21,n22,n23,n24'"},
 	} {
 		err := term.check(pageCommand{text: step.command})
 		if err != nil || !clustertest.Poll(func() bool { err = term.check(pageCommand{text: step.until}); return err == nil }) {

@@ -64,7 +64,9 @@ type devRunCmd struct {
 	Dir   string            `type:"path" placeholder:"DIR" help:"Keep the data here instead of deleting it on exit."`
 	Set   map[string]string `placeholder:"KEY=VALUE" help:"A setting of starling serve for every node, such as durability=async."`
 
-	Latency time.Duration `placeholder:"DURATION" help:"Round-trip time to add between zones, such as 80ms. At most 400ms."`
+	Clusters int `default:"1" help:"Number of clusters: 1, or 2 that link the bucket 'carts'."`
+
+	Latency time.Duration `placeholder:"DURATION" help:"Round-trip time to add between zones and clusters, such as 80ms. At most 400ms."`
 	Load    bool          `help:"Store sample data in the bucket 'sample', and send about 20 requests per second."`
 
 	Sentinel bool `help:"Use redis-mode=standalone, and give node i the Sentinel port 8850+i."`
@@ -82,10 +84,14 @@ Node i listens on 127.0.0.1. Its client port is 8700+i, its Redis port 8750+i, i
 With --latency, the zones behave like distant regions. Requests between nodes of different
 zones are delayed, but clients and gossip are not.
 
+--clusters 2 starts the clusters east (n1, n2, ...) and west (n21, n22, ...), with up to 20 nodes
+each. The other flags apply to both, and --latency also delays the link between them.
+
 Examples:
   starling dev --nodes 5
   starling dev --load
   starling dev --zones 3 --latency 80ms
+  starling dev --clusters 2 --nodes 3 --latency 80ms
   starling dev --nodes 3 --zones 3 --dir ./cluster --set durability=async`
 }
 
@@ -102,8 +108,8 @@ func (c *devRunCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
 
 // runCluster runs the cluster until ctx is done. It closes ready once it has printed that all nodes are ready.
 func (c *devRunCmd) runCluster(ctx context.Context, out io.Writer, portBase int, ready chan struct{}) (err error) {
-	plan := devcluster.Plan{Nodes: c.Nodes, Zones: c.Zones, PortBase: portBase}
-	if err := cmp.Or(plan.Validate(), c.checkLatency()); err != nil {
+	plan := c.makePlan(portBase)
+	if err := cmp.Or(plan.Validate(), c.checkFlags()); err != nil {
 		return base.Usagef("%w", err)
 	}
 	program, err := os.Executable()
@@ -132,6 +138,11 @@ func (c *devRunCmd) runCluster(ctx context.Context, out io.Writer, portBase int,
 		out: out, json: c.IsJSON(), nodes: len(nodes), portBase: plan.PortBase, keepsData: c.Dir != "", command: commandFor(program),
 		hasLoad: c.Load, allReady: ready,
 	}
+	var prepare func(context.Context) error
+	if plan.HasTwoClusters {
+		events.linker = newDevLinker(program, home, nodes, c.Load)
+		prepare = events.linker.linkBuckets
+	}
 	if c.Load {
 		stop, err := startLoad(ctx, nodes, ready)
 		defer stop()
@@ -140,36 +151,42 @@ func (c *devRunCmd) runCluster(ctx context.Context, out io.Writer, portBase int,
 		}
 	}
 	return devcluster.Run(ctx, devcluster.Config{
-		Nodes: nodes, Workspace: home,
+		Nodes: nodes, Workspace: home, Prepare: prepare,
 		Program: program, Args: func(n devcluster.Node) []string { return c.serveArgs(plan, home, n) }, Env: devEnvironment(os.Environ()),
 		Report: events.printEvent, ReadyTimeout: devcluster.OpTimeout, StopTimeout: devStopTimeout,
 	}, control)
 }
 
+func (c *devRunCmd) makePlan(portBase int) devcluster.Plan {
+	return devcluster.Plan{Nodes: c.Nodes, Zones: c.Zones, PortBase: portBase, HasTwoClusters: c.Clusters == 2}
+}
+
 // maxDevLatency is the longest round trip that docs/zones.md recommends. Far above it, the nodes could not connect.
 const maxDevLatency = 400 * time.Millisecond
 
-func (c *devRunCmd) checkLatency() error {
+func (c *devRunCmd) checkFlags() error {
 	switch {
+	case c.Clusters < 1 || c.Clusters > 2:
+		return fmt.Errorf("--clusters %d: use 1 or 2", c.Clusters)
 	case c.Latency < 0 || c.Latency > maxDevLatency:
 		return fmt.Errorf("--latency %v: use 0 to %v", c.Latency, maxDevLatency)
-	case c.Latency > 0 && c.Zones < 2:
-		return errors.New("--latency needs at least two zones: add a flag such as --zones 3")
+	case c.Latency > 0 && c.Zones < 2 && c.Clusters < 2:
+		return errors.New("--latency needs at least two zones or clusters: add a flag such as --zones 3 or --clusters 2")
 	}
 	return nil
 }
 
-// serveArgs returns the command line of a node. Every node has all others as seeds, so that it can restart
-// while any of them are down. Node n1 bootstraps the cluster if it does not exist yet. A node that was added
+// serveArgs returns the command line of a node. Every node has all others of its cluster as seeds, so that it can restart
+// while any of them are down. The first node bootstraps the cluster if it does not exist yet. A node that was added
 // later waits until starling dev add tells it to join.
 func (c *devRunCmd) serveArgs(p devcluster.Plan, h devcluster.Workspace, n devcluster.Node) []string {
-	grown := p
-	grown.Nodes = max(p.Nodes, n.Number)
-	nodes := grown.AllNodes()
+	nodes := p.ListCluster(n)
+	added := len(nodes) - p.Nodes
 	args := []string{
-		servecmd.CommandName, exitWithStdinFlag, "--rejoin-empty", "--name=" + n.Name, "--dir=" + h.Data(n.Name), "--secret-file=" + h.Secret(),
+		servecmd.CommandName, exitWithStdinFlag, "--rejoin-empty", "--name=" + n.Name, "--dir=" + h.Data(n.Name),
+		"--secret-file=" + h.SecretOf(n.Cluster),
 		"--listen=" + n.Listen, "--admin=" + n.Admin, "--peer=" + n.Peer, "--gossip=" + n.Gossip,
-		"--log-format=console", "--dev-socket=" + devcluster.SocketPath(p.PortBase), "--dev-nodes=" + strconv.Itoa(grown.Nodes),
+		"--log-format=console", "--dev-socket=" + devcluster.SocketPath(p.PortBase), "--dev-nodes=" + strconv.Itoa(len(p.AllNodes())+added),
 		"--dev-faults=" + h.Faults(),
 	}
 	if n.Redis != "" { // The Redis port requires r + w > n. The cluster's default r and w may be too low, so set both to "quorum".
@@ -187,7 +204,7 @@ func (c *devRunCmd) serveArgs(p devcluster.Plan, h devcluster.Workspace, n devcl
 	if n.Name == nodes[0].Name && !n.Wiped {
 		args = append(args, "--bootstrap", "--expect="+strconv.Itoa(p.Nodes))
 	}
-	if n.Number > p.Nodes && !n.Wiped {
+	if added > 0 && !n.Wiped {
 		args = append(args, "--join=manual")
 	}
 	for _, other := range nodes {
@@ -207,6 +224,13 @@ func devEnvironment(all []string) []string {
 	return slices.DeleteFunc(slices.Clone(all), func(v string) bool { return strings.HasPrefix(v, base.EnvPrefix) })
 }
 
+// runProgram runs a command of starling, and returns all of its output.
+func runProgram(ctx context.Context, program string, args []string) ([]byte, error) {
+	cmd := exec.CommandContext(ctx, program, args...) //nolint:gosec // our own binary
+	cmd.Env = devEnvironment(os.Environ())
+	return cmd.CombinedOutput()
+}
+
 // devPrinter prints the start and exit events of the nodes.
 type devPrinter struct {
 	out             io.Writer
@@ -216,6 +240,7 @@ type devPrinter struct {
 	command         string // the command name to show in instructions to the user; see commandFor
 	ready           int    // number of ready events so far, for all nodes
 	hasLoad         bool
+	linker          *devLinker // nil with one cluster
 
 	allReady chan<- struct{} // closed after the ready events of all initial nodes have been printed
 }
@@ -252,20 +277,28 @@ func (p *devPrinter) printEvent(e devcluster.Event) {
 		}
 		base.Printf(p.out, "%-4s pid %-8d %s  admin %s%s  log %s\n", e.Name, e.PID, e.Client, e.Admin, redis, e.Log)
 		if p.ready == p.nodes {
-			end := "stops the cluster and deletes its data, which --dir would keep"
-			if p.keepsData {
-				end = "stops the cluster; the same command starts it again with its data"
-			}
-			base.Printf(p.out, "ready: Ctrl-C %s\nin another terminal: %s put carts/ann milk%s\n", end, p.command, p.endpointFlag())
-			base.Printf(p.out, "in a browser: the console is at %s/, and at every other admin address\n", e.Admin)
-			if p.hasLoad {
-				base.Printf(p.out, "load: about %d requests per second go to the bucket %q\n", loadRate, loadBucket)
-			}
+			p.printInstructions(e.Admin)
 		}
 	case devcluster.EventNetwork:
 		base.Printf(p.out, "%s\n", networkLabel+e.Network)
 	case devcluster.EventExited:
 		p.printExit(e)
+	}
+}
+
+func (p *devPrinter) printInstructions(admin string) {
+	end := "stops the cluster and deletes its data, which --dir would keep"
+	if p.keepsData {
+		end = "stops the cluster; the same command starts it again with its data"
+	}
+	if p.linker != nil {
+		p.printLinkInstructions()
+	} else {
+		base.Printf(p.out, "ready: Ctrl-C %s\nin another terminal: %s put carts/ann milk%s\n", end, p.command, p.endpointFlag())
+		base.Printf(p.out, "in a browser: the console is at %s/, and at every other admin address\n", admin)
+	}
+	if p.hasLoad {
+		base.Printf(p.out, "load: about %d requests per second go to the bucket %q\n", loadRate, loadBucket)
 	}
 }
 
@@ -316,6 +349,9 @@ func (c *devStatusCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) erro
 			}
 			p.AddRow(s.Name, s.State, pid, s.Client, s.Admin, cmp.Or(s.Redis, "-"), s.Log)
 		}
+		if west := listNames(list, devcluster.West); len(west) > 0 {
+			p.Linef("clusters: east is %s; west is %s", strings.Join(listNames(list, devcluster.East), ","), strings.Join(west, ","))
+		}
 		p.Linef("%s", formatNetwork(list))
 		if len(list) > 0 && list[0].AntiEntropyOff {
 			p.Linef("anti-entropy is off")
@@ -361,6 +397,7 @@ func (c *devResumeCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) erro
 // controlConcurrently applies op to the named nodes concurrently. For each success it prints the node's name
 // followed by the text in done.
 func (dev *DevCmd) controlConcurrently(ctx context.Context, env *base.Env, op devcluster.Op, names []string, done string) error {
+	names = dev.expandClusters(ctx, names)
 	errs := make([]error, len(names))
 	var asked sync.WaitGroup
 	for i, name := range names {
@@ -397,7 +434,8 @@ func (*DevCmd) printIfOK(env *base.Env, err error, text string) error {
 }
 
 type devAddCmd struct {
-	Count int `arg:"" optional:"" default:"1" help:"Number of nodes to add."`
+	Count   int    `arg:"" optional:"" default:"1" help:"Number of nodes to add."`
+	Cluster string `placeholder:"NAME" help:"With two clusters, the one to grow: east (the default) or west."`
 }
 
 // Run starts new nodes, and returns once they are members.
@@ -405,16 +443,20 @@ func (c *devAddCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
 	if c.Count < 1 || c.Count > devcluster.MaxNodes {
 		return base.Usagef("%d nodes: use 1 to %d", c.Count, devcluster.MaxNodes)
 	}
+	if !slices.Contains([]string{"", devcluster.East, devcluster.West}, c.Cluster) {
+		return base.Usagef("--cluster %s: use east or west", c.Cluster)
+	}
 	before, err := dev.sendControl(ctx, devcluster.OpStatus, "")
 	if err != nil {
 		return err
 	}
+	before = selectCluster(before, func(s devcluster.Status) bool { return c.Cluster == "" || s.Cluster == c.Cluster })
 	names, errs := make([]string, c.Count), make([]error, c.Count)
 	var starting sync.WaitGroup
 	for i := range names {
 		starting.Go(func() {
 			var added []devcluster.Status
-			if added, errs[i] = dev.sendControl(ctx, devcluster.OpAdd, ""); errs[i] == nil {
+			if added, errs[i] = dev.sendControl(ctx, devcluster.OpAdd, c.Cluster); errs[i] == nil {
 				names[i] = added[0].Name
 			}
 		})
@@ -442,6 +484,7 @@ func (c *devRemoveCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) erro
 	if err != nil {
 		return err
 	}
+	list = selectCluster(list, func(s devcluster.Status) bool { return s.Name == c.Names[0] })
 	var alive, down []string
 	for _, s := range list {
 		switch {
@@ -453,7 +496,7 @@ func (c *devRemoveCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) erro
 		}
 	}
 	if len(alive)+len(down) < len(c.Names) {
-		return base.Usagef("at least one of %s is not a node of this cluster: see starling dev status", strings.Join(c.Names, ", "))
+		return base.Usagef("at least one of %s is unknown or in another cluster: see starling dev status", strings.Join(c.Names, ", "))
 	}
 	// Remove the members that are down first, because a running member cannot leave while another is down.
 	for _, o := range []rebalance.ChangeRequest{{Kind: rebalance.KindRemove, Nodes: down}, {Kind: rebalance.KindLeave, Nodes: alive}} {
@@ -492,7 +535,7 @@ func (*DevCmd) changeTopology(
 	if len(r.Endpoint) == 0 {
 		return errors.New("no other node is up: see starling dev status")
 	}
-	known, err := base.ReadSecrets(list[0].Workspace().Secret(), "")
+	known, err := base.ReadSecrets(list[0].Workspace().SecretOf(list[0].Cluster), "")
 	if err != nil {
 		return err
 	}

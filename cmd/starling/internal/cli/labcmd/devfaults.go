@@ -38,7 +38,7 @@ func (a *nodeArgs) AfterApply() error {
 }
 
 type devPartitionCmd struct {
-	Names []string `arg:"" name:"name" sep:"none" help:"The nodes on one side, such as n1,n2."`
+	Names []string `arg:"" optional:"" name:"name" sep:"none" help:"The nodes on one side, such as n1,n2."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -47,8 +47,11 @@ func (*devPartitionCmd) Help() string {
 the rest. Clients reach both sides. Repeat the command to cut off another group. The partition
 lasts until starling dev heal, even if nodes restart.
 
+If two clusters are running, give no names to cut them apart.
+
 Examples:
   starling dev partition n1,n2
+  starling dev partition
   starling dev heal`
 }
 
@@ -58,7 +61,13 @@ func (c *devPartitionCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) e
 		return base.Usagef("%q looks like several groups: name only one side, such as n1,n2, and repeat the command for a third side",
 			strings.Join(c.Names, " "))
 	}
-	list, err := dev.sendControl(ctx, devcluster.OpPartition, strings.Join(splitNames(c.Names...), ","))
+	names := dev.expandClusters(ctx, splitNames(c.Names...))
+	if len(c.Names) == 0 {
+		if names = dev.fetchNames(ctx, devcluster.West); len(names) == 0 {
+			return base.Usagef("missing nodes: name one side, such as n1,n2, unless starling dev runs with --clusters 2")
+		}
+	}
+	list, err := dev.sendControl(ctx, devcluster.OpPartition, strings.Join(names, ","))
 	return dev.printIfOK(env, err, formatNetwork(list))
 }
 
@@ -87,7 +96,8 @@ Examples:
 func (c *devSlowCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
 	ctx, cancel := context.WithTimeout(ctx, devcluster.OpTimeout)
 	defer cancel()
-	list, err := devcluster.SendDelay(ctx, devcluster.SocketPath(dev.PortBase), strings.Join(splitNames(c.Names), ","), c.Delay)
+	names := dev.expandClusters(ctx, splitNames(c.Names))
+	list, err := devcluster.SendDelay(ctx, devcluster.SocketPath(dev.PortBase), strings.Join(names, ","), c.Delay)
 	return dev.printIfOK(env, err, formatNetwork(list))
 }
 
@@ -96,7 +106,7 @@ type devHealCmd struct{}
 // Help returns the long description that --help prints for the command.
 func (*devHealCmd) Help() string {
 	return `The nodes then take a few seconds to find each other again. Paused and killed nodes stay as they
-are, and so does the --latency between zones.`
+are, and so does the --latency between zones and clusters.`
 }
 
 // Run ends all partitions and delays.

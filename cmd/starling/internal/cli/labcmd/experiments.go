@@ -16,19 +16,21 @@ import (
 // Three mechanisms can repair a replica, so an experiment on one of them rules out the other two. Anti-entropy is turned off.
 // A hint is withheld by killing the node that has it. Read repair needs a read, and status --key is not one.
 type experiment struct {
-	title string
-	run   func(*tour, tourCluster)
+	title    string
+	run      func(*tour, tourCluster)
+	clusters int
 }
 
 var experiments = []experiment{
-	{"Gossip", showGossip},
-	{"The consistent-hash ring", showRing},
-	{"Quorums: n, w and r", showQuorums},
-	{"Hedged reads", showHedging},
-	{"Hinted handoff", showHints},
-	{"Read repair", showReadRepair},
-	{"Merkle trees", showMerkleTrees},
-	{"Version vectors", showVersionVectors},
+	{"Gossip", showGossip, 1},
+	{"The consistent-hash ring", showRing, 1},
+	{"Quorums: n, w and r", showQuorums, 1},
+	{"Hedged reads", showHedging, 1},
+	{"Hinted handoff", showHints, 1},
+	{"Read repair", showReadRepair, 1},
+	{"Merkle trees", showMerkleTrees, 1},
+	{"Version vectors", showVersionVectors, 1},
+	{"A link between clusters", showLink, 2},
 }
 
 func showGossip(t *tour, c tourCluster) {
@@ -158,10 +160,36 @@ func showVersionVectors(t *tour, c tourCluster) {
 	t.await(c.via(nodes[0], "get %s", key), `^milk,eggs,tea$`)
 }
 
+func showLink(t *tour, c tourCluster) {
+	const key, east, west = linkedBucket + "/hal", "n1", "n21"
+	t.sayf("The clusters east and west have their own members and secrets. A link sends the changes of one\n" +
+		"bucket in both directions, in the background. Write in east, and read in west.")
+	t.run(c.via(east, "put %s milk", key))
+	t.await(c.via(west, "get %s", key), `^milk$`)
+	t.sayf("Cut the clusters apart, and update the cart in both. Each has its own quorums, so no request\n" +
+		"fails or waits. After a few seconds, the link reports the outage.")
+	t.run(c.dev("partition"))
+	t.run(c.via(east, "put %s milk,eggs", key))
+	t.run(c.via(west, "put %s milk,tea", key))
+	t.await(c.via(east, "link status"), `outgoing +blocked \(unreachable\)`)
+	t.run(c.via(west, "get %s", key), `^milk,tea$`)
+	t.sayf("Heal the network. The link catches up, and both clusters keep both values as siblings.")
+	t.run(c.dev("heal"))
+	for _, node := range []string{east, west} {
+		t.show(step{
+			command: c.via(node, "get %s", key), repeat: true,
+			exitCode: base.ExitSiblings, want: []string{`"milk,eggs"`, `"milk,tea"`, `has 2 values`},
+		})
+	}
+	t.sayf("A write in either cluster merges them for both.")
+	t.run(c.via(west, "put %s milk,eggs,tea", key))
+	t.await(c.via(east, "get %s", key), `^milk,eggs,tea$`)
+}
+
 // hasValue returns a pattern for the line of status --key that shows the current value on a replica.
 func hasValue(node string) string { return node + ` +replica +up to date +value` }
 
-// tourCluster builds the commands for one cluster of a tour.
+// tourCluster builds the commands for the running cluster of a tour, or for its two linked ones.
 type tourCluster struct{ plan devcluster.Plan }
 
 // dev returns a subcommand of starling dev.

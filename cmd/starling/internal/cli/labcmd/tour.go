@@ -30,9 +30,10 @@ type TourCmd struct {
 // Help returns the long description that --help prints for the command.
 func (*TourCmd) Help() string {
 	return `Starts a five-node cluster of its own, and runs one experiment each for gossip, the ring,
-quorums, hedging, hinted handoff, read repair, Merkle trees and version vectors. It prints each
-command and its real output, and fails if a mechanism does not act. In a terminal, it waits for
-a key between the steps. The cluster and its data are removed at the end, and on Ctrl-C.
+quorums, hedging, hinted handoff, read repair, Merkle trees and version vectors. A last one links
+two clusters. It prints each command and its real output, and fails if a mechanism does not act.
+In a terminal, it waits for a key between the steps. The clusters and their data are removed at
+the end, and on Ctrl-C.
 
 Examples:
   starling tour
@@ -40,7 +41,9 @@ Examples:
 }
 
 const (
-	tourNodes = 5
+	tourNodes       = 5
+	tourLinkedNodes = 3 // in each of two clusters
+	tourLatency     = 80 * time.Millisecond
 	// tourExchangeEvery saves the wait of up to half a minute for anti-entropy.
 	tourExchangeEvery = "3s"
 	// tourPatience limits each command, and each wait for a condition. Only a failing tour waits that long.
@@ -54,11 +57,7 @@ func (c *TourCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	t := newTour(ctx, env.Stdout, func(ctx context.Context, args []string) ([]byte, error) {
-		cmd := exec.CommandContext(ctx, program, args...) //nolint:gosec // our own binary
-		cmd.Env = devEnvironment(os.Environ())
-		return cmd.CombinedOutput()
-	})
+	t := newTour(ctx, env.Stdout, func(ctx context.Context, args []string) ([]byte, error) { return runProgram(ctx, program, args) })
 	defer t.close()
 	if !c.NoPause && asTerminal(env.Stdout) != nil {
 		t.keyboard = asTerminal(env.Stdin)
@@ -67,7 +66,8 @@ func (c *TourCmd) Run(ctx context.Context, env *base.Env) error {
 	if command := commandFor(program); command != "starling" {
 		base.Printf(t.out, "Where it prints starling, type %s.\n", command)
 	}
-	err = t.runExperiments(t.startCluster(c.PortBase), experiments) //nolint:contextcheck // t carries the context
+	start := func(clusters int) tourCluster { return t.startClusters(clusters, c.PortBase) } //nolint:contextcheck // t carries the context
+	err = t.runExperiments(start, experiments)                                               //nolint:contextcheck // t carries the context
 	t.close()
 	if err != nil && (ctx.Err() != nil || errors.Is(err, context.Canceled)) {
 		return errors.New("the tour was stopped, and its cluster is removed")
@@ -84,11 +84,12 @@ type tour struct {
 	keyboard *os.File // nil if the tour does not pause
 	execute  func(ctx context.Context, args []string) ([]byte, error)
 	clusters sync.WaitGroup
-	unread   bool // a command was printed since the last pause
+	stop     func() // stops the current clusters without ending the tour
+	unread   bool   // a command was printed since the last pause
 }
 
 func newTour(ctx context.Context, out io.Writer, execute func(context.Context, []string) ([]byte, error)) *tour {
-	t := &tour{out: out, execute: execute}
+	t := &tour{out: out, execute: execute, stop: func() {}}
 	t.ctx, t.fail = context.WithCancelCause(ctx)
 	return t
 }
@@ -99,10 +100,15 @@ func (t *tour) close() {
 	t.clusters.Wait()
 }
 
-func (t *tour) runExperiments(c tourCluster, list []experiment) error {
+func (t *tour) runExperiments(start func(clusters int) tourCluster, list []experiment) error {
+	c := start(list[0].clusters)
 	for i, e := range list {
 		if t.sayf("== %d of %d: %s ==", i+1, len(list), e.title); t.ctx.Err() != nil {
 			break
+		}
+		if i > 0 && e.clusters != list[i-1].clusters {
+			t.sayf("This experiment needs %d clusters, which replace the running one.", e.clusters)
+			c = start(e.clusters)
 		}
 		t.awaitHealthy(c)
 		if e.run(t, c); t.ctx.Err() != nil {
@@ -113,18 +119,29 @@ func (t *tour) runExperiments(c tourCluster, list []experiment) error {
 	return context.Cause(t.ctx)
 }
 
-// startCluster starts a cluster that lasts until the tour ends, on free ports if portBase is 0. The supervisor runs in this
-// process, so no node outlives the tour, even after SIGKILL.
-func (t *tour) startCluster(portBase int) tourCluster {
-	if portBase == 0 {
-		portBase = findPortBase(t.ctx)
+// startClusters replaces the running clusters, on free ports if portBase is 0. The supervisor runs in this process, so no node
+// outlives the tour, even after SIGKILL.
+func (t *tour) startClusters(count, portBase int) tourCluster {
+	t.stop()
+	t.clusters.Wait()
+	dev := &devRunCmd{Clusters: 1, Nodes: tourNodes, Set: map[string]string{"exchange-every": tourExchangeEvery}}
+	flags := "--set exchange-every=" + tourExchangeEvery
+	if count > 1 {
+		dev = &devRunCmd{Clusters: count, Nodes: tourLinkedNodes, Latency: tourLatency}
+		flags = fmt.Sprintf("--clusters %d --latency %v", count, tourLatency)
 	}
-	c := tourCluster{devcluster.Plan{Nodes: tourNodes, PortBase: portBase}}
-	t.printCommand(c.dev("--nodes %d --set exchange-every=%s", tourNodes, tourExchangeEvery))
-	dev := devRunCmd{Nodes: tourNodes, Set: map[string]string{"exchange-every": tourExchangeEvery}}
+	if portBase == 0 {
+		portBase = findPortBase(t.ctx, dev)
+	}
+	c := tourCluster{dev.makePlan(portBase)}
+	t.printCommand(c.dev("--nodes %d %s", dev.Nodes, flags))
+	ctx, cancel := context.WithCancel(t.ctx)
+	t.stop = cancel
 	ready := make(chan struct{})
 	t.clusters.Go(func() {
-		t.fail(dev.runCluster(t.ctx, startupWriter{t.out, ready}, portBase, ready))
+		if err := dev.runCluster(ctx, startupWriter{t.out, ready}, portBase, ready); err != nil || ctx.Err() == nil {
+			t.fail(err)
+		}
 	})
 	select {
 	case <-ready:
@@ -135,10 +152,10 @@ func (t *tour) startCluster(portBase int) tourCluster {
 
 // findPortBase looks for free ports below the kernel's ephemeral ones, where an outgoing connection could take the port of a
 // killed node. If it finds none, it returns its last choice, and starting the cluster reports the port in use.
-func findPortBase(ctx context.Context) (portBase int) {
+func findPortBase(ctx context.Context, dev *devRunCmd) (portBase int) {
 	for range 100 {
 		portBase = 10000 + 10*rand.IntN(2200)
-		if devcluster.CheckPorts(ctx, devcluster.Plan{Nodes: tourNodes, PortBase: portBase}.AllNodes()) == nil {
+		if devcluster.CheckPorts(ctx, dev.makePlan(portBase).AllNodes()) == nil {
 			break
 		}
 	}

@@ -24,7 +24,7 @@ func TestExperimentsFailWithoutTheirMechanism(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			run := newTour(t.Context(), io.Discard, execute)
 			defer run.close()
-			err := run.runExperiments(tourCluster{devcluster.Plan{Nodes: tourNodes}}, []experiment{e})
+			err := run.runExperiments(func(int) tourCluster { return tourCluster{devcluster.Plan{Nodes: tourNodes}} }, []experiment{e})
 			if err == nil || !strings.Contains(err.Error(), e.title) || strings.Contains(err.Error(), "tour/health") {
 				t.Errorf("%s: got %v, want a failure of the experiment itself", e.title, err)
 			}
