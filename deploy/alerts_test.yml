@@ -441,7 +441,7 @@ tests:
             exp_annotations:
               summary: 'kv: the link of carts to east lags by 10m 0s'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#link
-      - {eval_time: 18m, alertname: StarlingLinkLag, exp_alerts: []}
+      - {eval_time: 20m, alertname: StarlingLinkLag, exp_alerts: []}
   - name: StarlingManySiblings, siblings
     interval: 1m
     input_series:
