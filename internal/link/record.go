@@ -51,14 +51,18 @@ func (f filter) checkRecord(key kv.Key, r kv.Record) error {
 	if len(r.IDs) > 0 {
 		lastID = r.IDs[len(r.IDs)-1].ID
 	}
+	var cut kv.HLC // from before the bucket was linked
+	if r.Notes != nil {
+		cut = r.Notes.Cut
+	}
 	switch {
 	case r.Absent():
 		return errors.New("it is empty")
 	case r.Home != nil:
 		return errors.New("it belongs to a linearizable bucket")
-	case r.Notes != nil && r.Notes.Cut != 0:
+	case cut != 0 && f.types: // the items that it hides cross the link separately
 		return errors.New("its key has expired as a whole")
-	case r.LatestStamp().Time().After(f.now.Add(kv.MaxAhead)), lastID.Issued().After(f.now.Add(maxWriteIDAhead)):
+	case max(r.LatestStamp(), cut).Time().After(f.now.Add(kv.MaxAhead)), lastID.Issued().After(f.now.Add(maxWriteIDAhead)):
 		return errors.New("it has a timestamp in the future: check the clocks of both clusters")
 	}
 	for i := range r.Live {

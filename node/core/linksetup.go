@@ -52,6 +52,8 @@ func (a setupAdapter) Table() bucket.Table { return a.core.bucketTable.Durable()
 
 func (a setupAdapter) LinkStatus() []link.Status { return a.core.LinkStatus() }
 
+func (a setupAdapter) ReadClock() time.Time { return a.core.world.Clock.Time() }
+
 func (a setupAdapter) ChangeTable(change func(bucket.Table) (bucket.Table, error)) error {
 	defer newBucketAdmin(a.core).notifyChange()
 	return a.core.bucketTable.Change(change)
@@ -84,7 +86,7 @@ func (a setupAdapter) CheckReady() error {
 	switch c := a.core; {
 	case c.world.Links == nil:
 		return errors.New("the node has no transport to other clusters")
-	case !c.IsAdmitted() || a.View().Newest() == nil:
+	case !c.IsAdmitted() || !c.world.Clock.Runs() || a.View().Newest() == nil:
 		return errors.New("the node is starting: repeat the command when it is ready")
 	case c.OldestRelease() < release.V06:
 		return fmt.Errorf("links need release %v: upgrade every node", release.V06)
@@ -95,6 +97,23 @@ func (a setupAdapter) CheckReady() error {
 }
 
 func (a setupAdapter) Sync(ctx context.Context) error { return a.core.replica.Sync(ctx) }
+
+func (a setupAdapter) FindHighestNumber() (highest uint64) {
+	for _, numbers := range []map[uint16]uint64{a.core.replica.Numbers(), a.core.replica.ReservedNumbers()} {
+		for _, number := range numbers {
+			highest = max(highest, number)
+		}
+	}
+	return highest
+}
+
+func (a setupAdapter) RaiseNumbers(ctx context.Context, number, reserved uint64) error {
+	numbers, limits := make(map[uint16]uint64), make(map[uint16]uint64)
+	for p := range a.View().Partitions() {
+		numbers[uint16(p)], limits[uint16(p)] = number, reserved
+	}
+	return a.core.replica.LearnReapNumbers(ctx, numbers, limits)
+}
 
 func (a setupAdapter) ListTargets() ([]kv.NodeID, error) {
 	targets, err := a.core.store.HintTargets()

@@ -60,7 +60,7 @@ func bugs() []plantedBug {
 		logProofBugs(), copyBugs(),
 		matchBugs(), batchBugs(), transitionBugs(), overwriteBugs(), leftoverBugs(), markerBugs(), decisionBugs(),
 		earlyIDBugs(),
-		spaceBugs(),
+		spaceBugs(), linkSetupBugs(),
 		trackingBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(), unconfirmedExpiryBugs(), collectionRaceBugs(), scheduleBugs(),

@@ -7,9 +7,11 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/kv"
 )
@@ -31,6 +33,7 @@ type AddLinkProgress struct {
 type side struct {
 	label   string
 	request stepRequest
+	scanned readings // after the latest page of the scan
 	perform func(context.Context, stepRequest) (stepReply, error)
 }
 
@@ -149,6 +152,7 @@ func (a *attempt) runSteps(ctx context.Context) error {
 		func() error { return a.runOn(ctx, stepProbe, a.own, a.peer) },
 		func() error { return a.scanData(ctx, a.own) },
 		func() error { return a.scanData(ctx, a.peer) },
+		func() error { return a.awaitClocks(ctx) },
 		// The joiner comes last. It accepts no record until then, so it is still empty if the command must be repeated.
 		func() error { return a.runOn(ctx, stepActivate, a.peer, a.own) },
 		func() error { return a.runOn(ctx, stepFinish, a.peer, a.own) },
@@ -172,10 +176,33 @@ func (a *attempt) runOn(ctx context.Context, step step, sides ...*side) error {
 func (a *attempt) scanData(ctx context.Context, s *side) error {
 	for {
 		reply, err := s.runStep(ctx, stepScan)
-		if err != nil || reply.Percent == complete {
+		if s.scanned = reply.readings; err != nil || reply.Percent == complete {
 			return err
 		}
 		if err := a.report(AddLinkProgress{Step: fmt.Sprintf("checking the data in %s: %d%%", s.label, reply.Percent)}); err != nil {
+			return err
+		}
+	}
+}
+
+// awaitClocks waits until no cut in the source can hide a new write of the joiner. It compares clocks and not cuts, because the
+// source may itself have joined a cluster whose records have yet to arrive.
+func (a *attempt) awaitClocks(ctx context.Context) error {
+	for {
+		if err := a.scanData(ctx, a.own); err != nil { // the scan is complete, so this only reads the clocks
+			return err
+		}
+		behind := time.UnixMilli(a.peer.scanned.FastestClock).Sub(time.UnixMilli(a.own.scanned.SlowestClock))
+		switch {
+		case behind <= 0 || a.isUpdate: // rule join-clock
+			return nil
+		case behind > kv.MaxAhead:
+			return newRefusal("the peer's clock is %v ahead: synchronize the clocks of both clusters", behind.Round(time.Second))
+		}
+		if err := a.report(AddLinkProgress{Step: fmt.Sprintf("waiting %v, because the peer's clock is ahead", behind)}); err != nil {
+			return err
+		}
+		if err := deadline.Sleep(ctx, behind); err != nil {
 			return err
 		}
 	}

@@ -27,7 +27,7 @@ type dataCheck struct {
 	n      int
 
 	violation atomic.Pointer[error]
-	cursor    atomic.Pointer[scanCursor] // nil until the earlier writes have been committed
+	cursor    atomic.Pointer[scanCursor] // nil until the earlier writes have been committed or fenced off
 }
 
 // scanCursor is the position of a scan that visits each target in each partition.
@@ -47,7 +47,7 @@ func (m *Manager) listChecks() []*dataCheck {
 
 func (m *Manager) findCheck(l bucket.Link) *dataCheck {
 	for _, c := range m.listChecks() {
-		if c.belongsTo(l) && c.cursor.Load() != nil {
+		if c.belongsTo(l) {
 			return c
 		}
 	}
@@ -85,10 +85,8 @@ func (c *dataCheck) noteRecord(key kv.Key, r *kv.Record) {
 	}
 }
 
-func (m *Manager) beginCheck(ctx context.Context, name string, l bucket.Link, n int) error {
-	c := &dataCheck{bucket: name, link: l, n: n}
-	m.updateChecks(c)
-	if err := m.cfg.Store.Sync(ctx); err != nil {
+func (m *Manager) beginScan(ctx context.Context, c *dataCheck, fence uint64) error {
+	if err := m.cfg.Store.RaiseNumbers(ctx, fence, fence); err != nil {
 		return err
 	}
 	targets, err := m.cfg.Store.ListTargets()
@@ -96,7 +94,7 @@ func (m *Manager) beginCheck(ctx context.Context, name string, l bucket.Link, n 
 		return err
 	}
 	view := m.cfg.Cluster.View()
-	first, end := bucket.PartitionRange(name, view.Partitions(), view.Partition)
+	first, end := bucket.PartitionRange(c.bucket, view.Partitions(), view.Partition)
 	c.cursor.Store(&scanCursor{targets: targets, firstPartition: first, total: (end - first) * len(targets)})
 	return nil
 }

@@ -40,6 +40,9 @@ type fakeNode struct {
 	secrets secret.Set
 	isDown  bool
 	records map[kv.NodeID][]kv.Record // of partition 0, by target; a key's name is its index
+
+	skew             time.Duration
+	number, reserved uint64 // reap numbers
 }
 
 func newFakeWorld(tb testing.TB) *fakeWorld {
@@ -116,6 +119,17 @@ func (*fakeNode) CheckReady() error                 { return nil }
 func (*fakeNode) LinkStatus() []link.Status         { return nil }
 func (*fakeNode) Sync(context.Context) error        { return nil }
 func (*fakeNode) ListTargets() ([]kv.NodeID, error) { return []kv.NodeID{0, 7}, nil }
+
+func (n *fakeNode) ReadClock() time.Time      { return time.Now().Add(n.skew) }
+func (n *fakeNode) FindHighestNumber() uint64 { return max(n.number, n.reserved) }
+
+func (n *fakeNode) RaiseNumbers(_ context.Context, number, reserved uint64) error {
+	if slices.ContainsFunc(n.world.clusters[n.cluster], func(o *fakeNode) bool { return o.reserved < number }) {
+		return errors.New("a reap number is used before all nodes have reserved it")
+	}
+	n.number, n.reserved = max(n.number, number), max(n.reserved, reserved)
+	return nil
+}
 
 func (n *fakeNode) ChangeTable(change func(bucket.Table) (bucket.Table, error)) error {
 	return n.world.runEvent(func() error {

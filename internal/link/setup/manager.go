@@ -33,6 +33,8 @@ type Cluster interface {
 	// CheckReady returns an error if this node's state, or the release of any node, rules out a new link.
 	CheckReady() error
 	LinkStatus() []link.Status
+	// ReadClock returns the hybrid time, from which this node's writes get their timestamps.
+	ReadClock() time.Time
 }
 
 // NodeReply is one node's result in [Cluster.CallAll].
@@ -42,10 +44,14 @@ type NodeReply struct {
 	Err  error
 }
 
-// Store reads this node's records.
+// Store is the access to this node's records and reap numbers.
 type Store interface {
 	// Sync returns once the writes that are queued have been committed.
 	Sync(ctx context.Context) error
+	// FindHighestNumber returns the highest reap number that any partition has used or reserved.
+	FindHighestNumber() uint64
+	// RaiseNumbers durably raises the reap number and the reservation of every partition to at least the given values.
+	RaiseNumbers(ctx context.Context, number, reserved uint64) error
 	// ListTargets returns the values of [kv.Slot.Target] under which the store may hold records.
 	ListTargets() ([]kv.NodeID, error)
 	// ScanAfter visits the records with the slot's target and partition that follow its key, or all if the key is zero.

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"math"
 	"time"
 
 	"github.com/starling-kv/starling/internal/bucket"
@@ -18,9 +19,26 @@ type nodeRequest struct {
 	Step   *stepRequest `json:"step"`
 }
 
+// readings describe one node after a step, or the extremes among several nodes.
+type readings struct {
+	Percent    int    `json:"percent"`     // of the slowest scan
+	ReapNumber uint64 `json:"reap_number"` // the highest
+	// The clocks are in Unix milliseconds.
+	SlowestClock int64 `json:"slowest_clock"`
+	FastestClock int64 `json:"fastest_clock"`
+}
+
+func (a readings) combineWith(b readings) readings {
+	return readings{
+		Percent: min(a.Percent, b.Percent), ReapNumber: max(a.ReapNumber, b.ReapNumber),
+		SlowestClock: min(a.SlowestClock, b.SlowestClock), FastestClock: max(a.FastestClock, b.FastestClock),
+	}
+}
+
 type nodeResult struct {
+	readings
+
 	Refusal string                           `json:"refusal"`
-	Percent int                              `json:"percent"`
 	Links   map[bucket.LinkID]LinkNodeStatus `json:"links"`
 }
 
@@ -32,21 +50,21 @@ func (r NodeReply) decodeResult() (result nodeResult, err error) {
 	return result, err
 }
 
-// runOnNodes runs a step on every node, and returns the progress of the slowest scan.
-func (m *Manager) runOnNodes(ctx context.Context, name string, r stepRequest) (percent int, err error) {
+// runOnNodes runs a step on every node.
+func (m *Manager) runOnNodes(ctx context.Context, name string, r stepRequest) (readings, error) {
 	r.Outgoing, r.Sealed = "", []byte(m.cfg.Secrets().Seal(r.Outgoing)) // traffic between nodes may be unencrypted
-	percent = complete
+	all := readings{Percent: complete, SlowestClock: math.MaxInt64}
 	for _, reply := range m.cfg.Cluster.CallAll(ctx, nodeTimeout, encodeJSON(nodeRequest{Bucket: name, Step: &r})) {
 		result, err := reply.decodeResult()
 		if err != nil {
-			return 0, newRefusal("cannot reach %s (%s): start every node, and repeat the command", reply.Node, DescribeError(err))
+			return readings{}, newRefusal("cannot reach %s (%s): start every node, and repeat the command", reply.Node, DescribeError(err))
 		}
 		if result.Refusal != "" {
-			return 0, newRefusal("node %s: %s", reply.Node, result.Refusal)
+			return readings{}, newRefusal("node %s: %s", reply.Node, result.Refusal)
 		}
-		percent = min(percent, result.Percent)
+		all = all.combineWith(result.readings)
 	}
-	return percent, nil
+	return all, nil
 }
 
 // ServeNode serves a request of [Cluster.CallAll].
@@ -65,6 +83,8 @@ func (m *Manager) ServeNode(ctx context.Context, body []byte) ([]byte, error) {
 	if result.Percent, err = m.performOnNode(ctx, r.Bucket, *r.Step); err != nil {
 		result.Refusal = DescribeError(err)
 	}
+	now := m.cfg.Cluster.ReadClock().UnixMilli()
+	result.SlowestClock, result.FastestClock, result.ReapNumber = now, now, m.cfg.Store.FindHighestNumber()
 	return encodeJSON(result), nil
 }
 
@@ -84,14 +104,29 @@ func (m *Manager) performOnNode(ctx context.Context, name string, r stepRequest)
 		return 0, err
 	}
 	if r.Step == stepPrepare {
-		return 0, m.beginCheck(ctx, name, l, e.NOrDefault(m.cfg.DefaultN))
+		m.updateChecks(&dataCheck{bucket: name, link: l, n: findSmallestN(e, m.cfg.DefaultN)})
+		return 0, m.cfg.Store.Sync(ctx)
 	}
 	c := m.findCheck(l)
 	if c == nil {
 		return 0, newRefusal("it has started during the check of the data: repeat the command")
 	}
+	return m.advanceCheck(ctx, c, r)
+}
+
+var errUnchecked = newRefusal("its data has not been checked: repeat the command")
+
+func (m *Manager) advanceCheck(ctx context.Context, c *dataCheck, r stepRequest) (percent int, err error) {
+	switch {
+	case r.Step == stepReserve:
+		return 0, m.cfg.Store.RaiseNumbers(ctx, 0, r.Fence)
+	case r.Step == stepFence:
+		return 0, m.beginScan(ctx, c, r.Fence)
+	case c.cursor.Load() == nil:
+		return 0, errUnchecked
+	}
 	if percent, err = c.scanPage(ctx, m.cfg.Store); err == nil && r.Step == stepActivate && percent != complete {
-		err = newRefusal("its data has not been checked: repeat the command")
+		err = errUnchecked
 	}
 	return percent, err
 }

@@ -2,6 +2,7 @@ package setup
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
@@ -79,8 +80,6 @@ func checkEntry(name string, e *bucket.Entry, l bucket.Link, policy bucket.Polic
 		return newRefusal("the bucket's policy has changed meanwhile: repeat the command")
 	case l.Types && e.TTL != 0:
 		return newRefusal("bucket %s has a default TTL: omit --types, or remove the TTL with starling bucket set", name)
-	case e.IsMigrating():
-		return newRefusal("bucket %s is migrating to another n, which takes over a minute: repeat the command afterward", name)
 	}
 	for _, other := range e.Links() {
 		if err := checkOtherLink(l, other); err != nil {
@@ -106,7 +105,13 @@ func checkOtherLink(l, other bucket.Link) error {
 	return nil
 }
 
-// checkRecord returns an error if an existing record rules out the link l. n is the bucket's replication factor.
+// findSmallestN returns the smallest n that a record of the bucket may have. During a migration, links use a majority for
+// every n that is involved, until the records have the new one.
+func findSmallestN(e *bucket.Entry, defaultN int) int {
+	return slices.Min(append(e.Factors.All(), e.NOrDefault(defaultN)))
+}
+
+// checkRecord returns an error if an existing record rules out the link l. n is the result of [findSmallestN].
 func checkRecord(l bucket.Link, n int, key kv.Key, r *kv.Record) error {
 	const (
 		orDelete = "delete such keys and wait for their garbage collection (see --reap-after in starling bucket set)"
@@ -116,7 +121,7 @@ func checkRecord(l bucket.Link, n int, key kv.Key, r *kv.Record) error {
 	switch used := findFeatures(key, r); {
 	case l.IsJoiner:
 		problem, remedy = "has a value or a tombstone, but the joining bucket must be empty", "stop its writers, then "+orDelete
-	case used&bucket.KeyExpiry != 0:
+	case used&bucket.KeyExpiry != 0, l.Types && r.Notes != nil && r.Notes.Cut != 0:
 		problem, remedy = "has or had an expiry of the whole key", orCopy
 	case used&(bucket.Locks|bucket.Homes) != 0:
 		problem, remedy = "holds the state of an exclusive or linearizable write", orCopy
@@ -136,7 +141,7 @@ func checkRecord(l bucket.Link, n int, key kv.Key, r *kv.Record) error {
 func findFeatures(key kv.Key, r *kv.Record) bucket.Features {
 	used := bucket.DataTypes.If(key.Kind != 0 && key.Kind != kv.ItemReceipt) | bucket.Homes.If(r.Home != nil)
 	if r.Notes != nil {
-		used |= bucket.KeyExpiry.If(r.Notes.Cut != 0) | bucket.DataTypes.If(len(r.Notes.Base)+len(r.Notes.Void) > 0)
+		used |= bucket.DataTypes.If(len(r.Notes.Base)+len(r.Notes.Void) > 0)
 	}
 	for i := range r.Live {
 		s := &r.Live[i].Value

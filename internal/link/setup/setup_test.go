@@ -5,8 +5,11 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -105,8 +108,8 @@ func TestExistingDataIsChecked(t *testing.T) {
 		record        kv.Record
 	}{
 		{"a", "must be empty", false, 7, 0, newRecord(kv.Sibling{Kind: kv.KindTombstone}, 3, nil)},
-		{"b", "whole key", false, 0, pageRecords, newRecord(value, 3, &kv.Notes{Cut: 1})},
-		{"b", "whole key", true, 7, 1, newRecord(kv.Sibling{Kind: kv.KindEnd}, 3, nil)},
+		{"b", "whole key", true, 0, pageRecords, newRecord(value, 3, &kv.Notes{Cut: 1})},
+		{"b", "whole key", false, 7, 1, newRecord(kv.Sibling{Kind: kv.KindEnd}, 3, nil)},
 		{"b", "add --types", false, 0, 1, newRecord(kv.Sibling{Kind: kv.KindTotal}, 3, nil)},
 		{"b", "omit --types", true, 0, 1, newRecord(kv.Sibling{Kind: kv.KindValue, Expires: 1}, 3, nil)},
 		{"b", "exclusive", false, 0, 1, newRecord(kv.Sibling{Kind: kv.KindTombstone, Meta: []kv.Meta{{Name: "retry"}}}, 3, nil)},
@@ -122,6 +125,54 @@ func TestExistingDataIsChecked(t *testing.T) {
 		n.records[c.target] = valid
 		w.mustAddLink(t)
 	}
+}
+
+func TestJoinerOutwaitsEarlierCuts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newFakeWorld(t)
+		slow, fast := w.clusters["a"][1], w.clusters["b"][1]
+		slow.skew, fast.skew = -time.Minute, 20*time.Second
+		cut := kv.Instant(fast.ReadClock().UnixMilli())
+		fast.records[0] = []kv.Record{newRecord(kv.Sibling{Kind: kv.KindValue, Stamp: cut}, 3, &kv.Notes{Cut: cut})}
+		if err := w.addLink(t.Context(), "a", "b", AddLinkRequest{}); !strings.Contains(fmt.Sprint(err), "1m20s ahead") {
+			t.Fatal(err)
+		}
+		slow.skew = -10 * time.Second
+		if w.mustAddLink(t); slow.ReadClock().Before(cut.Time()) {
+			t.Error("broken: the cut would hide the joiner's next write")
+		}
+	})
+}
+
+func TestOnlyNewLinksRaiseReapNumbers(t *testing.T) {
+	w := newFakeWorld(t)
+	w.clusters["a"][1].number, w.clusters["b"][1].reserved = 7, 7
+	w.mustAddLink(t)
+	w.mustAddLink(t)
+	for _, n := range slices.Concat(w.clusters["a"], w.clusters["b"]) {
+		if n.number != 8 {
+			t.Errorf("broken: a node of %s has the reap number %d", n.cluster, n.number)
+		}
+	}
+}
+
+func TestMigratingBucketsCanBeLinked(t *testing.T) {
+	w := newFakeWorld(t)
+	change := bucket.Change{DefaultN: 3}
+	change.N = 5
+	for _, nodes := range w.clusters {
+		nodes[0].table, _ = nodes[0].table.Put("carts", change, 1, time.Now())
+		if !nodes[0].getEntry("carts").IsMigrating() {
+			t.Fatal("the bucket is not migrating")
+		}
+	}
+	records := []kv.Record{newRecord(kv.Sibling{Kind: kv.KindValue}, 2, nil)}
+	w.clusters["b"][1].records[0] = records
+	if err := w.addLink(t.Context(), "a", "b", AddLinkRequest{}); !strings.Contains(fmt.Sprint(err), "n=2") {
+		t.Fatal(err)
+	}
+	records[0].NMax = 3
+	w.mustAddLink(t)
 }
 
 func TestChangesBehindTheScanAreNoticed(t *testing.T) {

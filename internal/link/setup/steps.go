@@ -28,6 +28,10 @@ const (
 	stepActivate step = "activate"
 	stepFinish   step = "finish"
 	stepAbort    step = "abort"
+
+	// These parts of stepPrepare are sent only within a cluster.
+	stepReserve step = "reserve"
+	stepFence   step = "fence"
 )
 
 // stepRequest describes a link from the perspective of the cluster that performs the step.
@@ -44,12 +48,12 @@ type stepRequest struct {
 	Outgoing    string         `json:"outgoing"` // the token to present
 	Sealed      []byte         `json:"sealed"`   // replaces Outgoing between the nodes of a cluster
 	Incoming    []byte         `json:"incoming"` // the hash of the token to accept
+	Fence       uint64         `json:"fence"`    // the reap number for stepReserve and stepFence
 }
 
 type stepReply struct {
 	description
-
-	Percent int `json:"percent"` // of the scan
+	readings
 }
 
 func (r *stepRequest) validate(own ring.ClusterID) error {
@@ -99,7 +103,7 @@ func (m *Manager) performStep(ctx context.Context, name string, r stepRequest) (
 	case stepPrepare:
 		err = m.prepareLink(ctx, name, r)
 	case stepProbe, stepScan:
-		reply.Percent, err = m.runOnNodes(ctx, name, r)
+		reply.readings, err = m.runOnNodes(ctx, name, r)
 	case stepActivate:
 		err = m.activateLink(ctx, name, r)
 	case stepFinish:
@@ -138,9 +142,30 @@ func (m *Manager) prepareLink(ctx context.Context, name string, r stepRequest) e
 		err = m.syncEverywhere(ctx)
 	}
 	if err == nil {
-		_, err = m.runOnNodes(ctx, name, r)
+		err = m.prepareNodes(ctx, name, r)
 	}
 	return err
+}
+
+// prepareNodes begins the check on every node, and makes them refuse all records that were sent earlier. Otherwise:
+//
+//  1. A coordinator sends a write that links do not allow, and crashes before its own copy is durable.
+//  2. It restarts, and no scan finds the write.
+//  3. The message arrives when the link is active.
+//
+// As in a round of garbage collection, all nodes reserve the new reap number before any of them uses it.
+func (m *Manager) prepareNodes(ctx context.Context, name string, r stepRequest) error {
+	found, err := m.runOnNodes(ctx, name, r)
+	if err != nil {
+		return err
+	}
+	r.Fence = found.ReapNumber + 1
+	for _, r.Step = range []step{stepReserve, stepFence} { // rule join-fence
+		if _, err := m.runOnNodes(ctx, name, r); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // maxAccepted limits the tokens that unfinished attempts leave valid.
