@@ -10,18 +10,21 @@ import (
 
 // Catalog is the part of a restore point that belongs to no partition. Its fields are those of a [Manifest].
 type Catalog struct {
-	Buckets []json.RawMessage `json:"buckets,omitempty"`
-	Deletes map[string]uint64 `json:"deletes,omitempty"`
-	Access  []byte            `json:"access,omitempty"`
-	IsOpen  bool              `json:"open,omitempty"`
+	Buckets  []json.RawMessage `json:"buckets,omitempty"`
+	Deletes  map[string]uint64 `json:"deletes,omitempty"`
+	Access   []byte            `json:"access,omitempty"`
+	IsOpen   bool              `json:"open,omitempty"`
+	Settings map[string]string `json:"settings,omitempty"`
 }
 
 // Catalog returns the backup's catalog.
-func (m *Manifest) Catalog() Catalog { return Catalog{m.Buckets, m.Deletes, m.Access, m.IsOpen} }
+func (m *Manifest) Catalog() Catalog {
+	return Catalog{m.Buckets, m.Deletes, m.Access, m.IsOpen, m.Settings}
+}
 
 // SetCatalog replaces the backup's catalog.
 func (m *Manifest) SetCatalog(c Catalog) {
-	m.Buckets, m.Deletes, m.Access, m.IsOpen = c.Buckets, c.Deletes, c.Access, c.IsOpen
+	m.Buckets, m.Deletes, m.Access, m.IsOpen, m.Settings = c.Buckets, c.Deletes, c.Access, c.IsOpen, c.Settings
 }
 
 // CatalogTracker decides which catalog each restore point of a chain gets.
@@ -52,7 +55,8 @@ func NewCatalogTracker(m *Manifest) *CatalogTracker {
 // fetched after the point's snapshots, so that it describes every new bucket.
 func (t *CatalogTracker) Advance(current Catalog, point *Segment) *Catalog {
 	t.noteCatalog(current, point.Ended)
-	next, oldest := Catalog{Deletes: make(map[string]uint64), Access: current.Access, IsOpen: current.IsOpen}, point.Oldest()
+	next, oldest := current, point.Oldest()
+	next.Buckets, next.Deletes = nil, make(map[string]uint64)
 	maps.Copy(next.Deletes, t.stored.Deletes)
 	for _, name := range slices.Sorted(maps.Keys(t.buckets)) {
 		b := t.buckets[name]
@@ -65,7 +69,7 @@ func (t *CatalogTracker) Advance(current Catalog, point *Segment) *Catalog {
 	}
 	sameBuckets := slices.EqualFunc(next.Buckets, t.stored.Buckets, func(a, b json.RawMessage) bool { return bytes.Equal(a, b) })
 	sameAccess := bytes.Equal(next.Access, t.stored.Access) && next.IsOpen == t.stored.IsOpen
-	if sameBuckets && maps.Equal(next.Deletes, t.stored.Deletes) && sameAccess {
+	if sameBuckets && maps.Equal(next.Deletes, t.stored.Deletes) && sameAccess && maps.Equal(next.Settings, t.stored.Settings) {
 		return nil
 	}
 	t.stored = next

@@ -53,6 +53,8 @@ type Manifest struct {
 	Access []byte `json:"access,omitempty"`
 	// IsOpen means that authentication was off. Releases before 0.6 never set it.
 	IsOpen bool `json:"open,omitempty"`
+	// Settings holds the shared settings of the nodes, which a standby compares with its own. Releases before 0.6 omit them.
+	Settings map[string]string `json:"settings,omitempty"`
 	// IsUndoPoint marks the backup that a rewind takes before it writes. It holds a mistake, so only its ID selects it.
 	IsUndoPoint bool `json:"undo_point,omitempty"`
 }

@@ -65,7 +65,7 @@ func (s *Standby) tryPromote(ctx context.Context, isForced bool) (*Point, error)
 		return p, nil
 	}
 	p, err := all.choosePoint(s.cfg.Core.Views().Current(), s.defaultN(), own, isForced)
-	if err != nil {
+	if err = cmp.Or(all.checkSettings(s.readState().primary), err); err != nil {
 		return nil, err
 	}
 	return s.agreeOnPoint(ctx, p)

@@ -26,6 +26,7 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/doctor"
 	"github.com/starling-kv/starling/internal/notify"
+	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/transport"
@@ -48,6 +49,8 @@ type Config struct {
 	Core *core.Core
 	// Repository is needed only if the core was opened as a standby.
 	Repository *repository.Repository
+	// Settings holds the node's shared settings.
+	Settings setting.Values
 	// CheckBuckets returns an error if the node's settings contradict the primary's buckets.
 	CheckBuckets func(bucket.Table) error
 	Random       func() uint64
@@ -84,6 +87,7 @@ type state struct {
 	interval time.Duration // between the last two points
 	access   access.Table
 	members  reports
+	primary  setting.Values // the shared settings in the catalog
 
 	problem, settingsProblem, diskProblem error
 
@@ -229,7 +233,12 @@ func (s *Standby) publishCatalog() {
 	tokens, badTokens := buildAccessTable(catalog, time.Now())
 	buckets, badBuckets := buildBucketTable(catalog, s.defaultN())
 	tokens, problem := tokens.Merge(s.cfg.Core.AccessTable()), cmp.Or(badTokens, badBuckets, s.cfg.CheckBuckets(buckets))
-	s.updateState(func(st *state) { st.access, st.settingsProblem = tokens, problem })
+	if flags, hidesData := setting.CompareWithPrimary(s.cfg.Settings, catalog.Settings); hidesData {
+		problem = fmt.Errorf("it cannot be promoted, because %s %s", hidingSettings, flags)
+	} else if flags != "" && problem == nil {
+		problem = fmt.Errorf("its settings differ from the primary's: restart it with %s", flags)
+	}
+	s.updateState(func(st *state) { st.access, st.primary, st.settingsProblem = tokens, catalog.Settings, problem })
 }
 
 func (s *Standby) publishPoint() {

@@ -80,7 +80,7 @@ func (s *Standby) buildReport() report {
 	if err := cmp.Or(st.diskProblem, st.settingsProblem); err != nil {
 		n.Warning = err.Error()
 	}
-	return report{Status: n, Vote: st.vote, IsBusy: st.isBusy}
+	return report{Status: n, Vote: st.vote, IsBusy: st.isBusy, Settings: s.cfg.Settings}
 }
 
 // Status describes this node and all members.

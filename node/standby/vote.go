@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -54,7 +55,8 @@ type report struct {
 	Status NodeStatus `json:"status"`
 	Vote   vote       `json:"vote"`
 	// IsBusy means that the node is leaving the point in its status.
-	IsBusy bool `json:"busy,omitempty"`
+	IsBusy   bool           `json:"busy,omitempty"`
+	Settings setting.Values `json:"settings,omitempty"`
 
 	id kv.NodeID
 }
@@ -143,6 +145,20 @@ func (all reports) checkMembers() error {
 		return errNoMajority
 	}
 	return nil
+}
+
+const hidingSettings = "its settings would hide data of the primary: restart it with"
+
+// checkSettings cannot be overridden, because a restart is always possible and loses nothing. A member that is down is in the
+// minority when it returns, so it refuses the affected requests: see [setting.DecideRefusals].
+func (all reports) checkSettings(primary setting.Values) error {
+	var problems []error
+	for _, r := range all {
+		if flags, hidesData := setting.CompareWithPrimary(r.Settings, primary); hidesData {
+			problems = append(problems, fmt.Errorf("%s: %s %s", r.Status.Name, hidingSettings, flags))
+		}
+	}
+	return errors.Join(problems...)
 }
 
 // choosePoint returns the latest point that some node has verified, and that enough nodes hold or can load. A point that is only

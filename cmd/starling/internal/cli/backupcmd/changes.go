@@ -152,7 +152,7 @@ func (s changeSource) FetchCatalog(ctx context.Context) (backup.Catalog, error) 
 
 // fetchCatalog checks the cluster's ID last, so that the check covers all earlier responses.
 func (s *Cluster) fetchCatalog(ctx context.Context, withTokens bool) (c backup.Catalog, err error) {
-	c.Deletes = s.Deletes()
+	c.Deletes, c.Settings = s.Deletes(), s.fetchSettings(ctx)
 	if c.Buckets, err = s.fetchBuckets(ctx); err != nil {
 		return c, err
 	}

@@ -20,6 +20,7 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node"
@@ -43,6 +44,9 @@ type Cluster struct {
 	mergedBy      map[int]string // for each partition, the node that merged the other replicas' data for this backup
 
 	restored []schema.RestoredBackup // the backups that were restored into the cluster before
+
+	settings        setting.Values // the latest result of fetchSettings
+	settingsFetched time.Time
 
 	failedReads map[partitionReplica]int // counts the failed requests for records, by the first partition that they asked for
 }

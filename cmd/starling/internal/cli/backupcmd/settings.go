@@ -1,0 +1,40 @@
+package backupcmd
+
+import (
+	"context"
+	"strconv"
+	"time"
+
+	"github.com/starling-kv/starling/internal/setting"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+const (
+	// settingsInterval can be long, because a change of settings needs a restart of all nodes.
+	settingsInterval = 30 * time.Second
+	// settingsTimeout limits how long a frozen node delays a restore point.
+	settingsTimeout = 2 * time.Second
+)
+
+// fetchSettings returns the shared settings of most nodes. If none responds, it returns its previous result, because the data
+// matters more than the settings. Calls must not overlap.
+func (s *Cluster) fetchSettings(ctx context.Context) setting.Values {
+	if time.Since(s.settingsFetched) < settingsInterval {
+		return s.settings
+	}
+	ctx, cancel := context.WithTimeout(ctx, settingsTimeout)
+	defer cancel()
+	reports, _ := fetchFromMembers[schema.RepairState](ctx, s.reachableMembers(), "/repairs")
+	var all []setting.Values
+	for _, r := range reports {
+		if r.Settings.Shared != nil {
+			all = append(all, r.Settings.Shared)
+		} else if r.DefaultN > 0 { // releases before 0.6 report no other setting
+			all = append(all, setting.Values{"default-n": strconv.Itoa(r.DefaultN)})
+		}
+	}
+	if len(reports) > 0 {
+		s.settings, s.settingsFetched = setting.FindMostCommon(all), time.Now()
+	}
+	return s.settings
+}
