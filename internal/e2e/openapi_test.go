@@ -38,6 +38,7 @@ func TestOpenAPI(t *testing.T) {
 	c.sendBucketRequests()
 	c.sendAdminRequests()
 	c.sendLinkSetupRequests()
+	c.sendStandbyRequests()
 	c.sendAccessRequests()
 	c.sendWithNodeDown()
 

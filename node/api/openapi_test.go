@@ -46,6 +46,9 @@ func TestOpenAPIListsEveryRoute(t *testing.T) {
 		}
 	}
 	routes := maps.Clone(missing)
+	// An ordinary node lacks these routes. TestOpenAPI of internal/e2e sends them to a standby.
+	delete(doc.Paths, "/standby")
+	delete(doc.Paths, "/standby/promote")
 	for template, item := range doc.Paths {
 		prefix, _, _ := strings.Cut(template, "{")
 		for field, text := range item {

@@ -859,6 +859,28 @@ paths:
       role: any
       responses: &repairs {"200": {description: This node's repair state., json: RepairState}}
 
+  /standby:
+    get:
+      operationId: getStandby
+      tags: [cluster]
+      summary: Read the status of a standby
+      description: Only the nodes of a standby serve this route, also after their promotion.
+      role: metrics
+      responses: {"200": {description: The state and restore point of each node., json: StandbyStatus}}
+      errors: [404]
+
+  /standby/promote:
+    post:
+      operationId: promoteStandby
+      tags: [cluster]
+      summary: Promote a standby to a cluster
+      description: Only the nodes of a standby serve this route. A repeated request returns the same restore point.
+      role: admin
+      security: [{token: [admin]}]
+      parameters: [{name: force, schema: *bool, description: Accepts a restore point that may lack writes.}]
+      responses: {"200": {description: The nodes have agreed on this point. Each then restarts by itself., json: StandbyPoint}}
+      errors: [404, 409, 504]
+
   /repair:
     x-admin-port: true
     post:
@@ -1491,4 +1513,6 @@ components:
     AddLinkProgress: {go: internal/link/setup.AddLinkProgress}
     LinkChange: {go: internal/link/setup.LinkChange}
     LinkList: {go: internal/link/setup.LinkList}
+    StandbyPoint: {go: node/standby.Point}
+    StandbyStatus: {go: node/standby.Status}
     DevNode: {go: internal/devcluster.Status}
