@@ -152,6 +152,14 @@ var standbyFeatures = []struct{ name, writes, read, want string }{
 	{"quotas", "put full/k 0123456789abcdef; bucket set full --quota 10", "put full/more v", "quota"},
 	{"policy changes", "bucket set changed --max-siblings 9; bucket set changed --policy lww", "export changed", `"lww"`},
 	{"deleted buckets", "bucket delete gone --with-keys --yes", "get gone/k", "not_found"},
+	{"locks", "put locks/k ann --exclusive --ttl 1h", "put locks/k bob --exclusive", "precondition"},
+	{"atomic batches", "", "list h~one", "credit\ndebit"},
+	{"per-zone quorums", "put plain/zone nearby --w local_quorum", "get plain/zone --r local_quorum", "nearby"},
+	{"import", "", "get imported/k", "milk"},
+	{"copy", "bucket set copied --policy siblings; bucket copy plain copied", "get copied/weak", "sloppily"},
+	{"merging restores", "", "get restored/k", "merged"},
+	{"linked data", "", "get linked/k", "remote"},
+	{"links are not copied", "", "counter add linked/c 4711", "4711"},
 	{"listings", "", "list plain", "siblings"},
 }
 
@@ -159,7 +167,7 @@ var standbyFeatures = []struct{ name, writes, read, want string }{
 func TestStandbyPlannedSwitch(t *testing.T) {
 	t.Parallel()
 	there, back, keyFile := t.TempDir(), t.TempDir(), filepath.Join(t.TempDir(), "key")
-	flags := []string{"--redis-mode=standalone", "--standby-key-file=" + keyFile}
+	flags := []string{"--redis-mode=standalone", "--zone=a", "--standby-key-file=" + keyFile}
 	east, west, withKey := newStandbySite(t, 3, append(flags, "--partitions=16")...), newStandbySite(t, 4, flags...), " --key-file="+keyFile
 	key, err := age.GenerateX25519Identity()
 	east.check(err)
@@ -191,6 +199,8 @@ func TestStandbyPlannedSwitch(t *testing.T) {
 	east.runCommand(rewind)
 	var read struct{ Context string }
 	east.check(json.Unmarshal([]byte(east.runCommand("get plain/weak -o json")), &read))
+	east.receiveFromThirdCluster()
+	checkClient := east.runHTTPClient()
 	exported := east.runCommand("export plain")
 
 	west.expectOutput("standby promote --yes", "the primary is still running")
@@ -199,6 +209,7 @@ func TestStandbyPlannedSwitch(t *testing.T) {
 	t.Log(west.runCommand("standby promote --yes"))
 	west.expectOutput("standby promote", "promoted from")
 	west.awaitOutput("get last/k --r all", "final")
+	checkClient(west)
 	for _, f := range standbyFeatures {
 		if f.name == "quotas" { // the nodes must measure the bucket first
 			west.awaitOutput(f.read, f.want)
@@ -282,8 +293,12 @@ func TestStandbyDisaster(t *testing.T) {
 	west.awaitCaughtUp(3)
 	wiped.Stop()
 	west.check(os.RemoveAll(wiped.DataDir()))
-	wiped.Start(asStandby)
+	wiped.Start(asStandby, "--redis-buckets=other")
 	west.awaitCaughtUp(3)
+	west.expectOutput("doctor", "n2: it cannot be promoted")
+	west.expectOutput("standby promote --yes --force", "n2: its settings would hide data of the primary: restart it with --redis-buckets=")
+	wiped.Stop()
+	wiped.Start(asStandby, "--redis-buckets=", "--redis-mode=")
 	late.Kill()
 	expectRefusedStart(late, "has not been promoted")
 	east.runCommand("delete b/deleted")

@@ -10,15 +10,19 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/internal/release"
+	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node/transport"
 )
 
 // linkedFeatures follows the table of features in docs/links.md. Each row has its own bucket, $B, and directory, $D.
@@ -71,6 +75,19 @@ var linkedFeatures = []struct{ name, script string }{
 		west POST /zset/$B/z {"set":{"m":1}} !! --types
 		west delete $B/renewed
 		east GET /kv/$B/renewed ~> status 404`},
+	{"values that expired before the link", `
+		both bucket set $B --policy=lww
+		east PUT /kv/$B/k?ttl=1s old
+		east GET /kv/$B/k ~> status 404
+		east PUT /kv/$B/k?ttl=1h&w=all new
+		east copies => 3 with a cut
+		west join
+		west GET /kv/$B/k ~> new
+		west PUT /kv/$B/k?ttl=1h renewed
+		east GET /kv/$B/k ~> renewed
+		both bucket set $B --reap-after=1s
+		west DELETE /kv/$B/k
+		both copies ~> 0 copies`},
 	{"sets, hashes, sorted sets", `
 		west join --types
 		both POST /set/$B/k {"add":["$C"]}
@@ -252,6 +269,41 @@ var linkedFeatures = []struct{ name, script string }{
 		east converge
 		east token list => only-east
 		west token list !> only-east`},
+	{"tokens of links", `
+		both bucket set $B --policy=lww
+		west join
+		both PUT /kv/$B/$C v
+		east converge
+		both backup create $D/backups-$C --with-tokens
+		both read $D/backups-$C => "bucket":"$B"
+		both export $B
+		both doctor -o json => {
+		both link status -o json => $B
+		both token list -o json
+		both GET /buckets => $B
+		both inspect /cluster /nodes /repairs /history /slowlog /metrics /debug/pprof/goroutine?debug=2`},
+	{"writes from before the link", `
+		west delay-across-join => refused by 6 replicas`},
+	{"upgrades", `
+		west join
+		both admit-0.5 => the cluster has links`},
+	{"quarantine", `
+		west join
+		east quarantine-value milk
+		east GET /kv/$B/k => status 404
+		east quarantine restore --key=$B/k
+		west GET /kv/$B/k ~> milk`},
+	{"rebalancing", `
+		west join
+		both PUT /kv/$B/before-$C v
+		west cluster set n2 --weight=0 --yes
+		both PUT /kv/$B/during-$C v
+		east delete $B/before-east
+		west layouts ~> versions 2 to 2
+		both PUT /kv/$B/after-$C v
+		east converge
+		west GET /kv/$B/before-east => status 404
+		west GET /kv/$B/during-east`},
 	{"Redis port", `
 		both bucket set redis-0 --policy=lww
 		west link add redis-0 --from=$EAST --peer-token-file=$D/east
@@ -271,6 +323,9 @@ var linkedFeatures = []struct{ name, script string }{
 
 func TestFeaturesOfLinkedBuckets(t *testing.T) {
 	t.Parallel()
+	if !trials.Slow() {
+		t.Skip("two clusters with every feature are slow: set SLOW=1")
+	}
 	repairs := node.RepairOptions{ReapEvery: 200 * time.Millisecond, Reap: reap.Rules{IDMemory: time.Second}, OldWrites: time.Millisecond}
 	zone := func(c *node.Config) { c.Zone = "a" }
 	clusters := map[string]*backupCluster{"east": startBackupNodes(t, 3, repairs, zone), "west": startBackupNodes(t, 4, repairs, zone)}
@@ -324,6 +379,7 @@ func (r *featureRow) runStep(c *backupCluster, step string) {
 	defer poll.Stop()
 	for begun := time.Now(); ; <-poll.C {
 		got, ok := r.perform(c, action)
+		r.expectNoLinkToken(action, got)
 		switch operator {
 		case "!>":
 			ok = ok && !strings.Contains(got, want)
@@ -335,7 +391,7 @@ func (r *featureRow) runStep(c *backupCluster, step string) {
 		if ok {
 			return
 		}
-		waits := operator == "~>" || action == "converge" || strings.Contains(got, "is migrating")
+		waits := operator == "~>" || action == "converge"
 		if !waits || time.Since(begun) > 30*time.Second {
 			r.t.Fatalf("%s %s: %.1500s", r.variables["C"], step, got)
 		}
@@ -366,13 +422,6 @@ func (r *featureRow) perform(c *backupCluster, action string) (output string, ok
 		_, east, _ = strings.Cut(east, "\n") // the header has the bucket's properties
 		_, west, _ = strings.Cut(west, "\n")
 		return east + "\n" + west, eastOK && westOK && east == west
-	case "copies":
-		copies := 0
-		r.visitRecords(c, func(int, kv.Key, kv.Record) { copies++ })
-		return fmt.Sprint(copies, " copies"), true
-	case "wipe":
-		r.wipeReplica(c)
-		return "", true
 	case "redis":
 		var args []any
 		for _, word := range words[1:] {
@@ -381,12 +430,38 @@ func (r *featureRow) perform(c *backupCluster, action string) (output string, ok
 		err := c.redis[0].Do(r.t.Context(), args...).Err()
 		return fmt.Sprint(err), err == nil
 	}
-	return r.runCommand(c, words)
+	return r.performOnNodes(c, words)
+}
+
+// performOnNodes runs the actions that are not available to clients, and treats any other as a command.
+func (r *featureRow) performOnNodes(c *backupCluster, words []string) (output string, ok bool) {
+	switch words[0] {
+	case "copies":
+		output = r.countCopies(c)
+	case "wipe":
+		r.wipeReplica(c)
+	case "read":
+		output = r.readFiles(words[1])
+	case "inspect":
+		output = r.readAdminRoutes(c, words[1:])
+	case "admit-0.5":
+		output = fmt.Sprint(c.nodes[0].Admit(transport.Hello{Node: 1, Release: release.V05}))
+	case "quarantine-value":
+		r.quarantineValue(c.nodes[0], words[1])
+	case "delay-across-join":
+		return r.delayAcrossJoin(c)
+	case "layouts":
+		view := c.nodes[0].Views().Current()
+		output = fmt.Sprintf("versions %d to %d", view.Roots()[0].Version(), view.Newest().Version())
+	default:
+		return r.runCommand(c, words)
+	}
+	return output, true
 }
 
 // runCommand runs a command, and saves its output in $D/output.
 func (r *featureRow) runCommand(c *backupCluster, words []string) (output string, ok bool) {
-	if words[0] == "link" || words[0] == "token" {
+	if words[0] == "link" || words[0] == "token" || slices.Contains(words, "--with-tokens") {
 		words = append(words, r.expand("--token-file=$D/$C"))
 	}
 	got := c.try(words...)
