@@ -311,6 +311,9 @@ func TestStandbyDisaster(t *testing.T) {
 	west.check(os.RemoveAll(repository))
 	west.expectOutput("standby promote --yes", "add --force")
 	t.Log(west.runCommand("standby promote --yes --force"))
+	if status, text := clustertest.Send(http.MethodGet, wiped.Listen, "/readyz", ""); status != http.StatusOK {
+		t.Errorf("broken: the promotion has returned before all nodes are ready: %s", text)
+	}
 	west.MustCLI(west.nodes[0].URL, "get", "b/kept", "--token-file="+west.DataDir("token"))
 	if out, err := east.CLI(west.nodes[0].URL, "get", "b/kept", "--secret-file="+east.DataDir("secret"), "--attempts=1"); err == nil {
 		t.Errorf("broken: the primary's secret works: %s", out)

@@ -42,7 +42,7 @@ func (n *Node) markStandby() error {
 func (n *Node) openStandby() (err error) {
 	n.standby, err = standby.Open(standby.Config{
 		Core: n.Core, Repository: n.cfg.Standby, CheckBuckets: n.checkPrimaryBuckets, Random: randomUint64, Log: n.log.Named("standby"),
-		Settings: n.cfg.listSharedSettings(),
+		Settings: n.cfg.listSharedSettings(), Ready: n.ready,
 	})
 	if err != nil || n.cfg.Standby == nil || n.isStandby() {
 		return err

@@ -17,11 +17,11 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// playStandbyScene passes play a standby node that has just begun to follow.
+// playStandbyScene passes play one of a standby's four nodes, which has just begun to follow.
 func playStandbyScene(t *testing.T, play func(r *standbyRun, m *machine, stopFollower func())) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		r := newStandbyRun(t, 0, make(map[string]int))
+		r := newStandbyRun(t, 1, make(map[string]int))
 		defer r.stopAll()
 		r.primary.state.records = make(map[kv.Key]backup.Record)
 		r.addKeys("first", 40)
@@ -53,7 +53,6 @@ func (r *standbyRun) expectState(m *machine, want recordedState, problem string)
 	}
 }
 
-// The chain also grows beyond one listing.
 func TestStandbyReadsOnlyChanges(t *testing.T) {
 	playStandbyScene(t, func(r *standbyRun, m *machine, stopFollower func()) {
 		r.check(r.primary.Remove(r.t.Context(), "packs/"))
@@ -123,15 +122,19 @@ func TestStandbyKeepsPointDespiteBadBackup(t *testing.T) {
 	}
 }
 
+func (r *standbyRun) damageLeaf(m *machine) {
+	slot := kv.Slot{Partition: r.partition, Key: r.findKey(switchedDB, "first0")}
+	if !m.disk.Flip(string(keys.SlotAddress(slot).Bytes()), 0, 100) {
+		r.t.Error("the record is not on the disk")
+	}
+	r.check(r.runRequest("scrub", func(context.Context) error {
+		return m.process.Store().RebuildLeaf(slot.Partition, slot.Key.Leaf(), r.check)
+	}))
+}
+
 func TestStandbyReloadsDamagedLeaf(t *testing.T) {
 	playStandbyScene(t, func(r *standbyRun, m *machine, _ func()) {
-		slot := kv.Slot{Partition: r.partition, Key: r.findKey(switchedDB, "first0")}
-		if !m.disk.Flip(string(keys.SlotAddress(slot).Bytes()), 0, 100) {
-			r.t.Error("the record is not on the disk")
-		}
-		r.check(r.runRequest("scrub", func(context.Context) error {
-			return m.process.Store().RebuildLeaf(slot.Partition, slot.Key.Leaf(), r.check)
-		}))
+		r.damageLeaf(m)
 		r.expectState(m, r.primary.state, "")
 		r.check(m.process.Store().ScanDamagedLeaves(func(uint16, uint8) { r.t.Error("a leaf is still marked as damaged") }))
 	})

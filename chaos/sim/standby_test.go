@@ -25,6 +25,7 @@ import (
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/core"
@@ -93,6 +94,7 @@ type replayedPrimary struct {
 	stored        map[int64]recordedState // by the time of the restore point
 	files         map[string][]byte
 	isUnreachable bool
+	every, delay  time.Duration // of the next follower, and of each read
 }
 
 func (p *replayedPrimary) lock() (unlock func()) {
@@ -106,7 +108,12 @@ func (p *replayedPrimary) Put(_ context.Context, name string, data []byte) error
 	return nil
 }
 
-func (p *replayedPrimary) Get(_ context.Context, name string) ([]byte, error) {
+func (p *replayedPrimary) Get(ctx context.Context, name string) ([]byte, error) {
+	unlock := p.lock()
+	delay := p.delay
+	if unlock(); delay > 0 && deadline.Sleep(ctx, delay) != nil {
+		return nil, ctx.Err()
+	}
 	defer p.lock()()
 	if p.files[name] == nil {
 		return nil, repository.ErrNoFile
@@ -137,6 +144,7 @@ func (*replayedPrimary) RemovePartial(time.Time) error            { return nil }
 func (*replayedPrimary) GroupPartitions(partitions []int) [][]int { return [][]int{partitions} }
 
 func (p *replayedPrimary) FetchCatalog(context.Context) (backup.Catalog, error) {
+	defer p.lock()()
 	return p.catalog, nil
 }
 
@@ -191,7 +199,7 @@ func (p *replayedPrimary) notePoint(ended time.Time) {
 func (p *replayedPrimary) createBackup(ctx context.Context, chain *backup.Link, full bool) (*backup.Manifest, error) {
 	defer p.notePoint(time.Now())
 	return (&repository.Repository{Backend: p}).Create(ctx, p, repository.CreateOptions{
-		Manifest: backup.Manifest{Cluster: "primary", Time: time.Now(), Chain: chain, Buckets: p.catalog.Buckets},
+		Manifest: backup.Manifest{Cluster: "primary", Time: time.Now(), Chain: chain, Buckets: p.catalog.Buckets, Access: p.catalog.Access},
 		Space:    plan.Partitions, Full: full, Done: func(int) {},
 	})
 }
@@ -201,7 +209,7 @@ func (p *replayedPrimary) startFollower() (stop func()) {
 	var running sync.WaitGroup
 	running.Go(func() {
 		_ = (&repository.Repository{Backend: p}).Follow(ctx, repository.FollowOptions{
-			Source: p, Cluster: "primary", Every: time.Second, CreateBackup: p.createBackup,
+			Source: p, Cluster: "primary", Every: cmp.Or(p.every, time.Second), CreateBackup: p.createBackup,
 			OnBackup: func(*backup.Manifest) {}, OnError: func(error) {}, OnPoint: func(r repository.PointReport) { p.notePoint(r.Time) },
 		})
 	})

@@ -30,6 +30,8 @@ type facts struct {
 	stamp kv.HLC
 	// epoch and step are the record's version in a linearizable bucket.
 	epoch, step uint64
+	// n is the record's NMax, by which a standby skips the records of other nodes.
+	n uint8
 }
 
 // pendingOutline describes a write that a log record lists. It has hashes in place of names, because long names that
@@ -56,6 +58,7 @@ func NewOutline(key kv.Key, r kv.Record) *Outline {
 }
 
 func collectFacts(key kv.Key, r kv.Record) (f facts) {
+	f.n = r.NMax
 	if r.Home != nil {
 		f.epoch, f.step = r.Home.Number, r.Home.Step
 	}
@@ -99,6 +102,14 @@ func (e Entry) IsEmpty() bool {
 	return e.Outline.facts.siblingsUntil == 0 && e.Outline.facts.lwwUntil == 0
 }
 
+// Replication returns the record's number of replicas, or 0 if that is unknown, and the epoch of its home, or 0 if it has none.
+func (e Entry) Replication() (n int, epoch uint64) {
+	if e.Outline == nil {
+		return 0, 0
+	}
+	return int(e.Outline.facts.n), e.Outline.facts.epoch
+}
+
 // The outlines of an index are encoded in the order of its entries. Each begins with a number: 0 if the outline is unknown,
 // and otherwise 1 plus the count of its pending writes. Neighbors are mostly alike, so facts are stored as differences from
 // the previous ones, after a bitmap of the columns that differ.
@@ -106,12 +117,12 @@ func (e Entry) IsEmpty() bool {
 const outlineVersion = 1
 
 // columns holds [facts] as numbers. The expiry times are usually equal, so two of them are relative to the first.
-type columns [7]int64
+type columns [8]int64
 
 // appendFacts encodes f relative to c, and then sets c to f.
 func (c *columns) appendFacts(dst []byte, f facts) []byte {
 	until := f.siblingsUntil
-	next := columns{until, f.lwwUntil - until, f.end - until, f.explicitEnd, int64(f.stamp), int64(f.epoch), int64(f.step)}
+	next := columns{until, f.lwwUntil - until, f.end - until, f.explicitEnd, int64(f.stamp), int64(f.epoch), int64(f.step), int64(f.n)}
 	bitmap := len(dst)
 	dst = append(dst, 0)
 	for i := range next {
@@ -133,7 +144,7 @@ func (c *columns) readFacts(rd *wire.Reader) facts {
 	}
 	return facts{
 		siblingsUntil: c[0], lwwUntil: c[0] + c[1], end: c[0] + c[2], explicitEnd: c[3],
-		stamp: kv.HLC(c[4]), epoch: uint64(c[5]), step: uint64(c[6]),
+		stamp: kv.HLC(c[4]), epoch: uint64(c[5]), step: uint64(c[6]), n: uint8(c[7]),
 	}
 }
 

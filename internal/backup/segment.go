@@ -32,6 +32,8 @@ type Segment struct {
 	// The restore point has every write that was acknowledged before Began, and none that was sent after Ended.
 	Began time.Time `json:"began"`
 	Ended time.Time `json:"ended"`
+	// Interval is the planned time from Began to the follower's next pass.
+	Interval time.Duration `json:"interval_ns,omitempty"`
 	// Lagging replaces Began with an earlier time for some partitions.
 	Lagging map[int]time.Time `json:"lagging,omitempty"`
 	Changes []PartChange      `json:"partitions,omitempty"`

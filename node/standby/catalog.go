@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/json"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/internal/auth/access"
@@ -82,4 +83,13 @@ func addBucket(t bucket.Table, b *schema.Bucket, defaultN int) (bucket.Table, er
 func endMigration(t bucket.Table, name string) bucket.Table {
 	e, _ := t.Get(name)
 	return t.MarkMigrated(name, e, tableAuthor, nil)
+}
+
+// findSmallestN returns the number of replicas that every key of the buckets has, unless its request has set a smaller n.
+func findSmallestN(t bucket.Table, defaultN int) int {
+	n := defaultN
+	for _, e := range t.All() {
+		n = slices.Min(append(e.Factors.All(), n, e.NOrDefault(defaultN)))
+	}
+	return n
 }

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/backup/repository"
-	"github.com/starling-kv/starling/merkle"
 )
 
 const (
@@ -28,6 +27,8 @@ type loader struct {
 	tail   *repository.Tail
 	// onStep is called before the store changes, and after each step that has succeeded.
 	onStep func(step *repository.Step, isDone bool)
+	// onRoute is called before a route is read.
+	onRoute func(*repository.Route)
 
 	advanced   time.Time
 	searched   time.Time
@@ -48,16 +49,54 @@ func (l *loader) followLatest(ctx, reading context.Context, isThorough bool) err
 	if !isThorough && m.isExact && time.Since(l.searched) < searchInterval {
 		return cmp.Or(err, l.searchErr)
 	}
-	route, problem := l.tail.FindLatest(reading, m.at.Cluster)
-	switch {
-	case route == nil, m.isExact && !isWorthLoading(m.at, route, isThorough || time.Since(l.advanced) > maxIdle):
-	case m.isExact && len(route.Tip.Gaps) > len(m.at.Gaps):
-		problem = errors.New("the latest restore point has lost or inconsistent partitions: run starling doctor on the primary")
-	default:
-		err, problem = nil, cmp.Or(l.applyRoute(ctx, reading, route, nil), problem)
+	before = m.at.Link
+	routes, problem := l.tail.FindRoutes(reading, m.at)
+	m.hadTokens = m.hadTokens || slices.ContainsFunc(routes, func(r *repository.Route) bool { return r.HasTokens })
+	problem = cmp.Or(l.tryRoutes(ctx, reading, routes, isThorough || time.Since(l.advanced) > maxIdle), problem)
+	if m.isExact && m.at.Link != before {
+		err = nil
 	}
 	l.searched, l.searchErr = time.Now(), problem
 	return cmp.Or(err, problem)
+}
+
+var errGaps = errors.New("the latest restore point has lost or inconsistent partitions: run starling doctor on the primary")
+
+// tryRoutes loads the best route that is intact. It returns the reason why a better one has failed.
+func (l *loader) tryRoutes(ctx, reading context.Context, routes []*repository.Route, hasChainEnded bool) (problem error) {
+	m, tried := l.mirror, make(map[string]bool)
+	for _, r := range routes {
+		// A chain's earlier backups need even more segments, so they are only a last resort.
+		chain := r.Base.Link.Chain
+		isEarlier := tried[chain]
+		tried[chain] = chain != ""
+		if m.isExact && (isEarlier || !isWorthLoading(m.at, r, hasChainEnded || problem != nil)) {
+			continue
+		}
+		from, err := l.chooseEntry(reading, r)
+		if err == nil {
+			err = l.applyRoute(ctx, reading, r, from, nil)
+		}
+		if err != nil && !repository.IsLost(err) && !errors.Is(err, errGaps) {
+			return err
+		}
+		problem = cmp.Or(problem, err)
+	}
+	return problem
+}
+
+// chooseEntry returns the oldest point at which the node may enter a route. The rest of the route may prove unreadable, so the first
+// step must already lead to a point that is as recent and as complete as the node's own.
+func (l *loader) chooseEntry(ctx context.Context, r *repository.Route) (repository.Position, error) {
+	m := l.mirror
+	if !m.isExact || len(r.Base.Gaps) <= len(m.at.Gaps) {
+		return m.at, nil
+	}
+	gaps, err := l.tail.CountGaps(ctx, r)
+	if gaps > len(m.at.Gaps) {
+		err = cmp.Or(err, errGaps)
+	}
+	return r.Tip, err
 }
 
 // isWorthLoading reports whether a node should leave a position, after which it has found no usable segment, for a route.
@@ -77,12 +116,20 @@ func (l *loader) reachPoint(ctx context.Context, to repository.Position) error {
 			return err
 		}
 	}
-	route, err := l.tail.FindRoute(ctx, to)
-	if err != nil {
-		return err
-	}
-	if isStuck := m.isExact && m.at.LeadsTo(to) && route.Base.LeadsTo(m.at); !isStuck {
-		err = l.applyRoute(ctx, ctx, route, &to)
+	return l.reloadPoint(ctx, to)
+}
+
+// reloadPoint reaches a restore point from one of the backups before it.
+func (l *loader) reloadPoint(ctx context.Context, to repository.Position) error {
+	m := l.mirror
+	routes, err := l.tail.FindRoutesTo(ctx, to)
+	for _, route := range routes {
+		if isStuck := m.isExact && m.at.LeadsTo(to) && route.Base.LeadsTo(m.at); isStuck {
+			break
+		}
+		if err = l.applyRoute(ctx, ctx, route, to, &to); !repository.IsLost(err) {
+			break
+		}
 	}
 	if err == nil && !m.holds(to) {
 		err = fmt.Errorf("%w: a segment of the restore point of %s", repository.ErrNoFile, to.Ended.Format(time.RFC3339))
@@ -118,12 +165,21 @@ func (l *loader) applyStep(ctx context.Context, step *repository.Step, parts []m
 	return err
 }
 
-func (l *loader) applyRoute(ctx, reading context.Context, route *repository.Route, until *repository.Position) error {
+// applyRoute takes one step to the route's first point that is not older than "from", and then applies its further segments.
+func (l *loader) applyRoute(
+	ctx, reading context.Context, route *repository.Route, from repository.Position, until *repository.Position,
+) error {
 	if have := l.mirror.view.Partitions(); int(route.Base.Partitions) != have {
 		return fmt.Errorf("the primary has %d partitions and this standby has %d: start over with empty data directories and --partitions %[1]d",
 			route.Base.Partitions, have)
 	}
-	if err := l.applyBase(ctx, reading, route); err != nil {
+	l.onRoute(route)
+	err := l.applyDifference(ctx, reading, route, from)
+	// A replay from the backup needs no temporary space, and gets as far as the chain is intact. But it gives up the node's point.
+	if mayGoBack := !l.mirror.isExact || until != nil; err != nil && mayGoBack && route.Base.Compare(from) < 0 {
+		err = l.applyDifference(ctx, reading, route, route.Base)
+	}
+	if err != nil {
 		return err
 	}
 	damaged, err := l.listDamagedLeaves()
@@ -133,30 +189,21 @@ func (l *loader) applyRoute(ctx, reading context.Context, route *repository.Rout
 	return cmp.Or(err, l.applySegments(ctx, reading, until))
 }
 
-func (l *loader) applyBase(ctx, reading context.Context, route *repository.Route) error {
+func (l *loader) applyDifference(ctx, reading context.Context, route *repository.Route, from repository.Position) error {
 	m, parts := l.mirror, make([]mirroredPart, route.Base.Partitions)
-	step, err := l.tail.ReadBase(reading, route, func(p int, root merkle.Node) *merkle.Tree {
-		tree := m.readTree(p)
-		if p < len(m.parts) && m.parts[p].Root == root && m.parts[p].Local == tree.Root() {
-			parts[p] = m.parts[p]
-			return nil
+	return l.tail.ReadDifference(reading, route, from, comparedStore{m, parts}, func(step *repository.Step) error {
+		if m.isExact { // otherwise there is no point to protect, and the step may be as large as all data
+			release, err := step.Download()
+			defer release()
+			if err = cmp.Or(err, reading.Err()); err != nil {
+				return err
+			}
 		}
-		return tree
-	})
-	if err != nil {
-		return err
-	}
-	if m.isExact { // otherwise there is no point to protect, and the step may be as large as all data
-		release, err := step.Download()
-		defer release()
-		if err != nil {
+		if err := m.forgetPosition(ctx); err != nil {
 			return err
 		}
-	}
-	if err := m.forgetPosition(ctx); err != nil {
-		return err
-	}
-	return l.applyStep(ctx, step, parts)
+		return l.applyStep(ctx, step, parts)
+	})
 }
 
 func (l *loader) listDamagedLeaves() (damaged []leafID, err error) {

@@ -23,6 +23,7 @@ const (
 	metadataPosition   = "standby/position"
 	metadataPartitions = "standby/partitions"
 	metadataCatalog    = "standby/catalog"
+	metadataHadTokens  = "standby/had-tokens"
 	metadataVote       = "standby/vote"
 )
 
@@ -37,7 +38,9 @@ type mirror struct {
 	catalog backup.Catalog
 	// isExact is false while the records may differ from that point.
 	isExact bool
-	onWrite func()
+	// hadTokens means that some restore point has had an access table.
+	hadTokens bool
+	onWrite   func()
 }
 
 type mirroredPart struct {
@@ -79,7 +82,7 @@ func storeJSON(ctx context.Context, store *storage.Store, entries map[string]any
 func (m *mirror) loadState() error {
 	store := m.core.Store()
 	err := errors.Join(loadJSON(store, metadataPosition, &m.at), loadJSON(store, metadataPartitions, &m.parts),
-		loadJSON(store, metadataCatalog, &m.catalog))
+		loadJSON(store, metadataCatalog, &m.catalog), loadJSON(store, metadataHadTokens, &m.hadTokens))
 	m.isExact = m.hasPosition() && m.matchesStore(m.parts)
 	return err
 }
@@ -131,7 +134,8 @@ func (m *mirror) applyStep(ctx context.Context, step *repository.Step, parts []m
 		entries[metadataPartitions] = parts
 	}
 	if step.Catalog != nil {
-		entries[metadataCatalog] = step.Catalog
+		m.hadTokens = m.hadTokens || len(step.Catalog.Access) > 0
+		entries[metadataCatalog], entries[metadataHadTokens] = step.Catalog, m.hadTokens
 	}
 	if err := storeJSON(ctx, m.core.Store(), entries); err != nil {
 		return err
@@ -151,7 +155,7 @@ func (m *mirror) writeRecords(ctx context.Context, w *writer, step *repository.S
 	return step.VisitRecords(func(r backup.Record) error {
 		m.onWrite()
 		p := step.Partitions.Partition(r.Key)
-		if err := m.adoptEpoch(ctx, p, &r); err != nil {
+		if err := m.adoptEpoch(ctx, p, r.Key, r.Record.HomeNumber()); err != nil {
 			return err
 		}
 		if !r.Record.Absent() && !m.view.Owns(m.core.ID(), ring.Partition(p), int(r.Record.NMax)) {
@@ -167,15 +171,47 @@ func (m *mirror) writeRecords(ctx context.Context, w *writer, step *repository.S
 
 // adoptEpoch makes the first home after a promotion take a higher epoch than the record has. Otherwise that home's writes would lose
 // against the record in every merge.
-func (m *mirror) adoptEpoch(ctx context.Context, partition int, r *backup.Record) error {
-	if r.Record.Home == nil {
+func (m *mirror) adoptEpoch(ctx context.Context, partition int, key kv.Key, epoch uint64) error {
+	if epoch == 0 {
 		return nil
 	}
 	// A bucket that was deleted without its keys keeps its homes, but is in no catalog.
-	if e, _ := m.core.Buckets().Get(r.Key.Bucket); !e.HasHomes {
-		if err := m.core.MergeBucketTable(m.core.Buckets().EnableHomes(r.Key.Bucket)); err != nil {
+	if e, _ := m.core.Buckets().Get(key.Bucket); !e.HasHomes {
+		if err := m.core.MergeBucketTable(m.core.Buckets().EnableHomes(key.Bucket)); err != nil {
 			return err
 		}
 	}
-	return m.core.Replica().RaiseHomeEpoch(ctx, uint16(partition), r.Record.HomeNumber())
+	return m.core.Replica().RaiseHomeEpoch(ctx, uint16(partition), epoch)
+}
+
+// comparedStore is a mirror as a [repository.Copy]. It collects the state of the partitions for the resulting step.
+type comparedStore struct {
+	mirror *mirror
+	parts  []mirroredPart
+}
+
+// ReadTree implements [repository.Copy].
+func (c comparedStore) ReadTree(p int, root merkle.Node) *merkle.Tree {
+	tree, known := c.mirror.readTree(p), c.mirror.parts
+	if p < len(known) && known[p].Root == root && known[p].Local == tree.Root() {
+		c.parts[p] = known[p]
+		return nil
+	}
+	return tree
+}
+
+// SkipRecord implements [repository.Copy].
+func (c comparedStore) SkipRecord(ctx context.Context, p int, e backup.Entry) (bool, error) {
+	m := c.mirror
+	n, epoch := e.Replication()
+	if n == 0 || m.view.Owns(m.core.ID(), ring.Partition(p), n) {
+		return false, nil
+	}
+	c.parts[p].IsSubset = true
+	return true, m.adoptEpoch(ctx, p, e.Key, epoch)
+}
+
+// ScanLeaf implements [repository.Copy].
+func (c comparedStore) ScanLeaf(ctx context.Context, p int, leaf uint8, fn func(kv.Key, uint64) error) error {
+	return scanLeaf(ctx, c.mirror.core.Store(), leafID{uint16(p), leaf}, fn)
 }

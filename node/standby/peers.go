@@ -49,9 +49,17 @@ func (s *Standby) serveRequest(req *transport.Request) {
 	var r request
 	if err := json.Unmarshal(req.Body, &r); err != nil || r.Kind == "" || s.loader == nil {
 		reply(err)
+	} else if r.Kind == kindSearch {
+		s.requestSearch()
+		reply(nil)
 	} else if err := s.submitVote(r.applyTo, reply); err != nil {
 		reply(err)
 	}
+}
+
+func (s *Standby) requestSearch() {
+	s.searchesWanted.Add(1)
+	notify.Set(s.wake)
 }
 
 // submitVote changes the vote in the store's commit order. Reports show the change only once it is durable.
@@ -106,7 +114,9 @@ func (s *Standby) callMember(ctx context.Context, id kv.NodeID, r request) (repl
 	ctx, cancel := context.WithTimeout(ctx, deadline.AddDistance(callTimeout, s.transport.RoundTrip(id)))
 	defer cancel()
 	if id == s.cfg.Core.ID() {
-		if r.Kind != "" {
+		if r.Kind == kindSearch {
+			s.requestSearch()
+		} else if r.Kind != "" {
 			err = s.storeVote(ctx, r.applyTo)
 		}
 		return s.buildReport(), err

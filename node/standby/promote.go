@@ -11,21 +11,17 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/notify"
 )
 
 const (
 	// PromoteTimeout limits [Standby.Promote].
 	PromoteTimeout = 2 * time.Minute
-	// refreshTimeout is how long a promotion waits for the latest restore point.
+	// refreshTimeout is how long a promotion waits for nodes that make no progress.
 	refreshTimeout = 15 * time.Second
 	refreshPoll    = 20 * time.Millisecond
-	// A follower counts as stopped when its next point is overdue, within these limits.
-	minSilence, maxSilence = 3 * time.Second, 45 * time.Second
-	// maxClockError is how far the follower's clock may be behind. An older point needs no wait for silence.
-	maxClockError = time.Minute
-	maxRounds     = 5
-	maxRoundPause = 300 * time.Millisecond
+	replicaPoll    = 200 * time.Millisecond
+	maxRounds      = 5
+	maxRoundPause  = 300 * time.Millisecond
 	// giveUpAfter is how long a node tries to load the decided point before it turns to the other replicas.
 	giveUpAfter = 10 * time.Second
 )
@@ -56,56 +52,97 @@ func (s *Standby) tryPromote(ctx context.Context, isForced bool) (*Point, error)
 	if err := s.awaitLastPoint(ctx, isForced); err != nil {
 		return nil, err
 	}
-	own := s.buildReport().Status
-	if own.Point == nil {
-		return nil, errors.New("this node has no restore point yet: see starling standby status")
+	all, err := s.awaitReplicas(ctx)
+	if p := all.findDecision(); p != nil || err != nil {
+		return p, err
 	}
-	all = s.callMembers(ctx, request{})
-	if p := all.findDecision(); p != nil {
-		return p, nil
+	reference, err := all.findReference(s.buildReport())
+	if err != nil {
+		return nil, err
 	}
-	p, err := all.choosePoint(s.cfg.Core.Views().Current(), s.defaultN(), own, isForced)
-	if err = cmp.Or(all.checkSettings(s.readState().primary), err); err != nil {
+	view, st := s.cfg.Core.Views().Current(), s.readState()
+	p, err := all.choosePoint(view, s.defaultN(), reference.Status, isForced)
+	if err == nil && !isForced {
+		err = all.checkLosses(view, st.smallestN, p, st.hadTokens)
+	}
+	if err = cmp.Or(all.checkSettings(reference.Primary), err); err != nil {
 		return nil, err
 	}
 	return s.agreeOnPoint(ctx, p)
 }
 
-// awaitLastPoint loads the latest restore point, and then checks that no further one appears.
+var errCatchingUp = errors.New("the standby is still catching up with its repository: see starling standby status, and try again")
+
+// awaitLastPoint loads the latest restore point, and then checks that no further one appears in any chain.
 func (s *Standby) awaitLastPoint(ctx context.Context, isForced bool) error {
-	first, err := s.refreshPoint(ctx)
-	if isForced || first.point == nil {
-		return nil
-	}
-	silence := min(max(first.interval*3/2, minSilence), maxSilence)
-	if err == nil && first.point.Link.Chain != "" && time.Since(first.point.Ended) < silence+maxClockError {
-		_ = deadline.Sleep(ctx, silence-time.Since(first.advanced)) // refreshPoint checks ctx
+	first, err := s.refreshPoint(ctx, isForced)
+	if err == nil && !isForced {
+		_ = deadline.Sleep(ctx, time.Until(first.activity.Overdue)) // refreshPoint checks ctx
 		var second state
-		if second, err = s.refreshPoint(ctx); err == nil && !second.advanced.Equal(first.advanced) {
+		if second, err = s.refreshPoint(ctx, false); err == nil && second.activity.LastSeen.After(first.activity.LastSeen) {
 			return errors.New("the primary is still running, because restore points keep arriving: " +
 				"stop its clients and then starling backup follow, or add --force to lose its later writes")
 		}
 	}
-	if err != nil {
+	switch {
+	case errors.Is(err, errCatchingUp):
+		return err
+	case isForced:
+	case first.point == nil:
+		return errors.New("this node has no restore point: see starling standby status, or add --force to use that of the other nodes")
+	case err != nil:
 		return fmt.Errorf("a later restore point may exist (%w): try again, or add --force to use the point of %s",
 			err, first.point.Ended.Format(time.RFC3339))
 	}
 	return nil
 }
 
-// refreshPoint waits for a search of the repository that begins after the call.
-func (s *Standby) refreshPoint(ctx context.Context) (state, error) {
-	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
-	defer cancel()
-	wanted := s.searchesWanted.Add(1)
-	notify.Set(s.wake)
+// stallTimer measures how long a counter has kept its value.
+type stallTimer struct {
+	value uint64
+	since time.Time
+}
+
+func (t *stallTimer) hasStalled(value uint64) bool {
+	if value != t.value || t.since.IsZero() {
+		t.value, t.since = value, time.Now()
+	}
+	return time.Since(t.since) > refreshTimeout
+}
+
+// refreshPoint makes all members search the repository, and waits for this node's search as long as that makes progress. A forced
+// promotion does not wait long for the last few seconds of writes.
+func (s *Standby) refreshPoint(ctx context.Context, isForced bool) (state, error) {
+	s.callMembers(ctx, request{Kind: kindSearch})
+	wanted, began := s.searchesWanted.Load(), time.Now()
+	var timer stallTimer
 	for {
-		st := s.readState()
-		if st.searchesDone >= wanted || st.vote.Point != nil {
+		switch st := s.readState(); {
+		case st.searchesDone >= wanted || st.vote.Point != nil:
 			return st, st.problem
-		}
-		if deadline.Sleep(ctx, refreshPoll) != nil {
+		case timer.hasStalled(s.progress.Load()), isForced && time.Since(began) > refreshTimeout && !st.isBusy && !st.hasBacklog():
 			return st, errors.New("the node is still reading the repository")
+		case deadline.Sleep(ctx, refreshPoll) != nil:
+			return st, errCatchingUp
+		}
+	}
+}
+
+// awaitReplicas returns the members' reports once enough of them have caught up with this node, or have stopped making progress.
+func (s *Standby) awaitReplicas(ctx context.Context) (reports, error) {
+	var timer stallTimer
+	for st := s.readState(); ; {
+		all, progress := s.callMembers(ctx, request{}), uint64(0)
+		for _, r := range all {
+			if r.IsSearching {
+				progress += r.Progress
+			}
+		}
+		if all.findDecision() != nil || timer.hasStalled(progress) || !all.isWorthWaiting(s.cfg.Core.Views().Current(), st.smallestN, st.point) {
+			return all, nil
+		}
+		if deadline.Sleep(ctx, replicaPoll) != nil {
+			return nil, errCatchingUp
 		}
 	}
 }
@@ -172,7 +209,8 @@ func (s *Standby) finishPromotion(ctx context.Context, p *Point) error {
 	})
 }
 
-// mayGiveUp reports whether a node that cannot load the decided point should copy it from the other replicas.
+// mayGiveUp reports whether a node that cannot load the decided point should copy it from the other replicas. It ignores
+// buckets with a small n, because the only replica of such a bucket could otherwise never start.
 func (s *Standby) mayGiveUp() bool {
 	s.failingSince = cmp.Or(s.failingSince, time.Now())
 	return time.Since(s.failingSince) >= giveUpAfter &&

@@ -59,9 +59,9 @@ func (s *Standby) ProbeRoutes(metrics http.Handler) []*httpd.Route {
 	}
 }
 
-// Pending says what a starting standby is waiting for. It is empty once the node has a restore point.
+// Pending says what a starting standby is waiting for. It is empty once the node has caught up with the repository.
 func (s *Standby) Pending() []string {
-	if n := s.LocalStatus(); n.Point == nil {
+	if n := s.LocalStatus(); n.Point == nil || n.State == StateLoading {
 		return []string{"standby: " + cmp.Or(n.Problem, n.DescribeProgress())}
 	}
 	return nil

@@ -40,8 +40,8 @@ const (
 	memberPollInterval    = time.Second
 	// stalledPolls is the number of polls of the members after which a node resumes an interrupted promotion.
 	stalledPolls = 5
-	// usualInterval is the assumed time between restore points until two have been seen.
-	usualInterval = 5 * time.Second
+	// maxBacklog is how far a node may be behind the repository, and still count as following.
+	maxBacklog = 10 * time.Second
 )
 
 // Config holds the dependencies of a [Standby].
@@ -55,6 +55,8 @@ type Config struct {
 	CheckBuckets func(bucket.Table) error
 	Random       func() uint64
 	Log          *zap.Logger
+	// Ready is closed when a promoted node first becomes ready for clients.
+	Ready <-chan struct{}
 }
 
 // Standby is one node's part in a standby. Other nodes have one too, which only reports that they are promoted or ordinary. It is safe
@@ -72,6 +74,7 @@ type Standby struct {
 	wake           chan struct{}
 	searchesWanted atomic.Uint64
 	loaded         atomic.Uint64 // records of the current step
+	progress       atomic.Uint64 // counts the files read and the records written
 
 	mu    sync.Mutex
 	state state
@@ -82,17 +85,26 @@ type state struct {
 	vote     vote
 	point    *Point // nil unless the store holds a restore point, or is on its way to the next one
 	isBusy   bool
-	total    uint64        // records in the point that is being loaded
-	advanced time.Time     // when point last changed
-	interval time.Duration // between the last two points
+	total    uint64    // records in the point that is being loaded
+	advanced time.Time // when point last changed
 	access   access.Table
 	members  reports
 	primary  setting.Values // the shared settings in the catalog
+
+	target       time.Time           // the time Oldest of the point that the current pass is heading for
+	isCatchingUp bool                // whether the last step of that pass has left a backlog
+	activity     repository.Activity // as of the last search that a promotion has requested
+	hadTokens    bool
+	smallestN    int
 
 	problem, settingsProblem, diskProblem error
 
 	searchesDone uint64
 	stopReading  context.CancelFunc
+}
+
+func (st *state) hasBacklog() bool {
+	return st.point == nil || st.target.Sub(st.point.Oldest) > maxBacklog
 }
 
 // Open loads the node's state from its store.
@@ -101,8 +113,11 @@ func Open(cfg Config) (*Standby, error) {
 	if err := loadJSON(cfg.Core.Store(), metadataVote, &s.state.vote); err != nil || !cfg.Core.Options().Standby {
 		return s, err
 	}
-	m := &mirror{core: cfg.Core, onWrite: func() { s.loaded.Add(1) }}
-	s.loader = &loader{mirror: m, tail: cfg.Repository.NewTail(), onStep: s.publishStep, mismatches: make(map[string]int)}
+	m := &mirror{core: cfg.Core, onWrite: func() { s.loaded.Add(1); s.progress.Add(1) }}
+	s.loader = &loader{
+		mirror: m, tail: cfg.Repository.NewTail(&s.progress), onStep: s.publishStep, mismatches: make(map[string]int),
+		onRoute: func(r *repository.Route) { s.updateState(func(st *state) { st.target = r.Tip.Oldest }) },
+	}
 	if err := m.loadState(); err != nil {
 		return nil, err
 	}
@@ -181,14 +196,7 @@ func (s *Standby) runPass(ctx context.Context) {
 	case before.vote.IsDecided:
 		err = s.finishPromotion(ctx, before.vote.Point)
 	case before.vote.Point == nil && err == nil:
-		if err = s.loader.checkDamage(ctx); err == nil {
-			err = s.loader.followLatest(ctx, reading, wanted > before.searchesDone)
-		}
-		if errors.Is(err, repository.ErrKey) {
-			err = fmt.Errorf("%w: give its private key with --standby-key-file", repository.ErrKey)
-		} else if repository.IsLost(err) {
-			err = fmt.Errorf("%w: run starling backup create --full on the primary, and restart its follower", err)
-		}
+		err = s.followRepository(ctx, reading, wanted > before.searchesDone)
 	}
 	if errors.Is(err, context.Canceled) {
 		err = nil
@@ -197,7 +205,31 @@ func (s *Standby) runPass(ctx context.Context) {
 		s.cfg.Log.Warn("the standby cannot advance; retrying", zap.Error(err), doctor.Standby.Field())
 	}
 	s.publishPoint()
-	s.updateState(func(st *state) { st.problem, st.searchesDone = err, wanted })
+	s.updateState(func(st *state) {
+		st.problem, st.searchesDone, st.target, st.isCatchingUp = err, wanted, time.Time{}, false
+	})
+}
+
+func (s *Standby) followRepository(ctx, reading context.Context, isThorough bool) error {
+	l := s.loader
+	err := l.checkDamage(ctx)
+	if err == nil {
+		err = l.followLatest(ctx, reading, isThorough)
+	}
+	if err == nil && isThorough {
+		var activity repository.Activity
+		activity, err = l.tail.ReadActivity(reading, l.mirror.at.Partitions)
+		s.updateState(func(st *state) { st.activity = activity })
+	}
+	switch {
+	case errors.Is(err, repository.ErrKey):
+		return fmt.Errorf("%w: give its private key with --standby-key-file", repository.ErrKey)
+	case repository.IsLost(err) && l.mirror.hadTokens:
+		return fmt.Errorf("%w: run starling backup create --full --with-tokens on the primary, and restart its follower", err)
+	case repository.IsLost(err):
+		return fmt.Errorf("%w: run starling backup create --full on the primary, and restart its follower", err)
+	}
+	return err
 }
 
 var errNoLayout = errors.New("the standby's nodes have not formed a cluster yet: start all of them, one with --bootstrap")
@@ -219,7 +251,7 @@ func (s *Standby) checkLayout() error {
 func (s *Standby) publishStep(step *repository.Step, isDone bool) {
 	if !isDone {
 		s.loaded.Store(0)
-		s.updateState(func(st *state) { st.isBusy, st.total, st.problem = true, step.Records, nil })
+		s.updateState(func(st *state) { st.isBusy, st.total, st.target, st.problem = true, step.Records, step.Target, nil })
 		return
 	}
 	if step.Catalog != nil {
@@ -238,7 +270,9 @@ func (s *Standby) publishCatalog() {
 	} else if flags != "" && problem == nil {
 		problem = fmt.Errorf("its settings differ from the primary's: restart it with %s", flags)
 	}
-	s.updateState(func(st *state) { st.access, st.primary, st.settingsProblem = tokens, catalog.Settings, problem })
+	s.updateState(func(st *state) {
+		st.access, st.primary, st.settingsProblem, st.smallestN = tokens, catalog.Settings, problem, findSmallestN(buckets, s.defaultN())
+	})
 }
 
 func (s *Standby) publishPoint() {
@@ -250,11 +284,9 @@ func (s *Standby) publishPoint() {
 			return
 		}
 		st.point = &Point{Position: m.at, AuthRequired: st.access.AuthRequired(), HasTokens: len(m.catalog.Access) > 0}
-		switch {
-		case old == nil || !old.LeadsTo(m.at) || (old.Link.Number == 0 && m.at.Link.Number > 0):
-			st.advanced, st.interval = time.Now(), usualInterval
-		case old.Link != m.at.Link:
-			st.advanced, st.interval = time.Now(), m.at.Ended.Sub(old.Ended)
+		st.isCatchingUp, st.hadTokens = st.hasBacklog(), m.hadTokens
+		if old == nil || old.Link != m.at.Link {
+			st.advanced = time.Now()
 		}
 	})
 }

@@ -24,7 +24,7 @@ type State string
 
 // The states.
 const (
-	StateLoading     State = "loading" // it has no complete restore point
+	StateLoading     State = "loading" // it has no complete restore point, or is catching up
 	StateFollowing   State = "following"
 	StatePromoting   State = "promoting"
 	StatePromoted    State = "promoted"
@@ -42,6 +42,8 @@ type NodeStatus struct {
 	// A node that is loading has read Loaded of at most Total records.
 	Loaded uint64 `json:"loaded_records,omitempty"`
 	Total  uint64 `json:"total_records,omitempty"`
+	// Target is the time before which a node that is catching up will have every write.
+	Target time.Time `json:"target,omitzero"`
 	// Problem says why the node does not advance. Warning describes any other fault.
 	Problem string `json:"problem,omitempty"`
 	Warning string `json:"warning,omitempty"`
@@ -63,13 +65,20 @@ func (s *Standby) buildReport() report {
 	n := NodeStatus{Name: c.NodeName(c.ID()), State: StateFollowing, Point: st.point, Lag: time.Since(s.started).Seconds()}
 	switch {
 	case s.loader == nil && st.vote.isFinished():
-		n.State, n.Lag = StatePromoted, 0
+		select {
+		case <-s.cfg.Ready:
+			n.State, n.Lag = StatePromoted, 0
+		default:
+			n.State, n.Lag = StatePromoting, 0
+		}
 	case s.loader == nil:
 		n.State, n.Lag = StateOrdinary, 0
 	case st.vote.Point != nil:
 		n.State = StatePromoting
 	case st.point == nil:
 		n.State, n.Loaded, n.Total = StateLoading, s.loaded.Load(), st.total
+	case st.isCatchingUp:
+		n.State, n.Target = StateLoading, st.target
 	}
 	if st.point != nil {
 		n.Lag = max(0, time.Since(st.point.Oldest).Seconds())
@@ -80,7 +89,10 @@ func (s *Standby) buildReport() report {
 	if err := cmp.Or(st.diskProblem, st.settingsProblem); err != nil {
 		n.Warning = err.Error()
 	}
-	return report{Status: n, Vote: st.vote, IsBusy: st.isBusy, Settings: s.cfg.Settings}
+	return report{
+		Status: n, Vote: st.vote, IsBusy: st.isBusy, Settings: s.cfg.Settings, Primary: st.primary,
+		IsSearching: st.searchesDone < s.searchesWanted.Load(), Progress: s.progress.Load(),
+	}
 }
 
 // Status describes this node and all members.
@@ -103,6 +115,8 @@ func (s *Standby) Status(ctx context.Context) Status {
 // DescribeProgress returns the node's state, with its restore point or the share that it has loaded.
 func (n NodeStatus) DescribeProgress() string {
 	switch {
+	case n.Point != nil && !n.Target.IsZero():
+		return fmt.Sprintf("%s the writes from %s to %s", n.State, n.Point.Oldest.UTC().Format(time.RFC3339), n.Target.UTC().Format(time.RFC3339))
 	case n.Point != nil:
 		return fmt.Sprintf("%s, with every write before %s (%s ago)", n.State, n.Point.Oldest.UTC().Format(time.RFC3339),
 			doctor.FormatDuration(time.Duration(n.Lag*float64(time.Second))))
@@ -141,7 +155,7 @@ func (s Status) Examine() []doctor.Finding {
 				"run starling doctor on the primary")
 		}
 		if p := n.Point; p != nil && p.AuthRequired && !p.HasTokens {
-			add(doctor.Warn, TokensMissing, "run starling backup follow with --with-tokens")
+			add(doctor.Warn, TokensMissing, "run starling backup follow and starling backup create with --with-tokens")
 		}
 	}
 	doctor.Sort(found)

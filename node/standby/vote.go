@@ -39,6 +39,7 @@ func (v vote) isFinished() bool { return v.Repository != "" }
 
 // The kinds of requests. Any other kind only asks for a report.
 const (
+	kindSearch  = "search" // load the latest restore point of any chain
 	kindPrepare = "prepare"
 	kindAccept  = "accept"
 	kindDecide  = "decide"
@@ -57,6 +58,10 @@ type report struct {
 	// IsBusy means that the node is leaving the point in its status.
 	IsBusy   bool           `json:"busy,omitempty"`
 	Settings setting.Values `json:"settings,omitempty"`
+	Primary  setting.Values `json:"primary,omitempty"`
+	// IsSearching means that a requested search is not finished. Progress grows while the node loads data.
+	IsSearching bool   `json:"searching,omitempty"`
+	Progress    uint64 `json:"progress,omitempty"`
 
 	id kv.NodeID
 }
@@ -161,6 +166,47 @@ func (all reports) checkSettings(primary setting.Values) error {
 	return errors.Join(problems...)
 }
 
+// findReference returns the report against which the others are judged: the node's own if it has a point, or else the latest.
+func (all reports) findReference(own report) (report, error) {
+	if own.Status.Point != nil {
+		return own, nil
+	}
+	for _, r := range all {
+		switch p, best := r.Status.Point, own.Status.Point; {
+		case p == nil:
+		case best != nil && p.Cluster != best.Cluster:
+			return own, errors.New("the nodes follow different clusters: correct --standby, or choose a node with --endpoint")
+		case best == nil || p.Compare(best.Position) > 0:
+			own.Status.Point, own.Primary = p, r.Primary
+		}
+	}
+	if own.Status.Point == nil {
+		return own, errors.New("no node has a restore point yet: see starling standby status")
+	}
+	return own, nil
+}
+
+// isWorthWaiting reports whether a search is running while some partition has no replica that has caught up with p, which may be nil.
+func (all reports) isWorthWaiting(v ring.View, n int, p *Point) bool {
+	return slices.ContainsFunc(all, func(r report) bool { return r.IsSearching }) && !all.coversPartitions(v, n, func(r report) bool {
+		return p != nil && r.Status.Point != nil && r.Status.Point.Compare(p.Position) >= 0 && !r.IsBusy
+	})
+}
+
+// checkLosses returns an error if clients would miss tokens or keys after a promotion to p. The tokens of an earlier point cannot be
+// kept instead, because one of them may have been revoked since.
+func (all reports) checkLosses(v ring.View, smallestN int, p *Point, hadTokens bool) error {
+	if hadTokens && p.AuthRequired && !p.HasTokens {
+		return errors.New("the latest restore point lacks the access tokens that earlier ones have: " +
+			"run starling backup create --with-tokens on the primary, or add --force and create new tokens")
+	}
+	if !all.coversPartitions(v, smallestN, func(r report) bool { return r.canReach(p, true) }) {
+		return fmt.Errorf("a bucket has n=%d, and no replica of some of its partitions can reach the restore point: "+
+			"see starling standby status, or add --force to promote without those keys", smallestN)
+	}
+	return nil
+}
+
 // choosePoint returns the latest point that some node has verified, and that enough nodes hold or can load. A point that is only
 // listed in the repository may be damaged, and a decision cannot be taken back.
 func (all reports) choosePoint(v ring.View, n int, own NodeStatus, isForced bool) (best *Point, err error) {
@@ -197,5 +243,7 @@ func (r report) canReach(p *Point, isRepositoryUsable bool) bool {
 	if held == nil || held.Cluster != p.Cluster {
 		return false
 	}
-	return (held.Link == p.Link && !r.IsBusy) || (isRepositoryUsable && r.Status.Problem == "")
+	// A node reads only its own share of a backup. That one node has loaded a later backup does not show that the others can.
+	needsNewBackup := !held.LeadsTo(p.Position) && held.Compare(p.Position) < 0
+	return (held.Link == p.Link && !r.IsBusy) || (isRepositoryUsable && !needsNewBackup && r.Status.Problem == "")
 }

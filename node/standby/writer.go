@@ -59,23 +59,29 @@ func (w *writer) flush() (err error) {
 
 var errPageFull = errors.New("the page is full")
 
-// emptyLeaf removes the records of a Merkle leaf, one page at a time.
 func (w *writer) emptyLeaf(ctx context.Context, partition int, leaf uint8) error {
-	for after, more := (kv.Key{}), !w.store.LeafEmpty(uint16(partition), leaf); more; {
-		var page []kv.Key
-		err := w.store.ScanLeaves(uint16(partition), leaf, leaf, after, func(key kv.Key, _ kv.Record, _ uint64) error {
-			if page = append(page, key); len(page) == maxQueuedRecords {
+	return scanLeaf(ctx, w.store, leafID{uint16(partition), leaf}, func(key kv.Key, _ uint64) error {
+		return w.replaceRecord(ctx, partition, backup.Record{Key: key})
+	})
+}
+
+// scanLeaf calls fn with the readable records of a Merkle leaf. It reads one page at a time, so fn may write to the store.
+func scanLeaf(ctx context.Context, store *storage.Store, id leafID, fn func(key kv.Key, digest uint64) error) error {
+	for after, more := (kv.Key{}), !store.LeafEmpty(id.partition, id.leaf); more; {
+		var page []backup.Entry
+		err := store.ScanLeaves(id.partition, id.leaf, id.leaf, after, func(key kv.Key, _ kv.Record, digest uint64) error {
+			if page = append(page, backup.Entry{Key: key, Digest: digest}); len(page) == maxQueuedRecords {
 				return errPageFull
 			}
 			return nil
 		})
 		if more = errors.Is(err, errPageFull); errors.Is(err, storage.ErrCorrupt) {
-			err = rebuildLeaf(ctx, w.store, leafID{uint16(partition), leaf})
+			err = rebuildLeaf(ctx, store, id)
 		} else if more {
 			err = nil
 		}
 		for i := 0; i < len(page) && err == nil; i++ {
-			after, err = page[i], w.replaceRecord(ctx, partition, backup.Record{Key: page[i]})
+			after, err = page[i].Key, fn(page[i].Key, page[i].Digest)
 		}
 		if err != nil {
 			return err

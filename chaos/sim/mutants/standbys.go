@@ -8,14 +8,24 @@ func standbyBugs() []plantedBug {
 			pkg: "./chaos/sim", test: "TestStandbyHistories", file: "node/standby/" + file, old: old, new: replacement,
 		}
 	}
+	inScene := func(test string, b plantedBug) plantedBug {
+		b.test = test
+		return b
+	}
 	return []plantedBug{
 		plant("lets repair copy the records of another point", "promote.go", "= part.Reap + 1", "= part.Reap"),
 		plant("collects garbage by itself", "mirror.go", "m.onWrite()", "if !r.Record.Shows(0) { r.Record = kv.Record{} }"),
-		plant("loads an inconsistent point", "follow.go", "len(route.Tip.Gaps) > len(m.at.Gaps)", "false"),
+		plant("loads an inconsistent point", "follow.go", "err = cmp.Or(err, errGaps)", "err = nil"),
 		plant("merges records", "writer.go", "if err == nil && (", "if !r.Record.Absent() { r.Record = old.Merge(r.Record) }; if err == nil && ("),
 		plant("keeps removed records", "writer.go", "(!old.Absent() || !r.Record.Absent())", "(!old.Absent() && false || !r.Record.Absent())"),
 		plant("promotes each node's own point", "standby.go", "s.finishPromotion(ctx, before.vote.Point)", "s.finishPromotion(ctx, cmp.Or(before.point, before.vote.Point))"),
 		plant("starts without finishing its point", "promote.go", "err = s.loader.reachPoint(ctx, p.Position)", "err = nil"),
-		plant("does not raise its epochs", "mirror.go", "uint16(partition), r.Record.HomeNumber())", "uint16(partition), 0)"),
+		plant("does not raise its epochs", "mirror.go", "uint16(partition), epoch)", "uint16(partition), 0)"),
+		inScene("TestStandbyNeverGoesBack",
+			plant("goes back to the backup of another chain", "follow.go", "return m.at, nil", "return r.Base, nil")),
+		inScene("TestStandbyNoticesSlowFollower",
+			plant("does not wait for a follower's next point", "promote.go", "time.Until(first.activity.Overdue)", "0")),
+		inScene("TestStandbyCatchesUpBeforeForcedPromotion",
+			plant("is promoted while it catches up", "promote.go", " && !st.hasBacklog()", "")),
 	}
 }

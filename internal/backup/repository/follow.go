@@ -148,7 +148,7 @@ var errNoLastPoint = errors.New("stopped without a last restore point of all par
 // runPacedPass runs a pass, and then waits until the interval is over or waiting ends.
 func (f *follower) runPacedPass(ctx, waiting context.Context, interval time.Duration) {
 	began := time.Now()
-	if err := f.runPass(ctx); err != nil && ctx.Err() == nil {
+	if err := f.runPass(ctx, interval); err != nil && ctx.Err() == nil {
 		f.OnError(err)
 	}
 	_ = deadline.Sleep(waiting, interval-time.Since(began))

@@ -110,6 +110,12 @@ func (h History) CheckPoint(p Point, at time.Time) error {
 			return fmt.Errorf("%w: a segment or backup that precedes %s is missing", backup.ErrDamaged, segments[n-1].File)
 		}
 	}
+	for _, b := range h.Backups { // the ID of an unreadable backup still has the minute in which it began
+		began, _ := time.Parse(idFormat, b.ID[:min(len(b.ID), len(idFormat))])
+		if IsLost(b.Err) && compareIDs(b.ID, p.base.ID) > 0 && began.Add(time.Minute).After(p.Oldest) && !began.Add(time.Minute).After(at) {
+			return fmt.Errorf("backup %s may be a later restore point: %w", b.ID, b.Err)
+		}
+	}
 	if at.Equal(EndOfTime) {
 		at = p.Ended
 	}

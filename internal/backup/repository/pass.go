@@ -96,7 +96,7 @@ func (f *follower) readClock() time.Time {
 }
 
 // runPass stores a segment with the partitions that advance in time. While the repository is failing, it reads nothing new.
-func (f *follower) runPass(ctx context.Context) error {
+func (f *follower) runPass(ctx context.Context, interval time.Duration) error {
 	if err := f.storeSegment(ctx); err != nil {
 		return err
 	}
@@ -109,7 +109,7 @@ func (f *follower) runPass(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := f.sealSegment(began, catalog); err != nil {
+	if err := f.sealSegment(began, interval, catalog); err != nil {
 		return err
 	}
 	return cmp.Or(f.storeSegment(ctx), failure)
@@ -159,8 +159,9 @@ func (f *follower) collectDeltas(ctx context.Context, awaited map[int]bool) (fai
 
 // sealSegment turns f.ready into the next segment file. A write that seems to fail may have succeeded, so every attempt must store
 // these same bytes. Otherwise the chain could have two segments with one number.
-func (f *follower) sealSegment(began time.Time, catalog backup.Catalog) error {
-	s := &backup.Segment{Previous: f.link, Began: began, Ended: f.readClock().Add(time.Millisecond - 1).Truncate(time.Millisecond)}
+func (f *follower) sealSegment(began time.Time, interval time.Duration, catalog backup.Catalog) error {
+	ended := f.readClock().Add(time.Millisecond - 1).Truncate(time.Millisecond)
+	s := &backup.Segment{Previous: f.link, Began: began, Ended: ended, Interval: interval}
 	records, report := f.applyDeltas(s)
 	report.Gaps = f.describePartitions(s)
 	s.Catalog = f.catalog.Advance(catalog, s)

@@ -49,6 +49,10 @@ func scanPrefix(f File, format string, fields ...any) bool {
 // listSegments returns the segments of each chain in order. If chain is not empty, it lists only that one.
 func (v *Repository) listSegments(ctx context.Context, chain string) (map[string][]segmentFile, error) {
 	files, err := v.listFiles(ctx, segmentDir+chain)
+	return groupSegments(files), err
+}
+
+func groupSegments(files []File) map[string][]segmentFile {
 	chains := make(map[string][]segmentFile)
 	for _, f := range files {
 		s := segmentFile{Link: backup.Link{File: f.Name}, size: f.Size}
@@ -58,7 +62,7 @@ func (v *Repository) listSegments(ctx context.Context, chain string) (map[string
 			chains[s.Chain] = append(chains[s.Chain], s)
 		}
 	}
-	return chains, err
+	return chains
 }
 
 // loadedSegment is the decrypted content of a segment file.

@@ -3,8 +3,11 @@ package repository
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"maps"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/starling-kv/starling/internal/backup"
@@ -46,30 +49,59 @@ func locateBackup(file string, m *backup.Manifest) Position {
 	return p
 }
 
-// Route is a backup, and the last restore point that its segments lead to.
+func (s segmentFile) locateEnd() Position {
+	return Position{Link: s.Link, Oldest: s.oldest, Ended: s.ended}
+}
+
+// Route is a backup, and the last restore point that its chain seems to lead to. Tip has only a link and times, which come from the
+// names of files, so loading the route may end earlier.
 type Route struct {
 	Base, Tip Position
+	HasTokens bool // whether the backup has an access table
 
 	manifest    string
 	isUndoPoint bool
+	examined    Position // how far CountGaps has read
 }
 
 // Tail finds the restore points of a repository as they appear. Unlike a [History], it reads each manifest only once, and lists
 // only the ends of the chains. It is not safe for concurrent use.
 type Tail struct {
-	repo   *Repository
-	routes map[string]*Route // by manifest file
+	repo    *Repository
+	backend Backend           // that of repo, without its wrappers
+	routes  map[string]*Route // by manifest file
+	ends    map[string]chainEnd
 }
 
-// NewTail returns a tail that has read nothing yet.
-func (v *Repository) NewTail() *Tail { return &Tail{repo: v, routes: make(map[string]*Route)} }
+// chainEnd is the last point of a chain that was ever listed, even if files before it are missing.
+type chainEnd struct {
+	Position
 
-const (
-	// listTimeout is far below the time for which a backend retries, so that an unreachable repository is reported soon.
-	listTimeout = 10 * time.Second
-	// segmentsPerListing is the number of segments whose numbers differ only in the last two digits.
-	segmentsPerListing = 100
-)
+	seen time.Time // by the local clock
+}
+
+// NewTail returns a tail that has read nothing yet. It increments reads for each file that it reads.
+func (v *Repository) NewTail(reads *atomic.Uint64) *Tail {
+	return &Tail{
+		repo: &Repository{Backend: countingBackend{v.Backend, reads}, Key: v.Key}, backend: v.Backend,
+		routes: make(map[string]*Route), ends: make(map[string]chainEnd),
+	}
+}
+
+type countingBackend struct {
+	Backend
+
+	reads *atomic.Uint64
+}
+
+// Get implements [Backend].
+func (b countingBackend) Get(ctx context.Context, name string) ([]byte, error) {
+	data, err := b.Backend.Get(ctx, name)
+	if err == nil {
+		b.reads.Add(1)
+	}
+	return data, err
+}
 
 // listRoutes returns the readable backups, oldest first. If the newest one is damaged, it returns an error too.
 func (t *Tail) listRoutes(ctx context.Context) (routes []*Route, err error) {
@@ -99,88 +131,181 @@ func (t *Tail) loadRoute(ctx context.Context, file string) (*Route, error) {
 			return nil, err
 		}
 		base := locateBackup(file, m)
-		t.routes[file] = &Route{Base: base, Tip: base, manifest: file, isUndoPoint: m.IsUndoPoint}
+		t.routes[file] = &Route{Base: base, Tip: base, HasTokens: len(m.Access) > 0, manifest: file, isUndoPoint: m.IsUndoPoint, examined: base}
+		t.noteEnd(base)
 	}
 	return t.routes[file], nil
 }
 
-// FindLatest returns the route to a cluster's latest restore point. An empty cluster selects that of the newest backup. A route
-// may come with an error, which then says why a later point cannot be used.
-func (t *Tail) FindLatest(ctx context.Context, cluster string) (best *Route, err error) {
-	routes, err := t.listRoutes(ctx)
+func (t *Tail) noteEnd(p Position) {
+	if end, isKnown := t.ends[p.Link.Chain]; p.Link.Chain != "" && (!isKnown || p.Link.Number > end.Link.Number) {
+		t.ends[p.Link.Chain] = chainEnd{p, time.Now()}
+	}
+}
+
+func (t *Tail) listChains(ctx context.Context, chain string, marks listMarks) (History, error) {
+	chains, err := listNewSegments(ctx, t.backend, chain, marks)
+	for _, segments := range chains {
+		t.noteEnd(segments[len(segments)-1].locateEnd())
+	}
+	return History{chains: chains}, err
+}
+
+// FindRoutes returns the routes of the cluster that a position belongs to, starting with the latest tip. The zero position selects the
+// cluster of the newest backup. The routes may come with an error, which then says why a still later point cannot be used.
+func (t *Tail) FindRoutes(ctx context.Context, at Position) ([]*Route, error) {
+	routes, err := t.extendRoutes(ctx)
 	if len(routes) == 0 {
 		return nil, cmp.Or(err, fmt.Errorf("%w at %v: check the location, or start starling backup follow on the primary", ErrNoBackup, t.repo))
 	}
-	newest := routes[len(routes)-1].Base.Cluster
-	if cluster = cmp.Or(cluster, newest); cluster != newest {
-		err = fmt.Errorf("the newest backup is of cluster %s, not %s: to follow that cluster, start over with empty data directories",
+	slices.Reverse(routes)
+	newest := routes[0].Base.Cluster
+	cluster := cmp.Or(at.Cluster, newest)
+	routes = slices.DeleteFunc(routes, func(r *Route) bool { return r.Base.Cluster != cluster })
+	slices.SortStableFunc(routes, func(a, b *Route) int { return b.Tip.Compare(a.Tip) })
+	if cluster != newest {
+		return routes, fmt.Errorf("the newest backup is of cluster %s, not %s: to follow that cluster, start over with empty data directories",
 			newest, cluster)
 	}
-	extended := make(map[string]bool)
-	for _, r := range slices.Backward(routes) {
-		chain := r.Base.Link.Chain
-		if r.Base.Cluster != cluster || extended[chain] {
-			continue
+	for _, chain := range slices.Sorted(maps.Keys(t.ends)) {
+		if end := t.ends[chain]; end.Compare(routes[0].Tip) > 0 && end.Compare(at) > 0 {
+			return routes, fmt.Errorf("%w: a segment or backup of chain %s is missing", backup.ErrDamaged, chain)
 		}
-		extended[chain] = chain != ""
-		if err := t.extendRoute(ctx, r); err != nil && !IsLost(err) {
+	}
+	return routes, err
+}
+
+// extendRoutes is like listRoutes, but also advances the tips.
+func (t *Tail) extendRoutes(ctx context.Context) ([]*Route, error) {
+	if len(t.routes) == 0 { // without marks, all segments would be listed
+		if routes, err := t.listRoutes(ctx); len(routes) == 0 {
 			return nil, err
 		}
-		if best == nil || r.Tip.Compare(best.Tip) > 0 {
-			best = r
-		}
 	}
-	return best, err
-}
-
-// extendRoute advances the tip. It needs only the names of the segments, unless it must find out which gaps they close.
-func (t *Tail) extendRoute(ctx context.Context, r *Route) error {
-	if len(r.Tip.Gaps) > 0 {
-		return t.ReadSegments(ctx, r.Tip, nil, func(s *Step) error {
-			r.Tip = s.Position
-			return nil
-		})
+	marks := make(listMarks)
+	for chain, tip := range t.collectTips() {
+		marks.skipThrough(chain, tip.Link.Number)
 	}
-	for {
-		next, err := t.listNext(ctx, r.Tip.Link)
-		if len(next) == 0 {
-			return err
-		}
-		last := next[len(next)-1]
-		r.Tip.Link, r.Tip.Oldest, r.Tip.Ended = last.Link, last.oldest, last.ended
+	listed, err := t.listChains(ctx, "", marks) // before the backups, as in [Repository.LoadHistory]
+	if err != nil {
+		return nil, err
 	}
-}
-
-// FindRoute returns the route from the latest backup that leads to a given restore point.
-func (t *Tail) FindRoute(ctx context.Context, to Position) (*Route, error) {
 	routes, err := t.listRoutes(ctx)
-	for _, r := range slices.Backward(routes) {
-		if r.Base.LeadsTo(to) {
-			return r, nil
+	tips := t.collectTips()
+	for _, r := range routes {
+		if tip, isChain := tips[r.Base.Link.Chain]; isChain {
+			if next := listed.findSuccessors(&backup.Manifest{Chain: &tip.Link}); len(next) > 0 {
+				tip = next[len(next)-1].locateEnd()
+			}
+			r.Tip = tip
 		}
 	}
-	return nil, cmp.Or(err, fmt.Errorf("%w: the backup for the restore point of %s", ErrNoFile, to.Ended.Format(time.RFC3339)))
+	return routes, err
 }
 
-// listNext returns some of the segments that directly follow a position. It fails if the next one is missing but a later one exists.
+// collectTips returns the latest tip of each chain.
+func (t *Tail) collectTips() map[string]Position {
+	tips := make(map[string]Position)
+	for _, r := range t.routes {
+		if r != nil && r.Tip.Link.Chain != "" && r.Tip.Link.Number >= tips[r.Tip.Link.Chain].Link.Number {
+			tips[r.Tip.Link.Chain] = r.Tip
+		}
+	}
+	return tips
+}
+
+var errNoGaps = errors.New("the restore point is complete")
+
+// CountGaps returns the number of partitions that are still incomplete at a route's tip.
+func (t *Tail) CountGaps(ctx context.Context, r *Route) (int, error) {
+	if len(r.examined.Gaps) == 0 {
+		return 0, nil
+	}
+	err := t.ReadSegments(ctx, r.examined, &r.Tip, func(s *Step) error {
+		if r.examined = s.Position; len(s.Gaps) == 0 {
+			return errNoGaps
+		}
+		return nil
+	})
+	if errors.Is(err, errNoGaps) {
+		err = nil
+	}
+	return len(r.examined.Gaps), err
+}
+
+// FindRoutesTo returns the routes that lead to a given restore point, starting with the latest backup.
+func (t *Tail) FindRoutesTo(ctx context.Context, to Position) ([]*Route, error) {
+	routes, err := t.listRoutes(ctx)
+	if routes = slices.DeleteFunc(routes, func(r *Route) bool { return !r.Base.LeadsTo(to) }); len(routes) == 0 {
+		return nil, cmp.Or(err, fmt.Errorf("%w: the backup for the restore point of %s", ErrNoFile, to.Ended.Format(time.RFC3339)))
+	}
+	slices.Reverse(routes)
+	return routes, nil
+}
+
+// listNext returns the segments that directly follow a position. It fails if the next one is missing but a later one exists.
 func (t *Tail) listNext(ctx context.Context, after backup.Link) ([]segmentFile, error) {
 	if after.Chain == "" {
 		return nil, nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, listTimeout)
-	defer cancel()
-	var all []segmentFile
-	// In ascending order, a segment that is stored between two listings could seem to be missing.
-	for _, block := range slices.Compact([]uint64{(after.Number + 2) / segmentsPerListing, (after.Number + 1) / segmentsPerListing}) {
-		chains, err := t.repo.listSegments(ctx, fmt.Sprintf("%s-%08d", after.Chain, block))
-		if err != nil {
-			return nil, fmt.Errorf("list %v: %w", t.repo, err)
+	marks := make(listMarks)
+	marks.skipThrough(after.Chain, after.Number)
+	listed, err := t.listChains(ctx, after.Chain, marks)
+	next := listed.findSuccessors(&backup.Manifest{Chain: &after})
+	if err == nil && len(next) == 0 && t.ends[after.Chain].Link.Number > after.Number {
+		err = fmt.Errorf("%w: segment %d of chain %s is missing", backup.ErrDamaged, after.Number+1, after.Chain)
+	}
+	return next, err
+}
+
+// Activity describes the followers of a repository, by the local clock.
+type Activity struct {
+	// LastSeen is when a listing last showed a new restore point in any chain.
+	LastSeen time.Time
+	// Overdue is when every follower that is running will have stored another one.
+	Overdue time.Time
+}
+
+const (
+	// usualInterval is the assumed time between the passes of a follower that has no readable segment.
+	usualInterval = 5 * time.Second
+	// A restore point is overdue after its interval and a tolerance, or at the latest after maxSilence.
+	intervalTolerance, maxSilence = 3 * time.Second, 45 * time.Second
+	// maxClockError is how far a follower's clock may be behind.
+	maxClockError = time.Minute
+)
+
+// ReadActivity evaluates the listings so far, and reads the last segment of each chain that may still grow.
+func (t *Tail) ReadActivity(ctx context.Context, space backup.Space) (a Activity, _ error) {
+	for _, end := range t.ends {
+		if end.seen.After(a.LastSeen) {
+			a.LastSeen = end.seen
 		}
-		all = slices.Concat(chains[after.Chain], all)
+		if time.Since(end.Ended) > maxSilence+maxClockError {
+			continue
+		}
+		interval, err := t.readInterval(ctx, end.Link, space)
+		if err != nil && !IsLost(err) {
+			return a, err
+		}
+		if due := end.seen.Add(min(cmp.Or(interval, usualInterval)+intervalTolerance, maxSilence)); due.After(a.Overdue) {
+			a.Overdue = due
+		}
 	}
-	next := History{chains: map[string][]segmentFile{after.Chain: all}}.findSuccessors(&backup.Manifest{Chain: &after})
-	if len(next) == 0 && len(all) > 0 && all[len(all)-1].Number > after.Number {
-		return nil, fmt.Errorf("%w: segment %d of chain %s is missing", backup.ErrDamaged, after.Number+1, after.Chain)
+	return a, nil
+}
+
+// readInterval returns the expected time between a segment and the next, or 0 if it is unknown.
+func (t *Tail) readInterval(ctx context.Context, link backup.Link, space backup.Space) (interval time.Duration, _ error) {
+	if link.Number == 0 {
+		return 0, nil
 	}
-	return next, nil
+	data, err := t.repo.loadFile(ctx, link.File)
+	if err == nil {
+		err = expandSegment(data, space, func(s *backup.Segment, _ *backup.Reader) error {
+			interval = max(s.Interval, 2*s.Ended.Sub(s.Began)) // passes that are slow also vary more
+			return nil
+		})
+	}
+	return interval, err
 }

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"slices"
 	"strconv"
 	"syscall"
 	"time"
@@ -152,13 +151,12 @@ func (c *standbyPromoteCmd) requestPromotion(
 
 const promotionPoll = 200 * time.Millisecond
 
-// awaitCluster waits until the endpoint is ready, and every reachable node has restarted.
+// awaitCluster waits until the endpoint is ready, and so is every node that it has reached.
 func (c *standbyPromoteCmd) awaitCluster(ctx context.Context, endpoint string, status *standby.Status) error {
 	ctx, cancel := context.WithTimeout(ctx, c.Wait)
 	defer cancel()
-	isStandby := func(n standby.NodeStatus) bool {
-		return slices.Contains([]standby.State{standby.StateLoading, standby.StateFollowing, standby.StatePromoting}, n.State)
-	}
+	pending := make(pendingNodes)
+	pending.noteStates(status.Nodes)
 	for deadline.Sleep(ctx, promotionPoll) == nil {
 		body, notReady := base.OpenStream(ctx, endpoint+"/readyz")
 		if notReady == nil {
@@ -168,9 +166,24 @@ func (c *standbyPromoteCmd) awaitCluster(ctx context.Context, endpoint string, s
 		if base.GetJSON(ctx, endpoint+standby.StatusPath, &latest) != nil {
 			continue
 		}
-		if status.Nodes = latest.Nodes; notReady == nil && !slices.ContainsFunc(latest.Nodes, isStandby) {
+		pending.noteStates(latest.Nodes)
+		if status.Nodes = latest.Nodes; notReady == nil && len(pending) == 0 {
 			return nil
 		}
 	}
 	return errors.New("the promotion is decided, but some nodes are not ready yet: see starling standby status and starling doctor")
+}
+
+// pendingNodes holds the names of the nodes that have not finished a promotion.
+type pendingNodes map[string]bool
+
+// noteStates keeps a node that has become unreachable, because each node restarts during its promotion.
+func (p pendingNodes) noteStates(nodes []standby.NodeStatus) {
+	for _, n := range nodes {
+		if n.State == standby.StatePromoted || n.State == standby.StateOrdinary {
+			delete(p, n.Name)
+		} else if n.State != standby.StateUnreachable {
+			p[n.Name] = true
+		}
+	}
 }

@@ -474,6 +474,7 @@ func (c *backupListCmd) Run(ctx context.Context, env *base.Env) error {
 	if err := cmp.Or(err, history.CheckKey()); err != nil {
 		return err
 	}
+	warnOfLostPoint(env, history)
 	all, periods := history.Backups, history.ListPeriods()
 	out := make([]backupSummary, len(all))
 	for i, s := range all {

@@ -84,6 +84,15 @@ func formatRestorable(ended time.Time) string {
 	return ended.Add(time.Second - 1).UTC().Format(time.RFC3339)
 }
 
+// warnOfLostPoint reports a loss after the last period, which would otherwise look as if the follower had stopped.
+func warnOfLostPoint(env *base.Env, history repository.History) {
+	if p, found := history.FindPoint(repository.EndOfTime); found {
+		if err := history.CheckPoint(p, repository.EndOfTime); repository.IsLost(err) {
+			base.Printf(env.Stderr, "warning: %v: run starling backup create --full, and restart any follower\n", err)
+		}
+	}
+}
+
 func printPeriods(p *base.Page, periods []repository.Period) {
 	for i, period := range periods {
 		if i == 0 {
