@@ -255,10 +255,12 @@ const linkPatience = 2 * time.Minute
 
 // checkConverged waits for healed clusters to converge, and compares their data with the history.
 func (r *linkRun) checkConverged() {
-	since := r.sched.Now()
-	if !r.pollUntil(linkPatience, func() bool { return r.haveConverged(since) }) {
-		r.failf("the clusters do not converge:%s", r.describeClusters())
-		return
+	for range len(r.clusters) - 1 { // a write may have to cross each link in turn
+		since := r.sched.Now()
+		if !r.pollUntil(linkPatience, func() bool { return r.haveConverged(since) }) {
+			r.failf("the clusters do not converge:%s", r.describeClusters())
+			return
+		}
 	}
 	for _, c := range r.listLinked() {
 		records := c.mergeDisks()

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"bytes"
 	"context"
 	"slices"
 	"testing"
@@ -26,7 +27,7 @@ func TestLinkScenes(t *testing.T) {
 		"outage": playLinkOutage, "slow offers": playSlowOffers, "idle totals": playIdleTotals,
 		"key expiry": playKeyExpiry, "renewal": playRemoteRenewal, "collected expiry": playCollectedExpiry, "fast clock": playFastCluster,
 		"old value": playJoinWithValue, "old tombstone": playJoinWithTombstone, "old backup": playOldBackup, "rollback": playClusterRollback,
-		"new machines": playNewMachines,
+		"new machines": playNewMachines, "late abort": playLateAbort,
 	} {
 		t.Run(name, func(t *testing.T) {
 			runLinked(t, 1, func(r *linkRun) {
@@ -228,6 +229,26 @@ func playEarlierLink(r *linkRun) {
 	merge.deliver(0, 0)
 	heartbeat.deliver(0, 0)
 	r.wait(2 * time.Second)
+}
+
+// playLateAbort delivers the steps of a failed link add after its repetition has succeeded.
+func playLateAbort(r *linkRun) {
+	a, b := r.addCluster(1, 1, 0), r.addCluster(1, 1, 0)
+	var late []*linkMessage
+	r.intercept = func(m *linkMessage) {
+		if bytes.Contains(m.Body, []byte(`"describe"`)) {
+			m.deliver(0, 0)
+		} else {
+			late = append(late, m)
+		}
+	}
+	_ = r.callAndWait(b.machines[0], r.buildAdd(b, a, healTimeout))
+	r.intercept = nil
+	r.require(r.addLink(b, a))
+	for _, m := range late {
+		m.deliver(0, 0)
+		r.wait(time.Second)
+	}
 }
 
 // playLinkOutage replaces two values during an outage, with a tombstone and with a value that expires.

@@ -91,5 +91,7 @@ func linkRefusalBugs() []plantedBug {
 		omitLinkRule("join-empty", linkKeepsDeleted, "old_value", edit{rules, "case l.IsJoiner:", "case l.IsJoiner && !r.Shows(0):"}),
 		omitLinkRule("join-collected", linkDelivers, "old_tombstone", edit{rules, "case l.IsJoiner:", "case l.IsJoiner && r.Shows(0):"}),
 		omitLinkRule("no-cycles", linkCollects, "chain", edit{rules, "case l.IsJoiner || ", "case "}),
+		omitLinkRule("that an abort spares other attempts", linkDelivers, "late_abort",
+			edit{"internal/link/setup/steps.go", "len(l.Contact.Accepted) > 1", "false"}),
 	}
 }

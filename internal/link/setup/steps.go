@@ -249,6 +249,9 @@ func (m *Manager) abortLink(ctx context.Context, name string, r stepRequest) err
 		if l.ID == 0 || l.State == bucket.LinkRemoving {
 			return t, nil
 		}
+		if len(l.Contact.Accepted) > 1 { // another attempt has activated the link, perhaps while the steps of this one were delayed
+			return t, errSuperseded
+		}
 		l.State = bucket.LinkRemoving
 		return t.MergeLink(name, l), err
 	})
