@@ -135,7 +135,7 @@ func TestLinkRollback(t *testing.T) {
 	west.awaitOutput("link status", "blocked (peer_rolled_back)")
 	east.putKeys(make(bucketModel), "late", keys)
 	for _, command := range []string{"link status", "link resync " + linkedBucket} { // a resync would offer the old values too
-		east.runCommand(command)
+		east.expectOutput(command, "rolled back or cloned")
 		pause(t, chooseLinkSize(2*time.Second, 10*time.Second))
 		if count := sumMetric(offeredMetric, east) + sumMetric(sentMetric, east); count > 0 {
 			t.Errorf("broken: after %s, the rolled-back cluster has offered or sent %.0f records", command, count)

@@ -22,6 +22,8 @@ func TestLinkScenes(t *testing.T) {
 	for name, play := range map[string]func(*linkRun){
 		"one sender": playOneSender, "chain": playChain, "change during a pass": playChangeDuringPass,
 		"minority with the tombstone": playMinorityTombstone, "minority with the value": playMinorityValue,
+		"clone of one": playClone(1, true), "clone of three": playClone(3, true), "clone elsewhere": playClone(1, false),
+		"old disk": playOnlyReplicaRollback, "lost majority": playLostMajority,
 		"stale sender": playStaleSender, "wiped witness": playWipedWitness,
 		"late merge": playLateMerge, "late offer": playLateOffer, "earlier link": playEarlierLink,
 		"outage": playLinkOutage, "slow offers": playSlowOffers, "idle totals": playIdleTotals,

@@ -24,7 +24,8 @@ func TestLinks(t *testing.T) {
 		{reports{cut, {State: "adding", Reason: "repeat"}}, 1, "is inactive, and holds back the bucket's garbage collection: repeat"},
 		{reports{{Lag: 90, Behind: 3}, {Behind: 6}}, 1, "lags by 1 min, and is copying (70%)"},
 		{reports{{}, {Lag: 90}}, 1, "lags by 1 min: check the load"},
-		{reports{cut, {Lag: 7200}}, 2, "2 h until east has them: watch the disk space; if east will not return: starling link remove carts east"},
+		{reports{cut, {Lag: 7200}}, 2, "2 h until east has them: watch the disk space; if east will not return: " +
+			"starling link remove carts east --force"},
 	} {
 		s := healthyState()
 		for i, l := range test.nodes {

@@ -28,8 +28,8 @@ func (c *apiChecker) sendLinkSetupRequests() {
 			`{"step": %q, "id": 1, "cluster": %q, "peer_cluster": %q, "peer": {"addresses": ["http://%s"]}, "outgoing": %q, "incoming": %q}`,
 			step, lookUp(own, "cluster"), strings.Repeat("1", 32), peer.address, token, base64.StdEncoding.EncodeToString(hash[:])))
 	}
-	// The format's version, the link, the cluster, and a heartbeat of three zeros.
-	heartbeat, err := hex.DecodeString(fmt.Sprintf("01%016x%s000000", 1, lookUp(own, "cluster")))
+	// The format's version, the link, the cluster, and a heartbeat of four zeros.
+	heartbeat, err := hex.DecodeString(fmt.Sprintf("01%016x%s00000000", 1, lookUp(own, "cluster")))
 	if err != nil {
 		c.t.Fatal(err)
 	}

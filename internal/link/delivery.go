@@ -82,7 +82,7 @@ func (d *delivery) exchangeBatch(ctx context.Context, m Method, req *Request, ab
 			if m == MethodOffer {
 				c.Offers, c.Offered = c.Offers+1, c.Offered+uint64(len(req.Offers))
 			} else {
-				c.Merges, c.Sent = c.Merges+1, c.Sent+uint64(len(req.Parcels))
+				c.Merges, c.Sent = c.Merges+1, c.Sent+min(countHeld(reply.Results), uint64(len(req.Parcels)))
 			}
 		})
 	}
@@ -110,7 +110,7 @@ func (d *delivery) offerRecords(ctx context.Context, offers []Offer) (wanted []O
 		}
 		return err != nil
 	})
-	results, _ := d.exchangeBatch(ctx, MethodOffer, &Request{Offers: offers}, offers)
+	results, _ := d.exchangeInParts(ctx, MethodOffer, &Request{Offers: offers}, offers)
 	for i, r := range results {
 		if r.Outcome == Differs {
 			wanted, tickets = append(wanted, offers[i]), append(tickets, r.Ticket)
@@ -211,7 +211,7 @@ func (d *delivery) sendPacked(ctx context.Context) {
 	if len(d.packed) == 0 {
 		return
 	}
-	results, hasReplied := d.exchangeBatch(ctx, MethodMerge, &d.request, d.packed)
+	results, hasReplied := d.exchangeInParts(ctx, MethodMerge, &d.request, d.packed)
 	for i, r := range results {
 		if r.Outcome != Held && hasReplied {
 			d.again = append(d.again, d.packed[i])

@@ -3,7 +3,6 @@ package link
 import (
 	"cmp"
 	"context"
-	"encoding/binary"
 	"fmt"
 	"slices"
 	"time"
@@ -11,7 +10,6 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -21,41 +19,20 @@ const (
 	heartbeatLifetime = 10 * time.Second
 )
 
-// numbers holds the heartbeat numbers of a link, which every member stores. Both only rise.
-type numbers struct {
-	issued uint64 // the highest number that this cluster may have sent
-	heard  uint64 // the highest number that it has received
-}
-
-func (n numbers) merge(o numbers) numbers {
-	return numbers{max(n.issued, o.issued), max(n.heard, o.heard)}
-}
-
-func (n numbers) appendTo(dst []byte) []byte {
-	return binary.AppendUvarint(binary.AppendUvarint(dst, n.issued), n.heard)
-}
-
-func readNumbers(rd *wire.Reader) numbers { return numbers{issued: rd.Uvarint(), heard: rd.Uvarint()} }
-
-// decodeNumbers returns zeros for a missing entry. The other members then supply the numbers.
-func decodeNumbers(stored []byte) numbers {
-	rd := wire.NewReader(stored)
-	rd.Version(entryVersion)
-	return readNumbers(rd)
-}
-
 // raiseNumbers durably raises this node's numbers, and returns them.
 func (l *sender) raiseNumbers(ctx context.Context, to numbers) (numbers, error) {
-	if stored := l.noteStored(numbers{}); stored.merge(to) == stored {
+	if stored := l.noteStored(numbers{}); stored.issued.covers(to.issued) && stored.heard.number >= to.heard.number {
 		return stored, nil
 	}
+	var raised numbers
 	err := l.cfg.Store.UpdateMeta(ctx, l.nameEntry(entryNumbers), func(old []byte) ([]byte, error) {
-		return decodeNumbers(old).merge(to).appendTo([]byte{entryVersion}), nil
+		raised = decodeNumbers(old).raiseTo(to)
+		return raised.appendTo([]byte{entryVersion}), nil
 	})
 	if err != nil {
 		return numbers{}, err
 	}
-	return l.noteStored(to), nil
+	return l.noteStored(raised), nil
 }
 
 func (l *sender) noteStored(n numbers) numbers {
@@ -68,6 +45,9 @@ func (l *sender) noteStored(n numbers) numbers {
 func (l *sender) noteHeartbeat(h Heartbeat) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if h.mark.number != 0 {
+		l.lastHeard = time.Now()
+	}
 	if h.Node != 0 {
 		l.releaser.noteHeartbeat(h, time.Now())
 	}
@@ -75,15 +55,15 @@ func (l *sender) noteHeartbeat(h Heartbeat) {
 
 // shareNumbers sends numbers to all members, and returns the highest among the replies. It waits for a majority, and then
 // until some member knows the issued number wanted. silent counts the members that have not replied.
-func (l *sender) shareNumbers(ctx context.Context, n numbers, h Heartbeat, wanted uint64) (known numbers, silent int, err error) {
+func (l *sender) shareNumbers(ctx context.Context, n numbers, h Heartbeat, wanted mark) (known numbers, silent int, err error) {
 	members := l.cfg.ListMembers()
 	results := make(chan memberResult, len(members))
-	known, silent = l.noteStored(numbers{}).merge(n), len(members)
+	known, silent = l.noteStored(numbers{}).raiseTo(n), len(members)
 	for _, id := range members {
 		l.callMember(id, &MemberRequest{op: opNumbers, numbers: known, heartbeat: h}, results) //nolint:contextcheck // see callPool
 	}
 	lacksMajority := func() bool { return 2*silent >= len(members) }
-	for left := len(members); left > 0 && (lacksMajority() || known.issued < wanted); left-- {
+	for left := len(members); left > 0 && (lacksMajority() || !known.issued.covers(wanted)); left-- {
 		select {
 		case got := <-results:
 			if err = cmp.Or(got.err, err); got.err == nil {
@@ -100,8 +80,12 @@ func (l *sender) shareNumbers(ctx context.Context, n numbers, h Heartbeat, wante
 }
 
 func (l *sender) receiveHeartbeat(ctx context.Context, h Heartbeat) (Reply, error) {
-	known, _, err := l.shareNumbers(ctx, numbers{heard: h.Number}, h, 0)
-	reply := Reply{Heard: known.heard, Clock: l.cfg.Clock.Now(), IsRolledBack: findObstacle(l.checkHeartbeat()) == ObstacleRolledBack}
+	n := l.noteStored(numbers{}).raiseTo(numbers{heard: h.mark})
+	known, _, err := l.shareNumbers(ctx, n, h, mark{})
+	if err == nil && known.heard.number > n.heard.number { // the sender continues from this number, so a majority must have it
+		known, _, err = l.shareNumbers(ctx, known, Heartbeat{}, mark{})
+	}
+	reply := Reply{heard: known.heard, Clock: l.cfg.Clock.Now(), IsRolledBack: findObstacle(l.checkHeartbeat()) == ObstacleRolledBack}
 	if l.cfg.Addresses != nil {
 		reply.Addresses = l.cfg.Addresses()
 	}
@@ -134,7 +118,11 @@ func (l *sender) sendHeartbeats(ctx context.Context) {
 			failures++
 			pause = deadline.Backoff{Initial: passInterval, Max: heartbeatInterval}.Delay(failures)
 		}
-		l.recordHeartbeat(err, mustPause)
+		if err == nil && l.confirmed <= l.inherited { // only a later heartbeat tells this cluster from its clones
+			pause = 0
+		} else {
+			l.recordHeartbeat(err, mustPause)
+		}
 		l.savePositions(ctx)
 		l.service.staged.dropKey(kv.Key{})
 		_ = deadline.Sleep(ctx, max(passInterval, pause-time.Since(began)))
@@ -146,9 +134,15 @@ func (l *sender) recordHeartbeat(err error, mustPause bool) {
 	defer l.mu.Unlock()
 	switch {
 	case err == nil:
+		if l.beatFailure != nil {
+			l.positions.resetBackoff()
+		}
 		l.lastBeat = time.Now()
 	case mustPause:
 		l.lastBeat = time.Time{}
+	}
+	if time.Since(l.lastBeat) >= heartbeatLifetime {
+		l.inherited = 0
 	}
 	if (err == nil) != (l.beatFailure == nil) || findObstacle(err) != findObstacle(l.beatFailure) {
 		l.cfg.Log.Info("the state of a link has changed", zap.String("bucket", l.bucket), zap.String("peer", l.link.Peer),
@@ -161,21 +155,26 @@ func (l *sender) recordHeartbeat(err error, mustPause bool) {
 type heartbeatReply struct {
 	Reply
 
-	issued         uint64
+	issued         mark
 	sent, received time.Time
 }
 
 // sendHeartbeat stores the next number in this cluster, and only then in the peer. The number advances only after it was
 // verified, so a rolled-back cluster never catches up with the peer, however often it tries or restarts.
 func (l *sender) sendHeartbeat(ctx context.Context) (got heartbeatReply, err error) {
-	h := Heartbeat{Number: l.confirmed + 1, Node: l.cfg.Self}
-	known, _, err := l.shareNumbers(ctx, numbers{issued: h.Number}, Heartbeat{}, 0)
+	if l.next = l.next.merge(l.noteStored(numbers{}).issued); l.next.number <= l.confirmed {
+		// The time separates the copies of a virtual machine that was cloned with its memory.
+		l.next = mark{l.confirmed + 1, []uint64{l.nonce ^ uint64(time.Now().UnixNano())}}
+	}
+	h := Heartbeat{mark: l.next, Node: l.cfg.Self}
+	known, _, err := l.shareNumbers(ctx, numbers{issued: h.mark}, Heartbeat{}, mark{})
 	if err == nil && l.confirmed == 0 { // a new node must not wait for a heartbeat of the others, which may leave before their next one
 		_, err = l.raiseNumbers(ctx, known)
 	}
 	if err != nil {
 		return got, err
 	}
+	l.inherited = cmp.Or(l.inherited, known.issued.number)
 	l.mu.Lock()
 	if _, h.Lag = l.positions.measureLag(time.Now()); time.Since(l.lastBeat) >= heartbeatLifetime && l.beatFailure != nil {
 		h.Node = 0 // the peer must not wait for the offers of this node
@@ -188,15 +187,16 @@ func (l *sender) sendHeartbeat(ctx context.Context) (got heartbeatReply, err err
 	return got, err
 }
 
-const rejoinRemedy = "run starling link remove in both clusters, and let the rolled-back cluster join again with an empty bucket"
+// RollbackRemedy is the advice for a cluster with [ObstacleRolledBack].
+const RollbackRemedy = "if it is a copy, run starling link remove --local in it, and leave the peer as it is; " +
+	"otherwise export its bucket, which may have unsent writes, remove the link in both clusters, and let it join again with an empty bucket"
 
 func (l *sender) verifyHeartbeat(ctx context.Context, got heartbeatReply) error {
-	if got.Heard > got.issued { // rule heartbeat
-		if err := l.findIssuer(ctx, got.Heard); err != nil {
+	if !got.issued.covers(got.heard) { // rule heartbeat
+		if err := l.findIssuer(ctx, got.heard); err != nil {
 			return err
 		}
 	}
-	l.confirmed = max(l.confirmed, got.Heard)
 	ahead, behind := got.sent.Sub(got.Clock.Time()), got.Clock.Time().Sub(got.received)
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -205,23 +205,27 @@ func (l *sender) verifyHeartbeat(ctx context.Context, got heartbeatReply) error 
 	}
 	switch off := max(ahead, behind); {
 	case got.IsRolledBack:
-		return &obstacleError{ObstaclePeerRolledBack, "the peer was rolled back or cloned: " + rejoinRemedy}
+		return &obstacleError{ObstaclePeerRolledBack, "the peer was rolled back or cloned: keep this cluster's data, " +
+			"and run starling link status in the peer"}
 	case off > kv.MaxAhead:
 		return &obstacleError{ObstacleClock, fmt.Sprintf("the clusters' clocks differ by %v: synchronize them", off.Round(time.Second))}
+	case time.Since(l.lastHeard) >= heartbeatLifetime: // a clone that the peer does not call must not overtake its original
+		return &obstacleError{ObstacleStarting, "the peer's heartbeats do not arrive here: if this lasts, run starling link status in the peer"}
 	}
+	l.confirmed = max(l.confirmed, got.heard.number)
 	return nil
 }
 
 // findIssuer returns nil if a member knows a number that the peer has heard. Another node has then sent it in the meantime.
 // Otherwise this cluster has forgotten its own past, and may hold values whose tombstones both clusters have garbage-collected.
-func (l *sender) findIssuer(ctx context.Context, heard uint64) error {
+func (l *sender) findIssuer(ctx context.Context, heard mark) error {
 	known, silent, err := l.shareNumbers(ctx, numbers{}, Heartbeat{}, heard)
-	evidence := fmt.Sprintf("the peer has its heartbeat %d, but it remembers only %d", heard, known.issued)
+	evidence := fmt.Sprintf("the peer has a heartbeat %d that this cluster, at %d, does not remember", heard.number, known.issued.number)
 	switch {
-	case err != nil || known.issued >= heard:
+	case err != nil || known.issued.covers(heard):
 		return err
 	case silent > 0:
-		return fmt.Errorf("this cluster may have been rolled back (%s): start all of its members to find out", evidence)
+		return fmt.Errorf("this cluster may have been rolled back or cloned (%s): start all of its members to find out", evidence)
 	}
-	return &obstacleError{ObstacleRolledBack, fmt.Sprintf("this cluster was rolled back or cloned (%s): %s", evidence, rejoinRemedy)}
+	return &obstacleError{ObstacleRolledBack, fmt.Sprintf("this cluster was rolled back or cloned (%s): %s", evidence, RollbackRemedy)}
 }

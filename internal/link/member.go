@@ -167,7 +167,8 @@ func (s *Service) readRecords(req *MemberRequest) (reply MemberReply) {
 // fetchInSync fails on a replica that has lost data, because it may have forgotten the tombstone that a majority read must find.
 func (s *Service) fetchInSync(req message.FetchRequest) (message.FetchReply, error) {
 	got, err := s.cfg.Replica.Fetch(req)
-	if err == nil && !got.InSync { // rule in-sync
+	got.InSync = got.InSync && s.cfg.CheckLoss(req.Key.Bucket) == nil // rule lost-majority
+	if err == nil && !got.InSync {                                    // rule in-sync
 		err = quorum.ErrNotInSync
 	}
 	return got, err

@@ -44,9 +44,9 @@ type Request struct {
 
 // Heartbeat carries a cluster's heartbeat number, and the progress of the node that sends it.
 type Heartbeat struct {
-	Number uint64
-	Node   kv.NodeID
-	Lag    time.Duration
+	mark mark
+	Node kv.NodeID
+	Lag  time.Duration
 }
 
 // Offer names a version of a record.
@@ -65,7 +65,7 @@ type Value struct {
 // Reply is the body of a peer's response.
 type Reply struct {
 	// These fields reply to a heartbeat.
-	Heard        uint64 // the highest heartbeat number that the peer has stored
+	heard        mark // the highest heartbeat number that the peer has stored
 	Clock        kv.HLC
 	IsRolledBack bool // the peer has detected its own rollback
 	Addresses    []string
@@ -128,7 +128,7 @@ func DecodeRequest(m Method, b []byte) (*Request, error) {
 
 // Append appends the encoding of r.
 func (r Reply) Append(dst []byte) []byte {
-	dst = binary.AppendUvarint(binary.AppendUvarint(append(dst, messageVersion), r.Heard), uint64(r.Clock))
+	dst = binary.AppendUvarint(r.heard.appendTo(append(dst, messageVersion)), uint64(r.Clock))
 	dst = wire.AppendList(wire.AppendBool(dst, r.IsRolledBack), r.Addresses[:min(len(r.Addresses), maxAddresses)], appendText)
 	return appendText(wire.AppendList(dst, r.Results, appendResult), r.Failure)
 }
@@ -138,7 +138,7 @@ func DecodeReply(b []byte) (Reply, error) {
 	rd := wire.NewReader(b)
 	rd.Version(messageVersion)
 	r := Reply{
-		Heard: rd.Uvarint(), Clock: kv.HLC(rd.Uvarint()), IsRolledBack: rd.Bool(), Addresses: readAddresses(rd),
+		heard: readMark(rd), Clock: kv.HLC(rd.Uvarint()), IsRolledBack: rd.Bool(), Addresses: readAddresses(rd),
 		Results: readResults(rd), Failure: rd.String(maxTextBytes),
 	}
 	return r, rd.FinishExtensible("the peer's reply")
@@ -153,11 +153,11 @@ func readAddresses(rd *wire.Reader) []string {
 }
 
 func appendHeartbeat(dst []byte, h Heartbeat) []byte {
-	return binary.AppendVarint(binary.AppendUvarint(binary.AppendUvarint(dst, h.Number), uint64(h.Node)), int64(h.Lag))
+	return binary.AppendVarint(binary.AppendUvarint(h.mark.appendTo(dst), uint64(h.Node)), int64(h.Lag))
 }
 
 func readHeartbeat(rd *wire.Reader) Heartbeat {
-	return Heartbeat{Number: rd.Uvarint(), Node: kv.NodeID(rd.Uvarint()), Lag: time.Duration(rd.Varint())}
+	return Heartbeat{mark: readMark(rd), Node: kv.NodeID(rd.Uvarint()), Lag: time.Duration(rd.Varint())}
 }
 
 func appendOffer(dst []byte, o Offer) []byte {

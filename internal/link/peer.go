@@ -8,10 +8,10 @@ import (
 	"fmt"
 	"net/url"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -23,19 +23,20 @@ const (
 	// for each hedgeBytesPerSecond.
 	minHedgeDelay       = 250 * time.Millisecond
 	hedgeBytesPerSecond = 512 << 10
+	// A call above largeCallBytes goes to the next address only if a probe of the current one fails within probeTimeout.
+	largeCallBytes, probeTimeout = 128 << 10, 3 * time.Second
 )
 
-// listAddresses returns the configured addresses, and then the other ones that the peer has reported. Those use HTTPS unless
-// the operator has configured only plain HTTP.
+// listAddresses returns the configured addresses, and then the other ones that the peer has reported. Those always use HTTPS,
+// even if the operator has configured plain HTTP for a tunnel.
 func listAddresses(configured, learned []string) []string {
-	all, scheme := slices.Clone(configured), "http://"
-	if slices.ContainsFunc(configured, func(a string) bool { return !strings.HasPrefix(a, scheme) }) {
-		scheme = "https://"
-	}
+	all := slices.Clone(configured)
 	for _, address := range learned {
-		if u, err := url.Parse(address); err == nil && u.Host != "" {
-			address = scheme + u.Host
+		u, err := url.Parse(address)
+		if err != nil || u.Hostname() == "" {
+			continue
 		}
+		address = "https://" + u.Host
 		if !slices.Contains(all, address) {
 			all = append(all, address)
 		}
@@ -82,9 +83,16 @@ func (l *sender) callPeer(ctx context.Context, m Method, req *Request) (Reply, e
 	ctx, cancel := context.WithTimeout(ctx, timeout+clockWait+size*time.Second/minBytesPerSecond) //nolint:durationcheck // size is a count
 	defer cancel()
 	hedgeDelay := minHedgeDelay + 2*usual + clockWait + size*time.Second/hedgeBytesPerSecond //nolint:durationcheck // likewise
-	got, tried := sendHedged(ctx, l.cfg.Transport, call, addresses, hedgeDelay)
+	var probe []byte
+	if size > largeCallBytes {
+		probe = (&Request{Link: req.Link, To: req.To}).Encode(MethodOffer)
+	}
+	got, tried := sendHedged(ctx, l.cfg.Transport, call, addresses, hedging{hedgeDelay, probe})
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if time.Since(l.lastBeat) < heartbeatLifetime { // in an outage, calls of all sizes time out
+		l.requestLimit.noteResult(req, got.err)
+	}
 	if got.err != nil || got.reply.Failure != "" { // another node of the peer may reach more replicas
 		l.preferred = addresses[tried%len(addresses)]
 	} else {
@@ -109,6 +117,9 @@ func (r callResult) describeError() error {
 	case isUntrusted:
 		return &obstacleError{ObstacleUnreachable, fmt.Sprintf("the peer's certificate is not trusted (%s: %v): "+
 			"repeat starling link add with its current --peer-ca", r.address, r.err)}
+	case errors.Is(r.err, errTooLarge):
+		return &obstacleError{ObstacleRefused, fmt.Sprintf("%s: %v: let the proxy accept bodies of %d MiB",
+			r.address, r.err, MaxRequestBytes>>20)}
 	case !isRefusal:
 		return &obstacleError{ObstacleUnreachable, fmt.Sprintf("no node of the peer replies (%s: %v): check the network", r.address, r.err)}
 	case slices.Contains([]kv.Code{kv.CodeNotReady, kv.CodeOverloaded, kv.CodeTimeout, kv.CodeInternal}, refusal.Code):
@@ -117,9 +128,42 @@ func (r callResult) describeError() error {
 	return &obstacleError{ObstacleRefused, r.address + ": " + refusal.Message}
 }
 
+// rankError orders errors by how much they tell the operator.
+func rankError(err error) int {
+	_, isRefusal := errors.AsType[*kv.Error](err)
+	_, isFromProxy := errors.AsType[ProxyError](err)
+	return -slices.Index([]bool{errors.Is(err, errTooLarge), isRefusal, isFromProxy, errors.Is(err, context.DeadlineExceeded), true}, true)
+}
+
+// hedging says when a call goes to the next address too.
+type hedging struct {
+	delay time.Duration
+	probe []byte // an empty offer, if the call is large
+}
+
+// watchCall returns a channel that fires when the call seems stuck. A large call to a responsive node is probably limited by
+// the bandwidth, so a second copy would only slow it down.
+func (h hedging) watchCall(ctx context.Context, t Transport, call Call, running *sync.WaitGroup) <-chan time.Time {
+	if h.probe == nil {
+		return time.After(h.delay)
+	}
+	stuck := make(chan time.Time)
+	call.Method, call.Body = MethodOffer, h.probe
+	running.Go(func() {
+		for deadline.Sleep(ctx, h.delay) == nil {
+			probing, cancel := context.WithTimeout(ctx, max(probeTimeout, h.delay))
+			_, err := t.Send(probing, call)
+			if cancel(); err != nil {
+				close(stuck)
+				return
+			}
+		}
+	})
+	return stuck
+}
+
 // sendHedged tries the next address whenever one fails or is slow, and returns the first reply. All requests are idempotent.
-// Among errors it prefers a refusal, which says more than a broken connection.
-func sendHedged(ctx context.Context, t Transport, call Call, addresses []string, delay time.Duration) (best callResult, tried int) {
+func sendHedged(ctx context.Context, t Transport, call Call, addresses []string, h hedging) (best callResult, tried int) {
 	var running sync.WaitGroup
 	defer running.Wait()
 	ctx, cancel := context.WithCancel(ctx)
@@ -129,7 +173,8 @@ func sendHedged(ctx context.Context, t Transport, call Call, addresses []string,
 		var hedge <-chan time.Time
 		if tried == 0 || (tried < len(addresses) && ctx.Err() == nil) {
 			next := call
-			next.Address, hedge = addresses[tried], time.After(delay)
+			next.Address = addresses[tried]
+			hedge = h.watchCall(ctx, t, next, &running)
 			tried++
 			running.Go(func() { results <- sendCall(ctx, t, next) })
 		} else if failed == tried {
@@ -140,7 +185,7 @@ func sendHedged(ctx context.Context, t Transport, call Call, addresses []string,
 			if got.err == nil {
 				return got, tried
 			}
-			if _, isRefusal := errors.AsType[*kv.Error](best.err); !isRefusal {
+			if best.err == nil || rankError(got.err) > rankError(best.err) {
 				best = got
 			}
 			failed++

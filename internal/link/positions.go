@@ -70,6 +70,14 @@ func (p *positions) findFailure(s *partitionState) error {
 	return s.failure
 }
 
+// resetBackoff makes all failed scans due, because the peer has returned.
+func (p *positions) resetBackoff() {
+	for i := range p.partitions {
+		s := &p.partitions[i]
+		s.failures, s.retryAt = min(s.failures, 1), time.Now()
+	}
+}
+
 func (p *positions) listSequences() []kv.Moment {
 	all := make([]kv.Moment, len(p.partitions))
 	for i := range all {

@@ -45,8 +45,8 @@ func TestFilterRefusesRecords(t *testing.T) {
 }
 
 func TestLearnedAddressesKeepHTTPS(t *testing.T) {
-	got := listAddresses([]string{"https://a:1"}, []string{"http://a:1", "http://b:1"})
-	if !slices.Equal(got, []string{"https://a:1", "https://b:1"}) {
+	got := listAddresses([]string{"http://localhost:1"}, []string{"https://a:1", "http://a:1", "http://b:1/path", "c"})
+	if !slices.Equal(got, []string{"http://localhost:1", "https://a:1", "https://b:1"}) {
 		t.Error(got)
 	}
 }

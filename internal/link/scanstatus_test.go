@@ -9,6 +9,7 @@ import (
 func TestPastOutageDoesNotBlockLongScan(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &scan{sender: &sender{cfg: &Config{IsReady: func() bool { return true }}, lastBeat: time.Now()}}
+		s.cfg.CheckLoss, s.cfg.MeasureStranded = func(string) error { return nil }, func(string) time.Duration { return 0 }
 		s.positions.partitions = []partitionState{{isBehind: true}, {isBehind: true}, {isBehind: true}}
 		outage := &obstacleError{ObstacleUnreachable, "no node of the peer replies"}
 		finishPartition := func(partition int, err error, want Obstacle) {

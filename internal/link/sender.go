@@ -27,6 +27,9 @@ type sender struct {
 
 	// Only sendHeartbeats uses these fields.
 	confirmed uint64 // the latest heartbeat number that the peer has stored
+	inherited uint64 // the highest number issued before this node (re)connected, which a clone could send too
+	next      mark   // the heartbeat to send, until it is confirmed
+	nonce     uint64
 	saved     []kv.Moment
 	savedAt   time.Time
 
@@ -35,6 +38,7 @@ type sender struct {
 	releaser     releaser
 	numbers      numbers // as stored on disk
 	lastBeat     time.Time
+	lastHeard    time.Time // when a heartbeat of the peer last reached this cluster
 	beatFailure  error
 	saveFailure  error
 	ahead        time.Duration // how far this cluster's clock is at least ahead of the peer's
@@ -42,6 +46,7 @@ type sender struct {
 	preferred    string        // the address that is tried first
 	callTimes    map[Method]time.Duration
 	deliveryTime time.Duration // moving average
+	requestLimit requestLimit
 	counts       Counts
 }
 
@@ -57,7 +62,7 @@ func (l *sender) nameEntry(entry string) string { return metaPrefix + l.link.ID.
 func openSender(ctx context.Context, s *Service, name string, link bucket.Link) (*sender, error) {
 	l := &sender{
 		service: s, cfg: &s.cfg, bucket: name, link: link, large: make(chan struct{}, 1), callTimes: make(map[Method]time.Duration),
-		releaser: releaser{reports: make(map[kv.NodeID]report)},
+		releaser: releaser{reports: make(map[kv.NodeID]report)}, nonce: s.cfg.Random(),
 	}
 	if err := s.cfg.Store.EnableWatch(); err != nil {
 		return nil, err
@@ -73,8 +78,13 @@ func openSender(ctx context.Context, s *Service, name string, link bucket.Link) 
 	rd.Version(entryVersion)
 	resyncs, partitions := rd.Uvarint(), s.cfg.View().Partitions()
 	l.learned, l.positions = readAddresses(rd), readPositions(rd)
-	if rd.Err() != nil || resyncs != link.Resyncs || len(l.positions.partitions) != partitions { // starting over is always safe
+	if rd.Err() != nil || len(l.positions.partitions) != partitions { // starting over is always safe
 		l.positions.partitions = slices.Repeat([]partitionState{{own: position{at: time.Now()}, isBehind: true}}, partitions)
+	}
+	if resyncs != link.Resyncs {
+		for i := range l.positions.partitions {
+			l.positions.partitions[i].own.sequence = 0 // the time stays, because unsent changes are as old as before
+		}
 	}
 	return l, nil
 }
@@ -168,12 +178,13 @@ func findObstacle(err error) Obstacle {
 }
 
 func (l *sender) readStatus() Status {
-	err := l.checkHeartbeat()
+	err, loss, stranded := l.checkHeartbeat(), l.cfg.CheckLoss(l.bucket), l.cfg.MeasureStranded(l.bucket)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	status := Status{Partitions: len(l.positions.partitions), Counts: l.counts}
 	status.Lag, _ = l.positions.measureLag(time.Now())
-	err = cmp.Or(l.beatFailure, err, l.saveFailure)
+	status.Lag, status.IsConnected = max(status.Lag, stranded), err == nil
+	err = cmp.Or(l.beatFailure, err, loss, l.saveFailure)
 	for i := range l.positions.partitions {
 		if p := &l.positions.partitions[i]; p.isBehind {
 			status.Behind, err = status.Behind+1, cmp.Or(err, l.positions.findFailure(p))

@@ -81,6 +81,10 @@ type Config struct {
 	Addresses   func() []string // of this cluster's members; may be nil
 	// StoreHint notes that a replica has missed one of this node's records.
 	StoreHint func(target kv.NodeID, partition uint16, key kv.Key)
+	// CheckLoss returns an error while a loss of this node's data keeps it from counting toward a bucket's majority reads.
+	CheckLoss func(bucket string) error
+	// MeasureStranded returns the age of this node's oldest fallback record that no replica may be sending.
+	MeasureStranded func(bucket string) time.Duration
 	// Random is called only by [Service.Run].
 	Random func() uint64
 }

@@ -31,6 +31,8 @@ type Status struct {
 	// Obstacle is empty while the node can send everything. Reason describes it, and names the remedy.
 	Obstacle Obstacle
 	Reason   string
+	// IsConnected is true if a recent heartbeat has shown that neither cluster was rolled back or cloned.
+	IsConnected bool
 
 	Counts
 }
@@ -38,6 +40,6 @@ type Status struct {
 // Counts holds the totals since the node started or the link was added.
 type Counts struct {
 	Heartbeats, Offers, Merges uint64 // requests sent
-	Offered, Sent              uint64 // records that this node has offered, and transferred
+	Offered, Sent              uint64 // records that this node has offered, and that the peer has stored
 	Received                   uint64 // records that this node has received from the peer and stored on a majority
 }

@@ -1,6 +1,9 @@
 package link
 
-import "context"
+import (
+	"context"
+	"fmt"
+)
 
 // Method is the last segment of the path /v1/link/{bucket}/{method}.
 type Method string
@@ -33,4 +36,18 @@ type Transport interface {
 	// Send returns the body of the reply. A refusal by the node is a [*kv.Error]. Send must return when ctx is done, and must
 	// not modify the call's body.
 	Send(ctx context.Context, call Call) ([]byte, error)
+}
+
+// ProxyError is the HTTP status of a response that does not come from a node.
+type ProxyError int
+
+// The statuses that smaller requests may avoid.
+const (
+	errRequestTimeout ProxyError = 408
+	errTooLarge       ProxyError = 413
+	errGatewayTimeout ProxyError = 504
+)
+
+func (e ProxyError) Error() string {
+	return fmt.Sprintf("the response has status %d, and is not from a Starling node", int(e))
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/internal/link/setup"
+	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
@@ -25,7 +26,7 @@ func (c *Core) LinkSetup() *setup.Manager { return c.linkSetup }
 func newLinkSetup(c *Core) *setup.Manager {
 	a := setupAdapter{c}
 	return setup.NewManager(setup.Config{
-		Cluster: a, Store: a, Transport: c.world.Links, Endpoint: a.describeEndpoint, Secrets: c.currentSecrets,
+		Cluster: a, Store: a, Losses: a, Transport: c.world.Links, Endpoint: a.describeEndpoint, Secrets: c.currentSecrets,
 		DefaultN: c.opts.Defaults.N, Now: c.world.Now, Random: c.world.Random, Log: c.world.Log.Named("link"),
 	})
 }
@@ -38,7 +39,7 @@ func (c *Core) checkLinkSupport(r release.Number) error {
 	return nil
 }
 
-// setupAdapter implements [setup.Cluster] and [setup.Store].
+// setupAdapter implements [setup.Cluster], [setup.Store] and [setup.Losses].
 type setupAdapter struct{ core *Core }
 
 func (a setupAdapter) describeEndpoint() setup.Endpoint {
@@ -76,7 +77,7 @@ func (a setupAdapter) CallAll(ctx context.Context, timeout time.Duration, reques
 		defer cancel()
 		return c.client.CallLinkSetup(ctx, id, request)
 	}) {
-		replies = append(replies, setup.NodeReply{Node: r.From.Name, Body: r.Value, Err: r.Err})
+		replies = append(replies, setup.NodeReply{ID: r.From.ID, Node: r.From.Name, Body: r.Value, Err: r.Err})
 	}
 	slices.SortStableFunc(replies, func(a, b setup.NodeReply) int { return cmp.Compare(a.Node, b.Node) })
 	return replies
@@ -131,4 +132,19 @@ func (a setupAdapter) ScanAfter(slot kv.Slot, visit func(kv.Key, kv.Record) erro
 		return errors.New("some of its records are damaged: run starling repair, and repeat the command")
 	}
 	return err
+}
+
+func (a setupAdapter) CountLosses() (count uint64, isWholeDisk bool) {
+	count, cause := a.core.ledger.LastDataLoss()
+	return count, cause == recovery.CauseRollback
+}
+
+func (a setupAdapter) HasCaughtUp() bool {
+	return a.core.IsAdmitted() && len(a.core.ledger.OutOfSyncPartitions()) == 0
+}
+
+func (a setupAdapter) GetMeta(name string) ([]byte, error) { return a.core.store.GetMeta(name) }
+
+func (a setupAdapter) PutMeta(ctx context.Context, name string, value []byte) error {
+	return linkStore{a.core.store, a.core}.UpdateMeta(ctx, name, func([]byte) ([]byte, error) { return value, nil })
 }

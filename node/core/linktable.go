@@ -12,7 +12,7 @@ import (
 )
 
 var errSealedToken = errors.New("the link's token was stored under another cluster secret: if this cluster is a copy, " +
-	"run starling link remove; otherwise repeat starling link add")
+	"run starling link remove --local; otherwise repeat starling link add")
 
 // StoreLink adds or updates a link without any of the checks of "link add". It returns the names of the nodes that have not
 // received the change. This cluster presents the token outgoing, and accepts the token incoming.
@@ -40,10 +40,11 @@ func (c *Core) CheckLinkToken(name, token string) error {
 	id, hash := bucket.LinkID(access.ParseLinkID(token)), access.HashOf([]byte(token))
 	switch l, _ := e.FindLink(id); {
 	case e.HasRemovedLink(id):
-		return &kv.Error{Code: kv.CodeNoAccess, Message: "the peer has removed this link: run starling link remove in this cluster too"}
+		return &kv.Error{Code: kv.CodeNoAccess, Message: "the peer has removed this link: run starling link remove --local here"}
 	case !slices.Contains(l.Contact.Accepted, string(hash[:])):
 		return &kv.Error{
-			Code: kv.CodeNoAccess, Message: "the peer does not know this link's token: check its addresses, and repeat starling link add",
+			Code: kv.CodeNoAccess, Message: "the peer does not know this link's token: check its addresses, and repeat starling link add; " +
+				"if the peer has lost its data, keep this cluster's, run starling link remove --local here, and starling link add there",
 		}
 	}
 	return nil

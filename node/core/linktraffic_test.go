@@ -31,14 +31,18 @@ import (
 
 // wideNetwork connects clusters that are 80 ms apart. A stopped node never replies, as if it were frozen.
 type wideNetwork struct {
-	nodes sync.Map // *Core by address
-	isCut atomic.Bool
-	calls atomic.Int64 // about links, between and within the clusters
+	nodes   sync.Map // *Core by address
+	isCut   atomic.Bool
+	maxBody atomic.Int64 // the limit of a proxy, or 0
+	calls   atomic.Int64 // about links, between and within the clusters
 }
 
 func (w *wideNetwork) Send(ctx context.Context, call link.Call) ([]byte, error) {
 	w.calls.Add(1)
 	_ = deadline.Sleep(ctx, 40*time.Millisecond)
+	if limit := w.maxBody.Load(); limit > 0 && int64(len(call.Body)) > limit {
+		return nil, link.ProxyError(413)
+	}
 	found, _ := w.nodes.Load(call.Address)
 	c, isUp := found.(*Core)
 	if !isUp || w.isCut.Load() {
@@ -86,7 +90,7 @@ func startLinkedCluster(t *testing.T, wide *wideNetwork, size, partitions int) *
 	for i := range members {
 		name := fmt.Sprintf("n%d-of-%d", i, size)
 		members[i] = ring.Member{ID: kv.NodeID(i + 1), Name: name, Address: name + ":1", Weight: 1}
-		c.addresses, c.disks = append(c.addresses, "http://"+name), append(c.disks, memory.New())
+		c.addresses, c.disks = append(c.addresses, "https://"+name), append(c.disks, memory.New())
 	}
 	layout, err := ring.Compute(ring.ClusterID{byte(size)}, 1, members, partitions, nil)
 	c.check(err)
@@ -332,6 +336,32 @@ func TestLinkIsolatesOddRecords(t *testing.T) {
 		west.requireKeys("k", 50, 1)
 		if s := east.cores[0].LinkStatus()[0]; s.Behind != 1 || !strings.Contains(s.Reason, "b/bad0") {
 			t.Errorf("status: %+v", s)
+		}
+	})
+}
+
+func TestLinkAdaptsToBodyLimit(t *testing.T) {
+	runLinked(t, func(_ *testing.T, east, west *linkedCluster) {
+		east.wide.maxBody.Store(5 * kv.InlineLimit)
+		east.putKeys("k", 40, 2*kv.InlineLimit)
+		time.Sleep(5 * time.Second)
+		west.requireKeys("k", 40, 1)
+		east.requireObstacle("")
+		east.putKeys("large", 1, 6*kv.InlineLimit)
+		time.Sleep(10 * time.Second)
+		east.requireObstacle(link.ObstacleRefused)
+	})
+}
+
+func TestResyncKeepsLagOfLink(t *testing.T) {
+	runLinked(t, func(t *testing.T, east, _ *linkedCluster) {
+		t.Helper()
+		east.wide.isCut.Store(true)
+		east.putKeys("k", 1, 1)
+		time.Sleep(10 * time.Second)
+		_, err := east.cores[0].LinkSetup().Resync(t.Context(), "b") // waits 10 s for the peer
+		if s := east.cores[0].LinkStatus()[0]; err == nil || s.Lag < 19*time.Second {
+			t.Errorf("%v: %+v", err, s)
 		}
 	})
 }

@@ -88,6 +88,7 @@ func (c *Core) initRepairs() {
 		Requests: restoreRequests{c.coordinator}, Owners: adapter.Owners,
 		Partition:     func(key kv.Key) uint16 { return uint16(c.PartitionOf(key)) },
 		IsMember:      func() bool { _, is := c.views.Current().Member(c.id); return is },
+		IsLinked:      func(name string) bool { e, _ := c.Buckets().Get(name); return e.IsLinked() },
 		LastWriteWins: adapter.isLastWriteWins, Name: c.NodeName, Now: c.world.Clock.Day, Random: c.world.Random, Log: log.Named("quarantine"),
 	})
 	c.initAnnouncer()

@@ -36,7 +36,13 @@ func linkSenderBugs() []plantedBug {
 				d.packed, d.request.Parcels = offers, []kv.Parcel{{Key: key, Reap: tickets[0], Record: EncodeRecord(early)}}
 			}
 			d.sendPacked(ctx)`}),
-		omitLinkRule("heartbeat", linkKeepsDeleted, "rollback", edit{"internal/link/heartbeat.go", "got.Heard > got.issued", "false"}),
+		omitLinkRule("heartbeat", linkKeepsDeleted, "rollback", edit{"internal/link/heartbeat.go", "!got.issued.covers(got.heard)", "false"}),
+		omitLinkRule("heartbeat-nonce", linkKeepsDeleted, "clone",
+			edit{"internal/link/numbers.go", "!slices.Contains(m.nonces, nonce)", "false"}),
+		omitLinkRule("keep-quarantined", linkKeepsDeleted, "old_disk",
+			edit{"internal/recovery/quarantine/review.go", "q.IsLinked(key.Bucket)", "false"}),
+		omitLinkRule("lost-majority", linkKeepsDeleted, "lost_majority",
+			edit{"internal/link/member.go", "s.cfg.CheckLoss(req.Key.Bucket) == nil", "true"}),
 		omitLinkRule("that new nodes store the heartbeat", "only a rollback stops a link", "new_machines",
 			edit{"internal/link/heartbeat.go", "err == nil && l.confirmed == 0", "false"}),
 	}

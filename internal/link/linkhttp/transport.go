@@ -7,7 +7,6 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
-	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -67,7 +66,7 @@ func (t *Transport) Send(ctx context.Context, call link.Call) ([]byte, error) {
 	if refusal := new(kv.Error); json.Unmarshal(body, refusal) == nil && refusal.Code != "" {
 		return nil, refusal
 	}
-	return nil, fmt.Errorf("the response has status %d, and is not from a Starling node", resp.StatusCode)
+	return nil, link.ProxyError(resp.StatusCode)
 }
 
 func (t *Transport) findPool(ca string) *http.Transport {

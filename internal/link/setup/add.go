@@ -25,6 +25,8 @@ type AddLinkProgress struct {
 	Peer string `json:"peer,omitempty"`
 	// Updated is true if the link was active before.
 	Updated bool `json:"updated,omitempty"`
+	// Empty is true if a new link has found no records in the peer either.
+	Empty bool `json:"empty,omitempty"`
 	// Error says why the command has failed, and names the remedy.
 	Error string `json:"error,omitempty"`
 }
@@ -67,9 +69,9 @@ func (m *Manager) Add(ctx context.Context, name string, r AddLinkRequest, report
 	l, unowned := a.own.request.findOwnedLink(m.getEntry(name))
 	switch {
 	case err == nil:
-		return AddLinkProgress{Done: true, Peer: l.Peer, Updated: a.isUpdate}, nil
+		return AddLinkProgress{Done: true, Peer: l.Peer, Updated: a.isUpdate, Empty: a.peer.scanned.IsEmpty}, nil
 	case unowned == nil && !a.isUpdate && (l.State == bucket.LinkActive || a.runOn(ctx, stepAbort, a.peer, a.own) != nil):
-		err = newRefusal("%s; the link is unfinished: repeat the command, or run starling link remove %s", DescribeError(err), name)
+		err = newRefusal("%s; the link is unfinished: repeat the command, or run starling link remove %s --force", DescribeError(err), name)
 	}
 	return AddLinkProgress{}, err
 }

@@ -26,8 +26,9 @@ type dataCheck struct {
 	link   bucket.Link
 	n      int
 
-	violation atomic.Pointer[error]
-	cursor    atomic.Pointer[scanCursor] // nil until the earlier writes have been committed or fenced off
+	hasRecords atomic.Bool
+	violation  atomic.Pointer[error]
+	cursor     atomic.Pointer[scanCursor] // nil until the earlier writes have been committed or fenced off
 }
 
 // scanCursor is the position of a scan that visits each target in each partition.
@@ -80,6 +81,7 @@ func (c *dataCheck) noteRecord(key kv.Key, r *kv.Record) {
 	if key.Bucket != c.bucket || r.Absent() || c.violation.Load() != nil {
 		return
 	}
+	c.hasRecords.Store(true)
 	if err := checkRecord(c.link, c.n, key, r); err != nil {
 		c.violation.Store(new(err))
 	}

@@ -38,6 +38,8 @@ type fakeNode struct {
 	view    ring.View
 	table   bucket.Table
 	secrets secret.Set
+	status  link.Status // of every link
+	losses  uint64
 	isDown  bool
 	records map[kv.NodeID][]kv.Record // of partition 0, by target; a key's name is its index
 
@@ -58,7 +60,7 @@ func newFakeWorld(tb testing.TB) *fakeWorld {
 			tb.Fatal(err)
 		}
 		n.Manager = NewManager(Config{
-			Cluster: n, Store: n, Transport: w, DefaultN: 3, Now: time.Now, Random: rand.Uint64, Log: zap.NewNop(),
+			Cluster: n, Store: n, Losses: n, Transport: w, DefaultN: 3, Now: time.Now, Random: rand.Uint64, Log: zap.NewNop(),
 			Endpoint: func() Endpoint { return Endpoint{Addresses: []string{"https://" + name}} },
 			Secrets:  func() secret.Set { return n.secrets },
 		})
@@ -116,7 +118,6 @@ func (w *fakeWorld) countLinks(ctx context.Context) (all, working int) {
 func (n *fakeNode) View() ring.View                 { return n.view }
 func (n *fakeNode) Table() bucket.Table             { return n.table }
 func (*fakeNode) CheckReady() error                 { return nil }
-func (*fakeNode) LinkStatus() []link.Status         { return nil }
 func (*fakeNode) Sync(context.Context) error        { return nil }
 func (*fakeNode) ListTargets() ([]kv.NodeID, error) { return []kv.NodeID{0, 7}, nil }
 
@@ -167,4 +168,18 @@ func (n *fakeNode) ScanAfter(slot kv.Slot, visit func(kv.Key, kv.Record) error) 
 		err = visit(kv.Key{Bucket: "carts", Name: strconv.Itoa(i)}, n.records[slot.Target][i])
 	}
 	return err
+}
+
+func (n *fakeNode) CountLosses() (uint64, bool)                 { return n.losses, true }
+func (*fakeNode) HasCaughtUp() bool                             { return true }
+func (*fakeNode) GetMeta(string) ([]byte, error)                { return nil, nil }
+func (*fakeNode) PutMeta(context.Context, string, []byte) error { return nil }
+
+func (n *fakeNode) LinkStatus() (all []link.Status) {
+	for _, l := range n.getEntry("carts").Links() {
+		s := n.status
+		s.Link, s.IsConnected = uint64(l.ID), s.Obstacle == ""
+		all = append(all, s)
+	}
+	return all
 }

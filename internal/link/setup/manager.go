@@ -39,6 +39,7 @@ type Cluster interface {
 
 // NodeReply is one node's result in [Cluster.CallAll].
 type NodeReply struct {
+	ID   kv.NodeID
 	Node string
 	Body []byte
 	Err  error
@@ -62,6 +63,7 @@ type Store interface {
 type Config struct {
 	Cluster   Cluster
 	Store     Store
+	Losses    Losses
 	Transport link.Transport
 	// Endpoint returns this cluster's advertised addresses and its CA.
 	Endpoint func() Endpoint
@@ -78,6 +80,8 @@ type Manager struct {
 
 	mu     sync.Mutex                   // serializes changes of checks
 	checks atomic.Pointer[[]*dataCheck] // empty unless a link is being added
+
+	lossStates sync.Map // caches the stored lossState of each bucket
 }
 
 // NewManager returns a manager. The caller must run [Manager.Run].

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"math"
+	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/internal/bucket"
@@ -17,12 +18,15 @@ const nodeTimeout = 40 * time.Second
 type nodeRequest struct {
 	Bucket string       `json:"bucket"`
 	Step   *stepRequest `json:"step"`
+	// Resumes ends a pause after the loss of a majority.
+	Resumes bool `json:"resumes"`
 }
 
 // readings describe one node after a step, or the extremes among several nodes.
 type readings struct {
 	Percent    int    `json:"percent"`     // of the slowest scan
 	ReapNumber uint64 `json:"reap_number"` // the highest
+	IsEmpty    bool   `json:"is_empty"`    // the scans have found no record so far
 	// The clocks are in Unix milliseconds.
 	SlowestClock int64 `json:"slowest_clock"`
 	FastestClock int64 `json:"fastest_clock"`
@@ -30,7 +34,7 @@ type readings struct {
 
 func (a readings) combineWith(b readings) readings {
 	return readings{
-		Percent: min(a.Percent, b.Percent), ReapNumber: max(a.ReapNumber, b.ReapNumber),
+		Percent: min(a.Percent, b.Percent), ReapNumber: max(a.ReapNumber, b.ReapNumber), IsEmpty: a.IsEmpty && b.IsEmpty,
 		SlowestClock: min(a.SlowestClock, b.SlowestClock), FastestClock: max(a.FastestClock, b.FastestClock),
 	}
 }
@@ -40,6 +44,8 @@ type nodeResult struct {
 
 	Refusal string                           `json:"refusal"`
 	Links   map[bucket.LinkID]LinkNodeStatus `json:"links"`
+	// HasLostDisk is true if [Manager.CheckLoss] fails for the request's bucket.
+	HasLostDisk bool `json:"has_lost_disk"`
 }
 
 func (r NodeReply) decodeResult() (result nodeResult, err error) {
@@ -53,7 +59,7 @@ func (r NodeReply) decodeResult() (result nodeResult, err error) {
 // runOnNodes runs a step on every node.
 func (m *Manager) runOnNodes(ctx context.Context, name string, r stepRequest) (readings, error) {
 	r.Outgoing, r.Sealed = "", []byte(m.cfg.Secrets().Seal(r.Outgoing)) // traffic between nodes may be unencrypted
-	all := readings{Percent: complete, SlowestClock: math.MaxInt64}
+	all := readings{Percent: complete, IsEmpty: true, SlowestClock: math.MaxInt64}
 	for _, reply := range m.cfg.Cluster.CallAll(ctx, nodeTimeout, encodeJSON(nodeRequest{Bucket: name, Step: &r})) {
 		result, err := reply.decodeResult()
 		if err != nil {
@@ -73,8 +79,11 @@ func (m *Manager) ServeNode(ctx context.Context, body []byte) ([]byte, error) {
 	if err := json.Unmarshal(body, &r); err != nil {
 		return nil, err
 	}
+	if r.Resumes && m.loadLossState(r.Bucket).IsPaused {
+		return encodeJSON(nodeResult{}), m.dismissLosses(ctx, r.Bucket)
+	}
 	if r.Step == nil {
-		return encodeJSON(nodeResult{Links: m.describeOwnLinks()}), nil
+		return encodeJSON(nodeResult{Links: m.describeOwnLinks(), HasLostDisk: m.CheckLoss(r.Bucket) != nil}), nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, nodeTimeout)
 	defer cancel()
@@ -83,6 +92,7 @@ func (m *Manager) ServeNode(ctx context.Context, body []byte) ([]byte, error) {
 	if result.Percent, err = m.performOnNode(ctx, r.Bucket, *r.Step); err != nil {
 		result.Refusal = DescribeError(err)
 	}
+	result.IsEmpty = slices.ContainsFunc(m.listChecks(), func(c *dataCheck) bool { return c.link.ID == r.Step.ID && !c.hasRecords.Load() })
 	now := m.cfg.Cluster.ReadClock().UnixMilli()
 	result.SlowestClock, result.FastestClock, result.ReapNumber = now, now, m.cfg.Store.FindHighestNumber()
 	return encodeJSON(result), nil
@@ -105,7 +115,10 @@ func (m *Manager) performOnNode(ctx context.Context, name string, r stepRequest)
 	}
 	if r.Step == stepPrepare {
 		m.updateChecks(&dataCheck{bucket: name, link: l, n: findSmallestN(e, m.cfg.DefaultN)})
-		return 0, m.cfg.Store.Sync(ctx)
+		if !slices.ContainsFunc(e.Links(), isActiveLink) { // no peer has relied on the data that was lost so far
+			err = m.dismissLosses(ctx, name)
+		}
+		return 0, cmp.Or(err, m.cfg.Store.Sync(ctx))
 	}
 	c := m.findCheck(l)
 	if c == nil {

@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"time"
 
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -21,26 +23,63 @@ type LinkChange struct {
 	PeerError string `json:"peer_error,omitempty"`
 }
 
-// Remove removes a link, which peer selects by name or ID. peer may be empty if the bucket has only one link. Unless isLocal is
-// set, Remove asks the peer to remove the link too.
-func (m *Manager) Remove(ctx context.Context, name, peer string, isLocal bool) (LinkChange, error) {
+// selectLink finds a link by its peer's name or its ID. peer may be empty if the bucket has only one link.
+func (m *Manager) selectLink(ctx context.Context, name, peer string) (bucket.Link, error) {
 	m.cfg.Cluster.SyncTable(ctx)
 	matches := slices.DeleteFunc(slices.Clone(m.getEntry(name).Links()), func(l bucket.Link) bool {
 		return peer != "" && peer != l.Peer && peer != l.ID.String()
 	})
 	switch {
 	case len(matches) == 0:
-		return LinkChange{}, &kv.Error{Code: kv.CodeNotFound, Message: "bucket " + name + " has no such link: see starling link status"}
+		return bucket.Link{}, &kv.Error{Code: kv.CodeNotFound, Message: "bucket " + name + " has no such link: see starling link status"}
 	case len(matches) > 1:
-		return LinkChange{}, newBadRequest("bucket %s has several links: give a peer or link ID from starling link status", name)
+		return bucket.Link{}, newBadRequest("bucket %s has several links: give a peer or link ID from starling link status", name)
 	}
-	l := matches[0]
+	return matches[0], nil
+}
+
+const (
+	// Drain waits for up to drainTimeout, but only for connectTimeout if the heartbeats fail.
+	drainTimeout, connectTimeout = 30 * time.Second, 5 * time.Second
+	// PollInterval separates the status requests of a wait for a link.
+	PollInterval = 300 * time.Millisecond
+)
+
+// Drain waits until a link has delivered all earlier writes in both directions. It does not wait for a link that never will,
+// because it is inactive or was stopped by a rollback.
+func (m *Manager) Drain(ctx context.Context, name, peer string) error {
+	l, err := m.selectLink(ctx, name, peer)
+	for began := time.Now(); err == nil && isActiveLink(l); err = deadline.Sleep(ctx, PollInterval) {
+		age, s, limit := time.Since(began), m.findStatus(ctx, l.ID), connectTimeout
+		if s.isConnected() {
+			s.Incoming, limit = m.fetchPeerProgress(ctx, name, l), drainTimeout
+		}
+		if s.HasDelivered(age) || s.CheckRollback() != nil {
+			return nil
+		}
+		if time.Since(began) > limit {
+			return newRefusal("the link may have unsent writes: see starling link status --wait 10m, or add --force to leave them unsent")
+		}
+	}
+	return err
+}
+
+// Remove removes a link without waiting for unsent writes. Unless isLocal is set, it asks the peer to remove the link too. That
+// needs a verified heartbeat, because a clone would otherwise remove the link of its original.
+func (m *Manager) Remove(ctx context.Context, name, peer string, isLocal bool) (LinkChange, error) {
+	l, err := m.selectLink(ctx, name, peer)
+	if err != nil {
+		return LinkChange{}, err
+	}
+	mayAnnounce := l.State == bucket.LinkAdding || m.findStatus(ctx, l.ID).isConnected()
 	unreached, err := m.removeLink(ctx, name, l, false)
 	change := LinkChange{Peers: []string{l.Peer}, Unreached: unreached}
 	if err != nil || isLocal {
 		return change, err
 	}
-	if err := m.announceRemoval(ctx, name, l); err != nil {
+	if !mayAnnounce {
+		change.PeerError = "it was not asked, because the link was not connected"
+	} else if err := m.announceRemoval(ctx, name, l); err != nil {
 		change.PeerError = DescribeError(err)
 	}
 	return change, nil

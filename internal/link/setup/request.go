@@ -87,7 +87,8 @@ func (e Endpoint) validate() error {
 func CheckAddress(address string) error {
 	u, err := url.Parse(address)
 	if err != nil || u.Hostname() == "" || len(address) > maxAddressBytes || address != u.Scheme+"://"+u.Host {
-		return newBadRequest("invalid address: use a URL without a path or password, such as https://east.example:8701")
+		return newBadRequest("invalid address %.100q: use a URL without a path or password, such as https://east.example:8701",
+			address[strings.LastIndex(address, "@")+1:])
 	}
 	ip, _ := netip.ParseAddr(u.Hostname()) // a host name yields the zero address
 	if isLocal := ip.IsLoopback() || u.Hostname() == "localhost"; u.Scheme == "https" || (u.Scheme == "http" && isLocal) {

@@ -14,6 +14,11 @@ func (m *Manager) Resync(ctx context.Context, name string) (change LinkChange, f
 		if l.State != bucket.LinkActive {
 			continue
 		}
+		if err := m.findStatus(ctx, l.ID).CheckRollback(); err != nil {
+			failure = err
+			continue
+		}
+		m.cfg.Cluster.CallAll(ctx, nodeTimeout, encodeJSON(nodeRequest{Bucket: name, Resumes: true})) // a node that misses it keeps its obstacle
 		unreached, err := m.countResync(ctx, name, l.ID)
 		if err != nil {
 			return change, err
@@ -23,7 +28,7 @@ func (m *Manager) Resync(ctx context.Context, name string) (change LinkChange, f
 			failure = newRefusal("%s has not confirmed that it sends again (%s): repeat the command", l.Peer, DescribeError(err))
 		}
 	}
-	if len(change.Peers) == 0 {
+	if len(change.Peers) == 0 && failure == nil {
 		return change, &kv.Error{Code: kv.CodeNotFound, Message: "bucket " + name + " has no active link: see starling link status"}
 	}
 	return change, failure

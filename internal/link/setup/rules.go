@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -25,6 +26,8 @@ type linkSummary struct {
 	State    bucket.LinkState `json:"state"`
 	Types    bool             `json:"types"`
 	IsJoiner bool             `json:"is_joiner"`
+
+	IsRolledBack bool `json:"is_rolled_back"`
 }
 
 func (d description) findLinkTo(peer ring.ClusterID) linkSummary {
@@ -45,8 +48,13 @@ func chooseLink(name string, own, peer description, types bool) (linkSummary, er
 	case own.Policy != peer.Policy:
 		return ours, newRefusal("the bucket's policy is %v here and %v in the peer: create it here with starling bucket set %s --policy %[2]v",
 			own.Policy, peer.Policy, name)
+	case ours.IsRolledBack:
+		return ours, errRolledBack
+	case theirs.IsRolledBack:
+		return ours, errPeerRolledBack
 	case theirs.ID != 0 && theirs.ID != ours.ID:
-		return ours, newRefusal("the peer has an earlier link to this cluster: run starling link remove %s %s there", name, theirs.PeerName)
+		return ours, newRefusal("the peer has an earlier link to this cluster: unless this cluster is a copy, "+
+			"run starling link remove %s %s --local there", name, theirs.PeerName)
 	case ours.ID == 0:
 		return linkSummary{State: bucket.LinkAdding, Types: types, IsJoiner: true}, nil
 	}
@@ -62,12 +70,18 @@ func checkRepetition(ours, theirs linkSummary, types bool) error {
 		return newRefusal("the peer has not finished joining this cluster: repeat starling link add there, or run starling link remove")
 	case isActive && theirs.State != bucket.LinkActive:
 		// The peer may have collected tombstones since, so this cluster's records could bring deleted data back.
-		return newRefusal("the peer has removed or lost the link: run starling link remove, and join again with an empty bucket")
+		return newRefusal("the peer has removed or lost the link: run starling link remove --local here; " +
+			"then, if this cluster has the data to keep, run starling link add in the peer")
 	case types != ours.Types && (types || !isActive):
 		return newRefusal("the link was added with another setting of --types: use that one, or run starling link remove first")
 	}
 	return nil
 }
+
+var (
+	errRolledBack     = newRefusal("this cluster was rolled back or cloned: %s", link.RollbackRemedy)
+	errPeerRolledBack = newRefusal("the peer was rolled back or cloned: keep this cluster's data, and run starling link status in the peer")
+)
 
 var errRemoving = newRefusal("a link of the bucket is still being removed: start every node, and repeat the command")
 
@@ -120,7 +134,9 @@ func checkRecord(l bucket.Link, n int, key kv.Key, r *kv.Record) error {
 	var problem, remedy string
 	switch used := findFeatures(key, r); {
 	case l.IsJoiner:
-		problem, remedy = "has a value or a tombstone, but the joining bucket must be empty", "stop its writers, then "+orDelete
+		problem = "has a value or a tombstone, but the joining bucket must be empty"
+		remedy = "if this cluster has the data to keep, run the command in the other cluster; " +
+			`otherwise export the bucket, and follow "Join again" in the manual's page on links`
 	case used&bucket.KeyExpiry != 0, l.Types && r.Notes != nil && r.Notes.Cut != 0:
 		problem, remedy = "has or had an expiry of the whole key", orCopy
 	case used&(bucket.Locks|bucket.Homes) != 0:

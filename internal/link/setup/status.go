@@ -57,6 +57,8 @@ type LinkNodeStatus struct {
 	LinkProgress
 
 	Node string `json:"node"`
+	// Connected is true if a recent heartbeat has shown that neither cluster was rolled back or cloned.
+	Connected bool `json:"connected"`
 	// Reason describes the obstacle, and names the remedy.
 	Reason string `json:"reason,omitempty"`
 }
@@ -80,7 +82,7 @@ const (
 func (m *Manager) describeOwnLinks() map[bucket.LinkID]LinkNodeStatus {
 	all := make(map[bucket.LinkID]LinkNodeStatus)
 	for _, s := range m.cfg.Cluster.LinkStatus() {
-		all[bucket.LinkID(s.Link)] = LinkNodeStatus{Reason: s.Reason, LinkProgress: LinkProgress{
+		all[bucket.LinkID(s.Link)] = LinkNodeStatus{Reason: s.Reason, Connected: s.IsConnected, LinkProgress: LinkProgress{
 			LagSeconds: s.Lag.Seconds(), Behind: s.Behind, Partitions: s.Partitions, Sent: s.Sent, Obstacle: string(s.Obstacle),
 		}}
 	}
@@ -175,12 +177,47 @@ func (m *Manager) fetchPeerProgress(ctx context.Context, name string, l bucket.L
 }
 
 func (m *Manager) findProgress(ctx context.Context, id bucket.LinkID) *LinkProgress {
-	for _, s := range m.Status(ctx, false).Links {
-		if s.ID == id.String() && s.Reason == "" {
-			return &s.Outgoing
-		}
+	if s := m.findStatus(ctx, id); s.ID != "" && s.Reason == "" {
+		return &s.Outgoing
 	}
 	return nil
+}
+
+// findStatus returns an empty status for an unknown link. It does not ask the peer.
+func (m *Manager) findStatus(ctx context.Context, id bucket.LinkID) *LinkStatus {
+	for _, s := range m.Status(ctx, false).Links {
+		if s.ID == id.String() {
+			return &s
+		}
+	}
+	return &LinkStatus{}
+}
+
+func (s *LinkStatus) hasObstacle(o link.Obstacle) bool {
+	return slices.ContainsFunc(s.Nodes, func(n LinkNodeStatus) bool { return n.Obstacle == string(o) })
+}
+
+func (s *LinkStatus) isConnected() bool {
+	return s.CheckRollback() == nil && slices.ContainsFunc(s.Nodes, func(n LinkNodeStatus) bool { return n.Connected })
+}
+
+// CheckRollback returns an error if a rollback or a clone has stopped the link permanently.
+func (s *LinkStatus) CheckRollback() error {
+	switch {
+	case s.hasObstacle(link.ObstacleRolledBack):
+		return errRolledBack
+	case s.hasObstacle(link.ObstaclePeerRolledBack):
+		return errPeerRolledBack
+	}
+	return nil
+}
+
+// HasDelivered reports whether all nodes of both clusters have sent the changes that are older than age.
+func (s *LinkStatus) HasDelivered(age time.Duration) bool {
+	isDone := func(p *LinkProgress) bool {
+		return p != nil && p.Obstacle == "" && p.Behind == 0 && p.LagSeconds <= age.Seconds()
+	}
+	return s.Reason == "" && isDone(&s.Outgoing) && isDone(s.Incoming)
 }
 
 func listRemovals(t bucket.Table) (all []RemovedLink) {

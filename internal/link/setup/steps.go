@@ -11,6 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -125,6 +126,7 @@ func (m *Manager) describeBucket(ctx context.Context, name string) (description,
 	for _, l := range e.Links() {
 		d.Links = append(d.Links, linkSummary{
 			ID: l.ID, Peer: l.PeerCluster, PeerName: l.Peer, State: l.State, Types: l.Types, IsJoiner: l.IsJoiner,
+			IsRolledBack: m.findStatus(ctx, l.ID).hasObstacle(link.ObstacleRolledBack),
 		})
 	}
 	return d, nil

@@ -89,6 +89,8 @@ type Config struct {
 	// LastWriteWins reports whether a bucket shows only the latest value of each key, instead of all
 	// siblings.
 	LastWriteWins func(bucket string) bool
+	// IsLinked reports whether other clusters write a bucket too.
+	IsLinked func(bucket string) bool
 	// IsMember reports whether this node is a member of its cluster.
 	IsMember func() bool
 	// Name returns the name of a member.

@@ -202,8 +202,8 @@ func newTestQuarantine(s *fakeRecords) (*Quarantine, *fakeMetadata) {
 	f := &fakeMetadata{of: make(map[string][]byte)}
 	return New(Config{
 		Self: 1, Records: s, Metadata: f, Tracker: syncedTracker{}, Now: time.Now, Log: zap.NewNop(),
-		LastWriteWins: func(string) bool { return false },
-		Owners:        func(_ uint16, n int) []kv.NodeID { return []kv.NodeID{3, 2, 1}[:min(n, 3)] },
+		LastWriteWins: func(string) bool { return false }, IsLinked: func(string) bool { return false },
+		Owners: func(_ uint16, n int) []kv.NodeID { return []kv.NodeID{3, 2, 1}[:min(n, 3)] },
 	}), f
 }
 

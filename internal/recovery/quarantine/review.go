@@ -261,7 +261,15 @@ func (q *Quarantine) decideLocally(partition uint16, key kv.Key, quarantined, pr
 	if verdict == Restore && !slices.Contains(q.Owners(partition, int(max(quarantined.NMax, present.NMax))), q.Self) {
 		return Keep
 	}
+	// The peer of a link collects tombstones by itself, so equal reap numbers in this cluster do not rule out a delete.
+	if verdict == Restore && q.IsLinked(key.Bucket) && !isPlainTombstone(quarantined) { // rule keep-quarantined
+		return Keep
+	}
 	return verdict
+}
+
+func isPlainTombstone(r kv.Record) bool {
+	return r.Notes == nil && !slices.ContainsFunc(r.Live, func(v kv.Version) bool { return v.Value.Kind != kv.KindTombstone })
 }
 
 // writeIDMaxAge is the age at which every coordinator rejects a write ID, even allowing for clock skew.

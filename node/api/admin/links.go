@@ -20,6 +20,7 @@ import (
 // Links administers the links to other clusters. [setup.Manager] implements it.
 type Links interface {
 	Add(ctx context.Context, name string, r setup.AddLinkRequest, report func(setup.AddLinkProgress) error) (setup.AddLinkProgress, error)
+	Drain(ctx context.Context, name, peer string) error
 	Remove(ctx context.Context, name, peer string, isLocal bool) (setup.LinkChange, error)
 	Resync(ctx context.Context, name string) (setup.LinkChange, error)
 	Status(ctx context.Context, withPeers bool) setup.LinkList
@@ -91,12 +92,14 @@ func (s *Service) addLink(x *httpd.Exchange) error {
 type linkCall struct {
 	bucket, peer string
 	isLocal      bool
+	isForced     bool
 	body         []byte
 	link         bucket.LinkID // of the client's token
 }
 
 var knownUnlinkParams = []parse.Param[linkCall]{
 	{Name: "peer", Set: func(c *linkCall, v string) error { c.peer = v; return nil }},
+	{Name: "force", Set: func(c *linkCall, v string) (err error) { c.isForced, err = parse.Bool(v); return err }},
 	{Name: "local", Set: func(c *linkCall, v string) (err error) { c.isLocal, err = parse.Bool(v); return err }},
 }
 
@@ -130,6 +133,11 @@ func newLinkHandler(serve func(context.Context, linkCall) ([]byte, error), param
 func (s *Service) removeLink(ctx context.Context, c linkCall) ([]byte, error) {
 	if len(c.body) > 0 {
 		return nil, errLinkBody
+	}
+	if !c.isLocal && !c.isForced {
+		if err := s.Links.Drain(ctx, c.bucket, c.peer); err != nil {
+			return nil, err
+		}
 	}
 	change, err := s.Links.Remove(ctx, c.bucket, c.peer, c.isLocal)
 	return httpd.AppendJSON(nil, change), err

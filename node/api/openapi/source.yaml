@@ -429,9 +429,10 @@ paths:
       role: admin
       parameters:
         - {name: peer, schema: *string, description: "The peer's name or the link's ID, if the bucket has several links."}
-        - {name: local, schema: *bool, description: Does not contact the peer.}
+        - {name: local, schema: *bool, description: Neither contacts the peer nor waits for unsent writes.}
+        - {name: force, schema: *bool, description: Does not wait for unsent writes.}
       responses: {"200": {description: The link is removed., json: LinkChange}}
-      errors: [404, 413]
+      errors: [404, 409, 413]
 
   /link-resync/{bucket}:
     parameters: [bucket]

@@ -249,7 +249,7 @@ var linkedFeatures = []struct{ name, script string }{
 		west join
 		east PUT /kv/$B/k v
 		east backup create $D/backups
-		east backup restore $D/backups !! --deleted
+		east backup restore $D/backups !! skipped each bucket
 		west backup restore $D/backups --bucket=$B !! --deleted
 		both PUT /buckets/$B {"policy":"lww"} !! link remove
 		both bucket delete $B --with-keys --yes !! link remove

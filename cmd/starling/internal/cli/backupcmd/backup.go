@@ -245,6 +245,7 @@ type RestoreResult struct {
 	Failed  []base.Failure `json:"failures,omitempty"`
 	Older   []string       `json:"older_values,omitempty"`
 	Tokens  []string       `json:"restored_tokens,omitempty"`
+	Skipped []string       `json:"skipped_linked_buckets,omitempty"`
 	Gaps    backup.Gaps    `json:"incomplete_partitions,omitempty"`
 }
 
@@ -288,7 +289,7 @@ func (c *backupRestoreCmd) runRestore(ctx context.Context, env *base.Env, v *rep
 	if err := c.Print(env.Stdout, out, func(p *base.Page) { printRestoreResult(p, out, options) }); err != nil {
 		return err
 	}
-	return explainShortfall(ctx, v, options, out.RestoreResult)
+	return errors.Join(explainShortfall(ctx, v, options, out.RestoreResult), explainSkipped(out.Skipped))
 }
 
 // prepareTarget creates the missing buckets and restores the access tokens.
@@ -356,7 +357,7 @@ func (c *backupRestoreCmd) restore(
 	}
 	return RestoreResult{
 		RestoreResult: got, ID: options.ID, DryRun: c.DryRun, Created: created, Tokens: tokens, Gaps: gaps, Older: recordNames(got.Older),
-		Deleted: recordNames(got.Deleted), Changed: recordNames(got.Changed), Failed: convertFailures(got.Failed),
+		Deleted: recordNames(got.Deleted), Changed: recordNames(got.Changed), Failed: convertFailures(got.Failed), Skipped: target.listSkipped(),
 	}, nil
 }
 

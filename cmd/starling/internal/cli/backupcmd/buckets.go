@@ -107,7 +107,7 @@ func (s *Cluster) findMissingBuckets(ctx context.Context, selected string) (miss
 		selected = s.into
 	}
 	maps.DeleteFunc(missing, func(name string, _ schema.Bucket) bool {
-		return selected != "" && name != selected || present.has(name) || !s.undelete && s.Deletes()[name] > 0
+		return s.skipLinked(name) || selected != "" && name != selected || present.has(name) || !s.undelete && s.Deletes()[name] > 0
 	})
 	used := maps.Clone(missing)
 	if selected == "" { // a bucket that its Redis database did not use in the backup need not be used here either

@@ -2,8 +2,10 @@ package backupcmd
 
 import (
 	"context"
+	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/bucket"
@@ -22,7 +24,7 @@ func (s *Cluster) fetchLinkModes(ctx context.Context) (map[string]bucket.LinkMod
 	return got.Linked, err
 }
 
-// checkLinks refuses a restore that a linked bucket would refuse halfway. selected is the bucket to restore, or empty for all.
+// checkLinks refuses a merging restore of a linked bucket. If selected is empty, it notes the linked buckets to skip instead.
 func (s *Cluster) checkLinks(ctx context.Context, selected string) error {
 	if s.undelete {
 		return nil
@@ -31,16 +33,39 @@ func (s *Cluster) checkLinks(ctx context.Context, selected string) error {
 	if err != nil {
 		return err
 	}
+	if selected != "" {
+		return modes[selected].CheckFeatures(selected, bucket.MergingRestore)
+	}
 	saved := parseBuckets(s.manifest.Buckets)
-	for _, name := range slices.Sorted(maps.Keys(modes)) {
+	s.linked = make(map[string]bool)
+	for name := range modes {
 		// A backup does not list the buckets that had keys but no properties.
-		mayBeSaved := saved.has(name) || s.manifest.Cluster == s.clusterID()
-		isRestored := name == selected || (selected == "" && mayBeSaved)
-		if err := modes[name].CheckFeatures(name, bucket.MergingRestore.If(isRestored)); err != nil {
-			return err
-		}
+		s.linked[name] = saved.has(name) || s.manifest.Cluster == s.clusterID()
 	}
 	return nil
+}
+
+// skipLinked reports whether the restore must skip a bucket, and notes that it has.
+func (s *Cluster) skipLinked(name string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	_, isLinked := s.linked[name]
+	if isLinked {
+		s.linked[name] = true
+	}
+	return isLinked
+}
+
+func (s *Cluster) listSkipped() []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(s.linked)), func(name string) bool { return !s.linked[name] })
+}
+
+func explainSkipped(names []string) error {
+	if len(names) == 0 {
+		return nil
+	}
+	return fmt.Errorf("skipped each bucket that is linked to another cluster (%s): refill it with starling link resync, "+
+		"or select it with --bucket and add --into, --rewind or --deleted", strings.Join(names, ", "))
 }
 
 // checkDeletable refuses to delete a linked bucket. The node would do so too, but only after its keys are gone from all clusters.

@@ -86,6 +86,7 @@ func (s *Cluster) Restore(ctx context.Context, records []backup.Record) (reposit
 	for i := range records {
 		batches[i].Records = records[i : i+1]
 	}
+	batches = slices.DeleteFunc(batches, func(b backup.KeyBatch) bool { return s.skipLinked(b.Records[0].Key.Bucket) })
 	return s.restoreBatches(ctx, batches, backup.BatchRecords)
 }
 

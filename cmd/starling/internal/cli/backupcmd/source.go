@@ -40,6 +40,7 @@ type Cluster struct {
 	dryRun   bool             // whether the nodes only report what they would restore
 
 	mu            sync.Mutex
+	linked        map[string]bool // the buckets that the restore skips; true if the backup may have them
 	bucketDeletes map[string]uint64
 	mergedBy      map[int]string // for each partition, the node that merged the other replicas' data for this backup
 

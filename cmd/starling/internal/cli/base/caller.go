@@ -120,7 +120,7 @@ func (r ClusterFlags) loadCredentials(env *Env) (token string, known secret.Set,
 		}
 		return token, nil, nil
 	}
-	text, err := os.ReadFile(r.TokenFile)
+	text, err := ReadTextFile(r.TokenFile)
 	if err != nil {
 		return "", nil, Usagef("--token-file: %w", err)
 	}
@@ -153,7 +153,7 @@ func (r ClusterFlags) loadRootCAs(known secret.Set) (*x509.CertPool, error) {
 	}
 	roots := x509.NewCertPool()
 	if r.CA != "" {
-		text, err := os.ReadFile(r.CA)
+		text, err := ReadTextFile(r.CA)
 		if err != nil {
 			return nil, Usagef("--ca: %w", err)
 		}

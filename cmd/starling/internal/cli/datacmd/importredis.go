@@ -120,7 +120,7 @@ func (f redisImportFlags) resolveSource(env *base.Env, url string) (redisimport.
 		source.Password = strings.TrimRight(strings.TrimPrefix(string(text), "\ufeff"), "\r\n")
 	}
 	if f.SourceCA != "" {
-		pem, err := os.ReadFile(f.SourceCA)
+		pem, err := base.ReadTextFile(f.SourceCA)
 		if err != nil {
 			return source, err
 		}

@@ -2,13 +2,13 @@ package linkcmd
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
-	"os"
 	"strings"
 	"time"
 
@@ -47,6 +47,10 @@ func (c *addCmd) buildRequest() (setup.AddLinkRequest, error) {
 		From: completeURLs(c.From), PeerName: c.PeerName, PeerAdvertise: completeURLs(c.PeerAdvertise),
 		Name: c.Name, Advertise: completeURLs(c.Advertise), Types: c.Types,
 	}
+	err := cmp.Or(checkURLs("from", r.From), checkURLs("peer-advertise", r.PeerAdvertise), checkURLs("advertise", r.Advertise))
+	if err != nil {
+		return r, err
+	}
 	for _, file := range []struct {
 		flag, path string
 		into       *string
@@ -54,7 +58,7 @@ func (c *addCmd) buildRequest() (setup.AddLinkRequest, error) {
 		if file.path == "" {
 			continue
 		}
-		text, err := os.ReadFile(file.path)
+		text, err := base.ReadTextFile(file.path)
 		if err != nil {
 			return r, base.Usagef("--%s: %w", file.flag, err)
 		}
@@ -71,9 +75,18 @@ func (c *addCmd) buildRequest() (setup.AddLinkRequest, error) {
 	return r, nil
 }
 
+func checkURLs(flag string, urls []string) error {
+	for _, address := range urls {
+		if err := setup.CheckAddress(address); err != nil {
+			return base.Usagef("--%s: %s", flag, setup.DescribeError(err))
+		}
+	}
+	return nil
+}
+
 func completeURLs(addresses []string) (urls []string) {
 	for _, address := range addresses {
-		if !strings.Contains(address, "://") {
+		if address = strings.ToLower(strings.Trim(address, " \t\r\n\ufeff")); !strings.Contains(address, "://") {
 			address = base.SchemeHTTPS + address
 		}
 		urls = append(urls, strings.TrimSuffix(address, "/"))
@@ -104,6 +117,10 @@ func (c *addCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.Print(env.Stdout, last, func(p *base.Page) {
 		if last.Updated {
 			p.Linef("Replaced the addresses, CAs and tokens of the link of %s to %s.", c.Bucket, last.Peer)
+			return
+		}
+		if last.Empty {
+			p.Linef("Linked %s to %s. The bucket is empty in both clusters: if you expected keys, check its name.", c.Bucket, last.Peer)
 			return
 		}
 		p.Linef("Linked %s to %s. Existing keys are being copied. To see the progress: starling link status", c.Bucket, last.Peer)

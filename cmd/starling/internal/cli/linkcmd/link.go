@@ -59,8 +59,8 @@ type resyncCmd struct {
 // Help returns the long description that --help prints for the command.
 func (*resyncCmd) Help() string {
 	return `Offers every record again in both directions, and transfers those that are missing. Use it after
-all replicas of a partition were lost. It does not help a whole cluster that was rolled back:
-remove its link, and join again with an empty bucket.
+all replicas of a partition were lost. It also resumes a link that has paused because a majority of
+replicas lost their disks. It fails if a whole cluster was rolled back.
 
 Example:
   starling link resync carts`
@@ -85,13 +85,15 @@ type removeCmd struct {
 
 	Bucket string `arg:"" help:"The linked bucket."`
 	Peer   string `arg:"" optional:"" help:"The peer's name or the link's ID, if the bucket has several links."`
-	Local  bool   `help:"Do not contact the peer."`
+	Local  bool   `help:"Do not contact the peer. Implies --force."`
+	Force  bool   `help:"Do not wait for unsent writes, which then stay in their own cluster."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*removeCmd) Help() string {
-	return `Removes the link from this cluster, and from the peer if it is reachable. Unsent writes stay in
-their own cluster. This cannot be undone: a cluster can join again only with an empty bucket.
+	return `Waits up to 30 seconds for unsent writes in both directions, and then removes the link from both
+clusters. Stop the writers first. A link that is not connected is removed only from this cluster.
+This cannot be undone: a cluster can join again only with an empty bucket.
 
 Examples:
   starling link remove carts east
@@ -101,7 +103,7 @@ Examples:
 // Run removes the link.
 func (c *removeCmd) Run(ctx context.Context, env *base.Env) error {
 	var change setup.LinkChange
-	query := url.Values{"peer": {c.Peer}, "local": {strconv.FormatBool(c.Local)}}
+	query := url.Values{"peer": {c.Peer}, "local": {strconv.FormatBool(c.Local)}, "force": {strconv.FormatBool(c.Force)}}
 	if err := c.callJSON(ctx, http.MethodPost, "/v1/link-remove/"+url.PathEscape(c.Bucket)+"?"+query.Encode(), &change); err != nil {
 		return err
 	}
@@ -113,7 +115,8 @@ func (c *removeCmd) Run(ctx context.Context, env *base.Env) error {
 		p.Linef("Removed the link of %s to %s in %s.", c.Bucket, strings.Join(change.Peers, ", "), where)
 		if change.PeerError != "" {
 			p.Linef("The peer has not confirmed it: %s", change.PeerError)
-			p.Linef("A peer keeps its unsent tombstones until you run starling link remove there too.")
+			p.Linef("If this cluster is a copy, leave the peer as it is. Otherwise run starling link remove --local there too, " +
+				"because it keeps its unsent tombstones until then.")
 		}
 		if len(change.Unreached) > 0 {
 			p.Linef("The bucket's restrictions last until these nodes return or are removed: %s", strings.Join(change.Unreached, ", "))

@@ -1,6 +1,7 @@
 package linkcmd
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/http"
@@ -9,29 +10,59 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/internal/link/setup"
 )
 
-type statusCmd struct{ commonFlags }
+type statusCmd struct {
+	commonFlags
+
+	Wait time.Duration `placeholder:"DURATION" help:"Wait up to this long until all earlier writes have crossed the links."`
+}
 
 // Help returns the long description that --help prints for the command.
 func (*statusCmd) Help() string {
 	return `Shows both directions of each link. The lag is the age of the oldest change that may be unsent.
 SENT counts records since a start or resync. The JSON output has the figures of each node.
+The exit code is 1 if a rollback or a clone has stopped a link, or if --wait runs out of time.
 
 Examples:
   starling link status
+  starling link status --wait 10m
   starling link status --output json`
 }
 
 // Run prints the status of all links.
 func (c *statusCmd) Run(ctx context.Context, env *base.Env) error {
-	var list setup.LinkList
-	if err := c.callJSON(ctx, http.MethodGet, "/v1/links?peers=true", &list); err != nil {
-		return err
+	for began, report := time.Now(), base.NewWaitReporter(env); ; {
+		var list setup.LinkList
+		age := time.Since(began)
+		if err := c.callJSON(ctx, http.MethodGet, "/v1/links?peers=true", &list); err != nil {
+			return err
+		}
+		mayPass, problem := c.findProblem(list, age)
+		if !mayPass || age >= c.Wait {
+			return cmp.Or(c.Print(env.Stdout, list, func(p *base.Page) { printLinks(p, list) }), problem)
+		}
+		report(problem.Error())
+		if err := deadline.Sleep(ctx, setup.PollInterval); err != nil {
+			return err
+		}
 	}
-	return c.Print(env.Stdout, list, func(p *base.Page) { printLinks(p, list) })
+}
+
+// findProblem returns why the command would fail after it has waited for age, and whether a longer wait can help.
+func (c *statusCmd) findProblem(list setup.LinkList, age time.Duration) (mayPass bool, problem error) {
+	for _, l := range list.Links {
+		if l.CheckRollback() != nil {
+			return false, fmt.Errorf("a rollback or a clone has stopped the link of %s to %s", l.Bucket, l.Peer)
+		}
+		if c.Wait != 0 && !l.HasDelivered(age) {
+			problem = fmt.Errorf("the link of %s to %s may have unsent writes", l.Bucket, l.Peer)
+		}
+	}
+	return problem != nil, problem
 }
 
 func printLinks(p *base.Page, list setup.LinkList) {
