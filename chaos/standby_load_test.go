@@ -75,8 +75,10 @@ func TestStandbyUnderLoad(t *testing.T) {
 		lost, since := next.auditTransfers(transfers, failed)
 		t.Logf("planned=%v: first copy in %v, %.0f transfers/s, first write after %v, lost %d of %d transfers from the last %v", isPlanned,
 			loaded.Sub(began), float64(len(transfers))/failed.Sub(loaded).Seconds(), took, lost, len(transfers), failed.Sub(since))
-		if len(transfers) == 0 || took > 30*time.Second || failed.Sub(since) > 15*time.Second || (isPlanned && lost > 0) {
-			t.Error("broken: a promotion must take under 30 s and lose under 15 s, and a planned switch must lose nothing")
+		reportTime(t, "promotion", took, 30*time.Second)
+		reportTime(t, "lost writes", failed.Sub(since), 15*time.Second)
+		if len(transfers) == 0 || (isPlanned && lost > 0) {
+			t.Error("broken: transfers must succeed, and a planned switch must lose none")
 		}
 		next.check(os.RemoveAll(repository))
 		primary, next = next, primary

@@ -1,3 +1,4 @@
+// @ts-check
 // The Cluster page's card for links to other clusters. The doctor's findings give the reasons and remedies.
 import { duration, h } from './dom.js';
 import { statusIcon } from './icons.js';
@@ -6,16 +7,26 @@ import { table } from './table.js';
 // maxLag is the lag in seconds above which "starling doctor" warns.
 const maxLag = 60;
 
-// describeState returns a status level and a label for the nodes' reports about one link.
+/**
+ * @typedef {{ bucket: string, peer: string, state: string, obstacle?: string, lag_seconds: number, behind: number, partitions: number }} Report
+ */
+
+/**
+ * describeState returns a status level and a label for the nodes' reports about one link.
+ * @param {Report[]} reports
+ * @param {number} lag
+ */
 function describeState(reports, lag) {
   const inactive = reports.find((r) => r.state !== 'active');
   if (inactive) return ['warn', inactive.state];
   const blocked = reports.find((r) => r.obstacle && r.obstacle !== 'starting');
   if (blocked) return ['warn', `blocked (${blocked.obstacle})`];
+  /** @param {'behind' | 'partitions'} field */
   const sum = (field) => reports.reduce((total, r) => total + r[field], 0);
   return [lag > maxLag ? 'warn' : 'ok', sum('behind') > 0 ? `copying (${Math.floor(100 * (1 - sum('behind') / sum('partitions')))}%)` : 'active'];
 }
 
+/** @param {Report[]} reports */
 function buildRow(reports) {
   const lag = Math.max(...reports.map((r) => r.lag_seconds));
   const [level, label] = describeState(reports, lag);
@@ -23,6 +34,7 @@ function buildRow(reports) {
   return [reports[0].bucket, reports[0].peer, [statusIcon(level), ` ${label}`], reports.some((r) => r.state === 'active') ? lagText : '–'];
 }
 
+/** @param {{ nodes: { repairs?: { links?: Report[] } }[] }} nodes */
 export function buildLinkCard(nodes) {
   const byLink = new Map();
   for (const report of nodes.nodes.flatMap((n) => n.repairs?.links ?? [])) {
