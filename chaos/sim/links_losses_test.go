@@ -1,10 +1,13 @@
 package sim
 
 import (
+	"context"
 	"time"
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/link"
+	"github.com/starling-kv/starling/internal/link/setup"
 )
 
 // playClone starts a cluster and its clone during an outage. Their heartbeats then arrive in step. If the peer's heartbeats reach
@@ -88,4 +91,101 @@ func playLostMajority(r *linkRun) {
 	r.pollUntil(linkPatience, b.allInSync)
 	r.wait(retryTime)
 	r.removeLink(a, b)
+}
+
+// playResyncAfterPause wipes two of three replicas. A later write crosses the link only after the operator's resync.
+func playResyncAfterPause(r *linkRun) {
+	a, b := r.addCluster(1, 1, 0), r.addCluster(5, 3, 0)
+	r.require(r.addLink(b, a))
+	r.checkConverged()
+	for _, m := range b.ownersOf(linkedValue, 3)[:2] {
+		b.injectFault(plan.Fault{Kind: plan.Wipe, Node: m.index})()
+	}
+	r.pollUntil(linkPatience, b.allInSync)
+	x := r.runOp(b, linkedOp{})
+	if r.wait(retryTime); !a.isEmpty() {
+		r.failf("the link has not paused:%s", r.describeClusters())
+	}
+	r.require(r.callAndWait(b.machines[0], func(ctx context.Context, p *process) error {
+		_, err := p.LinkSetup().Resync(ctx, linkedBucket)
+		return err
+	}))
+	r.awaitValue(a, x)
+}
+
+// playWipesInTurn wipes every disk during an outage, each as soon as the previous node has caught up. That is not a rollback.
+func playWipesInTurn(outage func(*linkMessage)) func(*linkRun) {
+	return func(r *linkRun) {
+		_, b := r.linkPair(3)
+		r.wait(3 * time.Second)
+		r.intercept = outage
+		r.runOp(b, linkedOp{})
+		for _, m := range b.runningMembers() {
+			b.injectFault(plan.Fault{Kind: plan.Wipe, Node: m.index})()
+			r.wait(100 * time.Millisecond)
+			if !r.runUntil(linkPatience, func() bool { return b.allInSync() && m.process.LinkSetup().CheckLoss(linkedBucket) == nil }) {
+				r.failf("%s does not catch up:%s", m.name, r.describeClusters())
+			}
+		}
+	}
+}
+
+// playUnlinkedQuarantine removes the link while a deleted value is in quarantine. A restart then repeats the review.
+func playUnlinkedQuarantine(r *linkRun) {
+	a, b := r.addCluster(1, 1, 0), r.addCluster(3, 1, 0)
+	r.require(r.addLink(b, a))
+	r.refuseBatches(func(m *linkMessage) bool { return m.cluster == b })
+	r.awaitValue(b, r.runOp(a, linkedOp{}))
+	m := b.ownersOf(linkedValue, 1)[0]
+	m.snapshot = m.disk.Clone()
+	r.runOp(a, linkedOp{isDelete: true})
+	r.awaitEmpty(a)
+	b.injectFault(plan.Fault{Kind: plan.Rollback, Node: m.index})()
+	r.wait(retryTime)
+	r.removeLink(a, b)
+	b.injectFault(plan.Fault{Kind: plan.Kill, Node: m.index})()
+	if r.wait(retryTime); len(b.scanQuarantine()) == 0 {
+		r.failf("the deleted value has left the quarantine:%s", r.describeClusters())
+	}
+	r.discardQuarantine(b)
+}
+
+func (r *linkRun) readProgress(c *linkedCluster) (progress setup.LinkProgress) {
+	r.require(r.callAndWait(c.machines[0], func(ctx context.Context, p *process) error {
+		progress = p.LinkSetup().Status(ctx, false).Links[0].Outgoing
+		return nil
+	}))
+	return progress
+}
+
+// playLateHandoff lets a replica return and finish its scans while only a fallback node has a write.
+func playLateHandoff(r *linkRun) {
+	a, b := r.addCluster(1, 1, 0), r.addCluster(3, 1, 0)
+	r.require(r.addLink(b, a))
+	restart := b.injectFault(plan.Fault{Kind: plan.Kill, Node: b.ownersOf(linkedValue, 1)[0].index})
+	r.wait(10 * time.Second)
+	r.runOp(b, linkedOp{isBlind: true, options: coordinator.Options{Sloppy: true}})
+	b.net.Drops = isRepair
+	restart()
+	r.wait(retryTime)
+	if p := r.readProgress(b); !a.isEmpty() || p.Behind > 0 || p.Obstacle == "" {
+		r.failf("the status must show the unsent write: %+v%s", p, r.describeClusters())
+	}
+}
+
+// playCopyProgress blocks the first copy of one partition, and restarts the senders. The other partitions still count as copied.
+func playCopyProgress(r *linkRun) {
+	a, b := r.addCluster(3, 3, 0), r.addCluster(1, 1, 0)
+	r.runOp(a, linkedOp{})
+	r.refuseBatches(func(*linkMessage) bool { return true })
+	r.require(r.addLink(b, a))
+	r.wait(10 * time.Second)
+	r.intercept = (*linkMessage).refuse
+	for i := range 3 {
+		a.injectFault(plan.Fault{Kind: plan.Kill, Node: i})()
+	}
+	r.wait(5 * time.Second)
+	if p := r.readProgress(a); p.Uncopied != 1 || p.Assigned != a.view.Partitions() || p.Behind != p.Partitions {
+		r.failf("the progress after a restart is %+v", p)
+	}
 }

@@ -16,11 +16,11 @@ const maxLinkLag = time.Minute
 
 // linkReport combines the reports of all nodes about one link.
 type linkReport struct {
-	bucket, peer       string
-	lag                time.Duration // of the slowest node
-	behind, partitions int
-	unfinished         string // why some node does not have the link as active
-	obstacles          []linkObstacle
+	bucket, peer string
+	lag          time.Duration // of the slowest node
+	behind       int
+	unfinished   string // why some node does not have the link as active
+	obstacles    []linkObstacle
 }
 
 // linkObstacle is an obstacle that some nodes share, with the reason that the first of them gives.
@@ -43,7 +43,7 @@ func (e *examination) collectLinks() (all []linkReport) {
 }
 
 func (l *linkReport) addNode(name string, s schema.LinkState) {
-	l.lag, l.behind, l.partitions = max(l.lag, fromSeconds(s.Lag)), l.behind+s.Behind, l.partitions+s.Partitions
+	l.lag, l.behind = max(l.lag, fromSeconds(s.Lag)), l.behind+s.Behind
 	switch i := slices.IndexFunc(l.obstacles, func(o linkObstacle) bool { return o.name == s.Obstacle }); {
 	case s.State != "active":
 		l.unfinished = s.Reason
@@ -68,9 +68,8 @@ func (e *examination) checkLinks() {
 				e.addf(Warn, Link, o.reason, "%s lags by %s, and is blocked on %s", subject, lag, strings.Join(o.nodes, ", "))
 			}
 		case l.lag <= maxLinkLag:
-		case l.behind > 0 && l.partitions > 0:
-			e.addf(Warn, Link, "wait, and watch starling link status", "%s lags by %s, and is copying (%d%%)",
-				subject, lag, 100*(l.partitions-l.behind)/l.partitions)
+		case l.behind > 0:
+			e.addf(Warn, Link, "wait, and watch starling link status", "%s lags by %s, and is catching up", subject, lag)
 		default:
 			e.addf(Warn, Link, "check the load of both clusters, and the bandwidth between them", "%s lags by %s", subject, lag)
 		}

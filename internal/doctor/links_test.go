@@ -22,7 +22,7 @@ func TestLinks(t *testing.T) {
 		{reports{cut, {}, cut}, 1, "WARN  the link of carts to east lags by 12 s, and is blocked on n1, n3: why"},
 		{reports{cut, {Obstacle: "peer", Reason: "full"}}, 2, "blocked on n2: full"},
 		{reports{cut, {State: "adding", Reason: "repeat"}}, 1, "is inactive, and holds back the bucket's garbage collection: repeat"},
-		{reports{{Lag: 90, Behind: 3}, {Behind: 6}}, 1, "lags by 1 min, and is copying (70%)"},
+		{reports{{Lag: 90, Behind: 3}, {Behind: 6}}, 1, "lags by 1 min, and is catching up"},
 		{reports{{}, {Lag: 90}}, 1, "lags by 1 min: check the load"},
 		{reports{cut, {Lag: 7200}}, 2, "2 h until east has them: watch the disk space; if east will not return: " +
 			"starling link remove carts east --force"},

@@ -121,7 +121,8 @@ func (r callResult) describeError() error {
 		return &obstacleError{ObstacleRefused, fmt.Sprintf("%s: %v: let the proxy accept bodies of %d MiB",
 			r.address, r.err, MaxRequestBytes>>20)}
 	case !isRefusal:
-		return &obstacleError{ObstacleUnreachable, fmt.Sprintf("no node of the peer replies (%s: %v): check the network", r.address, r.err)}
+		return &obstacleError{ObstacleUnreachable, fmt.Sprintf("no node of the peer replies (%s: %v): check the network, "+
+			"or repeat starling link add if the peer's addresses have changed", r.address, r.err)}
 	case slices.Contains([]kv.Code{kv.CodeNotReady, kv.CodeOverloaded, kv.CodeTimeout, kv.CodeInternal}, refusal.Code):
 		return &obstacleError{ObstaclePeer, r.address + ": " + refusal.Message}
 	}

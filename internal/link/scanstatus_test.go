@@ -1,6 +1,8 @@
 package link
 
 import (
+	"io"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -9,7 +11,7 @@ import (
 func TestPastOutageDoesNotBlockLongScan(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &scan{sender: &sender{cfg: &Config{IsReady: func() bool { return true }}, lastBeat: time.Now()}}
-		s.cfg.CheckLoss, s.cfg.MeasureStranded = func(string) error { return nil }, func(string) time.Duration { return 0 }
+		s.cfg.CheckLoss, s.cfg.MeasureStranded = func(string) error { return nil }, func(string) (time.Duration, bool) { return 0, false }
 		s.positions.partitions = []partitionState{{isBehind: true}, {isBehind: true}, {isBehind: true}}
 		outage := &obstacleError{ObstacleUnreachable, "no node of the peer replies"}
 		finishPartition := func(partition int, err error, want Obstacle) {
@@ -25,4 +27,10 @@ func TestPastOutageDoesNotBlockLongScan(t *testing.T) {
 		finishPartition(2, nil, "")
 		finishPartition(0, outage, ObstacleUnreachable)
 	})
+}
+
+func TestSilentPeerMayHaveMoved(t *testing.T) {
+	if err := (callResult{err: io.EOF}).describeError(); !strings.Contains(err.Error(), "repeat starling link add") {
+		t.Error(err)
+	}
 }

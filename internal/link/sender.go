@@ -178,7 +178,8 @@ func findObstacle(err error) Obstacle {
 }
 
 func (l *sender) readStatus() Status {
-	err, loss, stranded := l.checkHeartbeat(), l.cfg.CheckLoss(l.bucket), l.cfg.MeasureStranded(l.bucket)
+	err, loss := l.checkHeartbeat(), l.cfg.CheckLoss(l.bucket)
+	stranded, isStranded := l.cfg.MeasureStranded(l.bucket)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	status := Status{Partitions: len(l.positions.partitions), Counts: l.counts}
@@ -190,8 +191,28 @@ func (l *sender) readStatus() Status {
 			status.Behind, err = status.Behind+1, cmp.Or(err, l.positions.findFailure(p))
 		}
 	}
+	if err == nil && isStranded {
+		err = &obstacleError{ObstacleStarting, "the node holds writes that it must first hand off to their replicas: start all nodes, and wait"}
+	}
 	if err != nil {
 		status.Obstacle, status.Reason = findObstacle(err), err.Error()
 	}
 	return status
+}
+
+// measureCopy ignores the partitions that other nodes send first, because this node scans those last, and transfers little.
+func (l *sender) measureCopy() (assigned, uncopied int) {
+	view := l.cfg.View()
+	for p := range l.positions.partitions { // the length never changes
+		if !l.isFirstSender(view, ring.Partition(p)) {
+			continue
+		}
+		assigned++
+		l.mu.Lock()
+		if s := &l.positions.partitions[p]; s.isBehind && s.own.sequence == 0 {
+			uncopied++
+		}
+		l.mu.Unlock()
+	}
+	return assigned, uncopied
 }

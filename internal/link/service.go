@@ -83,8 +83,9 @@ type Config struct {
 	StoreHint func(target kv.NodeID, partition uint16, key kv.Key)
 	// CheckLoss returns an error while a loss of this node's data keeps it from counting toward a bucket's majority reads.
 	CheckLoss func(bucket string) error
-	// MeasureStranded returns the age of this node's oldest fallback record that no replica may be sending.
-	MeasureStranded func(bucket string) time.Duration
+	// MeasureStranded reports whether this node has fallback records that no replica may be sending, and their age if it is known.
+	// It may read the disk.
+	MeasureStranded func(bucket string) (age time.Duration, isStranded bool)
 	// Random is called only by [Service.Run].
 	Random func() uint64
 }
@@ -251,6 +252,7 @@ func (s *Service) Status() (all []Status) {
 			status := Status{Obstacle: ObstacleStarting, Reason: errStarting.Message}
 			if l := s.findSender(name, link); l != nil {
 				status = l.readStatus()
+				status.Assigned, status.Uncopied = l.measureCopy()
 			}
 			if status.Bucket, status.Peer, status.Link = name, link.Peer, uint64(link.ID); link.State == bucket.LinkActive {
 				all = append(all, status)

@@ -7,7 +7,7 @@ type Obstacle string
 
 // The obstacles. Only ObstacleRolledBack and ObstaclePeerRolledBack last after their cause has gone.
 const (
-	ObstacleStarting       Obstacle = "starting"         // the node has not stored its first heartbeat yet
+	ObstacleStarting       Obstacle = "starting"         // the node waits for its first heartbeat, a refill or a handoff
 	ObstacleUnreachable    Obstacle = "unreachable"      // no node of the peer replies
 	ObstacleRefused        Obstacle = "refused"          // the peer does not accept the token, or does not know the link
 	ObstacleClock          Obstacle = "clock"            // the clusters' clocks differ by more than a minute
@@ -25,9 +25,11 @@ type Status struct {
 
 	// Lag is the age of the node's oldest position: the peer has every change that this node stored earlier.
 	Lag time.Duration
-	// Behind counts the partitions that must be scanned, out of Partitions. It shows the progress of a first copy, or of
-	// catching up after an outage.
+	// Behind counts the partitions that must be scanned, out of Partitions. After a restart, that is all of them.
 	Behind, Partitions int
+	// Assigned counts the partitions of which the node is the first sender, and Uncopied those of them that have no position yet.
+	// They show the progress of a first copy or a resync.
+	Assigned, Uncopied int
 	// Obstacle is empty while the node can send everything. Reason describes it, and names the remedy.
 	Obstacle Obstacle
 	Reason   string

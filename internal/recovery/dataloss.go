@@ -54,14 +54,23 @@ func (tr *Tracker) recordDataLoss(cause Cause, pending bool) error {
 	tr.mu.Lock()
 	next := dataLoss{epoch: tr.lastLoss.epoch + 1, cause: cause, since: tr.config.Now(), pending: pending || tr.lastLoss.pending}
 	tr.lastLoss, tr.catchup = next, make(map[uint16]catchup)
+	if cause == CauseRollback {
+		tr.rollback = next
+	}
+	rollback := tr.rollback
 	tr.mu.Unlock()
 	tr.hasLostData.Store(true)
-	return tr.storeDataLoss(next)
+	if cause != CauseRollback && rollback.epoch > 0 {
+		if err := tr.storeDataLoss(keyRollback, rollback); err != nil {
+			return err
+		}
+	}
+	return tr.storeDataLoss(keyDataLoss, next)
 }
 
-func (tr *Tracker) storeDataLoss(next dataLoss) error {
-	err := tr.config.Metadata.Update(keyDataLoss, func(old []byte) ([]byte, error) {
-		stored, err := decodeValue(keyDataLoss, old, decodeDataLoss)
+func (tr *Tracker) storeDataLoss(name string, next dataLoss) error {
+	err := tr.config.Metadata.Update(name, func(old []byte) ([]byte, error) {
+		stored, err := decodeValue(name, old, decodeDataLoss)
 		if stored.epoch > next.epoch {
 			return old, err // the disk already records a more recent data loss than next, so keep that entry
 		}
@@ -206,7 +215,7 @@ func (tr *Tracker) resumeAfterRollback(lost Position, starts uint64) error {
 	next := tr.lastLoss
 	tr.mu.RUnlock()
 	next.pending = false
-	if err := tr.storeDataLoss(next); err != nil {
+	if err := tr.storeDataLoss(keyDataLoss, next); err != nil {
 		return err
 	}
 	tr.mu.Lock()
@@ -305,6 +314,13 @@ func (tr *Tracker) LastDataLoss() (count uint64, cause Cause) {
 	tr.mu.RLock()
 	defer tr.mu.RUnlock()
 	return tr.lastLoss.epoch, tr.lastLoss.cause
+}
+
+// FindLastRollback returns the number of data losses so far, and that number as of the latest wipe or rollback.
+func (tr *Tracker) FindLastRollback() (count, lastRollback uint64) {
+	tr.mu.RLock()
+	defer tr.mu.RUnlock()
+	return tr.lastLoss.epoch, tr.rollback.epoch
 }
 
 // OutOfSyncPartitions returns the partitions that this node must still fetch from other replicas after a data

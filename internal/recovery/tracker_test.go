@@ -311,3 +311,15 @@ func noError(tb testing.TB, err error) {
 		tb.Fatal(err)
 	}
 }
+
+func TestRollbackIsRememberedAfterLaterLosses(t *testing.T) {
+	d, v := newDisk(), viewOf(t, upTo(2))
+	l := openTracker(t, d, 1, v, 11, "")
+	noError(t, l.RecordDataLoss(CauseRollback))
+	noError(t, l.RecordDataLoss(CauseUnsynced))
+	for _, tr := range []*Tracker{l, openTracker(t, d, 1, v, 12, "")} {
+		if count, last := tr.FindLastRollback(); count != 2 || last != 1 {
+			t.Errorf("the rollback is loss %d of %d", last, count)
+		}
+	}
+}

@@ -11,7 +11,6 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/internal/link/setup"
-	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
@@ -134,9 +133,8 @@ func (a setupAdapter) ScanAfter(slot kv.Slot, visit func(kv.Key, kv.Record) erro
 	return err
 }
 
-func (a setupAdapter) CountLosses() (count uint64, isWholeDisk bool) {
-	count, cause := a.core.ledger.LastDataLoss()
-	return count, cause == recovery.CauseRollback
+func (a setupAdapter) CountLosses() (count, lastRollback uint64) {
+	return a.core.ledger.FindLastRollback()
 }
 
 func (a setupAdapter) HasCaughtUp() bool {

@@ -25,20 +25,36 @@ func (c *Core) initLinks() {
 	})
 }
 
-// measureStranded returns the age of the oldest fallback record for a node that has a partition without any live replica.
+// measureStranded reports whether this node has fallback records that the replicas may lack, and their age if it is known.
 // Fallback nodes do not send to peers, so no position covers such a record. It may belong to another bucket.
-func (c *Core) measureStranded(name string) (age time.Duration) {
+func (c *Core) measureStranded(name string) (age time.Duration, isStranded bool) {
+	if len(c.store.FallbackTargets()) == 0 {
+		return 0, false
+	}
 	e, _ := c.Buckets().Get(name)
-	view, n := c.views.Current(), e.NOrDefault(c.opts.Defaults.N)
+	targets, err := c.store.HintTargets() // the backlogs are counted only after each pass of the handoff
+	targets = slices.DeleteFunc(targets, func(id kv.NodeID) bool { return c.isOutageCovered(id, e.NOrDefault(c.opts.Defaults.N)) })
 	for _, b := range c.repairs.replayer.Stats().Backlogs {
-		for p := 0; p < view.Partitions() && !b.Fallback.Oldest.IsZero(); p++ {
-			if owners := view.Owners(ring.Partition(p), n); slices.Contains(owners, b.Target) && !slices.ContainsFunc(owners, c.discovery.Alive) {
-				age = max(age, c.world.Now().Sub(b.Fallback.Oldest))
-				break
-			}
+		if !b.Fallback.Oldest.IsZero() && slices.Contains(targets, b.Target) {
+			age = max(age, c.world.Now().Sub(b.Fallback.Oldest))
 		}
 	}
-	return age
+	return age, err != nil || len(targets) > 0
+}
+
+// isOutageCovered reports whether a member is down while each of its partitions has a live replica. Such an outage must not
+// show as lag. A wait for the link fails anyway while a member is down.
+func (c *Core) isOutageCovered(id kv.NodeID, n int) bool {
+	if c.discovery.Alive(id) || !slices.Contains(memberIDs(c.pendingLayouts.ActiveView()), id) {
+		return false
+	}
+	view := c.views.Current()
+	for p := range view.Partitions() {
+		if owners := view.Owners(ring.Partition(p), n); slices.Contains(owners, id) && !slices.ContainsFunc(owners, c.discovery.Alive) {
+			return false
+		}
+	}
+	return true
 }
 
 // ServeLink serves a call from another cluster. id is the link of the caller's token, which [Core.CheckLinkToken] has accepted.

@@ -86,9 +86,12 @@ func (c *Core) initRepairs() {
 	r.quarantine = quarantine.New(quarantine.Config{
 		Self: c.id, Records: replica.QuarantineStore{Replica: c.replica}, Metadata: recoveryMetadata{c.metadata()}, Tracker: adapter,
 		Requests: restoreRequests{c.coordinator}, Owners: adapter.Owners,
-		Partition:     func(key kv.Key) uint16 { return uint16(c.PartitionOf(key)) },
-		IsMember:      func() bool { _, is := c.views.Current().Member(c.id); return is },
-		IsLinked:      func(name string) bool { e, _ := c.Buckets().Get(name); return e.IsLinked() },
+		Partition: func(key kv.Key) uint16 { return uint16(c.PartitionOf(key)) },
+		IsMember:  func() bool { _, is := c.views.Current().Member(c.id); return is },
+		IsLinked: func(name string) bool {
+			e, _ := c.Buckets().Get(name)
+			return e.IsLinked() || e.LastUnlinking().At != 0
+		},
 		LastWriteWins: adapter.isLastWriteWins, Name: c.NodeName, Now: c.world.Clock.Day, Random: c.world.Random, Log: log.Named("quarantine"),
 	})
 	c.initAnnouncer()

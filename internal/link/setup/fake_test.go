@@ -39,7 +39,8 @@ type fakeNode struct {
 	table   bucket.Table
 	secrets secret.Set
 	status  link.Status // of every link
-	losses  uint64
+	losses  uint64      // of the whole disk
+	cuts    uint64      // later losses of unsynced writes
 	isDown  bool
 	records map[kv.NodeID][]kv.Record // of partition 0, by target; a key's name is its index
 
@@ -170,7 +171,7 @@ func (n *fakeNode) ScanAfter(slot kv.Slot, visit func(kv.Key, kv.Record) error) 
 	return err
 }
 
-func (n *fakeNode) CountLosses() (uint64, bool)                 { return n.losses, true }
+func (n *fakeNode) CountLosses() (uint64, uint64)               { return n.losses + n.cuts, n.losses }
 func (*fakeNode) HasCaughtUp() bool                             { return true }
 func (*fakeNode) GetMeta(string) ([]byte, error)                { return nil, nil }
 func (*fakeNode) PutMeta(context.Context, string, []byte) error { return nil }
@@ -178,7 +179,7 @@ func (*fakeNode) PutMeta(context.Context, string, []byte) error { return nil }
 func (n *fakeNode) LinkStatus() (all []link.Status) {
 	for _, l := range n.getEntry("carts").Links() {
 		s := n.status
-		s.Link, s.IsConnected = uint64(l.ID), s.Obstacle == ""
+		s.Bucket, s.Link, s.IsConnected = "carts", uint64(l.ID), s.Obstacle == ""
 		all = append(all, s)
 	}
 	return all

@@ -14,8 +14,8 @@ import (
 
 // Losses is the access to this node's data losses, and to the metadata in which it notes how links have dealt with them.
 type Losses interface {
-	// CountLosses also reports whether the latest loss was a wipe or a rollback, and not only one of unsynced writes.
-	CountLosses() (count uint64, isWholeDisk bool)
+	// CountLosses also returns the count as of the latest wipe or rollback. Later losses affected only unsynced writes.
+	CountLosses() (count, lastRollback uint64)
 	// HasCaughtUp reports whether the node has since merged its partitions from all other replicas.
 	HasCaughtUp() bool
 	GetMeta(name string) ([]byte, error)
@@ -54,15 +54,25 @@ func (m *Manager) storeLossState(ctx context.Context, name string, s lossState) 
 
 // CheckLoss returns an error from the loss of this node's disk until the bucket's links can rely on the node again.
 func (m *Manager) CheckLoss(name string) error {
-	switch count, isWholeDisk := m.cfg.Losses.CountLosses(); {
+	switch count, lastRollback := m.cfg.Losses.CountLosses(); {
 	case count == 0 || m.loadLossState(name).Reviewed >= count:
 	case m.loadLossState(name).IsPaused:
 		return errors.New("a majority of some replicas have lost their disks, so the others may hold deleted values: export the bucket " +
 			"and let this cluster join again, or run starling link resync to send such values too")
-	case isWholeDisk:
+	case lastRollback > m.loadLossState(name).Reviewed:
 		return errors.New("the node is catching up after the loss of its disk: start all other nodes, and wait")
 	}
 	return nil
+}
+
+// mayNeedRefill reports whether the peers may have records that this node has lost, and has not yet requested again.
+func (m *Manager) mayNeedRefill(name string) bool {
+	count, _ := m.cfg.Losses.CountLosses()
+	if count == 0 {
+		return false
+	}
+	s := m.loadLossState(name)
+	return s.Reviewed < count || s.NeedsRefill
 }
 
 // dismissLosses counts this node's losses so far as reviewed.
@@ -74,7 +84,7 @@ func (m *Manager) dismissLosses(ctx context.Context, name string) error {
 // reviewLoss decides whether a data loss has left enough replicas. A node catches up only from nodes that have noticed their own
 // losses. So if several lose their disks together, the first one to get here finds all others unreviewed.
 func (m *Manager) reviewLoss(ctx context.Context, name string) error {
-	count, isWholeDisk := m.cfg.Losses.CountLosses()
+	count, lastRollback := m.cfg.Losses.CountLosses()
 	if count == 0 {
 		return nil
 	}
@@ -84,13 +94,13 @@ func (m *Manager) reviewLoss(ctx context.Context, name string) error {
 		return m.requestRefill(ctx, name, s)
 	case s.IsPaused || !m.cfg.Losses.HasCaughtUp():
 		return nil
-	case !isWholeDisk: // links acknowledge only synced records, but the peer may have writes that were unsynced here
+	case lastRollback <= s.Reviewed: // links acknowledge only synced records, but the peer may have writes that were unsynced here
 		return m.storeLossState(ctx, name, lossState{Reviewed: count, NeedsRefill: true})
 	}
 	lost, silent := m.findLostDisks(ctx, name)
-	view, n := m.cfg.Cluster.View(), findSmallestN(m.getEntry(name), m.cfg.DefaultN)
-	mayLoseMost, mayLoseAll := assessLosses(view, n, slices.Concat(lost, silent))
-	if s.IsPaused, _ = assessLosses(view, n, lost); !s.IsPaused && !mayLoseMost {
+	view, factors := m.cfg.Cluster.View(), listFactors(m.getEntry(name), m.cfg.DefaultN)
+	mayLoseMost, mayLoseAll := assessLosses(view, factors, slices.Concat(lost, silent))
+	if s.IsPaused, _ = assessLosses(view, factors, lost); !s.IsPaused && !mayLoseMost {
 		s = lossState{Reviewed: count, NeedsRefill: s.NeedsRefill || mayLoseAll}
 	}
 	return m.storeLossState(ctx, name, s)
@@ -108,12 +118,14 @@ func (m *Manager) findLostDisks(ctx context.Context, name string) (lost, silent 
 }
 
 // assessLosses reports whether some partition has lost most of its replicas but has a survivor, which may have missed a delete,
-// and whether some partition has lost all.
-func assessLosses(view ring.View, n int, lost []kv.NodeID) (hasLostMost, hasLostAll bool) {
+// and whether some partition has lost all. Each n that the bucket is changing between counts.
+func assessLosses(view ring.View, factors []int, lost []kv.NodeID) (hasLostMost, hasLostAll bool) {
 	for p := range view.Partitions() {
-		for _, owners := range view.OwnersByLayout(ring.Partition(p), n) {
-			left := len(slices.DeleteFunc(slices.Clone(owners), func(id kv.NodeID) bool { return slices.Contains(lost, id) }))
-			hasLostMost, hasLostAll = hasLostMost || (left > 0 && 2*left < len(owners)), hasLostAll || left == 0
+		for _, n := range factors {
+			for _, owners := range view.OwnersByLayout(ring.Partition(p), n) {
+				left := len(slices.DeleteFunc(slices.Clone(owners), func(id kv.NodeID) bool { return slices.Contains(lost, id) }))
+				hasLostMost, hasLostAll = hasLostMost || (left > 0 && 2*left < len(owners)), hasLostAll || left == 0
+			}
 		}
 	}
 	return hasLostMost, hasLostAll

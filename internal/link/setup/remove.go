@@ -43,18 +43,25 @@ const (
 	drainTimeout, connectTimeout = 30 * time.Second, 5 * time.Second
 	// PollInterval separates the status requests of a wait for a link.
 	PollInterval = 300 * time.Millisecond
+	// WaitRounds is how often in a row such a wait must see all earlier changes delivered. A record that a fallback node hands
+	// off during the first round is a new change on its replica.
+	WaitRounds = 2
 )
 
 // Drain waits until a link has delivered all earlier writes in both directions. It does not wait for a link that never will,
 // because it is inactive or was stopped by a rollback.
 func (m *Manager) Drain(ctx context.Context, name, peer string) error {
 	l, err := m.selectLink(ctx, name, peer)
+	roundBegan, rounds := time.Now(), 0
 	for began := time.Now(); err == nil && isActiveLink(l); err = deadline.Sleep(ctx, PollInterval) {
-		age, s, limit := time.Since(began), m.findStatus(ctx, l.ID), connectTimeout
+		age, s, limit := time.Since(roundBegan), m.findStatus(ctx, l.ID), connectTimeout
 		if s.isConnected() {
 			s.Incoming, limit = m.fetchPeerProgress(ctx, name, l), drainTimeout
 		}
-		if s.HasDelivered(age) || s.CheckRollback() != nil {
+		if s.HasDelivered(age) {
+			roundBegan, rounds = time.Now(), rounds+1
+		}
+		if rounds == WaitRounds || s.CheckRollback() != nil {
 			return nil
 		}
 		if time.Since(began) > limit {
@@ -71,7 +78,7 @@ func (m *Manager) Remove(ctx context.Context, name, peer string, isLocal bool) (
 	if err != nil {
 		return LinkChange{}, err
 	}
-	mayAnnounce := l.State == bucket.LinkAdding || m.findStatus(ctx, l.ID).isConnected()
+	mayAnnounce := m.findStatus(ctx, l.ID).isConnected()
 	unreached, err := m.removeLink(ctx, name, l, false)
 	change := LinkChange{Peers: []string{l.Peer}, Unreached: unreached}
 	if err != nil || isLocal {

@@ -7,8 +7,10 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
 )
 
 func requireError(t *testing.T, err error, want string) {
@@ -64,4 +66,53 @@ func TestOnlyLossesAfterTheLinkCount(t *testing.T) {
 		w.mustAddLink(t)
 		requireError(t, n.CheckLoss("carts"), want)
 	}
+}
+
+func TestPowerCutDoesNotHideLostDisk(t *testing.T) {
+	w := newFakeWorld(t)
+	w.mustAddLink(t)
+	n := w.clusters["b"][1]
+	n.losses, n.cuts = 1, 1
+	requireError(t, n.CheckLoss("carts"), "loss of its disk")
+}
+
+func TestLossesAreAssessedForEveryN(t *testing.T) {
+	var members []ring.Member
+	for id := range kv.NodeID(3) {
+		members = append(members, ring.Member{ID: id + 1, Name: fmt.Sprint("n", int(id)), Address: fmt.Sprint("n:", int(id)+1), Weight: 1})
+	}
+	layout, err := ring.Compute(ring.ClusterID{1}, 1, members, 64, nil)
+	requireError(t, err, "<nil>")
+	view, err := ring.View{}.With(layout)
+	if most, all := assessLosses(view, []int{2, 3}, []kv.NodeID{1, 2}); err != nil || !most || !all {
+		t.Error(most, all, err)
+	}
+}
+
+func TestDrainWaitsForRefill(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newFakeWorld(t)
+		w.mustAddLink(t)
+		n := w.clusters["b"][1]
+		n.cuts++
+		for _, want := range []string{"--force", "--force", "<nil>"} { // unreviewed, reviewed, requested
+			requireError(t, w.clusters["a"][0].Drain(t.Context(), "carts", ""), want)
+			requireError(t, n.CheckLoss("carts"), "<nil>")
+			requireError(t, n.reviewLoss(t.Context(), "carts"), "<nil>")
+		}
+	})
+}
+
+func TestCloneOfUnfinishedAddLeavesPeerAlone(t *testing.T) {
+	w := newFakeWorld(t)
+	w.mustAddLink(t)
+	a := w.clusters["a"]
+	l := a[0].getEntry("carts").Links()[0]
+	l.State = bucket.LinkAdding
+	for _, n := range a {
+		n.table = bucket.Table{}.MergeLink("carts", l)
+	}
+	_, err := a[0].Remove(t.Context(), "carts", "", false)
+	requireError(t, err, "<nil>")
+	w.requireLinks(t, 2, 0)
 }

@@ -122,7 +122,11 @@ func checkOtherLink(l, other bucket.Link) error {
 // findSmallestN returns the smallest n that a record of the bucket may have. During a migration, links use a majority for
 // every n that is involved, until the records have the new one.
 func findSmallestN(e *bucket.Entry, defaultN int) int {
-	return slices.Min(append(e.Factors.All(), e.NOrDefault(defaultN)))
+	return slices.Min(listFactors(e, defaultN))
+}
+
+func listFactors(e *bucket.Entry, defaultN int) []int {
+	return append(e.Factors.All(), e.NOrDefault(defaultN))
 }
 
 // checkRecord returns an error if an existing record rules out the link l. n is the result of [findSmallestN].

@@ -62,6 +62,7 @@ func TestInterruptedAdd(t *testing.T) {
 			w = newFakeWorld(t)
 			w.addWithFaults(t, first, last)
 			_, _ = w.clusters["a"][0].Remove(t.Context(), "carts", "", false) // there may be no link
+			_, _ = w.clusters["b"][0].Remove(t.Context(), "carts", "", true)
 			w.requireLinks(t, 0, 0)
 		})
 	}

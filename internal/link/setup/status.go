@@ -46,6 +46,10 @@ type LinkProgress struct {
 	// Behind counts the partitions that a first copy, or catching up, must still scan.
 	Behind     int `json:"behind"`
 	Partitions int `json:"partitions"`
+	// Assigned counts each partition only on the replica that sends it first.
+	Assigned int `json:"assigned"`
+	// Uncopied counts the assigned partitions that a first copy or a resync has not finished.
+	Uncopied int `json:"uncopied"`
 	// Sent counts the records that were transferred since the nodes started.
 	Sent uint64 `json:"sent"`
 	// Obstacle names what blocks the sending, if anything does. It is node_down for a node that has not reported.
@@ -82,8 +86,13 @@ const (
 func (m *Manager) describeOwnLinks() map[bucket.LinkID]LinkNodeStatus {
 	all := make(map[bucket.LinkID]LinkNodeStatus)
 	for _, s := range m.cfg.Cluster.LinkStatus() {
+		if s.Obstacle == "" && m.mayNeedRefill(s.Bucket) { // the node keeps sending, but a wait for the link must not end
+			s.Obstacle = link.ObstacleStarting
+			s.Reason = "the node has lost data, and has yet to request a refill: start all nodes, connect all peers, and wait"
+		}
 		all[bucket.LinkID(s.Link)] = LinkNodeStatus{Reason: s.Reason, Connected: s.IsConnected, LinkProgress: LinkProgress{
 			LagSeconds: s.Lag.Seconds(), Behind: s.Behind, Partitions: s.Partitions, Sent: s.Sent, Obstacle: string(s.Obstacle),
+			Assigned: s.Assigned, Uncopied: s.Uncopied,
 		}}
 	}
 	return all
@@ -163,6 +172,7 @@ func (s *LinkStatus) addNode(name string, n LinkNodeStatus) {
 	sum := &s.Outgoing
 	sum.LagSeconds = max(sum.LagSeconds, n.LagSeconds)
 	sum.Behind, sum.Partitions, sum.Sent = sum.Behind+n.Behind, sum.Partitions+n.Partitions, sum.Sent+n.Sent
+	sum.Assigned, sum.Uncopied = sum.Assigned+n.Assigned, sum.Uncopied+n.Uncopied
 	// Every other obstacle has the index -1, and so takes precedence.
 	minor := []string{string(link.ObstacleStarting), ObstacleNodeDown, ""}
 	if slices.Index(minor, n.Obstacle) < slices.Index(minor, sum.Obstacle) {

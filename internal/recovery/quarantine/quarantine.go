@@ -89,7 +89,7 @@ type Config struct {
 	// LastWriteWins reports whether a bucket shows only the latest value of each key, instead of all
 	// siblings.
 	LastWriteWins func(bucket string) bool
-	// IsLinked reports whether other clusters write a bucket too.
+	// IsLinked reports whether other clusters write a bucket too, or have ever done so.
 	IsLinked func(bucket string) bool
 	// IsMember reports whether this node is a member of its cluster.
 	IsMember func() bool

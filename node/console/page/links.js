@@ -8,7 +8,7 @@ import { table } from './table.js';
 const maxLag = 60;
 
 /**
- * @typedef {{ bucket: string, peer: string, state: string, obstacle?: string, lag_seconds: number, behind: number, partitions: number }} Report
+ * @typedef {{ bucket: string, peer: string, state: string, obstacle?: string, lag_seconds: number, behind: number }} Report
  */
 
 /**
@@ -21,9 +21,7 @@ function describeState(reports, lag) {
   if (inactive) return ['warn', inactive.state];
   const blocked = reports.find((r) => r.obstacle && r.obstacle !== 'starting');
   if (blocked) return ['warn', `blocked (${blocked.obstacle})`];
-  /** @param {'behind' | 'partitions'} field */
-  const sum = (field) => reports.reduce((total, r) => total + r[field], 0);
-  return [lag > maxLag ? 'warn' : 'ok', sum('behind') > 0 ? `copying (${Math.floor(100 * (1 - sum('behind') / sum('partitions')))}%)` : 'active'];
+  return [lag > maxLag ? 'warn' : 'ok', reports.some((r) => r.behind > 0) ? 'catching up' : 'active'];
 }
 
 /** @param {Report[]} reports */

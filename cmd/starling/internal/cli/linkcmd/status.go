@@ -3,6 +3,7 @@ package linkcmd
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"slices"
@@ -35,14 +36,15 @@ Examples:
 
 // Run prints the status of all links.
 func (c *statusCmd) Run(ctx context.Context, env *base.Env) error {
+	wait := linkWait{isEnabled: c.Wait != 0, roundBegan: time.Now()}
 	for began, report := time.Now(), base.NewWaitReporter(env); ; {
 		var list setup.LinkList
-		age := time.Since(began)
+		requested := time.Now()
 		if err := c.callJSON(ctx, http.MethodGet, "/v1/links?peers=true", &list); err != nil {
 			return err
 		}
-		mayPass, problem := c.findProblem(list, age)
-		if !mayPass || age >= c.Wait {
+		mayPass, problem := wait.findProblem(list, requested)
+		if !mayPass || requested.Sub(began) >= c.Wait {
 			return cmp.Or(c.Print(env.Stdout, list, func(p *base.Page) { printLinks(p, list) }), problem)
 		}
 		report(problem.Error())
@@ -52,17 +54,41 @@ func (c *statusCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 }
 
-// findProblem returns why the command would fail after it has waited for age, and whether a longer wait can help.
-func (c *statusCmd) findProblem(list setup.LinkList, age time.Duration) (mayPass bool, problem error) {
-	for _, l := range list.Links {
+// linkWait holds the progress of --wait. Each round ends when all changes from before it have been delivered.
+type linkWait struct {
+	isEnabled  bool
+	seen       []setup.LinkStatus // the previous response
+	rounds     int
+	roundBegan time.Time
+}
+
+// findProblem returns why the command would fail with a list that it requested at the given time, and whether waiting can help.
+func (w *linkWait) findProblem(list setup.LinkList, requested time.Time) (mayPass bool, problem error) {
+	for _, l := range w.seen {
+		if !slices.ContainsFunc(list.Links, func(o setup.LinkStatus) bool { return o.ID == l.ID }) {
+			return false, fmt.Errorf("the link of %s to %s was removed, and may have left writes unsent", l.Bucket, l.Peer)
+		}
+	}
+	w.seen = list.Links
+	wanted := setup.WaitRounds
+	for i, l := range list.Links {
 		if l.CheckRollback() != nil {
 			return false, fmt.Errorf("a rollback or a clone has stopped the link of %s to %s", l.Bucket, l.Peer)
 		}
-		if c.Wait != 0 && !l.HasDelivered(age) {
+		if !l.HasDelivered(requested.Sub(w.roundBegan)) {
 			problem = fmt.Errorf("the link of %s to %s may have unsent writes", l.Bucket, l.Peer)
 		}
+		if i > 0 && list.Links[i-1].Bucket == l.Bucket { // this cluster must also pass one peer's writes on to the other
+			wanted = setup.WaitRounds + 1
+		}
 	}
-	return problem != nil, problem
+	if problem == nil {
+		w.rounds, w.roundBegan = w.rounds+1, time.Now()
+	}
+	if !w.isEnabled || len(list.Links) == 0 || w.rounds >= wanted {
+		return false, nil
+	}
+	return true, cmp.Or(problem, errors.New("the links may have unsent writes"))
 }
 
 func printLinks(p *base.Page, list setup.LinkList) {
@@ -97,8 +123,10 @@ func addDirection(p *base.Page, l setup.LinkStatus, direction string, s *setup.L
 		return
 	}
 	state := "active"
-	if s.Behind > 0 && s.Partitions > 0 {
-		state = fmt.Sprintf("copying (%d%%)", 100*(s.Partitions-s.Behind)/s.Partitions)
+	if s.Uncopied > 0 && s.Assigned > 0 {
+		state = fmt.Sprintf("copying (%d%%)", 100*(s.Assigned-s.Uncopied)/s.Assigned)
+	} else if s.Behind > 0 {
+		state = "catching up"
 	}
 	switch {
 	case isBlocked(s):
