@@ -18,6 +18,8 @@ func chooseTokenHeader(route string) string {
 // fakeLinkSetup lets every request succeed.
 type fakeLinkSetup struct{}
 
+func (fakeLinkSetup) Drain(context.Context, string, string) error { return nil }
+
 func (fakeLinkSetup) Add(context.Context, string, setup.AddLinkRequest, func(setup.AddLinkProgress) error) (setup.AddLinkProgress, error) {
 	return setup.AddLinkProgress{Done: true}, nil
 }
