@@ -232,8 +232,10 @@ func (m bucketModel) compareExport(export []byte) error {
 	missing := maps.Clone(m)
 	for line := range bytes.Lines(export) {
 		var entry struct {
-			Key    string
-			Values []struct{ Data string }
+			Key    string `json:"key"`
+			Values []struct {
+				Data string `json:"data"`
+			} `json:"values"`
 		}
 		if err := json.Unmarshal(line, &entry); err != nil {
 			return err
@@ -262,8 +264,9 @@ func (s *linkSite) countRecords(n *clustertest.Node, prefix string) int {
 	return strings.Count(records, `"key":"`+prefix+"-")
 }
 
-func (s *linkSite) awaitRecords(prefix string, count int) {
+func (s *linkSite) awaitDeletedRecords(count int) {
 	s.T.Helper()
+	const prefix = "deleted"
 	for _, n := range s.nodes {
 		clustertest.Await(s.T, fmt.Sprintf("%s stores %d records of %s keys", n.Name, count, prefix), func() bool {
 			isReached := s.countRecords(n, prefix) == count

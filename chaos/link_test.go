@@ -76,13 +76,13 @@ func TestLinkCollection(t *testing.T) {
 	east.putKeys(model, "kept", 100)
 	east.putKeys(model, "deleted", keys)
 	awaitDelivery(east, west)
-	west.awaitRecords("deleted", keys)
+	west.awaitDeletedRecords(keys)
 	stale := west.nodes[founders-1]
 	stale.Kill()
 	began := time.Now()
 	east.deleteKeys(model, "deleted", keys)
 	t.Logf("deleted %d keys in %v", keys, time.Since(began))
-	east.awaitRecords("deleted", 0)
+	east.awaitDeletedRecords(0)
 	reportTime(t, "from the first delete until all tombstones were collected", time.Since(began), 10*time.Minute)
 
 	returned := time.Now()
@@ -90,8 +90,8 @@ func TestLinkCollection(t *testing.T) {
 	checkExports(model, east, west)
 	awaitDelivery(east, west)
 	checkExports(model, east, west)
-	west.awaitRecords("deleted", 0)
-	east.awaitRecords("deleted", 0) // the stale node has offered the tombstones again
+	west.awaitDeletedRecords(0)
+	east.awaitDeletedRecords(0) // the stale node has offered the tombstones again
 	awaitDelivery(east, west)
 	reportTime(t, "from the node's return until no node had a tombstone", time.Since(returned), 10*time.Minute)
 
@@ -121,8 +121,8 @@ func TestLinkRollback(t *testing.T) {
 	}
 	clustertest.StartAll(east.nodes...)
 	west.deleteKeys(model, "deleted", keys)
-	west.awaitRecords("deleted", 0)
-	east.awaitRecords("deleted", 0)
+	west.awaitDeletedRecords(0)
+	east.awaitDeletedRecords(0)
 	pause(t, chooseLinkSize(0, time.Minute-time.Since(snapshots)))
 
 	east.destroyNodes()
@@ -130,7 +130,7 @@ func TestLinkRollback(t *testing.T) {
 		east.check(os.Rename(n.DataDir()+".snapshot", n.DataDir()))
 	}
 	clustertest.StartAll(east.nodes...)
-	east.awaitRecords("deleted", keys)
+	east.awaitDeletedRecords(keys)
 	east.awaitOutput("link status", "blocked (rolled_back)")
 	west.awaitOutput("link status", "blocked (peer_rolled_back)")
 	east.putKeys(make(bucketModel), "late", keys)

@@ -68,7 +68,9 @@ func (s *standbySite) runHTTPClient() func(promoted *standbySite) {
 	s.expectResponse("POST /counter/types/once", `{"add": 1}`, writeID, `"value":1}`)
 	written, _ := s.expectResponse("PUT /kv/feed/k", "tea", newSession, "204 No Content")
 	_, text := s.expectResponse("GET /watch/feed?wait=20s", "", nil, "tea")
-	var page struct{ Cursor string }
+	var page struct {
+		Cursor string `json:"cursor"`
+	}
 	s.check(json.Unmarshal(text, &page))
 
 	return func(promoted *standbySite) {

@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -168,7 +169,8 @@ func TestStandbyPlannedSwitch(t *testing.T) {
 	t.Parallel()
 	there, back, keyFile := t.TempDir(), t.TempDir(), filepath.Join(t.TempDir(), "key")
 	flags := []string{"--redis-mode=standalone", "--zone=a", "--standby-key-file=" + keyFile}
-	east, west, withKey := newStandbySite(t, 3, append(flags, "--partitions=16")...), newStandbySite(t, 4, flags...), " --key-file="+keyFile
+	east := newStandbySite(t, 3, append([]string{"--partitions=16"}, flags...)...)
+	west, withKey := newStandbySite(t, 4, flags...), " --key-file="+keyFile
 	key, err := age.GenerateX25519Identity()
 	east.check(err)
 	east.check(os.WriteFile(keyFile, []byte(key.String()), 0o600))
@@ -197,7 +199,9 @@ func TestStandbyPlannedSwitch(t *testing.T) {
 	}
 	east.runCommand("put undo/k wrong")
 	east.runCommand(rewind)
-	var read struct{ Context string }
+	var read struct {
+		Context string `json:"context"`
+	}
 	east.check(json.Unmarshal([]byte(east.runCommand("get plain/weak -o json")), &read))
 	east.receiveFromThirdCluster()
 	checkClient := east.runHTTPClient()
@@ -216,7 +220,7 @@ func TestStandbyPlannedSwitch(t *testing.T) {
 		}
 		west.expectOutput(f.read, f.want)
 	}
-	west.expectOutput("export plain", exported[strings.Index(exported, "\n"):])
+	west.expectOutput("export plain", exported[strings.Index(exported, "\n")+1:])
 	west.expectOutput("put plain/weak v --context "+read.Context, "context")
 	west.expectOutput("get undo/k", "right")
 	for _, db := range []int{0, 9} {
@@ -254,7 +258,7 @@ func (s *standbySite) checkRefusals() {
 		{http.MethodGet, n.Admin, "/", "200 n2 is following"},
 		{http.MethodPost, n.Admin, "/standby/promote?force=true", "401 token"},
 	} {
-		if status, text := clustertest.Send(c[0], c[1], c[2], ""); fmt.Sprint(status) != c[3][:3] || !strings.Contains(text, c[3][4:]) {
+		if status, text := clustertest.Send(c[0], c[1], c[2], ""); strconv.Itoa(status) != c[3][:3] || !strings.Contains(text, c[3][4:]) {
 			t.Errorf("broken: %v: %d %s", c, status, text)
 		}
 	}
@@ -285,7 +289,8 @@ func TestStandbyDisaster(t *testing.T) {
 	clustertest.StartAll(east.nodes...)
 	var created struct{ Token string }
 	out := east.runCommand("token create --role write -o json")
-	east.check(json.NewDecoder(strings.NewReader(out[strings.Index(out, "{"):])).Decode(&created))
+	_, fields, _ := strings.Cut(out, "{")
+	east.check(json.NewDecoder(strings.NewReader("{" + fields)).Decode(&created))
 	east.check(os.WriteFile(west.DataDir("token"), []byte(created.Token), 0o600))
 	east.runCommand("put b/deleted v")
 	stopFollower := east.startFollower(repository + " --every 500ms --with-tokens")

@@ -48,8 +48,9 @@ func (n *Node) reportLinks() (all []schema.LinkState) {
 }
 
 func collectLinks(emit emitter, links []link.Status) {
+	const peerLabel = "peer"
 	for _, s := range links {
-		labels := []string{"bucket", s.Bucket, "peer", s.Peer}
+		labels := []string{"bucket", s.Bucket, peerLabel, s.Peer}
 		emit.addGauge("link_lag_seconds", "The peer cluster has all changes that this node stored more than this long ago.",
 			s.Lag.Seconds(), labels...)
 		emit.addGauge("link_partitions_behind", "Partitions that this node must scan for changes that the peer cluster may lack.",

@@ -275,8 +275,9 @@ func (r *linkRun) checkConverged() {
 
 func (r *linkRun) areReadsEqual() bool {
 	for _, key := range r.listKeys() {
-		var results [][]*linkedOp
-		for _, c := range r.listLinked() {
+		clusters := r.listLinked()
+		results := make([][]*linkedOp, 0, len(clusters))
+		for _, c := range clusters {
 			results = append(results, r.readKey(c, key))
 		}
 		if len(slices.CompactFunc(results, slices.Equal)) > 1 {

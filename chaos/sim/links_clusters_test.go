@@ -36,6 +36,8 @@ const (
 
 // linkRun is one history of linked clusters. They share a scheduler, and only its goroutine uses the run.
 type linkRun struct {
+	linkHistory
+
 	t        *testing.T
 	seed     uint64
 	sched    *virtual.Scheduler
@@ -47,8 +49,6 @@ type linkRun struct {
 	// intercept, if set, takes over each request between clusters. It may deliver or refuse the request at any time.
 	intercept func(*linkMessage)
 	calls     int
-
-	linkHistory
 }
 
 // linkedCluster is one cluster of a [linkRun].
@@ -236,7 +236,7 @@ type linkResponse struct {
 func (t linkTransport) Send(ctx context.Context, call link.Call) ([]byte, error) {
 	r, m := t.run, &linkMessage{linkTransport: t, Call: call, result: make(chan linkResponse, 1)}
 	m.name = fmt.Sprintf("%s.%s/%d>%s %s %x", t.cluster.name, t.from.name, t.start, call.Address, call.Method, kv.Checksum(call.Body))
-	r.sched.Post(m.name, func(id uint64) {
+	r.sched.Post(m.name, func(id uint64) { //nolint:contextcheck // a message outlives the call that sent it
 		m.id = random.Mix(r.seed, id)
 		switch m.peer, m.to = r.resolveAddress(call.Address); {
 		case t.from.process == nil || t.from.starts != t.start:

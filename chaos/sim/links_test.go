@@ -45,7 +45,8 @@ func TestLinkHistories(t *testing.T) {
 
 func TestLinkHistoriesRepeat(t *testing.T) {
 	for i := range cmp.Or(*seedsFlag, runCount(2, 20)) {
-		if seed := *fromFlag + i; runLinked(t, seed, playRandomLinks).trace != runLinked(t, seed, playRandomLinks).trace {
+		seed := *fromFlag + i
+		if first := runLinked(t, seed, playRandomLinks); first.trace != runLinked(t, seed, playRandomLinks).trace {
 			t.Errorf("seed %d has two different traces", seed)
 		}
 	}
@@ -77,7 +78,7 @@ type linkFault struct {
 
 func playRandomLinks(r *linkRun) {
 	h := &randomLinks{linkRun: r, rng: random.NewRand(r.seed, random.SaltLinks)}
-	h.length = pickOne[time.Duration](h.rng, 3, 5, 14, 22) * time.Second // a position takes about 10 s to reach garbage collection
+	h.length = time.Duration(pickOne(h.rng, 3, 5, 14, 22)) * time.Second // a position takes about 10 s to reach garbage collection
 	h.startClusters()
 	r.intercept = h.routeMessage
 	r.watchAlarms()
@@ -109,7 +110,7 @@ func playRandomLinks(r *linkRun) {
 func (h *randomLinks) startClusters() {
 	rng := h.rng
 	h.policy, h.types = pickOne(rng, bucket.Siblings, bucket.LWW), rng.IntN(3) == 0
-	h.latency = pickOne[time.Duration](rng, 1, 10, 40) * time.Millisecond
+	h.latency = time.Duration(pickOne(rng, 1, 10, 40)) * time.Millisecond
 	sizes := pickOne(rng, []int{1, 1}, []int{1, 2}, []int{1, 3}, []int{1, 3}, []int{1, 3}, []int{1, 4}, []int{1, 1, 1}, []int{1, 1, 2},
 		[]int{1, 1, 3}, []int{2 + rng.IntN(2), 3})
 	rng.Shuffle(len(sizes), func(i, j int) { sizes[i], sizes[j] = sizes[j], sizes[i] })

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -146,7 +147,7 @@ func TestStandbyRemovesLeafOfSeveralPages(t *testing.T) {
 		small, large, own := r.primary.state, r.primary.state, r.findKey(switchedDB, "hash")
 		large.records = maps.Clone(small.records)
 		for i := range 2100 {
-			key := own.Of(kv.ItemHash, fmt.Sprint(i))
+			key := own.Of(kv.ItemHash, strconv.Itoa(i))
 			one := recordedState{records: make(map[kv.Key]backup.Record), tree: large.tree}.addRecord(key, foreignRecord(own, false).Record)
 			large.tree, large.records[key] = one.tree, one.records[key]
 		}

@@ -158,7 +158,7 @@ func (p Put) ApplyBucket(b *bucket.Entry) (Put, error) {
 }
 
 // CheckLinks refuses a write whose data the bucket's links cannot replicate.
-func (p *Put) CheckLinks(mode bucket.LinkMode) error {
+func (p Put) CheckLinks(mode bucket.LinkMode) error {
 	return mode.CheckFeatures(p.Key.Bucket, bucket.FindFeatures(p.Ops)|bucket.ValueTTL.If(p.TTL != 0))
 }
 

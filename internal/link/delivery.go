@@ -92,9 +92,9 @@ func (d *delivery) exchangeBatch(ctx context.Context, m Method, req *Request, ab
 	if err == nil {
 		err = &obstacleError{ObstaclePeer, "the peer cannot store some records: " + reply.Failure}
 	}
-	for i, r := range reply.Results {
-		if r.Outcome == Failed || (m == MethodMerge && r.Outcome != Held) {
-			d.failed[about[i].Key] = err
+	for i, o := range about {
+		if r := reply.Results[i]; r.Outcome == Failed || (m == MethodMerge && r.Outcome != Held) {
+			d.failed[o.Key] = err
 		}
 	}
 	return reply.Results, hasReplied

@@ -44,7 +44,7 @@ type MemberRequest struct {
 }
 
 // MemberReply is the reply to a [MemberRequest].
-type MemberReply struct {
+type MemberReply struct { //nolint:recvcheck // package peer encodes replies by value
 	numbers numbers
 	results []Result
 	failure string // why the first failed record has failed

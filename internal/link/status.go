@@ -19,6 +19,8 @@ const (
 
 // Status describes one node's part in one link.
 type Status struct {
+	Counts
+
 	Bucket string
 	Peer   string // the peer's name
 	Link   uint64 // the link's ID
@@ -35,8 +37,6 @@ type Status struct {
 	Reason   string
 	// IsConnected is true if a recent heartbeat has shown that neither cluster was rolled back or cloned.
 	IsConnected bool
-
-	Counts
 }
 
 // Counts holds the totals since the node started or the link was added.

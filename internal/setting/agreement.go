@@ -42,9 +42,9 @@ func DecideRefusals(own Values, members []Member, t bucket.Table) (r Refusals) {
 	if !slices.ContainsFunc(members, func(m Member) bool { return m.Values != nil && !maps.Equal(m.Values, own) }) {
 		return r
 	}
-	if other, lost := countVotes(own, members, func(v Values) string { return v["default-n"] }); lost {
+	if other, lost := countVotes(own, members, func(v Values) string { return v[defaultN] }); lost {
 		r.DefaultN = fmt.Sprintf("buckets without their own n have default-n=%s on this node, but %s on %s",
-			own["default-n"], other.Values["default-n"], other.Name)
+			own[defaultN], other.Values[defaultN], other.Name)
 	}
 	r.Databases = make(map[int]string)
 	for db := 0; own.findBucket(db, t) != ""; db++ {

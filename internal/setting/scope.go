@@ -35,9 +35,11 @@ const (
 	lostWrites   = "a power failure may lose the writes through some nodes"
 )
 
+const defaultN = "default-n"
+
 // All lists every setting of starling serve.
 var All = append([]Declaration{
-	{Name: "default-n", Scope: Shared, Risk: missedWrites},
+	{Name: defaultN, Scope: Shared, Risk: missedWrites},
 	{Name: "default-r", Scope: Shared, Risk: missedWrites},
 	{Name: "default-w", Scope: Shared, Risk: missedWrites},
 	{Name: "durability", Scope: Shared, Risk: lostWrites},
@@ -46,7 +48,7 @@ var All = append([]Declaration{
 	{Name: "redis-mode", Scope: Shared, Risk: "Redis clients cannot fail over to every node"},
 	{Name: "redis-buckets", Scope: Shared, Risk: "Redis clients may not find their keys on every node"},
 	{Name: "redis-sentinel-name", Scope: Shared, Risk: "Sentinel clients cannot use every node"},
-	{Name: "redis-n", Scope: Shared, Risk: missedWrites, DefaultsTo: "default-n"},
+	{Name: "redis-n", Scope: Shared, Risk: missedWrites, DefaultsTo: defaultN},
 	{Name: "redis-r", Scope: Shared, Risk: missedWrites, DefaultsTo: "default-r"},
 	{Name: "redis-w", Scope: Shared, Risk: missedWrites, DefaultsTo: "default-w"},
 	{Name: "redis-durability", Scope: Shared, Risk: lostWrites, DefaultsTo: "durability"},

@@ -326,7 +326,7 @@ func TestLinkIsolatesOddRecords(t *testing.T) {
 			}
 			c.requireKeys("good", 1, 0)
 		}
-		parcels = append(parcels, newParcel("huge", kv.ValueOf(data), kv.ValueOf(data)))
+		parcels = []kv.Parcel{parcels[0], parcels[1], newParcel("huge", kv.ValueOf(data), kv.ValueOf(data))}
 		findValue := func(context.Context, kv.Key, kv.Version) ([]byte, error) { return data, nil }
 		east.check(errors.Join(east.cores[0].Replica().MergeParcels(t.Context(), east.view.Digest(), parcels, findValue)...))
 		east.putKeys("k", 50, 1)

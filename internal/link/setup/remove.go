@@ -62,7 +62,7 @@ func (m *Manager) Drain(ctx context.Context, name, peer string) error {
 			roundBegan, rounds = time.Now(), rounds+1
 		}
 		if rounds == WaitRounds || s.CheckRollback() != nil {
-			return nil
+			return nil //nolint:nilerr // a rolled-back link sends nothing more, so waiting cannot help
 		}
 		if time.Since(began) > limit {
 			return newRefusal("the link may have unsent writes: see starling link status --wait 10m, or add --force to leave them unsent")

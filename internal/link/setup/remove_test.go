@@ -77,7 +77,7 @@ func TestPowerCutDoesNotHideLostDisk(t *testing.T) {
 }
 
 func TestLossesAreAssessedForEveryN(t *testing.T) {
-	var members []ring.Member
+	members := make([]ring.Member, 0, 3)
 	for id := range kv.NodeID(3) {
 		members = append(members, ring.Member{ID: id + 1, Name: fmt.Sprint("n", int(id)), Address: fmt.Sprint("n:", int(id)+1), Weight: 1})
 	}

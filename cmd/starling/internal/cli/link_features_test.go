@@ -321,7 +321,7 @@ var linkedFeatures = []struct{ name, script string }{
 		west GET /kv/$B/k ~> milk`},
 }
 
-func TestFeaturesOfLinkedBuckets(t *testing.T) {
+func TestFeaturesOfLinkedBuckets(t *testing.T) { //nolint:tparallel // the rows share two clusters, and some stop nodes
 	t.Parallel()
 	if !trials.Slow() {
 		t.Skip("two clusters with every feature are slow: set SLOW=1")
@@ -491,7 +491,9 @@ func (r *featureRow) sendRequest(c *backupCluster, method, target, body string) 
 	defer response.Body.Close()
 	text, err := io.ReadAll(response.Body)
 	r.check(err)
-	var page struct{ Cursor string }
+	var page struct {
+		Cursor string `json:"cursor"`
+	}
 	_ = json.Unmarshal(text, &page) // only the change feed has a cursor
 	for name, token := range map[string]string{
 		"CONTEXT": response.Header.Get(schema.HeaderContext), "SESSION": response.Header.Get(schema.HeaderSession), "CURSOR": page.Cursor,

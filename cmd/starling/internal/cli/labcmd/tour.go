@@ -101,14 +101,15 @@ func (t *tour) close() {
 }
 
 func (t *tour) runExperiments(start func(clusters int) tourCluster, list []experiment) error {
-	c := start(list[0].clusters)
+	running := list[0].clusters
+	c := start(running)
 	for i, e := range list {
 		if t.sayf("== %d of %d: %s ==", i+1, len(list), e.title); t.ctx.Err() != nil {
 			break
 		}
-		if i > 0 && e.clusters != list[i-1].clusters {
+		if e.clusters != running {
 			t.sayf("This experiment needs %d clusters, which replace the running one.", e.clusters)
-			c = start(e.clusters)
+			c, running = start(e.clusters), e.clusters
 		}
 		t.awaitHealthy(c)
 		if e.run(t, c); t.ctx.Err() != nil {

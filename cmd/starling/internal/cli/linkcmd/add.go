@@ -20,8 +20,8 @@ type addCmd struct {
 	commonFlags
 
 	Bucket        string   `arg:"" help:"The bucket. It must be empty in this cluster."`
-	From          []string `required:"" placeholder:"URL" help:"Client port of a node of the other cluster, the peer."`
-	PeerTokenFile string   `required:"" placeholder:"FILE" help:"File with an admin token of the peer. The token is not stored."`
+	From          []string `required:"true" placeholder:"URL" help:"Client port of a node of the other cluster, the peer."`
+	PeerTokenFile string   `required:"true" placeholder:"FILE" help:"File with an admin token of the peer. The token is not stored."`
 	PeerCA        string   `name:"peer-ca" placeholder:"FILE" help:"CA certificate of the peer, which starling ca prints there."`
 	Types         bool     `help:"Allow counters, sets, hashes and sorted sets in place of TTLs."`
 	PeerName      string   `placeholder:"NAME" help:"Name for the peer (default: from its cluster ID)."`
