@@ -79,7 +79,10 @@ func TestDevClusters(t *testing.T) {
 		{"starling dev add --cluster west", "starling doctor | grep 'notes to west lags .* blocked on n1, n2, n3: no node of the peer'"},
 		{"! starling get notes/ann" + west, "true"},
 		{"starling dev heal", "starling get notes/ann --endpoint 127.0.0.1:8724"},
-		{"! starling dev remove n1 n24 && starling dev kill n3 && starling link remove carts", "starling doctor | grep 'carts .* inactive'"},
+		{
+			"! starling dev remove n1 n24 && starling dev kill n3 && starling link remove carts --force",
+			"starling doctor | grep 'carts .* inactive'",
+		},
 		{"starling dev kill west && starling put notes/bob tea && rm server.log", "starling dev status | grep -cw down | grep 5"},
 		{start, "starling get notes/bob" + west},
 		{"! starling link status | grep 'carts .*outgoing'", "starling dev status | grep 'west is n21,n22,n23,n24'"},

@@ -15,7 +15,7 @@ could never pass.
 {{- $hooks = append $hooks (dict "name" "ok-to-stop" "events" "pre-upgrade" "args" (list "ok-to-stop" "--wait=10s")) }}
 {{- end }}
 
-{{- /* A standby has no quorums to protect, and refuses both commands. */}}
+{{- /* A standby has no quorums to protect. */}}
 {{- if (.Values.standby).repository }}{{ $hooks = list }}{{ end }}
 
 {{- range $weight, $hook := $hooks }}

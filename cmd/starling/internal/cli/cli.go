@@ -44,7 +44,7 @@ import (
 // fields.
 type commandLine struct {
 	Dev   labcmd.DevCmd     `cmd:"" group:"run" help:"Run a development cluster on this machine."`
-	Tour  labcmd.TourCmd    `cmd:"" group:"run" help:"Show gossip, quorums, repair and more, in eight experiments."`
+	Tour  labcmd.TourCmd    `cmd:"" group:"run" help:"Show gossip, quorums, repair and more, in nine experiments."`
 	Serve servecmd.ServeCmd `cmd:"" group:"run" help:"Run a node."`
 
 	Put     datacmd.PutCmd      `cmd:"" group:"data" help:"Store a value."`

@@ -92,7 +92,7 @@ type removeCmd struct {
 // Help returns the long description that --help prints for the command.
 func (*removeCmd) Help() string {
 	return `Waits up to 30 seconds for unsent writes in both directions, and then removes the link from both
-clusters. Stop the writers first. A link that is not connected is removed only from this cluster.
+clusters. Stop the writers first. A disconnected link needs --force, and stays in the peer.
 This cannot be undone: a cluster can join again only with an empty bucket.
 
 Examples:
