@@ -318,7 +318,8 @@ func (e *examiner) canConfirm(it Item) bool {
 	if it.removesKeyState() && e.hasItems(it.Key) || it.IsCounter && e.hasItemsOfKind(it.Key, kv.ItemReceipt, it.Key.Receipts()) {
 		return false
 	}
-	if of, _, ok := it.Key.Received(); ok && !e.isReceiptApplied(of, held) {
+	// A receipt with one attempt cancels nothing. This node may never receive it, if the counter has a larger n than the receipt.
+	if of, _, ok := it.Key.Received(); ok && len(it.Drop) > 1 && !e.isReceiptApplied(of, held) {
 		return false
 	}
 	return e.checkTotals(it, held)

@@ -244,8 +244,12 @@ func TestConfirmItems(t *testing.T) {
 			d.records[kv.Slot{Partition: 1, Key: own}] = counter
 			d.records[kv.Slot{Partition: 1, Key: own.Receipt(id)}] = receiptOf(first)
 		}, true},
-		{"receipt and counter both missing", receiptFor(id, receiptOf(first)), kv.Record{}, storeRecords(value, kv.Record{}), true},
-		{"receipt missing, counter present", receiptFor(id, receiptOf(first)), kv.Record{}, storeRecords(kv.Record{}, counter), false},
+		{"receipt of one attempt missing", receiptFor(id, receiptOf(first)), kv.Record{}, storeRecords(kv.Record{}, counter), true},
+		{"receipt of one attempt, two on this member", receiptFor(id, receiptOf(first)), kv.Record{}, func(d *memberFixture, own kv.Key) {
+			d.records[kv.Slot{Partition: 1, Key: own.Receipt(id)}] = repeated
+		}, false},
+		{"receipt and counter both missing", receiptFor(id, repeated), kv.Record{}, storeRecords(value, kv.Record{}), true},
+		{"receipt missing, counter present", receiptFor(id, repeated), kv.Record{}, storeRecords(kv.Record{}, counter), false},
 		{"receipt of two attempts, applied", receiptFor(id, repeated), kv.Record{}, func(d *memberFixture, own kv.Key) {
 			d.records[kv.Slot{Partition: 1, Key: own}] = counter.Honour(repeated)
 			d.records[kv.Slot{Partition: 1, Key: own.Receipt(id)}] = repeated

@@ -31,6 +31,20 @@ func scheduleBugs() []plantedBug {
 			new:  "x.slot.Target != 0 &&",
 		},
 		{
+			name: "every replica of a counter waits for every receipt", breaks: "all garbage is collected",
+			pkg: "./chaos/sim", test: "TestReceiptsWithASmallerN",
+			file: "internal/reap/member.go",
+			old:  " && len(it.Drop) > 1",
+			new:  "",
+		},
+		{
+			name: "a receipt has fewer replicas than its counter", breaks: "all garbage is collected",
+			pkg: "./chaos/sim", test: "TestReceiptsWithASmallerN",
+			file: "coordinator/internal/write/mutator.go",
+			old:  "receipt.record.NMax = max(receipt.record.NMax, next.NMax)",
+			new:  "",
+		},
+		{
 			name: "a key's expiry does not schedule its items", breaks: "all garbage is collected",
 			pkg: "./internal/reap", test: "TestItemArrivesAfterItsKeyWasCut",
 			file: "internal/reap/changes.go",
