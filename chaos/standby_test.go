@@ -287,7 +287,9 @@ func TestStandbyDisaster(t *testing.T) {
 	west, asStandby := newStandbySite(t, 3, "--partitions=16", "--rejoin-empty"), "--standby="+repository
 	wiped, late := west.nodes[1], west.nodes[2]
 	clustertest.StartAll(east.nodes...)
-	var created struct{ Token string }
+	var created struct {
+		Token string `json:"token"`
+	}
 	out := east.runCommand("token create --role write -o json")
 	_, fields, _ := strings.Cut(out, "{")
 	east.check(json.NewDecoder(strings.NewReader("{" + fields)).Decode(&created))
