@@ -100,7 +100,9 @@ func checkExample(parser *kong.Kong, words []string) error {
 
 // notCommands are words that follow "starling" in the project's texts but are not subcommands. They occur in
 // labels for key derivation, in tables of measurements, and in arguments of other programs.
-var notCommands = []string{"admin", "certificate", "command", "context", "deploy/chart", "derived", "gossip", "node", "starling", "sync"}
+var notCommands = []string{
+	"admin", "certificate", "command", "commands", "context", "deploy/chart", "derived", "gossip", "node", "sealing", "starling", "sync",
+}
 
 // checkMention checks a command that appears within a sentence. The end of such a command is unknown, so only
 // the names of commands and flags are checked.
