@@ -265,7 +265,10 @@ func TestRemovedNodeLosesItsName(t *testing.T) {
 	waitFor(t, "no layout lists the removed node", func() bool { return len(nodes[0].Views().Durable().Members()) == 2 })
 	next := former
 	next.Dir = t.TempDir()
-	waitReady(t, startNode(t, next))
+	holder := startNode(t, next)
+	waitReady(t, holder)
+	// The layout does not list the new node, so each member gives the name to the first node that it sees.
+	waitFor(t, "both members see it", func() bool { return nodes[0].gossip.Alive(holder.ID()) && nodes[1].gossip.Alive(holder.ID()) })
 	waitFor(t, "the old node learns of its removal", func() bool {
 		why := startAndAwaitExit(t, former)
 		// gossip may detect the name conflict first

@@ -126,7 +126,7 @@ func startAndAwaitExit(t *testing.T, cfg Config) error {
 	select {
 	case err = <-why:
 	case <-time.After(30 * time.Second):
-		t.Error("the process is still running after 30 s")
+		t.Fatal(errors.Join(errors.New("the process is still running after 30 s"), n.Close()))
 	}
 	if _, member := n.Views().Current().Member(n.ID()); member && n.IsAdmitted() {
 		t.Error("the process was admitted as a member")

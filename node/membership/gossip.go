@@ -333,8 +333,9 @@ func (g *Gossip) Close() error {
 	//
 	//   - This node has had no conflict or other fatal error.
 	//   - This node gossips under a unique alias.
-	//   - This node held the name rightfully, and has since been removed from the cluster.
-	if g.failure.Load() == nil || g.cfg.SharesName || g.currentIdentity().isGone(g.cfg.ID) {
+	//   - This node has been removed from the cluster, and has not seen another node take its name.
+	isNameTaken := slices.Contains(g.NameConflicts(refusalInterval), g.cfg.Name)
+	if g.failure.Load() == nil || g.cfg.SharesName || (g.currentIdentity().isGone(g.cfg.ID) && !isNameTaken) {
 		g.leaving.Store(true)
 		g.announceMetadata(leavingAnnounceTimeout)
 		if leave := g.list.Leave(leaveTimeout); leave != nil {

@@ -97,6 +97,21 @@ func TestMemberReturnsEmptyWhileItIsContacted(t *testing.T) {
 	})
 }
 
+// Memberlist announces a shutdown by name. A removed node that is started by mistake must therefore exit silently,
+// or the members would consider the name's new holder down, and the name free.
+func TestRemovedNodeSparesTheHolderOfItsName(t *testing.T) {
+	inWorld(t, func(w *world) {
+		nodes := append(w.startCluster(3), w.addNode(9, 1).start())
+		w.waitFor(5*time.Second, "the name's holder has joined", func() bool { return allAlive(nodes...) })
+		removed := w.addImpostor(20, "n9", 2)
+		removed.cfg.IsGone = func(id kv.NodeID) bool { return id == removed.cfg.ID }
+		requireFatal(w, removed.start(), "n9", 0xa9)
+		removed.Close()
+		w.sleep(time.Minute)
+		requireUntouched(t, nodes...)
+	})
+}
+
 // Two nodes with the same name join through different members. Neither is in the ring layout, so the first to
 // join must keep the name.
 func TestNameOfALiveNonMember(t *testing.T) {
