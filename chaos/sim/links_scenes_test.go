@@ -27,7 +27,9 @@ func TestLinkScenes(t *testing.T) {
 		"unlinked quarantine": playUnlinkedQuarantine, "late handoff": playLateHandoff, "copy progress": playCopyProgress,
 		"wipes while refused": playWipesInTurn((*linkMessage).refuse), "wipes while cut off": playWipesInTurn(func(*linkMessage) {}),
 		"stale sender": playStaleSender, "wiped witness": playWipedWitness,
-		"late merge": playLateMerge, "late offer": playLateOffer, "earlier link": playEarlierLink,
+		"move between heartbeats": playMoveBetweenHeartbeats, "wipes between heartbeats": playWipesBetweenHeartbeats,
+		"peer with new disks": playRollbackAfterPeerWipes,
+		"late merge":          playLateMerge, "late offer": playLateOffer, "earlier link": playEarlierLink,
 		"outage": playLinkOutage, "slow offers": playSlowOffers, "idle totals": playIdleTotals,
 		"key expiry": playKeyExpiry, "renewal": playRemoteRenewal, "collected expiry": playCollectedExpiry, "fast clock": playFastCluster,
 		"old value": playJoinWithValue, "old tombstone": playJoinWithTombstone, "old backup": playOldBackup, "rollback": playClusterRollback,
@@ -401,12 +403,7 @@ func playNewMachines(r *linkRun) {
 	r.wait(3 * time.Second)
 	r.captureRequest(a, link.MethodHeartbeat)
 	r.intercept = func(*linkMessage) {}
-	for _, f := range []plan.Fault{{Kind: plan.Join, Node: 1}, {Kind: plan.Leave}} {
-		a.injectFault(f)
-		r.wait(100 * time.Millisecond)
-		r.runUntil(time.Minute, a.isLayoutStable)
-	}
-	a.finishChanges()
+	r.moveToSpareMachine(a)
 	r.intercept = nil
 	r.require(r.addLink(b, a)) // for the new address
 }

@@ -9,8 +9,10 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
 )
 
 const (
@@ -19,27 +21,17 @@ const (
 	heartbeatLifetime = 10 * time.Second
 )
 
-// raiseNumbers durably raises this node's numbers, and returns them.
-func (l *sender) raiseNumbers(ctx context.Context, to numbers) (numbers, error) {
-	if stored := l.noteStored(numbers{}); stored.issued.covers(to.issued) && stored.heard.number >= to.heard.number {
-		return stored, nil
-	}
-	var raised numbers
-	err := l.cfg.Store.UpdateMeta(ctx, l.nameEntry(entryNumbers), func(old []byte) ([]byte, error) {
-		raised = decodeNumbers(old).raiseTo(to)
-		return raised.appendTo([]byte{entryVersion}), nil
-	})
-	if err != nil {
-		return numbers{}, err
-	}
-	return l.noteStored(raised), nil
-}
+func (l *sender) readNumbers() numbers { return l.service.numbers.readCached(l.link.ID) }
 
-func (l *sender) noteStored(n numbers) numbers {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.numbers = l.numbers.merge(n)
-	return l.numbers
+// serveNumbers checks the fence again after its write. Under a newer view, a new replica may already have made its last copy
+// of this node's numbers.
+func (l *sender) serveNumbers(ctx context.Context, req *MemberRequest) (MemberReply, error) {
+	l.noteHeartbeat(req.heartbeat)
+	raised, err := l.service.numbers.raiseNumbers(ctx, l.link.ID, req.numbers)
+	if view := l.cfg.View(); view.Digest() != req.Fence.Digest { // rule heartbeat-fence
+		return MemberReply{}, &message.StaleViewError{View: view}
+	}
+	return MemberReply{numbers: raised}, err
 }
 
 func (l *sender) noteHeartbeat(h Heartbeat) {
@@ -55,19 +47,50 @@ func (l *sender) noteHeartbeat(h Heartbeat) {
 
 // shareNumbers sends numbers to all members, and returns the highest among the replies. It waits for a majority, and then
 // until some member knows the issued number wanted. silent counts the members that have not replied.
+// If a change of the view makes it fail, it starts over.
 func (l *sender) shareNumbers(ctx context.Context, n numbers, h Heartbeat, wanted mark) (known numbers, silent int, err error) {
-	members := l.cfg.ListMembers()
-	results := make(chan memberResult, len(members))
-	known, silent = l.noteStored(numbers{}).raiseTo(n), len(members)
-	for _, id := range members {
-		l.callMember(id, &MemberRequest{op: opNumbers, numbers: known, heartbeat: h}, results) //nolint:contextcheck // see callPool
+	for {
+		view := l.cfg.View()
+		known, silent, err = l.shareInView(ctx, view, n, h, wanted)
+		if (err == nil && known.issued.covers(wanted)) || l.cfg.View().Digest() == view.Digest() {
+			return known, silent, err
+		}
 	}
-	lacksMajority := func() bool { return 2*silent >= len(members) }
+}
+
+// listVoters returns the groups that must each store a number by majority. It omits removed nodes, which are not among members,
+// and members without partitions, because rebalancing and catch-up copy nothing from or to them.
+func listVoters(view ring.View, members []kv.NodeID) (groups [][]kv.NodeID) {
+	for _, layout := range view.Active() { // rule heartbeat-layouts
+		var group []kv.NodeID
+		for _, id := range members {
+			if m, ok := layout.Member(id); ok && m.Weight > 0 {
+				group = append(group, id)
+			}
+		}
+		if len(group) > 0 {
+			groups = append(groups, group)
+		}
+	}
+	return groups
+}
+
+func (l *sender) shareInView(
+	ctx context.Context, view ring.View, n numbers, h Heartbeat, wanted mark,
+) (known numbers, silent int, err error) {
+	members, fence := l.cfg.ListMembers(), message.Fence{Digest: view.Digest()}
+	results, votes := make(chan memberResult, len(members)), ballot{groups: listVoters(view, members)}
+	known, silent = l.readNumbers().raiseTo(n), len(members)
+	for _, id := range members {
+		req := &MemberRequest{Fence: fence, op: opNumbers, numbers: known, heartbeat: h}
+		l.callMember(id, req, results) //nolint:contextcheck // see callPool
+	}
+	lacksMajority := func() bool { return len(votes.replied) == 0 || !votes.isMajority(votes.replied) }
 	for left := len(members); left > 0 && (lacksMajority() || !known.issued.covers(wanted)); left-- {
 		select {
 		case got := <-results:
 			if err = cmp.Or(got.err, err); got.err == nil {
-				known, silent = known.merge(got.numbers), silent-1
+				known, silent, votes.replied = known.merge(got.numbers), silent-1, append(votes.replied, got.from)
 			}
 		case <-ctx.Done():
 			return known, silent, ctx.Err()
@@ -80,7 +103,7 @@ func (l *sender) shareNumbers(ctx context.Context, n numbers, h Heartbeat, wante
 }
 
 func (l *sender) receiveHeartbeat(ctx context.Context, h Heartbeat) (Reply, error) {
-	n := l.noteStored(numbers{}).raiseTo(numbers{heard: h.mark})
+	n := l.readNumbers().raiseTo(numbers{heard: h.mark})
 	known, _, err := l.shareNumbers(ctx, n, h, mark{})
 	if err == nil && known.heard.number > n.heard.number { // the sender continues from this number, so a majority must have it
 		known, _, err = l.shareNumbers(ctx, known, Heartbeat{}, mark{})
@@ -162,15 +185,12 @@ type heartbeatReply struct {
 // sendHeartbeat stores the next number in this cluster, and only then in the peer. The number advances only after it was
 // verified, so a rolled-back cluster never catches up with the peer, however often it tries or restarts.
 func (l *sender) sendHeartbeat(ctx context.Context) (got heartbeatReply, err error) {
-	if l.next = l.next.merge(l.noteStored(numbers{}).issued); l.next.number <= l.confirmed {
+	if l.next = l.next.merge(l.readNumbers().issued); l.next.number <= l.confirmed {
 		// The time separates the copies of a virtual machine that was cloned with its memory.
 		l.next = mark{l.confirmed + 1, []uint64{l.nonce ^ uint64(time.Now().UnixNano())}}
 	}
 	h := Heartbeat{mark: l.next, Node: l.cfg.Self}
 	known, _, err := l.shareNumbers(ctx, numbers{issued: h.mark}, Heartbeat{}, mark{})
-	if err == nil && l.confirmed == 0 { // a new node must not wait for a heartbeat of the others, which may leave before their next one
-		_, err = l.raiseNumbers(ctx, known)
-	}
 	if err != nil {
 		return got, err
 	}

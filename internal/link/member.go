@@ -29,7 +29,7 @@ const (
 
 // MemberRequest is a call to a node of the same cluster.
 type MemberRequest struct {
-	Fence message.Fence // zero for heartbeat numbers, which do not depend on the layout
+	Fence message.Fence
 
 	op     operation
 	bucket string
@@ -104,12 +104,10 @@ func (s *Service) ServeMember(ctx context.Context, req *MemberRequest) (reply Me
 	switch {
 	case err != nil:
 		return reply, err
-	case req.op == opNumbers:
-		l.noteHeartbeat(req.heartbeat)
-		reply.numbers, err = l.raiseNumbers(ctx, req.numbers)
-		return reply, err
 	case view.Digest() != req.Fence.Digest:
 		return reply, &message.StaleViewError{View: view}
+	case req.op == opNumbers:
+		return l.serveNumbers(ctx, req)
 	case req.op == opRead:
 		return s.readRecords(req), nil
 	case req.op == opStage:

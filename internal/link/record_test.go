@@ -59,10 +59,12 @@ func FuzzMessages(f *testing.F) {
 	}
 	f.Add((&MemberRequest{op: opStore, parcels: seed.Parcels}).Append(nil))
 	f.Add(Reply{Addresses: []string{"a"}, Results: []Result{{Outcome: Held}}}.Append(nil))
+	f.Add(NumberList{{1, numbers{issued: mark{2, []uint64{3}}}}}.Append(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		_, _ = DecodeReply(b)
 		_, _ = DecodeMemberRequest(b)
 		_, _ = DecodeMemberReply(b)
+		_, _ = DecodeNumberList(b)
 		readPositions(wire.NewReader(b))
 		for _, m := range methods {
 			req, err := DecodeRequest(m, b)

@@ -36,7 +36,6 @@ type sender struct {
 	mu           sync.Mutex
 	positions    positions
 	releaser     releaser
-	numbers      numbers // as stored on disk
 	lastBeat     time.Time
 	lastHeard    time.Time // when a heartbeat of the peer last reached this cluster
 	beatFailure  error
@@ -57,7 +56,7 @@ const (
 	entryVersion   = 1
 )
 
-func (l *sender) nameEntry(entry string) string { return metaPrefix + l.link.ID.String() + "/" + entry }
+func nameEntry(id bucket.LinkID, entry string) string { return metaPrefix + id.String() + "/" + entry }
 
 func openSender(ctx context.Context, s *Service, name string, link bucket.Link) (*sender, error) {
 	l := &sender{
@@ -68,12 +67,11 @@ func openSender(ctx context.Context, s *Service, name string, link bucket.Link) 
 		return nil, err
 	}
 	_, l.opened, _ = s.cfg.Store.ReadLog(ctx, name, 0)
-	numbers, numbersErr := s.cfg.Store.GetMeta(l.nameEntry(entryNumbers))
-	stored, err := s.cfg.Store.GetMeta(l.nameEntry(entryPositions))
+	numbersErr := s.numbers.fillCache(ctx, link.ID)
+	stored, err := s.cfg.Store.GetMeta(nameEntry(l.link.ID, entryPositions))
 	if err := cmp.Or(numbersErr, err); err != nil {
 		return nil, err
 	}
-	l.numbers = decodeNumbers(numbers)
 	rd := wire.NewReader(stored)
 	rd.Version(entryVersion)
 	resyncs, partitions := rd.Uvarint(), s.cfg.View().Partitions()
@@ -101,7 +99,7 @@ func (l *sender) savePositions(ctx context.Context) {
 	l.mu.Unlock()
 	var err error
 	if !slices.Equal(current, l.saved) || time.Since(l.savedAt) > idleSaveInterval {
-		err = l.cfg.Store.UpdateMeta(ctx, l.nameEntry(entryPositions), func([]byte) ([]byte, error) { return encoded, nil })
+		err = l.cfg.Store.UpdateMeta(ctx, nameEntry(l.link.ID, entryPositions), func([]byte) ([]byte, error) { return encoded, nil })
 		if err == nil {
 			l.saved, l.savedAt = current, time.Now()
 		}

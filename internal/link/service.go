@@ -53,6 +53,8 @@ type Replica interface {
 type Members interface {
 	// CallLinkMember runs [Service.ServeMember] on another node.
 	CallLinkMember(ctx context.Context, to kv.NodeID, req *MemberRequest) (MemberReply, error)
+	// FetchLinkNumbers runs [Service.ListNumbers] on another node.
+	FetchLinkNumbers(ctx context.Context, from kv.NodeID) (NumberList, error)
 	// Value reads a large value from any node, including this one.
 	Value(ctx context.Context, from kv.NodeID, req message.ValueRequest) ([]byte, error)
 	Connected(id kv.NodeID) bool
@@ -95,14 +97,17 @@ type Config struct {
 type Service struct {
 	cfg     Config
 	senders atomic.Pointer[[]*sender] // sorted by bucket and link; only Run replaces the slice
+	numbers numberStore
 	staged  stagedValues
 	calls   callPool
+
+	mayHaveState bool // whether Run has seen a link, whose metadata it must delete after the removal
 }
 
 // NewService returns a service that sends nothing until Run is called.
 func NewService(cfg Config) *Service {
 	cfg.Replica = limitMerges(cfg.Replica)
-	s := &Service{cfg: cfg}
+	s := &Service{cfg: cfg, numbers: numberStore{disk: cfg.Store, synced: make(map[bucket.LinkID]numbers)}}
 	s.senders.Store(new([]*sender))
 	return s
 }
@@ -130,9 +135,10 @@ func (s *Service) Run(ctx context.Context) {
 // updateSenders makes the senders match the bucket table, and reports whether it has succeeded.
 func (s *Service) updateSenders(ctx context.Context) (ok bool) {
 	table, old := s.cfg.Buckets(), *s.senders.Load()
-	if len(table.Linked()) == 0 && len(old) == 0 {
+	if len(table.Linked()) == 0 && !s.mayHaveState {
 		return true
 	}
+	s.mayHaveState = true
 	// The random delay keeps the timers of different nodes apart.
 	if deadline.Sleep(ctx, s.drawDelay()) != nil || !s.cfg.IsReady() {
 		return false
@@ -154,7 +160,7 @@ func (s *Service) updateSenders(ctx context.Context) (ok bool) {
 		}
 	}
 	s.senders.Store(&next)
-	return ok && s.dropUnusedState(ctx, next) == nil
+	return ok && s.dropUnusedState(ctx) == nil
 }
 
 func (s *Service) drawDelay() time.Duration {
@@ -213,14 +219,29 @@ func (s *Service) findActive(name string, id bucket.LinkID) (*sender, error) {
 // metaPrefix begins the names of the metadata entries of links. It is part of the disk format.
 const metaPrefix = "link/"
 
-// dropUnusedState deletes the positions and heartbeat numbers of removed links.
-func (s *Service) dropUnusedState(ctx context.Context, active []*sender) error {
-	var unused []string
-	err := s.cfg.Store.ScanMeta(metaPrefix, func(name string, _ []byte) error {
-		if !slices.ContainsFunc(active, func(l *sender) bool { return strings.HasPrefix(name, l.nameEntry("")) }) {
-			unused = append(unused, name)
+// listLinks returns the links in all states. One that is still being added here may be active on other nodes.
+func (s *Service) listLinks() (ids []bucket.LinkID) {
+	table := s.cfg.Buckets()
+	for _, name := range table.Linked() {
+		e, _ := table.Get(name)
+		for _, link := range e.Links() {
+			ids = append(ids, link.ID)
 		}
+	}
+	return ids
+}
+
+// dropUnusedState deletes the positions and heartbeat numbers of removed links.
+func (s *Service) dropUnusedState(ctx context.Context) error {
+	var names []string
+	err := s.cfg.Store.ScanMeta(metaPrefix, func(name string, _ []byte) error {
+		names = append(names, name)
 		return nil
+	})
+	links := s.listLinks() // after the scan, which may have found the copied numbers of a new link
+	s.numbers.pruneCache(links)
+	unused := slices.DeleteFunc(names, func(name string) bool {
+		return slices.ContainsFunc(links, func(id bucket.LinkID) bool { return strings.HasPrefix(name, nameEntry(id, "")) })
 	})
 	for i := 0; i < len(unused) && err == nil; i++ {
 		err = s.cfg.Store.UpdateMeta(ctx, unused[i], func([]byte) ([]byte, error) { return nil, nil })

@@ -54,9 +54,9 @@ func (w *wideNetwork) Send(ctx context.Context, call link.Call) ([]byte, error) 
 }
 
 func (w *wideNetwork) countCalls(h transport.Handler) transport.HandlerFunc {
-	const firstLinkMethod, lastLinkMethod = 165, 170
+	const firstLinkMethod, lastLinkMethod, numbersMethod = 165, 170, 180
 	return func(ctx context.Context, req *transport.Request) {
-		if req.Method >= firstLinkMethod && req.Method <= lastLinkMethod {
+		if (req.Method >= firstLinkMethod && req.Method <= lastLinkMethod) || req.Method == numbersMethod {
 			w.calls.Add(1)
 		}
 		h.Handle(ctx, req)
@@ -202,6 +202,7 @@ func TestNoLinkMessagesWithoutLinks(t *testing.T) {
 		c.putKeys("k", 10, 1)
 		c.putKeys("k", 10, 0)
 		c.cores[0].LinkSetup().Status(t.Context(), true)
+		c.check(repairAdapter{c.cores[0], c.cores[0].store}.CopyHomeEpochs(t.Context(), 2, []uint16{0}))
 		time.Sleep(2 * time.Minute)
 		without := c.wide.calls.Load()
 		_, err := c.cores[0].StoreLink(t.Context(), "b", bucket.Link{ID: 1, Peer: "peer", State: bucket.LinkActive}, "token", "token")

@@ -10,8 +10,11 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// methodLinkMember needs no gate, because a link can be added only once all members know it.
-const methodLinkMember transport.Method = 170
+// These methods need no gate, because a link can be added only once all members know them.
+const (
+	methodLinkMember  transport.Method = 170
+	methodLinkNumbers transport.Method = 180
+)
 
 var errPlanOutdated = errors.New("the layout has changed")
 
@@ -21,9 +24,6 @@ func (c *Client) CallLinkMember(ctx context.Context, to kv.NodeID, req *link.Mem
 		fenced := *req
 		fenced.Fence = f
 		return callDecoded(ctx, c, to, methodLinkMember, &fenced, link.DecodeMemberReply)
-	}
-	if req.Fence.Digest == 0 {
-		return call(req.Fence)
 	}
 	err = c.withAgreedView(func(f message.Fence) (err error) {
 		if f.Digest != req.Fence.Digest { // the caller counts a majority of the replicas in its own view
@@ -42,8 +42,18 @@ func (s *Server) serveLinkMember(ctx context.Context, from kv.NodeID, req *link.
 	return s.LinkTraffic.ServeMember(ctx, req)
 }
 
+// FetchLinkNumbers implements [link.Members].
+func (c *Client) FetchLinkNumbers(ctx context.Context, from kv.NodeID) (link.NumberList, error) {
+	return callDecoded(ctx, c, from, methodLinkNumbers, emptyRequest{}, link.DecodeNumberList)
+}
+
+func (s *Server) serveLinkNumbers(context.Context, kv.NodeID, emptyRequest) (link.NumberList, error) {
+	return s.LinkTraffic.ListNumbers()
+}
+
 func (s *Server) addLinkTrafficHandler(m map[transport.Method]handler) {
 	if s.LinkTraffic != nil {
 		m[methodLinkMember] = newHandler(s, nil, link.DecodeMemberRequest, s.serveLinkMember)
+		m[methodLinkNumbers] = newHandler(s, nil, decodeEmptyRequest, s.serveLinkNumbers)
 	}
 }

@@ -11,7 +11,8 @@ const (
 
 // linkBugs leaves out each rule of links in turn.
 func linkBugs() []plantedBug {
-	return slices.Concat(linkSenderBugs(), linkReceiverBugs(), linkGarbageBugs(), linkRefusalBugs())
+	return slices.Concat(linkSenderBugs(), linkReceiverBugs(), linkGarbageBugs(), linkRefusalBugs(),
+		heartbeatStorageBugs(), heartbeatCheckBugs())
 }
 
 func omitLinkRule(rule, breaks, scene string, first edit, more ...edit) plantedBug {
@@ -43,8 +44,6 @@ func linkSenderBugs() []plantedBug {
 			edit{"internal/recovery/quarantine/review.go", "q.IsLinked(key.Bucket)", "false"}),
 		omitLinkRule("lost-majority", linkKeepsDeleted, "lost_majority",
 			edit{"internal/link/member.go", "s.cfg.CheckLoss(req.Key.Bucket) == nil", "true"}),
-		omitLinkRule("that new nodes store the heartbeat", "only a rollback stops a link", "new_machines",
-			edit{"internal/link/heartbeat.go", "err == nil && l.confirmed == 0", "false"}),
 	}
 }
 
