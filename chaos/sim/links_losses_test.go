@@ -6,8 +6,10 @@ import (
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/internal/link/setup"
+	"github.com/starling-kv/starling/internal/rebalance"
 )
 
 // playClone starts a cluster and its clone during an outage. Their heartbeats then arrive in step. If the peer's heartbeats reach
@@ -55,62 +57,176 @@ func playClone(size int, reachesBoth bool) func(*linkRun) {
 	}
 }
 
-// playOnlyReplicaRollback rolls back a disk with n=1, after only the peer has collected a tombstone. The peer refills the other keys.
-func playOnlyReplicaRollback(r *linkRun) {
-	a, b := r.addCluster(1, 1, 0), r.addCluster(3, 1, 0)
+// deleteAfterSnapshot copies the disk of a value's only replica, and deletes the value. Only the peer collects the tombstone.
+func (r *linkRun) deleteAfterSnapshot() (a, b *linkedCluster, m *machine) {
+	a, b = r.addCluster(1, 1, 0), r.addCluster(3, 1, 0)
 	r.require(r.addLink(b, a))
 	r.refuseBatches(func(m *linkMessage) bool { return m.cluster == b })
 	r.awaitValue(b, r.runOp(a, linkedOp{}))
-	m := b.ownersOf(linkedValue, 1)[0]
+	m = b.ownersOf(linkedValue, 1)[0]
 	m.snapshot = m.disk.Clone()
 	r.runOp(a, linkedOp{isDelete: true})
 	r.awaitEmpty(a)
-	r.awaitValue(b, r.runOp(a, linkedOp{}))
+	return a, b, m
+}
+
+// playOnlyReplicaRollback rolls back a disk with n=1. The peer refills it, and the deleted value stays in quarantine.
+func playOnlyReplicaRollback(r *linkRun) {
+	a, b, m := r.deleteAfterSnapshot()
+	x := r.runOp(a, linkedOp{})
+	r.awaitValue(b, x)
 	r.wait(3 * time.Second)
 	b.injectFault(plan.Fault{Kind: plan.Rollback, Node: m.index})()
 	r.intercept = nil
 	r.wait(retryTime)
 	r.discardQuarantine(b)
+	r.awaitValue(b, x)
+	r.resyncLinks(b)
 }
 
-// playLostMajority wipes both replicas that have a tombstone. They then copy the value from the third.
-func playLostMajority(r *linkRun) {
-	a, b := r.addCluster(1, 1, 0), r.addCluster(5, 3, 0)
-	r.require(r.addLink(b, a))
-	r.runOp(a, linkedOp{})
-	r.checkConverged()
-	owners := b.ownersOf(linkedValue, 3)
-	heal := b.isolateNode(owners[2].index)
-	r.runOp(a, linkedOp{isDelete: true})
-	r.awaitEmpty(a)
-	b.isRolledBack = true
-	for _, m := range owners[:2] {
-		b.injectFault(plan.Fault{Kind: plan.Wipe, Node: m.index})()
-	}
-	heal()
-	r.pollUntil(linkPatience, b.allInSync)
-	r.wait(retryTime)
-	r.removeLink(a, b)
-}
-
-// playResyncAfterPause wipes two of three replicas. A later write crosses the link only after the operator's resync.
-func playResyncAfterPause(r *linkRun) {
-	a, b := r.addCluster(1, 1, 0), r.addCluster(5, 3, 0)
-	r.require(r.addLink(b, a))
-	r.checkConverged()
-	for _, m := range b.ownersOf(linkedValue, 3)[:2] {
-		b.injectFault(plan.Fault{Kind: plan.Wipe, Node: m.index})()
-	}
-	r.pollUntil(linkPatience, b.allInSync)
-	x := r.runOp(b, linkedOp{})
-	if r.wait(retryTime); !a.isEmpty() {
-		r.failf("the link has not paused:%s", r.describeClusters())
-	}
-	r.require(r.callAndWait(b.machines[0], func(ctx context.Context, p *process) error {
+func (r *linkRun) resyncLinks(c *linkedCluster) {
+	r.require(r.callAndWait(c.runningMembers()[0], func(ctx context.Context, p *process) error {
 		_, err := p.LinkSetup().Resync(ctx, linkedBucket)
 		return err
 	}))
-	r.awaitValue(a, x)
+}
+
+// replicaLoss takes replicas of the linked value out of a cluster, or destroys their data.
+type replicaLoss func(r *linkRun, c *linkedCluster, owners []*machine)
+
+// playStaleSurvivor lets the third replica miss a delete, which the peer collects. The loss then begins as that replica returns.
+func playStaleSurvivor(lose replicaLoss, mustPause bool) func(*linkRun) {
+	return func(r *linkRun) {
+		a, b := r.addCluster(1, 1, 0), r.addCluster(5, 3, 0)
+		r.require(r.addLink(b, a))
+		r.runOp(a, linkedOp{})
+		r.checkConverged()
+		owners := b.ownersOf(linkedValue, 3)
+		heal := b.isolateNode(owners[2].index)
+		r.runOp(a, linkedOp{isDelete: true})
+		r.awaitEmpty(a)
+		b.isRolledBack = mustPause // the value returns within b
+		heal()
+		lose(r, b, owners)
+		r.awaitRecovery(b)
+		r.wait(retryTime)
+		r.checkSightings()
+		for _, m := range b.runningMembers() {
+			if err := m.process.LinkSetup().CheckLoss(linkedBucket); (err != nil) != mustPause {
+				r.failf("%s reports %v:%s", m.name, err, r.describeClusters())
+			}
+		}
+		if mustPause {
+			r.removeLink(a, b)
+		}
+	}
+}
+
+// awaitRecovery waits until a cluster has finished its topology change, and all members have caught up.
+func (r *linkRun) awaitRecovery(c *linkedCluster) {
+	r.wait(time.Second)
+	if !r.pollUntil(linkPatience, c.isLayoutStable) || !c.finishChanges() || !r.pollUntil(linkPatience, c.allInSync) {
+		r.t.Fatalf("%s does not recover: %s", c.name, c.describeChanges())
+	}
+}
+
+func (c *linkedCluster) requestChange(kind rebalance.Kind, machines ...*machine) {
+	c.submitChange(rebalance.ChangeRequest{Kind: kind, Nodes: listNames(machines), Minority: true}, plan.Fault{}, changeAttempts)
+}
+
+func (c *linkedCluster) destroyNodes(machines ...*machine) {
+	for _, m := range machines {
+		c.decommission(m, plan.Fault{})
+	}
+}
+
+func wipeTwo(_ *linkRun, c *linkedCluster, owners []*machine) {
+	for _, m := range owners[:2] {
+		c.injectFault(plan.Fault{Kind: plan.Wipe, Node: m.index})()
+	}
+}
+
+func removeOne(_ *linkRun, c *linkedCluster, owners []*machine) {
+	c.destroyNodes(owners[0])
+	c.requestChange(rebalance.KindRemove, owners[0])
+}
+
+func removeTwo(_ *linkRun, c *linkedCluster, owners []*machine) {
+	c.destroyNodes(owners[:2]...)
+	c.requestChange(rebalance.KindRemove, owners[:2]...)
+}
+
+func letTwoLeave(_ *linkRun, c *linkedCluster, owners []*machine) {
+	c.requestChange(rebalance.KindLeave, owners[:2]...)
+}
+
+func removeWithRebuildBetween(r *linkRun, c *linkedCluster, owners []*machine) {
+	removeOne(r, c, owners)
+	r.awaitRecovery(c)
+	removeOne(r, c, owners[1:])
+}
+
+func replaceThenRemove(r *linkRun, c *linkedCluster, owners []*machine) {
+	c.destroyNodes(owners[1])
+	c.injectFault(plan.Fault{Kind: plan.ReplaceMember, Node: owners[0].index, Other: c.plan.Nodes})
+	r.wait(retryTime)
+	c.requestChange(rebalance.KindRemove, owners[1])
+}
+
+func wipeAndRemove(r *linkRun, c *linkedCluster, owners []*machine) {
+	c.injectFault(plan.Fault{Kind: plan.Wipe, Node: owners[1].index})()
+	removeOne(r, c, owners)
+}
+
+// removeThenWipe lets the removal finish without the second replica, which then returns empty.
+func removeThenWipe(r *linkRun, c *linkedCluster, owners []*machine) {
+	restart := c.injectFault(plan.Fault{Kind: plan.Wipe, Node: owners[1].index})
+	removeOne(r, c, owners)
+	r.wait(retryTime)
+	restart()
+}
+
+// wipeThenLeave takes out the nodes that have noticed the loss.
+func wipeThenLeave(r *linkRun, c *linkedCluster, owners []*machine) {
+	wipeTwo(r, c, owners)
+	r.awaitRecovery(c)
+	letTwoLeave(r, c, owners)
+}
+
+// removeWhileRaisingN ends a change to n=5 before the removal. The two removed replicas are then a minority.
+func removeWhileRaisingN(r *linkRun, c *linkedCluster, owners []*machine) {
+	c.destroyNodes(owners[:2]...)
+	r.wait(10 * time.Second)
+	r.require(r.callAndWait(owners[2], func(ctx context.Context, p *process) error {
+		_, err := p.PutBucket(ctx, linkedBucket, bucket.Change{Policy: r.policy, Properties: bucket.Properties{N: 5}})
+		return err
+	}))
+	removal, err := rebalance.ChangeRequest{Kind: rebalance.KindRemove, Nodes: listNames(owners[:2])}.Plan(c.clusterStateAt(owners[2]))
+	r.require(err)
+	removal.Prospect.Pauses = 1
+	r.require(r.callAndWait(owners[2], func(ctx context.Context, p *process) error { return p.ApplyPlan(ctx, removal) }))
+	if !r.pollUntil(linkPatience, func() bool { return !owners[2].hasMixedN() }) {
+		r.failf("the change of n does not end")
+	}
+	c.requestChange(rebalance.KindResume)
+}
+
+// playResyncAfterPause loses two of three replicas. A later write crosses the link only after a resync in the same cluster.
+func playResyncAfterPause(lose replicaLoss) func(*linkRun) {
+	return func(r *linkRun) {
+		a, b := r.addCluster(1, 1, 0), r.addCluster(5, 3, 0)
+		r.require(r.addLink(b, a))
+		r.checkConverged()
+		lose(r, b, b.ownersOf(linkedValue, 3))
+		r.awaitRecovery(b)
+		x := r.runOp(b, linkedOp{})
+		r.resyncLinks(a)
+		if r.wait(retryTime); !a.isEmpty() {
+			r.failf("the link has not paused:%s", r.describeClusters())
+		}
+		r.resyncLinks(b)
+		r.awaitValue(a, x)
+	}
 }
 
 // playWipesInTurn wipes every disk during an outage, each as soon as the previous node has caught up. That is not a rollback.
@@ -132,14 +248,7 @@ func playWipesInTurn(outage func(*linkMessage)) func(*linkRun) {
 
 // playUnlinkedQuarantine removes the link while a deleted value is in quarantine. A restart then repeats the review.
 func playUnlinkedQuarantine(r *linkRun) {
-	a, b := r.addCluster(1, 1, 0), r.addCluster(3, 1, 0)
-	r.require(r.addLink(b, a))
-	r.refuseBatches(func(m *linkMessage) bool { return m.cluster == b })
-	r.awaitValue(b, r.runOp(a, linkedOp{}))
-	m := b.ownersOf(linkedValue, 1)[0]
-	m.snapshot = m.disk.Clone()
-	r.runOp(a, linkedOp{isDelete: true})
-	r.awaitEmpty(a)
+	a, b, m := r.deleteAfterSnapshot()
 	b.injectFault(plan.Fault{Kind: plan.Rollback, Node: m.index})()
 	r.wait(retryTime)
 	r.removeLink(a, b)
