@@ -183,6 +183,9 @@ func removeThenWipe(r *linkRun, c *linkedCluster, owners []*machine) {
 	restart := c.injectFault(plan.Fault{Kind: plan.Wipe, Node: owners[1].index})
 	removeOne(r, c, owners)
 	r.wait(retryTime)
+	if view, _ := c.newestView(); len(view.Active()) > 1 || !view.Newest().IsAbsent(owners[1].id) {
+		r.failf("the removal waits for an absent member: %s", c.describeChanges())
+	}
 	restart()
 }
 

@@ -22,7 +22,8 @@ func (s *linkSet) append(dst []byte) []byte {
 	}
 	return wire.AppendList(s.last.append(dst), s.live, func(dst []byte, l Link) []byte {
 		dst = append(binary.BigEndian.AppendUint64(dst, uint64(l.ID)), byte(l.State))
-		return l.appendSettings(binary.AppendUvarint(dst, l.Resyncs))
+		dst = binary.AppendUvarint(binary.AppendUvarint(dst, l.Resyncs), uint64(l.Paused))
+		return l.appendSettings(binary.AppendUvarint(dst, uint64(l.Resumed)))
 	})
 }
 
@@ -55,11 +56,12 @@ func readLinks(rd *wire.Reader) *linkSet {
 }
 
 // minLinkLen is the encoded size of the smallest link.
-const minLinkLen = 49
+const minLinkLen = 51
 
 func readLink(rd *wire.Reader) Link {
 	readText := func() string { return rd.String(maxEntryBytes) }
 	l := Link{ID: LinkID(rd.Uint64()), State: LinkState(rd.Byte()), Resyncs: rd.Uvarint()}
+	l.Paused, l.Resumed = kv.HLC(rd.Uvarint()), kv.HLC(rd.Uvarint())
 	l.Contact = Contact{
 		Revision: rd.Uint64(), Reseals: rd.Uint64(), Addresses: wire.ReadList(rd, 1, maxEntries, readText), CA: readText(),
 		SealedToken: readText(), Accepted: wire.ReadList(rd, 1, maxEntries, readText),

@@ -39,8 +39,14 @@ type Link struct {
 	State LinkState
 	// Resyncs counts the requests to send everything again. Positions of a lower count are void.
 	Resyncs uint64
-	Contact Contact
+	// Paused is when this cluster last found that a partition had lost most of its replicas. Resumed is the latest value of
+	// Paused that an operator has accepted.
+	Paused, Resumed kv.HLC
+	Contact         Contact
 }
+
+// IsPaused reports whether this cluster must send no records, because it may hold values that the peer has deleted.
+func (l Link) IsPaused() bool { return l.Paused > l.Resumed }
 
 // Contact holds the addresses and credentials of a link. In a merge, the version with the higher counters wins.
 type Contact struct {
@@ -217,5 +223,6 @@ func (l Link) merge(o Link) Link {
 		out = o
 	}
 	out.State, out.Resyncs = max(l.State, o.State), max(l.Resyncs, o.Resyncs)
+	out.Paused, out.Resumed = max(l.Paused, o.Paused), max(l.Resumed, o.Resumed)
 	return out
 }

@@ -48,6 +48,15 @@ func (a setupAdapter) describeEndpoint() setup.Endpoint {
 
 func (a setupAdapter) View() ring.View { return a.core.views.Current() }
 
+func (a setupAdapter) PendingView() ring.View { return a.core.pendingLayouts.PendingView() }
+
+func (a setupAdapter) ListGone() []kv.NodeID { return a.core.pendingLayouts.Current().Gone }
+
+func (a setupAdapter) HasMerged(pendingView uint64) bool {
+	merging := a.core.repairs.exchanger.MergeStatus(pendingView)
+	return merging.Synced || merging.SyncedWithPresent
+}
+
 func (a setupAdapter) Table() bucket.Table { return a.core.bucketTable.Durable() }
 
 func (a setupAdapter) LinkStatus() []link.Status { return a.core.LinkStatus() }

@@ -115,6 +115,9 @@ func (m *migration) advanceBucket(ctx context.Context, name string) error {
 		if err := m.migrateBucket(ctx, name, e.NOrDefault(m.opts.Defaults.N)); err != nil {
 			return err
 		}
+		if err := m.linkSetup.ReviewReplicas(ctx, name); err != nil { // lost replicas may be a majority only for the old n
+			return err
+		}
 	case len(e.Migrated) < len(ahead.Members()):
 		return nil // this node is done, but other members are still migrating
 	}

@@ -104,7 +104,7 @@ func (l layoutService) currentStatus() rebalance.Status {
 	pending := l.pendingLayouts.PendingView()
 	ahead := pending.Digest()
 	merging := l.repairs.exchanger.MergeStatus(ahead)
-	mayProceed := l.admission.Registered() && !l.hasMarkAtRemovedNode()
+	mayProceed := l.admission.Registered() && !l.hasMarkAtRemovedNode() && l.linkSetup.HasReviewedChange(ahead)
 	return rebalance.Status{
 		View: l.views.Durable().Digest(), PendingView: ahead, Start: l.ledger.Start().Number, WantsToJoin: l.wantsToJoin(),
 		Registered: l.ledger.Settled(ahead), Synced: mayProceed && merging.Synced,

@@ -44,6 +44,9 @@ type fakeNode struct {
 	isDown  bool
 	records map[kv.NodeID][]kv.Record // of partition 0, by target; a key's name is its index
 
+	gone     []kv.NodeID
+	isBehind bool // it has yet to merge from the other replicas
+
 	skew             time.Duration
 	number, reserved uint64 // reap numbers
 }
@@ -157,7 +160,7 @@ func (n *fakeNode) SyncTable(context.Context) []string {
 func (n *fakeNode) CallAll(ctx context.Context, _ time.Duration, request []byte) (replies []NodeReply) {
 	for i, o := range n.world.clusters[n.cluster] {
 		body, err := o.ServeNode(ctx, request)
-		replies = append(replies, NodeReply{Node: fmt.Sprint("n", i), Body: body, Err: err})
+		replies = append(replies, NodeReply{ID: kv.NodeID(i + 1), Node: fmt.Sprint("n", i), Body: body, Err: err})
 	}
 	return replies
 }
@@ -172,7 +175,10 @@ func (n *fakeNode) ScanAfter(slot kv.Slot, visit func(kv.Key, kv.Record) error) 
 }
 
 func (n *fakeNode) CountLosses() (uint64, uint64)               { return n.losses + n.cuts, n.losses }
-func (*fakeNode) HasCaughtUp() bool                             { return true }
+func (n *fakeNode) HasCaughtUp() bool                           { return !n.isBehind }
+func (n *fakeNode) HasMerged(uint64) bool                       { return !n.isBehind }
+func (n *fakeNode) PendingView() ring.View                      { return n.view }
+func (n *fakeNode) ListGone() []kv.NodeID                       { return n.gone }
 func (*fakeNode) GetMeta(string) ([]byte, error)                { return nil, nil }
 func (*fakeNode) PutMeta(context.Context, string, []byte) error { return nil }
 

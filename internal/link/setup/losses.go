@@ -8,8 +8,6 @@ import (
 
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/link"
-	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/ring"
 )
 
 // Losses is the access to this node's data losses, and to the metadata in which it notes how links have dealt with them.
@@ -28,7 +26,6 @@ const lossPrefix = "link-loss/"
 // lossState says how far the links of one bucket have dealt with this node's data losses.
 type lossState struct {
 	Reviewed    uint64 `json:"reviewed"`     // a result of CountLosses
-	IsPaused    bool   `json:"is_paused"`    // the review of a later loss waits for the operator
 	NeedsRefill bool   `json:"needs_refill"` // the peers must offer all records again
 }
 
@@ -52,17 +49,21 @@ func (m *Manager) storeLossState(ctx context.Context, name string, s lossState) 
 	return err
 }
 
-// CheckLoss returns an error from the loss of this node's disk until the bucket's links can rely on the node again.
+// CheckLoss returns an error while a bucket's links cannot rely on this node, because of its own or the cluster's data loss.
 func (m *Manager) CheckLoss(name string) error {
-	switch count, lastRollback := m.cfg.Losses.CountLosses(); {
-	case count == 0 || m.loadLossState(name).Reviewed >= count:
-	case m.loadLossState(name).IsPaused:
-		return errors.New("a majority of some replicas have lost their disks, so the others may hold deleted values: export the bucket " +
-			"and let this cluster join again, or run starling link resync to send such values too")
-	case lastRollback > m.loadLossState(name).Reviewed:
+	switch { // in this order, because a review stores the pause before it clears the loss
+	case m.hasLostDisk(name):
 		return errors.New("the node is catching up after the loss of its disk: start all other nodes, and wait")
+	case m.isPaused(name):
+		return errPaused
 	}
 	return nil
+}
+
+// hasLostDisk reports whether this node has yet to review a wipe or a rollback of its disk.
+func (m *Manager) hasLostDisk(name string) bool {
+	_, lastRollback := m.cfg.Losses.CountLosses()
+	return lastRollback > 0 && lastRollback > m.loadLossState(name).Reviewed
 }
 
 // mayNeedRefill reports whether the peers may have records that this node has lost, and has not yet requested again.
@@ -92,43 +93,15 @@ func (m *Manager) reviewLoss(ctx context.Context, name string) error {
 	switch {
 	case s.Reviewed >= count:
 		return m.requestRefill(ctx, name, s)
-	case s.IsPaused || !m.cfg.Losses.HasCaughtUp():
+	case !m.cfg.Losses.HasCaughtUp():
 		return nil
 	case lastRollback <= s.Reviewed: // links acknowledge only synced records, but the peer may have writes that were unsynced here
 		return m.storeLossState(ctx, name, lossState{Reviewed: count, NeedsRefill: true})
 	}
-	lost, silent := m.findLostDisks(ctx, name)
-	view, factors := m.cfg.Cluster.View(), listFactors(m.getEntry(name), m.cfg.DefaultN)
-	mayLoseMost, mayLoseAll := assessLosses(view, factors, slices.Concat(lost, silent))
-	if s.IsPaused, _ = assessLosses(view, factors, lost); !s.IsPaused && !mayLoseMost {
-		s = lossState{Reviewed: count, NeedsRefill: s.NeedsRefill || mayLoseAll}
+	if err := m.ReviewReplicas(ctx, name); err != nil {
+		return err
 	}
-	return m.storeLossState(ctx, name, s)
-}
-
-func (m *Manager) findLostDisks(ctx context.Context, name string) (lost, silent []kv.NodeID) {
-	for _, reply := range m.cfg.Cluster.CallAll(ctx, statusTimeout, encodeJSON(nodeRequest{Bucket: name})) {
-		if result, err := reply.decodeResult(); err != nil {
-			silent = append(silent, reply.ID)
-		} else if result.HasLostDisk {
-			lost = append(lost, reply.ID)
-		}
-	}
-	return lost, silent
-}
-
-// assessLosses reports whether some partition has lost most of its replicas but has a survivor, which may have missed a delete,
-// and whether some partition has lost all. Each n that the bucket is changing between counts.
-func assessLosses(view ring.View, factors []int, lost []kv.NodeID) (hasLostMost, hasLostAll bool) {
-	for p := range view.Partitions() {
-		for _, n := range factors {
-			for _, owners := range view.OwnersByLayout(ring.Partition(p), n) {
-				left := len(slices.DeleteFunc(slices.Clone(owners), func(id kv.NodeID) bool { return slices.Contains(lost, id) }))
-				hasLostMost, hasLostAll = hasLostMost || (left > 0 && 2*left < len(owners)), hasLostAll || left == 0
-			}
-		}
-	}
-	return hasLostMost, hasLostAll
+	return m.storeLossState(ctx, name, lossState{Reviewed: count, NeedsRefill: s.NeedsRefill || m.isPaused(name)})
 }
 
 // requestRefill waits until all peers are connected, so that an outage of one does not keep restarting the scans of the others.

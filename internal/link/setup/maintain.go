@@ -13,16 +13,19 @@ import (
 
 const maintenanceInterval = time.Second
 
-// Run finishes removals, reviews data losses and follows rotations of the cluster secret, until ctx is done.
+// Run finishes removals, reviews data losses and topology changes, and follows rotations of the cluster secret, until ctx is done.
 func (m *Manager) Run(ctx context.Context) {
 	for deadline.Sleep(ctx, maintenanceInterval) == nil {
 		if len(m.listChecks()) > 0 {
 			m.updateChecks()
 		}
+		if err := m.reviewChange(ctx); err != nil {
+			m.cfg.Log.Debug("could not review a topology change; retrying", zap.Error(err))
+		}
 		for _, name := range m.cfg.Cluster.Table().Linked() {
 			_, err := m.finishRemovals(ctx, name)
 			if err = errors.Join(err, m.resealTokens(ctx, name), m.reviewLoss(ctx, name)); err != nil { // the store reports lasting failures
-				m.cfg.Log.Debug("could not store a link; retrying", zap.String("bucket", name), zap.Error(err))
+				m.cfg.Log.Debug("could not maintain a link; retrying", zap.String("bucket", name), zap.Error(err))
 			}
 		}
 	}

@@ -22,6 +22,12 @@ import (
 // Cluster is a node's access to its own cluster.
 type Cluster interface {
 	View() ring.View
+	// PendingView adds the proposed layout, and leaves out the nodes that are gone.
+	PendingView() ring.View
+	// ListGone returns the nodes that have left or were removed.
+	ListGone() []kv.NodeID
+	// HasMerged reports whether this node has merged its partitions from all present replicas, in the pending view with that digest.
+	HasMerged(pendingView uint64) bool
 	// Table returns this node's bucket table, as far as it is durable.
 	Table() bucket.Table
 	// ChangeTable changes this node's table durably.
@@ -81,7 +87,8 @@ type Manager struct {
 	mu     sync.Mutex                   // serializes changes of checks
 	checks atomic.Pointer[[]*dataCheck] // empty unless a link is being added
 
-	lossStates sync.Map // caches the stored lossState of each bucket
+	lossStates    sync.Map // caches the stored lossState of each bucket
+	reviewedRound atomic.Pointer[mergeRound]
 }
 
 // NewManager returns a manager. The caller must run [Manager.Run].

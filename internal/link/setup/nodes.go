@@ -18,8 +18,6 @@ const nodeTimeout = 40 * time.Second
 type nodeRequest struct {
 	Bucket string       `json:"bucket"`
 	Step   *stepRequest `json:"step"`
-	// Resumes ends a pause after the loss of a majority.
-	Resumes bool `json:"resumes"`
 }
 
 // readings describe one node after a step, or the extremes among several nodes.
@@ -44,8 +42,9 @@ type nodeResult struct {
 
 	Refusal string                           `json:"refusal"`
 	Links   map[bucket.LinkID]LinkNodeStatus `json:"links"`
-	// HasLostDisk is true if [Manager.CheckLoss] fails for the request's bucket.
-	HasLostDisk bool `json:"has_lost_disk"`
+	// HasLostDisk is true until the node has reviewed the loss of its disk for the request's bucket.
+	HasLostDisk bool   `json:"has_lost_disk"`
+	View        uint64 `json:"view"` // the digest
 }
 
 func (r NodeReply) decodeResult() (result nodeResult, err error) {
@@ -79,11 +78,8 @@ func (m *Manager) ServeNode(ctx context.Context, body []byte) ([]byte, error) {
 	if err := json.Unmarshal(body, &r); err != nil {
 		return nil, err
 	}
-	if r.Resumes && m.loadLossState(r.Bucket).IsPaused {
-		return encodeJSON(nodeResult{}), m.dismissLosses(ctx, r.Bucket)
-	}
 	if r.Step == nil {
-		return encodeJSON(nodeResult{Links: m.describeOwnLinks(), HasLostDisk: m.CheckLoss(r.Bucket) != nil}), nil
+		return encodeJSON(nodeResult{Links: m.describeOwnLinks(), HasLostDisk: m.hasLostDisk(r.Bucket), View: m.cfg.Cluster.View().Digest()}), nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, nodeTimeout)
 	defer cancel()

@@ -10,7 +10,6 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/ring"
 )
 
 func requireError(t *testing.T, err error, want string) {
@@ -74,19 +73,6 @@ func TestPowerCutDoesNotHideLostDisk(t *testing.T) {
 	n := w.clusters["b"][1]
 	n.losses, n.cuts = 1, 1
 	requireError(t, n.CheckLoss("carts"), "loss of its disk")
-}
-
-func TestLossesAreAssessedForEveryN(t *testing.T) {
-	members := make([]ring.Member, 0, 3)
-	for id := range kv.NodeID(3) {
-		members = append(members, ring.Member{ID: id + 1, Name: fmt.Sprint("n", int(id)), Address: fmt.Sprint("n:", int(id)+1), Weight: 1})
-	}
-	layout, err := ring.Compute(ring.ClusterID{1}, 1, members, 64, nil)
-	requireError(t, err, "<nil>")
-	view, err := ring.View{}.With(layout)
-	if most, all := assessLosses(view, []int{2, 3}, []kv.NodeID{1, 2}); err != nil || !most || !all {
-		t.Error(most, all, err)
-	}
 }
 
 func TestDrainWaitsForRefill(t *testing.T) {

@@ -8,7 +8,7 @@ import (
 )
 
 // Resync makes the active links of a bucket offer all records again, in both directions. It fails if a peer has not confirmed,
-// because only the peer can refill what this cluster has lost.
+// because only the peer can refill what this cluster has lost. It also ends a pause of this cluster, but not one of the peer.
 func (m *Manager) Resync(ctx context.Context, name string) (change LinkChange, failure error) {
 	for _, l := range m.getEntry(name).Links() {
 		if l.State != bucket.LinkActive {
@@ -18,7 +18,9 @@ func (m *Manager) Resync(ctx context.Context, name string) (change LinkChange, f
 			failure = err
 			continue
 		}
-		m.cfg.Cluster.CallAll(ctx, nodeTimeout, encodeJSON(nodeRequest{Bucket: name, Resumes: true})) // a node that misses it keeps its obstacle
+		if err := m.resumeLinks(ctx, name); err != nil {
+			return change, err
+		}
 		unreached, err := m.countResync(ctx, name, l.ID)
 		if err != nil {
 			return change, err
