@@ -156,6 +156,27 @@ func removeTwo(_ *linkRun, c *linkedCluster, owners []*machine) {
 	c.requestChange(rebalance.KindRemove, owners[:2]...)
 }
 
+// removeDuringOffer lets the stale replica offer its value before the removal. The reply arrives as the old layout is retired.
+func removeDuringOffer(r *linkRun, c *linkedCluster, owners []*machine) {
+	c.destroyNodes(owners[:2]...)
+	r.wait(10 * time.Second)
+	r.refuseBatches(func(*linkMessage) bool { return true })
+	r.resyncLinks(c)
+	offer := r.captureRequest(c, link.MethodOffer)
+	c.requestChange(rebalance.KindRemove, owners[:2]...)
+	r.runUntil(linkPatience, c.isLayoutStable)
+	offer.deliver(0, 0)
+}
+
+// removeCutOffNodes removes two replicas that keep running, and can still reach the peer.
+func removeCutOffNodes(r *linkRun, c *linkedCluster, owners []*machine) {
+	c.isolateNode(owners[0].index)
+	c.isolateNode(owners[1].index)
+	r.wait(10 * time.Second)
+	c.submitChangeAt(owners[2], rebalance.ChangeRequest{Kind: rebalance.KindRemove, Nodes: listNames(owners[:2])}, plan.Fault{}, nil, 1)
+	r.wait(retryTime)
+}
+
 func letTwoLeave(_ *linkRun, c *linkedCluster, owners []*machine) {
 	c.requestChange(rebalance.KindLeave, owners[:2]...)
 }

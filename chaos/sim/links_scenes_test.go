@@ -27,6 +27,7 @@ func TestLinkScenes(t *testing.T) {
 		"lost by removal": playStaleSurvivor(removeTwo, true), "lost by replacement": playStaleSurvivor(replaceThenRemove, true),
 		"lost both ways": playStaleSurvivor(wipeAndRemove, true), "lost while absent": playStaleSurvivor(removeThenWipe, true),
 		"lost before leaving": playStaleSurvivor(wipeThenLeave, true), "lost while n rises": playStaleSurvivor(removeWhileRaisingN, true),
+		"lost during an offer": playStaleSurvivor(removeDuringOffer, true), "lost while running": playStaleSurvivor(removeCutOffNodes, true),
 		"orderly leave": playStaleSurvivor(letTwoLeave, false), "orderly removals": playStaleSurvivor(removeWithRebuildBetween, false),
 		"resync after wipes": playResyncAfterPause(wipeTwo), "resync after a removal": playResyncAfterPause(removeTwo),
 		"unlinked quarantine": playUnlinkedQuarantine, "late handoff": playLateHandoff, "copy progress": playCopyProgress,

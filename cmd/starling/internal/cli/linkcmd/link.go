@@ -58,9 +58,9 @@ type resyncCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*resyncCmd) Help() string {
-	return `Offers every record again in both directions, and transfers those that are missing. Use it after
-all replicas of a partition were lost. It also resumes a link that has paused because a majority of
-replicas lost their disks. It fails if a whole cluster was rolled back.
+	return `Offers every record again in both directions, and transfers those that are missing. It also resumes
+a link that has paused because this cluster lost most replicas of a partition, which can bring
+deleted values back in all clusters. It fails if a whole cluster was rolled back.
 
 Example:
   starling link resync carts`
