@@ -63,11 +63,14 @@ func (q *Quarantine) Run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
+		wasRegistered := q.Tracker.Registered()
 		if err := q.releaseAll(ctx, known); background.Quarantine.Report(q.Log, err) != nil && ctx.Err() == nil {
 			q.Log.Warn("failed to read the quarantine", zap.Error(err))
 		}
 		asked, err := q.checkWithOwners(ctx, known)
 		switch {
+		case !wasRegistered && q.Len() > 0:
+			again = time.After(registrationPollInterval)
 		case err != nil && ctx.Err() == nil:
 			q.Log.Info("quarantined records cannot be checked until their replicas are available", zap.Error(err))
 			again, delay = time.After(minRecheckDelay), minRecheckDelay
@@ -303,6 +306,9 @@ const (
 	// again. A later comparison may succeed where a read failed, or where a write had not yet reached the
 	// replicas. While records remain, the delay doubles up to maxRecheckDelay.
 	minRecheckDelay, maxRecheckDelay = time.Minute, 24 * time.Hour
+	// registrationPollInterval is how often a node that has just started tries its first review. It can review nothing until the
+	// other members have registered its start, and that event does not wake the quarantine.
+	registrationPollInterval = 2 * time.Second
 )
 
 // checkWithOwners compares the quarantined records with the replicas, and drops each record whose writes the

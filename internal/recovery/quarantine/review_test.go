@@ -1,7 +1,9 @@
 package quarantine
 
 import (
+	"context"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/starling-kv/starling/kv"
@@ -34,4 +36,28 @@ func TestDecideByOwners(t *testing.T) {
 			t.Errorf("%s: verdict %d, want %d", name, got, c.want)
 		}
 	}
+}
+
+type lateTracker struct {
+	syncedTracker
+	registersAt time.Time
+}
+
+// Registered implements [SyncTracker].
+func (l lateTracker) Registered() bool { return time.Now().After(l.registersAt) }
+
+func TestReviewFollowsRegistration(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newFakeRecords()
+		q, _ := newTestQuarantine(s)
+		q.Tracker, q.IsMember = lateTracker{registersAt: time.Now().Add(time.Hour)}, func() bool { return true }
+		s.put(0, 4, "k", 1, 3)
+		if _, err := q.QuarantineAll(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Hour+time.Minute)
+		defer cancel()
+		q.Run(ctx)
+		s.expectSlots(t, "k", 0)
+	})
 }
