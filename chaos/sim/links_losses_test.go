@@ -277,8 +277,6 @@ func playUnlinkedQuarantine(r *linkRun) {
 	r.wait(retryTime)
 	r.removeLink(a, b)
 	b.injectFault(plan.Fault{Kind: plan.Kill, Node: m.index})()
-	r.wait(3 * time.Second)
-	m.process.Quarantine().Wake() // as any change of the layout does; the pass at startup precedes the registration, and reviews nothing
 	if r.wait(retryTime); len(b.scanQuarantine()) == 0 {
 		r.failf("the deleted value has left the quarantine:%s", r.describeClusters())
 	}
