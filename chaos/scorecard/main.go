@@ -133,13 +133,13 @@ func (r runner) runAndRecord(ctx context.Context, w row, firstPort int, progress
 		return err
 	}
 	progress.Printf("row %d: started; its output is saved in %s", w.number, file.Name())
-	started := time.Now()
+	started, commit := time.Now(), describeCommit(ctx, r.page)
 	res := runRow(ctx, w, r.size == "full", firstPort, io.MultiWriter(file, output))
 	err = file.Close()
 	if ctx.Err() != nil {
 		return fmt.Errorf("row %d was interrupted; its line is unchanged", w.number)
 	}
-	cells := res.toCells()
+	cells := res.toCells(commit)
 	progress.Printf("row %d, after %v: %s: %s", w.number, time.Since(started).Round(time.Second), cells.headline, cells.verdict)
 	if res.hasFailed() {
 		err = errors.Join(err, fmt.Errorf("row %d: %s", w.number, cells.verdict))

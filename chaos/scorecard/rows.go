@@ -449,7 +449,7 @@ var featureRows = []row{
 		promise:  "In 20,000 fresh seeds, sessions show none of the three anomalies of replication lag. Without tokens, each occurs.",
 		short:    sessionSeedsCommand(300, "0"),
 		full:     sessionSeedsCommand(20000, "$(date +%s)000000"),
-		headline: []string{firstClause},
+		headline: []string{`no anomaly in ` + positive + ` seeds`, eachAnomaly},
 	},
 	{
 		number:   40,
@@ -484,6 +484,6 @@ const sessionLoad = " --sessions 12 --rate 20 --redis-rate 0"
 func sessionSeedsCommand(seeds int, first string) string {
 	test := goTest("./chaos/sim", "TestSessions")
 	half := fmt.Sprintf("%s -sim.seeds=%d -sim.from=", test, seeds/2)
-	return fmt.Sprintf("first=%s; %s$first & %s$((first + %d)); status=$?; wait $! && test $status = 0 && %s -sim.seeds=200 -sessions.notoken",
-		first, half, half, seeds/2, test)
+	both := fmt.Sprintf("first=%s; %s$first & %s$((first + %d)); status=$?; wait $! && test $status = 0", first, half, half, seeds/2)
+	return fmt.Sprintf("%s && echo 'figure: no anomaly in %d seeds' && %s -sim.seeds=200 -sessions.notoken", both, seeds, test)
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os/exec"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -172,7 +173,26 @@ func summarizeLines(lines []string) string {
 	return text
 }
 
-func (r result) toCells() resultCells {
+func (r result) toCells(commit string) resultCells {
 	headline, _ := r.extractHeadline() // the verdict reports the error
-	return resultCells{escapeCell(headline), escapeCell(r.formatVerdict())}
+	return resultCells{headline: escapeCell(headline), verdict: escapeCell(r.formatVerdict()), commit: commit}
+}
+
+// describeCommit names the code in the checkout that contains the file page. Changes to that file do not count, because each
+// run writes its result there.
+func describeCommit(ctx context.Context, page string) string {
+	runGit := func(args ...string) (string, error) {
+		cmd := exec.CommandContext(ctx, "git", args...) //nolint:gosec // the arguments are constants of this package
+		cmd.Dir = filepath.Dir(page)
+		out, err := cmd.Output()
+		return strings.TrimSpace(string(out)), err
+	}
+	commit, err := runGit("rev-parse", "--short=8", "HEAD")
+	if err != nil {
+		return "unknown"
+	}
+	if changes, err := runGit("status", "--porcelain", "--", ":/", ":!"+filepath.Base(page)+"*"); err != nil || changes != "" {
+		return commit + " with changes"
+	}
+	return commit
 }

@@ -5,9 +5,9 @@ import (
 	"errors"
 	"io"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
-	"strconv"
 	"strings"
 	"sync"
 	"syscall"
@@ -100,13 +100,14 @@ func readFile(t *testing.T, path string) string {
 }
 
 func TestRunRewritesItsOwnLine(t *testing.T) {
-	r := newRunner(t, "| old promise | a \\| b | kept | `make chaos ROW=1` |\n| p | old | old | `make chaos ROW=2` |\n",
+	r := newRunner(t, "| old promise | a \\| b | kept | c1 | c2 | `make chaos ROW=1` |\n| p | old | old | c1 | c2 | `make chaos ROW=2` |\n",
 		row{number: 1, promise: "p", short: "false"},
 		row{number: 2, promise: "p", short: "false", full: "echo 'figure: a|b; detail'; echo figure: c >&2", headline: []string{firstClause}},
 		row{number: 3, promise: "p"})
 	err := r.runRows(t.Context(), "2")
-	want := "top\n" + startMarker + "\n" + tableHeader + "| p | a \\| b | kept | `make chaos ROW=1` |\n" +
-		"| p | a\\|b, c | reached | `make chaos ROW=2` |\n| p |  | never ran | `make chaos ROW=3` |\n\n" + endMarker + "end\n"
+	want := "top\n" + startMarker + "\n" + tableHeader + "| p | a \\| b | kept | c1 | c2 | `make chaos ROW=1` |\n" +
+		"| p | a\\|b, c | reached | unknown |  | `make chaos ROW=2` |\n| p |  | never ran |  |  | `make chaos ROW=3` |\n\n" +
+		endMarker + "end\n"
 	if got := readFile(t, r.page); err != nil || got != want {
 		t.Errorf("%v\n%s\nwant\n%s", err, got, want)
 	}
@@ -124,15 +125,16 @@ func TestRunRewritesItsOwnLine(t *testing.T) {
 
 func TestShortRunKeepsAFullResult(t *testing.T) {
 	for _, c := range []struct{ earlier, size, command, want string }{
-		{"reached", "short", "true", "reached"},
-		{"reached", "short", "echo missed: slow", "reached"},
+		{"reached", "short", "true", "reached | c1 | unknown: held so far"},
+		{"reached", "short", "echo missed: slow", "reached | c1 | unknown: **missed** in a short run: slow"},
 		{"reached", "full", "echo skipped: needs root", "reached"},
 		{"**missed**: big", "short", "true", "**missed**: big"},
 		{"reached", "full", "echo missed: slow", "**missed**: slow"},
 		{"held so far", "short", "echo missed: slow", "**missed** in a short run: slow"},
 		{"**missed** in a short run: slow", "short", "true", "held so far"},
 	} {
-		r := newRunner(t, "| p | old | "+c.earlier+" | `make chaos ROW=1` |\n", row{number: 1, promise: "p", short: c.command, full: c.command})
+		r := newRunner(t, "| p | old | "+c.earlier+" | c1 |  | `make chaos ROW=1` |\n",
+			row{number: 1, promise: "p", short: c.command, full: c.command})
 		r.size = c.size
 		if err := r.runRows(t.Context(), "1"); err != nil || !strings.Contains(readFile(t, r.page), "| "+c.want+" |") {
 			t.Errorf("%+v: %v\n%s", c, err, readFile(t, r.page))
@@ -164,7 +166,7 @@ func TestConcurrentUpdatesAreAllKept(t *testing.T) {
 	var running sync.WaitGroup
 	for _, w := range r.all {
 		running.Go(func() {
-			if err := updateTable(r.page, r.all, map[int]resultCells{w.number: {strconv.Itoa(w.number), "reached"}}); err != nil {
+			if err := updateTable(r.page, r.all, map[int]resultCells{w.number: {verdict: "reached"}}); err != nil {
 				t.Error(err)
 			}
 		})
@@ -172,5 +174,27 @@ func TestConcurrentUpdatesAreAllKept(t *testing.T) {
 	running.Wait()
 	if page := readFile(t, r.page); strings.Count(page, "| reached |") != len(r.all) {
 		t.Errorf("results are missing:\n%s", page)
+	}
+}
+
+func TestResultsNameTheirCommit(t *testing.T) {
+	if _, err := exec.LookPath("git"); err != nil {
+		t.Skip("git is missing")
+	}
+	dir := t.TempDir()
+	for _, step := range []struct{ command, want string }{
+		{"mkdir chaos && touch code.go chaos/README.md", `^unknown$`},
+		{"git init && git add . && git -c user.name=a -c user.email=a@example.com commit --no-gpg-sign -m a", `^[0-9a-f]{8}$`},
+		{"echo result >chaos/README.md", `^[0-9a-f]{8}$`},
+		{"echo change >code.go", `^[0-9a-f]{8} with changes$`},
+	} {
+		cmd := exec.CommandContext(t.Context(), "sh", "-c", step.command)
+		cmd.Dir = dir
+		if out, err := cmd.CombinedOutput(); err != nil {
+			t.Fatalf("%s: %v\n%s", step.command, err, out)
+		}
+		if got := describeCommit(t.Context(), filepath.Join(dir, "chaos", "README.md")); !regexp.MustCompile(step.want).MatchString(got) {
+			t.Errorf("after %s: %q, want %s", step.command, got, step.want)
+		}
 	}
 }

@@ -14,25 +14,32 @@ import (
 const (
 	startMarker = "<!-- scorecard: written by `make chaos ROW=n`, never by hand -->\n"
 	endMarker   = "<!-- end of the scorecard -->\n"
-	tableHeader = "| promise | result | verdict | command |\n|---|---|---|---|\n"
+	tableHeader = "| promise | result | verdict | commit | later short run | command |\n|---|---|---|---|---|---|\n"
 )
 
 // resultCells holds the Markdown text of the table cells that a run of a row determines.
-type resultCells struct{ headline, verdict string }
+type resultCells struct {
+	headline, verdict, commit string
+	laterRun                  string // the commit and verdict of a later run that has not replaced this result
+}
 
 // isFullResult reports whether the cells come from a run at the full size in which the guarantee held.
 func (c resultCells) isFullResult() bool {
 	return c.verdict == reachedVerdict || strings.HasPrefix(c.verdict, missedVerdict)
 }
 
-// supersedes reports whether c should replace an earlier result. A full run can take hours, so only another full run
-// or a failure replaces its result.
-func (c resultCells) supersedes(earlier resultCells) bool {
-	return !earlier.isFullResult() || c.isFullResult() || strings.HasPrefix(c.verdict, failedVerdict)
+// addResult returns the cells after another run. A full run can take hours, so only another full run or a failure
+// replaces its result.
+func (c resultCells) addResult(later resultCells) resultCells {
+	if !c.isFullResult() || later.isFullResult() || strings.HasPrefix(later.verdict, failedVerdict) {
+		return later
+	}
+	c.laterRun = later.commit + ": " + later.verdict
+	return c
 }
 
-// tableLine matches a line of the table, and captures its result, its verdict and its row number.
-var tableLine = regexp.MustCompile("(?m)^\\| .* \\| (.*) \\| (.*) \\| `make chaos ROW=(\\d+)` \\|$")
+// tableLine matches a line of the table, and captures its result cells and its row number.
+var tableLine = regexp.MustCompile("(?m)^\\| .* \\| (.*) \\| (.*) \\| (.*) \\| (.*) \\| `make chaos ROW=(\\d+)` \\|$")
 
 // updateTable writes results, indexed by row number, into the table of the Markdown file at path. It is safe
 // to call from several goroutines or processes: each call rereads the file under a lock, and replaces it
@@ -71,18 +78,17 @@ func rewriteTable(page string, all []row, results map[int]resultCells) (string, 
 	}
 	cells := make(map[int]resultCells)
 	for _, m := range tableLine.FindAllStringSubmatch(table, -1) {
-		number, _ := strconv.Atoi(m[3]) // the pattern matches only digits
-		cells[number] = resultCells{m[1], m[2]}
+		number, _ := strconv.Atoi(m[5]) // the pattern matches only digits
+		cells[number] = resultCells{m[1], m[2], m[3], m[4]}
 	}
 	for number, c := range results {
-		if c.supersedes(cells[number]) {
-			cells[number] = c
-		}
+		cells[number] = cells[number].addResult(c)
 	}
 	var b strings.Builder
 	for _, r := range all {
 		c := cells[r.number]
-		fmt.Fprintf(&b, "| %s | %s | %s | `make chaos ROW=%d` |\n", escapeCell(r.promise), c.headline, cmp.Or(c.verdict, "never ran"), r.number)
+		fmt.Fprintf(&b, "| %s | %s | %s | %s | %s | `make chaos ROW=%d` |\n",
+			escapeCell(r.promise), c.headline, cmp.Or(c.verdict, "never ran"), c.commit, c.laterRun, r.number)
 	}
 	return before + startMarker + "\n" + tableHeader + b.String() + "\n" + endMarker + after, nil
 }

@@ -53,6 +53,9 @@ func TestSessions(t *testing.T) {
 		}
 	}
 	t.Logf("figure: %d seeds, %d reads, %d served by one replica in a session: %v", count, reads, replicaReads, anomalies)
+	if *noTokenFlag {
+		t.Logf("figure: without a token: %v", anomalies)
+	}
 	if *noTokenFlag && slices.Contains(anomalies[:], 0) {
 		t.Error("broken: the load does not show each anomaly without tokens")
 	}
