@@ -1,0 +1,43 @@
+# All checks are in .ci/run. This workflow only provides the machine that CONTRIBUTING.md describes under "CI machines".
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+    inputs:
+      tier:
+        description: The argument of .ci/run.
+        type: string
+        required: true
+
+permissions:
+  contents: read
+
+jobs:
+  run:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    container:
+      # The script runs as root and installs Debian's packages. Ubuntu has Chromium only as a snap.
+      image: golang:1.26-bookworm
+      # Tests mount file systems, create network namespaces, and wait for orphaned processes to disappear.
+      options: --privileged --init
+      volumes:
+        - /dev:/dev # makes new loop devices visible
+        - /tmp # keeps the nodes' data off the container's overlay file system
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the upgrade tests build the previous release from the history
+          persist-credentials: false
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 20
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - name: Let root use the checkout, which belongs to the runner's user
+        run: git config --system --add safe.directory '*'
+      - run: .ci/run ${{ inputs.tier }}
