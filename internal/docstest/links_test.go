@@ -18,14 +18,17 @@ var (
 
 // The manual states a fact once and links to it, so every link must lead to an existing file and heading.
 func TestManualLinks(t *testing.T) {
-	for _, pattern := range []string{"../../*.md", "../../docs/*.md", "../../docs/*/*.md"} {
-		pages, err := filepath.Glob(pattern)
-		if err != nil || len(pages) == 0 {
-			t.Fatalf("no page matches %s: %v", pattern, err)
+	pages := 0
+	err := WalkProject("../..", func(path string) error {
+		// Test data and build outputs can hold copies of pages without the files that those link to.
+		if filepath.Ext(path) == ".md" && !strings.Contains(path, "/testdata/") && !strings.HasPrefix(path, "../../bin/") {
+			checkLinks(t, path)
+			pages++
 		}
-		for _, page := range pages {
-			checkLinks(t, page)
-		}
+		return nil
+	})
+	if err != nil || pages == 0 {
+		t.Fatalf("checked %d pages: %v", pages, err)
 	}
 }
 
