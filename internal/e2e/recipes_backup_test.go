@@ -14,7 +14,7 @@ var backupScenarios = map[string]scenario{
 	"Create a backup":          restoreAfterRecipe("/backup/shop"),
 	"Back up to S3":            restoreAfterRecipe("s3://backups/shop"),
 	"Schedule nightly backups": restoreAfterRecipe("s3://backups/shop --with-tokens"),
-	"Encryption":               restoreAfterRecipe("/backup/shop --key-file shop.key"),
+	"Encryption":               restoreAfterRecipe("/backup/shop-encrypted --key-file shop.key"),
 	"Prepare": func(r *rehearsal) {
 		r.start(1)
 		recipes := readRecipes(r.t)
@@ -43,9 +43,8 @@ var backupScenarios = map[string]scenario{
 		r.run("starling delete carts/bob")
 		r.want = r.readData()
 		r.run("redis-cli -p 8751 flushdb; starling delete carts --prefix eu/ --yes; starling delete carts/ann")
-		r.runThrough("--key ann")
-		r.expectData(r.want)
-		r.run("starling put carts/ann wrong")
+		r.runRest()
+		r.run("grep -x milk ann.value")
 	},
 	"Restore into another bucket": func(r *rehearsal) {
 		r.start(1)
