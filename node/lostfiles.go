@@ -9,7 +9,6 @@ import (
 
 	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/doctor"
-	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
@@ -56,7 +55,7 @@ func (n *Node) checkFiles() {
 		return
 	}
 	// This takes effect in memory, although the store refuses to write it. The engine sees to it that a restart knows the loss.
-	_ = n.Tracker().RecordDataLoss(recovery.CauseUnsynced)
+	_ = n.Tracker().RecordDamage()
 	n.files.loss.Store(new(err.Error()))
 	n.log.Error("this node has lost data files, so it refuses writes and does not count toward read quorums: keep the other nodes running",
 		zap.Error(err), doctor.FilesLost.Field())

@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/node/api/admin"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/transport"
 )
 
@@ -40,6 +41,14 @@ func TestLinkScenes(t *testing.T) {
 		"key expiry": playKeyExpiry, "renewal": playRemoteRenewal, "collected expiry": playCollectedExpiry, "fast clock": playFastCluster,
 		"old value": playJoinWithValue, "old tombstone": playJoinWithTombstone, "old backup": playOldBackup, "rollback": playClusterRollback,
 		"new machines": playNewMachines, "late abort": playLateAbort,
+
+		"disk wiped during a merge":   playWipeDuringMerge,
+		"disks with damaged logs":     playStaleSurvivor(crashAllWith(plan.PowerCut, engine.LogDamaged), true),
+		"disks with unexplained gaps": playStaleSurvivor(crashAllWith(plan.Kill, engine.LogGap), true),
+		"disks after a power cut":     playStaleSurvivor(crashAllWith(plan.PowerCut, engine.LogGap), false),
+		"disks after a kill":          playStaleSurvivor(crashAllWith(plan.Kill, engine.LogIntact), false),
+		"disks with damaged records":  playStaleSurvivor(damageRecords(2), true),
+		"disk with a damaged record":  playStaleSurvivor(damageRecords(1), false),
 	} {
 		t.Run(name, func(t *testing.T) {
 			runLinked(t, 1, func(r *linkRun) {

@@ -79,28 +79,42 @@ func (l *sender) shareInView(
 	ctx context.Context, view ring.View, n numbers, h Heartbeat, wanted mark,
 ) (known numbers, silent int, err error) {
 	members, fence := l.cfg.ListMembers(), message.Fence{Digest: view.Digest()}
-	results, votes := make(chan memberResult, len(members)), ballot{groups: listVoters(view, members)}
-	known, silent = l.readNumbers().raiseTo(n), len(members)
+	results := make(chan memberResult, len(members))
+	t := &numberTally{votes: ballot{groups: listVoters(view, members)}, known: l.readNumbers().raiseTo(n), wanted: wanted}
 	for _, id := range members {
-		req := &MemberRequest{Fence: fence, op: opNumbers, numbers: known, heartbeat: h}
+		req := &MemberRequest{Fence: fence, op: opNumbers, numbers: t.known, heartbeat: h}
 		l.callMember(id, req, results) //nolint:contextcheck // see callPool
 	}
-	lacksMajority := func() bool { return len(votes.replied) == 0 || !votes.isMajority(votes.replied) }
-	for left := len(members); left > 0 && (lacksMajority() || !known.issued.covers(wanted)); left-- {
-		select {
-		case got := <-results:
-			if err = cmp.Or(got.err, err); got.err == nil {
-				known, silent, votes.replied = known.merge(got.numbers), silent-1, append(votes.replied, got.from)
-			}
-		case <-ctx.Done():
-			return known, silent, ctx.Err()
-		}
+	if voters := l.collectVotes(ctx, fence, results, len(members), t); !t.hasMajority(voters) {
+		err = fmt.Errorf("%d of %d members cannot store a heartbeat (%w): see starling status",
+			len(members)-len(voters), len(members), cmp.Or(ctx.Err(), t.failure, errMemberDown))
 	}
-	if lacksMajority() {
-		return known, silent, fmt.Errorf("%d of %d members cannot store a heartbeat (%w): see starling status", silent, len(members), err)
-	}
-	return known, silent, nil
+	return t.known, len(members) - len(t.votes.replied), err
 }
+
+// numberTally combines the members' heartbeat numbers.
+type numberTally struct {
+	votes   ballot
+	known   numbers
+	wanted  mark
+	failure error
+}
+
+func (t *numberTally) addResults(got memberResult) {
+	if t.failure = cmp.Or(got.err, t.failure); got.err == nil {
+		t.known, t.votes.replied = t.known.merge(got.numbers), append(t.votes.replied, got.from)
+	}
+}
+
+func (t *numberTally) hasMajority(voters []kv.NodeID) bool {
+	return len(voters) > 0 && t.votes.isMajority(voters)
+}
+
+func (t *numberTally) isSettledBy(voters []kv.NodeID) bool {
+	return t.hasMajority(voters) && t.known.issued.covers(t.wanted)
+}
+
+func (t *numberTally) needsConfirmation() bool { return t.hasMajority(t.votes.replied) }
 
 func (l *sender) receiveHeartbeat(ctx context.Context, h Heartbeat) (Reply, error) {
 	n := l.readNumbers().raiseTo(numbers{heard: h.mark})
@@ -207,6 +221,10 @@ func (l *sender) sendHeartbeat(ctx context.Context) (got heartbeatReply, err err
 	return got, err
 }
 
+// RollbackCauses lists what leads to [ObstacleRolledBack]. Members that have missed the last heartbeats of a lost majority look
+// exactly like rolled-back ones.
+const RollbackCauses = "was rolled back or cloned, or has lost most of its members"
+
 // RollbackRemedy is the advice for a cluster with [ObstacleRolledBack].
 const RollbackRemedy = "if it is a copy, run starling link remove --local in it, and leave the peer as it is; " +
 	"otherwise export its bucket, which may have unsent writes, remove the link in both clusters, and let it join again with an empty bucket"
@@ -225,7 +243,7 @@ func (l *sender) verifyHeartbeat(ctx context.Context, got heartbeatReply) error 
 	}
 	switch off := max(ahead, behind); {
 	case got.IsRolledBack:
-		return &obstacleError{ObstaclePeerRolledBack, "the peer was rolled back or cloned: keep this cluster's data, " +
+		return &obstacleError{ObstaclePeerRolledBack, "the peer " + RollbackCauses + ": keep this cluster's data, " +
 			"and run starling link status in the peer"}
 	case off > kv.MaxAhead:
 		return &obstacleError{ObstacleClock, fmt.Sprintf("the clusters' clocks differ by %v: synchronize them", off.Round(time.Second))}
@@ -247,5 +265,5 @@ func (l *sender) findIssuer(ctx context.Context, heard mark) error {
 	case silent > 0:
 		return fmt.Errorf("this cluster may have been rolled back or cloned (%s): start all of its members to find out", evidence)
 	}
-	return &obstacleError{ObstacleRolledBack, fmt.Sprintf("this cluster was rolled back or cloned (%s): %s", evidence, RollbackRemedy)}
+	return &obstacleError{ObstacleRolledBack, fmt.Sprintf("this cluster %s (%s): %s", RollbackCauses, evidence, RollbackRemedy)}
 }

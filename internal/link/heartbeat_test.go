@@ -110,6 +110,7 @@ func newBeatCluster(t *testing.T) *beatCluster {
 			Self: id, Store: &c.disks[i], Members: c, Transport: c, Clock: kv.NewClock(time.Now), Log: zap.NewNop(),
 			Buckets: func() bucket.Table { return table }, View: func() ring.View { return *c.view.Load() },
 			ListMembers: func() []kv.NodeID { return members }, IsAlive: c.Connected, IsReady: func() bool { return true },
+			Incarnation: func() uint64 { return 1 },
 			UnsealToken: func(bucket.Link) (string, error) { return "", nil }, Random: func() uint64 { return uint64(id) },
 		})
 		l, err := openSender(t.Context(), s, "b", link)

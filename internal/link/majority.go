@@ -170,6 +170,7 @@ func (b *ballot) addResult(from kv.NodeID, r Result) {
 
 // poll asks the replicas of many keys, with one call to each node.
 type poll struct {
+	op      operation
 	view    ring.View
 	n       int // the largest replication factor in use
 	ballots []ballot
@@ -202,15 +203,28 @@ func (l *sender) runPoll(ctx context.Context, p *poll, op operation, addKey func
 		}
 		l.callMember(id, req, results) //nolint:contextcheck // see callPool
 	}
-	isOpen := func(b ballot) bool { return !b.isMajority(b.replied) }
-	for left := len(p.asked); left > 0 && slices.ContainsFunc(p.ballots, isOpen); left-- {
-		select {
-		case got := <-results:
-			p.addResults(got)
-		case <-ctx.Done():
-			return
-		}
+	p.op = op
+	voters := l.collectVotes(ctx, message.Fence{Digest: p.view.Digest()}, results, len(p.asked), p)
+	for i := range p.ballots {
+		p.ballots[i].holders = keepVoters(p.ballots[i].holders, voters)
 	}
+}
+
+// keepVoters removes all other nodes from a list, in place.
+func keepVoters(nodes, voters []kv.NodeID) []kv.NodeID {
+	return slices.DeleteFunc(nodes, func(id kv.NodeID) bool { return !slices.Contains(voters, id) })
+}
+
+func (p *poll) isSettledBy(voters []kv.NodeID) bool {
+	var counted []kv.NodeID
+	return !slices.ContainsFunc(p.ballots, func(b ballot) bool {
+		counted = keepVoters(append(counted[:0], b.replied...), voters)
+		return !b.isMajority(counted)
+	})
+}
+
+func (p *poll) needsConfirmation() bool {
+	return (p.op == opCompare || p.op == opStore) && slices.ContainsFunc(p.ballots, func(b ballot) bool { return b.isMajority(b.holders) })
 }
 
 func (p *poll) addResults(got memberResult) {

@@ -25,6 +25,7 @@ const (
 	opRead                     // the same for an in-sync replica, which also returns the records that differ
 	opStore                    // merge records
 	opStage                    // keep values for a later opStore
+	opConfirm                  // only return the incarnation
 )
 
 // MemberRequest is a call to a node of the same cluster.
@@ -48,6 +49,8 @@ type MemberReply struct { //nolint:recvcheck // package peer encodes replies by 
 	numbers numbers
 	results []Result
 	failure string // why the first failed record has failed
+
+	incarnation uint64 // from before the call was served
 }
 
 // Append appends the encoding of r.
@@ -69,19 +72,20 @@ func DecodeMemberRequest(b []byte) (*MemberRequest, error) {
 		numbers: readNumbers(rd), heartbeat: readHeartbeat(rd), offers: readOffers(rd), reaps: wire.ReadUint64s[uint64](rd, MaxRecords),
 		parcels: readParcels(rd), values: readValues(rd),
 	}
-	rd.RejectIf(r.op > opStage || (r.op == opRead && len(r.reaps) != len(r.offers)))
+	rd.RejectIf(r.op > opConfirm || (r.op == opRead && len(r.reaps) != len(r.offers)))
 	return r, rd.Finish("link request")
 }
 
 // Append appends the encoding of r.
 func (r MemberReply) Append(dst []byte) []byte {
-	return appendText(wire.AppendList(r.numbers.appendTo(dst), r.results, appendResult), r.failure)
+	dst = appendText(wire.AppendList(r.numbers.appendTo(dst), r.results, appendResult), r.failure)
+	return binary.BigEndian.AppendUint64(dst, r.incarnation)
 }
 
 // DecodeMemberReply is the inverse of [MemberReply.Append].
 func DecodeMemberReply(b []byte) (MemberReply, error) {
 	rd := wire.NewReader(b)
-	r := MemberReply{numbers: readNumbers(rd), results: readResults(rd), failure: rd.String(maxTextBytes)}
+	r := MemberReply{numbers: readNumbers(rd), results: readResults(rd), failure: rd.String(maxTextBytes), incarnation: rd.Uint64()}
 	return r, rd.Finish("link reply")
 }
 
@@ -98,7 +102,14 @@ func (r *MemberReply) addResult(result Result, err error) {
 }
 
 // ServeMember serves a call from a node of this cluster.
-func (s *Service) ServeMember(ctx context.Context, req *MemberRequest) (reply MemberReply, err error) {
+func (s *Service) ServeMember(ctx context.Context, req *MemberRequest) (MemberReply, error) {
+	incarnation := s.cfg.Incarnation()
+	reply, err := s.performOperation(ctx, req)
+	reply.incarnation = incarnation
+	return reply, err
+}
+
+func (s *Service) performOperation(ctx context.Context, req *MemberRequest) (reply MemberReply, err error) {
 	l, err := s.findActive(req.bucket, req.link)
 	view := s.cfg.View()
 	switch {
@@ -106,6 +117,8 @@ func (s *Service) ServeMember(ctx context.Context, req *MemberRequest) (reply Me
 		return reply, err
 	case view.Digest() != req.Fence.Digest:
 		return reply, &message.StaleViewError{View: view}
+	case req.op == opConfirm:
+		return reply, nil
 	case req.op == opNumbers:
 		return l.serveNumbers(ctx, req)
 	case req.op == opRead:

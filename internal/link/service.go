@@ -83,6 +83,8 @@ type Config struct {
 	Addresses   func() []string // of this cluster's members; may be nil
 	// StoreHint notes that a replica has missed one of this node's records.
 	StoreHint func(target kv.NodeID, partition uint16, key kv.Key)
+	// Incarnation returns a number that changes when this node restarts, or detects lost or damaged data.
+	Incarnation func() uint64
 	// CheckLoss returns an error while a loss of this node's data keeps it from counting toward a bucket's majority reads.
 	CheckLoss func(bucket string) error
 	// MeasureStranded reports whether this node has fallback records that no replica may be sending, and their age if it is known.

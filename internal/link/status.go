@@ -5,7 +5,7 @@ import "time"
 // Obstacle names what keeps a node from sending. Programs match these names.
 type Obstacle string
 
-// The obstacles. Only ObstacleRolledBack and ObstaclePeerRolledBack last after their cause has gone.
+// The obstacles. Only ObstaclePaused, ObstacleRolledBack and ObstaclePeerRolledBack last after their cause has gone.
 const (
 	ObstacleStarting       Obstacle = "starting"         // the node waits for its first heartbeat, a refill or a handoff
 	ObstacleUnreachable    Obstacle = "unreachable"      // no node of the peer replies
@@ -13,9 +13,15 @@ const (
 	ObstacleClock          Obstacle = "clock"            // the clusters' clocks differ by more than a minute
 	ObstacleRolledBack     Obstacle = "rolled_back"      // this cluster was rolled back or cloned
 	ObstaclePeerRolledBack Obstacle = "peer_rolled_back" // the peer was rolled back or cloned
+	ObstaclePaused         Obstacle = "paused"           // this cluster has lost most replicas of a partition
 	ObstacleLocal          Obstacle = "local"            // this cluster cannot read some records from a majority, or store its positions
 	ObstaclePeer           Obstacle = "peer"             // the peer cannot store some records on a majority
 )
+
+// ErrPaused is the error of [Config.CheckLoss] that shows as [ObstaclePaused].
+var ErrPaused error = &obstacleError{ObstaclePaused, "most replicas of some partitions were removed or have lost data, " +
+	"so this cluster may hold deleted values: export the bucket and let this cluster join again, " +
+	"or run starling link resync here to send such values too"}
 
 // Status describes one node's part in one link.
 type Status struct {

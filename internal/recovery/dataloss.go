@@ -48,20 +48,28 @@ var ErrStaleMerge = errors.New("the node lost data after the merge began: merge 
 // RecordDataLoss durably records that the disk may have lost acknowledged writes. The node is then out of
 // sync in every partition until it has merged that partition again. Merges that are already in progress do
 // not count.
-func (tr *Tracker) RecordDataLoss(cause Cause) error { return tr.recordDataLoss(cause, false) }
+func (tr *Tracker) RecordDataLoss(cause Cause) error {
+	return tr.recordDataLoss(dataLoss{cause: cause}, cause == CauseRollback)
+}
 
-func (tr *Tracker) recordDataLoss(cause Cause, pending bool) error {
+// RecordDamage records the loss of a log's end or of a file. It has [CauseUnsynced], because the remaining records are valid.
+// Unlike a power failure, it can include synced writes.
+func (tr *Tracker) RecordDamage() error {
+	return tr.recordDataLoss(dataLoss{cause: CauseUnsynced}, true)
+}
+
+func (tr *Tracker) recordDataLoss(next dataLoss, isDiskFault bool) error {
 	tr.mu.Lock()
-	next := dataLoss{epoch: tr.lastLoss.epoch + 1, cause: cause, since: tr.config.Now(), pending: pending || tr.lastLoss.pending}
+	next.epoch, next.since, next.pending = tr.lastLoss.epoch+1, tr.config.Now(), next.pending || tr.lastLoss.pending
 	tr.lastLoss, tr.catchup = next, make(map[uint16]catchup)
-	if cause == CauseRollback {
-		tr.rollback = next
+	if isDiskFault {
+		tr.diskFault = next
 	}
-	rollback := tr.rollback
+	fault := tr.diskFault
 	tr.mu.Unlock()
 	tr.hasLostData.Store(true)
-	if cause != CauseRollback && rollback.epoch > 0 {
-		if err := tr.storeDataLoss(keyRollback, rollback); err != nil {
+	if next.cause != CauseRollback && fault.epoch > 0 {
+		if err := tr.storeDataLoss(keyDiskFault, fault); err != nil {
 			return err
 		}
 	}
@@ -183,7 +191,7 @@ func (tr *Tracker) ownersByLayout(partition uint16) [][]kv.NodeID {
 // then move all records to quarantine, and call resumeAfterRollback.
 func (tr *Tracker) recordRollback() error {
 	tr.registered.Store(false)
-	return tr.recordDataLoss(CauseRollback, true)
+	return tr.recordDataLoss(dataLoss{cause: CauseRollback, pending: true}, true)
 }
 
 // isQuarantinePending reports whether the disk was rolled back and its records are not all in quarantine yet.
@@ -268,6 +276,18 @@ func (tr *Tracker) HasSuspect(partition uint16) bool {
 	return false
 }
 
+// ListSuspectPartitions returns the partitions that have a suspect leaf, in ascending order.
+func (tr *Tracker) ListSuspectPartitions() []uint16 {
+	tr.mu.RLock()
+	defer tr.mu.RUnlock()
+	all := make([]uint16, 0, len(tr.suspects))
+	for l := range tr.suspects {
+		all = append(all, l.partition)
+	}
+	slices.Sort(all)
+	return slices.Compact(all)
+}
+
 // IsSuspect reports whether a Merkle leaf is marked as suspect of having lost records.
 func (tr *Tracker) IsSuspect(partition uint16, number uint8) bool {
 	if tr.suspectCount.Load() == 0 {
@@ -316,11 +336,11 @@ func (tr *Tracker) LastDataLoss() (count uint64, cause Cause) {
 	return tr.lastLoss.epoch, tr.lastLoss.cause
 }
 
-// FindLastRollback returns the number of data losses so far, and that number as of the latest wipe or rollback.
-func (tr *Tracker) FindLastRollback() (count, lastRollback uint64) {
+// FindLastDiskFault returns the number of data losses so far, and that number as of the latest that can include synced writes.
+func (tr *Tracker) FindLastDiskFault() (count, lastDiskFault uint64) {
 	tr.mu.RLock()
 	defer tr.mu.RUnlock()
-	return tr.lastLoss.epoch, tr.rollback.epoch
+	return tr.lastLoss.epoch, tr.diskFault.epoch
 }
 
 // OutOfSyncPartitions returns the partitions that this node must still fetch from other replicas after a data

@@ -33,7 +33,7 @@ const (
 	keyHistory    = "history"  // this node's History
 	keyRegistered = "quorum"   // the latest start that a quorum acknowledged before all members had
 	keyDataLoss   = "fall"     // this node's latest data loss
-	keyRollback   = "rollback" // its latest wipe or rollback, once a loss of unsynced writes has replaced that in keyDataLoss
+	keyDiskFault  = "rollback" // its latest loss that can include synced writes, unless keyDataLoss has CauseRollback
 	keyUnsynced   = "unsynced" // present if acknowledged writes may be unsynced; holds the OS boot ID at that time
 	keyBoot       = "boot"     // the OS boot in which the node last started
 	keyGeneration = "tenure"   // generation of this data directory; absent for the node's first directory

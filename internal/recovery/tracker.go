@@ -59,7 +59,7 @@ type Tracker struct {
 	history     History
 	quorumStart uint64 // number of a start that a quorum has acknowledged: see [Tracker.lastRegistered]
 	lastLoss    dataLoss
-	rollback    dataLoss                 // the latest loss with CauseRollback
+	diskFault   dataLoss                 // the latest loss that can include synced writes
 	catchup     map[uint16]catchup       // per partition, the replicas that this node has fetched from since it last lost data
 	others      map[kv.NodeID]Position   // the latest start and checkpoint that each other node has announced
 	generations map[kv.NodeID]Generation // the latest known data directory generation of each other node
@@ -99,8 +99,8 @@ func Open(c TrackerConfig) (*Tracker, error) {
 func (tr *Tracker) loadDataLoss() (err error) {
 	tr.lastLoss, err = loadValue(tr.config.Metadata, keyDataLoss, decodeDataLoss)
 	tr.hasLostData.Store(tr.lastLoss.epoch > 0)
-	if tr.rollback = tr.lastLoss; err == nil && tr.lastLoss.cause == CauseUnsynced {
-		tr.rollback, err = loadValue(tr.config.Metadata, keyRollback, decodeDataLoss)
+	if tr.diskFault = tr.lastLoss; err == nil && tr.lastLoss.cause == CauseUnsynced {
+		tr.diskFault, err = loadValue(tr.config.Metadata, keyDiskFault, decodeDataLoss)
 	}
 	return err
 }

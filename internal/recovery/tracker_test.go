@@ -318,8 +318,16 @@ func TestRollbackIsRememberedAfterLaterLosses(t *testing.T) {
 	noError(t, l.RecordDataLoss(CauseRollback))
 	noError(t, l.RecordDataLoss(CauseUnsynced))
 	for _, tr := range []*Tracker{l, openTracker(t, d, 1, v, 12, "")} {
-		if count, last := tr.FindLastRollback(); count != 2 || last != 1 {
+		if count, last := tr.FindLastDiskFault(); count != 2 || last != 1 {
 			t.Errorf("the rollback is loss %d of %d", last, count)
 		}
+	}
+}
+
+func TestDamageIsRememberedAfterRestart(t *testing.T) {
+	d, v := newDisk(), viewOf(t, upTo(2))
+	noError(t, openTracker(t, d, 1, v, 11, "").RecordDamage())
+	if count, last := openTracker(t, d, 1, v, 12, "").FindLastDiskFault(); count != 1 || last != 1 {
+		t.Errorf("the damage is loss %d of %d", last, count)
 	}
 }

@@ -290,6 +290,6 @@ func (c *Core) checkLostWrites() error {
 		}
 		c.world.Log.Error("the disk has lost recent writes: reads do not count this node until it has caught up from the other replicas",
 			zap.Bool("same_boot", sameBoot))
-		return c.ledger.RecordDataLoss(recovery.CauseUnsynced)
+		return c.ledger.RecordDamage()
 	})
 }

@@ -142,9 +142,11 @@ func (a setupAdapter) ScanAfter(slot kv.Slot, visit func(kv.Key, kv.Record) erro
 	return err
 }
 
-func (a setupAdapter) CountLosses() (count, lastRollback uint64) {
-	return a.core.ledger.FindLastRollback()
+func (a setupAdapter) CountLosses() (count, lastDiskFault uint64) {
+	return a.core.ledger.FindLastDiskFault()
 }
+
+func (a setupAdapter) ListSuspectPartitions() []uint16 { return a.core.ledger.ListSuspectPartitions() }
 
 func (a setupAdapter) HasCaughtUp() bool {
 	return a.core.IsAdmitted() && len(a.core.ledger.OutOfSyncPartitions()) == 0

@@ -12,7 +12,7 @@ const (
 // linkBugs leaves out each rule of links in turn.
 func linkBugs() []plantedBug {
 	return slices.Concat(linkSenderBugs(), linkReceiverBugs(), linkGarbageBugs(), linkRefusalBugs(),
-		heartbeatStorageBugs(), heartbeatCheckBugs())
+		heartbeatStorageBugs(), heartbeatCheckBugs(), linkDiskBugs())
 }
 
 func omitLinkRule(rule, breaks, scene string, first edit, more ...edit) plantedBug {

@@ -44,6 +44,7 @@ type fakeNode struct {
 	isDown  bool
 	records map[kv.NodeID][]kv.Record // of partition 0, by target; a key's name is its index
 
+	suspects []uint16
 	gone     []kv.NodeID
 	isBehind bool // it has yet to merge from the other replicas
 
@@ -175,6 +176,7 @@ func (n *fakeNode) ScanAfter(slot kv.Slot, visit func(kv.Key, kv.Record) error) 
 }
 
 func (n *fakeNode) CountLosses() (uint64, uint64)               { return n.losses + n.cuts, n.losses }
+func (n *fakeNode) ListSuspectPartitions() []uint16             { return n.suspects }
 func (n *fakeNode) HasCaughtUp() bool                           { return !n.isBehind }
 func (n *fakeNode) HasMerged(uint64) bool                       { return !n.isBehind }
 func (n *fakeNode) PendingView() ring.View                      { return n.view }

@@ -24,7 +24,8 @@ func (m *Manager) Run(ctx context.Context) {
 		}
 		for _, name := range m.cfg.Cluster.Table().Linked() {
 			_, err := m.finishRemovals(ctx, name)
-			if err = errors.Join(err, m.resealTokens(ctx, name), m.reviewLoss(ctx, name)); err != nil { // the store reports lasting failures
+			err = errors.Join(err, m.resealTokens(ctx, name), m.reviewRepairs(ctx, name), m.reviewLoss(ctx, name))
+			if err != nil { // the store reports lasting failures
 				m.cfg.Log.Debug("could not maintain a link; retrying", zap.String("bucket", name), zap.Error(err))
 			}
 		}

@@ -87,12 +87,14 @@ type Manager struct {
 	mu     sync.Mutex                   // serializes changes of checks
 	checks atomic.Pointer[[]*dataCheck] // empty unless a link is being added
 
-	lossStates    sync.Map // caches the stored lossState of each bucket
+	lossStates    sync.Map      // caches the stored lossState of each bucket
+	lossLock      chan struct{} // a semaphore, held while a lossState changes
+	repairs       atomic.Uint64 // counts the calls of NoteRepair
 	reviewedRound atomic.Pointer[mergeRound]
 }
 
 // NewManager returns a manager. The caller must run [Manager.Run].
-func NewManager(cfg Config) *Manager { return &Manager{cfg: cfg} }
+func NewManager(cfg Config) *Manager { return &Manager{cfg: cfg, lossLock: make(chan struct{}, 1)} }
 
 // CodeRefused is the error code of a valid request that the state of a cluster does not allow.
 const CodeRefused kv.Code = "refused"

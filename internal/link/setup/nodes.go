@@ -45,6 +45,9 @@ type nodeResult struct {
 	// HasLostDisk is true until the node has reviewed the loss of its disk for the request's bucket.
 	HasLostDisk bool   `json:"has_lost_disk"`
 	View        uint64 `json:"view"` // the digest
+	// Damaged lists the partitions with lost records that the node has yet to repair or review.
+	Damaged  []uint16 `json:"damaged"`
+	IsPaused bool     `json:"is_paused"`
 }
 
 func (r NodeReply) decodeResult() (result nodeResult, err error) {
@@ -79,7 +82,7 @@ func (m *Manager) ServeNode(ctx context.Context, body []byte) ([]byte, error) {
 		return nil, err
 	}
 	if r.Step == nil {
-		return encodeJSON(nodeResult{Links: m.describeOwnLinks(), HasLostDisk: m.hasLostDisk(r.Bucket), View: m.cfg.Cluster.View().Digest()}), nil
+		return encodeJSON(m.describeNode(r.Bucket)), nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, nodeTimeout)
 	defer cancel()
@@ -92,6 +95,14 @@ func (m *Manager) ServeNode(ctx context.Context, body []byte) ([]byte, error) {
 	now := m.cfg.Cluster.ReadClock().UnixMilli()
 	result.SlowestClock, result.FastestClock, result.ReapNumber = now, now, m.cfg.Store.FindHighestNumber()
 	return encodeJSON(result), nil
+}
+
+// describeNode reads the evidence of a loss in the order of its stages, so that it misses none: suspect, repaired, paused.
+func (m *Manager) describeNode(name string) nodeResult {
+	return nodeResult{
+		Links: m.describeOwnLinks(), Damaged: slices.Concat(m.cfg.Losses.ListSuspectPartitions(), m.loadLossState(name).Repaired),
+		HasLostDisk: m.hasLostDisk(name), IsPaused: m.isPaused(name), View: m.cfg.Cluster.View().Digest(),
+	}
 }
 
 func (m *Manager) performOnNode(ctx context.Context, name string, r stepRequest) (percent int, err error) {

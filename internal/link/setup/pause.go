@@ -9,17 +9,14 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
 
 // This file pauses the links of a bucket that has lost most replicas of a partition. See "Lost replicas" in ../DESIGN.md.
 
-var (
-	errPaused = errors.New("most replicas of some partitions were removed or lost their disks, so this cluster may hold deleted values: " +
-		"export the bucket and let this cluster join again, or run starling link resync here to send such values too")
-	errUndecided = errors.New("cannot tell yet whether the linked bucket has lost most of its replicas: start all nodes, and wait")
-)
+var errUndecided = errors.New("cannot tell yet whether the linked bucket has lost most of its replicas: start all nodes, and wait")
 
 func (m *Manager) isPaused(name string) bool {
 	return slices.ContainsFunc(m.getEntry(name).Links(), bucket.Link.IsPaused)
@@ -49,10 +46,12 @@ type census struct {
 	view                   ring.View
 	factors                []int // each n that the bucket is changing between
 	wiped, removed, silent []kv.NodeID
+	damaged                map[uint16][]kv.NodeID // the nodes that have lost records only in some partitions
 }
 
 func (m *Manager) takeCensus(ctx context.Context, name string) (census, error) {
 	c := census{view: m.cfg.Cluster.View(), factors: listFactors(m.getEntry(name), m.cfg.DefaultN), removed: m.cfg.Cluster.ListGone()}
+	c.damaged = make(map[uint16][]kv.NodeID)
 	replies := m.cfg.Cluster.CallAll(ctx, statusTimeout, encodeJSON(nodeRequest{Bucket: name}))
 	// A node that has reviewed its loss does not report it, but has stored any pause before.
 	unreached := m.cfg.Cluster.SyncTable(ctx) // rule share-pause
@@ -64,8 +63,14 @@ func (m *Manager) takeCensus(ctx context.Context, name string) (census, error) {
 			c.silent = append(c.silent, reply.ID)
 		case result.View != c.view.Digest(): // in an outdated view, a node that has left with a handoff looks like a removed one
 			return c, errUndecided
+		case result.IsPaused && !m.isPaused(name): // the node may have lost its disk, and with it the pause, before the sync
+			return c, errUndecided
 		case result.HasLostDisk:
 			c.wiped = append(c.wiped, reply.ID)
+		default:
+			for _, p := range result.Damaged {
+				c.damaged[p] = append(c.damaged[p], reply.ID)
+			}
 		}
 	}
 	return c, nil
@@ -76,17 +81,17 @@ func (c census) hasLostMajority() bool { return c.includesMajority(slices.Concat
 // mayHaveLostMajority assumes that the silent nodes have lost their disks. A topology change need not wait for absent members,
 // though. The removed replicas of their partitions stay in the layout, so their own review will count those.
 func (c census) mayHaveLostMajority() bool {
-	isExcused := func(id kv.NodeID) bool { return len(c.wiped) == 0 && c.view.Newest().IsAbsent(id) }
+	isExcused := func(id kv.NodeID) bool { return len(c.wiped)+len(c.damaged) == 0 && c.view.Newest().IsAbsent(id) }
 	return c.includesMajority(slices.Concat(c.wiped, c.removed, slices.DeleteFunc(slices.Clone(c.silent), isExcused)))
 }
 
-// includesMajority reports whether the nodes include most replicas of some partition. Only the oldest layouts count, because
-// every majority read needs them until the replicas of the newer ones have merged from them.
+// includesMajority reports whether the nodes and the damaged ones include most replicas of some partition. Only the oldest
+// layouts count, because every majority read needs them until the replicas of the newer ones have merged from them.
 func (c census) includesMajority(nodes []kv.NodeID) bool {
 	for _, layout := range c.view.Roots() {
 		for p := range layout.Partitions() {
-			owners := layout.Owners(ring.Partition(p))
-			if slices.ContainsFunc(c.factors, func(n int) bool { return isMajorityOf(nodes, owners[:min(n, len(owners))]) }) {
+			owners, lost := layout.Owners(ring.Partition(p)), slices.Concat(nodes, c.damaged[uint16(p)])
+			if slices.ContainsFunc(c.factors, func(n int) bool { return isMajorityOf(lost, owners[:min(n, len(owners))]) }) {
 				return true
 			}
 		}
@@ -106,7 +111,7 @@ func isMajorityOf(nodes, owners []kv.NodeID) bool {
 
 // pauseLinks renews an existing pause too, because a resync that this node has missed may have ended it.
 func (m *Manager) pauseLinks(ctx context.Context, name string) error {
-	m.cfg.Log.Info("pausing the links of a bucket", zap.String("bucket", name), zap.Error(errPaused))
+	m.cfg.Log.Info("pausing the links of a bucket", zap.String("bucket", name), zap.Error(link.ErrPaused))
 	return m.changeLinks(ctx, name, func(l *bucket.Link) { l.Paused = l.Paused.Next(m.cfg.Now()) })
 }
 

@@ -1,6 +1,7 @@
 package setup
 
 import (
+	"context"
 	"fmt"
 	"testing"
 
@@ -120,4 +121,31 @@ func TestReviewsWithoutLinksSendNothing(t *testing.T) {
 	if !n.HasReviewedChange(1) || n.reviewChange(t.Context()) != nil || n.ReviewReplicas(t.Context(), "carts") != nil {
 		t.Error("a change waits for links that do not exist")
 	}
+}
+
+func TestDamageCountsByPartition(t *testing.T) {
+	for partition, want := range map[uint16]string{1: "link resync", 2: "<nil>"} {
+		n, other := newReplicaPair(t)
+		other.suspects = []uint16{partition}
+		requireError(t, n.NoteRepair(t.Context(), 1), "<nil>")
+		requireError(t, n.CheckLoss("carts"), "damaged records")
+		requireError(t, n.reviewRepairs(t.Context(), "carts"), "<nil>")
+		requireError(t, n.CheckLoss("carts"), want)
+		if n.mayNeedRefill("carts") != n.isPaused("carts") {
+			t.Error("exactly a pause needs a refill")
+		}
+	}
+}
+
+// forgetfulCluster has other nodes that lose their tables just before each sync.
+type forgetfulCluster struct{ Cluster }
+
+func (forgetfulCluster) SyncTable(context.Context) []string { return nil }
+
+func TestReviewNoticesLostPause(t *testing.T) {
+	n, other := newReplicaPair(t)
+	other.isDown = true
+	requireError(t, other.pauseLinks(t.Context(), "carts"), "<nil>")
+	n.losses, other.isDown, n.cfg.Cluster = 1, false, forgetfulCluster{n}
+	requireError(t, n.reviewLoss(t.Context(), "carts"), "cannot tell")
 }

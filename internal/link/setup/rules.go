@@ -79,8 +79,8 @@ func checkRepetition(ours, theirs linkSummary, types bool) error {
 }
 
 var (
-	errRolledBack     = newRefusal("this cluster was rolled back or cloned: %s", link.RollbackRemedy)
-	errPeerRolledBack = newRefusal("the peer was rolled back or cloned: keep this cluster's data, and run starling link status in the peer")
+	errRolledBack     = newRefusal("this cluster %s: %s", link.RollbackCauses, link.RollbackRemedy)
+	errPeerRolledBack = newRefusal("the peer %s: keep this cluster's data, and run starling link status in the peer", link.RollbackCauses)
 )
 
 var errRemoving = newRefusal("a link of the bucket is still being removed: start every node, and repeat the command")
@@ -140,6 +140,7 @@ func checkRecord(l bucket.Link, n int, key kv.Key, r *kv.Record) error {
 	case l.IsJoiner:
 		problem = "has a value or a tombstone, but the joining bucket must be empty"
 		remedy = "if this cluster has the data to keep, run the command in the other cluster; " +
+			"if you have emptied the bucket, wait for its garbage collection, which takes its --reap-after and at least four minutes; " +
 			`otherwise export the bucket, and follow "Join again" in the manual's page on links`
 	case used&bucket.KeyExpiry != 0, l.Types && r.Notes != nil && r.Notes.Cut != 0:
 		problem, remedy = "has or had an expiry of the whole key", orCopy

@@ -317,6 +317,7 @@ var linkedFeatures = []struct{ name, script string }{
 		east PUT /kv/$B/k milk
 		west GET /kv/$B/k ~> milk
 		west wipe
+		west link status ~> blocked (paused)
 		west link resync $B
 		west GET /kv/$B/k ~> milk`},
 }

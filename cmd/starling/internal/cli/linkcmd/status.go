@@ -27,6 +27,7 @@ func (*statusCmd) Help() string {
 	return `Shows both directions of each link. The lag is the age of the oldest change that may be unsent.
 SENT counts records since a start or resync. The JSON output has the figures of each node.
 The exit code is 1 if a rollback or a clone has stopped a link, or if --wait runs out of time.
+With --wait, it is also 1 if a link is paused, or if there is none.
 
 Examples:
   starling link status
@@ -47,7 +48,7 @@ func (c *statusCmd) Run(ctx context.Context, env *base.Env) error {
 		if !mayPass || requested.Sub(began) >= c.Wait {
 			return cmp.Or(c.Print(env.Stdout, list, func(p *base.Page) { printLinks(p, list) }), problem)
 		}
-		report(problem.Error())
+		report("waiting for earlier writes to cross the links")
 		if err := deadline.Sleep(ctx, setup.PollInterval); err != nil {
 			return err
 		}
@@ -69,11 +70,13 @@ func (w *linkWait) findProblem(list setup.LinkList, requested time.Time) (mayPas
 			return false, fmt.Errorf("the link of %s to %s was removed, and may have left writes unsent", l.Bucket, l.Peer)
 		}
 	}
-	w.seen = list.Links
+	if w.seen = list.Links; w.isEnabled && len(list.Links) == 0 {
+		return false, errors.New("there is no link to wait for: check --endpoint, or run starling link add")
+	}
 	wanted := setup.WaitRounds
 	for i, l := range list.Links {
-		if l.CheckRollback() != nil {
-			return false, fmt.Errorf("a rollback or a clone has stopped the link of %s to %s", l.Bucket, l.Peer)
+		if err := w.checkStopped(l); err != nil {
+			return false, err
 		}
 		if !l.HasDelivered(requested.Sub(w.roundBegan)) {
 			problem = fmt.Errorf("the link of %s to %s may have unsent writes", l.Bucket, l.Peer)
@@ -85,10 +88,22 @@ func (w *linkWait) findProblem(list setup.LinkList, requested time.Time) (mayPas
 	if problem == nil {
 		w.rounds, w.roundBegan = w.rounds+1, time.Now()
 	}
-	if !w.isEnabled || len(list.Links) == 0 || w.rounds >= wanted {
+	if !w.isEnabled || w.rounds >= wanted {
 		return false, nil
 	}
 	return true, cmp.Or(problem, errors.New("the links may have unsent writes"))
+}
+
+// checkStopped returns an error for the obstacles that only an operator can clear.
+func (w *linkWait) checkStopped(l setup.LinkStatus) error {
+	isPaused := func(p *setup.LinkProgress) bool { return p != nil && p.Obstacle == string(link.ObstaclePaused) }
+	switch {
+	case l.CheckRollback() != nil:
+		return fmt.Errorf("a rollback, a clone or the loss of most members has stopped the link of %s to %s", l.Bucket, l.Peer)
+	case w.isEnabled && (isPaused(&l.Outgoing) || isPaused(l.Incoming)):
+		return fmt.Errorf("the link of %s to %s is paused, and may have unsent writes", l.Bucket, l.Peer)
+	}
+	return nil
 }
 
 func printLinks(p *base.Page, list setup.LinkList) {

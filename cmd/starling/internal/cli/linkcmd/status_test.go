@@ -25,3 +25,14 @@ func TestWaitCoversRelayedWrites(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyWaitFailsOnPausedOrMissingLink(t *testing.T) {
+	paused := setup.LinkProgress{Obstacle: "paused"}
+	for _, links := range [][]setup.LinkStatus{nil, {{Outgoing: paused}}, {{Incoming: &paused}}} {
+		for _, w := range []linkWait{{isEnabled: true}, {}} {
+			if mayPass, err := w.findProblem(setup.LinkList{Links: links}, time.Now()); mayPass || (err != nil) != w.isEnabled {
+				t.Error(links, w.isEnabled, mayPass, err)
+			}
+		}
+	}
+}
