@@ -1,0 +1,26 @@
+#!/usr/bin/env bash
+# Runs the scenarios of the previous release, with its Python, TypeScript and Go clients, against the server of this one.
+# STARLING names the server's binary; by default it is bin/starling, from `make build`. A shallow clone lacks that release.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+export STARLING=${STARLING:-$PWD/bin/starling} PYTHONDONTWRITEBYTECODE=1
+[ -x "$STARLING" ] || { echo "$STARLING is missing: run make build" >&2; exit 1; }
+
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+installed=$work/installed
+mkdir "$work/source" "$installed"
+git archive b9f13c73 | tar -x -C "$work/source" # the commit of bin/starling-0.5
+git init --quiet "$work/source"                 # build.sh lists the files with git
+cd "$work/source/clients"
+
+python3 -m venv "$installed/venv"
+python=$installed/venv/bin/python
+PYTHON=$python ./build.sh "$installed"
+"$python" -m pip install --quiet --disable-pip-version-check --no-compile "$installed"/*.whl
+npm install --prefix "$installed" --loglevel=error --no-audit --no-fund "$installed"/*.tgz
+(cd typescript && npm ci --loglevel=error && cp -R "$installed/node_modules/@starling-kv/client/dist" . && npx tsc)
+
+STARLING_CLIENTS=$installed CHAOS_BINARY=$STARLING go test -tags clients -count=1 -vet=off -v ./scenarios
+# The scenarios do not cover offline sync.
+(cd typescript && node --test build/test/sync/cluster.test.js)
