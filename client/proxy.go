@@ -92,21 +92,42 @@ func (a response) isForeign(req request) bool {
 	case a.header[headerContext] != nil, a.header[headerChecksum] != nil:
 		return false
 	case a.status == http.StatusNotFound:
-		return !a.isJSON() || (len(a.body) > 0 && !hasAnyField(a.body, "code"))
+		return !a.isJSON() || (len(a.body) > 0 && !hasErrorCode(a.body))
 	case a.status < http.StatusOK, a.status >= http.StatusMultipleChoices:
 		return false
 	case req.path != "":
-		return isManagementPath(req.path) && !hasAnyField(a.body, "bucket", "buckets", "token")
-	case req.query.Has("item"), req.query.Has("field"): // a node may respond with the raw item
-		return strings.HasPrefix(a.header.Get("Content-Type"), "text/html")
+		return lacksFieldsOfPath(a.body, req.path)
+	case req.query.Has("item"), req.query.Has("field"):
+		return a.isForeignItem()
 	case req.kind != "":
 		return !hasAnyField(a.body, "value", "items", "count", "removed", "added", "expires")
 	}
 	return !req.isWrite() || a.status != http.StatusNoContent
 }
 
-func isManagementPath(path string) bool {
-	return strings.HasPrefix(path, "/buckets") || path == "/tokens/derive"
+// isForeignItem allows for a raw item, which a node never labels as HTML or as a JSON object.
+func (a response) isForeignItem() bool {
+	contentType := a.header.Get("Content-Type")
+	isObject := strings.HasPrefix(contentType, typeJSON) && bytes.HasPrefix(a.body, []byte("{"))
+	return strings.HasPrefix(contentType, "text/html") || (isObject && !hasAnyField(a.body, "items"))
+}
+
+func lacksFieldsOfPath(body []byte, path string) bool {
+	switch {
+	case strings.HasPrefix(path, "/buckets"), path == "/tokens/derive":
+		return !hasAnyField(body, "bucket", "buckets", "token")
+	case strings.HasPrefix(path, "/kv/"):
+		return !hasAnyField(body, "keys", "entries")
+	case strings.HasPrefix(path, "/watch/"):
+		return !hasAnyField(body, "events", "cursor")
+	}
+	return false
+}
+
+// hasErrorCode reports whether the field "code" is a string. Gateways often put the status into a field of that name.
+func hasErrorCode(body []byte) bool {
+	_, value, _ := bytes.Cut(body, []byte(`"code":`))
+	return bytes.HasPrefix(bytes.TrimSpace(value), []byte(`"`))
 }
 
 // hasAnyField reports whether body looks like a JSON object with one of the fields, without the cost of parsing it.

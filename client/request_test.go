@@ -525,6 +525,15 @@ func FuzzResponse(f *testing.F) {
 	})
 }
 
+func TestProxyPageEndsWatch(t *testing.T) {
+	c, _ := newScriptedClient(t, step{status: 202, body: `{"status":"ok"}`})
+	for _, err := range c.Watch(t.Context(), "b", Watch{}) {
+		if err == nil || !strings.Contains(err.Error(), "leads to Starling") {
+			t.Fatalf("got %v", err)
+		}
+	}
+}
+
 func TestProxyPageConfirmsNoManagementRequest(t *testing.T) {
 	page := step{status: 202, body: `{"status":"ok"}`} // with 200, the transport would add a node's header
 	c, _ := newScriptedClient(t, page, page)

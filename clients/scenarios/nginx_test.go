@@ -23,6 +23,8 @@ const carelessNginx = `server {
 	gzip_types application/json;
 	location /db/ { proxy_pass http://127.0.0.1:8701/; }
 	location /page/ { default_type text/html; return 200 "<h1>Sign in</h1>"; }
+	location /json/ { default_type application/json; return 200 '{"status":"ok"}'; }
+	location /missing/ { default_type application/json; return 404 '{"code":404,"message":"no route"}'; }
 	location / { return 404; }
 }`
 

@@ -87,13 +87,13 @@ class BaseBucket(Handle[R]):
     @iteration
     def keys(self, **options: Unpack[ListOptions]) -> Items[str]:
         """List keys in bytewise order. Pages are fetched as the loop proceeds, so the result is not a snapshot."""
-        return self._transport.fetch_pages(format_path("kv", self.name), options, lambda page: map(decode_name, page["keys"]))
+        return self._transport.fetch_pages(format_path("kv", self.name), "keys", options, lambda page: map(decode_name, page["keys"]))
 
     @iteration
     def entries(self, **options: Unpack[ListOptions]) -> Items[Entry]:
         """List keys with their values."""
         return self._transport.fetch_pages(
-            format_path("kv", self.name), {**options, "include": "values"},
+            format_path("kv", self.name), "keys", {**options, "include": "values"},
             lambda page: (parse_entry(decode_name(entry["key"]), entry) for entry in page.get("entries", [])),
         )
 
@@ -109,32 +109,32 @@ class BaseBucket(Handle[R]):
     def expire(self, key: str, ttl: Duration | None, **options: Unpack[WriteOptions]) -> Steps[datetime | None]:
         """Set the time to live of a key and its collections, or remove it with None. Return the expiry time."""
         call = Call("POST", format_path("expire", self.name, key), options, {"ttl": format_duration(ttl) or "never"}, write="header")
-        return parse_time((yield from self._transport.fetch_json(call))["expires"])
+        return parse_time((yield from self._transport.fetch_json(call, "expires"))["expires"])
 
     @operation
     def expires(self, key: str, **options: Unpack[RequestOptions]) -> Steps[datetime | None]:
         """Return a key's expiry time, if it has one. This fails with the code "not_found" if the key does not exist."""
-        return parse_time((yield from self._transport.fetch_json(Call("GET", format_path("expire", self.name, key), options)))["expires"])
+        call = Call("GET", format_path("expire", self.name, key), options)
+        return parse_time((yield from self._transport.fetch_json(call, "expires"))["expires"])
 
     @operation
     def info(self) -> Steps[BucketInfo | None]:
         """Return the bucket's properties and their state, or None if it uses the cluster's defaults."""
         reply = yield from self._transport.send(Call("GET", format_path("buckets", self.name), {}, allow_missing=True))
-        return None if reply.status == 404 else parse_bucket(reply.json())
+        return None if reply.status == 404 else parse_bucket(reply.json("bucket"))
 
     @operation
     def set_properties(self, **properties: Unpack[Properties]) -> Steps[BucketInfo]:
         """Replace all properties. Those that are left out return to their defaults, except for policy and home."""
         call = Call("PUT", format_path("buckets", self.name), {}, encode_properties(properties))
-        return parse_bucket((yield from self._transport.fetch_json(call)))
+        return parse_bucket((yield from self._transport.fetch_json(call, "bucket")))
 
     @operation
     def delete_properties(self, *, keep_keys: bool = False) -> Steps[None]:
         """Delete the properties, if any. This fails if the bucket has keys, unless keep_keys is set."""
         call = Call("DELETE", format_path("buckets", self.name), {"keep_keys": keep_keys or None}, allow_missing=True)
         reply = yield from self._transport.send(call)
-        if ("code" if reply.status == 404 else "deleted") not in reply.json():
-            raise reply.reject("does not confirm the deletion")
+        reply.json("code" if reply.status == 404 else "deleted")
 
     def counter(self, key: str) -> Counter[R]:
         return Counter(self._runner, self._transport, format_path("counter", self.name, key))

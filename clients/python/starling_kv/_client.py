@@ -102,7 +102,7 @@ class _BaseClient(_Store[R], ABC):
     @operation
     def buckets(self) -> Steps[list[BucketInfo]]:
         """List the buckets that have properties, by name."""
-        return list(map(parse_bucket, (yield from self._transport.fetch_json(Call("GET", "buckets", {})))["buckets"]))
+        return list(map(parse_bucket, (yield from self._transport.fetch_json(Call("GET", "buckets", {}), "buckets"))["buckets"]))
 
     @operation
     def derive_token(
@@ -116,7 +116,7 @@ class _BaseClient(_Store[R], ABC):
         """
         body = {"role": role, "bucket": bucket, "prefix": encode_text(prefix), "ttl": format_duration(ttl), "rate": rate}
         body |= {"max_value": max_value or None, "byte_rate": byte_rate or None, "no_overrides": no_overrides or None}
-        result = yield from self._transport.fetch_json(Call("POST", "tokens/derive", {}, body))
+        result = yield from self._transport.fetch_json(Call("POST", "tokens/derive", {}, body), "token", "until")
         return DerivedToken(result["token"], datetime.fromisoformat(result["until"]))
 
 

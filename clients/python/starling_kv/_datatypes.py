@@ -32,13 +32,13 @@ class _DataType(Handle[R]):
     def delete(self, **options: Unpack[WriteOptions]) -> Steps[int]:
         """Delete the counter or the whole collection, and return the number of items that it had."""
         call = Call("DELETE", self._path, {"timeout": LONG_TIMEOUT, **options}, write="header")
-        return int((yield from self._transport.fetch_json(call))["removed"])
+        return int((yield from self._transport.fetch_json(call, "removed"))["removed"])
 
     def _read(self, field: str, query: Mapping[str, Any]) -> Steps[Any]:
-        return (yield from self._transport.fetch_json(Call("GET", self._path, query)))[field]
+        return (yield from self._transport.fetch_json(Call("GET", self._path, query), field))[field]
 
-    def _write(self, body: dict[str, Any], options: WriteOptions) -> Steps[dict[str, Any]]:
-        return self._transport.fetch_json(Call("POST", self._path, options, body, write="header"))
+    def _write(self, body: dict[str, Any], options: WriteOptions, *required: str) -> Steps[dict[str, Any]]:
+        return self._transport.fetch_json(Call("POST", self._path, options, body, write="header"), *required)
 
 
 class Counter(_DataType[R]):
@@ -52,12 +52,12 @@ class Counter(_DataType[R]):
     @operation
     def add(self, amount: float, **options: Unpack[WriteOptions]) -> Steps[float]:
         """Return the new value. Concurrent increments may return the same value, unless the bucket is linearizable."""
-        value: float = (yield from self._write({"add": amount}, options))["value"]
+        value: float = (yield from self._write({"add": amount}, options, "value"))["value"]
         return value
 
     @operation
     def set(self, value: float, **options: Unpack[WriteOptions]) -> Steps[None]:
-        yield from self._write({"set": value}, options)
+        yield from self._write({"set": value}, options, "value")
 
 
 class _Collection(_DataType[R]):
@@ -71,7 +71,7 @@ class _Collection(_DataType[R]):
         return (yield from self._change({"remove": _encode_items(items)}, options)).removed
 
     def _change(self, body: dict[str, Any], options: WriteOptions) -> Steps[Changed]:
-        result = yield from self._write(body, options)
+        result = yield from self._write(body, options, "added", "removed")
         return Changed(result["added"], result["removed"], {decode_field(name): n for name, n in result.get("values", {}).items()})
 
 
@@ -95,7 +95,7 @@ class Set(_Collection[R]):
     @iteration
     def items(self, **options: Unpack[PageOptions]) -> Items[str]:
         """Yield the items in bytewise order."""
-        return self._transport.fetch_pages(self._path, options, lambda page: map(decode_name, page["items"]))
+        return self._transport.fetch_pages(self._path, "items", options, lambda page: map(decode_name, page["items"]))
 
 
 class _Mapping(_Collection[R], Generic[R, V]):
@@ -133,7 +133,7 @@ class Hash(_Mapping[R, str]):
     def items(self, **options: Unpack[PageOptions]) -> Items[tuple[str, str]]:
         """Yield the fields and their values."""
         return self._transport.fetch_pages(
-            self._path, options, lambda page: ((decode_field(field), decode_name(value)) for field, value in page["items"].items())
+            self._path, "items", options, lambda page: ((decode_field(field), decode_name(value)) for field, value in page["items"].items())
         )
 
 
@@ -151,7 +151,7 @@ class SortedSet(_Mapping[R, float]):
     ) -> Items[tuple[str, float]]:
         """Yield the items and their scores, ordered by score. Both bounds are inclusive."""
         return self._transport.fetch_pages(
-            self._path, {**options, "by": "score", "from": min, "to": max, "reverse": reverse},
+            self._path, "items", {**options, "by": "score", "from": min, "to": max, "reverse": reverse},
             lambda page: ((decode_name(scored["item"]), float(scored["score"])) for scored in page["items"]),
         )
 

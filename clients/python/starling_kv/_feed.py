@@ -47,7 +47,7 @@ class Watcher:
             "prefix": self.prefix, "since": self.cursor or None, "from": "now" if self.from_now and not self.cursor else None,
             "wait": _POLL_TIMEOUT if self.cursor else _FIRST_POLL_TIMEOUT,
             "synced": None if self.is_synced else True,  # A poll with this parameter does not wait for changes.
-        }))
+        }), "events", "cursor")
         if page.get("unreadable_partitions"):
             log.warning("events of bucket %s may be delayed, because some partitions cannot be read: run starling doctor", self.bucket)
         known = [fields for fields in page["events"] if fields.keys() & {"key", "reset", "synced"}]

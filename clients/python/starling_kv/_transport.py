@@ -162,10 +162,13 @@ class Reply:
                 return fields
         return {}
 
-    def json(self) -> dict[str, Any]:
-        if fields := self.find_json():
-            return fields
-        raise self.reject("is not JSON")
+    def json(self, *required: str) -> dict[str, Any]:
+        """Return the JSON object in the body. It must have the required fields, which a proxy's own JSON would lack."""
+        if not (fields := self.find_json()):
+            raise self.reject("is not JSON")
+        if not all(name in fields for name in required):
+            raise self.reject("lacks the expected fields")
+        return fields
 
     def reject(self, problem: str) -> StarlingError:
         """Return the error for a response that reports success, but cannot have come from a node."""
@@ -176,7 +179,7 @@ class Reply:
         if 200 <= self.status <= 300 or self.status == 304:
             return None
         fields = self.find_json()
-        if not (isinstance(fields.get("code"), str) and "message" in fields):
+        if not (isinstance(fields.get("code"), str) and isinstance(fields.get("message"), str)):
             text = " ".join(self.body[:200].decode(errors="replace").split())
             fields = {"code": "bad_response", "message": f"status {self.status}: {text}"}
         return parse_error(self.status, fields, self.call.write is not None)
@@ -229,11 +232,11 @@ class Transport:
             raise reply.reject("lacks Starling's headers")
         return reply
 
-    def fetch_json(self, call: Call) -> Steps[dict[str, Any]]:
-        return (yield from self.send(call)).json()
+    def fetch_json(self, call: Call, *required: str) -> Steps[dict[str, Any]]:
+        return (yield from self.send(call)).json(*required)
 
-    def fetch_pages(self, path: str, options: Mapping[str, Any], parse: Callable[[dict[str, Any]], Iterable[T]]) -> Items[T]:
-        """Emit the items of a listing. A page may be empty without being the last."""
+    def fetch_pages(self, path: str, required: str, options: Mapping[str, Any], parse: Callable[[dict[str, Any]], Iterable[T]]) -> Items[T]:
+        """Emit the items of a listing. Each page must have the required field, and may be empty without being the last."""
         query = dict(options)
         if "limit" in query:
             raise TypeError("there is no option limit: use itertools.islice or break, and page_size for the size of a request")
@@ -241,7 +244,7 @@ class Transport:
         if query.pop("reverse", False):
             query["order"] = "desc"
         while True:
-            page = yield from self.fetch_json(Call("GET", path, query))
+            page = yield from self.fetch_json(Call("GET", path, query), required)
             after = decode_name(page.get("next", ""))
             if after and after == query.get("after"):
                 raise StarlingError("bad_response", "the listing does not advance: check that proxies pass on the query")

@@ -111,7 +111,7 @@ def parse_read(key: str, reply: Reply) -> Entry:
     """Parse the response to a read of one key."""
     headers, siblings = reply.headers, []
     if reply.status == 300:
-        siblings = [parse_sibling({**s, "data": {"base64": s.get("value") or ""}}) for s in reply.json()["siblings"]]
+        siblings = [parse_sibling({**s, "data": {"base64": s.get("value") or ""}}) for s in reply.json("siblings")["siblings"]]
     elif reply.status == 200:
         fields = {to_name(name).lower(): to_name(text) for name, text in headers.raw}
         meta = {name.removeprefix(_META): text for name, text in fields.items() if name.startswith(_META)}

@@ -97,6 +97,21 @@ class ClientTest(unittest.TestCase):
         self.assert_fails(lambda: bucket.put("k", "v", overwrite=True), "bad_response", "unknown")
         self.assert_fails(lambda: bucket.counter("k").add(1), "bad_response", "unknown")
 
+    def test_json_page_of_a_proxy_is_a_bad_response(self) -> None:
+        bucket = self.connect(*(Response(200, json={"status": "ok"}) for _ in range(20)))
+        counter, items = bucket.counter("k"), bucket.set("k")
+        others: list[Callable[[], object]] = [
+            counter.get, items.count, bucket.info, bucket.set_properties, bucket.delete_properties, self.client.buckets,
+            bucket.keys().__next__, bucket.entries().__next__, bucket.watch().__next__, items.items().__next__,
+            lambda: items.has("a"), lambda: bucket.expires("k"),
+            lambda: self.client.derive_token(role="read", bucket="b", prefix="p", ttl=60),
+        ]
+        writes: list[Callable[[], object]] = [
+            counter.delete, lambda: counter.add(1), lambda: counter.set(1), lambda: items.add("a"), lambda: bucket.expire("k", 1),
+        ]
+        for request in others + writes:
+            self.assert_fails(request, "bad_response", "unknown" if request in writes else None)
+
     def test_value_is_returned_as_stored(self) -> None:
         data = gzip.compress(b"v")
         [sibling] = self.connect(found(data, {"content-encoding": "gzip"})).get("k").siblings

@@ -117,7 +117,7 @@ function encodeRequest(request: AtomicRequest & Conditions & { context?: string;
 }
 
 function parseResults(reply: Reply, requests: AtomicRequest[]): BatchResult[] {
-  const { answers } = reply.json<{ answers?: AnswerJSON[] }>();
+  const { answers } = reply.json<{ answers?: AnswerJSON[] }>("answers");
   if (answers?.length !== requests.length) throw reply.reject("does not have a result for each request");
   return answers.map(({ status, values = [], context, etag, sibling_count, error }, i) => {
     const { op, key } = requests[i];
