@@ -26,13 +26,20 @@ type mixedCluster struct {
 	previous string // the binary of the previous release
 }
 
-// startPreviousRelease starts a cluster of the release that CHAOS_LAST_RELEASE names, or skips the test if that is not set.
-func startPreviousRelease(t *testing.T, slots int) *mixedCluster {
+// findPreviousRelease returns the binary that CHAOS_LAST_RELEASE names, or skips the test if that is not set.
+func findPreviousRelease(t *testing.T) string {
 	t.Helper()
 	previous := os.Getenv("CHAOS_LAST_RELEASE")
 	if previous == "" {
 		t.Skip("CHAOS_LAST_RELEASE is not set: run make bin/starling-0.5, and set it to the absolute path of that file")
 	}
+	return previous
+}
+
+// startPreviousRelease starts a cluster of the previous release.
+func startPreviousRelease(t *testing.T, slots int) *mixedCluster {
+	t.Helper()
+	previous := findPreviousRelease(t)
 	s := clustertest.New(t, founders, slots)
 	s.Program, s.Redis = previous, true
 	nodes := s.StartFounders(longTimeout, "--partitions=16")

@@ -45,7 +45,7 @@ func (m *repairService) Repairs() schema.RepairState {
 		WithoutHomes: m.cfg.Redis.BucketsWithoutHomes(m.Buckets()), Copies: m.loss.reportCopies(), DefaultN: m.cfg.Defaults.N,
 		UnstableHomes: m.Coordinator().ListUnstableHomes(), Links: m.reportLinks(),
 	}
-	out.Settings = m.reportSettings()
+	out.Settings, out.Rollback = m.reportSettings(), m.reportRollback()
 	var err error
 	if out.Backup, err = m.LastBackup(); background.Metadata.Report(m.log, err) != nil {
 		m.log.Warn("could not load the time of the last backup", zap.Error(err))

@@ -35,6 +35,10 @@ type Finding struct {
 	Text   string `json:"text"`
 	Remedy string `json:"remedy,omitempty"`  // action to take or command to run
 	Row    Row    `json:"runbook,omitempty"` // the row of docs/runbook.md that explains the problem
+	// Command is a shell command that carries out the remedy. Only the check before a rollback gives one.
+	Command string `json:"command,omitempty"`
+	// Node is set if the remedy must be carried out on that node's machine.
+	Node string `json:"node,omitempty"`
 }
 
 // String returns the finding as one line.

@@ -6,6 +6,8 @@ import (
 	"cmp"
 	"slices"
 	"strings"
+
+	"github.com/starling-kv/starling/internal/release"
 )
 
 // Scope says where a setting's value applies.
@@ -28,7 +30,14 @@ type Declaration struct {
 	DefaultsTo string
 	// Command changes a fixed setting in a running cluster, if that is possible. It may contain NODE and VALUE.
 	Command string
+	// Since is the release that added the setting. It is zero for releases up to 0.5.
+	Since release.Number
+	// BeforeRemoval says what an operator must do before removing the setting for a rollback, if anything.
+	BeforeRemoval string
 }
+
+// IsNew reports whether the previous release lacks the setting.
+func (d Declaration) IsNew() bool { return d.Since > release.Previous }
 
 const (
 	missedWrites = "reads may miss writes"
@@ -60,15 +69,22 @@ var All = append([]Declaration{
 	{Name: "zone", Scope: Fixed, Command: "starling cluster set NODE --zone=VALUE"},
 	{Name: "weight", Scope: Fixed, Command: "starling cluster set NODE --weight=VALUE"},
 	{Name: "access", Scope: Fixed, Command: "starling access open or starling access close"},
+
+	{Name: "standby", Scope: Local, Since: release.V06},
+	{Name: "standby-key-file", Scope: Local, Since: release.V06},
+	{Name: "standby-addressing-style", Scope: Local, Since: release.V06},
+	{Name: "redis-advertise-host", Scope: Local, Since: release.V06, BeforeRemoval: "let Redis clients reach the node's advertise-host"},
+	{Name: "redis-sentinel", Scope: Local, Since: release.V06, BeforeRemoval: "point Sentinel clients to the Redis ports"},
+	{Name: "trace-export-rate", Scope: Local, Since: release.V06},
 }, declareLocal(
 	"config", "dir", "shutdown-delay",
 	"listen", "admin", "peer", "gossip", "advertise-host", "advertise-ports",
-	"seeds", "join", "rejoin-empty", "standby", "standby-key-file", "standby-addressing-style",
+	"seeds", "join", "rejoin-empty",
 	"secret-file", "tls-cert", "tls-key", "allowed-hosts", "cors-origins",
-	"timeout", "redis", "redis-advertise-host", "redis-sentinel", "redis-connections", "redis-memory",
+	"timeout", "redis", "redis-connections", "redis-memory",
 	"memory-limit", "record-cache", "min-free", "max-connections", "compression",
 	"exchange-every", "scrub-every", "reap-every",
-	"log-level", "log-format", "slowlog-threshold", "trace-export-rate",
+	"log-level", "log-format", "slowlog-threshold",
 )...)
 
 func declareLocal(names ...string) []Declaration {

@@ -2,6 +2,7 @@ package admincmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -19,6 +20,7 @@ type DoctorCmd struct {
 
 	BeforeStart bool   `excludes:"endpoint" lenient:"" help:"Check this machine before a node's first start. Run it as the node's user."`
 	Config      string `needs:"before-start" type:"path" placeholder:"FILE" help:"With --before-start: the node's configuration file."`
+	Rollback    bool   `excludes:"before-start" help:"List what blocks a rollback to the previous release, and how to clear it."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -28,9 +30,14 @@ a node or some requests are failing. WARN means that something needs attention. 
 docs/runbook.md for details. The exit code is 0 if there are no problems, 1 if there are, and
 6 if no node responds.
 
+With --rollback, FAIL means that something blocks a rollback, or that a node could not be
+checked. WARN names a feature that would stop working, and leaves the exit code at 0. See
+docs/upgrading.md.
+
 Examples:
   starling doctor
   starling doctor --endpoint 192.0.2.1:8701 --secret-file /etc/starling/secret
+  starling doctor --rollback
   starling doctor --before-start --config /etc/starling/node.toml`
 }
 
@@ -41,6 +48,9 @@ func (c *DoctorCmd) Run(ctx context.Context, env *base.Env, parse servecmd.Parse
 	}
 	cluster, err := c.FetchCluster(ctx)
 	if status, isStandby := detectStandby(ctx, c.ClusterFlags, err); isStandby {
+		if c.Rollback {
+			return c.printFindings(env, []doctor.Finding{doctor.ExplainStandbyRollback("this cluster")})
+		}
 		return c.printFindings(env, status.Examine())
 	}
 	if err != nil {
@@ -50,24 +60,45 @@ func (c *DoctorCmd) Run(ctx context.Context, env *base.Env, parse servecmd.Parse
 	if err != nil {
 		return err
 	}
+	if c.Rollback {
+		return c.printFindings(env, doctor.ExamineRollback(state, env.Now(), base.ShellQuote))
+	}
 	return c.printFindings(env, doctor.Examine(state, env.Now()))
 }
 
-// printFindings prints the doctor's findings, and returns an error if any of them is a warning or a failure.
+// printFindings prints the doctor's findings, and returns an error if they call for exit code 1.
 func (c *DoctorCmd) printFindings(env *base.Env, found []doctor.Finding) error {
 	err := c.Print(env.Stdout, found, func(p *base.Page) {
 		for _, f := range found {
 			p.Linef("%s", f)
+			if f.Command != "" && f.Node != "" {
+				p.Linef("          %s  # on %s", f.Command, f.Node)
+			} else if f.Command != "" {
+				p.Linef("          %s", f.Command)
+			}
 		}
 	})
+	switch {
+	case err != nil:
+		return err
+	case !c.Rollback:
+		return referToRunbook(found)
+	case doctor.BlocksRollback(found):
+		return errors.New("the rollback is blocked: resolve each FAIL, and check again; see docs/upgrading.md")
+	}
+	return nil
+}
+
+// referToRunbook returns an error if any finding is a warning or a failure.
+func referToRunbook(found []doctor.Finding) error {
 	var rows []string
 	for _, f := range found {
 		if f.Level > doctor.OK && !slices.Contains(rows, string(f.Row)) {
 			rows = append(rows, string(f.Row))
 		}
 	}
-	if err != nil || len(rows) == 0 {
-		return err
+	if len(rows) == 0 {
+		return nil
 	}
 	return fmt.Errorf("see docs/runbook.md: %s", strings.Join(rows, ", "))
 }

@@ -10,23 +10,29 @@ import (
 
 	"github.com/starling-kv/starling/internal/doctor"
 	"github.com/starling-kv/starling/internal/setting"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // loadedFile is the configuration file as the node read it at its start. It is zero if there is no file.
 type loadedFile struct {
 	fileResolver
 
-	flags      []*kong.Flag
-	overridden map[string]bool // the settings that a flag or a variable gives
+	flags     []*kong.Flag
+	overrides map[string]string // see findOverrides
 }
 
-// newLoadedFile must be called before kong adds the file's values to k.
-func newLoadedFile(r fileResolver, k *kong.Context) loadedFile {
-	file := loadedFile{fileResolver: r, flags: k.Selected().Flags, overridden: make(map[string]bool)}
-	for _, f := range file.flags {
-		file.overridden[f.Name] = hasVariable(f) || slices.ContainsFunc(k.Path, func(p *kong.Path) bool { return p.Flag == f })
+// findOverrides returns the source of each setting that a flag or a variable gives. It must be called before kong adds the
+// file's values to k.
+func findOverrides(k *kong.Context) map[string]string {
+	sources := make(map[string]string)
+	for _, f := range k.Selected().Flags {
+		if slices.ContainsFunc(k.Path, func(p *kong.Path) bool { return p.Flag == f }) {
+			sources[f.Name] = schema.SourceFlag
+		} else if hasVariable(f) {
+			sources[f.Name] = schema.SourceVariable
+		}
 	}
-	return file
+	return sources
 }
 
 // hasVariable reports whether the environment sets a flag.
@@ -39,7 +45,7 @@ const overriddenRemedy = "a flag or an environment variable overrides it"
 // warnOfOverrides logs each key of the file that has no effect.
 func (f loadedFile) warnOfOverrides(log *zap.Logger) {
 	for _, d := range setting.All {
-		if _, given := f.values[d.Name]; given && f.overridden[d.Name] {
+		if _, given := f.values[d.Name]; given && f.overrides[d.Name] != "" {
 			log.Warn("ignoring "+d.Name+" in the configuration file: "+overriddenRemedy, doctor.SettingIgnored.Field())
 		}
 	}
@@ -61,7 +67,7 @@ func (f loadedFile) warnOfEdits(log *zap.Logger, node string) {
 		}
 		remedy := "restart the node to apply it"
 		switch {
-		case f.overridden[d.Name]:
+		case f.overrides[d.Name] != "":
 			remedy = overriddenRemedy
 		case d.Scope == setting.Shared:
 			remedy = "make the same edit on all nodes, and restart them one at a time"

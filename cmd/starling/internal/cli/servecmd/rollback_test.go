@@ -1,0 +1,40 @@
+package servecmd
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/alecthomas/kong"
+)
+
+func TestNewSettingsAreReportedWithTheirSources(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "node.toml")
+	t.Setenv("STARLING_REDIS_SENTINEL", ":26379")
+	var line struct {
+		Serve ServeCmd `cmd:""`
+	}
+	const overrides = "{redis-sentinel variable } {trace-export-rate flag }"
+	for i, step := range []struct{ text, want string }{
+		{
+			"trace-export-rate = 5\nadvertise-ports = ['1:6379', '2:26379']\n",
+			"[{advertise-ports file 2:26379} " + overrides + " {trace-export-rate file }] false",
+		},
+		{"standby = ''\n", "[{standby file } " + overrides + "] false"},
+		{"zones = 1\n", "[" + overrides + "] true"},
+	} {
+		err := os.WriteFile(path, []byte(step.text), 0o600)
+		if err == nil && i == 0 { // the later steps edit the file of a running node
+			_, err = kong.Must(&line, FlagDefaults(), kong.PostBuild(BindVariables)).Parse(
+				[]string{CommandName, "--config", path, "--trace-export-rate=100", "--join=manual"})
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		report := line.Serve.reportNewSettings()
+		if got := fmt.Sprint(report.Settings, report.IsConfigInvalid); got != step.want {
+			t.Errorf("with %q: got %s, want %s", step.text, got, step.want)
+		}
+	}
+}
