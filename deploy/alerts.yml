@@ -180,11 +180,14 @@ groups:
           runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#standby
 
       - alert: StarlingLinkLag
-        expr: max by (job, bucket, peer) (starling_link_lag_seconds) > 60
+        # A paused link has no lag until the next write.
+        expr: max by (job, bucket, peer) (starling_link_lag_seconds > 60 or starling_link_blocked == 1)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: the link of {{ $labels.bucket }} to {{ $labels.peer }} lags by {{ humanizeDuration $value }}"
+          summary: >-
+            {{ $labels.job }}: the link of {{ $labels.bucket }} to {{ $labels.peer }}
+            {{ if gt $value 60.0 }}lags by {{ humanizeDuration $value }}{{ else }}is paused or blocked{{ end }}
           runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#link
 
       - alert: StarlingManySiblings

@@ -442,6 +442,20 @@ tests:
               summary: 'kv: the link of carts to east lags by 10m 0s'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#link
       - {eval_time: 20m, alertname: StarlingLinkLag, exp_alerts: []}
+  - name: StarlingLinkLag, an idle link is paused
+    interval: 1m
+    input_series:
+      - {series: 'starling_link_lag_seconds{job="kv", instance="n1", bucket="carts", peer="east"}', values: '0+0x10'}
+      - {series: 'starling_link_blocked{job="kv", instance="n1", bucket="carts", peer="east"}', values: '0 1+0x9'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: StarlingLinkLag, exp_alerts: []}
+      - eval_time: 10m
+        alertname: StarlingLinkLag
+        exp_alerts:
+          - exp_labels: {job: kv, bucket: carts, peer: east, severity: warning}
+            exp_annotations:
+              summary: 'kv: the link of carts to east is paused or blocked'
+              runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#link
   - name: StarlingManySiblings, siblings
     interval: 1m
     input_series:
