@@ -205,14 +205,24 @@ func playStaleSender(r *linkRun) {
 }
 
 // playWipedWitness lets a stale sender reach only a replica that has lost the tombstone with its disk.
+// The cluster has five members, so that its heartbeats continue.
 func playWipedWitness(r *linkRun) {
-	a, b := r.prepareStaleSenders()
-	r.deleteBehindReplica(a, b)
-	b.injectFault(plan.Fault{Kind: plan.Wipe, Node: 1})()
+	a, b := r.addCluster(1, 1, 0), r.addCluster(5, 3, 0)
+	r.require(r.addLink(b, a))
+	r.refuseBatches(func(m *linkMessage) bool { return m.cluster == b })
+	r.awaitValue(b, r.runOp(a, linkedOp{}))
 	r.wait(3 * time.Second)
-	b.isolateNode(0)
-	r.refuseBatches(func(m *linkMessage) bool { return m.from != b.machines[2] })
-	r.wait(retryTime)
+	b.net.Drops = isRepair
+	owners := b.ownersOf(linkedValue, 3)
+	heal := b.isolateNode(owners[2].index)
+	r.runOp(a, linkedOp{isDelete: true})
+	r.awaitEmpty(a)
+	heal()
+	b.injectFault(plan.Fault{Kind: plan.Wipe, Node: owners[1].index})()
+	r.wait(3 * time.Second)
+	b.isolateNode(owners[0].index)
+	r.refuseBatches(func(m *linkMessage) bool { return m.from != owners[2] })
+	r.wait(2 * retryTime)
 }
 
 func playLateMerge(r *linkRun) {

@@ -3,6 +3,7 @@ package link
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -27,11 +28,16 @@ func (l *sender) readNumbers() numbers { return l.service.numbers.readCached(l.l
 // of this node's numbers.
 func (l *sender) serveNumbers(ctx context.Context, req *MemberRequest) (MemberReply, error) {
 	l.noteHeartbeat(req.heartbeat)
+	var reply MemberReply
+	if loss := l.cfg.CheckLoss(l.bucket); loss != nil && !errors.Is(loss, ErrPaused) {
+		reply.failure = loss.Error()
+	}
 	raised, err := l.service.numbers.raiseNumbers(ctx, l.link.ID, req.numbers)
 	if view := l.cfg.View(); view.Digest() != req.Fence.Digest { // rule heartbeat-fence
 		return MemberReply{}, &message.StaleViewError{View: view}
 	}
-	return MemberReply{numbers: raised}, err
+	reply.numbers = raised
+	return reply, err
 }
 
 func (l *sender) noteHeartbeat(h Heartbeat) {
@@ -80,33 +86,48 @@ func (l *sender) shareInView(
 ) (known numbers, silent int, err error) {
 	members, fence := l.cfg.ListMembers(), message.Fence{Digest: view.Digest()}
 	results := make(chan memberResult, len(members))
-	t := &numberTally{votes: ballot{groups: listVoters(view, members)}, known: l.readNumbers().raiseTo(n), wanted: wanted}
+	t := &numberTally{
+		votes: ballot{groups: listVoters(view, members)}, known: l.readNumbers().raiseTo(n), wanted: wanted, silent: len(members),
+	}
 	for _, id := range members {
 		req := &MemberRequest{Fence: fence, op: opNumbers, numbers: t.known, heartbeat: h}
 		l.callMember(id, req, results) //nolint:contextcheck // see callPool
 	}
 	if voters := l.collectVotes(ctx, fence, results, len(members), t); !t.hasMajority(voters) {
 		err = fmt.Errorf("%d of %d members cannot store a heartbeat (%w): see starling status",
-			len(members)-len(voters), len(members), cmp.Or(ctx.Err(), t.failure, errMemberDown))
+			len(members)-len(t.selectIntact(voters)), len(members), cmp.Or(ctx.Err(), t.failure, errMemberDown))
 	}
-	return t.known, len(members) - len(t.votes.replied), err
+	return t.known, t.silent, err
 }
 
 // numberTally combines the members' heartbeat numbers.
 type numberTally struct {
-	votes   ballot
+	votes   ballot // the holders are the members without an unrepaired loss
 	known   numbers
 	wanted  mark
+	silent  int
 	failure error
 }
 
 func (t *numberTally) addResults(got memberResult) {
-	if t.failure = cmp.Or(got.err, t.failure); got.err == nil {
-		t.known, t.votes.replied = t.known.merge(got.numbers), append(t.votes.replied, got.from)
+	if t.failure = cmp.Or(got.err, t.failure); got.err != nil {
+		return
+	}
+	t.known, t.silent, t.votes.replied = t.known.merge(got.numbers), t.silent-1, append(t.votes.replied, got.from)
+	if got.failure == "" {
+		t.votes.holders = append(t.votes.holders, got.from)
 	}
 }
 
+func (t *numberTally) selectIntact(voters []kv.NodeID) []kv.NodeID {
+	return keepVoters(slices.Clone(t.votes.holders), voters)
+}
+
+// hasMajority counts a member that may have lost its numbers only if no silent member can have higher ones.
 func (t *numberTally) hasMajority(voters []kv.NodeID) bool {
+	if t.silent > 0 { // rule heartbeat-in-sync
+		voters = t.selectIntact(voters)
+	}
 	return len(voters) > 0 && t.votes.isMajority(voters)
 }
 

@@ -110,7 +110,7 @@ func newBeatCluster(t *testing.T) *beatCluster {
 			Self: id, Store: &c.disks[i], Members: c, Transport: c, Clock: kv.NewClock(time.Now), Log: zap.NewNop(),
 			Buckets: func() bucket.Table { return table }, View: func() ring.View { return *c.view.Load() },
 			ListMembers: func() []kv.NodeID { return members }, IsAlive: c.Connected, IsReady: func() bool { return true },
-			Incarnation: func() uint64 { return 1 },
+			Incarnation: func() uint64 { return 1 }, CheckLoss: func(string) error { return nil },
 			UnsealToken: func(bucket.Link) (string, error) { return "", nil }, Random: func() uint64 { return uint64(id) },
 		})
 		l, err := openSender(t.Context(), s, "b", link)
@@ -155,6 +155,7 @@ func TestHeartbeats(t *testing.T) {
 		"two layouts": playTwoLayouts, "no weight": playNoWeight, "layout change": playLayoutChange,
 		"start": playStart, "outage": playOutage, "late clone": playLateClone, "memory clone": playMemoryClone,
 		"minority": playMinorityMark, "rollback": playRollback, "member down": playMemberDown, "stopped peer": playStoppedPeer,
+		"wiped member": playWipedMember,
 	} {
 		t.Run(name, func(t *testing.T) { synctest.Test(t, func(t *testing.T) { play(newBeatCluster(t)) }) })
 	}
@@ -243,6 +244,22 @@ func playMinorityMark(c *beatCluster) {
 		if got := c.receiveMark(mark{number: 1}, 1, down).heard; got.number != 9 {
 			c.t.Errorf("without node %d, the reply is %v", down, got)
 		}
+	}
+}
+
+// playWipedMember leaves only the third node with a number, which the first has missed and the second has lost.
+func playWipedMember(c *beatCluster) {
+	_, err := c.nodes[2].service.numbers.raiseNumbers(c.t.Context(), 1, numbers{heard: mark{number: 9}})
+	c.check(err)
+	c.nodes[1].cfg.CheckLoss = func(string) error { return kv.ErrDamaged }
+	c.down.Store(3)
+	if got, err := c.nodes[0].receiveHeartbeat(c.t.Context(), Heartbeat{mark: mark{number: 1}}); err == nil {
+		c.t.Errorf("the reply is %v, which hides the peer's rollback", got.heard)
+	}
+	synctest.Wait()
+	c.nodes[0].cfg.CheckLoss = c.nodes[1].cfg.CheckLoss
+	if got := c.receiveMark(mark{number: 1}, 1, 0).heard; got.number != 9 {
+		c.t.Errorf("with all members up, the reply is %v", got)
 	}
 }
 

@@ -48,7 +48,7 @@ type MemberRequest struct {
 type MemberReply struct { //nolint:recvcheck // package peer encodes replies by value
 	numbers numbers
 	results []Result
-	failure string // why the first failed record has failed
+	failure string // why the first failed record has failed, or why the numbers may be too low
 
 	incarnation uint64 // from before the call was served
 }

@@ -31,6 +31,7 @@ func linkDiskBugs() []plantedBug {
 			edit{admission, "end == engine.LogGap && !sameBoot", "false"}),
 		inScene("damaged records do not count", linkKeepsDeleted, "disks_with_damaged_records",
 			edit{"node/core/adapters.go", "d.linkSetup.NoteRepair(context.Background(), partition)", "error(nil)"}),
+		plantInHeartbeats("disk faults in links hide a rollback", linkStopsCopies, "wiped_member", edit{heartbeatFile, "t.silent > 0", "false"}),
 		inSetup("a repaired partition is trusted unreviewed", "TestDamageCountsByPartition", "losses.go",
 			"len(m.loadLossState(name).Repaired) > 0"),
 		inSetup("a pause is lost during a review", "TestReviewNoticesLostPause", "pause.go", "result.IsPaused"),
