@@ -87,6 +87,11 @@ func setLinkCut(east, west *linkSite, isCut bool) {
 	for _, n := range slices.Concat(east.nodes, west.nodes) {
 		faults[n.Listen] = fault // only a peer cluster dials a client port
 	}
+	writeFaults(east, west, faults)
+}
+
+// writeFaults replaces the network faults of both clusters, which are given by address.
+func writeFaults(east, west *linkSite, faults map[string]devcluster.Fault) {
 	text, err := json.Marshal(map[string]any{"by_address": faults})
 	east.check(err)
 	east.check(os.WriteFile(east.DataDir("faults"), text, 0o600))
