@@ -8,14 +8,14 @@ const (
 
 const heartbeatFile = "internal/link/heartbeat.go"
 
-func plantInLinkScene(name, breaks, scene string, e edit) plantedBug {
-	b := omitLinkRule("", breaks, scene, e)
+func plantInLinkScene(name, breaks, scene string, e edit, more ...edit) plantedBug {
+	b := omitLinkRule("", breaks, scene, e, more...)
 	b.name = "rollback detection of links: " + name
 	return b
 }
 
-func plantInHeartbeats(name, breaks, test string, e edit) plantedBug {
-	b := plantInLinkScene(name, breaks, "", e)
+func plantInHeartbeats(name, breaks, test string, e edit, more ...edit) plantedBug {
+	b := plantInLinkScene(name, breaks, "", e, more...)
 	b.pkg, b.test = "./internal/link", "TestHeartbeats/"+test
 	return b
 }
@@ -34,7 +34,8 @@ func heartbeatStorageBugs() []plantedBug {
 		plantInHeartbeats("members without partitions count", linkSparesHealthy, "no_weight",
 			edit{heartbeatFile, "m.Weight > 0", "m.Weight >= 0"}),
 		plantInHeartbeats("the fence is checked only before the write", linkSparesHealthy, "layout_change",
-			edit{heartbeatFile, "view.Digest() != req.Fence.Digest", "false"}),
+			edit{heartbeatFile, "view.Digest() != req.Fence.Digest", "false"},
+			edit{"internal/link/member.go", "view.Digest() != req.Fence.Digest", "view.Digest() != req.Fence.Digest && req.op != opConfirm"}),
 		plantInHeartbeats("a reply has a minority's number", linkStopsCopies, "minority",
 			edit{heartbeatFile, "known.heard.number > n.heard.number", "false"}),
 	}
