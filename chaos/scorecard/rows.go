@@ -475,6 +475,15 @@ var featureRows = []row{
 		headline: []string{firstClause},
 		quiet:    true,
 	},
+	{
+		number: 43,
+		promise: "Sessions, a job queue, TTLs, watchers, a quota, a continuous backup and a link lose nothing in an hour with a kill or " +
+			"network partition every minute, and the use of resources levels off.",
+		short:    goTest("./chaos", "TestSoak") + " -soak 150s -soak-round 30s",
+		full:     goTest("./chaos", "TestSoak") + " -soak 1h",
+		headline: []string{faultCount, `\d+ violations? in ` + positive + ` requests`, `\d+ of \d+ measurements level off`},
+		quiet:    true,
+	},
 }
 
 const sessionLoad = " --sessions 12 --rate 20 --redis-rate 0"

@@ -17,8 +17,8 @@ import (
 
 func TestRowsAreComplete(t *testing.T) {
 	all := allRows()
-	if len(all) != 42 {
-		t.Errorf("%d rows, want 42", len(all))
+	if len(all) != 43 {
+		t.Errorf("%d rows, want 43", len(all))
 	}
 	for i, r := range all {
 		if r.number != i+1 || r.promise == "" || r.short == "" || len(r.headline) == 0 {
