@@ -14,6 +14,7 @@ import (
 	"fmt"
 	"math/big"
 	"net/netip"
+	"strings"
 	"time"
 )
 
@@ -31,6 +32,9 @@ var (
 	authorityUntil = time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC) // means no expiry (RFC 5280, 4.1.2.5)
 )
 
+// authorityPrefix precedes the secret's fingerprint in the name of a CA.
+const authorityPrefix = "Starling cluster "
+
 // Fingerprint returns a short identifier of a secret that reveals nothing about it.
 func Fingerprint(secret []byte) string {
 	return hex.EncodeToString(Key(secret, "starling secret fingerprint v1")[:4])
@@ -46,7 +50,7 @@ func NewAuthority(secret []byte) (*Authority, error) {
 	keyID := sha256.Sum256(name)
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(1),
-		Subject:      pkix.Name{Organization: []string{"Starling"}, CommonName: "Starling cluster " + Fingerprint(secret)},
+		Subject:      pkix.Name{Organization: []string{"Starling"}, CommonName: authorityPrefix + Fingerprint(secret)},
 		NotBefore:    authorityFrom, NotAfter: authorityUntil,
 		KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
 		IsCA:     true, BasicConstraintsValid: true, MaxPathLenZero: true,
@@ -142,11 +146,20 @@ func (s Set) PEM() ([]byte, error) {
 // them the certificate signed by that CA, even if the operator has configured another one.
 const Protocol = "starling-secret"
 
+// IsUnknownSecret reports whether a TLS handshake failed because the node's certificate comes from a cluster secret whose CA
+// the client does not trust.
+func IsUnknownSecret(err error) bool {
+	unknown, ok := errors.AsType[x509.UnknownAuthorityError](err)
+	return ok && unknown.Cert != nil && strings.HasPrefix(unknown.Cert.Issuer.CommonName, authorityPrefix)
+}
+
 // ExplainTLSError adds a remedy to the error of a TLS handshake in which the node's certificate was rejected.
 func ExplainTLSError(err error) error {
 	remedy := ""
 	invalid, _ := errors.AsType[x509.CertificateInvalidError](err)
-	if _, unknownCA := errors.AsType[x509.UnknownAuthorityError](err); unknownCA {
+	if IsUnknownSecret(err) {
+		remedy = "if you gave a cluster secret, it differs from the node's; otherwise, trust the CA certificate that starling ca prints"
+	} else if _, unknownCA := errors.AsType[x509.UnknownAuthorityError](err); unknownCA {
 		remedy = "trust the CA certificate that starling ca prints or, if the node uses your own certificate, the CA that signed it"
 	} else if _, wrongHost := errors.AsType[x509.HostnameError](err); wrongHost {
 		remedy = "use a host name from the node's certificate, or add this name to the certificate"

@@ -34,6 +34,8 @@ type Caller struct {
 	HTTPClient *http.Client   // client for admin and cluster-state requests
 	Token      string         // access token; empty if there is none
 	Bearer     *bearer.Token  // attaches the access token to requests sent with HTTPClient
+
+	hasSecret bool // RootCAs and Token come from a cluster secret
 }
 
 type callerKey struct{}
@@ -70,6 +72,7 @@ func (r ClusterFlags) AfterApply(ctx context.Context, k *kong.Context, env *Env)
 		return err
 	}
 	caller := NewCaller(token)
+	caller.hasSecret = known != nil
 	var warned sync.Once
 	ctx = bearer.OnExposure(WithCaller(ctx, caller), func(host string) {
 		warned.Do(func() {

@@ -2,6 +2,7 @@ package base
 
 import (
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -97,7 +98,7 @@ func Send(ctx context.Context, method, target string, content io.Reader) (io.Rea
 	return nil, parseErrorResponse(target, resp.Status, body)
 }
 
-// NoResponseError returns the error for a node that did not respond, or whose response was cut short. Its
+// NoResponseError returns the error for a node that did not respond, is not trusted, or whose response was cut short. Its
 // exit code is ExitNoResponse.
 func NoResponseError(ctx context.Context, target string, err error) error {
 	where := target
@@ -110,7 +111,16 @@ func NoResponseError(ctx context.Context, target string, err error) error {
 	if cause := context.Cause(ctx); cause != nil {
 		err = cause
 	}
-	return WithExitCode(ExitNoResponse, fmt.Errorf("%s does not respond: %w", where, secret.ExplainTLSError(err)))
+	switch _, distrusted := errors.AsType[*tls.CertificateVerificationError](err); {
+	case CallerFrom(ctx).hasSecret && secret.IsUnknownSecret(err):
+		err = fmt.Errorf("the cluster secret differs from that of %s (%w): give that node's secret with --secret-file or %s",
+			where, err, secretFileVariable)
+	case distrusted:
+		err = fmt.Errorf("%s is not trusted: %w", where, secret.ExplainTLSError(err))
+	default:
+		err = fmt.Errorf("%s does not respond: %w", where, err)
+	}
+	return WithExitCode(ExitNoResponse, err)
 }
 
 // parseErrorResponse converts a response with an error status into an error.
