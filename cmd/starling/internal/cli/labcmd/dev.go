@@ -136,7 +136,7 @@ func (c *devRunCmd) runCluster(ctx context.Context, out io.Writer, portBase int,
 	defer release()
 	events := devPrinter{
 		out: out, json: c.IsJSON(), nodes: len(nodes), portBase: plan.PortBase, keepsData: c.Dir != "", command: commandFor(program),
-		hasLoad: c.Load, allReady: ready,
+		hasLoad: c.Load, allReady: ready, workspace: home,
 	}
 	var prepare func(context.Context) error
 	if plan.HasTwoClusters {
@@ -240,6 +240,7 @@ type devPrinter struct {
 	command         string // the command name to show in instructions to the user; see commandFor
 	ready           int    // number of ready events so far, for all nodes
 	hasLoad         bool
+	workspace       devcluster.Workspace
 	linker          *devLinker // nil with one cluster
 
 	allReady chan<- struct{} // closed after the ready events of all initial nodes have been printed
@@ -295,11 +296,16 @@ func (p *devPrinter) printInstructions(admin string) {
 		p.printLinkInstructions()
 	} else {
 		base.Printf(p.out, "ready: Ctrl-C %s\nin another terminal: %s put carts/ann milk%s\n", end, p.command, p.endpointFlag())
+		base.Printf(p.out, "for commands that need the cluster secret: export STARLING_SECRET_FILE=%s\n", p.quoteSecretPath(""))
 		base.Printf(p.out, "in a browser: the console is at %s/, and at every other admin address\n", admin)
 	}
 	if p.hasLoad {
 		base.Printf(p.out, "load: about %d requests per second go to the bucket %q\n", loadRate, loadBucket)
 	}
+}
+
+func (p *devPrinter) quoteSecretPath(cluster string) string {
+	return base.ShellQuote(p.workspace.SecretOf(cluster))
 }
 
 func (p *devPrinter) printExit(e devcluster.Event) {
@@ -404,6 +410,11 @@ func (dev *DevCmd) controlConcurrently(ctx context.Context, env *base.Env, op de
 		asked.Go(func() { _, errs[i] = dev.sendControl(ctx, op, name) })
 	}
 	asked.Wait()
+	if (op == devcluster.OpRestart || op == devcluster.OpWipe || op == devcluster.OpResume) && slices.Contains(errs, nil) {
+		if list, err := dev.sendControl(ctx, devcluster.OpStatus, ""); err == nil {
+			awaitGossip(ctx, list)
+		}
+	}
 	for i, name := range names {
 		if errs[i] == nil {
 			base.Printf(env.Stdout, "%s %s\n", name, done)

@@ -2,7 +2,11 @@ package labcmd
 
 import (
 	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/starling-kv/starling/internal/devcluster"
@@ -21,6 +25,7 @@ func TestDevPrinter(t *testing.T) {
 	failed.ExitStatus, failed.Output = "exit status 1", []string{"one", "two"}
 	var out strings.Builder
 	p := devPrinter{out: &out, nodes: 2, portBase: 9700, command: "./starling", allReady: make(chan struct{})}
+	p.workspace.Path = "/tmp/dev"
 	for _, e := range []devcluster.Event{
 		event(devcluster.EventReady, 1), event(devcluster.EventReady, 2), killed, event(devcluster.EventReady, 1), failed, asked,
 	} {
@@ -30,6 +35,7 @@ func TestDevPrinter(t *testing.T) {
 n2   pid 4712     http://127.0.0.1:9702  admin http://127.0.0.1:9802  redis 127.0.0.1:10102  log /tmp/dev/n2/log
 ready: Ctrl-C stops the cluster and deletes its data, which --dir would keep
 in another terminal: ./starling put carts/ann milk --endpoint http://127.0.0.1:9701
+for commands that need the cluster secret: export STARLING_SECRET_FILE=/tmp/dev/secret
 in a browser: the console is at http://127.0.0.1:9802/, and at every other admin address
 n1   pid 4711     exited: signal: killed; to restart it: starling dev restart n1 --port-base 9700
 n1   pid 4711     http://127.0.0.1:9701  admin http://127.0.0.1:9801  redis 127.0.0.1:10101  log /tmp/dev/n1/log
@@ -53,5 +59,23 @@ func TestListsOfNodes(t *testing.T) {
 		if !looksLikeSeveralGroups(strings.Split(typed, " ")) {
 			t.Errorf("%q is read as one group", typed)
 		}
+	}
+}
+
+func TestAwaitGossip(t *testing.T) {
+	var polls atomic.Int32
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		fmt.Fprintf(w, `{"nodes": [{"name": "n1", "alive": true}, {"name": "n2", "alive": %t}]}`, polls.Add(1) >= 3)
+	}))
+	defer server.Close()
+	awaitGossip(t.Context(), []devcluster.Status{
+		{Name: "n1", State: "ready", Client: server.URL, Log: filepath.Join(t.TempDir(), "n1", "log")},
+		{Name: "n2", State: "ready"},
+		{Name: "n3", State: "paused"},
+		{Name: "n4", State: "ready", Fault: devcluster.Fault{Side: 1}},
+		{Name: "n21", State: "ready", Cluster: devcluster.West},
+	})
+	if got := polls.Load(); got != 3 {
+		t.Errorf("n1 was polled %d times, want 3: until it sees n2, the only node that it can reach", got)
 	}
 }

@@ -95,6 +95,8 @@ func (p *devPrinter) printLinkInstructions() {
 	}
 	base.Printf(p.out, "to link another bucket (add --types for counters and collections):\n  %s %s\n",
 		p.command, joinForShell(p.linker.buildArgs("notes")))
+	base.Printf(p.out, "for --secret-file: the cluster secrets are in %s (east) and %s (west)\n",
+		p.quoteSecretPath(devcluster.East), p.quoteSecretPath(devcluster.West))
 	base.Printf(p.out, "in a browser: the consoles are at http://%s/ (east) and http://%s/ (west)\n", east.Admin, west.Admin)
 }
 
