@@ -102,6 +102,7 @@ func (n *Node) watchFixedSettings() {
 // reportSettings returns the part of /repairs from which the doctor finds mistakes in the configuration.
 func (n *Node) reportSettings() schema.Settings {
 	report := schema.Settings{Shared: n.agreement.own, Refusals: n.agreement.refusals.Load().List()}
+	report.UnusableDatabases = n.cfg.Redis.ListUnusableDatabases(n.Buckets())
 	if ignored := n.ignoredSettings.Load(); ignored != nil {
 		report.Ignored = *ignored
 	}

@@ -25,9 +25,23 @@ func (e *examination) checkConfiguration() {
 				name, s.Name, setting.FormatValue(s.Configured), setting.FormatValue(s.Actual))
 		}
 	}
+	e.checkDatabases()
 	e.checkZones()
 	e.checkZoneSpelling()
 	e.checkUpgrade()
+}
+
+// checkDatabases reports each unusable Redis database once. It only warns, because the bucket may be meant for HTTP clients.
+func (e *examination) checkDatabases() {
+	var problems []string
+	for _, report := range e.Repairs {
+		problems = append(problems, report.Settings.UnusableDatabases...)
+	}
+	slices.Sort(problems)
+	for _, problem := range slices.Compact(problems) {
+		text, remedy, _ := strings.Cut(problem, ": ")
+		e.addf(Warn, RequestsFail, remedy, "%s", text)
+	}
 }
 
 // checkSharedSettings reports each shared setting on which nodes disagree, unless the setting that supplies its default

@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/access"
@@ -107,9 +109,12 @@ func (c *client) refreshBucket() {
 // bucket with atomic groups of keys must be linearizable.
 func (s *Server) ensureBucket(ctx context.Context, name string) error {
 	if e, known := s.Properties.Table().Get(name); known && !e.Deleted {
-		return checkPolicy(name, e.Policy())
+		if e.Policy() != bucket.LWW {
+			return s.newPolicyError(name, e.Properties)
+		}
+		return nil
 	}
-	made := bucket.Change{Policy: bucket.LWW, Home: kv.Grouped(name) || s.obstacleToHomes(name, bucket.Properties{}) == ""}
+	made := bucket.Change{Policy: bucket.LWW, Home: s.prefersHomes(name, bucket.Properties{})}
 	if s.N != s.defaults.N {
 		made.N = s.N // exports, copies and changes of n must know where the keys are
 	}
@@ -121,6 +126,64 @@ func (s *Server) ensureBucket(ctx context.Context, name string) error {
 		err = s.createBucket(ctx, name, made)
 	}
 	return err
+}
+
+// prefersHomes reports whether a new database's bucket should be linearizable, provided that its write quorum allows it.
+func (s Settings) prefersHomes(name string, p bucket.Properties) bool {
+	return kv.Grouped(name) || s.obstacleToHomes(name, p) == ""
+}
+
+// IsNewDatabase reports whether a bucket does not exist, and would serve as a database once it is created.
+func (s Settings) IsNewDatabase(t bucket.Table, name string) bool {
+	if e, _ := t.Get(name); s.Listen == "" || t.Has(name) || e.IsLinked() || !strings.HasSuffix(name, s.Mode.bucketSuffix()) {
+		return false
+	}
+	if !s.grouped {
+		return slices.Contains(s.Buckets, name)
+	}
+	db := slices.Index(s.Buckets, kv.Ungrouped(name))
+	return db >= 0 && bucket.RedisBucket(db, func(other string) bool { return other == name || t.Has(other) }) == name
+}
+
+// AddDefaults completes an operator's request to create a database's bucket with the properties that the port would choose.
+// It adds none that would make the request invalid.
+func (s Settings) AddDefaults(name string, c bucket.Change) bucket.Change {
+	if !c.KeepPolicy && c.Policy != bucket.LWW {
+		return c // the bucket is not meant for Redis clients
+	}
+	c.Policy, c.ReapAfter = bucket.LWW, cmp.Or(c.ReapAfter, s.ReapAfter)
+	// Such a request already describes a working database. Homes cannot be turned off, and would rule out a link.
+	if !c.KeepPolicy && (c.Home || s.Mode == NoMode) {
+		return c
+	}
+	wantsHomes := c.Home || s.prefersHomes(name, c.Properties)
+	if c.N == 0 && s.N != s.defaults.N {
+		c.N = s.N
+		if _, err := s.defaults.CheckBucket(c.Properties); err != nil || (wantsHomes && s.defaults.CheckHome(c.Properties) != nil) {
+			c.N = 0
+		}
+	}
+	c.Home = c.Home || (wantsHomes && s.defaults.CheckHome(c.Properties) == nil)
+	return c
+}
+
+// ListUnusableDatabases describes each database that refuses commands because of its bucket's name or properties, with the remedy.
+// It leaves out linked buckets, which are meant for HTTP clients.
+func (s Settings) ListUnusableDatabases(t bucket.Table) (problems []string) {
+	for db, name := range s.DatabaseBuckets(t) {
+		e, _ := t.Get(name)
+		if s.Listen == "" || !t.Has(name) || e.IsLinked() {
+			continue
+		}
+		err := s.Mode.checkBucketMode(name, e.HasHomes)
+		if err == nil && e.Policy() != bucket.LWW {
+			err = s.newPolicyError(name, e.Properties)
+		}
+		if err != nil {
+			problems = append(problems, fmt.Sprintf("Redis database %d refuses commands, because %s", db, strings.TrimPrefix(err.Error(), "ERR ")))
+		}
+	}
+	return problems
 }
 
 // createBucket creates a database's bucket.

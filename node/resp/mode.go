@@ -82,7 +82,7 @@ func (m Mode) checkBucketMode(name string, hasHomes bool) error {
 			"or move the keys with starling bucket copy %[3]s NAME%[2]s and name that bucket in redis-buckets; "+
 			"if the keys are not needed, run starling bucket delete %[3]s --with-keys", m, suffix, name)
 	case !hasHomes:
-		return fmt.Errorf("redis-mode=%s needs a linearizable database: run starling bucket set %s --home", m, name)
+		return fmt.Errorf("redis-mode=%s needs a linearizable database: run starling bucket set %s --home --policy lww", m, name)
 	}
 	return nil
 }

@@ -175,18 +175,20 @@ func (s *Server) checkBucket(name string) (exists bool, err error) {
 	if !exists || e.Deleted {
 		return false, nil
 	}
-	if err := checkPolicy(name, e.Policy()); err != nil {
-		return true, err
+	if e.Policy() != bucket.LWW {
+		return true, s.newPolicyError(name, e.Properties)
 	}
 	return true, s.Mode.checkBucketMode(name, e.HasHomes)
 }
 
-func checkPolicy(name string, policy bucket.Policy) error {
-	if policy == bucket.LWW {
-		return nil
+// newPolicyError returns the error for a database whose bucket keeps siblings.
+func (s Settings) newPolicyError(name string, p bucket.Properties) error {
+	flags := "--policy lww"
+	if s.prefersHomes(name, p) && s.defaults.CheckHome(p) == nil {
+		flags += " --home"
 	}
 	return proto.Errorf("bucket %s keeps concurrent writes as siblings: switch it to last write wins with starling bucket set %s "+
-		"--policy lww, or name another bucket in redis-buckets", name, name)
+		"%s, or name another bucket in redis-buckets", name, name, flags)
 }
 
 // admissionTimeout is how long commands wait for an overloaded node to admit them before they are refused. It

@@ -190,8 +190,10 @@ func (s *Service) parseProperties(x *httpd.Exchange, name string, body []byte) (
 		return c, httpd.BadRequest(fmt.Sprintf("max_value=%d exceeds the nodes' limit of %d bytes: raise --max-value on the nodes first",
 			c.MaxValue, s.Server.Limits().ValueBytes))
 	}
-	_, err = s.Defaults.CheckBucket(c.Properties)
-	return c, err
+	if _, err = s.Defaults.CheckBucket(c.Properties); err != nil {
+		return c, err
+	}
+	return s.addDatabaseDefaults(x, name, &in, c), nil
 }
 
 // ParseBucketChange returns the change that gives a bucket the described properties. It does not check them against any node's limits.

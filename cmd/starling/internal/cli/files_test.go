@@ -126,7 +126,7 @@ func TestImportFailures(t *testing.T) {
 		t.Fatal(err)
 	}
 	r := starling(t, "", "import", dir, "--parallel=1")
-	if r.code != base.ExitFailure || !strings.Contains(r.err, "again to retry them") {
+	if r.code != base.ExitFailure || !strings.Contains(r.err, "correct the listed failures") {
 		t.Errorf("exit %d, %s", r.code, r.err)
 	}
 	checkGolden(t, "import-failures", r.out)

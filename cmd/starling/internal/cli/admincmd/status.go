@@ -60,7 +60,7 @@ With --replicas, all members must be up, and the command fails if any replicas d
 
 Examples:
   starling status
-  starling status --key carts/ann --n 5
+  starling status --key carts/ann
   starling status --replicas -o json`
 }
 

@@ -113,7 +113,7 @@ func (s *Cluster) findMissingBuckets(ctx context.Context, selected string) (miss
 	if selected == "" { // a bucket that its Redis database did not use in the backup need not be used here either
 		maps.DeleteFunc(used, func(name string, _ schema.Bucket) bool { return saved.isShadowed(name) })
 	}
-	if err := checkRedisBuckets(used, present); err != nil {
+	if err := checkRedisBuckets(used, present, s.into != ""); err != nil {
 		return nil, err
 	}
 	return missing, s.checkRedisSettings(ctx, used)
@@ -165,9 +165,12 @@ func checkCompatible(source, target schema.Bucket) error {
 
 // checkRedisBuckets returns an error if creating the missing buckets would give a Redis database a second bucket.
 // The database would use only one of them, and the keys of the other would seem to be lost.
-func checkRedisBuckets(missing, present bucketProperties) error {
+func checkRedisBuckets(missing, present bucketProperties, renamed bool) error {
 	for _, name := range slices.Sorted(maps.Keys(missing)) {
-		if db, rival, ok := bucket.FindRedisRival(name, present.has); ok {
+		switch db, rival, ok := bucket.FindRedisRival(name, present.has); {
+		case ok && renamed:
+			return base.Usagef("Redis database %d uses bucket %s, not %s: use --into %[2]s", db, rival, name)
+		case ok:
 			return base.Usagef("Redis database %d uses bucket %s, not %s: restore it with --database %[1]d --into %[2]s, and other buckets "+
 				"with --bucket; or, if its current keys are not needed, first run starling bucket delete %[2]s --with-keys", db, rival, name)
 		}

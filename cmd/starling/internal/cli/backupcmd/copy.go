@@ -88,7 +88,7 @@ func (c *BucketCopyCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	if out.Failed > 0 {
-		return errors.New("some keys were not copied: run the same command again to retry them")
+		return errors.New("some keys were not copied: correct the listed failures before you run the command again")
 	}
 	return nil
 }

@@ -73,13 +73,21 @@ func (d Drop) Run(ctx context.Context, env *base.Env) (DropResult, error) {
 	if err == nil {
 		return out, nil
 	}
-	if ctx.Err() != nil {
+	return out, explainDropError(ctx, err, out.DeletedKeys)
+}
+
+// explainDropError adds the remedy to the error that has ended a drop.
+func explainDropError(ctx context.Context, err error, deleted int) error {
+	switch reported, ok := errors.AsType[*kv.Error](err); {
+	case ctx.Err() != nil:
 		err = errors.New("interrupted")
-	} else if reported, ok := errors.AsType[*kv.Error](err); ok && reported.Code == schema.CodeNoRoute {
-		return out, errors.New("a node runs a release that cannot delete keys in bulk: upgrade all nodes, and run the same command again")
+	case ok && reported.Code == schema.CodeNoRoute:
+		return errors.New("a node runs a release that cannot delete keys in bulk: upgrade all nodes, and run the same command again")
+	case ok && deleted == 0 && !isRetryable(err): // there is nothing to resume, and the node has named the remedy
+		return base.StripErrorCode(err)
 	}
-	return out, fmt.Errorf("%w; at least %s deleted: run the same command again to resume",
-		base.StripErrorCode(err), english.Plural(out.DeletedKeys, "key was", "keys were"))
+	return fmt.Errorf("%w; at least %s deleted: run the same command again to resume",
+		base.StripErrorCode(err), english.Plural(deleted, "key was", "keys were"))
 }
 
 // requestPages deletes or only counts one page of keys after another, for as long as visit returns true.
@@ -108,7 +116,7 @@ func (r DropResult) Describe(p *base.Page) {
 func (r DropResult) Err() error {
 	switch {
 	case r.Failed > 0:
-		return errors.New("some keys were not deleted: run the same command again to retry them")
+		return errors.New("some keys were not deleted: correct the listed failures before you run the command again")
 	case r.KeysRemain:
 		return errors.New("some keys remain, because they were written meanwhile: stop their writers, and run the same command again")
 	}

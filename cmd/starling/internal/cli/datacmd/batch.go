@@ -35,7 +35,9 @@ any request does.
 
 Examples:
   echo '{"requests": [{"get": "carts/ann"}, {"get": "carts/bob"}]}' | starling batch
-  starling batch transfer.json --atomic`
+  starling bucket set jobs~one --policy lww --home
+  echo '{"requests": [{"delete": "jobs~one/a"}, {"put": "jobs~one/b", "value": "x"}]}' > move.json
+  starling batch move.json --atomic`
 }
 
 // batchResultJSON is one element of the JSON output of batch.

@@ -277,7 +277,7 @@ func (r ImportResult) exitError(ctx context.Context) error {
 	case ctx.Err() != nil:
 		return fmt.Errorf("interrupted after %d of %d files: run the same command again to resume", r.Stored+r.Already+r.Kept+r.Failed, r.Files)
 	case r.Failed > 0:
-		return errors.New("some files could not be stored: run the same command again to retry them")
+		return errors.New("some files could not be stored: correct the listed failures before you run the command again")
 	}
 	return nil
 }

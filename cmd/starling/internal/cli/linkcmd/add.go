@@ -39,7 +39,7 @@ Repeat it to finish an interrupted command, or to replace a link's addresses, CA
 
 Examples:
   starling link add carts --from https://east.example:8701 --peer-token-file token --peer-ca ca.pem
-  starling link add scores --types --from https://east.example:8701 --peer-token-file token`
+  starling link add scores --types --from east.example:8701 --peer-token-file token --peer-ca ca.pem`
 }
 
 func (c *addCmd) buildRequest() (setup.AddLinkRequest, error) {
