@@ -66,6 +66,9 @@ func explainLinkRollback(l linkReport, quote func(string) string) Finding {
 		Level: Fail, Text: fmt.Sprintf("bucket %s has a link to %s, so 0.5 cannot open the data", l.bucket, l.peer),
 		Remedy: "stop its writers in both clusters, and remove the link, which cannot be undone", Command: "starling link remove " + arguments,
 	}
+	if l.unfinished != "" {
+		f.Remedy += "; it is inactive: " + l.unfinished
+	}
 	if len(l.obstacles) > 0 {
 		f.Remedy += "; it is blocked, so repair it first, or add --force to give up its unsent writes"
 	}
@@ -74,6 +77,7 @@ func explainLinkRollback(l linkReport, quote func(string) string) Finding {
 
 func (e *examination) checkRollbackBlockers(node string, report schema.RepairState, quote func(string) string) {
 	r := report.Rollback
+	e.checkLostFiles(node, report)
 	if r.IsStandby {
 		e.found = append(e.found, ExplainStandbyRollback(node))
 		return // it still needs its settings

@@ -21,6 +21,8 @@ func TestExamineRollback(t *testing.T) {
 		{OK, "nothing", schema.RepairState{Quarantined: 1}},
 		{OK, "nothing", schema.RepairState{Rollback: schema.Rollback{WasLinked: true}}},
 		{Fail, "n2 has quarantined", schema.RepairState{Quarantined: 1, Rollback: schema.Rollback{WasLinked: true}}},
+		{Fail, "n2 refuses writes", schema.RepairState{LostFile: "MANIFEST"}},
+		{Fail, "inactive: start n3", schema.RepairState{Links: []schema.LinkState{{State: "removing", Reason: "start n3"}}}},
 		{Fail, "n2 is a standby", schema.RepairState{Rollback: schema.Rollback{IsStandby: true}}},
 		{Fail, "settings of n2 could not be checked", schema.RepairState{Rollback: schema.Rollback{IsConfigInvalid: true}}},
 		{Fail, `link remove -- "-b" "p"`, schema.RepairState{Links: []schema.LinkState{{Bucket: "-b", Peer: "p", State: "adding"}}}},

@@ -1,6 +1,7 @@
 package servecmd
 
 import (
+	"fmt"
 	"os"
 	"reflect"
 	"slices"
@@ -51,18 +52,44 @@ func (f loadedFile) warnOfOverrides(log *zap.Logger) {
 	}
 }
 
+// readCurrentValues reads the file again, and fails if the next start could not parse it.
+func (f loadedFile) readCurrentValues() (map[string]any, error) {
+	if info, err := os.Stat(f.path); f.path == "" || (err == nil && !info.Mode().IsRegular()) {
+		return f.values, nil // a second read of a pipe would block, or find it empty
+	}
+	current, err := openConfig(f.path, f.flags)
+	for _, flag := range f.flags {
+		if _, given := current.values[flag.Name]; err == nil && given && f.overrides[flag.Name] == "" {
+			err = current.checkValue(*flag.Value)
+		}
+	}
+	return current.values, err
+}
+
+// checkValue takes a copy of the flag, and parses into a new variable, so that the running node keeps its setting.
+func (r fileResolver) checkValue(flag kong.Value) error {
+	text, err := toFlagValue(r.path, flag.Name, r.values[flag.Name])
+	if err != nil {
+		return err
+	}
+	if flag.Enum != "" && !flag.EnumMap()[text] {
+		return fmt.Errorf("%s: %s must be one of %s", r.path, flag.Name, flag.Enum)
+	}
+	return flag.Parse(kong.Scan().PushTyped(text, kong.FlagValueToken), reflect.New(flag.Target.Type()).Elem())
+}
+
 // warnOfEdits reads the file again, and logs each setting that has changed since the start, with the way to apply it.
 func (f loadedFile) warnOfEdits(log *zap.Logger, node string) {
 	if f.path == "" {
 		return
 	}
-	edited, err := openConfig(f.path, f.flags)
+	edited, err := f.readCurrentValues()
 	if err != nil {
 		log.Warn("the configuration file is invalid: correct it before the next start", zap.Error(err), doctor.NoStart.Field())
 		return
 	}
 	for _, d := range setting.All {
-		if reflect.DeepEqual(f.values[d.Name], edited.values[d.Name]) {
+		if reflect.DeepEqual(f.values[d.Name], edited[d.Name]) {
 			continue
 		}
 		remedy := "restart the node to apply it"

@@ -2,7 +2,6 @@ package servecmd
 
 import (
 	"net"
-	"os"
 	"strings"
 
 	"github.com/starling-kv/starling/internal/setting"
@@ -26,14 +25,6 @@ func (c *ServeCmd) reportNewSettings() schema.Rollback {
 		}
 	}
 	return report
-}
-
-func (f loadedFile) readCurrentValues() (map[string]any, error) {
-	if info, err := os.Stat(f.path); f.path == "" || (err == nil && !info.Mode().IsRegular()) {
-		return f.values, nil // a second read of a pipe would block, or find it empty
-	}
-	current, err := openConfig(f.path, f.flags)
-	return current.values, err
 }
 
 // findSentinelMappings returns the elements of advertise-ports that map the Sentinel port. Release 0.5 does not listen on that

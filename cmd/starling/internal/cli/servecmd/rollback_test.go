@@ -22,6 +22,9 @@ func TestNewSettingsAreReportedWithTheirSources(t *testing.T) {
 			"[{advertise-ports file 2:26379} " + overrides + " {trace-export-rate file }] false",
 		},
 		{"standby = ''\n", "[{standby file } " + overrides + "] false"},
+		{"timeout = 'soon'\n", "[" + overrides + "] true"},
+		{"durability = 'some'\n", "[" + overrides + "] true"},
+		{"timeout = '1s'\ndurability = 'async'\nbootstrap = true\njoin = 'overridden'\n", "[" + overrides + "] false"},
 		{"zones = 1\n", "[" + overrides + "] true"},
 	} {
 		err := os.WriteFile(path, []byte(step.text), 0o600)
