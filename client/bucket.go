@@ -21,7 +21,7 @@ const (
 // defaults. A zero field selects the cluster's default.
 type Properties struct {
 	// Policy is [PolicySiblings] or [PolicyLWW]. If it is empty, an existing bucket keeps its policy, and a
-	// new bucket gets PolicySiblings unless it is a Redis database. A bucket can change to PolicyLWW, but not back.
+	// new bucket gets PolicySiblings. A bucket can change to PolicyLWW, but not back.
 	Policy string
 	// N, R and W are the default replication factor and quorums. See [Read] and [Write].
 	N    int

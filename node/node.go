@@ -353,7 +353,7 @@ func (n *Node) startServers() (err error) {
 		Compact: n.compactStore,
 		Atomic:  atomicbatch.Sender{Coordinator: n.Coordinator()}.Send,
 		Queues:  resp.Copier{Procedures: n.Coordinator()},
-		Buckets: n.BucketAdmin(), Databases: n.cfg.Redis, Access: n.AccessAdmin(), Gate: n.gate, Audit: n.audit,
+		Buckets: n.BucketAdmin(), Access: n.AccessAdmin(), Gate: n.gate, Audit: n.audit,
 		Defaults: n.cfg.Defaults, Reach: n.dialAdminByName, LinkSetup: n.LinkSetup(), ServeLink: n.ServeLink,
 		StandbyRoutes: n.standby.Routes(),
 		Keyring:       n.tokenKeyring, Registry: n.registry, Log: n.log.Named("api"), Web: n.cfg.Web, TLS: n.tlsPort,

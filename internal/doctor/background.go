@@ -19,6 +19,9 @@ func (e *examination) checkBackgroundJobs(n schema.Node, report schema.RepairSta
 		return
 	}
 	for _, job := range report.FailingJobs {
+		if repeatsDatabaseProblem(job, report.Settings) {
+			continue
+		}
 		e.addf(Warn, JobFails, job.Remedy, "%s has been unable to %s for %s (%s)",
 			n.Name, job.Action, FormatDuration(fromSeconds(job.Seconds)), job.Error)
 	}

@@ -31,17 +31,27 @@ func (e *examination) checkConfiguration() {
 	e.checkUpgrade()
 }
 
-// checkDatabases reports each unusable Redis database once. It only warns, because the bucket may be meant for HTTP clients.
+// checkDatabases mentions each unusable Redis database once. It does not warn, because the bucket may be meant for HTTP clients.
 func (e *examination) checkDatabases() {
 	var problems []string
 	for _, report := range e.Repairs {
-		problems = append(problems, report.Settings.UnusableDatabases...)
+		problems = slices.AppendSeq(problems, maps.Values(report.Settings.UnusableDatabases))
 	}
 	slices.Sort(problems)
 	for _, problem := range slices.Compact(problems) {
 		text, remedy, _ := strings.Cut(problem, ": ")
-		e.addf(Warn, RequestsFail, remedy, "%s", text)
+		e.addf(OK, "", remedy, "note that %s", text)
 	}
+}
+
+// repeatsDatabaseProblem reports whether a job fails only because of a database that checkDatabases mentions.
+func repeatsDatabaseProblem(job schema.FailingJob, settings schema.Settings) bool {
+	for _, problem := range settings.UnusableDatabases {
+		if job.Name == "redis_mode" && strings.HasSuffix(problem, job.Error) {
+			return true
+		}
+	}
+	return false
 }
 
 // checkSharedSettings reports each shared setting on which nodes disagree, unless the setting that supplies its default

@@ -56,8 +56,6 @@ type Options struct {
 	Buckets    admin.Buckets
 	Access     admin.Access
 	Overview   admin.Overview
-	// Databases supplies the default properties of Redis databases. If it is nil, their buckets are created like any other.
-	Databases admin.Databases
 	// BulkKV serves exports, which work page by page. By default it is KV.
 	BulkKV data.KV
 	// Keys writes whole keys for the routes /import/ and /backup/rewind. By default, they cannot be used.
@@ -178,7 +176,7 @@ func New(o Options) (*Server, error) {
 		Access: o.Access, Overview: o.Overview, List: o.KV.List, Copy: o.Copy, Reach: o.Reach, DevSocket: o.DevSocket,
 		Delete: o.Delete, Compact: o.Compact, Keys: o.Keys, Links: o.LinkSetup, Audit: o.Audit,
 		Usage: o.Usage, Defaults: o.Defaults, Metrics: promhttp.HandlerFor(o.Registry, promhttp.HandlerOpts{}),
-		SlowLog: o.SlowLog, HotKeys: o.HotKeys, LogLevel: o.LogLevel, Databases: o.Databases,
+		SlowLog: o.SlowLog, HotKeys: o.HotKeys, LogLevel: o.LogLevel,
 	}
 	transferService := &transfer.Service{
 		Server: server, KV: cmp.Or(o.BulkKV, o.KV), Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table, Keys: o.Keys,

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 
 	"github.com/starling-kv/starling/coordinator"
@@ -133,54 +132,33 @@ func (s Settings) prefersHomes(name string, p bucket.Properties) bool {
 	return kv.Grouped(name) || s.obstacleToHomes(name, p) == ""
 }
 
-// IsNewDatabase reports whether a bucket does not exist, and would serve as a database once it is created.
-func (s Settings) IsNewDatabase(t bucket.Table, name string) bool {
-	if e, _ := t.Get(name); s.Listen == "" || t.Has(name) || e.IsLinked() || !strings.HasSuffix(name, s.Mode.bucketSuffix()) {
-		return false
+// suggestCommand returns the command that gives an existing bucket the properties that Redis clients need.
+func (s Settings) suggestCommand(name string, p bucket.Properties) string {
+	text := "starling bucket set " + name + " --policy lww"
+	switch allowsHomes := s.defaults.CheckHome(p) == nil; {
+	case allowsHomes && s.prefersHomes(name, p):
+		text += " --home"
+	case s.Mode != NoMode:
+		text += " --home --w quorum"
 	}
-	if !s.grouped {
-		return slices.Contains(s.Buckets, name)
-	}
-	db := slices.Index(s.Buckets, kv.Ungrouped(name))
-	return db >= 0 && bucket.RedisBucket(db, func(other string) bool { return other == name || t.Has(other) }) == name
-}
-
-// AddDefaults completes an operator's request to create a database's bucket with the properties that the port would choose.
-// It adds none that would make the request invalid.
-func (s Settings) AddDefaults(name string, c bucket.Change) bucket.Change {
-	if !c.KeepPolicy && c.Policy != bucket.LWW {
-		return c // the bucket is not meant for Redis clients
-	}
-	c.Policy, c.ReapAfter = bucket.LWW, cmp.Or(c.ReapAfter, s.ReapAfter)
-	// Such a request already describes a working database. Homes cannot be turned off, and would rule out a link.
-	if !c.KeepPolicy && (c.Home || s.Mode == NoMode) {
-		return c
-	}
-	wantsHomes := c.Home || s.prefersHomes(name, c.Properties)
-	if c.N == 0 && s.N != s.defaults.N {
-		c.N = s.N
-		if _, err := s.defaults.CheckBucket(c.Properties); err != nil || (wantsHomes && s.defaults.CheckHome(c.Properties) != nil) {
-			c.N = 0
-		}
-	}
-	c.Home = c.Home || (wantsHomes && s.defaults.CheckHome(c.Properties) == nil)
-	return c
+	return text + " (changing the policy discards siblings)"
 }
 
 // ListUnusableDatabases describes each database that refuses commands because of its bucket's name or properties, with the remedy.
-// It leaves out linked buckets, which are meant for HTTP clients.
-func (s Settings) ListUnusableDatabases(t bucket.Table) (problems []string) {
+// The map's keys are bucket names. It leaves out linked buckets, which are meant for HTTP clients.
+func (s Settings) ListUnusableDatabases(t bucket.Table) map[string]string {
+	problems := make(map[string]string)
 	for db, name := range s.DatabaseBuckets(t) {
 		e, _ := t.Get(name)
 		if s.Listen == "" || !t.Has(name) || e.IsLinked() {
 			continue
 		}
-		err := s.Mode.checkBucketMode(name, e.HasHomes)
+		err := s.checkBucketMode(name, e)
 		if err == nil && e.Policy() != bucket.LWW {
 			err = s.newPolicyError(name, e.Properties)
 		}
 		if err != nil {
-			problems = append(problems, fmt.Sprintf("Redis database %d refuses commands, because %s", db, strings.TrimPrefix(err.Error(), "ERR ")))
+			problems[name] = fmt.Sprintf("Redis database %d refuses commands, because %s", db, strings.TrimPrefix(err.Error(), "ERR "))
 		}
 	}
 	return problems

@@ -74,15 +74,16 @@ func (s Settings) checkMode() error {
 }
 
 // checkBucketMode returns an error if an existing bucket cannot provide what the mode promises.
-func (m Mode) checkBucketMode(name string, hasHomes bool) error {
+func (s Settings) checkBucketMode(name string, e bucket.Entry) error {
+	m := s.Mode
 	switch suffix := m.bucketSuffix(); {
 	case m == NoMode:
 	case !strings.HasSuffix(name, suffix):
 		return fmt.Errorf("redis-mode=%s needs a bucket that ends in %s, but the database is stored in %s: remove the setting, "+
 			"or move the keys with starling bucket copy %[3]s NAME%[2]s and name that bucket in redis-buckets; "+
 			"if the keys are not needed, run starling bucket delete %[3]s --with-keys", m, suffix, name)
-	case !hasHomes:
-		return fmt.Errorf("redis-mode=%s needs a linearizable database: run starling bucket set %s --home --policy lww", m, name)
+	case !e.HasHomes:
+		return fmt.Errorf("redis-mode=%s needs a linearizable database: run %s", m, s.suggestCommand(name, e.Properties))
 	}
 	return nil
 }
@@ -91,7 +92,7 @@ func (m Mode) checkBucketMode(name string, hasHomes bool) error {
 func (s Settings) CheckDatabases(t bucket.Table) (db int, err error) {
 	for db, name := range s.DatabaseBuckets(t) {
 		if e, _ := t.Get(name); t.Has(name) {
-			if err := s.Mode.checkBucketMode(name, e.HasHomes); err != nil {
+			if err := s.checkBucketMode(name, e); err != nil {
 				return db, err
 			}
 		}

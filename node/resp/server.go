@@ -178,17 +178,13 @@ func (s *Server) checkBucket(name string) (exists bool, err error) {
 	if e.Policy() != bucket.LWW {
 		return true, s.newPolicyError(name, e.Properties)
 	}
-	return true, s.Mode.checkBucketMode(name, e.HasHomes)
+	return true, s.checkBucketMode(name, e)
 }
 
 // newPolicyError returns the error for a database whose bucket keeps siblings.
 func (s Settings) newPolicyError(name string, p bucket.Properties) error {
-	flags := "--policy lww"
-	if s.prefersHomes(name, p) && s.defaults.CheckHome(p) == nil {
-		flags += " --home"
-	}
-	return proto.Errorf("bucket %s keeps concurrent writes as siblings: switch it to last write wins with starling bucket set %s "+
-		"%s, or name another bucket in redis-buckets", name, name, flags)
+	return proto.Errorf("bucket %s keeps concurrent writes as siblings: switch it to last write wins with %s, "+
+		"or name another bucket in redis-buckets", name, s.suggestCommand(name, p))
 }
 
 // admissionTimeout is how long commands wait for an overloaded node to admit them before they are refused. It

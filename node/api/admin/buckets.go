@@ -190,10 +190,8 @@ func (s *Service) parseProperties(x *httpd.Exchange, name string, body []byte) (
 		return c, httpd.BadRequest(fmt.Sprintf("max_value=%d exceeds the nodes' limit of %d bytes: raise --max-value on the nodes first",
 			c.MaxValue, s.Server.Limits().ValueBytes))
 	}
-	if _, err = s.Defaults.CheckBucket(c.Properties); err != nil {
-		return c, err
-	}
-	return s.addDatabaseDefaults(x, name, &in, c), nil
+	_, err = s.Defaults.CheckBucket(c.Properties)
+	return c, err
 }
 
 // ParseBucketChange returns the change that gives a bucket the described properties. It does not check them against any node's limits.

@@ -134,26 +134,8 @@ func (s *Service) checkTarget(ctx context.Context, p copyParams, to string) erro
 			return err
 		}
 	}
-	flags := " --policy siblings (for Redis clients: --policy lww --home)"
-	if s.isNewDatabase(to) {
-		flags = ""
-	}
 	return &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf("target bucket %s does not exist and has no keys: "+
-		"create it with starling bucket set %s%s", to, to, flags)}
-}
-
-// needsCreation reports whether a bucket can have no keys before it is created, and has never been created. Listing such a
-// bucket fails with not_ready, which clients would retry in vain.
-func (s *Service) needsCreation(name string) bool {
-	if !kv.HasSlots(name) {
-		return false
-	}
-	_, known := s.Buckets.Table().Get(name)
-	return !known
-}
-
-func newMissingBucketError(subject string) error {
-	return &kv.Error{Code: kv.CodeNotFound, Message: subject + " does not exist and has no keys: run starling bucket list to see the buckets"}
+		"create it with starling bucket set %s --policy siblings (for Redis clients: --policy lww --home)", to, to)}
 }
 
 // checkTargetLinks refuses a copy if its first page shows that the target's links do not allow the source's data. On later pages,
@@ -175,14 +157,13 @@ type keyToCopy struct {
 
 // keysToCopy lists the next page of keys to copy or delete, and returns the cursor for the following page.
 func (s *Service) keysToCopy(ctx context.Context, p copyParams, to string) (keys []keyToCopy, next string, err error) {
-	var from coordinator.ListResult
-	if p.after != "" || !s.needsCreation(p.from) {
-		if from, err = s.List(ctx, newPageListing(p.from, p.after, p.sweep)); err != nil {
-			return nil, "", err
-		}
+	from, err := s.List(ctx, newPageListing(p.from, p.after, p.sweep))
+	if err != nil {
+		return nil, "", err
 	}
-	if p.after == "" && from.Next == "" && len(from.Keys) == 0 && !s.Buckets.Table().Has(p.from) {
-		return nil, "", newMissingBucketError("source bucket " + p.from)
+	if e, known := s.Buckets.Table().Get(p.from); p.after == "" && from.Next == "" && len(from.Keys) == 0 && (!known || e.Deleted) {
+		return nil, "", &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf(
+			"source bucket %s does not exist and has no keys: run starling bucket list to see the buckets", p.from)}
 	}
 	var target coordinator.ListResult
 	if p.missing || p.deleteExtra {

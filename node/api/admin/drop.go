@@ -44,9 +44,6 @@ func (s *Service) dropKeys(x *httpd.Exchange) error {
 	if p.all == (p.prefix != "") {
 		return httpd.BadRequest("give either a prefix that is not empty, or all=true to delete every key of the bucket")
 	}
-	if p.after == "" && s.needsCreation(name) {
-		return newMissingBucketError("bucket " + name)
-	}
 	if err := x.AwaitSpareRate(); err != nil {
 		return err
 	}

@@ -34,8 +34,6 @@ type Service struct {
 	Buckets    Buckets
 	Access     Access
 	Overview   Overview
-	// Databases supplies the default properties of Redis databases. If it is nil, their buckets are created like any other.
-	Databases Databases
 	// Usage estimates the size of buckets. It is nil if the server cannot do so.
 	Usage Usage
 	// List returns a page of the keys of a bucket, and Copy copies one key. Both serve the HTTP route /copy/,

@@ -102,15 +102,18 @@ type QuarantinePage struct {
 
 // QuarantinedRecord describes a record that a node has set aside because its disk was rolled back.
 type QuarantinedRecord struct {
-	Bucket    string               `json:"bucket"`
-	Key       string               `json:"key"`                 // percent-encoded, as in a request path
-	ItemKind  string               `json:"item_kind,omitempty"` // kind of collection, if the record is an item of one
-	Item      string               `json:"item,omitempty"`      // name of the item, percent-encoded
-	Partition int                  `json:"partition"`
-	Since     *time.Time           `json:"since"` // when the record was quarantined; null if unknown
-	Why       string               `json:"why"`
-	Hash      string               `json:"hash"` // hash of the record, as in /replica
-	Siblings  []QuarantinedSibling `json:"siblings"`
+	Bucket    string     `json:"bucket"`
+	Key       string     `json:"key"`                 // percent-encoded, as in a request path
+	ItemKind  string     `json:"item_kind,omitempty"` // kind of collection, if the record is an item of one
+	Item      string     `json:"item,omitempty"`      // name of the item, percent-encoded
+	Partition int        `json:"partition"`
+	Since     *time.Time `json:"since"` // when the record was quarantined; null if unknown
+	// Why is the reason why the record is still in quarantine: "waits" (the node reviews it automatically after merging its
+	// partition from the other replicas), "maybe_deleted" (no other replica has it, so it is either the only copy of a write or
+	// a deleted value whose tombstone was garbage-collected) or "not_owner" (the node is not one of its replicas).
+	Why      string               `json:"why"`
+	Hash     string               `json:"hash"` // hash of the record, as in /replica
+	Siblings []QuarantinedSibling `json:"siblings"`
 }
 
 // QuarantinedSibling describes one value of a quarantined record. Its bytes are available from
@@ -126,19 +129,25 @@ type QuarantinedSibling struct {
 // QuarantineResult is the response to restoring or discarding a quarantined record. It gives the result for
 // each sibling.
 type QuarantineResult struct {
-	Node     string          `json:"node"`
-	Bucket   string          `json:"bucket"`
-	Key      string          `json:"key"` // percent-encoded, as in a request path
-	ItemKind string          `json:"item_kind,omitempty"`
-	Item     string          `json:"item,omitempty"`
-	Hash     string          `json:"hash"`
+	Node     string `json:"node"`
+	Bucket   string `json:"bucket"`
+	Key      string `json:"key"` // percent-encoded, as in a request path
+	ItemKind string `json:"item_kind,omitempty"`
+	Item     string `json:"item,omitempty"`
+	Hash     string `json:"hash"`
+	// Removed is true if the record has left quarantine. A discard always removes it. A restore removes it only if at least one
+	// sibling became "restored" or "there", and none became "damaged" or "beside".
 	Removed  bool            `json:"removed"`
 	Siblings []SiblingResult `json:"siblings"`
 }
 
-// SiblingResult says what happened to one sibling of a quarantined record, such as "restored" or "discarded".
+// SiblingResult says what happened to one sibling of a quarantined record.
 type SiblingResult struct {
 	QuarantinedSibling
 
+	// Became is "discarded" after a discard. After a restore, it is "restored" (written again), "there" (the cluster already has
+	// the value), "replaced" (superseded by a later write or delete), "expired" (its TTL has run out), "delete" (a tombstone, which
+	// is not restored), "damaged" (unreadable on disk), "beside" (the item or counter has a different value, and can hold only one)
+	// or "nothing" (metadata without a value, such as a key's expiry).
 	Became string `json:"became,omitempty"`
 }

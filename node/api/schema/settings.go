@@ -8,8 +8,8 @@ type Settings struct {
 	Refusals []string `json:"refusals,omitempty"`
 	// Ignored lists the settings that were edited without effect.
 	Ignored []IgnoredSetting `json:"ignored,omitempty"`
-	// UnusableDatabases describes the Redis databases that refuse commands because of their buckets, each with the remedy.
-	UnusableDatabases []string `json:"unusable_databases,omitempty"`
+	// UnusableDatabases maps the bucket of each Redis database that refuses commands to the reason and the remedy.
+	UnusableDatabases map[string]string `json:"unusable_databases,omitempty"`
 }
 
 // IgnoredSetting is a setting that applies only when a cluster is created or a node joins it, and that was edited later.

@@ -1,10 +1,11 @@
 package cli
 
 import (
-	"fmt"
-	"net/http"
+	"context"
+	"io"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -17,90 +18,64 @@ import (
 func startRedisNode(t *testing.T, mode resp.Mode) *backupCluster {
 	t.Helper()
 	return startBackupNodes(t, 1, node.RepairOptions{}, func(c *node.Config) {
-		c.Redis.Mode, c.Redis.ReapAfter, c.Defaults.N = mode, 5*time.Minute, 1
+		c.Redis.Mode, c.Defaults.N = mode, 1
 	})
 }
 
-// expectProperties checks a bucket's policy, home and reap_after.
-func (c *backupCluster) expectProperties(name, want string) {
-	c.t.Helper()
-	b, err := c.client.Bucket(c.t.Context(), name)
-	if got := fmt.Sprintf("%s %t %v", b.Policy, b.Home, b.ReapAfter); err != nil || got != want {
-		c.t.Errorf("bucket %s has %q (%v), want %q", name, got, err, want)
-	}
-}
-
-func TestNewDatabaseGetsRedisDefaults(t *testing.T) {
-	t.Parallel()
-	const database, plain = "lww true 5m0s", "siblings false 0s"
-	for mode, cases := range map[resp.Mode]map[string]string{
-		resp.StandaloneMode: {
-			"redis-0~one --ttl=24h --quota=10GB": database,
-			"redis-1~one --policy=lww":           database,
-			"redis-2~one --policy=lww --home":    database,
-			"redis-3~one --reap-after=0":         "lww true 0s",
-			"redis-4~one --reap-after=1h":        "lww true 1h0m0s",
-			"redis-5~one --policy=siblings":      plain,
-			"redis-9~one --ttl=1h":               plain, // it has a key
-			"redis-16~one":                       plain,
-			"jobs~one":                           plain,
-		},
-		resp.NoMode: {
-			"redis-0~slot --ttl=1h": database,
-			"redis-1~one":           database,
-			"redis-2 --policy=lww":  "lww false 5m0s",
-			"redis-3 --n=3 --w=1":   "lww false 5m0s",
-		},
-	} {
-		c := startRedisNode(t, mode)
-		c.run("put", "redis-9~one/k", "v")
-		for args, want := range cases {
-			c.run(strings.Fields("bucket set " + args)...)
-			c.expectProperties(strings.Fields(args)[0], want)
-		}
-		c.do("RPUSH", "list", "x")
-	}
-}
-
-func TestOtherWaysToCreateDatabase(t *testing.T) {
-	t.Parallel()
-	c := startRedisNode(t, resp.StandaloneMode)
-	for name, body := range map[string]string{"redis-1~one": "", "redis-2~one": `{"home": false}`} {
-		response, err := base.Send(t.Context(), http.MethodPut, c.nodes[0].AdminURL()+"/buckets/"+name, strings.NewReader(body))
-		c.check(err)
-		c.check(response.Close())
-	}
-	c.expectProperties("redis-1~one", "lww true 5m0s")
-	c.expectProperties("redis-2~one", "lww false 5m0s")
-
-	c.run("bucket", "set", "cache", "--policy=lww")
-	c.run("put", "cache/k", "v")
-	file := filepath.Join(t.TempDir(), "cache.jsonl")
-	c.check(os.WriteFile(file, []byte(c.run("export", "cache")), 0o600))
-	c.run("import", file, "--bucket=redis-3~one")
-	c.expectProperties("redis-3~one", "lww true 5m0s")
-
-	c.run("backup", "create", c.repository)
-	c.restore("--bucket=cache", "--into=redis-4~one")
-	c.expectProperties("redis-4~one", "lww true 0s")
-}
+var databaseRemedy = regexp.MustCompile(`starling (bucket set .*) \(changing the policy discards siblings\)`)
 
 func TestUnusableDatabaseIsReported(t *testing.T) {
 	t.Parallel()
-	for _, mode := range []resp.Mode{resp.NoMode, resp.StandaloneMode} {
+	for flags, mode := range map[string]resp.Mode{
+		"--ttl=24h":        resp.NoMode,
+		"--ttl=1h":         resp.StandaloneMode,
+		"--policy=lww":     resp.StandaloneMode,
+		"--w=local_quorum": resp.StandaloneMode,
+	} {
 		c := startRedisNode(t, mode)
-		c.run("bucket", "set", "redis-8~one", "--policy=siblings")
-		const remedy, finding = "bucket set redis-8~one --policy lww --home", "Redis database 8 refuses commands"
-		if err := c.redis[1].Get(t.Context(), "k").Err(); err == nil || !strings.Contains(err.Error(), remedy) {
-			t.Errorf("mode %q: GET fails with %v", mode, err)
+		r := c.try("bucket", "set", "redis-8~one", flags)
+		remedy := databaseRemedy.FindStringSubmatch(r.err)
+		if r.code != 0 || remedy == nil {
+			t.Fatalf("%s: %+v", flags, r)
 		}
-		if r := c.try("doctor"); !strings.Contains(r.out, finding) {
-			t.Errorf("mode %q: doctor: %+v", mode, r)
+		if err := c.redis[1].Get(t.Context(), "k").Err(); err == nil || !strings.Contains(err.Error(), remedy[0]) {
+			t.Errorf("%s: GET fails with %v", flags, err)
 		}
-		c.run(strings.Fields(remedy)...)
+		if r := c.try("doctor"); !strings.Contains(strings.ToLower(r.out), "ok    note that redis database 8 refuses commands") {
+			t.Errorf("%s: doctor: %+v", flags, r)
+		}
+		for _, command := range []string{"bucket set jobs~one", remedy[1]} {
+			if r := c.try(strings.Fields(command)...); r.code != 0 || r.err != "" {
+				t.Errorf("%s: %s: %+v", flags, command, r)
+			}
+		}
 		c.do("RPUSH", "list", "x")
-		if r := c.try("doctor"); strings.Contains(r.out, finding) {
-			t.Errorf("mode %q: doctor after the remedy: %+v", mode, r)
+	}
+}
+
+// writeHook is a writer that passes each write to a function.
+type writeHook func(text string)
+
+func (h writeHook) Write(p []byte) (int, error) {
+	h(string(p))
+	return len(p), nil
+}
+
+func TestUnknownSlotBucketIsReportedAndRetried(t *testing.T) {
+	t.Parallel()
+	c := startRedisNode(t, resp.NoMode)
+	c.run("bucket", "set", "jobs~one", "--policy=lww", "--home")
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	for name, command := range map[string]string{"a~slot": "bucket copy a~slot jobs~one", "b~slot": "delete b~slot --prefix=k --yes"} {
+		var notes string
+		env := &base.Env{Stdout: io.Discard, Getenv: os.Getenv, Now: time.Now, Stderr: writeHook(func(text string) {
+			notes += text
+			c.run("bucket", "set", name, "--policy=lww", "--home")
+		})}
+		code := run(ctx, env, append(strings.Fields(command), "--endpoint="+c.configs[0].Listen))
+		if code != 0 || !strings.HasPrefix(notes, "retrying for up to 2 minutes: this node does not know bucket "+name) {
+			t.Errorf("%s: exit %d, %s", command, code, notes)
 		}
 	}
 }
@@ -109,19 +84,14 @@ func TestRemediesForWrongNames(t *testing.T) {
 	t.Parallel()
 	c := startRedisNode(t, resp.StandaloneMode)
 	c.do("SET", "k", "v")
-	c.run("bucket", "set", "redis-1~one")
+	c.run("bucket", "set", "redis-1~one", "--policy=lww", "--home")
 	c.run("backup", "create", c.repository)
 	wrongSecret := filepath.Join(t.TempDir(), "secret")
 	c.check(os.WriteFile(wrongSecret, []byte(strings.Repeat("0123456789abcdef", 4)), 0o600))
-	const missing = "redis-0~slot does not exist and has no keys: run starling bucket list to see the buckets\n"
 	for _, want := range []struct {
 		command, text string
 		code          int
 	}{
-		{"bucket copy redis-0~slot redis-1~one", missing, base.ExitFailure},
-		{"bucket delete redis-0~slot --with-keys --yes", missing, base.ExitFailure},
-		{"delete redis-0~slot --prefix=a --yes", missing, base.ExitFailure},
-		{"bucket copy redis-0~one redis-2~one", "bucket set redis-2~one\n", base.ExitFailure},
 		{"backup restore " + c.repository + " --database=0 --into=redis-1~slot", ": use --into redis-1~one\n", base.ExitUsage},
 		{"status --secret-file=" + wrongSecret, "starling: the cluster secret differs", base.ExitNoResponse},
 		{"get b/k --attempts=1 --secret-file=" + wrongSecret, "secret, it differs", base.ExitNoResponse},

@@ -60,6 +60,7 @@ func (c *BucketCopyCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
+	cluster.reportFirstRetry(env)
 	out := copyResult{From: c.From, To: c.To}
 	var unread base.UnreadNodes
 	defer unread.PrintNote(env)

@@ -50,6 +50,7 @@ func (d Drop) Run(ctx context.Context, env *base.Env) (DropResult, error) {
 	if err != nil {
 		return out, err
 	}
+	cluster.reportFirstRetry(env)
 	var unread base.UnreadNodes
 	defer unread.PrintNote(env)
 	progress := base.NewProgress(env, "deleted", "keys", -1)

@@ -26,6 +26,7 @@ type router struct {
 	// rediscover fetches the current state of the cluster, given the last known state.
 	rediscover func(context.Context, schema.Cluster) (schema.Cluster, error)
 	refreshing chan struct{} // semaphore of size 1, held during a refresh
+	onRetry    func(error)   // if set, receives each error that is about to be retried
 
 	mu          sync.Mutex
 	cluster     schema.Cluster
@@ -315,6 +316,17 @@ func isRetryable(err error) bool {
 		reported != nil && slices.Contains([]kv.Code{kv.CodeNotReady, kv.CodeOverloaded, kv.CodeTimeout}, reported.Code)
 }
 
+// reportFirstRetry makes the router print the first error that it retries. A node cannot tell a mistyped ~slot bucket from one
+// that it has yet to learn of, but the user can.
+func (s *router) reportFirstRetry(env *base.Env) {
+	var once sync.Once
+	s.onRetry = func(err error) {
+		once.Do(func() {
+			base.Printf(env.Stderr, "retrying for up to %.0f minutes: %v\n", retryWindow.Minutes(), base.StripErrorCode(err))
+		})
+	}
+}
+
 // ownerCall sends one request for a batch of elements to a replica of their partitions.
 type ownerCall[T any] func(ctx context.Context, o base.AdminEndpoint, batch []T) error
 
@@ -377,6 +389,9 @@ func callOwnersWithRetry[T any](ctx context.Context, s *router, list []T, of fun
 			last, rest = time.Now(), minBackoff
 		case time.Since(last) > retryWindow:
 			return err
+		}
+		if s.onRetry != nil {
+			s.onRetry(err)
 		}
 		list = left
 		if err := deadline.Sleep(ctx, rest); err != nil {

@@ -180,8 +180,7 @@ func (s *quotaSize) UnmarshalText(b []byte) error {
 // Help returns the long description that --help prints for the command.
 func (*bucketSetCmd) Help() string {
 	return `Properties that you do not give keep their current values. To return a property to the
-cluster's default, set it to 0 or to an empty string. The bucket of an unused Redis database
-starts with the properties that the Redis port would give it.
+cluster's default, set it to 0 or to an empty string.
 
 With the policy siblings, concurrent writes are all kept. With lww, the last write wins.
 --home makes the bucket linearizable, so that counters and conditional writes are exact: one
@@ -207,19 +206,7 @@ func (c *bucketSetCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil && !client.IsNotFound(err) {
 		return err
 	}
-	b, err := cl.PutBucket(ctx, c.Name, c.applyFlags(now.Properties))
-	// A request omits a flag that is 0, so a new Redis database gets its default instead. A second request removes that.
-	if p := c.applyFlags(b.Properties); err == nil && now.Name == "" && (p.N != b.N || p.ReapAfter != b.ReapAfter) {
-		b, err = cl.PutBucket(ctx, c.Name, p)
-	}
-	if err != nil {
-		return err
-	}
-	return c.Print(env.Stdout, newBucketResult(b), func(p *base.Page) { printBucket(p, b) })
-}
-
-// applyFlags returns p with the changes that the flags request.
-func (c *bucketSetCmd) applyFlags(p client.Properties) client.Properties {
+	p := now.Properties
 	p.Policy = c.Policy
 	setIfGiven(&p.N, c.N)
 	setIfGiven(&p.R, c.R)
@@ -232,7 +219,14 @@ func (c *bucketSetCmd) applyFlags(p client.Properties) client.Properties {
 	setIfGiven(&p.ReplicasOnly, c.ReplicasOnly)
 	setIfGiven(&p.Quota, (*uint64)(c.Quota))
 	p.Home = p.Home || c.Home
-	return p
+	b, err := cl.PutBucket(ctx, c.Name, p)
+	if err != nil {
+		return err
+	}
+	if problem := findDatabaseProblem(ctx, c.ClusterFlags, b); problem != "" {
+		base.Printf(env.Stderr, "warning: %s\n", problem)
+	}
+	return c.Print(env.Stdout, newBucketResult(b), func(p *base.Page) { printBucket(p, b) })
 }
 
 // setIfGiven copies a flag's value to a property if the flag was given.
