@@ -60,6 +60,8 @@ func (k ledgerKey) allowsVersion(version int) bool {
 
 // startLedgers starts a ledger in an ordinary bucket, and one on each side of the link. The watchers of the latter two use the
 // other cluster, and so check that every key and delete crosses the link.
+//
+//nolint:contextcheck // the helpers use the test's context
 func (s *soak) startLedgers(watching context.Context) {
 	s.finalChecks = append(s.finalChecks, s.checkLink)
 	for _, c := range []struct {

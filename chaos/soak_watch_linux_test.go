@@ -26,6 +26,7 @@ type ledgerWatcher struct {
 	versions            map[int]int // by key number; guarded by the ledger's lock
 }
 
+//nolint:contextcheck // the helpers use the test's context
 func (l *ledger) startWatchers(ctx context.Context, site *soakSite) {
 	token := site.createToken("read --bucket " + l.bucket)
 	for name, follow := range map[string]func(*ledgerWatcher, context.Context, int){

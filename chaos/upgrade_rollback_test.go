@@ -31,7 +31,9 @@ func TestUpgradeDeclaresNewSettings(t *testing.T) {
 // clearRollbackBlockers expects so many blockers, and passes the doctor's command for each of them to a shell.
 func (s *standbySite) clearRollbackBlockers(count int) {
 	s.T.Helper()
-	var found []struct{ Level, Command string }
+	var found []struct {
+		Command string `json:"command"`
+	}
 	out, err := s.tryCommand("doctor --rollback -o json")
 	if err == nil || strings.Count(out, `"FAIL"`) != count {
 		s.T.Fatalf("broken: the doctor does not fail with %d blockers: %v\n%s", count, err, out)

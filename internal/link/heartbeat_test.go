@@ -141,10 +141,10 @@ func (c *beatCluster) storeMark() error {
 	return err
 }
 
-// receiveMark delivers a heartbeat of the peer to one node while another is down.
-func (c *beatCluster) receiveMark(m mark, at, down uint64) Reply {
+// receiveMark delivers a heartbeat of the peer to the first node while another is down.
+func (c *beatCluster) receiveMark(m mark, down uint64) Reply {
 	c.down.Store(down)
-	reply, err := c.nodes[at-1].receiveHeartbeat(c.t.Context(), Heartbeat{mark: m})
+	reply, err := c.nodes[0].receiveHeartbeat(c.t.Context(), Heartbeat{mark: m})
 	c.check(err)
 	synctest.Wait()
 	return reply
@@ -220,7 +220,7 @@ func playOutage(c *beatCluster) {
 func playLateClone(c *beatCluster) {
 	original, clone := mark{5, []uint64{1}}, mark{5, []uint64{2}}
 	for _, m := range []mark{original, clone, original} {
-		if got := c.receiveMark(m, 1, 0).heard; !slices.Equal(got.nonces, original.nonces) {
+		if got := c.receiveMark(m, 0).heard; !slices.Equal(got.nonces, original.nonces) {
 			c.t.Errorf("the reply to %v is %v, want %v", m, got, original)
 		}
 	}
@@ -241,7 +241,7 @@ func playMinorityMark(c *beatCluster) {
 	_, err := c.nodes[1].service.numbers.raiseNumbers(c.t.Context(), 1, numbers{heard: mark{number: 9}})
 	c.check(err)
 	for _, down := range []uint64{3, 2} {
-		if got := c.receiveMark(mark{number: 1}, 1, down).heard; got.number != 9 {
+		if got := c.receiveMark(mark{number: 1}, down).heard; got.number != 9 {
 			c.t.Errorf("without node %d, the reply is %v", down, got)
 		}
 	}
@@ -258,7 +258,7 @@ func playWipedMember(c *beatCluster) {
 	}
 	synctest.Wait()
 	c.nodes[0].cfg.CheckLoss = c.nodes[1].cfg.CheckLoss
-	if got := c.receiveMark(mark{number: 1}, 1, 0).heard; got.number != 9 {
+	if got := c.receiveMark(mark{number: 1}, 0).heard; got.number != 9 {
 		c.t.Errorf("with all members up, the reply is %v", got)
 	}
 }
@@ -280,7 +280,7 @@ func playRollback(c *beatCluster) {
 	if _, err := c.nodes[0].receiveBatch(c.t.Context(), &Request{}, nil); err == nil {
 		c.t.Error("the cluster accepts a batch")
 	}
-	if !c.receiveMark(mark{number: 1}, 1, 0).IsRolledBack {
+	if !c.receiveMark(mark{number: 1}, 0).IsRolledBack {
 		c.t.Error("the peer is not notified")
 	}
 }

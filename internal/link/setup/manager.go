@@ -19,8 +19,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Cluster is a node's access to its own cluster.
-type Cluster interface {
+// Membership is a node's knowledge of its cluster's layouts.
+type Membership interface {
 	View() ring.View
 	// PendingView adds the proposed layout, and leaves out the nodes that are gone.
 	PendingView() ring.View
@@ -28,6 +28,12 @@ type Cluster interface {
 	ListGone() []kv.NodeID
 	// HasMerged reports whether this node has merged its partitions from all present replicas, in the pending view with that digest.
 	HasMerged(pendingView uint64) bool
+}
+
+// Cluster is a node's access to its own cluster.
+type Cluster interface {
+	Membership
+
 	// Table returns this node's bucket table, as far as it is durable.
 	Table() bucket.Table
 	// ChangeTable changes this node's table durably.

@@ -65,7 +65,7 @@ func TestListsOfNodes(t *testing.T) {
 func TestAwaitGossip(t *testing.T) {
 	var polls atomic.Int32
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		fmt.Fprintf(w, `{"nodes": [{"name": "n1", "alive": true}, {"name": "n2", "alive": %t}]}`, polls.Add(1) >= 3)
+		_, _ = fmt.Fprintf(w, `{"nodes": [{"name": "n1", "alive": true}, {"name": "n2", "alive": %t}]}`, polls.Add(1) >= 3)
 	}))
 	defer server.Close()
 	awaitGossip(t.Context(), []devcluster.Status{
