@@ -32,8 +32,10 @@ type healthyNode struct{}
 
 func (healthyNode) Registered() bool { return true }
 
-func (healthyNode) PendingSources(uint16, []kv.NodeID) ([]kv.NodeID, uint64)  { return nil, 0 }
-func (healthyNode) RecordMerge(uint16, kv.NodeID, uint64, uint64) error       { return nil }
+func (healthyNode) PendingSources(uint16, []kv.NodeID) ([]kv.NodeID, uint64) { return nil, 0 }
+func (healthyNode) RecordMerge(uint16, kv.NodeID, uint64, uint64) error      { return nil }
+func (healthyNode) AwaitWrites(context.Context, kv.NodeID, []uint16) error   { return nil }
+
 func (healthyNode) CopyHomeEpochs(context.Context, kv.NodeID, []uint16) error { return nil }
 func (healthyNode) CheckLeaf(uint16, uint8) error                             { return nil }
 func (healthyNode) ScrubProgress() float64                                    { return 0 }

@@ -60,6 +60,7 @@ type exchange struct {
 	// after data loss. It then pulls every differing record without waiting for writes in flight, and sends
 	// none to the peer.
 	catchUp     bool
+	afterLoss   bool   // the catch-up repairs a data loss or a suspect leaf
 	recent      bool   // the catch-up is one of [Exchanger.MergeRecent]
 	forBackup   bool   // the catch-up is one of [Exchanger.MergeFromAll]
 	isFarBehind bool   // this node lacks more than the writes in flight; changed only while no pull runs
@@ -100,6 +101,12 @@ func (e *exchange) run(ctx context.Context) error {
 	e.results = make([]syncResult, len(e.shares))
 	for i := range e.results {
 		e.results[i] = resultUnfinished
+	}
+	if e.afterLoss {
+		await := func(ctx context.Context) error { return e.Node.AwaitWrites(ctx, e.peer, partitionsOf(e.shares)) }
+		if err := withTimeout(ctx, e.callTimeout(e.peer), await); err != nil {
+			return err
+		}
 	}
 	if e.rootsOnly {
 		_, err := e.compareRoots(ctx)

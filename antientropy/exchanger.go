@@ -315,6 +315,7 @@ func (x *Exchanger) runStripe(ctx context.Context, o outcome, size, first, strid
 		e := &exchange{
 			Exchanger: x, peer: o.peer, ownership: o.ownership, shares: left[:min(next, len(left))],
 			catchUp: o.catchUp, rootsOnly: o.catchUp && !o.knownToDiffer, window: o.window, forBackup: o.forBackup,
+			afterLoss: len(o.suspects) > 0,
 		}
 		// Tell the throttle how busy both nodes are before copying a batch. Several goroutines run runStripe,
 		// but only the first asks the peer: simultaneous identical requests would make simulations
@@ -361,6 +362,7 @@ func (x *Exchanger) sampleLag(ctx context.Context, source kv.NodeID) {
 // catching up on missing data, runExchange also records which partitions it has now copied completely.
 func (x *Exchanger) runExchange(ctx context.Context, e *exchange) error {
 	began, pending := x.Now(), x.pendingMerges(e)
+	e.afterLoss = e.afterLoss || len(pending) > 0
 	err := e.run(ctx)
 	if !e.lacksOnlyRecent() { // a continuous backup would fill the log, and report writes in flight as repairs
 		x.collector.addExchange(e, began)

@@ -528,6 +528,9 @@ func (n *node) PendingSources(partition uint16, owners []kv.NodeID) ([]kv.NodeID
 	return left, n.starts
 }
 
+// AwaitWrites implements [SyncTracker].
+func (n *node) AwaitWrites(context.Context, kv.NodeID, []uint16) error { return nil }
+
 // CopyHomeEpochs implements [SyncTracker].
 func (n *node) CopyHomeEpochs(context.Context, kv.NodeID, []uint16) error { return nil }
 

@@ -92,6 +92,9 @@ type SyncTracker interface {
 	// data, or nil if there are none. The returned epoch identifies the data loss, and must be passed to
 	// RecordMerge.
 	PendingSources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64)
+	// AwaitWrites precedes a copy that repairs lost data. It waits for the writes in flight that may still count an
+	// acknowledgement from before the loss, so that the copy from source includes them.
+	AwaitWrites(ctx context.Context, source kv.NodeID, partitions []uint16) error
 	// RecordMerge notes that this node has finished copying a partition from the source node. Every record
 	// that the source had when the copy began is now durable here. The caller must read two values before the
 	// copy: the source's restart counter (starts), and the number by which PendingSources identifies the data

@@ -178,6 +178,10 @@ var (
 	LocalQuorum = quorum.LocalQuorum
 )
 
+// VoteLifetime is how long a request counts the replicas' replies without confirming them. A replica that has lost data must wait
+// longer before it catches up.
+const VoteLifetime = fanout.VoteLifetime
+
 // ErrChanged reports that a key has changed since a procedure, such as a script, read it. The procedure must
 // run again.
 var ErrChanged = message.ErrChanged

@@ -62,6 +62,7 @@ func (tr *Tracker) recordDataLoss(next dataLoss, isDiskFault bool) error {
 	tr.mu.Lock()
 	next.epoch, next.since, next.pending = tr.lastLoss.epoch+1, tr.config.Now(), next.pending || tr.lastLoss.pending
 	tr.lastLoss, tr.catchup = next, make(map[uint16]catchup)
+	tr.lossTime = time.Now()
 	if isDiskFault {
 		tr.diskFault = next
 	}
@@ -244,6 +245,7 @@ func (tr *Tracker) MarkSuspect(partition uint16, number uint8) {
 	defer tr.mu.Unlock()
 	if _, known := tr.suspects[leaf{partition, number}]; !known {
 		tr.damages++
+		tr.lossTime = time.Now()
 	}
 	tr.suspects[leaf{partition, number}] = struct{}{}
 	tr.suspectCount.Store(int64(len(tr.suspects)))
@@ -262,6 +264,14 @@ func (tr *Tracker) CountLosses() uint64 {
 	tr.mu.RLock()
 	defer tr.mu.RUnlock()
 	return tr.lastLoss.epoch + tr.damages
+}
+
+// LastLossTime returns when this process last detected lost or damaged data, by the monotonic clock. Until then it returns the
+// time of [Open], because an earlier process may have detected a loss just before.
+func (tr *Tracker) LastLossTime() time.Time {
+	tr.mu.RLock()
+	defer tr.mu.RUnlock()
+	return tr.lossTime
 }
 
 // HasSuspect reports whether any leaf of a partition is marked as suspect.

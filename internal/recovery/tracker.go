@@ -66,7 +66,8 @@ type Tracker struct {
 	// greeted holds the highest generation that each node has shown in a handshake. Unlike generations, it is not on disk.
 	greeted  map[kv.NodeID]Generation
 	suspects map[leaf]struct{}
-	damages  uint64 // number of times that a leaf has become suspect
+	damages  uint64    // number of times that a leaf has become suspect
+	lossTime time.Time // see [Tracker.LastLossTime]
 }
 
 // leaf identifies a leaf of a partition's Merkle trees.
@@ -80,7 +81,7 @@ type leaf struct {
 // or cannot be written.
 func Open(c TrackerConfig) (*Tracker, error) {
 	tr := &Tracker{
-		config: c, wake: make(chan struct{}, 1),
+		config: c, wake: make(chan struct{}, 1), lossTime: time.Now(),
 		catchup: make(map[uint16]catchup), others: make(map[kv.NodeID]Position), generations: make(map[kv.NodeID]Generation),
 		greeted:  make(map[kv.NodeID]Generation),
 		suspects: make(map[leaf]struct{}),
@@ -388,20 +389,25 @@ func (tr *Tracker) checkUnsynced() error {
 	return errors.Join(tr.RecordDataLoss(CauseUnsynced), tr.forgetUnsynced())
 }
 
-// SameBoot reports whether the node's previous start was in the current boot of the operating system, and
-// records the current boot for the next start. If the boot is the same, there was no power failure in
-// between. Even unsynced writes have then survived, unless the disk is damaged.
+// SameBoot reports whether [Tracker.RecordBoot] was last called in the current boot of the operating system. If so, there was
+// no power failure in between. Even unsynced writes have then survived, unless the disk is damaged.
 func (tr *Tracker) SameBoot() (bool, error) {
 	if tr.config.OSBoot == "" {
 		return false, nil
 	}
-	boot := append([]byte{encodingVersion}, tr.config.OSBoot...)
 	last, err := tr.config.Metadata.Get(keyBoot)
-	if err != nil || bytes.Equal(last, boot) {
-		return err == nil, err
+	return err == nil && bytes.Equal(last, tr.encodeBoot()), err
+}
+
+func (tr *Tracker) encodeBoot() []byte { return append([]byte{encodingVersion}, tr.config.OSBoot...) }
+
+// RecordBoot stores the current boot of the operating system for the next start.
+func (tr *Tracker) RecordBoot() error {
+	if tr.config.OSBoot == "" {
+		return nil
 	}
-	if err := tr.config.Metadata.Update(keyBoot, func([]byte) ([]byte, error) { return boot, nil }); err != nil {
-		return false, fmt.Errorf("store the operating system's boot ID: %w", err)
+	if err := tr.config.Metadata.Update(keyBoot, func([]byte) ([]byte, error) { return tr.encodeBoot(), nil }); err != nil {
+		return fmt.Errorf("store the operating system's boot ID: %w", err)
 	}
-	return false, nil
+	return nil
 }

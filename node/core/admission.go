@@ -284,7 +284,7 @@ func (c *Core) checkLostWrites() error {
 	if err != nil {
 		return err
 	}
-	return c.store.Recover(func(end engine.LogState) error {
+	err = c.store.Recover(func(end engine.LogState) error {
 		if end == engine.LogIntact || end == engine.LogGap && !sameBoot {
 			return nil
 		}
@@ -292,4 +292,8 @@ func (c *Core) checkLostWrites() error {
 			zap.Bool("same_boot", sameBoot))
 		return c.ledger.RecordDamage()
 	})
+	if err != nil || sameBoot {
+		return err
+	}
+	return c.ledger.RecordBoot() // last, or a crash would make the gap from a power failure look like damage
 }

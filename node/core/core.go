@@ -359,7 +359,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		OnResume: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
 		Log: c.world.Log.Named("coordinator"), Sessions: sessionAdapter{c}, HasPledged: c.hasPledged, OldestRelease: c.OldestRelease,
 		SmallN: c.smallN, CountLocalKeys: c.replica.CountKeys, CheckDefaultN: c.opts.CheckDefaultN, FindLinkMode: c.findLinkMode,
-		Space: spaceChecker{c},
+		Space: spaceChecker{c}, LastLossTime: c.ledger.LastLossTime,
 	}, wholekey.Runner{Next: atomicbatch.Runner{Next: c.opts.Runner}})
 	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
 	c.initLinks()

@@ -72,6 +72,9 @@ type repairs struct {
 	tokens       accessAdmin
 	migration    *migration
 
+	// drained maps each node to the time of the latest local data loss for which [repairAdapter.AwaitWrites] has waited for it.
+	drained sync.Map
+
 	// onMerged is the callback that [Core.OnMerged] has registered, or nil.
 	onMerged func(ctx context.Context, source kv.NodeID, partitions []uint16) error
 }

@@ -58,7 +58,7 @@ func bugs() []plantedBug {
 		absenceBugs(), sessionTokenBugs(), sessionReadBugs(), sessionMarkBugs(), falseExpiryBugs(), formerRoleBugs(), recoveringRoleBugs(),
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
 		logProofBugs(), copyBugs(),
-		matchBugs(), batchBugs(), transitionBugs(), overwriteBugs(), leftoverBugs(), markerBugs(), decisionBugs(),
+		matchBugs(), batchBugs(), transitionBugs(), lostVoteBugs(), overwriteBugs(), leftoverBugs(), markerBugs(), decisionBugs(),
 		earlyIDBugs(),
 		spaceBugs(), linkSetupBugs(),
 		trackingBugs(),

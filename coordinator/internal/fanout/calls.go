@@ -14,6 +14,10 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
+// VoteLifetime is how long after sending a request its coordinator may assume that no replica has replied, lost the record, and
+// begun to catch up. See "Requests in flight" in internal/recovery/DESIGN.md.
+const VoteLifetime = 250 * time.Millisecond
+
 // Outcome is the result of one call. From identifies the call.
 type Outcome[From, T any] struct {
 	From  From

@@ -53,6 +53,8 @@ type Config struct {
 	// HasPledged reports whether a node has pledged to store none of a bucket's records in a partition. It must not block,
 	// and may be nil.
 	HasPledged func(id kv.NodeID, bucket string, p ring.Partition) bool
+	// LastLossTime returns when this node last detected lost or damaged data. It must not block, and may be nil.
+	LastLossTime func() time.Time
 	// Clock is the node's hybrid clock, which also decides when values expire. If it is nil, the pool creates one.
 	Clock *kv.Clock
 	// RequireItems returns nil if this node is ready for items (the entries of sets, hashes and sorted sets),

@@ -43,17 +43,21 @@ func (g Get) chooseExpiryTime(found *Result, clock *kv.Clock) kv.HLC {
 }
 
 // writeBack sends the merged record to the replicas that returned stale ones. It waits until enough in-sync
-// replicas hold the record to satisfy need, in every active ring layout.
-func (rd *Reader) writeBack(ctx context.Context, key kv.Key, found Result, need quorum.Count, session *message.Session) error {
-	held, lacking := found.countHolders(need)
+// replicas hold the record to satisfy g, in every active ring layout.
+func (rd *Reader) writeBack(ctx context.Context, g Get, found Result) error {
+	key, session := g.Key, g.Session
+	held, lacking := found.countHolders(g.requiredCount())
 	calls := fanout.NewCalls[kv.NodeID, struct{}](rd.pool, len(lacking))
 	for _, id := range lacking {
 		calls.Go(id, func() (struct{}, error) { return struct{}{}, rd.sendMerged(ctx, key, found, id, session) })
 	}
 	begun := time.Now()
 	defer func() { rd.pool.EndWait(ctx, fanout.FindLastAwaited(held), begun) }()
-	if err := fanout.AwaitTally(ctx, found.Plan, calls, held, lacking); err != nil || held.Progress() == quorum.Reached {
+	if err := fanout.AwaitTally(ctx, found.Plan, calls, held, lacking); err != nil {
 		return err
+	}
+	if held.Progress() == quorum.Reached {
+		return rd.confirmHolders(ctx, g, &found, held)
 	}
 	err := errors.Join(message.ErrReadAgain, tooFewHoldersError(found, held, chooseRemedy(session)))
 	for _, v := range held.Votes {
@@ -62,6 +66,36 @@ func (rd *Reader) writeBack(ctx context.Context, key kv.Key, found Result, need 
 		}
 	}
 	return err
+}
+
+// confirmHolders checks after a slow read that the replicas counted in held still have the record. One of them may have lost it,
+// and caught up from the others before they stored it. The check is a read, so a frozen disk does not delay it.
+func (rd *Reader) confirmHolders(ctx context.Context, g Get, found *Result, held *quorum.Tally) error {
+	took := time.Since(g.askedAt)
+	if took < fanout.VoteLifetime || g.Sloppy || held.Need() == 1 || found.Merged.Absent() {
+		return nil
+	}
+	p, err := quorum.NewPlan(found.Plan.View, g.Key, kv.MaxN)
+	if err != nil {
+		return err
+	}
+	p.Groups = [][]kv.NodeID{nil}
+	for _, v := range held.Votes {
+		if v.Yes {
+			p.Groups[0] = append(p.Groups[0], v.Owner)
+		}
+	}
+	// A holder that has become unreachable must leave time for another attempt.
+	limit := func(context.Context, time.Duration) time.Duration { return 2 * took }
+	again, err := rd.Collect(ctx, p, Request{Key: g.Key, Need: quorum.All, Hedge: message.HedgeAll, AwaitAll: true, Timeout: limit})
+	if err != nil {
+		return err
+	}
+	again.Plan, again.Merged = found.Plan, found.Merged
+	if held, _ = again.countHolders(g.requiredCount()); held.Progress() == quorum.Reached {
+		return nil
+	}
+	return errors.Join(message.ErrReadAgain, tooFewHoldersError(*found, held, chooseRemedy(g.Session)))
 }
 
 // checkEnoughReplicas returns an error if a monotonic read needs more copies than the key has replicas, given

@@ -109,6 +109,9 @@ func (rep *Replication) Run(ctx context.Context) (message.PutResult, error) {
 	defer rep.lifetime.release()
 	for range fanout.MaxRestarts {
 		err := rep.awaitQuorum(ctx)
+		if err == nil {
+			err = rep.confirmVotes(ctx)
+		}
 		if err == nil && len(rep.exclusive) > 0 {
 			err = rep.awaitExclusive(ctx)
 		}
