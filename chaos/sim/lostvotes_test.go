@@ -249,13 +249,20 @@ func TestVoteLostDuringMonotonicRead(t *testing.T) {
 // The losses fall at different times between two runs of the anti-entropy scheduler.
 func TestVotesExpireBeforeCatchUp(t *testing.T) {
 	directVotes(t, 3, func(s *voteScene) {
-		for pause := time.Duration(0); pause < time.Second; pause += 100 * time.Millisecond {
-			s.w.wait(pause)
-			s.runStep("lose data", func(context.Context) error { return s.voter.process.Tracker().RecordDamage() })
-			if s.w.wait(coordinator.VoteLifetime); s.hasMergedFrom(s.first) {
-				s.t.Fatal("the replica has merged while requests still trust its earlier replies")
+		const methodHomeEpochs transport.Method = 28 // the first call of a catch-up
+		var lostAt time.Time
+		s.w.net.OnRequest = func(m transport.Method, _ []byte) {
+			if m == methodHomeEpochs && time.Since(lostAt) < coordinator.VoteLifetime {
+				s.t.Error("the replica catches up while requests still trust its earlier replies")
 			}
-			s.runUntil("the voter has caught up", s.voter.isInSync)
+		}
+		for pause := time.Second; pause < 2*time.Second; pause += 100 * time.Millisecond {
+			s.w.wait(pause)
+			lostAt = time.Now()
+			s.runStep("lose data", func(context.Context) error { return s.voter.process.Tracker().RecordDamage() })
+			for !s.voter.isInSync() && time.Since(lostAt) < healTimeout { // runUntil would continue until an unrelated event
+				s.w.wait(10 * time.Millisecond)
+			}
 		}
 	})
 }

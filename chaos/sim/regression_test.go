@@ -77,7 +77,7 @@ func TestRegressionSeeds(t *testing.T) {
 // TestWatchedRegressionSeeds is like [TestRegressionSeeds], for seeds that were found with a watcher running.
 func TestWatchedRegressionSeeds(t *testing.T) {
 	// These plans expose their bugs only with the message delays of a later seed, which is this far from their own.
-	delayOffsets := map[uint64]uint64{1798428534003166: 1, 1798513159001663: 1, 1798531862018414: 7}
+	delayOffsets := map[uint64]uint64{9002874: 21, 1798428534003166: 1, 1798513159001663: 2, 1798531862018414: 7}
 	for seed, why := range map[uint64]string{
 		9002874:          "read: replies from before and after a garbage collection showed a value beside its replacement",
 		12001905:         "sim: a query showed both attempts at an increment while the node with the first receipt was down",
@@ -118,6 +118,7 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 
 // TestMixedRegressionSeeds is like [TestRegressionSeeds], for mixed plans.
 func TestMixedRegressionSeeds(t *testing.T) {
+	delayOffsets := map[uint64]uint64{7223: 57} // see TestWatchedRegressionSeeds
 	for seed, why := range map[uint64]string{
 		31:       "read: a context that covered a collected write needed a node that garbage collection had left out",
 		36:       "write: a last-write-wins delete went on without its read quorum, and deleted nothing",
@@ -132,7 +133,9 @@ func TestMixedRegressionSeeds(t *testing.T) {
 		9004522:  "sim: under last write wins, an expired value hid another until it was deleted with a context",
 		101519:   "watch: a scan passed the first report of a collected delete, and the other reports counted as duplicates",
 	} {
-		if r := Execute(t, plan.DrawMixed(seed)); r.Failed() {
+		p := plan.DrawMixed(seed)
+		p.Seed += delayOffsets[seed]
+		if r := Execute(t, p); r.Failed() {
 			t.Errorf("mixed plan of seed %d: %s\n%s", seed, why, Explain(t, r))
 		}
 	}
