@@ -32,12 +32,17 @@ type settings struct {
 	bug        string // the planted bug to switch on
 }
 
+// selects reports whether -only admits a bug's name or a file's path.
+func (s settings) selects(name string) bool {
+	return slices.ContainsFunc(strings.Split(s.only, "|"), func(part string) bool { return strings.Contains(name, part) })
+}
+
 func main() {
 	var s settings
 	flag.IntVar(&s.seeds, "seeds", 5000, "how many seeds to try for each bug")
 	flag.DurationVar(&s.timeout, "patience", 12*time.Minute, "how long the seeds of one bug may take")
 	flag.BoolVar(&s.mechanical, "mechanical", false, "mutate the merge, the quorum, the token and the codec mechanically")
-	flag.StringVar(&s.only, "only", "", "only bugs whose name, or files whose path, contains this")
+	flag.StringVar(&s.only, "only", "", "only bugs whose name, or files whose path, contains this; separate alternatives with |")
 	flag.StringVar(&s.scene, "scene", "", "the scene that half of the plans play, in place of the bug's own or a random one")
 	flag.Parse()
 	run := runPlanted
@@ -57,7 +62,7 @@ func runPlanted(s settings, out io.Writer) error {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
-	chosen := slices.DeleteFunc(bugs(), func(b plantedBug) bool { return !strings.Contains(b.name, s.only) })
+	chosen := slices.DeleteFunc(bugs(), func(b plantedBug) bool { return !s.selects(b.name) })
 	builds, err := planBuilds(dir, chosen)
 	if err != nil {
 		return err

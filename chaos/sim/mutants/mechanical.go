@@ -14,7 +14,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strconv"
-	"strings"
 )
 
 // listTargets returns the files that are mutated mechanically: the merge, the quorum, the token and the record
@@ -36,7 +35,7 @@ type mutant struct {
 func runMechanical(s settings, out io.Writer) error {
 	var total, units, sims, live int
 	for _, file := range listTargets() {
-		if !strings.Contains(file, s.only) {
+		if !s.selects(file) {
 			continue
 		}
 		list, err := mutantsOf(file)
