@@ -45,3 +45,19 @@ func TestCollectedItemsAreReportedAsDeleted(t *testing.T) {
 		}
 	})
 }
+
+// The log has node 2's report of a collected delete. But the cursor has no position for node 1, so that node is scanned. If it
+// reported the delete first, the scan passes its report, and the log then drops node 2's as a duplicate.
+func TestScanMustNotSkipACollectedDelete(t *testing.T) {
+	cursor := Cursor{Delivered: singlePosition(2, 10)}
+	isLogged := func(id kv.NodeID) bool { return id == 2 }
+	for collectedUpTo, want := range map[kv.Moment]verdict{0: canResume, 20: mustReset} {
+		histories := map[kv.NodeID]RemovalHistory{
+			1: {Floor: 1, Reaped: map[uint16]kv.Moment{0: collectedUpTo}},
+			2: {Floor: 1, Reaped: map[uint16]kv.Moment{0: 20}},
+		}
+		if got := cursor.checkPartition(0, []kv.NodeID{1, 2}, histories, isLogged); got != want {
+			t.Errorf("node 1 has collected up to %d: verdict %d, want %d", collectedUpTo, got, want)
+		}
+	}
+}

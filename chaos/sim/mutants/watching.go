@@ -18,7 +18,7 @@ func watchBugs() []plantedBug {
 		},
 		{
 			name: "the log vouches for a delete that a scan skips", breaks: "a watcher that may have missed a delete is reset",
-			pkg: "./chaos/sim", test: "TestMixedRegressionSeeds",
+			pkg: "./internal/watch", test: "TestScanMustNotSkipACollectedDelete",
 			file: "internal/watch/history.go",
 			old:  "return !isLogged(id) && since <",
 			new:  "return false && since <",
