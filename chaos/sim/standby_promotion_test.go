@@ -79,7 +79,7 @@ func (r *standbyRun) expectPromotion(m *machine, isForced bool, want recordedSta
 func TestStandbyNeverGoesBack(t *testing.T) {
 	for _, isDamaged := range []bool{false, true} {
 		playStandbyScene(t, func(r *standbyRun, m *machine, stopFirst func()) {
-			early := r.listFiles("segments/")[0].Name
+			early, firstBackups := r.listFiles("segments/")[0].Name, r.listFiles("backups/")
 			r.addKeys("second", 3)
 			r.wait(100 * time.Millisecond)
 			stopSecond := r.primary.startFollower()
@@ -97,6 +97,7 @@ func TestStandbyNeverGoesBack(t *testing.T) {
 			stopFirst()
 			if m = r.owners[1]; isDamaged {
 				r.check(r.primary.Put(r.t.Context(), early, []byte("damage")))
+				r.removeFiles(r.listFiles("backups/", firstBackups...)) // so that a node cannot reload a point that it has given up
 				r.expectRefusal(m, "checksum")
 			} else {
 				want = r.primary.state

@@ -38,7 +38,7 @@ func linkSenderBugs() []plantedBug {
 			}
 			d.sendPacked(ctx)`}),
 		omitLinkRule("heartbeat", linkKeepsDeleted, "rollback", edit{"internal/link/heartbeat.go", "!got.issued.covers(got.heard)", "false"}),
-		omitLinkRule("heartbeat-nonce", linkKeepsDeleted, "clone",
+		omitLinkRule("heartbeat-nonce", linkKeepsDeleted, "clone_of_one",
 			edit{"internal/link/numbers.go", "!slices.Contains(m.nonces, nonce)", "false"}),
 		omitLinkRule("keep-quarantined", linkKeepsDeleted, "old_disk",
 			edit{"internal/recovery/quarantine/review.go", "q.IsLinked(key.Bucket)", "false"}),
