@@ -246,6 +246,30 @@ func TestVoteLostDuringMonotonicRead(t *testing.T) {
 	})
 }
 
+// The second round must not make the overwrite look for leftovers, because removing them needs the coordinator's disk.
+func TestVotesConfirmOverwriteOnFrozenDisk(t *testing.T) {
+	directVotes(t, 3, func(s *voteScene) {
+		resume := s.w.net.Stall(linksBetween(s.first, s.voter, s.late)...)
+		s.gate.isArmed.Store(true)
+		s.startRequest(s.first, func(c *coordinator.Coordinator) error {
+			_, err := c.Put(context.Background(), coordinator.Put{Key: s.key, Value: []byte("new"), Overwrite: true})
+			return err
+		})
+		s.w.wait(coordinator.VoteLifetime)
+		resume()
+		s.awaitSuccess()
+	})
+}
+
+func TestLeafIsRepairedFromFullDisk(t *testing.T) {
+	directVotes(t, 3, func(s *voteScene) {
+		s.w.injectFault(plan.Fault{Kind: plan.FullDisk, Node: s.late.index})
+		s.w.wait(5 * time.Second)
+		s.damageRecord(s.voter)
+		s.runUntil("the leaf is repaired", s.voter.isInSync)
+	})
+}
+
 // The losses fall at different times between two runs of the anti-entropy scheduler.
 func TestVotesExpireBeforeCatchUp(t *testing.T) {
 	directVotes(t, 3, func(s *voteScene) {

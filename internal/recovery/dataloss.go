@@ -245,8 +245,8 @@ func (tr *Tracker) MarkSuspect(partition uint16, number uint8) {
 	defer tr.mu.Unlock()
 	if _, known := tr.suspects[leaf{partition, number}]; !known {
 		tr.damages++
-		tr.lossTime = time.Now()
 	}
+	tr.lossTime = time.Now() // a suspect leaf still accepts writes, and can lose them too
 	tr.suspects[leaf{partition, number}] = struct{}{}
 	tr.suspectCount.Store(int64(len(tr.suspects)))
 }

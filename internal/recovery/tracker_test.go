@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/starling-kv/starling/kv"
@@ -251,6 +252,18 @@ func TestUnsyncedIsNotedOnce(t *testing.T) {
 	if err := l.BeforeUnsynced(); !errors.Is(err, errDisk) {
 		t.Errorf("BeforeUnsynced: %v, want errDisk", err)
 	}
+}
+
+func TestDamageInSuspectLeafIsANewLoss(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := openTracker(t, newDisk(), 1, viewOf(t, upTo(2)), 11, "")
+		l.MarkSuspect(3, 200)
+		time.Sleep(time.Second)
+		l.MarkSuspect(3, 200)
+		if age := time.Since(l.LastLossTime()); age != 0 {
+			t.Errorf("the last loss is %v old, want 0", age)
+		}
+	})
 }
 
 func TestSuspectLeaves(t *testing.T) {

@@ -9,7 +9,6 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/storage"
 )
 
 // Keys in a linearizable bucket, unlike other keys, have a leader: one replica, called the key's home, orders
@@ -113,14 +112,7 @@ func (r *Replica) HomesLearnedAt(bucket string) time.Time {
 }
 
 // drainQueue returns once reads see every write that the store has accepted so far.
-func (r *Replica) drainQueue() error {
-	done := make(chan error, 1)
-	step := storage.Step{FreesSpace: true, Run: func(*storage.Tx) error { return nil }, Done: func(err error) { done <- err }}
-	if err := r.store.SubmitStep(step); err != nil {
-		return clientError(err)
-	}
-	return clientError(<-done)
-}
+func (r *Replica) drainQueue() error { return clientError(r.store.DrainQueue()) }
 
 // RaiseHomeEpochs makes this node reject former leaders of linearizable keys. atLeast gives the lowest term
 // number (epoch) to accept for each partition.

@@ -100,8 +100,8 @@ func groupLogBugs() []plantedBug {
 			name: "readers overtake accepted writes", breaks: "a new home, and a replica that lost its disk, see every accepted write",
 			pkg: "./node/replica", test: "TestReadersWaitForAcceptedWrites",
 			file: "node/replica/homes.go",
-			old:  "	return clientError(<-done)\n",
-			new:  "	return nil\n",
+			old:  "return clientError(r.store.DrainQueue())",
+			new:  "return nil",
 		},
 		{
 			name: "an out-of-sync reply is compared", breaks: "a home that has just restarted catches up with all items",

@@ -18,5 +18,7 @@ func lostVoteBugs() []plantedBug {
 		plant("a coordinator overlooks its own loss", "TestVoteLostByCoordinator", edit{confirm, "pool.LastLossTime == nil", "true"}),
 		plant("a monotonic read is not confirmed", "TestVoteLostDuringMonotonicRead",
 			edit{"coordinator/internal/read/monotonic.go", "took < fanout.VoteLifetime", "true"}),
+		plant("an early reply is not confirmed", "TestVoteLostDuringMonotonicRead",
+			edit{"coordinator/internal/read/monotonic.go", "got.Value.Record.Covers(found.Merged)", "true"}),
 	}
 }

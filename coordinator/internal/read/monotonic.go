@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
@@ -75,7 +76,10 @@ func (rd *Reader) confirmHolders(ctx context.Context, g Get, found *Result, held
 	if took < fanout.VoteLifetime || g.Sloppy || held.Need() == 1 || found.Merged.Absent() {
 		return nil
 	}
-	p, err := quorum.NewPlan(found.Plan.View, g.Key, kv.MaxN)
+	if id := found.findEarlyHolder(held, g.askedAt); id != 0 && rd.recheckHolder(ctx, g.Key, found, id) {
+		return nil
+	}
+	p, err := quorum.NewPlan(found.Plan.View, g.Key, max(found.Plan.N, found.Plan.MaxN))
 	if err != nil {
 		return err
 	}
@@ -96,6 +100,36 @@ func (rd *Reader) confirmHolders(ctx context.Context, g Get, found *Result, held
 		return nil
 	}
 	return errors.Join(message.ErrReadAgain, tooFewHoldersError(*found, held, chooseRemedy(g.Session)))
+}
+
+// findEarlyHolder returns a replica counted in held that returned the merged record within [fanout.VoteLifetime] of askedAt, or 0.
+// Any other replica that loses its vote finds the record there, so only that one needs to be asked again.
+func (res *Result) findEarlyHolder(held *quorum.Tally, askedAt time.Time) kv.NodeID {
+	for i := range res.Replies {
+		r := &res.Replies[i]
+		if vote, _ := held.VoteOf(r.From); !vote.Yes || !r.Record.Covers(res.Merged) {
+			continue
+		}
+		call := slices.IndexFunc(res.collector.calls, func(c fetchCall) bool { return c.node == r.From })
+		if arrived := res.collector.begun[call].Add(r.took); arrived.Sub(askedAt) < fanout.VoteLifetime {
+			return r.From
+		}
+	}
+	return 0
+}
+
+// recheckHolder reports whether a replica promptly confirms that it is in sync and has the merged record.
+func (rd *Reader) recheckHolder(ctx context.Context, key kv.Key, found *Result, id kv.NodeID) bool {
+	ctx, cancel := context.WithTimeout(ctx, fanout.VoteLifetime)
+	defer cancel()
+	calls := fanout.NewCalls[kv.NodeID, message.FetchReply](rd.pool, 1)
+	rd.pool.Replicas.Fetch(ctx, id, message.FetchRequest{Fence: message.FenceOf(found.Plan), Key: key}, calls.Expect(id))
+	select {
+	case got := <-calls.Results:
+		return got.Err == nil && got.Value.InSync && got.Value.Record.Covers(found.Merged)
+	case <-ctx.Done():
+		return false
+	}
 }
 
 // checkEnoughReplicas returns an error if a monotonic read needs more copies than the key has replicas, given

@@ -18,9 +18,16 @@ func (rep *Replication) confirmVotes(ctx context.Context) error {
 	if rep.commitsWithin(ctx, age/4) { // on a busy cluster, a short wait is cheaper than a second round
 		return rep.checkOwnCopy()
 	}
+	voted := rep.Broadcast
 	rep.beginBroadcast(new(Broadcast), rep.Plan)
 	rep.sendAll()
-	return rep.awaitQuorum(ctx)
+	err := rep.awaitQuorum(ctx)
+	if err != nil && rep.commitsWithin(ctx, 0) { // the commit makes the first quorum safe after all
+		rep.Broadcast = voted
+		rep.countSelf(nil)
+		return rep.checkOwnCopy()
+	}
+	return err
 }
 
 // commitsWithin reports whether the local commit has succeeded, or does so within the limit.

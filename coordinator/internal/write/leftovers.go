@@ -170,7 +170,8 @@ func (in *Request) assignRemoval(base kv.Record, now time.Time) (_ Assignment, e
 // mayHaveMissed reports whether the acknowledgments leave room for versions that the put has not seen. After a change of the layout,
 // this node may have counted itself for data that reached it later than the put.
 func (rep *Replication) mayHaveMissed() bool {
-	return rep.hasRival.Load() || (rep.Request.asksForUnseen() && rep.Broadcast != &rep.first)
+	hasMoved := rep.Broadcast != &rep.first && rep.Plan.View.Digest() != rep.first.Plan.View.Digest()
+	return rep.hasRival.Load() || (rep.Request.asksForUnseen() && hasMoved)
 }
 
 // removeLeftovers completes a put that w replicas have stored, and returns its reply in place of done.
