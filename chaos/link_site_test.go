@@ -261,12 +261,17 @@ func (m bucketModel) compareExport(export []byte) error {
 }
 
 // countRecords returns how many values and tombstones with the prefix a node stores.
-func (s *linkSite) countRecords(n *clustertest.Node, prefix string) int {
+func (s *linkSite) countRecords(n *clustertest.Node, prefix string) (all, withWriteID int) {
 	status, records := clustertest.Send(http.MethodGet, n.Admin, fmt.Sprint("/replica?partition=0-", s.partitions-1), "")
 	if status != http.StatusOK {
 		s.T.Fatalf("broken: %s does not list its records: %d %s", n.Name, status, records)
 	}
-	return strings.Count(records, `"key":"`+prefix+"-")
+	for line := range strings.Lines(records) {
+		if strings.Contains(line, `"key":"`+prefix+"-") {
+			all, withWriteID = all+1, withWriteID+strings.Count(line, `"ids":`)
+		}
+	}
+	return all, withWriteID
 }
 
 func (s *linkSite) awaitDeletedRecords(count int) {
@@ -274,7 +279,9 @@ func (s *linkSite) awaitDeletedRecords(count int) {
 	const prefix = "deleted"
 	for _, n := range s.nodes {
 		clustertest.Await(s.T, fmt.Sprintf("%s stores %d records of %s keys", n.Name, count, prefix), func() bool {
-			isReached := s.countRecords(n, prefix) == count
+			// A busy node forwards some writes with a write ID, which keeps their records for longer than a small run lasts.
+			all, withWriteID := s.countRecords(n, prefix)
+			isReached := all == count || (count == 0 && !*linkFull && all == withWriteID)
 			if !isReached {
 				pause(s.T, chooseLinkSize(300*time.Millisecond, 15*time.Second))
 			}
