@@ -157,10 +157,11 @@ func IsUnknownSecret(err error) bool {
 func ExplainTLSError(err error) error {
 	remedy := ""
 	invalid, _ := errors.AsType[x509.CertificateInvalidError](err)
-	if IsUnknownSecret(err) {
-		remedy = "if you gave a cluster secret, it differs from the node's; otherwise, trust the CA certificate that starling ca prints"
-	} else if _, unknownCA := errors.AsType[x509.UnknownAuthorityError](err); unknownCA {
+	if _, unknownCA := errors.AsType[x509.UnknownAuthorityError](err); unknownCA {
 		remedy = "trust the CA certificate that starling ca prints or, if the node uses your own certificate, the CA that signed it"
+		if IsUnknownSecret(err) {
+			remedy = "if you gave a cluster secret, it differs from the node's; otherwise, " + remedy
+		}
 	} else if _, wrongHost := errors.AsType[x509.HostnameError](err); wrongHost {
 		remedy = "use a host name from the node's certificate, or add this name to the certificate"
 	} else if invalid.Reason == x509.Expired {

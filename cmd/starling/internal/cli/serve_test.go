@@ -34,7 +34,8 @@ func parseServe(t *testing.T, args ...string) (*node.Config, result) {
 	t.Helper()
 	var got *node.Config
 	w := &base.Env{StartNode: func(_ context.Context, cfg node.Config, _ *zap.Logger) (base.RunningNode, error) {
-		cfg.Compacting, cfg.LogLevel, cfg.AuditLog, cfg.LogQueue = nil, nil, nil, nil // these are not settings, and cannot be compared
+		// These are not settings, and cannot be compared.
+		cfg.Compacting, cfg.LogLevel, cfg.AuditLog, cfg.LogQueue, cfg.ReportNewSettings = nil, nil, nil, nil, nil
 		got = &cfg
 		return nil, errors.New("parsed")
 	}}
