@@ -30,6 +30,7 @@ type Request struct {
 	need        int          // the number of replies that the query needs; 0 if it runs unbatched
 	replies     []read.Reply // the usable replies to the query so far
 	replyBuffer [2]read.Reply
+	earlyHolder kv.NodeID // see [read.Votes]
 	write       *home.Write
 	isSent      bool // the batch waits for the first attempt of the write
 }
@@ -45,6 +46,9 @@ type batch struct {
 	fetches   []*nodeFetch     // one for each node that the queries read from
 	writes    *home.WriteBatch // nil if there are none
 	unbatched sync.WaitGroup
+
+	askedAt time.Time // when the fetches began
+	isSlow  bool      // a reply took [fanout.VoteLifetime] or longer
 }
 
 // Batch runs up to 1024 requests concurrently, with the same results as Query and Mutate. Each Request must
@@ -186,6 +190,7 @@ func (b *batch) addQuery(r *Request, size int) bool {
 // fetchAll sends the fetches, and collects the replies that are not late.
 func (b *batch) fetchAll(timeout time.Duration) {
 	self := b.co.pool.Self
+	b.askedAt = time.Now()
 	for _, f := range b.fetches {
 		b.co.pool.HedgeBudget.Earn(len(f.queries))
 	}
@@ -222,6 +227,15 @@ func (b *batch) awaitReplies(f *nodeFetch) {
 			r.Query.Hedge = HedgeAll
 		}
 	}
+	if len(replies) == 0 {
+		return
+	}
+	var earlyHolder kv.NodeID
+	if f.pending.FindEndTime().Sub(b.askedAt) < fanout.VoteLifetime {
+		earlyHolder = f.to
+	} else {
+		b.isSlow = true
+	}
 	for i := range replies {
 		r, got := f.queries[i], &replies[i]
 		if got.Same && len(r.replies) > 0 {
@@ -229,6 +243,7 @@ func (b *batch) awaitReplies(f *nodeFetch) {
 		}
 		if got.InSync && !got.HasExternalValues() {
 			r.replies = append(r.replies, read.Reply{FetchReply: *got, From: f.to, Owner: f.to})
+			r.earlyHolder = cmp.Or(r.earlyHolder, earlyHolder)
 		}
 	}
 }
@@ -251,7 +266,32 @@ func (b *batch) completeQuery(r *Request) bool {
 	if b.co.reader.ObserveClocks(found.Replies); r.Query.Atomic && !found.IsSettled(r.Query.Key, b.co.pool.Clock) {
 		return false
 	}
-	r.QueryResult, r.Err = b.co.reader.BuildQueryResult(b.ctx, r.plan, r.Query, found)
+	if b.isSlow && r.Query.Atomic {
+		votes := read.Votes{Key: r.Query.Key, Need: quorum.Exactly(r.need), AskedAt: b.askedAt, EarlyHolder: r.earlyHolder}
+		if b.co.reader.NeedsConfirmation(votes, &found) {
+			b.confirmQuery(r, votes, found, differ)
+			return true
+		}
+	}
+	return b.setQueryResult(r, &found, differ)
+}
+
+// confirmQuery completes a slow query in a new goroutine, once its replicas have confirmed their replies.
+func (b *batch) confirmQuery(r *Request, votes read.Votes, found read.Result, differ bool) {
+	found.Tally = r.plan.NewTally(votes.Need)
+	for i := range r.replies {
+		found.Tally.Yes(r.replies[i].From)
+	}
+	b.co.pool.SpawnOrRun(&b.unbatched, func() {
+		if !b.co.reader.ConfirmCommit(b.ctx, votes, &found) || !b.setQueryResult(r, &found, differ) {
+			r.QueryResult, r.Err = b.co.Query(b.ctx, r.Query)
+		}
+	})
+}
+
+// setQueryResult builds the result of a query from its merged replies. It returns false if the query needs further reads.
+func (b *batch) setQueryResult(r *Request, found *read.Result, differ bool) bool {
+	r.QueryResult, r.Err = b.co.reader.BuildQueryResult(b.ctx, r.plan, r.Query, *found)
 	if r.Err == nil && r.Query.Kinds && !r.QueryResult.HasData() {
 		if slices.ContainsFunc(r.QueryResult.Counts, func(n read.KindCount) bool { return !n.Known && !n.NonEmpty }) {
 			return false
@@ -260,7 +300,7 @@ func (b *batch) completeQuery(r *Request) bool {
 	}
 	r.Err = message.WithoutOutcome(r.Err)
 	if differ {
-		b.co.reader.RequestRepairs(b.ctx, found, r.Query.Key)
+		b.co.reader.RequestRepairs(b.ctx, *found, r.Query.Key)
 	}
 	return true
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
-// readScene is a cluster of three nodes with one key, whose value is in its log record.
+// readScene is a cluster with three replicas of one key, whose value is in its log record.
 type readScene struct {
 	t                   *testing.T
 	run                 *linearRun
@@ -28,6 +28,11 @@ type plainReader func(context.Context, *coordinator.Coordinator, kv.Key) (string
 
 // playReadScene plays a scene once for each path that a plain read can take. The key starts with the value "old".
 func playReadScene(t *testing.T, play func(*readScene)) {
+	t.Helper()
+	playReadSceneOn(t, 3, play)
+}
+
+func playReadSceneOn(t *testing.T, nodes int, play func(*readScene)) {
 	t.Helper()
 	for name, reader := range map[string]plainReader{
 		"get": func(ctx context.Context, c *coordinator.Coordinator, key kv.Key) (string, error) {
@@ -50,7 +55,7 @@ func playReadScene(t *testing.T, play func(*readScene)) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newLinearRun(1, LinearConfig{}, 3)
+				r := newLinearRun(1, LinearConfig{}, nodes)
 				r.plan.Repairs.Exchange = time.Hour // the scenes choose their repairs
 				r.start()
 				defer r.stop()

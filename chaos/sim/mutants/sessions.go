@@ -191,7 +191,7 @@ func sessionMarkBugs() []plantedBug {
 			new:  "",
 		},
 		{
-			name: "a session follows a clock that was set back", breaks: readsOwnWrites,
+			name: "a session follows a clock that stepped backward", breaks: readsOwnWrites,
 			pkg: "./internal/session", test: "TestClockStaysAboveLiveMarks",
 			file: "internal/session/tracker.go",
 			old:  "max(t.clock.Now(), t.currentFloor())",

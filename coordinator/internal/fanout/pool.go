@@ -414,3 +414,8 @@ var (
 
 // MaxQueue bounds the requests that wait for one key.
 const MaxQueue = 1000
+
+// HasLostDataSince reports whether this node has detected lost or damaged data at or after the given time.
+func (p *Pool) HasLostDataSince(t time.Time) bool {
+	return p.LastLossTime != nil && !p.LastLossTime().Before(t)
+}

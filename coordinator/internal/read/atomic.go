@@ -66,7 +66,7 @@ func IsDiskFull(err error) bool {
 // a quorum read, and is normally returned as it is. If it is not settled, settleRead reads the key again from
 // its leader.
 func (rd *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q Request, found Result) (Result, error) {
-	if !atomic || found.FromHome || found.IsSettled(q.Key, rd.pool.Clock) {
+	if !atomic || found.FromHome || (found.IsSettled(q.Key, rd.pool.Clock) && rd.confirmIfSlow(ctx, q.Need, &found)) {
 		return found, nil
 	}
 	atHome, err := rd.readAtHome(ctx, p, q.Key, q.ItemQuery.ForNode(true))
@@ -76,6 +76,15 @@ func (rd *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q 
 		}
 	}
 	return atHome, err
+}
+
+// confirmIfSlow reports whether the replies to a settled read still prove its result: see [Votes].
+func (rd *Reader) confirmIfSlow(ctx context.Context, need quorum.Count, found *Result) bool {
+	if !found.isSlow() {
+		return true
+	}
+	v := found.describeVotes(need, found.Tally)
+	return !rd.NeedsConfirmation(v, found) || rd.ConfirmCommit(ctx, v, found)
 }
 
 // readWithoutHome reads all replicas, and looks for a quorum among them that can replace the unsettled result

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
@@ -69,67 +68,16 @@ func (rd *Reader) writeBack(ctx context.Context, g Get, found Result) error {
 	return err
 }
 
-// confirmHolders checks after a slow read that the replicas counted in held still have the record. One of them may have lost it,
-// and caught up from the others before they stored it. The check is a read, so a frozen disk does not delay it.
+// confirmHolders checks after a slow read that the replicas counted in held still have the record: see [Votes].
 func (rd *Reader) confirmHolders(ctx context.Context, g Get, found *Result, held *quorum.Tally) error {
-	took := time.Since(g.askedAt)
-	if took < fanout.VoteLifetime || g.Sloppy || held.Need() == 1 || found.Merged.Absent() {
+	if g.Sloppy || held.Need() == 1 || found.Merged.Absent() || found.isConfirmed || !found.isSlow() {
 		return nil
 	}
-	if id := found.findEarlyHolder(held, g.askedAt); id != 0 && rd.recheckHolder(ctx, g.Key, found, id) {
-		return nil
-	}
-	p, err := quorum.NewPlan(found.Plan.View, g.Key, max(found.Plan.N, found.Plan.MaxN))
-	if err != nil {
+	held, err := rd.recountHolders(ctx, found.describeVotes(g.requiredCount(), held), found, held)
+	if err != nil || held.Progress() == quorum.Reached {
 		return err
-	}
-	p.Groups = [][]kv.NodeID{nil}
-	for _, v := range held.Votes {
-		if v.Yes {
-			p.Groups[0] = append(p.Groups[0], v.Owner)
-		}
-	}
-	// A holder that has become unreachable must leave time for another attempt.
-	limit := func(context.Context, time.Duration) time.Duration { return 2 * took }
-	again, err := rd.Collect(ctx, p, Request{Key: g.Key, Need: quorum.All, Hedge: message.HedgeAll, AwaitAll: true, Timeout: limit})
-	if err != nil {
-		return err
-	}
-	again.Plan, again.Merged = found.Plan, found.Merged
-	if held, _ = again.countHolders(g.requiredCount()); held.Progress() == quorum.Reached {
-		return nil
 	}
 	return errors.Join(message.ErrReadAgain, tooFewHoldersError(*found, held, chooseRemedy(g.Session)))
-}
-
-// findEarlyHolder returns a replica counted in held that returned the merged record within [fanout.VoteLifetime] of askedAt, or 0.
-// Any other replica that loses its vote finds the record there, so only that one needs to be asked again.
-func (res *Result) findEarlyHolder(held *quorum.Tally, askedAt time.Time) kv.NodeID {
-	for i := range res.Replies {
-		r := &res.Replies[i]
-		if vote, _ := held.VoteOf(r.From); !vote.Yes || !r.Record.Covers(res.Merged) {
-			continue
-		}
-		call := slices.IndexFunc(res.collector.calls, func(c fetchCall) bool { return c.node == r.From })
-		if arrived := res.collector.begun[call].Add(r.took); arrived.Sub(askedAt) < fanout.VoteLifetime {
-			return r.From
-		}
-	}
-	return 0
-}
-
-// recheckHolder reports whether a replica promptly confirms that it is in sync and has the merged record.
-func (rd *Reader) recheckHolder(ctx context.Context, key kv.Key, found *Result, id kv.NodeID) bool {
-	ctx, cancel := context.WithTimeout(ctx, fanout.VoteLifetime)
-	defer cancel()
-	calls := fanout.NewCalls[kv.NodeID, message.FetchReply](rd.pool, 1)
-	rd.pool.Replicas.Fetch(ctx, id, message.FetchRequest{Fence: message.FenceOf(found.Plan), Key: key}, calls.Expect(id))
-	select {
-	case got := <-calls.Results:
-		return got.Err == nil && got.Value.InSync && got.Value.Record.Covers(found.Merged)
-	case <-ctx.Done():
-		return false
-	}
 }
 
 // checkEnoughReplicas returns an error if a monotonic read needs more copies than the key has replicas, given

@@ -66,7 +66,8 @@ type sharedCall struct {
 	isOverdue bool // the hedge delay has passed
 
 	state atomic.Int32
-	reply sharedReply // valid once the call has ended
+	reply sharedReply   // valid once the call has ended
+	took  time.Duration // likewise
 }
 
 // sharedReply has one result for each key of a call, or none if the call has failed.
@@ -115,6 +116,9 @@ func (rd *Reader) BeginFetch(ctx context.Context, to kv.NodeID, timeout time.Dur
 
 // HasEnded reports whether [PendingFetch.Await] would return the final result immediately.
 func (f *PendingFetch) HasEnded() bool { return f.call.state.Load() == callEnded }
+
+// FindEndTime returns when the replies arrived. The call must have ended.
+func (f *PendingFetch) FindEndTime() time.Time { return f.call.begun.Add(f.call.took) }
 
 // Await returns one reply for each fetch, or none if the call has failed or is late. After a late call, the queries should
 // ask all replicas. The wait is longer if the budget for such hedged reads is used up, but stays well below the timeout.
@@ -315,7 +319,7 @@ func (c *sharedCall) end(reply sharedReply) {
 	default:
 		c.rd.pool.Latencies.Observe(c.target.node, c.measureLatency(), true)
 	}
-	c.reply = reply
+	c.reply, c.took = reply, time.Since(c.begun)
 	if c.state.Store(callEnded); c.timer != nil {
 		c.timer.Stop()
 	}

@@ -35,8 +35,9 @@ type Result struct {
 	maxReap uint64         // latest tombstone garbage collection round that an in-sync replica has reported
 	Items   []message.Item // the items that were requested by name
 
-	FromHome  bool   // the result is linearizable, because its only reply is from the key's leader
-	checkedAt kv.HLC // the time at which [Result.IsSettled] checked the key's expiry, or 0
+	FromHome    bool   // the result is linearizable, because its only reply is from the key's leader
+	isConfirmed bool   // [Reader.ConfirmCommit] has succeeded
+	checkedAt   kv.HLC // the time at which [Result.IsSettled] checked the key's expiry, or 0
 
 	collector *collector    // owns this result's buffers, which are reused after [Result.release]
 	Kinds     []kv.ItemKind // the kinds of data that the key holds: see [Reader.FillKinds]

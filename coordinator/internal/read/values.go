@@ -46,13 +46,15 @@ func (rd *Reader) ReadValues(ctx context.Context, o message.Options, bucketName 
 	}
 	defer vr.release()
 	vr.bucket, vr.reads = bucketName, reads[:min(len(reads), MaxValueReads)]
+	begun := time.Now()
 	if !vr.prepare(ctx, o) || !vr.readCopies() {
 		return
 	}
 	vr.recorder = rec
 	rec.NoteQuorum(trace.Quorum{N: vr.options.N, R: vr.options.R.String()})
 	vr.confirmCopies() //nolint:contextcheck // batches and probes do not belong to one request
-	if !vr.mayHaveMissedLog() {
+	// This node has read its copies before it asked the others, so it is always the early holder of their [Votes].
+	if !vr.mayHaveMissedLog() && !rd.pool.HasLostDataSince(begun) {
 		vr.setResults()
 	}
 }

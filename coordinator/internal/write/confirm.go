@@ -43,7 +43,7 @@ func (rep *Replication) commitsWithin(ctx context.Context, limit time.Duration) 
 // checkOwnCopy returns an error if this node has lost the write since it committed it.
 func (rep *Replication) checkOwnCopy() error {
 	pool := rep.wr.pool
-	if pool.LastLossTime == nil || pool.LastLossTime().Before(rep.timing.begun) {
+	if !pool.HasLostDataSince(rep.timing.begun) {
 		return nil
 	}
 	for i := range rep.Changes {
