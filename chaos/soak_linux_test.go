@@ -183,12 +183,11 @@ func (s *soak) listNodes() []*clustertest.Node { return slices.Concat(s.east.nod
 
 // injectFault starts the round's fault, and describes it.
 func (s *soak) injectFault(round int) string {
-	const kinds = 5
-	east, west, turn := s.east.nodes, s.west.nodes, round/kinds
+	east, west, turn := s.east.nodes, s.west.nodes, round/faultCycle
 	s.restartCrashed()
 	verb, apply := "cutting off", s.partitionNodes
 	var victims []*clustertest.Node
-	switch round % kinds {
+	switch round % faultCycle {
 	case 0:
 		verb, apply, victims = "killing", s.killNodes, append(victims, east[1+turn%4])
 	case 1:
