@@ -342,3 +342,22 @@ func TestRestorePointsKeepHomeZone(t *testing.T) {
 		}
 	})
 }
+
+func TestSnapshotEndsWithItsLease(t *testing.T) {
+	playStepScene(t, 1, func(s stepScene) {
+		const lease = 3 * time.Second
+		summary, source, err := s.requestSnapshot(s.owners[0], admin.Backups.Snapshot)
+		if err != nil {
+			s.t.Fatal(err)
+		}
+		want := backup.Want{Partition: summary.Partition, Snapshot: summary.Snapshot, Leaves: []uint8{0}}
+		source.SetLease(want.Snapshot, lease)
+		for _, idle := range []time.Duration{2 * time.Second, 2 * time.Second, 4 * time.Second} {
+			s.wait(idle)
+			err := s.runRequest("read", func(ctx context.Context) error { return source.Read(ctx, want, func([]byte) error { return nil }) })
+			if (err == nil) != (idle < lease) {
+				s.t.Errorf("a read after %v without use returned %v", idle, err)
+			}
+		}
+	})
+}

@@ -155,6 +155,8 @@ func (c *apiChecker) sendAdminRequests() {
 	c.send(200, "GET /backup/look"+partition+"&snapshot=true", "")
 	c.send(200, "GET /backup/records"+partition, "")
 	c.send(200, "PUT /backup/changes", "\x00")
+	c.send(400, "GET /backup/look"+partition+"&lease=30s", "")
+	c.send(200, "POST /backup/release"+partition+"&lease=30s", "")
 	c.send(200, "POST /backup/release"+partition, "")
 	c.send(200, "PUT /backup/records", `{"over": true}`)
 	c.send(200, "PUT /node/n2/backup/records", `{"over": true}`)

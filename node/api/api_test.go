@@ -471,6 +471,8 @@ func (*fakeBackups) ReadChanges(context.Context, []backup.ChangeWant) (backup.Ch
 
 func (*fakeBackups) Release(uint64) {}
 
+func (*fakeBackups) SetLease(uint64, time.Duration) {}
+
 func (*fakeBackups) Deletes() map[string]uint64 { return nil }
 
 func (*fakeBackups) Read(context.Context, backup.Want, func([]byte) error) error { return nil }

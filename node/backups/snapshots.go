@@ -40,7 +40,7 @@ const (
 	// snapshotAttempts is the number of times that a backup tries to take a consistent snapshot. If none is
 	// consistent, the backup gets the last one, marked as Unsettled.
 	snapshotAttempts = 5
-	// snapshotIdleTime is how long an unused snapshot is kept. It is long because the backup command may
+	// snapshotIdleTime is how long an unused snapshot without a lease is kept. It is long because the backup command may
 	// stall for five minutes while it waits for an object store.
 	snapshotIdleTime = 10 * time.Minute
 	// maxSnapshots limits the number of open snapshots. A backup needs one snapshot per batch of up to 64
@@ -130,6 +130,11 @@ func (b *Service) findRedirect(partition uint16, missed []string) string {
 
 // Release frees a snapshot that a backup has finished reading.
 func (b *Service) Release(snapshot uint64) { b.snapshots.release(snapshot) }
+
+// SetLease frees a snapshot once it has been unused for the given time, counted from now.
+func (b *Service) SetLease(snapshot uint64, lease time.Duration) {
+	b.snapshots.setLease(snapshot, lease)
+}
 
 // takeSnapshot brings partitions up to date from their other replicas, and takes a snapshot of the store. It
 // sets Unsettled for the partitions in which the snapshot may hold only part of an atomic change.
@@ -289,6 +294,7 @@ type snapshotTable struct {
 
 type openSnapshot struct {
 	snapshot *storage.Snapshot
+	idleTime time.Duration
 	expiry   *time.Timer // releases the snapshot if the backup command was killed
 }
 
@@ -305,7 +311,7 @@ func (s *snapshotTable) add(snapshot *storage.Snapshot) (uint64, error) {
 		s.open = make(map[uint64]openSnapshot)
 	}
 	id := rand.Uint64() | 1
-	s.open[id] = openSnapshot{snapshot, time.AfterFunc(snapshotIdleTime, func() { s.release(id) })}
+	s.open[id] = openSnapshot{snapshot, snapshotIdleTime, time.AfterFunc(snapshotIdleTime, func() { s.release(id) })}
 	return id, nil
 }
 
@@ -315,9 +321,19 @@ func (s *snapshotTable) acquire(id uint64) (*storage.Snapshot, bool) {
 	defer s.mu.Unlock()
 	o, ok := s.open[id]
 	if ok {
-		o.expiry.Reset(snapshotIdleTime)
+		o.expiry.Reset(o.idleTime)
 	}
 	return o.snapshot, ok
+}
+
+func (s *snapshotTable) setLease(id uint64, lease time.Duration) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if o, ok := s.open[id]; ok {
+		o.idleTime = lease
+		o.expiry.Reset(lease)
+		s.open[id] = o
+	}
 }
 
 func (s *snapshotTable) release(id uint64) {

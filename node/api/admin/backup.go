@@ -39,6 +39,8 @@ type Backups interface {
 	// Release frees the snapshot with the given id in all partitions that it covers. It ignores an unknown
 	// id.
 	Release(snapshot uint64)
+	// SetLease frees a snapshot once it has been unused for the given time, counted from now. It ignores an unknown id.
+	SetLease(snapshot uint64, lease time.Duration)
 	// Deletes returns how many times each bucket has been deleted. It omits buckets that were never deleted.
 	Deletes() map[string]uint64
 	// Read calls fn with each encoded record in the requested leaves of a partition's Merkle tree. The bytes
@@ -130,6 +132,7 @@ type wantParams struct {
 	wants    []backup.Want
 	snapshot bool
 	redirect bool
+	lease    time.Duration
 	after    kv.Key
 	node     string // this node's name, kept because describing the cluster is expensive
 }
@@ -138,10 +141,14 @@ var knownWantParams = []parse.Param[wantParams]{
 	{Name: paramPartition, Set: func(p *wantParams, v string) (err error) { p.wants, err = schema.ParseWants(v); return err }},
 }
 
+var knownReleaseParams = append([]parse.Param[wantParams]{
+	{Name: "lease", Set: func(p *wantParams, v string) (err error) { p.lease, err = parse.Timeout(v); return err }},
+}, knownWantParams...)
+
 var knownTreeParams = append([]parse.Param[wantParams]{
 	{Name: "redirect", Set: func(p *wantParams, v string) (err error) { p.redirect, err = parse.Bool(v); return err }},
 	{Name: "snapshot", Set: func(p *wantParams, v string) (err error) { p.snapshot, err = parse.Bool(v); return err }},
-}, knownWantParams...)
+}, knownReleaseParams...)
 
 var knownRecordParams = append([]parse.Param[wantParams]{
 	{Name: "after", Set: func(p *wantParams, v string) (err error) { p.after, err = schema.ParseAfter(v); return err }},
@@ -176,6 +183,9 @@ func (s *Service) getBackupTrees(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
+	if params.lease > 0 && !params.snapshot {
+		return httpd.BadRequest("lease applies only to a snapshot: add snapshot=true, or remove lease")
+	}
 	partitions := make([]uint16, len(params.wants))
 	for i, w := range params.wants {
 		partitions[i] = uint16(w.Partition)
@@ -196,6 +206,9 @@ func (s *Service) getBackupTrees(x *httpd.Exchange) error {
 	var tree []byte
 	for i := range summaries {
 		l := &summaries[i]
+		if params.lease > 0 {
+			s.Backups.SetLease(l.Snapshot, params.lease)
+		}
 		tree = merkle.AppendTree(tree[:0], &l.Tree)
 		out.Partitions = append(out.Partitions, schema.PartitionTree{
 			Partition: l.Partition, Reap: l.Reap, Tree: bytes.Clone(tree),
@@ -208,14 +221,18 @@ func (s *Service) getBackupTrees(x *httpd.Exchange) error {
 }
 
 // releaseSnapshots frees the backup snapshots that the request names. Each value of the query parameter
-// "partition" carries a snapshot id along with the partition number.
+// "partition" carries a snapshot id along with the partition number. With a lease, it frees them only when that expires.
 func (s *Service) releaseSnapshots(x *httpd.Exchange) error {
-	params, err := s.parseWantParams(x, knownWantParams)
+	params, err := s.parseWantParams(x, knownReleaseParams)
 	if err != nil {
 		return err
 	}
 	for _, w := range params.wants {
-		s.Backups.Release(w.Snapshot)
+		if params.lease > 0 {
+			s.Backups.SetLease(w.Snapshot, params.lease)
+		} else {
+			s.Backups.Release(w.Snapshot)
+		}
 	}
 	x.RespondJSON(fasthttp.StatusOK, struct{}{})
 	return nil

@@ -969,6 +969,7 @@ paths:
         - partitions
         - {name: snapshot, schema: *bool, description: Also pins the current records in a snapshot.}
         - {name: redirect, schema: *bool, description: Lets the node name a home in a preferred zone to take the snapshot instead.}
+        - lease
       responses: {"200": {description: The trees., json: BackupTrees}}
       errors: [504]
 
@@ -1019,8 +1020,8 @@ paths:
       tags: [backup]
       summary: Release snapshots
       role: admin
-      parameters: [partitions]
-      responses: {"200": {description: The snapshots are released., json: {type: object, maxProperties: 0}}}
+      parameters: [partitions, lease]
+      responses: {"200": {description: The snapshots are released or have their new lease., json: {type: object, maxProperties: 0}}}
 
   /backup/made:
     x-admin-port: true
@@ -1152,6 +1153,11 @@ components:
     w: {name: w, schema: Quorum, description: How many replicas must acknowledge a write.}
     sloppy: {name: sloppy, schema: *bool, description: Lets other nodes take the place of unreachable replicas.}
     timeout: {name: timeout, schema: Duration, example: 5s, description: From `1ms` to `60s`. A bare number means milliseconds.}
+    lease:
+      name: lease
+      schema: Duration
+      example: 30s
+      description: Releases the snapshots when they have been unused for this long, which may be up to `60s`.
     sync: {name: sync, schema: *bool, description: Whether a replica syncs a write to disk before it acknowledges it.}
     hedge:
       name: hedge

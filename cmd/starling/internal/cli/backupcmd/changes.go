@@ -53,13 +53,13 @@ func (s changeSource) GroupPartitions(partitions []int) (batches [][]int) {
 
 // TrySnapshot takes snapshots of the partitions, consistent or not. If a node fails, it tries the next replicas once.
 func (s changeSource) TrySnapshot(ctx context.Context, partitions []int) (summaries []backup.Summary, release func(), err error) {
-	var held heldSnapshots
+	held, release := startLeases(ctx)
 	var hung atomic.Pointer[string]
 	var mu sync.Mutex
 	fetch := func(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.BackupTrees, error) {
 		ctx, cancel := limitRequest(ctx)
 		defer cancel()
-		got, err := s.fetchFromHomes(ctx, o, wants, &held)
+		got, err := s.fetchFromHomes(ctx, o, wants, held)
 		if err != nil && ctx.Err() != nil {
 			hung.Store(&o.Name)
 		}
@@ -89,7 +89,7 @@ func (s changeSource) TrySnapshot(ctx context.Context, partitions []int) (summar
 			summaries, err = nil, failure
 		}
 	}
-	return summaries, func() { held.releaseAll(ctx) }, err
+	return summaries, release, err
 }
 
 // ReadChanges calls fn with the changes that the nodes have listed, and returns the other leaves.

@@ -61,7 +61,6 @@ type partitionReplica struct {
 const (
 	partitionsPerRequest = 64 // maximum number of partitions in one request
 	backupRequestTimeout = 3 * time.Minute
-	releaseTimeout       = 5 * time.Second
 	// maxFailedReads is how often a replica may fail to send a partition although it responds to other requests.
 	// After that the backup uses the next replica in the preference list, which may lack some records.
 	maxFailedReads = 4
@@ -132,11 +131,6 @@ func (s *Cluster) Snapshot(ctx context.Context, partitions []int) ([]backup.Summ
 		return nil, nil, err
 	}
 	return looks, release, nil
-}
-
-func releaseSnapshots(ctx context.Context, target string) {
-	// if the request fails, the snapshots expire by themselves
-	_ = base.CallJSONWithin(context.WithoutCancel(ctx), releaseTimeout, http.MethodPost, target, &struct{}{})
 }
 
 // errUnsettled means that a snapshot may hold only part of an atomic change, and that a retry may get a

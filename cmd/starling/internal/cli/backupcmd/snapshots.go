@@ -1,0 +1,88 @@
+package backupcmd
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+const (
+	releaseTimeout = 5 * time.Second
+	// snapshotLease is how long a node keeps a follower's snapshot without a renewal. A follower takes snapshots constantly, so
+	// most faults leave some behind, and each one keeps all data that is overwritten afterwards on the disk.
+	snapshotLease   = 30 * time.Second
+	renewalInterval = snapshotLease / 6
+)
+
+// heldSnapshots remembers the snapshots that nodes keep for this command. It is safe for concurrent use.
+type heldSnapshots struct {
+	leaseParam string // empty for the nodes' default, which is long enough to need no renewal
+
+	mu      sync.Mutex
+	targets []string // URLs that release the snapshots
+}
+
+// startLeases returns an empty set of snapshots with short leases, which it renews until release is called.
+func startLeases(ctx context.Context) (held *heldSnapshots, release func()) {
+	held = &heldSnapshots{leaseParam: "&lease=" + snapshotLease.String()}
+	ctx, stop := context.WithCancel(ctx)
+	var renewing sync.WaitGroup
+	renewing.Go(func() {
+		for deadline.Sleep(ctx, renewalInterval) == nil {
+			held.postToAll(ctx, held.leaseParam) // release 0.5 refuses the parameter, and keeps the snapshot
+		}
+	})
+	return held, func() {
+		stop()
+		renewing.Wait()
+		held.releaseAll(ctx)
+	}
+}
+
+// takeSnapshots requests Merkle trees and snapshots from o. params holds query parameters that release 0.5 may refuse.
+func (h *heldSnapshots) takeSnapshots(
+	ctx context.Context, o base.AdminEndpoint, wants []backup.Want, params string, unwritable bool,
+) (schema.BackupTrees, error) {
+	got, err := requestTrees(ctx, o, wants, "&snapshot=true"+params+h.leaseParam)
+	if refusal, refused := errors.AsType[*kv.Error](err); refused && (refusal.Code == kv.CodeBadRequest || unwritable) {
+		got, err = fetchSnapshot(ctx, o, wants, unwritable)
+	}
+	var held []backup.Want
+	for _, p := range got.Partitions {
+		if p.Snapshot != 0 && !slices.ContainsFunc(held, func(w backup.Want) bool { return w.Snapshot == p.Snapshot }) {
+			held = append(held, backup.Want{Partition: p.Partition, Snapshot: p.Snapshot})
+		}
+	}
+	if len(held) > 0 {
+		h.addTargets(o.URL + "/backup/release" + wantsQuery(held))
+	}
+	return got, err
+}
+
+func (h *heldSnapshots) addTargets(targets ...string) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.targets = append(h.targets, targets...)
+}
+
+func (h *heldSnapshots) releaseAll(ctx context.Context) { h.postToAll(context.WithoutCancel(ctx), "") }
+
+// postToAll ignores failures. A snapshot then expires by itself, and a read that still needs it takes a new one.
+func (h *heldSnapshots) postToAll(ctx context.Context, params string) {
+	var requests sync.WaitGroup
+	h.mu.Lock()
+	for _, target := range h.targets {
+		requests.Go(func() { _ = base.CallJSONWithin(ctx, releaseTimeout, http.MethodPost, target+params, &struct{}{}) })
+	}
+	h.mu.Unlock()
+	requests.Wait()
+}
