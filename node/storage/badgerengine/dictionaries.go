@@ -160,8 +160,8 @@ var errDamageFound = errors.New("stopped because damage was found on the disk: r
 // only values that existed after the call began.
 func (r *reclaimer) replaceDictionaries() error {
 	c, inUse := &r.compressor, false
-	if r.readers.hasSnapshots() {
-		return errSnapshotOpen
+	if _, err := r.awaitOlderSnapshots(); err != nil {
+		return err
 	}
 	err := r.withWriteLock(func() error {
 		c.current, c.trainer, c.retiredID, inUse = nil, dictionary.Trainer{}, c.lastID, len(c.listKnown()) > 0

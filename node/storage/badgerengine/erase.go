@@ -2,7 +2,6 @@ package badgerengine
 
 import (
 	"bytes"
-	"cmp"
 	"errors"
 	"math"
 	"time"
@@ -63,19 +62,12 @@ func (r *reclaimer) findAllBlobGarbage() error {
 }
 
 // awaitOlderReads returns the current commit version, once no read needs an older one.
-func (r *reclaimer) awaitOlderReads() (version uint64, err error) {
-	version, ok := r.readers.beginRead()
-	if !ok {
-		return 0, engine.ErrClosed
-	}
-	r.readers.endRead(version)
-	for err == nil && !r.readers.hasSnapshots() {
-		if r.readers.oldestVersion() >= version {
-			return version, nil
-		}
+func (r *reclaimer) awaitOlderReads() (uint64, error) {
+	version, err := r.awaitOlderSnapshots()
+	for err == nil && r.readers.oldestVersion() < version {
 		err = r.pauseBriefly()
 	}
-	return 0, cmp.Or(err, errSnapshotOpen)
+	return version, err
 }
 
 // markObsoleteTables makes the next merge rewrite each table with an entry that was obsolete at the given version,

@@ -55,10 +55,15 @@ func (r *readTracker) unpinSnapshot(s *snapshot) {
 	delete(r.pinned, s)
 }
 
-func (r *readTracker) hasSnapshots() bool {
+func (r *readTracker) hasSnapshotBefore(version uint64) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return len(r.pinned) > 0
+	for s := range r.pinned {
+		if s.version < version {
+			return true
+		}
+	}
+	return false
 }
 
 // beginSnapshotRead is like beginRead, but reads at the version of s. It also returns false if s has been

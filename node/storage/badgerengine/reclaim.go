@@ -40,11 +40,12 @@ type reclaimLimits struct {
 	interval       time.Duration // how often the engine considers an automatic compaction
 	minGarbage     uint64        // the fewest obsolete bytes that are worth an automatic compaction
 	exactScanBytes uint64        // the size of the largest store whose garbage is measured by a full scan
+	snapshotWait   time.Duration // how long a compaction waits for the snapshots that were taken before it
 	diskSpace      func(path string) (free, total uint64, err error)
 }
 
 var defaultReclaimLimits = reclaimLimits{
-	interval: time.Minute, minGarbage: 16 << 20, exactScanBytes: 256 << 20, diskSpace: datadir.DiskSpace,
+	interval: time.Minute, minGarbage: 16 << 20, exactScanBytes: 256 << 20, snapshotWait: 10 * time.Second, diskSpace: datadir.DiskSpace,
 }
 
 var (
@@ -160,7 +161,7 @@ func (r *reclaimer) run() {
 			}
 			r.finishCompaction(err)
 		case <-tick.C:
-			if !r.readers.hasSnapshots() {
+			if _, err := r.awaitOlderSnapshots(); err == nil {
 				r.compactIfDue(&schedule)
 			}
 		}
@@ -224,13 +225,29 @@ func (e *badgerEngine) writtenBytes() uint64 {
 
 // compactAll merges the levels until little garbage is left. It returns errSkipped if that is so from the start.
 func (r *reclaimer) compactAll(maxStep uint64) error {
-	if r.readers.hasSnapshots() {
-		return errSnapshotOpen
+	if _, err := r.awaitOlderSnapshots(); err != nil {
+		return err
 	}
 	if clean, err := r.isClean(); clean || err != nil {
 		return cmp.Or(err, errSkipped)
 	}
 	return r.mergeLevels(maxStep, r.isClean)
+}
+
+// awaitOlderSnapshots returns the current commit version, once no snapshot needs an older one. Later snapshots must not
+// matter, because a continuous backup may always have one.
+func (r *reclaimer) awaitOlderSnapshots() (version uint64, err error) {
+	version, ok := r.readers.beginRead()
+	if !ok {
+		return 0, engine.ErrClosed
+	}
+	r.readers.endRead(version)
+	for began := time.Now(); err == nil && r.readers.hasSnapshotBefore(version); err = r.pauseBriefly() {
+		if time.Since(began) >= r.snapshotWait {
+			return 0, errSnapshotOpen
+		}
+	}
+	return version, err
 }
 
 // mergeLevels merges the levels step by step, until one is left or isDone returns true. It stops before a step that
@@ -244,6 +261,10 @@ func (r *reclaimer) mergeLevels(maxStep uint64, isDone func() (bool, error)) err
 	memtable, checkedAt := uint64(r.options.memTable()), r.writtenBytes()
 	limit := checkedAt + (4+r.tableBytes()/r.options.baseLevel())*memtable
 	for {
+		// A step would move the garbage that a snapshot needs into the last level, where it is hard to remove.
+		if _, err := r.awaitOlderSnapshots(); err != nil {
+			return err
+		}
 		levels := slices.DeleteFunc(r.db.Levels(), func(l badger.LevelInfo) bool { return l.NumTables == 0 })
 		if len(levels) <= 1 {
 			return nil
@@ -278,8 +299,6 @@ func (r *reclaimer) runStep(top, below badger.LevelInfo, maxStep uint64) error {
 		return err
 	case output > maxStep:
 		return errStepTooLarge
-	case r.readers.hasSnapshots(): // the step would move garbage into the last level, where it is hard to remove
-		return errSnapshotOpen
 	}
 	if err := r.checkSpace(output); err != nil {
 		return err

@@ -31,7 +31,7 @@ type modelDisk struct {
 func openModelDisk(t *testing.T, change func(*Options)) *modelDisk {
 	t.Helper()
 	limits := defaultReclaimLimits
-	limits.interval = time.Hour
+	limits.interval, limits.snapshotWait = time.Hour, 0
 	m := &modelDisk{disk: newDisk(t), t: t, options: Options{MemTableSize: minMemTable, reclaim: &limits}, model: map[string]string{}}
 	if change != nil {
 		change(&m.options)
@@ -194,6 +194,7 @@ func TestCompactionRefusals(t *testing.T) {
 	}
 	snapshot, err := m.e.Snapshot()
 	m.check(err)
+	m.write(0, 10)
 	if c := m.compact(); !errors.Is(c.Err, errSnapshotOpen) {
 		t.Errorf("during a backup: %+v", c)
 	}
@@ -202,6 +203,25 @@ func TestCompactionRefusals(t *testing.T) {
 	log := m.e.wal.number
 	if m.expectFreed(m.compact()); m.e.wal.number != log || !m.e.Compaction().Skipped {
 		t.Error("a store without garbage was flushed, or not reported as skipped")
+	}
+}
+
+// A continuous backup takes each snapshot before it releases the previous one.
+func TestCompactionDuringContinuousBackup(t *testing.T) {
+	for _, force := range []bool{false, true} {
+		m := openModelDisk(t, func(o *Options) { o.reclaim.snapshotWait = time.Minute })
+		snapshot, err := m.e.Snapshot()
+		m.check(err)
+		m.writeDeepGarbage()
+		m.e.StartCompaction(force)
+		for ticks := time.Tick(5 * reclaimPoll); m.e.Compaction().Running; <-ticks {
+			next, err := m.e.Snapshot()
+			m.check(err)
+			snapshot.Release()
+			snapshot = next
+		}
+		snapshot.Release()
+		m.expectFreed(m.e.Compaction())
 	}
 }
 
