@@ -76,10 +76,20 @@ func (w *world) checkChangeProgress(down *machine) {
 	}
 	for started := w.sched.Now(); slices.ContainsFunc(w.runningMembers(), isChanging); w.wait(time.Second) {
 		if w.sched.Now()-started > progressTimeout {
-			w.violatef("change progress", "the layout change does not finish without %s: %s", down.name, w.describeChanges())
+			if !slices.ContainsFunc(w.runningMembers(), func(m *machine) bool { return m.isLeavingWithRecordsFor(down) }) {
+				w.violatef("change progress", "the layout change does not finish without %s: %s", down.name, w.describeChanges())
+			}
 			return
 		}
 	}
+}
+
+// isLeavingWithRecordsFor reports whether m must wait for the target before it leaves, because it stores sloppy writes in its place.
+func (m *machine) isLeavingWithRecordsFor(target *machine) bool {
+	view, prospect := m.process.KnownLayouts()
+	_, stays := view.Ahead(prospect).Newest().Member(m.id)
+	targets, _ := m.process.Store().HintTargets()
+	return !stays && slices.Contains(targets, target.id)
 }
 
 // runningMembers returns the machines that are up, and are members in the newest view.

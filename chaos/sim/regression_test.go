@@ -132,6 +132,8 @@ func TestMixedRegressionSeeds(t *testing.T) {
 		12002799: "sim: after a node had left, the third watcher found no node of its own",
 		9004522:  "sim: under last write wins, an expired value hid another until it was deleted with a context",
 		101519:   "watch: a scan passed the first report of a collected delete, and the other reports counted as duplicates",
+
+		1798804884004643: "sim: the checker expected a node to leave although it held a sloppy write for the member that was down",
 	} {
 		p := plan.DrawMixed(seed)
 		p.Seed += delayOffsets[seed]
