@@ -134,6 +134,7 @@ func TestMixedRegressionSeeds(t *testing.T) {
 		101519:   "watch: a scan passed the first report of a collected delete, and the other reports counted as duplicates",
 
 		1798804884004643: "sim: the checker expected a node to leave although it held a sloppy write for the member that was down",
+		1798806608006675: "watch: a former home's uncommitted write counted as delivered, and took effect later",
 	} {
 		p := plan.DrawMixed(seed)
 		p.Seed += delayOffsets[seed]

@@ -31,6 +31,9 @@ type Event struct {
 	ExpiredAt int64
 
 	expires int64 // earliest upcoming expiry of the key or of one of its values; 0 means never
+	// isPresumed is true if the read found no trace of the change, which was then taken for a garbage-collected delete. It may instead
+	// be a former leader's uncommitted write. That can still take effect when a repair copies it to the other replicas.
+	isPresumed bool
 }
 
 // noteExpiry lowers e.expires to the given expiry time, or sets it if it is unset. It ignores the time 0,
@@ -124,8 +127,8 @@ func (w *Hub) readEvent(ctx context.Context, c *change) (*Event, error) {
 	if !e.Gone() {
 		return e, w.addKindsBesideValue(ctx, own, e)
 	}
-	e.ExpiredAt = expiredAt(absence, items)
-	if e.ExpiredAt == 0 && !removed && !c.isCollected(absence) && !showsDelete(absence) {
+	e.ExpiredAt, e.isPresumed = expiredAt(absence, items), c.isCollected(absence)
+	if e.ExpiredAt == 0 && !removed && !e.isPresumed && !showsDelete(absence) {
 		return nil, nil //nolint:nilnil // the change is not visible to clients
 	}
 	return e, nil

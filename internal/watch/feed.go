@@ -474,7 +474,7 @@ func (d *digestCache) findOrigins(c *change, now int64) (all []origin, reads boo
 // releaseReads records that the caller has finished reading the changed keys, so that other goroutines may
 // read them. events holds the result for each change, or is nil if the reads failed.
 //
-// If a change produced an event, the cache remembers that the given node reported it first, under the given
+// If an event shows a change, the cache remembers that the given node reported it first, under the given
 // ring layout. Later reports of it count as duplicates. Otherwise the next report causes another read.
 func (d *digestCache) releaseReads(node kv.NodeID, layout uint64, changes []*change, events []*Event) {
 	if len(changes) == 0 {
@@ -484,7 +484,7 @@ func (d *digestCache) releaseReads(node kv.NodeID, layout uint64, changes []*cha
 	defer d.mu.Unlock()
 	for i, c := range changes {
 		delete(d.reading, c.key.Name)
-		if events == nil || events[i] == nil {
+		if events == nil || events[i] == nil || events[i].isPresumed {
 			continue
 		}
 		for _, digest := range c.digests {

@@ -17,6 +17,13 @@ func watchBugs() []plantedBug {
 			new:  "return false && hasReplaced && r.Home == nil",
 		},
 		{
+			name: "an uncommitted write counts as delivered", breaks: "a watcher is notified of every change, including repairs",
+			pkg: "./chaos/sim", test: "TestMixedRegressionSeeds",
+			file: "internal/watch/feed.go",
+			old:  "events[i].isPresumed",
+			new:  "false",
+		},
+		{
 			name: "the log vouches for a delete that a scan skips", breaks: "a watcher that may have missed a delete is reset",
 			pkg: "./internal/watch", test: "TestScanMustNotSkipACollectedDelete",
 			file: "internal/watch/history.go",
