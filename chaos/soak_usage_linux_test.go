@@ -153,8 +153,7 @@ func (u usageSample) addNode(site *soakSite, n *clustertest.Node) (failures erro
 		return text
 	}
 	fetch("/debug/pprof/heap?gc=1") // pooled buffers survive one garbage collection
-	// The text format has the heap's size right after the collection. The metric would include later garbage.
-	files := map[string][]byte{"heap": fetch("/debug/pprof/heap?gc=1&debug=1"), "metrics": fetch("/metrics")}
+	files := map[string][]byte{"heap": fetch("/debug/pprof/heap?gc=1"), "metrics": fetch("/metrics")}
 	u[storedRecords] += float64(bytes.Count(fetch(fmt.Sprint("/replica?brief=true&partition=0-", soakPartitions-1)), []byte("\n")))
 	u[cpuMicros] += float64(site.soak.exitedCPU[n].Microseconds())
 	if n.Slot == 0 { // these files show the cause of a leak without another run
@@ -165,7 +164,7 @@ func (u usageSample) addNode(site *soakSite, n *clustertest.Node) (failures erro
 		}
 	}
 	return cmp.Or(failures, u.addProcess(n.PID()), u.addDirectory(n.DataDir()),
-		u.addField(heapMB, files["heap"], "# HeapAlloc = ", 1e-6),
+		u.addField(heapMB, files["metrics"], "go_gc_heap_live_bytes ", 1e-6),
 		u.addField(goroutineCount, files["metrics"], "go_goroutines ", 1))
 }
 

@@ -2,6 +2,7 @@ package node
 
 import (
 	"math"
+	"regexp"
 	"runtime"
 	"slices"
 	"strconv"
@@ -21,7 +22,10 @@ import (
 
 // registerMetrics registers the node's metrics and the standard Go and process metrics.
 func (n *Node) registerMetrics() {
-	n.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), collector{n})
+	// The default heap metrics include garbage, which can be three times the live heap, and hides a slow leak.
+	liveHeap := collectors.GoRuntimeMetricsRule{Matcher: regexp.MustCompile(`^/gc/heap/live:bytes$`)}
+	goMetrics := collectors.NewGoCollector(collectors.WithGoCollectorRuntimeMetrics(liveHeap))
+	n.registry.MustRegister(goMetrics, collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), collector{n})
 }
 
 // collector exports all metrics of the node except those of the HTTP and Redis servers. Operators depend on
