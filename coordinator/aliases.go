@@ -204,3 +204,6 @@ func IsDiskFull(err error) bool { return read.IsDiskFull(err) }
 
 // ValueRead is one key of [Coordinator.ReadValues], with its result.
 type ValueRead = read.ValueRead
+
+// FewReplicasError means that a monotonic read must be repeated with a smaller n.
+type FewReplicasError = read.FewReplicasError

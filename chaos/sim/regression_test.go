@@ -104,6 +104,7 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 		1798706471005866: "sim: wrong clocks were the majority after a removal, so a tombstone was collected without aging",
 		1798718433016871: "sim: one copy of a write was wiped, and the other was on a removed node that had not exited yet",
 		1798718433018356: "sim: only the losing side of a partition knew of a removal, and the operator did not repeat it",
+		1798806608013515: "watch: a collected key was written again with a smaller n, and its read failed forever",
 	} {
 		if !trials.Slow() && seed%5 != 0 { // a quick run takes about every fifth seed
 			continue

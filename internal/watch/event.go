@@ -248,6 +248,11 @@ func (w *Hub) getRecord(ctx context.Context, n kv.News, holders []kv.NodeID) (co
 		g.N = int(n.NMax) // retry with the record's replication factor, which may be lower than the bucket's
 		got, err = w.reader.Get(ctx, g)
 	}
+	// The reported record may have been garbage-collected, and the key written again with a lower replication factor.
+	if few, ok := errors.AsType[*coordinator.FewReplicasError](err); ok {
+		g.N = few.N
+		got, err = w.reader.Get(ctx, g)
+	}
 	return got, err
 }
 

@@ -24,6 +24,13 @@ func watchBugs() []plantedBug {
 			new:  "false",
 		},
 		{
+			name: "a watcher insists on a collected record's n", breaks: "a watcher is notified of every change",
+			pkg: "./chaos/sim", test: "TestWatchedRegressionSeeds",
+			file: "internal/watch/event.go",
+			old:  "g.N = few.N",
+			new:  "g.N = max(g.N, few.N)",
+		},
+		{
 			name: "the log vouches for a delete that a scan skips", breaks: "a watcher that may have missed a delete is reset",
 			pkg: "./internal/watch", test: "TestScanMustNotSkipACollectedDelete",
 			file: "internal/watch/history.go",

@@ -90,12 +90,24 @@ func checkEnoughReplicas(found Result, c quorum.Count) error {
 	if found.Merged.Absent() || keepers.Progress() == quorum.Reached {
 		return nil
 	}
-	return &kv.Error{
+	return &FewReplicasError{N: kept, cause: &kv.Error{
 		Code: kv.CodeStale, N: found.Plan.N, R: keepers.Need(),
 		Message: fmt.Sprintf("the key has only %d replicas, but monotonic=true with this n and r needs %d: read with n=%d",
 			kept, keepers.Need(), kept),
-	}
+	}}
 }
+
+// FewReplicasError means that a monotonic read must be repeated with the key's own replication factor N.
+type FewReplicasError struct {
+	N     int
+	cause *kv.Error
+}
+
+// Error describes the cause.
+func (e *FewReplicasError) Error() string { return e.cause.Error() }
+
+// Unwrap returns the error for the client.
+func (e *FewReplicasError) Unwrap() error { return e.cause }
 
 // sendMerged writes the merged record to one replica. That repair is useful even after the read has returned,
 // so it continues until the read's deadline.
