@@ -104,9 +104,7 @@ func (l *sender) receiveRecords(ctx context.Context, req *Request, records []kv.
 	for i := range records {
 		latest = max(latest, records[i].LatestStamp())
 	}
-	// A last-write-wins delete spares values with a later timestamp than its own. If a value arrived from the future, a client
-	// could read it and delete it, and it would stay.
-	if err := deadline.Sleep(ctx, latest.Time().Add(time.Millisecond).Sub(l.cfg.Clock.Time())); err != nil { // rule clock-wait
+	if err := l.service.awaitTimestamp(ctx, latest); err != nil {
 		return Reply{}, err
 	}
 	p := l.planPoll(len(req.Parcels), func(i int) kv.Key { return req.Parcels[i].Key })
@@ -124,6 +122,16 @@ func (l *sender) receiveRecords(ctx context.Context, req *Request, records []kv.
 	reply, err := p.buildReply(decideStore)
 	l.updateCounts(func(c *Counts) { c.Received += countHeld(reply.Results) })
 	return reply, err
+}
+
+// awaitTimestamp waits until this node's clock has passed the latest timestamp of a batch. A last-write-wins delete spares values
+// with a later timestamp than its own. If a value arrived from the future, a client could read it and delete it, and it would stay.
+func (s *Service) awaitTimestamp(ctx context.Context, latest kv.HLC) error {
+	wait := latest.Time().Add(time.Millisecond).Sub(s.cfg.Clock.Time()) // rule clock-wait
+	if wait > 0 && s.cfg.OnResume != nil {
+		defer s.cfg.OnResume(s.clockWaits.Add(1))
+	}
+	return deadline.Sleep(ctx, wait)
 }
 
 func countHeld(results []Result) (n uint64) {

@@ -92,6 +92,8 @@ type Config struct {
 	MeasureStranded func(bucket string) (age time.Duration, isStranded bool)
 	// Random is called only by [Service.Run].
 	Random func() uint64
+	// OnResume lets the simulation order batches that have waited for the same timestamp. It may block, and may be nil.
+	OnResume func(place uint64)
 }
 
 // Service runs one node's part of all links: a sender for each link, the receiver of the peers' requests, and the replica's
@@ -102,6 +104,8 @@ type Service struct {
 	numbers numberStore
 	staged  stagedValues
 	calls   callPool
+
+	clockWaits atomic.Uint64 // numbers the waiting batches for OnResume
 
 	mayHaveState bool // whether Run has seen a link, whose metadata it must delete after the removal
 }

@@ -22,7 +22,7 @@ func (c *Core) initLinks() {
 		IsReady:   func() bool { return c.Registered() && c.world.Clock.Runs() && c.views.Current().Newest() != nil },
 		CheckLoss: func(name string) error { return c.linkSetup.CheckLoss(name) }, MeasureStranded: c.measureStranded,
 		Changed: c.linksDue, StoreHint: c.repairs.ReportMissed, Random: forkRandom(func() uint64 { return c.ledger.Start().Nonce }),
-		Incarnation: func() uint64 { return c.ledger.Start().Nonce + c.ledger.CountLosses() },
+		Incarnation: func() uint64 { return c.ledger.Start().Nonce + c.ledger.CountLosses() }, OnResume: c.opts.Turn,
 	})
 }
 
