@@ -224,7 +224,7 @@ func (c *doctorCluster) testLostData(t *testing.T) {
 	if err := os.RemoveAll(last.DataDir()); err != nil {
 		t.Fatal(err)
 	}
-	c.restartLast().Wait()
+	c.restartLast().AwaitExit()
 	c.awaitFindings(t, "FAIL  n3 is down: it came back without its data, and was rejected: mount its disk")
 	c.restartLast("--rejoin-empty").AwaitReady()
 	c.awaitNoFindings()
@@ -239,7 +239,7 @@ func (c *doctorCluster) testQuarantine(t *testing.T) {
 	c.awaitFindings(t, "FAIL  n3 is down: start it, with --rejoin-empty if its disk is lost; "+
 		"or, if it will not return: starling cluster remove n3")
 	c.MustCLI(c.nodes[0].URL, "cluster", "remove", "n3", "--yes=n3", "--wait")
-	c.restartLast(manualJoin).Wait()
+	c.restartLast(manualJoin).AwaitExit()
 	c.restartLast(manualJoin).AwaitReady()
 	c.awaitFindings(t, "WARN  n3 has 1 record in quarantine, waiting for an operator's decision: starling quarantine")
 }

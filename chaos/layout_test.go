@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -43,6 +44,19 @@ func TestLayoutChangesUnderKills(t *testing.T) {
 	f.load.check(f.urls())
 }
 
+// TestRestartAfterLeave restarts a node that has just left. TestLayoutChangesUnderKills does so only on a slow machine.
+func TestRestartAfterLeave(t *testing.T) {
+	t.Parallel()
+	_, rng := roundsAndRand(t)
+	f := startFleet(clustertest.New(t, founders, fleetSlots), rng)
+	old, newcomer := f.randomMember(), f.startNewcomer()
+	f.MustCLI(newcomer.URL, "cluster", "replace", old.Name, newcomer.Name, "--yes", "--wait")
+	old.AwaitExit()
+	f.killAndRestart(old)
+	f.awaitKnown(old)
+	f.awaitDeparture(old)
+}
+
 // fleet is a cluster of three to five members under load, with a spare slot (ports and a data directory) for
 // a joining node.
 type fleet struct {
@@ -51,6 +65,7 @@ type fleet struct {
 	rng     *rand.Rand
 	load    *registerLoad
 	members []*clustertest.Node
+	leaving *clustertest.Node         // the member that the latest change takes out of the cluster, if any
 	free    []int                     // indexes of the slots (ports and a data directory) on which no node runs
 	weights map[*clustertest.Node]int // node weights, which determine each node's share of the partitions; a missing entry means 1
 }
@@ -119,7 +134,16 @@ func (f *fleet) killAndRestart(nodes ...*clustertest.Node) {
 		p.Kill()
 	}
 	f.T.Logf("killed %d nodes", len(nodes))
-	clustertest.StartAll(nodes...)
+	for _, p := range nodes {
+		p.Start()
+	}
+	for _, p := range nodes {
+		if p == f.leaving {
+			p.BecomesReady() // it exits instead if the change has finished meanwhile
+		} else {
+			p.AwaitReady()
+		}
+	}
 }
 
 func (f *fleet) randomMember() *clustertest.Node { return f.members[f.rng.IntN(len(f.members))] }
@@ -166,8 +190,19 @@ func (f *fleet) leave() {
 		return
 	}
 	p := f.randomMember()
+	f.leaving = p
 	f.changeWithKills(nil, "leave", p.Name)
-	p.Wait()
+	f.awaitDeparture(p)
+}
+
+// awaitDeparture waits until a node that has left the cluster exits. If the test has restarted the node after it left, it runs
+// under a new ID and waits to be joined, so the test must stop it.
+func (f *fleet) awaitDeparture(p *clustertest.Node) {
+	f.T.Helper()
+	if strings.Contains(p.Log(), "starting as a new node") {
+		p.Stop()
+	}
+	p.AwaitExit()
 	f.dropMember(p)
 }
 
@@ -202,9 +237,9 @@ func (f *fleet) replace() {
 		f.killAndRestart(p)
 		f.awaitChangeDone()
 	} else {
+		f.leaving = old
 		f.changeWithKills(p, "replace", old.Name, p.Name)
-		old.Wait()
-		f.dropMember(old)
+		f.awaitDeparture(old)
 	}
 	f.members = append(f.members, p)
 }
@@ -304,7 +339,7 @@ func TestReplaceAllMembers(t *testing.T) {
 		newcomer := s.NewNode(members+i, manualJoin)
 		clustertest.StartAll(newcomer)
 		s.MustCLI(newcomer.URL, "cluster", "replace", old.Name, newcomer.Name, "--yes", "--wait")
-		old.Wait() // the replaced node exits by itself
+		old.AwaitExit() // the replaced node exits by itself
 	}
 	l.awaitWrites(100)
 	l.stopAndCheck(s.Endpoints()[2*members-1:])

@@ -227,7 +227,17 @@ func (n *Node) Kill() { n.StopWith(os.Kill) }
 func (n *Node) StopWith(signal os.Signal) {
 	if n.Process != nil {
 		n.Signal(signal)
-		n.Wait()
+		n.AwaitExit()
+	}
+}
+
+// AwaitExit waits until the node has exited. After [Timeout], it kills the node and fails the test. Any goroutine may call it.
+func (n *Node) AwaitExit() {
+	n.T.Helper()
+	process := n.Process
+	kill := time.AfterFunc(Timeout, func() { process.Signal(os.Kill) })
+	if process.Wait(); !kill.Stop() {
+		n.T.Errorf("broken: %s has not exited after %v\n%s", n.Name, Timeout, n.Log())
 	}
 }
 
