@@ -64,13 +64,6 @@ func TestSessions(t *testing.T) {
 	}
 }
 
-// In this seed, a paused replica applies a second attempt at a write after sessions have seen the first one expire.
-func TestLateAttemptDoesNotRestartATTL(t *testing.T) {
-	if verdict, _ := runSessions(t, 1798678262010058, true).checker.Summarize(); verdict.Violations > 0 {
-		t.Error(verdict.Examples)
-	}
-}
-
 func TestSessionSeedRepeatsItsTrace(t *testing.T) {
 	for seed := range cmp.Or(*seedsFlag, 3) {
 		if first := runSessions(t, seed, true).sched.TraceHash(); first != runSessions(t, seed, true).sched.TraceHash() {

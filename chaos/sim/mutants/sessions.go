@@ -178,7 +178,7 @@ func sessionMarkBugs() []plantedBug {
 		},
 		{
 			name: "a late attempt restarts a TTL", breaks: "an expired value stays expired",
-			pkg: "./chaos/sim", test: "TestLateAttemptDoesNotRestartATTL",
+			pkg: "./coordinator/internal/read", test: "TestAttemptsExpireTogether",
 			file: "coordinator/internal/read/visible.go",
 			old:  "other.Expires < own.Expires",
 			new:  "other.Expires < 0",
