@@ -223,15 +223,18 @@ func TestQueuedCopyPreventsAPledge(t *testing.T) {
 		s.w.crashMachines([]*machine{last})
 		s.awaitPledges()
 		s.w.crashMachines(s.replicas[2:])
+		heal := s.cutBetween([]*machine{holder}, without(without(s.w.machines, holder), last)) // a node in the minority makes no pledge
+		s.w.wait(2 * virtual.DetectionTime)
 		s.w.restartMachine(last)
 		s.runUntil("all members have named the bucket", func() bool { return len(holder.process.Pledges().Get(last.id).Excluded) > 0 })
-		s.w.wait(20 * time.Millisecond)
+		s.w.wait(pledgeTime)
+		heal()
 		stall := func(*storage.Tx) error { return deadline.Sleep(s.t.Context(), 1500*time.Millisecond) } // in virtual time
 		if err := holder.process.Store().SubmitStep(storage.Step{Run: stall, Done: func(error) {}}); err != nil {
 			s.t.Fatal(err)
 		}
 		err := s.storeCopy(holder, s.replicas[2].id, old)
-		if s.w.wait(pledgeTime); s.isExcused(holder) != (err != nil) {
+		if s.w.wait(pledgeTime); s.isExcused(holder) || err != nil {
 			s.t.Errorf("the node is excused: %t, and storing the copy returned %v", s.isExcused(holder), err)
 		}
 	})

@@ -69,10 +69,18 @@ func TestForwardedAttemptsExpireTogether(t *testing.T) {
 }
 
 // A client's first attempt reaches a replica after the retry, which that replica has missed, has expired.
+// A late write with a majority searches the other replicas even without a TTL, so only the second case tests the rule for TTLs.
 func TestLateAttemptDoesNotRestartTTL(t *testing.T) {
+	t.Run("majority", func(t *testing.T) { playLateAttempt(t, coordinator.Options{}) })
+	t.Run("one", func(t *testing.T) { playLateAttempt(t, coordinator.Options{W: quorum.One}) })
+}
+
+func playLateAttempt(t *testing.T, options coordinator.Options) {
+	t.Helper()
 	playRenewalScene(t, bucket.Change{Policy: bucket.Siblings}, func(s *renewalScene) {
 		s.wait(stepGap)
 		put := coordinator.Put{Value: []byte("7"), TTL: renewalTTL, WriteID: kv.NewWriteID(time.Now(), func() uint64 { return 1 })}
+		put.Options = options
 		heal := s.isolate(2)
 		s.must(s.put(0, put))
 		s.must(s.mutate(0, quorum.Quorum, coordinator.Op{Verb: coordinator.VerbExpire, Ends: time.Now().Add(time.Second).UnixMilli()}))

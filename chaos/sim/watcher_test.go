@@ -12,6 +12,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/ring"
+	"github.com/starling-kv/starling/vclock"
 )
 
 // watchBriefly watches the default bucket at one machine for a few seconds. It advances the cursor, and returns the number of
@@ -77,12 +78,14 @@ func TestWatchAtNonMemberThatMissedARebalancing(t *testing.T) {
 		})
 		d.runUntil("the record is handed off", func() bool { return !former.holdsKey(key) })
 
-		resume = w.net.Stall(linksBetween(former, rest...)...)
-		events := d.watchBriefly(former, &cursor)
-		resume()
-		if learned := guest.process.Views().Current().Knows(next.Hash()); events > 0 || learned {
-			t.Fatalf("the scene went wrong: %d early events; the non-member knows the new layout: %t", events, learned)
+		// A scan leaves such a cursor if the other nodes send their histories, and then fail to reply.
+		complete, actor := cursor, vclock.Actor(former.id)
+		d.watchBriefly(former, &complete)
+		passed := watch.Positions{{Actor: actor, Counter: complete.Delivered.Counter(actor)}}
+		if learned := guest.process.Views().Current().Knows(next.Hash()); learned || cursor.Delivered.Dominates(passed) {
+			t.Fatalf("the scene went wrong: the cursor went from %v to %v; the non-member knows the new layout: %t", cursor, passed, learned)
 		}
+		cursor.Delivered = cursor.Delivered.Merge(passed)
 		if d.watchBriefly(guest, &cursor)+d.watchBriefly(rest[0], &cursor) == 0 {
 			t.Error("the watcher has missed the change")
 		}

@@ -28,6 +28,31 @@ func TestCollectionDuringAScan(t *testing.T) {
 	})
 }
 
+// A connected watcher reaches a gap while a member is down. That member may have collected a delete that the log lacks.
+func TestLogPassesAGapOnlyIfAReplicaVouches(t *testing.T) {
+	for _, vouches := range []bool{true, false} {
+		withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
+			c.scanned = func(member kv.NodeID, _ ScanRequest, r *ScanReply) error {
+				if member != 2 || !vouches {
+					r.History.Gaps = map[uint16]kv.Moment{0: kv.Moment(c.gap.Load())}
+				}
+				return nil
+			}
+			var v client
+			go v.watch(ctx, w, Cursor{}, nil)
+			c.write("first")
+			c.setDown(3)
+			c.write("second")
+			_, latest, _ := c.changesAfter(0)
+			c.gap.Store(uint64(latest) + 1)
+			c.write("third")
+			if v.checkUpToDate(t, c); (v.resets == 0) != vouches {
+				t.Errorf("the watcher got %d resets; a replica vouches for its cursor: %t", v.resets, vouches)
+			}
+		})
+	}
+}
+
 // emptyReader finds no record of any key.
 type emptyReader struct{ Reader }
 

@@ -33,6 +33,7 @@ type cluster struct {
 
 	failReads atomic.Bool
 	restarted atomic.Bool   // polls find that member 1 has restarted, and has had no changes since
+	gap       atomic.Uint64 // the latest gap that polls report
 	roundTrip time.Duration // how long a poll travels to a member other than 1
 }
 
@@ -139,7 +140,7 @@ func (c *cluster) Changes(ctx context.Context, member kv.NodeID, req ChangesRequ
 			news, until = nil, kv.FirstMoment(1)
 		}
 		if len(news) > 0 || req.Since == 0 || ctx.Err() != nil {
-			return ChangesReply{Changes: news, Until: until, Complete: true}, nil
+			return ChangesReply{Changes: news, Until: until, Complete: true, Gap: kv.Moment(c.gap.Load())}, nil
 		}
 		select {
 		case <-changed:

@@ -75,7 +75,7 @@ func outageBugs() []plantedBug {
 		},
 		{
 			name: "the log passes a gap unchecked", breaks: "a cursor passes a gap only if a replica vouches for it",
-			pkg: "./chaos/sim", test: "TestCollectedDeleteBehindAPartition",
+			pkg: "./internal/watch", test: "TestLogPassesAGapOnlyIfAReplicaVouches",
 			file: "internal/watch/feed.go",
 			old:  "case r.Gap > since:",
 			new:  "case false:",
