@@ -339,6 +339,8 @@ func (n *node) repairFrom(from *node, only ...kv.Key) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for slot, r := range theirs {
+		// Like a real replica, reject earlier homes first. They could otherwise write over the record with a lower version.
+		n.epochs[slot.Partition] = max(n.epochs[slot.Partition], r.HomeNumber())
 		n.slots[slot] = n.slots[slot].Merge(r)
 	}
 }
