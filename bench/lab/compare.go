@@ -21,6 +21,7 @@ import (
 	"github.com/starling-kv/starling/bench/skeleton"
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/node"
 )
 
 // Compare is the command that measures Starling against two reference servers and other stores.
@@ -346,11 +347,11 @@ func (c *TLS) Measure(ctx context.Context, p *Program) (Outcome, error) {
 
 func thisMachine() bench.Machine { return bench.ThisMachine(buildRevision()) }
 
-// buildRevision returns the commit from which this binary was built, or else its module version.
+// buildRevision returns the commit from which this binary was built, or else its version.
 func buildRevision() string {
 	info, ok := debug.ReadBuildInfo()
 	if !ok {
-		return ""
+		return node.Version()
 	}
 	revision, changed := "", ""
 	for _, s := range info.Settings {
@@ -361,5 +362,5 @@ func buildRevision() string {
 			changed = " with local changes"
 		}
 	}
-	return cmp.Or(revision+changed, info.Main.Version)
+	return cmp.Or(revision+changed, node.Version())
 }

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/bench"
+	"github.com/starling-kv/starling/node"
 )
 
 // formatTable returns a table as text, with cells separated by "|".
@@ -71,5 +72,12 @@ func TestGrayTable(t *testing.T) {
 		if !strings.Contains(out, want) {
 			t.Errorf("no %q in\n%s", want, out)
 		}
+	}
+}
+
+// Like a build from a source archive, a test binary records neither a commit nor a module version.
+func TestReportWithoutCommitNamesRelease(t *testing.T) {
+	if got := thisMachine().Version; got != node.Release {
+		t.Errorf("the report names version %q, want %q", got, node.Release)
 	}
 }
