@@ -34,7 +34,7 @@ type contactResult struct {
 	err     error
 }
 
-// These constants say why this node contacts another: the other node does not seem alive, or one of the two
+// These constants say why this node contacts another: it has yet to reach that node, or one of the two
 // may have stale gossip about the other.
 //
 // A third reason is that the two nodes know different ring layouts. Its value is not a constant, but is
@@ -99,6 +99,11 @@ func (c *contactLoop) wantedContacts() []contactRequest {
 		}
 		if address, stale := c.stale.staleAddress(p); stale {
 			add(contactRequest{address: address, cause: causeStale})
+		}
+		if !c.stale.hasListing() {
+			// Gossip that was meant for an earlier process at this address can show every peer as alive. Only a state
+			// exchange reveals whether they have ignored this process's announcement.
+			add(contactRequest{address: p.Address, urgent: true, cause: causeMissing})
 		}
 		known[p.Address] = true
 	}
@@ -189,7 +194,7 @@ type staleTracker struct {
 	// newer holds the latest restart that each node has announced, by node name. Memberlist may have ignored
 	// the announcement, mistaking it for a repeat of an old message.
 	newer    map[string]announcement
-	unlisted map[string]bool // names of the nodes that do not consider this process alive
+	unlisted map[string]bool // names of the nodes that do not consider this process alive; nil until a node has sent its state
 }
 
 // announcement holds the restart counter and gossip address that a node has announced.
@@ -223,6 +228,13 @@ func (d *staleTracker) noteListing(name string, listed bool) {
 	} else {
 		d.unlisted[name] = true
 	}
+}
+
+// hasListing reports whether any node has said whether it considers this process alive.
+func (d *staleTracker) hasListing() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.unlisted != nil
 }
 
 // staleAddress reports whether this node should exchange gossip state directly with the live node p, and at

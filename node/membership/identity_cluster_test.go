@@ -389,6 +389,37 @@ func TestNameIsUsedAgain(t *testing.T) {
 	}
 }
 
+// The members still gossip to the address of a killed node, so its successor can learn of all of them before it has contacted any.
+// They ignore the successor's announcement, because an earlier node with its name left at a higher incarnation number.
+func TestNewNodeReceivesGossipBeforeItsFirstContact(t *testing.T) {
+	for range 10 { // memberlist gossips at random times
+		inWorld(t, func(w *world) {
+			members, n := w.startCluster(2), w.addNode(9, 1, 2)
+			nodes := []*node{members[0], members[1], n}
+			n.start()
+			w.sleep(3 * time.Second)
+			n.Close()
+			n.cfg.ID, n.cfg.SharesName = 0xb9, true
+			n.start()
+			w.sleep(5 * time.Second)
+
+			// A new layout makes every member broadcast its metadata.
+			view := nextLayout(t, n.views.Durable(), func(m []ring.Member) []ring.Member { return m })
+			for _, each := range nodes {
+				if err := each.views.Learn(view); err != nil {
+					t.Fatal(err)
+				}
+			}
+			w.sleep(250 * time.Millisecond)
+			n.transport.Shutdown() // kill would outlast the broadcasts
+			n.cfg.ID, n.cfg.SharesName = 0xc9, false
+			n.cfg.Random = func() uint64 { return uint64(199 * time.Millisecond) } // the first contact comes as late as it can
+			n.start()
+			w.waitFor(time.Second, "all members see the new node", func() bool { return allAlive(nodes...) })
+		})
+	}
+}
+
 // countContacts returns how many state exchanges the nodes have started, apart from memberlist's periodic ones.
 func countContacts(nodes ...*node) (total uint64) {
 	for _, n := range nodes {
