@@ -16,7 +16,7 @@ import (
 
 // recordedReleases maps releases to the commits in the names of their archives, which [recordRelease] wrote. A test in
 // package badgerengine checks the records in these archives individually.
-var recordedReleases = map[string]string{"0.4": "40677aa", "0.5": "b9f13c7"}
+var recordedReleases = map[string]string{"0.4": "40677aa", "0.5": "b9f13c7", "0.6": "20171f0"}
 
 // unpackRelease returns a cluster that is not running yet, and whose directory holds the archive of the given commit.
 func unpackRelease(t *testing.T, commit string, nodes int, files ...string) *clustertest.Cluster {
@@ -48,8 +48,8 @@ func mustRun(s *clustertest.Cluster, command ...string) {
 	}
 }
 
-// TestServesDataOfReleases starts nodes on the data directories of earlier releases, restores their backups and imports
-// their exports. Clients must be able to read every kind of data, and to continue writing to it.
+// TestServesDataOfReleases starts nodes on the data directories of earlier releases, restores their backups, restore points
+// and DUMP payloads, and imports their exports. Clients must be able to read every kind of data, and to continue writing to it.
 func TestServesDataOfReleases(t *testing.T) {
 	if *recordTo != "" {
 		recordRelease(t, *recordTo)
@@ -61,9 +61,18 @@ func TestServesDataOfReleases(t *testing.T) {
 		checkSampleData(t, s.StartFounders("--dir="+s.DataDir("data"), longTimeout)[0], "redis-0~tag")
 	})
 	for release, commit := range recordedReleases {
+		isBefore06 := release == "0.4" || release == "0.5"
 		t.Run(release+"/directories", func(t *testing.T) {
 			s := unpackRelease(t, commit, founders)
-			checkRecordedData(s, resumeRecordedCluster(s))
+			node := resumeRecordedCluster(s)
+			if checkRecordedData(s, node); isBefore06 {
+				return
+			}
+			site := &standbySite{Cluster: s, nodes: []*clustertest.Node{node}}
+			site.expectOutput("token list", "checkout")
+			site.expectOutput("bucket show -o json "+ordersBucket, `"quota":`)
+			site.expectOutput("link status", "west")
+			site.expectOutput("get "+linkedBucket+"/ann", "milk")
 		})
 		t.Run(release+"/backup", func(t *testing.T) {
 			s := unpackRelease(t, commit, 1, backupDir, exportDir)
@@ -80,7 +89,45 @@ func TestServesDataOfReleases(t *testing.T) {
 			}
 			checkRecordedData(s, node)
 		})
+		if !isBefore06 {
+			t.Run(release+"/points", func(t *testing.T) { checkRecordedPoints(unpackRelease(t, commit, 1, pointsDir, exportDir)) })
+			t.Run(release+"/dumps", func(t *testing.T) { checkRecordedDumps(unpackRelease(t, commit, 1, backupDir, dumpDir)) })
+		}
 	}
+}
+
+// checkRecordedPoints restores the last restore point. Only the segments hold the sample data, because the backup precedes it.
+func checkRecordedPoints(s *clustertest.Cluster) {
+	site, repository := &standbySite{Cluster: s, nodes: s.StartFounders(longTimeout, "--partitions=16")}, s.DataDir(pointsDir)
+	if !hasOutdatedValue(s) {
+		s.T.Fatal("the follower's latest backup does not precede the sample data: record the archive again")
+	}
+	mustRun(s, clustertest.Binary, "backup", "verify", repository, "--at=latest")
+	site.runCommand("backup restore --at=latest " + repository)
+	checkRecordedData(s, site.nodes[0])
+}
+
+// hasOutdatedValue reports whether the follower's latest backup has a value that [writeSampleData] deletes.
+func hasOutdatedValue(s *clustertest.Cluster) bool {
+	out, err := s.Run(clustertest.Binary, "backup", "get", s.DataDir(pointsDir), "plain/deleted")
+	return err == nil && strings.Contains(out, "outdated")
+}
+
+// checkRecordedDumps deletes keys of the sample data, and creates them again from their DUMP payloads.
+func checkRecordedDumps(s *clustertest.Cluster) {
+	t, node := s.T, s.StartFounders(longTimeout, "--partitions=16")[0]
+	s.MustCLI(node.URL, "backup", "restore", s.DataDir(backupDir))
+	r := dialRedis(t, node.Redis, queueDB)
+	for _, key := range dumpedKeys {
+		payload, err := os.ReadFile(filepath.Join(s.Dir, dumpDir, key))
+		if err != nil {
+			t.Fatal(err)
+		}
+		requireReply(t, r, 1, "DEL", key)
+		requireReply(t, r, "OK", "RESTORE", key, 0, payload)
+	}
+	requireReply(t, r, 3, "PFCOUNT", "visitors")
+	checkSampleData(t, node, taggedBucket)
 }
 
 var replayedHints = regexp.MustCompile(`(?m)^starling_hints_replayed_total [1-9]`)

@@ -19,17 +19,22 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-var recordTo = flag.String("write-archive", "", "write data directories, a backup and exports to this file, to record a release")
+var recordTo = flag.String("write-archive", "", "write an archive of sample data to this file, to record a release")
 
 const (
 	backupDir, exportDir     = "backup", "exports"
+	pointsDir, dumpDir       = "points", "dumps"
 	pendingDB, pendingBucket = 2, "redis-2~slot"
 )
 
 // sampleBuckets are the buckets whose exports a new archive holds.
 var sampleBuckets = []string{"plain", taggedBucket, queueBucket, ordersBucket}
 
-// recordRelease writes an archive with the data directories of three nodes, a backup and exports. It needs Linux and GNU tar.
+// dumpedKeys are the Redis keys whose DUMP payloads an archive holds.
+var dumpedKeys = []string{"value", "counter", "hash", "set", "zset", "visitors", "{q}ready", "stream"}
+
+// recordRelease writes an archive with the data directories of three nodes, a backup, restore points, exports and DUMP payloads.
+// It needs Linux and GNU tar.
 func recordRelease(t *testing.T, archive string) {
 	t.Helper()
 	s := clustertest.New(t, founders, founders)
@@ -46,10 +51,16 @@ func recordRelease(t *testing.T, archive string) {
 			return len(files) > 0
 		})
 	}
-	s.MustCLI(nodes[0].URL, "bucket", "set", ordersBucket, "--reap-after=2h", "--replicas-only")
+	s.MustCLI(nodes[0].URL, "bucket", "set", ordersBucket, "--reap-after=2h", "--replicas-only", "--quota=1GB")
 	writeCompressedOrders(nodes, 0)
+	site := &standbySite{Cluster: s, nodes: nodes}
+	site.runCommand("token create --role read --label checkout")
+	site.runCommand("put plain/deleted outdated") // a restore point must remove this value from the follower's backup
+	stopFollower := site.startFollower(s.DataDir(pointsDir) + " --every=1s --with-tokens")
+	clustertest.Await(t, "the follower has a backup", func() bool { return hasOutdatedValue(s) })
 	writeSampleData(web, nodes[0])
-	s.MustCLI(nodes[0].URL, "backup", "create", filepath.Join(s.Dir, backupDir))
+	stopFollower(os.Interrupt)
+	site.runCommand("backup create --with-tokens " + s.DataDir(backupDir))
 	if err := os.Mkdir(filepath.Join(s.Dir, exportDir), 0o700); err != nil {
 		t.Fatal(err)
 	}
@@ -58,8 +69,32 @@ func recordRelease(t *testing.T, archive string) {
 			t.Fatal(err)
 		}
 	}
+	site.recordDumps()
+	site.recordLink()
 	interruptCluster(t, nodes[0], nodes[1], nodes[2])
-	mustRun(s, "tar", "--sparse", "--hole-detection=raw", "-czf", archive, "-C", s.Dir, "n1", "n2", "n3", backupDir, exportDir)
+	mustRun(s, "tar", "--sparse", "--hole-detection=raw", "-czf", archive, "-C", s.Dir, "n1", "n2", "n3", backupDir, pointsDir, exportDir, dumpDir)
+}
+
+func (s *standbySite) recordDumps() {
+	s.check(os.Mkdir(s.DataDir(dumpDir), 0o700))
+	r := dialRedis(s.T, s.nodes[0].Redis, queueDB)
+	for _, key := range dumpedKeys {
+		payload, err := r.Dump(s.T.Context(), key).Bytes()
+		s.check(err)
+		s.check(os.WriteFile(filepath.Join(s.Dir, dumpDir, key), payload, 0o600))
+	}
+}
+
+// recordLink leaves the cluster with a link to a stopped cluster, and with a key that it has received from there.
+func (s *standbySite) recordLink() {
+	peer := &standbySite{Cluster: clustertest.New(s.T, 1, 1)}
+	peer.Host = s.Host
+	peer.nodes = peer.StartFounders(longTimeout, "--partitions=16", "--default-n=1")
+	west := &linkSite{standbySite: peer, name: "west"}
+	west.joinBucket(&linkSite{standbySite: s, name: "east"})
+	west.runCommand("put " + linkedBucket + "/ann milk")
+	s.awaitOutput("get "+linkedBucket+"/ann", "milk")
+	peer.nodes[0].Stop()
 }
 
 func exportPath(s *clustertest.Cluster, bucket string) string {

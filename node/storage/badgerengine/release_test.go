@@ -25,10 +25,10 @@ var writeGolden = flag.String("write-golden", "", "write the golden file for the
 //
 // Since 0.2, the archives hold values, siblings, large values, tombstones, TTLs, counters and collections. Release 0.3
 // adds lists and streams. Since 0.4, an archive is a cluster with blob files, hints, pending writes and a crashed node.
-// Release 0.5 adds compressed values.
+// Release 0.5 adds compressed values, and 0.6 a link, a quota and an access token.
 func TestReleasesOpen(t *testing.T) {
 	for release, commit := range map[string]string{
-		"0.1": "4f30ae9", "0.2": "6999e0b", "0.3": "3ea77b2", "0.4": "40677aa", "0.5": "b9f13c7",
+		"0.1": "4f30ae9", "0.2": "6999e0b", "0.3": "3ea77b2", "0.4": "40677aa", "0.5": "b9f13c7", "0.6": "20171f0",
 	} {
 		t.Run(release, func(t *testing.T) {
 			name := "testdata/release-" + commit
