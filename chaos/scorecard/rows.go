@@ -324,7 +324,7 @@ var repairRows = []row{
 }
 
 func upgradeCommand(cycles int) string {
-	return "make -s bin/starling-0.5 && CHAOS_LAST_RELEASE=$PWD/bin/starling-0.5 " + scriptedTest("TestUpgradeAndBack", cycles)
+	return "make -s bin/starling-0.6 && CHAOS_LAST_RELEASE=$PWD/bin/starling-0.6 " + scriptedTest("TestUpgradeAndBack", cycles)
 }
 
 // inputRows are the scorecard's tests that send invalid input to servers which they start themselves.

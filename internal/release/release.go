@@ -15,11 +15,12 @@ const (
 	V04 Number = 4 // also stands for the earlier releases, because none of them states its number
 	V05 Number = 5
 	V06 Number = 6
+	V07 Number = 7
 
 	// Current is the release of this build.
-	Current = V06
+	Current = V07
 	// Previous is the oldest release that may share a cluster with this build.
-	Previous = V05
+	Previous = V06
 )
 
 // String returns a text such as "0.5", or "" if the release is unknown.
