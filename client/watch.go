@@ -251,7 +251,7 @@ func (p changesJSON) toEvent(bucket, before string, i int) Event {
 	}
 	e.Context = in.Context
 	for _, v := range in.Values {
-		if encoding, ok := v.Meta["Content-Encoding"]; ok { // from release 0.5, or the unprefixed route
+		if encoding, ok := v.Meta["Content-Encoding"]; ok { // events repeat the encoding in the metadata
 			v.Encoding = encoding
 			delete(v.Meta, "Content-Encoding")
 		}

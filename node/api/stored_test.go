@@ -118,7 +118,7 @@ func TestEventsHaveTheEncoding(t *testing.T) {
 	n := startServer(t, new(fakeKV), func(o *Options) { o.Watch = fixedEvents{e} })
 	for _, version := range apiVersions {
 		a := n.do("GET", version+"/watch/b?wait=1m", "")
-		if !strings.Contains(a.body, `"content_encoding":"br"`) || strings.Contains(a.body, `"meta"`) != (version == "") {
+		if !strings.Contains(a.body, `"content_encoding":"br"`) || !strings.Contains(a.body, `"meta":{"Content-Encoding":"br"}`) {
 			t.Errorf("version %q: %s", version, a.body)
 		}
 	}

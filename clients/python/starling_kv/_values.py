@@ -95,7 +95,7 @@ def format_value_headers(value: Value) -> dict[str, str | None]:
 
 def parse_sibling(value: dict[str, Any]) -> Sibling:
     meta = dict(value.get("meta", {}))
-    encoding = meta.pop("Content-Encoding", None)  # Events from release 0.5 have it among the metadata.
+    encoding = meta.pop("Content-Encoding", None)  # Events repeat it among the metadata.
     return Sibling(
         decode_bytes(value["data"]), value.get("content_type"), meta, value.get("content_encoding", encoding),
         parse_time(value.get("modified")), parse_time(value.get("expires")),

@@ -314,9 +314,7 @@ func (v *watchSession) formatEvent(e *watch.Event) eventJSON {
 	out.Context = c.sealToken(e.Result.Token)
 	for _, sibling := range e.Result.Values {
 		value := valueJSON{ContentType: sibling.Value.ContentType, Meta: kvjson.MetaMap(sibling.Value.Meta)}
-		if value.Encoding = value.Meta[metaEncoding]; v.exchange.IsV1 { // clients of the unprefixed route look for it in the metadata
-			delete(value.Meta, metaEncoding)
-		}
+		value.Encoding = value.Meta[metaEncoding] // it stays in the metadata too, because some programs look for it there
 		if sibling.Value.External {
 			value.Length = sibling.Value.Length
 		} else {
