@@ -1,7 +1,6 @@
 package transport
 
 import (
-	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/binary"
@@ -35,7 +34,7 @@ type peer struct {
 	plain atomic.Bool // the peer has TLS disabled
 
 	roundTrips roundTrips
-	// connectTime is how long the latest TCP connection took to open. It stands in for the round trip until a link has measured one.
+	// connectTime is how long the latest TCP connection took to open.
 	connectTime atomic.Int64
 }
 
@@ -243,9 +242,11 @@ func (p *peer) dialLane(addr string, id laneID) (socket, Hello, error) {
 	return s, remote, err
 }
 
-// estimateRoundTrip returns the round-trip time on which the timeouts of a new connection are based.
+// estimateRoundTrip returns the round-trip time on which the timeouts of a new connection are based. Only an open link
+// takes samples, so they may describe a faster path than the current one. If they alone counted, every handshake on the slower
+// path would time out, and no link would ever correct them.
 func (p *peer) estimateRoundTrip() time.Duration {
-	return time.Duration(cmp.Or(p.roundTrips.shortest.Load(), p.connectTime.Load()))
+	return time.Duration(max(p.roundTrips.shortest.Load(), p.connectTime.Load()))
 }
 
 func (p *peer) computeHandshakeTimeout() time.Duration {

@@ -202,6 +202,35 @@ func TestHandshakeFollowsTheDistance(t *testing.T) {
 	})
 }
 
+func TestReconnectsOverASlowerPath(t *testing.T) {
+	t.Parallel()
+	const far = 200 * time.Millisecond
+	c, delay := newCluster(t), new(atomic.Int64)
+	fastPath, breakFastPath := context.WithCancel(t.Context())
+	defer breakFastPath()
+	usePath := func(o *transport.Options) {
+		o.HandshakeTimeout, o.PingEvery = far/2, 10*time.Millisecond
+		o.Dial = func(ctx context.Context, network, addr string) (net.Conn, error) {
+			<-time.After(time.Duration(delay.Load()))
+			conn, err := new(net.Dialer).DialContext(ctx, network, addr)
+			if err == nil && delay.Load() == 0 {
+				context.AfterFunc(fastPath, func() { conn.Close() })
+			}
+			return distantConn{conn, delay}, err
+		}
+	}
+	a, b := c.start(1, echoHandler, "127.0.0.1:0", usePath), c.start(2, echoHandler, "127.0.0.1:0", usePath)
+	connect := func() bool {
+		ctx := timeoutContext(t, testTimeout)
+		return errors.Join(a.Reachable(ctx, 2), b.Reachable(ctx, 1)) == nil
+	}
+	eventually(t, func() bool { return connect() && a.RoundTrip(2) > 0 && b.RoundTrip(1) > 0 })
+	breakFastPath()
+	eventually(t, func() bool { return !a.Connected(2) && !b.Connected(1) })
+	delay.Store(int64(far))
+	eventually(t, connect)
+}
+
 // A port that accepts connections without answering belongs to a stalled process. A closed port belongs to none.
 func TestStalledPeerMayBeRunning(t *testing.T) {
 	port, err := net.Listen("tcp", "127.0.0.1:0")
