@@ -19,6 +19,7 @@ import (
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/membership"
+	"github.com/starling-kv/starling/node/replica"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
 )
@@ -161,7 +162,7 @@ func (a *agreementTracker) updateRefusals() (knowsMajority bool) {
 
 var errNotCompared = &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-	Message: "this node is starting, and has not reached enough members yet: try again, or see /readyz?verbose",
+	Message: "this node is starting, and has not reached enough members yet: " + replica.StartAdvice,
 }
 
 // checkDatabase returns an error unless the node may use the data of a Redis database.

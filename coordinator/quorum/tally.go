@@ -110,7 +110,7 @@ func (t *Tally) MarkSilent(asked []kv.NodeID) {
 var (
 	ErrNoReply   = errors.New("no reply in time")
 	ErrTakenDown = errors.New("taken down by the operator")
-	ErrNotInSync = errors.New("not in sync: it has just started, or is still catching up")
+	ErrNotInSync = errors.New("not in sync: it has just started, or is still catching up; if this lasts, run starling doctor")
 )
 
 // Progress says whether a request's quorum is still pending, has been reached, or can no longer be reached.

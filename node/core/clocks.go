@@ -16,6 +16,7 @@ import (
 	"github.com/starling-kv/starling/internal/doctor"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/peer"
+	"github.com/starling-kv/starling/node/replica"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -34,7 +35,7 @@ const (
 // times would depend on the local system clock only.
 var errClockNotSynced = &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-	Message: "this node has just started and has not synchronized its clock yet: use another node, or try again in a moment",
+	Message: "this node has just started and has not synchronized its clock yet: " + replica.StartAdvice,
 }
 
 // NewClock returns the hybrid logical clock of a node. It reads the system clock only once, through the

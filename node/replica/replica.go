@@ -208,10 +208,14 @@ func (r *Replica) admitWrite(digest uint64) (ring.View, error) {
 	return r.checkFence(digest)
 }
 
+// StartAdvice is the remedy in the errors of a node that has not reached a majority of the members since it started.
+const StartAdvice = "try again, or use another node; if this lasts, start or reconnect the other members, " +
+	"or see starling cluster confirm-start --help"
+
 func errNotRegistered() error {
 	return &kv.Error{
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-		Message: "the node is starting and has not yet registered with a majority of the members: try again later",
+		Message: "the node is starting and has not yet registered with a majority of the members: " + StartAdvice,
 	}
 }
 
