@@ -119,7 +119,7 @@ type Node struct {
 	cancel   context.CancelFunc
 	serving  sync.WaitGroup
 	ready    chan struct{} // closed when the node first becomes ready
-	failed   chan error    // errors of listeners that stopped unexpectedly
+	failed   chan error    // errors for Wait to return
 	closing  sync.Once
 	closeErr error
 }
@@ -183,6 +183,9 @@ func (n *Node) ClientURL() string {
 func (n *Node) AdminURL() string { return "http://" + n.listeners.admin.Addr().String() }
 
 // Wait blocks until the node fails or is closed. It returns the cause of the failure, or nil after Close.
+//
+// After a disk error or the loss of a file, Wait returns once the cause is gone. The program must then exit, because
+// only a new process can open the data directory again.
 func (n *Node) Wait() error {
 	select {
 	case err := <-n.failed:
@@ -387,11 +390,18 @@ func (n *Node) startServers() (err error) {
 
 // reportListenerError passes the error of a listener that stopped unexpectedly to Wait.
 func (n *Node) reportListenerError(name string, err error) {
-	if err == nil || n.running.Err() != nil {
+	if err != nil {
+		n.reportFailure(fmt.Errorf("%s listener: %w", name, err))
+	}
+}
+
+// reportFailure makes Wait return err, unless the node is closing.
+func (n *Node) reportFailure(err error) {
+	if n.running.Err() != nil {
 		return
 	}
 	select {
-	case n.failed <- fmt.Errorf("%s listener: %w", name, err):
+	case n.failed <- err:
 	default:
 	}
 }

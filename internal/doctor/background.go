@@ -8,8 +8,9 @@ func (e *examination) checkLostFiles(name string, report schema.RepairState) boo
 	if report.LostFile == "" {
 		return false
 	}
-	e.addf(Fail, FilesLost, "keep the other nodes running; restart "+name+" with its files put back, "+
-		"or with an empty directory and --rejoin-empty", "%s refuses writes and does not count as a replica (%s)", name, report.LostFile)
+	e.addf(Fail, FilesLost, "keep the other nodes running; move the files back, and "+name+" exits for a restart; "+
+		"or restart it with an empty directory and --rejoin-empty",
+		"%s refuses writes and does not count as a replica (%s)", name, report.LostFile)
 	return true
 }
 

@@ -14,7 +14,7 @@ var (
 
 	// ErrFailed means that a commit or sync has failed, so the state of the disk is unknown. Reads continue.
 	// Writes require a restart of the process, which rereads the disk.
-	ErrFailed = errors.New("writes stopped after a disk error: check the disk, then restart the node")
+	ErrFailed = errors.New("writes stopped after a disk error: check the disk; the node exits for a restart once the disk works")
 
 	// ErrMissingBlob means that a record refers to a large value that is neither supplied nor already stored.
 	// A [MissingBlobError] wraps it.

@@ -22,3 +22,12 @@ func (s *Store) CheckPresence() error {
 	}
 	return err
 }
+
+// PrepareRestart returns nil if the cause of [StateFailed] is gone, so that a new process could accept writes. Call it only in
+// that state, because it makes the next start assume that writes were lost.
+func (s *Store) PrepareRestart() error {
+	if checker, ok := s.engine.(engine.PresenceChecker); ok {
+		return checker.PrepareRestart()
+	}
+	return errors.ErrUnsupported
+}

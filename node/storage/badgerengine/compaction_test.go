@@ -235,6 +235,9 @@ func TestUnreadableTableIsNotCompacted(t *testing.T) {
 	if err := submitWrite(s, 1000, false); !errors.Is(err, storage.ErrFailed) || !strings.Contains(err.Error(), kv.KeepDirectory) {
 		t.Errorf("write returned %v, want ErrFailed with advice", err)
 	}
+	if err := e.PrepareRestart(); !errors.Is(err, errUnreadable) {
+		t.Errorf("PrepareRestart returned %v, want errUnreadable", err)
+	}
 	if err := s.Close(); err == nil {
 		t.Error("Close succeeded, want an error")
 	}

@@ -22,7 +22,7 @@ func TestMain(m *testing.M) {
 	if isChild() {
 		os.Exit(childMain())
 	}
-	goleak.VerifyTestMain(m)
+	goleak.VerifyTestMain(m, goleak.IgnoreTopFunction("github.com/starling-kv/starling/node/storage/badgerengine.abandonCompaction"))
 }
 
 func TestEngine(t *testing.T) {

@@ -1,10 +1,15 @@
 package badgerengine
 
 import (
+	"errors"
+	"io/fs"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/starling-kv/starling/node/storage/datadir"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // This file defines the events that hooks.go extracts from badger's log and traces. Each event is handled on the
@@ -49,6 +54,8 @@ type eventHandler struct {
 	alarm     *alarm
 	throttle  *throttle
 	shortages *shortageWaiter
+	dir       string
+	dirInfo   fs.FileInfo // of the folder that was opened; nil if it is not checked
 }
 
 // onMemtableFull is called just before badger creates the next memtable and its write-ahead log.
@@ -66,7 +73,31 @@ func (h eventHandler) onTableWritten(entries uint64, took time.Duration) {
 	}
 	h.throttle.pauseAfter(took)
 	h.shortages.awaitResources()
+	if err := h.checkFolder(); err != nil {
+		h.alarm.raise(err)
+		abandonCompaction()
+	}
 }
+
+// checkFolder returns an error if the database's folder is not at its path, or if a file has been lost earlier.
+func (h eventHandler) checkFolder() error {
+	if err := h.alarm.err(); errors.Is(err, engine.ErrFileLost) {
+		return err
+	}
+	if h.dirInfo == nil {
+		return nil
+	}
+	_, err := datadir.StatRequired(h.dir, 0, h.dirInfo)
+	return err
+}
+
+// abandonCompaction blocks until the process exits, which is the only way to keep a running compaction from deleting its
+// input. It prevents this loss:
+//
+//  1. The folder is moved away, so an output table cannot be created. Badger ignores that error.
+//  2. The folder is moved back, and the compaction succeeds without that table.
+//  3. Badger deletes the input, which had the only copy of the table's records.
+func abandonCompaction() { select {} }
 
 // onFailure is called when a flush or compaction has failed. It stops all writes, because badger would retry
 // forever and could block a commit.

@@ -48,6 +48,29 @@ func (e *badgerEngine) CheckPresence() error {
 	return e.checkRequiredFiles()
 }
 
+// PrepareRestart implements [engine.PresenceChecker]. A copy does not count as the original files. It may lack the latest
+// writes, which can then be read only through this process.
+func (e *badgerEngine) PrepareRestart() error {
+	version, ok := e.readers.beginRead()
+	if !ok {
+		return engine.ErrClosed
+	}
+	defer e.readers.endRead(version)
+	if err := e.alarm.err(); errors.Is(err, errUnreadable) { // the next process would fail on the same table
+		return err
+	}
+	e.presence.mu.Lock()
+	e.presence.rotation = datadir.Rotation{}
+	e.blobs.files.ResetRotation()
+	e.presence.mu.Unlock()
+	if err := cmp.Or(e.checkRequiredFiles(), checkFreeSpace(e.path, Options{MemTableSize: e.memTable})); err != nil {
+		return err
+	}
+	// The kernel may have dropped pages that it could not write, which leaves a log that looks complete. The next process
+	// must therefore catch up before it counts. Writing this file also tests the disk.
+	return writeLogState(e.path, engine.LogDamaged)
+}
+
 func (e *badgerEngine) checkRequiredFiles() error {
 	p := &e.presence
 	p.mu.Lock()
@@ -70,14 +93,14 @@ func (e *badgerEngine) checkRequiredFiles() error {
 // stopAfterLoss stops all writes, and records the loss for the next start. That start may otherwise look normal, for
 // example if the directory was replaced by a recent copy.
 func (e *badgerEngine) stopAfterLoss(cause error) {
-	e.presence.lost.Store(true)
+	wasLost := e.presence.lost.Swap(true)
 	e.alarm.raise(cause)
 	// Without this node's marker, the directory cannot start as this node. It may belong to another one, or be half removed.
 	if e.presence.dir.CheckMarker() != nil {
 		return
 	}
 	err := errors.Join(writeLogState(e.path, engine.LogDamaged), e.blobs.files.RecordLost())
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err != nil && !errors.Is(err, fs.ErrNotExist) && !wasLost {
 		e.inspector.log.Error("could not record the loss of a file: restart the node only with an empty directory", zap.Error(err))
 	}
 }
@@ -101,7 +124,8 @@ func (e *badgerEngine) checkNewestLog() error {
 		return nil
 	}
 	// Badger deletes a log only after it has created the next one, or has failed a commit in the attempt.
-	if _, nextErr := os.Stat(e.wal.logPath(log.number + 1)); nextErr == nil || e.wal.identity.Load() != log || e.failed.Load() {
+	rotationFailed := e.failed.Load() && e.alarm.rotated.Load()
+	if _, nextErr := os.Stat(e.wal.logPath(log.number + 1)); nextErr == nil || e.wal.identity.Load() != log || rotationFailed {
 		return nil
 	}
 	return err

@@ -1,11 +1,13 @@
 package badgerengine
 
 import (
+	"bytes"
 	"cmp"
 	"encoding/binary"
 	"errors"
 	"os"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -121,6 +123,10 @@ func TestLostFilesStopWrites(t *testing.T) {
 				if err := e.CheckPresence(); !errors.Is(err, engine.ErrFileLost) {
 					t.Errorf("check: %v", err)
 				}
+				e.failed.Store(true) // as if the loss had interrupted a commit
+				if err := e.PrepareRestart(); !errors.Is(err, engine.ErrFileLost) {
+					t.Errorf("prepare a restart: %v", err)
+				}
 				if commitBlobAndKey(e) == nil || d.live.Close() == nil {
 					t.Fatal("a commit or Close succeeded after the loss")
 				}
@@ -132,6 +138,70 @@ func TestLostFilesStopWrites(t *testing.T) {
 			})
 		}
 	}
+}
+
+func TestRestartOnceFilesAreBack(t *testing.T) {
+	for _, pattern := range []string{"", "STARLING", "engine", "engine/*.mem", "engine/*.sst", "engine/MANIFEST", "engine/blobs/*.blob"} {
+		t.Run(pattern, func(t *testing.T) {
+			d, e := openWithAllFiles(t)
+			path := d.findFile(t, pattern)
+			mustSucceed(t, e.CheckPresence(), renameAway(path))
+			if e.CheckPresence() == nil || e.PrepareRestart() == nil {
+				t.Error("a check has passed without the file")
+			}
+			next := newDisk(t)
+			mustSucceed(t, os.Rename(path+".old", path), e.PrepareRestart(), os.CopyFS(next.path, os.DirFS(d.path)))
+			restarted := next.Open(t)
+			for i, key := range []string{"blob", "key"} {
+				if got, err := restarted.Get([]byte(key)); !slices.Equal(got, testValue(uint64(i))) {
+					t.Errorf("%s is lost: %v", key, err)
+				}
+			}
+			if got := next.lastEngine(t).LogState(); got != engine.LogDamaged {
+				t.Errorf("the log has state %d, so the node would not catch up", got)
+			}
+			mustSucceed(t, restarted.Close())
+			closeFailedEngine(d, e)
+		})
+	}
+}
+
+func closeFailedEngine(d *disk, e *badgerEngine) {
+	_ = d.live.Close()
+	<-e.compactors.done
+	_ = e.db.Close()
+}
+
+// The loss cannot be recorded while the path is empty, so a copy that appears there later must be marked too.
+func TestLateCopyIsMarked(t *testing.T) {
+	d, e := openWithAllFiles(t)
+	mustSucceed(t, renameAway(d.path))
+	lost := e.CheckPresence()
+	mustSucceed(t, os.CopyFS(d.path, os.DirFS(d.path+".old")))
+	if lost == nil || e.PrepareRestart() == nil {
+		t.Error("a check has passed without the original files")
+	}
+	checkRestartKnowsLoss(t, d)
+	closeFailedEngine(d, e)
+}
+
+func TestCompactionStopsWithoutItsFolder(t *testing.T) {
+	d, e := openWithAllFiles(t)
+	mustSucceed(t, renameAway(d.path))
+	var continued atomic.Bool
+	go func() { // imitate a compaction that is about to create a table
+		e.db.Opts().Logger.Debugf(tableWrittenPrefix+" %d keys in %v", 1, uint64(1), time.Duration(0))
+		continued.Store(true)
+	}()
+	stacks := make([]byte, 1<<20)
+	eventually(t, "the compaction stops or continues", func() bool {
+		return continued.Load() || (e.alarm.err() != nil && bytes.Contains(stacks[:runtime.Stack(stacks, true)], []byte("abandonCompaction")))
+	})
+	mustSucceed(t, os.Rename(d.path+".old", d.path), e.PrepareRestart())
+	if continued.Load() || commitBlobAndKey(e) == nil {
+		t.Error("the engine has continued")
+	}
+	closeFailedEngine(d, e)
 }
 
 // checkRestartKnowsLoss checks that a copy of the directory, if there still is one, is refused or reports lost writes.

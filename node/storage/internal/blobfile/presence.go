@@ -25,6 +25,9 @@ func (d *Dir) CheckPresence() error {
 	return err
 }
 
+// ResetRotation makes the next [Dir.CheckPresence] check every file. The two must not overlap.
+func (d *Dir) ResetRotation() { d.rotation = datadir.Rotation{} }
+
 // findLost returns the expected lengths of those due files that are lost, and an error that describes one of them.
 func (d *Dir) findLost(isDue func(uint64) bool) (lost map[uint64]int64, err error) {
 	lost = make(map[uint64]int64)
