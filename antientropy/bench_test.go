@@ -145,10 +145,6 @@ func (n *benchNode) Keys(_ context.Context, to kv.NodeID, req KeysRequest) (Keys
 	return callDirectly(n.id, req, DecodeKeysRequest, n.others[to].responder.Keys, DecodeKeysReply)
 }
 
-func (n *benchNode) Slices(_ context.Context, to kv.NodeID, req SlicesRequest) (SlicesReply, error) {
-	return callDirectly(n.id, req, DecodeSlicesRequest, n.others[to].responder.Slices, DecodeSlicesReply)
-}
-
 // noSegments only supplies the limits, because the benchmark has no large leaves.
 var noSegments = segment.NewIndex(nil, segment.Limits{})
 

@@ -23,6 +23,7 @@ const (
 	maxSummaries   = 1 << 13
 	maxParts       = 1 << 12 // maximum Merkle leaves, or slices of leaves, in one request
 	maxDigests     = 1 << 16 // maximum record digests listed for one Merkle leaf, or one slice of a leaf
+	maxSummedBits  = 16      // limits a [SlicesReply] to 2^16 checksums, which take 512 KiB
 	maxBits        = 24      // the keys of a large Merkle leaf are split into at most 2^24 slices
 	maxClockActors = 16      // maximum entries (actors) in a vector clock that is sent with a key
 	maxPieces      = 1 << 8  // maximum pieces of one span

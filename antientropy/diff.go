@@ -2,7 +2,6 @@ package antientropy
 
 import (
 	"cmp"
-	"math/bits"
 	"slices"
 
 	"github.com/starling-kv/starling/kv"
@@ -21,26 +20,6 @@ type leafDiff struct {
 	remoteCount int // estimated number of the peer's records in the leaf
 	// remoteSurplus is how many more records the peer has in the whole partition.
 	remoteSurplus int
-}
-
-// partRecords is the preferred number of record digests to send to a peer for one range of keys. It is a
-// quarter of the protocol's limit, which leaves room for records that are added after the range was chosen.
-const partRecords = maxDigests / 4
-
-// splitIntoRanges splits the Merkle leaf into key ranges of up to roughly partRecords records, so that the
-// digests of each range fit into one message.
-func (s leafDiff) splitIntoRanges() []keyRange {
-	records := max(s.localCount, s.remoteCount)
-	slicing := uint8(0)
-	if records > partRecords {
-		slicing = min(maxBits, uint8(bits.Len(uint(records/partRecords))))
-	}
-	out := make([]keyRange, 1<<slicing)
-	for i := range out {
-		part := Part{Partition: s.partition, Leaf: s.leaf, Bits: slicing, Index: uint32(i)}
-		out[i] = keyRange{part: part, minN: s.minN, records: records >> slicing}
-	}
-	return out
 }
 
 // treeDiff holds the state of the top-down comparison of one partition's Merkle trees.
@@ -211,15 +190,7 @@ func (d keyDiff) peerIsBehind() bool {
 
 // batchOfRanges returns how many leading elements of list to send in one message. The batch holds no more
 // than `most` records, but always includes the first key range.
-//
-// Slices of one leaf fill a whole message regardless of `most`. Each batch scans the entire leaf on both nodes, so
-// smaller batches would be no shorter, and there would be more of them.
 func batchOfRanges(list []keyRange, most int) int {
-	if len(list) > 0 && most < listRecords {
-		if n := countAdjacentSlices(list); n > 1 {
-			list, most = list[:n], listRecords
-		}
-	}
 	records := 0
 	for i, p := range list {
 		if records += p.records; i > 0 && (i == min(listParts, most) || records > most) {
@@ -313,8 +284,8 @@ func probeListings(list []keyDiff) []Listing {
 }
 
 // batchOfKeyDiffs returns how many differing keys from the start of list to check again with one message.
-// Keys of the same key range stay in one batch. The peer reads each range again, so their sizes count too,
-// except for slices, which share one scan. The result is at least 1.
+// Keys of the same key range stay in one batch. The peer reads each range again, so their sizes count too.
+// The result is at least 1.
 func batchOfKeyDiffs(list []keyDiff) int {
 	places, records := 1, list[0].at.records
 	for i := 1; i < len(list); i++ {
@@ -322,7 +293,7 @@ func batchOfKeyDiffs(list []keyDiff) int {
 			continue
 		}
 		records += list[i].at.records
-		if places++; places > listParts || i > listRecords || (records > listRecords && list[i].at.part.Bits == 0) {
+		if places++; places > listParts || i > listRecords || records > listRecords {
 			return i
 		}
 	}

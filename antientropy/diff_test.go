@@ -153,22 +153,6 @@ func TestProbeListings(t *testing.T) {
 	}
 }
 
-func TestLargeLeavesAreSliced(t *testing.T) {
-	for records, slicing := range map[int]uint8{
-		0: 0, 1000: 0, partRecords: 0, partRecords + 1: 1, 10 * partRecords: 4, 1000 * partRecords: 10,
-	} {
-		list := leafDiff{sharedPartition: sharedPartition{partition: 5, minN: 2}, leaf: 9, localCount: records, remoteCount: 3}.splitIntoRanges()
-		if len(list) != 1<<slicing {
-			t.Errorf("%d records are listed in %d parts", records, len(list))
-		}
-		for i, p := range list {
-			if p.part != (Part{Partition: 5, Leaf: 9, Bits: slicing, Index: uint32(i)}) || p.minN != 2 || p.records > partRecords {
-				t.Errorf("part %d of %d records: %+v", i, records, p)
-			}
-		}
-	}
-}
-
 func TestMessagesAreFilled(t *testing.T) {
 	list := make([]keyRange, 3*listParts)
 	if n := batchOfRanges(list, listRecords); n != listParts {

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/bits"
 	"runtime"
 	"slices"
 	"time"
@@ -315,16 +314,9 @@ func (e *exchange) repairLeaves(ctx context.Context, diffs []leafDiff) error {
 		for _, s := range diffs[:n] {
 			if s.localCount == 0 {
 				empty = append(empty, s)
-				continue
+			} else {
+				e.listLeaves(s)
 			}
-			if e.queueIfLarge(s) {
-				continue
-			}
-			more, err := e.differingRanges(ctx, s)
-			if err != nil {
-				return err
-			}
-			e.listed = append(e.listed, more...)
 		}
 		if err := e.streamLeaves(ctx, empty); err != nil {
 			return err
@@ -339,7 +331,7 @@ func (e *exchange) repairLeaves(ctx context.Context, diffs []leafDiff) error {
 // being repaired, or if the bulk transfer fails because the peer cannot read a record.
 func (e *exchange) streamLeaves(ctx context.Context, diffs []leafDiff) error {
 	if e.bucket != "" || e.lacksOnlyRecent() { // recent writes are spread thinly, and a bulk transfer takes a call for each partition
-		e.listLeaves(diffs)
+		e.listLeaves(diffs...)
 		return ctx.Err()
 	}
 	for len(diffs) > 0 {
@@ -369,7 +361,7 @@ func (e *exchange) streamBatch(ctx context.Context, diffs []leafDiff) {
 		e.stats.bytes += got.bytes
 		e.collector.addStreamed(got, e.catchUp)
 		if failed != nil {
-			e.listLeaves(diffs)
+			e.listLeaves(diffs...)
 			return
 		}
 		e.noteResult(partition, resultRepaired)
@@ -383,10 +375,11 @@ func (e *exchange) isRebalancing(partition uint16) bool {
 }
 
 // listLeaves queues Merkle leaves to be compared key by key.
-func (e *exchange) listLeaves(diffs []leafDiff) {
+func (e *exchange) listLeaves(diffs ...leafDiff) {
 	for _, s := range diffs {
 		if !e.queueIfLarge(s) {
-			e.listed = append(e.listed, s.splitIntoRanges()...)
+			part := Part{Partition: s.partition, Leaf: s.leaf}
+			e.listed = append(e.listed, keyRange{part: part, minN: s.minN, records: max(s.localCount, s.remoteCount)})
 		}
 	}
 }
@@ -442,65 +435,6 @@ func (e *exchange) checkReply(r Refusal, starts uint64) error {
 
 func (e *exchange) newFence() Fence {
 	return Fence{View: e.ownership.digest, HashVersion: merkle.HashVersion}
-}
-
-// Sending every record digest of a Merkle leaf is wasteful if the leaf holds a large collection and only a
-// few records differ. Both nodes therefore split the leaf into slices and compare one checksum per slice.
-// They send individual digests only for the slices that differ. Every such message scans the whole leaf, so slices
-// are used only while a member runs release 0.5. Otherwise see split.go.
-
-const (
-	// A Merkle leaf with at least this many records is split into slices, whose checksums are compared first.
-	largeLeafRecords = 1 << 10
-	sliceRecords     = 1 << 7 // approximate number of records in each slice of a large Merkle leaf
-)
-
-// sliceBits returns n such that the keys of this Merkle leaf should be split into 2^n slices for comparison.
-func (s leafDiff) sliceBits() uint8 {
-	return min(maxSummedBits, uint8(bits.Len(uint(max(s.localCount, s.remoteCount)/sliceRecords))))
-}
-
-// maxSummedBits limits a Merkle leaf to 2^16 slices, so that a [SlicesReply], with one checksum per slice,
-// takes at most 512 KiB.
-const maxSummedBits = 16
-
-// differingRanges returns the key ranges of a Merkle leaf that must be compared key by key. It splits a large
-// leaf into slices, and returns only those whose checksums differ from the peer's.
-func (e *exchange) differingRanges(ctx context.Context, s leafDiff) ([]keyRange, error) {
-	if max(s.localCount, s.remoteCount) < largeLeafRecords {
-		return s.splitIntoRanges(), nil
-	}
-	part := Part{Partition: s.partition, Leaf: s.leaf, Bits: s.sliceBits()}
-	var own []uint64
-	err := e.runThrottled(ctx, func() (err error) {
-		own, err = sumSlices(e.Node, part, s.minN)
-		return err
-	})
-	if err != nil {
-		return s.splitIntoRanges(), nil //nolint:nilerr // what is damaged is found by the listing
-	}
-	reply, err := callPeer(ctx, e, e.Peers.Slices, SlicesRequest{Fence: e.newFence(), Part: part})
-	switch {
-	case err != nil:
-		return nil, err
-	case reply.Refusal == 0 && len(reply.Sums) == 0:
-		return s.splitIntoRanges(), nil
-	}
-	if err := e.checkReply(reply.Refusal, reply.Starts); err != nil {
-		return nil, err
-	}
-	if len(reply.Sums) != len(own) {
-		return nil, fmt.Errorf("%w: got %d sums for %d slices", errBadMessage, len(reply.Sums), len(own))
-	}
-	e.stats.hashes += uint64(len(own))
-	var out []keyRange
-	for i := range own {
-		if own[i] != reply.Sums[i] {
-			part.Index = uint32(i)
-			out = append(out, keyRange{part: part, minN: s.minN, records: max(s.localCount, s.remoteCount) >> part.Bits})
-		}
-	}
-	return out, nil
 }
 
 // repairRanges compares the given key ranges with the peer, key by key, and repairs the keys that differ.

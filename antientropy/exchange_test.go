@@ -74,7 +74,7 @@ func TestLargeLeavesAreReadOnce(t *testing.T) {
 	})
 }
 
-// A throttled catch-up uses small batches, but must not scan a large collection once for each of them, even with release 0.5.
+// A throttled catch-up uses small batches, but must not scan a large collection once for each of them.
 func TestThrottledCatchUpScansLargeLeafFewTimes(t *testing.T) {
 	withCluster(t, 1, 3, 8, func(c *cluster) {
 		cart := kv.Key{Bucket: "cart", Name: "ann"}
@@ -88,14 +88,12 @@ func TestThrottledCatchUpScansLargeLeafFewTimes(t *testing.T) {
 			owners[1].write(item(i), 3, nil)
 		}
 		x, before := owners[0].x, c.scanned.Load()
-		x.CanSplit = func() bool { return false }
 		x.throttle.observeLag(time.Now(), 2*highLag)
 		ownership, peer := x.ownerships.forView(x.View()), owners[1].x.Self
 		e := &exchange{Exchanger: x, peer: peer, ownership: ownership, shares: ownership.sharedWith(peer), catchUp: true, window: AllBits}
 		if err := e.run(context.Background()); err != nil || e.stats.repaired != 1000 || !x.throttle.isResting() {
 			t.Errorf("repaired %d items, throttled: %t, error: %v", e.stats.repaired, x.throttle.isResting(), err)
 		}
-		// Each side scans once for the checksums of the slices, and once for each of two messages.
 		if scans := (c.scanned.Load() - before) / items; scans > 6 {
 			t.Errorf("the leaf was read %d times", scans)
 		}

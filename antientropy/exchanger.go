@@ -52,8 +52,6 @@ type Config struct {
 	Replaying func() bool
 	// Suspended reports whether routine exchanges must not start. Catching up and manual repairs are not affected. It may be nil.
 	Suspended func() bool
-	// CanSplit reports whether all members understand a [SplitRequest]. It must not block. If it is nil, they do.
-	CanSplit func() bool
 	// FindCovered reports in which leaves a replica with the given hashes is known to have nothing that this node lacks. The hashes
 	// cover the records whose replication factor is at least minN. Only [Exchanger.MergeFromAll] uses it. It may be nil.
 	FindCovered func(partition uint16, minN uint8, hashes map[uint8]merkle.Node) [merkle.Leaves]bool
@@ -102,9 +100,6 @@ func (c Config) withDefaults() Config {
 	}
 	if c.Replaying == nil {
 		c.Replaying = never
-	}
-	if c.CanSplit == nil {
-		c.CanSplit = func() bool { return true }
 	}
 	if c.SchedulerLag == nil {
 		c.SchedulerLag = func() time.Duration { return 0 }

@@ -298,10 +298,6 @@ func (n peers) Split(ctx context.Context, to kv.NodeID, req SplitRequest) (Split
 	return roundTrip(ctx, n.node, to, "split", req, DecodeSplitRequest, (*Responder).Split, DecodeSplitReply)
 }
 
-func (n peers) Slices(ctx context.Context, to kv.NodeID, req SlicesRequest) (SlicesReply, error) {
-	return roundTrip(ctx, n.node, to, "slices", req, DecodeSlicesRequest, (*Responder).Slices, DecodeSlicesReply)
-}
-
 func (n peers) ListFallback(ctx context.Context, to kv.NodeID, req FallbackRequest) (FallbackReply, error) {
 	return roundTrip(ctx, n.node, to, "fallback", req, DecodeFallbackRequest, (*Responder).ListFallback, DecodeFallbackReply)
 }

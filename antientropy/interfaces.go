@@ -113,7 +113,6 @@ type Peers interface {
 	Children(ctx context.Context, to kv.NodeID, req ChildrenRequest) (ChildrenReply, error)
 	Keys(ctx context.Context, to kv.NodeID, req KeysRequest) (KeysReply, error)
 	Split(ctx context.Context, to kv.NodeID, req SplitRequest) (SplitReply, error)
-	Slices(ctx context.Context, to kv.NodeID, req SlicesRequest) (SlicesReply, error)
 	// ListFallback requests a page of the records that the node holds on behalf of other replicas. It returns
 	// an error if the node does not support the request.
 	ListFallback(ctx context.Context, to kv.NodeID, req FallbackRequest) (FallbackReply, error)

@@ -141,7 +141,7 @@ type ChildrenReply struct {
 
 // Part identifies a Merkle leaf, or one slice of a leaf that has too many keys for one message. The leaf is
 // split into 2^Bits slices by key hash, and Index selects one of them. If Bits is 0, Span may select a range
-// of the leaf instead, which can be read without the rest. Release 0.5 rejects a Span.
+// of the leaf instead, which can be read without the rest.
 type Part struct {
 	Partition uint16
 	Leaf      uint8
@@ -226,7 +226,7 @@ type SplitReply struct {
 }
 
 // SlicesRequest asks a peer to split the keys of a large Merkle leaf into slices, and to return the XOR of
-// the record digests in each. It takes the place of [SplitRequest] while a member runs release 0.5.
+// the record digests in each. Release 0.6 sends it in place of [SplitRequest] while it does not know some member's release.
 type SlicesRequest struct {
 	Fence Fence
 	Part  Part // the Merkle leaf, and how many slices to split it into; Index must be zero

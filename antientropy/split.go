@@ -53,7 +53,7 @@ func (r *Responder) Split(from kv.NodeID, req SplitRequest) (SplitReply, error) 
 // the size of its whole partition, and all of the surplus may be in this leaf.
 func (e *exchange) queueIfLarge(s leafDiff) bool {
 	isLarge := max(s.localCount, s.remoteCount) >= e.Node.Segments().Limits().LargeLeaf || s.remoteSurplus > listRecords
-	if !isLarge || !e.CanSplit() {
+	if !isLarge {
 		return false
 	}
 	e.unsplit = append(e.unsplit, keyRange{part: Part{Partition: s.partition, Leaf: s.leaf}, minN: s.minN})

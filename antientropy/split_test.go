@@ -1,6 +1,7 @@
 package antientropy
 
 import (
+	"context"
 	"fmt"
 	"testing"
 	"time"
@@ -92,14 +93,50 @@ func TestOneExchangeFillsLargeLeaf(t *testing.T) {
 	}
 }
 
-func TestPreviousReleaseGetsSlices(t *testing.T) {
+// largeLeafRecords is the default of [segment.Limits.LargeLeaf].
+const largeLeafRecords = 1 << 10
+
+// A node of release 0.6 compares slices while it does not know the release of some member.
+func TestResponderServesSlices(t *testing.T) {
 	withLargeSet(t, 2*largeLeafRecords, segment.Limits{}, func(c *cluster, a, b *node) {
-		a.x.CanSplit = func() bool { return false }
-		b.write(memberAt(7), 2, nil)
-		if _, err := a.exchangeOnce(b, false); err != nil || c.count("split") != 0 || c.count("slices") != 1 {
-			t.Errorf("sent %v: %v", c.calls, err)
+		t, extra := c.t, memberAt(7)
+		b.write(extra, 2, nil)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		fence := (&exchange{ownership: a.x.ownerships.forView(a.View())}).newFence()
+		part := Part{Partition: a.partition(extra), Leaf: extra.Leaf(), Bits: 4}
+		fetchSums := func(from, to *node) []uint64 {
+			reply, err := roundTrip(ctx, from, to.id, "slices", SlicesRequest{Fence: fence, Part: part},
+				DecodeSlicesRequest, (*Responder).Slices, DecodeSlicesReply)
+			if err != nil || len(reply.Sums) != 1<<part.Bits {
+				t.Fatalf("got %+v, %v", reply, err)
+			}
+			return reply.Sums
 		}
-		c.mustAgree("after one exchange")
+		ours, theirs := fetchSums(b, a), fetchSums(a, b)
+		for i := range ours {
+			if differs := ours[i] != theirs[i]; differs != (uint32(i) == part.sliceIndex(extra)) {
+				t.Errorf("slice %d differs: %t", i, differs)
+			}
+		}
+		request := KeysRequest{Fence: fence}
+		for i := range theirs {
+			part.Index = uint32(i)
+			request.Parts = append(request.Parts, Listing{Part: part})
+		}
+		reply, err := peers{a}.Keys(ctx, b.id, request)
+		if err != nil || len(reply.Parts) != len(theirs) {
+			t.Fatalf("got %d parts: %v", len(reply.Parts), err)
+		}
+		for i, listed := range reply.Parts {
+			var sum uint64
+			for _, e := range listed.Extra {
+				sum ^= e.Digest
+			}
+			if sum != theirs[i] {
+				t.Errorf("the keys of slice %d add up to %x, want %x", i, sum, theirs[i])
+			}
+		}
 	})
 }
 

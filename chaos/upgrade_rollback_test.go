@@ -3,12 +3,10 @@
 package chaos
 
 import (
-	"encoding/json"
 	"fmt"
 	"os"
 	"os/exec"
 	"regexp"
-	"strings"
 	"testing"
 
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
@@ -28,36 +26,14 @@ func TestUpgradeDeclaresNewSettings(t *testing.T) {
 	}
 }
 
-// clearRollbackBlockers expects so many blockers, and passes the doctor's command for each of them to a shell.
-func (s *standbySite) clearRollbackBlockers(count int) {
-	s.T.Helper()
-	var found []struct {
-		Command string `json:"command"`
-	}
-	out, err := s.tryCommand("doctor --rollback -o json")
-	if err == nil || strings.Count(out, `"FAIL"`) != count {
-		s.T.Fatalf("broken: the doctor does not fail with %d blockers: %v\n%s", count, err, out)
-	}
-	s.check(json.NewDecoder(strings.NewReader(out)).Decode(&found))
-	text, _ := s.tryCommand("doctor --rollback")
-	s.T.Log("\n" + text)
-	for _, f := range found[:count] {
-		out, err := s.Run("env", "STARLING_ENDPOINT="+s.nodes[0].URL, "STARLING_SECRET_FILE="+s.DataDir("secret"),
-			"sh", "-c", `starling() { "$0" "$@"; }; `+f.Command, clustertest.Binary)
-		if err != nil || !strings.Contains(text, f.Command) {
-			s.T.Fatalf("broken: the command %q fails, or is missing from the text: %v\n%s", f.Command, err, out)
-		}
-	}
-	s.runCommand("doctor --rollback")
-}
-
 func (s *standbySite) writeConfig(n *clustertest.Node, text string) {
 	path := s.DataDir(n.Name + "'s settings.toml")
 	s.check(os.WriteFile(path, []byte(text), 0o600))
 	n.Flags = append(n.Flags, "--config="+path)
 }
 
-// TestUpgradeRollbackByDoctor uses the features that the previous release lacks, does what the doctor says, and rolls back.
+// TestUpgradeRollbackByDoctor rolls back a cluster with a link, a quota and a continuous backup, none of which the doctor objects to.
+// The link must then work between the two releases.
 func TestUpgradeRollbackByDoctor(t *testing.T) {
 	t.Parallel()
 	previous, model := findPreviousRelease(t), make(bucketModel)
@@ -76,36 +52,64 @@ func TestUpgradeRollbackByDoctor(t *testing.T) {
 	repository := east.DataDir("repository")
 	east.runCommand("backup create --with-tokens " + repository)
 	stopFollower := east.startFollower(repository + " --every=1s")
-	east.awaitOutput("doctor --rollback", "continuous backup")
-	east.expectOutput("doctor --rollback", "has a quota")
 
 	last := east.nodes[founders-1]
 	last.Stop()
 	east.expectOutput("doctor --rollback", "FAIL  "+last.Name+" could not be checked")
-	east.Program = previous
-	expectRefusedStart(last, "unknown key")
-	expectRefusedStart(last, "from a later release", "--config="+os.DevNull, "--redis-mode=standalone")
-	east.Program = clustertest.Binary
 	clustertest.StartAll(last)
 	awaitStable(east.nodes)
 
 	west.putKeys(model, "west", 100)
 	west.deleteKeys(model, "west", 10)
-	east.clearRollbackBlockers(1 + 2*founders)
+	east.expectOutput("doctor --rollback", "nothing on the nodes blocks")
 	mixed := &mixedCluster{Cluster: east.Cluster, nodes: east.nodes}
 	for _, n := range east.nodes {
 		mixed.restartAs(previous, n)
 		east.runCommand("doctor --rollback")
 	}
-	checkExports(model, east, west)
+	exchangeKeys(model, east, west)
 	requireReply(t, east.connectRedis(0, 0), []string{"1", "2"}, "LRANGE", "sorted", 0, -1)
 	stopFollower(os.Interrupt)
-	if out, err := east.Run(previous, "backup", "verify", repository); err != nil {
-		t.Errorf("broken: the previous release cannot read the follower's backup: %v\n%s", err, out)
+	if out, err := east.Run(previous, "backup", "verify", repository, "--at=latest"); err != nil {
+		t.Errorf("broken: the previous release cannot read the follower's restore points: %v\n%s", err, out)
 	}
 }
 
-// TestUpgradeRollbackOfStandby checks that a standby follows the previous release, and can return to it only after its promotion.
+// exchangeKeys writes and deletes keys in each cluster, and checks that all clusters converge.
+func exchangeKeys(model bucketModel, sites ...*linkSite) {
+	for _, s := range sites {
+		s.putKeys(model, "later-"+s.name, 20)
+		s.deleteKeys(model, "later-"+s.name, 5)
+	}
+	for _, s := range sites {
+		clustertest.Poll(func() bool { return model.compareExport(s.readOutput(0, "export "+linkedBucket)) == nil })
+	}
+	checkExports(model, sites...)
+}
+
+// TestUpgradeLinksWithPreviousRelease adds a link between clusters of the two releases, with each of them as the joining one.
+func TestUpgradeLinksWithPreviousRelease(t *testing.T) {
+	t.Parallel()
+	previous := findPreviousRelease(t)
+	for _, older := range []string{"source", "joiner"} {
+		t.Run(older, func(t *testing.T) {
+			startSite := func(name string) *linkSite {
+				s := &linkSite{standbySite: newStandbySite(t, 1, longTimeout, "--partitions=16", "--default-n=1"), name: name}
+				if name == older {
+					s.Program = previous
+				}
+				clustertest.StartAll(s.nodes...)
+				return s
+			}
+			source, joiner, model := startSite("source"), startSite("joiner"), make(bucketModel)
+			source.putKeys(model, "source", 20)
+			joiner.joinBucket(source)
+			exchangeKeys(model, source, joiner)
+		})
+	}
+}
+
+// TestUpgradeRollbackOfStandby checks that a standby follows the previous release, and can return to it before its promotion.
 func TestUpgradeRollbackOfStandby(t *testing.T) {
 	t.Parallel()
 	previous := findPreviousRelease(t)
@@ -119,9 +123,11 @@ func TestUpgradeRollbackOfStandby(t *testing.T) {
 	s.nodes[0].Start()
 	s.awaitOutput("doctor --rollback", "is a standby")
 	s.awaitOutput("standby status", "following")
-	s.runCommand("standby promote --yes --force")
-	s.clearRollbackBlockers(2)
+	s.runCommand("doctor --rollback")
+	s.nodes[0].Stop()
 	s.Program = previous
-	s.nodes[0].Restart()
+	s.nodes[0].Start()
+	s.awaitOutput("standby status", "following")
+	s.runCommand("standby promote --yes --force")
 	s.expectOutput("get carts/ann", "milk")
 }

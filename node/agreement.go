@@ -15,7 +15,6 @@ import (
 
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/doctor"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/membership"
@@ -47,8 +46,8 @@ type agreementTracker struct {
 }
 
 type peerSettings struct {
-	values setting.Values // nil if the peer's release does not send them
-	start  uint64         // the peer's number of starts when this node queried it, or 0 if the peer sent them unsolicited
+	values setting.Values
+	start  uint64 // the peer's number of starts when this node queried it, or 0 if the peer sent them unsolicited
 }
 
 func newAgreementTracker(n *Node) *agreementTracker {
@@ -102,18 +101,13 @@ func (a *agreementTracker) exchangeWith(p membership.Peer) error {
 	n := a.node
 	ctx, cancel := n.WithTimeoutFor(n.running, p.ID, settingsTimeout)
 	defer cancel()
-	if err := n.tcp.Reachable(ctx, p.ID); err != nil { // the handshake reveals the peer's release
+	reply, err := n.tcp.Call(ctx, p.ID, methodSettings, encodeSettings(a.own))
+	if err != nil {
 		return err
 	}
 	var values setting.Values
-	if n.ReleaseOf(p.ID) >= release.V06 { // not OldestRelease: the upgraded nodes of a mixed cluster compare their settings too
-		reply, err := n.tcp.Call(ctx, p.ID, methodSettings, encodeSettings(a.own))
-		if err != nil {
-			return err
-		}
-		if err := json.Unmarshal(reply, &values); err != nil {
-			return err
-		}
+	if err := json.Unmarshal(reply, &values); err != nil {
+		return err
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()

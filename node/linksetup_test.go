@@ -7,8 +7,6 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/internal/link/setup"
-	"github.com/starling-kv/starling/internal/release"
-	"github.com/starling-kv/starling/node/transport"
 )
 
 // joinBucket links a bucket of two clusters, as starling link add does.
@@ -34,10 +32,6 @@ func TestLinkSetup(t *testing.T) {
 		if !strings.Contains(fmt.Sprint(err), want) {
 			t.Fatalf("got %v, want %q", err, want)
 		}
-	}
-	err := east.Admit(transport.Hello{Node: 1, Release: release.V05})
-	if err == nil || transport.Refusal(err).Reason != transport.ReasonVersion {
-		t.Errorf("a node of release 0.5 gets: %v", err)
 	}
 	e, _ := west.Buckets().Get("carts")
 	token, _ := west.UnsealLinkToken(e.Links()[0])

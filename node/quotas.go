@@ -69,9 +69,7 @@ func (u usageService) measureQuotas(quotas map[string]uint64) error {
 // listQuotas returns the state of each bucket that has a quota, sorted by name.
 func (n *Node) listQuotas() []schema.QuotaState {
 	suspended := ""
-	if why := n.quotaFailure.Load(); !n.SupportsQuotas() {
-		suspended = "a node runs a release without quotas"
-	} else if why != nil {
+	if why := n.quotaFailure.Load(); why != nil {
 		suspended = *why
 	}
 	quotas := usage.ListQuotas(n.Buckets())

@@ -15,7 +15,6 @@ import (
 // setQuota replaces a bucket's properties, which succeeds once the node knows the releases of all members.
 func setQuota(t *testing.T, n *Node, name, properties string) {
 	t.Helper()
-	waitFor(t, "quotas are supported", n.SupportsQuotas)
 	expectStatus(t, n, "PUT /buckets/"+name+" "+properties, nil, http.StatusOK)
 }
 

@@ -16,7 +16,7 @@ const UnfinishedCopy = "application/x-starling-unfinished-copy"
 
 var unfinishedMark = kv.Op{Verb: kv.VerbSet, ContentType: UnfinishedCopy}
 
-// Procedures accesses a key exclusively, at its home or under a lease. Release 0.5 serves these calls too.
+// Procedures accesses a key exclusively, at its home or under a lease.
 type Procedures interface {
 	// ReadKey returns the contents of a key at one point in time, but only its newest value.
 	ReadKey(ctx context.Context, o coordinator.Options, key kv.Key) (Contents, error)

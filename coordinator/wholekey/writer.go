@@ -39,12 +39,7 @@ type Writer struct {
 	Clock *kv.Clock
 	// Procedures serves [Writer.Copy] and [Writer.Fill].
 	Procedures Procedures
-	// IsUpgraded reports whether every node has a [Runner], which release 0.5 lacks. Nil means that none has.
-	IsUpgraded func() bool
 }
-
-// HasAtomicSteps reports whether the homes of linearizable buckets can apply a step atomically.
-func (w Writer) HasAtomicSteps() bool { return w.IsUpgraded != nil && w.IsUpgraded() }
 
 // Now returns the time by which expiries are judged, in Unix milliseconds.
 func (w Writer) Now() int64 { return w.Clock.EndAfter(0) }
@@ -82,7 +77,7 @@ func (w Writer) writeStep(ctx context.Context, o coordinator.Options, step Step,
 	if err != nil {
 		return Outcome{}, err
 	}
-	if b.HasHomes && w.HasAtomicSteps() && fitsOneCommit(changes, mode.atomicBytes) {
+	if b.HasHomes && fitsOneCommit(changes, mode.atomicBytes) {
 		reply, err := w.Store.Run(ctx, coordinator.Procedure{Options: o, Key: changes[0].Key.Log(), Body: AppendStep(nil, step)})
 		if err == nil {
 			return decodeOutcome(reply)

@@ -30,10 +30,8 @@ type Declaration struct {
 	DefaultsTo string
 	// Command changes a fixed setting in a running cluster, if that is possible. It may contain NODE and VALUE.
 	Command string
-	// Since is the release that added the setting. It is zero for releases up to 0.5.
+	// Since is the release that added the setting. It is zero for releases up to 0.6.
 	Since release.Number
-	// BeforeRemoval says what an operator must do before removing the setting for a rollback, if anything.
-	BeforeRemoval string
 }
 
 // IsNew reports whether the previous release lacks the setting.
@@ -69,22 +67,16 @@ var All = append([]Declaration{
 	{Name: "zone", Scope: Fixed, Command: "starling cluster set NODE --zone=VALUE"},
 	{Name: "weight", Scope: Fixed, Command: "starling cluster set NODE --weight=VALUE"},
 	{Name: "access", Scope: Fixed, Command: "starling access open or starling access close"},
-
-	{Name: "standby", Scope: Local, Since: release.V06},
-	{Name: "standby-key-file", Scope: Local, Since: release.V06},
-	{Name: "standby-addressing-style", Scope: Local, Since: release.V06},
-	{Name: "redis-advertise-host", Scope: Local, Since: release.V06, BeforeRemoval: "let Redis clients reach the node's advertise-host"},
-	{Name: "redis-sentinel", Scope: Local, Since: release.V06, BeforeRemoval: "point Sentinel clients to the Redis ports"},
-	{Name: "trace-export-rate", Scope: Local, Since: release.V06},
 }, declareLocal(
 	"config", "dir", "shutdown-delay",
 	"listen", "admin", "peer", "gossip", "advertise-host", "advertise-ports",
 	"seeds", "join", "rejoin-empty",
 	"secret-file", "tls-cert", "tls-key", "allowed-hosts", "cors-origins",
-	"timeout", "redis", "redis-connections", "redis-memory",
+	"timeout", "redis", "redis-connections", "redis-memory", "redis-advertise-host", "redis-sentinel",
 	"memory-limit", "record-cache", "min-free", "max-connections", "compression",
 	"exchange-every", "scrub-every", "reap-every",
-	"log-level", "log-format", "slowlog-threshold",
+	"log-level", "log-format", "slowlog-threshold", "trace-export-rate",
+	"standby", "standby-key-file", "standby-addressing-style",
 )...)
 
 func declareLocal(names ...string) []Declaration {

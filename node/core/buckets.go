@@ -112,9 +112,6 @@ func (b bucketAdmin) checkSupport(t bucket.Table, name string, c bucket.Change) 
 	if err := b.checkNoSkippedRelease(); err != nil {
 		return err
 	}
-	if err := b.checkQuotaSupport(t, name, c.Quota); err != nil {
-		return err
-	}
 	v := b.pendingLayouts.PendingView()
 	var zones []string
 	for _, m := range v.Members() {

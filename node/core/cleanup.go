@@ -47,10 +47,8 @@ func (s cleanupAdapter) Connected(id kv.NodeID) bool { return s.client.Connected
 // each record.
 func (s cleanupAdapter) Holds(ctx context.Context, to kv.NodeID, view uint64, records []cleanup.Record) ([]bool, error) {
 	parts, positions := groupByLeaf(records)
-	if s.canSplitLeaves() { // otherwise the node reads the whole leaf for each batch
-		for i := range parts {
-			parts[i].Part.Span = findSpan(records, positions[i])
-		}
+	for i := range parts { // without a span, the node would read the whole leaf for each batch
+		parts[i].Part.Span = findSpan(records, positions[i])
 	}
 	reply, err := s.client.Keys(ctx, to, antientropy.KeysRequest{
 		Fence: antientropy.Fence{View: view, HashVersion: merkle.HashVersion}, ProbeOnly: true, Parts: parts,

@@ -325,7 +325,6 @@ func (c *Core) openReplica() (err error) {
 		Sessions:      c.sessions,
 		StableN:       c.findStableN,
 		HasSmallN:     c.smallN.hasBucket,
-		OldestRelease: c.OldestRelease,
 		HomeBuckets:   homedBuckets{c},
 		Clock:         c.world.Clock,
 		Log:           c.world.Log.Named("replica"),
@@ -345,7 +344,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 	c.client = peer.NewClient(peer.Config{
 		Self: c.id, Local: c.replica, Merger: c.replica, Views: known, Transport: c.transport, StoreBusy: c.IsBusy,
 		Member:   func(id kv.NodeID) bool { _, is := c.pendingLayouts.PendingView().Member(id); return is },
-		OnResume: c.opts.Turn, OldestRelease: c.OldestRelease,
+		OnResume: c.opts.Turn,
 	})
 	if t := c.opts.Tracer; t != nil {
 		t.Self, t.Cluster = c.id, traceAdapter{c}
@@ -371,9 +370,9 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Announcements: c.ledger, Relay: c.repairs.relay, AntiEntropy: c.repairs.responder, ReapRounds: c.repairs.reapMember,
 		Layouts: layoutService{c}, Buckets: newBucketAdmin(c).Told, Access: newAccessAdmin(c).Told, SuspendHomeZone: c.homeZones.suspend,
 		RevokePromises: c.pubsub.serveRevocation, OnResume: c.opts.Turn, Sessions: c.sessions,
-		Tracer: c.opts.Tracer, OldestRelease: c.OldestRelease, LinkSetup: c.linkSetup.ServeNode, LinkTraffic: c.links,
+		Tracer: c.opts.Tracer, LinkSetup: c.linkSetup.ServeNode, LinkTraffic: c.links,
 		SchedulerLag: c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
-		Clocks: c.clockSync.localClocks, Changes: changeSource{c}, ReserveReapNumbers: c.replica.ReserveReapNumbers,
+		Clocks: c.clockSync.localClocks, Changes: c.watches, ReserveReapNumbers: c.replica.ReserveReapNumbers,
 		Releases: c.releases.currentTable, Pledges: c.pledges, RedisStatus: c.opts.RedisStatus, SmallN: c.smallN.newSyncer().Told,
 	})
 	if err := c.store.ScanDamagedLeaves(c.repairs.exchanger.ScheduleCheck); err != nil {

@@ -2,14 +2,10 @@ package core
 
 import (
 	"github.com/starling-kv/starling/coordinator/wholekey"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/node/resp"
 )
 
 // KeyWriter returns the writer of whole keys. It must be called after Connect.
 func (c *Core) KeyWriter() wholekey.Writer {
-	return wholekey.Writer{
-		Store: c.coordinator, Clock: c.world.Clock, Procedures: resp.Copier{Procedures: c.coordinator},
-		IsUpgraded: func() bool { return c.OldestRelease() >= release.V06 },
-	}
+	return wholekey.Writer{Store: c.coordinator, Clock: c.world.Clock, Procedures: resp.Copier{Procedures: c.coordinator}}
 }

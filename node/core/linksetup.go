@@ -4,18 +4,15 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/internal/link/setup"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/storage"
-	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -28,14 +25,6 @@ func newLinkSetup(c *Core) *setup.Manager {
 		Cluster: a, Store: a, Losses: a, Transport: c.world.Links, Endpoint: a.describeEndpoint, Secrets: c.currentSecrets,
 		DefaultN: c.opts.Defaults.N, Now: c.world.Now, Random: c.world.Random, Log: c.world.Log.Named("link"),
 	})
-}
-
-// checkLinkSupport refuses a node that would ignore the restrictions of linked buckets.
-func (c *Core) checkLinkSupport(r release.Number) error {
-	if r == release.V05 && len(c.Buckets().Linked()) > 0 { // the transport refuses still older releases
-		return fmt.Errorf("the cluster has links, which need release %v: %w", release.V06, transport.ErrOldRelease)
-	}
-	return nil
 }
 
 // setupAdapter implements [setup.Cluster], [setup.Store] and [setup.Losses].
@@ -97,8 +86,6 @@ func (a setupAdapter) CheckReady() error {
 		return errors.New("the node has no transport to other clusters")
 	case !c.IsAdmitted() || !c.world.Clock.Runs() || a.View().Newest() == nil:
 		return errors.New("the node is starting: repeat the command when it is ready")
-	case c.OldestRelease() < release.V06:
-		return fmt.Errorf("links need release %v: upgrade every node", release.V06)
 	case c.backupState.IsRestoring():
 		return errors.New("a backup is being restored: repeat the command afterward")
 	}

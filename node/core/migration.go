@@ -15,7 +15,6 @@ import (
 	"github.com/starling-kv/starling/internal/background"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/ring"
@@ -154,9 +153,6 @@ func (m *migration) prepareBucket(ctx context.Context, name string, e bucket.Ent
 // awaitMigrationToHomes waits briefly until all members have migrated a bucket that has got homes. A longer migration
 // continues in the background.
 func (b bucketAdmin) awaitMigrationToHomes(ctx context.Context, name string) {
-	if b.OldestRelease() < release.V06 { // such a member migrates only after its upgrade
-		return
-	}
 	for begun := time.Now(); time.Since(begun) < migrationWait; {
 		e, _ := b.bucketTable.Current().Get(name)
 		if !e.IsMigratingToHomes() || deadline.Sleep(ctx, migrationPollInterval) != nil {

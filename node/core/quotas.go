@@ -2,7 +2,6 @@ package core
 
 import (
 	"encoding/json"
-	"fmt"
 	"maps"
 	"slices"
 	"sync/atomic"
@@ -10,7 +9,6 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
@@ -72,15 +70,8 @@ func (c *Core) hasReachedQuota(name string, multiple uint64) bool {
 }
 
 // SupportsQuotas reports whether all nodes enforce quotas, and understand the error of a write that exceeds one.
+// It is false only if an upgrade has skipped a release. The public type Node promotes this method.
 func (c *Core) SupportsQuotas() bool { return c.OldestRelease() >= release.V06 }
-
-// checkQuotaSupport refuses a new quota that would have no effect.
-func (c *Core) checkQuotaSupport(t bucket.Table, name string, quota uint64) error {
-	if e, _ := t.Get(name); quota == 0 || quota == e.Quota || c.SupportsQuotas() {
-		return nil
-	}
-	return fmt.Errorf("%w: quotas need release %v on all nodes; finish the upgrade first", bucket.ErrRefused, release.V06)
-}
 
 // spaceChecker tells the coordinator whether data may grow.
 type spaceChecker struct{ core *Core }
@@ -90,7 +81,7 @@ func (s spaceChecker) CheckDisk() error { return s.core.replica.CheckDisk() }
 
 // CheckQuota returns an error if a bucket has reached the given multiple of its quota.
 func (s spaceChecker) CheckQuota(name string, multiple uint64) error {
-	if !s.core.hasReachedQuota(name, multiple) || !s.core.SupportsQuotas() {
+	if !s.core.hasReachedQuota(name, multiple) {
 		return nil
 	}
 	return &kv.Error{

@@ -67,7 +67,7 @@ func (c *Core) Admit(h transport.Hello) error {
 		return errReplaced
 	}
 	c.ledger.NoteGeneration(h.Node, recovery.Generation(h.Generation))
-	return c.checkLinkSupport(h.Release)
+	return nil
 }
 
 var errReplaced = errors.New("its data directory was replaced: another directory took over with --rejoin-empty and now holds its data")

@@ -101,7 +101,7 @@ func (c *Core) initRepairs() {
 	r.repairLog = repairlog.New(c.id, c.NodeName)
 	r.exchanger = antientropy.New(antientropy.Config{
 		Self: c.id, View: c.pendingLayouts.AntiEntropyView, Node: adapter, Suspects: suspectLeaves{c},
-		Peers: c.client, Mover: c.client, CanSplit: c.canSplitLeaves, FindCovered: c.store.FindCoveredLeaves,
+		Peers: c.client, Mover: c.client, FindCovered: c.store.FindCoveredLeaves,
 		StoreBusy: c.IsBusy, Replaying: c.isReplayingHints, SchedulerLag: c.schedulerLag, Now: time.Now, Random: c.world.Random,
 		Log: log.Named("antientropy"), RepairLog: r.repairLog,
 		Interval: o.Exchange, RecheckDelay: o.SecondLook, ScrubPeriod: o.Scrub, Suspended: c.opts.IsAntiEntropyOff,

@@ -8,7 +8,6 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -19,9 +18,6 @@ type sessionAdapter struct{ core *Core }
 func (a sessionAdapter) View() ring.View { return a.core.views.Current() }
 
 func (a sessionAdapter) Digest() uint64 {
-	if a.core.OldestRelease() < release.V06 {
-		return a.View().Digest()
-	}
 	return a.View().Digest() ^ a.core.bucketTable.Current().Digest()
 }
 
@@ -69,11 +65,6 @@ func (c *Core) findStableN(name string) int {
 		return 0
 	}
 	return n
-}
-
-// RedirectsSessions implements [replica.HomeBuckets]. A coordinator of release 0.5 would fail the read.
-func (b homedBuckets) RedirectsSessions(name string) bool {
-	return b.HasHomes(name) && b.OldestRelease() >= release.V06
 }
 
 // hasMarkAtRemovedNode reports whether a node that is being removed may still use a mark of this one. The removal must then

@@ -15,7 +15,6 @@ import (
 	"github.com/starling-kv/starling/internal/bucket/smalln"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/notify"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/tablesync"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
@@ -142,10 +141,9 @@ func (s *smallNTracker) Announce(ctx context.Context, name string) {
 	s.holdings.MarkAnnounced(name)
 }
 
-// sendTable sends nothing while the table is empty, as it is in most clusters. It checks the release of the receiver and
-// not that of the cluster, so that the upgraded nodes inform each other during an upgrade.
+// sendTable sends nothing while the table is empty, as it is in most clusters.
 func (s *smallNTracker) sendTable(ctx context.Context, to kv.NodeID, m smallNMessage) (smallNMessage, error) {
-	if m.Digest == 0 || s.core.ReleaseOf(to) == release.V05 {
+	if m.Digest == 0 {
 		return smallNMessage{Digest: m.Digest}, nil
 	}
 	return s.core.client.SyncSmallN(ctx, to, m)

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
@@ -69,27 +68,6 @@ func (w watchAdapter) Scan(ctx context.Context, to kv.NodeID, req watch.ScanRequ
 		return w.watches.Scan(ctx, req)
 	}
 	return w.client.Scan(ctx, to, req)
-}
-
-// changeSource serves the feeds of other nodes. It omits gaps while a node runs release 0.5, which cannot decode them.
-type changeSource struct{ core *Core }
-
-// Changes implements [peer.ChangeSource].
-func (s changeSource) Changes(ctx context.Context, req watch.ChangesRequest) (watch.ChangesReply, error) {
-	reply, err := s.core.watches.Changes(ctx, req)
-	if s.core.OldestRelease() < release.V06 {
-		reply.Gap = 0
-	}
-	return reply, err
-}
-
-// Scan implements [peer.ChangeSource].
-func (s changeSource) Scan(ctx context.Context, req watch.ScanRequest) (watch.ScanReply, error) {
-	reply, err := s.core.watches.Scan(ctx, req)
-	if s.core.OldestRelease() < release.V06 {
-		reply.History.Gaps = nil
-	}
-	return reply, err
 }
 
 // CanWatch enables the change feed of this node, and returns an error if its store cannot record that.

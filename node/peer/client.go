@@ -21,7 +21,6 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
@@ -150,8 +149,6 @@ type Client struct {
 	exchange     viewExchange
 	onResume     func(place uint64)
 	stores       []storeBatch // not sent yet; used only by the store's commit goroutine
-
-	oldestRelease func() release.Number
 }
 
 var _ message.Replicas = (*Client)(nil)
@@ -170,8 +167,6 @@ type Config struct {
 	StoreBusy func() bool
 	// OnResume is called between the results of a batch. The simulation pauses in it, so that the writes resume in order.
 	OnResume func(place uint64)
-	// OldestRelease returns the oldest release in the cluster. Only traced requests need it.
-	OldestRelease func() release.Number
 }
 
 // NewClient returns a client for the node cfg.Self. The node's store must call [Client.FlushStores] before each commit.
@@ -179,7 +174,7 @@ func NewClient(cfg Config) *Client {
 	return &Client{
 		self: cfg.Self, local: cfg.Local, merger: cfg.Merger, views: cfg.Views, transport: cfg.Transport,
 		repairSlots: make(chan struct{}, maxRepairs), storeBusy: cfg.StoreBusy, isMember: cfg.Member,
-		onResume: cfg.OnResume, oldestRelease: cfg.OldestRelease,
+		onResume: cfg.OnResume,
 	}
 }
 

@@ -9,7 +9,7 @@ import (
 
 const methodLinkSetup transport.Method = 165
 
-// CallLinkSetup asks a node for its part in adding a link, or for the status of its links. Release 0.5 refuses the request.
+// CallLinkSetup asks a node for its part in adding a link, or for the status of its links.
 func (c *Client) CallLinkSetup(ctx context.Context, to kv.NodeID, request []byte) ([]byte, error) {
 	return c.call(ctx, to, methodLinkSetup, rawMessage(request))
 }

@@ -171,11 +171,6 @@ func (c *Client) Split(ctx context.Context, to kv.NodeID, req antientropy.SplitR
 	return callDecoded(ctx, c, to, methodSplit, req, antientropy.DecodeSplitReply)
 }
 
-// Slices asks a node for the hashes of the slices (subranges) of one Merkle tree leaf.
-func (c *Client) Slices(ctx context.Context, to kv.NodeID, req antientropy.SlicesRequest) (antientropy.SlicesReply, error) {
-	return callDecoded(ctx, c, to, methodSlices, req, antientropy.DecodeSlicesReply)
-}
-
 // Keys asks a node which keys in some Merkle tree leaves differ from this node's.
 func (c *Client) Keys(ctx context.Context, to kv.NodeID, req antientropy.KeysRequest) (antientropy.KeysReply, error) {
 	return callDecoded(ctx, c, to, methodKeys, req, antientropy.DecodeKeysReply)

@@ -13,7 +13,7 @@ const methodSmallN transport.Method = 110
 
 var decodeSmallN = tablesync.Decoder(smalln.DecodeTable)
 
-// SyncSmallN exchanges the table of the buckets that hold keys with a smaller n. Release 0.5 refuses the request.
+// SyncSmallN exchanges the table of the buckets that hold keys with a smaller n.
 func (c *Client) SyncSmallN(ctx context.Context, to kv.NodeID, m tablesync.Message[smalln.Table]) (tablesync.Message[smalln.Table], error) {
 	return callDecoded(ctx, c, to, methodSmallN, m, decodeSmallN)
 }

@@ -9,7 +9,6 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
@@ -18,7 +17,7 @@ import (
 
 // A call of a traced request travels in an envelope: methodTraced, with the real method before the body. The receiver puts its
 // part of the trace, as JSON, before the reply. If it is still working, as on the last replica of a forwarded write, the caller
-// then fetches the finished part. While the cluster has a node of release 0.5, calls are only timed from outside.
+// then fetches the finished part.
 const (
 	methodTraced     transport.Method = 120
 	methodFetchPart  transport.Method = 121
@@ -130,13 +129,12 @@ func (c *Client) callRaw(ctx context.Context, to kv.NodeID, m transport.Method, 
 
 // tracedCall is a call to another node for a traced request.
 type tracedCall struct {
-	client      *Client
-	recorder    *trace.Recorder
-	span        trace.Span
-	to          kv.NodeID
-	method      transport.Method
-	deadline    time.Time
-	hasEnvelope bool
+	client   *Client
+	recorder *trace.Recorder
+	span     trace.Span
+	to       kv.NodeID
+	method   transport.Method
+	deadline time.Time
 }
 
 // traceCall begins the event for a call. It returns nil if the call is not traced.
@@ -146,21 +144,16 @@ func (c *Client) traceCall(ctx context.Context, to kv.NodeID, m transport.Method
 		return nil
 	}
 	end, _ := ctx.Deadline()
-	return &tracedCall{
-		client: c, recorder: rec, span: c.beginCall(rec, to, m), to: to, method: m, deadline: end, hasEnvelope: c.oldestRelease() >= release.V06,
-	}
+	return &tracedCall{client: c, recorder: rec, span: c.beginCall(rec, to, m), to: to, method: m, deadline: end}
 }
 
 func (t *tracedCall) wrapRequest(body []byte) (transport.Method, []byte) {
-	if !t.hasEnvelope {
-		return t.method, body
-	}
 	return methodTraced, append([]byte{byte(t.method)}, body...)
 }
 
 // finish ends the call's event, and returns the result that the call would have had without a trace.
 func (t *tracedCall) finish(reply []byte, err error) ([]byte, error) {
-	if err == nil && t.hasEnvelope {
+	if err == nil {
 		rd := wire.NewReader(reply)
 		if part, err := decodeTimeline(rd.Bytes(rd.Len())); err == nil {
 			if t.span.Attach(part); !part.Complete {

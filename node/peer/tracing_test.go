@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
@@ -39,24 +38,20 @@ func (waitingCoordinator) TryServeForward(ctx context.Context, _ message.Forward
 	return true
 }
 
-// Release 0.5 understands neither the envelope of a traced call nor the report of a wait.
-func TestTracingNeedsNewRelease(t *testing.T) {
-	for _, oldest := range []release.Number{release.V05, release.V06} {
-		tracer, findOldest := new(trace.Tracer), func() release.Number { return oldest }
-		link := &loopback{server: NewServer(Handlers{Coordinator: waitingCoordinator{}, Tracer: tracer, OldestRelease: findOldest})}
-		defer link.server.Wait()
-		c := NewClient(Config{Self: 1, Transport: link, OldestRelease: findOldest})
-		for _, rec := range []*trace.Recorder{new(trace.Recorder), tracer.Start(trace.Request{}, time.Time{}, nil)} {
-			req := &message.ForwardRequest{Put: message.Put{Options: message.Options{N: 3}, Key: kv.Key{Bucket: "b", Name: "k"}}}
-			c.ForwardAll(trace.With(t.Context(), rec), 2, []*message.ForwardRequest{req, req}, func(_ int, _ message.PutResult, err error) {
-				if err != nil {
-					t.Error(err)
-				}
-			})
-			isNew := oldest == release.V06
-			if (link.method == methodTraced) != (isNew && rec.IsTracing()) || (rec.LongestWait().Node == 3) != isNew {
-				t.Errorf("release %v, traced %t: got method %d and the reply %q", oldest, rec.IsTracing(), link.method, link.reply)
+func TestForwardedWriteReportsItsWait(t *testing.T) {
+	tracer := new(trace.Tracer)
+	link := &loopback{server: NewServer(Handlers{Coordinator: waitingCoordinator{}, Tracer: tracer})}
+	defer link.server.Wait()
+	c := NewClient(Config{Self: 1, Transport: link})
+	for _, rec := range []*trace.Recorder{new(trace.Recorder), tracer.Start(trace.Request{}, time.Time{}, nil)} {
+		req := &message.ForwardRequest{Put: message.Put{Options: message.Options{N: 3}, Key: kv.Key{Bucket: "b", Name: "k"}}}
+		c.ForwardAll(trace.With(t.Context(), rec), 2, []*message.ForwardRequest{req, req}, func(_ int, _ message.PutResult, err error) {
+			if err != nil {
+				t.Error(err)
 			}
+		})
+		if (link.method == methodTraced) != rec.IsTracing() || rec.LongestWait().Node != 3 {
+			t.Errorf("traced %t: got method %d and the reply %q", rec.IsTracing(), link.method, link.reply)
 		}
 	}
 }

@@ -7,7 +7,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
@@ -15,7 +14,7 @@ import (
 )
 
 // The node that executes a forwarded request reports its longest wait, so that the sender's slow log can name the cause. The
-// report precedes the reply: replyWaited, the stage, the node and the microseconds. Release 0.5 cannot decode it.
+// report precedes the reply: replyWaited, the stage, the node and the microseconds.
 
 // minReportedWait keeps the replies of fast requests short.
 const minReportedWait = time.Millisecond
@@ -24,7 +23,7 @@ var recorders = sync.Pool{New: func() any { return new(trace.Recorder) }}
 
 // recordWaits gives a forwarded request a recorder, unless it is traced and has one.
 func (s *Server) recordWaits(req *transport.Request) {
-	if s.Tracer != nil && req.Recorder() == nil && s.OldestRelease() >= release.V06 {
+	if s.Tracer != nil && req.Recorder() == nil {
 		rec, _ := recorders.Get().(*trace.Recorder) // the pool holds no other type
 		rec.Reset(time.Now())
 		req.SetRecorder(rec)

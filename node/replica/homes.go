@@ -22,8 +22,6 @@ type HomeBuckets interface {
 	// HasHomes reports whether a bucket is linearizable, so that each key has a home replica that orders its
 	// writes. It does not block.
 	HasHomes(bucket string) bool
-	// RedirectsSessions reports whether a session must read the bucket's keys at their homes. It does not block.
-	RedirectsSessions(bucket string) bool
 	// EnableHomes durably records that a bucket is linearizable. Only such buckets have leaders (homes). So a
 	// request from a leader triggers this call, if the bucket's new properties have not reached this node
 	// yet.

@@ -20,8 +20,6 @@ type fakeHomeBuckets struct {
 
 func (h *fakeHomeBuckets) HasHomes(string) bool { return h.all }
 
-func (h *fakeHomeBuckets) RedirectsSessions(string) bool { return h.all }
-
 func (h *fakeHomeBuckets) EnableHomes(string) error {
 	h.all = true
 	h.noted++

@@ -26,7 +26,6 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/session"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
@@ -46,7 +45,6 @@ type Replica struct {
 	sessions      *session.Tracker
 	stableN       func(bucket string) int
 	hasSmallN     func(bucket string) bool
-	oldestRelease func() release.Number
 	clock         *kv.Clock
 	log           *zap.Logger
 
@@ -119,8 +117,6 @@ type Config struct {
 	StableN  func(bucket string) int
 	// HasSmallN supplies [message.ListReply.HasSmallN]. It must not block, and may be nil.
 	HasSmallN func(bucket string) bool
-	// OldestRelease returns the oldest release that a member runs. If it is nil, any release may send requests.
-	OldestRelease func() release.Number
 	// Clock is the node's hybrid logical clock.
 	Clock *kv.Clock
 	Log   *zap.Logger
@@ -132,8 +128,7 @@ func New(c Config) (*Replica, error) {
 	r := &Replica{
 		self: c.Self, store: c.Store, view: c.View, pendingView: c.PendingView, sync: c.Sync, tracker: c.Tracker, scheduleCheck: c.ScheduleCheck,
 		homeBuckets: c.HomeBuckets, refuses: c.Refuses, clock: c.Clock, log: c.Log, sessions: c.Sessions, stableN: c.StableN,
-		hasSmallN:     c.HasSmallN,
-		oldestRelease: c.OldestRelease,
+		hasSmallN: c.HasSmallN,
 	}
 	if err := cmp.Or(
 		r.reapNumbers.load(c.Store, reapPrefix), r.reapReserved.load(c.Store, reservedPrefix), r.homeEpochs.load(c.Store, homePrefix),

@@ -27,7 +27,7 @@ func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, no
 func (r *Replica) readForSession(v ring.View, own kv.Slot, req message.FetchRequest, noWait bool) (message.FetchReply, error) {
 	n := r.stableN(req.Key.Bucket)
 	// The sender has not learned of the homes. It could return an uncommitted write, or miss one that is still pending.
-	if n == 0 && r.homeBuckets != nil && r.homeBuckets.RedirectsSessions(req.Key.Bucket) {
+	if n == 0 && r.homeBuckets != nil && r.homeBuckets.HasHomes(req.Key.Bucket) {
 		return message.FetchReply{}, &message.StaleHomeError{Epoch: r.HomeEpoch(own.Partition)}
 	}
 	var replicas []kv.NodeID

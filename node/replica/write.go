@@ -10,7 +10,6 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/invariant"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/ring"
@@ -241,11 +240,9 @@ func (s *storeCall) buildStep() (step storage.Step, err error) {
 	return storage.Step{Sync: sync, Size: size, FreesSpace: removes, Reads: &s.parts[0].slot, Run: s.runFunc, Done: s.finishFunc}, nil
 }
 
-// homeDeclaresDrains reports whether the sender is a home that sets Drains on every write that may use the reserve. The records
+// homeDeclaresDrains reports whether the sender is a home, which sets Drains on every write that may use the reserve. The records
 // are then no guide, because a log record holds no data of its own, and so looks like a removal even if it carries a push.
-func (s *storeCall) homeDeclaresDrains() bool {
-	return s.req.Epoch != 0 && s.oldestRelease != nil && s.oldestRelease() >= release.V06
-}
+func (s *storeCall) homeDeclaresDrains() bool { return s.req.Epoch != 0 }
 
 // submitStep queues the step. A full disk admits a request like a removal if it leaves the stored data as it is.
 // That is a retry, or a takeover on which reads may depend.

@@ -227,8 +227,8 @@ func (c *call) runClusterListing(cmd *command.Spec) error {
 		return proto.Error("TRYAGAIN the nodes do not agree yet on which of them lists the keys")
 	}
 	listing := roster.Listing{ClientIP: c.client.formatIP(), ConnectEpoch: c.client.rosterEpoch}
-	// Jedis sends *{tag}* to the tag's node. But redis-py sends KEYS only to the primary, and release 0.5 expects the primary to reply.
-	if pattern := c.findPattern(cmd); hasLiteralTag(pattern, cmd.Name == "scan" && !r.HasOldNode) {
+	// Jedis sends *{tag}* to the tag's node. But redis-py sends KEYS only to the primary.
+	if pattern := c.findPattern(cmd); hasLiteralTag(pattern, cmd.Name == "scan") {
 		listing.HasSlot, listing.Slot = true, ComputeSlot(pattern)
 	}
 	switch r.ChooseReply(listing) {

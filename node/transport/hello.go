@@ -199,10 +199,6 @@ func (e *HandshakeError) Error() string {
 // Unwrap returns [ErrHandshake].
 func (*HandshakeError) Unwrap() error { return ErrHandshake }
 
-// ErrOldRelease marks an error of [Options.Admit] that an upgrade of the peer resolves. Without it, the peer would conclude that
-// its data directory was replaced.
-var ErrOldRelease = errors.New("upgrade the node")
-
 // Refusal converts an error from [Options.Admit] into the handshake error that the peer receives.
 func Refusal(err error) *HandshakeError {
 	e := &HandshakeError{Reason: ReasonNotAdmitted, Text: err.Error()}
@@ -210,8 +206,6 @@ func Refusal(err error) *HandshakeError {
 		e.Reason, e.By = ReasonRemoved, removed.By
 	} else if errors.Is(err, ErrGone) {
 		e.Reason = ReasonGone
-	} else if errors.Is(err, ErrOldRelease) {
-		e.Reason = ReasonVersion
 	}
 	return e
 }

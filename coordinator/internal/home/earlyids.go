@@ -8,7 +8,6 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -37,8 +36,7 @@ func (hr *homeRequest) checkEarlyID(q *queuedProcedure, log kv.Record, accepted 
 	if _, isGroup := hr.key.Group(); !isGroup || lead <= earlyTolerance {
 		return nil
 	}
-	// A sender of release 0.5 would not wait, and so would fail clients whose clocks are only slightly fast.
-	if countIDsAfter(now.Add(earlyTolerance), log, accepted) < maxEarlyIDs || hr.sq.pool.OldestRelease() < release.V06 {
+	if countIDsAfter(now.Add(earlyTolerance), log, accepted) < maxEarlyIDs {
 		return nil
 	}
 	return &kv.Error{

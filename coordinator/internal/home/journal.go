@@ -16,7 +16,6 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
@@ -137,7 +136,7 @@ func (t *homeTxn) ReadJournal(id uint32) (names []string, ok bool) {
 // StartJournal makes the homes of a bucket with key groups list the written keys that have the prefix. id must not be 0.
 // A partition that fails gets no journal, which its reader then finds out.
 func (sq *Sequencer) StartJournal(ctx context.Context, id uint32, name, prefix string) {
-	if b, err := sq.pool.BucketOf(kv.Key{Bucket: name}); err != nil || !b.HasHomes || sq.pool.OldestRelease() < release.V06 {
+	if b, err := sq.pool.BucketOf(kv.Key{Bucket: name}); err != nil || !b.HasHomes {
 		return
 	}
 	body := append(binary.AppendUvarint([]byte{journalTag}, uint64(id)), prefix...)

@@ -10,7 +10,6 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 )
@@ -49,10 +48,11 @@ func (sq *Sequencer) CountKeys(ctx context.Context, o message.Options, name stri
 	if b, err := sq.pool.BucketOf(p.Key); err != nil || !b.HasHomes || !kv.IsOneGroup(name) {
 		return 0, false, err
 	}
-	for p.Timeout = message.MaxTimeout; sq.pool.OldestRelease() >= release.V06; {
+	p.Timeout = message.MaxTimeout
+	for {
 		reply, err := sq.Run(ctx, p)
 		if read.IsDiskFull(err) { // a replica with a full disk cannot become the home
-			break
+			return 0, false, nil
 		}
 		if err != nil {
 			return 0, false, message.WithoutOutcome(err)
@@ -64,7 +64,6 @@ func (sq *Sequencer) CountKeys(ctx context.Context, o message.Options, name stri
 		}
 		p.Body = append([]byte{countTag}, rd.Rest()...)
 	}
-	return 0, false, nil
 }
 
 func encodeCount(state byte, n int, after string) []byte {

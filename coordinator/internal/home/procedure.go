@@ -109,8 +109,7 @@ func (sq *Sequencer) ServeRun(ctx context.Context, req message.RunRequest) ([]by
 	if err != nil {
 		return nil, err
 	}
-	// The sender may not know of a change of n yet, and release 0.5 sends no factors. The key's home or lease needs
-	// these quorums anyway.
+	// The sender may not know of a change of n yet. The key's home or lease needs these quorums anyway.
 	if b.HasHomes || b.Factors.Has(req.Procedure.N) {
 		req.Procedure.Factors |= b.Factors
 	}

@@ -6,7 +6,6 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
-	"github.com/starling-kv/starling/internal/release"
 )
 
 // CheckDisks implements [write.Home].
@@ -40,7 +39,7 @@ func (c *homeCall[T]) countFullDisks() (n int) {
 
 // needsSpace returns [message.RetryInfo.NeedsSpace] for the next attempt.
 func (c *homeCall[T]) needsSpace() bool {
-	return c.homed && !c.isRead && c.countFullDisks() > 0 && c.sq.pool.OldestRelease() >= release.V06
+	return c.homed && !c.isRead && c.countFullDisks() > 0
 }
 
 // stopIfFull makes the current pass the last one, if err shows that no majority has space for a write. Further passes would

@@ -8,7 +8,6 @@ import (
 
 	"github.com/valyala/fasthttp"
 
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/repairlog"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/parse"
@@ -52,11 +51,6 @@ func (s *Service) gatherRepairLogs(x *httpd.Exchange) schema.RepairLog {
 	out := schema.RepairLog{Silent: silent}
 	for _, r := range reports {
 		out.Entries, out.Idle = append(out.Entries, r.Entries...), append(out.Idle, r.Idle...)
-	}
-	for _, n := range s.Inspector.Cluster().Nodes {
-		if silent[n.Name] != "" && n.Alive && n.Release == release.V05.String() {
-			silent[n.Name] = "it runs release 0.5, which keeps no repair log"
-		}
 	}
 	return out
 }

@@ -67,7 +67,7 @@ func (s *Service) rewindKeys(x *httpd.Exchange) error {
 	if p.stopJournal != 0 {
 		s.Keys.Store.StopJournal(p.stopJournal)
 	}
-	out := schema.RewindResult{Atomic: s.Keys.HasAtomicSteps(), Now: s.Keys.Now(), Steps: make([]schema.RewindStep, len(steps))}
+	out := schema.RewindResult{Atomic: true, Now: s.Keys.Now(), Steps: make([]schema.RewindStep, len(steps))}
 	var all errgroup.Group
 	all.SetLimit(copyConcurrency)
 	for i, step := range steps {

@@ -26,7 +26,7 @@ type Node struct {
 	Port int // 0 if the node has no Redis port
 
 	SentinelHost string
-	SentinelPort int // 0 if the node has no Sentinel port, as in release 0.5
+	SentinelPort int // 0 if the node has no Sentinel port
 }
 
 // Roster is an immutable snapshot of what one node knows about the Redis ports of the cluster.
@@ -42,8 +42,6 @@ type Roster struct {
 	Settled bool
 	// Isolated means that this node has lost contact with the majority. It is false while the node starts.
 	Isolated bool
-	// HasOldNode means that a ready node runs release 0.5, which does not report the lists that it gives to clients.
-	HasOldNode bool
 
 	history   listHistory
 	isForming bool          // no client has a list yet, and some node is not ready

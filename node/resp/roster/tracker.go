@@ -274,17 +274,8 @@ func (t *Tracker) publishRoster() {
 		t.own.version++
 	}
 	r.Settled = len(ready) > 0 && t.isAgreed()
-	t.attachHistory(r, ready)
-	close(t.current.Swap(r).replaced)
-}
-
-// attachHistory completes a new roster. It assumes that a node of release 0.5 gives every settled list to some client.
-func (t *Tracker) attachHistory(r *Roster, ready []status) {
-	r.HasOldNode = slices.ContainsFunc(ready, func(s status) bool { return s.history == nil && s.node.ID != r.Self.ID })
-	if r.HasOldNode && r.Settled {
-		t.history = t.history.mergeWith(summarizeList(r))
-	}
 	r.history, r.isForming = t.history, len(t.history.nodes) == 0 && len(ready) <= len(t.peers)
+	close(t.current.Swap(r).replaced)
 }
 
 // isAgreed reports whether all reachable peers know this node's status, and the ready ones name the same primary.

@@ -17,12 +17,10 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/reap"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api/schema"
-	"github.com/starling-kv/starling/node/transport"
 )
 
 // linkedFeatures follows the table of features in docs/links.md. Each row has its own bucket, $B, and directory, $D.
@@ -284,9 +282,6 @@ var linkedFeatures = []struct{ name, script string }{
 		both inspect /cluster /nodes /repairs /history /slowlog /metrics /debug/pprof/goroutine?debug=2`},
 	{"writes from before the link", `
 		west delay-across-join => refused by 6 replicas`},
-	{"upgrades", `
-		west join
-		both admit-0.5 => the cluster has links`},
 	{"quarantine", `
 		west join
 		east quarantine-value milk
@@ -445,8 +440,6 @@ func (r *featureRow) performOnNodes(c *backupCluster, words []string) (output st
 		output = r.readFiles(words[1])
 	case "inspect":
 		output = r.readAdminRoutes(c, words[1:])
-	case "admit-0.5":
-		output = fmt.Sprint(c.nodes[0].Admit(transport.Hello{Node: 1, Release: release.V05}))
 	case "quarantine-value":
 		r.quarantineValue(c.nodes[0], words[1])
 	case "delay-across-join":

@@ -49,7 +49,7 @@ func (c *DoctorCmd) Run(ctx context.Context, env *base.Env, parse servecmd.Parse
 	cluster, err := c.FetchCluster(ctx)
 	if status, isStandby := detectStandby(ctx, c.ClusterFlags, err); isStandby {
 		if c.Rollback {
-			return c.printFindings(env, []doctor.Finding{doctor.ExplainStandbyRollback("this cluster")})
+			return c.printFindings(env, []doctor.Finding{doctor.ExplainStandbyRollback()})
 		}
 		return c.printFindings(env, status.Examine())
 	}

@@ -4,12 +4,24 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 
 	"github.com/alecthomas/kong"
+
+	"github.com/starling-kv/starling/internal/release"
+	"github.com/starling-kv/starling/internal/setting"
 )
 
 func TestNewSettingsAreReportedWithTheirSources(t *testing.T) {
+	declared := setting.All
+	t.Cleanup(func() { setting.All = declared })
+	setting.All = slices.Clone(declared)
+	for i, d := range declared {
+		if d.Name == "redis-sentinel" || d.Name == "trace-export-rate" || d.Name == "standby" {
+			setting.All[i].Since = release.Current
+		}
+	}
 	path := filepath.Join(t.TempDir(), "node.toml")
 	t.Setenv("STARLING_REDIS_SENTINEL", ":26379")
 	var line struct {
@@ -17,11 +29,8 @@ func TestNewSettingsAreReportedWithTheirSources(t *testing.T) {
 	}
 	const overrides = "{redis-sentinel variable } {trace-export-rate flag }"
 	for i, step := range []struct{ text, want string }{
-		{
-			"trace-export-rate = 5\nadvertise-ports = ['1:6379', '2:26379']\n",
-			"[{advertise-ports file 2:26379} " + overrides + " {trace-export-rate file }] false",
-		},
-		{"standby = ''\n", "[{standby file } " + overrides + "] false"},
+		{"trace-export-rate = 5\n", "[" + overrides + " {trace-export-rate file }] false"},
+		{"standby = ''\n", "[" + overrides + " {standby file }] false"},
 		{"timeout = 'soon'\n", "[" + overrides + "] true"},
 		{"durability = 'some'\n", "[" + overrides + "] true"},
 		{"timeout = '1s'\ndurability = 'async'\nbootstrap = true\njoin = 'overridden'\n", "[" + overrides + "] false"},
