@@ -29,6 +29,7 @@ type suite struct {
 var suites = []suite{
 	{name: "http", script: "http.txt"},
 	{name: "v1", script: "http.txt", pathPrefix: "/v1"},
+	{name: "clocks", script: "clocks.txt", pathPrefix: "/v1"},
 	{name: "db0", script: "redis.txt", greeting: []string{"SELECT 0"}},
 	{name: "db8", script: "redis.txt", greeting: []string{"SELECT 8", "HELLO 3"}},
 	{name: "cli", script: "cli.txt"},

@@ -10,13 +10,16 @@
 //
 //	PUT /kv/$b/ann | If-Match: $etag | milk    an HTTP request with its headers and body
 //	admin GET /repairs                         the same on the admin port
+//	slow PUT /kv/$b/ann | milk                 a request whose body arrives 1.5 seconds after its headers
+//	slow REQUEST | meanwhile REQUEST           the same, but another request succeeds before the body arrives
 //	redis SET ann "two words"                  a Redis command
 //	cli get $b/ann                             a command of the CLI
 //	only(^nodes) GET /cluster                  any step, of which only the result and the matching fields are compared
 //
 // $b is a bucket name that no other run of a script uses, and $dir is a directory that initially has the file site/page.txt.
-// $context and $etag are the latest such response headers. $newid makes a write ID, which $id repeats. $large exceeds the
-// nodes' max-value. All runs share the buckets "few" and "many", and must not change them.
+// $context and $etag are the latest such response headers. $newid makes a write ID, which $id repeats. ${newid-1m} and
+// ${newid+1m} make one with a clock that is a minute slow or fast. $large exceeds the nodes' max-value.
+// All runs share the buckets "few" and "many", and must not change them.
 //
 // # Comparison
 //

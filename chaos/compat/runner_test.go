@@ -4,6 +4,7 @@ package compat
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -15,6 +16,7 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"testing/fstest"
 	"time"
@@ -112,6 +114,8 @@ func (r *runner) runStep(step, pathPrefix string) (o observation) {
 			o[resultField], err = r.sendRedis(rest)
 		case "cli":
 			err = r.runCLI(ctx, rest, o)
+		case "slow":
+			err = r.uploadSlowly(ctx, r.node.Listen+pathPrefix, rest, o)
 		case "admin":
 			err = r.sendHTTP(ctx, r.node.Admin+pathPrefix, rest, o)
 		default:
@@ -129,15 +133,19 @@ func (r *runner) runStep(step, pathPrefix string) (o observation) {
 }
 
 func (r *runner) expandVariable(name string) string {
-	if name == "newid" {
-		name, r.variables["id"] = "id", kv.NewWriteID(time.Now(), rand.Uint64).String()
+	if text, isNew := strings.CutPrefix(name, "newid"); isNew {
+		offset, err := time.ParseDuration(cmp.Or(text, "0"))
+		if err != nil {
+			r.t.Errorf("${%s}: %v", name, err)
+		}
+		name, r.variables["id"] = "id", kv.NewWriteID(time.Now().Add(offset), rand.Uint64).String()
 	}
 	return r.variables[name]
 }
 
 var headerLine = regexp.MustCompile(`^([A-Z][\w-]+): (.*)`)
 
-func (r *runner) sendHTTP(ctx context.Context, base, line string, o observation) error {
+func parseRequest(ctx context.Context, base, line string) (*http.Request, error) {
 	parts := strings.Split(line, " | ")
 	header, body := http.Header{}, ""
 	for _, part := range parts[1:] {
@@ -150,9 +158,52 @@ func (r *runner) sendHTTP(ctx context.Context, base, line string, o observation)
 	method, target, _ := strings.Cut(parts[0], " ")
 	request, err := http.NewRequestWithContext(ctx, method, "http://"+base+target, strings.NewReader(body))
 	if err != nil {
-		return err
+		return nil, err
 	}
 	request.Header = header
+	return request, nil
+}
+
+func (r *runner) sendHTTP(ctx context.Context, base, line string, o observation) error {
+	request, err := parseRequest(ctx, base, line)
+	if err != nil {
+		return err
+	}
+	return r.observeResponse(request, o)
+}
+
+// uploadDelay exceeds the second after which a node treats a write as delayed.
+const uploadDelay = 1500 * time.Millisecond
+
+// uploadSlowly sends a request's headers, and holds back its body for [uploadDelay]. If the line has a second request, that one
+// succeeds before the body is sent.
+func (r *runner) uploadSlowly(ctx context.Context, base, line string, o observation) error {
+	line, rival, hasRival := strings.Cut(line, " | meanwhile ")
+	request, err := parseRequest(ctx, base, line)
+	if err != nil {
+		return err
+	}
+	body := request.Body
+	delayed, upload := io.Pipe()
+	request.Body, request.GetBody = delayed, nil
+	var uploading sync.WaitGroup
+	defer uploading.Wait()
+	uploading.Go(func() { //nolint:contextcheck // each step has its own timeout
+		select {
+		case <-time.After(uploadDelay):
+		case <-ctx.Done():
+		}
+		if hasRival {
+			other := runner{t: r.t, node: r.node, variables: map[string]string{}}
+			other.requireSuccess(rival)
+		}
+		_, err := io.Copy(upload, body)
+		upload.CloseWithError(err)
+	})
+	return r.observeResponse(request, o)
+}
+
+func (r *runner) observeResponse(request *http.Request, o observation) error {
 	response, err := clustertest.HTTPClient.Do(request)
 	if err != nil {
 		return err
