@@ -160,7 +160,7 @@ func New(o Options) (*Server, error) {
 	o.Keys.Clock = cmp.Or(o.Keys.Clock, o.Clock)
 	o.Tracer = cmp.Or(o.Tracer, new(trace.Tracer))
 	server, err := httpd.New(httpd.Config{
-		Gate: o.Gate, Audit: o.Audit, Registry: o.Registry, Log: o.Log, TLS: o.TLS, Web: o.Web, Limits: o.Limits,
+		Gate: o.Gate, Audit: o.Audit, Registry: o.Registry, Log: o.Log, TLS: o.TLS, Web: o.Web, Limits: o.Limits, Clock: o.Clock,
 		Timeout: o.Timeout, SchedulerLag: o.SchedulerLag, LongestRoundTrip: o.LongestRoundTrip, SlowLog: o.SlowLog, Tracer: o.Tracer,
 	})
 	if err != nil {

@@ -172,7 +172,7 @@ func respondValue(x *httpd.Exchange, v coordinator.Value, encodings *encodingChe
 	}
 	var buf [64]byte
 	x.AddHeaderBytes(schema.HeaderChecksum, appendChecksum(buf[:0], s.Checksum))
-	x.AddHeaderBytes(fasthttp.HeaderLastModified, appendModified(buf[:0], s, x.Began))
+	x.AddHeaderBytes(fasthttp.HeaderLastModified, appendModified(buf[:0], s, x.Date()))
 	if s.Expires != 0 {
 		x.AddHeaderBytes(schema.HeaderExpires, time.UnixMilli(s.Expires).UTC().AppendFormat(buf[:0], timeMillis))
 	}

@@ -33,7 +33,7 @@ func respondSiblings(x *httpd.Exchange, values []coordinator.Value, multipart bo
 	heads := make([][]byte, len(values))
 	length := len(closingDelimiter(boundary))
 	for i, v := range values {
-		heads[i] = partHeader(boundary, v, x.Began)
+		heads[i] = partHeader(boundary, v, x.Date())
 		length += len(heads[i]) + len(v.Data) + len(partEnd)
 	}
 	if x.IsHead() {

@@ -214,12 +214,20 @@ func (x *Exchange) writeResponse(w *bufio.Writer) error {
 	return w.Flush()
 }
 
+// Date returns the time for the Date header. It is the cluster's time once the node knows it, because clients use it in write IDs.
+func (x *Exchange) Date() time.Time {
+	if clock := x.server.clock; clock != nil && clock.Runs() {
+		return clock.Day()
+	}
+	return x.Began
+}
+
 // appendHead appends the response's status line and standard headers. It does not use fasthttp for this,
 // because fasthttp would start a goroutine that updates the Date header and never exits.
 func (x *Exchange) appendHead(dst []byte, chunked bool) []byte {
 	dst = append(strconv.AppendInt(append(dst, "HTTP/1.1 "...), int64(x.code), 10), ' ')
 	dst = append(append(dst, fasthttp.StatusMessage(x.code)...), crlf...)
-	dst = x.conn.appendDate(dst, x.Began)
+	dst = x.conn.appendDate(dst, x.Date())
 	if x.contentType != "" {
 		dst = appendField(dst, fasthttp.HeaderContentType, x.contentType)
 	}

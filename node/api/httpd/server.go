@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/internal/fairshare"
 	"github.com/starling-kv/starling/internal/slowlog"
 	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/internal/netio/listener"
 	"github.com/starling-kv/starling/node/internal/netio/tlsport"
 )
@@ -40,6 +41,8 @@ type Config struct {
 	SchedulerLag func() time.Duration
 	// LongestRoundTrip returns the round-trip time to the most distant member. If it is nil, all members count as nearby.
 	LongestRoundTrip func() time.Duration
+	// Clock supplies the time in the Date header. If it is nil, the system clock does.
+	Clock *kv.Clock
 }
 
 // Server serves HTTP/1.1 on a node's data port and admin port. It is safe for concurrent use.
@@ -52,6 +55,7 @@ type Server struct {
 	log     *zap.Logger
 	slowLog *slowlog.Log
 	tracer  *trace.Tracer
+	clock   *kv.Clock
 	web     Web
 	limits  Limits
 	timeout time.Duration // default timeout of requests on keys
@@ -82,7 +86,7 @@ func New(cfg Config) (*Server, error) {
 	}
 	s := &Server{
 		gate: cfg.Gate, audit: cfg.Audit, metrics: m, log: cfg.Log, web: cfg.Web, limits: limits, timeout: cfg.Timeout, tls: cfg.TLS,
-		slowLog: cfg.SlowLog, tracer: cmp.Or(cfg.Tracer, new(trace.Tracer)),
+		slowLog: cfg.SlowLog, tracer: cmp.Or(cfg.Tracer, new(trace.Tracer)), clock: cfg.Clock,
 		limiter: newLimiter(limits.Requests, cfg.SchedulerLag),
 		memory:  fairshare.Pool{Protected: max(limits.ValueBytes, limits.HeldBytes/8)},
 		conns:   listener.New[*conn](cfg.Log),
