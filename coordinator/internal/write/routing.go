@@ -35,7 +35,10 @@ func (wr *Writer) Route(ctx context.Context, p message.Put) (done message.PutRes
 	if err == nil && r.unrecorded != nil {
 		done = *r.unrecorded // a retry does not know what the first attempt has removed
 	}
-	return done, message.FinishError(message.MarkInDoubt(err, r.inDoubt || r.openAttempts() > 0), r.put, need)
+	if doubt := r.inDoubt || r.openAttempts() > 0; doubt || !p.FirstAttempt { // a client may replace the refused ID of a first attempt
+		err = message.MarkInDoubt(err, doubt)
+	}
+	return done, message.FinishError(err, r.put, need)
 }
 
 // candidate is a node that could coordinate a write: a replica, or a fallback node for one.
