@@ -30,7 +30,7 @@ type HTTP struct {
 	// writes.
 	Query, WriteQuery url.Values
 	Timeout           time.Duration // timeout of one request
-	// WriteID, if set, returns the ID for the next write, by which the cluster recognizes a retry.
+	// WriteID, if set, returns a new ID for the next write, which is sent as a first attempt.
 	WriteID func() string
 	// Headers lists additional headers for GET and PUT requests, each as "Name: value".
 	Headers []string
@@ -51,6 +51,17 @@ func (h *HTTP) Dial(ctx context.Context, i int) (Conn, error) {
 		return nil, err
 	}
 	return c, nil
+}
+
+// FetchDate returns the Date header of the i-th endpoint.
+func (h *HTTP) FetchDate(ctx context.Context, i int) (string, error) {
+	c, err := h.openConn(ctx, i)
+	if err != nil {
+		return "", err
+	}
+	c.out = append(c.out[:0], "GET /livez"+c.readSuffix+"\r\n"...)
+	_, err = c.roundTrip()
+	return string(c.response.Header.Peek(fasthttp.HeaderDate)), errors.Join(err, c.Close())
 }
 
 func (h *HTTP) openConn(ctx context.Context, i int) (*httpConn, error) {
@@ -135,7 +146,7 @@ func (c *httpConn) Put(key, value, token []byte) (Reply, error) {
 		c.addHeader(headerContext, token)
 	}
 	if c.WriteID != nil {
-		c.out = append(append(append(c.out, headerWriteID+": "...), c.WriteID()...), "\r\n"...)
+		c.out = append(append(append(c.out, headerWriteID+": "...), c.WriteID()...), "\r\nX-Starling-Attempt: 1\r\n"...)
 	}
 	c.out = append(c.out, "Content-Length: "...)
 	c.out = strconv.AppendInt(c.out, int64(len(value)), 10)

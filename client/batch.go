@@ -72,10 +72,29 @@ type BatchResult struct {
 // whole, but not single requests that fail. If a condition of an atomic batch is false, the error has the code
 // [kv.CodePrecondition], and [kv.Error.Requests] names the requests. Nodes of release 0.4 refuse the call.
 func (c *Client) Batch(ctx context.Context, requests []BatchRequest, b Batch) ([]BatchResult, error) {
-	req, requests, err := c.newBatchRequest(requests, b)
+	req, err := c.newBatchRequest(requests, b)
 	if err != nil {
 		return nil, &Error{Op: req.op, Outcome: kv.NotApplied, Err: err}
 	}
+	results, err := c.sendBatch(ctx, req, requests)
+	if err == nil && req.sendAttempt && c.cfg.Attempts > 1 && refusesAllIDs(requests, results) {
+		return c.sendBatch(ctx, req, requests)
+	}
+	return results, err
+}
+
+// refusesAllIDs reports whether every write has failed because of its ID, and was certainly not applied.
+func refusesAllIDs(requests []BatchRequest, results []BatchResult) bool {
+	for i, r := range results {
+		if requests[i].Op != BatchGet && (CodeOf(r.Err) != kv.CodeWriteIDExpired || OutcomeOf(r.Err) != kv.NotApplied) {
+			return false
+		}
+	}
+	return true
+}
+
+// sendBatch sends req, which encodes the given requests. Each call generates new write IDs.
+func (c *Client) sendBatch(ctx context.Context, req request, requests []BatchRequest) ([]BatchResult, error) {
 	res, err := c.do(ctx, req)
 	if CodeOf(err) == codeNoRoute {
 		kvError(err).Message = "the node runs a release before 0.5: upgrade it, or send single requests"
@@ -94,44 +113,66 @@ func (c *Client) Batch(ctx context.Context, requests []BatchRequest, b Batch) ([
 		return nil, failed
 	}
 	results := make([]BatchResult, len(requests))
+	if req.encodeBody != nil {
+		requests = addWriteIDs(requests, res.writeID)
+	}
 	for i := range results {
 		results[i] = body.Answers[i].toResult(&requests[i], res.inDoubt)
-		if req.sendAttempt { // all IDs were generated
-			c.clock.noteFailure(req.writeID, body.Answers[i].Error, res)
-		}
+		c.noteRefusedID(req, res.writeID, results[i].Err)
 	}
 	return results, nil
 }
 
-// newBatchRequest builds the HTTP request for a batch. It also returns a copy of the requests, with their write IDs.
-func (c *Client) newBatchRequest(requests []BatchRequest, b Batch) (req request, withIDs []BatchRequest, err error) {
+// newBatchRequest builds the HTTP request for a batch.
+func (c *Client) newBatchRequest(requests []BatchRequest, b Batch) (req request, err error) {
 	req = c.newWriteRequest("batch", http.MethodPost, Key{}, Write{
 		N: b.N, R: b.R, W: b.W, Sloppy: b.Sloppy, Timeout: b.Timeout, Durability: b.Durability, WriteID: b.WriteID,
 	})
-	req.path, req.sendAttempt = batchPath, b.WriteID.IsZero()
+	req.path = batchPath
 	query(req.query).set("monotonic", "true", b.Monotonic)
 	query(req.query).set("exact", "true", b.Exact)
 	req.header.Set("Content-Type", typeJSON)
-	withIDs, encoded, hasWrites := slices.Clone(requests), make([]map[string]any, len(requests)), false
-	for i := range withIDs {
-		r := &withIDs[i]
+	hasWrites := false
+	for i := range requests {
+		r := &requests[i]
 		if err := r.Key.Validate(); err != nil {
-			return req, nil, fmt.Errorf("request %d: %w", i, err)
+			return req, fmt.Errorf("request %d: %w", i, err)
 		}
 		req.sendAttempt = req.sendAttempt && r.WriteID.IsZero() // the caller may have used its own ID before
-		if r.Op != BatchGet && !b.Atomic {
-			r.WriteID = cmp.Or(r.WriteID, deriveWriteID(req.writeID, i))
-		}
-		encoded[i], hasWrites = r.toJSON(), hasWrites || r.Op != BatchGet
-	}
-	if !b.Atomic {
-		req.header.Del(headerWriteID)
+		hasWrites = hasWrites || r.Op != BatchGet
 	}
 	if !hasWrites {
-		req.writeID = kv.WriteID{}
+		req.writeID, req.hasOwnID, req.sendAttempt = kv.WriteID{}, false, false
 	}
-	req.body, err = json.Marshal(map[string]any{"atomic": b.Atomic, "requests": encoded})
-	return req, withIDs, err
+	if b.Atomic {
+		req.body, err = encodeBatch(requests, true)
+		return req, err
+	}
+	req.header.Del(headerWriteID)
+	req.encodeBody = func(id kv.WriteID) ([]byte, error) { return encodeBatch(addWriteIDs(requests, id), false) }
+	if !req.hasOwnID {
+		req.body, err = req.encodeBody(req.writeID)
+	}
+	return req, err
+}
+
+func encodeBatch(requests []BatchRequest, isAtomic bool) ([]byte, error) {
+	encoded := make([]map[string]any, len(requests))
+	for i := range requests {
+		encoded[i] = requests[i].toJSON()
+	}
+	return json.Marshal(map[string]any{"atomic": isAtomic, "requests": encoded})
+}
+
+// addWriteIDs returns a copy of the requests in which every write has an ID.
+func addWriteIDs(requests []BatchRequest, batchID kv.WriteID) []BatchRequest {
+	requests = slices.Clone(requests)
+	for i := range requests {
+		if r := &requests[i]; r.Op != BatchGet {
+			r.WriteID = cmp.Or(r.WriteID, deriveWriteID(batchID, i))
+		}
+	}
+	return requests
 }
 
 // deriveWriteID returns the ID of the i-th request, so that the ID of the batch is enough to retry all of them.

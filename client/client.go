@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/auth/bearer"
+	"github.com/starling-kv/starling/internal/writeclock"
 )
 
 // Config configures a [Client]. The zero value of each field selects its default.
@@ -42,7 +43,8 @@ type Config struct {
 	// is on unless Transport is set, or an endpoint uses https and Roots is not set.
 	Discovery Discovery
 	// Now returns the current time, and Random returns 64 random bits. They are used for write ids and for
-	// retry delays, and default to the system's clock and a random source.
+	// retry delays, and default to the system's clock and a random source. Write ids follow the cluster's
+	// time if Now disagrees with it.
 	Now    func() time.Time
 	Random func() uint64
 }
@@ -83,7 +85,7 @@ type Client struct {
 	scheme    string // URL scheme for discovered endpoints
 	discovery discoveryState
 	token     *bearer.Token
-	clock     writeClock
+	clock     *writeclock.Clock
 }
 
 // New returns a client for the cluster that the endpoints belong to. Each endpoint is the address of a node,
@@ -123,7 +125,7 @@ func New(endpoints []string, c Config) (*Client, error) {
 	}
 	noRedirect := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	cl := &Client{
-		cfg: c, pool: newPool(given), dialer: d, scheme: scheme, token: token,
+		cfg: c, pool: newPool(given), dialer: d, scheme: scheme, token: token, clock: writeclock.New(c.Now),
 		http: &http.Client{Transport: c.Transport, CheckRedirect: noRedirect},
 	}
 	if discover {

@@ -20,7 +20,8 @@ type Error struct {
 	// Outcome tells whether a write may have been applied, considering all its attempts. It is [kv.Unknown]
 	// if any attempt may have been applied, and empty for a read.
 	Outcome kv.Outcome
-	// WriteID is the id of the write. Pass it as [Write.WriteID] to retry the write safely.
+	// WriteID is the id of the write. Pass it as [Write.WriteID] to retry the write safely. It is zero if the
+	// client failed before it had generated one.
 	WriteID kv.WriteID
 	// Err is the error of the last attempt. It is a [*kv.Error] if a node responded.
 	Err error

@@ -71,13 +71,11 @@ type changeJSON struct {
 
 // sendChange posts body as a change to the given data type, and decodes the response.
 func (c *Client) sendChange(ctx context.Context, kind, op string, key Key, body changeJSON, w Write, into any) error {
-	generated := w.WriteID.IsZero()
 	req := c.newWriteRequest(op, http.MethodPost, key, w)
 	var err error
 	if req.body, err = json.Marshal(body); err != nil {
 		return &Error{Op: kind + " " + op, Key: key, Outcome: kv.NotApplied, Err: err}
 	}
-	req.sendAttempt = generated
 	req.header.Set("Content-Type", typeJSON)
 	return c.doTypedRequest(ctx, kind, req, into)
 }
@@ -106,12 +104,10 @@ func (c *Client) changeItems(ctx context.Context, kind, op string, key Key, body
 // deleteKind deletes the data of one type, such as the set, under key. The default timeout is long, because a
 // collection may be large.
 func (c *Client) deleteKind(ctx context.Context, kind string, key Key, w Write) (removed int, err error) {
-	generated := w.WriteID.IsZero()
 	if w.Timeout == 0 {
 		w.Timeout = longTimeout
 	}
 	req := c.newWriteRequest("delete", http.MethodDelete, key, w)
-	req.sendAttempt = generated
 	var result struct{ Removed int }
 	err = c.doTypedRequest(ctx, kind, req, &result)
 	return result.Removed, err

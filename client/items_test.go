@@ -18,6 +18,9 @@ import (
 func TestAttemptsAreCounted(t *testing.T) {
 	var told []string
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodGet {
+			return
+		}
 		if told = append(told, r.Header.Get(headerAttempt)); len(told)%2 == 1 {
 			w.WriteHeader(http.StatusServiceUnavailable)
 			return
@@ -34,7 +37,7 @@ func TestAttemptsAreCounted(t *testing.T) {
 	if _, err := c.Put(t.Context(), key, Value{}, Write{Blind: true}); err != nil {
 		t.Error(err)
 	}
-	if want := []string{"1", "2", "", "", "", ""}; !slices.Equal(told, want) {
+	if want := []string{"1", "2", "", "", "1", "2"}; !slices.Equal(told, want) {
 		t.Errorf("attempt headers were %q, want %q", told, want)
 	}
 }
@@ -43,7 +46,7 @@ func TestAttemptsAreCounted(t *testing.T) {
 func TestConditionalWriteIsFirstAttemptAfterFailedDial(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.WriteHeader(http.StatusNoContent)
-		if got := r.Header.Get(headerAttempt); got != "1" {
+		if got := r.Header.Get(headerAttempt); got != "1" && r.Method == http.MethodPut {
 			t.Errorf("the attempt header is %q, want 1", got)
 		}
 	}))

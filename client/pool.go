@@ -222,3 +222,15 @@ func (p *pool) unusedNodes(nodes []node, resolvesTo func(host, address string) b
 		return slices.ContainsFunc(p.given, at) || slices.ContainsFunc(p.endpoints, at)
 	})
 }
+
+// findOtherHealthy returns an endpoint other than e that has not failed, or nil if there is none.
+func (p *pool) findOtherHealthy(e *endpoint) *endpoint {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, other := range p.endpoints {
+		if other != e && other.failures == 0 {
+			return other
+		}
+	}
+	return nil
+}

@@ -43,10 +43,13 @@ type request struct {
 	header      http.Header
 	body        []byte
 	timeout     time.Duration // time limit for one attempt
-	writeID     kv.WriteID    // identifies a write across its retries; zero if the request is a read
+	writeID     kv.WriteID    // identifies a write across its retries; zero in a read, and until it is generated
 	sendAttempt bool          // whether to send the attempt number in a header
-	hasOwnID    bool          // whether the client has generated writeID
+	hasOwnID    bool          // whether the client generates writeID
 	timer       *time.Timer   // ends the current attempt
+
+	// encodeBody is set if the write ID goes into the body instead of a header.
+	encodeBody func(kv.WriteID) ([]byte, error)
 }
 
 func (r request) validate() error {
@@ -70,7 +73,7 @@ func (r request) targetURL(base *url.URL) *url.URL {
 	return &u
 }
 
-func (r request) isWrite() bool { return !r.writeID.IsZero() }
+func (r request) isWrite() bool { return r.hasOwnID || !r.writeID.IsZero() }
 
 // attemptLog records the failed attempts of one request.
 type attemptLog struct {
@@ -81,13 +84,13 @@ type attemptLog struct {
 	last     error
 	endpoint string // the endpoint of the last attempt
 
-	needsNewID bool // see [Client.dropRefusedID]
+	needsNewID bool // whether the next attempt generates a write ID
 }
 
 // do sends req until an attempt succeeds, an error is not retryable, the attempts are used up, or ctx is
 // done.
 func (c *Client) do(ctx context.Context, req request) (response, error) {
-	run := attemptLog{tried: map[*endpoint]int{}}
+	run := attemptLog{tried: map[*endpoint]int{}, needsNewID: req.hasOwnID}
 	if err := req.validate(); err != nil {
 		return response{}, run.toError(req, err)
 	}
@@ -97,14 +100,16 @@ func (c *Client) do(ctx context.Context, req request) (response, error) {
 		if err := c.sleep(ctx, max(wait, c.backoffDelay(run))); err != nil {
 			return response{}, run.toError(req, run.abortError(err))
 		}
-		c.prepareAttempt(&req, &run)
-		res, err := c.tryEndpoint(ctx, e, req)
+		res, err := c.makeAttempt(ctx, e, &req, &run)
 		if err == nil {
 			res.inDoubt, res.writeID = run.outcome == kv.Unknown, req.writeID
 			return res, nil
 		}
 		run.recordFailure(req, e, res.status, err)
-		mayRetry := c.dropRefusedID(req, &run, res) || isRetryable(req.isWrite(), res.status, err)
+		if c.noteRefusedID(req, req.writeID, err) && run.outcome == kv.NotApplied {
+			run.needsNewID = true
+		}
+		mayRetry := run.needsNewID || isRetryable(req.isWrite(), res.status, err)
 		if ctx.Err() != nil || run.attempts >= c.cfg.Attempts || !mayRetry {
 			if res, err = c.explainHeadFailure(ctx, e, req, err); err != nil {
 				return response{}, run.toError(req, err)
@@ -115,18 +120,22 @@ func (c *Client) do(ctx context.Context, req request) (response, error) {
 	}
 }
 
-// prepareAttempt sets the parts of a request that depend on its earlier attempts.
-func (c *Client) prepareAttempt(req *request, run *attemptLog) {
+// makeAttempt sets the parts of a request that depend on its earlier attempts, and sends it to e.
+func (c *Client) makeAttempt(ctx context.Context, e *endpoint, req *request, run *attemptLog) (response, error) {
 	if run.needsNewID {
-		req.writeID, run.sent = c.newWriteID(), 0
-		req.header.Set(headerWriteID, req.writeID.String())
+		if err := c.assignWriteID(ctx, e, req); err != nil {
+			return response{}, unsentError{err}
+		}
+		run.needsNewID, run.sent = false, 0
 	}
 	if req.sendAttempt {
 		req.header.Set(headerAttempt, strconv.Itoa(run.sent+1))
 	}
-	if run.attempts == 1 {
-		req.timeout += req.estimateUploadTime()
+	attempt := *req
+	if run.attempts > 0 {
+		attempt.timeout += req.estimateUploadTime()
 	}
+	return c.tryEndpoint(ctx, e, attempt)
 }
 
 // explainHeadFailure repeats a failed HEAD as a GET at e, because a HEAD response has no body that could
@@ -151,19 +160,13 @@ func (c *Client) explainHeadFailure(ctx context.Context, e *endpoint, req reques
 
 // tryEndpoint sends req to e once, and updates the health of e from the result.
 func (c *Client) tryEndpoint(ctx context.Context, e *endpoint, req request) (response, error) {
-	sent := c.cfg.Now()
 	res, err := c.sendIfPathIsKept(ctx, e, req)
 	if err != nil {
-		if ctx.Err() == nil && c.pool.markFailed(e, c.cfg.Now()) {
-			c.onEndpointDown()
-		}
-		return response{status: res.status}, fmt.Errorf("%s: %w", e.base.Host, err)
+		return response{status: res.status}, c.noteUnreachable(ctx, e, err)
 	}
-	res.sent, res.received = sent, c.cfg.Now()
-	c.clock.refineCorrection(res)
 	failure := cmp.Or(res.refusal, res.checkOrigin(req), res.toError())
 	if failure == nil {
-		c.pool.markResponded(e, res.received, 0)
+		c.pool.markResponded(e, c.cfg.Now(), 0)
 		return res, nil
 	}
 	retryAfter := min(failure.RetryAfter, maxRetryAfter)
@@ -178,6 +181,14 @@ func (c *Client) tryEndpoint(ctx context.Context, e *endpoint, req request) (res
 	return res, failure
 }
 
+// noteUnreachable records that e has not responded, and adds its address to err.
+func (c *Client) noteUnreachable(ctx context.Context, e *endpoint, err error) error {
+	if ctx.Err() == nil && c.pool.markFailed(e, c.cfg.Now()) {
+		c.onEndpointDown()
+	}
+	return fmt.Errorf("%s: %w", e.base.Host, err)
+}
+
 // sendWithTimeout sends req to e and reads the whole response. It fails if there is no progress within the time limit.
 func (c *Client) sendWithTimeout(ctx context.Context, e *endpoint, req request) (response, error) {
 	limited, cancel := context.WithCancelCause(e.withExpectedNode(ctx))
@@ -185,7 +196,11 @@ func (c *Client) sendWithTimeout(ctx context.Context, e *endpoint, req request) 
 	limit := req.timeout
 	req.timer = time.AfterFunc(limit, func() { cancel(fmt.Errorf("no response within %s: %w", limit, context.DeadlineExceeded)) })
 	defer req.timer.Stop()
+	began := time.Now()
 	res, err := c.roundTrip(limited, req.targetURL(e.base), req)
+	if err == nil {
+		c.clock.Observe(e.base.Host, res.header.Get("Date"), time.Since(began))
+	}
 	if wrapped, ok := errors.AsType[*url.Error](err); ok { // unwrap the url.Error, because its text repeats the method and the URL
 		err = wrapped.Err
 	}
@@ -238,7 +253,7 @@ func (c *Client) addJitter(wait time.Duration) time.Duration {
 // sleep waits for the given duration or until ctx is done. It returns an error immediately if the deadline of
 // ctx would pass first.
 func (c *Client) sleep(ctx context.Context, wait time.Duration) error {
-	if deadline, ok := ctx.Deadline(); ok && wait > 0 && deadline.Sub(c.cfg.Now()) < wait {
+	if deadline, ok := ctx.Deadline(); ok && wait > 0 && time.Until(deadline) < wait {
 		return context.DeadlineExceeded
 	}
 	if wait <= 0 {

@@ -52,6 +52,9 @@ type sentRequest struct {
 }
 
 func (tr *transport) RoundTrip(r *http.Request) (*http.Response, error) {
+	if r.URL.Path == "/livez" {
+		return &http.Response{StatusCode: http.StatusOK, Body: http.NoBody}, nil
+	}
 	body, err := io.ReadAll(r.Body)
 	if err != nil {
 		return nil, err

@@ -36,8 +36,6 @@ type response struct {
 	inDoubt bool
 	writeID kv.WriteID // the ID of the successful attempt
 	refusal *kv.Error  // set if the client itself has refused to send the request
-
-	sent, received time.Time
 }
 
 // toError returns the error that the response reports, or nil if it reports success.

@@ -45,6 +45,9 @@ func TestAttemptsOfAWriteSendOneSessionToken(t *testing.T) {
 type slowLink time.Duration
 
 func (l slowLink) RoundTrip(r *http.Request) (*http.Response, error) {
+	if r.Method == http.MethodGet {
+		return new(transport).RoundTrip(r)
+	}
 	for range 3 {
 		_, _ = io.CopyN(io.Discard, r.Body, largeBody)
 		time.Sleep(time.Duration(l))

@@ -247,26 +247,23 @@ func (c *Client) withContext(ctx context.Context, op string, key kv.Key, w Write
 	return w, err
 }
 
-// newWriteRequest builds the request for a write. Unless w has a write id, it generates one. All attempts use
-// that id, so that the cluster recognizes retries.
+// newWriteRequest builds the request for a write. Unless w has a write id, the first attempt generates one.
+// All attempts use that id, so that the cluster recognizes retries.
 func (c *Client) newWriteRequest(op, method string, key kv.Key, w Write) request {
 	generated := w.WriteID.IsZero()
-	if generated {
-		w.WriteID = c.newWriteID()
-	}
 	if w.Items && w.Timeout == 0 {
 		w.Timeout = longTimeout
 	}
 	header := http.Header{}
 	setHeader(header, headerContext, w.Context)
-	setHeader(header, headerWriteID, w.WriteID.String())
+	if !generated {
+		header.Set(headerWriteID, w.WriteID.String())
+	}
 	setHeader(header, "If-Match", w.IfMatch)
 	setHeader(header, "If-None-Match", w.IfNoneMatch)
-	// While a replica is down, a failed condition has an unknown outcome, unless the node knows that the attempt is the first.
-	isConditional := w.Exclusive || w.IfMatch != "" || w.IfNoneMatch != ""
 	return request{
 		op: op, method: method, key: key, query: w.queryParams(), header: header,
-		timeout: attemptTimeout(w.Timeout), writeID: w.WriteID, hasOwnID: generated, sendAttempt: generated && (isConditional || w.Items),
+		timeout: attemptTimeout(w.Timeout), writeID: w.WriteID, hasOwnID: generated, sendAttempt: generated,
 	}
 }
 

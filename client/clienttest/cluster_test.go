@@ -77,8 +77,8 @@ func TestHandler(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer own.Close()
-	// Two requests verify that the handler keeps the key's name.
-	if _, err := own.Put(t.Context(), ann, client.Value{Data: []byte("milk")}, client.Write{Blind: true}); err != nil || asked != 3 {
+	// One request fetches the time, and two verify that the handler keeps the key's name.
+	if _, err := own.Put(t.Context(), ann, client.Value{Data: []byte("milk")}, client.Write{Blind: true}); err != nil || asked != 4 {
 		t.Errorf("%d requests, %v", asked, err)
 	}
 	if v, err := c.Client.GetOne(t.Context(), ann, client.Read{}); err != nil || string(v.Data) != "milk" {

@@ -13,6 +13,7 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -23,6 +24,7 @@ import (
 type goDriver struct {
 	t         *testing.T
 	bucket    string
+	skew      atomic.Int64 // how many seconds the client's clock is ahead
 	client    *client.Client
 	session   *client.Session
 	store     store // the client, or its current session
@@ -90,7 +92,11 @@ func (d *goDriver) perform(ctx context.Context, s *step, key client.Key) (object
 	o := &s.Options
 	list := client.List{Prefix: o.Prefix, Start: o.Start, End: o.End, Reverse: o.Reverse, Page: o.PageSize}
 	switch kind, _, _ := strings.Cut(s.Op, "."); kind {
+	case "jump":
+		d.skew.Store(s.Skew)
+		return object{}, nil
 	case "connect":
+		d.skew.Store(s.Skew)
 		return object{}, d.connect(s)
 	case "session":
 		return d.useSession(s), nil
@@ -133,7 +139,7 @@ func (d *goDriver) perform(ctx context.Context, s *step, key client.Key) (object
 
 func (d *goDriver) connect(s *step) (err error) {
 	config := client.Config{Attempts: s.Attempts, Token: s.Token, Discovery: client.DiscoveryOff}
-	config.Now = func() time.Time { return time.Now().Add(time.Duration(s.Skew) * time.Second) }
+	config.Now = func() time.Time { return time.Now().Add(time.Duration(d.skew.Load()) * time.Second) }
 	if strings.HasSuffix(d.bucket, "-nginx") { // like a browser, this transport uses HTTP/2 and accepts compression
 		config.Transport = &http.Transport{ForceAttemptHTTP2: true}
 	}

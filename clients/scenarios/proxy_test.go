@@ -70,6 +70,19 @@ func (p *proxies) start(t *testing.T, node string) string {
 	return server.Listener.Addr().String()
 }
 
+// startMisdatedProxy returns the address of a proxy whose Date header is a day behind.
+func startMisdatedProxy(t *testing.T, node string) string {
+	t.Helper()
+	forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: node})
+	forward.ModifyResponse = func(r *http.Response) error {
+		r.Header.Set("Date", time.Now().Add(-24*time.Hour).UTC().Format(http.TimeFormat))
+		return nil
+	}
+	server := httptest.NewServer(forward)
+	t.Cleanup(server.Close)
+	return server.Listener.Addr().String()
+}
+
 func (p *proxies) takeFault(r *http.Request) string {
 	if r.Method == http.MethodGet || r.Method == http.MethodHead {
 		return ""

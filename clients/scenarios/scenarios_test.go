@@ -73,6 +73,7 @@ func TestClients(t *testing.T) {
 				r := runner{
 					variables: map[string]string{
 						"me": name, "parent": token, "admin": admin, "careless": careless, "large": strings.Repeat("large", 1000),
+						"misdated": startMisdatedProxy(t, nodes[1].Listen),
 					},
 					proxies: &proxies{faults: make(chan string, 8), discovered: make(chan struct{}), kill: func() { arrive(); kill() }},
 				}

@@ -19,6 +19,7 @@ var layers = []layer{
 	{path: "node/internal/bufpool", rank: 0},
 	{path: "internal/deadline", rank: 0},
 	{path: "internal/bytesize", rank: 0},
+	{path: "internal/writeclock", rank: 0},
 	{path: "internal/jsontext", rank: 0, pure: true},
 	{path: "internal/devcluster", rank: 0},
 	{path: "node/internal/netio/preauth", rank: 0},
@@ -131,7 +132,7 @@ var layers = []layer{
 	{path: "node/standby", rank: 139},
 	{path: "node", rank: 140},
 	{path: "client", rank: 140, only: []string{
-		"kv", "internal/auth/secret", "internal/jsontext", "internal/auth/bearer", "internal/trace",
+		"kv", "internal/auth/secret", "internal/jsontext", "internal/auth/bearer", "internal/trace", "internal/writeclock",
 		"client/clienttest",
 	}},
 	{path: "client/clienttest", rank: 140},

@@ -89,13 +89,26 @@ class _Slot:
 
     result: Result
 
-    def __init__(self, request: _Request, clock: Clock) -> None:
+    def __init__(self, request: _Request) -> None:
         self.request = request
         self.fields = request._encode()
         self.is_write = isinstance(request, _Change)
         self._in_doubt = False
-        if self.is_write:
-            self.fields.setdefault("write_id", clock.create_write_id())
+        self.has_callers_id = "write_id" in self.fields
+
+    def encode(self, clock: Clock) -> dict[str, Any]:
+        """Encode the request. Its write ID is created only now, because the transport first has to learn the cluster's time."""
+        if self.is_write and "write_id" not in self.fields:
+            self.fields["write_id"] = clock.create_write_id()
+        return self.fields
+
+    def prepare_retry(self) -> bool:
+        """Report whether to send the request again. A refused ID is replaced if it is certain that no attempt was applied."""
+        error = self.result.error
+        if error and error.code == "write_id_expired" and error.outcome == "not_applied" and not self.has_callers_id:
+            del self.fields["write_id"]
+            return True
+        return bool(error and error.retryable)
 
     def record(self, result: Result, in_doubt: bool, attempts: int) -> None:
         """Record a result. in_doubt says that a failed attempt of the whole round may have been applied."""
@@ -108,15 +121,18 @@ class _Slot:
 
 def run_batch(transport: Transport, requests: Sequence[_Request], options: BatchOptions) -> Steps[list[Result]]:
     """Send a batch, and then send again those of its requests that may succeed on a retry."""
-    pending = slots = [_Slot(request, transport.clock) for request in requests]
-    attempts, session_token = 0, None
+    pending = slots = [_Slot(request) for request in requests]
+    attempts, sent, session_token = 0, 0, None
+
+    def encode_body() -> dict[str, Any]:
+        return {"requests": [slot.encode(transport.clock) for slot in pending]}
+
     while pending and attempts < transport.attempts:
         if attempts:
             yield back_off(attempts)
-        body = {"requests": [slot.fields for slot in pending]}
-        call = Call("POST", "batch", options, body, write="body" if any(slot.is_write for slot in pending) else None)
-        call.has_new_ids = not attempts and not any(isinstance(r, _Change) and r.write_id for r in requests)
-        call.session_token = session_token
+        call = Call("POST", "batch", options, encode_body, write="body" if any(slot.is_write for slot in pending) else None)
+        call.has_new_ids = not any(slot.has_callers_id for slot in pending)
+        call.sent, call.session_token = sent, session_token
         try:
             results = _parse_results((yield from transport.send(call)), [slot.request for slot in pending])
         except StarlingError as error:
@@ -124,12 +140,12 @@ def run_batch(transport: Transport, requests: Sequence[_Request], options: Batch
                 raise
             # Raising would hide the results of the requests that have succeeded.
             results = [Result(slot.request.key, [], error=copy.copy(error)) for slot in pending]
-        attempts, session_token = attempts + call.attempts, call.session_token
+        attempts, sent, session_token = attempts + call.attempts, call.sent, call.session_token
         for slot, result in zip(pending, results, strict=True):
             slot.record(result, call.in_doubt, attempts)
             if result.error:
                 transport.learn_from_error(call, result.error)
-        pending = [slot for slot in pending if slot.result.error and slot.result.error.retryable]
+        pending = [slot for slot in pending if slot.prepare_retry()]
     return [slot.result for slot in slots]
 
 

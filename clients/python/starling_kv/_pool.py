@@ -72,6 +72,9 @@ class Pool:
             self._given = [*(e for e in self._given if e is not best), best]  # A fork must not find the list half changed.
             return best
 
+    def find_other_healthy(self, endpoint: Endpoint) -> Endpoint | None:
+        return next((other for other in self._given if other is not endpoint and not other.failures), None)
+
     def list_spares(self) -> list[Endpoint]:
         """Return the spares to try for one attempt. They are few, because advertised addresses may be unreachable from here."""
         with self._lock:

@@ -13,7 +13,7 @@ from typing import Any, Literal, Self, TypeVar
 
 import httpx
 
-from ._clock import Clock, Offset, measure_offset, read_local_time
+from ._clock import Clock
 from ._encoding import decode_name, drop_none, format_path, format_query, is_fragile_path, to_bytes, to_seconds
 from ._errors import StarlingError, parse_error
 from ._pool import Endpoint, Pool
@@ -29,6 +29,7 @@ LONG_TIMEOUT = 60  # The time limit for deleting a collection, which may be larg
 _DEFAULT_TIMEOUT = 5  # The cluster's time limit for a request that sets none.
 _GRACE = 5  # The client waits this much longer than the cluster.
 _CONNECT_TIMEOUT = 3
+_SECOND_SAMPLE_TIMEOUT = 1
 _MAX_RETRY_AFTER = 30
 _MIN_UPLOAD_RATE = 8192  # In bytes per second, as on the nodes.
 _MAX_UPLOAD_TIME = 120  # The lifetime of a write ID.
@@ -62,12 +63,12 @@ class Call:
     path: str
     options: Mapping[str, Any]
     """Query parameters, except for those in _HEADER_OPTIONS."""
-    body: bytes | dict[str, Any] | None = None
+    body: bytes | dict[str, Any] | Callable[[], dict[str, Any]] | None = None
     headers: Mapping[str, str | None] = field(default_factory=dict)
     write: Literal["header", "body"] | None = None
     """Marks a write, and says where its write IDs are. The transport adds the ID only to the header."""
     has_new_ids: bool = False
-    """Promises that no write ID has been sent before this call. Only then can its attempts be numbered."""
+    """Promises that the client has generated all write IDs. Only then can the attempts be numbered."""
     allow_missing: bool = False
     """Makes the error not_found an ordinary reply."""
 
@@ -84,8 +85,6 @@ class Call:
     """All attempts of a write send this token. A newer one may cover data that is newer than the write ID, and fail the retry."""
     token: str = field(default="", repr=False)
     """The access token of the latest attempt."""
-    clock_offset: Offset | None = None
-    """The offset of the node's clock, measured from the latest response."""
 
     def drop_refused_id(self, error: StarlingError) -> bool:
         """Drop a generated write ID that the cluster has refused, if it is certain that no attempt was applied."""
@@ -112,7 +111,7 @@ class Call:
             headers["x-starling-write-id"] = self.write_id
         if self.write and self.has_new_ids:
             headers["x-starling-attempt"] = str(self.sent + 1)
-        body = self.body
+        body = self.body() if callable(self.body) else self.body
         if isinstance(body, dict):
             body, headers["content-type"] = json.dumps(drop_none(body), ensure_ascii=False, allow_nan=False).encode(), "application/json"
         query = format_query({name: value for name, value in self.options.items() if name not in _HEADER_OPTIONS})
@@ -121,7 +120,7 @@ class Call:
         request = httpx.Request(
             self.method, f"{endpoint.url}/v1/{self.path}{query}", content=body,
             headers=[_encode_header(name, text) for name, text in drop_none(headers).items()],
-            extensions={"timeout": httpx.Timeout(limit, connect=_CONNECT_TIMEOUT).as_dict()},
+            extensions={"timeout": httpx.Timeout(limit, connect=min(limit, _CONNECT_TIMEOUT)).as_dict()},
         )
         request.stream = _ChunkedBody(body or b"")
         return request
@@ -220,9 +219,10 @@ class Transport:
             yield back_off(call.attempts)
 
     def learn_from_error(self, call: Call, error: StarlingError) -> None:
-        """Keep later requests from failing for the same reason: a fast clock, or a token that belongs to another user."""
-        if error.code == "write_id_expired" and error.write_id and call.has_new_ids:
-            self.clock.note_refusal(error.write_id, error.outcome, call.clock_offset)
+        """Keep later requests from failing for the same reason: a wrong time, or a token that belongs to another user."""
+        # Only a first attempt casts doubt on the clock, because a busy key also refuses retries whose time is right.
+        if error.code == "write_id_expired" and error.write_id and call.has_new_ids and call.sent == 1:
+            self.clock.note_refusal(error.write_id)
         elif error.status in (403, 431) or (error.status, error.code) == (400, "bad_response"):
             self._tokens.discard(call.token)
 
@@ -261,6 +261,8 @@ class Transport:
             yield Sleep(delay)
         if is_fragile_path(call.path) and endpoint.keeps_paths_until < time.monotonic():
             yield from self._check_paths(endpoint)
+        if call.write and not call.sent and not call.options.get("write_id"):
+            yield from self._calibrate_clock(endpoint)
         if call.write == "header" and not call.write_id:
             call.write_id = call.options.get("write_id") or self.clock.create_write_id()
             call.has_new_ids = not call.options.get("write_id")
@@ -288,14 +290,26 @@ class Transport:
                 raise error
             call.sent -= 1
 
+    def _calibrate_clock(self, endpoint: Endpoint) -> Steps[None]:
+        """Learn the cluster's time before a write, because its ID cannot be replaced once an attempt has got no response."""
+        if self.clock.needs_sample(endpoint.url):
+            yield from self._send_public(endpoint, "livez")
+        if (other := self._pool.find_other_healthy(endpoint)) and self.clock.needs_sample(other.url):
+            with contextlib.suppress(StarlingError):  # The write needs only one endpoint.
+                yield from self._send_public(other, "livez", _SECOND_SAMPLE_TIMEOUT)
+
+    def _send_public(self, endpoint: Endpoint, path: str, limit: float = _DEFAULT_TIMEOUT + _GRACE) -> Steps[Reply]:
+        """Send an auxiliary request that needs no token."""
+        try:
+            return (yield from self._exchange(endpoint, Call("GET", path, {}), "", limit))
+        except StarlingError as failure:
+            failure.outcome = "not_applied"
+            raise
+
     def _check_paths(self, endpoint: Endpoint) -> Steps[None]:
         """Raise an error unless paths reach the node unchanged."""
         for path in _PATH_PROBES:
-            try:
-                error = (yield from self._exchange(endpoint, Call("GET", path, {}), "", _DEFAULT_TIMEOUT + _GRACE)).find_error()
-            except StarlingError as failure:
-                failure.outcome = "not_applied"
-                raise
+            error = (yield from self._send_public(endpoint, path)).find_error()
             if error and error.retryable:
                 raise error
             if not error or error.code != "no_route":
@@ -337,7 +351,7 @@ class Transport:
 
     def _exchange(self, endpoint: Endpoint, call: Call, token: str, limit: float) -> Steps[Reply]:
         """Send one HTTP request, and read its response."""
-        call.token, began = token, read_local_time()
+        call.token, began = token, time.monotonic()
         try:
             response, body = yield Send(call.build_request(endpoint, token, limit))
         except httpx.TransportError as cause:
@@ -348,8 +362,7 @@ class Transport:
                 error.outcome = "unknown"
             raise error from cause
         call.sent += 1
-        call.clock_offset = measure_offset(response.headers.get("date", ""), began)
-        self.clock.refine(call.clock_offset)
+        self.clock.observe(endpoint.url, response.headers.get("date", ""), time.monotonic() - began)
         if call.session:
             call.session.advance(response.headers.get(_SESSION, ""))
         return Reply(response.status_code, response.headers, body, call)

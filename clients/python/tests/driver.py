@@ -33,9 +33,11 @@ class Driver:
         return self.finish(collect_async()) if self.is_async else list(items)
 
     def perform(self, op: str, step: Step) -> Any:
-        if op == "connect":
+        if op in ("connect", "jump"):
             skew = step.pop("skew", 0)
             time.time_ns = lambda: int((time.time() + skew) * 1e9)
+            if op == "jump":
+                return None
             settings: Step = {"discovery": False, **step}
             self.store = self.client = (AsyncClient if self.is_async else Client)(**settings)
             return None

@@ -32,7 +32,8 @@ class ClientTest(unittest.TestCase):
 
     def connect(self, *replies: Response | Exception, endpoint: str = "localhost:1", **settings: Any) -> Bucket:
         self.respond = mock.Mock(side_effect=replies)
-        self.client = self.enterContext(Client(endpoint, transport=httpx.MockTransport(self.respond), **settings))
+        transport = httpx.MockTransport(lambda request: Response(200) if request.url.path == "/v1/livez" else self.respond(request))
+        self.client = self.enterContext(Client(endpoint, transport=transport, **settings))
         return self.client.bucket("b")
 
     @property
@@ -138,7 +139,7 @@ class ClientTest(unittest.TestCase):
         self.assertEqual([r.error and r.error.outcome for r in results], [None, "unknown", "not_applied"])
         first, second = (json.loads(request.content)["requests"] for request in self.sent)
         self.assertEqual(second, first[1:])
-        self.assert_headers("x-starling-attempt", "1", None)
+        self.assert_headers("x-starling-attempt", "1", "2")
 
     def test_listing_continues_after_an_empty_page_but_not_for_ever(self) -> None:
         page = Response(200, json={"keys": ["b"], "next": "b"})

@@ -2,7 +2,7 @@ import { encodeText, escapeName, formatDuration } from "./encoding.js";
 import { type ErrorJSON, parseError, StarlingError } from "./errors.js";
 import { checkConditions, type Conditions, type GetOptions, type WriteOptions } from "./options.js";
 import { backoffDelay, sleep } from "./time.js";
-import type { Reply, Transport } from "./transport.js";
+import { allowsNewId, type Reply, type Transport } from "./transport.js";
 import { type Entry, expandValue, parseSibling, type Value, type ValueJSON } from "./values.js";
 
 type Target = { bucket: string; key: string };
@@ -46,12 +46,24 @@ class Slot {
     return encodeRequest(this.request, this.writeId);
   }
 
+  get hasCallersId(): boolean {
+    return this.request.op !== "get" && Boolean(this.request.writeId);
+  }
+
+  /** Reports whether to send the request again. A refused ID is replaced if it is certain that no attempt was applied. */
+  prepareRetry(): boolean {
+    const error = this.result?.error;
+    if (!error || !allowsNewId(error) || this.hasCallersId) return Boolean(error?.retryable);
+    this.writeId = undefined;
+    return true;
+  }
+
   /** Records a result. `inDoubt` says that an earlier attempt of the whole round may have been applied. */
   record(result: BatchResult, inDoubt: boolean, attempts: number): void {
     this.result = result;
     if (!result.error) return;
     this.#inDoubt ||= inDoubt || result.error.outcome === "unknown";
-    const outcome = this.writeId && (this.#inDoubt ? "unknown" : "not_applied");
+    const outcome = this.request.op === "get" ? undefined : this.#inDoubt ? "unknown" : "not_applied";
     Object.assign(result.error, { outcome, attempts, writeId: this.writeId, context: this.request.context });
   }
 }
@@ -62,19 +74,21 @@ export async function runBatch(transport: Transport, requests: BatchRequest[], o
   const { sloppy, monotonic, exact, signal } = options;
   let pending = slots;
   let attempts = 0;
+  let sent = 0;
   let sessionToken: string | undefined;
   while (pending.length > 0) {
     try {
       const reply = await transport.send({
         method: "POST", path: "/batch", options, query: { sloppy, monotonic, exact }, sessionToken,
         write: pending.some((slot) => slot.request.op !== "get") ? "body" : undefined, json: { requests: pending },
-        hasNewIds: attempts === 0 && requests.every((request) => request.op === "get" || !request.writeId),
+        hasNewIds: !pending.some((slot) => slot.hasCallersId), sent,
       });
       const results = parseResults(reply, pending.map((slot) => slot.request));
       attempts += reply.call.attempts;
-      sessionToken = reply.call.sessionToken;
+      ({ sent, sessionToken } = reply.call);
       if (results.some(({ error }) => error?.status === 403)) transport.discardToken(reply.call.token);
       pending.forEach((slot, i) => slot.record(results[i], reply.call.inDoubt, attempts));
+      for (const { error } of results) if (error) reply.call.noteRefusedId(error, transport.clock);
     } catch (cause) {
       if (attempts === 0 || !(cause instanceof StarlingError)) throw cause;
       // Throwing would hide the results of the requests that have succeeded.
@@ -84,7 +98,7 @@ export async function runBatch(transport: Transport, requests: BatchRequest[], o
       }
       break;
     }
-    pending = pending.filter((slot) => slot.result?.error?.retryable && attempts < transport.attempts);
+    pending = pending.filter((slot) => attempts < transport.attempts && slot.prepareRetry());
     const error = pending[0]?.result?.error;
     if (error) {
       transport.onRetry(error);

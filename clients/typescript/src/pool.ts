@@ -76,6 +76,10 @@ export class Pool {
     return best;
   }
 
+  findOtherHealthy(endpoint: Endpoint): Endpoint | undefined {
+    return this.#given.find((other) => other !== endpoint && other.failures === 0);
+  }
+
   /** Returns the spares to try for one attempt. They are few, because advertised addresses may be unreachable from here. */
   listSpares(): Endpoint[] {
     if (!this.#given.every((e) => e.isSuspect)) return [];

@@ -49,41 +49,57 @@ export class Deadline {
 const DATE_RESOLUTION = 1000;
 const TOLERATED_SKEW = 1000;
 const SAMPLE_LIFETIME = 10 * 60_000;
-const TOLERATED_JUMP = 10_000;
+const TOLERATED_JUMP = 2000;
+/** A slower response would agree with almost any clock. */
+const MAX_ROUND_TRIP = 10_000;
+/** Offsets this close to a refused one count as refused too. */
+const REFUSAL_MARGIN = 30_000;
 
 /**
- * Estimates the cluster's time, because write IDs contain a time and devices' clocks are unreliable.
+ * Estimates the cluster's time for write IDs, by the rule in docs/proxies.md.
  *
- * A Date header has only whole seconds, so the local clock is used as long as any node roughly agrees with it. Otherwise the
- * estimate errs toward the future: an overwrite or a removal spares data that is newer than its write ID.
+ * It keeps a sample for each endpoint, and applies the smallest offset. It therefore leaves the local time unchanged as long as any
+ * endpoint agrees with it.
  */
 export class Clock {
   readonly #samples = new Map<string, { offset: number; time: number; uptime: number }>();
+  /** The offset in the write ID that was refused last. */
+  #refused = Infinity;
 
   constructor(readonly local: () => number) {}
 
   now(): number {
+    return this.local() + this.#chooseOffset();
+  }
+
+  #chooseOffset(): number {
     const offsets = [...this.#samples.values()].map((sample) => sample.offset);
-    return this.local() + (offsets.sort((a, b) => Math.abs(a) - Math.abs(b))[0] ?? 0);
+    return offsets.filter((offset) => Math.abs(offset - this.#refused) >= REFUSAL_MARGIN).sort((a, b) => Math.abs(a) - Math.abs(b))[0] ?? 0;
   }
 
-  /** Reports whether a node has responded recently, and since the local clock was last set. */
-  isCalibrated(): boolean {
+  /** Reports whether there is no current sample, or the only one comes from another endpoint and contradicts the local clock. */
+  needsSample(url: string): boolean {
     this.#dropStaleSamples();
-    return this.#samples.size > 0;
+    return this.#samples.size === 0 || (this.#samples.size === 1 && !this.#samples.has(url) && this.#chooseOffset() !== 0);
   }
 
-  /** Records the Date header of a response to a request that was sent at the local time `sent`. */
-  observe(url: string, date: string | null, sent: number): void {
+  /** Records the Date header of a response that has just arrived. A missing header confirms the current estimate. */
+  observe(url: string, date: string | null, roundTrip: number): void {
+    if (roundTrip > MAX_ROUND_TRIP) return;
     this.#dropStaleSamples();
     const time = this.local();
-    const remote = Date.parse(date ?? "") || this.now();
-    const lowest = remote - time;
-    const highest = remote + DATE_RESOLUTION - sent;
+    const lowest = Date.parse(date ?? "") - time;
+    const highest = lowest + DATE_RESOLUTION + Math.ceil(roundTrip);
     let offset = this.#samples.get(url)?.offset ?? 0;
-    // A slow request agrees with almost any clock, so only a contradiction changes the estimate.
-    if (offset < lowest || offset > highest) offset = lowest < TOLERATED_SKEW && highest > -TOLERATED_SKEW ? 0 : highest;
+    if (Number.isNaN(lowest)) offset = this.#chooseOffset();
+    // Err toward the future, because a retry may spare data that is newer than its ID.
+    else if (offset < lowest || offset > highest) offset = lowest < TOLERATED_SKEW && highest > -TOLERATED_SKEW ? 0 : highest;
     this.#samples.set(url, { offset, time, uptime: performance.now() });
+  }
+
+  /** Ignores the endpoints that report this ID's time, until the next refusal. A wrong Date would otherwise fail every write. */
+  noteRefusal(writeId: string): void {
+    this.#refused = parseInt(writeId.replace("-", "").slice(0, 12), 16) - this.local();
   }
 
   #dropStaleSamples(): void {

@@ -13,6 +13,7 @@ const GRACE = 5000;
 /** The time limit for deleting a collection, which may be large. */
 export const LONG_TIMEOUT = 60_000;
 const PROBE_TIMEOUT = 3000;
+const SECOND_SAMPLE_TIMEOUT = 1000;
 const MAX_RETRY_AFTER = 30_000;
 const PATH_CHECK_INTERVAL = 60_000;
 /** A body above this size gets extra time: as much as it needs at the nodes' minimum rate, but at most the lifetime of a write ID. */
@@ -36,8 +37,10 @@ export interface Request {
   json?: unknown;
   /** Marks a write, and says where its write IDs are. The transport adds the ID only to the header. */
   write?: "header" | "body";
-  /** Promises that no write ID in the body has been sent before. */
+  /** Promises that the client has generated all write IDs in the body. */
   hasNewIds?: boolean;
+  /** The number of attempts that earlier requests have made with these IDs. */
+  sent?: number;
   /** Makes the error not_found an ordinary reply. */
   allowMissing?: boolean;
   /** Leaves the body of a successful response unread, in `Reply.stream`. */
@@ -85,12 +88,17 @@ export class Reply {
   }
 }
 
+/** Reports whether the cluster has refused a write ID, and it is certain that no attempt with it was applied. */
+export function allowsNewId({ code, outcome }: StarlingError): boolean {
+  return code === "write_id_expired" && outcome === "not_applied" && !inBrowser;
+}
+
 /** The state of one request across its attempts. */
 class Call {
   readonly tried: Endpoint[] = [];
   attempts = 0;
   /** The number of attempts that may have reached a node. */
-  sent = 0;
+  sent: number;
   /** Once an attempt may have been applied, the outcome stays unknown, whatever later attempts report. */
   inDoubt = false;
   hasRenewedToken = false;
@@ -101,14 +109,25 @@ class Call {
   readonly sessionToken?: string;
 
   constructor(readonly request: Request) {
+    this.sent = request.sent ?? 0;
     this.writeId = request.write ? request.options.writeId : undefined;
     this.sessionToken = request.write && (request.sessionToken ?? request.session?.token);
   }
 
+  /** Whether the client has generated the write IDs. The caller's own may have been sent before, so its attempts cannot be numbered. */
+  get hasOwnIds(): boolean {
+    const { write, options, hasNewIds = false } = this.request;
+    return write !== undefined && !options.writeId && (write === "header" || hasNewIds);
+  }
+
+  /** Only the refusal of a first attempt casts doubt on the clock, because a busy key also refuses retries whose time is right. */
+  noteRefusedId({ code, writeId }: StarlingError, clock: Clock): void {
+    if (code === "write_id_expired" && writeId && this.hasOwnIds && this.sent === 1) clock.noteRefusal(writeId);
+  }
+
   /** Drops a generated write ID that the cluster has refused, if it is certain that no attempt was applied. */
-  dropRefusedId({ code }: StarlingError): boolean {
-    const { write, options } = this.request;
-    if (code !== "write_id_expired" || this.inDoubt || inBrowser || write !== "header" || options.writeId) return false;
+  dropRefusedId(error: StarlingError): boolean {
+    if (!allowsNewId(error) || this.request.write !== "header" || !this.hasOwnIds) return false;
     this.writeId = undefined;
     this.sent = 0;
     return true;
@@ -158,6 +177,7 @@ export class HttpTransport implements Transport {
       } catch (error) {
         if (!(error instanceof StarlingError)) throw error;
         call.recordFailure(error);
+        call.noteRefusedId(error, this.clock);
         if (signal?.aborted) break;
         if (!(error.retryable || call.dropRefusedId(error)) || call.attempts >= this.attempts) throw error;
         this.onRetry(error);
@@ -172,7 +192,7 @@ export class HttpTransport implements Transport {
     let token = await this.#tokens.get(options.signal);
     const endpoint = await this.#chooseEndpoint(call, token);
     await sleep(endpoint.busyUntil - performance.now(), options.signal);
-    if (write && !this.clock.isCalibrated()) await this.#sendPublic(endpoint, "/livez", options.signal);
+    if (write && call.sent === 0 && !options.writeId) await this.#calibrateClock(endpoint, options.signal);
     if (isFragilePath(call.request.path)) await this.#checkPaths(endpoint, options.signal);
     if (write === "header") call.writeId ??= this.clock.createWriteId();
     for (;;) {
@@ -200,10 +220,18 @@ export class HttpTransport implements Transport {
     }
   }
 
+  /** Learns the cluster's time before a write, because its ID cannot be replaced once an attempt has got no response. */
+  async #calibrateClock(endpoint: Endpoint, signal?: AbortSignal): Promise<void> {
+    if (this.clock.needsSample(endpoint.url)) await this.#sendPublic(endpoint, "/livez", signal);
+    const other = this.#pool.findOtherHealthy(endpoint);
+    // The write needs only one endpoint.
+    if (other && this.clock.needsSample(other.url)) await this.#sendPublic(other, "/livez", signal, SECOND_SAMPLE_TIMEOUT).catch(() => {});
+  }
+
   /** Sends an auxiliary request that needs no token. Like any response, its response calibrates the clock. */
-  async #sendPublic(endpoint: Endpoint, path: string, signal?: AbortSignal): Promise<Reply> {
+  async #sendPublic(endpoint: Endpoint, path: string, signal?: AbortSignal, limit = DEFAULT_TIMEOUT + GRACE): Promise<Reply> {
     try {
-      return await this.#exchange(endpoint, new Call({ method: "GET", path, options: { signal } }), "", DEFAULT_TIMEOUT + GRACE);
+      return await this.#exchange(endpoint, new Call({ method: "GET", path, options: { signal } }), "", limit);
     } catch (error) {
       if (error instanceof StarlingError) error.outcome = "not_applied";
       throw error;
@@ -268,14 +296,14 @@ export class HttpTransport implements Transport {
     const headers = buildHeaders(call, endpoint.getsToken ? token : "");
     const body = (json === undefined ? call.request.body : toBytes(JSON.stringify(json))) as Uint8Array<ArrayBuffer> | undefined;
     const deadline = new Deadline(limit, signal);
-    const began = this.clock.local();
+    const began = performance.now();
     let reply: Reply | undefined;
     try {
       call.sent++;
       const pending = this.#fetch(url, { method, headers, body, signal: deadline.signal, redirect: "manual", cache: "no-store" });
       const size = body?.length ?? 0;
       const response = await (size > LARGE_BODY ? this.#awaitUpload(pending, { endpoint, call, size, deadline, limit }) : pending);
-      this.clock.observe(endpoint.url, response.headers.get("date"), began);
+      this.clock.observe(endpoint.url, response.headers.get("date"), performance.now() - began);
       // Concurrent requests may finish in any order, so the largest token counts.
       const received = response.headers.get(SESSION) ?? "";
       if (session && received > session.token) session.token = received;
@@ -359,16 +387,14 @@ function findError({ status, body, call }: Reply): StarlingError | undefined {
   return parseError(status, readErrorBody(status, new TextDecoder().decode(body)), call.request.write !== undefined);
 }
 
-function buildHeaders({ request, writeId, sent, sessionToken }: Call, token: string): Headers {
-  // The caller's own ID may have been sent before, so its attempts cannot be numbered.
-  const isNumbered = (writeId ? !request.options.writeId : request.write && request.hasNewIds) && !inBrowser;
+function buildHeaders({ request, writeId, sent, sessionToken, hasOwnIds }: Call, token: string): Headers {
   const headers = new Headers();
   for (const [name, value] of Object.entries({
     accept: request.stream ? "text/event-stream" : "application/json",
     authorization: token ? `Bearer ${token}` : undefined,
     "content-type": request.json === undefined ? undefined : "application/json",
     "x-starling-write-id": writeId,
-    "x-starling-attempt": isNumbered ? String(sent + 1) : undefined,
+    "x-starling-attempt": hasOwnIds && !inBrowser ? String(sent + 1) : undefined,
     [SESSION]: sessionToken ?? request.session?.token,
     ...request.headers,
   })) {

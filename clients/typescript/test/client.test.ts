@@ -31,7 +31,7 @@ test("write IDs follow the server's clock, also after the local clock is set", a
     const { writeId } = await bucket.put("k", "v", { blind: true });
     const time = parseInt(writeId.replace("-", "").slice(0, 12), 16);
     const elapsed = Date.now() - before;
-    assert.ok(time >= before && time <= before + 2 * elapsed + (skew ? 1000 : 0), `skew ${skew}: the ID is ${time - before} ms ahead`);
+    assert.ok(time >= before && time <= before + 2 * elapsed + (skew ? 1001 : 0), `skew ${skew}: the ID is ${time - before} ms ahead`);
   }
 });
 
@@ -140,7 +140,7 @@ test("a batch repeats only its failed requests, and keeps their IDs and outcomes
   const results = await client.batch(["a", "b", "c"].map((key) => ({ op: "put", bucket: "b", key, value: "v" })));
   assert.deepEqual(results.map((r) => r.error?.outcome), [undefined, "unknown", "not_applied"]);
   assert.deepEqual(JSON.parse(sent[1].body).requests, JSON.parse(sent[0].body).requests.slice(1));
-  assert.deepEqual(sent.map((r) => r.headers.get("x-starling-attempt")), ["1", null]);
+  assert.deepEqual(sent.map((r) => r.headers.get("x-starling-attempt")), ["1", "2"]);
 });
 
 test("a listing continues after an empty page, but not for ever", async () => {

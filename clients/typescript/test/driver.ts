@@ -23,12 +23,15 @@ type Step = Record<"op" | "bucket" | "key" | "value" | "rival" | "item" | "prefi
 };
 
 let client: Client;
+let skew = 0;
 let session: Session | undefined;
 let events: AsyncGenerator<WatchEvent>;
 
 async function perform(op: string, step: Step): Promise<object> {
+  if (op === "connect" || op === "jump") skew = step.skew ?? 0;
+  if (op === "jump") return {};
   if (op === "connect") {
-    client = new Client(step.endpoints, { discovery: false, now: () => Date.now() + 1000 * (step.skew ?? 0), ...step });
+    client = new Client(step.endpoints, { discovery: false, now: () => Date.now() + 1000 * skew, ...step });
     session = undefined;
     return {};
   }

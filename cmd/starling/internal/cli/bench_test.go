@@ -43,6 +43,15 @@ func TestBenchRun(t *testing.T) {
 	}
 }
 
+func TestBenchRunWithWrongClock(t *testing.T) {
+	newFakeCluster(t, 1)
+	env := &base.Env{Now: func() time.Time { return time.Now().Add(-24 * time.Hour) }}
+	r := starlingIn(t.Context(), env, "bench", "run", "--keys=5", "--connections=1", "--warm-up=0s", "--duration=200ms", "--write-ids")
+	if r.code != 0 {
+		t.Errorf("%+v", r)
+	}
+}
+
 func TestBenchRunTable(t *testing.T) {
 	newFakeCluster(t, 1)
 	r := benchRun(t, "--rate=100", "--no-tokens")

@@ -83,7 +83,7 @@ func (f *fakeCluster) serve(name string, w http.ResponseWriter, r *http.Request)
 		return
 	}
 	path, _, _ := strings.Cut(r.RequestURI, "?")
-	if strings.HasSuffix(path, "%2Flivez") { // the client tests whether a proxy changes paths
+	if strings.HasSuffix(path, "%2Flivez") || path == "/livez" { // the client tests whether a proxy changes paths, or requests the time
 		f.keys.ServeHTTP(w, r)
 		return
 	}

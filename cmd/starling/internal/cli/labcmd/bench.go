@@ -24,6 +24,7 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/admincmd"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/writeclock"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -283,9 +284,26 @@ func (c *benchRunCmd) newHTTPTarget(ctx context.Context, endpoints []string, env
 		link.WriteQuery.Set("overwrite", "true")
 	}
 	if c.WriteIDs {
-		link.WriteID = func() string { return kv.NewWriteID(env.Now(), random64).String() }
+		link.WriteID = newWriteIDSource(ctx, link, env)
 	}
 	return link
+}
+
+// newWriteIDSource returns a function that creates write IDs with the cluster's time. It requests that time once, and then follows
+// the monotonic clock.
+func newWriteIDSource(ctx context.Context, link *bench.HTTP, env *base.Env) func() string {
+	clock := writeclock.New(env.Now)
+	for i, endpoint := range link.Endpoints {
+		if !clock.NeedsSample(endpoint) {
+			continue
+		}
+		began := time.Now()
+		if date, err := link.FetchDate(ctx, i); err == nil { // the load reports an endpoint that is down
+			clock.Observe(endpoint, date, time.Since(began))
+		}
+	}
+	origin, began := clock.Now(), time.Now()
+	return func() string { return kv.NewWriteID(origin.Add(time.Since(began)), random64).String() }
 }
 
 func printLoadResult(p *base.Page, r bench.Result) {
