@@ -18,6 +18,7 @@ REDIS = dict(keys=10_000)
 JOBS = [  # load/main.go describes the fields
     dict(reads=100),
     dict(reads=0),
+    dict(blind=True),
     dict(client=True),
     dict(REDIS, command=["SET", "key:<n>", VALUE]),
     dict(REDIS, command=["GET", "key:<n>"]),
