@@ -72,7 +72,8 @@ func recordRelease(t *testing.T, archive string) {
 	site.recordDumps()
 	site.recordLink()
 	interruptCluster(t, nodes[0], nodes[1], nodes[2])
-	mustRun(s, "tar", "--sparse", "--hole-detection=raw", "-czf", archive, "-C", s.Dir, "n1", "n2", "n3", backupDir, pointsDir, exportDir, dumpDir)
+	mustRun(s, "tar", "--sparse", "--hole-detection=raw", "-czf", archive, "-C", s.Dir,
+		"n1", "n2", "n3", backupDir, pointsDir, exportDir, dumpDir)
 }
 
 func (s *standbySite) recordDumps() {
