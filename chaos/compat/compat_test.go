@@ -102,6 +102,7 @@ func recordCluster(t *testing.T, program, oldCLI string) []recording {
 			cli = oldCLI
 		}
 		healthy, down := newRunner(t, s, nodes[0], cli, "healthy"), newRunner(t, s, nodes[0], cli, "down")
+		healthy.variables["up"], down.variables["up"] = "5", "4"
 		healthy.prepareData()
 		down.prepareData()
 		whileHealthy = append(whileHealthy, func() { recordings[i].healthy = healthy.runSteps(steps) })

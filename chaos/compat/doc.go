@@ -19,7 +19,7 @@
 // $b is a bucket name that no other run of a script uses, and $dir is a directory that initially has the file site/page.txt.
 // $context and $etag are the latest such response headers. $newid makes a write ID, which $id repeats. ${newid-1m} and
 // ${newid+1m} make one with a clock that is a minute slow or fast. $large exceeds the nodes' max-value.
-// All runs share the buckets "few" and "many", and must not change them.
+// $up is the number of running nodes. All runs share the buckets "few" and "many", and must not change them.
 //
 // # Comparison
 //
