@@ -118,8 +118,7 @@ func TestLastWriteWinsDeleteWithContext(t *testing.T) {
 	})
 }
 
-// In a last-write-wins bucket, the first attempt at a delete removes the value even if the client's clock is
-// slow. A retry cannot tell that from a value that was written after its first attempt.
+// In a last-write-wins bucket, a delete removes the value even if the client's clock is slow. Its retry spares a later value.
 func TestLastWriteWinsDeleteWithSlowClock(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.createBucket(bucket.Change{Policy: bucket.LWW})
@@ -128,7 +127,10 @@ func TestLastWriteWinsDeleteWithSlowClock(t *testing.T) {
 		a.mustPut(put("milk"))
 		w.sleep(time.Millisecond)
 		a.mustPut(Put{Key: key, Tombstone: true, WriteID: retry})
-		a.checkRead("milk")
+		a.checkRead()
+		a.mustPut(put("tea"))
+		a.mustPut(Put{Key: key, Tombstone: true, WriteID: retry})
+		a.checkRead("tea")
 		a.mustPut(Put{Key: key, Tombstone: true, WriteID: first, FirstAttempt: true})
 		a.checkRead()
 	})

@@ -422,7 +422,7 @@ func TestInvalidMutations(t *testing.T) {
 			"1 to 1000 operations": {Ops: many},
 			"named twice":          {Ops: []Op{set(item("a"), ""), remove(item("a"))}},
 			"512 KiB":              {Ops: []Op{set(field("a"), strings.Repeat("x", MaxMutationBytes)), set(field("b"), "x")}},
-			"sloppy":               {Ops: []Op{set(item("a"), "")}, Options: Options{Sloppy: true}},
+			"sloppy":               {Ops: []Op{{Verb: VerbSet, Exclusive: true}}, Options: Options{Sloppy: true}},
 			"at least 1 byte":      {Ops: []Op{set(item(""), "")}},
 			"expiry on the key":    {Ops: []Op{{Verb: VerbExpire, Item: item("a")}}},
 			"not a number":         {Ops: []Op{set(Item{Kind: kv.ItemZSet, Name: "a"}, "much")}},

@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -29,11 +30,15 @@ func (c *Coordinator) finishMutation(ctx context.Context, e Mutation, done Mutat
 // clearExpiry removes the given expiry time from a key that has become empty, so that later data does not
 // inherit it. e is the mutation that may have emptied the key.
 func (c *Coordinator) clearExpiry(ctx context.Context, e Mutation, expiry int64) error {
-	// A low r could miss the remaining items, or the removal itself. So read as many replicas as a mutation does.
-	if o, err := c.pool.ResolveOptions(e.Key, e.Options); err == nil && !o.R.Overlaps(o.W, o.N) {
-		e.R = Put{Options: o}.PreReadCount()
+	lookup, isCutOff := c.chooseLookup(ctx, e)
+	if isCutOff {
+		return nil // the unreachable replicas may hold other items, which need the expiry
 	}
-	kinds, err := c.reader.KindsOf(ctx, e.Options, e.Key)
+	// A low r could miss the remaining items, or the removal itself. So read as many replicas as a mutation does.
+	if o, err := c.pool.ResolveOptions(e.Key, lookup); err == nil && !o.R.Overlaps(o.W, o.N) {
+		lookup.R = Put{Options: o}.PreReadCount()
+	}
+	kinds, err := c.reader.KindsOf(ctx, lookup, e.Key)
 	if err == nil && len(kinds) == 0 {
 		_, err = c.applyMutation(ctx, Mutation{Options: e.Options, Key: e.Key, Ops: []Op{{Verb: VerbSettle, Ends: expiry}}})
 	}
@@ -42,13 +47,25 @@ func (c *Coordinator) clearExpiry(ctx context.Context, e Mutation, expiry int64)
 	return message.WithOutcome(err, kv.Unknown)
 }
 
-// chooseLookupCount returns the r for the reads by which e finds the data to change. If w is a majority, so is that r, or a
-// delete could miss acknowledged items and still succeed.
-func (c *Coordinator) chooseLookupCount(e Mutation) Count {
-	if o, err := c.pool.ResolveOptions(e.Key, e.Options); err == nil && o.W.IsMajority(o.N) && !o.R.Overlaps(Quorum, o.N) {
-		return Quorum
+// chooseLookup returns the options for the reads by which e finds the data to change. If w is a majority, so is their r, or a delete
+// could miss acknowledged items and still succeed. If w allows a minority and no majority replies in time, isCutOff is true, and one
+// replica is enough unless the request has its own r.
+func (c *Coordinator) chooseLookup(ctx context.Context, e Mutation) (lookup Options, isCutOff bool) {
+	lookup = e.Options
+	lookup.Sloppy = false // a fallback node cannot list items
+	o, err := c.pool.ResolveOptions(e.Key, e.Options)
+	if err == nil && o.AllowsMinority() {
+		probe := lookup
+		probe.R, probe.Timeout = Quorum, min(o.Timeout/4, time.Second)
+		if _, err := c.reader.KindsOf(ctx, probe, e.Key); err != nil {
+			lookup.R = cmp.Or(e.R, One)
+			return lookup, true
+		}
 	}
-	return e.R
+	if err == nil && o.W.IsMajority(o.N) && !o.R.Overlaps(Quorum, o.N) {
+		lookup.R = Quorum
+	}
+	return lookup, false
 }
 
 // Expire sets the TTL of a key and all its collection items, or removes it if ttl is 0. It returns the expiry
@@ -58,14 +75,14 @@ func (c *Coordinator) Expire(ctx context.Context, e Mutation, ttl time.Duration)
 	if ttl != 0 && (ttl < MinTTL || ttl > MaxTTL) {
 		return 0, message.BadRequest("the TTL must be between %v and 10 years, not %v", MinTTL, ttl)
 	}
-	e.R = c.chooseLookupCount(e)
+	lookup, _ := c.chooseLookup(ctx, e)
 	b, unusable := c.pool.BucketOf(e.Key)
 	if err := b.LinkMode().CheckFeatures(e.Key.Bucket, bucket.KeyExpiry); err != nil {
 		return 0, err
 	}
 	if unusable == nil && b.HasHomes {
 		e.Precondition = PreconditionExists // the home checks this in the step that sets the expiry
-	} else if kinds, err := c.reader.KindsOf(ctx, e.Options, e.Key); err != nil {
+	} else if kinds, err := c.reader.KindsOf(ctx, lookup, e.Key); err != nil {
 		return 0, message.WithOutcome(err, kv.NotApplied)
 	} else if len(kinds) == 0 {
 		return 0, &kv.Error{Code: kv.CodeNotFound, Outcome: kv.NotApplied, Message: "the key does not exist, so it cannot expire"}
@@ -82,12 +99,12 @@ func (c *Coordinator) Expire(ctx context.Context, e Mutation, ttl time.Duration)
 // number of removed entries. Kind 0 is the key's value, which should come last. A failed Clear can be
 // repeated. The operations of e are ignored, and its timeout applies to each mutation.
 func (c *Coordinator) Clear(ctx context.Context, e Mutation, kinds ...kv.ItemKind) (removed int, err error) {
-	e.R = c.chooseLookupCount(e)
+	lookup, _ := c.chooseLookup(ctx, e)
 	isRetry := !e.WriteID.IsZero() && !e.First
 	// One read finds which collections exist, which saves a read for each absent one. A retry reads them all, because
 	// an earlier attempt may have emptied a collection on too few replicas.
 	if len(kinds) > 2 && !isRetry {
-		present, err := c.reader.KindsOf(ctx, e.Options, e.Key)
+		present, err := c.reader.KindsOf(ctx, lookup, e.Key)
 		if err != nil {
 			return 0, message.WithOutcome(err, kv.NotApplied)
 		}
@@ -97,7 +114,7 @@ func (c *Coordinator) Clear(ctx context.Context, e Mutation, kinds ...kv.ItemKin
 	if err != nil {
 		return 0, message.WithOutcome(err, kv.NotApplied)
 	}
-	s := &clearer{co: c, mutation: e, isLeaderless: !b.HasHomes}
+	s := &clearer{co: c, mutation: e, lookup: lookup, isLeaderless: !b.HasHomes}
 	for _, kind := range kinds {
 		if kind == 0 {
 			err = s.applyRemovals(ctx, []Op{{Verb: VerbRemove}})
@@ -122,6 +139,7 @@ type clearer struct {
 	co *Coordinator
 
 	mutation     Mutation
+	lookup       Options // for the reads that list the items
 	isLeaderless bool
 	removed      int
 	expiry       int64 // the key's expiry time after the latest mutation
@@ -158,7 +176,7 @@ func (s *clearer) recordCompletion(ctx context.Context) error {
 func (s *clearer) removeItems(ctx context.Context, kind kv.ItemKind) error {
 	for from := ""; ; {
 		got, err := s.co.Query(ctx, Query{
-			Options: s.mutation.Options, Key: s.mutation.Key, NoValues: true, PartlyRemoved: s.isLeaderless,
+			Options: s.lookup, Key: s.mutation.Key, NoValues: true, PartlyRemoved: s.isLeaderless,
 			Ranges: []Range{{Kind: kind, From: from, Limit: MaxRange}},
 		})
 		if err != nil {

@@ -188,14 +188,14 @@ func TestClearAtHomeAfterManyWrites(t *testing.T) {
 }
 
 // A client whose clock is behind sends a removal whose write id looks older than the item. The removal takes
-// effect only if the client marks it as a first attempt, not a retry.
-func TestFirstAttemptsNeedNoClock(t *testing.T) {
+// effect whether or not the client marks it as a first attempt.
+func TestRemovalsNeedNoClock(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		for _, first := range []bool{false, true} {
 			mustMutate(t, w.nodes[0], set(item("milk"), ""))
 			id := kv.NewWriteID(w.now().Add(-time.Minute), w.randUint64)
 			_, err := w.nodes[1].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{remove(item("milk"))}, WriteID: id, First: first})
-			if got := visibleData(t, w.nodes[2]); err != nil || (got == "") != first {
+			if got := visibleData(t, w.nodes[2]); err != nil || got != "" {
 				t.Errorf("first %v: %v, the key still has %q", first, err, got)
 			}
 		}

@@ -88,7 +88,7 @@ type Author struct {
 	// These fields make retries safe:
 	//
 	//   - WriteID identifies the write across retries. It is zero if the write has no id.
-	//   - First is the time of the write's first attempt. It is zero during the first attempt.
+	//   - First is the time after which an attempt that may be late spares data. It is zero if it spares none.
 	//   - Forget is a cutoff time. The record drops the write ids that were issued earlier.
 	WriteID       WriteID
 	First, Forget time.Time

@@ -73,8 +73,8 @@ func (r Record) foldClock(totals []vclock.Actor) vclock.Clock {
 			needed = append(needed, d.Actor)
 		}
 	}
-	if len(r.IDs) > 0 { // the latest retry may be as recent as they are
-		needed = append(needed, clientRetries, nodeRetries)
+	if len(r.IDs) > 0 || !r.LastAnswered().IsZero() { // the latest retry may be as recent as they are
+		needed = append(needed, clientRetries, nodeRetries, earlyRetries, keptRetries)
 	}
 	slices.Sort(needed)
 	clock := make(vclock.Clock, 0, len(needed))

@@ -122,8 +122,8 @@ type Record struct {
 // Absent reports whether r is empty, as for a key that was never written.
 func (r Record) Absent() bool { return len(r.Clock) == 0 && r.Notes == nil && r.Home == nil }
 
-// Merge returns the union of the histories of r and o, and keeps r.Mine. Apart from Mine, it is commutative,
-// associative and idempotent.
+// Merge returns the union of the histories of r and o, and keeps r.Mine. Apart from Mine, it is commutative and
+// idempotent. It is associative too, unless writes have replaced each other: see [Record.dropMergedRetries].
 func (r Record) Merge(o Record) Record {
 	switch { // fast path: in most merges, one record already covers the other
 	case r.Covers(o):
@@ -144,7 +144,7 @@ func (r Record) Merge(o Record) Record {
 		out = r.mergeCounters(o, out)
 	}
 	out.IDs, out.IDFloor = mergeIDs(r, o)
-	out = out.dropRetries(r.Live, o.Live)
+	out = out.dropMergedRetries(r, o)
 	if invariant.Enabled {
 		assertMerged(out, r, o)
 	}
@@ -345,12 +345,12 @@ func (r Record) Bytes() uint64 {
 func (r Record) dropRetries(previous ...[]Version) Record {
 	for _, id := range r.IDs {
 		if len(id.Dots) > 1 && slices.ContainsFunc(id.Dots, r.Replaced) && slices.ContainsFunc(id.Dots, r.Holds) {
-			r.Set = r.Without(func(v Version) bool { return slices.Contains(id.Dots, v.Dot) })
+			r.Set = r.Without(func(v Version) bool { return slices.Contains(id.Dots, v.Dot) && !r.isKept(&v) })
 		}
 	}
 	for _, live := range previous {
 		for id, partial := r.findPartlyReplaced(live); partial; id, partial = r.findPartlyReplaced(live) {
-			r.Set = r.Without(func(v Version) bool { return v.Value.WriteID == id })
+			r.Set = r.Without(func(v Version) bool { return v.Value.WriteID == id && !r.isKept(&v) })
 		}
 	}
 	return r.trimIDs(MaxIDs)
@@ -372,7 +372,7 @@ func (r Record) findPartlyReplaced(previous []Version) (id WriteID, ok bool) {
 // holdsOtherAttempt reports whether r holds a sibling other than v with the same write id.
 func (r Record) holdsOtherAttempt(v *Version) bool {
 	for i := range r.Live {
-		if w := &r.Live[i]; w.Value.WriteID == v.Value.WriteID && w.Dot != v.Dot {
+		if w := &r.Live[i]; w.Value.WriteID == v.Value.WriteID && w.Dot != v.Dot && !r.isKept(w) {
 			return true
 		}
 	}

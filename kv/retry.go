@@ -2,6 +2,7 @@ package kv
 
 import (
 	"encoding/binary"
+	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/vclock"
@@ -21,6 +22,8 @@ import (
 const (
 	clientRetries vclock.Actor = 0x7265_7472_6965_6421
 	nodeRetries   vclock.Actor = clientRetries + 1
+	earlyRetries  vclock.Actor = clientRetries + 2 // see [Record.WithEarlyRetry]
+	keptRetries   vclock.Actor = clientRetries + 3 // see [Record.dropMergedRetries]
 )
 
 // forwardingTag ends each id from [NewForwardingID]. A client's id may have it too, which only selects the other marker.
@@ -60,15 +63,66 @@ func (r Record) WithLeaderlessRetry(id WriteID) Record {
 	return r
 }
 
+// EarlyTolerance is how far in the future the time in a write id may lie without suggesting a fast clock.
+const EarlyTolerance = 10 * time.Millisecond
+
+// IsEarly reports whether a write id comes from a fast clock. now is the cluster's wall clock time.
+func IsEarly(id WriteID, now time.Time) bool { return id.Issued().Sub(now) > EarlyTolerance }
+
+// WithEarlyRetry is [Record.WithRetry] for an early id, with or without a home. Until its time has come, the marker applies only to
+// other early ids. Otherwise a client that is a minute fast would make a busy key refuse all other clients for that minute.
+func (r Record) WithEarlyRetry(id WriteID) Record {
+	r.Clock = r.Clock.WithMarker(earlyRetries, id.Issued())
+	return r
+}
+
+func (r Record) hasRetrySince(marker vclock.Actor, id WriteID) bool {
+	return !id.Issued().After(r.Clock.MarkerTime(marker))
+}
+
 // MayHaveLeaderlessRetry reports whether a retry of the request with the given id may have written r without a home.
 func (r Record) MayHaveLeaderlessRetry(id WriteID) bool {
-	return !id.Issued().After(r.Clock.MarkerTime(chooseRetryMarker(id)))
+	return r.hasRetrySince(chooseRetryMarker(id), id) || r.hasRetrySince(earlyRetries, id)
 }
 
 // MayHaveForgottenRetry reports whether a retry of the request with the given id may have written r, although r no longer has the id.
-func (r Record) MayHaveForgottenRetry(id WriteID) bool {
+// now is the cluster's wall clock time.
+func (r Record) MayHaveForgottenRetry(id WriteID, now time.Time) bool {
 	if id.IsZero() || id.Compare(r.IDFloor) > 0 {
 		return false
 	}
-	return r.DroppedAnswer(markRetry(id)) || r.MayHaveLeaderlessRetry(id)
+	countsEarly := IsEarly(id, now) || r.Clock.MarkerTime(earlyRetries).Sub(now) <= EarlyTolerance
+	return r.DroppedAnswer(markRetry(id)) || r.hasRetrySince(chooseRetryMarker(id), id) || (countsEarly && r.hasRetrySince(earlyRetries, id))
+}
+
+// dropMergedRetries is [Record.dropRetries] for r, the merge of a and b. It keeps writes that have replaced each other, which can
+// happen to writes that do not wait for a majority:
+//
+//  1. A replica stores A, replaces it with B, and crashes before it has sent either.
+//  2. The other replicas store a retry of B, and replace it with a retry of A.
+//  3. The replica returns. Each write has an attempt that was replaced, so the key would lose both.
+//
+// The two stay as siblings, and a marker exempts them in later merges too.
+func (r Record) dropMergedRetries(a, b Record) Record {
+	out := r.dropRetries(a.Live, b.Live)
+	if len(r.Live)-len(out.Live) < 2 {
+		return out
+	}
+	// A version that only one side holds may have replaced the writes, if it remains or is a delete.
+	mayBeSuccessor := func(v Version) bool {
+		return a.Holds(v.Dot) != b.Holds(v.Dot) && v.Value.Kind != KindNameTail && (out.Holds(v.Dot) || v.Value.Kind == KindTombstone)
+	}
+	losesOwn := func(side, other Record) bool {
+		return slices.ContainsFunc(r.Live, func(v Version) bool { return side.Holds(v.Dot) && !other.Holds(v.Dot) && !out.Holds(v.Dot) })
+	}
+	if !losesOwn(a, b) || !losesOwn(b, a) || slices.ContainsFunc(r.Live, mayBeSuccessor) {
+		return out
+	}
+	r.Clock = r.Clock.WithMarker(keptRetries, r.LatestStamp().Time())
+	return r.trimIDs(MaxIDs)
+}
+
+// isKept reports whether v stays even if another attempt at its write was replaced: see [Record.dropMergedRetries].
+func (r Record) isKept(v *Version) bool {
+	return r.Clock.Counter(keptRetries) != 0 && !v.Value.Stamp.Time().After(r.Clock.MarkerTime(keptRetries))
 }

@@ -13,7 +13,7 @@ func TestRetryMarkerLastsAsLongAsIDs(t *testing.T) {
 	r = r.Merge(r.WithLeaderlessRetry(idOf(2))).Reaped(Reaping{Fold: true})
 	forwarded := NewForwardingID(idOf(1).Issued(), func() uint64 { return 1 })
 	for id, want := range map[WriteID]bool{idOf(1): true, idOf(2): true, idOf(3): false, idOf(4): false, forwarded: false} {
-		if got := r.MayHaveForgottenRetry(id); got != want {
+		if got := r.MayHaveForgottenRetry(id, id.Issued()); got != want {
 			t.Errorf("MayHaveForgottenRetry(%v) = %v", id, got)
 		}
 	}

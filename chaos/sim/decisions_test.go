@@ -105,19 +105,17 @@ func TestRemovalWithoutClientIDStoresNothing(t *testing.T) {
 	})
 }
 
-// Release 0.5 refuses a forwarded write with the flag that makes its replica store the id.
-func TestForwardedRemovalDuringUpgrade(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		s := startRemovalScene(t, kv.Key{Bucket: "lww", Name: "ann"}, bucket.Change{Policy: bucket.LWW})
-		defer s.stop()
-		replicas, forwarder := s.findReplicas()
-		s.runStep(forwarder, func(ctx context.Context, c *coordinator.Coordinator) error {
-			s.machines[forwarder].process.NoteRelease(transport.Hello{Node: replicas[0], Release: release.V05})
-			return removeAbsentField(ctx, c, coordinator.Mutation{Key: s.subject, WriteID: s.newWriteID(0), First: true})
-		})
-		if s.isStored(hashField(1).Of(s.subject)) {
-			t.Error("the replica has received the flag")
-		}
+// Release 0.6 cannot decode a forwarded overwrite with the sender's time. The replica must then go by the time in the id.
+func TestForwardedOverwriteDuringUpgrade(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		s.wait(stepGap)
+		p := overwriteWith("delayed")
+		p.W, p.WriteID = coordinator.One, s.newID(-time.Second)
+		s.must(s.put(0, overwriteWith("later")))
+		s.findForwarder().process.NoteRelease(transport.Hello{Node: s.replicas[0].id, Release: release.V06})
+		s.must(s.putThrough(s.findForwarder(), p))
+		s.wait(time.Second)
+		s.expectValues("delayed", "later")
 	})
 }
 

@@ -9,10 +9,8 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/executor"
-	"github.com/starling-kv/starling/node/transport"
 )
 
 // The scenes in this file send first attempts to a key that has had more writes than it remembers ids.
@@ -105,15 +103,23 @@ func TestSlowClockOverwritesBusyKey(t *testing.T) {
 	playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) { play(s, listRemovals()[1], nil) })
 }
 
-// TestOverwriteWithForgottenID has a member of the previous release, which would not have recorded a retry.
-func TestOverwriteWithForgottenID(t *testing.T) {
-	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
-		s.forgetIDs()
-		s.replicas[0].process.NoteRelease(transport.Hello{Node: s.replicas[1].id, Release: release.Previous})
-		for _, p := range listRemovals() {
-			p.WriteID, p.FirstAttempt = s.newID(-10*time.Second), true
-			s.expectRefusedID(s.put(0, p))
-		}
-		s.expectValues("newer")
-	})
+// TestFastClockLeavesKeyWritable fills a key's ids with future ones. The retry among them must stop only its own first attempt.
+func TestFastClockLeavesKeyWritable(t *testing.T) {
+	for _, hasHomes := range []bool{false, true} {
+		playRenewalScene(t, bucket.Change{Policy: bucket.LWW, Home: hasHomes}, func(r *renewalScene) {
+			s := &overwriteScene{renewalScene: r}
+			retried := coordinator.Put{Value: []byte("retried"), WriteID: s.newID(time.Minute)}
+			s.must(s.put(0, retried))
+			for range kv.MaxIDs + 1 {
+				s.wait(time.Millisecond)
+				s.must(s.put(0, coordinator.Put{Value: []byte("fast"), WriteID: s.newID(time.Minute), FirstAttempt: true}))
+			}
+			s.must(s.put(0, coordinator.Put{Value: []byte("correct"), WriteID: s.newID(0), FirstAttempt: true}))
+			retried.FirstAttempt = true
+			s.expectRefusedID(s.put(0, retried))
+			s.wait(time.Minute)
+			s.expectRefusedID(s.put(0, retried))
+			s.expectValues("correct")
+		})
+	}
 }

@@ -16,9 +16,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/transport"
 )
 
 // overwriteScene has a key whose last replica misses writes, and then coordinates an overwrite.
@@ -43,6 +41,11 @@ func (s *overwriteScene) missWrites() (heal func()) {
 func (s *overwriteScene) newID(ahead time.Duration) kv.WriteID {
 	s.ids++
 	return kv.NewWriteID(time.Now().Add(ahead), func() uint64 { return s.ids << 8 })
+}
+
+// findForwarder returns a node that is not a replica.
+func (s *overwriteScene) findForwarder() *machine {
+	return s.machines[slices.IndexFunc(s.machines, func(m *machine) bool { return !slices.Contains(s.replicas, m) })]
 }
 
 func (s *overwriteScene) readValues(at int) (values []string) {
@@ -92,9 +95,6 @@ func TestOverwriteReplacesMissedWrites(t *testing.T) {
 		"no id":         func(*overwriteScene, *coordinator.Put) {},
 		"first attempt": func(s *overwriteScene, p *coordinator.Put) { p.WriteID, p.FirstAttempt = s.newID(0), true },
 		"retry":         func(s *overwriteScene, p *coordinator.Put) { p.WriteID = s.newID(0) },
-		"old release": func(s *overwriteScene, _ *coordinator.Put) {
-			s.replicas[2].process.NoteRelease(transport.Hello{Node: s.replicas[1].id, Release: release.Previous})
-		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, want []string) {
@@ -157,13 +157,27 @@ func TestOverwriteOnAllReplicasReplacesSingleCopy(t *testing.T) {
 	})
 }
 
+// TestOverwriteWithSlowClientClock writes through a replica and another node while one replica is unreachable.
 func TestOverwriteWithSlowClientClock(t *testing.T) {
-	forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, want []string) {
-		s.must(s.put(0, coordinator.Put{Value: []byte("old")}))
-		p.WriteID, p.FirstAttempt = s.newID(-10*time.Second), true
-		s.must(s.put(2, p))
-		s.expectValues(want...)
-	})
+	play := func(s *overwriteScene, p coordinator.Put, want []string) {
+		s.isolate(2)
+		for _, p.Options = range []coordinator.Options{{}, {W: quorum.One}, {W: quorum.LocalQuorum}, {Sloppy: true}} {
+			for _, p.FirstAttempt = range []bool{true, false} {
+				for _, m := range []*machine{s.replicas[1], s.findForwarder()} {
+					if p.W.IsLocal() && m != s.replicas[1] { // the other node may be in the zone of the unreachable replica
+						continue
+					}
+					s.must(s.put(0, overwriteWith("old")))
+					p.WriteID = s.newID(-10 * time.Second)
+					s.must(s.putThrough(m, p))
+					s.wait(time.Second)
+					s.expectValues(want...)
+				}
+			}
+		}
+	}
+	forEachOverwrite(t, play)
+	playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) { play(s, listRemovals()[1], nil) })
 }
 
 // TestOverwriteWithSlowNodeClock gives the missed value a timestamp in the coordinator's future.
@@ -180,12 +194,7 @@ func TestOverwriteWithSlowNodeClock(t *testing.T) {
 				p.Session = &message.Session{After: old.Session.Token()}
 			}
 			p.WriteID, p.FirstAttempt = s.newID(0), true
-			err := s.put(2, p)
-			if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.Unknown && !inSession && !p.Tombstone {
-				p.WriteID = s.newID(time.Millisecond)
-				err = s.put(2, p)
-			}
-			s.must(err)
+			s.must(s.put(2, p))
 			s.expectValues(want...)
 		})
 	}
@@ -193,7 +202,7 @@ func TestOverwriteWithSlowNodeClock(t *testing.T) {
 
 // TestOverwriteOfBusyCounter replaces a counter of 100 while a client keeps adding 1 to it.
 func TestOverwriteOfBusyCounter(t *testing.T) {
-	forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, _ []string) {
+	play := func(s *overwriteScene, p coordinator.Put, want []string) {
 		s.must(s.mutate(0, quorum.All, addTo(kv.Item{}, 100)))
 		s.requests.Go(func() {
 			add := coordinator.Mutation{Key: s.subject, Ops: []coordinator.Op{addTo(kv.Item{}, 1)}}
@@ -203,7 +212,7 @@ func TestOverwriteOfBusyCounter(t *testing.T) {
 				}
 			}
 		})
-		p.WriteID, p.FirstAttempt = s.newID(0), true
+		p.WriteID = s.newID(0)
 		s.wait(20 * time.Millisecond)
 		s.must(s.put(0, p))
 		s.wait(10 * time.Second)
@@ -211,10 +220,12 @@ func TestOverwriteOfBusyCounter(t *testing.T) {
 		if len(values) != 1 {
 			s.t.Fatalf("the key has the values %q, want one counter", values)
 		}
-		if n, _ := strconv.Atoi(values[0]); n%1000 > 50 || (n < 1000) != p.Tombstone {
+		if n, _ := strconv.Atoi(values[0]); n%1000 > 50 || (n < 1000) != (want == nil) {
 			s.t.Errorf("the counter is %d, want only later increments on top of the overwrite", n)
 		}
-	})
+	}
+	forEachOverwrite(t, play)
+	playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) { play(s, listRemovals()[1], nil) })
 }
 
 func TestConcurrentOverwritesLeaveValue(t *testing.T) {
@@ -285,23 +296,11 @@ func TestOverwriteWithSlowClockRemovesExpiry(t *testing.T) {
 	}
 }
 
-// TestOverwriteReportsSparedValue cannot reach all replicas, so its slow clock keeps it from removing the old value.
-func TestOverwriteReportsSparedValue(t *testing.T) {
-	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
-		s.isolate(2)
-		s.must(s.put(0, overwriteWith("old")))
-		p := overwriteWith("new")
-		p.WriteID, p.FirstAttempt = s.newID(-10*time.Second), true
-		s.expectRefusedID(s.put(0, p))
-		s.expectValues("new", "old")
-	})
-}
-
 // TestOverwriteAfterFailover deletes a key with a slow clock, through a node that may first try a silent replica.
 func TestOverwriteAfterFailover(t *testing.T) {
 	for _, p := range []coordinator.Put{overwriteWith(), {Ops: []coordinator.Op{{Verb: coordinator.VerbRemove}}}} {
 		playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
-			forwarder := s.machines[slices.IndexFunc(s.machines, func(m *machine) bool { return !slices.Contains(s.replicas, m) })]
+			forwarder := s.findForwarder()
 			for _, silent := range s.replicas {
 				s.must(s.put(0, overwriteWith("old")))
 				resume := s.net.Stall(virtual.Link{From: forwarder.id, To: silent.id})
@@ -322,10 +321,115 @@ func TestOverwriteRetriedInSessionWithSlowClock(t *testing.T) {
 		old := coordinator.Put{Value: []byte("old"), Options: coordinator.Options{Session: new(message.Session)}}
 		s.must(s.put(0, old))
 		p.WriteID, p.Session = s.newID(-10*time.Second), &message.Session{After: old.Session.Token()}
-		if err := s.put(0, p); err != nil {
-			s.expectRefusedID(err)
-			return
-		}
+		s.must(s.put(0, p))
 		s.expectValues(want...)
+	})
+}
+
+// stall holds back the messages from one replica to another.
+func (s *overwriteScene) stall(from, to int) (resume func()) {
+	return s.net.Stall(virtual.Link{From: s.replicas[from].id, To: s.replicas[to].id})
+}
+
+// beginPut sends an attempt whose outcome the client never learns.
+func (s *overwriteScene) beginPut(m *machine, p coordinator.Put) {
+	p.Key = s.subject
+	s.requests.Go(func() { _, _ = m.process.Coordinator().Put(context.Background(), p) })
+	synctest.Wait()
+}
+
+// TestDelayedOverwriteSparesLaterValue holds back the reply to an attempt's read, until a retry has been acknowledged elsewhere and the
+// coordinator has stored a later value.
+func TestDelayedOverwriteSparesLaterValue(t *testing.T) {
+	for _, p := range append(listRemovals(), overwriteWith("retried")) {
+		playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+			s.must(s.put(0, coordinator.Put{Value: []byte("old"), Options: coordinator.Options{W: quorum.All}}))
+			s.missWrites()
+			resume := s.stall(1, 2)
+			p.WriteID = s.newID(10 * time.Second)
+			s.beginPut(s.replicas[2], p)
+			s.wait(500 * time.Millisecond)
+			s.must(s.put(0, p))
+			s.must(s.put(2, coordinator.Put{Value: []byte("later"), Options: coordinator.Options{W: quorum.One}}))
+			resume()
+			s.wait(5 * time.Second)
+			if got := s.readValues(1); !slices.Contains(got, "later") {
+				t.Errorf("the key has the values %q, without the later one", got)
+			}
+		})
+	}
+}
+
+// TestForwardedOverwriteSparesLaterValue delays a forwarded attempt with w=1. Its retry is acknowledged by an isolated replica.
+func TestForwardedOverwriteSparesLaterValue(t *testing.T) {
+	for _, p := range append(listRemovals(), overwriteWith("retried")) {
+		playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+			s.wait(stepGap)
+			heal, forwarder := s.isolate(2), s.findForwarder()
+			resume := s.net.Stall(virtual.Link{From: forwarder.id, To: s.replicas[0].id})
+			p.W, p.WriteID = quorum.One, s.newID(10*time.Second)
+			s.net.Cut(virtual.Link{From: forwarder.id, To: s.replicas[1].id})
+			s.beginPut(forwarder, p)
+			s.wait(time.Second)
+			s.must(s.put(2, p))
+			s.must(s.put(0, coordinator.Put{Value: []byte("later")}))
+			resume()
+			s.wait(time.Second)
+			heal()
+			s.wait(5 * time.Second)
+			if got := s.readValues(1); !slices.Contains(got, "later") {
+				t.Errorf("the key has the values %q, without the later one", got)
+			}
+		})
+	}
+}
+
+// TestRetriesInReverseOrderLeaveValue applies two overwrites at an isolated replica, and their retries in reverse order at the others.
+func TestRetriesInReverseOrderLeaveValue(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		heal := s.isolate(2)
+		a, b := overwriteWith("a"), overwriteWith("b")
+		a.W, a.WriteID, b.W, b.WriteID = quorum.One, s.newID(0), quorum.One, s.newID(0)
+		for _, first := range []coordinator.Put{a, b} {
+			first.FirstAttempt = true
+			s.must(s.put(2, first))
+		}
+		s.must(s.put(0, b))
+		s.must(s.put(0, a))
+		heal()
+		s.wait(30 * time.Second)
+		s.must(s.put(0, coordinator.Put{Value: []byte("c")}))
+		s.expectValues("a", "b", "c")
+		s.must(s.put(0, overwriteWith("d")))
+		s.expectValues("d")
+	})
+}
+
+// TestMajorityRetriesReplaceInOneOrder leaves the first attempts at two overwrites on one replica each. The retries then run at the
+// same time, and each finds only the other write. A third value keeps the merge from recognizing that they have replaced each other.
+func TestMajorityRetriesReplaceInOneOrder(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		heal, rejoin := s.missWrites(), s.isolate(1)
+		a, b := overwriteWith("a"), overwriteWith("b")
+		a.WriteID, b.WriteID = s.newID(0), s.newID(0)
+		for i, first := range []coordinator.Put{a, b} {
+			first.W, first.FirstAttempt = quorum.One, true
+			s.must(s.put(2*i, first))
+		}
+		s.wait(10 * time.Millisecond)
+		rejoin()
+		for _, to := range []int{0, 2} {
+			s.net.AddLag(virtual.Link{From: s.replicas[1].id, To: s.replicas[to].id}, 50*time.Millisecond)
+		}
+		s.beginPut(s.replicas[0], b)
+		s.beginPut(s.replicas[2], a)
+		s.wait(75 * time.Millisecond)
+		s.must(s.put(1, coordinator.Put{Value: []byte("c"), Options: coordinator.Options{W: quorum.One}}))
+		s.wait(time.Second)
+		heal()
+		s.wait(30 * time.Second)
+		if got := s.readValues(1); len(got) < 2 {
+			t.Errorf("the key has the values %q, without either overwrite", got)
+		}
 	})
 }

@@ -58,8 +58,12 @@ func (s *renewalScene) mutate(replica int, w quorum.Count, ops ...coordinator.Op
 }
 
 func (s *renewalScene) put(replica int, p coordinator.Put) error {
+	return s.putThrough(s.replicas[replica], p)
+}
+
+func (s *renewalScene) putThrough(m *machine, p coordinator.Put) error {
 	p.Key = s.subject
-	return s.callCoordinator(s.replicas[replica], func(ctx context.Context, c *coordinator.Coordinator) error {
+	return s.callCoordinator(m, func(ctx context.Context, c *coordinator.Coordinator) error {
 		_, err := c.Put(ctx, p)
 		return err
 	})

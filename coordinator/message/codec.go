@@ -103,11 +103,11 @@ func (r ForwardRequest) Append(dst []byte) []byte {
 	dst = wire.AppendString(dst, p.ContentType)
 	dst = binary.AppendUvarint(dst, uint64(p.TTL))
 	dst = appendOps(wire.AppendBytes(AppendMeta(dst, p.Meta), p.Value), r.Clock, p.Ops, p.Precondition)
-	if r.Factors == 0 && r.Retry == nil {
+	if r.Factors == 0 && r.Retry == nil && (r.Clock == 0 || len(p.Ops) > 0) {
 		return dst
 	}
 	if len(p.Ops) == 0 {
-		dst = append(dst, noOps[:]...)
+		dst = append(binary.BigEndian.AppendUint64(dst, uint64(r.Clock)), 0) // the clock, and no operations
 	}
 	return r.Retry.appendTo(binary.BigEndian.AppendUint16(dst, uint16(r.Factors)))
 }
@@ -186,10 +186,6 @@ func readRetryInfo(rd *wire.Reader) *RetryInfo {
 	rd.RejectIf(flags >= firstUnknownRetryFlag)
 	return &RetryInfo{MayHaveRun: mayHaveRun, NoRedirect: flags&noRedirect != 0, NeedsSpace: flags&needsSpace != 0, EndedBefore: rd.Array16()}
 }
-
-// noOps is a placeholder for the mutation fields of a forwarded write that is not a mutation. It encodes a
-// zero clock and zero operations, and is written only if other fields follow.
-var noOps [9]byte
 
 // AppendMeta appends the encoding of a value's metadata.
 func AppendMeta(dst []byte, meta []kv.Meta) []byte {

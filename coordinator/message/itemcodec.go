@@ -215,7 +215,7 @@ func readOps(rd *wire.Reader) (clock kv.HLC, ops []Op, precondition Precondition
 	if len(ops) > 0 {
 		return clock, ops, Precondition(rd.Byte())
 	}
-	rd.RejectIf(clock != 0 || rd.Len() == 0)
+	rd.RejectIf(rd.Len() == 0)
 	return clock, nil, 0
 }
 

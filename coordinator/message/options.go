@@ -84,3 +84,7 @@ func (o Options) BuildPlan(v ring.View, key kv.Key) (quorum.Plan, error) {
 
 // MaxTimeout is the longest timeout that a request may ask for.
 const MaxTimeout = time.Minute
+
+// AllowsMinority reports whether a write may succeed without a majority of the replicas, even in one zone. The defaults must have
+// been filled in.
+func (o Options) AllowsMinority() bool { return o.Sloppy || (!o.W.ByZone() && !o.W.IsMajority(o.N)) }

@@ -39,11 +39,7 @@ type Put struct {
 	Overwrite bool
 	WriteID   kv.WriteID
 	// FirstAttempt promises that this write is not a retry: no earlier attempt with this WriteID can have
-	// been applied.
-	//
-	// A mutation normally does not replace values that are newer than the timestamp in its WriteID, in case
-	// it is a late retry. FirstAttempt lifts that restriction. Without it, a client whose clock is behind
-	// could not replace recent values.
+	// been applied. A busy key therefore accepts it even if it has forgotten IDs that are as old.
 	FirstAttempt bool
 	Condition    Condition
 	// Ops, if not empty, makes the request a mutation: these operations are applied instead of Value.
@@ -213,6 +209,9 @@ func (p Put) Validate() error {
 // succeed.
 func (p Put) CheckExclusive() error {
 	exclusive := slices.ContainsFunc(p.Ops, func(op Op) bool { return op.Exclusive })
+	if exclusive && p.Sloppy {
+		return BadRequest("with sloppy=true, several concurrent writes with exclusive=true could succeed: omit sloppy")
+	}
 	// Even with n=2, two zones may each have a local quorum of their own.
 	if exclusive && (!p.W.Overlaps(p.W, p.N) || (p.W.IsLocal() && p.N > 1)) {
 		return BadRequest("with w=%v and n=%d, several concurrent writes with exclusive=true could succeed: use w=quorum", p.W, p.N)

@@ -128,6 +128,7 @@ type StoreRequest struct {
 	// Session, if not nil, is raised to the replica's time after its commit.
 	Session *Session
 	// ReportUnseen makes the replica acknowledge with a [SiblingError] if it knows versions that Record lacks, or may have lost some.
+	// Only release 0.6 sets it.
 	ReportUnseen bool
 	// Drains lets the replica use its disk's reserve, even if the records do not look like a removal.
 	Drains bool
@@ -174,7 +175,8 @@ type ForwardRequest struct {
 	FallbackFor kv.NodeID
 	// Fresh is set if the write id was generated for this attempt, so that no earlier attempt can exist.
 	Fresh bool
-	// Clock is the sender's hybrid logical time. It is sent only with a mutation.
+	// Clock is the sender's hybrid logical time. It is sent with a mutation or a leaderless overwrite. Release 0.6 cannot
+	// decode the latter.
 	Clock kv.HLC
 	// Factors is set while the bucket's replication factor is changing. For example, during a change from n=3
 	// to n=5, the write needs a quorum of the first 3 replicas and a quorum of the first 5.

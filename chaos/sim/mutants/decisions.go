@@ -89,10 +89,10 @@ func decisionBugs() []plantedBug {
 		},
 		{
 			name: "a forwarding node forgets the previous release", breaks: "requests work during an upgrade",
-			pkg: "./chaos/sim", test: "TestForwardedRemovalDuringUpgrade",
+			pkg: "./chaos/sim", test: "TestForwardedOverwriteDuringUpgrade",
 			file: "coordinator/internal/write/routing.go",
-			old:  "OldestRelease() < release.V06 {",
-			new:  "OldestRelease() < release.V05 {",
+			old:  "OldestRelease() >= release.V07",
+			new:  "OldestRelease() >= release.V06",
 		},
 	}
 }

@@ -3,93 +3,130 @@ package main
 const (
 	replacesAcknowledged = "an overwrite replaces every acknowledged value"
 	leavesValue          = "concurrent overwrites leave a value"
+	sparesLater          = "a retry of an acknowledged write spares later values"
+	staysWritable        = "a write succeeds if w nodes are reachable"
 )
 
 // overwriteBugs lists bugs in the reads that precede an overwrite or delete.
 func overwriteBugs() []plantedBug {
 	return []plantedBug{
 		{
-			name: "a strict overwrite goes on without its read quorum", breaks: replacesAcknowledged,
+			name: "an overwrite goes on without its read quorum", breaks: replacesAcknowledged,
 			pkg: "./chaos/sim", test: "TestOverwriteReplacesMissedWrites",
-			file: "coordinator/internal/write/overwrite.go",
-			old:  "q.Hedge = message.HedgeAll",
+			file: "coordinator/internal/write/coordinate.go",
+			old:  "q.Suffices = hasHalfInSync",
 			new:  "q = q.BestEffort()",
 		},
 		{
-			name: "a strict overwrite reads first only under last write wins", breaks: replacesAcknowledged,
+			name: "an overwrite reads first only under last write wins", breaks: replacesAcknowledged,
 			pkg: "./chaos/sim", test: "TestOverwriteReplacesMissedWrites",
 			file: "coordinator/internal/write/coordinate.go",
-			old:  "case in.isStrict, ",
+			old:  "case in.isMajorityOverwrite(), ",
 			new:  "case false, ",
 		},
 		{
-			name: "a strict overwrite trusts the timestamps of one read", breaks: replacesAcknowledged,
-			pkg: "./chaos/sim", test: "TestOverwriteWithSlowNodeClock",
+			name: "an overwrite spares what is newer than its id", breaks: replacesAcknowledged,
+			pkg: "./chaos/sim", test: "TestOverwriteWithSlowClientClock",
 			file: "coordinator/internal/write/overwrite.go",
-			old:  "!in.needsSecondRead() {",
-			new:  "true {",
+			old:  "in.Fresh || in.Tombstone || in.hasReadQuorum()",
+			new:  "false",
 		},
 		{
-			name: "a strict overwrite keeps the older increments of a busy counter", breaks: replacesAcknowledged,
+			name: "an overwrite keeps the older increments of a busy counter", breaks: replacesAcknowledged,
 			pkg: "./chaos/sim", test: "TestOverwriteOfBusyCounter",
 			file: "coordinator/internal/write/overwrite.go",
-			old:  "if in.firstRead == nil ||",
-			new:  "if true ||",
+			old:  "base.Merge(in.PreRead.Merged.Replace(func(v kv.Version) bool { return v.Value.Kind != kv.KindEnd || !keepExpiry }))",
+			new:  "base.Replace(func(v kv.Version) bool { return in.PreRead.Merged.Holds(v.Dot) })",
 		},
 		{
-			name: "a strict overwrite succeeds although its id spares data", breaks: replacesAcknowledged,
-			pkg: "./chaos/sim", test: "TestOverwriteWithForgottenID",
-			file: "coordinator/internal/write/overwrite.go",
-			old:  "if mustGo && ",
-			new:  "if false && mustGo && ",
-		},
-		{
-			name: "a strict overwrite of a collection lists it with r=1", breaks: replacesAcknowledged,
+			name: "an overwrite of a collection lists it with r=1", breaks: replacesAcknowledged,
 			pkg: "./chaos/sim", test: "TestClearFindsMissedItems",
 			file: "coordinator/remove.go",
 			old:  "!o.R.Overlaps(Quorum, o.N) {",
 			new:  "false {",
 		},
+		{
+			name: "an overwrite replaces more than it has read", breaks: sparesLater,
+			pkg: "./chaos/sim", test: "TestDelayedOverwriteSparesLaterValue",
+			file: "coordinator/internal/write/assign.go",
+			old:  "if in.needsMajority() { //",
+			new:  "if false { //",
+		},
+		{
+			name: "an overwrite trusts replies that differ", breaks: sparesLater,
+			pkg: "./coordinator/internal/write", test: "TestOverwritesInAnyOrder",
+			file: "coordinator/internal/write/overwrite.go",
+			old:  "(r.Same || r.From == self) && ",
+			new:  "",
+		},
+		{
+			name: "an overwrite ignores when it was forwarded", breaks: sparesLater,
+			pkg: "./chaos/sim", test: "TestForwardedOverwriteSparesLaterValue",
+			file: "coordinator/internal/write/request.go",
+			old:  "if r.Clock != 0 {",
+			new:  "if false {",
+		},
+		{
+			name: "an overwrite skips its write-back", breaks: leavesValue,
+			pkg: "./chaos/sim", test: "TestMajorityRetriesReplaceInOneOrder",
+			file: "coordinator/internal/write/overwrite.go",
+			old:  "if !in.Tombstone {",
+			new:  "if false {",
+		},
+		{
+			name: "an overwrite ignores its second read", breaks: leavesValue,
+			pkg: "./chaos/sim", test: "TestMajorityRetriesReplaceInOneOrder",
+			file: "coordinator/internal/write/overwrite.go",
+			old:  "len(again.Merged.Attempts(in.WriteID)) > 0",
+			new:  "false",
+		},
+		{
+			name: "an overwrite and the one that it has replaced are both dropped", breaks: leavesValue,
+			pkg: "./chaos/sim", test: "TestRetriesInReverseOrderLeaveValue",
+			file: "kv/retry.go",
+			old:  "len(r.Live)-len(out.Live) < 2",
+			new:  "true",
+		},
 	}
 }
 
-// leftoverBugs lists bugs in how a put removes the versions that it has missed.
-func leftoverBugs() []plantedBug {
+// availabilityBugs lists bugs that refuse a write although w nodes are reachable.
+func availabilityBugs() []plantedBug {
 	return []plantedBug{
 		{
-			name: "a replica hides unseen versions from a strict overwrite", breaks: replacesAcknowledged,
-			pkg: "./chaos/sim", test: "TestOverwriteReplacesMissedWrites",
-			file: "node/replica/write.go",
-			old:  "!p.incoming.Clock.Dominates(merged.Clock)",
-			new:  "merged.Absent()",
+			name: "a write is refused because a mutation needs a read quorum", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestIncrementOnOneReplica",
+			file: "coordinator/internal/write/coordinate.go",
+			old:  "in.ReadSet == nil && in.AllowsMinority()",
+			new:  "false",
 		},
 		{
-			name: "a wiped replica confirms a strict overwrite", breaks: replacesAcknowledged,
-			pkg: "./chaos/sim", test: "TestOverwriteBesideWipedReplica",
-			file: "node/replica/write.go",
-			old:  "!s.isInSync(v, p.slot)",
-			new:  "v.Newest() == nil",
+			name: "a write is refused by a replica that is catching up", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestWritesOnReplicaThatIsCatchingUp",
+			file: "coordinator/internal/write/mutator.go",
+			old:  "!at.InSync && !in.mayMutateAlone()",
+			new:  "!at.InSync",
 		},
 		{
-			name: "a strict overwrite ignores that its clock was behind", breaks: replacesAcknowledged,
-			pkg: "./chaos/sim", test: "TestOverwriteWithSlowNodeClock",
-			file: "coordinator/internal/write/leftovers.go",
-			old:  "return hasUnseen &&",
-			new:  "return false && hasUnseen &&",
+			name: "a write is refused because a fallback node replaces the live replica", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestFallbackReplacesDeadReplica",
+			file: "coordinator/internal/write/routing.go",
+			old:  "slices.DeleteFunc(pl.Owners(pl.N), isReachable)",
+			new:  "slices.DeleteFunc(pl.Owners(pl.N), func(id kv.NodeID) bool { return !isReachable(id) })",
 		},
 		{
-			name: "a strict overwrite removes newer versions too", breaks: leavesValue,
-			pkg: "./chaos/sim", test: "TestConcurrentOverwritesLeaveValue",
-			file: "coordinator/internal/write/leftovers.go",
-			old:  "return v.Value.Stamp < limit ||",
-			new:  "return v.Dot != l.dot ||",
+			name: "a write is refused because of another client's fast clock", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestFastClockLeavesKeyWritable",
+			file: "kv/retry.go",
+			old:  "countsEarly := ",
+			new:  "countsEarly := true || ",
 		},
 		{
-			name: "a strict overwrite goes beyond its id without all replicas", breaks: leavesValue,
-			pkg: "./coordinator/internal/write", test: "TestOverwritesInAnyOrder",
-			file: "coordinator/internal/write/leftovers.go",
-			old:  "if hasAllAttempts {",
-			new:  "if true {",
+			name: "a write is refused because concurrent overwrites have left siblings", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestConcurrentOverwritesIgnoreSiblingLimit",
+			file: "coordinator/internal/write/assign.go",
+			old:  "err != nil && !in.isMajorityOverwrite()",
+			new:  "err != nil",
 		},
 	}
 }

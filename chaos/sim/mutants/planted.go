@@ -58,7 +58,7 @@ func bugs() []plantedBug {
 		absenceBugs(), sessionTokenBugs(), sessionReadBugs(), sessionMarkBugs(), falseExpiryBugs(), formerRoleBugs(), recoveringRoleBugs(),
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
 		logProofBugs(), copyBugs(),
-		matchBugs(), batchBugs(), transitionBugs(), lostVoteBugs(), overwriteBugs(), leftoverBugs(), markerBugs(), decisionBugs(),
+		matchBugs(), batchBugs(), transitionBugs(), lostVoteBugs(), overwriteBugs(), availabilityBugs(), markerBugs(), decisionBugs(),
 		earlyIDBugs(),
 		spaceBugs(), linkSetupBugs(),
 		trackingBugs(),
@@ -127,8 +127,8 @@ func requestBugs() []plantedBug {
 		{
 			name: "the merge drops tombstones", breaks: "deleted data stays deleted",
 			file: "kv/record.go",
-			old:  "	out.IDs, out.IDFloor = mergeIDs(r, o)\n	out = out.dropRetries(r.Live, o.Live)",
-			new:  "	out.IDs, out.IDFloor = mergeIDs(r, o)\n	if len(out.Live) == 1 && out.Live[0].Value.Kind == KindTombstone {\n		return r\n	}\n	out = out.dropRetries(r.Live, o.Live)",
+			old:  "	out.IDs, out.IDFloor = mergeIDs(r, o)\n	out = out.dropMergedRetries(r, o)",
+			new:  "	out.IDs, out.IDFloor = mergeIDs(r, o)\n	if len(out.Live) == 1 && out.Live[0].Value.Kind == KindTombstone {\n		return r\n	}\n	out = out.dropMergedRetries(r, o)",
 		},
 		{
 			name: "a quorum is one reply short", breaks: "a request waits for r or w replicas",
@@ -355,13 +355,6 @@ func replacementBugs() []plantedBug {
 			old:  "		candidates, _ = read.Visible(in.policy, r, now)\n",
 			new:  "		candidates = nil\n",
 		},
-		{
-			name: "a retried delete ignores the time of its id", breaks: "a late retry replaces no newer value",
-			pkg: coordinator, test: "TestLastWriteWinsDeleteWithSlowClock",
-			file: "coordinator/internal/write/overwrite.go",
-			old:  "isFirst := in.Fresh || ",
-			new:  "isFirst := true || ",
-		},
 	}
 }
 
@@ -379,11 +372,11 @@ func retryBugs() []plantedBug {
 			new:  "	if true {\n		if !by.KeepsID {\n",
 		},
 		{
-			name: "an overtaken removal counts as the first attempt", breaks: spares,
-			pkg: "./chaos/sim", test: "TestOverwriteWithForgottenID",
-			file: "coordinator/internal/write/mutator.go",
-			old:  "|| m.mayBeOvertaken(held)",
-			new:  "|| false",
+			name: "a retried removal takes more than it has read", breaks: spares,
+			pkg: "./chaos/sim", test: "TestDelayedOverwriteSparesLaterValue",
+			file: "coordinator/internal/write/removal.go",
+			old:  "if !m.PreRead.HasReplyFrom(m.self) {",
+			new:  "if true {",
 		},
 		{
 			name: "a retried delete of a collection leaves no receipt", breaks: spares,
@@ -445,7 +438,7 @@ func retryBugs() []plantedBug {
 			name: "an expiry with a forgotten id applies to a newer value", breaks: spares,
 			pkg: "./chaos/sim", test: "TestExpiryAfterItsIDIsForgotten",
 			file: "coordinator/internal/write/mutator.go",
-			old:  "r.MayHaveForgottenRetry(m.WriteID)",
+			old:  "r.MayHaveForgottenRetry(m.WriteID, m.now.Time().Add(-m.ClockOffset))",
 			new:  "false",
 		},
 		{

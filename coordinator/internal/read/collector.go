@@ -112,7 +112,7 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 	if q.ItemQuery != nil {
 		rd.ObserveClocks(c.Replies)
 	}
-	if q.Timeout != nil && message.NewerView(p, err) == nil {
+	if err != nil && c.mayLackQuorum() && message.NewerView(p, err) == nil {
 		err = nil
 	}
 	return c.Result, err

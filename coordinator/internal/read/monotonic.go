@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
@@ -66,6 +67,32 @@ func (rd *Reader) writeBack(ctx context.Context, g Get, found Result) error {
 		}
 	}
 	return err
+}
+
+// StoreOnMajority waits until a majority of p's replicas hold the merged record of found. It skips those whose latest replies
+// cover the record. Unlike [Reader.writeBack], it uses every replica that accepts writes, so it is as available as a write.
+func (rd *Reader) StoreOnMajority(ctx context.Context, p quorum.Plan, key kv.Key, found Result, latest []Reply) error {
+	held := p.NewTally(quorum.Quorum)
+	for _, r := range latest {
+		if r.Err == nil && r.From == r.Owner && r.Record.Covers(found.Merged) {
+			held.Yes(r.From)
+		}
+	}
+	if held.Progress() == quorum.Reached {
+		return nil
+	}
+	found.Merged.NMax = max(found.Merged.NMax, uint8(max(p.N, p.MaxN))) // a node refuses a record of which it is not a replica
+	lacking := slices.DeleteFunc(slices.Clone(held.Owners()), func(id kv.NodeID) bool { return held.HasReplied(id) || p.IsDown(id) })
+	calls := fanout.NewCalls[kv.NodeID, struct{}](rd.pool, len(lacking))
+	for _, id := range lacking {
+		calls.Go(id, func() (struct{}, error) { return struct{}{}, rd.sendMerged(ctx, key, found, id, nil) })
+	}
+	if err := fanout.AwaitTally(ctx, p, calls, held, lacking); err != nil || held.Progress() == quorum.Reached {
+		return err
+	}
+	e := p.ShortfallError(message.ShortfallCode(ctx), held)
+	e.Acked, e.Message = nil, "too few replicas accept writes: "+p.DescribeTally(held)+"; try again"
+	return e
 }
 
 // confirmHolders checks after a slow read that the replicas counted in held still have the record: see [Votes].

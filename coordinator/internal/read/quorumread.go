@@ -23,6 +23,8 @@ type Request struct {
 	Floor    vclock.Clock // wait for additional replies until the result covers this version vector
 	Reap     uint64       // number of a tombstone garbage collection that each replica must catch up with before it replies
 	AwaitAll bool         // wait for all replies, even once the quorum in Need has become impossible
+	// Suffices, if not nil, lets the read succeed without its quorum once the other replies are overdue or have failed.
+	Suffices func(*Result) bool
 	// Linger is how long a read that has its quorum waits for the other nodes that it has called, unless they are known
 	// to be unreachable.
 	Linger time.Duration
@@ -197,7 +199,12 @@ func (r *quorumRead) replaceOwner(owner kv.NodeID, reason error) {
 // handleDelay is called when replies are overdue. It ends the read if r is already reached or cannot be reached.
 // Otherwise it calls all other nodes that could help.
 func (r *quorumRead) handleDelay() {
-	if state := r.Tally.Progress(); state == quorum.Reached || state == quorum.Lost && !r.Sloppy && !r.AwaitAll {
+	state := r.Tally.Progress()
+	isDecided := state == quorum.Lost && !r.Sloppy
+	if r.Suffices != nil {
+		isDecided = r.Suffices(&r.Result)
+	}
+	if state == quorum.Reached || (isDecided && !r.AwaitAll) {
 		r.handleDeadline()
 		return
 	}
@@ -208,6 +215,11 @@ func (r *quorumRead) handleDelay() {
 			r.callFallback(id)
 		}
 	}
+}
+
+// mayLackQuorum reports whether the read succeeds with the replies so far, although they are fewer than it has asked for.
+func (r *quorumRead) mayLackQuorum() bool {
+	return r.Timeout != nil || (r.Suffices != nil && r.Suffices(&r.Result))
 }
 
 // handleDeadline ends the read with the replies that have arrived.

@@ -34,12 +34,17 @@ type Assignment struct {
 }
 
 // checkInSync refuses a write whose effect depends on the stored record, if this node may have lost data. Another
-// replica may be able to serve it.
+// replica may be able to serve it. An overwrite below a majority goes ahead with what it can read from the others.
 func (in *Request) checkInSync(old message.SlotState) error {
-	if old.InSync || in.fallbackFor != 0 || !in.replacesAll() && in.Condition.IsZero() {
+	switch {
+	case old.InSync || in.fallbackFor != 0:
 		return nil
+	case !in.Condition.IsZero() || (in.Overwrite && in.needsMajority()):
+		return catchingUpError()
+	case in.Overwrite && !in.Searched:
+		return errUnseen
 	}
-	return catchingUpError()
+	return nil
 }
 
 func catchingUpError() error {
@@ -63,10 +68,7 @@ var errUnseen = errors.New("the context covers writes that this replica lacks")
 // the error says otherwise. now comes from the hybrid clock.
 func assignWrite(in *Request, at message.SlotState, mint func() vclock.Actor, now time.Time) (Assignment, error) {
 	base := at.Records[0]
-	for _, found := range [...]*read.Result{in.firstRead, in.PreRead} {
-		if found == nil {
-			continue
-		}
+	if found := in.PreRead; found != nil {
 		if !base.Covers(found.Merged) && found.ReapNumber() < at.Reap {
 			// Tombstones were garbage-collected after the other replicas were read, so merging their records
 			// could bring back deleted data.
@@ -74,7 +76,6 @@ func assignWrite(in *Request, at message.SlotState, mint func() vclock.Actor, no
 		}
 		base = base.Merge(found.Merged)
 	}
-	in.mayBeLate = !in.Fresh && now.UnixMilli() > in.issuedAt().UnixMilli()
 	a, err := in.assignDot(base, at.Session, mint, now)
 	a.reap = at.Reap
 	a.token.Reap = read.TokenReap(in.Sloppy || in.Token.Reap == read.NeverReaped, max(at.Reap, in.Token.Reap))
@@ -82,9 +83,6 @@ func assignWrite(in *Request, at message.SlotState, mint func() vclock.Actor, no
 }
 
 func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.Actor, now time.Time) (Assignment, error) {
-	if in.leftovers != nil {
-		return in.assignRemoval(base, now)
-	}
 	if dots := base.Attempts(in.WriteID); len(dots) > 0 && !in.WriteID.IsZero() {
 		return repeatAssignment(in, base, dots[0], now)
 	}
@@ -108,7 +106,8 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 	}
 	next, dot := live.Put(s, seen, session, mint, in.forgetBefore(now))
 	next = in.markRetry(in.replaceRetries(next))
-	if err := checkKeyLimits(in.Key, base, next, cmp.Or(in.maxSiblings, message.SiblingsMax)); err != nil {
+	// An overwrite leaves only concurrent values, which the next one replaces. The limits would make it fail on a busy key.
+	if err := checkKeyLimits(in.Key, base, next, cmp.Or(in.maxSiblings, message.SiblingsMax)); err != nil && !in.isMajorityOverwrite() {
 		return Assignment{}, err
 	}
 	return Assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, nil
@@ -121,28 +120,25 @@ func (in *Request) dropReplaced(base kv.Record, stamp kv.HLC) (kv.Record, vclock
 		return base, nil, err
 	}
 	keepExpiry := live.Told() != 0 && live.HasUnrecordedExpiry(stamp)
-	rest, seen, err := in.dropOverwritten(in.dropFirstRead(live, keepExpiry), keepExpiry)
-	if err != nil {
-		return base, nil, err
-	}
-	return rest, seen, in.checkSpared(rest, seen, keepExpiry, stamp.Time())
+	rest, seen := in.dropOverwritten(in.dropConfirmed(live, keepExpiry), keepExpiry)
+	return rest, seen, nil
 }
 
-// needsOtherReplicas reports whether the local record is not enough for the write. A strict overwrite must read a counter first,
-// because afterwards it could not tell the old increments from those that were added to its own value. It must also read before it
-// may replace an expiry that is newer than its write ID.
+// needsOtherReplicas reports whether the local record is not enough for the write.
 func (in *Request) needsOtherReplicas(base kv.Record, now time.Time) bool {
-	needsRead := func(v kv.Version) bool {
-		return isTotal(v) || (v.Value.Kind == kv.KindEnd && !in.WriteID.IsZero() && v.Value.Stamp.Time().After(in.overwriteCutoff(base)))
-	}
 	return !base.Clock.Dominates(in.Token.Seen) || in.mayRestartTTL(now) || in.isLongDelayed(now) ||
-		(in.isStrict && slices.ContainsFunc(base.Live, needsRead))
+		(in.isRetryableOverwrite() && in.mayBeLate(base, now))
 }
 
 // isLongDelayed reports whether a write with a majority is old enough to have been retried, replaced and forgotten while this node was
 // paused. Only the other replicas can tell, and they would take it for a new value.
 func (in *Request) isLongDelayed(now time.Time) bool {
-	return !in.WriteID.IsZero() && now.Sub(in.issuedAt()) > time.Second && !in.Sloppy && in.W.IsMajority(in.N)
+	return in.mayBeOlderThan(time.Second, now) && in.needsMajority()
+}
+
+// mayBeOlderThan reports whether another attempt may have been made more than age ago. An ID from the future hides a retry's age.
+func (in *Request) mayBeOlderThan(age time.Duration, now time.Time) bool {
+	return !in.WriteID.IsZero() && (now.Sub(in.issuedAt()) >= age || in.isEarlyRetry)
 }
 
 // replaceRetries removes from r the other copies of the writes that the client's token replaces, and keeps later
@@ -164,78 +160,52 @@ func (in *Request) namesValues() bool { return in.Condition.IfMatch != nil }
 // requires that the key has no value.
 func (in *Request) replacesAll() bool { return in.Overwrite || in.Condition.IfAbsent }
 
-// dropOverwritten determines the versions that the write replaces. It returns base without some of them, and a
-// version vector that covers the others. Normally that is just the client's causal context.
-//
-// An overwrite or conditional write without a write ID also replaces everything else in the record. That is
-// safe because such a write is never retried, so it cannot arrive late and destroy newer values. With a write
-// ID, it replaces the values named by If-Match, and all versions written up to [Request.overwriteCutoff].
-//
-// Newer versions must stay, because the write may be a late retry. Otherwise this could happen:
-//
-//  1. Write A succeeds, and write B replaces it.
-//  2. A retry of A reaches a replica that has only a newer value C, and removes C.
-//  3. The replicas merge their records, and discard the retry because B has replaced A. C is lost.
-//
-// In a random model (3 replicas, w=2, 10 steps), 349 of 40,000 runs lost an acknowledged write without this
-// rule. With the rule and exact clocks, none did. A clock that is behind leaves siblings, and a clock that is
-// ahead lets the write replace more.
-//
-// With keepExpiry, the expiry of the whole key stays in any case.
-func (in *Request) dropOverwritten(base kv.Record, keepExpiry bool) (kv.Record, vclock.Clock, error) {
+// dropOverwritten determines the versions that the write replaces. It returns base without some of them, and a version vector that
+// covers the others. Normally that is just the client's causal context. With keepExpiry, the expiry of the whole key stays.
+func (in *Request) dropOverwritten(base kv.Record, keepExpiry bool) (kv.Record, vclock.Clock) {
 	seen, upTo := in.replacedRange(base)
-	overwritten := func(v kv.Version) bool { return in.isNamedByETag(v) || !v.Value.Stamp.Time().After(upTo) }
+	overwritten := func(v kv.Version) bool { return !v.Value.Stamp.Time().After(upTo) }
 	gone := func(v kv.Version) bool {
 		return (overwritten(v) || seen.Covers(v.Dot)) && (!keepExpiry || v.Value.Kind != kv.KindEnd)
 	}
-	splits, err := in.splitsCounter(base, seen, upTo)
-	switch {
-	case err != nil:
-		return base, nil, err
-	case !splits && !keepExpiry || !base.Clock.Dominates(seen):
+	switch splits := !in.isConfirmed && base.SplitsCounter(seen, upTo); {
+	case (!splits && !keepExpiry) || !base.Clock.Dominates(seen):
 		if !upTo.IsZero() {
 			base = base.Replace(overwritten)
 		}
-		return base, seen, nil
+		return base, seen
 	case !splits:
-		return base.Replace(gone), nil, nil
+		return base.Replace(gone), nil
 	case in.winsOverIncrements():
-		return base.Replace(func(v kv.Version) bool { return gone(v) || isTotal(v) }), nil, nil
+		return base.Replace(func(v kv.Version) bool { return gone(v) || v.Value.Kind == kv.KindTotal }), nil
 	}
-	return base.ReplaceExceptCounter(gone), nil, nil
+	return base.ReplaceExceptCounter(gone), nil
 }
 
-// winsOverIncrements reports whether the write replaces even the increments that are newer than its ID, as the last write.
-func (in *Request) winsOverIncrements() bool { return in.policy == bucket.LWW && !in.Tombstone }
-
-// splitsCounter reports whether the write's range ends inside a sum of increments. It returns an error if a strict overwrite would
-// have to keep the older increments for that reason.
-func (in *Request) splitsCounter(base kv.Record, seen vclock.Clock, upTo time.Time) (bool, error) {
-	splits := !in.namesValues() && base.SplitsCounter(seen, upTo)
-	switch {
-	case !splits || !in.isStrict || in.winsOverIncrements():
-		return splits, nil
-	case in.isProvenFirst(base): // [Request.dropFirstRead] has subtracted the older increments
-		return false, nil
+// winsOverIncrements reports whether the write replaces a whole sum of increments if it cannot separate the older ones from the
+// concurrent ones. Other writes leave the whole counter.
+func (in *Request) winsOverIncrements() bool {
+	if in.Tombstone {
+		return in.Overwrite
 	}
-	return true, errCounterMoved
+	return in.policy == bucket.LWW
 }
 
 // replacedRange returns a version vector and a time. The write replaces the versions that the first covers, and
 // those written up to the second, which may be zero.
 func (in *Request) replacedRange(base kv.Record) (seen vclock.Clock, upTo time.Time) {
-	switch {
-	case !in.namesValues() && !in.replacesAll():
+	if !in.namesValues() && !in.replacesAll() {
 		return in.Token.Seen, upTo
-	case !in.order.mayArriveLate(in.WriteID):
-		return in.Token.Seen.Merge(base.Clock), upTo
 	}
-	return in.Token.Seen, in.overwriteCutoff(base)
-}
-
-// isNamedByETag reports whether v is part of what the client has seen, according to its If-Match condition.
-func (in *Request) isNamedByETag(v kv.Version) bool {
-	return in.namesValues() && (v.Value.Kind == kv.KindValue || v.Value.Kind == kv.KindTotal)
+	if in.isRetryableOverwrite() {
+		if in.needsMajority() { // it replaces what it has read, in dropConfirmed
+			return in.Token.Seen, upTo
+		}
+		if upTo = in.chooseOverwriteCutoff(); !upTo.IsZero() {
+			return in.Token.Seen, upTo
+		}
+	}
+	return in.Token.Seen.Merge(base.Clock), upTo
 }
 
 // forgetBefore returns a cutoff time. A record remembers recent write ids to recognize retries, and may
@@ -312,7 +282,7 @@ func (in *Request) CheckID(base kv.Record, now time.Time) error {
 			Message: fmt.Sprintf("the write id was issued %v in the future: correct the client's clock, then write under a new id",
 				(-age).Round(time.Second)),
 		}
-	case id.Compare(base.IDFloor) <= 0 && !in.Fresh, base.MayHaveForgottenRetry(id), base.DroppedAnswer(id):
+	case id.Compare(base.IDFloor) <= 0 && !in.Fresh, base.MayHaveForgottenRetry(id, now.Add(-in.ClockOffset)), base.DroppedAnswer(id):
 		return forgottenIDError()
 	}
 	return nil
@@ -328,20 +298,13 @@ func forgottenIDError() error {
 	}
 }
 
-// mayHaveUnmarkedRetry reports whether r may have forgotten a retry of this write that an older release has coordinated.
-func (in *Request) mayHaveUnmarkedRetry(r kv.Record) bool {
-	return in.hasOldMembers && in.WriteID.Compare(r.IDFloor) <= 0
-}
-
-// remembersRetries reports whether r still has the write's id if a retry has ever stored it.
-func (in *Request) remembersRetries(r kv.Record) bool {
-	return !in.WriteID.IsZero() && !in.mayHaveUnmarkedRetry(r) && !r.MayHaveForgottenRetry(in.WriteID)
-}
-
 // markRetry returns r, which this attempt has written, with a marker if the first attempt may still arrive.
 func (in *Request) markRetry(r kv.Record) kv.Record {
 	if in.Fresh || !in.order.mayArriveLate(in.WriteID) {
 		return r
+	}
+	if in.isEarlyRetry {
+		return r.WithEarlyRetry(in.WriteID)
 	}
 	return r.WithLeaderlessRetry(in.WriteID)
 }
@@ -398,9 +361,6 @@ func newSibling(in *Request, base kv.Record, now time.Time) kv.Sibling {
 	s := kv.ValueOf(in.Value)
 	s.N, s.Stamp, s.WriteID = uint8(in.MaxN), base.LatestStamp().Next(now), in.WriteID
 	s.ContentType, s.Meta = in.ContentType, in.Meta
-	if in.removesLeftovers() {
-		s.Stamp = in.refineStamp(s.Stamp, now)
-	}
 	if in.TTL > 0 {
 		s.Expires = cmp.Or(in.Expires, now.Add(in.TTL).UnixMilli())
 	}

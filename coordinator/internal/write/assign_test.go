@@ -16,7 +16,6 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
-	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -49,7 +48,7 @@ func (d *testReplica) assign(in Request, at time.Time) (Assignment, error) {
 	in.Key = key
 	state := message.SlotState{Records: []kv.Record{d.record}, Session: 1, Reap: d.reap, InSync: true}
 	in.order = leaderless{}
-	in.Searched = in.Searched || in.isLongDelayed(at) // as if the other replicas had nothing to add
+	in.Searched = in.Searched || in.isLongDelayed(at) || in.Overwrite // as if the other replicas had nothing to add
 	a, err := assignWrite(&in, state, d.mint, at)
 	if errors.Is(err, errExpired) { // continue as if a quorum had confirmed the expiry, and had no items
 		in.PreRead, in.renewalQuorums = &read.Result{Tally: new(quorum.Tally)}, []quorum.Count{}
@@ -421,6 +420,7 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 
 		write := func(d *testReplica, in Request, s clientState) {
 			old := d.record
+			in.N, in.W = 3, quorum.One
 			a, err := d.assign(in, baseTime)
 			if errors.Is(err, errUnseen) {
 				in.Searched = true
@@ -449,8 +449,6 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 				t.Fatalf("the floor %v is below %v", a.token.Floor, a.record.Clock)
 			}
 			replaces := in.Token.Seen
-			// Such a write replaces every version that was written before its write ID was issued. In this
-			// test, that means all versions.
 			if in.Overwrite || in.namesValues() {
 				replaces = replaces.Merge(base.record.Clock)
 			}
@@ -527,26 +525,5 @@ func TestDeadlineInQueue(t *testing.T) {
 	e, _ := errors.AsType[*kv.Error](message.FinishError(message.NotAssigned(err), message.Put{}, 2))
 	if e.Code != kv.CodeTimeout || e.Outcome != kv.NotApplied {
 		t.Errorf("got %+v, want a timeout that was not applied", e)
-	}
-}
-
-// A first attempt can stall after its quorum read, while a retry is acknowledged and another client writes. It must
-// spare that client's value.
-func TestStalledFirstAttempt(t *testing.T) {
-	var d testReplica
-	for name, at := range map[string]time.Duration{"before the read": time.Second, "after the read": 3 * time.Second} {
-		other := testReplica{minted: vclock.Actor(at)}
-		if _, err := other.assign(putOf(name), baseTime.Add(at)); err != nil {
-			t.Fatal(err)
-		}
-		d.record = d.record.Merge(other.record)
-	}
-	stalled := Request{
-		Put: message.Put{Tombstone: true, Overwrite: true, WriteID: d.newID(baseTime)}, Fresh: true, policy: bucket.LWW,
-		PreRead: &read.Result{Tally: new(quorum.Tally)}, preReadAt: baseTime.Add(2 * time.Second),
-	}
-	now := baseTime.Add(4 * time.Second)
-	if _, err := d.assign(stalled, now); err != nil || !slices.Equal(d.values(now), []string{"after the read"}) {
-		t.Errorf("the delete left %q and returned %v", d.values(now), err)
 	}
 }

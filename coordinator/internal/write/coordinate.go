@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"go.uber.org/zap"
@@ -13,7 +14,6 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/trace"
 	"github.com/starling-kv/starling/kv"
 )
@@ -39,11 +39,7 @@ func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.Fo
 	if err != nil {
 		return message.PutResult{}, err
 	}
-	done, err := wr.Replicate(ctx, pl, rep)
-	if err != nil || !rep.Request.removesLeftovers() {
-		return done, err
-	}
-	return rep.removeLeftovers(ctx, done)
+	return wr.Replicate(ctx, pl, rep)
 }
 
 // Replicate waits until enough replicas have stored a write that was already assigned its dot (version), and
@@ -64,29 +60,101 @@ func (wr *Writer) Replicate(ctx context.Context, pl quorum.Plan, rep *Replicatio
 // first reads a quorum if the write depends on more than the local record.
 func (wr *Writer) assignIf(ctx context.Context, pl quorum.Plan, in Request) (*Replication, error) {
 	q := read.Request{Key: in.Key, Need: in.PreReadCount(), Sloppy: in.Sloppy, Floor: in.Token.Seen}
-	in.isStrict = isStrictOverwrite(&in.Put)
-	in.hasOldMembers = (in.isStrict || !in.WriteID.IsZero()) && wr.pool.OldestRelease() < release.V06
+	in.ClockOffset, in.isEarlyRetry = wr.pool.Clock.Ahead(), !in.Fresh && kv.IsEarly(in.WriteID, wr.pool.Clock.Day())
 	switch {
 	case len(in.Ops) > 0:
 		q.ItemQuery = in.ItemsToRead()
 		if in.Precondition != message.PreconditionNone || (in.ReadSet != nil && len(in.ReadSet.Kinds) > 0) {
 			q.ItemQuery.Counts = message.ItemKinds
-		} else {
+		} else if in.Fresh {
 			// Count this node toward the read quorum without reading it. The write merges in the local record
 			// later, and fails if this node is still recovering from data loss.
 			q.CountSelf = wr.pool.Self
 		}
+		if in.mayMutateAlone() {
+			q = q.BestEffort()
+			q.Sloppy, q.CountSelf = false, 0
+		}
 		return wr.assignAfterRead(ctx, pl, in, q)
 	case !in.Condition.IsZero():
 		return wr.assignOnCondition(ctx, pl, in, q)
-	case in.removesLeftovers() && !in.hasOldMembers: // older replicas cannot report what the write has missed
-		return wr.assignOrRead(ctx, pl, in, q)
 	// At any w, a last-write-wins overwrite needs a later timestamp than the versions that only other replicas have so far.
-	case in.isStrict, in.policy == bucket.LWW && in.Overwrite:
-		return wr.assignAfterRead(ctx, pl, in, in.askAllReplicas(q))
+	case in.isMajorityOverwrite(), in.policy == bucket.LWW && in.Overwrite:
+		return wr.assignAfterRead(ctx, pl, in, in.askAllReplicas(q, wr.pool.Clock.Time()))
 	}
 	return wr.assignOrRead(ctx, pl, in, q)
 }
+
+// mayMutateAlone reports whether a mutation goes ahead with the replicas that reply in time, even if they are catching up. Its w
+// asks for no quorum, so the read before it must not need one either. A script always needs a quorum, to detect conflicts.
+func (in *Request) mayMutateAlone() bool {
+	return in.ReadSet == nil && in.AllowsMinority()
+}
+
+// askAllReplicas returns q as a read of all replicas, for a put or delete. A read on which the write depends may take until the
+// deadline. Any other ends with the replies that arrive in time, so that the write is as available as its w promises.
+func (in *Request) askAllReplicas(q read.Request, now time.Time) read.Request {
+	switch q.Hedge = message.HedgeAll; {
+	case in.isMajorityOverwrite() && in.W.Overlaps(quorum.One, in.N) && !in.W.ByZone():
+		// The write waits for all replicas anyway, so it can also find the values that were written with a lower w or n.
+		q.Need, q.AwaitAll, q.Suffices = quorum.All, true, hasHalfInSync
+	case in.isMajorityOverwrite():
+		q.Suffices = hasHalfInSync
+	case in.isLongDelayed(now):
+		q.Suffices = hasHalfReplied
+	default:
+		return q.BestEffort()
+	}
+	return q
+}
+
+// hasHalfInSync reports whether a read has met every majority of the replicas. Half of an even number is enough, so that an overwrite
+// works while one of two replicas is catching up.
+func hasHalfInSync(found *read.Result) bool {
+	return !slices.ContainsFunc(found.Plan.Groups, func(group []kv.NodeID) bool {
+		replied, _ := found.Tally.CountIn(group)
+		return 2*replied < len(group)
+	})
+}
+
+// hasHalfReplied reports whether enough replicas have replied that a write with a majority can succeed. Otherwise that write would
+// only be stored here, and spread later. Replicas that are catching up count, because they accept writes.
+func hasHalfReplied(found *read.Result) bool {
+	return !slices.ContainsFunc(found.Plan.Groups, func(group []kv.NodeID) bool {
+		replied := 0
+		for _, r := range found.Replies {
+			if r.Err == nil && slices.Contains(group, r.From) {
+				replied++
+			}
+		}
+		return 2*replied < len(group)
+	})
+}
+
+// hasReadQuorum reports whether the read before the write has reached a quorum without fallback nodes.
+func (in *Request) hasReadQuorum() bool {
+	return in.PreRead != nil && in.PreRead.Recount(in.PreReadCount()).Progress() == quorum.Reached
+}
+
+// readBeforeWrite reads the replicas on which a write depends. If the request has chosen its own n, the read includes the quorum of
+// the bucket's n. A put or delete does without that quorum if it must, so that a write with n=1 needs only its one replica.
+func (wr *Writer) readBeforeWrite(ctx context.Context, pl quorum.Plan, in *Request, q read.Request) (read.Result, error) {
+	wide := pl.WithFactors(in.factors)
+	if q.Suffices != nil && len(wide.Groups) > len(pl.Groups) {
+		if found, err := wr.reader.Collect(ctx, wide, q.BestEffort()); err != nil || q.Suffices(&found) {
+			return found, err
+		}
+		wide = pl
+	}
+	found, err := wr.reader.Collect(ctx, wide, q)
+	if e, ok := errors.AsType[*kv.Error](err); ok && in.isMajorityOverwrite() && in.Condition.IsZero() {
+		e.Message += overwriteRemedy
+	}
+	return found, err
+}
+
+const overwriteRemedy = "; an overwrite must read a majority of replicas that are in sync: start the missing nodes, " +
+	"or use w=1 or sloppy=true, which may leave older values"
 
 // assignOrRead applies a put or delete to the local record. It first reads the reachable replicas only if the key has
 // expired, or if [Request.needsOtherReplicas] says so.
@@ -99,7 +167,7 @@ func (wr *Writer) assignOrRead(ctx context.Context, pl quorum.Plan, in Request, 
 	} else if !errors.Is(err, errUnseen) {
 		return rep, err
 	}
-	return wr.assignAfterRead(ctx, pl, in, in.askAllReplicas(q))
+	return wr.assignAfterRead(ctx, pl, in, in.askAllReplicas(q, wr.pool.Clock.Time()))
 }
 
 func (wr *Writer) assignOnCondition(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
@@ -130,15 +198,8 @@ const maxReapRounds = 3
 func (wr *Writer) assignAfterRead(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
 	in.Searched = true
 	for range maxReapRounds {
-		err := wr.readBeforeWrite(ctx, pl, &in, q)
-		if err == nil {
-			err = wr.checkPreconditions(ctx, &in, &q, in.PreRead)
-		}
-		if err == nil {
-			err = wr.searchAllNodes(ctx, q, in.PreRead)
-		}
-		if err != nil {
-			return nil, message.NotStarted(err)
+		if err := wr.readAndCheck(ctx, pl, &in, q); err != nil {
+			return nil, err
 		}
 		rep, err := wr.assignLocally(ctx, pl, in)
 		if errors.Is(err, errExpired) {
@@ -159,38 +220,34 @@ func (wr *Writer) assignAfterRead(ctx context.Context, pl quorum.Plan, in Reques
 	}
 }
 
+// readAndCheck sets in.PreRead, and returns an error if the write must not go ahead.
+func (wr *Writer) readAndCheck(ctx context.Context, pl quorum.Plan, in *Request, q read.Request) error {
+	found, err := wr.readBeforeWrite(ctx, pl, in, q)
+	in.PreRead, in.isConfirmed = &found, false
+	if err == nil {
+		err = wr.checkPreconditions(ctx, in, &q, in.PreRead)
+	}
+	if err == nil {
+		err = wr.searchAllNodes(ctx, q, in.PreRead)
+	}
+	if err != nil {
+		return message.NotStarted(err)
+	}
+	return wr.confirmRead(ctx, pl, in, q)
+}
+
 // checkPreconditions returns an error if preRead, the result of the read q before a write, shows that
 // the write must not go ahead.
 func (wr *Writer) checkPreconditions(ctx context.Context, in *Request, q *read.Request, preRead *read.Result) error {
 	switch {
 	case in.ReadAll && preRead.Tally.Progress() != quorum.Reached:
 		return errIncompleteRead
-	case isCutOff(preRead) && in.isLongDelayed(wr.pool.Now().Add(in.ClockOffset)):
-		return &kv.Error{
-			Code: message.ShortfallCode(ctx), Outcome: kv.NotApplied, RetryAfter: time.Second,
-			Message: "too few replicas have replied: " + preRead.Plan.DescribeTally(preRead.Tally),
-		}
 	case in.Precondition != message.PreconditionNone:
 		return wr.checkKinds(ctx, in, q, preRead)
 	case in.ReadSet != nil:
 		return in.ReadSet.CheckKinds(ctx, in.InitialSums, preRead.ItemSums())
 	}
 	return nil
-}
-
-// isCutOff reports whether a best-effort read has heard from too few replicas for a write with a majority to succeed. Such a write would
-// still be stored here, and spread later. Replicas that are catching up count, because they accept writes.
-func isCutOff(found *read.Result) bool {
-	if found.Tally.Progress() == quorum.Reached {
-		return false
-	}
-	replied := 0
-	for _, r := range found.Replies {
-		if r.Err == nil {
-			replied++
-		}
-	}
-	return 2*replied < found.Plan.N
 }
 
 var errIncompleteRead = errors.New("not all replicas replied")
@@ -291,7 +348,10 @@ func unreachableError(pl quorum.Plan, w quorum.Count, t *quorum.Tally, code kv.C
 // if the mutation's precondition does not allow them.
 func (wr *Writer) checkKinds(ctx context.Context, in *Request, q *read.Request, found *read.Result) error {
 	o := in.Options
-	o.LocalOnly = q.LocalOnly
+	if o.LocalOnly = q.LocalOnly; in.mayMutateAlone() && !in.hasReadQuorum() {
+		o.R = quorum.One
+	}
+	o.Sloppy = false
 	if err := wr.reader.FillKinds(ctx, o, in.Key, found); err != nil {
 		return err
 	}

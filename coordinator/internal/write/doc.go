@@ -9,7 +9,7 @@
 //   - local.go applies it in one read-modify-write of the local store.
 //   - assign.go computes the new record. For a mutation, mutator.go does.
 //   - replicate.go sends the record to the other replicas while the local commit runs, and waits for w of them.
-//   - overwrite.go and leftovers.go make an overwrite replace the versions that its coordinator has missed.
+//   - overwrite.go decides which versions an overwrite replaces.
 //
 // The files home*.go serve linearizable buckets, and a reader of the leaderless path can skip them. They build a home's
 // writes from the same parts. Where a shared part has to behave differently, it calls the request's [ordering].

@@ -26,7 +26,7 @@ var errExpired = errors.New("the key has expired on this replica")
 // mayRestartTTL reports whether a put with a TTL is so late that it must first search the replicas for its write id. Another
 // attempt may have been acknowledged, and have expired since. A second copy with a later timestamp would bring the value back.
 func (in *Request) mayRestartTTL(now time.Time) bool {
-	return in.TTL > 0 && !in.WriteID.IsZero() && now.Sub(in.issuedAt()) >= message.MinTTL
+	return in.TTL > 0 && in.mayBeOlderThan(message.MinTTL, now)
 }
 
 // searchForRenewal makes q, the read that precedes the write, ask all replicas, and count the key's items.

@@ -167,6 +167,9 @@ func (in *Request) StampVersion(next, old kv.Record, replies ...kv.Answer) kv.Re
 	next.NMax = max(next.NMax, uint8(in.MaxN))
 	next = next.By(in.AtHome.Home.Epoch(), in.AtHome.Home.NextStep(), old, in.hasEnded, replies...)
 	if keepsID := len(replies) > 0 || len(in.Ops) == 0; keepsID && !in.AtHome.RetryID.IsZero() {
+		if in.isEarlyRetry {
+			return next.WithEarlyRetry(in.AtHome.RetryID)
+		}
 		next = next.WithRetry(in.AtHome.RetryID)
 	}
 	return next

@@ -21,7 +21,7 @@ func (rep *Replication) checkLinks() error {
 	}
 	mode := findMode(in.Key.Bucket)
 	in.isLinked = mode != bucket.Unlinked
-	if !in.isLinked || in.leftovers != nil || in.lost != nil { // those rounds clean up after a write that is stored already
+	if !in.isLinked || in.lost != nil { // a withdrawal cleans up after a write that is stored already
 		return nil
 	}
 	b, err := rep.wr.pool.BucketOf(in.Key)

@@ -68,9 +68,6 @@ func (m Mutation) Validate() error {
 // ValidateOps checks that the mutation's operations are valid. Unlike [Mutation.Validate], it does not limit
 // their number or total size.
 func (m Mutation) ValidateOps() error {
-	if m.Sloppy {
-		return message.BadRequest("sloppy=true is supported only for plain values: remove it from this request")
-	}
 	type name struct {
 		message.Item
 		expiry bool // lets an item appear twice: once to change its value, and once to change its expiry

@@ -2,200 +2,157 @@ package write
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
-	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/vclock"
 )
 
-// A strict overwrite is a leaderless put or delete with Overwrite whose w is a majority, without fallback nodes. It must
-// replace every version that a majority acknowledged before it began. The coordinator's own record is not enough:
+// An overwrite is a put or delete that replaces a key's versions without a context. If its w is a majority, it reads a majority
+// first, and replaces what it has read. The coordinator's own record is not enough:
 //
 //  1. Replicas 1 and 2 acknowledge a value, which replica 3 misses.
 //  2. Replica 3 coordinates a delete, and finds nothing to replace.
 //  3. The tombstone and the value merge as concurrent versions, so the value stays visible forever.
 //
-// Most strict overwrites therefore read a majority first, which is the subject of this file. A put in a bucket with siblings
-// saves that round trip, and removes what it has missed afterwards: see leftovers.go.
+// If the read finds the write's ID, the request is a retry, and replaces nothing more. No clock takes part in either decision.
 
-func isStrictOverwrite(p *message.Put) bool {
-	return p.Overwrite && len(p.Ops) == 0 && !p.Sloppy && p.W.IsMajority(p.N)
+// needsMajority reports whether more than half of the key's own replicas must acknowledge the write.
+func (in *Request) needsMajority() bool { return !in.Sloppy && in.W.IsMajority(in.N) }
+
+// isMajorityOverwrite is false at a home, which holds every committed version itself.
+func (in *Request) isMajorityOverwrite() bool {
+	return in.Overwrite && len(in.Ops) == 0 && in.AtHome.Home == nil && in.needsMajority()
 }
 
-// askAllReplicas returns q as a read of all replicas. Only a strict overwrite depends on its quorum. Any other write
-// continues with the replies that arrive in time, so that it is as available as its w promises.
-func (in *Request) askAllReplicas(q read.Request) read.Request {
-	if !in.isStrict {
-		return q.BestEffort()
-	}
-	q.Hedge = message.HedgeAll
-	return in.widenForW(q)
+// isRetryableOverwrite reports whether the write is an overwrite that may have several attempts, and has no condition that names
+// what it replaces.
+func (in *Request) isRetryableOverwrite() bool {
+	return in.Overwrite && len(in.Ops) == 0 && !in.namesValues() && !in.Condition.IfAbsent && in.order.mayArriveLate(in.WriteID)
 }
 
-// widenForW makes the read of a strict overwrite wait for all replicas if its write must do so anyway. It then also finds the values
-// that were written with a lower w or n. [Request.hasReadQuorum] still decides whether the replies suffice.
-func (in *Request) widenForW(q read.Request) read.Request {
-	if in.Condition.IsZero() && in.W.Overlaps(quorum.One, in.N) && !in.W.ByZone() {
-		q.Need, q.AwaitAll = quorum.All, true
-	}
-	return q
-}
-
-// readBeforeWrite reads the replicas on which a write depends, and sets in.PreRead.
+// confirmRead makes sure that an overwrite may replace the versions in its PreRead, and then sets isConfirmed. The replies of a read
+// come from different moments. If they differ, the overwrite stores their merge on a majority, and looks for its ID once more.
 //
-// A strict overwrite reads twice if timestamps cannot show that it may replace a version. If the second read finds no retry
-// of the write, then none had been acknowledged when the first read ended. Nothing in the first result can then be newer than
-// the write, whatever the clocks say.
-func (wr *Writer) readBeforeWrite(ctx context.Context, pl quorum.Plan, in *Request, q read.Request) error {
-	in.firstRead = nil
-	if err := wr.collectPreRead(ctx, pl, in, q); err != nil || !in.needsSecondRead() {
-		return err
-	}
-	in.firstRead = in.PreRead
-	return wr.collectPreRead(ctx, pl, in, q)
-}
-
-// collectPreRead also reads the quorum of the bucket's n, if the request has chosen another. An overwrite does without that quorum
-// if it must, so that a write with n=1 needs only its one replica.
-func (wr *Writer) collectPreRead(ctx context.Context, pl quorum.Plan, in *Request, q read.Request) error {
-	wide := pl.WithFactors(in.factors)
-	if !in.isStrict || !in.Condition.IsZero() || len(wide.Groups) == len(pl.Groups) {
-		return wr.collectFrom(ctx, wide, in, q)
-	}
-	if err := wr.collectFrom(ctx, wide, in, q.BestEffort()); err != nil || in.hasReadQuorum() {
-		return err
-	}
-	return wr.collectFrom(ctx, pl, in, q)
-}
-
-func (wr *Writer) collectFrom(ctx context.Context, pl quorum.Plan, in *Request, q read.Request) error {
-	in.preReadAt = wr.pool.Clock.Time()
-	found, err := wr.reader.Collect(ctx, pl, q)
-	in.PreRead = &found
-	if _, isShortfall := errors.AsType[*kv.Error](err); isShortfall && in.Condition.IsZero() && in.hasReadQuorum() {
+// Without the second read:
+//
+//  1. An attempt at A reads one replica, and waits for the next.
+//  2. Another attempt at A is acknowledged, and a client then writes B.
+//  3. The next replica has missed A, and returns B. The delayed attempt replaces B, although B is the later write.
+//
+// Without the write-back:
+//
+//  1. The first attempts at A and B each reach only one replica.
+//  2. The retry of A finds and replaces only B, and the retry of B only A.
+//  3. A retry is discarded if its first attempt was replaced, so both writes are lost.
+//
+// With both steps, a put replaces only writes that reached a majority before it did, and that order has no cycles. A delete needs
+// no write-back, because it may leave the key empty.
+func (wr *Writer) confirmRead(ctx context.Context, pl quorum.Plan, in *Request, q read.Request) error {
+	found := in.PreRead
+	switch {
+	case !in.isRetryableOverwrite() || len(found.Merged.Live) == 0 || len(found.Merged.Attempts(in.WriteID)) > 0:
+		return nil
+	case in.needsMajority() && isUnanimous(found, pl, wr.pool.Self):
+		in.isConfirmed = true
+		return nil
+	case in.needsMajority():
+	case in.Tombstone && hasVersionAfter(found.Merged, in.chooseOverwriteCutoff()):
+		// Below a majority, only all replicas together can show that the delete was never acknowledged.
+		q = q.BestEffort()
+		q.Need, q.Sloppy, q.Suffices = quorum.All, false, nil
+	default:
 		return nil
 	}
-	return err
+	again, err := wr.writeBackAndRead(ctx, pl, in, q)
+	if err != nil {
+		return message.NotStarted(err)
+	}
+	if len(again.Merged.Attempts(in.WriteID)) > 0 {
+		in.PreRead = &again
+		return nil
+	}
+	in.isConfirmed = in.needsMajority() || again.Tally.Progress() == quorum.Reached
+	return in.CheckID(again.Merged, wr.pool.Clock.Time())
 }
 
-// hasReadQuorum reports whether the read before the write has met every majority of the replicas. For a strict overwrite,
-// half of an even number is enough, so that it works while one of two replicas is catching up.
-func (in *Request) hasReadQuorum() bool {
-	if in.PreRead == nil {
-		return false
-	}
-	isMostlyUnread := func(group []kv.NodeID) bool {
-		replied, _ := in.PreRead.Tally.CountIn(group)
-		return 2*replied < len(group)
-	}
-	return in.PreRead.Tally.Progress() == quorum.Reached || (in.isStrict && !slices.ContainsFunc(in.PreRead.Plan.Groups, isMostlyUnread))
-}
-
-// isProvenFirst reports whether this is the client's first attempt, and its read would have found any other acknowledged one. The
-// forwarding node may have tried another replica before.
-func (in *Request) isProvenFirst(base kv.Record) bool {
-	meetsRetries := in.isStrict || (in.policy == bucket.LWW && !in.Sloppy && !in.W.ByZone() && in.W.Overlaps(quorum.Quorum, in.MaxN))
-	isFirst := in.Fresh || (in.isStrict && in.FirstAttempt)
-	return isFirst && meetsRetries && in.hasReadQuorum() && in.remembersRetries(base)
-}
-
-// overwriteCutoff returns the time up to which an overwrite with a write ID replaces versions. It is normally the
-// time in the ID, but with a slow client clock, a delete would then skip the current value.
-//
-// A first attempt may use the start of its quorum read instead. That read would have found any retry that had
-// been acknowledged by then, so no version from before that time is newer than this write.
-//
-// A put that removes leftovers must not replace a write that may remove another attempt at it: see [leftovers]. So it never goes
-// beyond its ID, and a retry also spares the millisecond of the ID.
-func (in *Request) overwriteCutoff(base kv.Record) time.Time {
-	switch {
-	case in.removesLeftovers() && in.mayBeLate:
-		return in.issuedAt().Add(-time.Millisecond)
-	case !in.removesLeftovers() && (in.Fresh || in.Tombstone) && in.isProvenFirst(base) && in.preReadAt.After(in.issuedAt()):
-		return in.preReadAt
-	}
-	return in.issuedAt()
-}
-
-// needsSecondRead reports whether the cutoff may spare part of what the write has read. A sum of increments has the timestamp
-// of its latest one, which can pass the cutoff at any moment.
-func (in *Request) needsSecondRead() bool {
-	found := &in.PreRead.Merged
-	if !in.isStrict || in.leftovers != nil || !in.isProvenFirst(*found) {
-		return false
-	}
-	cutoff := in.overwriteCutoff(*found)
-	return slices.ContainsFunc(found.Live, func(v kv.Version) bool {
-		return isTotal(v) || (in.replacesOnSecondRead(v) && v.Value.Stamp.Time().After(cutoff))
+// isUnanimous reports whether one read does the work of [Writer.confirmRead]. That is so if this node held all that was read, and
+// another replica afterwards held the same. The local store looks for the ID again when it applies the write. Those two nodes
+// must be a majority.
+func isUnanimous(found *read.Result, pl quorum.Plan, self kv.NodeID) bool {
+	return slices.ContainsFunc(found.Replies, func(r read.Reply) bool {
+		lacksMajority := func(group []kv.NodeID) bool {
+			return len(group) > 3 || !slices.Contains(group, self) || !slices.Contains(group, r.From) || (r.From == self && len(group) > 1)
+		}
+		return (r.Same || r.From == self) && r.InSync && !slices.ContainsFunc(pl.Groups, lacksMajority) && r.Record.Covers(found.Merged)
 	})
 }
 
-// replacesOnSecondRead is false for the values that a put finds, because it either hides them under last write wins, or removes
-// them as leftovers.
-func (in *Request) replacesOnSecondRead(v kv.Version) bool {
-	return isTotal(v) || v.Value.Kind == kv.KindEnd || (in.Tombstone && v.Value.Kind == kv.KindValue)
+// maxWriteBacks limits how often an overwrite tries to write back what it has read. That fails if a large value is replaced before
+// it can be copied, and the next read then shows that the replicas have moved on.
+const maxWriteBacks = 3
+
+// writeBackAndRead reads the replicas again. For a put, it first waits until a majority holds the versions in the write's PreRead.
+func (wr *Writer) writeBackAndRead(ctx context.Context, pl quorum.Plan, in *Request, q read.Request) (read.Result, error) {
+	latest := in.PreRead.Replies
+	for tries := 1; ; tries++ {
+		var failure error
+		if !in.Tombstone {
+			failure = wr.reader.StoreOnMajority(ctx, pl, in.Key, *in.PreRead, latest)
+		}
+		if failure != nil && tries == maxWriteBacks {
+			return read.Result{}, failure
+		}
+		again, err := wr.reader.Collect(ctx, pl, q)
+		if err != nil || failure == nil {
+			return again, err
+		}
+		latest = again.Replies
+	}
 }
 
-// dropFirstRead removes from base the versions that the first of two reads has found. It does so by a merge, which subtracts
-// the increments of that time from a sum that has grown since.
-func (in *Request) dropFirstRead(base kv.Record, keepExpiry bool) kv.Record {
-	if in.firstRead == nil || !in.isProvenFirst(base) {
+// dropConfirmed removes from base the versions that [Writer.confirmRead] has confirmed. It does so by a merge, which subtracts the
+// increments that were read from a sum that has grown since.
+func (in *Request) dropConfirmed(base kv.Record, keepExpiry bool) kv.Record {
+	if !in.isConfirmed {
 		return base
 	}
-	return base.Merge(in.firstRead.Merged.Replace(func(v kv.Version) bool {
-		return in.replacesOnSecondRead(v) && (v.Value.Kind != kv.KindEnd || !keepExpiry)
-	}))
+	return base.Merge(in.PreRead.Merged.Replace(func(v kv.Version) bool { return v.Value.Kind != kv.KindEnd || !keepExpiry }))
 }
 
-func isTotal(v kv.Version) bool { return v.Value.Kind == kv.KindTotal }
-
-// checkSpared refuses a strict overwrite if its write ID makes it spare a version that it should replace. rest is the record without
-// the versions up to the cutoff, and seen covers those that the write replaces besides.
-func (in *Request) checkSpared(rest kv.Record, seen vclock.Clock, keepExpiry bool, now time.Time) error {
-	if !in.isStrict {
-		return nil
+// chooseOverwriteCutoff returns the time after which an overwrite below a majority spares versions, or zero if it spares none. Such
+// a write cannot rule out that another attempt was acknowledged, so it spares what was written after a node forwarded it.
+//
+// A retried put that has read no quorum also spares what is newer than its ID. A slow client clock then only leaves a sibling.
+// Otherwise:
+//
+//  1. Write A succeeds, and write B replaces it.
+//  2. A retry of A reaches a replica that has only a newer value C, and removes C.
+//  3. The replicas merge their records, and discard the retry because B has replaced A. C is lost.
+func (in *Request) chooseOverwriteCutoff() time.Time {
+	if in.Fresh || in.Tombstone || in.hasReadQuorum() {
+		return in.forwardedAt
 	}
-	for _, v := range rest.Live {
-		mustGo := in.replacesOnSecondRead(v) && !seen.Covers(v.Dot) && (v.Value.Kind != kv.KindEnd || !keepExpiry)
-		if mustGo && !in.isProvenFirst(rest) && (in.hasLaggingID(now) || in.precedesSession(v)) {
-			return errIDBehind
-		}
+	return chooseEarlier(in.forwardedAt, in.issuedAt())
+}
+
+// mayBeLate reports whether an overwrite below a majority should look for another attempt on the reachable replicas, before it
+// replaces the versions in base. A wrong client clock only costs that read.
+func (in *Request) mayBeLate(base kv.Record, now time.Time) bool {
+	return !in.Fresh || kv.IsEarly(in.WriteID, now.Add(-in.ClockOffset)) || hasVersionAfter(base, chooseEarlier(in.forwardedAt, in.issuedAt()))
+}
+
+// chooseEarlier returns the earlier of two cutoffs. The zero time stands for no cutoff.
+func chooseEarlier(a, b time.Time) time.Time {
+	if a.IsZero() || (!b.IsZero() && b.Before(a)) {
+		return b
 	}
-	return nil
+	return a
 }
 
-// maxTransitTime is the age up to which a write ID suggests no slow clock.
-const maxTransitTime = 250 * time.Millisecond
-
-// hasLaggingID reports whether a first attempt has an ID so old that newer data may predate the request. With a younger ID, that data
-// counts as concurrent, or ordinary requests to a busy key would fail.
-func (in *Request) hasLaggingID(now time.Time) bool {
-	return in.FirstAttempt && !in.WriteID.IsZero() && now.Sub(in.issuedAt()) > maxTransitTime
-}
-
-// precedesSession reports whether the write's session may have seen v. A retry cannot simply replace such a version, because the
-// session may have written it after the first attempt.
-func (in *Request) precedesSession(v kv.Version) bool {
-	return in.Session != nil && v.Value.Stamp <= in.Session.After
-}
-
-// errIDBehind fails a write that cannot tell whether it is late, or its client's clock is slow.
-var errIDBehind = &kv.Error{
-	Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,
-	Message: "the key has data that is newer than the write id, which was not replaced: check the client's clock, " +
-		"and send the request again under a new write id, with X-Starling-Attempt: 1",
-}
-
-// errCounterMoved refuses a write that would leave a whole counter in place, because it cannot separate the increments that it
-// must replace from the newer ones that it must spare.
-var errCounterMoved = &kv.Error{
-	Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,
-	Message: "the counter has been incremented since this write began, so it was not replaced: " +
-		"read the key, then write under a new id, with X-Starling-Attempt: 1",
+func hasVersionAfter(r kv.Record, cutoff time.Time) bool {
+	return !cutoff.IsZero() && r.LatestStamp().Time().After(cutoff)
 }

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -55,26 +56,63 @@ func (m *mutator) hasAttempt(held []kv.Record) bool {
 	return slices.ContainsFunc(held, func(r kv.Record) bool { return len(r.Attempts(m.WriteID)) > 0 })
 }
 
-// chooseCutoff returns the time after which an attempt that may be late spares data. That is the time in its write id, unless a node
-// has only passed a client's first attempt on to another replica. The read of a majority then shows that no attempt had been
-// acknowledged before it, so a slow client clock need not make the removal skip anything.
+// chooseCutoff returns the time after which an attempt spares data, or zero if it spares none. A retry that finds no other attempt
+// replaces what it has read, as an overwrite does. Below a majority, that read can miss an acknowledged attempt, so the mutation also
+// spares what was written after a node forwarded it.
 func (m *mutator) chooseCutoff(held []kv.Record) time.Time {
-	if m.FirstAttempt && m.OnlyRemoves() && m.W.IsMajority(m.N) && !m.mayBeOvertaken(held) && m.preReadAt.After(m.issuedAt()) {
-		return m.preReadAt
+	switch {
+	case m.WriteID.IsZero():
+		return time.Time{}
+	case (!m.Fresh || m.OnlyRemoves()) && m.hasAttempt(held):
+		return m.findAttemptTime(held)
+	case m.Fresh && m.mayMutateAlone() && !m.hasReadQuorum():
+		return m.forwardedAt
+	case m.Fresh:
+		return time.Time{}
+	case m.ReadSet != nil: // a node has issued the script's id
+		return m.issuedAt()
+	}
+	var latest kv.HLC
+	for i := range held {
+		latest = max(latest, m.PreRead.RecordAt(i).Merged.LatestStamp())
+	}
+	if !m.PreRead.HasReplyFrom(m.self) { // the other replicas have replied before the local disk
+		latest = m.now
+	}
+	if m.needsMajority() {
+		return latest.Time()
+	}
+	return chooseEarlier(m.forwardedAt, latest.Time())
+}
+
+// findAttemptTime returns when another attempt was applied to some of the records. If all that it wrote has been replaced, only the
+// time in the id is left.
+func (m *mutator) findAttemptTime(held []kv.Record) time.Time {
+	for _, r := range held {
+		if i := slices.IndexFunc(r.Live, func(v kv.Version) bool { return v.Value.WriteID == m.WriteID }); i >= 0 {
+			return r.Live[i].Value.Stamp.Time()
+		}
 	}
 	return m.issuedAt()
 }
 
-// checkRemoved refuses a removal with a majority if its result, next, may still hold data from before the request began.
-// An item with a concurrent increment stays as any concurrently written item does, and must not stop the removal of the others.
-func (m *mutator) checkRemoved(op *message.Op, next kv.Record) error {
-	switch {
-	case m.author.First.IsZero() || !m.W.IsMajority(m.N) || !next.Shows(0):
-		return nil
-	case op.Item.Kind == 0 && next.SplitsCounter(nil, m.author.First):
-		return errCounterMoved
-	case m.mayBeForgotten:
-		return errIDBehind
+// chooseAuthor adjusts the cutoff for an operation that sets or removes the record live.
+//
+// A sum of increments cannot be divided at the cutoff, so a removal takes all of it rather than none.
+//
+// A new value hides older ones through its timestamp, whether or not it replaces them. A retry therefore leaves those that are newer
+// than its id, which keeps the retries of two writes from replacing each other's first attempts.
+func (m *mutator) chooseAuthor(op *message.Op, live kv.Record) kv.Author {
+	by := m.author
+	staysVisible := func(v kv.Version) bool {
+		return v.Value.Kind == kv.KindTotal || v.Value.Kind == kv.KindEnd || (op.Item.Kind == 0 && m.policy == bucket.Siblings)
 	}
-	return nil
+	switch {
+	case by.First.IsZero():
+	case op.Verb == message.VerbRemove && live.SplitsCounter(nil, by.First):
+		by.First = m.now.Time()
+	case op.Verb == message.VerbSet && !m.Fresh && len(live.Live) < message.SiblingsWarn && !slices.ContainsFunc(live.Live, staysVisible):
+		by.First = chooseEarlier(by.First, m.issuedAt())
+	}
+	return by
 }

@@ -45,7 +45,7 @@ type Replication struct {
 
 	commit    localCommit
 	lifetime  lifetime
-	hasRival  atomic.Bool // a replica has reported a concurrent value that conflicts with this set-if-absent write or overwrite
+	hasRival  atomic.Bool // a replica has reported a concurrent value that conflicts with this set-if-absent write
 	rivalWins atomic.Bool // a concurrent set-if-absent write has an earlier timestamp, so this write loses
 	first     Broadcast
 	reported  reportedOwners
@@ -375,8 +375,7 @@ func (rep *Replication) buildStoreRequest(pl quorum.Plan, to, owner kv.NodeID) m
 	req := message.StoreRequest{
 		Fence: message.FenceOf(pl), Key: first.Slot.Key, Durability: rep.Request.Durability, Epoch: rep.Request.order.epoch(rep),
 		Reap: rep.reap, Record: first.Encoded, Blobs: first.Blobs, Session: rep.findSessionToRaise(),
-		ReportUnseen: rep.Request.asksForUnseen(),
-		Drains:       rep.mayUseReserves(),
+		Drains: rep.mayUseReserves(),
 	}
 	if len(rep.Request.Ops) > 0 {
 		rep.addOtherRecords(&req)
@@ -507,9 +506,6 @@ func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.No
 		}
 		if records, req.Reap, err = rep.readAgain(ctx, pl, stale.Number); err != nil {
 			return err
-		}
-		if req.ReportUnseen { // the fresh copy may include versions that the write has missed, which no replica would report
-			rep.hasRival.Store(true)
 		}
 		req.Record = records[0].Encoded
 		if req.Extra != nil {

@@ -25,6 +25,7 @@ type Writer struct {
 // Reader is the part of [read.Reader] that reads the data on which a write depends.
 type Reader interface {
 	Collect(ctx context.Context, p quorum.Plan, q read.Request) (read.Result, error)
+	StoreOnMajority(ctx context.Context, p quorum.Plan, key kv.Key, found read.Result, latest []read.Reply) error
 	FillKinds(ctx context.Context, o message.Options, key kv.Key, found *read.Result) error
 	FetchBlob(ctx context.Context, key kv.Key, known *read.Result, d vclock.Dot) (kv.Blob, error)
 }
@@ -47,20 +48,15 @@ type Request struct {
 	Fresh bool
 	// Searched says that this node has already asked other replicas for writes that the client has seen but
 	// the local record lacks. See errUnseen.
-	Searched bool
-	isStrict bool // the write is a strict overwrite: see overwrite.go
-	// mayBeLate says that another attempt may have been stored in an earlier millisecond than this one.
-	mayBeLate bool
-	// hasOldMembers says that some nodes may run a release whose retries leave no marker: see [kv.Record.WithLeaderlessRetry].
-	hasOldMembers bool
-	isLinked      bool // the bucket is linked to another cluster: see links.go
+	Searched     bool
+	isConfirmed  bool // an overwrite may replace all versions in PreRead: see [Writer.confirmRead]
+	isEarlyRetry bool // the write is a retry whose id lies in the future: see [kv.Record.WithEarlyRetry]
+	isLinked     bool // the bucket is linked to another cluster: see links.go
 	// ClockOffset is how far the hybrid clock is ahead of the wall clock. Write ids carry wall-clock times,
 	// so add it before comparing them with hybrid times.
 	ClockOffset time.Duration
 
-	preReadAt time.Time    // when the read for PreRead began, in hybrid time
-	firstRead *read.Result // the read that preceded PreRead, or nil: see [Writer.readBeforeWrite]
-	leftovers *leftovers   // set in a round that only removes what the write has missed
+	forwardedAt time.Time // when another node sent this attempt here, in hybrid time; zero if it was not forwarded
 	// renewalQuorums are the replies that PreRead needs to confirm the key's expiry. It is nil unless that read has
 	// searched for a renewal: see [Writer.searchForRenewal].
 	renewalQuorums []quorum.Count
@@ -79,10 +75,16 @@ type Request struct {
 
 // NewRequest returns the request with which this node coordinates a leaderless write.
 func NewRequest(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Request {
-	return Request{
+	in := Request{
 		Put: r.Put, MaxN: max(pl.N, pl.MaxN), fallbackFor: r.FallbackFor, Fresh: r.Fresh || r.Put.WriteID.IsZero(),
 		policy: b.Policy(), maxSiblings: b.MaxSiblings, factors: b.Factors, order: leaderless{},
 	}
+	if r.Clock != 0 {
+		in.forwardedAt = r.Clock.Time()
+	} else if r.Fence.Digest != 0 { // beside release 0.6, a forwarded overwrite carries no other time
+		in.forwardedAt = r.Put.WriteID.Issued()
+	}
+	return in
 }
 
 // RecordKeys returns the keys of the records that the write may change or must read. They are, in order: the

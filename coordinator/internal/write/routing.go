@@ -53,10 +53,16 @@ func (wr *Writer) listCandidates(pl quorum.Plan, p message.Put) []candidate {
 	for _, id := range owners {
 		list = append(list, candidate{node: id})
 	}
-	if !p.Sloppy {
+	if !p.Sloppy || len(p.Ops) > 0 { // a mutation builds on the stored records, which a fallback node lacks
 		return list
 	}
-	counting, all := pl.NewTally(p.W), pl.Owners(pl.N)
+	// A fallback node takes the place of the replica that is least likely to reply.
+	counting := pl.NewTally(p.W)
+	slices.Reverse(owners)
+	isReachable := func(id kv.NodeID) bool {
+		return !pl.IsDown(id) && (id == wr.pool.Self || wr.pool.Replicas.Connected(id))
+	}
+	all := append(slices.DeleteFunc(pl.Owners(pl.N), isReachable), owners...)
 	for _, id := range selfFirst(pl.Fallbacks(), wr.pool.Self) {
 		i := slices.IndexFunc(all, func(owner kv.NodeID) bool { return counting.Counts(owner) && pl.CanReplace(p.W, id, owner) })
 		if i >= 0 {
@@ -247,11 +253,8 @@ func (r *router) startAttempt(ctx context.Context, pl quorum.Plan, to candidate)
 		r.put.WriteID, r.newID = kv.NewForwardingID(r.wr.pool.Now(), r.wr.pool.Random), true
 	}
 	req := message.ForwardRequest{Put: r.put, FallbackFor: to.fallbackFor, Fresh: r.isFirst(), Factors: pl.Factors}
-	if len(r.put.Ops) > 0 {
+	if len(r.put.Ops) > 0 || (r.put.Overwrite && r.wr.pool.OldestRelease() >= release.V07) {
 		req.Clock = r.wr.pool.Clock.Now()
-	}
-	if r.wr.pool.OldestRelease() < release.V06 {
-		req.Put.Expires, req.Put.FirstAttempt = 0, false
 	}
 	if to.fallbackFor != 0 {
 		fanout.MarkFallback(trace.From(ctx), to.node, to.fallbackFor)
@@ -283,7 +286,8 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 	if stale := message.NewerView(pl, a.Err); stale != nil {
 		return stale
 	}
-	if errors.Is(a.Err, message.ErrUnconfirmedExpiry) { // trying the silent replicas would only turn the refusal into an unknown outcome
+	// Trying the silent replicas would only turn these refusals into a timeout.
+	if errors.Is(a.Err, message.ErrUnconfirmedExpiry) || r.hasWrongClientClock(a.Err) {
 		return a.Err
 	}
 	if message.LacksSpace(a.Err) {
@@ -302,6 +306,15 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 	}
 	r.refused = append(r.refused, pl.Failure(a.From.node, a.Err))
 	return nil
+}
+
+// hasWrongClientClock reports whether err refuses a write id that no other replica would accept or remember either.
+func (r *router) hasWrongClientClock(err error) bool {
+	e, ok := errors.AsType[*kv.Error](err)
+	if !ok || e.Code != kv.CodeWriteIDExpired || !r.wr.pool.Clock.Runs() {
+		return false
+	}
+	return r.put.FirstAttempt || r.wr.pool.Clock.Day().Sub(r.put.WriteID.Issued()).Abs() > message.WriteIDMemory
 }
 
 // exhaustedError returns the error for a write that no candidate has accepted. If all reachable candidates refused for

@@ -5,12 +5,10 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
-	"github.com/starling-kv/starling/internal/release"
 )
 
-// NeedsSpace reports whether the write is refused below a disk's reserve and above its bucket's quota. A round that removes
-// leftovers belongs to a write that has been admitted already.
-func (in *Request) NeedsSpace() bool { return !in.Drains && !in.OnlyRemoves() && in.leftovers == nil }
+// NeedsSpace reports whether the write is refused below a disk's reserve and above its bucket's quota.
+func (in *Request) NeedsSpace() bool { return !in.Drains && !in.OnlyRemoves() }
 
 // checkSpace refuses a write for which there is no space. It must follow the search for an earlier attempt. Otherwise:
 //
@@ -38,7 +36,7 @@ func (rep *Replication) mayUseReserves() bool {
 	if round := rep.Request.AtHome.round; round != nil {
 		needsSpace = round.NeedsSpace()
 	}
-	return !needsSpace && rep.wr.pool.OldestRelease() >= release.V06
+	return !needsSpace
 }
 
 func hasRepeat(records []mutatedRecord) bool {

@@ -202,7 +202,7 @@ paths:
       tags: [types]
       summary: Increment or set a counter
       role: write
-      parameters: [*common, *writeID]
+      parameters: [*common, sloppy, *writeID]
       requestBody: {required: true, json: CounterUpdate}
       responses: {"200": {description: The new value., headers: &acked [X-Starling-Acked, X-Starling-Write-Id], json: Counter}}
       errors: [409, 411, 413, 504, 507]
@@ -212,7 +212,7 @@ paths:
       summary: Delete a counter
       description: The delete is atomic only in a linearizable bucket. Repeat it if it fails. Its default `timeout` is 60 seconds.
       role: write
-      parameters: [*common, *writeID]
+      parameters: [*common, sloppy, *writeID]
       responses: {"200": {description: The data is deleted., headers: [X-Starling-Write-Id, X-Starling-Expires], json: Removal}}
       errors: [409, 413, 504, 507]
 

@@ -1,0 +1,152 @@
+package sim
+
+import (
+	"context"
+	"slices"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/chaos/sim/virtual"
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/kv"
+)
+
+// The scenes in this file leave a write only the w nodes that it asks for.
+
+// TestIncrementOnOneReplica sends both attempts at an increment to replicas that cannot reach another.
+func TestIncrementOnOneReplica(t *testing.T) {
+	for _, counter := range []kv.Item{{}, hashField(0)} {
+		playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
+			s.must(s.mutate(0, quorum.All, addTo(counter, 100)))
+			heals := []func(){s.isolate(1), s.isolate(2)}
+			p := coordinator.Put{Ops: []coordinator.Op{addTo(counter, 1)}, WriteID: s.newID(0), Options: coordinator.Options{W: quorum.One}}
+			s.must(s.putThrough(s.findForwarder(), p))
+			s.must(s.put(1, p))
+			for _, heal := range heals {
+				heal()
+			}
+			s.wait(30 * time.Second)
+			s.expectCounter(counter, "101")
+		})
+	}
+}
+
+// TestSloppyIncrementSurvivesItsReplica leaves the only copies of an increment on fallback nodes.
+func TestSloppyIncrementSurvivesItsReplica(t *testing.T) {
+	for _, counter := range []kv.Item{{}, hashField(0)} {
+		playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
+			s.must(s.mutate(0, quorum.All, addTo(counter, 100)))
+			heals := []func(){s.isolate(1), s.isolate(2)}
+			p := coordinator.Put{Ops: []coordinator.Op{addTo(counter, 1)}, WriteID: s.newID(0), Options: coordinator.Options{Sloppy: true}}
+			s.must(s.putThrough(s.findForwarder(), p))
+			restart := s.injectFault(plan.Fault{Kind: plan.Wipe, Node: s.replicas[0].index})
+			for _, heal := range append(heals, restart) {
+				heal()
+			}
+			s.wait(time.Minute)
+			s.expectCounter(counter, "101")
+			s.must(s.put(1, p))
+			s.expectCounter(counter, "101")
+		})
+	}
+}
+
+func TestWritesOnReplicaThatIsCatchingUp(t *testing.T) {
+	playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
+		s.must(s.mutate(0, quorum.All, addTo(hashField(0), 100)))
+		wiped := s.replicas[1]
+		s.injectFault(plan.Fault{Kind: plan.Wipe, Node: wiped.index})()
+		director{t: s.t, w: s.world}.runUntil("the wiped node accepts writes", func() bool {
+			return wiped.process != nil && wiped.process.Registered()
+		})
+		heals := []func(){s.isolate(0), s.isolate(2)}
+		s.must(s.mutate(1, quorum.One, addTo(hashField(0), 1)))
+		s.must(s.put(1, coordinator.Put{Value: []byte("new"), Options: coordinator.Options{W: quorum.One}}))
+		for _, heal := range heals {
+			heal()
+		}
+		s.wait(time.Minute)
+		s.expectCounter(hashField(0), "101")
+		s.expectValues("new")
+	})
+}
+
+// TestLateWriteOnSlowLinks has an id so old that the write must read first, which takes longer than a best-effort read waits.
+func TestLateWriteOnSlowLinks(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		for _, to := range s.replicas[1:] {
+			s.net.AddLag(virtual.Link{From: s.replicas[0].id, To: to.id}, 600*time.Millisecond)
+		}
+		s.must(s.put(0, coordinator.Put{WriteID: s.newID(-2 * time.Second), Options: coordinator.Options{Timeout: 2 * time.Second}}))
+	})
+}
+
+// TestFallbackReplacesDeadReplica leaves one fallback node and one replica, which pauses.
+func TestFallbackReplacesDeadReplica(t *testing.T) {
+	for live := range 3 {
+		playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+			s.wait(stepGap)
+			survivors := []*machine{s.findForwarder(), s.replicas[live]}
+			for _, m := range s.machines {
+				if !slices.Contains(survivors, m) {
+					s.crashMachine(plan.Fault{Kind: plan.Kill}, m)
+				}
+			}
+			s.net.Pause(s.replicas[live].id, 1500*time.Millisecond)
+			s.must(s.putThrough(survivors[0], coordinator.Put{Options: coordinator.Options{Sloppy: true, Timeout: 10 * time.Second}}))
+		})
+	}
+}
+
+// TestConcurrentOverwritesIgnoreSiblingLimit stores other overwrites between the read and the write of the last one.
+func TestConcurrentOverwritesIgnoreSiblingLimit(t *testing.T) {
+	playRenewalScene(t, bucket.Change{Policy: bucket.Siblings, Properties: bucket.Properties{MaxSiblings: 2}}, func(r *renewalScene) {
+		s := &overwriteScene{renewalScene: r}
+		s.must(s.put(0, overwriteWith("old")))
+		for _, from := range s.replicas[1:] {
+			s.net.AddLag(virtual.Link{From: from.id, To: s.replicas[0].id}, 100*time.Millisecond)
+		}
+		for i := range 4 {
+			s.wait(15 * time.Millisecond)
+			s.beginPut(s.replicas[0], coordinator.Put{Value: []byte(strconv.Itoa(i)), Overwrite: true, WriteID: s.newID(0)})
+		}
+		s.wait(15 * time.Millisecond)
+		s.must(s.put(0, coordinator.Put{Value: []byte("last"), Overwrite: true, WriteID: s.newID(0)}))
+	})
+}
+
+// TestExpireAndClearOnOneReplica sends the requests that look for the key's data before they write.
+func TestExpireAndClearOnOneReplica(t *testing.T) {
+	for _, o := range []coordinator.Options{{W: quorum.One}, {Sloppy: true}} {
+		playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
+			s.must(s.mutate(0, quorum.All, addTo(hashField(0), 100)))
+			heals := []func(){s.isolate(1), s.isolate(2)}
+			s.must(s.callCoordinator(s.replicas[0], func(ctx context.Context, c *coordinator.Coordinator) error {
+				_, err := c.Expire(ctx, coordinator.Mutation{Key: s.subject, Options: o}, time.Hour)
+				if err == nil {
+					_, err = c.Clear(ctx, coordinator.Mutation{Key: s.subject, Options: o, WriteID: s.newID(-time.Minute)}, kv.ItemHash)
+				}
+				return err
+			}))
+			for _, heal := range heals {
+				heal()
+			}
+			s.expectCounter(hashField(0), "")
+		})
+	}
+}
+
+// TestWrongClockIsReportedBesideSilentReplica expects the error from which a client learns to correct its clock, and not a timeout.
+func TestWrongClockIsReportedBesideSilentReplica(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		s.wait(stepGap)
+		s.isolate(2)
+		for _, isFirst := range []bool{true, false} {
+			s.expectRefusedID(s.put(0, coordinator.Put{WriteID: s.newID(24 * time.Hour), FirstAttempt: isFirst}))
+		}
+	})
+}
