@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -46,7 +47,9 @@ type attempt struct {
 	mayBeApplied bool // an earlier try of this operation may have been applied
 	sent         clientToken
 	put          coordinator.Put
-	over         bool
+	session      kv.HLC      // the session token that all tries send
+	conditions   *conditions // of the try in progress; nil if its availability is not checked
+	isAbandoned  bool        // the client no longer waits for this try
 }
 
 // result is the reply to one attempt. The kind of the operation determines which field is set.
@@ -78,8 +81,35 @@ func (c *client) scheduleNext() {
 	}
 	o := c.ops[0]
 	c.ops = c.ops[1:]
-	c.scheduleAttempt(&attempt{client: c, op: c.w.history.Ops[o.ID]}, c.w.zero+o.At, o.Node)
+	a, sched := &attempt{client: c, op: c.w.history.Ops[o.ID]}, c.w.sched
+	if o.Upload == 0 && o.Patience == 0 {
+		c.scheduleAttempt(a, c.w.zero+o.At, o.Node)
+		return
+	}
+	sched.Schedule(c.w.zero+o.At, fmt.Sprintf("upload of #%d", o.ID), func() {
+		a.prepareRequest()
+		c.scheduleAttempt(a, sched.Now()+o.Upload, o.Node)
+		if o.Patience > 0 {
+			sched.Schedule(sched.Now()+o.Patience, fmt.Sprintf("patience for #%d ends", o.ID), a.abandonFirstTry)
+		}
+	})
 }
+
+// abandonFirstTry retries the operation at the next node if its first try is still in progress. That try continues, and may even
+// reach its node after the retry has been acknowledged.
+func (a *attempt) abandonFirstTry() {
+	if a.tries > 0 || a.op.End != 0 {
+		return
+	}
+	w, retry := a.client.w, *a
+	retry.tries, retry.mayBeApplied, retry.conditions = 1, true, nil
+	a.isAbandoned, a.op.StrayUntil = true, math.MaxInt
+	w.activeClients++ // the run must also wait for the abandoned try
+	a.client.scheduleAttempt(&retry, w.sched.Now(), (a.op.Node+1)%len(w.machines))
+}
+
+// isMarkedFirst reports whether the client tells the node that this try is not a retry.
+func (a *attempt) isMarkedFirst() bool { return a.op.MarksFirstAttempt && a.tries == 0 }
 
 // startSlots is the number of distinct offsets, 2 ns apart, that keep operations from starting at the same
 // instant. They span about 2 microseconds.
@@ -107,10 +137,9 @@ func (c *client) scheduleAttempt(a *attempt, at time.Duration, node int) {
 func (a *attempt) send(m *machine) {
 	w, r := a.client.w, a.op
 	if r.Begin == 0 {
-		r.Begin, r.BeginTime = w.history.NextSeq(), w.sched.Now()
 		a.prepareRequest()
 	}
-	a.process, a.over = m.process, false
+	a.process = m.process
 	if a.process == nil {
 		a.finish(result{err: errDown})
 		return
@@ -125,6 +154,11 @@ func (a *attempt) send(m *machine) {
 		return
 	}
 	a.process.attempts[a] = true
+	r.IsRetried = r.IsRetried || (r.HasWriteID && !a.isMarkedFirst())
+	r.CutOffAttempts++
+	if w.plan.HasDevices && !r.AtReplaced {
+		a.conditions = w.trackConditions(m, r.Op)
+	}
 	p, tries := a.process, a.tries
 	run := a.buildRequest(token)
 	ends := func(res result) {
@@ -152,10 +186,11 @@ func (a *attempt) deliverResult(m *machine, p *process, res result) {
 	})
 }
 
-// prepareRequest chooses the token, condition and write ID of an operation. It runs before the first try, so
+// prepareRequest begins an operation, and chooses its tokens, condition and write ID. It runs before the first try, so
 // that all retries send the same request.
 func (a *attempt) prepareRequest() {
 	r, c := a.op, a.client
+	r.Begin, r.BeginTime, a.session = c.w.history.NextSeq(), c.w.sched.Now(), c.session
 	if held := c.tokens[r.Key]; len(held) > 0 {
 		switch r.Context {
 		case plan.LastContext:
@@ -166,7 +201,7 @@ func (a *attempt) prepareRequest() {
 		}
 	}
 	r.Must, r.May, r.Floor = a.sent.must, a.sent.may, a.sent.floor
-	r.ReplacesAll = r.Condition != plan.Always
+	r.ReplacesAll, r.HasContext = r.Condition != plan.Always, a.sent.text != ""
 	a.put = coordinator.Put{
 		Key: c.w.key(r.Key), Options: r.Options(), Tombstone: r.Kind == plan.Delete, Value: r.Value(), ContentType: "text/plain",
 		Overwrite: r.Condition == plan.Overwrite, TTL: r.TTL,
@@ -182,7 +217,7 @@ func (a *attempt) prepareRequest() {
 	case plan.Always, plan.Overwrite:
 	}
 	if r.HasWriteID {
-		r.WriteID = r.NewWriteID(c.w.plan.Seed, time.Now())
+		r.WriteID = r.NewWriteID(c.w.plan.Seed, time.Now().Add(r.ClockError))
 		a.put.WriteID = r.WriteID
 	}
 }
@@ -201,9 +236,9 @@ func (a *attempt) buildRequest(token vclock.Token) func(*coordinator.Coordinator
 	if r.Kind.IsTyped() {
 		return a.buildTypedRequest()
 	}
-	a.put.FirstAttempt = r.MarksFirstAttempt && a.tries == 0
+	a.put.FirstAttempt = a.isMarkedFirst()
 	if r.InSession {
-		a.put.Session = &message.Session{After: a.client.session}
+		a.put.Session = &message.Session{After: a.session}
 	}
 	if r.Kind == plan.Expire {
 		edit := coordinator.Mutation{Key: a.put.Key, Options: a.put.Options, WriteID: a.put.WriteID, First: a.put.FirstAttempt}
@@ -236,6 +271,15 @@ func (a *attempt) finish(res result) {
 		delete(p.attempts, a)
 	}
 	outcome, code := classifyResult(r.Op, res.err)
+	c := a.conditions
+	a.checkAvailability(code, res.err)
+	if a.isAbandoned {
+		if r.StrayUntil = 0; c != nil && !c.reachesAcknowledged(r) {
+			r.StrayUntil = w.history.NextSeq()
+		}
+		w.clientDone()
+		return
+	}
 	a.mayBeApplied = a.mayBeApplied || outcome == check.Unknown
 	if r.Retry && outcome != check.OK && a.tries < 3 && res.err != errNoToken { //nolint:errorlint // never wrapped
 		a.tries++

@@ -27,6 +27,7 @@ func (w *world) scheduleFault(f plan.Fault) {
 	}
 	w.sched.Schedule(w.zero+f.At, f.String(), func() {
 		h := &faultEnd{heal: w.injectFault(f)}
+		w.updateConditions()
 		w.heals = append(w.heals, h)
 		w.sched.Schedule(w.zero+f.At+f.For, "end of "+f.String(), h.do)
 	})
@@ -60,7 +61,7 @@ func (w *world) injectFault(f plan.Fault) (heal func()) {
 	case plan.EnableHomes:
 		w.enableHomes(f)
 		return nil
-	case plan.Cut, plan.CutOneWay, plan.Isolate, plan.Flap, plan.MessageLoss, plan.Duplication, plan.SlowNet, plan.Lag, plan.Pause:
+	case plan.Cut, plan.CutOneWay, plan.Isolate, plan.Flap, plan.MessageLoss, plan.Duplication, plan.SlowNet, plan.Lag, plan.Pause, plan.Stall:
 		return w.injectNetworkFault(f, m)
 	case plan.ClockJump:
 		m.clock.offset.Add(clockJumpNanos(f))
@@ -201,12 +202,15 @@ func (w *world) injectNetworkFault(f plan.Fault, m *machine) func() {
 		return n.Cut(virtual.Link{From: m.id, To: other.id}, virtual.Link{From: other.id, To: m.id})
 	case plan.CutOneWay:
 		return n.Cut(virtual.Link{From: m.id, To: other.id})
-	case plan.Isolate:
+	case plan.Isolate, plan.Stall:
 		var links []virtual.Link
 		for _, o := range w.machines {
 			if o != m {
 				links = append(links, virtual.Link{From: m.id, To: o.id}, virtual.Link{From: o.id, To: m.id})
 			}
+		}
+		if f.Kind == plan.Stall {
+			return n.Stall(links...)
 		}
 		return n.Cut(links...)
 	case plan.Flap:
@@ -234,6 +238,7 @@ func (w *world) startFlapping(f plan.Fault, links ...virtual.Link) func() {
 			return
 		case heal == nil:
 			heal = w.net.Cut(links...)
+			w.updateConditions()
 		default:
 			heal()
 			heal = nil
@@ -251,6 +256,11 @@ func (w *world) startFlapping(f plan.Fault, links ...virtual.Link) func() {
 
 func (w *world) injectDiskFault(f plan.Fault, m *machine) func() {
 	d := m.disk
+	lasts := time.Hour // an injected error or a flipped bit may surface at any later time
+	if f.Kind == plan.FullDisk || f.Kind == plan.SlowDisk {
+		lasts = f.For + 2*time.Second // the node must finish its slow commit, or measure its free space again
+	}
+	m.diskFaultUntil = max(m.diskFaultUntil, w.sched.Now()+lasts)
 	switch f.Kind {
 	case plan.CommitError:
 		d.FailCommit(1+int(f.Seed%3), virtual.ErrDisk)

@@ -32,6 +32,9 @@ var clusterSecret = []byte("a secret that all nodes of a simulated cluster share
 // the metadata that they need to keep running.
 const lowWater = 4 << 10
 
+// defaultTimeout is the timeout of a request that sets none, between nearby nodes.
+const defaultTimeout = 5 * time.Second
+
 // machine is a simulated server. It has a disk and a clock, which survive restarts, and at most one running
 // process.
 type machine struct {
@@ -48,6 +51,9 @@ type machine struct {
 	// reboots counts the restarts of the operating system, each of which may lose unsynced writes.
 	reboots int
 	clock   clock
+
+	startedAt      time.Duration // virtual time of the latest start
+	diskFaultUntil time.Duration // virtual time until which an injected fault may affect the disk
 
 	replaced        *machine // machine that holds this node's previous data directory, or nil
 	replacedAt      int      // sequence number in the history at which the data directory was replaced
@@ -135,7 +141,7 @@ func (m *machine) start() error {
 			Segments: m.w.plan.Segments,
 		},
 		// As docs/zones.md advises, the timeout lets a request outlast a failover between regions.
-		Defaults: coordinator.Defaults{N: 3, Timeout: deadline.AddDistance(5*time.Second, m.w.plan.RoundTrip)}, Sync: true,
+		Defaults: coordinator.Defaults{N: 3, Timeout: deadline.AddDistance(defaultTimeout, m.w.plan.RoundTrip)}, Sync: true,
 		Repairs: m.w.plan.Repairs, Emptied: m.newDirectory, Runner: procedureRunner{}, Turn: virtual.StaggerByPlace,
 	}
 	var redis *redisPort
@@ -170,7 +176,7 @@ func (m *machine) start() error {
 	if redis != nil {
 		redis.serve(c, m.w.databases, options.Defaults)
 	}
-	m.process = p
+	m.process, m.startedAt = p, m.w.sched.Now()
 	return nil
 }
 

@@ -78,7 +78,12 @@ func (w *world) checkMixedState() {
 		w.checkTrees(m)
 	}
 	w.filterFalseSiblings() // none is excused in the reads below
+	w.history.MarkConverged()
 	for k := range w.plan.Keys {
+		if k != w.plan.Mix.CounterKey && w.isTypedKey(k) {
+			w.checkTypedKey(k)
+			continue
+		}
 		w.addClient().requireSuccess("availability", plan.Op{Kind: plan.Read, Key: k, R: w.plan.Mix.Bucket.N, Context: plan.NoContext})
 	}
 	w.violations = append(w.violations, w.history.RecheckReads()...)

@@ -16,7 +16,7 @@ var regionsFlag = flag.Bool("sim.regions", false, "spread the nodes over regions
 func TestRegionsAreSafe(t *testing.T) {
 	for seed := range runCount(3, 36) {
 		if r := Run(t, seed, plan.Config{Regions: true, Watched: true}); r.Failed() {
-			t.Errorf("%v\nreplay it: go test ./chaos/sim -run '^TestSim$' -sim.regions -sim.seed=%d", r.Violations, seed)
+			t.Errorf("%v\nreplay it: go test ./chaos/sim -run '^TestSim$' -sim.regions -sim.devices=false -sim.seed=%d", r.Violations, seed)
 		}
 		if r := RunLinear(t, seed, LinearConfig{Regions: true}); r.Failure != "" {
 			t.Errorf("%sreplay it: %s -sim.regions", r.Failure, linearReplayCommand(seed))

@@ -144,3 +144,27 @@ func TestMixedRegressionSeeds(t *testing.T) {
 		}
 	}
 }
+
+// TestContendedRegressionSeeds is like [TestRegressionSeeds], for contended plans. It also checks that the checker of refusals
+// applies to most of their requests, even under faults.
+func TestContendedRegressionSeeds(t *testing.T) {
+	var faulty Share
+	for seed, why := range map[uint64]string{
+		1:   "write: counters and collections refused sloppy quorums",
+		6:   "write: a change to a counter or collection with w=1 needed a majority",
+		11:  "kv: a retry from a fast clock made a busy key refuse the first attempts of other clients",
+		16:  "write: with a slow client clock, an overwrite with w=2 needed all three replicas",
+		24:  "write: with a slow client clock, the retried removal of a hash field removed nothing",
+		32:  "write: with a slow client clock, a delete without an attempt number deleted nothing",
+		159: "write: two acknowledged overwrites replaced each other, and left the key empty",
+	} {
+		r := Execute(t, plan.DrawContended(seed))
+		if r.Failed() {
+			t.Errorf("contended plan of seed %d: %s\n%s", seed, why, Explain(t, r))
+		}
+		faulty.add(r.Coverage.Faulty)
+	}
+	if faulty.percent() < 50 {
+		t.Errorf("only %d of %d attempts under faults had to succeed, want at least half", faulty.Required, faulty.Attempts)
+	}
+}

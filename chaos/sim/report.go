@@ -23,6 +23,7 @@ type Report struct {
 	Virtual    time.Duration // virtual time that the run took
 	Outcomes   map[check.Outcome]int
 	Violations []check.Violation
+	Coverage   Coverage
 	// FalseSiblings counts the overwritten values that reappeared briefly, because a retry had stored a
 	// second copy of them. They are not violations.
 	FalseSiblings int
@@ -44,7 +45,7 @@ func (w *world) buildReport() Report {
 		Plan: w.plan, Trace: w.sched.TraceHash(), Events: w.sched.Released, Virtual: w.sched.Now(),
 		Outcomes: make(map[check.Outcome]int), Violations: w.violations, FalseSiblings: w.falseSiblings,
 		Reaped: w.reapedBeforeHeal, Converged: w.convergeTime, Changed: w.changeTime, Restored: w.restored,
-		Layouts: int(w.view.Newest().Version()) - 1, Narrow: w.narrow,
+		Layouts: int(w.view.Newest().Version()) - 1, Narrow: w.narrow, Coverage: w.coverage,
 	}
 	for _, m := range w.members() {
 		r.Members |= 1 << m.index
@@ -93,8 +94,16 @@ func Explain(t *testing.T, r Report) string {
 		fmt.Fprintf(&b, "  %v\n", v)
 	}
 	replay := "make sim SEED"
-	if regions, narrow := r.Plan.RoundTrip > 0, r.Plan.ReplicasOnly; r.Plan.Mix == nil && (regions || narrow) {
-		replay = fmt.Sprintf("go test ./chaos/sim -run '^TestSim$' -sim.regions=%t -sim.narrow=%t -sim.seed", regions, narrow)
+	if regions, narrow := r.Plan.RoundTrip > 0, r.Plan.ReplicasOnly; r.Plan.Mix == nil && (regions || narrow || !r.Plan.HasDevices) {
+		replay = fmt.Sprintf("go test ./chaos/sim -run '^TestSim$' -sim.regions=%t -sim.narrow=%t -sim.devices=%t -sim.seed",
+			regions, narrow, r.Plan.HasDevices)
+	}
+	if r.Plan.Mix != nil {
+		kind := "contended"
+		if r.Plan.Aging {
+			kind = "mixed"
+		}
+		replay = fmt.Sprintf("go test ./chaos/sim -run '^TestSim$' -sim.plans=%s -sim.devices=%t -sim.seed", kind, r.Plan.HasDevices)
 	}
 	fmt.Fprintf(&b, "replay it: %s=%d\n", replay, r.Plan.Seed)
 	fmt.Fprintf(&b, "the smallest failing plan found has %d of %d operations and %d of %d faults:\n",

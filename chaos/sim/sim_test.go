@@ -23,12 +23,14 @@ var (
 	forFlag   = flag.Duration("sim.for", 0, "run seeds for this long, and print the progress every ten seconds")
 	opsFlag   = flag.Int("sim.ops", 0, "number of operations per run (default: drawn from the seed)")
 	sceneFlag = flag.String("sim.scene", "", "add this scene to half of all plans (default: drawn from the seed)")
-	plansFlag = flag.String("sim.plans", "both", "which of each seed's plans to run: basic, mixed or both")
+	plansFlag = flag.String("sim.plans", "both", "which plans to run: basic, mixed, contended, or both (the basic one and one of the others)")
 	listFlag  = flag.Bool("sim.list", false, "print the violations of each failing seed without shrinking it, and continue")
 	logFlag   = flag.Bool("sim.log", false, "with -sim.seed, print every event")
 	cleanFlag = flag.Bool("sim.clean", false, "make 100 runs in TestNoFalseAlarm")
 	watchFlag = flag.Bool("sim.watch", true, "add a watcher to every run; its reads trigger read repair, which hides some bugs")
 	quietFlag = flag.Bool("sim.checker", false, "stop at the first failure and print only its seed and checkers")
+
+	devicesFlag = flag.Bool("sim.devices", true, "give the clients of basic and mixed plans wrong clocks, and check every refusal")
 )
 
 // maxFailedSeeds ends a timed run early, because more failures than this probably have the same cause.
@@ -60,7 +62,9 @@ func TestSim(t *testing.T) {
 				t.Fatalf("caught by %v at seed %d, run %d", r.Checkers(), seed, sum.runs)
 			case *listFlag:
 				t.Fail()
-				_, _ = fmt.Fprintf(os.Stdout, "broken: seed %d violates %q: %.200v; %v\n", seed, r.Checkers(), r.Violations[0], p.Mix)
+				for _, v := range r.Violations {
+					_, _ = fmt.Fprintf(os.Stdout, "broken: seed %d violates %.400v; %v\n", seed, v, p.Mix)
+				}
 			default:
 				failed = append(failed, Explain(t, r))
 				_, _ = fmt.Fprintf(os.Stdout, "broken: seed %d violates %v\n", seed, r.Checkers())
@@ -87,9 +91,19 @@ func drawFromFlags(t *testing.T, seed uint64) []plan.Plan {
 	}
 	basic, mixed := draw(seed, configFromFlags()), plan.DrawMixed(seed)
 	basic.Segments, mixed.Segments = plan.DrawSegments(seed), plan.DrawSegments(seed)
-	plans, ok := map[string][]plan.Plan{"basic": {basic}, "mixed": {mixed}, "both": {basic, mixed}}[*plansFlag]
+	if *devicesFlag {
+		basic, mixed = basic.WithDevices(), mixed.WithDevices()
+	}
+	contended := plan.DrawContended(seed)
+	second := mixed
+	if seed%4 == 3 {
+		second = contended
+	}
+	plans, ok := map[string][]plan.Plan{
+		"basic": {basic}, "mixed": {mixed}, "both": {basic, second}, "contended": {contended},
+	}[*plansFlag]
 	if !ok {
-		t.Fatalf("unknown -sim.plans=%s: use basic, mixed or both", *plansFlag)
+		t.Fatalf("unknown -sim.plans=%s: use basic, mixed, contended or both", *plansFlag)
 	}
 	return plans
 }
@@ -149,6 +163,7 @@ type totals struct {
 	reaped   uint64
 	restored int
 	layouts  int
+	coverage Coverage
 	slowest  time.Duration // longest time that a run took to converge
 	outcomes map[check.Outcome]int
 	faults   map[plan.FaultKind]int
@@ -163,6 +178,8 @@ func (s *totals) add(r Report) {
 	s.reaped += r.Reaped
 	s.restored += r.Restored
 	s.layouts += r.Layouts
+	s.coverage.All.add(r.Coverage.All)
+	s.coverage.Faulty.add(r.Coverage.Faulty)
 	s.slowest = max(s.slowest, r.Converged)
 	for o, n := range r.Outcomes {
 		s.outcomes[o] += n
@@ -172,21 +189,31 @@ func (s *totals) add(r Report) {
 	}
 }
 
+func (s *Share) add(other Share) {
+	s.Attempts += other.Attempts
+	s.Required += other.Required
+}
+
+func (s *Share) percent() int { return 100 * s.Required / max(1, s.Attempts) }
+
 // String summarizes the runs in one line: simulated time, operations by outcome, and faults by kind.
 func (s *totals) String() string {
 	ops := s.outcomes[check.OK] + s.outcomes[check.Failed] + s.outcomes[check.Unknown]
 	var kinds []string
 	count := 0
-	for _, k := range slices.Concat(plan.FaultKinds(), plan.ChangeKinds(), []plan.FaultKind{plan.Outage, plan.JoinGuests, plan.MoveReplicas}) {
+	others := []plan.FaultKind{plan.Outage, plan.JoinGuests, plan.MoveReplicas, plan.Stall}
+	for _, k := range slices.Concat(plan.FaultKinds(), plan.ChangeKinds(), others) {
 		if n := s.faults[k]; n > 0 {
 			kinds = append(kinds, fmt.Sprintf("%s %d", k, n))
 			count += n
 		}
 	}
 	return fmt.Sprintf("%d seeds, %v simulated, %d events, %d operations (%d ok, %d failed, %d unknown), %d faults (%s), "+
-		"%d new layouts, %d records garbage-collected under faults, %d values restored, slowest convergence %v",
+		"%d new layouts, %d records garbage-collected under faults, %d values restored, slowest convergence %v, "+
+		"%d%% of %d attempts had to succeed (%d%% of %d under faults)",
 		s.runs, s.virtual.Round(time.Second), s.events, ops, s.outcomes[check.OK], s.outcomes[check.Failed], s.outcomes[check.Unknown],
-		count, strings.Join(kinds, ", "), s.layouts, s.reaped, s.restored, s.slowest)
+		count, strings.Join(kinds, ", "), s.layouts, s.reaped, s.restored, s.slowest,
+		s.coverage.All.percent(), s.coverage.All.Attempts, s.coverage.Faulty.percent(), s.coverage.Faulty.Attempts)
 }
 
 // TestNoFalseAlarm checks that the checkers report nothing in long runs without faults, and that at least

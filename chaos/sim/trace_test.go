@@ -33,6 +33,9 @@ func collectTraces(t *testing.T, seeds uint64, randomYields bool) string {
 		p = plan.DrawMixed(seed)
 		p.RandomYields, p.Segments = randomYields, plan.DrawSegments(seed)
 		_, _ = fmt.Fprintf(&lines, "seed %d mixed trace %016x\n", seed, Execute(t, p).Trace)
+		p = plan.DrawContended(seed)
+		p.RandomYields = randomYields
+		_, _ = fmt.Fprintf(&lines, "seed %d contended trace %016x\n", seed, Execute(t, p).Trace)
 	}
 	return lines.String()
 }

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"slices"
@@ -43,6 +44,11 @@ type world struct {
 
 	violations []check.Violation
 	invariants *invariant.Recorder
+
+	tracked    []*conditions // of the attempts in progress
+	nextPoll   time.Duration // when pollConditions looks at the nodes again
+	worstClock time.Duration // the largest error of a node's clock during any attempt so far
+	coverage   Coverage
 
 	zero          time.Duration  // virtual time at which the plan began, once all nodes were in sync
 	activeClients int            // number of clients that still have operations to run
@@ -174,6 +180,7 @@ func (w *world) run() Report {
 	w.sched.Schedule(w.zero+w.plan.Length, "end of the plan", func() { end = true })
 	w.sched.Run(func() bool {
 		w.history.TimeLeapt = w.history.TimeLeapt || slices.ContainsFunc(w.machines, (*machine).isDaysAhead)
+		w.pollConditions()
 		return end && w.activeClients == 0
 	})
 	w.reapedBeforeHeal = w.reapedSoFar()
@@ -238,7 +245,7 @@ func (w *world) failAttempts(p *process) {
 	for a := range p.attempts {
 		pending = append(pending, a)
 	}
-	slices.SortFunc(pending, func(a, b *attempt) int { return a.op.ID - b.op.ID })
+	slices.SortFunc(pending, func(a, b *attempt) int { return cmp.Or(a.op.ID-b.op.ID, a.tries-b.tries) })
 	for _, a := range pending {
 		delete(p.attempts, a)
 		w.sched.Schedule(w.sched.Now(), fmt.Sprintf("#%d loses its node", a.op.ID), func() { a.finish(result{err: errConnectionLost}) })

@@ -19,7 +19,24 @@ func (h *History) checkEffects(r *Operation) (out []Violation) {
 			out = append(out, h.checkAbsence(r, v)...)
 		}
 	})
-	return out
+	return append(out, h.checkNotEmpty(r)...)
+}
+
+// checkNotEmpty checks that the read r finds a value, unless a delete or a TTL explains why it does not. Checking each value is not
+// enough, because two overwrites that have replaced each other would excuse each other's absence.
+func (h *History) checkNotEmpty(r *Operation) []Violation {
+	if len(r.Result) > 0 {
+		return nil
+	}
+	v := h.findOp(r.Key, func(v *Operation) bool {
+		return v.Kind == plan.Write && mustReflect(r, v) && !h.hasOp(r.Key, func(o *Operation) bool {
+			return h.ttlOf(o) > 0 || (o.Kind == plan.Delete && h.mayDisplace(o, v))
+		})
+	})
+	if v == nil {
+		return nil
+	}
+	return []Violation{NewViolation("empty key", "read #%d finds k%d empty, although nobody has deleted it since #%d", r.ID, r.Key, v.ID)}
 }
 
 // HasMajority reports whether a write was acknowledged with a strict majority as its w.
@@ -27,6 +44,12 @@ func (r *Operation) HasMajority() bool { return r.Outcome == OK && !r.Sloppy && 
 
 // precedes reports whether r had succeeded before next began.
 func (r *Operation) precedes(next *Operation) bool { return r.Outcome == OK && r.End < next.Begin }
+
+// mustSpare reports whether no attempt at r may replace the write next. Below a majority, a delayed attempt that is cut off from
+// the acknowledged one cannot be told from a new request with a slow clock, which must take effect.
+func (r *Operation) mustSpare(next *Operation) bool {
+	return r.precedes(next) && (r.HasMajority() || r.StrayUntil < next.Begin)
+}
 
 // precedesInSession reports whether r is an earlier successful request of the session that next belongs to.
 func (r *Operation) precedesInSession(next *Operation) bool {
@@ -52,7 +75,7 @@ func (h *History) hasSessionSeen(o, v *Operation) bool {
 
 // mustReflect reports whether the read r must reflect the write w, because of their quorums or their session.
 func mustReflect(r, w *Operation) bool {
-	return w.precedesInSession(r) || (w.precedes(r) && r.isStrict() && w.isStrict() && r.R+w.W > w.N)
+	return w.precedesInSession(r) || (w.precedes(r) && (w.hasConverged || (r.isStrict() && w.isStrict() && r.R+w.W > w.N)))
 }
 
 // mustOverwrite reports whether o is an acknowledged overwrite or delete that must have replaced the value, increment or expiry v.
@@ -60,7 +83,23 @@ func (h *History) mustOverwrite(o, v *Operation) bool {
 	if o.Condition != plan.Overwrite || o.Outcome != OK {
 		return false
 	}
-	return (o.HasMajority() && v.HasMajority() && v.precedes(o)) || h.hasSessionSeen(o, v)
+	return h.mustFind(o, v) || h.hasSessionSeen(o, v)
+}
+
+// mustFind reports whether the acknowledged overwrite or removal o must have found and replaced v, whatever its client's clock says.
+// Without a majority of its own, o must find only what all replicas had. If it was also cut off from a majority, a fallback node may
+// have coordinated it, and a write that may be a retry spares the values that are newer than its ID.
+func (h *History) mustFind(o, v *Operation) bool {
+	switch {
+	case !v.precedes(o) || !v.HasMajority():
+		return false
+	case o.HasMajority():
+		return true
+	case v.W < v.N || h.layoutChanges:
+		return false
+	}
+	isRemoval := o.Kind == plan.Delete || o.Kind == plan.RemoveField
+	return o.CutOffAttempts == 0 || (!o.Sloppy && (isRemoval || v.EndTime+clockError < o.issuedAt()))
 }
 
 // checkNotReplaced checks that no write that the read r must reflect has replaced v, which r shows.
@@ -99,7 +138,7 @@ func (h *History) checkAbsence(r, v *Operation) []Violation {
 
 // mayDisplace reports whether the operation o may have replaced or hidden v.
 func (h *History) mayDisplace(o, v *Operation) bool {
-	if o == v || (o.Kind != plan.Write && o.Kind != plan.Delete) || (o.precedes(v) && o.EndTime+plan.Tick < v.BeginTime) {
+	if o == v || (o.Kind != plan.Write && o.Kind != plan.Delete) || (o.mustSpare(v) && o.EndTime+plan.Tick < v.BeginTime) {
 		return false
 	}
 	return o.Condition == plan.Overwrite || o.Context != plan.NoContext || h.plan.Mix.IsLastWriteWins()

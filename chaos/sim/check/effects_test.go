@@ -36,6 +36,7 @@ func TestCheckEffects(t *testing.T) {
 		{"a deleted value stays", "overwrite", []Operation{put, remove, read(2, 0)}},
 		{"a deleted increment stays", "overwrite", []Operation{write(plan.AddToCounter, 2, 0), remove, read(2, 0)}},
 		{"a delete with w=1 misses a value", "", []Operation{put, weakRemove, read(3, 0)}},
+		{"a delete with w=1 leaves what all replicas had", "overwrite", []Operation{write(plan.Write, 3, 0), weakRemove, read(3, 0)}},
 		{"a delete misses a value with w=1", "", []Operation{weakPut, remove, read(3, 0)}},
 		{"a session misses what it has read", "session overwrite", []Operation{weakPut, sees, inSession(remove), sees}},
 		{"a value expires", "", []Operation{shortPut, sees, misses}},
@@ -53,5 +54,17 @@ func TestCheckEffects(t *testing.T) {
 		if found := h.CheckRead(h.Ops[len(h.Ops)-1]); strings.Join(Checkers(found), ", ") != tt.want {
 			t.Errorf("%s: got %v, want the checkers %q", tt.name, found, tt.want)
 		}
+	}
+}
+
+func TestOverwritesMustNotEraseEachOther(t *testing.T) {
+	h := NewHistory(plan.Plan{Mix: &plan.Mix{}}, func() time.Duration { return 0 })
+	for id := range 2 {
+		put := plan.Op{ID: id, Kind: plan.Write, Condition: plan.Overwrite, N: 3, W: 2}
+		h.Ops = append(h.Ops, &Operation{Op: put, Outcome: OK, Begin: 1 + id, End: 3 + id})
+	}
+	read := &Operation{Op: plan.Op{ID: 2, Kind: plan.Read, N: 3, R: 2}, Begin: 5}
+	if found := h.CheckRead(read); len(found) != 1 || found[0].Checker != "empty key" {
+		t.Errorf("got %v, want an empty key", found)
 	}
 }

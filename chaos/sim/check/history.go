@@ -44,6 +44,14 @@ type Operation struct {
 	// ReplacesAll is true for overwrites and conditional writes. They replace every value that their
 	// coordinator holds, whether or not their context token covers it.
 	ReplacesAll bool
+	HasContext  bool // the request carries a context token
+	IsRetried   bool // a node has received an attempt with a write ID that was not marked as the first
+	// CutOffAttempts counts the attempts that are not known to have had a reachable majority of replicas in sync.
+	CutOffAttempts int
+	// StrayUntil is the sequence number until which an attempt was in progress that the client had abandoned, and that could not reach
+	// any replica that has acknowledged the operation.
+	StrayUntil   int
+	hasConverged bool // the replicas have converged since the operation ended
 
 	Number        uint64 // the counter value that a Query read, or the sequence number that a TakeNumber got
 	Duplicates    uint64 // sum of the repeated increments that a Query may still show, because their receipts are in transit
@@ -133,6 +141,15 @@ func (h *History) NextSeq() int {
 	return h.lastSeq
 }
 
+// MarkConverged records that the replicas have converged, so that later reads must reflect even the sloppy writes so far.
+func (h *History) MarkConverged() {
+	for _, o := range h.Ops {
+		if o != nil {
+			o.hasConverged = true
+		}
+	}
+}
+
 // Op returns the operation with the given ID, or nil if the plan has none.
 func (h *History) Op(id int) *Operation {
 	if id >= len(h.Ops) {
@@ -153,16 +170,16 @@ func (h *History) ForEachWrite(key int, fn func(*Operation)) {
 // mayReplace returns the writes that the operation r is allowed to have replaced, according to the history so
 // far.
 //
-// An unconditional overwrite may replace any write that began before the overwrite returned to its client. It
-// may also replace a write that began less than one [plan.Tick] after the overwrite began, because timestamps
-// cannot order the two. It must not replace later writes, even if one of its attempts is still in flight.
+// An overwrite may replace any write that began before one of its attempts was acknowledged, so one with an unknown outcome may take
+// effect late. It must not replace later writes, even if another attempt is still in flight. Without a majority, it may also replace
+// a write that began within one [plan.Tick] of it, because timestamps cannot order the two.
 func (h *History) mayReplace(r *Operation) IDSet {
 	if !r.ReplacesAll {
 		return r.May
 	}
 	all := slices.Clone(r.May)
 	h.ForEachWrite(r.Key, func(w *Operation) {
-		if w != r && (r.End == 0 || w.Begin < r.End || w.BeginTime < r.BeginTime+plan.Tick) {
+		if w != r && (!r.precedes(w) || (!r.HasMajority() && w.BeginTime < r.BeginTime+plan.Tick)) {
 			all = all.With(w.ID)
 		}
 	})

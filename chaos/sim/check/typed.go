@@ -108,7 +108,7 @@ func (h *History) checkField(r *Operation, i int) []Violation {
 		return []Violation{NewViolation("field", "query #%d shows #%d in field %d, which was not applied there", r.ID, id, i)}
 	}
 	for _, w := range changes {
-		if w != shown && shown.Outcome == OK && w.Begin > shown.End && h.mustReflect(w, r) && !h.mayPrecedeValue(w) {
+		if w != shown && h.mustFind(w, shown) && h.mustReflect(w, r) && !h.mayPrecedeValue(w) {
 			return []Violation{NewViolation("field", "query #%d shows #%d in field %d, which #%d had replaced", r.ID, id, i, w.ID)}
 		}
 	}
@@ -127,7 +127,7 @@ func (h *History) mayPrecedeValue(w *Operation) bool {
 func (h *History) checkMissingField(r *Operation, i int, changes []*Operation) []Violation {
 	for _, set := range changes {
 		removed := func(w *Operation) bool {
-			return w.Kind == plan.RemoveField && w.Outcome != Failed && (w.Outcome != OK || w.End > set.Begin || w.Retry)
+			return w.Kind == plan.RemoveField && w.Outcome != Failed && (!w.mustSpare(set) || (w.Retry && h.plan.HasClockFaults()))
 		}
 		if set.Kind == plan.SetField && h.mustReflect(set, r) && !slices.ContainsFunc(changes, removed) {
 			return []Violation{NewViolation("field", "query #%d lacks field %d, although no operation removed #%d", r.ID, i, set.ID)}

@@ -128,7 +128,8 @@ var caught = regexp.MustCompile(`caught by \[(.*)\] at seed \d+, run (\d+)`)
 // simulate runs seeds until a checker fails.
 func simulate(s settings, from *build) (verdict, error) {
 	cmd, err := from.prepareCommand("./chaos/sim", s.bug, "-test.run=^TestSim$", "-sim.checker", fmt.Sprintf("-sim.watch=%v", s.watched),
-		"-sim.plans=basic", "-sim.scene="+s.scene, fmt.Sprintf("-sim.seeds=%d", s.seeds), fmt.Sprintf("-test.timeout=%v", s.timeout))
+		"-sim.plans=basic", "-sim.devices=false", "-sim.scene="+s.scene,
+		fmt.Sprintf("-sim.seeds=%d", s.seeds), fmt.Sprintf("-test.timeout=%v", s.timeout))
 	if err != nil {
 		return verdict{}, err
 	}

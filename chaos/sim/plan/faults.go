@@ -75,6 +75,9 @@ const (
 	MoveReplicas FaultKind = "move replicas" // all replicas that Fault.Key had at the start leave in one change
 )
 
+// Stall holds back all messages to and from a node, as TCP does during a short network partition. It occurs only in contended plans.
+const Stall FaultKind = "stall"
+
 // ChangeKinds returns the kinds of layout change that an operator requests at random.
 func ChangeKinds() []FaultKind {
 	return []FaultKind{Join, Leave, RemoveMember, ReplaceMember, SetWeight, CancelChange, PauseChange}

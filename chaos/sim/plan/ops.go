@@ -120,6 +120,10 @@ type Op struct {
 
 	InSession         bool // send the client's session token
 	MarksFirstAttempt bool // tell the node that the first try is not a retry
+
+	ClockError time.Duration // how far the client's clock is ahead when it generates the write ID
+	Upload     time.Duration // how long the first try takes to reach its node
+	Patience   time.Duration // if not 0, the client retries after this time, while the first try continues
 }
 
 // String returns the operation's line in a failure report.
@@ -147,6 +151,9 @@ func (o Op) String() string {
 		{o.BucketDefaults, "bucket defaults"},
 		{o.InSession, "session"},
 		{o.MarksFirstAttempt, "marks first attempt"},
+		{o.ClockError != 0, "clock=" + o.ClockError.String()},
+		{o.Upload != 0, "upload=" + o.Upload.String()},
+		{o.Patience != 0, "patience=" + o.Patience.String()},
 	} {
 		if flag.on {
 			words = append(words, flag.word)

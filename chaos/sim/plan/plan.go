@@ -48,13 +48,15 @@ type Plan struct {
 	RestoresForeign bool
 	// Watched adds a client that watches the keys for changes during the whole run.
 	Watched bool
+	// HasDevices is true if the plan comes from [Plan.WithDevices].
+	HasDevices bool
 	// HomedKey selects the one key that is stored in a linearizable bucket ([HomedBucket]). It is the key's
 	// number plus one, so that 0 means none.
 	HomedKey int
 	// ReplicasOnly gives the default bucket that property at the time ReplicasOnlyAt, or before the run if that is 0.
 	ReplicasOnly   bool
 	ReplicasOnlyAt time.Duration
-	Mix            *Mix // nil unless the plan comes from [DrawMixed]
+	Mix            *Mix // nil unless the plan comes from [DrawMixed] or [DrawContended]
 	Ops            []Op
 	Faults         []Fault
 }

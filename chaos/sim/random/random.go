@@ -54,6 +54,8 @@ const (
 	SaltSessions
 	SaltMixed
 	SaltLinks
+	SaltDevices
+	SaltContended
 )
 
 // Mix hashes its arguments to 64 bits by chaining SplitMix64 (Steele et al., 2014).

@@ -207,17 +207,32 @@ func (n *Network) drawDelay(from, to kv.NodeID, id uint64) time.Duration {
 	x := random.Mix(n.seed, random.SaltDelay, id)
 	longest := 2 * time.Millisecond
 	if x%16 == 0 {
-		longest = 40 * time.Millisecond
+		longest = maxJitter
 	}
+	longest += n.sumInjectedDelays(Link{From: from, To: to})
+	return n.Distance(from, to)/2 + 100*time.Microsecond + time.Duration(random.Fraction(x)*float64(longest))
+}
+
+// maxJitter is the longest random delay of a message without faults.
+const maxJitter = 40 * time.Millisecond
+
+func (n *Network) sumInjectedDelays(link Link) (sum time.Duration) {
 	for _, d := range n.delays {
-		longest += *d
+		sum += *d
 	}
 	for _, l := range n.lags {
-		if l.Link == (Link{From: from, To: to}) {
-			longest += l.maxDelay
+		if l.Link == link {
+			sum += l.maxDelay
 		}
 	}
-	return n.Distance(from, to)/2 + 100*time.Microsecond + time.Duration(random.Fraction(x)*float64(longest))
+	return sum
+}
+
+// LongestDelay returns how long a message on a link may travel now. isReliable is false if it may be lost or held back instead.
+func (n *Network) LongestDelay(l Link) (delay time.Duration, isReliable bool) {
+	_, isHeld := n.heldUntil(l)
+	isReliable = !isHeld && len(n.loss) == 0 && !n.isCut(l.From, l.To) && !n.isDisconnected(l.From, l.To)
+	return n.Distance(l.From, l.To)/2 + maxJitter + n.sumInjectedDelays(l), isReliable
 }
 
 // DepartureTime returns when a message that a node sends now actually leaves: immediately, or shortly after
