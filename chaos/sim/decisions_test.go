@@ -109,13 +109,14 @@ func TestRemovalWithoutClientIDStoresNothing(t *testing.T) {
 func TestForwardedOverwriteDuringUpgrade(t *testing.T) {
 	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
 		s.wait(stepGap)
-		p := overwriteWith("delayed")
+		s.isolate(2)
+		p := overwriteWith()
 		p.W, p.WriteID = coordinator.One, s.newID(-time.Second)
 		s.must(s.put(0, overwriteWith("later")))
 		s.findForwarder().process.NoteRelease(transport.Hello{Node: s.replicas[0].id, Release: release.V06})
 		s.must(s.putThrough(s.findForwarder(), p))
 		s.wait(time.Second)
-		s.expectValues("delayed", "later")
+		s.expectValues("later")
 	})
 }
 

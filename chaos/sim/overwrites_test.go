@@ -167,7 +167,11 @@ func TestOverwriteWithSlowClientClock(t *testing.T) {
 					if p.W.IsLocal() && m != s.replicas[1] { // the other node may be in the zone of the unreachable replica
 						continue
 					}
-					s.must(s.put(0, overwriteWith("old")))
+					old := overwriteWith("old")
+					if want != nil && p.Options != (coordinator.Options{}) { // such a put leaves other clients' values as siblings
+						old.WriteID = s.newID(-10 * time.Second)
+					}
+					s.must(s.put(0, old))
 					p.WriteID = s.newID(-10 * time.Second)
 					s.must(s.putThrough(m, p))
 					s.wait(time.Second)
@@ -431,5 +435,24 @@ func TestMajorityRetriesReplaceInOneOrder(t *testing.T) {
 		if got := s.readValues(1); len(got) < 2 {
 			t.Errorf("the key has the values %q, without either overwrite", got)
 		}
+	})
+}
+
+// TestPutBelowMajoritySparesLaterValue repeats a put that only an isolated replica has acknowledged. Once all replicas are reachable, a
+// put with an equally old id can tell that it is no such repeat.
+func TestPutBelowMajoritySparesLaterValue(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		heal, p, slowID := s.isolate(2), overwriteWith("repeated"), s.newID(0)
+		p.W, p.WriteID = quorum.One, s.newID(0)
+		s.must(s.put(2, p))
+		s.must(s.put(0, overwriteWith("later")))
+		p.FirstAttempt = true
+		s.must(s.put(0, p))
+		s.expectValues("later", "repeated")
+		heal()
+		s.wait(stepGap)
+		p.Value, p.WriteID = []byte("slow"), slowID
+		s.must(s.put(0, p))
+		s.expectValues("slow")
 	})
 }

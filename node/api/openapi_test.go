@@ -124,7 +124,7 @@ func checkDescribedParameters(t *testing.T, n *testServer, method, template stri
 	switch {
 	case method == "DELETE" && prefix == "/kv/":
 		described = append(described, "ttl")
-	case slices.Contains([]string{"/counter/", "/set/", "/hash/", "/zset/", "/expire/"}, prefix):
+	case !slices.Contains(described, "sloppy") && slices.Contains([]string{"/counter/", "/set/", "/hash/", "/zset/", "/expire/"}, prefix):
 		described = append(described, "sloppy")
 	}
 	target := "/v1" + pathParameter.ReplaceAllString(template, "b") + "?unknown=1"

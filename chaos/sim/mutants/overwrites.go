@@ -28,8 +28,8 @@ func overwriteBugs() []plantedBug {
 			name: "an overwrite spares what is newer than its id", breaks: replacesAcknowledged,
 			pkg: "./chaos/sim", test: "TestOverwriteWithSlowClientClock",
 			file: "coordinator/internal/write/overwrite.go",
-			old:  "in.Fresh || in.Tombstone || in.hasReadQuorum()",
-			new:  "false",
+			old:  "in.Tombstone || in.policy == bucket.LWW",
+			new:  "false && in.policy == bucket.LWW",
 		},
 		{
 			name: "an overwrite keeps the older increments of a busy counter", breaks: replacesAcknowledged,
@@ -60,6 +60,13 @@ func overwriteBugs() []plantedBug {
 			new:  "",
 		},
 		{
+			name: "an overwrite below a majority replaces what is newer than its id", breaks: sparesLater,
+			pkg: "./chaos/sim", test: "TestPutBelowMajoritySparesLaterValue",
+			file: "coordinator/internal/write/overwrite.go",
+			old:  "in.isConfirmed = in.needsMajority() ||",
+			new:  "in.isConfirmed = true ||",
+		},
+		{
 			name: "an overwrite ignores when it was forwarded", breaks: sparesLater,
 			pkg: "./chaos/sim", test: "TestForwardedOverwriteSparesLaterValue",
 			file: "coordinator/internal/write/request.go",
@@ -70,7 +77,7 @@ func overwriteBugs() []plantedBug {
 			name: "an overwrite skips its write-back", breaks: leavesValue,
 			pkg: "./chaos/sim", test: "TestMajorityRetriesReplaceInOneOrder",
 			file: "coordinator/internal/write/overwrite.go",
-			old:  "if !in.Tombstone {",
+			old:  "if !in.Tombstone && in.needsMajority() {",
 			new:  "if false {",
 		},
 		{

@@ -164,7 +164,7 @@ func (in *Request) replacesAll() bool { return in.Overwrite || in.Condition.IfAb
 // covers the others. Normally that is just the client's causal context. With keepExpiry, the expiry of the whole key stays.
 func (in *Request) dropOverwritten(base kv.Record, keepExpiry bool) (kv.Record, vclock.Clock) {
 	seen, upTo := in.replacedRange(base)
-	overwritten := func(v kv.Version) bool { return !v.Value.Stamp.Time().After(upTo) }
+	overwritten := func(v kv.Version) bool { return !upTo.IsZero() && !in.isSpared(v) }
 	gone := func(v kv.Version) bool {
 		return (overwritten(v) || seen.Covers(v.Dot)) && (!keepExpiry || v.Value.Kind != kv.KindEnd)
 	}

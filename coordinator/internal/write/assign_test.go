@@ -1,6 +1,7 @@
 package write
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -48,7 +49,7 @@ func (d *testReplica) assign(in Request, at time.Time) (Assignment, error) {
 	in.Key = key
 	state := message.SlotState{Records: []kv.Record{d.record}, Session: 1, Reap: d.reap, InSync: true}
 	in.order = leaderless{}
-	in.Searched = in.Searched || in.isLongDelayed(at) || in.Overwrite // as if the other replicas had nothing to add
+	in.Searched = in.Searched || in.isLongDelayed(at) // as if the other replicas had nothing to add
 	a, err := assignWrite(&in, state, d.mint, at)
 	if errors.Is(err, errExpired) { // continue as if a quorum had confirmed the expiry, and had no items
 		in.PreRead, in.renewalQuorums = &read.Result{Tally: new(quorum.Tally)}, []quorum.Count{}
@@ -403,7 +404,7 @@ type clientState struct {
 // In TestAssignReplacesOnlySeenValues, clients write with any token that they were ever given, retry writes
 // and use conditions, at replicas that merge each other's records at random times. No write may replace a
 // value that its client has not seen, and no token may cover such a value. No value may appear twice, or
-// reappear after it was replaced.
+// reappear after it was replaced, unless writes have replaced each other.
 func TestAssignReplacesOnlySeenValues(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		replicas := make([]testReplica, 3)
@@ -417,6 +418,7 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 		dots := map[string][]vclock.Dot{} // maps each value to its dots, one for each attempt to write it
 		superseded := map[string]bool{}   // values that were replaced by a client that had seen them
 		replaced := func(name string, clock vclock.Clock) bool { return slices.ContainsFunc(dots[name], clock.Covers) }
+		order, hasCycle := map[string]*modelWrite{}, false
 
 		write := func(d *testReplica, in Request, s clientState) {
 			old := d.record
@@ -444,7 +446,7 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 				}
 			}
 			tokens = append(tokens, next)
-			dots[name] = append(dots[name], a.dot)
+			dots[name], order[name] = append(dots[name], a.dot), cmp.Or(order[name], new(modelWrite))
 			if !a.token.Floor.Dominates(a.record.Clock) || !a.token.Floor.Dominates(in.Token.Floor) {
 				t.Fatalf("the floor %v is below %v", a.token.Floor, a.record.Clock)
 			}
@@ -462,7 +464,8 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 				if !next.writes[v] && !superseded[v] {
 					t.Fatalf("%q replaced %q, which its client had not seen", name, v)
 				}
-				superseded[v] = true
+				superseded[v], order[name].replaced = true, append(order[name].replaced, order[v])
+				hasCycle = hasCycle || (len(dots[name]) > 1 && order[v].hasReplaced(order[name], map[*modelWrite]bool{}))
 			}
 			if a.repeated && !slices.Equal(before, d.values(baseTime)) {
 				t.Fatalf("the retry of %q changed the values from %q to %q", name, before, d.values(baseTime))
@@ -507,7 +510,7 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 				all := testReplica{record: replicas[0].record.Merge(replicas[1].record).Merge(replicas[2].record)}
 				seen := map[string]bool{}
 				for _, v := range all.values(baseTime) {
-					if seen[v] || superseded[v] {
+					if seen[v] || (superseded[v] && !hasCycle) {
 						t.Fatalf("%q appears twice, or reappeared after it was replaced (replaced: %v)", v, superseded[v])
 					}
 					seen[v] = true

@@ -8,6 +8,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -60,8 +61,8 @@ func (wr *Writer) confirmRead(ctx context.Context, pl quorum.Plan, in *Request, 
 		in.isConfirmed = true
 		return nil
 	case in.needsMajority():
-	case in.Tombstone && hasVersionAfter(found.Merged, in.chooseOverwriteCutoff()):
-		// Below a majority, only all replicas together can show that the delete was never acknowledged.
+	case slices.ContainsFunc(found.Merged.Live, in.isSpared) && in.mayWaitForAll(wr.pool.Clock.Time()):
+		// Below a majority, only all replicas together can show that the write was never acknowledged.
 		q = q.BestEffort()
 		q.Need, q.Sloppy, q.Suffices = quorum.All, false, nil
 	default:
@@ -95,12 +96,12 @@ func isUnanimous(found *read.Result, pl quorum.Plan, self kv.NodeID) bool {
 // it can be copied, and the next read then shows that the replicas have moved on.
 const maxWriteBacks = 3
 
-// writeBackAndRead reads the replicas again. For a put, it first waits until a majority holds the versions in the write's PreRead.
+// writeBackAndRead reads the replicas again. A majority put first waits until a majority holds the versions in its PreRead.
 func (wr *Writer) writeBackAndRead(ctx context.Context, pl quorum.Plan, in *Request, q read.Request) (read.Result, error) {
 	latest := in.PreRead.Replies
 	for tries := 1; ; tries++ {
 		var failure error
-		if !in.Tombstone {
+		if !in.Tombstone && in.needsMajority() {
 			failure = wr.reader.StoreOnMajority(ctx, pl, in.Key, *in.PreRead, latest)
 		}
 		if failure != nil && tries == maxWriteBacks {
@@ -126,23 +127,38 @@ func (in *Request) dropConfirmed(base kv.Record, keepExpiry bool) kv.Record {
 // chooseOverwriteCutoff returns the time after which an overwrite below a majority spares versions, or zero if it spares none. Such
 // a write cannot rule out that another attempt was acknowledged, so it spares what was written after a node forwarded it.
 //
-// A retried put that has read no quorum also spares what is newer than its ID. A slow client clock then only leaves a sibling.
-// Otherwise:
+// In a bucket with siblings, a put also spares what is newer than its ID. A slow client clock then only leaves a sibling, whereas it
+// would keep a delete from taking effect. Without that rule:
 //
-//  1. Write A succeeds, and write B replaces it.
-//  2. A retry of A reaches a replica that has only a newer value C, and removes C.
-//  3. The replicas merge their records, and discard the retry because B has replaced A. C is lost.
+//  1. An isolated replica acknowledges A, and a client then writes B to the others.
+//  2. A delayed attempt at A reaches those, finds no trace of A, and replaces B.
 func (in *Request) chooseOverwriteCutoff() time.Time {
-	if in.Fresh || in.Tombstone || in.hasReadQuorum() {
+	if in.Tombstone || in.policy == bucket.LWW {
 		return in.forwardedAt
 	}
 	return chooseEarlier(in.forwardedAt, in.issuedAt())
 }
 
+// isSpared reports whether v is too new for an overwrite below a majority. The order of the IDs lets a client with a slow clock
+// replace its own earlier values.
+func (in *Request) isSpared(v kv.Version) bool {
+	if id := v.Value.WriteID; !id.IsZero() && !id.Issued().After(in.WriteID.Issued()) {
+		return isAfter(v.Value.Stamp, in.forwardedAt)
+	}
+	return isAfter(v.Value.Stamp, in.chooseOverwriteCutoff())
+}
+
+// mayWaitForAll reports whether an overwrite below a majority should ask all replicas, rather than spare a version. A put hides that
+// version under last write wins. With local_quorum, it must not wait for other zones whenever it meets a concurrent write.
+func (in *Request) mayWaitForAll(now time.Time) bool {
+	return in.Tombstone || (in.policy == bucket.Siblings && (!in.W.IsLocal() || in.mayBeOlderThan(time.Second, now)))
+}
+
 // mayBeLate reports whether an overwrite below a majority should look for another attempt on the reachable replicas, before it
 // replaces the versions in base. A wrong client clock only costs that read.
 func (in *Request) mayBeLate(base kv.Record, now time.Time) bool {
-	return !in.Fresh || kv.IsEarly(in.WriteID, now.Add(-in.ClockOffset)) || hasVersionAfter(base, chooseEarlier(in.forwardedAt, in.issuedAt()))
+	hasNewer := isAfter(base.LatestStamp(), chooseEarlier(in.forwardedAt, in.issuedAt()))
+	return !in.Fresh || hasNewer || kv.IsEarly(in.WriteID, now.Add(-in.ClockOffset))
 }
 
 // chooseEarlier returns the earlier of two cutoffs. The zero time stands for no cutoff.
@@ -153,6 +169,6 @@ func chooseEarlier(a, b time.Time) time.Time {
 	return a
 }
 
-func hasVersionAfter(r kv.Record, cutoff time.Time) bool {
-	return !cutoff.IsZero() && r.LatestStamp().Time().After(cutoff)
+func isAfter(stamp kv.HLC, cutoff time.Time) bool {
+	return !cutoff.IsZero() && stamp.Time().After(cutoff)
 }

@@ -45,9 +45,10 @@ func (w *modelWrite) precedes(o *modelWrite) bool {
 	return !w.acked.IsZero() && w.acked.Before(o.began)
 }
 
-// hasReplaced reports whether w has replaced o, directly or through at most depth other writes.
-func (w *modelWrite) hasReplaced(o *modelWrite, depth int) bool {
-	return slices.ContainsFunc(w.replaced, func(r *modelWrite) bool { return r == o || (depth > 0 && r.hasReplaced(o, depth-1)) })
+// hasReplaced reports whether w has replaced o, directly or through other writes.
+func (w *modelWrite) hasReplaced(o *modelWrite, visited map[*modelWrite]bool) bool {
+	visited[w] = true
+	return slices.ContainsFunc(w.replaced, func(r *modelWrite) bool { return r == o || (!visited[r] && r.hasReplaced(o, visited)) })
 }
 
 func (m *overwriteModel) schedule(step func()) { m.pending = append(m.pending, step) }
@@ -147,7 +148,7 @@ func (m *overwriteModel) apply(w *modelWrite, in Request, at int) {
 	}
 	for _, v := range before.Live {
 		if old := m.writes[v.Value.Inline[0]-'a']; !made.record.Holds(v.Dot) {
-			if w.replaced = append(w.replaced, old); w.precedes(old) || old.hasReplaced(w, len(m.writes)) {
+			if w.replaced = append(w.replaced, old); w.precedes(old) || old.hasReplaced(w, map[*modelWrite]bool{}) {
 				m.violation = fmt.Sprintf("%s has replaced %s, which came later", in.Value, old.in.Value)
 			}
 		}
