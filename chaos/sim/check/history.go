@@ -226,7 +226,7 @@ func (h *History) MayHaveVanished(w *Operation) bool {
 	case !h.aging:
 		return h.TimeLeapt && w.Kind == plan.Delete
 	case w.Kind == plan.Delete:
-		return h.now() >= w.BeginTime+plan.IDMemory
+		return h.now() >= min(w.BeginTime, w.issuedAt())+plan.IDMemory
 	}
 	return w.TTL > 0 && h.now() >= w.BeginTime+w.TTL-h.plan.ExpiryTolerance()
 }
