@@ -211,7 +211,11 @@ func (a *attempt) checkAvailability(code kv.Code, err error) {
 	}
 	w.updateConditions()
 	w.tracked, a.conditions = without(w.tracked, c), nil
-	if c.satisfies(check.Demand{Access: check.Reads, Quorum: o.N/2 + 1}, c.findReplicas(a.put.Key, o.N), c.members) {
+	search := check.Demand{Access: check.Reads, Quorum: o.N/2 + 1}
+	if o.Kind == plan.Write && o.HasWriteID {
+		search.Quorum = o.N
+	}
+	if c.satisfies(search, c.findReplicas(a.put.Key, o.N), c.members) {
 		o.CutOffAttempts--
 	}
 	isRequired := a.mustSucceed(c) && !a.mayIDHaveExpired()

@@ -46,9 +46,11 @@ func (r *Operation) HasMajority() bool { return r.Outcome == OK && !r.Sloppy && 
 func (r *Operation) precedes(next *Operation) bool { return r.Outcome == OK && r.End < next.Begin }
 
 // mustSpare reports whether no attempt at r may replace the write next. Below a majority, a delayed attempt that is cut off from
-// the acknowledged one cannot be told from a new request with a slow clock, which must take effect.
-func (r *Operation) mustSpare(next *Operation) bool {
-	return r.precedes(next) && (r.HasMajority() || r.StrayUntil < next.Begin)
+// the acknowledged one cannot be told from a new request with a slow clock, which must take effect. In a bucket with
+// siblings, a put still spares the writes whose times and IDs are newer than its ID.
+func (h *History) mustSpare(r, next *Operation) bool {
+	isNewerThanPut := r.Kind == plan.Write && !h.plan.Mix.IsLastWriteWins() && min(next.BeginTime, next.issuedAt()) > r.issuedAt()+clockError
+	return r.precedes(next) && (r.HasMajority() || isNewerThanPut || r.StrayUntil < next.Begin)
 }
 
 // precedesInSession reports whether r is an earlier successful request of the session that next belongs to.
@@ -87,8 +89,8 @@ func (h *History) mustOverwrite(o, v *Operation) bool {
 }
 
 // mustFind reports whether the acknowledged overwrite or removal o must have found and replaced v, whatever its client's clock says.
-// Without a majority of its own, o must find only what all replicas had. If it was also cut off from a majority, a fallback node may
-// have coordinated it, and a write that may be a retry spares the values that are newer than its ID.
+// Without a majority of its own, o must find only what all replicas had. If it was also cut off from replicas, a fallback node may
+// have coordinated it, and a put spares the values that are newer than its ID.
 func (h *History) mustFind(o, v *Operation) bool {
 	switch {
 	case !v.precedes(o) || !v.HasMajority():
@@ -138,7 +140,7 @@ func (h *History) checkAbsence(r, v *Operation) []Violation {
 
 // mayDisplace reports whether the operation o may have replaced or hidden v.
 func (h *History) mayDisplace(o, v *Operation) bool {
-	if o == v || (o.Kind != plan.Write && o.Kind != plan.Delete) || (o.mustSpare(v) && o.EndTime+plan.Tick < v.BeginTime) {
+	if o == v || (o.Kind != plan.Write && o.Kind != plan.Delete) || (h.mustSpare(o, v) && o.EndTime+plan.Tick < v.BeginTime) {
 		return false
 	}
 	return o.Condition == plan.Overwrite || o.Context != plan.NoContext || h.plan.Mix.IsLastWriteWins()

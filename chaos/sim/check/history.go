@@ -46,7 +46,8 @@ type Operation struct {
 	ReplacesAll bool
 	HasContext  bool // the request carries a context token
 	IsRetried   bool // a node has received an attempt with a write ID that was not marked as the first
-	// CutOffAttempts counts the attempts that are not known to have had a reachable majority of replicas in sync.
+	// CutOffAttempts counts the attempts that are not known to have had a reachable majority of replicas in sync or,
+	// for a put with a write ID, all of them.
 	CutOffAttempts int
 	// StrayUntil is the sequence number until which an attempt was in progress that the client had abandoned, and that could not reach
 	// any replica that has acknowledged the operation.

@@ -127,7 +127,7 @@ func (h *History) mayPrecedeValue(w *Operation) bool {
 func (h *History) checkMissingField(r *Operation, i int, changes []*Operation) []Violation {
 	for _, set := range changes {
 		removed := func(w *Operation) bool {
-			return w.Kind == plan.RemoveField && w.Outcome != Failed && (!w.mustSpare(set) || (w.Retry && h.plan.HasClockFaults()))
+			return w.Kind == plan.RemoveField && w.Outcome != Failed && (!h.mustSpare(w, set) || (w.Retry && h.plan.HasClockFaults()))
 		}
 		if set.Kind == plan.SetField && h.mustReflect(set, r) && !slices.ContainsFunc(changes, removed) {
 			return []Violation{NewViolation("field", "query #%d lacks field %d, although no operation removed #%d", r.ID, i, set.ID)}
