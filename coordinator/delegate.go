@@ -20,6 +20,9 @@ func (c *Coordinator) Get(ctx context.Context, g Get) (GetResult, error) {
 
 // Query reads a key's value and collection items: see [read.Reader.Query].
 func (c *Coordinator) Query(ctx context.Context, q Query) (QueryResult, error) {
+	if q.PrecedesWrite {
+		q.Options, _ = c.chooseLookup(ctx, Mutation{Options: q.Options, Key: q.Key})
+	}
 	return c.reader.Query(ctx, q)
 }
 

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/internal/write"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/bucket"
@@ -31,11 +32,8 @@ func (c *Coordinator) finishMutation(ctx context.Context, e Mutation, done Mutat
 // inherit it. e is the mutation that may have emptied the key.
 func (c *Coordinator) clearExpiry(ctx context.Context, e Mutation, expiry int64) error {
 	lookup, isCutOff := c.chooseLookup(ctx, e)
-	if isCutOff {
-		return nil // the unreachable replicas may hold other items, which need the expiry
-	}
 	// A low r could miss the remaining items, or the removal itself. So read as many replicas as a mutation does.
-	if o, err := c.pool.ResolveOptions(e.Key, lookup); err == nil && !o.R.Overlaps(o.W, o.N) {
+	if o, err := c.pool.ResolveOptions(e.Key, lookup); err == nil && !isCutOff && !o.R.Overlaps(o.W, o.N) {
 		lookup.R = Put{Options: o}.PreReadCount()
 	}
 	kinds, err := c.reader.KindsOf(ctx, lookup, e.Key)
@@ -56,7 +54,7 @@ func (c *Coordinator) chooseLookup(ctx context.Context, e Mutation) (lookup Opti
 	o, err := c.pool.ResolveOptions(e.Key, e.Options)
 	if err == nil && o.AllowsMinority() {
 		probe := lookup
-		probe.R, probe.Timeout = Quorum, min(o.Timeout/4, time.Second)
+		probe.R, probe.Timeout = Quorum, min(o.Timeout/4, fanout.RescueDelay(ctx, c.pool.RoundTripAcross()))
 		if _, err := c.reader.KindsOf(ctx, probe, e.Key); err != nil {
 			lookup.R = cmp.Or(e.R, One)
 			return lookup, true

@@ -63,14 +63,19 @@ func (r Record) WithLeaderlessRetry(id WriteID) Record {
 	return r
 }
 
-// EarlyTolerance is how far in the future the time in a write id may lie without suggesting a fast clock.
-const EarlyTolerance = 10 * time.Millisecond
+const (
+	// EarlyTolerance is how far in the future the time in a write id may lie without suggesting a fast clock.
+	EarlyTolerance = 10 * time.Millisecond
+	// MaxClientLead is how far in the future it may lie if the client takes the time from the cluster.
+	MaxClientLead = 2 * time.Second
+)
 
 // IsEarly reports whether a write id comes from a fast clock. now is the cluster's wall clock time.
 func IsEarly(id WriteID, now time.Time) bool { return id.Issued().Sub(now) > EarlyTolerance }
 
 // WithEarlyRetry is [Record.WithRetry] for an early id, with or without a home. Until its time has come, the marker applies only to
-// other early ids. Otherwise a client that is a minute fast would make a busy key refuse all other clients for that minute.
+// this id, and to those beyond [MaxClientLead]. Otherwise a client that is a minute fast would make a busy key refuse all other
+// clients for that minute.
 func (r Record) WithEarlyRetry(id WriteID) Record {
 	r.Clock = r.Clock.WithMarker(earlyRetries, id.Issued())
 	return r
@@ -91,7 +96,8 @@ func (r Record) MayHaveForgottenRetry(id WriteID, now time.Time) bool {
 	if id.IsZero() || id.Compare(r.IDFloor) > 0 {
 		return false
 	}
-	countsEarly := IsEarly(id, now) || r.Clock.MarkerTime(earlyRetries).Sub(now) <= EarlyTolerance
+	early := r.Clock.MarkerTime(earlyRetries)
+	countsEarly := !early.After(now) || early.Equal(id.Issued()) || id.Issued().Sub(now) > MaxClientLead
 	return r.DroppedAnswer(markRetry(id)) || r.hasRetrySince(chooseRetryMarker(id), id) || (countsEarly && r.hasRetrySince(earlyRetries, id))
 }
 

@@ -108,13 +108,14 @@ func TestFastClockLeavesKeyWritable(t *testing.T) {
 	for _, hasHomes := range []bool{false, true} {
 		playRenewalScene(t, bucket.Change{Policy: bucket.LWW, Home: hasHomes}, func(r *renewalScene) {
 			s := &overwriteScene{renewalScene: r}
+			s.wait(stepGap)
 			retried := coordinator.Put{Value: []byte("retried"), WriteID: s.newID(time.Minute)}
 			s.must(s.put(0, retried))
 			for range kv.MaxIDs + 1 {
 				s.wait(time.Millisecond)
 				s.must(s.put(0, coordinator.Put{Value: []byte("fast"), WriteID: s.newID(time.Minute), FirstAttempt: true}))
 			}
-			s.must(s.put(0, coordinator.Put{Value: []byte("correct"), WriteID: s.newID(0), FirstAttempt: true}))
+			s.must(s.put(0, coordinator.Put{Value: []byte("correct"), WriteID: s.newID(time.Second), FirstAttempt: true}))
 			retried.FirstAttempt = true
 			s.expectRefusedID(s.put(0, retried))
 			s.wait(time.Minute)

@@ -287,11 +287,12 @@ func (s *overwriteScene) setExpiry() {
 
 // TestOverwriteWithSlowClockRemovesExpiry cannot reach all replicas, and is coordinated by one that has or has missed the expiry.
 func TestOverwriteWithSlowClockRemovesExpiry(t *testing.T) {
-	for _, at := range []int{0, 2} {
+	for i, at := range []int{0, 2, 0} {
 		playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
 			s.missWrites()
 			s.setExpiry()
 			p := overwriteWith("new")
+			p.Sloppy = i == 2
 			p.WriteID, p.FirstAttempt = s.newID(-10*time.Second), true
 			s.must(s.put(at, p))
 			s.wait(2 * renewalTTL)

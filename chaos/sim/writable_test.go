@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"strconv"
 	"testing"
@@ -130,7 +131,11 @@ func TestExpireAndClearOnOneReplica(t *testing.T) {
 				if err == nil {
 					_, err = c.Clear(ctx, coordinator.Mutation{Key: s.subject, Options: o, WriteID: s.newID(-time.Minute)}, kv.ItemHash)
 				}
-				return err
+				got, readErr := c.Query(ctx, coordinator.Query{Key: s.subject, Options: o, PrecedesWrite: true})
+				if got.Expiry != 0 {
+					t.Error("the empty key has kept its expiry")
+				}
+				return errors.Join(err, readErr)
 			}))
 			for _, heal := range heals {
 				heal()

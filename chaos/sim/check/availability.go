@@ -104,7 +104,7 @@ func (h *History) MayHaveForgottenID(o *Operation, isFirst bool) bool {
 			return
 		}
 		newer++
-		hasRetry = hasRetry || (w.IsRetried && (w.End == 0 || w.EndTime+plan.Tick >= o.issuedAt()))
+		hasRetry = hasRetry || (w.IsRetried && (w.End == 0 || o.ClockError > kv.MaxClientLead || w.EndTime+plan.Tick >= o.issuedAt()))
 	})
 	return o.HasWriteID && newer > kv.MaxIDs && hasRetry
 }

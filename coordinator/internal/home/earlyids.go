@@ -20,9 +20,8 @@ import (
 //
 // The limit only refuses requests that have no stored reply, and forgets nothing, so it cannot make a retry run twice.
 const (
-	maxEarlyIDs    = kv.MaxAnswers / 2
-	earlyTolerance = 10 * time.Millisecond // synchronized clocks differ by less
-	maxEarlyWait   = 2 * time.Second
+	maxEarlyIDs  = kv.MaxAnswers / 2
+	maxEarlyWait = 2 * time.Second
 )
 
 // checkEarlyID refuses a client's early write ID if the group has its limit of them, in the log record and among the procedures that
@@ -33,10 +32,10 @@ func (hr *homeRequest) checkEarlyID(q *queuedProcedure, log kv.Record, accepted 
 	}
 	now := hr.sq.pool.Clock.Time().Add(-hr.sq.pool.Clock.Ahead())
 	lead := q.ID.Issued().Sub(now)
-	if _, isGroup := hr.key.Group(); !isGroup || lead <= earlyTolerance {
+	if _, isGroup := hr.key.Group(); !isGroup || lead <= kv.EarlyTolerance {
 		return nil
 	}
-	if countIDsAfter(now.Add(earlyTolerance), log, accepted) < maxEarlyIDs {
+	if countIDsAfter(now.Add(kv.EarlyTolerance), log, accepted) < maxEarlyIDs {
 		return nil
 	}
 	return &kv.Error{

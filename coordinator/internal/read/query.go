@@ -30,6 +30,8 @@ type Query struct {
 	PartlyRemoved bool
 	// Inspect, if not nil, is called with each merged record that the query reads, including those of removed items.
 	Inspect func(kv.Record)
+	// PrecedesWrite says that the options are those of a write, and that the query must be as available as that write.
+	PrecedesWrite bool
 
 	Counts      []kv.ItemKind // count the items in these collections: see [Reader.Count]
 	scores      *kv.Scores    // range of sorted-set scores to list: see [Reader.ByScore]

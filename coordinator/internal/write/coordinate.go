@@ -60,7 +60,7 @@ func (wr *Writer) Replicate(ctx context.Context, pl quorum.Plan, rep *Replicatio
 // first reads a quorum if the write depends on more than the local record.
 func (wr *Writer) assignIf(ctx context.Context, pl quorum.Plan, in Request) (*Replication, error) {
 	q := read.Request{Key: in.Key, Need: in.PreReadCount(), Sloppy: in.Sloppy, Floor: in.Token.Seen}
-	in.ClockOffset, in.isEarlyRetry = wr.pool.Clock.Ahead(), !in.Fresh && kv.IsEarly(in.WriteID, wr.pool.Clock.Day())
+	in.ClockOffset, in.isEarlyRetry = wr.pool.Clock.Ahead(), !in.Fresh && wr.isEarly(in.WriteID)
 	switch {
 	case len(in.Ops) > 0:
 		q.ItemQuery = in.ItemsToRead()

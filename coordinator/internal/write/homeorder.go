@@ -126,7 +126,7 @@ func (rep *Replication) checkDirect(log kv.Record) error {
 // MakeStep applies a request from [NewStep] to the given records, and sets rep.Assignment.
 func (rep *Replication) MakeStep(at message.SlotState) error {
 	rep.Request.ClockOffset = rep.wr.pool.Clock.Ahead()
-	rep.Request.isEarlyRetry = !rep.Request.Fresh && kv.IsEarly(rep.Request.AtHome.RetryID, rep.wr.pool.Clock.Day())
+	rep.Request.isEarlyRetry = !rep.Request.Fresh && rep.wr.isEarly(rep.Request.AtHome.RetryID)
 	if len(rep.Request.Ops) > 0 {
 		return rep.makeMutationAtHome(at)
 	}

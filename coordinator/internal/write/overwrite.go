@@ -140,9 +140,9 @@ func (in *Request) chooseOverwriteCutoff() time.Time {
 }
 
 // isSpared reports whether v is too new for an overwrite below a majority. The order of the IDs lets a client with a slow clock
-// replace its own earlier values.
+// replace its own earlier values. No client clock may keep an expiry, which would remove the new value too.
 func (in *Request) isSpared(v kv.Version) bool {
-	if id := v.Value.WriteID; !id.IsZero() && !id.Issued().After(in.WriteID.Issued()) {
+	if id := v.Value.WriteID; v.Value.Kind == kv.KindEnd || (!id.IsZero() && !id.Issued().After(in.WriteID.Issued())) {
 		return isAfter(v.Value.Stamp, in.forwardedAt)
 	}
 	return isAfter(v.Value.Stamp, in.chooseOverwriteCutoff())

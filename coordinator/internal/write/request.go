@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -85,6 +86,11 @@ func NewRequest(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Reque
 		in.forwardedAt = r.Put.WriteID.Issued()
 	}
 	return in
+}
+
+// isEarly reports whether a retry gets the marker of [kv.Record.WithEarlyRetry]. Release 0.6 would overlook that marker.
+func (wr *Writer) isEarly(id kv.WriteID) bool {
+	return kv.IsEarly(id, wr.pool.Clock.Day()) && wr.pool.OldestRelease() >= release.V07
 }
 
 // RecordKeys returns the keys of the records that the write may change or must read. They are, in order: the

@@ -228,7 +228,7 @@ func (s *Service) deleteHandler(kind kv.ItemKind) httpd.Handler {
 		if err != nil {
 			return err
 		}
-		if kind == 0 {
+		if c.isDelete = true; kind == 0 {
 			if _, err := s.readCounter(x, &c); err != nil {
 				return err
 			}

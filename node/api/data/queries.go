@@ -142,6 +142,7 @@ func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coor
 		return coordinator.QueryResult{}, err
 	}
 	defer x.Leave()
+	l.PrecedesWrite = c.isDelete
 	result, err := s.KV.Query(c.ctx, l)
 	// Stored item names are truncated to kv.MaxItemBytes, so take the rest of each long name from the
 	// client's request.
