@@ -103,7 +103,10 @@ func (r ForwardRequest) Append(dst []byte) []byte {
 	dst = wire.AppendString(dst, p.ContentType)
 	dst = binary.AppendUvarint(dst, uint64(p.TTL))
 	dst = appendOps(wire.AppendBytes(AppendMeta(dst, p.Meta), p.Value), r.Clock, p.Ops, p.Precondition)
-	if r.Factors == 0 && r.Retry == nil && (r.Clock == 0 || len(p.Ops) > 0) {
+	if len(p.Ops) > 0 || r.Retry != nil { // the clock is encoded already, or a home of release 0.6 would refuse it
+		r.Clock = 0
+	}
+	if r.Factors == 0 && r.Retry == nil && r.Clock == 0 {
 		return dst
 	}
 	if len(p.Ops) == 0 {
@@ -231,7 +234,7 @@ func DecodeForwardRequest(b []byte) (ForwardRequest, error) {
 		r.Retry = readRetryInfo(rd)
 	}
 	rd.RejectIf(p.Tombstone && (len(p.Value) > 0 || p.TTL != 0) || p.TTL < 0 || p.TTL > MaxTTL)
-	rd.RejectIf(p.FirstAttempt && r.Retry != nil)
+	rd.RejectIf(r.Retry != nil && (p.FirstAttempt || (r.Clock != 0 && len(p.Ops) == 0)))
 	return r, rd.Finish("forwarded write")
 }
 

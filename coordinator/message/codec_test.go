@@ -424,3 +424,14 @@ func TestRunCarriesFactors(t *testing.T) {
 		t.Errorf("decoded %+v, %v", got, err)
 	}
 }
+
+// A put for a home keeps the encoding of release 0.6, which has no clock.
+func TestForwardedClock(t *testing.T) {
+	for want, retry := range map[kv.HLC]*RetryInfo{7: nil, 0: {}} {
+		p := Put{Key: kv.Key{Bucket: "b", Name: "k"}, Options: Options{N: 3, R: quorum.One, W: quorum.One, Timeout: time.Second}}
+		got, err := DecodeForwardRequest(ForwardRequest{Put: p, Clock: 7, Retry: retry}.Append(nil))
+		if err != nil || got.Clock != want {
+			t.Errorf("got the clock %d and %v, want %d", got.Clock, err, want)
+		}
+	}
+}
