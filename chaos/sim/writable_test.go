@@ -155,3 +155,18 @@ func TestWrongClockIsReportedBesideSilentReplica(t *testing.T) {
 		}
 	})
 }
+
+// TestWriteOutlastsStallOfOnlyReplica queues a write behind a slow commit, for longer than it waits before it tries the other replicas.
+func TestWriteOutlastsStallOfOnlyReplica(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		s.wait(stepGap)
+		s.stall(0, 1)
+		s.stall(0, 2)
+		resume := s.injectFault(plan.Fault{Kind: plan.SlowDisk, Node: s.replicas[0].index, Size: 0.9})
+		p := coordinator.Put{Options: coordinator.Options{W: quorum.One, Timeout: 10 * time.Second}}
+		s.beginPut(s.replicas[0], p)
+		s.wait(10 * time.Millisecond)
+		resume()
+		s.must(s.put(0, p))
+	})
+}

@@ -108,6 +108,13 @@ func availabilityBugs() []plantedBug {
 			new:  "false",
 		},
 		{
+			name: "a write is refused after a stall of its only replica", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestWriteOutlastsStallOfOnlyReplica",
+			file: "coordinator/internal/write/routing.go",
+			old:  "len(r.busy) > 0",
+			new:  "false",
+		},
+		{
 			name: "a write is refused by a replica that is catching up", breaks: staysWritable,
 			pkg: "./chaos/sim", test: "TestWritesOnReplicaThatIsCatchingUp",
 			file: "coordinator/internal/write/mutator.go",

@@ -97,7 +97,8 @@ type router struct {
 	sameCode   bool      // all refusals so far have the same error code; unreachable candidates are ignored
 	inDoubt    bool      // an attempt may have been applied, or may be yet
 
-	spaceRefusals int // how many candidates have refused the write for lack of space
+	busy          []candidate // the candidates that have refused the write because they were overloaded
+	spaceRefusals int         // how many candidates have refused the write for lack of space
 
 	freshAt    kv.NodeID          // the node that was told that it makes the first attempt, if any
 	unrecorded *message.PutResult // the result of a first attempt that needs a retry to record its write id
@@ -136,7 +137,7 @@ func (r *router) shouldRetry(ctx context.Context, err error, pause time.Duration
 // tryAll tries each candidate once.
 func (r *router) tryAll(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
 	r.tried, r.refused, r.first, r.sameCode = 0, nil, nil, true
-	r.spaceRefusals = 0
+	r.spaceRefusals, r.busy = 0, nil
 	if self := r.wr.pool.Self; pl.Owns(self) && !pl.IsDown(self) { // this node is the first candidate
 		done, err := r.coordinateHere(ctx, pl)
 		if err == nil {
@@ -228,8 +229,13 @@ func (r *router) needsRecordedID(a attempt) bool {
 }
 
 // rescueLate forwards the write to the next candidate node too, because earlier attempts have not replied in
-// time.
+// time. If none is left, it returns to one that was overloaded, which may be the only reachable node.
 func (r *router) rescueLate(ctx context.Context, pl quorum.Plan) {
+	if r.tried == len(r.candidates) && len(r.busy) > 0 && ctx.Err() == nil {
+		r.startAttempt(ctx, pl, r.busy[0])
+		r.busy = r.busy[1:]
+		return
+	}
 	before := r.tried
 	if before < len(r.candidates) {
 		trace.From(ctx).MarkPeer(trace.KindHedge, r.candidates[before].node, "hedge: the reply is late, so ask %s to coordinate too")
@@ -301,7 +307,9 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 	case message.Harmless:
 		if e, isKV := errors.AsType[*kv.Error](a.Err); isKV {
 			r.sameCode = r.sameCode && (r.first == nil || r.first.Code == e.Code)
-			r.first = cmp.Or(r.first, e)
+			if r.first = cmp.Or(r.first, e); e.Code == kv.CodeOverloaded {
+				r.busy = append(r.busy, a.From)
+			}
 		}
 	}
 	r.refused = append(r.refused, pl.Failure(a.From.node, a.Err))
