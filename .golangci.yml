@@ -10,7 +10,7 @@ linters:
   default: all
   disable:
     - containedctx      # a call in flight is a value that carries its deadline
-    - depguard          # internal/layers judges imports, and gives the reason
+    - depguard          # internal/dev/layers judges imports, and gives the reason
     - err113            # only an error that somebody matches needs a name; errorlint checks how it is matched
     - exhaustruct       # deprecated for exhaustruct_v5
     - exhaustruct_v5    # zero values mean something here, and mean it on purpose
@@ -42,7 +42,7 @@ linters:
     errcheck:
       check-type-assertions: true # an unchecked assertion is a panic in waiting
     exhaustive:
-      default-signifies-exhaustive: true # a default is a decision about the rest; internal/layers forbids one for item kinds
+      default-signifies-exhaustive: true # a default is a decision about the rest; internal/dev/layers forbids one for item kinds
     forbidigo:
       forbid:
         - pattern: ^(fmt\.Print(|f|ln)|print|println)$
@@ -135,7 +135,7 @@ linters:
         linters: [contextcheck] # a history that has begun must finish after the workers' context has ended
       - path: ^docs/examples/
         linters: [goconst] # each function of an example can be copied by itself
-      - path: ^cmd/starling/internal/cli/|^internal/devcluster/.*_test
+      - path: ^cmd/starling/internal/cli/|^internal/dev/devcluster/.*_test
         linters: [forbidigo] # printing is what a command does
         text: fmt\.Print
       - path: ^chaos/sim/mutants/ # a tool for developers,

@@ -11,9 +11,9 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/notify"
-	"github.com/starling-kv/starling/internal/repairlog"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/base/notify"
+	"github.com/starling-kv/starling/internal/diagnostics/repairlog"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/ring"

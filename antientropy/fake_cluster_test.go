@@ -18,7 +18,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"go.uber.org/goleak"
 
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )

@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 )
 
 // maxPipelined limits the pulls that one exchange has in flight to a distant peer.

@@ -9,8 +9,8 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/background"
-	"github.com/starling-kv/starling/internal/notify"
+	"github.com/starling-kv/starling/internal/base/notify"
+	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 )

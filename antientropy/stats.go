@@ -6,7 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/starling-kv/starling/internal/repairlog"
+	"github.com/starling-kv/starling/internal/diagnostics/repairlog"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/internal/repairlog"
+	"github.com/starling-kv/starling/internal/diagnostics/repairlog"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )

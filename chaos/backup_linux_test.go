@@ -11,7 +11,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/chaos/rig"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // startOnOwnDisks starts the initial members of c, each with a small file system as its data directory.

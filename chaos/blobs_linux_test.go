@@ -10,7 +10,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // largeValues writes and checks values of 700 KB, which a node splits into three pieces.

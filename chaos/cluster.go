@@ -18,7 +18,7 @@ import (
 	"github.com/starling-kv/starling/chaos/rig"
 	"github.com/starling-kv/starling/chaos/schedule"
 	"github.com/starling-kv/starling/client"
-	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
 )
 
 // host is a set of addresses and a data directory, on which one node runs at a time. The workloads use the

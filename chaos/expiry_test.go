@@ -16,7 +16,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/chaos/rig"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // skewClocks sets each node's clock 200 ms ahead of the previous node's.

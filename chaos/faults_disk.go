@@ -10,7 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/rig"
 	"github.com/starling-kv/starling/client"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -7,7 +7,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/rig"
 	"github.com/starling-kv/starling/chaos/schedule"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 )
 
 const (

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/chaos/rig"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 

@@ -13,7 +13,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // TestLayoutChangesUnderKills changes the cluster's membership and weights repeatedly under load, while nodes

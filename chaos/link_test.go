@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/chaos/rig"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 var quickCollection = []string{"--reap-after=4s", "--reap-every=1s"}

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/chaos/schedule"
-	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
 )
 
 // Options holds the flags of starling chaos.

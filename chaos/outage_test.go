@@ -12,7 +12,7 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // TestPermanentOutage keeps one of twelve nodes down. CHAOS_ROUNDS times, it deletes keys and adds a node under load. Each join

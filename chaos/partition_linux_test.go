@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/chaos/rig"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // TestLayoutChangesUnderPartitions partitions the network, changes the ring layout on both sides, and heals

@@ -15,7 +15,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/history"
 	"github.com/starling-kv/starling/chaos/rig"
-	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
 )
 
 const (

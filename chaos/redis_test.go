@@ -15,7 +15,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/chaos/linear"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // startRedisTester starts a single-node cluster, and returns a tester whose Redis workload has not been

@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/chaos/rig"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 func moveDataDirAway(n *clustertest.Node) (heal func()) {

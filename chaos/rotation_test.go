@@ -20,7 +20,7 @@ import (
 
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/internal/auth/secret"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // TestSecretAndCertificateRotation replaces the cluster secret, and one node's operator-provided certificate,

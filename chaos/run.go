@@ -16,7 +16,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/history"
 	"github.com/starling-kv/starling/chaos/schedule"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 )
 
 // Setup holds the dependencies that the command line provides to a run.

@@ -21,7 +21,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/history"
 	"github.com/starling-kv/starling/chaos/rig"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // chaosCommand returns a starling chaos command that keeps its temporary files in dir.

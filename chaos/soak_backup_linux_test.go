@@ -15,8 +15,8 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/starling-kv/starling/chaos/rig"
-	"github.com/starling-kv/starling/internal/devcluster"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // foldRounds is the number of rounds between two restarts of the folding follower.

@@ -19,8 +19,8 @@ import (
 	"github.com/dustin/go-humanize/english"
 	"github.com/redis/go-redis/v9/logging"
 
-	"github.com/starling-kv/starling/internal/devcluster"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 var (

@@ -20,7 +20,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/bench"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 	"github.com/starling-kv/starling/node/storage/datadir"
 )
 

@@ -13,7 +13,7 @@ import (
 	"strings"
 
 	"github.com/starling-kv/starling/client"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 )
 
 // ledgerWatcher follows the keys of a ledger, and resumes at another node twice per round.

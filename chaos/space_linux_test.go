@@ -14,7 +14,7 @@ import (
 	redis "github.com/redis/go-redis/v9"
 	"golang.org/x/sys/unix"
 
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 const commandsWithSpace = `MSET a 1 b 2 c 3 d 4 e 5; HSET h f 1 g 2; SADD s x y z; RPUSH l 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15

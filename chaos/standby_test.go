@@ -18,8 +18,8 @@ import (
 	"filippo.io/age"
 	"github.com/redis/go-redis/v9"
 
-	"github.com/starling-kv/starling/internal/devcluster"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 	"github.com/starling-kv/starling/node/standby"
 )
 

@@ -9,8 +9,8 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
-	"github.com/starling-kv/starling/internal/sampledata"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/sampledata"
 )
 
 const ordersBucket = "orders"

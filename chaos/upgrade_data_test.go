@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // recordedReleases maps releases to the commits in the names of their archives, which [recordRelease] wrote. A test in

@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 

@@ -9,7 +9,7 @@ import (
 	"regexp"
 	"testing"
 
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 	"github.com/starling-kv/starling/internal/setting"
 )
 

@@ -16,7 +16,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/history"
 	"github.com/starling-kv/starling/client"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/kv/kvjson"
 )

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/auth/bearer"
-	"github.com/starling-kv/starling/internal/writeclock"
+	"github.com/starling-kv/starling/internal/base/writeclock"
 )
 
 // Config configures a [Client]. The zero value of each field selects its default.

@@ -8,7 +8,7 @@ import (
 	"net/url"
 	"slices"
 
-	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/base/jsontext"
 )
 
 // Hash accesses the hash under a key, which maps field names to values. Changes to different fields never

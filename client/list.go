@@ -11,7 +11,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/kv"
 )
 

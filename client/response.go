@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -5,7 +5,7 @@ import (
 	"iter"
 	"net/url"
 
-	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/base/jsontext"
 )
 
 // Set accesses the set under a key. A removal affects only the additions that it has seen, so if one client

@@ -10,7 +10,7 @@ import (
 	"net/url"
 	"time"
 
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 )
 
 const headerTrace = "X-Starling-Trace"

@@ -10,7 +10,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -6,7 +6,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/whatif"
+	"github.com/starling-kv/starling/internal/diagnostics/whatif"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/readrepair"
 )

@@ -19,7 +19,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -7,8 +7,8 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/starling-kv/starling/internal/invariant"
-	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/internal/base/invariant"
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 // TestMain checks for leaked goroutines, and raises the number of random cases for rapid, because each takes

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -15,9 +15,9 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )

@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/quorum"
-	"github.com/starling-kv/starling/internal/whatif"
+	"github.com/starling-kv/starling/internal/diagnostics/whatif"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -17,9 +17,9 @@ has() {
 	fi
 }
 
-# run_e2e FLAGS: runs tests of the module internal/e2e. It fails if -run matches no test, which go test itself accepts.
+# run_e2e FLAGS: runs tests of the module internal/dev/e2e. It fails if -run matches no test, which go test itself accepts.
 run_e2e() {
-	go test -C internal/e2e -tags e2e -count=1 . "$@" | tee "$work/e2e.log"
+	go test -C internal/dev/e2e -tags e2e -count=1 . "$@" | tee "$work/e2e.log"
 	! grep -qE 'no tests to run|no test files' "$work/e2e.log"
 }
 

@@ -9,9 +9,9 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/background"
-	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/repairlog"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/diagnostics/background"
+	"github.com/starling-kv/starling/internal/diagnostics/repairlog"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -1,6 +1,6 @@
 package kv
 
-import "github.com/starling-kv/starling/internal/invariant"
+import "github.com/starling-kv/starling/internal/base/invariant"
 
 // assertMerged checks that a merge has kept the history of both inputs.
 func assertMerged(out, a, b Record) {

@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/internal/invariant"
+	"github.com/starling-kv/starling/internal/base/invariant"
 	"github.com/starling-kv/starling/vclock"
 )
 

@@ -8,7 +8,7 @@ import (
 	"iter"
 	"slices"
 
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 )
 
 // Item identifies one element of a collection under a key, such as a set member or a hash field. The zero

@@ -8,7 +8,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
-	"github.com/starling-kv/starling/internal/invariant"
+	"github.com/starling-kv/starling/internal/base/invariant"
 	"github.com/starling-kv/starling/vclock"
 )
 

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 )
 
 // ErrVersion is returned when a tree or deltas were encoded with a different [HashVersion]. The caller must

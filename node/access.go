@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/auth/secret"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/node/core"
 )
 

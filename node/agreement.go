@@ -13,8 +13,8 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/membership"

@@ -4,8 +4,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/starling-kv/starling/internal/background"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 

@@ -8,8 +8,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/internal/doctor"
-	"github.com/starling-kv/starling/internal/whatif"
+	"github.com/starling-kv/starling/internal/diagnostics/doctor"
+	"github.com/starling-kv/starling/internal/diagnostics/whatif"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/api/admin"

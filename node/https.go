@@ -9,9 +9,9 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
-	"github.com/starling-kv/starling/internal/background"
-	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/diagnostics/background"
+	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 	"github.com/starling-kv/starling/node/certificate"
 	"github.com/starling-kv/starling/node/internal/netio/tlsport"
 )

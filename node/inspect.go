@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/fdlimit"
+	"github.com/starling-kv/starling/internal/base/fdlimit"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"

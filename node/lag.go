@@ -6,7 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/starling-kv/starling/internal/notify"
+	"github.com/starling-kv/starling/internal/base/notify"
 )
 
 // lagMeter measures scheduler lag: how late timers fire. High lag means that goroutines, including those of

@@ -12,9 +12,9 @@ import (
 	"github.com/prometheus/client_golang/prometheus/collectors"
 
 	"github.com/starling-kv/starling/hints"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
+	"github.com/starling-kv/starling/internal/diagnostics/whatif"
 	"github.com/starling-kv/starling/internal/recovery"
-	"github.com/starling-kv/starling/internal/trace"
-	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/core"

@@ -20,8 +20,8 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/secret"
-	"github.com/starling-kv/starling/internal/invariant"
-	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/internal/base/invariant"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -13,7 +13,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/badgerengine"

@@ -8,7 +8,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
-	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 )
 
 // Preflight detects whether the seeds share the node's secret, and leaves no trace in their membership.

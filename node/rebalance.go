@@ -10,7 +10,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"

@@ -11,7 +11,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/kv"

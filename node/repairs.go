@@ -12,7 +12,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/antientropy"
-	"github.com/starling-kv/starling/internal/background"
+	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"

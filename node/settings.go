@@ -12,8 +12,8 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/core"

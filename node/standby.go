@@ -15,8 +15,8 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/standby"
 )

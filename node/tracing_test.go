@@ -13,8 +13,8 @@ import (
 	redis "github.com/redis/go-redis/v9"
 
 	"github.com/starling-kv/starling/internal/auth/access"
-	"github.com/starling-kv/starling/internal/slowlog"
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/diagnostics/slowlog"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/resp"
 	"github.com/starling-kv/starling/node/storage"

@@ -11,11 +11,11 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/jsontext"
-	"github.com/starling-kv/starling/internal/notify"
-	"github.com/starling-kv/starling/internal/repairlog"
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/base/jsontext"
+	"github.com/starling-kv/starling/internal/base/notify"
+	"github.com/starling-kv/starling/internal/diagnostics/repairlog"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/kv"
 )
 

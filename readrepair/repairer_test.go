@@ -12,7 +12,7 @@ import (
 	"go.uber.org/goleak"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/repairlog"
+	"github.com/starling-kv/starling/internal/diagnostics/repairlog"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 )
 
 // maxObservers limits the traces in which one repair appears.

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 // tableSizes are the cluster sizes at which placement is measured, at n=3 and with at least 64 partitions per

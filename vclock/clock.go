@@ -23,7 +23,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 )
 
 // MaxActors is the maximum number of entries in a decoded clock. Clocks are never truncated to this size. The

@@ -6,7 +6,7 @@ import (
 	"strconv"
 	"testing"
 
-	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 // TestMain raises the default number and length of property test runs, because steps are cheap in this

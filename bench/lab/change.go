@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/bench"
-	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/node/api/schema"
 )

@@ -20,7 +20,7 @@ import (
 	"github.com/starling-kv/starling/bench/picture"
 	"github.com/starling-kv/starling/bench/skeleton"
 	"github.com/starling-kv/starling/internal/auth/secret"
-	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
 	"github.com/starling-kv/starling/node"
 )
 

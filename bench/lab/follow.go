@@ -14,7 +14,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"github.com/starling-kv/starling/bench"
-	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
 )
 
 // Follow is the command that measures starling backup follow.

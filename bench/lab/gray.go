@@ -8,7 +8,7 @@ import (
 
 	"github.com/starling-kv/starling/bench"
 	"github.com/starling-kv/starling/bench/proxy"
-	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
 )
 
 // Gray is the command that measures gray failures, in which a node is degraded but not down.

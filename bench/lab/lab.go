@@ -15,8 +15,8 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/bench"
-	"github.com/starling-kv/starling/internal/devcluster"
-	"github.com/starling-kv/starling/internal/notify"
+	"github.com/starling-kv/starling/internal/base/notify"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
 )
 
 // Program gives the experiments access to the starling binary: its command lines, its client and its progress

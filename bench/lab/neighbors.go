@@ -17,8 +17,8 @@ import (
 
 	"github.com/starling-kv/starling/bench"
 	"github.com/starling-kv/starling/internal/auth/secret"
-	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
 )
 
 // Neighbors is the command that measures a modest user beside a greedy one.

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/bench"
-	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
 )
 
 // Return is the command that measures how a restarted node catches up on the writes that it missed.

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/bench"
-	"github.com/starling-kv/starling/internal/whatif"
+	"github.com/starling-kv/starling/internal/diagnostics/whatif"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 

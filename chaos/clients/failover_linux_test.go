@@ -20,8 +20,8 @@ import (
 	"github.com/redis/go-redis/v9/logging"
 
 	"github.com/starling-kv/starling/chaos/rig"
-	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 const (

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 func TestMain(m *testing.M) { os.Exit(clustertest.Main(m, "../..")) }

@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 const maxSentinelPause = 15 * time.Second

@@ -11,7 +11,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 var logsResults = flag.Bool("results", false, "log what each step yields in this build")

@@ -21,7 +21,7 @@ import (
 	"testing/fstest"
 	"time"
 
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -16,7 +16,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // versionedValue returns the value that key i gets in the given round of writes. Some values are large enough

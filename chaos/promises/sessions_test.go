@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/client"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/session"
 )
 

@@ -17,7 +17,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/bench"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // costMeter sends requests to the first of three nodes, and measures the CPU time of all three.

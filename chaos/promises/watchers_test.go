@@ -19,7 +19,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/client"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 var (

@@ -14,8 +14,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/internal/devcluster"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )

@@ -16,8 +16,8 @@ import (
 
 	"github.com/starling-kv/starling/chaos/linear"
 	"github.com/starling-kv/starling/chaos/rig"
-	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 var (

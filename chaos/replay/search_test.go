@@ -15,8 +15,8 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/chaos/linear"
-	"github.com/starling-kv/starling/internal/devcluster"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // startOracle starts a redis-server that ends with the test.

@@ -15,7 +15,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/virtual"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 )

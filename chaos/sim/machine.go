@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/random"
 	"github.com/starling-kv/starling/chaos/sim/virtual"
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/membership"

@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/random"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/txn"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/chunklist"
 )

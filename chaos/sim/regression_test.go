@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
-	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 // TestRegressionSeeds reruns the simulation with seeds that have exposed a bug. Each seed is listed with

@@ -13,7 +13,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/sim/check"
 	"github.com/starling-kv/starling/chaos/sim/plan"
-	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 var (

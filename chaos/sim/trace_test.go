@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
-	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 var tracesFlag = flag.Bool("sim.traces", false, "make TestTraces print the trace hashes of the first seeds")

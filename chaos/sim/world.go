@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/check"
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/chaos/sim/virtual"
-	"github.com/starling-kv/starling/internal/invariant"
+	"github.com/starling-kv/starling/internal/base/invariant"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/core"

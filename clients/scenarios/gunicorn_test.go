@@ -9,7 +9,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // checkGunicorn runs workers with threads that all inherit one Python client. Shared connections would mix up their values, and

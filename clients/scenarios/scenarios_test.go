@@ -18,7 +18,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // installed is the folder outside the checkout in which clients/check.sh has installed both packages.

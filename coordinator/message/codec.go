@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )

@@ -8,7 +8,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"

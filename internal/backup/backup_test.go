@@ -15,7 +15,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/starling-kv/starling/internal/backup"
-	"github.com/starling-kv/starling/internal/wire/wiretest"
+	"github.com/starling-kv/starling/internal/base/wire/wiretest"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/vclock"

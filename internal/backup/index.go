@@ -16,7 +16,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 )

@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/wire/wiretest"
 	"github.com/starling-kv/starling/internal/tablesync"
-	"github.com/starling-kv/starling/internal/wire/wiretest"
 	"github.com/starling-kv/starling/kv"
 )
 

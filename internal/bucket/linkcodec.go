@@ -3,7 +3,7 @@ package bucket
 import (
 	"encoding/binary"
 
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/kv"
 )
 

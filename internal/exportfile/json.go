@@ -13,7 +13,7 @@ import (
 	"unicode/utf16"
 	"unicode/utf8"
 
-	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/base/jsontext"
 )
 
 // Data is a byte string that may be large. Its JSON form is that of a [jsontext.Text], except that it also uses

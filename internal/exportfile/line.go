@@ -12,8 +12,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -9,8 +9,8 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 )
 

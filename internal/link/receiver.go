@@ -6,8 +6,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 )
 

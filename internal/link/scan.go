@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )

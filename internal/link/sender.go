@@ -9,8 +9,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )

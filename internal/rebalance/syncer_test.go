@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/internal/wire/wiretest"
+	"github.com/starling-kv/starling/internal/base/wire/wiretest"
 	"github.com/starling-kv/starling/ring"
 )
 

@@ -15,7 +15,7 @@ import (
 	"go.uber.org/goleak"
 	"pgregory.net/rapid"
 
-	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"math"
 
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -6,7 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/starling-kv/starling/internal/wire/wiretest"
+	"github.com/starling-kv/starling/internal/base/wire/wiretest"
 	"github.com/starling-kv/starling/kv"
 )
 

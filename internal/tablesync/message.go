@@ -7,7 +7,7 @@ import (
 	"encoding/binary"
 	"fmt"
 
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 )
 
 // Table is a replicated value that converges on all nodes, regardless of the order in which they receive

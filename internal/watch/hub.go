@@ -9,8 +9,8 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/fairshare"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/base/fairshare"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/internal/wire/wiretest"
+	"github.com/starling-kv/starling/internal/base/wire/wiretest"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )

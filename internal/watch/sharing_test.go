@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/starling-kv/starling/internal/fairshare"
+	"github.com/starling-kv/starling/internal/base/fairshare"
 )
 
 func TestWatchedBucketsYieldToAnotherUser(t *testing.T) {

@@ -16,7 +16,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
-	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/schema"

@@ -46,7 +46,7 @@ func TestOpenAPIListsEveryRoute(t *testing.T) {
 		}
 	}
 	routes := maps.Clone(missing)
-	// An ordinary node lacks these routes. TestOpenAPI of internal/e2e sends them to a standby.
+	// An ordinary node lacks these routes. TestOpenAPI of internal/dev/e2e sends them to a standby.
 	delete(doc.Paths, "/standby")
 	delete(doc.Paths, "/standby/promote")
 	for template, item := range doc.Paths {
@@ -76,7 +76,7 @@ func TestOpenAPIListsEveryRoute(t *testing.T) {
 		}
 	}
 	for route := range missing {
-		t.Errorf("describe %s in openapi/source.yaml, and send it in TestOpenAPI of internal/e2e", route)
+		t.Errorf("describe %s in openapi/source.yaml, and send it in TestOpenAPI of internal/dev/e2e", route)
 	}
 }
 

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/auth/access"
-	"github.com/starling-kv/starling/internal/whatif"
+	"github.com/starling-kv/starling/internal/diagnostics/whatif"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"
 )

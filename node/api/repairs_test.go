@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/internal/auth/access"
-	"github.com/starling-kv/starling/internal/repairlog"
+	"github.com/starling-kv/starling/internal/diagnostics/repairlog"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"

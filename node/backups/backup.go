@@ -10,8 +10,8 @@ import (
 
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )

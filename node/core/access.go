@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/auth/access"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"
 )

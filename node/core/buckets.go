@@ -5,8 +5,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/notify"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/internal/tablesync"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"

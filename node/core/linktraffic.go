@@ -5,9 +5,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/notify"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/link"
-	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )

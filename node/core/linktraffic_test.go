@@ -15,8 +15,8 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/release"

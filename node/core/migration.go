@@ -12,9 +12,9 @@ import (
 
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/background"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/ring"

@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/starling-kv/starling/internal/notify"
+	"github.com/starling-kv/starling/internal/base/notify"
 	"github.com/starling-kv/starling/internal/reap/pledge"
 	"github.com/starling-kv/starling/internal/tablesync"
 	"github.com/starling-kv/starling/kv"

@@ -9,8 +9,8 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/background"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/internal/reap/pledge"
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/internal/release"

@@ -12,8 +12,8 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/notify"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/base/notify"
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"

@@ -9,7 +9,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/notify"
+	"github.com/starling-kv/starling/internal/base/notify"
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/starling-kv/starling/internal/docstest"
+	"github.com/starling-kv/starling/internal/dev/docstest"
 	"github.com/starling-kv/starling/node/api/data"
 	"github.com/starling-kv/starling/node/api/transfer"
 	"github.com/starling-kv/starling/node/resp"

@@ -11,7 +11,7 @@ import (
 	"github.com/hashicorp/memberlist"
 	"pgregory.net/rapid"
 
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )

@@ -10,8 +10,8 @@ import (
 	"github.com/hashicorp/memberlist"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/background"
-	"github.com/starling-kv/starling/internal/notify"
+	"github.com/starling-kv/starling/internal/base/notify"
+	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/ring"
 )
 

@@ -21,7 +21,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 )

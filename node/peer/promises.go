@@ -3,8 +3,8 @@ package peer
 import (
 	"context"
 
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/internal/pubsub"
-	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 )

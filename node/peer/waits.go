@@ -7,8 +7,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/internal/trace"
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 )

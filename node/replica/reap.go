@@ -12,9 +12,9 @@ import (
 	"sync"
 
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/internal/invariant"
+	"github.com/starling-kv/starling/internal/base/invariant"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/internal/reap"
-	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 )

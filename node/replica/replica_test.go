@@ -13,7 +13,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/internal/invariant"
+	"github.com/starling-kv/starling/internal/base/invariant"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/engine"

@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/starling-kv/starling/coordinator/txn"
-	"github.com/starling-kv/starling/internal/hotkeys"
+	"github.com/starling-kv/starling/internal/diagnostics/hotkeys"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/monitor"

@@ -9,8 +9,8 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/internal/pubsub"
-	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/executor"

@@ -3,7 +3,7 @@ package resp
 import (
 	"testing"
 
-	"github.com/starling-kv/starling/internal/wire/wiretest"
+	"github.com/starling-kv/starling/internal/base/wire/wiretest"
 )
 
 // FuzzSubscriberCounts covers the format in which a node reports its subscribers to another node.

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/starling-kv/starling/internal/slowlog"
+	"github.com/starling-kv/starling/internal/diagnostics/slowlog"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/datatypes"
 	"github.com/starling-kv/starling/node/resp/proto"

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/starling-kv/starling/internal/fairshare"
+	"github.com/starling-kv/starling/internal/base/fairshare"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/executor"
 )

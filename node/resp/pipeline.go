@@ -8,7 +8,7 @@ import (
 	"sync"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/coroutine"

@@ -11,7 +11,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/auth/access"
-	"github.com/starling-kv/starling/internal/workerpool"
+	"github.com/starling-kv/starling/internal/base/workerpool"
 	"github.com/starling-kv/starling/node/internal/netio/listener"
 	"github.com/starling-kv/starling/node/internal/netio/preauth"
 )

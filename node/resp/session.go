@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/fairshare"
+	"github.com/starling-kv/starling/internal/base/fairshare"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/coroutine"

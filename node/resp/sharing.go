@@ -3,7 +3,7 @@ package resp
 import (
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/fairshare"
+	"github.com/starling-kv/starling/internal/base/fairshare"
 	"github.com/starling-kv/starling/node/resp/proto"
 	"github.com/starling-kv/starling/node/resp/waitqueue"
 )

@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/auth/access"
-	"github.com/starling-kv/starling/internal/slowlog"
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/diagnostics/slowlog"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/monitor"
 )

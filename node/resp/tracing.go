@@ -3,8 +3,8 @@ package resp
 import (
 	"bytes"
 
-	"github.com/starling-kv/starling/internal/slowlog"
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/diagnostics/slowlog"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/node/resp/monitor"
 	"github.com/starling-kv/starling/node/resp/proto"
 )

@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/internal/notify"
+	"github.com/starling-kv/starling/internal/base/notify"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/executor"
 	"github.com/starling-kv/starling/node/resp/waitqueue"

@@ -22,10 +22,10 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/base/notify"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/doctor"
-	"github.com/starling-kv/starling/internal/notify"
+	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/backup/repository"
-	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 )
 
 // Point describes a restore point, and the cluster that a promotion makes of it.

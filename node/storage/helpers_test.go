@@ -12,7 +12,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"go.uber.org/goleak"
 
-	"github.com/starling-kv/starling/internal/invariant"
+	"github.com/starling-kv/starling/internal/base/invariant"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/memory"

@@ -3,7 +3,7 @@ package storage
 import (
 	"bytes"
 
-	"github.com/starling-kv/starling/internal/invariant"
+	"github.com/starling-kv/starling/internal/base/invariant"
 	"github.com/starling-kv/starling/kv"
 )
 

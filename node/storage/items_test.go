@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/engine"

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/keys"

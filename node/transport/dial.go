@@ -14,7 +14,7 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
 
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/internal/netio/rawconn"
 )

@@ -9,8 +9,8 @@ import (
 	"slices"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/internal/release"
-	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -7,8 +7,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 )
 
 // Request is an incoming call. Its methods Reply and Refuse may be called from any goroutine at any time.

@@ -20,8 +20,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/bench"
-	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/sampledata"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/dev/sampledata"
 )
 
 const (

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/bench"
-	"github.com/starling-kv/starling/internal/sampledata"
+	"github.com/starling-kv/starling/internal/dev/sampledata"
 )
 
 const (

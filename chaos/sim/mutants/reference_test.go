@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/starling-kv/starling/internal/docstest"
+	"github.com/starling-kv/starling/internal/dev/docstest"
 )
 
 var update = flag.Bool("update", false, "regenerate the list of planted bugs in README.md")

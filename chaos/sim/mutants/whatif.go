@@ -12,24 +12,24 @@ func estimateBugs() []plantedBug {
 		},
 		{
 			name: "any difference counts as a missed write", breaks: "a write counts only if w replicas hold it",
-			file: "internal/whatif/counts.go",
+			file: "internal/diagnostics/whatif/counts.go",
 			old:  "if l.holders >= w {",
 			new:  "if l.holders >= 1 {",
-			pkg:  "./internal/whatif", test: "TestWriteCountsIfWOwnersHoldIt",
+			pkg:  "./internal/diagnostics/whatif", test: "TestWriteCountsIfWOwnersHoldIt",
 		},
 		{
 			name: "a write in flight counts as missed", breaks: "a write counts once it was acknowledged",
-			file: "internal/whatif/estimate.go",
+			file: "internal/diagnostics/whatif/estimate.go",
 			old:  "ackedShare(acked, age)\n",
 			new:  "ackedShare(nil, age)\n",
 			pkg:  "./coordinator", test: "TestEstimateMatchesWhatClientsSee",
 		},
 		{
 			name: "replaced writes never count as missed", breaks: "a replica that lags behind a busy key misses writes",
-			file: "internal/whatif/sample.go",
+			file: "internal/diagnostics/whatif/sample.go",
 			old:  "return append(all, c.missedOverwritten(other, oldest)...)",
 			new:  "return all",
-			pkg:  "./internal/whatif", test: "TestReplacedWriteIsMissed",
+			pkg:  "./internal/diagnostics/whatif", test: "TestReplacedWriteIsMissed",
 		},
 		{
 			name: "a write is timed only until w", breaks: "all replicas of a write are timed",
@@ -40,24 +40,24 @@ func estimateBugs() []plantedBug {
 		},
 		{
 			name: "zero stale reads are reported as a rate of zero", breaks: "zero out of N means a rate below 3/N",
-			file: "internal/whatif/estimate.go",
+			file: "internal/diagnostics/whatif/estimate.go",
 			old:  "const zz = 3",
 			new:  "const zz = 0",
-			pkg:  "./internal/whatif", test: "TestNoneOfNMeansUnderThreeInN",
+			pkg:  "./internal/diagnostics/whatif", test: "TestNoneOfNMeansUnderThreeInN",
 		},
 		{
 			name: "idle buckets displace busy ones", breaks: "the ten busiest buckets have estimates of their own",
-			file: "internal/whatif/ledger.go",
+			file: "internal/diagnostics/whatif/ledger.go",
 			old:  "	a.score++\n",
 			new:  "",
-			pkg:  "./internal/whatif", test: "TestBusiestBucketsStayAmongManyIdleOnes",
+			pkg:  "./internal/diagnostics/whatif", test: "TestBusiestBucketsStayAmongManyIdleOnes",
 		},
 		{
 			name: "the last hour never expires", breaks: "the estimate covers the last hour, or today",
-			file: "internal/whatif/ledger.go",
+			file: "internal/diagnostics/whatif/ledger.go",
 			old:  "if !s.begins.Before(from) {",
 			new:  "if !s.begins.Before(from) || true {",
-			pkg:  "./internal/whatif", test: "TestPeriods",
+			pkg:  "./internal/diagnostics/whatif", test: "TestPeriods",
 		},
 		{
 			name: "a survey updates latency estimates", breaks: "a survey does not affect how reads are routed",
@@ -68,10 +68,10 @@ func estimateBugs() []plantedBug {
 		},
 		{
 			name: "a smaller n is estimated from all replicas", breaks: "a smaller n uses only its first replicas",
-			file: "internal/whatif/sample.go",
+			file: "internal/diagnostics/whatif/sample.go",
 			old:  "a.Failed || a.Position >= n",
 			new:  "a.Failed",
-			pkg:  "./internal/whatif", test: "TestSmallerNUsesFirstReplicas",
+			pkg:  "./internal/diagnostics/whatif", test: "TestSmallerNUsesFirstReplicas",
 		},
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/quorum"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )

@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/quorum"
-	"github.com/starling-kv/starling/internal/jsontext"
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/base/jsontext"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/write"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 )
 
 // asyncWrite is a fast path for the most common request at a key's leader: a mutation of a single record,

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 )
 

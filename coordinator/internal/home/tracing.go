@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/write"
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -7,7 +7,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/internal/coordtest"
 	"github.com/starling-kv/starling/coordinator/quorum"
-	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )

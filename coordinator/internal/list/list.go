@@ -16,7 +16,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )

@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )

@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
-	"github.com/starling-kv/starling/internal/whatif"
+	"github.com/starling-kv/starling/internal/diagnostics/whatif"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/internal/fairshare"
+	"github.com/starling-kv/starling/internal/base/fairshare"
 )
 
 // Gate authenticates and authorizes the clients on all ports of a node. It is safe for concurrent use.

@@ -10,8 +10,8 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/starling-kv/starling/internal/base/wire/wiretest"
 	"github.com/starling-kv/starling/internal/tablesync"
-	"github.com/starling-kv/starling/internal/wire/wiretest"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -3,7 +3,7 @@ package access
 import (
 	"github.com/cespare/xxhash/v2"
 
-	"github.com/starling-kv/starling/internal/fairshare"
+	"github.com/starling-kv/starling/internal/base/fairshare"
 )
 
 // User returns the user toward which the client's use of shared resources counts, or anonymous if it has presented no token. Call it

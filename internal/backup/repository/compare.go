@@ -8,7 +8,7 @@ import (
 	"slices"
 
 	"github.com/starling-kv/starling/internal/backup"
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/backup"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 )
 
 // ChangeSource is a cluster to follow. Its methods are safe for concurrent use with different partitions. Each returns in bounded

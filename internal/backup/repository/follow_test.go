@@ -17,7 +17,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 )
 

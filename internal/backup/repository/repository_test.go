@@ -16,7 +16,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
-	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/vclock"

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/kv"
 )

@@ -11,8 +11,8 @@ import (
 
 	"github.com/valyala/fasthttp"
 
+	"github.com/starling-kv/starling/internal/base/bytesize"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/bytesize"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/parse"

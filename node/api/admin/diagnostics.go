@@ -13,8 +13,8 @@ import (
 	"go.uber.org/zap/zapcore"
 
 	"github.com/starling-kv/starling/internal/auth/access"
-	"github.com/starling-kv/starling/internal/hotkeys"
-	"github.com/starling-kv/starling/internal/slowlog"
+	"github.com/starling-kv/starling/internal/diagnostics/hotkeys"
+	"github.com/starling-kv/starling/internal/diagnostics/slowlog"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/parse"
 	"github.com/starling-kv/starling/node/api/schema"

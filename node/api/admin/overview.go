@@ -12,7 +12,7 @@ import (
 
 	"github.com/valyala/fasthttp"
 
-	"github.com/starling-kv/starling/internal/whatif"
+	"github.com/starling-kv/starling/internal/diagnostics/whatif"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/parse"

@@ -10,7 +10,7 @@ import (
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/parse"

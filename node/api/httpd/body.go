@@ -8,7 +8,7 @@ import (
 	"os"
 	"time"
 
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/parse"
 	"github.com/starling-kv/starling/node/internal/bufpool"

@@ -3,7 +3,7 @@ package httpd
 import (
 	"container/list"
 
-	"github.com/starling-kv/starling/internal/fairshare"
+	"github.com/starling-kv/starling/internal/base/fairshare"
 )
 
 // A demand is the requests of one user that have a slot of the limiter, or wait for one.

@@ -15,7 +15,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/starling-kv/starling/internal/docstest"
+	"github.com/starling-kv/starling/internal/dev/docstest"
 	"github.com/starling-kv/starling/kv"
 )
 

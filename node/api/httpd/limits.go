@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/fdlimit"
+	"github.com/starling-kv/starling/internal/base/fdlimit"
 )
 
 // isShortOfFiles reports whether the process has too many open files to accept the connection nc on port p.

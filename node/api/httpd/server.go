@@ -12,9 +12,9 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
-	"github.com/starling-kv/starling/internal/fairshare"
-	"github.com/starling-kv/starling/internal/slowlog"
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/base/fairshare"
+	"github.com/starling-kv/starling/internal/diagnostics/slowlog"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/internal/netio/listener"
 	"github.com/starling-kv/starling/node/internal/netio/tlsport"

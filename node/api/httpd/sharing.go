@@ -3,7 +3,7 @@ package httpd
 import (
 	"context"
 
-	"github.com/starling-kv/starling/internal/fairshare"
+	"github.com/starling-kv/starling/internal/base/fairshare"
 )
 
 // joinPools makes the connection count toward its user, which is its address until a request has been authorized.

@@ -6,9 +6,9 @@ import (
 	"slices"
 
 	"github.com/starling-kv/starling/internal/auth/access"
-	"github.com/starling-kv/starling/internal/jsontext"
-	"github.com/starling-kv/starling/internal/slowlog"
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/base/jsontext"
+	"github.com/starling-kv/starling/internal/diagnostics/slowlog"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/parse"
 	"github.com/starling-kv/starling/node/api/schema"

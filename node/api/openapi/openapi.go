@@ -6,7 +6,7 @@
 //	make docs
 //
 // The tests of package api compare the description with the server's routes, roles and parameters. Those in
-// internal/e2e compare it with the responses of a running cluster.
+// internal/dev/e2e compare it with the responses of a running cluster.
 package openapi
 
 import (

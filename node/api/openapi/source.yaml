@@ -1280,9 +1280,9 @@ components:
     ErrorCode: {go: kv.Code, description: The kind of an error. Later releases may add codes.}
     Outcome: {go: kv.Outcome}
     Failure: {go: kv.Failure}
-    Trace: {go: internal/trace.Timeline}
+    Trace: {go: internal/diagnostics/trace.Timeline}
     Text:
-      go: internal/jsontext.Text
+      go: internal/base/jsontext.Text
       description: Arbitrary bytes. Responses use a string if they are valid UTF-8, and base64 otherwise. Requests may use either form.
       oneOf: [*string, BinaryText]
     BinaryText:
@@ -1500,13 +1500,13 @@ components:
       properties: {name: *string, revoked: *bool, known: *known, unheard: *unheard}
 
     Nodes: {go: node/api/schema.Nodes, properties: {findings: {type: [array, "null"], items: Finding}}}
-    Finding: {go: internal/doctor.Finding, properties: {level: {enum: [ok, WARN, FAIL]}}}
+    Finding: {go: internal/diagnostics/doctor.Finding, properties: {level: {enum: [ok, WARN, FAIL]}}}
     ChangeKind: {go: internal/rebalance.Kind, description: The kind of a topology change.}
     ChangePlan: {go: internal/rebalance.Plan}
     ClusterHistory: {type: object, required: [nodes], properties: {nodes: {type: object, additionalProperties: History}}}
     SiblingKeys: {type: object, required: [siblings], properties: {siblings: {type: array, items: KeyWithSiblings}}}
-    Period: {go: internal/whatif.Period}
-    Samples: {go: internal/whatif.Buckets, description: The aggregated request samples by bucket name.}
+    Period: {go: internal/diagnostics/whatif.Period}
+    Samples: {go: internal/diagnostics/whatif.Buckets, description: The aggregated request samples by bucket name.}
     LogLevelUpdate: {go: node/api/schema.LogLevel, additionalProperties: false, properties: {level: {enum: [debug, info, warn, error]}}}
     ThresholdUpdate: {go: node/api/schema.SlowLogThreshold, additionalProperties: false, examples: [{threshold: 20ms}]}
     Record: {go: kv/kvjson.Record}
@@ -1522,4 +1522,4 @@ components:
     LinkList: {go: internal/link/setup.LinkList}
     StandbyPoint: {go: node/standby.Point}
     StandbyStatus: {go: node/standby.Status}
-    DevNode: {go: internal/devcluster.Status}
+    DevNode: {go: internal/dev/devcluster.Status}

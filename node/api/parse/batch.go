@@ -3,7 +3,7 @@ package parse
 import (
 	"fmt"
 
-	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -3,7 +3,7 @@ package schema
 import (
 	"time"
 
-	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/base/jsontext"
 )
 
 // Propagation says how far a change to the access settings has spread. Known names the nodes that have

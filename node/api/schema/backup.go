@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/backup"
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 )

@@ -5,7 +5,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/base/jsontext"
 )
 
 // Bucket holds the properties of a bucket. It is both the request and the response body under /buckets/.

@@ -1,10 +1,10 @@
 package schema
 
 import (
-	"github.com/starling-kv/starling/internal/hotkeys"
-	"github.com/starling-kv/starling/internal/repairlog"
-	"github.com/starling-kv/starling/internal/slowlog"
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/diagnostics/hotkeys"
+	"github.com/starling-kv/starling/internal/diagnostics/repairlog"
+	"github.com/starling-kv/starling/internal/diagnostics/slowlog"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 )
 
 // Trace is the response to GET /traces/{id}.

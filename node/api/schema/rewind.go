@@ -3,7 +3,7 @@ package schema
 import (
 	"time"
 
-	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/base/jsontext"
 )
 
 // Limits of one request to /backup/rewind.

@@ -1,6 +1,6 @@
 package schema
 
-import "github.com/starling-kv/starling/internal/whatif"
+import "github.com/starling-kv/starling/internal/diagnostics/whatif"
 
 // History is a time series of a node's activity. The slices are parallel, and each sample covers the time
 // since the previous one.

@@ -15,9 +15,9 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/coordinator/wholekey"
+	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/exportfile"
-	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/data"
 	"github.com/starling-kv/starling/node/api/httpd"

@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 )
 
 // These constants define the record format and its limits. A list's chunks and head record normally stay

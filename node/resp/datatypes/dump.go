@@ -8,9 +8,9 @@ import (
 	"slices"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/internal/exportfile"
 	"github.com/starling-kv/starling/internal/release"
-	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/proto"

@@ -3,7 +3,7 @@ package executor
 import (
 	"testing"
 
-	"github.com/starling-kv/starling/internal/wire/wiretest"
+	"github.com/starling-kv/starling/internal/base/wire/wiretest"
 	"github.com/starling-kv/starling/node/resp/waitqueue"
 )
 

@@ -15,7 +15,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	watching "github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 )

@@ -4,9 +4,9 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/starling-kv/starling/internal/hotkeys"
-	"github.com/starling-kv/starling/internal/jsontext"
-	"github.com/starling-kv/starling/internal/slowlog"
+	"github.com/starling-kv/starling/internal/base/jsontext"
+	"github.com/starling-kv/starling/internal/diagnostics/hotkeys"
+	"github.com/starling-kv/starling/internal/diagnostics/slowlog"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/proto"

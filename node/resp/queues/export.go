@@ -5,9 +5,9 @@ import (
 	"math"
 	"slices"
 
+	"github.com/starling-kv/starling/internal/base/jsontext"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/internal/exportfile"
-	"github.com/starling-kv/starling/internal/jsontext"
-	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/chunklist"
 	"github.com/starling-kv/starling/node/resp/command"

@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/node/resp/chunklist"
 	"github.com/starling-kv/starling/node/resp/proto"
 )

@@ -3,7 +3,7 @@ package queues
 import (
 	"encoding/binary"
 
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/node/resp/chunklist"
 	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/proto"

@@ -7,7 +7,7 @@ import (
 	"math"
 	"strconv"
 
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 

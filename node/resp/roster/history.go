@@ -6,7 +6,7 @@ import (
 	"net"
 	"strconv"
 
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 )
 
 // SlotCount is the number of hash slots in a Redis Cluster.

@@ -13,7 +13,7 @@ package roster
 import (
 	"encoding/binary"
 
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/starling-kv/starling/internal/fairshare"
+	"github.com/starling-kv/starling/internal/base/fairshare"
 )
 
 // maxRaced is the number of invalidations to repeat above which a session invalidates everything instead.

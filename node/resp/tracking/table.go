@@ -13,7 +13,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/internal/fairshare"
+	"github.com/starling-kv/starling/internal/base/fairshare"
 	"github.com/starling-kv/starling/internal/watch"
 )
 

@@ -13,8 +13,8 @@ import (
 
 	"github.com/dgraph-io/badger/v4/table"
 
-	"github.com/starling-kv/starling/internal/background"
-	"github.com/starling-kv/starling/internal/fdlimit"
+	"github.com/starling-kv/starling/internal/base/fdlimit"
+	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/internal/fileio"
 )

@@ -9,7 +9,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/background"
+	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/internal/dictionary"

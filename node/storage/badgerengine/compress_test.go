@@ -6,7 +6,7 @@ import (
 	"os"
 	"testing"
 
-	"github.com/starling-kv/starling/internal/sampledata"
+	"github.com/starling-kv/starling/internal/dev/sampledata"
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/keys"

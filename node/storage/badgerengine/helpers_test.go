@@ -13,7 +13,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
-	"github.com/starling-kv/starling/internal/sampledata"
+	"github.com/starling-kv/starling/internal/dev/sampledata"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/storage"

@@ -14,7 +14,7 @@ import (
 	"github.com/dgraph-io/badger/v4/table"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/background"
+	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/storage/engine"
 )

@@ -10,7 +10,7 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/sys/unix"
 
-	"github.com/starling-kv/starling/internal/fdlimit"
+	"github.com/starling-kv/starling/internal/base/fdlimit"
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/storage/engine"
 )

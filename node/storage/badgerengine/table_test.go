@@ -6,7 +6,7 @@ import (
 	"os"
 	"testing"
 
-	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/internal/bitflip"
 )

@@ -18,7 +18,7 @@ import (
 	"math"
 	"strings"
 
-	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/vclock"

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/starling-kv/starling/internal/wire/wiretest"
+	"github.com/starling-kv/starling/internal/base/wire/wiretest"
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 

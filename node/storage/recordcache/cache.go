@@ -15,7 +15,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"golang.org/x/sys/unix"
 
-	"github.com/starling-kv/starling/internal/hugepage"
+	"github.com/starling-kv/starling/internal/base/hugepage"
 )
 
 // Cache maps keys to values within a fixed amount of memory. It implements the Cache interface of package

@@ -19,7 +19,7 @@ import (
 	"github.com/alecthomas/kong"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
-	"github.com/starling-kv/starling/internal/docstest"
+	"github.com/starling-kv/starling/internal/dev/docstest"
 	"github.com/starling-kv/starling/kv"
 )
 

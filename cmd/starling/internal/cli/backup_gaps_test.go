@@ -12,8 +12,8 @@ import (
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/backupcmd"
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/reap"
-	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/node"
 )
 

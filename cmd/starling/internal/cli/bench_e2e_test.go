@@ -16,7 +16,7 @@ import (
 	"github.com/starling-kv/starling/bench/lab"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/admincmd"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // A cluster that bench starts with --own is stopped after the run.

@@ -22,7 +22,7 @@ import (
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/auth/secret"
-	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/resp"
 )

@@ -16,8 +16,8 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/reap"
-	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api/schema"

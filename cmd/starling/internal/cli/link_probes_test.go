@@ -15,7 +15,7 @@ import (
 	"github.com/klauspost/compress/zstd"
 
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/storage"

@@ -18,8 +18,8 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/datacmd"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/labcmd"
-	"github.com/starling-kv/starling/internal/devcluster"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // TestRealCluster runs commands against a real node in a child process.

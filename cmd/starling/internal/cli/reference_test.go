@@ -13,7 +13,7 @@ import (
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/servecmd"
-	"github.com/starling-kv/starling/internal/docstest"
+	"github.com/starling-kv/starling/internal/dev/docstest"
 	"github.com/starling-kv/starling/internal/setting"
 )
 

@@ -25,8 +25,8 @@ import (
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/auth/secret"
-	"github.com/starling-kv/starling/internal/devcluster"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // nodeProcess is a real node in a child process, with a reader for its log.

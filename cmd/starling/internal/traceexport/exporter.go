@@ -13,8 +13,8 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/time/rate"
 
-	"github.com/starling-kv/starling/internal/background"
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/diagnostics/background"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 )
 
 const (

@@ -4,7 +4,7 @@ import (
 	"encoding/binary"
 	"math/rand/v2"
 
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 )
 
 // sampler decides like the SDK's standard samplers. Those decide when a span starts, and allocate. This one runs before

@@ -15,7 +15,7 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/time/rate"
 
-	"github.com/starling-kv/starling/internal/background"
+	"github.com/starling-kv/starling/internal/diagnostics/background"
 )
 
 // sender wraps the OTLP exporter, to count its results and to interrupt it. It implements [sdktrace.SpanExporter].

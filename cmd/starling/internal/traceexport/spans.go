@@ -10,7 +10,7 @@ import (
 	"go.opentelemetry.io/otel/codes"
 	oteltrace "go.opentelemetry.io/otel/trace"
 
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 )
 
 // emitSpans converts a timeline to a server span under the span of ctx. An event with a duration becomes a span below it, and

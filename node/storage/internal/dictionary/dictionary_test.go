@@ -6,7 +6,7 @@ import (
 	"math/rand/v2"
 	"testing"
 
-	"github.com/starling-kv/starling/internal/sampledata"
+	"github.com/starling-kv/starling/internal/dev/sampledata"
 )
 
 // Stored values depend on this encoding: id 300, length 23, a copy of 20 bytes from the dictionary, and a literal.

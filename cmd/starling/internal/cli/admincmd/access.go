@@ -15,7 +15,7 @@ import (
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/auth/access"
-	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 

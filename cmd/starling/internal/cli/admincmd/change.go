@@ -17,7 +17,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/node/api/schema"
 )

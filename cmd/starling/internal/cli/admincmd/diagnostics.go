@@ -19,8 +19,8 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
-	"github.com/starling-kv/starling/internal/hotkeys"
-	"github.com/starling-kv/starling/internal/slowlog"
+	"github.com/starling-kv/starling/internal/diagnostics/hotkeys"
+	"github.com/starling-kv/starling/internal/diagnostics/slowlog"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )

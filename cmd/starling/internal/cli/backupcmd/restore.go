@@ -19,7 +19,7 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/kv/kvjson"
 	"github.com/starling-kv/starling/node/api/schema"

@@ -18,8 +18,8 @@ import (
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/backup/rewind"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"time"
 
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/backupcmd"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
-	"github.com/starling-kv/starling/internal/bytesize"
+	"github.com/starling-kv/starling/internal/base/bytesize"
 )
 
 // BucketCmd implements starling bucket.

@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
-	"github.com/starling-kv/starling/internal/trace"
+	"github.com/starling-kv/starling/internal/diagnostics/trace"
 )
 
 // A slow attempt keeps its timeline even if a fast retry follows.

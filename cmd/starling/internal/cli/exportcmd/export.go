@@ -19,7 +19,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/exportfile"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"

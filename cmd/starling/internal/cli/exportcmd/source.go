@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/rowfile"
+	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/exportfile"
-	"github.com/starling-kv/starling/internal/jsontext"
 )
 
 // sourceLine is a line in the export format, which is the only format that nodes import.

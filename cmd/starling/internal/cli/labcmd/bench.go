@@ -23,8 +23,8 @@ import (
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/admincmd"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
-	"github.com/starling-kv/starling/internal/devcluster"
-	"github.com/starling-kv/starling/internal/writeclock"
+	"github.com/starling-kv/starling/internal/base/writeclock"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )

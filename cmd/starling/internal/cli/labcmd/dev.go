@@ -19,7 +19,7 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/admincmd"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/servecmd"
-	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
 	"github.com/starling-kv/starling/internal/rebalance"
 )
 

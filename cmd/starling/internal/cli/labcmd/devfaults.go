@@ -9,7 +9,7 @@ import (
 	"unicode"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
-	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
 )
 
 // splitNames returns the distinct node names in args, which may be separated by commas, semicolons or spaces.

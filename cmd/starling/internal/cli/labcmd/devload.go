@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/client"
-	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/devcluster"
-	"github.com/starling-kv/starling/internal/sampledata"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
+	"github.com/starling-kv/starling/internal/dev/sampledata"
 )
 
 // The sample data and traffic of starling dev --load. The bucket's name keeps them apart from the user's own keys.

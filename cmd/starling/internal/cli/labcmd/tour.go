@@ -17,8 +17,8 @@ import (
 	"golang.org/x/term"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
-	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
 )
 
 // TourCmd implements starling tour.

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
-	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // operator runs one step whenever the import says that it is ready, and cuts over after the last. The import waits

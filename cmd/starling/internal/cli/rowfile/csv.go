@@ -10,7 +10,7 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/base/jsontext"
 )
 
 // csvParser reads the rows below the header of a CSV file.

@@ -9,7 +9,7 @@ import (
 	"github.com/alecthomas/kong"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/node/api/schema"
 )

@@ -10,8 +10,8 @@ import (
 	"go.uber.org/zap/zapcore"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
-	"github.com/starling-kv/starling/internal/background"
-	"github.com/starling-kv/starling/internal/logqueue"
+	"github.com/starling-kv/starling/internal/diagnostics/background"
+	"github.com/starling-kv/starling/internal/diagnostics/logqueue"
 )
 
 const (

@@ -11,9 +11,9 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
-	"github.com/starling-kv/starling/internal/doctor"
-	"github.com/starling-kv/starling/internal/fdlimit"
-	"github.com/starling-kv/starling/internal/hugepage"
+	"github.com/starling-kv/starling/internal/base/fdlimit"
+	"github.com/starling-kv/starling/internal/base/hugepage"
+	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api/schema"
 )

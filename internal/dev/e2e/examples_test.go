@@ -1,0 +1,174 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
+)
+
+const examplesPage = "docs/examples/README.md"
+
+// TestExamples runs the commands on the page of examples while one of three nodes is down. The other two nodes are
+// behind proxies that lose responses, so every example meets writes whose outcome is unknown.
+func TestExamples(t *testing.T) {
+	requirePrograms(t, "python3")
+	cluster := clustertest.New(t, 3, 3)
+	cluster.Redis = true
+	nodes := cluster.StartFounders()
+	nodes[0].Kill()
+
+	// The examples mostly wait, so they all run concurrently, regardless of the -parallel flag.
+	var examples sync.WaitGroup
+	for _, c := range readCommands(t, examplesPage) {
+		args := strings.Fields(c.text)
+		program := strings.TrimPrefix(filepath.Clean(args[len(args)-1]), "docs/examples/")
+		examples.Go(func() {
+			t.Run(program, func(t *testing.T) {
+				var loss responseLoss
+				addresses := []string{nodes[0].Listen, loss.proxyHTTP(t, nodes[1].Listen), loss.proxyHTTP(t, nodes[2].Listen)}
+				if program == "go/queue" {
+					addresses = []string{nodes[0].Redis, loss.proxyRedis(t, nodes[1].Redis), loss.proxyRedis(t, nodes[2].Redis)}
+				}
+				ctx, cancel := context.WithTimeout(t.Context(), 2*clustertest.Timeout) // includes compiling the example
+				defer cancel()
+				cmd := exec.CommandContext(ctx, args[0], append(args[1:], "--nodes="+strings.Join(addresses, ","))...)
+				cmd.Dir, cmd.Env, cmd.WaitDelay = root, append(os.Environ(), "PYTHONDONTWRITEBYTECODE=1"), clustertest.Timeout
+				// An example may log its retries before it prints the result.
+				if out, err := cmd.CombinedOutput(); err != nil || c.output == "" || !strings.HasSuffix("\n"+string(out), "\n"+c.output) {
+					t.Errorf("%s:%d: %s: %v\n%s\nthe page shows:\n%s", examplesPage, c.line, c.text, err, out, c.output)
+				}
+				if loss.lost.Load() == 0 {
+					t.Error("no response was lost, so the example's retries were not tested")
+				}
+			})
+		})
+	}
+	examples.Wait()
+}
+
+func TestEveryExampleIsRun(t *testing.T) {
+	commands := readCommands(t, examplesPage)
+	programs, err := filepath.Glob(root + "/docs/examples/*/*")
+	if err != nil || len(programs) == 0 {
+		t.Fatalf("found no examples: %v", err)
+	}
+	for _, program := range programs {
+		program = strings.TrimPrefix(program, root+"/")
+		isRun := slices.ContainsFunc(commands, func(c pageCommand) bool { return strings.HasSuffix(c.text, program) })
+		if name := filepath.Base(program); !isRun && name != "starling.py" && name != "__pycache__" {
+			t.Errorf("%s has no command that runs %s", examplesPage, program)
+		}
+	}
+}
+
+// responseLoss makes proxies close the client's connection after a node has handled a write, instead of responding.
+type responseLoss struct {
+	seen sync.Map // write IDs and Redis commands
+	lost atomic.Int32
+}
+
+// shouldLose reports true the first time that it is called with a name, so that a retry gets through.
+func (l *responseLoss) shouldLose(name string) bool {
+	_, seen := l.seen.LoadOrStore(name, true)
+	if !seen {
+		l.lost.Add(1)
+	}
+	return !seen
+}
+
+// proxyHTTP returns the address of a proxy that loses the first response to every write.
+func (l *responseLoss) proxyHTTP(t *testing.T, node string) string {
+	t.Helper()
+	proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: node})
+	proxy.Transport = clustertest.HTTPClient.Transport
+	proxy.ModifyResponse = func(r *http.Response) error {
+		if id := r.Request.Header.Get("X-Starling-Write-Id"); id != "" && l.shouldLose(id) {
+			return errors.New("lost")
+		}
+		return nil
+	}
+	proxy.ErrorHandler = func(http.ResponseWriter, *http.Request, error) { panic(http.ErrAbortHandler) }
+	routes := http.NewServeMux()
+	routes.Handle("/", proxy)
+	routes.Handle("/cluster", http.NotFoundHandler()) // discovery would let the Go client bypass the proxies
+	server := httptest.NewServer(routes)
+	t.Cleanup(server.Close)
+	return server.Listener.Addr().String()
+}
+
+// proxyRedis returns the address of a proxy that loses the first reply to each command that changes a queue.
+func (l *responseLoss) proxyRedis(t *testing.T, node string) string {
+	t.Helper()
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	var relays sync.WaitGroup
+	t.Cleanup(func() { listener.Close(); relays.Wait() })
+	relays.Go(func() {
+		for {
+			client, err := listener.Accept()
+			if err != nil {
+				return
+			}
+			relays.Go(func() { l.relayRedis(client, node) })
+		}
+	})
+	return listener.Addr().String()
+}
+
+func (l *responseLoss) relayRedis(client net.Conn, node string) {
+	defer client.Close()
+	server, err := net.Dial("tcp", node)
+	if err != nil {
+		return
+	}
+	var lose atomic.Bool
+	var requests sync.WaitGroup
+	defer requests.Wait()
+	requests.Go(func() {
+		defer server.Close()
+		copyWhile(server, client, func(request []byte) bool {
+			for _, command := range []string{"xgroup", "xadd", "xreadgroup", "sadd", "xack"} {
+				if bytes.Contains(request, []byte("\n"+command+"\r")) && l.shouldLose(command) {
+					lose.Store(true)
+				}
+			}
+			return true
+		})
+	})
+	copyWhile(client, server, func([]byte) bool { return !lose.Load() })
+	client.Close()
+}
+
+// copyWhile copies data until either side fails, or until pass rejects the data that was just read.
+func copyWhile(to io.Writer, from io.Reader, pass func([]byte) bool) {
+	buffer := make([]byte, 4096)
+	for {
+		n, err := from.Read(buffer)
+		if err != nil || !pass(buffer[:n]) {
+			return
+		}
+		if _, err := to.Write(buffer[:n]); err != nil {
+			return
+		}
+	}
+}
