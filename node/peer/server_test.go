@@ -54,9 +54,15 @@ func TestWindowAgainstASet(t *testing.T) {
 
 func TestDuplicateFilterPerSender(t *testing.T) {
 	var c duplicateFilter
-	a, b := transport.Peer{ID: 1, Start: 1}, transport.Peer{ID: 2, Start: 1}
-	retry := transport.Peer{ID: 1, Start: 2}
-	if !c.accept(a, 7) || c.accept(a, 7) || !c.accept(b, 7) || !c.accept(retry, 7) || c.accept(retry, 7) {
-		t.Error("want each number accepted exactly once per process of each node")
+	for _, from := range []transport.Peer{
+		{ID: 1, Start: 1, Process: 10},
+		{ID: 2, Start: 1, Process: 10},
+		{ID: 1, Start: 1, Process: 11}, // the disk was wiped
+		{ID: 1, Start: 2, Process: 12},
+		{ID: 1, Start: 2, Process: 13}, // the disk was rolled back
+	} {
+		if !c.accept(from, 7) || c.accept(from, 7) {
+			t.Errorf("%+v: want each number accepted exactly once per process of each node", from)
+		}
 	}
 }
