@@ -45,7 +45,7 @@ type pass struct {
 	remaining       Usage   // count and size of the entries that this pass could not deliver; readPage skips them
 	removed         int     // number of hints or records that this pass has removed from the store
 	damaged         bool    // some entries could not be read
-	undelivered     bool    // at least one fallback record could not be handed off
+	undelivered     bool    // a replica has failed to take at least one fallback record
 	includeFallback bool    // ask the receiver to fetch this node's fallback records too, not only its regular ones
 }
 
@@ -269,7 +269,8 @@ func (p *pass) applyReplies(batch []entry, lacking, misrouted []int, busy bool) 
 			again = append(again, d)
 		case d.fallback:
 			p.keepEntry(d)
-			p.undelivered = true
+			// A record without replicas needs a new layout. Retries would only build up a backoff that delays it then.
+			p.undelivered = p.undelivered || len(p.cfg.Ownership.Owners(d.Partition, d.n)) > 0
 		default:
 			toRedirect = append(toRedirect, d)
 		}

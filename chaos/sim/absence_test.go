@@ -191,6 +191,55 @@ func TestAbsentBesideARemovedNodeWithAnUnusedN(t *testing.T) {
 	})
 }
 
+// writeToFallback stops the only replica of key 0 for n=1, writes the key, and returns the fallback node that stores it.
+func (d director) writeToFallback(owners []*machine) *machine {
+	d.t.Helper()
+	d.w.crashMachines(owners[:1])
+	d.runStep("sloppy write", func(ctx context.Context) error {
+		put := coordinator.Put{Key: d.w.key(0), Value: []byte("v"), Options: coordinator.Options{N: 1, Sloppy: true}}
+		_, err := owners[1].process.Coordinator().Put(ctx, put)
+		return err
+	})
+	if len(owners[1].process.Store().FallbackTargets()) == 0 {
+		d.t.Fatal("the second node of the preference list has no fallback record")
+	}
+	return owners[1]
+}
+
+// A leaving node holds a sloppy write whose only replica is removed. It can hand the write off only under the new layout.
+func TestLeaverHoldsWriteOfRemovedReplica(t *testing.T) {
+	playAbsence(t, 5, func(w *world, d director, owners []*machine) {
+		at := owners[2]
+		d.checkWaits(at, d.requestChange(at, rebalance.KindLeave, d.writeToFallback(owners)))
+		d.completeChange(at, rebalance.KindRemove, owners[0])
+		if err := d.checkNotMissed(at, w.key(0), 1, 1); err != nil {
+			d.t.Error(err)
+		}
+	})
+}
+
+// As above, but a placeholder keeps the replica's position during a long absence. The leave succeeds when it is repeated
+// after the absent member's return.
+func TestLeaverHoldsWriteOfPlaceholder(t *testing.T) {
+	playAbsence(t, 6, func(w *world, d director, owners []*machine) {
+		leaver, absent, at := d.writeToFallback(owners), owners[2], owners[3]
+		w.crashMachines([]*machine{absent})
+		d.completeChange(at, rebalance.KindRemove, owners[0])
+		w.wait(3 * time.Minute)
+		d.checkWaits(at, d.requestChange(at, rebalance.KindLeave, leaver))
+		w.restartMachine(absent)
+		d.requestChange(at, rebalance.KindCancel)
+		began := w.sched.Now()
+		d.completeChange(at, rebalance.KindLeave, leaver)
+		if took := w.sched.Now() - began; took > 5*time.Second {
+			d.t.Errorf("the leave took %v, want a handoff right after the adoption", took)
+		}
+		if err := d.checkNotMissed(at, w.key(0), 1, 1); err != nil {
+			d.t.Error(err)
+		}
+	})
+}
+
 // A replica loses its disk while it is being replaced, so a write that it acknowledged may be only on the absent member.
 // It catches up from that member after all others have merged from it. The change must still wait.
 func TestAbsentBesideALostDisk(t *testing.T) {

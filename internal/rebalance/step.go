@@ -205,7 +205,7 @@ func (s Situation) checkMember(id kv.NodeID, pending uint64, step Step, bypass b
 	status.Synced = status.Synced || (bypass && status.SyncedWithPresent)
 	// A member that the proposed layout omits must hand off its records before the cluster adopts that
 	// layout. After adoption, requests need a quorum in both the old and the new layout, and a later
-	// handoff would prolong that period.
+	// handoff would prolong that period. [Situation.restoresReplicas] describes the exception.
 	_, stays := s.findTarget(step).Member(id)
 	switch {
 	case !replied:
@@ -216,10 +216,27 @@ func (s Situation) checkMember(id kv.NodeID, pending uint64, step Step, bypass b
 		return ReasonUnregistered, false
 	case !status.Synced:
 		return ReasonCopying, false
-	case !stays && status.ToHandOff > 0:
+	case !stays && status.ToHandOff > 0 && (step == Retire || !s.restoresReplicas()):
 		return ReasonHandoff, false
 	}
 	return 0, true
+}
+
+// restoresReplicas reports whether some keys have only removed replicas now, and none will once the proposal is adopted.
+// A leaving member may hold a fallback record of such a key. It can hand the record off only to a replica in an active
+// layout, so an adoption that waited for the handoff would wait forever.
+func (s Situation) restoresReplicas() bool {
+	return lacksReplicas(s.View.Ahead(ring.Prospect{Gone: s.Prospect.Gone})) && !lacksReplicas(s.View.Ahead(s.Prospect))
+}
+
+// lacksReplicas reports whether some partition has no replica for some n. It then has none for n=1 either.
+func lacksReplicas(v ring.View) bool {
+	for p := range v.Partitions() {
+		if len(v.Owners(ring.Partition(p), 1)) == 0 {
+			return true
+		}
+	}
+	return false
 }
 
 // RetireOlder returns v with only its newest ring layout still active.

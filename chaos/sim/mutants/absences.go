@@ -12,6 +12,13 @@ func absenceBugs() []plantedBug {
 			new:  ", 0)",
 		},
 		{
+			name: "an adoption waits for a record without replicas", breaks: "every topology change finishes",
+			pkg: sim, test: "TestLeaverHoldsWriteOfRemovedReplica",
+			file: "internal/rebalance/step.go",
+			old:  " && (step == Retire || !s.restoresReplicas())",
+			new:  "",
+		},
+		{
 			name: "an absent member moves down a list", breaks: "an absent member stays a replica of its writes",
 			pkg: sim, test: "TestAbsentMemberKeepsItsWrites",
 			file: "ring/absence.go",
