@@ -123,18 +123,9 @@ func (c *Coordinator) ActiveEpoch(partition uint16) uint64 {
 	return c.sequencer.ActiveEpoch(partition)
 }
 
-// ServeForward coordinates a write for another node: see [home.Sequencer.ServeForward].
-func (c *Coordinator) ServeForward(ctx context.Context, req message.ForwardRequest) (PutResult, error) {
-	if err := c.pool.AdoptSession(req.Put.Session); err != nil {
-		return PutResult{}, err
-	}
-	defer c.pool.RaiseToClock(req.Put.Session)
-	return c.sequencer.ServeForward(ctx, req)
-}
-
 // TryServeForward starts a write for another node, and does not wait: see [home.Sequencer.TryServeForward].
 func (c *Coordinator) TryServeForward(ctx context.Context, req message.ForwardRequest, done func(PutResult, error)) bool {
-	return req.Put.Session == nil && c.sequencer.TryServeForward(ctx, req, done)
+	return req.Retry != nil && req.Put.Session == nil && c.sequencer.TryServeForward(ctx, req, done)
 }
 
 // ServeRun runs a procedure for another node: see [home.Sequencer.ServeRun].

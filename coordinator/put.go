@@ -4,6 +4,9 @@ import (
 	"context"
 	"errors"
 
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/internal/home"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -30,6 +33,39 @@ func (c *Coordinator) Put(ctx context.Context, p Put) (PutResult, error) {
 		}
 	}
 	return done, c.pool.CountFailure(err)
+}
+
+// ServeForward coordinates a write that another node has forwarded. This node must be a replica of the key, or a fallback node for one.
+func (c *Coordinator) ServeForward(ctx context.Context, req message.ForwardRequest) (PutResult, error) {
+	if err := c.pool.AdoptSession(req.Put.Session); err != nil {
+		return PutResult{}, err
+	}
+	defer c.pool.RaiseToClock(req.Put.Session)
+	req.Put.Factors |= req.Factors
+	pl, err := c.pool.PlanForwarded(&req)
+	if err != nil {
+		return PutResult{}, err
+	}
+	c.pool.Clock.Hear(req.Clock)
+	ctx, cancel := c.pool.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
+	defer cancel()
+	b, err := c.pool.BucketOf(req.Put.Key)
+	if err != nil {
+		return PutResult{}, err
+	}
+	var done PutResult
+	switch {
+	case !b.HasHomes && req.Retry != nil:
+		return done, home.ErrNotHomedYet
+	case !b.HasHomes:
+		done, err = c.writer.Coordinate(ctx, pl, req)
+	case req.Retry == nil: // the sender did not know that the bucket is linearizable, so pass its write to the home
+		req.Put.FirstAttempt = false // the sender may have tried other replicas
+		return c.sequencer.PutAtHome(ctx, req.Put, b)
+	default:
+		done, err = c.sequencer.ServeForward(ctx, pl, req)
+	}
+	return done, message.FinishError(err, req.Put, pl.RepliesNeeded(req.Put.W))
 }
 
 // Mutate atomically changes a key's value or items on n replicas, and returns once w of them have stored the

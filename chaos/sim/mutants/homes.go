@@ -127,7 +127,7 @@ func groupLogBugs() []plantedBug {
 		{
 			name: "a write for a home is coordinated without one", breaks: "an increment counts once while homes are turned on",
 			pkg: coordinator, test: "TestWriteForHomeIsNotCoordinatedWithoutOne",
-			file: "coordinator/internal/home/write.go",
+			file: "coordinator/put.go",
 			old:  "	case !b.HasHomes && req.Retry != nil:",
 			new:  "	case false:",
 		},

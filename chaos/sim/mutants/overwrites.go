@@ -13,14 +13,14 @@ func overwriteBugs() []plantedBug {
 		{
 			name: "an overwrite goes on without its read quorum", breaks: replacesAcknowledged,
 			pkg: "./chaos/sim", test: "TestOverwriteReplacesMissedWrites",
-			file: "coordinator/internal/write/coordinate.go",
+			file: "coordinator/internal/write/preread.go",
 			old:  "q.Suffices = hasHalfInSync",
 			new:  "q = q.BestEffort()",
 		},
 		{
 			name: "an overwrite reads first only under last write wins", breaks: replacesAcknowledged,
 			pkg: "./chaos/sim", test: "TestOverwriteReplacesMissedWrites",
-			file: "coordinator/internal/write/coordinate.go",
+			file: "coordinator/internal/write/preread.go",
 			old:  "case in.isMajorityOverwrite(), ",
 			new:  "case false, ",
 		},
@@ -103,7 +103,7 @@ func availabilityBugs() []plantedBug {
 		{
 			name: "a write is refused because a mutation needs a read quorum", breaks: staysWritable,
 			pkg: "./chaos/sim", test: "TestIncrementOnOneReplica",
-			file: "coordinator/internal/write/coordinate.go",
+			file: "coordinator/internal/write/preread.go",
 			old:  "in.ReadSet == nil && in.AllowsMinority()",
 			new:  "false",
 		},

@@ -157,14 +157,14 @@ func requestBugs() []plantedBug {
 		{
 			name: "reads use only the new n", breaks: "a bucket's n can change at any time", scene: "resized",
 			file: "coordinator/internal/read/get.go",
-			old:  "rd.getWithPlan(ctx, p, g)",
-			new:  "rd.getWithPlan(ctx, quorum.NewPartitionPlan(p.View, p.Partition, p.N), g)",
+			old:  "rd.getLeaderless(ctx, p, g)",
+			new:  "rd.getLeaderless(ctx, quorum.NewPartitionPlan(p.View, p.Partition, p.N), g)",
 		},
 		{
 			name: "writes use only the new n", breaks: "a node that still uses the old n reads the writes made with the new one", scene: "resized",
 			file: "coordinator/internal/write/routing.go",
-			old:  "RunWithPlan(ctx, p.Key, p.Options,",
-			new:  "RunWithPlan(ctx, p.Key, message.Options{N: p.N},",
+			old:  "ChooseReplicas(p.Key, p.Options)",
+			new:  "ChooseReplicas(p.Key, message.Options{N: p.N})",
 		},
 		{
 			name: "a lease needs only one replica", breaks: "procedures on a key run one at a time", scene: "taken",

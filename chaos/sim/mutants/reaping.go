@@ -13,7 +13,7 @@ func collectionRaceBugs() []plantedBug {
 		{
 			name: "a read overlooks a garbage collection between its replies", breaks: "a replaced value is gone",
 			pkg: "./chaos/sim", test: "TestWatchedRegressionSeeds",
-			file: "coordinator/internal/read/atomic.go",
+			file: "coordinator/internal/read/get.go",
 			old:  "found.straddlesCollection()",
 			new:  "false",
 		},

@@ -51,7 +51,7 @@ func replyBugs() []plantedBug {
 		{
 			name: "a monotonic read skips the log record", breaks: "a quorum read shows every acknowledged write",
 			pkg: sim, test: linearizable,
-			file: "coordinator/internal/read/get.go",
+			file: "coordinator/internal/read/atomic.go",
 			old:  "g.atomic = g.Key.Kind == 0 &&",
 			new:  "g.atomic = g.Key.Kind == 0 && !g.Monotonic &&",
 		},

@@ -20,7 +20,7 @@ func formerRoleBugs() []plantedBug {
 		{
 			name: "an unaware node accepts the token of a write at a home", breaks: readsOwnWrites,
 			pkg: "./chaos/sim", test: "TestWriteAtAHomePassesEarlierMarks",
-			file: "coordinator/delegate.go",
+			file: "coordinator/put.go",
 			old:  "RaiseToClock(req.Put.Session)",
 			new:  "RaiseToClock(nil)",
 		},

@@ -1,6 +1,7 @@
 package fanout
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"sync"
@@ -315,25 +316,56 @@ func ReplicaDelay(ctx context.Context, roundTrip time.Duration) time.Duration {
 // RunWithPlan calls try with the key's plan: its replicas under the current cluster view. If try fails
 // because a replica has a newer view, RunWithPlan learns that view and calls try again. o must have its defaults filled in.
 func (p *Pool) RunWithPlan(ctx context.Context, key kv.Key, o message.Options, try func(quorum.Plan) error) error {
-	for range MaxRestarts {
-		if p.Lifetime.Err() != nil {
-			return ErrShuttingDown
-		}
-		pl, err := o.BuildPlan(p.Cluster.View(), key)
+	for tries := 1; ; tries++ {
+		pl, err := p.ChooseReplicas(key, o)
 		if err != nil {
 			return err
 		}
-		err = try(pl)
-		stale, ok := errors.AsType[*message.StaleViewError](err)
-		if !ok {
+		if err = try(pl); err == nil {
+			return nil
+		}
+		if err = p.PrepareRestart(ctx, err, tries); err != nil {
 			return err
 		}
-		if err := p.LearnView(stale); err != nil {
-			return err
-		}
-		if ctx.Err() != nil {
-			break
-		}
+	}
+}
+
+// ChooseReplicas returns the key's plan under the current cluster view: its partition, and that partition's first n replicas.
+func (p *Pool) ChooseReplicas(key kv.Key, o message.Options) (quorum.Plan, error) {
+	if p.Lifetime.Err() != nil {
+		return quorum.Plan{}, ErrShuttingDown
+	}
+	return o.BuildPlan(p.Cluster.View(), key)
+}
+
+// PlanForwarded returns the replicas of a forwarded write, provided that its sender has the same cluster view as this node.
+func (p *Pool) PlanForwarded(req *message.ForwardRequest) (quorum.Plan, error) {
+	if p.Lifetime.Err() != nil {
+		return quorum.Plan{}, ErrShuttingDown
+	}
+	v := p.Cluster.View()
+	if v.Digest() != req.Fence.Digest {
+		return quorum.Plan{}, &message.StaleViewError{View: v}
+	}
+	pl, err := req.Put.BuildPlan(v, req.Put.Key)
+	if err != nil {
+		return pl, err
+	}
+	if !pl.MayCoordinate(cmp.Or(req.FallbackFor, p.Self)) {
+		return pl, message.ErrNotOwner
+	}
+	return pl, pl.CheckCount("w", req.Put.W)
+}
+
+// PrepareRestart returns nil if a request that has failed with err should start again, because a replica has sent a newer cluster view.
+// Otherwise it returns the request's final error.
+func (p *Pool) PrepareRestart(ctx context.Context, err error, tries int) error {
+	stale, ok := errors.AsType[*message.StaleViewError](err)
+	if !ok {
+		return err
+	}
+	if err := p.LearnView(stale); err != nil || (ctx.Err() == nil && tries < MaxRestarts) {
+		return err
 	}
 	return &kv.Error{
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,

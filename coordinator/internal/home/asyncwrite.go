@@ -31,10 +31,10 @@ type asyncWrite struct {
 	claimed atomic.Bool // set by whichever callback or timer finishes the write, so that only one does
 }
 
-// TryServeForward starts a write that another node has forwarded, and does not wait. It calls done once, on
+// TryServeForward starts a write that another node has sent to the key's home, and does not wait. It calls done once, on
 // any goroutine. If it returns false, it has done nothing, and the caller must use [Sequencer.ServeForward].
 func (sq *Sequencer) TryServeForward(ctx context.Context, req message.ForwardRequest, done func(message.PutResult, error)) bool {
-	if req.Retry == nil || len(req.Put.Ops) != 1 || req.Put.Ops[0].Item.Kind != 0 || req.Put.Key != req.Put.Key.Log() {
+	if len(req.Put.Ops) != 1 || req.Put.Ops[0].Item.Kind != 0 || req.Put.Key != req.Put.Key.Log() {
 		return false
 	}
 	v := sq.pool.Cluster.View()
@@ -60,7 +60,7 @@ func (sq *Sequencer) TryServeForward(ctx context.Context, req message.ForwardReq
 			w.awaitInGoroutine()
 		}
 	})
-	if err := w.write.Enqueue(pl); err != nil {
+	if err := w.write.Enqueue(pl, w.write.SetSlots(pl)); err != nil {
 		w.write.Abort(err)
 	}
 	return true
@@ -121,8 +121,20 @@ func (w *asyncWrite) sendReply(done message.PutResult, err error) {
 	w.sq.homes.unlock(w.locks)
 	w.ctx.Cancel()
 	if errors.Is(err, write.ErrNeedsLock) || errors.Is(err, errDeposed) || errors.Is(err, errTakeOver) {
-		w.done(w.sq.ServeForward(w.ctx.Parent, w.req))
+		w.done(w.serveAgain(w.ctx.Parent))
 		return
 	}
 	w.done(done, message.FinishError(err, w.req.Put, w.pl.RepliesNeeded(w.req.Put.W)))
+}
+
+// serveAgain starts the write over on the general path. The cluster view may have changed since it began.
+func (w *asyncWrite) serveAgain(ctx context.Context) (message.PutResult, error) {
+	pl, err := w.sq.pool.PlanForwarded(&w.req)
+	if err != nil {
+		return message.PutResult{}, err
+	}
+	ctx, cancel := w.sq.pool.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
+	defer cancel()
+	done, err := w.sq.ServeForward(ctx, pl, w.req)
+	return done, message.FinishError(err, w.req.Put, pl.RepliesNeeded(w.req.Put.W))
 }

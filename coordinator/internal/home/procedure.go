@@ -150,7 +150,7 @@ func (sq *Sequencer) runProcedure(ctx context.Context, pl quorum.Plan, req messa
 		return sq.queueProcedure(ctx, pl, req, b)
 	}
 	if req.Mode == message.RunAtHome {
-		return nil, errNotHomedYet
+		return nil, ErrNotHomedYet
 	}
 	if err := sq.checkInSync(pl, p.Key); err != nil {
 		return nil, err

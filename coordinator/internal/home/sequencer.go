@@ -54,7 +54,7 @@ type Writer interface {
 	AssignCopy(ctx context.Context, pl quorum.Plan, home write.Home, q read.Request, items []message.Item) (*write.Replication, error)
 	AssignRound(ctx context.Context, pl quorum.Plan, home write.Home, round write.Round, o message.Options) (*write.Replication, error)
 	PrepareAsync(ctx context.Context, pl quorum.Plan, in write.Request, rep *write.Replication, notify func())
-	Replicate(ctx context.Context, pl quorum.Plan, rep *write.Replication) (message.PutResult, error)
+	AwaitReplicas(ctx context.Context, pl quorum.Plan, rep *write.Replication) (message.PutResult, error)
 }
 
 // NewSequencer returns a sequencer that reaches replicas through pool. If runner is nil, it refuses scripts.

@@ -14,54 +14,16 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// ServeForward coordinates a write that another node has forwarded. This node must be a replica of the key,
-// or a fallback node for one.
-func (sq *Sequencer) ServeForward(ctx context.Context, req message.ForwardRequest) (message.PutResult, error) {
-	if sq.pool.Lifetime.Err() != nil {
-		return message.PutResult{}, fanout.ErrShuttingDown
-	}
-	v := sq.pool.Cluster.View()
-	if v.Digest() != req.Fence.Digest {
-		return message.PutResult{}, &message.StaleViewError{View: v}
-	}
-	req.Put.Factors |= req.Factors
-	pl, err := req.Put.BuildPlan(v, req.Put.Key)
-	if err != nil {
-		return message.PutResult{}, err
-	}
-	if !pl.MayCoordinate(cmp.Or(req.FallbackFor, sq.pool.Self)) {
-		return message.PutResult{}, message.ErrNotOwner
-	}
-	if err := pl.CheckCount("w", req.Put.W); err != nil {
-		return message.PutResult{}, err
-	}
-	sq.pool.Clock.Hear(req.Clock)
-	ctx, cancel := sq.pool.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
-	defer cancel()
-	b, err := sq.pool.BucketOf(req.Put.Key)
-	if err != nil {
-		return message.PutResult{}, err
-	}
-	var done message.PutResult
-	switch {
-	case !b.HasHomes && req.Retry != nil:
-		return done, errNotHomedYet
-	case !b.HasHomes:
-		done, err = sq.writer.Coordinate(ctx, pl, req)
-	case req.Retry == nil: // the sender did not know that the bucket is linearizable, so pass its write to the leader
-		req.Put.FirstAttempt = false // the sender may have tried other replicas
-		return sq.PutAtHome(ctx, req.Put, b)
-	default:
-		home := sq.chooseHome(pl, req.Retry)
-		done, err = callHome(ctx, sq, home, func(to kv.NodeID, done func(message.PutResult, error)) { sq.sendWrite(ctx, pl, to, &req, done) })
-	}
-	return done, message.FinishError(err, req.Put, pl.RepliesNeeded(req.Put.W))
+// ServeForward executes a write to a linearizable bucket that another node has forwarded to this replica.
+func (sq *Sequencer) ServeForward(ctx context.Context, pl quorum.Plan, req message.ForwardRequest) (message.PutResult, error) {
+	home := sq.chooseHome(pl, req.Retry)
+	return callHome(ctx, sq, home, func(to kv.NodeID, done func(message.PutResult, error)) { sq.sendWrite(ctx, pl, to, &req, done) })
 }
 
-// errNotHomedYet refuses a request for a key's home (leader replica) because this node does not know yet that
+// ErrNotHomedYet refuses a request for a key's home (leader replica) because this node does not know yet that
 // the bucket is linearizable. If this node ran the request without a leader, a retry at the real leader could
 // apply it a second time.
-var errNotHomedYet = &kv.Error{
+var ErrNotHomedYet = &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 	Message: "a replica has not learned yet that the bucket has homes: try again",
 }
@@ -157,7 +119,7 @@ func (hr *homeRequest) awaitOutcome(ctx context.Context, rep *write.Replication)
 		return rep.BuildReply(), nil
 	}
 	if !rep.Logged {
-		done, err = hr.sq.writer.Replicate(ctx, hr.pl, rep)
+		done, err = hr.sq.writer.AwaitReplicas(ctx, hr.pl, rep)
 	}
 	if err == nil && len(rep.Changes) == 0 {
 		return rep.BuildUnchangedReply(), hr.confirmUnchanged(ctx, nil)

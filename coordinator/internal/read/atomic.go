@@ -17,6 +17,85 @@ func ReadsAtomically(b *bucket.Entry, o message.Options) bool {
 	return b.HasHomes && !o.LocalOnly && !o.Sloppy && !o.R.ByZone() && o.R.Overlaps(quorum.Quorum, o.N)
 }
 
+// getLinearizable is [Reader.getLeaderless] for a bucket with homes. It turns to the key's home if the replies may be uncommitted.
+func (rd *Reader) getLinearizable(ctx context.Context, p quorum.Plan, g Get, b *bucket.Entry) (GetResult, error) {
+	q, asked, hasStale := rd.beginRead(&g), g.Options, false
+	asked.R = q.Need
+	g.inGroup = g.Key.Kind == 0 && g.Key != g.Key.Log()
+	if g.atomic = g.Key.Kind == 0 && ReadsAtomically(b, asked); g.atomic {
+		q.ItemQuery = new(message.ItemQuery) // any ItemQuery, even an empty one, makes replicas report unfinished writes
+	}
+	defer func() {
+		if hasStale {
+			rd.pool.Repairs.ReportStale(ctx, g.Key, p.N)
+		}
+	}()
+	for pause := firstRereadPause; ; pause *= 2 {
+		found, err := rd.collectOrAskHome(ctx, g.atomic, p, q)
+		if err != nil {
+			return GetResult{}, g.explainError(err)
+		}
+		hasStale = markStale(ctx, &found) || hasStale
+		if found, err = rd.settleGet(ctx, p, g, q, found); err != nil {
+			return GetResult{}, err
+		}
+		if got, err := rd.buildGetResult(ctx, g, found); !rd.prepareReread(ctx, &g, &q, &found, err, pause) {
+			return got, err
+		}
+	}
+}
+
+// settleGet decides whether found, the result of a quorum read in a linearizable bucket, can go to the
+// client. If not, it reads the key again from the key's leader. That is necessary in two cases:
+//
+//   - found may show uncommitted data, or half of an atomic change.
+//   - found lacks a write that the client's token covers. The write may be committed but not yet applied.
+func (rd *Reader) settleGet(ctx context.Context, p quorum.Plan, g Get, q Request, found Result) (Result, error) {
+	if g.inGroup && !g.Sloppy && !found.FromHome && !found.Merged.Clock.Dominates(g.Floor) {
+		return rd.readAtHome(ctx, p, g.Key, rd.newClockQuery())
+	}
+	return rd.settleRead(ctx, g.atomic, p, q, found)
+}
+
+// newClockQuery returns a query for no items. It makes the home report the time of its read.
+func (rd *Reader) newClockQuery() *message.ItemQuery {
+	return &message.ItemQuery{Clock: rd.pool.Clock.Now()}
+}
+
+// getAtHome reads a key at its home, the replica that orders its writes.
+func (rd *Reader) getAtHome(ctx context.Context, g Get, b *bucket.Entry) (got GetResult, err error) {
+	if !b.HasHomes {
+		return got, message.BadRequest("exact=true requires a bucket with homes, and bucket %s has none: run starling bucket set %s --home",
+			g.Key.Bucket, g.Key.Bucket)
+	}
+	err = rd.pool.RunWithPlan(ctx, g.Key, g.Options, func(pl quorum.Plan) error {
+		found, err := rd.readAtHome(ctx, pl, g.Key, rd.newClockQuery())
+		if err == nil {
+			got, err = rd.buildGetResult(ctx, g, found)
+		}
+		return err
+	})
+	return got, err
+}
+
+// GetLocally reads a key from this node's store at the time g.At, for a procedure that runs at the key's home.
+func (rd *Reader) GetLocally(ctx context.Context, g Get) (got GetResult, err error) {
+	b, err := rd.pool.BucketOf(g.Key)
+	if err != nil {
+		return got, err
+	}
+	g.policy = b.Policy()
+	err = rd.pool.RunWithPlan(ctx, g.Key, g.Options, func(p quorum.Plan) error {
+		found, err := rd.Collect(ctx, p, Request{Key: g.Key, LocalOnly: true, ItemQuery: new(message.ItemQuery)})
+		if err == nil {
+			found.checkedAt = g.At
+			got, err = rd.buildGetResult(ctx, g, found)
+		}
+		return err
+	})
+	return got, err
+}
+
 // errUnsettled ends a quorum read early, because this node's replica shows that an atomic change of the key
 // is in progress. The caller then reads from the key's leader instead. Only reads with
 // [Request.StopIfUnsettled] return it, and only before they have called another node.
@@ -26,14 +105,10 @@ var errUnsettled = errors.New("the local replica has an unapplied write of the k
 // change. If this node's replica shows such a change in progress, the quorum's replies would be unusable. So
 // it reads from the key's leader instead, and sets FromHome in the result.
 func (rd *Reader) collectOrAskHome(ctx context.Context, atomic bool, p quorum.Plan, q Request) (Result, error) {
-	q.StopIfUnsettled = atomic
-	found, err := rd.Collect(ctx, p, q)
-	for err == nil && !atomic && found.straddlesCollection() {
-		if q.Reap = found.maxReap; q.ItemQuery != nil {
-			q.ItemQuery = new(*q.ItemQuery) // Collect changes the query, which late calls may still use
-		}
-		found, err = rd.Collect(ctx, p, q)
+	if q.StopIfUnsettled = atomic; !atomic {
+		return rd.collectMergeable(ctx, p, q)
 	}
+	found, err := rd.Collect(ctx, p, q)
 	if !errors.Is(err, errUnsettled) {
 		return found, err
 	}

@@ -118,6 +118,9 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 	return c.Result, err
 }
 
+// run calls the first r replicas, which are this node and then the fastest, and merges their replies until r have counted. A replica
+// that fails is replaced immediately. If one is slower than usual, run hedges: it asks one more, within a budget of 5% of all calls.
+// After a longer silence, it asks all remaining replicas regardless of that budget.
 func (c *collector) run() error {
 	timers := readTimers{hedgeEvery: c.hedgeDelay(), rescueEvery: fanout.ReplicaDelay(c.ctx, c.rd.pool.LongestRoundTrip(c.Plan))}
 	if c.StopIfUnsettled && len(c.calls) > 0 && c.calls[0].node == c.rd.pool.Self {

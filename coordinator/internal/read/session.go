@@ -24,7 +24,7 @@ func (rd *Reader) getInSession(ctx context.Context, g Get, b *bucket.Entry) (got
 				return err
 			}
 			if got, err = rd.getWithoutQuorum(ctx, p, g); errors.Is(err, errNeedsQuorum) {
-				got, err = rd.getWithPlan(ctx, p, g.asMonotonicQuorum(p))
+				got, err = rd.getLeaderless(ctx, p, g.asMonotonicQuorum(p))
 			} else if err == nil {
 				path = &rd.pool.Counters.SessionReplicaReads
 			}

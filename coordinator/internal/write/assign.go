@@ -82,6 +82,9 @@ func assignWrite(in *Request, at message.SlotState, mint func() vclock.Actor, no
 	return a, err
 }
 
+// assignDot adds the write to base as a new version, and removes the versions that it replaces. Those that the client has not seen stay
+// as siblings. If base already has the write's id, the request is a retry, and keeps the earlier version. session and mint select the
+// actor under which this node writes: see [kv.Record.Put].
 func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.Actor, now time.Time) (Assignment, error) {
 	if dots := base.Attempts(in.WriteID); len(dots) > 0 && !in.WriteID.IsZero() {
 		return repeatAssignment(in, base, dots[0], now)

@@ -5,11 +5,11 @@
 //
 //   - request.go validates it ([Writer.Admit]).
 //   - routing.go finds the replica that coordinates it ([Writer.Route]).
-//   - coordinate.go reads other replicas first, if the write depends on them ([Writer.Coordinate]).
+//   - coordinate.go lists the steps at that replica ([Writer.Coordinate]).
+//   - preread.go reads other replicas first, if the write depends on them. overwrite.go has the rules for overwrites.
 //   - local.go applies it in one read-modify-write of the local store.
 //   - assign.go computes the new record. For a mutation, mutator.go does.
-//   - replicate.go sends the record to the other replicas while the local commit runs, and waits for w of them.
-//   - overwrite.go decides which versions an overwrite replaces.
+//   - replicate.go sends the record to the other replicas while the local commit runs, waits for w of them, and leaves hints.
 //
 // The files home*.go serve linearizable buckets, and a reader of the leaderless path can skip them. They build a home's
 // writes from the same parts. Where a shared part has to behave differently, it calls the request's [ordering].

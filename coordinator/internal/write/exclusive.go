@@ -225,7 +225,7 @@ func (rep *Replication) followUp(verb message.Verb, lost *lostAttempt) Request {
 }
 
 func (rep *Replication) storeFollowUp(ctx context.Context, pl quorum.Plan, in Request) error {
-	next, err := rep.wr.assignLocally(ctx, pl, in)
+	next, err := rep.wr.assignVersion(ctx, pl, in, readPlan{})
 	if err == nil && len(next.Changes) > 0 {
 		_, err = next.Run(ctx)
 	}

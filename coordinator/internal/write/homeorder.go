@@ -70,16 +70,7 @@ func NewStep(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry, home Hom
 // AssignStep applies a request from [NewStep], provided that its condition holds. It reads only the local store.
 func (wr *Writer) AssignStep(ctx context.Context, pl quorum.Plan, in Request) (*Replication, error) {
 	q := read.Request{Key: in.Key, Need: in.PreReadCount(), Sloppy: in.Sloppy, LocalOnly: true}
-	if len(in.Ops) == 0 && !in.Condition.IsZero() {
-		return wr.assignOnCondition(ctx, pl, in, q)
-	}
-	rep, err := wr.assignLocally(ctx, pl, in)
-	if !errors.Is(err, ErrKindsUnknown) {
-		return rep, err
-	}
-	q.ItemQuery = in.ItemsToRead()
-	q.ItemQuery.Counts = message.ItemKinds
-	return wr.assignAfterRead(ctx, pl, in, q)
+	return wr.assignVersion(ctx, pl, in, readPlan{isDue: len(in.Ops) == 0 && !in.Condition.IsZero(), query: q})
 }
 
 // submit stores the step directly if it can, and otherwise commits it through the key's log.
@@ -202,7 +193,7 @@ func (wr *Writer) AssignCopy(ctx context.Context, pl quorum.Plan, home Home, q r
 		MaxN: max(pl.N, pl.MaxN), Fresh: true, order: homeCopy{}, AtHome: HomeFields{Home: home},
 	}
 	q.ItemQuery = in.ItemsToRead()
-	return wr.assignAfterRead(ctx, pl, in, q)
+	return wr.assignVersion(ctx, pl, in, readPlan{isDue: true, query: q})
 }
 
 func (homeCopy) submit(rep *Replication, pl quorum.Plan) (*Replication, error) {
@@ -262,7 +253,7 @@ func (homeRound) submit(rep *Replication, pl quorum.Plan) (*Replication, error) 
 		rep.beginBroadcast(&rep.first, pl)
 	}
 	rep.fillSlots(pl, round.RecordKeys()[1:])
-	if err := rep.enqueueSlots(pl, round.EstimateSize(), true); err != nil { // each step checks for space by itself
+	if err := rep.Enqueue(pl, round.EstimateSize()); err != nil { // a full store admits it, and each step checks for space by itself
 		return nil, message.NotAssigned(err)
 	}
 	return rep, rep.AwaitDotAtHome(rep.wr.pool.Lifetime.Done()) // no client can cancel a round, so watch for shutdown

@@ -14,7 +14,7 @@ import (
 // submitDirectly hands a home's write to the local store, without the key's log, and waits until it has its dot.
 func (rep *Replication) submitDirectly(pl quorum.Plan) error {
 	rep.prepareBroadcast(pl)
-	if err := rep.Enqueue(pl); err != nil {
+	if err := rep.Enqueue(pl, rep.SetSlots(pl)); err != nil {
 		return message.NotAssigned(err)
 	}
 	return rep.AwaitDotAtHome(nil)

@@ -14,25 +14,16 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// assignLocally applies a write to this node's record, and gives the write its dot (version). It fetches any
-// large values that the new record needs. It starts the sends to the other replicas without waiting for the
-// local commit, so the local disk and the other replicas work in parallel.
-func (wr *Writer) assignLocally(ctx context.Context, pl quorum.Plan, in Request) (*Replication, error) {
-	fetched := newBlobs(&in)
-	for {
-		rep, err := in.order.submit(wr.newReplication(ctx, &in, fetched), pl)
-		missing, ok := errors.AsType[*message.MissingBlobsError](err)
-		if !ok {
-			return rep, err
+// fetchBlobs appends the large values with the given dots to blobs. The write has read their records from other replicas.
+func (wr *Writer) fetchBlobs(ctx context.Context, in *Request, blobs []kv.Blob, dots []vclock.Dot) ([]kv.Blob, error) {
+	for _, d := range dots {
+		b, err := wr.reader.FetchBlob(ctx, in.Key, in.PreRead, d)
+		if err != nil {
+			return nil, message.NotStarted(err)
 		}
-		for _, d := range missing.Dots {
-			b, err := wr.reader.FetchBlob(ctx, in.Key, in.PreRead, d)
-			if err != nil {
-				return nil, message.NotStarted(err)
-			}
-			fetched = append(fetched, b)
-		}
+		blobs = append(blobs, b)
 	}
+	return blobs, nil
 }
 
 func newBlobs(in *Request) []kv.Blob {
@@ -66,7 +57,7 @@ var errWithdrawn = errors.New("the write was withdrawn before the store applied 
 // nothing.
 func (leaderless) submit(rep *Replication, pl quorum.Plan) (*Replication, error) {
 	rep.prepareBroadcast(pl)
-	if err := rep.Enqueue(pl); err != nil {
+	if err := rep.Enqueue(pl, rep.SetSlots(pl)); err != nil {
 		return nil, message.NotAssigned(err)
 	}
 	return rep, rep.awaitDot()
@@ -78,17 +69,20 @@ func (rep *Replication) prepareBroadcast(pl quorum.Plan) {
 	rep.beginBroadcast(&rep.first, pl)
 }
 
-// Enqueue puts the write into the local store's queue. The store then calls [Replication.decideChanges].
-func (rep *Replication) Enqueue(pl quorum.Plan) error {
-	// A full store must let a retry look for its earlier attempt. If there is none, checkSpace refuses it.
-	return rep.enqueueSlots(pl, rep.SetSlots(pl), !rep.Request.NeedsSpace() || !rep.Request.Fresh)
-}
-
-func (rep *Replication) enqueueSlots(pl quorum.Plan, size int, usesReserve bool) error {
-	return rep.assignRecorded(message.AssignRequest{
-		Epoch: rep.Request.order.epoch(rep), Slots: rep.Slots, Fence: pl.View.Digest(), Durability: rep.Request.Durability,
-		Size: size, Removes: usesReserve, Decide: rep.decideChanges, Done: rep.commit.end,
-	})
+// Enqueue puts the write into the local store's queue. The store then calls [Replication.decideChanges]. size comes from
+// [Replication.SetSlots].
+func (rep *Replication) Enqueue(pl quorum.Plan, size int) error {
+	in := &rep.Request
+	req := message.AssignRequest{
+		Epoch: in.order.epoch(rep), Slots: rep.Slots, Fence: pl.View.Digest(), Durability: in.Durability, Size: size,
+		Decide: rep.decideChanges, Done: rep.commit.end,
+		// A full store must let a retry look for its earlier attempt. If there is none, checkSpace refuses it.
+		Removes: !in.NeedsSpace() || !in.Fresh,
+	}
+	if rep.timing.recorder.IsTracing() {
+		return rep.assignTraced(req)
+	}
+	return rep.wr.pool.Local.Assign(req)
 }
 
 // SetSlots sets Slots to the records that the write may change, and returns about how many bytes it stores.
@@ -114,8 +108,8 @@ func (rep *Replication) fillSlots(pl quorum.Plan, others []kv.Key) {
 	}
 }
 
-// decideChanges computes the changed records and starts sending them. The local store calls it serially with
-// other updates.
+// decideChanges computes the changed records and starts sending them. The local store calls it on its one commit goroutine, with the
+// stored records, and commits the result. The sends do not wait for that commit, so all disks work in parallel.
 func (rep *Replication) decideChanges(at message.SlotState) ([]message.RecordChange, error) {
 	if err := rep.Context.Err(); err != nil {
 		return nil, fmt.Errorf("%w: %w", errWithdrawn, err) // the context's error tells a timeout from an internal fault
@@ -126,7 +120,7 @@ func (rep *Replication) decideChanges(at message.SlotState) ([]message.RecordCha
 	if err := rep.wr.pool.AdoptSession(rep.Request.Session); err != nil { // the clock may have been set back during the wait
 		return nil, err
 	}
-	if err := rep.Request.order.decide(rep, at); err != nil {
+	if err := rep.Request.order.decide(rep, at); err != nil { // for a put, this ends in [Request.assignDot]
 		return nil, err
 	}
 	if len(rep.Changes) > 0 {
@@ -138,6 +132,7 @@ func (rep *Replication) decideChanges(at message.SlotState) ([]message.RecordCha
 	return rep.Changes, nil
 }
 
+// decide runs the checks that must happen in commit order, and applies the write to the stored records.
 func (leaderless) decide(rep *Replication, at message.SlotState) error {
 	if err := rep.checkLinks(); err != nil {
 		return err
@@ -146,11 +141,6 @@ func (leaderless) decide(rep *Replication, at message.SlotState) error {
 	if len(rep.Request.Ops) > 0 {
 		return rep.makeMutation(at)
 	}
-	return rep.makeWrite(at)
-}
-
-// makeWrite applies a put or a delete to the record of the key's value.
-func (rep *Replication) makeWrite(at message.SlotState) error {
 	if err := rep.Request.checkInSync(at); err != nil {
 		return err
 	}

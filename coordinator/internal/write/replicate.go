@@ -347,6 +347,8 @@ func (rep *Replication) sendToFallback(owner kv.NodeID) {
 	}
 }
 
+// sendTo sends the record to the node to, without waiting. That node is the replica owner, or a fallback node for it. The result
+// arrives in the inbox, at the latest at the request's deadline.
 func (rep *Replication) sendTo(to, owner kv.NodeID) {
 	broadcast := rep.Broadcast
 	rep.open++
@@ -360,7 +362,7 @@ func (rep *Replication) sendTo(to, owner kv.NodeID) {
 	req.InCommit = rep.inCommit
 	rep.wr.pool.Replicas.Store(rep.lifetime.ctx, to, req, func(err error) {
 		if err = rep.noteRival(err); err != nil {
-			go rep.retrySend(broadcast, to, owner, err)
+			go rep.retryOrHint(broadcast, to, owner, err)
 			return
 		}
 		broadcast.inbox.addResult(sendResult{to: to, owner: owner})
@@ -400,7 +402,7 @@ func (rep *Replication) reportMissed(owner kv.NodeID) {
 	rep.timing.recorder.Hold()
 	rep.wr.pool.Spawn(func() {
 		defer rep.timing.recorder.Release()
-		rep.reportAfterCommit(pl, owner)
+		rep.leaveHint(pl, owner)
 	})
 }
 
@@ -414,9 +416,9 @@ func (rep *Replication) reportAllMissed() {
 	}
 }
 
-// reportAfterCommit reports once, for hinted handoff, that the given replica lacks the write. It first waits
+// leaveHint reports once, for hinted handoff, that the given replica lacks the write. It first waits
 // for the local commit, so that a repair which reads the record afterwards finds the write.
-func (rep *Replication) reportAfterCommit(pl quorum.Plan, owner kv.NodeID) {
+func (rep *Replication) leaveHint(pl quorum.Plan, owner kv.NodeID) {
 	select {
 	case <-rep.commit.doneChan():
 	case <-rep.wr.pool.Lifetime.Done():
@@ -474,9 +476,9 @@ func (rep *Replication) addOtherRecords(req *message.StoreRequest) {
 	req.Extra = t.WithRecords(rep.Changes)
 }
 
-// retrySend handles a failed send to a replica, and retries it if possible. err is the error of the first
-// call.
-func (rep *Replication) retrySend(broadcast *Broadcast, to, owner kv.NodeID, err error) {
+// retryOrHint handles a send that has failed with err. It sends again if the replica only lacked some data. Otherwise it leaves a hint,
+// which makes the replica fetch the key once it is reachable.
+func (rep *Replication) retryOrHint(broadcast *Broadcast, to, owner kv.NodeID, err error) {
 	defer rep.endSend()
 	err = rep.retryStore(rep.lifetime.ctx, broadcast.Plan, to, rep.buildStoreRequest(broadcast.Plan, to, owner), err)
 	if message.LacksSpace(err) {
@@ -487,7 +489,7 @@ func (rep *Replication) retrySend(broadcast *Broadcast, to, owner kv.NodeID, err
 	// A replica that knows a newer cluster view needs no hint, because the write is sent to all replicas
 	// again under that view.
 	if err != nil && to == owner && message.NewerView(broadcast.Plan, err) == nil {
-		rep.reportAfterCommit(broadcast.Plan, owner)
+		rep.leaveHint(broadcast.Plan, owner)
 	}
 }
 

@@ -36,42 +36,32 @@ func NewWriter(pool *fanout.Pool, reader Reader) *Writer {
 	return &Writer{pool: pool, reader: reader, newActor: pool.NewActor}
 }
 
-// Request is a write as the coordinating node executes it.
+// Request is a write as the coordinating node executes it. The client's options are in [message.Put].
 type Request struct {
 	message.Put
-	MaxN        int       // the largest n in use for the bucket; it is stored in the key's record
-	fallbackFor kv.NodeID // the replica for which this node is a fallback; zero if it is a replica itself
-	// PreRead is the result of reading other replicas before the write, or nil.
-	PreRead *read.Result
-	// ReadAll says that all n replicas were read before the write, into PreRead.
-	ReadAll bool
-	// Fresh says that no earlier attempt with this write id can have run.
-	Fresh bool
-	// Searched says that this node has already asked other replicas for writes that the client has seen but
-	// the local record lacks. See errUnseen.
-	Searched     bool
-	isConfirmed  bool // an overwrite may replace all versions in PreRead: see [Writer.confirmRead]
-	isEarlyRetry bool // the write is a retry whose id lies in the future: see [kv.Record.WithEarlyRetry]
-	isLinked     bool // the bucket is linked to another cluster: see links.go
+	readProgress
+
+	// These fields describe the attempt.
+	Fresh        bool      // no earlier attempt with this write id can have run
+	isEarlyRetry bool      // it is a retry whose id lies in the future: see [kv.Record.WithEarlyRetry]
+	fallbackFor  kv.NodeID // the replica for which this node is a fallback; zero if it is a replica itself
+	forwardedAt  time.Time // when another node sent it here, in hybrid time; zero if it was not forwarded
 	// ClockOffset is how far the hybrid clock is ahead of the wall clock. Write ids carry wall-clock times,
 	// so add it before comparing them with hybrid times.
 	ClockOffset time.Duration
 
-	forwardedAt time.Time // when another node sent this attempt here, in hybrid time; zero if it was not forwarded
-	// renewalQuorums are the replies that PreRead needs to confirm the key's expiry. It is nil unless that read has
-	// searched for a renewal: see [Writer.searchForRenewal].
-	renewalQuorums []quorum.Count
-
-	externals map[kv.Key]*message.Op // the operations with large values, by record: see [Request.findExternal]
-	lost      *lostAttempt           // the set-if-absent write that lost a race, which VerbAbandon and VerbWithdraw undo
-
-	order  ordering   // how the write is ordered among the key's other writes; chosen when the request is built
-	AtHome HomeFields // zero for a leaderless write
-
-	// policy, maxSiblings and factors are properties of the bucket.
+	// These are properties of the bucket.
+	MaxN        int // the largest n in use; it is stored in the key's record
 	maxSiblings int // the limit on siblings; 0 if the bucket sets none
 	policy      bucket.Policy
 	factors     bucket.Factors
+	isLinked    bool // the bucket is linked to another cluster: see links.go
+
+	order  ordering   // how the write is ordered among the key's other writes: [leaderless], unless the bucket is linearizable
+	AtHome HomeFields // zero for a leaderless write
+
+	externals map[kv.Key]*message.Op // the operations with large values, by record: see [Request.findExternal]
+	lost      *lostAttempt           // the set-if-absent write that lost a race, which VerbAbandon and VerbWithdraw undo
 }
 
 // NewRequest returns the request with which this node coordinates a leaderless write.

@@ -15,30 +15,59 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Route finds a replica of the key to coordinate a write, in a bucket that is not linearizable, and returns
-// its reply. p must be validated, and ctx must have a deadline.
-func (wr *Writer) Route(ctx context.Context, p message.Put) (done message.PutResult, err error) {
-	if p.TTL > 0 && len(p.Ops) == 0 && wr.pool.Clock.Runs() {
+// Route chooses the replicas of a leaderless write, has one of them coordinate it, and returns the reply. p must be validated, and ctx
+// must have a deadline.
+func (wr *Writer) Route(ctx context.Context, p message.Put) (message.PutResult, error) {
+	if p.TTL > 0 && len(p.Ops) == 0 && wr.pool.Clock.Runs() { // fix the time now, so that all attempts expire together
 		p.Expires = wr.pool.Clock.EndAfter(p.TTL)
 	}
-	r := &router{wr: wr, put: p, newID: p.FirstAttempt}
-	need := p.W.Number() // number of replies needed; stays 0 for a w such as "quorum" until the replicas are known
-	err = wr.pool.RunWithPlan(ctx, p.Key, p.Options, func(pl quorum.Plan) error {
-		if err := pl.CheckCount("w", p.W); err != nil {
-			return err
+	r := &router{wr: wr, put: p, newID: p.FirstAttempt, need: p.W.Number()}
+	for tries := 1; ; tries++ { // the loop repeats only if a replica knows a newer ring
+		pl, err := wr.pool.ChooseReplicas(p.Key, p.Options)
+		if err == nil {
+			err = r.adoptPlan(ctx, &pl)
 		}
-		need = pl.RepliesNeeded(p.W)
-		fanout.NoteWritePlan(trace.From(ctx), &pl, p.Key, p.W)
-		done, err = r.run(ctx, pl)
-		return err
-	})
-	if err == nil && r.unrecorded != nil {
-		done = *r.unrecorded // a retry does not know what the first attempt has removed
+		if err != nil {
+			return message.PutResult{}, r.finishError(err)
+		}
+		done, err := r.findCoordinator(ctx, pl)
+		if err == nil {
+			if r.unrecorded != nil { // a repeated removal does not know what its first attempt has removed
+				done = *r.unrecorded
+			}
+			return done, nil
+		}
+		if err = wr.pool.PrepareRestart(ctx, err, tries); err != nil {
+			return message.PutResult{}, r.finishError(err)
+		}
 	}
-	if doubt := r.inDoubt || r.openAttempts() > 0; doubt || !p.FirstAttempt { // a client may replace the refused ID of a first attempt
-		err = message.MarkInDoubt(err, doubt)
+}
+
+// findCoordinator coordinates the write here if this node is a replica. If it is not, or refuses the write, the write is forwarded.
+func (r *router) findCoordinator(ctx context.Context, pl quorum.Plan) (done message.PutResult, err error) {
+	pool := r.wr.pool
+	for pause := firstPause; ; pause *= 2 { // the loop repeats only if all replicas are overloaded
+		var ownRefusal error
+		switch {
+		case !pl.Owns(pool.Self) || pl.IsDown(pool.Self):
+		case pool.BeginWork():
+			done, ownRefusal = r.wr.Coordinate(ctx, pl, message.ForwardRequest{Put: r.put, Fresh: r.isFirst()})
+			if pool.EndWork(); ownRefusal == nil {
+				return done, nil
+			}
+		default:
+			ownRefusal = message.MarkNotRun(fanout.ErrClosed)
+		}
+		if err = r.beginPass(pl, ownRefusal); err == nil {
+			done, err = r.tryOthers(ctx, pl)
+		}
+		if err == nil || !r.shouldRetry(ctx, err, pause) {
+			return done, err
+		}
+		if err := pool.Sleep(ctx, pause); err != nil {
+			return done, err
+		}
 	}
-	return done, message.FinishError(err, r.put, need)
 }
 
 // candidate is a node that could coordinate a write: a replica, or a fallback node for one.
@@ -89,6 +118,7 @@ type router struct {
 	wr         *Writer
 	put        message.Put // the write, whose id is the same in all attempts
 	newID      bool
+	need       int // how many replicas must acknowledge; 0 for a w such as "quorum" until the replicas are known
 	candidates []candidate
 	calls      *fanout.Calls[candidate, message.PutResult]
 	tried      int
@@ -104,18 +134,23 @@ type router struct {
 	unrecorded *message.PutResult // the result of a first attempt that needs a retry to record its write id
 }
 
-func (r *router) run(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
-	r.inDoubt = r.inDoubt || r.openAttempts() > 0 // attempts made under an older cluster view may still take effect
-	r.candidates, r.calls = nil, nil
-	for pause := firstPause; ; pause *= 2 {
-		done, err := r.tryAll(ctx, pl)
-		if err == nil || !r.shouldRetry(ctx, err, pause) {
-			return done, err
-		}
-		if err := r.wr.pool.Sleep(ctx, pause); err != nil {
-			return done, err
-		}
+// adoptPlan checks w against the replicas in pl, and forgets the candidates of an earlier plan.
+func (r *router) adoptPlan(ctx context.Context, pl *quorum.Plan) error {
+	if err := pl.CheckCount("w", r.put.W); err != nil {
+		return err
 	}
+	fanout.NoteWritePlan(trace.From(ctx), pl, r.put.Key, r.put.W)
+	r.inDoubt = r.inDoubt || r.openAttempts() > 0 // attempts made under an older cluster view may still take effect
+	r.need, r.candidates, r.calls = pl.RepliesNeeded(r.put.W), nil, nil
+	return nil
+}
+
+// finishError returns the error for the client, whose outcome says whether any attempt may have been applied.
+func (r *router) finishError(err error) error {
+	if doubt := r.inDoubt || r.openAttempts() > 0; doubt || !r.put.FirstAttempt { // a client may replace the refused ID of a first attempt
+		err = message.MarkInDoubt(err, doubt)
+	}
+	return message.FinishError(err, r.put, r.need)
 }
 
 // firstPause is how long a write waits before it retries when every possible coordinator is overloaded. Each
@@ -134,34 +169,22 @@ func (r *router) shouldRetry(ctx context.Context, err error, pause time.Duration
 	return ok && time.Until(deadline) > pause+fanout.MaxRescueDelay
 }
 
-// tryAll tries each candidate once.
-func (r *router) tryAll(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
+// beginPass prepares to try each other candidate once. ownRefusal is this node's error, if it has tried to coordinate the write.
+// beginPass returns an error if that refusal is final.
+func (r *router) beginPass(pl quorum.Plan, ownRefusal error) error {
 	r.tried, r.refused, r.first, r.sameCode = 0, nil, nil, true
 	r.spaceRefusals, r.busy = 0, nil
-	if self := r.wr.pool.Self; pl.Owns(self) && !pl.IsDown(self) { // this node is the first candidate
-		done, err := r.coordinateHere(ctx, pl)
-		if err == nil {
-			return done, nil
+	if ownRefusal != nil {
+		if err := r.handleFailure(pl, attempt{From: candidate{node: r.wr.pool.Self}, Err: ownRefusal}); err != nil {
+			return err
 		}
-		if err := r.handleFailure(pl, attempt{From: candidate{node: self}, Err: err}); err != nil {
-			return message.PutResult{}, err
-		}
-		r.tried = 1
+		r.tried = 1 // this node is the first candidate
 	}
 	if r.candidates == nil {
 		r.candidates = r.wr.listCandidates(pl, r.put)
 		r.calls = fanout.NewCalls[candidate, message.PutResult](r.wr.pool, len(r.candidates)+1) // one node may get a second attempt
 	}
-	return r.tryOthers(ctx, pl)
-}
-
-// coordinateHere coordinates the write on this node, in the calling goroutine.
-func (r *router) coordinateHere(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
-	if !r.wr.pool.BeginWork() {
-		return message.PutResult{}, message.MarkNotRun(fanout.ErrClosed)
-	}
-	defer r.wr.pool.EndWork()
-	return r.wr.Coordinate(ctx, pl, message.ForwardRequest{Put: r.put, Fresh: r.isFirst()})
+	return nil
 }
 
 // openAttempts returns how many attempts under the current cluster view are still in flight.
@@ -175,7 +198,8 @@ func (r *router) openAttempts() int {
 // isFirst reports whether no earlier attempt can have run under the write id.
 func (r *router) isFirst() bool { return r.newID && r.openAttempts() == 0 && !r.inDoubt }
 
-// tryOthers tries the candidates that were not tried yet.
+// tryOthers forwards the write to the fastest candidate, and also to the next whenever one refuses it or stays silent. The first
+// success ends the wait. All attempts carry one write id, so they count as one write.
 func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
 	delay := fanout.RescueDelay(ctx, r.wr.pool.LongestRoundTrip(pl))
 	timer := r.wr.pool.AcquireTimer(delay)

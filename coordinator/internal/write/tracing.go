@@ -22,13 +22,9 @@ func startTiming(ctx context.Context) timing {
 	return timing{recorder: trace.From(ctx), begun: time.Now()}
 }
 
-// assignRecorded hands the write to the local store. For a trace, it also records the queue and the commit.
-func (rep *Replication) assignRecorded(req message.AssignRequest) error {
-	rec := rep.timing.recorder
-	if !rec.IsTracing() {
-		return rep.wr.pool.Local.Assign(req)
-	}
-	apply, end := rec.BeginCommit()
+// assignTraced hands the write to the local store, and records its time in the queue and in the commit.
+func (rep *Replication) assignTraced(req message.AssignRequest) error {
+	apply, end := rep.timing.recorder.BeginCommit()
 	decide, done := req.Decide, req.Done
 	req.Decide = func(at message.SlotState) ([]message.RecordChange, error) {
 		apply()
