@@ -65,7 +65,7 @@ func (p Plan) MayCoordinate(id kv.NodeID) bool { return p.View.Owns(id, p.Partit
 // Fallbacks returns the nodes that may take the place of unreachable replicas, in the order of the key's
 // preference list in the newest ring layout.
 func (p Plan) Fallbacks() []kv.NodeID {
-	return hints.FallbackNodes(p.View.Newest().Owners(p.Partition), func(id kv.NodeID) bool { return p.Owns(id) || p.IsDown(id) })
+	return hints.FallbackNodes(p.View.Newest().Owners(p.Partition), func(id kv.NodeID) bool { return p.Owns(id) || p.IsMarkedDown(id) })
 }
 
 // Keeps reports whether the node id should store the record r. That depends on the largest replication factor
@@ -82,8 +82,8 @@ func (p Plan) NodeName(id kv.NodeID) string {
 	return id.String()
 }
 
-// IsDown reports whether the operator has marked a node as down. Requests do not try such a node.
-func (p Plan) IsDown(id kv.NodeID) bool {
+// IsMarkedDown reports whether the operator has marked a node as down. Requests do not try such a node.
+func (p Plan) IsMarkedDown(id kv.NodeID) bool {
 	m, ok := p.View.Member(id)
 	return ok && m.State == ring.StateDown
 }

@@ -46,7 +46,7 @@ func TestPlan(t *testing.T) {
 			}
 		}
 		for _, id := range fallbacks {
-			if p.Owns(id) || p.IsDown(id) {
+			if p.Owns(id) || p.IsMarkedDown(id) {
 				t.Fatalf("fallback node %v is a replica or is down", id)
 			}
 		}

@@ -342,7 +342,7 @@ func (l Locality) Class(id kv.NodeID) int {
 // ReadOrder returns the replicas in the order in which a read tries them: this node, and then the fastest, preferring
 // this node's zone. Replicas that seem dead come last.
 func (p *Pool) ReadOrder(pl quorum.Plan, locality Locality) []kv.NodeID {
-	owners := slices.DeleteFunc(pl.Owners(max(pl.N, pl.MaxN)), pl.IsDown)
+	owners := slices.DeleteFunc(pl.Owners(max(pl.N, pl.MaxN)), pl.IsMarkedDown)
 	p.Latencies.Sort(owners, locality.Class)
 	return owners
 }

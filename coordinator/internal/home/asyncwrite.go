@@ -69,7 +69,7 @@ func (sq *Sequencer) TryServeForward(ctx context.Context, req message.ForwardReq
 // isFirstOwner reports whether this node is tried first as the key's home.
 func (sq *Sequencer) isFirstOwner(pl quorum.Plan) bool {
 	owners := sq.pool.OrderHomes(pl)
-	return len(owners) > 0 && owners[0] == sq.pool.Self && !pl.IsDown(sq.pool.Self) && !sq.pool.IsAvoided(sq.pool.Self)
+	return len(owners) > 0 && owners[0] == sq.pool.Self && !pl.IsMarkedDown(sq.pool.Self) && !sq.pool.IsAvoided(sq.pool.Self)
 }
 
 // tryLock takes a shared lock on the key. It fails if this node is not the key's leader yet, or would have to

@@ -397,10 +397,10 @@ func (sq *Sequencer) chooseHome(pl quorum.Plan, retry *message.RetryInfo) kv.Nod
 // last. The caller must not modify the slice.
 func (sq *Sequencer) homeOrder(pl quorum.Plan) []kv.NodeID {
 	owners := sq.pool.OrderHomes(pl)
-	if !slices.ContainsFunc(owners, func(id kv.NodeID) bool { return pl.IsDown(id) || sq.pool.IsDownOrAvoided(id) }) {
+	if !slices.ContainsFunc(owners, func(id kv.NodeID) bool { return pl.IsMarkedDown(id) || sq.pool.IsDownOrAvoided(id) }) {
 		return owners
 	}
-	owners = slices.DeleteFunc(slices.Clone(owners), pl.IsDown)
+	owners = slices.DeleteFunc(slices.Clone(owners), pl.IsMarkedDown)
 	last := func(id kv.NodeID) int {
 		if sq.pool.IsDownOrAvoided(id) {
 			return 1
@@ -414,7 +414,7 @@ func (sq *Sequencer) homeOrder(pl quorum.Plan) []kv.NodeID {
 // reachesEarlierOwner reports whether this node can reach a replica that precedes it in the order of homes.
 func (sq *Sequencer) reachesEarlierOwner(pl quorum.Plan) bool {
 	for _, id := range sq.pool.OrderHomes(pl) {
-		if !pl.IsDown(id) && !sq.pool.IsUnreachable(id) {
+		if !pl.IsMarkedDown(id) && !sq.pool.IsUnreachable(id) {
 			return id != sq.pool.Self
 		}
 	}

@@ -237,7 +237,7 @@ func (m *Manager) collectGrants(ctx context.Context, l *Lease) error {
 	owners := pl.Owners(max(pl.N, pl.MaxN))
 	inbox := make(chan leaseReply, len(owners))
 	for _, id := range owners {
-		if pl.IsDown(id) {
+		if pl.IsMarkedDown(id) {
 			inbox <- leaseReply{id, quorum.ErrTakenDown}
 			continue
 		}

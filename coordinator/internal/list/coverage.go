@@ -29,7 +29,7 @@ func newCoverage(first, end int, plan func(ring.Partition) quorum.Plan, need quo
 		p := plan(ring.Partition(first + i))
 		t := p.NewTally(need)
 		for _, id := range t.Owners() {
-			if p.IsDown(id) {
+			if p.IsMarkedDown(id) {
 				t.No(id, quorum.ErrTakenDown)
 				continue
 			}

@@ -100,7 +100,7 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 	rd.pool.HedgeBudget.Earn(c.Tally.Need())
 	c.growBuffers()
 	c.beginRecording()
-	err := c.run()
+	err := c.collectReplies()
 	if invariant.Enabled && err == nil {
 		c.assertQuorum()
 	}
@@ -118,10 +118,11 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 	return c.Result, err
 }
 
-// run calls the first r replicas, which are this node and then the fastest, and merges their replies until r have counted. A replica
-// that fails is replaced immediately. If one is slower than usual, run hedges: it asks one more, within a budget of 5% of all calls.
-// After a longer silence, it asks all remaining replicas regardless of that budget.
-func (c *collector) run() error {
+// collectReplies calls r replicas, and merges their replies. It prefers this node and then the fastest, and takes last those that gossip
+// suspects. A replica that fails is replaced immediately, with sloppy=true also by a fallback node. If one is slower than usual, the read
+// hedges: it asks one more, within a budget of 5% of all calls. After a longer silence, it asks all the others regardless of that budget.
+// Replies that arrive after the first r are ignored.
+func (c *collector) collectReplies() error {
 	timers := readTimers{hedgeEvery: c.hedgeDelay(), rescueEvery: fanout.ReplicaDelay(c.ctx, c.rd.pool.LongestRoundTrip(c.Plan))}
 	if c.StopIfUnsettled && len(c.calls) > 0 && c.calls[0].node == c.rd.pool.Self {
 		if c.sendNext(); c.isOwnReplyUnsettled() {

@@ -113,7 +113,7 @@ func unknownDotError(d vclock.Dot) error { return fmt.Errorf("no replica reporte
 // then the replicas that did not reply.
 func (res *Result) listSources(v kv.Version, self kv.NodeID) []Source {
 	var list []Source
-	silent := slices.DeleteFunc(res.Plan.Owners(res.Plan.N), res.Plan.IsDown)
+	silent := slices.DeleteFunc(res.Plan.Owners(res.Plan.N), res.Plan.IsMarkedDown)
 	for _, r := range res.Replies {
 		if r.Err != nil {
 			continue

@@ -82,7 +82,7 @@ func (rd *Reader) StoreOnMajority(ctx context.Context, p quorum.Plan, key kv.Key
 		return nil
 	}
 	found.Merged.NMax = max(found.Merged.NMax, uint8(max(p.N, p.MaxN))) // a node refuses a record of which it is not a replica
-	lacking := slices.DeleteFunc(slices.Clone(held.Owners()), func(id kv.NodeID) bool { return held.HasReplied(id) || p.IsDown(id) })
+	lacking := slices.DeleteFunc(slices.Clone(held.Owners()), func(id kv.NodeID) bool { return held.HasReplied(id) || p.IsMarkedDown(id) })
 	calls := fanout.NewCalls[kv.NodeID, struct{}](rd.pool, len(lacking))
 	for _, id := range lacking {
 		calls.Go(id, func() (struct{}, error) { return struct{}{}, rd.sendMerged(ctx, key, found, id, nil) })

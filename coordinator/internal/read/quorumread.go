@@ -83,7 +83,7 @@ func (r *quorumRead) start(p quorum.Plan, q Request, owners []kv.NodeID) (first 
 		r.addCall(id, id)
 	}
 	for _, id := range r.Tally.Owners() {
-		if p.IsDown(id) {
+		if p.IsMarkedDown(id) {
 			r.Tally.No(id, quorum.ErrTakenDown)
 			r.callFallback(id)
 		}

@@ -223,7 +223,7 @@ func TestReadTerminates(t *testing.T) {
 			Floor: held[rapid.SampledFrom([]string{"nothing", "old", "new"}).Draw(t, "floor")].Clock,
 		}
 		r := new(quorumRead)
-		r.start(p, q, slices.DeleteFunc(p.Owners(n), p.IsDown))
+		r.start(p, q, slices.DeleteFunc(p.Owners(n), p.IsMarkedDown))
 		state := r.progress()
 		for replied := 0; state == quorum.Pending; state = r.progress() {
 			if replied == len(r.calls) {

@@ -125,7 +125,7 @@ func (vr *valueReader) prepare(ctx context.Context, o message.Options) bool {
 	}
 	vr.view, vr.policy = pool.Cluster.View(), b.Policy()
 	p, err := vr.options.BuildPlan(vr.view, key)
-	if err != nil || p.CheckCount("r", vr.options.R) != nil || p.IsDown(pool.Self) {
+	if err != nil || p.CheckCount("r", vr.options.R) != nil || p.IsMarkedDown(pool.Self) {
 		return false
 	}
 	return len(p.Groups) == 1
@@ -187,7 +187,7 @@ func (vr *valueReader) confirmCopies() {
 func (vr *valueReader) orderPeers() {
 	pool, p, all := vr.rd.pool, quorum.Plan{View: vr.view}, len(vr.peers)
 	vr.peers = slices.DeleteFunc(vr.peers, func(id kv.NodeID) bool {
-		return p.IsDown(id) || !pool.Cluster.Alive(id) || deadline.IsDistant(pool.RoundTrip(id))
+		return p.IsMarkedDown(id) || !pool.Cluster.Alive(id) || deadline.IsDistant(pool.RoundTrip(id))
 	})
 	vr.omitsPeers = len(vr.peers) < all
 	pool.Latencies.Sort(vr.peers, pool.Locality(vr.view).Class)

@@ -83,9 +83,9 @@ func assignWrite(in *Request, at message.SlotState, mint func() vclock.Actor, no
 }
 
 // assignDot adds the write to base as a new version, and removes the versions that it replaces. Those that the client has not seen stay
-// as siblings. If base already has the write's id, the request is a retry, and keeps the earlier version. session and mint select the
-// actor under which this node writes: see [kv.Record.Put].
-func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.Actor, now time.Time) (Assignment, error) {
+// as siblings. If base already has the write's id, the request is a retry, and keeps the earlier version. incarnation and mint select
+// the actor under which this node writes: see [kv.Record.Put].
+func (in *Request) assignDot(base kv.Record, incarnation uint64, mint func() vclock.Actor, now time.Time) (Assignment, error) {
 	if dots := base.Attempts(in.WriteID); len(dots) > 0 && !in.WriteID.IsZero() {
 		return repeatAssignment(in, base, dots[0], now)
 	}
@@ -107,7 +107,7 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 	if err != nil {
 		return Assignment{}, err
 	}
-	next, dot := live.Put(s, seen, session, mint, in.forgetBefore(now))
+	next, dot := live.Put(s, seen, incarnation, mint, in.forgetBefore(now))
 	next = in.markRetry(in.replaceRetries(next))
 	// An overwrite leaves only concurrent values, which the next one replaces. The limits would make it fail on a busy key.
 	if err := checkKeyLimits(in.Key, base, next, cmp.Or(in.maxSiblings, message.SiblingsMax)); err != nil && !in.isMajorityOverwrite() {

@@ -35,7 +35,7 @@ func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.Fo
 	in := NewRequest(req, pl, &b)
 	in.ClockOffset, in.isEarlyRetry = wr.pool.Clock.Ahead(), !in.Fresh && wr.isEarly(in.WriteID)
 
-	// 2. Decide what to read from other replicas first. A plain put reads nothing.
+	// 2. Decide what to read from other replicas first. A plain put plans no read.
 	reads := in.planRead(wr.pool.Self, wr.pool.Clock.Time())
 
 	// 3. Assign a version in the local store, and fan the new record out to the other replicas.
@@ -49,8 +49,8 @@ func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.Fo
 }
 
 // assignVersion applies a write to this node's record, which gives the write its dot (version). The store does that by calling
-// [Replication.decideChanges], which also starts the sends. A plain put passes through the loop once. The store may refuse a write
-// because it needs data from other replicas, and the write then fetches that data and tries again.
+// [Replication.decideChanges], which also starts the sends. The loop repeats only if the local record is not enough, for
+// example because the client's token covers a write that this node has missed. The write then reads the other replicas first.
 func (wr *Writer) assignVersion(ctx context.Context, pl quorum.Plan, in Request, reads readPlan) (*Replication, error) {
 	blobs := newBlobs(&in)
 	for {
@@ -99,7 +99,7 @@ func (wr *Writer) CheckReachable(ctx context.Context, pl quorum.Plan, p message.
 	for _, id := range t.Owners() {
 		switch {
 		case id == wr.pool.Self:
-		case pl.IsDown(id):
+		case pl.IsMarkedDown(id):
 			t.No(id, quorum.ErrTakenDown)
 		case wr.pool.Replicas.Connected(id):
 			t.Yes(id)
@@ -115,7 +115,7 @@ func (wr *Writer) CheckReachable(ctx context.Context, pl quorum.Plan, p message.
 func (wr *Writer) AllConnected(pl quorum.Plan) bool {
 	for _, group := range pl.Groups {
 		for _, id := range group {
-			if id != wr.pool.Self && (pl.IsDown(id) || !wr.pool.Replicas.Connected(id)) {
+			if id != wr.pool.Self && (pl.IsMarkedDown(id) || !wr.pool.Replicas.Connected(id)) {
 				return false
 			}
 		}

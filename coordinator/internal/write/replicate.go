@@ -110,7 +110,7 @@ func (rep *Replication) Run(ctx context.Context) (message.PutResult, error) {
 	for range fanout.MaxRestarts {
 		err := rep.awaitQuorum(ctx)
 		if err == nil {
-			err = rep.confirmVotes(ctx)
+			err = rep.confirmVotes(ctx) // during a very slow write, a replica may have lost its copy again
 		}
 		if err == nil && len(rep.exclusive) > 0 {
 			err = rep.awaitExclusive(ctx)
@@ -128,11 +128,11 @@ func (rep *Replication) Run(ctx context.Context) (message.PutResult, error) {
 			return message.PutResult{}, err
 		}
 		if err := rep.restartUnder(stale); err != nil {
-			rep.reportAllMissed()
+			rep.leaveAllHints()
 			return message.PutResult{}, rep.shortfallError(kv.CodeInternal, quorum.Describe(err))
 		}
 	}
-	rep.reportAllMissed()
+	rep.leaveAllHints()
 	return message.PutResult{}, rep.shortfallError(kv.CodeNotReady, "the nodes do not agree on the cluster layout")
 }
 
@@ -176,17 +176,18 @@ func (rep *Replication) BuildReply() message.PutResult {
 }
 
 // sendAll sends the record to all replicas concurrently. That includes replicas beyond the first n if the key was ever
-// written with a larger n, but these do not count toward w.
+// written with a larger n, but these do not count toward w. It skips only the nodes that an operator has marked as down. A send to a
+// crashed replica fails, and [Replication.retryOrHint] then leaves a hint.
 func (rep *Replication) sendAll() {
-	rep.tally, rep.open = rep.Plan.NewTally(rep.Request.W), 1
+	rep.tally, rep.open = rep.Plan.NewTally(rep.Request.W), 1 // the local commit is one of the awaited results
 	if rep.Request.Sloppy {
 		rep.fallbacks = slices.DeleteFunc(rep.Plan.Fallbacks(), func(id kv.NodeID) bool { return id == rep.wr.pool.Self })
 	}
 	for _, id := range rep.listTargets(rep.Plan) {
 		switch {
-		case rep.Plan.IsDown(id):
+		case rep.Plan.IsMarkedDown(id):
 			rep.countFailure(id, quorum.ErrTakenDown)
-			rep.reportMissed(id)
+			rep.leaveHintLater(id)
 		default:
 			rep.sendTo(id, id)
 		}
@@ -306,6 +307,7 @@ func (rep *Replication) countSelf(err error) {
 	}
 }
 
+// countResult counts a send or the local commit toward w. With sloppy=true, a failure sends the record to a fallback node.
 func (rep *Replication) countResult(r sendResult) error {
 	rep.open--
 	rep.noteCounted(r)
@@ -396,8 +398,8 @@ func (rep *Replication) endSend() {
 	rep.wr.pool.EndWork()
 }
 
-// reportMissed reports in the background that the given replica lacks the write, for hinted handoff.
-func (rep *Replication) reportMissed(owner kv.NodeID) {
+// leaveHintLater reports in the background that the given replica lacks the write, for hinted handoff.
+func (rep *Replication) leaveHintLater(owner kv.NodeID) {
 	pl := rep.Plan
 	rep.timing.recorder.Hold()
 	rep.wr.pool.Spawn(func() {
@@ -406,12 +408,12 @@ func (rep *Replication) reportMissed(owner kv.NodeID) {
 	})
 }
 
-// reportAllMissed reports, for hinted handoff, every replica that has not acknowledged the write, even one
+// leaveAllHints reports, for hinted handoff, every replica that has not acknowledged the write, even one
 // for which a fallback node has stored it.
-func (rep *Replication) reportAllMissed() {
+func (rep *Replication) leaveAllHints() {
 	for _, id := range rep.listTargets(rep.Plan) {
 		if v, ok := rep.tally.VoteOf(id); !ok || !v.Yes || v.Fallback != 0 {
-			rep.reportMissed(id)
+			rep.leaveHintLater(id)
 		}
 	}
 }

@@ -49,7 +49,7 @@ func (r *router) findCoordinator(ctx context.Context, pl quorum.Plan) (done mess
 	for pause := firstPause; ; pause *= 2 { // the loop repeats only if all replicas are overloaded
 		var ownRefusal error
 		switch {
-		case !pl.Owns(pool.Self) || pl.IsDown(pool.Self):
+		case !pl.Owns(pool.Self) || pl.IsMarkedDown(pool.Self):
 		case pool.BeginWork():
 			done, ownRefusal = r.wr.Coordinate(ctx, pl, message.ForwardRequest{Put: r.put, Fresh: r.isFirst()})
 			if pool.EndWork(); ownRefusal == nil {
@@ -76,7 +76,7 @@ type candidate struct{ node, fallbackFor kv.NodeID }
 // listCandidates returns the nodes that may coordinate a write, best first: this node if it is a replica, then the
 // other replicas, and then fallback nodes if the request is sloppy.
 func (wr *Writer) listCandidates(pl quorum.Plan, p message.Put) []candidate {
-	owners := slices.DeleteFunc(pl.Owners(pl.N), pl.IsDown)
+	owners := slices.DeleteFunc(pl.Owners(pl.N), pl.IsMarkedDown)
 	wr.pool.Latencies.Sort(owners, wr.pool.Locality(pl.View).Class)
 	list := make([]candidate, 0, len(owners)+1)
 	for _, id := range owners {
@@ -89,7 +89,7 @@ func (wr *Writer) listCandidates(pl quorum.Plan, p message.Put) []candidate {
 	counting := pl.NewTally(p.W)
 	slices.Reverse(owners)
 	isReachable := func(id kv.NodeID) bool {
-		return !pl.IsDown(id) && (id == wr.pool.Self || wr.pool.Replicas.Connected(id))
+		return !pl.IsMarkedDown(id) && (id == wr.pool.Self || wr.pool.Replicas.Connected(id))
 	}
 	all := append(slices.DeleteFunc(pl.Owners(pl.N), isReachable), owners...)
 	for _, id := range selfFirst(pl.Fallbacks(), wr.pool.Self) {
@@ -227,7 +227,7 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResu
 			awaited, begun = min(awaited+1, len(r.candidates)-1), time.Now()
 			r.tryNext(ctx, pl)
 		case <-timer.C:
-			if len(r.calls.Results) == 0 && !r.put.WriteID.IsZero() {
+			if len(r.calls.Results) == 0 && !r.put.WriteID.IsZero() { // startAttempt gives every forwarded write an id
 				r.rescueLate(ctx, pl)
 			}
 			timer.Reset(delay)
@@ -357,7 +357,7 @@ func (r *router) exhaustedError(ctx context.Context, pl quorum.Plan) error {
 	}
 	failed := r.refused
 	for _, id := range pl.Owners(pl.N) {
-		if pl.IsDown(id) {
+		if pl.IsMarkedDown(id) {
 			failed = append(failed, pl.Failure(id, quorum.ErrTakenDown))
 		}
 	}

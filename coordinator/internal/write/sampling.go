@@ -48,7 +48,7 @@ func (sw *stopwatch) noteSent(pl quorum.Plan, fallbackFor kv.NodeID) {
 	sw.stamped = time.Now()
 	sw.write.Queued = sw.stamped.Sub(sw.begun)
 	for i, id := range sw.owners {
-		if id == fallbackFor || id != sw.pool.Self && pl.IsDown(id) {
+		if id == fallbackFor || id != sw.pool.Self && pl.IsMarkedDown(id) {
 			sw.write.Acks[i].Failed = true
 		} else {
 			sw.open = append(sw.open, id)
@@ -84,7 +84,7 @@ func (sw *stopwatch) noteRefused(pl quorum.Plan) {
 	}
 	sw.write.Refused = true
 	for i, id := range sw.owners {
-		sw.write.Acks[i].Failed = id != sw.pool.Self && (pl.IsDown(id) || !sw.pool.Replicas.Connected(id))
+		sw.write.Acks[i].Failed = id != sw.pool.Self && (pl.IsMarkedDown(id) || !sw.pool.Replicas.Connected(id))
 	}
 	sw.addToLedger()
 }
