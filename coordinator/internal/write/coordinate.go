@@ -38,19 +38,21 @@ func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.Fo
 	// 2. Decide what to read from other replicas first. A plain put plans no read.
 	reads := in.planRead(wr.pool.Self, wr.pool.Clock.Time())
 
-	// 3. Assign a version in the local store, and fan the new record out to the other replicas.
+	// 3. Assign a version in the local store, and fan the new record out to the other replicas. If the store is too slow to begin,
+	// this fails as not applied, and another replica coordinates.
 	rep, err := wr.assignVersion(ctx, pl, in, reads)
 	if err != nil {
 		return message.PutResult{}, err
 	}
 
-	// 4. Wait for w acknowledgments. The other sends continue, and each one that fails leaves a hint.
+	// 4. Wait for w acknowledgments, which have usually arrived by now. The other sends continue, and each that fails leaves a hint.
 	return wr.AwaitReplicas(ctx, pl, rep)
 }
 
 // assignVersion applies a write to this node's record, which gives the write its dot (version). The store does that by calling
 // [Replication.decideChanges], which also starts the sends. The loop repeats only if the local record is not enough, for
-// example because the client's token covers a write that this node has missed. The write then reads the other replicas first.
+// example because the client's token covers a write that this node has missed. The write then reads the other replicas, and goes
+// ahead with the replies that arrive in time.
 func (wr *Writer) assignVersion(ctx context.Context, pl quorum.Plan, in Request, reads readPlan) (*Replication, error) {
 	blobs := newBlobs(&in)
 	for {

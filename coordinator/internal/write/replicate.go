@@ -242,7 +242,7 @@ func (rep *Replication) awaitQuorum(ctx context.Context) error {
 }
 
 // handleSilence handles replies that are overdue, or a deadline that has expired. It fails the write at the
-// deadline, or if w cannot be reached anyway. Otherwise it tries fallback nodes for the silent replicas.
+// deadline, or if w cannot be reached anyway. Otherwise, with sloppy=true, it tries fallback nodes for the silent replicas.
 func (rep *Replication) handleSilence(ctx context.Context, overdue, expired bool) error {
 	switch {
 	case expired:
@@ -311,7 +311,7 @@ func (rep *Replication) countSelf(err error) {
 func (rep *Replication) countResult(r sendResult) error {
 	rep.open--
 	rep.noteCounted(r)
-	if r.to == 0 {
+	if r.to == 0 { // the local commit
 		rep.countSelf(r.err)
 		return nil
 	}
