@@ -1,0 +1,24 @@
+package merkle_test
+
+import (
+	"fmt"
+
+	"github.com/starling-kv/starling/merkle"
+)
+
+// Two replicas find the leaf in which one of them has missed a write.
+func ExampleTree_Diff() {
+	id := merkle.ID{Partition: 0, NMax: 3}
+	shared, missed := merkle.Added(id, 7, 0xcafe), merkle.Added(id, 42, 0xbeef) // a record's leaf and digest
+	var a, b merkle.Tree
+	a.Apply(shared)
+	a.Apply(missed)
+	b.Apply(shared)
+	fmt.Println("in sync:", a.Root() == b.Root(), "leaves to repair:", a.Diff(&b))
+
+	b.Apply(missed)
+	fmt.Println("in sync:", a.Root() == b.Root(), "leaves to repair:", a.Diff(&b))
+	// Output:
+	// in sync: false leaves to repair: [42]
+	// in sync: true leaves to repair: []
+}
