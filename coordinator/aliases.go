@@ -189,14 +189,15 @@ var ErrChanged = message.ErrChanged
 // EntryOf returns the value that a client sees in the record r. Versions that were written before the time in
 // the parameter "over" count as expired. See [read.EntryOf].
 func EntryOf(name string, r kv.Record, policy bucket.Policy, over kv.HLC) (s Entry, last kv.Version) {
-	return read.EntryOf(name, r, policy, over)
+	return read.EntryOf(name, r, r.ViewSince(policy.IsLWW(), over))
 }
 
 // VisibleValues returns the values that a client sees in the record r at the given time, and whether r holds
 // a tombstone. If r holds a counter, the counter's total is returned as the first value, with a made-up
 // version.
 func VisibleValues(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Version, deleted bool) {
-	return read.Visible(policy, r, now)
+	view := r.View(policy.IsLWW(), now)
+	return view.Values(), view.Deleted()
 }
 
 // IsDiskFull reports whether a key's home has failed because its own disk is full, or that of another replica.

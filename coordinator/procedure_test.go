@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/lease"
-	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/base/deadline"
@@ -25,7 +24,7 @@ import (
 // openValue reads the key of a script's transaction, and returns its value and its expiry time.
 func openValue(ctx context.Context, t *Txn) (own Entry, expiry int64, err error) {
 	got, err := t.Open(ctx)
-	own, _ = read.EntryOf("", got.Own, bucket.LWW, 0)
+	own, _ = EntryOf("", got.Own, bucket.LWW, 0)
 	return own, got.Own.End(), err
 }
 

@@ -5,7 +5,7 @@
 // A [Record] is the state that a replica stores for one key. It holds a version vector and the siblings,
 // which are the concurrent versions that no later write has replaced. Each sibling is identified by a dot,
 // the pair of an actor and a counter (see package vclock). A member of a set, hash or sorted set is an [Item]
-// and has a record of its own.
+// and has a record of its own. [Record.View] decides what a client sees in a record.
 //
 // Besides values and tombstones, a record can hold:
 //

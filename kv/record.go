@@ -258,9 +258,11 @@ func (r Record) WithAttempt(id WriteID, dot vclock.Dot) Record {
 	return r.dropRetries()
 }
 
-// Visible returns the values that a client sees at now, ordered by dot. It omits tombstones and expired
+// Visible returns the stored values that are in effect at now, ordered by dot. It omits tombstones and expired
 // values, and returns only the first attempt of each write. The result deleted reports whether the siblings
 // include a delete. The values may share storage with r and must not be modified.
+//
+// Visible ignores counters and the conflict policy. For what a client sees, use [Record.View].
 func (r Record) Visible(now time.Time) (values []Version, deleted bool) {
 	if len(r.Live) == 1 && r.Live[0].Value.Kind == KindValue && !r.Live[0].Value.Expired(now) { // fast path for a single live value
 		return slices.Clip(r.Live), false
@@ -480,16 +482,21 @@ func CompareMeta(a, b Meta) int { return cmp.Compare(a.Name, b.Name) }
 // Latest returns the value with the latest timestamp. It ignores values with a timestamp earlier than the
 // argument since. The older values stay in the record until a write that has seen them replaces them.
 func (r Record) Latest(since HLC) (last Version, ok bool) {
+	if at := r.findLatest(since); at >= 0 {
+		return r.Live[at], true
+	}
+	return last, false
+}
+
+// findLatest returns the index in r.Live of the result of [Record.Latest], or -1 if there is none.
+func (r Record) findLatest(since HLC) int {
+	at := -1
 	for i := range r.Live {
-		v := &r.Live[i]
-		if v.Value.Kind != KindValue || r.isGone(&v.Value, since) {
-			continue
-		}
-		if !ok || cmp.Or(cmp.Compare(v.Value.Stamp, last.Value.Stamp), v.Dot.Compare(last.Dot)) > 0 {
-			last, ok = *v, true
+		if s := &r.Live[i].Value; s.Kind == KindValue && !r.isGone(s, since) {
+			at = r.laterOf(at, i)
 		}
 	}
-	return last, ok
+	return at
 }
 
 // Shows reports whether r has a value or an increment whose timestamp is not earlier than the argument since.

@@ -5,7 +5,6 @@ import (
 	"math"
 
 	"github.com/starling-kv/starling/internal/base/wire"
-	"github.com/starling-kv/starling/internal/visible"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -78,7 +77,7 @@ func collectFacts(key kv.Key, r kv.Record) (f facts) {
 
 // findValueEnd returns the first time at which a client sees no value in r. Only the expiry of a sibling can change that.
 func findValueEnd(r *kv.Record, lww bool) int64 {
-	hasValue := func(at int64) bool { return visible.CountValues(r, kv.Instant(at), r.Over(kv.Instant(at)), lww) > 0 }
+	hasValue := func(at int64) bool { return r.View(lww, kv.Instant(at).Time()).Count() > 0 }
 	if !hasValue(0) {
 		return 0
 	}

@@ -32,6 +32,9 @@ func ParsePolicy(s string) (Policy, error) {
 	return 0, fmt.Errorf("unknown policy %q: use siblings, or lww for last write wins", s)
 }
 
+// IsLWW reports whether the last write wins.
+func (p Policy) IsLWW() bool { return p == LWW }
+
 // String returns the name of the policy.
 func (p Policy) String() string {
 	if int(p) < len(policyNames) {

@@ -75,8 +75,8 @@ func (c *Core) KeysWithSiblings() []schema.KeyWithSiblings {
 		if err != nil {
 			continue // skip the key; a client that reads it will get the error
 		}
-		if values, _ := r.Visible(now); len(values) > 1 {
-			out = append(out, schema.KeyWithSiblings{Bucket: key.Bucket, Key: kv.EscapeName(key.Name), Values: len(values), Since: at.UTC()})
+		if n := r.View(false, now).Count(); n > 1 {
+			out = append(out, schema.KeyWithSiblings{Bucket: key.Bucket, Key: kv.EscapeName(key.Name), Values: n, Since: at.UTC()})
 		}
 	}
 	return out

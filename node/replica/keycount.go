@@ -76,5 +76,5 @@ func (r *Replica) showsEntry(s *storage.Snapshot, entry kv.Slot, own *kv.Record,
 	case own.Absent() && !r.verifyLeaf(entry):
 		return false, errMayLackKeys
 	}
-	return HasValue(own, req.At, req.LastWriteWins), nil
+	return own.View(req.LastWriteWins, req.At.Time()).Count() > 0, nil
 }

@@ -12,7 +12,6 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/visible"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/storage"
@@ -112,15 +111,15 @@ func (r *Replica) describeKey(l *storage.ListEntry, req *message.ListRequest) (s
 		r.tracker.MarkSuspect(l.Slot.Partition, l.Slot.Key.Leaf())
 		return s, true
 	}
-	since := l.Record.Over(req.At)
-	s.Values = visible.CountValues(&l.Record, req.At, since, req.LastWriteWins)
+	view := l.Record.View(req.LastWriteWins, req.At.Time())
+	s.Values = view.Count()
 	for _, c := range l.Items {
 		var b [17]byte
 		b[0] = byte(c.Kind)
 		binary.BigEndian.PutUint64(b[1:], c.Sum)
 		binary.BigEndian.PutUint64(b[9:], c.Records)
 		s.Digest ^= xxhash.Sum64(b[:])
-		if n, known := c.Count(since); n > 0 || !known {
+		if n, known := c.Count(view.Cutoff); n > 0 || !known {
 			s.Presence = s.With(c.Kind, known)
 		}
 	}
@@ -128,10 +127,4 @@ func (r *Replica) describeKey(l *storage.ListEntry, req *message.ListRequest) (s
 		s.Presence = s.Uncertain()
 	}
 	return s, !l.Record.Absent() || l.Items != nil
-}
-
-// HasValue reports whether a client sees a value in r at the given time. The argument lww says whether the
-// bucket's policy is last write wins.
-func HasValue(r *kv.Record, at kv.HLC, lww bool) bool {
-	return visible.CountValues(r, at, r.Over(at), lww) > 0
 }

@@ -9,7 +9,6 @@ import (
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/api/schema"
-	"github.com/starling-kv/starling/node/replica"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/keys"
 )
@@ -281,7 +280,8 @@ func (s *survey) measureKey(slot kv.Slot, lww bool, maxItems int) (schema.Usage,
 	if err != nil {
 		return u, err
 	}
-	if replica.HasValue(&record, s.now, lww) {
+	view := record.View(lww, s.now.Time())
+	if view.Count() > 0 {
 		u.Keys = 1
 		values, _ := record.Visible(s.now.Time())
 		for _, v := range values {
@@ -295,7 +295,7 @@ func (s *survey) measureKey(slot kv.Slot, lww bool, maxItems int) (schema.Usage,
 		return u, err
 	}
 	for _, kind := range kinds {
-		c, err := s.measureCollection(slot, kind, record.Over(s.now), maxItems)
+		c, err := s.measureCollection(slot, kind, view.Cutoff, maxItems)
 		if err != nil {
 			return u, err
 		}

@@ -352,7 +352,7 @@ func replacementBugs() []plantedBug {
 			name: "a last-write-wins token covers an unseen value", breaks: "a token covers only the values that the client has seen",
 			pkg: coordinator, test: "TestLastWriteWinsDeleteWithContext",
 			file: "coordinator/internal/write/assign.go",
-			old:  "		candidates, _ = read.Visible(in.policy, r, now)\n",
+			old:  "		candidates = r.View(in.policy.IsLWW(), now).Values()\n",
 			new:  "		candidates = nil\n",
 		},
 	}

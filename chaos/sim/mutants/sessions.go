@@ -178,8 +178,8 @@ func sessionMarkBugs() []plantedBug {
 		},
 		{
 			name: "a late attempt restarts a TTL", breaks: "an expired value stays expired",
-			pkg: "./coordinator/internal/read", test: "TestAttemptsExpireTogether",
-			file: "coordinator/internal/read/visible.go",
+			pkg: "./kv", test: "TestAttemptsExpireTogether",
+			file: "kv/view.go",
 			old:  "other.Expires < own.Expires",
 			new:  "other.Expires < 0",
 		},

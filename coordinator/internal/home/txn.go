@@ -69,7 +69,7 @@ func (t *homeTxn) ReadState(ctx context.Context, policy bucket.Policy) (o proced
 		return o, nil, message.ErrChanged
 	}
 	if policy == bucket.Siblings {
-		values, _ := read.Visible(bucket.Siblings, o.Own, o.Now.Time())
+		values := o.Own.View(policy.IsLWW(), o.Now.Time()).Values()
 		o.Siblings = len(values)
 	}
 	if got.OmittedBytes > 0 {

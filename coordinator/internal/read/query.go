@@ -7,7 +7,6 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
-	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -322,22 +321,37 @@ func (pr *presenter) readNextPage(p quorum.Plan, q Query, minRecords int, skipRe
 }
 
 func (pr *presenter) presentOwn() (QueryResult, error) {
-	own := pr.found.Merged
-	pr.cutoff = pr.findCutoff()
+	view, err := pr.viewOwn()
+	if err != nil {
+		return QueryResult{}, err
+	}
+	pr.cutoff = view.Cutoff
 	if err := pr.checkSnapshot(pr.cutoff); err != nil {
 		return QueryResult{}, err
 	}
-	got := QueryResult{Cutoff: pr.cutoff}
-	if expiry := own.End(); expiry != 0 && kv.Instant(expiry) > pr.cutoff {
-		got.Expiry = expiry
-	}
-	var err error
-	got.Own, err = pr.presentRecord(pr.query.Key, "", pr.found)
+	got := QueryResult{Cutoff: pr.cutoff, Expiry: view.Expiry()}
+	got.Own, err = pr.presentView(pr.query.Key, "", pr.found, view)
 	if pr.query.NoValues && got.Own.Exists && len(got.Own.Data) == 0 {
-		latest, _ := own.Latest(pr.cutoff)
+		latest, _, _ := view.Single()
 		got.OmittedBytes = uint32(latest.Value.Length)
 	}
 	return got, err
+}
+
+// viewOwn returns the view of the key's own record.
+func (pr *presenter) viewOwn() (kv.View, error) {
+	own, lww := pr.found.Merged, true
+	if pr.query.Key.Kind == 0 && own.HasCounterOrExpiry() {
+		b, err := pr.rd.pool.BucketOf(pr.query.Key)
+		if err != nil {
+			return kv.View{}, err
+		}
+		lww = b.Policy().IsLWW()
+	}
+	if pr.query.WithRecords { // the caller applies writes to the record, and needs the data of the value that they build on
+		return own.ViewSince(lww, pr.findCutoff()), nil
+	}
+	return own.View(lww, pr.chooseTime().Time()), nil
 }
 
 func (pr *presenter) presentItems(names []message.Item) ([]Entry, error) {
@@ -417,25 +431,43 @@ func (pr *presenter) repairIfStale(item kv.Key, found *Result) {
 	}
 }
 
-func (pr *presenter) presentRecord(key kv.Key, name string, found Result) (entry Entry, err error) {
-	defer func() { pr.bytes += len(entry.Data) }()
-	// a collection item is always last-write-wins, whatever the bucket's conflict policy
-	r, cutoff, policy := found.Merged, pr.cutoff, bucket.LWW
-	if pr.query.Inspect != nil {
-		pr.query.Inspect(r)
+// EntryOf converts a view of the record r to an entry. It also returns the stored version that holds the value. For a
+// counter with increments, no single version does, and it returns the zero Version.
+func EntryOf(name string, r kv.Record, view kv.View) (s Entry, last kv.Version) {
+	last, total, exists := view.Single()
+	if !exists {
+		return Entry{Name: name}, last
 	}
+	s = Entry{
+		Name: name, Exists: true, Data: last.Value.Inline, ContentType: last.Value.ContentType, Meta: last.Value.Meta, Stamp: r.LatestStamp(),
+	}
+	if len(name) == kv.LongNameBytes {
+		tail, _ := r.NameTail()
+		s.NameTail = string(tail.Value.Inline)
+	}
+	if total != nil {
+		s.Data, last = total, kv.Version{}
+	}
+	return s, last
+}
+
+// presentRecord returns the entry of a collection item, which is last-write-wins whatever the bucket's conflict policy.
+func (pr *presenter) presentRecord(key kv.Key, name string, found Result) (Entry, error) {
+	cutoff := pr.cutoff
 	// a receipt, which deduplicates retries, stays valid after its key has expired
 	if key.Kind == kv.ItemReceipt {
 		cutoff = 0
 	}
-	if key.Kind == 0 && hasCounterOrExpiry(&r) {
-		b, err := pr.rd.pool.BucketOf(key)
-		if err != nil {
-			return Entry{}, err
-		}
-		policy = b.Policy()
+	return pr.presentView(key, name, found, found.Merged.ViewSince(true, cutoff))
+}
+
+func (pr *presenter) presentView(key kv.Key, name string, found Result, view kv.View) (entry Entry, err error) {
+	defer func() { pr.bytes += len(entry.Data) }()
+	r := found.Merged
+	if pr.query.Inspect != nil {
+		pr.query.Inspect(r)
 	}
-	entry, v := EntryOf(name, r, policy, cutoff)
+	entry, v := EntryOf(name, r, view)
 	if v.Value.External && !pr.query.NoValues {
 		if pr.query.Memory != nil {
 			if err := pr.query.Memory.Reserve(pr.bytes + int(v.Value.Length)); err != nil {

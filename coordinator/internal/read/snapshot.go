@@ -38,7 +38,12 @@ func (q *Query) readsItems() bool {
 
 // findCutoff returns the time before which the key's data has expired, according to the latest read.
 func (pr *presenter) findCutoff() kv.HLC {
-	return pr.found.Merged.Over(cmp.Or(pr.query.At, pr.found.readTime(pr.rd.pool.Clock)))
+	return pr.found.Merged.Over(pr.chooseTime())
+}
+
+// chooseTime returns the time at which the query checks expiries.
+func (pr *presenter) chooseTime() kv.HLC {
+	return cmp.Or(pr.query.At, pr.found.readTime(pr.rd.pool.Clock))
 }
 
 // checkSnapshot returns [message.ErrChanged] if the latest read, which was judged by the given cutoff, saw another

@@ -305,7 +305,7 @@ func (vr *valueReader) setResults() {
 	now := vr.rd.pool.Clock.Now()
 	for i := range vr.copies {
 		if own := &vr.copies[i]; own.missing <= 0 && !own.record.HasUnrecordedExpiry(now) {
-			entry, _ := EntryOf("", own.record, vr.policy, own.record.Over(now))
+			entry, _ := EntryOf("", own.record, own.record.View(vr.policy.IsLWW(), now.Time()))
 			own.read.Done, own.read.Exists, own.read.Data = entry.Exists || own.digest == 0, entry.Exists, entry.Data
 		}
 	}

@@ -98,7 +98,7 @@ func (in *Request) assignDot(base kv.Record, incarnation uint64, mint func() vcl
 	if !in.Searched && in.needsOtherReplicas(base, now) {
 		return Assignment{}, errUnseen
 	}
-	values, _ := read.Visible(in.policy, base, now)
+	values := base.View(in.policy.IsLWW(), now).Values()
 	if err := in.checkCondition(values); err != nil {
 		return Assignment{}, err
 	}
@@ -347,7 +347,7 @@ func (in *Request) tokenAfter(r kv.Record, dot vclock.Dot, now time.Time) vclock
 	}
 	candidates := r.Live
 	if in.policy == bucket.LWW {
-		candidates, _ = read.Visible(in.policy, r, now)
+		candidates = r.View(in.policy.IsLWW(), now).Values()
 	}
 	if !slices.ContainsFunc(candidates, foreign) {
 		t.Seen = r.Clock

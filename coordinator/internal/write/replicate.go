@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
-	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
@@ -166,7 +165,7 @@ func (rep *Replication) BuildReply() message.PutResult {
 		Token: rep.token, Dot: rep.dot, WriteID: rep.Request.clientID(),
 		Ops: rep.ops, Expiry: rep.expiry, Kinds: rep.Request.kindsForReply(),
 	}
-	values, _ := read.Visible(rep.Request.policy, rep.record, rep.wr.pool.Clock.Time())
+	values := rep.record.View(rep.Request.policy.IsLWW(), rep.wr.pool.Clock.Time()).Values()
 	d.Siblings = len(values)
 	if len(values) == 1 && rep.Request.isOwnVersion(values[0], rep.dot) {
 		d.ETag = kv.ETag(values)

@@ -52,7 +52,6 @@ var layers = []layer{
 
 	{path: "ring", rank: 30, pure: true},
 	{path: "internal/release", rank: 25, pure: true},
-	{path: "internal/visible", rank: 30, pure: true},
 	{path: "internal/bucket", rank: 30, pure: true},
 	{path: "internal/auth/access", rank: 30, pure: true},
 	{path: "node/resp/waitqueue", rank: 30, pure: true},
