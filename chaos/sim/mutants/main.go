@@ -42,7 +42,7 @@ func main() {
 	flag.IntVar(&s.seeds, "seeds", 5000, "how many seeds to try for each bug")
 	flag.DurationVar(&s.timeout, "patience", 12*time.Minute, "how long the seeds of one bug may take")
 	flag.BoolVar(&s.mechanical, "mechanical", false, "mutate the merge, the quorum, the token and the codec mechanically")
-	flag.StringVar(&s.only, "only", "", "only bugs whose name, or files whose path, contains this; separate alternatives with |")
+	flag.StringVar(&s.only, "only", "", "only bugs whose name or file contains this; separate alternatives with |")
 	flag.StringVar(&s.scene, "scene", "", "the scene that half of the plans play, in place of the bug's own or a random one")
 	flag.Parse()
 	run := runPlanted
@@ -62,7 +62,7 @@ func runPlanted(s settings, out io.Writer) error {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
-	chosen := slices.DeleteFunc(bugs(), func(b plantedBug) bool { return !s.selects(b.name) })
+	chosen := slices.DeleteFunc(bugs(), func(b plantedBug) bool { return !s.selects(b.name) && !s.selects(b.file) })
 	builds, err := planBuilds(dir, chosen)
 	if err != nil {
 		return err

@@ -100,11 +100,7 @@ func requestBugs() []plantedBug {
 			name: "a write replicates only its new value", breaks: "a replica receives the coordinator's whole record",
 			file: "coordinator/internal/write/local.go",
 			old:  "Encoded: kv.AppendRecord(nil, made.record)",
-			new:  "Encoded: kv.AppendRecord(nil, latestAlone(*made))",
-			and: []edit{{
-				"coordinator/internal/write/local.go", "// makeWrite applies a put",
-				"func latestAlone(a Assignment) kv.Record {\n	r := a.record\n	r.Set = r.Without(func(v kv.Version) bool { return v.Dot != a.dot })\n	return r\n}\n\n// makeWrite applies a put",
-			}},
+			new:  "Encoded: kv.AppendRecord(nil, func(r kv.Record) kv.Record { r.Set = r.Without(func(v kv.Version) bool { return v.Dot != made.dot }); return r }(made.record))",
 		},
 		{
 			name: "a write is acknowledged before its sync", breaks: "an acknowledged write survives a power cut",
@@ -151,8 +147,8 @@ func requestBugs() []plantedBug {
 		{
 			name: "a read asks one replica too few", breaks: "reads and writes overlap if r + w > n",
 			file: "coordinator/internal/read/get.go",
-			old:  "Need: g.requiredCount(), Sloppy",
-			new:  "Need: quorum.Exactly(max(1, p.RepliesNeeded(g.requiredCount())-1)), Sloppy",
+			old:  "q, hasStale := rd.beginRead(&g), false",
+			new:  "q, hasStale := rd.beginRead(&g), false; q.Need = quorum.Exactly(max(1, p.RepliesNeeded(q.Need)-1))",
 		},
 		{
 			name: "reads use only the new n", breaks: "a bucket's n can change at any time", scene: "resized",
