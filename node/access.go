@@ -25,7 +25,6 @@ func (n *Node) initAccessGate() {
 		CheckLinkToken: n.CheckLinkToken,
 	})
 	n.audit = audit.New(cmp.Or(n.cfg.AuditLog, n.log))
-	n.serving.Go(n.awaitAccessSync)
 	n.trackTokenUses()
 }
 

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node/internal/health"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -128,9 +129,12 @@ func TestLossOfTheOnlyReplicaIsReported(t *testing.T) {
 	stopNodes(t, second)
 	second = takeOverEmpty(t, second, first)
 	waitReady(t, second)
-	// Forget any earlier examination, so that the test does not depend on how long the start took.
-	second.loss.updateRecord(func(r *copyRecord) bool { *r = copyRecord{}; return false })
-	if intact := getCopies(t, second).Intact.List(); len(intact) > 0 {
+	// A new detector has made no earlier examination, so the test does not depend on how long the start took.
+	fresh, err := health.OpenLossDetector(healthAdapter{second}, metadataJournal{second.Core, "unused"}, 1, second.log)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if intact := fresh.ReportCopies().Intact.List(); len(intact) > 0 {
 		t.Fatalf("the empty node reports %v as intact", intact)
 	}
 	waitFor(t, "the loss is reported", func() bool { return len(getCopies(t, second).Lost) == 32 })
@@ -153,22 +157,4 @@ func TestRebalancingIsNotReportedAsLoss(t *testing.T) {
 		}
 		return len(a.Intact.List()) == 32 && len(b.Intact.List()) == 32
 	})
-}
-
-func TestClassifyCopy(t *testing.T) {
-	running := schema.SyncState{Registered: true}
-	for _, c := range []struct {
-		name   string
-		report *schema.RepairState
-		want   copyState
-	}{
-		{"no response", nil, copyUnknown},
-		{"its disk may be rolled back", &schema.RepairState{Copies: &schema.CopyState{Intact: schema.PartitionSet{0, 2}}}, copyUnknown},
-		{"intact", &schema.RepairState{Sync: running, Copies: &schema.CopyState{Intact: schema.PartitionSet{0, 2}}}, copyIntact},
-		{"not intact", &schema.RepairState{Sync: running, Copies: &schema.CopyState{Intact: schema.PartitionSet{2}}}, copyNotIntact},
-	} {
-		if got := classifyCopy(c.report, 9); got != c.want {
-			t.Errorf("%s: got %d, want %d", c.name, got, c.want)
-		}
-	}
 }

@@ -2,7 +2,9 @@ package node
 
 import (
 	"cmp"
+	"context"
 	"fmt"
+	"net/http"
 	"slices"
 	"time"
 
@@ -14,19 +16,22 @@ import (
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/core"
+	"github.com/starling-kv/starling/node/internal/health"
+	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
 )
 
 // Checks runs the health checks that /readyz reports.
 func (i inspector) Checks() []schema.Check {
 	joined, why := i.gossip.Ready()
-	unreached := i.inbound.currentProblem()
+	unreached := i.inbound.CurrentProblem()
 	stats := i.Store().Stats()
 	members := i.countMembers(i.gossip.Alive)
 	// The order of these two calls matters. A starting node detects a rolled-back disk before the members
 	// admit it. So if IsAdmitted returns true, the statistics read afterward include any rollback.
-	admitted, ledger := i.IsAdmitted() && i.agreement.compared.Load(), i.Tracker().Stats()
+	admitted, ledger := i.IsAdmitted() && i.agreement.HasCompared(), i.Tracker().Stats()
 	unsynced := i.explainUnsynced(ledger, members)
 	certificate, good := i.certificate.State()
 	secrets := i.Secrets()
@@ -191,4 +196,44 @@ func (n *Node) readyMessage() string {
 		return "ready, will join on an operator's request: cluster "
 	}
 	return "ready, will join once all members are up: cluster "
+}
+
+func (n *Node) openLossDetector() (err error) {
+	n.loss, err = health.OpenLossDetector(healthAdapter{n}, metadataJournal{n.Core, core.MetadataCopies}, n.cfg.Defaults.N, n.log)
+	if err == nil {
+		n.OnMerged(n.loss.NoteMerged)
+		n.onClose(func() error { n.loss.TrySave(); return nil })
+	}
+	return err
+}
+
+// metadataJournal is one metadata entry of the store. It implements [membership.Journal].
+type metadataJournal struct {
+	core *core.Core
+	name string
+}
+
+func (j metadataJournal) Load() ([]byte, error) { return j.core.Store().GetMeta(j.name) }
+
+func (j metadataJournal) Update(fn func(old []byte) ([]byte, error)) error {
+	return j.core.UpdateMetadata(j.name, fn)
+}
+
+// healthAdapter implements [health.AgreementNode] and [health.LossNode].
+type healthAdapter struct{ *Node }
+
+func (a healthAdapter) Gossip() *membership.Gossip { return a.gossip }
+
+func (a healthAdapter) Transport() *transport.TCP { return a.tcp }
+
+func (a healthAdapter) FetchRepairState(ctx context.Context, id kv.NodeID) (*schema.RepairState, error) {
+	state := new(schema.RepairState)
+	if err := a.callAdminAPI(ctx, id, http.MethodGet, "/repairs", state); err != nil {
+		return nil, err
+	}
+	return state, nil
+}
+
+func (a healthAdapter) FetchRepairStates(ctx context.Context, timeout time.Duration) []core.Reply[*schema.RepairState] {
+	return core.CallOthers(ctx, a.Core, timeout, a.FetchRepairState)
 }

@@ -36,7 +36,7 @@ func (n *Node) initTLS() error {
 			return configError("%w", err)
 		}
 		n.certificate = files
-		n.serving.Go(func() { files.Run(n.running) })
+		background.Start(&n.serving, "certificate_files", func() { files.Run(n.running) })
 	}
 	n.tlsPort = tlsport.New(&tls.Config{
 		GetCertificate: func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {

@@ -93,7 +93,7 @@ func (i inspector) describeLayout(l *ring.Layout, nodes map[kv.NodeID]*schema.No
 func (n *Node) countReachableReplicas(l *ring.Layout) schema.Copies {
 	reachable := make(map[kv.NodeID]bool)
 	for _, m := range l.Members() {
-		reachable[m.ID] = m.ID == n.ID() || n.gossip.Alive(m.ID) && n.outbound.lastError(m.ID) == nil
+		reachable[m.ID] = m.ID == n.ID() || n.gossip.Alive(m.ID) && n.outbound.LastError(m.ID) == nil
 	}
 	out := schema.Copies{Wanted: min(n.cfg.Defaults.N, l.Width())}
 	out.Fewest = out.Wanted
@@ -235,13 +235,13 @@ func (n *Node) describeMachine() *schema.Machine {
 		FilesNeeded: max(MinOpenFiles, 2*uint64(n.Store().Tables())),
 		DiskFree:    store.Free, DiskMinimum: n.Options().Storage.LowWater, Sync: store.Sync.Seconds(), Resources: n.measureResources(),
 		Quotas:     n.listQuotas(),
-		ClockAhead: n.ClockOffset().Seconds(), CertificateFile: n.cfg.TLSCert, Unreachable: n.outbound.listUnreachable(),
+		ClockAhead: n.ClockOffset().Seconds(), CertificateFile: n.cfg.TLSCert, Unreachable: n.outbound.ListUnreachable(),
 		OtherCluster:  n.gossip.OtherCluster(),
 		GossipBlocked: n.gossip.PeersWithoutUDP(), NameConflicts: n.gossip.NameConflicts(nameConflictWindow), RoundTrips: n.reportRoundTrips(),
 	}
 	m.DiskResume = n.Options().Storage.HighWater
 	m.DiskInMemory, m.MemoryLimit = datadir.IsInMemory(n.cfg.Dir), n.cfg.MemoryLimit
-	m.Pauses, m.Paused = n.pauses.sumRecent()
+	m.Pauses, m.Paused = n.pauses.SumRecent()
 	files, err := fdlimit.Get()
 	if err != nil {
 		files = math.MaxInt32 // treat the limit as unlimited; the error was already logged at startup

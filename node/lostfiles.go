@@ -39,7 +39,7 @@ type fileGuard struct {
 func (n *Node) startFileGuard() {
 	n.files.requests = make(chan chan struct{})
 	n.onClose(func() error { _ = n.Store().CheckPresence(); return nil }) // so that the next start knows of a loss since the last check
-	n.serving.Go(func() {
+	background.Start(&n.serving, "file_presence", func() {
 		tick, restartTick := time.NewTicker(fileCheckInterval), time.NewTicker(restartCheckInterval)
 		defer tick.Stop()
 		defer restartTick.Stop()

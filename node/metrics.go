@@ -223,7 +223,7 @@ func (n *Node) collectMembers(emit emitter) {
 	if newest == nil {
 		return
 	}
-	copies, unreached := n.countReachableReplicas(newest), n.outbound.listUnreachable()
+	copies, unreached := n.countReachableReplicas(newest), n.outbound.ListUnreachable()
 	emit.addGauge("copies_wanted", "Number of replicas of each partition at the default replication factor.", float64(copies.Wanted))
 	emit.addGauge("copies_fewest",
 		"Number of replicas that this node can reach in the worst-affected partition, at the default replication factor.", float64(copies.Fewest))
@@ -388,7 +388,7 @@ func (n *Node) collectRepairs(emit emitter) {
 	s.collectAll(emit)
 	emit.addGauge("data_lost_partitions",
 		"This node's partitions in which every replica lost its disk. They count until you run starling cluster acknowledge-loss.",
-		float64(len(n.loss.reportCopies().Lost)))
+		float64(len(n.loss.ReportCopies().Lost)))
 	for _, o := range groupHintsByMember(s, members) {
 		emit.addGauge("hints_owed", "Pending hints for the target.", float64(o.count), "target", o.member)
 		emit.addGauge("hints_owed_bytes", "Approximate size of the pending hints for the target.", float64(o.bytes), "target", o.member)

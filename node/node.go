@@ -45,6 +45,7 @@ import (
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/core"
+	"github.com/starling-kv/starling/node/internal/health"
 	"github.com/starling-kv/starling/node/internal/netio/tlsport"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/resp"
@@ -86,11 +87,11 @@ type Node struct {
 	tlsPort     *tlsport.Port // TLS for the client, admin and Redis ports
 	secrets     secretState
 	lag         lagMeter
-	pauses      pauseMeter
-	agreement   *agreementTracker
-	inbound     *inboundProber
-	outbound    *outboundProber
-	loss        lossDetector
+	pauses      health.PauseMeter
+	agreement   *health.AgreementTracker
+	inbound     *health.InboundProber
+	outbound    *health.OutboundProber
+	loss        *health.LossDetector
 	isPreflight bool // the node only checks whether it could start
 	files       fileGuard
 	jobs        *background.Monitor
@@ -292,29 +293,22 @@ func (n *Node) peerAddress() string {
 	return n.cfg.advertisedAddress(n.cfg.advertiseIP.String(), n.listeners.peer.Addr().String())
 }
 
-// connectPeers creates the TCP transport between nodes, attaches it to the node's data path (n.Core), and
-// starts the background checks of the other nodes.
+// connectPeers creates the TCP transport between nodes, and attaches it to the node's data path (n.Core).
 func (n *Node) connectPeers() error {
-	n.inbound, n.outbound = newInboundProber(n), &outboundProber{Node: n}
+	n.inbound = health.NewInboundProber(healthAdapter{n}, health.InboundConfig{
+		PeerAddress: n.peerAddress(), PeerBind: n.listeners.peer.Addr().String(), GossipBind: n.cfg.Gossip,
+		Owner: &n.serving, Random: randomUint64, Log: n.log,
+	})
+	n.outbound = health.NewOutboundProber(healthAdapter{n})
 	n.adminStreams = newStreamListener(n.listeners.peer.Addr())
 	n.adminTransport = n.newAdminTransport()
 	n.onClose(func() error { n.adminTransport.CloseIdleConnections(); return nil })
 	n.waits.Connect(n.RedisHomes())
 	n.runner.Connect(n.hub, n.RedisMessages(), n.OldestRelease)
-	err := n.Connect(gossipDiscovery{n.gossip}, func(h transport.Handler) (transport.Transport, error) {
-		err := n.openTransport(n.agreement.wrapHandler(n.inbound.wrapHandler(h)), n.adminStreams.enqueue)
+	return n.Connect(gossipDiscovery{n.gossip}, func(h transport.Handler) (transport.Transport, error) {
+		err := n.openTransport(n.agreement.WrapHandler(n.inbound.WrapHandler(h)), n.adminStreams.enqueue)
 		return n.tcp, err
 	})
-	if err == nil {
-		n.serving.Go(n.inbound.run)
-		n.serving.Go(n.outbound.run)
-		n.serving.Go(n.agreement.run)
-		n.serving.Go(n.watchFixedSettings)
-		n.serving.Go(func() { n.pauses.run(n.running) })
-		n.serving.Go(n.loss.run)
-		n.serving.Go(n.disconnectDeparted)
-	}
-	return err
 }
 
 // openTransport starts to serve the peer port. A standby has neither of the two handlers.
@@ -373,18 +367,10 @@ func (n *Node) startServers() (err error) {
 		return n.api.Close(ctx)
 	})
 	n.serveRedis(sizes) // before the HTTP ports, whose handlers read n.redis
-	n.serving.Go(func() { n.recordHistory(n.running, samples) })
 	n.serving.Go(func() { n.reportListenerError("client", n.api.Serve(n.listeners.client)) })
 	n.serving.Go(func() { n.reportListenerError("admin", n.api.ServeAdmin(n.listeners.admin)) })
 	n.serving.Go(func() { n.reportListenerError("operators", n.api.ServeForwarded(n.adminStreams)) })
-	n.serving.Go(sizes.trackQuotas)
-	n.serving.Go(inspector{n}.awaitReady)
-	n.serving.Go(n.watchCertificate)
-	n.serving.Go(n.watchLogQueue)
-	n.serving.Go(n.watchSecrets)
-	if n.sharesName && !n.Options().JoinManual {
-		n.serving.Go((&replacer{changeService: changeService{n}}).run)
-	}
+	n.startWorkers(samples, sizes)
 	return nil
 }
 

@@ -22,7 +22,7 @@ func (n *Node) serveRedis(sizes usageService) {
 	n.redis = resp.New(resp.Options{
 		Settings: n.cfg.Redis, Gate: n.gate, Audit: n.audit, TLS: n.tlsPort, Hub: n.hub, Messages: n.RedisMessages(),
 		Waits: n.waits, Watcher: watchService{n}, Clock: n.Clock(), KV: coordinator.Sampler{Coordinator: n.Coordinator()},
-		Procedures: n.Coordinator(), Scripts: n.RedisScripts(), Roster: n.roster, CheckAgreement: n.agreement.checkDatabase,
+		Procedures: n.Coordinator(), Scripts: n.RedisScripts(), Roster: n.roster, CheckAgreement: n.agreement.CheckDatabase,
 		Properties: n.BucketAdmin(), Enter: n.api.Enter, Leave: n.api.Leave, SlowLog: &n.slowLog, HotKeys: &n.hotKeys,
 		MaxValue: n.cfg.MaxValue, Version: Version(), Node: n.cfg.Name, Log: n.log.Named("redis"),
 		CheckQuota: n.Coordinator().CheckQuota, FollowKeys: n.FollowKeys, OldestRelease: n.OldestRelease,
@@ -37,9 +37,6 @@ func (n *Node) serveRedis(sizes usageService) {
 	n.serving.Go(func() { n.reportListenerError("redis", n.redis.Serve(n.listeners.redis)) })
 	if ln := n.listeners.sentinel; ln != nil {
 		n.serving.Go(func() { n.reportListenerError("redis-sentinel", n.redis.ServeSentinel(ln)) })
-	}
-	if n.cfg.Redis.Mode != resp.NoMode {
-		n.serving.Go(func() { n.redis.TrackNodes(n.running, &rosterCluster{node: n}) })
 	}
 }
 

@@ -97,7 +97,7 @@ func (c *rosterCluster) IsHealthy() bool {
 	}
 	background.RedisMode.ReportProblem(n.log, c.loggedConflict)
 	db, err := n.cfg.Redis.CheckDatabases(n.Buckets())
-	return (err == nil || db > 0) && n.agreement.checkDatabase(0) == nil &&
+	return (err == nil || db > 0) && n.agreement.CheckDatabase(0) == nil &&
 		!slices.ContainsFunc(inspector{n}.Checks(), func(c schema.Check) bool { return !c.OK && !c.OnlyFull })
 }
 

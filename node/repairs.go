@@ -42,7 +42,7 @@ func (m *repairService) Repairs() schema.RepairState {
 		},
 		Hints: m.hintStates(), Found: ex.KeysDiffer, Healed: ex.KeysRepaired, Reads: repairs.ReadRepair.Repaired,
 		Quarantined: repairs.Quarantined, Reap: m.reapState(), Machine: m.describeMachine(),
-		WithoutHomes: m.cfg.Redis.BucketsWithoutHomes(m.Buckets()), Copies: m.loss.reportCopies(), DefaultN: m.cfg.Defaults.N,
+		WithoutHomes: m.cfg.Redis.BucketsWithoutHomes(m.Buckets()), Copies: m.loss.ReportCopies(), DefaultN: m.cfg.Defaults.N,
 		UnstableHomes: m.Coordinator().ListUnstableHomes(), Links: m.reportLinks(),
 	}
 	out.Settings, out.Rollback = m.reportSettings(), m.reportRollback()
@@ -69,7 +69,7 @@ func (m *repairService) Repairs() schema.RepairState {
 
 // AcknowledgeLoss accepts the current contents of partitions that were lost on all replicas, which clears the
 // alarm.
-func (m *repairService) AcknowledgeLoss() error { return m.loss.acknowledgeLoss() }
+func (m *repairService) AcknowledgeLoss() error { return m.loss.AcknowledgeLoss() }
 
 // ConfirmStart lets the node serve requests without waiting for the members to confirm that its disk was not
 // rolled back. An operator requests this.

@@ -72,7 +72,7 @@ func (n *Node) loadSecretUse() error {
 func (n *Node) watchSecrets() {
 	file := filewatch.New(secretFile{listed: n.secrets.inFileOrder()},
 		func(last secretFile) secretFile { return last.reload(n.cfg.SecretFile) })
-	n.serving.Go(func() { file.Run(n.running, secretsPollInterval) })
+	background.Start(&n.serving, "secret_file", func() { file.Run(n.running, secretsPollInterval) })
 	for reached := time.Now(); n.running.Err() == nil; _ = deadline.Sleep(n.running, secretsPollInterval) {
 		read := file.Last()
 		if waited := file.PendingFor(); waited > fileReadTimeout {

@@ -17,6 +17,7 @@ import (
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/core"
+	"github.com/starling-kv/starling/node/internal/health"
 )
 
 // listSharedSettings returns the settings on which nodes must agree. Defaults are filled in, so that spelling one out is not a
@@ -72,6 +73,8 @@ func (n *Node) readActualSettings() setting.Values {
 	return values
 }
 
+const fixedSettingsInterval = time.Second
+
 // watchFixedSettings reports the edits of fixed settings that have no effect, until the node closes.
 func (n *Node) watchFixedSettings() {
 	configured, applied := n.cfg.listFixedSettings(), Config{Weight: 1, Partitions: DefaultPartitions}.listFixedSettings()
@@ -79,11 +82,11 @@ func (n *Node) watchFixedSettings() {
 		_ = json.Unmarshal(stored, &applied) // without a stored entry, every value other than the default counts as an edit
 	}
 	var logged []string
-	for wait := time.Duration(0); deadline.Sleep(n.running, wait) == nil; wait = settingsInterval {
+	for wait := time.Duration(0); deadline.Sleep(n.running, wait) == nil; wait = fixedSettingsInterval {
 		actual := n.readActualSettings()
 		names, next := setting.FindIgnored(configured, actual, applied)
 		// The next round repeats a failed write.
-		if !maps.Equal(next, applied) && n.storeIfChanged(core.MetadataApplied, encodeSettings(next)) == nil {
+		if !maps.Equal(next, applied) && n.storeIfChanged(core.MetadataApplied, health.EncodeSettings(next)) == nil {
 			applied = next
 		}
 		ignored := make([]schema.IgnoredSetting, len(names))
@@ -101,15 +104,10 @@ func (n *Node) watchFixedSettings() {
 
 // reportSettings returns the part of /repairs from which the doctor finds mistakes in the configuration.
 func (n *Node) reportSettings() schema.Settings {
-	report := schema.Settings{Shared: n.agreement.own, Refusals: n.agreement.refusals.Load().List()}
+	report := n.agreement.ReportSettings()
 	report.UnusableDatabases = n.cfg.Redis.ListUnusableDatabases(n.Buckets())
 	if ignored := n.ignoredSettings.Load(); ignored != nil {
 		report.Ignored = *ignored
 	}
 	return report
-}
-
-func encodeSettings(values setting.Values) []byte {
-	encoded, _ := json.Marshal(values) //nolint:errchkjson // a map of strings can always be encoded
-	return encoded
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/standby"
 )
@@ -91,7 +92,7 @@ func (n *Node) startStandby() error {
 	}
 	stopped := make(chan struct{})
 	n.onClose(func() error { <-stopped; return nil })
-	n.serving.Go(func() {
+	background.Start(&n.serving, "standby", func() {
 		defer close(stopped)
 		if n.standby.Run(n.running) == nil {
 			n.log.Info("the standby is promoted: restarting as a member of the cluster")
@@ -99,7 +100,7 @@ func (n *Node) startStandby() error {
 		}
 	})
 	if n.sharesName {
-		n.serving.Go(n.replaceStandbyMember)
+		background.Start(&n.serving, "replacement", n.replaceStandbyMember)
 	}
 	n.log.Info("running as a standby, which serves no clients", zap.Stringer("repository", n.cfg.Standby))
 	return nil
@@ -144,7 +145,7 @@ func (n *Node) serveStandby() error {
 	for _, ln := range []net.Listener{n.listeners.redis, n.listeners.sentinel} {
 		n.serving.Go(func() { n.serveBriefly(n.running, ln, refuseRedisClient) })
 	}
-	n.serving.Go(n.watchCertificate)
+	background.Start(&n.serving, "certificate", n.watchCertificate)
 	return nil
 }
 

@@ -6,6 +6,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -18,7 +19,7 @@ const (
 // table's own synchronization carries them to the other nodes.
 func (n *Node) trackTokenUses() {
 	stopped := make(chan struct{})
-	n.serving.Go(func() {
+	background.Start(&n.serving, "token_uses", func() {
 		defer close(stopped)
 		for deadline.Sleep(n.running, tokenUseInterval) == nil {
 			n.storeTokenUses()

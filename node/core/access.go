@@ -8,16 +8,22 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/tablesync/syncer"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // accessAdmin creates and revokes access tokens, and turns authentication on or off. It implements
 // [admin.Access].
-type accessAdmin struct{ tableSyncer[access.Table] }
+type accessAdmin struct {
+	*Core
+	syncer.Syncer[access.Table]
+}
 
 func newAccessAdmin(c *Core) accessAdmin {
-	return accessAdmin{tableSyncer[access.Table]{Core: c, name: "access tokens", table: c.accessTable, send: c.client.SyncAccess}}
+	return accessAdmin{c, syncer.Syncer[access.Table]{
+		Cluster: protocolAdapter{c}, Name: "access tokens", Local: c.accessTable, Send: c.client.SyncAccess, Log: c.world.Log,
+	}}
 }
 
 // AccessTable returns the node's current table of access tokens.
@@ -48,7 +54,7 @@ func (t accessAdmin) Create(ctx context.Context, g access.Grant) (text string, t
 	if err != nil {
 		return "", token, h, err
 	}
-	token, _ = t.table.Current().Get(hash)
+	token, _ = t.Local.Current().Get(hash)
 	return text, token, h, nil
 }
 
@@ -71,20 +77,21 @@ func (t accessAdmin) Set(ctx context.Context, closed bool) (schema.Propagation, 
 // update supersedes their earlier ones. It returns once all live nodes have the update, or after
 // accessSyncTimeout.
 func (t accessAdmin) updateTable(ctx context.Context, fn func(access.Table) (access.Table, error)) (out schema.Propagation, err error) {
-	_, err = t.syncBeforeUpdate(ctx)
+	err = t.checkJoined()
 	if err == nil {
-		err = t.table.Change(fn)
+		t.SyncAll(ctx)
+		err = t.Local.Change(fn)
 	}
 	if err != nil {
 		return out, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, accessSyncTimeout)
 	defer cancel()
-	h := t.syncAll(ctx)
-	for ; h.liveNodeFailed && ctx.Err() == nil; h = t.syncAll(ctx) {
+	h := t.SyncAll(ctx)
+	for ; h.LiveNodeFailed && ctx.Err() == nil; h = t.SyncAll(ctx) {
 		_ = deadline.Sleep(ctx, accessSyncRetryDelay)
 	}
-	out = schema.Propagation{Known: append([]string{t.NodeName(t.id)}, h.synced...), Unheard: h.failed}
+	out = schema.Propagation{Known: append([]string{t.NodeName(t.id)}, h.Synced...), Unheard: h.Failed}
 	slices.Sort(out.Known)
 	return out, nil
 }

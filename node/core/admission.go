@@ -13,6 +13,7 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/time/rate"
 
+	"github.com/starling-kv/starling/internal/base/broadcast"
 	"github.com/starling-kv/starling/internal/base/notify"
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/internal/recovery"
@@ -118,7 +119,7 @@ func (a *admission) syncLayouts(ctx context.Context, with kv.NodeID) error {
 
 // syncTables syncs the bucket table and the access table with a member, in both directions.
 func (a *admission) syncTables(ctx context.Context, with kv.NodeID) error {
-	for _, syncTable := range []func(context.Context, kv.NodeID) error{newBucketAdmin(a.core).syncWith, newAccessAdmin(a.core).syncWith} {
+	for _, syncTable := range []func(context.Context, kv.NodeID) error{newBucketAdmin(a.core).SyncWith, newAccessAdmin(a.core).SyncWith} {
 		if err := syncTable(ctx, with); err != nil {
 			return err
 		}
@@ -131,7 +132,7 @@ func (a *admission) syncTables(ctx context.Context, with kv.NodeID) error {
 // round. It remembers the highest number per partition, in memory only.
 // It leaves Run to its polling: a wake-up would race with the announcer, which handles the same reply.
 func (a *admission) fetchReapNumbers(ctx context.Context, member kv.NodeID) error {
-	if err := a.core.pledges.fetchIfForgotten(ctx, member); err != nil {
+	if err := a.core.pledges.FetchIfForgotten(ctx, member); err != nil {
 		return err
 	}
 	numbers, err := a.core.client.ReapNumbers(ctx, member)
@@ -181,7 +182,7 @@ func (a *admission) syncReapNumbers(ctx context.Context) error {
 		return a.repliedTo[m.ID] == proposed.Hash() || proposed.IsAbsent(m.ID)
 	})
 	var failures []error
-	for _, r := range callMembers(missing, func(id kv.NodeID) (status rebalance.Status, err error) {
+	for _, r := range broadcast.CallMembers(missing, func(id kv.NodeID) (status rebalance.Status, err error) {
 		err = a.runSteps(ctx, id, func(ctx context.Context, id kv.NodeID) (err error) {
 			status, err = a.core.Sync(ctx, id)
 			return err
@@ -257,9 +258,9 @@ func (a *admission) Run(ctx context.Context) {
 
 // storeReapNumbers durably raises each partition's counter of tombstone garbage collection rounds to the
 // highest value that a member has reported. That covers the rounds that ask all members. For the other rounds, see
-// [pledgeKeeper.refuseIfForgotten].
+// [pledgeKeeper.RefuseIfForgotten].
 func (a *admission) storeReapNumbers(ctx context.Context) error {
-	if err := a.core.pledges.refuseIfForgotten(); err != nil { //nolint:contextcheck // the store always completes a write, or fails it
+	if err := a.core.pledges.RefuseIfForgotten(); err != nil {
 		return err
 	}
 	a.mu.Lock()

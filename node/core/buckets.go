@@ -5,18 +5,23 @@ import (
 	"slices"
 	"time"
 
-	"github.com/starling-kv/starling/internal/base/notify"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/tablesync"
+	"github.com/starling-kv/starling/internal/tablesync/syncer"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
 )
 
 // bucketAdmin creates, changes and deletes buckets. It implements [admin.Buckets].
-type bucketAdmin struct{ tableSyncer[bucket.Table] }
+type bucketAdmin struct {
+	*Core
+	syncer.Syncer[bucket.Table]
+}
 
 func newBucketAdmin(c *Core) bucketAdmin {
-	return bucketAdmin{tableSyncer[bucket.Table]{Core: c, name: "bucket properties", table: c.bucketTable, send: c.client.SyncBuckets}}
+	return bucketAdmin{c, syncer.Syncer[bucket.Table]{
+		Cluster: protocolAdapter{c}, Name: "bucket properties", Local: c.bucketTable, Send: c.client.SyncBuckets, Log: c.world.Log,
+	}}
 }
 
 // lookUpBucket returns the properties of a bucket. It fails with a retryable error in two cases: a new node
@@ -102,7 +107,7 @@ func (b bucketAdmin) Put(ctx context.Context, name string, c bucket.Change) (unr
 		return t.Put(name, c, b.id, b.world.Now())
 	})
 	if err == nil && len(unreached) == 0 && c.AwaitMigration {
-		b.awaitMigrationToHomes(ctx, name)
+		b.migrator.AwaitHomes(ctx, name)
 	}
 	return unreached, err
 }
@@ -160,21 +165,22 @@ func (b bucketAdmin) Pending(e bucket.Entry) (names []string) {
 // tables, so that this update supersedes their earlier ones. It returns the names of the nodes that it could
 // not reach.
 func (b bucketAdmin) updateTable(ctx context.Context, fn func(bucket.Table) (bucket.Table, error)) (unreached []string, err error) {
-	_, err = b.syncBeforeUpdate(ctx)
+	err = b.checkJoined()
 	if err == nil {
-		err = b.table.Change(fn)
+		b.SyncAll(ctx)
+		err = b.Local.Change(fn)
 	}
 	if err != nil {
 		return nil, err
 	}
 	defer b.notifyChange()
-	return b.syncAll(ctx).failed, nil
+	return b.SyncAll(ctx).Failed, nil
 }
 
 // notifyChange wakes the tasks that act on changes of the bucket table.
 func (b bucketAdmin) notifyChange() {
-	b.pledges.wake()
-	notify.Set(b.migrationDue)
+	b.pledges.Wake()
+	b.migrator.Wake()
 }
 
 // Told merges another node's table. A change may give this node records that it has pledged to refuse.
@@ -182,7 +188,7 @@ func (b bucketAdmin) Told(m tablesync.Message[bucket.Table]) (tablesync.Message[
 	if m.Table.Digest() != 0 {
 		defer b.notifyChange()
 	}
-	return b.tableSyncer.Told(m)
+	return b.Syncer.Told(m)
 }
 
 // BucketAdmin returns the operations that create, change and delete buckets. It must be called after Connect.

@@ -12,6 +12,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/base/broadcast"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 	"github.com/starling-kv/starling/kv"
@@ -182,7 +183,7 @@ func (c *clockSync) Run(ctx context.Context) {
 
 func (c *clockSync) readMemberClocks(ctx context.Context, members []ring.Member) {
 	live := slices.DeleteFunc(slices.Clone(members), func(m ring.Member) bool { return m.ID == c.core.id || !c.core.discovery.Alive(m.ID) })
-	for _, r := range callMembers(live, func(id kv.NodeID) (struct{}, error) { return struct{}{}, c.readPeerClocks(ctx, id) }) {
+	for _, r := range broadcast.CallMembers(live, func(id kv.NodeID) (struct{}, error) { return struct{}{}, c.readPeerClocks(ctx, id) }) {
 		if r.Err != nil {
 			c.core.world.Log.Debug("could not read the clock of a member", zap.String("of", r.From.Name), zap.Error(r.Err))
 		}

@@ -16,12 +16,15 @@ import (
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/bucket/migration"
+	"github.com/starling-kv/starling/internal/bucket/smalln/tracker"
 	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/internal/link/setup"
 	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/internal/reap/pledge/keeper"
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
@@ -147,8 +150,8 @@ type Core struct {
 	tablesUnknown  atomic.Bool // whether the node has never received the bucket and access tables
 	ledger         *recovery.Tracker
 	admission      *admission
-	pledges        *pledgeKeeper
-	migrationDue   chan struct{} // signaled when the bucket table may have changed
+	pledges        *keeper.Keeper
+	migrator       *migration.Migrator
 	replica        *replica.Replica
 	coordinator    *coordinator.Coordinator
 	transport      transport.Transport
@@ -161,7 +164,7 @@ type Core struct {
 	sessions       *session.Tracker
 	damagedScans   atomic.Uint64 // see noteIncompleteScan
 	siblings       siblingTracker
-	smallN         *smallNTracker
+	smallN         *tracker.Tracker
 	releases       knownReleases
 	pubsub         pubsubRelay
 	watches        *watch.Hub
@@ -192,7 +195,7 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	if w.Clock == nil {
 		w.Clock = NewClock(w.Now)
 	}
-	c := &Core{id: id, world: w, opts: o, migrationDue: make(chan struct{}, 1), linksDue: make(chan struct{}, 1)}
+	c := &Core{id: id, world: w, opts: o, linksDue: make(chan struct{}, 1)}
 	c.clockSync = clockSync{core: c, readings: make(map[kv.NodeID]kv.Reading)}
 	c.pubsub = pubsubRelay{core: c, introduced: make(chan struct{})}
 	o.Storage.OnIndexStep = func(err error) { _ = background.KeyIndex.Report(w.Log, err) }
@@ -209,7 +212,7 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	o.Storage.OnChange = func(partition uint16, key kv.Key, r kv.Record) {
 		c.feeder.NoteChange(partition, key)
 		c.siblings.noteRecord(key, r, w.Now)
-		c.smallN.noteRecord(partition, key, r.NMax)
+		c.smallN.NoteRecord(partition, key, r.NMax)
 		c.pendingLogs.NoteStored(key, r)
 		c.linkSetup.NoteRecord(key, &r)
 		if o.Waits != nil {
@@ -321,10 +324,10 @@ func (c *Core) openReplica() (err error) {
 	c.replica, err = replica.New(replica.Config{
 		Self: c.id, Store: c.store, View: c.views.Current, PendingView: c.pendingLayouts.PendingView, Sync: c.opts.Sync, Tracker: c.admission,
 		ScheduleCheck: func(partition uint16, leaf uint8) { c.repairs.exchanger.ScheduleCheck(partition, leaf) },
-		Refuses:       c.pledges.refuses,
+		Refuses:       c.pledges.Refuses,
 		Sessions:      c.sessions,
 		StableN:       c.findStableN,
-		HasSmallN:     c.smallN.hasBucket,
+		HasSmallN:     c.smallN.HasBucket,
 		HomeBuckets:   homedBuckets{c},
 		Clock:         c.world.Clock,
 		Log:           c.world.Log.Named("replica"),
@@ -361,6 +364,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Space: spaceChecker{c}, LastLossTime: c.ledger.LastLossTime,
 	}, wholekey.Runner{Next: atomicbatch.Runner{Next: c.opts.Runner}})
 	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
+	c.connectProtocols()
 	c.initLinks()
 	c.initRepairs()
 	c.initBackups()
@@ -373,14 +377,13 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Tracer: c.opts.Tracer, LinkSetup: c.linkSetup.ServeNode, LinkTraffic: c.links,
 		SchedulerLag: c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
 		Clocks: c.clockSync.localClocks, Changes: c.watches, ReserveReapNumbers: c.replica.ReserveReapNumbers,
-		Releases: c.releases.currentTable, Pledges: c.pledges, RedisStatus: c.opts.RedisStatus, SmallN: c.smallN.newSyncer().Told,
+		Releases: c.releases.currentTable, Pledges: c.pledges, RedisStatus: c.opts.RedisStatus, SmallN: c.smallN.NewSyncer().Told,
 	})
 	if err := c.store.ScanDamagedLeaves(c.repairs.exchanger.ScheduleCheck); err != nil {
 		return err
 	}
 	early.server.Store(c.peers)
-	c.running.Go(func() { c.links.Run(c.stopping) })
-	c.repairs.run(c.stopping, c.feeder, &c.running, forkRandom(c.world.Random))
+	c.startWorkers()
 	return nil
 }
 
@@ -453,7 +456,9 @@ func (c *Core) Close() error {
 	if c.views != nil {
 		c.views.Wait()
 	}
-	c.smallN.markComplete()
+	if c.smallN != nil && !c.opts.Standby {
+		c.smallN.MarkComplete()
+	}
 	c.recordCleanClose()
 	return errors.Join(append(errs, c.store.Close())...)
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/tablesync/syncer"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -98,7 +99,7 @@ func (c *Core) suspendHomeZones(ctx context.Context, partitions []uint16) {
 		return
 	}
 	// A node that misses the request keeps the snapshot unsettled, and the next attempt sends it again.
-	CallOthers(ctx, c, syncTimeout, func(ctx context.Context, id kv.NodeID) (struct{}, error) {
+	CallOthers(ctx, c, syncer.Timeout, func(ctx context.Context, id kv.NodeID) (struct{}, error) {
 		return struct{}{}, c.client.SuspendHomeZones(ctx, id, partitions)
 	})
 	for _, p := range partitions {

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/broadcast"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/internal/link/setup"
@@ -58,17 +59,18 @@ func (a setupAdapter) ChangeTable(change func(bucket.Table) (bucket.Table, error
 }
 
 func (a setupAdapter) SyncTable(ctx context.Context) []string {
-	return newBucketAdmin(a.core).syncAll(ctx).failed
+	return newBucketAdmin(a.core).SyncAll(ctx).Failed
 }
 
 func (a setupAdapter) CallAll(ctx context.Context, timeout time.Duration, request []byte) (replies []setup.NodeReply) {
 	c := a.core
-	for _, r := range callMembers(append(c.otherNodes(), ring.Member{ID: c.id, Name: c.NodeName(c.id)}), func(id kv.NodeID) ([]byte, error) {
+	nodes := append(c.otherNodes(), ring.Member{ID: c.id, Name: c.NodeName(c.id)})
+	for _, r := range broadcast.CallMembers(nodes, func(id kv.NodeID) ([]byte, error) {
 		switch {
 		case id == c.id:
 			return c.linkSetup.ServeNode(ctx, request)
 		case !c.discovery.Alive(id):
-			return nil, errNodeDown
+			return nil, broadcast.ErrNodeDown
 		}
 		ctx, cancel := c.WithTimeoutFor(ctx, id, timeout)
 		defer cancel()

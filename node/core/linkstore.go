@@ -109,3 +109,6 @@ func (s *changeScan) scanRange(first, last uint8, fn func([]link.Offer) error) e
 	}
 	return nil
 }
+
+// errPageFull ends a scan early.
+var errPageFull = errors.New("the page is full")

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/broadcast"
 	"github.com/starling-kv/starling/internal/base/notify"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/link"
@@ -17,7 +18,7 @@ func (c *Core) initLinks() {
 	c.links = link.NewService(link.Config{
 		Self: c.id, Store: linkStore{c.store, c}, Replica: c.replica, Members: c.client, Transport: c.world.Links, Clock: c.world.Clock,
 		Log: c.world.Log.Named("link"), DefaultN: c.opts.Defaults.N, Buckets: c.Buckets, View: c.views.Current,
-		ListMembers: func() []kv.NodeID { return memberIDs(c.pendingLayouts.ActiveView()) },
+		ListMembers: func() []kv.NodeID { return broadcast.MemberIDs(c.pendingLayouts.ActiveView()) },
 		IsAlive:     c.discovery.Alive, IsBusy: c.IsBusy, UnsealToken: c.UnsealLinkToken, Addresses: c.world.LinkAddresses,
 		IsReady:   func() bool { return c.Registered() && c.world.Clock.Runs() && c.views.Current().Newest() != nil },
 		CheckLoss: func(name string) error { return c.linkSetup.CheckLoss(name) }, MeasureStranded: c.measureStranded,
@@ -46,7 +47,7 @@ func (c *Core) measureStranded(name string) (age time.Duration, isStranded bool)
 // isOutageCovered reports whether a member is down while each of its partitions has a live replica. Such an outage must not
 // show as lag. A wait for the link fails anyway while a member is down.
 func (c *Core) isOutageCovered(id kv.NodeID, n int) bool {
-	if c.discovery.Alive(id) || !slices.Contains(memberIDs(c.pendingLayouts.ActiveView()), id) {
+	if c.discovery.Alive(id) || !slices.Contains(broadcast.MemberIDs(c.pendingLayouts.ActiveView()), id) {
 		return false
 	}
 	view := c.views.Current()

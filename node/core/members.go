@@ -3,12 +3,10 @@ package core
 import (
 	"cmp"
 	"context"
-	"errors"
 	"slices"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/starling-kv/starling/internal/base/broadcast"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
@@ -38,48 +36,12 @@ func (c *Core) otherNodes() []ring.Member {
 	return slices.DeleteFunc(c.allNodes(), func(m ring.Member) bool { return m.ID == c.id })
 }
 
-// maxConcurrentCalls limits how many nodes callMembers calls at the same time. The calls mostly wait for the network.
-const maxConcurrentCalls = 128
-
-// errNodeDown is the error for a node that was not called because the failure detector considers it down.
-var errNodeDown = errors.New("the node appears to be down")
-
 // Reply is the result of a call to one other node: a value or an error.
-type Reply[T any] struct {
-	From  ring.Member
-	Value T
-	Err   error
-}
+type Reply[T any] = broadcast.Reply[T]
 
-// CallOthers runs call concurrently for every other live node, each with the deadline of [Core.WithTimeoutFor].
-// It returns a reply for every other node, sorted by id. A node that is considered down is not called, and its
-// reply holds an error.
+// CallOthers runs call concurrently for every other live node. See [broadcast.CallOthers].
 func CallOthers[T any](ctx context.Context, c *Core, timeout time.Duration, call func(context.Context, kv.NodeID) (T, error)) []Reply[T] {
-	return callMembers(c.otherNodes(), func(id kv.NodeID) (none T, err error) {
-		if !c.discovery.Alive(id) {
-			return none, errNodeDown
-		}
-		ctx, cancel := c.WithTimeoutFor(ctx, id, timeout)
-		defer cancel()
-		return call(ctx, id)
-	})
-}
-
-// callMembers runs call concurrently for the members, so that their round trips do not add up. The replies are
-// in the order of the members.
-func callMembers[T any](members []ring.Member, call func(kv.NodeID) (T, error)) []Reply[T] {
-	replies := make([]Reply[T], len(members))
-	var group errgroup.Group
-	group.SetLimit(maxConcurrentCalls)
-	for i, m := range members {
-		replies[i].From = m
-		group.Go(func() error {
-			replies[i].Value, replies[i].Err = call(m.ID)
-			return nil
-		})
-	}
-	_ = group.Wait() // the goroutines always return nil
-	return replies
+	return broadcast.CallOthers(ctx, protocolAdapter{c}, timeout, call)
 }
 
 // WithTimeoutFor returns a context for calling a node. Its timeout is the one for a node nearby, extended
@@ -107,13 +69,4 @@ func (c *Core) NodeName(id kv.NodeID) string {
 		}
 	}
 	return id.String()
-}
-
-func memberIDs(v ring.View) []kv.NodeID {
-	members := v.Members()
-	ids := make([]kv.NodeID, len(members))
-	for i, m := range members {
-		ids[i] = m.ID
-	}
-	return ids
 }

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/broadcast"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/pubsub"
 	"github.com/starling-kv/starling/kv"
@@ -59,7 +60,7 @@ func (m *pubsubRelay) sendToSubscribers(
 	ctx context.Context, channels *pubsub.Filter, send func(context.Context, kv.NodeID, func(pubsub.Filter)) (int, error),
 ) (receivers int) {
 	nodes := slices.DeleteFunc(m.core.otherNodes(), func(n ring.Member) bool { return m.canSkip(n.ID, channels) })
-	for _, reply := range callMembers(nodes, func(id kv.NodeID) (int, error) {
+	for _, reply := range broadcast.CallMembers(nodes, func(id kv.NodeID) (int, error) {
 		ctx, cancel := m.core.WithTimeoutFor(ctx, id, broadcastTimeout)
 		defer cancel()
 		defer m.tried.LoadOrStore(id, true)
@@ -105,7 +106,7 @@ func (m *pubsubRelay) Introduce(ctx context.Context) {
 		return
 	}
 	defer close(m.introduced)
-	callMembers(m.core.otherNodes(), func(id kv.NodeID) (known bool, err error) {
+	broadcast.CallMembers(m.core.otherNodes(), func(id kv.NodeID) (known bool, err error) {
 		ctx, cancel := m.core.WithTimeoutFor(context.WithoutCancel(ctx), id, pubsub.PromiseLifetime)
 		defer cancel()
 		for {

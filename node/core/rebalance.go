@@ -259,7 +259,7 @@ func (c *Core) onLayoutChange() {
 	c.quarantineIfNotJoining()
 	c.ledger.WakeAnnouncer()
 	c.admission.wake()
-	c.pledges.wake()
+	c.pledges.Wake()
 	c.repairs.exchanger.Wake()
 	c.repairs.quarantine.Wake() // this node may have become a replica of keys that it holds in quarantine
 	c.repairs.rebalancer.Wake()

@@ -10,6 +10,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/starling-kv/starling/internal/base/broadcast"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/peer"
@@ -96,7 +97,7 @@ func (s clusterScripts) Known(ctx context.Context, shas []string) []bool {
 func (s clusterScripts) Flush(ctx context.Context) error {
 	s.opts.Scripts.Flush()
 	for _, a := range s.broadcastRequest(ctx, peer.ScriptFlush, "") {
-		if a.Err != nil && !errors.Is(a.Err, errNodeDown) { // a node that is down has no cached scripts
+		if a.Err != nil && !errors.Is(a.Err, broadcast.ErrNodeDown) { // a node that is down has no cached scripts
 			return a.Err
 		}
 	}

@@ -12,9 +12,11 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/base/broadcast"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/base/notify"
 	"github.com/starling-kv/starling/internal/release"
+	"github.com/starling-kv/starling/internal/tablesync/syncer"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
@@ -97,7 +99,7 @@ func (r *knownReleases) changeTable(change func(release.Table) release.Table) {
 }
 
 func (c *Core) listOtherMembers(v ring.View) []kv.NodeID {
-	return slices.DeleteFunc(memberIDs(v), func(id kv.NodeID) bool { return id == c.id })
+	return slices.DeleteFunc(broadcast.MemberIDs(v), func(id kv.NodeID) bool { return id == c.id })
 }
 
 // loadReleases reads the stored table. An unreadable one does not stop the node, which can learn the releases again.
@@ -120,7 +122,7 @@ const releasesStoreDelay = 7 * time.Millisecond
 // maintainReleases keeps the table complete and stored, until ctx is done. It does the same work whichever event wakes it,
 // because select chooses at random, and a simulation must be repeatable.
 func (c *Core) maintainReleases(ctx context.Context) {
-	for turn, due := 0, time.Now().Add(livenessPollInterval); ; {
+	for turn, due := 0, time.Now().Add(syncer.PollInterval); ; {
 		select {
 		case <-ctx.Done():
 			return
@@ -137,7 +139,7 @@ func (c *Core) maintainReleases(ctx context.Context) {
 			turn++
 			c.forgetDepartedReleases()
 			c.fetchMissingReleases(ctx, turn)
-			due = time.Now().Add(livenessPollInterval)
+			due = time.Now().Add(syncer.PollInterval)
 		}
 	}
 }
@@ -207,7 +209,7 @@ func (c *Core) checkNoSkippedRelease() error {
 	if c.OldestRelease() >= release.Previous {
 		return nil
 	}
-	members := memberIDs(c.pendingLayouts.PendingView())
+	members := broadcast.MemberIDs(c.pendingLayouts.PendingView())
 	if !slices.ContainsFunc(members, func(id kv.NodeID) bool { return c.ReleaseOf(id) == release.Previous }) {
 		return nil
 	}

@@ -56,7 +56,6 @@ type repairs struct {
 	keeper       *recovery.Announcer
 	relay        *recovery.Relay
 	quarantine   *quarantine.Quarantine
-	admission    *admission
 	repairLog    *repairlog.Log
 	hintLog      *hints.Log
 	replayer     *hints.Replayer
@@ -68,9 +67,6 @@ type repairs struct {
 	rebalancer   *rebalance.Rebalancer
 	cleaner      *cleanup.Cleaner
 	rivals       *rivalFinder
-	buckets      bucketAdmin
-	tokens       accessAdmin
-	migration    *migration
 
 	// drained maps each node to the time of the latest local data loss for which [repairAdapter.AwaitWrites] has waited for it.
 	drained sync.Map
@@ -85,7 +81,6 @@ func (c *Core) initRepairs() {
 	adapter := repairAdapter{c, c.store}
 	r := &c.repairs
 	o := c.opts.Repairs
-	r.admission = c.admission
 	r.quarantine = quarantine.New(quarantine.Config{
 		Self: c.id, Records: replica.QuarantineStore{Replica: c.replica}, Metadata: recoveryMetadata{c.metadata()}, Tracker: adapter,
 		Requests: restoreRequests{c.coordinator}, Owners: adapter.Owners,
@@ -138,8 +133,6 @@ func (c *Core) initRepairs() {
 		Self: c.id, Layouts: rebalancerAdapter{layoutService{c}}, N: c.opts.Defaults.N, Log: log.Named("change"),
 	})
 	r.rivals = newRivalFinder(c)
-	r.buckets, r.tokens = newBucketAdmin(c), newAccessAdmin(c)
-	r.migration = &migration{bucketAdmin: r.buckets, announced: make(map[string]announcement)}
 }
 
 // initAnnouncer creates the components that send this node's starts and checkpoints to the other members.
@@ -168,27 +161,6 @@ func forkRandom(random func() uint64) func() uint64 {
 		binary.LittleEndian.PutUint64(seed[i:], random())
 	}
 	return rand.NewChaCha8(seed).Uint64
-}
-
-// maxStartDelay limits the random delay before each background component starts.
-const maxStartDelay = time.Millisecond
-
-// run starts the background components, which stop when ctx is done. Each starts after a random delay,
-// because some of their periods are multiples of others, and they would otherwise always wake up together.
-func (r *repairs) run(ctx context.Context, feeder *antientropy.Feeder, running *sync.WaitGroup, random func() uint64) {
-	for _, fn := range []func(context.Context){
-		r.keeper.Run, r.admission.Run, r.quarantine.Run, r.hintLog.Run, r.replayer.Run, r.readRepairer.Run, r.exchanger.Run, r.reaper.Run,
-		r.rebalancer.Run, r.cleaner.Run, feeder.Run, r.rivals.Run, r.buckets.Run, r.tokens.Run, r.migration.Run,
-		r.admission.core.clockSync.Run, r.admission.core.maintainReleases, r.admission.core.pledges.Run, r.admission.core.runSessionRounds,
-		r.admission.core.smallN.runReports, r.admission.core.smallN.runChecks, r.admission.core.smallN.newSyncer().Run,
-		r.admission.core.linkSetup.Run,
-	} {
-		delay := time.Duration(random() % uint64(maxStartDelay))
-		running.Go(func() {
-			_ = deadline.Sleep(ctx, delay)
-			fn(ctx)
-		})
-	}
 }
 
 // ReportMissed stores a hint that the target replica has missed a write. It implements [message.Repairs].

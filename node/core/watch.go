@@ -5,6 +5,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/broadcast"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
@@ -16,7 +17,7 @@ type watchAdapter struct{ *Core }
 
 // Members returns the ids of all members and joining nodes.
 func (w watchAdapter) Members() []kv.NodeID {
-	return memberIDs(w.pendingLayouts.PendingView())
+	return broadcast.MemberIDs(w.pendingLayouts.PendingView())
 }
 
 // Partitions returns the number of partitions in the cluster.

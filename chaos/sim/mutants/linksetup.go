@@ -102,7 +102,7 @@ func linkPauseSceneBugs() []plantedBug {
 		plant("lets a layout retire unreviewed", linkKeepsDeleted, "lost_by_removal",
 			edit{"node/core/rebalance.go", "l.linkSetup.HasReviewedChange(ahead)", "true"}),
 		plant("lets n change unreviewed", linkKeepsDeleted, "lost_while_n_rises",
-			edit{"node/core/migration.go", "m.linkSetup.ReviewReplicas(ctx, name)", "error(nil)"}),
+			edit{"internal/bucket/migration/migration.go", "m.cfg.ReviewReplicas(ctx, name)", "error(nil)"}),
 		plant("waits for absent members", "a change goes on without absent members", "lost_while_absent",
 			edit{linkSetupDir + "pause.go", "c.view.Newest().IsAbsent(id)", "false"}),
 		plant("requests no refill", linkDelivers, "old_disk", edit{linkSetupDir + "losses.go", "s.NeedsRefill || m.isPaused(name)", "false"}),

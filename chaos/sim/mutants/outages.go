@@ -48,7 +48,7 @@ func outageBugs() []plantedBug {
 		{
 			name: "a withdrawn pledge leaves no gap", breaks: "a node that rounds have left out does not vouch for a cursor",
 			pkg: "./chaos/sim", test: "TestCollectedDeleteOutlivesNarrowRound",
-			file: "node/core/pledges.go",
+			file: "internal/reap/pledge/keeper/keeper.go",
 			old:  "ReapNumber(p) > 0",
 			new:  "ReapNumber(p) > 0 && false",
 		},

@@ -42,7 +42,7 @@ func regionBugs() []plantedBug {
 		{
 			name: "each distant member is called in turn", breaks: "a join does not slow down with more members",
 			pkg: sim, test: "TestRegionsLetNodesRestartAndJoin",
-			file: "node/core/members.go",
+			file: "internal/base/broadcast/broadcast.go",
 			old:  "group.SetLimit(maxConcurrentCalls)",
 			new:  "group.SetLimit(1)",
 		},

@@ -74,8 +74,8 @@ func repairBugs() []plantedBug {
 		},
 		{
 			name: "no background repair runs", breaks: "a healed cluster converges by itself",
-			file: "node/core/repairs.go",
-			old:  " r.replayer.Run, r.readRepairer.Run, r.exchanger.Run,",
+			file: "node/core/workers.go",
+			old:  "\t\t{name: \"hinted_handoff\", run: r.replayer.Run},\n\t\t{name: \"read_repair\", run: r.readRepairer.Run},\n\t\t{name: \"anti_entropy\", run: r.exchanger.Run},\n",
 			new:  "",
 		},
 		{

@@ -41,7 +41,7 @@ func resizeBugs() []plantedBug {
 		{
 			name: "epochs stay with the quorum of another n", breaks: "a deposed home commits nothing",
 			pkg: "./chaos/sim", test: "TestDeposedHomeAfterNewN",
-			file: "node/core/migration.go",
+			file: "internal/bucket/migration/migration.go",
 			old:  "if e.HasHomes {",
 			new:  "if false {",
 		},

@@ -20,9 +20,9 @@ func transitionBugs() []plantedBug {
 		{
 			name: "the migration to homes is tried only once", breaks: "a home sees the writes that were made with w=1 or a smaller n",
 			pkg: "./chaos/sim", test: "TestMigrationToHomesWithANodeDown",
-			file: "node/core/migration.go",
-			old:  "o.ID != m.id && !m.discovery.Alive(o.ID)",
-			new:  "o.ID != m.id",
+			file: "internal/bucket/migration/migration.go",
+			old:  "o.ID != m.cfg.Self && !m.cfg.Node.Alive(o.ID)",
+			new:  "o.ID != m.cfg.Self",
 		},
 	}
 }

@@ -64,6 +64,7 @@ var layers = []layer{
 	{path: "internal/pubsub", rank: 30},
 	{path: "internal/diagnostics/repairlog", rank: 30},
 
+	{path: "internal/base/broadcast", rank: 40},
 	{path: "internal/auth/audit", rank: 40},
 	{path: "hints", rank: 40},
 	{path: "readrepair", rank: 40},
@@ -124,9 +125,14 @@ var layers = []layer{
 	{path: "node/certificate", rank: 130},
 	{path: "node/resp", rank: 130},
 
+	{path: "internal/tablesync/syncer", rank: 132},
+	{path: "internal/bucket/migration", rank: 135},
+	{path: "internal/bucket/smalln/tracker", rank: 135},
+	{path: "internal/reap/pledge/keeper", rank: 135},
 	{path: "internal/diagnostics/doctor", rank: 135, pure: true},
 	{path: "node/backups", rank: 135},
 	{path: "node/usage", rank: 135},
+	{path: "node/internal/health", rank: 138},
 	{path: "node/core", rank: 138},
 	{path: "node/standby", rank: 139},
 	{path: "node", rank: 140},

@@ -3,8 +3,8 @@
 // A job reports the result of each attempt with [Job.Report]. The node's [Monitor] travels with its logger, so all code that
 // can log an error can report it too, at any log level. Reports only inform operators: no request depends on them.
 //
-// internal/dev/layers/testdata/logged_errors.txt says for each logged error how an operator learns of it, and a test keeps
-// that list complete.
+// An error that is only logged can last for weeks while starling doctor reports a healthy cluster. So report every error
+// that can last, unless the doctor has a check of its own for it.
 package background
 
 import (

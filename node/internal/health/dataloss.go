@@ -1,22 +1,22 @@
-package node
+package health
 
 import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"net/http"
 	"slices"
 	"sync"
 	"time"
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/base/broadcast"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
-	"github.com/starling-kv/starling/node/core"
+	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -35,8 +35,7 @@ import (
 // default replication factor. The partition stays marked as lost, across restarts and further replacements,
 // until an operator acknowledges the loss. All this only informs operators: requests never depend on it.
 
-// copyRecordVersion is the format version of the copyRecord, which is stored as JSON under
-// [core.MetadataCopies].
+// copyRecordVersion is the format version of the copyRecord, which is stored as JSON.
 const copyRecordVersion = 1
 
 // copyRecord is a node's durable state for detecting data loss. Intact lists the partitions whose data this
@@ -84,12 +83,27 @@ const (
 	// reportLifetime is how long this node caches a peer's report of which partitions still have their data.
 	// Copying many partitions from one peer thus needs only one such report.
 	reportLifetime = time.Second
+	// reportTimeout limits the wait for such a report.
+	reportTimeout = time.Second
 )
 
-// lossDetector detects partitions whose data was lost on all replicas. It maintains this node's copyRecord,
+// LossNode is the node whose copies a [LossDetector] tracks.
+type LossNode interface {
+	Cluster
+	Tracker() *recovery.Tracker
+	Registered() bool
+	// FetchRepairState returns another node's report, and FetchRepairStates those of all others. A failed report is nil.
+	FetchRepairState(ctx context.Context, id kv.NodeID) (*schema.RepairState, error)
+	FetchRepairStates(ctx context.Context, timeout time.Duration) []broadcast.Reply[*schema.RepairState]
+}
+
+// LossDetector detects partitions whose data was lost on all replicas. It maintains this node's copyRecord,
 // and compares it with those of the other replicas. It is safe for concurrent use.
-type lossDetector struct {
-	node *Node
+type LossDetector struct {
+	node     LossNode
+	journal  membership.Journal
+	defaultN int
+	log      *zap.Logger
 
 	mu     sync.Mutex
 	record copyRecord
@@ -111,31 +125,28 @@ type sourceReport struct {
 	at    time.Time
 }
 
-// openLossDetector loads the lossDetector's state from disk. It also subscribes the detector to completed
-// partition transfers, because a transfer can restore data that this node had lost.
-func (n *Node) openLossDetector() error {
-	d := &n.loss
-	d.node, d.reports = n, make(map[kv.NodeID]sourceReport)
-	n.OnMerged(d.noteMerged)
-	n.onClose(func() error { d.trySave(); return nil })
-	stored, err := n.Store().GetMeta(core.MetadataCopies)
+// OpenLossDetector loads the detector's state from journal. The caller must pass completed partition transfers to
+// [LossDetector.NoteMerged], because a transfer can restore data that this node had lost.
+func OpenLossDetector(n LossNode, journal membership.Journal, defaultN int, log *zap.Logger) (*LossDetector, error) {
+	d := &LossDetector{node: n, journal: journal, defaultN: defaultN, log: log, reports: make(map[kv.NodeID]sourceReport)}
+	stored, err := journal.Load()
 	if d.stored = len(stored) > 0; err == nil && d.stored {
 		err = json.Unmarshal(stored, &d.record)
 	}
 	if err != nil {
-		return fmt.Errorf("load the record of intact copies: %w", err)
+		return nil, fmt.Errorf("load the record of intact copies: %w", err)
 	}
 	if d.record.Version > copyRecordVersion {
-		return fmt.Errorf("the record of intact copies has version %d, but this node supports only %d: start the release that wrote it",
+		return nil, fmt.Errorf("the record of intact copies has version %d, but this node supports only %d: start the release that wrote it",
 			d.record.Version, copyRecordVersion)
 	}
-	return nil
+	return d, nil
 }
 
 // updateRecord lets edit change the lists of the partitions whose data this node still has, and of those lost
 // on all replicas. edit reports whether it changed anything. The lists are first brought up to date with any
 // disk rollback or rebalancing. updateRecord does nothing until the node knows a ring layout.
-func (d *lossDetector) updateRecord(edit func(r *copyRecord) (changed bool)) {
+func (d *LossDetector) updateRecord(edit func(r *copyRecord) (changed bool)) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	n, r := d.node, &d.record
@@ -163,7 +174,7 @@ func (d *lossDetector) updateRecord(edit func(r *copyRecord) (changed bool)) {
 	if d.view != ahead.Digest() {
 		d.view = ahead.Digest()
 		for _, p := range r.Intact.List() {
-			if !ahead.Owns(n.ID(), ring.Partition(p), n.cfg.Defaults.N) {
+			if !ahead.Owns(n.ID(), ring.Partition(p), d.defaultN) {
 				r.Intact.Remove(p)
 				d.unsaved = true
 			}
@@ -174,10 +185,10 @@ func (d *lossDetector) updateRecord(edit func(r *copyRecord) (changed bool)) {
 
 // startsIntact reports whether a node without a copyRecord may assume that it has a partition's data, given the
 // cause of its last data loss.
-func (d *lossDetector) startsIntact(partition int, cause recovery.Cause) bool {
+func (d *LossDetector) startsIntact(partition int, cause recovery.Cause) bool {
 	n := d.node
 	// A partition's only replica has nobody to catch up from, so it counts as in sync even with an empty disk.
-	if cause == recovery.CauseRollback && len(n.Views().Current().Owners(ring.Partition(partition), n.cfg.Defaults.N)) == 1 {
+	if cause == recovery.CauseRollback && len(n.Views().Current().Owners(ring.Partition(partition), d.defaultN)) == 1 {
 		return false
 	}
 	return d.isEstablished(n.ID(), partition) && (cause == recovery.CauseUnsynced || d.hasMergedAll(partition))
@@ -185,20 +196,20 @@ func (d *lossDetector) startsIntact(partition int, cause recovery.Cause) bool {
 
 // isEstablished reports whether a node was already a replica of the partition before the current rebalancing,
 // if any, began.
-func (d *lossDetector) isEstablished(id kv.NodeID, partition int) bool {
+func (d *LossDetector) isEstablished(id kv.NodeID, partition int) bool {
 	return slices.ContainsFunc(d.node.Views().Current().Roots(), func(l *ring.Layout) bool {
-		return slices.Contains(l.Owners(ring.Partition(partition))[:min(d.node.cfg.Defaults.N, l.Width())], id)
+		return slices.Contains(l.Owners(ring.Partition(partition))[:min(d.defaultN, l.Width())], id)
 	})
 }
 
 // hasMergedAll reports whether the node has finished catching up from all other replicas of the partition.
-func (d *lossDetector) hasMergedAll(partition int) bool {
+func (d *LossDetector) hasMergedAll(partition int) bool {
 	n := d.node
-	return n.Tracker().InSync(uint16(partition), n.Views().Current().Owners(ring.Partition(partition), n.cfg.Defaults.N))
+	return n.Tracker().InSync(uint16(partition), n.Views().Current().Owners(ring.Partition(partition), d.defaultN))
 }
 
 // saveRecord writes the list of intact and lost partitions to disk if it has changed.
-func (d *lossDetector) saveRecord() error {
+func (d *LossDetector) saveRecord() error {
 	d.mu.Lock()
 	unsaved := d.unsaved
 	d.mu.Unlock()
@@ -207,7 +218,7 @@ func (d *lossDetector) saveRecord() error {
 	}
 	// Metadata updates run one at a time. Encoding d.record inside the update ensures that concurrent saves
 	// reach the disk in the right order.
-	err := d.node.UpdateMetadata(core.MetadataCopies, func([]byte) ([]byte, error) {
+	err := d.journal.Update(func([]byte) ([]byte, error) {
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		d.unsaved = false
@@ -219,9 +230,9 @@ func (d *lossDetector) saveRecord() error {
 	return err
 }
 
-// reportCopies returns this node's copyRecord in the form that operators and other nodes read. It lists the
+// ReportCopies returns this node's copyRecord in the form that operators and other nodes read. It lists the
 // partitions whose data this node still has, and those that were lost on all replicas.
-func (d *lossDetector) reportCopies() *schema.CopyState {
+func (d *LossDetector) ReportCopies() *schema.CopyState {
 	out := new(schema.CopyState)
 	d.updateRecord(func(r *copyRecord) bool {
 		out.Intact, out.Lost, out.LostSince = slices.Clone(r.Intact), r.Lost.List(), r.LostSince
@@ -230,19 +241,19 @@ func (d *lossDetector) reportCopies() *schema.CopyState {
 	return out
 }
 
-// noteMerged is called after this node has copied partitions from the node source. For each partition whose
+// NoteMerged is called after this node has copied partitions from the node source. For each partition whose
 // data survived on source, it records that this node now has the data too.
 //
 // source cannot have deleted its copies yet. It may do so only once the transfer is recorded as complete,
-// which happens after noteMerged returns.
-func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partitions []uint16) error {
+// which happens after NoteMerged returns.
+func (d *LossDetector) NoteMerged(ctx context.Context, source kv.NodeID, partitions []uint16) error {
 	n := d.node
 	var wanted []int
 	var first bool
 	d.updateRecord(func(r *copyRecord) bool {
 		ahead := n.PendingLayouts().PendingView()
 		for _, p := range partitions {
-			if !r.Intact.Has(int(p)) && !r.Lost.Has(int(p)) && ahead.Owns(n.ID(), ring.Partition(p), n.cfg.Defaults.N) {
+			if !r.Intact.Has(int(p)) && !r.Lost.Has(int(p)) && ahead.Owns(n.ID(), ring.Partition(p), d.defaultN) {
 				wanted = append(wanted, int(p))
 			}
 		}
@@ -252,7 +263,7 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 	// If d.record has never been saved, save it now, before the catch-up makes progress. A node that restarts
 	// in sync and finds no saved record assumes that it has never lost data.
 	if first {
-		if err := d.saveRecord(); err != nil { //nolint:contextcheck // the store always completes a write, or fails it
+		if err := d.saveRecord(); err != nil {
 			return err
 		}
 	}
@@ -275,56 +286,47 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 
 // fetchSourceReport returns a node's recent report of which partitions it holds intact, or nil if the node
 // does not respond.
-func (d *lossDetector) fetchSourceReport(ctx context.Context, source kv.NodeID) *schema.RepairState {
+func (d *LossDetector) fetchSourceReport(ctx context.Context, source kv.NodeID) *schema.RepairState {
 	d.reportsMu.Lock()
 	defer d.reportsMu.Unlock()
 	if last := d.reports[source]; time.Since(last.at) < reportLifetime {
 		return last.state
 	}
-	ctx, cancel := d.node.WithTimeoutFor(ctx, source, statusTimeout)
+	ctx, cancel := d.node.WithTimeoutFor(ctx, source, reportTimeout)
 	defer cancel()
 	// A failed request must not block catching up, so ignore the error. checkCopies will ask the replicas
 	// again later.
-	state, _ := d.fetchReport(ctx, source)
+	state, _ := d.node.FetchRepairState(ctx, source)
 	d.reports[source] = sourceReport{state, time.Now()}
 	return state
 }
 
-func (d *lossDetector) fetchReport(ctx context.Context, id kv.NodeID) (*schema.RepairState, error) {
-	state := new(schema.RepairState)
-	if err := d.node.callAdminAPI(ctx, id, http.MethodGet, "/repairs", state); err != nil {
-		return nil, err
-	}
-	return state, nil
-}
-
-// run periodically checks for partitions that were lost on all replicas, and saves the result, until the node
-// closes.
-func (d *lossDetector) run() {
-	for deadline.Sleep(d.node.running, lossCheckInterval) == nil {
-		d.checkCopies(d.node.running)
-		d.trySave()
+// Run periodically checks for partitions that were lost on all replicas, and saves the result, until ctx is done.
+func (d *LossDetector) Run(ctx context.Context) {
+	for deadline.Sleep(ctx, lossCheckInterval) == nil {
+		d.checkCopies(ctx)
+		d.TrySave()
 	}
 }
 
-// trySave saves the list of intact and lost partitions. It only logs a failure, because the next periodic
+// TrySave saves the list of intact and lost partitions. It only logs a failure, because the next periodic
 // check saves again.
-func (d *lossDetector) trySave() {
+func (d *LossDetector) TrySave() {
 	if err := d.saveRecord(); err != nil {
-		d.node.log.Debug("could not store the record of intact copies", zap.Error(err))
+		d.log.Debug("could not store the record of intact copies", zap.Error(err))
 	}
 }
 
 // checkCopies looks for partitions whose data was lost on all replicas. It examines each partition that this
 // node stores and has not yet marked as intact or lost. It asks the other replicas whether they still have
 // the data, and marks the partition accordingly.
-func (d *lossDetector) checkCopies(ctx context.Context) {
+func (d *LossDetector) checkCopies(ctx context.Context) {
 	n := d.node
 	ahead := n.PendingLayouts().PendingView()
 	var unsettled []int
 	d.updateRecord(func(r *copyRecord) bool {
 		for p := range ahead.Partitions() {
-			if !r.Intact.Has(p) && !r.Lost.Has(p) && ahead.Owns(n.ID(), ring.Partition(p), n.cfg.Defaults.N) {
+			if !r.Intact.Has(p) && !r.Lost.Has(p) && ahead.Owns(n.ID(), ring.Partition(p), d.defaultN) {
 				unsettled = append(unsettled, p)
 			}
 		}
@@ -334,7 +336,7 @@ func (d *lossDetector) checkCopies(ctx context.Context) {
 		return
 	}
 	reports := make(map[kv.NodeID]*schema.RepairState)
-	for _, a := range core.CallOthers(ctx, n.Core, statusTimeout, d.fetchReport) {
+	for _, a := range n.FetchRepairStates(ctx, reportTimeout) {
 		reports[a.From.ID] = a.Value
 	}
 	d.updateRecord(func(r *copyRecord) bool {
@@ -345,13 +347,13 @@ func (d *lossDetector) checkCopies(ctx context.Context) {
 // classifyPartitions updates r from the other replicas' reports, and reports whether it changed anything. If
 // no replica still has a partition's data, it marks the partition as lost. If some replica has the data and
 // this node has finished catching up, it marks the partition as intact.
-func (d *lossDetector) classifyPartitions(
+func (d *LossDetector) classifyPartitions(
 	r *copyRecord, ahead ring.View, partitions []int, reports map[kv.NodeID]*schema.RepairState,
 ) (changed bool) {
 	n, lost := d.node, 0
 	for _, p := range partitions {
 		var states []copyState
-		for _, id := range ahead.Owners(ring.Partition(p), n.cfg.Defaults.N) {
+		for _, id := range ahead.Owners(ring.Partition(p), d.defaultN) {
 			if id != n.ID() {
 				states = append(states, classifyCopy(reports[id], p))
 			}
@@ -374,15 +376,15 @@ func (d *lossDetector) classifyPartitions(
 		if r.LostSince.IsZero() {
 			r.LostSince = time.Now().UTC()
 		}
-		n.log.Error("data was lost: every replica of some partitions lost its disk before another node had copied them",
+		d.log.Error("data was lost: every replica of some partitions lost its disk before another node had copied them",
 			zap.Int("partitions", lost), doctor.DataLost.Field())
 	}
 	return changed || lost > 0
 }
 
-// acknowledgeLoss clears the alarm about partitions that were lost on all replicas. It durably records that
+// AcknowledgeLoss clears the alarm about partitions that were lost on all replicas. It durably records that
 // their current contents count as the cluster's complete data.
-func (d *lossDetector) acknowledgeLoss() error {
+func (d *LossDetector) AcknowledgeLoss() error {
 	d.updateRecord(func(r *copyRecord) bool {
 		lost := r.Lost.List()
 		for _, p := range lost {

@@ -1,4 +1,4 @@
-package node
+package health
 
 import (
 	"context"
@@ -15,10 +15,10 @@ const (
 	minPause            = 100 * time.Millisecond // a timer that fires this late reveals a pause
 )
 
-// pauseMeter records when the process did not run, for example because it was suspended or swapped out. Such a node replies
-// normally between its pauses, so neither gossip nor a health check notices them. The lagMeter cannot either, because it
+// PauseMeter records when the process did not run, for example because it was suspended or swapped out. Such a node replies
+// normally between its pauses, so neither gossip nor a health check notices them. The node's lag meter cannot either, because it
 // sleeps on an idle node.
-type pauseMeter struct {
+type PauseMeter struct {
 	mu     sync.Mutex
 	recent []processPause // within doctor.PauseWindow
 }
@@ -28,8 +28,8 @@ type processPause struct {
 	length time.Duration
 }
 
-// run takes samples until ctx is done.
-func (m *pauseMeter) run(ctx context.Context) {
+// Run takes samples until ctx is done.
+func (m *PauseMeter) Run(ctx context.Context) {
 	for last := time.Now(); deadline.Sleep(ctx, pauseSampleInterval) == nil; {
 		now := time.Now()
 		m.addSample(now, now.Sub(last)-pauseSampleInterval)
@@ -37,7 +37,7 @@ func (m *pauseMeter) run(ctx context.Context) {
 	}
 }
 
-func (m *pauseMeter) addSample(now time.Time, late time.Duration) {
+func (m *PauseMeter) addSample(now time.Time, late time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.recent = slices.DeleteFunc(m.recent, func(p processPause) bool { return now.Sub(p.end) > doctor.PauseWindow })
@@ -46,8 +46,8 @@ func (m *pauseMeter) addSample(now time.Time, late time.Duration) {
 	}
 }
 
-// sumRecent returns the number of recent pauses and a lower bound of their total length.
-func (m *pauseMeter) sumRecent() (count int, seconds float64) {
+// SumRecent returns the number of recent pauses and a lower bound of their total length.
+func (m *PauseMeter) SumRecent() (count int, seconds float64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, p := range m.recent {

@@ -1,4 +1,4 @@
-package node
+package health
 
 import (
 	"context"
@@ -68,10 +68,21 @@ func majorityFailure(requested int, replies []callBackResult, problem func(callB
 	return failed, why
 }
 
-// inboundProber checks whether other nodes can reach this node at its advertised addresses, by asking some of
+// InboundConfig holds the settings of an [InboundProber].
+type InboundConfig struct {
+	// The advertised peer address, and the addresses on which the node listens, appear in messages to the operator.
+	PeerAddress, PeerBind, GossipBind string
+	// Owner waits for the goroutines that connect back to other nodes.
+	Owner  *sync.WaitGroup
+	Random func() uint64
+	Log    *zap.Logger
+}
+
+// InboundProber checks whether other nodes can reach this node at its advertised addresses, by asking some of
 // them to connect back to it. It also serves the same request for other nodes.
-type inboundProber struct {
-	*Node
+type InboundProber struct {
+	node Network
+	cfg  InboundConfig
 
 	started   atomic.Bool   // whether the transport has been created
 	semaphore chan struct{} // limits how many nodes this node connects back to concurrently
@@ -80,25 +91,26 @@ type inboundProber struct {
 	diagnosis atomic.Pointer[string]
 }
 
-func newInboundProber(n *Node) *inboundProber {
-	return &inboundProber{Node: n, semaphore: make(chan struct{}, maxConcurrentCallBacks)}
+// NewInboundProber returns a prober, which refuses the requests of other nodes until Run is called.
+func NewInboundProber(n Network, cfg InboundConfig) *InboundProber {
+	return &InboundProber{node: n, cfg: cfg, semaphore: make(chan struct{}, maxConcurrentCallBacks)}
 }
 
-// currentProblem returns why other nodes cannot reach this node, with a remedy. It returns "" if they can, or
+// CurrentProblem returns why other nodes cannot reach this node, with a remedy. It returns "" if they can, or
 // if there is no other node to ask.
-func (c *inboundProber) currentProblem() string {
+func (c *InboundProber) CurrentProblem() string {
 	if why := c.diagnosis.Load(); why != nil {
 		return *why
 	}
 	return ""
 }
 
-// run repeats the reachability check until the node closes.
-func (c *inboundProber) run() {
+// Run repeats the reachability check until ctx is done.
+func (c *InboundProber) Run(ctx context.Context) {
 	c.started.Store(true)
 	failed := 0
-	for wait := callRetryDelay / 2; deadline.Sleep(c.running, wait) == nil; {
-		requested, replied, why := c.runRound()
+	for wait := callRetryDelay / 2; deadline.Sleep(ctx, wait) == nil; {
+		requested, replied, why := c.runRound(ctx)
 		if why == "" {
 			failed = 0
 		} else {
@@ -118,16 +130,16 @@ func (c *inboundProber) run() {
 
 // recordRound stores the result of one reachability check, and logs when the node becomes unreachable or
 // reachable. The argument failed is the number of consecutive failed checks.
-func (c *inboundProber) recordRound(why string, failed int) {
-	before := c.currentProblem()
+func (c *InboundProber) recordRound(why string, failed int) {
+	before := c.CurrentProblem()
 	switch {
 	case why == "" && before != "":
 		c.diagnosis.Store(nil)
-		c.log.Info("the other nodes can reach this node again")
+		c.cfg.Log.Info("the other nodes can reach this node again")
 	case failed >= maxFailedRounds:
 		c.diagnosis.Store(&why)
 		if before == "" {
-			c.log.Error("the other nodes cannot reach this node", zap.String("why", why), doctor.NotReached.Field())
+			c.cfg.Log.Error("the other nodes cannot reach this node", zap.String("why", why), doctor.NotReached.Field())
 		}
 	}
 }
@@ -135,11 +147,11 @@ func (c *inboundProber) recordRound(why string, failed int) {
 // runRound asks a few random live nodes to connect back to this node. It returns how many it asked, how many
 // replied, and the reason if this node is unreachable. It picks only nodes of the same cluster, because
 // others would reject the connection.
-func (c *inboundProber) runRound() (requested, replied int, why string) {
-	cluster, bound := c.Views().Cluster()
+func (c *InboundProber) runRound(ctx context.Context) (requested, replied int, why string) {
+	cluster, bound := c.node.Views().Cluster()
 	var others []membership.Peer
-	for _, p := range c.gossip.Peers() {
-		if p.ID != c.ID() && p.State == membership.Alive && bound && p.Cluster == cluster {
+	for _, p := range c.node.Gossip().Peers() {
+		if p.ID != c.node.ID() && p.State == membership.Alive && bound && p.Cluster == cluster {
 			others = append(others, p)
 		}
 	}
@@ -150,7 +162,7 @@ func (c *inboundProber) runRound() (requested, replied int, why string) {
 	var calls sync.WaitGroup
 	for _, p := range others {
 		calls.Go(func() {
-			if a, err := c.requestCallBack(p.ID); err == nil {
+			if a, err := c.requestCallBack(ctx, p.ID); err == nil {
 				mu.Lock()
 				defer mu.Unlock()
 				replies = append(replies, a)
@@ -163,27 +175,27 @@ func (c *inboundProber) runRound() (requested, replied int, why string) {
 
 // diagnoseResults returns a message for the operator if a majority of the nodes could not connect back to
 // this node, and "" otherwise.
-func (c *inboundProber) diagnoseResults(requested int, replies []callBackResult) string {
+func (c *InboundProber) diagnoseResults(requested int, replies []callBackResult) string {
 	const text = "%d of %d other nodes cannot reach this node at %s, the address that it advertises for %s (%s): " +
 		"after a crash and a restart at a new address, this resolves itself within about ten seconds; otherwise " +
 		"set --advertise-host to an address of this machine that they can reach, make --%s (%s) listen on it, and open the port"
 	if n, why := majorityFailure(requested, replies, func(a callBackResult) string { return a.peer }); n > 0 {
-		return fmt.Sprintf(text, n, requested, c.peerAddress(), "its peers", why, "peer", c.listeners.peer.Addr())
+		return fmt.Sprintf(text, n, requested, c.cfg.PeerAddress, "its peers", why, "peer", c.cfg.PeerBind)
 	}
 	if n, why := majorityFailure(requested, replies, func(a callBackResult) string { return a.gossip }); n > 0 {
-		return fmt.Sprintf(text, n, requested, c.gossip.Address(), "gossip", why, "gossip", c.cfg.Gossip)
+		return fmt.Sprintf(text, n, requested, c.node.Gossip().Address(), "gossip", why, "gossip", c.cfg.GossipBind)
 	}
 	return ""
 }
 
 // requestCallBack asks one node to connect to this node's peer and gossip addresses, and returns the result.
-func (c *inboundProber) requestCallBack(id kv.NodeID) (callBackResult, error) {
-	ctx, cancel := c.WithTimeoutFor(c.running, id, callTimeout+callGrace)
+func (c *InboundProber) requestCallBack(ctx context.Context, id kv.NodeID) (callBackResult, error) {
+	ctx, cancel := c.node.WithTimeoutFor(ctx, id, callTimeout+callGrace)
 	defer cancel()
-	token := randomUint64()
-	called, forget := c.gossip.ExpectCall(token)
+	token := c.cfg.Random()
+	called, forget := c.node.Gossip().ExpectCall(token)
 	defer forget()
-	reply, err := c.tcp.Call(ctx, id, methodCallBack, encodeCallBackRequest(token))
+	reply, err := c.node.Transport().Call(ctx, id, methodCallBack, encodeCallBackRequest(token))
 	if err != nil {
 		return callBackResult{}, err
 	}
@@ -203,9 +215,9 @@ func (c *inboundProber) requestCallBack(id kv.NodeID) (callBackResult, error) {
 	return a, nil
 }
 
-// wrapHandler returns a transport handler that serves other nodes' requests to connect back to them, and
+// WrapHandler returns a transport handler that serves other nodes' requests to connect back to them, and
 // passes all other requests to next.
-func (c *inboundProber) wrapHandler(next transport.Handler) transport.Handler {
+func (c *InboundProber) WrapHandler(next transport.Handler) transport.Handler {
 	return transport.HandlerFunc(func(ctx context.Context, req *transport.Request) {
 		if req.Method != methodCallBack {
 			next.Handle(ctx, req)
@@ -221,7 +233,7 @@ func (c *inboundProber) wrapHandler(next transport.Handler) transport.Handler {
 			req.Refuse("too many call back requests are in progress")
 			return
 		}
-		c.serving.Go(func() {
+		c.cfg.Owner.Go(func() {
 			defer func() { <-c.semaphore }()
 			c.serveCallBack(ctx, req)
 		})
@@ -230,17 +242,17 @@ func (c *inboundProber) wrapHandler(next transport.Handler) transport.Handler {
 
 // serveCallBack connects back to the sender and replies with the result. It uses the addresses that it knows
 // from gossip, because an address in the request could point anywhere.
-func (c *inboundProber) serveCallBack(ctx context.Context, req *transport.Request) {
+func (c *InboundProber) serveCallBack(ctx context.Context, req *transport.Request) {
 	token, err := decodeCallBackRequest(req.Body)
 	if err != nil {
 		req.Refuse(err.Error())
 		return
 	}
-	ctx, cancel := c.WithTimeoutFor(ctx, req.From.ID, callTimeout)
+	ctx, cancel := c.node.WithTimeoutFor(ctx, req.From.ID, callTimeout)
 	defer cancel()
 	req.Reply(callBackResult{
-		peer:   failureReason(c.tcp.Reachable(ctx, req.From.ID)),
-		gossip: failureReason(c.gossip.CallBack(req.From.ID, token)),
+		peer:   failureReason(c.node.Transport().Reachable(ctx, req.From.ID)),
+		gossip: failureReason(c.node.Gossip().CallBack(req.From.ID, token)),
 	}.encode())
 }
 
@@ -286,20 +298,23 @@ const (
 	maxConcurrentDials = 16
 )
 
-// outboundProber checks which members this node cannot connect to. It includes members that gossip considers
+// OutboundProber checks which members this node cannot connect to. It includes members that gossip considers
 // down, because such a member may be running with a different secret, or behind a port that is blocked in one
 // direction.
-type outboundProber struct {
-	*Node
+type OutboundProber struct {
+	node Network
 
 	mu     sync.Mutex
 	failed map[kv.NodeID]error
 }
 
-// run probes all members periodically until the node closes.
-func (l *outboundProber) run() {
-	for wait := dialInterval; deadline.Sleep(l.running, wait) == nil; {
-		failed := l.dialAll()
+// NewOutboundProber returns a prober, which reports no failures until Run is called.
+func NewOutboundProber(n Network) *OutboundProber { return &OutboundProber{node: n} }
+
+// Run probes all members periodically until ctx is done.
+func (l *OutboundProber) Run(ctx context.Context) {
+	for wait := dialInterval; deadline.Sleep(ctx, wait) == nil; {
+		failed := l.dialAll(ctx)
 		l.mu.Lock()
 		l.failed = failed
 		l.mu.Unlock()
@@ -310,14 +325,14 @@ func (l *outboundProber) run() {
 }
 
 // dialAll tries to connect to all other members, and returns the errors by member.
-func (l *outboundProber) dialAll() map[kv.NodeID]error {
+func (l *OutboundProber) dialAll(ctx context.Context) map[kv.NodeID]error {
 	members := l.dialTargets()
 	errs := make([]error, len(members))
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentDials)
 	for i, m := range members {
 		group.Go(func() error {
-			ctx, cancel := l.WithTimeoutFor(l.running, m.ID, dialTimeout)
+			ctx, cancel := l.node.WithTimeoutFor(ctx, m.ID, dialTimeout)
 			defer cancel()
 			errs[i] = l.dialMember(ctx, m.ID)
 			return nil
@@ -335,10 +350,10 @@ func (l *outboundProber) dialAll() map[kv.NodeID]error {
 
 // dialMember checks that this node can connect to a member. If the member has a new address, it tests that
 // address, because the next connection will use it.
-func (l *outboundProber) dialMember(ctx context.Context, id kv.NodeID) error {
-	address, moved := l.tcp.AddressChanged(id)
+func (l *OutboundProber) dialMember(ctx context.Context, id kv.NodeID) error {
+	address, moved := l.node.Transport().AddressChanged(id)
 	if !moved {
-		return l.tcp.Reachable(ctx, id)
+		return l.node.Transport().Reachable(ctx, id)
 	}
 	conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
 	if err != nil {
@@ -349,14 +364,15 @@ func (l *outboundProber) dialMember(ctx context.Context, id kv.NodeID) error {
 
 // dialTargets returns the other members of the current ring layouts, whose reachability is to be checked. It
 // omits removed and replaced members, which need not be reachable and may share their name with a new node.
-func (l *outboundProber) dialTargets() []ring.Member {
-	return slices.DeleteFunc(slices.Clone(l.PendingLayouts().ActiveView().Members()), func(m ring.Member) bool { return m.ID == l.ID() })
+func (l *OutboundProber) dialTargets() []ring.Member {
+	members := slices.Clone(l.node.PendingLayouts().ActiveView().Members())
+	return slices.DeleteFunc(members, func(m ring.Member) bool { return m.ID == l.node.ID() })
 }
 
-// lastError returns the error of the last probe of a member. It returns nil if the probe succeeded, or if a
+// LastError returns the error of the last probe of a member. It returns nil if the probe succeeded, or if a
 // connection has been established since.
-func (l *outboundProber) lastError(id kv.NodeID) error {
-	if _, moved := l.tcp.AddressChanged(id); l.tcp.Connected(id) && !moved {
+func (l *OutboundProber) LastError(id kv.NodeID) error {
+	if _, moved := l.node.Transport().AddressChanged(id); l.node.Transport().Connected(id) && !moved {
 		return nil
 	}
 	l.mu.Lock()
@@ -364,13 +380,13 @@ func (l *outboundProber) lastError(id kv.NodeID) error {
 	return l.failed[id]
 }
 
-// listUnreachable describes the members that this node cannot connect to.
-func (l *outboundProber) listUnreachable() (all []schema.UnreachablePeer) {
+// ListUnreachable describes the members that this node cannot connect to.
+func (l *OutboundProber) ListUnreachable() (all []schema.UnreachablePeer) {
 	for _, m := range l.dialTargets() {
-		if err := l.lastError(m.ID); err != nil {
-			address, _ := l.gossip.Resolve(m.ID) // gossip has an address for every member, even if it must not be dialed
+		if err := l.LastError(m.ID); err != nil {
+			address, _ := l.node.Gossip().Resolve(m.ID) // gossip has an address for every member, even if it must not be dialed
 			all = append(all, schema.UnreachablePeer{
-				Node: m.Name, Address: address, Reason: unreachableReason(err), Inbound: l.tcp.HasInbound(m.ID),
+				Node: m.Name, Address: address, Reason: unreachableReason(err), Inbound: l.node.Transport().HasInbound(m.ID),
 			})
 		}
 	}

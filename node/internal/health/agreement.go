@@ -1,4 +1,4 @@
-package node
+package health
 
 import (
 	"cmp"
@@ -14,9 +14,11 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/replica"
 	"github.com/starling-kv/starling/node/transport"
@@ -32,10 +34,18 @@ const (
 	settingsTimeout       = time.Second
 )
 
-// agreementTracker compares the node's shared settings with those of the members, and refuses the requests that a
+// AgreementNode is the node whose settings an [AgreementTracker] compares.
+type AgreementNode interface {
+	Network
+	IsAdmitted() bool
+	Buckets() bucket.Table
+}
+
+// AgreementTracker compares the node's shared settings with those of the members, and refuses the requests that a
 // disagreement makes unsafe. Settings change only with a restart, so two processes need only one exchange.
-type agreementTracker struct {
-	node *Node
+type AgreementTracker struct {
+	node AgreementNode
+	log  *zap.Logger
 	own  setting.Values
 
 	compared atomic.Bool // whether the starting node has queried enough members
@@ -50,58 +60,59 @@ type peerSettings struct {
 	start  uint64 // the peer's number of starts when this node queried it, or 0 if the peer sent them unsolicited
 }
 
-func newAgreementTracker(n *Node) *agreementTracker {
-	a := &agreementTracker{node: n, own: n.cfg.listSharedSettings(), peers: make(map[kv.NodeID]peerSettings)}
+// NewAgreementTracker returns a tracker for a node with the given shared settings.
+func NewAgreementTracker(n AgreementNode, own setting.Values, log *zap.Logger) *AgreementTracker {
+	a := &AgreementTracker{node: n, log: log, own: own, peers: make(map[kv.NodeID]peerSettings)}
 	a.refusals.Store(new(setting.Refusals))
 	return a
 }
 
-// run keeps the refusals current until the node closes. They also depend on the members and the buckets.
-func (a *agreementTracker) run() {
+// Run keeps the refusals current until ctx is done. They also depend on the members and the buckets.
+func (a *AgreementTracker) Run(ctx context.Context) {
 	n := a.node
 	var logged []string
-	for wait := time.Duration(0); deadline.Sleep(n.running, wait) == nil; {
+	for wait := time.Duration(0); deadline.Sleep(ctx, wait) == nil; {
 		isAdmitted := n.IsAdmitted() // if so, the exchange below finds connections to enough members
 		wait = settingsStartInterval
 		if n.Views().Current().Newest() == nil {
 			continue
 		}
-		a.exchangeWithMembers()
+		a.exchangeWithMembers(ctx)
 		if knowsMajority := a.updateRefusals(); knowsMajority || isAdmitted || a.compared.Load() {
 			a.compared.Store(true)
 			wait = settingsInterval
 		}
 		reasons := a.refusals.Load().List()
 		if len(reasons) > 0 && !slices.Equal(reasons, logged) {
-			n.log.Error("refusing some requests: give all nodes the same settings", zap.Strings("why", reasons), doctor.SettingsDiffer.Field())
+			a.log.Error("refusing some requests: give all nodes the same settings", zap.Strings("why", reasons), doctor.SettingsDiffer.Field())
 		}
 		logged = reasons
 	}
 }
 
 // exchangeWithMembers exchanges settings with each reachable member that has started since it was last queried.
-func (a *agreementTracker) exchangeWithMembers() {
+func (a *AgreementTracker) exchangeWithMembers(ctx context.Context) {
 	n := a.node
 	view := n.PendingLayouts().PendingView()
 	var calls errgroup.Group
 	calls.SetLimit(maxConcurrentDials)
-	for _, p := range n.gossip.Peers() {
+	for _, p := range n.Gossip().Peers() {
 		a.mu.Lock()
 		known, ok := a.peers[p.ID]
 		a.mu.Unlock()
-		isCurrent, isReachable := ok && known.start == p.Start, p.State == membership.Alive || n.tcp.Connected(p.ID)
+		isCurrent, isReachable := ok && known.start == p.Start, p.State == membership.Alive || n.Transport().Connected(p.ID)
 		if _, isMember := view.Member(p.ID); isMember && !isCurrent && p.ID != n.ID() && isReachable {
-			calls.Go(func() error { return a.exchangeWith(p) })
+			calls.Go(func() error { return a.exchangeWith(ctx, p) })
 		}
 	}
 	_ = calls.Wait() // the next round repeats a failed exchange
 }
 
-func (a *agreementTracker) exchangeWith(p membership.Peer) error {
+func (a *AgreementTracker) exchangeWith(ctx context.Context, p membership.Peer) error {
 	n := a.node
-	ctx, cancel := n.WithTimeoutFor(n.running, p.ID, settingsTimeout)
+	ctx, cancel := n.WithTimeoutFor(ctx, p.ID, settingsTimeout)
 	defer cancel()
-	reply, err := n.tcp.Call(ctx, p.ID, methodSettings, encodeSettings(a.own))
+	reply, err := n.Transport().Call(ctx, p.ID, methodSettings, EncodeSettings(a.own))
 	if err != nil {
 		return err
 	}
@@ -115,8 +126,8 @@ func (a *agreementTracker) exchangeWith(p membership.Peer) error {
 	return nil
 }
 
-// wrapHandler returns a transport handler that serves methodSettings, and passes all other requests to next.
-func (a *agreementTracker) wrapHandler(next transport.Handler) transport.Handler {
+// WrapHandler returns a transport handler that serves methodSettings, and passes all other requests to next.
+func (a *AgreementTracker) WrapHandler(next transport.Handler) transport.Handler {
 	return transport.HandlerFunc(func(ctx context.Context, req *transport.Request) {
 		if req.Method != methodSettings {
 			next.Handle(ctx, req)
@@ -131,12 +142,12 @@ func (a *agreementTracker) wrapHandler(next transport.Handler) transport.Handler
 		a.peers[req.From.ID] = peerSettings{values, a.peers[req.From.ID].start}
 		a.mu.Unlock()
 		a.updateRefusals() // a node that has just lost its majority must stop serving before the sender begins
-		req.Reply(encodeSettings(a.own))
+		req.Reply(EncodeSettings(a.own))
 	})
 }
 
 // updateRefusals decides which requests to refuse, and reports whether most members have replied.
-func (a *agreementTracker) updateRefusals() (knowsMajority bool) {
+func (a *AgreementTracker) updateRefusals() (knowsMajority bool) {
 	n := a.node
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -154,21 +165,35 @@ func (a *agreementTracker) updateRefusals() (knowsMajority bool) {
 	return 2*len(a.peers) > len(voters)
 }
 
+// HasCompared reports whether the starting node has queried enough members.
+func (a *AgreementTracker) HasCompared() bool { return a.compared.Load() }
+
+// ReportSettings returns the node's shared settings, and the reasons for which it refuses requests.
+func (a *AgreementTracker) ReportSettings() schema.Settings {
+	return schema.Settings{Shared: a.own, Refusals: a.refusals.Load().List()}
+}
+
+// EncodeSettings returns the JSON form in which nodes send and store settings.
+func EncodeSettings(values setting.Values) []byte {
+	encoded, _ := json.Marshal(values) //nolint:errchkjson // a map of strings can always be encoded
+	return encoded
+}
+
 var errNotCompared = &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 	Message: "this node is starting, and has not reached enough members yet: " + replica.StartAdvice,
 }
 
-// checkDatabase returns an error unless the node may use the data of a Redis database.
-func (a *agreementTracker) checkDatabase(db int) error {
+// CheckDatabase returns an error unless the node may use the data of a Redis database.
+func (a *AgreementTracker) CheckDatabase(db int) error {
 	if !a.compared.Load() {
 		return errNotCompared
 	}
 	return newDisagreementError(a.refusals.Load().Databases[db])
 }
 
-// checkDefaultN returns an error unless a request may take its replication factor from the node's default.
-func (a *agreementTracker) checkDefaultN() error {
+// CheckDefaultN returns an error unless a request may take its replication factor from the node's default.
+func (a *AgreementTracker) CheckDefaultN() error {
 	return newDisagreementError(a.refusals.Load().DefaultN)
 }
 

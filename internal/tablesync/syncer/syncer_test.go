@@ -1,4 +1,4 @@
-package core
+package syncer
 
 import (
 	"testing"
@@ -13,7 +13,7 @@ func TestSyncSchedule(t *testing.T) {
 	now, down := time.Now(), map[kv.NodeID]bool{3: true}
 	alive := func(id kv.NodeID) bool { return !down[id] }
 	others := []ring.Member{{ID: 1}, {ID: 3}, {ID: 4}}
-	r := syncSchedule{last: 2}
+	r := Schedule{Last: 2}
 	for _, c := range []struct {
 		after time.Duration
 		back  kv.NodeID
@@ -23,17 +23,17 @@ func TestSyncSchedule(t *testing.T) {
 		{time.Second, 0, 0},
 		{time.Second, 3, 3},
 		{time.Second, 0, 0},
-		{syncInterval, 0, 4},
-		{syncInterval, 0, 1},
+		{Interval, 0, 4},
+		{Interval, 0, 1},
 		{time.Second, 0, 0},
 	} {
 		now = now.Add(c.after)
 		delete(down, c.back)
-		if next, due := r.nextPeer(others, alive, now); due != (c.next != 0) || next.ID != c.next {
+		if next, due := r.NextPeer(others, alive, now); due != (c.next != 0) || next.ID != c.next {
 			t.Errorf("after %v: %v, %t, want %v", c.after, next.ID, due, c.next)
 		}
 	}
-	if _, due := new(syncSchedule).nextPeer(nil, alive, now); due {
+	if _, due := new(Schedule).NextPeer(nil, alive, now); due {
 		t.Error("a sync is due although there is no other node")
 	}
 }

@@ -1,0 +1,78 @@
+package core
+
+import (
+	"context"
+	"time"
+
+	"github.com/starling-kv/starling/internal/bucket/migration"
+	"github.com/starling-kv/starling/internal/bucket/smalln"
+	"github.com/starling-kv/starling/internal/bucket/smalln/tracker"
+	"github.com/starling-kv/starling/internal/reap/pledge"
+	"github.com/starling-kv/starling/internal/reap/pledge/keeper"
+	"github.com/starling-kv/starling/internal/tablesync"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
+)
+
+func (c *Core) openPledges() (err error) {
+	c.pledges, err = keeper.Open(keeper.Config{
+		Self: c.id, Node: protocolAdapter{c}, Store: c.store, Ledger: c.ledger, DefaultN: c.opts.Defaults.N, Log: c.world.Log,
+		Table: metadataEntry{c.metadata(), metadataPledges}, State: metadataEntry{c.metadata(), metadataRefused},
+		OnRelease: func() { c.repairs.quarantine.Wake() },
+	})
+	return err
+}
+
+// Pledges returns the members' pledges as far as this node knows them.
+func (c *Core) Pledges() pledge.Table { return c.pledges.Table() }
+
+// hasPledged implements [coordinator.Config.HasPledged].
+func (c *Core) hasPledged(id kv.NodeID, bucket string, p ring.Partition) bool {
+	return c.Pledges().Get(id).Excluded.Has(bucket, uint16(p))
+}
+
+func (c *Core) openSmallN() (err error) {
+	c.smallN, err = tracker.Open(tracker.Config{
+		Self: c.id, Node: protocolAdapter{c}, Store: c.store, DefaultN: c.opts.Defaults.N, Now: c.world.Now, Log: c.world.Log,
+		Table: metadataEntry{c.metadata(), metadataSmallN}, Mark: metadataEntry{c.metadata(), metadataSmallNStart},
+	})
+	return err
+}
+
+// connectProtocols completes the protocols that need the peer client.
+func (c *Core) connectProtocols() {
+	c.pledges.Connect(c.replica, c.client)
+	c.migrator = migration.New(migration.Config{
+		Self: c.id, Node: protocolAdapter{c}, Store: c.store, Replica: c.replica, Buckets: newBucketAdmin(c).Syncer,
+		DefaultN: c.opts.Defaults.N, OldWrites: c.opts.Repairs.OldWrites, Log: c.world.Log,
+		SetMigrating: c.smallN.SetMigrating, ReviewReplicas: c.linkSetup.ReviewReplicas,
+	})
+}
+
+// protocolAdapter implements [broadcast.Cluster], [keeper.Node], [tracker.Node] and [migration.Node]. It looks up each part of
+// the core on use, because some parts exist only after Connect.
+type protocolAdapter struct{ *Core }
+
+func (a protocolAdapter) OtherNodes() []ring.Member { return a.otherNodes() }
+
+func (a protocolAdapter) Alive(id kv.NodeID) bool { return a.discovery.Alive(id) }
+
+func (a protocolAdapter) View() ring.View { return a.views.Current() }
+
+func (a protocolAdapter) PendingView() ring.View { return a.pendingLayouts.PendingView() }
+
+func (a protocolAdapter) IsGone(id kv.NodeID) bool { return a.pendingLayouts.IsGone(id) }
+
+func (a protocolAdapter) RoundTripAcross() time.Duration { return a.coordinator.RoundTripAcross() }
+
+func (a protocolAdapter) AwaitCommits(ctx context.Context) error { return a.replica.Sync(ctx) }
+
+func (a protocolAdapter) FetchHomeEpochs(ctx context.Context, source kv.NodeID, partitions []uint16) error {
+	return a.fetchHomeEpochs(ctx, source, partitions)
+}
+
+func (a protocolAdapter) SyncSmallN(
+	ctx context.Context, to kv.NodeID, m tablesync.Message[smalln.Table],
+) (tablesync.Message[smalln.Table], error) {
+	return a.client.SyncSmallN(ctx, to, m)
+}
