@@ -6,16 +6,15 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"maps"
 	"math/rand/v2"
 	"slices"
-	"strconv"
 	"sync"
 	"testing"
 	"time"
 
 	"golang.org/x/time/rate"
 
+	"github.com/starling-kv/starling/chaos/history"
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 	"github.com/starling-kv/starling/internal/dev/trials"
@@ -200,12 +199,12 @@ func (l *keyLoad) stopAndCheck(endpoints []string) {
 }
 
 // registerLoad repeatedly reads, overwrites and deletes keys (registers) with n=3 and r=w=2. Each register has a
-// single writer that numbers its writes, so the load knows which values a read must and must not return.
+// single writer. The load records their histories for [history.CheckKeys].
 type registerLoad struct {
 	load
-	bucket   string
-	all      [][]*register // the keys that each writer owns
-	badReads int           // number of reads that returned a wrong result
+	bucket  string
+	started time.Time
+	all     [][]*history.Key // the keys that each writer owns
 }
 
 // maxRegisters is the maximum number of keys that one writer overwrites repeatedly.
@@ -213,7 +212,7 @@ const maxRegisters = 500
 
 func startRegisterLoad(t *testing.T, endpoints []string) *registerLoad {
 	t.Helper()
-	r := &registerLoad{bucket: fmt.Sprintf("registers-%x", rand.Uint32()), all: make([][]*register, writers)}
+	r := &registerLoad{bucket: fmt.Sprintf("registers-%x", rand.Uint32()), started: time.Now(), all: make([][]*history.Key, writers)}
 	r.start(t, endpoints, r.step)
 	return r
 }
@@ -221,162 +220,88 @@ func startRegisterLoad(t *testing.T, endpoints []string) *registerLoad {
 // step reads a random key of any writer, and then reads and changes one of this writer's own keys.
 func (r *registerLoad) step(ctx context.Context, writer int) {
 	r.mu.Lock()
-	other := r.all[rand.IntN(writers)]
-	own := r.all[writer]
-	if n := len(own); n < maxRegisters && rand.IntN(2) == 0 || n == 0 {
-		own = append(own, &register{name: fmt.Sprintf("%d-%d", writer, n), replaced: make(map[int]int)})
-		r.all[writer] = own
-	}
+	other, own := r.all[rand.IntN(writers)], r.pickRegister(writer)
 	r.mu.Unlock()
 	if len(other) > 0 {
-		r.read(ctx, r.client, other[rand.IntN(len(other))])
+		_, _ = r.read(ctx, r.client, other[rand.IntN(len(other))], history.Read{}) // read counts the failure
 	}
-	reg := own[rand.IntN(len(own))]
-	if seen, ok := r.read(ctx, r.client, reg); ok {
-		r.write(ctx, reg, seen)
+	if seen, err := r.read(ctx, r.client, own, history.Read{}); err == nil {
+		r.write(ctx, own, seen)
 	}
 }
 
-// read reads a register and checks the result. It reports whether the request succeeded.
-func (r *registerLoad) read(ctx context.Context, cl *client.Client, reg *register) (client.Object, bool) {
-	must := reg.requirement()
-	seen, err := cl.Get(ctx, client.Key{Bucket: r.bucket, Name: reg.name}, client.Read{N: 3, R: "2"})
+// pickRegister returns a new or recent key of the writer, whose history has room for a write. The caller must hold r.mu.
+func (r *registerLoad) pickRegister(writer int) *history.Key {
+	own := r.all[writer]
+	if n := len(own); n >= maxRegisters || (n > 0 && rand.IntN(2) == 0) {
+		if k := own[n-1-rand.IntN(min(n, maxRegisters))]; len(k.Writes) < history.MaxWrites {
+			return k
+		}
+	}
+	k := &history.Key{Name: fmt.Sprintf("%d-%d", writer, len(own)), Register: true, Strict: true}
+	r.all[writer] = append(r.all[writer], k)
+	return k
+}
+
+// read reads a register. If that succeeds, it completes entry and adds it to the history.
+func (r *registerLoad) read(ctx context.Context, cl *client.Client, k *history.Key, entry history.Read) (readResult, error) {
+	key := kv.Key{Bucket: r.bucket, Name: k.Name}
+	entry.Start = time.Since(r.started)
+	seen, err := cl.Get(ctx, key, client.Read{N: 3, R: "2"})
+	entry.End = time.Since(r.started)
 	if client.IsNotFound(err) {
 		seen, err = client.Object{Context: client.ContextOf(err)}, nil
 	}
 	if r.countRequest(ctx, err, &r.reads); err != nil {
-		return seen, false
+		return readResult{}, err
 	}
-	if violation := reg.findViolation(must, writeNumbers(seen)); violation != "" {
-		r.mu.Lock()
-		defer r.mu.Unlock()
-		if r.badReads++; r.badReads <= 10 {
-			r.t.Error(violation)
-		}
-	}
-	return seen, true
+	entry.Returned, entry.Corrupt = identifyWrites(key, seen.Siblings)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	k.Reads = append(k.Reads, entry)
+	return readResult{entry.Returned, seen.Context}, nil
 }
 
-// write overwrites or deletes the values that a read of the register returned.
-func (r *registerLoad) write(ctx context.Context, reg *register, seen client.Object) {
-	old := writeNumbers(seen)
-	remove := len(old) > 0 && rand.IntN(8) == 0
-	number := reg.beginWrite(remove)
-	key, options := client.Key{Bucket: r.bucket, Name: reg.name}, client.Write{N: 3, W: "2", Context: seen.Context}
+// write overwrites or deletes the values that a read of the register returned. It needs no lock, because only the
+// register's writer uses k.Writes while the load runs.
+func (r *registerLoad) write(ctx context.Context, k *history.Key, seen readResult) {
+	key, options := kv.Key{Bucket: r.bucket, Name: k.Name}, client.Write{N: 3, W: "2", Context: seen.context}
+	entry := history.Write{Seen: seen.ids, Delete: seen.ids != 0 && rand.IntN(8) == 0}
+	entry.Start = time.Since(r.started)
 	var err error
-	if remove {
+	if entry.Delete {
 		_, err = r.client.Delete(ctx, key, options)
 	} else {
-		options.Blind = seen.Context == ""
-		_, err = r.client.Put(ctx, key, client.Value{Data: registerValue(number)}, options)
+		options.Blind = seen.context == ""
+		_, err = r.client.Put(ctx, key, client.Value{Data: valueOf(key, len(k.Writes))}, options)
 	}
+	entry.End = time.Since(r.started)
 	if err == nil {
-		reg.ackWrite(number, remove, old)
+		entry.Outcome = history.Acknowledged
 	}
+	k.Writes = append(k.Writes, entry)
 	r.countRequest(ctx, err, &r.writes)
 }
 
-// check reads all registers through each endpoint. The load must have been stopped.
+// check reads all registers through each endpoint, and then checks their histories. The load must have been stopped.
 func (r *registerLoad) check(endpoints []string) {
 	r.t.Helper()
 	r.forEachNode(endpoints, 0, func(endpoint string, cl *client.Client) {
 		for _, own := range r.all {
 			r.running.Go(func() {
-				for _, reg := range own {
-					if _, ok := r.read(r.t.Context(), cl, reg); !ok {
-						_, err := r.failures()
-						r.t.Errorf("read %s through %s: %v", reg.name, endpoint, err)
+				for _, k := range own {
+					if _, err := r.read(r.t.Context(), cl, k, history.Read{Final: true}); err != nil {
+						r.t.Errorf("read %s through %s: %v", k.Name, endpoint, err)
 					}
 				}
 			})
 		}
 		r.running.Wait()
 	})
-}
-
-// register tracks the writes to one key. Writes, including deletes, are numbered from 1.
-type register struct {
-	name string
-
-	mu       sync.Mutex
-	begun    int  // sequence number of the latest write that was started
-	deleting int  // sequence number of the latest delete that was started
-	acked    int  // sequence number of the latest write that was acknowledged
-	deleted  bool // whether the latest acknowledged write was a delete
-	// replaced[a] == b means that the acknowledged write b overwrote write a. Both are sequence numbers.
-	replaced map[int]int
-}
-
-// readRequirement is the latest acknowledged write at the time a read starts. The read must reflect that
-// write.
-type readRequirement struct {
-	acked   int
-	deleted bool
-}
-
-func (r *register) requirement() readRequirement {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return readRequirement{r.acked, r.deleted}
-}
-
-func (r *register) beginWrite(remove bool) int {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.begun++
-	if remove {
-		r.deleting = r.begun
-	}
-	return r.begun
-}
-
-// ackWrite records that a write was acknowledged, and that it replaced the values of the writes in seen.
-func (r *register) ackWrite(number int, remove bool, seen []int) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.acked, r.deleted = number, remove
-	for _, s := range seen {
-		r.replaced[s] = number
-	}
-}
-
-// findViolation returns a description of the violation if a read returned replaced values or missed an
-// acknowledged write, and "" otherwise.
-func (r *register) findViolation(must readRequirement, seen []int) string {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for _, s := range seen {
-		if by := r.replaced[s]; by != 0 && by <= must.acked {
-			return fmt.Sprintf("a read of %s returned %v, although write %d had replaced write %d", r.name, seen, by, s)
+	verdicts := history.CheckKeys(slices.Concat(r.all...))
+	for _, v := range []history.Verdict{verdicts.Register, verdicts.Session, verdicts.Resurrection} {
+		if v.Violations > 0 {
+			r.t.Errorf("the checker %q found %d violations: %q", v.Checker, v.Violations, v.Examples)
 		}
 	}
-	newest := 0
-	if len(seen) > 0 {
-		newest = slices.Max(seen)
-	}
-	if !must.deleted && newest < must.acked && r.deleting < must.acked {
-		return fmt.Sprintf("a read of %s returned %v, although write %d had been acknowledged", r.name, seen, must.acked)
-	}
-	return ""
-}
-
-// registerValue returns the value for the write with the given sequence number. Some values are large enough
-// that nodes store them outside their records.
-func registerValue(number int) []byte {
-	b := []byte(strconv.Itoa(number) + " ")
-	if number%8 == 0 {
-		b = append(b, bytes.Repeat([]byte("x"), 8<<10)...)
-	}
-	return b
-}
-
-// writeNumbers returns the sorted sequence numbers of the writes whose values a read returned.
-func writeNumbers(o client.Object) []int {
-	found := make(map[int]bool)
-	for _, s := range o.Siblings {
-		text, _, _ := bytes.Cut(s.Data, []byte(" "))
-		number, _ := strconv.Atoi(string(text))
-		found[number] = true
-	}
-	return slices.Sorted(maps.Keys(found))
 }

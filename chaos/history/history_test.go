@@ -148,3 +148,17 @@ func TestConvergence(t *testing.T) {
 		}
 	}
 }
+
+func TestStrictKeyForbidsReplacedSibling(t *testing.T) {
+	both := SingleID(0) | SingleID(1)
+	for strict, want := range map[bool]int{false: 0, true: 1} {
+		k := &Key{
+			Register: true, Strict: strict,
+			Writes: []Write{{Span: Span{1, 2}, Outcome: Acknowledged}, {Span: Span{3, 6}, Seen: SingleID(0), Outcome: Acknowledged}},
+			Reads:  []Read{{Span: Span{4, 5}, Returned: both}, {Span: Span{7, 8}, Returned: both, Final: true}},
+		}
+		if got := CheckKeys([]*Key{k}).Register; got.Violations != want {
+			t.Errorf("strict %t: got the violations %q, want %d", strict, got.Examples, want)
+		}
+	}
+}

@@ -29,8 +29,10 @@ type Key struct {
 	// Register is true if clients overwrite the key repeatedly. Other keys are written once, and possibly
 	// deleted.
 	Register bool
-	Writes   []Write
-	Reads    []Read
+	// Strict forbids a read to return a value that an acknowledged put has replaced, even as a sibling of that put.
+	Strict bool
+	Writes []Write
+	Reads  []Read
 }
 
 // Write records a put or a delete.
@@ -124,6 +126,7 @@ type expectation struct {
 	replaced IDs // puts that were replaced by a value which the read returned
 	excused  IDs // puts that the read may omit, because a delete might have removed them
 	deleted  IDs // puts that were replaced by a delete which was acknowledged before the read began
+	outdated IDs // puts that were directly replaced by a required put
 }
 
 func (k *Key) expectationFor(r Read, past []IDs) (d expectation) {
@@ -142,6 +145,7 @@ func (k *Key) expectationFor(r Read, past []IDs) (d expectation) {
 		d.possible |= SingleID(i)
 		if before {
 			d.required |= SingleID(i)
+			d.outdated |= w.Seen
 		}
 		if r.Returned&SingleID(i) != 0 {
 			d.replaced |= past[i]
@@ -160,6 +164,9 @@ func (v *KeyVerdicts) checkRead(verdict *Verdict, k *Key, r Read, d expectation)
 		first := k.Writes[bits.TrailingZeros64(uint64(back))]
 		v.Resurrection.AddViolationf("a read of %s at %v returned the deleted writes %v; the first ran from %v to %v, acknowledged: %t",
 			k.Name, at, back, first.Start.Round(time.Millisecond), first.End.Round(time.Millisecond), first.Outcome == Acknowledged)
+	}
+	if back := r.Returned & d.outdated; k.Strict && back != 0 {
+		verdict.AddViolationf("a read of %s at %v returned the replaced writes %v", k.Name, at, back)
 	}
 	if r.Returned&d.replaced != 0 {
 		v.falseSiblings++
