@@ -1,43 +1,52 @@
 """Increment a counter concurrently, send every increment twice, and check that each counts once."""
 
-import json
+import argparse
+import os
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
-import starling
+from starling_kv import Client, StarlingError
 
 VISITS = 20
 
 
-def count_visit(client, path):
+def new_write_id() -> str:
+    """Return a UUIDv7, like uuid.uuid7 of Python 3.14."""
+    b = bytearray((time.time_ns() // 1_000_000).to_bytes(6, "big") + os.urandom(10))
+    b[6] = b[6] & 0x0F | 0x70  # version 7
+    b[8] = b[8] & 0x3F | 0x80  # variant
+    return str(uuid.UUID(bytes=bytes(b)))
+
+
+def count_visit(counter):
     """Add 1 to the counter. All requests with the same write ID count as one increment.
 
     The client generates an ID for its own retries. Choose the ID yourself if your program may repeat the call, which it can do
     for up to two minutes.
     """
-    write_id = {"X-Starling-Write-Id": starling.new_write_id()}
+    write_id = new_write_id()
     try:
-        client.request("POST", path, '{"add": 1}', write_id)
-    except starling.Error as error:
-        if not error.unknown:
+        counter.add(1, write_id=write_id)
+    except StarlingError as error:
+        if error.outcome != "unknown":
             raise  # the increment was certainly not applied
     # A real program repeats the call only after an unknown outcome. This one always does, to show that it is safe.
     try:
-        client.request("POST", path, '{"add": 1}', write_id)
-    except starling.Error as error:
-        raise starling.Error("the visit may have been counted", unknown=True) from error
+        counter.add(1, write_id=write_id)
+    except StarlingError as error:
+        error.outcome = "unknown"  # the first call may have counted the visit
+        raise
 
 
-def main():
-    client = starling.connect()
-    path = f"/counter/example-counters/visits-{uuid.uuid4()}"
+def main(client):
+    counter = client.bucket("example-counters").counter(f"visits-{uuid.uuid4()}")
 
     with ThreadPoolExecutor() as visitors:
-        list(visitors.map(lambda _: count_visit(client, path), range(VISITS)))
+        list(visitors.map(lambda _: count_visit(counter), range(VISITS)))
 
     for _ in range(60):  # a retry may appear twice until the replicas synchronize
-        total = json.loads(client.request("GET", path).body)["value"]
+        total = counter.get()
         if total <= VISITS:
             break
         time.sleep(1)
@@ -46,4 +55,7 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--nodes", default="127.0.0.1:8701,127.0.0.1:8702,127.0.0.1:8703", help="the nodes' HTTP addresses")
+    with Client(parser.parse_args().nodes.split(",")) as cluster:
+        main(cluster)

@@ -3,79 +3,66 @@
 The program checks that, after a restart, the copy receives the changes that were made while the watcher was stopped.
 """
 
+import argparse
 import json
 import pathlib
 import tempfile
-import time
 import uuid
-from urllib.parse import quote, urlencode
 
-import starling
-
-BUCKET = "example-prices"
+from starling_kv import Client
 
 
-def apply(client, copy, event, prefix):
+def apply(copy, event, prefix):
     """Update the copy, whose keys and values are text. An event holds the key's whole state, so applying it twice is harmless."""
-    if event.get("reset"):
+    name = event.key.removeprefix(prefix)
+    if event.type == "reset":
         copy.clear()  # events for all existing keys follow
-        return
-    values = [value.get("data") for value in event.get("values", [])]  # several if the key has siblings, none if it was deleted
-    if None in values:  # events omit values over 4 KiB
-        stored, _ = client.get(f"/kv/{BUCKET}/{quote(event['key'], safe='')}")
-        values = [value.decode() for value in stored]
-    name = event["key"].removeprefix(prefix)
-    if values:
-        copy[name] = values
-    else:
+    elif event.siblings:
+        copy[name] = [sibling.text for sibling in event.siblings]
+    elif event.type == "change":
         copy.pop(name, None)
 
 
-def follow(client, prefix, file):
-    """Resume from the file, and yield the copy after each response. After an error, it is safe to call this again."""
+def follow(bucket, prefix, file):
+    """Resume from the file, catch up, and then yield the copy after each event. After an error, it is safe to call this again."""
     state = json.loads(file.read_text()) if file.exists() else {"cursor": None, "copy": {}}
-    while True:
-        query = {"prefix": prefix, "wait": "30s"}
-        if state["cursor"]:
-            query["since"] = state["cursor"]  # any node accepts the cursor
-        page = json.loads(client.request("GET", f"/watch/{BUCKET}?{urlencode(query, quote_via=quote)}", timeout=40).body)
-        for event in page["events"]:
-            apply(client, state["copy"], event, prefix)
+    is_synced = False
+    for event in bucket.watch(prefix=prefix, cursor=state["cursor"]):  # any node accepts the cursor
+        apply(state["copy"], event, prefix)
         # Save the cursor together with the copy, and atomically, so that the two match even if the program crashes.
-        state["cursor"] = page["cursor"]
+        state["cursor"] = event.cursor
         file.with_suffix(".new").write_text(json.dumps(state))
         file.with_suffix(".new").replace(file)
-        yield state["copy"]
+        is_synced = event.type == "synced" or (is_synced and event.type == "change")
+        if is_synced:
+            yield state["copy"]
 
 
-def follow_until(client, prefix, file, want):
-    deadline = time.monotonic() + 60
-    for copy in follow(client, prefix, file):
+def follow_until(bucket, prefix, file, want):
+    for copy in follow(bucket, prefix, file):
         if copy == want:
             return
-        if time.monotonic() > deadline:
-            raise SystemExit(f"the copy is {copy}, want {want}")
 
 
-def main():
-    client = starling.connect()
+def main(client):
     prefix = f"{uuid.uuid4()}/"
-    shop = f"/kv/{BUCKET}/{prefix}"
+    bucket = client.bucket("example-prices")
     with tempfile.TemporaryDirectory() as directory:
         file = pathlib.Path(directory, "prices.json")
-        client.request("PUT", shop + "milk", "1")
-        client.request("PUT", shop + "tea", "3")
-        follow_until(client, prefix, file, {"milk": ["1"], "tea": ["3"]})
+        bucket.put(prefix + "milk", "1")
+        bucket.put(prefix + "tea", "3")
+        follow_until(bucket, prefix, file, {"milk": ["1"], "tea": ["3"]})
 
         # These changes happen while the watcher is stopped.
-        _, context = client.get(shop + "tea")
-        client.request("DELETE", shop + "tea", headers=context)
-        _, context = client.get(shop + "milk")
-        client.request("PUT", shop + "milk", "2", context)
-        client.request("PUT", shop + "jam", "4")
-        follow_until(client, prefix, file, {"milk": ["2"], "jam": ["4"]})
+        bucket.delete(prefix + "tea")
+        bucket.put(prefix + "milk", "2")
+        bucket.put(prefix + "jam", "4")
+        follow_until(bucket, prefix, file, {"milk": ["2"], "jam": ["4"]})
     print("the watcher resumed, and received an update, a new key and a delete")
 
 
 if __name__ == "__main__":
-    main()
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--nodes", default="127.0.0.1:8701,127.0.0.1:8702,127.0.0.1:8703", help="the nodes' HTTP addresses")
+    with Client(parser.parse_args().nodes.split(",")) as cluster:
+        main(cluster)

@@ -12,7 +12,6 @@ import (
 	"net/http/httptest"
 	"net/http/httputil"
 	"net/url"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
@@ -30,6 +29,7 @@ const examplesPage = "docs/examples/README.md"
 // behind proxies that lose responses, so every example meets writes whose outcome is unknown.
 func TestExamples(t *testing.T) {
 	requirePrograms(t, "python3")
+	python := installPythonClient(t)
 	cluster := clustertest.New(t, 3, 3)
 	cluster.Redis = true
 	nodes := cluster.StartFounders()
@@ -39,6 +39,9 @@ func TestExamples(t *testing.T) {
 	var examples sync.WaitGroup
 	for _, c := range readCommands(t, examplesPage) {
 		args := strings.Fields(c.text)
+		if args[0] == "python3" {
+			args[0] = python
+		}
 		program := strings.TrimPrefix(filepath.Clean(args[len(args)-1]), "docs/examples/")
 		examples.Go(func() {
 			t.Run(program, func(t *testing.T) {
@@ -50,7 +53,7 @@ func TestExamples(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), 2*clustertest.Timeout) // includes compiling the example
 				defer cancel()
 				cmd := exec.CommandContext(ctx, args[0], append(args[1:], "--nodes="+strings.Join(addresses, ","))...)
-				cmd.Dir, cmd.Env, cmd.WaitDelay = root, append(os.Environ(), "PYTHONDONTWRITEBYTECODE=1"), clustertest.Timeout
+				cmd.Dir, cmd.WaitDelay = root, clustertest.Timeout
 				// An example may log its retries before it prints the result.
 				if out, err := cmd.CombinedOutput(); err != nil || c.output == "" || !strings.HasSuffix("\n"+string(out), "\n"+c.output) {
 					t.Errorf("%s:%d: %s: %v\n%s\nthe page shows:\n%s", examplesPage, c.line, c.text, err, out, c.output)
@@ -64,6 +67,19 @@ func TestExamples(t *testing.T) {
 	examples.Wait()
 }
 
+// installPythonClient returns the interpreter of a new virtual environment that has the Python client.
+func installPythonClient(t *testing.T) string {
+	t.Helper()
+	dir := t.TempDir()
+	python := filepath.Join(dir, "bin", "python")
+	for _, args := range [][]string{{"python3", "-m", "venv", dir}, {python, "-m", "pip", "install", root + "/clients/python"}} {
+		if out, err := exec.CommandContext(t.Context(), args[0], args[1:]...).CombinedOutput(); err != nil {
+			t.Fatalf("%s: %v\n%s", strings.Join(args, " "), err, out)
+		}
+	}
+	return python
+}
+
 func TestEveryExampleIsRun(t *testing.T) {
 	commands := readCommands(t, examplesPage)
 	programs, err := filepath.Glob(root + "/docs/examples/*/*")
@@ -73,7 +89,7 @@ func TestEveryExampleIsRun(t *testing.T) {
 	for _, program := range programs {
 		program = strings.TrimPrefix(program, root+"/")
 		isRun := slices.ContainsFunc(commands, func(c pageCommand) bool { return strings.HasSuffix(c.text, program) })
-		if name := filepath.Base(program); !isRun && name != "starling.py" && name != "__pycache__" {
+		if !isRun {
 			t.Errorf("%s has no command that runs %s", examplesPage, program)
 		}
 	}
@@ -108,7 +124,8 @@ func (l *responseLoss) proxyHTTP(t *testing.T, node string) string {
 	proxy.ErrorHandler = func(http.ResponseWriter, *http.Request, error) { panic(http.ErrAbortHandler) }
 	routes := http.NewServeMux()
 	routes.Handle("/", proxy)
-	routes.Handle("/cluster", http.NotFoundHandler()) // discovery would let the Go client bypass the proxies
+	routes.Handle("/cluster", http.NotFoundHandler()) // discovery would let the clients bypass the proxies
+	routes.Handle("/v1/cluster", http.NotFoundHandler())
 	server := httptest.NewServer(routes)
 	t.Cleanup(server.Close)
 	return server.Listener.Addr().String()
