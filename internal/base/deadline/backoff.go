@@ -20,10 +20,3 @@ func (b Backoff) Delay(failures int) time.Duration {
 		return b.Initial << doublings
 	}
 }
-
-// JitteredDelay returns between half of [Backoff.Delay] and all of it, so that callers that failed together do not
-// retry together. The argument random must be 64 uniformly random bits.
-func (b Backoff) JitteredDelay(failures int, random uint64) time.Duration {
-	delay := b.Delay(failures)
-	return delay - time.Duration(random%uint64(delay/2+1))
-}

@@ -14,15 +14,3 @@ func TestBackoffDoublesUpToMax(t *testing.T) {
 		}
 	}
 }
-
-func TestJitterCoversUpperHalf(t *testing.T) {
-	b := Backoff{Initial: 50, Max: 3000}
-	shortest, longest := b.Max, time.Duration(0)
-	for i := range uint64(200) {
-		delay := b.JitteredDelay(2, math.MaxUint64-i)
-		shortest, longest = min(shortest, delay), max(longest, delay)
-	}
-	if shortest != 50 || longest != 100 {
-		t.Errorf("got delays from %v to %v, want 50ns to 100ns", shortest, longest)
-	}
-}
