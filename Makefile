@@ -67,24 +67,24 @@ cross: ## type-check the node for macOS, FreeBSD and ARM, and the client package
 	$(GO) run ./internal/dev/typecheck windows/amd64 ./client/...
 
 .PHONY: test
-test: ## run the tests; SLOW=1 adds the slowest tests and all regression seeds, and TRIALS=all also makes all random runs
-	$(GO) test ./...
+test: ## run the fast tests; SLOW=1 adds the slow tests and all regression seeds, and TRIALS=all also makes all random runs
+	$(GO) test -timeout=30m ./...
 
 .PHONY: e2e
 e2e: ## run the tests of both modules, including those that start processes, a browser or Helm
-	$(GO) test -tags e2e -timeout=30m ./...
+	SLOW=1 $(GO) test -tags e2e -timeout=30m ./...
 	$(GO) test -C internal/dev/e2e -count=1 -tags e2e -timeout=30m ./...
 
 # The power cut tests need an ext4 ioctl that QEMU does not pass on to the kernel.
 .PHONY: test-arm64
 test-arm64: ## run the storage tests for linux/arm64 in an emulator (needs qemu-user)
 	@command -v $(QEMU) >/dev/null || { echo "$(QEMU) is missing: install qemu-user"; exit 1; }
-	GOOS=linux GOARCH=arm64 CGO_ENABLED=0 TRIALS=few STARLING_TEST_EMULATOR=$(QEMU) \
+	GOOS=linux GOARCH=arm64 CGO_ENABLED=0 TRIALS=few SLOW=1 STARLING_TEST_EMULATOR=$(QEMU) \
 		$(GO) test -exec=$(QEMU) -tags e2e -vet=off -short -skip='^TestPowerCut' $(OPTIONS) ./node/storage/...
 
 .PHONY: race
 race: ## run the tests under the race detector (needs a C compiler)
-	$(GO) test -race ./...
+	$(GO) test -race -run=. ./...
 
 .PHONY: fuzz
 fuzz: ## run every fuzz target for FUZZTIME (10s)

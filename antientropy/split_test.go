@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle/segment"
 )
@@ -75,6 +76,7 @@ func TestFailedExchangesKeepTheirProgress(t *testing.T) {
 }
 
 func TestOneExchangeFillsLargeLeaf(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for _, shared := range []int{0, 1, 500} {
 		for _, bytes := range []int{1, 1 << 20} {
 			for _, catchUp := range []bool{false, true} {

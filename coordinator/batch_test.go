@@ -13,6 +13,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -234,6 +235,7 @@ func TestBatchWithOneRefusal(t *testing.T) {
 // Under random faults, the outcome of each increment in a batch is accurate. An acknowledged increment counts
 // once, one reported as not applied never counts, and one with an unknown outcome counts at most once.
 func TestBatchUnderRandomFaults(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	rapid.Check(t, func(rt *rapid.T) {
 		const keys, batches = 4, 3
 		millis := func(most int, label string) time.Duration {

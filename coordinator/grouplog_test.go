@@ -14,6 +14,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -358,6 +359,7 @@ func TestLargeSteps(t *testing.T) {
 // An atomic change that takes longer to apply than the timeout still succeeds, runs once, and does not block
 // later writes. If the key's leader dies in the middle, the next leader finishes the change.
 func TestLargeStepOutlastsTimeout(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	const items = 12_000
 	for _, homeDies := range []bool{false, true} {
 		runWorld(t, 3, func(w *world) {

@@ -653,6 +653,7 @@ func TestLargeReplyOfSilentSenderIsDropped(t *testing.T) {
 // up. The danger is that interrupted requests fail over to the third replica and make it a leader too. The
 // three would then depose each other for as long as the load lasts.
 func TestRivalHomesComeToRest(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	runWorld(t, 5, func(w *world) {
 		w.hasHomes = true
 		owners := w.owners(cart)

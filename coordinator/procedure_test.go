@@ -60,6 +60,7 @@ func TestProceduresAreSerialized(t *testing.T) {
 
 // Scripts increment a counter while nodes fail. Each acknowledged script must count exactly once.
 func TestProceduresUnderFaults(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for seed := range trials.Of(60) {
 		runWorldSeed(t, 5, seed, func(w *world) {
 			w.procedure = increment

@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/diagnostics/whatif"
 	"github.com/starling-kv/starling/kv"
 )
@@ -185,6 +186,7 @@ func TestSurveyComparesItems(t *testing.T) {
 // The estimated share of stale reads matches the share that a client observes. In virtual time the client has
 // no latency to its node, so it knows exactly which writes were acknowledged.
 func TestEstimateMatchesWhatClientsSee(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for _, c := range []struct {
 		w, r  int
 		pause time.Duration // the pause between two writes

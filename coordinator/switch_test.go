@@ -13,6 +13,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -135,6 +136,7 @@ func TestHomeWithOldPropertiesReadsAllReceipts(t *testing.T) {
 // applied twice, the new leader must read the stored write IDs (receipts) of all earlier increments. They
 // fill several pages. Every page has some duplicates, and the page boundaries differ between replicas.
 func TestBusyCounterWithManyReceipts(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	const before, clients, each = 2*MaxOps + 100, 8, 5
 	runWorld(t, 3, func(w *world) {
 		owners, counter := w.owners(cart), field("visits")

@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -26,10 +27,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	trials.SetParallel(8)
-	if trials.Slow() { // the other packages then leave less CPU time
-		trials.SetParallel(4)
-	}
+	trials.SetParallel(4)
 	invariant.EnableForTests()
 	// memberlist does not wait for its last probe, which ends by itself.
 	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"))
@@ -50,8 +48,15 @@ func startCluster(tb testing.TB, k int) []*Node {
 	return nodes
 }
 
+// fastTests are the tests of real nodes that run without SLOW=1. They cover the HTTP, admin and Redis ports.
+var fastTests = []string{"TestClusterServes", "TestRestartKeepsData", "TestAdminRequestsAreProxied", "TestStandaloneMode"}
+
+// testConfig returns the configuration of node i of k. It marks the test as slow, unless it is in [fastTests].
 func testConfig(tb testing.TB, i, k int, seeds []string) Config {
 	tb.Helper()
+	if name, _, _ := strings.Cut(tb.Name(), "/"); !slices.Contains(fastTests, name) {
+		trials.SkipUnlessSlow(tb)
+	}
 	return Config{
 		Name: fmt.Sprintf("n%d", i+1), Dir: tb.TempDir(),
 		Listen: "127.0.0.1:0", Admin: "127.0.0.1:0", Peer: "127.0.0.1:0", Gossip: "127.0.0.1:0",

@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/virtual"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/kv"
@@ -361,6 +362,7 @@ func (d director) checkCollectsGarbage(at *machine, l *ring.Layout) {
 // Two members are down at all times, while nodes join and clients write and delete. After the first join, one of them
 // returns and another fails.
 func TestAbsentTwoAlwaysDown(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	nodes := *nodesFlag
 	p := plan.Draw(*fromFlag, plan.Config{
 		Nodes: nodes, Ops: 25 * nodes, Length: time.Minute, Faults: []plan.FaultKind{},

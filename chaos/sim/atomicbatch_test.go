@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/atomicbatch"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -62,6 +63,7 @@ func (s stepScene) incrementPair(id kv.WriteID) bool {
 
 // Four clients increment two keys by compare-and-swap while the home fails and returns.
 func TestAtomicBatchesLoseNoUpdate(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for _, fault := range []plan.FaultKind{plan.PowerCut, plan.Pause, plan.Isolate} {
 		playStepScene(t, 2, func(s stepScene) {
 			s.expectReply(wholeDB, "MSET a 0 b 0", "OK")

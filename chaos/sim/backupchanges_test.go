@@ -18,6 +18,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/api/admin"
@@ -158,6 +159,7 @@ func playWithPoints(t *testing.T, seed uint64, cfg LinearConfig, play func(*test
 // Every point shows each group as it was at one moment of its snapshot, whichever replicas the passes use. In between, the backup
 // stops for so long that deletes are garbage-collected.
 func TestRestorePointsUnderFaults(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	var points, removals, wholeLeaves int
 	for i := range cmp.Or(*seedsFlag, runCount(8, 100)) {
 		seed := *fromFlag + i

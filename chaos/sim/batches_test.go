@@ -16,6 +16,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/base/wire"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 )
@@ -75,6 +76,7 @@ func (r *linearRun) drawCommand(o *object, names ...string) linear.Command {
 
 // Bursts of commands on many keys arrive at one node, under random faults.
 func TestBatchesAreLinearizable(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	var n batchCounts
 	for seed := range uint64(*batchSeeds) {
 		var r *linearRun

@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
@@ -60,6 +61,7 @@ func (c *busyClient) writeAll(m *machine) {
 }
 
 func TestBusyKeysStaySmall(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	const restarts, maxEntries, pause = 30, 16, 15 * time.Second
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(plan.Plan{Seed: 1, Nodes: 3, Keys: 1, Repairs: core.RepairOptions{

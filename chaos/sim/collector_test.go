@@ -10,6 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/kv"
 )
@@ -46,6 +47,7 @@ func (r *linearRun) mustCall(t *testing.T, m *machine, database int, args ...str
 // like garbage. So many deleted keys share their Merkle leaf that the scan proposes those records before it has
 // seen their items. The members must refuse.
 func TestCollectorSparesEveryKind(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	synctest.Test(t, func(t *testing.T) {
 		r := newLinearRun(1, LinearConfig{}, 3)
 		r.start()

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/atomicbatch"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -60,6 +61,7 @@ func TestFastClockLeavesRoomInKeyGroup(t *testing.T) {
 }
 
 func TestSlightlyFastClockOnlyWaits(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	playStepScene(t, 1, func(s stepScene) {
 		s.expectReply(wholeDB, "SET ann 0", "OK")
 		clients := make([]func(), 20)

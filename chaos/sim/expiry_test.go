@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/random"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
 )
@@ -29,6 +30,7 @@ func (w *world) callCoordinator(m *machine, do func(context.Context, *coordinato
 // Once a client has found the key expired, no node may show its old contents again, and later writes must
 // persist.
 func TestExpiryWithClockSkew(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for seed := range uint64(6) {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(plan.Plan{Seed: seed, Nodes: 5, Keys: 1, Length: time.Second, Repairs: core.RepairOptions{Exchange: 10 * time.Second}})

@@ -9,6 +9,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/executor"
 )
@@ -29,6 +30,7 @@ func listRemovals() []coordinator.Put {
 
 // TestForgottenRetryIsNotRepeated delivers the first attempt to a replica that has seen all writes, and to one that has seen none.
 func TestForgottenRetryIsNotRepeated(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	set := coordinator.Put{Ops: []coordinator.Op{{Verb: coordinator.VerbSet, Value: []byte("7")}}}
 	for _, policy := range []bucket.Policy{bucket.Siblings, bucket.LWW} {
 		for i, p := range append(listRemovals(), overwriteWith("7"), coordinator.Put{Value: []byte("7")}, set) {

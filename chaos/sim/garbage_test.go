@@ -7,11 +7,13 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 // TestAllGarbageIsFound makes garbage of several kinds in a database that the collector has already scanned, partly while a
 // replica is down. All of it must disappear, and one expired key must not cost a scan of the others.
 func TestAllGarbageIsFound(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	const keys = 2000
 	synctest.Test(t, func(t *testing.T) {
 		r := newLinearRun(1, LinearConfig{}, 3)

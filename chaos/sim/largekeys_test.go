@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -26,6 +27,7 @@ func (s stepScene) readStoredSet(node int, key string) (kv.Items, kv.HLC) {
 }
 
 func TestLargeKeyIsCutByEveryOverwrite(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for _, command := range []string{
 		"UNLINK big", "SET big v", "MSET big v other v", "RENAME small big", "COPY small big REPLACE", "SUNIONSTORE big small",
 		"ZUNIONSTORE big 1 small", "BITOP NOT big none", "EXPIRE big 0", "FLUSHDB",
@@ -41,6 +43,7 @@ func TestLargeKeyIsCutByEveryOverwrite(t *testing.T) {
 }
 
 func TestReusedKeyIsCountedBesideItsSweep(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	playStepScene(t, 2, func(s stepScene) {
 		s.addLargeSet("big")
 		s.runClients(func() {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/chaos/linear"
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 var (
@@ -62,6 +63,7 @@ func linearReplayCommand(seed uint64) string {
 // a replica unblocks at the same instant race with each other, which changes a few runs. The test therefore
 // only requires that two of five runs of a seed produce the same event trace.
 func TestLinearSeedRepeatsItsTrace(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	scenes := uint64(len(LinearScenes()))
 	for seed := range runCount(scenes, 10*scenes) {
 		seen := make(map[uint64]bool)

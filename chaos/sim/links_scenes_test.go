@@ -12,6 +12,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/storage/engine"
@@ -20,6 +21,7 @@ import (
 
 // TestLinkScenes plays the sequences that random histories rarely produce. Each ends with the checks of a random history.
 func TestLinkScenes(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for name, play := range map[string]func(*linkRun){
 		"one sender": playOneSender, "chain": playChain, "change during a pass": playChangeDuringPass,
 		"minority with the tombstone": playMinorityTombstone, "minority with the value": playMinorityValue,

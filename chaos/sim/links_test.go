@@ -17,12 +17,14 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/random"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/kv"
 )
 
 // TestLinkHistories runs random histories of two or three linked clusters. It continues after a failure.
 func TestLinkHistories(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	first, count := *fromFlag, cmp.Or(*seedsFlag, runCount(12, 300))
 	if *seedFlag >= 0 {
 		first, count = uint64(*seedFlag), 1
@@ -44,6 +46,7 @@ func TestLinkHistories(t *testing.T) {
 }
 
 func TestLinkHistoriesRepeat(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for i := range cmp.Or(*seedsFlag, runCount(2, 20)) {
 		seed := *fromFlag + i
 		if first := runLinked(t, seed, playRandomLinks); first.trace != runLinked(t, seed, playRandomLinks).trace {

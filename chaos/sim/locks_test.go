@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/random"
 	"github.com/starling-kv/starling/chaos/sim/virtual"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
 )
@@ -22,6 +23,7 @@ import (
 // nodes. One machine's clock is wrong by minutes from the start and keeps jumping, and its node restarts. No
 // client may get the lock while another still holds it.
 func TestLocksWithWrongClocks(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	const ttl, tolerance = 3 * time.Second, time.Second // tolerance is how early the lock may expire; see plan.Plan.ExpiryTolerance
 	for seed := range uint64(6) {
 		synctest.Test(t, func(t *testing.T) {
@@ -77,6 +79,7 @@ func TestLocksWithWrongClocks(t *testing.T) {
 // with one write ID, like a client that retries. A client that is granted the lock by any attempt must hold
 // it afterwards, and a client that is refused must leave no value.
 func TestRetriedLocksHaveOneHolder(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	const races = 100
 	for seed := range uint64(4) {
 		synctest.Test(t, func(t *testing.T) {

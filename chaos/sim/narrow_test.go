@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/reap/pledge"
 	"github.com/starling-kv/starling/internal/rebalance"
@@ -29,6 +30,7 @@ import (
 var narrowFlag = flag.Bool("sim.narrow", false, "give the bucket replicas_only, so that garbage collection leaves out members")
 
 func TestNarrowRoundsUnderRandomFaults(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	var narrow uint64
 	for seed := range uint64(6) {
 		r := Execute(t, plan.DrawNarrow(seed, plan.Config{Watched: true}))

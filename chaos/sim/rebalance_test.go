@@ -10,6 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/sim/check"
 	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/ring"
@@ -37,6 +38,7 @@ func growthPlan(seed uint64) plan.Plan {
 // TestGrowth grows a cluster from one node to three and then five while clients write. Reads with r=2 must
 // then return every acknowledged write.
 func TestGrowth(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for seed := range uint64(3) {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(growthPlan(seed))
@@ -89,6 +91,7 @@ func TestGrowth(t *testing.T) {
 // including corrupt ones, although one new replica is down at first. The tombstones must then be
 // garbage-collected from every disk.
 func TestCleanupAfterLayoutChange(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for seed := range uint64(3) {
 		synctest.Test(t, func(t *testing.T) {
 			p := plan.Plan{Seed: seed, Nodes: 3, Keys: 24, Length: 2 * time.Second, Repairs: core.RepairOptions{

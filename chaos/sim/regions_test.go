@@ -8,12 +8,14 @@ import (
 
 	"github.com/starling-kv/starling/chaos/linear"
 	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 var regionsFlag = flag.Bool("sim.regions", false, "spread the nodes over regions that are 20 to 400 ms apart")
 
 // Long links reorder messages and stretch every protocol step, so both kinds of run are repeated with them.
 func TestRegionsAreSafe(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for seed := range runCount(3, 36) {
 		if r := Run(t, seed, plan.Config{Regions: true, Watched: true}); r.Failed() {
 			t.Errorf("%v\nreplay it: go test ./chaos/sim -run '^TestSim$' -sim.regions -sim.devices=false -sim.seed=%d", r.Violations, seed)
@@ -76,6 +78,7 @@ func TestRegionsReplaceAStoppedHome(t *testing.T) {
 
 // The time to start and to join must not grow with the number of distant members.
 func TestRegionsLetNodesRestartAndJoin(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	const members = 22
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(plan.Plan{Seed: 1, Nodes: members, Keys: 1, RoundTrip: 400 * time.Millisecond})

@@ -76,6 +76,7 @@ func TestRegressionSeeds(t *testing.T) {
 
 // TestWatchedRegressionSeeds is like [TestRegressionSeeds], for seeds that were found with a watcher running.
 func TestWatchedRegressionSeeds(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	// These plans expose their bugs only with the message delays of a later seed, which is this far from their own.
 	delayOffsets := map[uint64]uint64{9002874: 21, 1798428534003166: 1, 1798513159001663: 2, 1798531862018414: 7}
 	for seed, why := range map[uint64]string{

@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
 )
@@ -25,6 +26,7 @@ type removal func(context.Context, *coordinator.Coordinator, coordinator.Mutatio
 // TestFirstAttemptAfterItsRetry delivers the first attempt at a removal after its retry was acknowledged, as a paused
 // node does when it resumes. It must spare everything that the client has written in between.
 func TestFirstAttemptAfterItsRetry(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for name, send := range map[string]removal{
 		"absent field": func(ctx context.Context, c *coordinator.Coordinator, m coordinator.Mutation) error {
 			m.Ops = []coordinator.Op{{Verb: coordinator.VerbRemove, Item: hashField(1)}}

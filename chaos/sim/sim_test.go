@@ -219,6 +219,7 @@ func (s *totals) String() string {
 // TestNoFalseAlarm checks that the checkers report nothing in long runs without faults, and that at least
 // half of the operations succeed.
 func TestNoFalseAlarm(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	runs := runCount(1, 5)
 	switch {
 	case *cleanFlag:

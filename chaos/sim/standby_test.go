@@ -26,6 +26,7 @@ import (
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/core"
@@ -474,6 +475,7 @@ func (r *standbyRun) auditPromoted(primary *linearRun) {
 }
 
 func TestStandbyHistories(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	counts := make(map[string]int)
 	for i := range cmp.Or(*seedsFlag, runCount(8, 100)) {
 		seed := *fromFlag + i

@@ -17,6 +17,7 @@ import (
 	"github.com/starling-kv/starling/chaos/linear"
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -139,6 +140,7 @@ func (s stepScene) pushLongList(key string) {
 }
 
 func TestDeleteOfLongListSparesLaterPushes(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	playStepScene(t, 1, func(s stepScene) {
 		s.pushLongList("jobs")
 		var later []string
@@ -210,6 +212,7 @@ func TestDelayedStepKeepsItsExpiry(t *testing.T) {
 }
 
 func TestReadOfSeveralPagesSeesOneVersion(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	playStepScene(t, 2, func(s stepScene) {
 		s.expectReply(ungroupedDB, "ZADD top 0 a"+numberWords("1 m%d", 1100), "1101")
 		s.runBeside(func(i int) {

@@ -51,6 +51,7 @@ func TestTraces(t *testing.T) {
 // TestOneSeedOneTrace checks that a seed always produces the same trace: in this process and in others, on
 // one processor and on many, and with goroutines yielding at random.
 func TestOneSeedOneTrace(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	want := collectTraces(t, tracedSeeds(), false)
 	if got := collectTraces(t, tracedSeeds(), true); got != want {
 		for line := range strings.Lines(got) {

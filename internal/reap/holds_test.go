@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -70,6 +71,7 @@ func TestGarbageWaitsForItsPosition(t *testing.T) {
 }
 
 func TestOutageHoldsOnlyItsBucketAndCausesNoScans(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	c := newCluster(t, 3)
 	r, h := c.newReaper(1)
 	links, counts := c.linkBuckets(r), map[string]int{}

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"
@@ -109,6 +110,7 @@ func (n *modelNode) restoreBackup(b savedRecord) {
 
 // Restoring any backup at any time neither resurrects deleted values nor loses newer ones.
 func TestRestoreOldBackups(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	views := modelViews(t)
 	for seed := *firstSeed; seed < *firstSeed+uint64(*runs); seed++ {
 		if m := runBackups(t, seed, flawNone, views, false); m.violation != "" {

@@ -17,6 +17,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/release"
@@ -231,6 +232,7 @@ func TestLinkSendsEachRecordOnce(t *testing.T) {
 }
 
 func TestLinkCollectsWhilePeerNodeIsFrozen(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	runLinked(t, func(t *testing.T, east, west *linkedCluster) {
 		t.Helper()
 		west.stopNode(3)
@@ -253,6 +255,7 @@ func TestLinkCollectsWhilePeerNodeIsFrozen(t *testing.T) {
 }
 
 func TestLinkCatchesUpAfterOutage(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	runLinked(t, func(_ *testing.T, east, west *linkedCluster) {
 		const count = 9000 // more than the change log holds
 		east.wide.isCut.Store(true)

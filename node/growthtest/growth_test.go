@@ -9,6 +9,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 var selected = flag.String("examples", "", "measure only the examples that match this regular expression, and log their counts")
@@ -66,6 +68,7 @@ var comparisons = [][]state{
 
 // TestGrowth checks that the work of each example grows no faster than its statement says.
 func TestGrowth(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	if testing.Short() {
 		t.Skip("filling the clusters is too slow for -short")
 	}

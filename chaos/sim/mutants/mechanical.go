@@ -87,9 +87,9 @@ func testMutant(s settings, m mutant) (verdict, error) {
 		return verdict{}, err
 	}
 	// A fixed seed gives every mutant the same random tests. Failing inputs are not minimized, and a timeout
-	// counts as catching the mutant.
+	// counts as catching the mutant. The flag -run includes the slow tests.
 	out, err := exec.CommandContext(context.Background(), "go", "test", "-overlay", overlay, "-vet=off", "-timeout=20s", "-failfast",
-		"./"+filepath.Dir(m.file), "-rapid.seed=1", "-rapid.nofailfile", "-rapid.shrinktime=1ns").CombinedOutput()
+		"-run=.", "./"+filepath.Dir(m.file), "-rapid.seed=1", "-rapid.nofailfile", "-rapid.shrinktime=1ns").CombinedOutput()
 	switch {
 	case err == nil:
 		return simulate(s, mutated)

@@ -9,11 +9,14 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 // TestEveryEditApplies checks that each planted bug still fits the source and compiles, and that the test
 // which should catch it exists. Otherwise only the long run of all bugs would notice a rename.
 func TestEveryEditApplies(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	root := filepath.Join("..", "..", "..")
 	functions := make(map[string][]string) // names of the test functions, by package
 	checker := newTypeChecker(t, root, bugs())
@@ -80,6 +83,7 @@ func TestMutate(t *testing.T) {
 // When several planted bugs are compiled into one binary, only the selected bug may be active. Otherwise a
 // failure could be credited to the wrong bug.
 func TestSharedBuildSwitchesOneBugOn(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	t.Chdir(t.TempDir())
 	for name, text := range map[string]string{
 		"go.mod":    "module example.com/sum\n",

@@ -211,6 +211,7 @@ func TestOverwritesInAnyOrder(t *testing.T) {
 }
 
 func TestOverwriteNeedsEachRule(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for _, rule := range []string{secondRead, writeBack} {
 		seed := uint64(0)
 		for ; findOverwriteViolation(seed, rule) == ""; seed++ {

@@ -14,11 +14,13 @@ import (
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 // After a cluster's data has shrunk, a backup divides the partitions into new ranges, each with one index
 // file. If that backup is interrupted, the next one must still be complete.
 func TestInterruptedAfterNewSpans(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	t.Parallel()
 	v := &repository.Repository{Backend: repository.Dir(t.TempDir())}
 	c := newCluster("one")

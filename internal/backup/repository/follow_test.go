@@ -18,6 +18,7 @@ import (
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -361,6 +362,7 @@ func TestFollowNoticesRemovedBackup(t *testing.T) {
 }
 
 func TestFoldAndPruneWhileFollowing(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	runFollowed(t, 30*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
 		f.store.isSlowed.Store(true)
 		moments := make([]moment, 0, 2)

@@ -16,6 +16,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -75,6 +76,7 @@ func (f forger) openPack(data []byte) error {
 }
 
 func TestFilesThatExpandAreRefused(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	const packList = `{"packs":[{"name":"p"}]}` + "\n"
 	for _, c := range []struct {
 		name                  string

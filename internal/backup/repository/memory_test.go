@@ -16,6 +16,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/vclock"
@@ -153,6 +154,7 @@ func (c *generatedCluster) followOnce(tb testing.TB, v *repository.Repository) (
 
 // The partition is large enough for several sorted runs, and for an index file that is spilled too.
 func TestFoldOfLargePartition(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	c, v := generateCluster(70_000, 1), &repository.Repository{Backend: repository.Dir(t.TempDir())}
 	t.Run("first backup without temporary space", func(t *testing.T) {
 		t.Setenv("TMPDIR", filepath.Join(t.TempDir(), "missing"))

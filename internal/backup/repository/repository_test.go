@@ -129,6 +129,7 @@ func TestRestoreKeepsLaterChanges(t *testing.T) {
 
 // A resumed backup must skip the partitions that were finished before the interruption.
 func TestInterrupted(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	t.Parallel()
 	dir := t.TempDir()
 	v := &repository.Repository{Backend: repository.Dir(dir)}
@@ -160,6 +161,7 @@ func TestInterrupted(t *testing.T) {
 
 // A single flipped bit in any file is detected.
 func TestFlippedBits(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	t.Parallel()
 	dir := t.TempDir()
 	v := &repository.Repository{Backend: repository.Dir(dir)}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/chunklist"
 )
@@ -17,6 +18,7 @@ import (
 // A Redis list is stored as a head record and chunk records, and a long list is restored in several batches.
 // The head must arrive first and the final batch last, or the list is unusable.
 func TestUndeleteSendsAListInOrder(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	t.Parallel()
 	const chunks = 2*backup.BatchRecords + 10
 	dir, c := t.TempDir(), newCluster("one")

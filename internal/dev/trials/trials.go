@@ -18,6 +18,7 @@ import (
 	"runtime/debug"
 	"strconv"
 	"strings"
+	"testing"
 
 	_ "pgregory.net/rapid" // registers the flag rapid.checks, which is set below
 )
@@ -50,8 +51,17 @@ func init() { //nolint:gochecknoinits // package rapid takes its number of check
 // just a fraction.
 func All() bool { return multiplier > 0 }
 
-// Slow reports whether the slowest tests and all regression seeds should run. SLOW=1 asks for that, and so does [All].
+// Slow reports whether the slow tests and all regression seeds should run. SLOW=1 asks for that, and so does [All].
 func Slow() bool { return os.Getenv("SLOW") == "1" || All() }
+
+// SkipUnlessSlow leaves a slow test out of a plain go test. The test still runs if [Slow] is true or if -run selects it,
+// so a command that names a test never passes by skipping it. Benchmarks are never skipped.
+func SkipUnlessSlow(tb testing.TB) {
+	tb.Helper()
+	if _, isTest := tb.(*testing.T); isTest && !Slow() && flag.Lookup("test.run").Value.String() == "" {
+		tb.Skip("this test is slow: set SLOW=1, or select it with -run")
+	}
+}
 
 // Of returns how many random runs a test should make, given the test's full number of runs. The environment
 // variable TRIALS scales that number up or down. The result is at least 1.

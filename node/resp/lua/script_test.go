@@ -9,6 +9,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 // fakeStore implements [Commands] with a few string commands on a map.
@@ -188,6 +190,7 @@ func TestErrors(t *testing.T) {
 
 // TestLimits checks that a runaway script stops quickly, and allocates little more than its memory limit.
 func TestLimits(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	limits := Limits{Instructions: 1 << 20, Bytes: 8 << 20, Depth: 100, Time: 5 * time.Second}
 	long := strings.Repeat("a", 40000)
 	for name, source := range map[string]string{

@@ -20,6 +20,7 @@ import (
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/dev/docstest"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -145,6 +146,7 @@ func quietParser(t *testing.T, c *commandLine) *kong.Kong {
 }
 
 func TestSuggestedCommandsParse(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	t.Parallel()
 	parser, checked := quietParser(t, new(commandLine)), 0
 	for path, texts := range projectTexts(t) {

@@ -53,6 +53,7 @@ func startBackupCluster(t *testing.T, repairs node.RepairOptions) *backupCluster
 
 func startBackupNodes(t *testing.T, count int, repairs node.RepairOptions, changes ...func(*node.Config)) *backupCluster {
 	t.Helper()
+	trials.SkipUnlessSlow(t)
 	c := &backupCluster{t: t, nodes: make([]*node.Node, count), repository: t.TempDir()}
 	plan := devcluster.Plan{Nodes: count, PortBase: clustertest.FreePortBase(t, count)}
 	for i, n := range plan.AllNodes() {

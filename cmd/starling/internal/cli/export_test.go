@@ -23,6 +23,7 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/base/jsontext"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/resp"
 )
@@ -238,6 +239,7 @@ func (n *exportNode) checkRedisRoundTrip(t *rapid.T) {
 }
 
 func TestExport(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	n := startExportNode(t)
 	t.Run("HTTP clients read the same", func(t *testing.T) {
 		round := 0

@@ -14,6 +14,7 @@ import (
 	"github.com/alecthomas/kong"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 const sampleWriteID = "019abc00-0000-7000-8000-000000000001"
@@ -44,6 +45,7 @@ func sampleFlag(t *testing.T, parser *kong.Kong, words []string, f *kong.Flag) s
 
 // This test only parses the command lines, so it covers all commands.
 func TestNoFlagIsOverriddenSilently(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	t.Parallel()
 	parser := newParser(t.Context(), new(base.Env), new(commandLine))
 	for _, command := range parser.Model.Leaves(false) {
@@ -101,6 +103,7 @@ func TestHarmlessFlagsOnlyWarn(t *testing.T) {
 
 // Each flag of a command on keys must change its requests or its result, or cause a warning.
 func TestKeyCommandsUseEveryFlag(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	t.Parallel()
 	var mu sync.Mutex
 	var requests []string
