@@ -7,6 +7,8 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 func TestConnection(t *testing.T) {
@@ -157,6 +159,7 @@ func TestPipelinedConditionalWrites(t *testing.T) {
 
 // Replies are held in memory until they are sent, and the redis-memory setting limits their total size.
 func TestLargeReplies(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	c := connect(t)
 	c.do("SET", t.Name(), strings.Repeat("x", 1<<20))
 	names := slices.Repeat([]string{t.Name()}, 70)
@@ -184,6 +187,7 @@ func TestLargeReplies(t *testing.T) {
 
 // Large replies to pipelined commands succeed even if their total size exceeds the memory limit.
 func TestPipelinedLargeReplies(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	c := connect(t)
 	all := make([]byte, 0, 80*64)
 	for i := range 80 {

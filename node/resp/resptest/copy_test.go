@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -33,6 +34,7 @@ func expectSameReplies(t *testing.T, a, b *conn, commands ...string) {
 }
 
 func TestCopiedBuckets(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	skipIfShort(t)
 	const from, to = "redis-5~slot", "redis-13~one"
 	a, b := connect(t), connect(t)

@@ -6,6 +6,8 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 // These tests compare the commands that read only a part of a large key with results that come from reading all of it.
@@ -13,6 +15,7 @@ import (
 func splitReply(reply string) []string { return strings.Fields(strings.Trim(reply, "[]")) }
 
 func TestIntersectionsAndDifferencesMatchListings(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	skipIfShort(t)
 	c := connect(t)
 	for _, prefix := range []string{"{algebra}", "algebra:"} { // at the home, and on the client's node

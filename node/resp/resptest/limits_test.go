@@ -112,6 +112,7 @@ func TestScriptSeesItsLongMembers(t *testing.T) {
 }
 
 func TestMembersAndFieldsAsLargeAsValues(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	directlyAndInScripts(t, func(c checker, key string) {
 		large := strings.Repeat("x", 1<<20-1)
 		a, b := large+"a", large+"b"

@@ -18,6 +18,7 @@ import (
 	"go.opentelemetry.io/otel/attribute"
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/engine"
@@ -26,6 +27,7 @@ import (
 // The compactors stop while there is nothing to compact, restart when there is, and stop again. The database
 // can be closed while they are stopped.
 func TestCompactorsStopWhenIdle(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	alarm, throttle := newAlarm(), newThrottle()
 	db, err := openBadger(smallOptions.badgerOptions(t.TempDir(), newLogger(zap.NewNop(), alarm, throttle)))
 	if err != nil {
@@ -61,6 +63,7 @@ func TestCompactorsStopWhenIdle(t *testing.T) {
 // Writes that arrive just as the compactors are being stopped must restart them. Otherwise level 0 would fill
 // up and stall the writes forever.
 func TestWritesWakeCompactors(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	alarm, throttle := newAlarm(), newThrottle()
 	db, err := openBadger(smallOptions.badgerOptions(t.TempDir(), newLogger(zap.NewNop(), alarm, throttle)))
 	if err != nil {

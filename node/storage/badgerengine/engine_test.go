@@ -12,6 +12,7 @@ import (
 	"go.uber.org/goleak"
 	"golang.org/x/sys/unix"
 
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/engine"
@@ -35,6 +36,7 @@ func TestEngine(t *testing.T) {
 // Compactions must discard old versions, or the disk would fill up, but must keep the versions that a running
 // scan needs.
 func TestOldVersions(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	d := newDisk(t)
 	e := d.Open(t)
 	const keys, rounds = 300, 60

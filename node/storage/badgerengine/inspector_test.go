@@ -11,6 +11,7 @@ import (
 	"go.uber.org/zap/zapcore"
 	"go.uber.org/zap/zaptest/observer"
 
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/storage/engine"
 )
@@ -35,6 +36,7 @@ var deletionStages = map[string]func(path string) error{
 
 // If a compaction deletes tables after a checksum check has listed them, the check must not report damage.
 func TestTablesDeletedDuringInspection(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	original := readFiles(t, newFilledDisk(t).path)
 	for name, inspect := range inspections {
 		for stage, reachStage := range deletionStages {
