@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strconv"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
@@ -103,20 +104,27 @@ func TestFallbackReplacesDeadReplica(t *testing.T) {
 	}
 }
 
-// TestConcurrentOverwritesIgnoreSiblingLimit stores other overwrites between the read and the write of the last one.
+// TestConcurrentOverwritesIgnoreSiblingLimit lets five overwrites read the key before any of them writes it.
 func TestConcurrentOverwritesIgnoreSiblingLimit(t *testing.T) {
 	playRenewalScene(t, bucket.Change{Policy: bucket.Siblings, Properties: bucket.Properties{MaxSiblings: 2}}, func(r *renewalScene) {
 		s := &overwriteScene{renewalScene: r}
 		s.must(s.put(0, overwriteWith("old")))
-		for _, from := range s.replicas[1:] {
-			s.net.AddLag(virtual.Link{From: from.id, To: s.replicas[0].id}, 100*time.Millisecond)
+		s.wait(stepGap)
+		resume := s.stall(1, 0)
+		s.stall(2, 0)
+		for i := range 5 {
+			p := coordinator.Put{Key: s.subject, Value: []byte(strconv.Itoa(i)), Overwrite: true, WriteID: s.newID(0)}
+			s.requests.Go(func() {
+				if _, err := s.replicas[0].process.Coordinator().Put(context.Background(), p); err != nil {
+					t.Error(err)
+				}
+			})
+			synctest.Wait()
+			s.wait(50 * time.Millisecond)
 		}
-		for i := range 4 {
-			s.wait(15 * time.Millisecond)
-			s.beginPut(s.replicas[0], coordinator.Put{Value: []byte(strconv.Itoa(i)), Overwrite: true, WriteID: s.newID(0)})
-		}
-		s.wait(15 * time.Millisecond)
-		s.must(s.put(0, coordinator.Put{Value: []byte("last"), Overwrite: true, WriteID: s.newID(0)}))
+		resume()
+		s.wait(stepGap)
+		s.expectValues("0", "1", "2", "3", "4")
 	})
 }
 
@@ -168,5 +176,18 @@ func TestWriteOutlastsStallOfOnlyReplica(t *testing.T) {
 		s.wait(10 * time.Millisecond)
 		resume()
 		s.must(s.put(0, p))
+	})
+}
+
+// TestFallbackGetsItsTurn isolates a node that is not a replica. It must get past four silent replicas within a short timeout.
+func TestFallbackGetsItsTurn(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		s.wait(stepGap)
+		owners := s.ownersOf(s.subject, 5)
+		for _, to := range owners[:4] {
+			s.net.Stall(virtual.Link{From: owners[4].id, To: to.id})
+		}
+		o := coordinator.Options{N: 4, W: quorum.One, Sloppy: true, Timeout: 500 * time.Millisecond}
+		s.must(s.putThrough(owners[4], coordinator.Put{Options: o}))
 	})
 }

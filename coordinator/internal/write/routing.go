@@ -202,6 +202,9 @@ func (r *router) isFirst() bool { return r.newID && r.openAttempts() == 0 && !r.
 // success ends the wait. All attempts carry one write id, so they count as one write.
 func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
 	delay := fanout.RescueDelay(ctx, r.wr.pool.LongestRoundTrip(pl))
+	if deadline, ok := ctx.Deadline(); ok { // the last candidate must get its turn, even if all others are silent
+		delay = max(min(delay, time.Until(deadline)/time.Duration(len(r.candidates)+1)), time.Millisecond)
+	}
 	timer := r.wr.pool.AcquireTimer(delay)
 	defer r.wr.pool.ReleaseTimer(timer)
 	awaited, begun := r.tried, time.Now() // the candidate whose silence makes the write try the others
