@@ -36,3 +36,22 @@ func TestUnconfirmedExpiryActsLikeConfirmed(t *testing.T) {
 		}
 	})
 }
+
+func TestLateExpiryKeepsNewerOne(t *testing.T) {
+	r, _ := Record{}.Expire(9000, Author{N: 3, Stamp: Instant(2000), Mint: fixedActor(1)})
+	r, _ = r.Expire(5000, Author{N: 3, Stamp: Instant(3000), Mint: fixedActor(1), First: time.UnixMilli(1000)})
+	if got := r.End(); got != 9000 {
+		t.Errorf("the key expires at %d, want 9000", got)
+	}
+}
+
+// A put that cannot confirm that an expiry has passed leaves it in the record.
+func TestValueAfterPassedExpiryKeepsItsTTL(t *testing.T) {
+	r, _ := Record{}.Expire(2000, Author{N: 3, Stamp: Instant(1000), Mint: fixedActor(1)})
+	s := ValueOf([]byte("v"))
+	s.Stamp, s.Expires = Instant(3000), 5000
+	r, _ = r.Put(s, nil, 0, fixedActor(1), time.Time{})
+	if got := r.End(); got != 5000 {
+		t.Errorf("the key expires at %d, want 5000", got)
+	}
+}

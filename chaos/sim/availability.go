@@ -165,6 +165,10 @@ func (c *conditions) findReplicas(key kv.Key, n int) (replicas nodeSet) {
 // mustSucceed reports whether the cluster had to serve the attempt, which has just ended.
 func (a *attempt) mustSucceed(c *conditions) bool {
 	w, o := a.client.w, a.op
+	if o.BucketDefaults && w.plan.Mix == nil { // the operation names the largest n that its bucket may get later
+		o = new(*o)
+		o.N = min(o.N, 3)
+	}
 	replicas := c.findReplicas(a.put.Key, o.N)
 	isResized := slices.ContainsFunc(w.plan.Faults, func(f plan.Fault) bool { return f.Kind == plan.ChangeN && w.zero+f.At <= w.sched.Now() })
 	if !w.history.IsCovered(o) || isResized || replicas.count() < o.N || c.isRebalancing || w.isRebalancing(c.view) {

@@ -457,3 +457,25 @@ func TestPutBelowMajoritySparesLaterValue(t *testing.T) {
 		s.expectValues("slow")
 	})
 }
+
+// TestOverwriteWritesBackFirst watches a replica that has missed a value. It must store that value before the one that replaces it.
+func TestOverwriteWritesBackFirst(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		s.missWrites()
+		s.must(s.put(0, overwriteWith("old")))
+		s.net.AddLag(virtual.Link{From: s.replicas[1].id, To: s.replicas[2].id}, 100*time.Millisecond)
+		s.beginPut(s.replicas[2], coordinator.Put{Value: []byte("new"), Overwrite: true, WriteID: s.newID(0)})
+		var held []string
+		for range 1000 {
+			s.wait(time.Millisecond)
+			record, _, err := s.replicas[2].process.Replica().Inspect(s.subject)
+			s.must(err)
+			for _, v := range record.Live {
+				held = append(held, string(v.Value.Inline))
+			}
+		}
+		if held = slices.Compact(held); !slices.Equal(held, []string{"old", "new"}) {
+			t.Errorf("the replica has held %q", held)
+		}
+	})
+}

@@ -23,6 +23,7 @@ func decisionBugs() []plantedBug {
 			file: "coordinator/internal/write/removal.go",
 			old:  "return m.clearedAt != 0 &&",
 			new:  "return false &&",
+			and:  []edit{{"coordinator/internal/write/removal.go", "return m.findAttemptTime(held)", "return m.issuedAt()"}},
 		},
 		{
 			name: "a deletion forgets that it is a first attempt", breaks: "a delete removes acknowledged items",
@@ -30,6 +31,7 @@ func decisionBugs() []plantedBug {
 			file: "coordinator/internal/write/mutator.go",
 			old:  " && !m.isClearBatch(),",
 			new:  ",",
+			and:  []edit{{"coordinator/internal/write/removal.go", "return m.findAttemptTime(held)", "return m.issuedAt()"}},
 		},
 		{
 			name: "a home forgets which ids its sender issues", breaks: "a Redis command that changes nothing writes nothing",

@@ -25,7 +25,7 @@ func unconfirmedExpiryBugs() []plantedBug {
 	return []plantedBug{
 		{
 			name: "a query overlooks a TTL after an unconfirmed expiry", breaks: "expired data stays expired",
-			pkg: "./chaos/sim", test: "TestMixedRegressionSeeds",
+			pkg: "./kv", test: "TestValueAfterPassedExpiryKeepsItsTTL",
 			file: "kv/expiry.go",
 			old:  "return end, max(end, v.Value.Expires)",
 			new:  "if end != 0 {\nreturn end, end\n}\nreturn 0, v.Value.Expires",

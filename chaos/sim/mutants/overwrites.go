@@ -57,7 +57,7 @@ func overwriteBugs() []plantedBug {
 			pkg: "./coordinator/internal/write", test: "TestOverwritesInAnyOrder",
 			file: "coordinator/internal/write/overwrite.go",
 			old:  "(r.Same || r.From == self) && ",
-			new:  "",
+			new:  "r.From != self || ",
 		},
 		{
 			name: "an overwrite below a majority replaces what is newer than its id", breaks: sparesLater,
@@ -75,7 +75,7 @@ func overwriteBugs() []plantedBug {
 		},
 		{
 			name: "an overwrite skips its write-back", breaks: leavesValue,
-			pkg: "./chaos/sim", test: "TestMajorityRetriesReplaceInOneOrder",
+			pkg: "./chaos/sim", test: "TestOverwriteWritesBackFirst",
 			file: "coordinator/internal/write/overwrite.go",
 			old:  "if !in.Tombstone && in.needsMajority() {",
 			new:  "if false {",
@@ -113,6 +113,13 @@ func availabilityBugs() []plantedBug {
 			file: "coordinator/internal/write/routing.go",
 			old:  "len(r.busy) > 0",
 			new:  "false",
+		},
+		{
+			name: "a write is refused before its last candidate is tried", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestFallbackGetsItsTurn",
+			file: "coordinator/internal/write/routing.go",
+			old:  "time.Duration(len(r.candidates)+1)",
+			new:  "1",
 		},
 		{
 			name: "a write is refused by a replica that is catching up", breaks: staysWritable,

@@ -439,7 +439,7 @@ func retryBugs() []plantedBug {
 		},
 		{
 			name: "a retried expiry replaces a newer one", breaks: spares,
-			pkg: "./chaos/sim", test: "TestFirstExpiryAfterAnotherAndItsRetry",
+			pkg: "./kv", test: "TestLateExpiryKeepsNewerOne",
 			file: "kv/expiry.go",
 			old:  "KindEnd && !by.Late(v)",
 			new:  "KindEnd",

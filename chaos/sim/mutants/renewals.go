@@ -50,7 +50,7 @@ func renewalBugs() []plantedBug {
 			pkg: "./coordinator", test: "TestRemovalWithLowRKeepsExpiry",
 			file: "coordinator/remove.go",
 			old:  "!o.R.Overlaps(o.W, o.N) {",
-			new:  "false {",
+			new:  "true { lookup.R = e.R } else {",
 		},
 		{
 			name: "two zones each grant a lock", breaks: "an exclusive write has one holder",
