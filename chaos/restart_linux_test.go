@@ -35,7 +35,7 @@ func makeSyncsFail(n *clustertest.Node) (heal func()) {
 }
 
 // All nodes fail together, so no intact replica could hide the loss of a write.
-func TestFailedNodesExitOnceTheCauseIsGone(t *testing.T) {
+func TestFailedNodesExitOnceTheCauseIsGone(t *testing.T) { //nolint:tparallel // each subtest runs several processes
 	t.Parallel()
 	for name, inject := range map[string]func(*clustertest.Node) func(){"moved": moveDataDirAway, "syncs": makeSyncsFail} {
 		t.Run(name, func(t *testing.T) {

@@ -88,7 +88,7 @@ func exchangeKeys(model bucketModel, sites ...*linkSite) {
 }
 
 // TestUpgradeLinksWithPreviousRelease adds a link between clusters of the two releases, with each of them as the joining one.
-func TestUpgradeLinksWithPreviousRelease(t *testing.T) {
+func TestUpgradeLinksWithPreviousRelease(t *testing.T) { //nolint:tparallel // each subtest runs several processes
 	t.Parallel()
 	previous := findPreviousRelease(t)
 	for _, older := range []string{"source", "joiner"} {

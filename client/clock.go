@@ -22,7 +22,7 @@ func (c *Client) assignWriteID(ctx context.Context, e *endpoint, req *request) e
 	if other := c.pool.findOtherHealthy(e); other != nil {
 		_ = c.sampleClock(ctx, other, secondSampleTimeout) // the write needs only one endpoint
 	}
-	return req.setWriteID(kv.NewWriteID(c.clock.Now(), c.cfg.Random))
+	return setWriteID(req, kv.NewWriteID(c.clock.Now(), c.cfg.Random))
 }
 
 // sampleClock requests the time from e if the clock needs it. The status of the response does not matter.
@@ -37,7 +37,7 @@ func (c *Client) sampleClock(ctx context.Context, e *endpoint, timeout time.Dura
 	return nil
 }
 
-func (r *request) setWriteID(id kv.WriteID) (err error) {
+func setWriteID(r *request, id kv.WriteID) (err error) {
 	r.writeID = id
 	if r.encodeBody == nil {
 		r.header.Set(headerWriteID, id.String())

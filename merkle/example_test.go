@@ -14,10 +14,10 @@ func ExampleTree_Diff() {
 	a.Apply(shared)
 	a.Apply(missed)
 	b.Apply(shared)
-	fmt.Println("in sync:", a.Root() == b.Root(), "leaves to repair:", a.Diff(&b))
+	fmt.Printf("in sync: %t leaves to repair: %d\n", a.Root() == b.Root(), a.Diff(&b))
 
 	b.Apply(missed)
-	fmt.Println("in sync:", a.Root() == b.Root(), "leaves to repair:", a.Diff(&b))
+	fmt.Printf("in sync: %t leaves to repair: %d\n", a.Root() == b.Root(), a.Diff(&b))
 	// Output:
 	// in sync: false leaves to repair: [42]
 	// in sync: true leaves to repair: []

@@ -188,14 +188,14 @@ func (r *runner) uploadSlowly(ctx context.Context, base, line string, o observat
 	request.Body, request.GetBody = delayed, nil
 	var uploading sync.WaitGroup
 	defer uploading.Wait()
-	uploading.Go(func() { //nolint:contextcheck // each step has its own timeout
+	uploading.Go(func() {
 		select {
 		case <-time.After(uploadDelay):
 		case <-ctx.Done():
 		}
 		if hasRival {
 			other := runner{t: r.t, node: r.node, variables: map[string]string{}}
-			other.requireSuccess(rival)
+			other.requireSuccess(rival) //nolint:contextcheck // each step has its own timeout
 		}
 		_, err := io.Copy(upload, body)
 		upload.CloseWithError(err)

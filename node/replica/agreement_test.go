@@ -129,5 +129,5 @@ type soleMember struct {
 func (m soleMember) View() ring.View { return m.r.view }
 
 func (m soleMember) Fetch(_ context.Context, _ kv.NodeID, req message.FetchRequest, done func(message.FetchReply, error)) {
-	done(m.r.Fetch(req))
+	done(m.r.Fetch(req)) //nolint:contextcheck // a local read takes no context
 }
