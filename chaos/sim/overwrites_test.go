@@ -440,7 +440,7 @@ func TestMajorityRetriesReplaceInOneOrder(t *testing.T) {
 }
 
 // TestPutBelowMajoritySparesLaterValue repeats a put that only an isolated replica has acknowledged. Once all replicas are reachable, a
-// put with an equally old id can tell that it is no such repeat.
+// put with an equally old id can tell that it is not a repeat.
 func TestPutBelowMajoritySparesLaterValue(t *testing.T) {
 	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
 		heal, p, slowID := s.isolate(2), overwriteWith("repeated"), s.newID(0)
