@@ -129,6 +129,15 @@ func (r callResult) describeError() error {
 	return &obstacleError{ObstacleRefused, r.address + ": " + refusal.Message}
 }
 
+// outranks reports whether r's error should be reported instead of o's. Calls that share a deadline fail in any order, so the address
+// decides between them.
+func (r callResult) outranks(o callResult) bool {
+	if rankError(r.err) == rankError(o.err) {
+		return errors.Is(r.err, context.DeadlineExceeded) && r.address < o.address
+	}
+	return rankError(r.err) > rankError(o.err)
+}
+
 // rankError orders errors by how much they tell the operator.
 func rankError(err error) int {
 	_, isRefusal := errors.AsType[*kv.Error](err)
@@ -186,7 +195,7 @@ func sendHedged(ctx context.Context, t Transport, call Call, addresses []string,
 			if got.err == nil {
 				return got, tried
 			}
-			if best.err == nil || rankError(got.err) > rankError(best.err) {
+			if best.err == nil || got.outranks(best) {
 				best = got
 			}
 			failed++
