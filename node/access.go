@@ -2,6 +2,7 @@ package node
 
 import (
 	"cmp"
+	"context"
 	"net"
 	"time"
 
@@ -25,7 +26,11 @@ func (n *Node) initAccessGate() {
 		CheckLinkToken: n.CheckLinkToken,
 	})
 	n.audit = audit.New(cmp.Or(n.cfg.AuditLog, n.log))
-	n.trackTokenUses()
+	n.onClose(func() error {
+		n.storeWriters.Wait()
+		n.storeTokenUses()
+		return nil
+	})
 }
 
 // credentials caches the admin tokens and signing keys that derive from one set of cluster secrets.
@@ -110,7 +115,7 @@ const accessPollInterval = 50 * time.Millisecond
 // awaitAccessSync waits until the other members have acknowledged this node's start. The node fetches their
 // access tokens as part of that handshake. If the wait gets too long, awaitAccessSync allows the node to use
 // the tokens on its own disk, and keeps waiting.
-func (n *Node) awaitAccessSync() {
+func (n *Node) awaitAccessSync(ctx context.Context) {
 	began := time.Now()
 	for !n.IsAdmitted() {
 		if n.Views().Current().Newest() == nil { // keep restarting the timeout until the node has found a cluster
@@ -124,7 +129,7 @@ func (n *Node) awaitAccessSync() {
 					zap.String("access", accessMode(n.gate)))
 			}
 		}
-		if deadline.Sleep(n.running, accessPollInterval) != nil {
+		if deadline.Sleep(ctx, accessPollInterval) != nil {
 			return
 		}
 	}

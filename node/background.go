@@ -1,52 +1,18 @@
 package node
 
 import (
+	"context"
 	"strings"
 	"time"
 
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/node/api/schema"
-	"github.com/starling-kv/starling/node/resp"
 )
 
-// startWorkers starts the background loops that a serving node adds to those of its core. A few others start with the
-// resource that they maintain, such as the store or the certificate files. All stop when Close begins.
-func (n *Node) startWorkers(samples *history, sizes usageService) {
-	for _, w := range []struct {
-		name string
-		run  func()
-		skip bool
-	}{
-		{name: "inbound_probes", run: func() { n.inbound.Run(n.running) }},
-		{name: "outbound_probes", run: func() { n.outbound.Run(n.running) }},
-		{name: "shared_settings", run: func() { n.agreement.Run(n.running) }},
-		{name: "fixed_settings", run: n.watchFixedSettings},
-		{name: "pauses", run: func() { n.pauses.Run(n.running) }},
-		{name: "data_loss", run: func() { n.loss.Run(n.running) }},
-		{name: "departures", run: n.disconnectDeparted},
-		{name: "access_sync", run: n.awaitAccessSync},
-		{
-			name: "redis_roster", run: func() { n.redis.TrackNodes(n.running, &rosterCluster{node: n}) },
-			skip: n.redis == nil || n.cfg.Redis.Mode == resp.NoMode,
-		},
-		{name: "history", run: func() { n.recordHistory(n.running, samples) }},
-		{name: "quotas", run: sizes.trackQuotas},
-		{name: "readiness", run: inspector{n}.awaitReady},
-		{name: "certificate", run: n.watchCertificate},
-		{name: "log_output", run: n.watchLogQueue},
-		{name: "secrets", run: n.watchSecrets},
-		{name: "replacement", run: (&replacer{changeService: changeService{n}}).run, skip: !n.sharesName || n.Options().JoinManual},
-	} {
-		if !w.skip {
-			background.Start(&n.serving, w.name, w.run)
-		}
-	}
-}
-
 // watchLogQueue reports the state of the log's output until the node closes. A blocked write cannot report itself.
-func (n *Node) watchLogQueue() {
-	for n.cfg.LogQueue != nil && deadline.Sleep(n.running, time.Second) == nil {
+func (n *Node) watchLogQueue(ctx context.Context) {
+	for n.cfg.LogQueue != nil && deadline.Sleep(ctx, time.Second) == nil {
 		_, err := n.cfg.LogQueue.Status()
 		_ = background.LogOutput.Report(n.log, err)
 	}

@@ -149,11 +149,11 @@ func (h *history) History(after int64) schema.History {
 
 // recordHistory adds a reading of the node's request and repair counters to the console's history every
 // sampleInterval, until ctx is done.
-func (n *Node) recordHistory(ctx context.Context, into *history) {
+func (n *Node) recordHistory(ctx context.Context) {
 	ticker := time.NewTicker(sampleInterval)
 	defer ticker.Stop()
 	for {
-		into.add(n.takeSample())
+		n.samples.add(n.takeSample())
 		select {
 		case <-ticker.C:
 		case <-ctx.Done():

@@ -169,9 +169,9 @@ const readyPollInterval = 100 * time.Millisecond
 
 // awaitReady waits until all health checks pass, then closes the ready channel and logs that the node is
 // ready.
-func (i inspector) awaitReady() {
+func (i inspector) awaitReady(ctx context.Context) {
 	for slices.ContainsFunc(i.Checks(), func(c schema.Check) bool { return !c.OK }) {
-		if deadline.Sleep(i.running, readyPollInterval) != nil {
+		if deadline.Sleep(ctx, readyPollInterval) != nil {
 			return
 		}
 	}

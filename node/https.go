@@ -1,6 +1,7 @@
 package node
 
 import (
+	"context"
 	"crypto/tls"
 	"net"
 	"slices"
@@ -36,7 +37,6 @@ func (n *Node) initTLS() error {
 			return configError("%w", err)
 		}
 		n.certificate = files
-		background.Start(&n.serving, "certificate_files", func() { files.Run(n.running) })
 	}
 	n.tlsPort = tlsport.New(&tls.Config{
 		GetCertificate: func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
@@ -54,8 +54,8 @@ func (n *Node) initTLS() error {
 }
 
 // watchCertificate logs when the TLS certificate develops a problem, and when the problem is resolved.
-func (n *Node) watchCertificate() {
-	for wasGood := true; n.running.Err() == nil; _ = deadline.Sleep(n.running, certificatePollInterval) {
+func (n *Node) watchCertificate(ctx context.Context) {
+	for wasGood := true; ctx.Err() == nil; _ = deadline.Sleep(ctx, certificatePollInterval) {
 		state, good := n.certificate.State()
 		switch {
 		case wasGood && !good:

@@ -2,6 +2,7 @@ package node
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"sync/atomic"
 	"time"
@@ -36,27 +37,29 @@ type fileGuard struct {
 	couldRestart bool
 }
 
-func (n *Node) startFileGuard() {
+func (n *Node) initFileGuard() {
 	n.files.requests = make(chan chan struct{})
 	n.onClose(func() error { _ = n.Store().CheckPresence(); return nil }) // so that the next start knows of a loss since the last check
-	background.Start(&n.serving, "file_presence", func() {
-		tick, restartTick := time.NewTicker(fileCheckInterval), time.NewTicker(restartCheckInterval)
-		defer tick.Stop()
-		defer restartTick.Stop()
-		for {
-			select {
-			case <-tick.C:
-				n.checkFiles()
-			case <-restartTick.C:
-				n.checkRestart()
-			case done := <-n.files.requests:
-				n.checkFiles()
-				close(done)
-			case <-n.running.Done():
-				return
-			}
+}
+
+// guardFiles runs the checks of the [fileGuard], periodically and on request.
+func (n *Node) guardFiles(ctx context.Context) {
+	tick, restartTick := time.NewTicker(fileCheckInterval), time.NewTicker(restartCheckInterval)
+	defer tick.Stop()
+	defer restartTick.Stop()
+	for {
+		select {
+		case <-tick.C:
+			n.checkFiles()
+		case <-restartTick.C:
+			n.checkRestart()
+		case done := <-n.files.requests:
+			n.checkFiles()
+			close(done)
+		case <-ctx.Done():
+			return
 		}
-	})
+	}
 }
 
 func (n *Node) checkFiles() {

@@ -83,6 +83,8 @@ type Node struct {
 	registry    *prometheus.Registry
 	slowLog     slowlog.Log
 	hotKeys     hotkeys.Tracker
+	samples     *history
+	sizes       usageService
 	certificate certificateSource
 	tlsPort     *tlsport.Port // TLS for the client, admin and Redis ports
 	secrets     secretState
@@ -112,6 +114,9 @@ type Node struct {
 
 	ignoredSettings atomic.Pointer[[]schema.IgnoredSetting]
 	quotaFailure    atomic.Pointer[string] // why the buckets that have a quota have not been measured for long, or nil
+
+	// storeWriters owns the workers that Close must wait for before it closes the store. All others belong to serving.
+	storeWriters sync.WaitGroup
 
 	listeners listeners
 	closers   []func() error // functions that Close calls, in reverse order
@@ -145,8 +150,7 @@ func Start(ctx context.Context, cfg Config, log *zap.Logger) (*Node, error) {
 	}
 	n := &Node{cfg: cfg, registry: prometheus.NewRegistry(), ready: make(chan struct{}), failed: make(chan error, 4)}
 	n.log, n.jobs = background.Attach(cmp.Or(log, zap.NewNop()))
-	n.secrets.listed = cfg.Secrets
-	n.secrets.ordered.Store(&cfg.Secrets)
+	n.initSecrets()
 	n.running, n.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	for _, step := range []func() error{
 		n.initTLS, n.resolveHosts, n.openListeners, n.openCheckedStore, n.storeCheckedSettings, n.openLossDetector, n.loadSecretUse,
@@ -338,12 +342,12 @@ func (n *Node) startServers() (err error) {
 	n.initAccessGate()
 	n.registerMetrics()
 	n.slowLog.SetThreshold(n.cfg.SlowLogThreshold)
-	samples, sizes := &history{hasRedis: n.listeners.redis != nil}, newUsageService(n)
+	n.samples, n.sizes = &history{hasRedis: n.listeners.redis != nil}, newUsageService(n)
 	collections := resp.Collections{Sampler: coordinator.Sampler{Coordinator: n.Coordinator()}}
 	n.api, err = api.New(api.Options{
 		KV: collections, BulkKV: collections.Sampler, Watch: watchService{n}, Clock: n.Clock(),
 		Inspector: inspector{n}, Repairs: &repairService{Node: n}, Rebalancer: changeService{n},
-		Backups: n.Backups(), Overview: consoleService{n, samples}, Usage: sizes, DevSocket: n.cfg.DevSocket,
+		Backups: n.Backups(), Overview: consoleService{n, n.samples}, Usage: n.sizes, DevSocket: n.cfg.DevSocket,
 		Copy:    n.KeyWriter().Copy,
 		Delete:  collections.Delete,
 		Keys:    n.KeyWriter(),
@@ -366,11 +370,11 @@ func (n *Node) startServers() (err error) {
 		defer cancel()
 		return n.api.Close(ctx)
 	})
-	n.serveRedis(sizes) // before the HTTP ports, whose handlers read n.redis
+	n.serveRedis(n.sizes) // before the HTTP ports, whose handlers read n.redis
 	n.serving.Go(func() { n.reportListenerError("client", n.api.Serve(n.listeners.client)) })
 	n.serving.Go(func() { n.reportListenerError("admin", n.api.ServeAdmin(n.listeners.admin)) })
 	n.serving.Go(func() { n.reportListenerError("operators", n.api.ServeForwarded(n.adminStreams)) })
-	n.startWorkers(samples, sizes)
+	n.startWorkers(phaseServing)
 	return nil
 }
 
@@ -433,7 +437,7 @@ const departureGrace = 2 * time.Second
 
 // disconnectDeparted closes the connections to nodes that have left the cluster. A node that has not learned
 // of its removal does so when it reconnects.
-func (n *Node) disconnectDeparted() {
+func (n *Node) disconnectDeparted(ctx context.Context) {
 	changed := make(chan struct{}, 1)
 	n.PendingLayouts().OnChange(func() {
 		notify.Set(changed)
@@ -441,10 +445,10 @@ func (n *Node) disconnectDeparted() {
 	for {
 		select {
 		case <-changed:
-		case <-n.running.Done():
+		case <-ctx.Done():
 			return
 		}
-		if deadline.Sleep(n.running, departureGrace) == nil {
+		if deadline.Sleep(ctx, departureGrace) == nil {
 			n.tcp.RecheckPeers()
 		}
 	}

@@ -30,8 +30,7 @@ func Preflight(ctx context.Context, cfg Config, log *zap.Logger) []doctor.Findin
 		return []doctor.Finding{cannotStart(err)}
 	}
 	n := &Node{cfg: cfg, log: log, registry: prometheus.NewRegistry(), isPreflight: true}
-	n.secrets.listed = cfg.Secrets
-	n.secrets.ordered.Store(&cfg.Secrets)
+	n.initSecrets()
 	n.running, n.cancel = context.WithCancel(ctx)
 	var found []doctor.Finding
 	checkDir := func() error { return datadir.Check(cfg.Dir, cfg.Name) }

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"context"
 	"errors"
 	"maps"
 	"slices"
@@ -17,13 +18,13 @@ import (
 const quotaFailureDelay = 2 * usage.MaxPause
 
 // trackQuotas keeps measuring the buckets that have a quota, until the node stops. Writes consult only the latest result.
-func (u usageService) trackQuotas() {
+func (u usageService) trackQuotas(ctx context.Context) {
 	var (
 		table uint64
 		pause time.Duration
 		due   time.Time
 	)
-	for succeeded := time.Now(); deadline.Sleep(u.running, usage.MinPause) == nil; {
+	for succeeded := time.Now(); deadline.Sleep(ctx, usage.MinPause) == nil; {
 		t := u.Buckets()
 		if t.Digest() != table {
 			table, pause = t.Digest(), 0

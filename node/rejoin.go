@@ -220,12 +220,12 @@ type replacer struct {
 	lastLogged   string    // the last message that logOnce has logged
 }
 
-func (s *replacer) run() {
-	for deadline.Sleep(s.running, replacePollInterval) == nil {
+func (s *replacer) run(ctx context.Context) {
+	for deadline.Sleep(ctx, replacePollInterval) == nil {
 		if _, member := s.Views().Current().Member(s.ID()); member {
 			return
 		}
-		if err := s.tryReplace(s.running); err != nil {
+		if err := s.tryReplace(ctx); err != nil {
 			s.gossip.Yield(err)
 			return
 		}

@@ -38,11 +38,20 @@ const (
 // secretState holds the cluster secrets of a running node.
 type secretState struct {
 	ordered atomic.Pointer[secret.Set] // the secrets with the active one first; see [secret.Use.Order]
+	file    *filewatch.Files[secretFile]
 
 	mu      sync.Mutex // guards the fields below; never held during I/O
 	listed  secret.Set // the secrets in the order in which the secret file lists them
 	use     secret.Use
 	problem string // why the secret file is being ignored; empty if it is not
+}
+
+// initSecrets starts with the configured secrets. Changes to the secret file replace them later.
+func (n *Node) initSecrets() {
+	n.secrets.listed = n.cfg.Secrets
+	n.secrets.ordered.Store(new(n.cfg.Secrets))
+	n.secrets.file = filewatch.New(secretFile{listed: n.cfg.Secrets},
+		func(last secretFile) secretFile { return last.reload(n.cfg.SecretFile) })
 }
 
 // currentSecrets returns the cluster's secrets. The node signs and encrypts with the first, and accepts all
@@ -68,12 +77,13 @@ func (n *Node) loadSecretUse() error {
 	return nil
 }
 
-// watchSecrets reloads the secret file and applies its changes, until the node closes.
-func (n *Node) watchSecrets() {
-	file := filewatch.New(secretFile{listed: n.secrets.inFileOrder()},
-		func(last secretFile) secretFile { return last.reload(n.cfg.SecretFile) })
-	background.Start(&n.serving, "secret_file", func() { file.Run(n.running, secretsPollInterval) })
-	for reached := time.Now(); n.running.Err() == nil; _ = deadline.Sleep(n.running, secretsPollInterval) {
+// pollSecretFile keeps reloading the secret file. It is separate from watchSecrets, because a read may hang.
+func (n *Node) pollSecretFile(ctx context.Context) { n.secrets.file.Run(ctx, secretsPollInterval) }
+
+// watchSecrets applies the changes of the secret file, until the node closes.
+func (n *Node) watchSecrets(ctx context.Context) {
+	file := n.secrets.file
+	for reached := time.Now(); ctx.Err() == nil; _ = deadline.Sleep(ctx, secretsPollInterval) {
 		read := file.Last()
 		if waited := file.PendingFor(); waited > fileReadTimeout {
 			read.problem = fmt.Sprintf("reading %s has been blocked for %v: %s", n.cfg.SecretFile, waited.Truncate(time.Second), staysInUse)
@@ -115,13 +125,6 @@ func (f secretFile) reload(path string) secretFile {
 		return secretFile{f.listed, fmt.Sprintf("%s: %v: %s", path, err, staysInUse)}
 	}
 	return secretFile{listed: listed}
-}
-
-// inFileOrder returns the secrets in the order of the secret file.
-func (s *secretState) inFileOrder() secret.Set {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.listed
 }
 
 // setProblem records the current problem with the secret file, and reports whether the file was fine until

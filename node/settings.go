@@ -2,6 +2,7 @@ package node
 
 import (
 	"cmp"
+	"context"
 	"encoding/json"
 	"maps"
 	"slices"
@@ -76,13 +77,13 @@ func (n *Node) readActualSettings() setting.Values {
 const fixedSettingsInterval = time.Second
 
 // watchFixedSettings reports the edits of fixed settings that have no effect, until the node closes.
-func (n *Node) watchFixedSettings() {
+func (n *Node) watchFixedSettings(ctx context.Context) {
 	configured, applied := n.cfg.listFixedSettings(), Config{Weight: 1, Partitions: DefaultPartitions}.listFixedSettings()
 	if stored, err := n.Store().GetMeta(core.MetadataApplied); err == nil {
 		_ = json.Unmarshal(stored, &applied) // without a stored entry, every value other than the default counts as an edit
 	}
 	var logged []string
-	for wait := time.Duration(0); deadline.Sleep(n.running, wait) == nil; wait = fixedSettingsInterval {
+	for wait := time.Duration(0); deadline.Sleep(ctx, wait) == nil; wait = fixedSettingsInterval {
 		actual := n.readActualSettings()
 		names, next := setting.FindIgnored(configured, actual, applied)
 		// The next round repeats a failed write.

@@ -17,7 +17,6 @@ import (
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/standby"
 )
@@ -90,26 +89,24 @@ func (n *Node) startStandby() error {
 	if err := n.serveStandby(); err != nil {
 		return err
 	}
-	stopped := make(chan struct{})
-	n.onClose(func() error { <-stopped; return nil })
-	background.Start(&n.serving, "standby", func() {
-		defer close(stopped)
-		if n.standby.Run(n.running) == nil {
-			n.log.Info("the standby is promoted: restarting as a member of the cluster")
-			n.failed <- cmp.Or(n.dir.MarkStandby(false), errPromoted)
-		}
-	})
-	if n.sharesName {
-		background.Start(&n.serving, "replacement", n.replaceStandbyMember)
-	}
+	n.onClose(func() error { n.storeWriters.Wait(); return nil })
+	n.startWorkers(phaseStandby)
 	n.log.Info("running as a standby, which serves no clients", zap.Stringer("repository", n.cfg.Standby))
 	return nil
 }
 
+// runStandby follows the primary's backup. After a promotion, it makes the node restart.
+func (n *Node) runStandby(ctx context.Context) {
+	if n.standby.Run(ctx) == nil {
+		n.log.Info("the standby is promoted: restarting as a member of the cluster")
+		n.failed <- cmp.Or(n.dir.MarkStandby(false), errPromoted)
+	}
+}
+
 // replaceStandbyMember takes over the ID of the member with this node's name, because a standby's layout cannot change.
-func (n *Node) replaceStandbyMember() {
+func (n *Node) replaceStandbyMember(ctx context.Context) {
 	r := replacer{changeService: changeService{n}}
-	for deadline.Sleep(n.running, replacePollInterval) == nil {
+	for deadline.Sleep(ctx, replacePollInterval) == nil {
 		if lost, isDown := r.findLostMember(); isDown && n.standby.MayReplaceMember() {
 			n.gossip.Yield(&takeOverError{lost.ID, "the layout of a standby is fixed"})
 			return
@@ -145,7 +142,6 @@ func (n *Node) serveStandby() error {
 	for _, ln := range []net.Listener{n.listeners.redis, n.listeners.sentinel} {
 		n.serving.Go(func() { n.serveBriefly(n.running, ln, refuseRedisClient) })
 	}
-	background.Start(&n.serving, "certificate", n.watchCertificate)
 	return nil
 }
 

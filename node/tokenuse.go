@@ -1,12 +1,12 @@
 package node
 
 import (
+	"context"
 	"time"
 
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/base/deadline"
-	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -15,21 +15,12 @@ const (
 	maxExpiringTokens = 20              // in a node's report
 )
 
-// trackTokenUses copies the times of last use from the gate to the token table, periodically and when the node stops. The
-// table's own synchronization carries them to the other nodes.
-func (n *Node) trackTokenUses() {
-	stopped := make(chan struct{})
-	background.Start(&n.serving, "token_uses", func() {
-		defer close(stopped)
-		for deadline.Sleep(n.running, tokenUseInterval) == nil {
-			n.storeTokenUses()
-		}
-	})
-	n.onClose(func() error {
-		<-stopped
+// trackTokenUses periodically copies the times of last use from the gate to the token table. The table's own synchronization
+// carries them to the other nodes.
+func (n *Node) trackTokenUses(ctx context.Context) {
+	for deadline.Sleep(ctx, tokenUseInterval) == nil {
 		n.storeTokenUses()
-		return nil
-	})
+	}
 }
 
 func (n *Node) storeTokenUses() {

@@ -383,7 +383,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		return err
 	}
 	early.server.Store(c.peers)
-	c.startWorkers()
+	background.Start(c.stopping, &c.running, c.listWorkers(), forkRandom(c.world.Random))
 	return nil
 }
 

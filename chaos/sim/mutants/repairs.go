@@ -75,7 +75,7 @@ func repairBugs() []plantedBug {
 		{
 			name: "no background repair runs", breaks: "a healed cluster converges by itself",
 			file: "node/core/workers.go",
-			old:  "\t\t{name: \"hinted_handoff\", run: r.replayer.Run},\n\t\t{name: \"read_repair\", run: r.readRepairer.Run},\n\t\t{name: \"anti_entropy\", run: r.exchanger.Run},\n",
+			old:  "\t\t{Name: \"hinted_handoff\", Run: r.replayer.Run},\n\t\t{Name: \"read_repair\", Run: r.readRepairer.Run},\n\t\t{Name: \"anti_entropy\", Run: r.exchanger.Run},\n",
 			new:  "",
 		},
 		{

@@ -25,7 +25,7 @@ var layers = []layer{
 	{path: "node/internal/netio/preauth", rank: 0},
 	{path: "node/internal/netio/rawconn", rank: 0},
 	{path: "internal/base/fairshare", rank: 0},
-	{path: "internal/diagnostics/background", rank: 0},
+	{path: "internal/diagnostics/background", rank: 5},
 	{path: "internal/diagnostics/logqueue", rank: 0},
 	{path: "internal/base/fdlimit", rank: 0},
 	{path: "internal/base/notify", rank: 0},
