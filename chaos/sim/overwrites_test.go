@@ -479,3 +479,31 @@ func TestOverwriteWritesBackFirst(t *testing.T) {
 		}
 	})
 }
+
+// TestWriteOutlastsCollectionRounds begins a round of garbage collection at one node while each of the write's first messages is on its
+// way. At the other replica, the rounds outdate the record that is sent. At the coordinator, they outdate what it has read.
+func TestWriteOutlastsCollectionRounds(t *testing.T) {
+	for _, at := range []int{0, 1} {
+		playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+			s.isolate(2)
+			heal := s.isolate(0)
+			s.must(s.put(1, coordinator.Put{Value: []byte("old"), Options: coordinator.Options{W: quorum.One}}))
+			s.wait(10 * time.Millisecond)
+			heal()
+			s.net.AddLag(virtual.Link{From: s.replicas[0].id, To: s.replicas[1].id}, 50*time.Millisecond)
+			view, _ := s.replicas[at].process.KnownLayouts()
+			partition := uint16(view.Partition(s.subject.Hash()))
+			s.requests.Go(func() {
+				for round := range uint64(40) {
+					if err := s.replicas[at].process.Replica().Raise(context.Background(), partition, 1+round); err != nil {
+						t.Error(err)
+					}
+					time.Sleep(20 * time.Millisecond)
+				}
+			})
+			synctest.Wait()
+			s.must(s.put(0, coordinator.Put{Value: []byte("new"), Overwrite: at == 0}))
+			s.wait(time.Second)
+		})
+	}
+}

@@ -18,9 +18,9 @@ import (
 
 // readPlan says what a write must read before its next try to get a version.
 type readPlan struct {
-	isDue bool
-	query read.Request
-	count int // how often the write has read so far
+	isDue   bool
+	query   read.Request
+	hasRead bool
 	// refusal is the error of a failed condition with an unknown outcome. It stands unless all replicas reply to the next read.
 	refusal error
 }
@@ -67,15 +67,20 @@ func (wr *Writer) planNextRead(ctx context.Context, in *Request, plan *readPlan,
 		if err := wr.searchForRenewal(ctx, in, &plan.query); err != nil {
 			return err
 		}
-		if plan.count == 0 {
+		if !plan.hasRead {
 			plan.query = in.askAllReplicas(plan.query, now)
 		}
-	case errors.Is(refusal, ErrKindsUnknown) && plan.count == 0:
+	case errors.Is(refusal, ErrKindsUnknown) && !plan.hasRead:
 		plan.query.ItemQuery = in.ItemsToRead()
 		plan.query.ItemQuery.Counts = message.ItemKinds
-	case isStale && plan.count > 0:
+	case isStale && stale.Number > plan.query.Reap:
 		// This node has garbage-collected tombstones since the read, whose replies could now bring back deleted data.
 		plan.query.Reap = stale.Number
+	case isStale: // the replicas were sent this number, so another read would not help
+		return &kv.Error{
+			Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
+			Message: "tombstone garbage collection on the replicas interrupted the write: try again",
+		}
 	case in.isConditionInDoubt(refusal):
 		*plan, in.readProgress = in.planRead(wr.pool.Self, now), readProgress{ReadAll: true}
 		plan.query.Need = quorum.All
@@ -94,19 +99,9 @@ func (in *Request) isConditionInDoubt(err error) bool {
 	return ok && e.Code == kv.CodePrecondition && e.Outcome == kv.Unknown && len(in.Ops) == 0 && !in.Sloppy && !in.ReadAll
 }
 
-// maxReapRounds limits how often a request reads a record again because tombstones were garbage-collected
-// after its previous read. A low limit is enough, because a partition's collections are minutes apart.
-const maxReapRounds = 3
-
 // readFirst makes the planned read, and stores its result in in.PreRead. It returns an error if the write must not go ahead.
 func (wr *Writer) readFirst(ctx context.Context, pl quorum.Plan, in *Request, plan *readPlan) error {
-	if plan.count == maxReapRounds {
-		return &kv.Error{
-			Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-			Message: "tombstone garbage collection on the replicas interrupted the write: try again",
-		}
-	}
-	plan.isDue, plan.count = false, plan.count+1
+	plan.isDue, plan.hasRead = false, true
 	found, err := wr.readBeforeWrite(ctx, pl, in, plan.query)
 	in.PreRead, in.Searched, in.isConfirmed = &found, true, false
 	if err == nil && plan.refusal != nil && found.Tally.Progress() != quorum.Reached {

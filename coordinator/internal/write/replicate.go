@@ -498,13 +498,13 @@ func (rep *Replication) retryOrHint(broadcast *Broadcast, to, owner kv.NodeID, e
 //
 //   - If the replica lacked the current cluster view or some large values, they are included.
 //   - If the replica has garbage-collected tombstones since the records were read, the records are read
-//     again.
+//     again. Further rounds of garbage collection may follow, so only the deadline limits how often that repeats.
 func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.StoreRequest, err error) error {
 	records := rep.Changes
-	for tries := 1; ; tries++ {
+	for {
 		err = rep.wr.pool.RetryStore(ctx, pl, to, req, err, func(d vclock.Dot) ([]byte, error) { return rep.loadExternal(ctx, pl, records, d) })
 		stale, ok := errors.AsType[*message.StaleReapError](err)
-		if !ok || tries == maxReapRounds {
+		if !ok {
 			return err
 		}
 		if records, req.Reap, err = rep.readAgain(ctx, pl, stale.Number); err != nil {
