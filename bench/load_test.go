@@ -180,6 +180,43 @@ func TestOpenLoopGivesUp(t *testing.T) {
 	})
 }
 
+// With CutOff, a request that succeeds after the end is counted, but not in the latency.
+func TestCutOffCountsLateRequestsSeparately(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, began := newFakeStore(0), time.Now()
+		s.latency = func() time.Duration {
+			if time.Since(began) >= 5500*time.Millisecond {
+				return time.Second
+			}
+			return time.Millisecond
+		}
+		c := testLoad(s, "reads")
+		c.Rate, c.MaxSendDelay, c.CutOff = 100, time.Millisecond, true
+		r := mustRun(t, c)
+		if r.Latency.Max > 2 || r.AfterEnd.Requests != 4 || !isNear(r.AfterEnd.Latency.Max, 1000) || r.Done+r.GivenUp+4 != 500 {
+			t.Errorf("done %d, given up %d, %+v, after the end %+v", r.Done, r.GivenUp, r.Latency, r.AfterEnd)
+		}
+	})
+}
+
+// With spare connections, a stuck request delays no other until the spares run out.
+func TestSparesKeepTheSchedule(t *testing.T) {
+	for spares, onTime := range map[int]bool{30: true, 10: false} {
+		synctest.Test(t, func(t *testing.T) {
+			s := newFakeStore(time.Second) // each of the four connections has 25 requests in flight
+			c := testLoad(s, "reads")
+			c.Rate, c.Spares, c.Log = 100, spares, new(SampleLog)
+			r := mustRun(t, c)
+			if (r.Done == 500 && isNear(r.Latency.Max, 1000)) != onTime || s.open != 0 || s.dials > 4*min(1+spares, 26) {
+				t.Errorf("%d spares: done %d, %+v, %d of %d connections left open", spares, r.Done, r.Latency, s.open, s.dials)
+			}
+			if logged := c.Log.Samples(); int64(len(logged.DueWithin(r.Began, c.Duration))) != r.Done || len(logged) != int(r.Done)+100 {
+				t.Errorf("%d spares: %d requests logged, %d done", spares, len(logged), r.Done)
+			}
+		})
+	}
+}
+
 func TestOpenLoopCountsUnsent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := testLoad(newFakeStore(100*time.Millisecond), "reads")

@@ -35,6 +35,10 @@ type Result struct {
 	// wait for busy connections.
 	Lag *Latency `json:"lag,omitempty"`
 	CPU *CPU     `json:"cpu,omitempty"` // nil if the server processes are not known
+	// AfterEnd holds the requests that [Config.CutOff] has left out of the figures above.
+	AfterEnd Summary `json:"after_end,omitzero"`
+
+	Began time.Time `json:"-"` // end of the warm-up
 
 	histogram *hdr.Histogram // latencies of all operations
 }
@@ -63,9 +67,9 @@ func (l *load) buildResult() Result {
 	r := Result{
 		Workload: l.Workload, Keys: l.Keys, KeySize: l.KeySize, ValueSize: l.ValueSize, Connections: l.Connections,
 		Rate: l.Rate, WarmUp: l.WarmUp.Seconds(), Seconds: l.Duration.Seconds(), Seed: l.Seed, Tokens: l.Tokens != nil,
-		ByKind: map[string]ByKind{}, Timeline: l.timeline, histogram: newHistogram(),
+		ByKind: map[string]ByKind{}, Timeline: l.timeline, Began: l.from, histogram: newHistogram(),
 	}
-	lag := newHistogram()
+	lag, afterEnd := newHistogram(), newHistogram()
 	var kinds [operations]*hdr.Histogram
 	for op := range kinds {
 		kinds[op] = newHistogram()
@@ -80,7 +84,9 @@ func (l *load) buildResult() Result {
 	for _, rec := range l.recorders {
 		r.Counts.add(rec.counts)
 		lag.Merge(rec.lag)
+		afterEnd.Merge(rec.afterEnd)
 	}
+	r.AfterEnd = Summary{Requests: afterEnd.TotalCount(), Latency: latencyOf(afterEnd)}
 	r.Done = r.histogram.TotalCount()
 	r.Throughput = float64(r.Done) / r.Seconds
 	r.Latency, r.Curve = latencyOf(r.histogram), percentileCurve(r.histogram)
@@ -119,7 +125,7 @@ func recordLatency(h *hdr.Histogram, d time.Duration) {
 }
 
 // recordersPerThread is enough recorders that workers rarely wait for one another. A recorder's histograms take
-// 150 KB. With one recorder for each of thousands of connections, touching and merging them would use CPU time
+// 180 KB. With one recorder for each of thousands of connections, touching and merging them would use CPU time
 // that the servers on the same machine need.
 const recordersPerThread = 4
 
@@ -131,6 +137,7 @@ type recorder struct {
 	total    [operations]*hdr.Histogram
 	lag      *hdr.Histogram // delay from the scheduled to the actual send time, in a fixed-rate load
 	interval *hdr.Histogram // latencies in the current timeline interval
+	afterEnd *hdr.Histogram // latencies of the requests that Config.CutOff leaves out
 	failed   int64          // failures in the current timeline interval
 	counts   Counts
 }
@@ -179,7 +186,7 @@ func (c *Counts) Failed() (n int64) {
 }
 
 func newRecorder(from time.Time) *recorder {
-	r := &recorder{from: from, lag: newHistogram(), interval: newHistogram()}
+	r := &recorder{from: from, lag: newHistogram(), interval: newHistogram(), afterEnd: newHistogram()}
 	for i := range r.total {
 		r.total[i] = newHistogram()
 	}
@@ -202,6 +209,13 @@ func (r *recorder) recordRequest(op Operation, due, sent, end time.Time, events 
 	recordLatency(r.total[op], end.Sub(due))
 	recordLatency(r.interval, end.Sub(due))
 	recordLatency(r.lag, sent.Sub(due))
+}
+
+// recordAfterEnd records a request that succeeded after the end of the load.
+func (r *recorder) recordAfterEnd(due, end time.Time) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	recordLatency(r.afterEnd, end.Sub(due))
 }
 
 // addUnsent counts requests that were still unsent when the run ended.
