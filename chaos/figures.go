@@ -227,31 +227,38 @@ func (t *tester) noiseFigures() (all []Figure) {
 }
 
 // diskLatencyFigures compares the latency during a disk fault with the latency in the fault-free period
-// before it. The goal applies only to requests sent to the healthy nodes, because clients fail over from a
-// node that is stuck.
+// before it. Every request from the first moment of the fault belongs to at least one of three groups. Each
+// group must meet the goal, because a few slow requests would vanish in the p99 of a long fault.
 func diskLatencyFigures(samples []sample, episodes []*faultRecord, kind schedule.Kind) []Figure {
-	const grace = 3 * time.Second
-	var before, others, victim []sample
+	const onset = 3 * time.Second
+	var before, first, victim, others []sample
 	for _, e := range episodes {
 		if !slices.Equal(e.mix, schedule.Mix{kind}) {
 			continue
 		}
-		before = append(before, samplesBetween(samples, (e.restStart+e.injectStart)/2, e.injectStart-pollInterval)...)
-		for _, s := range samplesBetween(samples, e.injectEnd+grace, e.healStart) {
+		from := e.injectStart - pollInterval // include the requests that are in flight when the fault begins
+		before = append(before, samplesBetween(samples, (e.restStart+e.injectStart)/2, from)...)
+		for _, s := range samplesBetween(samples, from, e.healStart) {
+			isEarly := s.Start < e.injectEnd+onset
+			if isEarly {
+				first = append(first, s)
+			}
 			if s.host == e.victims[0] {
 				victim = append(victim, s)
-			} else {
+			} else if !isEarly {
 				others = append(others, s)
 			}
 		}
 	}
-	if len(before) == 0 || len(others) == 0 {
+	if len(before) == 0 || len(first) == 0 {
 		return nil
 	}
-	base, p99 := latencyPercentile(before, 99), latencyPercentile(others, 99)
-	return []Figure{newFiguref(p99 <= 2*base, "a p99 of at most twice the baseline with a "+string(kind),
-		"%s: p99 %.1f ms through the other nodes, %.1f times the baseline; %.0f ms through the node itself",
-		kind, p99, p99/base, latencyPercentile(victim, 99))}
+	base := latencyPercentile(before, 99)
+	early, own, later := latencyPercentile(first, 99), latencyPercentile(victim, 99), latencyPercentile(others, 99)
+	worst := max(early, own, later)
+	return []Figure{newFiguref(worst <= 2*base, "a p99 of at most twice the baseline with a "+string(kind),
+		"%s: p99 at most %.1f times the baseline of %.1f ms: %.1f ms in the first %v, %.1f ms through the node itself, "+
+			"%.1f ms later through the other nodes", kind, worst/base, base, early, onset, own, later)}
 }
 
 // growthFigures looks for resource leaks by comparing the last third of a long run with the second third. The

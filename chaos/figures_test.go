@@ -36,19 +36,23 @@ func TestAvailabilityCountsTheSideWithAQuorum(t *testing.T) {
 	wantFigure(t, availabilityFigures(samples, cut), "1 of 2 ", true)
 }
 
-func TestDiskLatencyCountsFailuresAsSlow(t *testing.T) {
+func TestDiskLatencyJudgesEveryRequest(t *testing.T) {
 	const ms = time.Millisecond
 	ill, well := new(host), new(host)
 	frozen := []*faultRecord{{
 		mix: schedule.Mix{schedule.FrozenDisk}, victims: []*host{ill},
 		injectStart: 4 * time.Second, injectEnd: 4 * time.Second, healStart: time.Minute,
 	}}
-	samples := []sample{
-		sampleAt(well, 3, 10*ms, true), sampleAt(well, 5, 900*ms, true), sampleAt(ill, 8, ms, false), sampleAt(well, 9, 15*ms, true),
-		sampleAt(well, 10, ms, false),
+	check := func(early, own, later sample, text string, missed bool) {
+		t.Helper()
+		samples := []sample{sampleAt(well, 3, 10*ms, true), early, own, later}
+		wantFigure(t, diskLatencyFigures(samples, frozen, schedule.FrozenDisk), text, missed)
 	}
-	wantFigure(t, diskLatencyFigures(samples[:4], frozen, schedule.FrozenDisk), "1.5 times the baseline; 2000 ms", false)
-	wantFigure(t, diskLatencyFigures(samples, frozen, schedule.FrozenDisk), "200.0 times", true)
+	early, own, later := sampleAt(well, 4, 11*ms, true), sampleAt(ill, 8, 12*ms, true), sampleAt(well, 9, 15*ms, true)
+	check(early, own, later, "1.5 times the baseline of 10.0 ms: 11.0 ms in the first 3s, 12.0 ms through the node itself, 15.0 ms", false)
+	check(sampleAt(well, 4, 900*ms, true), own, later, "90.0 times", true)
+	check(early, sampleAt(ill, 8, 200*ms, true), later, "20.0 times", true)
+	check(early, own, sampleAt(well, 9, ms, false), "200.0 times", true) // a failure counts as a timeout
 }
 
 func TestFiguresReportMissedGoals(t *testing.T) {

@@ -104,19 +104,21 @@ func (c *Compare) runComparison(ctx context.Context, p *Program, systems func(di
 	}
 	report, err := bench.Compare(ctx, bench.Comparison{
 		Systems: chosen, Rows: rows, Rounds: c.Rounds, Keys: c.Keys, LargeKeys: c.LargeKeys, KeySize: c.KeySize,
-		Overwrites: c.Overwrites, Settle: c.Settle, WarmUp: c.WarmUp, Duration: time.Duration(c.Seconds * float64(time.Second)), Seed: c.Seed,
+		Overwrites: c.Overwrites, Settle: c.Settle, WarmUp: c.WarmUp, Duration: toDuration(c.Seconds), Seed: c.Seed,
 		Log: func(text string) { p.Logf("%s", text) }, Preload: p.Fill, Save: c.saveReport,
 	})
 	return Outcome{report, comparisonTable(report)}, err
 }
 
+// sharedMemory is an in-memory file system on most Linux machines.
+const sharedMemory = "/dev/shm"
+
 // makeMemoryDir creates a temporary directory in /dev/shm. It returns "" if there is no /dev/shm.
 func makeMemoryDir() (string, error) {
-	const shared = "/dev/shm"
-	if _, err := os.Stat(shared); err != nil {
+	if _, err := os.Stat(sharedMemory); err != nil {
 		return "", nil //nolint:nilerr // the system that needs it is skipped
 	}
-	return os.MkdirTemp(shared, "starling-bench-")
+	return os.MkdirTemp(sharedMemory, "starling-bench-")
 }
 
 // selectByName filters a slice by name, and keeps the elements whose names appear in listed. If listed is

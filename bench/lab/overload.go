@@ -29,8 +29,13 @@ ignore Retry-After. A connection that waits for a response cannot send, so the
 requests scheduled meanwhile are dropped and counted. OFFERED is the scheduled
 rate, and SENT is the rate that reached the cluster.
 
-RECOVERED is the time from the end of the overload until the p99 of every later
-tenth of a second is no worse than the worst one under normal load.
+When the overload ends, the nodes serve the requests that still wait, instead of
+rejecting them. These count neither as goodput nor towards the p99. Their number
+and their latency are reported separately.
+
+RECOVERED is the time from the end of the overload until the start of the first
+whole second of normal load in which no request fails, and the p99 is at most
+twice the normal one. It includes the time in which the waiting requests finish.
 
 Example:
   starling bench overload --keys 1000000 --overwrites 2 --set durability=async --json overload.json`
@@ -41,6 +46,7 @@ const (
 	overloadGoodput = 0.9 // minimum rate of successful requests, as a fraction of the peak throughput
 	overloadP99     = 5.0 // maximum p99 latency, as a multiple of that under normal load
 	overloadReturn  = 2.0 // maximum seconds until latency recovers after the overload ends
+	recoveredP99    = 2.0 // p99 latency that counts as recovered, as a multiple of that under normal load
 )
 
 // overloadSlice is the length of the intervals for which latency is reported. The recovery time is measured
@@ -68,31 +74,54 @@ type OverloadReport struct {
 // Measure runs the experiment.
 func (c *Overload) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	r := &OverloadReport{Machine: thisMachine()}
+	var aftermath bench.SampleLog
 	return c.runTrial(ctx, p, c.Nodes, nil, r, func(t *trial) ([]step, func() Table) {
 		half := func(cfg *bench.Config) { cfg.Rate, cfg.Slice = r.Peak.Throughput/2, overloadSlice }
 		return []step{
-			t.preloadKeys,
-			t.phaseStep(&r.Peak, "peak", nil),
-			t.phaseStep(&r.Normal, "normal", half),
-			t.phaseStep(&r.Overload, "overload", func(cfg *bench.Config) {
-				cfg.Rate, cfg.Connections, cfg.MaxSendDelay = r.Peak.Throughput*c.Times, c.FloodConnections, c.Patience
-			}),
-			t.phaseStep(&r.Aftermath, "aftermath", func(cfg *bench.Config) {
-				half(cfg)
-				cfg.WarmUp, cfg.Duration = 0, c.Aftermath
-			}),
-		}, func() Table { return t.buildTable(r.Machine, func(t *Table) { c.checkGoals(r, t) }) }
+				t.preloadKeys,
+				t.phaseStep(&r.Peak, "peak", nil),
+				t.phaseStep(&r.Normal, "normal", half),
+				t.phaseStep(&r.Overload, "overload", func(cfg *bench.Config) {
+					cfg.Rate, cfg.Connections, cfg.MaxSendDelay = r.Peak.Throughput*c.Times, c.FloodConnections, c.Patience
+					cfg.CutOff = true
+				}),
+				t.phaseStep(&r.Aftermath, "aftermath", func(cfg *bench.Config) {
+					half(cfg)
+					cfg.WarmUp, cfg.Duration, cfg.Log = 0, c.Aftermath, &aftermath
+				}),
+			}, func() Table {
+				return t.buildTable(r.Machine, func(t *Table) { c.checkGoals(r, aftermath.Samples(), t) })
+			}
 	})
 }
 
-func (c *Overload) checkGoals(r *OverloadReport, t *Table) {
+// findRecovery returns the time from the end of the overload until the first whole second with a normal
+// latency. A request belongs to the second in which it was scheduled, so one that is stuck counts against it.
+func (r *OverloadReport) findRecovery(aftermath bench.Samples) Recovery {
+	ended := r.Overload.Began.Add(toDuration(r.Overload.Seconds))
+	length := toDuration(r.Aftermath.Seconds)
+	window := min(time.Second, length)
+	worst := bench.WorstP99(r.Aftermath.Timeline)
+	for offset := time.Duration(0); offset+window <= length; offset += overloadSlice {
+		from := r.Aftermath.Began.Add(offset)
+		s := aftermath.DueWithin(from, window).Summarize()
+		if s.Requests > 0 && s.Failed == 0 && s.Latency.P99 <= recoveredP99*r.Normal.Latency.P99 {
+			return Recovery{Seconds: from.Sub(ended).Seconds(), OK: true, WorstMS: worst}
+		}
+	}
+	return Recovery{Seconds: r.Aftermath.Began.Add(length).Sub(ended).Seconds(), WorstMS: worst}
+}
+
+func toDuration(seconds float64) time.Duration { return time.Duration(seconds * float64(time.Second)) }
+
+func (c *Overload) checkGoals(r *OverloadReport, aftermath bench.Samples, t *Table) {
 	o := r.Overload
 	r.Offered = o.Rate
-	r.Sent = o.Throughput + float64(o.Counts.Failed())/o.Seconds
+	r.Sent = o.Throughput + float64(o.Counts.Failed()+o.AfterEnd.Requests)/o.Seconds
 	r.Goodput = bench.Ratio(o.Throughput, r.Peak.Throughput)
 	r.OverPeak = bench.Ratio(o.Latency.P99, r.Peak.Latency.P99)
 	r.OverHalf = bench.Ratio(o.Latency.P99, r.Normal.Latency.P99)
-	r.Recovered = findRecovery(&r.Aftermath, &r.Normal)
+	r.Recovered = r.findRecovery(aftermath)
 	r.Met = r.Goodput >= overloadGoodput && r.OverHalf <= overloadP99 && r.Recovered.OK && r.Recovered.Seconds <= overloadReturn
 	t.addRow("OFFERED", "SENT", "ACCEPTED", "GOODPUT /PEAK", "P99 OF ACCEPTED ms", "/NORMAL", "/PEAK", "RECOVERED", "GOALS")
 	t.addRow(formatCount(r.Offered), formatCount(r.Sent), formatCount(o.Throughput), formatFloat(r.Goodput), formatFloat(o.Latency.P99),
@@ -102,6 +131,8 @@ func (c *Overload) checkGoals(r *OverloadReport, t *Table) {
 	}
 	t.addLinef("overload: %s per second dropped unsent, because all %s connections were waiting for responses",
 		formatCount(float64(o.Counts.GivenUp)/o.Seconds), formatCount(c.FloodConnections))
+	t.addLinef("overload: %s requests succeeded only after its end and are left out above; their p50 was %s ms, and the slowest took %s ms",
+		formatCount(o.AfterEnd.Requests), formatFloat(o.AfterEnd.Latency.P50), formatFloat(o.AfterEnd.Latency.Max))
 	t.addLinef("goals: goodput of %g of the peak, p99 of accepted within %g times normal, recovered within %g s",
 		overloadGoodput, overloadP99, overloadReturn)
 }

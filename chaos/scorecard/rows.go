@@ -238,8 +238,9 @@ var faultRows = []row{
 		quiet:    true,
 	},
 	{
-		number:   17,
-		promise:  "From 3 s after one disk freezes or slows to 1 MB/s, the cluster's p99 is at most twice the baseline.",
+		number: 17,
+		promise: "When one disk freezes or slows to 1 MB/s, p99 is at most twice the baseline, also in the first 3 s and for the " +
+			"clients of that node.",
 		short:    faultCommand(17, 2, "frozen-disk,slow-disk --hold 10s --rest 10s --rate 500"),
 		full:     faultCommand(17, 40, "frozen-disk,slow-disk --hold 10s --rest 10s --rate 500"),
 		headline: []string{`(frozen|slow)-disk|\S+ times the baseline`},
