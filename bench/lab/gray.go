@@ -43,8 +43,8 @@ quarter second is no worse than the worst one of the healthy phase. RECOVERED is
 the same, measured from the end of the fault.
 
 Examples:
-  starling bench gray --keys 1000000 --overwrites 2 --set durability=async --json gray.json
-  starling bench gray --faults stalled --duration 5s`
+  starling bench gray run --keys 1000000 --overwrites 2 --set durability=async --json gray.json
+  starling bench gray run --faults slow,lossy --rate 2000`
 }
 
 // graySlice is the length of the intervals for which latency is reported. The time that the cluster takes to

@@ -6,6 +6,7 @@
 package lab
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -26,6 +27,8 @@ type Program struct {
 	// settings.
 	Serve func(plan devcluster.Plan, settings map[string]string) Args
 	Env   []string // environment of the node processes
+	// Binary is the program that the nodes run. The default is this program.
+	Binary string
 	// Request sends a request without a body to a node, and decodes the JSON response.
 	Request func(ctx context.Context, method, target string, into any) error
 	// Replicas compares all replicas of all keys, as starling status --replicas does.
@@ -58,7 +61,7 @@ func usageErrorf(format string, args ...any) error { return UsageError{fmt.Error
 // Args returns the command line of a node.
 type Args func(devcluster.Workspace, devcluster.Node) []string
 
-// Cluster is a group of node processes that run this binary.
+// Cluster is a group of node processes.
 type Cluster struct {
 	Nodes []devcluster.Status
 
@@ -97,7 +100,7 @@ func (p *Program) Start(ctx context.Context, plan devcluster.Plan, dir string, a
 	ready, ended := make(chan struct{}, 1), make(chan error, 1)
 	go func() {
 		err := devcluster.Run(running, devcluster.Config{
-			Nodes: plan.AllNodes(), Workspace: home, Program: program, Env: p.Env,
+			Nodes: plan.AllNodes(), Workspace: home, Program: cmp.Or(p.Binary, program), Env: p.Env,
 			Args: func(n devcluster.Node) []string { return args(home, n) },
 			Report: func(devcluster.Event) { // the first event means that all nodes are ready
 				notify.Set(ready)

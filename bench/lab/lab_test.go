@@ -1,10 +1,14 @@
 package lab
 
 import (
+	"cmp"
 	"fmt"
+	"io"
+	"math"
 	"os"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/starling-kv/starling/bench"
 	"github.com/starling-kv/starling/node"
@@ -79,5 +83,69 @@ func TestGrayTable(t *testing.T) {
 func TestReportWithoutCommitNamesRelease(t *testing.T) {
 	if got := thisMachine().Version; got != node.Release {
 		t.Errorf("the report names version %q, want %q", got, node.Release)
+	}
+}
+
+// makeSamples returns a write every 10 ms for five seconds. The function took gives the latency of each from its scheduled time.
+func makeSamples(from time.Time, took func(at time.Duration) time.Duration) (all bench.Samples) {
+	for at := time.Duration(0); at < 5*time.Second; at += 10 * time.Millisecond {
+		all = append(all, bench.Sample{Op: bench.Update, Due: from.Add(at), End: from.Add(at + took(at))})
+	}
+	return all
+}
+
+func TestOverloadRecovery(t *testing.T) {
+	const ms = time.Millisecond
+	began := time.Unix(1000, 0)
+	r := &OverloadReport{
+		Normal:    bench.Phase{Latency: bench.Latency{P99: 10}},
+		Overload:  bench.Phase{Began: began, Seconds: 10},
+		Aftermath: bench.Phase{Began: began.Add(10500 * ms), Seconds: 5}, // the waiting requests took half a second to finish
+	}
+	for name, tt := range map[string]struct {
+		isSlow func(at time.Duration) bool
+		want   Recovery
+	}{
+		"immediately":           {func(time.Duration) bool { return false }, Recovery{Seconds: 0.5, OK: true}},
+		"a later spike":         {func(at time.Duration) bool { return at/(100*ms) == 30 }, Recovery{Seconds: 0.5, OK: true}},
+		"slow at first":         {func(at time.Duration) bool { return at < 2*time.Second }, Recovery{Seconds: 2.5, OK: true}},
+		"no whole good seconds": {func(at time.Duration) bool { return at%(900*ms) < 100*ms }, Recovery{Seconds: 5.5}},
+	} {
+		samples := makeSamples(r.Aftermath.Began, func(at time.Duration) time.Duration {
+			if tt.isSlow(at) {
+				return 21 * ms
+			}
+			return 19 * ms
+		})
+		if got := r.findRecovery(samples); got != tt.want {
+			t.Errorf("%s: %+v, want %+v", name, got, tt.want)
+		}
+	}
+	samples := makeSamples(r.Aftermath.Began, func(time.Duration) time.Duration { return ms })
+	samples[95].Err = io.EOF
+	if got := r.findRecovery(samples); got.Seconds != 1.5 {
+		t.Errorf("with a failure in the first second: %+v", got)
+	}
+}
+
+// A request counts if it was in flight when the fault began, and also if it failed.
+func TestGrayRunCountsFromFirstMoment(t *testing.T) {
+	const ms = time.Millisecond
+	from := time.Unix(1000, 0)
+	samples := makeSamples(from, func(at time.Duration) time.Duration {
+		return cmp.Or(map[time.Duration]time.Duration{0: 900 * ms, 990 * ms: 400 * ms}[at], ms)
+	})
+	samples[99].Err = io.EOF
+	run := GrayRun{Store: storeEtcd, Role: roleLeader, Fault: faultPause}
+	run.summarize(samples, from.Add(time.Second), 4*time.Second, 200*ms)
+	if run.Writes.Requests != 401 || run.Reads.Requests != 0 || math.Abs(run.OverStall-2) > 0.02 || run.Trace[19].Failed != 1 {
+		t.Errorf("%+v", run)
+	}
+	r := GrayComparison{Seconds: 4, Stall: 0.2, Every: 1, Runs: []GrayRun{run}, Skipped: []string{"no root"}}
+	out := formatTable(r.buildTable())
+	for _, want := range []string{"pause|etcd, leader|", "|1|2.01|-|-", "1 of 401 PUTs failed with: connection: EOF", "SKIPPED: no root"} {
+		if !strings.Contains(out, want) {
+			t.Errorf("no %q in\n%s", want, out)
+		}
 	}
 }

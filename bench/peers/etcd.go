@@ -4,16 +4,19 @@ import (
 	"bytes"
 	"context"
 	"encoding/binary"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"net/http"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/starling-kv/starling/bench"
+	"github.com/starling-kv/starling/internal/base/deadline"
 )
 
 // etcdQuota is etcd's storage limit, enough for a few million revisions.
@@ -25,7 +28,7 @@ const etcdQuota int64 = 8 << 30
 // They store their data in the directory given as the last argument, which must be on an in-memory file
 // system.
 func Etcd(ctx context.Context, at Location, unsafe bool, memory string) bench.System {
-	program, version, missing := findProgram(ctx, "etcd", "--version", "etcd Version", "etcd-server")
+	program, version, missing := FindEtcd(ctx)
 	name, setting := "etcd", "3 nodes, linearizable reads, every write synced by a majority"
 	var flags []string
 	if unsafe && missing == "" {
@@ -45,28 +48,116 @@ func Etcd(ctx context.Context, at Location, unsafe bool, memory string) bench.Sy
 		Variants: []bench.Variant{{Name: name, Sync: !unsafe}},
 		Start: func(ctx context.Context, store string) (bench.Instance, error) {
 			at := at.forStore(store)
-			c, err := startCluster(nodes, func(i int) (*process, error) { return startEtcd(ctx, program, at, i, flags) })
-			if err != nil {
-				return nil, err
-			}
-			c.dial = func(_ context.Context, i int) (bench.Conn, error) { return dialEtcd(at.address(i % nodes)), nil }
-			c.fill = func(_ context.Context, i int) (bench.Conn, error) {
-				return &etcdBatch{etcdConn: dialEtcd(at.address(i % nodes))}, nil
-			}
-			return c.awaitReady(ctx, func(ctx context.Context) error { return etcdReady(ctx, at) })
+			return StartEtcd(ctx, program, at, slices.Repeat([]string{at.Dir}, nodes), flags...)
 		},
 	}
 }
 
-func startEtcd(ctx context.Context, program string, at Location, i int, flags []string) (*process, error) {
-	name := fmt.Sprintf("e%d", i+1)
-	all := make([]string, 0, nodes)
-	for j := range nodes {
-		all = append(all, fmt.Sprintf("e%d=http://%s", j+1, at.address(nodes+j)))
+// FindEtcd returns the path and the version of etcd. If it is unavailable, the third result says why, and how
+// to install it.
+func FindEtcd(ctx context.Context) (program, version, missing string) {
+	return findProgram(ctx, "etcd", "--version", "etcd Version", "etcd-server")
+}
+
+// EtcdCluster is a running etcd cluster. It implements [bench.Instance].
+type EtcdCluster struct {
+	*cluster
+
+	at Location
+}
+
+// StartEtcd starts up to five nodes, and waits until they are healthy. Node i keeps its data below dirs[i].
+func StartEtcd(ctx context.Context, program string, at Location, dirs []string, flags ...string) (*EtcdCluster, error) {
+	if err := at.checkPorts(ctx, 2*len(dirs)); err != nil { // otherwise, another etcd on these ports would get the load
+		return nil, err
 	}
-	client, peer := "http://"+at.address(i), "http://"+at.address(nodes+i)
+	c, err := startCluster(len(dirs), func(i int) (*process, error) { return startEtcdNode(ctx, program, at, dirs, i, flags) })
+	if err != nil {
+		return nil, err
+	}
+	e := &EtcdCluster{c, at}
+	c.dial = func(_ context.Context, i int) (bench.Conn, error) { return dialEtcd(at.address(i % len(dirs))), nil }
+	c.fill = func(_ context.Context, i int) (bench.Conn, error) {
+		return &etcdBatch{etcdConn: dialEtcd(at.address(i % len(dirs)))}, nil
+	}
+	if _, err := c.awaitReady(ctx, e.checkHealth); err != nil {
+		return nil, err
+	}
+	return e, nil
+}
+
+// DialShared returns a function that spreads connections over the first n nodes. Those to the same node share
+// an HTTP/2 connection, as the requests of etcd's own client do. It lasts until the node exits.
+func (e *EtcdCluster) DialShared(n int) bench.Dial {
+	shared := make([]*etcdConn, n)
+	for i := range shared {
+		shared[i] = dialEtcd(e.at.address(i))
+	}
+	return func(_ context.Context, i int) (bench.Conn, error) {
+		return &etcdConn{transport: shared[i%n].transport, base: shared[i%n].base, isShared: true}, nil
+	}
+}
+
+// Kill ends all nodes with SIGKILL and waits for them. It is faster than Stop, in which each leader first
+// hands over to another node.
+func (e *EtcdCluster) Kill() {
+	for _, p := range e.processes {
+		_ = p.cmd.Process.Kill() // the process may have exited already
+		<-p.done
+	}
+}
+
+// MoveLeader makes node i the leader, and returns once that node confirms it.
+func (e *EtcdCluster) MoveLeader(ctx context.Context, i int) error {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	for {
+		var status struct {
+			Header struct {
+				Member string `json:"member_id"`
+			} `json:"header"`
+			Leader string `json:"leader"`
+		}
+		err := e.postJSON(ctx, i, "status", "{}", &status)
+		if err == nil && status.Leader == status.Header.Member {
+			return nil
+		}
+		for other := range e.processes { // only the leader accepts the request, and the next round checks the result
+			_ = e.postJSON(ctx, other, "transfer-leadership", fmt.Sprintf(`{"targetID":%q}`, status.Header.Member), new(any))
+		}
+		if expired := deadline.Sleep(ctx, pollInterval); expired != nil {
+			return fmt.Errorf("etcd's node %d did not become the leader: %w", i+1, errors.Join(err, expired))
+		}
+	}
+}
+
+// postJSON calls a method of the maintenance API on node i, through etcd's JSON gateway.
+func (e *EtcdCluster) postJSON(ctx context.Context, i int, method, body string, into any) error {
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+e.at.address(i)+"/v3/maintenance/"+method, strings.NewReader(body))
+	if err != nil {
+		return err
+	}
+	req.Close = true
+	resp, err := http.DefaultClient.Do(req)
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close() //nolint:errcheck // only read from
+	if resp.StatusCode != http.StatusOK {
+		return fmt.Errorf("%s: status %s", req.URL, resp.Status)
+	}
+	return json.NewDecoder(resp.Body).Decode(into)
+}
+
+func startEtcdNode(ctx context.Context, program string, at Location, dirs []string, i int, flags []string) (*process, error) {
+	name := fmt.Sprintf("e%d", i+1)
+	all := make([]string, 0, len(dirs))
+	for j := range dirs {
+		all = append(all, fmt.Sprintf("e%d=http://%s", j+1, at.address(len(dirs)+j)))
+	}
+	client, peer := "http://"+at.address(i), "http://"+at.address(len(dirs)+i)
 	args := append([]string{
-		"--name=" + name, "--data-dir=" + filepath.Join(at.Dir, name), "--log-level=warn",
+		"--name=" + name, "--data-dir=" + filepath.Join(dirs[i], name), "--log-level=warn",
 		"--listen-client-urls=" + client, "--advertise-client-urls=" + client,
 		"--listen-peer-urls=" + peer, "--initial-advertise-peer-urls=" + peer,
 		"--initial-cluster=" + strings.Join(all, ","), "--initial-cluster-token=bench", "--initial-cluster-state=new",
@@ -75,10 +166,10 @@ func startEtcd(ctx context.Context, program string, at Location, i int, flags []
 	return startProcess(ctx, at.Dir, name, program, args...)
 }
 
-// etcdReady returns nil if every node reports that it is healthy.
-func etcdReady(ctx context.Context, at Location) error {
-	for i := range nodes {
-		req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+at.address(i)+"/health", http.NoBody)
+// checkHealth returns nil if every node reports that it is healthy.
+func (e *EtcdCluster) checkHealth(ctx context.Context) error {
+	for i := range e.processes {
+		req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+e.at.address(i)+"/health", http.NoBody)
 		if err != nil {
 			return err
 		}
@@ -94,9 +185,10 @@ func etcdReady(ctx context.Context, at Location) error {
 	return nil
 }
 
-// etcdConn is a minimal gRPC client with its own connection.
+// etcdConn is a minimal gRPC client.
 type etcdConn struct {
 	transport *http.Transport
+	isShared  bool // other clients use the transport too
 	base      string
 	message   []byte
 	response  bytes.Buffer
@@ -109,7 +201,9 @@ func dialEtcd(addr string) *etcdConn {
 }
 
 func (c *etcdConn) Close() error {
-	c.transport.CloseIdleConnections()
+	if !c.isShared {
+		c.transport.CloseIdleConnections()
+	}
 	return nil
 }
 

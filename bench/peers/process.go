@@ -42,6 +42,18 @@ func (p Location) forStore(name string) Location {
 
 func (p Location) address(i int) string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(p.Port+i)) }
 
+// checkPorts returns an error if one of the location's first n ports is in use.
+func (p Location) checkPorts(ctx context.Context, n int) error {
+	for i := range n {
+		l, err := new(net.ListenConfig).Listen(ctx, "tcp", p.address(i))
+		if err != nil {
+			return fmt.Errorf("%w: stop the program that uses the port, or choose another --port-base", err)
+		}
+		_ = l.Close()
+	}
+	return nil
+}
+
 // process is a running server.
 type process struct {
 	cmd  *exec.Cmd

@@ -93,6 +93,13 @@ func TestEmptyRuns(t *testing.T) {
 	}
 }
 
+func TestFaultGrid(t *testing.T) {
+	calm := Trace{"calm", []TracePoint{{0.5, 2, 0}, {1.5, 3, 0}, {2.5, 2, 0}}}
+	failing := Trace{"failing", []TracePoint{{0.5, 4, 0}, {1.5, 700, 3}, {2.5, 5, 0}}}
+	stall := []Fault{{Begun: 1, Healed: 2, Recovered: 2}}
+	checkGolden(t, "faults.svg", FaultGrid([][]FaultChart{{{"one", nil, []Trace{calm}}, {"two", stall, []Trace{failing, calm}}}}, 3))
+}
+
 func TestTimeline(t *testing.T) {
 	checkGolden(t, "timeline.svg", Timeline{
 		Seconds: 5,

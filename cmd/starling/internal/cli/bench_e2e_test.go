@@ -106,6 +106,53 @@ func TestBenchGray(t *testing.T) {
 	}
 }
 
+// compareGray runs a short bench gray compare, and checks that it leaves nothing behind.
+func compareGray(t *testing.T, args ...string) (report lab.GrayComparison) {
+	t.Helper()
+	t.Setenv(roleVar, "real")
+	t.Setenv("XDG_RUNTIME_DIR", shortDir(t))
+	dir := t.TempDir()
+	r := starling(t, "", slices.Concat([]string{
+		"bench", "gray", "compare", "--keys=20", "--rate=50", "--warm-up=0s", "--duration=1s", "--stall=500ms", "-o", "json",
+		"--dir=" + dir, "--svg=" + filepath.Join(dir, "gray.svg"), "--port-base=" + strconv.Itoa(clustertest.FreePortBase(t, 5)),
+	}, args)...)
+	if err := json.Unmarshal([]byte(r.out), &report); err != nil || r.code != 0 {
+		t.Fatalf("%v: %+v", err, r)
+	}
+	if left, err := os.ReadDir(dir); err != nil || len(left) != 1 {
+		t.Errorf("want only the charts, found %v, %v", left, err)
+	}
+	return report
+}
+
+// Without its tools, the comparison says what is missing, and measures the rest.
+func TestBenchGrayCompareWithoutTools(t *testing.T) {
+	t.Setenv("PATH", "")
+	got := compareGray(t, "--stores=starling,etcd", "--faults=disk,kill")
+	if len(got.Runs) != 1 || len(got.Skipped) != 2 || !strings.Contains(got.Skipped[0], "apt-get install etcd-server") {
+		t.Fatalf("%+v", got)
+	}
+	if run := got.Runs[0]; run.Fault != "kill" || run.Writes.Requests == run.Writes.Failed || run.Calls.Total == 0 {
+		t.Errorf("%+v", run)
+	}
+}
+
+// A write to etcd cannot succeed while its leader is paused, so the first writes must take almost the whole pause.
+func TestBenchGrayComparePausesLeader(t *testing.T) {
+	got := compareGray(t, "--stores=client,etcd", "--faults=pause,disk")
+	if len(got.Skipped) > 0 {
+		t.Skip(got.Skipped)
+	}
+	if len(got.Runs) != 6 || got.Runs[1].Role != "leader" || got.Runs[1].OverStall < 0.5 {
+		t.Fatalf("%+v", got)
+	}
+	for _, run := range got.Runs {
+		if run.Reads.Requests == run.Reads.Failed || run.Writes.Requests == run.Writes.Failed || run.Missing > 0 {
+			t.Errorf("%+v", run)
+		}
+	}
+}
+
 func TestBenchOverload(t *testing.T) {
 	var got lab.OverloadReport
 	benchTrial(t, &got, "overload", "--flood-connections=100", "--aftermath=300ms")

@@ -167,6 +167,12 @@ func TestBenchErrors(t *testing.T) {
 		{[]string{"bench", "--overwrites=-1"}, "not be less than 0"},
 		{[]string{"bench", "growth", "--overwrites=-1"}, "not be less than 0"},
 		{[]string{"bench", "growth", "--rounds=0"}, "must be positive"},
+		{[]string{"bench", "gray", "--keys=0"}, "at least one key"},
+		{[]string{"bench", "gray", "compare", "--keys=0"}, "at least one key"},
+		{[]string{"bench", "gray", "compare", "--rate=0"}, "must be positive"},
+		{[]string{"bench", "gray", "compare", "--reads=2"}, "between 0 and 1"},
+		{[]string{"bench", "gray", "compare", "--stall=1s"}, "shorter than --every"},
+		{[]string{"bench", "gray", "compare", "--binary=cli_test.go"}, "name a starling executable"},
 	} {
 		r := starling(t, "", tt.args...)
 		if r.code != base.ExitUsage || !strings.Contains(r.err, tt.remedy) {

@@ -34,7 +34,7 @@ type BenchCmd struct {
 	Run     benchRunCmd                       `cmd:"" default:"withargs" help:"Run a load against a cluster (the default)."`
 	Compare labCmd[lab.Compare, *lab.Compare] `cmd:"" help:"Compare Starling with baselines and other stores."`
 
-	Gray     labCmd[lab.Gray, *lab.Gray]         `cmd:"" help:"Measure the effect of a slow or half-failed node."`
+	Gray     benchGrayCmd                        `cmd:"" help:"Measure the effect of a slow or half-failed node."`
 	Return   labCmd[lab.Return, *lab.Return]     `cmd:"" help:"Measure how a node catches up on missed writes, and the effect on clients."`
 	Change   labCmd[lab.Change, *lab.Change]     `cmd:"" help:"Measure how long a join takes, and the effect on clients."`
 	Overload labCmd[lab.Overload, *lab.Overload] `cmd:"" help:"Measure behavior under far more load than the cluster can serve."`
@@ -58,6 +58,21 @@ func (*BenchCmd) Help() string {
 Examples:
   starling bench --own 3 --workload mix
   starling bench compare --rounds 1 --seconds 2 --keys 100000`
+}
+
+// benchGrayCmd groups the two experiments on a degraded node.
+type benchGrayCmd struct {
+	Run     labCmd[lab.Gray, *lab.Gray]               `cmd:"" default:"withargs" help:"Measure how three nodes adapt to a lasting fault (the default)."`
+	Compare labCmd[lab.GrayCompare, *lab.GrayCompare] `cmd:"" help:"Compare tail latency with etcd while one of five nodes stalls or dies."`
+}
+
+// Help returns the long description that --help prints for the command.
+func (*benchGrayCmd) Help() string {
+	return `Without a subcommand, this runs starling bench gray run, and accepts its flags.
+
+Examples:
+  starling bench gray --faults stalled --duration 5s
+  starling bench gray compare --svg gray.svg`
 }
 
 // labCmd is the command for one benchmark of package lab. The benchmark's fields become the command's flags.

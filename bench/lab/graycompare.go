@@ -1,0 +1,439 @@
+package lab
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/starling-kv/starling/bench"
+	"github.com/starling-kv/starling/bench/picture"
+	"github.com/starling-kv/starling/bench/stalldisk"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
+)
+
+// GrayCompare is the command that compares the tail latency of Starling and etcd while one node has a fault.
+type GrayCompare struct {
+	Site
+
+	Stores []string `default:"starling,client,etcd" enum:"starling,client,etcd" help:"What to measure: starling, client, etcd."`
+	Faults []string `default:"none,pause,disk,kill" enum:"none,pause,disk,kill" help:"Faults to inject: none, pause, disk, kill."`
+	Binary string   `type:"existingfile" placeholder:"FILE" help:"Starling binary for the nodes, such as another release. Default: this one."`
+
+	Stall time.Duration `default:"200ms" help:"Length of each pause or disk stall."`
+	Every time.Duration `default:"1s" help:"Time from the start of one pause or disk stall to the next."`
+
+	Rate      float64       `default:"600" placeholder:"PER-SECOND" help:"Requests per second."`
+	Reads     float64       `default:"0.5" help:"Fraction of the requests that are reads."`
+	Duration  time.Duration `default:"6s" help:"Measured time of each fault."`
+	WarmUp    time.Duration `default:"2s" help:"Load before each fault."`
+	Keys      int64         `default:"3000" help:"Number of keys."`
+	ValueSize int           `default:"100" help:"Value size in bytes."`
+	Seed      uint64        `default:"1" help:"Random seed for keys, operations and values."`
+
+	SVG string `type:"path" placeholder:"FILE" help:"Write charts of latency over time to this SVG file."`
+}
+
+// Help returns the command's detailed help.
+func (*GrayCompare) Help() string {
+	return `Starts five new nodes for each store and fault, and sends the same open-loop load
+to each. Every request counts from the first moment of the fault.
+
+The fault pause suspends one node for --stall, again and again. The fault disk
+holds up the I/O of that node's disk in the same way, and kill ends the node with
+SIGKILL. In etcd, each fault hits the leader in one run and a follower in another.
+
+The stores starling and etcd get requests on all nodes, except on one that is
+paused or killed. The store client is Starling through the Go client, which is
+given only the address of the faulty node.
+
+etcd is skipped if it is not installed, and the fault disk without Linux, root
+and bindfs. To install both on Debian: apt-get install etcd-server bindfs
+
+Examples:
+  starling bench gray compare --json gray.json --svg gray.svg
+  starling bench gray compare --stores starling --faults pause,disk --binary ./starling-0.6`
+}
+
+// Validate checks the flags after they are parsed.
+func (c *GrayCompare) Validate() error {
+	switch {
+	case c.Rate <= 0 || c.Duration <= 0:
+		return errors.New("--rate and --duration must be positive")
+	case len(c.Stores) == 0 || len(c.Faults) == 0:
+		return errors.New("--stores and --faults must not be empty")
+	case c.Reads < 0 || c.Reads > 1:
+		return errors.New("--reads must be between 0 and 1")
+	case c.WarmUp < 0:
+		return errors.New("--warm-up must not be less than 0")
+	case c.Stall <= 0 || c.Stall >= c.Every:
+		return errors.New("--stall must be positive, and shorter than --every")
+	}
+	return nil
+}
+
+// The values of --faults.
+const (
+	faultNone  = "none"
+	faultPause = "pause"
+	faultDisk  = "disk"
+	faultKill  = "kill"
+)
+
+const (
+	grayNodes  = 5
+	grayVictim = grayNodes - 1 // index of the node that gets the fault
+
+	// The connections divide evenly among four and among five nodes. With their spares, a request is sent on time even if all
+	// requests of the last seconds are stuck. It would otherwise wait for them after the store has recovered.
+	grayConnections, graySpares = 20, 200
+
+	traceStep = 50 * time.Millisecond // length of the intervals in the charts
+	traceLead = time.Second           // time before the fault that the charts show
+	// scrapeLead is how long before the fault the metrics are read, so that this delays no measured request.
+	scrapeLead = 200 * time.Millisecond
+)
+
+// GrayComparison is the JSON report of [GrayCompare].
+type GrayComparison struct {
+	bench.Machine
+
+	EtcdVersion string    `json:"etcd_version,omitempty"`
+	Rate        float64   `json:"rate"`
+	Reads       float64   `json:"share_of_reads"`
+	Seconds     float64   `json:"seconds"`
+	Stall       float64   `json:"stall_seconds"`
+	Every       float64   `json:"every_seconds"`
+	Runs        []GrayRun `json:"runs"`
+	Skipped     []string  `json:"skipped,omitempty"` // what could not be measured, and the remedy
+}
+
+// GrayRun holds the results of one store under one fault. They cover all requests that were in flight when
+// the fault began, or were scheduled later.
+type GrayRun struct {
+	Store string `json:"store"`
+	Fault string `json:"fault"`
+	Role  string `json:"role,omitempty"` // role of the faulty node in etcd: leader or follower
+
+	Reads  bench.Summary `json:"reads"`
+	Writes bench.Summary `json:"writes"`
+	// Unsent and Missing count the requests that were never sent, and the reads that found no value.
+	Unsent  int64 `json:"unsent"`
+	Missing int64 `json:"missing"`
+	// OverStall is the p99.9 of writes divided by the length of one pause or disk stall.
+	OverStall float64      `json:"writes_p99_9_over_stall,omitempty"`
+	Calls     *bench.Calls `json:"calls,omitempty"` // only for Starling
+	// SendDelay is the part of the latency that passed before a request was sent.
+	SendDelay *bench.Latency `json:"send_delay"`
+	CPU       *bench.CPU     `json:"cpu,omitempty"` // nil if a node was killed
+
+	Trace []picture.TracePoint `json:"trace"` // the fault begins at 1 s
+}
+
+// describeStore returns the name of the run's store in the table and the charts.
+func (r *GrayRun) describeStore() string {
+	switch {
+	case r.Store == storeClient:
+		return "starling, Go client"
+	case r.Role != "":
+		return r.Store + ", " + r.Role
+	}
+	return r.Store
+}
+
+func (r *GrayRun) countFailures() int64 {
+	return r.Reads.Failed + r.Writes.Failed + r.Unsent + r.Missing
+}
+
+// Measure runs the comparison.
+func (c *GrayCompare) Measure(ctx context.Context, p *Program) (Outcome, error) {
+	if _, err := c.newLoad().Config(c.Duration); err != nil {
+		return Outcome{}, err
+	}
+	r := &GrayComparison{
+		Machine: thisMachine(), Rate: c.Rate, Reads: c.Reads,
+		Seconds: c.Duration.Seconds(), Stall: c.Stall.Seconds(), Every: c.Every.Seconds(),
+	}
+	stores, err := c.findStores(ctx, p, r)
+	if err != nil {
+		return Outcome{}, err
+	}
+	faults := c.findFaults(ctx, r)
+	if len(stores) == 0 || len(faults) == 0 {
+		return Outcome{}, errors.Join(ctx.Err(), fmt.Errorf("nothing to measure: %s", strings.Join(r.Skipped, "; ")))
+	}
+	for _, reason := range r.Skipped {
+		p.Logf("SKIPPED: %s", reason)
+	}
+	for _, run := range planRuns(c.Stores, faults) {
+		start, ok := stores[run.Store]
+		if !ok {
+			continue
+		}
+		if err := c.measureRun(ctx, start, &run); err != nil {
+			return Outcome{}, fmt.Errorf("%s, fault %s: %w", run.describeStore(), run.Fault, err)
+		}
+		p.Logf("%s, fault %s: p99.9 of GET %.1f ms, of PUT %.1f ms, %d failed",
+			run.describeStore(), run.Fault, run.Reads.Latency.P999, run.Writes.Latency.P999, run.countFailures())
+		r.Runs = append(r.Runs, run)
+	}
+	return Outcome{r, r.buildTable()}, errors.Join(writeJSON(c.JSON, r), WriteFile(c.SVG, r.drawCharts()))
+}
+
+func (c *GrayCompare) newLoad() *Load {
+	return &Load{
+		Workload: "mix", Connections: grayConnections, Keys: c.Keys, KeySize: 16, ValueSize: c.ValueSize, WarmUp: c.WarmUp, Seed: c.Seed,
+	}
+}
+
+// findFaults returns the chosen faults that this machine can inject, and notes the others in the report.
+func (c *GrayCompare) findFaults(ctx context.Context, r *GrayComparison) []string {
+	if !slices.Contains(c.Faults, faultDisk) {
+		return c.Faults
+	}
+	disk, err := c.newDisk(ctx)
+	if err == nil {
+		err = disk.Close(ctx)
+	}
+	if err == nil {
+		return c.Faults
+	}
+	r.Skipped = append(r.Skipped, err.Error())
+	return slices.DeleteFunc(slices.Clone(c.Faults), func(fault string) bool { return fault == faultDisk })
+}
+
+// newDisk creates a disk that can stall. Its image is in memory if possible, which makes up for the detour through FUSE. A disk
+// that was always slow would favor Starling, which would avoid that node even before the first stall.
+func (c *GrayCompare) newDisk(ctx context.Context) (*stalldisk.Disk, error) {
+	if _, err := os.Stat(sharedMemory); err == nil {
+		return stalldisk.New(ctx, sharedMemory)
+	}
+	return stalldisk.New(ctx, c.Dir)
+}
+
+// planRuns returns the runs in the order of measurement, without results.
+func planRuns(stores, faults []string) (runs []GrayRun) {
+	for _, fault := range faults {
+		for _, store := range stores {
+			roles := []string{""}
+			if store == storeEtcd && fault != faultNone {
+				roles = []string{roleLeader, roleFollower}
+			}
+			for _, role := range roles {
+				runs = append(runs, GrayRun{Store: store, Fault: fault, Role: role})
+			}
+		}
+	}
+	return runs
+}
+
+// measureRun starts a cluster, measures it under the run's fault, and removes it.
+func (c *GrayCompare) measureRun(ctx context.Context, start startStore, run *GrayRun) (err error) {
+	at := grayPlacement{role: run.Role, serving: grayNodes}
+	if run.Fault == faultPause || run.Fault == faultKill {
+		at.serving = grayVictim
+	}
+	if at.dir, err = os.MkdirTemp(c.Dir, "starling-bench-"); err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, os.RemoveAll(at.dir)) }()
+	var diskPID []int
+	if run.Fault == faultDisk {
+		var disk *stalldisk.Disk
+		if disk, err = c.newDisk(ctx); err != nil {
+			return err
+		}
+		defer func() { err = errors.Join(err, disk.Close(ctx)) }()
+		at.victimDir, diskPID = disk.Dir(), []int{disk.PID()}
+	}
+	cluster, err := start(ctx, at)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, cluster.stop()) }()
+	// The last process is the one to suspend or kill: the faulty node, or the server of its disk.
+	cluster.pids = append(cluster.pids, diskPID...)
+	if run.Fault == faultKill && cluster.adminURLs != nil {
+		cluster.adminURLs = cluster.adminURLs[:grayVictim]
+	}
+	return c.measureCluster(ctx, cluster, run)
+}
+
+// measureCluster fills a cluster, puts it under load, and injects the fault after the warm-up.
+func (c *GrayCompare) measureCluster(ctx context.Context, cluster *grayCluster, run *GrayRun) error {
+	load := c.newLoad()
+	cfg, err := load.Config(c.Duration)
+	if err != nil {
+		return err
+	}
+	if run.Store == storeEtcd {
+		cfg.Tokens = nil
+	}
+	cfg.Workload.Shares[bench.Read], cfg.Workload.Shares[bench.Update] = c.Reads, 1-c.Reads
+	cfg.Rate, cfg.Spares, cfg.Dial, cfg.PIDs, cfg.Log = c.Rate, graySpares, cluster.dial, cluster.pids, new(bench.SampleLog)
+	preload := load.Preload(bench.HTTP{}, cfg.Tokens)
+	preload.Dial = cluster.fill
+	var result bench.Result
+	var before bench.Metrics
+	var began time.Time
+	send := func(ctx context.Context) (err error) {
+		result, err = bench.Run(ctx, cfg)
+		return err
+	}
+	scrape := func(ctx context.Context) (err error) {
+		before, err = bench.Scrape(ctx, cluster.adminURLs...)
+		return err
+	}
+	inject := func(ctx context.Context) error {
+		began = time.Now()
+		return c.injectFault(ctx, run.Fault, cluster.pids[len(cluster.pids)-1])
+	}
+	measure := inParallel(send, inSequence(sleepStep(c.WarmUp-scrapeLead), scrape), inSequence(sleepStep(c.WarmUp), inject))
+	if err := inSequence(preload.Run, measure)(ctx); err != nil {
+		return err
+	}
+	run.Unsent, run.Missing, run.SendDelay, run.CPU = result.Unsent, result.Missing, result.Lag, result.CPU
+	run.summarize(cfg.Log.Samples(), began, c.Duration, c.Stall)
+	if cluster.adminURLs == nil {
+		return nil
+	}
+	after, err := bench.Scrape(ctx, cluster.adminURLs...)
+	run.Calls = new(bench.CountCalls(after.Since(before)))
+	return err
+}
+
+// injectFault kills a process, or suspends it periodically. It never leaves the process suspended.
+func (c *GrayCompare) injectFault(ctx context.Context, fault string, pid int) error {
+	switch fault {
+	case faultNone:
+		return nil
+	case faultKill:
+		process, err := os.FindProcess(pid)
+		if err != nil {
+			return err
+		}
+		return errors.Join(process.Kill(), process.Release())
+	}
+	began := time.Now()
+	for offset := time.Duration(0); offset < c.Duration; offset += c.Every {
+		if err := deadline.Sleep(ctx, time.Until(began.Add(offset))); err != nil {
+			return err
+		}
+		if err := errors.Join(devcluster.Suspend(pid), deadline.Sleep(ctx, c.Stall), devcluster.Resume(pid)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// summarize computes the run's latencies from all requests of its load, given the time at which the fault began.
+func (r *GrayRun) summarize(all bench.Samples, began time.Time, length, stall time.Duration) {
+	affected := all.Filter(func(s bench.Sample) bool { return !s.End.Before(began) })
+	r.Reads = affected.Filter(func(s bench.Sample) bool { return s.Op == bench.Read }).Summarize()
+	r.Writes = affected.Filter(func(s bench.Sample) bool { return s.Op != bench.Read }).Summarize()
+	if r.Fault == faultPause || r.Fault == faultDisk {
+		r.OverStall = r.Writes.Latency.P999 / (1000 * stall.Seconds())
+	}
+	for offset := -traceLead; offset < length; offset += traceStep {
+		if s := all.DueWithin(began.Add(offset), traceStep).Summarize(); s.Requests > 0 {
+			r.Trace = append(r.Trace, picture.TracePoint{At: (traceLead + offset + traceStep/2).Seconds(), Slowest: s.Latency.Max, Failed: s.Failed})
+		}
+	}
+}
+
+func (r *GrayComparison) buildTable() (t Table) {
+	t.addLinef("%d nodes and the load generator on %d cores, Linux %s; %s", grayNodes, r.Cores, r.Kernel,
+		strings.TrimSuffix("Starling "+r.Version+"; "+r.EtcdVersion, "; "))
+	t.addLinef("%s requests per second for %g s, %g%% of them reads; pauses and disk stalls last %v and begin every %v",
+		formatCount(r.Rate), r.Seconds, math.Round(100*r.Reads), toDuration(r.Stall), toDuration(r.Every))
+	t.addLinef("Latencies include failed requests. /STALL is PUT p99.9 over the length of one pause or stall. EXTRA is the share of calls")
+	t.addLinef("between nodes that were hedges, rescues or probes. FORWARDS is the number of forwarded writes per PUT.")
+	t.addRow("FAULT", "STORE", "GET p50 ms", "p99", "p99.9", "MAX", "PUT p50", "p99", "p99.9", "MAX", "FAILED", "/STALL", "EXTRA", "FORWARDS")
+	ms := func(v float64) string { return fmt.Sprintf("%.1f", v) }
+	var notes Table
+	noisy := false
+	for i := range r.Runs {
+		run := &r.Runs[i]
+		get, put := run.Reads.Latency, run.Writes.Latency
+		overStall, extra, forwards := "-", "-", "-"
+		if run.OverStall > 0 {
+			overStall = formatFloat(run.OverStall)
+		}
+		if run.Calls != nil {
+			extra, forwards = formatFloat(100*run.Calls.Extra)+"%", formatFloat(bench.Ratio(run.Calls.Forwards, float64(run.Writes.Requests)))
+		}
+		t.addRow(run.Fault, run.describeStore(), ms(get.P50), ms(get.P99), ms(get.P999), ms(get.Max),
+			ms(put.P50), ms(put.P99), ms(put.P999), ms(put.Max), run.countFailures(), overStall, extra, forwards)
+		run.addErrors(&notes, "GET", run.Reads)
+		run.addErrors(&notes, "PUT", run.Writes)
+		noisy = noisy || (run.CPU != nil && run.CPU.Others/r.Seconds > noiseThreshold)
+	}
+	t = append(t, notes...)
+	for _, reason := range r.Skipped {
+		t.addLinef("SKIPPED: %s", reason)
+	}
+	if noisy {
+		t.addNoiseWarning()
+	}
+	return t
+}
+
+func (r *GrayRun) addErrors(t *Table, method string, s bench.Summary) {
+	for _, kind := range slices.Sorted(maps.Keys(s.Errors)) {
+		t.addLinef("%s, fault %s: %s of %s %ss failed with: %s",
+			r.describeStore(), r.Fault, formatCount(s.Errors[kind]), formatCount(s.Requests), method, kind)
+	}
+}
+
+// drawCharts draws one row for each fault, with a chart for Starling and one for etcd.
+func (r *GrayComparison) drawCharts() []byte {
+	var rows [][]picture.FaultChart
+	for i := range r.Runs {
+		run := &r.Runs[i]
+		if i == 0 || run.Fault != r.Runs[i-1].Fault {
+			rows = append(rows, nil)
+		}
+		row := &rows[len(rows)-1]
+		text, periods := r.describeFault(run.Fault)
+		title := "Starling: " + text
+		if run.Store == storeEtcd {
+			title = "etcd: " + text
+		}
+		at := slices.IndexFunc(*row, func(c picture.FaultChart) bool { return c.Title == title })
+		if at < 0 {
+			at, *row = len(*row), append(*row, picture.FaultChart{Title: title, Faults: periods})
+		}
+		(*row)[at].Traces = append((*row)[at].Traces, picture.Trace{Name: run.describeStore(), Points: run.Trace})
+	}
+	return picture.FaultGrid(rows, traceLead.Seconds()+r.Seconds)
+}
+
+// describeFault returns the title of a fault's charts, and the periods in which the fault is in force.
+func (r *GrayComparison) describeFault(fault string) (title string, periods []picture.Fault) {
+	lead := traceLead.Seconds()
+	addPeriod := func(from, length float64) {
+		end := lead + min(from+length, r.Seconds)
+		periods = append(periods, picture.Fault{Begun: lead + from, Healed: end, Recovered: end})
+	}
+	switch fault {
+	case faultNone:
+		return "five healthy nodes", nil
+	case faultKill:
+		addPeriod(0, r.Seconds)
+		return "one of five nodes is killed", periods
+	case faultPause:
+		title = "one of five nodes pauses"
+	default:
+		title = "one of five disks stalls"
+	}
+	for from := 0.0; from < r.Seconds; from += r.Every {
+		addPeriod(from, r.Stall)
+	}
+	return fmt.Sprintf("%s for %v every %v", title, toDuration(r.Stall), toDuration(r.Every)), periods
+}

@@ -1,0 +1,179 @@
+package lab
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"net/url"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/starling-kv/starling/bench"
+	"github.com/starling-kv/starling/bench/peers"
+	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/dev/devcluster"
+)
+
+// The values of --stores, and the roles that the faulty node can have in etcd.
+const (
+	storeStarling = "starling"
+	storeClient   = "client"
+	storeEtcd     = "etcd"
+
+	roleLeader   = "leader"
+	roleFollower = "follower"
+)
+
+// grayPlacement says where the nodes of one run of [GrayCompare] keep their data, and what they do.
+type grayPlacement struct {
+	dir       string
+	victimDir string // if set, the faulty node keeps its data here instead
+	role      string // role of the faulty node in etcd
+	serving   int    // this many nodes get requests, starting with the first
+}
+
+// grayCluster is a running cluster of either store.
+type grayCluster struct {
+	pids       []int
+	dial, fill bench.Dial // open the connections for the load and for the preload
+	adminURLs  []string   // where Starling's metrics are; nil for etcd
+	stop       func() error
+}
+
+// startStore starts a cluster, and returns once it is ready.
+type startStore func(context.Context, grayPlacement) (*grayCluster, error)
+
+// findStores returns the chosen stores that are installed, by name. It notes their versions and the missing ones in the report.
+func (c *GrayCompare) findStores(ctx context.Context, p *Program, r *GrayComparison) (map[string]startStore, error) {
+	plan := devcluster.Plan{Nodes: grayNodes, PortBase: c.PortBase}
+	if err := plan.Validate(); err != nil {
+		return nil, usageErrorf("%w", err)
+	}
+	program := *p
+	if program.Binary = c.Binary; c.Binary != "" {
+		out, err := exec.CommandContext(ctx, c.Binary, "version").Output() //nolint:gosec // the operator names the program
+		if err != nil {
+			return nil, usageErrorf("--binary %s: cannot get its version: %w: name a starling executable", c.Binary, err)
+		}
+		version, _, _ := strings.Cut(string(out), ",") // the Go version and the platform follow
+		r.Version = strings.TrimSpace(strings.TrimPrefix(version, "starling "))
+	}
+	serve := program.Serve(plan, (&Setup{Site: c.Site}).nodeSettings())
+	stores := map[string]startStore{}
+	for _, name := range c.Stores {
+		if name != storeEtcd {
+			stores[name] = func(ctx context.Context, at grayPlacement) (*grayCluster, error) {
+				return program.startStarling(ctx, plan, serve, at, name == storeClient)
+			}
+			continue
+		}
+		etcd, version, missing := peers.FindEtcd(ctx)
+		if r.EtcdVersion = version; missing != "" {
+			r.Skipped = append(r.Skipped, missing)
+			continue
+		}
+		stores[name] = func(ctx context.Context, at grayPlacement) (*grayCluster, error) {
+			return startEtcd(ctx, etcd, c.PortBase+peerPorts, at)
+		}
+	}
+	return stores, nil
+}
+
+// startStarling starts a Starling cluster. With useClient, the load goes through a Go client that is given only the
+// address of the faulty node.
+func (p *Program) startStarling(
+	ctx context.Context, plan devcluster.Plan, serve Args, at grayPlacement, useClient bool,
+) (*grayCluster, error) {
+	nodes, err := p.Start(ctx, plan, at.dir, func(h devcluster.Workspace, n devcluster.Node) []string {
+		args := serve(h, n)
+		if n.Number == grayVictim+1 && at.victimDir != "" {
+			args[slices.Index(args, "--dir="+h.Data(n.Name))] = "--dir=" + filepath.Join(at.victimDir, n.Name)
+		}
+		return args
+	})
+	if err != nil {
+		return nil, err
+	}
+	link := bench.HTTP{Endpoints: nodes.Endpoints()[:at.serving], Bucket: Bucket, Timeout: Timeout}
+	filling := link
+	// The preload is synced like the load. After unsynced writes, a node syncs in the background for a while, which hides a stall.
+	filling.WriteQuery = url.Values{"overwrite": {yes}}
+	cluster := &grayCluster{pids: nodes.PIDs(), dial: link.Dial, fill: filling.Dial, stop: nodes.Stop}
+	for _, n := range nodes.Nodes {
+		cluster.adminURLs = append(cluster.adminURLs, n.Admin)
+	}
+	if !useClient {
+		return cluster, nil
+	}
+	shared, err := client.New([]string{nodes.Nodes[grayVictim].Client}, client.Config{}) //nolint:contextcheck // Close ends its discovery
+	if err != nil {
+		return nil, errors.Join(err, nodes.Stop())
+	}
+	cluster.dial = func(context.Context, int) (bench.Conn, error) { return clientConn{ctx, shared}, nil }
+	cluster.stop = func() error {
+		shared.Close()
+		return nodes.Stop()
+	}
+	return cluster, nil
+}
+
+// startEtcd starts an etcd cluster, and gives the faulty node its role.
+func startEtcd(ctx context.Context, program string, port int, at grayPlacement) (*grayCluster, error) {
+	dirs := slices.Repeat([]string{at.dir}, grayNodes)
+	dirs[grayVictim] = cmp.Or(at.victimDir, at.dir)
+	nodes, err := peers.StartEtcd(ctx, program, peers.Location{Dir: at.dir, Port: port}, dirs)
+	if err != nil {
+		return nil, err
+	}
+	leader := 0
+	if at.role == roleLeader {
+		leader = grayVictim
+	}
+	if err := nodes.MoveLeader(ctx, leader); err != nil {
+		nodes.Kill()
+		return nil, err
+	}
+	return &grayCluster{
+		pids: nodes.PIDs(), dial: nodes.DialShared(at.serving), fill: nodes.Dial(bench.Variant{}, true),
+		stop: func() error {
+			nodes.Kill()
+			return nil
+		},
+	}, nil
+}
+
+// clientConn sends requests through a Go client with its default settings, which all connections share. It
+// implements [bench.Conn].
+type clientConn struct {
+	ctx    context.Context
+	client *client.Client
+}
+
+func (c clientConn) Get(key []byte) (bench.Reply, error) {
+	ctx, cancel := context.WithTimeout(c.ctx, Timeout)
+	defer cancel()
+	o, err := c.client.Get(ctx, client.Key{Bucket: Bucket, Name: string(key)}, client.Read{})
+	if client.IsNotFound(err) {
+		return bench.Reply{}, nil
+	}
+	return bench.Reply{Found: true, Siblings: len(o.Siblings), Token: []byte(o.Context)}, toStatusError(err)
+}
+
+func (c clientConn) Put(key, value, token []byte) (bench.Reply, error) {
+	ctx, cancel := context.WithTimeout(c.ctx, Timeout)
+	defer cancel()
+	w, err := c.client.Put(ctx, client.Key{Bucket: Bucket, Name: string(key)}, client.Value{Data: value}, client.Write{Context: string(token)})
+	return bench.Reply{Found: true, Siblings: w.Siblings, Token: []byte(w.Context)}, toStatusError(err)
+}
+
+func (clientConn) Close() error { return nil }
+
+// toStatusError converts an error response, so that it is counted under its code. It returns other errors unchanged.
+func toStatusError(err error) error {
+	if code := client.CodeOf(err); code != "" {
+		return &bench.StatusError{Status: string(code)}
+	}
+	return err
+}
