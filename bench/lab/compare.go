@@ -324,7 +324,7 @@ Example:
 // Measure runs the comparison.
 func (c *TLS) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	if len(c.Rows) == 0 {
-		c.Rows = []string{"mix"}
+		c.Rows = []string{mixWorkload}
 	}
 	return c.runComparison(ctx, p, func(dir, _ string) []bench.System {
 		three := devcluster.Plan{Nodes: 3, PortBase: c.PortBase}

@@ -188,7 +188,7 @@ func (c *GrayCompare) Measure(ctx context.Context, p *Program) (Outcome, error) 
 
 func (c *GrayCompare) newLoad() *Load {
 	return &Load{
-		Workload: "mix", Connections: grayConnections, Keys: c.Keys, KeySize: 16, ValueSize: c.ValueSize, WarmUp: c.WarmUp, Seed: c.Seed,
+		Workload: mixWorkload, Connections: grayConnections, Keys: c.Keys, KeySize: 16, ValueSize: c.ValueSize, WarmUp: c.WarmUp, Seed: c.Seed,
 	}
 }
 

@@ -107,7 +107,7 @@ func (p *Program) startStarling(
 	if !useClient {
 		return cluster, nil
 	}
-	shared, err := client.New([]string{nodes.Nodes[grayVictim].Client}, client.Config{}) //nolint:contextcheck // Close ends its discovery
+	shared, err := client.New([]string{nodes.Nodes[grayVictim].Client}, client.Config{})
 	if err != nil {
 		return nil, errors.Join(err, nodes.Stop())
 	}

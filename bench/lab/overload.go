@@ -77,21 +77,22 @@ func (c *Overload) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	var aftermath bench.SampleLog
 	return c.runTrial(ctx, p, c.Nodes, nil, r, func(t *trial) ([]step, func() Table) {
 		half := func(cfg *bench.Config) { cfg.Rate, cfg.Slice = r.Peak.Throughput/2, overloadSlice }
-		return []step{
-				t.preloadKeys,
-				t.phaseStep(&r.Peak, "peak", nil),
-				t.phaseStep(&r.Normal, "normal", half),
-				t.phaseStep(&r.Overload, "overload", func(cfg *bench.Config) {
-					cfg.Rate, cfg.Connections, cfg.MaxSendDelay = r.Peak.Throughput*c.Times, c.FloodConnections, c.Patience
-					cfg.CutOff = true
-				}),
-				t.phaseStep(&r.Aftermath, "aftermath", func(cfg *bench.Config) {
-					half(cfg)
-					cfg.WarmUp, cfg.Duration, cfg.Log = 0, c.Aftermath, &aftermath
-				}),
-			}, func() Table {
-				return t.buildTable(r.Machine, func(t *Table) { c.checkGoals(r, aftermath.Samples(), t) })
-			}
+		steps := []step{
+			t.preloadKeys,
+			t.phaseStep(&r.Peak, "peak", nil),
+			t.phaseStep(&r.Normal, "normal", half),
+			t.phaseStep(&r.Overload, "overload", func(cfg *bench.Config) {
+				cfg.Rate, cfg.Connections, cfg.MaxSendDelay = r.Peak.Throughput*c.Times, c.FloodConnections, c.Patience
+				cfg.CutOff = true
+			}),
+			t.phaseStep(&r.Aftermath, "aftermath", func(cfg *bench.Config) {
+				half(cfg)
+				cfg.WarmUp, cfg.Duration, cfg.Log = 0, c.Aftermath, &aftermath
+			}),
+		}
+		return steps, func() Table {
+			return t.buildTable(r.Machine, func(t *Table) { c.checkGoals(r, aftermath.Samples(), t) })
+		}
 	})
 }
 

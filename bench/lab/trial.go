@@ -66,6 +66,9 @@ func (l *Load) Config(length time.Duration) (bench.Config, error) {
 	return c, nil
 }
 
+// mixWorkload is the workload with equal shares of reads and writes.
+const mixWorkload = "mix"
+
 // yes is the text that turns on a boolean setting or query parameter.
 const yes = "true"
 

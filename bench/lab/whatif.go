@@ -68,7 +68,7 @@ func (c *WhatIf) Measure(ctx context.Context, p *Program) (Outcome, error) {
 		return Outcome{}, usageErrorf("--keys, --connections and --duration must be positive, and --pause must not be negative")
 	}
 	r := &WhatIfReport{Machine: thisMachine(), Rows: []WhatIfRow{{W: 1, R: 1}, {W: 2, R: 1}, {W: 2, R: 2}}}
-	load := Load{Workload: "mix", Connections: c.Connections, Keys: int64(c.Keys), KeySize: 16}
+	load := Load{Workload: mixWorkload, Connections: c.Connections, Keys: int64(c.Keys), KeySize: 16}
 	s := Setup{Load: load, Duration: c.Duration, Site: c.Site}
 	return s.runTrial(ctx, p, 3, nil, r, func(t *trial) ([]step, func() Table) {
 		steps := append(make([]step, 0, 1+len(r.Rows)), func(ctx context.Context) error {

@@ -80,7 +80,7 @@ func (d *Disk) mount(ctx context.Context) error {
 	if err := runCommand(ctx, "mkfs.ext4", "-q", "-O", "^has_journal", image); err != nil {
 		return err
 	}
-	cmd := exec.Command("bindfs", "-f", "--xattr-none", backing, served) //nolint:gosec,noctx // our own paths; Close stops it after the unmount
+	cmd := exec.Command("bindfs", "-f", "--xattr-none", backing, served) //nolint:gosec,noctx // our own paths; Close stops it
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}                // so that Ctrl-C does not reach it
 	if d.bindfs, err = devcluster.StartProcess(cmd, filepath.Join(d.root, "bindfs.log"), nil); err != nil {
 		return err
