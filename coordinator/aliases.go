@@ -37,7 +37,7 @@ type (
 	Options = message.Options
 	// Durability selects whether replicas sync a write before they acknowledge it.
 	Durability = message.Durability
-	// Hedge selects when a read contacts more replicas than it needs.
+	// Hedge selects when a read contacts more replicas than it needs, and whether a write avoids a slow coordinator.
 	Hedge = message.Hedge
 	// Condition is a precondition on the ETag or the existence of a key's value.
 	Condition = message.Condition

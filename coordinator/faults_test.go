@@ -47,7 +47,7 @@ func TestForwardLost(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
 		owners[0].setFault(nodeFault{loseReply: true})
-		done := owners[4].mustPut(putOf("v"))
+		done := owners[4].mustPut(withOptions(putOf("v"), Options{Hedge: HedgeOff})) // a ping would find the fault
 		for _, o := range owners {
 			o.setFault(nodeFault{})
 		}
@@ -352,7 +352,7 @@ func TestClocksThatDiffer(t *testing.T) {
 			w.skew = skew
 			owners := w.owners(key)
 			owners[0].setFault(nodeFault{queue: 10 * time.Millisecond})
-			owners[0].mustPut(putOf("v"))
+			owners[0].mustPut(withOptions(putOf("v"), Options{Hedge: HedgeOff}))
 			if n := w.countMessages("forward"); n > 0 {
 				t.Errorf("%v: %d writes were forwarded", skew, n)
 			}
@@ -368,7 +368,7 @@ func TestUnknownOutcomeIsSticky(t *testing.T) {
 		owners[0].setFault(nodeFault{loseReply: true})
 		owners[1].setFault(full)
 		owners[2].setFault(full)
-		p := withOptions(putOf("v"), Options{W: One})
+		p := withOptions(putOf("v"), Options{W: One, Hedge: HedgeOff})
 		e := owners[4].putError(p)
 		w.checkError(e, kv.CodeQuorumUnreached, kv.Unknown, "connection lost", "the disk is full", "same write id")
 		owners[0].setFault(nodeFault{})
@@ -383,7 +383,7 @@ func TestUnknownOutcomeIsSticky(t *testing.T) {
 			o.setFault(full)
 			o.mustLearn(w.addLayout(5))
 		}
-		p := withOptions(putOf("v"), Options{W: One})
+		p := withOptions(putOf("v"), Options{W: One, Hedge: HedgeOff})
 		time.AfterFunc(fanout.MaxRescueDelay+time.Millisecond, func() { owners[0].setFault(full) })
 		e := owners[4].putError(p)
 		w.checkError(e, kv.CodeDiskFull, kv.Unknown, "same write id")

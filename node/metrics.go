@@ -121,6 +121,7 @@ func (n *Node) collectCoordinator(emit emitter) {
 	emit.addCounter("session_reads_total", sessionReads, s.SessionReplicaReads, "path", "replica")
 	emit.addCounter("session_reads_total", sessionReads, s.SessionQuorumReads, "path", "quorum")
 	emit.addCounter("coordinator_probes_total", "Requests sent to a slow node to check whether it has recovered.", s.Probes)
+	emit.addCounter("coordinator_pings_total", "Requests that checked whether a replica is responsive before a write was forwarded.", s.Pings)
 	emit.addCounter("coordinator_rescues_total",
 		"Requests sent to an additional node because the first choice did not respond for a long time.", s.Rescues)
 	emit.addCounter("coordinator_forwards_total", "Writes that this node forwarded to a replica of the key, which then coordinated them.",

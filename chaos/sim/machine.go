@@ -144,6 +144,9 @@ func (m *machine) start() error {
 		Defaults: coordinator.Defaults{N: 3, Timeout: deadline.AddDistance(defaultTimeout, m.w.plan.RoundTrip)}, Sync: true,
 		Repairs: m.w.plan.Repairs, Emptied: m.newDirectory, Runner: procedureRunner{}, Turn: virtual.StaggerByPlace,
 	}
+	if m.w.plan.ForcesHedging {
+		options.MaxHedgeDelay = time.Nanosecond
+	}
 	var redis *redisPort
 	if m.w.databases != nil {
 		redis = newRedisPort(m.id, &world, &options)

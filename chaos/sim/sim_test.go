@@ -28,6 +28,7 @@ var (
 	logFlag   = flag.Bool("sim.log", false, "with -sim.seed, print every event")
 	cleanFlag = flag.Bool("sim.clean", false, "make 100 runs in TestNoFalseAlarm")
 	watchFlag = flag.Bool("sim.watch", true, "add a watcher to every run; its reads trigger read repair, which hides some bugs")
+	hedgeFlag = flag.Bool("sim.hedge", false, "force hedging on every eligible write in all seeds, instead of one in five")
 	quietFlag = flag.Bool("sim.checker", false, "stop at the first failure and print only its seed and checkers")
 
 	devicesFlag = flag.Bool("sim.devices", true, "give the clients of basic and mixed plans wrong clocks, and check every refusal")
@@ -95,6 +96,8 @@ func drawFromFlags(t *testing.T, seed uint64) []plan.Plan {
 		basic, mixed = basic.WithDevices(), mixed.WithDevices()
 	}
 	contended := plan.DrawContended(seed)
+	isForced := *hedgeFlag || seed%5 == 4
+	basic.ForcesHedging, mixed.ForcesHedging, contended.ForcesHedging = isForced, isForced, isForced
 	second := mixed
 	if seed%4 == 3 {
 		second = contended

@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Hedge selects when a read contacts more replicas than it needs, to reduce tail latency.
+// Hedge selects when a read contacts more replicas than it needs, and whether a write avoids a slow coordinator.
 type Hedge uint8
 
 // The hedging modes.

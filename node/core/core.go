@@ -106,6 +106,8 @@ type Options struct {
 	// Turn lets the deterministic simulation fix the order of waiting requests that resume at the same
 	// instant. Each such request calls Turn as it resumes, and passes its position in the order of arrival.
 	Turn func(place uint64)
+	// MaxHedgeDelay lets the simulation force writes to hedge: see [coordinator.Config].
+	MaxHedgeDelay time.Duration
 	// Scripts caches the Lua scripts of Redis clients. If it is nil, the core creates an empty cache.
 	Scripts *lua.Cache
 	// Hub delivers pub/sub messages to this node's Redis clients. It is nil if the node has no such clients.
@@ -361,7 +363,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		OnResume: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
 		Log: c.world.Log.Named("coordinator"), Sessions: sessionAdapter{c}, HasPledged: c.hasPledged, OldestRelease: c.OldestRelease,
 		SmallN: c.smallN, CountLocalKeys: c.replica.CountKeys, CheckDefaultN: c.opts.CheckDefaultN, FindLinkMode: c.findLinkMode,
-		Space: spaceChecker{c}, LastLossTime: c.ledger.LastLossTime,
+		Space: spaceChecker{c}, LastLossTime: c.ledger.LastLossTime, CommitTime: c.store.CommitTime, MaxHedgeDelay: c.opts.MaxHedgeDelay,
 	}, wholekey.Runner{Next: atomicbatch.Runner{Next: c.opts.Runner}})
 	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
 	c.connectProtocols()

@@ -131,31 +131,46 @@ func (s *syncTimes) median() time.Duration {
 // stopwatch times an operation while it runs. One goroutine starts and stops it, and any may read it.
 type stopwatch struct {
 	mu    sync.Mutex
-	begun time.Time // start of the operation; zero while the stopwatch is stopped
+	begun time.Time     // start of the operation; zero while the stopwatch is stopped
+	last  time.Duration // of the previous operation
 }
 
-func (w *stopwatch) start() { w.set(time.Now()) }
-
-func (w *stopwatch) stop() { w.set(time.Time{}) }
-
-func (w *stopwatch) set(begun time.Time) {
+func (w *stopwatch) start() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.begun = begun
+	w.begun = time.Now()
 }
 
-func (w *stopwatch) elapsed() time.Duration {
+func (w *stopwatch) stop() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if !w.begun.IsZero() {
+		w.begun, w.last = time.Time{}, time.Since(w.begun)
+	}
+}
+
+// read returns how long the running operation has taken so far, and how long the previous one took. Both are 0 if none is running.
+func (w *stopwatch) read() (elapsed, last time.Duration) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.begun.IsZero() {
-		return 0
+		return 0, 0
 	}
-	return time.Since(w.begun)
+	return time.Since(w.begun), w.last
+}
+
+// CommitTime estimates how long an update must wait for the running commit, from the time that this commit and the previous one have
+// taken. It is high for a steadily slow disk as well as for a stalled one, and 0 while the store is idle.
+func (s *Store) CommitTime() time.Duration {
+	elapsed, last := s.committing.read()
+	return max(elapsed, last)
 }
 
 // Stalled returns how much longer than normal the running commit or sync has taken: its elapsed time minus
 // twice the median sync time, or 0 if that is negative. A hung disk therefore shows as stalled, but neither a
 // steadily slow disk nor a long write queue does. It returns 0 while the store is idle.
 func (s *Store) Stalled() time.Duration {
-	return max(max(s.committing.elapsed(), s.syncing.elapsed())-2*s.syncTimes.median(), 0)
+	committing, _ := s.committing.read()
+	syncing, _ := s.syncing.read()
+	return max(max(committing, syncing)-2*s.syncTimes.median(), 0)
 }

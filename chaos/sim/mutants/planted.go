@@ -59,6 +59,7 @@ func bugs() []plantedBug {
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
 		logProofBugs(), copyBugs(),
 		matchBugs(), batchBugs(), transitionBugs(), lostVoteBugs(), overwriteBugs(), availabilityBugs(), markerBugs(), decisionBugs(),
+		hedgingBugs(),
 		earlyIDBugs(),
 		spaceBugs(), linkSetupBugs(),
 		trackingBugs(),

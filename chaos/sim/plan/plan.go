@@ -39,6 +39,8 @@ type Plan struct {
 	Repairs core.RepairOptions
 	// Segments sets how the nodes subdivide large Merkle leaves: see [DrawSegments].
 	Segments segment.Limits
+	// ForcesHedging makes every write that may move to another replica do so, and every forwarded write ping its coordinator first.
+	ForcesHedging bool
 	// Aging is true if values expire and tombstones are garbage-collected during the run. An aging plan is
 	// long, and has no random clock faults, because clocks determine when data disappears.
 	Aging bool

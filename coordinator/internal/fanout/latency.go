@@ -52,8 +52,8 @@ const (
 	remoteZoneFactor = 2.0
 )
 
-// Latencies estimates how fast each replica replies to reads. The estimates and their bounds exclude the time
-// on a long link, so a replica does not count as late merely for being far away. It is safe for concurrent use.
+// Latencies estimates how fast each replica replies to reads, and to writes, which also wait for its disk. The estimates and their bounds
+// exclude the time on a long link, so a replica does not count as late merely for being far away. It is safe for concurrent use.
 type Latencies struct {
 	roundTrip func(kv.NodeID) time.Duration
 
@@ -61,14 +61,38 @@ type Latencies struct {
 	byNode map[kv.NodeID]*estimate
 }
 
-// estimate tracks the 98th percentile of one node's latency. A sample above the estimate moves it up 49 times
+// percentile tracks the 98th percentile of a latency. A sample above the estimate moves it up 49 times
 // as far as a sample below moves it down, in steps proportional to the estimate. This is the stochastic
 // approximation of Robbins and Monro (1951), called "frugal streaming" by Ma, Muthukrishnan and Sandler
 // (2013).
-type estimate struct {
+type percentile struct {
 	p98        float64
 	hasReplied bool
-	late       float64 // count of late replies; it decays with each reply that is on time
+}
+
+const estimateStep = 1.0 / 16
+
+// update adds a call that got its reply after d, or had none by then, and reports whether that was late. The
+// first reply raises the estimate to the right order of magnitude immediately.
+func (p *percentile) update(d time.Duration, replied bool) (late bool) {
+	if replied && !p.hasReplied {
+		p.hasReplied, p.p98 = true, min(max(p.p98, 2*float64(d)), float64(maxEstimate))
+	}
+	if late = !replied || float64(d) > p.p98; late {
+		p.p98 = min(p.p98+p.p98*estimateStep*0.98, float64(maxEstimate))
+	} else {
+		p.p98 = max(p.p98-p.p98*estimateStep*0.02, float64(minEstimate))
+	}
+	return late
+}
+
+// estimate is what is known about the speed of one node.
+type estimate struct {
+	percentile // of reads and pings
+
+	writes    percentile
+	repliedAt time.Time // when the node last replied to a read, ping or write
+	late      float64   // count of late replies to reads and pings; it decays with each reply that is on time
 
 	avoided      bool
 	skips        int           // reads that have skipped this slow node since it was last sent a test request
@@ -77,20 +101,9 @@ type estimate struct {
 	slowestProbe time.Duration // highest latency in the current run of successful test requests
 }
 
-const estimateStep = 1.0 / 16
-
-// addSample updates the latency estimate with a call that got its reply after d, or had none by then. A
-// node's first reply raises the estimate to the right order of magnitude immediately.
+// addSample adds a read or ping that got its reply after d, or had none by then.
 func (e *estimate) addSample(d time.Duration, replied bool) {
-	if replied && !e.hasReplied {
-		e.hasReplied, e.p98 = true, min(max(e.p98, 2*float64(d)), float64(maxEstimate))
-	}
-	late := !replied || float64(d) > e.p98
-	if late {
-		e.p98 = min(e.p98+e.p98*estimateStep*0.98, float64(maxEstimate))
-	} else {
-		e.p98 = max(e.p98-e.p98*estimateStep*0.02, float64(minEstimate))
-	}
+	late := e.update(d, replied)
 	switch {
 	case e.avoided:
 		e.addProbe(d, replied)
@@ -154,15 +167,52 @@ func (l *Latencies) distanceTo(id kv.NodeID) time.Duration {
 	return 0
 }
 
-// Observe updates a node's latency estimate with a call that took d. If replied is false, the caller stopped
+// Observe updates a node's latency estimate with a read or ping that took d. If replied is false, the caller stopped
 // waiting after d. Such a call is ignored unless d exceeds the current estimate or reaches [HedgeCap].
 func (l *Latencies) Observe(id kv.NodeID, d time.Duration, replied bool) {
 	d = max(d-l.distanceTo(id), 0)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if e := l.estimateOf(id); replied || float64(d) > e.p98 || d >= HedgeCap {
+	e := l.estimateOf(id)
+	if replied {
+		e.repliedAt = time.Now()
+	}
+	if replied || float64(d) > e.p98 || d >= HedgeCap {
 		e.addSample(d, replied)
 	}
+}
+
+// ObserveWrite updates a node's latency estimate with the reply to a write that was sent at the given time. If isStored is false, the
+// node has refused the write as overloaded, which counts as late.
+func (l *Latencies) ObserveWrite(id kv.NodeID, sent time.Time, isStored bool) {
+	took := time.Since(sent)
+	d := max(took-l.distanceTo(id), 0)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	e := l.estimateOf(id)
+	e.repliedAt = sent.Add(took)
+	e.writes.update(d, isStored)
+}
+
+// MoveDelay returns how long a write waits for the store of the node self, before it moves to another of the given replicas. That is
+// twice what the slowest of them needs for a write. So writes stay where they are if all disks are slow, or a replica is far away.
+func (l *Latencies) MoveDelay(self kv.NodeID, replicas []kv.NodeID) time.Duration {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	slowest := HedgeFloor
+	for _, id := range replicas {
+		if id != self {
+			slowest = max(slowest, l.distanceTo(id)+time.Duration(l.estimateOf(id).writes.p98))
+		}
+	}
+	return 2 * slowest
+}
+
+// measureSilence returns for how long a node has not replied to this one.
+func (l *Latencies) measureSilence(id kv.NodeID) time.Duration {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return time.Since(l.estimateOf(id).repliedAt)
 }
 
 // snapshot returns the latency estimates of all known nodes.
@@ -176,7 +226,7 @@ func (l *Latencies) snapshot() map[kv.NodeID]time.Duration {
 	return all
 }
 
-// HedgeDelay returns how long a read waits for the node id before it also calls another replica.
+// HedgeDelay returns how long a read or ping waits for the node id before it also calls another replica.
 func (l *Latencies) HedgeDelay(id kv.NodeID) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -194,23 +244,33 @@ const (
 
 // Sort stably sorts nodes from best to worst: this node, live nodes, new members, and nodes that seem dead. Within a
 // class, avoided and distant nodes come last, and speed and zone decide the rest.
-func (l *Latencies) Sort(ids []kv.NodeID, class func(kv.NodeID) int) {
+func (l *Latencies) Sort(ids []kv.NodeID, class func(kv.NodeID) int) { l.sortNodes(ids, class, false) }
+
+// SortForWrite is [Latencies.Sort] by the speed of writes.
+func (l *Latencies) SortForWrite(ids []kv.NodeID, class func(kv.NodeID) int) {
+	l.sortNodes(ids, class, true)
+}
+
+func (l *Latencies) sortNodes(ids []kv.NodeID, class func(kv.NodeID) int, forWrite bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	slices.SortStableFunc(ids, func(a, b kv.NodeID) int {
-		groupA, costA := l.estimateOf(a).computeRank(class(a), l.distanceTo(a))
-		groupB, costB := l.estimateOf(b).computeRank(class(b), l.distanceTo(b))
+		groupA, costA := l.estimateOf(a).computeRank(class(a), l.distanceTo(a), forWrite)
+		groupB, costB := l.estimateOf(b).computeRank(class(b), l.distanceTo(b), forWrite)
 		return cmp.Or(cmp.Compare(groupA, groupB), cmp.Compare(costA, costB))
 	})
 }
 
-// computeRank returns a node's sort key, which decides the order in which reads try replicas. Nodes are
+// computeRank returns a node's sort key, which decides the order in which requests try replicas. Nodes are
 // compared by group, which reflects their health, and then by cost, which reflects their latency. Lower is
 // better.
-func (e *estimate) computeRank(class int, distance time.Duration) (group int, cost float64) {
+func (e *estimate) computeRank(class int, distance time.Duration, forWrite bool) (group int, cost float64) {
 	group, cost = 2*class, e.p98
+	if forWrite {
+		cost = e.writes.p98
+	}
 	if class == classFar {
-		group, cost = 2*classNear, remoteZoneFactor*e.p98
+		group, cost = 2*classNear, remoteZoneFactor*cost
 	}
 	if e.avoided || distance > 0 { // a slow node nearby may still be faster than a distant one
 		group++
@@ -240,16 +300,35 @@ func (l *Latencies) NoteSkipped(others, asked []kv.NodeID, class func(kv.NodeID)
 	return probe
 }
 
+// NoteForward is [Latencies.NoteSkipped] for a write that is forwarded to the node chosen. In a large cluster, this node may send
+// the others no write at all, and would never notice that they have become faster.
+func (l *Latencies) NoteForward(chosen kv.NodeID, others []kv.NodeID, class func(kv.NodeID) int) (probe kv.NodeID) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	best := l.estimateOf(chosen)
+	for _, id := range others {
+		switch e, c := l.estimateOf(id), class(id); {
+		case id == chosen || c == classSelf || c >= classNew:
+		case e.avoided && e.noteSkipped(best.p98, c):
+			probe = id
+		case e.writes.p98 > best.writes.p98:
+			e.writes.p98 *= 1 - skipDecay
+		}
+	}
+	return probe
+}
+
 func (l *Latencies) estimateOf(id kv.NodeID) *estimate {
 	e, ok := l.byNode[id]
 	if !ok {
-		e = &estimate{p98: float64(initialEstimate)}
+		initial := percentile{p98: float64(initialEstimate)}
+		e = &estimate{percentile: initial, writes: initial}
 		l.byNode[id] = e
 	}
 	return e
 }
 
-// Budget limits hedged reads and latency probes. It is a token bucket that is filled by calls instead of
+// Budget limits hedges and latency probes. It is a token bucket that is filled by calls instead of
 // time: each call to a replica earns a twentieth of a hedge or probe, so these stay within 5% of the calls.
 // It is safe for concurrent use.
 type Budget struct{ calls atomic.Int64 }

@@ -67,6 +67,8 @@ type Config struct {
 	FindLinkMode func(name string) bucket.LinkMode
 	// RoundTrip returns the network's round-trip time to a node, and must not block. If it is nil, all nodes are nearby.
 	RoundTrip func(kv.NodeID) time.Duration
+	// CommitTime returns how long a write that is queued now will probably wait for the local store. It must not block, and may be nil.
+	CommitTime func() time.Duration
 	// OldestRelease returns the oldest release in the cluster, and must not block. If it is nil, all nodes run this one.
 	OldestRelease func() release.Number
 	// CountLocalKeys counts up to req.Limit keys in a snapshot of this node's store, and calls onSnapshot once it has taken
@@ -78,7 +80,10 @@ type Config struct {
 	// OnResume lets simulation tests run requests in a reproducible order when several wake up at the same
 	// instant. Each request calls it after a wait, with its position in the order of arrival.
 	OnResume func(place uint64)
-	Log      *zap.Logger
+	// MaxHedgeDelay, unless it is zero, makes writes ping and move to another replica after this time at the latest. The simulation
+	// sets it, so that these rare steps happen all the time.
+	MaxHedgeDelay time.Duration
+	Log           *zap.Logger
 }
 
 // SmallNAnnouncer informs the other nodes that this node stores keys with a smaller n than their bucket's.
@@ -132,6 +137,9 @@ func NewPool(cfg Config) *Pool {
 	}
 	if cfg.OldestRelease == nil {
 		cfg.OldestRelease = func() release.Number { return release.Current }
+	}
+	if cfg.CommitTime == nil {
+		cfg.CommitTime = func() time.Duration { return 0 }
 	}
 	if cfg.RoundTrip == nil {
 		cfg.RoundTrip = assumeNearby
@@ -256,15 +264,16 @@ var ErrClosed = errors.New("the node is shutting down")
 
 // Counters holds the live values of [Stats].
 type Counters struct {
-	Hedges, Probes, Rescues, Forwards, restarts, StaleReplies, quorumFailures, ManySiblings, Homes atomic.Uint64
+	Hedges, Probes, Pings, Rescues, Forwards, restarts, StaleReplies, quorumFailures, ManySiblings, Homes atomic.Uint64
 
 	SessionReplicaReads, SessionQuorumReads atomic.Uint64
 }
 
 // Stats counts events since the coordinator was started.
 type Stats struct {
-	Hedges         uint64 // extra reads sent because a replica was a little late; these are rate-limited
-	Probes         uint64 // extra reads that tested whether a slow node has recovered; they share the rate limit of Hedges
+	Hedges         uint64 // extra reads and pings sent, and writes moved, because a replica was a little late
+	Probes         uint64 // extra reads that tested whether a slow node has recovered; they share the rate limit of hedged reads
+	Pings          uint64 // calls that checked whether a replica is responsive, before a write was forwarded to it
 	Rescues        uint64 // extra calls made because a node stayed silent for a long time; these are not rate-limited
 	Forwards       uint64 // writes forwarded to a replica that coordinates them
 	Restarts       uint64 // requests restarted because a peer knew newer ring layouts
@@ -281,6 +290,7 @@ func (p *Pool) Stats() Stats {
 	return Stats{
 		Hedges:         p.Counters.Hedges.Load(),
 		Probes:         p.Counters.Probes.Load(),
+		Pings:          p.Counters.Pings.Load(),
 		Rescues:        p.Counters.Rescues.Load(),
 		Forwards:       p.Counters.Forwards.Load(),
 		Restarts:       p.Counters.restarts.Load(),

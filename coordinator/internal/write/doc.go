@@ -4,7 +4,7 @@
 // A leaderless put passes through these files, in this order:
 //
 //   - request.go validates it ([Writer.Admit]).
-//   - routing.go finds the replica that coordinates it ([Writer.Route]).
+//   - routing.go finds the replica that coordinates it ([Writer.Route]), and hedging.go avoids a slow one.
 //   - coordinate.go lists the steps at that replica ([Writer.Coordinate]).
 //   - preread.go reads other replicas first, if the write depends on them. overwrite.go has the rules for overwrites.
 //   - local.go applies it in one read-modify-write of the local store.

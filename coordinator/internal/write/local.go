@@ -7,7 +7,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
@@ -56,11 +55,15 @@ var errWithdrawn = errors.New("the write was withdrawn before the store applied 
 // other replicas. If the write waits too long in the store's queue, it is canceled, and has certainly done
 // nothing.
 func (leaderless) submit(rep *Replication, pl quorum.Plan) (*Replication, error) {
+	limit := rep.wr.chooseQueueLimit(rep.Context, &rep.Request.Put, pl)
+	if limit == 0 {
+		return nil, ErrSlowDisk
+	}
 	rep.prepareBroadcast(pl)
 	if err := rep.Enqueue(pl, rep.SetSlots(pl)); err != nil {
 		return nil, message.NotAssigned(err)
 	}
-	return rep, rep.awaitDot()
+	return rep, rep.awaitDot(limit)
 }
 
 // prepareBroadcast sets up the first broadcast of the write to its replicas.
@@ -184,20 +187,18 @@ func (rep *Replication) advanceStage(from, to stage) bool {
 }
 
 // awaitDot waits until the local store has applied the write and given it its dot (version). To save a
-// goroutine wakeup, it usually returns only once enough replicas have replied too, one has failed, or a short
-// delay has passed.
+// goroutine wakeup, it usually returns only once enough replicas have replied too, one has failed, or the limit
+// has passed.
 //
-// If the store has not begun the write after that delay, awaitDot cancels the write and returns
-// [ErrSlowDisk].
-func (rep *Replication) awaitDot() error {
-	delay := fanout.RescueDelay(rep.Context, 0) / 2 // give up before the node that forwarded the write tries another replica
-	timer := rep.wr.pool.AcquireTimer(delay - rep.Waited)
+// If the store has not begun the write by then, awaitDot cancels the write and returns [ErrSlowDisk].
+func (rep *Replication) awaitDot(limit time.Duration) error {
+	timer := rep.wr.pool.AcquireTimer(limit)
 	defer rep.wr.pool.ReleaseTimer(timer)
 	for {
 		select {
 		case <-rep.inbox.wake:
 		case <-timer.C:
-			rep.Waited = max(rep.Waited, delay)
+			rep.Waited = limit
 			if rep.tryWithdraw() {
 				return ErrSlowDisk
 			}

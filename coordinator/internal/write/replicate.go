@@ -366,6 +366,7 @@ func (rep *Replication) sendTo(to, owner kv.NodeID) {
 			go rep.retryOrHint(broadcast, to, owner, err)
 			return
 		}
+		rep.wr.pool.Latencies.ObserveWrite(to, rep.timing.begun.Add(rep.timing.queued), true)
 		broadcast.inbox.addResult(sendResult{to: to, owner: owner})
 		rep.endSend()
 	})

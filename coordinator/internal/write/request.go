@@ -29,6 +29,7 @@ type Reader interface {
 	StoreOnMajority(ctx context.Context, p quorum.Plan, key kv.Key, found read.Result, latest []read.Reply) error
 	FillKinds(ctx context.Context, o message.Options, key kv.Key, found *read.Result) error
 	FetchBlob(ctx context.Context, key kv.Key, known *read.Result, d vclock.Dot) (kv.Blob, error)
+	Probe(p quorum.Plan, key kv.Key, id kv.NodeID)
 }
 
 // NewWriter returns a writer that reaches replicas through pool.

@@ -51,7 +51,7 @@ func (r *router) findCoordinator(ctx context.Context, pl quorum.Plan) (done mess
 		switch {
 		case !pl.Owns(pool.Self) || pl.IsMarkedDown(pool.Self):
 		case pool.BeginWork():
-			done, ownRefusal = r.wr.Coordinate(ctx, pl, message.ForwardRequest{Put: r.put, Fresh: r.isFirst()})
+			done, ownRefusal = r.wr.Coordinate(ctx, pl, r.buildRequest(pl, candidate{node: pool.Self}))
 			if pool.EndWork(); ownRefusal == nil {
 				return done, nil
 			}
@@ -59,6 +59,7 @@ func (r *router) findCoordinator(ctx context.Context, pl quorum.Plan) (done mess
 			ownRefusal = message.MarkNotRun(fanout.ErrClosed)
 		}
 		if err = r.beginPass(pl, ownRefusal); err == nil {
+			r.preferResponsive(ctx, pl)
 			done, err = r.tryOthers(ctx, pl)
 		}
 		if err == nil || !r.shouldRetry(ctx, err, pause) {
@@ -71,13 +72,16 @@ func (r *router) findCoordinator(ctx context.Context, pl quorum.Plan) (done mess
 }
 
 // candidate is a node that could coordinate a write: a replica, or a fallback node for one.
-type candidate struct{ node, fallbackFor kv.NodeID }
+type candidate struct {
+	node, fallbackFor kv.NodeID
+	sent              time.Time // set only in an attempt
+}
 
 // listCandidates returns the nodes that may coordinate a write, best first: this node if it is a replica, then the
 // other replicas, and then fallback nodes if the request is sloppy.
 func (wr *Writer) listCandidates(pl quorum.Plan, p message.Put) []candidate {
 	owners := slices.DeleteFunc(pl.Owners(pl.N), pl.IsMarkedDown)
-	wr.pool.Latencies.Sort(owners, wr.pool.Locality(pl.View).Class)
+	wr.pool.Latencies.SortForWrite(owners, wr.pool.Locality(pl.View).Class)
 	list := make([]candidate, 0, len(owners)+1)
 	for _, id := range owners {
 		list = append(list, candidate{node: id})
@@ -130,6 +134,9 @@ type router struct {
 	busy          []candidate // the candidates that have refused the write because they were overloaded
 	spaceRefusals int         // how many candidates have refused the write for lack of space
 
+	firstAt  kv.NodeID // the node of the first attempt, which is the only one that may move: see [mayMove]
+	hasMoved bool
+
 	freshAt    kv.NodeID          // the node that was told that it makes the first attempt, if any
 	unrecorded *message.PutResult // the result of a first attempt that needs a retry to record its write id
 }
@@ -161,8 +168,7 @@ const firstPause = 50 * time.Millisecond
 // shouldRetry reports whether all candidates refused because they are busy,
 // none of them may have applied the write, and there is time for another pass.
 func (r *router) shouldRetry(ctx context.Context, err error, pause time.Duration) bool {
-	e, ok := errors.AsType[*kv.Error](err)
-	if !ok || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || r.openAttempts() > 0 || r.inDoubt {
+	if !isOverloaded(err) || r.openAttempts() > 0 || r.inDoubt {
 		return false
 	}
 	deadline, ok := ctx.Deadline()
@@ -174,17 +180,15 @@ func (r *router) shouldRetry(ctx context.Context, err error, pause time.Duration
 func (r *router) beginPass(pl quorum.Plan, ownRefusal error) error {
 	r.tried, r.refused, r.first, r.sameCode = 0, nil, nil, true
 	r.spaceRefusals, r.busy = 0, nil
-	if ownRefusal != nil {
-		if err := r.handleFailure(pl, attempt{From: candidate{node: r.wr.pool.Self}, Err: ownRefusal}); err != nil {
-			return err
-		}
-		r.tried = 1 // this node is the first candidate
-	}
 	if r.candidates == nil {
 		r.candidates = r.wr.listCandidates(pl, r.put)
 		r.calls = fanout.NewCalls[candidate, message.PutResult](r.wr.pool, len(r.candidates)+1) // one node may get a second attempt
 	}
-	return nil
+	if ownRefusal == nil {
+		return nil
+	}
+	r.tried = 1 // this node is the first candidate
+	return r.handleFailure(pl, attempt{From: candidate{node: r.wr.pool.Self}, Err: ownRefusal})
 }
 
 // openAttempts returns how many attempts under the current cluster view are still in flight.
@@ -198,7 +202,7 @@ func (r *router) openAttempts() int {
 // isFirst reports whether no earlier attempt can have run under the write id.
 func (r *router) isFirst() bool { return r.newID && r.openAttempts() == 0 && !r.inDoubt }
 
-// tryOthers forwards the write to the fastest candidate, and also to the next whenever one refuses it or stays silent. The first
+// tryOthers forwards the write to the best candidate, and also to the next whenever one refuses it or stays silent for long. The first
 // success ends the wait. All attempts carry one write id, so they count as one write.
 func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
 	delay := fanout.RescueDelay(ctx, r.wr.pool.LongestRoundTrip(pl))
@@ -215,6 +219,7 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResu
 		case a := <-r.calls.Results:
 			r.calls.Open--
 			trace.From(ctx).EndWait(trace.StageForward, r.candidates[awaited].node, begun)
+			r.observeLatency(a)
 			if a.Err == nil && r.needsRecordedID(a) {
 				r.unrecorded, r.inDoubt = new(a.Value), true
 				r.startAttempt(ctx, pl, a.From)
@@ -285,7 +290,8 @@ func (r *router) startAttempt(ctx context.Context, pl quorum.Plan, to candidate)
 	if to.node != r.wr.pool.Self && r.put.WriteID.IsZero() {
 		r.put.WriteID, r.newID = kv.NewForwardingID(r.wr.pool.Now(), r.wr.pool.Random), true
 	}
-	req := message.ForwardRequest{Put: r.put, FallbackFor: to.fallbackFor, Fresh: r.isFirst(), Factors: pl.Factors}
+	req := r.buildRequest(pl, to)
+	to.sent = time.Now()
 	if len(r.put.Ops) > 0 || (r.put.Overwrite && r.wr.pool.OldestRelease() >= release.V07) {
 		req.Clock = r.wr.pool.Clock.Now()
 	}
@@ -300,6 +306,16 @@ func (r *router) startAttempt(ctx context.Context, pl quorum.Plan, to candidate)
 		return
 	}
 	r.calls.Go(to, func() (message.PutResult, error) { return r.wr.Coordinate(ctx, pl, req) })
+}
+
+// buildRequest returns the request for the next attempt.
+func (r *router) buildRequest(pl quorum.Plan, to candidate) message.ForwardRequest {
+	req := message.ForwardRequest{Put: r.put, FallbackFor: to.fallbackFor, Fresh: r.isFirst(), Factors: pl.Factors}
+	if r.firstAt != 0 { // a write that has moved once waits where it is, or a stall of all disks would send it in circles
+		req.Put.Hedge = message.HedgeOff
+	}
+	r.firstAt = cmp.Or(r.firstAt, to.node)
+	return req
 }
 
 // Forward sends a write to another node, which coordinates it.
@@ -318,6 +334,9 @@ func (wr *Writer) Forward(
 func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 	if stale := message.NewerView(pl, a.Err); stale != nil {
 		return stale
+	}
+	if r.acceptMove(pl, a) {
+		return nil
 	}
 	// Trying the silent replicas would only turn these refusals into a timeout.
 	if errors.Is(a.Err, message.ErrUnconfirmedExpiry) || r.hasWrongClientClock(a.Err) {

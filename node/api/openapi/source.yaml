@@ -1161,7 +1161,9 @@ components:
     sync: {name: sync, schema: *bool, description: Whether a replica syncs a write to disk before it acknowledges it.}
     hedge:
       name: hedge
-      description: When a read contacts more than `r` replicas. `auto` does if one is slow, `off` only after an error, and `all` always.
+      description: >-
+        When a read contacts more than `r` replicas. `auto` does if one is slow, `off` only after an error, and `all` always. Unless it is
+        `off`, a write avoids a slow coordinator.
       schema: {type: string, enum: [auto, "off", all]}
     trace: {name: trace, schema: *bool, description: Records a timeline of the request. A derived token cannot request one.}
     overwrite: {name: overwrite, schema: *bool, description: Replaces or removes all values without a context.}

@@ -1,0 +1,26 @@
+package main
+
+// hedgingBugs lists ways in which a write waits for a slow coordinator, or pays too much for avoiding one.
+func hedgingBugs() []plantedBug {
+	const hedging, routing = "coordinator/internal/write/hedging.go", "coordinator/internal/write/routing.go"
+	const ping, latency = "coordinator/internal/fanout/ping.go", "coordinator/internal/fanout/latency.go"
+	const hides, isCheap, isSame = "one slow node does not delay writes", "hedging adds little load", "hedging does not change a write's effect"
+	plant := func(name, breaks, test string, e edit) plantedBug {
+		return plantedBug{name: "hedging: " + name, breaks: breaks, pkg: "./chaos/sim", test: test, file: e.file, old: e.old, new: e.new}
+	}
+	return []plantedBug{
+		plant("a write is forwarded without a ping", hides, "TestWriteAvoidsPausedCoordinator", edit{ping, "len(ids) < 2", "true"}),
+		plant("a write waits for an overdue store", hides, "TestWriteLeavesStalledStore", edit{hedging, "< release.V07", "> release.V06"}),
+		plant("a late write gets a second coordinator", isSame, "TestSlowCoordinatorGetsNoRival",
+			edit{routing, "fanout.RescueDelay(ctx, r.wr.pool.LongestRoundTrip(pl))", "fanout.HedgeCap"}),
+		plant("an increment moves", isSame, "TestOrderedWritesStayInQueue", edit{hedging, "len(p.Ops) == 0", "true"}),
+		plant("a conditional write moves", isSame, "TestOrderedWritesStayInQueue", edit{hedging, "p.Condition.IsZero()", "true"}),
+		plant("a write below a majority moves", isSame, "TestOrderedWritesStayInQueue", edit{hedging, "p.W.IsMajority(p.N)", "true"}),
+		plant("a write never returns to its first replica", staysWritable, "TestMovedWriteReturns",
+			edit{hedging, "append(r.candidates, a.From)", "r.candidates"}),
+		plant("a write moves again and again", isCheap, "TestWriteMovesOnce", edit{routing, "r.firstAt != 0", "false"}),
+		plant("slow disks make writes move", isCheap, "TestSlowDisksCauseNoMoves", edit{latency, "2 * slowest", "min(2*slowest, HedgeCap)"}),
+		plant("a distant replica is pinged", isCheap, "TestDistantReplicasGetNoPings",
+			edit{ping, "deadline.IsDistant(p.RoundTrip(ids[0]))", "deadline.IsDistant(0)"}),
+	}
+}
