@@ -507,3 +507,49 @@ func TestWriteOutlastsCollectionRounds(t *testing.T) {
 		})
 	}
 }
+
+// newTimedID returns an id with the cluster's time, once its client could send a retry.
+func (s *overwriteScene) newTimedID() kv.WriteID {
+	id := kv.WithClusterTime(s.newID(0))
+	s.wait(2 * kv.ClockMargin)
+	return id
+}
+
+// TestTimedRemovalSparesLaterValue delivers a first attempt to the replicas that have missed its acknowledged retry. They are a majority.
+// The later value has an id from a slow clock.
+func TestTimedRemovalSparesLaterValue(t *testing.T) {
+	for _, policy := range []bucket.Policy{bucket.Siblings, bucket.LWW} {
+		for _, p := range listRemovals() {
+			playOverwriteScene(t, policy, func(s *overwriteScene) {
+				s.must(s.put(0, coordinator.Put{Value: []byte("old"), Options: coordinator.Options{W: quorum.All}}))
+				s.isolate(2)
+				p.W, p.WriteID = quorum.One, s.newTimedID()
+				s.must(s.put(2, p))
+				s.must(s.put(0, coordinator.Put{Value: []byte("later"), WriteID: s.newID(-time.Minute)}))
+				p.FirstAttempt = true
+				s.must(s.put(0, p))
+				s.expectValues("later")
+
+				p.WriteID = kv.WithClusterTime(s.newID(-kv.ClockMargin / 2))
+				s.must(s.put(0, p))
+				s.wait(time.Second)
+				s.expectValues()
+			})
+		}
+	}
+}
+
+// TestSloppyDeleteSparesLaterValue has its retry acknowledged by a fallback node, so even all replicas together know nothing of it.
+func TestSloppyDeleteSparesLaterValue(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		s.must(s.put(0, coordinator.Put{Value: []byte("old"), Options: coordinator.Options{W: quorum.All}}))
+		fallback, p := s.findForwarder(), overwriteWith()
+		s.injectFault(plan.Fault{Kind: plan.Isolate, Node: fallback.index, For: healTimeout})
+		p.W, p.Sloppy, p.WriteID = quorum.One, true, s.newTimedID()
+		s.must(s.putThrough(fallback, p))
+		s.must(s.put(0, coordinator.Put{Value: []byte("later")}))
+		p.FirstAttempt = true
+		s.must(s.put(0, p))
+		s.expectValues("later")
+	})
+}
