@@ -494,16 +494,16 @@ func TestWriteOutlastsCollectionRounds(t *testing.T) {
 			view, _ := s.replicas[at].process.KnownLayouts()
 			partition := uint16(view.Partition(s.subject.Hash()))
 			s.requests.Go(func() {
-				for round := range uint64(40) {
+				for round := range uint64(300) {
 					if err := s.replicas[at].process.Replica().Raise(context.Background(), partition, 1+round); err != nil {
 						t.Error(err)
 					}
-					time.Sleep(20 * time.Millisecond)
+					time.Sleep(2 * time.Millisecond)
 				}
 			})
 			synctest.Wait()
 			s.must(s.put(0, coordinator.Put{Value: []byte("new"), Overwrite: at == 0}))
-			s.wait(time.Second)
+			s.wait(5 * time.Second)
 		})
 	}
 }

@@ -181,8 +181,8 @@ func availabilityBugs() []plantedBug {
 			name: "a write is refused when garbage collection outdates its record again", breaks: staysWritable,
 			pkg: "./chaos/sim", test: "TestWriteOutlastsCollectionRounds",
 			file: "coordinator/internal/write/replicate.go",
-			old:  "records, req.Reap, err = rep.readAgain(ctx, pl, stale.Number); err != nil {",
-			new:  "records, req.Reap, err = rep.readAgain(ctx, pl, stale.Number); err != nil || req.Reap > 20 {\n\t\t\terr = stale",
+			old:  "records := rep.Changes\n\tfor {",
+			new:  "records := rep.Changes\n\tfor tries := 1; ; tries++ {\n\t\tif tries == 3 {\n\t\t\treturn err\n\t\t}",
 		},
 		{
 			name: "a write is refused when garbage collection outdates its read again", breaks: staysWritable,
