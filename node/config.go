@@ -122,8 +122,8 @@ type Config struct {
 	// HeapLimit is how many bytes of the Go heap the node may use. The node does not enforce it, but sizes the
 	// store's buffers, filters and indexes by it. Zero selects the smallest buffers.
 	HeapLimit int64
-	// Compacting, if not nil, is called when the storage engine starts a compaction. The function that it
-	// returns is called when the compaction ends.
+	// Compacting, if not nil, is called when the storage engine starts a compaction or flushes a memtable. The function
+	// that it returns is called when that work ends.
 	Compacting func() (ended func()) `json:"-"`
 	// MinFree is the free disk space in bytes below which the node rejects writes. The default is 2% of the disk,
 	// between 256 MiB and 8 GiB. Any value is raised to the space that the storage engine needs to keep running.

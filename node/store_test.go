@@ -3,6 +3,8 @@ package node
 import (
 	"bytes"
 	"errors"
+	"fmt"
+	"math"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -157,5 +159,36 @@ func TestReplicationFactorChange(t *testing.T) {
 	res, value := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/carts/ann", nil, nil), runRedis(t, n, "GET k")
 	if res.status != http.StatusOK || value != "v" {
 		t.Errorf("after the change, HTTP returned %+v, and Redis %q", res, value)
+	}
+}
+
+func TestNumberedNodesAreStaggered(t *testing.T) {
+	const largest = 32 << 20
+	for _, format := range []string{"n%d", "starling-%d", "db%02d.example.com", "ip-10-0-1-%d"} {
+		for nodes, minGap := range map[int]float64{3: 0.23, 5: 0.14} {
+			for a := range 20 {
+				for b := a + 1; b < a+nodes; b++ {
+					first, second := choosePhase(fmt.Sprintf(format, a)), choosePhase(fmt.Sprintf(format, b))
+					if gap := math.Abs(first - second); min(gap, 1-gap) < minGap {
+						t.Errorf("%s: nodes %d and %d have the phases %v and %v", format, a, b, first, second)
+					}
+					if gap := staggerMemTableSize(largest, first) - staggerMemTableSize(largest, second); max(gap, -gap) < 1<<20 {
+						t.Errorf("%s: the memtables of nodes %d and %d differ by %d bytes", format, a, b, gap)
+					}
+				}
+			}
+		}
+	}
+}
+
+func TestAllNamesGetTheirOwnMemTableSize(t *testing.T) {
+	const largest = 8 << 20
+	sizes := map[int64]bool{}
+	for _, name := range []string{"alpha", "beta", "a1-x1", "a2-x1", "7", "99999999999999999999999", "3f2a9c01b7de"} {
+		size := staggerMemTableSize(largest, choosePhase(name))
+		if sizes[size] || size > largest || size < largest/32*25 {
+			t.Errorf("%s: the size %d is taken or out of range", name, size)
+		}
+		sizes[size] = true
 	}
 }

@@ -32,23 +32,26 @@ const (
 	paddingBytes   = 64 << 10
 )
 
-// flushMemtable fills the current memtable with padding, and waits until it has become a table.
-func (e *badgerEngine) flushMemtable() error {
-	e.writing.Lock()
-	log := e.wal.number
-	e.writing.Unlock()
+// flushMemtable slowly fills the current memtable with padding, and waits until it has become a table.
+func (r *reclaimer) flushMemtable() error {
+	r.writing.Lock()
+	log := r.wal.number
+	r.writing.Unlock()
 	padding := bytes.Repeat([]byte{0xff}, paddingBytes) // zeros would look like an unwritten part of the log
 	for full := false; !full; {
 		var err error
-		if full, err = e.writePadding(log, padding); err != nil {
+		if full, err = r.writePadding(log, padding); err != nil {
+			return err
+		}
+		if err := r.pause(r.choosePaddingPause()); err != nil {
 			return err
 		}
 	}
 	for {
-		if _, err := os.Stat(e.wal.logPath(log)); errors.Is(err, fs.ErrNotExist) { // badger deletes the log after the flush
+		if _, err := os.Stat(r.wal.logPath(log)); errors.Is(err, fs.ErrNotExist) { // badger deletes the log after the flush
 			return nil
 		}
-		if err := e.pauseBriefly(); err != nil {
+		if err := r.pauseBriefly(); err != nil {
 			return err
 		}
 	}

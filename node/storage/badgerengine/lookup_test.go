@@ -67,7 +67,7 @@ func TestReadsAgreeWithBadger(t *testing.T) {
 		}
 		switch round % 3 {
 		case 0:
-			must(t, e.flushMemtable(), e.catalog.refresh())
+			must(t, e.reclaimer.flushMemtable(), e.catalog.refresh())
 		case 1:
 			compactFlushed(t, e)
 		}
@@ -186,7 +186,7 @@ var losses = map[string]func(*testing.T, *badgerEngine){
 		for i := range 2 * 24 {
 			commitOps(t, e, engine.Op{Key: []byte{"ar"[i%2], 0xff, byte(i)}, Value: make([]byte, 100<<10)})
 		}
-		must(t, e.flushMemtable(), e.catalog.refresh())
+		must(t, e.reclaimer.flushMemtable(), e.catalog.refresh())
 		// Skip the table that compactFlushed flushes, and the first output.
 		obstacle := table.NewFilename(e.catalog.current.Load().levels[0][0].id+3, e.path)
 		must(t, os.WriteFile(obstacle, nil, 0o600))

@@ -33,6 +33,8 @@ const (
 	// wait for the step, and so may other compactions.
 	maxAutomaticStep = 1 << 30
 	reclaimPoll      = 10 * time.Millisecond
+	// requestedPaddingPause limits padding to 64 MiB per second while an operator waits for the compaction.
+	requestedPaddingPause = time.Millisecond
 )
 
 // reclaimLimits are the settings of full compactions that tests change.
@@ -41,11 +43,13 @@ type reclaimLimits struct {
 	minGarbage     uint64        // the fewest obsolete bytes that are worth an automatic compaction
 	exactScanBytes uint64        // the size of the largest store whose garbage is measured by a full scan
 	snapshotWait   time.Duration // how long a compaction waits for the snapshots that were taken before it
+	paddingPause   time.Duration // how long an automatic compaction pauses after each entry of padding
 	diskSpace      func(path string) (free, total uint64, err error)
 }
 
 var defaultReclaimLimits = reclaimLimits{
 	interval: time.Minute, minGarbage: 16 << 20, exactScanBytes: 256 << 20, snapshotWait: 10 * time.Second, diskSpace: datadir.DiskSpace,
+	paddingPause: 16 * time.Millisecond, // 4 MiB per second
 }
 
 var (
@@ -75,6 +79,8 @@ type reclaimer struct {
 	// forcePending means that a forced compaction has been requested, and has not begun. It follows the running
 	// compaction, which may have begun before the deletes that the caller wants to erase.
 	forcePending bool
+	// isAwaited means that an operator has requested the running compaction, or has requested one since it began.
+	isAwaited bool
 }
 
 func startReclaimer(e *badgerEngine, o Options) *reclaimer {
@@ -90,8 +96,12 @@ var _ engine.Compacter = (*badgerEngine)(nil)
 
 // StartCompaction implements [engine.Compacter].
 func (e *badgerEngine) StartCompaction(force bool) {
-	if e.reclaimer.markRunning(force) {
-		e.reclaimer.requested <- struct{}{}
+	r := e.reclaimer
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.isAwaited, r.forcePending = true, r.forcePending || force
+	if r.markRunningLocked() {
+		r.requested <- struct{}{}
 	}
 }
 
@@ -107,10 +117,13 @@ func (e *badgerEngine) Compaction() engine.Compaction {
 }
 
 // markRunning records that a compaction begins. It returns false if one is already running.
-func (r *reclaimer) markRunning(force bool) bool {
+func (r *reclaimer) markRunning() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.forcePending = r.forcePending || force
+	return r.markRunningLocked()
+}
+
+func (r *reclaimer) markRunningLocked() bool {
 	if r.state.Running {
 		return false
 	}
@@ -133,6 +146,7 @@ func (r *reclaimer) finishCompaction(err error) {
 		err = nil
 	}
 	r.state.Running, r.state.After, r.state.Err = false, r.Size(), err
+	r.isAwaited = false
 	_ = background.FullCompaction.Report(r.inspector.log, err)
 	r.inspector.log.Info("a full compaction has ended",
 		zap.Uint64("before", r.state.Before), zap.Uint64("after", r.state.After), zap.Bool("skipped", r.state.Skipped), zap.Error(err))
@@ -144,11 +158,21 @@ func (r *reclaimer) isForcePending() bool {
 	return r.forcePending
 }
 
+// choosePaddingPause returns how long the running compaction must pause after each entry of padding.
+func (r *reclaimer) choosePaddingPause() time.Duration {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.isAwaited {
+		return requestedPaddingPause
+	}
+	return r.paddingPause
+}
+
 // run serves requests for a full compaction, and starts one itself when the engine is quiet and holds much garbage.
 func (r *reclaimer) run() {
 	defer close(r.done)
-	tick := time.NewTicker(r.interval)
-	defer tick.Stop()
+	check := time.NewTimer(timeUntilCheck(time.Now(), r.interval, r.options.Phase))
+	defer check.Stop()
 	schedule := reclaimSchedule{quietBytes: uint64(r.options.memTable()), minGarbage: r.minGarbage}
 	for {
 		select {
@@ -160,12 +184,21 @@ func (r *reclaimer) run() {
 				err = r.compactAll(math.MaxUint64)
 			}
 			r.finishCompaction(err)
-		case <-tick.C:
+		case <-check.C:
 			if _, err := r.awaitOlderSnapshots(); err == nil {
 				r.compactIfDue(&schedule)
 			}
+			check.Reset(timeUntilCheck(time.Now(), r.interval, r.options.Phase))
 		}
 	}
+}
+
+// timeUntilCheck returns the time until the wall clock is at the given phase of an interval. Nodes with different phases thus
+// stay apart, whenever they were started. The result is at least half an interval, because a busy engine would look quiet
+// in a shorter time.
+func timeUntilCheck(now time.Time, interval time.Duration, phase float64) time.Duration {
+	offset := time.Duration(phase * float64(interval))
+	return now.Add(interval - offset).Round(interval).Add(offset).Sub(now)
 }
 
 // compactIfDue runs an automatic compaction if the schedule calls for one.
@@ -174,7 +207,7 @@ func (r *reclaimer) compactIfDue(s *reclaimSchedule) {
 	if !s.shouldMeasure(r.writtenBytes(), size) {
 		return
 	}
-	if garbage, err := r.estimateGarbage(); err != nil || !s.shouldCompact(garbage, size) || !r.markRunning(false) {
+	if garbage, err := r.estimateGarbage(); err != nil || !s.shouldCompact(garbage, size) || !r.markRunning() {
 		return
 	}
 	err := r.compactAll(maxAutomaticStep)
@@ -315,9 +348,11 @@ func (r *reclaimer) flushDeletes() error {
 		return slices.ContainsFunc(r.db.Levels()[1:], func(l badger.LevelInfo) bool { return l.NumTables > 0 })
 	}
 	isDue := func() bool { return r.db.Levels()[0].NumTables >= r.options.compactionTrigger() }
-	err := r.checkSpace(uint64(r.db.Levels()[0].Size))
+	var err error
 	for i := 0; err == nil && (i == 0 || i < l0CompactionTrigger && !hasDeeper() && !isDue()); i++ {
-		err = r.flushMemtable()
+		if err = r.checkSpace(uint64(r.db.Levels()[0].Size)); err == nil {
+			err = r.flushMemtable()
+		}
 	}
 	for err == nil && !hasDeeper() && isDue() {
 		err = r.pauseBriefly()
@@ -325,14 +360,16 @@ func (r *reclaimer) flushDeletes() error {
 	return err
 }
 
-// pauseBriefly waits for a moment. It returns an error if the engine is closing or has failed.
-func (e *badgerEngine) pauseBriefly() error {
+func (e *badgerEngine) pauseBriefly() error { return e.pause(reclaimPoll) }
+
+// pause waits for the given time. It returns an error if the engine is closing or has failed.
+func (e *badgerEngine) pause(d time.Duration) error {
 	select {
 	case <-e.throttle.closing:
 		return engine.ErrClosed
 	case <-e.alarm.raised:
 		return e.alarm.cause
-	case <-time.After(reclaimPoll):
+	case <-time.After(d):
 		return nil
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
@@ -31,7 +32,7 @@ type modelDisk struct {
 func openModelDisk(t *testing.T, change func(*Options)) *modelDisk {
 	t.Helper()
 	limits := defaultReclaimLimits
-	limits.interval, limits.snapshotWait = time.Hour, 0
+	limits.interval, limits.snapshotWait, limits.paddingPause = time.Hour, 0, 0
 	m := &modelDisk{disk: newDisk(t), t: t, options: Options{MemTableSize: minMemTable, reclaim: &limits}, model: map[string]string{}}
 	if change != nil {
 		change(&m.options)
@@ -163,13 +164,80 @@ func TestReclaimSchedule(t *testing.T) {
 // The engine starts with only flushed tables, which badger cannot be asked to compact.
 func TestQuietEngineCompactsByItself(t *testing.T) {
 	m := openModelDisk(t, nil)
+	m.startAutomaticCompaction(0)
+	m.expectFreed(m.awaitCompaction())
+}
+
+func TestChecksKeepTheirPhase(t *testing.T) {
+	minute := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
+	for phase, second := range map[float64]int{0: 0, 0.25: 15, 0.75: 45} {
+		for now := minute; now.Before(minute.Add(time.Minute)); now = now.Add(700 * time.Millisecond) {
+			wait := timeUntilCheck(now, time.Minute, phase)
+			if at := now.Add(wait); at.Second() != second || wait < 30*time.Second || wait > 90*time.Second {
+				t.Fatalf("with phase %v, the check after %v is at %v", phase, now, at)
+			}
+		}
+	}
+}
+
+// startAutomaticCompaction reopens the engine with much garbage in level 0, and waits until it compacts by itself.
+func (m *modelDisk) startAutomaticCompaction(paddingPause time.Duration) {
 	m.fill()
 	m.deleteMost()
 	m.check(m.live.Close())
-	m.options.reclaim.interval, m.options.reclaim.minGarbage = 5*time.Millisecond, 2<<20
+	m.options.reclaim.interval, m.options.reclaim.minGarbage, m.options.reclaim.paddingPause = 5*time.Millisecond, 2<<20, paddingPause
 	m.open()
-	eventually(t, "a compaction starts", func() bool { return m.e.Compaction().Before > 0 })
-	m.expectFreed(m.awaitCompaction())
+	eventually(m.t, "a compaction starts", func() bool { return m.e.Compaction().Before > 0 })
+}
+
+// At this pace the padding would take 100 seconds, which is longer than awaitCompaction waits.
+func TestPaddingIsSlowUntilOperatorWaits(t *testing.T) {
+	trials.SkipUnlessSlow(t)
+	const pause = 100 * time.Millisecond
+	m := openModelDisk(t, nil)
+	began := time.Now()
+	m.startAutomaticCompaction(pause)
+	entries := int64(0)
+	eventually(t, "ten entries of padding are written", func() bool {
+		m.e.writing.Lock()
+		defer m.e.writing.Unlock()
+		entries = m.e.wal.end / paddingBytes
+		return entries >= 10
+	})
+	if took := time.Since(began); took < time.Duration(entries-1)*pause {
+		t.Errorf("%d entries of padding were written within %v", entries, took)
+	}
+	m.expectFreed(m.compact())
+	if m.e.reclaimer.choosePaddingPause() != pause {
+		t.Error("the next automatic compaction would be fast too")
+	}
+}
+
+// Writes never stop. They are either few enough for an automatic full compaction, or so many that badger compacts by itself.
+func TestBusyEngineGetsSpaceBack(t *testing.T) {
+	trials.SkipUnlessSlow(t)
+	for name, c := range map[string]struct {
+		interval  time.Duration
+		valueSize int
+	}{"light writes": {5 * time.Millisecond, 10}, "heavy writes": {time.Hour, 20 << 10}} {
+		t.Run(name, func(t *testing.T) {
+			m := openModelDisk(t, nil)
+			m.fill()
+			m.deleteMost()
+			m.check(m.live.Close())
+			m.options.reclaim.interval, m.options.reclaim.minGarbage, m.options.reclaim.paddingPause = c.interval, 2<<20, time.Millisecond
+			before := m.countFiles(t, "*"+tableSuffix)
+			m.open()
+			eventually(t, "the tables with the deleted values are gone", func() bool {
+				m.write(0, c.valueSize)
+				return m.countFiles(t, fmt.Sprintf("00000[1-%d]%s", before, tableSuffix)) == 0
+			})
+			if size := m.e.db.Levels()[numLevels].Size; size > 1<<20 {
+				t.Errorf("the compacted data takes %d bytes", size)
+			}
+			m.expectModel()
+		})
+	}
 }
 
 func TestCompactionRefusals(t *testing.T) {

@@ -118,7 +118,7 @@ const (
 // has no room for its table. Badger writes the table and the next log through memory maps, so it would die of SIGBUS.
 // The store's watermarks act much earlier, but they take a moment to notice that another program has filled the disk.
 func (e *badgerEngine) checkRotationSpace(b *engine.Batch) error {
-	if b.Len() == 0 || e.wal.end+e.wal.entries*maxNodeBytes < e.memTable/8*7 { // the sum is an estimate, so leave a margin
+	if b.Len() == 0 || !e.isMemtableNearlyFull() {
 		return nil
 	}
 	if time.Since(e.spaceCheckedAt) < spaceCheckInterval {
@@ -129,6 +129,11 @@ func (e *badgerEngine) checkRotationSpace(b *engine.Batch) error {
 	}
 	e.spaceCheckedAt = time.Now()
 	return nil
+}
+
+// isMemtableNearlyFull reports whether the next transaction may start a new memtable. The caller must hold e.writing.
+func (e *badgerEngine) isMemtableNearlyFull() bool {
+	return e.wal.end+e.wal.entries*maxNodeBytes >= e.memTable/8*7 // the sum is an estimate, so leave a margin
 }
 
 // Shortage implements [engine.Waiter].

@@ -166,7 +166,7 @@ func (l *walSyncer) noteWrite(b *engine.Batch, sync bool) {
 	}
 	if l.dirtyBytes += size; !sync && l.dirtyBytes >= writebackBytes {
 		l.dirtyBytes = 0
-		fileio.StartWriteback(l.newest)
+		fileio.StartWriteback(l.newest, 0, 0)
 	}
 }
 

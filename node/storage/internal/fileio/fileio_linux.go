@@ -22,10 +22,10 @@ func Sync(f *os.File) error {
 	}
 }
 
-// StartWriteback asks the kernel to start writing the dirty pages of f, and does not wait. The next sync
-// reports any error.
-func StartWriteback(f *os.File) {
-	_ = unix.SyncFileRange(int(f.Fd()), 0, 0, unix.SYNC_FILE_RANGE_WRITE)
+// StartWriteback asks the kernel to start writing the dirty pages in a part of f, and does not wait. A length of 0
+// means the rest of the file. The next sync reports any error.
+func StartWriteback(f *os.File, offset, length int64) {
+	_ = unix.SyncFileRange(int(f.Fd()), offset, length, unix.SYNC_FILE_RANGE_WRITE)
 }
 
 // Preallocate reserves disk blocks for the first bytes of a sparse file. Without them, a write through a
@@ -70,6 +70,17 @@ func SkipHole(f *os.File, offset int64) (int64, error) {
 		return 0, io.EOF
 	}
 	return next, err
+}
+
+// FindHole returns the first position in f, at or after offset, that has never been written, and whether that is the end
+// of the file. It returns offset and false if f is empty, or after an error.
+func FindHole(f *os.File, offset int64) (hole int64, isEnd bool) {
+	hole, err := f.Seek(offset, unix.SEEK_HOLE)
+	if err != nil {
+		return offset, false
+	}
+	size, err := f.Seek(0, io.SeekEnd)
+	return hole, err == nil && hole == size
 }
 
 // Prefetch asks the kernel to start reading a part of f into the page cache, and does not wait.

@@ -26,7 +26,7 @@ func (*Syncer) Sync(f *os.File) error { return Sync(f) }
 func (*Syncer) Close() error { return nil }
 
 // StartWriteback does nothing, because only Linux can start writing a file without waiting for it.
-func StartWriteback(*os.File) {}
+func StartWriteback(*os.File, int64, int64) {}
 
 // Preallocate does nothing on this platform. The store's free space check is the only protection against a
 // full disk.
@@ -40,6 +40,9 @@ func PunchHole(*os.File, int64, int64) error { return errors.ErrUnsupported }
 
 // SkipHole returns offset unchanged on this platform. The caller then reads any hole as zeros.
 func SkipHole(_ *os.File, offset int64) (int64, error) { return offset, nil }
+
+// FindHole returns offset and false on this platform.
+func FindHole(_ *os.File, offset int64) (hole int64, isEnd bool) { return offset, false }
 
 // Prefetch does nothing on this platform, where the kernel's own read-ahead stays on.
 func Prefetch(*os.File, int64, int64) {}

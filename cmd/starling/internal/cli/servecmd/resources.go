@@ -182,7 +182,7 @@ func logResources(log *zap.Logger, m memoryBudget) {
 }
 
 // manageThreads sets GOMAXPROCS to one thread per processor, and returns a function that doubles it for the
-// duration of a compaction. It returns nil if the user has set GOMAXPROCS.
+// duration of a compaction or a flush. It returns nil if the user has set GOMAXPROCS.
 //
 // Compaction goroutines compute for long stretches. The kernel preempts a thread within a fraction of a
 // millisecond, but Go preempts a goroutine only after ten milliseconds, so spare threads keep requests
