@@ -5,10 +5,12 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/starling-kv/starling/node/storage"
@@ -26,6 +28,7 @@ func childMain() int {
 	mode, path, _ := strings.Cut(os.Getenv(childEnv), " ")
 	run := map[string]func(*storage.Store) error{
 		"write": childWrite, "rotate": childRotate, "async": childAsync, "hold": childHold, "overwrite": childOverwrite,
+		"shrink": func(s *storage.Store) error { return childShrink(s, filepath.Join(path, "engine")) },
 	}[mode]
 	err := childRun(&disk{path: path, blobs: mode == "write" || mode == "overwrite"}, run)
 	_, _ = fmt.Fprintln(os.Stdout, "ended:", err)
@@ -82,6 +85,28 @@ func childRotate(s *storage.Store) error {
 			printLine(n)
 		}
 	}
+}
+
+// childShrink fills the first memtable of a new store with synced writes. Once the memtable's log in dir has durably begun to
+// shrink, it prints the number of the last write and stops the process.
+func childShrink(s *storage.Store, dir string) error {
+	log, err := os.Open(filepath.Join(dir, "00001.mem"))
+	if err != nil {
+		return err
+	}
+	var last uint64
+	for logs := []int{1}; err == nil && logs[len(logs)-1] == 1; logs, _ = logNumbers(dir) {
+		last += rotateStep
+		err = submitWrite(s, last, true)
+	}
+	for size, ticks := int64(minMemTable), time.Tick(time.Millisecond); err == nil && size >= minMemTable; <-ticks {
+		size, err = log.Seek(0, io.SeekEnd)
+	}
+	if err := errors.Join(err, log.Sync()); err != nil {
+		return err
+	}
+	printLine(last)
+	return syscall.Kill(os.Getpid(), syscall.SIGSTOP)
 }
 
 // childAsync writes without syncing, and prints the number of each acknowledged write.

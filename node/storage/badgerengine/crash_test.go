@@ -202,6 +202,32 @@ func TestPowerCut(t *testing.T) {
 	}
 }
 
+func TestPowerCutWhileLogShrinks(t *testing.T) {
+	l := newLoopDisk(t)
+	for round := range 3 {
+		d := &disk{path: filepath.Join(l.path, strconv.Itoa(round))}
+		child, lines := startChild(t, "shrink", d.path)
+		lines.Scan()
+		last, err := strconv.ParseUint(lines.Text(), 10, 64)
+		l.cutPower(t)
+		killChild(t, child, lines)
+		must(t, err)
+		l.remountDisk(t)
+		if info, err := os.Stat(d.enginePath("00001.mem")); err == nil && info.Size() > 0 {
+			t.Errorf("%d bytes of the flushed log would be replayed", info.Size())
+		}
+		s := openStore(t, d)
+		if state := d.lastEngine(t).LogState(); state == engine.LogDamaged {
+			t.Error("the rest of a flushed log was reported as disk damage")
+		}
+		for n := uint64(rotateStep); n <= last; n += rotateStep {
+			must(t, readBack(s, n))
+		}
+		checkTrees(t, s)
+		closeStore(t, s)
+	}
+}
+
 // The power fails while large values are overwritten without syncs and their old blobs are freed. Each key may
 // lose its latest revisions, but must still have a whole value: no pointer may outlive its blob.
 func TestPowerCutKeepsBlobs(t *testing.T) {
