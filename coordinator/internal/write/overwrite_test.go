@@ -244,7 +244,7 @@ func TestDeletesBelowMajorityInAnyOrder(t *testing.T) {
 			case action == 1:
 				in.Value, in.Tombstone, in.Overwrite = nil, true, true
 				in.WriteID = kv.WithClusterTime(kv.NewWriteID(now.Add(-kv.ClockMargin/2), rng.Uint64))
-				deletes, later, now = append(deletes, in), nil, now.Add(2*kv.ClockMargin)
+				deletes, later, now = append(deletes, in), later[:0], now.Add(2*kv.ClockMargin)
 			case action == 2 && len(deletes) > 0:
 				if _, err := at.assign(deletes[rng.IntN(len(deletes))], now); err != nil {
 					t.Fatal(err)
@@ -270,7 +270,7 @@ func TestEarlyIDsInAnyOrder(t *testing.T) {
 	for seed := range trials.Of(100) {
 		rng, now := rand.New(rand.NewPCG(seed, 0)), baseTime
 		var d testReplica
-		var sent []Request
+		sent := make([]Request, 0, 4*kv.MaxIDs)
 		for step := range 4 * kv.MaxIDs {
 			now = now.Add(time.Millisecond)
 			in, before := putOf(strconv.Itoa(step)), d.values(now)
