@@ -2,8 +2,8 @@ package sim
 
 import (
 	"context"
-	"fmt"
 	"slices"
+	"strconv"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -134,7 +134,7 @@ func TestWriteLeavesStalledStore(t *testing.T) {
 			m := s.replicas[stalled]
 			s.occupyStore(m, 2*time.Second)
 			for i, entry := range []*machine{m, m, s.findForwarder()} {
-				if took := s.timePut(entry, overwriteWith(fmt.Sprint(i))); took > hiddenLatency {
+				if took := s.timePut(entry, overwriteWith(strconv.Itoa(i))); took > hiddenLatency {
 					t.Errorf("write %d took %v while the disk of %s was stalled", i, took, m.name)
 				}
 			}

@@ -36,7 +36,7 @@ func (r *router) preferResponsive(ctx context.Context, pl quorum.Plan) {
 	trace.From(ctx).EndWait(trace.StageForward, ids[0], begun)
 	slices.Reverse(rest[:i+1]) // the best candidate has been silent for longest
 	if slow := pool.Latencies.NoteForward(ids[i], ids, pool.Locality(pl.View).Class); slow != 0 && r.put.Hedge == message.HedgeAuto {
-		r.wr.reader.Probe(pl, r.put.Key, slow) //nolint:contextcheck // no request waits for a probe
+		r.wr.reader.Probe(pl, r.put.Key, slow)
 	}
 }
 
