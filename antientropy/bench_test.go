@@ -9,6 +9,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/merkle/segment"
@@ -160,7 +161,9 @@ func (*benchNode) Split(context.Context, kv.NodeID, SplitRequest) (SplitReply, e
 
 func (*benchNode) RoundTrip(kv.NodeID) time.Duration { return 0 }
 
-func (*benchNode) SchedulerLag(context.Context, kv.NodeID) (time.Duration, error) { return 0, nil }
+func (*benchNode) FetchShare(context.Context, kv.NodeID) (budget.Share, error) {
+	return budget.Unlimited, nil
+}
 
 func (n *benchNode) Connected(kv.NodeID) bool { return true }
 

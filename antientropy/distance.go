@@ -63,7 +63,7 @@ func (c *tripCounter) countTrips() int {
 	return c.trips
 }
 
-// BeginRoundTrip tells the throttle that a transfer is about to wait for the network. A [Mover] calls it with the transfer's
+// BeginRoundTrip tells the exchange that a transfer is about to wait for the network. A [Mover] calls it with the transfer's
 // context before each request, and calls end when the reply has arrived. It has no effect on other contexts.
 func BeginRoundTrip(ctx context.Context) (end func()) {
 	c, ok := ctx.Value(tripCounterKey{}).(*tripCounter)

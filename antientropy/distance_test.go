@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -49,7 +50,7 @@ func TestLongLinkBarelySlowsAThrottledCopy(t *testing.T) {
 		withCluster(t, 1, 2, 256, func(c *cluster) {
 			c.setRegion(roundTrip, 1)
 			c.load(1000, 2)
-			c.nodes[0].lag = time.Second
+			c.nodes[0].sourcesAreBusy.Store(true)
 			c.nodes[0].wipeDisk()
 			took = c.awaitCatchUp(c.nodes[0])
 			c.mustAgree("after the copy")
@@ -157,13 +158,13 @@ func TestPipelineOverlapsOnlyWaiting(t *testing.T) {
 	}
 }
 
-// At the slowest speed, the pause after distant calls equals their work, without round trips and with overlaps counted once.
+// At the slowest speed, the pause after distant calls is three times their work, without round trips.
 func TestDistantCallsPauseForTheirWork(t *testing.T) {
 	const work = 7 * time.Millisecond
 	withCluster(t, 1, 2, 4, func(c *cluster) {
 		c.setRegion(longLink, 1)
 		e := &exchange{Exchanger: c.nodes[0].x, peer: 2, catchUp: true}
-		e.throttle.regulator = regulator{speed: 0, clients: true}
+		e.Budget.LimitRefills(budget.MinShare)
 		transfer := func(ctx context.Context) error {
 			for range 2 {
 				runParallel(3, func(int) {
@@ -176,11 +177,9 @@ func TestDistantCallsPauseForTheirWork(t *testing.T) {
 			return ctx.Err()
 		}
 		began := time.Now()
-		runParallel(4, func(int) {
-			err := e.callThrottled(c.t.Context(), time.Minute, transfer)
-			if took, want := time.Since(began), 2*longLink+2*work; err != nil || took != want {
-				t.Errorf("the call and its pause took %v, want %v (%v)", took, want, err)
-			}
-		})
+		err := e.callThrottled(c.t.Context(), time.Minute, transfer)
+		if took, want := time.Since(began), 2*longLink+4*work; err != nil || took != want {
+			t.Errorf("the call and its pause took %v, want %v (%v)", took, want, err)
+		}
 	})
 }

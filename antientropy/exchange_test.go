@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
@@ -88,11 +89,12 @@ func TestThrottledCatchUpScansLargeLeafFewTimes(t *testing.T) {
 			owners[1].write(item(i), 3, nil)
 		}
 		x, before := owners[0].x, c.scanned.Load()
-		x.throttle.observeLag(time.Now(), 2*highLag)
+		owners[0].sourcesAreBusy.Store(true)
+		defer x.followSource(c.t.Context(), owners[1].x.Self)()
 		ownership, peer := x.ownerships.forView(x.View()), owners[1].x.Self
 		e := &exchange{Exchanger: x, peer: peer, ownership: ownership, shares: ownership.sharedWith(peer), catchUp: true, window: AllBits}
-		if err := e.run(context.Background()); err != nil || e.stats.repaired != 1000 || !x.throttle.isResting() {
-			t.Errorf("repaired %d items, throttled: %t, error: %v", e.stats.repaired, x.throttle.isResting(), err)
+		if err := e.run(context.Background()); err != nil || e.stats.repaired != 1000 || x.Budget.ShareOf(budget.Refill) >= 1 {
+			t.Errorf("repaired %d items, share: %v, error: %v", e.stats.repaired, x.Budget.ShareOf(budget.Refill), err)
 		}
 		if scans := (c.scanned.Load() - before) / items; scans > 6 {
 			t.Errorf("the leaf was read %d times", scans)

@@ -11,6 +11,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/base/notify"
 	"github.com/starling-kv/starling/internal/diagnostics/repairlog"
@@ -26,8 +27,8 @@ const (
 	nonEmptyBatch = 256 // batch size for partitions that this node already has records of, and that probably need little data
 )
 
-// An exchange needs three round trips besides its pulls, so batches from a distant peer are combined. These constants limit the
-// combined size, because progress is recorded only at the end of an exchange.
+// An exchange needs three round trips besides its pulls, so batches are combined if the peer is distant, or if each call
+// earns a pause. These constants limit the combined size, because progress is recorded only at the end of an exchange.
 const (
 	combinedPartitions = 64
 	combinedRecords    = 1 << 12
@@ -44,9 +45,8 @@ type Config struct {
 	Suspects SuspectLeaves
 	Peers    Peers
 	Mover    Mover
-	// StoreBusy reports whether client requests keep the local store so busy that repairs should pause. It
-	// must not block. If it is nil, repairs never pause.
-	StoreBusy func() bool
+	// Budget paces the exchanges. If it is nil, they never pause.
+	Budget *budget.Budget
 	// Replaying reports whether hinted handoff from or to this node is running. Anti-entropy then waits,
 	// instead of searching for writes that the hints will deliver anyway. It must not block, and may be nil.
 	Replaying func() bool
@@ -55,10 +55,7 @@ type Config struct {
 	// FindCovered reports in which leaves a replica with the given hashes is known to have nothing that this node lacks. The hashes
 	// cover the records whose replication factor is at least minN. Only [Exchanger.MergeFromAll] uses it. It may be nil.
 	FindCovered func(partition uint16, minN uint8, hashes map[uint8]merkle.Node) [merkle.Leaves]bool
-	// SchedulerLag returns how late timers fire on this node, which shows how busy its CPUs are. It returns 0
-	// if the node has no clients, and must not block. If it is nil, the lag is taken to be 0.
-	SchedulerLag func() time.Duration
-	Now          func() time.Time
+	Now         func() time.Time
 	// Random returns 64 random bits. [New] calls it once.
 	Random func() uint64
 	Log    *zap.Logger
@@ -94,15 +91,8 @@ func (c Config) withDefaults() Config {
 	c.Timeout = cmp.Or(c.Timeout, 5*time.Second)
 	c.MaxPeers = cmp.Or(c.MaxPeers, 4)
 	c.Streams = cmp.Or(c.Streams, 8)
-	never := func() bool { return false }
-	if c.StoreBusy == nil {
-		c.StoreBusy = never
-	}
 	if c.Replaying == nil {
-		c.Replaying = never
-	}
-	if c.SchedulerLag == nil {
-		c.SchedulerLag = func() time.Duration { return 0 }
+		c.Replaying = func() bool { return false }
 	}
 	return c
 }
@@ -114,7 +104,6 @@ type Exchanger struct {
 
 	ownerships ownershipCache
 	rounds     mergeRounds
-	throttle   *throttle
 	seed       uint64
 	collector  statsCollector
 	scrubber   scrubber
@@ -136,7 +125,7 @@ type inbox struct {
 // New returns an Exchanger. It does no background work until [Exchanger.Run] is called.
 func New(c Config) *Exchanger {
 	c = c.withDefaults()
-	x := &Exchanger{Config: c, seed: c.Random(), wake: make(chan struct{}, 1), repairLock: make(chan struct{}, 1), throttle: newThrottle()}
+	x := &Exchanger{Config: c, seed: c.Random(), wake: make(chan struct{}, 1), repairLock: make(chan struct{}, 1)}
 	x.ownerships.self = c.Self
 	x.scrubber.wake = make(chan struct{}, 1)
 	return x
@@ -258,7 +247,8 @@ func (x *Exchanger) planTasks(s *schedule) []task {
 func (x *Exchanger) runTask(ctx context.Context, t task) outcome {
 	o := newOutcome(t)
 	o.err = x.runStripe(ctx, o, compareBatch, 0, 1)
-	if t.catchUp && o.err == nil {
+	if t.catchUp && o.err == nil && slices.Contains(o.results, resultUnfinished) {
+		defer x.followSource(ctx, t.peer)()
 		var nonEmpty, empty []uint16 // partitions with and without local records
 		for _, p := range o.partitionsWith(resultUnfinished) {
 			s := o.shares[o.shareIndex(p)]
@@ -268,11 +258,7 @@ func (x *Exchanger) runTask(ctx context.Context, t task) outcome {
 				empty = append(empty, p)
 			}
 		}
-		streams := x.Streams
-		if !x.isDistant(t.peer) {
-			streams = x.throttle.streamLimit(streams)
-		}
-		size := min(max(len(nonEmpty)/streams, emptyBatch), nonEmptyBatch)
+		size := min(max(len(nonEmpty)/x.Streams, emptyBatch), nonEmptyBatch)
 		o.err = errors.Join(x.runStreams(ctx, o, nonEmpty, size), x.runStreams(ctx, o, empty, emptyBatch))
 	}
 	x.logOutcome(o)
@@ -312,12 +298,6 @@ func (x *Exchanger) runStripe(ctx context.Context, o outcome, size, first, strid
 			catchUp: o.catchUp, rootsOnly: o.catchUp && !o.knownToDiffer, window: o.window, forBackup: o.forBackup,
 			afterLoss: len(o.suspects) > 0,
 		}
-		// Tell the throttle how busy both nodes are before copying a batch. Several goroutines run runStripe,
-		// but only the first asks the peer: simultaneous identical requests would make simulations
-		// nondeterministic.
-		if o.knownToDiffer && first == 0 {
-			x.sampleLag(ctx, o.peer)
-		}
 		err := x.runExchange(ctx, e)
 		for i, s := range e.shares {
 			o.results[o.shareIndex(s.partition)] = e.results[i]
@@ -326,31 +306,42 @@ func (x *Exchanger) runStripe(ctx context.Context, o outcome, size, first, strid
 			return err
 		}
 		left, next = left[len(e.shares):], size
-		if x.isDistant(o.peer) {
+		if x.isDistant(o.peer) || e.mustPause() {
 			next = max(size, combineBatches(len(e.shares), e.stats))
 		}
 	}
 	return nil
 }
 
-// combineBatches returns how many partitions the next exchange with a distant peer should cover, given how many the last one
+// combineBatches returns how many partitions the next exchange should cover, given how many the last one
 // covered and what it transferred.
 func combineBatches(partitions int, last exchangeStats) int {
 	n := uint64(partitions)
 	return int(min(combinedPartitions, n*combinedRecords/max(last.records+last.differ, 1), n*combinedBytes/max(last.bytes, 1)))
 }
 
-// sampleLag measures how busy this node and source are, so that copying can slow down if either is
-// overloaded. The measure is how late a node's timers fire. sampleLag does nothing if source does not report
-// that delay, for example because it runs an older release.
-func (x *Exchanger) sampleLag(ctx context.Context, source kv.NodeID) {
-	_ = withTimeout(ctx, x.callTimeout(source), func(ctx context.Context) error {
-		lag, err := x.Peers.SchedulerLag(ctx, source)
+// followSource keeps the copying within the share that source offers, until stop is called. It returns after the first offer,
+// so that a copy from a busy source does not begin at full speed.
+func (x *Exchanger) followSource(ctx context.Context, source kv.NodeID) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	fetch := func(ctx context.Context) error {
+		offer, err := x.Peers.FetchShare(ctx, source)
 		if err == nil {
-			x.throttle.observeLag(time.Now(), max(lag, x.SchedulerLag()))
+			x.Budget.LimitRefills(offer)
 		}
 		return err
+	}
+	_ = withTimeout(ctx, x.callTimeout(source), fetch) // if the source has failed, the copy reports it
+	var polling sync.WaitGroup
+	polling.Go(func() {
+		for deadline.Sleep(ctx, budget.Interval) == nil {
+			_ = withTimeout(ctx, x.callTimeout(source), fetch)
+		}
 	})
+	return func() {
+		cancel()
+		polling.Wait()
+	}
 }
 
 // runExchange compares and repairs partitions with one peer, and updates the statistics. If this node is

@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/budget/budgettest"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -79,24 +80,24 @@ func TestEmptiedNodeIsStreamed(t *testing.T) {
 	})
 }
 
-// TestCopyingEndsUnderLoad checks that a node finishes copying its missing data even when client load
-// throttles the copying to its slowest speed.
-func TestCopyingEndsUnderLoad(t *testing.T) {
-	withCluster(t, 1, 3, 64, func(c *cluster) {
-		c.load(2000, 3)
-		time.Sleep(10 * time.Second)
-		n := c.nodes[0]
-		n.lag = time.Second
-		n.wipeDisk()
-		time.Sleep(time.Minute)
-		c.mustAgree("a minute after the disk was wiped")
-		if owing := n.pendingPartitions(); owing > 0 {
-			t.Errorf("%d partitions are out of sync", owing)
-		}
-		if speed := n.x.throttle.regulator.speed; speed != 0 {
-			t.Errorf("the node copied at speed %d, want 0", speed)
-		}
-	})
+// A refill slows down for a busy source, still finishes, and speeds up when the source's clients leave.
+func TestCopyingFollowsItsSource(t *testing.T) {
+	measure := func(busyFor time.Duration) (took time.Duration) {
+		withCluster(t, 1, 2, 1024, func(c *cluster) {
+			c.load(4000, 2)
+			n := c.nodes[0]
+			n.sourcesAreBusy.Store(busyFor > 0)
+			defer time.AfterFunc(busyFor, func() { n.sourcesAreBusy.Store(false) }).Stop()
+			n.wipeDisk()
+			took = c.awaitCatchUp(n)
+			c.mustAgree("after the copy")
+		})
+		return took
+	}
+	const brief = 2 * time.Second
+	if idle, briefly, busy := measure(0), measure(brief), measure(time.Hour); busy < 3*briefly || briefly > idle+2*brief {
+		t.Errorf("the copy takes %v from an idle source, %v from one that is busy for %v, and %v from a busy one", idle, briefly, brief, busy)
+	}
 }
 
 func TestPeerThatCatchesUpIsLeftAlone(t *testing.T) {
@@ -282,17 +283,21 @@ func TestBusyPeerPostponesExchange(t *testing.T) {
 	})
 }
 
+// A regular exchange yields to clients. A merge of recent writes does not, because a client may be waiting for it.
 func TestRepairsYieldToClients(t *testing.T) {
 	withCluster(t, 1, 2, 4, func(c *cluster) {
-		pressed := 0
-		c.nodes[0].x.StoreBusy = func() bool { pressed++; return true }
-		c.nodes[1].setIsolated(true) // so that nodes[1] cannot repair the difference with exchanges of its own
-		c.load(10, 2)
-		c.nodes[1].write(keyAt(1), 2, nil)
-		e := &exchange{Exchanger: c.nodes[0].x}
-		began := time.Now()
-		if err := e.yieldToClients(c.t.Context()); err != nil || time.Since(began) != time.Second {
-			t.Errorf("yielded for %v, want 1s; error %v", time.Since(began), err)
+		x := New(c.nodes[0].x.Config)
+		x.Budget = budgettest.NewOverloaded(c.t)
+		measure := func(e *exchange) time.Duration {
+			began := time.Now()
+			for range 100 {
+				_ = e.callThrottled(c.t.Context(), time.Second, func(context.Context) error { c.wait(10 * time.Millisecond); return nil })
+			}
+			return time.Since(began)
+		}
+		regular, recent := measure(&exchange{Exchanger: x, peer: 2}), measure(&exchange{Exchanger: x, peer: 2, catchUp: true, recent: true})
+		if regular < 7*time.Second || regular > 8*time.Second || recent != time.Second {
+			t.Errorf("a second of calls took %v in a regular exchange, and %v in a merge of recent writes", regular, recent)
 		}
 	})
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"go.uber.org/goleak"
 
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
@@ -302,7 +303,12 @@ func (n peers) ListFallback(ctx context.Context, to kv.NodeID, req FallbackReque
 	return roundTrip(ctx, n.node, to, "fallback", req, DecodeFallbackRequest, (*Responder).ListFallback, DecodeFallbackReply)
 }
 
-func (n peers) SchedulerLag(context.Context, kv.NodeID) (time.Duration, error) { return n.lag, nil }
+func (n peers) FetchShare(context.Context, kv.NodeID) (budget.Share, error) {
+	if n.sourcesAreBusy.Load() {
+		return budget.MinShare, nil
+	}
+	return budget.Unlimited, nil
+}
 
 // Pull implements [Mover].
 func (n *node) Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, fallback bool) ([]bool, error) {

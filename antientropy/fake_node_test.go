@@ -13,6 +13,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/diagnostics/repairlog"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
@@ -58,8 +59,9 @@ type node struct {
 	capacity   func() (room int, pause time.Duration)
 	pulledKeys int
 	streamed   int
-	lag        time.Duration // the scheduler lag (timer delay) that peers report to this node
-	fallback   map[kv.Slot]kv.Record
+
+	sourcesAreBusy atomic.Bool // whether peers offer this node only the lowest share
+	fallback       map[kv.Slot]kv.Record
 }
 
 func newNode(c *cluster, id kv.NodeID, view ring.View) *node {
@@ -70,7 +72,7 @@ func newNode(c *cluster, id kv.NodeID, view ring.View) *node {
 	n.segments = segment.NewIndex(n, segment.Limits{})
 	n.resetStore()
 	n.x = New(Config{
-		Self: id, View: n.View, Node: n, Suspects: n, Peers: peers{n}, Mover: n,
+		Self: id, View: n.View, Node: n, Suspects: n, Peers: peers{n}, Mover: n, Budget: budget.New(nil, nil),
 		Now: time.Now, Random: n.random.Uint64, Log: zap.NewNop(), ScrubPeriod: time.Hour, RepairLog: repairlog.New(id, kv.NodeID.String),
 	})
 	n.Responder = NewResponder(ResponderConfig{

@@ -95,7 +95,7 @@ func (e *exchange) dropCovered(c *treeDiff, children []merkle.Summary, diffs []l
 	return slices.DeleteFunc(diffs, func(d leafDiff) bool { return covered[d.leaf] })
 }
 
-// lacksOnlyRecent reports whether a catch-up has so little to copy that it needs neither the throttle nor bulk transfers.
+// lacksOnlyRecent reports whether a catch-up has so little to copy that it needs neither the budget nor bulk transfers.
 func (e *exchange) lacksOnlyRecent() bool { return e.recent || (e.forBackup && !e.isFarBehind) }
 
 // countSurplus returns a lower bound on the number of the peer's records that this node lacks.
@@ -225,7 +225,7 @@ func (e *exchange) pullFallback(ctx context.Context, group []FallbackRecord, los
 		keys[i] = k.Slot.Key
 	}
 	var held []bool
-	_ = e.retryWhileBusy(ctx, e.transferTimeout(e.peer), func(ctx context.Context) (err error) {
+	_ = e.callThrottled(ctx, e.transferTimeout(e.peer), func(ctx context.Context) (err error) {
 		held, err = e.Mover.Pull(ctx, e.peer, keys, true)
 		return err
 	})

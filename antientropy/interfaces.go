@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/merkle/segment"
@@ -116,8 +117,8 @@ type Peers interface {
 	// ListFallback requests a page of the records that the node holds on behalf of other replicas. It returns
 	// an error if the node does not support the request.
 	ListFallback(ctx context.Context, to kv.NodeID, req FallbackRequest) (FallbackReply, error)
-	// SchedulerLag returns how late timers fire on the node, or 0 if the node has no clients.
-	SchedulerLag(ctx context.Context, to kv.NodeID) (time.Duration, error)
+	// FetchShare returns how fast the node's clients allow a copy from it to run: see [budget.Budget.OfferShare].
+	FetchShare(ctx context.Context, from kv.NodeID) (budget.Share, error)
 	// Connected reports whether there is an open connection to the node. It must not block.
 	Connected(id kv.NodeID) bool
 	// RoundTrip returns the network's round-trip time to a node, or 0 if it is unknown. It must not block.

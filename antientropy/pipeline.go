@@ -11,7 +11,7 @@ import (
 const maxPipelined = 8
 
 // pipeline overlaps the pulls of one exchange with a distant peer. It starts with one pull at a time, and allows more while they
-// mostly wait for the network. If a pull takes longer, then the link, a disk or the throttle is the limit, and more pulls would
+// mostly wait for the network. If a pull takes longer, then the link, a disk or the budget is the limit, and more pulls would
 // only fill memory.
 //
 // Pulls start and finish in order, which keeps simulations deterministic. A pipeline is not safe for concurrent use.

@@ -7,18 +7,18 @@ import (
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 )
 
-// These constants control pacing. An overloaded peer replies that it is busy. The requester then backs off
+// These constants control retries. An overloaded peer replies that it is busy. The requester then backs off
 // exponentially, and eventually postpones the exchange.
 const (
 	firstPause            = 50 * time.Millisecond
 	maxPause              = 2 * time.Second
 	maxBusyReplies        = 8  // consecutive busy replies before an exchange gives up
 	transferTimeoutFactor = 6  // a call that transfers records may take this many times [Config.Timeout]
-	maxYieldPauses        = 20 // maximum number of times that a call to the peer is delayed because the local store is busy
 	firstPushKeys         = 64 // number of keys in the first repair request to a peer; its replies set the size of later requests
 )
 
@@ -90,7 +90,7 @@ func (e *exchange) pullRecords(ctx context.Context, list []keyDiff, want func(ke
 // pullGroup pulls the records of some keys in one call, and marks those that are now durable as pulled.
 func (e *exchange) pullGroup(ctx context.Context, group []*keyDiff) error {
 	keys := keysOf(group)
-	return e.retryWhileBusy(ctx, e.transferTimeout(e.peer), func(ctx context.Context) error {
+	return e.callThrottled(ctx, e.transferTimeout(e.peer), func(ctx context.Context) error {
 		held, err := e.Mover.Pull(ctx, e.peer, keys, false)
 		for i, ok := range held[:min(len(held), len(group))] {
 			group[i].pulled = ok
@@ -102,16 +102,12 @@ func (e *exchange) pullGroup(ctx context.Context, group []*keyDiff) error {
 	})
 }
 
-// lagSampleRecords is the size of a bulk transfer after which the throttle gets a new sample. One exchange can copy a large
-// partition for minutes, and clients come and go meanwhile.
-const lagSampleRecords = 1 << 13
-
-// pullLeaves pulls all records of some leaves in bulk. Each call has its own timeout, and its own turn in the throttle.
+// pullLeaves pulls all records of some leaves in bulk. Each call has its own timeout, and its own turn in the budget.
 func (e *exchange) pullLeaves(ctx context.Context, partition uint16, leaves []uint8) (got exchangeStats, err error) {
 	var pulled Pulled
 	for {
 		after := pulled.Next
-		err = e.retryWhileBusy(ctx, e.transferTimeout(e.peer), func(ctx context.Context) (err error) {
+		err = e.callThrottled(ctx, e.transferTimeout(e.peer), func(ctx context.Context) (err error) {
 			pulled, err = e.Mover.PullLeaves(ctx, e.peer, partition, leaves, after)
 			got.records += uint64(pulled.Records)
 			got.bytes += uint64(pulled.Bytes)
@@ -119,9 +115,6 @@ func (e *exchange) pullLeaves(ctx context.Context, partition uint16, leaves []ui
 			e.countFetched(partition, pulled.Added)
 			return err
 		})
-		if err == nil && e.isThrottled() && pulled.Records >= lagSampleRecords {
-			e.sampleLag(ctx, e.peer)
-		}
 		if err != nil || pulled.Next == (kv.Key{}) {
 			return got, err
 		}
@@ -180,8 +173,8 @@ func (e *exchange) refreshByScan(list []keyDiff) error {
 	return nil
 }
 
-// pushRecords asks the peer to pull the records that it lacks. The batch sizes and pauses follow the capacity
-// that the peer reports.
+// pushRecords asks the peer to pull the records that it lacks. The peer's budget paces those pulls, and its
+// replies set the batch size.
 func (e *exchange) pushRecords(ctx context.Context, list []keyDiff) error {
 	wanted := selectDiffs(list, func(d keyDiff) bool { return !d.pushed && d.localDigest != 0 })
 	size, busyReplies := firstPushKeys, 0
@@ -190,9 +183,11 @@ func (e *exchange) pushRecords(ctx context.Context, list []keyDiff) error {
 		var held []bool
 		var room int
 		var pause time.Duration
-		err := e.retryWhileBusy(ctx, e.transferTimeout(e.peer), func(ctx context.Context) (err error) {
-			held, room, pause, err = e.Mover.RequestRepair(ctx, e.peer, e.Self, keysOf(group), false)
-			return err
+		err := retryWhileBusy(ctx, func() error {
+			return withTimeout(ctx, e.transferTimeout(e.peer), func(ctx context.Context) (err error) {
+				held, room, pause, err = e.Mover.RequestRepair(ctx, e.peer, e.Self, keysOf(group), false)
+				return err
+			})
 		})
 		if err != nil {
 			return err
@@ -241,14 +236,11 @@ func keysOf(list []*keyDiff) []kv.Key {
 	return keys
 }
 
-// retryWhileBusy calls do with a timeout. If the peer replies that it is busy, it backs off and retries, for
-// at most maxBusyReplies attempts.
-func (e *exchange) retryWhileBusy(ctx context.Context, timeout time.Duration, do func(context.Context) error) error {
+// retryWhileBusy calls do. If the peer replies that it is busy, it backs off and retries, for at most
+// maxBusyReplies attempts.
+func retryWhileBusy(ctx context.Context, do func() error) error {
 	for busyReplies := 1; ; busyReplies++ {
-		if err := e.yieldToClients(ctx); err != nil {
-			return err
-		}
-		err := e.callThrottled(ctx, timeout, do)
+		err := do()
 		wait, busy := busyDelay(err)
 		if !busy || busyReplies == maxBusyReplies {
 			return err
@@ -259,59 +251,61 @@ func (e *exchange) retryWhileBusy(ctx context.Context, timeout time.Duration, do
 	}
 }
 
-// yieldToClients waits for up to a second while clients keep the local store busy. It does not wait while the
-// node is copying missing data. In that case the copy itself keeps the store busy, and the store's speed
-// already limits the copy.
-func (e *exchange) yieldToClients(ctx context.Context) error {
-	for i := 0; i < maxYieldPauses && !e.catchUp && e.StoreBusy(); i++ {
-		if err := deadline.Sleep(ctx, firstPause); err != nil {
+// chooseJob returns the budget that paces the exchange, and the job that it is charged to. The budget is nil if the exchange
+// fetches only recent writes, because a session or a backup's snapshot is waiting for those.
+func (e *exchange) chooseJob() (*budget.Budget, budget.Job) {
+	switch {
+	case e.lacksOnlyRecent():
+		return nil, budget.Refill
+	case !e.catchUp:
+		return e.Budget, budget.AntiEntropy
+	case e.rounds.mustHurry(e.Now()):
+		return e.Budget, budget.UrgentRefill
+	}
+	return e.Budget, budget.Refill
+}
+
+// place distinguishes the exchange from concurrent ones in the budget.
+func (e *exchange) place() uint64 {
+	if len(e.shares) == 0 { // it merges fallback records
+		return uint64(e.peer)
+	}
+	return uint64(e.peer) + uint64(e.shares[0].partition+1)<<32
+}
+
+// runThrottled calls work once the budget allows it.
+func (e *exchange) runThrottled(ctx context.Context, work func() error) error {
+	b, job := e.chooseJob()
+	return b.Run(ctx, job, e.place(), work)
+}
+
+// callThrottled is like runThrottled for a call to the peer, which it retries while the peer is busy. Calls to a distant peer
+// must overlap, so they do not wait for a turn. Each pauses afterwards instead, and its round trips do not count as work.
+func (e *exchange) callThrottled(ctx context.Context, timeout time.Duration, do func(context.Context) error) error {
+	return retryWhileBusy(ctx, func() error {
+		roundTrip := e.Peers.RoundTrip(e.peer)
+		if !deadline.IsDistant(roundTrip) {
+			return e.runThrottled(ctx, func() error { return withTimeout(ctx, timeout, do) })
+		}
+		began, counter := time.Now(), new(tripCounter)
+		if err := withTimeout(context.WithValue(ctx, tripCounterKey{}, counter), timeout, do); err != nil {
 			return err
 		}
-	}
-	return ctx.Err()
+		b, job := e.chooseJob()
+		return b.Pause(ctx, job, e.place(), time.Since(began)-roundTrip*time.Duration(max(counter.countTrips(), 1)))
+	})
 }
 
-func (e *exchange) isThrottled() bool { return e.catchUp && !e.lacksOnlyRecent() }
-
-// runThrottled calls work. If the node is catching up on missing data, it first waits until the throttle
-// allows another batch.
-func (e *exchange) runThrottled(ctx context.Context, work func() error) error {
-	if !e.isThrottled() {
-		return work()
-	}
-	return e.throttle.run(ctx, e.minSpeed(), work)
-}
-
-// callThrottled is like runThrottled, for a call to the peer. If the peer is distant, the call does not wait for its turn, and
-// its round trips do not count as work. It pauses afterwards instead.
-func (e *exchange) callThrottled(ctx context.Context, timeout time.Duration, do func(context.Context) error) error {
-	roundTrip := e.Peers.RoundTrip(e.peer)
-	if !e.isThrottled() || !deadline.IsDistant(roundTrip) {
-		return e.runThrottled(ctx, func() error { return withTimeout(ctx, timeout, do) })
-	}
-	began, counter := time.Now(), new(tripCounter)
-	if err := withTimeout(context.WithValue(ctx, tripCounterKey{}, counter), timeout, do); err != nil {
-		return err
-	}
-	work := time.Since(began) - roundTrip*time.Duration(max(counter.countTrips(), 1))
-	if rest := e.throttle.chargeDistantCall(time.Now(), work, e.minSpeed()); rest > 0 {
-		return deadline.Sleep(ctx, rest)
-	}
-	return nil
-}
-
-// minSpeed returns the slowest throttle level that may apply now, as an index into the speeds table.
-func (e *exchange) minSpeed() int {
-	if e.rounds.mustHurry(e.Now()) {
-		return hurriedSpeed
-	}
-	return 0
+// mustPause reports whether this node is catching up, and the budget makes it pause between calls.
+func (e *exchange) mustPause() bool {
+	b, job := e.chooseJob()
+	return e.catchUp && b.ShareOf(job) < 1
 }
 
 // batchLimit returns the number of records for the next batch. That is normally the given maximum. It is
-// throttledRecords while this node is catching up and the throttle pauses between batches.
+// throttledRecords while a catch-up must pause.
 func (e *exchange) batchLimit(most int) int {
-	if e.isThrottled() && e.throttle.isResting() {
+	if e.mustPause() {
 		return throttledRecords
 	}
 	return most
@@ -345,7 +339,7 @@ func callPeer[Q, A interface{ Append(dst []byte) []byte }](
 	ctx context.Context, e *exchange, call func(context.Context, kv.NodeID, Q) (A, error), req Q,
 ) (A, error) {
 	var reply A
-	err := e.retryWhileBusy(ctx, e.callTimeout(e.peer), func(ctx context.Context) (err error) {
+	err := e.callThrottled(ctx, e.callTimeout(e.peer), func(ctx context.Context) (err error) {
 		reply, err = call(ctx, e.peer, req)
 		return err
 	})

@@ -35,6 +35,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/atomicbatch"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/base/notify"
 	"github.com/starling-kv/starling/internal/diagnostics/background"
@@ -81,6 +82,7 @@ type Node struct {
 	runner      *resp.Runner
 	roster      *roster.Tracker
 	registry    *prometheus.Registry
+	budget      *budget.Budget
 	slowLog     slowlog.Log
 	hotKeys     hotkeys.Tracker
 	samples     *history
@@ -360,7 +362,7 @@ func (n *Node) startServers() (err error) {
 		Keyring:       n.tokenKeyring, Registry: n.registry, Log: n.log.Named("api"), Web: n.cfg.Web, TLS: n.tlsPort,
 		Limits:  api.Limits{ValueBytes: n.cfg.MaxValue, Connections: n.cfg.MaxConnections},
 		Timeout: n.cfg.Defaults.Timeout, SchedulerLag: n.lag.averageLag, LongestRoundTrip: n.LongestRoundTrip,
-		SlowLog: &n.slowLog, HotKeys: &n.hotKeys, LogLevel: n.cfg.LogLevel, Tracer: n.Tracer(),
+		Budget: n.budget, SlowLog: &n.slowLog, HotKeys: &n.hotKeys, LogLevel: n.cfg.LogLevel, Tracer: n.Tracer(),
 	})
 	if err != nil {
 		return err

@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/random"
 	"github.com/starling-kv/starling/chaos/sim/virtual"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
@@ -134,6 +135,9 @@ func (m *machine) start() error {
 		Engine: m.disk.OpenEngine(), Binder: m, Now: m.clock.now, Random: stream.Next,
 		OSBoot: fmt.Sprintf("%s boot %d", m.name, m.reboots), Log: zap.NewNop(),
 		Quit: func(why error) { m.handleQuit(start, why) },
+	}
+	if m.w.plan.IsPaced { // the budget sees the calls between nodes, but not the simulated clients
+		world.Budget = budget.New(nil, virtual.StaggerByPlace)
 	}
 	options := core.Options{
 		Storage: storage.Options{

@@ -94,6 +94,7 @@ func drawFromFlags(t *testing.T, seed uint64) []plan.Plan {
 	basic.Segments, mixed.Segments = plan.DrawSegments(seed), plan.DrawSegments(seed)
 	if *devicesFlag {
 		basic, mixed = basic.WithDevices(), mixed.WithDevices()
+		basic.IsPaced, mixed.IsPaced = seed%2 == 1, seed%2 == 0
 	}
 	contended := plan.DrawContended(seed)
 	isForced := *hedgeFlag || seed%5 == 4

@@ -28,10 +28,10 @@ func collectTraces(t *testing.T, seeds uint64, randomYields bool) string {
 	var lines strings.Builder
 	for seed := range seeds {
 		p := plan.Draw(seed, plan.Config{Watched: seed%2 == 0})
-		p.RandomYields, p.Segments = randomYields, plan.DrawSegments(seed)
+		p.RandomYields, p.Segments, p.IsPaced = randomYields, plan.DrawSegments(seed), seed%2 == 1
 		_, _ = fmt.Fprintf(&lines, "seed %d trace %016x\n", seed, Execute(t, p).Trace)
 		p = plan.DrawMixed(seed)
-		p.RandomYields, p.Segments = randomYields, plan.DrawSegments(seed)
+		p.RandomYields, p.Segments, p.IsPaced = randomYields, plan.DrawSegments(seed), seed%2 == 0
 		_, _ = fmt.Fprintf(&lines, "seed %d mixed trace %016x\n", seed, Execute(t, p).Trace)
 		p = plan.DrawContended(seed)
 		p.RandomYields = randomYields

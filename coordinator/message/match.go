@@ -14,8 +14,6 @@ import (
 // in memory, and in a linearizable bucket the copy helps to prove the commit. The absence of a key is settled if the
 // replica cannot have lost the record, and has no items of the key.
 type Matcher interface {
-	// BeginMatches is called once for each request of a client.
-	BeginMatches()
 	// ReadSettled returns the record of a key and its digest, which is 0 for an absent key. ok is false unless the
 	// copy is settled, and this node's view has the digest fence.
 	ReadSettled(fence uint64, own kv.Slot) (r kv.Record, digest uint64, ok bool)

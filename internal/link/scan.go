@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
@@ -16,8 +17,6 @@ const (
 	scanInterval = 250 * time.Millisecond
 	// maxScanBatches limits a scan's concurrent deliveries, and with that its memory.
 	maxScanBatches = 3
-	// busyPause precedes each batch while the node is overloaded.
-	busyPause = 50 * time.Millisecond
 )
 
 var scanBackoff = deadline.Backoff{Initial: scanInterval, Max: 15 * time.Second}
@@ -68,6 +67,7 @@ type scan struct {
 	began   position
 	slots   chan struct{}
 	running sync.WaitGroup
+	resumed time.Time // when the scan began to fill the current batch
 
 	// The batch that is being filled, and the partition of each offer.
 	offers  []Offer
@@ -95,6 +95,7 @@ func (l *sender) scanPartitions(ctx context.Context, partitions []int) bool {
 	}
 	l.mu.Unlock()
 	s := &scan{sender: l, began: position{at: time.Now(), sequence: l.cfg.Store.Sequence()}, slots: make(chan struct{}, maxScanBatches)}
+	s.resumed = s.began.at
 	defer s.running.Wait()
 	scanner := l.cfg.Store.NewScanner(l.bucket)
 	for i := range scans {
@@ -125,13 +126,12 @@ func (s *scan) addPage(ctx context.Context, p *partitionScan, page []Offer) erro
 }
 
 func (s *scan) startBatch(ctx context.Context) {
-	offers, sources, pause := s.offers, s.sources, startGap
+	offers, sources := s.offers, s.sources
 	s.offers, s.sources = nil, nil
+	_ = s.cfg.Budget.Pause(ctx, budget.LinkScan, uint64(s.began.at.UnixNano()), time.Since(s.resumed))
 	s.slots <- struct{}{}
-	if s.cfg.IsBusy() {
-		pause = busyPause
-	}
-	_ = deadline.Sleep(ctx, pause)
+	_ = deadline.Sleep(ctx, startGap)
+	s.resumed = time.Now()
 	s.running.Go(func() {
 		failed := s.deliverRecords(ctx, offers)
 		s.mu.Lock()

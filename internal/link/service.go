@@ -11,6 +11,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/diagnostics/background"
@@ -70,6 +71,7 @@ type Config struct {
 	Transport Transport
 	Clock     *kv.Clock
 	Log       *zap.Logger
+	Budget    *budget.Budget // paces the scans; may be nil
 	DefaultN  int
 
 	Buckets     func() bucket.Table
@@ -78,7 +80,6 @@ type Config struct {
 	ListMembers func() []kv.NodeID // without removed nodes
 	IsAlive     func(kv.NodeID) bool
 	IsReady     func() bool // whether the members have ruled out a rollback of this node's disk
-	IsBusy      func() bool // whether scans should yield to clients
 	UnsealToken func(bucket.Link) (string, error)
 	Addresses   func() []string // of this cluster's members; may be nil
 	// StoreHint notes that a replica has missed one of this node's records.

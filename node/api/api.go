@@ -16,6 +16,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/base/fairshare"
 	"github.com/starling-kv/starling/internal/diagnostics/hotkeys"
 	"github.com/starling-kv/starling/internal/diagnostics/slowlog"
@@ -97,6 +98,8 @@ type Options struct {
 	Log      *zap.Logger
 	// LogLevel is the level that /log-level reads and changes. By default it is nil, and the route cannot be used.
 	LogLevel *zap.AtomicLevel
+	// Budget receives the latency of requests on keys. By default they are not reported.
+	Budget *budget.Budget
 	// SlowLog, HotKeys and Tracer are shared with the node's Redis server. By default the server creates its own.
 	SlowLog *slowlog.Log
 	HotKeys *hotkeys.Tracker
@@ -162,6 +165,7 @@ func New(o Options) (*Server, error) {
 	server, err := httpd.New(httpd.Config{
 		Gate: o.Gate, Audit: o.Audit, Registry: o.Registry, Log: o.Log, TLS: o.TLS, Web: o.Web, Limits: o.Limits, Clock: o.Clock,
 		Timeout: o.Timeout, SchedulerLag: o.SchedulerLag, LongestRoundTrip: o.LongestRoundTrip, SlowLog: o.SlowLog, Tracer: o.Tracer,
+		Budget: o.Budget,
 	})
 	if err != nil {
 		return nil, err

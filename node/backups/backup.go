@@ -5,12 +5,11 @@ import (
 	"errors"
 	"iter"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/internal/backup"
-	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
@@ -102,7 +101,7 @@ func (b *Service) Read(ctx context.Context, want backup.Want, fn func(record []b
 		scan = b.scanSnapshot
 	}
 	var record, sent []byte
-	work := pacedStream{pacer: &b.pacer, lag: b.cfg.SchedulerLag, began: time.Now()}
+	work := pacedStream{budget: b.cfg.Budget, place: uint64(want.Partition), began: time.Now()}
 	for first, last := range leafRuns(want.Leaves) {
 		err := scan(ctx, want, first, last, func(key kv.Key, r kv.Record, digest uint64, values [][]byte) (err error) {
 			if record, err = backup.AppendRecord(record[:0], key, want.Partition, r, values); err != nil {
@@ -204,65 +203,18 @@ func (b *Service) readValues(ctx context.Context, key kv.Key, r kv.Record) ([][]
 	return out, nil
 }
 
-// A backup must not slow down clients. So while the node has clients, a backup alternates between working and
-// pausing. The node measures its load by how late its timers fire, and pauses longer under more load.
 const (
 	workQuantum = time.Millisecond // how long a backup works between two pauses
-	// maxPauseFactor is the initial and highest ratio of a backup's pause time to its working time. It is
-	// high because the working time understates the load: the backup's receiver takes several times as long
-	// for a record as this node takes to read it.
-	maxPauseFactor = 32
 	// maxRecordWork and maxByteWork limit the working time that is counted for a record. On a saturated machine, most of the measured
 	// time is spent waiting for a processor, and pausing for a multiple of that would stall the backup. With these limits, a node
 	// pauses for at most a second per 20,000 records, plus a second per 30 MB.
 	maxRecordWork, maxByteWork = 1500 * time.Nanosecond, time.Nanosecond
-	// maxPause limits the pause after a long stretch of work, because the backup command considers a node
-	// dead if it is silent for minutes.
-	maxPause       = 10 * time.Second
-	adjustInterval = 250 * time.Millisecond // minimum time between two adjustments of how much backups are throttled
-	// lowLag and highLag are thresholds for how late timers fire. Below lowLag, which clients do not notice,
-	// a backup speeds up. Above highLag, it slows down.
-	lowLag, highLag = 800 * time.Microsecond, 1200 * time.Microsecond
 )
 
-// pacer computes the pauses of all backup streams of a node, so that they share one rate limit. It is safe
-// for concurrent use.
-type pacer struct {
-	mu         sync.Mutex
-	factor     int       // ratio of pause time to working time; 0 while there are no clients
-	adjustedAt time.Time // time of the last change to the factor field
-	resumeAt   time.Time // end of the latest pause given to any backup stream; the next pause is added to it
-}
-
-// nextPause returns how long a backup stream must pause after it has worked for the given time. lag is how
-// late timers fire, or 0 if the node has no clients.
-func (p *pacer) nextPause(now time.Time, worked, lag time.Duration) time.Duration {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	switch {
-	case lag == 0:
-		p.factor, p.resumeAt = 0, now
-		return 0
-	case p.factor == 0:
-		p.factor, p.adjustedAt = maxPauseFactor, now
-	case now.Sub(p.adjustedAt) < adjustInterval:
-	case lag > highLag:
-		p.factor, p.adjustedAt = min(2*p.factor, maxPauseFactor), now
-	case lag < lowLag:
-		p.factor, p.adjustedAt = max(p.factor/2, 1), now
-	}
-	if p.resumeAt.Before(now) {
-		p.resumeAt = now
-	}
-	pause := min(p.resumeAt.Sub(now)+time.Duration(p.factor)*worked, maxPause)
-	p.resumeAt = now.Add(pause)
-	return pause
-}
-
-// pacedStream measures how long one backup stream works between pauses, so that the pacer can slow it down.
+// pacedStream measures how long one backup stream works between pauses, so that the budget can slow it down.
 type pacedStream struct {
-	pacer  *pacer
-	lag    func() time.Duration
+	budget *budget.Budget
+	place  uint64
 	began  time.Time
 	worked time.Duration
 	// maxWork is the most working time that counts for the records since the last pause.
@@ -272,14 +224,13 @@ type pacedStream struct {
 // pauseIfDue adds the time since resumeWork to the stream's working time. It sleeps if the stream has worked
 // for at least workQuantum since its last pause.
 func (s *pacedStream) pauseIfDue(ctx context.Context, recordBytes int) error {
-	now := time.Now()
 	s.maxWork += maxRecordWork + time.Duration(recordBytes)*maxByteWork
-	if s.worked += now.Sub(s.began); s.worked < workQuantum {
+	if s.worked += time.Since(s.began); s.worked < workQuantum {
 		return ctx.Err()
 	}
-	pause := s.pacer.nextPause(now, min(s.worked, s.maxWork), s.lag())
+	worked := min(s.worked, s.maxWork)
 	s.worked, s.maxWork = 0, 0
-	return deadline.Sleep(ctx, pause)
+	return s.budget.Pause(ctx, budget.Backup, s.place, worked)
 }
 
 // resumeWork marks the start of a stretch of backup work, whose duration the next pauseIfDue measures.

@@ -11,12 +11,12 @@ package backups
 
 import (
 	"context"
-	"time"
 
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/hints"
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/kv"
@@ -52,14 +52,13 @@ type Config struct {
 	PreferredHome func(partition uint16) kv.NodeID
 	// SuspendHomeZones moves the homes of partitions from a preferred zone to their first reachable replicas for a while.
 	SuspendHomeZones func(ctx context.Context, partitions []uint16)
-	// SchedulerLag returns how late timers fire, or 0 if the node has no clients.
-	SchedulerLag func() time.Duration
+	// Budget paces the reads. If it is nil, they never pause.
+	Budget *budget.Budget
 }
 
 // Service implements the backup and restore operations of the admin API. It is safe for concurrent use.
 type Service struct {
 	cfg       Config
-	pacer     pacer
 	snapshots snapshotTable
 }
 

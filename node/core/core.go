@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/bucket/migration"
 	"github.com/starling-kv/starling/internal/bucket/smalln/tracker"
@@ -56,11 +57,10 @@ type World struct {
 	// Clock is the hybrid logical clock, which the core synchronizes with the other members. If it is nil,
 	// the core creates one.
 	Clock *kv.Clock
-	// Overloaded reports whether the machine is so busy that repairs should yield to client requests. It must
-	// not block. If it is nil, the machine never counts as overloaded.
-	Overloaded func() bool
-	// SchedulerLag returns how late timers fire, which approximates the extra latency that clients see. It
-	// must not block. If it is nil, the lag is zero.
+	// Budget paces the background work. The core reports the calls that it serves for other nodes' clients, and the caller
+	// must report the requests of this node's clients. If it is nil, background work never pauses.
+	Budget *budget.Budget
+	// SchedulerLag returns how late timers fire, which nodes of release 0.6 ask for. It must not block, and may be nil.
 	SchedulerLag func() time.Duration
 	// OSBoot identifies the current boot of the operating system. It is empty if that is unknown.
 	OSBoot string
@@ -347,7 +347,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 	c.discovery, c.courier = discovery, rebalance.NewSyncer(layoutHolder{layoutService{c}})
 	known := clusterView{c.views, discovery.Alive}
 	c.client = peer.NewClient(peer.Config{
-		Self: c.id, Local: c.replica, Merger: c.replica, Views: known, Transport: c.transport, StoreBusy: c.IsBusy,
+		Self: c.id, Local: c.replica, Merger: c.replica, Views: known, Transport: c.transport, Budget: c.world.Budget,
 		Member:   func(id kv.NodeID) bool { _, is := c.pendingLayouts.PendingView().Member(id); return is },
 		OnResume: c.opts.Turn,
 	})
@@ -376,8 +376,8 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Announcements: c.ledger, Relay: c.repairs.relay, AntiEntropy: c.repairs.responder, ReapRounds: c.repairs.reapMember,
 		Layouts: layoutService{c}, Buckets: newBucketAdmin(c).Told, Access: newAccessAdmin(c).Told, SuspendHomeZone: c.homeZones.suspend,
 		RevokePromises: c.pubsub.serveRevocation, OnResume: c.opts.Turn, Sessions: c.sessions,
-		Tracer: c.opts.Tracer, LinkSetup: c.linkSetup.ServeNode, LinkTraffic: c.links,
-		SchedulerLag: c.schedulerLag, HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
+		Tracer: c.opts.Tracer, LinkSetup: c.linkSetup.ServeNode, LinkTraffic: c.links, Budget: c.world.Budget, SchedulerLag: c.world.SchedulerLag,
+		HasSchema: c.store.HasSchema, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
 		Clocks: c.clockSync.localClocks, Changes: c.watches, ReserveReapNumbers: c.replica.ReserveReapNumbers,
 		Releases: c.releases.currentTable, Pledges: c.pledges, RedisStatus: c.opts.RedisStatus, SmallN: c.smallN.NewSyncer().Told,
 	})

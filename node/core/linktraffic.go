@@ -19,7 +19,7 @@ func (c *Core) initLinks() {
 		Self: c.id, Store: linkStore{c.store, c}, Replica: c.replica, Members: c.client, Transport: c.world.Links, Clock: c.world.Clock,
 		Log: c.world.Log.Named("link"), DefaultN: c.opts.Defaults.N, Buckets: c.Buckets, View: c.views.Current,
 		ListMembers: func() []kv.NodeID { return broadcast.MemberIDs(c.pendingLayouts.ActiveView()) },
-		IsAlive:     c.discovery.Alive, IsBusy: c.IsBusy, UnsealToken: c.UnsealLinkToken, Addresses: c.world.LinkAddresses,
+		IsAlive:     c.discovery.Alive, Budget: c.world.Budget, UnsealToken: c.UnsealLinkToken, Addresses: c.world.LinkAddresses,
 		IsReady:   func() bool { return c.Registered() && c.world.Clock.Runs() && c.views.Current().Newest() != nil },
 		CheckLoss: func(name string) error { return c.linkSetup.CheckLoss(name) }, MeasureStranded: c.measureStranded,
 		Changed: c.linksDue, StoreHint: c.repairs.ReportMissed, Random: forkRandom(func() uint64 { return c.ledger.Start().Nonce }),

@@ -97,7 +97,7 @@ func (c *Core) initRepairs() {
 	r.exchanger = antientropy.New(antientropy.Config{
 		Self: c.id, View: c.pendingLayouts.AntiEntropyView, Node: adapter, Suspects: suspectLeaves{c},
 		Peers: c.client, Mover: c.client, FindCovered: c.store.FindCoveredLeaves,
-		StoreBusy: c.IsBusy, Replaying: c.isReplayingHints, SchedulerLag: c.schedulerLag, Now: time.Now, Random: c.world.Random,
+		Budget: c.world.Budget, Replaying: c.isReplayingHints, Now: time.Now, Random: c.world.Random,
 		Log: log.Named("antientropy"), RepairLog: r.repairLog,
 		Interval: o.Exchange, RecheckDelay: o.SecondLook, ScrubPeriod: o.Scrub, Suspended: c.opts.IsAntiEntropyOff,
 	})
@@ -127,7 +127,7 @@ func (c *Core) initRepairs() {
 	c.commitReaper.Store(r.reaper)
 	r.cleaner = cleanup.New(cleanup.Config{
 		Self: c.id, View: adapter.View, Local: cleanupAdapter{adapter}, Peers: cleanupAdapter{adapter},
-		StoreBusy: c.IsBusy, SchedulerLag: c.schedulerLag, Log: log.Named("handover"),
+		Budget: c.world.Budget, Log: log.Named("handover"),
 	})
 	r.rebalancer = rebalance.New(rebalance.Config{
 		Self: c.id, Layouts: rebalancerAdapter{layoutService{c}}, N: c.opts.Defaults.N, Log: log.Named("change"),
@@ -193,22 +193,8 @@ func (c *Core) quarantineAll(ctx context.Context, beyond uint64) (starts uint64,
 	return c.store.Starts(), nil
 }
 
-// IsBusy reports whether client requests keep the store or the machine so busy that repairs should slow down.
-func (c *Core) IsBusy() bool {
-	return c.store.Stats().QueueLen > busyQueueLength || c.world.Overloaded != nil && c.world.Overloaded()
-}
-
-// schedulerLag returns how late timers fire. It returns 0 if and only if the node has no recent client
-// requests or does not measure the lag.
-func (c *Core) schedulerLag() time.Duration {
-	if c.world.SchedulerLag == nil || time.Since(c.client.LastRequest()) > clientIdleTime {
-		return 0
-	}
-	return max(c.world.SchedulerLag(), 1)
-}
-
-// clientIdleTime is how long after the last client request the node still counts as having clients.
-const clientIdleTime = 2 * time.Second
+// IsBusy reports whether repairs and other background work are slowed down in favor of client requests.
+func (c *Core) IsBusy() bool { return c.world.Budget.IsYielding() }
 
 // isReplayingHints reports whether this node has recently sent or received hints.
 func (c *Core) isReplayingHints() bool {
@@ -218,9 +204,6 @@ func (c *Core) isReplayingHints() bool {
 
 // replayIdleTime is how long hinted handoff must be inactive before it counts as finished.
 const replayIdleTime = time.Second
-
-// busyQueueLength is the number of queued updates above which the store counts as busy.
-const busyQueueLength = 256
 
 // RepairStats holds the counters of all repair mechanisms of a node.
 type RepairStats struct {

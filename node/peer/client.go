@@ -21,6 +21,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
@@ -142,8 +143,7 @@ type Client struct {
 	lastSequence atomic.Uint64
 	repairSlots  chan struct{} // semaphore that limits the repair requests being served
 	lastRepair   atomic.Int64  // when this node last finished a repair request for several keys, in Unix nanoseconds
-	lastRequest  atomic.Int64  // roughly when this node's coordinator last sent a request, in Unix nanoseconds
-	storeBusy    func() bool
+	budget       *budget.Budget
 	isMember     func(kv.NodeID) bool
 	running      sync.WaitGroup // tracks the goroutines that run blocking reads of the local replica
 	exchange     viewExchange
@@ -153,7 +153,7 @@ type Client struct {
 
 var _ message.Replicas = (*Client)(nil)
 
-// Config holds the dependencies of a [Client]. All fields except StoreBusy and OnResume are required.
+// Config holds the dependencies of a [Client]. All fields except Budget and OnResume are required.
 type Config struct {
 	Self      kv.NodeID
 	Local     Replica
@@ -162,9 +162,8 @@ type Config struct {
 	Transport transport.Transport
 	// Member reports whether a node is a member of the cluster or has been proposed as one.
 	Member func(kv.NodeID) bool
-	// StoreBusy reports whether this node is so busy with client requests that peers should pause between the
-	// repair requests that they send it. If it is nil, the node is never considered busy.
-	StoreBusy func() bool
+	// Budget paces the repair requests that this node serves.
+	Budget *budget.Budget
 	// OnResume is called between the results of a batch. The simulation pauses in it, so that the writes resume in order.
 	OnResume func(place uint64)
 }
@@ -173,7 +172,7 @@ type Config struct {
 func NewClient(cfg Config) *Client {
 	return &Client{
 		self: cfg.Self, local: cfg.Local, merger: cfg.Merger, views: cfg.Views, transport: cfg.Transport,
-		repairSlots: make(chan struct{}, maxRepairs), storeBusy: cfg.StoreBusy, isMember: cfg.Member,
+		repairSlots: make(chan struct{}, maxRepairs), budget: cfg.Budget, isMember: cfg.Member,
 		onResume: cfg.OnResume,
 	}
 }
@@ -182,25 +181,10 @@ func NewClient(cfg Config) *Client {
 // be closed first.
 func (c *Client) Wait() { c.running.Wait() }
 
-// LastRequest returns when this node's coordinator last made a request for a client, accurate to
-// [lastRequestPrecision]. It returns the Unix epoch if there has been no request since the node started.
-func (c *Client) LastRequest() time.Time { return time.Unix(0, c.lastRequest.Load()) }
-
-// lastRequestPrecision limits how often the time of the last request is updated, so that concurrent requests
-// do not all write to the same memory.
-const lastRequestPrecision = 100 * time.Millisecond
-
-func (c *Client) noteRequest() {
-	if now := time.Now().UnixNano(); now-c.lastRequest.Load() > int64(lastRequestPrecision) {
-		c.lastRequest.Store(now)
-	}
-}
-
 // Fetch implements [message.Replicas].
 func (c *Client) Fetch(
 	ctx context.Context, to kv.NodeID, req message.FetchRequest, done func(message.FetchReply, error),
 ) {
-	c.noteRequest()
 	if to == c.self {
 		c.fetchLocal(req, traceLocalRead(ctx, c, methodFetch, done))
 		return
@@ -244,7 +228,6 @@ func (c *Client) Store(ctx context.Context, to kv.NodeID, req message.StoreReque
 	if req.InCommit && to != c.self && c.queueStore(ctx, to, &req, done) {
 		return
 	}
-	c.noteRequest()
 	if to == c.self {
 		storeTraced(c.local, trace.From(ctx), &req, done)
 		return
@@ -298,7 +281,6 @@ func (c *Client) Value(ctx context.Context, to kv.NodeID, req message.ValueReque
 
 // Names implements [message.Replicas].
 func (c *Client) Names(ctx context.Context, to kv.NodeID, req message.ListRequest) (message.ListReply, error) {
-	c.noteRequest()
 	if to == c.self {
 		span := c.beginCall(trace.From(ctx), to, methodNames)
 		names, err := c.local.Names(req)

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/node/transport/transporttest"
@@ -209,6 +210,7 @@ func (s *fakeStore) Capacity() int {
 // trio is a cluster of three nodes, each with a client and a store. In most tests, the first node pulls
 // records from the others.
 type trio struct {
+	budgets [3]*budget.Budget
 	t       *testing.T
 	clients [3]*Client
 	stores  [3]*fakeStore
@@ -256,16 +258,17 @@ func withTrio(t *testing.T, fn func(c *trio)) {
 		servers, ends := make([]*Server, 3), make([]transport.Transport, 3)
 		for i := range servers {
 			c.stores[i], c.stubs[i] = newFakeStore(view), &stub{}
+			c.budgets[i] = budget.New(nil, nil)
 			late := &struct{ Repairer }{}
 			servers[i] = NewServer(Handlers{
 				Replica: c.stubs[i], Coordinator: c.stubs[i], Learn: c.stores[i].Learn, Source: c.stores[i], Repairer: late,
 				Announcements: c.stubs[i], AntiEntropy: c.stubs[i], ReapRounds: c.stubs[i], Buckets: c.stubs[i].syncBuckets,
 				SuspendHomeZone: func(uint16) {},
-				SchedulerLag:    func() time.Duration { return time.Millisecond },
+				SchedulerLag:    func() time.Duration { return time.Millisecond }, Budget: c.budgets[i],
 			})
 			ends[i] = c.net.Join(nodeID(i), servers[i])
 			c.clients[i] = NewClient(Config{
-				Self: nodeID(i), Local: c.stubs[i], Merger: c.stores[i], Views: c.stores[i], Transport: ends[i],
+				Self: nodeID(i), Local: c.stubs[i], Merger: c.stores[i], Views: c.stores[i], Transport: ends[i], Budget: c.budgets[i],
 				Member: func(id kv.NodeID) bool { _, is := c.stores[i].View().Member(id); return is },
 			})
 			late.Repairer = c.clients[i]

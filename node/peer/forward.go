@@ -13,7 +13,6 @@ import (
 
 // Forward implements [message.Forwarder].
 func (c *Client) Forward(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(message.PutResult, error)) {
-	c.noteRequest()
 	if len(req.Fence.Full) > 0 {
 		c.forwardWithView(ctx, to, req, done)
 		return
@@ -32,7 +31,6 @@ func (c *Client) forwardWithView(ctx context.Context, to kv.NodeID, req message.
 
 // Run implements [message.Forwarder].
 func (c *Client) Run(ctx context.Context, to kv.NodeID, req message.RunRequest, done func([]byte, error)) {
-	c.noteRequest()
 	sendViewOnce(c, to, req.Fence, func(f message.Fence, done func([]byte, error)) {
 		decode := func(b []byte) ([]byte, error) { return b, nil }
 		if s := req.Procedure.Session; s != nil {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -454,9 +455,19 @@ func (c *Client) RequestRepair(ctx context.Context, to, from kv.NodeID, keys []k
 	return reply.Held, reply.Capacity, reply.Pause, nil
 }
 
-// ServeRepair pulls the keys named in another node's repair request. It rejects the request if too many
-// repairs are already running, or if the local store accepts no records.
+// ServeRepair pulls the keys named in another node's repair request. It delays its reply by the pause that the budget
+// demands, which paces the sender. A single key is exempt, because that is a read repair.
 func (c *Client) ServeRepair(ctx context.Context, caller kv.NodeID, req RepairRequest) (RepairReply, error) {
+	began := time.Now()
+	reply, err := c.pullRequested(ctx, caller, req)
+	if err == nil && len(req.Keys) > 1 {
+		_ = c.budget.Pause(ctx, budget.Repair, uint64(caller), time.Since(began)-c.RoundTrip(cmp.Or(req.From, caller)))
+	}
+	return reply, err
+}
+
+// pullRequested serves a repair request, unless too many are already running, or the local store accepts no records.
+func (c *Client) pullRequested(ctx context.Context, caller kv.NodeID, req RepairRequest) (RepairReply, error) {
 	select {
 	case c.repairSlots <- struct{}{}:
 		defer func() {
@@ -485,11 +496,8 @@ func (c *Client) ServeRepair(ctx context.Context, caller kv.NodeID, req RepairRe
 		return RepairReply{}, err
 	}
 	reply := RepairReply{Held: held, Capacity: min(c.merger.Capacity(), maxKeys)}
-	if c.storeBusy != nil && c.storeBusy() {
-		reply.Capacity = 0
-	}
 	if reply.Capacity == 0 {
-		reply.Pause = busyPause
+		reply.Pause = fullPause
 	}
 	return reply, nil
 }
@@ -504,12 +512,12 @@ func errBusy(why string) error {
 	return &kv.Error{Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: busyPause, Message: "the node is busy: " + why}
 }
 
-// errFull returns the error of a node that accepts no records because its queue or disk is full, or because
+// errFull returns the error of a node that accepts no records because its disk is full, or because
 // the cluster has not acknowledged its startup yet. These conditions outlast a brief overload, so the retry
 // delay is longer than that of errBusy.
 func errFull() error {
 	return &kv.Error{
 		Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: fullPause,
-		Message: "the node currently accepts no records: it is starting, or its write queue or disk is full",
+		Message: "the node currently accepts no records: it is starting, or its disk is full or has failed",
 	}
 }

@@ -12,7 +12,6 @@ import (
 
 // FetchAll implements [message.Replicas].
 func (c *Client) FetchAll(ctx context.Context, to kv.NodeID, reqs message.FetchRequests, done func(message.FetchReplies, error)) {
-	c.noteRequest()
 	if to != c.self {
 		sendAsync(ctx, c, to, methodFetchAll, reqs, decodeCallback(c, message.DecodeFetchReplies, done))
 		return
@@ -74,9 +73,6 @@ func fetchBlocked(r Replica, reqs message.FetchRequests, blocked []int, all mess
 func (c *Client) ReadSettled(fence uint64, own kv.Slot) (r kv.Record, digest uint64, ok bool) {
 	return c.local.ReadSettled(fence, own)
 }
-
-// BeginMatches implements [message.Matcher].
-func (c *Client) BeginMatches() { c.noteRequest() }
 
 // Match implements [message.Matcher].
 func (c *Client) Match(ctx context.Context, to kv.NodeID, req *message.MatchRequest, done func(message.MatchReply, error)) {

@@ -6,11 +6,11 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"time"
 
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/internal/recovery"
@@ -181,10 +181,21 @@ func (c *Client) ListFallback(ctx context.Context, to kv.NodeID, req antientropy
 	return callDecoded(ctx, c, to, methodFallback, req, antientropy.DecodeFallbackReply)
 }
 
-// SchedulerLag asks a node how late its timers fire. A node without clients reports 0.
-func (c *Client) SchedulerLag(ctx context.Context, to kv.NodeID) (time.Duration, error) {
-	late, err := callDecoded(ctx, c, to, methodLag, emptyRequest{}, decodeLagReply)
-	return time.Duration(late), err
+// FetchShare implements [antientropy.Peers].
+func (c *Client) FetchShare(ctx context.Context, from kv.NodeID) (budget.Share, error) {
+	reply, err := callDecoded(ctx, c, from, methodLag, emptyRequest{}, decodeLagReply)
+	return reply.findShare(), err
+}
+
+// serveLag tells a node that copies from this one how busy this node is.
+func (s *Server) serveLag(context.Context, kv.NodeID, emptyRequest) (reply lagReply, _ error) {
+	if share := s.Budget.OfferShare(); share != budget.Unlimited {
+		reply = lagReply{lag: 1, permille: uint64(share * 1000)}
+		if s.SchedulerLag != nil {
+			reply.lag = max(s.SchedulerLag(), 1)
+		}
+	}
+	return reply, nil
 }
 
 // Clocks asks a node for a reading of its clocks.
@@ -222,11 +233,7 @@ func (s *Server) buildHandlers() map[transport.Method]handler {
 		m[methodFallback] = newHandler(s, s.maintenanceSlots, antientropy.DecodeFallbackRequest, withoutContext(x.ListFallback))
 	}
 	s.addReapHandlers(m)
-	if s.SchedulerLag != nil {
-		m[methodLag] = newHandler(s, nil, decodeEmptyRequest, func(context.Context, kv.NodeID, emptyRequest) (lagReply, error) {
-			return lagReply(s.SchedulerLag()), nil
-		})
-	}
+	m[methodLag] = newHandler(s, nil, decodeEmptyRequest, s.serveLag)
 	if s.Clocks != nil {
 		m[methodClocks] = newHandler(s, nil, decodeEmptyRequest, func(context.Context, kv.NodeID, emptyRequest) (Clocks, error) {
 			return s.Clocks(), nil

@@ -2,13 +2,16 @@ package peer
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/recovery"
@@ -110,10 +113,47 @@ func TestRepairMethods(t *testing.T) {
 	})
 }
 
-func TestSchedulerLag(t *testing.T) {
+// A replica has clients if it serves those of another node. Repairs do not count.
+func TestReplicaOffersShare(t *testing.T) {
 	withTrio(t, func(c *trio) {
-		if late, err := c.clients[0].SchedulerLag(c.ctx, nodeID(1)); late != time.Millisecond || err != nil {
-			t.Errorf("%v, %v", late, err)
+		expectShare := func(after string, isLimited bool) {
+			synctest.Wait() // until the call has been served
+			time.Sleep(budget.Interval)
+			if share, err := c.clients[0].FetchShare(c.ctx, nodeID(1)); (share < 1) != isLimited || err != nil {
+				t.Errorf("after %s, the node offers the share %v (%v)", after, share, err)
+			}
+		}
+		if _, err := c.clients[0].Pull(c.ctx, nodeID(1), keysNamed("a"), false); err != nil {
+			t.Fatal(err)
+		}
+		expectShare("a pull", false)
+		c.clients[0].Fetch(c.ctx, nodeID(1), message.FetchRequest{Key: keysNamed("a")[0]}, func(message.FetchReply, error) {})
+		expectShare("a read", true)
+	})
+}
+
+// Release 0.6 sends only its scheduler lag, which is 0 without clients.
+func TestShareOfPreviousRelease(t *testing.T) {
+	for lag, want := range map[time.Duration]budget.Share{0: budget.Unlimited, 1: 1, 2 * time.Millisecond: budget.MinShare} {
+		if reply, err := decodeLagReply(binary.AppendUvarint(nil, uint64(lag))); err != nil || reply.findShare() != want {
+			t.Errorf("a lag of %v gives the share %v, want %v (%v)", lag, reply.findShare(), want, err)
+		}
+	}
+}
+
+// A node with clients delays its reply to a batch of hints, but not to a read repair.
+func TestRepairRequestsArePaced(t *testing.T) {
+	const work = 10 * time.Millisecond
+	withTrio(t, func(c *trio) {
+		c.budgets[1].Observe(time.Now(), 0)
+		time.Sleep(budget.Interval)
+		for want, keys := range map[time.Duration][]kv.Key{work: keysNamed("a"), 4 * work: keysNamed("a", "b")} {
+			wait, began := make(chan bool), time.Now()
+			c.stores[0].wait = wait
+			time.AfterFunc(work, func() { close(wait) })
+			if _, _, _, err := c.clients[0].RequestRepair(c.ctx, nodeID(1), 0, keys, false); err != nil || time.Since(began) != want {
+				t.Errorf("the repair of %d keys took %v, want %v (%v)", len(keys), time.Since(began), want, err)
+			}
 		}
 	})
 }

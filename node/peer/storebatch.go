@@ -81,7 +81,6 @@ func (c *Client) FlushStores() {
 func (c *Client) sendBatch(
 	ctx context.Context, to kv.NodeID, m transport.Method, body []byte, count int, done func(i int, reply []byte, err error),
 ) {
-	c.noteRequest()
 	c.sendRaw(ctx, to, m, body, func(reply []byte, err error) {
 		rd := wire.NewReader(reply)
 		for i := range count {

@@ -490,9 +490,6 @@ func TestMergeIntoABusyStore(t *testing.T) {
 	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeOverloaded || e.RetryAfter == 0 {
 		t.Errorf("%v", err)
 	}
-	if room := r.Capacity(); room != maxRepairKeys-1 {
-		t.Errorf("capacity with 4 queued updates is %d", room)
-	}
 	release()
 }
 

@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/base/fairshare"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/diagnostics/hotkeys"
@@ -175,6 +176,8 @@ type Options struct {
 	SlowLog *slowlog.Log
 	HotKeys *hotkeys.Tracker
 	Tracer  *trace.Tracer
+	// Budget receives the latency of the commands that use data. It may be nil.
+	Budget *budget.Budget
 	// Enter waits until the node can admit another request, and returns an error if it stays overloaded.
 	// Leave must be called when an admitted request ends.
 	Enter func(fairshare.User) error

@@ -14,6 +14,9 @@ import (
 // observeLatency records the latency of the commands that have just finished together, and starts timing the next.
 func (c *client) observeLatency(commands *monitor.Counts) (took time.Duration, isSlow bool) {
 	took = time.Since(c.began)
+	if commands[monitor.Read]+commands[monitor.Write] > 0 {
+		c.server.Budget.Observe(c.began, took)
+	}
 	c.began = c.began.Add(took)
 	c.server.Stats.Observe(commands, took)
 	return took, took >= c.server.SlowLog.Threshold()

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
 )
@@ -23,6 +24,8 @@ type Request struct {
 	responder responder
 	answered  atomic.Bool
 	ctx       requestContext
+	arrived   time.Time
+	budget    *budget.Budget // see ReportLatency
 }
 
 // requestContext lets a handler add a recorder to its context without allocating.
@@ -46,6 +49,10 @@ func (r *Request) SetRecorder(rec *trace.Recorder) { r.ctx.recorder = rec }
 // Recorder returns the argument of [Request.SetRecorder], or nil.
 func (r *Request) Recorder() *trace.Recorder { return r.ctx.recorder }
 
+// ReportLatency makes [Request.Reply] report the time since the request's arrival to b, which may be nil. The handler must not
+// have passed the request on yet.
+func (r *Request) ReportLatency(b *budget.Budget) { r.budget = b }
+
 // PrefixReply makes [Request.Reply] call prefix, and send its result before the body. The handler must not have passed the
 // request on yet.
 func (r *Request) PrefixReply(prefix func() []byte) {
@@ -62,9 +69,9 @@ func (p prefixResponder) reply(req *Request, body []byte) {
 	p.responder.reply(req, append(p.prefix(), body...))
 }
 
-func newRequest(parent context.Context, until time.Time, from Peer, m Method, body []byte) *Request {
+func newRequest(parent context.Context, arrived, until time.Time, from Peer, m Method, body []byte) *Request {
 	return &Request{
-		From: from, Method: m, Body: body, size: len(body),
+		From: from, Method: m, Body: body, size: len(body), arrived: arrived,
 		ctx: requestContext{Context: deadline.Context{Parent: parent, At: until}},
 	}
 }
@@ -77,9 +84,13 @@ type responder interface {
 
 // Reply sends body to the caller. body is copied before Reply returns.
 func (r *Request) Reply(body []byte) {
-	if r.markAnswered() {
-		r.responder.reply(r, body)
+	if !r.markAnswered() {
+		return
 	}
+	if r.budget != nil {
+		r.budget.Observe(r.arrived, time.Since(r.arrived))
+	}
+	r.responder.reply(r, body)
 }
 
 // Refuse rejects the request. The caller gets [ErrBusy], which promises that the request was not run.
@@ -106,7 +117,7 @@ func (r *Request) markAnswered() bool {
 // The callback "answer" is called at most once, synchronously, by the first Reply or Refuse. It receives
 // either the reply body, which it may keep, or the error [ErrBusy] or [ErrTooLarge].
 func NewRequest(parent context.Context, deadline time.Time, from Peer, m Method, body []byte, answer func([]byte, error)) *Request {
-	req := newRequest(parent, deadline, from, m, body)
+	req := newRequest(parent, time.Now(), deadline, from, m, body)
 	req.responder = responderFunc(answer)
 	return req
 }

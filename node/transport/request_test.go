@@ -15,7 +15,7 @@ func (n *countingResponder) refuse(*Request, refusalCode, string) { n.refusals++
 
 func newTestRequest(parent context.Context, budget time.Duration) (*Request, *countingResponder) {
 	via := new(countingResponder)
-	req := newRequest(parent, time.Now().Add(budget), Peer{}, 1, nil)
+	req := newRequest(parent, time.Now(), time.Now().Add(budget), Peer{}, 1, nil)
 	req.responder = via
 	return req, via
 }

@@ -241,7 +241,7 @@ func (t *TCP) handleRequestFrame(l *lane, f frame) error {
 // serveRequest passes a request to the handler. It rejects the request without calling the handler if a limit
 // is reached, or if the link or the transport is closing.
 func (t *TCP) serveRequest(l *lane, f frame) error {
-	req := newRequest(l.link.ctx, l.frames.arrived.Add(f.timeLeft()), l.link.remote, f.method, f.takeBody())
+	req := newRequest(l.link.ctx, l.frames.arrived, l.frames.arrived.Add(f.timeLeft()), l.link.remote, f.method, f.takeBody())
 	req.id, req.responder = f.id, l
 	full, err := l.requests.add(req, t.opts.MaxServing, t.opts.MaxQueued)
 	switch {

@@ -66,7 +66,7 @@ func bugs() []plantedBug {
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(), unconfirmedExpiryBugs(), collectionRaceBugs(), scheduleBugs(),
 		smallNBugs(), segmentBugs(), restorePointBugs(), standbyBugs(), linkBugs(), undoBugs(),
-		broadcastBugs(), trimBugs(),
+		broadcastBugs(), trimBugs(), budgetBugs(),
 	)
 }
 

@@ -8,7 +8,7 @@ func regionBugs() []plantedBug {
 			name: "waiting for the network counts as work", breaks: "a long link barely slows a copy",
 			pkg: "./antientropy", test: "TestLongLinkBarelySlowsAThrottledCopy",
 			file: "antientropy/transfer.go",
-			old:  "if !e.isThrottled() || !deadline.IsDistant(roundTrip) {",
+			old:  "if !deadline.IsDistant(roundTrip) {",
 			new:  "if true {",
 		},
 		{

@@ -44,6 +44,8 @@ type Plan struct {
 	// Aging is true if values expire and tombstones are garbage-collected during the run. An aging plan is
 	// long, and has no random clock faults, because clocks determine when data disappears.
 	Aging bool
+	// IsPaced gives the nodes a budget, so that their background work pauses for clients.
+	IsPaced bool
 	// RandomYields makes the nodes' goroutines yield the processor at random. That must not change the trace.
 	RandomYields bool
 	// RestoresForeign is true if a backup of another cluster is restored at the end of the run.

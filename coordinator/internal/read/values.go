@@ -39,7 +39,6 @@ func (rd *Reader) ReadValues(ctx context.Context, o message.Options, bucketName 
 	if len(reads) == 0 || rd.pool.Matcher == nil {
 		return
 	}
-	rd.pool.Matcher.BeginMatches()
 	vr, ok := rd.valueReaders.Get().(*valueReader)
 	if !ok {
 		vr = &valueReader{rd: rd, wake: make(chan struct{}, 1)}

@@ -40,6 +40,7 @@ var layers = []layer{
 	{path: "node/internal/netio/delay", rank: 10},
 	{path: "internal/auth/bearer", rank: 0},
 
+	{path: "internal/base/budget", rank: 10},
 	{path: "internal/tablesync", rank: 10, pure: true},
 	{path: "internal/auth/secret", rank: 10, pure: true},
 	{path: "vclock", rank: 10, pure: true},

@@ -11,6 +11,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/base/notify"
 	"github.com/starling-kv/starling/internal/diagnostics/background"
@@ -54,18 +55,13 @@ type Config struct {
 	View  func() ring.View
 	Local Local
 	Peers Peers
-	// StoreBusy reports whether client requests are keeping the node busy.
-	StoreBusy func() bool
-	// SchedulerLag returns how late this node's timers fire, or 0 while the node has no clients. It must not
-	// block. Nil means always 0.
-	SchedulerLag func() time.Duration
-	Log          *zap.Logger
+	// Budget paces the removals. If it is nil, they never pause.
+	Budget *budget.Budget
+	Log    *zap.Logger
 
 	// Interval is the longest time between two cleanup passes over the store. Passes are more frequent right
 	// after a topology change. Default 10 s.
 	Interval time.Duration
-	// Rate is the maximum number of records removed per second. Default 5,000.
-	Rate int
 	// Timeout limits each request to a nearby peer, and grows with the distance. Default 10 s.
 	Timeout time.Duration
 }
@@ -81,11 +77,7 @@ type Cleaner struct {
 // New returns a Cleaner. It does nothing until Run is called.
 func New(c Config) *Cleaner {
 	c.Interval = cmp.Or(c.Interval, 10*time.Second)
-	c.Rate = cmp.Or(c.Rate, 5_000)
 	c.Timeout = cmp.Or(c.Timeout, 10*time.Second)
-	if c.SchedulerLag == nil {
-		c.SchedulerLag = func() time.Duration { return 0 }
-	}
 	return &Cleaner{Config: c, woken: make(chan struct{}, 1)}
 }
 
@@ -136,9 +128,8 @@ const (
 	// batchLen is the number of records removed together. A batch blocks writes to the store for a few
 	// milliseconds.
 	batchLen = 256
-	// While the node is busy, a batch is delayed by busyDelay, up to maxBusyDelays times.
-	busyDelay     = 25 * time.Millisecond
-	maxBusyDelays = 4
+	// retryDelay follows a request that a replica has refused, and a batch of which nothing could be removed.
+	retryDelay = 50 * time.Millisecond
 	// maxAttempts is the maximum number of times that a request is sent to an overloaded replica.
 	maxAttempts = 10
 	// confirmTrips is the number of round trips in which a replica confirms a batch: two requests, and its own pull.
@@ -198,7 +189,6 @@ func (h *Cleaner) cleanBatch(ctx context.Context, v ring.View, batch []Record) {
 	if len(batch) == 0 || ctx.Err() != nil {
 		return
 	}
-	h.yieldToClients(ctx)
 	began := time.Now()
 	votes, waited, errs := h.collectVotes(ctx, v, batch)
 	passed := votes.confirmedRecords(batch)
@@ -209,9 +199,10 @@ func (h *Cleaner) cleanBatch(ctx context.Context, v ring.View, batch []Record) {
 		h.failed.Add(1)
 		h.Log.Debug("keeping unowned records until their replicas have them", zap.Int("records", len(batch)-dropped), zap.Error(err))
 	}
-	// Waiting for the network is not work, and has already provided a part of the pause.
-	pause := max(time.Duration(len(batch))*time.Second/time.Duration(h.Rate), backoffAfter(time.Since(began)-waited, h.SchedulerLag()))
-	_ = deadline.Sleep(ctx, max(pause-waited, 0))
+	_ = h.Budget.Pause(ctx, budget.Cleanup, 0, time.Since(began)-waited)
+	if dropped == 0 { // while a replica is down, scanning for its records must not occupy a processor
+		_ = deadline.Sleep(ctx, retryDelay)
+	}
 }
 
 // collectVotes asks the replicas to confirm a batch: nearby ones in turn, and distant ones concurrently. It also returns how
@@ -239,26 +230,6 @@ func (h *Cleaner) collectVotes(ctx context.Context, v ring.View, batch []Record)
 	}
 	return votes, min(waited, time.Since(began)), errs
 }
-
-// backoffAfter returns how long to sleep after a batch, given how long the batch took and how late the node's
-// timers are firing (lag). Cleanup is not urgent, and must not slow down clients.
-func backoffAfter(took, lag time.Duration) time.Duration {
-	switch {
-	case lag == 0: // the node reports a scheduler lag of 0 while it has no clients, so cleanup may run at full speed
-		return 0
-	case lag < highLag:
-		return min(3*took, maxBackoff)
-	}
-	return min(10*took, maxBackoff)
-}
-
-const (
-	// highLag is the scheduling delay, measured by how late timers fire, above which clients notice that the
-	// node is busy.
-	highLag = time.Millisecond
-	// maxBackoff caps the sleep between batches, so that a slow replica does not drag out the cleanup.
-	maxBackoff = time.Second
-)
 
 func (h *Cleaner) removeRecords(ctx context.Context, v ring.View, records []Record) (int, error) {
 	if len(records) == 0 {
@@ -320,16 +291,9 @@ func retryIfOverloaded(ctx context.Context, send func() ([]bool, error)) (held [
 		if !ok || busy.Code != kv.CodeOverloaded {
 			break
 		}
-		_ = deadline.Sleep(ctx, max(busy.RetryAfter, busyDelay))
+		_ = deadline.Sleep(ctx, max(busy.RetryAfter, retryDelay))
 	}
 	return held, err
-}
-
-// yieldToClients waits briefly while client requests keep the node busy.
-func (h *Cleaner) yieldToClients(ctx context.Context) {
-	for i := 0; i < maxBusyDelays && h.StoreBusy(); i++ {
-		_ = deadline.Sleep(ctx, busyDelay)
-	}
 }
 
 // Record identifies a record that this node stores but does not own.

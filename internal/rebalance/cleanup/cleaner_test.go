@@ -16,6 +16,8 @@ import (
 	"go.uber.org/goleak"
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/base/budget"
+	"github.com/starling-kv/starling/internal/base/budget/budgettest"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -34,7 +36,8 @@ type fakeCluster struct {
 	own   map[kv.Key]Record
 	peers map[kv.NodeID]*peer
 	calls int
-	busy  bool
+	// overloaded is a budget that a test may give to the cleaner.
+	overloaded *budget.Budget
 	// distance is the round trip to every peer.
 	distance time.Duration
 	// before is called before records are removed, with no lock held.
@@ -77,10 +80,9 @@ func withCleaner(t *testing.T, keys int, fn func(w *fakeCluster, h *Cleaner)) {
 		}
 		h := New(Config{
 			Self: self, Local: w, Peers: w, Log: zap.NewNop(),
-			View:      func() ring.View { defer w.lock()(); return w.view },
-			StoreBusy: func() bool { defer w.lock()(); return w.busy },
+			View: func() ring.View { defer w.lock()(); return w.view },
 		})
-		w.counted = h.Unowned()
+		w.counted, w.overloaded = h.Unowned(), budgettest.NewOverloaded(t)
 		ctx, cancel := context.WithCancel(t.Context())
 		var running sync.WaitGroup
 		running.Go(func() {
@@ -140,7 +142,7 @@ func TestUnownedRecordsAreRemoved(t *testing.T) {
 func TestDistantReplicas(t *testing.T) {
 	const roundTrip = 80 * time.Millisecond
 	withCleaner(t, 1500, func(w *fakeCluster, h *Cleaner) {
-		w.update(func() { w.distance, h.SchedulerLag = roundTrip, func() time.Duration { return highLag } })
+		w.update(func() { w.distance, h.Budget = roundTrip, w.overloaded })
 		time.Sleep(time.Duration(w.counted/batchLen+1)*confirmTrips*roundTrip + time.Millisecond)
 		if _, unowned := w.countRecords(); unowned != 0 {
 			t.Errorf("%d of %d unowned records remain", unowned, w.counted)
@@ -150,9 +152,9 @@ func TestDistantReplicas(t *testing.T) {
 
 // A replica that lacks some records must fetch them before this node removes them, even if this node is busy.
 func TestReplicaLacksRecords(t *testing.T) {
-	withCleaner(t, 1500, func(w *fakeCluster, _ *Cleaner) {
+	withCleaner(t, 1500, func(w *fakeCluster, h *Cleaner) {
 		w.update(func() {
-			w.busy = true
+			h.Budget = w.overloaded
 			clear(w.peers[4].holds)
 			for k := range w.peers[5].holds {
 				w.peers[5].holds[k]++ // the replica has a different version
@@ -317,16 +319,26 @@ func (w *fakeCluster) Take(_ context.Context, to kv.NodeID, keys []kv.Key) ([]bo
 	return slices.Repeat([]bool{true}, len(keys)), nil
 }
 
-func TestBackoffAfter(t *testing.T) {
-	for _, c := range []struct{ took, lag, want time.Duration }{
-		{time.Second, 0, 0},
-		{10 * time.Millisecond, 1, 30 * time.Millisecond},
-		{10 * time.Millisecond, highLag, 100 * time.Millisecond},
-		{time.Hour, highLag, maxBackoff},
-	} {
-		if got := backoffAfter(c.took, c.lag); got != c.want {
-			t.Errorf("backoff is %v after a batch of %v with lag %v, want %v", got, c.took, c.lag, c.want)
-		}
+// Cleanup never pauses on a node without clients. On an overloaded node, it works for an eighth to a quarter of the time.
+func TestCleanupFollowsTheBudget(t *testing.T) {
+	const work = 10 * time.Millisecond
+	for _, hasClients := range []bool{false, true} {
+		withCleaner(t, 3000, func(w *fakeCluster, h *Cleaner) {
+			least, most := work, work
+			if hasClients {
+				h.Budget, least, most = w.overloaded, 4*work, 8*work
+			}
+			var starts []time.Time
+			w.before = func() {
+				w.update(func() { starts = append(starts, time.Now()) })
+				time.Sleep(work)
+			}
+			time.Sleep(time.Minute)
+			defer w.lock()()
+			if gap := starts[1].Sub(starts[0]); gap < least || gap > most {
+				t.Errorf("a batch took %v, want %v to %v", gap, least, most)
+			}
+		})
 	}
 }
 

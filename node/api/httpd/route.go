@@ -136,7 +136,7 @@ const noRoute = "none"
 // dispatchRequest sets the response for a request whose headers have been parsed, and records its metrics. It
 // turns a panic of the handler into an internal error.
 func (s *Server) dispatchRequest(x *Exchange) {
-	label := noRoute
+	label, isOnKeys := noRoute, false
 	s.metrics.inFlight.Inc()
 	x.recording = x.conn.recording
 	x.recording.recorder.Reset(x.Began)
@@ -153,13 +153,16 @@ func (s *Server) dispatchRequest(x *Exchange) {
 		s.metrics.inFlight.Dec()
 		took := time.Since(x.Began)
 		s.metrics.observeResponse(label, methodLabel(x.Method()), x, took)
+		if isOnKeys {
+			s.budget.Observe(x.Began, took)
+		}
 		if took >= s.slowLog.Threshold() {
 			s.logSlow(label, x, took)
 		}
 	}()
 	r, err := s.routeRequest(x)
 	if r != nil {
-		label = r.Path
+		label, isOnKeys = r.Path, r.hasKeyHeaders
 	}
 	switch {
 	case errors.Is(err, errHangup):

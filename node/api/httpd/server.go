@@ -12,6 +12,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
+	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/base/fairshare"
 	"github.com/starling-kv/starling/internal/diagnostics/slowlog"
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
@@ -30,6 +31,8 @@ type Config struct {
 	Log      *zap.Logger
 	SlowLog  *slowlog.Log
 	Tracer   *trace.Tracer
+	// Budget receives the latency of requests on keys. It may be nil.
+	Budget *budget.Budget
 	// TLS serves the clients that start with a TLS handshake, on the same ports as plain HTTP. If nil, they are refused.
 	TLS    *tlsport.Port
 	Web    Web
@@ -54,6 +57,7 @@ type Server struct {
 	metrics *metrics
 	log     *zap.Logger
 	slowLog *slowlog.Log
+	budget  *budget.Budget
 	tracer  *trace.Tracer
 	clock   *kv.Clock
 	web     Web
@@ -86,7 +90,7 @@ func New(cfg Config) (*Server, error) {
 	}
 	s := &Server{
 		gate: cfg.Gate, audit: cfg.Audit, metrics: m, log: cfg.Log, web: cfg.Web, limits: limits, timeout: cfg.Timeout, tls: cfg.TLS,
-		slowLog: cfg.SlowLog, tracer: cmp.Or(cfg.Tracer, new(trace.Tracer)), clock: cfg.Clock,
+		slowLog: cfg.SlowLog, tracer: cmp.Or(cfg.Tracer, new(trace.Tracer)), clock: cfg.Clock, budget: cfg.Budget,
 		limiter: newLimiter(limits.Requests, cfg.SchedulerLag),
 		memory:  fairshare.Pool{Protected: max(limits.ValueBytes, limits.HeldBytes/8)},
 		conns:   listener.New[*conn](cfg.Log),
