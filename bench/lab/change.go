@@ -89,7 +89,6 @@ func (c *Change) Measure(ctx context.Context, p *Program) (Outcome, error) {
 func (c *Change) joinStep(t *trial, part *ChangePart, name string, kill bool) step {
 	share := func(cfg *bench.Config) { cfg.Rate = part.Peak.Throughput * c.Share }
 	var newNode devcluster.Status
-	complete := make(chan struct{})
 	return inSequence(
 		t.phaseStep(&part.Peak, "peak", nil),
 		t.phaseStep(&part.Before, "before", share),
@@ -100,29 +99,8 @@ func (c *Change) joinStep(t *trial, part *ChangePart, name string, kill bool) st
 			}
 			return err
 		},
-		inParallel(
-			func(ctx context.Context) error { // measure the load in consecutive periods until the join is complete
-				for {
-					var load bench.Phase
-					if err := t.phaseStep(&load, name, func(cfg *bench.Config) {
-						share(cfg)
-						cfg.WarmUp, cfg.PIDs = 0, nil
-					})(ctx); err != nil {
-						return err
-					}
-					part.Failed += load.Counts.Failed() + load.Counts.Unsent
-					if load.Latency.P99 > part.Load.Latency.P99 {
-						part.Load = load
-					}
-					select {
-					case <-complete:
-						return nil
-					default:
-					}
-				}
-			},
+		t.worstPhaseStep(&part.Load, &part.Failed, name, share,
 			func(ctx context.Context) error {
-				defer close(complete)
 				begun := time.Now()
 				var plan rebalance.Plan
 				target := t.Nodes[0].Admin + "/change?order=" + string(rebalance.KindJoin) + "&nodes=" + newNode.Name

@@ -8,6 +8,7 @@ import (
 	"net/url"
 	"os"
 	"strconv"
+	"sync/atomic"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -271,6 +272,33 @@ func (t *trial) phaseStep(into *bench.Phase, name string, change func(*bench.Con
 			formatCount(into.Throughput), into.Latency.P50, into.Latency.P99, into.Latency.P999)
 		return nil
 	}
+}
+
+// worstPhaseStep returns a step that runs event, and measures consecutive phases until event has finished. It stores the phase with
+// the highest p99 latency in *worst, and adds the failed requests of all phases to *failed. change is as in phaseStep.
+func (t *trial) worstPhaseStep(worst *bench.Phase, failed *int64, name string, change func(*bench.Config), event step) step {
+	var isOver atomic.Bool
+	return inParallel(
+		func(ctx context.Context) error {
+			defer isOver.Store(true)
+			return event(ctx)
+		},
+		func(ctx context.Context) error {
+			for isFirst := true; isFirst || !isOver.Load(); isFirst = false {
+				var load bench.Phase
+				if err := t.phaseStep(&load, name, func(cfg *bench.Config) {
+					change(cfg)
+					cfg.WarmUp, cfg.PIDs = 0, nil
+				})(ctx); err != nil {
+					return err
+				}
+				*failed += load.Counts.Failed() + load.Counts.Unsent
+				if load.Latency.P99 > worst.Latency.P99 {
+					*worst = load
+				}
+			}
+			return nil
+		})
 }
 
 // Recovery says when latency returned to normal after a fault or an overload.

@@ -183,6 +183,15 @@ func TestBenchReturn(t *testing.T) {
 	}
 }
 
+func TestBenchReturnAfterWipe(t *testing.T) {
+	var got lab.ReturnReport
+	benchTrial(t, &got, "return", "--wipe", "--meanwhile=1s")
+	var r admincmd.ReplicaReport
+	if err := json.Unmarshal(got.Replicas, &r); err != nil || r.Keys != 50 || r.Missing != 0 || got.Converged == 0 || got.OverP99 == 0 {
+		t.Errorf("%v: %+v, %+v", err, r, got)
+	}
+}
+
 func TestBenchMemory(t *testing.T) {
 	var got lab.MemoryReport
 	benchTrial(t, &got, "memory", "--settle=100ms")
