@@ -26,6 +26,7 @@ var nodesFlag = flag.Int("sim.nodes", 8, "the size of the cluster in TestAbsentT
 // playAbsence plays a scene on a new cluster. owners is the preference list of key 0.
 func playAbsence(t *testing.T, nodes int, play func(w *world, d director, owners []*machine)) {
 	t.Helper()
+	trials.SkipUnlessSlow(t)
 	const short = 500 * time.Millisecond
 	repairs := core.RepairOptions{Patience: time.Second, Chapter: short, ReapEvery: short, Reap: reap.Rules{After: short, IDMemory: short}}
 	synctest.Test(t, func(t *testing.T) {

@@ -142,6 +142,7 @@ func (r *linearRun) mustAdvance(t *testing.T, p *restorePoint, m *machine) {
 
 func playWithPoints(t *testing.T, seed uint64, cfg LinearConfig, play func(*testing.T, *linearRun, *restorePoint)) {
 	t.Helper()
+	trials.SkipUnlessSlow(t)
 	synctest.Test(t, func(t *testing.T) {
 		r := newLinearRun(seed, cfg, 3+int(seed%2))
 		r.start()

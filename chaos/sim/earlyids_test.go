@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/atomicbatch"
-	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -61,7 +60,6 @@ func TestFastClockLeavesRoomInKeyGroup(t *testing.T) {
 }
 
 func TestSlightlyFastClockOnlyWaits(t *testing.T) {
-	trials.SkipUnlessSlow(t)
 	playStepScene(t, 1, func(s stepScene) {
 		s.expectReply(wholeDB, "SET ann 0", "OK")
 		clients := make([]func(), 20)

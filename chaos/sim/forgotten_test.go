@@ -94,6 +94,7 @@ func TestSlowClockIncrementsBesideRetries(t *testing.T) {
 
 // TestSlowClockOverwritesBusyKey has only a retry that is older than the write, so the write cannot be late.
 func TestSlowClockOverwritesBusyKey(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	play := func(s *overwriteScene, p coordinator.Put, want []string) {
 		s.must(s.put(0, coordinator.Put{Value: []byte("retried"), WriteID: s.newID(-time.Minute)}))
 		s.forgetIDs()

@@ -9,12 +9,14 @@ import (
 	"github.com/starling-kv/starling/chaos/linear"
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 // playWithHomeZone plays a scene with a counter whose bucket prefers the zone of its third replica, and checks that all
 // replies were linearizable.
 func playWithHomeZone(t *testing.T, play func(*testing.T, *linearRun, *object)) {
 	t.Helper()
+	trials.SkipUnlessSlow(t)
 	for seed := range runCount(2, 4) {
 		synctest.Test(t, func(t *testing.T) {
 			r := newLinearRun(seed, LinearConfig{Regions: true, Zones: 3}, 3+3*int(seed%2))

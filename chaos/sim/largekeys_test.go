@@ -43,7 +43,6 @@ func TestLargeKeyIsCutByEveryOverwrite(t *testing.T) {
 }
 
 func TestReusedKeyIsCountedBesideItsSweep(t *testing.T) {
-	trials.SkipUnlessSlow(t)
 	playStepScene(t, 2, func(s stepScene) {
 		s.addLargeSet("big")
 		s.runClients(func() {

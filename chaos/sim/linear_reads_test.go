@@ -10,6 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage/memory"
 )
@@ -34,6 +35,7 @@ func playReadScene(t *testing.T, play func(*readScene)) {
 
 func playReadSceneOn(t *testing.T, nodes int, play func(*readScene)) {
 	t.Helper()
+	trials.SkipUnlessSlow(t)
 	for name, reader := range map[string]plainReader{
 		"get": func(ctx context.Context, c *coordinator.Coordinator, key kv.Key) (string, error) {
 			got, err := c.Get(ctx, coordinator.Get{Key: key})

@@ -16,6 +16,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/virtual"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/internal/link/setup"
 	"github.com/starling-kv/starling/internal/reap"
@@ -68,6 +69,7 @@ type linkedCluster struct {
 // runLinked plays a history in virtual time, and returns the finished run.
 func runLinked(t *testing.T, seed uint64, play func(*linkRun)) (r *linkRun) {
 	t.Helper()
+	trials.SkipUnlessSlow(t)
 	cryptotest.SetGlobalRandom(t, seed) // for the signatures of the CAs
 	synctest.Test(t, func(t *testing.T) {
 		r = &linkRun{t: t, seed: seed, sched: virtual.NewScheduler(), latency: 20 * time.Millisecond, linkHistory: newLinkHistory()}

@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/chaos/sim/virtual"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/storage/engine"
@@ -46,6 +47,7 @@ type voteScene struct {
 
 func directVotes(t *testing.T, nodes int, play func(*voteScene)) {
 	t.Helper()
+	trials.SkipUnlessSlow(t)
 	directPlan(t, plan.Plan{Seed: 1, Nodes: nodes, Keys: 1}, func(_ *testing.T, w *world, d director) {
 		s := &voteScene{director: d, gate: gatedEngine{isArmed: new(atomic.Bool), release: make(chan error, 1)}}
 		defer close(s.gate.release)

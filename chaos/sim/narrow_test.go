@@ -55,6 +55,7 @@ type narrowScene struct {
 
 func playNarrowScene(t *testing.T, play func(narrowScene)) {
 	t.Helper()
+	trials.SkipUnlessSlow(t)
 	const short = 300 * time.Millisecond
 	repairs := core.RepairOptions{ReapEvery: short, Reap: reap.Rules{After: short, IDMemory: short}, Patience: time.Second}
 	directPlan(t, plan.Plan{Nodes: 6, Keys: 1, Repairs: repairs}, func(_ *testing.T, w *world, d director) {

@@ -6,12 +6,14 @@ import (
 	"testing/synctest"
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
 // TestQuarantineRestoresEverything moves all records of one node, or of all nodes, into quarantine. Restoring
 // them must bring back exactly the hash fields and counters that were visible before.
 func TestQuarantineRestoresEverything(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	items := 0
 	for seed := range uint64(12) {
 		synctest.Test(t, func(t *testing.T) {

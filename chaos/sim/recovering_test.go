@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -170,6 +171,7 @@ func (d director) setNumberedFields(key kv.Key, m *machine, first, count int) (d
 
 // A returning home that has missed too many items leaves the key to its successor until it has received them.
 func TestLaggingHomeStepsAside(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	directPlan(t, plan.Plan{Nodes: 3, Keys: 1, RoundTrip: 50 * time.Millisecond}, func(t *testing.T, w *world, d director) {
 		t.Helper()
 		key := plan.DefaultKey(0)

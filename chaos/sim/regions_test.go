@@ -29,6 +29,7 @@ func TestRegionsAreSafe(t *testing.T) {
 // playAcrossRegions runs a scene on healthy clusters whose regions are at several distances.
 func playAcrossRegions(t *testing.T, play func(*testing.T, *linearRun)) {
 	t.Helper()
+	trials.SkipUnlessSlow(t)
 	for seed := range runCount(4, 12) {
 		synctest.Test(t, func(t *testing.T) {
 			r := newLinearRun(seed, LinearConfig{Regions: true}, 3+3*int(seed%2))

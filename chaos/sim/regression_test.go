@@ -12,8 +12,8 @@ import (
 // scenarios. A seed stops guarding against its bug if a change to the simulation makes it generate other
 // operations, faults or message delays.
 func TestRegressionSeeds(t *testing.T) {
-	isSkipped := func(i int) bool { return !trials.Slow() && i%5 != 0 } // a quick run takes every fifth seed
-	for i, tt := range []struct {
+	trials.SkipUnlessSlow(t)
+	for _, tt := range []struct {
 		seed uint64
 		why  string
 	}{
@@ -36,14 +36,11 @@ func TestRegressionSeeds(t *testing.T) {
 		{10617, "sim: a slow commit returned its error after the faults had ended"},
 		{23282, "sim: the only disk that linked two attempts of one write was wiped"},
 	} {
-		if isSkipped(i) {
-			continue
-		}
 		if r := Run(t, tt.seed, plan.Config{Scenes: []plan.Scene{}}); r.Failed() {
 			t.Errorf("%s\n%s", tt.why, Explain(t, r))
 		}
 	}
-	for i, tt := range []struct {
+	for _, tt := range []struct {
 		seed   uint64
 		scenes []plan.Scene
 		why    string
@@ -65,9 +62,6 @@ func TestRegressionSeeds(t *testing.T) {
 		{3001771, nil, "quarantine: the receipt of an increment waited for an operator, who could not resolve it"},
 		{20047, []plan.Scene{plan.SceneFolded}, "sim: three disks were rolled back, one undetectably, after a vector clock was compacted"},
 	} {
-		if isSkipped(i) {
-			continue
-		}
 		if r := Run(t, tt.seed, plan.Config{Scenes: tt.scenes}); r.Failed() {
 			t.Errorf("%s\n%s", tt.why, Explain(t, r))
 		}
@@ -107,9 +101,6 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 		1798718433018356: "sim: only the losing side of a partition knew of a removal, and the operator did not repeat it",
 		1798806608013515: "watch: a collected key was written again with a smaller n, and its read failed forever",
 	} {
-		if !trials.Slow() && seed%5 != 0 { // a quick run takes about every fifth seed
-			continue
-		}
 		p := plan.Draw(seed, plan.Config{Watched: true})
 		p.Seed += delayOffsets[seed]
 		if r := Execute(t, p); r.Failed() {
@@ -120,6 +111,7 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 
 // TestMixedRegressionSeeds is like [TestRegressionSeeds], for mixed plans.
 func TestMixedRegressionSeeds(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	delayOffsets := map[uint64]uint64{7223: 57} // see TestWatchedRegressionSeeds
 	for seed, why := range map[uint64]string{
 		31:       "read: a context that covered a collected write needed a node that garbage collection had left out",

@@ -12,6 +12,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -26,6 +27,7 @@ type resizeScene struct {
 
 func playResizeScene(t *testing.T, nodes, database int, play func(*resizeScene)) {
 	t.Helper()
+	trials.SkipUnlessSlow(t)
 	synctest.Test(t, func(t *testing.T) {
 		s := &resizeScene{linearRun: newLinearRun(1, LinearConfig{}, nodes), t: t, database: database}
 		s.start()

@@ -21,6 +21,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
@@ -32,6 +33,7 @@ var noTokenFlag = flag.Bool("sessions.notoken", false, "run TestSessions without
 // TestSessions checks causality across keys under random faults. The flags -sim.seed, -sim.from, -sim.seeds, -sim.regions
 // and -sim.log work as for TestSim.
 func TestSessions(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	first, count := *fromFlag, cmp.Or(*seedsFlag, runCount(8, 30))
 	if *seedFlag >= 0 {
 		first, count = uint64(*seedFlag), 1
@@ -65,6 +67,7 @@ func TestSessions(t *testing.T) {
 }
 
 func TestSessionSeedRepeatsItsTrace(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for seed := range cmp.Or(*seedsFlag, 3) {
 		if first := runSessions(t, seed, true).sched.TraceHash(); first != runSessions(t, seed, true).sched.TraceHash() {
 			t.Errorf("seed %d has two traces", seed)

@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
@@ -29,6 +30,7 @@ const smallNCheckTime = 12 * time.Second
 
 func playSweepScene(t *testing.T, roundTrip time.Duration, play func(sweepScene)) {
 	t.Helper()
+	trials.SkipUnlessSlow(t)
 	p := plan.Plan{Nodes: 5, Keys: 1, RoundTrip: roundTrip, Repairs: core.RepairOptions{OldWrites: time.Second}}
 	directPlan(t, p, func(_ *testing.T, w *world, d director) {
 		owners := w.ownersOf(w.key(0), kv.MaxN)

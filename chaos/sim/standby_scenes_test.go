@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage/keys"
 )
@@ -21,6 +22,7 @@ import (
 // playStandbyScene passes play one of a standby's four nodes, which has just begun to follow.
 func playStandbyScene(t *testing.T, play func(r *standbyRun, m *machine, stopFollower func())) {
 	t.Helper()
+	trials.SkipUnlessSlow(t)
 	synctest.Test(t, func(t *testing.T) {
 		r := newStandbyRun(t, 1, make(map[string]int))
 		defer r.stopAll()

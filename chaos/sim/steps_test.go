@@ -33,6 +33,7 @@ type stepScene struct {
 
 func playStepScene(t *testing.T, seeds uint64, play func(stepScene)) {
 	t.Helper()
+	trials.SkipUnlessSlow(t)
 	for seed := uint64(0); seed < seeds && !t.Failed(); seed++ {
 		synctest.Test(t, func(t *testing.T) {
 			r := newLinearRun(seed, LinearConfig{}, 3)
@@ -140,7 +141,6 @@ func (s stepScene) pushLongList(key string) {
 }
 
 func TestDeleteOfLongListSparesLaterPushes(t *testing.T) {
-	trials.SkipUnlessSlow(t)
 	playStepScene(t, 1, func(s stepScene) {
 		s.pushLongList("jobs")
 		var later []string
@@ -212,7 +212,6 @@ func TestDelayedStepKeepsItsExpiry(t *testing.T) {
 }
 
 func TestReadOfSeveralPagesSeesOneVersion(t *testing.T) {
-	trials.SkipUnlessSlow(t)
 	playStepScene(t, 2, func(s stepScene) {
 		s.expectReply(ungroupedDB, "ZADD top 0 a"+numberWords("1 m%d", 1100), "1101")
 		s.runBeside(func(i int) {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
@@ -50,6 +51,7 @@ func (w *world) findMovedKey(next *ring.Layout) (kv.Key, *machine) {
 // change at that replica without an event. The watcher resumes at the non-member, which has not learned of the rebalancing,
 // and must receive the change from the other replicas.
 func TestWatchAtNonMemberThatMissedARebalancing(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	directScene(t, 4, core.RepairOptions{}, func(t *testing.T, w *world, d director) {
 		t.Helper()
 		members := plan.Members(4)

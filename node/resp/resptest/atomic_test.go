@@ -250,6 +250,7 @@ func TestExistingDatabaseKeepsItsGroups(t *testing.T) {
 // bucket without making it linearizable. It must then behave like any other non-linearizable bucket. Commands
 // that need atomicity must fail with an error that says how to make the bucket linearizable.
 func TestGroupedBucketWithoutHomes(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	n, err := node.Start(t.Context(), nodeConfig(t.TempDir()), zap.NewNop())
 	if err != nil {
 		t.Fatal(err)

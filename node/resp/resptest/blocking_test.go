@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 func TestSortedSetPopsWithoutProducer(t *testing.T) {
@@ -224,6 +226,7 @@ func TestKillBlockedClient(t *testing.T) {
 
 // A blocked client uses little more memory than an idle client.
 func TestBlockedClientMemory(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	if testing.Short() {
 		t.Skip("short runs use the race detector, which doubles the size of stacks")
 	}

@@ -101,6 +101,7 @@ func TestPipeline(t *testing.T) {
 // Pipelined additions to one key are stored as a batch, but each gets the same reply as if it had been sent
 // separately.
 func TestPipelinedAdditions(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	c := connect(t)
 	random := rand.New(rand.NewPCG(1, 2))
 	pick := func(of ...string) string { return of[random.IntN(len(of))] }

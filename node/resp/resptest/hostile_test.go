@@ -15,6 +15,7 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zaptest/observer"
 
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/node"
 )
 
@@ -72,6 +73,7 @@ func corruptArgs(args []string, random *rand.Rand) []string {
 // TestHostileArguments sends commands with corrupted arguments. The node may reject a command, but it must
 // reply and must not panic.
 func TestHostileArguments(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	core, logged := observer.New(zap.ErrorLevel)
 	n, err := node.Start(t.Context(), nodeConfig(t.TempDir()), zap.New(core))
 	if err != nil {

@@ -70,6 +70,7 @@ func directlyAndInScripts(t *testing.T, test func(c checker, key string)) {
 }
 
 func TestLongMembersKeepRedisOrder(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	directlyAndInScripts(t, func(c checker, key string) {
 		names := longNames()
 		for _, name := range names {
@@ -152,6 +153,7 @@ func numberedCommand(command, key string, n, times int) []string {
 // One command can write, rename and delete a large collection. At full size, the sorted set has more members
 // than Starling 0.3 could change in one atomic write.
 func TestOneCommandChangesManyItems(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	skipIfShort(t)
 	n, length := kv.MaxPendingWritesOld+1000, 100_000
 	if !trials.Slow() {
@@ -182,6 +184,7 @@ func TestOneCommandChangesManyItems(t *testing.T) {
 }
 
 func TestTooLargeCommandChangesNothing(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	c := checker{conn: connect(t), t: t}
 	for _, command := range []string{"SADD", "RPUSH", "HSET"} {
 		args := append(make([]string, 0, 20), command, t.Name())

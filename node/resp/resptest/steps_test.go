@@ -14,6 +14,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 )
@@ -69,6 +70,7 @@ func expectOneStep(t *testing.T, key string, before, after int, change func()) {
 }
 
 func TestScriptReplacesLargeKey(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	c := fillSortedSet(t, "replaced", largeKeyMembers)
 	c.expect(t, "EXPIRE replaced 1000", "1")
 	const script = `redis.call('zadd', KEYS[1], 1, 'early') redis.call('del', KEYS[1]) redis.call('zincrby', KEYS[1], 2, ARGV[1]) `
@@ -109,6 +111,7 @@ func TestHalfOfLargeSortedSetIsRemovedInSteps(t *testing.T) {
 }
 
 func TestHTTPDeletesLargeCollectionInOneStep(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	c := fillSortedSet(t, "mixed", largeKeyMembers)
 	httpRequest(t, http.MethodPost, "/hash/redis-8~one/mixed", "", `{"set": {"name": "Ann"}}`)
 	httpRequest(t, http.MethodPost, "/counter/redis-8~one/mixed", "", `{"add": 7}`)
@@ -124,6 +127,7 @@ func TestHTTPDeletesLargeCollectionInOneStep(t *testing.T) {
 }
 
 func TestHTTPReadsOneVersion(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	c := connect(t)
 	c.doLine("SELECT 8")
 	c.expect(t, "ZADD paged 1 a", "1")
@@ -175,6 +179,7 @@ func TestLargeReadBesideWriter(t *testing.T) {
 }
 
 func TestTransactionListsKeysOfGroup(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	skipIfShort(t)
 	c := connect(t)
 	for _, line := range []string{"SELECT 15", repeatArgs("MSET", 2500, "k%d v"), "WATCH k1", "MULTI", "FLUSHDB", "SET a 1", "DBSIZE"} {
@@ -228,6 +233,7 @@ func TestValuesWithEqualChecksumsStayApart(t *testing.T) {
 
 // The transaction's replies use up its memory. DEL then removes the string, but cannot read the list.
 func TestLimitStopsNoCommandHalfway(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	skipIfShort(t)
 	c := connect(t)
 	c.do("SET", "{limit}a", strings.Repeat("v", 1<<20-len("$1048564\r\n\r\n")))
@@ -255,6 +261,7 @@ func TestStoppedScriptInTransactionWritesNothing(t *testing.T) {
 }
 
 func TestHTTPDeletesCounterThatOutlivedItsSibling(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	httpRequest(t, http.MethodPut, "/buckets/outlived", "", `{"home": true}`)
 	for value, want := range map[string]int{"10": http.StatusNotFound, "text": http.StatusOK} {
 		getStatus := func() int {

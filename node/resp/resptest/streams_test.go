@@ -5,6 +5,8 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 func TestStreams(t *testing.T) {
@@ -169,6 +171,7 @@ func TestConsumersWait(t *testing.T) {
 
 // DEL removes a stream even if its consumer groups have more records than one atomic write can remove.
 func TestManyPending(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	skipIfShort(t)
 	const each, rounds = 10_000, 6
 	c := connect(t)

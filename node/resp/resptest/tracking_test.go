@@ -6,6 +6,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 func connectTracking(t *testing.T) *conn {
@@ -42,6 +44,7 @@ func (c *conn) expectInvalidation(t *testing.T, cause, key string) {
 }
 
 func TestEveryChangeInvalidates(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	skipIfShort(t)
 	for _, db := range []string{"0", "8"} {
 		writer := connect(t)
@@ -139,6 +142,7 @@ func checkTrackingAccess(t *testing.T, address, url, admin string) {
 }
 
 func TestExpiryInvalidates(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	c, writer := connectTracking(t), connect(t)
 	writer.do("SADD", t.Name(), "a")
 	writer.do("PEXPIRE", t.Name(), "1500")

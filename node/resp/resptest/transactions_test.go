@@ -4,6 +4,8 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 func TestTransactions(t *testing.T) {
@@ -195,6 +197,7 @@ func TestWatchNoticesChanges(t *testing.T) {
 // A transaction that is too large for one atomic write runs command by command. If it follows a WATCH, it is
 // rejected instead.
 func TestLongTransaction(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	skipIfShort(t)
 	c := connect(t)
 	fill := func(key string, commands int, padding string) string {

@@ -6,10 +6,13 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 // Long lexicographic ranges use the score index if all scores are equal. The replies must be those of a listing by name.
 func TestLongLexicographicRanges(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	long := "m100" + strings.Repeat("x", 3000)
 	names := append(strings.Fields(repeatArgs("", 200, "m%03d")), "", "\x00", long+"a", long+"b", long+"c")
 	slices.Sort(names)

@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 	"pgregory.net/rapid"
 
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/engine"
@@ -124,6 +125,7 @@ func (d *disk) expectBlobSpace(tb testing.TB, values int) {
 // Large values fill several blob files and stay out of the tables. Overwrites and deletes free their space,
 // and files that become empty are removed.
 func TestBlobsAreFreed(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	const values = 1100
 	d := newBlobDisk(t)
 	e := d.Open(t)
@@ -272,6 +274,7 @@ func TestFlippedBitInABlob(t *testing.T) {
 // The scrub reports a value whose blob is destroyed, cut off or missing, and a copy from another replica
 // repairs it. The value is never reported as absent.
 func TestDestroyedBlobIsRepaired(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	const key = 17 // its value is large
 	for name, destroy := range map[string]func(path string) error{
 		"overwritten": func(path string) error { return os.WriteFile(path, bytes.Repeat([]byte{0xa5}, 1<<20), 0o600) },
@@ -407,6 +410,7 @@ func TestBlobsLikeAMap(t *testing.T) {
 
 // Readers always get a whole value while a writer overwrites it and its old blobs are being freed.
 func TestBlobsUnderConcurrency(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	d := newBlobDisk(t)
 	e := d.Open(t)
 	defer e.Close()

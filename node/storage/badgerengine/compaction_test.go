@@ -155,6 +155,7 @@ func TestPauseDurations(t *testing.T) {
 // Compactions must be paused. The throttle depends on the text of a badger log message, so this test fails if
 // a new version of badger changes that text.
 func TestCompactionsPause(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	d := newDisk(t)
 	e := d.Open(t)
 	p, l := d.lastEngine(t).throttle, d.lastEngine(t).wal
@@ -176,6 +177,7 @@ func TestCompactionsPause(t *testing.T) {
 // Damage that occurs while the engine is open is repaired before a compaction reads it, even if the program has
 // its own tracer provider.
 func TestCompactionsReadNoDamage(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for _, installed := range []string{"never", "before", "after"} {
 		t.Run("provider installed "+installed, func(t *testing.T) {
 			d := newFilledDisk(t)

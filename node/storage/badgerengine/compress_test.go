@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/internal/dev/sampledata"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/keys"
@@ -68,6 +69,7 @@ func TestCompressionWaitsUntilAllowed(t *testing.T) {
 
 // Each loss would destroy the last copy, if the one before it had not been repaired.
 func TestLostDictionary(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	m := openModelDisk(t, nil)
 	m.writeOrders(0, 100, "")
 	removeFile := func() { m.check(os.Remove(m.e.dictionaryPath(1))) }

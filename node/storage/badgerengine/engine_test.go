@@ -92,6 +92,7 @@ func waitForLock(t *testing.T, dir string) {
 // Close must return if the disk fails, although badger would retry its flush forever. The committed writes
 // survive in the write-ahead logs.
 func TestCloseOnAFailingDisk(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	d := newDisk(t)
 	s := openStore(t, d)
 	fillStore(t, s, 0, 100)

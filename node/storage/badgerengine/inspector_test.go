@@ -83,6 +83,7 @@ func TestTablesDeletedDuringInspection(t *testing.T) {
 
 // A truncated or removed file counts as damage if the manifest still lists the table.
 func TestLiveTableEmptiedOrRemoved(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	original := readFiles(t, newFilledDisk(t).path)
 	want := map[string]error{"truncated": engine.ErrCorrupt, "removed": datadir.ErrIncomplete}
 	for name, inspect := range inspections {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/dgraph-io/badger/v4/table"
 
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/keys"
@@ -195,6 +196,7 @@ var losses = map[string]func(*testing.T, *badgerEngine){
 }
 
 func TestLostKeysNeverPassForAbsent(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for name, loseRecords := range losses {
 		t.Run(name, func(t *testing.T) {
 			d := newDisk(t)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/dgraph-io/badger/v4"
 
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/storage/engine"
@@ -35,6 +36,7 @@ func TestEmptyFiles(t *testing.T) {
 
 // The unflushed writes of a killed process survive a restart with smaller memtables.
 func TestSmallerMemtablesAfterAKill(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	d := newDisk(t)
 	e, err := d.openWith(Options{MemTableSize: 4 * minMemTable})
 	if err != nil {
@@ -137,6 +139,7 @@ func TestManifestGrowsWhileRead(t *testing.T) {
 }
 
 func TestTableMissingOrTruncated(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for name, corrupt := range map[string]func(path string) error{
 		"missing":    os.Remove,
 		"empty":      func(path string) error { return os.Truncate(path, 0) },

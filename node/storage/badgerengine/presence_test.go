@@ -18,6 +18,7 @@ import (
 	"github.com/dgraph-io/badger/v4/pb"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/internal/bitflip"
@@ -83,6 +84,7 @@ func overwriteStart(path string, text []byte) error {
 }
 
 func TestLogOverwrittenByEarlierCopy(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for _, wasChecked := range []bool{false, true} { // whether a check has seen the commit that the copy lacks
 		d, e := openWithAllFiles(t)
 		path := d.findFile(t, "engine/*.mem")
@@ -104,6 +106,7 @@ func TestLogOverwrittenByEarlierCopy(t *testing.T) {
 }
 
 func TestLostFilesStopWrites(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	files := []string{"engine/*.mem", "engine/*.sst", "engine/MANIFEST", "engine/blobs/*.blob"}
 	for _, c := range []struct {
 		name     string
@@ -141,6 +144,7 @@ func TestLostFilesStopWrites(t *testing.T) {
 }
 
 func TestRestartOnceFilesAreBack(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for _, pattern := range []string{"", "STARLING", "engine", "engine/*.mem", "engine/*.sst", "engine/MANIFEST", "engine/blobs/*.blob"} {
 		t.Run(pattern, func(t *testing.T) {
 			d, e := openWithAllFiles(t)
@@ -239,6 +243,7 @@ func TestLogLostAroundCrash(t *testing.T) {
 }
 
 func TestOwnDeletionsAreNoLoss(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	d, _ := openWithAllFiles(t)
 	doomed := []string{d.findFile(t, "engine/*.sst"), d.findFile(t, "engine/blobs/*.blob")} //nolint:prealloc // only three
 	mustSucceed(t, d.live.Close())

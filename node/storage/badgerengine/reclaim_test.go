@@ -163,6 +163,7 @@ func TestReclaimSchedule(t *testing.T) {
 
 // The engine starts with only flushed tables, which badger cannot be asked to compact.
 func TestQuietEngineCompactsByItself(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	m := openModelDisk(t, nil)
 	m.startAutomaticCompaction(0)
 	m.expectFreed(m.awaitCompaction())
@@ -276,6 +277,7 @@ func TestCompactionRefusals(t *testing.T) {
 
 // A continuous backup takes each snapshot before it releases the previous one.
 func TestCompactionDuringContinuousBackup(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for _, force := range []bool{false, true} {
 		m := openModelDisk(t, func(o *Options) { o.reclaim.snapshotWait = time.Minute })
 		snapshot, err := m.e.Snapshot()
@@ -343,6 +345,7 @@ func TestForcedCompactionErases(t *testing.T) {
 }
 
 func TestCompactionUnderLoad(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	m := openModelDisk(t, nil)
 	m.writeDeepGarbage()
 	kept := m.model["r00500"]
@@ -374,6 +377,7 @@ func TestCompactionUnderLoad(t *testing.T) {
 
 // The engine is closed during a step. A copy of its files from that moment stands for a killed process.
 func TestCloseAndKillDuringCompaction(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	var hold atomic.Bool
 	begun, resume := make(chan struct{}), make(chan struct{})
 	m := openModelDisk(t, func(o *Options) {
@@ -412,6 +416,7 @@ func TestCloseAndKillDuringCompaction(t *testing.T) {
 
 // Without the interception, Flatten would compact both flushed tables in one call.
 func TestStepRunsOneCompaction(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	var compactions atomic.Int32
 	m := openModelDisk(t, func(o *Options) {
 		o.Compacting = func() func() { compactions.Add(1); return func() {} }

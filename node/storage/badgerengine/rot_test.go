@@ -120,6 +120,7 @@ func latestRevision(key uint64) uint64 { return key % 4 }
 // operator, or return correct data for every key that it does not know to be damaged. After a repair from
 // another replica, all data must be correct, and a restart must find no damage.
 func TestRot(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	rounds := *rotFlag
 	switch {
 	case rounds > 0:

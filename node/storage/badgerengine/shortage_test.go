@@ -8,6 +8,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/engine"
 )
@@ -57,6 +58,7 @@ func useUpFiles(t *testing.T) (release func()) {
 // compactions. Writes must wait and then succeed, the engine must report the shortage, and no data may be
 // lost.
 func TestFileDescriptorShortage(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	d := newDisk(t)
 	s := openStore(t, d)
 	waiter, ok := d.live.Checker.(engine.Waiter)

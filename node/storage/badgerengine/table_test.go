@@ -13,6 +13,7 @@ import (
 
 // A single flipped bit anywhere in a table is corrected.
 func TestRepairFlippedBit(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	d := newDisk(t)
 	s := openStore(t, d)
 	fillStore(t, s, 0, 600)

@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/enginetest"
 )
@@ -110,6 +111,7 @@ func evictTables(t *testing.T, d *disk) {
 
 // A lookup that misses the page cache reads only the pages of its block. A scrub must not have loaded them.
 func TestLookupReadsLittle(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	const values, lookups = 24_000, 40
 	e := newColdEngine(t, values)
 	cold, _ := diskTraffic(t)
@@ -131,6 +133,7 @@ func TestLookupReadsLittle(t *testing.T) {
 
 // A scan of cold data reads little more than it uses, whether its range or its caller ends it.
 func TestColdScanReadsLittle(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	e := newColdEngine(t, 24_000)
 	for _, c := range []struct{ from, to, used, want int }{{100, 300, 200, 200_000}, {600, 20_000, 100, 120_000}} {
 		before, _ := diskTraffic(t)
@@ -158,6 +161,7 @@ func TestColdScanReadsLittle(t *testing.T) {
 
 // A scan of cold data does not wait for the disk in page faults, which would stop a Go processor.
 func TestColdScanAvoidsPageFaults(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	const values = 24_000
 	e, seen := newColdEngine(t, values), 0
 	var before, after unix.Rusage
