@@ -50,6 +50,7 @@ func TestLargeLeavesAreNotListed(t *testing.T) {
 // TestLargeLeavesAreReadOnce checks that when many elements of a large collection differ, their Merkle leaf
 // is not scanned again for each key range that is compared.
 func TestLargeLeavesAreReadOnce(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	withCluster(t, 1, 3, 8, func(c *cluster) {
 		cart := kv.Key{Bucket: "cart", Name: "ann"}
 		const items = 20_000

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/base/budget/budgettest"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -437,6 +438,7 @@ func (e *exchange) simulateRestartOf(peer *node) {
 }
 
 func TestDamagedLeafIsRepaired(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for name, lost := range map[string]bool{"a record cannot be read": false, "a record is gone": true} {
 		t.Run(name, func(t *testing.T) {
 			withCluster(t, 1, 3, 4, func(c *cluster) {

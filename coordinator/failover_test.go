@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -121,6 +122,7 @@ func TestReplyOfReplacedHomeLeavesDoubt(t *testing.T) {
 // In a linearizable bucket, failover takes at most half a second when a key's leader stops or its disk hangs.
 // This must hold for the clients of every live node.
 func TestFailedHomeIsReplacedInHalfASecond(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	faults := map[string]nodeFault{
 		"stopped":               {silent: true},
 		"commits hang":          {hangs: true, disk: time.Minute},
@@ -222,6 +224,7 @@ func TestHomeWithoutProgressIsReplaced(t *testing.T) {
 // In a linearizable bucket, a key's new leader first copies the data that it has missed. The copying of a
 // large collection must finish even if it takes longer than any request's timeout.
 func TestCatchUpOutlivesItsRequests(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	runWorld(t, 3, func(w *world) {
 		w.hasHomes = true
 		owners := w.owners(cart)

@@ -50,6 +50,7 @@ func pairProcedure(ctx context.Context, t *Txn, body []byte) ([]byte, error) {
 // Scripts that change two keys atomically stay linearizable when they are mixed with plain writes of one of
 // the keys.
 func TestGroupsChangeInOneStep(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for seed := range trials.Of(150) {
 		var last atomic.Int64
 		checkLinearizable(t, seed, pairModel, oneByOne(pairProcedure), func(rng *rand.Rand, n *node) (any, int, bool) {

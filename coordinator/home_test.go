@@ -267,6 +267,7 @@ var pairModel = porcupine.Model{
 // A change of two fields is atomic under random faults. Even if it was never acknowledged, one field never
 // appears without the other.
 func TestHomesChangeSeveralFieldsAtOnce(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for seed := range trials.Of(150) {
 		var last atomic.Int64
 		checkLinearizable(t, seed, pairModel, oneByOne(readPair), func(rng *rand.Rand, n *node) (any, int, bool) {

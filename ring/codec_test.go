@@ -11,6 +11,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/starling-kv/starling/internal/base/wire"
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 func TestLayoutRoundTrip(t *testing.T) {
@@ -64,6 +65,7 @@ func TestLayoutFormat(t *testing.T) {
 
 // A layout with 1,000 nodes and the maximum number of partitions stays within the size limit.
 func TestLayoutSize(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	t.Parallel()
 	if testing.Short() || underRace {
 		t.Skip("SKIPPED under -short or -race: the largest layout")

@@ -384,6 +384,7 @@ func powerOfTwo(n int) int {
 
 // Fifty consecutive changes neither degrade the balance nor move much more data than necessary.
 func TestFiftyChanges(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	changes := 50
 	if underRace {
 		changes = 5

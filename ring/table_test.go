@@ -17,6 +17,7 @@ var tableSizes = []int{3, 4, 5, 10, 30, 100, 300, 1000}
 // TestTable prints the measurements of placement quality and checks them against the goals. DESIGN.md
 // explains the columns.
 func TestTable(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for _, shares := range [][]int{nil, {1, 1, 1}, {6, 5, 4, 3, 2}} {
 		var out strings.Builder
 		fmt.Fprintf(&out, "\nmembers of equal weight, zones %v\n", shares)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/starling-kv/starling/bench/proxy"
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 )
@@ -96,6 +97,7 @@ func TestWithoutFaultAllPasses(t *testing.T) {
 
 // A call whose frame is dropped times out, and the connection stays open.
 func TestDrop(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	one, p := startBehindProxy(t, echo)
 	if err := call(t, one, []byte("before"), longTimeout); err != nil {
 		t.Fatal(err)

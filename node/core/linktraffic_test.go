@@ -311,6 +311,7 @@ func TestLinkDetectsOnlyRollbacksOfWholeCluster(t *testing.T) {
 }
 
 func TestLinkIsolatesOddRecords(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	runLinked(t, func(t *testing.T, east, west *linkedCluster) {
 		t.Helper()
 		data := make([]byte, 13<<20)

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/engine"
@@ -41,6 +42,7 @@ func optionsWithCache(c engine.Cache) storage.Options {
 // A read never returns a value older than one that was acknowledged or read before, however reads, commits
 // and evictions interleave.
 func TestCacheIsNeverStale(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	s := open(t, memory.New(), optionsWithCache(newLossyCache(7)))
 	const keys, writes, readers = 4, 3000, 4
 	var seen [keys]atomic.Int64 // highest value of each key that was acknowledged or read

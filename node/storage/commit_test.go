@@ -311,6 +311,7 @@ func sameRecord(a, b kv.Record) bool {
 // A crash may lose any subset of the unsynced commits. No such loss may leave a record that refers to
 // separately stored data (a large value, or a part of the record) that is missing.
 func TestNoLossLeavesDanglingReferences(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	scenarios := map[string]func(s *storage.Store, mint func() vclock.Actor) error{
 		"a value larger than a transaction": func(s *storage.Store, mint func() vclock.Actor) error {
 			return submit(s, slot("key"), false, put(mint, text(1, 1<<20), replaceAll))

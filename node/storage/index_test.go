@@ -174,6 +174,7 @@ func touchKey(l workload, results chan<- error) error {
 
 // The key index matches the records, whichever unsynced commits a crash loses.
 func TestIndexSurvivesCrashes(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for seed := range trials.Of(100) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			random := rand.New(rand.NewPCG(seed, 11))

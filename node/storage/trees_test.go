@@ -158,6 +158,7 @@ func treeOptions(seed uint64, random *rand.Rand) storage.Options {
 // The Merkle trees match the records after repeated crashes, whichever unsynced commits are lost, even during
 // a checkpoint.
 func TestTreesSurviveCrashes(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	rebuilt := uint64(0)
 	for seed := range trials.Of(300) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) { rebuilt += crashTrees(t, seed) })

@@ -18,6 +18,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/starling-kv/starling/internal/dev/trials"
 )
 
 // typeChecker type-checks edited files against the rest of their packages. It takes the dependencies from the build cache,
@@ -108,6 +110,7 @@ func (c *typeChecker) check(edited map[string][]byte) error {
 }
 
 func TestTypeCheckerRejectsStaleEdits(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	root := filepath.Join("..", "..", "..")
 	bug := plantedBug{file: "vclock/set.go", old: "s.Clock.Merge(t.Clock), Live: mergeLive(s, t)}"}
 	checker := newTypeChecker(t, root, []plantedBug{bug})

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/node/transport/transporttest"
@@ -11,6 +12,7 @@ import (
 
 // The simulated transport must pass the conformance tests that all transports share.
 func TestTransportConforms(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for _, c := range transporttest.Cases() {
 		t.Run(c.Name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) { runConformanceCase(t, c) })

@@ -204,6 +204,7 @@ func findOverwriteViolation(seed uint64, without string) string {
 
 // TestOverwritesInAnyOrder checks that an overwrite replaces all earlier writes and no later one, and that writes never replace each other.
 func TestOverwritesInAnyOrder(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for seed := range trials.Of(50_000) {
 		if violation := findOverwriteViolation(seed, ""); violation != "" {
 			t.Fatalf("seed %d: %s", seed, violation)

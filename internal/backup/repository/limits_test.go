@@ -123,6 +123,7 @@ func TestSpansBeyondThePartitionsAreRefused(t *testing.T) {
 }
 
 func TestLargestManifestOpens(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	var m backup.Manifest
 	for p := range 1 << 16 {
 		m.Parts = append(m.Parts, backup.Part{Reap: math.MaxUint64, Root: math.MaxUint64, Records: math.MaxUint64, Items: math.MaxUint64})

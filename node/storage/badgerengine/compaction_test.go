@@ -108,6 +108,7 @@ func compactorsRunning() bool {
 // The engine must report both the start and the end of every compaction through Options.Compacting. The node
 // runs extra threads during a compaction, and relies on the second report to release them.
 func TestCompactionsAreAnnounced(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	var begun, ended atomic.Int64
 	o := smallOptions
 	o.Compacting = func() func() {

@@ -103,6 +103,7 @@ func TestLostDictionary(t *testing.T) {
 }
 
 func TestForcedCompactionErasesDictionaries(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	m := openModelDisk(t, nil)
 	m.writeOrders(0, 20, "secret")
 	m.writeOrders(20, 400, "")

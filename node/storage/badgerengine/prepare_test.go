@@ -69,6 +69,7 @@ func TestManifestMissing(t *testing.T) {
 }
 
 func TestManifestTruncatedOrChanged(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	d := newFilledDisk(t)
 	text, err := os.ReadFile(d.enginePath(badger.ManifestFilename))
 	if err != nil {

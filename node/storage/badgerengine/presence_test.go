@@ -227,6 +227,7 @@ func checkRestartKnowsLoss(t *testing.T, d *disk) {
 }
 
 func TestLogLostAroundCrash(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	for _, c := range []struct {
 		apply func(string) error
 		want  engine.LogState

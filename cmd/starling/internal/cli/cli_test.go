@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/node"
 )
 
@@ -149,6 +150,7 @@ func TestChaosRefusesBadFlags(t *testing.T) {
 }
 
 func TestBenchErrors(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	newFakeCluster(t, 1)
 	for _, tt := range []struct {
 		args   []string

@@ -14,11 +14,13 @@ import (
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/dev/devcluster"
 	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/node"
 )
 
 // The commands slowlog, hotkeys, repair-log and log-level cover all nodes through any one, and name a node that is down.
 func TestDiagnosticCommands(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	t.Parallel()
 	plan := devcluster.Plan{Nodes: 2, PortBase: clustertest.FreePortBase(t, 2)}
 	audited, auditLines := observer.New(zap.InfoLevel)

@@ -11,10 +11,12 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/node"
 )
 
 func TestServeExitsDespiteStalledLog(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	t.Chdir(t.TempDir())
 	unread, stderr := io.Pipe()
 	defer unread.Close()
