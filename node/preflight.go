@@ -40,7 +40,7 @@ func Preflight(ctx context.Context, cfg Config, log *zap.Logger) []doctor.Findin
 		}
 	}
 	if len(found) == 0 {
-		found = slices.Concat(n.checkDiskSpace(), n.checkSeeds(), n.checkStoredData()) //nolint:contextcheck // a store always closes fully
+		found = slices.Concat(n.checkDiskSpace(), n.checkSeeds(), n.checkStoredData())
 	}
 	if datadir.IsInMemory(datadir.NearestExisting(cfg.Dir)) {
 		found = append(found, doctor.DescribeVolatileDisk(cfg.Name))

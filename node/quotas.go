@@ -32,7 +32,7 @@ func (u usageService) trackQuotas(ctx context.Context) {
 			continue
 		}
 		quotas := usage.ListQuotas(t)
-		if err := u.measureQuotas(quotas); err != nil {
+		if err := u.measureQuotas(quotas); err != nil { //nolint:contextcheck // a write of metadata always finishes
 			u.log.Debug("could not measure the buckets that have a quota; retrying", zap.Error(err))
 			if pause = 0; time.Since(succeeded) > quotaFailureDelay {
 				u.quotaFailure.Store(new(err.Error()))

@@ -92,6 +92,7 @@ func (n *Node) watchSecrets(ctx context.Context) {
 		if n.secrets.setProblem(read.problem) {
 			n.log.Warn("the secret file needs attention", zap.String("problem", read.problem))
 		}
+		//nolint:contextcheck // a write of metadata always finishes
 		if err := n.rotateSecrets(read.listed); background.Secrets.ReportFor(n.log, "rotation", err) != nil {
 			n.log.Error("could not apply the secrets from the secret file", zap.Error(err))
 		}

@@ -87,6 +87,7 @@ func (n *Node) watchFixedSettings(ctx context.Context) {
 		actual := n.readActualSettings()
 		names, next := setting.FindIgnored(configured, actual, applied)
 		// The next round repeats a failed write.
+		//nolint:contextcheck // a write of metadata always finishes
 		if !maps.Equal(next, applied) && n.storeIfChanged(core.MetadataApplied, health.EncodeSettings(next)) == nil {
 			applied = next
 		}

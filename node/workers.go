@@ -21,6 +21,7 @@ const (
 // listWorkers returns the background loops that start in a phase. Those of the data path are listed in core/workers.go.
 func (n *Node) listWorkers(p phase) []background.Worker {
 	files, hasFiles := n.certificate.(*certificate.Files)
+	certificateWatch := background.Worker{Name: "certificate", Run: n.watchCertificate}
 	switch p {
 	case phaseOpening:
 		return []background.Worker{
@@ -46,7 +47,7 @@ func (n *Node) listWorkers(p phase) []background.Worker {
 			{Name: "history", Run: n.recordHistory},
 			{Name: "quotas", Run: n.sizes.trackQuotas},
 			{Name: "readiness", Run: inspector{n}.awaitReady},
-			{Name: "certificate", Run: n.watchCertificate},
+			certificateWatch,
 			{Name: "log_output", Run: n.watchLogQueue},
 			{Name: "secret_file", Run: n.pollSecretFile},
 			{Name: "secrets", Run: n.watchSecrets},
@@ -54,7 +55,7 @@ func (n *Node) listWorkers(p phase) []background.Worker {
 		}
 	case phaseStandby:
 		return []background.Worker{
-			{Name: "certificate", Run: n.watchCertificate},
+			certificateWatch,
 			{Name: "standby", Run: n.runStandby, Owner: &n.storeWriters},
 			{Name: "replacement", Run: n.replaceStandbyMember, Skip: !n.sharesName},
 		}
