@@ -97,33 +97,32 @@ func TestSlowCoordinatorGetsNoRival(t *testing.T) {
 				s.sched.Schedule(s.sched.Now()+shortStall, "resume", resume)
 			}
 			s.must(s.putThrough(s.findForwarder(), coordinator.Put{Value: []byte("old")}))
+			for s.countValuesAt(fast) == 0 {
+				s.wait(time.Millisecond)
+			}
 			for range kv.MaxIDs + 1 {
+				s.wait(time.Millisecond)
 				p := overwriteWith("new")
 				p.WriteID, p.FirstAttempt, p.Options = s.newID(0), true, coordinator.Options{W: quorum.One}
-				s.must(s.put(s.findHolder(fast, other), p))
+				s.must(s.put(fast, p))
 			}
 			s.wait(stepGap)
-			s.expectValues("new")
+			if got := s.countValuesAt(fast); got != 1 {
+				t.Errorf("the key has %d values after it was overwritten", got)
+			}
 		})
 	}
 }
 
-// findHolder returns the first of the given replicas that has a record of the key.
-func (s *overwriteScene) findHolder(replicas ...int) int {
+// countValuesAt returns how many values a read of one replica shows.
+func (s *overwriteScene) countValuesAt(at int) int {
 	s.t.Helper()
-	for {
-		for _, i := range replicas {
-			var got coordinator.GetResult
-			s.must(s.callCoordinator(s.replicas[i], func(ctx context.Context, c *coordinator.Coordinator) (err error) {
-				got, err = c.Get(ctx, coordinator.Get{Key: s.subject, Options: coordinator.Options{R: quorum.One}})
-				return err
-			}))
-			if len(got.Values) > 0 {
-				return i
-			}
-		}
-		s.wait(time.Millisecond)
-	}
+	var got coordinator.GetResult
+	s.must(s.callCoordinator(s.replicas[at], func(ctx context.Context, c *coordinator.Coordinator) (err error) {
+		got, err = c.Get(ctx, coordinator.Get{Key: s.subject, Options: coordinator.Options{R: quorum.One}})
+		return err
+	}))
+	return len(got.Values)
 }
 
 // TestWriteLeavesStalledStore sends one write that enters the queue, one that finds the store overdue, and one that is forwarded.
@@ -186,6 +185,21 @@ func TestWriteMovesOnce(t *testing.T) {
 		s.must(s.put(0, coordinator.Put{Value: []byte("7")}))
 		if got := s.sumStats().Forwards; got != 1 {
 			t.Errorf("the write was forwarded %d times", got)
+		}
+	})
+}
+
+// TestRefusalRestartsTheWait lets two replicas in turn keep a write for half of the time after which a silent one gets a rival.
+func TestRefusalRestartsTheWait(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		s.wait(stepGap)
+		for _, m := range s.replicas {
+			s.occupyStore(m, 550*time.Millisecond)
+		}
+		forwarder := s.findForwarder()
+		s.must(s.putThrough(forwarder, coordinator.Put{Value: []byte("7"), Options: coordinator.Options{Hedge: coordinator.HedgeOff}}))
+		if got := forwarder.process.Coordinator().Stats(); got.Forwards != 3 || got.Rescues != 0 {
+			t.Errorf("the write should go to one replica after another: %+v", got)
 		}
 	})
 }

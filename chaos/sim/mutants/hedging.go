@@ -13,6 +13,8 @@ func hedgingBugs() []plantedBug {
 		plant("a write waits for an overdue store", hides, "TestWriteLeavesStalledStore", edit{hedging, "< release.V07", "> release.V06"}),
 		plant("a late write gets a second coordinator", isSame, "TestSlowCoordinatorGetsNoRival",
 			edit{routing, "fanout.RescueDelay(ctx, r.wr.pool.LongestRoundTrip(pl))", "fanout.HedgeCap"}),
+		plant("a refusal shortens the next coordinator's time", isSame, "TestRefusalRestartsTheWait",
+			edit{routing, "if r.tryNext(ctx, pl) { // the new", "if r.tryNext(ctx, pl) && false { // the new"}),
 		plant("an increment moves", isSame, "TestOrderedWritesStayInQueue", edit{hedging, "len(p.Ops) == 0", "true"}),
 		plant("a conditional write moves", isSame, "TestOrderedWritesStayInQueue", edit{hedging, "p.Condition.IsZero()", "true"}),
 		plant("a write below a majority moves", isSame, "TestOrderedWritesStayInQueue", edit{hedging, "p.W.IsMajority(p.N)", "true"}),

@@ -11,8 +11,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A forwarded write is hedged by pings: it pings the replicas as a read asks them, and goes only to the first that replies. Sending the
-// write itself to a second replica would save that round trip, but its ID makes two attempts count as one only while the key remembers it:
+// Before a node forwards a write, it pings the best replica, and the next one too if that reply is late. The write goes only to the first
+// that replies. Hedging the write itself would save that round trip, but two attempts count as one only while the key remembers their ID:
 //
 //  1. A slow replica gives the first attempt a version, and has not sent it yet.
 //  2. The second attempt is acknowledged. Further writes replace its value, and after 128 of them the key has forgotten the ID.
@@ -24,8 +24,8 @@ import (
 // writes to a node that has just paused.
 const recentReply = 2 * HedgeFloor
 
-// FindResponsive returns the index of the replica that should coordinate a forwarded write. ids are other nodes, best first. It returns 0
-// if a ping would take too long, or if no node replies in time.
+// FindResponsive returns the index of the replica that should coordinate a forwarded write. ids are other nodes, best first. It sends no
+// ping if the best one has just replied, or is so far away that the ping would slow the write down.
 func (p *Pool) FindResponsive(ctx context.Context, ids []kv.NodeID, hedge message.Hedge) int {
 	p.HedgeBudget.Earn(1)
 	if len(ids) < 2 || hedge == message.HedgeOff || deadline.IsDistant(p.RoundTrip(ids[0])) ||
@@ -57,8 +57,8 @@ func (ps *pings) sendNext(ctx context.Context) {
 	ps.pool.Replicas.Progress(ctx, ps.ids[i], ps.Expect(i))
 }
 
-// awaitReply returns the index of the first node that replies, or 0. It pings the next node immediately after a failure, and within the
-// budget for hedges whenever a reply is late.
+// awaitReply returns the index of the first node that replies. It pings the next node immediately after a failure, and within the
+// budget for hedges whenever a reply is late. If none replies in time, it chooses one that it has not pinged, or else the first.
 func (ps *pings) awaitReply(ctx context.Context) int {
 	p, end := ps.pool, time.Now().Add(RescueDelay(ctx, 0)/4)
 	timer := p.AcquireTimer(ps.chooseWait(end))
@@ -80,7 +80,7 @@ func (ps *pings) awaitReply(ctx context.Context) int {
 				continue
 			}
 			if !time.Now().Before(end) {
-				return 0
+				return len(ps.sent) % len(ps.ids)
 			}
 			if ps.hasNext() && p.HedgeBudget.Spend(1) {
 				p.Counters.Hedges.Add(1)

@@ -34,7 +34,7 @@ func (r *router) preferResponsive(ctx context.Context, pl quorum.Plan) {
 	begun := time.Now()
 	i := pool.FindResponsive(ctx, ids, r.put.Hedge)
 	trace.From(ctx).EndWait(trace.StageForward, ids[0], begun)
-	slices.Reverse(rest[:i+1]) // the best candidate has been silent for longest
+	copy(rest, slices.Concat(rest[i:len(ids)], rest[:i])) // the silent replicas come after the others
 	if slow := pool.Latencies.NoteForward(ids[i], ids, pool.Locality(pl.View).Class); slow != 0 && r.put.Hedge == message.HedgeAuto {
 		r.wr.reader.Probe(pl, r.put.Key, slow)
 	}
@@ -75,8 +75,8 @@ func (wr *Writer) chooseQueueLimit(ctx context.Context, p *message.Put, pl quoru
 	return limit
 }
 
-// acceptMove reports whether the failed attempt a has left its replica early. That replica then becomes the last candidate, because it
-// may still be the only one that can coordinate the write.
+// acceptMove reports whether a is the first attempt of a write that may move, and was refused as overloaded. Its replica then becomes the
+// last candidate, because it may still be the only one that can coordinate the write.
 func (r *router) acceptMove(pl quorum.Plan, a attempt) bool {
 	if r.hasMoved || a.From.node != r.firstAt || !isOverloaded(a.Err) || !mayMove(&r.put, pl) {
 		return false

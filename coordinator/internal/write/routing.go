@@ -116,8 +116,8 @@ type attempt = fanout.Outcome[candidate, message.PutResult]
 
 // router finds a node to coordinate a write, by trying candidate nodes in turn. It moves on when a candidate
 // refuses the write without applying it, is disconnected, or stays silent. A silent candidate may still apply
-// the write. That is safe, because replicas deduplicate attempts by their write id. If this node is a
-// replica, it goes first, and no other candidate is tried meanwhile.
+// the write. Replicas then count both attempts as one, as long as the key remembers their write id. If this
+// node is a replica, it goes first, and no other candidate is tried meanwhile.
 type router struct {
 	wr         *Writer
 	put        message.Put // the write, whose id is the same in all attempts
@@ -202,8 +202,9 @@ func (r *router) openAttempts() int {
 // isFirst reports whether no earlier attempt can have run under the write id.
 func (r *router) isFirst() bool { return r.newID && r.openAttempts() == 0 && !r.inDoubt }
 
-// tryOthers forwards the write to the best candidate, and also to the next whenever one refuses it or stays silent for long. The first
-// success ends the wait. All attempts carry one write id, so they count as one write.
+// tryOthers forwards the write to the best candidate, and to the next whenever one refuses it. A replica refuses a write that has waited
+// in its queue for a few milliseconds, or for 200 ms if the write should not move ([mayMove]). If a candidate stays silent for 400 ms,
+// the next one gets the write too, under the same write id, and the first success ends the wait.
 func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResult, error) {
 	delay := fanout.RescueDelay(ctx, r.wr.pool.LongestRoundTrip(pl))
 	if deadline, ok := ctx.Deadline(); ok { // the last candidate must get its turn, even if all others are silent
@@ -233,7 +234,9 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResu
 				return message.PutResult{}, err
 			}
 			awaited, begun = min(awaited+1, len(r.candidates)-1), time.Now()
-			r.tryNext(ctx, pl)
+			if r.tryNext(ctx, pl) { // the new attempt gets the whole delay before it has a rival
+				timer.Reset(delay)
+			}
 		case <-timer.C:
 			if len(r.calls.Results) == 0 && !r.put.WriteID.IsZero() { // startAttempt gives every forwarded write an id
 				r.rescueLate(ctx, pl)
@@ -268,21 +271,22 @@ func (r *router) rescueLate(ctx context.Context, pl quorum.Plan) {
 		r.busy = r.busy[1:]
 		return
 	}
-	before := r.tried
-	if before < len(r.candidates) {
-		trace.From(ctx).MarkPeer(trace.KindHedge, r.candidates[before].node, "hedge: the reply is late, so ask %s to coordinate too")
+	if r.tried < len(r.candidates) {
+		trace.From(ctx).MarkPeer(trace.KindHedge, r.candidates[r.tried].node, "hedge: the reply is late, so ask %s to coordinate too")
 	}
-	r.tryNext(ctx, pl)
-	r.wr.pool.Counters.Rescues.Add(uint64(r.tried - before))
+	if r.tryNext(ctx, pl) {
+		r.wr.pool.Counters.Rescues.Add(1)
+	}
 }
 
-// tryNext starts the attempt of the next candidate, if one is left.
-func (r *router) tryNext(ctx context.Context, pl quorum.Plan) {
+// tryNext starts the attempt of the next candidate, and reports whether one was left.
+func (r *router) tryNext(ctx context.Context, pl quorum.Plan) bool {
 	if r.tried == len(r.candidates) || ctx.Err() != nil {
-		return
+		return false
 	}
 	r.tried++
 	r.startAttempt(ctx, pl, r.candidates[r.tried-1])
+	return true
 }
 
 // startAttempt sends the write to a candidate. The result arrives in r.calls.
