@@ -20,7 +20,7 @@ func budgetBugs() []plantedBug {
 		},
 		{
 			name: "the budget takes its own harm for usual", breaks: "background work slows down when clients do",
-			pkg: pkg, test: "TestShareFollowsLatency",
+			pkg: pkg, test: "TestGradualHarmAddsUp",
 			file: "internal/base/budget/control.go",
 			old:  "if !w.hadWork || !isKnown ||",
 			new:  "if true || !isKnown ||",

@@ -93,6 +93,16 @@ func TestShareFollowsLatency(t *testing.T) {
 	})
 }
 
+// Each step adds only a fifth to the latency. The budget must not get used to that, one step after another.
+func TestGradualHarmAddsUp(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := newMachine()
+		budgettest.StartClients(t, m.Budget, func() time.Duration { return time.Duration(5+m.running.Load()) * time.Millisecond })
+		m.runJob(t, budget.Refill, 20*time.Second)
+		expectBetween(t, "running steps", m.runJob(t, budget.Refill, 10*time.Second), 1.5, 4)
+	})
+}
+
 // Latency that the jobs do not cause must not starve them.
 func TestSlowNodeKeepsItsShare(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
