@@ -38,7 +38,7 @@ of all requests from the wipe until the end of the refill.
 
 Examples:
   starling bench return --set durability=async --json return.json
-  starling bench return --wipe --keys 200000 --duration 10s --set durability=async`
+  starling bench return --wipe --duration 10s --set durability=async`
 }
 
 // Upper limits for a restarted node's catch-up: the p99 latency as a multiple of that in a healthy cluster,
@@ -135,7 +135,9 @@ const refillPollPause = 400 * time.Millisecond
 // refillStep returns a step in which the node loses its disk, and is refilled under load.
 func (c *Return) refillStep(t *trial, r *ReturnReport, load func(*bench.Config)) step {
 	isRefilled := func(ctx context.Context) (bool, error) {
-		_ = sleepStep(refillPollPause)(ctx)
+		if isOver := sleepStep(refillPollPause)(ctx) != nil; isOver {
+			return false, nil // waitUntil reports the timeout
+		}
 		var now schema.Cluster
 		if err := t.Request(ctx, http.MethodGet, t.Nodes[0].Client+"/cluster", &now); err != nil || now.Change != nil {
 			return false, err
