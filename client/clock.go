@@ -22,18 +22,7 @@ func (c *Client) assignWriteID(ctx context.Context, e *endpoint, req *request) e
 	if other := c.pool.findOtherHealthy(e); other != nil {
 		_ = c.sampleClock(ctx, other, secondSampleTimeout) // the write needs only one endpoint
 	}
-	if bounds, ok := c.clock.FindBounds(); ok {
-		return setWriteID(req, kv.WithClusterTime(kv.NewWriteID(bounds.Latest, c.cfg.Random)))
-	}
 	return setWriteID(req, kv.NewWriteID(c.clock.Now(), c.cfg.Random))
-}
-
-// computeRetryDelay returns how long the next attempt must wait to keep the promise of [kv.WithClusterTime].
-func (c *Client) computeRetryDelay(id kv.WriteID, run attemptLog) time.Duration {
-	if run.outcome != kv.Unknown || !kv.HasClusterTime(id) {
-		return 0
-	}
-	return c.clock.Until(id.Issued().Add(2 * kv.ClockMargin))
 }
 
 // sampleClock requests the time from e if the clock needs it. The status of the response does not matter.

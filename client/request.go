@@ -97,7 +97,7 @@ func (c *Client) do(ctx context.Context, req request) (response, error) {
 	req.pinSessionToken(ctx)
 	for {
 		e, wait := c.pool.pick(c.cfg.Now(), run.tried)
-		if err := c.sleep(ctx, max(wait, c.backoffDelay(run), c.computeRetryDelay(req.writeID, run))); err != nil {
+		if err := c.sleep(ctx, max(wait, c.backoffDelay(run))); err != nil {
 			return response{}, run.toError(req, run.abortError(err))
 		}
 		res, err := c.makeAttempt(ctx, e, &req, &run)
@@ -199,9 +199,7 @@ func (c *Client) sendWithTimeout(ctx context.Context, e *endpoint, req request) 
 	began := time.Now()
 	res, err := c.roundTrip(limited, req.targetURL(e.base), req)
 	if err == nil {
-		roundTrip := time.Since(began)
-		c.clock.Observe(e.base.Host, res.header.Get("Date"), roundTrip)
-		c.clock.ObserveExact(res.header.Get(headerTime), roundTrip)
+		c.clock.Observe(e.base.Host, res.header.Get("Date"), time.Since(began))
 	}
 	if wrapped, ok := errors.AsType[*url.Error](err); ok { // unwrap the url.Error, because its text repeats the method and the URL
 		err = wrapped.Err

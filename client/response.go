@@ -18,7 +18,6 @@ const (
 	headerContext  = "X-Starling-Context"
 	headerWriteID  = "X-Starling-Write-Id"
 	headerAttempt  = "X-Starling-Attempt"
-	headerTime     = "X-Starling-Time"
 	headerSiblings = "X-Starling-Siblings"
 	headerChecksum = "X-Starling-Checksum"
 	headerExpires  = "X-Starling-Expires"

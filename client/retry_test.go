@@ -4,7 +4,6 @@ import (
 	"context"
 	"io"
 	"net/http"
-	"strconv"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -27,27 +26,6 @@ func TestEarlyWriteIDIsReplacedOnlyIfNotApplied(t *testing.T) {
 		}
 		if _, err := c.Put(t.Context(), key, Value{}, Write{Blind: true, WriteID: done.WriteID}); err == nil || len(tr.requests) != 3 {
 			t.Errorf("with the caller's ID: %v", err)
-		}
-	})
-}
-
-// The pause lets the bounds of the cluster's time drift apart by more than the usual delay before a retry.
-func TestWriteIDHasTheExactTimeAndItsRetryWaitsForIt(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		const behind = 700 * time.Millisecond
-		timed := step{status: 204, header: headerTime + ": " + strconv.FormatInt(time.Now().Add(-behind).UnixMilli(), 10)}
-		c, tr := newScriptedClient(t, timed, step{status: 504}, step{status: 204})
-		if done, err := c.Delete(t.Context(), key, Write{Overwrite: true}); err != nil || kv.HasClusterTime(done.WriteID) {
-			t.Fatalf("before the client has the exact time: ID %v, %v", done.WriteID, err)
-		}
-		time.Sleep(9 * time.Minute)
-		done, err := c.Delete(t.Context(), key, Write{Overwrite: true})
-		if err != nil || !kv.HasClusterTime(done.WriteID) || !kv.HasClusterTime(deriveWriteID(done.WriteID, 1)) {
-			t.Fatalf("ID %v, %v", done.WriteID, err)
-		}
-		issued := done.WriteID.Issued().Add(behind)
-		if issued.Before(tr.requests[1].at) || tr.requests[2].at.Sub(issued) < 2*kv.ClockMargin {
-			t.Errorf("the ID has the time %v, and the attempts were sent at %v and %v", issued, tr.requests[1].at, tr.requests[2].at)
 		}
 	})
 }

@@ -36,23 +36,6 @@ func NewForwardingID(now time.Time, random func() uint64) WriteID {
 	return id
 }
 
-// ClockMargin is how far the nodes' clocks may differ without harm to the ids from [WithClusterTime].
-const ClockMargin = 20 * time.Millisecond
-
-// clusterTimeTag is in the bytes 9 to 11 of each id from [WithClusterTime]. To release 0.6, it looks like any random bits.
-var clusterTimeTag = [3]byte{0x7e, 0xd7, 0x1d}
-
-// WithClusterTime marks id as having the cluster's time. The client thereby promises two things. Its request began no later than that
-// time, and it sends no retry until twice [ClockMargin] after that time. A delayed attempt can then tell the writes that came before
-// the request from those that came after its acknowledgment.
-func WithClusterTime(id WriteID) WriteID {
-	copy(id[9:], clusterTimeTag[:])
-	return id
-}
-
-// HasClusterTime reports whether id comes from [WithClusterTime].
-func HasClusterTime(id WriteID) bool { return [3]byte(id[9:]) == clusterTimeTag }
-
 func chooseRetryMarker(id WriteID) vclock.Actor {
 	if binary.BigEndian.Uint32(id[12:]) == forwardingTag {
 		return nodeRetries
@@ -89,11 +72,6 @@ const (
 
 // IsEarly reports whether a write id comes from a fast clock. now is the cluster's wall clock time.
 func IsEarly(id WriteID, now time.Time) bool { return id.Issued().Sub(now) > EarlyTolerance }
-
-// HasManyEarlyIDs reports whether early ids make up half of the ids that r can remember. now is the cluster's wall clock time.
-func (r Record) HasManyEarlyIDs(now time.Time) bool {
-	return len(r.IDs) >= MaxIDs/2 && IsEarly(r.IDs[len(r.IDs)-MaxIDs/2].ID, now)
-}
 
 // WithEarlyRetry is [Record.WithRetry] for an early id, with or without a home. Until its time has come, the marker applies only to
 // this id, and to those beyond [MaxClientLead]. Otherwise a client that is a minute fast would make a busy key refuse all other

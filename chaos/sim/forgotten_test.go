@@ -127,30 +127,3 @@ func TestFastClockLeavesKeyWritable(t *testing.T) {
 		})
 	}
 }
-
-// TestFastClockLeavesRoomForOtherIDs sends more puts with contexts from the future than a key remembers ids. Another client's retries
-// must be accepted, and still be recognized. So must the retry of an overwrite from the future, which would destroy data.
-func TestFastClockLeavesRoomForOtherIDs(t *testing.T) {
-	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
-		fast := coordinator.Put{Key: s.subject, Value: []byte("fast")}
-		for range 2 * kv.MaxIDs {
-			s.wait(time.Millisecond)
-			fast.WriteID = s.newID(time.Minute)
-			s.must(s.callCoordinator(s.replicas[0], func(ctx context.Context, c *coordinator.Coordinator) error {
-				done, err := c.Put(ctx, fast)
-				fast.Token = done.Token
-				return err
-			}))
-		}
-		for _, p := range []coordinator.Put{
-			{Value: []byte("sibling"), WriteID: s.newID(0)},
-			{Overwrite: true, Tombstone: true, WriteID: s.newID(0)},
-			{Overwrite: true, Tombstone: true, WriteID: s.newID(time.Minute)},
-		} {
-			s.must(s.put(1, p))
-			s.must(s.put(1, overwriteWith("later")))
-			s.must(s.put(2, p))
-			s.expectValues("later")
-		}
-	})
-}

@@ -70,14 +70,12 @@ func (p *proxies) start(t *testing.T, node string) string {
 	return server.Listener.Addr().String()
 }
 
-// startMisdatedProxy returns the address of a proxy whose Date header is a day behind. It drops the exact time, so that the client
-// depends on that header.
+// startMisdatedProxy returns the address of a proxy whose Date header is a day behind.
 func startMisdatedProxy(t *testing.T, node string) string {
 	t.Helper()
 	forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: node})
 	forward.ModifyResponse = func(r *http.Response) error {
 		r.Header.Set("Date", time.Now().Add(-24*time.Hour).UTC().Format(http.TimeFormat))
-		r.Header.Del("X-Starling-Time")
 		return nil
 	}
 	server := httptest.NewServer(forward)

@@ -97,28 +97,16 @@ func (h *History) mayKeyHaveExpired(key int) bool {
 
 // MayHaveForgottenID reports whether a busy key may be unable to tell an attempt at o from a repetition. That takes [kv.MaxIDs] newer
 // IDs. For an attempt that is marked as the first, it also takes a retry that is as new as o's ID, both by its own ID and in fact.
-//
-// Early IDs of writes that are harmless to repeat fill at most half of the list, unless replicas have accepted them independently. They
-// therefore count only up to that half while they come from one client through one node, and while they are still early.
 func (h *History) MayHaveForgottenID(o *Operation, isFirst bool) bool {
-	newer, hasRetry, early := 0, !isFirst, make(map[[2]int]int)
+	newer, hasRetry := 0, !isFirst
 	h.ForEachWrite(o.Key, func(w *Operation) {
 		if w.issuedAt()+plan.Tick < o.issuedAt() {
 			return
 		}
-		if source := [2]int{w.Client, w.Node}; !h.isHarmlessToRepeat(w) || w.issuedAt() <= h.now()+kv.EarlyTolerance+clockError {
-			newer++
-		} else if early[source]++; early[source] <= kv.MaxIDs/2 {
-			newer++
-		}
+		newer++
 		hasRetry = hasRetry || (w.IsRetried && (w.End == 0 || o.ClockError > kv.MaxClientLead || w.EndTime+plan.Tick >= o.issuedAt()))
 	})
 	return o.HasWriteID && newer > kv.MaxIDs && hasRetry
-}
-
-// isHarmlessToRepeat reports whether a second application of w could only add a sibling.
-func (h *History) isHarmlessToRepeat(w *Operation) bool {
-	return (w.Kind == plan.Write || w.Kind == plan.Delete) && w.Condition == plan.Always && h.plan.Mix != nil && !h.plan.Mix.IsLastWriteWins()
 }
 
 // issuedAt returns the virtual time in the operation's write ID.

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
-	"github.com/starling-kv/starling/kv"
 )
 
 // checkEffects checks a read of a mixed plan: every request that the read must reflect has had its effect. An increment
@@ -47,14 +46,11 @@ func (r *Operation) HasMajority() bool { return r.Outcome == OK && !r.Sloppy && 
 func (r *Operation) precedes(next *Operation) bool { return r.Outcome == OK && r.End < next.Begin }
 
 // mustSpare reports whether no attempt at r may replace the write next. Below a majority, a delayed attempt that is cut off from
-// the acknowledged one cannot be told from a new request with a slow clock, which must take effect. That is no excuse if the ID has the
-// cluster's time, although last write wins lets a late put hide what it spares. In a bucket with siblings, any put spares the writes
-// whose times and IDs are newer than its ID.
+// the acknowledged one cannot be told from a new request with a slow clock, which must take effect. In a bucket with
+// siblings, a put still spares the writes whose times and IDs are newer than its ID.
 func (h *History) mustSpare(r, next *Operation) bool {
-	keepsSiblings := r.Kind == plan.Write && !h.plan.Mix.IsLastWriteWins()
-	isNewerThanPut := keepsSiblings && min(next.BeginTime, next.issuedAt()) > r.issuedAt()+clockError
-	isTimed := r.HasClusterTime && (keepsSiblings || r.Kind != plan.Write) && next.BeginTime > r.issuedAt()+2*kv.ClockMargin
-	return r.precedes(next) && (r.HasMajority() || isNewerThanPut || isTimed || r.StrayUntil < next.Begin)
+	isNewerThanPut := r.Kind == plan.Write && !h.plan.Mix.IsLastWriteWins() && min(next.BeginTime, next.issuedAt()) > r.issuedAt()+clockError
+	return r.precedes(next) && (r.HasMajority() || isNewerThanPut || r.StrayUntil < next.Begin)
 }
 
 // precedesInSession reports whether r is an earlier successful request of the session that next belongs to.

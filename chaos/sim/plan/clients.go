@@ -51,7 +51,6 @@ func (p Plan) WithDevices() Plan {
 		isConditional := o.Condition == IfMatch || o.Condition == IfAbsent
 		o.MarksFirstAttempt = d.numbering == numbersAll || (d.numbering == numbersConditional && isConditional)
 		o.ClockError = d.clockError
-		o.HasClusterTime = d.numbering == numbersAll && !p.HasClockFaults() && 0 <= o.ClockError && o.ClockError <= kv.MaxClientLead
 		if o.Upload == 0 && rng.IntN(20) == 0 {
 			o.Upload = time.Duration(rng.Int64N(int64(maxUpload)))
 		}
@@ -186,7 +185,7 @@ func (g *contentionGenerator) drawTypedWrites() {
 }
 
 // drawBusyKey lets one client write a key more often than the key remembers write IDs, after the last round. Two more writes follow
-// from another device, of which the second has no attempt number.
+// from another device.
 func (g *contentionGenerator) drawBusyKey() {
 	busy := kv.MaxIDs + g.rng.IntN(10)
 	clockError := g.drawClockError(g.rng).Abs()
@@ -196,7 +195,7 @@ func (g *contentionGenerator) drawBusyKey() {
 		if i < busy {
 			o.Node, o.Context, o.Condition = g.roles[2], LastContext, Always
 		} else {
-			o.ClockError, o.MarksFirstAttempt = pick(g.rng, 0, 0, g.drawClockError(g.rng)), o.MarksFirstAttempt && i == busy
+			o.ClockError = pick(g.rng, 0, 0, g.drawClockError(g.rng))
 		}
 	}
 }

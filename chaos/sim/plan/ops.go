@@ -121,9 +121,6 @@ type Op struct {
 	InSession         bool // send the client's session token
 	MarksFirstAttempt bool // tell the node that the first try is not a retry
 
-	// HasClusterTime says that the client vouches for the time in the write ID: see [kv.WithClusterTime].
-	HasClusterTime bool
-
 	ClockError time.Duration // how far the client's clock is ahead when it generates the write ID
 	Upload     time.Duration // how long the first try takes to reach its node
 	Patience   time.Duration // if not 0, the client retries after this time, while the first try continues
@@ -154,7 +151,6 @@ func (o Op) String() string {
 		{o.BucketDefaults, "bucket defaults"},
 		{o.InSession, "session"},
 		{o.MarksFirstAttempt, "marks first attempt"},
-		{o.HasClusterTime, "cluster time"},
 		{o.ClockError != 0, "clock=" + o.ClockError.String()},
 		{o.Upload != 0, "upload=" + o.Upload.String()},
 		{o.Patience != 0, "patience=" + o.Patience.String()},
@@ -213,14 +209,10 @@ func IDOfValue(b []byte) (int, error) {
 // clock.
 func (o Op) NewWriteID(seed uint64, now time.Time) kv.WriteID {
 	draw := uint64(0)
-	id := kv.NewWriteID(now, func() uint64 {
+	return kv.NewWriteID(now, func() uint64 {
 		draw++
 		return random.Mix(seed, random.SaltID, uint64(o.ID), draw)
 	})
-	if o.HasClusterTime {
-		return kv.WithClusterTime(id)
-	}
-	return id
 }
 
 // opGenerator draws the random operations of a plan.

@@ -129,7 +129,7 @@ def run_batch(transport: Transport, requests: Sequence[_Request], options: Batch
 
     while pending and attempts < transport.attempts:
         if attempts:
-            yield back_off(attempts, transport.clock.compute_retry_delay())
+            yield back_off(attempts)
         call = Call("POST", "batch", options, encode_body, write="body" if any(slot.is_write for slot in pending) else None)
         call.has_new_ids = not any(slot.has_callers_id for slot in pending)
         call.sent, call.session_token = sent, session_token

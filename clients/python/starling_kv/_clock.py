@@ -10,10 +10,6 @@ _TOLERATED_JUMP = 2
 _MAX_ROUND_TRIP = 10  # A slower response would agree with almost any clock.
 _SAMPLE_LIFETIME = 600
 _REFUSAL_MARGIN = 30  # Offsets this close to a refused one count as refused too.
-_MAX_EXACT_ROUND_TRIP = 2  # The upper bound from a slower response would be too far in the future.
-_MAX_DRIFT = 1e-4
-_CLOCK_MARGIN = 0.02  # How far the nodes' clocks may differ.
-_CLUSTER_TIME_TAG = bytes.fromhex("7ed71d")
 
 
 def _read_local_time() -> float:
@@ -33,36 +29,16 @@ class _Sample(NamedTuple):
         return age <= _SAMPLE_LIFETIME and abs(_read_local_time() - self.local - age) <= _TOLERATED_JUMP
 
 
-class _Bounds(NamedTuple):
-    """The earliest and the latest time that the cluster can have had when the sample was taken."""
-
-    earliest: float
-    latest: float
-    sample: _Sample
-
-    def advance(self) -> tuple[float, float]:
-        """Return the bounds at the present time. The monotonic clock may stop while the device sleeps."""
-        age = time.monotonic() - self.sample.uptime
-        longest = max(age, _read_local_time() - self.sample.local)
-        return self.earliest + age * (1 - _MAX_DRIFT), self.latest + longest * (1 + _MAX_DRIFT)
-
-
 class Clock:
     """Estimates the cluster's time for write IDs, by the rule in docs/proxies.md.
 
-    It prefers the bounds from X-Starling-Time. Without them, it keeps a sample of each endpoint's Date, and applies the smallest offset.
-    It then leaves the local time unchanged as long as any endpoint agrees with it.
+    It keeps a sample for each endpoint, and applies the smallest offset. It therefore leaves the local time unchanged as long as any
+    endpoint agrees with it.
     """
 
     def __init__(self) -> None:
         self._samples: dict[str, _Sample] = {}
         self._refused = float("inf")  # The offset in the write ID that was refused last.
-        self._bounds: _Bounds | None = None
-        self._last_issued = 0.0  # The time in the latest write ID that is marked as having the cluster's time.
-
-    def _find_bounds(self) -> tuple[float, float] | None:
-        bounds = self._bounds
-        return bounds.advance() if bounds and bounds.sample.is_current() else None
 
     def _list_offsets(self) -> dict[str, float]:
         # Other threads may add samples, so this iterates over a copy.
@@ -74,22 +50,7 @@ class Clock:
     def needs_sample(self, url: str) -> bool:
         """Report whether there is no current sample, or the only one comes from another endpoint and contradicts the local clock."""
         offsets = self._list_offsets()
-        return not offsets or (len(offsets) == 1 and url not in offsets and self._choose_offset() != 0 and not self._find_bounds())
-
-    def observe_exact(self, header: str, round_trip: float) -> None:
-        """Narrow the bounds by the X-Starling-Time of a response that has just arrived, or replace them if it contradicts them."""
-        if not header.isdecimal() or round_trip > _MAX_EXACT_ROUND_TRIP:
-            return
-        earliest = int(header) / 1000
-        latest = earliest + 0.001 + round_trip
-        if (known := self._find_bounds()) and known[0] <= latest and earliest <= known[1]:
-            earliest, latest = max(earliest, known[0]), min(latest, known[1])
-        self._bounds = _Bounds(earliest, latest, _Sample(0, _read_local_time(), time.monotonic()))
-
-    def compute_retry_delay(self) -> float:
-        """Return how long it takes until every node's clock has passed the IDs so far. A delayed attempt spares only later writes."""
-        bounds = self._find_bounds()
-        return min(self._last_issued + 2 * _CLOCK_MARGIN - bounds[0], 2 * _MAX_EXACT_ROUND_TRIP) if bounds else 0
+        return not offsets or (len(offsets) == 1 and url not in offsets and self._choose_offset() != 0)
 
     def observe(self, url: str, date: str, round_trip: float) -> None:
         """Record the Date header of a response that has just arrived. A missing header confirms the current estimate."""
@@ -113,11 +74,8 @@ class Clock:
 
     def create_write_id(self) -> str:
         """Return a UUIDv7. Its random bits come from the kernel, so forked processes do not repeat them."""
-        bounds = self._find_bounds()
-        now = bounds[1] if bounds else _read_local_time() + self._choose_offset()
+        now = _read_local_time() + self._choose_offset()
         raw = bytearray(int(now * 1000).to_bytes(6) + os.urandom(10))
-        if bounds:
-            raw[9:12], self._last_issued = _CLUSTER_TIME_TAG, max(self._last_issued, now)
         raw[6] = raw[6] & 0x0F | 0x70
         raw[8] = raw[8] & 0x3F | 0x80
         return str(uuid.UUID(bytes=bytes(raw)))

@@ -216,7 +216,7 @@ class Transport:
                 if not (error.retryable or call.drop_refused_id(error)) or call.attempts >= self.attempts:
                     raise
                 log.info("retrying after %s", error)
-            yield back_off(call.attempts, self.clock.compute_retry_delay() if call.write else 0)
+            yield back_off(call.attempts)
 
     def learn_from_error(self, call: Call, error: StarlingError) -> None:
         """Keep later requests from failing for the same reason: a wrong time, or a token that belongs to another user."""
@@ -362,9 +362,7 @@ class Transport:
                 error.outcome = "unknown"
             raise error from cause
         call.sent += 1
-        round_trip = time.monotonic() - began
-        self.clock.observe(endpoint.url, response.headers.get("date", ""), round_trip)
-        self.clock.observe_exact(response.headers.get("x-starling-time", ""), round_trip)
+        self.clock.observe(endpoint.url, response.headers.get("date", ""), time.monotonic() - began)
         if call.session:
             call.session.advance(response.headers.get(_SESSION, ""))
         return Reply(response.status_code, response.headers, body, call)
@@ -399,6 +397,6 @@ class _Tokens:
         return callable(self._source)
 
 
-def back_off(failures: int, at_least: float = 0) -> Sleep:
+def back_off(failures: int) -> Sleep:
     """Return the delay after a number of failures. It doubles from 50 ms to 2 s, and jitter shortens it by up to half."""
-    return Sleep(max(at_least, min(2, 0.025 * 2 ** min(failures, 10)) * random.uniform(0.5, 1)))
+    return Sleep(min(2, 0.025 * 2 ** min(failures, 10)) * random.uniform(0.5, 1))

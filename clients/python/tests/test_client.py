@@ -6,10 +6,8 @@ import itertools
 import json
 import pickle
 import ssl
-import threading
 import time
 import unittest
-import uuid
 from collections.abc import Callable
 from email.utils import formatdate
 from typing import Any, assert_type
@@ -57,21 +55,6 @@ class ClientTest(unittest.TestCase):
         bucket.put("k", "v", context=None, write_id=write_id)
         self.assert_headers("x-starling-attempt", "1", "1", "2", None)
         self.assert_headers("x-starling-write-id", *[write_id] * 4)
-
-    def test_write_id_has_the_exact_time_and_its_retry_waits_for_it(self) -> None:
-        cluster_time = int(time.time() * 1000) - 700
-
-        def respond_slowly(request: httpx.Request) -> Response:
-            if request.method == "DELETE":
-                return failure(504, "timeout") if request.headers["x-starling-attempt"] == "1" else Response(204)
-            threading.Event().wait(0.3)
-            return Response(204, headers={"x-starling-time": str(cluster_time)})
-
-        with Client("localhost:1", transport=httpx.MockTransport(respond_slowly), discovery=False) as client:
-            write_id = uuid.UUID(client.bucket("b").delete("k", overwrite=True).write_id).bytes
-        self.assertEqual(write_id[9:12].hex(), "7ed71d")
-        self.assertGreaterEqual(int.from_bytes(write_id[:6]), cluster_time + 300)
-        self.assertGreater(self.sleep.call_args.args[0], 0.1)
 
     def test_rejected_token_is_renewed_once(self) -> None:
         rejected = failure(401, "no_access")

@@ -102,7 +102,7 @@ export async function runBatch(transport: Transport, requests: BatchRequest[], o
     const error = pending[0]?.result?.error;
     if (error) {
       transport.onRetry(error);
-      await sleep(Math.max(backoffDelay(attempts), transport.clock.computeRetryDelay()), signal);
+      await sleep(backoffDelay(attempts), signal);
     }
   }
   return slots.flatMap((slot) => slot.result ?? []);

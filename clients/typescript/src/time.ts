@@ -54,64 +54,22 @@ const TOLERATED_JUMP = 2000;
 const MAX_ROUND_TRIP = 10_000;
 /** Offsets this close to a refused one count as refused too. */
 const REFUSAL_MARGIN = 30_000;
-/** The upper bound from a slower response would be too far in the future. */
-const MAX_EXACT_ROUND_TRIP = 2000;
-const MAX_DRIFT = 1e-4;
-/** How far the nodes' clocks may differ. */
-const CLOCK_MARGIN = 20;
-const CLUSTER_TIME_TAG = [0x7e, 0xd7, 0x1d];
-
-/** The earliest and the latest time that the cluster can have. */
-interface Bounds {
-  earliest: number;
-  latest: number;
-}
 
 /**
  * Estimates the cluster's time for write IDs, by the rule in docs/proxies.md.
  *
- * It prefers the bounds from X-Starling-Time. Without them, it keeps a sample of each endpoint's Date, and applies the smallest offset.
- * It then leaves the local time unchanged as long as any endpoint agrees with it.
+ * It keeps a sample for each endpoint, and applies the smallest offset. It therefore leaves the local time unchanged as long as any
+ * endpoint agrees with it.
  */
 export class Clock {
   readonly #samples = new Map<string, { offset: number; time: number; uptime: number }>();
   /** The offset in the write ID that was refused last. */
   #refused = Infinity;
-  #bounds?: Bounds & { time: number; uptime: number };
-  /** The time in the latest write ID that is marked as having the cluster's time. */
-  #lastIssued = 0;
 
   constructor(readonly local: () => number) {}
 
   now(): number {
-    return Math.floor(this.#findBounds()?.latest ?? this.local() + this.#chooseOffset());
-  }
-
-  /** Returns the bounds at the present time. The monotonic clock may stop while the device sleeps. */
-  #findBounds(): Bounds | undefined {
-    if (!this.#bounds || this.#isStale(this.#bounds)) return undefined;
-    const { earliest, latest, time, uptime } = this.#bounds;
-    const age = performance.now() - uptime;
-    return { earliest: earliest + age * (1 - MAX_DRIFT), latest: latest + Math.max(age, this.local() - time - 1) * (1 + MAX_DRIFT) };
-  }
-
-  /** Narrows the bounds by the X-Starling-Time of a response that has just arrived, or replaces them if it contradicts them. */
-  observeExact(header: string | null, roundTrip: number): void {
-    if (!/^\d+$/.test(header ?? "") || roundTrip > MAX_EXACT_ROUND_TRIP) return;
-    let earliest = Number(header);
-    let latest = earliest + 1 + roundTrip;
-    const known = this.#findBounds();
-    if (known && known.earliest <= latest && earliest <= known.latest) {
-      earliest = Math.max(earliest, known.earliest);
-      latest = Math.min(latest, known.latest);
-    }
-    this.#bounds = { earliest, latest, time: this.local(), uptime: performance.now() };
-  }
-
-  /** Returns how long it takes until every node's clock has passed the IDs so far. A delayed attempt spares only later writes. */
-  computeRetryDelay(): number {
-    const bounds = this.#findBounds();
-    return bounds ? Math.min(this.#lastIssued + 2 * CLOCK_MARGIN - bounds.earliest, 2 * MAX_EXACT_ROUND_TRIP) : 0;
+    return this.local() + this.#chooseOffset();
   }
 
   #chooseOffset(): number {
@@ -122,8 +80,7 @@ export class Clock {
   /** Reports whether there is no current sample, or the only one comes from another endpoint and contradicts the local clock. */
   needsSample(url: string): boolean {
     this.#dropStaleSamples();
-    if (this.#samples.size === 0) return true;
-    return this.#samples.size === 1 && !this.#samples.has(url) && this.#chooseOffset() !== 0 && !this.#findBounds();
+    return this.#samples.size === 0 || (this.#samples.size === 1 && !this.#samples.has(url) && this.#chooseOffset() !== 0);
   }
 
   /** Records the Date header of a response that has just arrived. A missing header confirms the current estimate. */
@@ -146,12 +103,10 @@ export class Clock {
   }
 
   #dropStaleSamples(): void {
-    for (const [url, sample] of this.#samples) if (this.#isStale(sample)) this.#samples.delete(url);
-  }
-
-  #isStale({ time, uptime }: { time: number; uptime: number }): boolean {
-    const age = performance.now() - uptime;
-    return age > SAMPLE_LIFETIME || Math.abs(this.local() - time - age) > TOLERATED_JUMP;
+    for (const [url, { time, uptime }] of this.#samples) {
+      const age = performance.now() - uptime;
+      if (age > SAMPLE_LIFETIME || Math.abs(this.local() - time - age) > TOLERATED_JUMP) this.#samples.delete(url);
+    }
   }
 
   /** Returns a UUIDv7. */
@@ -159,12 +114,7 @@ export class Clock {
     const random = crypto.getRandomValues(new Uint8Array(10));
     random[0] = (random[0] & 0x0f) | 0x70;
     random[2] = (random[2] & 0x3f) | 0x80;
-    const now = this.now();
-    if (this.#findBounds()) {
-      random.set(CLUSTER_TIME_TAG, 3);
-      this.#lastIssued = Math.max(this.#lastIssued, now);
-    }
-    const hex = now.toString(16).padStart(12, "0") + Array.from(random, (b) => b.toString(16).padStart(2, "0")).join("");
+    const hex = Math.floor(this.now()).toString(16).padStart(12, "0") + Array.from(random, (b) => b.toString(16).padStart(2, "0")).join("");
     return hex.replace(/^(.{8})(.{4})(.{4})(.{4})/, "$1-$2-$3-$4-");
   }
 }

@@ -181,7 +181,7 @@ export class HttpTransport implements Transport {
         if (signal?.aborted) break;
         if (!(error.retryable || call.dropRefusedId(error)) || call.attempts >= this.attempts) throw error;
         this.onRetry(error);
-        await sleep(Math.max(backoffDelay(call.attempts), request.write ? this.clock.computeRetryDelay() : 0), signal);
+        await sleep(backoffDelay(call.attempts), signal);
       }
     }
     throw call.recordFailure(new StarlingError("aborted", "the request was aborted", { cause: signal?.reason }));
@@ -303,9 +303,7 @@ export class HttpTransport implements Transport {
       const pending = this.#fetch(url, { method, headers, body, signal: deadline.signal, redirect: "manual", cache: "no-store" });
       const size = body?.length ?? 0;
       const response = await (size > LARGE_BODY ? this.#awaitUpload(pending, { endpoint, call, size, deadline, limit }) : pending);
-      const roundTrip = performance.now() - began;
-      this.clock.observe(endpoint.url, response.headers.get("date"), roundTrip);
-      this.clock.observeExact(response.headers.get("x-starling-time"), roundTrip);
+      this.clock.observe(endpoint.url, response.headers.get("date"), performance.now() - began);
       // Concurrent requests may finish in any order, so the largest token counts.
       const received = response.headers.get(SESSION) ?? "";
       if (session && received > session.token) session.token = received;

@@ -35,24 +35,6 @@ test("write IDs follow the server's clock, also after the local clock is set", a
   }
 });
 
-test("a write ID has the exact time, and its retry waits until that time has certainly come", async () => {
-  const clusterTime = Date.now() - 700;
-  let [failedAt, retriedAt] = [0, 0];
-  const { bucket } = connect(async ({ headers }) => {
-    if (!headers.has("x-starling-attempt")) {
-      await new Promise((resolve) => setTimeout(resolve, 300));
-      return new Response("v", { headers: { "x-starling-context": "c", "x-starling-time": String(clusterTime) } });
-    }
-    [failedAt, retriedAt] = [retriedAt, performance.now()];
-    return failedAt ? written() : failure(504, "timeout");
-  });
-  await bucket.get("k");
-  const hex = (await bucket.delete("k", { overwrite: true })).writeId.replaceAll("-", "");
-  assert.equal(hex.slice(18, 24), "7ed71d");
-  assert.ok(parseInt(hex.slice(0, 12), 16) >= clusterTime + 290);
-  assert.ok(retriedAt - failedAt > 200);
-});
-
 test("only the attempts with a generated ID are numbered", async () => {
   const replies = [failure(504, "timeout"), written(), written()];
   const { bucket, sent } = connect(() => replies.shift()!);

@@ -108,28 +108,12 @@ func (in *Request) assignDot(base kv.Record, incarnation uint64, mint func() vcl
 		return Assignment{}, err
 	}
 	next, dot := live.Put(s, seen, incarnation, mint, in.forgetBefore(now))
-	if in.leavesRoomForIDs(live, now) {
-		next.IDs, next.IDFloor = live.IDs, live.IDFloor
-	}
 	next = in.markRetry(in.replaceRetries(next))
 	// An overwrite leaves only concurrent values, which the next one replaces. The limits would make it fail on a busy key.
 	if err := checkKeyLimits(in.Key, base, next, cmp.Or(in.maxSiblings, message.SiblingsMax)); err != nil && !in.isMajorityOverwrite() {
 		return Assignment{}, err
 	}
 	return Assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, nil
-}
-
-// leavesRoomForIDs reports whether the write's id stays out of r's list of recent ids, which keeps the newest. Otherwise:
-//
-//  1. A client whose clock is a minute fast writes the key more often than the list has room for.
-//  2. The list forgets ids from the future, so for a minute it cannot tell any other client's retry from a repetition.
-//
-// The write's value still carries the id. Once that value is replaced, a late attempt adds it again as a sibling, and replaces only what
-// its context covers. Any other kind of write could destroy or hide later data if it were repeated, so its id must be listed.
-func (in *Request) leavesRoomForIDs(r kv.Record, now time.Time) bool {
-	day := now.Add(-in.ClockOffset)
-	isRepeatHarmless := !in.Overwrite && in.Condition.IsZero() && in.policy == bucket.Siblings && in.order.mayArriveLate(in.WriteID)
-	return isRepeatHarmless && r.HasManyEarlyIDs(day) && kv.IsEarly(in.WriteID, day)
 }
 
 // dropReplaced is [Request.dropOverwritten] for a write with the given timestamp, which also discards expired data.

@@ -288,7 +288,7 @@ func (d *testReplica) replacedID() kv.WriteID {
 func (d *testReplica) forgottenID() kv.WriteID {
 	id := d.usedID()
 	for i := range kv.MaxIDs {
-		d.write(strconv.Itoa(i), d.newID(baseTime.Add(time.Millisecond)), d.record.Clock)
+		d.write(strconv.Itoa(i), d.newID(baseTime.Add(time.Second)), d.record.Clock)
 	}
 	d.write("last", kv.WriteID{}, d.record.Clock)
 	return id

@@ -116,38 +116,25 @@ func (wr *Writer) writeBackAndRead(ctx context.Context, pl quorum.Plan, in *Requ
 }
 
 // dropConfirmed removes from base the versions that [Writer.confirmRead] has confirmed. It does so by a merge, which subtracts the
-// increments that were read from a sum that has grown since. A sloppy write still spares later values, because a fallback node may
-// have acknowledged another attempt.
+// increments that were read from a sum that has grown since.
 func (in *Request) dropConfirmed(base kv.Record, keepExpiry bool) kv.Record {
 	if !in.isConfirmed {
 		return base
 	}
-	isReplaced := func(v kv.Version) bool {
-		isLater := in.Sloppy && v.Value.Kind != kv.KindTotal && isAfter(v.Value.Stamp, in.pendingAt())
-		return !isLater && (v.Value.Kind != kv.KindEnd || !keepExpiry)
-	}
-	return base.Merge(in.PreRead.Merged.Replace(isReplaced))
+	return base.Merge(in.PreRead.Merged.Replace(func(v kv.Version) bool { return v.Value.Kind != kv.KindEnd || !keepExpiry }))
 }
 
-// pendingAt returns a time at which the request had begun and was not acknowledged yet, or zero if none is known. A write below a
-// majority cannot rule out that another attempt has been acknowledged since, so it spares what is newer. Otherwise:
+// chooseOverwriteCutoff returns the time after which an overwrite below a majority spares versions, or zero if it spares none. Such
+// a write cannot rule out that another attempt was acknowledged, so it spares what was written after a node forwarded it.
+//
+// In a bucket with siblings, a put also spares what is newer than its ID. A slow client clock then only leaves a sibling, whereas it
+// would keep a delete from taking effect. Without that rule:
 //
 //  1. An isolated replica acknowledges A, and a client then writes B to the others.
 //  2. A delayed attempt at A reaches those, finds no trace of A, and replaces B.
-//
-// The time in an ID serves only if the client vouches for it, because a slow clock would keep a delete from taking effect.
-func (in *Request) pendingAt() time.Time {
-	if !kv.HasClusterTime(in.WriteID) {
-		return in.forwardedAt
-	}
-	return chooseEarlier(in.forwardedAt, in.issuedAt().Add(kv.ClockMargin))
-}
-
-// chooseOverwriteCutoff returns the time after which an overwrite below a majority spares versions, or zero if it spares none. A put in
-// a bucket with siblings relies on the time in any ID, because a slow clock then only leaves a sibling.
 func (in *Request) chooseOverwriteCutoff() time.Time {
 	if in.Tombstone || in.policy == bucket.LWW {
-		return in.pendingAt()
+		return in.forwardedAt
 	}
 	return chooseEarlier(in.forwardedAt, in.issuedAt())
 }
@@ -156,7 +143,7 @@ func (in *Request) chooseOverwriteCutoff() time.Time {
 // replace its own earlier values. No client clock may keep an expiry, which would remove the new value too.
 func (in *Request) isSpared(v kv.Version) bool {
 	if id := v.Value.WriteID; v.Value.Kind == kv.KindEnd || (!id.IsZero() && !id.Issued().After(in.WriteID.Issued())) {
-		return isAfter(v.Value.Stamp, in.pendingAt())
+		return isAfter(v.Value.Stamp, in.forwardedAt)
 	}
 	return isAfter(v.Value.Stamp, in.chooseOverwriteCutoff())
 }

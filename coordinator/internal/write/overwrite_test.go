@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
-	"strconv"
 	"testing"
 	"time"
 
@@ -222,74 +221,5 @@ func TestOverwriteNeedsEachRule(t *testing.T) {
 			}
 		}
 		t.Logf("without %s, seed %d: %s", rule, seed, findOverwriteViolation(seed, rule))
-	}
-}
-
-// TestDeletesBelowMajorityInAnyOrder applies puts and deletes at single replicas that merge at random, and repeats the deletes at any
-// later time. A delete with the cluster's time must remove the earlier values that it meets, and no later one.
-func TestDeletesBelowMajorityInAnyOrder(t *testing.T) {
-	for seed := range trials.Of(5000) {
-		rng, now := rand.New(rand.NewPCG(seed, 0)), baseTime
-		replicas := []testReplica{{minted: 100}, {minted: 200}, {minted: 300}}
-		var deletes []Request
-		var later []string // the values since the last delete
-		for step := range 20 {
-			now = now.Add(time.Millisecond)
-			at, in := &replicas[rng.IntN(3)], putOf(strconv.Itoa(step))
-			in.N, in.W, in.policy, in.Searched = 3, quorum.One, bucket.Siblings, true
-			in.WriteID = kv.NewWriteID(now.Add(time.Duration(rng.IntN(3)-1)*time.Minute), rng.Uint64)
-			switch action := rng.IntN(5); {
-			case action == 0:
-				at.record = at.record.Merge(replicas[rng.IntN(3)].record)
-				continue
-			case action == 1:
-				in.Value, in.Tombstone, in.Overwrite = nil, true, true
-				in.WriteID = kv.WithClusterTime(kv.NewWriteID(now.Add(-kv.ClockMargin/2), rng.Uint64))
-				deletes, later, now = append(deletes, in), later[:0], now.Add(2*kv.ClockMargin)
-			case action == 2 && len(deletes) > 0:
-				if _, err := at.assign(deletes[rng.IntN(len(deletes))], now); err != nil {
-					t.Fatal(err)
-				}
-				continue
-			default:
-				later = append(later, string(in.Value))
-			}
-			if _, err := at.assign(in, now); err != nil || (in.Tombstone && len(at.values(now)) > 0) {
-				t.Fatalf("seed %d: step %d has left %q: %v", seed, step, at.values(now), err)
-			}
-		}
-		all := testReplica{record: replicas[0].record.Merge(replicas[1].record).Merge(replicas[2].record)}
-		if got := all.values(now); slices.ContainsFunc(later, func(v string) bool { return !slices.Contains(got, v) }) {
-			t.Fatalf("seed %d: the key has %q, but %q were written after the last delete", seed, got, later)
-		}
-	}
-}
-
-// TestEarlyIDsInAnyOrder mixes many puts from a fast clock with a few overwrites from any clock, and repeats writes at random. No attempt
-// may be refused. Only a put from the fast clock may take effect twice, and that must remove nothing.
-func TestEarlyIDsInAnyOrder(t *testing.T) {
-	for seed := range trials.Of(100) {
-		rng, now := rand.New(rand.NewPCG(seed, 0)), baseTime
-		var d testReplica
-		sent := make([]Request, 0, 4*kv.MaxIDs)
-		for step := range 4 * kv.MaxIDs {
-			now = now.Add(time.Millisecond)
-			in, before := putOf(strconv.Itoa(step)), d.values(now)
-			in.N, in.W, in.policy, in.Searched, in.Fresh = 3, quorum.Quorum, bucket.Siblings, true, false
-			in.Token.Seen, in.Overwrite = d.record.Clock, step%10 == 0
-			if in.WriteID = d.newID(now.Add(time.Minute)); step%20 == 0 {
-				in.WriteID = d.newID(now)
-			}
-			isRepeat := step > 0 && rng.IntN(5) == 0
-			if isRepeat {
-				in = sent[rng.IntN(len(sent))]
-			}
-			made, err := d.assign(in, now)
-			isLost := func(v string) bool { return !slices.Contains(d.values(now), v) }
-			if err != nil || (isRepeat && (slices.ContainsFunc(before, isLost) || (in.Overwrite && !made.repeated))) {
-				t.Fatalf("seed %d: step %d has turned %q into %q: %v", seed, step, before, d.values(now), err)
-			}
-			sent = append(sent, in)
-		}
 	}
 }

@@ -56,25 +56,17 @@ func (m *mutator) hasAttempt(held []kv.Record) bool {
 	return slices.ContainsFunc(held, func(r kv.Record) bool { return len(r.Attempts(m.WriteID)) > 0 })
 }
 
-// chooseCutoff returns the time after which an attempt spares data, or zero if it spares none. Below a majority, even a read quorum
-// can miss an acknowledged attempt: see [Request.pendingAt].
+// chooseCutoff returns the time after which an attempt spares data, or zero if it spares none. A retry that finds no other attempt
+// replaces what it has read, as an overwrite does. Below a majority, that read can miss an acknowledged attempt, so the mutation also
+// spares what was written after a node forwarded it.
 func (m *mutator) chooseCutoff(held []kv.Record) time.Time {
-	cutoff := m.findRetryCutoff(held)
-	hasLater := func(r kv.Record) bool { return isAfter(r.LatestStamp(), m.pendingAt()) }
-	if m.needsMajority() || m.ReadSet != nil || !slices.ContainsFunc(held, hasLater) {
-		return cutoff
-	}
-	return chooseEarlier(cutoff, m.pendingAt())
-}
-
-// findRetryCutoff returns the cutoff that follows from the records. A retry that finds no other attempt replaces what it has read, as an
-// overwrite does.
-func (m *mutator) findRetryCutoff(held []kv.Record) time.Time {
 	switch {
 	case m.WriteID.IsZero():
 		return time.Time{}
 	case (!m.Fresh || m.OnlyRemoves()) && m.hasAttempt(held):
 		return m.findAttemptTime(held)
+	case m.Fresh && m.mayMutateAlone() && !m.hasReadQuorum():
+		return m.forwardedAt
 	case m.Fresh:
 		return time.Time{}
 	case m.ReadSet != nil: // a node has issued the script's id
@@ -87,7 +79,10 @@ func (m *mutator) findRetryCutoff(held []kv.Record) time.Time {
 	if !m.PreRead.HasReplyFrom(m.self) { // the other replicas have replied before the local disk
 		latest = m.now
 	}
-	return latest.Time()
+	if m.needsMajority() {
+		return latest.Time()
+	}
+	return chooseEarlier(m.forwardedAt, latest.Time())
 }
 
 // findAttemptTime returns when another attempt was applied to some of the records. If all that it wrote has been replaced, only the

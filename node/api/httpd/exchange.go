@@ -17,7 +17,6 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api/schema"
 )
 
 var _ coordinator.MemoryBudget = (*Exchange)(nil)
@@ -228,13 +227,7 @@ func (x *Exchange) Date() time.Time {
 func (x *Exchange) appendHead(dst []byte, chunked bool) []byte {
 	dst = append(strconv.AppendInt(append(dst, "HTTP/1.1 "...), int64(x.code), 10), ' ')
 	dst = append(append(dst, fasthttp.StatusMessage(x.code)...), crlf...)
-	elapsed := time.Since(x.Began)
-	date := x.Date()
-	dst = x.conn.appendDate(dst, date)
-	if clock := x.server.clock; clock != nil && clock.Runs() {
-		// The time of the request's arrival gives the client a closer upper bound than the present time would.
-		dst = append(strconv.AppendInt(append(dst, schema.HeaderTime+": "...), date.Add(-elapsed).UnixMilli(), 10), crlf...)
-	}
+	dst = x.conn.appendDate(dst, x.Date())
 	if x.contentType != "" {
 		dst = appendField(dst, fasthttp.HeaderContentType, x.contentType)
 	}

@@ -18,5 +18,4 @@ const (
 	HeaderDot        = "X-Starling-Dot"
 	HeaderSibling    = "X-Starling-Sibling"
 	HeaderTrace      = "X-Starling-Trace"
-	HeaderTime       = "X-Starling-Time"
 )
