@@ -238,9 +238,7 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResu
 				timer.Reset(delay)
 			}
 		case <-timer.C:
-			if len(r.calls.Results) == 0 && !r.put.WriteID.IsZero() { // startAttempt gives every forwarded write an id
-				r.rescueLate(ctx, pl)
-			}
+			r.rescueLate(ctx, pl)
 			timer.Reset(delay)
 		}
 	}
@@ -266,6 +264,9 @@ func (r *router) needsRecordedID(a attempt) bool {
 // rescueLate forwards the write to the next candidate node too, because earlier attempts have not replied in
 // time. If none is left, it returns to one that was overloaded, which may be the only reachable node.
 func (r *router) rescueLate(ctx context.Context, pl quorum.Plan) {
+	if len(r.calls.Results) > 0 || r.put.WriteID.IsZero() { // only an attempt at this node can lack an id
+		return
+	}
 	if r.tried == len(r.candidates) && len(r.busy) > 0 && ctx.Err() == nil {
 		r.startAttempt(ctx, pl, r.busy[0])
 		r.busy = r.busy[1:]
