@@ -95,7 +95,8 @@ func (e *badgerEngine) awaitTable(f *flush) bool {
 	}
 	writeback := newTableWriteback(e.path)
 	for range maxFlushSteps {
-		// Only a flush adds a table to level 0, after it has synced the table and the manifest. Compactions remove tables.
+		// Only a flush adds a table to level 0, after it has synced the table and the manifest. Badger's compactor 0
+		// could add one too, but the engine does not let it work: see firstCompactorPrefix.
 		tables := e.db.Levels()[0].NumTables
 		if tables > f.level0Tables {
 			return true
