@@ -135,8 +135,8 @@ const refillPollPause = 400 * time.Millisecond
 // refillStep returns a step in which the node loses its disk, and is refilled under load.
 func (c *Return) refillStep(t *trial, r *ReturnReport, load func(*bench.Config)) step {
 	isRefilled := func(ctx context.Context) (bool, error) {
-		if isOver := sleepStep(refillPollPause)(ctx) != nil; isOver {
-			return false, nil // waitUntil reports the timeout
+		if sleepStep(refillPollPause)(ctx) != nil {
+			return false, nil //nolint:nilerr // waitUntil reports the timeout
 		}
 		var now schema.Cluster
 		if err := t.Request(ctx, http.MethodGet, t.Nodes[0].Client+"/cluster", &now); err != nil || now.Change != nil {
