@@ -108,12 +108,23 @@ func (r Record) MayHaveForgottenRetry(id WriteID, now time.Time) bool {
 //  2. The other replicas store a retry of B, and replace it with a retry of A.
 //  3. The replica returns. Each write has an attempt that was replaced, so the key would lose both.
 //
-// The two stay as siblings, and a marker exempts them in later merges too.
+// The two stay as siblings, and a marker exempts them in later merges too. A longer cycle loses its writes one merge at a time, so the
+// merge that would leave nothing of either side keeps the last one.
 func (r Record) dropMergedRetries(a, b Record) Record {
 	out := r.dropRetries(a.Live, b.Live)
-	if len(r.Live)-len(out.Live) < 2 {
+	if len(r.Live) == len(out.Live) {
 		return out
 	}
+	losesAll := len(out.Live) == 0 && a.hasOwnValue(b) && b.hasOwnValue(a)
+	if !losesAll && !r.losesBothSides(a, b, out) {
+		return out
+	}
+	r.Clock = r.Clock.WithMarker(keptRetries, r.LatestStamp().Time())
+	return r.trimIDs(MaxIDs)
+}
+
+// losesBothSides reports whether out, which is r without its retries, lacks a version of a and another of b that nothing else has replaced.
+func (r Record) losesBothSides(a, b, out Record) bool {
 	// A version that only one side holds may have replaced the writes, if it remains or is a delete.
 	mayBeSuccessor := func(v Version) bool {
 		return a.Holds(v.Dot) != b.Holds(v.Dot) && v.Value.Kind != KindNameTail && (out.Holds(v.Dot) || v.Value.Kind == KindTombstone)
@@ -121,11 +132,13 @@ func (r Record) dropMergedRetries(a, b Record) Record {
 	losesOwn := func(side, other Record) bool {
 		return slices.ContainsFunc(r.Live, func(v Version) bool { return side.Holds(v.Dot) && !other.Holds(v.Dot) && !out.Holds(v.Dot) })
 	}
-	if !losesOwn(a, b) || !losesOwn(b, a) || slices.ContainsFunc(r.Live, mayBeSuccessor) {
-		return out
-	}
-	r.Clock = r.Clock.WithMarker(keptRetries, r.LatestStamp().Time())
-	return r.trimIDs(MaxIDs)
+	return losesOwn(a, b) && losesOwn(b, a) && !slices.ContainsFunc(r.Live, mayBeSuccessor)
+}
+
+// hasOwnValue reports whether r holds no delete, and a value of a write that o does not hold.
+func (r Record) hasOwnValue(o Record) bool {
+	isOwn := func(v Version) bool { return v.Value.Kind == KindValue && !o.Holds(v.Dot) && !o.holdsOtherAttempt(&v) }
+	return slices.ContainsFunc(r.Live, isOwn) && !slices.ContainsFunc(r.Live, func(v Version) bool { return v.Value.Kind == KindTombstone })
 }
 
 // isKept reports whether v stays even if another attempt at its write was replaced: see [Record.dropMergedRetries].

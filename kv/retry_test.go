@@ -24,3 +24,23 @@ func TestRetryMarkerLastsAsLongAsIDs(t *testing.T) {
 		t.Errorf("without ids, the clock is %v", folded.Clock)
 	}
 }
+
+// TestCycleOfThreeWritesLeavesValue merges writes that have replaced each other one at a time, so that no merge sees the whole cycle.
+func TestCycleOfThreeWritesLeavesValue(t *testing.T) {
+	overwrite := func(r Record, n int) Record {
+		r, _ = r.Put(value("v", idOf(n)), r.Clock, session, fixedActor(2), time.Time{})
+		return r
+	}
+	isolated, _ := Record{}.Put(value("v", idOf(1)), nil, session, fixedActor(1), time.Time{})
+	isolated = overwrite(isolated, 2)
+	var other Record
+	for _, n := range []int{2, 3, 1} {
+		other = overwrite(other, n)
+		isolated = isolated.Merge(other)
+	}
+	for _, r := range []Record{isolated, other.Merge(isolated), isolated.Merge(other)} {
+		if len(r.Live) != 1 || r.Live[0].Value.WriteID != idOf(1) {
+			t.Errorf("the record holds %v, want the last write", r.Live)
+		}
+	}
+}
