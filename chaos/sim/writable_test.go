@@ -191,3 +191,19 @@ func TestFallbackGetsItsTurn(t *testing.T) {
 		s.must(s.putThrough(owners[4], coordinator.Put{Options: o}))
 	})
 }
+
+// TestSilentFallbackIsReplaced has one replica that is down, and makes each fallback node in turn the silent one.
+func TestSilentFallbackIsReplaced(t *testing.T) {
+	for silent := 3; silent < 5; silent++ {
+		playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+			s.wait(stepGap)
+			s.crashMachine(plan.Fault{Kind: plan.Kill}, s.replicas[1])
+			s.net.Stall(virtual.Link{From: s.replicas[0].id, To: s.ownersOf(s.subject, 5)[silent].id})
+			s.must(s.put(0, coordinator.Put{Options: coordinator.Options{W: quorum.All, Sloppy: true}}))
+			s.must(s.callCoordinator(s.replicas[0], func(ctx context.Context, c *coordinator.Coordinator) error {
+				_, err := c.Get(ctx, coordinator.Get{Key: s.subject, Options: coordinator.Options{R: quorum.All, Sloppy: true}})
+				return err
+			}))
+		})
+	}
+}

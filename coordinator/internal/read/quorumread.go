@@ -211,7 +211,7 @@ func (r *quorumRead) handleDelay() {
 	for r.callNext() {
 	}
 	for _, id := range r.Tally.Owners() {
-		if !r.Tally.HasReplied(id) {
+		if vote, _ := r.Tally.VoteOf(id); !vote.Yes { // the first fallback node for a failed replica may be silent too
 			r.callFallback(id)
 		}
 	}

@@ -272,10 +272,11 @@ func (rep *Replication) countAll() (enough bool, err error) {
 
 const tooFewStored = "too few replicas stored the write"
 
-// replaceSilent sends the record to a fallback node for each replica that has not replied.
+// replaceSilent sends the record to a further fallback node for each replica that has no acknowledgment yet. That includes a replica that
+// has failed, because its first fallback node may be the silent one.
 func (rep *Replication) replaceSilent() {
 	for _, id := range rep.tally.Owners() {
-		if !rep.tally.HasReplied(id) {
+		if vote, _ := rep.tally.VoteOf(id); !vote.Yes {
 			rep.sendToFallback(id)
 		}
 	}
