@@ -507,3 +507,23 @@ func TestWriteOutlastsCollectionRounds(t *testing.T) {
 		})
 	}
 }
+
+// TestOvertakenOverwriteWaitsForAllReplicas delivers a first attempt while the only replica with its retry is the last to reply.
+func TestOvertakenOverwriteWaitsForAllReplicas(t *testing.T) {
+	for _, p := range []coordinator.Put{overwriteWith(), overwriteWith("retried")} {
+		playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
+			s.wait(stepGap)
+			heal := s.isolate(2)
+			p.W, p.WriteID = quorum.One, s.newID(0)
+			s.must(s.put(2, p))
+			s.wait(200 * time.Millisecond)
+			s.must(s.put(0, coordinator.Put{Value: []byte("later")}))
+			s.stall(2, 1)
+			s.sched.Schedule(s.sched.Now()+150*time.Millisecond, "resume", s.stall(2, 0))
+			heal()
+			p.FirstAttempt = true
+			s.must(s.put(0, p))
+			s.expectValues("later")
+		})
+	}
+}

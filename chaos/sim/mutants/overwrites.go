@@ -91,8 +91,22 @@ func overwriteBugs() []plantedBug {
 			name: "an overwrite and the one that it has replaced are both dropped", breaks: leavesValue,
 			pkg: "./chaos/sim", test: "TestRetriesInReverseOrderLeaveValue",
 			file: "kv/retry.go",
-			old:  "len(r.Live)-len(out.Live) < 2",
+			old:  "len(r.Live) == len(out.Live)",
 			new:  "true",
+		},
+		{
+			name: "a merge drops the last of three writes that have replaced each other", breaks: leavesValue,
+			pkg: "./kv", test: "TestCycleOfThreeWritesLeavesValue",
+			file: "kv/retry.go",
+			old:  "losesAll := ",
+			new:  "losesAll := false && ",
+		},
+		{
+			name: "an overtaken overwrite trusts a majority of the replicas", breaks: sparesLater,
+			pkg: "./chaos/sim", test: "TestOvertakenOverwriteWaitsForAllReplicas",
+			file: "coordinator/internal/write/overwrite.go",
+			old:  "return in.mayBeOlderThan(overtakingTime, now) &&",
+			new:  "return false &&",
 		},
 	}
 }
@@ -113,6 +127,20 @@ func availabilityBugs() []plantedBug {
 			file: "coordinator/internal/write/routing.go",
 			old:  "len(r.busy) > 0",
 			new:  "false",
+		},
+		{
+			name: "a write is refused because a fallback node is silent", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestSilentFallbackIsReplaced",
+			file: "coordinator/internal/write/replicate.go",
+			old:  "vote, _ := rep.tally.VoteOf(id); !vote.Yes",
+			new:  "!rep.tally.HasReplied(id)",
+		},
+		{
+			name: "a read is refused because a fallback node is silent", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestSilentFallbackIsReplaced",
+			file: "coordinator/internal/read/quorumread.go",
+			old:  "vote, _ := r.Tally.VoteOf(id); !vote.Yes",
+			new:  "!r.Tally.HasReplied(id)",
 		},
 		{
 			name: "a write is refused before its last candidate is tried", breaks: staysWritable,

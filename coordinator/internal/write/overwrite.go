@@ -53,7 +53,7 @@ func (in *Request) isRetryableOverwrite() bool {
 // With both steps, a put replaces only writes that reached a majority before it did, and that order has no cycles. A delete needs
 // no write-back, because it may leave the key empty.
 func (wr *Writer) confirmRead(ctx context.Context, pl quorum.Plan, in *Request, q read.Request) error {
-	found := in.PreRead
+	found, now := in.PreRead, wr.pool.Clock.Time()
 	switch {
 	case !in.isRetryableOverwrite() || len(found.Merged.Live) == 0 || len(found.Merged.Attempts(in.WriteID)) > 0:
 		return nil
@@ -61,7 +61,7 @@ func (wr *Writer) confirmRead(ctx context.Context, pl quorum.Plan, in *Request, 
 		in.isConfirmed = true
 		return nil
 	case in.needsMajority():
-	case slices.ContainsFunc(found.Merged.Live, in.isSpared) && in.mayWaitForAll(wr.pool.Clock.Time()):
+	case slices.ContainsFunc(found.Merged.Live, in.isSpared) && in.mayWaitForAll(now), in.looksOvertaken(now):
 		// Below a majority, only all replicas together can show that the write was never acknowledged.
 		q = q.BestEffort()
 		q.Need, q.Sloppy, q.Suffices = quorum.All, false, nil
@@ -152,6 +152,20 @@ func (in *Request) isSpared(v kv.Version) bool {
 // version under last write wins. With local_quorum, it must not wait for other zones whenever it meets a concurrent write.
 func (in *Request) mayWaitForAll(now time.Time) bool {
 	return in.Tombstone || (in.policy == bucket.Siblings && (!in.W.IsLocal() || in.mayBeOlderThan(time.Second, now)))
+}
+
+// overtakingTime is how old an overwrite must be before newer writes suggest that it was delayed. On a busy key, a younger one meets
+// such writes all the time, and must not wait for a silent replica because of them.
+const overtakingTime = 100 * time.Millisecond
+
+// looksOvertaken reports whether an overwrite below a majority has read writes that may have followed an acknowledged retry of it. The
+// read has ended with a majority of the replies, but that retry may be on only one of the other replicas.
+func (in *Request) looksOvertaken(now time.Time) bool {
+	isLater := func(v kv.Version) bool {
+		id := v.Value.WriteID
+		return isAfter(v.Value.Stamp, in.issuedAt()) && (id.IsZero() || id.Issued().After(in.WriteID.Issued()))
+	}
+	return in.mayBeOlderThan(overtakingTime, now) && !in.W.IsLocal() && in.hasReadQuorum() && slices.ContainsFunc(in.PreRead.Merged.Live, isLater)
 }
 
 // mayBeLate reports whether an overwrite below a majority should look for another attempt on the reachable replicas, before it
