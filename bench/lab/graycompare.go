@@ -49,7 +49,7 @@ The fault pause suspends one node for --stall, again and again. The fault disk
 holds up the I/O of that node's disk in the same way, and kill ends the node with
 SIGKILL. In etcd, each fault hits the leader in one run and a follower in another.
 
-The stores starling and etcd get requests on all nodes, except on one that is
+Starling and etcd get requests on all of their nodes, except on one that is
 paused or killed. The store client is Starling through the Go client, which is
 given only the address of the faulty node.
 

@@ -55,7 +55,7 @@ func (c *GrayCompare) findStores(ctx context.Context, p *Program, r *GrayCompari
 	if program.Binary = c.Binary; c.Binary != "" {
 		out, err := exec.CommandContext(ctx, c.Binary, "version").Output() //nolint:gosec // the operator names the program
 		if err != nil {
-			return nil, usageErrorf("--binary %s: cannot get its version: %w: name a starling executable", c.Binary, err)
+			return nil, usageErrorf("--binary %s: cannot get its version: %w: name an executable of Starling", c.Binary, err)
 		}
 		version, _, _ := strings.Cut(string(out), ",") // the Go version and the platform follow
 		r.Version = strings.TrimSpace(strings.TrimPrefix(version, "starling "))
