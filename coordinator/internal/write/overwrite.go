@@ -165,7 +165,8 @@ func (in *Request) looksOvertaken(now time.Time) bool {
 		id := v.Value.WriteID
 		return isAfter(v.Value.Stamp, in.issuedAt()) && (id.IsZero() || id.Issued().After(in.WriteID.Issued()))
 	}
-	return in.mayBeOlderThan(overtakingTime, now) && !in.W.IsLocal() && in.hasReadQuorum() && slices.ContainsFunc(in.PreRead.Merged.Live, isLater)
+	return in.mayBeOlderThan(overtakingTime, now) && !in.W.IsLocal() && in.hasReadQuorum() &&
+		slices.ContainsFunc(in.PreRead.Merged.Live, isLater)
 }
 
 // mayBeLate reports whether an overwrite below a majority should look for another attempt on the reachable replicas, before it
