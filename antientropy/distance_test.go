@@ -158,7 +158,7 @@ func TestPipelineOverlapsOnlyWaiting(t *testing.T) {
 	}
 }
 
-// At the slowest speed, the pause after distant calls is three times their work, without round trips.
+// At the slowest speed, the pause after distant calls is as long as their work, without round trips.
 func TestDistantCallsPauseForTheirWork(t *testing.T) {
 	const work = 7 * time.Millisecond
 	withCluster(t, 1, 2, 4, func(c *cluster) {
@@ -178,7 +178,7 @@ func TestDistantCallsPauseForTheirWork(t *testing.T) {
 		}
 		began := time.Now()
 		err := e.callThrottled(c.t.Context(), time.Minute, transfer)
-		if took, want := time.Since(began), 2*longLink+4*work; err != nil || took != want {
+		if took, want := time.Since(began), 2*longLink+2*work; err != nil || took != want {
 			t.Errorf("the call and its pause took %v, want %v (%v)", took, want, err)
 		}
 	})

@@ -38,7 +38,7 @@ const (
 // minShares is highest for the jobs that restore a missing replica. It is lowest for those that can measure only a small part of
 // the work that they cause.
 var minShares = [jobs]Share{
-	Refill: 1.0 / 4, UrgentRefill: 1, AntiEntropy: 1.0 / 8, Repair: 1.0 / 4, Cleanup: 1.0 / 8, LinkScan: 1.0 / 16, Backup: MinShare,
+	Refill: 1.0 / 2, UrgentRefill: 1, AntiEntropy: 1.0 / 8, Repair: 1.0 / 4, Cleanup: 1.0 / 8, LinkScan: 1.0 / 16, Backup: MinShare,
 }
 
 const (

@@ -64,7 +64,7 @@ func TestNothingWaitsWithoutClients(t *testing.T) {
 		m := &machine{Budget: budget.New(func() bool { return true }, nil)}
 		expectBetween(t, "before any client", m.runJob(t, budget.Refill, time.Second), streams, streams+1)
 		stop := budgettest.StartClients(t, m.Budget, func() time.Duration { return time.Millisecond })
-		if expectBetween(t, "with clients", m.runJob(t, budget.Refill, time.Second), 0.2, 0.3); !m.IsYielding() {
+		if expectBetween(t, "with clients", m.runJob(t, budget.Refill, time.Second), 0.45, 0.55); !m.IsYielding() {
 			t.Error("the budget does not report that it yields")
 		}
 		stop()
@@ -149,7 +149,7 @@ func TestEachJobKeepsItsMinimum(t *testing.T) {
 		m := &machine{Budget: budgettest.NewOverloaded(t)}
 		var all sync.WaitGroup
 		for job, want := range map[budget.Job]float64{
-			budget.Refill: 1.0 / 4, budget.UrgentRefill: 1, budget.AntiEntropy: 1.0 / 8, budget.Repair: 1.0 / 4,
+			budget.Refill: 1.0 / 2, budget.UrgentRefill: 1, budget.AntiEntropy: 1.0 / 8, budget.Repair: 1.0 / 4,
 			budget.Cleanup: 1.0 / 8, budget.LinkScan: 1.0 / 16, budget.Backup: 1.0 / 32,
 		} {
 			all.Go(func() { expectBetween(t, "share of the time", m.runJob(t, job, time.Minute), 0.99*want, 1.1*want) })
@@ -167,7 +167,7 @@ func TestHungStepLosesItsTurn(t *testing.T) {
 			_ = m.Run(t.Context(), budget.Refill, 0, func() error { time.Sleep(30 * time.Second); return nil })
 		})
 		synctest.Wait()
-		expectBetween(t, "share of the time", m.runJob(t, budget.Refill, 10*time.Second), 0.2, 0.25)
+		expectBetween(t, "share of the time", m.runJob(t, budget.Refill, 10*time.Second), 0.4, 0.5)
 	})
 }
 
@@ -190,10 +190,10 @@ func TestPausesAddUp(t *testing.T) {
 func TestSourcesLimitOnlyRefills(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMachine()
-		for _, offer := range []budget.Share{4, 0.5, budget.Unlimited} {
+		for _, offer := range []budget.Share{4, 0.75, budget.Unlimited} {
 			m.LimitRefills(offer)
 		}
-		if refill, cleanup := m.ShareOf(budget.Refill), m.ShareOf(budget.Cleanup); refill != 0.5 || cleanup != budget.Unlimited {
+		if refill, cleanup := m.ShareOf(budget.Refill), m.ShareOf(budget.Cleanup); refill != 0.75 || cleanup != budget.Unlimited {
 			t.Errorf("the shares are %v for refills and %v for cleanup", refill, cleanup)
 		}
 		if time.Sleep(time.Second); m.ShareOf(budget.Refill) != budget.Unlimited {
