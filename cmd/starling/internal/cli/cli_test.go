@@ -174,7 +174,7 @@ func TestBenchErrors(t *testing.T) {
 		{[]string{"bench", "gray", "compare", "--rate=0"}, "must be positive"},
 		{[]string{"bench", "gray", "compare", "--reads=2"}, "between 0 and 1"},
 		{[]string{"bench", "gray", "compare", "--stall=1s"}, "shorter than --every"},
-		{[]string{"bench", "gray", "compare", "--binary=cli_test.go"}, "name a starling executable"},
+		{[]string{"bench", "gray", "compare", "--binary=cli_test.go"}, "name an executable of Starling"},
 	} {
 		r := starling(t, "", tt.args...)
 		if r.code != base.ExitUsage || !strings.Contains(r.err, tt.remedy) {
