@@ -101,6 +101,7 @@ var layers = []layer{
 	{path: "internal/link", rank: 120},
 	{path: "internal/link/linkhttp", rank: 127},
 	{path: "internal/link/setup", rank: 127},
+	{path: "internal/backup/cluster", rank: 135},
 	{path: "internal/backup/rewind", rank: 135},
 	{path: "internal/watch", rank: 120},
 

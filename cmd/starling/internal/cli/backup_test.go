@@ -22,6 +22,7 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/internal/dev/devcluster"
 	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
@@ -157,7 +158,7 @@ func (c *backupCluster) awaitCollection(path string) {
 }
 
 // plainKeys is the number of keys to write so that restoring them takes several requests.
-const plainKeys = 3*backupcmd.UndeletesPerRequest + 20
+const plainKeys = 3*cluster.UndeletesPerRequest + 20
 
 // fill writes data of every type, and returns the keys that it wrote over HTTP.
 func (c *backupCluster) fill() (keys []string) {
@@ -386,7 +387,7 @@ func TestRestoreKeepsNewerData(t *testing.T) {
 // source connects to the cluster in the same way as the backup commands.
 func (c *backupCluster) source() *backupcmd.Cluster {
 	flags := base.ClusterFlags{Endpoint: []base.NodeURL{base.NodeURL("http://" + c.configs[0].Listen)}}
-	s, _, err := backupcmd.Connect(c.t.Context(), flags, &base.Env{Now: time.Now})
+	s, err := backupcmd.Connect(c.t.Context(), flags)
 	c.check(err)
 	return s
 }
@@ -445,7 +446,7 @@ func TestBackupReadsSnapshot(t *testing.T) {
 	const keys = 10
 	write := func(letter string, count int) {
 		for i := range count {
-			c.check(c.redis[1].Set(t.Context(), fmt.Sprint("k", i), strings.Repeat(letter, backupcmd.ReadChunkBytes/(keys-2)), 0).Err())
+			c.check(c.redis[1].Set(t.Context(), fmt.Sprint("k", i), strings.Repeat(letter, cluster.ReadChunkBytes/(keys-2)), 0).Err())
 		}
 	}
 	write("a", keys)

@@ -20,6 +20,7 @@ import (
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -98,25 +99,14 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 func (c *backupCreateCmd) createBackup(
 	ctx context.Context, env *base.Env, v *repository.Repository, chain *backup.Link,
 ) (*backup.Manifest, error) {
-	source, creation, err := Connect(ctx, c.ClusterFlags, env)
+	source, err := Connect(ctx, c.ClusterFlags)
 	if err != nil {
 		return nil, err
 	}
-	// Record how many times each bucket has been deleted; Summarize fetches these counts as a side effect. A
-	// restore compares them with the current counts to find buckets that were deleted since. Fetch them
-	// before any data, so that a delete during the backup is detected too.
-	if _, err := source.Summarize(ctx, []int{0}); err != nil {
-		return nil, err
-	}
-	catalog, err := source.fetchCatalog(ctx, c.WithTokens)
-	if err != nil {
-		return nil, err
-	}
-	creation.SetCatalog(catalog)
-	creation.Chain = chain
+	creation := source.NewCreateOptions(env.Now(), node.Version())
 	progress := base.NewProgress(env, "backed up", "partitions", int(creation.Space))
-	creation.Done, creation.Full = progress.Add, c.Full
-	m, err := v.Create(ctx, source, creation)
+	creation.Chain, creation.Done, creation.Full = chain, progress.Add, c.Full
+	m, recorded, err := source.CreateBackup(ctx, v, creation, c.WithTokens)
 	progress.Close()
 	if ctx.Err() != nil && c.Full {
 		return nil, errors.New("interrupted: run the command again without --full to resume")
@@ -127,7 +117,7 @@ func (c *backupCreateCmd) createBackup(
 	if err != nil {
 		return nil, err
 	}
-	if !source.reportBackup(ctx, schema.BackupInfo{Time: m.Time, Complete: len(m.Unreachable) == 0}, m.Gaps()) {
+	if !recorded {
 		base.Printf(env.Stderr, "warning: no node recorded this backup, so starling doctor and alerts still use the previous one\n")
 	}
 	return m, nil
@@ -304,7 +294,7 @@ func (c *backupRestoreCmd) prepareTarget(
 		if saved, err = loadTokens(ctx, v, options.Manifest); err != nil {
 			return nil, nil, err
 		}
-	} else if len(options.Access) > 0 && options.Cluster != target.clusterID() {
+	} else if len(options.Access) > 0 && options.Cluster != target.ID() {
 		base.Printf(env.Stderr, "note: the backup has access tokens: add --with-tokens to restore them\n")
 	}
 	if created, err = target.restoreBuckets(ctx, options.Only.Bucket, env.Stderr); err == nil && c.WithTokens {
@@ -317,17 +307,17 @@ func (c *backupRestoreCmd) prepareTarget(
 func (c *backupRestoreCmd) restore(
 	ctx context.Context, env *base.Env, v *repository.Repository, options repository.RestoreOptions,
 ) (out RestoreResult, err error) {
-	target, creation, err := Connect(ctx, c.ClusterFlags, env)
+	target, err := Connect(ctx, c.ClusterFlags)
 	if err != nil {
 		return out, err
 	}
 	target.SetRestoreSource(options.Manifest, options.Deleted)
-	target.into, target.dryRun = options.TargetBucket, c.DryRun
-	suspended, err := target.probeMembers(ctx)
+	target.Into, target.DryRun = options.TargetBucket, c.DryRun
+	restored, suspended, err := target.ProbeMembers(ctx)
 	if err != nil {
 		return out, err
 	}
-	if options.Newer, err = target.findNewerRestores(ctx, v, options, env.Stderr); err != nil {
+	if options.Newer, err = target.findNewerRestores(ctx, v, options, restored, env.Stderr); err != nil {
 		return out, err
 	}
 	created, tokens, err := c.prepareTarget(ctx, env, v, target, options)
@@ -337,10 +327,10 @@ func (c *backupRestoreCmd) restore(
 	verb := "checked"
 	if !c.DryRun {
 		verb = "restored"
-		target.announceRestore(ctx, schema.RestoreHeader{Source: describeRestore(options)})
+		target.AnnounceRestore(ctx, schema.RestoreHeader{Source: describeRestore(options)})
 	}
 	progress := base.NewProgress(env, verb, "partitions", len(options.Parts))
-	options.Target, options.Into, options.Done = target, creation.Space, progress.Add
+	options.Target, options.Into, options.Done = target, target.Space(), progress.Add
 	got, err := v.Restore(ctx, options)
 	progress.Close()
 	if err != nil {
@@ -353,7 +343,7 @@ func (c *backupRestoreCmd) restore(
 		base.Printf(env.Stderr, "note: an earlier restore has not finished, so garbage collection stays paused for a day, "+
 			"or until a whole backup is restored\n")
 	default:
-		target.announceRestore(ctx, schema.RestoreHeader{Finished: true})
+		target.AnnounceRestore(ctx, schema.RestoreHeader{Finished: true})
 	}
 	return RestoreResult{
 		RestoreResult: got, ID: options.ID, DryRun: c.DryRun, Created: created, Tokens: tokens, Gaps: gaps, Older: recordNames(got.Older),

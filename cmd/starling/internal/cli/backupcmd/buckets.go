@@ -10,6 +10,7 @@ import (
 	"slices"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -57,7 +58,7 @@ func (s *Cluster) restoreBuckets(ctx context.Context, selected string, notes io.
 		return nil, err
 	}
 	created = slices.Sorted(maps.Keys(missing))
-	if s.dryRun {
+	if s.DryRun {
 		return created, nil
 	}
 	// The cluster refuses a bucket that would take over a Redis database, so create the preferred buckets first.
@@ -78,8 +79,8 @@ func (s *Cluster) createBucket(ctx context.Context, b schema.Bucket, notes io.Wr
 	if err != nil {
 		return err
 	}
-	err = s.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
-		return putJSON(ctx, o.URL+"/buckets/"+b.Bucket, properties, &struct{}{})
+	err = s.CallAnyOwner(ctx, func(ctx context.Context, o cluster.Member) error {
+		return s.PutJSON(ctx, o.URL+"/buckets/"+b.Bucket, properties, &struct{}{})
 	})
 	if reported, ok := errors.AsType[*kv.Error](err); ok && reported.Code == "refused" && b.HomeZone != "" {
 		base.Printf(notes, "note: restoring bucket %s without home_zone=%s, which this cluster refuses\n", b.Bucket, b.HomeZone)
@@ -95,25 +96,25 @@ func (s *Cluster) findMissingBuckets(ctx context.Context, selected string) (miss
 	if _, err := s.Summarize(ctx, []int{0}); err != nil { // called only to fetch the number of times that each bucket was deleted
 		return nil, err
 	}
-	documents, err := s.fetchBuckets(ctx)
+	documents, err := s.FetchBuckets(ctx)
 	if err != nil {
 		return nil, err
 	}
-	present, saved := parseBuckets(documents), parseBuckets(s.manifest.Buckets)
-	if missing = maps.Clone(saved); s.into != "" {
+	present, saved := parseBuckets(documents), parseBuckets(s.Manifest.Buckets)
+	if missing = maps.Clone(saved); s.Into != "" {
 		if missing, err = s.planTargetBucket(ctx, saved, present, selected); err != nil {
 			return nil, err
 		}
-		selected = s.into
+		selected = s.Into
 	}
 	maps.DeleteFunc(missing, func(name string, _ schema.Bucket) bool {
-		return s.skipLinked(name) || selected != "" && name != selected || present.has(name) || !s.undelete && s.Deletes()[name] > 0
+		return s.skipLinked(name) || selected != "" && name != selected || present.has(name) || !s.WithDeleted && s.Deletes()[name] > 0
 	})
 	used := maps.Clone(missing)
 	if selected == "" { // a bucket that its Redis database did not use in the backup need not be used here either
 		maps.DeleteFunc(used, func(name string, _ schema.Bucket) bool { return saved.isShadowed(name) })
 	}
-	if err := checkRedisBuckets(used, present, s.into != ""); err != nil {
+	if err := checkRedisBuckets(used, present, s.Into != ""); err != nil {
 		return nil, err
 	}
 	return missing, s.checkRedisSettings(ctx, used)
@@ -122,28 +123,28 @@ func (s *Cluster) findMissingBuckets(ctx context.Context, selected string) (miss
 // planTargetBucket returns the properties with which to create the bucket of --into. It returns none if that
 // bucket is already in use, because new properties would change the meaning of its keys.
 func (s *Cluster) planTargetBucket(ctx context.Context, saved, present bucketProperties, selected string) (bucketProperties, error) {
-	source, inUse := saved.get(selected), present.has(s.into)
+	source, inUse := saved.get(selected), present.has(s.Into)
 	// A bucket without properties can hold keys, unless it has key groups.
-	if !inUse && !kv.Grouped(s.into) {
+	if !inUse && !kv.Grouped(s.Into) {
 		var page struct {
 			Keys []json.RawMessage `json:"keys"`
 			Next json.RawMessage   `json:"next"`
 		}
-		err := s.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
-			return base.GetJSON(ctx, o.URL+"/kv/"+s.into, &page)
+		err := s.CallAnyOwner(ctx, func(ctx context.Context, o cluster.Member) error {
+			return base.GetJSON(ctx, o.URL+"/kv/"+s.Into, &page)
 		})
 		if err != nil {
-			return nil, fmt.Errorf("check whether bucket %s has keys: %w", s.into, err)
+			return nil, fmt.Errorf("check whether bucket %s has keys: %w", s.Into, err)
 		}
 		inUse = len(page.Keys) > 0 || page.Next != nil
 	}
 	if inUse {
-		return bucketProperties{}, checkCompatible(source, present.get(s.into))
+		return bucketProperties{}, checkCompatible(source, present.get(s.Into))
 	}
-	if source.Bucket = s.into; kv.Grouped(s.into) {
+	if source.Bucket = s.Into; kv.Grouped(s.Into) {
 		source.Home = new(true)
 	}
-	return bucketProperties{s.into: source}, nil
+	return bucketProperties{s.Into: source}, nil
 }
 
 // checkCompatible returns an error if the target bucket cannot hold the source's data. Last write wins would

@@ -11,6 +11,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -56,18 +57,18 @@ const copyPageTimeout = schema.CopyTimeout + 15*time.Second
 // Run copies a bucket page by page. Any member can copy a page, so the copy continues at another member if
 // one fails.
 func (c *BucketCopyCmd) Run(ctx context.Context, env *base.Env) error {
-	cluster, _, err := Connect(ctx, c.ClusterFlags, env)
+	nodes, err := Connect(ctx, c.ClusterFlags)
 	if err != nil {
 		return err
 	}
-	cluster.reportFirstRetry(env)
+	nodes.reportFirstRetry(env)
 	out := copyResult{From: c.From, To: c.To}
 	var unread base.UnreadNodes
 	defer unread.PrintNote(env)
 	progress := base.NewProgress(env, "copied", "keys", -1)
 	for after, more := "", true; more && err == nil; more = after != "" {
 		page := schema.CopyResult{}
-		err = cluster.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
+		err = nodes.CallAnyOwner(ctx, func(ctx context.Context, o cluster.Member) error {
 			return base.CallJSONWithin(ctx, copyPageTimeout, http.MethodPost, o.URL+c.pagePath(after), &page)
 		})
 		out.addPage(page)

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/kv"
@@ -19,13 +20,13 @@ func (s *Cluster) checkRedisSettings(ctx context.Context, created bucketProperti
 	if len(created) == 0 {
 		return nil
 	}
-	reports, err := fetchFromMembers[schema.RepairState](ctx, s.reachableMembers(), "/repairs")
+	reports, err := cluster.FetchFromMembers[schema.RepairState](ctx, s.Client, s.ReachableMembers(), "/repairs")
 	if len(reports) == 0 && err != nil {
 		return fmt.Errorf("read the Redis settings: %w", err)
 	}
 	for _, name := range slices.Sorted(maps.Keys(created)) {
 		for _, report := range reports {
-			if err := checkDatabaseBucket(report.Settings.Shared, created[name], s.into != ""); err != nil {
+			if err := checkDatabaseBucket(report.Settings.Shared, created[name], s.Into != ""); err != nil {
 				return err
 			}
 		}

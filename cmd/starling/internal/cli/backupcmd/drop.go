@@ -10,6 +10,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -43,19 +44,19 @@ func (d Drop) Run(ctx context.Context, env *base.Env) (DropResult, error) {
 	if err := base.RequireConfirmation(env, d.Yes, question); err != nil {
 		return out, err
 	}
-	cluster, _, err := Connect(ctx, d.ClusterFlags, env)
+	nodes, err := Connect(ctx, d.ClusterFlags)
 	if err == nil && d.Prefix == "" {
-		err = cluster.checkDeletable(ctx, d.Bucket)
+		err = nodes.checkDeletable(ctx, d.Bucket)
 	}
 	if err != nil {
 		return out, err
 	}
-	cluster.reportFirstRetry(env)
+	nodes.reportFirstRetry(env)
 	var unread base.UnreadNodes
 	defer unread.PrintNote(env)
 	progress := base.NewProgress(env, "deleted", "keys", -1)
 	defer progress.Close()
-	err = d.requestPages(ctx, cluster, false, func(page schema.DropResult) bool {
+	err = d.requestPages(ctx, nodes, false, func(page schema.DropResult) bool {
 		out.DeletedKeys, out.Failed = out.DeletedKeys+page.Deleted, out.Failed+len(page.Failed)
 		for _, f := range page.Failed {
 			out.Failures = append(out.Failures, base.Failure{Key: kv.Key{Bucket: d.Bucket, Name: string(f.Key)}.String(), Error: f.Error})
@@ -65,7 +66,7 @@ func (d Drop) Run(ctx context.Context, env *base.Env) (DropResult, error) {
 		return true
 	})
 	if err == nil {
-		err = d.requestPages(ctx, cluster, true, func(page schema.DropResult) bool {
+		err = d.requestPages(ctx, nodes, true, func(page schema.DropResult) bool {
 			unread.Add(page.Unread)
 			out.KeysRemain = page.Found > 0
 			return !out.KeysRemain
@@ -84,7 +85,7 @@ func explainDropError(ctx context.Context, err error, deleted int) error {
 		err = errors.New("interrupted")
 	case ok && reported.Code == schema.CodeNoRoute:
 		return errors.New("a node runs a release that cannot delete keys in bulk: upgrade all nodes, and run the same command again")
-	case ok && deleted == 0 && !isRetryable(err): // there is nothing to resume, and the node has named the remedy
+	case ok && deleted == 0 && !cluster.IsRetryable(err): // there is nothing to resume, and the node has named the remedy
 		return base.StripErrorCode(err)
 	}
 	return fmt.Errorf("%w; at least %s deleted: run the same command again to resume",
@@ -92,12 +93,12 @@ func explainDropError(ctx context.Context, err error, deleted int) error {
 }
 
 // requestPages deletes or only counts one page of keys after another, for as long as visit returns true.
-func (d Drop) requestPages(ctx context.Context, cluster *Cluster, dryRun bool, visit func(schema.DropResult) bool) error {
+func (d Drop) requestPages(ctx context.Context, nodes *Cluster, dryRun bool, visit func(schema.DropResult) bool) error {
 	for after := ""; ; {
 		path := fmt.Sprintf("/drop/%s?prefix=%s&all=%t&after=%s&dry_run=%t",
 			kv.EscapeName(d.Bucket), kv.EscapeName(d.Prefix), d.Prefix == "", kv.EscapeName(after), dryRun) + d.QuerySuffix()
 		var page schema.DropResult
-		err := cluster.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
+		err := nodes.CallAnyOwner(ctx, func(ctx context.Context, o cluster.Member) error {
 			return base.CallJSONWithin(ctx, copyPageTimeout, http.MethodPost, o.URL+path, &page)
 		})
 		if err != nil || !visit(page) || !page.More {

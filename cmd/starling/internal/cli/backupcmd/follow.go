@@ -12,7 +12,6 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
-	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // The range of --every. With longer intervals, the times between two restore points would count as gaps.
@@ -48,47 +47,23 @@ func (c *backupFollowCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	cluster, _, err := Connect(ctx, c.ClusterFlags, env)
+	source, err := Connect(ctx, c.ClusterFlags)
 	if err != nil {
 		return err
 	}
 	log := &followLog{flags: c.OutputFlags, env: env, stopping: ctx}
-	points := make(chan repository.PointReport, 1)
-	var reporter sync.WaitGroup
-	reporter.Go(func() { cluster.reportPoints(ctx, points) })
-	defer reporter.Wait()
-	defer close(points)
-	err = v.Follow(ctx, repository.FollowOptions{
-		Source: changeSource{Cluster: cluster, withTokens: c.WithTokens}, Cluster: cluster.clusterID(), Every: c.Every,
+	err = source.Follow(ctx, v, repository.FollowOptions{
+		Every: c.Every,
 		CreateBackup: func(ctx context.Context, chain *backup.Link, full bool) (*backup.Manifest, error) {
 			create := backupCreateCmd{ClusterFlags: c.ClusterFlags, Full: full, WithTokens: c.WithTokens}
 			return create.createBackup(ctx, env, v, chain)
 		},
-		OnBackup: log.printBackup, OnError: log.printError,
-		OnPoint: func(p repository.PointReport) {
-			log.printPoint(p)
-			select {
-			case points <- p:
-			default: // a slow node must not delay the passes
-			}
-		},
-	})
+		OnBackup: log.printBackup, OnError: log.printError, OnPoint: log.printPoint,
+	}, c.WithTokens)
 	if errors.Is(err, context.Canceled) {
 		return errors.New("interrupted: run the same command again to resume")
 	}
 	return err
-}
-
-// reportPoints notifies the members of each restore point. While points are incomplete, it also looks for members that have
-// returned or joined, which no failed request would reveal.
-func (s *Cluster) reportPoints(ctx context.Context, points <-chan repository.PointReport) {
-	for p := range points {
-		info := schema.BackupInfo{Time: p.Oldest, Complete: len(p.Unreachable) == 0, Point: &p.Oldest}
-		s.reportBackup(context.WithoutCancel(ctx), info, p.Gaps)
-		if seen, failed := s.failureState(); failed || !info.Complete || p.Lagging > 0 {
-			_ = s.refreshCluster(ctx, seen) // the passes report a lasting failure
-		}
-	}
 }
 
 // followLog prints the events of a follower, which may occur concurrently.

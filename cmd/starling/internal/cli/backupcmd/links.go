@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/internal/bucket"
 )
 
@@ -18,7 +19,7 @@ type linkModes struct {
 
 func (s *Cluster) fetchLinkModes(ctx context.Context) (map[string]bucket.LinkMode, error) {
 	var got linkModes
-	err := s.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
+	err := s.CallAnyOwner(ctx, func(ctx context.Context, o cluster.Member) error {
 		return base.GetJSON(ctx, o.URL+"/buckets", &got)
 	})
 	return got.Linked, err
@@ -26,7 +27,7 @@ func (s *Cluster) fetchLinkModes(ctx context.Context) (map[string]bucket.LinkMod
 
 // checkLinks refuses a merging restore of a linked bucket. If selected is empty, it notes the linked buckets to skip instead.
 func (s *Cluster) checkLinks(ctx context.Context, selected string) error {
-	if s.undelete {
+	if s.WithDeleted {
 		return nil
 	}
 	modes, err := s.fetchLinkModes(ctx)
@@ -36,11 +37,11 @@ func (s *Cluster) checkLinks(ctx context.Context, selected string) error {
 	if selected != "" {
 		return modes[selected].CheckFeatures(selected, bucket.MergingRestore)
 	}
-	saved := parseBuckets(s.manifest.Buckets)
+	saved := parseBuckets(s.Manifest.Buckets)
 	s.linked = make(map[string]bool)
 	for name := range modes {
 		// A backup does not list the buckets that had keys but no properties.
-		s.linked[name] = saved.has(name) || s.manifest.Cluster == s.clusterID()
+		s.linked[name] = saved.has(name) || s.Manifest.Cluster == s.ID()
 	}
 	return nil
 }

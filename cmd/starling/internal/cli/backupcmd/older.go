@@ -9,6 +9,7 @@ import (
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
@@ -35,11 +36,11 @@ func parseRestoredSelection(r schema.RestoredBackup) repository.Selection {
 // findNewerRestores returns the restores of newer backups that the cluster has received for the same keys. It also warns
 // if the combination of backups can leave deleted data in the cluster.
 func (s *Cluster) findNewerRestores(
-	ctx context.Context, v *repository.Repository, o repository.RestoreOptions, warnings io.Writer,
+	ctx context.Context, v *repository.Repository, o repository.RestoreOptions, restored []schema.RestoredBackup, warnings io.Writer,
 ) (newer []repository.NewerRestore, err error) {
 	var olderID, newerID string
 	isRepeat := false // an older backup that came after this one has only filled its gaps
-	for _, r := range s.restored {
+	for _, r := range restored {
 		only := parseRestoredSelection(r)
 		switch {
 		case o.TargetBucket != "" || r.Cluster != o.Cluster || !only.Overlaps(o.Only):
@@ -51,7 +52,7 @@ func (s *Cluster) findNewerRestores(
 			newer, newerID = append(newer, repository.NewerRestore{Manifest: m, Only: only}), r.ID
 		case r.Time.Equal(o.Time):
 			isRepeat = true
-		case !isRepeat && o.Cluster != s.clusterID():
+		case !isRepeat && o.Cluster != s.ID():
 			olderID = r.ID
 		}
 	}
@@ -65,8 +66,8 @@ func (s *Cluster) findNewerRestores(
 
 // warnAboutOldNodes warns if a newer backup may have been restored into nodes that cannot remember it.
 func (s *Cluster) warnAboutOldNodes(ctx context.Context, v *repository.Repository, o repository.RestoreOptions, to io.Writer) {
-	remembers := func(m base.AdminEndpoint) bool { return m.Self.Release != "" && m.Self.Release != release.V05.String() }
-	if o.TargetBucket != "" || o.Cluster == s.clusterID() || slices.ContainsFunc(s.reachableMembers(), remembers) {
+	remembers := func(m cluster.Member) bool { return m.Self.Release != "" && m.Self.Release != release.V05.String() }
+	if o.TargetBucket != "" || o.Cluster == s.ID() || slices.ContainsFunc(s.ReachableMembers(), remembers) {
 		return
 	}
 	if latest, err := v.Choose(ctx, ""); err == nil && latest.Time.After(o.Time) {
@@ -96,15 +97,4 @@ func findRestored(ctx context.Context, v *repository.Repository, r schema.Restor
 		return nil, nil //nolint:nilnil // see the function's comment
 	}
 	return m, err
-}
-
-// noteRestored adds a member's list of restored backups to s.restored.
-func (s *Cluster) noteRestored(list []schema.RestoredBackup) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, r := range list {
-		if !slices.Contains(s.restored, r) {
-			s.restored = append(s.restored, r)
-		}
-	}
 }

@@ -16,11 +16,12 @@ import (
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/backup/rewind"
-	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -98,18 +99,19 @@ func (c *backupRestoreCmd) runRewind(ctx context.Context, env *base.Env, v *repo
 
 // runAttempt checks that the cluster can be rewound, backs it up, and writes the differences.
 func (r *rewinder) runAttempt(ctx context.Context) error {
-	cluster, creation, err := Connect(ctx, r.flags.ClusterFlags, r.env)
+	nodes, err := Connect(ctx, r.flags.ClusterFlags)
 	if err != nil {
 		return err
 	}
-	if r.cluster = cluster; r.options.Past.Cluster != creation.Cluster {
+	creation := nodes.NewCreateOptions(r.env.Now(), node.Version())
+	if r.cluster = nodes; r.options.Past.Cluster != creation.Cluster {
 		return base.Usagef("the backup is of another cluster, and only its own cluster can be rewound: restore it without --rewind")
 	}
-	if _, err := cluster.Summarize(ctx, []int{0}); err != nil { // fetches how often each bucket was deleted
+	if _, err := nodes.Summarize(ctx, []int{0}); err != nil { // fetches how often each bucket was deleted
 		return err
 	}
-	creation.Deletes = cluster.Deletes()
-	if creation.Buckets, err = cluster.fetchBuckets(ctx); err != nil {
+	creation.Deletes = nodes.Deletes()
+	if creation.Buckets, err = nodes.FetchBuckets(ctx); err != nil {
 		return err
 	}
 	if err := r.selectBucket(ctx, parseBuckets(creation.Buckets)); err != nil {
@@ -140,12 +142,12 @@ func (r *rewinder) stopJournal(ctx context.Context) {
 	if r.options.Journal == 0 {
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseTimeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), base.RequestTimeout)
 	defer cancel()
 	var requests sync.WaitGroup
-	for _, o := range r.cluster.reachableMembers() {
+	for _, o := range r.cluster.ReachableMembers() {
 		target := fmt.Sprintf("%s/backup/rewind?stop_journal=%d", o.URL, r.options.Journal)
-		requests.Go(func() { _ = putJSON(ctx, target, nil, &schema.RewindResult{}) }) // a journal also expires by itself
+		requests.Go(func() { _ = r.cluster.PutJSON(ctx, target, nil, &schema.RewindResult{}) }) // a journal also expires by itself
 	}
 	requests.Wait()
 }
@@ -256,7 +258,7 @@ func (r *rewinder) acceptPlan(ctx context.Context, plan *rewind.Plan) error {
 		return err
 	}
 	r.cluster.SetRestoreSource(r.options.Past, true)
-	r.cluster.dryRun = r.flags.DryRun
+	r.cluster.DryRun = r.flags.DryRun
 	created, err := r.cluster.restoreBuckets(ctx, r.options.Only.Bucket, r.env.Stderr)
 	if r.out.Created = append(r.out.Created, created...); err == nil && (r.flags.DryRun || plan.Expected.Total() == 0) {
 		return errNothingToWrite
@@ -318,31 +320,26 @@ func (r *rewinder) formatUndo(undoPoint string) string {
 	return strings.Join(words, " ")
 }
 
-// sendRequest sends steps to any member that can apply them, and retries until retryWindow has passed.
-func (r *rewinder) sendRequest(ctx context.Context, query string, body []byte) (schema.RewindResult, error) {
-	for began, delay := time.Now(), minBackoff; ; delay = min(2*delay, maxBackoff) {
-		seen, _ := r.cluster.failureState()
-		got, err := r.tryMembers(ctx, query, body)
-		if err == nil || !isRetryable(err) || time.Since(began) > retryWindow {
-			return got, err
-		}
-		if err := cmp.Or(deadline.Sleep(ctx, delay), r.cluster.refreshCluster(ctx, seen)); err != nil {
-			return got, err
-		}
-	}
+// sendRequest sends steps to any member that can apply them, and retries for a while.
+func (r *rewinder) sendRequest(ctx context.Context, query string, body []byte) (got schema.RewindResult, err error) {
+	err = r.cluster.CallUntilAccepted(ctx, func() error {
+		got, err = r.tryMembers(ctx, query, body)
+		return err
+	})
+	return got, err
 }
 
 func (r *rewinder) tryMembers(ctx context.Context, query string, body []byte) (got schema.RewindResult, failure error) {
-	members := r.cluster.reachableMembers()
+	members := r.cluster.ReachableMembers()
 	if len(members) == 0 {
-		return got, base.WithExitCode(base.ExitNoResponse, errors.New("no member responds: see starling status"))
+		return got, &cluster.NoResponseError{Err: errors.New("no member responds: see starling status")}
 	}
-	if i := slices.IndexFunc(members, func(o base.AdminEndpoint) bool { return o.Name == r.node }); i > 0 {
+	if i := slices.IndexFunc(members, func(o cluster.Member) bool { return o.Name == r.node }); i > 0 {
 		members[0], members[i] = members[i], members[0]
 	}
 	for _, o := range members {
-		attempt, cancel := context.WithTimeoutCause(ctx, backupRequestTimeout, base.TimeoutError(backupRequestTimeout))
-		err := putJSON(attempt, o.URL+"/backup/rewind?"+query, body, &got)
+		attempt, cancel := context.WithTimeoutCause(ctx, cluster.RequestTimeout, base.TimeoutError(cluster.RequestTimeout))
+		err := r.cluster.PutJSON(attempt, o.URL+"/backup/rewind?"+query, body, &got)
 		cancel()
 		if refusal, ok := errors.AsType[*kv.Error](err); ok && refusal.Code == schema.CodeNoRoute {
 			continue
@@ -350,10 +347,10 @@ func (r *rewinder) tryMembers(ctx context.Context, query string, body []byte) (g
 		if err != nil && body != nil && r.flags.Force {
 			base.Printf(r.env.Stderr, "warning: a request to %s has failed, so the list of keys with discarded writes may be incomplete\n", o.Name)
 		}
-		if r.node = o.Name; err == nil || !isRetryable(err) {
+		if r.node = o.Name; err == nil || !cluster.IsRetryable(err) {
 			return got, err
 		}
-		r.cluster.recordFailure(o.Name, err)
+		r.cluster.RecordFailure(o.Name, err)
 		failure = err
 	}
 	return got, cmp.Or(failure, errors.New("a rewind needs a node of release 0.6 or later: upgrade at least one"))

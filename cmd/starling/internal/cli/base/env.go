@@ -11,6 +11,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
@@ -91,6 +92,9 @@ func ExitCode(err error) int {
 	}
 	if e, ok := errors.AsType[*exitError](err); ok {
 		return e.code
+	}
+	if _, ok := errors.AsType[*cluster.NoResponseError](err); ok {
+		return ExitNoResponse
 	}
 	if _, ok := errors.AsType[*kong.ParseError](err); ok || repository.IsUsageError(err) {
 		return ExitUsage

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -120,7 +121,7 @@ func NoResponseError(ctx context.Context, target string, err error) error {
 	default:
 		err = fmt.Errorf("%s does not respond: %w", where, err)
 	}
-	return WithExitCode(ExitNoResponse, err)
+	return WithExitCode(ExitNoResponse, &cluster.NoResponseError{Err: err})
 }
 
 // parseErrorResponse converts a response with an error status into an error.

@@ -1,4 +1,4 @@
-package backupcmd
+package cluster
 
 import (
 	"bytes"
@@ -17,34 +17,23 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
-	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Cluster is a running cluster as the source of a backup or the target of a restore. It sends the requests
-// for each partition to the first reachable node in its preference list. The order matters because writes
-// made with n=1 exist only on the list's first node. Cluster implements the Source and Target interfaces of
-// package repository.
-type Cluster struct {
+// Client is a connection to a running cluster. It sends the requests for each partition to the first reachable
+// node in its preference list. The order matters because writes made with n=1 exist only on the list's first
+// node. Client implements the Source interface of package repository.
+type Client struct {
 	*router
 
-	manifest *backup.Manifest // the backup that is being restored
-	undelete bool             // whether to also restore data that was deleted after the backup
-	into     string           // the bucket that receives the restored keys, if it is not their own
-	dryRun   bool             // whether the nodes only report what they would restore
-
 	mu            sync.Mutex
-	linked        map[string]bool // the buckets that the restore skips; true if the backup may have them
 	bucketDeletes map[string]uint64
 	mergedBy      map[int]string // for each partition, the node that merged the other replicas' data for this backup
-
-	restored []schema.RestoredBackup // the backups that were restored into the cluster before
 
 	settings        setting.Values // the latest result of fetchSettings
 	settingsFetched time.Time
@@ -60,7 +49,7 @@ type partitionReplica struct {
 
 const (
 	partitionsPerRequest = 64 // maximum number of partitions in one request
-	backupRequestTimeout = 3 * time.Minute
+	RequestTimeout       = 3 * time.Minute
 	// maxFailedReads is how often a replica may fail to send a partition although it responds to other requests.
 	// After that the backup uses the next replica in the preference list, which may lack some records.
 	maxFailedReads = 4
@@ -69,47 +58,46 @@ const (
 	defaultReplicas = 3
 )
 
-// Connect finds the cluster and the admin ports of its members. It also returns the initial options for
-// creating a backup of that cluster.
-func Connect(ctx context.Context, r base.ClusterFlags, env *base.Env) (*Cluster, repository.CreateOptions, error) {
-	found, err := newRouter(ctx, r)
+// Connect finds the cluster and the admin ports of its members.
+func Connect(ctx context.Context, network Network) (*Client, error) {
+	c, err := network.FetchState(ctx, schema.Cluster{})
 	if err != nil {
-		return nil, repository.CreateOptions{}, err
+		return nil, err
 	}
-	c := found.cluster
-	return newCluster(found), repository.CreateOptions{
-		Manifest: backup.Manifest{Cluster: c.ID, Time: env.Now().UTC(), Release: node.Version()}, Space: backup.Space(len(c.Layout.Partitions)),
-	}, nil
+	if c.Layout == nil {
+		return nil, errors.New("the cluster has no layout yet: wait, or see starling status")
+	}
+	members := network.FindMembers(ctx, c)
+	if len(members) > 0 && !slices.ContainsFunc(members, func(o Member) bool { return o.Err == nil }) {
+		return nil, members[0].Err
+	}
+	s := newClient(&router{network: network, refreshing: make(chan struct{}, 1)})
+	s.setCluster(c, members)
+	return s, nil
 }
 
-func newCluster(r *router) *Cluster {
-	return &Cluster{
+func newClient(r *router) *Client {
+	return &Client{
 		router: r, bucketDeletes: make(map[string]uint64), mergedBy: make(map[int]string),
 		failedReads: make(map[partitionReplica]int),
 	}
-}
-
-// SetRestoreSource sets the backup to restore from, and whether to restore data that was deleted after it.
-// Call it before Restore or Undelete.
-func (s *Cluster) SetRestoreSource(m *backup.Manifest, deleted bool) {
-	s.manifest, s.undelete = m, deleted
 }
 
 func partitionOf(w backup.Want) int { return w.Partition }
 
 // Summarize makes one replica of each of the partitions merge the other replicas' data, and returns
 // the resulting Merkle trees.
-func (s *Cluster) Summarize(ctx context.Context, partitions []int) ([]backup.Summary, error) {
-	return s.queryPartitions(ctx, partitions, fetchTrees)
+func (s *Client) Summarize(ctx context.Context, partitions []int) ([]backup.Summary, error) {
+	return s.queryPartitions(ctx, partitions, s.fetchTrees)
 }
 
 // Snapshot is like Summarize, but the replicas also keep a snapshot of each partition for Read. The returned
 // function releases the snapshots.
-func (s *Cluster) Snapshot(ctx context.Context, partitions []int) ([]backup.Summary, func(), error) {
-	var taken heldSnapshots
+func (s *Client) Snapshot(ctx context.Context, partitions []int) ([]backup.Summary, func(), error) {
+	taken := heldSnapshots{router: s.router}
 	release := func() { taken.releaseAll(ctx) }
-	fetch := func(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.BackupTrees, error) {
-		var held heldSnapshots
+	fetch := func(ctx context.Context, o Member, wants []backup.Want) (schema.BackupTrees, error) {
+		held := heldSnapshots{router: s.router}
 		lastResort := s.isUnwritable(o.Name)
 		got, err := s.fetchFromHomes(ctx, o, wants, &held)
 		if len(held.targets) == 0 {
@@ -142,7 +130,7 @@ var errUnsettled = errors.New("no consistent snapshot")
 // There is one exception. If so many replicas are down that the partition has no quorum, the snapshot is
 // accepted and the backup ends with a warning. An operator must be able to back up a failing cluster. Replicas
 // that have only just failed may be restarting, so the backup waits for them first.
-func (s *Cluster) checkSettled(snapshots []schema.PartitionTree) error {
+func (s *Client) checkSettled(snapshots []schema.PartitionTree) error {
 	const remedy = "see starling status, and run the same command again once the members reach each other"
 	for _, p := range snapshots {
 		lacksData := p.NoQuorum || len(p.EarlierOwners) >= defaultReplicas
@@ -161,7 +149,7 @@ func (s *Cluster) checkSettled(snapshots []schema.PartitionTree) error {
 }
 
 // treeFetcher requests the Merkle trees of some partitions from a node's /backup/look route.
-type treeFetcher func(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.BackupTrees, error)
+type treeFetcher func(ctx context.Context, o Member, wants []backup.Want) (schema.BackupTrees, error)
 
 func wantsQuery(wants []backup.Want) string {
 	return "?partition=" + url.QueryEscape(schema.FormatWants(wants))
@@ -176,23 +164,23 @@ func wantWhole(partitions []int) []backup.Want {
 	return wants
 }
 
-func fetchTrees(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.BackupTrees, error) {
-	return requestTrees(ctx, o, wants, "")
+func (s *router) fetchTrees(ctx context.Context, o Member, wants []backup.Want) (schema.BackupTrees, error) {
+	return s.requestTrees(ctx, o, wants, "")
 }
 
-func requestTrees(ctx context.Context, o base.AdminEndpoint, wants []backup.Want, params string) (got schema.BackupTrees, err error) {
-	err = base.CallJSONWithin(ctx, backupRequestTimeout, http.MethodGet, o.URL+"/backup/look"+wantsQuery(wants)+params, &got)
+func (s *router) requestTrees(ctx context.Context, o Member, wants []backup.Want, params string) (got schema.BackupTrees, err error) {
+	err = s.network.Call(ctx, RequestTimeout, http.MethodGet, o.URL+"/backup/look"+wantsQuery(wants)+params, &got)
 	return got, err
 }
 
 // fetchSnapshot requests Merkle trees together with a snapshot. A node that cannot take one because its disk is
 // unwritable is read without a snapshot.
-func fetchSnapshot(ctx context.Context, o base.AdminEndpoint, wants []backup.Want, unwritable bool) (got schema.BackupTrees, err error) {
-	got, err = requestTrees(ctx, o, wants, "&snapshot=true")
+func (s *router) fetchSnapshot(ctx context.Context, o Member, wants []backup.Want, unwritable bool) (got schema.BackupTrees, err error) {
+	got, err = s.requestTrees(ctx, o, wants, "&snapshot=true")
 	if _, refused := errors.AsType[*kv.Error](err); !refused || !unwritable {
 		return got, err
 	}
-	got, err = fetchTrees(ctx, o, wants)
+	got, err = s.fetchTrees(ctx, o, wants)
 	for i := range got.Partitions {
 		got.Partitions[i].Unsettled = true
 	}
@@ -200,14 +188,14 @@ func fetchSnapshot(ctx context.Context, o base.AdminEndpoint, wants []backup.Wan
 }
 
 // queryPartitions fetches the Merkle trees of the partitions, each from its first reachable replica.
-func (s *Cluster) queryPartitions(ctx context.Context, partitions []int, fetch treeFetcher) ([]backup.Summary, error) {
+func (s *Client) queryPartitions(ctx context.Context, partitions []int, fetch treeFetcher) ([]backup.Summary, error) {
 	if err := s.recheckFailedMembers(ctx, partitions); err != nil {
 		return nil, err
 	}
 	s.forgetHomes(partitions)
 	wants := wantWhole(partitions)
 	out := make([]backup.Summary, len(wants))
-	call := func(ctx context.Context, o base.AdminEndpoint, batch []backup.Want) error {
+	call := func(ctx context.Context, o Member, batch []backup.Want) error {
 		looks, err := s.queryOwner(ctx, o, batch, fetch)
 		for _, l := range looks {
 			out[slices.Index(partitions, l.Partition)] = l
@@ -220,7 +208,7 @@ func (s *Cluster) queryPartitions(ctx context.Context, partitions []int, fetch t
 
 // recheckFailedMembers checks again which members are reachable after one has failed, because it may have restarted,
 // or only its connection may have broken. A member that keeps failing to send one of the partitions stays excluded.
-func (s *Cluster) recheckFailedMembers(ctx context.Context, partitions []int) error {
+func (s *Client) recheckFailedMembers(ctx context.Context, partitions []int) error {
 	if seen, failed := s.failureState(); failed {
 		if err := s.refreshCluster(ctx, seen); err != nil {
 			return err
@@ -238,7 +226,7 @@ func (s *Cluster) recheckFailedMembers(ctx context.Context, partitions []int) er
 
 // queryOwner asks one replica to merge a batch of partitions from the other replicas, and returns their
 // Merkle trees.
-func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []backup.Want, fetch treeFetcher) ([]backup.Summary, error) {
+func (s *Client) queryOwner(ctx context.Context, o Member, batch []backup.Want, fetch treeFetcher) ([]backup.Summary, error) {
 	got, err := s.fetchAndCheckDisk(ctx, o, batch, fetch)
 	if err == nil {
 		err = s.checkIdentity(ctx, o)
@@ -290,25 +278,25 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 // fetchAndCheckDisk calls fetch. If the replica fails, or cannot merge from a member that is up, its own disk may be the
 // reason. The error is then errUnwritable. A replica that succeeds and has missed nothing is used even if its disk is
 // full, because only it has the writes that were made with n=1.
-func (s *Cluster) fetchAndCheckDisk(
-	ctx context.Context, o base.AdminEndpoint, batch []backup.Want, fetch treeFetcher,
+func (s *Client) fetchAndCheckDisk(
+	ctx context.Context, o Member, batch []backup.Want, fetch treeFetcher,
 ) (schema.BackupTrees, error) {
 	began, known := time.Now(), s.isUnwritable(o.Name)
 	got, err := fetch(ctx, o, batch)
 	if known || err == nil && !slices.ContainsFunc(got.Partitions, s.missedLiveMember) {
 		return got, err
 	}
-	return got, cmp.Or(s.checkDisk(ctx, o, time.Since(began) >= backupRequestTimeout), err)
+	return got, cmp.Or(s.checkDisk(ctx, o, time.Since(began) >= RequestTimeout), err)
 }
 
 // missedLiveMember reports whether the partition could not be merged from a member that responds to this command.
-func (s *Cluster) missedLiveMember(p schema.PartitionTree) bool {
+func (s *Client) missedLiveMember(p schema.PartitionTree) bool {
 	return slices.ContainsFunc(p.Unreachable, func(name string) bool { return !s.isUnreachable(name) })
 }
 
 // selectMergedBy returns the wants whose partitions o summarized earlier in this backup, and an error if there are
 // others. The summarizing node first fetched the other replicas' records, so only that node is sure to have them all.
-func (s *Cluster) selectMergedBy(o base.AdminEndpoint, wants []backup.Want) (merged []backup.Want, err error) {
+func (s *Client) selectMergedBy(o Member, wants []backup.Want) (merged []backup.Want, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, w := range wants {
@@ -322,28 +310,28 @@ func (s *Cluster) selectMergedBy(o base.AdminEndpoint, wants []backup.Want) (mer
 }
 
 // Deletes returns how many times each bucket has been deleted, as reported by the nodes queried so far.
-func (s *Cluster) Deletes() map[string]uint64 {
+func (s *Client) Deletes() map[string]uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return maps.Clone(s.bucketDeletes)
 }
 
-// callAnyOwner calls fn with a reachable node, and fails over to others. It is for requests that any member
+// CallAnyOwner calls fn with a reachable node, and fails over to others. It is for requests that any member
 // can handle, and uses the replicas of partition 0.
-func (s *Cluster) callAnyOwner(ctx context.Context, fn func(ctx context.Context, o base.AdminEndpoint) error) error {
-	call := func(ctx context.Context, o base.AdminEndpoint, _ []backup.Want) error {
-		return base.SendWithinRate(ctx, func() error { return fn(ctx, o) })
+func (s *Client) CallAnyOwner(ctx context.Context, fn func(ctx context.Context, o Member) error) error {
+	call := func(ctx context.Context, o Member, _ []backup.Want) error {
+		return sendWithinRate(ctx, func() error { return fn(ctx, o) })
 	}
 	return callOwnersWithRetry(ctx, s.router, []backup.Want{{}}, partitionOf, 1, call)
 }
 
-// fetchBuckets returns the properties of all buckets, each as a JSON document.
-func (s *Cluster) fetchBuckets(ctx context.Context) ([]json.RawMessage, error) {
+// FetchBuckets returns the properties of all buckets, each as a JSON document.
+func (s *Client) FetchBuckets(ctx context.Context) ([]json.RawMessage, error) {
 	var all struct {
 		Buckets []json.RawMessage `json:"buckets"`
 	}
-	err := s.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
-		return base.GetJSON(ctx, o.URL+"/buckets", &all)
+	err := s.CallAnyOwner(ctx, func(ctx context.Context, o Member) error {
+		return s.GetJSON(ctx, o.URL+"/buckets", &all)
 	})
 	return all.Buckets, err
 }
@@ -359,7 +347,7 @@ const ReadChunkBytes = 8 << 20
 // merged in the other replicas' records, so Read uses only that replica. If that replica fails, the error
 // tells the caller to request the trees again, which makes another replica do the merge. Read first delivers all
 // the records that it can get, so that the next attempt has less to do.
-func (s *Cluster) Read(ctx context.Context, wants []backup.Want, fn func(backup.Record) error) error {
+func (s *Client) Read(ctx context.Context, wants []backup.Want, fn func(backup.Record) error) error {
 	var deliverMu sync.Mutex // serializes calls of fn, because several replicas are read concurrently
 	var failed error         // the first error that fn returned
 	deliver := func(records []backup.Record) error {
@@ -373,7 +361,7 @@ func (s *Cluster) Read(ctx context.Context, wants []backup.Want, fn func(backup.
 		return failed
 	}
 	var skipped atomic.Pointer[error] // why a partition was left out
-	call := func(ctx context.Context, o base.AdminEndpoint, batch []backup.Want) error {
+	call := func(ctx context.Context, o Member, batch []backup.Want) error {
 		merged, err := s.selectMergedBy(o, batch)
 		if err != nil {
 			skipped.Store(&err)
@@ -393,7 +381,7 @@ func (s *Cluster) Read(ctx context.Context, wants []backup.Want, fn func(backup.
 }
 
 // readFrom reads records from one replica, and passes them to deliver in chunks.
-func (s *Cluster) readFrom(ctx context.Context, o base.AdminEndpoint, wants []backup.Want, deliver func([]backup.Record) error) error {
+func (s *Client) readFrom(ctx context.Context, o Member, wants []backup.Want, deliver func([]backup.Record) error) error {
 	for rest := newRecordCursor(s, wants); len(rest.wants) > 0; {
 		replica := partitionReplica{rest.wants[0].Partition, o.Name}
 		records, readErr := rest.readChunk(ctx, o)
@@ -412,7 +400,7 @@ func (s *Cluster) readFrom(ctx context.Context, o base.AdminEndpoint, wants []ba
 
 // recordCursor tracks which records the backup has yet to read from one replica.
 type recordCursor struct {
-	*Cluster
+	*Client
 
 	wants []backup.Want
 	// repeating is true while a node sends the first leaf again, up to the record wants[0].After.
@@ -422,27 +410,27 @@ type recordCursor struct {
 // errCursorLost can occur only without a snapshot.
 var errCursorLost = fmt.Errorf("%w, and the record behind which to continue has been removed", errUnsettled)
 
-func newRecordCursor(s *Cluster, wants []backup.Want) *recordCursor {
-	return &recordCursor{Cluster: s, wants: slices.Clone(wants)}
+func newRecordCursor(s *Client, wants []backup.Want) *recordCursor {
+	return &recordCursor{Client: s, wants: slices.Clone(wants)}
 }
 
 // openRest requests the remaining records. A large collection is one leaf, so the request continues behind the last record. A node of
 // release 0.5 refuses that, and sends the whole leaf again. The idle timeout is long, because a node pauses for its clients.
-func (r *recordCursor) openRest(ctx context.Context, o base.AdminEndpoint) (io.ReadCloser, error) {
+func (r *recordCursor) openRest(ctx context.Context, o Member) (io.ReadCloser, error) {
 	target := o.URL + "/backup/records" + wantsQuery(r.wants)
 	if after := r.wants[0].After; after != (kv.Key{}) {
-		body, err := base.OpenStreamWithin(ctx, backupRequestTimeout, target+"&after="+schema.FormatAfter(after))
+		body, err := r.network.Open(ctx, RequestTimeout, target+"&after="+schema.FormatAfter(after))
 		if _, isRefused := errors.AsType[*kv.Error](err); !isRefused {
 			return body, err
 		}
 		r.repeating = true
 	}
-	return base.OpenStreamWithin(ctx, backupRequestTimeout, target)
+	return r.network.Open(ctx, RequestTimeout, target)
 }
 
 // readChunk reads about ReadChunkBytes of records and then closes the response. If the response breaks, it returns
 // the complete records together with the error.
-func (r *recordCursor) readChunk(ctx context.Context, o base.AdminEndpoint) (out []backup.Record, err error) {
+func (r *recordCursor) readChunk(ctx context.Context, o Member) (out []backup.Record, err error) {
 	body, err := r.openRest(ctx, o)
 	if err != nil {
 		return nil, err
@@ -458,7 +446,7 @@ func (r *recordCursor) readChunk(ctx context.Context, o base.AdminEndpoint) (out
 			r.wants = nil
 			return out, nil
 		case errors.Is(err, io.ErrUnexpectedEOF):
-			return out, base.WithExitCode(base.ExitNoResponse, fmt.Errorf("the response was cut short: %w", err))
+			return out, &NoResponseError{fmt.Errorf("the response was cut short: %w", err)}
 		case err != nil:
 			return out, err
 		}

@@ -1,13 +1,11 @@
-package backupcmd
+package cluster
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"math"
-	"net/http"
 	"net/url"
 	"slices"
 	"sync"
@@ -16,7 +14,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/base/deadline"
@@ -29,25 +26,43 @@ import (
 // because each key takes several quorum operations, and a node times a request out after one minute.
 const UndeletesPerRequest = 128
 
-// announceRestore notifies all members that a restore has begun or ended. Members suspend tombstone garbage
+// Target restores a backup into a cluster. It implements the Target interface of package repository.
+type Target struct {
+	*Client
+
+	Manifest    *backup.Manifest // the backup that is being restored
+	WithDeleted bool             // whether to also restore data that was deleted after the backup
+	Into        string           // the bucket that receives the restored keys, if it is not their own
+	DryRun      bool             // whether the nodes only report what they would restore
+
+	SkipBucket func(name string) bool // if set, Restore leaves out the buckets for which it returns true
+}
+
+// AnnounceRestore notifies all members that a restore has begun or ended. Members suspend tombstone garbage
 // collection in between. A member that misses the second notice resumes collection after a day.
-func (s *Cluster) announceRestore(ctx context.Context, head schema.RestoreHeader) {
+func (s *Client) AnnounceRestore(ctx context.Context, head schema.RestoreHeader) {
 	s.broadcastJSON(ctx, "/backup/records", head)
 }
 
-// probeMembers sends an empty dry run to all reachable members. It reports whether another restore has
-// suspended garbage collection, and fails if a member is too old for this command.
-func (s *Cluster) probeMembers(ctx context.Context) (suspended bool, err error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, base.RequestTimeout, base.TimeoutError(base.RequestTimeout))
+// ProbeMembers sends an empty dry run to all reachable members. It returns the backups that were restored into the
+// cluster before, and whether another restore has suspended garbage collection. It fails if a member is too old for this command.
+func (s *Client) ProbeMembers(ctx context.Context) (restored []schema.RestoredBackup, suspended bool, err error) {
+	ctx, cancel := withTimeout(ctx, broadcastTimeout)
 	defer cancel()
-	var found atomic.Bool
+	var mu sync.Mutex
 	var requests errgroup.Group
-	for _, o := range s.reachableMembers() {
+	for _, o := range s.ReachableMembers() {
 		requests.Go(func() error {
 			var got schema.RestoreResult
-			err := putJSON(ctx, o.URL+"/backup/records?dry_run=true", []byte("{}"), &got)
-			found.CompareAndSwap(false, got.WasRestoring)
-			s.noteRestored(got.Sources)
+			err := s.PutJSON(ctx, o.URL+"/backup/records?dry_run=true", []byte("{}"), &got)
+			mu.Lock()
+			defer mu.Unlock()
+			suspended = suspended || got.WasRestoring
+			for _, r := range got.Sources {
+				if !slices.Contains(restored, r) {
+					restored = append(restored, r)
+				}
+			}
 			if refusal, ok := errors.AsType[*kv.Error](err); ok && refusal.Code == kv.CodeBadRequest {
 				return fmt.Errorf("%s runs release 0.3 or older, which is too old for this command: upgrade all nodes to 0.4 first", o.Name)
 			}
@@ -55,23 +70,23 @@ func (s *Cluster) probeMembers(ctx context.Context) (suspended bool, err error) 
 		})
 	}
 	err = requests.Wait()
-	return found.Load(), err
+	return restored, suspended, err
 }
 
 // broadcastJSON sends the same JSON document to all reachable members, and returns how many accepted it.
-func (s *Cluster) broadcastJSON(ctx context.Context, path string, what any) int {
+func (s *Client) broadcastJSON(ctx context.Context, path string, what any) int {
 	content, err := json.Marshal(what)
 	if err != nil {
 		return 0 // cannot happen with the types that callers pass
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, base.RequestTimeout, base.TimeoutError(base.RequestTimeout))
+	ctx, cancel := withTimeout(ctx, broadcastTimeout)
 	defer cancel()
 	var received atomic.Int32
 	var requests sync.WaitGroup
-	for _, o := range s.reachableMembers() {
+	for _, o := range s.ReachableMembers() {
 		requests.Go(func() {
 			var response struct{}
-			if putJSON(ctx, o.URL+path, content, &response) == nil {
+			if s.PutJSON(ctx, o.URL+path, content, &response) == nil {
 				received.Add(1)
 			}
 		})
@@ -81,25 +96,27 @@ func (s *Cluster) broadcastJSON(ctx context.Context, path string, what any) int 
 }
 
 // Restore sends records from the backup to their replicas, and returns what happened to each record.
-func (s *Cluster) Restore(ctx context.Context, records []backup.Record) (repository.RestoreResult, error) {
+func (s *Target) Restore(ctx context.Context, records []backup.Record) (repository.RestoreResult, error) {
 	batches := make([]backup.KeyBatch, len(records))
 	for i := range records {
 		batches[i].Records = records[i : i+1]
 	}
-	batches = slices.DeleteFunc(batches, func(b backup.KeyBatch) bool { return s.skipLinked(b.Records[0].Key.Bucket) })
+	if s.SkipBucket != nil {
+		batches = slices.DeleteFunc(batches, func(b backup.KeyBatch) bool { return s.SkipBucket(b.Records[0].Key.Bucket) })
+	}
 	return s.restoreBatches(ctx, batches, backup.BatchRecords)
 }
 
 // Undelete is like Restore, but also brings back data that was deleted after the backup.
-func (s *Cluster) Undelete(ctx context.Context, batches []backup.KeyBatch) (repository.RestoreResult, error) {
+func (s *Target) Undelete(ctx context.Context, batches []backup.KeyBatch) (repository.RestoreResult, error) {
 	return s.restoreBatches(ctx, batches, UndeletesPerRequest)
 }
 
 // restoreBatches sends each batch to a replica of its key, with at most perRequest batches in a request.
-func (s *Cluster) restoreBatches(ctx context.Context, batches []backup.KeyBatch, perRequest int) (out repository.RestoreResult, err error) {
+func (s *Target) restoreBatches(ctx context.Context, batches []backup.KeyBatch, perRequest int) (out repository.RestoreResult, err error) {
 	var mu sync.Mutex
 	of := func(b backup.KeyBatch) int { return s.PartitionOf(b.Records[0].Key) }
-	call := func(ctx context.Context, o base.AdminEndpoint, batch []backup.KeyBatch) error {
+	call := func(ctx context.Context, o Member, batch []backup.KeyBatch) error {
 		got, err := s.restoreAt(ctx, o, batch)
 		if err != nil {
 			return err
@@ -151,7 +168,7 @@ func parseRestoreKey(k schema.RestoreKey) (kv.Key, error) {
 
 // restoreAt sends batches of records to one replica. It resends, with backoff, the records that the replica
 // was too busy or not ready to take.
-func (s *Cluster) restoreAt(ctx context.Context, o base.AdminEndpoint, batches []backup.KeyBatch) (out schema.RestoreResult, err error) {
+func (s *Target) restoreAt(ctx context.Context, o Member, batches []backup.KeyBatch) (out schema.RestoreResult, err error) {
 	for last, rest := time.Now(), minBackoff; ; rest = min(2*rest, maxBackoff) {
 		got, err := s.sendBatches(ctx, o, batches)
 		if err != nil {
@@ -168,7 +185,7 @@ func (s *Cluster) restoreAt(ctx context.Context, o base.AdminEndpoint, batches [
 			switch {
 			case k.Code == kv.CodeDiskFull:
 				return out, fmt.Errorf("%s; run the same command again to resume", k.Error)
-			case (k.Code == kv.CodeOverloaded || k.Code == kv.CodeNotReady) && time.Since(last) < retryWindow:
+			case (k.Code == kv.CodeOverloaded || k.Code == kv.CodeNotReady) && time.Since(last) < RetryWindow:
 				again[key] = true
 			default:
 				out.Failed = append(out.Failed, k)
@@ -190,14 +207,14 @@ func (s *Cluster) restoreAt(ctx context.Context, o base.AdminEndpoint, batches [
 
 // sendBatches sends one restore request to a replica, and repeats it for as long as the replica reports
 // overload.
-func (s *Cluster) sendBatches(ctx context.Context, o base.AdminEndpoint, batches []backup.KeyBatch) (out schema.RestoreResult, err error) {
+func (s *Target) sendBatches(ctx context.Context, o Member, batches []backup.KeyBatch) (out schema.RestoreResult, err error) {
 	body, err := s.encodeRestore(batches)
 	if err != nil {
 		return out, err
 	}
 	for {
-		attempt, cancel := context.WithTimeoutCause(ctx, backupRequestTimeout, base.TimeoutError(backupRequestTimeout))
-		err = putJSON(attempt, o.URL+s.restorePath(), body, &out)
+		attempt, cancel := withTimeout(ctx, RequestTimeout)
+		err = s.PutJSON(attempt, o.URL+s.restorePath(), body, &out)
 		cancel()
 		wait, busy := overloadDelay(err)
 		if !busy {
@@ -211,30 +228,30 @@ func (s *Cluster) sendBatches(ctx context.Context, o base.AdminEndpoint, batches
 }
 
 // restorePath returns the path and query of a restore request.
-func (s *Cluster) restorePath() string {
+func (s *Target) restorePath() string {
 	target, query := url.URL{Path: "/backup/records"}, url.Values{}
-	if s.dryRun {
+	if s.DryRun {
 		query.Set("dry_run", "true")
 	}
-	if s.into != "" {
-		query.Set("into", s.into)
+	if s.Into != "" {
+		query.Set("into", s.Into)
 	}
 	target.RawQuery = query.Encode()
 	return target.String()
 }
 
 // encodeRestore returns the body of a restore request.
-func (s *Cluster) encodeRestore(batches []backup.KeyBatch) ([]byte, error) {
+func (s *Target) encodeRestore(batches []backup.KeyBatch) ([]byte, error) {
 	head := schema.RestoreHeader{Reap: make(map[int]uint64)}
-	if s.manifest.Cluster == s.clusterID() {
-		head.Deletes = s.manifest.Deletes
+	if s.Manifest.Cluster == s.ID() {
+		head.Deletes = s.Manifest.Deletes
 	}
-	if s.undelete {
+	if s.WithDeleted {
 		head.Undelete = batches
 	}
 	for _, b := range batches {
 		partition := b.Records[0].Partition
-		if then := s.manifest.ReapNumber(s.clusterID(), partition); then > 0 {
+		if then := s.Manifest.ReapNumber(s.ID(), partition); then > 0 {
 			head.Reap[partition] = then
 		}
 		if b.Records[0].Outdated {
@@ -252,19 +269,6 @@ func (s *Cluster) encodeRestore(batches []backup.KeyBatch) ([]byte, error) {
 		}
 	}
 	return body, nil
-}
-
-// putJSON sends content to a node with PUT, and decodes the JSON response into the last argument.
-func putJSON(ctx context.Context, target string, content []byte, into any) error {
-	response, err := base.Send(ctx, http.MethodPut, target, bytes.NewReader(content))
-	if err != nil {
-		return err
-	}
-	defer response.Close() //nolint:errcheck // the body is only read
-	if err := json.NewDecoder(response).Decode(into); err != nil {
-		return base.NoResponseError(ctx, target, err)
-	}
-	return nil
 }
 
 // overloadDelay reports whether err means that a node is overloaded, and returns how long to wait before a

@@ -1,4 +1,4 @@
-package backupcmd
+package cluster
 
 import (
 	"encoding/json"
@@ -9,7 +9,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -32,8 +31,9 @@ func (l *leasingTransport) hasSnapshot() bool { return time.Now().Before(*l.expi
 func TestFollowerRenewsLeasesUntilRelease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var node leasingTransport
-		ctx := base.WithCaller(t.Context(), base.Caller{Scheme: base.SchemeHTTP, HTTPClient: &http.Client{Transport: &node}})
-		_, release, err := changeSource{Cluster: newTestCluster([]string{"n1"}, "http://n1:1", "n1")}.TrySnapshot(ctx, []int{0})
+		s := newTestCluster([]string{"n1"}, "http://n1:1", "n1")
+		s.testNetwork().client.Transport = &node
+		_, release, err := changeSource{Client: s}.TrySnapshot(t.Context(), []int{0})
 		if time.Sleep(10 * snapshotLease); err != nil || !node.hasSnapshot() {
 			t.Errorf("the snapshot has not outlasted a slow upload: %v", err)
 		}

@@ -1,4 +1,4 @@
-package backupcmd
+package cluster
 
 import (
 	"cmp"
@@ -12,7 +12,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
@@ -23,14 +22,13 @@ import (
 // current ring layout and picks another replica. This matters because a cluster can change during a long
 // backup or restore.
 type router struct {
-	// rediscover fetches the current state of the cluster, given the last known state.
-	rediscover func(context.Context, schema.Cluster) (schema.Cluster, error)
+	network    Network
 	refreshing chan struct{} // semaphore of size 1, held during a refresh
-	onRetry    func(error)   // if set, receives each error that is about to be retried
+	OnRetry    func(error)   // if set, receives each error that is about to be retried
 
 	mu          sync.Mutex
 	cluster     schema.Cluster
-	members     map[string]base.AdminEndpoint
+	members     map[string]Member
 	unreachable map[string]time.Time // the members that do not respond, with the time at which that was first noticed
 	generation  int                  // number of times that the cluster state was fetched
 	sawFailure  bool                 // whether a member has failed since the cluster state was last fetched
@@ -43,9 +41,9 @@ type router struct {
 }
 
 const (
-	// retryWindow is how long requests are retried without any progress. It is long enough for a node to
+	// RetryWindow is how long requests are retried without any progress. It is long enough for a node to
 	// restart.
-	retryWindow = 2 * time.Minute
+	RetryWindow = 2 * time.Minute
 	minBackoff  = 250 * time.Millisecond // first delay between retries
 	maxBackoff  = 5 * time.Second
 	// restartGrace is how long a backup waits for failed members before it accepts a partition without a quorum.
@@ -60,41 +58,12 @@ var errUnwritable = errors.New("its disk takes no writes: see starling doctor")
 
 var errReplaced = errors.New("the endpoints now belong to a different cluster: check them, and give a new cluster its own repository")
 
-func newRouter(ctx context.Context, r base.ClusterFlags) (*router, error) {
-	s := &router{refreshing: make(chan struct{}, 1), rediscover: func(ctx context.Context, known schema.Cluster) (schema.Cluster, error) {
-		return rediscoverCluster(ctx, r, known)
-	}}
-	c, err := r.FetchCluster(ctx)
-	if err != nil {
-		return nil, err
-	}
-	if c.Layout == nil {
-		return nil, errors.New("the cluster has no layout yet: wait, or see starling status")
-	}
-	members := base.FindAdminEndpoints(ctx, c, base.IsMember)
-	s.setCluster(c, members)
-	return s, base.CheckAnyReachable(members)
-}
-
-// rediscoverCluster fetches the cluster state from the seed nodes or, if they fail, from any previously known
-// node.
-func rediscoverCluster(ctx context.Context, r base.ClusterFlags, known schema.Cluster) (schema.Cluster, error) {
-	c, err := r.FetchCluster(ctx)
-	for _, n := range known.Nodes {
-		if err == nil || n.ClientAddr == "" {
-			continue
-		}
-		err = base.GetJSON(ctx, base.URLFor(ctx, n.ClientAddr)+"/cluster", &c)
-	}
-	return c, err
-}
-
 // setCluster replaces the router's cluster state and member list.
-func (s *router) setCluster(c schema.Cluster, members []base.AdminEndpoint) {
+func (s *router) setCluster(c schema.Cluster, members []Member) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	before := s.unreachable
-	s.cluster, s.members, s.unreachable = c, make(map[string]base.AdminEndpoint), make(map[string]time.Time)
+	s.cluster, s.members, s.unreachable = c, make(map[string]Member), make(map[string]time.Time)
 	s.generation++
 	s.sawFailure = false
 	for _, o := range members {
@@ -119,54 +88,58 @@ func (s *router) refreshCluster(ctx context.Context, seen int) error {
 	s.mu.Lock()
 	known, found := s.cluster, s.generation
 	s.mu.Unlock()
-	if found != seen || s.rediscover == nil {
+	if found != seen {
 		return nil
 	}
-	c, err := s.rediscover(ctx, known)
+	c, err := s.network.FetchState(ctx, known)
 	if err != nil || c.Layout == nil {
 		return ctx.Err() // keep the old cluster state; the next retry fetches it again
 	}
 	if c.ID != known.ID || len(c.Layout.Partitions) != len(known.Layout.Partitions) {
 		return errReplaced
 	}
-	s.setCluster(c, base.FindAdminEndpoints(ctx, c, base.IsMember))
+	s.setCluster(c, s.network.FindMembers(ctx, c))
 	return ctx.Err()
 }
 
 // checkIdentity returns an error unless the member still belongs to the cluster. Call it after reading from the member, because a
 // new cluster with the same addresses and secret can replace the old one without any request failing.
-func (s *router) checkIdentity(ctx context.Context, o base.AdminEndpoint) error {
-	if s.clusterID() == "" {
+func (s *router) checkIdentity(ctx context.Context, o Member) error {
+	if s.ID() == "" {
 		return nil
 	}
 	_, err := s.fetchCheckedState(ctx, o)
 	return err
 }
 
-func (s *router) fetchCheckedState(ctx context.Context, o base.AdminEndpoint) (state schema.Cluster, err error) {
-	err = base.SendWithinRate(ctx, func() error { return base.GetJSON(ctx, o.URL+"/cluster", &state) })
-	if err == nil && state.ID != s.clusterID() {
+func (s *router) fetchCheckedState(ctx context.Context, o Member) (state schema.Cluster, err error) {
+	err = sendWithinRate(ctx, func() error { return s.GetJSON(ctx, o.URL+"/cluster", &state) })
+	if err == nil && state.ID != s.ID() {
 		err = errReplaced
 	}
 	return state, err
 }
 
-func (s *router) clusterID() string {
+// ID returns the ID of the cluster.
+func (s *router) ID() string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.cluster.ID
 }
 
 // PartitionOf returns the number of the partition that holds key.
-func (s *router) PartitionOf(key kv.Key) int {
+func (s *router) PartitionOf(key kv.Key) int { return s.Space().Partition(key) }
+
+// Space returns the cluster's number of partitions.
+func (s *router) Space() backup.Space {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return backup.Space(len(s.cluster.Layout.Partitions)).Partition(key)
+	return backup.Space(len(s.cluster.Layout.Partitions))
 }
 
 // firstReachableOwner returns the admin endpoint of the first node in a partition's preference list that
 // is usable, unless that node has redirected the latest snapshot.
-func (s *router) firstReachableOwner(partition int) (base.AdminEndpoint, error) {
+func (s *router) firstReachableOwner(partition int) (Member, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if home := s.homes[partition]; home != "" && s.isUsableLocked(partition, home) {
@@ -178,7 +151,7 @@ func (s *router) firstReachableOwner(partition int) (base.AdminEndpoint, error) 
 		}
 	}
 	err := fmt.Errorf("no replica of partition %d responds: see starling status", partition)
-	return base.AdminEndpoint{}, base.WithExitCode(base.ExitNoResponse, err)
+	return Member{}, &NoResponseError{err}
 }
 
 func (s *router) setHome(partition int, name string) {
@@ -199,7 +172,7 @@ func (s *router) forgetHomes(partitions []int) {
 	}
 }
 
-func (s *router) findMember(name string) (o base.AdminEndpoint, reachable bool) {
+func (s *router) findMember(name string) (o Member, reachable bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	o, member := s.members[name]
@@ -237,10 +210,10 @@ func (s *router) isUnwritable(name string) bool {
 // checkDisk asks a member that has failed a request for the state of its disk. If the disk takes no writes, it
 // remembers that and returns errUnwritable. A node does not report a disk that hangs, so the caller says whether
 // the request hung.
-func (s *router) checkDisk(ctx context.Context, o base.AdminEndpoint, hung bool) error {
+func (s *router) checkDisk(ctx context.Context, o Member, hung bool) error {
 	var state schema.Cluster
-	responds := base.GetJSON(ctx, o.URL+"/cluster", &state) == nil
-	self, _ := base.FindNode(state.Nodes, o.Name)
+	responds := s.GetJSON(ctx, o.URL+"/cluster", &state) == nil
+	self := findSelf(state, o.Name)
 	if !responds || !hung && (self.Store == "ok" || self.Store == "") {
 		return nil
 	}
@@ -253,7 +226,8 @@ func (s *router) checkDisk(ctx context.Context, o base.AdminEndpoint, hung bool)
 	return errUnwritable
 }
 
-func (s *router) reachableMembers() (out []base.AdminEndpoint) {
+// ReachableMembers returns the members that respond.
+func (s *router) ReachableMembers() (out []Member) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for name, o := range s.members {
@@ -280,8 +254,8 @@ func (s *router) mayBeRestarting(name string) bool {
 	return down && time.Since(since) < restartGrace
 }
 
-// recordFailure marks a member as unreachable if err means that it did not respond.
-func (s *router) recordFailure(name string, err error) {
+// RecordFailure marks a member as unreachable if err means that it did not respond.
+func (s *router) RecordFailure(name string, err error) {
 	if isNoResponse(err) {
 		s.markUnreachable(name)
 	}
@@ -306,35 +280,25 @@ func (s *router) failureState() (seen int, failed bool) {
 // the node that proxied the request.
 func isNoResponse(err error) bool {
 	reported, _ := errors.AsType[*kv.Error](err)
-	return base.ExitCode(err) == base.ExitNoResponse || reported != nil && reported.Code == schema.CodeUnreached
+	_, silent := errors.AsType[*NoResponseError](err)
+	return silent || (reported != nil && reported.Code == schema.CodeUnreached)
 }
 
-// isRetryable reports whether a request that failed with err may succeed later or at another node.
-func isRetryable(err error) bool {
+// IsRetryable reports whether a request that failed with err may succeed later or at another node.
+func IsRetryable(err error) bool {
 	reported, _ := errors.AsType[*kv.Error](err)
 	return isNoResponse(err) || errors.Is(err, errLayoutChanged) || errors.Is(err, errUnsettled) || errors.Is(err, errUnwritable) ||
 		reported != nil && slices.Contains([]kv.Code{kv.CodeNotReady, kv.CodeOverloaded, kv.CodeTimeout}, reported.Code)
 }
 
-// reportFirstRetry makes the router print the first error that it retries. A node cannot tell a mistyped ~slot bucket from one
-// that it has yet to learn of, but the user can.
-func (s *router) reportFirstRetry(env *base.Env) {
-	var once sync.Once
-	s.onRetry = func(err error) {
-		once.Do(func() {
-			base.Printf(env.Stderr, "retrying for up to %.0f minutes: %v\n", retryWindow.Minutes(), base.StripErrorCode(err))
-		})
-	}
-}
-
 // ownerCall sends one request for a batch of elements to a replica of their partitions.
-type ownerCall[T any] func(ctx context.Context, o base.AdminEndpoint, batch []T) error
+type ownerCall[T any] func(ctx context.Context, o Member, batch []T) error
 
 // callOwners groups the elements of list by the replica that serves their partition. It calls ask for each
 // replica concurrently, with at most limit elements in a call. After a retryable failure, it returns the
 // unprocessed elements and the error. After any other error, it returns no elements.
 func callOwners[T any](ctx context.Context, s *router, list []T, of func(T) int, limit int, ask ownerCall[T]) (left []T, err error) {
-	by, names := make(map[string][]T), make(map[string]base.AdminEndpoint)
+	by, names := make(map[string][]T), make(map[string]Member)
 	for _, x := range list {
 		o, err := s.firstReachableOwner(of(x))
 		if err != nil {
@@ -355,10 +319,10 @@ func callOwners[T any](ctx context.Context, s *router, list []T, of func(T) int,
 					continue
 				}
 				err = fmt.Errorf("%s: %w", name, err)
-				if ctx.Err() != nil || !isRetryable(err) {
+				if ctx.Err() != nil || !IsRetryable(err) {
 					return err
 				}
-				s.recordFailure(name, err)
+				s.RecordFailure(name, err)
 				mu.Lock()
 				left, why = append(left, rest...), err
 				mu.Unlock()
@@ -374,7 +338,7 @@ func callOwners[T any](ctx context.Context, s *router, list []T, of func(T) int,
 }
 
 // callOwnersWithRetry repeats callOwners with backoff until all elements are processed. It gives up after
-// retryWindow without progress.
+// RetryWindow without progress.
 func callOwnersWithRetry[T any](ctx context.Context, s *router, list []T, of func(T) int, limit int, ask ownerCall[T]) error {
 	last, rest := time.Now(), minBackoff
 	for {
@@ -387,11 +351,11 @@ func callOwnersWithRetry[T any](ctx context.Context, s *router, list []T, of fun
 			return err
 		case len(left) < len(list), errors.Is(err, errUnwritable):
 			last, rest = time.Now(), minBackoff
-		case time.Since(last) > retryWindow:
+		case time.Since(last) > RetryWindow:
 			return err
 		}
-		if s.onRetry != nil {
-			s.onRetry(err)
+		if s.OnRetry != nil {
+			s.OnRetry(err)
 		}
 		list = left
 		if err := deadline.Sleep(ctx, rest); err != nil {
@@ -401,5 +365,20 @@ func callOwnersWithRetry[T any](ctx context.Context, s *router, list []T, of fun
 			return err
 		}
 		rest = min(2*rest, maxBackoff)
+	}
+}
+
+// CallUntilAccepted calls fn until it returns nil or a permanent error, or until RetryWindow has passed. Between two calls, it checks
+// which members are reachable.
+func (s *router) CallUntilAccepted(ctx context.Context, fn func() error) error {
+	for began, delay := time.Now(), minBackoff; ; delay = min(2*delay, maxBackoff) {
+		seen, _ := s.failureState()
+		err := fn()
+		if err == nil || !IsRetryable(err) || time.Since(began) > RetryWindow {
+			return err
+		}
+		if err := cmp.Or(deadline.Sleep(ctx, delay), s.refreshCluster(ctx, seen)); err != nil {
+			return err
+		}
 	}
 }

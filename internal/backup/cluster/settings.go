@@ -1,4 +1,4 @@
-package backupcmd
+package cluster
 
 import (
 	"context"
@@ -18,13 +18,13 @@ const (
 
 // fetchSettings returns the shared settings of most nodes. If none responds, it returns its previous result, because the data
 // matters more than the settings. Calls must not overlap.
-func (s *Cluster) fetchSettings(ctx context.Context) setting.Values {
+func (s *Client) fetchSettings(ctx context.Context) setting.Values {
 	if time.Since(s.settingsFetched) < settingsInterval {
 		return s.settings
 	}
 	ctx, cancel := context.WithTimeout(ctx, settingsTimeout)
 	defer cancel()
-	reports, _ := fetchFromMembers[schema.RepairState](ctx, s.reachableMembers(), "/repairs")
+	reports, _ := FetchFromMembers[schema.RepairState](ctx, s, s.ReachableMembers(), "/repairs")
 	var all []setting.Values
 	for _, r := range reports {
 		if r.Settings.Shared != nil {

@@ -1,4 +1,4 @@
-package backupcmd
+package cluster
 
 import (
 	"bytes"
@@ -18,7 +18,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/kv"
@@ -28,14 +27,14 @@ import (
 
 // newTestCluster returns a cluster with one partition. Its parameters are the names of the partition's
 // replicas, the URL that all members share, and the names of the members.
-func newTestCluster(owners []string, at string, members ...string) *Cluster {
-	found := &router{refreshing: make(chan struct{}, 1)}
-	list := make([]base.AdminEndpoint, len(members))
+func newTestCluster(owners []string, at string, members ...string) *Client {
+	found := &router{network: new(testNetwork), refreshing: make(chan struct{}, 1)}
+	list := make([]Member, len(members))
 	for i, name := range members {
-		list[i] = base.AdminEndpoint{Name: name, URL: at}
+		list[i] = Member{Name: name, URL: at}
 	}
 	found.setCluster(schema.Cluster{Layout: &schema.Layout{Partitions: [][]string{owners}}}, list)
-	return newCluster(found)
+	return newClient(found)
 }
 
 // The test checks two rules:
@@ -145,12 +144,11 @@ func TestReadClosesResponseBeforeCallback(t *testing.T) {
 	const records = 40
 	server := newRecordServer(t, records, 0)
 	var open atomic.Int64
-	client := &http.Client{Transport: countingTransport{&open}}
-	ctx := base.WithCaller(t.Context(), base.Caller{Scheme: base.SchemeHTTP, HTTPClient: client})
 	s := newTestCluster([]string{"n1"}, server.URL, "n1")
+	s.testNetwork().client.Transport = countingTransport{&open}
 	s.mergedBy[0] = "n1"
 	got := make(map[kv.Key]int)
-	err := s.Read(ctx, wantLeaves(records), func(r backup.Record) error {
+	err := s.Read(t.Context(), wantLeaves(records), func(r backup.Record) error {
 		if n := open.Load(); n != 0 {
 			t.Errorf("%d responses are open during the callback", n)
 		}
@@ -215,7 +213,7 @@ func TestBrokenConnection(t *testing.T) {
 	server := newRecordServer(t, 4, 1)
 	s := newTestCluster([]string{"n1", "n2"}, server.URL, "n1", "n2")
 	s.cluster = twoNodeCluster(server.Listener.Addr().String(), "n1")
-	s.rediscover = func(_ context.Context, known schema.Cluster) (schema.Cluster, error) { return known, nil }
+	s.testNetwork().fetchState = func(known schema.Cluster) (schema.Cluster, error) { return known, nil }
 	for try := range 2 {
 		looks, err := s.Summarize(t.Context(), []int{0})
 		if err != nil || len(looks[0].Unreachable) > 0 || s.mergedBy[0] != "n1" {
@@ -271,7 +269,7 @@ func TestBackupReturnsToRestartedReplica(t *testing.T) {
 	server := newRecordServer(t, 1, maxFailedReads)
 	s := newTestCluster([]string{"n1", "n2"}, server.URL, "n1", "n2")
 	s.cluster = twoNodeCluster(server.Listener.Addr().String(), "n1")
-	s.rediscover = func(_ context.Context, known schema.Cluster) (schema.Cluster, error) { return known, nil }
+	s.testNetwork().fetchState = func(known schema.Cluster) (schema.Cluster, error) { return known, nil }
 	expectSource := func(want string) {
 		t.Helper()
 		if _, err := s.Summarize(t.Context(), []int{0}); err != nil || s.mergedBy[0] != want {
@@ -297,12 +295,12 @@ func TestBackupWaitsForRestartingReplicas(t *testing.T) {
 	for _, snapshot := range []schema.PartitionTree{{Unsettled: true, NoQuorum: true, Unreachable: all[:2]}, {EarlierOwners: all[:3]}} {
 		synctest.Test(t, func(t *testing.T) {
 			s := newTestCluster(all, "", all...)
-			down := make([]base.AdminEndpoint, 0, 3)
+			down := make([]Member, 0, 3)
 			for _, name := range all[:3] {
 				s.markUnreachable(name)
-				down = append(down, base.AdminEndpoint{Name: name, Err: io.EOF})
+				down = append(down, Member{Name: name, Err: io.EOF})
 			}
-			if err := s.checkSettled([]schema.PartitionTree{snapshot}); !isRetryable(err) {
+			if err := s.checkSettled([]schema.PartitionTree{snapshot}); !IsRetryable(err) {
 				t.Errorf("%+v: got %v immediately after the failure, want a retry", snapshot, err)
 			}
 			<-time.After(restartGrace)
@@ -336,11 +334,10 @@ func (l slowTransport) Read([]byte) (int, error) {
 // A node that pauses its backup traffic to serve clients must not be treated as dead.
 func TestReadToleratesThrottledNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		client := &http.Client{Transport: slowTransport{delay: time.Minute}}
-		ctx := base.WithCaller(t.Context(), base.Caller{Scheme: base.SchemeHTTP, HTTPClient: client})
 		s := newTestCluster([]string{"n1"}, "http://n1:1", "n1")
+		s.testNetwork().client.Transport = slowTransport{delay: time.Minute}
 		s.mergedBy[0] = "n1"
-		if err := s.Read(ctx, []backup.Want{{Leaves: []uint8{1}}}, func(backup.Record) error { return nil }); err != nil {
+		if err := s.Read(t.Context(), []backup.Want{{Leaves: []uint8{1}}}, func(backup.Record) error { return nil }); err != nil {
 			t.Error(err)
 		}
 	})
@@ -369,11 +366,11 @@ func (hungDiskTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 // A backup must bypass a replica whose disk hangs, and return to it once it has restarted.
 func TestBackupBypassesHungDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		ctx := base.WithCaller(t.Context(), base.Caller{Scheme: base.SchemeHTTP, HTTPClient: &http.Client{Transport: hungDiskTransport{}}})
 		s := newTestCluster([]string{"n1", "n2"}, "")
-		members := []base.AdminEndpoint{{Name: "n1", URL: "http://n1:1", Self: schema.Node{Store: "ok"}}, {Name: "n2", URL: "http://n2:1"}}
+		s.testNetwork().client.Transport = hungDiskTransport{}
+		members := []Member{{Name: "n1", URL: "http://n1:1", Self: schema.Node{Store: "ok"}}, {Name: "n2", URL: "http://n2:1"}}
 		s.setCluster(s.cluster, members)
-		looks, err := s.Summarize(ctx, []int{0})
+		looks, err := s.Summarize(t.Context(), []int{0})
 		if err != nil || !slices.Equal(looks[0].Unreachable, []string{"n1"}) {
 			t.Fatalf("missed nodes %v, error %v; want only n1", looks[0].Unreachable, err)
 		}
@@ -423,32 +420,10 @@ func TestBackupRetriesUnsettledSnapshot(t *testing.T) {
 				t.Fatal(err)
 			}
 			release()
-			var warning strings.Builder
-			warnAboutGaps(&warning, backup.Gaps{looks[0].Gap(): {0}})
-			if (looks[0].Snapshot == 2) != c.retried || (warning.Len() == 0) != c.retried || released.Load() != taken.Load() {
-				t.Errorf("snapshot %d is read, %d of %d are released, and the warning is %q",
-					looks[0].Snapshot, released.Load(), taken.Load(), warning.String())
+			if (looks[0].Snapshot == 2) != c.retried || (looks[0].Gap() == "") != c.retried || released.Load() != taken.Load() {
+				t.Errorf("snapshot %d is read, %d of %d are released, and the gap is %q",
+					looks[0].Snapshot, released.Load(), taken.Load(), looks[0].Gap())
 			}
 		})
-	}
-}
-
-func TestRestoreOmitsARefusedHomeZone(t *testing.T) {
-	var created atomic.Pointer[schema.Bucket]
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		var b schema.Bucket
-		if err := json.NewDecoder(r.Body).Decode(&b); err != nil || b.HomeZone != "" {
-			http.Error(w, `{"code":"refused","message":"no member is in that zone"}`, http.StatusConflict)
-			return
-		}
-		created.Store(&b)
-		_ = json.NewEncoder(w).Encode(b)
-	}))
-	defer server.Close()
-	var notes strings.Builder
-	saved := schema.Bucket{Bucket: "jobs", HomeZone: "east", ReapAfter: "5m"}
-	err := newTestCluster([]string{"n1"}, server.URL, "n1").createBucket(t.Context(), saved, &notes)
-	if err != nil || created.Load().ReapAfter != "5m" || !strings.Contains(notes.String(), "without home_zone=east") {
-		t.Errorf("created %+v, %v, with the notes %q", created.Load(), err, notes.String())
 	}
 }

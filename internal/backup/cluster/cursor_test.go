@@ -1,4 +1,4 @@
-package backupcmd
+package cluster
 
 import (
 	"net/http"
@@ -6,7 +6,6 @@ import (
 	"strconv"
 	"testing"
 
-	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/kv"
 )
@@ -29,7 +28,7 @@ func TestHeavyLeafOfOldNodeIsReadOnce(t *testing.T) {
 	defer server.Close()
 	count, s := 0, newTestCluster([]string{"n1"}, server.URL, "n1")
 	wants := []backup.Want{{Leaves: []uint8{key.Leaf()}}}
-	err := s.readFrom(t.Context(), base.AdminEndpoint{URL: server.URL}, wants, func(records []backup.Record) error {
+	err := s.readFrom(t.Context(), Member{URL: server.URL}, wants, func(records []backup.Record) error {
 		for _, r := range records {
 			if r.Key.Item != strconv.Itoa(count) {
 				t.Fatalf("got item %s, want %d", r.Key.Item, count)

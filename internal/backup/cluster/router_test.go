@@ -1,4 +1,4 @@
-package backupcmd
+package cluster
 
 import (
 	"context"
@@ -8,14 +8,13 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // callRecorder is a fake cluster with one partition. It records which replicas were called.
 type callRecorder struct {
-	*Cluster
+	*Client
 
 	mu    sync.Mutex
 	names []string
@@ -23,7 +22,7 @@ type callRecorder struct {
 
 func (a *callRecorder) persist(t *testing.T, response func(name string, time int) error) error {
 	t.Helper()
-	call := func(_ context.Context, o base.AdminEndpoint, _ []int) error {
+	call := func(_ context.Context, o Member, _ []int) error {
 		a.mu.Lock()
 		defer a.mu.Unlock()
 		a.names = append(a.names, o.Name)
@@ -32,12 +31,12 @@ func (a *callRecorder) persist(t *testing.T, response func(name string, time int
 	return callOwnersWithRetry(t.Context(), a.router, []int{0}, func(p int) int { return p }, 1, call)
 }
 
-var errRefused = base.WithExitCode(base.ExitNoResponse, errors.New("connection refused"))
+var errRefused = &NoResponseError{errors.New("connection refused")}
 
 func TestFailoverToNextOwner(t *testing.T) {
 	for _, dead := range []error{errRefused, &kv.Error{Code: schema.CodeUnreached}} {
 		synctest.Test(t, func(t *testing.T) {
-			a := callRecorder{Cluster: newTestCluster([]string{"n1", "n2"}, "", "n1", "n2")}
+			a := callRecorder{Client: newTestCluster([]string{"n1", "n2"}, "", "n1", "n2")}
 			err := a.persist(t, func(name string, _ int) error {
 				if name == "n1" {
 					return dead
@@ -55,8 +54,8 @@ func TestFailoverToNextOwner(t *testing.T) {
 // the new replica.
 func TestRetryUsesNewLayout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a := callRecorder{Cluster: newTestCluster([]string{"n1"}, "", "n1")}
-		a.rediscover = func(context.Context, schema.Cluster) (schema.Cluster, error) {
+		a := callRecorder{Client: newTestCluster([]string{"n1"}, "", "n1")}
+		a.testNetwork().fetchState = func(schema.Cluster) (schema.Cluster, error) {
 			if len(a.names) < 3 {
 				return schema.Cluster{}, errRefused
 			}
@@ -68,14 +67,14 @@ func TestRetryUsesNewLayout(t *testing.T) {
 			}
 			return nil
 		})
-		if base.ExitCode(err) != base.ExitNoResponse || !slices.Equal(a.names, []string{"n1", "n1", "n1"}) {
+		if !isNoResponse(err) || !slices.Equal(a.names, []string{"n1", "n1", "n1"}) {
 			t.Errorf("%v, %v: want a failure, because n2 has no admin address", a.names, err)
 		}
 	})
 }
 
 func TestPermanentErrorStopsRetries(t *testing.T) {
-	a := callRecorder{Cluster: newTestCluster([]string{"n1", "n2"}, "", "n1", "n2")}
+	a := callRecorder{Client: newTestCluster([]string{"n1", "n2"}, "", "n1", "n2")}
 	if err := a.persist(t, func(string, int) error { return &kv.Error{Code: kv.CodeNoAccess} }); err == nil || len(a.names) != 1 {
 		t.Errorf("%v, %v", a.names, err)
 	}

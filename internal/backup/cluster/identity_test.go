@@ -1,4 +1,4 @@
-package backupcmd
+package cluster
 
 import (
 	"encoding/json"
@@ -23,7 +23,7 @@ func TestFollowerRefusesAReplacedCluster(t *testing.T) {
 	}))
 	defer server.Close()
 	for id, want := range map[string]error{"new": nil, "old": errReplaced} {
-		s := changeSource{Cluster: newTestCluster([]string{"n1"}, server.URL, "n1")}
+		s := changeSource{Client: newTestCluster([]string{"n1"}, server.URL, "n1")}
 		s.cluster.ID = id
 		summaries, release, err := s.TrySnapshot(t.Context(), []int{0})
 		if release(); !errors.Is(err, want) || (len(summaries) > 0) != (want == nil) {

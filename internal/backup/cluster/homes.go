@@ -1,11 +1,10 @@
-package backupcmd
+package cluster
 
 import (
 	"context"
 	"slices"
 	"sync"
 
-	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -13,8 +12,8 @@ import (
 // fetchFromHomes requests snapshots from o, the partitions' first replica. If a bucket's home zone makes another replica the home,
 // only that one has a consistent snapshot without a change of home, so o redirects there. In the result, the field Home names the
 // node that keeps the snapshot, unless that is o.
-func (s *Cluster) fetchFromHomes(
-	ctx context.Context, o base.AdminEndpoint, wants []backup.Want, held *heldSnapshots,
+func (s *Client) fetchFromHomes(
+	ctx context.Context, o Member, wants []backup.Want, held *heldSnapshots,
 ) (schema.BackupTrees, error) {
 	got, err := held.takeSnapshots(ctx, o, wants, "&redirect=true", s.isUnwritable(o.Name))
 	if err != nil {
@@ -44,7 +43,7 @@ func (s *Cluster) fetchFromHomes(
 
 // retakeSnapshots replaces inconsistent snapshots with consistent ones from o, and returns those that it could not replace.
 func retakeSnapshots(
-	ctx context.Context, o base.AdminEndpoint, trees []*schema.PartitionTree, held *heldSnapshots,
+	ctx context.Context, o Member, trees []*schema.PartitionTree, held *heldSnapshots,
 ) (left []*schema.PartitionTree) {
 	if len(trees) == 0 {
 		return nil

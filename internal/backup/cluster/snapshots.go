@@ -1,4 +1,4 @@
-package backupcmd
+package cluster
 
 import (
 	"context"
@@ -8,7 +8,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
@@ -25,6 +24,7 @@ const (
 
 // heldSnapshots remembers the snapshots that nodes keep for this command. It is safe for concurrent use.
 type heldSnapshots struct {
+	router     *router
 	leaseParam string // empty for the nodes' default, which is long enough to need no renewal
 
 	mu      sync.Mutex
@@ -32,8 +32,8 @@ type heldSnapshots struct {
 }
 
 // startLeases returns an empty set of snapshots with short leases, which it renews until release is called.
-func startLeases(ctx context.Context) (held *heldSnapshots, release func()) {
-	held = &heldSnapshots{leaseParam: "&lease=" + snapshotLease.String()}
+func (s *router) startLeases(ctx context.Context) (held *heldSnapshots, release func()) {
+	held = &heldSnapshots{router: s, leaseParam: "&lease=" + snapshotLease.String()}
 	ctx, stop := context.WithCancel(ctx)
 	var renewing sync.WaitGroup
 	renewing.Go(func() {
@@ -50,11 +50,11 @@ func startLeases(ctx context.Context) (held *heldSnapshots, release func()) {
 
 // takeSnapshots requests Merkle trees and snapshots from o. params holds query parameters that release 0.5 may refuse.
 func (h *heldSnapshots) takeSnapshots(
-	ctx context.Context, o base.AdminEndpoint, wants []backup.Want, params string, unwritable bool,
+	ctx context.Context, o Member, wants []backup.Want, params string, unwritable bool,
 ) (schema.BackupTrees, error) {
-	got, err := requestTrees(ctx, o, wants, "&snapshot=true"+params+h.leaseParam)
+	got, err := h.router.requestTrees(ctx, o, wants, "&snapshot=true"+params+h.leaseParam)
 	if refusal, refused := errors.AsType[*kv.Error](err); refused && (refusal.Code == kv.CodeBadRequest || unwritable) {
-		got, err = fetchSnapshot(ctx, o, wants, unwritable)
+		got, err = h.router.fetchSnapshot(ctx, o, wants, unwritable)
 	}
 	var held []backup.Want
 	for _, p := range got.Partitions {
@@ -81,7 +81,7 @@ func (h *heldSnapshots) postToAll(ctx context.Context, params string) {
 	var requests sync.WaitGroup
 	h.mu.Lock()
 	for _, target := range h.targets {
-		requests.Go(func() { _ = base.CallJSONWithin(ctx, releaseTimeout, http.MethodPost, target+params, &struct{}{}) })
+		requests.Go(func() { _ = h.router.network.Call(ctx, releaseTimeout, http.MethodPost, target+params, &struct{}{}) })
 	}
 	h.mu.Unlock()
 	requests.Wait()

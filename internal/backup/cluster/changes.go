@@ -1,18 +1,15 @@
-package backupcmd
+package cluster
 
 import (
 	"bytes"
 	"cmp"
 	"context"
 	"errors"
-	"io"
-	"net/http"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -28,13 +25,13 @@ const (
 
 // changeSource implements the ChangeSource interface of package repository.
 type changeSource struct {
-	*Cluster
+	*Client
 
 	withTokens bool
 }
 
 func limitRequest(ctx context.Context) (context.Context, context.CancelFunc) {
-	return context.WithTimeoutCause(ctx, followRequestTimeout, base.TimeoutError(followRequestTimeout))
+	return withTimeout(ctx, followRequestTimeout)
 }
 
 // GroupPartitions divides partitions by their first reachable replicas.
@@ -53,10 +50,10 @@ func (s changeSource) GroupPartitions(partitions []int) (batches [][]int) {
 
 // TrySnapshot takes snapshots of the partitions, consistent or not. If a node fails, it tries the next replicas once.
 func (s changeSource) TrySnapshot(ctx context.Context, partitions []int) (summaries []backup.Summary, release func(), err error) {
-	held, release := startLeases(ctx)
+	held, release := s.startLeases(ctx)
 	var hung atomic.Pointer[string]
 	var mu sync.Mutex
-	fetch := func(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.BackupTrees, error) {
+	fetch := func(ctx context.Context, o Member, wants []backup.Want) (schema.BackupTrees, error) {
 		ctx, cancel := limitRequest(ctx)
 		defer cancel()
 		got, err := s.fetchFromHomes(ctx, o, wants, held)
@@ -65,7 +62,7 @@ func (s changeSource) TrySnapshot(ctx context.Context, partitions []int) (summar
 		}
 		return got, err
 	}
-	call := func(ctx context.Context, o base.AdminEndpoint, batch []backup.Want) error {
+	call := func(ctx context.Context, o Member, batch []backup.Want) error {
 		some, err := s.queryOwner(ctx, o, batch, fetch)
 		mu.Lock()
 		defer mu.Unlock()
@@ -103,9 +100,9 @@ func (s changeSource) ReadChanges(
 		whole = append(whole, page.Whole...)
 		return backup.NewReader(bytes.NewReader(page.Records)).VisitSent(fn)
 	}
-	call := func(ctx context.Context, o base.AdminEndpoint, rest []backup.ChangeWant) error {
+	call := func(ctx context.Context, o Member, rest []backup.ChangeWant) error {
 		for len(rest) > 0 {
-			page, err := fetchChangePage(ctx, o, rest)
+			page, err := s.fetchChangePage(ctx, o, rest)
 			if err == nil {
 				err = deliver(page)
 			}
@@ -120,12 +117,11 @@ func (s changeSource) ReadChanges(
 	return whole, err
 }
 
-func fetchChangePage(ctx context.Context, o base.AdminEndpoint, wants []backup.ChangeWant) (page backup.ChangePage, err error) {
+func (s changeSource) fetchChangePage(ctx context.Context, o Member, wants []backup.ChangeWant) (page backup.ChangePage, err error) {
 	ctx, cancel := limitRequest(ctx)
 	defer cancel()
-	target := o.URL + "/backup/changes"
-	response, err := base.Send(ctx, http.MethodPut, target, bytes.NewReader(backup.AppendChangeWants(nil, wants)))
-	if _, refused := errors.AsType[*kv.Error](err); refused && !isRetryable(err) {
+	body, err := s.network.Put(ctx, o.URL+"/backup/changes", backup.AppendChangeWants(nil, wants))
+	if _, refused := errors.AsType[*kv.Error](err); refused && !IsRetryable(err) {
 		// Release 0.5 lacks the route, also when it only forwards the request. Whole leaves are right after any other refusal too.
 		for _, w := range wants {
 			page.Whole = append(page.Whole, w.Want)
@@ -134,11 +130,6 @@ func fetchChangePage(ctx context.Context, o base.AdminEndpoint, wants []backup.C
 	}
 	if err != nil {
 		return page, err
-	}
-	defer response.Close() //nolint:errcheck // the body is only read
-	body, err := io.ReadAll(response)
-	if err != nil {
-		return page, base.NoResponseError(ctx, target, err)
 	}
 	return backup.DecodeChangePage(body)
 }
@@ -151,19 +142,19 @@ func (s changeSource) FetchCatalog(ctx context.Context) (backup.Catalog, error) 
 }
 
 // fetchCatalog checks the cluster's ID last, so that the check covers all earlier responses.
-func (s *Cluster) fetchCatalog(ctx context.Context, withTokens bool) (c backup.Catalog, err error) {
+func (s *Client) fetchCatalog(ctx context.Context, withTokens bool) (c backup.Catalog, err error) {
 	c.Deletes, c.Settings = s.Deletes(), s.fetchSettings(ctx)
-	if c.Buckets, err = s.fetchBuckets(ctx); err != nil {
+	if c.Buckets, err = s.FetchBuckets(ctx); err != nil {
 		return c, err
 	}
 	if withTokens {
-		table, _, err := s.fetchAccess(ctx)
+		table, _, err := s.FetchAccess(ctx)
 		if err != nil {
 			return c, err
 		}
 		c.Access = table.Append(nil)
 	}
-	err = s.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
+	err = s.CallAnyOwner(ctx, func(ctx context.Context, o Member) error {
 		state, err := s.fetchCheckedState(ctx, o)
 		c.IsOpen = state.Access == "open"
 		return err

@@ -1,0 +1,68 @@
+package cluster
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// NewCreateOptions returns the initial options for a backup of the cluster that begins at the given time.
+func (s *Client) NewCreateOptions(now time.Time, release string) repository.CreateOptions {
+	return repository.CreateOptions{Manifest: backup.Manifest{Cluster: s.ID(), Time: now.UTC(), Release: release}, Space: s.Space()}
+}
+
+// CreateBackup backs up the cluster into v, and notifies the nodes. recorded reports whether any node has noted the backup.
+func (s *Client) CreateBackup(
+	ctx context.Context, v *repository.Repository, creation repository.CreateOptions, withTokens bool,
+) (m *backup.Manifest, recorded bool, err error) {
+	// Record how many times each bucket has been deleted; Summarize fetches these counts as a side effect. A
+	// restore compares them with the current counts to find buckets that were deleted since. Fetch them
+	// before any data, so that a delete during the backup is detected too.
+	if _, err := s.Summarize(ctx, []int{0}); err != nil {
+		return nil, false, err
+	}
+	catalog, err := s.fetchCatalog(ctx, withTokens)
+	if err != nil {
+		return nil, false, err
+	}
+	creation.SetCatalog(catalog)
+	if m, err = v.Create(ctx, s, creation); err != nil {
+		return nil, false, err
+	}
+	return m, s.reportBackup(ctx, schema.BackupInfo{Time: m.Time, Complete: len(m.Unreachable) == 0}, m.Gaps()), nil
+}
+
+// Follow stores restore points of the cluster in v until ctx is done, and notifies the nodes of them. It sets o.Source and o.Cluster.
+func (s *Client) Follow(ctx context.Context, v *repository.Repository, o repository.FollowOptions, withTokens bool) error {
+	points := make(chan repository.PointReport, 1)
+	var reporter sync.WaitGroup
+	reporter.Go(func() { s.reportPoints(ctx, points) })
+	defer reporter.Wait()
+	defer close(points)
+	onPoint := o.OnPoint
+	o.Source, o.Cluster = changeSource{Client: s, withTokens: withTokens}, s.ID()
+	o.OnPoint = func(p repository.PointReport) {
+		onPoint(p)
+		select {
+		case points <- p:
+		default: // a slow node must not delay the passes
+		}
+	}
+	return v.Follow(ctx, o)
+}
+
+// reportPoints notifies the members of each restore point. While points are incomplete, it also looks for members that have
+// returned or joined, which no failed request would reveal.
+func (s *Client) reportPoints(ctx context.Context, points <-chan repository.PointReport) {
+	for p := range points {
+		info := schema.BackupInfo{Time: p.Oldest, Complete: len(p.Unreachable) == 0, Point: &p.Oldest}
+		s.reportBackup(context.WithoutCancel(ctx), info, p.Gaps)
+		if seen, failed := s.failureState(); failed || !info.Complete || p.Lagging > 0 {
+			_ = s.refreshCluster(ctx, seen) // the passes report a lasting failure
+		}
+	}
+}

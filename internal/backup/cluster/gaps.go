@@ -1,0 +1,122 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// FetchFromMembers requests a JSON document from all the members concurrently. It returns the responses by name, and the
+// errors of the other members.
+func FetchFromMembers[T any](ctx context.Context, s *Client, members []Member, path string) (all map[string]*T, failures error) {
+	var mu sync.Mutex
+	var requests sync.WaitGroup
+	all = make(map[string]*T)
+	for _, o := range members {
+		requests.Go(func() {
+			got := new(T)
+			err := sendWithinRate(ctx, func() error { return s.GetJSON(ctx, o.URL+path, got) })
+			mu.Lock()
+			defer mu.Unlock()
+			if err != nil {
+				failures = errors.Join(failures, fmt.Errorf("%s: %w", o.Name, err))
+			} else {
+				all[o.Name] = got
+			}
+		})
+	}
+	requests.Wait()
+	return all, failures
+}
+
+func (s *router) listOwners(partition int) []string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.cluster.Layout.Partitions[partition]
+}
+
+// markGaps sets Lost and NoQuorum in the summaries of snapshots that were just taken. It uses the reports that starling
+// doctor reads, so it also works with nodes of release 0.5.
+func (s *Client) markGaps(ctx context.Context, summaries []backup.Summary) error {
+	wasRead := make(map[string]bool)
+	for i := range summaries {
+		for _, name := range s.listOwners(summaries[i].Partition) {
+			wasRead[name] = wasRead[name] || !slices.Contains(summaries[i].Unreachable, name)
+		}
+	}
+	members := slices.DeleteFunc(s.ReachableMembers(), func(o Member) bool { return !wasRead[o.Name] })
+	reports, err := FetchFromMembers[schema.RepairState](ctx, s, members, "/repairs")
+	if len(reports) == 0 && err != nil {
+		return fmt.Errorf("%w: check for data loss: %w", repository.ErrAgain, err)
+	}
+	var factors []int
+	if slices.ContainsFunc(summaries, func(l backup.Summary) bool { return len(l.Unreachable) > 0 }) {
+		if factors, err = s.listFactors(ctx, reports); err != nil {
+			return err
+		}
+	}
+	for i := range summaries {
+		assessPartition(&summaries[i], s.listOwners(summaries[i].Partition), factors, reports)
+	}
+	return nil
+}
+
+// listFactors returns the replication factors of the cluster's buckets, including the default.
+func (s *Client) listFactors(ctx context.Context, reports map[string]*schema.RepairState) (factors []int, err error) {
+	for _, report := range reports {
+		factors = append(factors, cmp.Or(report.DefaultN, defaultReplicas))
+	}
+	documents, err := s.FetchBuckets(ctx)
+	for _, document := range documents {
+		var b schema.Bucket
+		if json.Unmarshal(document, &b) == nil {
+			factors = append(append(factors, b.N), b.NInUse...)
+		}
+	}
+	slices.Sort(factors)
+	return slices.Compact(factors), err
+}
+
+// assessPartition sets l.Lost and l.NoQuorum, given the partition's preference list and the reports of the members.
+func assessPartition(l *backup.Summary, owners []string, factors []int, reports map[string]*schema.RepairState) {
+	missed, mayBeIntact := 0, false
+	for i, name := range owners {
+		switch report := reports[name]; {
+		case slices.Contains(l.Unreachable, name):
+			missed++
+		case report == nil || report.Copies == nil:
+			mayBeIntact = true
+		}
+		// A write that a majority of n replicas has stored is missing only if all of that majority were missed.
+		hasFactor := slices.ContainsFunc(factors, func(n int) bool { return min(n, len(owners)) == i+1 })
+		l.NoQuorum = l.NoQuorum || (hasFactor && 2*missed > i+1)
+	}
+	for name, report := range reports {
+		if report.Copies != nil && !slices.Contains(l.Unreachable, name) {
+			l.Lost = l.Lost || slices.Contains(report.Copies.Lost, l.Partition)
+			mayBeIntact = mayBeIntact || report.Copies.Intact.Has(l.Partition)
+		}
+	}
+	// The nodes declare a loss only a moment after all replicas are back. Until then, emptied disks must not pass for data.
+	l.NoQuorum = l.NoQuorum || !mayBeIntact
+}
+
+// reportBackup tells the nodes about a finished backup or restore point, and reports whether any has recorded it.
+func (s *Client) reportBackup(ctx context.Context, full schema.BackupInfo, gaps backup.Gaps) bool {
+	basic := schema.BackupInfo{Time: full.Time, Complete: full.Complete}
+	full.Lost, full.Unread, full.Inconsistent = len(gaps[backup.GapLost]), len(gaps[backup.GapUnread]), len(gaps[backup.GapInconsistent])
+	recorded := s.broadcastJSON(ctx, "/backup/made", full)
+	if full != basic && recorded < len(s.ReachableMembers()) { // release 0.5 refuses the counts, and other nodes ignore a repetition
+		basic.Complete = basic.Complete && len(gaps) == 0
+		recorded += s.broadcastJSON(ctx, "/backup/made", basic)
+	}
+	return recorded > 0
+}
