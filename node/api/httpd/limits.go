@@ -30,7 +30,7 @@ type Limits struct {
 	// ValueBytes is the size of the largest value. Default 4 MiB.
 	ValueBytes int
 	// Requests is the largest number of concurrent requests on keys. While the machine is overloaded the
-	// limit is lowered, but not below 32. Further requests wait for up to a second, and are then refused with
+	// limit is lowered, but not below 64. Further requests wait for up to a second, and are then refused with
 	// 503. On a connection that ignores Retry-After, they wait for up to three seconds. Default 1024.
 	Requests int
 	// HeldBytes limits the memory for bodies that are being received or sent, and for request headers. The
