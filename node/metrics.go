@@ -6,6 +6,7 @@ import (
 	"runtime"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -37,10 +38,7 @@ func (collector) Describe(chan<- *prometheus.Desc) {}
 
 // Collect sends the current value of every metric.
 func (c collector) Collect(out chan<- prometheus.Metric) {
-	emit := emitter(func(kind prometheus.ValueType, name, help string, v float64, labels ...string) {
-		names, values := splitLabels(labels)
-		out <- prometheus.MustNewConstMetric(prometheus.NewDesc("starling_"+name, help, names, nil), kind, v, values...)
-	})
+	emit := newEmitter(out)
 	emit.addGauge("build_info", "Always 1. The labels give the Starling and Go versions.", 1,
 		"version", Version(), "goversion", runtime.Version())
 	c.collectStandby(emit)
@@ -76,6 +74,21 @@ func splitLabels(labels []string) (names, values []string) {
 
 // emitter exports one metric. labels alternates between label names and values.
 type emitter func(kind prometheus.ValueType, name, help string, v float64, labels ...string)
+
+// newEmitter returns an emitter for one scrape. It drops repetitions of a series, which would make the whole scrape fail. They occur
+// while a wiped node and its successor are both members, because labels identify members by name.
+func newEmitter(out chan<- prometheus.Metric) emitter {
+	isSent := make(map[string]bool)
+	return func(kind prometheus.ValueType, name, help string, v float64, labels ...string) {
+		series := name + "\x00" + strings.Join(labels, "\x00")
+		if isSent[series] {
+			return
+		}
+		isSent[series] = true
+		names, values := splitLabels(labels)
+		out <- prometheus.MustNewConstMetric(prometheus.NewDesc("starling_"+name, help, names, nil), kind, v, values...)
+	}
+}
 
 // unknown is the value of a gauge that currently has no value. Such a gauge is omitted.
 var unknown = math.NaN()

@@ -323,3 +323,23 @@ func TestAgeMetrics(t *testing.T) {
 		}
 	}
 }
+
+func TestMembersWithOneNameCanBeScraped(t *testing.T) {
+	registry := prometheus.NewRegistry()
+	registry.MustRegister(prometheus.CollectorFunc(func(out chan<- prometheus.Metric) {
+		collectRebalancing(newEmitter(out), &schema.Change{Waits: []schema.Wait{{Node: "n3"}, {Node: "n3"}, {Node: "n1"}}})
+	}))
+	families, err := registry.Gather()
+	if err != nil {
+		t.Fatal(err)
+	}
+	waits := 0
+	for _, family := range families {
+		if family.GetName() == "starling_change_waits" {
+			waits = len(family.GetMetric())
+		}
+	}
+	if waits != 2 {
+		t.Errorf("the rebalancing waits for %d members, want 2", waits)
+	}
+}
