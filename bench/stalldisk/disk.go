@@ -129,7 +129,7 @@ func (d *Disk) Close(ctx context.Context) error {
 	return os.RemoveAll(d.root)
 }
 
-// runCommand runs a program to its end, even after Ctrl-C. If mount were interrupted, it would be unknown
+// runCommand waits for a program to exit, even after Ctrl-C. If mount were interrupted, it would be unknown
 // whether there is something to unmount.
 func runCommand(ctx context.Context, command ...string) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), commandTimeout)

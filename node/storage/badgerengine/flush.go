@@ -40,7 +40,7 @@ type flushTracker struct {
 // A flush describes a memtable that is the next to become a table.
 type flush struct {
 	log *logIdentity
-	// pin is an iterator that refers only to this memtable. Whoever drops the last reference deletes the log, so the pin
+	// pin is an iterator that refers only to this memtable. Dropping the last reference deletes the log, so the pin
 	// keeps badger from doing that under its lock.
 	pin *badger.Iterator
 	// level0Tables is the number of tables in level 0 at a moment before the flush has ended.
