@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/base/budget"
+	"github.com/starling-kv/starling/internal/base/budget/budgettest"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -158,13 +159,18 @@ func TestPipelineOverlapsOnlyWaiting(t *testing.T) {
 	}
 }
 
-// At the slowest speed, the pause after distant calls is as long as their work, without round trips.
+// At the slowest speed, the pause after distant calls is seven times their work, without round trips.
 func TestDistantCallsPauseForTheirWork(t *testing.T) {
 	const work = 7 * time.Millisecond
 	withCluster(t, 1, 2, 4, func(c *cluster) {
 		c.setRegion(longLink, 1)
-		e := &exchange{Exchanger: c.nodes[0].x, peer: 2, catchUp: true}
-		e.Budget.LimitRefills(budget.MinShare)
+		x := &Exchanger{Config: c.nodes[0].x.Config}
+		x.Budget = budgettest.NewOverloaded(c.t)
+		e := &exchange{Exchanger: x, peer: 2}
+		for x.Budget.ShareOf(budget.AntiEntropy) > 1.0/8 {
+			x.Budget.OfferShare() // counts as work, so that the share falls
+			c.wait(budget.Interval)
+		}
 		transfer := func(ctx context.Context) error {
 			for range 2 {
 				runParallel(3, func(int) {
@@ -178,7 +184,7 @@ func TestDistantCallsPauseForTheirWork(t *testing.T) {
 		}
 		began := time.Now()
 		err := e.callThrottled(c.t.Context(), time.Minute, transfer)
-		if took, want := time.Since(began), 2*longLink+2*work; err != nil || took != want {
+		if took, want := time.Since(began), 2*longLink+8*work; err != nil || took != want {
 			t.Errorf("the call and its pause took %v, want %v (%v)", took, want, err)
 		}
 	})

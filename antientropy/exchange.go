@@ -17,14 +17,13 @@ import (
 // Batch sizes. They limit a message to a few hundred kilobytes, and the list of differing keys in memory to a
 // few megabytes.
 const (
-	compareBatch     = 1 << 10 // maximum partitions compared in one message
-	childrenBatch    = 1 << 11 // maximum inner Merkle tree nodes whose children one message requests
-	listRecords      = 1 << 14 // maximum record digests sent in one message
-	listParts        = 1 << 10 // maximum Merkle leaves, or slices of leaves, compared in one message
-	maxKeyDiffs      = 1 << 15 // an exchange collects up to this many differing keys, and then rechecks and repairs them as a batch
-	pullKeys         = 256     // maximum keys whose records one call transfers, in either direction
-	streamRecords    = 1 << 14 // approximate number of records in one call that fetches whole Merkle leaves
-	throttledRecords = 1 << 9  // maximum records compared or fetched by one call while copying is throttled to protect client latency
+	compareBatch  = 1 << 10 // maximum partitions compared in one message
+	childrenBatch = 1 << 11 // maximum inner Merkle tree nodes whose children one message requests
+	listRecords   = 1 << 14 // maximum record digests sent in one message
+	listParts     = 1 << 10 // maximum Merkle leaves, or slices of leaves, compared in one message
+	maxKeyDiffs   = 1 << 15 // an exchange collects up to this many differing keys, and then rechecks and repairs them as a batch
+	pullKeys      = 256     // maximum keys whose records one call transfers, in either direction
+	streamRecords = 1 << 14 // approximate number of records in one call that fetches whole Merkle leaves
 )
 
 // syncResult says whether an anti-entropy exchange left both replicas of one partition equal.
@@ -335,7 +334,7 @@ func (e *exchange) streamLeaves(ctx context.Context, diffs []leafDiff) error {
 		return ctx.Err()
 	}
 	for len(diffs) > 0 {
-		n := batchOfLeaves(diffs, e.batchLimit(streamRecords))
+		n := batchOfLeaves(diffs, streamRecords)
 		e.streamBatch(ctx, diffs[:n])
 		diffs = diffs[n:]
 	}
@@ -543,11 +542,7 @@ func (e *exchange) diffKeys(ctx context.Context, list []keyRange, enough int) (f
 		if err := e.checkHints(); err != nil {
 			return nil, nil, err
 		}
-		limit := e.batchLimit(listRecords)
-		if !list[0].part.Span.IsWhole() && e.isDistant(e.peer) {
-			limit = listRecords // a small batch would take a round trip for every two or three segments
-		}
-		n := batchOfRanges(list, limit)
+		n := batchOfRanges(list, listRecords)
 		some, err := e.diffKeysBatch(ctx, list[:n])
 		if err != nil {
 			return nil, nil, err

@@ -1,13 +1,11 @@
 package antientropy
 
 import (
-	"context"
 	"fmt"
 	"slices"
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
@@ -71,33 +69,6 @@ func TestLargeLeavesAreReadOnce(t *testing.T) {
 		c.wait(3 * 40 * time.Second)
 		c.mustAgree("after many items differed")
 		if scans := (c.scanned.Load() - before) / items; scans > 100 {
-			t.Errorf("the leaf was read %d times", scans)
-		}
-	})
-}
-
-// A throttled catch-up uses small batches, but must not scan a large collection once for each of them.
-func TestThrottledCatchUpScansLargeLeafFewTimes(t *testing.T) {
-	withCluster(t, 1, 3, 8, func(c *cluster) {
-		cart := kv.Key{Bucket: "cart", Name: "ann"}
-		const items = listRecords + 1000
-		owners := c.ownersOf(cart, 3)
-		item := func(i int) kv.Key { return cart.Of(kv.ItemSet, fmt.Sprintf("item %06d", i)) }
-		for i := range items {
-			c.writeReplicated(item(i), 3)
-		}
-		for i := range 1000 {
-			owners[1].write(item(i), 3, nil)
-		}
-		x, before := owners[0].x, c.scanned.Load()
-		owners[0].sourcesAreBusy.Store(true)
-		defer x.followSource(c.t.Context(), owners[1].x.Self)()
-		ownership, peer := x.ownerships.forView(x.View()), owners[1].x.Self
-		e := &exchange{Exchanger: x, peer: peer, ownership: ownership, shares: ownership.sharedWith(peer), catchUp: true, window: AllBits}
-		if err := e.run(context.Background()); err != nil || e.stats.repaired != 1000 || x.Budget.ShareOf(budget.Refill) >= 1 {
-			t.Errorf("repaired %d items, share: %v, error: %v", e.stats.repaired, x.Budget.ShareOf(budget.Refill), err)
-		}
-		if scans := (c.scanned.Load() - before) / items; scans > 6 {
 			t.Errorf("the leaf was read %d times", scans)
 		}
 	})

@@ -306,7 +306,7 @@ func (x *Exchanger) runStripe(ctx context.Context, o outcome, size, first, strid
 			return err
 		}
 		left, next = left[len(e.shares):], size
-		if x.isDistant(o.peer) || e.mustPause() {
+		if x.isDistant(o.peer) {
 			next = max(size, combineBatches(len(e.shares), e.stats))
 		}
 	}

@@ -18,10 +18,6 @@ const (
 	// roundInterval is the pause between a new replica's passes over its partitions, once it has caught up
 	// and waits for the proposed ring layout to become active.
 	roundInterval = 5 * time.Second
-	// gentlePeriod protects client latency at the end of rebalancing. When the new ring layout takes effect,
-	// all replicas start a last copy of their partitions at the same time. That copy stays throttled for
-	// gentlePeriod.
-	gentlePeriod = 4 * time.Second
 )
 
 // mergeRounds tracks the partitions that this node must copy from other replicas during rebalancing. The node
@@ -159,21 +155,6 @@ func (r *mergeRounds) promoteNearer(partition uint16, d distances) []kv.NodeID {
 		r.promoted[partition] = appendMissing(r.promoted[partition], nearer)
 	}
 	return nearer
-}
-
-// mustHurry reports whether rebalancing must copy without pauses. There are two such cases:
-//
-//   - The new ring layout is still proposed, and the first round is over. Later rounds must copy faster than
-//     clients write, or the node never catches up.
-//   - The final round has lasted longer than gentlePeriod. Until it ends, each request needs a quorum in both
-//     the old and the new layout.
-func (r *mergeRounds) mustHurry(now time.Time) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if r.proposed {
-		return r.lastDuration > 0
-	}
-	return len(r.pending) > 0 && now.Sub(r.began) > gentlePeriod
 }
 
 // blocksRetirement reports whether this node is holding up the end of rebalancing. The cluster cannot drop

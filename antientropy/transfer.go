@@ -259,8 +259,6 @@ func (e *exchange) chooseJob() (*budget.Budget, budget.Job) {
 		return nil, budget.Refill
 	case !e.catchUp:
 		return e.Budget, budget.AntiEntropy
-	case e.rounds.mustHurry(e.Now()):
-		return e.Budget, budget.UrgentRefill
 	}
 	return e.Budget, budget.Refill
 }
@@ -294,21 +292,6 @@ func (e *exchange) callThrottled(ctx context.Context, timeout time.Duration, do 
 		b, job := e.chooseJob()
 		return b.Pause(ctx, job, e.place(), time.Since(began)-roundTrip*time.Duration(max(counter.countTrips(), 1)))
 	})
-}
-
-// mustPause reports whether this node is catching up, and the budget makes it pause between calls.
-func (e *exchange) mustPause() bool {
-	b, job := e.chooseJob()
-	return e.catchUp && b.ShareOf(job) < 1
-}
-
-// batchLimit returns the number of records for the next batch. That is normally the given maximum. It is
-// throttledRecords while a catch-up must pause.
-func (e *exchange) batchLimit(most int) int {
-	if e.mustPause() {
-		return throttledRecords
-	}
-	return most
 }
 
 func withTimeout(ctx context.Context, timeout time.Duration, do func(context.Context) error) error {

@@ -25,21 +25,18 @@ type Job uint8
 
 // The jobs.
 const (
-	Refill       Job = iota // copies partitions after a data loss, or for a new layout
-	UrgentRefill            // a refill that must outpace the clients' writes
-	AntiEntropy             // compares and repairs replicas that are in sync
-	Repair                  // pulls the keys that another node has named, for example in hinted handoff
-	Cleanup                 // removes the records that this node no longer owns
-	LinkScan                // searches for the changes that a linked cluster lacks
-	Backup                  // reads records for a backup
+	Refill      Job = iota // copies partitions after a data loss, or for a new layout
+	AntiEntropy            // compares and repairs replicas that are in sync
+	Repair                 // pulls the keys that another node has named, for example in hinted handoff
+	Cleanup                // removes the records that this node no longer owns
+	LinkScan               // searches for the changes that a linked cluster lacks
+	Backup                 // reads records for a backup
 	jobs
 )
 
-// minShares is highest for the jobs that restore a missing replica. It is lowest for those that can measure only a small part of
-// the work that they cause.
-var minShares = [jobs]Share{
-	Refill: 1.0 / 2, UrgentRefill: 1, AntiEntropy: 1.0 / 8, Repair: 1.0 / 4, Cleanup: 1.0 / 8, LinkScan: 1.0 / 16, Backup: MinShare,
-}
+// minShares is highest for a refill, which never pauses: pauses would only lengthen the time in which a replica is missing, or in
+// which requests need two quorums. It is lowest for the jobs that can measure only a small part of the work that they cause.
+var minShares = [jobs]Share{Refill: 1, AntiEntropy: 1.0 / 8, Repair: 1.0 / 4, Cleanup: 1.0 / 8, LinkScan: 1.0 / 16, Backup: MinShare}
 
 const (
 	// Interval is the time between two decisions.
@@ -135,7 +132,7 @@ func (b *Budget) ownShare(now time.Time) Share {
 
 func (b *Budget) jobShare(job Job, now time.Time) Share {
 	share := b.ownShare(now)
-	if (job == Refill || job == UrgentRefill) && now.Before(b.sourceUntil) {
+	if job == Refill && now.Before(b.sourceUntil) {
 		share = min(share, b.sourceShare)
 	}
 	return max(share, minShares[job])

@@ -62,14 +62,14 @@ func expectBetween(t *testing.T, what string, got, low, high float64) {
 func TestNothingWaitsWithoutClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := &machine{Budget: budget.New(func() bool { return true }, nil)}
-		expectBetween(t, "before any client", m.runJob(t, budget.Refill, time.Second), streams, streams+1)
+		expectBetween(t, "before any client", m.runJob(t, budget.Repair, time.Second), streams, streams+1)
 		stop := budgettest.StartClients(t, m.Budget, func() time.Duration { return time.Millisecond })
-		if expectBetween(t, "with clients", m.runJob(t, budget.Refill, time.Second), 0.45, 0.55); !m.IsYielding() {
+		if expectBetween(t, "with clients", m.runJob(t, budget.Repair, time.Second), 0.22, 0.28); !m.IsYielding() {
 			t.Error("the budget does not report that it yields")
 		}
 		stop()
 		time.Sleep(3 * time.Second)
-		expectBetween(t, "after the clients", m.runJob(t, budget.Refill, time.Second), streams, streams+1)
+		expectBetween(t, "after the clients", m.runJob(t, budget.Repair, time.Second), streams, streams+1)
 		began := time.Now()
 		if err := m.Pause(t.Context(), budget.Backup, 0, time.Hour); err != nil || time.Since(began) > 0 || m.IsYielding() {
 			t.Errorf("paused for %v (%v)", time.Since(began), err)
@@ -88,7 +88,7 @@ func TestShareFollowsLatency(t *testing.T) {
 			slow.Add(max(excess-1, 0))
 			return time.Duration(1+2*excess) * 2 * time.Millisecond
 		})
-		expectBetween(t, "running steps", m.runJob(t, budget.Refill, time.Minute), 1.5, 4)
+		expectBetween(t, "running steps", m.runJob(t, budget.Repair, time.Minute), 1.5, 4)
 		expectBetween(t, "requests beside five steps or more", float64(slow.Load())/float64(requests.Load()), 0, 0.01)
 	})
 }
@@ -98,8 +98,8 @@ func TestGradualHarmAddsUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMachine()
 		budgettest.StartClients(t, m.Budget, func() time.Duration { return time.Duration(5+m.running.Load()) * time.Millisecond })
-		m.runJob(t, budget.Refill, 20*time.Second)
-		expectBetween(t, "running steps", m.runJob(t, budget.Refill, 10*time.Second), 1.5, 4)
+		m.runJob(t, budget.Repair, 20*time.Second)
+		expectBetween(t, "running steps", m.runJob(t, budget.Repair, 10*time.Second), 1.5, 4)
 	})
 }
 
@@ -122,8 +122,8 @@ func TestSlowNodeKeepsItsShare(t *testing.T) {
 			m := newMachine()
 			began := time.Now()
 			budgettest.StartClients(t, m.Budget, func() time.Duration { return latency(time.Since(began)) })
-			m.runJob(t, budget.Refill, 25*time.Second)
-			expectBetween(t, name, m.runJob(t, budget.Refill, 10*time.Second), 8, streams+1)
+			m.runJob(t, budget.Repair, 25*time.Second)
+			expectBetween(t, name, m.runJob(t, budget.Repair, 10*time.Second), 8, streams+1)
 		})
 	}
 }
@@ -139,8 +139,8 @@ func TestStallIsForgotten(t *testing.T) {
 			}
 			return time.Duration(max(m.running.Load(), 1)) * time.Millisecond
 		})
-		m.runJob(t, budget.Refill, 20*time.Second)
-		expectBetween(t, "running steps", m.runJob(t, budget.Refill, 10*time.Second), 0.5, 2)
+		m.runJob(t, budget.Repair, 20*time.Second)
+		expectBetween(t, "running steps", m.runJob(t, budget.Repair, 10*time.Second), 0.5, 2)
 	})
 }
 
@@ -149,7 +149,7 @@ func TestEachJobKeepsItsMinimum(t *testing.T) {
 		m := &machine{Budget: budgettest.NewOverloaded(t)}
 		var all sync.WaitGroup
 		for job, want := range map[budget.Job]float64{
-			budget.Refill: 1.0 / 2, budget.UrgentRefill: 1, budget.AntiEntropy: 1.0 / 8, budget.Repair: 1.0 / 4,
+			budget.Refill: 1, budget.AntiEntropy: 1.0 / 8, budget.Repair: 1.0 / 4,
 			budget.Cleanup: 1.0 / 8, budget.LinkScan: 1.0 / 16, budget.Backup: 1.0 / 32,
 		} {
 			all.Go(func() { expectBetween(t, "share of the time", m.runJob(t, job, time.Minute), 0.99*want, 1.1*want) })
@@ -167,7 +167,7 @@ func TestHungStepLosesItsTurn(t *testing.T) {
 			_ = m.Run(t.Context(), budget.Refill, 0, func() error { time.Sleep(30 * time.Second); return nil })
 		})
 		synctest.Wait()
-		expectBetween(t, "share of the time", m.runJob(t, budget.Refill, 10*time.Second), 0.4, 0.5)
+		expectBetween(t, "share of the time", m.runJob(t, budget.Refill, 10*time.Second), 0.85, 0.95)
 	})
 }
 
@@ -190,10 +190,10 @@ func TestPausesAddUp(t *testing.T) {
 func TestSourcesLimitOnlyRefills(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMachine()
-		for _, offer := range []budget.Share{4, 0.75, budget.Unlimited} {
+		for _, offer := range []budget.Share{4, 2, budget.Unlimited} {
 			m.LimitRefills(offer)
 		}
-		if refill, cleanup := m.ShareOf(budget.Refill), m.ShareOf(budget.Cleanup); refill != 0.75 || cleanup != budget.Unlimited {
+		if refill, cleanup := m.ShareOf(budget.Refill), m.ShareOf(budget.Cleanup); refill != 2 || cleanup != budget.Unlimited {
 			t.Errorf("the shares are %v for refills and %v for cleanup", refill, cleanup)
 		}
 		if time.Sleep(time.Second); m.ShareOf(budget.Refill) != budget.Unlimited {
