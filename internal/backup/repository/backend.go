@@ -16,6 +16,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 )
@@ -43,6 +44,8 @@ type File struct {
 	Size int64
 	Time time.Time // when the file was stored
 }
+
+func compareNames(a, b File) int { return cmp.Compare(a.Name, b.Name) }
 
 // ErrNoFile means that a file does not exist.
 var ErrNoFile = errors.New("there is no such file")
@@ -77,7 +80,8 @@ func Open(name string, o Options) (Backend, error) {
 	return Dir(path), err
 }
 
-// Dir is a [Backend] in a local directory. Only the owner can read its files.
+// Dir is a [Backend] in a local directory. Only the owner can read its files. The files that root adds belong to the directory's
+// owner.
 type Dir string
 
 // partialSuffix ends the names of temporary files. No backup refers to such a file.
@@ -89,14 +93,16 @@ func (d Dir) Put(ctx context.Context, name string, data []byte) error {
 		return err
 	}
 	path := d.path(name)
-	if err := makeDir(filepath.Dir(path)); err != nil {
+	if err := d.prepareDir(filepath.Dir(path)); err != nil {
 		return err
 	}
 	f, err := os.CreateTemp(filepath.Dir(path), "*"+partialSuffix) // created with mode 0600
 	if err != nil {
 		return err
 	}
-	_, err = f.Write(data)
+	if err = inheritOwner(f.Name()); err == nil {
+		_, err = f.Write(data)
+	}
 	if err == nil {
 		err = f.Sync()
 	}
@@ -119,17 +125,32 @@ func explainDiskFull(err error) error {
 	return err
 }
 
+// creatingDirs keeps a concurrent Put from using a new directory before that has its final owner.
+var creatingDirs sync.Mutex
+
+// prepareDir creates the directory for a file of d, if it is missing.
+func (d Dir) prepareDir(path string) error {
+	creatingDirs.Lock()
+	defer creatingDirs.Unlock()
+	return d.makeDir(path)
+}
+
 // makeDir creates a directory and its parents durably.
-func makeDir(path string) error {
+func (d Dir) makeDir(path string) error {
 	if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
 	parent := filepath.Dir(path)
-	if err := makeDir(parent); err != nil {
+	if err := d.makeDir(parent); err != nil {
 		return err
 	}
 	if err := os.Mkdir(path, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
+	}
+	if len(path) > len(d.path("")) { // a new repository belongs to the user who creates it
+		if err := inheritOwner(path); err != nil {
+			return err
+		}
 	}
 	return syncDir(parent)
 }
@@ -176,6 +197,9 @@ func (d Dir) Get(ctx context.Context, name string) ([]byte, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("%w: %s", ErrNoFile, d.path(name))
 	}
+	if errors.Is(err, fs.ErrPermission) {
+		err = fmt.Errorf("%w: run the command as the repository's owner, and give any other user's files to that owner with chown -R", err)
+	}
 	return b, err
 }
 
@@ -213,7 +237,7 @@ func (d Dir) List(ctx context.Context, prefix string) ([]File, error) {
 		}
 		return err
 	})
-	slices.SortFunc(out, func(a, b File) int { return cmp.Compare(a.Name, b.Name) })
+	slices.SortFunc(out, compareNames)
 	return out, err
 }
 

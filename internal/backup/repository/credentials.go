@@ -23,6 +23,7 @@ const (
 	varConfig      = "AWS_CONFIG_FILE"
 	varCredentials = "AWS_SHARED_CREDENTIALS_FILE" //nolint:gosec // a variable name, not a secret
 	varNoMetadata  = "AWS_EC2_METADATA_DISABLED"
+	varRole        = "AWS_ROLE_ARN" // the role of a container with a web identity
 	varKey         = "AWS_ACCESS_KEY_ID"
 	varSecret      = "AWS_SECRET_ACCESS_KEY" //nolint:gosec // a variable name, not a secret
 )
@@ -152,9 +153,15 @@ func (p *profileProvider) RetrieveWithCredContext(cc *credentials.CredContext) (
 	}
 	value, err := p.found.RetrieveWithCredContext(cc)
 	if err != nil {
-		err = &credentialError{fmt.Errorf("profile %s: %w", name, err)}
+		return value, &credentialError{fmt.Errorf("profile %s: %w", name, err)}
 	}
-	return value, err
+	// Without this error, the chain would go on to the role of the container or machine, which is another identity.
+	role := cmp.Or(section.Key("role_arn").String(), files.Section("profile "+name).Key("role_arn").String())
+	if value.AccessKeyID == "" && role != "" && role != p.getenv(varRole) {
+		return value, &credentialError{fmt.Errorf("profile %s has role_arn, which is not supported: use another profile with "+
+			"credential_process = aws configure export-credentials --format process --profile %[1]s", name)}
+	}
+	return value, nil
 }
 
 // Retrieve implements [credentials.Provider].

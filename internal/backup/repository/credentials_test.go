@@ -72,6 +72,14 @@ func TestCredentials(t *testing.T) {
 		{name: "program", profiles: "[default]\ncredential_process = HOME/program\n", key: "ann"},
 		{name: "no such program", profiles: "[default]\ncredential_process = /no/such/program\n", fails: "/no/such/program"},
 		{name: "container role", variables: map[string]string{roleVars[1]: container.URL + "/role"}, key: "ann"},
+		{
+			name: "profile with a role", profiles: "[shop]\nrole_arn = arn:shop\nsource_profile = base\n", fails: "role_arn",
+			variables: map[string]string{varProfile: "shop", roleVars[1]: container.URL + "/role"},
+		},
+		{
+			name: "profile with only a region", profiles: "[default]\nregion = eu-west-1\n", key: "ann",
+			variables: map[string]string{roleVars[1]: container.URL + "/role"},
+		},
 		{name: "container role fails", variables: map[string]string{roleVars[1]: container.URL + "/none"}, fails: "418"},
 		{
 			name: "no fallback from a profile to a role", fails: "typo",

@@ -57,7 +57,7 @@ func listNewSegments(ctx context.Context, backend Backend, chain string, marks l
 	if err != nil {
 		return nil, fmt.Errorf("list %v: %w", backend, err)
 	}
-	slices.SortFunc(files, func(a, b File) int { return strings.Compare(a.Name, b.Name) })
+	slices.SortFunc(files, compareNames)
 	return groupSegments(slices.Compact(files)), nil
 }
 
@@ -84,22 +84,38 @@ func (d Dir) visitSegmentNames(ctx context.Context, visit func(string)) error {
 	return ctx.Err()
 }
 
-// visitSegmentNames jumps to a chain's mark whenever a page ends before it. A retry may visit a name again.
-func (b *Bucket) visitSegmentNames(ctx context.Context, chain string, marks listMarks, visit func(string)) (err error) {
+// visitSegmentNames skips the names before the marks if the store lists in order. It may visit a name twice.
+func (b *Bucket) visitSegmentNames(ctx context.Context, chain string, marks listMarks, visit func(string)) error {
+	if !b.isUnsorted.Load() {
+		if err := b.visitSortedNames(ctx, chain, marks, visit); err != nil || !b.isUnsorted.Load() {
+			return err
+		}
+	}
+	all, err := b.List(ctx, segmentDir+chain)
+	for _, f := range all {
+		visit(strings.TrimPrefix(f.Name, segmentDir))
+	}
+	return err
+}
+
+// visitSortedNames jumps to a chain's mark whenever a page ends before it. It stops if the store does not list in order.
+func (b *Bucket) visitSortedNames(ctx context.Context, chain string, marks listMarks, visit func(string)) (err error) {
 	dir, last := b.prefix+segmentDir, chain
 	for count := namesPerPage; count == namesPerPage && err == nil; {
 		options := minio.ListObjectsOptions{Prefix: dir + chain, StartAfter: dir + max(last, marks.findMark(last)), Recursive: true}
 		page, cancel := context.WithTimeout(ctx, listTimeout)
 		err = b.withRetries(page, "list "+segmentDir, func() error {
 			count = 0
+			previous := options.StartAfter
 			for o := range b.client.ListObjectsIter(page, b.name, options) {
 				if o.Err != nil {
 					return o.Err
 				}
-				if o.Key <= options.StartAfter { // a store that ignores the option must not cause an endless loop
-					continue
+				if o.Key < previous { // also if the store ignores StartAfter, which would cause an endless loop
+					b.isUnsorted.Store(true)
+					break
 				}
-				last, count = strings.TrimPrefix(o.Key, dir), count+1
+				previous, last, count = o.Key, strings.TrimPrefix(o.Key, dir), count+1
 				if visit(last); count == namesPerPage {
 					break
 				}

@@ -4,10 +4,12 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 )
 
 // A listing must find an unknown chain between two long ones, without reading all their names.
@@ -43,5 +45,47 @@ func TestListingSkipsKnownSegments(t *testing.T) {
 	found, err := listNewSegments(t.Context(), backend, "", marks)
 	if got := []int{len(found["A"]), len(found["B"]), len(found["C"])}; !slices.Equal(got, []int{2, 1100, 1}) || requests.Load() > 4 {
 		t.Errorf("found %v segments in %d requests: %v", got, requests.Load(), err)
+	}
+}
+
+// Some stores list objects in no particular order, and keep the objects that they are told to delete.
+func TestUnsortedVersionedStore(t *testing.T) {
+	const count = 2500
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodDelete {
+			w.Header().Set("X-Amz-Delete-Marker", "true")
+			w.WriteHeader(http.StatusNoContent)
+			return
+		}
+		if !r.URL.Query().Has("prefix") {
+			w.WriteHeader(http.StatusNotFound)
+			return
+		}
+		_, _ = fmt.Fprint(w, "<ListBucketResult>")
+		for i := range count {
+			name := fmt.Sprintf("shop/segments/A-%010d-1-2_%064d.zst", i*7%count+1, 0)
+			if strings.HasPrefix(name, r.FormValue("prefix")) && name > r.FormValue("start-after") {
+				_, _ = fmt.Fprintf(w, "<Contents><Key>%s</Key></Contents>", name)
+			}
+		}
+		_, _ = fmt.Fprint(w, "</ListBucketResult>")
+	}))
+	defer server.Close()
+	clearCredentials(t)
+	t.Setenv(varEndpoint, server.URL)
+	t.Setenv(varRegion, "us-east-1")
+	backend, err := Open("s3://backups/shop", Options{Getenv: os.Getenv, OnWait: func(string) {}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if found, err := listNewSegments(t.Context(), backend, "", listMarks{}); len(found["A"]) != count {
+		t.Errorf("found %d new segments: %v", len(found["A"]), err)
+	}
+	files, err := backend.List(t.Context(), segmentDir)
+	if len(files) != count || !slices.IsSortedFunc(files, func(a, b File) int { return strings.Compare(a.Name, b.Name) }) {
+		t.Errorf("want %d sorted files, got %d: %v", count, len(files), err)
+	}
+	if got, err := (&Repository{Backend: backend}).Prune(t.Context(), Retention{Keep: 1}, time.Now()); err != nil || !got.Versioned {
+		t.Errorf("%+v, %v", got, err)
 	}
 }

@@ -3,6 +3,7 @@ package repository
 import (
 	"context"
 	"os"
+	"time"
 )
 
 // OpenPreview returns a repository in which a backup can be created and read without changing v. The new files stay in a
@@ -22,3 +23,16 @@ type previewOverlay struct{ scratchOverlay }
 func (o previewOverlay) Remove(ctx context.Context, name string) error {
 	return o.temporary.Remove(ctx, name)
 }
+
+// PreviewPrune returns what [Repository.Prune] would, and removes nothing.
+func (v *Repository) PreviewPrune(ctx context.Context, r Retention, now time.Time) (PruneResult, error) {
+	out, err := (&Repository{Backend: keepingBackend{v.Backend}, Key: v.Key}).Prune(ctx, r, now)
+	out.DryRun = true
+	return out, err
+}
+
+// keepingBackend is a [Backend] that ignores removals.
+type keepingBackend struct{ Backend }
+
+// Remove implements [Backend].
+func (keepingBackend) Remove(context.Context, string) error { return nil }

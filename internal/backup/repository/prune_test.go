@@ -5,6 +5,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 	"time"
 
@@ -118,5 +119,35 @@ func TestForeignFolder(t *testing.T) {
 	}
 	if all, err := v.List(t.Context()); err != nil || len(all) != 1 {
 		t.Errorf("%+v, %v", all, err)
+	}
+}
+
+// A damaged backup that is retained neither stops the pruning, nor takes the place of the last intact one.
+func TestPruneBesideDamage(t *testing.T) {
+	for _, c := range []struct {
+		damaged, keep int
+		isManifest    bool
+	}{{damaged: 1, keep: 2}, {damaged: 2, keep: 1}, {damaged: 2, keep: 1, isManifest: true}} {
+		v, source := &repository.Repository{Backend: repository.Dir(t.TempDir())}, newFilledCluster()
+		for i := range 3 {
+			source.put(key(i), "again")
+			source.create(t, v)
+		}
+		all, _ := v.List(t.Context())
+		packs, _ := v.Backend.List(t.Context(), "packs/")
+		file := all[c.damaged].Spans[0].Index
+		if c.isManifest {
+			file = all[c.damaged].File
+		}
+		if err := v.Put(t.Context(), file, []byte("damage")); err != nil {
+			t.Fatal(err)
+		}
+		got, err := v.Prune(t.Context(), repository.Retention{Keep: c.keep}, time.Now().Add(48*time.Hour))
+		if !errors.Is(err, backup.ErrDamaged) || !slices.Equal(got.Backups, []string{all[0].ID}) {
+			t.Errorf("%+v: %+v, %v", c, got, err)
+		}
+		if left, _ := v.Backend.List(t.Context(), "packs/"); len(left) != len(packs) {
+			t.Errorf("%+v: %d of %d packs remain", c, len(left), len(packs))
+		}
 	}
 }

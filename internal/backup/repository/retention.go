@@ -16,6 +16,7 @@ type Retention struct {
 	// Window is how far back every restore point is kept.
 	Window time.Duration
 	// Keep is the number of backups to keep from before the window, or in total if there is no window. Undo points do not count.
+	// As many scheduled backups stay, however many folds a follower has stored among them.
 	Keep int
 }
 
@@ -36,7 +37,9 @@ func (h History) selectKept(r Retention, now time.Time) map[string]bool {
 	first, _ := h.FindPoint(start)
 	needsBase := h.selectNeededChains(start, now)
 	regular := slices.DeleteFunc(slices.Clone(h.Backups), func(b ListEntry) bool { return b.Err == nil && b.IsUndoPoint })
+	left, scheduledLeft := r.Keep, r.Keep
 	for i, b := range slices.Backward(regular) {
+		isScheduled := b.Err == nil && b.Chain == nil
 		b.Manifest = cmp.Or(b.Manifest, new(backup.Manifest)) // for an unreadable backup, only the time of its file is known
 		if newPoint(b, nil).Ended.After(start) {
 			kept[b.File] = true
@@ -46,9 +49,13 @@ func (h History) selectKept(r Retention, now time.Time) map[string]bool {
 		if b.Chain != nil && needsBase[b.Chain.Chain] {
 			isBase, needsBase[b.Chain.Chain] = true, false
 		}
-		kept[b.File] = isBase || r.Keep > 0 || i == len(regular)-1 // with a wrong key, no backup is readable, and none is a base
-		if !isBase || r.Window == 0 {
-			r.Keep--
+		isLast := i == len(regular)-1 // with a wrong key, no backup is readable, and none is a base
+		kept[b.File] = isBase || isLast || left > 0 || (isScheduled && scheduledLeft > 0)
+		if isBase && r.Window > 0 {
+			continue
+		}
+		if left--; isScheduled {
+			scheduledLeft--
 		}
 	}
 	h.keepUndoPoints(kept, now)

@@ -110,6 +110,7 @@ func TestRetries(t *testing.T) {
 		{"stalls once", []responder{hangAfter(okHeader + content[:5]), well}, "", 0, time.Minute},
 		{"slow", []responder{respondAfter(30 * time.Second)}, "", 30 * time.Second, 30 * time.Second},
 		{"refuses", []responder{respondError(http.StatusForbidden, "AccessDenied")}, "access denied", 0, 0},
+		{"archived", []responder{respondError(http.StatusForbidden, "InvalidObjectState")}, "is archived", 0, 0},
 		{"full", []responder{respondError(http.StatusInsufficientStorage, "XMinioStorageFull")}, "StorageFull", 0, 0},
 		{"has no such file", []responder{respondError(http.StatusNotFound, "NoSuchKey")}, ErrNoFile.Error(), 0, 0},
 	} {
@@ -161,6 +162,21 @@ func TestInterruptedWait(t *testing.T) {
 				t.Errorf("%v after %v", err, time.Since(begun))
 			}
 			cancel()
+		}
+	})
+}
+
+// A DELETE whose response was lost is repeated, and some stores then report that the object is missing.
+func TestRepeatedDelete(t *testing.T) {
+	clearCredentials(t)
+	synctest.Test(t, func(t *testing.T) {
+		backend, _ := newFakeStore(t, respondWith(""), respondError(http.StatusNotFound, "NoSuchKey"),
+			respondError(http.StatusNotFound, "NoSuchBucket"))
+		if err := backend.Remove(t.Context(), "packs/one"); err != nil {
+			t.Error(err)
+		}
+		if err := backend.Remove(t.Context(), "packs/one"); err == nil {
+			t.Error("a missing bucket was not reported")
 		}
 	})
 }

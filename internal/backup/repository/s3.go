@@ -9,7 +9,9 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/minio/minio-go/v7"
@@ -23,6 +25,9 @@ type Bucket struct {
 	name   string
 	prefix string // ends in a slash, unless it is empty
 	onWait func(what string)
+
+	isUnsorted  atomic.Bool // the store has listed names out of order, so a listing cannot continue after a given name
+	isVersioned atomic.Bool // the store has kept a removed object as a noncurrent version
 }
 
 // Standard AWS environment variables that locate the object store.
@@ -68,18 +73,35 @@ func openBucket(location string, o Options) (*Bucket, error) {
 	if err != nil {
 		return nil, err
 	}
-	keys := credentials.New(newCredentialChain(o.Getenv))
+	if prefix = strings.Trim(prefix, "/"); prefix != "" {
+		prefix += "/"
+	}
+	b := &Bucket{keys: credentials.New(newCredentialChain(o.Getenv)), name: name, prefix: prefix, onWait: o.OnWait}
 	client, err := minio.NewCore(u.Host, &minio.Options{
-		Creds: keys, Secure: secure, Region: first(varRegion, varOldRegion), BucketLookup: addressingStyles[o.Addressing],
-		Transport: transport, MaxRetries: 1, // disable the client's retries: withRetries handles them
+		Creds: b.keys, Secure: secure, Region: first(varRegion, varOldRegion), BucketLookup: addressingStyles[o.Addressing],
+		Transport:  versionDetector{transport, &b.isVersioned},
+		MaxRetries: 1, // disable the client's retries: withRetries handles them
 	})
 	if err != nil {
 		return nil, err
 	}
-	if prefix = strings.Trim(prefix, "/"); prefix != "" {
-		prefix += "/"
+	b.client = *client
+	return b, nil
+}
+
+// versionDetector notices when a DELETE only adds a delete marker. Asking for the bucket's configuration would need another permission.
+type versionDetector struct {
+	next  http.RoundTripper
+	found *atomic.Bool
+}
+
+// RoundTrip implements [http.RoundTripper].
+func (d versionDetector) RoundTrip(r *http.Request) (*http.Response, error) {
+	resp, err := d.next.RoundTrip(r)
+	if err == nil && r.Method == http.MethodDelete && resp.Header.Get("X-Amz-Delete-Marker") == "true" {
+		d.found.Store(true)
 	}
-	return &Bucket{client: *client, keys: keys, name: name, prefix: prefix, onWait: o.OnWait}, nil
+	return resp, err
 }
 
 // Put implements [Backend].
@@ -122,13 +144,21 @@ func (b *Bucket) List(ctx context.Context, prefix string) (out []File, err error
 		}
 		return ctx.Err()
 	})
+	if !slices.IsSortedFunc(out, compareNames) {
+		b.isUnsorted.Store(true)
+		slices.SortFunc(out, compareNames)
+	}
 	return out, err
 }
 
 // Remove implements [Backend].
 func (b *Bucket) Remove(ctx context.Context, name string) error {
 	return b.withRetries(ctx, "delete "+name, func() error {
-		return b.client.RemoveObject(ctx, b.name, b.prefix+name, minio.RemoveObjectOptions{})
+		err := b.client.RemoveObject(ctx, b.name, b.prefix+name, minio.RemoveObjectOptions{})
+		if resp, _ := errors.AsType[minio.ErrorResponse](err); resp.Code == minio.NoSuchKey {
+			return nil // unlike Amazon S3, some stores report this, for example when a DELETE is retried
+		}
+		return err
 	})
 }
 
@@ -151,6 +181,9 @@ func (b *Bucket) explainError(action string, err error) error {
 		return fmt.Errorf("%v: the store %s (see %s) failed to %s: %w", b, b.host(), varEndpoint, action, shortenError(err))
 	case resp.Code == minio.NoSuchBucket:
 		return fmt.Errorf("%v: there is no such bucket: create it first, or try another --addressing-style", b)
+	case resp.Code == "InvalidObjectState":
+		return fmt.Errorf("%v: cannot %s, because the object is archived: retrieve the repository's objects from the archive, "+
+			"and exclude them from the bucket's lifecycle rules: %w", b, action, shortenError(err))
 	case resp.Code == "RequestTimeTooSkewed":
 		return fmt.Errorf("%v: the clocks of this machine and the store %s differ too much: correct them: %w", b, b.host(), shortenError(err))
 	case resp.StatusCode == http.StatusForbidden && b.isAnonymous():
