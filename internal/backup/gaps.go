@@ -18,13 +18,16 @@ func (l *Summary) Gap() Gap {
 	switch {
 	case l.Lost:
 		return GapLost
-	case l.NoQuorum:
+	case l.NoQuorum, l.HasOwnN, l.Unread.HasAnyBucket():
 		return GapUnread
 	case l.Unsettled:
 		return GapInconsistent
 	}
 	return ""
 }
+
+// HasWholeGap reports whether any record of the summarized copy may be wrong or missing, and not only the unread ones.
+func (l *Summary) HasWholeGap() bool { return l.Lost || l.NoQuorum || l.Unsettled }
 
 // SetGap is the inverse of [Summary.Gap], for a source that reads another backup.
 func (l *Summary) SetGap(g Gap) {
@@ -48,6 +51,16 @@ func (m *Manifest) Gaps() Gaps {
 // IsComplete reports whether the backup is known to have no gaps. Releases before 0.6 recorded only the unreachable nodes.
 func (m *Manifest) IsComplete() bool {
 	return len(m.Gaps()) == 0 && (m.Assessed || len(m.Unreachable) == 0)
+}
+
+// HasGap reports whether the backup may lack data of a bucket in a partition, apart from keys with a request's own n. The empty name
+// stands for all buckets. factors is the result of [Manifest.ParseFactors].
+func (m *Manifest) HasGap(partition int, bucket string, factors BucketFactors) bool {
+	part := m.Parts[partition]
+	if part.Gap != "" && part.UnreadN != 0 && bucket != "" {
+		return Unread{part.UnreadN, factors}.HasBucket(bucket)
+	}
+	return part.Gap != "" || m.MayLackRecords(partition)
 }
 
 // MayLackRecords reports whether a record that is absent from the backup of a partition may never have been deleted.

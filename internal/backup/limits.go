@@ -6,10 +6,10 @@ import "fmt"
 // These limits bound the memory that decoding takes. No file that a backup writes reaches them.
 const (
 	// MaxManifestBytes limits the size of a decompressed manifest. The largest real manifest, with the
-	// maximum number of partitions and an index for each, has 24 MiB.
+	// maximum number of partitions and an index for each, has 28 MiB.
 	MaxManifestBytes = 32 << 20
 	// maxManifestElements limits the number of JSON elements in a manifest. Each partition adds at most
-	// eleven.
+	// fourteen.
 	maxManifestElements = 1 << 20
 	maxPartitions       = 1 << 16
 

@@ -30,6 +30,8 @@ type Manifest struct {
 	Release string    `json:"release"`
 	// Ended is a time after which no write in the backup was sent. It is zero in backups of release 0.5 and earlier.
 	Ended time.Time `json:"ended,omitzero"`
+	// ReadAt is set in a fold whose Time is held back by unread records. All other records have every write before it.
+	ReadAt time.Time `json:"read_at,omitzero"`
 	// Chain is the backup's position among the segments of the follower that stored it, if one did.
 	Chain *Link `json:"chain,omitempty"`
 	// Hashes is the [merkle.HashVersion] of the Merkle trees.
@@ -61,6 +63,8 @@ type Manifest struct {
 
 // Part summarizes one partition in a manifest.
 type Part struct {
+	Partial
+
 	// Reap identifies the last round of tombstone garbage collection before the partition was read.
 	Reap    uint64      `json:"reap,omitempty"`
 	Root    merkle.Node `json:"root,omitempty"` // root of the Merkle tree of its records

@@ -38,6 +38,8 @@ type Segment struct {
 	Lagging map[int]time.Time `json:"lagging,omitempty"`
 	Changes []PartChange      `json:"partitions,omitempty"`
 	Catalog *Catalog          `json:"catalog,omitempty"` // nil if it is unchanged
+	// ReadAt is like [Manifest.ReadAt].
+	ReadAt time.Time `json:"read_at,omitzero"`
 	// Records and Unreachable describe the whole restore point, like the fields of a [Manifest].
 	Records     uint64         `json:"records"`
 	Unreachable map[string]int `json:"away,omitempty"`
@@ -45,9 +47,13 @@ type Segment struct {
 
 // PartChange describes the new state of a partition in a segment.
 type PartChange struct {
+	Partial
+
 	Partition int         `json:"partition"`
 	Root      merkle.Node `json:"root,omitempty"`
 	Reap      uint64      `json:"reap,omitempty"`
+	// Gap is set while the partition has unread records that the chain has never had completely.
+	Gap Gap `json:"gap,omitempty"`
 	// Replaced lists the Merkle leaves that consist of only the records in this segment.
 	Replaced []uint8 `json:"replaced,omitempty"`
 	// Packs names the files with further records. Their records of other partitions must be ignored, because the follower may

@@ -14,6 +14,8 @@ import (
 // Summary describes one replica's copy of a partition, for a backup or restore. Before the replica computes
 // the Summary, it fetches and merges the other replicas' copies.
 type Summary struct {
+	Partial // see [Summary.SetPartial]
+
 	Partition   int
 	Reap        uint64 // identifies the last round of tombstone garbage collection before the other replicas' copies were fetched
 	Tree        merkle.Tree
@@ -36,6 +38,8 @@ type Summary struct {
 	NoQuorum bool
 	// Lost means that the partition has lost data on all its replicas. The backup command sets it.
 	Lost bool
+	// Unread identifies the records of which too few replicas were read. A node sets some factors, and the backup command the rest.
+	Unread Unread
 	// Home, if set, names the replica from which to request the snapshot instead. It is the home in a preferred zone, and stores
 	// all records of the partition.
 	Home string
@@ -58,11 +62,15 @@ type Update struct {
 	// stored holds, by partition, the sorted digests of the records that are in packs already. A digest covers the key too.
 	stored map[int][]uint64
 	parser *Reader
+	// unread holds, by partition, the records that stay although their leaves were read again.
+	unread    map[int]Unread
+	oldPacks  int    // the number of the previous backup's packs
+	inherited uint64 // the number of its usable entries; set by the first FindWants
 }
 
 // NewUpdate starts to build an index. It takes ownership of old, which may be empty.
 func NewUpdate(old *Versions) *Update {
-	return &Update{versions: old, replaced: make(map[int]*[merkle.Leaves]uint64), parser: NewReader(nil)}
+	return &Update{versions: old, replaced: make(map[int]*[merkle.Leaves]uint64), parser: NewReader(nil), oldPacks: len(old.packs)}
 }
 
 func (u *Update) isCurrent(partition int, key kv.Key, position uint64) bool {
@@ -74,8 +82,12 @@ func (u *Update) isCurrent(partition int, key kv.Key, position uint64) bool {
 // of the span, in order. If reading fails, call it again with newer summaries, after AddPack for every record that was written.
 func (u *Update) FindWants(summaries []Summary) (wants []Want, err error) {
 	v, trees := u.versions, make([]merkle.Tree, len(summaries))
+	isFirst := u.stored == nil
 	u.stored = make(map[int][]uint64)
 	err = v.VisitLatest(func(e Entry, position uint64) error {
+		if isFirst {
+			u.inherited++
+		}
 		p := v.space.Partition(e.Key)
 		if u.stored[p] == nil {
 			u.stored[p] = make([]uint64, 0, min(summaries[p-v.span.First].Tree.Count(), v.LastPosition()))
@@ -128,6 +140,31 @@ func (u *Update) outlineRecord(r Record) *Outline {
 // AddPack adds a pack file to the index. The file must hold the records written since the previous call.
 func (u *Update) AddPack(p Pack) { u.versions.AddPack(p) }
 
+// KeepUnread makes the new index keep the unread records that the snapshots lack, and describes them by partition. Call it last
+// before Finish, with the summaries of FindWants. baseRecords is the number of records that the previous backup has in the span.
+func (u *Update) KeepUnread(summaries []Summary, baseRecords uint64) (map[int]Kept, error) {
+	found := make(map[int]Kept)
+	u.unread = make(map[int]Unread)
+	for i := range summaries {
+		u.unread[summaries[i].Partition], found[summaries[i].Partition] = summaries[i].Unread, Kept{IsMixed: u.inherited != baseRecords}
+	}
+	return found, u.versions.VisitLatest(func(e Entry, position uint64) error {
+		if p := u.versions.space.Partition(e.Key); u.isUnread(p, e) {
+			k := found[p]
+			k.Any = k.Any || !u.isCurrent(p, e.Key, position)
+			k.HasOwnN = k.HasOwnN || !u.unread[p].HasBucket(e.Key.Bucket)
+			k.IsMixed = k.IsMixed || e.Pack >= u.oldPacks
+			found[p] = k
+		}
+		return nil
+	})
+}
+
+func (u *Update) isUnread(partition int, e Entry) bool {
+	n, _ := e.Replication()
+	return u.unread[partition].HasRecord(e.Key, n)
+}
+
 // Finish writes the new index to w. It returns the span, without the index file's name and size, and the roots and counts of its
 // partitions. m decides which keys are visible. AddPack must have been called for every pack file that was written.
 func (u *Update) Finish(m *Manifest, w io.Writer) (Span, []Part, error) {
@@ -166,7 +203,7 @@ func (u *Update) summarizeEntries(fn func(Entry)) ([]Part, error) {
 	trees, previous := make([]merkle.Tree, len(parts)), kv.Key{}
 	err := v.VisitLatest(func(e Entry, position uint64) error {
 		p := v.space.Partition(e.Key)
-		if !u.isCurrent(p, e.Key, position) {
+		if !u.isCurrent(p, e.Key, position) && !u.isUnread(p, e) {
 			return nil
 		}
 		if e.Pack < 0 {

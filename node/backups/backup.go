@@ -45,8 +45,23 @@ func (b *Service) Summarize(ctx context.Context, partitions []uint16) ([]backup.
 		out[i] = backup.Summary{Partition: int(p), Reap: b.cfg.Replica.StoredReapNumber(p)}
 		out[i].Tree = b.cfg.Store.Tree(p, 0) // the tree must be read after StoredReapNumber, not before
 		out[i].Unreachable, out[i].Preceding = b.nodeNames(missed[p]), b.nodeNames(b.precedingReplicas(p))
+		out[i].Unread.N = b.findMissedFactors(p, missed[p])
 	}
 	return out, nil
+}
+
+// findMissedFactors returns the replication factors of which all replicas were missed, in some active ring layout. The backup command
+// knows only the newest layout. During a rebalancing, it would take the records that have yet to be copied here for deleted.
+func (b *Service) findMissedFactors(partition uint16, missed []kv.NodeID) (factors bucket.Factors) {
+	for _, l := range b.cfg.View().Active() {
+		for i, id := range l.Owners(ring.Partition(partition)) {
+			if !slices.Contains(missed, id) {
+				break
+			}
+			factors |= bucket.FactorsOf(i + 1)
+		}
+	}
+	return factors
 }
 
 func (b *Service) nodeNames(ids []kv.NodeID) (out []string) {

@@ -198,6 +198,9 @@ func (b *Service) mergedQuorum(partition uint16, replicaCounts []int, missed []s
 	view := b.cfg.View()
 	for _, n := range replicaCounts {
 		owners := view.Owners(ring.Partition(partition), n)
+		if !slices.ContainsFunc(owners, func(id kv.NodeID) bool { return !slices.Contains(missed, b.cfg.NodeName(id)) }) {
+			continue // these buckets are unread as a whole, which does not affect the others: see [backup.Unread]
+		}
 		if !slices.Contains(owners, b.cfg.Self) {
 			return false // a merge copies only the records that this node is a replica of
 		}

@@ -1,10 +1,41 @@
 package main
 
-// restorePointBugs lists bugs in the nodes' part of a continuous backup.
+// restorePointBugs lists bugs in a continuous backup.
 func restorePointBugs() []plantedBug {
 	const exact, complete = "a pass yields exactly its snapshot", "a restore point has every acknowledged write"
 	const sim, points, search = "./chaos/sim", "TestRestorePoints", "node/storage/internal/recent/search.go"
+	const repository, kept = "./internal/backup/repository", "a record that could not be read never counts as deleted"
 	return []plantedBug{
+		{
+			name: "an unread bucket stops its partitions", breaks: "a gap affects only the records that were not read",
+			pkg: repository, test: "TestEmptyUnreadBucketStopsNoOther", file: "internal/backup/repository/capture.go",
+			old: "d.summary.Unread.HasAllBuckets()",
+			new: "d.summary.Unread.HasAnyBucket()",
+		},
+		{
+			name: "a restore point drops unread records", breaks: kept,
+			pkg: repository, test: "TestFollowKeepsUnreadRecords", file: "internal/backup/repository/inventory.go",
+			old: " && !u.unread.HasRecord(key, old.n) {",
+			new: " {",
+		},
+		{
+			name: "a backup drops unread records", breaks: kept,
+			pkg: repository, test: "TestBackupKeepsUnreadRecords", file: "internal/backup/update.go",
+			old: " && !u.isUnread(p, e) {",
+			new: " {",
+		},
+		{
+			name: "a backup compacts packs with unread records", breaks: kept,
+			pkg: repository, test: "TestBackupKeepsUnreadRecords", file: "internal/backup/repository/create.go",
+			old: "case r.keepsPacks && r.isCompacting:",
+			new: "case false:",
+		},
+		{
+			name: "a restore point claims the writes of unread records", breaks: complete,
+			pkg: repository, test: "TestFollowKeepsUnreadRecords", file: "internal/backup/repository/unread.go",
+			old: "next.began = earlier.began",
+			new: "next.began = d.began",
+		},
 		{
 			name: "a restore point accepts changes without a matching hash", breaks: exact,
 			pkg: sim, test: points + "UnderFaults", file: search,

@@ -143,7 +143,7 @@ func (s changeSource) FetchCatalog(ctx context.Context) (backup.Catalog, error) 
 
 // fetchCatalog checks the cluster's ID last, so that the check covers all earlier responses.
 func (s *Client) fetchCatalog(ctx context.Context, withTokens bool) (c backup.Catalog, err error) {
-	c.Deletes, c.Settings = s.Deletes(), s.fetchSettings(ctx)
+	c.Deletes, c.Settings = s.Deletes(), s.FetchSettings(ctx)
 	if c.Buckets, err = s.FetchBuckets(ctx); err != nil {
 		return c, err
 	}

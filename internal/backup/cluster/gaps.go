@@ -3,7 +3,6 @@ package cluster
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
@@ -11,6 +10,8 @@ import (
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -43,7 +44,7 @@ func (s *router) listOwners(partition int) []string {
 	return s.cluster.Layout.Partitions[partition]
 }
 
-// markGaps sets Lost and NoQuorum in the summaries of snapshots that were just taken. It uses the reports that starling
+// markGaps sets Unread, Lost and NoQuorum in the summaries of snapshots that were just taken. It uses the reports that starling
 // doctor reads, so it also works with nodes of release 0.5.
 func (s *Client) markGaps(ctx context.Context, summaries []backup.Summary) error {
 	wasRead := make(map[string]bool)
@@ -57,9 +58,9 @@ func (s *Client) markGaps(ctx context.Context, summaries []backup.Summary) error
 	if len(reports) == 0 && err != nil {
 		return fmt.Errorf("%w: check for data loss: %w", repository.ErrAgain, err)
 	}
-	var factors []int
+	var factors backup.BucketFactors
 	if slices.ContainsFunc(summaries, func(l backup.Summary) bool { return len(l.Unreachable) > 0 }) {
-		if factors, err = s.listFactors(ctx, reports); err != nil {
+		if factors, err = s.fetchFactors(ctx, reports); err != nil {
 			return err
 		}
 	}
@@ -69,36 +70,37 @@ func (s *Client) markGaps(ctx context.Context, summaries []backup.Summary) error
 	return nil
 }
 
-// listFactors returns the replication factors of the cluster's buckets, including the default.
-func (s *Client) listFactors(ctx context.Context, reports map[string]*schema.RepairState) (factors []int, err error) {
+// fetchFactors returns the replication factors of the cluster's buckets.
+func (s *Client) fetchFactors(ctx context.Context, reports map[string]*schema.RepairState) (backup.BucketFactors, error) {
+	var defaults bucket.Factors
 	for _, report := range reports {
-		factors = append(factors, cmp.Or(report.DefaultN, defaultReplicas))
+		defaults |= bucket.FactorsOf(report.DefaultN)
 	}
 	documents, err := s.FetchBuckets(ctx)
-	for _, document := range documents {
-		var b schema.Bucket
-		if json.Unmarshal(document, &b) == nil {
-			factors = append(append(factors, b.N), b.NInUse...)
-		}
-	}
-	slices.Sort(factors)
-	return slices.Compact(factors), err
+	return backup.ParseBucketFactors(documents, cmp.Or(defaults, bucket.FactorsOf(defaultReplicas))), err
 }
 
-// assessPartition sets l.Lost and l.NoQuorum, given the partition's preference list and the reports of the members.
-func assessPartition(l *backup.Summary, owners []string, factors []int, reports map[string]*schema.RepairState) {
-	missed, mayBeIntact := 0, false
-	for i, name := range owners {
-		switch report := reports[name]; {
-		case slices.Contains(l.Unreachable, name):
+// findUnreadFactors returns the replication factors for which a snapshot may lack acknowledged writes. A write that a majority of n
+// replicas has stored is missing only if all of that majority were missed.
+func findUnreadFactors(owners, unreachable []string) (factors bucket.Factors) {
+	missed := 0
+	for n := 1; n <= kv.MaxN; n++ {
+		if n <= len(owners) && slices.Contains(unreachable, owners[n-1]) {
 			missed++
-		case report == nil || report.Copies == nil:
-			mayBeIntact = true
 		}
-		// A write that a majority of n replicas has stored is missing only if all of that majority were missed.
-		hasFactor := slices.ContainsFunc(factors, func(n int) bool { return min(n, len(owners)) == i+1 })
-		l.NoQuorum = l.NoQuorum || (hasFactor && 2*missed > i+1)
+		if 2*missed > min(n, len(owners)) {
+			factors |= bucket.FactorsOf(n)
+		}
 	}
+	return factors
+}
+
+// assessPartition sets l.Unread, l.Lost and l.NoQuorum, given the partition's preference list and the reports of the members.
+func assessPartition(l *backup.Summary, owners []string, factors backup.BucketFactors, reports map[string]*schema.RepairState) {
+	l.Unread = backup.Unread{N: l.Unread.N | findUnreadFactors(owners, l.Unreachable), Buckets: factors}
+	mayBeIntact := slices.ContainsFunc(owners, func(name string) bool {
+		return !slices.Contains(l.Unreachable, name) && (reports[name] == nil || reports[name].Copies == nil)
+	})
 	for name, report := range reports {
 		if report.Copies != nil && !slices.Contains(l.Unreachable, name) {
 			l.Lost = l.Lost || slices.Contains(report.Copies.Lost, l.Partition)

@@ -1,11 +1,14 @@
 package cluster
 
 import (
+	"encoding/json"
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
 
 	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -13,17 +16,18 @@ func TestAssessPartition(t *testing.T) {
 	intact, owners := schema.CopyState{Intact: schema.PartitionSet{1}}, strings.Fields("a b c d e")
 	for _, c := range []struct {
 		down    string
-		factors []int
+		factors []int // the default, and those of other buckets
 		copies  schema.CopyState
 		want    backup.Gap
+		unread  []int // the unread factors up to 5
 	}{
-		{"a d e", []int{0, 3}, intact, ""},
-		{"b c", []int{3}, intact, backup.GapUnread},
-		{"a", []int{1, 3}, intact, backup.GapUnread},
-		{"b", []int{1, 2, 3}, intact, ""},
-		{"a d e", []int{3, 7}, intact, backup.GapUnread},
-		{"a", []int{3}, schema.CopyState{}, backup.GapUnread}, // the only intact copy is down
-		{"", nil, schema.CopyState{Lost: []int{0}}, backup.GapLost},
+		{"a d e", []int{3, 0}, intact, "", []int{1, 5}},
+		{"b c", []int{3}, intact, backup.GapUnread, []int{3}},
+		{"a", []int{3, 1}, intact, backup.GapUnread, []int{1}},
+		{"b", []int{1, 2, 3}, intact, "", nil},
+		{"a d e", []int{3, 7}, intact, backup.GapUnread, []int{1, 5}},
+		{"a", []int{3}, schema.CopyState{}, backup.GapUnread, []int{1}}, // the only intact copy is down
+		{"", []int{3}, schema.CopyState{Lost: []int{0}}, backup.GapLost, nil},
 	} {
 		l, reports := backup.Summary{Unreachable: strings.Fields(c.down)}, make(map[string]*schema.RepairState)
 		for _, name := range owners {
@@ -31,8 +35,16 @@ func TestAssessPartition(t *testing.T) {
 				reports[name] = &schema.RepairState{Copies: &c.copies}
 			}
 		}
-		if assessPartition(&l, owners, c.factors, reports); l.Gap() != c.want {
-			t.Errorf("%+v: the gap is %q", c, l.Gap())
+		var buckets []json.RawMessage
+		for _, n := range c.factors[1:] {
+			buckets = append(buckets, fmt.Appendf(nil, `{"bucket":"b%d","n":%[1]d}`, n))
+		}
+		assessPartition(&l, owners, backup.ParseBucketFactors(buckets, bucket.FactorsOf(c.factors[0])), reports)
+		if unread := (l.Unread.N & (1<<5 - 1)).All(); l.Gap() != c.want || !slices.Equal(unread, c.unread) {
+			t.Errorf("%+v: the gap is %q, for the factors %v", c, l.Gap(), unread)
+		}
+		if l.HasWholeGap() != (c.copies.Intact == nil) {
+			t.Errorf("%+v: the gap affects the whole partition: %t", c, l.HasWholeGap())
 		}
 	}
 }

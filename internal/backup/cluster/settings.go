@@ -16,9 +16,9 @@ const (
 	settingsTimeout = 2 * time.Second
 )
 
-// fetchSettings returns the shared settings of most nodes. If none responds, it returns its previous result, because the data
+// FetchSettings returns the shared settings of most nodes. If none responds, it returns its previous result, because the data
 // matters more than the settings. Calls must not overlap.
-func (s *Client) fetchSettings(ctx context.Context) setting.Values {
+func (s *Client) FetchSettings(ctx context.Context) setting.Values {
 	if time.Since(s.settingsFetched) < settingsInterval {
 		return s.settings
 	}

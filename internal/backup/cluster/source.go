@@ -19,6 +19,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
@@ -35,7 +36,7 @@ type Client struct {
 	bucketDeletes map[string]uint64
 	mergedBy      map[int]string // for each partition, the node that merged the other replicas' data for this backup
 
-	settings        setting.Values // the latest result of fetchSettings
+	settings        setting.Values // the latest result of FetchSettings
 	settingsFetched time.Time
 
 	failedReads map[partitionReplica]int // counts the failed requests for records, by the first partition that they asked for
@@ -267,6 +268,9 @@ func (s *Client) queryOwner(ctx context.Context, o Member, batch []backup.Want, 
 		out[i] = backup.Summary{
 			Partition: p.Partition, Reap: p.Reap, Tree: tree, Unreachable: p.Unreachable, Snapshot: p.Snapshot, Unsettled: p.Unsettled,
 			NoQuorum: p.NoQuorum,
+		}
+		for _, n := range p.UnreadN {
+			out[i].Unread.N |= bucket.FactorsOf(n)
 		}
 	}
 	for _, p := range got.Partitions {

@@ -37,7 +37,9 @@ type delta struct {
 
 	summary   *backup.Summary
 	began     time.Time
-	buffer    [][]byte // the records that are not in a pack
+	tree      *merkle.Tree     // the partition's tree after the delta
+	update    *inventoryUpdate // nil unless the partition may have unread records
+	buffer    [][]byte         // the records that are not in a pack
 	records   int
 	packBytes uint64
 	err       error // if set, the partition does not advance
@@ -54,27 +56,53 @@ type capture struct {
 
 // captureBatch sends exactly one delta for each of the partitions to f.done.
 func (f *follower) captureBatch(ctx context.Context, partitions []int, began time.Time) {
-	c := capture{f: f, began: began, open: make(map[int]*delta)}
 	summaries, release, err := f.Source.TrySnapshot(ctx, partitions)
 	defer release()
 	found := make(map[int]*backup.Summary)
 	for i := range summaries {
 		found[summaries[i].Partition] = &summaries[i]
 	}
+	var direct, partial []*delta
 	for _, p := range partitions {
 		d := &delta{PartChange: backup.PartChange{Partition: p}, summary: found[p], began: began}
 		switch {
 		case d.summary == nil:
 			d.err = cmp.Or(err, ErrAgain)
-		case d.summary.Gap() != "":
+		case d.summary.HasWholeGap(), d.summary.Unread.HasAllBuckets():
 			d.err = fmt.Errorf("it is %s: see starling doctor", d.summary.Gap())
-		case d.summary.Tree != f.parts[p].tree:
-			c.open[p] = d
+		case f.mayHaveUnread(d.summary):
+			partial = append(partial, d)
 			continue
+		default:
+			d.tree = &d.summary.Tree
 		}
-		f.done <- d
+		direct = append(direct, d)
 	}
-	if err = c.readListed(ctx); err == nil {
+	f.readDeltas(ctx, direct, began)
+	f.startUpdates(ctx, partial) // it may read much of the repository, which must not delay the other partitions
+	f.readDeltas(ctx, partial, began)
+}
+
+// findSource returns the tree of the state from which a delta starts.
+func (f *follower) findSource(d *delta) *merkle.Tree {
+	if d.update != nil {
+		return &d.update.source
+	}
+	return &f.parts[d.Partition].tree
+}
+
+// readDeltas reads the records of the deltas that have not failed, and sends all of them to f.done.
+func (f *follower) readDeltas(ctx context.Context, deltas []*delta, began time.Time) {
+	c := capture{f: f, began: began, open: make(map[int]*delta)}
+	for _, d := range deltas {
+		if d.err == nil && d.summary.Tree != *f.findSource(d) {
+			c.open[d.Partition] = d
+		} else {
+			f.done <- d
+		}
+	}
+	err := c.readListed(ctx)
+	if err == nil {
 		err = c.catchUp(ctx)
 	}
 	for _, d := range c.open {
@@ -98,7 +126,7 @@ func (c *capture) readListed(ctx context.Context) error {
 	}
 	wants := make([]backup.ChangeWant, len(deltas))
 	for i, d := range deltas {
-		wants[i] = backup.NewChangeWant(&c.f.parts[d.Partition].tree, d.summary)
+		wants[i] = backup.NewChangeWant(c.f.findSource(d), d.summary)
 	}
 	if err := c.f.changeReaders.Acquire(ctx, 1); err != nil {
 		return err
@@ -179,6 +207,19 @@ func (c *capture) addRecord(ctx context.Context, r backup.Record) error {
 	if d == nil {
 		return fmt.Errorf("the node sent %v, which was not requested", r.Key)
 	}
+	n := r.ParseN()
+	if r.Digest != 0 {
+		c.f.noteRecord(r.Key, n)
+	}
+	if d.update != nil {
+		if store, err := d.update.receiveRecord(r, n); !store || err != nil {
+			return err
+		}
+	}
+	return c.bufferRecord(ctx, d, r)
+}
+
+func (c *capture) bufferRecord(ctx context.Context, d *delta, r backup.Record) error {
 	c.scratch = backup.AppendSent(c.scratch[:0], r.Key, r.Digest, r.Raw)
 	d.buffer, d.records = append(d.buffer, slices.Clone(c.scratch)), d.records+1
 	if c.buffered += len(c.scratch); c.buffered < changePackBytes {
@@ -204,6 +245,11 @@ func (c *capture) storePack(ctx context.Context) error {
 
 // deliverDeltas hands finished deltas to the pass. If the next segment has no room for their records, it stores a pack first.
 func (c *capture) deliverDeltas(ctx context.Context, deltas []*delta) error {
+	for _, d := range deltas {
+		if err := c.finishUpdate(ctx, d); err != nil {
+			return err
+		}
+	}
 	size := 0
 	for _, d := range deltas {
 		size += countBytes(d.buffer)

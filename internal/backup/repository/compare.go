@@ -18,6 +18,7 @@ type KeyDifference struct {
 	Key          kv.Key
 	Older, Newer []backup.Record
 	Damage       error // if set, some of the records are lost
+	IsUnread     bool  // a backup could not read enough replicas for the n that a request has given some of the records
 	IsUnchanged  bool  // the key is visited only because of [CompareOptions.WholeGroups]
 }
 
@@ -49,7 +50,7 @@ func (v *Repository) Compare(ctx context.Context, o CompareOptions) (Comparison,
 	defer scratch.Close()
 	c := &comparer{options: o, scratch: scratch}
 	for i, m := range []*backup.Manifest{o.Older, o.Newer} {
-		c.sides[i] = &comparedBackup{repository: v, manifest: m, scratch: scratch}
+		c.sides[i] = &comparedBackup{repository: v, manifest: m, factors: m.ParseFactors(), scratch: scratch}
 	}
 	for first := 0; first < len(o.Older.Parts); {
 		// The backups may divide the partitions differently.
@@ -111,7 +112,7 @@ func (c *comparer) loadIndexes(ctx context.Context, s backup.Span) (map[int]bool
 	for p := s.First; p <= s.Last; p++ {
 		switch {
 		case !only.touches(space, backup.Span{First: p, Last: p}):
-		case isLost || c.sides[0].hasGap(p) || c.sides[1].hasGap(p):
+		case isLost || c.sides[0].hasGap(p, only) || c.sides[1].hasGap(p, only):
 			c.out.Incomplete = append(c.out.Incomplete, p)
 		default:
 			partitions[p] = true
@@ -159,6 +160,9 @@ func (c *comparer) visitKey(key kv.Key, mayDiffer bool) (err error) {
 	if err != nil && !IsLost(err) {
 		return err
 	}
+	for _, side := range c.sides {
+		d.IsUnread = d.IsUnread || slices.ContainsFunc(d.Older, side.isUnread) || slices.ContainsFunc(d.Newer, side.isUnread)
+	}
 	d.Damage, c.out.HasRecords = cmp.Or(d.Damage, err), true
 	return c.options.Visit(d)
 }
@@ -168,6 +172,7 @@ func (c *comparer) visitKey(key kv.Key, mayDiffer bool) (err error) {
 type comparedBackup struct {
 	repository *Repository
 	manifest   *backup.Manifest
+	factors    backup.BucketFactors
 	scratch    *ScratchFile
 
 	index     backup.Index
@@ -185,8 +190,14 @@ func (b *comparedBackup) findSpan(partition int) backup.Span {
 	return b.manifest.Spans[i]
 }
 
-func (b *comparedBackup) hasGap(partition int) bool {
-	return b.manifest.Parts[partition].Gap != "" || b.manifest.MayLackRecords(partition)
+func (b *comparedBackup) hasGap(partition int, only Selection) bool {
+	return b.manifest.HasGap(partition, only.Bucket, b.factors)
+}
+
+// isUnread reports whether a gap of the backup affects the records that have the key and the n of r.
+func (b *comparedBackup) isUnread(r backup.Record) bool {
+	part := b.manifest.Parts[b.manifest.Space().Partition(r.Key)]
+	return part.Gap != "" && part.UnreadN.Has(int(r.Record.NMax))
 }
 
 func (b *comparedBackup) loadIndex(ctx context.Context, partition int) error {

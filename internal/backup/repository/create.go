@@ -154,7 +154,7 @@ func (b *creation) prepare(ctx context.Context) error {
 	}
 	b.Assessed = true
 	for p := range b.Parts {
-		b.Parts[p].Gap = backup.GapUnread // a checkpoint can be restored too
+		b.Parts[p].Gap, b.Parts[p].Partial = backup.GapUnread, backup.Partial{} // a checkpoint can be restored too
 	}
 	return nil
 }
@@ -255,7 +255,11 @@ type spanReader struct {
 	span      backup.Span
 	spill     spillFile
 	summaries []backup.Summary // the latest summary of each partition in the span
+	// keepsPacks turns compaction off, which relies on reading the records of stale packs from the cluster again.
+	keepsPacks, isCompacting bool
 }
+
+var errCompacting = errors.New("the span has unread records, so its packs cannot be compacted")
 
 // readChanges reads all partitions of the span. If a node fails, only the unfinished partitions are read again, from
 // new snapshots. Otherwise a backup could never finish while nodes keep restarting.
@@ -301,7 +305,10 @@ func (r *spanReader) readSnapshots(ctx context.Context, partitions []int) error 
 	for i := range summaries {
 		r.summaries[summaries[i].Partition-r.span.First] = summaries[i]
 	}
+	r.keepsPacks = r.keepsPacks || slices.ContainsFunc(summaries, hasUnread)
 	switch {
+	case r.keepsPacks && r.isCompacting:
+		return errCompacting
 	case r.update != nil:
 	case r.span.IsCounted(r.Time) && !slices.ContainsFunc(summaries, func(l backup.Summary) bool { return !r.Parts[l.Partition].Matches(l) }):
 		return nil
@@ -335,7 +342,11 @@ func (r *spanReader) startUpdate(ctx context.Context) error {
 	if err := r.loadIndexes(ctx, r.base, r.span, old); err != nil {
 		return err
 	}
-	old.DropPacks(r.fold.findStalePacks(old))
+	if !r.keepsPacks {
+		stale := r.fold.findStalePacks(old)
+		old.DropPacks(stale)
+		r.isCompacting = len(stale) > 0
+	}
 	for _, name := range old.ListUnoutlinedPacks() {
 		err := r.readPack(ctx, name, func(record backup.Record) error {
 			old.AddOutline(record)
@@ -356,7 +367,15 @@ func (b *creation) updateSpan(ctx context.Context, i int) error {
 	r := spanReader{packer: packer{creation: b}, span: s}
 	defer r.close()
 	defer r.spill.close()
-	if err := r.readChanges(ctx); err != nil {
+	err := r.readChanges(ctx)
+	if errors.Is(err, errCompacting) { // a replica has failed halfway
+		r.update, r.isCompacting = nil, false
+		err = r.readChanges(ctx)
+	}
+	if err == nil {
+		err = r.keepUnread()
+	}
+	if err != nil {
 		return err
 	}
 	if r.update == nil {
@@ -366,6 +385,26 @@ func (b *creation) updateSpan(ctx context.Context, i int) error {
 	s, parts, err := r.storeIndex(ctx)
 	if err == nil {
 		b.finishSpan(i, s, r.summaries, parts, r.written)
+	}
+	return err
+}
+
+func hasUnread(l backup.Summary) bool { return l.Unread.N != 0 }
+
+// keepUnread keeps the last backup's version of each unread record that the snapshots lack, and notes that in the summaries.
+func (r *spanReader) keepUnread() (err error) {
+	var kept map[int]backup.Kept
+	if r.update != nil && r.keepsPacks {
+		var baseRecords uint64
+		for p := r.span.First; r.base != nil && p <= r.span.Last; p++ {
+			baseRecords += r.base.Parts[p].Records
+		}
+		kept, err = r.update.KeepUnread(r.summaries, baseRecords)
+	}
+	for i := range r.summaries {
+		if l := &r.summaries[i]; hasUnread(*l) {
+			l.SetPartial(kept[l.Partition], r.base)
+		}
 	}
 	return err
 }
@@ -417,7 +456,8 @@ func (b *creation) finishSpan(i int, s backup.Span, summaries []backup.Summary, 
 	b.Spans[i], b.New = s, b.New+written
 	copy(b.Parts[s.First:], parts)
 	for _, l := range summaries {
-		b.Parts[l.Partition].Reap, b.Parts[l.Partition].Gap = l.Reap, l.Gap()
+		part := &b.Parts[l.Partition]
+		part.Reap, part.Gap, part.Partial = l.Reap, l.Gap(), l.Partial
 		for _, name := range l.Unreachable {
 			b.Unreachable[name]++
 		}

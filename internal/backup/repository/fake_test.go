@@ -34,6 +34,7 @@ type cluster struct {
 	read    int   // number of records read by backups
 	fail    error // the error that Read returns after c.allowed records
 	allowed int
+	unread  backup.Unread
 
 	restoring *backup.Manifest // the backup that is being restored
 
@@ -70,7 +71,7 @@ func (c *cluster) Summarize(_ context.Context, partitions []int) ([]backup.Summa
 	defer c.mu.Unlock()
 	out := make([]backup.Summary, len(partitions))
 	for i := range out {
-		out[i] = backup.Summary{Partition: partitions[i], Reap: c.reap}
+		out[i] = backup.Summary{Partition: partitions[i], Reap: c.reap, Unread: c.unread}
 	}
 	for key, r := range c.records {
 		if i := slices.Index(partitions, c.space.Partition(key)); i >= 0 {

@@ -39,7 +39,7 @@ func (v *Repository) foldPoint(ctx context.Context, p Point, link *backup.Link) 
 	base := p.base
 	f := &fold{repo: v, point: p, replaced: make(map[int]*[merkle.Leaves]uint64), manifest: backup.Manifest{
 		Time: p.Oldest, Ended: p.Ended, Chain: link, Cluster: base.Cluster, Release: base.Release, Parts: slices.Clone(base.Parts),
-		Unreachable: base.Unreachable, Records: base.Records,
+		Unreachable: base.Unreachable, Records: base.Records, ReadAt: base.ReadAt,
 	}}
 	f.manifest.SetCatalog(base.Catalog())
 	err := f.divideSpans(ctx)
@@ -66,7 +66,7 @@ func (f *fold) divideSpans(ctx context.Context) error {
 	for last, err := range f.repo.loadSegments(ctx, segments[max(0, len(segments)-1):]) {
 		if err == nil {
 			err = expandSegment(last.data, m.Space(), func(s *backup.Segment, _ *backup.Reader) error {
-				m.Records, m.Unreachable = s.Records, s.Unreachable
+				m.Records, m.Unreachable, m.ReadAt = s.Records, s.Unreachable, s.ReadAt
 				return nil
 			})
 		}
@@ -115,7 +115,7 @@ func (f *fold) splitSegment(ctx context.Context, s *backup.Segment, records *bac
 		m.SetCatalog(*c)
 	}
 	for _, c := range s.Changes {
-		m.Parts[c.Partition] = backup.Part{Root: c.Root, Reap: c.Reap}
+		m.Parts[c.Partition] = backup.Part{Root: c.Root, Reap: c.Reap, Gap: c.Gap, Partial: c.Partial}
 		if len(c.Replaced) > 0 && f.replaced[c.Partition] == nil {
 			f.replaced[c.Partition] = new([merkle.Leaves]uint64)
 		}
@@ -191,7 +191,7 @@ func (f *fold) summarizeSpan(span foldedSpan, partitions []int) ([]backup.Summar
 		if l.Tree.Root() != part.Root {
 			return nil, fmt.Errorf("%w: backup %s and its segments lack records of partition %d", backup.ErrDamaged, f.point.base.ID, p)
 		}
-		l.Partition, l.Reap = p, part.Reap
+		l.Partition, l.Reap, l.Partial = p, part.Reap, part.Partial
 		l.SetGap(part.Gap)
 	}
 	return summaries, nil

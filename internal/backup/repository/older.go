@@ -32,6 +32,7 @@ type newerSpan struct {
 	entries map[kv.Key]backup.Entry
 	lost    map[kv.Key]bool // records in damaged packs
 	unknown map[int]bool    // partitions in which a record's absence does not prove a delete
+	factors backup.BucketFactors
 	// These sets hold the keys of lists and streams: those that lost data, and those with an intact record that the older
 	// backup lacks.
 	lostLists, changedLists map[kv.Key]bool
@@ -46,6 +47,7 @@ func (v *Repository) loadNewerSpan(ctx context.Context, r NewerRestore, only Sel
 	if r.Manifest == nil {
 		return n, nil
 	}
+	n.factors = r.Manifest.ParseFactors()
 	for _, span := range r.Manifest.Spans {
 		if span.Last < s.First || span.First > s.Last || !r.Only.touches(r.Manifest.Space(), span) {
 			continue
@@ -65,7 +67,7 @@ func (v *Repository) readNewerSpan(ctx context.Context, n *newerSpan, span backu
 	}
 	for p := span.First; p <= span.Last; p++ {
 		part := n.restore.Manifest.Parts[p]
-		n.unknown[p] = (err != nil && part.Records > 0) || n.restore.Manifest.MayLackRecords(p)
+		n.unknown[p] = (err != nil && part.Records > 0) || (part.UnreadN == 0 && n.restore.Manifest.MayLackRecords(p))
 	}
 	for i, wanted := range x.ByPack(func(k kv.Key) bool { return only.contains(k) && n.restore.Only.contains(k) }) {
 		maps.Copy(n.entries, wanted)
@@ -112,7 +114,7 @@ const (
 func (n *newerSpan) classifyRecord(r *backup.Record, wholeLists bool) verdict {
 	e, lost := n.entries[r.Key], n.lost[r.Key]
 	switch {
-	case n.unknown[r.Partition]:
+	case n.unknown[r.Partition], n.isUnread(r):
 		return fillsGap
 	case backup.IsListOrStream(r.Key) && n.lostLists[r.Key.Own()] && (wholeLists || !n.changedLists[r.Key.Own()]):
 		return fillsGap
@@ -122,6 +124,17 @@ func (n *newerSpan) classifyRecord(r *backup.Record, wholeLists bool) verdict {
 		return mixesList
 	}
 	return fillsGap
+}
+
+// isUnread reports whether the newer backup may lack a record, or its later writes, because it has not read that record's replicas.
+func (n *newerSpan) isUnread(r *backup.Record) bool {
+	m := n.restore.Manifest
+	if m == nil {
+		return false
+	}
+	part := m.Parts[m.Space().Partition(r.Key)]
+	_, isPresent := n.entries[r.Key]
+	return (part.Gap != "" || !isPresent) && backup.Unread{N: part.UnreadN, Buckets: n.factors}.HasRecord(r.Key, int(r.Record.NMax))
 }
 
 // ErrMixedList means that a list or stream would be corrupt if it were assembled from two backups.

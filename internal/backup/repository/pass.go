@@ -33,6 +33,9 @@ type follower struct {
 	parts []followedPart
 	tasks sync.WaitGroup
 	done  chan *delta // has room for all partitions
+	// contents has an element for each partition, which its capture may change. buckets is the set of buckets that have had records.
+	contents []partContents
+	buckets  sync.Map
 
 	changeReaders, leafReaders  *semaphore.Weighted
 	inlineBytes                 *semaphore.Weighted // room for records in the next segment
@@ -52,8 +55,10 @@ type followedPart struct {
 	tree        merkle.Tree
 	reap        uint64
 	gap         backup.Gap
+	partial     backup.Partial
 	unreachable []string
-	began       time.Time
+	began       time.Time // when all records were last read
+	readAt      time.Time // when those that are not unread were last read
 	busy        bool
 }
 
@@ -68,17 +73,23 @@ func newFollower(v *Repository, o FollowOptions, base *backup.Manifest) *followe
 		FollowOptions: o, repo: v, chain: base.Chain.Chain, link: *base.Chain, clock: base.Ended, catalog: backup.NewCatalogTracker(base),
 		parts: make([]followedPart, base.Space()), done: make(chan *delta, base.Space()), inlineBytes: semaphore.NewWeighted(maxInlineBytes),
 		changeReaders: semaphore.NewWeighted(maxChangeReaders), leafReaders: semaphore.NewWeighted(maxLeafReaders),
+		contents: make([]partContents, base.Space()),
 	}
 }
 
 func (f *follower) loadTrees(ctx context.Context, base *backup.Manifest) error {
 	unreachable := slices.Collect(maps.Keys(base.Unreachable)) // a manifest does not say which partitions are affected
 	for p, part := range base.Parts {
-		f.parts[p] = followedPart{reap: part.Reap, gap: part.Gap, began: base.Time, unreachable: unreachable}
+		f.parts[p] = followedPart{reap: part.Reap, gap: part.Gap, partial: part.Partial, began: base.Time, unreachable: unreachable}
+		if f.parts[p].readAt = cmp.Or(base.ReadAt, base.Time); part.KeptAt != 0 {
+			f.parts[p].began = time.UnixMilli(part.KeptAt).UTC()
+		}
 	}
 	for _, s := range base.Spans {
 		err := f.repo.scanIndex(ctx, s, func(backup.Pack) {}, func(e backup.Entry) {
 			f.parts[base.Space().Partition(e.Key)].tree.Apply(merkle.Added(merkle.ID{}, e.Key.Leaf(), e.Digest))
+			n, _ := e.Replication()
+			f.noteRecord(e.Key, n)
 		})
 		if err != nil {
 			return err
@@ -146,7 +157,7 @@ func (f *follower) collectDeltas(ctx context.Context, awaited map[int]bool) (fai
 			return failure
 		case d := <-f.done:
 			if delete(awaited, d.Partition); d.err == nil {
-				f.ready = append(f.ready, d)
+				f.ready, failure = append(f.ready, d), cmp.Or(failure, d.explainUnread())
 				continue
 			}
 			if f.parts[d.Partition].busy = false; failure == nil {
@@ -184,12 +195,15 @@ func (f *follower) sealSegment(began time.Time, interval time.Duration, catalog 
 func (f *follower) applyDeltas(s *backup.Segment) (records [][]byte, report PointReport) {
 	slices.SortFunc(f.ready, func(a, b *delta) int { return cmp.Compare(a.Partition, b.Partition) })
 	for _, d := range f.ready {
-		part, l := &f.parts[d.Partition], d.summary
-		if part.tree != l.Tree || part.reap != l.Reap || part.gap != "" {
-			d.Root, d.Reap = l.Tree.Root(), l.Reap
+		part := &f.parts[d.Partition]
+		next := d.advancePart(part)
+		if part.tree != next.tree || part.reap != next.reap || part.gap != next.gap || part.partial != next.partial {
+			d.Root, d.Reap, d.Gap, d.Partial = next.tree.Root(), next.reap, next.gap, next.partial
 			s.Changes, records = append(s.Changes, d.PartChange), append(records, d.buffer...)
 		}
-		*part = followedPart{tree: l.Tree, reap: l.Reap, unreachable: l.Unreachable, began: d.began}
+		if *part, f.contents[d.Partition].inventory = next, nil; d.update != nil {
+			f.contents[d.Partition].inventory = &d.update.inventory
+		}
 		report.Records += d.records
 		report.WholeLeaves += len(d.Replaced)
 		report.Bytes += d.packBytes
@@ -203,9 +217,12 @@ func (f *follower) applyDeltas(s *backup.Segment) (records [][]byte, report Poin
 // describePartitions sets the fields of s that summarize all partitions, and returns the gaps that remain from the chain's backup.
 func (f *follower) describePartitions(s *backup.Segment) backup.Gaps {
 	s.Lagging, s.Unreachable = make(map[int]time.Time), make(map[string]int)
-	gaps := make(backup.Gaps)
+	gaps, readAt := make(backup.Gaps), s.Began
 	for p := range f.parts {
 		part := &f.parts[p]
+		if part.readAt.Before(readAt) {
+			readAt = part.readAt
+		}
 		if s.Records += part.tree.Count(); part.began.Before(s.Began) {
 			s.Lagging[p] = part.began
 		}
@@ -215,6 +232,9 @@ func (f *follower) describePartitions(s *backup.Segment) backup.Gaps {
 		if part.gap != "" {
 			gaps[part.gap] = append(gaps[part.gap], p)
 		}
+	}
+	if readAt.After(s.Oldest()) {
+		s.ReadAt = readAt
 	}
 	return gaps
 }

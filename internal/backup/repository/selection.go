@@ -148,9 +148,12 @@ func (v *Repository) fillOutlines(ctx context.Context, x backup.Index, s Selecti
 
 // FindGaps returns the incomplete partitions of a backup that can hold selected records.
 func (s Selection) FindGaps(m *backup.Manifest) backup.Gaps {
-	gaps := m.Gaps()
+	gaps, factors := m.Gaps(), m.ParseFactors()
 	for gap, partitions := range gaps {
-		gaps[gap] = slices.DeleteFunc(partitions, func(p int) bool { return !s.touches(m.Space(), backup.Span{First: p, Last: p}) })
+		gaps[gap] = slices.DeleteFunc(partitions, func(p int) bool {
+			hasGap := m.Parts[p].HasOwnN || m.HasGap(p, s.Bucket, factors)
+			return !hasGap || !s.touches(m.Space(), backup.Span{First: p, Last: p})
+		})
 	}
 	maps.DeleteFunc(gaps, func(_ backup.Gap, partitions []int) bool { return len(partitions) == 0 })
 	return gaps

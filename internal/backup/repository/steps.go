@@ -99,7 +99,7 @@ func (t *Tail) applySegment(ctx context.Context, at *Position, file loadedSegmen
 		}
 		at.Link, at.Oldest, at.Ended, at.Records = file.Link, file.oldest, file.ended, s.Records
 		at.Gaps = slices.DeleteFunc(slices.Clone(at.Gaps), func(p int) bool {
-			return slices.ContainsFunc(s.Changes, func(c backup.PartChange) bool { return c.Partition == p })
+			return slices.ContainsFunc(s.Changes, func(c backup.PartChange) bool { return c.Partition == p && c.Gap == "" })
 		})
 		return apply(&Step{Position: *at, Changes: s.Changes, Catalog: s.Catalog, read: func(fn func(backup.Record) error) error {
 			if err := records.VisitSent(fn); err != nil {

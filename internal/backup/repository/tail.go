@@ -42,7 +42,9 @@ func locateBackup(file string, m *backup.Manifest) Position {
 		Oldest: m.Time, Ended: cmp.Or(m.Ended, m.Time), Records: m.Records,
 	}
 	for i, part := range m.Parts {
-		if part.Gap != "" || m.MayLackRecords(i) {
+		if kept := time.UnixMilli(part.KeptAt).UTC(); part.KeptAt != 0 { // like a lagging partition, it is complete for an earlier time
+			p.Oldest = slices.MinFunc([]time.Time{p.Oldest, kept}, time.Time.Compare)
+		} else if part.Gap != "" || m.MayLackRecords(i) {
 			p.Gaps = append(p.Gaps, i)
 		}
 	}

@@ -157,6 +157,9 @@ func (p *Plan) Close() { p.steps.Close() }
 var errMayBeMissed = errors.New("the backup may lack this data only because a node was unreachable: " +
 	"delete it yourself, or choose a backup that has read all replicas")
 
+var errUnread = errors.New("the backup or the undo point could not read this key's replicas: " +
+	"start all members, and choose a backup that has read them")
+
 func (p *Plan) addKey(d repository.KeyDifference) error {
 	if d.Key.Log() != p.group.key {
 		if err := p.finishGroup(); err != nil {
@@ -183,6 +186,9 @@ func (p *Plan) addKey(d repository.KeyDifference) error {
 		return nil
 	case mayHaveMissed(o.Past, &d):
 		p.failKey(d.Key, errMayBeMissed)
+		return nil
+	case d.IsUnread:
+		p.failKey(d.Key, errUnread)
 		return nil
 	}
 	if err := o.LinkMode.CheckFeatures(d.Key.Bucket, to.FindFeatures()); err != nil {

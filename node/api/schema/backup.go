@@ -31,6 +31,8 @@ type PartitionTree struct {
 	Tree          []byte   `json:"tree"` // hash tree, encoded by [merkle.AppendTree]
 	Unreachable   []string `json:"away,omitempty"`
 	EarlierOwners []string `json:"before"` // replicas before this node in the partition's preference list; never null
+	// UnreadN lists the replication factors of which all replicas were unreachable, in some active ring layout.
+	UnreadN []int `json:"unread_n,omitempty"`
 	// Snapshot, Unsettled and NoQuorum are set only if the request has snapshot=true. Snapshot is the id of
 	// the storage snapshot that the tree describes. Unsettled and NoQuorum warn that it may be inconsistent;
 	// see [backup.Summary].

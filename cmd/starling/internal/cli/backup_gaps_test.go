@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -52,6 +53,35 @@ func TestBackupReportsGaps(t *testing.T) {
 	expectOutcome(t, starling(t, "", "backup", "verify", c.repository), 0, advice)
 	expectOutcome(t, target.try("backup", "restore", c.repository), 1, advice)
 	target.run("backup", "restore", c.repository, "--at", complete.ID)
+}
+
+func TestSmallBucketStopsNoOther(t *testing.T) {
+	t.Parallel()
+	c := startBackupNodes(t, 3, node.RepairOptions{}, func(c *node.Config) { c.Partitions = 16 })
+	target := startBackupCluster(t, node.RepairOptions{})
+	c.run("bucket", "set", "locks", "--n=1", "--home")
+	c.run("bucket", "set", "orders", "--home")
+	const keys = 30
+	putAll := func(prefix, value string) {
+		for i := range keys {
+			c.run("put", prefix+strconv.Itoa(i), value)
+		}
+	}
+	putAll("orders/", "good")
+	putAll("locks/", "held")
+	before := c.createBackup("--require-complete")
+	putAll("orders/", "bad")
+	c.check(c.nodes[2].Close())
+	expectOutcome(t, c.try("backup", "restore", c.repository, "--rewind", "--at", before.ID, "--bucket=orders"), 0, "overwrote 30,")
+	if during := c.createBackup(); during.Complete || during.Keys != 2*keys {
+		t.Errorf("the backup without a node is %+v", during)
+	}
+	target.run("backup", "restore", c.repository, "--bucket=orders")
+	expectOutcome(t, target.try("backup", "restore", c.repository, "--bucket=locks"), 1, "is incomplete")
+	for i := range keys {
+		expectOutcome(t, target.try("get", "orders/"+strconv.Itoa(i)), 0, "good")
+		expectOutcome(t, target.try("get", "locks/"+strconv.Itoa(i)), 0, "held")
+	}
 }
 
 func TestBackupShowsVisibleData(t *testing.T) {

@@ -110,7 +110,7 @@ func (r *rewinder) runAttempt(ctx context.Context) error {
 	if _, err := nodes.Summarize(ctx, []int{0}); err != nil { // fetches how often each bucket was deleted
 		return err
 	}
-	creation.Deletes = nodes.Deletes()
+	creation.Deletes, creation.Settings = nodes.Deletes(), nodes.FetchSettings(ctx)
 	if creation.Buckets, err = nodes.FetchBuckets(ctx); err != nil {
 		return err
 	}
