@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -42,8 +43,8 @@ func (s changeSource) GroupPartitions(partitions []int) (batches [][]int) {
 		o, _ := s.firstReachableOwner(p) // the partitions without a replica form a batch, for which TrySnapshot reports the error
 		byNode[o.Name] = append(byNode[o.Name], p)
 	}
-	for _, some := range byNode {
-		batches = slices.AppendSeq(batches, slices.Chunk(some, partitionsPerBatch))
+	for _, name := range slices.Sorted(maps.Keys(byNode)) {
+		batches = slices.AppendSeq(batches, slices.Chunk(byNode[name], partitionsPerBatch))
 	}
 	return batches
 }

@@ -18,23 +18,22 @@ import (
 // FetchFromMembers requests a JSON document from all the members concurrently. It returns the responses by name, and the
 // errors of the other members.
 func FetchFromMembers[T any](ctx context.Context, s *Client, members []Member, path string) (all map[string]*T, failures error) {
-	var mu sync.Mutex
 	var requests sync.WaitGroup
-	all = make(map[string]*T)
-	for _, o := range members {
+	responses, errs := make([]T, len(members)), make([]error, len(members))
+	for i, o := range members {
 		requests.Go(func() {
-			got := new(T)
-			err := sendWithinRate(ctx, func() error { return s.GetJSON(ctx, o.URL+path, got) })
-			mu.Lock()
-			defer mu.Unlock()
-			if err != nil {
-				failures = errors.Join(failures, fmt.Errorf("%s: %w", o.Name, err))
-			} else {
-				all[o.Name] = got
-			}
+			errs[i] = sendWithinRate(ctx, func() error { return s.GetJSON(ctx, o.URL+path, &responses[i]) })
 		})
 	}
 	requests.Wait()
+	all = make(map[string]*T)
+	for i, o := range members {
+		if errs[i] != nil {
+			failures = errors.Join(failures, fmt.Errorf("%s: %w", o.Name, errs[i]))
+		} else {
+			all[o.Name] = &responses[i]
+		}
+	}
 	return all, failures
 }
 

@@ -169,40 +169,37 @@ func parseRestoreKey(k schema.RestoreKey) (kv.Key, error) {
 // restoreAt sends batches of records to one replica. It resends, with backoff, the records that the replica
 // was too busy or not ready to take.
 func (s *Target) restoreAt(ctx context.Context, o Member, batches []backup.KeyBatch) (out schema.RestoreResult, err error) {
-	for last, rest := time.Now(), minBackoff; ; rest = min(2*rest, maxBackoff) {
+	var postponed []schema.RestoreKey
+	err = retry(ctx, func() (attemptResult, error) {
 		got, err := s.sendBatches(ctx, o, batches)
 		if err != nil {
-			return out, err
+			return finished, err
 		}
 		out.Restored, out.Present, out.Deleted = out.Restored+got.Restored, out.Present+got.Present, append(out.Deleted, got.Deleted...)
 		out.Expired, out.Changed = out.Expired+got.Expired, append(out.Changed, got.Changed...)
+		postponed = nil
 		again := make(map[kv.Key]bool)
 		for _, k := range got.Failed {
-			key, err := parseRestoreKey(k)
-			if err != nil {
-				return out, err
-			}
-			switch {
+			switch key, err := parseRestoreKey(k); {
+			case err != nil:
+				return finished, err
 			case k.Code == kv.CodeDiskFull:
-				return out, fmt.Errorf("%s; run the same command again to resume", k.Error)
-			case (k.Code == kv.CodeOverloaded || k.Code == kv.CodeNotReady) && time.Since(last) < RetryWindow:
-				again[key] = true
+				return finished, fmt.Errorf("%s; run the same command again to resume", k.Error)
+			case k.Code == kv.CodeOverloaded, k.Code == kv.CodeNotReady:
+				again[key], postponed = true, append(postponed, k)
 			default:
 				out.Failed = append(out.Failed, k)
 			}
 		}
 		if len(again) == 0 {
-			return out, nil
+			return finished, nil
 		}
 		sent := len(batches)
 		batches = slices.DeleteFunc(slices.Clone(batches), func(b backup.KeyBatch) bool { return !again[b.Records[0].Key] })
-		if len(batches) < sent {
-			last, rest = time.Now(), minBackoff
-		}
-		if err := deadline.Sleep(ctx, rest); err != nil {
-			return out, err
-		}
-	}
+		return classifyProgress(len(batches) < sent), nil
+	})
+	out.Failed = append(out.Failed, postponed...)
+	return out, err
 }
 
 // sendBatches sends one restore request to a replica, and repeats it for as long as the replica reports

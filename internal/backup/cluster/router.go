@@ -13,7 +13,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/internal/backup"
-	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -40,15 +39,8 @@ type router struct {
 	homes map[int]string
 }
 
-const (
-	// RetryWindow is how long requests are retried without any progress. It is long enough for a node to
-	// restart.
-	RetryWindow = 2 * time.Minute
-	minBackoff  = 250 * time.Millisecond // first delay between retries
-	maxBackoff  = 5 * time.Second
-	// restartGrace is how long a backup waits for failed members before it accepts a partition without a quorum.
-	restartGrace = 5 * time.Second
-)
+// restartGrace is how long a backup waits for failed members before it accepts a partition without a quorum.
+const restartGrace = 5 * time.Second
 
 // errLayoutChanged means that the cluster's ring layout has changed since the router fetched it.
 var errLayoutChanged = errors.New("the layout has changed")
@@ -197,8 +189,11 @@ func (s *router) isUsableLocked(partition int, name string) bool {
 		return responds(name) && !unwritable
 	}
 	owners := s.cluster.Layout.Partitions[partition]
-	return isHealthy(name) || responds(name) && !slices.ContainsFunc(owners[:min(len(owners), defaultReplicas)], isHealthy)
+	return isHealthy(name) || responds(name) && !slices.ContainsFunc(owners[:min(len(owners), s.defaultNLocked())], isHealthy)
 }
+
+// defaultNLocked returns the cluster's default replication factor. Later nodes in a preference list usually lack the partition's data.
+func (s *router) defaultNLocked() int { return cmp.Or(s.cluster.Layout.Copies.Wanted, defaultReplicas) }
 
 func (s *router) isUnwritable(name string) bool {
 	s.mu.Lock()
@@ -226,13 +221,13 @@ func (s *router) checkDisk(ctx context.Context, o Member, hung bool) error {
 	return errUnwritable
 }
 
-// ReachableMembers returns the members that respond.
+// ReachableMembers returns the members that respond, sorted by name.
 func (s *router) ReachableMembers() (out []Member) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for name, o := range s.members {
+	for _, name := range slices.Sorted(maps.Keys(s.members)) {
 		if s.unreachable[name].IsZero() {
-			out = append(out, o)
+			out = append(out, s.members[name])
 		}
 	}
 	return out
@@ -306,10 +301,9 @@ func callOwners[T any](ctx context.Context, s *router, list []T, of func(T) int,
 		}
 		by[o.Name], names[o.Name] = append(by[o.Name], x), o
 	}
-	var mu sync.Mutex
-	var why error
+	unprocessed, failures := make([][]T, len(by)), make([]error, len(by))
 	group, running := errgroup.WithContext(ctx)
-	for _, name := range slices.Sorted(maps.Keys(by)) {
+	for i, name := range slices.Sorted(maps.Keys(by)) {
 		group.Go(func() error {
 			for rest := by[name]; len(rest) > 0; {
 				batch := rest[:min(limit, len(rest))]
@@ -323,9 +317,7 @@ func callOwners[T any](ctx context.Context, s *router, list []T, of func(T) int,
 					return err
 				}
 				s.RecordFailure(name, err)
-				mu.Lock()
-				left, why = append(left, rest...), err
-				mu.Unlock()
+				unprocessed[i], failures[i] = rest, err
 				return nil
 			}
 			return nil
@@ -334,51 +326,21 @@ func callOwners[T any](ctx context.Context, s *router, list []T, of func(T) int,
 	if err := group.Wait(); err != nil {
 		return nil, err
 	}
-	return left, why
+	return slices.Concat(unprocessed...), cmp.Or(failures...)
 }
 
-// callOwnersWithRetry repeats callOwners with backoff until all elements are processed. It gives up after
-// RetryWindow without progress.
+// callOwnersWithRetry repeats callOwners with backoff until all elements are processed.
 func callOwnersWithRetry[T any](ctx context.Context, s *router, list []T, of func(T) int, limit int, ask ownerCall[T]) error {
-	last, rest := time.Now(), minBackoff
-	for {
-		s.mu.Lock()
-		seen := s.generation
-		s.mu.Unlock()
+	return s.retryWithRefresh(ctx, func() (attemptResult, error) {
 		left, err := callOwners(ctx, s, list, of, limit, ask)
-		switch {
-		case len(left) == 0:
-			return err
-		case len(left) < len(list), errors.Is(err, errUnwritable):
-			last, rest = time.Now(), minBackoff
-		case time.Since(last) > RetryWindow:
-			return err
+		if len(left) == 0 {
+			return finished, err
 		}
 		if s.OnRetry != nil {
 			s.OnRetry(err)
 		}
+		hasProgressed := len(left) < len(list) || errors.Is(err, errUnwritable)
 		list = left
-		if err := deadline.Sleep(ctx, rest); err != nil {
-			return err
-		}
-		if err := s.refreshCluster(ctx, seen); err != nil {
-			return err
-		}
-		rest = min(2*rest, maxBackoff)
-	}
-}
-
-// CallUntilAccepted calls fn until it returns nil or a permanent error, or until RetryWindow has passed. Between two calls, it checks
-// which members are reachable.
-func (s *router) CallUntilAccepted(ctx context.Context, fn func() error) error {
-	for began, delay := time.Now(), minBackoff; ; delay = min(2*delay, maxBackoff) {
-		seen, _ := s.failureState()
-		err := fn()
-		if err == nil || !IsRetryable(err) || time.Since(began) > RetryWindow {
-			return err
-		}
-		if err := cmp.Or(deadline.Sleep(ctx, delay), s.refreshCluster(ctx, seen)); err != nil {
-			return err
-		}
-	}
+		return classifyProgress(hasProgressed), err
+	})
 }

@@ -34,7 +34,8 @@ type Client struct {
 
 	mu            sync.Mutex
 	bucketDeletes map[string]uint64
-	mergedBy      map[int]string // for each partition, the node that merged the other replicas' data for this backup
+	mergedBy      map[int]string    // for each partition, the node that merged the other replicas' data for this backup
+	buckets       []json.RawMessage // the latest result of FetchBuckets
 
 	settings        setting.Values // the latest result of FetchSettings
 	settingsFetched time.Time
@@ -54,8 +55,7 @@ const (
 	// maxFailedReads is how often a replica may fail to send a partition although it responds to other requests.
 	// After that the backup uses the next replica in the preference list, which may lack some records.
 	maxFailedReads = 4
-	// defaultReplicas is the default replication factor. Nodes that come later in a partition's preference list
-	// usually have none of its data.
+	// defaultReplicas is assumed for a cluster that does not report its default replication factor.
 	defaultReplicas = 3
 )
 
@@ -133,8 +133,9 @@ var errUnsettled = errors.New("no consistent snapshot")
 // that have only just failed may be restarting, so the backup waits for them first.
 func (s *Client) checkSettled(snapshots []schema.PartitionTree) error {
 	const remedy = "see starling status, and run the same command again once the members reach each other"
+	smallestN := s.findSmallestN()
 	for _, p := range snapshots {
-		lacksData := p.NoQuorum || len(p.EarlierOwners) >= defaultReplicas
+		lacksData := p.NoQuorum || len(p.EarlierOwners) >= smallestN
 		switch {
 		case lacksData && slices.ContainsFunc(slices.Concat(p.EarlierOwners, p.Unreachable), s.mayBeRestarting):
 			return fmt.Errorf("%w of partition %d, because its replicas keep failing: %s", errUnsettled, p.Partition, remedy)
@@ -337,7 +338,25 @@ func (s *Client) FetchBuckets(ctx context.Context) ([]json.RawMessage, error) {
 	err := s.CallAnyOwner(ctx, func(ctx context.Context, o Member) error {
 		return s.GetJSON(ctx, o.URL+"/buckets", &all)
 	})
+	if err == nil {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.buckets = all.Buckets
+	}
 	return all.Buckets, err
+}
+
+// findSmallestN returns the smallest replication factor of any bucket that the client knows, or of the cluster's default.
+func (s *Client) findSmallestN() int {
+	s.router.mu.Lock()
+	all := bucket.FactorsOf(s.defaultNLocked())
+	s.router.mu.Unlock()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, factors := range backup.ParseBucketFactors(s.buckets, all).ByName {
+		all |= factors
+	}
+	return slices.Min(all.All())
 }
 
 // ReadChunkBytes is how many bytes of records Read fetches from a node before it closes the response and

@@ -427,3 +427,26 @@ func TestBackupRetriesUnsettledSnapshot(t *testing.T) {
 		})
 	}
 }
+
+// Which replicas hold a partition's data depends on the cluster's and the buckets' n.
+func TestReplicasFollowReplicationFactors(t *testing.T) {
+	all := []string{"n1", "n2", "n3", "n4", "n5"}
+	s := newTestCluster(all, "", all...)
+	s.unwritable = map[string]schema.Node{"n1": {}, "n2": {}, "n3": {}}
+	for n, want := range map[int]string{1: "n1", 3: "n1", 5: "n4"} {
+		s.cluster.Layout.Copies.Wanted = n
+		if o, _ := s.firstReachableOwner(0); o.Name != want {
+			t.Errorf("with n=%d and three unwritable disks, the backup uses %s, want %s", n, o.Name, want)
+		}
+	}
+	s.cluster.Layout.Copies.Wanted = 3
+	s.markUnreachable("n1")
+	snapshots := []schema.PartitionTree{{EarlierOwners: all[:1]}}
+	if err := s.checkSettled(snapshots); err != nil {
+		t.Errorf("the second of three replicas is refused: %v", err)
+	}
+	s.buckets = []json.RawMessage{[]byte(`{"bucket":"single","n":1}`)}
+	if err := s.checkSettled(snapshots); !IsRetryable(err) {
+		t.Errorf("got %v, want a wait for the only replica of a bucket", err)
+	}
+}

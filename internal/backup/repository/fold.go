@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"sort"
 	"time"
@@ -46,10 +47,10 @@ func (v *Repository) foldPoint(ctx context.Context, p Point, link *backup.Link) 
 	if err != nil {
 		return nil, err
 	}
-	if f.spool, err = newSpool(v.Key, len(f.open)); err != nil {
+	if f.spool, err = newSpool(len(f.open)); err != nil {
 		return nil, err
 	}
-	defer f.spool.file.Close() //nolint:errcheck // the file is temporary
+	defer f.spool.file.Close()
 	if err := f.splitSegments(ctx); err != nil {
 		return nil, err
 	}
@@ -246,8 +247,8 @@ func (f *fold) Read(ctx context.Context, wants []backup.Want, fn func(backup.Rec
 	if err != nil {
 		return err
 	}
-	for pack, digests := range inPacks {
-		if err := f.repo.readDigests(ctx, base.PackName(pack), digests, fn); err != nil {
+	for _, pack := range slices.Sorted(maps.Keys(inPacks)) {
+		if err := f.repo.readDigests(ctx, base.PackName(pack), inPacks[pack], fn); err != nil {
 			return err
 		}
 	}

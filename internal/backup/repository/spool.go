@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 
 	"github.com/starling-kv/starling/internal/backup"
 )
@@ -12,13 +11,9 @@ import (
 // spoolBytes limits the records that a spool keeps in memory.
 const spoolBytes = 8 << 20
 
-// spool sorts records into numbered queues in a temporary file. The file is compressed and encrypted like the repository, and has
-// no name, so a killed process leaves nothing behind. After the last flush, the queues may be read concurrently.
+// spool sorts records into numbered queues in a scratch file. After the last flush, the queues may be read concurrently.
 type spool struct {
-	file     *os.File
-	key      *Key
-	suffix   string // tells [Key.decrypt] whether the chunks are encrypted
-	size     int64
+	file     *ScratchFile
 	buffered int
 	queues   []spoolQueue
 }
@@ -26,23 +21,12 @@ type spool struct {
 type spoolQueue struct {
 	records uint64
 	buffer  []byte
-	chunks  []spoolChunk
+	chunks  []int64 // offsets of the compressed entries in the file
 }
 
-type spoolChunk struct {
-	offset int64
-	length int
-}
-
-func newSpool(key *Key, queues int) (*spool, error) {
-	file, err := os.CreateTemp("", "starling-fold-")
-	if err != nil {
-		return nil, explainTemporary(err)
-	}
-	if err := os.Remove(file.Name()); err != nil {
-		return nil, errors.Join(err, file.Close())
-	}
-	return &spool{file: file, key: key, queues: make([]spoolQueue, queues)}, nil
+func newSpool(queues int) (*spool, error) {
+	file, err := NewScratchFile()
+	return &spool{file: file, queues: make([]spoolQueue, queues)}, err
 }
 
 func explainTemporary(err error) error {
@@ -65,15 +49,11 @@ func (s *spool) flush() error {
 		if len(q.buffer) == 0 {
 			continue
 		}
-		data, suffix, err := s.key.encrypt(compress(q.buffer))
-		if err != nil {
+		q.chunks = append(q.chunks, s.file.Size())
+		if err := s.file.Append(compress(q.buffer)); err != nil {
 			return err
 		}
-		if _, err := s.file.Write(data); err != nil {
-			return explainTemporary(err)
-		}
-		q.buffer, q.chunks = nil, append(q.chunks, spoolChunk{s.size, len(data)})
-		s.size, s.suffix = s.size+int64(len(data)), suffix
+		q.buffer = nil
 	}
 	s.buffered = 0
 	return nil
@@ -81,12 +61,8 @@ func (s *spool) flush() error {
 
 // readQueue calls fn with the records of a queue, in the order in which they were added.
 func (s *spool) readQueue(ctx context.Context, queue int, fn func(backup.Record) error) error {
-	for _, c := range s.queues[queue].chunks {
-		data := make([]byte, c.length)
-		if _, err := s.file.ReadAt(data, c.offset); err != nil {
-			return err
-		}
-		data, err := s.key.decrypt(s.file.Name()+s.suffix, data)
+	for _, offset := range s.queues[queue].chunks {
+		data, _, err := s.file.ReadEntry(offset)
 		if err != nil {
 			return err
 		}
